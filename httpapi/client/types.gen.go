@@ -1263,6 +1263,12 @@ type ListMessagesParams struct {
 	Endpoint  string `form:"endpoint,omitempty" json:"endpoint,omitempty,omitzero"`
 	ClientRef string `form:"client_ref,omitempty" json:"client_ref,omitempty,omitzero"`
 
+	// Type An event type, such as `invoice.paid`. Patterns are not supported.
+	Type string `form:"type,omitempty" json:"type,omitempty,omitzero"`
+
+	// WebhookID The `webhook-id` header that a receiver got. With `endpoint`, lists the original delivery and its resends.
+	WebhookID string `form:"webhook_id,omitempty" json:"webhook_id,omitempty,omitzero"`
+
 	// AcceptedAfter Lists only messages that were accepted at or after this time.
 	AcceptedAfter time.Time `form:"accepted_after,omitempty" json:"accepted_after,omitempty,omitzero"`
 

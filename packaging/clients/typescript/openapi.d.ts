@@ -20,8 +20,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -68,8 +69,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -119,8 +121,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -153,8 +156,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -193,8 +197,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -235,8 +240,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -278,8 +284,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -321,8 +328,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -358,8 +366,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -406,8 +415,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -452,8 +462,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -493,8 +504,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -534,8 +546,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -579,8 +592,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -620,8 +634,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -660,8 +675,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -710,8 +726,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -747,8 +764,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -784,8 +802,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -892,8 +911,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -1002,8 +1022,9 @@ export interface paths {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
@@ -1140,7 +1161,8 @@ export interface webhooks {
         /**
          * The status of a message has changed
          * @description Forebay posts this callback once for each status that a message reaches after `accepted`, except `sending`. The
-         *     callback goes to the message's `callback_url` or, if the message has none, to the account's callback URL.
+         *     callback goes to the message's `callback_url` or, if the message has none, to the account's callback URL, which
+         *     defaults to that of the account's platform.
          *     Respond with a 2xx status, or Forebay retries the callback.
          *
          *     Callbacks can arrive in any order. For example, if the provider reports a later status first, `message.sent` can
@@ -1184,7 +1206,7 @@ export interface webhooks {
          * A webhook endpoint is failing or has been disabled
          * @description `endpoint.failing` means that an endpoint has been failing for one day and will be disabled if the failures
          *     continue. `endpoint.disabled` means that the endpoint has been disabled. Forebay posts both callbacks to the
-         *     account's callback URL. The endpoint in `data` has no `url` field.
+         *     callback URL of the account or its platform. The endpoint in `data` has no `url` field.
          */
         post: operations["onEndpoint"];
         delete?: never;
@@ -1221,7 +1243,7 @@ export interface webhooks {
         put?: never;
         /**
          * The account has used 80% or 100% of a daily or monthly quota
-         * @description Forebay posts this callback to the account's callback URL.
+         * @description Forebay posts this callback to the callback URL of the account or its platform.
          */
         post: operations["onQuota"];
         delete?: never;
@@ -2072,8 +2094,9 @@ export interface components {
          *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
          *     when the plan is unchanged.
          *
-         *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-         *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+         *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+         *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+         *     new account.
          */
         Plan: string;
         /** @description The endpoint ID. */
@@ -2246,8 +2269,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -2296,8 +2320,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -2404,8 +2429,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -2477,8 +2503,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -2530,8 +2557,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -2585,8 +2613,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -2640,8 +2669,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -2743,8 +2773,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 "Last-Event-ID"?: string;
@@ -2796,8 +2827,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -2847,8 +2879,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -2895,8 +2928,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -2972,8 +3006,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -3024,8 +3059,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -3088,8 +3124,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -3172,8 +3209,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -3224,8 +3262,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -3291,8 +3330,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -3355,8 +3395,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -3422,8 +3463,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -3489,8 +3531,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -3550,8 +3593,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -3604,8 +3648,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -3652,8 +3697,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -3860,8 +3906,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
@@ -4048,8 +4095,9 @@ export interface operations {
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
                  *     when the plan is unchanged.
                  *
-                 *     The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-                 *     exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
