@@ -148,6 +148,36 @@ type SubqueueCursor struct {
 	// the first delivery of the subqueue.
 	After message.ID
 	Limit int
+	// Ordered asks the store to set Delivery.HasPredecessorElsewhere. The subqueue must be one of
+	// first attempts.
+	Ordered bool
+}
+
+// DrainWatermark says how far a node's WAL has been drained without gaps. For each priority, the
+// store has all of the node's messages with a lower ID. Messages with higher IDs may be stored too,
+// because batches are inserted concurrently.
+type DrainWatermark [message.NumPriorities]message.ID
+
+// MaxDrainWatermark returns a watermark above all IDs. It applies while no stored message can have
+// overtaken an earlier message.
+func MaxDrainWatermark() (w DrainWatermark) {
+	for priority := range w {
+		w[priority] = message.ID{0: 0xff}
+	}
+	return w
+}
+
+// IsAbove reports whether id is below the watermark of the ID's priority.
+func (w DrainWatermark) IsAbove(id message.ID) bool { return w[id.Priority()].Compare(id) > 0 }
+
+// Min returns the lower of the two watermarks for each priority.
+func (w DrainWatermark) Min(other DrainWatermark) DrainWatermark {
+	for priority, id := range other {
+		if id.Compare(w[priority]) < 0 {
+			w[priority] = id
+		}
+	}
+	return w
 }
 
 // DeliveryChange describes the outcome of a delivery attempt, or records that an attempt is about

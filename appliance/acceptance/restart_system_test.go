@@ -222,12 +222,15 @@ func exitCode(err error) int {
 }
 
 // configFromManual returns the first code block in the given language on a page of the manual.
+// If page has the form FILE#HEADING, the search starts at that heading.
 // replacements lists the substitutions to make in the block, as pairs of old and new strings.
 func configFromManual(t *testing.T, page, language string, replacements ...string) string {
 	t.Helper()
+	page, heading, _ := strings.Cut(page, "#")
 	pageContent, err := os.ReadFile("../../packaging/doc/" + page)
 	must(t, "read the manual", err)
-	_, text, found := strings.Cut(string(pageContent), "```"+language+"\n")
+	_, section, _ := strings.Cut(string(pageContent), "# "+heading)
+	_, text, found := strings.Cut(section, "```"+language+"\n")
 	text, _, hasClosingFence := strings.Cut(text, "```")
 	if !found || !hasClosingFence {
 		t.Fatalf("the manual shows no configuration of %s", language)

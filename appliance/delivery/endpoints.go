@@ -2,6 +2,7 @@ package delivery
 
 import (
 	"context"
+	"slices"
 	"strings"
 
 	"forebay/httpapi/problem"
@@ -98,6 +99,32 @@ func (s *Service) isDestinationPaused(destination string) bool {
 	return isEndpoint && s.cfg.IsEndpointPaused(id)
 }
 
+// isDestinationOrdered implements dispatch.Config.IsDestinationOrdered.
+func (s *Service) isDestinationOrdered(destination string) bool {
+	id, isEndpoint := webhook.EndpointIDFromDestination(destination)
+	return isEndpoint && s.isEndpointOrdered(id)
+}
+
+// isEndpointOrdered reports whether a recipient is the ID of an ordered endpoint. An endpoint that
+// has not been replicated to this node yet may be ordered, and therefore counts as ordered.
+func (s *Service) isEndpointOrdered(recipient string) bool {
+	if !endpoint.IsID(recipient) {
+		return false
+	}
+	e, deleted := s.cfg.Cluster.Endpoints.Get(recipient)
+	if e == nil {
+		return !deleted
+	}
+	return e.Ordered
+}
+
+// HasOrderedEndpoint reports whether any of the messages goes to an ordered endpoint.
+func (s *Service) HasOrderedEndpoint(records []message.Record) bool {
+	return slices.ContainsFunc(records, func(r message.Record) bool {
+		return s.isEndpointOrdered(r.To) || slices.ContainsFunc(r.EndpointIDs, s.isEndpointOrdered)
+	})
+}
+
 // isDestinationForgotten implements dispatch.Config.IsDestinationForgotten.
 func (s *Service) isDestinationForgotten(r *message.Record) bool {
 	id, ok := webhook.EndpointIDFromDestination(strings.TrimPrefix(r.Destination, "test:"))
@@ -109,9 +136,15 @@ func (s *Service) isDestinationForgotten(r *message.Record) bool {
 // canceled. Should the process die before handling a change, the change still takes effect for each
 // message at that message's next attempt.
 func (s *Service) WatchEndpoints(ctx context.Context) error {
-	s.cfg.Cluster.Endpoints.OnURLOrStateChange(func(e *endpoint.Endpoint) {
-		s.changedDestinations.add(e.Account, webhook.DestinationFor(e.ID))
-	})
+	s.cfg.Cluster.Endpoints.OnURLOrStateChange(s.reevaluateEndpoint)
 	s.changedDestinations.run(ctx, s.DestinationChanged)
 	return nil
+}
+
+// reevaluateEndpoint schedules a re-evaluation of the messages that wait for e. It includes the
+// destination for resends even if e is not ordered, because e may have been ordered earlier.
+func (s *Service) reevaluateEndpoint(e *endpoint.Endpoint) {
+	destination := webhook.DestinationFor(e.ID)
+	s.changedDestinations.add(e.Account, destination)
+	s.changedDestinations.add(e.Account, destination+webhook.ResendDestinationSuffix)
 }

@@ -88,6 +88,9 @@ func (s *Service) Destination(m *message.Message) string {
 			platform, _ := s.cfg.Cluster.Access.PlatformOf(message.AccountID(m.Account))
 			destination = webhook.DestinationForPlatform(platform.Name())
 		}
+		if !m.ResendOf.IsZero() && s.isEndpointOrdered(m.To) {
+			destination += webhook.ResendDestinationSuffix
+		}
 	case message.ChannelEmail:
 		destination = email.DestinationFor(s.providerFor(m), m.To)
 	case message.ChannelWhatsApp:

@@ -114,7 +114,7 @@ func (s *Service) scheduleLocalRetryForReceiver(name string) bool {
 	if id, ok := webhook.EndpointIDFromDestination(name); ok {
 		e, _ := s.cfg.Cluster.Endpoints.Get(id)
 		if e != nil {
-			s.changedDestinations.add(e.Account, name)
+			s.reevaluateEndpoint(e)
 		}
 		return e != nil
 	}

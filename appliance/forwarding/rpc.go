@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"time"
 
@@ -127,6 +128,9 @@ func (s *Store) forwardOperation(ctx context.Context, node uint16, path string, 
 	defer cancel()
 	respBody, err := s.cfg.Net.Call(callCtx, node, path, body)
 	code := peernet.CodeOf(err)
+	if err != nil && code != codeNotFound {
+		s.forwarderChoice.Store(rand.Uint32())
+	}
 	switch {
 	case err == nil:
 		if err = json.Unmarshal(respBody, resp); err != nil {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"forebay/httpapi/admin"
@@ -60,6 +61,10 @@ type Config struct {
 type Store struct {
 	Database
 	cfg Config
+	// forwarderChoice is a random number that selects the forwarder. It changes only when a
+	// forwarded operation fails. Each change of forwarder delays ordered endpoints, because the new
+	// forwarder has to wait for the deliveries of the previous one.
+	forwarderChoice atomic.Uint32
 
 	mu sync.Mutex // guards the fields below
 	// databaseUnreachableSince is when this node became cut off from the database, or zero if it is
@@ -77,6 +82,7 @@ type Store struct {
 func New(cfg Config) *Store {
 	s := &Store{Database: cfg.Database, cfg: cfg}
 	s.directWritesCtx, s.cancelDirectWrites = context.WithCancelCause(context.Background())
+	s.forwarderChoice.Store(rand.Uint32())
 	s.registerHandlers()
 	return s
 }
@@ -120,7 +126,12 @@ func (s *Store) canForwardThrough(m *roster.Member) bool {
 	return m.Node != s.cfg.Node && m.Reachable && m.Summary != nil && m.Summary.StoreHealthy
 }
 
-// PickForwarderNode picks a random node that can forward this node's requests to the database, and
+// MayForward reports whether an operation that starts now may go through another node.
+func (s *Store) MayForward() bool {
+	return !s.Database.Health().Up || s.timeCutOffFromDatabase() > 0
+}
+
+// PickForwarderNode picks a node that can forward this node's requests to the database, and
 // returns its ID. The result is 0 if this node needs no forwarding, or if no other node can reach
 // the database.
 func (s *Store) PickForwarderNode() uint16 {
@@ -131,7 +142,7 @@ func (s *Store) PickForwarderNode() uint16 {
 	if len(forwarderIDs) == 0 {
 		return 0
 	}
-	return forwarderIDs[rand.N(len(forwarderIDs))]
+	return forwarderIDs[s.forwarderChoice.Load()%uint32(len(forwarderIDs))]
 }
 
 // timeCutOffFromDatabase returns how long this node has been cut off from the database. A node is

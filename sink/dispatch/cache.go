@@ -22,6 +22,7 @@ type deliveryCache struct {
 	subqueues     map[sink.Subqueue]*deliverySubqueue
 	accountWeight func(account string) int
 	scan          subqueueScan
+	ordering      orderingState
 
 	// The next four fields group the delivery subqueues (see sink.Subqueue) by what each subqueue
 	// needs next. refreshSubqueueState keeps these fields up to date.
@@ -76,6 +77,11 @@ func newDeliveryCache(
 		accountWeight:            accountWeight,
 		subqueuesToRead:          subqueueSet{},
 		subqueuesOverRetryBudget: subqueueSet{},
+		ordering: orderingState{
+			watermark:     sink.MaxDrainWatermark(),
+			awaitingDrain: subqueueSet{},
+			idleCursors:   map[sink.Subqueue]message.ID{},
+		},
 	}
 }
 
@@ -88,6 +94,7 @@ func newDeliveryCache(
 //	is running low in the cache     the storeReader
 //	is paused                       resumeDueSubqueues, when the pause ends
 //	has exhausted its retry budget  channel.recheckOverBudgetSubqueues
+//	waits for the drain             Dispatcher.SetDrainWatermark
 //	is being read or being sent     the reader or worker, which calls
 //	                                refreshSubqueueState when done
 //	none of these                   none: the subqueue is empty, and is removed
@@ -102,6 +109,7 @@ func (c *deliveryCache) refreshSubqueueState(f *deliverySubqueue) {
 	c.scheduler.enqueueSubqueue(f)
 	c.subqueuesToRead.setMembership(f, f.needsStoreRead())
 	c.subqueuesOverRetryBudget.setMembership(f, f.isOverRetryBudget())
+	c.ordering.awaitingDrain.setMembership(f, f.state == subqueueAwaitingDrain)
 	c.pausedSubqueues.updatePosition(f)
 }
 
@@ -131,6 +139,7 @@ func (c *deliveryCache) getOrCreateSubqueue(key sink.Subqueue) *deliverySubqueue
 		c.destinations[destKey] = d
 	}
 	f := &deliverySubqueue{Subqueue: key, destination: d, targetCachedCount: initialPrefetchSize}
+	c.ordering.initSubqueue(f)
 	a.subqueueCount++
 	d.subqueues = append(d.subqueues, f)
 	c.subqueues[key] = f
@@ -142,6 +151,9 @@ func (c *deliveryCache) getOrCreateSubqueue(key sink.Subqueue) *deliverySubqueue
 // Only refreshSubqueueState calls removeSubqueue.
 func (c *deliveryCache) removeSubqueue(f *deliverySubqueue) {
 	delete(c.subqueues, f.Subqueue)
+	if f.isOrdered {
+		c.ordering.saveIdleCursor(f)
+	}
 	d := f.destination
 	d.subqueues = slices.DeleteFunc(d.subqueues, func(other *deliverySubqueue) bool {
 		return other == f
@@ -238,21 +250,28 @@ func (c *deliveryCache) addDelivery(d *sink.Delivery, wasReadFromStore bool) {
 	}
 	switch {
 	case f.isDeliveryBlocked():
+	case f.isOrdered:
+		c.scheduleOrderedRead(f, id)
 	// The delivery's ID is beyond f.readCursor, so a later read from the store will fetch the
 	// delivery. Do not cache it now.
 	case !wasReadFromStore && f.state == subqueuePartiallyCached && id.Compare(f.readCursor) > 0:
 	case !c.isBelowFairShare(f):
 		c.markSubqueuePartiallyCached(f.Subqueue)
 	default:
-		size := estimateEntrySize(&d.Record)
-		entry := &cacheEntry{Delivery: d, subqueue: f, sizeBytes: size, cachedAt: time.Now()}
-		c.entries[id] = entry
-		c.usedBytes += entry.sizeBytes
-		c.largestEntryBytes = max(entry.sizeBytes, c.largestEntryBytes-c.largestEntryBytes/64)
-		f.cachedBytes += entry.sizeBytes
-		f.addEntry(entry)
+		c.addEntry(f, d)
 		c.refreshSubqueueState(f)
 	}
+}
+
+// addEntry caches d as a waiting delivery of f. The caller must call refreshSubqueueState.
+func (c *deliveryCache) addEntry(f *deliverySubqueue, d *sink.Delivery) {
+	size := estimateEntrySize(&d.Record)
+	entry := &cacheEntry{Delivery: d, subqueue: f, sizeBytes: size, cachedAt: time.Now()}
+	c.entries[d.Record.ID] = entry
+	c.usedBytes += entry.sizeBytes
+	c.largestEntryBytes = max(entry.sizeBytes, c.largestEntryBytes-c.largestEntryBytes/64)
+	f.cachedBytes += entry.sizeBytes
+	f.addEntry(entry)
 }
 
 // estimateEntrySize returns the approximate size of r's cache entry in bytes.
@@ -277,6 +296,9 @@ func (c *deliveryCache) removeEntry(entry *cacheEntry) {
 func (c *deliveryCache) removeFromSubqueue(entry *cacheEntry) {
 	f := entry.subqueue
 	f.entries = slices.DeleteFunc(f.entries, func(other *cacheEntry) bool { return other == entry })
+	if f.isOrdered {
+		c.reloadSubqueue(f) // the cancellation or update may fail
+	}
 	c.refreshSubqueueState(f)
 }
 
@@ -292,6 +314,7 @@ func (c *deliveryCache) evictEntries(f *deliverySubqueue) {
 func (c *deliveryCache) evictSubqueue(f *deliverySubqueue) {
 	c.evictEntries(f)
 	f.state = subqueueFullyCached
+	f.readCursor = message.ID{}
 	c.refreshSubqueueState(f)
 }
 
@@ -401,8 +424,9 @@ func (c *deliveryCache) resumeDueSubqueues(now time.Time) {
 // planStoreReads decides which deliveries to fetch from the store next. It returns one cursor for
 // each delivery subqueue (see sink.Subqueue) that is running low on cached deliveries. It stops
 // adding cursors when the reads would exceed the cache's free capacity. The caller must call
-// channel.finishSubqueueRead for each cursor.
+// channel.finishSubqueueRead or Dispatcher.finishOrderedReadLocked for each cursor.
 func (c *deliveryCache) planStoreReads(now time.Time) (cursors []sink.SubqueueCursor) {
+	c.ordering.readWatermark = c.ordering.watermark
 	// The +1 ensures that at least one delivery is read, even if the cache's free space is smaller
 	// than the largest recent delivery.
 	remainingDeliveries := min(maxDeliveriesPerRead,
@@ -423,9 +447,9 @@ func (c *deliveryCache) planStoreReads(now time.Time) (cursors []sink.SubqueueCu
 		limit := min(max(f.targetCachedCount-len(f.entries), 1), remainingDeliveries)
 		remainingDeliveries -= limit
 		cursors = append(cursors, sink.SubqueueCursor{
-			Subqueue: f.Subqueue, After: f.readCursor, Limit: limit,
+			Subqueue: f.Subqueue, After: f.readCursor, Limit: limit, Ordered: f.isOrdered,
 		})
-		if f.state == subqueuePartiallyCached {
+		if f.state == subqueuePartiallyCached || f.state == subqueueAwaitingPredecessor {
 			f.state = subqueueReadingFromStore
 			c.refreshSubqueueState(f)
 		}

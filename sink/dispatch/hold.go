@@ -57,7 +57,7 @@ func (d *Dispatcher) LiveMessageState(r *message.Record) message.State {
 		}
 		h = d.holdReasonForSubqueueLocked(f, r.To, now)
 		if h.reason == "" {
-			cause := c.describeQueuePosition(r.Account, r.Destination)
+			cause := c.describeQueuePosition(f)
 			h = deliveryBlocker{reason: sink.HoldReasonInQueue, cause: cause}
 		}
 	}
@@ -202,8 +202,11 @@ func describeOpenBreaker(s breaker.Status) string {
 
 // describeQueuePosition explains why a message has not been sent yet. Call it only for a message
 // that is merely waiting its turn behind other messages.
-func (c *channel) describeQueuePosition(account, destination string) string {
-	d := c.cache.destinations[destinationKey{account, destination}]
+func (c *channel) describeQueuePosition(f sink.Subqueue) string {
+	if c.cache.ordering.isOrdered(f) {
+		return "The endpoint is ordered, so the message waits for the messages accepted before it."
+	}
+	d := c.cache.destinations[destinationKey{f.Account, f.Destination}]
 	if d != nil && d.atConcurrencyLimit() {
 		const text = "The endpoint is at its current concurrency limit, with %d other messages " +
 			"in flight."

@@ -155,13 +155,17 @@ func (r *storeReader) prefetchLocked(ctx context.Context, c *channel) (didWork b
 		for n < len(deliveries) && deliveries[n].Subqueue() == cursor.Subqueue {
 			n++
 		}
-		d.recheckSuspectedAnomalyLocked(v, cursor.Subqueue, deliveries[:n])
-		for _, delivery := range deliveries[:n] {
+		found, hasMore := deliveries[:n], err != nil || n >= cursor.Limit
+		deliveries = deliveries[n:]
+		d.recheckSuspectedAnomalyLocked(v, cursor.Subqueue, found)
+		if f := c.cache.subqueues[cursor.Subqueue]; f != nil && f.isOrdered {
+			d.finishOrderedReadLocked(c, f, v, found, hasMore)
+			continue
+		}
+		for _, delivery := range found {
 			d.cacheDeliveryLocked(v, delivery, true)
 			cursor.After = delivery.Record.ID
 		}
-		deliveries = deliveries[n:]
-		hasMore := err != nil || n >= cursor.Limit
 		c.finishSubqueueRead(cursor, hasMore)
 	}
 	return true, err

@@ -27,6 +27,10 @@ type deliverySubqueue struct {
 	cachedBytes   int           // size of all the subqueue's cache entries, whatever their phase
 	inFlightCount int
 
+	isOrdered bool // the subqueue holds the first attempts to an ordered destination
+	// offeredDuringRead lists the deliveries that the current read of an ordered subqueue may miss.
+	offeredDuringRead []message.ID
+
 	// targetCachedCount is how many of the subqueue's deliveries to keep cached. The target is
 	// raised while the subqueue's deliveries are being sent quickly.
 	targetCachedCount int
@@ -60,6 +64,10 @@ type deliverySubqueue struct {
 //	    ▲
 //	    │ blocked
 //	any state
+//
+// A read of an ordered subqueue can also end in subqueueAwaitingDrain or
+// subqueueAwaitingPredecessor. Both are variants of subqueuePartiallyCached that delay the next
+// read.
 type subqueueState uint8
 
 const (
@@ -85,6 +93,13 @@ const (
 	// subqueueLoadingTrialRetry is like subqueueOverRetryBudget, except that one delivery is
 	// being read from the store and will be sent as a probe.
 	subqueueLoadingTrialRetry
+	// subqueueAwaitingDrain means that the next delivery of an ordered subqueue may have reached
+	// the store before an earlier message. The subqueue is read when the drain's watermark rises.
+	subqueueAwaitingDrain
+	// subqueueAwaitingPredecessor means that an ordered subqueue waits for a delivery that is in
+	// another queue or is being changed. Once the cached deliveries have been sent, the subqueue is
+	// read every predecessorPollInterval.
+	subqueueAwaitingPredecessor
 )
 
 const initialPrefetchSize = 4
@@ -92,10 +107,11 @@ const initialPrefetchSize = 4
 // addEntry adds a waiting delivery to the subqueue, normally at the end. The exception is the first
 // attempt of a resent message, which is inserted in ID order. A bulk resend must be delivered
 // oldest first, and arrival order does not guarantee that: the store inserts batches concurrently,
-// and so may pass their deliveries to the dispatcher out of order.
+// and so may pass their deliveries to the dispatcher out of order. An ordered subqueue is always
+// kept in ID order.
 func (f *deliverySubqueue) addEntry(entry *cacheEntry) {
 	position := len(f.entries)
-	if !entry.Record.ResendOf.IsZero() && !f.IsRetry {
+	if f.isOrdered || !entry.Record.ResendOf.IsZero() && !f.IsRetry {
 		compareID := func(e *cacheEntry, id message.ID) int { return e.Record.ID.Compare(id) }
 		position, _ = slices.BinarySearchFunc(f.entries, entry.Record.ID, compareID)
 	}
@@ -142,6 +158,8 @@ func (f *deliverySubqueue) needsStoreRead() bool {
 		return len(f.entries) <= f.targetCachedCount/2
 	case subqueueLoadingTrialRetry:
 		return len(f.entries) == 0
+	case subqueueAwaitingPredecessor:
+		return len(f.entries) == 0 && !f.isPaused()
 	}
 	return false
 }
@@ -149,11 +167,16 @@ func (f *deliverySubqueue) needsStoreRead() bool {
 // canSend reports whether all of these conditions hold:
 //   - The subqueue has a cached delivery.
 //   - The subqueue is not paused.
-//   - The subqueue's destination is below its concurrency limit.
+//   - The subqueue's destination is below its concurrency limit. An ordered subqueue instead has
+//     its own limit of one request, so that it does not wait for retries in flight.
 //
 // All other limits are checked by channel.admitRequestOrPauseSubqueue.
 func (f *deliverySubqueue) canSend() bool {
-	return len(f.entries) > 0 && !f.isPaused() && !f.destination.atConcurrencyLimit()
+	atLimit := f.destination.atConcurrencyLimit()
+	if f.isOrdered {
+		atLimit = f.inFlightCount > 0
+	}
+	return len(f.entries) > 0 && !f.isPaused() && !atLimit
 }
 
 // pausedSubqueueHeap is a min-heap of paused subqueues, ordered by pausedUntil. Ties are common,

@@ -182,6 +182,9 @@ func (d *Dispatcher) isSubqueueUnblockedLocked(f sink.Subqueue, now time.Time) b
 	if !d.canDispatchSubqueueLocked(f) || c.timeUntilAvailable(now) > 0 {
 		return false
 	}
+	if cached := c.cache.subqueues[f]; cached != nil && cached.isWaitingForOrder() {
+		return false
+	}
 	dest := c.cache.destinations[destinationKey{f.Account, f.Destination}]
 	if dest != nil && dest.atConcurrencyLimit() {
 		return false

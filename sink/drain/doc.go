@@ -20,6 +20,14 @@
 // With a backlog, batches grow beyond Settings.BatchSize. If the store is slow, the maximum batch
 // size shrinks.
 //
+// # Order
+//
+// Workers insert their batches concurrently, so messages can reach the store out of order. The
+// drain publishes a watermark below which the store has no gaps, and the dispatcher holds back the
+// messages to ordered endpoints until the watermark has passed them. No insert thus waits for
+// another, unless Config.MustInsertInOrder asks for that. A single message that the store rejects
+// does not hold the watermark back.
+//
 // # Store outages
 //
 // During an outage, each worker retries its batch with exponential backoff, whenever the database's

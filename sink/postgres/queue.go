@@ -67,8 +67,19 @@ func (s *Store) ReadSubqueues(ctx context.Context, from []sink.SubqueueCursor) (
 		queues[i], priorities[i], limits[i], afterIDs[i] = c.Queue, int32(c.Priority), int32(c.Limit), c.After
 		accounts[i], destinations[i], attempted[i] = c.Account, c.Destination, c.IsRetry
 	}
-	return s.readDeliveries(ctx, "read_queue", readSubqueuesSQL,
-		queues, priorities, accounts, destinations, attempted, afterIDs, limits)
+	var deliveries []*sink.Delivery
+	read := func(ctx context.Context, conn *pgx.Conn) (err error) {
+		deliveries, err = s.collectDeliveries(ctx, conn, readSubqueuesSQL,
+			queues, priorities, accounts, destinations, attempted, afterIDs, limits)
+		if err != nil {
+			return err
+		}
+		return s.markPredecessorsElsewhere(ctx, conn, from, deliveries)
+	}
+	if err := s.runTxWithIsolation(ctx, "read_queue", pgx.RepeatableRead, read); err != nil {
+		return nil, err
+	}
+	return deliveries, nil
 }
 
 // ListExpired implements sink.Queue.

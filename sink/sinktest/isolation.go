@@ -319,6 +319,10 @@ func (w *TenantWorkload) Operations() []StoreOperation {
 		{"ReadSubqueues", "", func(ctx context.Context) error {
 			return errorOf(s.ReadSubqueues(ctx, []sink.SubqueueCursor{{Subqueue: subqueue, Limit: 3}}))
 		}},
+		{"ReadSubqueues", "ordered", func(ctx context.Context) error {
+			cursor := sink.SubqueueCursor{Subqueue: subqueue, Limit: 3, Ordered: true}
+			return errorOf(s.ReadSubqueues(ctx, []sink.SubqueueCursor{cursor}))
+		}},
 		{"ReadSubqueues", "past the end", func(ctx context.Context) error {
 			return errorOf(s.ReadSubqueues(ctx, []sink.SubqueueCursor{{Subqueue: subqueue, After: lastPending.ID, Limit: 100}}))
 		}},

@@ -68,7 +68,8 @@ func TestSvixHeadersRepeatTheSignatureHeadersOnlyIfEnabled(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		r := sinktest.NewWebhookReceiver(t, false, nil, newSecret)
 		for i, enabled := range []bool{false, true} {
-			settings := Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true, SvixHeaders: enabled}
+			settings := Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}
+			settings.SvixHeaders = enabled
 			c := newTestChannel(t, Config{Settings: settings}, newSecret)
 			if _, err := c.Send(t.Context(), newDelivery(r.URL(), "{}")); err != nil {
 				t.Fatal(err)

@@ -32,9 +32,14 @@ func DestinationFor(to string) string {
 	return breakerServiceName(u) + "/" + hashURL(u)
 }
 
+// ResendDestinationSuffix ends the destination of a resend to an ordered endpoint. Such resends
+// have their own destination, so that new messages do not queue behind them.
+const ResendDestinationSuffix = "/resend"
+
 // EndpointIDFromDestination returns the endpoint ID in a destination. ok is false if the
 // destination is not an endpoint.
 func EndpointIDFromDestination(destination string) (id string, ok bool) {
+	destination = strings.TrimSuffix(destination, ResendDestinationSuffix)
 	id, ok = strings.CutPrefix(destination, destinationPrefix)
 	return id, ok && endpoint.IsID(id)
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -41,7 +42,8 @@ func (t *FailureTracker) recordResult(ctx context.Context, r *message.Record, er
 	if t == nil || ctx.Err() == context.Canceled {
 		return
 	}
-	key := [2]string{r.Account, r.Destination}
+	destination := strings.TrimSuffix(r.Destination, ResendDestinationSuffix)
+	key := [2]string{r.Account, destination}
 	deliveryErr := sink.AsDeliveryError(err)
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -60,7 +62,9 @@ func (t *FailureTracker) recordResult(ctx context.Context, r *message.Record, er
 	failingSince := cmp.Or(t.failuresByDestination[key].FailingSince, now)
 	delete(t.failuresByDestination, key)
 	evictIfFull(t.failuresByDestination, maxTrackedDestinations)
-	t.failuresByDestination[key] = FailingDestination{r.Account, r.Destination, failingSince, now, cause}
+	t.failuresByDestination[key] = FailingDestination{
+		r.Account, destination, failingSince, now, cause,
+	}
 }
 
 // List returns the failing destinations, most recent failure first.

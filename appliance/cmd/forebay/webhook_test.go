@@ -27,6 +27,8 @@ func TestWebhookCommands(t *testing.T) {
 		{"endpoint list", "GET /endpoints", "LAST RESPONSE"},
 		{"endpoint set ep_1 --types invoice.*,user.new --headers " + headers,
 			`PATCH /endpoints/ep_1 {"headers":{"Authorization":"x"},"types":["invoice.*","user.new"]}`, "ep_1  acme"},
+		{"endpoint set ep_1 --ordered=false",
+			`PATCH /endpoints/ep_1 {"ordered":false}`, "ep_1  acme"},
 		{"endpoint enable ep_1", "POST /endpoints/ep_1/enable", "ep_1  acme"},
 		{"endpoint disable ep_1", "POST /endpoints/ep_1/disable", "ep_1  acme"},
 	} {

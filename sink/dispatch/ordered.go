@@ -1,0 +1,196 @@
+package dispatch
+
+import (
+	"time"
+
+	"forebay/sink"
+	"forebay/sink/retry"
+	"forebay/wal/message"
+)
+
+// This file implements ordered subqueues. See "Ordered destinations" in the package comment.
+
+const (
+	// predecessorPollInterval is the time between reads of a subqueue in the state
+	// subqueueAwaitingPredecessor.
+	predecessorPollInterval = 500 * time.Millisecond
+	maxIdleCursors          = 4096 // see orderingState.idleCursors
+)
+
+// orderingState is the part of a deliveryCache that only ordered subqueues use.
+type orderingState struct {
+	isDestinationOrdered func(destination string) bool // may be nil
+	watermark            sink.DrainWatermark
+	// readWatermark is the lowest watermark since the current read from the store began. The read's
+	// snapshot may be from any moment of that period.
+	readWatermark sink.DrainWatermark
+	awaitingDrain subqueueSet // the subqueues in the state subqueueAwaitingDrain
+	// idleCursors holds the read cursors of ordered subqueues that were removed because they were
+	// empty. Without a cursor, the read for each new message would step over the deleted deliveries
+	// that the store has not yet compacted or vacuumed. Any cursor may be dropped.
+	idleCursors map[sink.Subqueue]message.ID
+}
+
+func (o *orderingState) isOrdered(key sink.Subqueue) bool {
+	return !key.IsRetry && o.isDestinationOrdered != nil && o.isDestinationOrdered(key.Destination)
+}
+
+func (o *orderingState) initSubqueue(f *deliverySubqueue) {
+	f.isOrdered = o.isOrdered(f.Subqueue)
+	if f.isOrdered {
+		f.readCursor = o.idleCursors[f.Subqueue]
+	}
+	delete(o.idleCursors, f.Subqueue)
+}
+
+func (o *orderingState) saveIdleCursor(f *deliverySubqueue) {
+	if len(o.idleCursors) >= maxIdleCursors {
+		clear(o.idleCursors)
+	}
+	o.idleCursors[f.Subqueue] = f.readCursor
+}
+
+// stateBeforeReading returns the state of an ordered subqueue whose next delivery, which has the
+// given ID, is only in the store.
+func (o *orderingState) stateBeforeReading(id message.ID) subqueueState {
+	if o.watermark.IsAbove(id) {
+		return subqueuePartiallyCached
+	}
+	return subqueueAwaitingDrain
+}
+
+// SetDrainWatermark reports how far this node's WAL has been drained without gaps. A delivery to an
+// ordered destination waits until the watermark is above its ID. The initial watermark is
+// sink.MaxDrainWatermark.
+func (d *Dispatcher) SetDrainWatermark(watermark sink.DrainWatermark) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	cache := d.channelForDestinationLocked(message.ChannelWebhook.String()).cache
+	o := &cache.ordering
+	for f := range o.awaitingDrain {
+		if watermark[f.Priority].Compare(o.watermark[f.Priority]) > 0 {
+			f.state = subqueuePartiallyCached
+			cache.refreshSubqueueState(f)
+			retry.TrySignal(d.wakeReader)
+		}
+	}
+	o.watermark, o.readWatermark = watermark, o.readWatermark.Min(watermark)
+}
+
+// scheduleOrderedRead ensures that a read of the ordered subqueue f will reach the ready delivery
+// with the given ID.
+func (c *deliveryCache) scheduleOrderedRead(f *deliverySubqueue, id message.ID) {
+	switch {
+	case f.state == subqueueReadingFromStore:
+		f.offeredDuringRead = append(f.offeredDuringRead, id)
+	case id.Compare(f.readCursor) <= 0: // such as a scheduled message that has become due
+		f.rewindReadCursor()
+	case f.state == subqueueFullyCached:
+		f.state = c.ordering.stateBeforeReading(id)
+	}
+	c.refreshSubqueueState(f)
+}
+
+// reloadSubqueue evicts f's waiting deliveries, so that f is read again from its start. An ordered
+// subqueue must be reloaded whenever a delivery leaves it and may still need its first attempt.
+func (c *deliveryCache) reloadSubqueue(f *deliverySubqueue) {
+	c.evictEntries(f)
+	if !f.isDeliveryBlocked() {
+		f.rewindReadCursor()
+	}
+	c.refreshSubqueueState(f)
+}
+
+// reloadIfOrderingChanged reloads f if f's destination has become ordered or unordered, and reports
+// whether it did so.
+func (c *deliveryCache) reloadIfOrderingChanged(f *deliverySubqueue) bool {
+	if c.ordering.isOrdered(f.Subqueue) == f.isOrdered {
+		return false
+	}
+	f.isOrdered = !f.isOrdered
+	c.reloadSubqueue(f)
+	return true
+}
+
+// keepPlaceIfUnattempted handles an ordered delivery that is still pending although no request was
+// made, for example because the endpoint's secrets were unavailable. The delivery stays first in
+// its subqueue, and the whole subqueue waits for the change's retry delay.
+func (c *deliveryCache) keepPlaceIfUnattempted(
+	entry *cacheEntry, change *sink.DeliveryChange, now time.Time,
+) {
+	f := entry.subqueue
+	if !f.isOrdered || !change.State.Status.IsPending() || change.State.HasAttempts() {
+		return
+	}
+	entry.keepsPlace = true
+	c.reloadSubqueue(f)
+	c.pauseSubqueue(f, now.Add(change.RetryDelay))
+	change.RetryDelay = 0
+}
+
+// finishOrderedReadLocked caches the deliveries that the store operation "read" has returned for
+// the ordered subqueue f. hasMore says whether the store may have further deliveries.
+func (d *Dispatcher) finishOrderedReadLocked(
+	c *channel, f *deliverySubqueue, read *inFlightStoreOp, deliveries []*sink.Delivery,
+	hasMore bool,
+) {
+	offeredIDs := f.offeredDuringRead
+	f.offeredDuringRead = nil
+	if !d.canDispatchSubqueueLocked(f.Subqueue) {
+		c.cache.evictSubqueue(f)
+	}
+	if f.state != subqueueReadingFromStore {
+		return // f was rewound, blocked or evicted during the read, and will be read from its start
+	}
+	f.state = c.cache.addOrderedDeliveries(f, read, deliveries)
+	if f.state == subqueueFullyCached && hasMore {
+		f.state = subqueuePartiallyCached
+	} else {
+		// An ordered subqueue is read often even without a backlog. If its target kept growing, the
+		// subqueue would claim all of maxDeliveriesPerRead, and other subqueues would have to wait.
+		f.targetCachedCount = max(len(f.entries), initialPrefetchSize)
+	}
+	for _, id := range offeredIDs {
+		if d.entries[id] == nil {
+			c.cache.scheduleOrderedRead(f, id)
+		}
+	}
+	if len(f.entries) > 0 {
+		d.requestEarlyProbesIfCriticalLocked(c, f.Subqueue)
+	} else if f.state == subqueueAwaitingPredecessor && !f.isPaused() {
+		c.cache.pauseSubqueue(f, time.Now().Add(predecessorPollInterval))
+	}
+	c.cache.refreshSubqueueState(f)
+}
+
+// addOrderedDeliveries caches deliveries up to the first one that cannot be cached yet, and
+// advances f's read cursor equally far. It returns the state in which f waits for that delivery,
+// or subqueueFullyCached if there is no such delivery.
+func (c *deliveryCache) addOrderedDeliveries(
+	f *deliverySubqueue, read *inFlightStoreOp, deliveries []*sink.Delivery,
+) subqueueState {
+	for _, delivery := range deliveries {
+		id := delivery.Record.ID
+		switch entry := c.entries[id]; {
+		case entry != nil && (entry.phase == entryPhaseCancelingOrUpdating || entry.keepsPlace):
+			return subqueueAwaitingPredecessor
+		case entry != nil: // already waiting, or attempted
+		case read.changedDeliveryIDs[id], !c.isBelowFairShare(f):
+			return subqueuePartiallyCached
+		case !c.ordering.readWatermark.IsAbove(id):
+			return c.ordering.stateBeforeReading(id)
+		case delivery.HasPredecessorElsewhere:
+			return subqueueAwaitingPredecessor
+		default:
+			c.addEntry(f, delivery)
+		}
+		f.readCursor = id
+	}
+	return subqueueFullyCached
+}
+
+// isWaitingForOrder reports whether f's next delivery has to wait for an earlier message.
+func (f *deliverySubqueue) isWaitingForOrder() bool {
+	return f.isOrdered && (f.inFlightCount > 0 || f.isPaused() ||
+		f.state == subqueueAwaitingDrain || f.state == subqueueAwaitingPredecessor)
+}

@@ -1,0 +1,179 @@
+package dispatch_test
+
+import (
+	"context"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/appliance/testenv"
+	"forebay/sink"
+	"forebay/sink/dispatch"
+	"forebay/wal/message"
+)
+
+// orderedHarness is a dispatcher with one ordered destination, whose requests take a second.
+type orderedHarness struct {
+	*harness
+	channel   fakeChannel
+	unordered atomic.Bool      // turns the destination's ordering off
+	records   []message.Record // messages to the destination in ID order, not yet inserted
+}
+
+func runWithOrderedDestination(t *testing.T, test func(*testing.T, *orderedHarness)) {
+	synctest.Test(t, func(t *testing.T) {
+		h := &orderedHarness{records: newWebhooks("a", "ordered", 300)}
+		for i := range h.records {
+			now := uint64(time.Now().UnixMilli())
+			h.records[i].ID = message.NewID(now, uint16(i), 1, message.Normal, 0)
+		}
+		h.channel.handler = func(context.Context, *sink.Delivery) error {
+			time.Sleep(time.Second)
+			return nil
+		}
+		cfg := dispatch.Config{Settings: webhookSettings(&h.channel)}
+		cfg.Settings.CacheBytes = 32 << 10 // room for about ten deliveries
+		cfg.IsDestinationOrdered = func(destination string) bool {
+			return strings.HasSuffix(destination, "/ordered") && !h.unordered.Load()
+		}
+		h.harness = startDispatcher(t, newFakeStore().queueForNewProcess(1, 1), cfg)
+		defer h.stop()
+		synctest.Wait()
+		test(t, h)
+	})
+}
+
+// expectAfter waits, and then checks that the channel has accepted exactly the given messages.
+func (h *orderedHarness) expectAfter(t *testing.T, wait time.Duration, records ...message.Record) {
+	t.Helper()
+	time.Sleep(wait)
+	synctest.Wait()
+	var want []string
+	for _, r := range records {
+		want = append(want, r.Body)
+	}
+	if got := h.channel.acceptedMessageBodies(); !slices.Equal(got, want) {
+		t.Fatalf("got %q, want %q", got, want)
+	}
+}
+
+func (h *orderedHarness) holdWatermarkAt(r message.Record) {
+	watermark := sink.MaxDrainWatermark()
+	watermark[r.Priority] = r.ID
+	h.SetDrainWatermark(watermark)
+}
+
+func TestOnlyOrderedDestinationsWaitForTheDrain(t *testing.T) {
+	runWithOrderedDestination(t, func(t *testing.T, h *orderedHarness) {
+		other := newWebhook("a", "other", 0)
+		h.holdWatermarkAt(h.records[0])
+		h.queue.insert(true, h.records[1], other)
+		h.expectAfter(t, time.Second, other)
+		h.expectAfter(t, 5*time.Minute, other) // long enough for a false alarm of the watchdog
+		h.queue.insert(true, h.records[0])
+		h.SetDrainWatermark(sink.MaxDrainWatermark())
+		h.expectAfter(t, time.Second, other, h.records[0])
+		h.expectAfter(t, time.Second, other, h.records[0], h.records[1])
+	})
+}
+
+func TestOrderedBacklogSurvivesShuffledInsertsLostOffersAndFullCache(t *testing.T) {
+	runWithOrderedDestination(t, func(t *testing.T, h *orderedHarness) {
+		random := rand.New(rand.NewPCG(testenv.Seed(t), 0))
+		h.channel.setHandler(nil)
+		h.queue.mu.Lock()
+		h.queue.latency = 5 * time.Millisecond
+		h.queue.mu.Unlock()
+		for group := range slices.Chunk(h.records, 2+random.IntN(30)) {
+			h.holdWatermarkAt(group[0])
+			for _, i := range random.Perm(len(group)) {
+				h.queue.insert(random.IntN(4) > 0, group[i])
+				time.Sleep(time.Duration(random.IntN(8)) * time.Millisecond)
+			}
+		}
+		h.SetDrainWatermark(sink.MaxDrainWatermark())
+		h.expectAfter(t, time.Minute, h.records...)
+	})
+}
+
+func TestRetryInFlightDoesNotDelayOrderedFirstAttempts(t *testing.T) {
+	runWithOrderedDestination(t, func(t *testing.T, h *orderedHarness) {
+		h.channel.setHandler(func(_ context.Context, d *sink.Delivery) error {
+			if d.Record.ID != h.records[0].ID {
+				return nil
+			}
+			time.Sleep(time.Duration(d.Attempt-1) * 9 * time.Second)
+			return responseError(sink.OutcomeTemporaryFailure, "503")
+		})
+		h.queue.insert(true, h.records[0])
+		time.Sleep(3 * time.Second)
+		h.queue.insert(true, h.records[1:3]...)
+		h.expectAfter(t, 0, h.records[1:3]...)
+	})
+}
+
+func TestOrderedMessageKeepsItsPlaceIfNoRequestWasMade(t *testing.T) {
+	runWithOrderedDestination(t, func(t *testing.T, h *orderedHarness) {
+		var calls atomic.Int32
+		h.channel.setHandler(func(context.Context, *sink.Delivery) error {
+			if calls.Add(1) <= 3 {
+				return responseError(sink.OutcomeNotAttempted, "")
+			}
+			return nil
+		})
+		h.queue.insert(true, h.records[:5]...)
+		h.expectAfter(t, time.Second)
+		h.expectAfter(t, 5*time.Second, h.records[:5]...) // each backoff is 1 to 2 s
+	})
+}
+
+func TestOrderedMessageKeepsItsPlaceIfCancellationFails(t *testing.T) {
+	runWithOrderedDestination(t, func(t *testing.T, h *orderedHarness) {
+		h.queue.insert(true, h.records[:3]...)
+		synctest.Wait()
+		h.queue.setDown(true)
+		if _, err := h.Cancel(t.Context(), h.records[1].ID); err == nil {
+			t.Fatal("the cancellation succeeded without a store")
+		}
+		h.queue.setDown(false)
+		h.expectAfter(t, 3*time.Second, h.records[:3]...)
+	})
+}
+
+func TestOrderingAppliesToMessagesThatAreAlreadyWaiting(t *testing.T) {
+	runWithOrderedDestination(t, func(t *testing.T, h *orderedHarness) {
+		h.unordered.Store(true)
+		h.queue.insert(true, h.records[0], h.records[2], h.records[1])
+		synctest.Wait()
+		h.unordered.Store(false)
+		h.expectAfter(t, 2*time.Second, h.records[:2]...)
+	})
+}
+
+// All accounts share the storeReader. If each busy ordered destination needed a read of its own,
+// the backlogs of other accounts would wait behind those reads.
+func TestBusyOrderedDestinationsShareStoreReads(t *testing.T) {
+	runWithOrderedDestination(t, func(t *testing.T, h *orderedHarness) {
+		const rounds = 40
+		h.Configure(webhookSettings(&h.channel)) // the default cache size
+		synctest.Wait()
+		readsBefore := h.queue.readCount
+		for round := range rounds {
+			var batch []message.Record
+			for account := range 20 {
+				batch = append(batch, newWebhook(strconv.Itoa(account), "ordered", round))
+			}
+			h.queue.insert(true, batch...)
+			time.Sleep(10 * time.Millisecond)
+		}
+		synctest.Wait()
+		if reads := h.queue.readCount - readsBefore; reads > rounds {
+			t.Errorf("%d inserts caused %d reads", rounds, reads)
+		}
+	})
+}

@@ -1,0 +1,43 @@
+package postgres
+
+import (
+	"testing"
+
+	"forebay/appliance/testenv/sim"
+	"forebay/sink"
+	"forebay/sink/sinktest"
+)
+
+func TestOrderedReadFindsPredecessorsInOtherQueues(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		pg := sinktest.StartPostgres(t)
+		a, b := startNode(t, pg, pg.URL(), 1), startNode(t, pg, pg.URL(), 2)
+		acceptedByB := b.gen.webhookRecords(maxPredecessorsPerQueue)
+		b.gen.nodeNumber = 1 // one generator, so that the following IDs are higher
+		acceptedByA := b.gen.webhookRecords(3)
+		a.insert(t, acceptedByA[1])
+		key := a.readyDeliveries(t)[0].Subqueue()
+		cursors := []sink.SubqueueCursor{{Subqueue: key, Limit: 1, Ordered: true}}
+		expect := func(otherQueue string, want bool) {
+			t.Helper()
+			found, err := a.ReadSubqueues(t.Context(), cursors)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if got := found[0].HasPredecessorElsewhere; got != want {
+				t.Errorf("the other queue has %s: got %t, want %t", otherQueue, got, want)
+			}
+		}
+		b.insert(t, acceptedByA[2])
+		expect("a later message", false)
+		b.insert(t, acceptedByB[1:]...)
+		expect("earlier messages of another node", false)
+		b.insert(t, acceptedByB[0])
+		expect("too many earlier messages to search", true)
+		b.markDelivered(t, b.readyDeliveries(t))
+		expect("no messages", false)
+		b.insert(t, acceptedByA[0])
+		expect("an earlier message of the same node", true)
+	})
+}
