@@ -68,6 +68,7 @@ func TestCallbacksAndAlertsMatchOpenAPI(t *testing.T) {
 		receiver := sim.NewServer(t, p)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
 			c.Alerts.WebhookURL = message.Secret(receiver.URL)
+			c.Channels.Webhook.SvixHeaders = true
 		}, withSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 1000, Burst: 1000, MaxConcurrent: 10, MessagesPerDay: 20}))
 		status, text := n.Request(http.MethodGet, "/openapi.yaml", "")
 		doc, err := openapi3.NewLoader().LoadFromData([]byte(text))
