@@ -257,7 +257,7 @@ func randomCommands() *rapid.Generator[testCommand] {
 			return newTestCommand((*State).UpdateAccount,
 				UpdateAccount{owners.Draw(t, "id"), FieldChanges{optionalGenerator(plans).Draw(t, "plan"), optionalGenerator(names).Draw(t, "name"),
 					optionalGenerator(urls).Draw(t, "url"), optionalGenerator(rapid.SampledFrom([]string{"", "Europe/Berlin"})).Draw(t, "zone"),
-					optionalGenerator(rapid.Bool()).Draw(t, "suspended"), optionalGenerator(names).Draw(t, "providers")}, "",
+					optionalGenerator(rapid.Bool()).Draw(t, "suspended"), optionalGenerator(names).Draw(t, "providers"), nil}, "",
 					rapid.SampledFrom([]secret.Text{"", "whsec_first"}).Draw(t, "secret"), false, nil, "", timestamps.Draw(t, "at")})
 		}),
 		rapid.Custom(func(t *rapid.T) testCommand {
