@@ -138,6 +138,7 @@ func TestOperationResponsesAndAuditEntries(t *testing.T) {
 				`"label":"x"`, "create a key"},
 			{"POST /accounts/none/keys", "", "", 404, `"not_found"`, "create a key for account none"},
 			{"POST /keys", "", "", 422, "specify either an account", "create a platform key"},
+			{"DELETE /platforms/shop-*", "", "", 404, `"not_found"`, "delete platform shop-*"},
 			{"GET /accounts/b/keys", "", "", 200, `"account":"b","label":"x","test":true`, ""},
 			{"DELETE /accounts/b/keys/" + key, "", "", 404, `"not_found"`, "revoke key " + key + " of"},
 			{"DELETE /keys/" + key, "", `If-Match: "99999"`, 412, "", "revoke key " + key},

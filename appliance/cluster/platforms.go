@@ -19,29 +19,29 @@ func (a Admin) platformOperations() []admin.Operation {
 		Command: "platform list",
 		Handle:  a.listPlatforms,
 	}, {
-		Route: "PATCH /platforms/:platform", Summary: "change platform :platform",
+		Route: "PATCH /platforms/:name", Summary: "change platform :name",
 		MinRole: admin.RoleAdmin, LoggedFields: "plan",
 		Body:    access.Inputs{"callback_url plan": access.AdminRole},
 		Command: "platform set NAME",
 		Handle:  admin.WithJSONBody(a.updatePlatform),
 	}, {
-		Route: "DELETE /platforms/:platform", Summary: "delete platform :platform",
+		Route: "DELETE /platforms/:name", Summary: "delete platform :name",
 		MinRole: admin.RoleAdmin,
 		Command: "platform delete NAME",
 		Handle: func(req *admin.Request) (any, error) {
-			return nil, a.RaftNode.Access.DeletePlatform(req.Context(), req.Param("platform"))
+			return nil, a.RaftNode.Access.DeletePlatform(req.Context(), req.Param("name"))
 		},
 	}, {
-		Route:   "GET /platforms/:platform/secret",
-		Summary: "read the signing secret of platform :platform",
+		Route:   "GET /platforms/:name/secret",
+		Summary: "read the signing secret of platform :name",
 		MinRole: admin.RoleAdmin, ReturnsSensitiveData: true,
 		Command: "platform secret show NAME",
 		Handle: func(req *admin.Request) (any, error) {
-			return a.platformSecret(req.Param("platform"))
+			return a.platformSecret(req.Param("name"))
 		},
 	}, {
-		Route:   "POST /platforms/:platform/secret",
-		Summary: "rotate the signing secret of platform :platform",
+		Route:   "POST /platforms/:name/secret",
+		Summary: "rotate the signing secret of platform :name",
 		MinRole: admin.RoleAdmin,
 		Command: "platform secret rotate NAME",
 		Handle:  a.rotatePlatformSecret,
@@ -98,7 +98,7 @@ type UpdatePlatformRequest struct {
 }
 
 func (a Admin) updatePlatform(req *admin.Request, body UpdatePlatformRequest) (any, error) {
-	cmd := account.UpdatePlatform{Name: req.Param("platform"), Plan: body.Plan}
+	cmd := account.UpdatePlatform{Name: req.Param("name"), Plan: body.Plan}
 	if body.CallbackURL != nil {
 		callbackURL, err := a.NormalizePlatformURL(*body.CallbackURL)
 		if err != nil {
@@ -123,7 +123,7 @@ func (a Admin) platformSecret(name string) (WebhookSecretResponse, error) {
 }
 
 func (a Admin) rotatePlatformSecret(req *admin.Request) (any, error) {
-	name := req.Param("platform")
+	name := req.Param("name")
 	cmd := account.UpdatePlatform{Name: name, Secret: secret.GenerateSigningSecret()}
 	if err := a.RaftNode.Access.UpdatePlatform(req.Context(), cmd); err != nil {
 		return nil, err
