@@ -192,14 +192,6 @@ func TestPlatformKeyCreatesMissingAccounts(t *testing.T) {
 		endpointsKey := p.addKey(cluster.CreateKeyRequest{Scope: account.ScopeEndpoints})
 		p.request(endpointsKey, "shop-portal", "POST /v1/portal", "", 200)
 		p.request(p.key.Secret, "shop-list", "GET /v1/endpoints", "", 200)
-		// Whichever request creates the account, the explicit plan must win.
-		var requests sync.WaitGroup
-		for range 8 {
-			requests.Go(func() { p.send("shop-race", archivedMessageJSON) })
-		}
-		p.n.Request("GET", "/v1/limits", "", "Authorization", "Bearer "+p.key.Secret,
-			"Forebay-Account", "shop-race", "Forebay-Plan", "premium")
-		requests.Wait()
 
 		p.request(endpointsKey, "shop-denied", "POST /v1/messages", archivedMessageJSON, 403)
 		p.request(endpointsKey, "other", "POST /v1/portal", "", 422)
@@ -207,10 +199,29 @@ func TestPlatformKeyCreatesMissingAccounts(t *testing.T) {
 			p.request(p.addKey(key), "shop-denied", "GET /v1/messages", "", 422)
 		}
 		for name, want := range map[string]string{"shop-portal": "basic", "shop-list": "basic",
-			"shop-race": "premium", "shop-denied": "", "other": ""} {
+			"shop-denied": "", "other": ""} {
 			if got, _ := p.n.Admin.Account(t.Context(), name); got.Plan != want {
 				t.Errorf("%s has the plan %q, want %q", name, got.Plan, want)
 			}
+		}
+	})
+}
+
+func TestPlatformKeyOnLaggingNodeKeepsExistingPlan(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
+		p, follower := newShopPlatform(t, c.Nodes[c.WaitForLeader()]), c.Followers()[0]
+		sim.NetworkOf(t).Isolate(appliancetest.HostName(follower))
+		time.AfterFunc(100*time.Millisecond, sim.NetworkOf(t).Heal)
+		var creation sync.WaitGroup
+		leader := p.n
+		creation.Go(func() { appliancetest.EnsureAccount(t, leader.Admin, "shop-1", "premium") })
+		time.Sleep(50 * time.Millisecond)
+		p.n = c.Nodes[follower]
+		p.send("shop-1", archivedMessageJSON)
+		creation.Wait()
+		if got, err := leader.Admin.Account(t.Context(), "shop-1"); got.Plan != "premium" {
+			t.Errorf("got the plan %q, %v, want premium", got.Plan, err)
 		}
 	})
 }
