@@ -96,6 +96,13 @@ func (l SettingKeyValue) isFilePath() bool {
 	return strings.HasSuffix(l.Key, "_file") || l.Key == encryptionKeyFilesKey
 }
 
+// isSecretFilePath reports whether the key names a private key, or a file that ReadSecrets loads.
+// A certificate is public, although ReadSecrets loads it together with its private key.
+func (l SettingKeyValue) isSecretFilePath() bool {
+	isLoadedSecret := l.fileContent != nil && !strings.HasSuffix(l.Key, "_cert_file")
+	return isLoadedSecret || strings.HasSuffix(l.Key, "_key_file")
+}
+
 // filePaths returns the files that the key names, if any.
 func (l SettingKeyValue) filePaths() []string {
 	switch {

@@ -44,17 +44,16 @@ func Warnings(c Config, s ValueSources) []string {
 		"http.ops_listen is open to other machines without TLS: anyone on the network can read "+
 			"the tokens; set http.ops_tls_cert_file and ops_tls_key_file")
 	for _, l := range leafSettingsOf(&c) {
-		if !l.isFilePath() {
+		if !l.isSecretFilePath() {
 			continue
 		}
 		n := len(*cmp.Or(l.fileContent, new(message.Secret)))
 		warnIf(strings.HasSuffix(l.Key, "_token_file") && n > 0 && n < minTokenLength,
 			"%s contains a token of only %d characters, which can be guessed: generate one with "+
 				"`openssl rand -hex 32 > %s`", l.Key, n, l.value)
-		isPublic := strings.HasSuffix(l.Key, "_cert_file") || strings.HasSuffix(l.Key, "_ca_file")
 		for _, path := range l.filePaths() {
 			info, err := os.Stat(path)
-			warnIf(err == nil && !isPublic && info.Mode().Perm()&0o004 != 0,
+			warnIf(err == nil && info.Mode().Perm()&0o004 != 0,
 				"%s contains a secret and is world-readable: run `chmod o-r` on it", path)
 		}
 	}
