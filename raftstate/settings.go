@@ -23,8 +23,8 @@ type Settings struct {
 	MemoryLimit message.Size `json:"memory_limit,omitzero"`
 }
 
-// stateLimit returns the cluster's limit for the replicated state in bytes, or 0 for no limit.
-func (s Settings) stateLimit() int64 {
+// StateLimit returns the cluster's limit for the replicated state in bytes, or 0 for no limit.
+func (s Settings) StateLimit() int64 {
 	if s.RateLimiting.StateBytes == message.AutoSize {
 		return int64(s.MemoryLimit / 8)
 	}
@@ -92,7 +92,7 @@ func (m *fsm) applyReplaceSettings(c replaceSettingsCommand) any {
 	m.accountsMu.Unlock()
 	m.Settings = c.Settings
 	m.Settings.RateLimiting = newSettings
-	m.ledger.ClusterLimit = m.Settings.stateLimit()
+	m.ledger.ClusterLimit = m.Settings.StateLimit()
 	m.Limiter.SetRateWindow(int64(m.ClusterTimeMillis), time.Duration(newSettings.Window).Milliseconds())
 	m.updateLockFreeFieldsLocked()
 	m.notifyPlanChange()

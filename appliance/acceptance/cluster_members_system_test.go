@@ -78,7 +78,8 @@ func TestCLIAddsAndRemovesClusterMember(t *testing.T) {
 	t.Parallel()
 	const limit = 24
 	nodes, addresses := startClusterWithSpare(t, "FOREBAY_RATE_LIMITING_WINDOW=1h",
-		fmt.Sprintf("FOREBAY_RATE_LIMITING_PLANS={test: {requests_per_minute: 1000, burst: 1000, concurrent: 100}, "+
+		fmt.Sprintf("FOREBAY_RATE_LIMITING_PLANS={test: {highest_priority: critical, "+
+			"requests_per_minute: 1000, burst: 1000, concurrent: 100}, "+
 			"small: {requests_per_minute: %d, burst: %[1]d, concurrent: 30}}", limit))
 	firstNode, fourthNode := nodes[1], nodes[4]
 	appliancetest.Eventually(t, time.Minute, "node 4 is running, but is not ready before it is added", func() bool {

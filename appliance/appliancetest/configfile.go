@@ -65,7 +65,8 @@ func (f *ConfigFile) Text(extraYAML string) string { return f.baseYAML + extraYA
 func (f *ConfigFile) Files() config.Files {
 	environ := f.environ
 	if environ == nil {
-		environ = []string{"FOREBAY_RATE_LIMITING_PLANS={development: {requests_per_minute: 100000000, burst: 1000000, concurrent: 100000}}"}
+		environ = []string{"FOREBAY_RATE_LIMITING_PLANS={development: {requests_per_minute: 100000000, " +
+			"burst: 1000000, concurrent: 100000, highest_priority: critical}}"}
 	}
 	return config.Files{Path: f.Path, Environ: append([]string{"FOREBAY_HTTP_LISTEN=127.0.0.1:0", "FOREBAY_HTTP_OPS_LISTEN=127.0.0.1:0",
 		"FOREBAY_BUFFER_MIN_FREE_DISK_BYTES=256MiB", "FOREBAY_HTTP_SHUTDOWN_DELAY=0s"}, environ...)}

@@ -125,7 +125,8 @@ func NewProcess(tb testing.TB, dir string, settings ...string) *Process {
 	p.env = append(os.Environ(), "FOREBAY_CONFIG="+configPath, "FOREBAY_DATA_DIR="+dir, "FOREBAY_HTTP_LISTEN="+apiAddress,
 		"FOREBAY_HTTP_OPS_LISTEN="+opsAddress, "FOREBAY_BUFFER_MIN_FREE_DISK_BYTES=256MiB", "FOREBAY_HTTP_SHUTDOWN_DELAY=0s",
 		// The limits are high enough not to affect tests that are not about rate limiting.
-		"FOREBAY_RATE_LIMITING_PLANS={test: {requests_per_minute: 100000000, burst: 1000000, concurrent: 100000}}")
+		"FOREBAY_RATE_LIMITING_PLANS={test: {requests_per_minute: 100000000, "+
+			"burst: 1000000, concurrent: 100000, highest_priority: critical}}")
 	p.env = append(p.env, settings...)
 	p.Anomalies = anomalytest.NewLogWatcher(tb)
 	tb.Cleanup(p.Kill)

@@ -168,7 +168,7 @@ func devDefaults(dir string) Config {
 	c.Channels.CaptureOnly, c.Channels.Webhook.AllowHTTP = true, true
 	c.Channels.Webhook.AllowCIDRs = []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8"), netip.MustParsePrefix("::1/128")}
 	// The limits of the development plan are so high that they have no practical effect.
-	c.RateLimiting.Plans["development"] = newPlan(100_000_000, 1_000_000, 100_000)
+	c.RateLimiting.Plans["development"] = newPlan(100_000_000, 1_000_000, 100_000, message.Critical)
 	return c
 }
 
@@ -176,17 +176,16 @@ func devDefaults(dir string) Config {
 // that depend on the machine are left as Auto.
 func defaultConfig() (c Config) {
 	setDefaults(&c)
-	basicPlan := newPlan(100, 20, 10)
-	basicPlan.HighestPriority = "high"
-	c.RateLimiting.Plans["basic"] = basicPlan
-	c.RateLimiting.Plans["premium"] = newPlan(1000, 200, 100)
-	c.RateLimiting.Plans["enterprise"] = newPlan(10000, 2000, 1000)
+	c.RateLimiting.Plans["basic"] = newPlan(100, 20, 10, message.High)
+	c.RateLimiting.Plans["premium"] = newPlan(1000, 200, 100, message.Critical)
+	c.RateLimiting.Plans["enterprise"] = newPlan(10000, 2000, 1000, message.Critical)
 	c.RateLimiting.RateLimitSettings = c.RateLimiting.Normalized()
 	return c
 }
 
-func newPlan(perMinute, burst, maxConcurrent int) (plan account.Plan) {
+func newPlan(perMinute, burst, maxConcurrent int, highest message.Priority) (plan account.Plan) {
 	setDefaults(&plan)
+	plan.HighestPriority = highest.String()
 	plan.RequestsPerMinute, plan.Burst, plan.MaxConcurrent = perMinute, burst, maxConcurrent
 	return plan
 }
@@ -229,6 +228,11 @@ func (c Config) WithClusterSettings(s raftstate.Settings) Config {
 	c.CircuitBreaker = s.CircuitBreaker
 	return c
 }
+
+// AutoShutdownDelay returns the part of the shutdown timeout that is reserved as a notice period,
+// in which load balancers see that the node is not ready. If the API's socket is inherited from
+// systemd, the period instead lets each open connection send a last request.
+func (h *HTTP) AutoShutdownDelay() time.Duration { return h.ShutdownTimeout / 5 }
 
 // Scheme returns the URL scheme of the public API, "http" or "https".
 func (h *HTTP) Scheme() string {

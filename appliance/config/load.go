@@ -99,6 +99,7 @@ func load(base Config, f Files, availableMemory message.Size) (Config, ValueSour
 
 func (l *loader) resolveAndValidate(availableMemory message.Size) (Config, ValueSources, error) {
 	l.applyPresets()
+	l.applyDefaultWhatsAppRate()
 	l.capDefaultMinimumsAtMaximums()
 	l.cfg = l.cfg.resolveAutoValues(availableMemory)
 	var problems Problems
@@ -116,6 +117,17 @@ func (l *loader) resolveAndValidate(availableMemory message.Size) (Config, Value
 	return l.cfg, l.sources,
 		JoinProblems(l.problems.asError(), append(problems, validationProblems...).
 			withLocations(l.sources).asError())
+}
+
+// applyDefaultWhatsAppRate gives a named WhatsApp provider the same default rate as
+// channels.whatsapp. A struct tag cannot do that, because all channels share the key per_second.
+func (l *loader) applyDefaultWhatsAppRate() {
+	for name, p := range l.cfg.Providers {
+		isSet := l.sources.keyLocations[providersConfigKey+"."+name+".per_second"] != ""
+		if p.Channel == message.ChannelWhatsApp.String() && !isSet {
+			p.MessagesPerSecond = defaultConfig().Channels.WhatsApp.MessagesPerSecond
+		}
+	}
 }
 
 // capDefaultMinimumsAtMaximums handles pairs of settings such as database.min_pool_size and

@@ -127,7 +127,7 @@ func TestEnvironmentVariablesOverrideFile(t *testing.T) {
 		t.Fatal(err)
 	}
 	plans := c.RateLimiting.Plans
-	if plans["basic"].Burst != 21 || plans["basic"].MaxConcurrent != 10 || !cmp.Equal(plans["gold"], account.Plan{Name: "gold", MaxEndpoints: 100, RequestsPerMinute: 1, Burst: 7, MaxConcurrent: 3, BytesPerDay: AutoValue, StateBytes: AutoValue, HighestPriority: "critical", Mode: "enforce"}) ||
+	if plans["basic"].Burst != 21 || plans["basic"].MaxConcurrent != 10 || !cmp.Equal(plans["gold"], account.Plan{Name: "gold", MaxEndpoints: 100, RequestsPerMinute: 1, Burst: 7, MaxConcurrent: 3, BytesPerDay: AutoValue, StateBytes: AutoValue, HighestPriority: "high", Mode: "enforce"}) ||
 		c.Channels.Webhook.AllowCIDRs[0].String() != "10.0.0.0/8" || c.Database.URL.Reveal() != "postgres://u:hunter2@h/d" || c.Buffer.PrefetchCapacity != 50000 || c.HTTP.Listen != "[::1]:2" {
 		t.Errorf("got %+v", c)
 	}

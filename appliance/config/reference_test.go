@@ -112,7 +112,9 @@ You can also set any key with an environment variable. Its name is FOREBAY_ foll
 underscores in place of dots. For example, FOREBAY_BUFFER_CAPACITY sets ` + "`buffer.capacity`" + `. The service link variables
 that Kubernetes sets (FOREBAY_PORT, FOREBAY_HTTP_SERVICE_HOST and so on) are ignored.
 
-The defaults shown for ` + "`rate_limiting.plans.PLAN`" + ` are those of the basic plan.
+The defaults shown for ` + "`rate_limiting.plans.PLAN`" + ` are those of the basic plan. A plan that you add has the
+same defaults, but must set its own rate, burst and concurrency limits. The built-in plans premium and enterprise also
+allow the priority critical.
 
 Durations are written as 100ms, 30s, 24h, 90d or hh:mm:ss.fff. Sizes are a number of bytes, or a whole number of KiB, MiB,
 GiB or TiB.

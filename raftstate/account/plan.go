@@ -34,7 +34,7 @@ type Plan struct {
 	StateBytes message.Size `json:"state_bytes" default:"auto" range:"0 16TiB" change:"cluster"`
 
 	// HighestPriority is the highest message priority that the account may use.
-	HighestPriority string `json:"highest_priority" default:"critical" oneof:"critical high normal low" change:"cluster"`
+	HighestPriority string `json:"highest_priority" default:"high" oneof:"critical high normal low" change:"cluster"`
 
 	// Mode is PlanModeEnforce or PlanModeShadow.
 	Mode string `json:"mode" default:"enforce" oneof:"enforce shadow" change:"cluster"`
@@ -86,7 +86,7 @@ func (p *Plan) MaxPriority() message.Priority {
 // defaults are filled in, and channels are sorted and deduplicated.
 func (p Plan) Normalized() Plan {
 	p.Mode = cmp.Or(p.Mode, PlanModeEnforce)
-	p.HighestPriority = cmp.Or(p.HighestPriority, message.Critical.String())
+	p.HighestPriority = cmp.Or(p.HighestPriority, message.High.String())
 	p.MaxEndpoints = cmp.Or(p.MaxEndpoints, defaultMaxEndpoints)
 	// An empty list becomes nil.
 	p.Channels = slices.Compact(slices.Sorted(slices.Values(p.Channels)))
