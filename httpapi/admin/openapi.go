@@ -9,6 +9,8 @@ import (
 	"strings"
 
 	"go.yaml.in/yaml/v4"
+
+	"forebay/httpapi/problem"
 )
 
 // openAPIBaseYAML holds the parts of the OpenAPI document that cannot be derived from the
@@ -46,7 +48,7 @@ func serveOpenAPI(req *Request) (any, error) {
 }
 
 // buildOpenAPI returns an OpenAPI document, as YAML, that describes the given operations. Paths,
-// summaries and roles come from the operations; request and response bodies come from shapes.yaml.
+// summaries, roles and request headers come from the operations; bodies come from shapes.yaml.
 func buildOpenAPI(operations []Operation) ([]byte, error) {
 	_, document, _ := bytes.Cut(openAPIBaseYAML, []byte("\n\n")) // skip the file's leading comment
 	preamble, rest, _ := bytes.Cut(document, []byte("\nshapes:\n"))
@@ -101,18 +103,44 @@ func describeOperation(op Operation, baseSpec jsonObject) jsonObject {
 	if declaredResponses, ok := baseSpec["responses"].(jsonObject); ok {
 		responses = maps.Clone(declaredResponses)
 	}
-	responses["default"] = jsonObject{"$ref": "#/components/responses/Problem"}
+	for status, response := range responses {
+		responses[status] = withDerivedHeaders(op, response.(jsonObject))
+	}
+	responses["default"] = componentRef("responses", "Problem")
 
 	operationSpec := jsonObject{
 		"summary":  strings.ToUpper(summary[:1]) + summary[1:],
 		"security": security,
 	}
 	maps.Copy(operationSpec, baseSpec)
+	parameters, _ := operationSpec["parameters"].([]any)
 	if op.NeedsConfirmation {
-		parameters, _ := operationSpec["parameters"].([]any)
-		operationSpec["parameters"] = append(parameters,
-			jsonObject{"$ref": "#/components/parameters/Confirm"})
+		parameters = append(parameters, componentRef("parameters", "Confirm"))
 	}
-	operationSpec["responses"] = responses
+	for _, name := range append(op.Headers.Names(), problem.HeaderRequestID) {
+		parameters = append(parameters, componentRef("parameters", name))
+	}
+	operationSpec["parameters"], operationSpec["responses"] = parameters, responses
 	return operationSpec
+}
+
+// withDerivedHeaders returns a copy of response that also has the headers that follow from op's
+// declaration. A reference is returned as it is, because its target lists its own headers.
+func withDerivedHeaders(op Operation, response jsonObject) jsonObject {
+	if response["$ref"] != nil {
+		return response
+	}
+	headers := jsonObject{problem.HeaderRequestID: componentRef("headers", problem.HeaderRequestID)}
+	if op.Headers.CallersOf("Idempotency-Key") != 0 {
+		headers["Idempotent-Replayed"] = componentRef("headers", "Idempotent-Replayed")
+	}
+	declared, _ := response["headers"].(jsonObject)
+	maps.Copy(headers, declared)
+	response = maps.Clone(response)
+	response["headers"] = headers
+	return response
+}
+
+func componentRef(section, name string) jsonObject {
+	return jsonObject{"$ref": "#/components/" + section + "/" + name}
 }

@@ -1,5 +1,5 @@
 # GET /admin/v1/openapi.yaml serves this file, with `shapes` replaced by `paths`, which openapi.go generates from the operations.
-# `shapes` adds, by route, what the operations do not declare: bodies, responses and headers. Every billing route needs an entry.
+# `shapes` adds, by route, what the operations do not declare: bodies, responses and ETags. Every billing route needs an entry.
 
 openapi: 3.1.0
 info:
@@ -31,20 +31,30 @@ components:
         Accepts that the operation loses or repeats messages. Without this parameter, such a request changes nothing and
         fails with 409 `confirmation_required`. The problem's `detail` then says how many messages are affected.
       schema: {type: boolean}
-    IfMatch: {name: If-Match, in: header, description: The ETag of the version that you want to change., schema: {type: string}}
+    Idempotency-Key: {name: Idempotency-Key, in: header, description: Makes the request safe to retry., schema: {type: string}}
+    X-Request-Id: {name: X-Request-Id, in: header, description: "Your own ID for the request, which appears in the log.", schema: {type: string}}
+    If-Match: {name: If-Match, in: header, description: The ETag of the version that you want to change., schema: {type: string}}
+  headers:
+    ETag: {description: "The object's version, for `If-Match`.", schema: {type: string}}
+    Idempotent-Replayed: {description: The request had already been made with the same `Idempotency-Key`., schema: {enum: ["true"]}}
+    X-Request-Id: {description: "The ID from the request, or a generated one.", schema: {type: string}}
   requestBodies:
     AccountChange: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/AccountChange"}}}}
   responses:
     Account:
       description: The current state of the account.
-      headers: {ETag: {schema: {type: string}}}
+      headers: {ETag: {$ref: "#/components/headers/ETag"}, X-Request-Id: {$ref: "#/components/headers/X-Request-Id"}}
       content: {application/json: {schema: {$ref: "#/components/schemas/Account"}}}
     Plan:
       description: The current state of the plan.
-      headers: {ETag: {schema: {type: string}}}
+      headers: {ETag: {$ref: "#/components/headers/ETag"}, X-Request-Id: {$ref: "#/components/headers/X-Request-Id"}}
       content: {application/json: {schema: {$ref: "#/components/schemas/Plan"}}}
     Problem:
       description: Problem details (RFC 9457), as in the public API. The values of `code` are stable.
+      headers:
+        Retry-After: {description: "With 503, the number of seconds to wait.", schema: {type: string}}
+        WWW-Authenticate: {description: Sent with 401., schema: {type: string}}
+        X-Request-Id: {$ref: "#/components/headers/X-Request-Id"}
       content: {application/problem+json: {schema: {type: object, required: [code, status], properties: {code: {type: string}, status: {type: integer}, detail: {type: string}}}}}
   schemas:
     AccountChange:
@@ -145,39 +155,37 @@ shapes:
     responses:
       "200": {$ref: "#/components/responses/Account"}
   PUT /accounts/:account:
-    parameters: [{$ref: "#/components/parameters/IfMatch"}]
     requestBody: {$ref: "#/components/requestBodies/AccountChange"}
     responses:
       "200": {$ref: "#/components/responses/Account"}
       "201": {$ref: "#/components/responses/Account"}
   PATCH /accounts/:account:
-    parameters: [{$ref: "#/components/parameters/IfMatch"}]
     requestBody: {$ref: "#/components/requestBodies/AccountChange"}
     responses:
       "200": {$ref: "#/components/responses/Account"}
   DELETE /accounts/:account:
     parameters:
-      - $ref: "#/components/parameters/IfMatch"
       - {name: waiting, in: query, description: What to do with the account's unsent messages. Required if there are any., schema: {enum: [cancel, send]}}
     responses:
       "204": {description: The account was deleted.}
   PATCH /accounts/:account/overrides:
     description: The value null clears an override. An account keeps its overrides when it moves to another plan.
-    parameters: [{$ref: "#/components/parameters/IfMatch"}]
     requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/Overrides"}}}}
     responses:
       "200": {$ref: "#/components/responses/Account"}
   DELETE /accounts/:account/overrides:
-    parameters: [{$ref: "#/components/parameters/IfMatch"}]
     responses:
       "200": {$ref: "#/components/responses/Account"}
   GET /accounts/:account/keys:
     responses:
       "200": {description: "The keys, without their secrets.", content: {application/json: {schema: {type: object, properties: {data: {type: array, items: {$ref: "#/components/schemas/Key"}}}}}}}
-  DELETE /accounts/:account/keys/:key: &revokeKey
-    parameters: [{$ref: "#/components/parameters/IfMatch"}]
+  POST /accounts/:account/keys: &createKey
     responses:
-      "200": {description: The revoked key., content: {application/json: {schema: {$ref: "#/components/schemas/Key"}}}}
+      "2XX": {description: "201 with the new key, or 200 without the key's secret for a repeated request.", headers: {ETag: {$ref: "#/components/headers/ETag"}}}
+  POST /keys: *createKey
+  DELETE /accounts/:account/keys/:key: &revokeKey
+    responses:
+      "200": {description: The revoked key., headers: {ETag: {$ref: "#/components/headers/ETag"}}, content: {application/json: {schema: {$ref: "#/components/schemas/Key"}}}}
   DELETE /keys/:key: *revokeKey
   GET /plans:
     responses:
@@ -187,13 +195,11 @@ shapes:
       "200": {$ref: "#/components/responses/Plan"}
   PUT /plans/:plan:
     description: The change stays in effect until the plan is changed again, through this route or in a configuration file. A restart does not revert it.
-    parameters: [{$ref: "#/components/parameters/IfMatch"}]
     requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/Plan"}}}}
     responses:
       "200": {$ref: "#/components/responses/Plan"}
   DELETE /plans/:plan:
     description: Fails with 409 `in_use` while any account is on the plan. A restart does not restore the plan, even if a configuration file still defines it.
-    parameters: [{$ref: "#/components/parameters/IfMatch"}]
     responses:
       "204": {description: The plan was deleted.}
   GET /operations:
