@@ -59,6 +59,9 @@ func (c keepAliveConn) send(t *testing.T, request string) int {
 		return 0
 	}
 	_, _ = io.Copy(io.Discard, resp.Body)
+	if resp.StatusCode >= 200 && resp.Header.Get("X-Request-Id") == "" {
+		t.Errorf("the %d response has no X-Request-Id", resp.StatusCode)
+	}
 	return resp.StatusCode
 }
 

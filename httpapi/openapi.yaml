@@ -126,6 +126,11 @@ paths:
       responses:
         "200":
           description: One page of messages.
+          headers: &loadHeaders
+            Forebay-Pressure: {$ref: "#/components/headers/Pressure"}
+            RateLimit: {$ref: "#/components/headers/RateLimit"}
+            RateLimit-Policy: {$ref: "#/components/headers/RateLimitPolicy"}
+            X-Request-Id: {$ref: "#/components/headers/RequestId"}
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Page"}
@@ -183,6 +188,7 @@ paths:
         "200":
           description: One result for each submitted message, in the order of the request.
           headers:
+            Forebay-Pressure: {$ref: "#/components/headers/Pressure"}
             Preference-Applied: {schema: {type: string, enum: [respond-async]}}
             RateLimit: {$ref: "#/components/headers/RateLimit"}
             RateLimit-Policy: {$ref: "#/components/headers/RateLimitPolicy"}
@@ -213,9 +219,14 @@ paths:
       responses:
         "200":
           description: The message.
+          headers: &limitHeaders
+            RateLimit: {$ref: "#/components/headers/RateLimit"}
+            RateLimit-Policy: {$ref: "#/components/headers/RateLimitPolicy"}
+            X-Request-Id: {$ref: "#/components/headers/RequestId"}
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Message"}
+        "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
         "404": {$ref: "#/components/responses/Problem"}
@@ -244,6 +255,7 @@ paths:
           description: |
             At least one matching message is canceled. The list includes messages that were canceled earlier. If the API
             key lacks the `read` scope, each message contains only its required fields.
+          headers: *limitHeaders
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Canceled"}
@@ -280,9 +292,11 @@ paths:
           description: |
             The canceled message. If the API key lacks the `read` scope, the message contains only its required fields
             and `maybe_sent`.
+          headers: *limitHeaders
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Message"}
+        "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
         "404": {$ref: "#/components/responses/Problem"}
@@ -346,7 +360,17 @@ paths:
         "404": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
         "408": {$ref: "#/components/responses/Problem"}
-        "409": {$ref: "#/components/responses/Problem"}
+        "409":
+          description: The message cannot be resent, or a request with the same `Idempotency-Key` is in progress.
+          headers:
+            Retry-After: {description: Sent only if the same request can succeed later., schema: {type: string}}
+            Forebay-Pressure: {$ref: "#/components/headers/Pressure"}
+            RateLimit: {$ref: "#/components/headers/RateLimit"}
+            RateLimit-Policy: {$ref: "#/components/headers/RateLimitPolicy"}
+            X-Request-Id: {$ref: "#/components/headers/RequestId"}
+          content:
+            application/problem+json:
+              schema: {$ref: "#/components/schemas/Problem"}
         "413": {$ref: "#/components/responses/Problem"}
         "415": {$ref: "#/components/responses/Problem"}
         "422": {$ref: "#/components/responses/Problem"}
@@ -375,9 +399,11 @@ paths:
       responses:
         "200":
           description: A stream of server-sent events that stays open indefinitely.
+          headers: *loadHeaders
           content:
             text/event-stream:
               schema: {type: string}
+        "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
@@ -400,6 +426,12 @@ paths:
       responses:
         "200":
           description: The message counts.
+          headers: &csvHeaders
+            Content-Disposition: {$ref: "#/components/headers/ContentDisposition"}
+            Forebay-Pressure: {$ref: "#/components/headers/Pressure"}
+            RateLimit: {$ref: "#/components/headers/RateLimit"}
+            RateLimit-Policy: {$ref: "#/components/headers/RateLimitPolicy"}
+            X-Request-Id: {$ref: "#/components/headers/RequestId"}
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Usage"}
@@ -433,9 +465,11 @@ paths:
       responses:
         "200":
           description: The endpoints.
+          headers: *limitHeaders
           content:
             application/json:
               schema: {$ref: "#/components/schemas/EndpointList"}
+        "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
@@ -463,7 +497,12 @@ paths:
       responses:
         "201":
           description: The new endpoint.
-          headers: {Idempotent-Replayed: {$ref: "#/components/headers/IdempotentReplayed"}}
+          headers:
+            Location: {$ref: "#/components/headers/EndpointLocation"}
+            Idempotent-Replayed: {$ref: "#/components/headers/IdempotentReplayed"}
+            RateLimit: {$ref: "#/components/headers/RateLimit"}
+            RateLimit-Policy: {$ref: "#/components/headers/RateLimitPolicy"}
+            X-Request-Id: {$ref: "#/components/headers/RequestId"}
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Endpoint"}
@@ -492,9 +531,11 @@ paths:
       responses:
         "200":
           description: The endpoint.
+          headers: *limitHeaders
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Endpoint"}
+        "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
         "404": {$ref: "#/components/responses/Problem"}
@@ -522,7 +563,11 @@ paths:
       responses:
         "200":
           description: The updated endpoint.
-          headers: {Idempotent-Replayed: {$ref: "#/components/headers/IdempotentReplayed"}}
+          headers: &changeHeaders
+            Idempotent-Replayed: {$ref: "#/components/headers/IdempotentReplayed"}
+            RateLimit: {$ref: "#/components/headers/RateLimit"}
+            RateLimit-Policy: {$ref: "#/components/headers/RateLimitPolicy"}
+            X-Request-Id: {$ref: "#/components/headers/RequestId"}
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Endpoint"}
@@ -550,7 +595,7 @@ paths:
       responses:
         "204":
           description: The endpoint was deleted.
-          headers: {Idempotent-Replayed: {$ref: "#/components/headers/IdempotentReplayed"}}
+          headers: *changeHeaders
         "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
@@ -577,9 +622,11 @@ paths:
       responses:
         "200":
           description: The signing secret.
+          headers: *limitHeaders
           content:
             application/json:
               schema: {$ref: "#/components/schemas/EndpointSecret"}
+        "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
         "404": {$ref: "#/components/responses/Problem"}
@@ -604,7 +651,7 @@ paths:
       responses:
         "200":
           description: The new signing secret.
-          headers: {Idempotent-Replayed: {$ref: "#/components/headers/IdempotentReplayed"}}
+          headers: *changeHeaders
           content:
             application/json:
               schema: {$ref: "#/components/schemas/EndpointSecret"}
@@ -635,6 +682,7 @@ paths:
         delivered to the endpoint, or that is waiting to be sent, whether as the original or as a resend. If all resends
         of an event have failed, the event is resent once more.
       parameters:
+        - $ref: "#/components/parameters/TraceParent"
         - $ref: "#/components/parameters/RequestId"
       requestBody:
         required: true
@@ -646,6 +694,7 @@ paths:
           description: |
             The number of resent messages. If `has_more` is true, the request stopped early, for example because the
             account reached a limit of its plan. Repeat the request with the cursor, even if `resent` is 0.
+          headers: *loadHeaders
           content:
             application/json:
               schema: {$ref: "#/components/schemas/BulkResendResult"}
@@ -678,7 +727,7 @@ paths:
       responses:
         "200":
           description: The updated endpoint.
-          headers: {Idempotent-Replayed: {$ref: "#/components/headers/IdempotentReplayed"}}
+          headers: *changeHeaders
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Endpoint"}
@@ -708,7 +757,7 @@ paths:
       responses:
         "200":
           description: The updated endpoint.
-          headers: {Idempotent-Replayed: {$ref: "#/components/headers/IdempotentReplayed"}}
+          headers: *changeHeaders
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Endpoint"}
@@ -744,6 +793,7 @@ paths:
         The `webhook-id` header of a test event starts with `test_`, and that of a real event never does. The signature
         covers this header. A test event also has the unsigned header `forebay-test-event: true`.
       parameters:
+        - $ref: "#/components/parameters/TraceParent"
         - $ref: "#/components/parameters/RequestId"
       requestBody:
         required: false
@@ -753,6 +803,7 @@ paths:
       responses:
         "200":
           description: The result of the test.
+          headers: *loadHeaders
           content:
             application/json:
               schema: {$ref: "#/components/schemas/EndpointTest"}
@@ -782,9 +833,11 @@ paths:
       responses:
         "200":
           description: The message and its request body.
+          headers: *limitHeaders
           content:
             application/json:
               schema: {$ref: "#/components/schemas/EndpointDelivery"}
+        "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
         "404": {$ref: "#/components/responses/Problem"}
@@ -806,9 +859,11 @@ paths:
       responses:
         "200":
           description: The event types.
+          headers: *limitHeaders
           content:
             application/json:
               schema: {$ref: "#/components/schemas/EventTypeList"}
+        "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
@@ -844,6 +899,7 @@ paths:
       responses:
         "200":
           description: The portal link.
+          headers: *limitHeaders
           content:
             application/json:
               schema: {$ref: "#/components/schemas/PortalLink"}
@@ -859,6 +915,7 @@ paths:
         "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/suppressions:
+    parameters: [{$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
     get:
       tags: [account]
       operationId: listSuppressions
@@ -876,6 +933,7 @@ paths:
       responses:
         "200":
           description: One page of the suppression list, sorted by address.
+          headers: *csvHeaders
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Suppressions"}
@@ -907,7 +965,9 @@ paths:
         required: true
         content: {text/csv: {schema: {type: string}}}
       responses:
-        "204": {description: The addresses are on the suppression list.}
+        "204":
+          description: The addresses are on the suppression list.
+          headers: *limitHeaders
         "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
@@ -921,6 +981,8 @@ paths:
 
   /v1/suppressions/{address}:
     parameters:
+      - $ref: "#/components/parameters/Account"
+      - $ref: "#/components/parameters/Plan"
       - {name: address, in: path, required: true, description: "An email address, a phone number with a leading +, or a recipient ID (such as a chat ID) of one of the account's `http` providers. Letter case is ignored.", schema: {type: string}}
       - $ref: "#/components/parameters/RequestId"
     put:
@@ -941,7 +1003,9 @@ paths:
               properties:
                 reason: {$ref: "#/components/schemas/Reason"}
       responses:
-        "204": {description: The address is on the suppression list.}
+        "204":
+          description: The address is on the suppression list.
+          headers: *limitHeaders
         "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
@@ -957,7 +1021,10 @@ paths:
       security: [{key: [send]}]
       summary: Remove an address from the suppression list
       responses:
-        "204": {description: "The address was removed, or was not on the suppression list."}
+        "204":
+          description: "The address was removed, or was not on the suppression list."
+          headers: *limitHeaders
+        "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
         "429": {$ref: "#/components/responses/RateLimited"}
@@ -980,6 +1047,7 @@ paths:
       responses:
         "201":
           description: The API key with its new secret. The secret cannot be retrieved again.
+          headers: *limitHeaders
           content:
             application/json:
               schema:
@@ -988,6 +1056,7 @@ paths:
                 required: [key]
                 properties:
                   key: {type: string}
+        "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
         "406": {$ref: "#/components/responses/Problem"}
@@ -998,6 +1067,7 @@ paths:
         "507": {$ref: "#/components/responses/Problem"}
 
   /hooks/whatsapp:
+    parameters: [{$ref: "#/components/parameters/RequestId"}]
     get:
       tags: [server]
       operationId: checkHook
@@ -1010,6 +1080,8 @@ paths:
       responses:
         "200":
           description: The value of `hub.challenge`.
+          headers: &requestIdHeader
+            X-Request-Id: {$ref: "#/components/headers/RequestId"}
           content:
             text/plain:
               schema: {type: string}
@@ -1034,6 +1106,7 @@ paths:
       responses:
         "200":
           description: The updates were accepted.
+          headers: *requestIdHeader
           content:
             text/plain:
               schema: {type: string}
@@ -1044,6 +1117,7 @@ paths:
         "413": {$ref: "#/components/responses/Problem"}
 
   /hooks/email:
+    parameters: [{$ref: "#/components/parameters/RequestId"}]
     post:
       tags: [server]
       operationId: receiveMail
@@ -1058,6 +1132,7 @@ paths:
         that cannot be read also gets 200, and is counted and logged.
       security: []
       parameters:
+        - {name: X-Amz-Sns-Message-Type, in: header, description: Marks a request from Amazon SNS., schema: {type: string}}
         - {name: Authorization, in: header, schema: {type: string}}
       requestBody:
         required: true
@@ -1066,6 +1141,7 @@ paths:
       responses:
         "200":
           description: The request was accepted.
+          headers: *requestIdHeader
           content:
             text/plain:
               schema: {type: string}
@@ -1076,6 +1152,7 @@ paths:
 
   /unsubscribe/{token}:
     parameters:
+      - $ref: "#/components/parameters/RequestId"
       - {name: token, in: path, required: true, schema: {type: string}}
     get:
       tags: [server]
@@ -1084,7 +1161,10 @@ paths:
       description: The page contains a confirmation button. Opening the page does not unsubscribe the recipient.
       security: []
       responses:
-        "200": {description: The unsubscribe page., content: {text/html: {schema: {type: string}}}}
+        "200":
+          description: The unsubscribe page.
+          headers: *requestIdHeader
+          content: {text/html: {schema: {type: string}}}
         "404": {$ref: "#/components/responses/Problem"}
         "503": {$ref: "#/components/responses/RetryLater"}
     post:
@@ -1093,7 +1173,10 @@ paths:
       summary: Add the recipient to the account's suppression list (RFC 8058)
       security: []
       responses:
-        "200": {description: The recipient is on the suppression list., content: {text/html: {schema: {type: string}}}}
+        "200":
+          description: The recipient is on the suppression list.
+          headers: *requestIdHeader
+          content: {text/html: {schema: {type: string}}}
         "404": {$ref: "#/components/responses/Problem"}
         "503": {$ref: "#/components/responses/RetryLater"}
 
@@ -1109,9 +1192,11 @@ paths:
       responses:
         "200":
           description: The limits and the remaining quota, according to this node.
+          headers: *requestIdHeader
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Limits"}
+        "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
         "429": {$ref: "#/components/responses/RateLimited"}
@@ -1119,6 +1204,7 @@ paths:
         "503": {$ref: "#/components/responses/RetryLater"}
 
   /openapi.yaml:
+    parameters: [{$ref: "#/components/parameters/RequestId"}]
     get:
       tags: [server]
       operationId: openAPI
@@ -1127,9 +1213,11 @@ paths:
       responses:
         "200":
           description: This OpenAPI document.
+          headers: *requestIdHeader
           content: {application/yaml: {schema: {type: string}}}
 
   /portal/{file}:
+    parameters: [{$ref: "#/components/parameters/RequestId"}]
     get:
       tags: [server]
       operationId: portalPage
@@ -1141,11 +1229,14 @@ paths:
       parameters:
         - {name: file, in: path, required: true, schema: {type: string}}
       responses:
-        "200": {description: The file.}
+        "200":
+          description: The file.
+          headers: *requestIdHeader
         "304": {description: The browser's cached copy is still current.}
         "404": {description: The file was not found.}
 
   /problems/{code}:
+    parameters: [{$ref: "#/components/parameters/RequestId"}]
     get:
       tags: [server]
       operationId: problemPage
@@ -1156,10 +1247,12 @@ paths:
       responses:
         "200":
           description: A short text that explains the problem and how to resolve it.
+          headers: *requestIdHeader
           content: {text/plain: {schema: {type: string}}}
         "404": {$ref: "#/components/responses/Problem"}
 
   /healthz:
+    parameters: [{$ref: "#/components/parameters/RequestId"}]
     get:
       tags: [server]
       operationId: healthz
@@ -1168,9 +1261,11 @@ paths:
       responses:
         "200":
           description: The process is serving requests.
+          headers: *requestIdHeader
           content: {text/plain: {schema: {type: string}}}
 
   /readyz:
+    parameters: [{$ref: "#/components/parameters/RequestId"}]
     get:
       tags: [server]
       operationId: readyz
@@ -1180,6 +1275,7 @@ paths:
         "200":
           description: |
             The node is ready or degraded. A node accepts submissions even if the database or a channel is down.
+          headers: *requestIdHeader
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Readiness"}
@@ -1189,6 +1285,7 @@ paths:
             shutting down and will soon reject them; or only this node has lost its database connection, so clients
             should use the other nodes.
           headers:
+            X-Request-Id: {$ref: "#/components/headers/RequestId"}
             Retry-After: {$ref: "#/components/headers/RetryAfter"}
           content:
             application/json:
@@ -1321,10 +1418,10 @@ components:
       name: Idempotency-Key
       in: header
       description: |
-        Makes the request safe to retry. For 24 hours by default, a request with the same key and the same payload
-        returns the original response and does not count toward the plan. Rejected requests are not recorded under the
-        key. A retry may have a different `ttl_seconds`; the message keeps its original expiry time. The key must
-        consist of printable ASCII characters. Surrounding quotation marks are ignored.
+        Makes the request safe to retry. For `buffer.idempotency_ttl` (default: 24 hours), a request with the same key
+        and the same payload returns the original response and does not count toward the plan. Rejected requests are not
+        recorded under the key. A retry may have a different `ttl_seconds`; the message keeps its original expiry time.
+        The key must consist of printable ASCII characters. Surrounding quotation marks are ignored.
       schema: {type: string, minLength: 1, maxLength: 513}
     EndpointIdempotencyKey:
       name: Idempotency-Key
@@ -1365,6 +1462,12 @@ components:
       description: The URL of the message.
       required: true
       schema: {type: string, pattern: "^/v1/messages/[0-9a-f-]{36}$"}
+    EndpointLocation:
+      description: The URL of the endpoint in this API.
+      schema: {type: string, pattern: "^/v1/endpoints/"}
+    ContentDisposition:
+      description: The file name of a CSV response.
+      schema: {type: string}
     PreferenceApplied:
       schema: {type: string, pattern: "^wait=[0-9]+$"}
     Replicas:
@@ -1397,6 +1500,11 @@ components:
   responses:
     Problem:
       description: The request was rejected. Retrying the same request will not succeed.
+      headers:
+        Forebay-Pressure: {$ref: "#/components/headers/Pressure"}
+        RateLimit: {$ref: "#/components/headers/RateLimit"}
+        RateLimit-Policy: {$ref: "#/components/headers/RateLimitPolicy"}
+        X-Request-Id: {$ref: "#/components/headers/RequestId"}
       content:
         application/problem+json:
           schema: {$ref: "#/components/schemas/Problem"}
@@ -1404,6 +1512,7 @@ components:
       description: The API key is missing, unknown or revoked.
       headers:
         WWW-Authenticate: {required: true, schema: {type: string, enum: [Bearer]}}
+        X-Request-Id: {$ref: "#/components/headers/RequestId"}
       content:
         application/problem+json:
           schema: {$ref: "#/components/schemas/Problem"}
@@ -1425,6 +1534,8 @@ components:
         Retry-After: {$ref: "#/components/headers/RetryAfter"}
         RateLimit: {$ref: "#/components/headers/RateLimit"}
         RateLimit-Policy: {$ref: "#/components/headers/RateLimitPolicy"}
+        Forebay-Pressure: {$ref: "#/components/headers/Pressure"}
+        X-Request-Id: {$ref: "#/components/headers/RequestId"}
       content:
         application/problem+json:
           schema: {$ref: "#/components/schemas/Problem"}
@@ -1433,6 +1544,9 @@ components:
       headers:
         Forebay-Pressure: {$ref: "#/components/headers/Pressure"}
         Retry-After: {$ref: "#/components/headers/RetryAfter"}
+        RateLimit: {$ref: "#/components/headers/RateLimit"}
+        RateLimit-Policy: {$ref: "#/components/headers/RateLimitPolicy"}
+        X-Request-Id: {$ref: "#/components/headers/RequestId"}
       content:
         application/problem+json:
           schema: {$ref: "#/components/schemas/Problem"}
@@ -1777,7 +1891,7 @@ components:
           description: |
             `email` only. Enables one-click unsubscribe (RFC 8058). When the recipient unsubscribes, the address is
             added to the account's suppression list. The email must have exactly one recipient.
-        priority: {anyOf: [{$ref: "#/components/schemas/Priority"}, {type: "null"}], description: "Defaults to `normal`. If the plan does not allow the priority, the response is 403."}
+        priority: {anyOf: [{$ref: "#/components/schemas/Priority"}, {type: "null"}], description: "Defaults to `normal`, or to `low` if the plan allows nothing higher. If the plan does not allow the priority, the response is 403."}
         send_at:
           type: [string, "null"]
           format: date-time
@@ -1790,8 +1904,8 @@ components:
           maximum: 2592000
           description: |
             The message expires this many seconds after it was submitted, or after `send_at` if that is set. The message
-            is retried until it expires. Defaults to 24 hours, or 72 hours for webhooks, unless the operator has
-            configured other defaults.
+            is retried until it expires. Without this field, the server uses its setting `delivery.default_ttl`
+            (default: 24 hours) or, for webhooks, `channels.webhook.default_ttl` (default: 72 hours).
         idempotency_key:
           type: [string, "null"]
           pattern: '^[ -~]{1,255}$'

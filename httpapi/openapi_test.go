@@ -146,6 +146,9 @@ func checkMatchesOpenAPI(t *testing.T, doc *openapi3.T, api *API, r *http.Reques
 			t.Errorf("request does not match openapi.yaml: %v", err)
 		}
 	}
+	if response := item.GetOperation(method).Responses.Status(rec.Code); response != nil {
+		checkHeadersAreDocumented(t, method+" "+path, response.Value, rec)
+	}
 	responseInput := &openapi3filter.ResponseValidationInput{RequestValidationInput: requestInput, Status: rec.Code,
 		Header: canonicalHeaders(rec), Options: requestInput.Options}
 	responseInput.SetBodyBytes(bytes.Clone(rec.Body.Bytes()))

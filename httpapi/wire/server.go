@@ -202,7 +202,9 @@ func (s *Server) serveNetHTTP(w http.ResponseWriter, r *http.Request) {
 		CloseAfterResponse(r.Context())
 		p := &problem.Problem{Code: problem.Overloaded, RetryAfter: time.Second,
 			Detail: "The server has reached its connection limit. Try again later."}
-		p.Write(w, problem.RequestID(r.Header))
+		id := problem.RequestID(r.Header)
+		w.Header().Set(problem.HeaderRequestID, id)
+		p.Write(w, id)
 		return
 	}
 	writer := &connectionCloseHeaderWriter{ResponseWriter: w, server: s}
