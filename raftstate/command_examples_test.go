@@ -38,7 +38,9 @@ type commandExample struct {
 // variants; see commandVariants.
 var commandExamples = map[string]commandExample{
 	"update_account": {mayBeRejectedWhenFull: true, build: func(_ *commandDriver, n int) any {
-		return newAccountCommand(fmt.Sprintf("%064d", n))
+		cmd := newAccountCommand(fmt.Sprintf("%064d", n))
+		cmd.Overrides.Set = account.Overrides{Burst: new(5), MessagesPerDay: new(5)}
+		return cmd
 	}},
 	"delete_account": {operatorOnly: true, build: func(d *commandDriver, n int) any {
 		id := fmt.Sprintf("%064d", n)

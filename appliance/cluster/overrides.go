@@ -60,6 +60,6 @@ func (a Admin) patchOverrides(req *admin.Request, body map[string]any) (any, err
 }
 
 func (a Admin) changeOverrides(req *admin.Request, changes account.OverrideChanges) (any, error) {
-	cmd := account.UpdateAccount{ID: req.Account, Overrides: &changes, IfVersion: req.IfMatch()}
+	cmd := account.UpdateAccount{ID: req.Account, Overrides: changes, IfVersion: req.IfMatch()}
 	return a.applyAccountUpdate(req, cmd)
 }

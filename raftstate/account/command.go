@@ -27,8 +27,8 @@ type (
 		// KeepPlanProviders forbids moving an existing account to a plan whose providers differ
 		// from those of the account's current plan.
 		KeepPlanProviders bool `json:"keep_providers,omitzero"`
-		// Overrides, if not nil, changes the account's overrides.
-		Overrides *OverrideChanges `json:"overrides,omitzero"`
+		// Overrides changes the account's overrides. The zero value changes nothing.
+		Overrides OverrideChanges `json:"overrides,omitzero"`
 
 		By Actor     `json:"by,omitzero"` // becomes CreatedBy if the account is created
 		At time.Time `json:"at"`
@@ -106,7 +106,7 @@ func (c UpdateAccount) Validate() error {
 	if c.AllowedFrom != nil {
 		errs.checkText("allowed_from", *c.AllowedFrom, maxAllowedFromLength)
 	}
-	if c.Overrides != nil && !c.Overrides.isValid() {
+	if !c.Overrides.isValid() {
 		errs.add("overrides", "requests_per_minute, burst and concurrent must be at least 1")
 	}
 	if c.TimeZone != nil {

@@ -24,7 +24,7 @@ func TestEachOverrideReplacesOnlyItsOwnLimit(t *testing.T) {
 			{OverrideChanges{}, raised, 2},
 			{OverrideChanges{Clear: []string{name}}, base, 3},
 		} {
-			a := s.UpdateAccount(UpdateAccount{ID: "acme", Overrides: &step.changes}).Account
+			a := s.UpdateAccount(UpdateAccount{ID: "acme", Overrides: step.changes}).Account
 			got := *s.EffectivePlan(&a)
 			if !reflect.DeepEqual(got, step.want) || a.Version != step.wantVersion {
 				t.Errorf("%s, step %d: got %+v at version %d", name, i, got, a.Version)
@@ -39,7 +39,7 @@ func TestEachOverrideReplacesOnlyItsOwnLimit(t *testing.T) {
 // The limiter divides by the rate.
 func TestOverrideWithRateOfZeroIsInvalid(t *testing.T) {
 	changes := OverrideChanges{Set: Overrides{RequestsPerMinute: new(0)}}
-	if (UpdateAccount{ID: "acme", Overrides: &changes}).Validate() == nil {
+	if (UpdateAccount{ID: "acme", Overrides: changes}).Validate() == nil {
 		t.Error("the command is valid")
 	}
 }

@@ -201,9 +201,7 @@ func (s *State) UpdateAccount(c UpdateAccount) Result {
 	setIfNotNil(&r.Suspended, c.Suspended)
 	setIfNotNil(&r.ProviderNames, c.Providers)
 	setIfNotNil(&r.AllowedFrom, c.AllowedFrom)
-	if c.Overrides != nil {
-		r.Overrides = c.Overrides.applyTo(r.Overrides)
-	}
+	r.Overrides = c.Overrides.applyTo(r.Overrides)
 	if oldAccount.Suspended && !r.Suspended {
 		r.UnsuspendCount++
 	}

@@ -258,7 +258,8 @@ func randomCommands() *rapid.Generator[testCommand] {
 				UpdateAccount{owners.Draw(t, "id"), FieldChanges{optionalGenerator(plans).Draw(t, "plan"), optionalGenerator(names).Draw(t, "name"),
 					optionalGenerator(urls).Draw(t, "url"), optionalGenerator(rapid.SampledFrom([]string{"", "Europe/Berlin"})).Draw(t, "zone"),
 					optionalGenerator(rapid.Bool()).Draw(t, "suspended"), optionalGenerator(names).Draw(t, "providers"), nil}, "",
-					rapid.SampledFrom([]secret.Text{"", "whsec_first"}).Draw(t, "secret"), false, nil, "", timestamps.Draw(t, "at")})
+					rapid.SampledFrom([]secret.Text{"", "whsec_first"}).Draw(t, "secret"), false,
+					OverrideChanges{}, "", timestamps.Draw(t, "at")})
 		}),
 		rapid.Custom(func(t *rapid.T) testCommand {
 			return newTestCommand((*State).DeleteAccount, DeleteAccount{ID: owners.Draw(t, "id")})
