@@ -9,6 +9,8 @@ import (
 	"strconv"
 	"sync"
 	"time"
+
+	"forebay/wal/message"
 )
 
 // AcceptanceLog records when the nodes accepted the messages of one account, so that a test can
@@ -37,7 +39,7 @@ func (l *AcceptanceLog) Submit(t APITarget, node int) SubmitResult {
 	ref := "message-" + strconv.Itoa(l.sentCount)
 	l.mu.Unlock()
 	sentAt := time.Now()
-	result := postSubmission(t, Submission{ClientRef: ref, Body: ref})
+	result := postSubmission(t, Submission{Priority: message.High, ClientRef: ref, Body: ref})
 	respondedAt := time.Now()
 	result.Latency = respondedAt.Sub(sentAt)
 	l.mu.Lock()
