@@ -246,7 +246,7 @@ type AlertEventType string
 
 // Attachment An email attachment. Set either `content` or `url`.
 type Attachment struct {
-	// Content The file's content in base64. The content counts toward the request size, which is usually limited to 512 KiB. Use `url` for larger files.
+	// Content The file's content in base64. The content counts toward the request size, which is usually limited to 960 KiB, enough for about 700 KiB of files. Use `url` for larger files.
 	Content []byte `json:"content,omitempty,omitzero"`
 
 	// ContentID An ID with which `html` can embed the file, as in `<img src="cid:…">`.
@@ -1112,7 +1112,7 @@ type Submission struct {
 	// `body` instead, which is sent as `text/plain` unless it contains a JSON object or array.
 	Payload any `json:"payload,omitempty,omitzero"`
 
-	// Priority Defaults to `normal`. If the plan does not allow the priority, the response is 403.
+	// Priority Defaults to `normal`, or to `low` if the plan allows nothing higher. If the plan does not allow the priority, the response is 403.
 	Priority Priority `json:"priority,omitzero"`
 
 	// Provider `email`, `whatsapp` and `http` only. The name of one of the account's providers. Defaults to the account's first provider for the channel.
@@ -1148,8 +1148,8 @@ type Submission struct {
 	To Recipients `json:"to,omitzero"`
 
 	// TTLSeconds The message expires this many seconds after it was submitted, or after `send_at` if that is set. The message
-	// is retried until it expires. Defaults to 24 hours, or 72 hours for webhooks, unless the operator has
-	// configured other defaults.
+	// is retried until it expires. Without this field, the server uses its setting `delivery.default_ttl`
+	// (default: 24 hours) or, for webhooks, `channels.webhook.default_ttl` (default: 72 hours).
 	TTLSeconds int `json:"ttl_seconds,omitzero"`
 
 	// Type `webhook` only. The event type, such as `invoice.paid`. Receivers get the type in the `forebay-event-type`
@@ -1257,7 +1257,9 @@ type UsageCount struct {
 type ListMessagesParams struct {
 	Status  Status  `form:"status,omitempty" json:"status,omitempty,omitzero"`
 	Channel Channel `form:"channel,omitempty" json:"channel,omitempty,omitzero"`
-	To      string  `form:"to,omitempty" json:"to,omitempty,omitzero"`
+
+	// To A recipient. An email matches by its first recipient and by every address in its `to`.
+	To string `form:"to,omitempty" json:"to,omitempty,omitzero"`
 
 	// Endpoint An endpoint ID. Lists the messages to that endpoint with their statuses.
 	Endpoint  string `form:"endpoint,omitempty" json:"endpoint,omitempty,omitzero"`

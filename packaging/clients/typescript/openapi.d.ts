@@ -836,7 +836,25 @@ export interface paths {
     "/v1/suppressions": {
         parameters: {
             query?: never;
-            header?: never;
+            header?: {
+                /**
+                 * @description The account on whose behalf the request is made. This header is required with a platform key and is not allowed
+                 *     with other keys. An account name has 1 to 64 characters (a-z, 0-9, `.`, `_` and `-`) and starts with a letter or
+                 *     digit. If the key has no access to the account, the response is 403.
+                 */
+                "Forebay-Account"?: components["parameters"]["Account"];
+                /**
+                 * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
+                 *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
+                 *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
+                 *     when the plan is unchanged.
+                 *
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
+                 */
+                "Forebay-Plan"?: components["parameters"]["Plan"];
+            };
             path?: never;
             cookie?: never;
         };
@@ -868,6 +886,23 @@ export interface paths {
         parameters: {
             query?: never;
             header?: {
+                /**
+                 * @description The account on whose behalf the request is made. This header is required with a platform key and is not allowed
+                 *     with other keys. An account name has 1 to 64 characters (a-z, 0-9, `.`, `_` and `-`) and starts with a letter or
+                 *     digit. If the key has no access to the account, the response is 403.
+                 */
+                "Forebay-Account"?: components["parameters"]["Account"];
+                /**
+                 * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
+                 *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
+                 *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
+                 *     when the plan is unchanged.
+                 *
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
+                 */
+                "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
                  * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
                  *     omit the header, Forebay generates an ID.
@@ -938,7 +973,13 @@ export interface paths {
     "/hooks/whatsapp": {
         parameters: {
             query?: never;
-            header?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
             path?: never;
             cookie?: never;
         };
@@ -960,7 +1001,13 @@ export interface paths {
     "/hooks/email": {
         parameters: {
             query?: never;
-            header?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
             path?: never;
             cookie?: never;
         };
@@ -986,7 +1033,13 @@ export interface paths {
     "/unsubscribe/{token}": {
         parameters: {
             query?: never;
-            header?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
             path: {
                 token: string;
             };
@@ -1044,7 +1097,13 @@ export interface paths {
     "/openapi.yaml": {
         parameters: {
             query?: never;
-            header?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
             path?: never;
             cookie?: never;
         };
@@ -1061,7 +1120,13 @@ export interface paths {
     "/portal/{file}": {
         parameters: {
             query?: never;
-            header?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
             path?: never;
             cookie?: never;
         };
@@ -1082,7 +1147,13 @@ export interface paths {
     "/problems/{code}": {
         parameters: {
             query?: never;
-            header?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
             path?: never;
             cookie?: never;
         };
@@ -1099,7 +1170,13 @@ export interface paths {
     "/healthz": {
         parameters: {
             query?: never;
-            header?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
             path?: never;
             cookie?: never;
         };
@@ -1116,7 +1193,13 @@ export interface paths {
     "/readyz": {
         parameters: {
             query?: never;
-            header?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
             path?: never;
             cookie?: never;
         };
@@ -1629,7 +1712,7 @@ export interface components {
              *     added to the account's suppression list. The email must have exactly one recipient.
              */
             unsubscribe?: boolean | null;
-            /** @description Defaults to `normal`. If the plan does not allow the priority, the response is 403. */
+            /** @description Defaults to `normal`, or to `low` if the plan allows nothing higher. If the plan does not allow the priority, the response is 403. */
             priority?: components["schemas"]["Priority"] | null;
             /**
              * Format: date-time
@@ -1639,8 +1722,8 @@ export interface components {
             send_at?: string | null;
             /**
              * @description The message expires this many seconds after it was submitted, or after `send_at` if that is set. The message
-             *     is retried until it expires. Defaults to 24 hours, or 72 hours for webhooks, unless the operator has
-             *     configured other defaults.
+             *     is retried until it expires. Without this field, the server uses its setting `delivery.default_ttl`
+             *     (default: 24 hours) or, for webhooks, `channels.webhook.default_ttl` (default: 72 hours).
              */
             ttl_seconds?: number | null;
             /**
@@ -1708,7 +1791,7 @@ export interface components {
             filename: string;
             /** @description The media type, for example application/pdf. By default, the type is derived from the filename. */
             content_type?: string;
-            /** @description The file's content in base64. The content counts toward the request size, which is usually limited to 512 KiB. Use `url` for larger files. */
+            /** @description The file's content in base64. The content counts toward the request size, which is usually limited to 960 KiB, enough for about 700 KiB of files. Use `url` for larger files. */
             content?: string;
             /** @description An https URL from which Forebay downloads the file when it sends the email. */
             url?: string;
@@ -2028,6 +2111,10 @@ export interface components {
         /** @description The request was rejected. Retrying the same request will not succeed. */
         Problem: {
             headers: {
+                "Forebay-Pressure": components["headers"]["Pressure"];
+                RateLimit: components["headers"]["RateLimit"];
+                "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                "X-Request-Id": components["headers"]["RequestId"];
                 [name: string]: unknown;
             };
             content: {
@@ -2038,6 +2125,7 @@ export interface components {
         Unauthenticated: {
             headers: {
                 "WWW-Authenticate": "Bearer";
+                "X-Request-Id": components["headers"]["RequestId"];
                 [name: string]: unknown;
             };
             content: {
@@ -2063,6 +2151,8 @@ export interface components {
                 "Retry-After": components["headers"]["RetryAfter"];
                 RateLimit: components["headers"]["RateLimit"];
                 "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                "Forebay-Pressure": components["headers"]["Pressure"];
+                "X-Request-Id": components["headers"]["RequestId"];
                 [name: string]: unknown;
             };
             content: {
@@ -2074,6 +2164,9 @@ export interface components {
             headers: {
                 "Forebay-Pressure": components["headers"]["Pressure"];
                 "Retry-After": components["headers"]["RetryAfter"];
+                RateLimit: components["headers"]["RateLimit"];
+                "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                "X-Request-Id": components["headers"]["RequestId"];
                 [name: string]: unknown;
             };
             content: {
@@ -2102,10 +2195,10 @@ export interface components {
         /** @description The endpoint ID. */
         EndpointID: string;
         /**
-         * @description Makes the request safe to retry. For 24 hours by default, a request with the same key and the same payload
-         *     returns the original response and does not count toward the plan. Rejected requests are not recorded under the
-         *     key. A retry may have a different `ttl_seconds`; the message keeps its original expiry time. The key must
-         *     consist of printable ASCII characters. Surrounding quotation marks are ignored.
+         * @description Makes the request safe to retry. For `buffer.idempotency_ttl` (default: 24 hours), a request with the same key
+         *     and the same payload returns the original response and does not count toward the plan. Rejected requests are not
+         *     recorded under the key. A retry may have a different `ttl_seconds`; the message keeps its original expiry time.
+         *     The key must consist of printable ASCII characters. Surrounding quotation marks are ignored.
          */
         IdempotencyKey: string;
         /**
@@ -2138,6 +2231,10 @@ export interface components {
     headers: {
         /** @description The URL of the message. */
         Location: string;
+        /** @description The URL of the endpoint in this API. */
+        EndpointLocation: string;
+        /** @description The file name of a CSV response. */
+        ContentDisposition: string;
         PreferenceApplied: string;
         /**
          * @description Indicates that the message is stored on only one node, because no other node can currently accept a replica.
@@ -2225,6 +2322,8 @@ export type ParameterPrefer = components['parameters']['Prefer'];
 export type ParameterTraceParent = components['parameters']['TraceParent'];
 export type ParameterRequestId = components['parameters']['RequestId'];
 export type HeaderLocation = components['headers']['Location'];
+export type HeaderEndpointLocation = components['headers']['EndpointLocation'];
+export type HeaderContentDisposition = components['headers']['ContentDisposition'];
 export type HeaderPreferenceApplied = components['headers']['PreferenceApplied'];
 export type HeaderReplicas = components['headers']['Replicas'];
 export type HeaderIdempotentReplayed = components['headers']['IdempotentReplayed'];
@@ -2240,6 +2339,7 @@ export interface operations {
             query?: {
                 status?: components["schemas"]["Status"];
                 channel?: components["schemas"]["Channel"];
+                /** @description A recipient. An email matches by its first recipient and by every address in its `to`. */
                 to?: string;
                 /** @description An endpoint ID. Lists the messages to that endpoint with their statuses. */
                 endpoint?: string;
@@ -2288,6 +2388,10 @@ export interface operations {
             /** @description One page of messages. */
             200: {
                 headers: {
+                    "Forebay-Pressure": components["headers"]["Pressure"];
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -2326,10 +2430,10 @@ export interface operations {
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
-                 * @description Makes the request safe to retry. For 24 hours by default, a request with the same key and the same payload
-                 *     returns the original response and does not count toward the plan. Rejected requests are not recorded under the
-                 *     key. A retry may have a different `ttl_seconds`; the message keeps its original expiry time. The key must
-                 *     consist of printable ASCII characters. Surrounding quotation marks are ignored.
+                 * @description Makes the request safe to retry. For `buffer.idempotency_ttl` (default: 24 hours), a request with the same key
+                 *     and the same payload returns the original response and does not count toward the plan. Rejected requests are not
+                 *     recorded under the key. A retry may have a different `ttl_seconds`; the message keeps its original expiry time.
+                 *     The key must consist of printable ASCII characters. Surrounding quotation marks are ignored.
                  */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
                 /**
@@ -2435,10 +2539,10 @@ export interface operations {
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
-                 * @description Makes the request safe to retry. For 24 hours by default, a request with the same key and the same payload
-                 *     returns the original response and does not count toward the plan. Rejected requests are not recorded under the
-                 *     key. A retry may have a different `ttl_seconds`; the message keeps its original expiry time. The key must
-                 *     consist of printable ASCII characters. Surrounding quotation marks are ignored.
+                 * @description Makes the request safe to retry. For `buffer.idempotency_ttl` (default: 24 hours), a request with the same key
+                 *     and the same payload returns the original response and does not count toward the plan. Rejected requests are not
+                 *     recorded under the key. A retry may have a different `ttl_seconds`; the message keeps its original expiry time.
+                 *     The key must consist of printable ASCII characters. Surrounding quotation marks are ignored.
                  */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
                 /** @description With `respond-async` (RFC 7240), the response starts immediately instead of after the request body has ended. */
@@ -2466,6 +2570,7 @@ export interface operations {
             /** @description One result for each submitted message, in the order of the request. */
             200: {
                 headers: {
+                    "Forebay-Pressure": components["headers"]["Pressure"];
                     "Preference-Applied"?: "respond-async";
                     RateLimit: components["headers"]["RateLimit"];
                     "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
@@ -2524,12 +2629,16 @@ export interface operations {
             /** @description The message. */
             200: {
                 headers: {
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
                     "application/json": components["schemas"]["Message"];
                 };
             };
+            400: components["responses"]["Problem"];
             401: components["responses"]["Unauthenticated"];
             403: components["responses"]["Problem"];
             404: components["responses"]["Problem"];
@@ -2579,6 +2688,9 @@ export interface operations {
              */
             200: {
                 headers: {
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -2637,12 +2749,16 @@ export interface operations {
              */
             200: {
                 headers: {
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
                     "application/json": components["schemas"]["Message"];
                 };
             };
+            400: components["responses"]["Problem"];
             401: components["responses"]["Unauthenticated"];
             403: components["responses"]["Problem"];
             404: components["responses"]["Problem"];
@@ -2675,10 +2791,10 @@ export interface operations {
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
-                 * @description Makes the request safe to retry. For 24 hours by default, a request with the same key and the same payload
-                 *     returns the original response and does not count toward the plan. Rejected requests are not recorded under the
-                 *     key. A retry may have a different `ttl_seconds`; the message keeps its original expiry time. The key must
-                 *     consist of printable ASCII characters. Surrounding quotation marks are ignored.
+                 * @description Makes the request safe to retry. For `buffer.idempotency_ttl` (default: 24 hours), a request with the same key
+                 *     and the same payload returns the original response and does not count toward the plan. Rejected requests are not
+                 *     recorded under the key. A retry may have a different `ttl_seconds`; the message keeps its original expiry time.
+                 *     The key must consist of printable ASCII characters. Surrounding quotation marks are ignored.
                  */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
                 /**
@@ -2748,7 +2864,21 @@ export interface operations {
             404: components["responses"]["Problem"];
             406: components["responses"]["Problem"];
             408: components["responses"]["Problem"];
-            409: components["responses"]["Problem"];
+            /** @description The message cannot be resent, or a request with the same `Idempotency-Key` is in progress. */
+            409: {
+                headers: {
+                    /** @description Sent only if the same request can succeed later. */
+                    "Retry-After"?: string;
+                    "Forebay-Pressure": components["headers"]["Pressure"];
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             413: components["responses"]["Problem"];
             415: components["responses"]["Problem"];
             422: components["responses"]["Problem"];
@@ -2793,12 +2923,17 @@ export interface operations {
             /** @description A stream of server-sent events that stays open indefinitely. */
             200: {
                 headers: {
+                    "Forebay-Pressure": components["headers"]["Pressure"];
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
                     "text/event-stream": string;
                 };
             };
+            400: components["responses"]["Problem"];
             401: components["responses"]["Unauthenticated"];
             403: components["responses"]["Problem"];
             406: components["responses"]["Problem"];
@@ -2846,6 +2981,11 @@ export interface operations {
             /** @description The message counts. */
             200: {
                 headers: {
+                    "Content-Disposition": components["headers"]["ContentDisposition"];
+                    "Forebay-Pressure": components["headers"]["Pressure"];
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -2898,12 +3038,16 @@ export interface operations {
             /** @description The endpoints. */
             200: {
                 headers: {
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
                     "application/json": components["schemas"]["EndpointList"];
                 };
             };
+            400: components["responses"]["Problem"];
             401: components["responses"]["Unauthenticated"];
             403: components["responses"]["Problem"];
             406: components["responses"]["Problem"];
@@ -2969,7 +3113,11 @@ export interface operations {
             /** @description The new endpoint. */
             201: {
                 headers: {
+                    Location: components["headers"]["EndpointLocation"];
                     "Idempotent-Replayed": components["headers"]["IdempotentReplayed"];
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -3028,12 +3176,16 @@ export interface operations {
             /** @description The endpoint. */
             200: {
                 headers: {
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
                     "application/json": components["schemas"]["Endpoint"];
                 };
             };
+            400: components["responses"]["Problem"];
             401: components["responses"]["Unauthenticated"];
             403: components["responses"]["Problem"];
             404: components["responses"]["Problem"];
@@ -3092,6 +3244,9 @@ export interface operations {
             204: {
                 headers: {
                     "Idempotent-Replayed": components["headers"]["IdempotentReplayed"];
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content?: never;
@@ -3173,6 +3328,9 @@ export interface operations {
             200: {
                 headers: {
                     "Idempotent-Replayed": components["headers"]["IdempotentReplayed"];
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -3231,12 +3389,16 @@ export interface operations {
             /** @description The signing secret. */
             200: {
                 headers: {
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
                     "application/json": components["schemas"]["EndpointSecret"];
                 };
             };
+            400: components["responses"]["Problem"];
             401: components["responses"]["Unauthenticated"];
             403: components["responses"]["Problem"];
             404: components["responses"]["Problem"];
@@ -3295,6 +3457,9 @@ export interface operations {
             200: {
                 headers: {
                     "Idempotent-Replayed": components["headers"]["IdempotentReplayed"];
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -3336,6 +3501,11 @@ export interface operations {
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
+                 * @description A W3C Trace Context header. Forebay stores the value and propagates it when it delivers the message. An invalid
+                 *     value is ignored.
+                 */
+                traceparent?: components["parameters"]["TraceParent"];
+                /**
                  * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
                  *     omit the header, Forebay generates an ID.
                  */
@@ -3359,6 +3529,10 @@ export interface operations {
              */
             200: {
                 headers: {
+                    "Forebay-Pressure": components["headers"]["Pressure"];
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -3428,6 +3602,9 @@ export interface operations {
             200: {
                 headers: {
                     "Idempotent-Replayed": components["headers"]["IdempotentReplayed"];
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -3496,6 +3673,9 @@ export interface operations {
             200: {
                 headers: {
                     "Idempotent-Replayed": components["headers"]["IdempotentReplayed"];
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -3537,6 +3717,11 @@ export interface operations {
                  */
                 "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
+                 * @description A W3C Trace Context header. Forebay stores the value and propagates it when it delivers the message. An invalid
+                 *     value is ignored.
+                 */
+                traceparent?: components["parameters"]["TraceParent"];
+                /**
                  * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
                  *     omit the header, Forebay generates an ID.
                  */
@@ -3557,6 +3742,10 @@ export interface operations {
             /** @description The result of the test. */
             200: {
                 headers: {
+                    "Forebay-Pressure": components["headers"]["Pressure"];
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -3617,12 +3806,16 @@ export interface operations {
             /** @description The message and its request body. */
             200: {
                 headers: {
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
                     "application/json": components["schemas"]["EndpointDelivery"];
                 };
             };
+            400: components["responses"]["Problem"];
             401: components["responses"]["Unauthenticated"];
             403: components["responses"]["Problem"];
             404: components["responses"]["Problem"];
@@ -3667,12 +3860,16 @@ export interface operations {
             /** @description The event types. */
             200: {
                 headers: {
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
                     "application/json": components["schemas"]["EventTypeList"];
                 };
             };
+            400: components["responses"]["Problem"];
             401: components["responses"]["Unauthenticated"];
             403: components["responses"]["Problem"];
             406: components["responses"]["Problem"];
@@ -3720,6 +3917,9 @@ export interface operations {
             /** @description The portal link. */
             200: {
                 headers: {
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -3748,6 +3948,23 @@ export interface operations {
             };
             header?: {
                 /**
+                 * @description The account on whose behalf the request is made. This header is required with a platform key and is not allowed
+                 *     with other keys. An account name has 1 to 64 characters (a-z, 0-9, `.`, `_` and `-`) and starts with a letter or
+                 *     digit. If the key has no access to the account, the response is 403.
+                 */
+                "Forebay-Account"?: components["parameters"]["Account"];
+                /**
+                 * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
+                 *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
+                 *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
+                 *     when the plan is unchanged.
+                 *
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
+                 */
+                "Forebay-Plan"?: components["parameters"]["Plan"];
+                /**
                  * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
                  *     omit the header, Forebay generates an ID.
                  */
@@ -3761,6 +3978,11 @@ export interface operations {
             /** @description One page of the suppression list, sorted by address. */
             200: {
                 headers: {
+                    "Content-Disposition": components["headers"]["ContentDisposition"];
+                    "Forebay-Pressure": components["headers"]["Pressure"];
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -3783,6 +4005,23 @@ export interface operations {
             query?: never;
             header?: {
                 /**
+                 * @description The account on whose behalf the request is made. This header is required with a platform key and is not allowed
+                 *     with other keys. An account name has 1 to 64 characters (a-z, 0-9, `.`, `_` and `-`) and starts with a letter or
+                 *     digit. If the key has no access to the account, the response is 403.
+                 */
+                "Forebay-Account"?: components["parameters"]["Account"];
+                /**
+                 * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
+                 *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
+                 *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
+                 *     when the plan is unchanged.
+                 *
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
+                 */
+                "Forebay-Plan"?: components["parameters"]["Plan"];
+                /**
                  * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
                  *     omit the header, Forebay generates an ID.
                  */
@@ -3800,6 +4039,9 @@ export interface operations {
             /** @description The addresses are on the suppression list. */
             204: {
                 headers: {
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content?: never;
@@ -3820,6 +4062,23 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
+                /**
+                 * @description The account on whose behalf the request is made. This header is required with a platform key and is not allowed
+                 *     with other keys. An account name has 1 to 64 characters (a-z, 0-9, `.`, `_` and `-`) and starts with a letter or
+                 *     digit. If the key has no access to the account, the response is 403.
+                 */
+                "Forebay-Account"?: components["parameters"]["Account"];
+                /**
+                 * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
+                 *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
+                 *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
+                 *     when the plan is unchanged.
+                 *
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
+                 */
+                "Forebay-Plan"?: components["parameters"]["Plan"];
                 /**
                  * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
                  *     omit the header, Forebay generates an ID.
@@ -3843,6 +4102,9 @@ export interface operations {
             /** @description The address is on the suppression list. */
             204: {
                 headers: {
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content?: never;
@@ -3863,6 +4125,23 @@ export interface operations {
             query?: never;
             header?: {
                 /**
+                 * @description The account on whose behalf the request is made. This header is required with a platform key and is not allowed
+                 *     with other keys. An account name has 1 to 64 characters (a-z, 0-9, `.`, `_` and `-`) and starts with a letter or
+                 *     digit. If the key has no access to the account, the response is 403.
+                 */
+                "Forebay-Account"?: components["parameters"]["Account"];
+                /**
+                 * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
+                 *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
+                 *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
+                 *     when the plan is unchanged.
+                 *
+                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
+                 */
+                "Forebay-Plan"?: components["parameters"]["Plan"];
+                /**
                  * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
                  *     omit the header, Forebay generates an ID.
                  */
@@ -3879,10 +4158,14 @@ export interface operations {
             /** @description The address was removed, or was not on the suppression list. */
             204: {
                 headers: {
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content?: never;
             };
+            400: components["responses"]["Problem"];
             401: components["responses"]["Unauthenticated"];
             403: components["responses"]["Problem"];
             429: components["responses"]["RateLimited"];
@@ -3925,6 +4208,9 @@ export interface operations {
             /** @description The API key with its new secret. The secret cannot be retrieved again. */
             201: {
                 headers: {
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -3933,6 +4219,7 @@ export interface operations {
                     };
                 };
             };
+            400: components["responses"]["Problem"];
             401: components["responses"]["Unauthenticated"];
             403: components["responses"]["Problem"];
             406: components["responses"]["Problem"];
@@ -3950,7 +4237,13 @@ export interface operations {
                 "hub.verify_token"?: string;
                 "hub.challenge"?: string;
             };
-            header?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
             path?: never;
             cookie?: never;
         };
@@ -3959,6 +4252,7 @@ export interface operations {
             /** @description The value of `hub.challenge`. */
             200: {
                 headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -3974,6 +4268,11 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
                 "X-Hub-Signature-256"?: string;
             };
             path?: never;
@@ -3988,6 +4287,7 @@ export interface operations {
             /** @description The updates were accepted. */
             200: {
                 headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -4005,6 +4305,13 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+                /** @description Marks a request from Amazon SNS. */
+                "X-Amz-Sns-Message-Type"?: string;
                 Authorization?: string;
             };
             path?: never;
@@ -4019,6 +4326,7 @@ export interface operations {
             /** @description The request was accepted. */
             200: {
                 headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -4034,7 +4342,13 @@ export interface operations {
     unsubscribePage: {
         parameters: {
             query?: never;
-            header?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
             path: {
                 token: string;
             };
@@ -4045,6 +4359,7 @@ export interface operations {
             /** @description The unsubscribe page. */
             200: {
                 headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -4058,7 +4373,13 @@ export interface operations {
     unsubscribe: {
         parameters: {
             query?: never;
-            header?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
             path: {
                 token: string;
             };
@@ -4069,6 +4390,7 @@ export interface operations {
             /** @description The recipient is on the suppression list. */
             200: {
                 headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -4114,12 +4436,14 @@ export interface operations {
             /** @description The limits and the remaining quota, according to this node. */
             200: {
                 headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
                     "application/json": components["schemas"]["Limits"];
                 };
             };
+            400: components["responses"]["Problem"];
             401: components["responses"]["Unauthenticated"];
             403: components["responses"]["Problem"];
             429: components["responses"]["RateLimited"];
@@ -4130,7 +4454,13 @@ export interface operations {
     openAPI: {
         parameters: {
             query?: never;
-            header?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
             path?: never;
             cookie?: never;
         };
@@ -4139,6 +4469,7 @@ export interface operations {
             /** @description This OpenAPI document. */
             200: {
                 headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -4150,7 +4481,13 @@ export interface operations {
     portalPage: {
         parameters: {
             query?: never;
-            header?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
             path: {
                 file: string;
             };
@@ -4161,6 +4498,7 @@ export interface operations {
             /** @description The file. */
             200: {
                 headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content?: never;
@@ -4184,7 +4522,13 @@ export interface operations {
     problemPage: {
         parameters: {
             query?: never;
-            header?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
             path: {
                 code: string;
             };
@@ -4195,6 +4539,7 @@ export interface operations {
             /** @description A short text that explains the problem and how to resolve it. */
             200: {
                 headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -4207,7 +4552,13 @@ export interface operations {
     healthz: {
         parameters: {
             query?: never;
-            header?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
             path?: never;
             cookie?: never;
         };
@@ -4216,6 +4567,7 @@ export interface operations {
             /** @description The process is serving requests. */
             200: {
                 headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -4227,7 +4579,13 @@ export interface operations {
     readyz: {
         parameters: {
             query?: never;
-            header?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
             path?: never;
             cookie?: never;
         };
@@ -4236,6 +4594,7 @@ export interface operations {
             /** @description The node is ready or degraded. A node accepts submissions even if the database or a channel is down. */
             200: {
                 headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
                     [name: string]: unknown;
                 };
                 content: {
@@ -4249,6 +4608,7 @@ export interface operations {
              */
             503: {
                 headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
                     "Retry-After": components["headers"]["RetryAfter"];
                     [name: string]: unknown;
                 };
