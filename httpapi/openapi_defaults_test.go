@@ -14,9 +14,9 @@ import (
 )
 
 var (
-	defaultKeywordPattern   = regexp.MustCompile(`(?m)(^ +|[{,] *)default: `)
-	describedDefaultPattern = regexp.MustCompile("Defaults to `([^`]+)`")
-	randomTextPattern       = regexp.MustCompile(`[0-9a-f-]{36}|"next_cursor":"[^"]*"|whsec_[^"]*`)
+	defaultKeywordPattern = regexp.MustCompile(`(?m)(^ +|[{,] *)default: `)
+	proseDefaultPattern   = regexp.MustCompile("Defaults to `([^`]+)`")
+	randomTextPattern     = regexp.MustCompile(`[0-9a-f-]{36}|"next_cursor":"[^"]*"|whsec_[^"]*`)
 )
 
 // Omitting an input has the same effect as sending its documented default. Another value must have
@@ -26,7 +26,7 @@ func TestDefaultsMatchOpenAPI(t *testing.T) {
 	for _, rt := range newFixture(t).routes() {
 		check := func(name string, schema *openapi3.Schema, set func(*routeSample, string, any)) {
 			value := schema.Default
-			if match := describedDefaultPattern.FindStringSubmatch(schema.Description); match != nil {
+			if match := proseDefaultPattern.FindStringSubmatch(schema.Description); match != nil {
 				value = match[1]
 			}
 			if value == nil {
@@ -35,7 +35,8 @@ func TestDefaultsMatchOpenAPI(t *testing.T) {
 			checked[schema] = true
 			other := otherValidValue(schema, value)
 			omitted := effectOf(t, rt, func(*routeSample) {})
-			if got := effectOf(t, rt, func(s *routeSample) { set(s, name, value) }); got != omitted {
+			got := effectOf(t, rt, func(s *routeSample) { set(s, name, value) })
+			if got != omitted {
 				t.Errorf("%s: %s does not default to %v:\nomitted: %.500s\nsent: %.500s",
 					routeName(rt), name, value, omitted, got)
 			}
@@ -55,7 +56,7 @@ func TestDefaultsMatchOpenAPI(t *testing.T) {
 		}
 	}
 	documented := len(defaultKeywordPattern.FindAll(openAPIDocument, -1)) +
-		len(describedDefaultPattern.FindAll(openAPIDocument, -1))
+		len(proseDefaultPattern.FindAll(openAPIDocument, -1))
 	if len(checked) != documented {
 		t.Errorf("openapi.yaml has %d defaults, but this test found %d", documented, len(checked))
 	}

@@ -175,7 +175,9 @@ func TestManualQuotesActualDefaults(t *testing.T) {
 	c.HTTP.ShutdownDelay = c.HTTP.AutoShutdownDelay()
 	settings := leafSettingsByKey(&c)
 	pages, _ := filepath.Glob("../../packaging/doc/*.md")
-	pages = slices.DeleteFunc(pages, func(p string) bool { return strings.Contains(p, "CHANGELOG") })
+	pages = slices.DeleteFunc(pages, func(p string) bool {
+		return strings.Contains(p, "CHANGELOG")
+	})
 	checked := 0
 	for _, page := range append(pages, "../../README.md", "../../httpapi/openapi.yaml") {
 		text := readProse(t, page)
@@ -222,7 +224,8 @@ func TestOnlySecretFilesMustNotBeWorldReadable(t *testing.T) {
 		} else {
 			l.value.SetString(path)
 		}
-		warned := strings.Contains(fmt.Sprint(Warnings(c, ValueSources{})), path+" contains a secret")
+		warnings := fmt.Sprint(Warnings(c, ValueSources{}))
+		warned := strings.Contains(warnings, path+" contains a secret")
 		if warned == slices.Contains(publicKeys, l.Key) {
 			t.Errorf("%s: the warning appears: %v", l.Key, warned)
 		}
