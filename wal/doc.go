@@ -82,6 +82,8 @@
 //	read.go         reads from the database: LookupMessage, FindByPayload
 //	client_ref_index.go
 //	                clientRefIndex: FindByClientRef
+//	delivery_backlog.go
+//	                counts of undrained messages by channel and by account
 //	replicas.go     replicas of other nodes' blocks, and retained blocks
 //	diskspace.go    diskSpaceMonitor: rejects appends when the disk limit is reached
 //	stall.go        stallDetector: rejects appends when the disk hangs

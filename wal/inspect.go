@@ -85,6 +85,7 @@ type inspectionResult struct {
 	timeIndex   []seqTimestamp
 	completions *drainedSeqSet
 	clientRefs  *clientRefIndex
+	deliveries  deliveryCounters
 
 	incompleteSeqs        seqSet // messages found on disk that are not yet drained to the store
 	queues                [message.NumPriorities]priorityQueue
@@ -286,6 +287,7 @@ func (insp *inspectionResult) countUndrainedMessage(rec encodedRecord) {
 	insp.undrainedMessageCount++
 	insp.largestRecordSize = max(insp.largestRecordSize, len(rec))
 	queue, acceptedAt := &insp.queues[rec.id().Priority()], rec.acceptedAt()
+	insp.deliveries.add(rec.entry().Payload, acceptedAt.Node, 1)
 	if queue.diskOnlyMessageCount == 0 || acceptedAt.Node < queue.oldestOnDiskAcceptedAt {
 		queue.oldestOnDiskAcceptedAt = acceptedAt.Node
 	}

@@ -50,6 +50,7 @@ type prefetchBuffer struct {
 	// queuedMessageCount is the number of messages in memory that NextBatch has not yet returned.
 	queuedMessageCount int
 	payloadBytes       int64 // payload size of the queued and in-flight messages
+	deliveries         deliveryCounters
 }
 
 type prefetchedEntry struct {
@@ -60,7 +61,7 @@ type prefetchedEntry struct {
 // drainingMessage tracks a message between NextBatch and Complete.
 type drainingMessage struct {
 	block      *block
-	size       int64
+	payload    []byte
 	acceptedAt message.NodeInstant
 }
 
@@ -103,6 +104,7 @@ func newPrefetchBuffer(
 		capacity:          l.cfg.PrefetchCapacity,
 		maxBytes:          l.cfg.PrefetchBytes,
 		queues:            inspected.queues,
+		deliveries:        inspected.deliveries,
 		inFlight:          map[message.ID]drainingMessage{},
 	}
 	for i := range b.queues {
@@ -141,10 +143,14 @@ func (b *prefetchBuffer) onCommit(committed *batch) {
 		b.addBlock(blk)
 	}
 	for _, o := range committed.ops {
-		if o.kind == opMarkDrained {
-			// A message that was already marked as drained is no longer in b.inFlight. The lookup
-			// then yields a size of 0, so the message is not subtracted twice.
-			b.payloadBytes -= b.inFlight[o.id].size
+		if o.kind != opMarkDrained {
+			continue
+		}
+		// A message that was already marked as drained is no longer in b.inFlight, and must not be
+		// subtracted twice.
+		if m, ok := b.inFlight[o.id]; ok {
+			b.payloadBytes -= int64(len(m.payload))
+			b.deliveries.add(m.payload, m.acceptedAt, -1)
 			delete(b.inFlight, o.id)
 		}
 	}
@@ -158,6 +164,7 @@ func (b *prefetchBuffer) addBlock(blk *blockBuilder) {
 	firstOp, size := blk.ops[0], int64(0)
 	for _, o := range blk.ops {
 		size += int64(len(o.payload))
+		b.deliveries.add(o.payload, o.acceptedAt.Node, 1)
 	}
 	q := &b.queues[firstOp.priority]
 	q.lastDurableID = blk.lastID
@@ -344,7 +351,7 @@ func (b *prefetchBuffer) takeFromMemory(
 		e := q.loadedEntries[0]
 		q.loadedEntries[0] = prefetchedEntry{} // let the payload be garbage collected
 		q.loadedEntries = q.loadedEntries[1:]
-		b.inFlight[e.ID] = drainingMessage{e.block, int64(len(e.Payload)), e.AcceptedAt.Node}
+		b.inFlight[e.ID] = drainingMessage{e.block, e.Payload, e.AcceptedAt.Node}
 		b.queuedMessageCount--
 		batchBytes -= int64(len(e.Payload))
 		out = append(out, e.Entry)

@@ -1,0 +1,91 @@
+package wal
+
+import (
+	"strings"
+	"time"
+
+	"forebay/wal/message"
+)
+
+// DeliveryBacklog describes the messages of one channel or account that are in the WAL and have to
+// be delivered. Archive messages, test messages and replicas of other nodes' messages do not count.
+// An event counts once, however many endpoints it has.
+type DeliveryBacklog struct {
+	Count int
+	// OldestAge is an upper bound on the age of the oldest message. It is exact if no message has
+	// been drained since that message was accepted, as during a database outage.
+	OldestAge time.Duration
+}
+
+// deliveryCounters is the in-memory source of every DeliveryBacklog. Open rebuilds the counters.
+type deliveryCounters struct {
+	byChannel, byAccount backlogCounters
+}
+
+// backlogCounters has an entry for each name whose count is above zero.
+type backlogCounters map[string]*backlogCounter
+
+type backlogCounter struct {
+	count         int
+	nonEmptySince message.NodeInstant
+}
+
+// add counts the message with the given payload. delta is 1 for a new message, and -1 for a drained
+// message.
+func (c *deliveryCounters) add(payload []byte, acceptedAt message.NodeInstant, delta int) {
+	m := message.PeekLeadingFields(payload)
+	if m.Channel == message.ChannelArchive || m.Test {
+		return
+	}
+	if c.byChannel == nil {
+		c.byChannel, c.byAccount = backlogCounters{}, backlogCounters{}
+	}
+	c.byChannel.add(m.Channel.String(), acceptedAt, delta)
+	c.byAccount.add(m.Account, acceptedAt, delta)
+}
+
+func (c backlogCounters) add(name string, acceptedAt message.NodeInstant, delta int) {
+	counter := c[name]
+	if counter == nil {
+		counter = &backlogCounter{nonEmptySince: acceptedAt}
+		c[strings.Clone(name)] = counter // name shares memory with a payload
+	}
+	counter.count += delta
+	counter.nonEmptySince = min(counter.nonEmptySince, acceptedAt)
+	if counter.count <= 0 {
+		delete(c, name)
+	}
+}
+
+// DeliveryBacklogByChannel returns the non-empty backlogs, by channel name.
+func (l *Log) DeliveryBacklogByChannel() map[string]DeliveryBacklog {
+	return l.readBacklogCounters(&l.prefetch.deliveries.byChannel)
+}
+
+// DeliveryBacklogByAccount returns the non-empty backlogs, by account ID.
+func (l *Log) DeliveryBacklogByAccount() map[string]DeliveryBacklog {
+	return l.readBacklogCounters(&l.prefetch.deliveries.byAccount)
+}
+
+func (l *Log) readBacklogCounters(counters *backlogCounters) map[string]DeliveryBacklog {
+	type namedCounter struct {
+		name string
+		backlogCounter
+	}
+	// The writer needs the lock for every commit, so the result is built from a flat copy.
+	l.prefetch.mu.Lock()
+	copies := make([]namedCounter, 0, len(*counters))
+	for name, counter := range *counters {
+		copies = append(copies, namedCounter{name, *counter})
+	}
+	l.prefetch.mu.Unlock()
+
+	_, oldestAcceptedAt := l.prefetch.backlog()
+	now := l.Now().Node
+	backlogs := make(map[string]DeliveryBacklog, len(copies))
+	for _, c := range copies {
+		since := min(now, max(c.nonEmptySince, oldestAcceptedAt))
+		backlogs[c.name] = DeliveryBacklog{Count: c.count, OldestAge: now.Sub(since)}
+	}
+	return backlogs
+}
