@@ -1569,7 +1569,7 @@ components:
           type: string
           enum: [healthy, failing, disabled]
           description: |
-            `failing` means that the endpoint has been failing for at least ten minutes. `disabled` means that messages
+            `failing` means that a delivery attempt has failed since the last success. `disabled` means that messages
             to the endpoint fail immediately.
         since: {type: string, format: date-time, description: The time of the endpoint's first failure since its last success.}
         last_response: {type: string, description: "The receiver's response at the time when the failure was recorded: an HTTP status such as 503, or an error code."}

@@ -78,7 +78,7 @@ func (c *portalFixture) addEndpoint() {
 	c.click(`[value="customer.created"]`)
 	c.checkLayout("03-form")
 	c.click("#save")
-	c.waitForText("#endpoint", "https://api.example.com/webhooks", "Bookkeeping", "Active", "No events yet")
+	c.waitForText("#endpoint", "https://api.example.com/webhooks", "Bookkeeping", "Healthy", "No events yet")
 	c.waitFor(`document.getElementById("types").innerText === "invoice.*\ncustomer.created" && document.activeElement.id === "endpoint-url"`)
 	c.checkLayout("04-new")
 }
@@ -149,7 +149,7 @@ func (c *portalFixture) failDeliveryThenResend() {
 	}
 	c.triggerRefresh()
 	c.waitForText("#deliveries tr", "Delivered", "2 attempts")
-	c.waitForText("#state", "Active")
+	c.waitForText("#state", "Healthy")
 	c.click("#deliveries button")
 	c.click("#delivery-resend")
 	if id := c.waitForRequests(4).header.Get("webhook-id"); id != pendingID {

@@ -21,9 +21,10 @@ const (
 	// An account is warned about a failing endpoint once the endpoint has been failing for
 	// MaxFailureDuration / disableWarningTimeDivisor.
 	disableWarningTimeDivisor = 5
-	// failurePublishDelay is how long an endpoint must fail before the failure is
-	// published to the cluster. It is also the delay before a failed publish is retried.
-	failurePublishDelay = 10 * time.Minute
+	// healthPublishInterval limits the Raft commands for an endpoint that flaps between failure
+	// and success: a node marks the endpoint as failing at most once per interval, unless the
+	// endpoint is edited. The interval is also the delay before a failed publish is retried.
+	healthPublishInterval = 10 * time.Minute
 	// How long a delivery attempt waits for PublishHealth.
 	publishHealthTimeout = 5 * time.Second
 	// maxTrackedURLs bounds memory use. The bound is needed because a client may use a new URL for
@@ -32,9 +33,11 @@ const (
 	urlTrackingWindow = 2 * time.Minute
 )
 
-// HealthMonitor tracks the health of endpoints. By default it warns the account when an endpoint
-// has been failing for a day. It disables the endpoint after five days of failures, or at once on a
-// 410 Gone response.
+// HealthMonitor decides the state of endpoints, which the APIs, the status page, the portal and the
+// CLI all show. A failed request makes an endpoint failing, and a successful one makes it healthy.
+//
+// By default, the monitor warns the account when an endpoint has been failing for a day. It
+// disables the endpoint after five days of failures, or at once on a 410 Gone response.
 //
 // If publishing a health change to the cluster fails, the monitor tries again after a later
 // delivery attempt. For URLs that are not registered as endpoints, the monitor only keeps counts
@@ -54,6 +57,7 @@ type HealthMonitor struct {
 
 	mu                 sync.Mutex                       // guards the following fields
 	failuresByEndpoint map[string]*endpointFailureState // keyed by endpoint ID
+	markedFailingAt    map[string]time.Time             // by endpoint ID; see healthPublishInterval
 	lastResultByURL    map[string]requestResult         // the key is the result of hashURL
 }
 
@@ -82,6 +86,7 @@ func NewHealthMonitor(logger *slog.Logger) *HealthMonitor {
 		MaxFailureDuration: defaultMaxFailureDuration,
 		Logger:             logger,
 		failuresByEndpoint: map[string]*endpointFailureState{},
+		markedFailingAt:    map[string]time.Time{},
 		lastResultByURL:    map[string]requestResult{},
 	}
 }
@@ -164,7 +169,11 @@ func (h *HealthMonitor) recordEndpointResult(ctx context.Context, e *endpoint.En
 	// also set after a successful call, but then has no effect. A successful call increments the
 	// endpoint's version, and this node discards its state for the endpoint (s) when the version
 	// changes.
-	s.isPublishingHealth, s.nextHealthPublishAt = false, result.at.Add(failurePublishDelay)
+	s.isPublishingHealth, s.nextHealthPublishAt = false, result.at.Add(healthPublishInterval)
+	if err == nil && e.FailingSince.IsZero() {
+		evictIfFull(h.markedFailingAt, maxTrackedURLs)
+		h.markedFailingAt[e.ID] = result.at
+	}
 	h.mu.Unlock()
 	if err == nil && (nextHealth.DisableWarningSent && !e.DisableWarningSent || nextHealth.IsDisabled()) {
 		h.reportUnhealthyEndpoint(ctx, updatedEndpoint)
@@ -199,7 +208,10 @@ func (h *HealthMonitor) evaluateEndpoint(
 	case e.FailingSince.IsZero(): // the endpoint's replicated state does not show the failure yet
 		s.failingSince = cmp.Or(s.failingSince, result.at)
 		nextHealth = h.healthAfterFailure(e.Health, s.failingSince, result)
-		shouldPublish = result.endpointGone || result.at.Sub(s.failingSince) >= failurePublishDelay
+		markedAt := h.markedFailingAt[e.ID]
+		isFlapping := result.at.Sub(markedAt) < healthPublishInterval &&
+			!e.UpdatedAt.After(markedAt)
+		shouldPublish = result.endpointGone || !isFlapping
 	default:
 		nextHealth = h.healthAfterFailure(e.Health, e.FailingSince, result)
 		shouldPublish = nextHealth.DisableWarningSent != e.DisableWarningSent || nextHealth.IsDisabled()

@@ -112,11 +112,6 @@ func TestFailingEndpointIsWarnedThenDisabled(t *testing.T) {
 	for hour := 0; !cluster.ByID.Get(endpointID(0)).IsDisabled() && hour < 110; hour++ {
 		fixture := newHealthFixture(cluster) // a new fixture simulates a restart of the node
 		fixture.recordFailure(t, 0, baseTimePlusHours(hour))
-		if hour < 100 {
-			// Record another failure 15 minutes later. An endpoint's failure is published to the
-			// cluster only once the endpoint has been failing for failurePublishDelay.
-			fixture.recordFailure(t, 0, baseTimePlusHours(hour).Add(15*time.Minute))
-		}
 		got = append(got, fixture.warnedEndpoints...)
 	}
 	if len(got) != 2 || !got[0].DisableWarningSent || got[0].IsDisabled() || got[1].DisabledReason != endpoint.DisabledAfterFailures {
@@ -154,9 +149,28 @@ func TestSuccessResetsFailingState(t *testing.T) {
 		t.Fatalf("after 15 hours: got state %s, want failing", fixture.endpointState(0))
 	}
 	fixture.recordResult(t, 0, requestResult{at: baseTimePlusHours(16), ok: true})
+	if fixture.endpointState(0) != endpoint.StateHealthy {
+		t.Errorf("after a success: got state %s, want healthy", fixture.endpointState(0))
+	}
 	fixture.recordFailure(t, 0, baseTimePlusHours(60))
-	if fixture.endpointState(0) != endpoint.StateHealthy || len(fixture.warnedEndpoints) != 0 {
-		t.Errorf("after a success: got state %s and warnings %v, want healthy and none", fixture.endpointState(0), fixture.warnedEndpoints)
+	if len(fixture.warnedEndpoints) != 0 {
+		t.Errorf("failures before the success caused the warnings %v", fixture.warnedEndpoints)
+	}
+}
+
+func TestFlappingEndpointIsMarkedFailingOncePerInterval(t *testing.T) {
+	fixture := newHealthFixture(newFakeCluster(t, "https://a/"))
+	for elapsed := time.Duration(0); elapsed < time.Hour; elapsed += time.Minute {
+		at := baseTimePlusHours(0).Add(elapsed)
+		fixture.recordFailure(t, 0, at)
+		isFailing := fixture.endpointState(0) == endpoint.StateFailing
+		if isFailing != (elapsed%healthPublishInterval == 0) {
+			t.Fatalf("after %s: got state %s", elapsed, fixture.endpointState(0))
+		}
+		fixture.recordResult(t, 0, requestResult{at: at, ok: true})
+	}
+	if got := fixture.cluster.reportCount; got != 12 {
+		t.Errorf("got %d health reports in an hour, want 12", got)
 	}
 }
 
@@ -180,7 +194,7 @@ func TestEndpointChangeDiscardsEarlierFailures(t *testing.T) {
 		// Report the failure of a request that started before the endpoint was changed.
 		fixture.recordEndpointResult(t.Context(), endpointBeforeChange, requestResult{at: baseTimePlusHours(80)})
 		fixture.recordFailure(t, 0, baseTimePlusHours(90))
-		if fixture.endpointState(0) != endpoint.StateHealthy {
+		if !fixture.cluster.ByID.Get(endpointID(0)).FailingSince.Equal(baseTimePlusHours(90)) {
 			t.Errorf("%s: a failure from before the change was counted: state %s since %s", name, fixture.endpointState(0), fixture.cluster.ByID.Get(endpointID(0)).FailingSince)
 		}
 	}

@@ -153,10 +153,10 @@ export function deliveryStatus(delivery) {
 
 /**
  * currentFailure returns {since, code, responseBody} if an endpoint is failing, and otherwise
- * undefined. The API marks an endpoint as failing only after ten minutes, so this function also
- * examines the endpoint's recent deliveries.
+ * undefined. The server decides the state. The recent deliveries only supply the latest response.
  */
 function currentFailure(endpoint, deliveries) {
+  if (!endpoint.since) return undefined;
   const attempts = deliveries
     .flatMap((delivery) => [
       ...actualAttempts(delivery)
@@ -171,10 +171,9 @@ function currentFailure(endpoint, deliveries) {
     ])
     .sort((a, b) => a.at.localeCompare(b.at));
   const failures = attempts.slice(attempts.findLastIndex((attempt) => attempt.ok) + 1);
-  if (failures.length === 0 && !endpoint.since) return undefined;
   const lastFailure = failures.at(-1) ?? { code: endpoint.last_response ?? "" };
   return {
-    since: endpoint.since ?? failures[0].at,
+    since: endpoint.since,
     code: lastFailure.code,
     responseBody: lastFailure.responseBody,
   };
@@ -211,7 +210,7 @@ export function endpointHealth(endpoint, deliveries) {
       problem: { title: "This endpoint is disabled", text, advice },
     };
   }
-  if (failure) {
+  if (endpoint.state === "failing") {
     const since = formatToMinute(failure.since),
       response = describeCode(failure.code);
     return {
@@ -237,5 +236,5 @@ export function endpointHealth(endpoint, deliveries) {
     : deliveries?.length === 0
       ? "No events yet"
       : "";
-  return { kind: "ok", label: "Active", summary };
+  return { kind: "ok", label: "Healthy", summary };
 }
