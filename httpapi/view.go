@@ -61,6 +61,10 @@ type MessageView struct {
 	// WaitingSince is the time of the message's last progress, such as its acceptance or the end of
 	// its last attempt.
 	WaitingSince message.Timestamp `json:"waiting_since,omitzero"`
+	// EndpointURL is the current URL of the endpoint in To. Its path and query may be masked.
+	EndpointURL string `json:"endpoint_url,omitzero"`
+	// NoEndpointMatched is true for an event to whose type no endpoint was subscribed.
+	NoEndpointMatched bool `json:"no_endpoint_matched,omitzero"`
 }
 
 // AttemptView is the JSON representation of a delivery attempt, or of an attempt to post a test
@@ -83,6 +87,7 @@ type AttemptView struct {
 type DeliveryView struct {
 	ID            message.ID        `json:"id"` // each delivery has a message ID of its own
 	Endpoint      string            `json:"endpoint"`
+	EndpointURL   string            `json:"endpoint_url,omitzero"` // admin API only
 	Status        string            `json:"status"`
 	Final         bool              `json:"final"`
 	MaybeSent     bool              `json:"maybe_sent,omitzero"`

@@ -37,7 +37,7 @@ func (t *Tracker) messageAdminOperations() []admin.Operation {
 		Route: routeGetMessage, Summary: "show message :message",
 		MinRole: admin.RoleViewer, ReturnsSensitiveData: true, IsCalledRepeatedly: true,
 		Command:      "message show ID, message follow ID",
-		Handle:       func(req *admin.Request) (any, error) { return runActionOnRequestedMessage(req, t.Get) },
+		Handle:       func(req *admin.Request) (any, error) { return t.runActionOnRequestedMessage(req, t.Get) },
 		HandleOnNode: adaptToNodeHandler(t.getLocalMessage),
 	}, {
 		Route: "GET /messages/:message/content", Summary: "read the content of message :message",
@@ -47,7 +47,7 @@ func (t *Tracker) messageAdminOperations() []admin.Operation {
 		Route: routeCancelMessage, Summary: "cancel message :message",
 		MinRole:      admin.RoleOperator,
 		Command:      "message cancel ID",
-		Handle:       func(req *admin.Request) (any, error) { return runActionOnRequestedMessage(req, t.Cancel) },
+		Handle:       func(req *admin.Request) (any, error) { return t.runActionOnRequestedMessage(req, t.Cancel) },
 		HandleOnNode: adaptToNodeHandler(t.cancelLocalMessage),
 	}, {
 		Route: "POST /messages/resend", Summary: "resend messages",
@@ -72,7 +72,7 @@ func (t *Tracker) messageAdminOperations() []admin.Operation {
 
 // operatorMessageView returns the JSON representation of a message for operators. It includes
 // internal error details that are hidden from the account that owns the message.
-func operatorMessageView(r *message.Record) any {
+func operatorMessageView(r *message.Record) httpapi.MessageView {
 	v := httpapi.NewMessageView(r)
 	v.Account = message.AccountID(r.Account).Name().String()
 	v.Node, v.Seq = r.ID.Node(), r.Seq
@@ -107,7 +107,7 @@ func contentOf(r *message.Record) MessageContent {
 
 // runActionOnRequestedMessage calls action for the message whose ID is in the request's URL path.
 // It converts the record that action returns to the admin API's representation.
-func runActionOnRequestedMessage(
+func (t *Tracker) runActionOnRequestedMessage(
 	req *admin.Request, action func(context.Context, string, message.ID) (message.Record, error),
 ) (any, error) {
 	id, err := message.ParseID(req.Param("message"))
@@ -118,7 +118,10 @@ func runActionOnRequestedMessage(
 	if err != nil {
 		return nil, err
 	}
-	return operatorMessageView(&r), nil
+	v := operatorMessageView(&r)
+	v.NoEndpointMatched = isFannedOut(&r) && len(r.Deliveries) == 0
+	t.addEndpointURLs(req, &v, true)
+	return v, nil
 }
 
 func (t *Tracker) messageContent(req *admin.Request) (any, error) {
@@ -154,7 +157,13 @@ func (t *Tracker) listMessagesForOperator(req *admin.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return httpapi.NewPage(page, operatorMessageView), nil
+	unmatchedEvents := t.findUnmatchedEvents(req.Context(), page.Records)
+	return httpapi.NewPage(page, func(r *message.Record) httpapi.MessageView {
+		v := operatorMessageView(r)
+		v.NoEndpointMatched = unmatchedEvents[r.ID]
+		t.addEndpointURLs(req, &v, accountID != "")
+		return v
+	}), nil
 }
 
 // resolveHostEndpoints fills in the endpoints of the query's host filter, if there is one.
