@@ -41,6 +41,7 @@ func (a *Appliance) operations() []admin.Operation {
 		a.tracker.Operations(),
 		a.delivery.Operations(),
 		a.limiter.Operations(a.api.RateLimitStats),
+		a.accountsView().Operations(),
 		a.reloader.Operations(),
 		recovery.Operations(a.dataDir, a.verifier),
 		admin.BuiltinOperations(a.auditLog),

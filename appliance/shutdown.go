@@ -127,7 +127,7 @@ func (a *Appliance) finishDrain(ctx context.Context, drainDeadline time.Time) Dr
 		report.UnreachableWALOwnerNode = a.walFollower.DrainReplicasBeforeStop(ctx, drainDeadline)
 	}
 	if report.UsesEmbeddedStore {
-		backlogs, err := a.store.Backlog(ctx)
+		backlogs, _, err := a.store.Backlog(ctx)
 		if err != nil {
 			a.logger.Warn("cannot check whether the embedded store has unsent messages", "err", err)
 		}

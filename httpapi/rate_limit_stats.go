@@ -92,6 +92,25 @@ func (a *API) RateLimitStats(account string) []RateLimitRejectionStat {
 	return a.rateLimitStats.forAccount(account)
 }
 
+// RateLimitCounts returns the number of 429 responses that this node has sent, by account and
+// limit name. It covers the limits that the account has exceeded in the last hour.
+func (a *API) RateLimitCounts() map[string]map[string]uint64 {
+	a.rateLimitStats.mu.Lock()
+	defer a.rateLimitStats.mu.Unlock()
+	counts, cutoff := map[string]map[string]uint64{}, time.Now().Add(-rateLimitStatIdleTimeout)
+	for account, stats := range a.rateLimitStats.byAccount {
+		for _, stat := range stats {
+			if stat.LastRejectedAt.After(cutoff) {
+				if counts[account] == nil {
+					counts[account] = map[string]uint64{}
+				}
+				counts[account][stat.LimitName] += stat.Count
+			}
+		}
+	}
+	return counts
+}
+
 func (s *rateLimitStats) forAccount(account string) []RateLimitRejectionStat {
 	s.mu.Lock()
 	stats := slices.Clone(s.byAccount[account])

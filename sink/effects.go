@@ -1,6 +1,7 @@
 package sink
 
 import (
+	"cmp"
 	"time"
 
 	"forebay/wal/message"
@@ -22,6 +23,35 @@ type SideEffects struct {
 	UsageDeltas          map[UsageKey]int64
 	statusChangedRecords []message.Record
 	finalizedRecords     []message.Record
+	endedDeliveries      []EndedDelivery
+}
+
+// EndedDelivery describes a message that its provider or receiver has accepted, or that has failed.
+// A message that is accepted and bounces later ends twice. Test messages, archive messages, events
+// (as opposed to their deliveries), duplicates and canceled messages are not reported.
+type EndedDelivery struct {
+	Channel message.Channel
+	Status  message.Status
+	// Duration is the time from the message's acceptance, or from its send_at, to its delivery.
+	Duration time.Duration
+}
+
+func (e *SideEffects) collectEndedDelivery(r *message.Record, previous message.Status) {
+	if r.Test || r.Channel == message.ChannelArchive || previous.IsFinal() {
+		return
+	}
+	switch r.Status {
+	case message.Sent, message.Delivered, message.Read:
+		if previous.IsPending() {
+			sentAt := cmp.Or(r.SentAt, time.Now())
+			e.endedDeliveries = append(e.endedDeliveries, EndedDelivery{
+				Channel: r.Channel, Status: r.Status,
+				Duration: min(sentAt.Sub(r.AcceptedAt()), sentAt.Sub(r.SendAt))})
+		}
+	case message.Failed, message.Undelivered, message.Rejected, message.Expired, message.Suppressed:
+		e.endedDeliveries = append(e.endedDeliveries,
+			EndedDelivery{Channel: r.Channel, Status: r.Status})
+	}
 }
 
 // UsageKey identifies a usage counter. The counters cover only the messages that clients submit.
@@ -63,6 +93,7 @@ func (e *SideEffects) CollectFromChange(r *message.Record, previousState *messag
 	if !oldRecord.IsFinal() && r.IsFinal() {
 		e.finalizedRecords = append(e.finalizedRecords, *r)
 	}
+	e.collectEndedDelivery(r, previousState.Status)
 	return e.Hooks.BuildCallbacksAndDeliveries(r, previousState, node)
 }
 
@@ -89,6 +120,9 @@ func (e *SideEffects) CallHooks(offer func([]*Delivery)) {
 		if h.OnMessageFinal != nil {
 			h.OnMessageFinal(&e.finalizedRecords[i])
 		}
+	}
+	if h.OnDeliveriesEnded != nil && len(e.endedDeliveries) > 0 {
+		h.OnDeliveriesEnded(e.endedDeliveries)
 	}
 	var ready []*Delivery
 	nextDue := time.Duration(-1)

@@ -92,9 +92,9 @@ type Queue interface {
 	// the call may be missed.
 	VisitPending(ctx context.Context, filter PendingFilter, visit func([]*Delivery) error) error
 
-	// Backlog counts the deliveries for each queue and service. If there are more than about 90,000
-	// deliveries, the counts may be estimates.
-	Backlog(ctx context.Context) ([]Backlog, error)
+	// Backlog counts the deliveries for each queue, account and service. A store with more than
+	// about 90,000 deliveries may extrapolate from a sample, which can miss small backlogs.
+	Backlog(ctx context.Context) (backlogs []Backlog, sampled bool, err error)
 }
 
 // PendingBatchSize is the maximum number of deliveries that Queue.VisitPending reads at once.
@@ -193,15 +193,20 @@ type DeliveryChange struct {
 	RetryDelay time.Duration
 }
 
-// Backlog counts the pending deliveries of one queue that go to one provider or webhook host (see
-// DestinationServiceName).
+// Backlog counts the pending deliveries of one queue and account that go to one provider or webhook
+// host (see DestinationServiceName).
 type Backlog struct {
 	Queue         QueueID
 	OwnerNode     uint16 // the node that owns the queue
 	CreatorNode   uint16 // the node that created the queue; differs from OwnerNode after a takeover
+	Account       string
 	Service       string
 	ReadyCount    int
 	DeferredCount int // deliveries that are not due yet
+	// ScheduledCount is the part of DeferredCount that waits for the message's send_at.
+	ScheduledCount int
+	// OldestAge is how long ago the oldest delivery was first due, or 0 if all are scheduled.
+	OldestAge time.Duration
 }
 
 // DestinationServiceName returns the service part of a destination. A destination has the form

@@ -1,35 +1,145 @@
 package delivery
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
 
 	"forebay/raftstate/roster"
+	"forebay/sink"
 	"forebay/sink/dispatch"
 	"forebay/sink/retry"
 )
 
+const (
+	// The store's queues are counted every minBacklogInterval while this node changes messages, and
+	// otherwise every idleBacklogInterval.
+	minBacklogInterval  = time.Second
+	idleBacklogInterval = 10 * time.Second
+	// backlogPauseFactor keeps the counting of a large backlog below 1% of the store's time.
+	backlogPauseFactor = 100
+	// With fewer deliveries than largeBacklog, a count can be slow only because the store has
+	// stalled. The next count is then not postponed beyond idleBacklogInterval.
+	largeBacklog = 10_000
+	// A count that is older than maxExactBacklogAge is reported as an estimate.
+	maxExactBacklogAge = 15 * time.Second
+)
+
+// backlogCounts is the result of counting the store's queues. It is immutable.
+type backlogCounts struct {
+	byService            []sink.Backlog            // summed over all accounts
+	byChannel, byAccount map[string]roster.Waiting // without test messages
+	total                int
+	countedAt            time.Time
+	isSampled            bool
+	isValid              bool // false before the first count, and if a later count has failed
+}
+
 // PollBacklog periodically counts the deliveries waiting in the store's queues and caches the
-// result, until ctx is canceled. It polls every ten seconds, or less often if needed to keep the
-// query below 1% of the store's time.
+// result, until ctx is canceled.
 func (s *Service) PollBacklog(ctx context.Context) error {
 	for wait := time.Duration(0); retry.Sleep(ctx, wait) == nil; {
-		start := time.Now()
-		if backlog, err := s.cfg.Store.Backlog(ctx); err == nil {
-			s.latestBacklogCounts.Store(&backlog)
+		wait = minBacklogInterval
+		counts := *s.latestBacklogCounts.Load()
+		isRecent := counts.isValid && time.Since(counts.countedAt) < idleBacklogInterval
+		hasChanged := s.backlogChanged.Swap(false)
+		if isRecent && !hasChanged || !s.cfg.Store.Health().Up {
+			continue
 		}
-		wait = max(10*time.Second, 100*time.Since(start))
+		start := time.Now()
+		if backlogs, sampled, err := s.cfg.Store.Backlog(ctx); err == nil {
+			counts = s.groupBacklogs(backlogs, sampled)
+		} else {
+			counts.isValid = false
+		}
+		s.latestBacklogCounts.Store(&counts)
+		wait = max(wait, backlogPauseFactor*time.Since(start))
+		if !counts.isValid || counts.total < largeBacklog {
+			wait = min(wait, idleBacklogInterval)
+		}
 	}
 	return nil
+}
+
+// NotifyBacklogChanged makes PollBacklog count again soon. It does not block.
+func (s *Service) NotifyBacklogChanged() { s.backlogChanged.Store(true) }
+
+func (s *Service) groupBacklogs(backlogs []sink.Backlog, sampled bool) backlogCounts {
+	counts := backlogCounts{countedAt: time.Now(), isSampled: sampled, isValid: true,
+		byChannel: map[string]roster.Waiting{}, byAccount: map[string]roster.Waiting{}}
+	serviceIndexes := map[sink.Backlog]int{}
+	for _, b := range backlogs {
+		key := sink.Backlog{OwnerNode: b.OwnerNode, CreatorNode: b.CreatorNode, Service: b.Service}
+		i, ok := serviceIndexes[key]
+		if !ok {
+			i = len(counts.byService)
+			serviceIndexes[key], counts.byService = i, append(counts.byService, key)
+		}
+		counts.byService[i].ReadyCount += b.ReadyCount
+		counts.byService[i].DeferredCount += b.DeferredCount
+		counts.total += b.ReadyCount + b.DeferredCount
+
+		provider, _, _ := strings.Cut(b.Service, ":")
+		if provider == dispatch.TestMessageChannelName {
+			continue
+		}
+		waiting := roster.Waiting{Count: b.ReadyCount + b.DeferredCount - b.ScheduledCount,
+			Scheduled: b.ScheduledCount, OldestSeconds: b.OldestAge.Seconds()}
+		channel := s.channelOf(provider)
+		counts.byChannel[channel] = counts.byChannel[channel].Plus(waiting)
+		counts.byAccount[b.Account] = counts.byAccount[b.Account].Plus(waiting)
+	}
+	return counts
+}
+
+// channelOf returns the name of a provider's channel. A provider that is no longer configured
+// counts as a channel of its own.
+func (s *Service) channelOf(provider string) string {
+	return cmp.Or(s.ActiveChannels.Load().providers[provider].Channel, provider)
+}
+
+func (s *Service) newStoreBacklog(
+	counts *backlogCounts, waiting map[string]roster.Waiting,
+) roster.Backlog {
+	isCounted := counts.isValid && s.cfg.Store.Health().Up
+	isOld := time.Since(counts.countedAt) > maxExactBacklogAge
+	return roster.Backlog{Store: waiting, StoreCounted: isCounted,
+		StoreEstimated: isCounted && (counts.isSampled || isOld)}
+}
+
+// StoreBacklogByAccount returns the messages that wait in the store, by account ID. The caller must
+// not modify the map.
+func (s *Service) StoreBacklogByAccount() roster.Backlog {
+	counts := s.latestBacklogCounts.Load()
+	return s.newStoreBacklog(counts, counts.byAccount)
+}
+
+// StoreBacklogByChannel returns the messages that wait in the store, with an entry for every
+// enabled channel. No count is lower than the number of deliveries in the dispatcher's cache, which
+// may be missing from the last count or from its sample.
+func (s *Service) StoreBacklogByChannel() roster.Backlog {
+	counts := s.latestBacklogCounts.Load()
+	byChannel, cachedCounts := map[string]roster.Waiting{}, map[string]int{}
+	maps.Copy(byChannel, counts.byChannel)
+	for _, provider := range s.Stats() {
+		cachedCounts[s.channelOf(provider.Name)] += provider.QueuedCount
+	}
+	for channel, cachedCount := range cachedCounts {
+		waiting := byChannel[channel]
+		waiting.Count = max(waiting.Count, cachedCount)
+		byChannel[channel] = waiting
+	}
+	return s.newStoreBacklog(counts, byChannel)
 }
 
 // channelBacklog returns how many of this node's deliveries for a channel are ready now, and how
 // many are deferred to a later time.
 func (s *Service) channelBacklog(name string) (readyCount, deferredCount uint64) {
-	for _, backlog := range *s.latestBacklogCounts.Load() {
+	for _, backlog := range s.latestBacklogCounts.Load().byService {
 		if channel, _, _ := strings.Cut(strings.TrimPrefix(backlog.Service, "test:"), ":"); channel == name && backlog.OwnerNode == s.cfg.Node {
 			readyCount, deferredCount = readyCount+uint64(backlog.ReadyCount), deferredCount+uint64(backlog.DeferredCount)
 		}
@@ -41,7 +151,7 @@ func (s *Service) channelBacklog(name string) (readyCount, deferredCount uint64)
 // disabled channel, keyed by channel name.
 func (s *Service) DisabledChannelBacklog() map[string]int {
 	counts, enabledChannels := map[string]int{}, s.ActiveChannels.Load().enabledByName
-	for _, backlog := range *s.latestBacklogCounts.Load() {
+	for _, backlog := range s.latestBacklogCounts.Load().byService {
 		channel, _, _ := strings.Cut(backlog.Service, ":")
 		if backlog.OwnerNode == s.cfg.Node && channel != dispatch.TestMessageChannelName && enabledChannels[channel] == nil {
 			counts[channel] += backlog.ReadyCount + backlog.DeferredCount
@@ -54,7 +164,7 @@ func (s *Service) DisabledChannelBacklog() map[string]int {
 // node created. Other nodes may have taken those queues over, so the result has one count for each
 // node that now owns any of the queues.
 func (s *Service) QueuesCreatedBy(node uint16) (queues []roster.DeliveryQueue) {
-	for _, backlog := range *s.latestBacklogCounts.Load() {
+	for _, backlog := range s.latestBacklogCounts.Load().byService {
 		if backlog.CreatorNode != node {
 			continue
 		}

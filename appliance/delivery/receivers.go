@@ -9,6 +9,7 @@ import (
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/breaker"
+	"forebay/raftstate/endpoint"
 	"forebay/sink"
 	"forebay/sink/webhook"
 )
@@ -25,7 +26,7 @@ const (
 // whose last request failed.
 func (s *Service) FailingReceiverBacklog() (blocked webhook.FailingReceiverBacklog) {
 	waitingCountByService := map[string]int{}
-	for _, backlog := range *s.latestBacklogCounts.Load() {
+	for _, backlog := range s.latestBacklogCounts.Load().byService {
 		if backlog.OwnerNode == s.cfg.Node {
 			waitingCountByService[backlog.Service] += backlog.ReadyCount + backlog.DeferredCount
 		}
@@ -41,7 +42,9 @@ func (s *Service) FailingReceiverBacklog() (blocked webhook.FailingReceiverBackl
 		// of this host. webhookFailures.List returns the newest failures first, so the one failure
 		// that is reported is the host's most recent.
 		delete(waitingCountByService, name)
-		s.fillReceiverDetails(&r)
+		if !s.fillReceiverDetails(&r) {
+			continue
+		}
 		blocked.MessageCount += r.PendingMessages
 		blocked.ReceiverCount++
 		blocked.TopReceivers = append(blocked.TopReceivers, r)
@@ -54,18 +57,21 @@ func (s *Service) FailingReceiverBacklog() (blocked webhook.FailingReceiverBackl
 }
 
 // fillReceiverDetails sets r.Host. If the receiver is a registered endpoint, it also sets
-// r.EndpointID and r.Account.
-func (s *Service) fillReceiverDetails(r *webhook.FailingReceiver) {
+// r.EndpointID and r.Account. An endpoint's replicated state decides whether and since when the
+// endpoint is failing, so that the status page agrees with the portal and the CLI.
+func (s *Service) fillReceiverDetails(r *webhook.FailingReceiver) (isFailing bool) {
 	id, ok := webhook.EndpointIDFromDestination(r.Name)
 	if !ok {
 		r.Host = webhook.HostFromServiceName(s.serviceOfDestination(r.Name))
-		return
+		return true
 	}
-	r.EndpointID = id
-	if e, _ := s.cfg.Cluster.Endpoints.Get(id); e != nil {
-		view := operatorEndpointView(e)
-		r.Account, r.Host = view.Account, view.Host
+	e, _ := s.cfg.Cluster.Endpoints.Get(id)
+	if e == nil || e.State() != endpoint.StateFailing {
+		return false
 	}
+	view := operatorEndpointView(e)
+	r.EndpointID, r.Account, r.Host, r.Since = id, view.Account, view.Host, e.FailingSince
+	return true
 }
 
 func (s *Service) webhookReceiverAdminOperations() []admin.Operation {

@@ -181,6 +181,13 @@ func (lim *Limiter) quotaPeriods(account string, planLimits limiter.Limits) []li
 	return periods
 }
 
+// QuotaUsed returns how much of a quota has been spent. Unlike p.Limit minus p.Remaining, the
+// result excludes what other nodes have only leased.
+func (lim *Limiter) QuotaUsed(p limiter.QuotaPeriod) int64 {
+	_, usage := lim.accountUsage(p.QuotaKey, p.Limits)
+	return p.UnitsPerToken * usage.SpentTokens
+}
+
 // accountUsage returns an account's limits and the account's current usage. If this node is
 // enforcing limits locally instead of through the cluster, the returned limits are only this node's
 // share of planLimits.
@@ -210,6 +217,14 @@ func (lim *Limiter) enforcementMode() string {
 	return limiter.ModeLocalShare
 }
 
+// TopAccounts lists the n accounts with the most messages in the rate limit window, by account ID.
+func (lim *Limiter) TopAccounts(n int) []limiter.AccountTraffic {
+	if lim.client.LeaseSource() == limiter.LeaseSourceLocal {
+		return lim.localLeaseServer.TopAccounts(n)
+	}
+	return lim.raft.Limits.TopAccounts(n)
+}
+
 const maxTopAccounts = 10
 
 // Status returns the limiter's status for operators. Calls to Status must not overlap.
@@ -219,12 +234,8 @@ func (lim *Limiter) Status(perSecondRate func(name string, count uint64) float64
 	status := new(lim.client.Status())
 	succeededLeaseRequests, _ := lim.client.RequestCounts()
 	status.Mode, status.CommandsPerSecond = lim.enforcementMode(), perSecondRate("leases", succeededLeaseRequests)
-	listTopAccounts := lim.raft.Limits.TopAccounts
-	if lim.client.LeaseSource() == limiter.LeaseSourceLocal {
-		listTopAccounts = lim.localLeaseServer.TopAccounts
-	}
 	if time.Since(lim.topAccountsUpdatedAt) >= topAccountsRefreshInterval {
-		lim.topAccountsUpdatedAt, lim.topAccounts = time.Now(), listTopAccounts(maxTopAccounts)
+		lim.topAccountsUpdatedAt, lim.topAccounts = time.Now(), lim.TopAccounts(maxTopAccounts)
 	}
 	for _, topAccount := range lim.topAccounts {
 		limits, _ := lim.raft.Limits.ForAccount(topAccount.Account)

@@ -3,6 +3,10 @@
 //
 //	monitor.go   the sampling loop and the live feed
 //	status.go    the Status type
+//	outcomes.go  this node's delivered and failed messages, and their time to delivery
+//	deliveries.go
+//	             delivered, failed and waiting messages of the whole cluster
+//	accounts.go  the accounts view of the status page
 //	window.go    rates and quantiles over the last ten seconds
 //	history.go   chart data for the last hour
 //	rules.go     the conditions that raise alerts

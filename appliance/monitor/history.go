@@ -5,6 +5,8 @@ import (
 	"slices"
 	"sort"
 	"time"
+
+	"forebay/wal/message"
 )
 
 const (
@@ -12,10 +14,36 @@ const (
 	maxHistoryPoints            = 3600 / historyPointIntervalSeconds
 )
 
-var historyColumns = []struct {
+type historyColumn struct {
 	name  string
 	value func(*Status) float64
-}{
+}
+
+var historyColumns = slices.Concat(nodeColumns, deliveryColumns())
+
+// deliveryColumns returns the columns that describe the whole cluster. The time to delivery and the
+// numbers of delivered and failed messages cover the minute before each point.
+func deliveryColumns() []historyColumn {
+	times := func(s *Status) Quantiles { return s.Deliveries.Total.LastMinute.TimeToDelivery }
+	columns := []historyColumn{
+		{"delivery_p50", func(s *Status) float64 { return times(s).P50 }},
+		{"delivery_p99", func(s *Status) float64 { return times(s).P99 }},
+	}
+	addForEachChannel := func(prefix string, count func(ChannelDeliveries) int) {
+		isDelivered := func(c message.Channel) bool { return c != message.ChannelArchive }
+		for _, name := range message.ChannelNames(isDelivered) {
+			columns = append(columns, historyColumn{prefix + name, func(s *Status) float64 {
+				return float64(count(s.Deliveries.Channel(name)))
+			}})
+		}
+	}
+	addForEachChannel("delivered_", func(c ChannelDeliveries) int { return c.LastMinute.Delivered })
+	addForEachChannel("failed_", func(c ChannelDeliveries) int { return c.LastMinute.Failed })
+	addForEachChannel("waiting_", func(c ChannelDeliveries) int { return c.Waiting.Count })
+	return columns
+}
+
+var nodeColumns = []historyColumn{
 	{"accepted_rate", func(s *Status) float64 { return s.Intake.AcceptedRate }},
 	{"rejected_rate", func(s *Status) float64 { return s.Intake.RejectedRate }},
 	{"stored_rate", func(s *Status) float64 { return s.Store.RowsPerSecond }},

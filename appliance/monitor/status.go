@@ -31,6 +31,8 @@ type Status struct {
 	WAL      WALStatus               `json:"wal"`
 	Store    StoreStatus             `json:"store"`
 	Channels []dispatch.ChannelStats `json:"channels"` // sorted by name
+	// Deliveries covers the whole cluster, unlike the other statistics.
+	Deliveries Deliveries `json:"deliveries"`
 	// DisabledChannelBacklog counts, by name, the messages queued for channels and providers that
 	// are disabled or no longer configured.
 	DisabledChannelBacklog map[string]int `json:"disabled_channels,omitempty"`
@@ -57,8 +59,8 @@ type Status struct {
 	DevKey string `json:"dev_key,omitzero"`
 }
 
-// Quantiles holds latency percentiles in seconds, over the last ten seconds. All are 0 if there
-// were no observations.
+// Quantiles holds latency percentiles in seconds, over the last ten seconds unless stated
+// otherwise. All are 0 if there were no observations.
 type Quantiles struct {
 	P50 float64 `json:"p50"`
 	P90 float64 `json:"p90"`
@@ -161,7 +163,7 @@ type StoreStatus struct {
 // WebhookStatus summarizes the health of webhook delivery across all accounts.
 type WebhookStatus struct {
 	EndpointCount int `json:"endpoints"`
-	// Endpoints that have been failing for at least ten minutes.
+	// Endpoints in the states endpoint.StateFailing and endpoint.StateDisabled.
 	FailingEndpoints  int `json:"failing"`
 	DisabledEndpoints int `json:"disabled"`
 	// NewlyFailingEndpoints counts the endpoints that started failing or were disabled in the last

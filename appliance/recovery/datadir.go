@@ -166,7 +166,7 @@ func checkSwitchToPostgres(c config.Config) (lastSeq uint64, err error) {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), backlogQueryTimeout)
 	defer cancel()
-	counts, err := store.Backlog(ctx)
+	counts, _, err := store.Backlog(ctx)
 	if err = errors.Join(err, store.Close()); err != nil {
 		return 0, fmt.Errorf("check embedded store for unsent messages: %w", err)
 	}

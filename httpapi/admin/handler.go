@@ -74,8 +74,8 @@ func New(cfg Config) *Handler {
 // PathPatterns returns the httprouter patterns of all paths on an ops listener that serves the
 // given operations.
 func PathPatterns(operations []Operation) []string {
-	patterns := []string{"/", "/messages", "/assets/*file", "/metrics", "/status.json", "/events",
-		"/history.json", "/login", "/healthz", "/readyz"}
+	patterns := []string{"/", "/accounts", "/messages", "/assets/*file", "/metrics", "/status.json",
+		"/events", "/history.json", "/login", "/healthz", "/readyz"}
 	for _, op := range operations {
 		_, path := op.MethodAndPath()
 		patterns = append(patterns, path)
@@ -236,6 +236,7 @@ func (h *Handler) addMonitoringRoutes(r *httprouter.Router, isTokenless bool) {
 	r.Handler(http.MethodGet, "/history.json", h.publicHandler(statusRouteSummary, h.serveHistory))
 	for _, method := range []string{http.MethodGet, http.MethodHead} {
 		r.Handler(method, "/", h.cfg.StatusPage)
+		r.Handler(method, "/accounts", h.cfg.StatusPage)
 		r.Handler(method, "/messages", h.cfg.StatusPage)
 		r.Handler(method, "/assets/*file", h.cfg.StatusPage)
 	}

@@ -70,6 +70,8 @@ type NodeSummary struct {
 	// StoreHealthy reports whether the node can use its store, which is PostgreSQL or the embedded
 	// store.
 	StoreHealthy bool `json:"store_up"`
+	// Deliveries is exchanged between nodes. Operators see only the sum for the cluster.
+	Deliveries DeliveryReport `json:"deliveries,omitzero"`
 }
 
 // DeliveryQueue describes one of a member's delivery queues.

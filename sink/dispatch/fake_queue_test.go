@@ -395,7 +395,7 @@ func (q *fakeQueue) FindDelivery(ctx context.Context, id message.ID) (*sink.Deli
 	return q.copyDelivery(row), q.ownersByQueue[row.delivery.Queue].node, nil
 }
 
-func (q *fakeQueue) Backlog(context.Context) ([]sink.Backlog, error) { return nil, nil }
+func (q *fakeQueue) Backlog(context.Context) ([]sink.Backlog, bool, error) { return nil, false, nil }
 
 // pendingCount returns the number of deliveries that remain to be sent.
 func (s *fakeStore) pendingCount() int {

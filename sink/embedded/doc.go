@@ -13,6 +13,7 @@
 //	writer.go       the write lock, transactions, state changes and their side effects
 //	insert.go       inserts from the WAL, idempotency keys
 //	queue.go        the delivery queue
+//	backlog.go      counting the deliveries
 //	pending.go      reading the deliveries of one account or destination
 //	interruption.go which deliveries may have been sent without a record
 //	reports.go      delivery reports from providers

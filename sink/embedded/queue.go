@@ -276,33 +276,4 @@ func (s *Store) FindDelivery(
 	return d, s.cfg.Node, err
 }
 
-// Backlog implements sink.Queue. It scans the queue keys of all pending messages.
-func (s *Store) Backlog(ctx context.Context) (backlogs []sink.Backlog, err error) {
-	backlogByService := map[string]*sink.Backlog{}
-	backlogFor := func(subqueue []byte) *sink.Backlog {
-		service := sink.DestinationServiceName(subqueueFromDeliveryKey(subqueue).Destination)
-		if backlogByService[service] == nil {
-			node := s.cfg.Node
-			backlogByService[service] = &sink.Backlog{
-				Queue: localQueue, OwnerNode: node, CreatorNode: node, Service: service,
-			}
-		}
-		return backlogByService[service]
-	}
-	err = s.withSnapshot(ctx, "count_backlog", func(snap *snapshot) error {
-		for item := range scanPrefix(ctx, snap.txn, []byte{keyPrefixReadyDelivery}, nil) {
-			backlogFor(item.Key()[:len(item.Key())-idLen]).ReadyCount++
-		}
-		deferredPrefix := []byte{keyPrefixDeferredDelivery}
-		for _, subqueue := range s.scanVerifiedValues(ctx, snap.txn, deferredPrefix, nil) {
-			backlogFor(subqueue).DeferredCount++
-		}
-		return nil
-	})
-	for _, b := range backlogByService {
-		backlogs = append(backlogs, *b)
-	}
-	return backlogs, err
-}
-
 const localQueue sink.QueueID = 1 // the only queue of an embedded store

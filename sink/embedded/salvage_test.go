@@ -48,7 +48,7 @@ func TestSalvageRecoversMostMessages(t *testing.T) {
 			if keyCounts := salvagedFixture.countEntriesByKeyPrefix(); keyCounts[keyPrefixMessage] != messages+2-len(lostSeqs) || keyCounts[prefixAccountIndex] != keyCounts[keyPrefixMessage] || len(lostSeqs) > messages/4 {
 				t.Errorf("%s, byte %d: %d missing, %d stored and %d indexed", pattern, offset, len(lostSeqs), keyCounts[keyPrefixMessage], keyCounts[prefixAccountIndex])
 			}
-			backlogs, err := salvagedFixture.Backlog(t.Context())
+			backlogs, _, err := salvagedFixture.Backlog(t.Context())
 			if pendingSurvived := len(lostSeqs) == 0 || lostSeqs[len(lostSeqs)-1] != f.seq; err != nil || pendingSurvived && (len(backlogs) != 1 || backlogs[0].ReadyCount != 1) || !salvagedFixture.Ownership().DeliveryPaused {
 				t.Errorf("%s, byte %d: backlog %+v, paused: %v (%v)", pattern, offset, backlogs, salvagedFixture.Ownership().DeliveryPaused, err)
 			}

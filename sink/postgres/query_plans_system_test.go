@@ -247,7 +247,7 @@ func (f *fixture) frequentOperations(t *testing.T) []rowLimitedOperation {
 			return err
 		}},
 		{"unreported", 100, func() error { _, err := f.FinalizeUnreportedMessages(ctx, now.Add(-oneDay), 10); return err }},
-		{"backlog", 150_000, func() error { _, err := f.Backlog(ctx); return err }},
+		{"backlog", 150_000, func() error { _, _, err := f.Backlog(ctx); return err }},
 		{"first since", 50, func() error { _, err := f.FirstSequenceSince(ctx, f.gen.nodeNumber, now.Add(-60*oneDay)); return err }},
 		{"missing", 2500, func() error { _, err := f.MissingSequences(ctx, 9, 1000, 2000, 10); return err }},
 		{"count", 5000, func() error { _, err := f.CountInSequenceRange(ctx, 9, 1000, 2000); return err }},
@@ -286,5 +286,26 @@ func (f *fixture) frequentOperations(t *testing.T) []rowLimitedOperation {
 		// The test sets practically no limit on the rows that this search may read. With millions
 		// of messages in the store, the search keeps reading until it times out.
 		listOperation("by account and unused channel", 1<<30, message.Query{Account: "big", Channel: message.ChannelEmail}),
+	}
+}
+
+func TestLargeBacklogIsSampled(t *testing.T) {
+	const deliveryCount = 200_000
+	f := newFixture(t, nil)
+	queue := f.queryInt(t, `INSERT INTO queues (created_by, node, data_dir_id, owner, timeout_ms)
+		VALUES (9, 9, 'd', gen_random_uuid(), 60000) RETURNING queue`)
+	f.exec(t, `INSERT INTO deliveries SELECT gen_random_uuid(), $1, 2, '-infinity', 'c' || n % 100000,
+		'email/example.org', false FROM generate_series(1, $2::int) n`,
+		queue, deliveryCount)
+	start := time.Now()
+	backlogs, sampled, err := f.Backlog(t.Context())
+	t.Logf("counted %d backlogs in %s", len(backlogs), time.Since(start))
+	total := 0
+	for _, b := range backlogs {
+		total += b.ReadyCount
+	}
+	if err != nil || !sampled || total < deliveryCount*0.9 || total > deliveryCount*1.1 {
+		t.Errorf("got %d deliveries, sampled = %v, error %v; want an estimate of %d",
+			total, sampled, err, deliveryCount)
 	}
 }

@@ -203,17 +203,34 @@ func (s *Store) readMessages(
 // backlogSQL counts the waiting deliveries. It reads at most about 1,000 pages of the deliveries
 // table, or about 90,000 rows. If the table is larger, the counts are extrapolated from a sample of
 // that size.
-const backlogSQL = `/* count_backlog */ SELECT queue, node, created_by, provider, (ready * factor)::int8, (deferred * factor)::int8 FROM (
-		SELECT queue, split_part(destination, '/', 1) AS provider, count(*) FILTER (WHERE due_at = '-infinity') AS ready,
-			count(*) FILTER (WHERE due_at > '-infinity') AS deferred
-		FROM deliveries TABLESAMPLE SYSTEM (least(100, 1e5 * 8192 / greatest(pg_relation_size('deliveries'), 1))) REPEATABLE (1)
-		GROUP BY 1, 2) waiting
-	JOIN queues USING (queue) CROSS JOIN (SELECT greatest(1, pg_relation_size('deliveries') / 8192e3) AS factor) size
-	ORDER BY queue, provider`
+const backlogSQL = `/* count_backlog */ SELECT queue, node, created_by, account, provider,
+		(ready * $1::float8)::int8, (deferred * $1)::int8, (scheduled * $1)::int8,
+		greatest(now() - first_due_at, '0') FROM (
+		SELECT queue, account, split_part(destination, '/', 1) AS provider,
+			count(*) FILTER (WHERE due_at = '-infinity') AS ready,
+			count(*) FILTER (WHERE due_at > '-infinity') AS deferred,
+			count(*) FILTER (WHERE due_at > now() AND eligible_at > now() AND NOT attempted)
+				AS scheduled,
+			min(eligible_at) FILTER (WHERE isfinite(eligible_at)) AS first_due_at
+		FROM deliveries TABLESAMPLE SYSTEM (100 / $1::float8) REPEATABLE (1)
+		GROUP BY 1, 2, 3) waiting
+	JOIN queues USING (queue)`
+
+// backlogFactorSQL returns the ratio of the table's size to the sample's size, which is $1 in
+// backlogSQL. The ratio is a whole number, because rounding many small counts would bias their sum.
+const backlogFactorSQL = `/* count_backlog */
+	SELECT greatest(1, ceil(pg_relation_size('deliveries') / 8192e3))::float8`
 
 // Backlog implements sink.Queue.
-func (s *Store) Backlog(ctx context.Context) ([]sink.Backlog, error) {
-	return queryInTx(ctx, s.database, "count_backlog", pgx.RowToStructByPos[sink.Backlog], backlogSQL)
+func (s *Store) Backlog(ctx context.Context) (backlogs []sink.Backlog, sampled bool, err error) {
+	factors, err := queryInTx(ctx, s.database, "count_backlog",
+		pgx.RowTo[float64], backlogFactorSQL)
+	if err != nil {
+		return nil, false, err
+	}
+	backlogs, err = queryInTx(ctx, s.database, "count_backlog",
+		pgx.RowToStructByPos[sink.Backlog], backlogSQL, factors[0])
+	return backlogs, factors[0] > 1, err
 }
 
 // nextDueDeliveriesSQL finds the next deliveries to become due in the queues that this process

@@ -377,13 +377,14 @@ func (q *queueSuite) testBacklog(t *testing.T) {
 	q.recordChanges(t, sink.DeliveryChange{Delivery: deliveries[4], State: withAttempt(deliveries[4].Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Hour})
 	// Poll, because a store may cache the backlog counts for a few seconds.
 	for deadline := time.Now().Add(waitTimeout); ; time.Sleep(50 * time.Millisecond) {
-		backlogs, err := q.queue.Backlog(context.Background())
+		backlogs, _, err := q.queue.Backlog(context.Background())
 		if err != nil {
 			t.Fatalf("backlog: %v", err)
 		}
 		for _, b := range backlogs {
 			if b.Service == "webhook:backlog.example:443" {
-				want := sink.Backlog{Queue: q.queue.Ownership().Queues[0], OwnerNode: b.OwnerNode, CreatorNode: b.OwnerNode, Service: b.Service, ReadyCount: 4, DeferredCount: 1}
+				want := sink.Backlog{Queue: q.queue.Ownership().Queues[0], OwnerNode: b.OwnerNode, CreatorNode: b.OwnerNode,
+					Account: account, Service: b.Service, ReadyCount: 4, DeferredCount: 1, OldestAge: b.OldestAge}
 				checkEqual(t, "backlog", b, want)
 				return
 			}

@@ -137,8 +137,8 @@ func formatSeconds(s float64) string {
 	return config.FormatDuration(d.Round(unit))
 }
 
-// printStatus prints the health and alerts first, and then the components in the order in which a
-// message passes through them.
+// printStatus prints the health, alerts and deliveries first, and then the components in the order
+// in which a message passes through them.
 func printStatus(w io.Writer, s monitor.Status) {
 	printRowf := func(name, format string, args ...any) { printRow(w, name, fmt.Sprintf(format, args...)) }
 	health := cmp.Or(s.Health, "-")
@@ -151,6 +151,7 @@ func printStatus(w io.Writer, s monitor.Status) {
 		printRowf(a.Severity, "%s, since %s: %s", strings.TrimSpace(a.Name+" "+a.Subject), formatLocalTime(a.Since), a.Summary)
 		printRow(w, "", "→ "+a.Remediation)
 	}
+	printDeliveries(w, s.Deliveries)
 	printRowf("node", "%d, version %s, up %s", s.Node, s.Version, formatSeconds(s.UptimeSeconds))
 	if p := s.Pressure; p != nil && len(p.Signals) > 0 {
 		printRowf("pressure", "%s, highest: %s at %.0f %% of its limit", p.Level, p.Signals[0].Name, 100*p.Signals[0].Value)
@@ -199,6 +200,43 @@ func printStatus(w io.Writer, s monitor.Status) {
 		driftNote = "; this node's files differ in " + strings.Join(s.Config.KeysDifferingFromFiles, ", ")
 	}
 	printRowf("config", "version %d, loaded %s%s", s.Config.Version, formatLocalTime(s.Config.LoadedAt), driftNote)
+}
+
+// printDeliveries prints the cluster's deliveries: the total, and then each channel.
+func printDeliveries(w io.Writer, d monitor.Deliveries) {
+	printRow(w, "deliveries", formatDeliveries(d.Total, d.Accuracy))
+	for _, c := range d.Channels {
+		printRow(w, "", c.Name+": "+formatDeliveries(c, d.Accuracy))
+	}
+	if len(d.Uncounted) > 0 {
+		printRow(w, "", "cannot count the messages of "+strings.Join(d.Uncounted, " and "))
+	}
+}
+
+func formatDeliveries(c monitor.ChannelDeliveries, accuracy monitor.Accuracy) string {
+	text := fmt.Sprint(c.Waiting.Count, " waiting")
+	switch isPartial := len(accuracy.Uncounted) > 0; {
+	case c.Waiting.Count == 0 && (isPartial || accuracy.Estimated):
+		text = "unknown number waiting"
+	case isPartial:
+		text = "at least " + text
+	case accuracy.Estimated:
+		text = "about " + text
+	}
+	if c.Stalled {
+		text = "STALLED, " + text
+	}
+	if c.Waiting.OldestSeconds > 0 {
+		text += ", oldest " + formatSeconds(c.Waiting.OldestSeconds)
+	}
+	if c.Waiting.Scheduled > 0 {
+		text += fmt.Sprintf(", %d scheduled", c.Waiting.Scheduled)
+	}
+	text += fmt.Sprintf("; last hour: %d delivered", c.LastHour.Delivered)
+	if times := c.LastHour.TimeToDelivery; times.P99 > 0 {
+		text += fmt.Sprintf(" (p50 %s, p99 %s)", formatSeconds(times.P50), formatSeconds(times.P99))
+	}
+	return text + fmt.Sprintf(", %d failed", c.LastHour.Failed)
 }
 
 func formatLastVerification(l *monitor.WALStatus) string {

@@ -31,3 +31,22 @@ func TestStatusWarnsOfUnreplicatedWAL(t *testing.T) {
 		}
 	}
 }
+
+func TestStatusPrintsZeroWaitingOnlyIfThatIsKnown(t *testing.T) {
+	stalled := monitor.ChannelDeliveries{Name: "email", Stalled: true}
+	stalled.Waiting.Count, stalled.Waiting.OldestSeconds = 6, 50
+	partial := monitor.Accuracy{Uncounted: []string{"node 2"}}
+	for want, deliveries := range map[string]monitor.Deliveries{
+		"\t0 waiting":                           {},
+		"unknown number waiting":                {Accuracy: partial},
+		"at least 6 waiting":                    {Total: stalled, Accuracy: partial},
+		"about 6 waiting":                       {Total: stalled, Accuracy: monitor.Accuracy{Estimated: true}},
+		"email: STALLED, 6 waiting, oldest 50s": {Channels: []monitor.ChannelDeliveries{stalled}},
+	} {
+		var out strings.Builder
+		printStatus(&out, monitor.Status{Deliveries: deliveries})
+		if !strings.Contains(out.String(), want) {
+			t.Errorf("want %q in:\n%s", want, &out)
+		}
+	}
+}

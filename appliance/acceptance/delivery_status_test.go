@@ -1,0 +1,146 @@
+package acceptance
+
+import (
+	"fmt"
+	"math"
+	"net/http"
+	"slices"
+	"testing"
+	"time"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/monitor"
+	"forebay/httpapi/admin"
+	"forebay/sink/sinktest"
+)
+
+func fetchDeliveries(t *testing.T, n *appliancetest.Node) monitor.Deliveries {
+	t.Helper()
+	s, err := n.Admin.Status(t.Context())
+	must(t, "get the status", err)
+	return s.Deliveries
+}
+
+func fetchAccountActivity(t *testing.T, n *appliancetest.Node, query string) monitor.AccountActivityList {
+	t.Helper()
+	list, err := admin.Call[monitor.AccountActivityList](t.Context(), n.Admin.Client,
+		"GET /account-activity"+query, nil)
+	must(t, "list the accounts", err)
+	return list
+}
+
+// Login codes behind a dead provider have left the WAL. Every node must count each of them as
+// waiting exactly once, whether the nodes share a store or not.
+func TestStatusCountsLoginCodesStuckBehindADeadProvider(t *testing.T) {
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		rules := sinktest.NewFaultRules(t, 1).ForFirstRequests(math.MaxInt32, "rcpt 421 4.3.2")
+		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, rules, nil)
+		c := appliancetest.StartCluster(t, 3, append(options, withSMTPRelay(relay))...)
+		for _, n := range c.Nodes {
+			mail := emailTo("ann@example.org")
+			n.MustSubmit(mail)
+			mail["ttl_seconds"] = 70
+			n.MustSubmit(mail)
+			mail["send_at"] = time.Now().Add(24 * time.Hour)
+			n.MustSubmit(mail)
+		}
+		time.Sleep(4 * time.Second)
+		if d := fetchDeliveries(t, c.Nodes[1]); d.Total.Waiting.Count != 6 || d.Total.Stalled {
+			t.Errorf("after 4 s: got %+v, want 6 waiting", d)
+		}
+		time.Sleep(46 * time.Second)
+		for id, n := range c.Nodes {
+			d := fetchDeliveries(t, n)
+			email := d.Channel("email")
+			if w := email.Waiting; w.Count != 6 || w.Scheduled != 3 || w.InWAL != 0 ||
+				!email.Stalled || d.Uncounted != nil || d.Estimated {
+				t.Errorf("node %d: got %+v, want exactly 6 stalled and 3 scheduled emails", id, d)
+			}
+			if a := fetchAccountActivity(t, n, "").Data[0]; a.Waiting.Count != 6 || !a.Delayed ||
+				a.Usage.Quotas[0].Used > 1<<20 {
+				t.Errorf("node %d: got %+v, want 6 delayed messages and little storage", id, a)
+			}
+		}
+
+		time.Sleep(30 * time.Second)
+		rules.Clear()
+		appliancetest.EventuallyWithSlowPolling(t, 15*time.Minute, "the relay accepts the codes",
+			func() bool { return relay.TotalAccepted() >= 3 })
+		time.Sleep(15 * time.Second)
+		email := fetchDeliveries(t, c.Nodes[2]).Channel("email")
+		if hour := email.LastHour; hour.Delivered != 3 || hour.Failed != 3 ||
+			hour.TimeToDelivery.P50 < 70 || email.Waiting.Count != 0 || email.Stalled {
+			t.Errorf("after the outage: got %+v, want 3 delivered late and 3 expired", email)
+		}
+
+		c.Kill(3)
+		time.Sleep(15 * time.Second)
+		if d := fetchDeliveries(t, c.Nodes[1]); !slices.Equal(d.Uncounted, []string{"node 3"}) {
+			t.Errorf("got uncounted = %q, want node 3", d.Uncounted)
+		}
+		if list := fetchAccountActivity(t, c.Nodes[1], ""); list.Uncounted == nil {
+			t.Errorf("the list of accounts does not mention the missing node: %+v", list)
+		}
+	})
+}
+
+func TestStatusCountsTheWALWhileTheDatabaseIsDown(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pg := sinktest.StartPostgres(t)
+		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withSMTPRelay(relay))
+		pg.Kill()
+		n.MustSubmit(emailTo("ann@example.org"))
+		n.MustSubmit(map[string]any{"channel": "archive", "body": "not a delivery"})
+		n = n.Restart()
+		n.MustSubmit(emailTo("bob@example.org"))
+		time.Sleep(40 * time.Second)
+		d := fetchDeliveries(t, n)
+		if email := d.Channel("email"); d.Total.Waiting.Count != 2 || email.Waiting.InWAL != 2 ||
+			!email.Stalled || !slices.Equal(d.Uncounted, []string{"the database"}) {
+			t.Errorf("got %+v, want 2 emails in the WAL and an uncounted database", d)
+		}
+		if a := fetchAccountActivity(t, n, "").Data[0]; a.Waiting.InWAL != 2 {
+			t.Errorf("got %+v, want 2 messages in the WAL", a)
+		}
+		pg.Start()
+		time.Sleep(time.Minute)
+		d = fetchDeliveries(t, n)
+		if d.Total.Waiting.Count != 0 || d.Total.LastHour.Delivered != 2 || d.Uncounted != nil {
+			t.Errorf("after the outage: got %+v, want 2 delivered and none waiting", d)
+		}
+	})
+}
+
+func TestAccountsInTroubleAreListedFirst(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		c := appliancetest.StartCluster(t, 3)
+		for i := range monitor.MaxListedAccounts {
+			appliancetest.EnsureAccount(t, c.Nodes[1].Admin, fmt.Sprint("idle", i), "basic")
+		}
+		n := c.Nodes[2]
+		n.APIKey = appliancetest.EnsureAccount(t, n.Admin, "zeta", "basic")
+		countByStatus := map[int]int{}
+		for range 30 {
+			status, _ := n.Submit(`{"channel":"archive","body":"b"}`)
+			countByStatus[status]++
+		}
+		time.Sleep(15 * time.Second)
+		list := fetchAccountActivity(t, c.Nodes[1], "")
+		if len(list.Data) != monitor.MaxListedAccounts || !list.HasMore {
+			t.Fatalf("got %d accounts, has_more = %v", len(list.Data), list.HasMore)
+		}
+		if a := list.Data[0]; a.Account != "zeta" || a.RateLimited == 0 || a.Usage.RateLimit != 100 ||
+			int(a.RateLimited) != countByStatus[http.StatusTooManyRequests] ||
+			int(a.Usage.RateUsed) != countByStatus[http.StatusAccepted] {
+			t.Errorf("got %+v first, want zeta with the responses %v", a, countByStatus)
+		}
+		if list = fetchAccountActivity(t, n, "?search=idle4"); len(list.Data) != 11 || list.HasMore {
+			t.Errorf("search: got %+v, want idle4 and idle40 to idle49", list)
+		}
+		time.Sleep(2 * time.Minute)
+		if a := fetchAccountActivity(t, c.Nodes[1], "").Data[0]; a.Account != "zeta" || a.Usage.RateUsed != 0 {
+			t.Errorf("after two idle minutes: got %+v first, want zeta without usage", a)
+		}
+	})
+}

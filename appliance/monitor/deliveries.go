@@ -1,0 +1,133 @@
+package monitor
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"forebay/raftstate/roster"
+)
+
+// delayThreshold is how long a message may wait before the status page calls it delayed.
+const delayThreshold = 30 * time.Second
+
+// Deliveries describes the deliveries of the whole cluster.
+type Deliveries struct {
+	Total    ChannelDeliveries   `json:"total"`
+	Channels []ChannelDeliveries `json:"channels"` // sorted by name
+	Accuracy `json:",embed"`
+}
+
+// Channel returns the entry for the named channel, or the zero value if there is none.
+func (d Deliveries) Channel(name string) ChannelDeliveries {
+	for _, c := range d.Channels {
+		if c.Name == name {
+			return c
+		}
+	}
+	return ChannelDeliveries{}
+}
+
+// Accuracy says how far counts of waiting messages can be trusted. Unless Accuracy is the zero
+// value, a count of 0 does not mean that nothing is waiting.
+type Accuracy struct {
+	// Uncounted names the places whose messages cannot be counted now, such as "node 2".
+	Uncounted []string `json:"uncounted,omitempty"`
+	Estimated bool     `json:"estimated,omitzero"` // see roster.Backlog.StoreEstimated
+}
+
+// ChannelDeliveries describes the deliveries of one channel through all of its providers.
+type ChannelDeliveries struct {
+	Name       string         `json:"name,omitzero"`
+	LastMinute OutcomeSummary `json:"last_minute"`
+	LastHour   OutcomeSummary `json:"last_hour"`
+	Waiting    roster.Waiting `json:"waiting"`
+	// Stalled means that a message has been waiting for 30 seconds or more, and that nothing has
+	// been delivered in the last minute.
+	Stalled bool `json:"stalled,omitzero"`
+}
+
+// SumDeliveries combines the local node's report with the reports of the other members. sharedStore
+// says whether all nodes use one database.
+func SumDeliveries(
+	local roster.DeliveryReport, others []roster.Member, sharedStore bool,
+) Deliveries {
+	reports := []roster.DeliveryReport{local}
+	backlogs := []roster.Backlog{local.Backlog}
+	var uncountedNodes []string
+	for _, m := range others {
+		// The last report of an unreachable node is not used, because another node may have stored
+		// the messages of its WAL since then.
+		if !m.Reachable || m.Summary == nil {
+			uncountedNodes = append(uncountedNodes, fmt.Sprint("node ", m.Node))
+			continue
+		}
+		reports = append(reports, m.Summary.Deliveries)
+		backlogs = append(backlogs, m.Summary.Deliveries.Backlog)
+	}
+	waiting, accuracy := sumBacklogs(backlogs, sharedStore)
+	accuracy.Uncounted = append(accuracy.Uncounted, uncountedNodes...)
+
+	names := slices.Collect(maps.Keys(waiting))
+	for _, r := range reports {
+		names = slices.AppendSeq(names, maps.Keys(r.LastHour))
+	}
+	slices.Sort(names)
+	names = slices.Compact(names)
+	d := Deliveries{Total: sumChannels(reports, waiting, names...), Accuracy: accuracy}
+	for _, name := range names {
+		channel := sumChannels(reports, waiting, name)
+		channel.Name = name
+		d.Channels = append(d.Channels, channel)
+	}
+	return d
+}
+
+func sumChannels(
+	reports []roster.DeliveryReport, waiting map[string]roster.Waiting, names ...string,
+) (sum ChannelDeliveries) {
+	var lastMinute, lastHour roster.Outcomes
+	for _, name := range names {
+		sum.Waiting = sum.Waiting.Plus(waiting[name])
+		for _, r := range reports {
+			lastMinute.Add(r.LastMinute[name])
+			lastHour.Add(r.LastHour[name])
+		}
+	}
+	sum.LastMinute, sum.LastHour = summarizeOutcomes(lastMinute), summarizeOutcomes(lastHour)
+	sum.Stalled = isDelayed(sum.Waiting) && lastMinute.Delivered == 0
+	return sum
+}
+
+func isDelayed(w roster.Waiting) bool { return w.OldestSeconds >= delayThreshold.Seconds() }
+
+// sumBacklogs adds up the backlogs of one or more nodes. Every WAL counts. A shared store counts
+// only once, as seen by the first node that can read it.
+func sumBacklogs(
+	backlogs []roster.Backlog, sharedStore bool,
+) (map[string]roster.Waiting, Accuracy) {
+	sums := make(map[string]roster.Waiting, len(backlogs[0].Store))
+	add := func(counts map[string]roster.Waiting) {
+		for name, waiting := range counts {
+			sums[name] = sums[name].Plus(waiting)
+		}
+	}
+	for _, b := range backlogs {
+		add(b.WAL)
+	}
+	if sharedStore {
+		isCounted := func(b roster.Backlog) bool { return b.StoreCounted }
+		i := max(0, slices.IndexFunc(backlogs, isCounted))
+		backlogs = backlogs[i : i+1]
+	}
+	var accuracy Accuracy
+	for _, b := range backlogs {
+		add(b.Store)
+		accuracy.Estimated = accuracy.Estimated || b.StoreEstimated
+		if !b.StoreCounted {
+			accuracy.Uncounted = []string{"the database"}
+		}
+	}
+	return sums, accuracy
+}

@@ -1,0 +1,99 @@
+package embedded
+
+import (
+	"context"
+	"time"
+
+	"forebay/sink"
+	"forebay/wal/message"
+)
+
+// maxBacklogMessageReads limits how many messages one call of Backlog reads. The queue keys do not
+// hold a message's send_at, so Backlog has to read a message to learn when it was first due.
+const maxBacklogMessageReads = 10_000
+
+// backlogCounter holds the state of one call of Backlog.
+type backlogCounter struct {
+	snap      *snapshot
+	readCount int
+	groups    map[backlogKey]*backlogGroup
+}
+
+type backlogKey struct{ account, service string }
+
+type backlogGroup struct {
+	sink.Backlog
+	oldestID message.ID // the lowest ID of the deliveries that are not scheduled
+}
+
+// Backlog implements sink.Queue. It scans the queue keys of all pending messages.
+func (s *Store) Backlog(ctx context.Context) (backlogs []sink.Backlog, sampled bool, err error) {
+	err = s.withSnapshot(ctx, "count_backlog", func(snap *snapshot) error {
+		c := backlogCounter{snap: snap, groups: map[backlogKey]*backlogGroup{}}
+		for item := range scanPrefix(ctx, snap.txn, []byte{keyPrefixReadyDelivery}, nil) {
+			group := c.groupFor(subqueueFromDeliveryKey(item.Key()))
+			group.ReadyCount++
+			group.recordWaiting(idFromKey(item.Key()))
+		}
+		deferredPrefix := []byte{keyPrefixDeferredDelivery}
+		for key, subqueue := range s.scanVerifiedValues(ctx, snap.txn, deferredPrefix, nil) {
+			c.countDeferred(subqueueFromDeliveryKey(subqueue), idFromKey(key))
+		}
+		for _, group := range c.groups {
+			group.Queue, group.OwnerNode, group.CreatorNode = localQueue, s.cfg.Node, s.cfg.Node
+			if !group.oldestID.IsZero() {
+				group.OldestAge = max(0, s.cfg.Now().Time().Sub(c.firstDueAt(group.oldestID)))
+			}
+			backlogs = append(backlogs, group.Backlog)
+		}
+		return nil
+	})
+	return backlogs, false, err
+}
+
+func (c *backlogCounter) groupFor(subqueue sink.Subqueue) *backlogGroup {
+	key := backlogKey{subqueue.Account, sink.DestinationServiceName(subqueue.Destination)}
+	group := c.groups[key]
+	if group == nil {
+		group = &backlogGroup{Backlog: sink.Backlog{Account: key.account, Service: key.service}}
+		c.groups[key] = group
+	}
+	return group
+}
+
+// countDeferred counts a deferred delivery. A delivery without attempts is usually scheduled, but a
+// recipient's rate limit can also defer it briefly. Deferred deliveries are counted in order of due
+// time, so the ones beyond maxBacklogMessageReads are assumed to be scheduled.
+func (c *backlogCounter) countDeferred(subqueue sink.Subqueue, id message.ID) {
+	group := c.groupFor(subqueue)
+	group.DeferredCount++
+	if !subqueue.IsRetry {
+		if r, ok := c.readMessage(id); !ok || r.Status == message.Scheduled {
+			group.ScheduledCount++
+			return
+		}
+	}
+	group.recordWaiting(id)
+}
+
+func (c *backlogCounter) firstDueAt(id message.ID) time.Time {
+	if r, ok := c.readMessage(id); ok && r.SendAt.After(id.Time()) {
+		return r.SendAt
+	}
+	return id.Time()
+}
+
+func (c *backlogCounter) readMessage(id message.ID) (r record, ok bool) {
+	if c.readCount == maxBacklogMessageReads {
+		return r, false
+	}
+	c.readCount++
+	r, err := c.snap.readMessage(id)
+	return r, err == nil
+}
+
+func (g *backlogGroup) recordWaiting(id message.ID) {
+	if g.oldestID.IsZero() || id.Compare(g.oldestID) < 0 {
+		g.oldestID = id
+	}
+}
