@@ -49,9 +49,9 @@ func loadAxeSource(t *testing.T) string {
 	return string(source)
 }
 
-// TestAxeFindsNoSeriousViolations runs axe-core on the status view, the message list and a single
-// message. It then introduces two violations to verify that axe-core detects them.
-func TestAxeFindsNoSeriousViolations(t *testing.T) {
+// TestAxeFindsNoViolations runs axe-core on every view of the status page.
+// It then introduces two violations to verify that axe-core detects them.
+func TestAxeFindsNoViolations(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
 	source := loadAxeSource(t)
 	s.mu.Lock()
@@ -61,7 +61,7 @@ func TestAxeFindsNoSeriousViolations(t *testing.T) {
 	runAxe := func() []string {
 		t.Helper()
 		evaluateJS[bool](t, ctx, source+"\n;true")
-		evaluateJS[bool](t, ctx, `(window.axeViolations = null, axe.run(document, { resultTypes: ["violations"] }).then((r) => { window.axeViolations = r.violations.filter((v) => ["serious", "critical"].includes(v.impact)).map((v) => v.id + ": " + v.help + ": " + v.nodes.slice(0, 3).map((n) => n.target.join(" ")).join(", ")); }), true)`)
+		evaluateJS[bool](t, ctx, `(window.axeViolations = null, axe.run(document, { resultTypes: ["violations"] }).then((r) => { window.axeViolations = r.violations.map((v) => v.id + ": " + v.help + ": " + v.nodes.slice(0, 3).map((n) => n.target.join(" ")).join(", ")); }), true)`)
 		waitFor(t, ctx, `window.axeViolations !== null`)
 		return evaluateJS[[]string](t, ctx, `window.axeViolations`)
 	}
@@ -76,6 +76,16 @@ func TestAxeFindsNoSeriousViolations(t *testing.T) {
 	runActions(t, ctx, chromedp.Click("#login"), chromedp.SendKeys("#token", s.token+kb.Enter))
 	waitFor(t, ctx, `document.getElementById("login").textContent === "Log out"`)
 	check(ctx, "status view")
+	runActions(t, ctx, chromedp.Click(`nav a[href="accounts"]`))
+	waitForText(t, ctx, "#accounts", "northwind")
+	check(ctx, "accounts view")
+	runActions(t, ctx, emulateScreen(390, 844, "light"))
+	check(ctx, "accounts view on a phone")
+	s.setStatus(stalledEmailStatus(), true)
+	runActions(t, ctx, chromedp.Click(`nav a[href="./"]`))
+	waitForText(t, ctx, "#deliveries", "stalled")
+	check(ctx, "stalled channel on a phone")
+	runActions(t, ctx, emulateScreen(1280, 900, "dark"))
 	runActions(t, ctx, chromedp.Click(`nav a[href="messages"]`))
 	waitFor(t, ctx, `document.querySelectorAll("#results tr").length === 25`)
 	check(ctx, "message list")

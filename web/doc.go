@@ -4,17 +4,20 @@
 //
 // # Status page
 //
-// The status page has two views: the node's status at /, and message search at /messages, where
-// ?id= selects a message. It uses only routes of the listener that serves it: /events for the live
-// status, /history.json for the last hour, /login, and /admin/v1 for the actions of a logged-in
-// operator. All of its URLs are relative, so a proxy may serve it under a path prefix.
+// The status page has three views: the status at /, the accounts at /accounts, and message search
+// at /messages, where ?id= selects a message. It uses only routes of the listener that serves it:
+// /events for the live status, /history.json for the last hour, /login, and /admin/v1 for the
+// actions of a logged-in operator. All of its URLs are relative, so a proxy may serve it under a
+// path prefix.
 //
 //	embed.go              Handler, caching and security headers
 //	static/app.js         entry point; chart history
-//	static/router.js      switching between the two views
+//	static/router.js      switching between the views
 //	static/feed.js        live status over server-sent events
 //	static/admin.js       login and admin API client
 //	static/health.js      health headline and alert titles
+//	static/deliveries.js  delivered, failed and waiting messages by channel
+//	static/accounts.js    usage and problems of each account
 //	static/sections.js    alerts, pipeline, cluster nodes and component panels
 //	static/chart.js       time series charts
 //	static/endpoints.js   failing webhook receivers and endpoints

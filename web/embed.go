@@ -54,7 +54,7 @@ func mustLoadAsset(files embed.FS, name string) asset {
 	return newAsset(mime.TypeByExtension(path.Ext(name)), body)
 }
 
-// Handler serves the status page at / and /messages, and its files under /assets/. Browsers must
+// Handler serves the status page and its files, which are under /assets/. Browsers must
 // revalidate every file on each use, so that a page never mixes files from different versions.
 func Handler() http.Handler {
 	names, err := fs.Glob(staticFiles, "static/*")
@@ -74,7 +74,9 @@ func Handler() http.Handler {
 		if name == "static/index.html" {
 			file.csp += "; frame-src 'self'"
 			serve("/", file)
-			serve("/messages", file) // same page as "/"; router.js picks the view from the URL
+			// All views are the same page; router.js picks the view from the URL.
+			serve("/accounts", file)
+			serve("/messages", file)
 			continue
 		}
 		serve("/assets/"+path.Base(name), file)

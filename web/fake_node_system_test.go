@@ -21,6 +21,7 @@ import (
 	"github.com/chromedp/chromedp/kb"
 
 	"forebay/appliance"
+	"forebay/appliance/monitor"
 	"forebay/httpapi/admin"
 	"forebay/web"
 )
@@ -49,7 +50,9 @@ type fakeNode struct {
 }
 
 var historyColumns = []string{"accepted_rate", "rejected_rate", "p50", "p99", "backlog_critical", "backlog_high", "backlog_normal", "backlog_low",
-	"stored_rate", "store_p99", "append_p99", "pressure", "memory", "oldest_age", "delivered_rate"}
+	"stored_rate", "store_p99", "append_p99", "pressure", "memory", "oldest_age", "delivery_p50", "delivery_p99",
+	"delivered_email", "failed_email", "waiting_email", "delivered_webhook", "failed_webhook",
+	"waiting_webhook", "delivered_whatsapp", "failed_whatsapp", "waiting_whatsapp"}
 
 func newFakeNode(t *testing.T) *fakeNode {
 	s := &fakeNode{token: "the-admin-token", role: admin.RoleAdmin, disconnect: make(chan struct{}), statusChanged: make(chan struct{})}
@@ -181,6 +184,8 @@ func (s *fakeNode) handleAdmin(w http.ResponseWriter, r *http.Request) {
 				"request": "DELETE /admin/v1/accounts/acme", "action": "delete account acme"},
 			{"time": timeAgo(time.Hour), "node": 2, "actor": "bob",
 				"request": "GET /admin/v1/messages", "action": "list messages"}}})
+	case path == "/account-activity":
+		json.NewEncoder(w).Encode(jsonObject{"data": sampleAccounts(r.FormValue("search"))})
 	case path == "/endpoints":
 		json.NewEncoder(w).Encode(jsonObject{"data": s.endpoints})
 	default:
@@ -239,7 +244,8 @@ func (s *fakeNode) setStatus(status jsonObject, withHistory bool) {
 			return math.Round(toFloat(wal["backlog"].(jsonObject)[priority]) * backlogFraction)
 		}
 		s.history = append(s.history, []float64{t, acceptedRate, toFloat(intake["rejected_rate"]) * backlogFraction, .0016 * rateFactor, .0065 * rateFactor * (1 + .6*math.Max(0, math.Sin(x/13))),
-			backlogFor("critical"), backlogFor("high"), backlogFor("normal"), backlogFor("low"), storedRate, .012, .004, .1 + .6*backlogFraction*toFloat(status["_pressure"]), .31 + .03*math.Sin(x/80), 1, acceptedRate / 20})
+			backlogFor("critical"), backlogFor("high"), backlogFor("normal"), backlogFor("low"), storedRate, .012, .004, .1 + .6*backlogFraction*toFloat(status["_pressure"]), .31 + .03*math.Sin(x/80), 1})
+		s.history[i] = append(s.history[i], deliveryHistory(status, x)...)
 	}
 }
 
@@ -292,17 +298,18 @@ func timeAgo(d time.Duration) time.Time { return time.Now().Add(-d).UTC() }
 func healthyStatus() jsonObject {
 	return jsonObject{
 		"node": 1, "version": "1.4.0", "at": time.Now().UTC(), "uptime_seconds": 270000, "health": "ready", "_pressure": .2, "api_url": "http://:8080",
-		"webhooks": jsonObject{"endpoints": 3412, "failing": 9, "disabled": 3, "newly_failing": 3, "attempted_urls": 412, "successful_urls": 410},
-		"pressure": jsonObject{"level": "normal", "since": timeAgo(70 * time.Hour), "signals": []jsonObject{pressureSignal("memory", "normal", .31), pressureSignal("backlog", "normal", .04), pressureSignal("disk", "normal", .03), pressureSignal("connections", "normal", .02)}},
+		"deliveries": sampleDeliveries(),
+		"webhooks":   jsonObject{"endpoints": 3412, "failing": 9, "disabled": 3, "newly_failing": 3, "attempted_urls": 412, "successful_urls": 410},
+		"pressure":   jsonObject{"level": "normal", "since": timeAgo(70 * time.Hour), "signals": []jsonObject{pressureSignal("memory", "normal", .31), pressureSignal("backlog", "normal", .04), pressureSignal("disk", "normal", .03), pressureSignal("connections", "normal", .02)}},
 		"intake": jsonObject{"rate": 1284.6, "accepted_total": 341_928_113, "rejected": jsonObject{"rate_limited": 18213, "invalid": 412, "unauthenticated": 37}, "rejected_rate": 0.02, "error_rate": 0.0,
 			"latency": jsonObject{"p50": .0016, "p90": .0031, "p99": .0068}},
 		"wal": jsonObject{"last_seq": 341_928_113, "backlog": jsonObject{"critical": 2, "high": 61, "normal": 204, "low": 18}, "oldest_age_seconds": .2, "disk_bytes": 48 << 20, "disk_limit_bytes": 10 << 30,
 			"free_bytes": 212 << 30, "min_free_bytes": 1 << 30, "capacity": 50000, "backpressure": false, "full": false, "append_latency": jsonObject{"p50": .0009, "p90": .002, "p99": .0041}},
 		"store": jsonObject{"kind": "postgres", "up": true, "rate": 1281.2, "batch_size": 214, "latency": jsonObject{"p50": .0058, "p90": .009, "p99": .014}, "pool": jsonObject{"acquired": 3, "idle": 9, "opening": 0, "max": 200}},
 		"channels": []jsonObject{
-			{"name": "email", "rate": 24.1, "breaker": "closed", "queued": 3, "in_flight": 2, "deferred": 0, "sent": 812_344, "failed": 112},
-			{"name": "webhook", "rate": 38.8, "breaker": "closed", "queued": 11, "in_flight": 8, "deferred": 12, "sent": 2_112_002, "failed": 4031},
-			{"name": "whatsapp", "rate": 61.3, "breaker": "closed", "queued": 6, "in_flight": 6, "deferred": 0, "sent": 5_403_117, "failed": 960}},
+			{"name": "email", "rate": 241.0, "breaker": "closed", "queued": 3, "in_flight": 2, "deferred": 0, "sent": 812_344, "failed": 112},
+			{"name": "webhook", "rate": 888.0, "breaker": "closed", "queued": 11, "in_flight": 8, "deferred": 12, "sent": 2_112_002, "failed": 4031},
+			{"name": "whatsapp", "rate": 153.0, "breaker": "closed", "queued": 6, "in_flight": 6, "deferred": 0, "sent": 5_403_117, "failed": 960}},
 		"breakers": []jsonObject{{"name": "webhook", "state": "closed"}, {"name": "email", "state": "closed", "failures": 0, "generation": 4}, {"name": "whatsapp", "state": "closed", "failures": 0, "generation": 2}, {"name": "webhook:hooks.example.com", "state": "closed", "failures": 1, "generation": 9}},
 		"limiter": jsonObject{"mode": "distributed", "leases": 214, "commands_per_second": 11.2, "limited": 18213, "top_accounts": []jsonObject{
 			{"account": "northwind", "plan": "enterprise", "rate": 7420, "limit": 10000}, {"account": "acme", "plan": "premium", "rate": 934, "limit": 1000}, {"account": "initech", "plan": "basic", "rate": 61, "limit": 100}}},
@@ -323,6 +330,7 @@ func raftMember(node int, role string, rate float64, backlog, unsent int) jsonOb
 func newNodeStatus() jsonObject {
 	s := healthyStatus()
 	s["uptime_seconds"] = 12
+	s["deliveries"] = jsonObject{"total": monitor.ChannelDeliveries{}, "channels": []any{}}
 	s["intake"] = jsonObject{"rate": 0, "accepted_total": 0, "rejected": jsonObject{}, "rejected_rate": 0, "error_rate": 0, "latency": jsonObject{"p50": 0, "p90": 0, "p99": 0}}
 	s["wal"].(jsonObject)["backlog"], s["wal"].(jsonObject)["oldest_age_seconds"] = jsonObject{"critical": 0, "high": 0, "normal": 0, "low": 0}, 0
 	s["wal"].(jsonObject)["last_seq"] = 0
@@ -347,6 +355,7 @@ func alert(name, subject, severity, summary, remediation string, since time.Dura
 func databaseDownStatus() jsonObject {
 	s := healthyStatus()
 	s["health"], s["_pressure"] = "degraded", .8
+	s["deliveries"].(jsonObject)["uncounted"] = []string{"the database"}
 	s["wal"].(jsonObject)["backlog"] = jsonObject{"critical": 1204, "high": 96_310, "normal": 1_310_882, "low": 99_104}
 	s["wal"].(jsonObject)["oldest_age_seconds"], s["wal"].(jsonObject)["backpressure"], s["wal"].(jsonObject)["disk_bytes"] = 395.0, true, 2<<30
 	s["store"] = jsonObject{"kind": "postgres", "up": false, "rate": 0, "batch_size": 214, "down_since": timeAgo(6 * time.Minute), "detail": "connection refused", "latency": jsonObject{"p50": 0, "p90": 0, "p99": 0}, "pool": jsonObject{"acquired": 0, "idle": 0, "opening": 1, "max": 200}}

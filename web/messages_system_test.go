@@ -151,7 +151,7 @@ func TestFailingEndpointsDoNotAffectHealth(t *testing.T) {
 	status["breakers"] = breakers
 	s.setStatus(status, true)
 	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(s.URL+"/"))
-	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is healthy." && document.getElementById("endpoints-summary").textContent === "200 of 5,000 endpoints are failing (12 disabled, 7 new in the last 24 hours). The affected accounts are notified."`)
+	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is healthy." && document.getElementById("endpoints-summary").textContent === "5,000 endpoints: 4,800 healthy, 188 failing, 12 disabled. 7 became failing or disabled in the last 24 hours."`)
 	if got := evaluateJS[string](t, ctx, `document.getElementById("alerts-section").hidden + document.getElementById("delivery-note").textContent + document.querySelectorAll("#breakers li").length`); got != "trueemail, webhook, whatsapp1" {
 		t.Errorf("got %s, want no alerts, no blocked channel and one circuit breaker", got)
 	}

@@ -47,7 +47,7 @@ func TestStatusPageRendersEveryStateCleanly(t *testing.T) {
 						continue
 					}
 					runActions(t, ctx, emulateScreen(size.width, size.height, scheme))
-					waitFor(t, ctx, `innerWidth === `+fmt.Sprint(size.width)+` && document.getElementById("health-title").textContent === "`+tc.title+`" && document.querySelectorAll(".plot").length === 4 && document.querySelector(".plot").childElementCount > 3`)
+					waitFor(t, ctx, `innerWidth === `+fmt.Sprint(size.width)+` && document.getElementById("health-title").textContent === "`+tc.title+`" && document.querySelectorAll(".plot").length === 8 && document.querySelector(".plot").childElementCount > 3`)
 					state := evaluateJS[string](t, ctx, `document.documentElement.dataset.state`)
 					hasHorizontalOverflow := evaluateJS[bool](t, ctx, `document.documentElement.scrollWidth > innerWidth || [...document.querySelectorAll("#status-view .scroll")].some((e) => e.scrollWidth > e.clientWidth)`)
 					wrongScheme := evaluateJS[bool](t, ctx, `(getComputedStyle(document.documentElement).backgroundColor === "rgb(11, 20, 19)") !== `+fmt.Sprint(scheme == "dark"))
@@ -147,18 +147,19 @@ func TestStatusPageWorksByKeyboard(t *testing.T) {
 	if outline := evaluateJS[string](t, ctx, `getComputedStyle(document.activeElement).outlineStyle`); outline != "solid" {
 		t.Errorf("focus outline style = %s, want solid", outline)
 	}
-	// Press Tab three times to move the focus past the two navigation links.
-	runActions(t, ctx, chromedp.KeyEvent(kb.Tab), chromedp.KeyEvent(kb.Tab), chromedp.KeyEvent(kb.Tab))
+	// Move the focus past the three navigation links.
+	runActions(t, ctx, chromedp.KeyEvent(strings.Repeat(kb.Tab, 4)))
 	checkFocus("login")
-	// Press Tab twice to move the focus past the scrollable table of nodes.
-	runActions(t, ctx, chromedp.KeyEvent(kb.Tab), chromedp.KeyEvent(kb.Tab))
+	// Move the focus past the links to the failed and waiting messages of three channels.
+	tabsToChart := strings.Repeat(kb.Tab, 7)
+	runActions(t, ctx, chromedp.KeyEvent(tabsToChart))
 	checkFocus("plot")
 	runActions(t, ctx, chromedp.KeyEvent(kb.ArrowLeft), chromedp.KeyEvent(kb.ArrowLeft))
-	if label := evaluateJS[string](t, ctx, `document.activeElement.getAttribute("aria-label")`); !strings.HasPrefix(label, "Messages, at ") {
+	if label := evaluateJS[string](t, ctx, `document.activeElement.getAttribute("aria-label")`); !strings.HasPrefix(label, "Delivered per minute, at ") {
 		t.Errorf("chart aria-label = %q, want it to describe the selected point", label)
 	}
 	// Log in, first with a wrong token.
-	runActions(t, ctx, chromedp.KeyEvent(kb.Tab, chromedp.KeyModifiers(chromedp.ModifierShift)), chromedp.KeyEvent(kb.Tab, chromedp.KeyModifiers(chromedp.ModifierShift)))
+	runActions(t, ctx, chromedp.KeyEvent(tabsToChart, chromedp.KeyModifiers(chromedp.ModifierShift)))
 	checkFocus("login")
 	runActions(t, ctx, chromedp.KeyEvent(kb.Enter))
 	waitFor(t, ctx, `document.activeElement.id === "token"`)
@@ -268,7 +269,7 @@ func TestDelayedWebhooksAreShownWithTheirReceivers(t *testing.T) {
 	}
 	s.setStatus(statusWithEmptyWAL(), true)
 	openAndLogIn(t, ctx, s, "/")
-	waitForText(t, ctx, "#health-detail", "30 are queued for delivery, 400 are deferred.")
+	waitForText(t, ctx, "#health-detail", "1,187 deliveries are waiting.")
 
 	status := statusWithEmptyWAL()
 	status["webhooks"].(jsonObject)["backlog"] = jsonObject{"messages": 430, "receivers": 2, "top_receivers": []jsonObject{

@@ -109,7 +109,7 @@ const breakerActions = {
 export class AdminClient {
   constructor(onSessionChange) {
     this.onSessionChange = onSessionChange;
-    for (const id of ["login", "login-messages"])
+    for (const id of ["login", "login-accounts", "login-messages"])
       $(id).addEventListener("click", () =>
         this.loggedIn ? this.logOut() : this.openLoginDialog(),
       );

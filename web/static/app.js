@@ -9,6 +9,8 @@ import { formatCompact, formatPercent, formatDuration } from "./format.js";
 import { EndpointsPanel } from "./endpoints.js";
 import { renderQuickstart } from "./quickstart.js";
 import { MessagesView } from "./messages.js";
+import { AccountsView } from "./accounts.js";
+import { renderDeliveries } from "./deliveries.js";
 import { Router } from "./router.js";
 import * as sections from "./sections.js";
 
@@ -23,18 +25,51 @@ let connectionState = "delayed",
 const admin = new AdminClient(() => {
   render();
   endpointsPanel.loadFailingEndpoints();
+  accountsView.show();
   messagesView.show();
   setAttr($("audit-log-details"), "hidden", !admin.isAllowed("GET /audit-log"));
 });
 sections.initAuditLog(admin);
 const endpointsPanel = new EndpointsPanel(admin);
 const router = new Router(() => {
+  accountsView.show();
   messagesView.show();
   updateDocumentTitle();
 });
+const accountsView = new AccountsView(admin, router);
 const messagesView = new MessagesView(admin, router);
 const formatPerSecond = (value, isAxisLabel) => formatCompact(value) + (isAxisLabel ? "" : "/s");
-const charts = [
+const formatLatency = (value, isAxisLabel) =>
+  value > 0 ? formatDuration(value) : isAxisLabel ? "0" : "–";
+const channelColors = { email: "critical", http: "low", webhook: "primary", whatsapp: "normal" };
+const createChannelChart = (title, columnPrefix) =>
+  new Chart({
+    title,
+    format: (value) => formatCompact(value),
+    minYRange: 4,
+    series: Object.entries(channelColors).map(([name, color]) => ({
+      column: columnPrefix + name,
+      name,
+      color,
+      optional: true,
+    })),
+  });
+const waitingChart = createChannelChart("Waiting", "waiting_");
+const deliveryCharts = [
+  createChannelChart("Delivered per minute", "delivered_"),
+  waitingChart,
+  createChannelChart("Failed per minute", "failed_"),
+  new Chart({
+    title: "Time to delivery",
+    format: formatLatency,
+    minYRange: 0.1,
+    series: [
+      { column: "delivery_p50", name: "p50", color: "primary", area: true },
+      { column: "delivery_p99", name: "p99", color: "critical" },
+    ],
+  }),
+];
+const nodeCharts = [
   new Chart({
     title: "Messages",
     format: formatPerSecond,
@@ -46,7 +81,7 @@ const charts = [
   }),
   new Chart({
     title: "Acceptance latency",
-    format: (value) => (value === 0 ? "0" : formatDuration(value)),
+    format: formatLatency,
     minYRange: 0.004,
     series: [
       { column: "p50", name: "p50", color: "primary", area: true },
@@ -74,7 +109,8 @@ const charts = [
     ],
   }),
 ];
-$("charts").append(...charts.map((chart) => chart.element));
+$("delivery-charts").append(...deliveryCharts.map((chart) => chart.element));
+$("charts").append(...nodeCharts.map((chart) => chart.element));
 
 function addPoint(row) {
   const point = {
@@ -114,7 +150,7 @@ function renderCharts() {
   const now = points.length
     ? Math.max(points.at(-1).time, latestStatus ? Date.parse(latestStatus.at) / 1000 : 0)
     : Date.now() / 1000;
-  for (const chart of charts) chart.update(points, now);
+  for (const chart of [...deliveryCharts, ...nodeCharts]) chart.update(points, now);
 }
 
 function renderHealth() {
@@ -156,11 +192,13 @@ function renderHealth() {
 
 let lastHeadline = "";
 
-/** updateDocumentTitle puts the health headline, or the messages view's heading, in the tab title. */
+/** updateDocumentTitle puts the health headline, or another view's heading, in the tab title. */
 function updateDocumentTitle(headline = lastHeadline) {
   lastHeadline = headline;
   const title =
-    (router.isStatusView ? headline.replace(/\.$/, "") : $("messages-title").textContent) +
+    (router.view === "status"
+      ? headline.replace(/\.$/, "")
+      : $(router.view + "-title").textContent) +
     " · Forebay" +
     (latestStatus ? " " + latestStatus.node : "");
   if (document.title !== title) document.title = title;
@@ -177,6 +215,12 @@ function render() {
   // api_url has no host if the API listens on all addresses.
   admin.publicAPIURL = (status.api_url ?? "").replace("://:", `://${location.hostname}:`);
   renderQuickstart(status, admin.publicAPIURL);
+  renderDeliveries(status);
+  const { uncounted, estimated } = status.deliveries;
+  setText(
+    waitingChart.element.querySelector("h3"),
+    "Waiting" + (uncounted ? " (incomplete)" : estimated ? " (estimated)" : ""),
+  );
   sections.renderAlerts(status, admin);
   sections.renderPipeline(status);
   sections.renderBacklog(status);

@@ -11,6 +11,7 @@ const padding = { top: 10, right: 8, bottom: 22, left: 54 };
  * Chart plots points of the form {time, values: {column: value}}. Each series is {column, name,
  * color, area}, where color selects the CSS class "c-" + color. The y-axis runs from 0 to at least
  * minYRange. limit is an optional function that returns the value of a horizontal threshold line.
+ * A series with optional: true is left out of the legend while all of its values are 0.
  */
 export class Chart {
   constructor({ title, series, stacked = false, format, minYRange = 1, limit }) {
@@ -188,7 +189,9 @@ export class Chart {
     const shapes = [];
     for (let i = this.series.length - 1; i >= 0; i--) {
       const series = this.series[i];
-      if (!points.some((p) => p.values[series.column] > 0)) continue; // skip all-zero series
+      const isAllZero = !points.some((p) => p.values[series.column] > 0);
+      this.legend[i].element.hidden = isAllZero && Boolean(series.optional);
+      if (isAllZero) continue;
       for (const segment of segments) {
         const line = segment
           .map(

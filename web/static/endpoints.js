@@ -1,5 +1,5 @@
 // Failing webhook receivers. Receivers with queued messages are listed directly below the health
-// headline. Endpoints that have been failing for a long time get only a one-line summary with an
+// headline. All other failing endpoints get only a one-line summary with an
 // expandable list, because a few customer endpoints are always failing.
 import { explainCause } from "./causes.js";
 import { $, el, syncList, setAttr, setText } from "./dom.js";
@@ -96,8 +96,7 @@ export class EndpointsPanel {
           state,
           [
             receiver.account,
-            receiver.since && "failing since " + formatDateTime(receiver.since),
-            receiver.disabledNote,
+            receiver.disabledNote || "failing since " + formatDateTime(receiver.since),
           ]
             .filter(Boolean)
             .join(" · "),
@@ -154,12 +153,9 @@ function endpointToReceiver(endpoint) {
 function summarizeEndpoints(webhooks) {
   const unhealthyCount = (webhooks.failing ?? 0) + (webhooks.disabled ?? 0);
   if (!webhooks.endpoints) return "No endpoints are registered yet.";
-  if (!unhealthyCount && webhooks.backlog?.top_receivers.some((receiver) => receiver.endpoint))
-    return "Some endpoints have just started failing. They are listed at the top of this page.";
   if (!unhealthyCount)
     return webhooks.endpoints === 1
       ? "The endpoint is healthy."
       : `All ${formatCount(webhooks.endpoints)} endpoints are healthy.`;
-  const disabled = webhooks.disabled ? `${formatCount(webhooks.disabled)} disabled, ` : "";
-  return `${formatCount(unhealthyCount)} of ${pluralize(webhooks.endpoints, "endpoint", "endpoints")} ${unhealthyCount === 1 ? "is" : "are"} failing (${disabled}${formatCount(webhooks.newly_failing ?? 0)} new in the last 24 hours). The affected accounts are notified.`;
+  return `${pluralize(webhooks.endpoints, "endpoint", "endpoints")}: ${formatCount(webhooks.endpoints - unhealthyCount)} healthy, ${formatCount(webhooks.failing)} failing, ${formatCount(webhooks.disabled)} disabled. ${formatCount(webhooks.newly_failing)} became failing or disabled in the last 24 hours.`;
 }

@@ -1,11 +1,10 @@
 // The health summary at the top of the status page: a headline, details, and what to do.
 import { explainTrailingCause } from "./causes.js";
+import { formatWaiting } from "./deliveries.js";
 import {
-  formatCount,
   formatDateTime,
   formatElapsed,
   pluralize,
-  formatRate,
   sumValues,
   formatDuration,
 } from "./format.js";
@@ -171,7 +170,19 @@ export function summarizeHealth(status, connectionState) {
         : "If this persists, run `forebay status`, then `journalctl -u forebay -n 50`.",
     };
   }
-  if (status.wal.last_seq === 0) {
+  // No alert may be firing yet, for example while a provider defers every message.
+  const stalled = status.deliveries.channels.find(
+    (channel) => channel.stalled && !(channel.name === "webhook" && status.webhooks?.backlog),
+  );
+  if (stalled) {
+    return {
+      state: "warn",
+      title: `The ${stalled.name} channel is stalled.`,
+      detail: `${pluralize(stalled.waiting.count, "message has", "messages have")} been waiting for up to ${formatDuration(stalled.waiting.oldest_seconds)}, and none was delivered in the last minute.`,
+      remediation: "Open the channel’s waiting messages below. Each one shows what it waits for.",
+    };
+  }
+  if (status.wal.last_seq === 0 && status.deliveries.total.waiting.count === 0) {
     return { state: "ok", title: "Ready for the first message.", detail: "", remediation: "" };
   }
   // Some receivers are always failing, and only their owners can fix them, so the state stays "ok".
@@ -204,18 +215,13 @@ const walBacklog = (status) => sumValues(status.wal.backlog);
 const describeBufferedMessages = (status) =>
   `${pluralize(walBacklog(status), "message is", "messages are")} safely buffered in the WAL.`;
 
-function describeTraffic(status) {
-  const channelTotal = (field) => sumValues(status.channels?.map((channel) => channel[field]));
-  const pending =
-    [
-      [walBacklog(status), "waiting to be stored"],
-      [channelTotal("queued"), "queued for delivery"],
-      [channelTotal("deferred"), "deferred"],
-    ]
-      .filter(([n]) => n > 0)
-      .map(([n, stage]) => `${pluralize(n, "is", "are")} ${stage}`)
-      .join(", ") || "none are pending";
-  if (status.intake.rate < 0.05)
-    return `No messages are arriving; ${pending}. ${formatCount(status.intake.accepted_total)} accepted since startup.`;
-  return `Accepting ${formatRate(status.intake.rate)} messages per second${status.intake.latency.p50 > 0 ? ` with a median latency of ${formatDuration(status.intake.latency.p50)}` : ""}; ${pending}.`;
+function describeTraffic({ deliveries }) {
+  const { count } = deliveries.total.waiting,
+    countText = formatWaiting(count, deliveries);
+  const waiting =
+    { 0: "No deliveries are waiting.", unknown: "The number of waiting deliveries is unknown." }[
+      countText
+    ] ?? `${countText} ${count === 1 ? "delivery is" : "deliveries are"} waiting.`;
+  const { delivered } = deliveries.total.last_minute;
+  return `${pluralize(delivered, "message", "messages")} delivered in the last minute. ${waiting}`;
 }

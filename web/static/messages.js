@@ -15,7 +15,7 @@ const unsuccessfulStatuses = new Set([
 ]);
 const cancelableStatuses = new Set(["accepted", "scheduled", "queued"]);
 const messageURL = (id) => "messages?id=" + id;
-const statusTag = (status) =>
+const statusTag = ({ status, no_endpoint_matched: isUnmatched }) =>
   el(
     "span",
     {
@@ -23,12 +23,18 @@ const statusTag = (status) =>
         "tag " +
         (unsuccessfulStatuses.has(status)
           ? "bad"
-          : ["sent", "delivered", "read", "stored"].includes(status)
+          : ["sent", "delivered", "read", "stored"].includes(status) && !isUnmatched
             ? "ok"
             : ""),
     },
     status,
   );
+
+function describeChannel(message) {
+  if (message.callback) return message.channel + ", callback";
+  if (message.event) return message.channel + ", delivery";
+  return message.channel + (message.type && !message.to ? ", event" : "");
+}
 
 // For each hold_reason, the words that complete "Waiting for …".
 const holdReasonLabels = {
@@ -87,6 +93,8 @@ const filterFieldIDs = {
   account: "filter-account",
   status: "filter-status",
   channel: "filter-channel",
+  host: "filter-host",
+  type: "filter-type",
 };
 const timeFieldIDs = { accepted_after: "filter-after", accepted_before: "filter-before" };
 
@@ -130,7 +138,7 @@ export class MessagesView {
     this.latestRequestID++; // discard responses that are still in flight for the previous URL
     clearTimeout(this.pollTimer);
     clearTimeout(this.debounceTimer);
-    if (this.router.isStatusView) return;
+    if (this.router.view !== "messages") return;
     const id = new URLSearchParams(location.search).get("id"),
       loggedIn = this.admin.loggedIn;
     setAttr($("messages-login-hint"), "hidden", loggedIn);
@@ -312,17 +320,16 @@ export class MessagesView {
         ),
         el("code", { class: "id" }, message.id),
       ),
-      el("td", {}, statusTag(message.status)),
+      el("td", {}, statusTag(message)),
       el("td", {}, el("div", { class: "account-name" }, message.account)),
+      el("td", {}, describeChannel(message)),
       el(
         "td",
         {},
-        message.channel + (message.callback ? ", callback" : message.event ? ", delivery" : ""),
-      ),
-      el(
-        "td",
-        {},
-        message.to ?? message.type ?? "",
+        message.no_endpoint_matched
+          ? el("span", { class: "tag warn" }, "no endpoint matched")
+          : (message.endpoint_url ?? message.to ?? (message.type ? "subscribed endpoints" : "")),
+        message.type ? el("small", {}, message.type) : null,
         message.client_ref ? el("small", {}, "Reference " + message.client_ref) : null,
         reason ? el("small", {}, reason) : null,
       ),
@@ -442,7 +449,7 @@ export class MessagesView {
     );
     const cause = explainTrailingCause(message.hold_cause ?? "");
     $("message-status").replaceChildren(
-      statusTag(message.status),
+      statusTag(message),
       " " + describeStatus(message, cause.plain),
       message.maybe_sent ? " An attempt may have reached the receiver." : "",
     );
@@ -451,12 +458,10 @@ export class MessagesView {
     syncDescriptionList($("message-details"), [
       ["ID", message.id],
       ["Account", message.account + (message.test ? " (test key)" : "")],
-      [
-        "Channel",
-        message.channel + (message.callback ? ", callback" : message.event ? ", delivery" : ""),
-      ],
+      ["Channel", describeChannel(message)],
       ["Type", message.type],
-      ["To", message.to],
+      ["To", message.endpoint_url ?? message.to],
+      ["Endpoint", message.endpoint_url && message.to],
       ["Event", message.event],
       ["Priority", message.priority],
       ["Reference", message.client_ref],
@@ -594,6 +599,8 @@ function describeResults(count, page) {
 
 /** describeStatus returns a sentence that explains a message's current status, or "". */
 function describeStatus(message, holdCause) {
+  if (message.no_endpoint_matched)
+    return `No endpoint matched, so nothing was sent. When the event was accepted, account ${message.account} had no endpoint that subscribed to ${message.type}.`;
   if (message.status === "sent" && !message.final)
     return "The provider has accepted the message and may still report its delivery status.";
   if (!cancelableStatuses.has(message.status) && message.status !== "sending")
@@ -664,7 +671,7 @@ function timelineEntries(message, callbacks) {
   for (const delivery of message.deliveries ?? [])
     entries.push({
       at: delivery.attempts?.at(-1)?.at ?? message.stored_at ?? message.accepted_at,
-      title: "Delivery to " + delivery.endpoint,
+      title: "Delivery to " + (delivery.endpoint_url ?? delivery.endpoint),
       detail: [
         delivery.status,
         delivery.attempts && pluralize(delivery.attempts.length, "attempt", "attempts"),

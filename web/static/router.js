@@ -1,8 +1,9 @@
-// Client-side routing between the status view and the messages view. Both views are in one
+// Client-side routing between the status, accounts and messages views. All views are in one
 // document, so switching between them keeps the live feed and the chart history.
 import { $, setAttr } from "./dom.js";
 
-const viewIDForPath = (path) => (path.endsWith("/messages") ? "messages-view" : "status-view");
+const views = ["status", "accounts", "messages"];
+const viewForPath = (path) => views.find((view) => path.endsWith("/" + view)) ?? "status";
 
 /** Router shows the view that matches the URL, and calls onNavigate after each navigation. */
 export class Router {
@@ -25,15 +26,15 @@ export class Router {
     this.showCurrentView();
   }
 
-  get isStatusView() {
-    return viewIDForPath(location.pathname) === "status-view";
+  /** view is the name of the current view. */
+  get view() {
+    return viewForPath(location.pathname);
   }
 
   showCurrentView() {
-    const viewID = viewIDForPath(location.pathname);
-    for (const id of ["status-view", "messages-view"]) setAttr($(id), "hidden", id !== viewID);
+    for (const view of views) setAttr($(view + "-view"), "hidden", view !== this.view);
     for (const link of document.querySelectorAll("nav a"))
-      setAttr(link, "aria-current", viewIDForPath(link.pathname) === viewID ? "page" : false);
+      setAttr(link, "aria-current", viewForPath(link.pathname) === this.view ? "page" : false);
     this.onNavigate();
   }
 }

@@ -1,0 +1,101 @@
+//go:build system
+
+package web_test
+
+import (
+	"context"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/chromedp/chromedp"
+	"github.com/chromedp/chromedp/kb"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/cluster"
+	"forebay/appliance/config"
+	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
+	"forebay/raftstate/endpoint"
+)
+
+func logInWithRole(t *testing.T, ctx context.Context, n *appliancetest.Node, role string) {
+	t.Helper()
+	token, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client,
+		"POST /tokens", account.Operator{Name: "anna-" + role, Role: role})
+	if err != nil {
+		t.Fatal(err)
+	}
+	runActions(t, ctx, chromedp.Click("#login"), chromedp.SendKeys("#token", token.Secret+kb.Enter))
+	waitForText(t, ctx, "#login", "Log out")
+}
+
+// TestStatusPageExplainsAnIncidentOnARealNode follows an operator through all three views while
+// login codes are stuck behind a dead relay, an endpoint fails, and an account exceeds its plan.
+func TestStatusPageExplainsAnIncidentOnARealNode(t *testing.T) {
+	ctx := newBrowserTab(t)
+	n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
+		c.Delivery.BaseDelay, c.Delivery.MaxDelay = time.Hour, time.Hour
+		e := &c.Channels.Email
+		e.Enabled, e.Host, e.Port, e.TLS, e.From = true, "127.0.0.1", 1, "none", "a@example.org"
+	})
+	acmeKey := n.APIKey
+	n.APIKey = appliancetest.EnsureAccount(t, n.Admin, "initech", "basic")
+	for range 40 {
+		n.Submit(`{"channel":"archive","body":"b"}`)
+	}
+	n.APIKey = acmeKey
+	for i := range 12 {
+		n.MustSubmit(map[string]any{"channel": "email", "to": fmt.Sprint("user", i, "@example.org"),
+			"subject": "Your login code", "body": "4711"})
+	}
+	publish := func(eventType string) string {
+		return n.MustSubmit(map[string]any{"channel": "webhook", "type": eventType, "body": "{}"})
+	}
+	publish("customer.created")
+	healthy, failing := appliancetest.NewWebhookReceiver(t), appliancetest.NewWebhookReceiver(t)
+	failing.FailNext("/secret-path", 1000)
+	n.AddEndpoint(healthy.URL + "/hooks")
+	n.AddEndpoint(failing.URL + "/secret-path")
+	eventID := publish("invoice.paid")
+
+	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(n.OpsURL+"/"))
+	waitForText(t, ctx, "#total-waiting .metric", "13")
+	waitForText(t, ctx, "#total-delivered .metric", "1")
+	waitForText(t, ctx, "#endpoints-summary", "1 healthy, 1 failing")
+	list, err := n.Admin.Endpoints(t.Context(), "")
+	if err != nil || len(list) != 1 || list[0].State != endpoint.StateFailing {
+		t.Fatalf("forebay endpoint list: got %+v, %v; want the failing endpoint", list, err)
+	}
+	logInWithRole(t, ctx, n, admin.RoleViewer)
+
+	runActions(t, ctx, chromedp.Click(`nav a[href="messages"]`))
+	waitForText(t, ctx, "#results", failing.URL+"/…", "no endpoint matched\ncustomer.created")
+	checkEveryLayout(t, ctx, "real-messages")
+	const rowCount = `document.querySelectorAll("#results tr").length`
+	runActions(t, ctx, chromedp.SendKeys("#filter-host", list[0].Host))
+	waitFor(t, ctx, rowCount+` === 1`)
+	runActions(t, ctx, chromedp.Click(`nav a[href="messages"]`),
+		chromedp.SendKeys("#filter-type", "customer.created"))
+	waitForText(t, ctx, "#results tr:only-child", "customer.created")
+	runActions(t, ctx, chromedp.Click("#results a"))
+	waitForText(t, ctx, "#message-status", "No endpoint matched")
+	checkEveryLayout(t, ctx, "real-unmatched-event")
+
+	runActions(t, ctx, chromedp.Click(`nav a[href="./"]`))
+	waitForText(t, ctx, "#deliveries tr", "email stalled", "12")
+	checkEveryLayout(t, ctx, "real-status")
+	runActions(t, ctx, chromedp.Click(`nav a[href="accounts"]`))
+	waitForText(t, ctx, `#accounts [data-key="acme"]`, "13", "1 failing")
+	runActions(t, ctx, chromedp.Click(`#accounts [data-key="acme"] summary`))
+	waitForText(t, ctx, "#accounts", "failing · 503", " of 100", "limit: burst")
+	checkEveryLayout(t, ctx, "real-accounts")
+
+	// Only the admin role sees the path of an endpoint's URL.
+	runActions(t, ctx, chromedp.Navigate(n.OpsURL+"/messages?id="+eventID))
+	waitForText(t, ctx, "#timeline", "Delivery to "+failing.URL+"/…")
+	runActions(t, ctx, chromedp.Click("#login"))
+	waitForText(t, ctx, "#login", "Log in")
+	logInWithRole(t, ctx, n, admin.RoleAdmin)
+	waitForText(t, ctx, "#timeline", "Delivery to "+failing.URL+"/secret-path")
+}

@@ -1,0 +1,172 @@
+// The accounts view: each account's usage of its plan, 429 responses, waiting messages and failing
+// endpoints. The server ranks the accounts and returns only the first few, so the view stays small
+// however many accounts exist.
+import {
+  createCountCell,
+  describeAccuracy,
+  describeWaiting,
+  formatWaiting,
+  setCountCell,
+} from "./deliveries.js";
+import { $, el, setAttr, setText, setVisible, syncList } from "./dom.js";
+import { formatBytes, formatCompact, formatCount, pluralize } from "./format.js";
+
+const route = "GET /account-activity";
+const refreshIntervalMs = 10_000;
+// The label and the number format of each quota period.
+const quotaKinds = {
+  day: ["Today", formatCompact],
+  month: ["Month", formatCompact],
+  bytes: ["Storage", formatBytes],
+};
+
+/** AccountsView lists the accounts, and refreshes the list while the view is visible. */
+export class AccountsView {
+  latestRequestID = 0;
+
+  constructor(admin, router) {
+    Object.assign(this, { admin, router });
+    $("accounts-form").addEventListener("submit", (event) => event.preventDefault());
+    $("accounts-search").addEventListener("input", () => {
+      const search = $("accounts-search").value.trim();
+      const query = search ? "?" + new URLSearchParams({ search }) : "";
+      history.replaceState(null, "", "accounts" + query);
+      this.scheduleLoad(250);
+    });
+    document.addEventListener("visibilitychange", () => this.scheduleLoad(0));
+  }
+
+  /** show renders the accounts that the URL selects, or a login hint. */
+  show() {
+    const isAllowed = this.admin.isAllowed(route);
+    setVisible("accounts-login-hint", !isAllowed);
+    setVisible("accounts-section", isAllowed);
+    if (!isAllowed) $("accounts").replaceChildren();
+    $("accounts-search").value = new URLSearchParams(location.search).get("search") ?? "";
+    this.scheduleLoad(0);
+  }
+
+  /** scheduleLoad replaces any load that is scheduled or in flight. */
+  scheduleLoad(delayMs) {
+    const requestID = ++this.latestRequestID;
+    clearTimeout(this.timer);
+    if (this.router.view === "accounts" && this.admin.isAllowed(route) && !document.hidden)
+      this.timer = setTimeout(() => this.load(requestID), delayMs);
+  }
+
+  async load(requestID) {
+    const search = $("accounts-search").value.trim();
+    const list = await this.admin
+      .request(route, { query: search && { search } })
+      .catch((error) => ({ error, data: [] }));
+    if (requestID !== this.latestRequestID) return;
+    this.scheduleLoad(refreshIntervalMs);
+    setText($("accounts-note"), describeList(list, search));
+    setText($("accounts-accuracy"), describeAccuracy(list));
+    setVisible("accounts-table", list.data.length);
+    syncList(
+      $("accounts"),
+      list.data,
+      (activity) => activity.account,
+      (activity) => this.createRow(activity.account),
+      (row, activity) => renderRow(row, activity, list),
+    );
+  }
+
+  createRow(account) {
+    const href = "messages?" + new URLSearchParams({ account }),
+      endpoints = el("ul"),
+      ontoggle = (event) => event.target.open && this.loadEndpoints(endpoints, account);
+    return el(
+      "tr",
+      {},
+      el(
+        "th",
+        { scope: "row" },
+        el("a", { href, "data-view": true }, account),
+        " ",
+        el("span", { class: "tag warn" }),
+        el("small"),
+      ),
+      el("td", { class: "usage" }),
+      ...["429 responses", "Waiting now"].map(createCountCell),
+      el("td", { class: "endpoints" }, el("details", { ontoggle }, el("summary"), endpoints)),
+    );
+  }
+
+  /** loadEndpoints fills list with the account's endpoints that are not healthy. */
+  async loadEndpoints(list, account) {
+    const createItem = (endpoint) =>
+      el(
+        "li",
+        {},
+        el("a", { href: "messages?endpoint=" + endpoint.id, "data-view": true }, endpoint.host),
+        el("small", {}, [endpoint.state, endpoint.last_response].filter(Boolean).join(" · ")),
+      );
+    try {
+      const { data } = await this.admin.request("GET /endpoints", { query: { account } });
+      list.replaceChildren(...data.filter(({ state }) => state !== "healthy").map(createItem));
+    } catch (error) {
+      list.replaceChildren(el("li", {}, "Could not load the endpoints: " + error.message));
+    }
+  }
+}
+
+function describeList(list, search) {
+  if (list.error) return "Could not load the accounts: " + list.error.message;
+  if (list.data.length === 0) return search ? "No accounts match." : "There are no accounts yet.";
+  const count = list.has_more
+    ? `Showing the first ${list.data.length}; search to find the others`
+    : pluralize(list.data.length, "account", "accounts");
+  return count + ". Accounts in trouble come first, then the busiest.";
+}
+
+function renderRow(row, activity, accuracy) {
+  const [name, usage, rateLimited, waiting, endpoints] = row.children;
+  setText(name.querySelector(".tag"), activity.usage.suspended ? "suspended" : "");
+  setText(name.querySelector("small"), activity.usage.plan);
+  renderUsage(usage, activity.usage);
+  const exceeded = activity.exceeded_limits?.filter(Boolean).join(", ");
+  setCountCell(rateLimited, formatCount(activity.rate_limited), exceeded && "limit: " + exceeded);
+  rateLimited.classList.toggle("trouble", activity.rate_limited > 0);
+  setCountCell(
+    waiting,
+    formatWaiting(activity.waiting.count, accuracy),
+    describeWaiting(activity.waiting),
+    activity.waiting.count && { account: activity.account, status: "queued", callbacks: true },
+  );
+  waiting.classList.toggle("trouble", Boolean(activity.delayed));
+  const summary = ["failing", "disabled"]
+    .filter((state) => activity[state + "_endpoints"])
+    .map((state) => `${formatCount(activity[state + "_endpoints"])} ${state}`)
+    .join(", ");
+  setText(endpoints.querySelector("summary"), summary);
+  setAttr(endpoints.firstElementChild, "hidden", !summary);
+  setAttr(endpoints, "data-label", summary ? "Endpoints" : false);
+  endpoints.classList.toggle("trouble", activity.failing_endpoints > 0);
+}
+
+/** renderUsage shows a meter for the rate limit and for each quota. */
+function renderUsage(cell, usage) {
+  const limits = [
+    { label: "Rate", format: formatCompact, used: usage.rate_used, limit: usage.rate_limit },
+    ...(usage.quotas ?? []).map(({ period, used, limit }) => {
+      const [label, format] = quotaKinds[period] ?? [period, formatCompact];
+      return { label, format, used, limit };
+    }),
+  ];
+  syncList(
+    cell,
+    limits,
+    ({ label }) => label,
+    ({ label }) =>
+      el("div", {}, el("span", {}, label), el("span", { class: "meter" }, el("span")), el("span")),
+    (line, { format, used, limit }) => {
+      const bar = line.querySelector(".meter > span"),
+        ratio = Math.min(1, used / limit);
+      bar.className = ratio === 1 ? "c-bad" : ratio >= 0.8 ? "c-warn" : "c-primary";
+      bar.style.transform = `scaleX(${ratio})`;
+      setText(line.lastElementChild, `${format(used)} of ${format(limit)}`);
+    },
+  );
+}

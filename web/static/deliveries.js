@@ -1,0 +1,130 @@
+// The deliveries section of the status view: delivered, failed and waiting messages of the whole
+// cluster, and the time to delivery. The data is status.deliveries (monitor.Deliveries in Go).
+import { $, el, setAttr, setText, setVisible, syncList } from "./dom.js";
+import { formatCompact, formatCount, formatDuration, formatPercent } from "./format.js";
+
+/**
+ * formatWaiting formats a number of waiting messages, given its accuracy ({uncounted, estimated}).
+ * The result is "0" only if it is known that nothing waits.
+ */
+export function formatWaiting(count, accuracy, format = formatCount) {
+  const qualifier = accuracy.uncounted ? "≥\u00a0" : accuracy.estimated ? "≈\u00a0" : "";
+  return qualifier && count === 0 ? "unknown" : qualifier + format(count);
+}
+
+/** describeAccuracy explains why numbers of waiting messages are not exact, or returns "". */
+export function describeAccuracy(accuracy) {
+  if (accuracy.uncounted)
+    return `The messages of ${accuracy.uncounted.join(" and ")} cannot be counted now, so more may be waiting.`;
+  return accuracy.estimated
+    ? "The queues are too large to count continuously. Waiting messages are estimated, and small backlogs can be missed."
+    : "";
+}
+
+/** describeWaiting says how long and where messages are waiting. */
+export const describeWaiting = (waiting) =>
+  [
+    waiting.oldest_seconds >= 1 && "oldest " + formatDuration(waiting.oldest_seconds),
+    waiting.in_wal && formatCount(waiting.in_wal) + " in the WAL",
+    waiting.scheduled && `plus ${formatCount(waiting.scheduled)} scheduled`,
+  ]
+    .filter(Boolean)
+    .join("\n");
+
+/** createCountCell returns a table cell for setCountCell. Phones show label above the count. */
+export const createCountCell = (label) =>
+  el("td", { class: "numeric", "data-label": label }, el("a", { "data-view": true }), el("small"));
+
+/** setCountCell shows a count and a note. If query is set, the count links to those messages. */
+export function setCountCell(cell, text, note, query) {
+  const [link, small] = cell.children;
+  setText(link, text);
+  setAttr(link, "href", query ? "messages?" + new URLSearchParams(query) : false);
+  setText(small, note);
+}
+
+const formatMedian = ({ time_to_delivery: times }) => (times.p50 ? formatDuration(times.p50) : "–");
+const describeP99 = ({ time_to_delivery: times }) =>
+  times.p99 ? "99 % within " + formatDuration(times.p99) : "";
+const describeFailureRate = ({ delivered, failed, top_failure: status }) =>
+  failed
+    ? formatPercent(failed / (delivered + failed)) + (status === "failed" ? "" : ", mostly " + status)
+    : "";
+const isMostlyFailing = (channel) => channel.last_minute.failed > channel.last_minute.delivered;
+
+export function renderDeliveries(status) {
+  const { deliveries } = status,
+    { last_hour: hour, last_minute: minute, waiting } = deliveries.total;
+  setText(
+    $("deliveries-scope"),
+    (status.raft.members?.length > 1 ? "All nodes, last hour" : "Last hour") +
+      (status.uptime_seconds < 3600
+        ? ` (this node started counting ${formatDuration(status.uptime_seconds)} ago)`
+        : ""),
+  );
+  const setMetric = (name, text, note, isProblem = false) => {
+    const tile = $("total-" + name);
+    setText(tile.querySelector(".metric"), text);
+    setText(tile.querySelector(".note"), note);
+    tile.classList.toggle("down", isProblem);
+  };
+  const inLastMinute = (count) => formatCount(count) + " in the last minute";
+  setMetric("delivered", formatCompact(hour.delivered), inLastMinute(minute.delivered));
+  setMetric(
+    "failed",
+    formatCompact(hour.failed),
+    inLastMinute(minute.failed),
+    deliveries.channels.some(isMostlyFailing),
+  );
+  setMetric(
+    "waiting",
+    formatWaiting(waiting.count, deliveries, formatCompact),
+    describeWaiting(waiting),
+    deliveries.channels.some((channel) => channel.stalled),
+  );
+  setMetric("time", formatMedian(hour), hour.delivered ? "median; " + describeP99(hour) : "");
+  setText($("deliveries-accuracy"), describeAccuracy(deliveries));
+  setVisible("deliveries-table", deliveries.channels.length);
+  syncList(
+    $("deliveries"),
+    deliveries.channels,
+    (channel) => channel.name,
+    (channel) =>
+      el(
+        "tr",
+        {},
+        el("th", { scope: "row" }, channel.name, " ", el("span", { class: "tag bad" })),
+        ...["Delivered", "Failed", "Waiting now", "Time to delivery"].map(createCountCell),
+      ),
+    (row, channel) => renderChannelRow(row, channel, deliveries),
+  );
+}
+
+function renderChannelRow(row, channel, accuracy) {
+  const [name, delivered, failed, waiting, time] = row.children,
+    hour = channel.last_hour,
+    queryFor = (status) => ({ channel: channel.name, status, callbacks: true });
+  setText(
+    name.lastElementChild,
+    channel.stalled ? "stalled" : isMostlyFailing(channel) ? "failing" : "",
+  );
+  setCountCell(
+    delivered,
+    formatCount(hour.delivered),
+    hour.delivered ? formatCount(channel.last_minute.delivered) + "/min" : "",
+  );
+  setCountCell(
+    failed,
+    formatCount(hour.failed),
+    describeFailureRate(hour),
+    hour.failed && queryFor(hour.top_failure),
+  );
+  setCountCell(
+    waiting,
+    formatWaiting(channel.waiting.count, accuracy),
+    describeWaiting(channel.waiting),
+    channel.waiting.count && queryFor("queued"),
+  );
+  waiting.classList.toggle("trouble", Boolean(channel.stalled));
+  setCountCell(time, formatMedian(hour), describeP99(hour));
+}
