@@ -434,7 +434,7 @@ type Endpoint struct {
 	// Since The time of the endpoint's first failure since its last success.
 	Since time.Time `json:"since,omitempty,omitzero"`
 
-	// State `failing` means that the endpoint has been failing for at least ten minutes. `disabled` means that messages
+	// State `failing` means that a delivery attempt has failed since the last success. `disabled` means that messages
 	// to the endpoint fail immediately.
 	State EndpointState `json:"state"`
 
@@ -457,7 +457,7 @@ type Endpoint struct {
 //   - `failed`: the endpoint failed for five days.
 type EndpointReason string
 
-// EndpointState `failing` means that the endpoint has been failing for at least ten minutes. `disabled` means that messages
+// EndpointState `failing` means that a delivery attempt has failed since the last success. `disabled` means that messages
 // to the endpoint fail immediately.
 type EndpointState string
 

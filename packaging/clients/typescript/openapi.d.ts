@@ -1373,7 +1373,7 @@ export interface components {
             /** @description True if portal links have no access to the endpoint. */
             hide_from_portal?: boolean;
             /**
-             * @description `failing` means that the endpoint has been failing for at least ten minutes. `disabled` means that messages
+             * @description `failing` means that a delivery attempt has failed since the last success. `disabled` means that messages
              *     to the endpoint fail immediately.
              * @enum {string}
              */
