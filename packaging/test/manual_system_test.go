@@ -188,6 +188,7 @@ func (m *manual) findUntested(history string) (untested []string) {
 		case b.followed:
 		case b.page == "sending": // covered by TestSendingExamples in appliance/acceptance
 		case b.page == "clients": // covered by TestClients in appliance/acceptance
+		case b.page == "tutorial": // covered by TestTutorialBuildsExampleApplication
 		case b.page == "outbox": // covered by TestOutboxSendsOnlyCommittedRows in appliance/acceptance
 		case b.page == "containers": // covered by TestContainerInstructionsWork
 		case b.page == "presets": // covered by TestDocumentationShowsPresets in sink/gateway

@@ -1,0 +1,23 @@
+# Settings for the example application, applied on top of the development defaults:
+#
+#   make run CONFIG=packaging/example/forebay.yaml
+
+rate_limiting:
+  plans:
+    starter:
+      requests_per_minute: 600
+      burst: 100
+      concurrent: 20
+      per_month: 10000
+      highest_priority: critical # for login codes
+
+portal:
+  name: Northwind
+  color: "#635bff"
+  event_types:
+    - name: invoice.created
+      description: An invoice was issued and emailed to you.
+      example: {id: "4711", cents: 1250}
+    - name: invoice.paid
+      description: An invoice was paid in full.
+      example: {id: "4711", cents: 1250}
