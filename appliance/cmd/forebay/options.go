@@ -42,7 +42,7 @@ func commandOptions() map[string][]commandOption {
 	return map[string][]commandOption{
 		"account create": {account, requiredStringFlag("plan"), stringFlags("name", "callback-url")},
 		"account set": {account, stringFlags("plan", "name", "callback-url", "time-zone"),
-			withParsedFlag("provider", "providers", parseString), stringFlags("allowed-from")},
+			stringFlags("providers", "allowed-from")},
 		"account list":          {account},
 		"account show":          {account},
 		"account suspend":       {account, withFixedValue("suspended", true)},
