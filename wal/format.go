@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	formatVersion = 13
+	formatVersion = 14
 
 	messageIDSize = len(message.ID{})
 )

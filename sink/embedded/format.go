@@ -48,7 +48,7 @@ const (
 )
 
 const (
-	formatVersion = 10 // the version of the encoding that doc.go describes
+	formatVersion = 11 // the version of the encoding that doc.go describes
 	idLen         = len(message.ID{})
 	checksumLen   = 4 // CRC-32C
 	secondsPerDay = 24 * 60 * 60
