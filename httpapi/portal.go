@@ -26,7 +26,7 @@ type PortalConfig struct {
 type EventType struct {
 	Name        string         `json:"name"`
 	Description string         `json:"description,omitzero"`
-	Example     jsontext.Value `json:"example,omitzero"` // example payload, or nil
+	Example     jsontext.Value `json:"example,omitzero"` // an example of the event's data, or nil
 }
 
 // PortalLink is the response to POST /v1/portal.
@@ -74,14 +74,14 @@ func (a *API) listEventTypes(req *apiRequest) error {
 	return req.writeJSON(map[string][]EventType{"data": a.cfg.Portal.EventTypes()})
 }
 
-// examplePayload returns the catalog's example payload for an event type, or nil if there is none.
-func (p PortalConfig) examplePayload(eventType string) []byte {
+// exampleData returns the catalog's example for an event type, or a placeholder if there is none.
+func (p PortalConfig) exampleData(eventType string) jsontext.Value {
 	eventTypes := p.EventTypes()
 	i := slices.IndexFunc(eventTypes, func(t EventType) bool { return t.Name == eventType })
-	if i >= 0 {
+	if i >= 0 && len(eventTypes[i].Example) > 0 {
 		return eventTypes[i].Example
 	}
-	return nil
+	return jsontext.Value(`{"test":true}`)
 }
 
 // servePortal serves the portal's static files. They are the same for all accounts and require no

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/go-json-experiment/json"
+	"github.com/go-json-experiment/json/jsontext"
 
 	"forebay/raftstate/endpoint"
 	"forebay/wal/message"
@@ -66,16 +67,14 @@ func (a *API) buildTestEvent(req *apiRequest, meta *submissionHeaderInfo) error 
 		return invalidFieldProblem("The event type is not valid.",
 			"#/type", endpoint.EventTypeRuleText)
 	}
-	body := a.cfg.Portal.examplePayload(eventType)
-	if len(body) == 0 {
-		event := map[string]any{
-			"type":      eventType,
-			"timestamp": message.Timestamp{Time: req.startedAt},
-			"data":      map[string]bool{"test": true},
-		}
-		if body, err = json.Marshal(event, json.Deterministic(true)); err != nil {
-			return fmt.Errorf("encode test event: %w", err)
-		}
+	// The body has the shape in which the clients publish events.
+	body, err := json.Marshal(struct {
+		Type      string            `json:"type"`
+		Timestamp message.Timestamp `json:"timestamp"`
+		Data      jsontext.Value    `json:"data"`
+	}{eventType, message.Timestamp{Time: req.startedAt}, a.cfg.Portal.exampleData(eventType)})
+	if err != nil {
+		return fmt.Errorf("encode test event: %w", err)
 	}
 	req.message = message.Message{
 		Account: req.principal.Account,

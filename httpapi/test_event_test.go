@@ -40,7 +40,9 @@ func TestTestEventRespondsWithResultOfItsMessage(t *testing.T) {
 					t.Fatalf("got %d %s after %v, want 200 %s after %v", rec.Code, rec.Body, waited, c.want, c.wantWait)
 				}
 				checkMatchesOpenAPI(t, openAPIDoc(t), f.API, r, body, rec)
-				if m := f.wal.allRecords()[0]; !m.IsTestEvent || m.To != "ep_one" || m.Type != "a.b" || m.Body != `{"total":12.50}` {
+				const wantBody = `{"type":"a.b","timestamp":"2026-06-10T10:00:00.000Z",` +
+					`"data":{"total":12.50}}`
+				if m := f.wal.allRecords()[0]; !m.IsTestEvent || m.To != "ep_one" || m.Type != "a.b" || m.Body != wantBody {
 					t.Errorf("got the message %+v, want a test event with the catalog's example", m.Message)
 				}
 				if len(operations.canceledIDs) != c.wantCanceled {

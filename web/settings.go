@@ -34,7 +34,7 @@ type EventType struct {
 	// Name is a dot-separated name such as invoice.paid.
 	Name        string `yaml:"name"`
 	Description string `yaml:"description"`
-	// Example is a JSON payload for test events. It may be empty.
+	// Example is the JSON value of "data" in the catalog and in test events. It may be empty.
 	Example string `yaml:"example" form:"json"`
 }
 
