@@ -91,10 +91,9 @@ var accessRules = map[string]access.Rule{
 	"POST /v1/endpoints": {
 		Callers: endpointManagers,
 		Body: access.Inputs{
-			"url description types":   endpointManagers,
-			"headers":                 customHeaderWriters,
-			"secret hide_from_portal": liveEndpointsKeys,
-			"ordered":                 liveEndpointsKeys,
+			"url description types headers": endpointManagers,
+			"secret hide_from_portal":       liveEndpointsKeys,
+			"ordered":                       liveEndpointsKeys,
 		},
 		Headers: endpointChangeHeaders,
 	},
@@ -102,9 +101,8 @@ var accessRules = map[string]access.Rule{
 	"PATCH /v1/endpoints/{id}": {
 		Callers: endpointManagers,
 		Body: access.Inputs{
-			"url description types": endpointManagers,
-			"ordered":               liveEndpointsKeys,
-			"headers":               customHeaderWriters,
+			"url description types headers": endpointManagers,
+			"ordered":                       liveEndpointsKeys,
 		},
 		Headers: endpointChangeHeaders,
 	},
@@ -140,9 +138,6 @@ var accessRules = map[string]access.Rule{
 	"GET /healthz":              {Callers: access.Anonymous},
 	"GET /readyz":               {Callers: access.Anonymous},
 }
-
-// customHeaderWriters may set the custom headers that an endpoint's requests carry.
-const customHeaderWriters = liveEndpointsKeys
 
 var (
 	endpointChangeHeaders       = access.Inputs{headerIdempotencyKey: endpointManagers}

@@ -138,7 +138,7 @@ func newUpdateEndpointChange(
 	req *apiRequest, body PatchEndpointRequest,
 ) (c endpoint.Change, _ error) {
 	c.Update = body.ToCommand(req.params.ByName("id"), req.accountID())
-	c.Update.PublicAddressesOnly = req.principal.ViaPortalLink
+	c.Update.ViaPortalLink = req.principal.ViaPortalLink
 	return c, nil
 }
 

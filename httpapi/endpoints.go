@@ -46,6 +46,8 @@ type EndpointView struct {
 	// HeaderNames lists the names of the endpoint's custom headers. The header values are never
 	// returned.
 	HeaderNames []string `json:"headers,omitzero"`
+	// HeadersLocked is the result of endpoint.Endpoint.HeadersLocked.
+	HeadersLocked bool `json:"headers_locked,omitzero"`
 	// HideFromPortal is a copy of endpoint.Endpoint.HiddenFromPortal.
 	HideFromPortal bool `json:"hide_from_portal,omitzero"`
 
@@ -75,6 +77,7 @@ func NewEndpointView(e *endpoint.Endpoint) EndpointView {
 		Types:          slices.Concat([]string{}, e.EventTypes),
 		Ordered:        e.Ordered,
 		HeaderNames:    slices.Sorted(maps.Keys(e.Headers)),
+		HeadersLocked:  e.HeadersLocked(),
 		HideFromPortal: e.HiddenFromPortal,
 		State:          e.State(),
 		FailingSince:   message.Timestamp{Time: e.FailingSince},

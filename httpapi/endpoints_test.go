@@ -68,7 +68,7 @@ func TestAccountManagesOnlyItsOwnEndpoints(t *testing.T) {
 			status                    int
 			body                      string // expected substring of the response
 		}{
-			{"GET", "", "", 200, `{"data":[{"id":"ep_one",` + urlFields + `,"types":["invoice.*"],"headers":["X-Key"],"state":"healthy",` + createdAtField},
+			{"GET", "", "", 200, `{"data":[{"id":"ep_one",` + urlFields + `,"types":["invoice.*"],"headers":["X-Key"],"headers_locked":true,"state":"healthy",` + createdAtField},
 			{"POST", "", `{"url":"https://new.example/a?b=1"}`, 201, `"host":"new.example","types":["*"],"state":"healthy"`},
 			{"POST", "", `{"url":"https://new.example/","types":[],"description":"x","headers":{"A":"b"},"secret":"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"}`,
 				201, `"description":"x","types":[],"headers":["A"]`},

@@ -783,8 +783,8 @@ paths:
       description: |
         The test event is a webhook message with a single attempt. It counts against the plan and in the usage, and is
         listed among the endpoint's messages with `test_event: true`. It causes no callbacks and does not affect the
-        endpoint's state. If `GET /v1/event-types` lists an example for the event type, that example is used as the
-        request body.
+        endpoint's state. The request body is `{type, timestamp, data}`, where `data` is the type's example in
+        `GET /v1/event-types`, or else `{"test": true}`.
 
         A disabled endpoint gets no request, and the result has the error code `endpoint_disabled`. If the attempt
         cannot start within 5 seconds, for example because the host's circuit breaker is open, the event is canceled
@@ -883,9 +883,12 @@ paths:
         link for each visit.
 
         The link's URL fragment (after `#`) contains a key that can manage this account's endpoints and resend their
-        messages. That key cannot create another link, set headers or secrets, change the URL of an endpoint that has
-        custom headers, or read `metadata` and `client_ref`. URLs that are set with that key must use `https` and
-        resolve to public hosts, even if the server allows other URLs for your own API keys.
+        messages. That key cannot create another link, choose a secret, or read `metadata` and `client_ref`. It cannot
+        change the headers or the URL of an endpoint with `headers_locked`, nor set headers that proxies trust, such as
+        `X-Forwarded-For`. To change the URL of another endpoint, it must set each header again or remove it.
+
+        URLs that are set with that key must use `https` and resolve to public hosts, even if the server allows other
+        URLs for your own API keys.
 
         A link becomes invalid before it expires if the API key that created it is no longer valid, or if the account is
         suspended.
@@ -1564,6 +1567,7 @@ components:
         types: {type: array, items: {type: string}, description: The event types that the endpoint subscribes to.}
         ordered: {$ref: "#/components/schemas/EndpointOrdered"}
         headers: {type: array, items: {type: string}, description: The names of the endpoint's custom headers.}
+        headers_locked: {type: boolean, description: True if an API key or an operator has set a custom header. A portal link can then change neither the headers nor the URL.}
         hide_from_portal: {type: boolean, description: True if portal links have no access to the endpoint.}
         state:
           type: string
@@ -1678,7 +1682,7 @@ components:
       properties:
         name: {type: string, example: invoice.paid}
         description: {type: string}
-        example: {description: An example payload for this event type.}
+        example: {description: An example of the `data` field in the body of such an event.}
     NewPortalLink:
       type: object
       additionalProperties: false

@@ -53,7 +53,7 @@ func TestPortalRoutes(t *testing.T) {
 			{portalKey, "GET", "/v1/endpoints/ep_one/deliveries/" + deliveryID, "", 404, ""},
 			{portalKey, "GET", "/v1/messages?endpoint=" + endpointID, "", 200, withMetadata},
 			{endpointsScopeAPIKey, "GET", "/v1/messages?endpoint=" + endpointID, "", 200, `"client_ref":"hush"`},
-			{portalKey, "POST", "/v1/endpoints", `{"url":"https://b.example/","headers":{"A":"b"}}`, 403, "headers"},
+			{portalKey, "POST", "/v1/endpoints", `{"url":"https://b.example/","headers":{"A":"b"}}`, 201, `"headers":["A"]`},
 			{portalKey, "POST", "/v1/endpoints", `{"url":"https://b.example/","secret":"whsec_x"}`, 403, "secret"},
 			{portalKey, "PATCH", "/v1/endpoints/ep_one", `{"headers":{"X-Key":null}}`, 403, "headers"},
 		} {

@@ -223,10 +223,54 @@ func TestLinkCannotRedirectCustomHeaders(t *testing.T) {
 		patch := "PATCH /v1/endpoints/" + firstID(link.expect(201, "POST /v1/endpoints", `{"url":"https://a.example.org/"}`))
 		platform.expect(200, patch, `{"headers":{"Authorization":"Bearer hush"}}`)
 		link.expect(422, patch, `{"url":"https://a.example.org/other"}`)
+		link.expect(403, patch, `{"headers":{"authorization":"mine"}}`)
+		link.expect(403, patch, `{"headers":{"X-Tenant":"other"}}`)
+		link.expect(403, patch, `{"url":"https://c.example.org/","headers":{"Authorization":null}}`)
 		link.expect(200, patch, `{"url":"https://a.example.org/","description":"same URL"}`)
 		platform.expect(200, patch, `{"url":"https://b.example.org/"}`)
 		platform.expect(200, patch, `{"headers":{"Authorization":null}}`)
 		link.expect(200, patch, `{"url":"https://c.example.org/"}`)
+	})
+}
+
+func TestLinkManagesItsOwnHeaders(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t, appliancetest.WithWebhooks)
+		platform, link := apiCaller{t: t, node: n}, newLinkCaller(t, n)
+		patch := "PATCH /v1/endpoints/" + firstID(link.expect(201, "POST /v1/endpoints",
+			`{"url":"https://a.example.org/","headers":{"a":"1","b":"2"}}`))
+		for _, name := range []string{"Host", "webhook-id", "webhook_id", "x-forwarded-for",
+			"X-Real-IP", "X-HTTP-Method-Override", "Metadata-Flavor", "Accept-Encoding"} {
+			headers := `"headers":{"` + name + `":"x"}}`
+			link.expect(422, patch, "{"+headers)
+			link.expect(422, "POST /v1/endpoints", `{"url":"https://z.example.org/",`+headers)
+		}
+		platform.expect(200, patch, `{"headers":{"X-Real-IP":"x"}}`)
+		platform.expect(200, patch, `{"headers":{"X-Real-IP":null}}`)
+		link.expect(422, patch, `{"url":"https://b.example.org/","headers":{"a":"1"}}`)
+		link.expect(200, patch, `{"url":"https://b.example.org/","headers":{"a":"1","b":null}}`)
+		platform.expect(200, patch, `{"headers":{"a":"now the platform's"}}`)
+		link.expect(403, patch, `{"headers":{"a":null}}`)
+	})
+}
+
+func TestLinkCannotSendHeadersToInternalHosts(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t, appliancetest.WithWebhooks)
+		receiver := appliancetest.NewWebhookReceiver(t)
+		platform, link := apiCaller{t: t, node: n}, newLinkCaller(t, n)
+		id, _ := n.AddEndpoint("https://a.example.org/")
+		patch, test := "PATCH /v1/endpoints/"+id, "POST /v1/endpoints/"+id+"/test"
+		link.expect(200, patch, `{"headers":{"X-Role":"admin"}}`)
+		platform.expect(200, patch, `{"url":"`+receiver.URL+`/in"}`)
+		link.expect(200, test, `{"type":"blocked"}`)
+		link.expect(200, patch, `{"headers":{"X-Role":null}}`)
+		link.expect(422, patch, `{"headers":{"X-Role":"admin"}}`)
+		link.expect(200, test, `{"type":"allowed"}`)
+		got := receiver.AcceptedBodies("/in")
+		if len(got) != 1 || !strings.HasPrefix(got[0], `{"type":"allowed","timestamp":"`) {
+			t.Errorf("the internal host got %q, want only the event without the header", got)
+		}
 	})
 }
 

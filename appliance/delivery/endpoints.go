@@ -29,12 +29,32 @@ func (e Endpoints) Apply(ctx context.Context, c endpoint.Change) (r endpoint.Res
 	case c.Create != nil:
 		c.Create.URL, err = e.normalizeURL(c.Create.URL, c.Create.PublicAddressesOnly)
 	case c.Update != nil && c.Update.URL != nil:
-		*c.Update.URL, err = e.normalizeURL(*c.Update.URL, c.Update.PublicAddressesOnly)
+		*c.Update.URL, err = e.normalizeURL(*c.Update.URL, c.Update.ViaPortalLink)
+	case c.Update != nil && c.Update.ViaPortalLink:
+		err = e.checkURLAllowsPortalHeaders(c.Update)
 	}
 	if err != nil {
 		return r, err
 	}
 	return e.Endpoints.Apply(ctx, c)
+}
+
+// checkURLAllowsPortalHeaders rejects a customer's header if the endpoint's URL is evidently not
+// public, because every delivery would then fail; see endpoint.Endpoint.RequiresPublicHost.
+func (e Endpoints) checkURLAllowsPortalHeaders(c *endpoint.Update) error {
+	current, _ := e.Get(c.ID)
+	channel := e.service.ActiveChannels.Load().Webhook.WithPublicHostsOnly(true)
+	if current == nil || channel.ValidateURL(current.URL.Origin()) == nil {
+		return nil
+	}
+	for _, value := range c.Headers {
+		if value != nil {
+			const rule = "can be set only if the URL uses https and has a public host"
+			return problem.New(problem.Invalid, "The endpoint is not valid: headers "+rule+".",
+				problem.FieldError{Pointer: "#/headers", Detail: rule})
+		}
+	}
+	return nil
 }
 
 // normalizeURL returns an endpoint's URL in the form in which it is stored. It returns an error if

@@ -406,6 +406,9 @@ type Endpoint struct {
 	// Headers The names of the endpoint's custom headers.
 	Headers []string `json:"headers,omitempty,omitzero"`
 
+	// HeadersLocked True if an API key or an operator has set a custom header. A portal link can then change neither the headers nor the URL.
+	HeadersLocked bool `json:"headers_locked,omitempty,omitzero"`
+
 	// HideFromPortal True if portal links have no access to the endpoint.
 	HideFromPortal bool   `json:"hide_from_portal,omitempty,omitzero"`
 	Host           string `json:"host"`
@@ -565,7 +568,7 @@ type EndpointTypes = []string
 type EventType struct {
 	Description string `json:"description,omitempty,omitzero"`
 
-	// Example An example payload for this event type.
+	// Example An example of the `data` field in the body of such an event.
 	Example any `json:"example,omitempty,omitzero"`
 
 	// Name Example: invoice.paid

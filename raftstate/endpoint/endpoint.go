@@ -43,7 +43,9 @@ type Endpoint struct {
 	EventTypes []string `json:"types"`
 	// Headers are custom headers that are sent with each request. Their values are secrets.
 	Headers map[string]secret.Text `json:"headers,omitempty"`
-	Secret  secret.Signing         `json:"secret"` // signs the requests to the endpoint
+	// PortalHeaderNames is the sorted list of the keys of Headers that a portal link has set.
+	PortalHeaderNames []string       `json:"portal_headers,omitempty"`
+	Secret            secret.Signing `json:"secret"` // signs the requests to the endpoint
 	// PublicAddressesOnly means that the URL was set by a customer, who can also read the responses
 	// from that URL. To prevent SSRF, requests to such an endpoint go only to public hosts over
 	// HTTPS, even if the configuration allows other hosts.
@@ -187,7 +189,7 @@ func (c Update) invalidFields() (fields []rejection.InvalidField) {
 		value := *cmp.Or(c.Headers[name], new(secret.Text("-")))
 		size += len(name) + value.PlaintextLength()
 		switch {
-		case !httpguts.ValidHeaderFieldName(name) || reservedHeaders.MatchString(name):
+		case !httpguts.ValidHeaderFieldName(name) || !c.isSettableHeader(name):
 			add("headers/"+name, "is not a header that can be set")
 		case value == "" || !httpguts.ValidHeaderFieldValue(string(value)):
 			add("headers/"+name, "must be one line")

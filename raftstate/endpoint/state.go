@@ -52,12 +52,12 @@ type (
 		Account message.AccountID `json:"account,omitzero"`
 		// URL has already been validated by the node that proposed the command.
 		URL *secret.URL `json:"url,omitzero"`
-		// PublicAddressesOnly is the new value of Endpoint.PublicAddressesOnly. It is applied only
-		// if this command changes the URL.
-		PublicAddressesOnly bool      `json:"public_only,omitzero"`
-		Description         *string   `json:"description,omitzero"`
-		EventTypes          *[]string `json:"types,omitzero"`
-		Ordered             *bool     `json:"ordered,omitzero"`
+		// ViaPortalLink means that a customer makes the change. If the command changes the URL,
+		// ViaPortalLink is the new value of Endpoint.PublicAddressesOnly.
+		ViaPortalLink bool      `json:"link,omitzero"`
+		Description   *string   `json:"description,omitzero"`
+		EventTypes    *[]string `json:"types,omitzero"`
+		Ordered       *bool     `json:"ordered,omitzero"`
 		// Headers lists only the headers to change. Clients cannot send the full set, because the
 		// API never reveals the current header values. A nil value removes a header (RFC 7396).
 		Headers map[string]*secret.Text `json:"headers,omitzero"`
@@ -238,6 +238,12 @@ func reject(kind rejection.Kind, format string, args ...any) Result {
 	return Result{Err: rejection.New(kind, fmt.Sprintf(format, args...))}
 }
 
+func rejectURL(urlProblem string) Result {
+	return Result{Err: rejection.New(rejection.Invalid,
+		"The endpoint is not valid: url "+urlProblem+".",
+		rejection.InvalidField{Name: "url", Detail: urlProblem})}
+}
+
 // copyEndpointForUpdate returns a copy of an endpoint for a command to modify. The copy's version
 // is already incremented. If the endpoint does not exist or belongs to another account,
 // copyEndpointForUpdate returns nil and a rejection.
@@ -266,9 +272,7 @@ func (s *State) checkDuplicateURL(e *Endpoint) Result {
 			mayShareURL = other.HiddenFromPortal
 		}
 		if other.URL.Equal(e.URL) && other.ID != e.ID && !mayShareURL {
-			urlProblem := "is already used by endpoint " + other.ID
-			return Result{Err: rejection.New(rejection.Invalid, "The endpoint is not valid: url "+urlProblem+".",
-				rejection.InvalidField{Name: "url", Detail: urlProblem})}
+			return rejectURL("is already used by endpoint " + other.ID)
 		}
 	}
 	return Result{}
@@ -289,6 +293,9 @@ func (s *State) Create(e Endpoint, maxEndpoints int) Result {
 	}
 	e.UpdatedAt, e.Version, e.Health = e.CreatedAt, 1, Health{}
 	e.Secret.RotatedAt = e.CreatedAt
+	if e.PublicAddressesOnly { // a customer creates the endpoint
+		e.PortalHeaderNames = slices.Sorted(maps.Keys(e.Headers))
+	}
 	return s.put(&e)
 }
 
@@ -301,14 +308,17 @@ func (s *State) Update(c Update) Result {
 		return r
 	}
 	isNewURL := c.URL != nil && !c.URL.Equal(e.URL)
+	if r := c.checkPortalHeaderRules(e, isNewURL); r.Err != nil {
+		return r
+	}
 	// Store even an unchanged URL, because the key of the old ciphertext may have been lost.
 	e.URL = *cmp.Or(c.URL, &e.URL)
 	if isNewURL {
-		e.PublicAddressesOnly = c.PublicAddressesOnly
+		e.PublicAddressesOnly = c.ViaPortalLink
 		if e.DisabledReason != DisabledByAccount && e.DisabledReason != DisabledByOperator {
 			e.Health = Health{}
 		}
-		if r := cmp.Or(s.checkDuplicateURL(e), c.checkHeadersStaySecret(e)); r.Err != nil {
+		if r := s.checkDuplicateURL(e); r.Err != nil {
 			return r
 		}
 	}
@@ -327,27 +337,12 @@ func (s *State) Update(c Update) Result {
 	}
 	// A map keeps the memory of deleted entries, so store a new map.
 	e.Headers = maps.Collect(maps.All(headers))
+	e.PortalHeaderNames = c.updatedPortalHeaderNames(e)
 	if headerBytes(headers) > maxHeaderBytes {
 		return reject(rejection.Invalid, "The headers of endpoint %s would exceed %d bytes in "+
 			"total.", e.ID, maxHeaderBytes)
 	}
 	return s.put(e)
-}
-
-// checkHeadersStaySecret rejects a customer's change of e's URL unless the change also replaces or
-// removes each of e's custom headers. The headers' values would otherwise be sent to a URL at which
-// the customer can read them.
-func (c Update) checkHeadersStaySecret(e *Endpoint) Result {
-	for name := range e.Headers {
-		if _, isReplaced := c.Headers[name]; c.PublicAddressesOnly && !isReplaced {
-			const urlProblem = "cannot be changed, because this endpoint has custom headers for " +
-				"its current URL; add a new endpoint instead"
-			return Result{Err: rejection.New(rejection.Invalid,
-				"The endpoint is not valid: url "+urlProblem+".",
-				rejection.InvalidField{Name: "url", Detail: urlProblem})}
-		}
-	}
-	return Result{}
 }
 
 func headerBytes(headers map[string]secret.Text) (n int) {
@@ -448,6 +443,7 @@ func (e Endpoint) Validate() error {
 		headers[name] = &value
 	}
 	asUpdate := Update{Description: &e.Description, EventTypes: &e.EventTypes, Headers: headers}
+	asUpdate.ViaPortalLink = e.PublicAddressesOnly
 	return validationError(append(asUpdate.invalidFields(), checkSecret(e.Secret.Secret)...))
 }
 

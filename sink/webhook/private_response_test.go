@@ -37,3 +37,12 @@ func TestResponseIsPrivateOnlyIfHostMayBeInAllowCIDRs(t *testing.T) {
 		}
 	}
 }
+
+func TestOverlappingSecretsAreRedactedCompletely(t *testing.T) {
+	for _, customerValue := range []string{"2", "key=1"} {
+		got := redactedExcerpt([]byte("bad key=123456!"), []string{customerValue, "123456"})
+		if got != "bad key=…!" && got != "bad …!" {
+			t.Errorf("with the header value %q, the excerpt is %q", customerValue, got)
+		}
+	}
+}

@@ -30,7 +30,7 @@ type deliveryTarget struct {
 	isPlatformURL   bool
 
 	// publicHostsOnly restricts requests to public hosts and HTTPS. It is true if a customer or a
-	// test key chose the URL; see Endpoint.PublicAddressesOnly.
+	// test key chose the URL or a header; see Endpoint.RequiresPublicHost.
 	publicHostsOnly bool
 }
 
@@ -46,7 +46,7 @@ func (c *Channel) resolveTarget(m *message.Message) (t deliveryTarget, err error
 			return t, notAttemptedError("The endpoint has not been replicated to this node yet.",
 				nil)
 		}
-		t.publicHostsOnly = t.endpoint.PublicAddressesOnly
+		t.publicHostsOnly = t.endpoint.RequiresPublicHost()
 		if rawURL, err = t.decryptEndpoint(c.config.Keyring); err != nil {
 			return t, notAttemptedError("The endpoint's secrets are unavailable.", err)
 		}

@@ -693,8 +693,8 @@ export interface paths {
          * Send a test event to an endpoint and return the receiver's response
          * @description The test event is a webhook message with a single attempt. It counts against the plan and in the usage, and is
          *     listed among the endpoint's messages with `test_event: true`. It causes no callbacks and does not affect the
-         *     endpoint's state. If `GET /v1/event-types` lists an example for the event type, that example is used as the
-         *     request body.
+         *     endpoint's state. The request body is `{type, timestamp, data}`, where `data` is the type's example in
+         *     `GET /v1/event-types`, or else `{"test": true}`.
          *
          *     A disabled endpoint gets no request, and the result has the error code `endpoint_disabled`. If the attempt
          *     cannot start within 5 seconds, for example because the host's circuit breaker is open, the event is canceled
@@ -819,9 +819,12 @@ export interface paths {
          *     link for each visit.
          *
          *     The link's URL fragment (after `#`) contains a key that can manage this account's endpoints and resend their
-         *     messages. That key cannot create another link, set headers or secrets, change the URL of an endpoint that has
-         *     custom headers, or read `metadata` and `client_ref`. URLs that are set with that key must use `https` and
-         *     resolve to public hosts, even if the server allows other URLs for your own API keys.
+         *     messages. That key cannot create another link, choose a secret, or read `metadata` and `client_ref`. It cannot
+         *     change the headers or the URL of an endpoint with `headers_locked`, nor set headers that proxies trust, such as
+         *     `X-Forwarded-For`. To change the URL of another endpoint, it must set each header again or remove it.
+         *
+         *     URLs that are set with that key must use `https` and resolve to public hosts, even if the server allows other
+         *     URLs for your own API keys.
          *
          *     A link becomes invalid before it expires if the API key that created it is no longer valid, or if the account is
          *     suspended.
@@ -1370,6 +1373,8 @@ export interface components {
             ordered?: components["schemas"]["EndpointOrdered"];
             /** @description The names of the endpoint's custom headers. */
             headers?: string[];
+            /** @description True if an API key or an operator has set a custom header. A portal link can then change neither the headers nor the URL. */
+            headers_locked?: boolean;
             /** @description True if portal links have no access to the endpoint. */
             hide_from_portal?: boolean;
             /**
@@ -1493,7 +1498,7 @@ export interface components {
             /** @example invoice.paid */
             name: string;
             description?: string;
-            /** @description An example payload for this event type. */
+            /** @description An example of the `data` field in the body of such an event. */
             example?: unknown;
         };
         NewPortalLink: {
