@@ -43,6 +43,9 @@
 //	portal/endpoint.js    view of one endpoint
 //	portal/form.js        adding and editing an endpoint
 //	portal/deliveries.js  list and details of deliveries
+//	portal/search.js      filtering deliveries and finding them by ID
+//	portal/headers.js     custom headers in the endpoint form
+//	portal/catalog.js     event catalog
 //	portal/resend.js      resending missed events
 //	portal/signing.js     signing secret and sample verification code
 package web

@@ -59,7 +59,7 @@ var eventCatalog = []web.EventType{
 	{Name: "invoice.created", Description: "An invoice was issued."},
 	{Name: "invoice.paid", Description: "An invoice was paid in full.", Example: `{"invoice":"in_4711","total":12.5,"currency":"EUR"}`},
 	{Name: "invoice.overdue", Description: "An invoice is past its due date."},
-	{Name: "customer.created", Description: "A customer was added."},
+	{Name: "customer.created", Description: "A customer was added.", Example: `{"id":"cu_7"}`},
 	{Name: "customer.deleted", Description: "A customer was deleted."},
 }
 
@@ -184,7 +184,8 @@ func (c *portalFixture) createLink(body string) string {
 func (c *portalFixture) submitEvent(eventType string) string {
 	c.t.Helper()
 	status, reply := c.node.Submit(`{"channel":"webhook","type":"` + eventType + `",` +
-		`"payload":{"invoice":"in_4711","total":12.50,"lines":[{"text":"<b>Tea</b>, green","paid":true}]}}`)
+		`"payload":{"type":"` + eventType + `","timestamp":"2026-11-23T13:20:00.000Z",` +
+		`"data":{"invoice":"in_4711","total":12.50,"lines":[{"text":"<b>Tea</b>, green","paid":true}]}}}`)
 	if status != http.StatusAccepted {
 		c.t.Fatalf("submit event: %d %+v", status, reply)
 	}
@@ -250,4 +251,47 @@ func (c *portalFixture) checkLayout(name string) {
 			checkScreenshot(c.t, c.ctx, "portal-"+name+"-"+c.viewport+"-"+scheme)
 		}
 	}
+}
+
+// runAxe fails the test for each violation that axe-core finds, whatever its impact.
+func (c *portalFixture) runAxe(view string) {
+	c.t.Helper()
+	if evaluateJS[bool](c.t, c.ctx, `!window.axe`) {
+		evaluateJS[bool](c.t, c.ctx, loadAxeSource(c.t)+"\n;true")
+	}
+	evaluateJS[bool](c.t, c.ctx, `window.violations = null; axe.run().then((r) => {
+		violations = r.violations.map((v) => v.id + ": " + v.nodes[0].target); }); true`)
+	c.waitFor(`violations !== null`)
+	for _, violation := range evaluateJS[[]string](c.t, c.ctx, `violations`) {
+		c.t.Errorf("%s: axe-core violation: %s", view, violation)
+	}
+}
+
+// checkEveryAppearance runs checkLayout and axe-core on a phone and a desktop, in both color
+// schemes.
+func (c *portalFixture) checkEveryAppearance(name string) {
+	c.t.Helper()
+	evaluateJS[bool](c.t, c.ctx, `document.getElementById("toast").hidden = true`)
+	for _, c.viewport = range []string{"phone", "desktop"} {
+		c.checkLayout(name)
+		for _, scheme := range []string{"dark", "light"} {
+			c.setColorScheme(scheme)
+			c.runAxe(name + ", " + c.viewport + ", " + scheme)
+		}
+	}
+}
+
+// setField replaces the value of a text field or a <select> in one step, as pasting does.
+func (c *portalFixture) setField(selector, value string) {
+	c.t.Helper()
+	evaluateJS[bool](c.t, c.ctx, fmt.Sprintf(`((e) => (e.value = %q,
+		e.dispatchEvent(new Event("input", {bubbles: true}))))(document.querySelector(%q))`,
+		value, selector))
+}
+
+// waitForDeliveries waits until the table shows exactly the deliveries with the given IDs.
+func (c *portalFixture) waitForDeliveries(ids ...string) {
+	c.t.Helper()
+	c.waitFor(fmt.Sprintf(`[...document.querySelectorAll("#deliveries tr")]
+		.map((row) => row.dataset.key).join() === %q`, strings.Join(ids, ",")))
 }

@@ -3,12 +3,14 @@
 package web_test
 
 import (
+	"encoding/json"
 	"fmt"
 	"io"
 	"net/http"
 	"net/http/httptest"
 	"net/http/httputil"
 	"net/url"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -87,7 +89,7 @@ func (c *portalFixture) sendTestEventAndRotateSecret() {
 	c.click("#test")
 	c.waitForText("#test-dialog")
 	c.runActions(chromedp.SendKeys("#test-type", kb.ArrowDown))
-	c.waitForText("#test-example", "in_4711")
+	c.waitForText("#test-example", `"type": "invoice.paid"`, `"data": {`, "in_4711")
 	c.click("#test-send")
 	c.waitForText("#test-result", "Test event delivered", "200 OK", `{"received":true}`)
 	c.checkLayout("05-tested")
@@ -98,8 +100,10 @@ func (c *portalFixture) sendTestEventAndRotateSecret() {
 	c.click("#secret-copy")
 	c.waitFor(`window.copied?.startsWith("whsec_") === true`)
 	secret, testEvent := evaluateJS[string](c.t, c.ctx, `copied`), c.waitForRequests(1)
+	hasEventShape := strings.HasPrefix(testEvent.body, `{"type":"invoice.paid","timestamp":"`) &&
+		strings.HasSuffix(testEvent.body, `Z","data":`+eventCatalog[1].Example+"}")
 	verifier, err := standardwebhooks.NewWebhook(secret)
-	if err != nil || verifier.Verify([]byte(testEvent.body), testEvent.header) != nil || testEvent.body != eventCatalog[1].Example {
+	if err != nil || verifier.Verify([]byte(testEvent.body), testEvent.header) != nil || !hasEventShape {
 		c.t.Errorf("got test event %+v, want the catalog's example signed with the copied secret (error: %v)", testEvent, err)
 	}
 	c.click("#secret-show")
@@ -113,6 +117,7 @@ func (c *portalFixture) sendTestEventAndRotateSecret() {
 	for language, installCommand := range map[string]string{"Node.js": "npm install", "Python": "pip install", "Go": "go get", "Ruby": "gem install"} {
 		c.click(`[value="` + language + `"]`)
 		c.click("#code-copy")
+		c.waitFor(`/event(\.|\[")type/i.test(copied)`)
 		c.waitFor(`copied.includes("` + installCommand + `") && copied === document.getElementById("code").textContent`)
 	}
 }
@@ -123,7 +128,7 @@ func (c *portalFixture) failDeliveryThenResend() {
 	c.waitForRequests(2)
 	c.setResponseStatus(http.StatusServiceUnavailable)
 	pendingID := c.submitEvent("invoice.paid")
-	c.click(".back")
+	c.click("#endpoint .back")
 	// If the attempt is still in flight, the failure appears after the page's next poll.
 	c.waitForText("#endpoints", "Failing", "Since ", "503 Service Unavailable")
 	c.checkLayout("07-list-failing")
@@ -222,27 +227,18 @@ func TestPortalIsUsableByKeyboardWithManyDeliveries(t *testing.T) {
 		}
 		c.waitFor(`document.activeElement.matches("` + wantFocus + `")`)
 	}
-	axeSource := loadAxeSource(t)
-	runAxe := func(view string) {
-		t.Helper()
-		evaluateJS[bool](t, c.ctx, axeSource+"\n;window.violations = null; axe.run().then((r) => { violations = r.violations.map((v) => v.id + ': ' + v.nodes[0].target); }); true")
-		c.waitFor(`violations !== null`)
-		for _, violation := range evaluateJS[[]string](t, c.ctx, `violations`) {
-			t.Errorf("%s: axe-core violation: %s", view, violation)
-		}
-	}
 
 	c.runActions(chromedp.Navigate(c.createLink("")))
 	c.waitForText("#endpoints", "Disabled", "2 more", "Last delivery")
 	checkBothViewports("14-list-long")
-	runAxe("endpoint list")
+	c.runAxe("endpoint list")
 	keys("#url", kb.Tab, kb.Enter)
-	runAxe("endpoint form")
+	c.runAxe("endpoint form")
 	keys("#types-input", "https://inside.example.com/", kb.Tab, kb.Tab, kb.ArrowRight, kb.Tab)
 	keys("#endpoint-url", "order.n1, refund.*", kb.Enter)
 	c.waitForText("#types", "order.n1", "refund.*")
 	keys("#test-type", kb.Tab, kb.Tab, kb.Enter)
-	keys("#test-send", kb.Tab, kb.Tab, kb.Enter)
+	keys("#test-send", kb.Tab, kb.Tab, kb.Tab, kb.Enter)
 	// The endpoint's host name resolves to a loopback address. The platform's own URLs may use such
 	// an address, but a customer's endpoint may not.
 	c.waitForText("#test-result", "Not a public address")
@@ -255,13 +251,15 @@ func TestPortalIsUsableByKeyboardWithManyDeliveries(t *testing.T) {
 	c.waitForText("#deliveries tr", "order.n4984")
 	c.waitForText("#page-number", "Page 2")
 	checkBothViewports("15-thousands")
-	runAxe("endpoint view")
+	c.runAxe("endpoint view")
 	c.click("#newer")
 	c.waitForText("#deliveries tr", "order.n4999")
 	evaluateJS[bool](t, c.ctx, `(document.getElementById("resend").focus(), true)`)
-	keys("#delivery-dialog *", kb.Tab, kb.Enter)
-	c.waitForText("#request-headers", "order.n4999")
-	runAxe("delivery details")
+	keys("#filter-type-text", kb.Tab, kb.Tab, "order.n0")
+	c.waitForText("#deliveries tr", "order.n0")
+	keys("#delivery-dialog *", kb.Tab, kb.Tab, kb.Enter)
+	c.waitForText("#request-headers", "order.n0")
+	c.runAxe("delivery details")
 
 	// Switch to the basic plan, which allows a burst of only 20 messages. The bulk resend must then
 	// wait whenever it hits the rate limit, and keep going until the user stops it.
@@ -417,4 +415,156 @@ func TestOnlyAllowedSitesCanEmbedPortal(t *testing.T) {
 	}
 	c.runActions(chromedp.Navigate(allowedSite + "?link=" + url.QueryEscape(c.createLink(""))))
 	appliancetest.Eventually(t, time.Minute, "the portal requests the endpoints", func() bool { return c.node.Metric(listRequestsMetric) > 0 })
+}
+
+func TestPortalFiltersAndFindsDeliveries(t *testing.T) {
+	c := newPortalFixture(t, "desktop")
+	id, _ := c.node.AddEndpoint("https://api.example.com/webhooks")
+	deliver := func(eventType, status string) (webhookID, deliveryID string) {
+		webhookID = c.submitEvent(eventType)
+		c.node.WaitForStatus(webhookID, "stored")
+		var event httpapi.MessageView
+		err := json.Unmarshal([]byte(c.node.MustGet("/v1/messages/"+webhookID)), &event)
+		if err != nil {
+			t.Fatal(err)
+		}
+		deliveryID = event.Deliveries[0].ID.String()
+		c.node.WaitForStatus(deliveryID, status)
+		return webhookID, deliveryID
+	}
+	webhookID, paid := deliver("invoice.paid", "delivered")
+	_, unlisted := deliver("not.in_catalog", "delivered")
+	c.setResponseStatus(http.StatusServiceUnavailable)
+	expired := c.node.MustSubmit(map[string]any{
+		"channel": "webhook", "to": id, "type": "invoice.paid", "body": "{}", "ttl_seconds": 1})
+	c.node.WaitForStatus(expired, "expired")
+	appliancetest.MustCallEndpointsAPI[any](c.node, "POST", "/"+id+"/disable", nil)
+	failed := []string{expired} // newest first, and more than one response holds
+	for range 32 {
+		_, deliveryID := deliver("invoice.overdue", "failed")
+		failed = slices.Insert(failed, 0, deliveryID)
+	}
+	c.setResponseStatus(http.StatusOK)
+	appliancetest.MustCallEndpointsAPI[any](c.node, "POST", "/"+id+"/enable", nil)
+
+	c.runActions(chromedp.Navigate(c.createLink("")))
+	c.click("#endpoints a")
+	c.waitForText("#filters")
+	c.setField("#filter-status", "delivered")
+	c.waitForDeliveries(unlisted, paid)
+	c.setField("#filter-type", "not.in_catalog")
+	c.waitForDeliveries(unlisted)
+	c.setField("#filter-status", "failed expired")
+	c.waitForText("#no-deliveries", "No deliveries match")
+	c.checkEveryAppearance("20-no-matches")
+	c.setField("#filter-type", "")
+	for page := range slices.Chunk(failed, 15) {
+		c.waitForDeliveries(page...)
+		c.click("#older")
+	}
+	c.checkEveryAppearance("21-filtered")
+
+	// A search by ID ignores the other filters. A webhook-id also finds the event's resends.
+	c.setField("#filter-id", " "+strings.ToUpper(webhookID))
+	c.waitForDeliveries(paid)
+	c.click("#deliveries button")
+	c.waitForText("#delivery-dialog", webhookID, paid)
+	c.checkEveryAppearance("22-delivery")
+	c.click("#delivery-resend")
+	c.waitForText("#deliveries tr", "resent", "Delivered")
+	c.waitForText("#deliveries tr:nth-child(2):last-child", "invoice.paid")
+	c.checkEveryAppearance("23-search")
+	c.setField("#filter-id", paid)
+	c.waitForDeliveries(paid)
+	private := c.node.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
+	for text, want := range map[string]string{
+		private: "no delivery with this ID", "test_" + paid: "test event", "../secret": "complete",
+	} {
+		c.setField("#filter-id", text)
+		c.waitForText("#no-deliveries", want)
+	}
+	c.click("#filter-clear")
+	c.waitForText("#deliveries", "Delivered", "Missed")
+}
+
+func TestPortalShowsEventCatalog(t *testing.T) {
+	c := newPortalFixture(t, "desktop")
+	c.node.AddEndpoint("https://api.example.com/webhooks")
+	monitor := monitorPage(t, c.ctx, c.node.URL)
+	c.runActions(chromedp.Navigate(c.createLink("")))
+	c.waitForText("#endpoints", "No events yet")
+	c.checkEveryAppearance("24-overview")
+	c.click("#catalog-link")
+	c.waitFor(`document.activeElement.id === "event-catalog-title"`)
+	c.runActions(chromedp.Reload())
+	for _, eventType := range eventCatalog {
+		c.waitForText("#event-groups", eventType.Name, eventType.Description)
+	}
+	c.click("#event-groups summary")
+	c.waitForText(".example", `"type": "invoice.paid"`, `"timestamp": "`, `"data": {`, "in_4711")
+	c.checkEveryAppearance("25-catalog")
+	monitor.failOnRecordedProblems(t)
+}
+
+func TestPortalManagesCustomHeaders(t *testing.T) {
+	c := newPortalFixture(t, "desktop")
+	const nameField = ".header-row:last-child input"
+	const valueField = nameField + " + input"
+	requestCount := 0
+	saveAndCheckHeaders := func(want string) {
+		t.Helper()
+		c.click("#save")
+		c.waitFor(`!document.querySelector(".header-row")`)
+		c.submitEvent("invoice.paid")
+		requestCount++
+		h := c.waitForRequests(requestCount).header
+		if got := h.Get("Authorization") + "," + h.Get("X-Team"); got != want {
+			t.Errorf("the receiver got the header values %q, want %q", got, want)
+		}
+	}
+	c.runActions(chromedp.Navigate(c.createLink("")))
+	c.click("#add-first")
+	c.click("#header-add")
+	c.setField("#url", "https://api.example.com/webhooks")
+	c.setField(nameField, "Authorization")
+	c.setField(valueField, "Bearer hush")
+	c.click("#header-add")
+	c.setField(valueField, "billing")
+	for name, want := range map[string]string{
+		"authorization": "listed twice", "a b": "only letters", "X-Real-IP": "X-Real-IP is not",
+	} {
+		c.setField(nameField, name)
+		c.click("#save")
+		c.waitForText("#headers-error", want)
+	}
+	c.setField(nameField, "X-Team")
+	c.checkEveryAppearance("26-headers-new")
+	saveAndCheckHeaders("Bearer hush,billing")
+	c.waitForText("#header-names", "Authorization", "X-Team")
+	c.checkEveryAppearance("27-headers-saved")
+
+	c.click("#edit")
+	c.click(".header-row:last-child button")
+	saveAndCheckHeaders("Bearer hush,")
+	c.waitFor(`document.getElementById("header-names").innerText === "Authorization"`)
+
+	c.click("#edit")
+	c.waitForText("#form-dialog")
+	c.setField("#url", "https://new.example.com/webhooks")
+	c.click("#save")
+	c.waitForText("#form-dialog", "never sent to a new URL", "Enter a value for Authorization")
+	c.checkEveryAppearance("28-headers-new-url")
+	c.setField(valueField, "Bearer new")
+	saveAndCheckHeaders("Bearer new,")
+	c.waitForText("#endpoint-url", "new.example.com")
+
+	id := evaluateJS[string](t, c.ctx, `new URLSearchParams(location.search).get("endpoint")`)
+	appliancetest.MustCallEndpointsAPI[any](c.node, "PATCH", "/"+id,
+		map[string]any{"headers": map[string]string{"X-Team": "platform"}})
+	c.triggerRefresh()
+	c.waitForText("#header-names", "X-Team")
+	c.click("#edit")
+	c.waitForText("#form-dialog", "managed by Northwind", "add a new endpoint")
+	c.checkEveryAppearance("29-headers-locked")
+	saveAndCheckHeaders("Bearer new,platform")
 }

@@ -111,8 +111,8 @@ export async function request(method, path, fields) {
  * fetchDeliveries returns one page of an endpoint's deliveries, newest first. It leaves out test
  * events, whose results say nothing about the delivery of real events.
  */
-export async function fetchDeliveries(endpointID, limit, cursor = "") {
-  const query = new URLSearchParams({ endpoint: endpointID, limit, cursor });
+export async function fetchDeliveries(endpointID, limit, parameters = {}) {
+  const query = new URLSearchParams({ endpoint: endpointID, limit, ...parameters });
   const page = await request("GET", "/messages?" + query);
   return { ...page, data: page.data.filter((delivery) => !delivery.test_event) };
 }

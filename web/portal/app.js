@@ -1,6 +1,7 @@
 // Entry point of the portal. It shows the view that the URL selects and refreshes it periodically.
 import { $, setText, setVisible } from "../static/dom.js";
 import { APIError, readAPIKey, apiKey, appEvents } from "./api.js";
+import * as catalogView from "./catalog.js";
 import * as endpointView from "./endpoint.js";
 import * as overviewView from "./overview.js";
 import { platformName } from "./components.js";
@@ -15,7 +16,7 @@ let hasNavigated = false; // whether the customer has switched views since the p
 let sessionEnded = false;
 
 function showSection(sectionID, title) {
-  for (const id of ["loading", "session-ended", "overview", "endpoint"])
+  for (const id of ["loading", "session-ended", "overview", "endpoint", "event-catalog"])
     setVisible(id, id === sectionID);
   setVisible("footer", sectionID === "overview" || sectionID === "endpoint");
   document.title = [title, "Webhooks", platformName].filter(Boolean).join(" · ");
@@ -51,7 +52,9 @@ async function refresh() {
   };
   let errorMessage = "";
   try {
-    await (endpointID ? endpointView.load(view, endpointID) : overviewView.load(view));
+    if (endpointID) await endpointView.load(view, endpointID);
+    else if (query === "?catalog") await catalogView.load(view);
+    else await overviewView.load(view);
   } catch (error) {
     if (!(error instanceof APIError)) throw error;
     if (error.status === 404 && view.isNew && view.isCurrent())

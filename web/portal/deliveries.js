@@ -2,62 +2,77 @@
 import { $, el, syncList, setAttr, setText, setVisible, showToast } from "../static/dom.js";
 import { renderTimeline } from "../static/timeline.js";
 import { formatCount, formatDuration } from "../static/format.js";
-import { request, notifyChanged, fetchDeliveries } from "./api.js";
+import { request, notifyChanged, fetchEventTypes } from "./api.js";
 import { highlightSyntax, renderTag, indentJSON, onClick, renderIfChanged } from "./components.js";
+import { applyFilterFields, describeNoMatches, findDeliveries, offerEventTypes } from "./search.js";
 import { describeAttempt, actualAttempts, formatToSecond, deliveryStatus } from "./status.js";
 
-const pageSize = 15;
+// A search can take many requests, so final results are refreshed less often.
+const searchRefreshIntervalMs = 30_000;
+const typingDelayMs = 400;
 
 let endpointID;
+let filter; // the result of applyFilterFields
 let cursors = []; // the cursors of pages 2, 3, … up to the requested page; empty for page 1
-let renderedPage; // {cursors, deliveries, nextCursor}
+let renderedPage; // {cursors, deliveries, nextCursor, fetchedAt}
 let endpointDisabled;
 let dialogDeliveryID;
 
 /** reset clears the table and switches it to another endpoint. */
 export function reset(id) {
   [endpointID, cursors, renderedPage] = [id, [], undefined];
+  $("filters").reset();
+  filter = applyFilterFields();
+  setVisible("filters", false);
+  showPlaceholder("Loading…");
+}
+
+function showPlaceholder(text) {
   $("deliveries").replaceChildren();
-  setText($("no-deliveries"), "Loading…");
+  setText($("no-deliveries"), text);
+  setVisible("filter-clear", false);
   setVisible("no-deliveries", true);
   setVisible("deliveries-table", false);
   setVisible("pagination", false);
 }
 
-/** load renders the requested page. It always returns the deliveries of the first page. */
+/** load renders the requested page. It always returns the deliveries of the unfiltered first page. */
 export async function load(view, endpoint) {
   endpointDisabled = endpoint.state === "disabled";
-  const requestedCursors = cursors;
-  const firstPage = await fetchPage("", view);
-  const page = requestedCursors.length ? await fetchPage(requestedCursors.at(-1), view) : firstPage;
+  const catalog = await fetchEventTypes();
+  const firstPage = await findDeliveries(endpointID);
   if (!view.isCurrent()) return [];
-  renderedPage = { cursors: requestedCursors, deliveries: page.data, nextCursor: page.next_cursor };
+  const isSearchFresh =
+    filter &&
+    renderedPage?.cursors === cursors &&
+    renderedPage.deliveries.every((delivery) => delivery.final) &&
+    Date.now() - renderedPage.fetchedAt < searchRefreshIntervalMs;
+  if (!isSearchFresh) {
+    const isFirstPage = !filter && cursors.length === 0;
+    const page = isFirstPage ? firstPage : await findDeliveries(endpointID, cursors.at(-1), filter);
+    if (!view.isCurrent()) return [];
+    renderedPage = { ...page, cursors, fetchedAt: Date.now() };
+  }
+  const listedTypes = renderedPage.deliveries.map((delivery) => delivery.type);
+  offerEventTypes([...catalog.map((type) => type.name), ...listedTypes], catalog.length > 0);
+  setVisible("filters", filter || firstPage.deliveries.length > 0 || firstPage.nextCursor);
   renderPage();
   if ($("delivery-dialog").open) await loadDeliveryDetails();
-  return firstPage.data;
+  return firstPage.deliveries;
 }
 
-/**
- * fetchPage follows the cursor past empty pages. A page can be empty although older deliveries
- * exist, because the server limits how long one request may search.
- */
-async function fetchPage(cursor, view) {
-  let page = await fetchDeliveries(endpointID, pageSize, cursor);
-  while (page.has_more && page.data.length === 0 && view.isCurrent()) {
-    page = await fetchDeliveries(endpointID, pageSize, page.next_cursor);
-  }
-  return page;
+function describeEmptyPage() {
+  if (renderedPage.nextCursor) return "Nothing found so far. Select Older to search further back.";
+  if (cursors.length) return `There are no older ${filter ? "matches" : "deliveries"}.`;
+  if (filter) return describeNoMatches(filter);
+  return "No events yet. Each event will appear here with your server’s response.";
 }
 
 function renderPage() {
   const { deliveries, nextCursor } = renderedPage,
     pageIndex = renderedPage.cursors.length;
-  setText(
-    $("no-deliveries"),
-    pageIndex
-      ? "There are no older deliveries."
-      : "No events yet. Each event will appear here with your server’s response.",
-  );
+  setText($("no-deliveries"), describeEmptyPage());
+  setVisible("filter-clear", filter && deliveries.length === 0);
   setVisible("no-deliveries", deliveries.length === 0);
   setVisible("deliveries-table", deliveries.length > 0);
   setVisible("pagination", pageIndex > 0 || nextCursor);
@@ -121,8 +136,27 @@ $("newer").addEventListener(
   () => renderedPage.cursors.length && goToPage(renderedPage.cursors.slice(0, -1)),
 );
 
-/** goToFirstPage shows the newest deliveries, which include any that were just resent. */
+/** goToFirstPage shows the newest deliveries that match the filter. */
 export const goToFirstPage = () => goToPage([]);
+
+let typingTimer;
+
+function startSearch() {
+  clearTimeout(typingTimer);
+  filter = applyFilterFields();
+  showPlaceholder("Searching…");
+  goToFirstPage();
+}
+$("filters").addEventListener("input", () => {
+  clearTimeout(typingTimer);
+  typingTimer = setTimeout(startSearch, typingDelayMs);
+});
+$("filters").addEventListener("submit", (event) => event.preventDefault());
+$("filter-clear").addEventListener("click", () => {
+  $("filters").reset();
+  $("deliveries-title").focus({ preventScroll: true });
+  startSearch();
+});
 
 function openDeliveryDialog(id) {
   dialogDeliveryID = id;
@@ -156,6 +190,7 @@ async function loadDeliveryDetails() {
 function renderDeliveryDetails(delivery) {
   const canResend = delivery.final && delivery.status !== "canceled";
   const status = deliveryStatus(delivery);
+  setText($("delivery-id"), delivery.id);
   setText($("delivery-title"), eventName(delivery));
   renderTag($("delivery-state"), status);
   setText(

@@ -2,6 +2,7 @@
 import { $, el, setAttr, setText, setVisible, confirmAction, showToast } from "../static/dom.js";
 import { formatDuration } from "../static/format.js";
 import { request, fetchEventTypes, notifyChanged } from "./api.js";
+import { exampleBody } from "./catalog.js";
 import * as deliveries from "./deliveries.js";
 import { openEndpointForm, matchesEventType } from "./form.js";
 import {
@@ -11,6 +12,7 @@ import {
   renderEventTypes,
   onClick,
   onSubmit,
+  renderIfChanged,
 } from "./components.js";
 import { openResendDialog } from "./resend.js";
 import { resetSecret } from "./signing.js";
@@ -22,6 +24,7 @@ const endpointPath = () => "/endpoints/" + endpoint.id;
 /** load fetches and renders an endpoint and its deliveries. For view, see refresh in app.js. */
 export async function load(view, id) {
   const fetched = await request("GET", "/endpoints/" + encodeURIComponent(id));
+  setVisible("types-catalog-link", (await fetchEventTypes()).length > 0);
   if (!view.isCurrent()) return;
   endpoint = fetched;
   if (view.isNew) {
@@ -45,6 +48,11 @@ function render(health) {
   renderTag($("state"), health);
   setText($("description"), endpoint.description);
   renderEventTypes($("types"), endpoint.types);
+  const headerNames = endpoint.headers ?? [];
+  renderIfChanged($("header-names"), headerNames, () =>
+    headerNames.map((name) => el("li", {}, name)),
+  );
+  setVisible("headers-detail", headerNames.length > 0);
 
   setVisible("problem", health.problem);
   setAttr($("problem"), "class", "banner " + health.kind);
@@ -54,7 +62,7 @@ function render(health) {
   setText($("problem-advice"), health.problem?.advice);
   setText($("problem-resend"), disabled ? "Enable and resend" : "Resend now");
   setVisible("problem-actions", !disabledByOperator);
-  setVisible("problem-edit", health.kind === "bad");
+  setVisible("problem-edit", health.kind === "bad" && !endpoint.headers_locked);
   setAttr($("resend"), "disabled", disabledByOperator);
   setAttr($("test"), "disabled", disabled);
   setAttr($("delete"), "disabled", disabledByOperator);
@@ -107,9 +115,9 @@ onClick("test", async () => {
 $("test-type").addEventListener("change", renderTestExample);
 
 function renderTestExample() {
-  const example = examplesByType.get($("test-type").value);
-  $("test-example").replaceChildren(...highlightSyntax(JSON.stringify(example, null, 2) ?? ""));
-  setVisible("test-example", example !== undefined);
+  const type = $("test-type").value,
+    body = exampleBody(type, examplesByType.get(type));
+  $("test-example").replaceChildren(...highlightSyntax(body));
   setVisible("test-result", false);
   setText($("test-error"), "");
 }

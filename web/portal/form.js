@@ -1,7 +1,9 @@
 // The form for adding or editing an endpoint.
 import { $, el, setAttr, setText, setVisible, showToast } from "../static/dom.js";
 import { request, fetchEventTypes, notifyChanged } from "./api.js";
+import { groupByPrefix } from "./catalog.js";
 import { onSubmit } from "./components.js";
+import { readHeaderChanges, resetHeaderFields, setURLChanged, showHeaderError } from "./headers.js";
 
 let editedEndpoint; // undefined when adding an endpoint
 
@@ -18,6 +20,14 @@ export async function openEndpointForm(endpoint) {
   setText($("form-title"), endpoint ? "Edit endpoint" : "Add an endpoint");
   setText($("save"), endpoint ? "Save changes" : "Add endpoint");
   $("url").value = endpoint?.url ?? "";
+  setAttr($("url"), "readonly", endpoint?.headers_locked);
+  setText(
+    $("url-hint"),
+    endpoint?.headers_locked
+      ? "We have set headers for this URL. To use another URL, add a new endpoint."
+      : "The URL must start with https:// and be reachable from the internet.",
+  );
+  resetHeaderFields(endpoint);
   $("description-input").value = endpoint?.description ?? "";
   $(types.includes("*") ? "all-events" : "selected-events").checked = true;
   $("types-input").value = selected.join(", ");
@@ -39,20 +49,17 @@ function createCheckboxGroups(catalog, selected) {
       el("input", { type: "checkbox", value: name, checked: selected.includes(name) }),
       el("span", {}, el("code", {}, name), description ? el("small", {}, description) : null),
     );
-  const checkboxesByPrefix = new Map();
-  for (const type of catalog) {
-    const prefix = type.name.includes(".") ? type.name.split(".")[0] : "";
-    checkboxesByPrefix.set(prefix, [
-      ...(checkboxesByPrefix.get(prefix) ?? []),
-      checkbox(type.name, type.description),
-    ]);
-  }
   const wildcardCheckbox = (prefix) =>
     prefix
       ? [checkbox(prefix + ".*", `All ${prefix} events, including types added later`, "wildcard")]
       : [];
-  const groups = [...checkboxesByPrefix].map(([prefix, checkboxes]) =>
-    el("div", {}, ...wildcardCheckbox(prefix), ...checkboxes),
+  const groups = [...groupByPrefix(catalog)].map(([prefix, types]) =>
+    el(
+      "div",
+      {},
+      ...wildcardCheckbox(prefix),
+      ...types.map((type) => checkbox(type.name, type.description)),
+    ),
   );
   const listedTypes = groups.flatMap((group) =>
     [...group.querySelectorAll("input")].map((input) => input.value),
@@ -81,7 +88,12 @@ function updateEventSelection() {
   }
 }
 $("form").addEventListener("change", updateEventSelection);
-$("url").addEventListener("input", () => setURLError(""));
+$("url").addEventListener("input", () => {
+  setURLError("");
+  setURLChanged($("url").value.trim() !== editedEndpoint?.url);
+});
+// Header values are secrets, and must not stay in the document.
+$("form-dialog").addEventListener("close", () => $("form-dialog").open || resetHeaderFields());
 
 function selectedEventTypes() {
   if ($("all-events").checked) return ["*"];
@@ -118,11 +130,14 @@ onSubmit("form", "save", "form-error", async () => {
     types = selectedEventTypes();
   if (!url) return setURLError("Enter the URL that should receive events.");
   if (types.length === 0) throw new Error("Select at least one event type.");
+  const headers = readHeaderChanges();
+  if (!headers) return undefined;
   // Omit an unchanged URL: the platform may have set a URL that customers are not allowed to set.
   const body = {
     url: url === editedEndpoint?.url ? undefined : url,
     description: $("description-input").value.trim(),
     types,
+    headers,
   };
   let saved;
   try {
@@ -132,6 +147,7 @@ onSubmit("form", "save", "form-error", async () => {
   } catch (error) {
     const [fieldError] = error.fieldErrors;
     if (fieldError?.pointer === "#/url") return setURLError(describeURLError(fieldError.detail));
+    if (fieldError?.pointer.startsWith("#/headers")) return showHeaderError(fieldError);
     if (fieldError)
       error.message = `${fieldError.pointer === "#/description" ? "The description" : "The event types"} ${fieldError.detail}.`;
     throw error;

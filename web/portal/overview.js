@@ -1,6 +1,6 @@
 // The overview: a list of the account's endpoints and their health.
 import { $, el, syncList, setAttr, setText, setVisible } from "../static/dom.js";
-import { request, fetchDeliveries } from "./api.js";
+import { request, fetchDeliveries, fetchEventTypes } from "./api.js";
 import { openEndpointForm } from "./form.js";
 import { renderURL, renderTag, renderEventTypes, onClick, platformName } from "./components.js";
 import { endpointHealth } from "./status.js";
@@ -22,6 +22,7 @@ for (const id of ["add", "add-first"]) onClick(id, () => openEndpointForm());
  */
 export async function load(view) {
   const endpoints = (await request("GET", "/endpoints")).data;
+  setVisible("catalog-link", (await fetchEventTypes()).length > 0);
   if (!view.isCurrent()) return;
   render(endpoints);
   view.show("overview", "overview-title", "Endpoints");

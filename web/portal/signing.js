@@ -75,7 +75,8 @@ const app = express();
 app.post("/webhooks", express.raw({ type: "*/*", limit: "1mb" }), (req, res) => {
   try {
     const event = webhook.verify(req.body, req.headers);
-    console.log(req.get("webhook-id"), event); // use the ID to detect duplicates
+    // Read the type from the verified body. Use the ID to detect duplicates.
+    console.log(req.get("webhook-id"), event.type, event.data);
   } catch {
     return res.sendStatus(401);
   }
@@ -99,7 +100,8 @@ def receive():
         event = webhook.verify(request.get_data(), dict(request.headers))
     except WebhookVerificationError:
         return "", 401
-    print(request.headers["webhook-id"], event)  # use the ID to detect duplicates
+    # Read the type from the verified body. Use the ID to detect duplicates.
+    print(request.headers["webhook-id"], event["type"], event["data"])
     return "", 204
 
 app.run(port=3000)
@@ -108,6 +110,7 @@ app.run(port=3000)
 package main
 
 import (
+	"encoding/json"
 	"io"
 	"log"
 	"net/http"
@@ -123,12 +126,21 @@ func main() {
 	}
 	http.HandleFunc("POST /webhooks", func(w http.ResponseWriter, r *http.Request) {
 		// Verify the signature against the raw request body.
-		event, err := io.ReadAll(http.MaxBytesReader(w, r.Body, 1<<20))
-		if err != nil || webhook.Verify(event, r.Header) != nil {
+		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, 1<<20))
+		if err != nil || webhook.Verify(body, r.Header) != nil {
 			w.WriteHeader(http.StatusUnauthorized)
 			return
 		}
-		log.Printf("%s %s", r.Header.Get("webhook-id"), event) // use the ID to detect duplicates
+		var event struct {
+			Type string
+			Data json.RawMessage
+		}
+		if json.Unmarshal(body, &event) != nil {
+			w.WriteHeader(http.StatusBadRequest)
+			return
+		}
+		// Read the type from the verified body. Use the ID to detect duplicates.
+		log.Printf("%s %s %s", r.Header.Get("webhook-id"), event.Type, event.Data)
 		w.WriteHeader(http.StatusNoContent)
 	})
 	log.Fatal(http.ListenAndServe(":3000", nil))
@@ -146,8 +158,11 @@ post "/webhooks" do
     ["webhook-#{name}", request.env["HTTP_WEBHOOK_#{name.upcase}"]]
   end
   # Verify the signature against the raw request body.
-  event = webhook.verify(request.body.read, signed)
-  puts signed["webhook-id"], event # use the ID to detect duplicates
+  body = request.body.read
+  webhook.verify(body, signed)
+  event = JSON.parse(body)
+  # Read the type from the verified body. Use the ID to detect duplicates.
+  puts signed["webhook-id"], event["type"], event["data"]
   204
 rescue StandardWebhooks::WebhookVerificationError
   401

@@ -1,0 +1,114 @@
+// The filters above the table of deliveries, and the requests that find the matching deliveries.
+import { $, el, setAttr, setVisible, syncList } from "../static/dom.js";
+import { request, fetchDeliveries } from "./api.js";
+
+const pageSize = 15;
+// A search stops after this many rounds of requests, which count against the account's rate limit.
+// The customer can then continue with the next page.
+const maxSearchRounds = 5;
+const maxClockSkewMs = 3600_000; // between the nodes that accept an event and a resend of the event
+
+const idPattern = /^(test_)?[\da-f]{8}-[\da-f]{4}-7[\da-f]{3}-[\da-f]{4}-[\da-f]{12}$/;
+const eventTypePattern = /^[\w-]+(\.[\w-]+)*$/;
+
+const offeredTypes = new Set();
+
+/** offerEventTypes adds names to the type filter, which is a text field if there is no catalog. */
+export function offerEventTypes(names, hasCatalog) {
+  for (const name of ["", ...names]) offeredTypes.add(name ?? "");
+  const createOption = (name) => el("option", { value: name }, name || "All event types");
+  syncList($("filter-type"), [...offeredTypes].sort(), (name) => name, createOption);
+  setVisible("filter-type", hasCatalog);
+  setVisible("filter-type-text", !hasCatalog);
+}
+
+/**
+ * applyFilterFields returns {id} or {status, type}, or undefined if no filter is set. While there
+ * is an ID, the function disables the other fields, so that they cannot hide the event.
+ */
+export function applyFilterFields() {
+  const id = $("filter-id").value.trim().toLowerCase(),
+    status = $("filter-status").value,
+    type = $("filter-type").value || $("filter-type-text").value.trim();
+  for (const field of ["filter-status", "filter-type", "filter-type-text"])
+    setAttr($(field), "disabled", id !== "");
+  if (id) return { id };
+  return status || type ? { status, type } : undefined;
+}
+
+/** describeInvalidFilter explains why no delivery can match a filter, or returns "". */
+function describeInvalidFilter({ id, type }) {
+  if (id && !idPattern.test(id)) return "Enter a complete webhook-id or delivery ID.";
+  if (id?.startsWith("test_")) return "This is the ID of a test event. Test events are not listed.";
+  if (type && !eventTypePattern.test(type)) return "Enter the full name of one event type.";
+  return "";
+}
+
+/** describeNoMatches returns the text for a search that has ended without any result. */
+export const describeNoMatches = (filter) =>
+  describeInvalidFilter(filter) ||
+  (filter.id ? "This endpoint has no delivery with this ID." : "No deliveries match the filters.");
+
+/**
+ * findDeliveries returns one page of the deliveries that match filter, as {deliveries, nextCursor}.
+ * It combines several responses, because the server limits how long one request may search.
+ */
+export async function findDeliveries(endpointID, cursor = "", filter = {}) {
+  if (describeInvalidFilter(filter)) return { deliveries: [] };
+  let queries;
+  if (filter.id) {
+    const found = await fetchByDeliveryID(endpointID, filter.id);
+    if (found && found.webhook_id !== filter.id) return { deliveries: [found.message] };
+    // An ID starts with its creation time (UUIDv7), so older deliveries need not be searched.
+    const createdAt = Math.min(parseInt(filter.id.replace("-", "").slice(0, 12), 16), Date.now());
+    const since = new Date(createdAt - maxClockSkewMs).toISOString();
+    queries = [{ webhook_id: filter.id, accepted_after: since }];
+  } else {
+    // One option of the status filter can stand for several statuses of the API.
+    const { status = "", type = "" } = filter;
+    queries = status.split(" ").map((status) => ({ status, type }));
+  }
+  const deliveries = [];
+  // The unfiltered list is polled often, so it settles for a page that is not full.
+  const wantedCount = Object.keys(filter).length ? pageSize : 1;
+  for (let round = 0; round < maxSearchRounds && deliveries.length < wantedCount; round++) {
+    let page;
+    try {
+      page = await fetchMergedPage(endpointID, cursor, queries);
+    } catch (error) {
+      if (error.status === 429 && round > 0) break; // starting over would hit the limit again
+      throw error;
+    }
+    deliveries.push(...page.deliveries);
+    cursor = page.nextCursor;
+    if (!cursor) break;
+  }
+  if (deliveries.length > pageSize) cursor = deliveries[pageSize - 1].id;
+  return { deliveries: deliveries.slice(0, pageSize), nextCursor: cursor };
+}
+
+async function fetchByDeliveryID(endpointID, id) {
+  try {
+    return await request("GET", `/endpoints/${endpointID}/deliveries/${id}`);
+  } catch (error) {
+    if (error.status === 404) return undefined;
+    throw error;
+  }
+}
+
+/**
+ * fetchMergedPage merges one page of each query, newest first. A cursor is the last ID that a query
+ * has examined, so the result is complete only down to the newest of the returned cursors.
+ */
+async function fetchMergedPage(endpointID, cursor, queries) {
+  const deliveriesByID = new Map();
+  let nextCursor = "";
+  for (const query of queries) {
+    // Fetch more than a page, because fetchDeliveries drops test events.
+    const page = await fetchDeliveries(endpointID, 2 * pageSize, { ...query, cursor });
+    for (const delivery of page.data) deliveriesByID.set(delivery.id, delivery);
+    if (page.has_more && page.next_cursor > nextCursor) nextCursor = page.next_cursor;
+  }
+  const ids = [...deliveriesByID.keys()].filter((id) => id >= nextCursor).sort().reverse();
+  return { deliveries: ids.map((id) => deliveriesByID.get(id)), nextCursor };
+}
