@@ -136,6 +136,8 @@ func (d *Dispatcher) finishOrderedReadLocked(
 ) {
 	offeredIDs := f.offeredDuringRead
 	f.offeredDuringRead = nil
+	// The scheduler checks this too, but never sees a subqueue that waits for a predecessor.
+	c.cache.reloadIfOrderingChanged(f)
 	if !d.canDispatchSubqueueLocked(f.Subqueue) {
 		c.cache.evictSubqueue(f)
 	}

@@ -177,3 +177,13 @@ func TestBusyOrderedDestinationsShareStoreReads(t *testing.T) {
 		}
 	})
 }
+
+func TestTurningOrderingOffReleasesMessagesThatWaitForAPredecessor(t *testing.T) {
+	runWithOrderedDestination(t, func(t *testing.T, h *orderedHarness) {
+		h.holdWatermarkAt(h.records[0])
+		h.queue.insert(true, h.records[1])
+		h.expectAfter(t, time.Second)
+		h.unordered.Store(true)
+		h.expectAfter(t, 30*time.Second, h.records[1]) // the next scan triggers a read
+	})
+}
