@@ -2,6 +2,7 @@ package acceptance
 
 import (
 	"fmt"
+	"io"
 	"math"
 	"net/http"
 	"slices"
@@ -10,6 +11,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/monitor"
+	"forebay/appliance/testenv/sim"
+	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/sink/sinktest"
 )
@@ -141,6 +144,26 @@ func TestAccountsInTroubleAreListedFirst(t *testing.T) {
 		time.Sleep(2 * time.Minute)
 		if a := fetchAccountActivity(t, c.Nodes[1], "").Data[0]; a.Account != "zeta" || a.Usage.RateUsed != 0 {
 			t.Errorf("after two idle minutes: got %+v first, want zeta without usage", a)
+		}
+	})
+}
+
+func TestEndpointThatNeverRespondsIsFailing(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		hang := http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+			_, _ = io.Copy(io.Discard, r.Body)
+			<-r.Context().Done()
+		})
+		url := sim.NewServer(t, hang).URL
+		callAPI := appliancetest.MustCallEndpointsAPI[httpapi.EndpointView]
+		for node, n := range appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks).Nodes {
+			id := callAPI(n, "POST", "", map[string]any{"url": url}).ID
+			n.MustSubmit(map[string]any{"channel": "webhook", "to": id, "body": "{}"})
+			time.Sleep(n.StartupConfig().Channels.Webhook.Timeout + time.Second)
+			if state := callAPI(n, "GET", "/"+id, nil).State; state != "failing" {
+				t.Errorf("node %d: got the state %q after a timeout", node, state)
+			}
+			callAPI(n, "DELETE", "/"+id, nil)
 		}
 	})
 }

@@ -25,7 +25,7 @@ const (
 	// and success: a node marks the endpoint as failing at most once per interval, unless the
 	// endpoint is edited. The interval is also the delay before a failed publish is retried.
 	healthPublishInterval = 10 * time.Minute
-	// How long a delivery attempt waits for PublishHealth.
+	// How long a delivery attempt waits for PublishHealth, and for WarnEndpointOwner.
 	publishHealthTimeout = 5 * time.Second
 	// maxTrackedURLs bounds memory use. The bound is needed because a client may use a new URL for
 	// every message, for example a URL that contains an order number.
@@ -160,6 +160,8 @@ func (h *HealthMonitor) recordEndpointResult(ctx context.Context, e *endpoint.En
 	if !shouldPublish {
 		return
 	}
+	// A receiver that never responds has used up the attempt's deadline.
+	ctx = context.WithoutCancel(ctx)
 	publishCtx, cancel := context.WithTimeout(ctx, publishHealthTimeout)
 	defer cancel()
 	updatedEndpoint, err := h.PublishHealth(publishCtx,
@@ -194,7 +196,9 @@ func (h *HealthMonitor) evaluateEndpoint(
 	case s != nil && s.endpointVersion > e.Version:
 		return nextHealth, s, false
 	case result.ok && e.FailingSince.IsZero():
-		delete(h.failuresByEndpoint, e.ID)
+		if s != nil {
+			s.failingSince = time.Time{} // the other fields must keep limiting PublishHealth calls
+		}
 		return nextHealth, s, false
 	}
 	if s == nil || s.endpointVersion != e.Version {
@@ -247,5 +251,7 @@ func (h *HealthMonitor) reportUnhealthyEndpoint(ctx context.Context, e *endpoint
 	} else {
 		log.Warn("endpoint keeps failing and will be disabled", "disable_at", e.FailingSince.Add(h.MaxFailureDuration))
 	}
+	ctx, cancel := context.WithTimeout(ctx, publishHealthTimeout)
+	defer cancel()
 	h.WarnEndpointOwner(ctx, e)
 }

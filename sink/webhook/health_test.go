@@ -174,6 +174,40 @@ func TestFlappingEndpointIsMarkedFailingOncePerInterval(t *testing.T) {
 	}
 }
 
+// Without a leader, each report holds a delivery slot until it times out.
+func TestFlappingEndpointDoesNotRepeatAFailedReport(t *testing.T) {
+	fixture := newHealthFixture(newFakeCluster(t, "https://a/"))
+	fixture.cluster.err = errors.New("no leader")
+	for range 50 {
+		fixture.recordFailure(t, 0, baseTimePlusHours(0))
+		fixture.recordResult(t, 0, requestResult{at: baseTimePlusHours(0), ok: true})
+	}
+	if got := fixture.cluster.reportCount; got != 1 {
+		t.Errorf("got %d health reports, want 1", got)
+	}
+	fixture.cluster.err = nil
+	fixture.recordFailure(t, 0, baseTimePlusHours(1))
+	if e, _ := fixture.cluster.Get(endpointID(0)); !e.FailingSince.Equal(baseTimePlusHours(1)) {
+		t.Errorf("failing since %s, want the first failure after the last success", e.FailingSince)
+	}
+}
+
+func TestOwnerIsWarnedAlthoughTheAttemptHasTimedOut(t *testing.T) {
+	fixture := newHealthFixture(newFakeCluster(t, "https://a/"))
+	fixture.recordFailure(t, 0, baseTimePlusHours(0))
+	warningErr := errors.New("no warning")
+	fixture.WarnEndpointOwner = func(ctx context.Context, _ *endpoint.Endpoint) {
+		warningErr = ctx.Err()
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), 0)
+	defer cancel()
+	e, _ := fixture.cluster.Get(endpointID(0))
+	fixture.recordEndpointResult(ctx, e, requestResult{at: baseTimePlusHours(30)})
+	if warningErr != nil {
+		t.Error(warningErr)
+	}
+}
+
 // Earlier failures no longer count after an endpoint is re-enabled or its URL changes.
 func TestEndpointChangeDiscardsEarlierFailures(t *testing.T) {
 	for name, change := range map[string]func(*fakeCluster) endpoint.Result{
