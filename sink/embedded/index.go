@@ -47,8 +47,8 @@ func indexEntries(r *record) (entries []indexEntry) {
 		}
 		return entries
 	}
-	if r.Channel.UsesSuppressionList() {
-		add(append(recipientPrefix(r.Account, r.To), r.ID[:]...), nil)
+	for _, address := range r.NormalizedRecipients() {
+		add(append(recipientPrefix(r.Account, address), r.ID[:]...), nil)
 	}
 	subqueue := deliverySubqueueKeyPrefix(sink.Subqueue{
 		Priority:    r.Priority,

@@ -56,7 +56,8 @@
 // indexes are full of dead entries, and a scan of a whole index then looks as cheap as one lookup.
 // Each frequent statement is therefore written so that only one way of reading a table is possible:
 //
-//   - Sequential scans and bitmap scans are disabled (see beginSQL).
+//   - Sequential scans and bitmap scans are disabled (see beginSQL). The lookup in the only GIN
+//     index enables bitmap scans for one statement.
 //   - A large table is never joined, because the planner could read the whole table first. The
 //     statement uses "id = ANY(…)", or a LATERAL subquery with LIMIT or OFFSET.
 //   - Only one index matches the statement's conditions. Most indexes are partial, and a statement

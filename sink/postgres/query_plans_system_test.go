@@ -61,6 +61,7 @@ func (f *fixture) populateTables(t *testing.T) {
 	}
 	insert(*finishedMessageCount, "CASE WHEN i % 1000 = 5 THEN 'failed' ELSE 'delivered' END, 'wamid.' || i")
 	insert(*finishedMessageCount/5, "'queued', NULL")
+	f.exec(t, "UPDATE messages SET cc_bcc = seq || '@example.org' WHERE seq < 1000")
 	f.exec(t, `INSERT INTO deliveries SELECT id, $1, 2, CASE WHEN seq % 2 = 0 THEN '-infinity' ELSE now() + seq * interval '1 h' END, account, 'webhook:a.example:443', false, now() + seq * interval '1 h'
 		FROM messages WHERE status = 'queued'`, f.Ownership().Queues[0])
 	f.exec(t, `INSERT INTO reports (channel, provider_id, status, reported_at) SELECT 'whatsapp', 'wamid.foreign' || i, 'delivered', now() FROM generate_series(1, $1::int) i`, *finishedMessageCount/5)
@@ -254,6 +255,10 @@ func (f *fixture) frequentOperations(t *testing.T) []rowLimitedOperation {
 		{"look up idempotency keys", 10, func() error { _, err := f.LookupIdempotencyKeys(ctx, []string{"big"}, []string{"key"}); return err }},
 		{"suppress", 60, func() error {
 			return f.UpdateSuppressions(ctx, []message.Suppression{{Account: "big", Address: "+4915177", Reason: message.ReasonBounce, CreatedAt: now}}, 1_000_000)
+		}},
+		{"suppress an email address", 60, func() error {
+			return f.UpdateSuppressions(ctx, []message.Suppression{{Account: "big",
+				Address: "77@example.org", Reason: message.ReasonBounce, CreatedAt: now}}, 0)
 		}},
 		{"unsuppress", 20, func() error {
 			return f.UpdateSuppressions(ctx, []message.Suppression{{Account: "big", Address: "+4915177"}}, 0)

@@ -74,6 +74,36 @@ const pendingByRecipientSQL = `/* find_pending_by_recipient */ SELECT id
 		AND lower(left(recipient, 200)) = wanted.address AND m.account = wanted.account OFFSET 0) found
 	WHERE status IN ('accepted', 'scheduled', 'queued', 'sending')`
 
+// pendingByOtherRecipientSQL is like pendingByRecipientSQL for the recipients of an email other
+// than the first. Its expressions must match those of the index messages_pending_other_recipients.
+const pendingByOtherRecipientSQL = `/* find_pending_by_other_recipient */ SELECT id
+	FROM unnest($1::text[], $2::text[]) AS wanted (owner, address)
+	CROSS JOIN LATERAL (SELECT id FROM messages
+		WHERE CASE WHEN status IN ('accepted', 'scheduled', 'queued', 'sending')
+			THEN coalesce(other_to, cc_bcc) END IS NOT NULL
+		AND string_to_array(account || ':' || replace(
+			coalesce(other_to || ' ' || cc_bcc, other_to, cc_bcc), ' ', ' ' || account || ':'), ' ')
+			@> ARRAY[wanted.owner || ':' || wanted.address] OFFSET 0) found`
+
+// findPendingByRecipient returns the pending messages of accounts[i] that have addresses[i] among
+// their recipients, for every i. The result may contain duplicates.
+func (tx *transaction) findPendingByRecipient(
+	ctx context.Context, accounts, addresses []string,
+) (ids []message.ID, _ error) {
+	appendIDs := func(rows pgx.Rows) (err error) {
+		ids, err = pgx.AppendRows(ids, rows, pgx.RowTo[message.ID])
+		return err
+	}
+	var batch pgx.Batch
+	batch.Queue(pendingByRecipientSQL, accounts, addresses).Query(appendIDs)
+	// A GIN index supports only bitmap scans, which beginSQL has disabled.
+	batch.Queue("SET LOCAL enable_bitmapscan = on")
+	batch.Queue(pendingByOtherRecipientSQL, accounts, addresses).Query(appendIDs)
+	batch.Queue("SET LOCAL enable_bitmapscan = off")
+	err := tx.SendBatch(ctx, &batch).Close()
+	return ids, err
+}
+
 // applySuppressions writes the transaction's changes to the suppression lists. Pending messages to
 // a newly suppressed recipient are marked as suppressed.
 //
@@ -96,7 +126,7 @@ func (tx *transaction) applySuppressions(ctx context.Context) error {
 		return err
 	}
 	tx.suppressionCountChanged = tag.RowsAffected() > 0
-	ids, err := queryRows(ctx, tx.owner.logger, tx.Conn, pgx.RowTo[message.ID], pendingByRecipientSQL, accounts, addresses)
+	ids, err := tx.findPendingByRecipient(ctx, accounts, addresses)
 	if err != nil || len(ids) == 0 {
 		return err
 	}

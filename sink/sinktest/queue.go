@@ -69,6 +69,7 @@ func RunQueueSuite(
 			{"concurrent event inserts", q.testConcurrentEventInserts},
 			{"backlog", q.testBacklog},
 			{"suppressions", q.testSuppressions},
+			{"suppression of any recipient", q.testSuppressionOfAnyRecipient},
 			{"full suppression list", q.testFullSuppressionList},
 			{"queue model", q.testQueueModel},
 		})

@@ -128,6 +128,48 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 	checkStatus("message to a recipient that no list can hold", messageToFreeTextID, message.Queued)
 }
 
+// testSuppressionOfAnyRecipient checks that a new suppression also stops the pending emails in
+// which the address is not the first recipient.
+func (s *storeSuite) testSuppressionOfAnyRecipient(t *testing.T) {
+	n, account := s.newNode(), s.newAccount()
+	const first = "first@example.org"
+	withAnn := []string{first, "bob@example.org", "Ann@example.org"}
+	withoutAnn := []string{first, "joann@example.org"}
+	email := func(account string, parts message.ChannelFields) message.Record {
+		m := archiveMessage(account)
+		m.Channel, m.To, m.Parts = message.ChannelEmail, first, &parts
+		r := n.acceptMessage(m)
+		r.Destination = "email/example.org"
+		s.insert(t, r)
+		return r
+	}
+	recordsByStatus := map[message.Status][]message.Record{
+		message.Suppressed: {
+			email(account, message.ChannelFields{To: withAnn}),
+			email(account, message.ChannelFields{To: withoutAnn, CC: withAnn}),
+			email(account, message.ChannelFields{To: []string{}, BCC: withAnn}),
+			email(account, message.ChannelFields{To: withAnn, CC: withAnn}),
+		},
+		message.Queued: {
+			email(account, message.ChannelFields{To: withoutAnn}),
+			email(s.newAccount(), message.ChannelFields{To: withAnn}),
+		},
+	}
+	entry := message.Suppression{Account: account, Address: "ann@example.org",
+		Reason: message.ReasonComplaint, CreatedAt: recentTimePlusMillis(1)}
+	if err := s.store.UpdateSuppressions(t.Context(), []message.Suppression{entry}, 0); err != nil {
+		t.Fatal(err)
+	}
+	for want, records := range recordsByStatus {
+		for _, r := range records {
+			if got := s.get(t, r.Account, r.ID).Status; got != want {
+				t.Errorf("email to %v: got the status %v, want %v", r.Recipients(), got, want)
+			}
+		}
+	}
+	s.checkOnMessageFinalCalls(t, 1, recordsByStatus[message.Suppressed]...)
+}
+
 // testFullSuppressionList checks the maxEntries argument of UpdateSuppressions:
 //
 //   - A suppression list cannot grow beyond maxEntries.

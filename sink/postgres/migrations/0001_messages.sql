@@ -111,6 +111,13 @@ CREATE INDEX messages_recipient ON messages (lower(left(recipient, 200)), accoun
 -- A search for an email address also examines the emails that have several To addresses. The
 -- channel is always email; it gives this index a sort order that no other index has.
 CREATE INDEX messages_other_to ON messages (channel, account, id) WHERE other_to IS NOT NULL;
+-- A new suppression looks up the pending emails that have the address after their first recipient.
+-- The keys have the form ACCOUNT:ADDRESS. The CASE keeps the planner from using another partial
+-- index for the lookup. With fastupdate, each lookup would read the newest keys of all accounts.
+CREATE INDEX messages_pending_other_recipients ON messages USING gin (string_to_array(
+        account || ':' || replace(coalesce(other_to || ' ' || cc_bcc, other_to, cc_bcc), ' ', ' ' || account || ':'), ' '))
+    WITH (fastupdate = off)
+    WHERE CASE WHEN status IN ('accepted', 'scheduled', 'queued', 'sending') THEN coalesce(other_to, cc_bcc) END IS NOT NULL;
 -- A bulk resend looks up the earlier resends of each message.
 CREATE INDEX messages_resend_of ON messages (resend_of) WHERE resend_of IS NOT NULL;
 CREATE INDEX messages_cc_bcc ON messages (id) WHERE cc_bcc IS NOT NULL;
