@@ -128,3 +128,31 @@ func TestAccountCallbackURLObeysAllowHTTP(t *testing.T) {
 		}
 	})
 }
+
+func TestPlatformIsWarnedOnceAboutFailingEndpoint(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		n := appliancetest.Start(t, appliancetest.WithWebhooks)
+		platform := appliancetest.NewWebhookReceiver(t)
+		_, err := n.Admin.CreateKey(t.Context(), "",
+			cluster.CreateKeyRequest{IsPlatformKey: true, CallbackURL: platform.URL + "/platform"})
+		must(t, "create the platform", err)
+		rules := sinktest.NewFaultRules(t, 3).ForRecipient("/down", "503")
+		customer := sinktest.NewWebhookReceiver(t, false, rules)
+		id, secret := n.AddEndpoint(customer.URL() + "/down")
+		customer.AddSecret(secret)
+		health := endpoint.Health{FailingSince: time.Now().Add(-72 * time.Hour)}
+		must(t, "backdate the first failure", n.SetEndpointHealth(t.Context(), id, health))
+
+		for range 2 {
+			n.MustSubmit(map[string]any{"channel": "webhook", "type": "a.b", "body": "{}"})
+			time.Sleep(10 * time.Second)
+		}
+		bodies := platform.AcceptedBodies("/platform")
+		for _, want := range []string{`"type":"endpoint.failing"`, `"account":"acme"`, id} {
+			if len(bodies) != 1 || !strings.Contains(bodies[0], want) {
+				t.Errorf("got the callbacks %q, want one with %s", bodies, want)
+			}
+		}
+	})
+}
