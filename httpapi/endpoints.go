@@ -46,7 +46,8 @@ type EndpointView struct {
 	// HeaderNames lists the names of the endpoint's custom headers. The header values are never
 	// returned.
 	HeaderNames []string `json:"headers,omitzero"`
-	// HeadersLocked is the result of endpoint.Endpoint.HeadersLocked.
+	// HeadersLocked means that a portal link can change neither the headers nor the URL, because an
+	// API key or an operator has set a header.
 	HeadersLocked bool `json:"headers_locked,omitzero"`
 	// HideFromPortal is a copy of endpoint.Endpoint.HiddenFromPortal.
 	HideFromPortal bool `json:"hide_from_portal,omitzero"`

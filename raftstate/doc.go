@@ -47,6 +47,7 @@
 //	readiness.go                   whether this node serves requests, with or without a leader
 //	members.go                     membership changes, promotion to voter, leadership transfer
 //	access.go                      accounts, API keys, operators and webhook secrets
+//	platforms.go                   the callback URLs, signing secrets and plans of platforms
 //	endpoints.go                   the accounts' webhook endpoints
 //	encryption.go                  encrypting commands; re-encrypting the state, purging old values
 //	settings.go                    cluster-wide settings and plans

@@ -27,8 +27,9 @@ type SideEffects struct {
 }
 
 // EndedDelivery describes a message that its provider or receiver has accepted, or that has failed.
-// A message that is accepted and bounces later ends twice. Test messages, archive messages, events
-// (as opposed to their deliveries), duplicates and canceled messages are not reported.
+// A message that is accepted and bounces later is reported twice: first as a success, and then as a
+// failure. Test messages, archive messages, events (as opposed to their deliveries), duplicates and
+// canceled messages are not reported.
 type EndedDelivery struct {
 	Channel message.Channel
 	Status  message.Status

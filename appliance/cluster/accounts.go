@@ -32,7 +32,7 @@ type Admin struct {
 	// CheckAccountChanges validates account changes against this node's configuration, and
 	// normalizes their values in place.
 	CheckAccountChanges func(*account.FieldChanges) error
-	// NormalizePlatformURL does the same for a platform's callback URL.
+	// NormalizePlatformURL validates a platform's callback URL and returns its canonical form.
 	NormalizePlatformURL func(rawURL string) (secret.URL, error)
 }
 

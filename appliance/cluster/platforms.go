@@ -73,7 +73,7 @@ func (a Admin) listPlatforms(req *admin.Request) (any, error) {
 	return admin.NewListResponse(views, nil)
 }
 
-// createKeyWithPlatform creates a key from template and, unless it exists, the key's platform.
+// createKeyWithPlatform creates a key from template, and the key's platform if it is missing.
 func (a Admin) createKeyWithPlatform(
 	req *admin.Request, template account.Key, body CreateKeyRequest,
 ) (response CreateKeyResponse, err error) {

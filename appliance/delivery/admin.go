@@ -180,7 +180,8 @@ func (s *Service) changeEndpoint(req *admin.Request, c endpoint.Change) (any, er
 }
 
 // normalizeCallbackURL returns a callback URL in the form in which it is stored. It returns an
-// error if the URL would not be a valid webhook recipient. owner is the subject of that error.
+// error if the URL would not be a valid webhook recipient. The error text starts with owner, such
+// as "the account".
 func (s *Service) normalizeCallbackURL(owner, rawURL string) (string, error) {
 	rawURL = message.TrimAddress(rawURL)
 	if rawURL == "" {

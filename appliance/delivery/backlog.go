@@ -16,11 +16,12 @@ import (
 )
 
 const (
-	// The store's queues are counted every minBacklogInterval while this node changes messages, and
-	// otherwise every idleBacklogInterval.
+	// The store's queues are counted every minBacklogInterval while this node records status
+	// changes, and otherwise every idleBacklogInterval.
 	minBacklogInterval  = time.Second
 	idleBacklogInterval = 10 * time.Second
-	// backlogPauseFactor keeps the counting of a large backlog below 1% of the store's time.
+	// The pause after a count is backlogPauseFactor times the count's duration. That keeps the
+	// counting of a large backlog below 1% of the store's time.
 	backlogPauseFactor = 100
 	// With fewer deliveries than largeBacklog, a count can be slow only because the store has
 	// stalled. The next count is then not postponed beyond idleBacklogInterval.

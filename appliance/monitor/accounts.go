@@ -25,7 +25,8 @@ type Accounts struct {
 	// ListIDs returns the IDs of all accounts, which may include deleted accounts.
 	ListIDs func() []message.AccountID
 	Exists  func(message.AccountID) bool
-	// ListBusiest returns the MaxListedAccounts accounts with the most recent messages.
+	// ListBusiest returns the MaxListedAccounts accounts with the most messages in the rate limit
+	// window.
 	ListBusiest            func() []limiter.AccountTraffic
 	ListUnhealthyEndpoints func() []*endpoint.Endpoint
 	// CountOnNode returns the counts that only this node knows.
@@ -73,7 +74,7 @@ type AccountActivity struct {
 	isExactMatch bool
 }
 
-// AccountActivityList is the response to GET /account-activity. Accounts in trouble come first.
+// AccountActivityList is the response to GET /account-activity. Data is sorted by compareActivity.
 type AccountActivityList struct {
 	Data     []AccountActivity `json:"data"`
 	HasMore  bool              `json:"has_more"` // more accounts match the search
@@ -232,7 +233,8 @@ func compareActivity(x, y AccountActivity) int {
 		strings.Compare(x.Account, y.Account))
 }
 
-// affectedMessages measures an account's trouble as the number of rejected and delayed messages.
+// affectedMessages returns the account's 429 responses plus, if any message is delayed, all of its
+// waiting messages.
 func (a AccountActivity) affectedMessages() uint64 {
 	if a.Delayed {
 		return a.RateLimited + uint64(a.Waiting.Count)

@@ -1,8 +1,8 @@
 // Package client is the Go client for Forebay's public API. It imports no server code.
 //
-// Every call retries temporary failures: it waits for the time in Retry-After, or else backs off
-// exponentially. All attempts of a call have the same idempotency key, so a lost response does not
-// cause a duplicate message.
+// Every call except [Client.SendNDJSON] retries temporary failures: it waits for the time in
+// Retry-After, or else backs off exponentially. All attempts of a call have the same idempotency
+// key, so a lost response does not cause a duplicate message.
 //
 // The clients in packaging/clients behave the same way, and TestClients in appliance/acceptance
 // runs one set of scenarios with all three. `make generate` writes types.gen.go.
@@ -28,7 +28,8 @@ import (
 
 const (
 	defaultMaxAttempts = 6
-	// defaultTimeout exceeds the 30 seconds for which the server may delay a response on purpose.
+	// defaultTimeout exceeds the 30 seconds for which the server may delay its response to a
+	// request with "Prefer: wait".
 	defaultTimeout = 40 * time.Second
 	// expectContinueThreshold is the body size above which a request has the header "Expect:
 	// 100-continue". Without that header, Forebay or a proxy could close the connection while the

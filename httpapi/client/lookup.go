@@ -47,7 +47,7 @@ func paginate[T any](ctx context.Context, c *Client, path string, filter any) it
 		}
 		incomplete := false
 		for hasMore := true; hasMore; {
-			// Forebay first reads + as a plus sign, so spaces are percent-encoded.
+			// Encode writes a space as "+", which Forebay may read as a literal plus sign.
 			target := path + "?" + strings.ReplaceAll(query.Encode(), "+", "%20")
 			p, err := call[page](ctx, c, http.MethodGet, target, nil)
 			if err != nil {

@@ -31,7 +31,8 @@ func (c *Client) attemptWithRetries(ctx context.Context, r request) error {
 }
 
 // waitForRetry returns nil when the next attempt is due. If there is to be no further attempt, it
-// returns the call's error. err is the latest of the given number of consecutive failures.
+// returns the call's error. failures counts the consecutive failed attempts, and err is the error
+// of the last attempt.
 func (c *Client) waitForRetry(ctx context.Context, err error, failures int) error {
 	delay := firstBackoff << min(failures-1, maxBackoffDoublings)
 	temporary := errors.Is(err, ErrNoResponse)

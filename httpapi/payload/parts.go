@@ -210,8 +210,9 @@ func (v *validator) normalizeURL(rawURL *string) string {
 	return violation
 }
 
-// checkEmailRecipients validates all addresses that can have an entry in p.DisplayNames, and sets
-// m.To to the first recipient. The "to" field is in m.To if it is a string, and otherwise in to.
+// checkEmailRecipients validates the fields "to", "cc", "bcc" and "reply_to", and sets m.To to the
+// first recipient. The "to" field is in m.To if it is a string, and in the parameter to if it is an
+// array.
 func (v *validator) checkEmailRecipients(
 	m *message.Message, to []string, p *message.ChannelFields,
 ) {
@@ -365,7 +366,8 @@ func messageIDViolation(value string) string {
 	if match == nil || strings.Contains(value, "=?") {
 		return "must be one ID in angle brackets, such as <ticket-7@example.org>"
 	}
-	// A bounce of this email would be applied to the message with that ID, in whichever account.
+	// If the Message-ID could hold a Forebay message ID, a bounce of this email would be applied to
+	// the message with that ID, which may belong to another account.
 	if _, err := message.ParseID(match[1]); err == nil {
 		return "must not have a bare UUIDv7 before the @, because Forebay's own IDs have that " +
 			"form; add a prefix, as in <ticket-UUID@example.org>"

@@ -136,7 +136,8 @@ func (d *Dispatcher) finishOrderedReadLocked(
 ) {
 	offeredIDs := f.offeredDuringRead
 	f.offeredDuringRead = nil
-	// The scheduler checks this too, but never sees a subqueue that waits for a predecessor.
+	// The scheduler also checks whether the destination is still ordered, but never sees a subqueue
+	// that waits for a predecessor.
 	c.cache.reloadIfOrderingChanged(f)
 	if !d.canDispatchSubqueueLocked(f.Subqueue) {
 		c.cache.evictSubqueue(f)
@@ -148,8 +149,9 @@ func (d *Dispatcher) finishOrderedReadLocked(
 	if f.state == subqueueFullyCached && hasMore {
 		f.state = subqueuePartiallyCached
 	} else {
-		// An ordered subqueue is read often even without a backlog. If its target kept growing, the
-		// subqueue would claim all of maxDeliveriesPerRead, and other subqueues would have to wait.
+		// An ordered subqueue is read often even without a backlog. If targetCachedCount kept
+		// growing, the subqueue would claim all of maxDeliveriesPerRead, and other subqueues would
+		// have to wait.
 		f.targetCachedCount = max(len(f.entries), initialPrefetchSize)
 	}
 	for _, id := range offeredIDs {
@@ -166,8 +168,8 @@ func (d *Dispatcher) finishOrderedReadLocked(
 }
 
 // addOrderedDeliveries caches deliveries up to the first one that cannot be cached yet, and
-// advances f's read cursor equally far. It returns the state in which f waits for that delivery,
-// or subqueueFullyCached if there is no such delivery.
+// advances f's read cursor past the cached deliveries. It returns the state in which f waits for
+// the first uncached delivery, or subqueueFullyCached if there is no such delivery.
 func (c *deliveryCache) addOrderedDeliveries(
 	f *deliverySubqueue, read *inFlightStoreOp, deliveries []*sink.Delivery,
 ) subqueueState {

@@ -28,7 +28,8 @@ type deliverySubqueue struct {
 	inFlightCount int
 
 	isOrdered bool // the subqueue holds the first attempts to an ordered destination
-	// offeredDuringRead lists the deliveries that the current read of an ordered subqueue may miss.
+	// offeredDuringRead lists the deliveries that the store offered while a read of this ordered
+	// subqueue was in flight. The read's result may lack them.
 	offeredDuringRead []message.ID
 
 	// targetCachedCount is how many of the subqueue's deliveries to keep cached. The target is

@@ -45,7 +45,8 @@ type Config struct {
 	// UnsubscribeURL returns the link for a message that has AddUnsubscribeLink set. After an
 	// error, the message is retried without using an attempt.
 	UnsubscribeURL func(message.ID) (string, error)
-	// AccountAllowedFrom returns an account's own entries for Settings.AllowsFrom.
+	// AccountAllowedFrom returns the From addresses and domains that one account may use on this
+	// provider in addition to Settings.AllowedFrom.
 	AccountAllowedFrom func(account string) []string
 }
 

@@ -3,8 +3,8 @@
 // The Message-ID header is derived from the message ID and is the same for every attempt, so that
 // receiving systems can detect duplicates. A client may set its own Message-ID: see message_id.go.
 //
-// A client may also choose the From header, within Settings.AllowsFrom. The envelope sender is
-// always the provider's address, so that bounces return to Forebay.
+// A client may also choose the From header, if Settings.AllowsFrom permits the address. The
+// envelope sender is always the provider's address, so that bounces return to Forebay.
 //
 // The outcome of an attempt depends on the relay's reply code and, if present, its enhanced status
 // code (RFC 3463): see classify.go. If the connection is lost before the end of the data, the relay

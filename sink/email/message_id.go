@@ -11,7 +11,8 @@ import (
 // If a client sets its own Message-ID, reports identify the message by the following names instead.
 const (
 	// generatedIDHeader holds the Message-ID that Forebay would have used. Headers are written in
-	// alphabetical order, so a report that truncates them loses the client's Message-ID first.
+	// alphabetical order, so a truncated report that quotes the client's Message-ID also quotes
+	// this header.
 	generatedIDHeader = "Forebay-Message-Id"
 	// Mailgun's events omit custom headers, but repeat the JSON object in mailgunVariablesHeader as
 	// "user-variables". See "Attaching Metadata to Messages" in Mailgun's user manual.

@@ -19,6 +19,7 @@
 //	insert.go        inserts from the WAL
 //	idempotency.go   claims on idempotency keys
 //	queue.go         reading the delivery queue
+//	predecessor.go   finding an ordered endpoint's earlier deliveries in other queues
 //	pending.go       reading the deliveries of one account or destination
 //	record.go        recording the outcomes of delivery attempts
 //	reports.go       delivery reports from providers

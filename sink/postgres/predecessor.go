@@ -10,8 +10,9 @@ import (
 	"forebay/wal/message"
 )
 
-// maxPredecessorsPerQueue bounds the search for a delivery's predecessor in another queue. If that
-// queue has this many earlier deliveries, a predecessor is assumed to be behind them.
+// maxPredecessorsPerQueue bounds the search in another queue for a delivery's predecessor, which is
+// an earlier first attempt that the same node accepted. If that queue has this many earlier
+// deliveries, the search stops and assumes that a predecessor exists.
 const maxPredecessorsPerQueue = 100
 
 // readOtherQueuesSQL returns a row for each given subqueue and each other queue. The row lists the

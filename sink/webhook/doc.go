@@ -5,7 +5,8 @@
 // message ID and is the same for every attempt, so that a receiver can detect duplicates;
 // webhook-timestamp is the time of the attempt, and forebay-event-time is the time at which the
 // message was first accepted. For a day after an account's secret is rotated, requests carry two
-// signatures. With Settings.SvixHeaders, the webhook-* headers are repeated as svix-*.
+// signatures. A callback is also signed with the secret of the account's platform, if any. With
+// Settings.SvixHeaders, the webhook-* headers are repeated as svix-*.
 //
 // URLs are supplied by clients and are untrusted:
 //

@@ -37,7 +37,7 @@ const (
 // CLI all show. A failed request makes an endpoint failing, and a successful one makes it healthy.
 //
 // By default, the monitor warns the account when an endpoint has been failing for a day. It
-// disables the endpoint after five days of failures, or at once on a 410 Gone response.
+// disables the endpoint after five days of failures, or immediately on a 410 Gone response.
 //
 // If publishing a health change to the cluster fails, the monitor tries again after a later
 // delivery attempt. For URLs that are not registered as endpoints, the monitor only keeps counts
@@ -160,7 +160,7 @@ func (h *HealthMonitor) recordEndpointResult(ctx context.Context, e *endpoint.En
 	if !shouldPublish {
 		return
 	}
-	// A receiver that never responds has used up the attempt's deadline.
+	// If the request timed out, ctx has already expired, but the failure must still be published.
 	ctx = context.WithoutCancel(ctx)
 	publishCtx, cancel := context.WithTimeout(ctx, publishHealthTimeout)
 	defer cancel()

@@ -25,7 +25,8 @@ type deliveryTarget struct {
 	secrets  message.WebhookSecret
 	headers  map[string]string // the endpoint's custom headers, in plaintext
 
-	// platformSecrets adds signatures to a callback of a platform's account. Otherwise it is zero.
+	// platformSecrets holds the secrets of the account's platform, which sign callbacks in addition
+	// to the account's secrets. The field is zero for any other message.
 	platformSecrets message.WebhookSecret
 	isPlatformURL   bool
 

@@ -17,7 +17,7 @@ type Query struct {
 	Channel Channel
 	Mode    Mode
 	To      string // Message.To or any of Message.ToAddresses; compared case-insensitively
-	// Compare the field To with the CC and BCC addresses, not the main recipient.
+	// Compare the field To with the CC and BCC addresses, instead of the To addresses.
 	MatchCCAndBCC bool
 	ClientRef     string
 
