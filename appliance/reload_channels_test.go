@@ -243,6 +243,12 @@ func (w *channelsHarness) submitEmail() {
 	w.submittedIDs = append(w.submittedIDs, w.Node.MustSubmit(map[string]any{"channel": "email", "to": fmt.Sprintf("a%d@example.org", len(w.submittedIDs)), "subject": "s", "body": "b"}))
 }
 
+func (w *channelsHarness) acceptsEmailFromShop() bool {
+	status, _ := w.Node.Request("POST", "/v1/messages",
+		`{"channel":"email","from":"a@shop.example","to":"a@example.org","subject":"s","body":"b"}`)
+	return status == http.StatusAccepted
+}
+
 func (w *channelsHarness) submitWhatsApp() {
 	w.t.Helper()
 	w.submittedIDs = append(w.submittedIDs, w.Node.MustSubmit(map[string]any{"channel": "whatsapp", "to": fmt.Sprintf("+4915112345%03d", len(w.submittedIDs)), "body": "b"}))
@@ -371,6 +377,7 @@ func TestReloadAppliesEveryChannelConfigKey(t *testing.T) {
 			"email.username":               {"another", w.submitEmail, w.relay.transcriptContainsFunc("login /another/password")},
 			"email.password_file":          {w.secretFile("another-password"), w.submitEmail, w.relay.transcriptContainsFunc("login /first/another-password")},
 			"email.from":                   {"another@example.org", w.submitEmail, w.relay.transcriptContainsFunc("another@example.org")},
+			"email.allowed_from":           {"[shop.example]", nil, w.acceptsEmailFromShop},
 			"email.helo_name":              {"mail.example.org", w.submitEmail, w.relay.transcriptContainsFunc("EHLO mail.example.org")},
 			"email.connections":            {"1", nil, w.usesOneConnection},
 			"email.imap_address":           {"127.0.0.1:1", nil, w.mailboxPolledCondition("127.0.0.1:1")},

@@ -19,11 +19,11 @@ import (
 // fieldsWithoutSecrets names the plain text fields of the replicated state and of the commands.
 // These fields are stored unencrypted. CallbackURL is listed because every message stores a copy.
 var fieldsWithoutSecrets = strings.Fields(`
-	Account AccountPrefix Address AllowedFrom AuthorKeyIDs CallbackURL ChangedBy Channels ClusterID
-	DatabaseAddress DatabaseID DatabaseName Description DisabledReason EndpointID Endpoints
-	EventTypes Format HighestPriority ID IDs IfVersion Kind Label LastResponse MemberAddresses Mode
-	Name Object Operator Plan ProviderNames Providers Reason Role Scope Service SettingsChangedBy
-	TimeZone UsageRecords`)
+	Account AccountPrefix Address AllowedFrom AuthorKeyIDs CallbackURL ChangedBy Channels Clear
+	ClusterID DatabaseAddress DatabaseID DatabaseName Description DisabledReason EndpointID
+	Endpoints EventTypes Format HighestPriority ID IDs IfVersion Kind Label LastResponse
+	MemberAddresses Mode Name Object Operator Plan ProviderNames Providers Reason Role Scope Service
+	SettingsChangedBy TimeZone UsageRecords`)
 
 // A new text field must either have a type from package secret, or be declared harmless.
 func TestEveryTextFieldIsSecretOrDeclaredHarmless(t *testing.T) {

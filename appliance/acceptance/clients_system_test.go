@@ -251,7 +251,7 @@ func (s *clientScenario) checkForeignResponseIsNoReceipt() {
 	for status, respond := range map[int]http.HandlerFunc{
 		200: fixedResponse(200, "{}"),
 		204: fixedResponse(204, ""),
-		302: http.RedirectHandler("/v1/messages", 302).ServeHTTP,
+		302: http.RedirectHandler("/v1/messages", http.StatusFound).ServeHTTP,
 		403: fixedResponse(403, `{"code":"blocked"}`),
 	} {
 		const text = "not from Forebay"

@@ -282,6 +282,8 @@ func TestReencryptWithoutKeyRemovesSecretsOfDeletedAccount(t *testing.T) {
 		storeCanaries(t, n, "gone")
 		_, endpointSecret := n.AddEndpoint("https://example.org/CANARY")
 		must(t, "delete the account", n.Admin.DeleteAccount(t.Context(), "acme", "cancel"))
+		_, err := admin.Call[any](t.Context(), n.Admin.Client, "DELETE /platforms/gone-*", nil)
+		must(t, "delete the platform", err)
 		if found := findOnDisk(t, n, endpointSecret); !slices.Equal(found, []string{"raft.db"}) {
 			t.Fatalf("after the deletion, the secret is in %q", found)
 		}
@@ -290,7 +292,7 @@ func TestReencryptWithoutKeyRemovesSecretsOfDeletedAccount(t *testing.T) {
 		must(t, "stop the node", n.Stop())
 		n = appliancetest.StartWithConfig(t, n.StartupConfig())
 
-		_, err := reencrypt(t, n, cluster.ReencryptRequest{})
+		_, err = reencrypt(t, n, cluster.ReencryptRequest{})
 		must(t, "re-encrypt", err)
 		if found := findOnDisk(t, n, "CANARY", endpointSecret); len(found) > 0 {
 			t.Errorf("secrets are still in %q", found)

@@ -112,8 +112,9 @@ func TestSuggestedCommandsAreValid(t *testing.T) {
 // parseCommandLine parses line as the program would, without running the command. If requireArgs is
 // true, it also validates the positional arguments.
 func parseCommandLine(line string, requireArgs bool) error {
-	line, _, _ = strings.Cut(line, " #")
-	line, _, _ = strings.Cut(line, " > ")
+	for _, shellSyntax := range []string{" #", " > ", " | ", " &"} {
+		line, _, _ = strings.Cut(line, shellSyntax)
+	}
 	words := regexp.MustCompile(`"[^"]*"|\S+`).FindAllString(line, -1)[1:]
 	cmd, args, err := rootCommand(&app{}).Find(words)
 	if err != nil {
