@@ -417,7 +417,8 @@ func (s *storeSuite) testListByAnyToAddress(t *testing.T) {
 	n, account, otherAccount := s.newNode(), s.newAccount(), s.newAccount()
 	ann, bob := "ann@"+account+".example", "bob@example.org"
 	variants := []message.ChannelFields{
-		{To: []string{ann, bob}}, {To: []string{bob, "Ann@" + account + ".example"}},
+		{To: []string{ann, bob}},
+		{To: []string{bob, "Ann@" + account + ".example"}, CC: []string{ann}},
 		{To: []string{}, BCC: []string{ann, bob}}, {To: []string{ann, ann}},
 		{To: []string{bob, "jo" + ann}}, // the only variant that does not match
 	}

@@ -91,11 +91,12 @@ func (q *Query) matchesSubstring(text string) bool {
 
 func (q *Query) matchesRecipient(m *Message) bool {
 	isRecipient := func(to string) bool { return strings.EqualFold(to, q.To) }
+	matchesTo := isRecipient(m.To) || slices.ContainsFunc(m.ToAddresses(), isRecipient)
 	if !q.MatchCCAndBCC {
-		return isRecipient(m.To) || slices.ContainsFunc(m.ToAddresses(), isRecipient)
+		return matchesTo
 	}
-	// A message whose first recipient matches is left to the query without MatchCCAndBCC.
-	return m.Parts != nil && !isRecipient(m.To) &&
+	// An export runs the query both with and without MatchCCAndBCC, and must find a message once.
+	return m.Parts != nil && !matchesTo &&
 		slices.ContainsFunc(slices.Concat(m.Parts.CC, m.Parts.BCC), isRecipient)
 }
 

@@ -77,7 +77,7 @@ COMMENT ON COLUMN messages.maybe_sent IS
 COMMENT ON COLUMN messages.other_to IS
     'The To addresses of an email other than the recipient, in lowercase and separated by spaces.';
 COMMENT ON COLUMN messages.cc_bcc IS
-    'The Cc and Bcc addresses of an email other than the recipient, in lowercase and separated by spaces. '
+    'The Cc and Bcc addresses of an email that are not in recipient or other_to, in lowercase and separated by spaces. '
     'If rejected_payload is set, the column also has the recipient, so that an erasure finds the row.';
 COMMENT ON COLUMN messages.fingerprint IS
     '128 bits of the SHA-256 hash of the submitted message. Set only if the message has an idempotency key.';
