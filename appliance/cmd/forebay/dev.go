@@ -25,10 +25,14 @@ import (
 )
 
 // statusPageURL returns a link that opens the status page already logged in, or "" if the ops
-// listener is disabled.
+// listener is disabled. If the listener uses TLS, the link leads to the login form instead, because
+// this process may not trust the certificate.
 func statusPageURL(ctx context.Context, c config.Config) (string, error) {
 	if c.HTTP.OpsListen == "" {
 		return "", nil
+	}
+	if c.HTTP.OpsTLSCertFile != "" {
+		return "https://" + dialableAddress(c.HTTP.OpsListen), nil
 	}
 	page := "http://" + dialableAddress(c.HTTP.OpsListen)
 	token, err := os.ReadFile(c.HTTP.AdminTokenFile)
