@@ -23,21 +23,21 @@ type SideEffects struct {
 	UsageDeltas          map[UsageKey]int64
 	statusChangedRecords []message.Record
 	finalizedRecords     []message.Record
-	endedDeliveries      []EndedDelivery
+	deliveryOutcomes     []DeliveryOutcome
 }
 
-// EndedDelivery describes a message that its provider or receiver has accepted, or that has failed.
+// DeliveryOutcome describes a message that its provider or receiver has accepted, or that has failed.
 // A message that is accepted and bounces later is reported twice: first as a success, and then as a
 // failure. Test messages, archive messages, events (as opposed to their deliveries), duplicates and
 // canceled messages are not reported.
-type EndedDelivery struct {
+type DeliveryOutcome struct {
 	Channel message.Channel
 	Status  message.Status
 	// Duration is the time from the message's acceptance, or from its send_at, to its delivery.
 	Duration time.Duration
 }
 
-func (e *SideEffects) collectEndedDelivery(r *message.Record, previous message.Status) {
+func (e *SideEffects) collectDeliveryOutcome(r *message.Record, previous message.Status) {
 	if r.Test || r.Channel == message.ChannelArchive || previous.IsFinal() {
 		return
 	}
@@ -45,13 +45,13 @@ func (e *SideEffects) collectEndedDelivery(r *message.Record, previous message.S
 	case message.Sent, message.Delivered, message.Read:
 		if previous.IsPending() {
 			sentAt := cmp.Or(r.SentAt, time.Now())
-			e.endedDeliveries = append(e.endedDeliveries, EndedDelivery{
+			e.deliveryOutcomes = append(e.deliveryOutcomes, DeliveryOutcome{
 				Channel: r.Channel, Status: r.Status,
 				Duration: min(sentAt.Sub(r.AcceptedAt()), sentAt.Sub(r.SendAt))})
 		}
 	case message.Failed, message.Undelivered, message.Rejected, message.Expired, message.Suppressed:
-		e.endedDeliveries = append(e.endedDeliveries,
-			EndedDelivery{Channel: r.Channel, Status: r.Status})
+		e.deliveryOutcomes = append(e.deliveryOutcomes,
+			DeliveryOutcome{Channel: r.Channel, Status: r.Status})
 	}
 }
 
@@ -94,7 +94,7 @@ func (e *SideEffects) CollectFromChange(r *message.Record, previousState *messag
 	if !oldRecord.IsFinal() && r.IsFinal() {
 		e.finalizedRecords = append(e.finalizedRecords, *r)
 	}
-	e.collectEndedDelivery(r, previousState.Status)
+	e.collectDeliveryOutcome(r, previousState.Status)
 	return e.Hooks.BuildCallbacksAndDeliveries(r, previousState, node)
 }
 
@@ -122,8 +122,8 @@ func (e *SideEffects) CallHooks(offer func([]*Delivery)) {
 			h.OnMessageFinal(&e.finalizedRecords[i])
 		}
 	}
-	if h.OnDeliveriesEnded != nil && len(e.endedDeliveries) > 0 {
-		h.OnDeliveriesEnded(e.endedDeliveries)
+	if h.OnDeliveryOutcomes != nil && len(e.deliveryOutcomes) > 0 {
+		h.OnDeliveryOutcomes(e.deliveryOutcomes)
 	}
 	var ready []*Delivery
 	nextDue := time.Duration(-1)

@@ -47,8 +47,8 @@ type StoreHooks struct {
 	// OnMessageFinal is called once for each message. The call happens either when the message gets
 	// a final status, or when the store stops expecting delivery reports for the message.
 	OnMessageFinal func(*message.Record)
-	// OnDeliveriesEnded receives the messages that were delivered or have failed.
-	OnDeliveriesEnded func([]EndedDelivery)
+	// OnDeliveryOutcomes receives the messages that were delivered or have failed.
+	OnDeliveryOutcomes func([]DeliveryOutcome)
 }
 
 // BuildCallbacksAndDeliveries returns the new messages that result from a change to the record r.

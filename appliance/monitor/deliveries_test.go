@@ -16,7 +16,7 @@ import (
 func TestOutcomesLeaveTheirWindows(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var c OutcomeCounter
-		c.Record([]sink.EndedDelivery{
+		c.Record([]sink.DeliveryOutcome{
 			{Channel: message.ChannelEmail, Status: message.Sent, Duration: 128 * time.Millisecond},
 			{Channel: message.ChannelEmail, Status: message.Sent, Duration: 4096 * time.Millisecond},
 			{Channel: message.ChannelEmail, Status: message.Expired}})

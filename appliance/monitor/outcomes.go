@@ -33,8 +33,8 @@ type outcomeSlot struct {
 	byChannel map[string]*roster.Outcomes
 }
 
-// Record implements sink.StoreHooks.OnDeliveriesEnded.
-func (c *OutcomeCounter) Record(ended []sink.EndedDelivery) {
+// Record implements sink.StoreHooks.OnDeliveryOutcomes.
+func (c *OutcomeCounter) Record(ended []sink.DeliveryOutcome) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.minute.record(time.Minute, ended)
@@ -48,7 +48,7 @@ func (c *OutcomeCounter) Totals() (lastMinute, lastHour map[string]roster.Outcom
 	return c.minute.sum(time.Minute), c.hour.sum(time.Hour)
 }
 
-func (w *outcomeWindow) record(length time.Duration, ended []sink.EndedDelivery) {
+func (w *outcomeWindow) record(length time.Duration, ended []sink.DeliveryOutcome) {
 	if len(*w) == 0 || time.Since((*w)[len(*w)-1].start) >= length/slotsPerWindow {
 		kept := (*w)[max(0, len(*w)-slotsPerWindow):]
 		*w = append(kept, outcomeSlot{time.Now(), map[string]*roster.Outcomes{}})
@@ -85,7 +85,7 @@ func (w *outcomeWindow) sum(length time.Duration) map[string]roster.Outcomes {
 	return sums
 }
 
-// OutcomeSummary describes the deliveries that have ended in a period; see sink.EndedDelivery.
+// OutcomeSummary describes the deliveries that have ended in a period; see sink.DeliveryOutcome.
 type OutcomeSummary struct {
 	Delivered      int       `json:"delivered"`
 	Failed         int       `json:"failed"`

@@ -112,17 +112,17 @@ func (c *deliveryCache) reloadIfOrderingChanged(f *deliverySubqueue) bool {
 	return true
 }
 
-// keepPlaceIfUnattempted handles an ordered delivery that is still pending although no request was
+// keepFirstIfUnattempted handles an ordered delivery that is still pending although no request was
 // made, for example because the endpoint's secrets were unavailable. The delivery stays first in
 // its subqueue, and the whole subqueue waits for the change's retry delay.
-func (c *deliveryCache) keepPlaceIfUnattempted(
+func (c *deliveryCache) keepFirstIfUnattempted(
 	entry *cacheEntry, change *sink.DeliveryChange, now time.Time,
 ) {
 	f := entry.subqueue
 	if !f.isOrdered || !change.State.Status.IsPending() || change.State.HasAttempts() {
 		return
 	}
-	entry.keepsPlace = true
+	entry.staysFirst = true
 	c.reloadSubqueue(f)
 	c.pauseSubqueue(f, now.Add(change.RetryDelay))
 	change.RetryDelay = 0
@@ -176,7 +176,7 @@ func (c *deliveryCache) addOrderedDeliveries(
 	for _, delivery := range deliveries {
 		id := delivery.Record.ID
 		switch entry := c.entries[id]; {
-		case entry != nil && (entry.phase == entryPhaseCancelingOrUpdating || entry.keepsPlace):
+		case entry != nil && (entry.phase == entryPhaseCancelingOrUpdating || entry.staysFirst):
 			return subqueueAwaitingPredecessor
 		case entry != nil: // already waiting, or attempted
 		case read.changedDeliveryIDs[id], !c.isBelowFairShare(f):
