@@ -35,6 +35,20 @@ func checkRoutineOperations(m *machine) {
 	for _, command := range []string{"token create anna --role viewer", "token revoke anna", "audit-log", "account show acme", "account set acme --plan enterprise", "limits show acme", "usage acme --deleted 1", "message list --status failed", "config reload"} {
 		m.mustRun("forebay " + command) // These commands come from the table of symptoms in the manual.
 	}
+	// These commands come from the sections on overrides and platform keys in security.md.
+	for _, step := range []struct{ command, want string }{
+		{"limits set acme --burst 4321", "4321"},
+		{"limits clear acme", "acme"},
+		{"key create --platform --prefix user- --plan basic", "fb_live_"},
+		{"platform set 'user-*' --plan premium", "premium"},
+		{"platform list", "user-*"},
+		{"platform secret show 'user-*'", "whsec_"},
+		{"platform secret rotate 'user-*'", "whsec_"},
+	} {
+		if out := m.mustRun("forebay " + step.command); !strings.Contains(out, step.want) {
+			m.t.Errorf("forebay %s printed %q, want it to contain %q", step.command, out, step.want)
+		}
+	}
 	// The undeliverable messages from the earlier steps are still in the embedded store. `forebay
 	// drain` reports them and may exit with an error, so "|| true" ignores its exit status.
 	if out := m.mustRun("forebay drain --wait || true"); !strings.HasPrefix(out, "restarted") {
