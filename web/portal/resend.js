@@ -17,7 +17,8 @@ export function openResendDialog(target) {
   setText(
     $("resend-text"),
     (target.state === "disabled" ? "This also enables the endpoint. " : "") +
-      "Events that never arrived are resent, oldest first, and pending events are retried immediately. " +
+      "Events that never arrived are resent, oldest first, and pending events are retried. " +
+      "If your server was unreachable, they may wait until we next check the connection. " +
       "Each event keeps its webhook-id header, so your server can detect duplicates.",
   );
   setText($("resend-progress"), "");
@@ -47,7 +48,7 @@ onSubmit("resend-form", "resend-submit", "resend-error", async () => {
   const untilText = hours ? "" : $("resend-until").value,
     until = untilText ? new Date(untilText).toISOString() : undefined;
   if (until && until <= since) throw new Error("The end of the period must be after its start.");
-  await request("POST", path + "/enable"); // also retries all pending deliveries immediately
+  await request("POST", path + "/enable"); // also makes all pending deliveries due
   let resent = 0;
   setText($("resend-progress"), "Looking for missed events…");
   try {

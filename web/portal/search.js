@@ -38,7 +38,8 @@ export function applyFilterFields() {
 
 /** describeInvalidFilter explains why no delivery can match a filter, or returns "". */
 function describeInvalidFilter({ id, type }) {
-  if (id && !idPattern.test(id)) return "Enter a complete webhook-id or delivery ID.";
+  if (id && !idPattern.test(id))
+    return "Enter a complete webhook-id or delivery ID. IDs inside a payload are not searched.";
   if (id?.startsWith("test_")) return "This is the ID of a test event. Test events are not listed.";
   if (type && !eventTypePattern.test(type)) return "Enter the full name of one event type.";
   return "";

@@ -58,6 +58,7 @@ export function renderDeliveries(status) {
   setText(
     $("deliveries-scope"),
     (status.raft.members?.length > 1 ? "All nodes, last hour" : "Last hour") +
+      ", including callbacks" +
       (status.uptime_seconds < 3600
         ? ` (this node started counting ${formatDuration(status.uptime_seconds)} ago)`
         : ""),
