@@ -47,7 +47,7 @@
 //	u account day channel status    → the number of messages with that status; see usageKey
 //	s account address               → when and why the address was added to the suppression list;
 //	                                  without an address, the number of entries on the list
-//	b hash(account, to) id          → empty; for each recipient of a delivery that can be suppressed
+//	b hash(account, to) id          → empty; for each recipient of a suppressible delivery
 //	x "head"                        → the Checkpoint
 //	x "held"                        → when delivery was paused (Unix ns); absent unless paused
 //	x "released"                    → the last interruption; present only after a clean shutdown
