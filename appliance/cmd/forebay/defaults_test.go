@@ -1,3 +1,7 @@
+// The test node from package appliancetest builds only on Linux.
+
+//go:build linux
+
 package main
 
 import (
