@@ -184,24 +184,30 @@ func TestStatusPageAdminActionsTakeEffect(t *testing.T) {
 	p.awaitCondition(`document.documentElement.dataset.connection === "live"`)
 	f.Write(fmt.Sprintf(configTemplate, "2KiB"))
 	firstVersion := n.ReloadConfig().Version
-	p.awaitCondition(readHealthTitleJS + ` === "Ready for the first message." && getComputedStyle(document.querySelector("#breakers .buttons")).display === "none"`)
+	// The node ends a stream that was opened without a token as soon as a token exists.
+	p.awaitCondition(readHealthTitleJS + ` === "Log in to see the current status." && getComputedStyle(document.querySelector("#breakers .buttons")).display === "none"`)
 	p.do("log in with a wrong token", chromedp.Click("#login"), chromedp.SendKeys("#token", "wrong-horse"), chromedp.Click("#login-form .primary"))
 	p.awaitCondition(`document.getElementById("login-error").textContent === "Invalid token." && document.activeElement.id === "token"`)
 	p.do("log in", chromedp.KeyEvent("correct-horse"), chromedp.KeyEvent(kb.Tab), chromedp.KeyEvent("Anna Müller"), chromedp.KeyEvent(kb.Enter))
 	p.awaitCondition(`document.getElementById("login").textContent === "Log out"`)
+	p.awaitCondition(readHealthTitleJS + ` === "Ready for the first message."`)
 
 	checkResendFromPage(t, p, n, receiver)
 	checkForceBreakerFromPage(t, p, n, receiver)
 	checkRollbackFromPage(t, p, n, f, configTemplate, whatsAppTokenFile, firstVersion)
 
-	// After the admin token is rotated, the page reports the rejection and logs out.
+	// After the admin token is rotated, the page logs out by itself. An action that the operator
+	// began earlier is rejected, and the page reports the rejection.
+	p.click(`#breakers [aria-label="Force open: circuit breaker for database"]`)
 	must(t, "change the token", os.WriteFile(token, []byte("battery-staple\n"), 0o600))
 	if r := n.ReloadConfig(); len(r.AppliedChanges) != 1 || r.AppliedChanges[0].Key != "http.admin_token_file" {
 		t.Fatalf("reload of a new token: %+v", r)
 	}
-	p.clickAndConfirm(`#breakers [aria-label="Force open: circuit breaker for database"]`)
-	p.awaitToast("Failed: a valid token is needed")
+	p.awaitCondition(readHealthTitleJS + ` === "Log in to see the current status."`)
 	p.awaitCondition(`document.getElementById("login").textContent === "Log in" && getComputedStyle(document.querySelector("#breakers .buttons")).display === "none"`)
+	p.do("confirm", chromedp.WaitVisible("#confirm-yes"), chromedp.Click("#confirm-yes"))
+	p.awaitToast("Failed: a valid token is needed")
+	p.saveScreenshot("logged-out")
 	if b := mustBreakerStatus(t, n, "database"); b.ForcedState != "" {
 		t.Errorf("the old token forced a breaker: %+v", b)
 	}

@@ -23,6 +23,7 @@ let connectionState = "delayed",
   announcedTitle;
 
 const admin = new AdminClient(() => {
+  if (admin.loggedIn) feed.reconnectAfterLogin();
   render();
   endpointsPanel.loadFailingEndpoints();
   accountsView.show();
@@ -186,6 +187,7 @@ function renderHealth() {
       lost: latestStatus
         ? `No response for ${formatDuration(Math.max(1, statusAge))}`
         : "No response",
+      unauthorized: "Not logged in",
     }[connectionState],
   );
 }
@@ -240,6 +242,7 @@ const feed = new Feed({
   onConnectionState: (state, ageSeconds) => {
     connectionState = state;
     statusAge = ageSeconds;
+    if (state === "unauthorized" && admin.loggedIn) admin.setAllowedRoutes([]);
     renderHealth();
   },
   onStatus: (status) => {

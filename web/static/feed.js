@@ -14,7 +14,7 @@ const retryDelayMs = 2000;
 
 /**
  * Feed calls onOpen when it connects, onStatus with each status, and onConnectionState with "live",
- * "delayed" or "lost" and the age of the last status in seconds.
+ * "delayed", "lost" or "unauthorized" and the age of the last status in seconds.
  */
 export class Feed {
   constructor({ onStatus, onConnectionState, onOpen }) {
@@ -41,8 +41,9 @@ export class Feed {
     this.source = new EventSource(basePath + "events");
     this.source.addEventListener("open", () => this.onOpen());
     this.source.addEventListener("error", () => {
-      // Unlike silence, an error shows that the node is unreachable, so there is no need to wait.
-      this.setConnectionState("lost");
+      // Unlike silence, an error shows that the stream has ended, so there is no need to wait.
+      if (this.connectionState !== "unauthorized") this.setConnectionState("lost");
+      this.checkAuthorization();
       // EventSource gives up permanently after a response that is not an event stream.
       if (this.source.readyState === EventSource.CLOSED) this.retryAt = Date.now() + retryDelayMs;
     });
@@ -59,6 +60,27 @@ export class Feed {
     });
   }
 
+  /**
+   * checkAuthorization finds out whether the stream failed because the node requires a login, as it
+   * does after a restart or when a token is revoked. EventSource does not expose the HTTP status.
+   */
+  async checkAuthorization() {
+    const { source, lastStatusAt } = this;
+    const response = await fetch(basePath + "status.json", {
+      cache: "no-store",
+      signal: AbortSignal.timeout(lostAfterMs),
+    }).catch(() => undefined);
+    const hasReconnected = source !== this.source || lastStatusAt !== this.lastStatusAt;
+    if (!hasReconnected) this.setConnectionState(response?.status === 401 ? "unauthorized" : "lost");
+  }
+
+  /** reconnectAfterLogin replaces a failed stream without waiting for the next retry. */
+  reconnectAfterLogin() {
+    if (this.connectionState !== "lost" && this.connectionState !== "unauthorized") return;
+    this.connect();
+    this.setConnectionState("delayed");
+  }
+
   /** statusAge is the age of the last status in seconds, or undefined before the first status. */
   get statusAge() {
     return this.lastStatusAt ? (Date.now() - this.lastStatusAt) / 1000 : undefined;
@@ -66,7 +88,8 @@ export class Feed {
 
   checkConnection() {
     const silenceMs = Date.now() - (this.lastStatusAt || this.openedAt);
-    if (silenceMs > lostAfterMs) this.setConnectionState("lost");
+    if (silenceMs > lostAfterMs && this.connectionState !== "unauthorized")
+      this.setConnectionState("lost");
     else if (silenceMs > delayedAfterMs && this.connectionState === "live")
       this.setConnectionState("delayed");
     else this.setConnectionState(this.connectionState || "delayed");
