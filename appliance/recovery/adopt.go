@@ -62,7 +62,11 @@ func checkCurrentDatabaseIsGone(req *admin.Request, database *postgres.Store) er
 			return reject(fmt.Sprintf("node %d can still reach the cluster's database", m.Node))
 		}
 	}
-	if address, running := database.ProbeCurrentDatabase(req.Context()); running {
+	address, running, err := database.ProbeCurrentDatabase(req.Context())
+	if err != nil {
+		return adoptionFailure(err)
+	}
+	if running {
 		return reject("the cluster's database is still running on " + address)
 	}
 	return nil

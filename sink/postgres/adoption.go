@@ -27,31 +27,38 @@ const (
 // Config.URL names another database. It connects to the address that the cluster has recorded, with
 // the credentials in Config.URL. A server that rejects those credentials, or whose certificate does
 // not match, counts as running.
-func (s *Store) ProbeCurrentDatabase(ctx context.Context) (address string, running bool) {
+//
+// The error is a *sink.UnavailableError if the store cannot probe yet, because it is still waiting
+// for the database URL or for the cluster's state.
+func (s *Store) ProbeCurrentDatabase(ctx context.Context) (address string, running bool, err error) {
 	if s.cfg.Fencer == nil {
-		return "", false
+		return "", false, nil
+	}
+	if s.connConfig.Load() == nil {
+		return "", false, s.unavailableError()
 	}
 	state := s.cfg.Fencer.State()
-	running, err := s.isCurrentDatabaseRunning(ctx, state, probeTimeout)
+	running, err = s.isCurrentDatabaseRunning(ctx, state, probeTimeout)
 	// SQLSTATE class 28 is "invalid authorization specification".
 	rejected := strings.HasPrefix(sqlState(err), "28") || isTooManyConnections(err) ||
 		errors.As(err, new(*tls.CertificateVerificationError))
-	return state.DatabaseAddress, running || rejected
+	return state.DatabaseAddress, running || rejected, nil
 }
 
 // isCurrentDatabaseRunning connects to the address in state with the credentials in Config.URL, and
-// reports whether the cluster's current database is a running primary there.
+// reports whether the cluster's current database is a running primary there. The store must have
+// loaded its connection settings.
 func (db *database) isCurrentDatabaseRunning(
 	ctx context.Context, state fence.State, timeout time.Duration,
 ) (bool, error) {
-	configured := db.connConfig.Load()
-	if configured == nil || state.DatabaseAddress == "" {
+	if state.DatabaseAddress == "" {
 		return false, nil
 	}
 	network := "tcp"
 	if strings.HasPrefix(state.DatabaseAddress, "/") {
 		network = "unix"
 	}
+	configured := db.connConfig.Load()
 	cfg := configured.Copy()
 	cfg.Database = state.DatabaseName
 	cfg.DialFunc = func(ctx context.Context, _, _ string) (net.Conn, error) {

@@ -120,6 +120,26 @@ func TestDatabaseCloneIsRejectedWhileOriginalRuns(t *testing.T) {
 	})
 }
 
+// TestProbeFailsUntilStoreHasStarted covers an adoption that arrives while the node is starting. If
+// the probe reported the cluster's database as gone, the node would adopt a stale copy.
+func TestProbeFailsUntilStoreHasStarted(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		db := sinktest.StartPostgres(t)
+		cluster := &fakeCluster{}
+		started := cluster.startMember(t, db, db.URL(), 1)
+		started.insertWhenStoreIsUp(t)
+		if _, running, err := started.ProbeCurrentDatabase(t.Context()); !running || err != nil {
+			t.Errorf("started store: got running = %t and error %v, want true", running, err)
+		}
+		starting := newUnstartedFixture(t, db, db.URL(), func(c *Config) { c.Fencer = cluster })
+		_, running, err := starting.ProbeCurrentDatabase(t.Context())
+		if !errors.As(err, new(*sink.UnavailableError)) {
+			t.Errorf("starting store: got running = %t and error %v, want an error", running, err)
+		}
+	})
+}
+
 // TestOldPrimaryIsFencedAfterFailover promotes a standby and then restarts the old primary, so that
 // both servers run as primaries. No node may use the old primary. The test covers a node that
 // restarts, a node that opens new connections, and a node whose database URL lists only the old
