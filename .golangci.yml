@@ -66,6 +66,7 @@ linters:
             - forebay/wal/message
             - forebay/wal/badgerfile
             - forebay/wal/disk
+            - forebay/wal/compat
         httpapi:
           list-mode: lax
           files: ["!$test", "!${config-path}/httpapi/**", "!${config-path}/appliance/**"]
@@ -125,6 +126,7 @@ linters:
             - forebay/raftstate/rejection
             - forebay/raftstate/secret
             - forebay/raftstate/table
+            - forebay/wal/compat
             - forebay/wal/message
         appliance-components:
           list-mode: lax

@@ -12,6 +12,7 @@ import (
 	"forebay/sink/embedded"
 	"forebay/wal"
 	"forebay/wal/badgerfile"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -19,6 +20,8 @@ import (
 // if data that was present at the previous start is now missing or out of date.
 type DataDir struct {
 	*dataDirInventory
+	// Format holds the format version at which the node runs.
+	Format *compat.Tracker
 	logger *slog.Logger
 
 	// The fields below are set by CheckNotStale.
@@ -38,11 +41,15 @@ func Open(c config.Config, logger *slog.Logger) (*DataDir, error) {
 	if err != nil {
 		return nil, err
 	}
+	format, err := compat.OpenTracker(c.DataDir, compat.Supported())
+	if err != nil {
+		return nil, errors.Join(err, i.Close())
+	}
 	if err = i.checkComponentsPresent(); err == nil && !i.allStartupChecksEnabled() {
 		// Write the inventory file before the first component is created.
 		err = i.saveWatermarks(nil)
 	}
-	return &DataDir{dataDirInventory: i, logger: logger}, err
+	return &DataDir{dataDirInventory: i, Format: format, logger: logger}, err
 }
 
 // CheckNotStale returns an error if a component holds less data than it did in the node's previous
