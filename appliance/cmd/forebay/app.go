@@ -10,8 +10,6 @@ import (
 	"net"
 	"os"
 	"os/user"
-	"runtime"
-	"runtime/debug"
 	"strconv"
 	"strings"
 
@@ -45,19 +43,6 @@ type app struct {
 }
 
 func (a *app) getenv(name string) string { return config.LookupEnv(a.environ, name) }
-
-type versionInfo struct {
-	Version  string `json:"version"`
-	Go       string `json:"go"`
-	Platform string `json:"platform"`
-}
-
-func buildVersion(version string) versionInfo {
-	if info, ok := debug.ReadBuildInfo(); ok && version == "dev" && info.Main.Version != "" && info.Main.Version != "(devel)" {
-		version = info.Main.Version
-	}
-	return versionInfo{Version: version, Go: runtime.Version(), Platform: runtime.GOOS + "/" + runtime.GOARCH}
-}
 
 type usageError struct{ error }
 

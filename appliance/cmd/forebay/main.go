@@ -23,7 +23,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"os/signal"
 	"slices"
@@ -38,8 +37,6 @@ import (
 	"forebay/appliance"
 	"forebay/appliance/config"
 )
-
-var version = "dev" // set by the linker; see the Makefile
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
@@ -153,13 +150,6 @@ var localOnlyCommands = []string{
 	"forebay send", "forebay serve", "forebay version", "forebay config check", "forebay restore", "forebay wal verify",
 	"forebay wal salvage", "forebay cluster recover", "forebay cluster certs", "forebay docs man", "forebay outbox",
 	"forebay config edit",
-}
-
-func versionCommand(a *app) *cobra.Command {
-	return newCommand("version", func(*cobra.Command, []string) error {
-		v := buildVersion(a.version)
-		return a.print(v, func(w io.Writer, _ any) { printRow(w, fmt.Sprintf("forebay %s (%s, %s)", v.Version, v.Go, v.Platform)) })
-	})
 }
 
 // docsCommand returns the hidden command that the package build uses to generate man pages.

@@ -61,7 +61,7 @@ func loadAndServe(ctx context.Context, a *app, log *logQueue, dev bool) error {
 		ConfigFilesErr:     startup.ConfigFilesErr,
 		DisabledComponents: startup.DisabledComponents,
 		Files:              files,
-		Version:            buildVersion(a.version).Version,
+		Version:            a.version,
 		Logger:             logger,
 		DroppedLogLines:    log.droppedLineCount.Load,
 		ApplyProcessConfig: func(c config.Config) error {
