@@ -1,8 +1,8 @@
 # `make help` lists the targets. The text after ## on a target's line is its help text.
 
 GO       ?= go
-# The version comes from git, if available, and is linked into the binary.
-VERSION  ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
+VERSION  ?= $(shell sed -n 's/^var version = "\(.*\)"$$/\1/p' appliance/cmd/forebay/version.go)
+COMMIT   ?= $(shell git describe --always --dirty --abbrev=12 --exclude '*' 2>/dev/null)
 BIN      := bin/forebay
 
 # The linter is pinned, so that it reports the same findings on every machine.
@@ -30,7 +30,7 @@ export GOFLAGS     := $(shell $(GO) env GOFLAGS 2>/dev/null) -trimpath
 
 .DEFAULT_GOAL := help
 .PHONY: help build run test test-system soak fuzz mutants postgres bench compare lint vulncheck
-.PHONY: generate package image containers release screenshots clean test-tools system-programs
+.PHONY: generate licenses package image containers release screenshots clean test-tools system-programs
 
 help: ## show this help
 	@echo 'Usage: make TARGET'
@@ -39,7 +39,7 @@ help: ## show this help
 build: ## build bin/forebay
 	@$(GO) list -m >/dev/null 2>&1 || { echo "Building Forebay needs Go 1.26 or newer (https://go.dev/dl). Found: $$($(GO) version 2>&1)" >&2; exit 1; }
 	@test -e $(BIN) || echo 'Building $(BIN). The first build takes a few minutes.'
-	@$(GO) build -ldflags '-s -w -X main.version=$(VERSION)' -o $(BIN) ./appliance/cmd/forebay
+	@$(GO) build -ldflags '-s -w -X main.version=$(VERSION) -X main.commit=$(COMMIT)' -o $(BIN) ./appliance/cmd/forebay
 
 # To add settings to the development defaults: make run CONFIG=packaging/example/forebay.yaml
 run: build ## run Forebay in development mode, with an account ready to use and its data in ./data
@@ -120,13 +120,20 @@ $(VULNCHECK):
 	@GOBIN=$(CURDIR)/bin $(GO) install golang.org/x/vuln/cmd/govulncheck@$(VULNCHECK_VERSION)
 	@mv bin/govulncheck $@
 
-# The package version and all file timestamps come from the commit time, so versions sort
-# chronologically and builds are reproducible.
+# All file timestamps are the commit time, so that builds are reproducible.
 export SOURCE_DATE_EPOCH ?= $(shell git log -1 --format=%ct 2>/dev/null || echo 0)
-DEB_VERSION ?= 0.1.0+$(shell date -u -d @$(SOURCE_DATE_EPOCH) +%Y%m%d.%H%M%S)
+# Packages of development builds sort by commit time, and before the release that they lead to.
+DEB_VERSION ?= $(VERSION:-dev=~dev$(shell date -u -d @$(SOURCE_DATE_EPOCH) +%Y%m%d%H%M%S))
 DEB_ARCH    := $(shell $(GO) env GOARCH)
 
-package: build ## build dist/forebay_VERSION_ARCH.deb
+# Collects the licenses of everything in the binary, starting with Forebay's own if there is one.
+licenses: build
+	@mkdir -p dist
+	@GOOS= GOARCH= $(GO) -C packaging build -o ../dist/make-release ./release
+	@cat /dev/null $(wildcard packaging/doc/LICENSE) > dist/LICENSES
+	@cd packaging && ../dist/make-release licenses ../$(BIN) >> ../dist/LICENSES
+
+package: licenses ## build dist/forebay_VERSION_ARCH.deb
 	@rm -rf dist/man dist/completion && mkdir -p dist/completion
 	@bin/forebay docs man dist/man && gzip -9n dist/man/*.1
 	@bin/forebay completion bash > dist/completion/forebay.bash
@@ -143,10 +150,8 @@ RELEASE := dist/release/forebay_$(DEB_VERSION)
 containers: test-tools system-programs image ## test the image and the Compose file by running the commands in the manual's containers page
 	@$(TEST) containers
 
-image: build ## build dist/forebay-image.tar, for podman load or docker load
-	@mkdir -p dist/image && cp packaging/forebay.yaml dist/image
-	@GOARCH= $(GO) -C packaging build -o ../dist/make-release ./release
-	@cd packaging && ../dist/make-release licenses ../$(BIN) > ../dist/image/LICENSES
+image: licenses ## build dist/forebay-image.tar, for podman load or docker load
+	@mkdir -p dist/image && cp dist/LICENSES packaging/forebay.yaml dist/image
 	@dist/make-release image $(BIN) dist/image $(VERSION) dist/forebay-image.tar
 
 $(SBOM):
@@ -158,18 +163,21 @@ $(SBOM):
 SBOM_FLAGS       := -json -std -noserial -notimestamp -short-purls -version $(VERSION)
 DROP_TOOL_HASHES := /"tools": \[/,/"externalReferences"/{/"hashes": \[/,/\]/d}
 
-release: vulncheck build $(SBOM) ## build the archives, packages, images, SBOMs and checksums for amd64 and arm64, and test the images
+release: vulncheck build $(SBOM) ## build a release in dist/release: packages and images for Linux, archives for Linux and macOS, SBOMs and checksums
 	@$(INSTALL) qemu-aarch64-static=qemu-user-static
-	@rm -rf dist/release && mkdir -p dist/release
+	@rm -rf dist && mkdir -p dist/release
 	@set -e; umask 022; for arch in amd64 arm64; do \
-		$(MAKE) --no-print-directory BIN=dist/$$arch/forebay GOARCH=$$arch build image package DEB_ARCH=$$arch; \
+		$(MAKE) --no-print-directory BIN=dist/linux_$$arch/forebay GOARCH=$$arch image package DEB_ARCH=$$arch; \
 		mv dist/forebay-image.tar $(RELEASE)_$${arch}_image.tar; mv dist/forebay_*_$$arch.deb dist/release; \
-		$(SBOM) bin $(SBOM_FLAGS) -output $(RELEASE)_$$arch.cdx.json dist/$$arch/forebay; \
-		sed -i '$(DROP_TOOL_HASHES)' $(RELEASE)_$$arch.cdx.json; \
 		FOREBAYTEST_IMAGE=$(CURDIR)/$(RELEASE)_$${arch}_image.tar GOARCH= $(GO) -C packaging test -tags system -count 1 -run TestImageRunsAsConfigured ./test; \
-		cp dist/image/LICENSES packaging/forebay.yaml dist/$$arch; \
+	done
+	@set -e; umask 022; for platform in linux_amd64 linux_arm64 darwin_amd64 darwin_arm64; do \
+		$(MAKE) --no-print-directory BIN=dist/$$platform/forebay GOOS=$${platform%_*} GOARCH=$${platform#*_} licenses; \
+		$(SBOM) bin $(SBOM_FLAGS) -output $(RELEASE)_$$platform.cdx.json dist/$$platform/forebay; \
+		sed -i '$(DROP_TOOL_HASHES)' $(RELEASE)_$$platform.cdx.json; \
+		cp dist/LICENSES packaging/forebay.yaml dist/$$platform; \
 		tar --sort=name --mtime=@$(SOURCE_DATE_EPOCH) --owner=0 --group=0 --numeric-owner --mode=a+rX,u+w,go-w \
-			--transform="s,^$$arch,forebay," -C dist -c $$arch | gzip -9n > $(RELEASE)_$$arch.tar.gz; \
+			--transform="s,^$$platform,forebay," -C dist -c $$platform | gzip -9n > $(RELEASE)_$$platform.tar.gz; \
 	done
 	@cd dist/release && sha256sum * > SHA256SUMS && ls -sh
 

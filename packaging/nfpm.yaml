@@ -44,3 +44,4 @@ contents: # file modes are explicit, because the modes in a checkout depend on t
   - {src: packaging/prometheus/forebay.rules.yml, dst: /usr/share/forebay/forebay.rules.yml, file_info: *readable}
   - {src: packaging/grafana/forebay.json, dst: /usr/share/forebay/grafana-dashboard.json, file_info: *readable}
   - {src: packaging/doc/*, dst: /usr/share/doc/forebay/, file_info: *readable}
+  - {src: dist/LICENSES, dst: /usr/share/doc/forebay/copyright, file_info: *readable}
