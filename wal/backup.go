@@ -10,16 +10,17 @@ import (
 	"github.com/dgraph-io/badger/v4"
 
 	"forebay/wal/badgerfile"
+	"forebay/wal/compat"
 )
 
-// backupMagic is the first bytes of every WAL backup. After it come the node ID (2 bytes) and the
-// data in Badger's own backup format. A WAL backup has no checksum of its own, because the
-// enclosing backup file has one (see package recovery).
-const backupMagic = "FBWAL\x00\x00" + string(rune(formatVersion))
+// backupMagic is the first bytes of every WAL backup. After it come formatVersion (1 byte), the
+// node ID (2 bytes) and the data in Badger's own backup format. A WAL backup has no checksum of its
+// own, because the enclosing backup file has one (see package recovery).
+const backupMagic = "FBWAL\x00\x00"
 
 // Backup writes a consistent snapshot of the WAL to w. The WAL stays usable in the meantime.
 func (l *Log) Backup(ctx context.Context, w io.Writer) error {
-	header := binary.BigEndian.AppendUint16([]byte(backupMagic), l.cfg.Node)
+	header := binary.BigEndian.AppendUint16(append([]byte(backupMagic), formatVersion), l.cfg.Node)
 	if _, err := w.Write(header); err != nil {
 		return err
 	}
@@ -63,12 +64,16 @@ func Restore(r io.Reader, dir string) (s IntegritySummary, err error) {
 }
 
 // ReadBackupNode reads a backup's header from r and returns the number of the node whose WAL was
-// backed up.
+// backed up. The error wraps compat.ErrIncompatible if this release cannot read the backup.
 func ReadBackupNode(r io.Reader) (node uint16, err error) {
-	var header [len(backupMagic) + 2]byte
+	var header [len(backupMagic) + 1 + 2]byte
 	_, err = io.ReadFull(r, header[:])
 	if err != nil || string(header[:len(backupMagic)]) != backupMagic {
 		return 0, errors.New("not a WAL backup")
 	}
-	return binary.BigEndian.Uint16(header[len(backupMagic):]), nil
+	tag := compat.Version(header[len(backupMagic)])
+	if err := readableFormats.Check("the WAL in the backup", tag); err != nil {
+		return 0, err
+	}
+	return binary.BigEndian.Uint16(header[len(backupMagic)+1:]), nil
 }

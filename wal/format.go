@@ -9,14 +9,23 @@ import (
 	"github.com/dgraph-io/badger/v4"
 
 	"forebay/wal/badgerfile"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
-const (
-	formatVersion = 14
+// formatVersion is the format version that introduced the WAL's newest encoding of keys and values.
+// It is the tag in the file HIGHWATER and in the header of a WAL backup.
+//
+// To change an encoding, follow the rules in package compat. Keep writing the old encoding and the
+// old tag until the node runs at the new version. A WAL then holds values in both encodings, and
+// values have no tag of their own, so the new encoding needs a new key prefix or another marker.
+const formatVersion = compat.V1
 
-	messageIDSize = len(message.ID{})
-)
+// readableFormats holds the tags that this release can read. The range can begin before
+// compat.Supported, because finalizing an upgrade does not rewrite the WAL.
+var readableFormats = compat.Range{Oldest: compat.V1, Newest: formatVersion}
+
+const messageIDSize = len(message.ID{})
 
 // The first byte of a key identifies the kind of value.
 const (

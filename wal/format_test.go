@@ -1,13 +1,14 @@
 package wal
 
 import (
-	"fmt"
+	"errors"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 	"testing/synctest"
 
+	"forebay/wal/compat"
 	"forebay/wal/disk"
 )
 
@@ -17,7 +18,7 @@ import (
 func TestWALWithOtherFormatVersionIsRejectedAndLeftUnchanged(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		for _, format := range []int{formatVersion - 1, formatVersion + 1} {
+		for _, format := range []compat.Version{formatVersion - 1, formatVersion + 1} {
 			cfg := testConfig(t)
 			l := mustOpen(t, cfg)
 			mustAppend(t, l, testMessage(1))
@@ -34,8 +35,9 @@ func TestWALWithOtherFormatVersionIsRejectedAndLeftUnchanged(t *testing.T) {
 			}
 			_, openErr := Open(cfg)
 			_, salvageErr := Salvage(cfg.Dir)
-			for _, err := range []error{openErr, salvageErr} {
-				if err == nil || !strings.Contains(err.Error(), fmt.Sprintf("supports only %d", formatVersion)) {
+			_, restoreErr := Restore(strings.NewReader(backupMagic+string(rune(format))+"\x00\x07"), t.TempDir())
+			for _, err := range []error{openErr, salvageErr, restoreErr} {
+				if !errors.Is(err, compat.ErrIncompatible) || errors.Is(err, errCorrupt) {
 					t.Errorf("format version %d: got %v, want an unsupported format error", format, err)
 				}
 			}
@@ -44,4 +46,16 @@ func TestWALWithOtherFormatVersionIsRejectedAndLeftUnchanged(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestNewerHighWaterMarkWithUnknownMemberIsIncompatible(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	mark := map[string]int{"format": formatVersion + 1, "unknown": 1}
+	if err := disk.WriteChecksummedJSON(filepath.Join(dir, highWaterMarkFileName), mark); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := inspectWAL(dir, false); !errors.Is(err, compat.ErrIncompatible) {
+		t.Errorf("got %v, want ErrIncompatible", err)
+	}
 }

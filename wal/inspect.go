@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	"forebay/wal/badgerfile"
+	"forebay/wal/compat"
 	"forebay/wal/disk"
 	"forebay/wal/message"
 )
@@ -63,10 +64,10 @@ func (e *CorruptError) Error() string {
 // stored in a file outside the Badger database. If the database ends before the mark, Open knows
 // that the database has lost its newest data.
 type highWaterMark struct {
-	FormatVersion int        `json:"format"`
-	Node          uint16     `json:"node"`
-	Seq           uint64     `json:"seq"` // highest sequence number that has been synced to disk
-	ID            message.ID `json:"id"`  // highest message ID that is durably on disk
+	FormatVersion compat.Version `json:"format"`
+	Node          uint16         `json:"node"`
+	Seq           uint64         `json:"seq"` // highest sequence number that is synced to disk
+	ID            message.ID     `json:"id"`  // highest message ID that is durably on disk
 }
 
 const highWaterMarkFileName = "HIGHWATER"
@@ -121,15 +122,17 @@ func inspectWAL(dir string, isSalvaging bool) (*inspectionResult, error) {
 	err := disk.ReadChecksummedJSON(filepath.Join(dir, highWaterMarkFileName),
 		&insp.savedHighWaterMark)
 	hasHighWaterMark := err == nil
+	// The tag is the file's first member, so it is decoded even if a later member is unknown.
+	if tag := insp.savedHighWaterMark.FormatVersion; hasHighWaterMark || tag != 0 {
+		if err := readableFormats.Check("the WAL in "+dir, tag); err != nil {
+			return nil, err
+		}
+	}
 	switch {
 	case errors.Is(err, disk.ErrCorrupt):
 		insp.addFinding(highWaterMarkFileName, "%v", err)
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return nil, err
-	case hasHighWaterMark && insp.savedHighWaterMark.FormatVersion != formatVersion:
-		return nil, fmt.Errorf("the WAL in %s has format version %d, but this version of Forebay "+
-			"supports only %d",
-			dir, insp.savedHighWaterMark.FormatVersion, formatVersion)
 	}
 	err = badgerfile.CheckDir(context.Background(), dbDir(dir), func(path string, problem error) {
 		insp.addFinding(filepath.Base(path), "%v", problem)

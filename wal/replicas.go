@@ -35,6 +35,9 @@ func (l *Log) localBlockKey(lastID message.ID) []byte {
 
 // appendReplicatedWrite appends one change in the replication format: a 1-byte key length, the key,
 // a 4-byte value length, and the value. An empty value means deletion.
+//
+// The follower stores the value as it is, so formatVersion also covers replicas. A change has no
+// tag. To change the framing, add an RPC, and call it only at the new format version.
 func appendReplicatedWrite(dst, key, value []byte) []byte {
 	dst = append(dst, byte(len(key)))
 	dst = append(dst, key...)

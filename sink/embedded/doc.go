@@ -49,7 +49,7 @@
 //	                                  without an address, the number of entries on the list
 //	b hash(account, to) id          → empty; for each recipient of a suppressible delivery
 //	x "head"                        → the Checkpoint
-//	x "held"                        → when delivery was paused (Unix ns); absent unless paused
+//	x "paused"                      → when delivery was paused (Unix ns); absent unless paused
 //	x "released"                    → the last interruption; present only after a clean shutdown
 //	z number                        → expired padding that fills a memtable; see flushMemTable
 //

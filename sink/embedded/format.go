@@ -14,6 +14,7 @@ import (
 
 	"forebay/sink"
 	"forebay/wal/badgerfile"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -47,8 +48,19 @@ const (
 	keyPrefixDeferredBySubqueue = 'd'
 )
 
+// formatVersion is the format version that introduced the store's newest encoding of keys and
+// values, which doc.go describes. It is the first byte of the Checkpoint.
+//
+// To change an encoding, follow the rules in package compat. Keep writing the old encoding and the
+// old tag until the node runs at the new version. Old values stay until retention deletes them,
+// which may be never, so give the new encoding a new key prefix, and keep reading the old one.
+const formatVersion = compat.V1
+
+// readableFormats holds the tags that this release can read. The range can begin before
+// compat.Supported, because finalizing an upgrade does not rewrite the store.
+var readableFormats = compat.Range{Oldest: compat.V1, Newest: formatVersion}
+
 const (
-	formatVersion = 11 // the version of the encoding that doc.go describes
 	idLen         = len(message.ID{})
 	checksumLen   = 4 // CRC-32C
 	secondsPerDay = 24 * 60 * 60
@@ -56,7 +68,7 @@ const (
 
 var (
 	checkpointKey     = []byte(badgerfile.CheckpointKey)
-	deliveryPausedKey = []byte("xheld")
+	deliveryPausedKey = []byte("xpaused")
 	releasedKey       = []byte("xreleased")
 	castagnoli        = crc32.MakeTable(crc32.Castagnoli)
 	errTruncated      = errors.New("too short")
@@ -459,13 +471,14 @@ func (c *Checkpoint) encode() []byte {
 	return data
 }
 
-// decodeCheckpoint decodes a checkpoint. It returns an error if the format version differs from
-// formatVersion.
+// decodeCheckpoint decodes a checkpoint. The error wraps compat.ErrIncompatible if this release
+// cannot read the store.
 func decodeCheckpoint(data []byte) (cp Checkpoint, err error) {
-	if len(data) == 0 || data[0] != formatVersion {
-		foundVersion := data[:min(1, len(data))]
-		return cp, fmt.Errorf("the store has format %x, but this version of Forebay supports "+
-			"only format %d", foundVersion, formatVersion)
+	if len(data) == 0 {
+		return cp, corruptValueError(checkpointKey, errTruncated)
+	}
+	if err := readableFormats.Check("the store", compat.Version(data[0])); err != nil {
+		return cp, err
 	}
 	_, err = binary.Decode(data[1:], binary.BigEndian, &cp)
 	return cp, err

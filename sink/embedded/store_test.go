@@ -22,6 +22,7 @@ import (
 	"forebay/appliance/testenv"
 	"forebay/sink"
 	"forebay/sink/sinktest"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -457,11 +458,10 @@ func TestOpenRejectsOtherFormatVersions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, nil)
 		for _, format := range []byte{formatVersion - 1, formatVersion + 1} {
-			want := fmt.Sprintf("format %02x", format)
 			f.updateBadgerDirectly(func(txn *badger.Txn) error { return txn.Set(checkpointKey, addChecksum(checkpointKey, []byte{format})) })
 			dir := f.copyDirSimulatingCrash()
-			if _, err := Open(Config{Dir: dir}); err == nil || !strings.Contains(err.Error(), want) {
-				t.Errorf("open: error %v, want one about %s", err, want)
+			if _, err := Open(Config{Dir: dir}); !errors.Is(err, compat.ErrIncompatible) || isCorrupt(err) {
+				t.Errorf("open format %d: error %v, want ErrIncompatible", format, err)
 			}
 		}
 	})
