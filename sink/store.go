@@ -145,8 +145,9 @@ func RetentionCutoff(retention time.Duration) time.Time {
 
 // InsertResult says what Store.Insert did with one record.
 type InsertResult struct {
-	Outcome InsertOutcome
-	State   message.State // the message's current state in the store
+	Outcome InsertOutcome `json:"outcome"`
+	// The message's current state in the store.
+	State message.State `json:"state"`
 }
 
 // InitialStoredState returns the state that r gets when it is first stored. The status "accepted"

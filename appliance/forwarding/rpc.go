@@ -17,7 +17,7 @@ import (
 
 const (
 	rpcInsert              = "store/insert"
-	rpcSaveDeliveryChanges = "store/record"
+	rpcSaveDeliveryChanges = "store/record-changes"
 	rpcGet                 = "store/get"
 	rpcList                = "store/list"
 
@@ -32,15 +32,15 @@ const (
 // forwardedStateChange is the part of a sink.DeliveryChange that is sent to the node that forwards
 // the change to the database.
 type forwardedStateChange struct {
-	Record          message.Record
-	State           message.State
-	RetryDelayNanos int64
+	Record          message.Record `json:"record"`
+	State           message.State  `json:"state"`
+	RetryDelayNanos int64          `json:"retry_delay_ns"`
 }
 
 // getMessageRequest is the request body of rpcGet.
 type getMessageRequest struct {
-	Account string
-	ID      message.ID
+	Account string     `json:"account"`
+	ID      message.ID `json:"id"`
 }
 
 // Insert implements sink.Store.

@@ -72,7 +72,7 @@ type Config struct {
 // The response is normally empty. The exception is the first request from a sender whose WAL is
 // new. If the receiver still holds replicas of messages from the sender's previous WAL, it signals
 // that with a one-byte response.
-const rpcReplicate = "wal/follow"
+const rpcReplicate = "wal/replicate"
 
 // replicateRequestHeader starts every rpcReplicate request. It describes the WAL of the sending
 // node (the owner).

@@ -193,12 +193,14 @@ func (t *Tracker) eraseDataSubject(
 
 // erasedBatch describes one batch of messages that a node has erased. Nodes send it to each other.
 type erasedBatch struct {
-	SubmittedCount   int        // excludes callbacks and the deliveries of events
-	OldestAcceptedAt time.Time  // zero if the batch is empty
-	Next             message.ID // the cursor for the next batch; zero after the last batch
+	// Excludes callbacks and the deliveries of events.
+	SubmittedCount   int       `json:"submitted_count"`
+	OldestAcceptedAt time.Time `json:"oldest_accepted_at"` // zero if the batch is empty
+	// The cursor for the next batch; zero after the last batch.
+	Next message.ID `json:"next"`
 	// Backups holds the times at which the node's backups were taken. It is set only in the last
 	// batch.
-	Backups []time.Time
+	Backups []time.Time `json:"backups"`
 }
 
 func (t *Tracker) eraseLocalMessagePage(

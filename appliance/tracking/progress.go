@@ -12,8 +12,9 @@ import (
 // cancelProgress says how many of an account's messages the running cancellation on one node has
 // canceled so far. Nodes send it to each other.
 type cancelProgress struct {
-	Node     uint16
-	Canceled int // 0 if no cancellation is running
+	Node uint16 `json:"node"`
+	// 0 if no cancellation is running.
+	Canceled int `json:"canceled"`
 }
 
 func (t *Tracker) localCancelProgress(

@@ -28,8 +28,9 @@ func (t NodeInstant) Sub(u NodeInstant) time.Duration {
 // ClockReading is a single point in time as read from both of a node's clocks: the wall clock and
 // the monotonic timeline (see NodeInstant).
 type ClockReading struct {
-	Wall int64 // the wall clock, in Unix milliseconds
-	Node NodeInstant
+	// The wall clock, in Unix milliseconds.
+	Wall int64       `json:"wall_ms"`
+	Node NodeInstant `json:"monotonic_ms"`
 }
 
 // Time returns the wall clock reading in UTC.

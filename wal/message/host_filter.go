@@ -8,11 +8,12 @@ import (
 
 // HostFilter selects the webhooks that are addressed to one host, by URL or through an endpoint.
 type HostFilter struct {
-	Name string // a host name or IP address, in the canonical form of ParseWebhookURL
-	Port string // empty means any port
+	// A host name or IP address, in the canonical form of ParseWebhookURL.
+	Name string `json:"name"`
+	Port string `json:"port"` // empty means any port
 	// EndpointIDs is the sorted list of the endpoints whose current URL is on the host. The caller
 	// of a store supplies the list, because a message to an endpoint does not contain the URL.
-	EndpointIDs []string
+	EndpointIDs []string `json:"endpoint_ids"`
 }
 
 // ParseHostFilter parses a host with an optional port, as written in a URL. The result has no

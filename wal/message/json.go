@@ -9,10 +9,10 @@ import (
 // wireRecord is the JSON form of a Record in requests between nodes: the WAL entry plus the fields
 // that the binary encoding omits. The API uses a different form; see httpapi.MessageView.
 type wireRecord struct {
-	Entry       Entry
-	Destination string `json:",omitzero"`
-	Age         int64  `json:",omitzero"` // in nanoseconds
-	HoldCause   string `json:",omitzero"`
+	Entry       Entry  `json:"entry"`
+	Destination string `json:"destination,omitzero"`
+	Age         int64  `json:"age_ns,omitzero"` // in nanoseconds
+	HoldCause   string `json:"hold_cause,omitzero"`
 }
 
 // MarshalJSON encodes the record for requests between nodes. It omits Deliveries.

@@ -169,11 +169,13 @@ func (r *Record) Tombstone() Record {
 
 // Entry is a record as the WAL stores it, with the message and its state still encoded.
 type Entry struct {
-	ID           ID
-	Seq          uint64
-	AcceptedAt   ClockReading
-	Payload      []byte // output of Message.AppendEncoded; immutable
-	EncodedState []byte // output of State.AppendEncoded; empty means the status is Accepted
+	ID         ID           `json:"id"`
+	Seq        uint64       `json:"seq"`
+	AcceptedAt ClockReading `json:"accepted_at"`
+	// Output of Message.AppendEncoded; immutable.
+	Payload []byte `json:"payload"`
+	// Output of State.AppendEncoded; empty means the status is Accepted.
+	EncodedState []byte `json:"state"`
 }
 
 // Record decodes the entry. The message's strings share memory with e.Payload, because copying them

@@ -5,13 +5,16 @@ import "time"
 // Report is a delivery report from a provider about a previously sent message. Reports can be
 // duplicated, can arrive in any order, and sometimes arrive before the attempt has been recorded.
 type Report struct {
-	Channel    Channel
-	ProviderID string // the provider's ID for the message
-	ID         ID     // Forebay's ID if the provider echoes it, otherwise zero
+	Channel Channel `json:"channel"`
+	// The provider's ID for the message.
+	ProviderID string `json:"provider_id"`
+	// Forebay's ID if the provider echoes it, otherwise zero.
+	ID ID `json:"id"`
 	// Status is Sent, Delivered, Read, Undelivered or Queued. Queued requests a retry.
-	Status        Status
-	At            time.Time
-	Failure       *Failure // the cause, if Status is Undelivered or Queued; otherwise nil
+	Status Status    `json:"status"`
+	At     time.Time `json:"at"`
+	// The cause, if Status is Undelivered or Queued; otherwise nil.
+	Failure       *Failure `json:"failure"`
 	PhoneNumberID string   `json:"-"` // ID of the sending WhatsApp number; not stored
 }
 

@@ -18,11 +18,13 @@ import (
 // ResendGroup identifies the messages that carry the same content to the same recipient: an
 // original and all of its resends, including resends of resends.
 type ResendGroup struct {
-	OriginalID ID     // the ID of the original message or event; see Record.WebhookID
-	To         string // the recipient; empty if the group consists of events
+	// The ID of the original message or event; see Record.WebhookID.
+	OriginalID ID `json:"original_id"`
+	// The recipient; empty if the group consists of events.
+	To string `json:"to"`
 	// Test is set for messages that were submitted with a test API key. They form a separate group,
 	// because their simulated delivery does not show whether a real message has arrived.
-	Test bool
+	Test bool `json:"test"`
 }
 
 // ResendGroup returns the group that r belongs to.
@@ -30,11 +32,14 @@ func (r *Record) ResendGroup() ResendGroup { return ResendGroup{r.WebhookID(), r
 
 // ResendHistory summarizes the messages of a ResendGroup.
 type ResendHistory struct {
-	Pending      bool // at least one message is waiting to be sent
-	Arrived      bool // at least one message in the group was successful; see Status.IsSuccessful
-	LastResendID ID   // the newest resend, or zero if there is none
+	// At least one message is waiting to be sent.
+	Pending bool `json:"pending"`
+	// At least one message in the group was successful; see Status.IsSuccessful.
+	Arrived bool `json:"arrived"`
+	// The newest resend, or zero if there is none.
+	LastResendID ID `json:"last_resend_id"`
 	// LastForcedResendID is the newest forced resend that was successful, or zero if there is none.
-	LastForcedResendID ID
+	LastForcedResendID ID `json:"last_forced_resend_id"`
 }
 
 // minForcedResendInterval is the minimum time between a successful forced resend of a message and
