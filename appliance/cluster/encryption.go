@@ -21,9 +21,11 @@ func (a Admin) encryptionOperations() []admin.Operation {
 		MinRole: admin.RoleAdmin,
 		Command: "encryption status",
 		Handle:  func(req *admin.Request) (any, error) { return a.encryptionStatus(req) },
-		HandleOnNode: func(context.Context, admin.NodeRequest) (any, error) {
+		HandleOnNode: admin.NewNodeHandler(func(
+			context.Context, admin.NodeRequest,
+		) (NodeKeys, error) {
 			return a.localKeys(), nil
-		},
+		}),
 	}, {
 		Route: "POST /encryption/reencrypt", Summary: "re-encrypt the stored secrets",
 		MinRole: admin.RoleAdmin, LoggedFields: "replace_lost",

@@ -79,9 +79,11 @@ func (s *Service) webhookReceiverAdminOperations() []admin.Operation {
 		Route: "POST /receivers/:receiver/retry", Summary: "retry the messages waiting for :receiver now",
 		MinRole: admin.RoleOperator,
 		Handle:  s.handleRetryFailingReceiver,
-		HandleOnNode: func(_ context.Context, q admin.NodeRequest) (any, error) {
+		HandleOnNode: admin.NewNodeHandler(func(
+			_ context.Context, q admin.NodeRequest,
+		) (bool, error) {
 			return s.scheduleLocalRetryForReceiver(q.Params["receiver"]), nil
-		},
+		}),
 	}}
 }
 

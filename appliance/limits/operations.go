@@ -18,9 +18,11 @@ func (lim *Limiter) Operations(recentRejections func(account string) []httpapi.R
 		MinRole: admin.RoleViewer,
 		Command: "limits show ACCOUNT",
 		Handle:  lim.handleUsageRequest,
-		HandleOnNode: func(_ context.Context, q admin.NodeRequest) (any, error) {
+		HandleOnNode: admin.NewNodeHandler(func(
+			_ context.Context, q admin.NodeRequest,
+		) ([]httpapi.RateLimitRejectionStat, error) {
 			return recentRejections(string(q.Account)), nil
-		},
+		}),
 	}}
 }
 

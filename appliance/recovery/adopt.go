@@ -81,7 +81,9 @@ type nodeSequenceNumbers struct {
 }
 
 // listSequenceNumbers returns this node's nodeSequenceNumbers.
-func (d *DataDir) listSequenceNumbers(context.Context, admin.NodeRequest) (any, error) {
+func (d *DataDir) listSequenceNumbers(
+	context.Context, admin.NodeRequest,
+) (nodeSequenceNumbers, error) {
 	node := d.cfg.NodeID
 	var since time.Time
 	if retention := d.cfg.Database.Retention; retention > 0 {
@@ -91,13 +93,13 @@ func (d *DataDir) listSequenceNumbers(context.Context, admin.NodeRequest) (any, 
 	last := d.wal.Stats().LastSeq
 	blockIDsByNode, err := d.wal.ListBlockIDsByNode()
 	if err != nil {
-		return nil, err
+		return nodeSequenceNumbers{}, err
 	}
 	var seqs []uint64
 	for _, blockID := range blockIDsByNode[node] {
 		entries, _, err := d.wal.ReadBlock(blockID)
 		if err != nil {
-			return nil, err
+			return nodeSequenceNumbers{}, err
 		}
 		for _, e := range entries {
 			if first <= e.Seq && e.Seq <= last {

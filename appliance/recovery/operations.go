@@ -38,7 +38,7 @@ func Operations(dataDir *DataDir, verifier *SequenceVerifier) []admin.Operation 
 		Handle: func(req *admin.Request) (any, error) {
 			return verifier.handleVerify(req, !dataDir.cfg.UsesEmbeddedStore())
 		},
-		HandleOnNode: verifier.verifyLocally, LongRunning: true,
+		HandleOnNode: admin.NewNodeHandler(verifier.verifyLocally), LongRunning: true,
 	}, {
 		Route: "POST /verify/write-off", Summary: "write off missing messages",
 		MinRole: admin.RoleOperator, NeedsConfirmation: true,
@@ -51,7 +51,7 @@ func Operations(dataDir *DataDir, verifier *SequenceVerifier) []admin.Operation 
 		MinRole: admin.RoleAdmin, NeedsConfirmation: true,
 		Command:      "database adopt",
 		Handle:       func(req *admin.Request) (any, error) { return adoptDatabase(req, verifier.store) },
-		HandleOnNode: dataDir.listSequenceNumbers, LongRunning: true,
+		HandleOnNode: admin.NewNodeHandler(dataDir.listSequenceNumbers), LongRunning: true,
 	}}
 }
 
@@ -71,10 +71,12 @@ func (v *SequenceVerifier) parseQuery(query url.Values) (node uint16, since time
 	return cmp.Or(uint16(nodeID), v.node), since, nil
 }
 
-func (v *SequenceVerifier) verifyLocally(ctx context.Context, req admin.NodeRequest) (any, error) {
+func (v *SequenceVerifier) verifyLocally(
+	ctx context.Context, req admin.NodeRequest,
+) (VerificationResult, error) {
 	node, since, err := v.parseQuery(req.Query)
 	if err != nil {
-		return nil, err
+		return VerificationResult{}, err
 	}
 	return v.VerifyMessagesOfNode(ctx, node, since)
 }

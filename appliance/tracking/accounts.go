@@ -24,9 +24,11 @@ func (t *Tracker) accountAdminOperations() []admin.Operation {
 		MinRole: admin.RoleOperator,
 		Command: "account cancel ID",
 		Handle:  t.cancelAccountMessages,
-		HandleOnNode: func(ctx context.Context, q admin.NodeRequest) (any, error) {
+		HandleOnNode: admin.NewNodeHandler(func(
+			ctx context.Context, q admin.NodeRequest,
+		) (message.CancelCounts, error) {
 			return t.cancelLocalAccountMessages(ctx, string(q.Account))
-		},
+		}),
 		LongRunning: true,
 	}, {
 		Route: "DELETE /accounts/:account", Summary: "delete account :account",
@@ -35,7 +37,7 @@ func (t *Tracker) accountAdminOperations() []admin.Operation {
 		Headers:      access.Inputs{"If-Match": access.AnyRole},
 		Command:      "account delete ID",
 		Handle:       t.deleteAccount,
-		HandleOnNode: t.prepareLocalAccountDeletion, LongRunning: true,
+		HandleOnNode: admin.NewNodeHandler(t.prepareLocalAccountDeletion), LongRunning: true,
 	}, {
 		Route: "POST /erasures", Summary: "erase messages",
 		MinRole: admin.RoleAdmin, LoggedFields: "account",
@@ -109,7 +111,9 @@ func (t *Tracker) deleteAccount(req *admin.Request) (any, error) {
 // prepareLocalAccountDeletion does this node's part of deleting an account. If the request has the
 // query parameter waiting=cancel, it cancels the account's pending messages on this node. Otherwise
 // it reports whether the account has pending messages on this node.
-func (t *Tracker) prepareLocalAccountDeletion(ctx context.Context, q admin.NodeRequest) (any, error) {
+func (t *Tracker) prepareLocalAccountDeletion(
+	ctx context.Context, q admin.NodeRequest,
+) (bool, error) {
 	if q.Query.Get("waiting") == PendingActionCancel {
 		_, err := t.cancelLocalAccountMessages(ctx, string(q.Account))
 		return false, err

@@ -106,10 +106,10 @@ func (t *Tracker) exportMessages(req *admin.Request, subject DataSubject) (any, 
 
 func (t *Tracker) exportLocalMessagePage(
 	ctx context.Context, _ admin.NodeRequest, q message.Query,
-) (any, error) {
+) (message.Page, error) {
 	ids, err := t.findMatchesInWAL(ctx, q)
 	if err != nil {
-		return nil, err
+		return message.Page{}, err
 	}
 	return t.waitForStoreThenList(ctx, ids, q)
 }
@@ -205,18 +205,18 @@ type erasedBatch struct {
 
 func (t *Tracker) eraseLocalMessagePage(
 	ctx context.Context, _ admin.NodeRequest, q message.Query,
-) (any, error) {
+) (erasedBatch, error) {
 	q.OmitContent = true
 	ids, err := t.findMatchesInWAL(ctx, q)
 	if err != nil {
-		return nil, err
+		return erasedBatch{}, err
 	}
 	if err := t.cancelInWAL(ctx, ids, func(message.CancelCounts) {}); err != nil {
-		return nil, err
+		return erasedBatch{}, err
 	}
 	page, err := t.waitForStoreThenList(ctx, ids, q)
 	if err != nil {
-		return nil, err
+		return erasedBatch{}, err
 	}
 	p := erasedBatch{Next: page.Next}
 	for i := range page.Records {
@@ -226,7 +226,7 @@ func (t *Tracker) eraseLocalMessagePage(
 		}
 	}
 	if err := t.eraseRecordsWithCopies(ctx, q, page.Records); err != nil {
-		return nil, err
+		return erasedBatch{}, err
 	}
 	if !page.Next.IsZero() {
 		return p, nil

@@ -93,25 +93,25 @@ func callEachNode[T any](
 // during an attempt if a delivery report or a suppression has given the message its final status.
 func (t *Tracker) awaitLocalCopies(
 	ctx context.Context, _ string, queries []message.Query,
-) (any, error) {
+) (struct{}, error) {
 	if err := t.awaitResends(ctx); err != nil {
-		return nil, err
+		return struct{}{}, err
 	}
 	for _, q := range queries {
 		q.Submitted = q.To != ""
 		matches := func(m *message.Message) bool { return q.Matches(&message.Record{Message: *m}) }
 		if err := t.awaitReplicasStored(ctx, q.Account, matches); err != nil {
-			return nil, err
+			return struct{}{}, err
 		}
 		for _, id := range t.cfg.Dispatcher.InFlightIDs(&q) {
 			for slices.Contains(t.cfg.Dispatcher.InFlightIDs(&q), id) {
 				if err := retry.Sleep(ctx, erasurePollInterval); err != nil {
-					return nil, err
+					return struct{}{}, err
 				}
 			}
 		}
 	}
-	return nil, nil
+	return struct{}{}, nil
 }
 
 // eraseRecordsWithCopies erases one page of the records that match q. A callback has its message's

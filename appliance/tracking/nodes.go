@@ -54,8 +54,10 @@ func (t *Tracker) nodeToNodeOperations() []admin.Operation {
 		HandleOnNode: adaptToNodeHandler(t.eraseLocalCallbackCopies),
 	}, {
 		Route: routeApplyReports, Summary: "record a provider's delivery reports",
-		HandleOnNode: adaptToNodeHandler(func(ctx context.Context, _ string, reports []message.Report) (any, error) {
-			return nil, t.cfg.Store.ApplyReports(ctx, reports)
+		HandleOnNode: adaptToNodeHandler(func(
+			ctx context.Context, _ string, reports []message.Report,
+		) (struct{}, error) {
+			return struct{}{}, t.cfg.Store.ApplyReports(ctx, reports)
 		}),
 	}, {
 		Route: routeIdempotencyKeys, Summary: "look up idempotency keys",
@@ -84,7 +86,7 @@ func newNodeRequest(route, accountID string, body any) admin.NodeRequest {
 // the decoded body and the ID of the requesting account, which is empty for an operator.
 func adaptToNodeHandler[Req, Resp any](
 	handle func(ctx context.Context, accountID string, body Req) (Resp, error),
-) func(context.Context, admin.NodeRequest) (any, error) {
+) *admin.NodeHandler {
 	return admin.NodeHandlerWithBody(func(ctx context.Context, q admin.NodeRequest, body Req) (Resp, error) {
 		return handle(ctx, string(q.Account), body)
 	})

@@ -27,9 +27,11 @@ func (t *Tracker) storeAdminOperations() []admin.Operation {
 		MinRole: admin.RoleOperator, NeedsConfirmation: true,
 		Command: "message release",
 		Handle:  t.resumeDeliveryAfterRestore,
-		HandleOnNode: func(ctx context.Context, _ admin.NodeRequest) (any, error) {
+		HandleOnNode: admin.NewNodeHandler(func(
+			ctx context.Context, _ admin.NodeRequest,
+		) (uint64, error) {
 			return t.cfg.CountRecoverableMessages(ctx)
-		},
+		}),
 		LongRunning: true,
 	}}
 }

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/go-json-experiment/json/jsontext"
 	"github.com/julienschmidt/httprouter"
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
@@ -96,9 +97,11 @@ func BuiltinOperations(auditLog *AuditLog) []Operation {
 		Query:   access.Inputs{"account key": access.AdminRole},
 		Command: "audit-log",
 		Handle:  getClusterAuditLog,
-		HandleOnNode: func(_ context.Context, req NodeRequest) (any, error) {
+		HandleOnNode: NewNodeHandler(func(
+			_ context.Context, req NodeRequest,
+		) ([]jsontext.Value, error) {
 			return auditLog.latestMatchingLines(req.Query.Get("account"), req.Query.Get("key")), nil
-		},
+		}),
 	}, {
 		Route: "GET /operations", Summary: "list the operations that the caller's role allows",
 		MinRole: RoleViewer, AllowBillingRole: true,

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net/url"
+	"reflect"
 	"slices"
 	"sync"
 	"time"
@@ -61,19 +62,41 @@ func (req *Request) NewNodeRequest(body any) NodeRequest {
 		Query: req.HTTP.URL.Query(), Body: body}
 }
 
-// NodeHandlerWithBody adapts handle into an Operation.HandleOnNode function that first decodes
-// NodeRequest.Body from JSON. The body is required.
+// NodeHandler runs one node's part of an operation; see Operation.HandleOnNode.
+type NodeHandler struct {
+	// Body and Result are the types that nodes exchange as JSON. Nodes of different releases must
+	// agree on them (see package compat), so a golden test records them. Body is nil if the request
+	// has no body.
+	Body, Result reflect.Type
+
+	handle func(context.Context, NodeRequest) (any, error)
+}
+
+// NewNodeHandler returns a handler for requests without a body.
+func NewNodeHandler[Result any](
+	handle func(context.Context, NodeRequest) (Result, error),
+) *NodeHandler {
+	return &NodeHandler{
+		Result: reflect.TypeFor[Result](),
+		handle: func(ctx context.Context, req NodeRequest) (any, error) { return handle(ctx, req) },
+	}
+}
+
+// NodeHandlerWithBody returns a handler that first decodes NodeRequest.Body from JSON. The body is
+// required.
 func NodeHandlerWithBody[Body, Result any](
 	handle func(context.Context, NodeRequest, Body) (Result, error),
-) func(context.Context, NodeRequest) (any, error) {
-	return func(ctx context.Context, nodeReq NodeRequest) (any, error) {
+) *NodeHandler {
+	h := NewNodeHandler(func(ctx context.Context, nodeReq NodeRequest) (none Result, _ error) {
 		var body Body
 		raw, hasBody := nodeReq.Body.(*jsontext.Value)
 		if !hasBody || json.Unmarshal(*raw, &body) != nil {
-			return nil, fmt.Errorf("decode body of %q: missing or invalid JSON", nodeReq.Route)
+			return none, fmt.Errorf("decode body of %q: missing or invalid JSON", nodeReq.Route)
 		}
 		return handle(ctx, nodeReq, body)
-	}
+	})
+	h.Body = reflect.TypeFor[Body]()
+	return h
 }
 
 // findNodeOperation returns the operation with the given route, or an error if there is none with a
@@ -99,7 +122,7 @@ func (n *NodeRPC) HandleCall(ctx context.Context, from uint16, request []byte) (
 	if err != nil {
 		return nil, err
 	}
-	result, err := op.HandleOnNode(ctx, nodeReq)
+	result, err := op.HandleOnNode.handle(ctx, nodeReq)
 	if err != nil {
 		return nil, err
 	}
@@ -176,7 +199,7 @@ func CallAllNodes[T any](req *Request) (results []T, nodeErrs []error) {
 		results = append(results, result)
 	}
 	nodeReq := req.NewNodeRequest(nil)
-	localResult, err := req.op.HandleOnNode(req.Context(), nodeReq)
+	localResult, err := req.op.HandleOnNode.handle(req.Context(), nodeReq)
 	if err == nil {
 		collect(localResult.(T), nil)
 	} else {

@@ -1,7 +1,6 @@
 package admin
 
 import (
-	"context"
 	"strings"
 
 	"forebay/httpapi/access"
@@ -60,7 +59,7 @@ type Operation struct {
 	// HandleOnNode runs one node's part of an operation that involves several nodes (see NodeRPC).
 	// It is nil for an operation that runs on a single node. Other nodes can call only
 	// HandleOnNode, never the operation as a whole.
-	HandleOnNode func(context.Context, NodeRequest) (any, error)
+	HandleOnNode *NodeHandler
 	// LongRunning raises the timeout for calls to other nodes from seconds to minutes. Set it if
 	// HandleOnNode may scan many messages.
 	LongRunning bool
