@@ -123,7 +123,7 @@ func TestOperationResponsesAndAuditEntries(t *testing.T) {
 			{"PUT /accounts/c", `{"plan":"basic"}`, "", 201, `"id":"c"`, "change or create account c"},
 			{"PUT /accounts/c", `{"name":"C"}`, "", 200, `"name":"C","plan":"basic"`, "change or"},
 			{"PUT /accounts/c", `{"name":"D"}`, `If-Match: "99999"`, 412, "", "change or"},
-			{"PATCH /accounts/c", `{"providers":"none"}`, "", 404, "there is no provider none", "change"},
+			{"PATCH /accounts/c", `{"providers":["none"]}`, "", 404, "there is no provider none", "change"},
 			{"PATCH /accounts/c", `{"suspended":true,"callback_url":"https://h.example/hunter2"}`, "",
 				200, `"suspended":true`, "change account c (callback url: …, suspended: yes)"},
 			{"POST /accounts/c/cancel", "", "", 200, `{"canceled":0,"maybe_sent":0}`,
@@ -341,7 +341,7 @@ func TestTokenGrantsOnlyPermissionsOfItsRole(t *testing.T) {
 				t.Errorf("billing sets callback_url with %s: got %d %s", request, got.Code, got.Body)
 			}
 			// Nor may the role choose a provider, which receives the account's messages.
-			if got := adminRequest(ops, request, body+`,"providers":"sms"}`, tokens[admin.RoleBilling]...); got.Code != 403 && request != "POST /accounts" {
+			if got := adminRequest(ops, request, body+`,"providers":["sms"]}`, tokens[admin.RoleBilling]...); got.Code != 403 && request != "POST /accounts" {
 				t.Errorf("billing sets providers with %s: got %d %s", request, got.Code, got.Body)
 			}
 			if got := adminRequest(ops, request, body+"}", tokens[admin.RoleBilling]...); got.Code >= 300 {

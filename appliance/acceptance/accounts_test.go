@@ -180,7 +180,7 @@ func checkIdempotentProvisioning(t *testing.T, c *appliancetest.Cluster, token s
 		status                      int
 		want                        string
 	}{
-		{1, "PUT", "/accounts/shop", `{"plan":"basic","name":"Shop","providers":"nobody"}`, "", 404, "nobody"},
+		{1, "PUT", "/accounts/shop", `{"plan":"basic","name":"Shop","providers":["nobody"]}`, "", 404, "nobody"},
 		{1, "GET", "/accounts/shop", "", "", 404, ""},
 		{1, "PUT", "/accounts/shop", `{"plan":"basic","name":"Shop","time_zone":"Europe/Berlin"}`, "", 201, `"name":"Shop"`},
 		{2, "PUT", "/accounts/shop", `{"plan":"basic","name":"Shop"}`, "", 200, `"time_zone":"Europe/Berlin"`},

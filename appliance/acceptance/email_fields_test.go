@@ -47,7 +47,7 @@ func TestFromMustBeAllowedOnProviderAndFallbackUntilDelivery(t *testing.T) {
 		}
 		n, file := appliancetest.StartWithoutFileWatch(t, providers("shared.example"))
 		otherKey := appliancetest.EnsureAccount(t, n.Admin, "other", "premium")
-		allow := func(list string) error {
+		allow := func(list ...string) error {
 			_, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{AllowedFrom: &list})
 			return err
 		}
@@ -69,7 +69,7 @@ func TestFromMustBeAllowedOnProviderAndFallbackUntilDelivery(t *testing.T) {
 		check(n.APIKey, "a@acme.example", 403, `the provider \"email\"`)
 		must(t, "allow the domain", allow("email:acme.example"))
 		check(n.APIKey, "a@acme.example", 403, `the fallback provider \"spare\"`)
-		must(t, "allow the domain", allow("email:acme.example, spare:ACME.example"))
+		must(t, "allow the domain", allow("email:acme.example", " spare:ACME.example"))
 		n.WaitForStatus(n.MustSubmit(emailWith(map[string]any{"from": "a@acme.example"})), "sent")
 		check(otherKey, "a@acme.example", 403, "#/from")
 		check(otherKey, "a@shared.example", 202, "")
@@ -79,7 +79,7 @@ func TestFromMustBeAllowedOnProviderAndFallbackUntilDelivery(t *testing.T) {
 			fields := map[string]any{"from": from, "send_at": time.Now().Add(10 * time.Second)}
 			ids = append(ids, n.MustSubmit(emailWith(fields)))
 		}
-		must(t, "withdraw the domain", allow(""))
+		must(t, "withdraw the domain", allow())
 		file.Write(providers(""))
 		n.ReloadConfig()
 		for _, id := range ids {

@@ -95,7 +95,7 @@ func TestAlertFiresWhileMessagesWaitForRemovedProvider(t *testing.T) {
 		const providerConfig = "providers: {sms: {channel: http, url: 'http://127.0.0.1:1/', body: '{}', " +
 			"allow_cidrs: [127.0.0.0/8]}}\n"
 		n, file := appliancetest.StartWithoutFileWatch(t, providerConfig)
-		_, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Providers: new("sms")})
+		_, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Providers: &[]string{"sms"}})
 		must(t, "give the account its provider", err)
 		id := n.MustSubmit(map[string]any{"channel": "http", "to": "+4915112345678", "body": "b"})
 		n.WaitForStatus(id, "queued")

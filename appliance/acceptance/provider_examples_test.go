@@ -245,7 +245,7 @@ func TestProviderExamplesInManual(t *testing.T) {
 			t.Errorf("submit with a provider that the account may not use: got %d, want 403", code)
 		}
 		_, err = n.Admin.PatchAccount(t.Context(), "acme",
-			account.FieldChanges{Providers: new("sms,vonage,telegram,slack,push,closed")})
+			account.FieldChanges{Providers: &[]string{"sms", "vonage", "telegram", "slack", "push", "closed"}})
 		must(t, "give the account the providers", err)
 
 		// Each example must arrive once and unchanged, and the message must record the ID that the

@@ -52,11 +52,11 @@ func TestProvidersFallBackAndServeOnlyAssignedAccounts(t *testing.T) {
 		// account nor its plan has an assigned provider, and the default provider (channels.email)
 		// is disabled.
 		checkForbidden(n, "")
-		for name, providerNames := range map[string]string{"acme": "first", "other": "broken,second"} {
+		for name, providerNames := range map[string][]string{"acme": {"first"}, "other": {"broken", "second"}} {
 			_, err := n.Admin.PatchAccount(t.Context(), name, account.FieldChanges{Providers: &providerNames})
 			must(t, "assign providers to an account", err)
 		}
-		if _, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Providers: new("none")}); err == nil {
+		if _, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Providers: &[]string{"none"}}); err == nil {
 			t.Error("assigning an unknown provider succeeded, want an error")
 		}
 		checkForbidden(n, "broken")

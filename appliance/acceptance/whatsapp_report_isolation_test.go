@@ -67,7 +67,7 @@ func TestStatusReportsAffectOnlyTheirOwnProvider(t *testing.T) {
 		n := appliancetest.Start(t, options...)
 		bobNode := *n
 		bobNode.APIKey = appliancetest.EnsureAccount(t, n.Admin, "bob", "premium")
-		_, err := n.Admin.PatchAccount(t.Context(), "bob", account.FieldChanges{Providers: new("wa-bob")})
+		_, err := n.Admin.PatchAccount(t.Context(), "bob", account.FieldChanges{Providers: &[]string{"wa-bob"}})
 		must(t, "give bob his provider", err)
 
 		postReport := func(signer, number, value string) {

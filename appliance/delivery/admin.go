@@ -3,7 +3,6 @@ package delivery
 import (
 	"cmp"
 	"slices"
-	"strings"
 	"time"
 
 	"forebay/httpapi"
@@ -209,7 +208,7 @@ func (s *Service) ValidateAccountChanges(c *account.FieldChanges) error {
 		}
 		c.CallbackURL = &callbackURL
 	}
-	if c.AllowedFrom != nil && *c.AllowedFrom != "" {
+	if c.AllowedFrom != nil {
 		allowedFrom, err := s.normalizeAccountAllowedFrom(*c.AllowedFrom)
 		if err != nil {
 			return err
@@ -219,8 +218,8 @@ func (s *Service) ValidateAccountChanges(c *account.FieldChanges) error {
 	if c.Providers == nil {
 		return nil
 	}
-	for name := range strings.SplitSeq(*c.Providers, ",") {
-		if _, err := s.Provider(name); name != "" && err != nil {
+	for _, name := range *c.Providers {
+		if _, err := s.Provider(name); err != nil {
 			return err
 		}
 	}

@@ -45,7 +45,10 @@ func TestProviderSelectionAndMailboxTrust(t *testing.T) {
 		if err := cluster.WaitReady(ctx); err != nil {
 			t.Fatal(err)
 		}
-		for id, assignment := range map[string]struct{ plan, providers string }{"poor": {plan: "plain"}, "rich": {plan: "premium"}, "own": {"premium", "private"}} {
+		for id, assignment := range map[string]struct {
+			plan      string
+			providers []string
+		}{"poor": {plan: "plain"}, "rich": {plan: "premium"}, "own": {"premium", []string{"private"}}} {
 			if _, err := cluster.Access.UpdateAccount(ctx, account.UpdateAccount{ID: message.AccountID(id), FieldChanges: account.FieldChanges{Plan: &assignment.plan, Providers: &assignment.providers}, WebhookSecret: secret.GenerateSigningSecret()}); err != nil {
 				t.Fatal(err)
 			}

@@ -38,7 +38,7 @@ func (s *Service) CheckFrom(m *message.Message) (violation string) {
 // for one provider.
 func (s *Service) accountAllowedFrom(accountID, provider string) (entries []string) {
 	acct, _ := s.cfg.Cluster.Access.AccountAndPlan(accountID)
-	for item := range strings.SplitSeq(acct.AllowedFrom, ",") {
+	for _, item := range acct.AllowedFrom {
 		if entry, ok := strings.CutPrefix(item, provider+":"); ok {
 			entries = append(entries, entry)
 		}
@@ -48,20 +48,20 @@ func (s *Service) accountAllowedFrom(accountID, provider string) (entries []stri
 
 // normalizeAccountAllowedFrom returns the canonical form of an account's allowed_from field, or a
 // problem.Invalid error.
-func (s *Service) normalizeAccountAllowedFrom(list string) (string, error) {
+func (s *Service) normalizeAccountAllowedFrom(list []string) ([]string, error) {
 	providers := s.ActiveChannels.Load().providers
-	items := strings.Split(list, ",")
+	items := slices.Clone(list)
 	for i, item := range items {
 		provider, entry, _ := strings.Cut(strings.TrimSpace(item), ":")
 		entry = message.NormalizeAllowedFrom(entry)
 		if entry == "" || providers[provider].Channel != message.ChannelEmail.String() {
 			violation := fmt.Sprintf("entry %d must be the name of an email provider, a colon, "+
 				"and an address or a domain, as in email:acme.example", i+1)
-			return "", problem.New(problem.Invalid, "allowed_from is invalid: "+violation,
-				problem.FieldError{Pointer: "#/allowed_from", Detail: violation})
+			return nil, problem.New(problem.Invalid, "allowed_from is invalid: "+violation,
+				problem.FieldError{Pointer: fmt.Sprint("#/allowed_from/", i), Detail: violation})
 		}
 		items[i] = provider + ":" + entry
 	}
 	slices.Sort(items)
-	return strings.Join(slices.Compact(items), ","), nil
+	return slices.Compact(items), nil
 }

@@ -5,7 +5,6 @@ import (
 	"context"
 	"maps"
 	"slices"
-	"strings"
 	"time"
 
 	"forebay/httpapi/problem"
@@ -29,7 +28,7 @@ import (
 func (s *Service) allowedProviders(account string, c message.Channel) []string {
 	activeChannels := s.ActiveChannels.Load()
 	acct, plan := s.cfg.Cluster.Access.AccountAndPlan(account)
-	providerLists := [][]string{strings.Split(acct.ProviderNames, ","), nil}
+	providerLists := [][]string{acct.ProviderNames, nil}
 	if plan != nil {
 		providerLists[1] = plan.Providers
 	}

@@ -344,7 +344,7 @@ func (h ReportHandler) mailboxAccountFilter(provider string) func(account string
 	assignedAccounts := sync.OnceValue(func() map[string]bool {
 		ids := map[string]bool{}
 		for _, a := range h.cfg.Cluster.Access.Accounts() {
-			if slices.Contains(strings.Split(a.ProviderNames, ","), provider) {
+			if slices.Contains(a.ProviderNames, provider) {
 				ids[a.ID] = true
 			}
 		}

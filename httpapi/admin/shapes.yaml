@@ -63,8 +63,8 @@ components:
         plan: {type: string, description: The name of the account's plan.}
         name: {type: string}
         time_zone: {type: string, description: "The time zone for the account's daily and monthly quotas, such as Europe/Berlin. Default: UTC."}
-        providers: {type: string, description: "Only the `admin` role may set this field. The account's own providers, comma-separated, in order of preference. If empty, the plan's providers are used."}
-        allowed_from: {type: string, maxLength: 4096, description: "Only the `admin` role may set this field. The addresses and domains that the account may use in an email's `from`, comma-separated, each after a provider's name: `email:acme.example,spare:acme.example`."}
+        providers: {type: array, items: {type: string}, description: "Only the `admin` role may set this field. The account's own providers, in order of preference. If empty, the plan's providers are used."}
+        allowed_from: {type: array, items: {type: string}, description: "Only the `admin` role may set this field. The addresses and domains that the account may use in an email's `from`, each after a provider's name, as in `email:acme.example`. At most 4,096 characters in total."}
         suspended: {type: boolean}
     Account:
       type: object
@@ -76,8 +76,8 @@ components:
         overrides: {$ref: "#/components/schemas/Overrides"}
         callback_url: {type: string, description: The path and query are masked unless the caller has the `admin` role.}
         time_zone: {type: string}
-        providers: {type: string}
-        allowed_from: {type: string}
+        providers: {type: array, items: {type: string}}
+        allowed_from: {type: array, items: {type: string}}
         suspended: {type: boolean}
         created_at: {type: string, format: date-time}
         created_by: {type: string, description: "The operator or the platform key (`key:ID`) that created the account."}

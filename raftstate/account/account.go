@@ -24,6 +24,7 @@ type Version uint64
 func (v Version) ETag() string { return fmt.Sprintf("%q", fmt.Sprint(uint64(v))) }
 
 // Account holds an account's settings, as they are stored and as they are shown to operators.
+// Its slices are replaced rather than modified, because readers use them without a lock.
 type Account struct {
 	ID   string `json:"id"`
 	Name string `json:"name"`
@@ -35,13 +36,12 @@ type Account struct {
 	CallbackURL string `json:"callback_url,omitzero"`
 	// TimeZone determines when daily and monthly quotas reset. Empty means UTC.
 	TimeZone string `json:"time_zone,omitzero"`
-	// ProviderNames is a comma-separated list in order of preference. Empty means the plan's
-	// providers.
-	ProviderNames string `json:"providers,omitzero"`
+	// ProviderNames is in order of preference. Empty means the plan's providers.
+	ProviderNames []string `json:"providers,omitzero"`
 	// AllowedFrom lists the From addresses that the account may use in addition to those that a
-	// provider allows for all accounts. It is a comma-separated list of PROVIDER:ADDRESS and
-	// PROVIDER:DOMAIN entries, which is validated by the node that proposes the Raft command.
-	AllowedFrom string    `json:"allowed_from,omitzero"`
+	// provider allows for all accounts. Each entry has the form PROVIDER:ADDRESS or
+	// PROVIDER:DOMAIN, and is validated by the node that proposes the Raft command.
+	AllowedFrom []string  `json:"allowed_from,omitzero"`
 	Suspended   bool      `json:"suspended"`
 	CreatedAt   time.Time `json:"created_at"` // UTC, whole milliseconds
 	CreatedBy   Actor     `json:"created_by,omitzero"`
@@ -63,7 +63,7 @@ const (
 	// time. Each rotation of the key adds a secret.
 	MaxSecretsPerKey = 100
 
-	maxAllowedFromLength = 4096 // maximum number of characters in Account.AllowedFrom
+	maxAllowedFromLength = 4096 // maximum number of characters in all of Account.AllowedFrom
 
 	maxTTLSeconds = 100 * 365 * 24 * 3600 // 100 years
 )

@@ -2,6 +2,7 @@ package account
 
 import (
 	"fmt"
+	"strings"
 	"time"
 
 	"forebay/raftstate/rejection"
@@ -36,13 +37,13 @@ type (
 
 	// FieldChanges holds new values for an account's fields. A nil field is left unchanged.
 	FieldChanges struct {
-		Plan        *string `json:"plan,omitzero"`
-		Name        *string `json:"name,omitzero"`
-		CallbackURL *string `json:"callback_url,omitzero"`
-		TimeZone    *string `json:"time_zone,omitzero"`
-		Suspended   *bool   `json:"suspended,omitzero"`
-		Providers   *string `json:"providers,omitzero"`
-		AllowedFrom *string `json:"allowed_from,omitzero"`
+		Plan        *string   `json:"plan,omitzero"`
+		Name        *string   `json:"name,omitzero"`
+		CallbackURL *string   `json:"callback_url,omitzero"`
+		TimeZone    *string   `json:"time_zone,omitzero"`
+		Suspended   *bool     `json:"suspended,omitzero"`
+		Providers   *[]string `json:"providers,omitzero"`
+		AllowedFrom *[]string `json:"allowed_from,omitzero"`
 	}
 
 	// DeleteAccount deletes an account and all of its keys.
@@ -104,7 +105,7 @@ func (c UpdateAccount) Validate() error {
 		errs.checkText("name", *c.Name, MaxNameLength)
 	}
 	if c.AllowedFrom != nil {
-		errs.checkText("allowed_from", *c.AllowedFrom, maxAllowedFromLength)
+		errs.checkText("allowed_from", strings.Join(*c.AllowedFrom, ""), maxAllowedFromLength)
 	}
 	if !c.Overrides.isValid() {
 		errs.add("overrides", "requests_per_minute, burst and concurrent must be at least 1")

@@ -91,8 +91,7 @@ func (c OverrideChanges) isValid() bool {
 	return c.Set.applyTo(Plan{RequestsPerMinute: 1, Burst: 1, MaxConcurrent: 1}).Validate() == nil
 }
 
-// applyTo returns the changed overrides, or nil if none remain. If nothing changes, the result is
-// old itself, so that two versions of an Account can be compared with ==. old may be nil.
+// applyTo returns the changed overrides, or nil if none remain. old may be nil.
 func (c OverrideChanges) applyTo(old *Overrides) *Overrides {
 	var changed Overrides
 	setIfNotNil(&changed, old)
@@ -102,11 +101,8 @@ func (c OverrideChanges) applyTo(old *Overrides) *Overrides {
 			to.FieldByName(field).Set(value)
 		}
 	}
-	switch {
-	case changed == Overrides{}:
+	if changed == (Overrides{}) {
 		return nil
-	case reflect.DeepEqual(&changed, old):
-		return old
 	}
 	return &changed
 }

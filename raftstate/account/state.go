@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"maps"
+	"reflect"
 	"slices"
 	"strings"
 	"time"
@@ -199,13 +200,13 @@ func (s *State) UpdateAccount(c UpdateAccount) Result {
 	setIfNotNil(&r.CallbackURL, c.CallbackURL)
 	setIfNotNil(&r.TimeZone, c.TimeZone)
 	setIfNotNil(&r.Suspended, c.Suspended)
-	setIfNotNil(&r.ProviderNames, c.Providers)
-	setIfNotNil(&r.AllowedFrom, c.AllowedFrom)
+	setListIfNotNil(&r.ProviderNames, c.Providers)
+	setListIfNotNil(&r.AllowedFrom, c.AllowedFrom)
 	r.Overrides = c.Overrides.applyTo(r.Overrides)
 	if oldAccount.Suspended && !r.Suspended {
 		r.UnsuspendCount++
 	}
-	if r.Account != oldAccount {
+	if !reflect.DeepEqual(r.Account, oldAccount) {
 		r.Version++
 	}
 	if !isNew {
@@ -224,6 +225,13 @@ func (s *State) unknownPlanResult(name string) Result {
 func setIfNotNil[T any](field *T, value *T) {
 	if value != nil {
 		*field = *value
+	}
+}
+
+// setListIfNotNil stores an empty list as nil, so that equal lists are also deeply equal.
+func setListIfNotNil(field, list *[]string) {
+	if list != nil {
+		*field = append([]string(nil), *list...)
 	}
 }
 

@@ -166,7 +166,7 @@ func (m *referenceState) apply(cmd any) rejection.Kind {
 		setIfNotNil(&a.Name, c.Name)
 		setIfNotNil(&a.CallbackURL, c.CallbackURL)
 		setIfNotNil(&a.TimeZone, c.TimeZone)
-		setIfNotNil(&a.ProviderNames, c.Providers)
+		setListIfNotNil(&a.ProviderNames, c.Providers)
 		setIfNotNil(&a.Suspended, c.Suspended)
 	case DeleteAccount:
 		id := string(c.ID)
@@ -257,7 +257,7 @@ func randomCommands() *rapid.Generator[testCommand] {
 			return newTestCommand((*State).UpdateAccount,
 				UpdateAccount{owners.Draw(t, "id"), FieldChanges{optionalGenerator(plans).Draw(t, "plan"), optionalGenerator(names).Draw(t, "name"),
 					optionalGenerator(urls).Draw(t, "url"), optionalGenerator(rapid.SampledFrom([]string{"", "Europe/Berlin"})).Draw(t, "zone"),
-					optionalGenerator(rapid.Bool()).Draw(t, "suspended"), optionalGenerator(names).Draw(t, "providers"), nil}, "",
+					optionalGenerator(rapid.Bool()).Draw(t, "suspended"), optionalGenerator(rapid.SliceOfN(names, 0, 2)).Draw(t, "providers"), nil}, "",
 					rapid.SampledFrom([]secret.Text{"", "whsec_first"}).Draw(t, "secret"), false,
 					OverrideChanges{}, "", timestamps.Draw(t, "at")})
 		}),

@@ -42,7 +42,8 @@ func commandOptions() map[string][]commandOption {
 	return map[string][]commandOption{
 		"account create": {account, requiredStringFlag("plan"), stringFlags("name", "callback-url")},
 		"account set": {account, stringFlags("plan", "name", "callback-url", "time-zone"),
-			stringFlags("providers", "allowed-from")},
+			withParsedFlag("providers", "providers", parseList),
+			withParsedFlag("allowed-from", "allowed-from", parseList)},
 		"account list":          {account},
 		"account show":          {account},
 		"account suspend":       {account, withFixedValue("suspended", true)},
