@@ -193,6 +193,7 @@ func (e *messageToInsert) convertToFailedPlaceholder(reason error) {
 	}
 	e.encodedRejectedMessage = e.Message.AppendEncoded(nil)
 	e.ccBccAddresses = strings.TrimSpace(strings.ToLower(e.To) + " " + e.ccBccAddresses)
+	e.suppressionKeys = ""
 	if !e.IsCallback {
 		e.ClientRef = ""
 	}

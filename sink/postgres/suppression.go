@@ -3,7 +3,9 @@ package postgres
 import (
 	"context"
 	"slices"
+	"strings"
 	"time"
+	"unicode"
 
 	"github.com/jackc/pgx/v5"
 
@@ -74,15 +76,29 @@ const pendingByRecipientSQL = `/* find_pending_by_recipient */ SELECT id
 		AND lower(left(recipient, 200)) = wanted.address AND m.account = wanted.account OFFSET 0) found
 	WHERE status IN ('accepted', 'scheduled', 'queued', 'sending')`
 
-// pendingByOtherRecipientSQL is like pendingByRecipientSQL for the recipients of an email other
-// than the first. Its expressions must match those of the index messages_pending_other_recipients.
-const pendingByOtherRecipientSQL = `/* find_pending_by_other_recipient */ SELECT id
+// suppressionKeys returns the value of the column suppression_keys: the normalized recipients that
+// pendingByRecipientSQL cannot find. That query finds only the first recipient, and only if the
+// address fits into the index and lowercasing ASCII letters normalizes it. SQL cannot convert a
+// domain to its ASCII form, and how lower() treats other letters depends on the database's locale.
+func suppressionKeys(m *message.Message) string {
+	const indexedLen = 200 // see the index messages_recipient
+	keys := m.NormalizedRecipients()
+	if len(keys) > 0 && len(m.To) <= indexedLen && keys[0] == strings.ToLower(m.To) &&
+		!strings.ContainsFunc(m.To, func(r rune) bool { return r > unicode.MaxASCII }) {
+		keys = keys[1:]
+	}
+	return strings.Join(keys, " ")
+}
+
+// pendingBySuppressionKeySQL is like pendingByRecipientSQL for the column suppression_keys. Its
+// expressions must match those of the index messages_suppression_keys.
+const pendingBySuppressionKeySQL = `/* find_pending_by_suppression_key */ SELECT id
 	FROM unnest($1::text[], $2::text[]) AS wanted (owner, address)
 	CROSS JOIN LATERAL (SELECT id FROM messages
 		WHERE CASE WHEN status IN ('accepted', 'scheduled', 'queued', 'sending')
-			THEN coalesce(other_to, cc_bcc) END IS NOT NULL
+			THEN suppression_keys END IS NOT NULL
 		AND string_to_array(account || ':' || replace(
-			coalesce(other_to || ' ' || cc_bcc, other_to, cc_bcc), ' ', ' ' || account || ':'), ' ')
+			suppression_keys, ' ', ' ' || account || ':'), ' ')
 			@> ARRAY[wanted.owner || ':' || wanted.address] OFFSET 0) found`
 
 // findPendingByRecipient returns the pending messages of accounts[i] that have addresses[i] among
@@ -98,7 +114,7 @@ func (tx *transaction) findPendingByRecipient(
 	batch.Queue(pendingByRecipientSQL, accounts, addresses).Query(appendIDs)
 	// A GIN index supports only bitmap scans, which beginSQL has disabled.
 	batch.Queue("SET LOCAL enable_bitmapscan = on")
-	batch.Queue(pendingByOtherRecipientSQL, accounts, addresses).Query(appendIDs)
+	batch.Queue(pendingBySuppressionKeySQL, accounts, addresses).Query(appendIDs)
 	batch.Queue("SET LOCAL enable_bitmapscan = off")
 	err := tx.SendBatch(ctx, &batch).Close()
 	return ids, err

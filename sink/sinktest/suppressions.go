@@ -3,6 +3,7 @@ package sinktest
 import (
 	"context"
 	"errors"
+	"strings"
 	"testing"
 	"time"
 
@@ -168,6 +169,34 @@ func (s *storeSuite) testSuppressionOfAnyRecipient(t *testing.T) {
 		}
 	}
 	s.checkOnMessageFinalCalls(t, 1, recordsByStatus[message.Suppressed]...)
+}
+
+// testSuppressionOfAnySpelling checks that a new suppression stops the pending emails in which the
+// address is not written as on the suppression list, or is very long.
+func (s *storeSuite) testSuppressionOfAnySpelling(t *testing.T) {
+	n := s.newNode()
+	for _, address := range []string{
+		"ann@Bücher.example", "Änne@example.org", `"ann."@example.org`,
+		"ann@" + strings.Repeat("subdomain.", 21) + "example.org",
+	} {
+		m := archiveMessage(s.newAccount())
+		m.Channel, m.To = message.ChannelEmail, address
+		asTo := n.acceptMessage(m)
+		m.To, m.Parts = "bob@example.org", &message.ChannelFields{CC: []string{address}}
+		asCC := n.acceptMessage(m)
+		asTo.Destination, asCC.Destination = "email/example.org", "email/example.org"
+		s.insert(t, asTo, asCC)
+		list := []message.Suppression{{Account: m.Account, Reason: message.ReasonManual,
+			Address: message.NormalizeRecipient(address), CreatedAt: recentTimePlusMillis(1)}}
+		if err := s.store.UpdateSuppressions(t.Context(), list, 0); err != nil {
+			t.Fatal(err)
+		}
+		for _, r := range []message.Record{asTo, asCC} {
+			if got := s.get(t, r.Account, r.ID).Status; got != message.Suppressed {
+				t.Errorf("email to %v: got the status %v, want suppressed", r.Recipients(), got)
+			}
+		}
+	}
 }
 
 // testFullSuppressionList checks the maxEntries argument of UpdateSuppressions:

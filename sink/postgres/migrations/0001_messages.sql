@@ -23,6 +23,7 @@ CREATE TABLE messages (
     recipient        text,
     other_to         text,
     cc_bcc           text,
+    suppression_keys text,
     subject          text,
     body             text,
     html             text,
@@ -79,6 +80,9 @@ COMMENT ON COLUMN messages.other_to IS
 COMMENT ON COLUMN messages.cc_bcc IS
     'The Cc and Bcc addresses of an email that are not in recipient or other_to, in lowercase and separated by spaces. '
     'If rejected_payload is set, the column also has the recipient, so that an erasure finds the row.';
+COMMENT ON COLUMN messages.suppression_keys IS
+    'The recipients in the form of suppressions.address, separated by spaces. '
+    'The first recipient is omitted if a lookup in the index messages_recipient finds it.';
 COMMENT ON COLUMN messages.fingerprint IS
     '128 bits of the SHA-256 hash of the submitted message. Set only if the message has an idempotency key.';
 COMMENT ON COLUMN messages.duplicate_of IS 'The ID of the earlier message that has the same idempotency key.';
@@ -111,13 +115,13 @@ CREATE INDEX messages_recipient ON messages (lower(left(recipient, 200)), accoun
 -- A search for an email address also examines the emails that have several To addresses. The
 -- channel is always email; it gives this index a sort order that no other index has.
 CREATE INDEX messages_other_to ON messages (channel, account, id) WHERE other_to IS NOT NULL;
--- A new suppression looks up the pending emails that have the address after their first recipient.
+-- A new suppression looks up pending messages both in messages_recipient and in this index.
 -- The keys have the form ACCOUNT:ADDRESS. The CASE keeps the planner from using another partial
 -- index for the lookup. With fastupdate, each lookup would read the newest keys of all accounts.
-CREATE INDEX messages_pending_other_recipients ON messages USING gin (string_to_array(
-        account || ':' || replace(coalesce(other_to || ' ' || cc_bcc, other_to, cc_bcc), ' ', ' ' || account || ':'), ' '))
+CREATE INDEX messages_suppression_keys ON messages USING gin (
+        string_to_array(account || ':' || replace(suppression_keys, ' ', ' ' || account || ':'), ' '))
     WITH (fastupdate = off)
-    WHERE CASE WHEN status IN ('accepted', 'scheduled', 'queued', 'sending') THEN coalesce(other_to, cc_bcc) END IS NOT NULL;
+    WHERE CASE WHEN status IN ('accepted', 'scheduled', 'queued', 'sending') THEN suppression_keys END IS NOT NULL;
 -- A bulk resend looks up the earlier resends of each message.
 CREATE INDEX messages_resend_of ON messages (resend_of) WHERE resend_of IS NOT NULL;
 CREATE INDEX messages_cc_bcc ON messages (id) WHERE cc_bcc IS NOT NULL;
