@@ -8,7 +8,9 @@
 //	errors.go        error classification and remedies for operators
 //	monitor.go       startup and health checks
 //	xmin.go          detection of old transactions, which keep vacuum from removing rows
-//	migrate.go       schema migrations (the SQL is in migrations/)
+//	schema.go        the list of migrations, and which databases a release can use
+//	migrate.go       applying migrations; migrations/README.md explains how to add one
+//	index.go         migrations that build an index without blocking writes
 //	fencing.go       rejection of stale copies of the database
 //	adoption.go      inspection of a database before an operator adopts it
 //	journal.go       the access journal, which reveals the changes that a restore has undone
@@ -146,5 +148,6 @@
 //
 // Every operation fails with a *sink.UnavailableError, and the caller retries. If an operator has
 // to act, the remedy is logged periodically. Run returns an error only for permanent causes: a
-// schema from a newer version, a server that is too old, or an encoding other than UTF-8.
+// schema that this release does not support (compat.ErrIncompatible), a server that is too old, or
+// an encoding other than UTF-8.
 package postgres

@@ -102,8 +102,10 @@ var errorInfoBySQLState = map[string]struct {
 		"database.max_pool_size"},
 	// Class 54 means that a limit of PostgreSQL was exceeded, for example by a value that is too
 	// large for an index.
-	"54":    {errorClassRowRejected, ""},
-	"55":    {errorClassTransient, ""},
+	"54": {errorClassRowRejected, ""},
+	"55": {errorClassTransient, ""},
+	"55P03": {errorClassTransient, "wait for the transaction that holds the lock, such as a " +
+		"backup or a long query, or end that transaction; pg_stat_activity lists it"},
 	"57":    {errorClassTransient, ""}, // shutting down, starting up, or query canceled
 	"57P03": {errorClassTransient, "wait until the server has started"},
 	"57P04": {errorClassNeedsOperator, "create the database, or specify another database in " +
@@ -161,6 +163,8 @@ func remedyFor(err error) string {
 	case errors.As(err, &pgErr):
 		_, text := lookupSQLState(pgErr.Code)
 		return text
+	case errors.Is(err, errIndexBuildInProgress):
+		return "wait: pg_stat_progress_create_index shows the progress"
 	case errors.Is(err, fence.ErrEpochUnconfirmed):
 		return fmt.Sprintf("wait: the cluster decides within %v", fence.LeaseTimeout)
 	case errors.As(err, new(fence.ClaimRejection)):
@@ -189,6 +193,9 @@ func remedyFor(err error) string {
 // describeError formats err for operators. It omits the server's DETAIL and CONTEXT fields, which
 // may quote message content.
 func describeError(err error) string {
+	if failed, ok := errors.AsType[*migrationError](err); ok {
+		return "apply migration " + failed.name + ": " + describeError(failed.err)
+	}
 	var pgErr *pgconn.PgError
 	if !errors.As(err, &pgErr) {
 		return describeConnectError(err)

@@ -2,114 +2,162 @@ package postgres
 
 import (
 	"context"
-	"crypto/sha256"
-	"embed"
+	"errors"
 	"fmt"
-	"io/fs"
-	"path"
+	"math/rand/v2"
+	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"forebay/sink"
+	"forebay/sink/retry"
 )
 
-// incompatibleDatabaseError is a permanent reason why a database cannot be used. Store.Run returns
-// such an error instead of retrying.
-type incompatibleDatabaseError string
-
-func (e incompatibleDatabaseError) Error() string { return string(e) }
-
+// The keys of the advisory locks. Different releases share a database, so the keys never change.
 const (
-	errSchemaNewer incompatibleDatabaseError = "the database has a newer schema than this version " +
-		"supports: upgrade forebay to the version that migrated it, or restore a backup from " +
-		"before the migration"
-	errSchemaChanged incompatibleDatabaseError = "the database was migrated by another build: use that " +
-		"build, or an empty database"
-	errServerTooOld    incompatibleDatabaseError = "the server is older than PostgreSQL 13: upgrade it"
-	errDatabaseNotUTF8 incompatibleDatabaseError = "the encoding of the database is not UTF8: " +
-		"create a database with ENCODING 'UTF8'"
+	partitionLockKey = 0x666f7265626179     // "forebay" in ASCII; serializes partition creation
+	migrationLockKey = partitionLockKey + 1 // serializes the transactions of migrations
 )
 
-//go:embed migrations/*.sql
-var migrationFiles embed.FS
-
-// migration is one schema change, read from a file such as 0001_messages.sql. A released migration
-// must never change, because it would no longer match the checksum that databases recorded when
-// they applied it.
-type migration struct{ name, sql, checksum string }
-
-func readMigrations(files fs.FS) (migrations []migration) {
-	names, _ := fs.Glob(files, "migrations/*.sql") // Glob returns the names in sorted order
-	for _, name := range names {
-		text, _ := fs.ReadFile(files, name) // embedded files cannot fail to read
-		migrations = append(migrations, migration{path.Base(name), string(text), fmt.Sprintf("%x", sha256.Sum256(text))})
-	}
-	return migrations
+// migrationError is the failure of one migration.
+type migrationError struct {
+	name string
+	err  error
 }
 
-// migrationLockKey is the key of the advisory lock that serializes migrations and partition
-// creation.
-const migrationLockKey = 0x666f7265626179 // "forebay" in ASCII
+func (e *migrationError) Error() string { return describeError(e) }
+func (e *migrationError) Unwrap() error { return e.err }
 
-// migrate applies all pending migrations in one transaction and returns how many it applied. It
-// blocks while another node is migrating.
-func migrate(ctx context.Context, conn *pgx.Conn, migrations []migration) (appliedCount int, err error) {
-	if err := checkVersionAndEncoding(ctx, conn); err != nil {
-		return 0, err
-	}
-	err = pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
-		_, err := tx.Exec(ctx, fmt.Sprintf(`SET LOCAL lock_timeout = 0; SET LOCAL statement_timeout = '10min';
-			SET LOCAL idle_in_transaction_session_timeout = '30s'; SELECT pg_advisory_xact_lock(%d);
-			CREATE TABLE IF NOT EXISTS schema_version (version integer PRIMARY KEY, name text NOT NULL, checksum text NOT NULL,
-				applied_at timestamptz NOT NULL DEFAULT now())`, migrationLockKey))
-		if err != nil {
+// migrate applies those of the first count migrations that the database lacks. After an error, such
+// as a lock timeout, the caller backs off and calls migrate again. If no migration is missing,
+// migrate takes no locks, so a node can start while another node is migrating.
+func (db *database) migrate(ctx context.Context, conn *pgx.Conn, count int) error {
+	for {
+		applied, err := db.countAppliedMigrations(ctx, conn)
+		if err != nil || applied >= count {
 			return err
 		}
-		// If Query fails, CollectRows returns the error.
-		rows, _ := tx.Query(ctx, "SELECT checksum FROM schema_version ORDER BY version")
-		appliedChecksums, err := pgx.CollectRows(rows, pgx.RowTo[string])
-		if err != nil {
-			return err
-		}
-		if len(appliedChecksums) > len(migrations) {
-			return fmt.Errorf("%w (schema version %d, supported up to %d)",
-				errSchemaNewer, len(appliedChecksums), len(migrations))
-		}
-		for i, m := range migrations {
-			if i < len(appliedChecksums) {
-				if appliedChecksums[i] != m.checksum {
-					return fmt.Errorf("%w (migration %s)", errSchemaChanged, m.name)
-				}
-				continue
-			}
-			if _, err := tx.Exec(ctx, m.sql); err != nil {
-				return fmt.Errorf("apply migration %s: %w", m.name, err)
-			}
-			_, err := tx.Exec(ctx, "INSERT INTO schema_version (version, name, checksum) VALUES ($1, $2, $3)",
-				i+1, m.name, m.checksum)
-			if err != nil {
+		if applied > 0 { // the first migration creates the table cluster_owner
+			var hasOtherOwner bool
+			err := conn.QueryRow(ctx, `/* check_owner */ SELECT EXISTS (
+				SELECT FROM cluster_owner WHERE cluster_id <> $1)`, db.clusterID).Scan(&hasOtherOwner)
+			// Only the owner knows which releases use the database. A command-line tool, which has
+			// no cluster ID, therefore uses the schema as it is.
+			if err != nil || hasOtherOwner {
 				return err
 			}
 		}
-		appliedCount = len(migrations) - len(appliedChecksums)
-		return nil
-	})
-	if err != nil {
-		return 0, fmt.Errorf("migrate: %w", err)
+		m := db.schema[applied]
+		if m.index != nil {
+			err = db.advanceIndexMigration(ctx, conn, m)
+		} else {
+			err = db.inMigrationTx(ctx, conn, m, func() error {
+				return db.commitMigration(ctx, conn, m, m.sql)
+			})
+		}
+		if err != nil {
+			return &migrationError{m.name, err}
+		}
 	}
-	return appliedCount, nil
 }
 
-func checkVersionAndEncoding(ctx context.Context, conn *pgx.Conn) error {
-	var version int
-	var encoding string
-	err := conn.QueryRow(ctx, `/* server_version */ SELECT current_setting('server_version_num')::int / 10000,
-		current_setting('server_encoding')`).Scan(&version, &encoding)
-	switch {
-	case err != nil:
-		return fmt.Errorf("query server version: %w", err)
-	case version < 13:
-		return fmt.Errorf("%w (found version %d)", errServerTooOld, version)
-	case encoding != "UTF8":
-		return fmt.Errorf("%w (found %s)", errDatabaseNotUTF8, encoding)
+// beginMigrationSQL waits for the migration transactions of other nodes, which delays nothing else.
+// Every release must be able to read the table schema_version of every other release.
+const beginMigrationSQL = `SET LOCAL lock_timeout = 0; SELECT pg_advisory_xact_lock(%d);
+	CREATE TABLE IF NOT EXISTS schema_version (
+		version integer PRIMARY KEY, name text NOT NULL, checksum text NOT NULL,
+		format_version integer NOT NULL, applied_at timestamptz NOT NULL DEFAULT now())`
+
+// limitLockWaitsSQL sets a short lock timeout for a migration's statements, because inserts queue
+// behind a statement that waits for a lock.
+//
+// With that timeout alone, a migration would fail for as long as autovacuum works on a large table:
+// autovacuum yields only to a statement that has waited for deadlock_timeout, by default 1 s. The
+// LOCK waits long enough, in a mode that blocks neither reads nor writes. That mode also keeps the
+// set of partitions unchanged.
+const limitLockWaitsSQL = `SET LOCAL lock_timeout = '1500ms';
+	LOCK TABLE claims, messages, deliveries IN SHARE UPDATE EXCLUSIVE MODE;
+	SET LOCAL lock_timeout = '500ms'`
+
+// inMigrationTx calls work in a transaction on conn, unless another node has applied m by then.
+func (db *database) inMigrationTx(
+	ctx context.Context, conn *pgx.Conn, m migration, work func() error,
+) error {
+	lockAndWork := func(ctx context.Context, conn *pgx.Conn) error {
+		if _, err := conn.Exec(ctx, fmt.Sprintf(beginMigrationSQL, migrationLockKey)); err != nil {
+			return err
+		}
+		applied, err := db.countAppliedMigrations(ctx, conn)
+		if err != nil || applied >= m.number {
+			return err
+		}
+		if applied > 0 {
+			if _, err := conn.Exec(ctx, limitLockWaitsSQL); err != nil {
+				return err
+			}
+		}
+		return work()
 	}
-	return nil
+	return runInTransaction(ctx, conn, pgx.ReadCommitted, txTimeout, lockAndWork)
+}
+
+// commitMigration records m as applied, runs sql and commits. The COMMIT is sent together with sql,
+// so the server never blocks inserts while it waits for this process.
+func (db *database) commitMigration(
+	ctx context.Context, conn *pgx.Conn, m migration, sql string,
+) error {
+	_, err := conn.Exec(ctx, `INSERT INTO schema_version (version, name, checksum, format_version)
+		VALUES ($1, $2, $3, $4)`, m.number, m.name, m.checksum, m.requires)
+	if err == nil {
+		_, err = conn.Exec(ctx, sql+"\n; COMMIT")
+	}
+	if err == nil {
+		db.logger.Info("database migrated", "migration", m.name, "format_version", m.requires)
+	}
+	return err
+}
+
+// migrationBackoff is the delay before each attempt to apply migrations in the background. The
+// jitter keeps nodes from starting the same index build at the same moment.
+var migrationBackoff = retry.Backoff{Base: time.Second, Max: time.Minute}
+
+// runBackgroundMigrations applies the migrations that the store can run without, until ctx is done:
+// index builds, and contract migrations once the upgrade has been finalized.
+func (m *healthMonitor) runBackgroundMigrations(ctx context.Context) {
+	if m.schema.countNeededBy(m.cfg.Format.Supported()) == len(m.schema) {
+		return
+	}
+	for n := 1; retry.Sleep(ctx, migrationBackoff.Delay(n, rand.Uint64())) == nil; n++ {
+		var err error
+		count := m.schema.countAllowedAt(m.cfg.Format.Current())
+		if m.Health().Up && int(m.appliedMigrationCount.Load()) < count {
+			err = m.migrateOnNewConn(ctx, count)
+		}
+		switch {
+		case err == nil:
+			n = 0
+		case ctx.Err() == nil && !errors.Is(err, errIndexBuildInProgress):
+			m.logger.Warn("A database migration did not complete and will be retried.",
+				"error", describeError(err), "remediation", remedyFor(err))
+		}
+	}
+}
+
+// migrateOnNewConn calls migrate on a connection outside the main pool, because an index build can
+// occupy its connection for hours.
+func (db *database) migrateOnNewConn(ctx context.Context, count int) error {
+	settings := sink.Settings{MaxPoolSize: 1, ConnectionTimeout: db.Settings().ConnectionTimeout}
+	pool, err := db.newPool(settings, func(p *pgxpool.Config) {
+		addConnectCheck(&p.ConnConfig.Config, db.checkDatabaseNotStale)
+		// With its own name, an index build is not reported as a slow statement (healthCheckSQL).
+		p.ConnConfig.RuntimeParams["application_name"] += " migration"
+	})
+	if err != nil {
+		return err
+	}
+	defer pool.Close()
+	return pool.AcquireFunc(ctx, func(conn *pgxpool.Conn) error {
+		return db.migrate(ctx, conn.Conn(), count)
+	})
 }

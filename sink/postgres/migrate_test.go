@@ -5,81 +5,231 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"testing/fstest"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 
 	"forebay/appliance/testenv/sim"
 	"forebay/sink/sinktest"
+	"forebay/wal/compat"
 )
+
+// The format versions of this release and of two imaginary later releases.
+var (
+	thisVersion      = compat.Supported().Newest
+	nextRelease      = compat.Range{Oldest: thisVersion, Newest: thisVersion + 1}
+	releaseAfterNext = compat.Range{Oldest: thisVersion + 1, Newest: thisVersion + 2}
+)
+
+func migrationText(requires compat.Version, sql string) string {
+	return fmt.Sprintf("-- Requires format version %d.\n%s\n", requires, sql)
+}
+
+// Migrations of nextRelease.
+var (
+	addColumn = migrationText(thisVersion, "ALTER TABLE messages ADD COLUMN added text;")
+	addIndex  = migrationText(thisVersion, `CREATE INDEX CONCURRENTLY added_index
+		ON messages (lower(subject), id) WHERE subject <> 'added_index';`)
+	dropIndex = migrationText(thisVersion+1, "DROP INDEX messages_resend_of;")
+)
+
+// newRelease returns an unstarted store that has the given migrations after the real ones. Its
+// cluster has finalized the upgrade to this release.
+func newRelease(t *testing.T, url string, supported compat.Range, migrations ...string) *fixture {
+	t.Helper()
+	f := newUnstartedFixture(t, nil, url, func(c *Config) {
+		c.Format = compat.NewTracker(supported)
+	})
+	mustSucceed(t, f.cfg.Format.Raise("the cluster", thisVersion))
+	files := fstest.MapFS{}
+	for _, m := range f.schema {
+		files["migrations/"+m.name] = &fstest.MapFile{Data: []byte(m.sql)}
+	}
+	for _, text := range migrations {
+		name := fmt.Sprintf("migrations/%04d_test.sql", len(files)+1)
+		files[name] = &fstest.MapFile{Data: []byte(text)}
+	}
+	var err error
+	f.schema, err = readSchema(files)
+	mustSucceed(t, err)
+	return f
+}
+
+// startThisRelease starts a store and waits until it has applied all real migrations.
+func startThisRelease(t *testing.T, url string) *fixture {
+	t.Helper()
+	f := newRelease(t, url, compat.Supported())
+	sinktest.StartStore(t, f.Store)
+	eventually(t, "migrations", f.pendingMigrationsProbe(0))
+	return f
+}
+
+func mustSucceed(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// pendingMigrationsProbe returns a check of how many of f's migrations the database lacks.
+func (f *fixture) pendingMigrationsProbe(want int) func() error {
+	return func() error {
+		pending, err := f.listPendingMigrations(context.Background())
+		if err == nil && len(pending) != want {
+			err = fmt.Errorf("the pending migrations are %v, want %d", pending, want)
+		}
+		return err
+	}
+}
+
+// insertIntoNewPartition inserts a message that is too old for the existing partitions.
+func (f *fixture) insertIntoNewPartition(t *testing.T) {
+	t.Helper()
+	f.gen.baseTime = f.gen.baseTime.Add(-10 * oneDay)
+	f.insert(t, f.gen.records(1)...)
+}
 
 // testConcurrentMigration checks that each migration is applied exactly once when several nodes
 // start on an empty database.
 func testConcurrentMigration(t *testing.T, pg *sinktest.Postgres) {
 	url := pg.NewDatabase()
-	migrations := readMigrations(fstest.MapFS{
-		"migrations/0001_one.sql": {Data: []byte("CREATE TABLE one (n int); SELECT pg_sleep(0.05)")},
-		"migrations/0002_two.sql": {Data: []byte("CREATE TABLE two (n int); INSERT INTO one VALUES (2)")},
-	})
-	const nodes = 6
-	var mu sync.Mutex
-	total := 0
+	migrations := []string{
+		migrationText(thisVersion, "CREATE TABLE one (n int); SELECT pg_sleep(0.05)"),
+		migrationText(thisVersion, "INSERT INTO one VALUES (2) -- ends with a comment"),
+	}
 	var wg sync.WaitGroup
-	for range nodes {
-		conn := connect(t, url)
+	for range 6 {
+		f, conn := newRelease(t, url, nextRelease, migrations...), connect(t, url)
 		wg.Go(func() {
-			appliedCount, err := migrate(context.Background(), conn, migrations)
-			if err != nil {
+			if err := f.migrate(t.Context(), conn, len(f.schema)); err != nil {
 				t.Errorf("migrate: %v", err)
 			}
-			mu.Lock()
-			defer mu.Unlock()
-			total += appliedCount
 		})
 	}
 	wg.Wait()
-	if total != len(migrations) {
-		t.Errorf("the nodes applied %d migrations in total, want %d", total, len(migrations))
+
+	// A migration that fails is rolled back completely, but the migration before it stays.
+	broken := migrationText(thisVersion, "INSERT INTO one VALUES (3); SELECT 1/0")
+	f := newRelease(t, url, nextRelease, append(migrations, addColumn, broken)...)
+	err := f.migrate(t.Context(), connect(t, url), len(f.schema))
+	if err == nil || !strings.Contains(describeError(err), "_test.sql: division by zero") {
+		t.Errorf("got %v, want an error that names the migration", err)
+	}
+	mustSucceed(t, f.pendingMigrationsProbe(1)())
+	if n := f.queryInt(t, "SELECT count(*) FROM one"); n != 1 {
+		t.Errorf("the migrations inserted %d rows, want 1", n)
+	}
+}
+
+// testUpgradeExpandsAndContracts follows a database through an upgrade. The previous release works
+// until the upgrade is finalized, and then rejects the database.
+func testUpgradeExpandsAndContracts(t *testing.T, pg *sinktest.Postgres) {
+	url := pg.NewDatabase()
+	checkSchema := func() ([]string, error) {
+		return CheckSchema(t.Context(), Config{URL: url, Network: sinktest.Network(t)})
+	}
+	runErrs := make(chan error, 2)
+	startPreviousRelease := func() *fixture {
+		f := newRelease(t, url, compat.Supported())
+		go func() { runErrs <- errors.Join(f.Run(t.Context()), f.Close()) }()
+		eventually(t, "health", f.healthProbe(true))
+		return f
+	}
+	next := newRelease(t, url, nextRelease, addColumn, addIndex, dropIndex)
+	if pending, err := checkSchema(); !slices.Contains(pending, "0001_messages.sql") {
+		t.Errorf("an empty database lacks %v, error %v", pending, err)
+	}
+	if n := next.queryInt(t, "SELECT count(*) FROM pg_stat_user_tables"); n != 0 {
+		t.Errorf("CheckSchema created %d tables", n)
+	}
+	previous := startPreviousRelease()
+	previous.insert(t, previous.gen.records(1)...)
+
+	sinktest.StartStore(t, next.Store)
+	next.exec(t, "SELECT added FROM messages")
+	eventually(t, "index", next.pendingMigrationsProbe(1))
+	time.Sleep(10 * time.Second)
+	mustSucceed(t, next.pendingMigrationsProbe(1)())
+	previous.insertIntoNewPartition(t)
+	previous.wantAllStoredOnce(t)
+	startPreviousRelease()
+	if pending, err := checkSchema(); len(pending) > 0 || err != nil {
+		t.Errorf("the expanded schema lacks %v, error %v", pending, err)
 	}
 
-	// A migration that fails is rolled back completely.
-	conn := connect(t, url)
-	brokenMigrations := append(migrations, migration{name: "three", sql: "CREATE TABLE three (n int); SELECT 1/0", checksum: "c"})
-	if appliedCount, err := migrate(context.Background(), conn, brokenMigrations); err == nil || appliedCount != 0 {
-		t.Errorf("a broken migration: %d applied, error %v", appliedCount, err)
+	mustSucceed(t, next.cfg.Format.Raise("the cluster", nextRelease.Newest))
+	eventually(t, "contract migration", next.pendingMigrationsProbe(0))
+	time.Sleep(2 * healthCheckInterval)
+	if len(runErrs) != 2 {
+		t.Fatal("the previous release keeps running on the contracted schema")
 	}
-	var n int
-	if err := conn.QueryRow(context.Background(), "SELECT count(*) FROM pg_class WHERE relname = 'three'").Scan(&n); err != nil || n != 0 {
-		t.Errorf("a broken migration left %d tables, error %v", n, err)
+	_, checkErr := checkSchema()
+	for _, err := range []error{<-runErrs, <-runErrs, checkErr} {
+		if !errors.Is(err, compat.ErrIncompatible) {
+			t.Errorf("got %v, want ErrIncompatible", err)
+		}
 	}
+	if strings.Contains(previous.log.String(), "database is down") {
+		t.Error("the incompatible database was reported as down")
+	}
+	// A node of the new release can start before it has learned that the upgrade is finalized.
+	sinktest.StartStore(t, newRelease(t, url, nextRelease, addColumn, addIndex, dropIndex).Store)
+}
+
+func testNextReleaseAppliesContractMigration(t *testing.T, pg *sinktest.Postgres) {
+	f := newRelease(t, pg.NewDatabase(), releaseAfterNext, addColumn, addIndex, dropIndex)
+	sinktest.StartStore(t, f.Store)
+	mustSucceed(t, f.pendingMigrationsProbe(0)())
+}
+
+func testOnlyOwnerMigrates(t *testing.T, pg *sinktest.Postgres) {
+	owner := startThisRelease(t, pg.NewDatabase())
+	owner.exec(t, "INSERT INTO cluster_owner (cluster_id, host) VALUES ('a', 'host')")
+	other := newRelease(t, owner.url, nextRelease, addColumn)
+	other.cfg.WaitForClusterID = func(context.Context) string { return "b" }
+	runInBackground(t, other.Store)
+	commandLineTool := newRelease(t, owner.url, nextRelease, addColumn)
+	sinktest.StartStore(t, commandLineTool.Store)
+	time.Sleep(5 * time.Second)
+	if h := other.Health(); !strings.Contains(h.Detail, errOwnedByOtherCluster.Error()) {
+		t.Errorf("health %+v", h)
+	}
+	mustSucceed(t, other.pendingMigrationsProbe(1)())
+	mustSucceed(t, other.Adopt(t.Context()))
+	mustSucceed(t, other.pendingMigrationsProbe(0)())
+}
+
+// testRestoredDatabaseIsMigrated undoes a migration under a running store, as a restore or a
+// failover to a lagging standby does.
+func testRestoredDatabaseIsMigrated(t *testing.T, pg *sinktest.Postgres) {
+	f := newRelease(t, pg.NewDatabase(), nextRelease, addColumn)
+	sinktest.StartStore(t, f.Store)
+	f.exec(t, `ALTER TABLE messages DROP COLUMN added;
+		DELETE FROM schema_version WHERE name LIKE '%_test.sql'`)
+	eventually(t, "migration", f.pendingMigrationsProbe(0))
 }
 
 // testRunFailsOnIncompatibleDatabase covers databases that Forebay cannot use. Retrying would not
 // help with such a database, so Run must return an error that tells the operator what to do.
 func testRunFailsOnIncompatibleDatabase(t *testing.T, pg *sinktest.Postgres) {
 	pg.ExecSQL("CREATE DATABASE latin OWNER forebay ENCODING 'LATIN1' LC_COLLATE 'C' LC_CTYPE 'C' TEMPLATE template0")
-	newMigratedDatabase := func() (string, *pgx.Conn) {
-		url := pg.NewDatabase()
-		conn := connect(t, url)
-		migrations := readMigrations(migrationFiles)
-		if _, err := migrate(context.Background(), conn, migrations); err != nil {
-			t.Fatalf("migrate: %v", err)
-		}
-		return url, conn
+	newAlteredDatabase := func(sql string) string {
+		f := newRelease(t, pg.NewDatabase(), compat.Supported())
+		mustSucceed(t, f.migrate(t.Context(), connect(t, f.url), 1))
+		f.exec(t, sql)
+		return f.url
 	}
-	newerSchemaURL, conn := newMigratedDatabase()
-	if _, err := conn.Exec(context.Background(), "INSERT INTO schema_version (version, name, checksum) VALUES (99, 'future', 'x')"); err != nil {
-		t.Fatalf("make schema newer: %v", err)
-	}
-	alteredDatabase, conn := newMigratedDatabase()
-	if _, err := conn.Exec(context.Background(), "UPDATE schema_version SET checksum = 'x'"); err != nil {
-		t.Fatalf("change schema: %v", err)
-	}
+	newer := newAlteredDatabase("INSERT INTO schema_version VALUES (2, 'future', 'x', 99)")
 	for url, want := range map[string]error{
-		newerSchemaURL: errSchemaNewer, alteredDatabase: errSchemaChanged, strings.Replace(pg.URL(), "/forebay?", "/latin?", 1): errDatabaseNotUTF8,
+		newer: compat.ErrIncompatible,
+		newAlteredDatabase("UPDATE schema_version SET checksum = 'x'"):       errSchemaChanged,
+		newAlteredDatabase("ALTER TABLE schema_version DROP format_version"): errSchemaChanged,
+		strings.Replace(pg.URL(), "/forebay?", "/latin?", 1):                 errDatabaseNotUTF8,
 	} {
 		s := newStore(t, url, &logBuffer{}, nil)
 		ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)

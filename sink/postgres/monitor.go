@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -52,6 +53,7 @@ type healthMonitor struct {
 	// from Forebay's database role.
 	transactionIDHistory   transactionIDHistory
 	lastTransactionCheckAt time.Time
+	appliedMigrationCount  atomic.Int64 // as of the last health check
 }
 
 // run connects to the database and sets it up. It then monitors and maintains the database until
@@ -83,18 +85,30 @@ func (m *healthMonitor) run(ctx context.Context) error {
 	if err == nil {
 		err = m.openPool()
 	}
+	if err == nil {
+		err = m.monitorAndMaintain(ctx)
+	}
 	if err != nil {
+		m.ready.Store(false)
 		m.setHealth(false, err.Error())
 		return fmt.Errorf("run PostgreSQL store: %w", err)
 	}
+	return nil
+}
+
+// monitorAndMaintain marks the database as up, and runs the background tasks until ctx is done or
+// the database has become incompatible.
+func (m *healthMonitor) monitorAndMaintain(ctx context.Context) error {
 	m.ready.Store(true)
 	m.setHealth(true, "")
 	m.logger.Info("database is up")
 	var wg sync.WaitGroup
+	defer wg.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
 	wg.Go(func() { m.runMaintenance(ctx) })
-	m.runHealthChecks(ctx)
-	wg.Wait()
-	return nil
+	wg.Go(func() { m.runBackgroundMigrations(ctx) })
+	return m.runHealthChecks(ctx)
 }
 
 // setUpWithRetry connects to the database and runs setUpDatabase. It retries until the setup
@@ -102,8 +116,7 @@ func (m *healthMonitor) run(ctx context.Context) error {
 func (m *healthMonitor) setUpWithRetry(ctx context.Context) error {
 	for n := 1; ; n++ {
 		err := m.monitorPool.AcquireFunc(ctx, func(conn *pgxpool.Conn) error { return m.setUpDatabase(ctx, conn.Conn()) })
-		var incompatible incompatibleDatabaseError
-		if err == nil || errors.As(err, &incompatible) || ctx.Err() != nil {
+		if err == nil || isIncompatible(err) || ctx.Err() != nil {
 			return err
 		}
 		m.logErrorThrottled(err)
@@ -117,13 +130,14 @@ func (m *healthMonitor) setUpWithRetry(ctx context.Context) error {
 	}
 }
 
-// setUpDatabase migrates the schema, records this cluster as the database's owner, creates the
+// setUpDatabase records this cluster as the database's owner, migrates the schema, creates the
 // table partitions for the next few days, and gives this process a delivery queue.
 func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error {
-	migrations := readMigrations(migrationFiles)
-	appliedCount, err := migrate(ctx, conn, migrations)
-	if appliedCount > 0 {
-		m.logger.Info("database migrated", "migrations", appliedCount, "schema", len(migrations))
+	err := checkVersionAndEncoding(ctx, conn)
+	// Reject an incompatible schema before anything is written. An empty database needs the first
+	// migration before it can have an owner.
+	if err == nil {
+		err = m.migrate(ctx, conn, 1)
 	}
 	if err == nil {
 		err = m.queueOwner.claimDatabaseOwnership(ctx, conn)
@@ -134,6 +148,10 @@ func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error
 	}
 	if err == nil {
 		err = m.epochTracker.writeEpoch(ctx, conn.PgConn())
+	}
+	// A migration may have to wait, so it comes after the epoch, for which other nodes are waiting.
+	if err == nil {
+		err = m.migrate(ctx, conn, m.schema.countNeededBy(m.cfg.Format.Supported()))
 	}
 	if err == nil {
 		err = runInTransaction(ctx, conn, pgx.ReadCommitted, txTimeout, m.createUpcomingPartitions)
@@ -177,20 +195,24 @@ const healthCheckSQL = `SELECT current_setting('transaction_read_only') = 'on', 
 		FROM pg_stat_activity WHERE state = 'active' AND application_name = current_setting('application_name')
 			AND datname = current_database() AND query_start < now() - interval '1 s' ORDER BY query_start LIMIT 1), '')`
 
-func (m *healthMonitor) runHealthChecks(ctx context.Context) {
+// runHealthChecks returns nil when ctx is done, or an error if the database is incompatible.
+func (m *healthMonitor) runHealthChecks(ctx context.Context) error {
 	tick := time.NewTicker(healthCheckInterval)
 	defer tick.Stop()
 	for {
 		select {
 		case <-ctx.Done():
-			return
+			return nil
 		case <-tick.C:
 		case <-m.healthCheckTrigger:
 		}
 		start := time.Now()
 		err := m.checkOnce(ctx)
 		if ctx.Err() != nil {
-			return
+			return nil
+		}
+		if isIncompatible(err) {
+			return err
 		}
 		noResponse := err != nil && sqlState(err) == "" && !isFencingError(err) || isTooManyConnections(err)
 		if noResponse && m.lastSuccessUnixNano.Load() >= start.UnixNano() {
@@ -238,8 +260,8 @@ var (
 )
 
 // checkOnce checks that the database accepts messages. If a heartbeat is due for this process's
-// delivery queues, checkOnce sends it. If the database was dropped and recreated, checkOnce sets up
-// the new database.
+// delivery queues, checkOnce sends it. If the database was recreated, or restored from before a
+// migration, checkOnce sets up the database again.
 func (m *healthMonitor) checkOnce(ctx context.Context) error {
 	acquireCtx, cancel := context.WithTimeout(ctx, healthCheckAcquireTimeout)
 	defer cancel()
@@ -251,6 +273,9 @@ func (m *healthMonitor) checkOnce(ctx context.Context) error {
 	conn := pooledConn.Conn()
 	err = m.queryHealth(ctx, conn)
 	needsSetup := sqlState(err) == "42P01" || errors.Is(err, errClaimedByOtherCluster)
+	if err == nil {
+		needsSetup, err = m.recheckSchema(ctx, conn)
+	}
 	if err == nil || needsSetup {
 		if err = m.checkFencing(ctx, conn); err == nil && needsSetup {
 			err = m.setUpDatabase(ctx, conn)
@@ -274,6 +299,19 @@ func (m *healthMonitor) checkOnce(ctx context.Context) error {
 		conn.Close(acquireCtx)
 	}
 	return err
+}
+
+// recheckSchema reports whether the database lacks a migration that the store needs. It returns an
+// error if a newer release has made the schema incompatible.
+func (m *healthMonitor) recheckSchema(ctx context.Context, conn *pgx.Conn) (bool, error) {
+	ctx, cancel := context.WithTimeout(ctx, healthCheckTimeout)
+	defer cancel()
+	applied, err := m.countAppliedMigrations(ctx, conn)
+	if err != nil {
+		return false, err
+	}
+	m.appliedMigrationCount.Store(int64(applied))
+	return applied < m.schema.countNeededBy(m.cfg.Format.Supported()), nil
 }
 
 func (m *healthMonitor) checkFencing(ctx context.Context, conn *pgx.Conn) error {

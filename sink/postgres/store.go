@@ -9,6 +9,7 @@ import (
 
 	"forebay/sink"
 	"forebay/sink/retry"
+	"forebay/wal/compat"
 )
 
 // Store implements sink.Store and sink.Queue on PostgreSQL. It has two parts. The ownershipManager
@@ -30,10 +31,15 @@ var (
 func New(cfg Config) (*Store, error) {
 	cfg.DataDirID = cmp.Or(cfg.DataDirID, fmt.Sprintf("node-%d", cfg.Node))
 	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
+	cfg.Format = cmp.Or(cfg.Format, compat.NewTracker(compat.Supported()))
 	if err := CheckURL(cfg.URL); err != nil && cfg.WaitForURL == nil {
 		return nil, fmt.Errorf("configure PostgreSQL: %w", err)
 	}
 	db := &database{cfg: cfg, logger: cfg.Logger, healthCheckTrigger: make(chan struct{}, 1)}
+	var err error
+	if db.schema, err = readSchema(migrationFiles); err != nil {
+		return nil, err
+	}
 	db.metrics = sink.NewQueryMetrics(cfg.Registerer, cfg.Logger, db.PoolStats)
 	db.settings.Store(&cfg.Settings)
 	db.health.Store(&sink.Health{FirstConnectPending: true, DownSince: time.Now(), Kind: "postgres", Detail: notConnectedDetail})

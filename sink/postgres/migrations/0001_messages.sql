@@ -1,3 +1,5 @@
+-- Requires format version 1.
+
 -- Forebay's schema. Other applications may read these tables, but only Forebay writes to them.
 -- The tables are designed for several hundred million messages.
 

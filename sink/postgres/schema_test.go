@@ -1,0 +1,62 @@
+package postgres
+
+import (
+	"strings"
+	"testing"
+	"testing/fstest"
+
+	"forebay/wal/compat"
+)
+
+// releasedMigrations has the SHA-256 checksum of every migration that is part of a release. Entries
+// are only ever added.
+var releasedMigrations = map[string]string{
+	"0001_messages.sql": "c5dbef3677d761815b9c40ab514904e5cfb787abb44e941982cb71420b36a026",
+}
+
+func TestReleasedMigrationsAreUnchanged(t *testing.T) {
+	s, err := readSchema(migrationFiles)
+	mustSucceed(t, err)
+	checksums := map[string]string{}
+	for _, m := range s {
+		checksums[m.name] = m.checksum
+	}
+	for name, want := range releasedMigrations {
+		if checksums[name] != want {
+			t.Errorf("%s has changed or is missing, so this build would reject every existing "+
+				"database: restore the file and add a migration (see migrations/README.md)", name)
+		}
+	}
+}
+
+func TestNewMigrationsAllowRollingUpgrade(t *testing.T) {
+	s, err := readSchema(migrationFiles)
+	mustSucceed(t, err)
+	for _, m := range s[len(releasedMigrations):] {
+		if !compat.Supported().Contains(m.requires) {
+			t.Errorf("%s requires version %d, want %s", m.name, m.requires, compat.Supported())
+		}
+		if m.index != nil && m.number <= s.countNeededBy(compat.Supported()) {
+			t.Errorf("%s would delay startup: move it after the expand migrations", m.name)
+		}
+	}
+}
+
+func TestMalformedMigrationsAreRejected(t *testing.T) {
+	const index = "CREATE INDEX CONCURRENTLY i ON t (c);"
+	for _, c := range []struct{ name, text, want string }{
+		{"0002_a.sql", "SELECT;", "first line"},
+		{"0003_a.sql", migrationText(2, "SELECT;"), "must start with 0002_"},
+		{"0002_a.sql", migrationText(1, "SELECT;"), "lower than"},
+		{"0002_a.sql", migrationText(2, index+index), "single statement"},
+		{"0002_a.sql", migrationText(2, "DROP INDEX CONCURRENTLY i;"), "single statement"},
+	} {
+		_, err := readSchema(fstest.MapFS{
+			"migrations/0001_a.sql": {Data: []byte(migrationText(2, index))},
+			"migrations/" + c.name:  {Data: []byte(c.text)},
+		})
+		if err == nil || !strings.Contains(err.Error(), c.want) {
+			t.Errorf("%s with %q: got %v, want %q", c.name, c.text, err, c.want)
+		}
+	}
+}
