@@ -41,7 +41,7 @@ func HistoryFile(dataDir string) string { return filepath.Join(dataDir, "config-
 // ReadHistory returns the configuration history in dataDir, newest version first. Only root and the
 // user that Forebay runs as have permission to read the history file.
 func ReadHistory(dataDir string) (history []Version, err error) {
-	if err := disk.ReadChecksummedJSON(HistoryFile(dataDir), &history); err != nil {
+	if err := disk.ReadExtensibleJSON(HistoryFile(dataDir), &history); err != nil {
 		return nil, fmt.Errorf("read configuration history: %w", err)
 	}
 	return history, nil
@@ -52,7 +52,7 @@ func ReadHistory(dataDir string) (history []Version, err error) {
 // unreadable file is safe even then, because whatever prevents the rename also prevents a new
 // history from replacing the file.
 func loadOrResetHistory(file string, logger *slog.Logger) (history []Version) {
-	err := disk.ReadChecksummedJSON(file, &history)
+	err := disk.ReadExtensibleJSON(file, &history)
 	if err == nil || errors.Is(err, fs.ErrNotExist) {
 		return history
 	}

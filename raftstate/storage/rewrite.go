@@ -28,7 +28,7 @@ func (w *WatchdogLogStore) RewriteLog() error {
 	closedLog := s.Log
 	// The directory is synced even after an error, because the error may have followed the rename.
 	// Entries that are appended to the copy would be lost if a crash undid the rename.
-	err := syncDir(s.Dir)
+	err := disk.SyncDir(s.Dir)
 	if err == nil {
 		err = s.openLog(false, nil)
 	}
@@ -72,14 +72,6 @@ func replaceWithCompactedCopy(path string) error {
 		return err
 	}
 	return os.Rename(copyPath, path)
-}
-
-func syncDir(path string) error {
-	dir, err := os.Open(path)
-	if err != nil {
-		return err
-	}
-	return errors.Join(dir.Sync(), dir.Close())
 }
 
 // currentLog implements raft.LogStore and raft.StableStore. It passes each call on to Storage.Log,

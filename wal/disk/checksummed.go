@@ -19,6 +19,15 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 // ReadChecksummedJSON decodes a file written by WriteChecksummedJSON into v. The error wraps
 // ErrCorrupt if the checksum does not match, and fs.ErrNotExist if the file does not exist.
 func ReadChecksummedJSON(path string, v any) error {
+	return readChecksummedJSON(path, v, json.RejectUnknownMembers(true))
+}
+
+// ReadExtensibleJSON is like ReadChecksummedJSON, but ignores unknown fields. It is for the files
+// that stay in the data directory when an older release restores a backup. A later release may add
+// optional fields to such a file, but must not change the existing ones.
+func ReadExtensibleJSON(path string, v any) error { return readChecksummedJSON(path, v) }
+
+func readChecksummedJSON(path string, v any, options ...json.Options) error {
 	data, err := os.ReadFile(path)
 	if err != nil {
 		return fmt.Errorf("read %s: %w", path, err)
@@ -27,7 +36,7 @@ func ReadChecksummedJSON(path string, v any) error {
 	if string(data[checksumOffset:]) != checksumSuffix(data[:checksumOffset]) {
 		return fmt.Errorf("%s: %w: checksum mismatch", path, ErrCorrupt)
 	}
-	err = json.Unmarshal(data[:checksumOffset], v, json.RejectUnknownMembers(true))
+	err = json.Unmarshal(data[:checksumOffset], v, options...)
 	if err != nil {
 		// The JSON cannot be decoded although the checksum matches. The file is therefore not
 		// corrupt, and was probably written by a newer version of Forebay.

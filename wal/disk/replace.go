@@ -60,3 +60,12 @@ func ReplaceFile(path string, perm Permissions, write func(io.Writer) error) err
 	}
 	return dir.Sync()
 }
+
+// SyncDir makes the changes to a directory's entries durable, such as a rename.
+func SyncDir(path string) error {
+	dir, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	return errors.Join(dir.Sync(), dir.Close())
+}
