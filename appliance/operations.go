@@ -43,7 +43,7 @@ func (a *Appliance) operations() []admin.Operation {
 		a.limiter.Operations(a.api.RateLimitStats),
 		a.accountsView().Operations(),
 		a.reloader.Operations(),
-		recovery.Operations(a.dataDir, a.verifier),
+		recovery.Operations(a.dataDir, a.verifier, a.options.Version),
 		admin.BuiltinOperations(a.auditLog),
 		a.nodeOperations(),
 	)

@@ -10,56 +10,97 @@ import (
 	"path/filepath"
 	"time"
 
+	"github.com/go-json-experiment/json"
+
 	"forebay/sink"
 	"forebay/sink/embedded"
-	"forebay/wal"
+	"forebay/wal/compat"
 	"forebay/wal/disk"
 )
 
-// backupCommentFormat is the format of a backup's zip comment. The backup contains every message
-// with a sequence number up to the one in the comment, unless PostgreSQL has that message.
-const backupCommentFormat = "Forebay backup, last sequence number %d"
+const (
+	manifestMember = "manifest.json" // the member of a backup that holds its backupManifest
+
+	// backupListFile is the file in the data directory that holds the manifests of the most recent
+	// backups, oldest first.
+	backupListFile   = "BACKUPS"
+	maxListedBackups = 1000
+)
+
+// backupManifest describes a backup. Every release must be able to read the manifest of every other
+// release, so unknown fields are ignored, and later releases may only add fields.
+type backupManifest struct {
+	// FormatVersion is at least the version of any data in the backup.
+	FormatVersion compat.Version `json:"format_version"`
+	Release       string         `json:"release"` // of the binary that wrote the backup
+	Node          uint16         `json:"node"`
+	CreatedAt     time.Time      `json:"created_at"` // when the backup was complete
+	// The backup contains every message with a sequence number up to LastSeq, unless PostgreSQL has
+	// that message.
+	LastSeq uint64 `json:"last_seq"`
+}
 
 // Backup writes a backup of the running node to w. A backup is a zip file with one member for each
 // component of the data directory. The members are "raft", "wal" and "store", in that order. The
 // member "store" exists only with the embedded store, because PostgreSQL has its own backup tools.
+// The last member is the manifest.
 //
 // Messages keep moving from the WAL to the store during the backup. The WAL is backed up first, so
 // such a message is in at least one of the members "wal" and "store". The message may be in both,
 // which is harmless.
-func (d *DataDir) Backup(ctx context.Context, w io.Writer, store sink.Store) error {
-	z := zip.NewWriter(w)
-	if err := z.SetComment(fmt.Sprintf(backupCommentFormat, d.wal.Stats().LastSeq)); err != nil {
-		return err
-	}
-	writers := map[string]func(io.Writer) error{
+func (d *DataDir) Backup(ctx context.Context, w io.Writer, store sink.Store, release string) error {
+	manifest := backupManifest{Release: release, Node: d.cfg.NodeID, LastSeq: d.wal.Stats().LastSeq}
+	return d.writeBackup(w, manifest, map[string]func(io.Writer) error{
 		componentRaft:  d.raftNode.WriteBackup,
 		componentWAL:   func(w io.Writer) error { return d.wal.Backup(ctx, w) },
 		componentStore: func(w io.Writer) error { return store.(*embedded.Store).Backup(ctx, w) },
+	})
+}
+
+// writeBackup writes the zip file. writers holds the function that backs up each component.
+func (d *DataDir) writeBackup(
+	w io.Writer, manifest backupManifest, writers map[string]func(io.Writer) error,
+) error {
+	// The format version is read after the components have been written, because an upgrade may be
+	// finalized during the backup.
+	writers[manifestMember] = func(w io.Writer) error {
+		manifest.FormatVersion, manifest.CreatedAt = d.Format.Current(), time.Now().UTC()
+		return json.MarshalWrite(w, manifest)
 	}
-	for _, component := range dataDirComponentsInUse(d.cfg) {
+	z := zip.NewWriter(w)
+	for _, name := range append(dataDirComponentsInUse(d.cfg), manifestMember) {
 		// Do not compress the zip entries: that would take longer, and an operator is waiting for
 		// the backup.
-		member, err := z.CreateHeader(&zip.FileHeader{Name: component, Method: zip.Store})
+		member, err := z.CreateHeader(&zip.FileHeader{Name: name, Method: zip.Store})
 		if err == nil {
-			err = writers[component](member)
+			err = writers[name](member)
 		}
 		if err != nil {
-			return fmt.Errorf("back up %s: %w", component, err)
+			return fmt.Errorf("back up %s: %w", name, err)
 		}
 	}
 	err := z.Close()
-	if err == nil { // Record the time of the backup. The backup is valid even if this write fails.
-		backupTimes := append(d.BackupTimes(), time.Now().UTC())
-		_ = disk.WriteChecksummedJSON(filepath.Join(d.cfg.DataDir, "BACKUPS"), backupTimes[max(0, len(backupTimes)-1000):])
+	if err == nil { // Record the backup. The backup is valid even if this write fails.
+		backups := append(d.listBackups(), manifest)
+		backups = backups[max(0, len(backups)-maxListedBackups):]
+		_ = disk.WriteChecksummedJSON(filepath.Join(d.cfg.DataDir, backupListFile), backups)
 	}
 	return err
+}
+
+func (d *DataDir) listBackups() (backups []backupManifest) {
+	if disk.ReadExtensibleJSON(filepath.Join(d.cfg.DataDir, backupListFile), &backups) != nil {
+		return nil
+	}
+	return backups
 }
 
 // BackupTimes returns the times of the last 1000 backups, oldest first. It returns nil if the list
 // cannot be read.
 func (d *DataDir) BackupTimes() (times []time.Time) {
-	_ = disk.ReadChecksummedJSON(filepath.Join(d.cfg.DataDir, "BACKUPS"), &times)
+	for _, backup := range d.listBackups() {
+		times = append(times, backup.CreatedAt)
+	}
 	return times
 }
 
@@ -68,11 +109,11 @@ type backupFile struct {
 	*zip.ReadCloser
 	filesByName     map[string]*zip.File
 	previousRaftDir string // directory to which the restore moved the old Raft state
-	lastSeq         uint64 // see backupCommentFormat; 0 if the comment is missing
+	manifest        backupManifest
 }
 
 // openBackup opens a backup file and verifies all of its checksums. It also checks that the given
-// node made the backup.
+// node made the backup, and that this release supports its format version.
 func openBackup(file string, node uint16) (*backupFile, error) {
 	z, err := zip.OpenReader(file)
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) {
@@ -82,27 +123,12 @@ func openBackup(file string, node uint16) (*backupFile, error) {
 		return nil, fmt.Errorf("%s is not a backup or is truncated: %w", file, err)
 	}
 	b := &backupFile{ReadCloser: z, filesByName: map[string]*zip.File{}}
-	_, _ = fmt.Sscanf(z.Comment, backupCommentFormat, &b.lastSeq)
 	for _, f := range z.File {
 		b.filesByName[f.Name] = f
-		err = errors.Join(err, b.readComponentData(f.Name, func(r io.Reader) error {
-			_, err := io.Copy(io.Discard, r)
-			return err
-		}))
 	}
-	if err == nil && (b.filesByName[componentRaft] == nil || b.filesByName[componentWAL] == nil) {
-		err = fmt.Errorf("%s is not a Forebay backup", file)
-	}
-	if err == nil {
-		err = b.readComponentData(componentWAL, func(walBackup io.Reader) error {
-			backupNodeID, err := wal.ReadBackupNode(walBackup)
-			if err == nil && backupNodeID != node {
-				err = fmt.Errorf("the backup is from node %d, but the configuration says node "+
-					"%d; to restore it on this machine, set node: %[1]d and make sure that no "+
-					"other node uses that ID", backupNodeID, node)
-			}
-			return err
-		})
+	// The manifest comes first, because a backup of another format version may have other members.
+	if err = b.loadManifest(file, node); err == nil {
+		err = b.verifyMembers(file)
 	}
 	if err != nil {
 		return nil, errors.Join(err, z.Close())
@@ -110,13 +136,49 @@ func openBackup(file string, node uint16) (*backupFile, error) {
 	return b, nil
 }
 
-func (b *backupFile) readComponentData(component string, consume func(io.Reader) error) error {
-	r, err := b.filesByName[component].Open()
+func (b *backupFile) loadManifest(file string, node uint16) error {
+	if b.filesByName[manifestMember] == nil {
+		return fmt.Errorf("%s has no manifest: it is not a Forebay backup, or it was made by a "+
+			"development build from before version 0.1.0, whose data no release can read", file)
+	}
+	m := &b.manifest
+	err := b.readMember(manifestMember, func(r io.Reader) error { return json.UnmarshalRead(r, m) })
+	if err != nil {
+		return err
+	}
+	if !compat.Supported().Contains(m.FormatVersion) {
+		return fmt.Errorf("%w: the backup %s has version %d, but this release supports %s: "+
+			"restore it with Forebay %s, which made it. Nothing was changed",
+			compat.ErrIncompatible, file, m.FormatVersion, compat.Supported(), m.Release)
+	}
+	if m.Node != node {
+		return fmt.Errorf("the backup is from node %d, but the configuration says node "+
+			"%d; to restore it on this machine, set node: %[1]d and make sure that no "+
+			"other node uses that ID", m.Node, node)
+	}
+	return nil
+}
+
+func (b *backupFile) verifyMembers(file string) (err error) {
+	if b.filesByName[componentRaft] == nil || b.filesByName[componentWAL] == nil {
+		return fmt.Errorf("%s is not a Forebay backup", file)
+	}
+	for _, f := range b.File {
+		err = errors.Join(err, b.readMember(f.Name, func(r io.Reader) error {
+			_, err := io.Copy(io.Discard, r)
+			return err
+		}))
+	}
+	return err
+}
+
+func (b *backupFile) readMember(name string, consume func(io.Reader) error) error {
+	r, err := b.filesByName[name].Open()
 	if err == nil {
 		err = errors.Join(consume(r), r.Close())
 	}
 	if err != nil {
-		return fmt.Errorf("read %s from backup: %w", component, err)
+		return fmt.Errorf("read %s from backup: %w", name, err)
 	}
 	return nil
 }

@@ -17,7 +17,7 @@ import (
 func RecoverCluster(
 	ctx context.Context, c config.Config, confirm ConfirmFunc,
 ) (lostNodes []uint16, err error) {
-	i, err := openInventory(c)
+	i, err := openInventory(c, CheckFormat)
 	if err != nil {
 		return nil, err
 	}

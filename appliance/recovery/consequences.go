@@ -9,6 +9,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/sink/embedded"
 	"forebay/wal"
+	"forebay/wal/compat"
 )
 
 // ConfirmFunc asks an operator to accept the consequences of a command that works on a stopped
@@ -55,6 +56,26 @@ func describeRestore(
 		sentences = append(sentences, describeStoreRestore(cfg, opts, backupLastSeq))
 	}
 	return strings.TrimSpace(strings.Join(sentences, " "))
+}
+
+// describeIncompatibleRestore says what is lost if a backup replaces data that this release cannot
+// read.
+func describeIncompatibleRestore(cfg config.Config, version compat.Version) string {
+	messages := "Messages that were accepted after the backup and are not in the database yet " +
+		"are lost. To keep them"
+	if cfg.UsesEmbeddedStore() {
+		messages = "All messages that were accepted after the backup are lost. To deliver them"
+	}
+	text := fmt.Sprintf("The current data has format version %d, which this release cannot read, "+
+		"so its messages cannot be counted. %s, first run the release that wrote the data, "+
+		"without client traffic, until `forebay status` shows that none are waiting. Changes to "+
+		"accounts, keys and endpoints since the backup, including revocations, are not carried "+
+		"over.", version, messages)
+	if hasPeers(cfg) {
+		text += fmt.Sprintf(" This node cannot join a cluster that runs at format version %d: "+
+			"stop all nodes, and restore a backup on each before you start any.", version)
+	}
+	return text
 }
 
 func describeWALReplacement(dir string) string {

@@ -36,12 +36,15 @@ type DataDir struct {
 // the Raft state or the embedded store) is missing. Call Open before opening any component, because
 // opening a missing component would silently create an empty one. If the returned DataDir is not
 // nil, the caller must close it, even after an error.
+//
+// If this release does not support the directory's format version, Open changes nothing, and the
+// error wraps compat.ErrIncompatible.
 func Open(c config.Config, logger *slog.Logger) (*DataDir, error) {
-	i, err := openInventory(c)
+	i, err := openInventory(c, CheckFormat)
 	if err != nil {
 		return nil, err
 	}
-	format, err := compat.OpenTracker(c.DataDir, compat.Supported())
+	format, err := i.openFormatTracker()
 	if err != nil {
 		return nil, errors.Join(err, i.Close())
 	}
@@ -70,16 +73,17 @@ func (d *DataDir) CheckNotStale(log *wal.Log, cluster *raftstate.Node) (err erro
 	//
 	// This also happens on the node's first start, and AdvanceSequenceTo writes to the WAL even
 	// then. A WAL that has ever been opened is therefore never empty.
-	if walWatermark := d.watermarkByComponent[componentWAL]; walWatermark.Any {
-		if err := log.AdvanceSequenceTo(context.Background(), walWatermark.SeqPosition); err != nil {
+	if walWatermark := d.watermarkByComponent[componentWAL]; walWatermark.SkipChecks {
+		last := message.SeqPosition{Seq: walWatermark.Seq, ID: walWatermark.ID}
+		if err := log.AdvanceSequenceTo(context.Background(), last); err != nil {
 			return err
 		}
 	}
-	if walWatermark := d.watermarkByComponent[componentWAL]; !walWatermark.Any &&
+	if walWatermark := d.watermarkByComponent[componentWAL]; !walWatermark.SkipChecks &&
 		log.LastIssuedPosition().Seq < walWatermark.Seq {
 		return unusableComponentError(d.cfg, componentWAL, true, staleDataReason)
 	}
-	if raftWatermark := d.watermarkByComponent[componentRaft]; !raftWatermark.Any &&
+	if raftWatermark := d.watermarkByComponent[componentRaft]; !raftWatermark.SkipChecks &&
 		cluster.LastIndexAtOpen() < raftWatermark.Seq {
 		return unusableComponentError(d.cfg, componentRaft, true, staleDataReason)
 	}
@@ -91,7 +95,7 @@ func (d *DataDir) CheckNotStale(log *wal.Log, cluster *raftstate.Node) (err erro
 		return err
 	}
 	if checkpoint.Position < log.StoreChangeCounter() {
-		if !d.watermarkByComponent[componentStore].Any {
+		if !d.watermarkByComponent[componentStore].SkipChecks {
 			return unusableComponentError(d.cfg, componentStore, true,
 				"is missing its most recent changes: one of its files is missing or truncated, "+
 					"or it is an older copy")
@@ -122,16 +126,17 @@ func (d *DataDir) SaveComponentInventory() error {
 }
 
 func (d *DataDir) saveComponentWatermarks() error {
+	d.usesPostgres = !d.cfg.UsesEmbeddedStore()
+	lastIssued := d.wal.LastIssuedPosition()
 	watermarks := map[string]positionWatermark{
-		componentRaft:         {SeqPosition: message.SeqPosition{Seq: d.raftNode.Status().AppliedIndex}},
-		componentWAL:          {SeqPosition: d.wal.LastIssuedPosition()},
-		storeKindInventoryKey: {Any: !d.cfg.UsesEmbeddedStore()},
+		componentRaft: {Seq: d.raftNode.Status().AppliedIndex},
+		componentWAL:  {Seq: lastIssued.Seq, ID: lastIssued.ID},
 	}
 	if d.cfg.UsesEmbeddedStore() {
 		// The embedded store may not have created its files yet, for example because the disk is
-		// full. In that case, set the watermark's Any field, so that the next startup accepts an
+		// full. In that case, set the field SkipChecks, so that the next startup accepts an
 		// empty store instead of treating the store's data as lost.
-		watermarks[componentStore] = positionWatermark{Any: !componentHasData(d.cfg, componentStore)}
+		watermarks[componentStore] = positionWatermark{SkipChecks: !componentHasData(d.cfg, componentStore)}
 	}
 	return d.saveWatermarks(watermarks)
 }

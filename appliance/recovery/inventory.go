@@ -14,6 +14,7 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/wal/badgerfile"
+	"forebay/wal/compat"
 	"forebay/wal/disk"
 	"forebay/wal/message"
 )
@@ -24,11 +25,6 @@ const (
 	componentRaft  = "raft"  // the Raft state, which holds accounts, plans and API key hashes
 	componentWAL   = "wal"   // the write-ahead log
 	componentStore = "store" // the embedded store, if used
-
-	// storeKindInventoryKey is the only key in the inventory file that does not name a
-	// component. The entry for this key records which kind of store is in use. Its Any field is
-	// true for PostgreSQL.
-	storeKindInventoryKey = "database"
 )
 
 func dataDirComponentsInUse(c config.Config) []string {
@@ -75,6 +71,8 @@ type dataDirInventory struct {
 	// watermarkByComponent maps the name of each component in use to its last recorded position,
 	// such as the WAL's last sequence number.
 	watermarkByComponent map[string]positionWatermark
+	usesPostgres         bool           // the node stored its messages in PostgreSQL at its last start
+	formatVersion        compat.Version // the result of CheckFormat when the directory was locked
 	unlock               func()
 }
 
@@ -83,38 +81,66 @@ type dataDirInventory struct {
 // never decrease. If a component's position is below its watermark, the component has been replaced
 // by an older copy.
 type positionWatermark struct {
-	message.SeqPosition
-	// Any disables the startup checks for the component: the next start accepts whatever data the
-	// component has, even no data. Any is set if the component is new, or if an operator has
-	// restored or reinitialized the component.
-	Any bool
+	Seq uint64     `json:"position"`
+	ID  message.ID `json:"message_id,omitzero"` // the last ID that the WAL issued
+	// SkipChecks disables the startup checks for the component: the next start accepts whatever
+	// data the component has, even no data. SkipChecks is set if the component is new, or if an
+	// operator has restored or reinitialized the component.
+	SkipChecks bool `json:"skip_checks,omitzero"`
 }
 
+// inventoryContents is the content of the inventory file. Later releases may only add fields: a
+// restore over data of a newer format version reads the WAL's position from this file, so that no
+// sequence number is issued twice.
 type inventoryContents struct {
-	Node                  uint16                       `json:"node"`
-	DirID                 string                       `json:"data_dir_id"`
-	WatermarksByComponent map[string]positionWatermark `json:"parts"`
+	Node         uint16                       `json:"node"`
+	DirID        string                       `json:"data_dir_id"`
+	UsesPostgres bool                         `json:"uses_postgres"`
+	Components   map[string]positionWatermark `json:"components"`
 }
 
 const inventoryFile = "INVENTORY"
 
-func (i *dataDirInventory) path() string { return filepath.Join(i.cfg.DataDir, inventoryFile) }
+func readInventory(dataDir string) (contents inventoryContents, err error) {
+	err = disk.ReadExtensibleJSON(filepath.Join(dataDir, inventoryFile), &contents)
+	return contents, err
+}
 
-// openInventory locks the data directory, which must exist, and loads its inventory. The error
-// wraps badgerfile.ErrInUse if another process holds the lock.
-func openInventory(c config.Config) (*dataDirInventory, error) {
+func (c inventoryContents) write(dataDir string) error {
+	return disk.WriteChecksummedJSON(filepath.Join(dataDir, inventoryFile), c)
+}
+
+func (i *dataDirInventory) contents() inventoryContents {
+	return inventoryContents{
+		Node:         i.cfg.NodeID,
+		DirID:        i.dirID,
+		UsesPostgres: i.usesPostgres,
+		Components:   maps.Clone(i.watermarkByComponent),
+	}
+}
+
+// openInventory locks the data directory, which must exist, checks its format version with
+// checkFormat, and loads its inventory. The error wraps badgerfile.ErrInUse if another process holds
+// the lock.
+func openInventory(
+	c config.Config, checkFormat func(dataDir string) (compat.Version, error),
+) (*dataDirInventory, error) {
 	unlock, err := badgerfile.LockDir(c.DataDir)
 	if err != nil {
 		return nil, fmt.Errorf("lock data directory %s: %w", c.DataDir, err)
 	}
 	i := &dataDirInventory{cfg: c, watermarkByComponent: map[string]positionWatermark{}, unlock: unlock}
+	if i.formatVersion, err = checkFormat(c.DataDir); err != nil {
+		unlock()
+		return nil, err
+	}
 	components := dataDirComponentsInUse(c)
-	var savedInventory inventoryContents
-	err = disk.ReadChecksummedJSON(i.path(), &savedInventory)
+	savedInventory, err := readInventory(c.DataDir)
 	i.dirID = keepOrReplaceDirID(c.DataDir, savedInventory.DirID)
 	switch {
 	case err == nil && savedInventory.Node == c.NodeID:
-		maps.Copy(i.watermarkByComponent, savedInventory.WatermarksByComponent)
+		maps.Copy(i.watermarkByComponent, savedInventory.Components)
+		i.usesPostgres = savedInventory.UsesPostgres
 	case err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, disk.ErrCorrupt):
 		unlock()
 		return nil, err
@@ -128,7 +154,7 @@ func openInventory(c config.Config) (*dataDirInventory, error) {
 	}
 	for _, component := range components {
 		if _, known := i.watermarkByComponent[component]; !known {
-			i.watermarkByComponent[component] = positionWatermark{Any: true}
+			i.watermarkByComponent[component] = positionWatermark{SkipChecks: true}
 		}
 	}
 	return i, nil
@@ -161,10 +187,10 @@ func (i *dataDirInventory) checkComponentsPresent() error {
 	for _, component := range dataDirComponentsInUse(i.cfg) {
 		// Fail if the node used a database at its last start but has no database configured now.
 		// That happens if the configuration was purged while the data was kept.
-		if component == componentStore && i.watermarkByComponent[storeKindInventoryKey].Any {
+		if component == componentStore && i.usesPostgres {
 			return i.missingDatabaseConfigError()
 		}
-		if i.watermarkByComponent[component].Any {
+		if i.watermarkByComponent[component].SkipChecks {
 			continue
 		}
 		if _, err := os.ReadDir(dataComponentDir(i.cfg, component)); errors.Is(err, fs.ErrNotExist) {
@@ -181,18 +207,18 @@ func (i *dataDirInventory) checkComponentsPresent() error {
 
 func (i *dataDirInventory) allStartupChecksEnabled() bool {
 	return !slices.ContainsFunc(dataDirComponentsInUse(i.cfg), func(component string) bool {
-		return i.watermarkByComponent[component].Any
+		return i.watermarkByComponent[component].SkipChecks
 	})
 }
 
 // saveWatermarks updates the watermarks (last recorded positions) of the given data directory
 // components, and writes the inventory file.
 func (i *dataDirInventory) saveWatermarks(watermarks map[string]positionWatermark) error {
-	mergedWatermarks := maps.Clone(i.watermarkByComponent)
-	maps.Copy(mergedWatermarks, watermarks)
-	if err := disk.WriteChecksummedJSON(i.path(), inventoryContents{i.cfg.NodeID, i.dirID, mergedWatermarks}); err != nil {
+	contents := i.contents()
+	maps.Copy(contents.Components, watermarks)
+	if err := contents.write(i.cfg.DataDir); err != nil {
 		return err
 	}
-	i.watermarkByComponent = mergedWatermarks
+	i.watermarkByComponent = contents.Components
 	return nil
 }

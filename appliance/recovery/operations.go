@@ -17,14 +17,16 @@ import (
 	"forebay/wal/message"
 )
 
-// Operations returns the admin operations for backups, verification and adopting a database.
-func Operations(dataDir *DataDir, verifier *SequenceVerifier) []admin.Operation {
+// Operations returns the admin operations for backups, verification and adopting a database. release
+// is this binary's version, which backups record.
+func Operations(dataDir *DataDir, verifier *SequenceVerifier, release string) []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /backup", Summary: "create a backup",
 		MinRole: admin.RoleAdmin, ReturnsSensitiveData: true,
 		Command: "backup FILE",
 		Handle: func(req *admin.Request) (any, error) {
-			err := dataDir.Backup(req.Context(), req.StreamWriter("application/octet-stream"), verifier.store)
+			w := req.StreamWriter("application/octet-stream")
+			err := dataDir.Backup(req.Context(), w, verifier.store, release)
 			if err == nil {
 				req.Log("admin: backup written")
 			}

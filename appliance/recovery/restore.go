@@ -17,6 +17,7 @@ import (
 	"forebay/sink/embedded"
 	"forebay/wal"
 	"forebay/wal/badgerfile"
+	"forebay/wal/compat"
 	"forebay/wal/disk"
 )
 
@@ -43,6 +44,15 @@ type RestoreOptions struct {
 	Confirm ConfirmFunc
 }
 
+// checkFormat is like CheckFormat, but accepts the data of any release if all of it is replaced.
+func (opts RestoreOptions) checkFormat(dataDir string) (compat.Version, error) {
+	version, err := CheckFormat(dataDir)
+	if errors.Is(err, compat.ErrIncompatible) && version != 0 && opts.Component == "" {
+		return version, nil
+	}
+	return version, err
+}
+
 // RestoreResult describes what Restore did. It is printed for the operator.
 type RestoreResult struct {
 	Dir                   string `json:"directory"`
@@ -67,6 +77,10 @@ type RestoreResult struct {
 // If the node is a member of a cluster, Restore keeps the node's current accounts instead of
 // restoring the accounts in the backup. The current accounts are newer, and the other nodes have
 // them too.
+//
+// A whole backup can replace data of a format version that this release does not support, which is
+// the way back after a finalized upgrade. Restore then moves all components aside without opening
+// them, and keeps none of them.
 func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (result RestoreResult, err error) {
 	components, b := restoreOrder, &backupFile{}
 	if opts.BackupFile != "" {
@@ -75,8 +89,8 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 		}
 		defer b.Close()
 	}
-	switch result.Dir = cfg.DataDir; {
-	case opts.Component != "":
+	result.Dir = cfg.DataDir
+	if opts.Component != "" {
 		components = []string{opts.Component}
 		result.Dir, result.DataLossDescription = dataComponentDir(cfg, opts.Component), describeDataLoss(opts.Component)
 		if !slices.Contains(restoreOrder, opts.Component) {
@@ -86,9 +100,21 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 			return result, fmt.Errorf("backup %s does not contain the component %s",
 				opts.BackupFile, opts.Component)
 		}
+	}
+	if err := os.MkdirAll(cfg.DataDir, 0o700); err != nil {
+		return result, fmt.Errorf("create data directory: %w", err)
+	}
+	inv, err := openInventory(cfg, opts.checkFormat)
+	if err != nil {
+		return result, err
+	}
+	defer inv.Close()
+	switch {
+	case opts.Component != "":
 	case !hasPeers(cfg):
 		result.AccountRecoverySource = "from the backup"
-	case raftstate.HasState(cfg.NodeID, dataComponentDir(cfg, componentRaft)):
+	case !inv.isIncompatible() &&
+		raftstate.HasState(cfg.NodeID, dataComponentDir(cfg, componentRaft)):
 		components = []string{componentStore, componentWAL}
 		result.AccountRecoverySource = "kept from this node"
 	default:
@@ -103,21 +129,21 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 			return result, err
 		}
 	}
-	if err := os.MkdirAll(cfg.DataDir, 0o700); err != nil {
-		return result, fmt.Errorf("create data directory: %w", err)
-	}
-	inv, err := openInventory(cfg)
-	if err != nil {
-		return result, err
-	}
-	defer inv.Close()
 	if opts.Component == componentRaft && opts.Reinitialize && !opts.AllowAccountLoss {
 		if result.AccountRecoverySource, err = inv.findAccountRecoverySource(ctx); err != nil {
 			return result, err
 		}
 		result.DataLossDescription = ""
 	}
-	if err := opts.Confirm.ask(ctx, describeRestore(cfg, components, opts, b.lastSeq)); err != nil {
+	var consequences string
+	if inv.isIncompatible() {
+		consequences = describeIncompatibleRestore(cfg, inv.formatVersion)
+		result.DataLossDescription = "everything that only the replaced data holds; to undo the " +
+			"restore, move that data back and install the release that wrote it"
+	} else {
+		consequences = describeRestore(cfg, components, opts, b.manifest.LastSeq)
+	}
+	if err := opts.Confirm.ask(ctx, consequences); err != nil {
 		return result, err
 	}
 	if opts.AcceptExistingData {
@@ -132,22 +158,25 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 func (i *dataDirInventory) replaceComponents(
 	ctx context.Context, components []string, b *backupFile, opts RestoreOptions, result *RestoreResult,
 ) (err error) {
-	previousWatermarks, startWatermarks := i.watermarkByComponent, map[string]positionWatermark{}
+	previousInventory, startWatermarks := i.contents(), map[string]positionWatermark{}
 	if opts.Component == "" {
-		startWatermarks[storeKindInventoryKey] = positionWatermark{Any: !i.cfg.UsesEmbeddedStore()}
+		i.usesPostgres = !i.cfg.UsesEmbeddedStore()
 	}
 	for _, component := range components {
-		startWatermarks[component] = positionWatermark{
-			SeqPosition: i.watermarkByComponent[component].SeqPosition,
-			Any:         opts.Component == "" && b.filesByName[component] == nil,
-		}
+		watermark := i.watermarkByComponent[component]
+		watermark.SkipChecks = opts.Component == "" && b.filesByName[component] == nil
+		startWatermarks[component] = watermark
 	}
 	// Update the inventory file before moving anything. If the restore is interrupted, the data
 	// directory then does not match the inventory, and the node refuses to start.
 	if err = i.saveWatermarks(startWatermarks); err == nil {
-		if result.OldDataMovedTo, err = i.moveComponentsAside(components, previousWatermarks); result.OldDataMovedTo != "" {
-			b.previousRaftDir = filepath.Join(result.OldDataMovedTo, componentRaft)
-		}
+		result.OldDataMovedTo, err = i.moveComponentsAside(components, previousInventory)
+	}
+	if err == nil {
+		err = i.setFormatForRestore(components, b.manifest.FormatVersion)
+	}
+	if result.OldDataMovedTo != "" && !i.isIncompatible() {
+		b.previousRaftDir = filepath.Join(result.OldDataMovedTo, componentRaft)
 	}
 	for _, component := range components {
 		switch {
@@ -174,7 +203,7 @@ func (b *backupFile) restoreComponent(
 	ctx context.Context, inv *dataDirInventory, component string,
 ) (s wal.IntegritySummary, err error) {
 	dir := dataComponentDir(inv.cfg, component)
-	err = b.readComponentData(component, func(r io.Reader) (err error) {
+	err = b.readMember(component, func(r io.Reader) (err error) {
 		switch component {
 		case componentRaft:
 			return raftstate.RestoreBackup(inv.cfg.NodeID, dir, b.previousRaftDir, r)
@@ -225,7 +254,7 @@ func (i *dataDirInventory) keepReadableData(ctx context.Context, component strin
 // salvageStore builds a new embedded store from the readable data of the corrupt store. The corrupt
 // store is kept in the directory movedTo.
 func (i *dataDirInventory) salvageStore(ctx context.Context) (movedTo string, err error) {
-	movedTo, err = i.moveComponentsAside([]string{componentStore}, i.watermarkByComponent)
+	movedTo, err = i.moveComponentsAside([]string{componentStore}, i.contents())
 	if err != nil {
 		return movedTo, err
 	}
@@ -240,30 +269,29 @@ func (i *dataDirInventory) salvageStore(ctx context.Context) (movedTo string, er
 // in the given component. If the component is the WAL, the method also records the last issued
 // sequence number, so that the node does not issue any sequence number twice.
 func (i *dataDirInventory) skipNextStartupDataChecks(ctx context.Context, component string) error {
-	m := positionWatermark{Any: true}
+	m := positionWatermark{SkipChecks: true}
 	if component == componentWAL {
 		storedPosition, err := readLastStoredPosition(ctx, i.cfg)
 		if err != nil {
 			return err
 		}
-		m.SeqPosition = i.watermarkByComponent[component].SeqPosition
-		m.Seq = max(m.Seq, storedPosition.Seq)
+		recorded := i.watermarkByComponent[component]
+		m.Seq, m.ID = max(recorded.Seq, storedPosition.Seq), recorded.ID
 		if storedPosition.ID.Compare(m.ID) > 0 {
 			m.ID = storedPosition.ID
 		}
 	}
-	watermarks := map[string]positionWatermark{component: m}
 	if component == componentStore {
-		watermarks[storeKindInventoryKey] = positionWatermark{}
+		i.usesPostgres = false
 	}
-	return i.saveWatermarks(watermarks)
+	return i.saveWatermarks(map[string]positionWatermark{component: m})
 }
 
 // moveComponentsAside moves the given components of the data directory into a new pre-restore
-// directory. An operator can move them back from there. movedTo is the path of the new directory,
-// or empty if there was nothing to move.
+// directory, which also gets their inventory and format version. An operator can move them back
+// from there. movedTo is the path of the new directory, or empty if there was nothing to move.
 func (i *dataDirInventory) moveComponentsAside(
-	components []string, watermarks map[string]positionWatermark,
+	components []string, inventory inventoryContents,
 ) (movedTo string, err error) {
 	existingComponents := slices.DeleteFunc(slices.Clone(components), func(component string) bool {
 		_, err := os.Stat(dataComponentDir(i.cfg, component))
@@ -277,12 +305,18 @@ func (i *dataDirInventory) moveComponentsAside(
 	if err != nil {
 		movedTo = ""
 	} else {
-		err = disk.WriteChecksummedJSON(filepath.Join(movedTo, inventoryFile), inventoryContents{i.cfg.NodeID, i.dirID, watermarks})
+		err = inventory.write(movedTo)
+	}
+	if err == nil && i.formatVersion != 0 {
+		err = compat.WriteVersion(movedTo, i.formatVersion)
 	}
 	for _, component := range existingComponents {
 		if err == nil {
 			err = os.Rename(dataComponentDir(i.cfg, component), filepath.Join(movedTo, component))
 		}
+	}
+	if err == nil { // The moves must be durable before the directory's format version is lowered.
+		err = errors.Join(disk.SyncDir(movedTo), disk.SyncDir(i.cfg.DataDir))
 	}
 	if err != nil {
 		return movedTo, fmt.Errorf("move old data aside: %w", err)

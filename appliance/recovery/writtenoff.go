@@ -45,7 +45,7 @@ type acknowledgedLosses struct {
 // the file has been deleted, `forebay verify` again reports the messages that an operator had
 // already acknowledged as lost.
 func (w *acknowledgedLosses) load(logger *slog.Logger) {
-	if err := disk.ReadChecksummedJSON(w.path, &w.ranges); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err := disk.ReadExtensibleJSON(w.path, &w.ranges); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		logger.Warn("cannot read the list of written-off messages", "err", err)
 	}
 }

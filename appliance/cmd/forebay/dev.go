@@ -17,6 +17,7 @@ import (
 
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/recovery"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
@@ -93,6 +94,9 @@ func prepareDevConfig(path string, environ []string) (config.Files, error) {
 	}
 	tokenFile := filepath.Join(c.DataDir, "admin.token")
 	if _, err := os.Stat(tokenFile); errors.Is(err, fs.ErrNotExist) {
+		if _, err := recovery.CheckFormat(c.DataDir); err != nil {
+			return files, err
+		}
 		if err := os.MkdirAll(c.DataDir, 0o700); err != nil {
 			return files, fmt.Errorf("create data directory: %w", err)
 		}

@@ -16,6 +16,7 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/config"
+	"forebay/appliance/recovery"
 	"forebay/appliance/reload"
 	"forebay/httpapi/admin"
 )
@@ -79,7 +80,11 @@ func (a *app) rollBackConfig(ctx context.Context, c *admin.Client, request reloa
 // version. It reads that version's configuration from the history file on disk. The admin API
 // cannot be used for this, because it returns configurations with their secrets redacted.
 func withRollbackEdits(files config.Files, dataDir string, version uint64) (config.Files, error) {
-	history, err := reload.ReadHistory(dataDir)
+	var history []reload.Version
+	_, err := recovery.CheckFormat(dataDir)
+	if err == nil {
+		history, err = reload.ReadHistory(dataDir)
+	}
 	if errors.Is(err, fs.ErrPermission) {
 		return files, fmt.Errorf("%w; run this command with sudo", err)
 	}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"path/filepath"
 	"strings"
 	"syscall"
 
@@ -85,7 +86,10 @@ func newWALCommandAction(
 			return fmt.Errorf("%s is not a WAL directory; pass the directory as an argument, or "+
 				"specify the configuration with --config", report.Directory)
 		}
-		var err error
+		_, err := recovery.CheckFormat(filepath.Join(report.Directory, ".."))
+		if err != nil {
+			return err
+		}
 		if report.IntegritySummary, err = walOperation(cmd.Context(), report.Directory); err != nil && !errors.Is(err, wal.ErrNothingToSalvage) {
 			return fmt.Errorf("%s WAL: %w", subcommandName, err)
 		}

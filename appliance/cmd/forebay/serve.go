@@ -19,8 +19,10 @@ import (
 	"forebay/appliance"
 	"forebay/appliance/config"
 	"forebay/appliance/pressure"
+	"forebay/appliance/recovery"
 	"forebay/appliance/reload"
 	"forebay/sink/retry"
+	"forebay/wal/compat"
 )
 
 func serveCommand(a *app) *cobra.Command {
@@ -44,7 +46,7 @@ func loadAndServe(ctx context.Context, a *app, log *logQueue, dev bool) error {
 			return err
 		}
 	}
-	startup, err := reload.LoadStartupConfig(files.Load, appliance.CheckConfig)
+	startup, err := loadStartupConfig(files)
 	if err != nil {
 		return err
 	}
@@ -74,6 +76,20 @@ func loadAndServe(ctx context.Context, a *app, log *logQueue, dev bool) error {
 		o.OnReady = func(ctx context.Context) error { return printDevWelcome(ctx, a.stdout, c) }
 	}
 	return explainServeError(serve(ctx, o), c)
+}
+
+// loadStartupConfig chooses the configuration to start with. It checks the data directory's format
+// version first, because invalid files are replaced with a configuration from that directory.
+func loadStartupConfig(files config.Files) (reload.StartupLoadResult, error) {
+	c, sources, loadErr := files.Load()
+	if len(sources.Files) > 0 {
+		// appliance.New reports any other problem with the directory, and adds advice.
+		if _, err := recovery.CheckFormat(c.DataDir); errors.Is(err, compat.ErrIncompatible) {
+			return reload.StartupLoadResult{}, err
+		}
+	}
+	loaded := func() (config.Config, config.ValueSources, error) { return c, sources, loadErr }
+	return reload.LoadStartupConfig(loaded, appliance.CheckConfig)
 }
 
 func inheritedListeners() (map[string]net.Listener, error) {

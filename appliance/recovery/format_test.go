@@ -1,0 +1,127 @@
+package recovery
+
+import (
+	"archive/zip"
+	"bytes"
+	"errors"
+	"io"
+	"io/fs"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"forebay/appliance/config"
+	"forebay/wal/compat"
+)
+
+func requireNoError(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func wantFormatVersion(t *testing.T, dir string, want compat.Version) {
+	t.Helper()
+	if got, err := compat.ReadVersion(dir); got != want || err != nil {
+		t.Errorf("%s has format version %d (error %v), want %d", dir, got, err, want)
+	}
+}
+
+func TestManifestCoversUpgradeFinalizedDuringBackup(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := &DataDir{
+			dataDirInventory: &dataDirInventory{cfg: config.Config{DataDir: t.TempDir()}},
+			Format:           compat.NewTracker(compat.Range{Oldest: 1, Newest: 2}),
+		}
+		var backup bytes.Buffer
+		manifest := backupManifest{Release: "0.2.0", Node: 3, LastSeq: 7}
+		requireNoError(t, d.writeBackup(&backup, manifest, map[string]func(io.Writer) error{
+			componentRaft:  func(io.Writer) error { return nil },
+			componentWAL:   func(io.Writer) error { return nil },
+			componentStore: func(io.Writer) error { return d.Format.Raise("the cluster", 2) },
+		}))
+		z, err := zip.NewReader(bytes.NewReader(backup.Bytes()), int64(backup.Len()))
+		requireNoError(t, err)
+		const want = `{"format_version":2,"release":"0.2.0","node":3,` +
+			`"created_at":"2000-01-01T00:00:00Z","last_seq":7}`
+		if got, err := fs.ReadFile(z, "manifest.json"); string(got) != want {
+			t.Errorf("got the manifest %s (error %v), want %s", got, err, want)
+		}
+	})
+}
+
+func TestRestoreChecksManifestBeforeItCreatesAnything(t *testing.T) {
+	for member, want := range map[string]string{
+		manifestMember: "restore it with Forebay 9.0.0",
+		componentRaft:  "development build",
+	} {
+		var backup bytes.Buffer
+		z := zip.NewWriter(&backup)
+		w, err := z.Create(member)
+		requireNoError(t, err)
+		_, err = io.WriteString(w, `{"format_version":99,"release":"9.0.0","node":1,"added":true}`)
+		requireNoError(t, errors.Join(err, z.Close()))
+		file := filepath.Join(t.TempDir(), "backup")
+		requireNoError(t, os.WriteFile(file, backup.Bytes(), 0o600))
+
+		c := config.Config{NodeID: 1, DataDir: filepath.Join(t.TempDir(), "data")}
+		_, err = Restore(t.Context(), c, RestoreOptions{BackupFile: file})
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("got %v, want an error with %q", err, want)
+		}
+		if _, err := os.Stat(c.DataDir); err == nil {
+			t.Error("the data directory was created")
+		}
+	}
+}
+
+// The backup has no members, so the directory ends up as after a crash just before the first
+// component is restored.
+func TestRestoreNeverLabelsDataWithLowerVersion(t *testing.T) {
+	for name, tc := range map[string]struct {
+		replaced          []string
+		dir, backup, want compat.Version
+	}{
+		"older backup":                  {restoreOrder, 2, 1, 1},
+		"newer backup":                  {restoreOrder, 1, 2, 2},
+		"older backup, Raft state kept": {[]string{componentStore, componentWAL}, 2, 1, 2},
+		"older component":               {[]string{componentWAL}, 2, 1, 2},
+		"newer component":               {[]string{componentWAL}, 1, 2, 2},
+		"no backup":                     {[]string{componentWAL}, 2, 0, 2},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := config.Config{NodeID: 1, DataDir: t.TempDir()}
+			requireNoError(t, os.Mkdir(c.WALDir(), 0o700))
+			requireNoError(t, compat.WriteVersion(c.DataDir, tc.dir))
+			i, err := openInventory(c, compat.ReadVersion)
+			requireNoError(t, err)
+			defer i.Close()
+			var result RestoreResult
+			b := &backupFile{manifest: backupManifest{FormatVersion: tc.backup}}
+			err = i.replaceComponents(t.Context(), tc.replaced, b, RestoreOptions{}, &result)
+			requireNoError(t, err)
+			wantFormatVersion(t, c.DataDir, tc.want)
+			wantFormatVersion(t, result.OldDataMovedTo, tc.dir)
+		})
+	}
+}
+
+func TestFormatVersionIsIgnoredOnlyUntilDirectoryHasData(t *testing.T) {
+	c := config.Config{NodeID: 1, DataDir: t.TempDir()}
+	requireNoError(t, compat.WriteVersion(c.DataDir, 99))
+	d, err := Open(c, slog.New(slog.DiscardHandler))
+	requireNoError(t, err)
+	wantFormatVersion(t, c.DataDir, compat.Supported().Oldest)
+
+	// The inventory lists a WAL that is missing. An operator may still put that WAL back.
+	err = d.saveWatermarks(map[string]positionWatermark{componentWAL: {Seq: 5}})
+	requireNoError(t, errors.Join(err, d.Close(), compat.WriteVersion(c.DataDir, 99)))
+	if _, err := Open(c, slog.New(slog.DiscardHandler)); !errors.Is(err, compat.ErrIncompatible) {
+		t.Errorf("got %v, want ErrIncompatible", err)
+	}
+	wantFormatVersion(t, c.DataDir, 99)
+}
