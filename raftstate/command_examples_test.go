@@ -122,6 +122,20 @@ var commandExamples = map[string]commandExample{
 		return deleteExpired{Histories: []message.AccountID{tenant}, UsageRecords: []string{tenant}, At: exampleTime.AddDate(1, 0, 0)}
 	}},
 
+	"import_objects": {operatorOnly: true, mayBeRejectedWhenFull: true, build: func(_ *commandDriver, n int) any {
+		name, key, e := fmt.Sprint("imported", n), exampleKey(n), exampleEndpoint(n)
+		id := name + "~2"
+		key.Account, e.Account = id, id
+		return importCommand{At: exampleTime, Objects: []ImportObject{
+			{Plan: new(examplePlan("imported"))},
+			{Platform: &account.Platform{AccountPrefix: "imported", Secret: e.Secret}},
+			{DeletedAccount: &secret.Signing{Account: name, Secret: e.Secret.Secret}},
+			{Account: &account.StoredAccount{Account: account.Account{ID: id, Plan: "imported"}}},
+			{QuotaUsage: &limiter.QuotaUsage{Account: id, Period: "2026-12", Tokens: 5}},
+			{Endpoint: e, IsOutdated: n == 0},
+			{Key: &key},
+		}}
+	}},
 	"reencrypt_secrets": {operatorOnly: true, build: func(d *commandDriver, n int) any {
 		cmd := replaceSecretsCommand{Accounts: []message.AccountID{tenant}, Endpoints: []string{d.createEndpoint(n)}}
 		stored := d.Endpoints.ByID.Get(cmd.Endpoints[0]).Secret.Secret

@@ -101,7 +101,9 @@ func (m *fsm) lacksChange(c fence.AccessChange) bool {
 	switch c.Kind {
 	case fence.KindEndpoint:
 		if e := m.Endpoints.ByID.Get(c.Object); e != nil {
-			return c.Removed || e.Version < c.Version
+			// If the entry's account is deleted, an import has given the endpoint to its successor.
+			isSuperseded := m.Accounts.DeletedAccountSecrets.Get(message.AccountID(c.Account)) != nil
+			return !isSuperseded && (c.Removed || e.Version < c.Version)
 		}
 		deleted := m.Endpoints.WasDeleted(c.Object, message.AccountID(c.Account), c.At)
 		_, reported := m.Conflicts[c.ID()]
@@ -188,8 +190,7 @@ func (m *fsm) applyAndJournal(kind commandKind, cmd any) (result any) {
 		return result
 	case account.Result:
 		if _, ok := cmd.(account.RevokeKey); ok {
-			changes = append(changes, fence.AccessChange{Kind: fence.KindKey, Object: r.Key.ID,
-				Account: r.Key.Account, Removed: true, At: r.Key.RevokedAt})
+			changes = append(changes, describeRevocation(r.Key))
 		}
 	case endpoint.Result:
 		// Changes of an endpoint's health are not journaled, because no person has made them.
@@ -217,6 +218,11 @@ func (m *fsm) describeRemovals(cmd any) (changes []fence.AccessChange) {
 		}
 	}
 	return changes
+}
+
+func describeRevocation(k account.Key) fence.AccessChange {
+	return fence.AccessChange{Kind: fence.KindKey, Object: k.ID, Account: k.Account, Removed: true,
+		At: k.RevokedAt}
 }
 
 func describeEndpoint(e *endpoint.Endpoint, removed bool, at time.Time) fence.AccessChange {

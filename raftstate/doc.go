@@ -55,6 +55,7 @@
 //	expiry.go                      deleting expired tombstones, idempotency keys and usage
 //	database.go                    fencing: which copy of the database the cluster uses
 //	conflicts.go                   changes to endpoints and credentials that a restore has undone
+//	state_copy.go, import.go       reading the state for an export; adding exported objects
 //	bootstrap.go, backup.go        how an empty node enters a cluster; backup and restore
 //	offline.go                     safety checks before a stopped node is wiped or recovered
 //	node.go, config.go             opening, running and closing a Node

@@ -22,7 +22,7 @@ var fieldsWithoutSecrets = strings.Fields(`
 	Account AccountPrefix Address AllowedFrom AuthorKeyIDs CallbackURL ChangedBy Channels Clear
 	ClusterID DatabaseAddress DatabaseID DatabaseName Description DisabledReason EndpointID
 	Endpoints EventTypes Format HighestPriority ID IDs IfVersion Kind Label LastResponse
-	MemberAddresses Mode Name Object Operator Plan PortalHeaderNames ProviderNames Providers Reason
+	MemberAddresses Mode Name Object Operator Period Plan PortalHeaderNames ProviderNames Providers Reason
 	Role Scope Service SettingsChangedBy TimeZone UsageRecords`)
 
 // A new text field must either have a type from package secret, or be declared harmless.

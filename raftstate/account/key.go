@@ -132,7 +132,9 @@ const (
 	keyLength       = len(liveModeKeyPrefix) + keyIDLength + 1 + keySecretLength
 )
 
-var keyEncoding = base32.NewEncoding("abcdefghijklmnopqrstuvwxyz234567").WithPadding(base32.NoPadding)
+const keyAlphabet = "abcdefghijklmnopqrstuvwxyz234567"
+
+var keyEncoding = base32.NewEncoding(keyAlphabet).WithPadding(base32.NoPadding)
 
 // SecretHash is the SHA-256 hash of an API key's secret or of an operator's token.
 type SecretHash [sha256.Size]byte

@@ -143,12 +143,8 @@ func (s *State) CreatePlatformKey(c CreatePlatformKey) Result {
 		}
 		return s.CreateKey(c.Key)
 	}
-	for _, other := range s.Platforms {
-		if strings.HasPrefix(prefix, other.AccountPrefix) ||
-			strings.HasPrefix(other.AccountPrefix, prefix) {
-			return reject(rejection.AlreadyExists, "platform %s* would share accounts with "+
-				"platform %s: give each platform a prefix of its own", prefix, other.Name())
-		}
+	if err := s.checkPlatformOverlap(prefix); err != nil {
+		return Result{Err: err}
 	}
 	if s.accountOwningAPIKey(c.Key.ID) != nil {
 		return keyMismatchResult(c.Key.ID)
@@ -161,6 +157,17 @@ func (s *State) CreatePlatformKey(c CreatePlatformKey) Result {
 		})
 	}
 	return result
+}
+
+func (s *State) checkPlatformOverlap(prefix string) *rejection.Error {
+	for _, other := range s.Platforms {
+		if strings.HasPrefix(prefix, other.AccountPrefix) ||
+			strings.HasPrefix(other.AccountPrefix, prefix) {
+			return reject(rejection.AlreadyExists, "platform %s* would share accounts with "+
+				"platform %s: give each platform a prefix of its own", prefix, other.Name()).Err
+		}
+	}
+	return nil
 }
 
 // UpdatePlatform changes a platform. Applying the same command a second time changes nothing.

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"reflect"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -164,6 +165,13 @@ func (s *State) CurrentAccountID(name message.AccountName) message.AccountID {
 		id = name.ID(n)
 	}
 	return id
+}
+
+// Generation returns the number that was passed to message.AccountName.ID to make id.
+func Generation(id message.AccountID) int {
+	_, suffix, _ := strings.Cut(string(id), "~")
+	generation, _ := strconv.Atoi(suffix) // the first generation has no suffix
+	return max(generation, 1)
 }
 
 // UpdateAccount changes or creates an account. A new account gets the ID that CurrentAccountID

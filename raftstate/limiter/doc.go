@@ -32,6 +32,7 @@
 //	wait.go           waiting for responses
 //	local.go          enforcement without the cluster
 //	period.go         daily and monthly quotas
+//	import.go         moving the usage of quotas to another cluster
 //	quota.go          the remaining allowance that API clients see
 //	status.go         the usage and status that operators see
 //	metrics.go        Prometheus metrics
