@@ -20,7 +20,7 @@ func TestPackageLifecycle(t *testing.T) {
 	requirePrograms(t, "make", "mmdebstrap", "systemd-nspawn", "nsenter")
 	suite, sources := readHostRelease(t)
 	waitForRootFS := startRootFSBuild(t, machinePackages, suite, sources...)
-	previousDeb, currentDeb := buildPackage(t, previousVersion), buildPackage(t, currentVersion)
+	previousDeb, currentDeb := buildLastRelease(t), buildPackage(t, currentVersion)
 	m := bootMachine(t, waitForRootFS())
 	m.manual = readManual(t)
 	must(t, "create directory", os.MkdirAll(m.root+"/root/dist", 0o755))
@@ -58,11 +58,27 @@ func TestPackageLifecycle(t *testing.T) {
 	}
 }
 
-// The "previous release" is built from the same source, with a lower version number.
-const (
-	previousVersion = "0.0.9~test"
-	currentVersion  = "0.1.0~test"
-)
+// currentVersion is the version of the package that is built from the current source. It sorts
+// after every release, so that apt treats the package as an upgrade.
+const currentVersion = "999.0.0~test"
+
+// buildLastRelease builds the package of the last release in releases.txt and returns its path.
+func buildLastRelease(t *testing.T) string {
+	t.Helper()
+	cmd := exec.Command("../scripts/build-last-release.sh", "package")
+	cmd.Stderr = t.Output()
+	path, err := cmd.Output()
+	must(t, "build the last release", err)
+	return strings.TrimSpace(string(path))
+}
+
+// checkRunningPackage checks that the service's process runs the binary from the given package.
+func (m *machine) checkRunningPackage(deb string) {
+	m.t.Helper()
+	executable := "/proc/" + m.unitProperty("MainPID") + "/exe"
+	m.mustRun("dpkg-deb --fsys-tarfile " + deb + " | tar -xO ./usr/bin/forebay | cmp " + executable)
+	m.t.Log(m.mustRun(executable + " version"))
+}
 
 // buildPackage builds the Debian package with the given version and returns its path.
 func buildPackage(t *testing.T, version string) string {
@@ -82,6 +98,7 @@ func buildPackage(t *testing.T, version string) string {
 func installPreviousRelease(m *machine) {
 	m.mustRun("dpkg -i /root/forebay_OLDER_amd64.deb")
 	m.waitForReady()
+	m.checkRunningPackage("/root/forebay_OLDER_amd64.deb")
 	m.mustRun("printf 'buffer: {batch_size: 1001}\n' > /etc/forebay/conf.d/50-test.yaml")
 	m.mustRun("forebay account create first --plan premium && forebay key create first > /root/first.key")
 	m.scheduledID = m.sendMessage("--channel webhook --to https://example.org/ --send-at "+time.Now().Add(time.Hour).UTC().Format(time.RFC3339), "later")
@@ -100,14 +117,11 @@ func (m *machine) sendMessage(flags, text string) string {
 // checkUpgrade upgrades the package under load, and checks that the process is replaced and that
 // the configuration and all messages are preserved.
 func checkUpgrade(m *machine) {
-	oldPID := m.unitProperty("MainPID")
 	m.follow("emergency", "Before an upgrade")
 	m.runUnderLoad(func() {
 		m.follow("getting-started", "Install the package", "make package", ":", "apt install", "apt install -y")
 	})
-	if newPID := m.unitProperty("MainPID"); newPID == oldPID {
-		m.t.Error("the upgrade did not replace the process")
-	}
+	m.checkRunningPackage("/root/forebay_VERSION_amd64.deb")
 	if config := m.mustRun("forebay config show"); !strings.Contains(config, "1001") {
 		m.t.Errorf("the upgrade changed the configuration:\n%s", config)
 	}

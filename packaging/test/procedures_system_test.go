@@ -81,9 +81,7 @@ func checkReleaseRollback(m *machine) {
 	m.follow("emergency", "Roll back a release", "apt install", "apt install -y", "forebay status", "forebay message show "+afterBackupID,
 		"env FOREBAY_DATABASE_URL_FILE=/etc/forebay/credentials/database_url ", "")
 	m.waitForReady()
-	if out := m.mustRun("forebay version"); !strings.Contains(out, previousVersion) {
-		m.t.Errorf("forebay version printed %q, want the previous version", out)
-	}
+	m.checkRunningPackage("/root/forebay_OLDER_amd64.deb")
 	m.waitForVerification(true)
 	m.mustRun("forebay message show " + m.scheduledID)
 	m.mustFail("forebay message show " + afterBackupID) // this message was accepted after the backup
