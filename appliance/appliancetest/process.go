@@ -35,6 +35,7 @@ type Process struct {
 	Anomalies *anomalytest.LogWatcher // fails the test on any anomaly that the test does not expect
 
 	tb        testing.TB
+	binary    string // empty means BinaryPath
 	env       []string
 	fileLimit uint64  // RLIMIT_NOFILE; 0 inherits the limit of the test process
 	cgroup    *Cgroup // if nil, the child process shares the test process's cgroup
@@ -137,6 +138,9 @@ func NewProcess(tb testing.TB, dir string, settings ...string) *Process {
 // with prlimit when the process next starts.
 func (p *Process) SetOpenFileLimit(n uint64) { p.fileLimit = n }
 
+// SetBinary selects the forebay binary for later commands and for the next start of the process.
+func (p *Process) SetBinary(path string) { p.binary = path }
+
 // SetCgroup makes the process run in the control group g, beginning with its next start.
 func (p *Process) SetCgroup(g *Cgroup) { p.cgroup = g }
 
@@ -211,7 +215,11 @@ func (p *Process) Spawn() {
 // configuration, data directory and admin socket.
 func (p *Process) Command(args ...string) *exec.Cmd {
 	p.tb.Helper()
-	cmd := exec.Command(BinaryPath(p.tb), args...)
+	binary := p.binary
+	if binary == "" {
+		binary = BinaryPath(p.tb)
+	}
+	cmd := exec.Command(binary, args...)
 	cmd.Env = p.env
 	return cmd
 }
