@@ -41,34 +41,30 @@ type Tracker struct {
 	supported Range
 	dataDir   string     // empty if the version is not stored
 	raiseMu   sync.Mutex // orders the writes to the file; readers never wait for it
-	current   atomic.Int64
+	recorded  atomic.Int64
 }
 
 // NewTracker returns a Tracker that starts at the oldest supported version and stores nothing.
 func NewTracker(supported Range) *Tracker {
-	t := &Tracker{supported: supported}
-	t.current.Store(int64(supported.Oldest))
-	return t
+	return &Tracker{supported: supported}
 }
 
-// OpenTracker returns the Tracker of a data directory that the caller has locked. A directory
-// without a version gets the oldest supported one, because its node may be about to join a cluster
-// whose upgrade has not been finalized. If the directory's version is not supported, the error
-// wraps ErrIncompatible and nothing is written.
+// OpenTracker returns the Tracker of a data directory that the caller has locked. If the
+// directory's version is not supported, the error wraps ErrIncompatible.
+//
+// A directory without a version runs at the oldest supported one, but gets its file only from the
+// first call of Raise. Its node may turn out to be too new for the cluster that it is about to join,
+// and the cluster's release must then still be able to use the directory.
 func OpenTracker(dataDir string, supported Range) (*Tracker, error) {
 	v, err := ReadVersion(dataDir)
-	if err == nil && v == 0 {
-		v = supported.Oldest
-		err = WriteVersion(dataDir, v)
+	if err == nil && v != 0 {
+		err = supported.Check("the data directory "+dataDir, v)
 	}
 	if err != nil {
 		return nil, err
 	}
-	if err := supported.Check("the data directory "+dataDir, v); err != nil {
-		return nil, err
-	}
 	t := &Tracker{supported: supported, dataDir: dataDir}
-	t.current.Store(int64(v))
+	t.recorded.Store(int64(v))
 	return t, nil
 }
 
@@ -76,13 +72,16 @@ func OpenTracker(dataDir string, supported Range) (*Tracker, error) {
 func (t *Tracker) Supported() Range { return t.supported }
 
 // Current returns the newest version whose encodings the node may write. It never blocks.
-func (t *Tracker) Current() Version { return Version(t.current.Load()) }
+func (t *Tracker) Current() Version { return max(t.Recorded(), t.supported.Oldest) }
 
-// Raise prepares the node for data of version v. If v is higher than the current version, Raise
+// Recorded is like Current, but returns 0 until the node has had data of a supported version.
+func (t *Tracker) Recorded() Version { return Version(t.recorded.Load()) }
+
+// Raise prepares the node for data of version v. If v is higher than the recorded version, Raise
 // records v on disk and then makes v current. If v is too new, the error wraps ErrIncompatible. The
 // source names where the data comes from, such as "node 2".
 func (t *Tracker) Raise(source string, v Version) error {
-	if v <= t.Current() {
+	if v <= t.Recorded() || v < t.supported.Oldest {
 		return nil
 	}
 	if err := t.supported.Check(source, v); err != nil {
@@ -90,7 +89,7 @@ func (t *Tracker) Raise(source string, v Version) error {
 	}
 	t.raiseMu.Lock()
 	defer t.raiseMu.Unlock()
-	if v <= t.Current() {
+	if v <= t.Recorded() {
 		return nil
 	}
 	if t.dataDir != "" {
@@ -98,6 +97,6 @@ func (t *Tracker) Raise(source string, v Version) error {
 			return err
 		}
 	}
-	t.current.Store(int64(v))
+	t.recorded.Store(int64(v))
 	return nil
 }

@@ -28,6 +28,9 @@ func TestPreviousReleaseOpensDirectoryUntilVersionIsRaised(t *testing.T) {
 	dir := t.TempDir()
 	previous, current, next := Range{1, 1}, Range{1, 2}, Range{2, 3}
 	tracker := openTracker(t, dir, current)
+	if err := tracker.Raise("the cluster", 1); err != nil {
+		t.Fatal(err)
+	}
 	openTracker(t, dir, previous)
 	_, err := OpenTracker(dir, next)
 	wantIncompatible(t, err, "forebay upgrade finalize")
@@ -72,7 +75,9 @@ func TestCorruptFileDoesNotPreventStart(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(dir, FileName), corrupt, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	openTracker(t, dir, Range{1, 2})
+	if err := openTracker(t, dir, Range{1, 2}).Raise("the Raft state", 1); err != nil {
+		t.Fatal(err)
+	}
 	if v, err := ReadVersion(dir); v != 1 || err != nil {
 		t.Errorf("got version %d and error %v, want the file rewritten with version 1", v, err)
 	}
