@@ -13,8 +13,7 @@ import (
 
 // rpcAdminOperation names the RPC that carries admin.NodeRPC calls between nodes over the cluster
 // port.
-
-const rpcAdminOperation = "operation"
+const rpcAdminOperation = "admin/operation"
 
 // sentinelErrorsByCode lists the sentinel errors that keep their identity across an RPC between
 // nodes, so that the caller can test for them with errors.Is. In the RPC response, each error is

@@ -105,7 +105,7 @@ func WithActor(ctx context.Context, actor string) context.Context {
 
 // headerOnBehalfOf is the header that names the user who ran a command through sudo. See
 // Client.OnBehalfOfUser.
-const headerOnBehalfOf = "Forebay-Person"
+const headerOnBehalfOf = "Forebay-On-Behalf-Of"
 
 var loginNamePattern = regexp.MustCompile(`^[\w.@-]{1,64}$`)
 
