@@ -22,6 +22,7 @@ var testsBySuggestedCommand = map[string]map[string]string{
 		"key create ACCOUNT":  "TestLostQuorumProcedure",
 		"message release":     "TestRestoredStorePausesDelivery",
 		"token revoke NAME":   "TestTokenGrantsOnlyPermissionsOfItsRole",
+		"upgrade finalize":    "TestFinalizeNeedsEveryMember",
 		"wal salvage":         "TestCorruptWALProcedure",
 	},
 	"appliance/loadtest": {"key create ACCOUNT": "TestLostQuorumProcedure"},
@@ -51,6 +52,7 @@ var testsBySuggestedCommand = map[string]map[string]string{
 	},
 	"httpapi/admin": {"token create NAME": "TestTokenFileAuthenticatesToRemoteServer"},
 	"raftstate": {
+		"upgrade finalize":                 "TestNewCommandKindIsRejectedUntilFinalized",
 		"cluster add % %":                  "TestSuggestedCommandsRecoverCluster",
 		"cluster add NODE ADDRESS":         "TestSuggestedCommandsRecoverCluster",
 		"cluster certs":                    "TestRecoverFailsOnTLSMismatch",
@@ -62,7 +64,8 @@ var testsBySuggestedCommand = map[string]map[string]string{
 	"raftstate/account": {"account set % --plan …": "TestReloadKeepsPlanThatIsInUse",
 		"platform set NAME": "TestPlatformIsChangedOnlyExplicitly",
 		"account set ID":    "TestAdminCommands", "token revoke NAME": "TestTokenGrantsOnlyPermissionsOfItsRole"},
-	"raftstate/peernet": {"cluster certs": "TestOnlyAuthenticatedClusterMembersAreAccepted", "restore --component raft --empty": "TestStateMayBeDiscardedOnlyIfClusterHasAllAccountsAndKeys"},
+	"raftstate/peernet": {"upgrade finalize": "TestEmptyNodeThatIsAheadJoinsAfterFinalize",
+		"cluster certs": "TestOnlyAuthenticatedClusterMembersAreAccepted", "restore --component raft --empty": "TestStateMayBeDiscardedOnlyIfClusterHasAllAccountsAndKeys"},
 	"raftstate/roster":  {"cluster remove %": "TestSuggestedCommandsRecoverCluster"},
 	"raftstate/storage": {"restore FILE --component raft": "TestDataDirLossIsDetectedAndRecoverable"},
 	"sink/dispatch":     {"message release": "TestRestoredStorePausesDelivery"},
@@ -71,6 +74,7 @@ var testsBySuggestedCommand = map[string]map[string]string{
 		"restore FILE --component store":    "TestSuggestedCommandsRepairCorruptDataDir",
 	},
 	"sink/postgres": {"database adopt": "TestDatabaseOfAnotherClusterIsUnusedUntilAdopted"},
+	"wal/compat":    {"upgrade finalize": "TestReplayOfOldSnapshotAndFinalizeEntry"},
 	"wal":           {"restore FILE --component wal": "TestDataDirLossIsDetectedAndRecoverable", "wal salvage": "TestSuggestedCommandsRepairCorruptDataDir"},
 }
 

@@ -1,6 +1,8 @@
 package raftstate
 
 import (
+	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -9,7 +11,10 @@ import (
 	"os"
 	"path/filepath"
 
+	"github.com/go-json-experiment/json/jsontext"
+
 	"forebay/raftstate/storage"
+	"forebay/wal/compat"
 	"forebay/wal/disk"
 )
 
@@ -47,7 +52,10 @@ const stagedBackupFile = "from-backup"
 // previousDir is the directory to which the node's previous Raft state was moved, or "" if the node
 // had no Raft state. API keys that were revoked in the previous state stay revoked.
 func RestoreBackup(node uint16, dir, previousDir string, backup io.Reader) error {
-	s, err := decodeSnapshot(backup)
+	s, err := decodeSnapshot(backup, compat.Supported())
+	if err == nil {
+		err = compat.Supported().Check("the backup", s.Version)
+	}
 	if err == nil {
 		if previousDir != "" {
 			if previous, _ := loadOfflineState(node, previousDir); previous != nil {
@@ -75,7 +83,10 @@ func RestoreBackup(node uint16, dir, previousDir string, backup io.Reader) error
 //   - Otherwise the state is empty.
 func openStorage(cfg *Config) (*storage.Storage, *fsm, error) {
 	diskFSM := newFSM(cfg.OnFatal, newMetrics(nil))
-	disk, err := storage.Open(storage.Config{Dir: cfg.Dir, Node: cfg.NodeID, CheckCommand: validateEncodedCommand, FSM: diskFSM})
+	diskFSM.format = cmp.Or(cfg.Format, diskFSM.format)
+	format := diskFSM.format // the storage outlives diskFSM, and must not keep it in memory
+	disk, err := storage.Open(storage.Config{Dir: cfg.Dir, Node: cfg.NodeID, FSM: diskFSM,
+		CheckCommand: func(b []byte) error { _, err := acceptCommand(b, format); return err }})
 	if err == nil && !disk.HasState {
 		if err = diskFSM.loadStagedBackup(cfg); err != nil {
 			err = errors.Join(err, disk.Close())
@@ -90,15 +101,16 @@ func openStorage(cfg *Config) (*storage.Storage, *fsm, error) {
 // loadStagedBackup loads the backup that RestoreBackup staged, if there is one.
 func (m *fsm) loadStagedBackup(cfg *Config) error {
 	path := filepath.Join(cfg.Dir, stagedBackupFile)
-	err := disk.ReadChecksummedJSON(path, &m.state)
+	var snapshot jsontext.Value
+	err := disk.ReadChecksummedJSON(path, &snapshot)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	if err == nil {
-		err = m.rebuildIndexes()
-	}
 	if err != nil {
 		return &storage.CorruptError{Path: path, Err: err}
+	}
+	if err := m.Restore(io.NopCloser(bytes.NewReader(snapshot))); err != nil {
+		return fmt.Errorf("read %s: %w", path, err)
 	}
 	if !cfg.Cluster.isStandalone() {
 		// Member addresses from the configuration override those in the backup, because the

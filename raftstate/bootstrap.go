@@ -105,6 +105,12 @@ func (b *bootstrapper) shouldBootstrap(otherNodes []uint16) bool {
 // later; see Members.admitNodeWithoutState.
 func (b *bootstrapper) bootstrap() error {
 	s := b.restoredBackup.state
+	if s.AppliedIndex == 0 { // a restored cluster keeps the version of its backup
+		s.Version = b.cfg.Format.Supported().Newest
+	}
+	if err := b.cfg.Format.Raise("the new cluster", s.Version); err != nil {
+		return fmt.Errorf("bootstrap cluster: %w", err)
+	}
 	// Start the Raft index at the current Unix time in milliseconds, so that a cluster has higher
 	// indexes than any cluster that was bootstrapped before it. Nodes compare indexes to decide
 	// which of two Raft states is newer.
@@ -158,6 +164,9 @@ func (b *bootstrapper) discardBackup() error {
 // cluster. It returns either the cluster's incarnation ID or the reason why this node has to keep
 // waiting.
 func (b *bootstrapper) tryJoinCluster(ctx context.Context, otherNodes []uint16) (incarnationID string, waitingFor string) {
+	if err := b.peers.checkSelfCompatible(); err != nil {
+		return "", err.Error()
+	}
 	// peersWithState lists the peers that have Raft state but do not know of a leader. Later in
 	// this function, the list is sorted by Raft log index, highest first.
 	var peersWithState []uint16
@@ -203,9 +212,16 @@ func (b *bootstrapper) requestJoin(ctx context.Context, node uint16) (incarnatio
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	body, _ := json.Marshal(pingRequest{Address: b.cfg.Cluster.AdvertiseAddress})
-	resp, err := b.peers.net.Call(ctx, node, rpcJoin, body)
+	body, err := b.peers.net.Call(ctx, node, rpcJoin, body)
+	var resp joinResponse
+	if err == nil {
+		err = json.Unmarshal(body, &resp)
+	}
+	if err == nil {
+		err = b.cfg.Format.Raise("the cluster", b.peers.infoFor(node).clusterFormat)
+	}
 	if err != nil {
 		return "", "the request to join the cluster failed: " + err.Error()
 	}
-	return string(resp), ""
+	return resp.IncarnationID, ""
 }

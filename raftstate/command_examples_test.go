@@ -161,6 +161,9 @@ var commandExamples = map[string]commandExample{
 	"claim_database": {operatorOnly: true, build: func(d *commandDriver, _ int) any {
 		return fence.OwnershipClaim{ConnectedDatabase: fence.ConnectedDatabase{ID: "db", Epoch: d.DatabaseFencing.Epoch}}
 	}},
+	"finalize_upgrade": {operatorOnly: true, build: func(*commandDriver, int) any {
+		return finalizeUpgrade{Version: 1}
+	}},
 	"release_messages": {operatorOnly: true, build: func(*commandDriver, int) any { return struct{}{} }},
 	// Only a restore causes conflicts, at most one for each object in the access journal.
 	"report_conflicts": {operatorOnly: true, uncharged: true, build: func(d *commandDriver, n int) any {

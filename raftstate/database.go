@@ -71,7 +71,7 @@ func (d *DatabaseFencer) checkClaim(ctx context.Context, claim fence.OwnershipCl
 // handleOwnershipClaimCheck is the leader's side of checkClaim.
 func (d *DatabaseFencer) handleOwnershipClaimCheck(_ context.Context, _ uint16, body []byte) ([]byte, error) {
 	var claim fence.OwnershipClaim
-	if err := decodeStrict(body, &claim); err != nil {
+	if err := json.Unmarshal(body, &claim); err != nil {
 		return nil, err
 	}
 	r := d.state.server

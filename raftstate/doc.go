@@ -12,6 +12,7 @@
 //	the node is not a member       readinessTracker.reevaluateReadiness, from the leader's response
 //	the cluster has no leader      readinessTracker.checkQuorum; see "Without a quorum"
 //	other nodes have newer state   peerSet.anyHasNewerState
+//	the node is incompatible       peerSet.checkSelfCompatible; see "Format versions"
 //
 // # Guarantees
 //
@@ -42,6 +43,7 @@
 //	fsm.go, command.go             the Raft FSM, its commands and its snapshots
 //	raft_server.go                 the local Raft instance: leader, members and voters
 //	peers.go                       pings, and the last known status of the other nodes
+//	lag.go                         detecting members that do not catch up
 //	transport.go                   the raft.Transport
 //	replicated_state.go            reading the state, and proposing commands through the leader
 //	readiness.go                   whether this node serves requests, with or without a leader
@@ -57,6 +59,7 @@
 //	conflicts.go                   changes to endpoints and credentials that a restore has undone
 //	state_copy.go, import.go       reading the state for an export; adding exported objects
 //	bootstrap.go, backup.go        how an empty node enters a cluster; backup and restore
+//	upgrade.go                     finalizing an upgrade; detecting incompatible nodes
 //	offline.go                     safety checks before a stopped node is wiped or recovered
 //	node.go, config.go             opening, running and closing a Node
 //	status.go, metrics.go          what operators see
@@ -72,10 +75,25 @@
 // command before proposing it, and if the command still cannot be applied, all nodes skip it and
 // log an error.
 //
-// During a rolling upgrade, nodes of two versions run side by side. Each command carries the first
-// command version that supports it, and the leader proposes only commands that all members support
-// (checkVersionSupported). If a node is later downgraded, the older binary does not start on a Raft
-// log that it cannot decode, and does not store entries that it cannot decode.
+// # Format versions
+//
+// The state holds the cluster's format version (see package compat). A new cluster starts at the
+// newest version that the bootstrapping node supports; a restored or recovered cluster keeps the
+// version of its state. Only Node.FinalizeUpgrade raises the version, after every member has
+// responded and supports the new one. Until then, newer kinds of commands are rejected
+// (commandKind.introducedIn), and a snapshot must contain nothing that is newer than state.Version.
+//
+// Each command and snapshot carries the version that a binary needs in order to read it. For the
+// command that finalizes an upgrade, that is the new version. A node raises Config.Format before it
+// stores, replays or applies either, and a binary that is too old stops instead of skipping them.
+// Config.Format can therefore be ahead of the state: if the leader fails after storing the finalize
+// command, nodes may be unable to roll back although the command was never committed. Finalizing
+// again completes the upgrade. Old commands and snapshots stay readable in all later releases.
+//
+// A binary that does not support the version on its own disk fails in Open. Any other incompatible
+// node keeps running, but package peernet rejects its RPCs, so it cannot join, vote or raise the
+// cluster's version. Such a node learns the reason from the rejections, reports it in Status, and
+// does not serve from its local state.
 //
 // # Multi-node clusters
 //

@@ -14,7 +14,7 @@ import (
 
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
-	"forebay/raftstate/storage"
+	"forebay/wal/compat"
 )
 
 func newTestFSM(onFatalError func(error)) *fsm { return newFSM(onFatalError, newMetrics(nil)) }
@@ -81,7 +81,7 @@ func TestInvalidRaftCommandIsSkipped(t *testing.T) {
 		m := newFSMWithBreakers(t)
 		validCommand := command{kind: "update_account", body: []byte(`{"id":"good","plan":"basic","secret":"s"}`)}
 		settingsCommand := command{kind: "settings", body: mustMarshal(t, replaceSettingsCommand{Settings: settingsWithPlans("basic")})}
-		applyAll(m, commandEntry(6, settingsCommand), commandEntry(7, c), &raft.Log{Index: 8, Type: raft.LogCommand, Data: withCommandVersion(overlongKind, minCommandVersion)},
+		applyAll(m, commandEntry(6, settingsCommand), commandEntry(7, c), &raft.Log{Index: 8, Type: raft.LogCommand, Data: withCommandVersion(overlongKind, compat.V1)},
 			commandEntry(9, settingsCommand), commandEntry(10, validCommand))
 		if _, err := m.Accounts.Account("good", time.Now()); err != nil || m.AppliedIndex != 10 {
 			t.Errorf("%s: later commands were not applied", name)
@@ -122,7 +122,7 @@ func withCommandVersion(b []byte, version byte) []byte {
 func TestRestoreRejectsInvalidSnapshots(t *testing.T) {
 	validSnapshot := snapshotJSON(t, newTestFSM(nil))
 	for name, text := range map[string]string{
-		"version 99": strings.Replace(validSnapshot, fmt.Sprintf(`"version":%d`, snapshotVersion), `"version":99`, 1),
+		"version 99": strings.Replace(validSnapshot, fmt.Sprintf(`"version":%d`, compat.V1), `"version":99`, 1),
 		"color":      strings.Replace(validSnapshot, `"cluster_time"`, `"color":1,"cluster_time"`, 1),
 		"EOF":        validSnapshot[:len(validSnapshot)-1],
 	} {
@@ -174,10 +174,9 @@ func TestTimedOutChangeReturnsErrUnknownOutcome(t *testing.T) {
 // A command with an unsupported version must cause an error. It must not be skipped the way an
 // invalid command is.
 func TestUnsupportedCommandVersionIsRejected(t *testing.T) {
-	for _, version := range []byte{minCommandVersion - 1, maxCommandVersion + 1} {
-		err := validateEncodedCommand(withCommandVersion(newCommand("settings", []byte("{}")).encode(), version))
-		if !errors.Is(err, storage.ErrIncompatibleVersion) {
-			t.Errorf("version %d: got %v, want ErrVersion", version, err)
-		}
+	newer := withCommandVersion(newCommand("settings", []byte("{}")).encode(), 2)
+	_, err := acceptCommand(newer, compat.NewTracker(compat.Range{Oldest: 1, Newest: 1}))
+	if !errors.Is(err, compat.ErrIncompatible) {
+		t.Errorf("got %v, want compat.ErrIncompatible", err)
 	}
 }

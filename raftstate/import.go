@@ -148,7 +148,7 @@ func (n *Node) BeginImport(ctx context.Context) (*Import, error) {
 		err = s.encode(&snapshot)
 	}
 	if err == nil {
-		trial.state, err = decodeSnapshot(&snapshot)
+		trial.state, err = decodeSnapshot(&snapshot, n.cfg.Format.Supported())
 	}
 	if err != nil {
 		return nil, fmt.Errorf("copy raft state: %w", err)

@@ -32,7 +32,7 @@ func (l *Limits) Exchange(ctx context.Context, req *limiter.Request) (*limiter.R
 		return nil, fmt.Errorf("send lease request to the leader: %w", err)
 	}
 	resp := &limiter.Response{}
-	return resp, decodeStrict(body, resp)
+	return resp, json.Unmarshal(body, resp)
 }
 
 // handleLeaseRequest is the leader's side of Exchange. A node repeats a lease request after a
@@ -41,7 +41,7 @@ func (l *Limits) Exchange(ctx context.Context, req *limiter.Request) (*limiter.R
 // timeout, a second proposal could time out too.
 func (l *Limits) handleLeaseRequest(ctx context.Context, from uint16, body []byte) ([]byte, error) {
 	var cmd limiter.Request
-	if err := decodeStrict(body, &cmd); err != nil {
+	if err := json.Unmarshal(body, &cmd); err != nil {
 		return nil, err
 	}
 	if cmd.Node != from {

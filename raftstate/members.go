@@ -66,7 +66,7 @@ func (m *Members) List() (list []roster.Member) {
 		server := servers[node]
 		info, isSelf := m.peers.infoFor(node), node == m.cfg.NodeID
 		if isSelf {
-			info.AppliedIndex = m.raft.AppliedIndex()
+			info.AppliedIndex, info.Versions = m.raft.AppliedIndex(), m.peers.net.Versions()
 		}
 		if isSelf && m.cfg.StatusSummary != nil {
 			info.Summary = m.cfg.StatusSummary()
@@ -74,7 +74,12 @@ func (m *Members) List() (list []roster.Member) {
 		member := roster.Member{Node: node, Address: string(server.Address),
 			Role:      strings.ToLower(server.Suffrage.String()),
 			Reachable: isSelf || m.peers.respondedRecently(node), ClockAheadSeconds: info.clockOffset.Seconds(), Summary: info.Summary}
+		member.Release, member.FormatVersions = info.Versions.Release, info.Versions.Supported
+		if err := m.peers.checkPeerCompatible(node); err != nil {
+			member.Reachable, member.Incompatibility = false, err.Error()
+		}
 		if member.Reachable {
+			member.LaggingSince, member.LagCause = info.lag()
 			member.RaftLogLag = new(lastIndex - min(info.AppliedIndex, lastIndex))
 		}
 		if node == leaderID {
@@ -206,6 +211,9 @@ func (m *Members) addServer(ctx context.Context, c membershipChange) error {
 	if m.cfg.Cluster.isStandalone() {
 		return peernet.NewError(CodeInvalidMembershipChange, "this node has no cluster port: set "+
 			"cluster.listen")
+	}
+	if err := m.peers.infoFor(c.Node).recentRequestErr(); err != nil {
+		return peernet.NewError(CodeInvalidMembershipChange, err.Error())
 	}
 	for otherNode, s := range m.servers() {
 		if otherNode != c.Node && string(s.Address) == c.Address { // Raft requires unique addresses
@@ -388,7 +396,7 @@ func (m *Members) handleJoin(ctx context.Context, from uint16, body []byte) ([]b
 	case !m.isOnlyNodeWithRaftState():
 		return nil, peernet.NewError(CodeUnavailable, "the cluster has no leader")
 	}
-	return []byte(m.raftStorage.IncarnationID), nil
+	return json.Marshal(joinResponse{m.raftStorage.IncarnationID})
 }
 
 // isOnlyNodeWithRaftState reports whether both of these conditions hold for every other member:

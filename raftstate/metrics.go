@@ -36,9 +36,12 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	return m
 }
 
-// registerSizeMetrics registers the metrics for the size of the replicated state.
-func (s *replicatedState) registerSizeMetrics(reg prometheus.Registerer) {
+// registerStateMetrics registers the metrics for the version and size of the replicated state.
+func (s *replicatedState) registerStateMetrics(reg prometheus.Registerer) {
 	factory := promauto.With(reg)
+	factory.NewGaugeFunc(prometheus.GaugeOpts{Name: "forebay_format_version",
+		Help: "The cluster's format version, or 0 if this node has not joined a cluster yet."},
+		func() float64 { return float64(s.FormatVersion()) })
 	factory.NewGaugeFunc(prometheus.GaugeOpts{Name: "forebay_raft_state_bytes",
 		Help: "Memory charged for the accounts, keys, endpoints and leases in the Raft state."},
 		func() float64 { return float64(s.stateSize().Bytes) })

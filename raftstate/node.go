@@ -44,12 +44,16 @@ type Node struct {
 
 // Open opens the Raft state in cfg.Dir. If there is none yet, Run bootstraps or joins a cluster
 // according to cfg.Cluster. The error is a *storage.CorruptError if a file is corrupt, and wraps
-// storage.ErrInUse if another process has the directory open.
+// storage.ErrInUse if another process has the directory open. It wraps compat.ErrIncompatible if
+// this binary does not support the state's format version.
 func Open(cfg Config) (*Node, error) {
 	cfg = cfg.withDefaults()
 	disk, diskState, err := openStorage(&cfg)
 	if err != nil {
 		return nil, err
+	}
+	if err := diskState.checkNotTooOld(cfg.Dir); err != nil {
+		return nil, errors.Join(err, disk.Close())
 	}
 	haltedCtx, haltNode := context.WithCancelCause(context.Background())
 	// Call cfg.OnFatal at most once, with the first error that is passed to haltNode.
@@ -87,9 +91,9 @@ func newNode(p *peerSet, haltCtx context.Context, halt context.CancelCauseFunc) 
 		server: r, peers: p, fatalErrorCtx: haltCtx,
 	}
 	s.keyring, s.encryptSecrets = cfg.Keyring, mapSecretsOption(s.encryptSecret)
-	s.fsm.logger = cfg.Logger
+	s.fsm.logger, s.fsm.format = cfg.Logger, cfg.Format
 	s.fsmForReads.Store(s.fsm)
-	s.registerSizeMetrics(cfg.Registerer)
+	s.registerStateMetrics(cfg.Registerer)
 	return &Node{
 		replicatedState: s,
 		Access:          &AccessControl{s},
@@ -246,6 +250,7 @@ func (n *Node) runPingLoop(ctx context.Context) {
 	throttle := logThrottle{lastLoggedAt: time.Now()}
 	for {
 		n.peers.pingAll(ctx, n.peers.otherNodes(), pingTimeout)
+		n.peers.trackLag()
 		n.readiness.reevaluateReadiness()
 		if r := n.server.raft; !n.ready.Load() && throttle.shouldLog("") {
 			n.cfg.Logger.Warn("raft: this node is not ready: "+n.readiness.notReadyReason(),
@@ -266,7 +271,9 @@ func (n *Node) handlePing(_ context.Context, from uint16, body []byte) ([]byte, 
 	if err := json.Unmarshal(body, &req); err != nil {
 		return nil, fmt.Errorf("decode ping: %w", err)
 	}
-	n.peers.updatePeerInfo(from, func(info *peerInfo) { info.address = req.Address })
+	n.peers.updatePeerInfo(from, func(info *peerInfo) {
+		info.address, info.requestErr = req.Address, nil
+	})
 	if n.peers.isUnreachable(from) {
 		n.peers.pingNow()
 	}
@@ -275,7 +282,7 @@ func (n *Node) handlePing(_ context.Context, from uint16, body []byte) ([]byte, 
 		Node: n.cfg.NodeID, Leader: r.Leader(), Term: r.raft.CurrentTerm(),
 		LastIndex: r.raft.LastIndex(), AppliedIndex: r.raft.AppliedIndex(),
 		LastAppliedCommandIndex: n.fsm.lockFreeCommandIndex.Load(),
-		MaxCommandVersion:       maxCommandVersion,
+		Versions:                n.Net.Versions(),
 		Members:                 members,
 		PingSenderIsMember:      slices.Contains(members, from),
 		IncarnationID:           r.raftStorage.IncarnationID,
@@ -283,6 +290,9 @@ func (n *Node) handlePing(_ context.Context, from uint16, body []byte) ([]byte, 
 		IsActiveLeader:          r.isActiveLeader(),
 		PingSentAt:              req.SentAt,
 		WallClock:               time.Now(),
+	}
+	if resp.PingSenderIsMember {
+		resp.StorageProblem = r.describeStorageProblem()
 	}
 	if resp.PingSenderIsMember && n.cfg.StatusSummary != nil {
 		resp.Summary = n.cfg.StatusSummary()

@@ -21,6 +21,7 @@ import (
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/rejection"
 	"forebay/raftstate/roster"
+	"forebay/wal/compat"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -189,8 +190,10 @@ func TestStatusOfStandaloneNode(t *testing.T) {
 			return len(got.Members) == 1 && *got.Members[0].RaftLogLag == 0
 		})
 		want := roster.Status{Ready: true, Role: "leader", Term: got.Term, Leader: 1, AppliedIndex: got.AppliedIndex,
-			StateSize: roster.StateSize{Bytes: newState().ledger.TotalBytes()},
-			Members:   []roster.Member{{Node: 1, Address: "node-1", Role: "leader", Reachable: true, RaftLogLag: new(uint64)}}}
+			StateSize:     roster.StateSize{Bytes: newState().ledger.TotalBytes()},
+			FormatVersion: compat.Supported().Newest,
+			Members: []roster.Member{{Node: 1, Address: "node-1", Role: "leader", Reachable: true, RaftLogLag: new(uint64),
+				FormatVersions: compat.Supported()}}}
 		if diff := gocmp.Diff(want, got); diff != "" || got.Term == 0 || got.AppliedIndex == 0 {
 			t.Errorf("status (-want +got):\n%s", diff)
 		}
@@ -215,6 +218,8 @@ forebay_raft_commands_total{kind="delete_expired"} 0
 forebay_raft_commands_total{kind="delete_plan"} 0
 forebay_raft_commands_total{kind="delete_platform"} 0
 forebay_raft_commands_total{kind="breaker_report"} 0
+forebay_raft_commands_total{kind="finalize_upgrade"} 0
+forebay_raft_commands_total{kind="import_objects"} 0
 forebay_raft_commands_total{kind="lease"} 0
 forebay_raft_commands_total{kind="observe_endpoint"} 0
 forebay_raft_commands_total{kind="put_plan"} 0

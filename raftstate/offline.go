@@ -171,6 +171,9 @@ func (a *AccessControl) handleMissingAccountsQuery(ctx context.Context, _ uint16
 // cannotRestoreFromPeersError returns the error for the case that no other node can give this node
 // its accounts back. The error explains the cause and tells the operator what to do.
 func (o *offlineNode) cannotRestoreFromPeersError() error {
+	if err := o.checkSelfCompatible(); err != nil {
+		return err
+	}
 	reachable := slices.DeleteFunc(o.otherNodes(), func(n uint16) bool { return o.infoFor(n).pingFailed() })
 	missingNodesText := o.describeUnavailableNodes(o.otherNodes())
 	switch {
@@ -226,6 +229,9 @@ func RecoverCluster(
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, raftStorage.Close()) }()
+	if err := diskState.checkNotTooOld(cfg.Dir); err != nil {
+		return nil, err
+	}
 	members := map[uint16]string{}
 	switch {
 	case raftStorage.HasState:
@@ -285,6 +291,9 @@ func (o *offlineNode) checkRecoverable() error {
 			return fmt.Errorf("cannot recover: node %d may not be lost: %w. Check the "+
 				"certificates of both nodes (cluster.tls_*, `forebay cluster certs`)",
 				node, info.pingErr)
+		case peernet.CodeOf(info.pingErr) == peernet.CodeIncompatible:
+			rejected, _ := errors.AsType[*peernet.Error](info.pingErr)
+			return fmt.Errorf("cannot recover: node %d is still running: %w", node, rejected)
 		case backup.LastRaftIndex > o.lastIndex && backup.ClusterID == o.diskState.ClusterID:
 			return fmt.Errorf("cannot recover: node %d has newer accounts from a backup. Recover "+
 				"that node instead, and discard this node's state with `forebay restore "+

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/go-json-experiment/json"
+
+	"forebay/raftstate/storage"
 )
 
 // When a restarted node first contacts the leader, it notes the leader's Raft index. The node is
@@ -16,6 +18,7 @@ func TestNodeBecomesReadyUnderContinuousLoad(t *testing.T) {
 	s.fsmForReads.Store(s.fsm)
 	r := readinessTracker{state: s, peers: &peerSet{byNode: map[uint16]peerInfo{}},
 		server: &raftServer{cfg: Config{Logger: slog.New(slog.DiscardHandler)}}}
+	r.peers.server, r.server.raftStorage = r.server, &storage.Storage{}
 	for _, step := range []struct {
 		isMember                bool
 		leaderIndex, localIndex uint64
@@ -47,7 +50,7 @@ func TestNodeBecomesReadyUnderContinuousLoad(t *testing.T) {
 func TestPingResponseFromPreviousVersionIsDecoded(t *testing.T) {
 	t.Parallel()
 	var p pingResponse
-	if err := json.Unmarshal([]byte(`{"node":2,"leader":2,"caught_up":true,"member":true,"note":"e30="}`), &p); err != nil || !p.IsActiveLeader {
+	if err := json.Unmarshal([]byte(`{"node":2,"leader":2,"active_leader":true,"member":true,"note":"e30="}`), &p); err != nil || !p.IsActiveLeader {
 		t.Errorf("got %+v, %v, want an active leader", p, err)
 	}
 }

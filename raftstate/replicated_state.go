@@ -122,6 +122,9 @@ func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (re
 			err = fmt.Errorf("%s: %w", kind, err)
 		}
 	}()
+	if err := checkKindEnabled(kind, s.committedVersion()); err != nil {
+		return nil, err
+	}
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	body, err := json.Marshal(cmd, s.encryptionOptionFor(cmd))
@@ -139,7 +142,8 @@ func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (re
 	errOnTimeout := ErrStateNotReady
 	for {
 		err := s.sendToLeader(ctx, c)
-		if rejection, ok := errors.AsType[*peernet.Error](err); ok && rejection.Code == codeCommandRejected {
+		if rejection, ok := errors.AsType[*peernet.Error](err); ok &&
+			(rejection.Code == codeCommandRejected || rejection.Code == CodeUnavailable) {
 			return nil, rejection
 		}
 		retryTimer := time.After(leaderRetryInterval)
@@ -200,8 +204,12 @@ func executeWithResult[R any](ctx context.Context, s *replicatedState, kind stri
 }
 
 // checkHasLeader returns an error with advice for operators if the cluster has lost its quorum and
-// cannot commit changes. The error wraps both ErrStateNotReady and a *peernet.Error.
+// cannot commit changes, or if this node is incompatible with the cluster. The error wraps both
+// ErrStateNotReady and a *peernet.Error.
 func (s *replicatedState) checkHasLeader() error {
+	if err := s.peers.checkSelfCompatible(); err != nil {
+		return fmt.Errorf("%w: %w", ErrStateNotReady, peernet.NewError(CodeUnavailable, err.Error()))
+	}
 	if !s.quorumLost.Load() || s.server.Leader() != 0 {
 		return nil
 	}
@@ -241,29 +249,21 @@ func (s *replicatedState) handlePropose(ctx context.Context, from uint16, body [
 		err = c.validate()
 	}
 	if err == nil {
-		err = s.checkVersionSupported(commandKinds[c.kind].minVersion)
+		err = checkKindEnabled(c.kind, s.server.cfg.Format.Current())
 	}
 	if err != nil {
 		return nil, peernet.NewError(codeCommandRejected, err.Error())
+	}
+	// The proposer has checked the members too, but only the leader's list of members is current.
+	if v := c.formatVersion(); c.kind == kindFinalizeUpgrade && v > s.committedVersion() {
+		if err := s.peers.checkAllMembersSupport(v, s.peers.querySupportedFormats(ctx)); err != nil {
+			return nil, err
+		}
 	}
 	if err = s.applyAsLeader(ctx, c); errors.Is(err, errCommandNotApplied) {
 		err = peernet.NewError(codeNotApplied, err.Error())
 	}
 	return nil, err
-}
-
-// checkVersionSupported returns an error unless all members support the given command version.
-// Otherwise some members would apply the command and others could not, and their states would
-// diverge. A member that has not responded to a ping yet is assumed to support only
-// minCommandVersion.
-func (s *replicatedState) checkVersionSupported(version byte) error {
-	for _, node := range s.peers.otherNodes() {
-		if version > minCommandVersion && s.peers.infoFor(node).MaxCommandVersion < version {
-			return fmt.Errorf("node %d runs an older version of Forebay that does not support "+
-				"this change: upgrade that node first", node)
-		}
-	}
-	return nil
 }
 
 // applyAsLeader stamps a command with the cluster time and submits the command to Raft. Only the

@@ -21,6 +21,7 @@ import (
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/raftstate/storage"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -136,26 +137,17 @@ func TestBackupAndRestore(t *testing.T) {
 	})
 }
 
-// A Raft command in a newer format version is not proposed until all members support that version.
-// An older binary refuses to store a newer command. It also refuses to start if its Raft log
-// already contains one.
-func TestNewerCommandVersionIsNotProposedOrStored(t *testing.T) {
+// An older binary does not store a newer command, and does not start if its Raft log already
+// contains one.
+func TestNewerCommandVersionIsNotStored(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
-		leader := c.nodes[c.leader()]
-		if err := leader.checkVersionSupported(maxCommandVersion); err != nil {
-			t.Errorf("supported version: %v", err)
-		}
-		if err := leader.checkVersionSupported(maxCommandVersion + 1); err == nil || !strings.Contains(err.Error(), "upgrade that node first") {
-			t.Errorf("unsupported version: got %v, want advice to upgrade", err)
-		}
 		node := c.follower()
 		member := c.nodes[node]
 		newerVersionEntry := &raft.Log{Index: member.raft.LastIndex() + 1, Term: 1, Type: raft.LogCommand,
-			Data: withCommandVersion(newCommand("later", nil).encode(), maxCommandVersion+1)}
-		if err := member.watchdog.StoreLogs([]*raft.Log{newerVersionEntry}); err == nil ||
-			!strings.Contains(err.Error(), fmt.Sprintf("this binary supports version %d: written by another version of Forebay", maxCommandVersion)) {
+			Data: withCommandVersion(newCommand("later", nil).encode(), byte(compat.Supported().Newest+1))}
+		if err := member.watchdog.StoreLogs([]*raft.Log{newerVersionEntry}); !errors.Is(err, compat.ErrIncompatible) {
 			t.Errorf("store a newer command: got %v, want a version error", err)
 		}
 		c.stop(node)
@@ -176,9 +168,9 @@ func TestNewerCommandVersionIsNotProposedOrStored(t *testing.T) {
 func checkOpenRejectsVersion(t *testing.T, dir string, node uint16) {
 	t.Helper()
 	err := openAndClose(dir, node)
-	if !errors.Is(err, storage.ErrIncompatibleVersion) && !strings.Contains(fmt.Sprint(err), "reinstall that version") ||
+	if !errors.Is(err, compat.ErrIncompatible) ||
 		errors.As(err, new(*storage.CorruptError)) || strings.Contains(fmt.Sprint(err), "forebay restore") {
-		t.Errorf("got %v, want storage.ErrVersion and no CorruptError", err)
+		t.Errorf("got %v, want compat.ErrIncompatible and no CorruptError", err)
 	}
 }
 
@@ -212,7 +204,7 @@ func TestNewLeaderIsNotActiveBeforeInitialization(t *testing.T) {
 		}
 		defer node.Close()
 		eventually(t, "Raft has elected the node", node.server.isLeader)
-		if text, err := node.handlePing(t.Context(), 2, []byte("{}")); err != nil || !strings.Contains(string(text), `"caught_up":false`) {
+		if text, err := node.handlePing(t.Context(), 2, []byte("{}")); err != nil || !strings.Contains(string(text), `"active_leader":false`) {
 			t.Errorf("the node reports itself as the active leader before Run has initialized it: %s, %v", text, err)
 		}
 	})

@@ -184,6 +184,7 @@ func (t *transport) sendWhenReachable(node uint16, term uint64, send func() erro
 		<-ticker.C
 	}
 	err := send()
+	t.peers.updatePeerInfo(node, func(info *peerInfo) { info.replicationErr = err })
 	if err != nil && !r.isClosed() {
 		t.peers.recordReachability(context.Background(), node, err)
 		t.peers.pingNow()

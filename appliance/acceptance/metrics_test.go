@@ -32,7 +32,7 @@ var expectedLabelsByMetric = map[string]string{
 	"channel_attempts_total":               "channel,outcome", "channel_duration_seconds": "channel", "breaker_state": "name", "breaker_transitions_total": "name,to",
 	"reports_total":           "outcome,source",
 	"limiter_decisions_total": "outcome", "limiter_lease_requests_total": "outcome", "raft_commands_total": "kind", "raft_apply_duration_seconds": "",
-	"raft_state_bytes": "", "raft_state_limit_bytes": "",
+	"raft_state_bytes": "", "raft_state_limit_bytes": "", "format_version": "",
 	"raft_leader": "", "config_version": "", "config_reloads_total": "outcome", "config_last_reload_success": "", "anomalies_total": "check", "log_lines_dropped_total": "",
 }
 

@@ -49,6 +49,11 @@ func (a Admin) memberOperations() []admin.Operation {
 		Body:    access.Inputs{"node": access.AdminRole},
 		Command: "cluster transfer",
 		Handle:  admin.WithJSONBody(a.transferLeadership),
+	}, {
+		Route: "POST /upgrade/finalize", Summary: "finalize the upgrade",
+		MinRole: admin.RoleAdmin, NeedsConfirmation: true,
+		Command: "upgrade finalize",
+		Handle:  a.finalizeUpgrade,
 	}}
 }
 

@@ -11,7 +11,7 @@ import (
 
 // The same commands must produce the same state in every build, or nodes would diverge during a
 // rolling upgrade. If this checksum changes, the state machine's behavior has changed, which
-// requires a new raftstate.maxCommandVersion.
+// requires a new format version (see package compat).
 func TestStateAfterScriptedCommandsMatchesGoldenChecksum(t *testing.T) {
 	t.Parallel()
 	const want = "1617e6728398d227"

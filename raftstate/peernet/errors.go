@@ -9,6 +9,9 @@ type Error struct {
 	// RestoredBackup describes the restored backup that the responding node holds (that node's
 	// Config.RestoredBackup). The field is set only if Code is CodeNoRaftState.
 	RestoredBackup BackupInfo `json:"backup,omitzero"`
+	// Versions describes the responding node. The field is set only if Code is CodeNoRaftState or
+	// CodeIncompatible.
+	Versions Versions `json:"versions,omitzero"`
 }
 
 // BackupInfo describes the backup that was restored on a node that has no Raft state yet. The zero
@@ -35,9 +38,10 @@ func CodeOf(err error) (code string) {
 const (
 	CodeInternal = "internal" // the handler failed
 	// No handler for the RPC: the node is older or still starting.
-	CodeUnknownRPC   = "unknown_call"
-	CodeNoRaftState  = "empty"         // the node has no Raft state and is waiting to join
+	CodeUnknownRPC   = "unknown_rpc"
+	CodeNoRaftState  = "no_raft_state" // the node has no Raft state and is waiting to join
 	CodeOtherCluster = "other_cluster" // the two nodes belong to different clusters
+	CodeIncompatible = "incompatible"  // one node cannot run at the other's format version
 	codeWrongNode    = "wrong_node"
 	codeNotMember    = "not_member"
 )

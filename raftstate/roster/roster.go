@@ -8,6 +8,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"forebay/wal/compat"
 )
 
 // Status is one node's view of the cluster.
@@ -30,6 +32,24 @@ type Status struct {
 	// CAExpiresAt is when the CA that signed this node's cluster certificate expires.
 	CAExpiresAt time.Time `json:"ca_expires_at,omitzero"`
 	StateSize   StateSize `json:"state"`
+	// FormatVersion is the cluster's format version. It is 0 on an empty or incompatible node.
+	FormatVersion compat.Version `json:"format_version"`
+	// FinalizableVersion is the format version to which an upgrade can be finalized now, or 0.
+	FinalizableVersion compat.Version `json:"finalizable_format_version,omitzero"`
+	// Incompatibility says why this node cannot run at the cluster's format version, and what to do.
+	// Such a node rejects submissions.
+	Incompatibility string `json:"incompatible,omitzero"`
+}
+
+// UpgradeTarget returns the newest format version that a compatible member supports, or 0 if the
+// cluster already has that version.
+func (s *Status) UpgradeTarget() (target compat.Version) {
+	for _, m := range s.Members {
+		if r := m.FormatVersions; r.Contains(s.FormatVersion) && r.Newest > s.FormatVersion {
+			target = max(target, r.Newest)
+		}
+	}
+	return target
 }
 
 // StateSize is the memory that is charged for the replicated state, and the cluster's limit.
@@ -54,6 +74,21 @@ type Member struct {
 	Summary *NodeSummary `json:"summary,omitzero"`
 	// Queues are the member's non-empty delivery queues in the shared database.
 	Queues []DeliveryQueue `json:"queues,omitzero"`
+	// Release and FormatVersions describe the member's binary, as the member last reported it.
+	Release        string       `json:"version,omitzero"`
+	FormatVersions compat.Range `json:"format_versions,omitzero"`
+	// Incompatibility says why the member cannot run at the cluster's format version, and what to
+	// do. Such a member is running, but does not count as reachable.
+	Incompatibility string `json:"incompatible,omitzero"`
+	// LaggingSince is set if the member is reachable, but has failed for at least a minute to apply
+	// the entries that this node had applied at that time. LagCause is the cause, if known.
+	LaggingSince time.Time `json:"lagging_since,omitzero"`
+	LagCause     string    `json:"lag_cause,omitzero"`
+}
+
+// BlocksUpgradeTo reports whether the member is down, or too old for format version v.
+func (m *Member) BlocksUpgradeTo(v compat.Version) bool {
+	return !m.Reachable && m.Incompatibility == "" || m.FormatVersions.Newest < v
 }
 
 // NodeSummary is the status that each node reports to its peers in ping responses.

@@ -106,7 +106,8 @@ func readSnapshotFile(file *os.File) (meta *raft.SnapshotMeta, state io.Reader, 
 	content := bufio.NewReader(io.NewSectionReader(file, 0, size))
 	line, err := content.ReadBytes('\n')
 	if err == nil {
-		err = json.Unmarshal(line, &meta, json.RejectUnknownMembers(true))
+		// Ignore unknown fields, which a later version of the Raft library may add.
+		err = json.Unmarshal(line, &meta)
 	}
 	return meta, content, err
 }

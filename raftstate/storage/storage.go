@@ -28,6 +28,7 @@ import (
 	bolterrors "go.etcd.io/bbolt/errors"
 	"golang.org/x/sys/unix"
 
+	"forebay/wal/compat"
 	"forebay/wal/disk"
 )
 
@@ -54,17 +55,12 @@ func (e *CorruptError) Error() string {
 
 func (e *CorruptError) Unwrap() error { return e.Err }
 
-// ErrIncompatibleVersion means that a file is intact, but was written by an incompatible version of
-// Forebay.
-var ErrIncompatibleVersion = errors.New("written by another version of Forebay: reinstall that version")
-
 // wrapReadError returns the error for a file that cannot be decoded. A version mismatch is not
 // reported as a CorruptError. That error would advise the operator to replace the file, although
 // the file is intact.
 func wrapReadError(path string, err error) error {
-	if errors.Is(err, ErrIncompatibleVersion) {
-		return fmt.Errorf("%s is incompatible with this version of Forebay: %w. The file is "+
-			"intact, and nothing was changed", path, err)
+	if errors.Is(err, compat.ErrIncompatible) {
+		return fmt.Errorf("read %s: %w. The file is intact, and nothing was changed", path, err)
 	}
 	return &CorruptError{Path: path, Err: err}
 }
@@ -77,7 +73,8 @@ var ErrInUse = errors.New("in use by another process (is Forebay already running
 type Config struct {
 	Dir  string
 	Node uint16
-	// CheckCommand returns an error if a command is corrupt or has an unsupported version.
+	// CheckCommand returns an error if a command is corrupt or has an unsupported version. It is
+	// called before a command is replayed or stored.
 	CheckCommand func(command []byte) error
 	// FSM is the state machine into which Open replays the snapshot and the entire Raft log.
 	FSM raft.FSM

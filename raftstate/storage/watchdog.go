@@ -27,7 +27,7 @@ type WatchdogLogStore struct {
 	RaftStarted atomic.Bool // set by the caller once Raft has started
 
 	writeStartedAt atomic.Pointer[time.Time] // the start of the current StoreLogs call, or nil
-	lastErr        atomic.Pointer[error]     // the error of the last failed write
+	lastErr        atomic.Pointer[error]     // the result of the last write
 }
 
 // logWriteStallTimeout is how long a write to the leader's Raft log may take. If the write takes
@@ -54,13 +54,11 @@ func (w *WatchdogLogStore) writeAndCheckSync(write func() error) error {
 	if err == nil {
 		err = w.checkSync()
 	}
-	if err != nil {
-		w.lastErr.Store(&err)
-	}
+	w.lastErr.Store(&err)
 	return err
 }
 
-// LastError returns the error of the last failed write, or nil if no write has failed.
+// LastError returns the error of the last write, or nil if that write succeeded.
 func (w *WatchdogLogStore) LastError() error {
 	if err := w.lastErr.Load(); err != nil {
 		return *err
@@ -77,7 +75,10 @@ func (w *WatchdogLogStore) StoreLog(l *raft.Log) error {
 // command were stored, the node would fail to read its Raft log at the next startup.
 func (w *WatchdogLogStore) StoreLogs(logs []*raft.Log) error {
 	for _, l := range logs {
-		if err := w.checkCommand(l.Data); err != nil && l.Type == raft.LogCommand {
+		if l.Type != raft.LogCommand {
+			continue
+		}
+		if err := w.checkCommand(l.Data); err != nil {
 			return fmt.Errorf("entry %d: %w", l.Index, err)
 		}
 	}

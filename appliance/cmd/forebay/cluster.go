@@ -98,6 +98,17 @@ func printMembers(w io.Writer, result any) {
 	}
 	printRow(w, "leader", leader)
 	printRow(w, "term", s.Term)
+	if s.FormatVersion != 0 {
+		printRow(w, "format version", s.FormatVersion)
+	}
+	if upgrade := formatUpgrade(s); upgrade != "" {
+		printRow(w, "upgrade", upgrade)
+	}
+	if s.Incompatibility != "" {
+		// The other members reject this node's pings, so their status is unknown.
+		printRow(w, "this node", s.Incompatibility)
+		return
+	}
 	if s.WaitingFor != "" {
 		printRow(w, "waiting for", s.WaitingFor)
 	}
@@ -108,7 +119,7 @@ func printMembers(w io.Writer, result any) {
 		printRow(w, "CA", "expires "+formatLocalTime(s.CAExpiresAt))
 	}
 	printRow(w)
-	printRow(w, "NODE", "ADDRESS", "ROLE", "REACHABLE", "LAG", "QUEUED")
+	printRow(w, "NODE", "ADDRESS", "ROLE", "REACHABLE", "LAG", "QUEUED", "RELEASE", "FORMATS")
 	for _, m := range s.Members {
 		reachableText, lag := "NO", "-"
 		if m.Reachable {
@@ -117,9 +128,18 @@ func printMembers(w io.Writer, result any) {
 		if m.RaftLogLag != nil {
 			lag = strconv.FormatUint(*m.RaftLogLag, 10)
 		}
-		printRow(w, m.Node, m.Address, m.Role, reachableText, lag, cmp.Or(m.DescribeQueues(), "-"))
+		formats := "-"
+		if m.FormatVersions.Newest != 0 {
+			formats = m.FormatVersions.String()
+		}
+		printRow(w, m.Node, m.Address, m.Role, reachableText, lag, cmp.Or(m.DescribeQueues(), "-"),
+			cmp.Or(m.Release, "-"), formats)
 	}
 	for _, m := range s.Members {
+		if m.Incompatibility != "" {
+			fmt.Fprintf(w, "\nNode %d is rejected: %s.\n", m.Node, sanitizeText(m.Incompatibility))
+			continue
+		}
 		if m.Reachable {
 			continue
 		}

@@ -106,6 +106,7 @@ func rootCommand(a *app) *cobra.Command {
 		outboxCommand(a), docsCommand(a),
 		newCommandGroup("message", messageFollowCommand(a), messageResendCommand(a)),
 		newCommandGroup("cluster", clusterRecoverCommand(a), clusterCertsCommand(a)),
+		upgradeCommand(a),
 		newCommandGroup("config", configCheckCommand(a), configShowCommand(a), configRollbackCommand(a),
 			configEditCommand(a)))
 	addOperationCommands(a, root, appliance.Operations())

@@ -100,6 +100,7 @@ func commandOptions() map[string][]commandOption {
 		"cluster add":      {withResultPrinter(printMembers)},
 		"cluster remove":   {withResultPrinter(printRemovedMember)},
 		"cluster transfer": {withResultPrinter(printMembers), withParsedFlag("to", "node", parseNodeFlag)},
+		"upgrade finalize": {withResultPrinter(printFinalizedUpgrade)},
 
 		"conflict list": {withResultPrinter(tablePrinter("id", "account", "change", "changed_at", "effect"))},
 

@@ -295,6 +295,9 @@ func formatChannelState(c *dispatch.ChannelStats, breakers []breaker.Status) str
 
 // formatCluster summarizes the cluster in one line. `forebay cluster status` shows the details.
 func formatCluster(r roster.Status) string {
+	if r.Incompatibility != "" {
+		return "this node is INCOMPATIBLE with the cluster's format version"
+	}
 	if r.Leader == 0 {
 		return fmt.Sprintf("NO LEADER; this node is %s", r.Role)
 	}
@@ -303,7 +306,9 @@ func formatCluster(r roster.Status) string {
 	}
 	text := fmt.Sprintf("%d nodes, leader is node %d", len(r.Members), r.Leader)
 	for _, m := range r.Members {
-		if !m.Reachable {
+		if m.Incompatibility != "" {
+			text += fmt.Sprintf(", node %d is INCOMPATIBLE", m.Node)
+		} else if !m.Reachable {
 			text += fmt.Sprintf(", node %d is UNREACHABLE", m.Node)
 		}
 	}

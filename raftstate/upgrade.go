@@ -1,0 +1,196 @@
+package raftstate
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"forebay/raftstate/peernet"
+	"forebay/raftstate/rejection"
+	"forebay/wal/compat"
+)
+
+const kindFinalizeUpgrade = "finalize_upgrade"
+
+// finalizeUpgrade is the command that raises the cluster's format version.
+type finalizeUpgrade struct {
+	Version compat.Version `json:"format_version"`
+}
+
+func (m *fsm) applyFinalizeUpgrade(c finalizeUpgrade) any {
+	m.Version = max(m.Version, c.Version)
+	return nil
+}
+
+// FormatVersion returns the cluster's format version, or 0 until this node has Raft state.
+func (s *replicatedState) FormatVersion() compat.Version {
+	if s.ClusterID() == "" {
+		return 0
+	}
+	return readState(s, func(m *fsm) compat.Version { return m.Version })
+}
+
+// FinalizeUpgrade raises the cluster's format version to the newest version that any compatible
+// member supports. It returns the versions before and after, which are equal if there was nothing
+// to do.
+//
+// Every member must respond and support the new version. Otherwise the error wraps a *peernet.Error
+// with CodeUnavailable, which names the members that do not. FinalizeUpgrade calls confirm after
+// that check. If confirm returns an error, nothing is changed.
+func (n *Node) FinalizeUpgrade(
+	ctx context.Context, confirm func(from, to compat.Version) error,
+) (from, to compat.Version, err error) {
+	if err := n.checkHasLeader(); err != nil {
+		return 0, 0, err
+	}
+	if !n.ready.Load() {
+		return 0, 0, ErrStateNotReady
+	}
+	supported := n.peers.querySupportedFormats(ctx)
+	from = n.FormatVersion()
+	to = from
+	for _, r := range supported {
+		if r.Contains(from) {
+			to = max(to, r.Newest)
+		}
+	}
+	if to == from {
+		return from, to, nil
+	}
+	if err := n.peers.checkAllMembersSupport(to, supported); err != nil {
+		return 0, 0, err
+	}
+	if err := confirm(from, to); err != nil {
+		return 0, 0, err
+	}
+	return from, to, n.executeCommand(ctx, kindFinalizeUpgrade, finalizeUpgrade{to})
+}
+
+// querySupportedFormats pings the other members, and returns the format versions that this node and
+// each responding member support. Earlier responses do not count, because a node may have been
+// rolled back since. The response of an empty member does count: that member may be unable to join
+// until the upgrade is finalized.
+func (p *peerSet) querySupportedFormats(ctx context.Context) map[uint16]compat.Range {
+	others := slices.DeleteFunc(p.server.members(), func(n uint16) bool { return n == p.cfg.NodeID })
+	// A canceled ping would mark the peer as unreachable.
+	p.pingAll(context.WithoutCancel(ctx), others, pingTimeout)
+	supported := map[uint16]compat.Range{p.cfg.NodeID: p.cfg.Format.Supported()}
+	for _, node := range others {
+		if info := p.infoFor(node); !info.pingFailed() || info.rejectedWithVersions() {
+			supported[node] = info.Versions.Supported
+		}
+	}
+	return supported
+}
+
+// checkAllMembersSupport returns an error that names the members that prevent finalizing version v.
+// supported is the result of querySupportedFormats.
+func (p *peerSet) checkAllMembersSupport(
+	v compat.Version, supported map[uint16]compat.Range,
+) error {
+	var problems []string
+	for _, node := range slices.Sorted(slices.Values(p.server.members())) {
+		if r, responded := supported[node]; !responded {
+			problems = append(problems, fmt.Sprintf("node %d is unreachable (start it, or run "+
+				"`forebay cluster remove %[1]d` if it is permanently lost)", node))
+		} else if r.Newest < v {
+			problems = append(problems, fmt.Sprintf("node %d is too old (its release supports "+
+				"format version %s; upgrade it)", node, r))
+		}
+	}
+	if len(problems) == 0 {
+		return nil
+	}
+	return peernet.NewError(CodeUnavailable, fmt.Sprintf(
+		"cannot finalize the upgrade to format version %d: %s", v, strings.Join(problems, ", ")))
+}
+
+// checkKindEnabled rejects a kind of command that is newer than the given format version.
+func checkKindEnabled(kind string, current compat.Version) error {
+	if needed := commandKinds[kind].introducedIn; needed > current {
+		return rejection.New(rejection.Forbidden, fmt.Sprintf("this change needs format version "+
+			"%d, but the cluster has version %d: an operator must upgrade all nodes and run "+
+			"`forebay upgrade finalize`", needed, current))
+	}
+	return nil
+}
+
+// committedVersion returns the format version of the FSM that Raft applies commands to. Unlike the
+// state that was replayed from disk, that FSM contains no uncommitted commands.
+func (s *replicatedState) committedVersion() compat.Version {
+	s.fsm.mu.RLock()
+	defer s.fsm.mu.RUnlock()
+	return s.fsm.Version
+}
+
+// checkNotTooOld returns an error if the state that was loaded from dir belongs to a cluster that
+// is too old for this binary. Only the version after the last entry matters, and not even that
+// version if the node has already learned of a higher one and merely has to catch up.
+func (m *fsm) checkNotTooOld(dir string) error {
+	if m.ClusterID == "" {
+		return nil
+	}
+	return m.format.Supported().Check("the Raft state in "+dir, max(m.Version, m.format.Recorded()))
+}
+
+// rejectedWithVersions reports whether the last ping failed with a response that says what the peer
+// runs.
+func (p peerInfo) rejectedWithVersions() bool {
+	e, ok := errors.AsType[*peernet.Error](p.pingErr)
+	return ok && e.Versions.Format != 0
+}
+
+// checkPeerCompatible returns an error if a peer's last response shows that the peer cannot run at
+// the format version of this node's cluster.
+func (p *peerSet) checkPeerCompatible(node uint16) error {
+	info := p.infoFor(node)
+	if !p.server.started.Load() || !info.rejectedWithVersions() {
+		return nil
+	}
+	return info.Versions.CheckCompatible(node, info.hasNoRaftState(), p.cfg.Format.Current())
+}
+
+// checkSelfCompatible returns an error if this node cannot run at its cluster's format version. The
+// error persists while the peer that reported the version is unreachable. A node that works with a
+// leader is compatible by definition, so a single peer cannot take a quorum out of service.
+func (p *peerSet) checkSelfCompatible() error {
+	if leader := p.server.Leader(); leader != 0 && !p.infoFor(leader).pingFailed() {
+		return nil
+	}
+	var cluster compat.Version
+	for _, node := range p.otherNodes() {
+		cluster = max(cluster, p.infoFor(node).clusterFormat)
+	}
+	if cluster == 0 {
+		return nil
+	}
+	return p.net.Versions().CheckCompatible(p.cfg.NodeID, !p.server.started.Load(), cluster)
+}
+
+// CheckCompatible returns an error that wraps compat.ErrIncompatible if this node has learned that
+// it cannot run at its cluster's format version.
+func (n *Node) CheckCompatible() error { return n.peers.checkSelfCompatible() }
+
+// recordIncompatibleCaller records that a node's request was rejected because of the node's format
+// version. For a node that is not a member, such requests are the only source of information.
+func (p *peerSet) recordIncompatibleCaller(node uint16, err error) {
+	var isNew bool
+	p.updatePeerInfo(node, func(info *peerInfo) {
+		isNew = info.recentRequestErr() == nil
+		info.requestErr, info.requestErrAt = err, time.Now()
+	})
+	if isNew {
+		p.cfg.Logger.Warn("raft: rejected an incompatible node", "node", node, "error", err)
+	}
+}
+
+// recentRequestErr returns requestErr, unless the peer has stopped sending requests.
+func (p peerInfo) recentRequestErr() error {
+	if time.Since(p.requestErrAt) >= 3*pingTimeout {
+		return nil
+	}
+	return p.requestErr
+}

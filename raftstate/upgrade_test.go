@@ -1,0 +1,392 @@
+package raftstate
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/rejection"
+	"forebay/raftstate/storage"
+	"forebay/wal/compat"
+	"forebay/wal/disk"
+)
+
+// The format versions that three consecutive releases support.
+var (
+	firstRelease  = compat.Range{Oldest: 1, Newest: 1}
+	secondRelease = compat.Range{Oldest: 1, Newest: 2}
+	thirdRelease  = compat.Range{Oldest: 2, Newest: 3}
+)
+
+// withRelease makes a node behave like a release that supports r. The FORMAT file is kept in the
+// Raft directory.
+func withRelease(t testing.TB, r compat.Range) func(*Config) {
+	return func(cfg *Config) {
+		format, err := compat.OpenTracker(cfg.Dir, r)
+		if err != nil {
+			t.Fatal(err)
+		}
+		cfg.Format, cfg.Release = format, fmt.Sprintf("0.%d.0", r.Newest)
+	}
+}
+
+// newClusterAtVersion1 starts n nodes of the first release.
+func newClusterAtVersion1(t *testing.T, n int) *cluster {
+	c := newCluster(t, n, withRelease(t, firstRelease)).startAll([]uint16{1, 2, 3}[:n]...)
+	c.options = nil
+	return c
+}
+
+// install restarts nodes with another release, one at a time.
+func (c *cluster) install(r compat.Range, nodes ...uint16) {
+	c.Helper()
+	for _, n := range nodes {
+		if c.nodes[n] != nil {
+			c.stop(n)
+		}
+		c.start(n, withRelease(c, r)).waitUntilReady(c)
+	}
+	time.Sleep(2 * heartbeatTimeout) // lets the nodes exchange pings
+}
+
+func (c *cluster) finalize(node uint16) error {
+	confirm := func(_, _ compat.Version) error { return nil }
+	_, _, err := c.nodes[node].FinalizeUpgrade(c.Context(), confirm)
+	return err
+}
+
+func (c *cluster) mustFinalize(node uint16) {
+	c.Helper()
+	if err := c.finalize(node); err != nil {
+		c.Fatal(err)
+	}
+}
+
+// wantFormat checks the version in the nodes' Raft state and in their FORMAT files.
+func (c *cluster) wantFormat(want compat.Version, nodes ...uint16) {
+	c.Helper()
+	for _, n := range nodes {
+		onDisk, err := compat.ReadVersion(c.dirs[n])
+		if got := c.nodes[n].Status().FormatVersion; got != want || onDisk != want {
+			c.Errorf("node %d has version %d, and %d on disk (%v); want %d", n, got, onDisk, err, want)
+		}
+	}
+}
+
+func wantText(t *testing.T, got any, parts ...string) {
+	t.Helper()
+	for _, part := range parts {
+		if !strings.Contains(fmt.Sprint(got), part) {
+			t.Errorf("%q is missing from: %v", part, got)
+		}
+	}
+}
+
+func TestNewClusterStartsAtNewestFormat(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		newCluster(t, 3, withRelease(t, secondRelease)).startAll(1, 2, 3).wantFormat(2, 1, 2, 3)
+	})
+}
+
+func TestRestoredAndRecoveredClustersKeepTheirFormat(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newClusterAtVersion1(t, 1)
+		backup := c.nodes[1].backupJSON(t)
+		c.dirs[1] = t.TempDir()
+		if err := RestoreBackup(1, c.dirs[1], "", strings.NewReader(backup)); err != nil {
+			t.Fatal(err)
+		}
+		c.install(secondRelease, 1)
+		c.wantFormat(1, 1)
+
+		cfg := c.nodes[1].Node.cfg
+		c.stop(1)
+		if _, err := RecoverCluster(t.Context(), cfg, nil); err != nil {
+			t.Fatal(err)
+		}
+		c.install(secondRelease, 1)
+		c.wantFormat(1, 1)
+	})
+}
+
+func TestFinalizeNeedsEveryMember(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newClusterAtVersion1(t, 3)
+		c.mustFinalize(1) // nothing to do
+		c.install(secondRelease, 1, 2, 3)
+		if s := c.nodes[1].Status(); s.FinalizableVersion != 2 ||
+			s.Members[2].Release != "0.2.0" || s.Members[2].FormatVersions != secondRelease {
+			t.Errorf("status after the upgrade: %+v", s)
+		}
+		declined := errors.New("declined")
+		decline := func(_, _ compat.Version) error { return declined }
+		if _, _, err := c.nodes[1].FinalizeUpgrade(t.Context(), decline); !errors.Is(err, declined) {
+			t.Errorf("without confirmation: %v", err)
+		}
+
+		// The leader must not rely on the response that preceded the confirmation.
+		stopped := c.follower()
+		_, _, err := c.nodes[c.leader()].FinalizeUpgrade(t.Context(),
+			func(_, _ compat.Version) error { c.stop(stopped); return nil })
+		wantText(t, err, fmt.Sprintf("node %d is unreachable", stopped))
+
+		c.install(firstRelease, stopped)
+		if err := c.nodes[1].AddMember(t.Context(), 4, newAddress()); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(heartbeatTimeout)
+		for n, node := range c.nodes {
+			wantText(t, c.finalize(n), fmt.Sprintf("node %d is too old", stopped), "node 4 is unreachable")
+			if v := node.Status().FinalizableVersion; v != 0 {
+				t.Errorf("node %d offers to finalize version %d", n, v)
+			}
+		}
+		c.wantFormat(1, 1, 2, 3)
+
+		if err := c.nodes[1].RemoveMember(t.Context(), 4); err != nil {
+			t.Fatal(err)
+		}
+		c.install(secondRelease, stopped)
+		c.mustFinalize(c.follower())
+		c.wantFormat(2, 1, 2, 3)
+		if from, to, err := c.nodes[1].FinalizeUpgrade(t.Context(), decline); from != 2 || to != 2 {
+			t.Errorf("finalizing again: from %d to %d, %v", from, to, err)
+		}
+	})
+}
+
+// This test is not parallel, because it modifies commandKinds.
+func TestNewCommandKindIsRejectedUntilFinalized(t *testing.T) {
+	kind := newCommandKind(func(*fsm, struct{}) any { return nil })
+	kind.introducedIn = 2
+	commandKinds["new_kind"] = kind
+	defer delete(commandKinds, "new_kind")
+	sim.Run(t, func(t *testing.T) {
+		c := newClusterAtVersion1(t, 1)
+		c.install(secondRelease, 1)
+		node := c.nodes[1]
+		err := node.executeCommand(t.Context(), "new_kind", struct{}{})
+		wantText(t, err, "forebay upgrade finalize", string(rejection.Forbidden))
+		wantText(t, node.sendToLeader(t.Context(), newCommand("new_kind", []byte("{}"))), "finalize")
+		c.wantFormat(1, 1)
+		c.mustFinalize(1)
+		if err := node.executeCommand(t.Context(), "new_kind", struct{}{}); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+// The Raft directory alone, without a FORMAT file, must tell each release whether it can run.
+func TestReplayOfOldSnapshotAndFinalizeEntry(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newClusterAtVersion1(t, 1)
+		mustCreateAccount(t, c.nodes[1], "old")
+		wantOpenError := func(r compat.Range, advice string) {
+			cfg := c.nodes[1].Node.cfg
+			c.stop(1)
+			cfg.Format = compat.NewTracker(r)
+			node, err := Open(cfg)
+			if err == nil {
+				node.Close()
+			}
+			if !errors.Is(err, compat.ErrIncompatible) || errors.As(err, new(*storage.CorruptError)) {
+				t.Errorf("release with versions %s: %v", r, err)
+			}
+			wantText(t, err, advice)
+		}
+		wantOpenError(thirdRelease, "forebay upgrade finalize")
+		c.install(secondRelease, 1)
+		c.mustFinalize(1)
+		wantOpenError(firstRelease, "install a newer release")
+		for _, r := range []compat.Range{secondRelease, thirdRelease} {
+			format := compat.NewTracker(r)
+			node := c.start(1, func(cfg *Config) { cfg.Format = format })
+			if got := format.Recorded(); got != 2 {
+				t.Errorf("release with versions %s: version %d after Open, want 2", r, got)
+			}
+			if _, err := node.waitUntilReady(t).Account("old"); err != nil {
+				t.Error(err)
+			}
+			c.stop(1)
+		}
+	})
+}
+
+func TestFinalizeNeverLowersVersionAndIsFatalIfUnsupported(t *testing.T) {
+	var fatalErr error
+	m := newTestFSM(func(err error) { fatalErr = err })
+	m.format = compat.NewTracker(secondRelease)
+	for i, v := range []compat.Version{2, 1, 3} {
+		c := newCommand(kindFinalizeUpgrade, mustMarshal(t, finalizeUpgrade{v}))
+		m.Apply(commandEntry(uint64(i+1), c))
+		if m.Version != 2 || m.format.Current() != 2 ||
+			errors.Is(fatalErr, compat.ErrIncompatible) != (v == 3) {
+			t.Errorf("after finalizing %d: version %d, fatal error %v", v, m.Version, fatalErr)
+		}
+	}
+}
+
+func TestSnapshotIsRecognizedByItsVersion(t *testing.T) {
+	m := newTestFSM(nil)
+	m.format = compat.NewTracker(secondRelease)
+	snapshot := snapshotJSON(t, m)
+	restore := func(fields string) error {
+		text := strings.Replace(snapshot, `"version":1`, fields, 1)
+		return m.Restore(io.NopCloser(strings.NewReader(text)))
+	}
+	wantText(t, restore(`"version":3,"color":1`), "has version 3", "install a newer release")
+	if err := restore(`"version":2`); err != nil || m.format.Current() != 2 {
+		t.Errorf("got version %d and error %v, want 2", m.format.Current(), err)
+	}
+
+	dir, staged := t.TempDir(), newState()
+	staged.Version = 99
+	if err := disk.WriteChecksummedJSON(filepath.Join(dir, stagedBackupFile), staged); err != nil {
+		t.Fatal(err)
+	}
+	wantText(t, m.loadStagedBackup(&Config{Dir: dir}), "has version 99")
+}
+
+// wantNode3Rejected checks that node 3 stays out of service, and that both sides say why.
+func wantNode3Rejected(t *testing.T, c *cluster, advice string) {
+	t.Helper()
+	time.Sleep(2 * quorumLossTimeout)
+	s, member := c.nodes[3].Status(), c.nodes[1].Status().Members[2]
+	if s.Ready || c.nodes[3].HasLostQuorum() || member.Role != "voter" || member.Reachable {
+		t.Errorf("node 3 reports %+v, and node 1 reports %+v", s, member)
+	}
+	for _, text := range []any{s.Incompatibility, member.Incompatibility, c.finalize(3),
+		c.nodes[3].logOutput(), c.nodes[1].logOutput()} {
+		wantText(t, text, "incompatible format version", advice)
+	}
+}
+
+func TestTooNewEmptyNodeIsRejectedBeforeItJoins(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newClusterAtVersion1(t, 3)
+		c.install(secondRelease, 1, 2)
+		c.stop(3)
+		c.dirs[3] = t.TempDir()
+		c.start(3, withRelease(t, thirdRelease))
+		wantNode3Rejected(t, c, "install the cluster's release on node 3")
+		c.install(secondRelease, 3)
+		c.wantFormat(1, 1, 2, 3)
+	})
+}
+
+func TestEmptyNodeThatIsAheadJoinsAfterFinalize(t *testing.T) {
+	t.Parallel()
+	for _, release := range []compat.Range{secondRelease, thirdRelease} {
+		sim.Run(t, func(t *testing.T) {
+			c := newClusterAtVersion1(t, 3)
+			c.install(secondRelease, 1, 2)
+			c.stop(3)
+			c.dirs[3] = t.TempDir()
+			if err := compat.WriteVersion(c.dirs[3], 2); err != nil {
+				t.Fatal(err)
+			}
+			c.start(3, withRelease(t, release))
+			wantNode3Rejected(t, c, "forebay upgrade finalize")
+			c.wantFormat(1, 1, 2)
+			c.mustFinalize(1)
+			c.nodes[3].waitUntilReady(t) // from a snapshot of version 1
+			c.wantFormat(2, 1, 2, 3)
+		})
+	}
+}
+
+func TestTooOldNodeIsRejected(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		const advice = "install a newer release of Forebay on node 3"
+		c := newClusterAtVersion1(t, 3)
+		c.stop(3)
+		oldDir := c.dirs[3]
+		c.dirs[3] = t.TempDir()
+		c.install(secondRelease, 3)
+		c.waitForVoters(3)
+		c.install(secondRelease, 1, 2)
+		c.mustFinalize(1)
+		for _, dir := range []string{t.TempDir(), oldDir} {
+			c.stop(3)
+			c.dirs[3] = dir
+			c.start(3, withRelease(t, firstRelease))
+			wantNode3Rejected(t, c, advice)
+		}
+
+		newNode := c.startNonMember(4, withRelease(t, firstRelease))
+		time.Sleep(heartbeatTimeout)
+		wantText(t, c.nodes[1].AddMember(t.Context(), 4, newNode.address), "newer release")
+
+		cfg := c.nodes[3].Node.cfg
+		c.stop(3)
+		_, err := RecoverCluster(t.Context(), cfg, nil)
+		wantText(t, err, "cannot recover", advice)
+
+		node := c.start(3, withRelease(t, firstRelease))
+		time.Sleep(heartbeatTimeout)
+		c.stop(1)
+		c.stop(2)
+		time.Sleep(2 * quorumLossTimeout)
+		if node.Status().Ready {
+			t.Error("node 3 serves requests once the other nodes are down")
+		}
+	})
+}
+
+// fullLogStore is a Raft log store whose writes fail while isFull is true.
+type fullLogStore struct {
+	raft.LogStore
+	isFull atomic.Bool
+}
+
+func (s *fullLogStore) StoreLogs(logs []*raft.Log) error {
+	if s.isFull.Load() {
+		return errors.New("no space left on device")
+	}
+	return s.LogStore.StoreLogs(logs)
+}
+
+func TestLeaderReportsMemberThatDoesNotCatchUp(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newCluster(t, 3).startAll(1, 2, 3)
+		time.Sleep(2 * maxLagDuration)
+		leader, stuck := c.nodes[c.leader()], c.follower()
+		synctest.Wait()
+		store := &fullLogStore{LogStore: c.nodes[stuck].watchdog.LogStore}
+		c.nodes[stuck].watchdog.LogStore = store
+		wantLagging := func(node uint16) {
+			t.Helper()
+			for _, m := range leader.Status().Members {
+				if m.LaggingSince.IsZero() == (m.Node == node) {
+					t.Errorf("want only node %d to lag, got %+v", node, m)
+				}
+			}
+		}
+		store.isFull.Store(true)
+		mustCreateAccount(t, leader, "a")
+		time.Sleep(maxLagDuration - 2*heartbeatTimeout)
+		wantLagging(0)
+		time.Sleep(4 * heartbeatTimeout)
+		wantLagging(stuck)
+		wantText(t, leader.Status().Members[stuck-1].LagCause, "no space left on device")
+		store.isFull.Store(false)
+		time.Sleep(waitTimeout)
+		wantLagging(0)
+	})
+}
