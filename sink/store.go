@@ -214,6 +214,9 @@ type Health struct {
 	Kind                string // "postgres" or "embedded"
 	// Why the store is down or slow; may contain host names, but no secrets.
 	Detail string
+	// WaitingForCluster means that Up is false only because this node needs its cluster in order to
+	// use the database. Nothing is known to be wrong with the database.
+	WaitingForCluster bool
 	// ClockSkew is a lower bound on how far the store's clock is ahead of this node's. It is
 	// negative if the store's clock is behind.
 	ClockSkew time.Duration

@@ -98,8 +98,11 @@ func (e *alertRuleEvaluator) checkSubmissionHealth() {
 			"rollback_hint", e.rollbackHint())
 	}
 	if age, threshold := e.WAL.OldestAgeSeconds, e.thresholds.BacklogAgeThreshold.Seconds(); age > threshold {
-		e.raiseAlert(templateIDWithVariant("backlog_age", !e.Store.Up, "down"),
-			"age", formatSeconds(age), "threshold", formatSeconds(threshold))
+		id := templateIDWithVariant("backlog_age", !e.Store.Up, "down")
+		if e.Store.WaitingForCluster {
+			id = "backlog_age/cluster"
+		}
+		e.raiseAlert(id, "age", formatSeconds(age), "threshold", formatSeconds(threshold))
 	}
 	if e.WAL.MissingMessages > 0 {
 		e.raiseAlert("messages_missing", "count", fmt.Sprint(e.WAL.MissingMessages))
@@ -229,6 +232,7 @@ func (e *alertRuleEvaluator) checkDatabase() {
 		id = "database_down/embedded"
 	}
 	switch {
+	case e.Store.WaitingForCluster: // checkCluster reports the cause
 	case e.Store.ForwardsViaPeers:
 		e.raiseAlert("database_unreachable", "detail", formatDetailSuffix(e.Store.DownReason))
 	// If an operator has forced the database's breaker open, the alert is breaker_forced rather
@@ -463,6 +467,11 @@ func (e *alertRuleEvaluator) checkCluster() {
 		waitReason = "This node is waiting: " + e.Raft.WaitingFor + ". "
 	}
 	switch {
+	case e.Raft.Incompatibility != "":
+		e.raiseAlert("node_incompatible", "reason", formatDetailSuffix(e.Raft.Incompatibility))
+		return // the members reject this node's pings, so their status is unknown
+	case e.Raft.Role == "empty":
+		e.raiseAlert("raft_no_leader/empty", "wait_reason", waitReason)
 	case e.Raft.IsNonMember:
 		e.raiseAlert("raft_no_leader/not_member", "node", fmt.Sprint(e.Node))
 	case e.Raft.Leader != 0 && waitReason == "":
@@ -472,8 +481,15 @@ func (e *alertRuleEvaluator) checkCluster() {
 		e.raiseAlert("raft_no_leader", "wait_reason", waitReason)
 	}
 	for _, m := range e.Raft.Members {
-		if !m.Reachable && m.Node != e.Node {
-			node := fmt.Sprint(m.Node)
+		switch node := fmt.Sprint(m.Node); {
+		case m.Incompatibility != "":
+			e.raiseAlert("raft_member_incompatible", "subject", "node "+node, "node", node,
+				"address", m.Address, "reason", formatDetailSuffix(m.Incompatibility))
+		case !m.LaggingSince.IsZero() && e.Raft.Leader == e.Node:
+			e.raiseAlert("raft_member_lagging", "subject", "node "+node, "node", node,
+				"address", m.Address, "cause", formatDetailSuffix(m.LagCause),
+				"duration", formatSeconds(e.now.Sub(m.LaggingSince).Seconds()))
+		case !m.Reachable && m.Node != e.Node:
 			e.raiseAlert("raft_member_unreachable", "subject", "node "+node, "node", node, "address", m.Address,
 				"pending_messages", strings.TrimRight(" "+m.DescribePendingMessages(), " "),
 				"recovery_steps", strings.Join(m.RecoverySteps(e.Raft.Leader != 0), " "))

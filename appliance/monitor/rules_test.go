@@ -164,6 +164,23 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 		{"member unreachable, queue taken over", func(s *Status) {
 			s.Raft.Members = append(s.Raft.Members, roster.Member{Node: 2, Reachable: false, Queues: []roster.DeliveryQueue{{Owner: 3, PendingCount: 7}}})
 		}, "raft_member_unreachable", "warning", "node 2", "7 taken over by node 3."},
+		{"member lagging", func(s *Status) {
+			s.Raft.Members = append(s.Raft.Members, roster.Member{Node: 2, Reachable: true,
+				LaggingSince: testNow.Add(-time.Minute), LagCause: "its disk is stalled"})
+		}, "raft_member_lagging", "warning", "node 2", "for 60 s: its disk is stalled."},
+		{"member incompatible", func(s *Status) {
+			s.Raft.Members = append(s.Raft.Members, roster.Member{Node: 2, Incompatibility: "too old"})
+		}, "raft_member_incompatible", "warning", "node 2", "rejects it: too old."},
+		{"this node incompatible", func(s *Status) {
+			s.Store.Up, s.Store.WaitingForCluster = false, true
+			s.Raft = roster.Status{Incompatibility: "too old", Members: []roster.Member{{Node: 2}}}
+		}, "node_incompatible", "critical", "", "submissions: too old."},
+		{"waiting to join", func(s *Status) {
+			s.Store.Up, s.Store.WaitingForCluster, s.Raft = false, true, roster.Status{Role: "empty"}
+		}, "raft_no_leader", "critical", "", "has not joined a cluster"},
+		{"backlog while waiting for the cluster", func(s *Status) {
+			s.Store.Up, s.Store.WaitingForCluster, s.WAL.OldestAgeSeconds = false, true, 3600
+		}, "backlog_age", "warning", "", "waiting for its cluster"},
 		{"drift", func(s *Status) { s.Config.KeysDifferingFromFiles = []string{"rate_limiting.window"} }, "config_drift", "warning", "", "rate_limiting.window"},
 		{"listener unavailable", func(s *Status) {
 			s.Config.DisabledComponents = config.Problems{{Key: "http.ops_listen", Message: "the address is in use"}}

@@ -143,6 +143,8 @@ type StoreStatus struct {
 	Pool          sink.PoolStats `json:"pool"`            // zero for the embedded store
 	DownSince     *time.Time     `json:"down_since"`      // nil while the store is healthy
 	DownReason    string         `json:"detail,omitzero"` // the reason why the store is down
+	// WaitingForCluster means that Up is false only because this node is waiting for its cluster.
+	WaitingForCluster bool `json:"waiting_for_cluster,omitzero"`
 	// DeliveryPaused reports that delivery is paused because the store was restored from a backup.
 	// Nothing is sent until an operator runs `forebay message release`.
 	DeliveryPaused bool `json:"delivery_paused,omitzero"`

@@ -30,14 +30,14 @@ groups:
           remediation: "On that machine, run `systemctl status forebay`, then `journalctl -u forebay -n 50`. Accepted messages are safe on its disk."
 
       - alert: ForebayAlert
-        expr: forebay_alerts_firing{name=~"error_rate|messages_missing|database_down|database_unsafe|delivery_paused|restore_conflicts|messages_stuck|channel_stopped|webhooks_failing|raft_no_leader"} > 0
+        expr: forebay_alerts_firing{name=~"error_rate|messages_missing|database_down|database_unsafe|delivery_paused|restore_conflicts|messages_stuck|channel_stopped|webhooks_failing|raft_no_leader|node_incompatible"} > 0
         labels: {severity: critical}
         annotations:
           summary: "Forebay on {{ $labels.instance }} is firing the alert {{ $labels.name }}."
           remediation: "See the node's status page, or run `forebay status --output json`, for the remediation steps."
 
       - alert: ForebayAlert
-        expr: forebay_alerts_firing{name!~"error_rate|messages_missing|database_down|database_unsafe|delivery_paused|restore_conflicts|messages_stuck|channel_stopped|webhooks_failing|raft_no_leader"} > 0
+        expr: forebay_alerts_firing{name!~"error_rate|messages_missing|database_down|database_unsafe|delivery_paused|restore_conflicts|messages_stuck|channel_stopped|webhooks_failing|raft_no_leader|node_incompatible"} > 0
         labels: {severity: warning}
         annotations:
           summary: "Forebay on {{ $labels.instance }} is firing the alert {{ $labels.name }}."

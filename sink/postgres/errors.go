@@ -26,6 +26,9 @@ func isFencingError(err error) bool {
 	return errors.Is(err, errOwnedByOtherCluster) || errors.As(err, new(fence.ClaimRejection))
 }
 
+// errWaitingForCluster means that the cluster cannot tell this node yet which database is current.
+var errWaitingForCluster = errors.New("this node needs its cluster before it can use the database")
+
 const codeDiskFull = "53100"
 
 const diskFullRemedy = "the disk of the database server is full: free up space or enlarge the disk"

@@ -3,6 +3,7 @@ package postgres
 import (
 	"context"
 	"errors"
+	"fmt"
 	"strconv"
 	"strings"
 	"time"
@@ -227,6 +228,8 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 		switch {
 		case err == nil:
 			t.epoch, state = epoch, t.cfg.Fencer.State()
+		case !mayBeCurrent && !isFencingError(err):
+			return fmt.Errorf("%w: %w", errWaitingForCluster, err)
 		case !mayBeCurrent:
 			return err
 		case errors.Is(err, fence.ErrEpochUnconfirmed) && dbInfo.SafeToDeliver && dbInfo.Epoch > 0 && dbInfo.isClusterDatabase(state):

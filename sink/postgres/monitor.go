@@ -66,7 +66,12 @@ func (m *healthMonitor) run(ctx context.Context) error {
 		}
 	}
 	if m.cfg.WaitForClusterID != nil {
+		// Leave FirstConnectPending set, because no connection has been attempted.
+		before, waiting := m.Health(), m.Health()
+		waiting.WaitingForCluster, waiting.Detail = true, errWaitingForCluster.Error()
+		m.health.Store(&waiting)
 		m.clusterID = m.cfg.WaitForClusterID(ctx)
+		m.health.Store(&before)
 	}
 	// An invalid URL is reported below, when the pool is created.
 	if poolConfig, err := m.cfg.poolConfig(); err == nil {
@@ -177,7 +182,9 @@ func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error
 // its disk is full, so err itself may say only "connection refused".
 func (m *healthMonitor) markDatabaseDown(err error) {
 	reason := describeWithRemedy(err)
-	if m.wasDiskFull && sqlState(err) != codeDiskFull {
+	if errors.Is(err, errWaitingForCluster) {
+		reason = errWaitingForCluster.Error()
+	} else if m.wasDiskFull && sqlState(err) != codeDiskFull {
 		reason = diskFullRemedy + " (now: " + describeError(err) + ")"
 	}
 	m.setHealth(false, reason)
@@ -240,6 +247,9 @@ func (m *healthMonitor) updateHealth(err error) {
 			m.setHealth(true, m.slowQueryDetail)
 		}
 		return
+	case errors.Is(err, errWaitingForCluster):
+		m.markDatabaseDown(err)
+		m.logger.Warn("the database is not in use", "error", describeError(err))
 	case err != nil:
 		m.wasDiskFull = time.Since(time.Unix(0, m.lastDiskFullUnixNano.Load())) < diskFullErrorTTL
 		m.markDatabaseDown(err)

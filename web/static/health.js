@@ -67,6 +67,10 @@ const headlines = {
   raft_no_leader: (status) =>
     status.raft.not_member ? "This node is not in the cluster." : "The cluster has no leader.",
   raft_member_unreachable: (status, alert) => alert.subject.replace(/^n/, "N") + " is unreachable.",
+  raft_member_lagging: (status, alert) => alert.subject.replace(/^n/, "N") + " is not catching up.",
+  raft_member_incompatible: (status, alert) =>
+    alert.subject.replace(/^n/, "N") + " is incompatible with the cluster.",
+  node_incompatible: () => "This node is incompatible with the cluster.",
   config_drift: () => "The configuration has drifted.",
   encryption_key_missing: () => "An encryption key is missing.",
   config_reload_failed: () => "The configuration reload failed.",

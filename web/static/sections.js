@@ -125,7 +125,7 @@ export function renderPipeline(status) {
       : status.store.up
         ? `batch of ${formatCount(status.store.batch_size)}` +
           (status.store.latency.p50 > 0 ? ` in ${formatDuration(status.store.latency.p50)}` : "")
-        : "database down" +
+        : (status.store.waiting_for_cluster ? "awaiting the cluster" : "database down") +
           (status.store.down_since
             ? " for " + formatElapsed(status.store.down_since, status.at)
             : ""),
@@ -282,10 +282,14 @@ export function renderPressure(status) {
 export function renderStore(status) {
   const pool = status.store.pool,
     cause = explainCause(status.store.down_since ? status.store.detail : "");
+  const isWaiting = status.store.waiting_for_cluster;
   syncDescriptionList($("store"), [
     ["Type", status.store.kind === "postgres" ? "PostgreSQL" : "embedded"],
-    ["State", status.store.up ? "up" : "down"],
-    ["Down for", status.store.down_since ? formatElapsed(status.store.down_since, status.at) : ""],
+    ["State", status.store.up ? "up" : isWaiting ? "waiting for the cluster" : "down"],
+    [
+      isWaiting ? "Waiting for" : "Down for",
+      status.store.down_since ? formatElapsed(status.store.down_since, status.at) : "",
+    ],
     ["Cause", cause.plain || cause.technical],
     ["Rows inserted", formatRate(status.store.rate) + "/s"],
     ["Last batch size", formatCount(status.store.batch_size)],
@@ -532,7 +536,7 @@ export function renderNodes(status) {
       setAttr(row, "class", unreachable ? "unreachable" : false);
       setText(nameCell.lastElementChild, member.address);
       const [kind, label] = unreachable
-        ? ["bad", "no response"]
+        ? ["bad", member.incompatible ? "incompatible" : "no response"]
         : summary.health === "unready"
           ? ["bad", "unready"]
           : summary.alerts > 0
@@ -544,7 +548,7 @@ export function renderNodes(status) {
       setText(rateCell, unreachable || !member.summary ? "–" : formatRate(summary.rate));
       setText(backlogCell, member.summary ? formatCount(summary.backlog) : "–");
       setText(unsentCell, describeUnsent(member));
-      setText(versionCell.firstElementChild, summary.version ?? "–");
+      setText(versionCell.firstElementChild, member.version ?? summary.version ?? "–");
       setText(
         versionCell.lastElementChild,
         unreachable || !member.summary ? "" : "up " + formatDuration(summary.uptime_seconds),

@@ -251,7 +251,9 @@ func formatStoreState(s *monitor.StoreStatus) string {
 	if s.Up && s.DownSince != nil {
 		state = "REJECTING WRITES since " + formatLocalTime(*s.DownSince) + ": " + s.DownReason
 	}
-	if !s.Up {
+	if s.WaitingForCluster {
+		state = "waiting for the cluster"
+	} else if !s.Up {
 		state = "DOWN: " + s.DownReason
 		if s.DownSince != nil {
 			state = "DOWN since " + formatLocalTime(*s.DownSince) + ": " + s.DownReason
