@@ -71,7 +71,7 @@ func (i *dataDirInventory) isIncompatible() bool {
 // openFormatTracker returns the tracker of a directory that has passed CheckFormat.
 func (i *dataDirInventory) openFormatTracker() (*compat.Tracker, error) {
 	if i.formatVersion == 0 { // the file may still hold a version that CheckFormat has ignored
-		if err := compat.WriteVersion(i.cfg.DataDir, compat.Supported().Oldest); err != nil {
+		if err := os.RemoveAll(filepath.Join(i.cfg.DataDir, compat.FileName)); err != nil {
 			return nil, err
 		}
 	}

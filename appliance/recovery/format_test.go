@@ -115,7 +115,7 @@ func TestFormatVersionIsIgnoredOnlyUntilDirectoryHasData(t *testing.T) {
 	requireNoError(t, compat.WriteVersion(c.DataDir, 99))
 	d, err := Open(c, slog.New(slog.DiscardHandler))
 	requireNoError(t, err)
-	wantFormatVersion(t, c.DataDir, compat.Supported().Oldest)
+	wantFormatVersion(t, c.DataDir, 0)
 
 	// The inventory lists a WAL that is missing. An operator may still put that WAL back.
 	err = d.saveWatermarks(map[string]positionWatermark{componentWAL: {Seq: 5}})
