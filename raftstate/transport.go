@@ -2,6 +2,7 @@ package raftstate
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,6 +13,8 @@ import (
 
 	"github.com/go-json-experiment/json"
 	"github.com/hashicorp/raft"
+
+	"forebay/raftstate/peernet"
 )
 
 // transport implements raft.Transport on top of peernet, which authenticates every RPC and checks
@@ -139,14 +142,27 @@ func registerRaftRPC[Q any](t *transport) {
 		}
 		select {
 		case resp := <-respChan:
-			if resp.Error != nil {
-				return nil, resp.Error
+			if err := cmp.Or(resp.Error, t.checkAppendStored(req, resp.Response)); err != nil {
+				return nil, err
 			}
 			return json.Marshal(resp.Response)
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		}
 	})
+}
+
+// checkAppendStored returns an error if resp rejects an AppendEntries request because this node
+// could not write its Raft log. The leader would mistake that rejection for a log mismatch. It would
+// go back to its last snapshot and install that snapshot here in a tight loop, which would also
+// reset this node's state to that of the snapshot. After an error, the leader just retries.
+func (t *transport) checkAppendStored(req, resp any) error {
+	r, isAppend := resp.(*raft.AppendEntriesResponse)
+	// Raft sets NoRetryBackoff for a real mismatch.
+	if !isAppend || r.Success || r.NoRetryBackoff || r.Term > req.(*raft.AppendEntriesRequest).Term {
+		return nil
+	}
+	return t.peers.server.watchdog.LastError()
 }
 
 // isHeartbeat detects heartbeats in the same way as raft.NetworkTransport.
@@ -185,7 +201,8 @@ func (t *transport) sendWhenReachable(node uint16, term uint64, send func() erro
 	}
 	err := send()
 	t.peers.updatePeerInfo(node, func(info *peerInfo) { info.replicationErr = err })
-	if err != nil && !r.isClosed() {
+	// With CodeInternal, the peer has responded and is therefore reachable.
+	if err != nil && peernet.CodeOf(err) != peernet.CodeInternal && !r.isClosed() {
 		t.peers.recordReachability(context.Background(), node, err)
 		t.peers.pingNow()
 	}
