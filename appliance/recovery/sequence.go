@@ -1,6 +1,7 @@
 package recovery
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,6 +11,7 @@ import (
 	"forebay/sink"
 	"forebay/sink/embedded"
 	"forebay/sink/postgres"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -96,7 +98,11 @@ func queryLastStoredPosition(ctx context.Context, store sink.Store, node uint16)
 // store. It is for use while the node is stopped.
 func readLastStoredPosition(ctx context.Context, cfg config.Config) (last message.SeqPosition, err error) {
 	if !cfg.UsesEmbeddedStore() {
-		if last, err = lastPositionInDatabase(ctx, cfg); err != nil {
+		last, err = lastPositionInDatabase(ctx, cfg)
+		if errors.Is(err, compat.ErrIncompatible) {
+			err = fmt.Errorf("%w. To return to this release after an upgrade, first restore the "+
+				"database to a time before the upgrade was finalized", err)
+		} else if err != nil {
 			err = fmt.Errorf("find this node's last sequence number, after which the restored "+
 				"WAL must continue (start the database first): %w", err)
 		}
@@ -134,5 +140,6 @@ func lastPositionInDatabase(ctx context.Context, cfg config.Config) (lastPositio
 		lastPosition, err = queryLastStoredPosition(runCtx, store, cfg.NodeID)
 	}
 	stop()
-	return lastPosition, errors.Join(<-runErr, store.Close(), err)
+	// If Run has failed, err says only that the wait was canceled.
+	return lastPosition, errors.Join(cmp.Or(<-runErr, err), store.Close())
 }

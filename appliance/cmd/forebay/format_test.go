@@ -148,6 +148,25 @@ func TestRestoreOverNewerFormatAsksFirstAndReportsLostMessages(t *testing.T) {
 	})
 }
 
+func TestRestoreMovesNothingIfDatabaseHasNewerFormat(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		pg, file := sinktest.StartPostgres(t), filepath.Join(t.TempDir(), "backup")
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
+		n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
+		n.BackUp(file)
+		requireNoError(t, n.Stop())
+		labelAsNewerRelease(t, n.DataDir())
+		pg.ExecSQL("UPDATE schema_version SET format_version = 99")
+
+		before, opts := fingerprintFiles(t, n.DataDir()), recovery.RestoreOptions{BackupFile: file}
+		_, err := recovery.Restore(t.Context(), n.StartupConfig(), opts)
+		if err == nil || !strings.Contains(err.Error(), "first restore the database") ||
+			!maps.Equal(before, fingerprintFiles(t, n.DataDir())) {
+			t.Errorf("got %v, want advice to restore the database, and no change", err)
+		}
+	})
+}
+
 func TestClusterRestoreOverNewerFormatKeepsNoRaftState(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		database := appliancetest.WithPostgres(sinktest.StartPostgres(t).URL())
