@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"reflect"
 	"strings"
 
 	"forebay/wal/message"
@@ -64,6 +65,28 @@ func (c *Config) readSecretFiles(s ValueSources, keyPrefix string) error {
 		}
 	}
 	return problems.withLocations(s).asError()
+}
+
+// UseCredentialSources replaces the paths of the packaged service's systemd credentials with those
+// of the files in sourceDir from which systemd copies them. ReadSecrets then reads what the service
+// gets at its next start. Nothing is replaced if this user cannot read sourceDir.
+func (c *Config) UseCredentialSources(sourceDir string) {
+	if _, err := os.ReadDir(sourceDir); err != nil {
+		return
+	}
+	for _, l := range leafSettingsOf(c) {
+		for i, path := range l.filePaths() {
+			name, isCredential := strings.CutPrefix(path, "/run/credentials/forebay.service/secret_")
+			if !isCredential {
+				continue
+			}
+			value := l.value
+			if value.Kind() == reflect.Slice {
+				value = value.Index(i)
+			}
+			value.SetString(filepath.Join(sourceDir, name))
+		}
+	}
 }
 
 // IsSystemdCredentialError reports whether err is a failure to read a systemd credential. Only the

@@ -9,6 +9,8 @@
 //	message.go, send.go, outbox.go message commands
 //	cluster.go, config.go, edit.go cluster and configuration commands
 //	recovery.go                    backup, restore and WAL repair
+//	upgrade.go, upgrade_check.go   checking and finalizing an upgrade
+//	service.go                     the state and environment of the systemd service
 //	status.go, drain.go, bench.go  the commands with those names
 //	confirm.go                     asking before a command loses or repeats messages
 //	progress.go                    progress reports of commands that handle many messages
@@ -150,7 +152,7 @@ func rootCommand(a *app) *cobra.Command {
 var localOnlyCommands = []string{
 	"forebay send", "forebay serve", "forebay version", "forebay config check", "forebay restore", "forebay wal verify",
 	"forebay wal salvage", "forebay cluster recover", "forebay cluster certs", "forebay docs man", "forebay outbox",
-	"forebay config edit",
+	"forebay config edit", "forebay upgrade check",
 }
 
 // docsCommand returns the hidden command that the package build uses to generate man pages.

@@ -14,7 +14,7 @@ import (
 // upgradeCommand returns the command group `forebay upgrade`. Its subcommand finalize is generated
 // from the table of admin operations.
 func upgradeCommand(a *app) *cobra.Command {
-	return newCommandGroup("upgrade")
+	return newCommandGroup("upgrade", upgradeCheckCommand(a))
 }
 
 func printFinalizedUpgrade(w io.Writer, result any) {
