@@ -4,6 +4,8 @@ package test
 
 import (
 	"encoding/json"
+	"fmt"
+	"hash/crc32"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -49,6 +51,7 @@ func TestPackageLifecycle(t *testing.T) {
 	step("start while the ops port is in use", checkOpsPortInUse)
 	step("salvage a corrupt WAL", checkWALSalvage)
 	step("restore a backup with PostgreSQL", checkBackupRestore)
+	step("install a package that cannot use the data", checkIncompatiblePackage)
 	step("remove, reinstall and purge", checkRemoveAndPurge)
 	step("form and recover a cluster", checkCluster)
 	if !t.Failed() {
@@ -127,6 +130,42 @@ func checkUpgrade(m *machine) {
 	}
 	m.verifyNoneMissing()
 	m.mustRun("forebay message show " + m.scheduledID)
+}
+
+// checkIncompatiblePackage checks that a package that cannot use the data leaves the running process
+// alone, and that `forebay upgrade check` sees the service's environment and credentials. The node
+// must use PostgreSQL, with the URL in a credential.
+func checkIncompatiblePackage(m *machine) {
+	wantOutput := func(script, want string) {
+		m.t.Helper()
+		if out := m.mustRun(script + " 2>&1"); !strings.Contains(out, want) {
+			m.t.Errorf("the output of %s lacks %q:\n%s", script, want, out)
+		}
+	}
+	const formatFile, newerFormat = "/var/lib/forebay/FORMAT", `{"format_version":99}`
+	checksum := crc32.Checksum([]byte(newerFormat), crc32.MakeTable(crc32.Castagnoli))
+	m.mustRun(fmt.Sprintf("cp %s /root/ && echo '%s %08x' > %[1]s", formatFile, newerFormat, checksum))
+	pid := m.unitProperty("MainPID")
+	wantOutput("dpkg -i /root/forebay_VERSION_amd64.deb", "NOT restarted")
+	if m.unitProperty("MainPID") != pid {
+		m.t.Error("the installation stopped the running process")
+	}
+	m.mustRun("cat /root/FORMAT > " + formatFile)
+	wantOutput("sudo -u forebay forebay upgrade check", "no pending migrations")
+
+	m.mustRun("systemctl stop forebay.service") // the sockets keep listening
+	wantOutput("forebay upgrade check", "no pending migrations")
+	wantOutput("sudo -u forebay forebay upgrade check", "only partly checked")
+	const dropIns = "/run/systemd/system/forebay.service.d"
+	m.mustRun("mkdir " + dropIns + ` && printf '[Service]\nEnvironment="FOREBAY_DATA_DIR=/a $b"\n` +
+		`EnvironmentFile=-/root/env\n' > ` + dropIns + "/env.conf && systemctl daemon-reload")
+	wantOutput("forebay upgrade check", "/a $b holds no data")
+	wantOutput("echo FOREBAY_DATA_DIR=/c > /root/env && forebay upgrade check", "/c holds no data")
+	if m.unitProperty("MainPID") != "0" {
+		m.t.Error("the check started the service")
+	}
+	m.mustRun("rm -r " + dropIns + " && systemctl daemon-reload && systemctl start forebay")
+	m.waitForReady()
 }
 
 // checkInstalledFiles checks the installed files, their permissions, and the hardening of the unit.
