@@ -70,6 +70,7 @@ func RunQueueSuite(
 			{"backlog", q.testBacklog},
 			{"suppressions", q.testSuppressions},
 			{"suppression of any recipient", q.testSuppressionOfAnyRecipient},
+			{"suppression of any spelling", q.testSuppressionOfAnySpelling},
 			{"full suppression list", q.testFullSuppressionList},
 			{"queue model", q.testQueueModel},
 		})
