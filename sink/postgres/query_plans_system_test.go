@@ -61,7 +61,8 @@ func (f *fixture) populateTables(t *testing.T) {
 	}
 	insert(*finishedMessageCount, "CASE WHEN i % 1000 = 5 THEN 'failed' ELSE 'delivered' END, 'wamid.' || i")
 	insert(*finishedMessageCount/5, "'queued', NULL")
-	f.exec(t, "UPDATE messages SET cc_bcc = seq || '@example.org' WHERE seq < 1000")
+	f.exec(t, "UPDATE messages SET cc_bcc = seq || '@example.org', "+
+		"suppression_keys = seq || '@example.org' WHERE seq < 1000")
 	f.exec(t, `INSERT INTO deliveries SELECT id, $1, 2, CASE WHEN seq % 2 = 0 THEN '-infinity' ELSE now() + seq * interval '1 h' END, account, 'webhook:a.example:443', false, now() + seq * interval '1 h'
 		FROM messages WHERE status = 'queued'`, f.Ownership().Queues[0])
 	f.exec(t, `INSERT INTO reports (channel, provider_id, status, reported_at) SELECT 'whatsapp', 'wamid.foreign' || i, 'delivered', now() FROM generate_series(1, $1::int) i`, *finishedMessageCount/5)

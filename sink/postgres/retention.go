@@ -80,7 +80,8 @@ func (db *database) dropExpiredPartitions(ctx context.Context, now time.Time) er
 // after the position ($1, $2), and returns the last (node, seq) that it saved.
 const saveDroppedSeqRangesSQL = `/* record_dropped_ranges */ WITH chunk AS (SELECT node, seq FROM %s
 		WHERE seq > 0 AND (node, seq) > ($1, $2) ORDER BY node, seq LIMIT 250000),
-	ranges AS (INSERT INTO dropped_seq_ranges AS d SELECT node, '%s', min(seq), max(seq) FROM (
+	ranges AS (INSERT INTO dropped_seq_ranges AS d (node, id_upper_bound, first_seq, last_seq)
+		SELECT node, '%s', min(seq), max(seq) FROM (
 			SELECT node, seq, seq - dense_rank() OVER (PARTITION BY node ORDER BY seq) AS range_key FROM chunk) numbered
 		GROUP BY node, range_key ON CONFLICT (node, id_upper_bound, first_seq) DO UPDATE SET last_seq = greatest(d.last_seq, excluded.last_seq))
 	SELECT node, seq FROM chunk ORDER BY node DESC, seq DESC LIMIT 1`

@@ -61,10 +61,12 @@ const updateSuppressionsSQL = `/* suppress */ WITH new AS (SELECT DISTINCT ON (a
 				unnest($4::timestamptz[]) AS created_at) list ORDER BY account, address, reason = 'unsubscribe'),
 		removed AS (DELETE FROM suppressions WHERE ctid = ANY(ARRAY(SELECT (SELECT ctid FROM suppressions s
 			WHERE s.account = new.account AND s.address = new.address) FROM new WHERE reason = '')) RETURNING account),
-		upserted AS (INSERT INTO suppressions SELECT * FROM new WHERE reason <> '' ON CONFLICT (account, address)
+		upserted AS (INSERT INTO suppressions (account, address, reason, created_at)
+			SELECT * FROM new WHERE reason <> '' ON CONFLICT (account, address)
 			DO UPDATE SET reason = excluded.reason, created_at = excluded.created_at WHERE excluded.reason <> 'unsubscribe'
 			RETURNING account, xmax = 0 AS added)
-	INSERT INTO suppression_counts SELECT account, sum(n) FROM (SELECT account, 1 AS n FROM upserted WHERE added
+	INSERT INTO suppression_counts (account, entries)
+		SELECT account, sum(n) FROM (SELECT account, 1 AS n FROM upserted WHERE added
 			UNION ALL SELECT account, -1 FROM removed) changes GROUP BY account HAVING sum(n) <> 0 ORDER BY account
 		ON CONFLICT (account) DO UPDATE SET entries = suppression_counts.entries + excluded.entries`
 

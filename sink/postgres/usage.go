@@ -49,7 +49,8 @@ func (db *database) rollUpUsage(ctx context.Context) (err error) {
 // usageSQL compares the day as part of a row, so that the planner cannot choose the index
 // usage_day, which has the counts of all accounts.
 const usageSQL = `/* usage */ SELECT day, channel, status, sum(count)::int8 FROM (
-		SELECT * FROM usage WHERE (account, day) >= ($1, $2) AND (account, day) < ($1, $3)
+		SELECT account, day, channel, status, count FROM usage
+			WHERE (account, day) >= ($1, $2) AND (account, day) < ($1, $3)
 		UNION ALL SELECT account, day, channel, status, count FROM usage_changes
 			WHERE account = $1 AND day >= $2 AND day < $3) counts
 	GROUP BY day, channel, status HAVING sum(count) > 0`
