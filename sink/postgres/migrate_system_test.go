@@ -200,7 +200,9 @@ func TestStoreWorksOnExpandedSchema(t *testing.T) {
 		url := pg.ShareWithSimulation(t).NewDatabase()
 		next := newRelease(t, url, nextRelease, migrationText(thisVersion, expandEveryTableSQL))
 		mustSucceed(t, next.migrate(t.Context(), connect(t, url), len(next.schema)))
-		return newStore(t, url, &logBuffer{}, func(c *Config) { c.Node, c.Hooks = 7, hooks })
+		s := newStore(t, url, &logBuffer{}, func(c *Config) { c.Node, c.Hooks = 7, hooks })
+		s.searchTimeout = -1 // as in testStoreSuite
+		return s
 	}
 	t.Run("suite", func(t *testing.T) { sinktest.RunStoreSuite(t, open) })
 	t.Run("queue", func(t *testing.T) {
