@@ -1,6 +1,7 @@
 package raftstate
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -14,6 +15,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/limiter"
 	"forebay/raftstate/rejection"
 	"forebay/raftstate/storage"
 	"forebay/wal/compat"
@@ -388,5 +390,26 @@ func TestLeaderReportsMemberThatDoesNotCatchUp(t *testing.T) {
 		store.isFull.Store(false)
 		time.Sleep(waitTimeout)
 		wantLagging(0)
+	})
+}
+
+func TestRPCsIgnoreUnknownFields(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		node := startNode(t, t.TempDir()).waitUntilReady(t)
+		body := []byte(`{"node":1,"seq":1,"added_later":true}`)
+		paths := []string{rpcPing, rpcMembershipChange, rpcRequestLease, rpcCheckOwnershipClaim}
+		for _, path := range paths {
+			_, err := node.Net.Call(t.Context(), 1, path, body)
+			if strings.Contains(fmt.Sprint(err), "added_later") {
+				t.Errorf("%s: %v", path, err)
+			}
+		}
+		node.Net.Handle(rpcRequestLease, func(context.Context, uint16, []byte) ([]byte, error) {
+			return body, nil
+		})
+		if _, err := node.Limits.Exchange(t.Context(), &limiter.Request{}); err != nil {
+			t.Error(err)
+		}
 	})
 }
