@@ -107,7 +107,7 @@ func TestCLIAddsAndRemovesClusterMember(t *testing.T) {
 		return !strings.Contains(firstNode.mustRun("cluster status"), "nonvoter")
 	})
 	nodes[2].mustRun("cluster transfer --to 4")
-	firstNode.waitForOutput("cluster status", "leader  4")
+	firstNode.waitForOutput("cluster status", "leader          4")
 	fourthNode.mustRun("cluster remove 4 --yes")
 	appliancetest.Eventually(t, time.Minute, "node 4 is no longer ready", func() bool {
 		readyStatus, _ := fourthNode.getFromOpsPort("/readyz")
@@ -122,7 +122,7 @@ func TestCLIAddsAndRemovesClusterMember(t *testing.T) {
 	// Removing a member is rejected if the remaining members would have no quorum. This holds even
 	// if one of the remaining members died only a moment ago.
 	nodes[2].mustRun("cluster transfer --to 1")
-	firstNode.waitForOutput("cluster status", "leader  1")
+	firstNode.waitForOutput("cluster status", "leader          1")
 	nodes[3].Kill()
 	firstNode.checkCommandFails("cluster remove 2 --yes", 1, "not a quorum")
 	firstNode.mustRun("cluster remove 3 --yes")

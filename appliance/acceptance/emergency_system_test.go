@@ -123,7 +123,7 @@ func TestLostQuorumProcedure(t *testing.T) {
 	node1.mustFail("cluster recover", "continues without the nodes [2 3]")
 	node1.mustRun("cluster recover --yes")
 	node1.Start()
-	node1.waitForOutput("cluster status", "leader  1")
+	node1.waitForOutput("cluster status", "leader          1")
 	if out := node1.mustRun("cluster status"); strings.Count(out, "nonvoter") != 2 {
 		t.Errorf("want the lost nodes kept as nonvoters, so that empty nodes can replace them:\n%s", out)
 	}
