@@ -174,7 +174,8 @@ func TestOperationResponsesAndAuditEntries(t *testing.T) {
 			{"POST /receivers/none/retry", "", "", 404, `"not_found"`, "retry the messages waiting for none now"},
 			{"GET /limits/acme", "", "", 200, `{"account":"acme","plan":"development"`, ""},
 			{"GET /cluster", "", "", 200, `"members":[{`, ""},
-			{"POST /upgrade/finalize", "", "", 200, `"previous_format_version":`, "finalize the upgrade"},
+			{"POST /upgrade/finalize", "", "", 200, `"previous_format_version":`,
+				"finalize the upgrade"},
 			{"DELETE /cluster/members/four", "", "", 404, "invalid node", "remove node four from"},
 		} {
 			before := len(h.auditLog.LatestLines())

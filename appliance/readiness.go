@@ -45,7 +45,8 @@ func (a *Appliance) readiness() admin.Readiness {
 		check, status, detail string
 	}{
 		{a.lifecycle.draining.Load(), "wal", componentStatusFailed, "the node is shutting down"},
-		{raftStatus.Incompatibility != "", "raft", componentStatusFailed, raftStatus.Incompatibility},
+		{raftStatus.Incompatibility != "", "raft", componentStatusFailed,
+			raftStatus.Incompatibility},
 		{rejection != nil, rejectionCheck, componentStatusFailed, rejectionDetail},
 		{a.isBacklogOverThreshold(), "wal", componentStatusDegraded,
 			"backpressure: the backlog is over buffer.backpressure_threshold"},

@@ -208,7 +208,8 @@ func executeWithResult[R any](ctx context.Context, s *replicatedState, kind stri
 // ErrStateNotReady and a *peernet.Error.
 func (s *replicatedState) checkHasLeader() error {
 	if err := s.peers.checkSelfCompatible(); err != nil {
-		return fmt.Errorf("%w: %w", ErrStateNotReady, peernet.NewError(CodeUnavailable, err.Error()))
+		return fmt.Errorf("%w: %w", ErrStateNotReady,
+			peernet.NewError(CodeUnavailable, err.Error()))
 	}
 	if !s.quorumLost.Load() || s.server.Leader() != 0 {
 		return nil
@@ -256,7 +257,8 @@ func (s *replicatedState) handlePropose(ctx context.Context, from uint16, body [
 	}
 	// The proposer has checked the members too, but only the leader's list of members is current.
 	if v := c.formatVersion(); c.kind == kindFinalizeUpgrade && v > s.committedVersion() {
-		if err := s.peers.checkAllMembersSupport(v, s.peers.querySupportedFormats(ctx)); err != nil {
+		supported := s.peers.querySupportedFormats(ctx)
+		if err := s.peers.checkAllMembersSupport(v, supported); err != nil {
 			return nil, err
 		}
 	}

@@ -153,13 +153,14 @@ func registerRaftRPC[Q any](t *transport) {
 }
 
 // checkAppendStored returns an error if resp rejects an AppendEntries request because this node
-// could not write its Raft log. The leader would mistake that rejection for a log mismatch. It would
-// go back to its last snapshot and install that snapshot here in a tight loop, which would also
-// reset this node's state to that of the snapshot. After an error, the leader just retries.
+// could not write its Raft log. The leader would mistake that rejection for a log mismatch. It
+// would go back to its last snapshot and install that snapshot here in a tight loop, which would
+// also reset this node's state to that of the snapshot. After an error, the leader just retries.
 func (t *transport) checkAppendStored(req, resp any) error {
 	r, isAppend := resp.(*raft.AppendEntriesResponse)
 	// Raft sets NoRetryBackoff for a real mismatch.
-	if !isAppend || r.Success || r.NoRetryBackoff || r.Term > req.(*raft.AppendEntriesRequest).Term {
+	if !isAppend || r.Success || r.NoRetryBackoff ||
+		r.Term > req.(*raft.AppendEntriesRequest).Term {
 		return nil
 	}
 	return t.peers.server.watchdog.LastError()

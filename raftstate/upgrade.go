@@ -74,7 +74,8 @@ func (n *Node) FinalizeUpgrade(
 // rolled back since. The response of an empty member does count: that member may be unable to join
 // until the upgrade is finalized.
 func (p *peerSet) querySupportedFormats(ctx context.Context) map[uint16]compat.Range {
-	others := slices.DeleteFunc(p.server.members(), func(n uint16) bool { return n == p.cfg.NodeID })
+	others := slices.DeleteFunc(p.server.members(),
+		func(n uint16) bool { return n == p.cfg.NodeID })
 	// A canceled ping would mark the peer as unreachable.
 	p.pingAll(context.WithoutCancel(ctx), others, pingTimeout)
 	supported := map[uint16]compat.Range{p.cfg.NodeID: p.cfg.Format.Supported()}

@@ -79,7 +79,8 @@ func (c *cluster) wantFormat(want compat.Version, nodes ...uint16) {
 	for _, n := range nodes {
 		onDisk, err := compat.ReadVersion(c.dirs[n])
 		if got := c.nodes[n].Status().FormatVersion; got != want || onDisk != want {
-			c.Errorf("node %d has version %d, and %d on disk (%v); want %d", n, got, onDisk, err, want)
+			c.Errorf("node %d has version %d, and %d on disk (%v); want %d",
+				n, got, onDisk, err, want)
 		}
 	}
 }
@@ -150,7 +151,8 @@ func TestFinalizeNeedsEveryMember(t *testing.T) {
 		}
 		time.Sleep(heartbeatTimeout)
 		for n, node := range c.nodes {
-			wantText(t, c.finalize(n), fmt.Sprintf("node %d is too old", stopped), "node 4 is unreachable")
+			wantText(t, c.finalize(n), fmt.Sprintf("node %d is too old", stopped),
+				"node 4 is unreachable")
 			if v := node.Status().FinalizableVersion; v != 0 {
 				t.Errorf("node %d offers to finalize version %d", n, v)
 			}
@@ -181,7 +183,8 @@ func TestNewCommandKindIsRejectedUntilFinalized(t *testing.T) {
 		node := c.nodes[1]
 		err := node.executeCommand(t.Context(), "new_kind", struct{}{})
 		wantText(t, err, "forebay upgrade finalize", string(rejection.Forbidden))
-		wantText(t, node.sendToLeader(t.Context(), newCommand("new_kind", []byte("{}"))), "finalize")
+		wantText(t, node.sendToLeader(t.Context(), newCommand("new_kind", []byte("{}"))),
+			"finalize")
 		c.wantFormat(1, 1)
 		c.mustFinalize(1)
 		if err := node.executeCommand(t.Context(), "new_kind", struct{}{}); err != nil {
@@ -204,7 +207,8 @@ func TestReplayOfOldSnapshotAndFinalizeEntry(t *testing.T) {
 			if err == nil {
 				node.Close()
 			}
-			if !errors.Is(err, compat.ErrIncompatible) || errors.As(err, new(*storage.CorruptError)) {
+			if !errors.Is(err, compat.ErrIncompatible) ||
+				errors.As(err, new(*storage.CorruptError)) {
 				t.Errorf("release with versions %s: %v", r, err)
 			}
 			wantText(t, err, advice)

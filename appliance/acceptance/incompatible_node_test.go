@@ -50,7 +50,8 @@ func startNextRelease(t *testing.T, c *appliancetest.Cluster, node uint16) *raft
 
 func TestEmptyNodeReportsClusterInsteadOfDatabase(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		c := appliancetest.NewCluster(t, 2, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		c := appliancetest.NewCluster(t, 2,
+			appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
 		n := c.StartWithoutWaiting(2)
 		wantWaitingForCluster(t, n, "raft_no_leader", "node 1 is unreachable")
 		startNextRelease(t, c, 1)
@@ -68,9 +69,11 @@ func TestNodeThatMissedFinalizeDoesNotUseDatabase(t *testing.T) {
 		must(t, "wait for a leader", upgraded.WaitReady(t.Context()))
 		must(t, "remove node 2", upgraded.Members.RemoveMember(t.Context(), 2))
 		c.Stop(2)
-		_, _, err := upgraded.FinalizeUpgrade(t.Context(), func(_, _ compat.Version) error { return nil })
+		_, _, err := upgraded.FinalizeUpgrade(t.Context(),
+			func(_, _ compat.Version) error { return nil })
 		must(t, "finalize", err)
-		wantWaitingForCluster(t, c.StartWithoutWaiting(2), "node_incompatible", "install a newer release")
+		wantWaitingForCluster(t, c.StartWithoutWaiting(2), "node_incompatible",
+			"install a newer release")
 	})
 }
 

@@ -169,7 +169,8 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 				LaggingSince: testNow.Add(-time.Minute), LagCause: "its disk is stalled"})
 		}, "raft_member_lagging", "warning", "node 2", "for 60 s: its disk is stalled."},
 		{"member incompatible", func(s *Status) {
-			s.Raft.Members = append(s.Raft.Members, roster.Member{Node: 2, Incompatibility: "too old"})
+			s.Raft.Members = append(s.Raft.Members,
+				roster.Member{Node: 2, Incompatibility: "too old"})
 		}, "raft_member_incompatible", "warning", "node 2", "rejects it: too old."},
 		{"this node incompatible", func(s *Status) {
 			s.Store.Up, s.Store.WaitingForCluster = false, true

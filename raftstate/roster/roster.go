@@ -36,8 +36,8 @@ type Status struct {
 	FormatVersion compat.Version `json:"format_version"`
 	// FinalizableVersion is the format version to which an upgrade can be finalized now, or 0.
 	FinalizableVersion compat.Version `json:"finalizable_format_version,omitzero"`
-	// Incompatibility says why this node cannot run at the cluster's format version, and what to do.
-	// Such a node rejects submissions.
+	// Incompatibility says why this node cannot run at the cluster's format version, and what to
+	// do. Such a node rejects submissions.
 	Incompatibility string `json:"incompatible,omitzero"`
 }
 

@@ -53,8 +53,8 @@ func NewTracker(supported Range) *Tracker {
 // directory's version is not supported, the error wraps ErrIncompatible.
 //
 // A directory without a version runs at the oldest supported one, but gets its file only from the
-// first call of Raise. Its node may turn out to be too new for the cluster that it is about to join,
-// and the cluster's release must then still be able to use the directory.
+// first call of Raise. Its node may turn out to be too new for the cluster that it is about to
+// join, and the cluster's release must then still be able to use the directory.
 func OpenTracker(dataDir string, supported Range) (*Tracker, error) {
 	v, err := ReadVersion(dataDir)
 	if err == nil && v != 0 {

@@ -13,10 +13,12 @@ func TestCommandsShowStateOfUpgrade(t *testing.T) {
 	}
 	const reachable = `"reachable":true`
 	cluster := func(fields, node2 string) string {
-		return `{"leader":1,` + fields + `,"members":[` + member(1, 2, reachable) + "," + node2 + "]}"
+		return `{"leader":1,` + fields + `,"members":[` +
+			member(1, 2, reachable) + "," + node2 + "]}"
 	}
 	mixed := cluster(`"format_version":1`, member(2, 1, reachable))
-	upgraded := cluster(`"format_version":1,"finalizable_format_version":2`, member(2, 2, reachable))
+	upgraded := cluster(`"format_version":1,"finalizable_format_version":2`,
+		member(2, 2, reachable))
 	finalized := cluster(`"format_version":2`, member(2, 1, `"incompatible":"too old"`))
 	for _, test := range []struct{ command, response, want string }{
 		{"cluster status", mixed, "0.2.0 1 to 2"},
@@ -25,11 +27,13 @@ func TestCommandsShowStateOfUpgrade(t *testing.T) {
 		{"cluster status", finalized, "format version 2 NODE"},
 		{"cluster status", finalized, "Node 2 is rejected: too old."},
 		{"cluster status", `{"incompatible":"too old"}`, "this node too old"},
-		{"upgrade finalize --yes", `{"format_version":2,"previous_format_version":1}`, "is finalized"},
+		{"upgrade finalize --yes", `{"format_version":2,"previous_format_version":1}`,
+			"is finalized"},
 		{"upgrade finalize", `{"format_version":2,"previous_format_version":2}`, "Nothing to"},
 	} {
 		f := newFakeAdmin(t,
-			map[string]string{"GET /cluster": test.response, "POST /upgrade/finalize": test.response})
+			map[string]string{"GET /cluster": test.response,
+				"POST /upgrade/finalize": test.response})
 		o := runCommand(t, f.dir, nil, strings.Fields(test.command)...)
 		if text := strings.Join(strings.Fields(o.stdout), " "); !strings.Contains(text, test.want) {
 			t.Errorf("%s: got %+v, want %q", test.command, o, test.want)
