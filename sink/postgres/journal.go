@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
@@ -11,7 +12,8 @@ import (
 )
 
 const (
-	journalPageSize = 1000 // entries that VisitAccessJournal reads at a time
+	journalPageSize      = 1000        // entries that VisitAccessJournal reads at a time
+	journalSearchTimeout = time.Minute // for one call of FindAccessChanges
 	// removalRetention is how long the access journal keeps the entry of a removed object. A
 	// restore of an older backup can bring the object back unnoticed.
 	removalRetention = 400 * 24 * time.Hour
@@ -19,14 +21,18 @@ const (
 
 // recordAccessChangesSQL keeps only the latest change to each object. Every node writes every
 // change, possibly late, so a change replaces a row only if the change is newer. The rows are
-// locked in a fixed order, so that the nodes do not deadlock.
+// locked in a fixed order, so that the nodes do not deadlock. A removal is final, unless an import
+// later gives the object to the successor of a deleted account.
 const recordAccessChangesSQL = `/* record_access_changes */ INSERT INTO access_changes AS old
 		(cluster_id, kind, object, account, version, removed, changed_at)
 	SELECT $1, * FROM unnest($2::text[], $3::text[], $4::text[], $5::int8[], $6::bool[], $7::timestamptz[])
 		ORDER BY 2, 3
 	ON CONFLICT (cluster_id, kind, object) DO UPDATE
-		SET version = excluded.version, removed = excluded.removed, changed_at = excluded.changed_at
-		WHERE (excluded.removed, excluded.version, excluded.changed_at) > (old.removed, old.version, old.changed_at)`
+		SET account = excluded.account,
+			version = excluded.version, removed = excluded.removed, changed_at = excluded.changed_at
+		WHERE CASE WHEN excluded.account <> old.account THEN excluded.changed_at > old.changed_at
+			ELSE (excluded.removed, excluded.version, excluded.changed_at) >
+				(old.removed, old.version, old.changed_at) END`
 
 // dropOldRemovalsSQL enforces a limit ($5) on the removals of each account and kind that occurs in
 // a batch of changes. The statement skips locked rows, so that the nodes do not deadlock.
@@ -84,4 +90,44 @@ func (s *Store) VisitAccessJournal(ctx context.Context, visit func([]fence.Acces
 		last = page[len(page)-1]
 		visit(page)
 	}
+}
+
+const findAccessChangesSQL = `/* find_access_changes */
+	SELECT kind, object, account, version, removed, changed_at FROM access_changes
+	WHERE cluster_id = ANY($1) AND kind = ANY($2) AND object = ANY($3)`
+
+// FindAccessChanges returns the entries for the given accounts, keys and endpoints in the journals
+// of the given clusters. It only reads, and uses a connection of its own, so it also works on a
+// database that this cluster has yet to adopt.
+func (s *Store) FindAccessChanges(
+	ctx context.Context, clusterIDs, objects []string,
+) (changes []fence.AccessChange, err error) {
+	cfg := s.connConfig.Load()
+	if cfg == nil {
+		return nil, s.unavailableError()
+	}
+	defer func() {
+		if err != nil {
+			err = fmt.Errorf("read the access journal: %s", describeWithRemedy(err))
+		}
+	}()
+	ctx, cancel := context.WithTimeout(ctx, journalSearchTimeout)
+	defer cancel()
+	conn, err := pgx.ConnectConfig(ctx, cfg)
+	if err != nil {
+		return nil, err
+	}
+	defer conn.Close(ctx)
+	kinds := []string{fence.KindAccount, fence.KindEndpoint, fence.KindKey}
+	for batch := range slices.Chunk(objects, journalPageSize) {
+		rows, _ := conn.Query(ctx, findAccessChangesSQL, clusterIDs, kinds, batch)
+		changes, err = pgx.AppendRows(changes, rows, pgx.RowToStructByPos[fence.AccessChange])
+		if sqlState(err) == "42P01" { // undefined_table: the schema has not been created yet
+			return nil, nil
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	return changes, nil
 }

@@ -70,3 +70,23 @@ func TestAccessJournalLimitsRemovalsPerAccount(t *testing.T) {
 		}
 	})
 }
+
+// An import can give a deleted account's endpoint to the account's successor. A node that writes
+// the earlier deletion late must not undo that.
+func TestAccessJournalFollowsEndpointToNextGeneration(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		f, now := newFixture(t, nil), time.Now()
+		deleted := fence.AccessChange{Kind: fence.KindEndpoint, Object: "e", Account: "a", Removed: true, At: now}
+		imported := fence.AccessChange{Kind: fence.KindEndpoint, Object: "e", Account: "a~2", At: now.Add(time.Second)}
+		for _, c := range []fence.AccessChange{deleted, imported, deleted} {
+			if err := f.RecordAccessChanges(t.Context(), []fence.AccessChange{c}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		got, err := f.FindAccessChanges(t.Context(), []string{f.clusterID}, []string{"e"})
+		if err != nil || len(got) != 1 || got[0].Account != "a~2" || got[0].Removed {
+			t.Errorf("got %+v, %v; want %+v", got, err, imported)
+		}
+	})
+}
