@@ -8,6 +8,7 @@ import (
 
 	"forebay/appliance/cluster"
 	"forebay/appliance/recovery"
+	"forebay/appliance/transfer"
 	"forebay/httpapi/access"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
@@ -38,6 +39,7 @@ func Operations() []admin.Operation { return new(Appliance).operations() }
 func (a *Appliance) operations() []admin.Operation {
 	return slices.Concat(
 		a.clusterAPI().Operations(),
+		a.transferAPI().Operations(),
 		a.tracker.Operations(),
 		a.delivery.Operations(),
 		a.limiter.Operations(a.api.RateLimitStats),
@@ -56,6 +58,18 @@ func (a *Appliance) clusterAPI() cluster.Admin {
 		Status:               func() roster.Status { return a.monitor.Status().Raft },
 		CheckAccountChanges:  a.delivery.ValidateAccountChanges,
 		NormalizePlatformURL: a.delivery.NormalizePlatformURL,
+	}
+}
+
+func (a *Appliance) transferAPI() transfer.Admin {
+	journal, _ := a.store.(transfer.Journal) // only PostgreSQL has an access journal
+	return transfer.Admin{
+		RaftNode:             a.cluster,
+		Journal:              journal,
+		CurrentConfig:        a.currentConfig,
+		CheckAccountChanges:  a.delivery.ValidateAccountChanges,
+		NormalizePlatformURL: a.delivery.NormalizePlatformURL,
+		NormalizeEndpointURL: a.delivery.NormalizeEndpointURL,
 	}
 }
 

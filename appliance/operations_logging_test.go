@@ -31,6 +31,7 @@ var loggedBodyFields = []string{
 	"PATCH /accounts/:account/overrides burst bytes_per_day concurrent endpoints per_day " +
 		"per_month requests_per_minute state_bytes",
 	"PATCH /platforms/:name plan",
+	"POST /account-exports accounts",
 	"POST /accounts id name plan",
 	"POST /accounts/:account/keys label plan prefix scopes", "POST /cluster/members address", "POST /erasures account",
 	"POST /exports account", "POST /keys label plan prefix scopes", "POST /messages/resend priority",

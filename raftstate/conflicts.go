@@ -102,7 +102,8 @@ func (m *fsm) lacksChange(c fence.AccessChange) bool {
 	case fence.KindEndpoint:
 		if e := m.Endpoints.ByID.Get(c.Object); e != nil {
 			// If the entry's account is deleted, an import has given the endpoint to its successor.
-			isSuperseded := m.Accounts.DeletedAccountSecrets.Get(message.AccountID(c.Account)) != nil
+			owner := message.AccountID(c.Account)
+			isSuperseded := m.Accounts.DeletedAccountSecrets.Get(owner) != nil
 			return !isSuperseded && (c.Removed || e.Version < c.Version)
 		}
 		deleted := m.Endpoints.WasDeleted(c.Object, message.AccountID(c.Account), c.At)

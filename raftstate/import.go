@@ -42,7 +42,7 @@ type importCommand struct {
 	At      time.Time      `json:"at"`
 }
 
-// Validate rejects the plans that the limiter could not enforce. The proposing node checks the rest.
+// Validate rejects plans that the limiter could not enforce. The proposing node checks the rest.
 func (c importCommand) Validate() (err error) {
 	for _, o := range c.Objects {
 		if o.Plan != nil {

@@ -17,8 +17,8 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// TestAccountMovesToAnotherCluster follows the manual's procedure for moving an account to another
-// cell (an independent cluster). While the account is sending, its clients switch to an API key of
+// TestAccountMovesToAnotherCluster follows the manual's procedure for changing cells (independent
+// clusters) without a pause. While the account is sending, its clients switch to an API key of
 // the other cell. Each accepted message must be delivered exactly once.
 func TestAccountMovesToAnotherCluster(t *testing.T) {
 	t.Parallel()

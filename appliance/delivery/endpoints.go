@@ -27,9 +27,10 @@ func (s *Service) Endpoints() Endpoints { return Endpoints{s.cfg.Cluster.Endpoin
 func (e Endpoints) Apply(ctx context.Context, c endpoint.Change) (r endpoint.Result, err error) {
 	switch {
 	case c.Create != nil:
-		c.Create.URL, err = e.normalizeURL(c.Create.URL, c.Create.PublicAddressesOnly)
+		c.Create.URL, err = e.service.NormalizeEndpointURL(c.Create.URL,
+			c.Create.PublicAddressesOnly)
 	case c.Update != nil && c.Update.URL != nil:
-		*c.Update.URL, err = e.normalizeURL(*c.Update.URL, c.Update.ViaPortalLink)
+		*c.Update.URL, err = e.service.NormalizeEndpointURL(*c.Update.URL, c.Update.ViaPortalLink)
 	case c.Update != nil && c.Update.ViaPortalLink:
 		err = e.checkURLAllowsPortalHeaders(c.Update)
 	}
@@ -57,11 +58,12 @@ func (e Endpoints) checkURLAllowsPortalHeaders(c *endpoint.Update) error {
 	return nil
 }
 
-// normalizeURL returns an endpoint's URL in the form in which it is stored. It returns an error if
-// the URL would not be a valid webhook recipient.
-func (e Endpoints) normalizeURL(plaintext secret.URL, publicOnly bool) (secret.URL, error) {
+// NormalizeEndpointURL returns an endpoint's URL in the form in which it is stored. It returns an
+// error if the URL would not be a valid webhook recipient.
+func (s *Service) NormalizeEndpointURL(plaintext secret.URL, publicOnly bool) (secret.URL, error) {
 	rawURL := message.TrimAddress(string(plaintext))
-	if f := e.service.ActiveChannels.Load().Webhook.WithPublicHostsOnly(publicOnly).ValidateURL(rawURL); f != nil {
+	channel := s.ActiveChannels.Load().Webhook.WithPublicHostsOnly(publicOnly)
+	if f := channel.ValidateURL(rawURL); f != nil {
 		urlProblem := strings.TrimSuffix(strings.TrimPrefix(f.Message, "The URL "), ".")
 		return "", problem.New(problem.Invalid, "The endpoint is not valid: url "+urlProblem+".",
 			problem.FieldError{Pointer: "#/url", Detail: urlProblem})

@@ -12,6 +12,7 @@ import (
 
 	"github.com/go-json-experiment/json"
 
+	"forebay/raftstate"
 	"forebay/sink"
 	"forebay/sink/embedded"
 	"forebay/wal/compat"
@@ -112,6 +113,23 @@ type backupFile struct {
 	manifest        backupManifest
 }
 
+// anyNode makes openBackup accept the backup of any node. No node has this ID.
+const anyNode = 0
+
+// ReadAccountsInBackup returns the accounts in a backup file, whichever node made the backup.
+func ReadAccountsInBackup(file string) (s raftstate.StateCopy, err error) {
+	b, err := openBackup(file, anyNode)
+	if err != nil {
+		return s, err
+	}
+	defer b.Close()
+	err = b.readMember(componentRaft, func(r io.Reader) (err error) {
+		s, err = raftstate.ReadBackupState(r)
+		return err
+	})
+	return s, err
+}
+
 // openBackup opens a backup file and verifies all of its checksums. It also checks that the given
 // node made the backup, and that this release supports its format version.
 func openBackup(file string, node uint16) (*backupFile, error) {
@@ -151,7 +169,7 @@ func (b *backupFile) loadManifest(file string, node uint16) error {
 			"restore it with Forebay %s, which made it. Nothing was changed",
 			compat.ErrIncompatible, file, m.FormatVersion, compat.Supported(), m.Release)
 	}
-	if m.Node != node {
+	if node != anyNode && m.Node != node {
 		return fmt.Errorf("the backup is from node %d, but the configuration says node "+
 			"%d; to restore it on this machine, set node: %[1]d and make sure that no "+
 			"other node uses that ID", m.Node, node)

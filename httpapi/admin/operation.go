@@ -4,6 +4,7 @@ import (
 	"strings"
 
 	"forebay/httpapi/access"
+	"forebay/wal/message"
 )
 
 // Operation is an action that an operator or another node can request. The component that
@@ -26,6 +27,8 @@ type Operation struct {
 	// Body, Query and Headers declare the inputs of the operation, and which of the operation's
 	// roles may send each input. No other input reaches Handle; see access.Rule.
 	Body, Query, Headers access.Inputs
+	// MaxBodySize limits the request body. 0 means 64 KiB.
+	MaxBodySize message.Size
 
 	// Command is the CLI command that calls the operation, such as "account show ID", or a
 	// comma-separated list of commands. The CLI generates the command from this Operation. The
@@ -48,8 +51,9 @@ type Operation struct {
 	// repeatedly. Identical requests from one caller are then written to the audit log only once
 	// per minute, so that they do not crowd out other entries.
 	IsCalledRepeatedly bool
-	// NeedsConfirmation means that the operation can lose or repeat messages. Handle must call
-	// Request.Confirm before it changes anything. The CLI command gets the flag --yes.
+	// NeedsConfirmation means that the operation can lose or repeat messages, or widen access to
+	// them. Handle must call Request.Confirm before it changes anything. The CLI command gets the
+	// flag --yes.
 	NeedsConfirmation bool
 
 	// Handle runs the operation and returns the response body, which is encoded as JSON. For a

@@ -24,6 +24,8 @@ const ProgressInterval = time.Second
 type Progress struct {
 	Action string `json:"action"` // what was done to the messages, such as "erased"
 	Count  int    `json:"count"`  // the number of messages so far
+	// Unit names what Count counts, if that is not messages.
+	Unit string `json:"unit,omitzero"`
 }
 
 // progressLine is a line of a response with progressMediaType. Exactly one field is set. The last

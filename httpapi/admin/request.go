@@ -23,7 +23,7 @@ import (
 )
 
 const (
-	maxBodyBytes          = 64 << 10         // maximum size of a request body
+	maxBodyBytes          = 64 << 10         // the default of Operation.MaxBodySize
 	writeTimeout          = 30 * time.Second // for a whole response, or for each write to a stream
 	unavailableRetryAfter = 5 * time.Second
 )
@@ -82,6 +82,9 @@ func (req *Request) Param(name string) string {
 
 // Query returns the named query parameter.
 func (req *Request) Query(name string) string { return req.HTTP.URL.Query().Get(name) }
+
+// RawBody returns the request body. Unlike with WithJSONBody, no part of the body is logged.
+func (req *Request) RawBody() []byte { return req.body }
 
 // IfMatch returns the version in the If-Match header (RFC 9110, section 13.1.1) without quotes. It
 // returns "" if the header is absent or "*".
@@ -179,13 +182,15 @@ func (req *Request) readBody() error {
 		return problem.New(problem.UnsupportedMediaType, "the Content-Type must be "+
 			"application/json")
 	}
-	req.body, err = io.ReadAll(http.MaxBytesReader(req.w, req.HTTP.Body, maxBodyBytes))
+	limit := int64(cmp.Or(req.op.MaxBodySize, maxBodyBytes))
+	req.body, err = io.ReadAll(http.MaxBytesReader(req.w, req.HTTP.Body, limit))
 	if _, tooLarge := errors.AsType[*http.MaxBytesError](err); tooLarge {
 		// Close the connection explicitly. MaxBytesReader normally does that, but it needs
 		// net/http's own ResponseWriter, and package wire has wrapped that writer.
 		req.w.Header().Set("Connection", "close")
 		wire.CloseAfterResponse(req.HTTP.Context())
-		return problem.New(problem.TooLarge, "the body is larger than 64 KiB")
+		return problem.New(problem.TooLarge,
+			fmt.Sprintf("the body is larger than %d KiB", limit>>10))
 	}
 	if err != nil {
 		return problem.New(problem.Malformed, "the body could not be read")

@@ -187,6 +187,37 @@ shapes:
     responses:
       "200": {description: The revoked key., headers: {ETag: {$ref: "#/components/headers/ETag"}}, content: {application/json: {schema: {$ref: "#/components/schemas/Key"}}}}
   DELETE /keys/:key: *revokeKey
+  POST /account-exports:
+    description: Needs no quorum. export.md in the manual documents the format of the export.
+    requestBody:
+      content:
+        application/json:
+          schema:
+            type: object
+            properties:
+              accounts: {type: array, items: {type: string}, description: "The names of the accounts. Default: all accounts."}
+              decrypt: {type: boolean, description: Whether to export encrypted secrets in clear text.}
+    responses:
+      "200": {description: The export., content: {application/json: {schema: {type: object}}}}
+  POST /account-imports:
+    description: Adds the objects that the cluster lacks. After a 4xx response, nothing has changed. After any other failure, repeat the request.
+    parameters:
+      - {name: dry_run, in: query, schema: {type: boolean}, description: Whether to change nothing.}
+      - {name: recreate_deleted, in: query, schema: {type: boolean}, description: Whether to import accounts that were deleted in this cluster.}
+    requestBody: {required: true, description: An export of at most 128 MiB., content: {application/json: {schema: {type: object}}}}
+    responses:
+      "200":
+        description: What was imported, or would be.
+        content:
+          application/json:
+            schema:
+              type: object
+              properties:
+                dry_run: {type: boolean}
+                added: {type: object, additionalProperties: {type: integer}}
+                existing: {type: object, additionalProperties: {type: integer}}
+                differences: {type: array, items: {type: object, properties: {object: {type: string}, account: {type: string}, detail: {type: string}}}}
+                warnings: {type: array, items: {type: string}}
   GET /plans:
     responses:
       "200": {description: "All plans, sorted by name.", content: {application/json: {schema: {type: object, properties: {data: {type: array, items: {$ref: "#/components/schemas/Plan"}}}}}}}

@@ -58,6 +58,12 @@ var testedElsewhere = map[string]string{
 	"forebay key revoke":                              "TestKeyRevokeListsEndpoints",
 	"forebay endpoint disable":                        "TestWebhookCommands",
 	"forebay usage":                                   "the tests in appliance/cmd/forebay",
+	// These commands need a second cluster.
+	"forebay account export":                       "TestAccountExportAndImportCommands",
+	"forebay account import":                       "TestAccountExportAndImportCommands",
+	"forebay account export acme --file acme.json": "TestAccountExportAndImportCommands",
+	"forebay account import acme.json":             "TestAccountExportAndImportCommands",
+	"forebay account import acme.json --dry-run":   "TestAccountExportAndImportCommands",
 	// These commands are part of the procedure that replaces a certificate authority.
 	"forebay cluster certs --dir new-certs 1 2 3":  "TestClusterSimulationOfRareFaults",
 	"cat certs/ca.pem new-certs/ca.pem > both.pem": "TestClusterSimulationOfRareFaults",

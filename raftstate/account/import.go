@@ -21,7 +21,8 @@ func (s *State) ImportPlan(p Plan) (added bool, _ *rejection.Error) {
 	if existing == nil {
 		s.Plans[p.Name] = imported
 	} else if !reflect.DeepEqual(existing, imported) {
-		return false, reject(rejection.AlreadyExists, "plan %s exists with other values", p.Name).Err
+		return false, reject(rejection.AlreadyExists,
+			"plan %s exists with other values", p.Name).Err
 	}
 	return existing == nil, nil
 }

@@ -15,7 +15,8 @@ func (s *State) Import(e Endpoint) (added bool, _ *rejection.Error) {
 	owner := message.AccountID(e.Account)
 	if existing := s.ByID.Get(e.ID); existing != nil {
 		if existing.Account != e.Account || !existing.CreatedAt.Equal(e.CreatedAt) {
-			return false, reject(rejection.AlreadyExists, "another endpoint has the ID %s", e.ID).Err
+			return false, reject(rejection.AlreadyExists,
+				"another endpoint has the ID %s", e.ID).Err
 		}
 		return false, nil
 	}

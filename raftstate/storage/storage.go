@@ -132,6 +132,18 @@ func Open(cfg Config) (*Storage, error) {
 	return s, nil
 }
 
+// Replay verifies a Raft directory and replays it into cfg.FSM, with the same errors as Open. It
+// writes nothing, so it also works on a full or read-only disk.
+func Replay(cfg Config) error {
+	snapshots := &SnapshotStore{path: filepath.Join(cfg.Dir, SnapshotFile)}
+	s := &Storage{Dir: cfg.Dir, Snapshots: snapshots}
+	incarnationID, err := readIncarnationID(cfg.Dir, s.LogPath(), cfg.Node)
+	if err != nil || incarnationID == "" {
+		return err
+	}
+	return s.verifyAndReplay(cfg)
+}
+
 // openLog opens the Raft log with openFile, or with os.OpenFile if openFile is nil.
 func (s *Storage) openLog(readOnly bool, openFile func(string, int, os.FileMode) (*os.File, error)) error {
 	err := CatchCorruptionPanic(s.LogPath(), func() (err error) {

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -15,6 +17,10 @@ import (
 // without a terminal only if the flag --yes is given.
 func TestCommandsProceedOnlyAfterConfirmation(t *testing.T) {
 	const consequences = "7 messages are lost."
+	emptyExport := filepath.Join(t.TempDir(), "accounts.json")
+	if err := os.WriteFile(emptyExport, []byte(`{"format":"forebay-accounts","version":1}`), 0o600); err != nil {
+		t.Fatal(err)
+	}
 	var commands []string
 	for _, op := range appliance.Operations() {
 		if op.NeedsConfirmation {
@@ -40,7 +46,7 @@ func TestCommandsProceedOnlyAfterConfirmation(t *testing.T) {
 				fmt.Fprintf(w, `{"code":"confirmation_required","detail":%q}`, consequences)
 			}))
 			defer server.Close()
-			line := strings.NewReplacer("NODE", "3", "[ID]", "x").Replace(command)
+			line := strings.NewReplacer("NODE", "3", "[ID]", "x", "FILE", emptyExport).Replace(command)
 			args := append(strings.Fields(line), "--server", server.URL)
 
 			o := runCommand(t, t.TempDir(), nil, args...)

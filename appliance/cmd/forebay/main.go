@@ -106,6 +106,7 @@ func rootCommand(a *app) *cobra.Command {
 		serveCommand(a), versionCommand(a), sendCommand(a), exportCommand(a), statusCommand(a),
 		walCommand(a), backupCommand(a), restoreCommand(a), drainCommand(a), benchCommand(a),
 		outboxCommand(a), docsCommand(a),
+		newCommandGroup("account", accountExportCommand(a), accountImportCommand(a)),
 		newCommandGroup("message", messageFollowCommand(a), messageResendCommand(a)),
 		newCommandGroup("cluster", clusterRecoverCommand(a), clusterCertsCommand(a)),
 		upgradeCommand(a),

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -36,7 +37,8 @@ func newProgressPrinter(out io.Writer) *progressPrinter {
 
 func (p *progressPrinter) show(progress admin.Progress) {
 	p.lastShownAt = time.Now()
-	text := fmt.Sprintf("%d messages %s so far", progress.Count, sanitizeText(progress.Action))
+	unit := cmp.Or(progress.Unit, "messages")
+	text := sanitizeText(fmt.Sprintf("%d %s %s so far", progress.Count, unit, progress.Action))
 	if !isTerminal(p.out) {
 		fmt.Fprintln(p.out, text)
 		return

@@ -1,0 +1,418 @@
+package acceptance
+
+import (
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/base64"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/go-json-experiment/json/jsontext"
+	"github.com/google/go-cmp/cmp"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/config"
+	"forebay/appliance/recovery"
+	"forebay/appliance/testenv/sim"
+	"forebay/appliance/transfer"
+	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
+	"forebay/sink/sinktest"
+)
+
+// cell is a node with helpers for moving accounts.
+type cell struct {
+	*appliancetest.Node
+	t *testing.T
+}
+
+// startCell starts a node with an encryption key of its own and the provider "email".
+func startCell(t *testing.T, options ...appliancetest.Option) cell {
+	options = append(options, appliancetest.WithWebhooks, func(c *config.Config) {
+		c.Encryption.KeyFiles = []string{newKeyFile(t)}
+		e := &c.Channels.Email
+		e.Enabled, e.Host, e.From = true, "relay.example", "shop@example.org"
+	})
+	return cell{appliancetest.Start(t, options...), t}
+}
+
+func (c cell) call(request string, body any) map[string]any {
+	c.t.Helper()
+	response, err := admin.Call[map[string]any](c.t.Context(), c.Admin.Client, request, body)
+	must(c.t, request, err)
+	return response
+}
+
+func (c cell) export(names ...string) *transfer.File {
+	c.t.Helper()
+	request := transfer.ExportRequest{Accounts: names, Decrypt: true}
+	f, err := admin.Call[*transfer.File](c.t.Context(), c.Admin.Client, "POST /account-exports", request)
+	must(c.t, "export", err)
+	return f
+}
+
+func (c cell) tryImport(query string, file any) (transfer.Report, error) {
+	return admin.Call[transfer.Report](c.t.Context(), c.Admin.Client, "POST /account-imports"+query, file)
+}
+
+// mustImport imports a file. Each of the reported differences must contain one of the given texts.
+func (c cell) mustImport(query string, file any, wantDifferences ...string) transfer.Report {
+	c.t.Helper()
+	report, err := c.tryImport(query, file)
+	must(c.t, "import", err)
+	ok := len(report.Differences) == len(wantDifferences)
+	for _, want := range wantDifferences {
+		ok = ok && strings.Contains(fmt.Sprint(report.Differences), want)
+	}
+	if !ok {
+		c.t.Errorf("got the differences %q, want %q", report.Differences, wantDifferences)
+	}
+	return report
+}
+
+// checkRejected checks that an import fails with the given text and changes nothing.
+func (c cell) checkRejected(file any, want string) {
+	c.t.Helper()
+	before := c.export()
+	if _, err := c.tryImport("", file); err == nil || !strings.Contains(err.Error(), want) {
+		c.t.Errorf("got %v, want an error with %q", err, want)
+	}
+	checkSameExport(c.t, before, c.export())
+}
+
+func (c cell) checkKey(key string, want int) {
+	c.t.Helper()
+	target := c.Target()
+	target.APIKey = key
+	if got, _ := target.Get("/v1/endpoints", new(any)); got != want {
+		c.t.Errorf("key %.20s: got status %d, want %d", key, got, want)
+	}
+}
+
+func (c cell) checkConflictCount(want int) {
+	c.t.Helper()
+	time.Sleep(5 * time.Second) // a starting node compares its state with the access journal
+	if got := c.call("GET /conflicts", nil)["data"].([]any); len(got) != want {
+		c.t.Errorf("got the conflicts %v, want %d", got, want)
+	}
+}
+
+func checkSameExport(t *testing.T, want, got *transfer.File) {
+	t.Helper()
+	got.ExportedAt, got.ClusterID, got.MayBeStale = want.ExportedAt, want.ClusterID, want.MayBeStale
+	if diff := cmp.Diff(want, got); diff != "" {
+		t.Errorf("the exports differ (-want +got):\n%s", diff)
+	}
+}
+
+// exampleExport returns the committed example of a version, with pairs of texts replaced.
+func exampleExport(t *testing.T, version int, oldAndNew ...string) jsontext.Value {
+	data, err := os.ReadFile(fmt.Sprintf("../transfer/testdata/version%d.json", version))
+	must(t, "read the example", err)
+	return jsontext.Value(strings.NewReplacer(oldAndNew...).Replace(string(data)))
+}
+
+const exampleDifference = "imported but paused" // the example has an outdated endpoint
+
+var (
+	exampleAPIKey = "fb_live_activekey222_" + strings.Repeat("b", 52)
+	orderEvent    = map[string]any{"channel": "webhook", "type": "order.paid", "payload": "p"}
+)
+
+func TestExampleExportsSurviveImport(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		for version := 1; version <= transfer.FileVersion; version++ {
+			c, example := startCell(t), exampleExport(t, version)
+			all := transfer.Counts{Plans: 1, Platforms: 1, Accounts: 2, Keys: 3, Endpoints: 2}
+			for _, query := range []string{"?dry_run=true", ""} {
+				if got := c.mustImport(query, example, exampleDifference); got.Added != all {
+					t.Errorf("import%s: got %+v", query, got)
+				}
+			}
+			c.Node = c.Restart()
+			// Repeat the import, both in plaintext and in the cluster's own encrypted form.
+			names := []string{"shop-ann", "shop-bob"}
+			encrypted := c.call("POST /account-exports", transfer.ExportRequest{Accounts: names})
+			for _, file := range []any{example, encrypted} {
+				if got := c.mustImport("", file); got.Added != (transfer.Counts{}) || got.Existing != all {
+					t.Errorf("repeated import: got %+v", got)
+				}
+			}
+			want, err := transfer.Parse(example)
+			must(t, "parse the example", err)
+			want.Version = transfer.FileVersion
+			checkSameExport(t, want, c.export(names...))
+
+			link := account.PortalLink{KeyID: "activekey222", AccountID: "shop-ann~2", ResumeCount: 1,
+				ExpiresAt: time.Now().Add(time.Hour)}
+			c.checkKey(link.Sign(exampleAPIKey), 200)
+			c.checkKey(exampleAPIKey, 200)
+			c.checkKey("fb_test_revokedkey22_"+strings.Repeat("a", 52), 401)
+			for _, text := range []string{"whsec_", "Bearer example", "example/events"} {
+				if found := findOnDisk(t, c.Node, text); len(found) > 0 || strings.Contains(fmt.Sprint(encrypted), text) {
+					t.Errorf("%q is in clear text in the export or in %q", text, found)
+				}
+			}
+		}
+	})
+}
+
+func TestInvalidImportNamesThePlaceAndChangesNothing(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		c := startCell(t)
+		ownEndpoint, _ := c.AddEndpoint("https://acme.example/")
+		ownKey, _, _, _ := account.ParseKey(c.APIKey)
+		time.Sleep(2 * time.Second) // the key's use is recorded
+		for _, tc := range [][3]string{
+			{`"version": 1,`, `"version": 99,`, "the file has version 99"},
+			{`"suspended"`, `"suspend"`, "accounts/1/suspend is not a known field"},
+			{`"shop-bob"`, `"shop-bob~2"`, "accounts/1/id must be"},
+			{`"shop-bob"`, `"acme"`, "accounts/1 has the name of a different account"},
+			{`"generation": 2`, `"generation": 3`, "accounts/0/generation needs all earlier"},
+			{`"gold"`, `"basic"`, "plans/0 differs from this cluster's plan basic in burst,"},
+			{`"name": "gold"`, `"name": "silver"`, "accounts/1 cannot be imported: there is no plan gold"},
+			{`"burst": 100`, `"burst": 0`, "plans/0/burst"},
+			{`"burst": 200`, `"burst": 0`, "accounts/0/overrides/burst"},
+			{`"1MiB"`, `"4KiB"`, "would use more than the 4KiB"},
+			{"Europe/Berlin", "Mars", "accounts/0/time_zone"},
+			{"email:ann", "spare:ann", "accounts/0/allowed_from/0"},
+			{`"used": 40960`, `"used": -1`, "accounts/0/quota_usage/2/used"},
+			{`"sha256": "`, `"sha256": "00`, "accounts/0/keys/1/hashes/0/sha256"},
+			{`"send"`, `"all"`, "accounts/0/keys/1/scopes"},
+			{"revokedkey22", "activekey222", "keys/1 is a duplicate of accounts/0/keys/0 (account shop-ann)"},
+			{"platformkey2", ownKey, "platform_keys/0 cannot be imported: another key"},
+			{"ep_internal22222222", ownEndpoint, "endpoints/1 cannot be imported: another endpoint"},
+			{"ann.example/events", "127.0.0.1/", "accounts/0/endpoints/0/url"},
+			{"Authorization", "Host", "accounts/0/endpoints/0/headers/Host"},
+			{"whsec_", "", "accounts/1/signing_secret/current"},
+			{"Bearer example", "fb_enc_01234567_abc", "--key-file"},
+			{`"shop-"`, `""`, "not in the file: acme. (confirmation_required)"},
+		} {
+			c.checkRejected(exampleExport(t, 1, tc[0], tc[1]), tc[2])
+		}
+	})
+}
+
+func TestImportRespectsTheClusterLimit(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		c := startCell(t, func(c *config.Config) { c.RateLimiting.StateBytes = 8 << 10 })
+		c.checkRejected(exampleExport(t, 1), "rate_limiting.state_bytes")
+	})
+}
+
+func TestRepeatedImportAddsTheRestAndUndoesNothing(t *testing.T) {
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		c, example := startCell(t, options...), exampleExport(t, 1)
+		part, err := transfer.Parse(example)
+		must(t, "parse the example", err)
+		part.Accounts[0].Keys, part.PlatformKeys = nil, nil
+		c.mustImport("", part, exampleDifference)
+		if got := c.mustImport("", example); got.Added != (transfer.Counts{Keys: 3}) {
+			t.Errorf("got %+v, want 3 added keys", got)
+		}
+		c.APIKey = exampleAPIKey
+		appliancetest.MustCallEndpointsAPI[any](c.Node, "DELETE", "/ep_customer22222222", nil)
+		c.call("DELETE /keys/activekey222", nil)
+		c.call("PATCH /accounts/shop-ann", map[string]any{"providers": []string{}})
+		c.call("DELETE /accounts/shop-bob", nil)
+		time.Sleep(2 * time.Second)
+		before := c.export()
+		c.checkRejected(example, "--recreate-deleted: shop-bob. (confirmation_required)")
+		c.checkRejected(exampleExport(t, 1, "shop.example/callbacks", "other.example/"), "platform shop-* in callback_url")
+		c.mustImport("?confirm=true", example, "cluster's providers", "cluster's revoked_at",
+			"ep_customer22222222 shop-ann not imported", "shop-bob not imported")
+		checkSameExport(t, before, c.export())
+	})
+}
+
+func TestImportDoesNotReviveAPrunedKey(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		c := startCell(t)
+		f := c.export("acme")
+		c.call("DELETE /keys/"+f.Accounts[0].Keys[0].ID, nil)
+		time.Sleep(time.Second)
+		for range account.MaxKeysPerAccount {
+			c.call(fmt.Sprint("DELETE /keys/", c.call("POST /accounts/acme/keys", nil)["id"]), nil)
+		}
+		c.mustImport("", f, "may have been revoked")
+		c.checkKey(c.APIKey, 401)
+	})
+}
+
+// The account moves to a cluster with another encryption key, and then back to the first cluster,
+// whose access journal lists the account and its endpoint as deleted.
+func TestMovedAccountKeepsKeySignatureAndUsedQuota(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		var signingKey atomic.Pointer[[]byte]
+		var verifiedCount atomic.Int64
+		receiver := sim.NewServer(t, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+			body, _ := io.ReadAll(r.Body)
+			mac := hmac.New(sha256.New, *signingKey.Load())
+			fmt.Fprintf(mac, "%s.%s.%s", r.Header.Get("webhook-id"), r.Header.Get("webhook-timestamp"), body)
+			if r.Header.Get("webhook-signature") == "v1,"+base64.StdEncoding.EncodeToString(mac.Sum(nil)) {
+				verifiedCount.Add(1)
+			}
+		}))
+		first := startCell(t, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		second := startCell(t, func(c *config.Config) { c.NodeID = 2 })
+		key := appliancetest.EnsureAccount(t, first.Admin, "mover", "premium")
+		first.call("PATCH /accounts/mover/overrides", map[string]any{"per_month": 3})
+		first.APIKey = key
+		_, secret := first.AddEndpoint(receiver.URL)
+		decoded, err := base64.StdEncoding.DecodeString(strings.TrimPrefix(secret, "whsec_"))
+		must(t, "decode the secret", err)
+		signingKey.Store(&decoded)
+		publish := func(c cell) {
+			c.APIKey = key
+			c.MustSubmit(orderEvent)
+			time.Sleep(5 * time.Minute) // the node returns its lease
+		}
+
+		publish(first)
+		second.mustImport("", first.export("mover"))
+		first.call("DELETE /accounts/mover", nil)
+		publish(second)
+		first.mustImport("?recreate_deleted=true", second.export("mover"))
+		time.Sleep(time.Second)
+		first.Node = first.Restart()
+		first.checkConflictCount(0)
+		publish(first)
+		if got := verifiedCount.Load(); got != 3 {
+			t.Errorf("the receiver verified %d requests, want 3", got)
+		}
+		if status, _ := first.Submit(`{"channel":"archive","body":"x"}`); status != 429 {
+			t.Errorf("the fourth message of the month got status %d, want 429", status)
+		}
+	})
+}
+
+// The test follows the manual's procedure for a lost Raft state, with an export that is out of date.
+func TestImportIntoEmptiedRaftStateDeliversWhatWaits(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		r := appliancetest.NewWebhookReceiver(t)
+		c := startCell(t, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		appliancetest.EnsureAccount(t, c.Admin, "shop", "premium")
+		c.call("DELETE /accounts/shop", nil)
+		key := appliancetest.EnsureAccount(t, c.Admin, "shop", "premium") // the second generation
+		closedKey := appliancetest.EnsureAccount(t, c.Admin, "closed", "premium")
+		leaked := c.call("POST /accounts/shop/keys", nil)
+		c.APIKey = key
+		c.AddEndpoint(r.URL + "/waiting")
+		deletedID, _ := c.AddEndpoint(r.URL + "/deleted")
+		movedID, _ := c.AddEndpoint(r.URL + "/old")
+		f := c.export("shop", "closed")
+
+		appliancetest.MustCallEndpointsAPI[any](c.Node, "DELETE", "/"+deletedID, nil)
+		appliancetest.MustCallEndpointsAPI[any](c.Node, "PATCH", "/"+movedID, map[string]any{"url": r.URL + "/new"})
+		c.call(fmt.Sprint("DELETE /keys/", leaked["id"]), nil)
+		c.call("DELETE /accounts/closed", nil)
+		r.FailNext("/waiting", 1000)
+		id := c.MustSubmit(orderEvent)
+		time.Sleep(time.Second)
+		c.Kill() // the database still belongs to the old cluster
+		r.FailNext("/waiting", 0)
+		_, err := recovery.Restore(t.Context(), c.StartupConfig(),
+			recovery.RestoreOptions{Component: "raft", Reinitialize: true, AllowAccountLoss: true})
+		must(t, "empty the Raft state", err)
+
+		c.Node = appliancetest.StartWithConfig(t, c.StartupConfig())
+		c.mustImport("?confirm=true", f, "closed not imported", deletedID+" shop not imported",
+			movedID+" shop imported but paused", "imported as revoked")
+		c.call("POST /database/adopt?confirm=true", nil)
+		c.checkConflictCount(1)
+		c.checkKey(closedKey, 401)
+		c.checkKey(leaked["key"].(string), 401)
+		c.APIKey = key
+		c.MustGet("/v1/messages/" + id)
+		c.MustSubmit(orderEvent)
+		time.Sleep(time.Minute)
+		for path, want := range map[string]int{"/waiting": 2, "/deleted": 0, "/old": 0} {
+			if got := len(r.AcceptedBodies(path)); got != want {
+				t.Errorf("%s got %d events, want %d", path, got, want)
+			}
+		}
+		appliancetest.CheckNoMessagesMissing(t, c.Admin)
+	})
+}
+
+// After a clean stop, the new cluster takes over the database without an operator.
+func TestPendingWebhooksWaitForTheImport(t *testing.T) {
+	for _, stopsDatabase := range []bool{false, true} {
+		t.Run(fmt.Sprint("database stopped=", stopsDatabase), func(t *testing.T) {
+			runOnVirtualTime(t, func(t *testing.T) {
+				pg, r := sinktest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
+				c := startCell(t, appliancetest.WithPostgres(pg.URL()))
+				c.APIKey = appliancetest.EnsureAccount(t, c.Admin, "shop", "premium")
+				c.AddEndpoint(r.URL + "/x")
+				r.FailNext("/x", 1000)
+				c.MustSubmit(orderEvent)
+				time.Sleep(time.Second)
+				f := c.export("shop")
+				must(t, "stop", c.Stop())
+				r.FailNext("/x", 0)
+				_, err := recovery.Restore(t.Context(), c.StartupConfig(),
+					recovery.RestoreOptions{Component: "raft", Reinitialize: true, AllowAccountLoss: true})
+				must(t, "empty the Raft state", err)
+				if stopsDatabase {
+					pg.Stop(sinktest.StopFast)
+				}
+				c.Node = appliancetest.StartWithConfig(t, c.StartupConfig())
+				time.Sleep(10 * time.Second)
+				if got := c.mustImport("?confirm=true", f).Warnings; (len(got) > 0) != stopsDatabase {
+					t.Errorf("got the warnings %q", got)
+				}
+				if stopsDatabase {
+					pg.Start()
+				}
+				appliancetest.Eventually(t, time.Minute, "the event arrives", func() bool { return len(r.AcceptedBodies("/x")) == 1 })
+			})
+		})
+	}
+}
+
+// A restore that undoes an import must cause conflicts, and importing again must end them.
+func TestImportEndsTheConflictsOfLostEndpoints(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		c := startCell(t, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		backup, example := filepath.Join(t.TempDir(), "backup.zip"), exampleExport(t, 1, `"outdated": true,`, "")
+		c.BackUp(backup)
+		c.mustImport("", example)
+		time.Sleep(time.Second)
+		must(t, "stop", c.Stop())
+		_, err := recovery.Restore(t.Context(), c.StartupConfig(), recovery.RestoreOptions{Component: "raft", BackupFile: backup})
+		must(t, "restore", err)
+		c.Node = appliancetest.StartWithConfig(t, c.StartupConfig())
+		c.checkConflictCount(2)
+		c.mustImport("", example)
+		c.checkConflictCount(0)
+	})
+}
+
+func TestImportThroughFollowerIsExportedWithoutQuorum(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		nodes := appliancetest.StartCluster(t, 3)
+		leader, followers := nodes.WaitForLeader(), nodes.Followers()
+		c := cell{nodes.Nodes[followers[0]], t}
+		f := c.export()
+		for i := range 500 { // enough for several Raft commands
+			a := f.Accounts[0]
+			a.ID, a.Keys = fmt.Sprint("copy", i), nil
+			f.Accounts = append(f.Accounts, a)
+		}
+		c.mustImport("", f)
+		nodes.Stop(leader)
+		nodes.Stop(followers[0])
+		time.Sleep(time.Minute)
+		got := cell{nodes.Nodes[followers[1]], t}.export()
+		if len(got.Accounts) != 501 || !got.MayBeStale || f.MayBeStale {
+			t.Errorf("got %d accounts; may be stale: %t, and with a quorum: %t", len(got.Accounts), got.MayBeStale, f.MayBeStale)
+		}
+	})
+}
