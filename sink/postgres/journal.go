@@ -9,6 +9,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"forebay/raftstate/fence"
+	"forebay/sink/retry"
 )
 
 const (
@@ -102,18 +103,20 @@ const findAccessChangesSQL = `/* find_access_changes */
 func (s *Store) FindAccessChanges(
 	ctx context.Context, clusterIDs, objects []string,
 ) (changes []fence.AccessChange, err error) {
-	cfg := s.connConfig.Load()
-	if cfg == nil {
-		return nil, s.unavailableError()
+	ctx, cancel := context.WithTimeout(ctx, journalSearchTimeout)
+	defer cancel()
+	// A new cluster accepts an import a moment before its store has the connection settings.
+	for s.connConfig.Load() == nil {
+		if retry.Sleep(ctx, epochPollInterval) != nil {
+			return nil, s.unavailableError()
+		}
 	}
 	defer func() {
 		if err != nil {
 			err = fmt.Errorf("read the access journal: %s", describeWithRemedy(err))
 		}
 	}()
-	ctx, cancel := context.WithTimeout(ctx, journalSearchTimeout)
-	defer cancel()
-	conn, err := pgx.ConnectConfig(ctx, cfg)
+	conn, err := pgx.ConnectConfig(ctx, s.connConfig.Load())
 	if err != nil {
 		return nil, err
 	}
