@@ -31,6 +31,7 @@ func openMeasuredStore(t *testing.T) *measuredStore {
 	s := &measuredStore{admin: connect(t, pg.AdminURL())}
 	url := pg.StartPgbouncer()(pg.URL())
 	s.Store = newStore(t, url, &logBuffer{}, func(c *Config) { c.Node = 7 })
+	s.searchTimeout = time.Hour // on a slow machine, a search would stop early and read fewer pages
 	// Set the store up without Run, so that no health checks and no maintenance are counted.
 	if err := errors.Join(s.monitor.setUpDatabase(t.Context(), connect(t, url)), s.openPool()); err != nil {
 		t.Fatal(err)
