@@ -2,7 +2,7 @@
 version: "2"
 
 run:
-  build-tags: [system, soak, bench]
+  build-tags: [system, soak, bench, fixtures]
 
 issues:
   max-issues-per-linter: 0

@@ -30,7 +30,7 @@ export GOFLAGS     := $(shell $(GO) env GOFLAGS 2>/dev/null) -trimpath
 
 .DEFAULT_GOAL := help
 .PHONY: help build run test test-system soak fuzz mutants postgres bench compare lint vulncheck
-.PHONY: generate licenses package image containers release screenshots clean test-tools system-programs
+.PHONY: fixtures generate licenses package image containers release screenshots clean test-tools system-programs
 
 help: ## show this help
 	@echo 'Usage: make TARGET'
@@ -61,6 +61,10 @@ fuzz: test-tools ## run each fuzz target for FUZZTIME (default 30s)
 # To run only the mutants of one acceptance criterion: make mutants RUN=1.3
 mutants: test-tools system-programs ## run the mutation tests: break the code behind each acceptance criterion and check that its tests fail
 	@$(TEST) mutants
+
+# The configuration history in the fixtures names temporary files, so TMPDIR must not be personal.
+fixtures: test-tools ## save data written by this release, which all later releases must read
+	@CI=true TMPDIR=/tmp $(TEST) fixtures
 
 test-tools: build bin/gotestsum
 

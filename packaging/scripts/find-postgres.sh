@@ -38,7 +38,7 @@ unpack_packages() {
 		dpkg-deb --extract "$deb" "$work/root"
 	done
 	rm -rf "$work"/root/usr/lib/postgresql/*/lib/{llvmjit*,bitcode} "$work"/root/usr/share/{doc,locale}
-	for program in initdb postgres pg_basebackup; do
+	for program in initdb postgres pg_basebackup pg_dump; do
 		cat >"$work/root/bin/$program" <<-END
 			#!/bin/sh
 			root=\${0%/bin/*}

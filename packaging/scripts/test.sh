@@ -76,6 +76,12 @@ tier_mutants() {
 	go_test -timeout 2h -tags soak -run "^TestMutants\$/^${RUN:-}" ./appliance
 }
 
+# Not a tier of tests: writes the fixtures of a release, and then checks them.
+tier_fixtures() {
+	go_test -tags fixtures -run '^TestWriteFixtures$' ./appliance/acceptance
+	((failed)) || go_test -tags fixtures -run '^TestReleaseFixtures' ./appliance/acceptance
+}
+
 tier_containers() {
 	cd packaging
 	go_test -timeout 30m -tags containers -run TestContainerInstructionsWork ./test

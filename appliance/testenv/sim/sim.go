@@ -27,7 +27,7 @@ import (
 	"time"
 )
 
-// StartTime is the time at which every simulation begins. It is fixed, so that no test passes or
+// StartTime is the time at which Run begins a simulation. It is fixed, so that no test passes or
 // fails depending on the time of day.
 var StartTime = time.Date(2026, time.June, 10, 10, 0, 0, 0, time.UTC)
 
@@ -54,6 +54,12 @@ type tbWithoutDeadline struct{ testing.TB }
 // The test fails if the function leaves goroutines behind.
 func Run(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
+	RunAt(t, StartTime, test)
+}
+
+// RunAt is like Run, but the simulation begins at start, which must not be before the year 2000.
+func RunAt(t *testing.T, start time.Time, test func(t *testing.T)) {
+	t.Helper()
 	var ticks atomic.Int64
 	realTimeCalls := make(chan func())
 	defer close(realTimeCalls)
@@ -62,7 +68,7 @@ func Run(t *testing.T, test func(t *testing.T)) {
 	skipped := false
 	synctest.Test(t, func(t *testing.T) {
 		defer func() { skipped = t.Skipped() }()
-		time.Sleep(time.Until(StartTime))
+		time.Sleep(time.Until(start))
 		network := newNetwork(realTimeCalls)
 		networksByTest.Store(testing.TB(t), network)
 		var testEnded atomic.Bool
