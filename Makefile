@@ -30,7 +30,7 @@ export GOFLAGS     := $(shell $(GO) env GOFLAGS 2>/dev/null) -trimpath
 
 .DEFAULT_GOAL := help
 .PHONY: help build run test test-system soak fuzz mutants postgres bench compare lint vulncheck
-.PHONY: fixtures generate licenses package image containers release screenshots clean test-tools system-programs
+.PHONY: fixtures goldens generate licenses package image containers release screenshots clean test-tools system-programs
 
 help: ## show this help
 	@echo 'Usage: make TARGET'
@@ -65,6 +65,10 @@ mutants: test-tools system-programs ## run the mutation tests: break the code be
 # The configuration history in the fixtures names temporary files, so TMPDIR must not be personal.
 fixtures: test-tools ## save data written by this release, which all later releases must read
 	@CI=true TMPDIR=/tmp $(TEST) fixtures
+
+goldens: ## rewrite the golden files of the stored and transmitted formats; review the diff
+	@FOREBAYTEST_UPDATE_GOLDENS=1 $(GO) test -vet=off -count=1 -run '^TestGolden' \
+		$$(find . -name golden_test.go -not -path './bin/*' -exec dirname {} +)
 
 test-tools: build bin/gotestsum
 

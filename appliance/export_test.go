@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"reflect"
 	"slices"
 	"strings"
 	"time"
@@ -240,4 +241,13 @@ func (a *Appliance) WaitForRecoveredState(ctx context.Context, accountCount int)
 	}
 	state.LastSeq, state.FoundMessageCount, state.MissingMessageCount = a.wal.LastIssuedPosition().Seq, result.AcceptedCount-result.MissingCount, result.MissingCount
 	return state, err
+}
+
+// RPCPaths returns the sorted paths of all RPCs that the node serves.
+func (a *Appliance) RPCPaths() (paths []string) {
+	for _, path := range reflect.ValueOf(a.cluster.Net).Elem().FieldByName("handlers").MapKeys() {
+		paths = append(paths, path.String())
+	}
+	slices.Sort(paths)
+	return paths
 }

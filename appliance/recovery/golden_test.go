@@ -1,0 +1,18 @@
+package recovery
+
+import (
+	"testing"
+
+	"forebay/appliance/testenv/golden"
+	"forebay/wal/compat"
+)
+
+func TestGoldenFormat(t *testing.T) {
+	golden.Check(t, compat.V1, func(g *golden.File) {
+		g.Shape(inventoryFile, inventoryContents{})
+		g.Shape("written-off messages", new(acknowledgedLosses).ranges)
+		g.Value("members of a backup", manifestMember, componentRaft, componentWAL, componentStore)
+		g.Shape(manifestMember, backupManifest{})
+		g.Shape(backupListFile, []backupManifest{})
+	})
+}

@@ -1,0 +1,14 @@
+package reload
+
+import (
+	"testing"
+
+	"forebay/appliance/testenv/golden"
+	"forebay/wal/compat"
+)
+
+func TestGoldenFormat(t *testing.T) {
+	golden.Check(t, compat.V1, func(g *golden.File) {
+		g.Shape(HistoryFile(""), []Version{})
+	})
+}
