@@ -56,13 +56,14 @@ const nextIndexBuildSQL = `/* next_index_build */ SELECT t.oid::regclass::text,
 	CROSS JOIN concat_ws('_', $2::text, CASE WHEN t.relispartition THEN t.relname END) index_name
 	LEFT JOIN pg_index i ON i.indrelid = t.oid
 		AND i.indexrelid = to_regclass(format('%s.%I', t.relnamespace::regnamespace, index_name))
-	WHERE t.oid IN (SELECT $1::text::regclass UNION SELECT relid FROM pg_partition_tree($1::regclass))
+	WHERE t.oid IN (SELECT $1::text::regclass
+			UNION SELECT relid FROM pg_partition_tree($1::regclass))
 		AND t.relkind = 'r' AND i.indisvalid IS NOT TRUE
 	ORDER BY in_progress DESC, t.relname LIMIT 1`
 
 // nextBuild returns the next build that the index needs, or nil if all builds are complete.
 func (x *concurrentIndex) nextBuild(ctx context.Context, conn *pgx.Conn) (*indexBuild, error) {
-	rows, _ := conn.Query(ctx, nextIndexBuildSQL, x.table, x.name) // CollectOneRow returns the error
+	rows, _ := conn.Query(ctx, nextIndexBuildSQL, x.table, x.name) // rows carries the error
 	build, err := pgx.CollectOneRow(rows, pgx.RowToAddrOfStructByPos[indexBuild])
 	switch {
 	case errors.Is(err, pgx.ErrNoRows):

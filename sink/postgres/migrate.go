@@ -41,7 +41,8 @@ func (db *database) migrate(ctx context.Context, conn *pgx.Conn, count int) erro
 		if applied > 0 { // the first migration creates the table cluster_owner
 			var hasOtherOwner bool
 			err := conn.QueryRow(ctx, `/* check_owner */ SELECT EXISTS (
-				SELECT FROM cluster_owner WHERE cluster_id <> $1)`, db.clusterID).Scan(&hasOtherOwner)
+				SELECT FROM cluster_owner WHERE cluster_id <> $1)`,
+				db.clusterID).Scan(&hasOtherOwner)
 			// Only the owner knows which releases use the database. A command-line tool, which has
 			// no cluster ID, therefore uses the schema as it is.
 			if err != nil || hasOtherOwner {

@@ -181,7 +181,8 @@ func (f *fixture) wantAddedIndex(t *testing.T, table string) {
 	all := f.queryInt(t, count+"pg_get_indexdef(indexrelid) LIKE '%added_index%'")
 	valid := f.queryInt(t, count+"indisvalid AND indexrelid::regclass::text LIKE 'added_index%'")
 	if all != want || valid != want {
-		t.Errorf("%d indexes, of which %d are valid and built concurrently, want %d", all, valid, want)
+		t.Errorf("%d indexes, of which %d are valid and built concurrently, want %d",
+			all, valid, want)
 	}
 }
 
@@ -189,8 +190,8 @@ func (f *fixture) wantAddedIndex(t *testing.T, table string) {
 const expandEveryTableSQL = `DO $$ DECLARE t regclass; BEGIN
 	FOR t IN SELECT oid FROM pg_class WHERE relnamespace = 'public'::regnamespace
 			AND relkind IN ('r', 'p') AND NOT relispartition LOOP
-		EXECUTE format('ALTER TABLE %1$s ADD added int NOT NULL DEFAULT 1; CREATE INDEX ON %1$s (added)',
-			t);
+		EXECUTE format('ALTER TABLE %1$s ADD added int NOT NULL DEFAULT 1;
+			CREATE INDEX ON %1$s (added)', t);
 	END LOOP; END $$`
 
 // TestStoreWorksOnExpandedSchema checks that this release can run on the schema of the next one.
