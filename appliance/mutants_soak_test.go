@@ -139,7 +139,7 @@ func (s packageTests) run(t *testing.T, m mutant, env []string) (failedTests []s
 	// A panicking test ends the test process. The tests that have no result yet are then run in a
 	// new process.
 	for pendingTests := slices.Clone(s.testNames); len(pendingTests) > 0; {
-		cmd := exec.Command(binary, "-test.v", "-test.timeout=3m", "-test.run=^("+strings.Join(pendingTests, "|")+")$")
+		cmd := exec.Command(binary, "-test.v", "-test.timeout=10m", "-test.run=^("+strings.Join(pendingTests, "|")+")$")
 		cmd.Dir, cmd.Env = dir, env
 		output, err := cmd.CombinedOutput()
 		pendingBefore := len(pendingTests)

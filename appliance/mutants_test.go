@@ -235,7 +235,37 @@ var mutants = []mutant{
 	{"TestScheduledMessageIsSentOnTime", "the store does not notify the dispatcher when a delivery is due", "appliance/wiring.go",
 		"a.delivery.NotifyDeliveriesDue(delay)",
 		""},
+
+	// Each of the following mutants makes the simulated next release break a rule of upgrades.
+	{"TestUpgradeToNextRelease", "old WAL blocks cannot be read", nextReleaseDir + "wal.go",
+		"return s2.Decode(dst, content)",
+		"return nil, errCorrupt"},
+	{"TestUpgradeToNextRelease", "old Raft commands cannot be read",
+		nextReleaseDir + "raftstate.go",
+		"next := newCommandKind(",
+		"delete(commandKinds, `update_account`)\n\tnext := newCommandKind("},
+	{"TestUpgradeToNextRelease", "new WAL blocks are written too early", nextReleaseDir + "wal.go",
+		"if compat.MayWriteNext() {",
+		"if compat.MayWriteNext() || true {"},
+	{"TestUpgradeToNextRelease", "new Raft commands are written too early",
+		nextReleaseDir + "raftstate.go",
+		"introducedIn = compat.Next",
+		"introducedIn = compat.Next - 1"},
+	{"TestUpgradeToNextRelease", "the new snapshot field is written too early",
+		nextReleaseDir + "raftstate.go",
+		",omitzero",
+		""},
+	{"TestUpgradeToNextRelease", "the schema is contracted too early",
+		nextReleaseDir + "contract.sql",
+		"NEXT_FORMAT",
+		"PREVIOUS_FORMAT"},
+	{"TestFinalizationSurvivesKill", "old WAL blocks cannot be read after the finalization",
+		nextReleaseDir + "wal.go",
+		"return s2.Decode(dst, content)",
+		"if compat.MayWriteNext() { return nil, errCorrupt }\n\treturn s2.Decode(dst, content)"},
 }
+
+const nextReleaseDir = "appliance/acceptance/upgrade/nextrelease/testdata/"
 
 // apply returns the contents of the mutant's file with the edit applied.
 func (m *mutant) apply() (string, error) {

@@ -1,0 +1,2 @@
+-- Requires format version NEXT_FORMAT.
+DROP PROCEDURE insert_usage_and_deliveries;
