@@ -90,7 +90,8 @@ var inlineCommandPattern = regexp.MustCompile("`(?:bin/)?(forebay(?: [a-z]+)+)[ 
 
 // commandWithConfirmationPattern matches the commands that can ask for confirmation.
 var commandWithConfirmationPattern = regexp.MustCompile(
-	`forebay (restore|wal salvage|database adopt|message release|cluster (recover|remove)|verify --write-off)`)
+	`forebay (restore|wal salvage|database adopt|message release|upgrade finalize|` +
+		`cluster (recover|remove)|verify --write-off)`)
 
 // readManual parses the README and all pages of the manual.
 func readManual(t *testing.T) *manual {

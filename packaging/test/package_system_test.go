@@ -120,10 +120,9 @@ func (m *machine) sendMessage(flags, text string) string {
 // checkUpgrade upgrades the package under load, and checks that the process is replaced and that
 // the configuration and all messages are preserved.
 func checkUpgrade(m *machine) {
-	m.follow("emergency", "Before an upgrade")
-	m.runUnderLoad(func() {
-		m.follow("getting-started", "Install the package", "make package", ":", "apt install", "apt install -y")
-	})
+	m.follow("upgrading", "Back up")
+	m.t.Log(m.follow("upgrading", "Check the new release"))
+	m.runUnderLoad(func() { m.follow("upgrading", "Install", "apt install", "apt install -y") })
 	m.checkRunningPackage("/root/forebay_VERSION_amd64.deb")
 	if config := m.mustRun("forebay config show"); !strings.Contains(config, "1001") {
 		m.t.Errorf("the upgrade changed the configuration:\n%s", config)

@@ -73,12 +73,22 @@ func checkRoutineOperations(m *machine) {
 	m.mustRun("rm -r /etc/systemd/system/forebay-api.socket.d && systemctl daemon-reload && systemctl stop 'forebay*' && systemctl start forebay")
 }
 
-// checkReleaseRollback downgrades to the previous release and restores the backup from before the
-// upgrade. It then upgrades again and puts back the data that the restore moved aside.
+// checkReleaseRollback rolls back to the previous release, which must lose nothing. It then upgrades
+// again, finalizes, and goes back by restoring the backup from before the upgrade. Finally it
+// upgrades a third time and puts back the data that the restore moved aside.
 func checkReleaseRollback(m *machine) {
 	m.mustRun("rm -f /etc/forebay/credentials/database_url")
 	afterBackupID := m.sendMessage("", "later")
-	m.follow("emergency", "Roll back a release", "apt install", "apt install -y", "forebay status", "forebay message show "+afterBackupID,
+	m.follow("upgrading", "Roll back", "apt install", "apt install -y",
+		"forebay status", "forebay message show "+afterBackupID)
+	m.checkRunningPackage("/root/forebay_OLDER_amd64.deb")
+
+	m.follow("getting-started", "Install the package", "make package", ":",
+		"apt install", "apt install -y")
+	m.checkRunningPackage("/root/forebay_VERSION_amd64.deb")
+	m.follow("upgrading", "Finalize")
+	m.mustRun("apt install -y --allow-downgrades /root/forebay_OLDER_amd64.deb")
+	m.follow("upgrading", "Go back after finalizing",
 		"env FOREBAY_DATABASE_URL_FILE=/etc/forebay/credentials/database_url ", "")
 	m.waitForReady()
 	m.checkRunningPackage("/root/forebay_OLDER_amd64.deb")
