@@ -22,7 +22,7 @@
 //  3. A node calls Tracker.Raise before it handles data of a higher version, whether the data comes
 //     from its Raft state, another node or a backup. Raise records the version on disk first.
 //
-// Because of the third rule, the file FORMAT is never lower than the version of any data in the data
-// directory, even after a crash. A binary reads that file before it opens anything else, and so
-// never mistakes a newer encoding for corruption.
+// Because of the third rule, the file FORMAT is never lower than the version of any data in the
+// data directory, even after a crash. A binary reads that file before it opens anything else, and
+// so never mistakes a newer encoding for corruption.
 package compat
