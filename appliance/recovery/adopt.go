@@ -55,7 +55,8 @@ func checkCurrentDatabaseIsGone(req *admin.Request, database *postgres.Store) er
 	reject := func(evidence string) error {
 		return problem.New(problem.InUse, evidence+". Adopting another database would lose and "+
 			"repeat messages, so nothing was changed. Set database.url to the cluster's database "+
-			"and restart this node. If you must abandon that database, stop it first")
+			"and restart this node. If database.url is already correct, wait for this node to "+
+			"connect. If you must abandon that database, stop it first")
 	}
 	for _, m := range req.Nodes.Members() {
 		if m.Node != req.Nodes.LocalID && m.Reachable && m.Summary != nil && m.Summary.StoreHealthy {
