@@ -22,6 +22,10 @@ import (
 // one such command, and a follower can receive maxAppendEntries of them in one RPC.
 const importBatchBytes = 32 << 10
 
+// maxImportObjectSize keeps an edited file from putting an entry of any size into the Raft log.
+// The objects that the APIs create are much smaller.
+const maxImportObjectSize message.Size = 256 << 10
+
 // ImportObject is an object from another cluster. Exactly one of the pointers is set.
 type ImportObject struct {
 	Plan           *account.Plan          `json:"plan,omitzero"`
@@ -170,6 +174,10 @@ func (i *Import) Add(o ImportObject) (added bool, _ error) {
 	}
 	if err != nil {
 		return false, fmt.Errorf("encode object: %w", err)
+	}
+	if message.Size(len(encoded)) > maxImportObjectSize {
+		return false, rejection.New(rejection.Invalid,
+			fmt.Sprint("the object is larger than ", maxImportObjectSize))
 	}
 	added, rejected := i.trial.importObject(stored, i.at)
 	if rejected != nil {

@@ -180,7 +180,9 @@ func TestInvalidImportNamesThePlaceAndChangesNothing(t *testing.T) {
 			{`"name": "gold"`, `"name": "silver"`, "accounts/1 cannot be imported: there is no plan gold"},
 			{`"burst": 100`, `"burst": 0`, "plans/0/burst"},
 			{`"burst": 200`, `"burst": 0`, "accounts/0/overrides/burst"},
-			{`"1MiB"`, `"4KiB"`, "would use more than the 4KiB"},
+			{`"1MiB"`, `"4KiB"`, "raise overrides.state_bytes"},
+			{"olga", strings.Repeat("x", 300<<10), "accounts/0/keys/0 cannot be imported: the " +
+				"object is larger than 256KiB"},
 			{"Europe/Berlin", "Mars", "accounts/0/time_zone"},
 			{"email:ann", "spare:ann", "accounts/0/allowed_from/0"},
 			{`"used": 40960`, `"used": -1`, "accounts/0/quota_usage/2/used"},
@@ -197,6 +199,20 @@ func TestInvalidImportNamesThePlaceAndChangesNothing(t *testing.T) {
 		} {
 			c.checkRejected(exampleExport(t, 1, tc[0], tc[1]), tc[2])
 		}
+	})
+}
+
+func TestImportAsksBeforeAnotherPlatformKeyGetsAccess(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		c, example := startCell(t), exampleExport(t, 1)
+		other, err := transfer.Parse(example)
+		must(t, "parse the example", err)
+		other.Accounts, other.Platforms = nil, nil
+		other.PlatformKeys[0].ID, other.PlatformKeys[0].Prefix = "otherkey2222", "shop-b"
+		c.mustImport("", other)
+		c.checkRejected(example, "these accounts: shop-bob. (confirmation_required)")
+		c.call("DELETE /keys/otherkey2222", nil)
+		c.mustImport("", example, exampleDifference)
 	})
 }
 
@@ -375,6 +391,43 @@ func TestPendingWebhooksWaitForTheImport(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The test follows the manual's procedure for rebuilding a node with the embedded store.
+func TestRebuiltNodeAppliesAccountSettingsToPendingEmail(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		options := sinktest.SMTPOptions{NoTLS: true, NoAuth: true}
+		relay := sinktest.NewSMTPServer(t, options, nil, nil)
+		c := cell{appliancetest.Start(t, withSMTPRelay(relay)), t}
+		submitAs := func(name string) (id string) {
+			c.APIKey = appliancetest.EnsureAccount(t, c.Admin, name, "premium")
+			c.call("PATCH /accounts/"+name, map[string]any{"allowed_from": []string{"email:a.org"}})
+			m := emailTo("ann@example.org")
+			m["from"], m["send_at"] = "shop@a.org", time.Now().Add(time.Minute)
+			return c.MustSubmit(m)
+		}
+		wantCounts := map[string]int{submitAs("shop"): 1, submitAs("spammer"): 0}
+		c.call("PATCH /accounts/spammer", map[string]any{"suspended": true})
+		f := c.export("shop", "spammer")
+		must(t, "stop", c.Stop())
+		time.Sleep(time.Minute)
+
+		temporary := cell{appliancetest.Start(t, withSMTPRelay(relay)), t}
+		temporary.mustImport("", f)
+		backup := filepath.Join(t.TempDir(), "accounts.zip")
+		temporary.BackUp(backup)
+		must(t, "stop the temporary node", temporary.Stop())
+		_, err := recovery.Restore(t.Context(), c.StartupConfig(),
+			recovery.RestoreOptions{Component: "raft", BackupFile: backup})
+		must(t, "restore", err)
+		appliancetest.StartWithConfig(t, c.StartupConfig())
+		time.Sleep(time.Minute)
+		for id, want := range wantCounts {
+			if got := relay.TimesAccepted(id); got != want {
+				t.Errorf("message %s was sent %d times, want %d", id, got, want)
+			}
+		}
+	})
 }
 
 // A restore that undoes an import must cause conflicts, and importing again must end them.

@@ -12,6 +12,7 @@ import (
 
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
+	"forebay/raftstate/endpoint"
 	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
@@ -185,6 +186,13 @@ func Parse(data []byte) (*File, error) {
 	f := &File{}
 	if err := json.Unmarshal(data, f, json.RejectUnknownMembers(true)); err != nil {
 		return nil, problem.FromJSONError(err)
+	}
+	for _, a := range f.Accounts {
+		for i, e := range a.Endpoints {
+			if e.Types == nil { // omitted, which means all types, as in the public API
+				a.Endpoints[i].Types = []string{endpoint.Wildcard}
+			}
+		}
 	}
 	return f, nil
 }

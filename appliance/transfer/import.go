@@ -2,6 +2,7 @@ package transfer
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"maps"
 	"reflect"
@@ -15,6 +16,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/raftstate"
 	"forebay/raftstate/fence"
+	"forebay/raftstate/rejection"
 	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
@@ -59,6 +61,7 @@ type importer struct {
 
 	// The remaining fields are the material for Report.Warnings.
 	newPrefixes     []string // of the added platforms and active platform keys
+	addedAccounts   []string
 	skippedAccounts []string // deleted in the cluster
 	joiningAccounts []string // added to a platform that is not in the file
 }
@@ -84,6 +87,8 @@ func (im *importer) addFile(f *File) error {
 		"imported without --recreate-deleted")
 	im.warn(im.joiningAccounts, "These accounts join a platform that is not in the file, which "+
 		"can then receive their callbacks")
+	im.warn(im.addedAccountsUnderOtherKeys(f), "Platform keys that are not in the file get "+
+		"access to these accounts")
 	im.warn(im.otherAccountsUnderNewPrefixes(f), "The file's platforms or platform keys also get "+
 		"the callbacks of, or access to, these accounts that are not in the file")
 	return im.errors.toProblem()
@@ -92,6 +97,12 @@ func (im *importer) addFile(f *File) error {
 // add adds an object to the target. If the object is rejected, add records why and ok is false.
 func (im *importer) add(at location, o raftstate.ImportObject) (added, ok bool) {
 	added, err := im.target.Add(o)
+	if r, ok := errors.AsType[*rejection.Error](err); ok && r.Kind == rejection.Forbidden {
+		// The rejection's own text is for clients, and tells them to delete endpoints.
+		im.errors.add(at, "exceeds the account's state_bytes limit: raise overrides.state_bytes "+
+			"in the file, or in the cluster if the account exists")
+		return false, false
+	}
 	im.errors.addError(at, err)
 	return added, err == nil
 }
@@ -173,6 +184,7 @@ func (im *importer) addAccount(at location, a Account, platformsInFile []Platfor
 		return
 	case added:
 		im.report.Added.Accounts++
+		im.addedAccounts = append(im.addedAccounts, a.ID)
 		platform, found := im.target.Accounts.PlatformOf(id.Name())
 		isSame := func(p Platform) bool { return p.Prefix == platform.AccountPrefix }
 		if found && !slices.ContainsFunc(platformsInFile, isSame) {
@@ -309,6 +321,30 @@ func (im *importer) differingFields(existing, imported any) string {
 	return strings.Join(names, ", ")
 }
 
+// addedAccountsUnderOtherKeys returns the added accounts for which a platform key can act that the
+// cluster has and the file lacks.
+func (im *importer) addedAccountsUnderOtherKeys(f *File) (names []string) {
+	var prefixes []string
+	for id, k := range im.target.Accounts.AccountsByID.Get("").Keys {
+		isInFile := slices.ContainsFunc(f.PlatformKeys, func(k Key) bool { return k.ID == id })
+		if !isInFile && k.IsActive(time.Now()) {
+			prefixes = append(prefixes, k.AccountPrefix)
+		}
+	}
+	for _, name := range im.addedAccounts {
+		if hasAnyPrefix(name, prefixes) {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
+func hasAnyPrefix(name string, prefixes []string) bool {
+	return slices.ContainsFunc(prefixes, func(p string) bool { return strings.HasPrefix(name, p) })
+}
+
+// otherAccountsUnderNewPrefixes returns the accounts that are not imported from the file, but that
+// an added platform or platform key covers.
 func (im *importer) otherAccountsUnderNewPrefixes(f *File) (names []string) {
 	isImported := map[string]bool{}
 	for _, a := range f.Accounts {
@@ -319,8 +355,7 @@ func (im *importer) otherAccountsUnderNewPrefixes(f *File) (names []string) {
 	}
 	for id := range im.target.Accounts.AccountsByID.All() {
 		name := id.Name().String()
-		covers := func(prefix string) bool { return strings.HasPrefix(name, prefix) }
-		if id != "" && !isImported[name] && slices.ContainsFunc(im.newPrefixes, covers) {
+		if id != "" && !isImported[name] && hasAnyPrefix(name, im.newPrefixes) {
 			names = append(names, name)
 		}
 	}
