@@ -335,12 +335,17 @@ func (w *workload) submit(n *node, s appliancetest.Submission) (r appliancetest.
 	return r
 }
 
+// addKeyedSubmission waits until the submission is stored, because an idempotency key belongs to
+// the first message that reaches the store with that key.
 func (w *workload) addKeyedSubmission(n *node) {
 	w.t.Helper()
 	name := w.uniqueName(archivePrefix)
 	s := appliancetest.Submission{ClientRef: name, IdempotencyKey: name, Body: name,
-		Priority: message.Normal, WaitSeconds: 30}
-	w.keyed = append(w.keyed, keyedSubmission{s, w.submit(n, s).ID, n})
+		Priority: message.Normal}
+	id, client := w.submit(n, s).ID, n.AsNode()
+	client.APIKey = w.keys["live"]
+	client.WaitForStatus(id, "stored")
+	w.keyed = append(w.keyed, keyedSubmission{s, id, n})
 }
 
 // checkReplays repeats all keyed submissions. The node that accepted a submission must replay its
