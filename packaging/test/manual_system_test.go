@@ -60,6 +60,7 @@ var testedElsewhere = map[string]string{
 	"forebay usage":                                   "the tests in appliance/cmd/forebay",
 	// These commands need a second cluster.
 	"forebay account export":                       "TestAccountExportAndImportCommands",
+	"forebay account export acme":                  "TestAccountExportAndImportCommands",
 	"forebay account import":                       "TestAccountExportAndImportCommands",
 	"forebay account export acme --file acme.json": "TestAccountExportAndImportCommands",
 	"forebay account import acme.json":             "TestAccountExportAndImportCommands",

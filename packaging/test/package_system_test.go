@@ -80,7 +80,7 @@ func (m *machine) checkRunningPackage(deb string) {
 	m.t.Helper()
 	executable := "/proc/" + m.unitProperty("MainPID") + "/exe"
 	m.mustRun("dpkg-deb --fsys-tarfile " + deb + " | tar -xO ./usr/bin/forebay | cmp " + executable)
-	m.t.Log(m.mustRun(executable + " version"))
+	m.t.Log(m.mustRun("forebay version"))
 }
 
 // buildPackage builds the Debian package with the given version and returns its path.
