@@ -83,8 +83,11 @@ func RestoreBackup(node uint16, dir, previousDir string, backup io.Reader) error
 //   - Otherwise the state is empty.
 func openStorage(cfg *Config) (*storage.Storage, *fsm, error) {
 	diskFSM := newFSM(cfg.OnFatal, newMetrics(nil))
-	diskFSM.format = cmp.Or(cfg.Format, diskFSM.format)
-	format := diskFSM.format // the storage outlives diskFSM, and must not keep it in memory
+	nodeFormat := cmp.Or(cfg.Format, diskFSM.format)
+	// Replay the state with a tracker that stores nothing. The version is known only after the last
+	// entry, and the storage would report a failure to write the version as corruption.
+	format := compat.NewTracker(nodeFormat.Supported())
+	diskFSM.format = format
 	disk, err := storage.Open(storage.Config{Dir: cfg.Dir, Node: cfg.NodeID, FSM: diskFSM,
 		CheckCommand: func(b []byte) error { _, err := acceptCommand(b, format); return err }})
 	if err == nil && !disk.HasState {
@@ -95,6 +98,11 @@ func openStorage(cfg *Config) (*storage.Storage, *fsm, error) {
 	if err != nil {
 		return nil, nil, fmt.Errorf("open raft state: %w", err)
 	}
+	if err := nodeFormat.Raise("the Raft state", format.Recorded()); err != nil {
+		err = fmt.Errorf("%w; check the disk, then restart the node", err)
+		return nil, nil, errors.Join(err, disk.Close())
+	}
+	format, diskFSM.format = nodeFormat, nodeFormat // CheckCommand now raises the node's version
 	return disk, diskFSM, nil
 }
 

@@ -417,3 +417,27 @@ func TestRPCsIgnoreUnknownFields(t *testing.T) {
 		}
 	})
 }
+
+// A node that has lost its FORMAT file writes the file again while it reads its Raft state. If that
+// write fails, for example on a full disk, the operator must not be told to discard the Raft state.
+func TestFailureToWriteFormatFileIsNotCorruption(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newClusterAtVersion1(t, 1)
+		cfg := c.nodes[1].Node.cfg
+		c.stop(1)
+		var err error
+		cfg.Format, err = compat.OpenTracker(filepath.Join(cfg.Dir, "missing"), firstRelease)
+		if err != nil {
+			t.Fatal(err)
+		}
+		node, err := Open(cfg)
+		if err == nil {
+			node.Close()
+		}
+		if errors.As(err, new(*storage.CorruptError)) {
+			t.Errorf("intact Raft state is reported as corrupt: %v", err)
+		}
+		wantText(t, err, compat.FileName, "check the disk")
+	})
+}
