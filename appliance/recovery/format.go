@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"slices"
 
+	"forebay/raftstate"
 	"forebay/wal/compat"
 )
 
@@ -24,7 +25,7 @@ func CheckFormat(dataDir string) (compat.Version, error) {
 	case err != nil || compat.Supported().Contains(version):
 		return version, err
 	case version == 0:
-		return 0, rejectDevelopmentData(dataDir)
+		return 0, checkUnversionedData(dataDir)
 	case !holdsData(dataDir):
 		return 0, nil
 	}
@@ -32,17 +33,26 @@ func CheckFormat(dataDir string) (compat.Version, error) {
 		compat.Supported().Check("the data directory "+dataDir, version))
 }
 
-// rejectDevelopmentData returns an error if a directory without a format version was written before
-// the first release. The inventory file distinguishes such a directory from one that has only lost
-// its FORMAT file: every release writes the field "components", and no earlier build did.
-func rejectDevelopmentData(dataDir string) error {
-	if inventory, err := readInventory(dataDir); err != nil || inventory.Components != nil {
-		return nil
+// checkUnversionedData returns an error if a directory without a FORMAT file was written by a
+// development build or at an unsupported format version. Other problems, such as corruption, are
+// left to the code that opens each component.
+func checkUnversionedData(dataDir string) error {
+	inventory, err := readInventory(dataDir)
+	// Every release writes the inventory's field "components", and no earlier build did.
+	if err == nil && inventory.Components == nil {
+		return fmt.Errorf("%w: the data directory %s was written by a development build from "+
+			"before version 0.1.0, whose data no release can read. Nothing was changed. Use that "+
+			"build to deliver the waiting messages, then move the directory elsewhere or set "+
+			"another data_dir", compat.ErrIncompatible, dataDir)
 	}
-	return fmt.Errorf("%w: the data directory %s was written by a development build from before "+
-		"version 0.1.0, whose data no release can read. Nothing was changed. Use that build to "+
-		"deliver the waiting messages, then move the directory elsewhere or set another data_dir",
-		compat.ErrIncompatible, dataDir)
+	// The Raft state has the version too. Without this check, an operator who deletes FORMAT to
+	// force a downgrade could be told to salvage a WAL that is intact.
+	raftDir := filepath.Join(dataDir, componentRaft)
+	_, err = raftstate.ReadStoppedState(raftstate.Config{NodeID: inventory.Node, Dir: raftDir})
+	if errors.Is(err, compat.ErrIncompatible) {
+		return err
+	}
+	return nil
 }
 
 // holdsData reports whether a component of a data directory has any file, or should have one

@@ -3,6 +3,7 @@ package recovery
 import (
 	"archive/zip"
 	"bytes"
+	"context"
 	"errors"
 	"io"
 	"io/fs"
@@ -14,6 +15,8 @@ import (
 	"testing/synctest"
 
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/sim"
+	"forebay/raftstate"
 	"forebay/wal/compat"
 )
 
@@ -124,4 +127,31 @@ func TestFormatVersionIsIgnoredOnlyUntilDirectoryHasData(t *testing.T) {
 		t.Errorf("got %v, want ErrIncompatible", err)
 	}
 	wantFormatVersion(t, c.DataDir, 99)
+}
+
+func TestRaftStateDecidesIfFormatFileIsLost(t *testing.T) {
+	newest := compat.Supported().Newest
+	wantErrors := map[compat.Version]error{newest: nil, newest + 1: compat.ErrIncompatible}
+	for version, want := range wantErrors {
+		sim.Run(t, func(t *testing.T) {
+			c, _, err := config.Parse("data_dir: "+t.TempDir(), "test", config.Config{})
+			requireNoError(t, err)
+			requireNoError(t, inventoryContents{Node: c.NodeID}.write(c.DataDir))
+			cfg := c.RaftConfig()
+			cfg.Format = compat.NewTracker(compat.Range{Oldest: newest, Newest: version})
+			cfg.OnFatal = func(err error) { t.Error(err) }
+			node, err := raftstate.Open(cfg)
+			requireNoError(t, err)
+			ctx, cancel := context.WithCancel(t.Context())
+			done := make(chan error)
+			go func() { done <- node.Run(ctx) }()
+			err = node.WaitReady(ctx)
+			cancel()
+			requireNoError(t, errors.Join(err, <-done, node.Close()))
+
+			if _, err := CheckFormat(c.DataDir); !errors.Is(err, want) {
+				t.Errorf("Raft state of version %d: got %v, want %v", version, err, want)
+			}
+		})
+	}
 }
