@@ -37,6 +37,10 @@ var testsBySuggestedCommand = map[string]map[string]string{
 	"appliance/reload": {"config reload": "TestConfigReloadsOnFileChangeSIGHUPAndCLICommand",
 		"config rollback %": "TestRollbackCommandWritesConfigFilesThatServerCannotWrite"},
 	"appliance/tracking": {"account delete ID --waiting cancel": "TestAccountSuspensionCancellationAndDeletion"},
+	"appliance/transfer": {
+		"account export":   "TestAccountExportAndImportCommands",
+		"key revoke KEYID": "TestImportReportsKeyThatIsRevokedOnlyInTheFile",
+	},
 	"appliance/monitor": {
 		"verify --write-off":            "TestDatabaseOutageProcedure",
 		"breaker auto %":                "TestEmergencyProcedures",

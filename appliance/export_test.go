@@ -12,6 +12,7 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/appliance/pressure"
+	"forebay/appliance/recovery"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/peernet"
@@ -196,6 +197,9 @@ func (a *Appliance) collectDeliverySettings(values appliedConfigValues) {
 // can connect as soon as that component is open. The node then sends each RPC to itself.
 func RPCErrorCodesDuringStartup(ctx context.Context, o Options) (codes map[string]string, err error) {
 	a := newAppliance(o)
+	if a.dataDir, err = recovery.Open(a.cfg, a.logger); err != nil {
+		return nil, err
+	}
 	if err := a.openCluster(); err != nil {
 		return nil, err
 	}

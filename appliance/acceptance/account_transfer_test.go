@@ -248,6 +248,19 @@ func TestRepeatedImportAddsTheRestAndUndoesNothing(t *testing.T) {
 	})
 }
 
+func TestImportReportsKeyThatIsRevokedOnlyInTheFile(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		c := startCell(t)
+		f := c.export("acme")
+		key := &f.Accounts[0].Keys[0]
+		key.RevokedAt = time.Now()
+		c.mustImport("", f, "forebay key revoke KEYID")
+		c.checkKey(c.APIKey, 200)
+		c.call("DELETE /keys/"+key.ID, nil)
+		c.checkKey(c.APIKey, 401)
+	})
+}
+
 func TestImportDoesNotReviveAPrunedKey(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		c := startCell(t)

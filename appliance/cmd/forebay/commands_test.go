@@ -474,6 +474,8 @@ func TestServerFlagIsUsedByAllButLocalCommands(t *testing.T) {
 			words = append(words, "--to", "a@example.org")
 		case "forebay account set":
 			words = append(words, "--name", "n")
+		case "forebay account import":
+			words = []string{"account", "import", writeEmptyExport(t)}
 		case "forebay limits set":
 			words = append(words, "--burst", "1")
 		case "forebay endpoint set":

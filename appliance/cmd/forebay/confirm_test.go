@@ -17,10 +17,7 @@ import (
 // without a terminal only if the flag --yes is given.
 func TestCommandsProceedOnlyAfterConfirmation(t *testing.T) {
 	const consequences = "7 messages are lost."
-	emptyExport := filepath.Join(t.TempDir(), "accounts.json")
-	if err := os.WriteFile(emptyExport, []byte(`{"format":"forebay-accounts","version":1}`), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	emptyExport := writeEmptyExport(t)
 	var commands []string
 	for _, op := range appliance.Operations() {
 		if op.NeedsConfirmation {
@@ -59,4 +56,14 @@ func TestCommandsProceedOnlyAfterConfirmation(t *testing.T) {
 			}
 		})
 	}
+}
+
+// writeEmptyExport returns the path of an account export without accounts.
+func writeEmptyExport(t *testing.T) string {
+	path := filepath.Join(t.TempDir(), "accounts.json")
+	const content = `{"format":"forebay-accounts","version":1}`
+	if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return path
 }
