@@ -15,6 +15,10 @@ const (
 	// idempotencyLookupTimeout is how long a submission waits for the store to look up its
 	// idempotency key.
 	idempotencyLookupTimeout = 50 * time.Millisecond
+	// idempotencyQueryTimeout is how long the lookup's query may run. The query is not canceled as
+	// soon as the submission stops waiting, because a cancellation closes the connection, and a new
+	// connection costs a busy server far more than finishing the query.
+	idempotencyQueryTimeout = time.Second
 	// maxConcurrentIdempotencyLookups limits the number of concurrent idempotency key lookups in
 	// the store. A lookup can keep running after its submission has stopped waiting for it (see
 	// idempotencyLookupTimeout). Without the limit, such abandoned lookups would pile up while the
@@ -146,16 +150,17 @@ func (l *ReplicatedWAL) lookupIdempotencyKeys(keys []message.IdempotencyKey) []p
 		return nil
 	}
 	result := make(chan []postgres.IdempotencyClaim, 1)
-	// Run the query in a goroutine, so that this method can return as soon as ctx is done. A
-	// canceled query can take another second to release its connection. Nothing here waits for the
-	// goroutine, but the store's Close method waits for the query to end.
+	// Run the query in a goroutine, so that this method can return as soon as ctx is done. Nothing
+	// here waits for the goroutine, but the store's Close method waits for the query to end.
 	go func() {
 		defer func() { <-l.idempotencyLookupSlots }()
 		var accounts, keyTexts []string
 		for _, key := range keys {
 			accounts, keyTexts = append(accounts, key.Account), append(keyTexts, key.Value)
 		}
-		claims, err := l.store.LookupIdempotencyKeys(ctx, accounts, keyTexts)
+		queryCtx, cancel := context.WithTimeout(context.Background(), idempotencyQueryTimeout)
+		defer cancel()
+		claims, err := l.store.LookupIdempotencyKeys(queryCtx, accounts, keyTexts)
 		if err != nil {
 			claims = nil
 		}
