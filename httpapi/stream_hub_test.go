@@ -17,9 +17,9 @@ import (
 )
 
 // recordWithStatus returns a message record with the given status.
-func recordWithStatus(account string, idCounter uint16, status message.Status) message.Record {
+func recordWithStatus(account string, idCounter uint16, status message.Status) *message.Record {
 	id := message.NewID(uint64(time.Now().UnixMilli()), idCounter, 7, message.Normal, 1)
-	return message.Record{ID: id, Message: message.Message{Account: account, Channel: message.ChannelEmail, Body: "secret"}, State: message.State{Status: status}}
+	return &message.Record{ID: id, Message: message.Message{Account: account, Channel: message.ChannelEmail, Body: "secret"}, State: message.State{Status: status}}
 }
 
 // openStream connects to GET /v1/stream and returns two functions. The function next reads one
@@ -70,11 +70,11 @@ func TestStreamDeliversAndResumesStatusUpdates(t *testing.T) {
 		f := newFixture(t)
 		address := f.serve(t)
 		// This update is published before any reader connects, so the reader must not receive it.
-		f.Streams.Publish([]message.Record{recordWithStatus(testAccount, 1, message.Queued)})
+		f.Streams.Publish([]*message.Record{recordWithStatus(testAccount, 1, message.Queued)})
 		nextEvent, disconnect := openStream(t, address, "")
 		callback := recordWithStatus(testAccount, 6, message.Delivered)
 		callback.IsCallback = true
-		f.Streams.Publish([]message.Record{callback, recordWithStatus("other", 2, message.Queued), recordWithStatus(testAccount, 3, message.Sent), recordWithStatus(testAccount, 4, message.Delivered)})
+		f.Streams.Publish([]*message.Record{callback, recordWithStatus("other", 2, message.Queued), recordWithStatus(testAccount, 3, message.Sent), recordWithStatus(testAccount, 4, message.Delivered)})
 		firstID, event, data := nextEvent()
 		if event != "message.sent" || !strings.Contains(data, `"type":"message.sent"`) || !strings.Contains(data, `"status":"sent"`) || strings.Contains(data, "secret") {
 			t.Errorf("first event %s %s, want the message that was sent, without its body", event, data)
@@ -88,7 +88,7 @@ func TestStreamDeliversAndResumesStatusUpdates(t *testing.T) {
 			defer f.Streams.mu.Unlock()
 			return f.Streams.readerSlots.TotalInUse() == 0
 		})
-		f.Streams.Publish([]message.Record{recordWithStatus(testAccount, 5, message.Read)})
+		f.Streams.Publish([]*message.Record{recordWithStatus(testAccount, 5, message.Read)})
 
 		resumed, _ := openStream(t, address, firstID)
 		for _, want := range []string{"message.delivered", "message.read"} {
@@ -127,7 +127,7 @@ func TestStreamHubIsBounded(t *testing.T) {
 	}
 	for i := range 2 * maxBufferedUpdates {
 		r := recordWithStatus("a", uint16(i), message.Sent)
-		hub.PublishUpdate("a", NewMessageStatusUpdate(&r, time.Now()))
+		hub.PublishUpdate("a", NewMessageStatusUpdate(r, time.Now()))
 	}
 	if len(hub.evictionOrder) > maxBufferedUpdates || hub.bufferedBytes > maxBufferedUpdateBytes {
 		t.Errorf("%d updates and %d bytes are buffered, which exceeds the limits", len(hub.evictionOrder), hub.bufferedBytes)
@@ -156,7 +156,7 @@ func TestStreamHubIsBounded(t *testing.T) {
 func TestStreamReportsGapAfterInactivity(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		hub := newStreamHub(nil)
-		publish := func() { hub.Publish([]message.Record{recordWithStatus("a", 1, message.Sent)}) }
+		publish := func() { hub.Publish([]*message.Record{recordWithStatus("a", 1, message.Sent)}) }
 		reader, _ := hub.subscribe("a", "")
 		publish()
 		lastEventID := fmt.Sprintf("%s-%d", hub.eventIDPrefix, hub.lastSeq)
@@ -184,7 +184,7 @@ func TestTestKeysAndLiveKeysHaveSeparateStreams(t *testing.T) {
 		for key, want := range map[string]message.ID{validAPIKey: live.ID, testModeAPIKey: test.ID} {
 			conn := f.dialAndSend(t, "GET /v1/stream HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer "+key+"\r\n\r\n")
 			advanceClock(t)
-			f.Streams.Publish([]message.Record{live, test})
+			f.Streams.Publish([]*message.Record{live, test})
 			_ = conn.SetReadDeadline(time.Now().Add(time.Second))
 			text, _ := io.ReadAll(conn) // ends at the deadline
 			if got := string(text); strings.Count(got, "event: ") != 1 || !strings.Contains(got, want.String()) {
@@ -205,7 +205,7 @@ func TestStreamBuffersAreSeparateByAccount(t *testing.T) {
 	publish := func(account string, count int) (lastEventID string) {
 		r := recordWithStatus(account, 1, message.Sent)
 		for range count {
-			hub.PublishUpdate(account, NewMessageStatusUpdate(&r, time.Now()))
+			hub.PublishUpdate(account, NewMessageStatusUpdate(r, time.Now()))
 		}
 		return fmt.Sprintf("%s-%d", hub.eventIDPrefix, hub.lastSeq)
 	}
@@ -253,7 +253,7 @@ func TestStreamReportsGapBeforeInactiveAccountIsRemoved(t *testing.T) {
 		time.Sleep(streamBufferRetention - time.Second)
 		hub.subscribe("neighbor", "") // sweeps the accounts while "a" is still active
 		time.Sleep(2 * time.Second)
-		hub.Publish([]message.Record{recordWithStatus("a", 1, message.Sent)})
+		hub.Publish([]*message.Record{recordWithStatus("a", 1, message.Sent)})
 		if hub.subscribe("neighbor", ""); hub.accounts["a"] == nil {
 			t.Error("two subscriptions within seconds both swept the accounts")
 		}

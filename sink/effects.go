@@ -21,8 +21,8 @@ type SideEffects struct {
 	// UsageDeltas holds the amount to add to each usage counter. A status change adds 1 to the
 	// counter of the new status and subtracts 1 from the counter of the old one.
 	UsageDeltas          map[UsageKey]int64
-	statusChangedRecords []message.Record
-	finalizedRecords     []message.Record
+	statusChangedRecords []*message.Record
+	finalizedRecords     []*message.Record
 	deliveryOutcomes     []DeliveryOutcome
 }
 
@@ -72,9 +72,11 @@ func UsageKeyOf(r *message.Record, s message.Status) UsageKey {
 // CollectFromChange collects the side effects of a change to r. The parameter previousState is the
 // state that r had before the change. CollectFromChange returns the new messages that the change
 // creates, such as callbacks (see StoreHooks.BuildCallbacksAndDeliveries).
+//
+// The hooks receive r itself, so the caller must not modify r before it has called CallHooks.
 func (e *SideEffects) CollectFromChange(r *message.Record, previousState *message.State, node uint16) []message.Record {
 	if StatusChanged(previousState, &r.State) {
-		e.statusChangedRecords = append(e.statusChangedRecords, *r)
+		e.statusChangedRecords = append(e.statusChangedRecords, r)
 		if suppression := r.SuppressionForFailure(); suppression.Reason != "" {
 			e.Suppressions = append(e.Suppressions, suppression)
 		}
@@ -92,7 +94,7 @@ func (e *SideEffects) CollectFromChange(r *message.Record, previousState *messag
 	}
 	oldRecord := message.Record{Message: message.Message{Channel: r.Channel, Test: r.Test}, State: *previousState}
 	if !oldRecord.IsFinal() && r.IsFinal() {
-		e.finalizedRecords = append(e.finalizedRecords, *r)
+		e.finalizedRecords = append(e.finalizedRecords, r)
 	}
 	e.collectDeliveryOutcome(r, previousState.Status)
 	return e.Hooks.BuildCallbacksAndDeliveries(r, previousState, node)
@@ -117,15 +119,15 @@ func (e *SideEffects) CallHooks(offer func([]*Delivery)) {
 	if h.OnStatusChange != nil && len(e.statusChangedRecords) > 0 {
 		h.OnStatusChange(e.statusChangedRecords)
 	}
-	for i := range e.finalizedRecords {
+	for _, r := range e.finalizedRecords {
 		if h.OnMessageFinal != nil {
-			h.OnMessageFinal(&e.finalizedRecords[i])
+			h.OnMessageFinal(r)
 		}
 	}
 	if h.OnDeliveryOutcomes != nil && len(e.deliveryOutcomes) > 0 {
 		h.OnDeliveryOutcomes(e.deliveryOutcomes)
 	}
-	var ready []*Delivery
+	ready := make([]*Delivery, 0, len(e.Deliveries))
 	nextDue := time.Duration(-1)
 	for _, d := range e.Deliveries {
 		if delay := d.Record.RemainingDelay(); delay == 0 {

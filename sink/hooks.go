@@ -42,8 +42,9 @@ type StoreHooks struct {
 	//   - The database's response to a commit was lost, so some deliveries may not have reached the
 	//     dispatcher through BeginDeliveryHandoff.
 	OnDeliveriesDue func(delay time.Duration)
-	// OnStatusChange receives the records whose status has changed. It must not retain the slice.
-	OnStatusChange func([]message.Record)
+	// OnStatusChange receives the records whose status has changed. It must neither modify nor
+	// retain them.
+	OnStatusChange func([]*message.Record)
 	// OnMessageFinal is called once for each message. The call happens either when the message gets
 	// a final status, or when the store stops expecting delivery reports for the message.
 	OnMessageFinal func(*message.Record)

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"slices"
 	"time"
 
 	"github.com/go-json-experiment/json"
@@ -59,9 +58,10 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 		const format = "node %d returned %d results for %d messages"
 		return nil, fmt.Errorf(format, node, len(results), len(batch))
 	}
-	storedRecords := slices.Clone(batch)
-	for i := range storedRecords {
-		storedRecords[i].State = results[i].State
+	storedRecords := make([]*message.Record, len(batch))
+	for i, r := range batch {
+		r.State = results[i].State
+		storedRecords[i] = &r
 	}
 	s.cfg.OnStored(storedRecords)
 	return results, nil

@@ -47,7 +47,7 @@ type Config struct {
 	Members  func() []roster.Member // the cluster's members
 	// OnStored is called with this node's messages after another node has stored them on this
 	// node's behalf.
-	OnStored func([]message.Record)
+	OnStored func([]*message.Record)
 
 	// OnReconnect is called when this node stops forwarding, normally because the node can reach
 	// the database again. While forwarding, the node may have written scheduled retries to the

@@ -36,7 +36,7 @@ type testNode struct {
 	store           *Store
 	databaseLink    databaseLinkState
 	handlers        map[string]peernet.Handler
-	onStoredRecords []message.Record // the records passed to Config.OnStored
+	onStoredRecords []*message.Record // the records passed to Config.OnStored
 	// unready makes the node reject submissions for a reason other than its database connection.
 	unready bool
 }
@@ -56,7 +56,7 @@ func newTestCluster(t *testing.T) *testCluster {
 	for id := uint16(1); id <= 3; id++ {
 		n := &testNode{testCluster: cluster, id: id, databaseLink: linkUp, handlers: map[string]peernet.Handler{}}
 		n.store = New(Config{Node: id, Database: n, Net: n, Members: cluster.members, OnReconnect: func() {},
-			OnStored: func(records []message.Record) { n.onStoredRecords = append(n.onStoredRecords, records...) }})
+			OnStored: func(records []*message.Record) { n.onStoredRecords = append(n.onStoredRecords, records...) }})
 		cluster.nodes[id] = n
 		running.Go(func() { _ = n.store.Run(ctx) })
 	}

@@ -140,7 +140,7 @@ func (t *Tracker) WaitUntilStored(ctx context.Context, id message.ID) (message.S
 
 // OnStatusChange must be called whenever the store changes the status of messages. records holds
 // the changed messages.
-func (t *Tracker) OnStatusChange(records []message.Record) {
+func (t *Tracker) OnStatusChange(records []*message.Record) {
 	t.storedMessageNotifier.OnStatusChange(records)
 	var ids []message.ID
 	for i := range records {

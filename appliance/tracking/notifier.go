@@ -26,7 +26,7 @@ func newNotifier() *messageStoredNotifier {
 
 // OnStatusChange must be called whenever the store changes the status of messages. records holds
 // the changed messages. See sink.StoreHooks.
-func (n *messageStoredNotifier) OnStatusChange(records []message.Record) {
+func (n *messageStoredNotifier) OnStatusChange(records []*message.Record) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for i := 0; i < len(records) && len(n.waiters) > 0; i++ {

@@ -18,7 +18,7 @@ func TestNotifierWakesWaiterWithoutPolling(t *testing.T) {
 	t.Parallel()
 	id := message.NewID(1, 1, 1, message.Normal, 1)
 	storedState := message.State{Status: message.Stored}
-	entries, records := []message.Entry{{ID: id}}, []message.Record{{ID: id, State: storedState}}
+	entries, records := []message.Entry{{ID: id}}, []*message.Record{{ID: id, State: storedState}}
 	errStore := errors.New("broken")
 	for name, test := range map[string]struct {
 		beforeCheck, afterCheck func(*messageStoredNotifier) // run before and after the first check
@@ -35,7 +35,7 @@ func TestNotifierWakesWaiterWithoutPolling(t *testing.T) {
 		"store returns an error":                    {err: errStore, wantCheckCount: 1, want: errStore},
 		"notifications for another message": {afterCheck: func(n *messageStoredNotifier) {
 			n.OnDrained([]message.Entry{{}})
-			n.OnStatusChange(make([]message.Record, 1))
+			n.OnStatusChange([]*message.Record{{}})
 		}, wantCheckCount: 1, want: context.DeadlineExceeded},
 		"stored and drained while waiting": {afterCheck: func(n *messageStoredNotifier) { n.OnStatusChange(records); n.OnDrained(entries) }, wantCheckCount: 1},
 	} {

@@ -37,8 +37,8 @@ func (s *Store) LookupIdempotencyKeys(ctx context.Context, accounts, keys []stri
 	}, lookupIdempotencyClaimsSQL, accounts, keys, time.Now().Add(-s.Settings().IdempotencyTTL))
 }
 
-// claimIdempotencyKeysSQL records idempotency keys in the claims table. For each key, it returns
-// the message that holds the key afterward.
+// claimIdempotencyKeysSQL records idempotency keys in the claims table. It returns the keys that
+// other messages hold afterward, which are usually none, together with those messages.
 //
 // A new message takes over an existing key only if the new message was accepted at least
 // IdempotencyTTL later than the key's current holder. Otherwise the statement updates the existing
@@ -46,7 +46,7 @@ func (s *Store) LookupIdempotencyKeys(ctx context.Context, accounts, keys []stri
 // transaction ends.
 //
 // The keys are sorted so that concurrent transactions lock them in the same order.
-const claimIdempotencyKeysSQL = `/* claim_keys */ ` +
+const claimIdempotencyKeysSQL = `/* claim_keys */ WITH claimed AS (` +
 	`INSERT INTO claims AS existing (account, key, id, fingerprint, accepted_at, expires_at)
 	SELECT account, key, id, fingerprint, accepted_at, greatest(accepted_at, now()) + $6::interval FROM (
 		SELECT unnest($1::text[]) AS account, unnest($2::text[]) AS key, unnest($3::uuid[]) AS id,
@@ -56,7 +56,8 @@ const claimIdempotencyKeysSQL = `/* claim_keys */ ` +
 		SELECT excluded.id, excluded.fingerprint, excluded.accepted_at, excluded.expires_at
 			WHERE excluded.accepted_at >= existing.accepted_at + $6::interval
 		UNION ALL SELECT existing.id, existing.fingerprint, existing.accepted_at, existing.expires_at LIMIT 1)
-	RETURNING account, key, id, fingerprint`
+	RETURNING account, key, id, fingerprint)
+	SELECT * FROM claimed WHERE id NOT IN (SELECT unnest($3::uuid[]))`
 
 var idempotencyClaimColumns = columnsByName("account", "idempotency_key", "id", "fingerprint", "accepted_at")
 
@@ -70,7 +71,7 @@ func (s *Store) claimIdempotencyKeys(ctx context.Context, conn *pgx.Conn, entrie
 	// at most one entry per idempotency key.
 	for len(entries) > 0 {
 		roundEntriesByKey := make(map[idempotencyClaimKey]*messageToInsert)
-		var claimRows []messageRow
+		var claimRows []*messageRow
 		var deferredEntries []*messageToInsert
 		for _, e := range entries {
 			k := idempotencyClaimKey{e.Account, e.IdempotencyKey}
@@ -80,7 +81,7 @@ func (s *Store) claimIdempotencyKeys(ctx context.Context, conn *pgx.Conn, entrie
 				deferredEntries = append(deferredEntries, e)
 			default:
 				roundEntriesByKey[k] = e
-				claimRows = append(claimRows, e.messageRow)
+				claimRows = append(claimRows, &e.messageRow)
 			}
 		}
 		if len(claimRows) == 0 {
@@ -91,7 +92,7 @@ func (s *Store) claimIdempotencyKeys(ctx context.Context, conn *pgx.Conn, entrie
 		var k idempotencyClaimKey
 		var claim IdempotencyClaim
 		_, err := pgx.ForEachRow(rows, append([]any{&k.account, &k.idempotencyKey}, claim.scanTargets()...), func() error {
-			if e := roundEntriesByKey[k]; e != nil && e.ID != claim.ID && e.AcceptedAt().Sub(claim.ID.Time()).Abs() < ttl {
+			if e := roundEntriesByKey[k]; e != nil && e.AcceptedAt().Sub(claim.ID.Time()).Abs() < ttl {
 				e.MarkDuplicate(claim.ID, claim.Fingerprint == e.Fingerprint)
 			}
 			return nil

@@ -34,9 +34,9 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 	now := time.Now().UTC().Truncate(time.Millisecond)
 	entries, byID := make([]*messageToInsert, 0, len(batch)), make(map[message.ID]*messageToInsert, len(batch))
 	for i := range batch {
-		r := &batch[i]
+		r := new(batch[i])     // a copy, because the insert changes the record's state
 		if byID[r.ID] == nil { // if an ID occurs twice in the batch, the first record wins
-			byID[r.ID] = &messageToInsert{messageRow: newMessageRow(*r), initialState: sink.InitialStoredState(r, now)}
+			byID[r.ID] = &messageToInsert{messageRow: newMessageRow(r), initialState: sink.InitialStoredState(r, now)}
 			entries = append(entries, byID[r.ID])
 		}
 	}
@@ -94,13 +94,13 @@ const findPurgedMessagesSQL = `/* find_dropped */ SELECT id FROM
 // end of their retention period. Such messages reappear if an old WAL, WAL replica or WAL backup is
 // drained after the retention period.
 func (s *Store) filterOutPurgedMessages(ctx context.Context, entries []*messageToInsert) ([]*messageToInsert, error) {
-	var possiblyDeletedRows []messageRow
+	var possiblyDeletedRows []*messageRow
 	for _, e := range entries {
 		// Skip the check for this node's own recent messages. The minimum retention period is one
 		// hour, so retention cannot have deleted a message whose timestamp is within an hour of
 		// now.
 		if e.ID.Node() != s.cfg.Node || time.Since(e.ID.Time()).Abs() > time.Hour {
-			possiblyDeletedRows = append(possiblyDeletedRows, e.messageRow)
+			possiblyDeletedRows = append(possiblyDeletedRows, &e.messageRow)
 		}
 	}
 	if len(possiblyDeletedRows) == 0 {
@@ -216,17 +216,11 @@ func (s *Store) insertEntries(ctx context.Context, entries []*messageToInsert) (
 			if err := s.claimIdempotencyKeys(ctx, tx.Conn, entries); err != nil {
 				return err
 			}
-			recordAt := func(i int) *message.Record { return &entries[i].Record }
+			recordAt := func(i int) *message.Record { return entries[i].Record }
 			if err := markSuppressedMessages(ctx, tx.Conn, len(entries), recordAt); err != nil {
 				return err
 			}
-			// Sort by ID, so that concurrent batches with messages in common lock their rows in the
-			// same order and cannot deadlock.
-			byID := func(a, b *messageToInsert) int { return a.ID.Compare(b.ID) }
-			if err := write(ctx, tx, slices.SortedFunc(slices.Values(entries), byID)); err != nil {
-				return err
-			}
-			return tx.addInsertSideEffects(entries)
+			return write(ctx, tx, entries)
 		})
 		var rejection *rowRejectedError
 		if !errors.As(err, &rejection) {
@@ -260,19 +254,24 @@ func (s *Store) ensurePartitions(ctx context.Context, entries []*messageToInsert
 
 // addInsertSideEffects adds the side effects of the newly inserted entries to the transaction.
 func (tx *transaction) addInsertSideEffects(entries []*messageToInsert) error {
+	accepted := &message.State{Status: message.Accepted}
 	for _, e := range entries {
 		if e.outcome == sink.InsertAlreadyStored {
 			tx.HasAlreadyInsertedRecords = true
 			continue
 		}
 		row := e.messageRow
-		if err := row.decodeRejectedPayload(); err != nil {
-			return err
+		if row.encodedRejectedMessage != nil {
+			// The side effects need the original message, but the row must remain a placeholder.
+			row.Record = new(*e.Record)
+			if err := row.decodeRejectedPayload(); err != nil {
+				return err
+			}
 		}
 		if e.Destination != "" && e.Status.IsPending() {
-			tx.AddDelivery(&row.Record, tx.queue)
+			tx.AddDelivery(row.Record, tx.queue)
 		}
-		tx.trackStateChange(&row.Record, &message.State{Status: message.Accepted})
+		tx.trackStateChange(row.Record, accepted)
 	}
 	return nil
 }
@@ -289,54 +288,68 @@ func (e *messageToInsert) markInserted() {
 	}
 }
 
-// copyRows inserts entries with COPY. It fails if any of the rows already exists.
+// sortedRows returns the rows of entries in the order of their IDs. Concurrent batches with messages
+// in common then lock their rows in the same order, and cannot deadlock.
+func sortedRows(entries []*messageToInsert) []*messageRow {
+	rows := make([]*messageRow, len(entries))
+	for i, e := range entries {
+		rows[i] = &e.messageRow
+	}
+	slices.SortFunc(rows, func(a, b *messageRow) int { return a.ID.Compare(b.ID) })
+	return rows
+}
+
+// copyRows inserts entries with COPY, and adds their side effects to the transaction. It fails if
+// any of the rows already exists. The side effects are therefore known in advance, and the same COPY
+// also writes the callbacks and event deliveries that the entries cause.
 func copyRows(ctx context.Context, tx *transaction, entries []*messageToInsert) error {
-	// Omit the columns that are NULL in every row, which is true of most columns. Even a NULL value
-	// costs time on both the client and the server.
+	for _, e := range entries {
+		e.markInserted()
+	}
+	if err := tx.addInsertSideEffects(entries); err != nil {
+		return err
+	}
+	rows := append(sortedRows(entries), tx.callbackAndDeliveryRows...)
+	tx.callbackAndDeliveryRows = nil
+
 	var columns []column
 	var names []string
 	for _, c := range messageColumns {
-		if slices.ContainsFunc(entries, func(e *messageToInsert) bool { return !c.isNull(&e.messageRow) }) {
+		if !c.isNullInAll(rows) {
 			columns = append(columns, c)
 			names = append(names, c.name)
 		}
 	}
 	values := make([]any, len(columns)) // reused for every row
-	rows := pgx.CopyFromSlice(len(entries), func(i int) ([]any, error) {
+	source := pgx.CopyFromSlice(len(rows), func(i int) ([]any, error) {
 		for c := range columns {
-			values[c] = columns[c].fieldPointer(&entries[i].messageRow)
+			values[c] = columns[c].valueIn(rows[i])
 		}
 		return values, nil
 	})
-	n, err := tx.CopyFrom(ctx, pgx.Identifier{"messages"}, names, rows)
-	if err == nil && n != int64(len(entries)) {
+	n, err := tx.CopyFrom(ctx, pgx.Identifier{"messages"}, names, source)
+	if err == nil && n != int64(len(rows)) {
 		// A trigger has discarded some rows. This error makes insertEntries retry with INSERT,
 		// which reports which rows were kept.
-		err = &rowRejectedError{errors.New("the table kept only some of the copied rows")}
+		return &rowRejectedError{errors.New("the table kept only some of the copied rows")}
 	}
+	return err
+}
+
+// insertRows inserts entries with INSERT, and adds their side effects to the transaction. It skips
+// the rows that already exist.
+func insertRows(ctx context.Context, tx *transaction, entries []*messageToInsert) error {
+	inserted := make(map[message.ID]bool, len(entries))
+	err := tx.collectIDs(ctx, inserted, insertSQL, columnArrays(messageColumns, sortedRows(entries)))
 	if err != nil {
 		return err
 	}
 	for _, e := range entries {
-		e.markInserted()
+		if inserted[e.ID] {
+			e.markInserted()
+		}
 	}
-	return nil
-}
-
-// insertRows inserts entries with INSERT and skips rows that already exist. entries must be sorted
-// by ID.
-func insertRows(ctx context.Context, tx *transaction, entries []*messageToInsert) error {
-	rows := make([]messageRow, len(entries))
-	for i, e := range entries {
-		rows[i] = e.messageRow
-	}
-	insertedIDs, err := queryRows(ctx, tx.owner.logger, tx.Conn, pgx.RowTo[message.ID],
-		insertSQL, columnArrays(messageColumns, rows)...)
-	for _, id := range insertedIDs {
-		i, _ := slices.BinarySearchFunc(entries, id, func(e *messageToInsert, id message.ID) int { return e.ID.Compare(id) })
-		entries[i].markInserted()
-	}
-	return err
+	return tx.addInsertSideEffects(entries)
 }
 
 // loadExistingStates reads the stored states of the entries that were already in the table.

@@ -13,7 +13,7 @@ import (
 func TestQuarantinedMessageKeepsContentExpiry(t *testing.T) {
 	expiresAt := time.Date(2030, 1, 2, 0, 0, 0, 0, time.UTC)
 	m := message.Message{Account: "acme", Body: "private", ContentExpiresAt: expiresAt}
-	e := messageToInsert{messageRow: newMessageRow(message.Record{Message: m})}
+	e := messageToInsert{messageRow: newMessageRow(&message.Record{Message: m})}
 	e.convertToFailedPlaceholder(errors.New("rejected"))
 	if !e.ContentExpiresAt.Equal(expiresAt) {
 		t.Errorf("the content expires at %v, want %v", e.ContentExpiresAt, expiresAt)

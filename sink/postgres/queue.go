@@ -3,11 +3,14 @@ package postgres
 import (
 	"cmp"
 	"context"
+	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgtype"
+	"github.com/jackc/pgx/v5/pgtype/zeronull"
 
 	"forebay/sink"
 	"forebay/wal/message"
@@ -122,43 +125,37 @@ func (s *Store) collectDeliveries(
 	ctx context.Context, conn *pgx.Conn, sql string, args ...any,
 ) ([]*sink.Delivery, error) {
 	queriedAt := time.Now()
-	var ids []message.ID
-	eligibleTimes := map[message.ID]pgtype.Timestamptz{}
-	deliveries, err := queryRows(ctx, s.logger, conn, func(row pgx.CollectableRow) (*sink.Delivery, error) {
-		d := &sink.Delivery{}
+	rows, err := queryRows(ctx, s.logger, conn, func(row pgx.CollectableRow) (*deliveryRow, error) {
+		d := &deliveryRow{Delivery: &sink.Delivery{}}
 		var ttl *time.Duration
-		var eligibleAt pgtype.Timestamptz
-		err := row.Scan(&d.Record.ID, &d.Queue, &d.Record.Destination, &ttl, &eligibleAt)
-		eligibleTimes[d.Record.ID] = eligibleAt
+		err := row.Scan(d.idField(), &d.Queue, &d.Record.Destination, &ttl, &d.eligibleAt)
 		if ttl != nil {
 			d.ExpiresAt = queriedAt.Add(*ttl)
 		}
-		ids = append(ids, d.Record.ID)
 		return d, err
 	}, sql, args...)
-	if err != nil || len(deliveries) == 0 {
+	if err != nil || len(rows) == 0 {
 		return nil, err
 	}
-	byID, err := s.readMessages(ctx, conn, ids)
-	if err != nil {
+	if err := s.loadMessages(ctx, conn, rows); err != nil {
 		return nil, err
 	}
 	interruptions, err := s.readInterruptions(ctx, conn)
 	if err != nil {
 		return nil, err
 	}
+	deliveries := make([]*sink.Delivery, 0, len(rows))
 	var unreadableIDs []message.ID
-	deliveries = slices.DeleteFunc(deliveries, func(d *sink.Delivery) bool {
-		r := byID[d.Record.ID]
-		if r == nil {
+	for _, d := range rows {
+		if !d.isLoaded {
 			unreadableIDs = append(unreadableIDs, d.Record.ID)
-			return true
+			continue
 		}
-		r.Destination = d.Record.Destination
-		r.MaybeSent = r.MaybeSent || interruptions.mayHaveLostOutcome(d.Queue, eligibleTimes[r.ID])
-		d.Record = *r
-		return false
-	})
+		if interruptions.mayHaveLostOutcome(d.Queue, d.eligibleAt) {
+			d.Record.MaybeSent = true
+		}
+		deliveries = append(deliveries, d.Delivery)
+	}
 	if len(unreadableIDs) > 0 {
 		err = s.quarantineDeliveries(ctx, conn, unreadableIDs, "their rows in the messages table "+
 			"are missing or unreadable")
@@ -166,38 +163,55 @@ func (s *Store) collectDeliveries(
 	return deliveries, err
 }
 
-// readMessages returns messages with their content. If a message delivers an event to an endpoint,
-// the content is copied from the event's row. Unreadable messages are omitted.
-func (s *Store) readMessages(
-	ctx context.Context, conn *pgx.Conn, ids []message.ID,
-) (map[message.ID]*message.Record, error) {
-	// An explicit list of IDs lets the planner prune most partitions.
-	records, err := queryRows(ctx, s.logger, conn, scanRecord,
-		"/* read_messages */ SELECT "+recordColumns+" FROM messages WHERE id = ANY($1)", ids)
-	if err != nil {
-		return nil, err
+// deliveryRow is a row of the deliveries table.
+type deliveryRow struct {
+	*sink.Delivery
+	eligibleAt pgtype.Timestamptz
+	isLoaded   bool // whether Record has the whole message, including its content
+}
+
+func (d *deliveryRow) idField() any { return (*zeronull.UUID)(&d.Record.ID) }
+
+// Messages are not joined to their deliveries, because only an explicit list of IDs lets the planner
+// prune partitions.
+var (
+	readMessagesSQL = "/* read_messages */ SELECT " + recordColumns +
+		" FROM messages WHERE id = ANY($1)"
+	readEventsSQL = "/* read_events */ SELECT id, " + strings.Join(eventContentColumns, ", ") +
+		" FROM messages WHERE id = ANY($1)"
+	readEventsColumns = append(columnsByName("id"), columnsByName(eventContentColumns...)...)
+)
+
+// loadMessages reads the message of each delivery, and sets isLoaded if it succeeds. If a message
+// delivers an event to an endpoint, the content is copied from the event's row.
+func (s *Store) loadMessages(ctx context.Context, conn *pgx.Conn, rows []*deliveryRow) error {
+	byID := make(map[message.ID][]*deliveryRow, len(rows)) // overlapping cursors repeat a delivery
+	for _, d := range rows {
+		byID[d.Record.ID] = append(byID[d.Record.ID], d)
 	}
-	byID := make(map[message.ID]*message.Record, len(records))
-	var eventIDs []message.ID
-	for i := range records {
-		r := &records[i]
-		byID[r.ID] = r
-		if !r.EventID.IsZero() {
-			eventIDs = append(eventIDs, r.EventID)
+	byEventID := make(map[message.ID][]*deliveryRow, len(rows))
+	setMessage := func(r message.Record) {
+		for _, d := range byID[r.ID] {
+			r.Destination = d.Record.Destination
+			d.Record, d.isLoaded = r, r.EventID.IsZero()
+			if !d.isLoaded {
+				byEventID[r.EventID] = append(byEventID[r.EventID], d)
+			}
 		}
 	}
-	if len(eventIDs) == 0 {
-		return byID, nil
+	err := forEachRow(ctx, s.logger, conn, newRecordScanner(messageColumns), setMessage,
+		readMessagesSQL, arrayOf(rows, (*deliveryRow).idField))
+	if err != nil || len(byEventID) == 0 {
+		return err
 	}
-	eventsByID, err := s.readMessages(ctx, conn, eventIDs)
-	for id, r := range byID {
-		if event := eventsByID[r.EventID]; event != nil {
-			r.CopyEventContent(&event.Message)
-		} else if !r.EventID.IsZero() {
-			delete(byID, id)
+	setContent := func(event message.Record) {
+		for _, d := range byEventID[event.ID] {
+			d.Record.CopyEventContent(&event.Message)
+			d.isLoaded = true
 		}
 	}
-	return byID, err
+	return forEachRow(ctx, s.logger, conn, newRecordScanner(readEventsColumns), setContent,
+		readEventsSQL, slices.Collect(maps.Keys(byEventID)))
 }
 
 // backlogSQL counts the waiting deliveries. It reads at most about 1,000 pages of the deliveries

@@ -3,7 +3,6 @@ package postgres
 import (
 	"context"
 	"errors"
-	"maps"
 	"slices"
 
 	"forebay/sink"
@@ -84,16 +83,22 @@ func (s *Store) recordChangesTx(ctx context.Context, changes []sink.DeliveryChan
 
 // RecordChanges implements sink.Queue.
 func (s *Store) RecordChanges(ctx context.Context, changes []sink.DeliveryChange) error {
-	latestChangeByID := make(map[message.ID]sink.DeliveryChange, len(changes))
-	for _, c := range changes {
+	latestIndexByID := make(map[message.ID]int, len(changes))
+	for i := range changes {
+		latestIndexByID[changes[i].Record.ID] = i
+	}
+	latestChanges := make([]sink.DeliveryChange, 0, len(latestIndexByID))
+	for i, c := range changes {
+		if i != latestIndexByID[c.Record.ID] {
+			continue
+		}
 		// Overwrite the stored state only if the message's status was pending before this change.
 		// Otherwise merge the change into the stored state.
 		if !c.Record.Status.IsPending() {
 			c = asMergeOnlyChange(c)
 		}
-		latestChangeByID[c.Record.ID] = c
+		latestChanges = append(latestChanges, c)
 	}
-	latestChanges := slices.Collect(maps.Values(latestChangeByID))
 	if err := s.recordOrQuarantineChanges(ctx, latestChanges); err != nil {
 		return err
 	}

@@ -77,8 +77,8 @@ var reportColumns = []string{"channel", "provider_id", "message_id", "status", "
 
 // columnValues returns pointers to the fields of r, in the order of reportColumns.
 func (r *deliveryReportRow) columnValues() []any {
-	return []any{channelColumn(&r.Channel), (*nullIfEmptyText)(&r.ProviderID), (*zeronull.UUID)(&r.ID),
-		enumTextColumn[message.Status]{&r.Status, message.ParseStatus}, (*zeronull.Timestamptz)(&r.At), &r.Failure}
+	return []any{(*channelText)(&r.Channel), (*nullIfEmptyText)(&r.ProviderID), (*zeronull.UUID)(&r.ID),
+		(*statusText)(&r.Status), (*zeronull.Timestamptz)(&r.At), &r.Failure}
 }
 
 // refersTo reports whether r refers to m. A Forebay message ID in r takes precedence over the

@@ -66,8 +66,8 @@ func (db *database) Usage(
 	ctx context.Context, q message.UsageQuery,
 ) ([]message.UsageCount, error) {
 	usageCounts, err := queryInTx(ctx, db, "usage", func(row pgx.CollectableRow) (c message.UsageCount, err error) {
-		err = row.Scan(&c.Day, channelColumn(&c.Channel),
-			enumTextColumn[message.Status]{&c.Status, message.ParseStatus}, &c.Count)
+		err = row.Scan(&c.Day, (*channelText)(&c.Channel),
+			(*statusText)(&c.Status), &c.Count)
 		return c, err
 	}, usageSQL, q.Account, q.From, q.To)
 	slices.SortFunc(usageCounts, func(a, b message.UsageCount) int {

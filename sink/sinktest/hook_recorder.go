@@ -61,10 +61,12 @@ func (h *HookRecorder) Hooks() sink.StoreHooks {
 				Body: r.ID.String() + " " + r.Status.String(), TTL: 72 * time.Hour}, Destination: r.CallbackURL}
 		},
 		BeginDeliveryHandoff: func() func([]*sink.Delivery) { return h.recordOfferedDeliveries },
-		OnStatusChange: func(records []message.Record) {
+		OnStatusChange: func(records []*message.Record) {
 			h.mu.Lock()
 			defer h.mu.Unlock()
-			h.changedRecords = append(h.changedRecords, records...)
+			for _, r := range records {
+				h.changedRecords = append(h.changedRecords, *r)
+			}
 		},
 		OnMessageFinal: h.recordOnMessageFinalCall,
 		OnDeliveriesDue: func(delay time.Duration) {
