@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"hash/crc32"
 	"hash/fnv"
+	"slices"
 	"strings"
 
 	"github.com/dgraph-io/badger/v4"
@@ -231,7 +232,7 @@ func (r *record) needsDelivery() bool { return r.Destination != "" && r.Status.I
 func appendRecord(dst []byte, r *record) []byte {
 	dst = binary.AppendVarint(dst, int64(r.Seq))
 	dst = binary.AppendVarint(dst, int64(r.ID.UnixMilli())-r.AcceptedAt().UnixMilli())
-	dst = appendBytes(dst, appendMutableState(make([]byte, 0, 96), r))
+	dst = insertLength(appendMutableState(dst, r), len(dst))
 	m := r.WithoutEventContent()
 	// An event's EndpointIDs need not be stored. The store holds a separate message for each of the
 	// event's endpoints, so the list would be redundant.
@@ -239,19 +240,22 @@ func appendRecord(dst []byte, r *record) []byte {
 	return m.AppendEncoded(dst)
 }
 
-func appendBytes[T string | []byte](dst []byte, b T) []byte {
-	return append(binary.AppendVarint(dst, int64(len(b))), b...)
+// insertLength turns buf[start:] into a field for decoder.readBytes, by inserting the field's
+// length in front of it.
+func insertLength(buf []byte, start int) []byte {
+	var length [binary.MaxVarintLen64]byte
+	return slices.Insert(buf, start, binary.AppendVarint(length[:0], int64(len(buf)-start))...)
 }
 
 // appendMutableState appends the mutable part of a message to dst. That part is the message's
 // state. For a message that still has to be sent, it also includes the destination, due time and
 // expiry time.
 func appendMutableState(dst []byte, r *record) []byte {
-	dst = appendBytes(dst, r.State.AppendEncoded(make([]byte, 0, 64)))
+	dst = insertLength(r.State.AppendEncoded(dst), len(dst))
 	if !r.needsDelivery() {
 		return dst
 	}
-	dst = appendBytes(dst, r.Destination)
+	dst = insertLength(append(dst, r.Destination...), len(dst))
 	dst = binary.AppendVarint(dst, int64(r.dueAt))
 	return binary.AppendVarint(dst, int64(r.expiresAt))
 }
@@ -413,8 +417,7 @@ const anyRecipientHash = "\xff\xff\xff\xff"
 // encodeIndexEntryData returns the data of a message's index entry. The data consists of three
 // hashes (of the account, of the lowercase recipient and of the client_ref), followed by the
 // channel. With this summary, a query can skip most non-matching messages without reading them.
-func encodeIndexEntryData(r *message.Record) []byte {
-	s := make([]byte, 3*4+1)
+func encodeIndexEntryData(r *message.Record) (s [3*4 + 1]byte) {
 	for i, text := range [...]string{r.Account, strings.ToLower(r.To), r.ClientRef} {
 		binary.BigEndian.PutUint32(s[4*i:], crc32.Checksum([]byte(text), castagnoli))
 	}
@@ -426,6 +429,12 @@ func encodeIndexEntryData(r *message.Record) []byte {
 		s[12] |= derivedMessageFlag
 	}
 	return s
+}
+
+// appendSummaryEntry appends r's entry to a block of an index.
+func appendSummaryEntry(dst []byte, r *message.Record) []byte {
+	data := encodeIndexEntryData(r)
+	return appendBlockEntry(dst, r.ID, data[:])
 }
 
 // indexEntryFilter returns a filter for index entries (see encodeIndexEntryData). The filter

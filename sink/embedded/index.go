@@ -16,10 +16,13 @@ type indexEntry struct{ key, value []byte }
 // client_ref and, if the message is a resend, from the ID of its original.
 func indexEntries(r *record) (entries []indexEntry) {
 	add := func(key, data []byte) { entries = append(entries, indexEntry{key, data}) }
+	var summaryBlock []byte // the same in every index
 	addSummaryEntry := func(prefix []byte) {
+		if summaryBlock == nil {
+			summaryBlock = s2.Encode(nil, appendSummaryEntry(make([]byte, 0, 64), &r.Record))
+		}
 		ids := newIDRange(r.ID, r.ID)
-		item := appendBlockEntry(nil, r.ID, encodeIndexEntryData(&r.Record))
-		add(append(prefix, ids[:]...), s2.Encode(nil, item))
+		add(append(prefix, ids[:]...), summaryBlock)
 	}
 	if isIndexedStatus(r.Status) {
 		addSummaryEntry([]byte{keyPrefixStatusIndex, byte(r.Status)})

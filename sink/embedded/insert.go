@@ -21,8 +21,12 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 		}
 		now := time.Now().UTC().Truncate(time.Millisecond)
 		firstTxn := w.txn
+		w.insertedRecordsByID = make(map[message.ID]*record, len(batch))
+		w.unwrittenRecords = make([]encodedRecord, 0, len(batch))
+		records := make([]record, len(batch))
 		for i := 0; i < len(batch) && err == nil; i++ {
-			results[i], err = s.insertOne(ctx, w, batch[i], now)
+			records[i].Record = batch[i]
+			results[i], err = s.insertOne(ctx, w, &records[i], now)
 		}
 		partlyStored = w.txn != firstTxn
 		return err
@@ -36,8 +40,9 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 	return results, nil
 }
 
+// insertOne gives r its initial state and adds r to the transaction. The writer keeps r.
 func (s *Store) insertOne(
-	ctx context.Context, w *writer, r message.Record, now time.Time,
+	ctx context.Context, w *writer, r *record, now time.Time,
 ) (sink.InsertResult, error) {
 	existingRecord, lookupErr := s.findExistingRecord(w, r.ID)
 	if !isCorrupt(lookupErr) && !errors.Is(lookupErr, sink.ErrNotFound) {
@@ -46,11 +51,11 @@ func (s *Store) insertOne(
 		}, lookupErr
 	}
 	outcome := sink.InsertStored
-	keyOwner, claimsKey, err := s.resolveIdempotencyKey(w, &r)
+	keyOwner, claimsKey, err := s.resolveIdempotencyKey(w, &r.Record)
 	if err != nil {
 		return sink.InsertResult{}, err
 	}
-	r.State = sink.InitialStoredState(&r, now)
+	r.State = sink.InitialStoredState(&r.Record, now)
 	if !keyOwner.IsZero() {
 		outcome = sink.InsertDuplicateKey
 		original, err := w.readMessage(keyOwner)
@@ -58,13 +63,13 @@ func (s *Store) insertOne(
 		samePayload := err != nil || original.Fingerprint == r.Fingerprint
 		r.MarkDuplicate(keyOwner, samePayload)
 	}
-	if err := w.markIfSuppressed(&r); err != nil {
+	if err := w.markIfSuppressed(&r.Record); err != nil {
 		return sink.InsertResult{}, err
 	}
 	encoded := w.encodeMessage(r)
 	if len(encoded.data) > MaxRecordBytes {
 		outcome = sink.InsertQuarantined
-		failOversizedRecord(&r)
+		failOversizedRecord(&r.Record)
 		s.logger.Error("message quarantined: it is too large for the store", "id", r.ID)
 		encoded = w.encodeMessage(r)
 	}
@@ -80,7 +85,7 @@ func (s *Store) insertOne(
 		// ID could give the shared block the same range as an existing block with more messages,
 		// and that existing block would be overwritten.
 		w.unwrittenRecords = w.unwrittenRecords[:len(w.unwrittenRecords)-1]
-		w.setKey(messageStateKey(r.ID), appendMutableState(nil, encoded.record))
+		w.setKey(messageStateKey(r.ID), appendMutableState(nil, r))
 		// If only the message's state is corrupt, findExistingRecord still returns the message's
 		// ID. Without that ID, the block that holds the message is corrupt, so write a new block.
 		if existingRecord.ID != r.ID {
@@ -90,8 +95,8 @@ func (s *Store) insertOne(
 	if claimsKey && outcome == sink.InsertStored {
 		w.setKey(idempotencyIndexKey(r.Account, r.IdempotencyKey), r.ID[:])
 	}
-	err = w.applySideEffects(ctx, encoded.record, &message.State{Status: message.Accepted})
-	return sink.InsertResult{Outcome: outcome, State: encoded.State}, err
+	err = w.applySideEffects(ctx, r, &message.State{Status: message.Accepted})
+	return sink.InsertResult{Outcome: outcome, State: r.State}, err
 }
 
 // findExistingRecord returns the stored message with the given ID, or sink.ErrNotFound. It

@@ -79,8 +79,7 @@ func rebuildIndexes(ctx context.Context, w *writer) error {
 			if err != nil {
 				return err
 			}
-			accounts[r.Account] = appendBlockEntry(
-				accounts[r.Account], r.ID, encodeIndexEntryData(&r.Record))
+			accounts[r.Account] = appendSummaryEntry(accounts[r.Account], &r.Record)
 			w.replaceIndexEntries(nil, indexEntries(&r))
 		}
 		w.writeAccountIndex(b.idRange, accounts)

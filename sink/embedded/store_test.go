@@ -402,7 +402,7 @@ func TestCommitFailsIfBadgerLogsSyncError(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer writer.close()
-		if _, err := f.Store.insertOne(context.Background(), writer, f.newRecord(message.Message{}), time.Now()); err != nil {
+		if _, err := f.Store.insertOne(context.Background(), writer, &record{Record: f.newRecord(message.Message{})}, time.Now()); err != nil {
 			t.Fatal(err)
 		}
 		f.db.Load().Opts().Logger.Errorf("Error while curlf sync: %v\n", errors.New("input/output error"))
@@ -425,7 +425,7 @@ func TestCommitContinuesAfterContextIsCanceled(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := f.Store.insertOne(t.Context(), writer, f.newRecord(message.Message{}), time.Now()); err != nil {
+		if _, err := f.Store.insertOne(t.Context(), writer, &record{Record: f.newRecord(message.Message{})}, time.Now()); err != nil {
 			t.Fatal(err)
 		}
 		for range scanBlocks(t.Context(), writer.snapshot.txn, message.ID{}) {
