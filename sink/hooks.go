@@ -82,8 +82,8 @@ func (h *StoreHooks) BuildCallbacksAndDeliveries(
 		callback.State = message.State{Status: message.Queued, StoredAt: now}
 		derivedRecords = append(derivedRecords, *callback)
 	}
-	if sentRecord, ok := reconstructSentRecord(r); ok && before.Status.IsPending() {
-		addCallback(&sentRecord)
+	if before.Status.IsPending() && message.Sent.CanEventuallyBecome(r.Status) {
+		addCallback(reconstructSentRecord(r))
 	}
 	addCallback(r)
 	return derivedRecords
@@ -126,14 +126,10 @@ func StatusChanged(before, after *message.State) bool {
 	return before.Status != after.Status || !before.IsFinal() && after.IsFinal()
 }
 
-// reconstructSentRecord reconstructs the record that r was when its status was message.Sent. ok is
-// true only if r's current status is a later one than message.Sent.
-func reconstructSentRecord(r *message.Record) (sentRecord message.Record, ok bool) {
-	if !message.Sent.CanEventuallyBecome(r.Status) {
-		return sentRecord, false
-	}
-	sentRecord = *r
+// reconstructSentRecord reconstructs the record that r was when its status was message.Sent.
+func reconstructSentRecord(r *message.Record) *message.Record {
+	sentRecord := new(*r)
 	sentRecord.Status, sentRecord.Error = message.Sent, nil
 	sentRecord.DeliveredAt, sentRecord.ReadAt, sentRecord.FailedAt = time.Time{}, time.Time{}, time.Time{}
-	return sentRecord, true
+	return sentRecord
 }
