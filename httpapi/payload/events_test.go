@@ -1,6 +1,7 @@
 package payload
 
 import (
+	"math"
 	"testing"
 	"time"
 
@@ -75,5 +76,23 @@ func TestInvalidWebhookFieldCombinationsAreRejected(t *testing.T) {
 		if got != pointer {
 			t.Errorf("%s: got an error for %q, want %q", body, got, pointer)
 		}
+	}
+}
+
+func TestDecodingAnEventAllocatesOnlyItsPayload(t *testing.T) {
+	body := []byte(`{"channel":"webhook","type":"invoice.paid","payload":{"invoice":"in_4711"}}`)
+	rules := ValidationRules{EnabledChannels: NewChannelSet(message.ChannelWebhook)}
+	var m message.Message
+	// Take the minimum, because sync.Pool drops items at random under the race detector.
+	allocations := math.Inf(1)
+	for range 100 {
+		allocations = min(allocations, testing.AllocsPerRun(1, func() {
+			if p := Decode(body, &m, rules, time.Now()); p != nil {
+				t.Fatal(p)
+			}
+		}))
+	}
+	if allocations != 1 {
+		t.Errorf("got %v allocations, want 1", allocations)
 	}
 }

@@ -41,29 +41,21 @@ func (v *validator) checkChannelFields(m *message.Message, parts *message.Channe
 		v.addError("#/provider",
 			"is only allowed for these channels: "+strings.Join(providerChannels, ", "))
 	}
-	fieldsSetByChannel := map[message.Channel]map[string]bool{
-		message.ChannelWhatsApp: {
-			"template":    parts.Template != nil,
-			"media":       parts.Media != nil,
-			"in_reply_to": parts.InReplyTo != "",
-		},
-		message.ChannelEmail: {
-			"from":        parts.From != "",
-			"reply_to":    parts.ReplyTo != "",
-			"cc":          len(parts.CC) > 0,
-			"bcc":         len(parts.BCC) > 0,
-			"headers":     len(parts.Headers) > 0,
-			"attachments": len(parts.Attachments) > 0,
-			"unsubscribe": parts.AddUnsubscribeLink,
-		},
-	}
-	for _, c := range message.Channels {
-		for _, field := range slices.Sorted(maps.Keys(fieldsSetByChannel[c])) {
-			if fieldsSetByChannel[c][field] && c != m.Channel {
-				v.addError("#/"+field, "is only allowed for channel "+c.String())
-			}
+	allowOnlyFor := func(c message.Channel, pointer string, isSet bool) {
+		if isSet && c != m.Channel {
+			v.addError(pointer, "is only allowed for channel "+c.String())
 		}
 	}
+	allowOnlyFor(message.ChannelWhatsApp, "#/in_reply_to", parts.InReplyTo != "")
+	allowOnlyFor(message.ChannelWhatsApp, "#/media", parts.Media != nil)
+	allowOnlyFor(message.ChannelWhatsApp, "#/template", parts.Template != nil)
+	allowOnlyFor(message.ChannelEmail, "#/attachments", len(parts.Attachments) > 0)
+	allowOnlyFor(message.ChannelEmail, "#/bcc", len(parts.BCC) > 0)
+	allowOnlyFor(message.ChannelEmail, "#/cc", len(parts.CC) > 0)
+	allowOnlyFor(message.ChannelEmail, "#/from", parts.From != "")
+	allowOnlyFor(message.ChannelEmail, "#/headers", len(parts.Headers) > 0)
+	allowOnlyFor(message.ChannelEmail, "#/reply_to", parts.ReplyTo != "")
+	allowOnlyFor(message.ChannelEmail, "#/unsubscribe", parts.AddUnsubscribeLink)
 	v.checkWhatsApp(m)
 	v.checkEmail(m.Parts)
 }

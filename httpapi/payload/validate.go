@@ -174,8 +174,8 @@ func (v *validator) checkWebhookPayload(m *message.Message, sub *submission) {
 	if m.Type != "" && m.Channel != message.ChannelWebhook {
 		v.addError("#/type", "is only allowed for channel webhook")
 	}
-	jsonKind := jsontext.Value(sub.Payload).Kind()
-	if len(sub.Payload) == 0 || jsonKind == 'n' {
+	jsonKind := sub.Payload.kind
+	if sub.Payload.text == "" || jsonKind == 'n' {
 		return
 	}
 	if m.Channel != message.ChannelWebhook {
@@ -185,7 +185,7 @@ func (v *validator) checkWebhookPayload(m *message.Message, sub *submission) {
 		v.addError("#/payload",
 			"cannot be combined with body; use body for text or payload for JSON")
 	}
-	m.Body = string(sub.Payload)
+	m.Body = sub.Payload.text
 	sub.ChannelFields.BodyIsJSON = jsonKind != '{' && jsonKind != '['
 }
 
