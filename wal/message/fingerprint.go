@@ -4,6 +4,7 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"encoding/json"
+	"sync"
 	"time"
 )
 
@@ -23,7 +24,9 @@ type Fingerprint [16]byte
 // never change, not even with a new format version. The hash is therefore independent of the
 // message's encoding. To add a field, give it an unused number.
 func (m *Message) PayloadFingerprint() Fingerprint {
-	in := make(fingerprintInput, 0, m.EncodedSizeHint())
+	in := fingerprintInputPool.Get().(*fingerprintInput)
+	defer fingerprintInputPool.Put(in)
+	*in = (*in)[:0]
 	in.addString(1, m.Account)
 	in.addNumber(2, int64(m.Channel))
 	in.addNumber(3, int64(m.Priority))
@@ -51,13 +54,15 @@ func (m *Message) PayloadFingerprint() Fingerprint {
 		parts, _ := json.Marshal(m.Parts)
 		in.addString(21, string(parts))
 	}
-	sum := sha256.Sum256(in)
+	sum := sha256.Sum256(*in)
 	return Fingerprint(sum[:16])
 }
 
 // fingerprintInput is a sequence of field numbers and values. Zero values are left out, so a new
 // field does not change the fingerprints of the messages that do not use the field.
 type fingerprintInput []byte
+
+var fingerprintInputPool = sync.Pool{New: func() any { return new(fingerprintInput) }}
 
 func (in *fingerprintInput) addNumber(field byte, v int64) {
 	if v != 0 {
