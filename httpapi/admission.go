@@ -92,7 +92,7 @@ func (a *admissionController) authenticateAndCheckAccess(
 	if err != nil {
 		return principal, err
 	}
-	plan := req.r.Header.Get(headerPlan)
+	plan := firstHeader(req.r.Header, headerPlan)
 	if plan == principal.Plan.Name {
 		// Naming the current plan changes nothing, and so needs no permission. An application can
 		// therefore send the same headers with a test key as with a live key.
@@ -120,7 +120,7 @@ func (a *admissionController) authenticateAndCheckAccess(
 func (a *admissionController) authenticate(
 	r *http.Request,
 ) (_ account.Principal, name message.AccountName, _ error) {
-	key, accountHeader := BearerToken(r.Header), r.Header.Get(headerAccount)
+	key, accountHeader := BearerToken(r.Header), firstHeader(r.Header, headerAccount)
 	name, valid := message.ParseAccountName(accountHeader)
 	if key == "" {
 		p := problem.New(problem.Unauthenticated, unauthenticatedDetail)

@@ -39,6 +39,14 @@ const (
 	headerPlan           = "Forebay-Plan"
 )
 
+// firstHeader is like h.Get, for a name that is already in canonical form.
+func firstHeader(h http.Header, canonicalName string) string {
+	if values := h[canonicalName]; len(values) > 0 {
+		return values[0]
+	}
+	return ""
+}
+
 // singletonHeaders are the headers that may occur only once in a request. If one were repeated, a
 // proxy might act on one value and this server on another.
 var singletonHeaders = [...]string{
@@ -63,7 +71,7 @@ func checkAmbiguousHeaders(r *http.Request) *problem.Problem {
 
 // BearerToken returns the bearer token in the Authorization header, or "" if there is none.
 func BearerToken(h http.Header) string {
-	v := h.Get(headerAuthorization)
+	v := firstHeader(h, headerAuthorization)
 	const scheme = "Bearer "
 	if len(v) <= len(scheme) || !strings.EqualFold(v[:len(scheme)], scheme) {
 		return ""
@@ -145,7 +153,7 @@ func parsePreferWait(h http.Header) time.Duration {
 // checkContentType checks the headers that describe a request body. The media type must equal want,
 // the charset (if given) must be UTF-8, and the body must have no content encoding.
 func checkContentType(h http.Header, want string) *problem.Problem {
-	if v := h.Get(headerContentType); v != want {
+	if v := firstHeader(h, headerContentType); v != want {
 		mediaType, params, err := mime.ParseMediaType(v)
 		utf8 := strings.EqualFold(cmp.Or(params["charset"], "utf-8"), "utf-8")
 		if err != nil || mediaType != want || !utf8 {
