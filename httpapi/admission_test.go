@@ -10,7 +10,6 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/limiter"
 	"forebay/wal/message"
@@ -107,7 +106,7 @@ func TestIdempotentRetrySucceedsAtRateLimit(t *testing.T) {
 			if key != "" {
 				req.Header.Set("Idempotency-Key", key)
 			}
-			resp, err := sim.Client(t).Do(req)
+			resp, err := newHTTPClient(t).Do(req)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -11,7 +11,6 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/problem"
 	"forebay/wal/message"
 )
@@ -198,7 +197,7 @@ func TestOrderedBatchHaltsAtTemporaryRejection(t *testing.T) {
 					t.Fatal(err)
 				}
 				req.Header = http.Header{"Authorization": {"Bearer " + validAPIKey}, "Content-Type": {mediaTypeNDJSON}}
-				resp, err := sim.Client(t).Do(req)
+				resp, err := newHTTPClient(t).Do(req)
 				if err != nil {
 					t.Fatal(err)
 				}

@@ -18,7 +18,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance/testenv/sim"
 	"forebay/wal/message"
 
 	"github.com/getkin/kin-openapi/openapi3"
@@ -47,7 +46,7 @@ func sendBatch(t testing.TB, addr string, body io.Reader, header ...string) *htt
 	for i := 0; i < len(header); i += 2 {
 		req.Header.Set(header[i], header[i+1])
 	}
-	resp, err := sim.Client(t).Do(req)
+	resp, err := newHTTPClient(t).Do(req)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -99,9 +99,9 @@ func TestBatchAlwaysReleasesConcurrencySlot(t *testing.T) {
 			if usesVirtualTime(t) {
 				sim.NetworkOf(t).ResetConnections(sim.ClientHost)
 			} else {
-				_ = conn.(*net.TCPConn).SetLinger(0)
+				_ = withoutTLS(conn).(*net.TCPConn).SetLinger(0)
 			}
-			conn.Close()
+			withoutTLS(conn).Close()
 		},
 		"client disconnects during the WAL append": func(t *testing.T, f *fixture, addr string) {
 			disconnected := make(chan struct{})

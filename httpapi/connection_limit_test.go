@@ -47,6 +47,7 @@ func (f *fixture) dialFrom(t *testing.T, from, addr string) keepAliveConn {
 	}
 	t.Cleanup(func() { conn.Close() })
 	_ = conn.SetDeadline(time.Now().Add(hangTimeout))
+	conn = clientConn(t, conn)
 	return keepAliveConn{conn, bufio.NewReader(conn)}
 }
 

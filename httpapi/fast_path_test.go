@@ -36,6 +36,7 @@ func exchangeRaw(t *testing.T, addr string, segments []string, maxResponses int)
 		return connTranscript{responses: []string{err.Error()}}
 	}
 	defer conn.Close()
+	conn = clientConn(t, conn)
 	go func() {
 		for _, s := range segments {
 			if _, err := io.WriteString(conn, s); err != nil {
@@ -95,6 +96,10 @@ func normalizeResponse(resp *http.Response, body []byte) string {
 
 // For any input, split into any segments, the event loop sends the same responses as net/http.
 func TestFastPathRespondsLikeNetHTTP(t *testing.T) {
+	runOnEventLoop(t, testFastPathRespondsLikeNetHTTP)
+}
+
+func testFastPathRespondsLikeNetHTTP(t *testing.T) {
 	fastPath, netHTTPFixture := newFixture(t), newFixture(t, func(c *Config) { c.NoEventLoop = true })
 	fastPath.middleware, netHTTPFixture.middleware = withoutReadDeadlines, withoutReadDeadlines
 	outerT := t
@@ -286,7 +291,7 @@ func TestProperty18_ConcurrentClientsShareNoBuffers(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		f := newFixture(t)
 		url := "http://" + f.serve(t) + "/v1/messages"
-		transport := sim.Client(t).Transport
+		transport := newHTTPClient(t).Transport
 		rapid.Check(sim.TB(t), func(t *rapid.T) {
 			lengths := rapid.SliceOfN(rapid.SliceOfN(rapid.IntRange(0, 4000), 1, 5), 2, 20).Draw(t, "lengths, by client")
 			var (

@@ -3,22 +3,25 @@ package httpapi
 import (
 	"bufio"
 	"bytes"
+	"context"
+	"crypto/tls"
 	"fmt"
 	"io"
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"forebay/appliance/testenv/sim"
+	"forebay/httpapi/wire"
 )
 
 // The server has two HTTP implementations, called paths. One is the event loop of package wire. The
-// other is net/http, which serves every TLS connection. Most tests of this package run against both
-// paths, as subtests:
+// other is net/http. Most tests of this package run against both paths, as subtests:
 //
 //   - "event_loop" uses real sockets and the real clock, because a virtual clock cannot advance
 //     while a goroutine waits in epoll. The timeouts are so long that they never expire. Tests that
@@ -26,10 +29,12 @@ import (
 //     event loop passes any request that it cannot serve to net/http.
 //   - "net_http" has the event loop turned off, and uses a virtual clock and an in-memory network.
 //
+// Each path runs a second time over TLS, as "event_loop_tls" and "net_http_tls".
+//
 // To run one path: go test -run '/event_loop' (or '//event_loop' for table-driven subtests).
 
-// runOnEventLoopAndNetHTTP runs test twice: against the event loop and against net/http. The test must not call
-// t.Run or t.Parallel.
+// runOnEventLoopAndNetHTTP runs test against the event loop and against net/http. The test must not
+// call t.Run or t.Parallel.
 func runOnEventLoopAndNetHTTP(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
 	runOnEventLoop(t, test)
@@ -41,6 +46,7 @@ func runOnEventLoopAndNetHTTP(t *testing.T, test func(t *testing.T)) {
 func runOnEventLoop(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
 	t.Run("event_loop", test)
+	t.Run("event_loop_tls", test)
 }
 
 // runOnNetHTTP runs the given test function with a virtual clock. Under a virtual clock, newFixture
@@ -50,6 +56,7 @@ func runOnEventLoop(t *testing.T, test func(t *testing.T)) {
 func runOnNetHTTP(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
 	t.Run("net_http", func(t *testing.T) { sim.Run(t, test) })
+	t.Run("net_http_tls", func(t *testing.T) { sim.Run(t, test) })
 }
 
 // TestSuiteCoversEventLoopAndNetHTTP checks that runOnEventLoop really serves a request on the
@@ -79,6 +86,59 @@ func (f *fixture) countNetHTTPRequests() *atomic.Int64 {
 }
 
 func usesVirtualTime(t testing.TB) bool { return sim.NetworkOf(t) != nil }
+
+func usesTLS(t testing.TB) bool { return strings.Contains(t.Name(), "_tls") }
+
+// clientConn adds TLS to a client's connection if the test runs over TLS.
+func clientConn(t testing.TB, conn net.Conn) net.Conn {
+	if !usesTLS(t) {
+		return conn
+	}
+	return tls.Client(conn, &tls.Config{InsecureSkipVerify: true, DynamicRecordSizingDisabled: true,
+		CurvePreferences: []tls.CurveID{tls.X25519}})
+}
+
+// withoutTLS returns the connection that was passed to clientConn.
+func withoutTLS(conn net.Conn) net.Conn {
+	if tlsConn, ok := conn.(*tls.Conn); ok {
+		return tlsConn.NetConn()
+	}
+	return conn
+}
+
+// newHTTPClient returns a client for http:// URLs that encrypts if the test runs over TLS.
+func newHTTPClient(t testing.TB) *http.Client {
+	client := sim.Client(t)
+	transport := client.Transport.(*http.Transport)
+	transport.DialContext = func(ctx context.Context, network, addr string) (net.Conn, error) {
+		conn, err := sim.Dialer(t)(ctx, network, addr)
+		if err != nil {
+			return nil, err
+		}
+		if tlsConn, ok := clientConn(t, conn).(*tls.Conn); ok {
+			return tlsConn, tlsConn.HandshakeContext(ctx)
+		}
+		return conn, nil
+	}
+	return client
+}
+
+type tlsListener struct {
+	net.Listener
+	config *tls.Config
+}
+
+func newTLSListener(t testing.TB, l net.Listener) net.Listener {
+	return tlsListener{l, &tls.Config{Certificates: []tls.Certificate{selfSignedCertificate(t)}}}
+}
+
+func (l tlsListener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	return wire.TLSServer(conn, l.config), nil
+}
 
 // timeoutExpectedToExpire returns the value to configure for a timeout that the test will let
 // expire.
@@ -129,7 +189,7 @@ const hangTimeout = 2 * time.Minute
 // dial opens a connection that is closed when the test ends.
 func dial(t testing.TB, addr string) net.Conn {
 	t.Helper()
-	conn := sim.Dial(t, addr)
+	conn := clientConn(t, sim.Dial(t, addr))
 	_ = conn.SetDeadline(time.Now().Add(hangTimeout))
 	return conn
 }
@@ -189,8 +249,12 @@ func (f *fixture) serve(t testing.TB) string {
 	if f.middleware != nil {
 		server.Handler = f.middleware(server.Handler)
 	}
+	var listener net.Listener = f.listener
+	if usesTLS(t) {
+		listener = newTLSListener(t, listener)
+	}
 	done := make(chan error, 1)
-	go func() { done <- server.Serve(f.listener) }()
+	go func() { done <- server.Serve(listener) }()
 	t.Cleanup(func() {
 		_ = server.Close()
 		if err := <-done; err != http.ErrServerClosed {
@@ -203,11 +267,14 @@ func (f *fixture) serve(t testing.TB) string {
 }
 
 // dialAndSend opens a connection and writes text before the server accepts the connection. A short
-// read timeout therefore cannot expire before the text is sent, however slow the machine is.
+// read timeout therefore cannot expire before the text is sent, however slow the machine is. With
+// TLS, the text can only follow the handshake.
 func (f *fixture) dialAndSend(t *testing.T, text string) net.Conn {
 	t.Helper()
 	addr := f.serve(t)
-	defer f.listener.pause()()
+	if !usesTLS(t) {
+		defer f.listener.pause()()
+	}
 	conn := dial(t, addr)
 	if _, err := io.WriteString(conn, text); err != nil {
 		t.Fatal(err)

@@ -35,12 +35,16 @@ func TestPortalRoutes(t *testing.T) {
 		event := appendMessage(message.Message{Type: "a.b", Body: "of the event"})
 		deliveryID := appendMessage(message.Message{Type: "a.b", EventID: event, To: endpointID}).String()
 		withMetadata := appendMessage(message.Message{To: endpointID, Body: "x", ClientRef: "hush", Metadata: []message.MetadataPair{{Key: "k", Value: "hush"}}}).String()
+		scheme := "http"
+		if usesTLS(t) {
+			scheme = "https"
+		}
 		for _, c := range []struct {
 			key, method, path, requestBody string
 			status                         int
 			body                           string // expected substring of the response
 		}{
-			{endpointsScopeAPIKey, "POST", "/v1/portal", "", 200, `{"url":"http://example.com/portal/#fb_link_acme","expires_at":`},
+			{endpointsScopeAPIKey, "POST", "/v1/portal", "", 200, `{"url":"` + scheme + `://example.com/portal/#fb_link_acme","expires_at":`},
 			{validAPIKey, "POST", "/v1/portal", `{"ttl_seconds":86400}`, 200, "fb_link_acme"},
 			{validAPIKey, "POST", "/v1/portal", `{"ttl_seconds":86401}`, 422, "#/ttl_seconds"},
 			{validAPIKey, "POST", "/v1/portal", `{"ttl_seconds":0}`, 422, "#/ttl_seconds"},

@@ -32,12 +32,12 @@ func blockingWaitUntilStored(entered, release chan struct{}) func(context.Contex
 
 func TestTLSServesHTTP1AndShutsDownGracefully(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
-		f, listener := newFixture(t), sim.Listen(t)
+		f, listener := newFixture(t), newTLSListener(t, sim.Listen(t))
 		appendStarted, release := make(chan struct{}), make(chan struct{})
 		f.wal.beforeAppend = func([]*message.Message) { close(appendStarted); <-release }
-		server, config := f.Server(), &tls.Config{Certificates: []tls.Certificate{selfSignedCertificate(t)}}
+		server := f.Server()
 		done := make(chan error, 1)
-		go func() { done <- server.Serve(tls.NewListener(listener, config)) }()
+		go func() { done <- server.Serve(listener) }()
 		defer server.Close()
 		client := sim.Client(t)
 		transport := client.Transport.(*http.Transport)
@@ -79,7 +79,7 @@ func TestTLSServesHTTP1AndShutsDownGracefully(t *testing.T) {
 	})
 }
 
-func selfSignedCertificate(t *testing.T) tls.Certificate {
+func selfSignedCertificate(t testing.TB) tls.Certificate {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		t.Fatal(err)

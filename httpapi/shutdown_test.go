@@ -63,7 +63,7 @@ func TestClientThatDoesNotReadCannotBlockShutdown(t *testing.T) {
 		id := message.NewID(1, 1, 7, message.Normal, 1)
 		f.wal.records = append(f.wal.records, message.Record{ID: id, Message: message.Message{Account: testAccount, ClientRef: strings.Repeat("x", size)}})
 		conn := connect()
-		if tcpConn, ok := conn.(*net.TCPConn); ok {
+		if tcpConn, ok := withoutTLS(conn).(*net.TCPConn); ok {
 			if err := tcpConn.SetReadBuffer(4 << 10); err != nil {
 				t.Fatal(err)
 			}

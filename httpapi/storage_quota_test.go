@@ -10,7 +10,6 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/limiter"
 	"forebay/wal/message"
@@ -149,7 +148,7 @@ func sendOverNetwork(t *testing.T, f *fixture, method, target, contentType, body
 	r.Header.Set("Authorization", "Bearer "+validAPIKey)
 	r.Header.Set("Content-Type", contentType)
 	r.Close = true
-	resp, err := sim.Client(t).Do(r)
+	resp, err := newHTTPClient(t).Do(r)
 	if err != nil {
 		t.Fatal(err)
 	}

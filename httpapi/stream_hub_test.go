@@ -12,7 +12,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance/testenv/sim"
 	"forebay/wal/message"
 )
 
@@ -38,7 +37,7 @@ func openStream(t *testing.T, address, lastEventID string) (next func() (id, eve
 	if lastEventID != "" {
 		r.Header.Set("Last-Event-ID", lastEventID)
 	}
-	resp, err := sim.Client(t).Do(r)
+	resp, err := newHTTPClient(t).Do(r)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -11,8 +11,10 @@
 // connection uses 25% more CPU per request than package reactor.) The fast path accepts a strict
 // subset of the requests that net/http accepts, with the same handlers and the same semantics; a
 // differential test in package httpapi verifies this. On its first ineligible request, a connection
-// is handed off to net/http permanently, along with the bytes already read. TLS connections use
-// net/http from the start.
+// is handed off to net/http permanently, along with the bytes already read.
+//
+// TLS connections take the same two paths. A temporary goroutine performs the handshake. After
+// that, the event loop calls crypto/tls, which reads and writes through a nonblocking transport.
 //
 // HTTP/2 is not supported. httpConn, which rejects ambiguous request framing, sits between TLS and
 // net/http, so net/http only ever speaks HTTP/1.1.
@@ -22,6 +24,8 @@
 //	server.go           Server: accept loop, connection limit, shutdown
 //	eviction.go         choosing which idle connection to close at the limit
 //	idle.go             tracking whether a connection is idle
+//	transport.go        moving a connection onto the event loop and off it
+//	tls.go              TLS connections and their handshake
 //	fast_conn.go        fast path: connection handling
 //	fast_request.go     fast path: request parsing and eligibility
 //	response_writer.go  fast path: writing responses

@@ -2,7 +2,6 @@ package wire
 
 import (
 	"cmp"
-	"crypto/tls"
 	"maps"
 	"net/netip"
 	"slices"
@@ -104,12 +103,7 @@ func (c *httpConn) closeIfStillIdle(observedStatus idleStatus) bool {
 	if socket != nil {
 		return socket.ExpireParkTimeout()
 	}
-	conn := c.Conn
-	if tlsConn, ok := conn.(*tls.Conn); ok {
-		// Close the connection underneath TLS instead of the tls.Conn. Closing the tls.Conn can
-		// block for seconds while it sends close_notify.
-		conn = tlsConn.NetConn()
-	}
-	// Closing is enough: the goroutine that is reading from conn then gets an error and cleans up.
-	return conn.Close() == nil
+	// Closing is enough: the goroutine that is reading from the connection then gets an error and
+	// cleans up. Bypass TLS, which can block for seconds while it sends close_notify.
+	return withoutTLS(c.Conn).Close() == nil
 }

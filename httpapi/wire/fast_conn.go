@@ -26,18 +26,21 @@ const (
 // fastPathConn is a connection on the fast path. The goroutine that currently owns the socket (see
 // package reactor) has exclusive access to all fields.
 type fastPathConn struct {
-	server   *Server
-	httpConn *httpConn // given to net/http if the event loop stops serving this connection
-	socket   *reactor.Conn
-	request  fastPathRequest
-	response FastResponseWriter
-	readBuf  *readBuffer // the bytes of the current request; nil between requests
+	server    *Server
+	httpConn  *httpConn  // given to net/http if the event loop stops serving this connection
+	transport *transport // httpConn.Conn itself, or the layer below it if the connection uses TLS
+	request   fastPathRequest
+	response  FastResponseWriter
+	readBuf   *readBuffer // the bytes of the current request; nil between requests
+	// idleDeadline is the time by which the next request must start.
+	idleDeadline time.Time
 }
 
-func newFastConn(s *Server, hc *httpConn) *fastPathConn {
-	c := &fastPathConn{server: s, httpConn: hc}
-	c.response = FastResponseWriter{server: s, conn: c, header: make(http.Header, 8)}
+func newFastConn(hc *httpConn, t *transport, idleDeadline time.Time) *fastPathConn {
+	c := &fastPathConn{server: hc.server, httpConn: hc, transport: t, idleDeadline: idleDeadline}
+	c.response = FastResponseWriter{server: c.server, conn: c, header: make(http.Header, 8)}
 	c.request.init(c, hc.RemoteAddr().String())
+	c.request.TLS = tlsState(hc.Conn)
 	return c
 }
 
@@ -52,29 +55,59 @@ var readBufferPool = sync.Pool{New: func() any { return new(readBuffer) }}
 // onReady is called by the reactor when the socket is readable or its timeout has expired.
 func (c *fastPathConn) onReady(socket *reactor.Conn) {
 	defer c.recoverPanic()
-	wasIdle := c.httpConn.idleTracker.markDataReceived()
 	if c.readBuf == nil {
 		c.readBuf = readBufferPool.Get().(*readBuffer)
 		c.readBuf.n, c.readBuf.firstByteAt = 0, time.Now()
 	}
-	n, err := socket.Read(c.readBuf.data[c.readBuf.n:])
-	c.readBuf.n += n
-	hasData := c.readBuf.n > 0
+	n, err := c.readAvailable()
+	if c.readBuf.n == 0 && err == nil {
+		c.keepWaiting()
+		return
+	}
+	wasIdle := c.httpConn.idleTracker.markDataReceived()
 	deadlineExpired := n == 0 && socket.IdleWaitExpired()
 	switch {
-	case errors.Is(err, io.EOF) && hasData:
+	case errors.Is(err, io.EOF) && c.readBuf.n > 0:
 		c.handOffToNetHTTP()
-	case err != nil, deadlineExpired && !hasData, deadlineExpired && !wasIdle:
+	case err != nil, deadlineExpired && !wasIdle:
 		c.close()
 	// The request is still incomplete after the timeout. Leave such slow clients to net/http.
 	case deadlineExpired:
 		c.handOffToNetHTTP()
-	case !hasData:
-		// The wakeup was spurious: the bytes that caused it had already been read.
-		c.waitForNextRequest()
 	default:
 		c.serveBufferedRequest()
 	}
+}
+
+// readAvailable reads until no input is left or the read buffer is full, and returns the number of
+// bytes added. One read is not enough: a tls.Conn returns one record at a time, and epoll does not
+// report the records that the tls.Conn has buffered.
+func (c *fastPathConn) readAvailable() (total int, err error) {
+	c.transport.drained = false
+	for err == nil && c.readBuf.n < readBufferSize {
+		var n int
+		n, err = c.httpConn.Conn.Read(c.readBuf.data[c.readBuf.n:])
+		c.readBuf.n += n
+		total += n
+	}
+	if errors.Is(err, errWouldBlock) {
+		return total, nil
+	}
+	return total, err
+}
+
+// keepWaiting handles a wakeup that brought no byte of a request. It parks the connection again,
+// unless the connection has timed out or been evicted. The deadline does not move, so a client
+// cannot keep a connection open with key updates or by trickling a TLS record.
+func (c *fastPathConn) keepWaiting() {
+	timeLeft := time.Until(c.idleDeadline)
+	evicted := c.httpConn.idleTracker.currentStatus().state == idleStateBusy
+	if timeLeft <= 0 || evicted || c.transport.socket.IdleWaitExpired() {
+		c.close()
+		return
+	}
+	c.releaseReadBuffer()
+	c.transport.socket.Park(timeLeft)
 }
 
 // serveBufferedRequest handles the request in the read buffer. If this package's own HTTP parser
@@ -92,7 +125,7 @@ func (c *fastPathConn) serveBufferedRequest() {
 	case !fastPathEligible, !fitsInBuffer, !complete && timeLeft <= 0:
 		c.handOffToNetHTTP()
 	case !complete:
-		c.socket.Park(timeLeft)
+		c.transport.socket.Park(timeLeft)
 	default:
 		c.httpConn.idleTracker.markBusy()
 		// Once the handler has sent its response, another goroutine may start on the next request,
@@ -122,13 +155,12 @@ func (c *fastPathConn) sendResponse(abortConn bool) {
 	if c.response.buf == nil { // the handler never called Write, so the response is not yet encoded
 		_, _ = c.response.Write(nil)
 	}
-	data := *c.response.buf
-	n, err := c.socket.Write(data)
+	_, err := c.httpConn.Conn.Write(*c.response.buf)
 	switch {
 	case err != nil:
 		c.close()
-	case n < len(data) || c.response.closeAfterResponse:
-		c.sendInBackground(data[n:], c.response.closeAfterResponse)
+	case len(c.transport.unsent) > 0 || c.response.closeAfterResponse:
+		c.sendInBackground(c.response.closeAfterResponse)
 	default:
 		c.waitForNextRequest()
 	}
@@ -140,18 +172,18 @@ func (c *fastPathConn) sendResponse(abortConn bool) {
 //   - The connection must be closed gracefully after the response (see discardInputBeforeClose).
 //
 // If the connection stays open, it is handed off to net/http afterward.
-func (c *fastPathConn) sendInBackground(unsent []byte, closeAfterSend bool) {
-	c.server.backgroundSends.Go(func() {
+func (c *fastPathConn) sendInBackground(closeAfterSend bool) {
+	c.server.connGoroutines.Go(func() {
 		if detached := c.detachFromReactor(); !detached {
 			return
 		}
-		conn := c.httpConn.Conn
+		conn := c.transport
 		defer context.AfterFunc(c.server.abortCtx, func() { _ = conn.Close() })()
 		var err error
-		if len(unsent) > 0 {
-			// Ignore the error. If SetWriteDeadline fails, the Write below fails too.
+		if len(conn.unsent) > 0 {
+			// Ignore the error. If SetWriteDeadline fails, the flush below fails too.
 			_ = conn.SetWriteDeadline(time.Now().Add(responseWriteTimeout))
-			if _, err = conn.Write(unsent); err == nil {
+			if err = conn.flush(); err == nil {
 				err = conn.SetWriteDeadline(time.Time{})
 			}
 		}
@@ -171,7 +203,9 @@ func (c *fastPathConn) waitForNextRequest() {
 	c.response.reset()
 	c.request.reset()
 	c.httpConn.idleTracker.markIdle()
-	c.socket.Park(c.server.limits.Load().IdleTimeout)
+	timeout := c.server.limits.Load().IdleTimeout
+	c.idleDeadline = time.Now().Add(timeout)
+	c.transport.socket.Park(timeout)
 }
 
 func (c *fastPathConn) releaseReadBuffer() {
@@ -183,7 +217,7 @@ func (c *fastPathConn) releaseReadBuffer() {
 
 func (c *fastPathConn) close() {
 	c.releaseReadBuffer()
-	c.socket.Close()
+	_ = c.httpConn.Conn.Close() // with TLS, this sends close_notify if the send buffer has space
 	c.server.removeConn(c.httpConn)
 }
 
@@ -195,16 +229,16 @@ func (c *fastPathConn) handOffToNetHTTP() {
 	}
 }
 
-// detachFromReactor converts the reactor's socket back into a net.Conn. It returns false if that
-// fails, in which case the connection is closed.
+// detachFromReactor takes the connection off the event loop. It returns false if that fails, in
+// which case the connection is closed.
 func (c *fastPathConn) detachFromReactor() bool {
-	c.httpConn.idleTracker.socket.Store(nil)
+	// Mark the connection as busy first. If closeIfStillIdle found an idle connection without a
+	// socket, it would close the transport while this goroutine is using it.
 	c.httpConn.idleTracker.markBusy()
-	conn, err := c.socket.Detach()
-	if err != nil {
+	c.httpConn.idleTracker.socket.Store(nil)
+	if err := c.transport.detach(); err != nil {
 		c.server.removeConn(c.httpConn)
 		return false
 	}
-	c.httpConn.Conn = conn
 	return true
 }

@@ -3,7 +3,6 @@ package wire
 import (
 	"bytes"
 	"context"
-	"crypto/tls"
 	"errors"
 	"io"
 	"net"
@@ -133,20 +132,6 @@ func (c *httpConn) Read(p []byte) (n int, err error) {
 		c.sendProblem(problem.New(problem.RequestTimeout, detail))
 	}
 	return n, err
-}
-
-// rejectPlaintext sends an error response if err shows that the client sent unencrypted HTTP to a
-// TLS port.
-func (c *httpConn) rejectPlaintext(err error) {
-	recordErr, ok := errors.AsType[tls.RecordHeaderError](err)
-	// An HTTP request starts with an uppercase method name, whereas a TLS record starts with a
-	// small content type number.
-	if !ok || recordErr.Conn == nil || recordErr.RecordHeader[0] < 'A' {
-		return
-	}
-	c.state.Store(connStateLastResponseWritten)
-	p := problem.New(problem.Malformed, "This port requires TLS. Use an https:// URL.")
-	_, _ = recordErr.Conn.Write(c.server.renderProblem(p))
 }
 
 // skipEmptyLines removes empty lines from the start of p if they precede a request. The arguments n

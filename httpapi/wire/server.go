@@ -2,7 +2,6 @@ package wire
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -118,8 +117,8 @@ type Server struct {
 	// evictionQueues holds two queues of connections that may be evicted. The key is true for
 	// connections that were accepted over the limit (httpConn.isOverConnLimit), and false for
 	// regular connections. Only Serve uses this field.
-	evictionQueues  map[bool][]evictionCandidate
-	backgroundSends sync.WaitGroup // tracks the goroutines of sendInBackground
+	evictionQueues map[bool][]evictionCandidate
+	connGoroutines sync.WaitGroup // tracks the goroutines of TLS handshakes and sendInBackground
 
 	// Once shutdownCtx is canceled, connections are closed after their next response. Once abortCtx
 	// is canceled, they are closed immediately.
@@ -193,6 +192,7 @@ func (s *Server) BusyConnCount() (n int) {
 func (s *Server) serveNetHTTP(w http.ResponseWriter, r *http.Request) {
 	c := connFromContext(r.Context())
 	c.inHandler = true
+	r.TLS = tlsState(c.Conn) // net/http cannot see the TLS connection behind an httpConn
 	c.setRequestDeadlines(r.ContentLength != 0)
 	if c.isOverConnLimit {
 		w.Header()["Connection"] = []string{"close"}
@@ -220,7 +220,7 @@ const acceptRetryDelay = 100 * time.Millisecond
 
 // Serve accepts connections from l until the server is stopped or l is closed, and then returns
 // http.ErrServerClosed. Connections that are already open continue to be served. TLS connections
-// must have the type *tls.Conn. Serve must be called only once.
+// must come from TLSServer. Serve must be called only once.
 func (s *Server) Serve(l net.Listener) error {
 	r, err := s.startReactor(l)
 	if err != nil {
@@ -277,20 +277,46 @@ func (s *Server) serveConn(r *reactor.Reactor, conn net.Conn) {
 	s.conns[hc] = struct{}{}
 	s.connsByClient[hc.clientKey]++
 	s.mu.Unlock()
-	_, isTLS := conn.(*tls.Conn)
-	if isTLS || hc.isOverConnLimit || s.cfg.NoEventLoop {
+	if hc.isOverConnLimit || s.cfg.NoEventLoop {
 		s.handoffListener.enqueue(hc)
 		return
 	}
-	fc := newFastConn(s, hc)
-	socket, err := r.Add(conn, fc.onReady)
+	deadline := time.Now().Add(limits.ReadTimeout)
+	if encrypted, ok := conn.(*tlsConn); ok {
+		// Package crypto/tls cannot suspend a handshake, so the handshake needs a goroutine.
+		s.connGoroutines.Go(func() {
+			if !hc.handshake(encrypted, deadline) {
+				_ = hc.Close()
+			} else if fc := s.moveToEventLoop(r, hc, encrypted.transport, deadline); fc != nil {
+				// The handshake may have read the first request too. No event would report that.
+				fc.onReady(fc.transport.socket)
+			}
+		})
+		return
+	}
+	t := &transport{Conn: conn}
+	hc.Conn = t
+	if fc := s.moveToEventLoop(r, hc, t, deadline); fc != nil {
+		t.socket.Park(limits.ReadTimeout)
+	}
+}
+
+// moveToEventLoop registers hc, whose transport is t, with the reactor. The caller then owns the
+// socket, and the first request must start by deadline. If the reactor cannot take the connection,
+// moveToEventLoop passes the connection to net/http and returns nil.
+func (s *Server) moveToEventLoop(
+	r *reactor.Reactor, hc *httpConn, t *transport, deadline time.Time,
+) *fastPathConn {
+	fc := newFastConn(hc, t, deadline)
+	socket, err := r.Add(t.Conn, fc.onReady)
 	if err != nil {
 		s.handoffListener.enqueue(hc)
-		return
+		return nil
 	}
-	fc.socket = socket
+	t.socket = socket
 	hc.idleTracker.socket.Store(socket)
-	socket.Park(limits.ReadTimeout)
+	hc.idleTracker.markIdle()
+	return fc
 }
 
 // admitConn enforces the connection limit for the new connection c by evicting an idle connection
@@ -404,7 +430,7 @@ func (s *Server) Close() error {
 	if r != nil {
 		err = errors.Join(err, r.Close())
 	}
-	s.backgroundSends.Wait()
+	s.connGoroutines.Wait()
 	return err
 }
 

@@ -1,7 +1,6 @@
 package wire
 
 import (
-	"crypto/tls"
 	"net"
 
 	"golang.org/x/sys/unix"
@@ -16,10 +15,7 @@ const maxUnsentBytes = 64 << 10
 // limitUnsentBytes limits the kernel's buffer of unsent data for conn to maxUnsentBytes. Errors are
 // ignored, because the connection also works without the limit.
 func limitUnsentBytes(conn net.Conn) {
-	if tlsConn, ok := conn.(*tls.Conn); ok {
-		conn = tlsConn.NetConn()
-	}
-	tcpConn, ok := conn.(*net.TCPConn)
+	tcpConn, ok := withoutTLS(conn).(*net.TCPConn)
 	if !ok {
 		return
 	}

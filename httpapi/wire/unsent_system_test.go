@@ -7,7 +7,6 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"net/http/httptest"
 	"testing"
 	"time"
 )
@@ -48,9 +47,7 @@ func dialServer(t *testing.T, encrypted bool, handle http.HandlerFunc) net.Conn 
 		t.Fatal(err)
 	}
 	if encrypted {
-		tlsServer := httptest.NewTLSServer(nil)
-		tlsServer.Close()
-		l = tls.NewListener(l, tlsServer.TLS)
+		l = newTLSListener(l)
 		conn = tls.Client(conn, &tls.Config{InsecureSkipVerify: true})
 	}
 	s := newServer(io.Discard, func(c *Config, _ *ConnLimits) { c.Handler = handle })

@@ -3,12 +3,14 @@ package wire
 import (
 	"bufio"
 	"bytes"
+	"crypto/tls"
 	"errors"
 	"io"
 	"log/slog"
 	"maps"
 	"net"
 	"net/http"
+	"net/http/httptest"
 	"os"
 	"slices"
 	"strings"
@@ -173,4 +175,24 @@ func TestPanicClosesOnlyOneConnection(t *testing.T) {
 			}
 		})
 	}
+}
+
+type tlsListener struct {
+	net.Listener
+	config *tls.Config
+}
+
+// newTLSListener adds TLS to l, with the certificate of package httptest.
+func newTLSListener(l net.Listener) net.Listener {
+	server := httptest.NewTLSServer(nil)
+	server.Close()
+	return tlsListener{l, server.TLS}
+}
+
+func (l tlsListener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	return TLSServer(conn, l.config), nil
 }
