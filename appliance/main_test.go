@@ -22,6 +22,7 @@ var beforeTests, afterTests = func() {}, func() {}
 // This package holds the benchmarks, and those tests that need unexported parts of package
 // appliance. Black-box tests are in package acceptance.
 func TestMain(m *testing.M) {
+	appliancetest.RunNoisyNeighborIfRequested()
 	beforeTests()
 	// Each rapid check needs a running node, so the default of 100 checks would take minutes. The
 	// command line is parsed later, so an explicit -rapid.checks flag overrides the value set here.

@@ -95,6 +95,7 @@ func awaitRaftCatchUp(t *testing.T, n *appliancetest.Node) {
 }
 
 func TestMain(m *testing.M) {
+	appliancetest.RunNoisyNeighborIfRequested()
 	// Run fewer iterations of each rapid property test, because each iteration needs a running node
 	// and the default of 100 would take minutes. Run more tests in parallel than there are CPUs,
 	// because most tests spend their time waiting for alerts, elections and timeouts.

@@ -14,8 +14,9 @@ import (
 func TestNoisyNeighborsDoNotDelayOtherTenants(t *testing.T) {
 	h := appliancetest.NewNoisyNeighborHarness(t)
 	for _, n := range appliancetest.NoisyNeighbors {
-		t.Run(n.SharedResource, func(t *testing.T) {
-			criticalLatencies, normalLatencies := h.MeasureLatency(&n, n.UsesEmail, 3)
+		t.Run(n.Name, func(t *testing.T) {
+			h.StartNeighbor(t, n)
+			criticalLatencies, normalLatencies := h.MeasureLatency(n.UsesEmail, 3)
 			if slowest := max(criticalLatencies[2], normalLatencies[2]); slowest > 15*time.Second {
 				t.Errorf("a message took %v", slowest)
 			}

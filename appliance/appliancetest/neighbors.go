@@ -1,239 +1,221 @@
 package appliancetest
 
 import (
-	"context"
 	"fmt"
-	"io"
-	"net"
 	"net/http"
-	"net/netip"
+	"os"
+	"os/exec"
+	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
-	"forebay/appliance/config"
-	"forebay/sink/email"
 	"forebay/sink/sinktest"
 )
 
 // NoisyNeighbor is a test scenario in which one client uses as much of a shared resource as the
-// limits allow. The client is either an unauthenticated client or a tenant that stays within its
-// plan. When you add a shared resource to Forebay, add a scenario for it to NoisyNeighbors.
+// limits allow. The client is either an unauthenticated client or a tenant on the plan "premium".
+// When you add a shared resource to Forebay, add a scenario for it to NoisyNeighbors.
 type NoisyNeighbor struct {
-	SharedResource string
-	UsesEmail      bool // the victim account sends emails instead of webhooks
-	// startAbuse starts the noisy client's load and returns once the load is running. The load
-	// continues until ctx is done, in goroutines that h.workers tracks.
-	startAbuse func(h *NoisyNeighborHarness, ctx context.Context)
+	Name      string // the shared resource and its abuse, as the name of a subtest
+	UsesEmail bool   // the victim account sends emails instead of webhooks
+	// start runs in the neighbor's own process, and returns once the load is running. The load
+	// continues until that process exits.
+	start func(c *noisyClient)
 }
 
 // NoisyNeighbors lists the abuse scenarios for all shared resources.
 var NoisyNeighbors = []NoisyNeighbor{
-	{"connections: idle", false, func(h *NoisyNeighborHarness, ctx context.Context) {
-		h.openAndHoldConnections(ctx, 2*noisyNeighborTestMaxConns, "")
+	{Name: "connections-idle", start: func(c *noisyClient) {
+		c.holdConnections(2*noisyNeighborTestMaxConns, "")
 	}},
-	{"connections: incomplete requests", false, func(h *NoisyNeighborHarness, ctx context.Context) {
-		h.openAndHoldConnections(ctx, 2*noisyNeighborTestMaxConns, "GET /healthz HTTP/1.1\r\nHo")
+	{Name: "connections-incomplete-requests", start: func(c *noisyClient) {
+		c.holdConnections(2*noisyNeighborTestMaxConns, "GET /healthz HTTP/1.1\r\nHo")
 	}},
-	{"connections: unread responses", false, func(h *NoisyNeighborHarness, ctx context.Context) {
-		h.openAndHoldConnections(ctx, 2*noisyNeighborTestMaxConns, strings.Repeat("GET /openapi.yaml HTTP/1.1\r\nHost: x\r\n\r\n", 100))
+	{Name: "connections-unread-responses", start: func(c *noisyClient) {
+		const request = "GET /openapi.yaml HTTP/1.1\r\nHost: x\r\n\r\n"
+		c.holdConnections(2*noisyNeighborTestMaxConns, strings.Repeat(request, 100))
 	}},
-	{"body memory: forged WhatsApp reports", false, func(h *NoisyNeighborHarness, ctx context.Context) {
-		h.openAndHoldConnections(ctx, 50, "POST /hooks/whatsapp HTTP/1.1\r\nHost: x\r\nX-Hub-Signature-256: sha256=00\r\nContent-Length: 4000000\r\n\r\n"+strings.Repeat("x", 100_000))
+	{Name: "memory-forged-reports", start: func(c *noisyClient) {
+		const headers = "POST /hooks/whatsapp HTTP/1.1\r\nHost: x\r\n" +
+			"X-Hub-Signature-256: sha256=00\r\nContent-Length: 4000000\r\n\r\n"
+		c.holdConnections(50, headers+strings.Repeat("x", 100_000))
 	}},
-	{"body memory: large, slow uploads", false, func(h *NoisyNeighborHarness, ctx context.Context) {
-		h.openAndHoldConnections(ctx, 100, h.rawRequestHead("POST /v1/messages", "Content-Type: application/json", "Content-Length: 250000")+strings.Repeat("x", 100_000))
+	{Name: "memory-slow-uploads", start: func(c *noisyClient) {
+		headers := c.rawHeaders("POST /v1/messages",
+			"Content-Type: application/json", "Content-Length: 250000")
+		c.holdConnections(100, headers+strings.Repeat("x", 100_000))
 	}},
-	{"status streams", false, func(h *NoisyNeighborHarness, ctx context.Context) {
-		h.openAndHoldConnections(ctx, 200, h.rawRequestHead("GET /v1/stream"))
+	{Name: "status-streams", start: func(c *noisyClient) {
+		c.holdConnections(200, c.rawHeaders("GET /v1/stream"))
 	}},
-	{"disk for batch responses: unread responses", false, func(h *NoisyNeighborHarness, ctx context.Context) {
+	{Name: "batches-unread-responses", start: func(c *noisyClient) {
 		for range 4 {
-			h.streamEndlessBatch(ctx, "{\n", false)
+			c.streamEndlessBatch("{\n", false)
 		}
 	}},
-	{"batch lines: rejected lines", false, func(h *NoisyNeighborHarness, ctx context.Context) {
+	{Name: "batches-over-limit", start: func(c *noisyClient) {
 		for range 4 {
-			h.streamEndlessBatch(ctx, `{"channel":"archive","body":"x"}`+"\n", true)
+			c.streamEndlessBatch(noisyMessage+"\n", true)
 		}
 	}},
-	{"requests: messages over the limit", false, func(h *NoisyNeighborHarness, ctx context.Context) {
-		h.floodRequests(ctx, http.MethodPost, "/v1/messages", `{"channel":"archive","body":"x"}`)
+	{Name: "requests-over-limit", start: func(c *noisyClient) {
+		c.floodRequests(http.MethodPost, "/v1/messages", noisyMessage)
 	}},
-	{"queries: usage", false, func(h *NoisyNeighborHarness, ctx context.Context) {
-		h.floodRequests(ctx, http.MethodGet, "/v1/usage", "")
+	{Name: "requests-invalid", start: func(c *noisyClient) {
+		c.floodRequests(http.MethodPost, "/v1/messages", `{"channel":"none"}`)
 	}},
-	{"queries: lists for an unused client_ref", false, func(h *NoisyNeighborHarness, ctx context.Context) {
-		h.floodRequests(ctx, http.MethodGet, "/v1/messages?client_ref=never", "")
+	{Name: "requests-unauthenticated", start: func(c *noisyClient) {
+		c.APIKey += "x"
+		c.floodRequests(http.MethodPost, "/v1/messages", noisyMessage)
 	}},
-	{"delivery slots: a receiver that never responds", false, func(h *NoisyNeighborHarness, _ context.Context) {
-		h.submitBatch(200, func(int) string { return `"channel":"webhook","to":"` + h.hangingReceiver.URL() + `/x"` })
+	{Name: "queries-usage", start: func(c *noisyClient) {
+		c.floodRequests(http.MethodGet, "/v1/usage", "")
 	}},
-	{"delivery slots: unreachable URLs", false, func(h *NoisyNeighborHarness, _ context.Context) {
-		h.submitBatch(200, func(n int) string { return fmt.Sprintf(`"channel":"webhook","to":"http://127.0.2.%d:1/x"`, n+1) })
+	{Name: "queries-unused-client-ref", start: func(c *noisyClient) {
+		c.floodRequests(http.MethodGet, "/v1/messages?client_ref=never", "")
 	}},
-	{"SMTP relay: rejected recipients", true, func(h *NoisyNeighborHarness, _ context.Context) {
-		h.submitBatch(50, func(n int) string {
+	{Name: "delivery-hanging-receiver", start: func(c *noisyClient) {
+		url := c.startHangingReceiver()
+		c.submitBatch(200, func(int) string { return `"channel":"webhook","to":"` + url + `"` })
+	}},
+	{Name: "delivery-unreachable-urls", start: func(c *noisyClient) {
+		c.submitBatch(200, func(n int) string {
+			return fmt.Sprintf(`"channel":"webhook","to":"http://127.0.2.%d:1/x"`, n+1)
+		})
+	}},
+	{Name: "smtp-rejected-recipients", UsesEmail: true, start: func(c *noisyClient) {
+		c.submitBatch(numRejectedRecipients, func(n int) string {
 			return fmt.Sprintf(`"channel":"email","subject":"s","to":"%s"`, rejectedRecipient(n))
 		})
 	}},
 }
 
+// ControlNeighbor sends nothing. It shows how much two measurements differ by chance.
+var ControlNeighbor = NoisyNeighbor{Name: "control", start: func(*noisyClient) {}}
+
 const (
 	noisyNeighborTestMaxConns = 200 // the value for the setting http.max_connections
 	numRejectedRecipients     = 50
+	noisyMessage              = `{"channel":"archive","body":"x"}`
+	// victimInterval is the time between the victim's messages of one priority. It does not divide
+	// the node's own intervals, so the messages do not always arrive at the same point of a cycle.
+	victimInterval = 7 * time.Millisecond
 )
 
-func rejectedRecipient(n int) string {
-	return fmt.Sprintf("nobody-%d@example.org", n%numRejectedRecipients)
-}
+func rejectedRecipient(n int) string { return fmt.Sprintf("nobody-%d@example.org", n) }
 
 // NoisyNeighborHarness is a node with two tenants: a victim that behaves normally, and a noisy
-// neighbor.
+// neighbor. The victim runs in the test process. The node and the neighbor each have their own
+// process, so that none of the three waits for another's Go scheduler or garbage collector.
 type NoisyNeighborHarness struct {
-	*Node
-	victimTarget, noisyNeighbor APITarget
-	receiver, hangingReceiver   *sinktest.WebhookReceiver
-	relay                       *sinktest.SMTPServer
-	noisyAccounts               int
-	workers                     sync.WaitGroup
+	*Process
+	receiver *sinktest.WebhookReceiver
+	relay    *sinktest.SMTPServer
 }
 
-// NewNoisyNeighborHarness starts a node, an SMTP server and the webhook receivers.
+// NewNoisyNeighborHarness starts a node, an SMTP server and the victim's webhook receiver.
 func NewNoisyNeighborHarness(tb testing.TB) *NoisyNeighborHarness {
 	tb.Helper()
 	rules := sinktest.NewFaultRules(tb, 1)
 	for n := range numRejectedRecipients {
 		rules.ForRecipient(rejectedRecipient(n), "rcpt 550 5.1.1")
 	}
-	h := &NoisyNeighborHarness{relay: sinktest.NewSMTPServer(tb, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, rules, sinktest.NewFaultRules(tb, 1)),
-		hangingReceiver: sinktest.NewWebhookReceiver(tb, false, sinktest.NewFaultRules(tb, 1).ForEveryNthRequest(1, sinktest.FaultHang))}
-	h.Node = Start(tb, func(c *config.Config) {
-		c.HTTP.MaxConnections = noisyNeighborTestMaxConns
-		c.Channels.Webhook.AllowCIDRs, c.Channels.Webhook.AllowHTTP = []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}, true
-		c.Channels.Email = email.Settings{Enabled: true, Host: h.relay.Host(), Port: h.relay.Port(), TLS: "none", From: "forebay@example.org", Connections: 8}
-		c.Delivery.FastDestinationSlots, c.Delivery.SlowDestinationSlots = 8, 100
+	relay := sinktest.NewSMTPServer(tb, sinktest.SMTPOptions{NoTLS: true, NoAuth: true},
+		rules, sinktest.NewFaultRules(tb, 1))
+	node := StartProcess(tb, filepath.Join(tb.TempDir(), "data"),
+		fmt.Sprint("FOREBAY_HTTP_MAX_CONNECTIONS=", noisyNeighborTestMaxConns),
+		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]",
+		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=true",
+		"FOREBAY_CHANNELS_EMAIL_ENABLED=true",
+		"FOREBAY_CHANNELS_EMAIL_HOST="+relay.Host(),
+		fmt.Sprint("FOREBAY_CHANNELS_EMAIL_PORT=", relay.Port()),
+		"FOREBAY_CHANNELS_EMAIL_TLS=none",
+		"FOREBAY_CHANNELS_EMAIL_FROM=forebay@example.org",
+		"FOREBAY_CHANNELS_EMAIL_CONNECTIONS=8",
+		"FOREBAY_DELIVERY_WORKERS_PER_CHANNEL=8",
+		"FOREBAY_DELIVERY_SLOW_WORKERS_PER_CHANNEL=100")
+	admin := node.Admin()
+	defer admin.Close()
+	secret, err := admin.WebhookSecret(tb.Context(), "acme")
+	if err != nil {
+		tb.Fatalf("read the webhook secret: %v", err)
+	}
+	receiver := sinktest.NewWebhookReceiver(tb, false, nil, secret.Secret)
+	return &NoisyNeighborHarness{Process: node, receiver: receiver, relay: relay}
+}
+
+// StartNeighbor starts the neighbor's process, waits until its load is running, and returns its
+// process ID. The process exits when tb ends. Each scenario has its own account, and so starts with
+// a full quota. The package's TestMain must call RunNoisyNeighborIfRequested.
+func (h *NoisyNeighborHarness) StartNeighbor(tb testing.TB, neighbor NoisyNeighbor) (pid int) {
+	tb.Helper()
+	check := func(err error) {
+		if err != nil {
+			tb.Fatalf("run the neighbor %s: %v", neighbor.Name, err)
+		}
+	}
+	admin := h.Admin()
+	defer admin.Close()
+	key := EnsureAccount(tb, admin, neighbor.Name, "premium")
+	cmd := exec.Command(os.Args[0], "-test.run=^$")
+	cmd.Env = append(os.Environ(), neighborEnvVar+"="+neighbor.Name+" "+h.URL+" "+key)
+	cmd.Stderr = os.Stderr
+	stdin, err := cmd.StdinPipe()
+	check(err)
+	stdout, err := cmd.StdoutPipe()
+	check(err)
+	check(cmd.Start())
+	tb.Cleanup(func() {
+		stdin.Close()
+		check(cmd.Wait())
 	})
-	h.victimTarget = h.Target()
-	secret, err := h.Admin.WebhookSecret(context.Background(), "acme")
-	h.must("read the secret", err)
-	h.receiver = sinktest.NewWebhookReceiver(tb, false, nil, secret.Secret)
-	return h
+	_, err = fmt.Fscanf(stdout, neighborReadyLine)
+	check(err)
+	return cmd.Process.Pid
 }
 
-// MeasureLatency sends n critical and n normal messages from one account (the victim), while the
-// given neighbor overloads a shared resource. Pass a nil neighbor to measure the baseline. The
-// results are the sorted latencies from submission to delivery.
+// MeasureLatency sends n critical and n normal messages from the victim's account. The results are
+// the sorted latencies from submission to delivery.
 func (h *NoisyNeighborHarness) MeasureLatency(
-	neighbor *NoisyNeighbor, useEmail bool, n int,
-) (criticalLatencies, normalLatencies []time.Duration) {
+	useEmail bool, n int,
+) (critical, normal []time.Duration) {
 	h.tb.Helper()
-	ctx, cancel := context.WithCancel(context.Background())
-	defer h.workers.Wait()
-	defer cancel()
-	if neighbor != nil {
-		// Use a new account each time, so that the noisy neighbor starts with its full quota.
-		h.noisyAccounts++
-		h.noisyNeighbor = APITarget{h.URL, EnsureAccount(h.tb, h.Admin, fmt.Sprint("noisy-", h.noisyAccounts), "premium"), h.Client}
-		neighbor.startAbuse(h, ctx)
-	}
+	var awaitCritical, awaitNormal []func() time.Duration
+	ticks := time.Tick(victimInterval)
 	for range n {
-		waitForCriticalDelivery, waitForNormalDelivery := h.submitAsVictim("critical", useEmail), h.submitAsVictim("normal", useEmail)
-		criticalLatencies, normalLatencies = append(criticalLatencies, waitForCriticalDelivery()), append(normalLatencies, waitForNormalDelivery())
+		<-ticks
+		awaitCritical = append(awaitCritical, h.submitAsVictim("critical", useEmail))
+		awaitNormal = append(awaitNormal, h.submitAsVictim("normal", useEmail))
 	}
-	slices.Sort(criticalLatencies)
-	slices.Sort(normalLatencies)
-	return criticalLatencies, normalLatencies
+	for i := range n {
+		critical, normal = append(critical, awaitCritical[i]()), append(normal, awaitNormal[i]())
+	}
+	slices.Sort(critical)
+	slices.Sort(normal)
+	return critical, normal
 }
 
-// submitAsVictim submits a message from the victim account, which is the account that the noisy
-// neighbor must not disturb. The returned function waits until the message is delivered, and
-// returns the time from submission to that moment.
-func (h *NoisyNeighborHarness) submitAsVictim(priority string, useEmail bool) (waitForDelivery func() time.Duration) {
+// submitAsVictim submits a message from the victim's account. The returned function waits until the
+// message is delivered, and returns the time from submission to delivery.
+func (h *NoisyNeighborHarness) submitAsVictim(
+	priority string, useEmail bool,
+) (awaitDelivery func() time.Duration) {
 	h.tb.Helper()
-	m, deliveryCount := map[string]any{"channel": "webhook", "to": h.receiver.URL() + "/x", "body": "x", "priority": priority}, h.receiver.TimesAccepted
+	m := map[string]any{"channel": "webhook", "to": h.receiver.URL() + "/x"}
+	deliveredAt := h.receiver.LastAcceptedAt
 	if useEmail {
-		m, deliveryCount = map[string]any{"channel": "email", "to": "someone@example.com", "subject": "s", "body": "x", "priority": priority}, h.relay.TimesAccepted
+		m = map[string]any{"channel": "email", "to": "someone@example.com", "subject": "s"}
+		deliveredAt = h.relay.LastAcceptedAt
 	}
+	m["body"], m["priority"] = "x", priority
 	start := time.Now()
-	id := h.MustSubmit(m)
+	id := h.AsNode().MustSubmit(m)
 	return func() time.Duration {
 		h.tb.Helper()
-		pollUntil(h.tb, time.Minute, time.Millisecond, "the victim's message is delivered",
-			func() bool { return deliveryCount(id) > 0 })
-		return time.Since(start)
-	}
-}
-
-// rawRequestHead returns the request line and headers of a request from the noisy tenant.
-func (h *NoisyNeighborHarness) rawRequestHead(requestLine string, fields ...string) string {
-	return requestLine + " HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer " + h.noisyNeighbor.APIKey + "\r\n" + strings.Join(append(fields, "", ""), "\r\n")
-}
-
-// connect opens a connection to the node from an IP address that the victim tenant does not use. It
-// returns nil if the connection fails.
-func (h *NoisyNeighborHarness) connect(ctx context.Context) net.Conn {
-	conn, err := (&net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}}).DialContext(ctx, "tcp", h.Addr().String())
-	if err != nil {
-		return nil
-	}
-	h.workers.Go(func() { <-ctx.Done(); conn.Close() })
-	return conn
-}
-
-// openAndHoldConnections opens connections and sends text on each.
-func (h *NoisyNeighborHarness) openAndHoldConnections(ctx context.Context, connections int, text string) {
-	for range connections {
-		if conn := h.connect(ctx); conn != nil {
-			h.workers.Go(func() { _, _ = io.WriteString(conn, text) })
-		}
-	}
-}
-
-// streamEndlessBatch sends a batch request that repeats line forever. It reads the response only if
-// readResponses is set.
-func (h *NoisyNeighborHarness) streamEndlessBatch(ctx context.Context, line string, readResponses bool) {
-	conn := h.connect(ctx)
-	if conn == nil {
-		return
-	}
-	if readResponses {
-		h.workers.Go(func() { _, _ = io.Copy(io.Discard, conn) })
-	}
-	h.workers.Go(func() {
-		_, err := io.WriteString(conn, h.rawRequestHead("POST /v1/messages/batch", "Content-Type: application/x-ndjson", "Transfer-Encoding: chunked"))
-		lines := strings.Repeat(line, 1000)
-		for err == nil {
-			_, err = fmt.Fprintf(conn, "%x\r\n%s\r\n", len(lines), lines)
-		}
-	})
-}
-
-// floodRequests sends the same request repeatedly over many connections. The number of connections
-// exceeds the plan's concurrency limit.
-func (h *NoisyNeighborHarness) floodRequests(ctx context.Context, method, path, body string) {
-	noisy := h.noisyNeighbor
-	for range 120 {
-		h.workers.Go(func() {
-			for ctx.Err() == nil {
-				_, _, _ = noisy.request(method, path, body)
-			}
-		})
-	}
-}
-
-// submitBatch sends one batch of n messages from the noisy tenant's account. fieldsFor(i) returns
-// the JSON fields of message i.
-func (h *NoisyNeighborHarness) submitBatch(n int, fieldsFor func(int) string) {
-	h.tb.Helper()
-	var lines strings.Builder
-	for i := range n {
-		lines.WriteString("{" + fieldsFor(i) + `,"body":"x"}` + "\n")
-	}
-	status, text, err := h.noisyNeighbor.request(http.MethodPost, "/v1/messages/batch", lines.String(), "Content-Type", "application/x-ndjson")
-	if err != nil || status != http.StatusOK || !strings.Contains(text, `"accepted"`) {
-		h.tb.Fatalf("send a batch: %d %.200s, %v", status, text, err)
+		Eventually(h.tb, time.Minute, "the victim's message is delivered",
+			func() bool { return !deliveredAt(id).IsZero() })
+		return deliveredAt(id).Sub(start)
 	}
 }

@@ -3,6 +3,7 @@ package sinktest
 import (
 	"fmt"
 	"sync"
+	"time"
 )
 
 // DeliveryLog records the messages that a fake server has accepted, by Forebay message ID. It
@@ -10,6 +11,7 @@ import (
 type DeliveryLog struct {
 	mu            sync.Mutex
 	countByID     map[string]int
+	acceptedAt    map[string]time.Time
 	acceptedCount int
 	violations    []string // the result of Violations; at most 100 entries
 }
@@ -18,9 +20,10 @@ func (d *DeliveryLog) recordAcceptedID(id string) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.countByID == nil {
-		d.countByID = map[string]int{}
+		d.countByID, d.acceptedAt = map[string]int{}, map[string]time.Time{}
 	}
 	d.countByID[id]++
+	d.acceptedAt[id] = time.Now()
 	d.acceptedCount++
 }
 
@@ -37,6 +40,13 @@ func (d *DeliveryLog) TimesAccepted(id string) int {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.countByID[id]
+}
+
+// LastAcceptedAt returns when the message with the given ID was last accepted, or the zero time.
+func (d *DeliveryLog) LastAcceptedAt(id string) time.Time {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.acceptedAt[id]
 }
 
 // AcceptedCounts returns how many times each message was accepted, by message ID.
