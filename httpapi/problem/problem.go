@@ -13,7 +13,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/go-json-experiment/json"
 	"github.com/go-json-experiment/json/jsontext"
 )
 
@@ -140,38 +139,56 @@ func (p *Problem) Write(w http.ResponseWriter, instance string) {
 		w.Header().Set("Retry-After", strconv.FormatInt(p.retryAfterSeconds(), 10))
 	}
 	w.WriteHeader(p.Code.Status())
-	_, _ = w.Write(p.AppendJSON(nil, instance)) // fails only if the client has disconnected
+	body := p.AppendJSON(make([]byte, 0, 512), instance)
+	_, _ = w.Write(body) // fails only if the client has disconnected
 }
 
 // AppendJSON appends the RFC 9457 JSON encoding of the problem to dst. instance is the request ID.
+// AppendJSON avoids reflection, because a batch may have a problem in each of millions of lines.
 func (p *Problem) AppendJSON(dst []byte, instance string) []byte {
 	info := lookupCodeInfo(p.Code)
-	var policies []string
-	if violatedPolicy := p.ViolatedPolicy(); violatedPolicy != "" {
-		policies = []string{violatedPolicy}
+	dst = appendQuoted(dst, `{"type":`, "/problems/"+string(p.Code))
+	dst = appendQuoted(dst, `,"title":`, info.title)
+	dst = strconv.AppendInt(append(dst, `,"status":`...), int64(info.status), 10)
+	if p.Detail != "" {
+		dst = appendQuoted(dst, `,"detail":`, p.Detail)
 	}
-	encoded, _ := json.Marshal(struct { // cannot fail for these field types
-		Type       string       `json:"type"`
-		Title      string       `json:"title"`
-		Status     int          `json:"status"`
-		Detail     string       `json:"detail,omitzero"`
-		Instance   string       `json:"instance,omitzero"`
-		Code       Code         `json:"code"`
-		Errors     []FieldError `json:"errors,omitempty"`
-		Policies   []string     `json:"violated-policies,omitempty"`
-		RetryAfter int64        `json:"retry_after_seconds,omitzero"`
-	}{
-		Type:       "/problems/" + string(p.Code),
-		Title:      info.title,
-		Status:     info.status,
-		Detail:     p.Detail,
-		Instance:   instance,
-		Code:       p.Code,
-		Errors:     p.Errors,
-		Policies:   policies,
-		RetryAfter: p.retryAfterSeconds(),
-	}, jsontext.AllowInvalidUTF8(true)) // invalid UTF-8 from the client becomes U+FFFD
-	return append(dst, encoded...)
+	if instance != "" {
+		dst = appendQuoted(dst, `,"instance":`, instance)
+	}
+	dst = appendQuoted(dst, `,"code":`, string(p.Code))
+	if len(p.Errors) > 0 {
+		dst = p.Errors[0].appendJSON(append(dst, `,"errors":[`...))
+		for _, field := range p.Errors[1:] {
+			dst = field.appendJSON(append(dst, ','))
+		}
+		dst = append(dst, ']')
+	}
+	if policy := p.ViolatedPolicy(); policy != "" {
+		dst = append(appendQuoted(dst, `,"violated-policies":[`, policy), ']')
+	}
+	if seconds := p.retryAfterSeconds(); seconds != 0 {
+		dst = strconv.AppendInt(append(dst, `,"retry_after_seconds":`...), seconds, 10)
+	}
+	return append(dst, '}')
+}
+
+func (f FieldError) appendJSON(dst []byte) []byte {
+	dst = append(dst, '{')
+	if f.Pointer != "" {
+		dst = append(appendQuoted(dst, `"pointer":`, f.Pointer), ',')
+	}
+	if f.Parameter != "" {
+		dst = append(appendQuoted(dst, `"parameter":`, f.Parameter), ',')
+	}
+	return append(appendQuoted(dst, `"detail":`, f.Detail), '}')
+}
+
+// appendQuoted appends prefix unchanged, followed by value as a JSON string.
+func appendQuoted(dst []byte, prefix, value string) []byte {
+	// The only error is invalid UTF-8 from the client, which AppendQuote replaces with U+FFFD.
+	dst, _ = jsontext.AppendQuote(append(dst, prefix...), value)
+	return dst
 }
 
 //go:embed problems.txt

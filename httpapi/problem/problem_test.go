@@ -105,3 +105,30 @@ func TestProblemCodesAreDocumented(t *testing.T) {
 		}
 	}
 }
+
+func TestAppendJSONEncodesEveryMemberWithoutAllocating(t *testing.T) {
+	p := New(RateLimited, "A \"<b>\"\n\xff.",
+		FieldError{Pointer: "#/to", Detail: "a"}, FieldError{Parameter: "limit", Detail: "b"},
+	).WithRetryAfter(time.Millisecond)
+	want := `{"type":"/problems/rate_limited","title":"` + lookupCodeInfo(p.Code).title +
+		`","status":429,"detail":"A \"<b>\"\n` + "\ufffd" + `.","instance":"r1",` +
+		`"code":"rate_limited",` +
+		`"errors":[{"pointer":"#/to","detail":"a"},{"parameter":"limit","detail":"b"}],` +
+		`"violated-policies":["minute"],"retry_after_seconds":1}`
+	got := p.AppendJSON(nil, "r1")
+	if string(got) != want {
+		t.Errorf("got  %s\nwant %s", got, want)
+	}
+	p.Detail = "Valid UTF-8."
+	if n := testing.AllocsPerRun(10, func() { got = p.AppendJSON(got[:0], "r1") }); n != 0 {
+		t.Errorf("got %v allocations, want none", n)
+	}
+}
+
+func BenchmarkAppendJSON(b *testing.B) {
+	p := New(BurstLimited, "The account has sent as many messages in one burst as its plan allows.")
+	var buf []byte
+	for b.Loop() {
+		buf = p.AppendJSON(buf[:0], "0123456789abcdef")
+	}
+}
