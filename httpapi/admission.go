@@ -322,16 +322,13 @@ const (
 	// limiterTimeoutForReads limits how long a read request waits for the limiter. After the
 	// timeout, the request is served without rate limiting.
 	limiterTimeoutForReads = 500 * time.Millisecond
-	// readRequestRejectionDelay delays the 429 response to a read request. Without the delay,
-	// clients that retry immediately would cause more load than clients whose requests are served.
-	readRequestRejectionDelay = 100 * time.Millisecond
-	// maxRejectedLinesPerSecond is the rate of rejected batch lines above which an account's
-	// batches are throttled.
-	maxRejectedLinesPerSecond = 50_000
 )
 
 // admitNonSubmitRequest applies the account's concurrency limit and read rate limit to a request
 // that submits no message. The caller must call req.releaseConcurrencySlot.
+//
+// A 429 response is delayed. Without the delay, clients that retry immediately would cause more
+// load than clients whose requests are served.
 func (a *admissionController) admitNonSubmitRequest(req *apiRequest) error {
 	if req.route.skipRateLimit {
 		return nil
@@ -342,7 +339,7 @@ func (a *admissionController) admitNonSubmitRequest(req *apiRequest) error {
 	p := rateLimitProblem(decision)
 	if p != nil && p.Code != problem.Unavailable {
 		req.setQuotaHeaders(permit)
-		time.Sleep(readRequestRejectionDelay)
+		time.Sleep(rejectionDelay())
 		return p
 	}
 	if p != nil || permit == nil {
@@ -367,7 +364,7 @@ func (a *admissionController) admitNonSubmitRequest(req *apiRequest) error {
 	}
 	req.releaseConcurrencySlot()
 	req.rateLimitPermit = nil
-	time.Sleep(readRequestRejectionDelay)
+	time.Sleep(rejectionDelay())
 	p = rateLimitProblem(limiter.Decision{Reason: limiter.ReasonRateLimit, RetryAfter: retryAfter})
 	p.Detail = "The account has made as many requests as its plan allows in one rate limit window."
 	return p

@@ -17,6 +17,7 @@ type API struct {
 	limits         atomic.Pointer[Limits] // replaced by Configure while requests are being served
 	responder      *responder
 	admission      *admissionController
+	rejections     *rejectionThrottle
 	intake         *submissionHandler
 	rateLimitStats *rateLimitStats
 	server         *wire.Server
@@ -43,6 +44,7 @@ func New(cfg Config) (*API, error) {
 		rateLimitStats: a.rateLimitStats,
 	}
 	a.admission = newAdmissionController(a.cfg, &a.limits)
+	a.rejections = &rejectionThrottle{limits: &a.limits}
 	a.intake = newSubmissionHandler(a)
 	a.Streams = newStreamHub(a.admission)
 	mux := newRouter(a.routes(), a.routeHandler)

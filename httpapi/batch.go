@@ -318,9 +318,7 @@ func (b *batchRequest) throttleIfManyRejections(entries []*batchEntry) {
 		}
 	}
 	if rejectedCount > 0 && !b.intake.admission.isDraining() {
-		_, delay := b.intake.rejectedBatchLineLimiter.takeTokens(
-			b.req.principal.Account, rejectedCount, maxRejectedLinesPerSecond, time.Second, true)
-		time.Sleep(delay)
+		time.Sleep(b.intake.rejections.batchDelay(b.req.principal.Account, rejectedCount))
 	}
 }
 

@@ -8,7 +8,8 @@
 //	request.go, headers.go   per-request state, response helpers and header parsing
 //	responder.go             conversion of errors to problem responses (toProblem)
 //	admission.go             authentication, access checks and enforcement of plan limits
-//	local_limiter.go         node-local rate limits for reads and rejected batch lines
+//	local_limiter.go         node-local rate limits for reads and rejections
+//	rejection_throttle.go    slowing down clients that cause many rejections
 //	link_limiter.go          the part of each limit that portal links cannot use
 //	storage_quota.go         the quota on stored bytes
 //	rate_limit_headers.go    the RateLimit response headers
