@@ -24,6 +24,7 @@ type admissionController struct {
 	limiter                 Limiter // cfg.Limiter, wrapped in a linkLimiter
 	limits                  *atomic.Pointer[Limits]
 	nonSubmitRequestLimiter localLimiter // rate-limits requests that submit no message
+	readBurstPacer          localLimiter // see paceReadBurst
 
 	// shutdownStartedCtx is canceled when API.Drain is called. The cancellation ends any wait that
 	// a request is blocked in, but does not abort the request.
@@ -319,6 +320,8 @@ const (
 	// account's rate limit for messages. The multiplier is high because clients poll the status of
 	// each message until the message is delivered.
 	readRateLimitMultiplier = 20
+	// minReadPace is the lowest limit, in requests per second, that paceReadBurst applies.
+	minReadPace = 1000
 	// limiterTimeoutForReads limits how long a read request waits for the limiter. After the
 	// timeout, the request is served without rate limiting.
 	limiterTimeoutForReads = 500 * time.Millisecond
@@ -360,6 +363,7 @@ func (a *admissionController) admitNonSubmitRequest(req *apiRequest) error {
 	req.setRateLimitHeaders(&plan, q)
 	if retryAfter == 0 || plan.Mode == account.PlanModeShadow {
 		wire.ProtectFromEviction(req.r.Context())
+		a.paceReadBurst(&req.principal, plan.Burst)
 		return nil
 	}
 	req.releaseConcurrencySlot()
@@ -368,4 +372,16 @@ func (a *admissionController) admitNonSubmitRequest(req *apiRequest) error {
 	p = rateLimitProblem(limiter.Decision{Reason: limiter.ReasonRateLimit, RetryAfter: retryAfter})
 	p.Detail = "The account has made as many requests as its plan allows in one rate limit window."
 	return p
+}
+
+// paceReadBurst sleeps for as long as it takes to spread an account's burst of admitted reads over
+// one second. A plan may allow thousands of reads in one burst. Serving those at full speed would
+// occupy every core and delay the messages of other accounts.
+func (a *admissionController) paceReadBurst(principal *account.Principal, burst int) {
+	if principal.Plan.Mode == account.PlanModeShadow {
+		return
+	}
+	_, wait := a.readBurstPacer.takeTokens(
+		principal.Namespace()+principal.Account, 1, max(burst, minReadPace), time.Second, true)
+	time.Sleep(wait)
 }

@@ -10,6 +10,7 @@ import (
 
 	"forebay/httpapi/access"
 	"forebay/httpapi/problem"
+	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
 )
 
@@ -105,6 +106,28 @@ func TestPlanLimitsApplyToNonSubmissionRoutes(t *testing.T) {
 		for _, name := range []string{"RateLimit", "RateLimit-Policy", "Retry-After"} {
 			if canonicalHeaders(rec).Get(name) == "" {
 				t.Errorf("header %s is missing", name)
+			}
+		}
+	})
+}
+
+func TestBurstOfReadsIsSpreadOverOneSecond(t *testing.T) {
+	runOnNetHTTP(t, func(t *testing.T) {
+		enforced := Plan{RequestsPerMinute: 1000, Burst: 1, MaxConcurrent: 1}
+		shadow := enforced
+		shadow.Mode = account.PlanModeShadow
+		for want, plan := range map[time.Duration]Plan{time.Second: enforced, 0: shadow} {
+			f := newFixture(t, func(c *Config) {
+				c.Limiter, c.Keys = &concurrencyLimiter{limit: 1}, fixedPlanKeyService{plan: plan}
+			})
+			start := time.Now()
+			for range plan.RequestsPerMinute * readRateLimitMultiplier / limitToBurstRatio {
+				if rec := f.callHandler(http.MethodGet, "/v1/messages", ""); rec.Code != 200 {
+					t.Fatalf("got %d, want 200", rec.Code)
+				}
+			}
+			if got := time.Since(start).Round(time.Millisecond); got != want {
+				t.Errorf("the burst took %v, want %v", got, want)
 			}
 		}
 	})
