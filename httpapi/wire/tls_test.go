@@ -19,6 +19,7 @@ import (
 	"github.com/julienschmidt/httprouter"
 
 	"forebay/appliance/testenv/sim"
+	"forebay/httpapi/wire/reactor"
 )
 
 const (
@@ -239,5 +240,39 @@ func TestPlaintextOnTLSPortIsRejected(t *testing.T) {
 	_, _ = io.WriteString(conn, fastRequest)
 	if got, err := io.ReadAll(conn); !bytes.Contains(got, []byte("This port requires TLS")) {
 		t.Errorf("got %q, %v", got, err)
+	}
+}
+
+// A tls.Conn writes while it reads, in response to key updates. If the client does not read, the
+// transport stops reading too. What has been written still precedes any later write.
+func TestTransportLimitsAndOrdersUnsentBytes(t *testing.T) {
+	check := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	l := sim.Listen(t)
+	defer l.Close()
+	client := sim.Dial(t, l.Addr().String())
+	conn, err := l.Accept()
+	check(err)
+	r, err := reactor.Open()
+	check(err)
+	defer r.Close()
+	socket, err := r.Add(conn, nil)
+	check(err)
+	server := &transport{Conn: conn, socket: socket}
+	_, _ = io.WriteString(server, largeBody)
+	if _, err := server.Read(make([]byte, 1)); !errors.Is(err, errClientNotReading) {
+		t.Errorf("got %v, want %v", err, errClientNotReading)
+	}
+	check(server.detach())
+	go func() {
+		_, _ = io.WriteString(server, "end")
+		_ = server.Close()
+	}()
+	if got, err := io.ReadAll(client); string(got) != largeBody+"end" {
+		t.Errorf("got %d bytes, %v; want both writes in order", len(got), err)
 	}
 }
