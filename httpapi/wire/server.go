@@ -277,7 +277,7 @@ func (s *Server) serveConn(r *reactor.Reactor, conn net.Conn) {
 	s.conns[hc] = struct{}{}
 	s.connsByClient[hc.clientKey]++
 	s.mu.Unlock()
-	if hc.isOverConnLimit || s.cfg.NoEventLoop {
+	if hc.isOverConnLimit || s.cfg.NoEventLoop || !reactor.Supported {
 		s.handoffListener.enqueue(hc)
 		return
 	}

@@ -27,6 +27,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// Supported reports whether this platform has epoll.
+const Supported = true
+
 // ErrClosed is returned by Add once Close has been called.
 var ErrClosed = errors.New("the reactor is closed")
 

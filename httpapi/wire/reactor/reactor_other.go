@@ -8,6 +8,9 @@ import (
 	"time"
 )
 
+// Supported reports whether this platform has epoll.
+const Supported = false
+
 // Reactor is a stub for platforms without epoll. Add always fails, so net/http serves every
 // connection.
 type Reactor struct{}
