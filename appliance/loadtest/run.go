@@ -5,6 +5,7 @@
 // behaves, and any free connection takes the next message. Latency is measured from when the
 // message was due, so a stall affects every message that was due during it, as it would for real
 // clients. A message that was due before the end but never got a connection counts as unsent.
+// With Config.BurstSize, all messages of a burst are due together with its first one.
 //
 // Without a rate (closed loop), each connection sends its next message as soon as it has the
 // previous response. This finds the maximum throughput, but the latencies mean little.
@@ -64,8 +65,12 @@ func Run(ctx context.Context, c Config) (Result, error) {
 	defer cancel()
 	var workers sync.WaitGroup
 	r.workersReady.Add(c.Connections)
-	for i := range c.Connections {
-		workers.Go(func() { r.runWorker(ctx, i) })
+	// All connections stay open until the last response. Closing thousands of them earlier would
+	// delay the last messages.
+	conns := make([]connection, c.Connections)
+	for i := range conns {
+		defer conns[i].disconnect()
+		workers.Go(func() { r.runWorker(ctx, &conns[i], i) })
 	}
 	r.workersReady.Wait()
 	if r.resultRecorder.result.Errors[errorKindConnect] >= uint64(c.Connections) {
@@ -117,7 +122,9 @@ func (r *loadRunner) nextMessage() (i uint64, dueAt time.Time, ok bool) {
 	if r.cfg.MessagesPerSecond == 0 {
 		return i, dueAt, true
 	}
-	dueAt = r.startTime.Add(time.Duration(float64(i) / r.cfg.MessagesPerSecond * float64(time.Second)))
+	firstOfBurst := i - i%r.cfg.BurstSize
+	seconds := float64(firstOfBurst) / r.cfg.MessagesPerSecond
+	dueAt = r.startTime.Add(time.Duration(seconds * float64(time.Second)))
 	return i, dueAt, r.endTime.IsZero() || dueAt.Before(r.endTime)
 }
 
@@ -129,7 +136,8 @@ func (r *loadRunner) dueRequestCount(now time.Time) uint64 {
 	if r.isPastEndTime(now) {
 		now = r.endTime
 	}
-	n := uint64(math.Ceil(now.Sub(r.startTime).Seconds() * r.cfg.MessagesPerSecond))
+	bursts := now.Sub(r.startTime).Seconds() * r.cfg.MessagesPerSecond / float64(r.cfg.BurstSize)
+	n := uint64(math.Ceil(bursts)) * r.cfg.BurstSize
 	if r.cfg.MessageCount > 0 {
 		n = min(n, r.cfg.MessageCount)
 	}
@@ -161,11 +169,11 @@ const (
 	reconnectDelay = 100 * time.Millisecond
 )
 
-func (r *loadRunner) runWorker(ctx context.Context, workerIndex int) {
-	c := connection{reader: bufio.NewReaderSize(nil, readBufferSize), timer: time.NewTimer(0), request: r.requestTemplates.appendRequest(nil, 0)}
-	defer c.disconnect()
+func (r *loadRunner) runWorker(ctx context.Context, c *connection, workerIndex int) {
+	c.reader, c.timer = bufio.NewReaderSize(nil, readBufferSize), time.NewTimer(0)
+	c.request = r.requestTemplates.appendRequest(nil, 0)
 	c.sleep(ctx, connectInterval*time.Duration(workerIndex))
-	r.connect(ctx, &c) // If connecting fails, the error is counted, and the loop below tries again.
+	r.connect(ctx, c) // If connecting fails, the error is counted, and the loop below tries again.
 	r.workersReady.Done()
 	select {
 	case <-r.sendingStarted:
@@ -191,7 +199,7 @@ func (r *loadRunner) runWorker(ctx context.Context, workerIndex int) {
 			dueAt = now
 		}
 		if c.Conn == nil {
-			if !r.connect(ctx, &c) {
+			if !r.connect(ctx, c) {
 				c.sleep(ctx, reconnectDelay)
 				continue
 			}
@@ -200,7 +208,7 @@ func (r *loadRunner) runWorker(ctx context.Context, workerIndex int) {
 			r.resultRecorder.mu.Unlock()
 		}
 		c.request = r.requestTemplates.appendRequest(c.request[:0], i)
-		r.send(ctx, &c, i, dueAt)
+		r.send(ctx, c, i, dueAt)
 	}
 }
 
