@@ -5,10 +5,13 @@ package appliance_test
 import (
 	"context"
 	"fmt"
+	"io"
+	"log"
 	"net"
 	"net/http"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
@@ -18,12 +21,14 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"forebay/appliance/appliancetest"
+	"forebay/raftstate/peernet"
 	"forebay/wal/message"
 )
 
 // baselineEnvVar makes the test binary run as a baseline: a minimal server to compare Forebay
 // with. Its value is "KIND ADDRESS DATABASE_URL", where KIND is "bare" (stores nothing) or "insert"
-// (one INSERT per request).
+// (one INSERT per request). KIND "bare-tls" is "bare" over TLS, and takes a directory from
+// generateServerCert instead of DATABASE_URL.
 const baselineEnvVar = "FOREBAY_TEST_BASELINE"
 
 func runBaselineServer(serverSpec string) {
@@ -50,7 +55,7 @@ func runBaselineServer(serverSpec string) {
 	}
 	var mu sync.Mutex
 	counter := uint16(0)
-	panic(http.ListenAndServe(addr, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		var s submission
 		if err := json.UnmarshalRead(http.MaxBytesReader(w, r.Body, 256<<10), &s, json.RejectUnknownMembers(true)); err != nil {
 			http.Error(w, err.Error(), http.StatusBadRequest)
@@ -72,7 +77,26 @@ func runBaselineServer(serverSpec string) {
 		h.Set("Location", "/v1/messages/"+id.String())
 		w.WriteHeader(http.StatusAccepted)
 		fmt.Fprintf(w, `{"id":%q,"status":"accepted","accepted_at":%q}`, id, now.Format(time.RFC3339Nano))
-	})))
+	})
+	if kind == "bare-tls" {
+		log.SetOutput(io.Discard) // waitForListener causes a handshake error
+		certFile, keyFile := serverCertFiles(url)
+		panic(http.ListenAndServeTLS(addr, certFile, keyFile, handler))
+	}
+	panic(http.ListenAndServe(addr, handler))
+}
+
+// generateServerCert returns a new directory with a certificate and its key.
+func generateServerCert(b *testing.B) (dir string) {
+	dir = b.TempDir()
+	_, err := peernet.GenerateCertificates(dir, dir, []uint16{1})
+	mustSucceed(b, err)
+	return dir
+}
+
+func serverCertFiles(dir string) (certFile, keyFile string) {
+	certFile, keyFile = peernet.NodeCertFileNames(1)
+	return filepath.Join(dir, certFile), filepath.Join(dir, keyFile)
 }
 
 type submission struct {
@@ -100,6 +124,9 @@ func startBaselineServer(b *testing.B, kind, url string) (baseURL string, pid in
 	}
 	b.Cleanup(func() { cmd.Process.Kill(); cmd.Wait() })
 	waitForListener(b, addr)
+	if kind == "bare-tls" {
+		return "https://" + addr, cmd.Process.Pid
+	}
 	return "http://" + addr, cmd.Process.Pid
 }
 

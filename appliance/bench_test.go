@@ -102,8 +102,7 @@ const moderateLoadRate = 10_000
 // BenchmarkAccept compares Forebay's durable acceptance of messages with a bare handler. The bare
 // handler decodes the same JSON and issues an ID, but stores nothing. The benchmark reports the p99
 // latency under two loads. In one, every connection always has a request in flight. In the other,
-// requests arrive at moderateLoadRate. The case connections=10000 covers criterion 1.3 in
-// packaging/doc/criteria.md.
+// requests arrive at moderateLoadRate. See also BenchmarkManyConnections.
 func BenchmarkAccept(b *testing.B) {
 	for _, connectionCount := range []int{1000, 10000} {
 		b.Run(fmt.Sprintf("connections=%d", connectionCount), func(b *testing.B) {
