@@ -1,6 +1,7 @@
 package wal
 
 import (
+	"encoding/binary"
 	"fmt"
 	"runtime"
 	"runtime/debug"
@@ -16,7 +17,8 @@ import (
 // asks other nodes whether they already know those keys. Once a message is written, its key is
 // saved as an idempotencyRecord in the WAL's Badger database.
 type idempotencyReservations struct {
-	byKey sync.Map // maps the Badger key of an idempotency key to its *keyReservation
+	mu    sync.Mutex // guards byKey
+	byKey map[accountAndKey]*keyReservation
 
 	// remoteLookup queries other nodes for keys; see SetRemoteIdempotencyLookup. It may be nil.
 	remoteLookup func([]message.IdempotencyKey) []message.Receipt
@@ -24,6 +26,8 @@ type idempotencyReservations struct {
 	// batch holds a slot from the start of its lookup until the batch has been committed.
 	remoteLookupSlots chan struct{}
 }
+
+type accountAndKey struct{ account, key string }
 
 // keyReservation reserves an idempotency key for a message, from the message's arrival until the
 // end of its append. No other message with the same key is written during that time.
@@ -55,11 +59,15 @@ func (k *idempotencyReservations) reserve(o *op, key message.IdempotencyKey) err
 		return fmt.Errorf("%w: idempotency key has %d bytes", message.ErrTooLarge, len(key.Value))
 	}
 	r := &keyReservation{key: key}
-	existingReservation, alreadyReserved := k.byKey.LoadOrStore(string(badgerKey), r)
-	if alreadyReserved {
-		if existingReservation.(*keyReservation).state.Load() == reservationStateWriting {
-			return message.ErrIdempotencyInProgress
-		}
+	name := accountAndKey{key.Account, key.Value}
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	switch existing := k.byKey[name]; {
+	case existing == nil:
+		k.byKey[name] = r
+	case existing.state.Load() == reservationStateWriting:
+		return message.ErrIdempotencyInProgress
+	default:
 		r.state.Store(reservationStateSuperseded)
 	}
 	o.badgerKey, o.reservation = badgerKey, r
@@ -67,16 +75,22 @@ func (k *idempotencyReservations) reserve(o *op, key message.IdempotencyKey) err
 }
 
 func (k *idempotencyReservations) release(o *op) {
-	if o.reservation != nil {
-		k.byKey.CompareAndDelete(string(o.badgerKey), o.reservation)
+	if o.reservation == nil {
+		return
+	}
+	name := accountAndKey{o.reservation.key.Account, o.reservation.key.Value}
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if k.byKey[name] == o.reservation {
+		delete(k.byKey, name)
 	}
 }
 
 // find returns the reservation for key, or nil if there is none.
 func (k *idempotencyReservations) find(key message.IdempotencyKey) *keyReservation {
-	value, _ := k.byKey.Load(string(idempotencyRecordKey(key)))
-	r, _ := value.(*keyReservation)
-	return r
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return k.byKey[accountAndKey{key.Account, key.Value}]
 }
 
 // SetRemoteIdempotencyLookup sets the function that looks up idempotency keys on other nodes. The
@@ -220,11 +234,25 @@ type idempotencyRecord struct {
 	ExpiresAt   message.NodeInstant
 }
 
+// encode returns the same bytes as encodeValue(key, rec), without the cost of reflection.
+func (rec idempotencyRecord) encode(key []byte) []byte {
+	value := make([]byte, valueHeaderSize, valueHeaderSize+len(rec.ID)+len(rec.Fingerprint)+3*8)
+	value = append(value, rec.ID[:]...)
+	value = append(value, rec.Fingerprint[:]...)
+	value = binary.BigEndian.AppendUint64(value, uint64(rec.AcceptedAt.Wall))
+	value = binary.BigEndian.AppendUint64(value, uint64(rec.AcceptedAt.Node))
+	value = binary.BigEndian.AppendUint64(value, uint64(rec.ExpiresAt))
+	writeValueHeader(value, key)
+	return value
+}
+
 // getIdempotencyRecord returns the record stored under key, or the zero record if there is none.
-func getIdempotencyRecord(txn *badger.Txn, key []byte) (rec idempotencyRecord, err error) {
+func getIdempotencyRecord(txn *badger.Txn, key []byte) (idempotencyRecord, error) {
 	value, err := getValue(txn, key)
-	if value != nil {
-		err = decodeValue(value, key, &rec)
+	if value == nil {
+		return idempotencyRecord{}, err
 	}
+	var rec idempotencyRecord
+	err = decodeValue(value, key, &rec)
 	return rec, err
 }

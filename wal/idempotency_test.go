@@ -298,3 +298,11 @@ func TestDiskSpaceOfExpiredIdempotencyKeysIsReclaimed(t *testing.T) {
 		}
 	})
 }
+
+func TestIdempotencyRecordEncodingMatchesEncodeValue(t *testing.T) {
+	key := []byte("key")
+	rec := idempotencyRecord{message.ID{1}, message.Fingerprint{2}, message.ClockReading{Wall: 3, Node: 4}, 5}
+	if got, want := rec.encode(key), encodeValue(key, rec); string(got) != string(want) {
+		t.Errorf("got %x, want %x", got, want)
+	}
+}

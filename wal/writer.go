@@ -260,7 +260,7 @@ func (w *writer) applyAppend(b *batch, o *op) {
 			ExpiresAt:   b.now.Node.Add(b.idempotencyTTL),
 		}
 		b.setWithTTL(b.idempotencyTTL+w.log.cfg.expiredKeyRetention,
-			o.badgerKey, encodeValue(o.badgerKey, rec))
+			o.badgerKey, rec.encode(o.badgerKey))
 	}
 	b.appendCount++
 }
