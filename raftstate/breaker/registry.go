@@ -226,7 +226,11 @@ func (reg *Registry) finishRequestLocked(req *Request, outcome Outcome, reason s
 		return
 	}
 	previousPhase, previousFailedProbes := s.Phase, s.FailedProbes
-	transitioned := s.Breaker.Record(req.permit, outcome, reason, reg.policy(), now)
+	var policy Policy
+	if outcome >= OutcomeFailure { // only a failure needs the policy, which lists the members
+		policy = reg.policy()
+	}
+	transitioned := s.Breaker.Record(req.permit, outcome, reason, policy, now)
 	if req.IsEarlyProbe() && req.permit.generation == s.generation && outcome != OutcomeFatalFailure {
 		// An early probe is sent ahead of schedule because a critical message is waiting. Its
 		// failure must neither restart nor double the backoff, so restore the regular schedule.
