@@ -164,15 +164,32 @@ func TestNextBatchWaitsForMoreMessagesAndHonorsContext(t *testing.T) {
 		if got, err := l.NextBatch(t.Context(), 3, time.Millisecond); err != nil || len(got) != 1 {
 			t.Fatal(len(got), err)
 		}
-		mustAppend(t, l, testMessage(4))
-		l.StopWaitingForFullBatch()
-		if got, err := l.NextBatch(t.Context(), 3, time.Hour); err != nil || len(got) != 1 {
-			t.Fatal(len(got), err)
-		}
 		if elapsed := time.Since(start); elapsed != time.Millisecond {
 			t.Errorf("all calls took %v, want 1ms: only the partial batch waits", elapsed)
 		}
 		mustClose(t, l)
+	})
+}
+
+func TestStopWaitingForFullBatchTakesEffectWhenEarlierBatchesAreComplete(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := mustOpen(t, testConfig(t))
+		defer mustClose(t, l)
+		appendAndRead := func(wantWait time.Duration) []message.Entry {
+			t.Helper()
+			mustAppend(t, l, testMessage(0))
+			l.StopWaitingForFullBatch()
+			start := time.Now()
+			got, err := l.NextBatch(t.Context(), 3, time.Minute)
+			if wait := time.Since(start); err != nil || len(got) != 1 || wait != wantWait {
+				t.Fatalf("got %d messages and %v after %v, want 1 after %v", len(got), err, wait, wantWait)
+			}
+			return got
+		}
+		first := appendAndRead(0)
+		time.AfterFunc(time.Second, func() { _ = l.Complete(t.Context(), first) })
+		appendAndRead(time.Second)
+		appendAndRead(time.Minute) // the second batch is never completed
 	})
 }
 

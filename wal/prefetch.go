@@ -245,9 +245,13 @@ func (l *Log) NextBatch(
 		if n >= max || n > 0 && linger <= 0 {
 			return b.collectBatch(max)
 		}
+		var skipWait <-chan struct{}
+		if !b.hasMessagesInFlight() {
+			skipWait = b.skipBatchWait
+		}
 		select {
 		case <-b.wake:
-		case <-b.skipBatchWait:
+		case <-skipWait:
 			linger = 0
 		case <-timer.C:
 			linger = 0
@@ -261,11 +265,22 @@ func (l *Log) NextBatch(
 
 // StopWaitingForFullBatch makes NextBatch stop waiting for a full batch. It affects the call in
 // progress or, if there is none, the next call.
+//
+// The request takes effect only once all earlier batches are complete, as in Nagle's algorithm.
+// Otherwise a busy store would get many small concurrent batches. If an earlier message is never
+// completed, NextBatch waits for its linger time as usual.
 func (l *Log) StopWaitingForFullBatch() { trySignal(l.prefetch.skipBatchWait) }
+
+func (b *prefetchBuffer) hasMessagesInFlight() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return len(b.inFlight) > 0
+}
 
 // collectBatch dequeues up to max messages. The caller must hold consumerSemaphore.
 func (b *prefetchBuffer) collectBatch(max int) (out []message.Entry, err error) {
 	counts, totalCount, totalBytes := b.splitBatchAmongPriorities(max, b.log.Now().Node)
+	out = make([]message.Entry, 0, totalCount)
 	for i, n := range counts {
 		if n == 0 {
 			continue
