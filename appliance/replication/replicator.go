@@ -371,7 +371,7 @@ func (r *Replicator) ownBlockIDs(ctx context.Context) []message.ID {
 	// block IDs then includes the blocks of that commit.
 	err := r.WAL.CheckWriterAlive(ctx)
 	blockIDs, listErr := r.WAL.ListBlockIDsByNode()
-	if err = cmp.Or(err, listErr); err != nil {
+	if err = cmp.Or(err, listErr); err != nil && ctx.Err() == nil {
 		r.Logger.Error("failed to list WAL blocks for replication", "err", err)
 	}
 	return blockIDs[r.Node]
