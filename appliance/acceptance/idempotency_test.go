@@ -4,6 +4,8 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -226,4 +228,43 @@ func TestIdempotencyKeyOfBatchLineIsHonoredAcrossNodes(t *testing.T) {
 			}
 		}
 	})
+}
+
+// A standalone node does not look up keys in the database while its WAL has all of them. When the
+// WAL lacks a key, a retry must still get the original response.
+func TestStandaloneNodeLooksUpKeysThatItsWALLacks(t *testing.T) {
+	for name, usedBeforeCopy := range map[string]bool{"empty WAL": false, "older WAL": true} {
+		t.Run(name, func(t *testing.T) {
+			runOnVirtualTime(t, func(t *testing.T) {
+				const body = `{"channel":"archive","body":"once"}`
+				const queries = `forebay_store_query_duration_seconds_count{query="find_claims"}`
+				pg := sinktest.StartPostgres(t)
+				n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
+				if usedBeforeCopy {
+					before := n.Metric(queries)
+					n.Submit(body, "Idempotency-Key", "early", "Prefer", "wait=30")
+					if lookups := n.Metric(queries) - before; lookups != 0 {
+						t.Errorf("a new installation made %v lookups, want 0", lookups)
+					}
+				}
+				must(t, "stop", n.Stop())
+				cfg, oldCopy := n.StartupConfig(), filepath.Join(t.TempDir(), "copy")
+				appliancetest.CopyDir(t, cfg.DataDir, oldCopy)
+				n = appliancetest.StartWithConfig(t, cfg)
+				_, first := n.Submit(body, "Idempotency-Key", "k", "Prefer", "wait=30")
+				must(t, "stop", n.Stop())
+
+				must(t, "remove the data directory", os.RemoveAll(cfg.DataDir))
+				appliancetest.CopyDir(t, oldCopy, cfg.DataDir)
+				n = appliancetest.StartWithConfig(t, cfg)
+				appliancetest.Eventually(t, time.Minute, "the database is up", func() bool {
+					return n.Metric("forebay_store_up") == 1
+				})
+				status, retry := n.Submit(body, "Idempotency-Key", "k")
+				if status/100 != 2 || retry.ID != first.ID {
+					t.Errorf("retry: %d %+v, want message %s", status, retry, first.ID)
+				}
+			})
+		})
+	}
 }

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"forebay/sink"
 	"forebay/sink/postgres"
 	"forebay/wal"
 	"forebay/wal/message"
@@ -26,6 +27,16 @@ const (
 	maxConcurrentIdempotencyLookups = 4
 )
 
+// KeyStore is the database in which idempotency keys are looked up. See postgres.Store for the
+// methods.
+type KeyStore interface {
+	Health() sink.Health
+	HasIdempotencyKeys(ctx context.Context) (bool, error)
+	LookupIdempotencyKeys(
+		ctx context.Context, accounts, keys []string,
+	) ([]postgres.IdempotencyClaim, error)
+}
+
 // ReplicatedWAL wraps the WAL of a node that shares its store with other nodes. It adds two things:
 // submissions wait for replication, and idempotency keys work across nodes.
 //
@@ -33,40 +44,68 @@ const (
 // then finds the idempotency key in the store and returns the original response. If the store does
 // not have the original message yet, or responds too slowly, the retry is accepted as a new
 // message. That message is recognized as a duplicate later, when it is inserted into the store.
+//
+// A standalone node skips the lookup while its WAL has all of the store's keys; see keyCoverage.
 type ReplicatedWAL struct {
 	*wal.Log
 	replicator             *Replicator
-	store                  *postgres.Store
+	store                  KeyStore
+	isStandalone           bool
+	keyCoverage            keyCoverage
 	idempotencyLookupSlots chan struct{} // a semaphore with one element for each lookup in flight
 }
 
 // NewReplicatedWAL wraps the replicator's WAL. Call NewReplicatedWAL before that WAL receives its
-// first message.
-func NewReplicatedWAL(replicator *Replicator, store *postgres.Store) *ReplicatedWAL {
+// first message. isStandalone means that no other node can join this one while the process runs.
+func NewReplicatedWAL(replicator *Replicator, store KeyStore, isStandalone bool) *ReplicatedWAL {
 	l := &ReplicatedWAL{
 		Log:                    replicator.WAL,
 		replicator:             replicator,
 		store:                  store,
+		isStandalone:           isStandalone,
 		idempotencyLookupSlots: make(chan struct{}, maxConcurrentIdempotencyLookups),
 	}
 	l.SetRemoteIdempotencyLookup(l.receiptsFromStore)
 	return l
 }
 
+// DetectNewInstallation lets a standalone node skip key lookups from the start if its WAL is unused
+// and the database has no keys. Call it before messages are accepted. If the check fails, keys are
+// looked up as after any other start.
+func (l *ReplicatedWAL) DetectNewInstallation(ctx context.Context) {
+	health := l.store.Health()
+	if !l.isStandalone || !health.Up || l.LastIssuedPosition().Seq > 0 {
+		return
+	}
+	// Replicas from a former cluster would add keys to the database when they are drained.
+	if blocks, err := l.ListBlockIDsByNode(); err != nil || len(blocks) > 0 {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, idempotencyQueryTimeout)
+	defer cancel()
+	if hasKeys, err := l.store.HasIdempotencyKeys(ctx); err == nil && !hasKeys {
+		l.keyCoverage.markComplete(health.ServerID, l.Limits().IdempotencyTTL)
+	}
+}
+
 // Submit appends a message to the WAL. It calls done once the message has been written on as many
 // nodes as the setting buffer.replicas requires. Messages that are committed together are
 // replicated in one RPC, so they share a single wait for replication.
 func (l *ReplicatedWAL) Submit(m *message.Message, done func(message.Receipt)) {
-	hasKey := m.IdempotencyKey != ""
+	peersNeedKey := l.peersNeedKeyOf(m)
 	l.Log.Submit(m, func(r message.Receipt) {
-		if hasKey {
-			// Have the message drained to the store without delay. The client may retry on another
-			// node, and that node should then find the idempotency key in the store.
+		if peersNeedKey {
 			l.StopWaitingForFullBatch()
 		}
 		l.waitForReplica(&r)
 		done(r)
 	})
+}
+
+// peersNeedKeyOf reports whether m should be drained to the store without delay, because the client
+// may retry on another node, which then looks for the idempotency key in the store.
+func (l *ReplicatedWAL) peersNeedKeyOf(m *message.Message) bool {
+	return m.IdempotencyKey != "" && !l.isStandalone
 }
 
 // AppendBatch appends messages to the WAL. It returns once the messages are on as many nodes as the
@@ -89,9 +128,7 @@ func (l *ReplicatedWAL) AppendOrdered(
 
 // finishAppend waits until the messages that were just appended are replicated.
 func (l *ReplicatedWAL) finishAppend(msgs []*message.Message, receipts []message.Receipt) {
-	if slices.ContainsFunc(msgs, func(m *message.Message) bool { return m.IdempotencyKey != "" }) {
-		// Move the messages from the WAL to the store without waiting for a full batch, so that
-		// their idempotency keys reach the store quickly. ReplicatedWAL.Submit does the same.
+	if slices.ContainsFunc(msgs, l.peersNeedKeyOf) {
 		l.StopWaitingForFullBatch()
 	}
 	for i := range receipts {
@@ -137,9 +174,10 @@ func (l *ReplicatedWAL) receiptsFromStore(keys []message.IdempotencyKey) []messa
 }
 
 // lookupIdempotencyKeys asks the store which message, if any, has used each idempotency key. It
-// returns nil if the lookup fails or times out.
+// returns nil if the lookup is unnecessary, fails or times out.
 func (l *ReplicatedWAL) lookupIdempotencyKeys(keys []message.IdempotencyKey) []postgres.IdempotencyClaim {
-	if !l.store.Health().Up {
+	health, ttl := l.store.Health(), l.Limits().IdempotencyTTL
+	if l.isStandalone && l.keyCoverage.isComplete(health.ServerID, ttl) || !health.Up {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), idempotencyLookupTimeout)
@@ -154,9 +192,9 @@ func (l *ReplicatedWAL) lookupIdempotencyKeys(keys []message.IdempotencyKey) []p
 	// here waits for the goroutine, but the store's Close method waits for the query to end.
 	go func() {
 		defer func() { <-l.idempotencyLookupSlots }()
-		var accounts, keyTexts []string
-		for _, key := range keys {
-			accounts, keyTexts = append(accounts, key.Account), append(keyTexts, key.Value)
+		accounts, keyTexts := make([]string, len(keys)), make([]string, len(keys))
+		for i, key := range keys {
+			accounts[i], keyTexts[i] = key.Account, key.Value
 		}
 		queryCtx, cancel := context.WithTimeout(context.Background(), idempotencyQueryTimeout)
 		defer cancel()

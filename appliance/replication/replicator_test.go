@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -501,7 +502,7 @@ func TestSubmitWaitsForFollower(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newTestNetwork(t)
 		owner := n.startNode(1, n.newWALDir(), 2)
-		log := NewReplicatedWAL(owner.replicator, nil)
+		log := NewReplicatedWAL(owner.replicator, nil, false)
 		submit := func() message.Receipt {
 			receipt := make(chan message.Receipt)
 			log.Submit(&message.Message{Account: "a", Body: "b"}, func(r message.Receipt) { receipt <- r })
@@ -607,5 +608,23 @@ func TestMessageIsUnreplicatedOnlyWithoutReachableFollower(t *testing.T) {
 		time.Sleep(time.Second)
 		n.startNode(2, follower.dir, 2)
 		checkReplicated("after the follower has returned", true)
+	})
+}
+
+func TestStopWhileListingBlocksLogsNoError(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := newTestNetwork(t)
+		node := n.startNode(1, n.newWALDir(), 2)
+		node.shutDown()
+		var output strings.Builder
+		node.replicator.Logger = slog.New(slog.NewTextHandler(&output, nil))
+		stopped, stop := context.WithCancel(t.Context())
+		stop()
+		if node.replicator.ownBlockIDs(stopped); output.Len() > 0 {
+			t.Errorf("during a stop, the replicator logged %s", &output)
+		}
+		if node.replicator.ownBlockIDs(t.Context()); output.Len() == 0 {
+			t.Error("a failure at another time was not logged")
+		}
 	})
 }

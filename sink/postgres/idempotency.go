@@ -21,6 +21,13 @@ func (c *IdempotencyClaim) scanTargets() []any {
 	return []any{(*zeronull.UUID)(&c.ID), (*zeronull.UUID)(&c.Fingerprint)}
 }
 
+// HasIdempotencyKeys reports whether the database has any idempotency key, even an expired one.
+func (s *Store) HasIdempotencyKeys(ctx context.Context) (found bool, err error) {
+	const query = `SELECT max(expires_at) IS NOT NULL FROM claims`
+	err = s.queryRowInTx(ctx, "find_claims", query, nil, &found)
+	return found, err
+}
+
 const lookupIdempotencyClaimsSQL = `/* find_claims */ SELECT id, fingerprint
 	FROM unnest($1::text[], $2::text[]) WITH ORDINALITY AS wanted (account, key, n)
 	LEFT JOIN LATERAL (SELECT id, fingerprint FROM claims c

@@ -51,7 +51,13 @@ func testLookupIdempotencyKeys(t *testing.T, pg *sinktest.Postgres) {
 	expiredRecord.ID = message.NewID(uint64(time.Now().Add(-2*time.Hour).UnixMilli()), 1, 7, message.Normal, 1)
 	expiredRecord.IdempotencyKey, r.IdempotencyKey = "old", "key"
 	r.Fingerprint = message.Fingerprint{1, 2, 3}
+	if found, err := f.HasIdempotencyKeys(t.Context()); found || err != nil {
+		t.Errorf("HasIdempotencyKeys in a new database = %v, %v", found, err)
+	}
 	f.insert(t, expiredRecord, r)
+	if found, err := f.HasIdempotencyKeys(t.Context()); !found || err != nil {
+		t.Errorf("HasIdempotencyKeys after an insert = %v, %v", found, err)
+	}
 	got, err := f.LookupIdempotencyKeys(context.Background(), []string{r.Account, "other", r.Account, r.Account}, []string{"none", "key", "key", "old"})
 	if want := []IdempotencyClaim{{}, {}, {r.ID, r.Fingerprint}, {}}; err != nil || !slices.Equal(got, want) {
 		t.Errorf("claims %v, error %v, want %v", got, err, want)
