@@ -105,8 +105,10 @@ func (b *bootstrapper) shouldBootstrap(otherNodes []uint16) bool {
 // later; see Members.admitNodeWithoutState.
 func (b *bootstrapper) bootstrap() error {
 	s := b.restoredBackup.state
-	if s.AppliedIndex == 0 { // a restored cluster keeps the version of its backup
-		s.Version = b.cfg.Format.Supported().Newest
+	// Bootstrapping must not finalize an upgrade. A restored cluster keeps the version of its
+	// backup, and a node whose Raft state was reset keeps the version of its data directory.
+	if s.AppliedIndex == 0 {
+		s.Version = cmp.Or(b.cfg.Format.Recorded(), b.cfg.Format.Supported().Newest)
 	}
 	if err := b.cfg.Format.Raise("the new cluster", s.Version); err != nil {
 		return fmt.Errorf("bootstrap cluster: %w", err)

@@ -101,6 +101,21 @@ func TestNewClusterStartsAtNewestFormat(t *testing.T) {
 	})
 }
 
+// `forebay restore --component raft --empty` leaves a FORMAT file, but no Raft state.
+func TestResetOfRaftStateDoesNotFinalizeUpgrade(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newClusterAtVersion1(t, 1)
+		c.dirs[1] = t.TempDir()
+		if err := compat.WriteVersion(c.dirs[1], 1); err != nil {
+			t.Fatal(err)
+		}
+		c.install(secondRelease, 1)
+		c.wantFormat(1, 1)
+		c.install(firstRelease, 1)
+	})
+}
+
 func TestRestoredAndRecoveredClustersKeepTheirFormat(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

@@ -11,7 +11,7 @@
 // A cluster runs at one version, which is part of its Raft state. Installing a release does not
 // change that version, so the previous release can run next to the new one, and can be installed
 // again. Only `forebay upgrade finalize` raises the version. A new cluster starts at the newest
-// version that its binary supports.
+// version that its binary supports, unless the data directory already has a version.
 //
 // # Rules
 //
