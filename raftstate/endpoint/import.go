@@ -24,7 +24,9 @@ func (s *State) Import(e Endpoint) (added bool, _ *rejection.Error) {
 	if formerOwner == "" && s.WasDeleted(e.ID, owner, e.CreatedAt) {
 		return false, nil
 	}
-	// Unlike checkDuplicateURL, this check must not depend on the order of the endpoints.
+	// A URL is a duplicate only if customers set both URLs in the portal (PublicAddressesOnly), or
+	// neither. Whether a mixed pair may share a URL depends on which was set first (see
+	// checkDuplicateURL). An import may add the pair in the other order, and must still accept it.
 	for _, other := range s.EndpointsOf(owner) {
 		if other.PublicAddressesOnly == e.PublicAddressesOnly && other.URL.Equal(e.URL) {
 			return false, rejectURL("is already used by endpoint " + other.ID).Err
