@@ -21,6 +21,7 @@
 //	audit_log.go      the audit log file
 //	audit_archive.go  rotating, archiving and reading the audit log
 //	status_stream.go  the status page's event stream and history
+//	profiles.go       net/http/pprof, as operations for the admin role
 //	readiness.go      the response body of /readyz
 //	openapi.go        the OpenAPI document, generated from the operations and shapes.yaml
 //	listen.go         the admin socket, connection limits, graceful shutdown

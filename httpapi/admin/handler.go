@@ -78,15 +78,14 @@ func PathPatterns(operations []Operation) []string {
 	patterns := []string{"/", "/accounts", "/messages", "/assets/*file", "/metrics", "/status.json",
 		"/events", "/history.json", "/login", "/healthz", "/readyz"}
 	for _, op := range operations {
-		_, path := op.MethodAndPath()
-		patterns = append(patterns, path)
+		patterns = append(patterns, op.servedPaths()...)
 	}
 	return patterns
 }
 
 // BuiltinOperations returns the operations that this package implements itself.
 func BuiltinOperations(auditLog *AuditLog) []Operation {
-	return []Operation{{
+	return append([]Operation{{
 		Route: "GET /status", Summary: statusRouteSummary,
 		MinRole: RoleViewer,
 		Command: "status",
@@ -110,7 +109,7 @@ func BuiltinOperations(auditLog *AuditLog) []Operation {
 		Route: "GET /openapi.yaml", Summary: "read the OpenAPI document for the caller's role",
 		MinRole: RoleViewer, AllowBillingRole: true,
 		Handle: serveOpenAPI,
-	}}
+	}}, profileOperations()...)
 }
 
 const statusRouteSummary = "show the status"
@@ -163,7 +162,7 @@ func (h *Handler) OpsHandler(trustLocalRequests bool) http.Handler {
 // matching route. In order, the routers serve:
 //
 //   - Health checks and login, which are open to all clients.
-//   - The /admin/v1 routes, which authenticate the caller themselves.
+//   - The /admin/v1 routes and the profiles, which authenticate the caller themselves.
 //   - The status page and the metrics, wrapped in authMiddleware, which may require a token.
 //
 // isTokenless means that the router serves local requests while no token exists.
@@ -215,10 +214,12 @@ func (h *Handler) addAdminRoutes(r *httprouter.Router, authenticate authenticato
 	r.NotFound = singleMessageRouter
 	for _, op := range h.operations {
 		method, path := op.MethodAndPath()
+		router := r
 		if strings.HasPrefix(path, adminPrefix+"/messages/:message") {
-			singleMessageRouter.Handler(method, path, h.operationHandler(authenticate, op))
-		} else {
-			r.Handler(method, path, h.operationHandler(authenticate, op))
+			router = singleMessageRouter
+		}
+		for _, servedPath := range op.servedPaths() {
+			router.Handler(method, servedPath, h.operationHandler(authenticate, op))
 		}
 	}
 }

@@ -87,6 +87,16 @@ func (o Operation) MethodAndPath() (method, path string) {
 	return method, adminPrefix + path
 }
 
+// servedPaths returns the paths at which the operation is served. Profiles are also served without
+// the /admin/v1 prefix, at their conventional paths.
+func (o Operation) servedPaths() []string {
+	_, path, _ := strings.Cut(o.Route, " ")
+	if strings.HasPrefix(path, profilesPath) {
+		return []string{adminPrefix + path, path}
+	}
+	return []string{adminPrefix + path}
+}
+
 // WithJSONBody adapts handle into an Operation.Handle function that first decodes the JSON request
 // body. If the request has no body, handle receives the zero T.
 func WithJSONBody[T any](handle func(*Request, T) (any, error)) func(*Request) (any, error) {

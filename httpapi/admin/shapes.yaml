@@ -233,6 +233,10 @@ shapes:
     description: Fails with 409 `in_use` while any account is on the plan. A restart does not restore the plan, even if a configuration file still defines it.
     responses:
       "204": {description: The plan was deleted.}
+  GET /debug/pprof/:name:
+    description: >-
+      Serves Go's net/http/pprof, except for `cmdline` and `symbol`. The path also works without the prefix `/admin/v1`.
+      Errors of the profiler itself, such as a CPU profile that is already running, are plain text.
   GET /operations:
     responses:
       "200": {description: "The routes of the allowed operations, such as `GET /accounts/:account`.", content: {application/json: {schema: {type: object, properties: {data: {type: array, items: {type: string}}}}}}}

@@ -26,6 +26,7 @@ func checkRoutineOperations(m *machine) {
 	m.follow("deployment", "Webhooks")
 	m.follow("monitoring", "Checking status from the command line")
 	m.follow("tuning", "Measuring performance")
+	m.follow("tuning", "Profiling", "seconds=30", "seconds=1")
 	m.follow("emergency", "A runaway client")
 	var keys struct{ Data []struct{ ID string } }
 	must(m.t, "parse key list", json.Unmarshal([]byte(m.mustRun("forebay key list acme --output json")), &keys))
