@@ -47,7 +47,15 @@ func BenchmarkCompare(b *testing.B) {
 	}
 	for _, connections := range []int{100, 1000, 5000} {
 		b.Run(fmt.Sprint("connections=", connections), func(b *testing.B) {
-			systems := []comparedSystem{nginxUnderTest(b), forebayNodeUnderTest(b), newBackendSystem(b, toolsDir, "file", plainFileBackend), newBackendSystem(b, toolsDir, "redis", redisBackend), newBackendSystem(b, toolsDir, "nats", natsBackend), newBackendSystem(b, toolsDir, "copy", postgresBackend)}
+			systems := []comparedSystem{
+				nginxUnderTest(b),
+				forebayNodeUnderTest(b),
+				forebayNodeUnderTest(b, "FOREBAY_HTTP_EVENT_LOOP=false"), // net/http, as below
+				newBackendSystem(b, toolsDir, "file", plainFileBackend),
+				newBackendSystem(b, toolsDir, "redis", redisBackend),
+				newBackendSystem(b, toolsDir, "nats", natsBackend),
+				newBackendSystem(b, toolsDir, "copy", postgresBackend),
+			}
 			results := make([]benchmarkSamples, len(systems))
 			for range measurementRounds {
 				for i, c := range systems {
