@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/go-json-experiment/json"
+	"github.com/go-json-experiment/json/jsontext"
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"forebay/appliance/appliancetest"
@@ -100,11 +101,13 @@ func serverCertFiles(dir string) (certFile, keyFile string) {
 }
 
 type submission struct {
-	Channel   string `json:"channel"`
-	Body      string `json:"body"`
-	Priority  string `json:"priority"`
-	ClientRef string `json:"client_ref"`
-	To        string `json:"to"`
+	Channel   string         `json:"channel"`
+	Body      string         `json:"body"`
+	Priority  string         `json:"priority"`
+	ClientRef string         `json:"client_ref"`
+	To        string         `json:"to"`
+	Type      string         `json:"type"`
+	Payload   jsontext.Value `json:"payload"`
 }
 
 // startBaselineServer runs a baseline server in a separate process.

@@ -14,6 +14,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"forebay/appliance/testenv"
 	"forebay/sink/sinktest"
 	"forebay/sink/sinktest/freeport"
 )
@@ -205,17 +206,26 @@ func nginxUnderTest(b *testing.B) comparedSystem {
 	var cmd *exec.Cmd
 	return comparedSystem{name: "nginx, which stores nothing",
 		start: func() (string, string, []int) {
-			dir, address := b.TempDir(), freeport.Address(b)
-			config := filepath.Join(dir, "nginx.conf")
-			mustSucceed(b, os.WriteFile(config, fmt.Appendf(nil, `daemon off; master_process off; pid pid; worker_rlimit_nofile 20000;
+			var url string
+			url, cmd = startNginx(b, `202 '{"id":"$request_id","status":"accepted"}'`)
+			return url, "none", []int{cmd.Process.Pid}
+		},
+		kill: func() { killProcess(cmd) }}
+}
+
+// startNginx starts an nginx server that sends the same response to every request. response holds
+// the arguments of nginx's return directive.
+func startNginx(b *testing.B, response string) (url string, cmd *exec.Cmd) {
+	const format = `daemon off; master_process off; pid pid; worker_rlimit_nofile 20000;
 events { worker_connections 10000; }
 http { access_log off; keepalive_requests 1000000000; default_type application/json;
 client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
-server { listen %s; location / { return 202 '{"id":"$request_id","status":"accepted"}'; } } }`, address), 0o600))
-			cmd = spawnServer(b, address, "nginx", "-e", "stderr", "-p", dir, "-c", config)
-			return "http://" + address, "none", []int{cmd.Process.Pid}
-		},
-		kill: func() { killProcess(cmd) }}
+server { listen %s; location / { return %s; } } }`
+	nginx, dir, address := testenv.RequireProgram(b, "nginx"), b.TempDir(), freeport.Address(b)
+	config := filepath.Join(dir, "nginx.conf")
+	mustSucceed(b, os.WriteFile(config, fmt.Appendf(nil, format, address, response), 0o600))
+	cmd = spawnServer(b, address, nginx, "-e", "stderr", "-p", dir, "-c", config)
+	return "http://" + address, cmd
 }
 
 // postgresBackend returns a backend that uses one PostgreSQL server for all runs. The server's

@@ -39,7 +39,8 @@ func BenchmarkManyConnections(b *testing.B) {
 			for range measurementRounds {
 				kind, p := "bare", appliancetest.NewProcess(b, filepath.Join(b.TempDir(), "data"))
 				if c.useTLS {
-					kind, p = "bare-tls", newTLSProcess(b, certDir)
+					kind = "bare-tls"
+					enableTLS(p, certDir)
 				}
 				url, pid := startBaselineServer(b, kind, certDir)
 				bareP99 = append(bareP99, measureManyConnections(b, url, "none", c.burstSize))
@@ -59,14 +60,12 @@ func BenchmarkManyConnections(b *testing.B) {
 	}
 }
 
-// newTLSProcess prepares a node whose public API uses the certificate in certDir.
-func newTLSProcess(b *testing.B, certDir string) *appliancetest.Process {
+// enableTLS makes the public API of p use the certificate in certDir. p must not have started yet.
+func enableTLS(p *appliancetest.Process, certDir string) {
 	certFile, keyFile := serverCertFiles(certDir)
-	p := appliancetest.NewProcess(b, filepath.Join(b.TempDir(), "data"),
-		"FOREBAY_HTTP_TLS_CERT_FILE="+certFile, "FOREBAY_HTTP_TLS_KEY_FILE="+keyFile)
+	p.SetEnv("FOREBAY_HTTP_TLS_CERT_FILE="+certFile, "FOREBAY_HTTP_TLS_KEY_FILE="+keyFile)
 	p.URL = strings.Replace(p.URL, "http:", "https:", 1)
 	p.Client.Transport.(*http.Transport).TLSClientConfig = &tls.Config{InsecureSkipVerify: true}
-	return p
 }
 
 // measureManyConnections returns the p99 latency in milliseconds. Every message must be accepted.

@@ -97,16 +97,24 @@ func compareWithSingleReplica(b *testing.B, pinCPUs bool, databaseSetting func()
 	return busy100Conns, busy1000Conns, moderateLoad
 }
 
-// startThreeNodes starts a cluster whose nodes get settings as environment variables. It also sets
-// the APIKey field of the first node.
-func startThreeNodes(b *testing.B, settings ...string) (nodes []*appliancetest.Process) {
+// newThreeNodes prepares a cluster whose nodes get settings as environment variables.
+func newThreeNodes(b *testing.B, settings ...string) (nodes []*appliancetest.Process) {
 	b.Helper()
 	addresses := []string{freeport.Address(b), freeport.Address(b), freeport.Address(b)}
 	for n, address := range addresses {
 		p := appliancetest.NewProcess(b, filepath.Join(b.TempDir(), "data"), append(settings, fmt.Sprint("FOREBAY_NODE=", n+1),
 			"FOREBAY_CLUSTER_LISTEN="+address, fmt.Sprintf("FOREBAY_CLUSTER_PEERS={1: %q, 2: %q, 3: %q}", addresses[0], addresses[1], addresses[2]))...)
-		p.Spawn()
 		nodes = append(nodes, p)
+	}
+	return nodes
+}
+
+// startThreeNodes starts the cluster of newThreeNodes, and sets the APIKey field of the first node.
+func startThreeNodes(b *testing.B, settings ...string) []*appliancetest.Process {
+	b.Helper()
+	nodes := newThreeNodes(b, settings...)
+	for _, p := range nodes {
+		p.Spawn()
 	}
 	for _, p := range nodes {
 		p.WaitUntilReady(time.Minute)

@@ -37,10 +37,15 @@ type Config struct {
 	Channel, To  string
 	Priorities   []message.Priority // used round-robin
 	BodySizes    []int              // message body sizes in bytes, used round-robin
+	// AppendRequest, if set, appends the complete HTTP request for message i to dst, in place of
+	// the request that the fields above describe. It is called concurrently, and cannot be combined
+	// with AckLog.
+	AppendRequest func(dst []byte, i uint64) []byte
 
 	// AckLog, if set, receives one line for each acknowledged message, with the message's id and
 	// client_ref.
 	AckLog     io.Writer
+	OnStart    func()                // if set, called after connecting and before sending
 	OnProgress func(sent, ok uint64) // if set, called every second
 
 	// Dial opens the connections. The default is net.Dialer.DialContext.

@@ -55,6 +55,9 @@ func Run(ctx context.Context, c Config) (Result, error) {
 	c = c.withDefaults()
 	u, _ := url.Parse(c.URL) // Validate has already parsed the URL successfully
 	r := &loadRunner{cfg: c, requestTemplates: newRequestTemplates(c, u), resultRecorder: newResultRecorder(c), sendingStarted: make(chan struct{})}
+	if c.AppendRequest == nil {
+		r.cfg.AppendRequest = r.requestTemplates.appendRequest
+	}
 	port := "80"
 	if u.Scheme == "https" {
 		r.tlsConfig, port = cmp.Or(c.TLS, &tls.Config{}).Clone(), "443"
@@ -79,6 +82,9 @@ func Run(ctx context.Context, c Config) (Result, error) {
 		workers.Wait()
 		return Result{}, fmt.Errorf("connect to %s: %w; is Forebay running there?",
 			r.addr, r.resultRecorder.firstConnectErr)
+	}
+	if c.OnStart != nil {
+		c.OnStart()
 	}
 	r.startTime = time.Now()
 	if c.Duration > 0 {
@@ -171,7 +177,7 @@ const (
 
 func (r *loadRunner) runWorker(ctx context.Context, c *connection, workerIndex int) {
 	c.reader, c.timer = bufio.NewReaderSize(nil, readBufferSize), time.NewTimer(0)
-	c.request = r.requestTemplates.appendRequest(nil, 0)
+	c.request = r.cfg.AppendRequest(nil, 0)
 	c.sleep(ctx, connectInterval*time.Duration(workerIndex))
 	r.connect(ctx, c) // If connecting fails, the error is counted, and the loop below tries again.
 	r.workersReady.Done()
@@ -207,7 +213,7 @@ func (r *loadRunner) runWorker(ctx context.Context, c *connection, workerIndex i
 			r.resultRecorder.result.Reconnects++
 			r.resultRecorder.mu.Unlock()
 		}
-		c.request = r.requestTemplates.appendRequest(c.request[:0], i)
+		c.request = r.cfg.AppendRequest(c.request[:0], i)
 		r.send(ctx, c, i, dueAt)
 	}
 }
