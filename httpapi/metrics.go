@@ -3,7 +3,10 @@ package httpapi
 import (
 	"errors"
 	"fmt"
+	"net/http"
 	"strconv"
+	"sync"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	dto "github.com/prometheus/client_model/go"
@@ -69,6 +72,27 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 		return nil, fmt.Errorf("register metrics: %w", registerErr)
 	}
 	return m, nil
+}
+
+// requestObserver returns a function that records a completed request of one route. Finding a
+// series by its labels costs more than updating it, so the function keeps the two series that every
+// submission updates. A series is still created only when it is first used.
+func (m *metrics) requestObserver(route string) func(status int, duration time.Duration) {
+	counter := func(status int) prometheus.Counter {
+		return m.requestCounter.WithLabelValues(route, strconv.Itoa(status))
+	}
+	accepted := sync.OnceValue(func() prometheus.Counter { return counter(http.StatusAccepted) })
+	durations := sync.OnceValue(func() prometheus.Observer {
+		return m.requestDuration.WithLabelValues(route)
+	})
+	return func(status int, duration time.Duration) {
+		if status == http.StatusAccepted {
+			accepted().Inc()
+		} else {
+			counter(status).Inc()
+		}
+		durations().Observe(duration.Seconds())
+	}
 }
 
 // CountResentMessage counts m in the metrics as an accepted message, as if a client had submitted

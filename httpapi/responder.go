@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"strconv"
 	"sync/atomic"
 	"time"
 
@@ -96,8 +95,7 @@ func (rs *responder) recordRejection(req *apiRequest, p *problem.Problem) {
 // observeRequest records a completed request in the metrics and the access log.
 func (rs *responder) observeRequest(req *apiRequest) {
 	duration := time.Since(req.startedAt)
-	rs.metrics.requestCounter.WithLabelValues(req.route.metricLabel, strconv.Itoa(req.status)).Inc()
-	rs.metrics.requestDuration.WithLabelValues(req.route.metricLabel).Observe(duration.Seconds())
+	req.route.observeRequest(req.status, duration)
 	if req.route.submitsOneMessage && req.status < 300 && !req.clientRequestedWait {
 		rs.metrics.acceptLatency.Observe(duration.Seconds())
 	}

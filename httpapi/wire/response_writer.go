@@ -6,6 +6,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -71,8 +72,26 @@ func (w *FastResponseWriter) appendHeaders(b []byte, contentLength int) []byte {
 		}
 	}
 	b = append(b, "\r\nDate: "...)
-	b = time.Now().UTC().AppendFormat(b, http.TimeFormat)
+	b = append(b, currentDate()...)
 	b = append(b, "\r\nContent-Length: "...)
 	b = strconv.AppendInt(b, int64(contentLength), 10)
 	return append(b, "\r\n\r\n"...)
+}
+
+// formattedDate is the value of the Date header during one second.
+type formattedDate struct {
+	unixSeconds int64
+	text        string
+}
+
+var latestDate atomic.Pointer[formattedDate]
+
+// currentDate returns the value of the Date header, which it formats only once a second.
+func currentDate() string {
+	now, date := time.Now(), latestDate.Load()
+	if date == nil || date.unixSeconds != now.Unix() {
+		date = &formattedDate{now.Unix(), now.UTC().Format(http.TimeFormat)}
+		latestDate.Store(date)
+	}
+	return date.text
 }
