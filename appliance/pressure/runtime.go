@@ -40,12 +40,9 @@ func ResidentMemory() uint64 {
 	return (residentPages - sharedPages) * uint64(os.Getpagesize())
 }
 
-const (
-	gcPercent = 60 // the value that TuneRuntime uses if GOGC is not set
-	// heapBytesOnHugePages is how much of the heap is backed by huge pages. It is enough for 10,000
-	// client connections.
-	heapBytesOnHugePages = 640 << 20
-)
+// heapBytesOnHugePages is how much of the heap is backed by huge pages. It is enough for 10,000
+// client connections.
+const heapBytesOnHugePages = 640 << 20
 
 // SetSoftMemoryLimit sets the Go runtime's soft memory limit to just below the memory usage at
 // which the pressure level becomes Elevated. Uncollected garbage then does not raise the pressure
@@ -57,12 +54,7 @@ func SetSoftMemoryLimit(cfg config.Config, getenv func(string) string) {
 }
 
 // TuneRuntime tunes the Go runtime for a process that runs a single node. The environment variables
-// GOMEMLIMIT, GOGC and GOMAXPROCS take precedence.
-//
-// TuneRuntime makes the garbage collector run somewhat more often than by default. That saves a
-// fifth of the memory and costs about 2% of CPU time. Collecting less often was measured too. It
-// used more than twice the memory and saved no time: the heap grew larger, and touching the new
-// memory cost as much as the skipped collections.
+// GOMEMLIMIT, GOGC and GOMAXPROCS take precedence. See also AdaptGCPercent.
 func TuneRuntime(cfg config.Config, getenv func(string) string) {
 	SetSoftMemoryLimit(cfg, getenv)
 	if getenv("GOGC") == "" {
