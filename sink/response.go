@@ -67,6 +67,9 @@ func SanitizedExcerpt(response string, secrets ...string) string {
 // at maxDelay. It returns 0 if the header is missing or invalid.
 func ParseRetryAfter(h http.Header, now time.Time, maxDelay time.Duration) time.Duration {
 	value := h.Get("Retry-After")
+	if value == "" {
+		return 0
+	}
 	var delay time.Duration
 	if seconds, err := strconv.ParseUint(value, 10, 31); err == nil {
 		delay = time.Duration(seconds) * time.Second

@@ -111,7 +111,7 @@ func (s *Service) resolveBreakerService(destination string) (service string, exi
 	if e == nil || e.IsDisabled() {
 		return message.ChannelWebhook.String(), !deleted
 	}
-	return webhook.ServiceNameForURL(e.URL.Origin()), true
+	return webhook.ServiceNameForStoredURL(e.URL), true
 }
 
 // isDestinationPaused implements dispatch.Config.IsDestinationPaused. Test messages are never

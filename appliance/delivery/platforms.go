@@ -37,7 +37,7 @@ func (s *Service) defaultCallbackRecipient(accountID string) string {
 func (s *Service) serviceOfDestination(destination string) string {
 	if name, ok := webhook.PlatformFromDestination(destination); ok {
 		if p, err := s.cfg.Cluster.Access.Platform(name); err == nil && p.CallbackURL != "" {
-			return webhook.ServiceNameForURL(p.CallbackURL.Origin())
+			return webhook.ServiceNameForStoredURL(p.CallbackURL)
 		}
 	}
 	return sink.DestinationServiceName(destination)

@@ -137,8 +137,12 @@ func classifyStatus(status int, retryAfter time.Duration, priorAttempts []messag
 	if statusClass == "3xx" && slices.ContainsFunc(priorAttempts, func(a message.Attempt) bool { return strings.HasPrefix(a.ChannelCode, "3") }) {
 		statusClass = ruleNameSecondRedirect
 	}
+	classification := lookupClassification(code, statusClass, ruleNameOtherStatus)
+	if classification.Outcome == sink.OutcomeSent {
+		return nil
+	}
 	cause := errors.New("the receiver responded with " + strings.TrimSpace(code+" "+http.StatusText(status)))
-	return lookupClassification(code, statusClass, ruleNameOtherStatus).ToError(code, retryAfter, cause)
+	return classification.ToError(code, retryAfter, cause)
 }
 
 // classifyNoResponse classifies a request that failed without a response. ctx is the context of the

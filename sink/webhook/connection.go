@@ -142,7 +142,7 @@ func (c *responseRecordingConn) Write(p []byte) (int, error) {
 func (c *responseRecordingConn) startRequest(reused bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.responsePrefix, c.mayHaveSentRequest, c.reused = nil, false, reused
+	c.responsePrefix, c.mayHaveSentRequest, c.reused = c.responsePrefix[:0], false, reused
 }
 
 func (c *responseRecordingConn) requestSendState() (mayHaveSent, reused bool) {

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"forebay/raftstate/endpoint"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -65,6 +66,13 @@ func ServiceNameForURL(rawURL string) string {
 		return strings.TrimSuffix(destinationPrefix, ":")
 	}
 	return breakerServiceName(u)
+}
+
+// ServiceNameForStoredURL is like ServiceNameForURL for the URL of an endpoint or a platform. Such
+// a URL is stored in canonical form (see message.ParseWebhookURL), and is not validated again.
+func ServiceNameForStoredURL(u secret.URL) string {
+	scheme, host, _ := strings.Cut(u.Origin(), "://")
+	return breakerServiceName(&url.URL{Scheme: scheme, Host: host})
 }
 
 // breakerServiceName returns the service name that selects the circuit breaker for a URL's host.

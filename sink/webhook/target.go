@@ -65,10 +65,10 @@ func (c *Channel) resolveTarget(m *message.Message) (t deliveryTarget, err error
 		t.secrets, t.publicHostsOnly = t.secrets.DeriveTestSecret(), true
 		t.platformSecrets = t.platformSecrets.DeriveTestSecret()
 	}
-	if f := c.WithPublicHostsOnly(t.publicHostsOnly).ValidateURL(rawURL); f != nil {
-		return t, permanentFailureError(f.Code, f.Message, nil)
+	var failure *message.Failure
+	if t.url, failure = c.WithPublicHostsOnly(t.publicHostsOnly).parseURL(rawURL); failure != nil {
+		return t, permanentFailureError(failure.Code, failure.Message, nil)
 	}
-	t.url, _ = message.ParseWebhookURL(rawURL, c.config.AllowHTTP)
 	return t, nil
 }
 
@@ -166,6 +166,12 @@ func (c *Channel) Validate(m *message.Message) *message.Failure {
 // literal IP address is checked against the SSRF filter here, but a host name is only checked when
 // Send resolves it.
 func (c *Channel) ValidateURL(rawURL string) *message.Failure {
+	_, failure := c.parseURL(rawURL)
+	return failure
+}
+
+// parseURL returns the canonical form of a URL, or the reason why the URL is not allowed.
+func (c *Channel) parseURL(rawURL string) (*url.URL, *message.Failure) {
 	u, urlProblem := message.ParseWebhookURL(rawURL, c.config.AllowHTTP)
 	if urlProblem == "" {
 		addr, err := netip.ParseAddr(u.Hostname())
@@ -174,11 +180,11 @@ func (c *Channel) ValidateURL(rawURL string) *message.Failure {
 		}
 	}
 	if urlProblem != "" {
-		return sink.Classification{
+		return nil, sink.Classification{
 			Outcome: sink.OutcomePermanentFailure,
 			Code:    "invalid_recipient",
 			Text:    "The URL " + urlProblem + ".",
 		}.ToClientVisibleFailure()
 	}
-	return nil
+	return u, nil
 }
