@@ -73,6 +73,7 @@ type Queue interface {
 	// If the store rejects a change, RecordChanges retries that change alone, without any text that
 	// came from the provider or the webhook receiver. If another process has taken over a
 	// delivery's queue, RecordChanges keeps the due time that the other process set.
+	// RecordChanges must not retain the slice.
 	RecordChanges(ctx context.Context, changes []DeliveryChange) error
 
 	// FindDelivery returns a message's delivery and the node that owns its queue. It returns

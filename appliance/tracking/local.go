@@ -143,9 +143,10 @@ func (t *Tracker) WaitUntilStored(ctx context.Context, id message.ID) (message.S
 func (t *Tracker) OnStatusChange(records []*message.Record) {
 	t.storedMessageNotifier.OnStatusChange(records)
 	var ids []message.ID
-	for i := range records {
-		if !records[i].Status.IsPending() {
-			ids = append(ids, records[i].ID)
+	for _, r := range records {
+		// Events and archived messages end as Stored, and never have a delivery of their own.
+		if !r.Status.IsPending() && r.Status != message.Stored {
+			ids = append(ids, r.ID)
 		}
 	}
 	t.cfg.Dispatcher.EvictFromCache(ids)

@@ -34,6 +34,8 @@ type outcomeWriter struct {
 	logger          *slog.Logger
 	pendingChanges  chan sink.DeliveryChange
 	lastWriteFailed atomic.Bool // the last write to the store failed
+	// batchBuffer holds the batch that run is collecting or writing.
+	batchBuffer [maxOutcomesPerTransaction]sink.DeliveryChange
 }
 
 func newOutcomeWriter(store sink.Queue, logger *slog.Logger) *outcomeWriter {
@@ -52,9 +54,10 @@ func (w *outcomeWriter) run(
 	defer flushTimer.Stop()
 	for firstChange := range w.pendingChanges {
 		batch := w.collectBatch(firstChange, flushTimer.C)
-		for len(batch) > 0 && w.writeBatch(ctx, batch) {
-			batch = onRecorded(batch)
+		for changes := batch; len(changes) > 0 && w.writeBatch(ctx, changes); {
+			changes = onRecorded(changes)
 		}
+		clear(batch) // let the messages be garbage collected
 		flushTimer.Reset(outcomeFlushInterval)
 	}
 }
@@ -73,7 +76,7 @@ func canDelayOutcomeWrite(c sink.DeliveryChange) bool {
 func (w *outcomeWriter) collectBatch(
 	firstChange sink.DeliveryChange, flushTimer <-chan time.Time,
 ) []sink.DeliveryChange {
-	batch := append(make([]sink.DeliveryChange, 0, len(w.pendingChanges)+1), firstChange)
+	batch := append(w.batchBuffer[:0], firstChange)
 	mustFlush := !canDelayOutcomeWrite(firstChange)
 	for !mustFlush && len(batch) < outcomeFlushThreshold {
 		select {
