@@ -24,15 +24,17 @@ type deliveryCache struct {
 	scan          subqueueScan
 	ordering      orderingState
 
-	// The next four fields group the delivery subqueues (see sink.Subqueue) by what each subqueue
+	// The next five fields group the delivery subqueues (see sink.Subqueue) by what each subqueue
 	// needs next. refreshSubqueueState keeps these fields up to date.
 	//
 	//   - scheduler holds the subqueues that are ready to send.
 	//   - subqueuesToRead holds the subqueues whose deliveries must be read from the store.
+	//   - subqueuesToTopUp holds the subqueues that may join such a read.
 	//   - subqueuesOverRetryBudget holds the subqueues that are waiting for retry budget.
 	//   - pausedSubqueues holds the subqueues that are waiting for a pause to end.
 	scheduler                scheduler
 	subqueuesToRead          subqueueSet
+	subqueuesToTopUp         subqueueSet
 	subqueuesOverRetryBudget subqueueSet
 	pausedSubqueues          pausedSubqueueHeap
 	// subqueuePauseCount is the total number of pauses of all subqueues in this cache. Each pause
@@ -76,6 +78,7 @@ func newDeliveryCache(
 		subqueues:                map[sink.Subqueue]*deliverySubqueue{},
 		accountWeight:            accountWeight,
 		subqueuesToRead:          subqueueSet{},
+		subqueuesToTopUp:         subqueueSet{},
 		subqueuesOverRetryBudget: subqueueSet{},
 		ordering: orderingState{
 			watermark:     sink.MaxDrainWatermark(),
@@ -108,6 +111,7 @@ func (c *deliveryCache) refreshSubqueueState(f *deliverySubqueue) {
 	}
 	c.scheduler.enqueueSubqueue(f)
 	c.subqueuesToRead.setMembership(f, f.needsStoreRead())
+	c.subqueuesToTopUp.setMembership(f, f.canTopUp())
 	c.subqueuesOverRetryBudget.setMembership(f, f.isOverRetryBudget())
 	c.ordering.awaitingDrain.setMembership(f, f.state == subqueueAwaitingDrain)
 	c.pausedSubqueues.updatePosition(f)
@@ -422,8 +426,9 @@ func (c *deliveryCache) resumeDueSubqueues(now time.Time) {
 }
 
 // planStoreReads decides which deliveries to fetch from the store next. It returns one cursor for
-// each delivery subqueue (see sink.Subqueue) that is running low on cached deliveries. It stops
-// adding cursors when the reads would exceed the cache's free capacity. The caller must call
+// each delivery subqueue (see sink.Subqueue) that is running low on cached deliveries. If there is
+// such a subqueue, those that will soon run low are read too. planStoreReads stops adding cursors
+// when the reads would exceed the cache's free capacity. The caller must call
 // channel.finishSubqueueRead or Dispatcher.finishOrderedReadLocked for each cursor.
 func (c *deliveryCache) planStoreReads(now time.Time) (cursors []sink.SubqueueCursor) {
 	c.ordering.readWatermark = c.ordering.watermark
@@ -431,28 +436,21 @@ func (c *deliveryCache) planStoreReads(now time.Time) (cursors []sink.SubqueueCu
 	// than the largest recent delivery.
 	remainingDeliveries := min(maxDeliveriesPerRead,
 		c.bytesUntilHalfFull()/max(c.largestEntryBytes, entryOverheadBytes)+1)
-	for f := range c.subqueuesToRead {
-		if remainingDeliveries <= 0 || c.bytesUntilHalfFull() <= 0 {
-			break
+	addCursors := func(subqueues subqueueSet) {
+		for f := range subqueues {
+			if remainingDeliveries <= 0 || c.bytesUntilHalfFull() <= 0 {
+				return
+			}
+			if c.isBelowFairShare(f) {
+				cursor := c.startSubqueueRead(f, remainingDeliveries, now)
+				remainingDeliveries -= cursor.Limit
+				cursors = append(cursors, cursor)
+			}
 		}
-		if !c.isBelowFairShare(f) {
-			continue
-		}
-		if now.Sub(f.lastReadAt) < time.Second/2 {
-			f.targetCachedCount = min(2*f.targetCachedCount, maxDeliveriesPerRead)
-		} else {
-			f.targetCachedCount = max(f.targetCachedCount/2, initialPrefetchSize)
-		}
-		f.lastReadAt = now
-		limit := min(max(f.targetCachedCount-len(f.entries), 1), remainingDeliveries)
-		remainingDeliveries -= limit
-		cursors = append(cursors, sink.SubqueueCursor{
-			Subqueue: f.Subqueue, After: f.readCursor, Limit: limit, Ordered: f.isOrdered,
-		})
-		if f.state == subqueuePartiallyCached || f.state == subqueueAwaitingPredecessor {
-			f.state = subqueueReadingFromStore
-			c.refreshSubqueueState(f)
-		}
+	}
+	addCursors(c.subqueuesToRead)
+	if len(cursors) > 0 {
+		addCursors(c.subqueuesToTopUp)
 	}
 	// Sort the cursors by account and destination. The store keeps delivery subqueues in that
 	// order, and reads neighboring subqueues faster than scattered ones.
@@ -461,6 +459,27 @@ func (c *deliveryCache) planStoreReads(now time.Time) (cursors []sink.SubqueueCu
 		return cmp.Or(accountOrder, strings.Compare(a.Destination, b.Destination))
 	})
 	return cursors
+}
+
+// startSubqueueRead returns the cursor for a read of at most maxDeliveries of f's deliveries. It
+// also adapts f.targetCachedCount to the time since the previous read.
+func (c *deliveryCache) startSubqueueRead(
+	f *deliverySubqueue, maxDeliveries int, now time.Time,
+) sink.SubqueueCursor {
+	if now.Sub(f.lastReadAt) < time.Second/2 {
+		f.targetCachedCount = min(2*f.targetCachedCount, maxDeliveriesPerRead)
+	} else {
+		f.targetCachedCount = max(f.targetCachedCount/2, initialPrefetchSize)
+	}
+	f.lastReadAt = now
+	if f.state == subqueuePartiallyCached || f.state == subqueueAwaitingPredecessor {
+		f.state = subqueueReadingFromStore
+		c.refreshSubqueueState(f)
+	}
+	return sink.SubqueueCursor{
+		Subqueue: f.Subqueue, After: f.readCursor, Ordered: f.isOrdered,
+		Limit: min(max(f.targetCachedCount-len(f.entries), 1), maxDeliveries),
+	}
 }
 
 // nextScanStep plans the next query of the scan that searches the store for delivery subqueues that

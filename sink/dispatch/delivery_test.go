@@ -112,6 +112,28 @@ func TestBacklogLargerThanCacheIsSent(t *testing.T) {
 	})
 }
 
+// A store call has a high fixed cost, so the backlogs of many accounts must share their reads.
+func TestBacklogOfManyAccountsIsReadInLargeBatches(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const accounts, perAccount = 200, 100
+		queue, channel := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}
+		channel.setHandler(func(context.Context, *sink.Delivery) error {
+			time.Sleep(randomDuration(10 * time.Millisecond))
+			return nil
+		})
+		for i := range accounts {
+			queue.insert(false, newWebhooks(fmt.Sprint(i), "hook", perAccount)...)
+		}
+		queue.latency = 2 * time.Millisecond
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
+		queue.waitForPending(0)
+		h.stop()
+		if perRead := accounts * perAccount / queue.readCount; perRead < 200 {
+			t.Errorf("got %d deliveries per read, want at least 200", perRead)
+		}
+	})
+}
+
 // TestIdleDispatcherRarelyReadsStore checks that an idle dispatcher makes few reads, and still
 // sends a scheduled message on time.
 func TestIdleDispatcherRarelyReadsStore(t *testing.T) {

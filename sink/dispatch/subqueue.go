@@ -165,6 +165,14 @@ func (f *deliverySubqueue) needsStoreRead() bool {
 	return false
 }
 
+// canTopUp reports whether the subqueue does not need a read from the store yet, but will soon. It
+// then joins any read that another subqueue needs. Otherwise, many busy subqueues would run low one
+// after another, and each would cause a small read of its own.
+func (f *deliverySubqueue) canTopUp() bool {
+	return f.state == subqueuePartiallyCached && !f.isOrdered && !f.needsStoreRead() &&
+		len(f.entries) <= f.targetCachedCount*3/4
+}
+
 // canSend reports whether all of these conditions hold:
 //   - The subqueue has a cached delivery.
 //   - The subqueue is not paused.
