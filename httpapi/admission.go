@@ -330,8 +330,8 @@ const (
 // admitNonSubmitRequest applies the account's concurrency limit and read rate limit to a request
 // that submits no message. The caller must call req.releaseConcurrencySlot.
 //
-// A 429 response is delayed. Without the delay, clients that retry immediately would cause more
-// load than clients whose requests are served.
+// rejectionThrottle delays every 429 response from this method. Without the delay, clients that
+// retry immediately would cause more load than clients whose requests are served.
 func (a *admissionController) admitNonSubmitRequest(req *apiRequest) error {
 	if req.route.skipRateLimit {
 		return nil
@@ -342,7 +342,7 @@ func (a *admissionController) admitNonSubmitRequest(req *apiRequest) error {
 	p := rateLimitProblem(decision)
 	if p != nil && p.Code != problem.Unavailable {
 		req.setQuotaHeaders(permit)
-		time.Sleep(rejectionDelay())
+		req.exceedsReadLimits = true
 		return p
 	}
 	if p != nil || permit == nil {
@@ -368,7 +368,7 @@ func (a *admissionController) admitNonSubmitRequest(req *apiRequest) error {
 	}
 	req.releaseConcurrencySlot()
 	req.rateLimitPermit = nil
-	time.Sleep(rejectionDelay())
+	req.exceedsReadLimits = true
 	p = rateLimitProblem(limiter.Decision{Reason: limiter.ReasonRateLimit, RetryAfter: retryAfter})
 	p.Detail = "The account has made as many requests as its plan allows in one rate limit window."
 	return p

@@ -44,7 +44,7 @@ func New(cfg Config) (*API, error) {
 		rateLimitStats: a.rateLimitStats,
 	}
 	a.admission = newAdmissionController(a.cfg, &a.limits)
-	a.rejections = &rejectionThrottle{limits: &a.limits}
+	a.rejections = &rejectionThrottle{minDelay: minRejectionDelay}
 	a.intake = newSubmissionHandler(a)
 	a.Streams = newStreamHub(a.admission)
 	mux := newRouter(a.routes(), a.routeHandler)

@@ -1,12 +1,22 @@
 package httpapi
 
 import (
+	"io"
 	"net/http"
+	"runtime/debug"
+	"strings"
 	"testing"
 	"time"
+
+	"github.com/prometheus/client_golang/prometheus/testutil"
+
+	"forebay/wal/message"
 )
 
 const rejectionBurst = maxRejectedRequestsPerSecond / limitToBurstRatio
+
+// fastPathReadURL is served on the fast path, because it has a well-formed message ID.
+const fastPathReadURL = "/v1/messages/019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"
 
 // timeSubmission submits body with an API key, checks the status, and returns the response time.
 func (f *fixture) timeSubmission(key, body string, wantStatus int) time.Duration {
@@ -19,10 +29,14 @@ func (f *fixture) timeSubmission(key, body string, wantStatus int) time.Duration
 	return time.Since(start)
 }
 
-// exhaustRejections uses up the undelayed rejections of unauthenticated clients for an hour.
+// exhaustRejections uses up the undelayed rejections of unauthenticated clients and of the account
+// of validAPIKey for an hour.
 func (f *fixture) exhaustRejections() {
 	const limit = maxRejectedRequestsPerSecond
-	f.rejections.requests.takeTokens("", 3600*limit, limit, time.Second, true)
+	principal, _ := f.cfg.Keys.Authenticate(validAPIKey, message.AccountName{})
+	for _, account := range []string{"", principal.Account} {
+		f.rejections.requests.takeTokens(account, 3600*limit, limit, time.Second, true)
+	}
 }
 
 func TestRejectionsAreDelayedAfterABurst(t *testing.T) {
@@ -59,17 +73,66 @@ func TestUnauthenticatedFloodIsDelayedOnBothPaths(t *testing.T) {
 	})
 }
 
+// Busy connections cannot be evicted, and they raise the pressure level for all accounts. A client
+// must not be able to keep connections busy with requests that are rejected.
 func TestDelayedRejectionsLeaveConnectionsForOthers(t *testing.T) {
-	runOnNetHTTP(t, func(t *testing.T) {
-		f := newFixture(t, func(c *Config) { c.MaxConnections = 4 })
-		f.exhaustRejections()
-		for round := range 2 {
-			for i, wantDelay := range []bool{true, true, true, false} {
-				if d := f.rejections.responseDelay(&apiRequest{status: 401}); (d > 0) != wantDelay {
-					t.Errorf("round %d: rejection %d is delayed by %v", round, i, d)
+	const read = "GET " + fastPathReadURL + " HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer " +
+		validAPIKey + "\r\n\r\n"
+	for name, test := range map[string]struct {
+		request          string
+		concurrencyLimit int
+	}{
+		"unauthenticated submission": {strings.Replace(rawPost(""), validAPIKey, "unknown", 1), 1},
+		"unauthenticated read":       {strings.Replace(read, validAPIKey, "unknown", 1), 1},
+		"invalid submission":         {rawPost("{"), 1},
+		"read over the limit":        {read, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
+				f := newFixture(t, func(c *Config) {
+					c.MaxConnections = 2
+					c.Limiter = &concurrencyLimiter{limit: test.concurrencyLimit}
+				})
+				f.exhaustRejections()
+				f.rejections.minDelay = time.Hour
+				addr := f.serve(t)
+				rejected := f.dialKeepAlive(t, addr)
+				_, _ = io.WriteString(rejected.Conn, test.request)
+				eventually(t, "the request is rejected and its connection is not busy", func() bool {
+					return testutil.CollectAndCount(f.responder.metrics.requestDuration) == 1 &&
+						f.Server().BusyConnCount() == 0
+				})
+				advanceClock(t)
+				for range 2 {
+					if got := f.dialKeepAlive(t, addr).send(t, rawHealthzRequest("")); got != 200 {
+						t.Errorf("a new connection got %d, want 200", got)
+					}
 				}
-			}
-			time.Sleep(2 * minRejectionDelay)
-		}
-	})
+				if !rejected.waitForClose() {
+					t.Error("the connection was not evicted")
+				}
+			})
+		})
+	}
+}
+
+// stackRecordingKeys reports the stack of each goroutine that authenticates a request.
+type stackRecordingKeys struct {
+	KeyService
+	stacks chan string
+}
+
+func (k stackRecordingKeys) Authenticate(key string, name message.AccountName) (Principal, error) {
+	k.stacks <- string(debug.Stack())
+	return k.KeyService.Authenticate(key, name)
+}
+
+// A read may sleep in paceReadBurst. On a worker, it would hold up the requests of other accounts.
+func TestReadDoesNotOccupyAnEventLoopWorker(t *testing.T) {
+	stacks := make(chan string, 1)
+	f := newFixture(t, func(c *Config) { c.Keys = stackRecordingKeys{c.Keys, stacks} })
+	f.do(http.MethodGet, fastPathReadURL, "")
+	if stack := <-stacks; strings.Contains(stack, "wire/reactor") {
+		t.Errorf("the read runs on a worker:\n%s", stack)
+	}
 }

@@ -100,6 +100,10 @@ func (c *httpConn) closeIfStillIdle(observedStatus idleStatus) bool {
 	if !c.idleTracker.markBusyIfUnchanged(observedStatus) {
 		return false
 	}
+	if socket != nil && observedStatus.state == idleStateResponseDelayed {
+		_ = c.Close() // does not block, because the connection is on the event loop
+		return true
+	}
 	if socket != nil {
 		return socket.ExpireParkTimeout()
 	}

@@ -342,6 +342,22 @@ func ProtectFromEviction(ctx context.Context) {
 	}
 }
 
+// DelayResponse is the counterpart of FastResponseWriter.SendOrAbortAfter for net/http, which
+// buffers the end of a response until the handler returns. DelayResponse must be the handler's last
+// call. It blocks until the delay has passed or the request's context is canceled.
+func DelayResponse(ctx context.Context, delay time.Duration) {
+	if delay <= 0 {
+		return
+	}
+	if c := connFromContext(ctx); c != nil {
+		c.idleTracker.markResponseDelayed()
+	}
+	select {
+	case <-time.After(delay):
+	case <-ctx.Done():
+	}
+}
+
 // setRequestDeadlines sets the read deadline for the request body, if there is one, and the write
 // deadline for the response. net/http clears the read deadline after the response.
 func (c *httpConn) setRequestDeadlines(hasBody bool) {

@@ -10,8 +10,8 @@ import (
 
 // idleTracker records whether a connection is idle. An idle connection may be closed to make room
 // for a new one. A connection is idle between requests. It also counts as idle during a request,
-// until the handler has authenticated the client and called ProtectFromEviction. The goroutine that
-// serves the connection keeps the tracker up to date.
+// until the handler has authenticated the client and called ProtectFromEviction, and while a
+// rejection is delayed. The goroutine that serves the connection keeps the tracker up to date.
 type idleTracker struct {
 	socket atomic.Pointer[reactor.Conn] // nil unless the connection is on the fast path
 
@@ -32,6 +32,9 @@ const (
 	idleStateBusy            idleState = iota
 	idleStateAwaitingRequest           // no byte of the next request has arrived
 	idleStatePartialRequest            // a request has begun, but is incomplete or unauthenticated
+	// The response is ready, but is being delayed to slow the client down. On the fast path, the
+	// goroutine that ends this state with markBusyIfUnchanged becomes the owner of the socket.
+	idleStateResponseDelayed
 )
 
 func (t *idleTracker) currentStatus() idleStatus {
@@ -48,6 +51,12 @@ func (t *idleTracker) set(status idleStatus) {
 
 func (t *idleTracker) markIdle() { t.set(idleStatus{idleStateAwaitingRequest, time.Now()}) }
 func (t *idleTracker) markBusy() { t.set(idleStatus{state: idleStateBusy}) }
+
+func (t *idleTracker) markResponseDelayed() idleStatus {
+	status := idleStatus{idleStateResponseDelayed, time.Now()}
+	t.set(status)
+	return status
+}
 
 // markDataReceived records that bytes of a request have arrived. It returns false, and changes
 // nothing, if the connection is not idle.

@@ -12,7 +12,7 @@ import (
 
 // FastResponseWriter is the http.ResponseWriter of a request on the fast path. Unlike with
 // net/http, the handler may return before the response is ready. Once the response is ready,
-// SendOrAbort must be called exactly once.
+// SendOrAbort or SendOrAbortAfter must be called exactly once.
 type FastResponseWriter struct {
 	server             *Server
 	conn               *fastPathConn
@@ -38,6 +38,33 @@ func (w *FastResponseWriter) reset() {
 
 // SendOrAbort sends the response or, if abort is true, closes the connection without sending it.
 func (w *FastResponseWriter) SendOrAbort(abort bool) { w.conn.sendResponse(abort) }
+
+// SendOrAbortAfter schedules SendOrAbort, and does not wait for the delay. During the delay, the
+// connection does not count as busy. It may be evicted, in which case the response is lost.
+func (w *FastResponseWriter) SendOrAbortAfter(delay time.Duration, abort bool) {
+	if delay <= 0 {
+		w.SendOrAbort(abort)
+		return
+	}
+	w.conn.releaseReadBuffer()
+	tracker := &w.conn.httpConn.idleTracker
+	status := tracker.markResponseDelayed()
+	time.AfterFunc(delay, func() {
+		if tracker.markBusyIfUnchanged(status) {
+			w.SendOrAbort(abort)
+		}
+	})
+}
+
+// Go runs the rest of a handler in a new goroutine. A handler that often blocks must use Go,
+// because all connections share the event loop's few workers. If handle panics, the connection is
+// closed.
+func (w *FastResponseWriter) Go(handle func()) {
+	w.server.connGoroutines.Go(func() {
+		defer w.conn.recoverPanic()
+		handle()
+	})
+}
 
 // Header implements http.ResponseWriter.
 func (w *FastResponseWriter) Header() http.Header { return w.header }

@@ -118,7 +118,7 @@ type Server struct {
 	// connections that were accepted over the limit (httpConn.isOverConnLimit), and false for
 	// regular connections. Only Serve uses this field.
 	evictionQueues map[bool][]evictionCandidate
-	connGoroutines sync.WaitGroup // tracks the goroutines of TLS handshakes and sendInBackground
+	connGoroutines sync.WaitGroup // tracks the goroutines that each serve one connection
 
 	// Once shutdownCtx is canceled, connections are closed after their next response. Once abortCtx
 	// is canceled, they are closed immediately.

@@ -276,3 +276,36 @@ func TestTransportLimitsAndOrdersUnsentBytes(t *testing.T) {
 		t.Errorf("got %d bytes, %v; want both writes in order", len(got), err)
 	}
 }
+
+// The timer of a delayed response and an eviction compete for the socket. Only one may get it.
+func TestEvictionRacesWithDelayedResponse(t *testing.T) {
+	delayed := make(chan *httpConn)
+	s := newServer(io.Discard, func(c *Config, _ *ConnLimits) {
+		c.LookupFastPathHandler = func(_, _ string) (httprouter.Handle, httprouter.Params) {
+			return func(w http.ResponseWriter, _ *http.Request, _ httprouter.Params) {
+				fast := w.(*FastResponseWriter)
+				fast.Go(func() {
+					fast.SendOrAbortAfter(10*time.Microsecond, false)
+					delayed <- fast.conn.httpConn
+				})
+			}, nil
+		}
+	})
+	l, done := newTLSListener(sim.Listen(t)), make(chan error)
+	go func() { done <- s.Serve(l) }()
+	t.Cleanup(func() { _ = s.Close(); <-done })
+	for range 50 {
+		c := dialTLS(t, l.Addr().String(), tls.VersionTLS13)
+		c.queue(fastRequest)
+		_, _ = c.raw.pending.WriteTo(c.raw.Conn)
+		conn := <-delayed
+		status := conn.idleTracker.currentStatus()
+		if status.state == idleStateResponseDelayed && conn.closeIfStillIdle(status) {
+			c.expectCloseNotify()
+		} else {
+			c.expect("")
+		}
+		_ = c.raw.Close()
+	}
+	eventually(t, "all connections are closed", func() bool { return s.OpenConns() == 0 })
+}
