@@ -40,9 +40,12 @@ func ResidentMemory() uint64 {
 	return (residentPages - sharedPages) * uint64(os.Getpagesize())
 }
 
-// heapBytesOnHugePages is how much of the heap is backed by huge pages. It is enough for 10,000
-// client connections.
-const heapBytesOnHugePages = 640 << 20
+const (
+	gcPercent = 120 // the value that TuneRuntime uses if GOGC is not set
+	// heapBytesOnHugePages is how much of the heap is backed by huge pages. It is enough for 10,000
+	// client connections.
+	heapBytesOnHugePages = 640 << 20
+)
 
 // SetSoftMemoryLimit sets the Go runtime's soft memory limit to just below the memory usage at
 // which the pressure level becomes Elevated. Uncollected garbage then does not raise the pressure
@@ -54,7 +57,11 @@ func SetSoftMemoryLimit(cfg config.Config, getenv func(string) string) {
 }
 
 // TuneRuntime tunes the Go runtime for a process that runs a single node. The environment variables
-// GOMEMLIMIT, GOGC and GOMAXPROCS take precedence. See also AdaptGCPercent.
+// GOMEMLIMIT, GOGC and GOMAXPROCS take precedence.
+//
+// TuneRuntime makes the garbage collector run somewhat less often than by default, because a busy
+// node has little live data and would collect several times a second. The soft memory limit still
+// bounds the heap. Much higher values use more memory without a measurable gain.
 func TuneRuntime(cfg config.Config, getenv func(string) string) {
 	SetSoftMemoryLimit(cfg, getenv)
 	if getenv("GOGC") == "" {

@@ -58,11 +58,6 @@ func loadAndServe(ctx context.Context, a *app, log *logQueue, dev bool) error {
 		logger.Warn("configuration", "warning", text)
 	}
 	pressure.TuneRuntime(c, a.getenv)
-	gcCtx, stopGCTuning := context.WithCancel(context.WithoutCancel(ctx))
-	var gcTuning sync.WaitGroup
-	gcTuning.Go(func() { pressure.AdaptGCPercent(gcCtx, a.getenv) })
-	defer gcTuning.Wait()
-	defer stopGCTuning()
 	o := appliance.Options{
 		Config:             c,
 		ConfigFilesErr:     startup.ConfigFilesErr,
