@@ -21,6 +21,7 @@ type lookupFixture struct {
 	hasKeys    bool
 	hasKeysErr error
 	lookups    int
+	onLookup   func(context.Context) // optional
 }
 
 func newLookupFixture(t *testing.T, isStandalone bool) *lookupFixture {
@@ -39,9 +40,12 @@ func (f *lookupFixture) HasIdempotencyKeys(context.Context) (bool, error) {
 }
 
 func (f *lookupFixture) LookupIdempotencyKeys(
-	_ context.Context, _, keys []string,
+	ctx context.Context, _, keys []string,
 ) ([]postgres.IdempotencyClaim, error) {
 	f.lookups++
+	if f.onLookup != nil {
+		f.onLookup(ctx)
+	}
 	return make([]postgres.IdempotencyClaim, len(keys)), nil
 }
 
@@ -104,6 +108,25 @@ func TestKeyLookupsResumeAfterTTLIsRaisedOrServerChanges(t *testing.T) {
 		f.expectLookupsFor(time.Minute)
 		f.health.ServerID = "restored"
 		f.expectLookupsFor(time.Minute)
+	})
+}
+
+// Canceling a query closes its connection, which makes a slow database slower still.
+func TestSlowKeyLookupOutlivesItsSubmission(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newLookupFixture(t, false)
+		start, canceledAfter := time.Now(), make(chan time.Duration)
+		f.onLookup = func(ctx context.Context) {
+			<-ctx.Done()
+			canceledAfter <- time.Since(start)
+		}
+		f.wal.lookupIdempotencyKeys(make([]message.IdempotencyKey, 1))
+		if waited := time.Since(start); waited != 50*time.Millisecond {
+			t.Errorf("the submission waited for %v, want 50ms", waited)
+		}
+		if d := <-canceledAfter; d != time.Second {
+			t.Errorf("the query was canceled after %v, want 1s", d)
+		}
 	})
 }
 
