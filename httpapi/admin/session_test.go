@@ -25,6 +25,18 @@ func logIn(t *testing.T, f *fixture, token string) string {
 	return cookies[0].Name + "=" + cookies[0].Value
 }
 
+// A browser would not store a Secure cookie from an unencrypted listener.
+func TestSessionCookieIsSecureOnlyOverTLS(t *testing.T) {
+	handler := newFixture(t).OpsHandler(false)
+	for scheme, want := range map[string]bool{"http": false, "https": true} {
+		got := serveRequest(handler, "POST", scheme+"://127.0.0.1:9090/login", "",
+			"Authorization", "Bearer "+adminToken)
+		if cookies := got.Result().Cookies(); len(cookies) != 1 || cookies[0].Secure != want {
+			t.Errorf("%s: got the cookies %v, want one with Secure = %v", scheme, cookies, want)
+		}
+	}
+}
+
 // forgeSession returns a fake session cookie value that is signed with the token's hash. Every
 // backup contains that hash, so an attacker with a backup could make such a cookie. The server must
 // therefore reject the cookie.
