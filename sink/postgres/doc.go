@@ -42,10 +42,10 @@
 // each statement and the idle time within the transaction, so the locks of a failed node are soon
 // released. No statement may scan a whole table.
 //
-// Every operation that changes messages uses queueOwner.updateMessages. That method applies the
-// change, writes its side effects (callbacks and deliveries) in the same transaction, and calls the
-// hooks once the transaction is durable. After a crash or a lost response, a transaction has taken
-// effect either completely or not at all. The caller retries the operation and gets the same
+// Every operation that changes messages uses ownershipManager.updateMessages. That method applies
+// the change, writes its side effects (callbacks and deliveries) in the same transaction, and calls
+// the hooks once the transaction is durable. After a crash or a lost response, a transaction has
+// taken effect either completely or not at all. The caller retries the operation and gets the same
 // result.
 //
 // A delivery is a message's row in the deliveries table (the send queue). It exists exactly as long
