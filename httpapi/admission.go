@@ -363,7 +363,7 @@ func (a *admissionController) admitNonSubmitRequest(req *apiRequest) error {
 	req.setRateLimitHeaders(&plan, q)
 	if retryAfter == 0 || plan.Mode == account.PlanModeShadow {
 		wire.ProtectFromEviction(req.r.Context())
-		a.paceReadBurst(&req.principal, plan.Burst)
+		a.paceReadBurst(&req.principal, &plan, q.Window)
 		return nil
 	}
 	req.releaseConcurrencySlot()
@@ -377,11 +377,19 @@ func (a *admissionController) admitNonSubmitRequest(req *apiRequest) error {
 // paceReadBurst sleeps for as long as it takes to spread an account's burst of admitted reads over
 // one second. A plan may allow thousands of reads in one burst. Serving those at full speed would
 // occupy every core and delay the messages of other accounts.
-func (a *admissionController) paceReadBurst(principal *account.Principal, burst int) {
-	if principal.Plan.Mode == account.PlanModeShadow {
+//
+// readLimits is the account's plan with the limits for reads. The pace is never lower than the rate
+// that those limits sustain. A sleeping read keeps its concurrency slot, so that one account cannot
+// keep more connections busy than its plan allows.
+func (a *admissionController) paceReadBurst(
+	principal *account.Principal, readLimits *account.Plan, window time.Duration,
+) {
+	if readLimits.Mode == account.PlanModeShadow {
 		return
 	}
+	sustainedRate := int(float64(readLimits.RequestsPerMinute) / window.Seconds())
+	pace := max(readLimits.Burst, sustainedRate, minReadPace)
 	_, wait := a.readBurstPacer.takeTokens(
-		principal.Namespace()+principal.Account, 1, max(burst, minReadPace), time.Second, true)
+		principal.Namespace()+principal.Account, 1, pace, time.Second, true)
 	time.Sleep(wait)
 }

@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"cmp"
 	"context"
 	"io"
 	"net"
@@ -19,7 +20,8 @@ import (
 // limit tokens. It counts the requests in flight. It also counts the granted tokens that have been
 // neither charged nor refunded yet.
 type concurrencyLimiter struct {
-	limit int
+	limit  int
+	window time.Duration // the rate limit window to report; one minute if zero
 
 	mu       sync.Mutex // guards the fields below
 	inFlight int
@@ -74,7 +76,8 @@ func (p *concurrencyPermit) ChargeOrRefundTokens(int64) {
 }
 
 func (p *concurrencyPermit) Quota() limiter.Quota {
-	return limiter.Quota{Window: time.Minute, BucketRefillDuration: time.Minute}
+	window := cmp.Or(p.limiter.window, time.Minute)
+	return limiter.Quota{Window: window, BucketRefillDuration: window}
 }
 
 func (p *concurrencyPermit) Release() {

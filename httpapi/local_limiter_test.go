@@ -132,3 +132,24 @@ func TestBurstOfReadsIsSpreadOverOneSecond(t *testing.T) {
 		}
 	})
 }
+
+func TestSteadyReadsWithinThePlanAreNotDelayed(t *testing.T) {
+	runOnNetHTTP(t, func(t *testing.T) {
+		plan := Plan{RequestsPerMinute: 1000, Burst: 1, MaxConcurrent: 1}
+		for _, window := range []time.Duration{time.Second, time.Minute} {
+			f := newFixture(t, func(c *Config) {
+				c.Limiter = &concurrencyLimiter{limit: 1, window: window}
+				c.Keys = fixedPlanKeyService{plan: plan}
+			})
+			readsPerWindow := plan.RequestsPerMinute * readRateLimitMultiplier * 8 / 10
+			for i := range 3000 {
+				start := time.Now()
+				rec := f.callHandler(http.MethodGet, "/v1/messages", "")
+				if d := time.Since(start); rec.Code != 200 || d != 0 {
+					t.Fatalf("window %v: read %d got %d after %v", window, i, rec.Code, d)
+				}
+				time.Sleep(window / time.Duration(readsPerWindow))
+			}
+		}
+	})
+}
