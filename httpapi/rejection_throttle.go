@@ -6,7 +6,7 @@ import (
 )
 
 const (
-	// maxRejectedRequestsPerSecond is the rate of rejected submissions above which an account's
+	// maxRejectedRequestsPerSecond is the rate of rejected requests above which an account's
 	// rejections are delayed. All unauthenticated requests count as one account.
 	maxRejectedRequestsPerSecond = 1000
 	// maxRejectedLinesPerSecond is the rate of rejected batch lines above which an account's
@@ -34,12 +34,12 @@ func (t *rejectionThrottle) responseDelay(req *apiRequest) time.Duration {
 	return t.minDelay + rand.N(t.minDelay)
 }
 
-// exceedsRejectionRate counts req if it is a rejected submission or a rejected unauthenticated
-// request, and reports whether req exceeds maxRejectedRequestsPerSecond. Only 4xx responses count,
+// exceedsRejectionRate counts req if it was rejected without using up any of a plan's rate
+// limit, and reports whether req exceeds maxRejectedRequestsPerSecond. Only 4xx responses count,
 // because a client that gets a 503 should promptly retry on another node.
 func (t *rejectionThrottle) exceedsRejectionRate(req *apiRequest) bool {
 	account := req.principal.Account
-	if req.status/100 != 4 || account != "" && !req.route.submitsMessages {
+	if req.status/100 != 4 || req.withinReadLimits {
 		return false
 	}
 	_, wait := t.requests.takeTokens(account, 1, maxRejectedRequestsPerSecond, time.Second, false)

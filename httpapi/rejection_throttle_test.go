@@ -73,6 +73,32 @@ func TestUnauthenticatedFloodIsDelayedOnBothPaths(t *testing.T) {
 	})
 }
 
+// The plan limits only the reads that are authorized. Suspending an account must not lift the limit
+// on its reads, and a 404 that the plan has counted needs no second limit.
+func TestRejectedReadsAreDelayedUnlessThePlanCountsThem(t *testing.T) {
+	runOnNetHTTP(t, func(t *testing.T) {
+		for key, want := range map[string]struct {
+			status  int
+			delayed bool
+		}{
+			suspendedAPIKey:      {403, true},
+			endpointsScopeAPIKey: {403, true},
+			validAPIKey:          {404, false},
+		} {
+			f, start := newFixture(t), time.Now()
+			for range rejectionBurst + 1 {
+				rec := f.do(http.MethodGet, fastPathReadURL, "", "Authorization", "Bearer "+key)
+				if rec.Code != want.status {
+					t.Fatalf("%s: got %d, want %d", key, rec.Code, want.status)
+				}
+			}
+			if d := time.Since(start); (d > 0) != want.delayed {
+				t.Errorf("%s: the reads took %v, want delayed = %v", key, d, want.delayed)
+			}
+		}
+	})
+}
+
 // Busy connections cannot be evicted, and they raise the pressure level for all accounts. A client
 // must not be able to keep connections busy with requests that are rejected.
 func TestDelayedRejectionsLeaveConnectionsForOthers(t *testing.T) {

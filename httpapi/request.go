@@ -37,6 +37,7 @@ type apiRequest struct {
 	// with "Prefer: wait". The duration of such a request is not counted as server latency.
 	clientRequestedWait bool
 	exceedsReadLimits   bool      // admitNonSubmitRequest has rejected the request
+	withinReadLimits    bool      // admitNonSubmitRequest has admitted the request
 	bodyConsumed        bool      // the handler has consumed the request body
 	headerValues        []string  // backing array for the response header values; see setHeader
 	headerValuesBuf     [8]string // initial storage for headerValues, which avoids an allocation
