@@ -19,13 +19,15 @@ type requestStep struct {
 	Outcome       Outcome
 }
 
+// stepGenerator generates long sequences, because a short one rarely opens the breaker and then
+// starts a request during a probe. Without a minimum, rapid prefers very short slices.
 func stepGenerator() *rapid.Generator[[]requestStep] {
 	return rapid.SliceOfN(rapid.Custom(func(t *rapid.T) requestStep {
 		return requestStep{rapid.Bool().Draw(t, "starts"),
 			rapid.SampledFrom([]time.Duration{0, time.Second, time.Minute, 10 * time.Minute}).Draw(t, "delay"),
 			rapid.IntRange(0, 99).Draw(t, "index"),
 			rapid.SampledFrom([]Outcome{OutcomeSuccess, OutcomeFailure, OutcomeFailure, OutcomeNeutral}).Draw(t, "outcome")}
-	}), 1, 80)
+	}), 30, 80)
 }
 
 // For any interleaving of requests and outcomes, the breaker opens after FailureThreshold
