@@ -171,7 +171,7 @@ var mutants = []mutant{
 		""},
 	{"8.1", "request durations are not recorded", "httpapi/metrics.go",
 		"durations().Observe(duration.Seconds())",
-		""},
+		"_ = durations"},
 	{"8.1", "request durations are recorded ten times too short", "httpapi/responder.go",
 		"duration := time.Since(req.startedAt)",
 		"duration := time.Since(req.startedAt) / 10"},
