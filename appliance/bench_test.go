@@ -470,3 +470,8 @@ func BenchmarkDrainMemory(b *testing.B) {
 	sampler.Wait()
 	addResultRow(fmt.Sprintf("memory while draining %d messages", backlog), fmt.Sprintf("%d MiB anonymous; %d MiB including file-backed pages (%.0f rows/s)", peakAnonymousBytes>>20, peakResidentBytes>>20, backlog/elapsed.Seconds()), "< 300 MiB")
 }
+
+// flushDirtyPages writes the page cache to disk. Call it before measuring latency. Otherwise the
+// kernel may write the binaries that were just built during the measurement, which stalls every
+// fsync on the machine for about 100 ms.
+func flushDirtyPages() { syscall.Sync() }

@@ -141,6 +141,7 @@ func addOldPartitions(b *testing.B, pg *sinktest.Postgres) {
 // submission until its arrival at the receiver.
 func measureWebhookLatency(b *testing.B, url, key string, rate int, d time.Duration) (p50, p99 float64) {
 	b.Helper()
+	flushDirtyPages()
 	var mu sync.Mutex // guards latencies
 	var latencies []float64
 	receiver := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {

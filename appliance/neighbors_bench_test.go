@@ -32,6 +32,7 @@ func BenchmarkNeighbors(b *testing.B) {
 func benchmarkNeighbor(b *testing.B, neighbor appliancetest.NoisyNeighbor) {
 	h := appliancetest.NewNoisyNeighborHarness(b)
 	h.MeasureLatency(neighbor.UsesEmail, 5) // warm up
+	flushDirtyPages()
 	criticalBaseline, normalBaseline := h.MeasureLatency(neighbor.UsesEmail, *victimMessages)
 
 	neighborPID := h.StartNeighbor(b, neighbor)
