@@ -61,7 +61,7 @@ func SetSoftMemoryLimit(cfg config.Config, getenv func(string) string) {
 //
 // TuneRuntime makes the garbage collector run somewhat less often than by default, because a busy
 // node has little live data and would collect several times a second. The soft memory limit still
-// bounds the heap. A value of 400 nearly doubles the memory usage, and does not speed up delivery.
+// bounds the heap. GOGC=400 would nearly double the memory usage without speeding up delivery.
 func TuneRuntime(cfg config.Config, getenv func(string) string) {
 	SetSoftMemoryLimit(cfg, getenv)
 	if getenv("GOGC") == "" {
