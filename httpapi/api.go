@@ -22,10 +22,10 @@ type API struct {
 	rateLimitStats *rateLimitStats
 	server         *wire.Server
 
-	// nonMessageBodyBudget is the memory budget for request bodies other than message submissions.
-	// It is a separate budget so that unauthenticated requests to /hooks cannot use up the memory
-	// for messages.
-	nonMessageBodyBudget body.Budget
+	// reportBodyBudget is the memory budget for providers' reports, and nonMessageBodyBudget the
+	// one for all other bodies that are not messages, including large responses. They are separate
+	// so that unauthenticated requests to /hooks cannot use up the memory of accounts.
+	reportBodyBudget, nonMessageBodyBudget body.Budget
 }
 
 // New returns an API and registers its metrics with cfg.Registerer. It fails only if the
@@ -87,7 +87,8 @@ func (a *API) Configure(limits Limits) {
 	nonMessageBudgetBytes := max(
 		limits.MaxBufferedBytes/messageToOtherBodyBudgetRatio, 2*maxProviderReportBytes,
 	)
-	a.nonMessageBodyBudget.SetLimits(maxProviderReportBytes, nonMessageBudgetBytes)
+	a.reportBodyBudget.SetLimits(0, nonMessageBudgetBytes) // each route has its own size limit
+	a.nonMessageBodyBudget.SetLimits(0, nonMessageBudgetBytes)
 	a.server.SetLimits(limits.ConnLimits)
 }
 

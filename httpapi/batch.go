@@ -26,6 +26,10 @@ const (
 	// maxQueuedLineBytes limits the memory reserved for the lines that are waiting for the WAL. The
 	// most recently read line may take the total above the limit.
 	maxQueuedLineBytes = 2 << 20
+	// lineOverheadBytes is the memory that even an empty line takes: its batchEntry and its result.
+	lineOverheadBytes = 1 << 10
+	// resultChunkBytes is how many bytes of results are encoded before they are buffered.
+	resultChunkBytes = 16 << 10
 )
 
 // batchEntry is one line of a batch request, together with the line's result. If the line was
@@ -56,6 +60,9 @@ type batchRequest struct {
 	pendingBytes atomic.Int64     // memory reserved for lines that have no result yet
 	bytesFreed   chan struct{}    // signaled when pendingBytes decreases; capacity 1
 	responses    *body.ResponseBuffer
+	// budgetOwner gives an account's batches their own share of the memory budget, so that they
+	// cannot starve its single messages.
+	budgetOwner string
 
 	// If preserveOrder is set, no line may be accepted after a line has been rejected with a
 	// temporary error. Such a rejection sets halted. The rest of the request body is then
@@ -97,6 +104,7 @@ func (in *submissionHandler) submitBatch(req *apiRequest) error {
 		req:           req,
 		controller:    controller,
 		respondAsync:  async,
+		budgetOwner:   req.principal.Account + " batches",
 		preserveOrder: ordered,
 		queue:         make(chan *batchEntry, maxQueuedLines),
 		bytesFreed:    make(chan struct{}, 1),
@@ -147,10 +155,7 @@ func (b *batchRequest) run() error {
 	wg.Wait()
 	// Release any memory that is still reserved for the batch's lines. Memory can still be reserved
 	// here only if decodeLine panicked.
-	leakedReservation := body.Reservation{
-		Bytes: b.pendingBytes.Load(), Owner: b.req.principal.Account,
-	}
-	b.intake.bodyBudget.Release(leakedReservation)
+	b.intake.bodyBudget.Release(b.reservation(b.pendingBytes.Load()))
 	if b.readStoppedEarly {
 		wire.CloseAfterResponse(b.req.r.Context())
 	}
@@ -253,18 +258,12 @@ func (b *batchRequest) applyBackpressure() {
 
 func (b *batchRequest) decodeLine(entry *batchEntry, text []byte) *problem.Problem {
 	in := b.intake
-	reservation := body.Reservation{
-		Bytes: body.InMemoryCopiesPerMessage * int64(len(text)),
-		Owner: b.req.principal.Account,
-	}
 	if in.admission.isDraining() {
 		return toProblem(message.ErrClosed)
 	}
-	if memoryReserved := in.bodyBudget.Reserve(b.readCtx, reservation); !memoryReserved {
+	if !b.reserveMemory(entry, lineOverheadBytes+body.InMemoryCopiesPerMessage*len(text)) {
 		return body.OverloadedProblem()
 	}
-	entry.reservation = reservation
-	b.pendingBytes.Add(reservation.Bytes)
 	meta := b.headerInfo
 	if meta.idempotencyKey != "" {
 		// Append the line number to the request's idempotency key, so that each line is
@@ -273,9 +272,33 @@ func (b *batchRequest) decodeLine(entry *batchEntry, text []byte) *problem.Probl
 		meta.idempotencyKey += "\x1f" + strconv.FormatInt(entry.index, 10)
 	}
 	if p := in.decodeMessage(text, &entry.message, &meta, time.Now()); p != nil {
+		// An invalid message and its errors can both be much larger than the line.
+		entry.message = message.Message{}
+		size := 0
+		for _, field := range p.Errors {
+			size += len(field.Pointer) + len(field.Detail)
+		}
+		if !b.reserveMemory(entry, size) {
+			return body.OverloadedProblem()
+		}
 		return p
 	}
 	return loadSheddingProblem(in.cfg.Pressure(), entry.message.Priority)
+}
+
+// reserveMemory adds size bytes to the entry's reservation, and reports whether it succeeded.
+func (b *batchRequest) reserveMemory(entry *batchEntry, size int) bool {
+	r := b.reservation(int64(size))
+	if size > 0 && !b.intake.bodyBudget.Reserve(b.readCtx, r) {
+		return false
+	}
+	b.pendingBytes.Add(r.Bytes)
+	entry.reservation = b.reservation(entry.reservation.Bytes + r.Bytes)
+	return true
+}
+
+func (b *batchRequest) reservation(size int64) body.Reservation {
+	return body.Reservation{Bytes: size, Owner: b.budgetOwner}
 }
 
 // appendLoop runs until the queue is closed. In each iteration it takes all queued lines, appends
@@ -458,17 +481,20 @@ func (entry *batchEntry) setReceipt(r message.Receipt) {
 }
 
 func (b *batchRequest) bufferResults(entries []*batchEntry) error {
-	b.responseBuf = b.responseBuf[:0]
-	for _, entry := range entries {
+	for i, entry := range entries {
 		b.responseBuf = strconv.AppendInt(append(b.responseBuf, `{"index":`...), entry.index, 10)
 		if entry.problem != nil {
 			b.appendProblem(entry.problem)
 		} else {
 			b.appendReceipt(&entry.receipt)
 		}
-	}
-	if ok := b.responses.Append(b.responseBuf); !ok {
-		return errClientGone
+		if len(b.responseBuf) < resultChunkBytes && i < len(entries)-1 {
+			continue
+		}
+		if ok := b.responses.Append(b.responseBuf); !ok {
+			return errClientGone
+		}
+		b.responseBuf = b.responseBuf[:0]
 	}
 	return nil
 }

@@ -72,7 +72,7 @@ func (in *submissionHandler) bulkResend(req *apiRequest) (err error) {
 		return err
 	}
 	var params BulkResendRequest
-	if err = req.readOptionalJSON(&in.bodyBudget, &params); err != nil {
+	if err = req.readOptionalJSON(&params); err != nil {
 		return err
 	}
 	id := req.params.ByName("id")

@@ -58,6 +58,7 @@
 //  6. Pressure and the account's concurrency limit. The request takes a concurrency slot before its
 //     body is read (429, 503).
 //  7. The body, which is size-limited before it is read and then parsed strictly (413, 408, 400).
+//     body.JSONLimits bounds its nesting and its number of values before it is decoded.
 //  8. The plan's channels, then the validation rules of all fields (403, 422).
 //  9. The rate limiter, which charges one token per recipient (429, 503).
 //  10. The WAL append (409, 422, 503).

@@ -20,7 +20,7 @@ func newEndpointChangeHandler[Body any](
 			return p
 		}
 		var body Body
-		size, err := req.readJSON(&a.nonMessageBodyBudget, &body)
+		size, err := req.readJSON(&body)
 		if err != nil {
 			return err
 		}

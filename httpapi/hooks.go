@@ -6,6 +6,8 @@ import (
 	"net/http"
 	"net/url"
 
+	"forebay/httpapi/body"
+	"forebay/httpapi/problem"
 	"forebay/raftstate/fairshare"
 	"forebay/wal/message"
 )
@@ -33,11 +35,17 @@ const (
 	// maxProviderReportBytes is the size limit for a provider's report. Meta sends up to 1,000
 	// updates in one request, 3 MB at most.
 	maxProviderReportBytes = 4 << 20
-	// messageToOtherBodyBudgetRatio determines the size of API.nonMessageBodyBudget, the memory
-	// budget for request bodies that are not messages. That size is the memory budget for messages
-	// divided by messageToOtherBodyBudgetRatio, but at least 2 * maxProviderReportBytes.
+	// messageToOtherBodyBudgetRatio determines the size of API.reportBodyBudget and of
+	// API.nonMessageBodyBudget. That size is the memory budget for messages divided by
+	// messageToOtherBodyBudgetRatio, but at least 2 * maxProviderReportBytes.
 	messageToOtherBodyBudgetRatio = 8
 )
+
+// checkReportJSON bounds what a report decodes to. Providers' values take more than 8 bytes each,
+// with their names. U+0000 is allowed, because a report can quote what a recipient wrote.
+func checkReportJSON(data []byte) *problem.Problem {
+	return body.JSONLimits{MaxValues: body.MaxJSONValues + len(data)/8, AllowNUL: true}.Check(data)
+}
 
 const headerHubSignature = "X-Hub-Signature-256"
 
@@ -63,12 +71,16 @@ func (a *API) reportHandler(channel message.Channel) handler {
 
 func (a *API) receiveReport(req *apiRequest, channel message.Channel) error {
 	clientIP, _ := a.limits.Load().clientIP(req.r)
-	buf, p := a.nonMessageBodyBudget.Read(req.r, fairshare.TenantKeyForAddr(clientIP).String())
+	client := fairshare.TenantKeyForAddr(clientIP).String()
+	buf, p := a.reportBodyBudget.ReadAtMost(req.r, client, req.route.maxBodyBytes)
+	if p == nil {
+		defer a.reportBodyBudget.ReleaseBuffer(buf)
+		p = checkReportJSON(buf.Bytes)
+	}
 	if p != nil {
 		a.cfg.Hooks.RecordRejectedReport(channel.String(), req.r.Header, p)
 		return p
 	}
-	defer a.nonMessageBodyBudget.ReleaseBuffer(buf)
 	err := a.cfg.Hooks.ReceiveReport(req.r.Context(), channel.String(), req.r.Header, buf.Bytes)
 	if err != nil {
 		return fmt.Errorf("receive delivery report: %w", err)

@@ -304,7 +304,7 @@ func TestProviderWebhookRoutesVerifyAndProcessRequests(t *testing.T) {
 		if count := hook.rejectedCount.Load(); count != 1 {
 			t.Errorf("recorded %d reports whose body was not read, want the one that got status 413", count)
 		}
-		if reservedBytes := f.nonMessageBodyBudget.BytesInUse(); reservedBytes != 0 {
+		if reservedBytes := f.reportBodyBudget.BytesInUse(); reservedBytes != 0 {
 			t.Errorf("%d bytes are still reserved, want 0", reservedBytes)
 		}
 	})

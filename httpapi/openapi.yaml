@@ -10,6 +10,7 @@ info:
     An API key belongs to one account and gives access to that account's messages. A key can be restricted by scope. The
     `security` entry of each operation names the required scope: `send`, `read`, `endpoints`, or `any`, which means
     either `send` or `read`. A request with an unknown body field or query parameter is rejected with 400.
+    So is a body or a line of a batch with more than 1,000 array elements and object members outside `payload`.
 
     A test key (`fb_test_…`) submits messages whose delivery is only simulated, and finds only such messages. It gets
     403 for endpoints, portal links, suppression lists and usage.
@@ -1852,7 +1853,7 @@ components:
             suppression list use the address without the name.
         payload:
           description: |
-            `webhook` only. Any JSON value except `null`, nested fewer than 10,000 levels deep. The value is sent exactly
+            `webhook` only. Any JSON value except `null`, nested fewer than 128 levels deep. The value is sent exactly
             as written, even if it repeats a name or contains an unpaired surrogate such as `\ud83d`. To send text, use
             `body` instead, which is sent as `text/plain` unless it contains a JSON object or array.
         body:
@@ -2257,7 +2258,7 @@ components:
                  request_timeout, not_cancelable, not_resendable, in_progress, too_large, unsupported_media_type, invalid, idempotency_mismatch,
                  headers_too_large, rate_limited, burst_limited, too_many_concurrent, overloaded, storage_full, draining, unavailable,
                  cluster_full]
-        errors: {type: array, items: {$ref: "#/components/schemas/FieldError"}}
+        errors: {type: array, maxItems: 20, items: {$ref: "#/components/schemas/FieldError"}}
         violated-policies:
           type: array
           description: |

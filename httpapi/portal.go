@@ -47,7 +47,7 @@ func (a *API) createPortalLink(req *apiRequest) error {
 	params := struct {
 		TTL int64 `json:"ttl_seconds"`
 	}{defaultPortalLinkSeconds}
-	if err := req.readOptionalJSON(&a.nonMessageBodyBudget, &params); err != nil {
+	if err := req.readOptionalJSON(&params); err != nil {
 		return err
 	}
 	if params.TTL < 1 || params.TTL > maxPortalLinkSeconds {

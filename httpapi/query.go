@@ -205,5 +205,5 @@ const (
 // value that fails this check cannot match any message. The database would also reject invalid
 // UTF-8 or NUL bytes in a query argument.
 func isValidFilterText(s string) bool {
-	return s != "" && strings.ToValidUTF8(s, "") == s && !strings.Contains(s, "\x00")
+	return s != "" && message.IsValidText(s)
 }

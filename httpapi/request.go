@@ -20,13 +20,14 @@ import (
 
 // apiRequest holds the state of one HTTP request and its response.
 type apiRequest struct {
-	route     *route
-	w         http.ResponseWriter
-	r         *http.Request
-	params    httprouter.Params
-	requestID string
-	principal account.Principal // set by admissionController.authorize
-	startedAt time.Time
+	route      *route
+	bodyBudget *body.Budget // API.nonMessageBodyBudget; nil for a submission on the fast path
+	w          http.ResponseWriter
+	r          *http.Request
+	params     httprouter.Params
+	requestID  string
+	principal  account.Principal // set by admissionController.authorize
+	startedAt  time.Time
 
 	audit auditState
 
@@ -126,28 +127,26 @@ func (req *apiRequest) init(
 }
 
 // withRequestBody reads the request body and passes it to handleBody. The body's memory counts
-// against the given budget, and the data is valid only until handleBody returns. Message
+// against req.bodyBudget, and the data is valid only until handleBody returns. Message
 // submissions use submissionHandler.readMessage instead.
-func (req *apiRequest) withRequestBody(
-	budget *body.Budget, handleBody func(data []byte) error,
-) error {
+func (req *apiRequest) withRequestBody(handleBody func(data []byte) error) error {
 	if req.bodyConsumed { // rejectUnexpectedBody has read the body, and found no fields
 		return handleBody(nil)
 	}
-	buf, p := budget.Read(req.r, req.principal.Account)
+	buf, p := req.bodyBudget.ReadAtMost(req.r, req.principal.Account, req.route.maxBodyBytes)
 	req.bodyConsumed = true
 	if p != nil {
 		return p
 	}
-	defer budget.ReleaseBuffer(buf)
+	defer req.bodyBudget.ReleaseBuffer(buf)
 	wire.ClearReadDeadline(req.r.Context())
 	return handleBody(buf.Bytes)
 }
 
 // readJSON decodes the JSON request body into dst and returns the body's size in bytes. If the
 // route allows the body to be omitted, an empty body leaves dst unchanged.
-func (req *apiRequest) readJSON(budget *body.Budget, dst any) (size int, err error) {
-	err = req.withRequestBody(budget, func(data []byte) error {
+func (req *apiRequest) readJSON(dst any) (size int, err error) {
+	err = req.withRequestBody(func(data []byte) error {
 		size = len(data)
 		if size == 0 && req.route.bodyOptional {
 			return nil
@@ -158,8 +157,8 @@ func (req *apiRequest) readJSON(budget *body.Budget, dst any) (size int, err err
 }
 
 // readOptionalJSON decodes the JSON request body into dst. An empty body leaves dst unchanged.
-func (req *apiRequest) readOptionalJSON(bodyBudget *body.Budget, dst any) error {
-	return req.withRequestBody(bodyBudget, func(data []byte) error {
+func (req *apiRequest) readOptionalJSON(dst any) error {
+	return req.withRequestBody(func(data []byte) error {
 		if len(data) == 0 {
 			return nil
 		}
@@ -170,6 +169,9 @@ func (req *apiRequest) readOptionalJSON(bodyBudget *body.Budget, dst any) error 
 // decodeJSON checks a JSON request body against the route's access rule, and decodes the body into
 // dst.
 func (req *apiRequest) decodeJSON(data []byte, dst any) error {
+	if p := (body.JSONLimits{MaxValues: body.MaxJSONValues}).Check(data); p != nil {
+		return p
+	}
 	if p := req.route.access.CheckBody(access.CallerOf(&req.principal), data); p != nil {
 		return p
 	}
@@ -181,10 +183,22 @@ func (req *apiRequest) decodeJSON(data []byte, dst any) error {
 
 func (req *apiRequest) writeJSON(v any) error { return req.writeJSONWithStatus(http.StatusOK, v) }
 
+// maxUnchargedResponseBytes is the size above which a JSON response is charged to its account while
+// the client reads it. Only requests that are safe to repeat have larger responses.
+const maxUnchargedResponseBytes = 32 << 10
+
 func (req *apiRequest) writeJSONWithStatus(status int, v any) error {
 	body, err := json.Marshal(v, json.Deterministic(true))
 	if err != nil {
 		return fmt.Errorf("encode response: %w", err)
+	}
+	if len(body) > maxUnchargedResponseBytes {
+		reservation, ok := req.bodyBudget.ReserveForResponse(req.principal.Account, len(body))
+		if !ok {
+			const detail = "Too many large responses are waiting to be read. Try again later."
+			return problem.New(problem.Overloaded, detail).WithRetryAfter(time.Second)
+		}
+		defer req.bodyBudget.Release(reservation)
 	}
 	req.setHeader(headerContentType, mediaTypeJSON)
 	req.setHeader("Cache-Control", "no-store")

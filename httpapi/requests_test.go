@@ -138,8 +138,10 @@ func TestRequestsGetDocumentedResponses(t *testing.T) {
 		{name: "get without key", method: "GET", target: "/v1/messages/1", header: []string{"Authorization", ""}, status: 401, code: "unauthenticated"},
 		{name: "list", method: "GET", target: "/v1/messages?status=stored&channel=archive&to=x&accepted_after=2026-01-01T00:00:00Z", status: 200},
 		{name: "list with an unknown parameter", method: "GET", target: "/v1/messages?state=stored", status: 400, code: "malformed", pointers: []string{"state"}},
-		{name: "list with invalid parameters", method: "GET", target: "/v1/messages?status=x&channel=x&limit=0&to=%00&client_ref=%00&accepted_after=x&accepted_before=y", status: 422, code: "invalid",
-			pointers: []string{"accepted_after", "accepted_before", "channel", "client_ref", "limit", "status", "to"}},
+		{name: "list with invalid parameters", method: "GET", target: "/v1/messages?status=x&channel=x&limit=0&to=%20&accepted_after=x&accepted_before=y", status: 422, code: "invalid",
+			pointers: []string{"accepted_after", "accepted_before", "channel", "limit", "status", "to"}},
+		{name: "list with NUL in to", method: "GET", target: "/v1/messages?to=%00", status: 422, code: "invalid", pointers: []string{"to"}},
+		{name: "list with NUL in client_ref", method: "GET", target: "/v1/messages?client_ref=%00", status: 422, code: "invalid", pointers: []string{"client_ref"}},
 		{name: "list with a repeated parameter", method: "GET", target: "/v1/messages?limit=1&limit=2", status: 422, code: "invalid", pointers: []string{"limit"}},
 		{name: "list with an invalid cursor", method: "GET", target: "/v1/messages?cursor=AAAA", status: 422, code: "invalid", pointers: []string{"cursor"}},
 	}

@@ -28,7 +28,7 @@ func (in *submissionHandler) resend(req *apiRequest) error {
 		return err
 	}
 	var params ResendRequest
-	if err = req.readOptionalJSON(&in.bodyBudget, &params); err != nil {
+	if err = req.readOptionalJSON(&params); err != nil {
 		return err
 	}
 	id, err := message.ParseID(req.params.ByName("id"))

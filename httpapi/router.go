@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"cmp"
 	"net/http"
 	"regexp"
 	"strings"
@@ -54,6 +55,7 @@ func newRouter(table []*route, newRouteHandler func(*route) httprouter.Handle) *
 		for _, field := range payload.FieldNames() {
 			rt.mayWriteWholeMessage &= rt.access.Body.CallersOf(field)
 		}
+		rt.maxBodyBytes = cmp.Or(rt.maxBodyBytes, defaultMaxBodyBytes)
 		rt.isAuditedWrite = isAuditedWriteRoute(rt)
 		mux.add(rt, newRouteHandler(rt))
 	}

@@ -118,7 +118,7 @@ func TestProviderHookBodiesUseSeparateMemoryBudget(t *testing.T) {
 		eventually(t, "the requests without a body are connected", func() bool { return f.Server().OpenConns() >= 50 })
 		rejectedCount := 0
 		for range 3 { // each request sends all but the last byte of its body
-			reservedBefore := f.nonMessageBodyBudget.BytesInUse()
+			reservedBefore := f.reportBodyBudget.BytesInUse()
 			conn := sendHookHeaders()
 			go io.WriteString(conn, body)
 			statusLine := make(chan string, 1)
@@ -135,15 +135,15 @@ func TestProviderHookBodiesUseSeparateMemoryBudget(t *testing.T) {
 					rejectedCount++
 					return true
 				default:
-					return f.nonMessageBodyBudget.BytesInUse() >= reservedBefore+sentBytes
+					return f.reportBodyBudget.BytesInUse() >= reservedBefore+sentBytes
 				}
 			})
 			if rec := f.do("POST", "/v1/messages", validMessage); rec.Code != 202 {
 				t.Errorf("concurrent submission: got %d %s, want 202", rec.Code, rec.Body)
 			}
 		}
-		if budgetBytes := int64(2 * maxProviderReportBytes); rejectedCount == 0 || f.nonMessageBodyBudget.BytesInUse() > budgetBytes {
-			t.Errorf("got %d of 3 rejected and %d bytes reserved; want a rejection and at most %d bytes", rejectedCount, f.nonMessageBodyBudget.BytesInUse(), budgetBytes)
+		if budgetBytes := int64(2 * maxProviderReportBytes); rejectedCount == 0 || f.reportBodyBudget.BytesInUse() > budgetBytes {
+			t.Errorf("got %d of 3 rejected and %d bytes reserved; want a rejection and at most %d bytes", rejectedCount, f.reportBodyBudget.BytesInUse(), budgetBytes)
 		}
 	})
 }

@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"cmp"
 	"encoding/csv"
+	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"slices"
 	"strconv"
@@ -80,28 +82,58 @@ func (a *API) listSuppressions(req *apiRequest) error {
 // the suppressed address. The estimate includes the account and the index entry.
 const suppressionOverheadBytes = 100
 
-// updateSuppressions handles PUT and DELETE /v1/suppressions/{address}, and PUT /v1/suppressions
-// with a CSV body.
-func (a *API) updateSuppressions(req *apiRequest) error {
+// suppressedAddress returns the address in the path of /v1/suppressions/{address}.
+func (req *apiRequest) suppressedAddress() string {
 	// A catch-all parameter of httprouter includes the leading slash.
-	address := strings.TrimPrefix(req.params.ByName("address"), "/")
-	address = message.StripDisplayName(address)
-	suppressions := []message.Suppression{
-		{Account: req.principal.Account, Address: normalizeSuppressedAddress(address)},
+	return message.StripDisplayName(strings.TrimPrefix(req.params.ByName("address"), "/"))
+}
+
+// addSuppression handles PUT /v1/suppressions/{address}.
+func (a *API) addSuppression(req *apiRequest) error {
+	var input struct {
+		Reason string `json:"reason"`
 	}
-	if req.r.Method == http.MethodPut {
-		err := req.withRequestBody(&a.nonMessageBodyBudget, func(text []byte) (err error) {
-			suppressions, err = a.parseSuppressions(req, address, text)
-			return err
-		})
-		if err != nil {
+	if err := req.readOptionalJSON(&input); err != nil {
+		return err
+	}
+	entry, err := a.parseSuppression(req, 1, []string{req.suppressedAddress(), input.Reason})
+	if err != nil {
+		return err
+	}
+	if err := a.storeSuppressions(req, []message.Suppression{entry}); err != nil {
+		return err
+	}
+	req.writeResponse(http.StatusNoContent, nil)
+	return nil
+}
+
+// removeSuppression handles DELETE /v1/suppressions/{address}.
+func (a *API) removeSuppression(req *apiRequest) error {
+	address := normalizeSuppressedAddress(req.suppressedAddress())
+	list := []message.Suppression{{Account: req.principal.Account, Address: address}}
+	if err := a.cfg.Messages.UpdateSuppressions(req.r.Context(), list, 0); err != nil {
+		return fmt.Errorf("change suppression list: %w", err)
+	}
+	req.writeResponse(http.StatusNoContent, nil)
+	return nil
+}
+
+// importSuppressions handles PUT /v1/suppressions, whose body is CSV. An invalid entry must change
+// nothing, and the parsed entries would take ten times the memory of the text. The text is
+// therefore parsed twice.
+func (a *API) importSuppressions(req *apiRequest) error {
+	if p := checkContentType(req.r.Header, mediaTypeCSV); p != nil {
+		return p
+	}
+	err := req.withRequestBody(func(text []byte) error {
+		discard := func(*apiRequest, []message.Suppression) error { return nil }
+		if err := a.parseSuppressionCSV(req, text, discard); err != nil {
 			return err
 		}
-	}
-	for chunk := range slices.Chunk(suppressions, suppressionBatchSize) {
-		if err := a.applySuppressions(req, chunk); err != nil {
-			return fmt.Errorf("change suppression list: %w", err)
-		}
+		return a.parseSuppressionCSV(req, text, a.storeSuppressions)
+	})
+	if err != nil {
+		return err
 	}
 	req.writeResponse(http.StatusNoContent, nil)
 	return nil
@@ -119,75 +151,92 @@ func normalizeSuppressedAddress(address string) string {
 	return message.NormalizeRecipient(address)
 }
 
-// applySuppressions adds entries to the account's suppression list or, for a DELETE request,
-// removes them. Only additions count against the storage quota.
-func (a *API) applySuppressions(req *apiRequest, list []message.Suppression) error {
-	if req.r.Method == http.MethodDelete {
-		return a.cfg.Messages.UpdateSuppressions(req.r.Context(), list, 0)
-	}
+// storeSuppressions adds entries to the account's suppression list, within its storage quota.
+func (a *API) storeSuppressions(req *apiRequest, list []message.Suppression) error {
 	size := 0
 	for _, entry := range list {
 		size += suppressionOverheadBytes + len(entry.Address)
 	}
 	return a.admission.withStorageQuota(req, size, func() error {
 		maxEntries := req.principal.Plan.MaxSuppressions()
-		return a.cfg.Messages.UpdateSuppressions(req.r.Context(), list, maxEntries)
+		if err := a.cfg.Messages.UpdateSuppressions(req.r.Context(), list, maxEntries); err != nil {
+			return fmt.Errorf("change suppression list: %w", err)
+		}
+		return nil
 	})
 }
 
-// parseSuppressions parses the body of a PUT request. If address is set, text is an optional JSON
-// object with the reason. Otherwise text is CSV with the columns address, reason and created_at.
-func (a *API) parseSuppressions(
-	req *apiRequest, address string, text []byte,
-) (list []message.Suppression, err error) {
-	var input struct {
-		Reason string `json:"reason"`
-	}
-	if address != "" && len(text) > 0 {
-		if err := req.decodeJSON(text, &input); err != nil {
-			return nil, err
-		}
-	}
-	lines := [][]string{{address, input.Reason}}
-	if address == "" {
-		if p := checkContentType(req.r.Header, mediaTypeCSV); p != nil {
-			return nil, p
-		}
-		reader := csv.NewReader(bytes.NewReader(bytes.TrimPrefix(text, payload.ByteOrderMark)))
-		reader.FieldsPerRecord = -1
-		if lines, err = reader.ReadAll(); err != nil {
-			return nil, problem.New(problem.Malformed, "The body is not valid CSV (RFC 4180).")
-		}
-	}
-	for i, line := range lines {
-		if i == 0 && line[0] == "address" {
+// maxCSVRecordBytes is how much text is read for one record. Package csv has no limit of its own,
+// and allocates 40 bytes for each comma.
+const maxCSVRecordBytes = 8 << 10
+
+// parseSuppressionCSV passes the entries in text to handle, suppressionBatchSize at a time.
+func (a *API) parseSuppressionCSV(
+	req *apiRequest, text []byte, handle func(*apiRequest, []message.Suppression) error,
+) error {
+	source := &io.LimitedReader{R: bytes.NewReader(bytes.TrimPrefix(text, payload.ByteOrderMark))}
+	reader := csv.NewReader(source)
+	reader.FieldsPerRecord, reader.ReuseRecord = -1, true
+	var batch []message.Suppression
+	for number := 1; ; number++ {
+		source.N = maxCSVRecordBytes
+		record, err := reader.Read()
+		switch {
+		case source.N == 0:
+			const format = "Nothing was changed. Entry %d is too long, or has an unclosed quote."
+			return problem.New(problem.Malformed, fmt.Sprintf(format, number))
+		case errors.Is(err, io.EOF) && len(batch) > 0:
+			return handle(req, batch)
+		case errors.Is(err, io.EOF):
+			return nil
+		case err != nil:
+			return problem.New(problem.Malformed, "The body is not valid CSV (RFC 4180).")
+		case number == 1 && record[0] == "address":
 			continue // the header row
 		}
-		line = append(line, "", "")
-		recipient := message.TrimAddress(message.StripDisplayName(line[0]))
-		entry := message.Suppression{
-			Account:   req.principal.Account,
-			Address:   normalizeSuppressedAddress(recipient),
-			Reason:    cmp.Or(line[1], message.ReasonManual),
-			CreatedAt: req.startedAt,
+		entry, err := a.parseSuppression(req, number, record)
+		if err != nil {
+			return err
 		}
-		// A recipient that is not an address is accepted only if it is a valid recipient ID for one
-		// of the account's providers. Anything else is probably a mistyped address, and would
-		// suppress nothing.
-		ok := message.NormalizeAddress(recipient) != "" ||
-			a.cfg.IsRecipientID(entry.Account, recipient)
-		ok = ok && slices.Contains(message.SuppressionReasons, entry.Reason)
-		if line[2] != "" && ok {
-			entry.CreatedAt, ok = payload.ParseTime(line[2])
+		batch = append(batch, entry)
+		if len(batch) == suppressionBatchSize {
+			if err := handle(req, batch); err != nil {
+				return err
+			}
+			batch = nil
 		}
-		if !ok {
-			const format = "Nothing was changed. Entry %d must be an email address, a phone " +
-				"number that starts with +, or a recipient ID of one of the account's providers, " +
-				"optionally followed by a reason (%s) and an RFC 3339 timestamp."
-			detail := fmt.Sprintf(format, i+1, strings.Join(message.SuppressionReasons, ", "))
-			return nil, problem.New(problem.Invalid, detail)
-		}
-		list = append(list, entry)
 	}
-	return list, nil
+}
+
+// parseSuppression parses the columns address, reason and created_at, of which the last two are
+// optional. number identifies the entry in an error.
+func (a *API) parseSuppression(
+	req *apiRequest, number int, record []string,
+) (message.Suppression, error) {
+	var columns [3]string
+	copy(columns[:], record)
+	recipient := message.TrimAddress(message.StripDisplayName(columns[0]))
+	entry := message.Suppression{
+		Account:   req.principal.Account,
+		Address:   normalizeSuppressedAddress(recipient),
+		Reason:    cmp.Or(columns[1], message.ReasonManual),
+		CreatedAt: req.startedAt,
+	}
+	// A recipient that is not an address is accepted only if it is a valid recipient ID for one of
+	// the account's providers. Anything else is probably a mistyped address, and would suppress
+	// nothing.
+	ok := message.NormalizeAddress(recipient) != "" || a.cfg.IsRecipientID(entry.Account, recipient)
+	ok = ok && message.IsValidText(recipient)
+	ok = ok && slices.Contains(message.SuppressionReasons, entry.Reason)
+	if columns[2] != "" && ok {
+		entry.CreatedAt, ok = payload.ParseTime(columns[2])
+	}
+	if !ok {
+		const format = "Nothing was changed. Entry %d must be an email address, a phone " +
+			"number that starts with +, or a recipient ID of one of the account's providers, " +
+			"optionally followed by a reason (%s) and an RFC 3339 timestamp."
+		detail := fmt.Sprintf(format, number, strings.Join(message.SuppressionReasons, ", "))
+		return entry, problem.New(problem.Invalid, detail)
+	}
+	return entry, nil
 }

@@ -59,7 +59,7 @@ func (a *API) buildTestEvent(req *apiRequest, meta *submissionHeaderInfo) error 
 	var params struct {
 		Type string `json:"type"`
 	}
-	if err = req.readOptionalJSON(&a.nonMessageBodyBudget, &params); err != nil {
+	if err = req.readOptionalJSON(&params); err != nil {
 		return err
 	}
 	eventType := cmp.Or(params.Type, "test")

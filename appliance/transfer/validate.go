@@ -3,6 +3,7 @@ package transfer
 import (
 	"cmp"
 	"fmt"
+	"iter"
 	"maps"
 	"net/http"
 	"slices"
@@ -16,10 +17,7 @@ import (
 	"forebay/wal/message"
 )
 
-const (
-	maxReportedErrors = 20
-	maxCount          = 1 << 53 // larger numbers are not exact in every JSON parser (RFC 7493)
-)
+const maxCount = 1 << 53 // larger numbers are not exact in every JSON parser (RFC 7493)
 
 // location identifies an object in a File.
 type location struct {
@@ -50,8 +48,19 @@ func (e *fileErrors) add(at location, detail string) {
 	if at.account != "" {
 		detail += " (account " + at.account + ")"
 	}
-	if e.count++; e.count <= maxReportedErrors {
+	if e.count++; e.count <= problem.MaxErrors {
 		e.first = append(e.first, problem.FieldError{Pointer: at.pointer, Detail: detail})
+	}
+}
+
+// untilFull iterates over list until e has more errors than it can report.
+func untilFull[T any](e *fileErrors, list []T) iter.Seq2[int, T] {
+	return func(yield func(int, T) bool) {
+		for i, element := range list {
+			if e.count > problem.MaxErrors || !yield(i, element) {
+				return
+			}
+		}
 	}
 }
 
@@ -87,7 +96,7 @@ func (e *fileErrors) toProblem() error {
 	}
 	detail := "nothing was imported"
 	if e.count > len(e.first) {
-		detail += fmt.Sprintf("; these are the first %d of %d errors", len(e.first), e.count)
+		detail += fmt.Sprintf("; these are the first %d errors", len(e.first))
 	}
 	return problem.New(problem.Invalid, detail, e.first...)
 }
@@ -102,24 +111,24 @@ type validator struct {
 // validate checks a decrypted file, and normalizes its URLs and addresses in place.
 func (a Admin) validate(f *File) error {
 	v := &validator{admin: a, pointerByID: map[string]string{}}
-	for i, p := range f.Plans {
+	for i, p := range untilFull(&v.fileErrors, f.Plans) {
 		at := fileRoot.element("plans", i)
 		v.checkUnique(at, "plan", p.Name)
 		_, invalidFields := p.toStored(a.CurrentConfig())
 		v.addFields(at, invalidFields)
 	}
-	for i := range f.Platforms {
+	for i := range untilFull(&v.fileErrors, f.Platforms) {
 		v.checkPlatform(fileRoot.element("platforms", i), &f.Platforms[i])
 	}
-	for i, k := range f.PlatformKeys {
+	for i, k := range untilFull(&v.fileErrors, f.PlatformKeys) {
 		v.checkKey(fileRoot.element("platform_keys", i), k, "")
 	}
-	for i, deleted := range f.DeletedAccounts {
+	for i, deleted := range untilFull(&v.fileErrors, f.DeletedAccounts) {
 		at := fileRoot.element("deleted_accounts", i)
 		v.checkIdentity(at, deleted.Identity)
 		v.checkSigningSecret(at, deleted.SigningSecret)
 	}
-	for i := range f.Accounts {
+	for i := range untilFull(&v.fileErrors, f.Accounts) {
 		v.checkAccount(accountLocation(i, &f.Accounts[i]), &f.Accounts[i])
 	}
 	return v.toProblem()
@@ -177,13 +186,13 @@ func (v *validator) checkAccount(at location, a *Account) {
 	if a.Overrides != (Limits{}) {
 		v.checkOverrides(at.field("overrides"), a.Overrides)
 	}
-	for i, u := range a.QuotaUsage {
+	for i, u := range untilFull(&v.fileErrors, a.QuotaUsage) {
 		v.checkQuotaUsage(at.element("quota_usage", i), u)
 	}
-	for i, k := range a.Keys {
+	for i, k := range untilFull(&v.fileErrors, a.Keys) {
 		v.checkKey(at.element("keys", i), k, a.Identity.toStored())
 	}
-	for i := range a.Endpoints {
+	for i := range untilFull(&v.fileErrors, a.Endpoints) {
 		v.checkEndpoint(at.element("endpoints", i), &a.Endpoints[i])
 	}
 }

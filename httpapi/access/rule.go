@@ -66,7 +66,8 @@ func (in Inputs) Names() (names []string) {
 
 // CheckRequest checks the caller, the headers and the query string of r. It returns a 403 problem
 // if the caller may not use the route or one of the inputs, and a 400 problem for an undeclared
-// query parameter.
+// query parameter. It also rejects a header (400), a path (404) or a parameter (422) that is not
+// valid text; see message.IsValidText.
 //
 // CheckRequest removes from r the ControlledHeaders that the rule does not declare. Rejecting them
 // would break clients that send a header such as Idempotency-Key with every request. A header or
@@ -87,7 +88,12 @@ func (rule *Rule) CheckRequest(caller Callers, r *http.Request) *problem.Problem
 			delete(r.Header, name)
 		case !allowed.Includes(caller) && slices.ContainsFunc(values, isNotEmpty):
 			return forbiddenInput(caller, "header "+name, problem.FieldError{Parameter: name})
+		case slices.ContainsFunc(values, isInvalidText):
+			return problem.New(problem.Malformed, "The header "+name+" "+invalidTextViolation+".")
 		}
+	}
+	if !message.IsValidText(r.URL.Path) {
+		return problem.New(problem.NotFound, "The path "+invalidTextViolation+".")
 	}
 	if r.URL.RawQuery == "" { // the common case, which must not allocate
 		return nil
@@ -95,7 +101,10 @@ func (rule *Rule) CheckRequest(caller Callers, r *http.Request) *problem.Problem
 	return rule.checkQuery(caller, r.URL.RawQuery)
 }
 
-func isNotEmpty(value string) bool { return value != "" }
+const invalidTextViolation = "must be UTF-8 text without U+0000"
+
+func isInvalidText(value string) bool { return !message.IsValidText(value) }
+func isNotEmpty(value string) bool    { return value != "" }
 
 func (rule *Rule) checkQuery(caller Callers, rawQuery string) *problem.Problem {
 	values, err := url.ParseQuery(rawQuery)
@@ -116,6 +125,9 @@ func (rule *Rule) checkQuery(caller Callers, rawQuery string) *problem.Problem {
 			return problem.New(problem.Malformed, detail, field)
 		case !allowed.Includes(caller):
 			return forbiddenInput(caller, "parameter "+name, field)
+		case slices.ContainsFunc(values[name], isInvalidText):
+			field.Detail = invalidTextViolation
+			return problem.New(problem.Invalid, "A query parameter is not valid.", field)
 		}
 	}
 	return nil

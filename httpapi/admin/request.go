@@ -16,6 +16,7 @@ import (
 	"github.com/julienschmidt/httprouter"
 
 	"forebay/httpapi"
+	"forebay/httpapi/body"
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
 	"forebay/raftstate/account"
@@ -26,6 +27,8 @@ const (
 	maxBodyBytes          = 64 << 10         // the default of Operation.MaxBodySize
 	writeTimeout          = 30 * time.Second // for a whole response, or for each write to a stream
 	unavailableRetryAfter = 5 * time.Second
+	// maxJSONValues applies unless Operation.MaxBodySize is set. A resend names 1,000 messages.
+	maxJSONValues = 1024
 )
 
 // Request is an authorized admin API request, as passed to Operation.Handle.
@@ -168,6 +171,10 @@ func (req *Request) checkAccess() error {
 	}
 	if err := req.readBody(); err != nil {
 		return err
+	}
+	limits := body.JSONLimits{MaxValues: cmp.Or(int(req.op.MaxBodySize), maxJSONValues)}
+	if p := limits.Check(req.body); p != nil {
+		return p
 	}
 	if p := rule.CheckBody(caller, req.body); p != nil {
 		return p

@@ -1,7 +1,7 @@
 // Package body limits the memory used by HTTP request and response bodies. Budget reads whole
 // request bodies, LineReader reads streamed bodies line by line, and ResponseBuffer holds batch
 // results that the client has not read yet. Data that does not fit in memory goes to disk (see
-// SpillSpace).
+// SpillSpace). JSONLimits bounds what a body decodes to.
 package body
 
 import (
@@ -21,8 +21,6 @@ import (
 
 const (
 	initialBufferSize = 4 << 10 // large enough for most bodies
-	// Buffers above this size are rare and are kept in a separate pool.
-	maxPooledBufferSize = 64 << 10
 
 	// memoryWaitTimeout is how long Budget.Reserve waits for memory.
 	memoryWaitTimeout = 10 * time.Second
@@ -45,8 +43,9 @@ type Budget struct {
 	SpillSpace *SpillSpace // if nil, a body that does not fit in memory is rejected
 
 	maxBodySize  atomic.Int64   // in bytes
+	totalSize    atomic.Int64   // in bytes
 	memoryPool   fairshare.Pool // in bytes
-	smallBuffers sync.Pool      // *Buffer values with a capacity of at most maxPooledBufferSize
+	smallBuffers sync.Pool      // *Buffer values with a capacity of initialBufferSize
 	largeBuffers sync.Pool      // pooled *[]byte buffers for large bodies
 }
 
@@ -82,6 +81,7 @@ func (b *Buffer) size() int64 { return b.leadingPartOnDisk.size + int64(len(b.By
 // SetLimits sets the maximum size of a single body and the size of the whole budget, both in bytes.
 func (b *Budget) SetLimits(maxBodySize, totalSize int64) {
 	b.maxBodySize.Store(maxBodySize)
+	b.totalSize.Store(totalSize)
 	b.memoryPool.SetSize(totalSize)
 }
 
@@ -92,10 +92,25 @@ func (b *Budget) BytesInUse() int64 { return b.memoryPool.TotalInUse() }
 // references the buffer's bytes, the caller must pass the buffer to ReleaseBuffer. Read fails if
 // the body is too large, cannot be read, or fits neither in memory nor on disk.
 func (b *Budget) Read(r *http.Request, owner string) (*Buffer, *problem.Problem) {
-	limit := b.maxBodySize.Load()
+	return b.read(r, owner, b.maxBodySize.Load(), tooLargeProblem)
+}
+
+// ReadAtMost is like Read, for a body that is not a message and may have up to limit bytes.
+func (b *Budget) ReadAtMost(
+	r *http.Request, owner string, limit int64,
+) (*Buffer, *problem.Problem) {
+	return b.read(r, owner, limit, func(limit int64) *problem.Problem {
+		return problem.New(problem.TooLarge,
+			"The body of this request must not exceed "+strconv.FormatInt(limit, 10)+" bytes.")
+	})
+}
+
+func (b *Budget) read(
+	r *http.Request, owner string, limit int64, tooLarge func(limit int64) *problem.Problem,
+) (*Buffer, *problem.Problem) {
 	if r.ContentLength > limit {
 		// Close the connection instead of reading the rest of the oversized body.
-		return nil, withConnectionClose(tooLargeProblem(limit))
+		return nil, withConnectionClose(tooLarge(limit))
 	}
 	preallocate := b.SpillSpace != nil && r.ContentLength > initialBufferSize
 	buf := b.newBuffer(r.ContentLength, owner, preallocate)
@@ -110,7 +125,7 @@ func (b *Budget) Read(r *http.Request, owner string) (*Buffer, *problem.Problem)
 		switch {
 		case buf.size() > limit:
 			b.ReleaseBuffer(buf)
-			return nil, withConnectionClose(tooLargeProblem(limit))
+			return nil, withConnectionClose(tooLarge(limit))
 		case errors.Is(err, io.EOF):
 			return buf, nil
 		case err != nil:
@@ -257,6 +272,14 @@ func (b *Budget) Reserve(ctx context.Context, r Reservation) bool {
 	return b.memoryPool.Acquire(ctx, r.Owner, r.Bytes) == nil
 }
 
+// ReserveForResponse reserves memory for a response of the given size, which stays in memory until
+// the client has read it. It does not wait. The caller must pass the reservation to Release.
+func (b *Budget) ReserveForResponse(owner string, size int) (r Reservation, ok bool) {
+	// A response that is larger than the budget would otherwise never be sent.
+	r = Reservation{min(int64(size), b.totalSize.Load()/2), owner + largeBodyAccountSuffix}
+	return r, b.memoryPool.TryAcquire(r.Owner, r.Bytes)
+}
+
 // Release returns the memory of a reservation to the budget.
 func (b *Budget) Release(r Reservation) { b.memoryPool.Release(r.Owner, r.Bytes) }
 
@@ -265,7 +288,8 @@ func (b *Budget) Release(r Reservation) { b.memoryPool.Release(r.Owner, r.Bytes)
 func (b *Budget) ReleaseBuffer(buf *Buffer) {
 	b.memoryPool.Release(buf.chargedTo, buf.bytesReservedForBody+buf.bytesReservedForMessage)
 	b.SpillSpace.removeBody(&buf.leadingPartOnDisk)
-	if cap(buf.Bytes) <= maxPooledBufferSize {
+	// An initial buffer is not charged to the budget, so a grown buffer must not become one.
+	if cap(buf.Bytes) == initialBufferSize {
 		*buf = Buffer{Bytes: buf.Bytes[:0]}
 		b.smallBuffers.Put(buf)
 	} else {

@@ -79,7 +79,7 @@ func TestLargeBodiesSpillToDiskUntilMemoryIsFree(t *testing.T) {
 // while other bodies are being read. After ReleaseBuffer, the buffer is reused.
 func TestProperty18_BuffersHaveOneOwner(t *testing.T) {
 	var b Budget
-	b.SetLimits(maxPooledBufferSize, 1<<30)
+	b.SetLimits(64<<10, 1<<30)
 	readBody := func(text string) *Buffer {
 		r, _ := http.NewRequest(http.MethodPost, "/", strings.NewReader(text))
 		buf, p := b.Read(r, "a")
@@ -122,5 +122,18 @@ func TestProperty18_BuffersHaveOneOwner(t *testing.T) {
 	runtime.ReadMemStats(&after)
 	if bytesPerBody := (after.TotalAlloc - before.TotalAlloc) / bodyCount; bytesPerBody > initialBufferSize/2 {
 		t.Errorf("a short body allocates %d bytes, so the %d-byte buffer is not being reused", bytesPerBody, initialBufferSize)
+	}
+}
+
+func TestSmallBodyNeverHoldsAGrownBuffer(t *testing.T) {
+	var b Budget
+	b.SetLimits(64<<10, 1<<30)
+	for _, size := range []int{60 << 10, 1, 8 << 10, 1} {
+		r, _ := http.NewRequest(http.MethodPost, "/", strings.NewReader(strings.Repeat("x", size)))
+		buf, _ := b.Read(r, "a")
+		if uncharged := int64(cap(buf.Bytes)) - b.BytesInUse(); uncharged > initialBufferSize {
+			t.Errorf("a body of %d bytes holds %d uncharged bytes", size, uncharged)
+		}
+		b.ReleaseBuffer(buf)
 	}
 }

@@ -1110,7 +1110,7 @@ type Submission struct {
 	// Metadata Your own key-value pairs, which are stored with the message.
 	Metadata map[string]string `json:"metadata,omitzero"`
 
-	// Payload `webhook` only. Any JSON value except `null`, nested fewer than 10,000 levels deep. The value is sent exactly
+	// Payload `webhook` only. Any JSON value except `null`, nested fewer than 128 levels deep. The value is sent exactly
 	// as written, even if it repeats a name or contains an unpaired surrogate such as `\ud83d`. To send text, use
 	// `body` instead, which is sent as `text/plain` unless it contains a JSON object or array.
 	Payload any `json:"payload,omitempty,omitzero"`

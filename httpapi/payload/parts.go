@@ -102,6 +102,9 @@ func (v *validator) checkTemplate(t *message.Template) {
 		v.addError(pointer+"language", "must be a code such as en or en_US")
 	}
 	for i, text := range t.Parameters {
+		if v.isFull() {
+			return
+		}
 		v.addError(fmt.Sprintf("%sparameters/%d", pointer, i), checkTemplateParameter(text))
 	}
 	if t.Components == nil || t.Components.Kind() == 'n' {
@@ -132,15 +135,18 @@ type templateComponent struct {
 
 func (v *validator) checkComponentsJSON(pointer string, data []byte) {
 	var components []templateComponent
-	if err := json.Unmarshal(data, &components, nulRejectingUnmarshalers); err != nil {
+	if err := json.Unmarshal(data, &components); err != nil {
 		v.addError(pointer, "must be a list of components as Meta's Cloud API defines them")
 		return
 	}
-	v.checkComponents(pointer, components)
+	v.checkComponents(pointer, components, false)
 }
 
-func (v *validator) checkComponents(pointer string, components []templateComponent) {
+func (v *validator) checkComponents(pointer string, components []templateComponent, inCard bool) {
 	for i, c := range components {
+		if v.isFull() {
+			return
+		}
 		pointer := fmt.Sprintf("%s/%d", pointer, i)
 		switch {
 		case c.Type == "":
@@ -149,6 +155,9 @@ func (v *validator) checkComponents(pointer string, components []templateCompone
 			v.addError(pointer, "must have a sub_type and an index because it is a button")
 		}
 		for n, p := range c.Parameters {
+			if v.isFull() {
+				return
+			}
 			if p.Type == "" {
 				v.addError(fmt.Sprintf("%s/parameters/%d/type", pointer, n), "is required")
 			} else if p.Text != nil {
@@ -156,8 +165,13 @@ func (v *validator) checkComponents(pointer string, components []templateCompone
 				v.addError(textPointer, checkTemplateParameter(*p.Text))
 			}
 		}
+		if inCard && len(c.Cards) > 0 {
+			v.addError(pointer+"/cards", "is not allowed inside a card")
+			continue
+		}
 		for n, card := range c.Cards {
-			v.checkComponents(fmt.Sprintf("%s/cards/%d/components", pointer, n), card.Components)
+			cardPointer := fmt.Sprintf("%s/cards/%d/components", pointer, n)
+			v.checkComponents(cardPointer, card.Components, true)
 		}
 	}
 }
@@ -268,6 +282,9 @@ func (v *validator) checkEmail(p *message.ChannelFields) {
 	}
 	hasMessageID := false
 	for _, name := range slices.Sorted(maps.Keys(p.Headers)) {
+		if v.isFull() {
+			return
+		}
 		p.Headers[name] = headerFoldPattern.ReplaceAllString(p.Headers[name], " ")
 		pointer := problem.JSONPointerToFragment(jsontext.Pointer("/headers").AppendToken(name))
 		violation := v.emailHeaderViolation(name, p.Headers[name])
@@ -331,7 +348,7 @@ func (v *validator) emailHeaderViolation(name, value string) string {
 	// EqualFold also matches some non-ASCII letters, such as the long s, with ASCII letters.
 	case !slices.ContainsFunc(allowedHeaders, matchesName),
 		strings.ContainsFunc(name, isNotVisibleASCII):
-		const violation = "%q is not an allowed header; remove it, " +
+		const violation = "%.80q is not an allowed header; remove it, " +
 			"or ask the operator to add it to channels.email_headers. Allowed headers: %s"
 		return fmt.Sprintf(violation, name, strings.Join(allowedHeaders, ", "))
 	case value == "" || len(value) > maxHeaderValueBytes || !isSingleLine:

@@ -65,17 +65,20 @@ type validator struct {
 // addError records a validation error for the field that the JSON pointer identifies. The violation
 // argument is the error text, such as "is required". An empty violation records nothing.
 func (v *validator) addError(pointer, violation string) {
-	if violation != "" {
+	if violation != "" && !v.isFull() {
 		v.errors = append(v.errors, problem.FieldError{Pointer: pointer, Detail: violation})
 	}
 }
+
+// isFull reports whether further errors would be dropped. Loops over the client's data stop then.
+func (v *validator) isFull() bool { return len(v.errors) == problem.MaxErrors }
 
 func (v *validator) addErrorf(pointer, violation string, args ...any) {
 	v.addError(pointer, fmt.Sprintf(violation, args...))
 }
 
 // validate checks the decoded submission, and copies into m the fields that Decode has not
-// copied. The returned problem either lists every invalid field, or names the feature that the
+// copied. The returned problem either lists the invalid fields, or names the feature that the
 // account's plan does not allow.
 func validate(
 	m *message.Message, submitted *submission, rules ValidationRules, now time.Time,
@@ -104,7 +107,10 @@ func validate(
 		v.addError("#/callback_url", violation)
 	}
 	if len(v.errors) > 0 {
-		const detail = "The message is invalid; every invalid field is listed."
+		detail := "The message is invalid; every invalid field is listed."
+		if v.isFull() {
+			detail = "The message is invalid; only the first invalid fields are listed."
+		}
 		return problem.New(problem.Invalid, detail, v.errors...)
 	}
 	if highestAllowed := v.rules.Plan.MaxPriority(); m.Priority < highestAllowed {

@@ -6,7 +6,6 @@ import (
 	"net/url"
 	"reflect"
 	"strconv"
-	"strings"
 
 	"github.com/go-json-experiment/json"
 	"github.com/go-json-experiment/json/jsontext"
@@ -23,7 +22,7 @@ func (r InvalidValueError) Error() string { return string(r) }
 func FromJSONError(err error) *Problem {
 	if syntaxErr, ok := errors.AsType[*jsontext.SyntacticError](err); ok {
 		if errors.Is(err, jsontext.ErrDuplicateName) {
-			return newMalformedField(syntaxErr.JSONPointer, "occurs more than once")
+			return MalformedField(syntaxErr.JSONPointer, "occurs more than once")
 		}
 		const detail = "The body is not a single JSON value in UTF-8 (RFC 8259): it is truncated " +
 			"or invalid at byte %d."
@@ -37,29 +36,30 @@ func FromJSONError(err error) *Problem {
 	pointer := semanticErr.JSONPointer
 	switch {
 	case isRuleErr:
-		return newMalformedField(pointer, string(ruleErr))
+		return MalformedField(pointer, string(ruleErr))
 	case errors.Is(err, json.ErrUnknownName):
 		return UnknownField(pointer)
 	case errors.Is(err, strconv.ErrRange):
 		field := FieldError{Pointer: JSONPointerToFragment(pointer), Detail: "is out of range"}
 		return New(Invalid, "A number is out of range.", field)
 	case semanticErr.GoType != nil && semanticErr.GoType.Kind() == reflect.String:
-		return newMalformedField(pointer, "must be a string")
+		return MalformedField(pointer, "must be a string")
 	case semanticErr.GoType != nil && semanticErr.GoType.Kind() == reflect.Int64:
-		return newMalformedField(pointer, "must be an integer without a fraction or exponent")
+		return MalformedField(pointer, "must be an integer without a fraction or exponent")
 	default:
-		return newMalformedField(pointer, "has the wrong type")
+		return MalformedField(pointer, "has the wrong type")
 	}
 }
 
 // UnknownField returns the 400 problem for a field that the request's schema does not have.
 func UnknownField(pointer jsontext.Pointer) *Problem {
-	return newMalformedField(pointer, "is not a known field")
+	return MalformedField(pointer, "is not a known field")
 }
 
 const schemaMismatchDetail = "The JSON body does not match the schema of this request."
 
-func newMalformedField(pointer jsontext.Pointer, detail string) *Problem {
+// MalformedField returns the 400 problem for one field of a JSON body.
+func MalformedField(pointer jsontext.Pointer, detail string) *Problem {
 	field := FieldError{Pointer: JSONPointerToFragment(pointer), Detail: detail}
 	return New(Malformed, schemaMismatchDetail, field)
 }
@@ -68,10 +68,6 @@ func newMalformedField(pointer jsontext.Pointer, detail string) *Problem {
 // truncated to 80 bytes, because it contains member names from the client's request, which can be
 // arbitrarily long.
 func JSONPointerToFragment(pointer jsontext.Pointer) string {
-	const maxLength = 80
-	text := string(pointer)
-	if len(text) > maxLength {
-		text = strings.ToValidUTF8(text[:maxLength], "")
-	}
+	text := truncate(string(pointer), maxNameBytes)
 	return "#" + (&url.URL{Fragment: text}).EscapedFragment()
 }

@@ -14,10 +14,29 @@ import (
 	"time"
 
 	"github.com/go-json-experiment/json/jsontext"
+
+	"forebay/raftstate/rejection"
 )
 
 // ContentType is the media type of a problem response (RFC 9457 §3).
 const ContentType = "application/problem+json"
+
+// MaxErrors is how many invalid fields a response lists. Validation should stop at that number.
+const MaxErrors = rejection.MaxFields
+
+// A problem may quote the request, so its texts are truncated to these lengths.
+const (
+	maxNameBytes        = 80 // of a field or a parameter
+	maxFieldDetailBytes = 1 << 10
+	maxDetailBytes      = 8 << 10
+)
+
+func truncate(text string, maxBytes int) string {
+	if len(text) <= maxBytes {
+		return text
+	}
+	return strings.ToValidUTF8(text[:maxBytes], "")
+}
 
 // Problem is an error that describes why a request was rejected. The HTTP status and the title are
 // derived from Code. The JSON tags are for clients that decode a response; the server encodes with
@@ -25,7 +44,7 @@ const ContentType = "application/problem+json"
 type Problem struct {
 	Code   Code         `json:"code"`
 	Detail string       `json:"detail"` // explains to the client what is wrong with this request
-	Errors []FieldError `json:"errors"` // all fields that failed validation
+	Errors []FieldError `json:"errors"` // the invalid fields; only MaxErrors are sent
 
 	// RetryAfter is the delay before the client may retry, or zero if a retry will not help.
 	RetryAfter time.Duration `json:"-"`
@@ -95,7 +114,7 @@ func (p *Problem) Error() string {
 		return string(p.Code) + ": " + p.Cause.Error()
 	}
 	text := p.Detail
-	for i, f := range p.Errors {
+	for i, f := range p.Errors[:min(len(p.Errors), MaxErrors)] {
 		if i == 0 {
 			text = strings.TrimSuffix(text, ".") + ": "
 		} else {
@@ -151,7 +170,7 @@ func (p *Problem) AppendJSON(dst []byte, instance string) []byte {
 	dst = appendQuoted(dst, `,"title":`, info.title)
 	dst = strconv.AppendInt(append(dst, `,"status":`...), int64(info.status), 10)
 	if p.Detail != "" {
-		dst = appendQuoted(dst, `,"detail":`, p.Detail)
+		dst = appendQuoted(dst, `,"detail":`, truncate(p.Detail, maxDetailBytes))
 	}
 	if instance != "" {
 		dst = appendQuoted(dst, `,"instance":`, instance)
@@ -159,7 +178,7 @@ func (p *Problem) AppendJSON(dst []byte, instance string) []byte {
 	dst = appendQuoted(dst, `,"code":`, string(p.Code))
 	if len(p.Errors) > 0 {
 		dst = p.Errors[0].appendJSON(append(dst, `,"errors":[`...))
-		for _, field := range p.Errors[1:] {
+		for _, field := range p.Errors[1:min(len(p.Errors), MaxErrors)] {
 			dst = field.appendJSON(append(dst, ','))
 		}
 		dst = append(dst, ']')
@@ -176,12 +195,13 @@ func (p *Problem) AppendJSON(dst []byte, instance string) []byte {
 func (f FieldError) appendJSON(dst []byte) []byte {
 	dst = append(dst, '{')
 	if f.Pointer != "" {
-		dst = append(appendQuoted(dst, `"pointer":`, f.Pointer), ',')
+		const maxBytes = len("%00") * maxNameBytes // a pointer is percent-encoded
+		dst = append(appendQuoted(dst, `"pointer":`, truncate(f.Pointer, maxBytes)), ',')
 	}
 	if f.Parameter != "" {
-		dst = append(appendQuoted(dst, `"parameter":`, f.Parameter), ',')
+		dst = append(appendQuoted(dst, `"parameter":`, truncate(f.Parameter, maxNameBytes)), ',')
 	}
-	return append(appendQuoted(dst, `"detail":`, f.Detail), '}')
+	return append(appendQuoted(dst, `"detail":`, truncate(f.Detail, maxFieldDetailBytes)), '}')
 }
 
 // appendQuoted appends prefix unchanged, followed by value as a JSON string.

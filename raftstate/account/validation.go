@@ -14,6 +14,9 @@ import (
 type fieldErrors []rejection.InvalidField
 
 func (f *fieldErrors) add(field, format string, args ...any) {
+	if len(*f) == rejection.MaxFields {
+		return
+	}
 	*f = append(*f, rejection.InvalidField{Name: field, Detail: fmt.Sprintf(format, args...)})
 }
 

@@ -179,6 +179,9 @@ func (c Update) invalidFields() (fields []rejection.InvalidField) {
 		add("types", "must have at most %d entries", MaxEventTypes)
 	}
 	for i, pattern := range eventTypes {
+		if len(fields) >= rejection.MaxFields {
+			return fields
+		}
 		if pattern != Wildcard && !ValidEventType(strings.TrimSuffix(pattern, "."+Wildcard)) {
 			add(fmt.Sprint("types/", i), "must be *, an event type such as invoice.paid, or a "+
 				"pattern such as invoice.*")
@@ -186,6 +189,9 @@ func (c Update) invalidFields() (fields []rejection.InvalidField) {
 	}
 	size := 0
 	for _, name := range slices.Sorted(maps.Keys(c.Headers)) {
+		if len(fields) >= rejection.MaxFields {
+			return fields
+		}
 		value := *cmp.Or(c.Headers[name], new(secret.Text("-")))
 		size += len(name) + value.PlaintextLength()
 		switch {

@@ -37,6 +37,9 @@ type Error struct {
 	Fields []InvalidField // the fields that fail validation, if any
 }
 
+// MaxFields is the number of invalid fields at which validation stops.
+const MaxFields = 20
+
 // InvalidField is a field of a command that fails validation.
 type InvalidField struct {
 	Name   string // the field's JSON name; the parts of a nested name are separated by slashes

@@ -70,9 +70,11 @@ var lenientJSON = json.JoinOptions(
 	jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true),
 )
 
-// maxMarketingPreferencesPerWebhook limits the number of marketing preference updates in one
+// maxUpdatesPerWebhook limits the marketing preferences, and the unreadable status updates, in one
 // webhook body. Meta never sends more than this many updates in one batch.
-const maxMarketingPreferencesPerWebhook = 1000
+const maxUpdatesPerWebhook = 1000
+
+var errTooManyUpdates = errors.New("parse WhatsApp webhook: too many updates")
 
 // ParseReports extracts the status updates and marketing preferences from the body of a Meta
 // webhook. The results contain phone number IDs, and the caller must verify the body's signature
@@ -98,13 +100,19 @@ func ParseReports(
 				continue
 			}
 			for _, pref := range v.Preferences {
+				if pref.To == "" || !message.IsValidText(pref.To) {
+					continue
+				}
 				preferences = append(preferences,
 					MarketingPreference{"+" + pref.To, pref.Value, v.Metadata.PhoneNumberID})
 			}
-			if len(preferences) > maxMarketingPreferencesPerWebhook {
-				return nil, nil, nil, errors.New("parse WhatsApp webhook: too many updates")
+			if len(preferences) > maxUpdatesPerWebhook {
+				return nil, nil, nil, errTooManyUpdates
 			}
 			for _, status := range v.Statuses {
+				if len(skippedErrs) > maxUpdatesPerWebhook {
+					return nil, nil, nil, errTooManyUpdates
+				}
 				var u statusUpdate
 				if err := json.Unmarshal(status, &u, lenientJSON); err != nil {
 					skippedErrs = append(skippedErrs, fmt.Errorf("parse status update for %q: %w",

@@ -31,7 +31,8 @@ func (r *Report) MustWaitUntilSent(s State) bool {
 func (r *Report) Valid() bool {
 	switch r.Status {
 	case Queued, Sent, Delivered, Read, Undelivered:
-		return r.Channel.Valid() && (r.ProviderID != "" || !r.ID.IsZero())
+		return r.Channel.Valid() && (r.ProviderID != "" || !r.ID.IsZero()) &&
+			IsValidText(r.ProviderID)
 	}
 	return false
 }

@@ -1665,7 +1665,7 @@ export interface components {
              */
             to?: string | string[] | null;
             /**
-             * @description `webhook` only. Any JSON value except `null`, nested fewer than 10,000 levels deep. The value is sent exactly
+             * @description `webhook` only. Any JSON value except `null`, nested fewer than 128 levels deep. The value is sent exactly
              *     as written, even if it repeats a name or contains an unpaired surrogate such as `\ud83d`. To send text, use
              *     `body` instead, which is sent as `text/plain` unless it contains a JSON object or array.
              */

@@ -1,0 +1,83 @@
+package httpapi
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"forebay/appliance/testenv/sim"
+	"forebay/httpapi/problem"
+	"forebay/wal/message"
+)
+
+// stalledWriter is a client that reads nothing until resume is closed.
+type stalledWriter struct {
+	duplexRecorder
+	resume chan struct{}
+}
+
+func (w stalledWriter) Write(p []byte) (int, error) {
+	<-w.resume
+	return len(p), nil
+}
+
+// largePageService lists one MiB of messages.
+type largePageService struct{ MessageService }
+
+func (largePageService) List(context.Context, message.Query) (message.Page, error) {
+	m := message.Message{Channel: message.ChannelArchive, To: strings.Repeat("x", 1<<20)}
+	return message.Page{Records: []message.Record{{Message: m}}}, nil
+}
+
+func TestUnreadResponsesAreLimitedToTheAccountsShare(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		f := newFixture(t, func(c *Config) { c.Messages = largePageService{} })
+		resume := make(chan struct{})
+		var statuses []int
+		for range 5 { // the budget has 8 MiB, and one account may use half
+			w := stalledWriter{duplexRecorder{httptest.NewRecorder()}, resume}
+			go f.Handler().ServeHTTP(w, newRequest(http.MethodGet, "/v1/messages", ""))
+			synctest.Wait()
+			statuses = append(statuses, w.Code)
+		}
+		neighbor := f.callHandler(http.MethodGet, "/v1/messages", "", "Authorization",
+			"Bearer "+multiAccountAPIKey, headerAccount, "neighbor", headerPlan, "basic")
+		close(resume)
+		synctest.Wait()
+		got := fmt.Sprint(statuses, neighbor.Code, f.nonMessageBodyBudget.BytesInUse())
+		if want := "[200 200 200 200 503] 200 0"; got != want {
+			t.Errorf("statuses, the neighbor's status and leaked bytes are %s, want %s", got, want)
+		}
+	})
+}
+
+func TestQueuedErrorsOfABatchAreCharged(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		f, resume := newFixture(t), make(chan struct{})
+		f.wal.appendErr = func(*message.Message) error { <-resume; return nil }
+		line := `{"channel":"email","headers":{"":""`
+		for i := range 2 * problem.MaxErrors {
+			line += fmt.Sprintf(`,"%d":""`, i)
+		}
+		const count = 100
+		r := newRequest(http.MethodPost, "/v1/messages/batch",
+			validMessage+strings.Repeat("\n"+line+"}}", count), headerContentType, mediaTypeNDJSON)
+		w := httptest.NewRecorder()
+		go f.Handler().ServeHTTP(duplexRecorder{w}, r)
+		synctest.Wait()
+		charged := f.intake.bodyBudget.BytesInUse()
+		close(resume)
+		synctest.Wait()
+		if charged < int64(w.Body.Len()) || f.intake.bodyBudget.BytesInUse() != 0 {
+			t.Errorf("%d bytes were charged for results of %d bytes, and %d still are",
+				charged, w.Body.Len(), f.intake.bodyBudget.BytesInUse())
+		}
+		if n := strings.Count(w.Body.String(), `"pointer"`); n != count*problem.MaxErrors {
+			t.Errorf("got %d errors for %d lines, want %d each", n, count, problem.MaxErrors)
+		}
+	})
+}
