@@ -89,13 +89,14 @@ func (r *auditReader) close() {
 // linesContaining returns the lines that contain text, oldest first. The sequence can be iterated
 // more than once. It skips lines that are not valid JSON, such as a partial write before a crash.
 func (r *auditReader) linesContaining(text string) iter.Seq[auditLine] {
+	wanted := []byte(text)
 	return func(yield func(auditLine) bool) {
 		for i, f := range r.files {
 			scanner := bufio.NewScanner(io.NewSectionReader(f, 0, r.sizes[i]))
 			scanner.Buffer(nil, math.MaxInt)
 			for scanner.Scan() {
 				line := auditLine{text: scanner.Bytes()}
-				if !bytes.Contains(line.text, []byte(text)) {
+				if !bytes.Contains(line.text, wanted) {
 					continue
 				}
 				if json.Unmarshal(line.text, &line) == nil && !yield(line) {
