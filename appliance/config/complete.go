@@ -16,6 +16,7 @@ func (c Config) WithDerivedFields() Config {
 	connections, maxTables, _ := c.FileDescriptorBudget()
 
 	c.HTTP.ConnectionCapacity = connections
+	c.HTTP.MaxMemory = int64(budget.ConnectionMemory)
 	c.HTTP.MaxBufferedBytes = int64(budget.RequestBodyMemory)
 	c.HTTP.DefaultTTL = c.Delivery.DefaultTTL
 	c.HTTP.WebhookTTL = c.Channels.Webhook.DefaultTTL

@@ -3,6 +3,7 @@ package config
 import (
 	"github.com/KimMachineGun/automemlimit/memlimit"
 
+	"forebay/httpapi/wire"
 	"forebay/wal/badgerfile"
 	"forebay/wal/message"
 )
@@ -58,16 +59,15 @@ type MemoryBudget struct {
 	MaxInsertBatchBytes message.Size
 	ChannelQueueCache   message.Size // for the cached messages of one channel's queue
 	// Size of each memtable, in both the WAL and the embedded store.
-	MemTable       message.Size
-	MaxConnections int // maximum number of client connections
+	MemTable         message.Size
+	ConnectionMemory message.Size // for all client connections
+	MaxConnections   int          // maximum number of client connections
 }
 
 const (
 	// minRequestBodiesBudget leaves room for many small messages even if http.max_body_bytes is
 	// low.
 	minRequestBodiesBudget = 64 * MiB
-	// memoryPerConnection covers a goroutine stack, net/http's two buffers and one request.
-	memoryPerConnection = 40 * KiB
 )
 
 // MemoryBudget returns the memory budgets, which are derived from the settings memory.limit and
@@ -80,7 +80,8 @@ func (c Config) MemoryBudget() MemoryBudget {
 		MaxInsertBatchBytes: min(limit/64, 4*MiB),
 		ChannelQueueCache:   min(limit/48, 32*MiB),
 		MemTable:            message.Size(badgerfile.MemTableSize(int64(limit), int64(maxBody))),
-		MaxConnections:      int(limit / 2 / memoryPerConnection),
+		ConnectionMemory:    limit / 2,
+		MaxConnections:      int(limit / 2 / wire.MinConnBytes),
 	}
 }
 

@@ -23,9 +23,11 @@
 //
 //	server.go           Server: accept loop, connection limit, shutdown
 //	eviction.go         choosing which idle connection to close at the limit
+//	memory.go           charging each connection for its memory
 //	idle.go             tracking whether a connection is idle
 //	transport.go        moving a connection onto the event loop and off it
 //	tls.go              TLS connections and their handshake
+//	tls_input.go        limiting and measuring what TLS buffers
 //	fast_conn.go        fast path: connection handling
 //	fast_request.go     fast path: request parsing and eligibility
 //	response_writer.go  fast path: writing responses

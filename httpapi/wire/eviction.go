@@ -11,13 +11,13 @@ import (
 type evictionCandidate struct {
 	conn         *httpConn
 	status       idleStatus
-	evictionRank int // higher ranks are evicted first; see findEvictionCandidates
+	evictionRank int64 // higher ranks are evicted first; see findEvictionCandidates
 }
 
-// idleConns returns the idle connections, and the total number of connections (idle or busy) of
-// each client.
+// idleConns returns the idle connections, and the total charge of each client's connections (idle
+// or busy).
 func (s *Server) idleConns() (
-	candidates []evictionCandidate, connsByClient map[netip.AddrPort]int,
+	candidates []evictionCandidate, chargeByClient map[netip.AddrPort]int64,
 ) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -26,66 +26,80 @@ func (s *Server) idleConns() (
 			candidates = append(candidates, evictionCandidate{conn: c, status: status})
 		}
 	}
-	return candidates, maps.Clone(s.connsByClient)
+	return candidates, maps.Clone(s.chargeByClient)
 }
 
-// evictIdleConn closes one idle connection to make room for a new connection, and reports whether
-// it succeeded. clientKey identifies the client that opened the new connection.
+// evictIdleConn closes one idle connection to make room for a connection of the client clientKey,
+// and reports whether it succeeded.
 //
-// The method picks the client with the most connections, and closes that client's longest-idle
-// connection. It never evicts from a client that has fewer connections than the new connection's
-// client.
+// The method picks the client with the highest charge, and closes that client's longest-idle
+// connection. It never evicts from a client whose charge is lower than that of clientKey.
 //
 // If overLimit is true, the candidates for eviction are the connections that were accepted above
 // the connection limit (httpConn.isOverConnLimit). Otherwise the candidates are the connections
 // that were accepted within the limit.
-//
-// Finding candidates requires a scan of all connections. To avoid a scan on every call, the method
-// keeps the unused candidates in s.evictionQueues.
 func (s *Server) evictIdleConn(overLimit bool, clientKey netip.AddrPort) bool {
-	// The queued candidates come from an earlier scan, and all of them may have become active in
-	// the meantime. The second iteration therefore tries the candidates of a new scan.
-	for range 2 {
-		for len(s.evictionQueues[overLimit]) > 0 {
-			candidate := s.evictionQueues[overLimit][0]
-			s.evictionQueues[overLimit] = s.evictionQueues[overLimit][1:]
-			if s.clientHasFewerConns(candidate.conn.clientKey, clientKey) {
-				continue
-			}
-			if closed := candidate.conn.closeIfStillIdle(candidate.status); closed {
-				s.cfg.OnEvict()
-				return true
-			}
+	for mayScan := true; ; {
+		candidate, ok := s.nextEvictionCandidate(overLimit, clientKey, &mayScan)
+		if !ok {
+			return false
 		}
-		s.evictionQueues[overLimit] = s.findEvictionCandidates(overLimit, clientKey)
+		if s.hasLowerCharge(candidate.conn.clientKey, clientKey) {
+			continue
+		}
+		if closed := candidate.conn.closeIfStillIdle(candidate.status); closed {
+			// The connection's own goroutine removes it later, but its room is needed now.
+			s.setCharge(candidate.conn, 0)
+			s.cfg.OnEvict()
+			return true
+		}
 	}
-	return false
 }
 
-func (s *Server) clientHasFewerConns(clientKey, otherClientKey netip.AddrPort) bool {
+// nextEvictionCandidate takes a candidate from s.evictionQueues. Filling a queue requires a scan of
+// all connections, so that is done only if the queue is empty and *mayScan is set. A scan clears
+// *mayScan.
+func (s *Server) nextEvictionCandidate(
+	overLimit bool, clientKey netip.AddrPort, mayScan *bool,
+) (candidate evictionCandidate, ok bool) {
+	s.evictionMu.Lock()
+	defer s.evictionMu.Unlock()
+	queue := s.evictionQueues[overLimit]
+	if len(queue) == 0 && *mayScan {
+		queue, *mayScan = s.findEvictionCandidates(overLimit, clientKey), false
+	}
+	if len(queue) == 0 {
+		return candidate, false
+	}
+	candidate, queue[0] = queue[0], evictionCandidate{} // the queue must not keep its buffers alive
+	s.evictionQueues[overLimit] = queue[1:]
+	return candidate, true
+}
+
+func (s *Server) hasLowerCharge(clientKey, otherClientKey netip.AddrPort) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.connsByClient[clientKey] < s.connsByClient[otherClientKey]
+	return s.chargeByClient[clientKey] < s.chargeByClient[otherClientKey]
 }
 
 // findEvictionCandidates ranks the connections that evictIdleConn may close, and returns the top
-// 1/16 of them, highest rank first. If a client has n connections, the one that has been idle
-// longest has rank n, the next one has rank n-1, and so on.
+// 1/16 of them, highest rank first. A connection's rank is the charge that its client would still
+// have after losing the connections that have been idle for longer.
 func (s *Server) findEvictionCandidates(
 	isOverConnLimit bool, clientKey netip.AddrPort,
 ) []evictionCandidate {
-	candidates, connsByClient := s.idleConns()
+	candidates, chargeByClient := s.idleConns()
 	candidates = slices.DeleteFunc(candidates, func(c evictionCandidate) bool {
 		return c.conn.isOverConnLimit != isOverConnLimit ||
-			connsByClient[c.conn.clientKey] < connsByClient[clientKey]
+			chargeByClient[c.conn.clientKey] < chargeByClient[clientKey]
 	})
 	slices.SortFunc(candidates, func(x, y evictionCandidate) int {
 		return x.status.since.Compare(y.status.since)
 	})
 	for i := range candidates {
 		clientKey := candidates[i].conn.clientKey
-		candidates[i].evictionRank = connsByClient[clientKey]
-		connsByClient[clientKey]--
+		candidates[i].evictionRank = chargeByClient[clientKey]
+		chargeByClient[clientKey] -= candidates[i].conn.chargedBytes.Load()
 	}
 	slices.SortStableFunc(candidates, func(x, y evictionCandidate) int {
 		return cmp.Compare(y.evictionRank, x.evictionRank)

@@ -178,6 +178,9 @@ func (c *fastPathConn) sendInBackground(closeAfterSend bool) {
 			return
 		}
 		conn := c.transport
+		// The client decides how long the rest takes, so the connection may be evicted.
+		c.httpConn.idleTracker.markResponseDelayed()
+		c.httpConn.updateCharge(c.request.size + cap(*c.response.buf) + cap(conn.unsent))
 		defer context.AfterFunc(c.server.abortCtx, func() { _ = conn.Close() })()
 		var err error
 		if len(conn.unsent) > 0 {

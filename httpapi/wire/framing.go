@@ -13,7 +13,8 @@ import (
 //   - lines that end in a bare LF;
 //   - folded lines.
 //
-// It also rejects unsupported Expect values and malformed chunk extensions.
+// It also rejects unsupported Expect values, malformed chunk extensions, and more than
+// maxHeaderFields fields.
 //
 // The scanner is needed because net/http accepts some of these requests and keeps the connection
 // open. Every request that the scanner accepts, net/http also accepts and interprets in the same
@@ -24,8 +25,12 @@ type framingScanner struct {
 	remainingBytes    int64  // bytes left in the current body or chunk
 	partialLine       []byte // an unfinished line; net/http limits how long a line can get
 	completedRequests int    // requests that have been scanned to their end
+	// peakHeaderMemory estimates the bytes that the largest header section so far takes in memory.
+	peakHeaderMemory int
 
 	// The following fields come from the current request's headers.
+	headerFields, headerBytes int // including the trailer section
+
 	hasContentLength bool // if true, remainingBytes holds the Content-Length
 	chunked          bool // Transfer-Encoding is chunked
 	notHTTP11        bool // the request is not HTTP/1.1, so Transfer-Encoding is not allowed
@@ -87,6 +92,7 @@ func (f *framingScanner) scan(b []byte) int {
 		end := bytes.IndexByte(b[i:], '\n')
 		if end < 0 {
 			f.partialLine = append(f.partialLine, b[i:]...)
+			f.updatePeakMemory()
 			break
 		}
 		line := b[i : i+end]
@@ -108,6 +114,13 @@ func (f *framingScanner) scan(b []byte) int {
 
 // scanLine processes one line, without its CRLF, and reports whether the line is acceptable.
 func (f *framingScanner) scanLine(line []byte) bool {
+	if len(line) > 0 && (f.isBeforeBody() || f.state == scanningTrailer) {
+		f.headerBytes += len(line)
+		f.updatePeakMemory()
+		if f.state != scanningRequestLine && !f.countFields(1) {
+			return false
+		}
+	}
 	switch f.state {
 	case scanningRequestLine:
 		if bytes.IndexByte(line, '\r') >= 0 {
@@ -136,7 +149,25 @@ func (f *framingScanner) scanLine(line []byte) bool {
 	return true
 }
 
+// countFields adds n fields to the current request, and reports whether they are within the limit.
+func (f *framingScanner) countFields(n int) bool {
+	f.headerFields += n
+	if f.hasTooManyFields() {
+		return false
+	}
+	f.updatePeakMemory()
+	return true
+}
+
+func (f *framingScanner) hasTooManyFields() bool { return f.headerFields > maxHeaderFields }
+
+func (f *framingScanner) updatePeakMemory() {
+	n := bufferGrowthFactor*(f.headerBytes+len(f.partialLine)) + headerFieldBytes*f.headerFields
+	f.peakHeaderMemory = max(f.peakHeaderMemory, n)
+}
+
 func (f *framingScanner) finishRequest() {
+	f.headerFields, f.headerBytes = 0, 0
 	f.state = scanningRequestLine
 	f.completedRequests++
 }
@@ -144,6 +175,7 @@ func (f *framingScanner) finishRequest() {
 const (
 	headerContentLength    = "content-length"
 	headerTransferEncoding = "transfer-encoding"
+	headerTrailer          = "trailer"
 	headerExpect           = "expect"
 )
 
@@ -173,6 +205,9 @@ func (f *framingScanner) scanHeaderLine(line []byte) bool {
 			return ok
 		}
 	case 't', 'T':
+		if hasHeaderName(line, headerTrailer) { // net/http allocates a field for each name
+			return f.countFields(bytes.Count(line, []byte(",")))
+		}
 		if hasHeaderName(line, headerTransferEncoding) {
 			chunked := bytes.EqualFold(headerValue(line, headerTransferEncoding), []byte("chunked"))
 			if f.chunked || f.hasContentLength || f.notHTTP11 || !chunked {

@@ -23,7 +23,7 @@ const (
 	// The lingering close ends if no data arrives for this long.
 	lingeringCloseIdleTimeout = time.Second
 	lingeringCloseTimeout     = 10 * time.Second // maximum duration of the lingering close
-	lingeringCloseBufferSize  = 16 << 10
+	lingeringCloseBufferSize  = 4 << 10
 )
 
 // httpConn wraps the connection that net/http reads from and writes to. It adds three behaviors:
@@ -43,6 +43,8 @@ type httpConn struct {
 	// connStateLastResponseWritten.
 	state       atomic.Int32
 	idleTracker idleTracker
+	// chargedBytes is the connection's part of ConnLimits.MaxMemory. Writers hold Server.mu.
+	chargedBytes atomic.Int64
 
 	// isOverConnLimit means that the connection was accepted although the connection limit had been
 	// reached. The connection's first request is rejected unless Config.IsExemptFromConnLimit
@@ -64,6 +66,7 @@ type httpConn struct {
 	requestStart      time.Time
 	sawOnlyEmptyLines bool // only empty lines have arrived since the previous request
 	framingScanner    framingScanner
+	peakMemory        int // the last charge that updateCharge set; eviction does not reset it
 }
 
 const (
@@ -123,6 +126,7 @@ func (c *httpConn) Read(p []byte) (n int, err error) {
 		}
 		n = validLen
 	}
+	c.updateCharge(0)
 	// Respond with 408 if reading the headers timed out, but ignore the timeout of a one-byte read.
 	// net/http uses a one-byte read to detect a disconnect while a handler runs, and later
 	// interrupts that read by setting a deadline. Such a timeout does not indicate a slow client.
@@ -237,6 +241,9 @@ func (c *httpConn) problemForNetHTTPError(response []byte) *problem.Problem {
 	case c.framingScanner.hasUnsupportedExpect:
 		const detail = "The only supported value of the Expect header is 100-continue."
 		return problem.New(problem.Malformed, detail)
+	case c.framingScanner.hasTooManyFields():
+		return problem.New(problem.HeadersTooLarge,
+			"A request must not have more than "+strconv.Itoa(maxHeaderFields)+" header fields.")
 	case c.state.Load() == connStateRejected:
 		return problem.New(problem.Malformed, "The request framing is ambiguous. Send either one "+
 			"Content-Length header or one Transfer-Encoding: chunked header, and end every line "+
@@ -300,6 +307,7 @@ func discardInputBeforeClose(c net.Conn) {
 	if closeWrite(c) != nil {
 		return
 	}
+	c = withoutTLS(c) // decrypting would only fill buffers
 	discard := make([]byte, lingeringCloseBufferSize)
 	for deadline := time.Now().Add(lingeringCloseTimeout); time.Now().Before(deadline); {
 		if c.SetReadDeadline(time.Now().Add(lingeringCloseIdleTimeout)) != nil {

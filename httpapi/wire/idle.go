@@ -32,8 +32,9 @@ const (
 	idleStateBusy            idleState = iota
 	idleStateAwaitingRequest           // no byte of the next request has arrived
 	idleStatePartialRequest            // a request has begun, but is incomplete or unauthenticated
-	// The response is ready, but is being delayed to slow the client down. On the fast path, the
-	// goroutine that ends this state with markBusyIfUnchanged becomes the owner of the socket.
+	// The response is ready, but is being delayed, by the client or to slow the client down. On the
+	// event loop, the goroutine that ends this state with markBusyIfUnchanged becomes the owner of
+	// the socket.
 	idleStateResponseDelayed
 )
 

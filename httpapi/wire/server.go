@@ -25,6 +25,7 @@ const (
 	// maxHeaderBytes limits the size of a request's headers. Package net/http allows 4 KiB more
 	// than this value.
 	maxHeaderBytes       = 16 << 10
+	maxHeaderFields      = 100              // the default of Apache httpd and of Envoy
 	responseWriteTimeout = 15 * time.Second // how long a client has to read a response
 )
 
@@ -68,6 +69,8 @@ type ConnLimits struct {
 	// TrustedProxies lists the networks of reverse proxies, whose connections carry the requests of
 	// many clients.
 	TrustedProxies []netip.Prefix `yaml:"trusted_proxies" change:"live"`
+	// MaxMemory limits the estimated memory of all connections, in bytes. Zero means no limit.
+	MaxMemory int64 `yaml:"-"`
 }
 
 // clientKey identifies the client behind a connection, so that connections can be counted per
@@ -96,11 +99,12 @@ func (l *ConnLimits) IsTrustedProxy(addr netip.Addr) bool {
 // Server is an HTTP/1.1 server. It serves small, simple requests on its own event loop (the fast
 // path) and all others through net/http.
 //
-// At most ConnLimits.MaxConnections connections are open at a time. For each new connection above
-// the limit, the server evicts (closes) a connection that is idle or not yet authenticated; see
-// ProtectFromEviction. The evicted connection belongs to the client with the most connections. A
-// client's connection is never evicted in favor of a client that already has more connections, so
-// no single client can lock the others out.
+// At most ConnLimits.MaxConnections connections are open at a time. Each is charged for the memory
+// that its input makes the server hold, and the charges add up to at most ConnLimits.MaxMemory. To
+// stay within both limits, the server evicts (closes) connections that are idle or not yet
+// authenticated; see ProtectFromEviction. An evicted connection belongs to the client with the
+// highest total charge. A client's connection is never evicted in favor of a client whose charge is
+// already higher, so no single client can lock the others out.
 //
 // If nothing can be evicted, the new connection is still accepted rather than left in the listen
 // backlog. The first request on that connection gets 503 overloaded, unless
@@ -116,8 +120,9 @@ type Server struct {
 	acceptLoopWG sync.WaitGroup // tracks the running Serve call
 	// evictionQueues holds two queues of connections that may be evicted. The key is true for
 	// connections that were accepted over the limit (httpConn.isOverConnLimit), and false for
-	// regular connections. Only Serve uses this field.
+	// regular connections. evictionMu guards it, and is locked before mu.
 	evictionQueues map[bool][]evictionCandidate
+	evictionMu     sync.Mutex
 	connGoroutines sync.WaitGroup // tracks the goroutines that each serve one connection
 
 	// Once shutdownCtx is canceled, connections are closed after their next response. Once abortCtx
@@ -125,15 +130,17 @@ type Server struct {
 	shutdownCtx, abortCtx     context.Context
 	beginShutdown, abortConns context.CancelFunc
 
-	mu            sync.Mutex // guards the fields below
-	conns         map[*httpConn]struct{}
-	connsByClient map[netip.AddrPort]int // number of open connections, by ConnLimits.clientKey
-	listener      net.Listener           // the listener passed to Serve
+	mu             sync.Mutex // guards the fields below
+	conns          map[*httpConn]struct{}
+	overLimitConns int                      // how many of conns have isOverConnLimit set
+	chargedBytes   atomic.Int64             // the charges of all other conns; may be read without mu
+	chargeByClient map[netip.AddrPort]int64 // in bytes, by ConnLimits.clientKey
+	listener       net.Listener             // the listener passed to Serve
 	// reactor watches the fast path connections. It is nil if the event loop is not running.
 	reactor *reactor.Reactor
 }
 
-// maxOverLimitConns is how many connections beyond ConnLimits.MaxConnections may be open in order
+// maxOverLimitConns is how many connections beyond the ConnLimits may be open in order
 // to receive a 503 response. Any further connections are closed without a response.
 const maxOverLimitConns = 64
 
@@ -147,7 +154,7 @@ func New(cfg Config) *Server {
 		handoffListener: handoffListener{conns: make(chan *httpConn), closed: make(chan struct{})},
 		evictionQueues:  map[bool][]evictionCandidate{},
 		conns:           map[*httpConn]struct{}{},
-		connsByClient:   map[netip.AddrPort]int{},
+		chargeByClient:  map[netip.AddrPort]int64{},
 	}
 	s.shutdownCtx, s.beginShutdown = context.WithCancel(context.Background())
 	s.abortCtx, s.abortConns = context.WithCancel(context.Background())
@@ -270,19 +277,29 @@ func (s *Server) serveConn(r *reactor.Reactor, conn net.Conn) {
 		return
 	}
 	limitUnsentBytes(conn)
-	// A new connection has no request in progress, but its idleTracker starts out as busy. Mark the
-	// connection as idle before other goroutines can find it in s.conns.
-	hc.idleTracker.markIdle()
+	encrypted, isTLS := conn.(*tlsConn)
+	if isTLS {
+		encrypted.input.owner = hc
+	}
+	useNetHTTP := hc.isOverConnLimit || s.cfg.NoEventLoop || !reactor.Supported
+	// The idleTracker starts out as busy. A connection that goes straight onto the event loop stays
+	// busy until it is there, so that no other goroutine closes it on the way.
+	if useNetHTTP || isTLS {
+		hc.idleTracker.markIdle()
+	}
 	s.mu.Lock()
 	s.conns[hc] = struct{}{}
-	s.connsByClient[hc.clientKey]++
+	s.setChargeLocked(hc, MinConnBytes)
+	if hc.isOverConnLimit {
+		s.overLimitConns++
+	}
 	s.mu.Unlock()
-	if hc.isOverConnLimit || s.cfg.NoEventLoop || !reactor.Supported {
+	if useNetHTTP {
 		s.handoffListener.enqueue(hc)
 		return
 	}
 	deadline := time.Now().Add(limits.ReadTimeout)
-	if encrypted, ok := conn.(*tlsConn); ok {
+	if isTLS {
 		// Package crypto/tls cannot suspend a handshake, so the handshake needs a goroutine.
 		s.connGoroutines.Go(func() {
 			if !hc.handshake(encrypted, deadline) {
@@ -315,6 +332,8 @@ func (s *Server) moveToEventLoop(
 	}
 	t.socket = socket
 	hc.idleTracker.socket.Store(socket)
+	hc.peakMemory = 0 // the handshake's goroutine ends, and the next read updates the charge
+	s.setCharge(hc, MinConnBytes)
 	hc.idleTracker.markIdle()
 	return fc
 }
@@ -323,22 +342,22 @@ func (s *Server) moveToEventLoop(
 // if necessary. If no connection can be evicted, admitConn sets c.isOverConnLimit. It returns false
 // if too many connections already have isOverConnLimit set, in which case c must be closed.
 func (s *Server) admitConn(c *httpConn, limits *ConnLimits) bool {
-	excessConns := s.OpenConns() - limits.MaxConnections
-	if excessConns < 0 {
-		return true
+	s.mu.Lock()
+	excessConns, overLimitConns := len(s.conns)-limits.MaxConnections, s.overLimitConns
+	s.mu.Unlock()
+	hasSlot := excessConns < 0 || s.evictIdleConn(false, c.clientKey)
+	// The server accepts at most maxOverLimitConns connections above the limit, so a larger excess
+	// means that MaxConnections was lowered. Evicting one connection for each new one would keep
+	// the total constant. Evict a second connection, so that the total gradually falls to the new
+	// limit.
+	if hasSlot && excessConns >= maxOverLimitConns {
+		s.evictIdleConn(false, c.clientKey)
 	}
-	if evicted := s.evictIdleConn(false, c.clientKey); evicted {
-		// The server accepts at most maxOverLimitConns connections above the limit, so a larger
-		// excess means that MaxConnections was lowered. Evicting one connection for each new one
-		// would keep the total constant. Evict a second connection, so that the total gradually
-		// falls to the new limit.
-		if excessConns >= maxOverLimitConns {
-			s.evictIdleConn(false, c.clientKey)
-		}
+	if hasSlot && s.makeRoom(c, MinConnBytes) {
 		return true
 	}
 	c.isOverConnLimit = true
-	if excessConns < maxOverLimitConns {
+	if max(excessConns, overLimitConns) < maxOverLimitConns {
 		return true
 	}
 	return s.evictIdleConn(true, c.clientKey)
@@ -351,9 +370,9 @@ func (s *Server) removeConn(c *httpConn) {
 		return
 	}
 	delete(s.conns, c)
-	s.connsByClient[c.clientKey]--
-	if s.connsByClient[c.clientKey] == 0 {
-		delete(s.connsByClient, c.clientKey)
+	s.setChargeLocked(c, 0)
+	if c.isOverConnLimit {
+		s.overLimitConns--
 	}
 }
 

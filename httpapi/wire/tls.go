@@ -13,14 +13,24 @@ import (
 // loop. The Server performs the handshake.
 func TLSServer(conn net.Conn, config *tls.Config) net.Conn {
 	t := &transport{Conn: conn}
-	return &tlsConn{Conn: tls.Server(t, config), transport: t}
+	input := &tlsInput{Conn: t}
+	return &tlsConn{Conn: tls.Server(input, config), input: input, transport: t}
 }
 
 // tlsConn is a TLS connection over a transport.
 type tlsConn struct {
 	*tls.Conn
+	input     *tlsInput
 	transport *transport
 	state     *tls.ConnectionState // nil until tlsState is called
+}
+
+func (c *tlsConn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	if n > 0 {
+		c.input.bytesWithoutData = 0
+	}
+	return n, err
 }
 
 // withoutTLS returns the connection underneath TLS, or conn itself if conn is not encrypted.

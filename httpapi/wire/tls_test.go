@@ -309,3 +309,24 @@ func TestEvictionRacesWithDelayedResponse(t *testing.T) {
 	}
 	eventually(t, "all connections are closed", func() bool { return s.OpenConns() == 0 })
 }
+
+func TestTLSConnectionsOnEventLoopAreChargedForTheirRecords(t *testing.T) {
+	const count = 10
+	s, addr := startTLSServer(t, func(_ *Config, l *ConnLimits) { l.MaxMemory = count * MinConnBytes })
+	var clients []*tlsClient
+	for range count - 1 {
+		c := dialTLS(t, addr, tls.VersionTLS13)
+		c.queue(fastRequest)
+		c.expect("fast path")
+		clients = append(clients, c)
+	}
+	if n := s.chargedBytes.Load(); n != (count-1)*MinConnBytes {
+		t.Errorf("ordinary connections are charged %d bytes", n)
+	}
+	for _, c := range clients {
+		_, _ = c.raw.Conn.Write(append([]byte{23, 3, 3, 64, 0}, make([]byte, 16_000)...))
+	}
+	eventually(t, "connections are evicted", func() bool {
+		return s.OpenConns() < count-1 && s.chargedBytes.Load() <= count*MinConnBytes
+	})
+}
