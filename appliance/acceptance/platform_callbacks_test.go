@@ -308,7 +308,7 @@ func TestPlatformIsChangedOnlyExplicitly(t *testing.T) {
 			{"POST /keys", key("shop-", p.url, ""), "forebay platform set"},
 			{"POST /keys", key("shop-", "", "premium"), "forebay platform set"},
 			{"POST /keys", key("blog-", "", "gold"), "there is no plan gold"},
-			{"POST /keys", key("blog-", "https://10.0.0.1/", ""), "allow_cidrs"},
+			{"POST /keys", key("blog-", "https://169.254.169.254/", ""), "link-local"},
 			{"POST /keys", testKey, "only for a platform key"},
 			{"POST /accounts/acme/keys", map[string]any{"plan": "basic"}, "only for a platform key"},
 			{"GET /platforms", nil, "data:[map[callback_url:" + p.url + "/shop-token name:shop-* plan:basic]]"},

@@ -15,8 +15,9 @@ func (s *Service) NormalizePlatformURL(rawURL string) (secret.URL, error) {
 	if rawURL == "" {
 		return "", err
 	}
-	if s.ActiveChannels.Load().Webhook.ValidateURL(rawURL) != nil {
-		const violation = "must have a public host, or an address in channels.webhook.allow_cidrs"
+	if !s.ActiveChannels.Load().Webhook.AllowsPlatformURL(rawURL) {
+		const violation = "must not have an address that is link-local, reserved or in " +
+			"channels.webhook.deny_cidrs; use another address of the application"
 		return "", problem.New(problem.Invalid, "the platform is not valid: callback_url "+violation,
 			problem.FieldError{Pointer: "#/callback_url", Detail: violation})
 	}

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/netip"
 	"regexp"
 	"slices"
 	"strconv"
@@ -20,7 +21,7 @@ import (
 // connect dials a webhook receiver. If tlsServerName is not empty, connect also performs a TLS
 // handshake, using tlsServerName as the server name.
 func (c *Channel) connect(ctx context.Context, address, tlsServerName string) (net.Conn, error) {
-	rawConn, err := c.dialer.DialContext(ctx, "tcp", address)
+	rawConn, err := c.dial(ctx, address)
 	if err != nil {
 		return nil, err
 	}
@@ -37,6 +38,26 @@ func (c *Channel) connect(ctx context.Context, address, tlsServerName string) (n
 		return nil, c.diagnoseHandshakeError(ctx, address, config, err)
 	}
 	return &responseRecordingConn{Conn: conn, readDone: make(chan struct{})}, nil
+}
+
+// dial opens a TCP connection. If the SSRF filter forbids the host of a platform's callback URL,
+// dial connects to the host's private addresses instead. That connection bypasses Config.Proxy: if
+// the proxy had to allow the host, it would have to do so for the requests of all accounts.
+func (c *Channel) dial(ctx context.Context, address string) (net.Conn, error) {
+	conn, err := c.dialer.DialContext(ctx, "tcp", address)
+	if c.privateDialer != nil && errors.Is(err, errAddressForbidden) {
+		return c.privateDialer.DialContext(ctx, "tcp", address)
+	}
+	return conn, err
+}
+
+// forbidsAddr reports whether dial refuses an IP address on every port.
+func (c *Channel) forbidsAddr(addr netip.Addr) bool {
+	target := netip.AddrPortFrom(addr, 443)
+	if c.privateDialer != nil && c.privateDialer.CheckAddr(target, addr) == nil {
+		return false
+	}
+	return errors.Is(c.ssrfFilter.checkAddr(target, addr), errAddressForbidden)
 }
 
 func (c *Channel) handshakeTLS(ctx context.Context, raw net.Conn, config *tls.Config) (*tls.Conn, error) {
@@ -69,7 +90,7 @@ func (c *Channel) diagnoseHandshakeError(
 	if config.MinVersion == tls.VersionTLS10 || errors.As(err, &certErr) || errors.Is(err, context.DeadlineExceeded) {
 		return err
 	}
-	raw, dialErr := c.dialer.DialContext(ctx, "tcp", address)
+	raw, dialErr := c.dial(ctx, address)
 	if dialErr != nil {
 		return err
 	}

@@ -18,6 +18,10 @@
 //   - Only the status code, Retry-After and a short, redacted excerpt of the body leave this
 //     package.
 //
+// Only an administrator can set a platform's callback URL, so that URL may be on a private network.
+// The exemption depends on the message (see IsToPlatform), never on the URL or its host. No part of
+// the response body leaves this package.
+//
 // Once the status line has been received, the status code decides the outcome, even if the rest of
 // the response is malformed: see responseRecordingConn.
 //

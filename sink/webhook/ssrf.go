@@ -96,6 +96,23 @@ func (f *ssrfFilter) checkAddr(target netip.AddrPort, dialedAddr netip.Addr) err
 	return nil
 }
 
+// checkPrivateAddr is like checkAddr, but allows only the hosts that checkAddr forbids for being
+// internal, on any port. Denied networks stay forbidden, and so do link-local addresses, where most
+// clouds have their metadata services.
+func (f *ssrfFilter) checkPrivateAddr(target netip.AddrPort, dialedAddr netip.Addr) error {
+	addr := sink.UnmapNAT64(target.Addr().Unmap().WithZone(""))
+	isHost := addr.IsGlobalUnicast() || addr.IsLoopback() // the former includes private addresses
+	if !isHost || containsAddr(f.deniedPrefixes, addr) ||
+		containsAddr(f.deniedPrefixes, dialedAddr.Unmap().WithZone("")) {
+		return fmt.Errorf("%w: %s is link-local, reserved or in a denied network",
+			errAddressForbidden, addr)
+	}
+	if f.checkAddr(netip.AddrPortFrom(addr, 443), dialedAddr) == nil { // a public host
+		return fmt.Errorf("%w: port %d", errAddressForbidden, target.Port())
+	}
+	return nil
+}
+
 func containsAddr(networks []netip.Prefix, a netip.Addr) bool {
 	return slices.ContainsFunc(networks, func(p netip.Prefix) bool { return p.Contains(a) })
 }

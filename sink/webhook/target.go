@@ -1,7 +1,6 @@
 package webhook
 
 import (
-	"errors"
 	"net/netip"
 	"net/url"
 	"slices"
@@ -66,7 +65,7 @@ func (c *Channel) resolveTarget(m *message.Message) (t deliveryTarget, err error
 		t.platformSecrets = t.platformSecrets.DeriveTestSecret()
 	}
 	var failure *message.Failure
-	if t.url, failure = c.WithPublicHostsOnly(t.publicHostsOnly).parseURL(rawURL); failure != nil {
+	if t.url, failure = c.channelFor(&t).parseURL(rawURL); failure != nil {
 		return t, permanentFailureError(failure.Code, failure.Message, nil)
 	}
 	return t, nil
@@ -134,7 +133,7 @@ func (t *deliveryTarget) decryptEndpoint(keyring *secret.Keyring) (rawURL string
 // omitted, because they would also match unrelated text.
 func (t *deliveryTarget) secretURLParts() []string {
 	const minSecretBytes = 8
-	if t.endpoint == nil && !t.isPlatformURL {
+	if t.endpoint == nil {
 		return nil // the message itself stores the URL
 	}
 	parts := []string{t.url.RawQuery, t.url.EscapedPath(), t.url.Path}
@@ -170,12 +169,18 @@ func (c *Channel) ValidateURL(rawURL string) *message.Failure {
 	return failure
 }
 
+// AllowsPlatformURL reports whether ValidateURL would pass for a platform's callback URL, which may
+// also be on a private network.
+func (c *Channel) AllowsPlatformURL(rawURL string) bool {
+	return c.platformChannel.ValidateURL(rawURL) == nil
+}
+
 // parseURL returns the canonical form of a URL, or the reason why the URL is not allowed.
 func (c *Channel) parseURL(rawURL string) (*url.URL, *message.Failure) {
 	u, urlProblem := message.ParseWebhookURL(rawURL, c.config.AllowHTTP)
 	if urlProblem == "" {
 		addr, err := netip.ParseAddr(u.Hostname())
-		if err == nil && errors.Is(c.ssrfFilter.checkAddr(netip.AddrPortFrom(addr, 443), addr), errAddressForbidden) {
+		if err == nil && c.forbidsAddr(addr) {
 			urlProblem = "does not resolve to a public host"
 		}
 	}
