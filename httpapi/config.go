@@ -184,6 +184,7 @@ type KeyService interface {
 	// cannot be checked now.
 	Authenticate(key string, account message.AccountName) (account.Principal, error)
 	// AssignPlan sets an account's plan. It creates the account if no account has that name.
+	// It leaves a suspended account unchanged, and rejects a plan with other providers.
 	AssignPlan(ctx context.Context, account message.AccountName, plan string) error
 	// EnsureAccount creates an account on the given plan. An existing account is left unchanged.
 	EnsureAccount(ctx context.Context, account message.AccountName, plan string) error

@@ -1411,9 +1411,10 @@ components:
         The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
         `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
         plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-        when the plan is unchanged.
+        when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+        account, as the platform's plan.
 
-        The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+        The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
         header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
         new account.
       schema: {type: string, minLength: 1, maxLength: 64}

@@ -1,10 +1,15 @@
 package raftstate
 
 import (
+	"cmp"
 	"context"
+	"errors"
+	"fmt"
 	"slices"
+	"strings"
 
 	"forebay/raftstate/account"
+	"forebay/raftstate/rejection"
 	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
@@ -18,6 +23,44 @@ func (a *AccessControl) CreatePlatformKey(
 		cmd.Key, cmd.Secret = k, secret.GenerateSigningSecret()
 		return cmd
 	})
+}
+
+// AssignPlan moves an account to a plan on behalf of a platform key, or creates the account on that
+// plan. A suspended account is left unchanged. The error is a rejection.UnknownPlan if the plan is
+// not among account.State.AssignablePlans.
+func (a *AccessControl) AssignPlan(
+	ctx context.Context, name message.AccountName, plan string,
+) error {
+	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
+	defer cancel()
+	for {
+		m, unlock := a.state.lockForRead()
+		id := m.Accounts.CurrentAccountID(name)
+		acct, notFoundErr := m.Accounts.Account(id, wallClock())
+		plans := m.Accounts.AssignablePlans(id)
+		unlock()
+		if acct.Suspended || acct.Plan == plan {
+			return nil
+		}
+		if !slices.Contains(plans, plan) {
+			// Plans may be named after customers, so do not reveal which others exist.
+			return rejection.New(rejection.UnknownPlan, fmt.Sprintf("the plan in Forebay-Plan "+
+				"does not exist, or has other providers, which only an administrator can assign; "+
+				"the available plans are %s", cmp.Or(strings.Join(plans, ", "), "none")))
+		}
+		// This node may lag, so the command applies only to the version that was checked.
+		cmd := account.UpdateAccount{ID: id, FieldChanges: account.FieldChanges{Plan: &plan},
+			IfVersion: fmt.Sprint(acct.Version), KeepPlanProviders: true}
+		if notFoundErr != nil {
+			cmd.WebhookSecret = secret.GenerateSigningSecret()
+		}
+		_, err := a.UpdateAccount(ctx, cmd)
+		wasOutdated := errors.Is(err, rejection.VersionMismatch) ||
+			errors.Is(err, rejection.AlreadyExists) || errors.Is(err, rejection.NotFound)
+		if !wasOutdated {
+			return err
+		}
+	}
 }
 
 // UpdatePlatform applies all changes in cmd atomically.

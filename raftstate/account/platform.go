@@ -1,6 +1,7 @@
 package account
 
 import (
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -106,6 +107,27 @@ func (s *State) PlatformOf(name message.AccountName) (_ Platform, found bool) {
 		return Platform{}, false
 	}
 	return s.Platforms[i], true
+}
+
+// AssignablePlans returns the sorted names of the plans that a platform key may give an account.
+// Only the admin role chooses providers, so these plans have the providers of the account's current
+// plan. For a new account, they have those of the platform's plan, or none without such a plan.
+func (s *State) AssignablePlans(id message.AccountID) (names []string) {
+	platform, _ := s.PlatformOf(id.Name())
+	current := s.Plans[platform.Plan]
+	if r := s.AccountsByID.Get(id); r != nil {
+		current = s.Plans[r.Plan]
+	}
+	var providers []string
+	if current != nil {
+		providers = current.Providers
+	}
+	for _, name := range slices.Sorted(maps.Keys(s.Plans)) {
+		if slices.Equal(s.Plans[name].Providers, providers) {
+			names = append(names, name)
+		}
+	}
+	return names
 }
 
 func (s *State) platformIndex(name string) (int, *rejection.Error) {

@@ -18,9 +18,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -67,9 +68,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -119,9 +121,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -154,9 +157,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -195,9 +199,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -238,9 +243,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -282,9 +288,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -326,9 +333,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -364,9 +372,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -413,9 +422,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -460,9 +470,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -502,9 +513,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -544,9 +556,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -590,9 +603,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -632,9 +646,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -673,9 +688,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -724,9 +740,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -762,9 +779,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -800,9 +818,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -850,9 +869,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -899,9 +919,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -947,9 +968,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -1076,9 +1098,10 @@ export interface paths {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -2190,9 +2213,10 @@ export interface components {
          * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
          *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
          *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-         *     when the plan is unchanged.
+         *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+         *     account, as the platform's plan.
          *
-         *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+         *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
          *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
          *     new account.
          */
@@ -2372,9 +2396,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -2427,9 +2452,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -2536,9 +2562,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -2611,9 +2638,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -2669,9 +2697,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -2728,9 +2757,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -2788,9 +2818,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -2906,9 +2937,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -2965,9 +2997,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -3022,9 +3055,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -3075,9 +3109,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -3157,9 +3192,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -3214,9 +3250,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -3282,9 +3319,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -3370,9 +3408,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -3427,9 +3466,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -3498,9 +3538,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -3572,9 +3613,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -3643,9 +3685,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -3714,9 +3757,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -3785,9 +3829,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -3844,9 +3889,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -3897,9 +3943,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -3962,9 +4009,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -4019,9 +4067,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -4077,9 +4126,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -4139,9 +4189,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -4192,9 +4243,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
@@ -4420,9 +4472,10 @@ export interface operations {
                  * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
                  *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
                  *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged.
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
                  *
-                 *     The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
                  *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
                  *     new account.
                  */
