@@ -332,11 +332,11 @@ func (b *batchRequest) appendLoop() {
 }
 
 // throttleIfManyRejections sleeps if the account has exceeded maxRejectedLinesPerSecond. Rejected
-// lines use none of the plan's quota but cost as much to process as accepted lines.
+// and replayed lines use none of the plan's quota but cost as much to process as accepted lines.
 func (b *batchRequest) throttleIfManyRejections(entries []*batchEntry) {
 	rejectedCount := 0
 	for _, entry := range entries {
-		if entry.problem != nil {
+		if entry.problem != nil || entry.receipt.IsIdempotentReplay {
 			rejectedCount++
 		}
 	}

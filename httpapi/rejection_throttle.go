@@ -19,6 +19,8 @@ const (
 // rejectionThrottle limits the CPU time that rejections take. A rejection uses none of a plan's
 // quota, so a client that retries without pause could otherwise saturate the node, however cheap
 // each rejection is. The throttle changes when a response is sent, and never its content.
+//
+// An idempotent replay of a message uses no quota either, and so counts as a rejection.
 type rejectionThrottle struct {
 	minDelay        time.Duration // minRejectionDelay, except in tests
 	requests, lines localLimiter
@@ -35,11 +37,12 @@ func (t *rejectionThrottle) responseDelay(req *apiRequest) time.Duration {
 }
 
 // exceedsRejectionRate counts req if it was rejected without using up any of a plan's rate
-// limit, and reports whether req exceeds maxRejectedRequestsPerSecond. Only 4xx responses count,
+// limit, and reports whether req exceeds maxRejectedRequestsPerSecond. 5xx responses do not count,
 // because a client that gets a 503 should promptly retry on another node.
 func (t *rejectionThrottle) exceedsRejectionRate(req *apiRequest) bool {
 	account := req.principal.Account
-	if req.status/100 != 4 || req.withinReadLimits {
+	usedNoQuota := req.status/100 == 4 || req.walReceipt.IsIdempotentReplay
+	if !usedNoQuota || req.withinReadLimits {
 		return false
 	}
 	_, wait := t.requests.takeTokens(account, 1, maxRejectedRequestsPerSecond, time.Second, false)

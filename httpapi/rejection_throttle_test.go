@@ -162,3 +162,32 @@ func TestReadDoesNotOccupyAnEventLoopWorker(t *testing.T) {
 		t.Errorf("the read runs on a worker:\n%s", stack)
 	}
 }
+
+func TestReplayedSubmissionIsDelayedLikeARejection(t *testing.T) {
+	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.exhaustRejections()
+		f.do(http.MethodPost, "/v1/messages", validMessage, "Idempotency-Key", "a")
+		start := time.Now()
+		rec := f.do(http.MethodPost, "/v1/messages", validMessage, "Idempotency-Key", "a")
+		if d := time.Since(start); rec.Code != http.StatusAccepted || d < minRejectionDelay {
+			t.Errorf("the replay got %d after %v", rec.Code, d)
+		}
+	})
+}
+
+func TestReplayedBatchLinesAreThrottled(t *testing.T) {
+	runOnNetHTTP(t, func(t *testing.T) {
+		f := newFixture(t)
+		addr := f.serve(t)
+		f.rejections.batchDelay(testAccount, maxRejectedLinesPerSecond)
+		for _, isReplay := range []bool{false, true} {
+			start := time.Now()
+			resp := sendBatch(t, addr, strings.NewReader(validMessage), "Idempotency-Key", "a")
+			results := summarizeResults(readBatchResults(t, resp.Body))
+			if d := time.Since(start); (d > 0) != isReplay {
+				t.Errorf("replay = %v: got %s after %v", isReplay, results, d)
+			}
+		}
+	})
+}
