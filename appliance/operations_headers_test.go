@@ -112,6 +112,12 @@ func (h *adminHarness) createPathObjects(t *testing.T, route, name string) strin
 			key, err := n.Admin.CreateKey(t.Context(), name, cluster.CreateKeyRequest{})
 			must(t, "create a key", err)
 			return key.ID
+		case ":name":
+			if strings.Contains(route, "/platforms/") {
+				adminRequest(h.SocketHandler(), "POST /keys",
+					`{"platform":true,"plan":"basic","prefix":"`+name+`-"}`)
+				return name + "-*"
+			}
 		case ":endpoint":
 			id, _ := n.AddEndpoint("https://" + name + ".example/")
 			return id

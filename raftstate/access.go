@@ -18,7 +18,10 @@ import (
 
 // AccessControl manages who may use Forebay: accounts with their API keys and webhook secrets, and
 // operators.
-type AccessControl struct{ state *replicatedState }
+type AccessControl struct {
+	state        *replicatedState
+	rotationSlot chan struct{} // capacity 1; makes a retry wait for the rotation that it repeats
+}
 
 // wallClock returns the current time in UTC and whole milliseconds, for timestamps such as
 // CreatedAt. These timestamps come from the node that proposes the change, not from the leader's
@@ -229,19 +232,6 @@ func (a *AccessControl) WebhookSecret(id message.AccountID) (message.WebhookSecr
 		return a.state.keyring.DecryptSigning(*signing)
 	}
 	return message.WebhookSecret{}, account.AccountNotFoundResult(id).Err
-}
-
-// RotateWebhookSecret gives an account a new webhook signing secret. During a grace period
-// (account.RotationGracePeriod), webhooks are signed with both the old and the new secret.
-func (a *AccessControl) RotateWebhookSecret(
-	ctx context.Context, id message.AccountID,
-) (s message.WebhookSecret, err error) {
-	cmd := account.RotateWebhookSecret{Account: id, Secret: secret.GenerateSigningSecret(),
-		At: wallClock()}
-	if err := a.state.executeCommand(ctx, "rotate_webhook_secret", cmd); err != nil {
-		return s, err
-	}
-	return a.WebhookSecret(id)
 }
 
 // unreportedAPIKeyUses collects the IDs of API keys whose recent use has not yet been reported to

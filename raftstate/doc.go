@@ -50,6 +50,7 @@
 //	members.go                     membership changes, promotion to voter, leadership transfer
 //	access.go                      accounts, API keys, operators and webhook secrets
 //	platforms.go                   the callback URLs, signing secrets and plans of platforms
+//	rotation.go                    rotating the signing secrets of accounts and platforms
 //	endpoints.go                   the accounts' webhook endpoints
 //	encryption.go                  encrypting commands; re-encrypting the state, purging old values
 //	settings.go                    cluster-wide settings and plans

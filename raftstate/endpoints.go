@@ -85,7 +85,7 @@ func (e *Endpoints) AuthoredBy(
 ) (list []*endpoint.Endpoint) {
 	accountIDs := []message.AccountID{accountID}
 	if accountID == "" {
-		accountIDs = (&AccessControl{e.state}).AccountIDs()
+		accountIDs = (&AccessControl{state: e.state}).AccountIDs()
 		slices.Sort(accountIDs)
 	}
 	for _, id := range accountIDs {

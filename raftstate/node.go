@@ -96,7 +96,7 @@ func newNode(p *peerSet, haltCtx context.Context, halt context.CancelCauseFunc) 
 	s.registerStateMetrics(cfg.Registerer)
 	return &Node{
 		replicatedState: s,
-		Access:          &AccessControl{s},
+		Access:          &AccessControl{state: s, rotationSlot: make(chan struct{}, 1)},
 		Endpoints:       &Endpoints{s},
 		Plans:           &PlanService{s},
 		Limits:          &Limits{s, p},

@@ -89,6 +89,16 @@ func (a *AccessControl) Platform(name string) (account.Platform, error) {
 	return m.Accounts.Platform(name)
 }
 
+// PlatformSecret returns a platform's signing secrets. The error is a rejection.NotFound, or wraps
+// secret.ErrKeyMissing.
+func (a *AccessControl) PlatformSecret(name string) (message.WebhookSecret, error) {
+	p, err := a.Platform(name)
+	if err != nil {
+		return message.WebhookSecret{}, err
+	}
+	return a.state.keyring.DecryptSigning(p.Secret)
+}
+
 // PlatformOf returns the platform of an account, even if the account was deleted.
 func (a *AccessControl) PlatformOf(id message.AccountID) (_ account.Platform, found bool) {
 	m := a.state.fsmForReads.Load()

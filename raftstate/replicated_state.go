@@ -12,6 +12,7 @@ import (
 	"github.com/go-json-experiment/json"
 	"github.com/hashicorp/raft"
 
+	"forebay/raftstate/account"
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/secret"
 )
@@ -201,6 +202,22 @@ func executeWithResult[R any](ctx context.Context, s *replicatedState, kind stri
 	}
 	s.waitForChangePropagation(ctx)
 	return result, nil
+}
+
+// catchUp commits an empty command as a barrier, so that reads see every earlier command. Unlike
+// executeCommand, it does not wait for other nodes, during which time the state would age again.
+func (s *replicatedState) catchUp(ctx context.Context) error {
+	if err := s.checkHasLeader(); err != nil {
+		return err
+	}
+	if err := s.WaitReady(ctx); err != nil {
+		return fmt.Errorf("%w: %w", ErrStateNotReady, err)
+	}
+	_, err := s.propose(ctx, "record_key_usage", account.MarkKeysUsed{})
+	if err == nil && s.fsmForReads.Load() != s.fsm {
+		return ErrStateNotReady
+	}
+	return err
 }
 
 // checkHasLeader returns an error with advice for operators if the cluster has lost its quorum and

@@ -9,6 +9,7 @@
 package cluster
 
 import (
+	"context"
 	"net/http"
 	"slices"
 
@@ -108,7 +109,8 @@ func (a Admin) accountOperations() []admin.Operation {
 	}, {
 		Route:   "POST /accounts/:account/secret",
 		Summary: "rotate the webhook secret of account :account",
-		MinRole: admin.RoleAdmin,
+		MinRole: admin.RoleAdmin, NeedsConfirmation: true,
+		Headers: access.Inputs{"Idempotency-Key": access.AnyRole},
 		Command: "account secret rotate ACCOUNT",
 		Handle:  a.rotateWebhookSecret,
 	}}
@@ -223,8 +225,28 @@ func (a Admin) getWebhookSecret(req *admin.Request) (any, error) {
 }
 
 func (a Admin) rotateWebhookSecret(req *admin.Request) (any, error) {
+	if err := rotateSecret(req, req.Account, a.RaftNode.Access.RotateWebhookSecret); err != nil {
+		return nil, err
+	}
+	return a.RaftNode.Access.WebhookSecret(req.Account)
+}
+
+// rotateSecret calls rotate with the request's idempotency key and confirmation. owner is an
+// account or a platform.
+func rotateSecret[T any](
+	req *admin.Request, owner T, rotate func(context.Context, T, raftstate.Rotation) (bool, error),
+) error {
+	key, keyProblem := httpapi.ParseIdempotencyKey(req.HTTP.Header)
+	if keyProblem != nil {
+		return keyProblem
+	}
+	rotation := raftstate.Rotation{IdempotencyKey: key, Confirm: req.Confirm}
+	replayed, err := rotate(req.Context(), owner, rotation)
+	if replayed {
+		req.SetHeader("Idempotent-Replayed", "true")
+	}
 	req.ResponseStatus = http.StatusCreated
-	return a.RaftNode.Access.RotateWebhookSecret(req.Context(), req.Account)
+	return err
 }
 
 func (a Admin) listAPIKeys(req *admin.Request) (any, error) {

@@ -1,12 +1,9 @@
 package cluster
 
 import (
-	"net/http"
-
 	"forebay/httpapi/access"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
-	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -42,7 +39,8 @@ func (a Admin) platformOperations() []admin.Operation {
 	}, {
 		Route:   "POST /platforms/:name/secret",
 		Summary: "rotate the signing secret of platform :name",
-		MinRole: admin.RoleAdmin,
+		MinRole: admin.RoleAdmin, NeedsConfirmation: true,
+		Headers: access.Inputs{"Idempotency-Key": access.AnyRole},
 		Command: "platform secret rotate NAME",
 		Handle:  a.rotatePlatformSecret,
 	}}
@@ -114,20 +112,14 @@ func (a Admin) updatePlatform(req *admin.Request, body UpdatePlatformRequest) (a
 }
 
 func (a Admin) platformSecret(name string) (WebhookSecretResponse, error) {
-	p, err := a.RaftNode.Access.Platform(name)
-	if err != nil {
-		return WebhookSecretResponse{}, err
-	}
-	signing, err := a.RaftNode.Encryption.Keyring.DecryptSigning(p.Secret)
+	signing, err := a.RaftNode.Access.PlatformSecret(name)
 	return WebhookSecretResponse{signing, signing.DeriveTestSecret().Secret}, err
 }
 
 func (a Admin) rotatePlatformSecret(req *admin.Request) (any, error) {
 	name := req.Param("name")
-	cmd := account.UpdatePlatform{Name: name, Secret: secret.GenerateSigningSecret()}
-	if err := a.RaftNode.Access.UpdatePlatform(req.Context(), cmd); err != nil {
+	if err := rotateSecret(req, name, a.RaftNode.Access.RotatePlatformSecret); err != nil {
 		return nil, err
 	}
-	req.ResponseStatus = http.StatusCreated
 	return a.platformSecret(name)
 }

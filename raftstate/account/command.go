@@ -82,7 +82,7 @@ type (
 	}
 
 	// RotateWebhookSecret gives an account a new signing secret, from
-	// secret.GenerateSigningSecret. During a grace period (RotationGracePeriod), webhooks are
+	// secret.GenerateTaggedSigningSecret. During a grace period (RotationGracePeriod), webhooks are
 	// signed with both the old and the new secret.
 	RotateWebhookSecret struct {
 		Account message.AccountID `json:"account"`

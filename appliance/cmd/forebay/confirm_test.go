@@ -35,7 +35,7 @@ func TestCommandsProceedOnlyAfterConfirmation(t *testing.T) {
 			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				if r.URL.Query().Get("confirm") == "true" {
 					confirmedCount++
-					fmt.Fprint(w, "{}")
+					fmt.Fprint(w, `{"secret":"whsec_new"}`)
 					return
 				}
 				w.Header().Set("Content-Type", "application/problem+json")
