@@ -70,6 +70,8 @@ func TestPasswordsAppearOnlyInHistoryFile(t *testing.T) {
 		run("config check", "forebay.yaml:")
 	}
 	p.Kill()
+	run("serve", "the files may change channels.proxy_url")
+	write(strings.Replace(configWithPasswords, "webhook_url", "webhook_uri", 1))
 	// The configuration file is invalid, so the node starts with an earlier version from its
 	// configuration history.
 	p.Start()

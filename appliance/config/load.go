@@ -31,9 +31,9 @@ type ValueSources struct {
 	keyLocations map[string]string
 	// Path of the environment's forebay.ENV.yaml, if that file does not exist.
 	missingEnvConfigPath string
-	// unreadableKeys lists the top-level keys that are unknown or failed to parse. An empty string
-	// in the list means that any key may be affected, for example because a whole file could not be
-	// read.
+	// unreadableKeys lists the keys and sections that are unknown or failed to parse. An empty
+	// string in the list means that any key may be affected, for example because a whole file could
+	// not be read.
 	unreadableKeys []string
 }
 
@@ -89,7 +89,7 @@ func load(base Config, f Files, availableMemory message.Size) (Config, ValueSour
 	}
 	l.applyEnvVars(l.Environ)
 	for _, p := range l.problems {
-		if !strings.Contains(p.Key, ".") && p.Key != "" {
+		if !p.isSyntaxError { // for those, applyParsableKeys has recorded the keys
 			l.sources.unreadableKeys = append(l.sources.unreadableKeys, p.Key)
 		}
 	}
@@ -193,7 +193,8 @@ func (l *loader) reportSyntaxError(name string, err error) {
 	if loadErr, ok := errors.AsType[*yaml.LoadError](err); ok {
 		line, text = max(loadErr.Mark.Line, 1), loadErr.Message
 	}
-	l.problems.add(fmt.Sprintf("%s:%d", name, line), "", "invalid YAML: %s; check indentation and quotes", text)
+	l.problems = append(l.problems, Problem{Location: fmt.Sprintf("%s:%d", name, line),
+		Message: "invalid YAML: " + text + "; check indentation and quotes", isSyntaxError: true})
 }
 
 // loadDropInsAndOverlay applies the drop-in files and then the overlay file. The overlay holds the

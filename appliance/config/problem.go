@@ -28,6 +28,8 @@ type Problem struct {
 	// key.
 	IsRootCause       bool `json:"-"`
 	DisablesComponent bool `json:"-"` // the node can start, but with one component disabled
+
+	isSyntaxError bool
 }
 
 // String formats the problem as "location: key: message", omitting empty parts.

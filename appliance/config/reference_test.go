@@ -95,7 +95,7 @@ also polls the files every five seconds. If polling finds a change for which no 
 file's name and increments ` + "`forebay_anomalies_total`" + `.
 
 **Configuration errors do not stop Forebay from accepting messages.** If a file is invalid, the node keeps running the last
-valid configuration, even after a restart. If a secret, a certificate or a port is unavailable at startup, the node starts
+valid configuration, usually even after a restart. If a secret, a certificate or a port is unavailable at startup, the node starts
 without the component that needs it. ` + "`/readyz`" + ` then reports ` + "`degraded`" + `, and the logs, ` + "`forebay status`" + `
 and an alert explain the problem and how to fix it. Once you have fixed the problem, Forebay detects the fix within
 seconds.
@@ -107,6 +107,7 @@ A node refuses to start only if running could lose messages or expose them. That
 - the port of the public API (` + "`http.listen`" + `) is already in use
 - the configuration files are invalid, and either there is no earlier valid configuration or the files no longer
   identify the node (` + "`node`" + `, ` + "`environment`" + `, ` + "`data_dir`" + `)
+- the configuration files are invalid, and may [change a security setting](security.md#invalid-configuration-files)
 
 You can also set any key with an environment variable. Its name is FOREBAY_ followed by the key in uppercase, with
 underscores in place of dots. For example, FOREBAY_BUFFER_CAPACITY sets ` + "`buffer.capacity`" + `. The service link variables

@@ -4,18 +4,22 @@ import (
 	"bytes"
 	"fmt"
 	"regexp"
-	"slices"
+	"strings"
 
 	"go.yaml.in/yaml/v4"
 )
 
 // This file handles invalid configuration files. It recovers the configuration keys that can still
-// be parsed, and decides whether those keys are enough to identify the node.
+// be parsed, and records which keys may be in the rest.
 
 var (
 	// topLevelLinePattern matches the start of an unindented line that is not a comment.
 	topLevelLinePattern   = regexp.MustCompile(`(?m)^[^\s#]`)
 	leadingYAMLKeyPattern = regexp.MustCompile(`^[\w-]*`)
+	yamlKeyPattern        = regexp.MustCompile(`(\w+)["' ]*:`)
+	yamlCommentPattern    = regexp.MustCompile(`(?m)(^|\s)#.*`)
+	// indentedStartPattern matches a text whose first line belongs to no top-level key.
+	indentedStartPattern = regexp.MustCompile(`^\s*[ \t]\S`)
 )
 
 // applyParsableKeys loads the usable parts of a configuration file that has a YAML syntax error. It
@@ -25,6 +29,9 @@ var (
 func (l *loader) applyParsableKeys(name string, content []byte) {
 	problemCount := len(l.problems)
 	keyLineStarts := topLevelLinePattern.FindAllIndex(content, -1)
+	if text := yamlCommentPattern.ReplaceAll(content, nil); indentedStartPattern.Match(text) {
+		l.sources.unreadableKeys = append(l.sources.unreadableKeys, "")
+	}
 	for i, start := range keyLineStarts {
 		end := len(content)
 		if i+1 < len(keyLineStarts) {
@@ -34,7 +41,8 @@ func (l *loader) applyParsableKeys(name string, content []byte) {
 		var root yaml.Node
 		err := yaml.Load(keySection, &root)
 		if err != nil || len(root.Content) == 0 || root.Content[0].Kind != yaml.MappingNode {
-			l.sources.unreadableKeys = append(l.sources.unreadableKeys, string(leadingYAMLKeyPattern.Find(keySection)))
+			l.sources.unreadableKeys = append(l.sources.unreadableKeys,
+				keysMentionedIn(keySection)...)
 			continue
 		}
 		l.applyConfigSource(root.Content[0], func(n *yaml.Node) string {
@@ -47,20 +55,21 @@ func (l *loader) applyParsableKeys(name string, content []byte) {
 	l.problems = l.problems[:problemCount]
 }
 
-// nodeIdentityConfigKeys are the keys that identify a node.
-var nodeIdentityConfigKeys = []string{"node", "environment", "data_dir"}
-
-// IdentifiesSameNode reports whether c and other have the same node ID, environment and data
-// directory. c must have been loaded from the configuration files that s describes.
-//
-// The files may contain errors, such as a misspelled key. If an error may have kept one of the
-// three settings from being read, the result is false.
-func (s ValueSources) IdentifiesSameNode(c, other Config) bool {
-	for _, key := range nodeIdentityConfigKeys {
-		mayHideKey := func(name string) bool { return name == "" || closestMatch(name, []string{key}) != "" }
-		if s.keyLocations[key] == "" && slices.ContainsFunc(s.unreadableKeys, mayHideKey) {
-			return false
+// keysMentionedIn returns the top-level key of a section that is not valid YAML, and every key
+// whose name occurs in the section. The syntax error may be that such a key is misplaced.
+func keysMentionedIn(section []byte) []string {
+	keys := []string{string(leadingYAMLKeyPattern.Find(section))}
+	leaves := leafSettingsOf(new(defaultConfig()))
+	text := string(yamlCommentPattern.ReplaceAll(section, nil))
+	for _, match := range yamlKeyPattern.FindAllStringSubmatch(text, -1) {
+		if keys[0] == providersConfigKey && match[1] == "url" {
+			continue // a provider's own key, not database.url
+		}
+		for _, l := range leaves {
+			if strings.HasSuffix("."+l.Key, "."+match[1]) {
+				keys = append(keys, l.Key)
+			}
 		}
 	}
-	return c.NodeID == other.NodeID && c.Environment == other.Environment && c.DataDir == other.DataDir
+	return keys
 }

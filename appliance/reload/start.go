@@ -28,8 +28,9 @@ type StartupLoadResult struct {
 //     component is optional if it needs a file, such as a token or a certificate, and the file's
 //     configuration key lacks the "vital" tag (see config.Config).
 //   - If the configuration files have any other error, the node uses the last applied configuration
-//     from the history, just as if the node had kept running. The files and the last applied
-//     configuration must identify the same node. This rules out using another node's configuration.
+//     from the history, just as if the node had kept running. That configuration must belong to
+//     the same node, and must lack no protection that the files may ask for (see
+//     config.ValueSources.CheckFallback).
 //   - All other problems are fatal. They include an invalid first configuration and a problem with
 //     a vital file. Problems with the WAL, the store, the accounts or the data directory are fatal
 //     too, but other packages detect those.
@@ -50,11 +51,21 @@ func LoadStartupConfig(loadConfig func() (config.Config, config.ValueSources, er
 		return StartupLoadResult{}, err
 	}
 	lastAppliedCfg, lastAppliedSources, historyErr := lastAppliedConfig(c)
-	if historyErr != nil || !sources.IdentifiesSameNode(c, lastAppliedCfg) {
+	if historyErr != nil {
 		return StartupLoadResult{}, err
 	}
+	secretsErr := lastAppliedCfg.ReadSecrets(lastAppliedSources)
+	if unsafeErr := sources.CheckFallback(c, lastAppliedCfg); unsafeErr != nil {
+		problems, ok := errors.AsType[config.Problems](err)
+		if !ok {
+			problems = config.Problems{{Message: err.Error()}}
+		}
+		text := fmt.Sprintf("cannot start with the last valid configuration instead, because %v; "+
+			"fix the errors above", unsafeErr)
+		return StartupLoadResult{}, append(problems, config.Problem{Message: text})
+	}
 	disabledComponents, fatalErr := separateNonFatalProblems(lastAppliedCfg, lastAppliedSources,
-		lastAppliedCfg.ReadSecrets(lastAppliedSources), check)
+		secretsErr, check)
 	if fatalErr != nil {
 		return StartupLoadResult{}, err
 	}
