@@ -65,6 +65,33 @@ func (f Files) InputPaths(c Config) []string {
 	return slices.Compact(paths)
 }
 
+// CheckPermissions returns Problems for the configuration files, and the files that c names, which
+// the calling thread has no permission to read. user is the name of that thread's user. systemd
+// credentials are not checked, because systemd grants access to them.
+func (f Files) CheckPermissions(c Config, s ValueSources, user string) error {
+	var problems Problems
+	check := func(key string, paths []string) {
+		for _, path := range paths {
+			// O_NONBLOCK keeps a named pipe from blocking the call.
+			file, err := os.OpenFile(path, os.O_RDONLY|unix.O_NONBLOCK, 0)
+			if err == nil {
+				_ = file.Close()
+			} else if errors.Is(err, fs.ErrPermission) && !IsSystemdCredentialError(err) {
+				text := fmt.Sprintf("the service's user %s cannot read %s; change the group or "+
+					"the mode of this path or of its directories", user, path)
+				problems = append(problems, Problem{Key: key, Message: text})
+			}
+		}
+	}
+	check("", append([]string{f.DropInDir()}, s.Files...))
+	for _, l := range leafSettingsOf(&c) {
+		if !c.isOfDisabledChannel(l.Key) {
+			check(l.Key, l.filePaths())
+		}
+	}
+	return problems.withLocations(s).asError()
+}
+
 // DropInDir returns the path of the conf.d directory, which is next to the main configuration file.
 func (f Files) DropInDir() string { return filepath.Join(filepath.Dir(f.Path), "conf.d") }
 

@@ -45,10 +45,8 @@ func (c *Config) readSecretFiles(s ValueSources, keyPrefix string) error {
 		} else {
 			text, err = readSecret(l.value.String())
 		}
-		channelDisabled := strings.HasPrefix(l.Key, "channels.email.") && !c.Channels.Email.Enabled ||
-			strings.HasPrefix(l.Key, "channels.whatsapp.") && !c.Channels.WhatsApp.Enabled
 		if err != nil {
-			if !channelDisabled {
+			if !c.isOfDisabledChannel(l.Key) {
 				problems = append(problems, Problem{
 					Key:                    l.Key,
 					Message:                err.Error(),
@@ -65,6 +63,11 @@ func (c *Config) readSecretFiles(s ValueSources, keyPrefix string) error {
 		}
 	}
 	return problems.withLocations(s).asError()
+}
+
+func (c *Config) isOfDisabledChannel(key string) bool {
+	return strings.HasPrefix(key, "channels.email.") && !c.Channels.Email.Enabled ||
+		strings.HasPrefix(key, "channels.whatsapp.") && !c.Channels.WhatsApp.Enabled
 }
 
 // UseCredentialSources replaces the paths of the packaged service's systemd credentials with those

@@ -32,7 +32,7 @@ type configProblem struct {
 }
 
 func configCheckCommand(a *app) *cobra.Command {
-	return newCommand("check [FILE]", func(_ *cobra.Command, args []string) error {
+	return newCommand("check [FILE]", func(cmd *cobra.Command, args []string) error {
 		file := config.ResolveMainFilePath(a.configPath, a.environ)
 		if len(args) > 0 {
 			file = args[0]
@@ -40,6 +40,9 @@ func configCheckCommand(a *app) *cobra.Command {
 		c, sources, err := config.Files{Path: file, Environ: a.environ}.Load()
 		unreadableCredentials, err := config.SplitProblems(config.JoinProblems(err, appliance.CheckConfig(c, sources)),
 			func(p config.Problem) bool { return p.IsUnreadableCredential })
+		service := inspectService(cmd.Context(), file)
+		unknowns, permissionErr := service.checkServiceCanRead(file, c, sources)
+		err = config.JoinProblems(err, permissionErr)
 		var problems config.Problems
 		if errors.As(err, &problems) && a.outputFormat == "json" {
 			result := configCheckResult{Files: sources.Files}
@@ -60,6 +63,9 @@ func configCheckCommand(a *app) *cobra.Command {
 		}
 		for _, p := range unreadableCredentials {
 			warnings = append(warnings, "not checked: "+p.String())
+		}
+		for _, text := range unknowns {
+			warnings = append(warnings, "not checked: "+text)
 		}
 		return a.print(configCheckResult{OK: true, Files: sources.Files, Warnings: warnings}, func(w io.Writer, result any) {
 			for _, text := range result.(configCheckResult).Warnings {

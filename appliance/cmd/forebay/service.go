@@ -10,6 +10,8 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
+
+	"forebay/appliance/config"
 )
 
 // packageCredentialsDir is the directory from which the packaged unit loads its credentials.
@@ -19,6 +21,8 @@ const packageCredentialsDir = "/etc/forebay/credentials"
 // unit.
 type systemdService struct {
 	isStopped bool
+	user      string
+	groups    []string // names or IDs
 	// environ holds the FOREBAY_ variables that the service gets at its next start. A later entry
 	// overrides an earlier one.
 	environ []string
@@ -26,13 +30,18 @@ type systemdService struct {
 	unknowns []string
 }
 
-// inspectService asks systemd about forebay.service.
-func inspectService(ctx context.Context) systemdService {
+// inspectService asks systemd about forebay.service, if configPath is the file that the packaged
+// unit uses.
+func inspectService(ctx context.Context, configPath string) systemdService {
+	if configPath != config.DefaultPath {
+		return systemdService{}
+	}
 	if _, err := os.Stat("/run/systemd/system"); err != nil { // see sd_booted(3)
 		return systemdService{}
 	}
 	properties, err := exec.CommandContext(ctx, "systemctl", "show", "forebay.service",
-		"--property=LoadState,MainPID,Environment,EnvironmentFiles").Output()
+		"--property=LoadState,MainPID,Environment,EnvironmentFiles,User,Group,SupplementaryGroups",
+	).Output()
 	if err != nil {
 		return systemdService{unknowns: []string{"systemctl show forebay.service: " + err.Error()}}
 	}
@@ -60,6 +69,9 @@ func parseServiceProperties(output string) (s systemdService) {
 		return s
 	}
 	s.isStopped = property("MainPID") == "0"
+	s.user = property("User")
+	s.groups = append(s.groups, strings.Fields(property("Group"))...)
+	s.groups = append(s.groups, strings.Fields(property("SupplementaryGroups"))...)
 	// systemctl quotes an entry like Go does, but also escapes two of the shell's characters.
 	toGoSyntax := strings.NewReplacer(`\\`, `\\`, `\$`, `$`, "\\`", "`")
 	for _, entry := range quotedWordPattern.FindAllString(property("Environment"), -1) {

@@ -81,19 +81,18 @@ func upgradeCheckCommand(a *app) *cobra.Command {
 
 func (a *app) runUpgradeChecks(ctx context.Context) []upgradeCheck {
 	path := config.ResolveMainFilePath(a.configPath, a.environ)
-	var service systemdService
-	if path == config.DefaultPath { // the file that the packaged unit uses
-		service = inspectService(ctx)
-	}
+	service := inspectService(ctx, path)
 	var configuration, data, database, cluster, members checkOutcome
 	if c, sources, err := config.Load(path, slices.Concat(service.environ, a.environ)); err != nil {
 		configuration = checkFailed.withDetail("%v", err)
 		skipped := checkSkipped.withDetail("needs a valid configuration")
 		data, database, cluster, members = skipped, skipped, skipped, skipped
 	} else {
+		unknowns, permissionErr := service.checkServiceCanRead(path, c, sources)
 		c.UseCredentialSources(packageCredentialsDir)
-		secretsErr := c.ReadSecrets(sources)
-		configuration = checkConfiguration(c, sources, secretsErr, service.unknowns)
+		secretsErr := config.JoinProblems(c.ReadSecrets(sources), permissionErr)
+		unknowns = append(unknowns, service.unknowns...)
+		configuration = checkConfiguration(c, sources, secretsErr, unknowns)
 		data, database = checkDataDir(c.DataDir), checkDatabase(ctx, c)
 		cluster, members = a.checkRunningNode(ctx, c, service)
 	}

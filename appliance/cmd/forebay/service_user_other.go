@@ -1,0 +1,7 @@
+//go:build !linux
+
+package main
+
+import "errors"
+
+func withFileAccessOf(int, []int, func()) error { return errors.ErrUnsupported }
