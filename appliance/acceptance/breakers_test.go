@@ -50,15 +50,9 @@ func TestDatabaseBreakerOpensAndRecovers(t *testing.T) {
 			})
 			pg.Kill()
 			appliancetest.Eventually(t, time.Minute, "the breaker opens", func() bool { return mustBreakerStatus(t, n, "database").State == "open" })
-			var r struct {
-				Status string
-				Checks struct {
-					Breakers map[string]struct{ State string }
-				}
-			}
-			status, err := n.Target().Get("/readyz", &r)
-			must(t, "get /readyz", err)
-			if got := r.Checks.Breakers["database"].State; status != http.StatusOK || r.Status != admin.StatusDegraded || got != "open" {
+			status, r := getReadiness(t, n)
+			got := getBreakerReadiness(t, n)["database"].State
+			if status != http.StatusOK || r.Status != admin.StatusDegraded || got != "open" {
 				t.Errorf("/readyz: got %d %s and the breaker %q, want 200 degraded and open", status, r.Status, got)
 			}
 			acceptedBefore := ledger.Count("202")
@@ -194,8 +188,9 @@ func TestForcedBreakerBlocksDeliveryAcrossRestarts(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		_, err := n.Admin.ForceBreaker(t.Context(), "webhook", "open")
 		must(t, "force the breaker open", err)
-		if _, r := getReadiness(t, n); r.Checks["breakers"].Breakers["webhook"].State != "open" || r.Checks["breakers"].Breakers["email"].State != "closed" {
-			t.Fatalf("/readyz: got breakers %+v, want webhook open and email closed", r.Checks["breakers"])
+		got := getBreakerReadiness(t, n)
+		if got["webhook"].State != "open" || got["email"].State != "closed" {
+			t.Fatalf("/readyz: got breakers %+v, want webhook open and email closed", got)
 		}
 		var ids []string
 		submit := func() {
@@ -267,5 +262,55 @@ func TestStartingNodeRespectsForcedBreaker(t *testing.T) {
 		must(t, "return the breaker to automatic control", err)
 		c.Nodes[node].WaitForStatus(first, "delivered")
 		c.Nodes[node].WaitForStatus(secondWebhook, "delivered")
+	})
+}
+
+// getBreakerReadiness returns the breakers that /readyz shows to an operator.
+func getBreakerReadiness(t *testing.T, n *appliancetest.Node) map[string]struct{ State string } {
+	t.Helper()
+	var r struct {
+		Checks struct {
+			Breakers map[string]struct{ State string }
+		}
+	}
+	resp, err := n.Client.Get(n.OpsURL + "/readyz")
+	must(t, "get /readyz", err)
+	defer resp.Body.Close()
+	must(t, "decode /readyz", json.NewDecoder(resp.Body).Decode(&r))
+	return r.Checks.Breakers
+}
+
+// Operators name providers after their customers.
+func TestReadinessNamesProvidersOnlyToOperators(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		relay := sinktest.NewSMTPServer(t,
+			sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		n := appliancetest.Start(t, withSMTPRelay(relay), func(c *config.Config) {
+			c.Providers["globex"] = &config.Provider{Channel: "email", Email: c.Channels.Email}
+			c.HTTP.MetricsToken = "right"
+		})
+		_, err := n.Admin.ForceBreaker(t.Context(), "globex", "open")
+		must(t, "force the breaker open", err)
+		const counts = `"breakers":{"by_state":{"closed":4,"half-open":0,"open":1}}`
+		for _, c := range []struct{ url, token, want string }{
+			{n.URL, "", counts}, {n.URL, "right", counts},
+			{n.OpsURL, "", counts}, {n.OpsURL, "wrong", counts},
+			{n.OpsURL, "right", `"globex":{"state":"open"}`},
+		} {
+			req, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, c.url+"/readyz", nil)
+			if c.token != "" {
+				req.Header.Set("Authorization", "Bearer "+c.token)
+			}
+			resp, err := n.Client.Do(req)
+			must(t, "get /readyz", err)
+			var body any
+			must(t, "decode /readyz", json.NewDecoder(resp.Body).Decode(&body))
+			resp.Body.Close()
+			sorted, _ := json.Marshal(body)
+			before, after, found := strings.Cut(string(sorted), c.want)
+			if !found || c.want == counts && strings.Contains(before+after, "globex") {
+				t.Errorf("%s with token %q: got %s, want %s", c.url, c.token, sorted, c.want)
+			}
+		}
 	})
 }

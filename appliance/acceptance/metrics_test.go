@@ -204,7 +204,7 @@ var requiredStatusJSONPaths = strings.Fields(`
 	alerts[].name alerts[].severity alerts[].since alerts[].remediation`)
 
 // requiredReadyzPaths lists the JSON paths that /readyz must contain.
-var requiredReadyzPaths = strings.Fields(`status checks.wal.status checks.store.status checks.raft.status checks.memory.status checks.disk.status checks.breakers.webhook.state`)
+var requiredReadyzPaths = strings.Fields(`status checks.wal.status checks.store.status checks.raft.status checks.memory.status checks.disk.status checks.breakers.by_state.open`)
 
 // hasJSONPath reports whether the decoded JSON value v has a non-null value at path.
 func hasJSONPath(v any, path string) bool {

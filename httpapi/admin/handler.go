@@ -246,9 +246,9 @@ func (h *Handler) addMonitoringRoutes(r *httprouter.Router, isTokenless bool) {
 	}
 }
 
-// addHealthRoutes registers /healthz and /readyz, which need no token. If includeDetail is true,
-// /readyz includes the diagnostic text meant for operators.
-func (h *Handler) addHealthRoutes(r *httprouter.Router, includeDetail bool) {
+// addHealthRoutes registers /healthz and /readyz, which need no token. /readyz includes the
+// details for operators if isTrusted is true, or if the caller may read the status page.
+func (h *Handler) addHealthRoutes(r *httprouter.Router, isTrusted bool) {
 	healthz := h.publicHandler(statusRouteSummary, func(req *Request) (any, error) {
 		req.beginResponse("text/plain; charset=utf-8")
 		req.w.Write([]byte("ok\n"))
@@ -256,7 +256,8 @@ func (h *Handler) addHealthRoutes(r *httprouter.Router, includeDetail bool) {
 	})
 	readyz := h.publicHandler(statusRouteSummary, func(req *Request) (any, error) {
 		readiness := h.cfg.Readiness()
-		if !includeDetail {
+		_, authErr := h.authenticateToken(req.HTTP, Operation{MinRole: RoleMetrics})
+		if !isTrusted && authErr != nil {
 			readiness = readiness.WithoutDetail()
 		}
 		if readiness.Status == StatusUnready {

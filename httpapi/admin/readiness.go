@@ -16,6 +16,8 @@ type ComponentCheck struct {
 	// Breakers holds the state of each circuit breaker by name. The entry named "webhook" reports
 	// the worst state among the breakers of all webhook hosts.
 	Breakers map[string]BreakerReadiness `json:",embed"`
+	// BreakerCounts replaces Breakers for unauthenticated clients.
+	BreakerCounts map[string]int `json:"by_state,omitzero"`
 }
 
 // BreakerReadiness is the state of one circuit breaker in Readiness.
@@ -23,12 +25,19 @@ type BreakerReadiness struct {
 	State string `json:"state"` // closed, half-open, open
 }
 
-// WithoutDetail returns a copy of r without the diagnostic text (Reason and Detail), which
-// unauthenticated clients must not see.
+// WithoutDetail returns what unauthenticated clients may see of r. It has no diagnostic text, and
+// only counts the breakers, because operators name providers after their customers.
 func (r Readiness) WithoutDetail() Readiness {
 	checks := make(map[string]ComponentCheck, len(r.Checks))
 	for name, c := range r.Checks {
-		checks[name] = ComponentCheck{Status: c.Status, Breakers: c.Breakers}
+		public := ComponentCheck{Status: c.Status}
+		if c.Breakers != nil {
+			public.BreakerCounts = map[string]int{"closed": 0, "half-open": 0, "open": 0}
+		}
+		for _, b := range c.Breakers {
+			public.BreakerCounts[b.State]++
+		}
+		checks[name] = public
 	}
 	return Readiness{Status: r.Status, Checks: checks}
 }
