@@ -135,6 +135,10 @@ func TestEmailFieldsReachRelayAndBounceSuppressesOnlyItsRecipient(t *testing.T) 
 		if n.GetMessage(id).Status != "sent" || isSuppressed(n, "ann@example.org") {
 			t.Error("Bob's bounce has affected Ann")
 		}
+		n.WaitForStatus(n.MustSubmit(emailTo("bob@example.org")), "sent")
+		n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/email",
+			formatBounce(lastEmail(relay).Text, "bob@example.org", "5.1.1"),
+			"Authorization", "Bearer "+bounceSecret)
 		n.WaitForStatus(n.MustSubmit(emailWith(severalTo)), "suppressed")
 		n.WaitForStatus(n.MustSubmit(emailWith(onlyBCC)), "suppressed")
 	})

@@ -77,6 +77,56 @@ func TestComplaintNamingNoRecipientSuppressesOnlyIfEmailHadOneRecipient(t *testi
 	})
 }
 
+// Mallory has a copy of each email, and so knows all that a report about another recipient quotes.
+func TestForgeableReportSuppressesNoOtherRecipient(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		relay := sinktest.NewSMTPServer(t,
+			sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		n := appliancetest.Start(t, withSMTPRelay(relay), withBounceSecrets(t))
+		const mailgun = `{"recipient":"VICTIM","message":{"headers":{"message-id":"UUID@x"}},`
+		const rejection = mailgun + `"event":"failed","severity":"permanent",` +
+			`"delivery-status":{"code":550,"message":"5.1.1 User unknown"}`
+		const complaint = "Content-Type: multipart/report; boundary=b\n\n" +
+			"--b\nContent-Type: message/feedback-report\n\n" +
+			"Feedback-Type: abuse\nOriginal-Rcpt-To: VICTIM\n\n" +
+			"--b\nContent-Type: text/rfc822-headers\n\nMessage-ID: <UUID@x>\n\n--b--\n"
+		for name, c := range map[string]struct {
+			report, wantStatus string
+			wantSuppressed     bool
+		}{
+			"dsn": {formatBounce("Message-ID: <UUID@x>\n", "VICTIM", "5.1.1"),
+				"undelivered", false},
+			"arf": {complaint, "sent", false},
+
+			"complained": {mailgun + `"event":"complained"}`, "sent", false},
+			"delayed": {rejection + `,"flags":{"is-delayed-bounce":true}}`,
+				"undelivered", false},
+			"rejected": {rejection + "}", "undelivered", true},
+		} {
+			to, cc := name+"-to@example.org", name+"-cc@example.org"
+			submission := emailTo(to)
+			submission["cc"] = []string{cc, "mallory@example.org"}
+			id := n.MustSubmit(submission)
+			n.WaitForStatus(id, "sent")
+			for _, victim := range []string{to, cc} {
+				body := strings.NewReplacer("VICTIM", victim, "UUID", id).Replace(c.report)
+				header := []string{"Authorization", "Bearer " + bounceSecret}
+				if strings.HasPrefix(c.report, mailgun) {
+					body = sinktest.MailgunReportBody(bounceSecret, time.Now(), victim, body)
+					header = []string{"Content-Type", "application/json"}
+				}
+				status, _ := n.RequestWithoutDefaultHeaders("POST", "/hooks/email", body, header...)
+				if got := isSuppressed(n, victim); status != 200 || got != c.wantSuppressed {
+					t.Errorf("%s: got %d, suppressed = %v", victim, status, got)
+				}
+			}
+			if got := n.GetMessage(id).Status; got != c.wantStatus {
+				t.Errorf("%s: got status %s, want %s", name, got, c.wantStatus)
+			}
+		}
+	})
+}
+
 // Every /hooks route counts the reports that it rejects or cannot read. Five such reports in a row
 // raise an alert. The next valid report resolves the alert.
 func TestConsecutiveInvalidDeliveryReportsRaiseAlert(t *testing.T) {

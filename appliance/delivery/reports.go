@@ -285,7 +285,7 @@ func (h ReportHandler) findMessageForReport(ctx context.Context, report email.Re
 // report if isTrustedFor returns false for the message's account, or if the reported address is not
 // one of the message's recipients. Only a report about the first recipient changes the
 // message's status. A complaint adds the recipient to the suppression list, even though the email
-// was delivered.
+// was delivered. A forgeable report suppresses nobody.
 func (h ReportHandler) applyEmailReport(
 	ctx context.Context, source string, report email.Report, isTrustedFor func(account string) bool,
 ) error {
@@ -304,14 +304,18 @@ func (h ReportHandler) applyEmailReport(
 		// The reported address is not one of the email's recipients, so ignore the report. The
 		// email reached that address through an alias or by being forwarded.
 		return nil
-	case err == nil && report.Address == "" && report.Failure != nil && !report.Failure.Retryable &&
-		r.RecipientCount() > 1:
-		// Ignore the report. It calls for suppressing an address, but does not say which of the
-		// email's recipients it is about. Many mailbox providers remove the recipient's address
-		// from a complaint.
-		return nil
 	case err != nil:
 		return err
+	}
+	if f := report.Failure; f != nil && !f.Retryable && report.IsForgeable(&r) {
+		if f.Code == message.ReasonComplaint || report.Address == "" {
+			return nil
+		}
+		// The bounce is probably real, so it still sets the status. No store suppresses an address
+		// for a retryable failure.
+		unproven := *f
+		unproven.Retryable = true
+		report.Failure = &unproven
 	}
 	h.reportTracker.recordMessageMatch(source)
 	r.Status, r.Error = message.Undelivered, report.Failure

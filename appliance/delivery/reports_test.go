@@ -29,7 +29,7 @@ func (s *storeWithDelayedProviderID) FindByProviderID(context.Context, message.C
 		return nil, nil
 	}
 	mail := message.Message{Account: "acme", Channel: message.ChannelEmail, To: "ann@example.org"}
-	return []message.Record{{Message: mail}}, nil
+	return []message.Record{{Message: mail, State: message.State{ProviderID: sesID}}}, nil
 }
 
 func (s *storeWithDelayedProviderID) ApplyReports(_ context.Context, list []message.Report) error {
@@ -47,6 +47,8 @@ type storeAndQueue interface {
 	sink.Queue
 }
 
+const sesID = "0100018c2f5e7a1b-6d1c0b52-93f4-4e0a-8a57-c1d2e3f40516-000000"
+
 const bounceWithProviderID = `Content-Type: multipart/report; report-type=delivery-status; boundary=b
 
 --b
@@ -59,7 +61,7 @@ Status: 5.1.1
 --b
 Content-Type: text/rfc822-headers
 
-Message-ID: <0100018c@provider.example>
+Message-ID: <` + sesID + `@provider.example>
 
 --b--
 `

@@ -106,6 +106,11 @@ type mailgunEvent struct {
 		EnhancedCode         string `json:"enhanced-code"`
 		Message, Description string
 	} `json:"delivery-status"`
+	Flags struct {
+		// IsDelayedBounce means that the recipient's server accepted the email, and Mailgun
+		// received a bounce email later.
+		IsDelayedBounce bool `json:"is-delayed-bounce"`
+	}
 	Message struct {
 		Headers struct {
 			MessageID string `json:"message-id"`
@@ -131,6 +136,7 @@ func (e *mailgunEvent) toReports() ([]Report, error) {
 		report.Failure = complaintFailure
 	case e.Event == "failed" && isFinal:
 		report.Failure = e.bounceFailure()
+		report.IsFirsthand = !e.Flags.IsDelayedBounce && report.Address != ""
 	default:
 		return nil, nil
 	}

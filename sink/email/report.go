@@ -32,6 +32,22 @@ type Report struct {
 	// Failure has the code message.ReasonBounce or message.ReasonComplaint. It is nil if the email
 	// was delivered.
 	Failure *message.Failure
+	// IsFirsthand means that the provider saw the failure in its own SMTP session. Any other
+	// failure may have been reported by an email, whose author is unknown. Amazon SES does not say
+	// which of its bounces are firsthand.
+	IsFirsthand bool
+}
+
+// minUnguessableIDLength separates IDs such as those of Amazon SES, which contain a UUID, from the
+// queue IDs of Postfix and Exim, which consist of the time and an inode or process number.
+const minUnguessableIDLength = 32
+
+// IsForgeable reports whether someone other than the recipient that r names could have written r,
+// which is a failure report about m. Writing one takes only the email's ID, which every recipient
+// knows.
+func (r Report) IsForgeable(m *message.Record) bool {
+	hasGuessableID := r.ID.IsZero() && len(m.ProviderID) < minUnguessableIDLength
+	return !r.IsFirsthand && (m.RecipientCount() > 1 || hasGuessableID)
 }
 
 var complaintFailure = &message.Failure{Code: message.ReasonComplaint, Category: "recipient",
