@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"runtime"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -251,18 +252,22 @@ func TestNoCommandOfAnAccountVisitsOtherAccounts(t *testing.T) {
 		if example.operatorOnly {
 			return
 		}
-		var smallBytes, largeBytes uint64
+		var smallBytes, largeBytes []uint64
 		for range 20 {
 			n++
 			allocated, _ := measure(small, kind, example, n)
-			smallBytes += allocated
+			smallBytes = append(smallBytes, allocated)
 			allocated, scans := measure(large, kind, example, n)
-			largeBytes += allocated
+			largeBytes = append(largeBytes, allocated)
 			if scans > 0 {
 				t.Fatalf("%s visits the data of all accounts", name)
 			}
 		}
-		if largeBytes > 2*smallBytes {
+		// With the race detector, a sync.Pool drops a random quarter of its objects. Replacing them
+		// costs more than most commands do, so only the cheapest runs can be compared closely.
+		const poolRefillBytes = 16 << 10
+		if slices.Min(largeBytes) > 2*slices.Min(smallBytes) ||
+			slices.Max(largeBytes) > 2*slices.Max(smallBytes)+poolRefillBytes {
 			t.Errorf("%s allocates %d bytes beside a large neighbor, and %d beside a small one", name, largeBytes, smallBytes)
 		}
 	})
