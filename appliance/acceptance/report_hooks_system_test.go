@@ -73,9 +73,6 @@ func TestDocumentedRelaySetupPipesBouncesToHook(t *testing.T) {
 				"to":          []string{"nobody1@example.org", "nobody2@example.org"},
 				"attachments": inlinePDF(),
 			})), "undelivered")
-			appliancetest.Eventually(t, time.Minute, "both recipients are suppressed", func() bool {
-				return isSuppressed(n, "nobody1@example.org") && isSuppressed(n, "nobody2@example.org")
-			})
 			for address, wantSuppressed := range map[string]bool{
 				"nobody@example.org":        true,  // rejected with "550 no such user here"
 				"nobody.müller@example.org": true,  // the bounce has the format of RFC 6533
@@ -85,6 +82,9 @@ func TestDocumentedRelaySetupPipesBouncesToHook(t *testing.T) {
 				if got := isSuppressed(n, address); got != wantSuppressed || v.Error.ChannelCode != "5.0.0" {
 					t.Errorf("%s: got suppressed = %v and the error %+v", address, got, v.Error)
 				}
+			}
+			if isSuppressed(n, "nobody1@example.org") || isSuppressed(n, "nobody2@example.org") {
+				t.Error("a bounce that either recipient could have written suppressed an address")
 			}
 		})
 	}
