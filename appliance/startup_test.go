@@ -133,6 +133,9 @@ func TestFallbackNeverRemovesProtection(t *testing.T) {
 		// The error hides the setting.
 		{"", "encryption: {key_files: /none}", "encryption.key_files"},
 		{"", "encrypton: {key_files: [/none]}", "encryption.key_files"},
+		{"", "http: {read_timeout: {tls_cert_file: /none}}", "http.tls_cert_file"},
+		{"", "logs: {http: {tls_cert_file: /none}}", "http.tls_cert_file"},
+		{"", "log: {}\nlog: {tls_cert_file: /none}", "http.tls_cert_file"},
 		{"", "http: {tls_crt_file: /none}", "http.tls_cert_file"},
 		{"", "http.tls_cert_file: /none", "http.tls_cert_file"},
 		{"", "http: {tls_cert_file: /none", "http.tls_cert_file"},

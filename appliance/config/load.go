@@ -90,7 +90,7 @@ func load(base Config, f Files, availableMemory message.Size) (Config, ValueSour
 	l.applyEnvVars(l.Environ)
 	for _, p := range l.problems {
 		if !p.isSyntaxError { // for those, applyParsableKeys has recorded the keys
-			l.sources.unreadableKeys = append(l.sources.unreadableKeys, p.Key)
+			l.sources.unreadableKeys = append(l.sources.unreadableKeys, p.unreadableKeys()...)
 		}
 	}
 	c, sources, err := l.resolveAndValidate(availableMemory)

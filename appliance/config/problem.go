@@ -30,6 +30,7 @@ type Problem struct {
 	DisablesComponent bool `json:"-"` // the node can start, but with one component disabled
 
 	isSyntaxError bool
+	skippedKeys   string // keys that were not decoded, in the form " a: b:"
 }
 
 // String formats the problem as "location: key: message", omitting empty parts.

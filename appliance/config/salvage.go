@@ -50,7 +50,7 @@ func (l *loader) applyParsableKeys(name string, content []byte) {
 		})
 	}
 	for _, p := range l.problems[problemCount:] {
-		l.sources.unreadableKeys = append(l.sources.unreadableKeys, p.Key)
+		l.sources.unreadableKeys = append(l.sources.unreadableKeys, p.unreadableKeys()...)
 	}
 	l.problems = l.problems[:problemCount]
 }
@@ -71,5 +71,12 @@ func keysMentionedIn(section []byte) []string {
 			}
 		}
 	}
+	return keys
+}
+
+// unreadableKeys returns p's key, and the keys that may have been misplaced below it.
+func (p Problem) unreadableKeys() []string {
+	keys := keysMentionedIn([]byte(p.Key + p.skippedKeys))
+	keys[0] = p.Key // the rest of the section was decoded
 	return keys
 }
