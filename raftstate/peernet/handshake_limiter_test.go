@@ -24,11 +24,11 @@ func TestOnlyAddressesOfNodesMayHaveManyUnfinishedHandshakes(t *testing.T) {
 		}
 		start(1)
 		const attempts = 200
-		checkOpenConns := func(want int) {
+		checkOpenConns := func(node uint16, want int) {
 			t.Helper()
 			open := 0
 			for range attempts {
-				conn := sim.Dial(t, addresses[1])
+				conn := sim.Dial(t, addresses[node])
 				_ = conn.SetDeadline(time.Now().Add(time.Millisecond))
 				if _, err := conn.Read(make([]byte, 1)); errors.Is(err, os.ErrDeadlineExceeded) {
 					open++
@@ -39,12 +39,13 @@ func TestOnlyAddressesOfNodesMayHaveManyUnfinishedHandshakes(t *testing.T) {
 			}
 			time.Sleep(handshakeTimeout)
 		}
-		checkOpenConns(maxAnonymousConns / 2)
-		checkOpenConns(maxAnonymousConns / 2) // failed handshakes free their slots, and earn nothing
+		checkOpenConns(1, maxAnonymousConns/2)
+		checkOpenConns(1, maxAnonymousConns/2) // failed handshakes free their slots, and earn nothing
 		// All simulated hosts have the same address.
 		if err := callEcho(t, start(2), 1); err != nil {
 			t.Fatal(err)
 		}
-		checkOpenConns(attempts)
+		checkOpenConns(1, attempts)
+		checkOpenConns(2, attempts)
 	})
 }
