@@ -11,13 +11,13 @@ import (
 type evictionCandidate struct {
 	conn         *httpConn
 	status       idleStatus
-	evictionRank int64 // higher ranks are evicted first; see findEvictionCandidates
+	evictionRank int // higher ranks are evicted first; see findEvictionCandidates
 }
 
-// idleConns returns the idle connections, and the total charge of each client's connections (idle
-// or busy).
+// idleConns returns the idle connections, and the total number of connections (idle or busy) of
+// each client.
 func (s *Server) idleConns() (
-	candidates []evictionCandidate, chargeByClient map[netip.AddrPort]int64,
+	candidates []evictionCandidate, connsByClient map[netip.AddrPort]int,
 ) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -26,14 +26,15 @@ func (s *Server) idleConns() (
 			candidates = append(candidates, evictionCandidate{conn: c, status: status})
 		}
 	}
-	return candidates, maps.Clone(s.chargeByClient)
+	return candidates, maps.Clone(s.connsByClient)
 }
 
 // evictIdleConn closes one idle connection to make room for a connection of the client clientKey,
 // and reports whether it succeeded.
 //
-// The method picks the client with the highest charge, and closes that client's longest-idle
-// connection. It never evicts from a client whose charge is lower than that of clientKey.
+// The method picks the client with the most connections, and closes that client's longest-idle
+// connection. It never evicts from a client that has fewer connections than clientKey. Charges play
+// no part: one full TLS record would rank a real client above any number of silent ones.
 //
 // If overLimit is true, the candidates for eviction are the connections that were accepted above
 // the connection limit (httpConn.isOverConnLimit). Otherwise the candidates are the connections
@@ -44,7 +45,7 @@ func (s *Server) evictIdleConn(overLimit bool, clientKey netip.AddrPort) bool {
 		if !ok {
 			return false
 		}
-		if s.hasLowerCharge(candidate.conn.clientKey, clientKey) {
+		if s.clientHasFewerConns(candidate.conn.clientKey, clientKey) {
 			continue
 		}
 		if closed := candidate.conn.closeIfStillIdle(candidate.status); closed {
@@ -76,30 +77,30 @@ func (s *Server) nextEvictionCandidate(
 	return candidate, true
 }
 
-func (s *Server) hasLowerCharge(clientKey, otherClientKey netip.AddrPort) bool {
+func (s *Server) clientHasFewerConns(clientKey, otherClientKey netip.AddrPort) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.chargeByClient[clientKey] < s.chargeByClient[otherClientKey]
+	return s.connsByClient[clientKey] < s.connsByClient[otherClientKey]
 }
 
 // findEvictionCandidates ranks the connections that evictIdleConn may close, and returns the top
-// 1/16 of them, highest rank first. A connection's rank is the charge that its client would still
-// have after losing the connections that have been idle for longer.
+// 1/16 of them, highest rank first. If a client has n connections, the one that has been idle
+// longest has rank n, the next one has rank n-1, and so on.
 func (s *Server) findEvictionCandidates(
 	isOverConnLimit bool, clientKey netip.AddrPort,
 ) []evictionCandidate {
-	candidates, chargeByClient := s.idleConns()
+	candidates, connsByClient := s.idleConns()
 	candidates = slices.DeleteFunc(candidates, func(c evictionCandidate) bool {
 		return c.conn.isOverConnLimit != isOverConnLimit ||
-			chargeByClient[c.conn.clientKey] < chargeByClient[clientKey]
+			connsByClient[c.conn.clientKey] < connsByClient[clientKey]
 	})
 	slices.SortFunc(candidates, func(x, y evictionCandidate) int {
 		return x.status.since.Compare(y.status.since)
 	})
 	for i := range candidates {
 		clientKey := candidates[i].conn.clientKey
-		candidates[i].evictionRank = chargeByClient[clientKey]
-		chargeByClient[clientKey] -= candidates[i].conn.chargedBytes.Load()
+		candidates[i].evictionRank = connsByClient[clientKey]
+		connsByClient[clientKey]--
 	}
 	slices.SortStableFunc(candidates, func(x, y evictionCandidate) int {
 		return cmp.Compare(y.evictionRank, x.evictionRank)

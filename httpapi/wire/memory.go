@@ -8,7 +8,7 @@ const MinConnBytes = 40 << 10
 const (
 	// goroutineBytes applies off the event loop: in a handshake, or in net/http.
 	goroutineBytes = 24 << 10
-	tlsBytes       = 16 << 10
+	tlsBytes       = 8 << 10
 	// headerFieldBytes is the cost of an entry in an http.Header, without the text.
 	headerFieldBytes = 128
 	// bufferGrowthFactor is the memory for each buffered byte. Buffers are copied, and double.
@@ -24,7 +24,7 @@ func (c *httpConn) estimateMemory() int {
 		n += goroutineBytes
 	}
 	if conn, ok := c.Conn.(*tlsConn); ok {
-		n += tlsBytes + conn.input.peakMemory
+		n += tlsBytes + conn.input.estimateMemory()
 	}
 	return n
 }
@@ -67,9 +67,5 @@ func (s *Server) setChargeLocked(c *httpConn, n int64) {
 	delta := n - c.chargedBytes.Swap(n)
 	if !c.isOverConnLimit {
 		s.chargedBytes.Add(delta)
-	}
-	s.chargeByClient[c.clientKey] += delta
-	if s.chargeByClient[c.clientKey] == 0 {
-		delete(s.chargeByClient, c.clientKey)
 	}
 }

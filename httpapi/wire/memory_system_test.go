@@ -4,6 +4,7 @@ package wire
 
 import (
 	"crypto/tls"
+	"fmt"
 	"io"
 	"net"
 	"runtime"
@@ -11,6 +12,7 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"forebay/appliance/testenv/sim"
 )
@@ -45,6 +47,18 @@ func (c trickleConn) Read(p []byte) (int, error) {
 	return c.Conn.Read(p)
 }
 
+// helloWithKeyShares returns a ClientHello (RFC 8446 §4.1.2) with tiny key shares of an unknown
+// group. The server keeps it while it waits for a second one.
+func helloWithKeyShares(count int) []byte {
+	sized := func(s string) string { return string([]byte{byte(len(s) >> 8), byte(len(s))}) + s }
+	extensions := "\x00\x2b" + sized("\x02\x03\x04") + // TLS 1.3
+		"\x00\x0a" + sized(sized("\x00\x1d")) + // X25519
+		"\x00\x0d" + sized(sized("\x08\x04")) + // RSA-PSS
+		"\x00\x33" + sized(sized(strings.Repeat("\x0a\x0a"+sized("k"), count)))
+	hello := "\x03\x03" + strings.Repeat("\x00", 33) + sized("\x13\x01") + "\x01\x00" + sized(extensions)
+	return []byte("\x16\x03\x01" + sized("\x01\x00"+sized(hello)))
+}
+
 // The test is not parallel, because it measures the memory of the whole process. It is a system
 // test so that it does not run with the race detector, which makes stacks larger.
 func TestStalledConnectionsStayWithinTheirCharge(t *testing.T) {
@@ -58,6 +72,10 @@ func TestStalledConnectionsStayWithinTheirCharge(t *testing.T) {
 		"TLS/large records":    func(c trickleConn) { _, _ = c.Write(unfinishedClientHello(27<<10, 16<<10)) },
 		"TLS/small records":    func(c trickleConn) { _, _ = c.Write(unfinishedClientHello(20<<10, 100)) },
 		"TLS/only ClientHello": func(c trickleConn) { _ = encrypt(trickleConn{c.Conn, true}).Handshake() },
+	}
+	for _, count := range []int{240, 380, 1000, 3000} {
+		hello := helloWithKeyShares(count)
+		attacks[fmt.Sprintf("TLS/%d key shares", count)] = func(c trickleConn) { _, _ = c.Write(hello) }
 	}
 	for name, request := range map[string]string{
 		"ordinary":        start + headerFields(12, 40) + bodyFollows,
@@ -80,14 +98,18 @@ func TestStalledConnectionsStayWithinTheirCharge(t *testing.T) {
 				const count = 200
 				protocol, _, _ := strings.Cut(name, "/")
 				s, addr := serveSimulated(t, configs[protocol], 0)
-				before := liveMemory()
 				for range count {
 					attack(trickleConn{Conn: sim.Dial(t, addr)})
 				}
-				used, charged := (liveMemory()-before)/count, s.chargedBytes.Load()/count
+				// Count what closing the server frees, which excludes the clients.
+				used, charged, open := liveMemory(), s.chargedBytes.Load()/count, s.OpenConns()
+				time.Sleep(lingeringCloseTimeout)
+				_ = s.Close()
+				time.Sleep(lingeringCloseTimeout)
+				used = (used - liveMemory()) / count
 				t.Logf("each connection takes %d KiB, and is charged %d KiB", used>>10, charged>>10)
-				if used > charged || s.OpenConns() != count {
-					t.Errorf("the charge is too low, or only %d connections are open", s.OpenConns())
+				if used > charged || open != count {
+					t.Errorf("the charge is too low, or only %d connections are open", open)
 				}
 			})
 		})

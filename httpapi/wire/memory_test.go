@@ -12,6 +12,7 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"forebay/appliance/testenv/sim"
 )
@@ -67,27 +68,26 @@ func responseStatus(t *testing.T, conn net.Conn, request string) int {
 
 const plainRequest = "GET / HTTP/1.1\r\nHost: x\r\n\r\n"
 
-func TestCostlyConnectionsAreEvictedAtTheMemoryLimit(t *testing.T) {
+func TestOldestConnectionsAreEvictedAtTheMemoryLimit(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		const limit = 20 * MinConnBytes
 		s, addr := serveSimulated(t, nil, limit)
-		oldest := sim.Dial(t, addr)
 		for range 50 {
 			_, _ = io.WriteString(sim.Dial(t, addr), "GET /"+strings.Repeat("x", 19_000))
-			synctest.Wait()
+			time.Sleep(time.Millisecond)
 		}
 		if n := s.chargedBytes.Load(); n > limit || n < limit*3/4 || s.OpenConns() > 10 {
 			t.Errorf("%d connections are charged %d bytes, want nearly %d", s.OpenConns(), n, limit)
 		}
-		for _, conn := range []net.Conn{oldest, sim.Dial(t, addr)} {
-			if status := responseStatus(t, conn, plainRequest); status != http.StatusOK {
-				t.Errorf("an ordinary connection got %d", status)
-			}
+		// A real client is served even if it costs more than each of the others.
+		request := "GET / HTTP/1.1\r\nHost: x\r\n" + headerFields(99, 190) + "\r\n"
+		if status := responseStatus(t, sim.Dial(t, addr), request); status != http.StatusOK {
+			t.Errorf("a new connection got %d", status)
 		}
 		_ = s.Close()
 		synctest.Wait()
-		if n := s.chargedBytes.Load(); n != 0 || len(s.chargeByClient) != 0 {
-			t.Errorf("%d bytes are still charged: %v", n, s.chargeByClient)
+		if n := s.chargedBytes.Load(); n != 0 {
+			t.Errorf("%d bytes are still charged", n)
 		}
 	})
 }
@@ -135,6 +135,21 @@ func TestOversizedHandshakeClosesTheConnection(t *testing.T) {
 		synctest.Wait()
 		if s.OpenConns() != 0 {
 			t.Error("the connection is still open")
+		}
+	})
+}
+
+func TestLongALPNListFailsTheHandshake(t *testing.T) {
+	config := newTLSListener(nil).(tlsListener).config
+	config.GetConfigForClient = CheckClientHello
+	sim.Run(t, func(t *testing.T) {
+		_, addr := serveSimulated(t, config, 0)
+		for _, count := range []int{maxALPNProtocols, maxALPNProtocols + 1} {
+			err := tls.Client(sim.Dial(t, addr), &tls.Config{InsecureSkipVerify: true,
+				NextProtos: slices.Repeat([]string{"http/1.1"}, count)}).Handshake()
+			if (err == nil) != (count == maxALPNProtocols) {
+				t.Errorf("%d protocols: got %v", count, err)
+			}
 		}
 	})
 }

@@ -103,8 +103,8 @@ func (l *ConnLimits) IsTrustedProxy(addr netip.Addr) bool {
 // that its input makes the server hold, and the charges add up to at most ConnLimits.MaxMemory. To
 // stay within both limits, the server evicts (closes) connections that are idle or not yet
 // authenticated; see ProtectFromEviction. An evicted connection belongs to the client with the
-// highest total charge. A client's connection is never evicted in favor of a client whose charge is
-// already higher, so no single client can lock the others out.
+// most connections. A client's connection is never evicted in favor of a client that already has
+// more connections, so no single client can lock the others out.
 //
 // If nothing can be evicted, the new connection is still accepted rather than left in the listen
 // backlog. The first request on that connection gets 503 overloaded, unless
@@ -132,10 +132,10 @@ type Server struct {
 
 	mu             sync.Mutex // guards the fields below
 	conns          map[*httpConn]struct{}
-	overLimitConns int                      // how many of conns have isOverConnLimit set
-	chargedBytes   atomic.Int64             // the charges of all other conns; may be read without mu
-	chargeByClient map[netip.AddrPort]int64 // in bytes, by ConnLimits.clientKey
-	listener       net.Listener             // the listener passed to Serve
+	overLimitConns int                    // how many of conns have isOverConnLimit set
+	chargedBytes   atomic.Int64           // the charges of all other conns; read without mu
+	connsByClient  map[netip.AddrPort]int // number of open connections, by ConnLimits.clientKey
+	listener       net.Listener           // the listener passed to Serve
 	// reactor watches the fast path connections. It is nil if the event loop is not running.
 	reactor *reactor.Reactor
 }
@@ -154,7 +154,7 @@ func New(cfg Config) *Server {
 		handoffListener: handoffListener{conns: make(chan *httpConn), closed: make(chan struct{})},
 		evictionQueues:  map[bool][]evictionCandidate{},
 		conns:           map[*httpConn]struct{}{},
-		chargeByClient:  map[netip.AddrPort]int64{},
+		connsByClient:   map[netip.AddrPort]int{},
 	}
 	s.shutdownCtx, s.beginShutdown = context.WithCancel(context.Background())
 	s.abortCtx, s.abortConns = context.WithCancel(context.Background())
@@ -289,6 +289,7 @@ func (s *Server) serveConn(r *reactor.Reactor, conn net.Conn) {
 	}
 	s.mu.Lock()
 	s.conns[hc] = struct{}{}
+	s.connsByClient[hc.clientKey]++
 	s.setChargeLocked(hc, MinConnBytes)
 	if hc.isOverConnLimit {
 		s.overLimitConns++
@@ -370,6 +371,10 @@ func (s *Server) removeConn(c *httpConn) {
 		return
 	}
 	delete(s.conns, c)
+	s.connsByClient[c.clientKey]--
+	if s.connsByClient[c.clientKey] == 0 {
+		delete(s.connsByClient, c.clientKey)
+	}
 	s.setChargeLocked(c, 0)
 	if c.isOverConnLimit {
 		s.overLimitConns--

@@ -10,7 +10,7 @@ import (
 )
 
 // TLSServer is like tls.Server, but returns a connection that a Server can move onto its event
-// loop. The Server performs the handshake.
+// loop. The Server performs the handshake. config should use CheckClientHello.
 func TLSServer(conn net.Conn, config *tls.Config) net.Conn {
 	t := &transport{Conn: conn}
 	input := &tlsInput{Conn: t}
@@ -26,6 +26,10 @@ type tlsConn struct {
 }
 
 func (c *tlsConn) Read(p []byte) (int, error) {
+	if err := c.Handshake(); err != nil {
+		return 0, err
+	}
+	c.input.handshakeDone = true
 	n, err := c.Conn.Read(p)
 	if n > 0 {
 		c.input.bytesWithoutData = 0

@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"crypto/tls"
 	"errors"
 	"net"
 )
@@ -10,15 +11,45 @@ import (
 // 256 KiB, even after the handshake.
 const maxTLSBytesWithoutData = 28 << 10
 
+const (
+	// ordinaryInputBytes is the input that tlsBytes covers. A ClientHello with a post-quantum key
+	// is slightly larger, and still fits in MinConnBytes.
+	ordinaryInputBytes = 1280
+	// parsedHelloFactor is the memory for each byte of a parsed ClientHello, in which a key share
+	// of five bytes becomes a struct of 32.
+	parsedHelloFactor = 9
+	cipherStateBytes  = 4 << 10
+	// maxALPNProtocols is several times what any client offers (RFC 7301).
+	maxALPNProtocols = 32
+)
+
 var errTLSWithoutData = errors.New("the client sends TLS records without application data")
+
+// CheckClientHello is a tls.Config.GetConfigForClient function. It rejects a long list of ALPN
+// protocols, with which even a ClientHello of ordinary size would take more than it is charged.
+func CheckClientHello(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+	if len(hello.SupportedProtos) > maxALPNProtocols {
+		return nil, errors.New("the client offers too many application protocols")
+	}
+	return nil, nil
+}
 
 // tlsInput sits below a tls.Conn, and limits and measures what that tls.Conn buffers.
 type tlsInput struct {
 	net.Conn
 	owner *httpConn // set by Server.serveConn
 
+	handshakeDone    bool
 	bytesWithoutData int // read since the tls.Conn last returned data
-	peakMemory       int // an estimate of the tls.Conn's input buffers, in bytes
+	peakBufferBytes  int // an estimate of the tls.Conn's input buffers
+}
+
+// estimateMemory returns the bytes that the tls.Conn holds because of its input.
+func (in *tlsInput) estimateMemory() int {
+	if in.handshakeDone {
+		return in.peakBufferBytes + cipherStateBytes
+	}
+	return in.peakBufferBytes + parsedHelloFactor*max(in.bytesWithoutData-ordinaryInputBytes, 0)
 }
 
 func (in *tlsInput) Read(p []byte) (int, error) {
@@ -27,7 +58,8 @@ func (in *tlsInput) Read(p []byte) (int, error) {
 		return 0, errTLSWithoutData
 	}
 	// p is the free part of the record buffer, which grows as soon as a record announces its size.
-	in.peakMemory = max(in.peakMemory, len(p)+bufferGrowthFactor*in.bytesWithoutData)
+	buffered := bufferGrowthFactor * max(in.bytesWithoutData-ordinaryInputBytes, 0)
+	in.peakBufferBytes = max(in.peakBufferBytes, len(p)+buffered)
 	in.owner.updateCharge(0)
 	n, err := in.Conn.Read(p[:min(len(p), allowed)])
 	in.bytesWithoutData += n
