@@ -23,9 +23,10 @@ type API struct {
 	server         *wire.Server
 
 	// reportBodyBudget is the memory budget for providers' reports, and nonMessageBodyBudget the
-	// one for all other bodies that are not messages, including large responses. They are separate
-	// so that unauthenticated requests to /hooks cannot use up the memory of accounts.
+	// one for all other bodies that are not messages. They are separate so that unauthenticated
+	// requests to /hooks cannot use up the memory of accounts.
 	reportBodyBudget, nonMessageBodyBudget body.Budget
+	responseBudget                         responseBudget
 }
 
 // New returns an API and registers its metrics with cfg.Registerer. It fails only if the
@@ -89,6 +90,7 @@ func (a *API) Configure(limits Limits) {
 	)
 	a.reportBodyBudget.SetLimits(0, nonMessageBudgetBytes) // each route has its own size limit
 	a.nonMessageBodyBudget.SetLimits(0, nonMessageBudgetBytes)
+	a.responseBudget.setSize(max(limits.MaxBufferedBytes/2, nonMessageBudgetBytes))
 	a.server.SetLimits(limits.ConnLimits)
 }
 

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/go-json-experiment/json"
+
 	"forebay/wal/message"
 )
 
@@ -13,7 +15,7 @@ func (a *API) cancelMessage(req *apiRequest) error {
 }
 
 // CancelResponse is the response to POST /v1/messages/cancel. Data lists the canceled messages,
-// newest first.
+// newest first, up to maxCancelResponseBytes.
 type CancelResponse struct {
 	Canceled  int           `json:"canceled"`
 	MaybeSent int           `json:"maybe_sent,omitzero"` // how many of them may have been sent
@@ -31,12 +33,17 @@ const (
 	// maxClientRefMatches is how many messages with the given client_ref are read from
 	// the store to find the ones that are already canceled.
 	maxClientRefMatches = 100
+	// maxCancelResponseBytes is enough to list 1,000 messages, unless they have much metadata.
+	maxCancelResponseBytes = 1 << 20
 )
 
 // cancelByRef handles POST /v1/messages/cancel?client_ref=…. Of the messages with that client_ref,
 // it cancels all that can still be canceled. The request succeeds if at least one message was
 // canceled.
 func (a *API) cancelByRef(req *apiRequest) error {
+	if err := a.responseBudget.reserveInAdvance(req, maxCancelResponseBytes); err != nil {
+		return err
+	}
 	resultErr := message.ErrNotFound
 	for _, rawQuery := range queryInterpretations(req.r.URL.RawQuery) {
 		values, p := parseParameters(rawQuery)
@@ -90,11 +97,17 @@ func (a *API) cancelAllByClientRef(
 			ids = append(ids, id)
 		}
 	}
+	listedBytes := 0
 	for _, id := range ids {
 		record, err := a.cfg.Messages.Cancel(req.r.Context(), req.principal.Account, id)
 		if err == nil {
 			view := req.messageView(&record)
-			resp.Data = append(resp.Data, view)
+			resp.Canceled++
+			if listedBytes < maxCancelResponseBytes {
+				encoded, _ := json.Marshal(view) // writeJSON reports an error
+				listedBytes += len(encoded)
+				resp.Data = append(resp.Data, view)
+			}
 			if view.MaybeSent {
 				resp.MaybeSent++
 			}
@@ -102,7 +115,6 @@ func (a *API) cancelAllByClientRef(
 			lookupErr = errors.Join(lookupErr, err)
 		}
 	}
-	resp.Canceled = len(resp.Data)
 	resp.Incomplete = lookupErr != nil
 	found = len(ids) > 0
 	switch {

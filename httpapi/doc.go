@@ -7,6 +7,7 @@
 //	access_rules.go          who may call each route, and with which inputs
 //	request.go, headers.go   per-request state, response helpers and header parsing
 //	responder.go             conversion of errors to problem responses (toProblem)
+//	response_budget.go       the memory of large responses
 //	admission.go             authentication, access checks and enforcement of plan limits
 //	local_limiter.go         node-local rate limits for reads and rejections
 //	rejection_throttle.go    slowing down clients that cause many rejections

@@ -2182,7 +2182,7 @@ components:
         maybe_sent: {type: integer, minimum: 1, description: "How many of the canceled messages have `maybe_sent`. Omitted if none has."}
         has_more: {type: boolean}
         incomplete: {type: boolean, description: "True if a node or the database did not respond, so more messages may match. Retry the request."}
-        data: {type: array, items: {$ref: "#/components/schemas/Message"}}
+        data: {type: array, items: {$ref: "#/components/schemas/Message"}, description: "The canceled messages. The list ends after 1 MiB, but `canceled` counts them all."}
     UsageCount:
       type: object
       additionalProperties: false

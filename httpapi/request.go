@@ -20,14 +20,18 @@ import (
 
 // apiRequest holds the state of one HTTP request and its response.
 type apiRequest struct {
-	route      *route
-	bodyBudget *body.Budget // API.nonMessageBodyBudget; nil for a submission on the fast path
-	w          http.ResponseWriter
-	r          *http.Request
-	params     httprouter.Params
-	requestID  string
-	principal  account.Principal // set by admissionController.authorize
-	startedAt  time.Time
+	route     *route
+	w         http.ResponseWriter
+	r         *http.Request
+	params    httprouter.Params
+	requestID string
+	principal account.Principal // set by admissionController.authorize
+	startedAt time.Time
+
+	// The budgets are nil for a submission on the fast path, which needs neither.
+	bodyBudget     *body.Budget // API.nonMessageBodyBudget
+	responseBudget *responseBudget
+	responseBytes  int64 // reserved in responseBudget
 
 	audit auditState
 
@@ -183,22 +187,13 @@ func (req *apiRequest) decodeJSON(data []byte, dst any) error {
 
 func (req *apiRequest) writeJSON(v any) error { return req.writeJSONWithStatus(http.StatusOK, v) }
 
-// maxUnchargedResponseBytes is the size above which a JSON response is charged to its account while
-// the client reads it. Only requests that are safe to repeat have larger responses.
-const maxUnchargedResponseBytes = 32 << 10
-
 func (req *apiRequest) writeJSONWithStatus(status int, v any) error {
 	body, err := json.Marshal(v, json.Deterministic(true))
 	if err != nil {
 		return fmt.Errorf("encode response: %w", err)
 	}
-	if len(body) > maxUnchargedResponseBytes {
-		reservation, ok := req.bodyBudget.ReserveForResponse(req.principal.Account, len(body))
-		if !ok {
-			const detail = "Too many large responses are waiting to be read. Try again later."
-			return problem.New(problem.Overloaded, detail).WithRetryAfter(time.Second)
-		}
-		defer req.bodyBudget.Release(reservation)
+	if err := req.responseBudget.reserve(req, int64(len(body))); err != nil {
+		return err
 	}
 	req.setHeader(headerContentType, mediaTypeJSON)
 	req.setHeader("Cache-Control", "no-store")

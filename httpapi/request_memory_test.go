@@ -48,11 +48,34 @@ func TestUnreadResponsesAreLimitedToTheAccountsShare(t *testing.T) {
 			"Bearer "+multiAccountAPIKey, headerAccount, "neighbor", headerPlan, "basic")
 		close(resume)
 		synctest.Wait()
-		got := fmt.Sprint(statuses, neighbor.Code, f.nonMessageBodyBudget.BytesInUse())
+		got := fmt.Sprint(statuses, neighbor.Code, f.responseBudget.pool.TotalInUse())
 		if want := "[200 200 200 200 503] 200 0"; got != want {
 			t.Errorf("statuses, the neighbor's status and leaked bytes are %s, want %s", got, want)
 		}
 	})
+}
+
+// largeCancelService has 50 pending messages of 100 KiB.
+type largeCancelService struct{ MessageService }
+
+func (largeCancelService) FindPendingByClientRef(
+	context.Context, string, string, message.Mode, int,
+) ([]message.ID, error) {
+	return make([]message.ID, 50), nil
+}
+
+func (largeCancelService) Cancel(context.Context, string, message.ID) (message.Record, error) {
+	m := message.Message{Channel: message.ChannelArchive, To: strings.Repeat("x", 100<<10)}
+	return message.Record{Message: m}, nil
+}
+
+func TestCancelCountsMoreMessagesThanItLists(t *testing.T) {
+	f := newFixture(t, func(c *Config) { c.Messages = largeCancelService{c.Messages} })
+	got := f.callHandler(http.MethodPost, "/v1/messages/cancel?client_ref=a", "").Body.String()
+	listed := strings.Count(got, `"channel"`)
+	if !strings.HasPrefix(got, `{"canceled":50,`) || listed != 11 {
+		t.Errorf("got %.40s with %d messages, want 50 canceled and 11 listed", got, listed)
+	}
 }
 
 func TestQueuedErrorsOfABatchAreCharged(t *testing.T) {

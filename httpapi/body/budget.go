@@ -43,7 +43,6 @@ type Budget struct {
 	SpillSpace *SpillSpace // if nil, a body that does not fit in memory is rejected
 
 	maxBodySize  atomic.Int64   // in bytes
-	totalSize    atomic.Int64   // in bytes
 	memoryPool   fairshare.Pool // in bytes
 	smallBuffers sync.Pool      // *Buffer values with a capacity of initialBufferSize
 	largeBuffers sync.Pool      // pooled *[]byte buffers for large bodies
@@ -81,7 +80,6 @@ func (b *Buffer) size() int64 { return b.leadingPartOnDisk.size + int64(len(b.By
 // SetLimits sets the maximum size of a single body and the size of the whole budget, both in bytes.
 func (b *Budget) SetLimits(maxBodySize, totalSize int64) {
 	b.maxBodySize.Store(maxBodySize)
-	b.totalSize.Store(totalSize)
 	b.memoryPool.SetSize(totalSize)
 }
 
@@ -270,14 +268,6 @@ func (b *Budget) Reserve(ctx context.Context, r Reservation) bool {
 	ctx, cancel := context.WithTimeout(ctx, memoryWaitTimeout)
 	defer cancel()
 	return b.memoryPool.Acquire(ctx, r.Owner, r.Bytes) == nil
-}
-
-// ReserveForResponse reserves memory for a response of the given size, which stays in memory until
-// the client has read it. It does not wait. The caller must pass the reservation to Release.
-func (b *Budget) ReserveForResponse(owner string, size int) (r Reservation, ok bool) {
-	// A response that is larger than the budget would otherwise never be sent.
-	r = Reservation{min(int64(size), b.totalSize.Load()/2), owner + largeBodyAccountSuffix}
-	return r, b.memoryPool.TryAcquire(r.Owner, r.Bytes)
 }
 
 // Release returns the memory of a reservation to the budget.

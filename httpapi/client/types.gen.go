@@ -337,9 +337,11 @@ type BulkResendResult struct {
 
 // Canceled defines model for Canceled.
 type Canceled struct {
-	Canceled int       `json:"canceled"`
-	Data     []Message `json:"data"`
-	HasMore  bool      `json:"has_more"`
+	Canceled int `json:"canceled"`
+
+	// Data The canceled messages. The list ends after 1 MiB, but `canceled` counts them all.
+	Data    []Message `json:"data"`
+	HasMore bool      `json:"has_more"`
 
 	// Incomplete True if a node or the database did not respond, so more messages may match. Retry the request.
 	Incomplete bool `json:"incomplete,omitempty,omitzero"`

@@ -2015,6 +2015,7 @@ export interface components {
             has_more: boolean;
             /** @description True if a node or the database did not respond, so more messages may match. Retry the request. */
             incomplete?: boolean;
+            /** @description The canceled messages. The list ends after 1 MiB, but `canceled` counts them all. */
             data: components["schemas"]["Message"][];
         };
         UsageCount: {
