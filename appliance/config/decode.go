@@ -28,15 +28,9 @@ func (d *yamlDecoder) addProblem(n *yaml.Node, path, format string, args ...any)
 	d.recordSkippedKeys(n)
 }
 
-// recordSkippedKeys notes in the latest problem which keys under n are not decoded because of it.
+// recordSkippedKeys notes in the latest problem that the keys under n are not decoded.
 func (d *yamlDecoder) recordSkippedKeys(n *yaml.Node) {
-	latest := &(*d.problems)[len(*d.problems)-1]
-	for i, child := range n.Content {
-		if n.Kind == yaml.MappingNode && i%2 == 0 {
-			latest.skippedKeys += " " + child.Value + ":"
-		}
-		d.recordSkippedKeys(child)
-	}
+	(*d.problems)[len(*d.problems)-1].skipped = n
 }
 
 func isNull(n *yaml.Node) bool { return n.Kind == yaml.ScalarNode && n.Tag == "!!null" }

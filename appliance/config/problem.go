@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+
+	"go.yaml.in/yaml/v4"
 )
 
 // Problem is one error in a configuration.
@@ -30,7 +32,7 @@ type Problem struct {
 	DisablesComponent bool `json:"-"` // the node can start, but with one component disabled
 
 	isSyntaxError bool
-	skippedKeys   string // keys that were not decoded, in the form " a: b:"
+	skipped       *yaml.Node // what was not decoded because of the problem, or nil
 }
 
 // String formats the problem as "location: key: message", omitting empty parts.

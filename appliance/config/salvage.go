@@ -76,7 +76,21 @@ func keysMentionedIn(section []byte) []string {
 
 // unreadableKeys returns p's key, and the keys that may have been misplaced below it.
 func (p Problem) unreadableKeys() []string {
-	keys := keysMentionedIn([]byte(p.Key + p.skippedKeys))
+	keys := keysMentionedIn(appendKeyNames([]byte(p.Key), p.skipped))
 	keys[0] = p.Key // the rest of the section was decoded
 	return keys
+}
+
+// appendKeyNames appends " name:" to text for each key under n, which may be nil.
+func appendKeyNames(text []byte, n *yaml.Node) []byte {
+	if n == nil {
+		return text
+	}
+	for i, child := range n.Content {
+		if n.Kind == yaml.MappingNode && i%2 == 0 {
+			text = fmt.Appendf(text, " %s:", child.Value)
+		}
+		text = appendKeyNames(text, child)
+	}
+	return text
 }
