@@ -46,7 +46,7 @@ func (a *Appliance) reloadSteps(applyProcessConfig func(config.Config) error) []
 	}
 	return []reload.ApplyStep{
 		{Name: "open files", Apply: func(c config.Config) error {
-			_, _, err := c.FileDescriptorBudget()
+			_, err := c.FileDescriptorBudget()
 			return err
 		}},
 		{Name: "certificates", Apply: func(c config.Config) error {

@@ -13,9 +13,9 @@ func (c Config) WithDerivedFields() Config {
 	budget := c.MemoryBudget()
 	// The error can be ignored, because a configuration for which FileDescriptorBudget fails is
 	// never applied.
-	connections, maxTables, _ := c.FileDescriptorBudget()
+	files, _ := c.FileDescriptorBudget()
 
-	c.HTTP.ConnectionCapacity = connections
+	c.HTTP.ConnectionCapacity = files.ClientConnections
 	c.HTTP.MaxMemory = int64(budget.ConnectionMemory)
 	c.HTTP.MaxBufferedBytes = int64(budget.RequestBodyMemory)
 	c.HTTP.DefaultTTL = c.Delivery.DefaultTTL
@@ -29,13 +29,14 @@ func (c Config) WithDerivedFields() Config {
 
 	c.Database.IdempotencyTTL = c.Buffer.IdempotencyTTL
 	c.Database.AttemptTimeout = c.CircuitBreaker.Timeout
-	c.Database.MaxBadgerTables = maxTables
+	c.Database.MaxBadgerTables = files.BadgerTables
 	// The embedded store's minimum of free disk space is lower than the WAL's. When low disk space
 	// makes the WAL reject new messages, the store can thus still take the messages that are in the
 	// WAL.
 	c.Database.MinFreeBytes = uint64(max(c.Buffer.MinFreeDiskBytes/2, 64*MiB))
 
 	c.Delivery.AttemptTimeout = c.CircuitBreaker.Timeout
+	c.Delivery.Slots = files.DeliveryConnections
 	c.Delivery.CacheBytes = int(budget.ChannelQueueCache)
 	c.Delivery.ShutdownGrace = c.HTTP.ShutdownTimeout / 4
 	return c

@@ -20,16 +20,26 @@ const (
 	descriptorsForBadgerTables = 1024
 	minConnections             = 16
 	mmapsReservedForGoRuntime  = 2048 // memory mappings for the Go runtime's heap and threads
+	// reservedForDeliveries is the part of reservedFileDescriptors that deliveries may use. They
+	// also get a fifth of the descriptors that nothing else needs.
+	reservedForDeliveries = 512
 )
 
+// FileBudget is the result of Config.FileDescriptorBudget.
+type FileBudget struct {
+	ClientConnections   int
+	DeliveryConnections int // connections to webhook receivers and providers
+	BadgerTables        int // the embedded store's table files
+}
+
 // FileDescriptorBudget divides the process's limits on open files and memory mappings between
-// client connections and the embedded store's table files. It returns the maximum number of each.
+// connections and the embedded store's table files. It returns the maximum number of each.
 // The setting memory.limit may lower the number of connections further. FileDescriptorBudget
 // returns an error if the process's limits are too low for a full WAL and a few clients.
-func (c Config) FileDescriptorBudget() (maxConnections, maxTables int, err error) {
+func (c Config) FileDescriptorBudget() (b FileBudget, err error) {
 	var rlimit unix.Rlimit
 	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &rlimit); err != nil {
-		return 0, 0, fmt.Errorf("read open file limit: %w", err)
+		return b, fmt.Errorf("read open file limit: %w", err)
 	}
 	fileLimit := int(min(rlimit.Max, math.MaxInt32))
 	walTables := int(int64(c.Buffer.MaxDiskBytes) / wal.TableFileSize(int64(c.MemoryBudget().MemTable)))
@@ -40,22 +50,25 @@ func (c Config) FileDescriptorBudget() (maxConnections, maxTables int, err error
 		neededFiles, neededMappings = neededFiles+descriptorsForBadgerTables, neededMappings+descriptorsForBadgerTables
 	}
 	if badgerfile.MaxMapCount() < neededMappings {
-		return 0, 0, fmt.Errorf("the process is limited to %d memory mappings but needs %d: "+
+		return b, fmt.Errorf("the process is limited to %d memory mappings but needs %d: "+
 			"raise vm.max_map_count (sysctl), or lower buffer.max_disk_bytes",
 			badgerfile.MaxMapCount(), neededMappings)
 	}
 	if fileLimit < neededFiles+minConnections {
-		return 0, 0, fmt.Errorf("the process is limited to %d open files but needs %d: raise "+
+		return b, fmt.Errorf("the process is limited to %d open files but needs %d: raise "+
 			"LimitNOFILE (ulimit -n), or lower buffer.max_disk_bytes or database.max_pool_size",
 			fileLimit, neededFiles+minConnections)
 	}
-	maxConnections = min(fileLimit-neededFiles, c.MemoryBudget().MaxConnections)
-	maxTables = descriptorsForBadgerTables + min(
-		fileLimit-neededFiles-min(maxConnections, c.HTTP.MaxConnections),
+	spareFiles, memory := fileLimit-neededFiles, c.MemoryBudget()
+	b.DeliveryConnections = min(reservedForDeliveries+spareFiles/5, memory.DeliveryConnections)
+	spareFiles -= max(b.DeliveryConnections-reservedForDeliveries, 0)
+	b.ClientConnections = min(spareFiles, memory.MaxConnections)
+	maxTables := descriptorsForBadgerTables + min(
+		spareFiles-min(b.ClientConnections, c.HTTP.MaxConnections),
 		badgerfile.MaxMapCount()-neededMappings,
 	)
 	// Lower the limit by an eighth to leave room for compactions, which create new Badger tables
 	// before they delete the old ones.
-	maxTables = max(maxTables-maxTables/8, descriptorsForBadgerTables)
-	return maxConnections, maxTables, nil
+	b.BadgerTables = max(maxTables-maxTables/8, descriptorsForBadgerTables)
+	return b, nil
 }

@@ -4,6 +4,7 @@ import (
 	"github.com/KimMachineGun/automemlimit/memlimit"
 
 	"forebay/httpapi/wire"
+	"forebay/sink/dispatch"
 	"forebay/wal/badgerfile"
 	"forebay/wal/message"
 )
@@ -62,12 +63,17 @@ type MemoryBudget struct {
 	MemTable         message.Size
 	ConnectionMemory message.Size // for all client connections
 	MaxConnections   int          // maximum number of client connections
+	// DeliveryConnections is the maximum number of connections to webhook receivers and providers,
+	// and of delivery requests in flight.
+	DeliveryConnections int
 }
 
 const (
 	// minRequestBodiesBudget leaves room for many small messages even if http.max_body_bytes is
 	// low.
 	minRequestBodiesBudget = 64 * MiB
+	// maxDeliveryConnections stays below the 28,000 ephemeral ports that Linux has by default.
+	maxDeliveryConnections = 16384
 )
 
 // MemoryBudget returns the memory budgets, which are derived from the settings memory.limit and
@@ -82,6 +88,7 @@ func (c Config) MemoryBudget() MemoryBudget {
 		MemTable:            message.Size(badgerfile.MemTableSize(int64(limit), int64(maxBody))),
 		ConnectionMemory:    limit / 2,
 		MaxConnections:      int(limit / 2 / wire.MinConnBytes),
+		DeliveryConnections: int(min(limit/6/dispatch.BytesPerSlot, maxDeliveryConnections)),
 	}
 }
 
