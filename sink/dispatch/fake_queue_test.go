@@ -236,17 +236,23 @@ func (q *fakeQueue) ScanSubqueues(ctx context.Context, after sink.Subqueue, limi
 	return subqueues, nil
 }
 
-func (q *fakeQueue) ReadSubqueues(ctx context.Context, cursors []sink.SubqueueCursor) (found []*sink.Delivery, err error) {
+func (q *fakeQueue) ReadSubqueues(ctx context.Context, cursors []sink.SubqueueCursor, maxBytes int) (found []*sink.Delivery, isCut bool, err error) {
 	if err := q.simulateRoundTrip(ctx); err != nil {
-		return nil, err
+		return nil, false, err
 	}
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.readCount++
 	for _, c := range cursors {
-		found = append(found, q.readAfter(c.Subqueue, c.After, c.Limit)...)
+		for _, d := range q.readAfter(c.Subqueue, c.After, c.Limit) {
+			if maxBytes <= 0 {
+				return found, true, nil
+			}
+			found = append(found, d)
+			maxBytes -= d.Record.EncodedSizeHint()
+		}
 	}
-	return found, nil
+	return found, false, nil
 }
 
 func (q *fakeQueue) MarkDueDeliveriesReady(ctx context.Context, limit int) (ready []*sink.Delivery, untilNextDue time.Duration, err error) {

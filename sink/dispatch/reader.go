@@ -2,6 +2,7 @@ package dispatch
 
 import (
 	"context"
+	"math"
 	"math/rand/v2"
 	"time"
 
@@ -146,7 +147,7 @@ func (r *storeReader) prefetchLocked(ctx context.Context, c *channel) (didWork b
 	}
 	var deliveries []*sink.Delivery
 	v := r.callStoreWithoutLock(func() {
-		deliveries, err = d.cfg.Queue.ReadSubqueues(ctx, cursors)
+		deliveries, _, err = d.cfg.Queue.ReadSubqueues(ctx, cursors, math.MaxInt)
 	})
 	// The deliveries slice is sorted by delivery subqueue, with the subqueues in the same order as
 	// in cursors.

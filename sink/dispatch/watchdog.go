@@ -2,6 +2,7 @@ package dispatch
 
 import (
 	"context"
+	"math"
 	"slices"
 	"time"
 
@@ -100,7 +101,8 @@ func (d *Dispatcher) findNewlyOverdueMessages(
 	var readyDeliveries []*sink.Delivery
 	if len(cursors) > 0 {
 		var err error
-		if readyDeliveries, err = d.cfg.Queue.ReadSubqueues(ctx, cursors); err != nil {
+		readyDeliveries, _, err = d.cfg.Queue.ReadSubqueues(ctx, cursors, math.MaxInt)
+		if err != nil {
 			// Ignore the error, because storeReader already reports failures to read from the
 			// store.
 			return nil

@@ -19,13 +19,13 @@ import (
 // watchdog still finds those deliveries, because its reads ask for only one.
 type queueWithEmptyBatchReads struct{ *fakeQueue }
 
-func (q queueWithEmptyBatchReads) ReadSubqueues(ctx context.Context, cursors []sink.SubqueueCursor) ([]*sink.Delivery, error) {
+func (q queueWithEmptyBatchReads) ReadSubqueues(ctx context.Context, cursors []sink.SubqueueCursor, maxBytes int) ([]*sink.Delivery, bool, error) {
 	for _, c := range cursors {
 		if c.Limit > 1 {
-			return nil, nil
+			return nil, false, nil
 		}
 	}
-	return q.fakeQueue.ReadSubqueues(ctx, cursors)
+	return q.fakeQueue.ReadSubqueues(ctx, cursors, maxBytes)
 }
 
 // TestWatchdogReportsOnlyOverdueMessages checks that the watchdog reports a message that remains

@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"math"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -45,7 +46,7 @@ func TestEventContentIsKeptUntilLastDeliveryFinishes(t *testing.T) {
 		if size > 100<<10 {
 			t.Errorf("an event of 10 KiB for 600 endpoints takes %d bytes", size)
 		}
-		pendingDeliveries, err := f.ReadSubqueues(t.Context(), []sink.SubqueueCursor{{Subqueue: sink.Subqueue{Queue: localQueue, Priority: event.Priority, Account: event.Account, Destination: "webhook"}, Limit: 1000}})
+		pendingDeliveries, _, err := f.ReadSubqueues(t.Context(), []sink.SubqueueCursor{{Subqueue: sink.Subqueue{Queue: localQueue, Priority: event.Priority, Account: event.Account, Destination: "webhook"}, Limit: 1000}}, math.MaxInt)
 		if err != nil || len(pendingDeliveries) != len(endpoints) {
 			t.Fatalf("%d deliveries, %v", len(pendingDeliveries), err)
 		}

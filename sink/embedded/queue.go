@@ -118,10 +118,12 @@ func subqueueKeyUpperBound(subqueue []byte) []byte {
 
 // ReadSubqueues implements sink.Queue.
 func (s *Store) ReadSubqueues(
-	ctx context.Context, cursors []sink.SubqueueCursor,
-) (deliveries []*sink.Delivery, err error) {
+	ctx context.Context, cursors []sink.SubqueueCursor, maxBytes int,
+) (deliveries []*sink.Delivery, isCut bool, err error) {
 	now := s.cfg.Now().Node
+	totalBytes := 0
 	add := func(r *record) error {
+		totalBytes += r.EncodedSizeHint()
 		deliveries = append(deliveries, s.newDelivery(r, now))
 		return nil
 	}
@@ -136,6 +138,10 @@ func (s *Store) ReadSubqueues(
 				if len(deliveries) >= maxFoundCount {
 					break
 				}
+				if totalBytes >= maxBytes {
+					isCut = true
+					return nil
+				}
 				ids := []message.ID{idFromKey(item.Key())}
 				if err := s.forEachIndexedMessage(ctx, ids, readRecord, add); err != nil {
 					return fmt.Errorf("read delivery: %w", err)
@@ -144,7 +150,7 @@ func (s *Store) ReadSubqueues(
 		}
 		return nil
 	})
-	return deliveries, err
+	return deliveries, isCut, err
 }
 
 // withEventContent wraps a function that reads a message. The delivery of an event to an endpoint

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"sync"
 	"testing"
@@ -48,7 +49,7 @@ func (f *fixture) readyDeliveries(t *testing.T) (deliveries []*sink.Delivery) {
 	for _, q := range f.Ownership().Queues {
 		subqueues, err := f.ScanSubqueues(context.Background(), sink.Subqueue{Queue: q, Priority: message.Normal}, 100)
 		for _, subqueue := range subqueues {
-			found, errRead := f.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: subqueue, Limit: 10_000}})
+			found, _, errRead := f.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: subqueue, Limit: 10_000}}, math.MaxInt)
 			deliveries, err = append(deliveries, found...), errors.Join(err, errRead)
 		}
 		if err != nil {

@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"math"
 	"testing"
 
 	"forebay/appliance/testenv/sim"
@@ -21,7 +22,7 @@ func TestOrderedReadFindsPredecessorsInOtherQueues(t *testing.T) {
 		cursors := []sink.SubqueueCursor{{Subqueue: key, Limit: 1, Ordered: true}}
 		expect := func(otherQueue string, want bool) {
 			t.Helper()
-			found, err := a.ReadSubqueues(t.Context(), cursors)
+			found, _, err := a.ReadSubqueues(t.Context(), cursors, math.MaxInt)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"math"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -237,7 +238,13 @@ func (f *fixture) frequentOperations(t *testing.T) []rowLimitedOperation {
 		{"read", 100, func() error {
 			bigAccountSubqueue := subqueue
 			bigAccountSubqueue.Account, bigAccountSubqueue.Destination = "big", "webhook:a.example:443"
-			_, err := f.ReadSubqueues(ctx, []sink.SubqueueCursor{{Subqueue: bigAccountSubqueue, Limit: 10}})
+			_, _, err := f.ReadSubqueues(ctx, []sink.SubqueueCursor{{Subqueue: bigAccountSubqueue, Limit: 10}}, math.MaxInt)
+			return err
+		}},
+		{"read up to a byte limit", 100, func() error {
+			cursor := sink.SubqueueCursor{Subqueue: subqueue, Limit: 10}
+			cursor.Account, cursor.Destination = "big", "webhook:a.example:443"
+			_, _, err := f.ReadSubqueues(ctx, []sink.SubqueueCursor{cursor}, 1000)
 			return err
 		}},
 		{"promote due", 200, func() error { _, _, err := f.MarkDueDeliveriesReady(ctx, 10); return err }},

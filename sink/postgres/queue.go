@@ -3,6 +3,7 @@ package postgres
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -59,9 +60,11 @@ const readSubqueuesSQL = `/* read_queue */ SELECT ` + deliveryColumns + ` FROM (
 	ORDER BY ordinal, id`
 
 // ReadSubqueues implements sink.Queue.
-func (s *Store) ReadSubqueues(ctx context.Context, from []sink.SubqueueCursor) ([]*sink.Delivery, error) {
+func (s *Store) ReadSubqueues(
+	ctx context.Context, from []sink.SubqueueCursor, maxBytes int,
+) (deliveries []*sink.Delivery, isCut bool, err error) {
 	if len(from) == 0 {
-		return nil, nil
+		return nil, false, nil
 	}
 	n := len(from)
 	queues, priorities, limits, afterIDs := make([]sink.QueueID, n), make([]int32, n), make([]int32, n), make([]message.ID, n)
@@ -70,19 +73,27 @@ func (s *Store) ReadSubqueues(ctx context.Context, from []sink.SubqueueCursor) (
 		queues[i], priorities[i], limits[i], afterIDs[i] = c.Queue, int32(c.Priority), int32(c.Limit), c.After
 		accounts[i], destinations[i], attempted[i] = c.Account, c.Destination, c.IsRetry
 	}
-	var deliveries []*sink.Delivery
-	read := func(ctx context.Context, conn *pgx.Conn) (err error) {
-		deliveries, err = s.collectDeliveries(ctx, conn, readSubqueuesSQL,
+	read := func(ctx context.Context, conn *pgx.Conn) error {
+		rows, err := s.queryDeliveryRows(ctx, conn, readSubqueuesSQL,
 			queues, priorities, accounts, destinations, attempted, afterIDs, limits)
+		if err != nil {
+			return err
+		}
+		prefix, err := s.loadPrefix(ctx, conn, rows, maxBytes)
+		if err != nil {
+			return err
+		}
+		isCut = len(prefix) < len(rows)
+		deliveries, err = s.completeDeliveries(ctx, conn, prefix)
 		if err != nil {
 			return err
 		}
 		return s.markPredecessorsElsewhere(ctx, conn, from, deliveries)
 	}
 	if err := s.runTxWithIsolation(ctx, "read_queue", pgx.RepeatableRead, read); err != nil {
-		return nil, err
+		return nil, false, err
 	}
-	return deliveries, nil
+	return deliveries, isCut, nil
 }
 
 // ListExpired implements sink.Queue.
@@ -124,8 +135,22 @@ func (s *Store) readDeliveries(
 func (s *Store) collectDeliveries(
 	ctx context.Context, conn *pgx.Conn, sql string, args ...any,
 ) ([]*sink.Delivery, error) {
+	rows, err := s.queryDeliveryRows(ctx, conn, sql, args...)
+	if err != nil || len(rows) == 0 {
+		return nil, err
+	}
+	if err := s.loadMessages(ctx, conn, rows, ""); err != nil {
+		return nil, err
+	}
+	return s.completeDeliveries(ctx, conn, rows)
+}
+
+// queryDeliveryRows runs sql, which must return deliveryColumns. It loads no messages.
+func (s *Store) queryDeliveryRows(
+	ctx context.Context, conn *pgx.Conn, sql string, args ...any,
+) ([]*deliveryRow, error) {
 	queriedAt := time.Now()
-	rows, err := queryRows(ctx, s.logger, conn, func(row pgx.CollectableRow) (*deliveryRow, error) {
+	return queryRows(ctx, s.logger, conn, func(row pgx.CollectableRow) (*deliveryRow, error) {
 		d := &deliveryRow{Delivery: &sink.Delivery{}}
 		var ttl *time.Duration
 		err := row.Scan(d.idField(), &d.Queue, &d.Record.Destination, &ttl, &d.eligibleAt)
@@ -134,11 +159,15 @@ func (s *Store) collectDeliveries(
 		}
 		return d, err
 	}, sql, args...)
-	if err != nil || len(rows) == 0 {
-		return nil, err
-	}
-	if err := s.loadMessages(ctx, conn, rows); err != nil {
-		return nil, err
+}
+
+// completeDeliveries returns the deliveries of the rows whose messages are loaded, and quarantines
+// the others.
+func (s *Store) completeDeliveries(
+	ctx context.Context, conn *pgx.Conn, rows []*deliveryRow,
+) ([]*sink.Delivery, error) {
+	if len(rows) == 0 {
+		return nil, nil
 	}
 	interruptions, err := s.readInterruptions(ctx, conn)
 	if err != nil {
@@ -183,8 +212,11 @@ var (
 )
 
 // loadMessages reads the message of each delivery, and sets isLoaded if it succeeds. If a message
-// delivers an event to an endpoint, the content is copied from the event's row.
-func (s *Store) loadMessages(ctx context.Context, conn *pgx.Conn, rows []*deliveryRow) error {
+// delivers an event to an endpoint, the content is copied from the event's row. filterSQL is empty,
+// or is "AND" and a condition that the rows of both the message and the event must meet.
+func (s *Store) loadMessages(
+	ctx context.Context, conn *pgx.Conn, rows []*deliveryRow, filterSQL string,
+) error {
 	byID := make(map[message.ID][]*deliveryRow, len(rows)) // overlapping cursors repeat a delivery
 	for _, d := range rows {
 		byID[d.Record.ID] = append(byID[d.Record.ID], d)
@@ -200,7 +232,7 @@ func (s *Store) loadMessages(ctx context.Context, conn *pgx.Conn, rows []*delive
 		}
 	}
 	err := forEachRow(ctx, s.logger, conn, newRecordScanner(messageColumns), setMessage,
-		readMessagesSQL, arrayOf(rows, (*deliveryRow).idField))
+		readMessagesSQL+filterSQL, arrayOf(rows, (*deliveryRow).idField))
 	if err != nil || len(byEventID) == 0 {
 		return err
 	}
@@ -211,7 +243,78 @@ func (s *Store) loadMessages(ctx context.Context, conn *pgx.Conn, rows []*delive
 		}
 	}
 	return forEachRow(ctx, s.logger, conn, newRecordScanner(readEventsColumns), setContent,
-		readEventsSQL, slices.Collect(maps.Keys(byEventID)))
+		readEventsSQL+filterSQL, slices.Collect(maps.Keys(byEventID)))
+}
+
+// contentSizeSQL approximates the size of a row of the messages table once it is loaded. For text
+// and bytea, octet_length takes the uncompressed size from the TOAST header. PostgreSQL has no such
+// function for json, so it has to fetch and decompress the parts.
+const contentSizeSQL = `(coalesce(octet_length(subject), 0) + coalesce(octet_length(body), 0)
+	+ coalesce(octet_length(html), 0) + coalesce(octet_length(parts::text), 0)
+	+ coalesce(octet_length(rejected_payload), 0))`
+
+// smallMessageFilterSQL is a format for a filter of loadMessages, with the maximum size as its
+// operand. Parts that are large even in their stored form are rejected without being decompressed.
+const smallMessageFilterSQL = ` AND CASE WHEN pg_column_size(parts) > 1024 THEN false
+	ELSE ` + contentSizeSQL + ` <= %d END`
+
+// measurePrefixSQL returns how many of the messages $1 it takes to reach $2 bytes, including the
+// content of their events. Unlike a window function, the recursion measures no message after these.
+const measurePrefixSQL = `/* measure_messages */ WITH RECURSIVE prefix (n, bytes) AS (
+		SELECT 0, 0::int8
+		UNION ALL
+		SELECT n + 1, bytes + coalesce((SELECT ` + contentSizeSQL + ` + coalesce(
+				(SELECT ` + contentSizeSQL + ` FROM messages WHERE id = m.event), 0)
+			FROM messages m WHERE id = ($1::uuid[])[n + 1]), 0)
+		FROM prefix WHERE bytes < $2 AND n < cardinality($1::uuid[]))
+	SELECT max(n) FROM prefix`
+
+// loadPrefix loads the messages of rows until their sizes add up to maxBytes, and returns the rows
+// up to that point. A returned row that is not loaded is unreadable.
+//
+// Measuring the messages first would slow down every read. loadPrefix therefore begins by loading
+// all messages that fit into an equal share of maxBytes, which usually leaves none to measure.
+func (s *Store) loadPrefix(
+	ctx context.Context, conn *pgx.Conn, rows []*deliveryRow, maxBytes int,
+) ([]*deliveryRow, error) {
+	if len(rows) == 0 {
+		return nil, nil
+	}
+	filterSQL := fmt.Sprintf(smallMessageFilterSQL, maxBytes/len(rows))
+	if err := s.loadMessages(ctx, conn, rows, filterSQL); err != nil {
+		return nil, err
+	}
+	remainingBytes, measuredEnd := maxBytes, 0
+	for i, d := range rows {
+		if !d.isLoaded && i >= measuredEnd {
+			count, err := s.loadLargeMessages(ctx, conn, rows[i:], remainingBytes)
+			if err != nil {
+				return nil, err
+			}
+			measuredEnd = i + count
+		}
+		if d.isLoaded {
+			remainingBytes -= d.Record.EncodedSizeHint()
+		}
+		if remainingBytes <= 0 {
+			return rows[:i+1], nil
+		}
+	}
+	return rows, nil
+}
+
+// loadLargeMessages counts how many rows it takes to reach maxBytes, and loads those of them that
+// are not loaded yet.
+func (s *Store) loadLargeMessages(
+	ctx context.Context, conn *pgx.Conn, rows []*deliveryRow, maxBytes int,
+) (count int, err error) {
+	ids := arrayOf(rows, (*deliveryRow).idField)
+	if err := conn.QueryRow(ctx, measurePrefixSQL, ids, maxBytes).Scan(&count); err != nil {
+		return 0, err
+	}
+	isLoaded := func(d *deliveryRow) bool { return d.isLoaded }
+	missing := slices.DeleteFunc(slices.Clone(rows[:count]), isLoaded)
+	return count, s.loadMessages(ctx, conn, missing, "")
 }
 
 // backlogSQL counts the waiting deliveries. It reads at most about 1,000 pages of the deliveries

@@ -4,8 +4,13 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
 
 	"forebay/sink"
 	"forebay/sink/sinktest"
@@ -139,5 +144,79 @@ func testLargeBatchOfOutcomes(t *testing.T, pg *sinktest.Postgres) {
 		ELSE status = 'queued' AND provider_id IS NULL AND round(extract(epoch FROM due_at - now()) / 3600) = seq END`)
 	if correct != len(batch) {
 		t.Errorf("%d of %d outcomes were recorded correctly", correct, len(batch))
+	}
+}
+
+// messageReadCounter is a pgx tracer that counts the statements that read or measure messages, and
+// the rows that these statements return.
+type messageReadCounter struct{ statements, rows atomic.Int64 }
+
+func (c *messageReadCounter) TraceQueryStart(
+	ctx context.Context, _ *pgx.Conn, q pgx.TraceQueryStartData,
+) context.Context {
+	return context.WithValue(ctx, c, strings.Contains(q.SQL, "_messages */"))
+}
+
+func (c *messageReadCounter) TraceQueryEnd(
+	ctx context.Context, _ *pgx.Conn, q pgx.TraceQueryEndData,
+) {
+	if ctx.Value(c) == true {
+		c.statements.Add(1)
+		c.rows.Add(q.CommandTag.RowsAffected())
+	}
+}
+
+func testReadLoadsNoMessagesBeyondByteLimit(t *testing.T, pg *sinktest.Postgres) {
+	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
+	small, large := f.gen.webhookRecords(1000), f.gen.webhookRecords(50)
+	for i := range large {
+		large[i].Body = strings.Repeat("a", 100_000) // about 1 KB after compression
+	}
+	f.insert(t, slices.Concat(small, large)...)
+	subqueue := f.readyDeliveries(t)[0].Subqueue()
+
+	var counter messageReadCounter
+	cfg, err := f.cfg.poolConfig()
+	if err != nil {
+		t.Fatal(err)
+	}
+	cfg.ConnConfig.Tracer = &counter
+	pool, err := pgxpool.NewWithConfig(t.Context(), cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	f.pool.Swap(pool).Close()
+	read := func(after message.ID, maxBytes int) (deliveries []*sink.Delivery, isCut bool) {
+		t.Helper()
+		counter.statements.Store(0)
+		counter.rows.Store(0)
+		cursors := []sink.SubqueueCursor{{Subqueue: subqueue, After: after, Limit: 1000}}
+		deliveries, isCut, err := f.ReadSubqueues(t.Context(), cursors, maxBytes)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return deliveries, isCut
+	}
+
+	got, isCut := read(message.ID{}, 4<<20)
+	if n := counter.statements.Load(); len(got) != 1000 || isCut || n != 1 {
+		t.Errorf("got %d small messages in %d statements, isCut %t; want 1000 in 1",
+			len(got), n, isCut)
+	}
+	got, isCut = read(small[999].ID, 250_000)
+	if n := counter.rows.Load(); len(got) != 3 || !isCut || n != 4 {
+		t.Errorf("got %d large messages from %d rows, isCut %t; want 3, and 1 row to measure them",
+			len(got), n, isCut)
+	}
+
+	// The first message is missing, and the second is unreadable and reaches the limit.
+	f.exec(t, "DELETE FROM messages WHERE id = $1", large[0].ID)
+	f.exec(t, "UPDATE messages SET metadata = '[]' WHERE id = $1", large[1].ID)
+	got, isCut = read(small[999].ID, 1)
+	if len(got) != 1 || got[0].Record.ID != large[2].ID || !isCut {
+		t.Errorf("got %d messages, isCut %t; want only the first readable one", len(got), isCut)
+	}
+	if n := f.queryInt(t, "SELECT count(*) FROM deliveries WHERE queue = 0"); n != 2 {
+		t.Errorf("%d deliveries are quarantined, want 2", n)
 	}
 }

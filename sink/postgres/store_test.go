@@ -34,6 +34,7 @@ func TestStore(t *testing.T) {
 		{"queue lost repeatedly", testInsertFailsWhileNodeKeepsLosingQueueOwnership},
 		{"store without queue", testStoreWithoutNodeIDCreatesNoDeliveryQueue},
 		{"large batch of outcomes", testLargeBatchOfOutcomes},
+		{"read loads no more than the byte limit", testReadLoadsNoMessagesBeyondByteLimit},
 		{"lost commit responses", testLostCommitResponses},
 		{"pending delivery blocks retention", testPendingDeliveryBlocksRetention},
 		{"look up idempotency keys", testLookupIdempotencyKeys},

@@ -2,6 +2,7 @@ package sinktest
 
 import (
 	"context"
+	"math"
 	"slices"
 	"sync"
 	"testing"
@@ -36,7 +37,7 @@ func (q *queueSuite) testEventFanOut(t *testing.T) {
 		t.Fatalf("got %d offered and %d changed, want 3 deliveries offered and the event changed",
 			len(offeredDeliveries), len(changedRecords))
 	}
-	readDeliveries, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor(account, "webhook"), Limit: 10}})
+	readDeliveries, _, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor(account, "webhook"), Limit: 10}}, math.MaxInt)
 	if err != nil || len(readDeliveries) != 3 {
 		t.Fatalf("read: %d deliveries, error %v", len(readDeliveries), err)
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"reflect"
 	"slices"
 	"testing"
@@ -317,14 +318,17 @@ func (w *TenantWorkload) Operations() []StoreOperation {
 			return errorOf(s.Usage(ctx, message.UsageQuery{Account: tenantAccount, From: time.Now().AddDate(0, 0, -30), To: time.Now()}))
 		}},
 		{"ReadSubqueues", "", func(ctx context.Context) error {
-			return errorOf(s.ReadSubqueues(ctx, []sink.SubqueueCursor{{Subqueue: subqueue, Limit: 3}}))
+			_, _, err := s.ReadSubqueues(ctx, []sink.SubqueueCursor{{Subqueue: subqueue, Limit: 3}}, math.MaxInt)
+			return err
 		}},
 		{"ReadSubqueues", "ordered", func(ctx context.Context) error {
 			cursor := sink.SubqueueCursor{Subqueue: subqueue, Limit: 3, Ordered: true}
-			return errorOf(s.ReadSubqueues(ctx, []sink.SubqueueCursor{cursor}))
+			_, _, err := s.ReadSubqueues(ctx, []sink.SubqueueCursor{cursor}, math.MaxInt)
+			return err
 		}},
 		{"ReadSubqueues", "past the end", func(ctx context.Context) error {
-			return errorOf(s.ReadSubqueues(ctx, []sink.SubqueueCursor{{Subqueue: subqueue, After: lastPending.ID, Limit: 100}}))
+			_, _, err := s.ReadSubqueues(ctx, []sink.SubqueueCursor{{Subqueue: subqueue, After: lastPending.ID, Limit: 100}}, math.MaxInt)
+			return err
 		}},
 	}
 	for _, q := range w.listQueries() {

@@ -3,6 +3,7 @@ package sinktest
 import (
 	"context"
 	"fmt"
+	"math"
 	"slices"
 	"testing"
 	"time"
@@ -44,6 +45,7 @@ func RunQueueSuite(
 			{"insert creates deliveries", q.testInsertCreatesDeliveries},
 			{"insert without delivery", q.testInsertCreatesNoDeliveryForIneligibleMessages},
 			{"scan subqueues", q.testScanSubqueues},
+			{"read stops at the byte limit", q.testReadStopsAtByteLimit},
 			{"retries have their own subqueue", q.testRetriesAreQueuedApartFromFirstAttempts},
 			{"scheduled message", q.testSchedule},
 			{"promote during a change", q.testConcurrentCancelHidesNoDueDeliveries},
@@ -108,7 +110,7 @@ func (q *queueSuite) readyDeliveryIDs(t testingT, account, destination string) [
 	firstAttempts := q.deliverySubqueueFor(account, destination)
 	retrySubqueue := firstAttempts
 	retrySubqueue.IsRetry = true
-	deliveries, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: firstAttempts, Limit: 1000}, {Subqueue: retrySubqueue, Limit: 1000}})
+	deliveries, _, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: firstAttempts, Limit: 1000}, {Subqueue: retrySubqueue, Limit: 1000}}, math.MaxInt)
 	if err != nil {
 		t.Fatalf("read: %v", err)
 	}
@@ -179,7 +181,7 @@ func (q *queueSuite) testInsertCreatesDeliveries(t *testing.T) {
 	if len(offeredDeliveries) != 3 {
 		t.Fatalf("%d deliveries offered, want 3", len(offeredDeliveries))
 	}
-	readDeliveries, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor(account, "webhook:a.example:443/1"), Limit: 10}})
+	readDeliveries, _, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor(account, "webhook:a.example:443/1"), Limit: 10}}, math.MaxInt)
 	if err != nil || len(readDeliveries) != 3 {
 		t.Fatalf("read: %d deliveries, error %v", len(readDeliveries), err)
 	}
@@ -355,7 +357,7 @@ func (q *queueSuite) pollUntilDeliveryReady(t testingT, id message.ID) *sink.Del
 // callbackStatuses returns the statuses reported by a message's callbacks, sorted alphabetically.
 func (q *queueSuite) callbackStatuses(t testingT, account string, id message.ID) (statuses []string) {
 	t.Helper()
-	callbacks, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor(account, "webhook:callback"), Limit: 1000}})
+	callbacks, _, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor(account, "webhook:callback"), Limit: 1000}}, math.MaxInt)
 	if err != nil {
 		t.Fatalf("read: %v", err)
 	}

@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"slices"
+	"strings"
 	"testing"
 
 	"pgregory.net/rapid"
@@ -45,9 +47,47 @@ func (q *queueSuite) testScanSubqueues(t *testing.T) {
 		}
 		checkEqual(t, fmt.Sprintf("subqueues in pages of %d", limit), got, want)
 	}
-	remainingDeliveries, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor("subqueue-b", "email"), After: want[17], Limit: 5}, {Subqueue: q.deliverySubqueueFor("subqueue-a", "email"), After: want[0], Limit: 1}, {Subqueue: q.deliverySubqueueFor("subqueue-a", "none"), Limit: 1}})
+	remainingDeliveries, _, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor("subqueue-b", "email"), After: want[17], Limit: 5}, {Subqueue: q.deliverySubqueueFor("subqueue-a", "email"), After: want[0], Limit: 1}, {Subqueue: q.deliverySubqueueFor("subqueue-a", "none"), Limit: 1}}, math.MaxInt)
 	if err != nil || len(remainingDeliveries) != 2 || remainingDeliveries[0].Record.Account != "subqueue-b" || remainingDeliveries[1].Record.ID != want[1] {
 		t.Errorf("read from cursors: got %v, error %v", deliveryIDs(remainingDeliveries), err)
+	}
+}
+
+// testReadStopsAtByteLimit checks that a bounded read is the shortest prefix of the unbounded read
+// that reaches the limit, wherever the content is stored and however well it compresses.
+func (q *queueSuite) testReadStopsAtByteLimit(t *testing.T) {
+	n, account, large := q.newNode(), q.newAccount(), strings.Repeat("a", 100_000)
+	withParts, event := webhookMessage(account, "a"), eventMessage(account, "ep_a", "ep_b", "ep_c")
+	withParts.Parts = &message.ChannelFields{Headers: map[string]string{"X-Large": large}}
+	event.Body = large
+	q.enqueue(t, n, webhookMessage(account, "a"), "email/b", 2)
+	q.enqueue(t, n, withParts, "email/b", 2)
+	q.enqueue(t, n, webhookMessage(account, large), "email/a", 2)
+	q.enqueue(t, n, webhookMessage(account, "a"), "email/a", 2)
+	q.insert(t, n.acceptMessage(event))
+	var cursors []sink.SubqueueCursor
+	for _, destination := range []string{"email/a", "none", "webhook", "email/b"} {
+		subqueue := q.deliverySubqueueFor(account, destination)
+		cursors = append(cursors, sink.SubqueueCursor{Subqueue: subqueue, Limit: 10})
+	}
+	all, isCut, err := q.queue.ReadSubqueues(t.Context(), cursors, math.MaxInt)
+	if err != nil || isCut || len(all) != 11 {
+		t.Fatalf("got %d deliveries, isCut %t, error %v; want all 11", len(all), isCut, err)
+	}
+	bytesBefore := 0
+	for i, last := range all {
+		size := last.Record.EncodedSizeHint()
+		for _, maxBytes := range []int{bytesBefore + 1, bytesBefore + size} {
+			got, isCut, err := q.queue.ReadSubqueues(t.Context(), cursors, maxBytes)
+			if err != nil || len(got) != i+1 || isCut != (i+1 < len(all)) {
+				t.Fatalf("limit of %d bytes: got %d deliveries, isCut %t, error %v; want %d",
+					maxBytes, len(got), isCut, err, i+1)
+			}
+			for j, d := range got {
+				checkEqual(t, "record", d.Record, all[j].Record)
+			}
+		}
+		bytesBefore += size
 	}
 }
 
@@ -60,7 +100,7 @@ func (q *queueSuite) scanSubqueues(t testingT, afterSubqueue sink.Subqueue, limi
 	for i, f := range subqueues {
 		cursors[i] = sink.SubqueueCursor{Subqueue: f, Limit: deliveriesPerSubqueue}
 	}
-	firstDeliveries, readErr := q.queue.ReadSubqueues(context.Background(), cursors)
+	firstDeliveries, _, readErr := q.queue.ReadSubqueues(context.Background(), cursors, math.MaxInt)
 	if err != nil || readErr != nil {
 		t.Fatalf("scan: %v, %v", err, readErr)
 	}

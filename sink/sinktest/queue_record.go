@@ -2,6 +2,7 @@ package sinktest
 
 import (
 	"context"
+	"math"
 	"slices"
 	"testing"
 	"time"
@@ -335,7 +336,7 @@ func (q *queueSuite) testCallbacks(t *testing.T) {
 	q.insert(t, rejected)
 	checkEqual(t, "callbacks", q.callbackStatuses(t, account, rejected.ID), []string{"rejected"})
 
-	foundDeliveries, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor(account, "webhook:callback"), Limit: 100}})
+	foundDeliveries, _, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor(account, "webhook:callback"), Limit: 100}}, math.MaxInt)
 	if err != nil {
 		t.Fatalf("read: %v", err)
 	}
