@@ -107,7 +107,7 @@ func (a *Appliance) addMemoryBudgetMismatches(applied appliedConfigValues, c con
 	for component, sizes := range map[string][2]int64{
 		"bodies": {int64(want.RequestBodyMemory), a.api.Limits().MaxBufferedBytes}, "prefetch": {int64(want.WALPrefetch), a.wal.Limits().PrefetchBytes},
 		"batch": {int64(want.MaxInsertBatchBytes), int64(drain.MaxBatchBytes)},
-		"queue": {int64(want.ChannelQueueCache), int64(a.delivery.Settings().CacheBytes)},
+		"queue": {int64(want.DeliveryCache), int64(a.delivery.Settings().CacheBytes)},
 	} {
 		if sizes[0] != sizes[1] {
 			applied.add("memory.limit", fmt.Sprintf("%s: %d instead of %d", component, sizes[1], sizes[0]))

@@ -37,7 +37,7 @@ func (c Config) WithDerivedFields() Config {
 
 	c.Delivery.AttemptTimeout = c.CircuitBreaker.Timeout
 	c.Delivery.Slots = files.DeliveryConnections
-	c.Delivery.CacheBytes = int(budget.ChannelQueueCache)
+	c.Delivery.CacheBytes = int(budget.DeliveryCache)
 	c.Delivery.ShutdownGrace = c.HTTP.ShutdownTimeout / 4
 	return c
 }

@@ -58,7 +58,7 @@ type MemoryBudget struct {
 	// MaxInsertBatchBytes is the maximum size of one batch that is written to the store. Up to four
 	// batches are written concurrently.
 	MaxInsertBatchBytes message.Size
-	ChannelQueueCache   message.Size // for the cached messages of one channel's queue
+	DeliveryCache       message.Size // for the cached messages of all channels
 	// Size of each memtable, in both the WAL and the embedded store.
 	MemTable         message.Size
 	ConnectionMemory message.Size // for all client connections
@@ -84,7 +84,7 @@ func (c Config) MemoryBudget() MemoryBudget {
 		RequestBodyMemory:   max(min(max(512*maxBody, minRequestBodiesBudget), limit/8), 5*maxBody),
 		WALPrefetch:         min(limit/10, 64*MiB),
 		MaxInsertBatchBytes: min(limit/64, 4*MiB),
-		ChannelQueueCache:   min(limit/48, 32*MiB),
+		DeliveryCache:       min(limit/24, 64*MiB),
 		MemTable:            message.Size(badgerfile.MemTableSize(int64(limit), int64(maxBody))),
 		ConnectionMemory:    limit / 2,
 		MaxConnections:      int(limit / 2 / wire.MinConnBytes),

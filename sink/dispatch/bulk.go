@@ -113,7 +113,7 @@ func (d *Dispatcher) runBulkUpdate(ctx context.Context, u *bulkUpdate) error {
 	d.mu.Lock()
 	// The VisitPending call below cannot be relied on for the messages that are in flight, because
 	// it may return a state that the attempt has since made stale.
-	for _, entry := range d.entries {
+	for _, entry := range d.resources.entries {
 		if entry.isInFlight() {
 			u.applyAfterAttempt(entry)
 		}
@@ -201,7 +201,7 @@ func (d *Dispatcher) reviseDeliveries(
 	d.mu.Lock()
 	for _, delivery := range deliveries {
 		c, wasRevised := revise(delivery)
-		entry := d.entries[delivery.Record.ID]
+		entry := d.resources.entries[delivery.Record.ID]
 		switch {
 		case read.changedDeliveryIDs[delivery.Record.ID]:
 			staleIDs = append(staleIDs, delivery.Record.ID)

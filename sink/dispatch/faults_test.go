@@ -35,12 +35,12 @@ func (*killableChannel) Close() error                               { return nil
 // TestCrashRepeatsOnlyAttemptsWithUnrecordedOutcome kills the sending process repeatedly. Each
 // time, a new process takes over the delivery queue. Every message must arrive. A message may
 // arrive twice only if a kill came after the message's attempt had started and before the outcome
-// was recorded.
+// was recorded. Each kill repeats at most the requests in flight plus 256.
 func TestCrashRepeatsOnlyAttemptsWithUnrecordedOutcome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const messages, kills = 20_000, 8
 		store, channel := newFakeStore(), &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
-			time.Sleep(randomDuration(4 * time.Millisecond))
+			time.Sleep(randomDuration(200 * time.Millisecond))
 			return nil
 		}}
 		queue := store.queueForNewProcess(1, 7)
@@ -48,15 +48,21 @@ func TestCrashRepeatsOnlyAttemptsWithUnrecordedOutcome(t *testing.T) {
 			queue.insert(false, newWebhooks("a", fmt.Sprint("x", i), messages/20)...)
 		}
 		var stopFuncs []func()
+		maxRepeated := 0
 		for range kills {
 			queue.latency = time.Millisecond
 			killable := &killableChannel{fakeChannel: channel}
 			stopFuncs = append(stopFuncs, startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(killable)}).stop)
 			// Let each dispatcher run only briefly before killing it, so that some messages are
 			// still unsent after the last kill.
-			time.Sleep(50*time.Millisecond + randomDuration(50*time.Millisecond))
+			time.Sleep(600*time.Millisecond + randomDuration(100*time.Millisecond))
+			synctest.Wait()
 			killable.isKilled.Store(true)
 			queue.setDown(true)
+			channel.mu.Lock()
+			maxRepeated += channel.inFlight + 256
+			channel.mu.Unlock()
+			time.Sleep(200 * time.Millisecond) // the receiver finishes those requests
 			queue = store.queueForNewProcess(1, 7)
 		}
 		if arrived, _ := channel.countAcceptedAndDuplicated(); arrived == messages {
@@ -65,8 +71,8 @@ func TestCrashRepeatsOnlyAttemptsWithUnrecordedOutcome(t *testing.T) {
 		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
 		time.Sleep(10 * time.Minute)
 		arrived, repeated := channel.countAcceptedAndDuplicated()
-		if arrived != messages || repeated > kills*256 || queue.pendingCount() != 0 {
-			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want %d, at most %d, and 0", arrived, repeated, queue.pendingCount(), messages, kills*256)
+		if arrived != messages || repeated > maxRepeated || queue.pendingCount() != 0 {
+			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want %d, at most %d, and 0", arrived, repeated, queue.pendingCount(), messages, maxRepeated)
 		}
 		t.Logf("%d of %d were sent again after %d kills", repeated, messages, kills)
 		h.stop()
@@ -178,7 +184,7 @@ func TestAttemptOutcomesAreWrittenInBatches(t *testing.T) {
 // without duplicates.
 func TestUnrecordedAttemptsAreCappedDuringStoreOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		queue, channel := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}
+		queue, channel := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{handler: respondAfter(10 * time.Millisecond)}
 		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
 		defer h.stop()
 		queue.insert(true, newWebhooks("a", "x", 10)...)
@@ -186,8 +192,8 @@ func TestUnrecordedAttemptsAreCappedDuringStoreOutage(t *testing.T) {
 		queue.setDown(true)
 		queue.insert(true, newWebhooks("a", "x", 2000)...)
 		time.Sleep(time.Hour)
-		if arrivedCount, _ := channel.countAcceptedAndDuplicated(); arrivedCount < 200 || arrivedCount > 10+256 {
-			t.Errorf("%d arrived while the store was down, want about 256", arrivedCount)
+		if arrivedCount, _ := channel.countAcceptedAndDuplicated(); arrivedCount < 200 || arrivedCount > 10+256+channel.takeMaxInFlight() {
+			t.Errorf("%d arrived while the store was down, want about 256 plus those in flight", arrivedCount)
 		}
 		if reason, _ := h.holdReason(&message.Record{Message: message.Message{Channel: message.ChannelWebhook}, Destination: "webhook:x.test:443/x"}); reason != sink.HoldReasonStoreDown {
 			t.Errorf("got hold reason %q, want %q", reason, sink.HoldReasonStoreDown)
@@ -207,7 +213,7 @@ func TestQueueTakeoverDuplicatesOnlyInFlightMessages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const messages, takeoverCount = 20_000, 10
 		store, channel := newFakeStore(), &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
-			time.Sleep(time.Millisecond)
+			time.Sleep(2 * time.Millisecond)
 			return nil
 		}}
 		a, b := store.queueForNewProcess(1, 1), store.queueForNewProcess(2, 2)
@@ -217,8 +223,13 @@ func TestQueueTakeoverDuplicatesOnlyInFlightMessages(t *testing.T) {
 			}
 			defer startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)}).stop()
 		}
+		maxDuplicates := 0
 		for i := range takeoverCount {
-			time.Sleep(20 * time.Millisecond)
+			time.Sleep(3 * time.Millisecond)
+			if store.pendingCount() == 0 {
+				t.Errorf("nothing was left at takeover %d", i)
+			}
+			maxDuplicates += channel.takeMaxInFlight() + 256
 			if i%2 == 0 {
 				a.takeOverQueues(2)
 			} else {
@@ -226,8 +237,8 @@ func TestQueueTakeoverDuplicatesOnlyInFlightMessages(t *testing.T) {
 			}
 		}
 		time.Sleep(time.Minute)
-		if arrivedCount, duplicateCount := channel.countAcceptedAndDuplicated(); arrivedCount != messages || duplicateCount > takeoverCount*256 || store.pendingCount() != 0 {
-			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want %d, at most %d, and 0", arrivedCount, duplicateCount, store.pendingCount(), messages, takeoverCount*256)
+		if arrivedCount, duplicateCount := channel.countAcceptedAndDuplicated(); arrivedCount != messages || duplicateCount > maxDuplicates || store.pendingCount() != 0 {
+			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want %d, at most %d, and 0", arrivedCount, duplicateCount, store.pendingCount(), messages, maxDuplicates)
 		}
 	})
 }
@@ -246,7 +257,9 @@ func TestNoAttemptWhilePausedOrWithoutLease(t *testing.T) {
 		}}
 		queue.updateOwnership(func(o *sink.QueueOwnership) { o.DeliveryPaused = true })
 		queue.insert(false, newWebhooks("a", "x", 20_000)...)
-		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
+		settings := webhookSettings(channel)
+		settings.FastDestinationSlots = 32 // so that the backlog outlasts the lease
+		h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
 		defer h.stop()
 		time.Sleep(time.Minute)
 		if arrivedCount, _ := channel.countAcceptedAndDuplicated(); arrivedCount != 0 {

@@ -159,9 +159,9 @@ func (h *harness) Configure(s dispatch.Settings) { h.Dispatcher.Configure(withDe
 // withDefaults returns a copy of s in which each unset field has its default value.
 func withDefaults(s dispatch.Settings) dispatch.Settings {
 	s.BaseDelay, s.MaxDelay = cmp.Or(s.BaseDelay, time.Second), cmp.Or(s.MaxDelay, 4*time.Hour)
-	s.FastDestinationSlots, s.SlowDestinationSlots = cmp.Or(s.FastDestinationSlots, 32), cmp.Or(s.SlowDestinationSlots, 1000)
+	s.Slots = cmp.Or(s.Slots, 4096)
 	s.AttemptTimeout, s.ShutdownGrace = cmp.Or(s.AttemptTimeout, 30*time.Second), cmp.Or(s.ShutdownGrace, 10*time.Second)
-	s.UnknownOutcomePolicy, s.CacheBytes = cmp.Or(s.UnknownOutcomePolicy, dispatch.RetryOnUnknownOutcome), cmp.Or(s.CacheBytes, 32<<20)
+	s.UnknownOutcomePolicy, s.CacheBytes = cmp.Or(s.UnknownOutcomePolicy, dispatch.RetryOnUnknownOutcome), cmp.Or(s.CacheBytes, 64<<20)
 	return s
 }
 

@@ -29,7 +29,7 @@ func (d *Dispatcher) LiveMessageState(r *message.Record) message.State {
 	s := r.State.AsOf(now)
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if entry := d.entries[r.ID]; entry != nil && entry.phase == entryPhaseSending {
+	if entry := d.resources.entries[r.ID]; entry != nil && entry.phase == entryPhaseSending {
 		s.Status = message.Sending
 		s.HoldReason = ""
 		s.NextAttemptAt = time.Time{}
@@ -211,6 +211,9 @@ func (c *channel) describeQueuePosition(f sink.Subqueue) string {
 		const text = "The endpoint is at its current concurrency limit, with %d other messages " +
 			"in flight."
 		return fmt.Sprintf(text, d.inFlight)
+	}
+	if c.cache.resources.isAccountAtShare(f.Account) {
+		return "The account is using its whole share of this node's capacity for deliveries."
 	}
 	const text = "The message is waiting in the queue. %s has %d messages in flight and at least " +
 		"%d waiting."

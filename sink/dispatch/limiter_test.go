@@ -143,7 +143,7 @@ func TestBacklogDrainsAtTheProvidersRate(t *testing.T) {
 // unbounded number of requests that it rejects.
 //
 // The test tries random mixes of accounts, recipients and responses. The load stays below the
-// capacity of the 32 workers, so no message waits long for a free worker.
+// provider's initial concurrency limit of 32, so no message waits long for a free slot.
 func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 	const duration, workers = 4 * time.Minute, 32
 	genSecondsUpTo := func(maxSeconds int) *rapid.Generator[time.Duration] {

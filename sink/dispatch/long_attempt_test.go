@@ -32,7 +32,6 @@ func TestSlowRelayGetsEachMessageOnce(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			channel := &fakeChannel{handler: respondAfter(8 * time.Minute)}
 			settings := emailSettings(channel)
-			settings.FastDestinationSlots = 4
 			settings.Channels["email"] = dispatch.ChannelSettings{Channel: channel, AttemptTimeout: time.Hour, MaxConcurrency: maxConcurrency}
 			queue := newFakeStore().queueForNewProcess(1, 7)
 			h := startDispatcher(t, queue, dispatch.Config{Settings: settings})

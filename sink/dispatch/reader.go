@@ -2,7 +2,6 @@ package dispatch
 
 import (
 	"context"
-	"math"
 	"math/rand/v2"
 	"time"
 
@@ -29,24 +28,17 @@ type storeReader struct {
 }
 
 // run loops until ctx is done. Each iteration promotes due deliveries and finalizes expired
-// deliveries. For each channel, it then prefetches deliveries and runs the next scan query.
+// deliveries. It then prefetches deliveries and runs the next query of each kind of scan.
 func (r *storeReader) run(ctx context.Context) {
 	for ctx.Err() == nil {
-		r.dispatcher.mu.Lock()
-		channels := r.dispatcher.channels
-		r.dispatcher.mu.Unlock()
-
 		r.didWorkThisRound = false
 		r.runStepWithBackoff(ctx, func() (bool, error) { return r.loadDueDeliveriesLocked(ctx) })
 		r.runStepWithBackoff(ctx, func() (bool, error) {
 			return r.finalizeExpiredDeliveriesLocked(ctx)
 		})
-		for _, c := range channels {
-			r.runStepWithBackoff(ctx, func() (bool, error) { return r.prefetchLocked(ctx, c) })
-			r.runStepWithBackoff(ctx, func() (bool, error) {
-				return r.runNextScanQueryLocked(ctx, c)
-			})
-		}
+		r.runStepWithBackoff(ctx, func() (bool, error) { return r.prefetchLocked(ctx) })
+		r.runStepWithBackoff(ctx, func() (bool, error) { return r.runNextScanQueryLocked(ctx) })
+		r.runStepWithBackoff(ctx, func() (bool, error) { return r.scanOverflowLocked(ctx) })
 		r.dispatcher.reportMissedNotifications(suspectedAnomalyGracePeriod)
 		if !r.didWorkThisRound {
 			r.recordSuccess()
@@ -136,18 +128,19 @@ func (r *storeReader) callStoreWithoutLock(call func()) *inFlightStoreOp {
 	return v
 }
 
-// prefetchLocked reads more of a channel's deliveries from the store. It reads them for each
+// prefetchLocked reads more deliveries from the store. It reads them for each
 // delivery subqueue (see sink.Subqueue) that has only a few deliveries left in the cache.
-func (r *storeReader) prefetchLocked(ctx context.Context, c *channel) (didWork bool, err error) {
+func (r *storeReader) prefetchLocked(ctx context.Context) (didWork bool, err error) {
 	d := r.dispatcher
 	d.refreshQueueOwnershipLocked()
-	cursors := c.cache.planStoreReads(time.Now())
+	cursors := d.resources.cacheBudget.planStoreReads(time.Now())
 	if len(cursors) == 0 {
 		return false, nil
 	}
 	var deliveries []*sink.Delivery
+	var isCut bool
 	v := r.callStoreWithoutLock(func() {
-		deliveries, _, err = d.cfg.Queue.ReadSubqueues(ctx, cursors, math.MaxInt)
+		deliveries, isCut, err = d.cfg.Queue.ReadSubqueues(ctx, cursors, maxBytesPerRead)
 	})
 	// The deliveries slice is sorted by delivery subqueue, with the subqueues in the same order as
 	// in cursors.
@@ -156,15 +149,25 @@ func (r *storeReader) prefetchLocked(ctx context.Context, c *channel) (didWork b
 		for n < len(deliveries) && deliveries[n].Subqueue() == cursor.Subqueue {
 			n++
 		}
-		found, hasMore := deliveries[:n], err != nil || n >= cursor.Limit
+		found := deliveries[:n]
 		deliveries = deliveries[n:]
+		hasMore := err != nil || n >= cursor.Limit || isCut && len(deliveries) == 0
 		d.recheckSuspectedAnomalyLocked(v, cursor.Subqueue, found)
-		if f := c.cache.subqueues[cursor.Subqueue]; f != nil && f.isOrdered {
+		c := d.channelForDestinationLocked(cursor.Destination)
+		f := c.cache.subqueues[cursor.Subqueue]
+		if f != nil && n > 0 {
+			// If the read was cut here, the next plan must expect large deliveries.
+			f.usage().observeEntrySize(estimateEntrySize(&found[n-1].Record))
+		}
+		if f != nil && f.isOrdered {
 			d.finishOrderedReadLocked(c, f, v, found, hasMore)
 			continue
 		}
 		for _, delivery := range found {
-			d.cacheDeliveryLocked(v, delivery, true)
+			if !d.cacheDeliveryLocked(v, delivery, true) {
+				hasMore = true
+				break
+			}
 			cursor.After = delivery.Record.ID
 		}
 		c.finishSubqueueRead(cursor, hasMore)
@@ -255,17 +258,12 @@ func (r *storeReader) finalizeExpiredDeliveriesLocked(
 	return true, err
 }
 
-// runNextScanQueryLocked runs the next query of the channel's scan. A scan searches the store for
-// ready deliveries that the cache does not know about.
-func (r *storeReader) runNextScanQueryLocked(
-	ctx context.Context, c *channel,
-) (didWork bool, err error) {
+// runNextScanQueryLocked runs the next query of the scan's current round. A scan searches the store
+// for ready deliveries that the cache does not know about.
+func (r *storeReader) runNextScanQueryLocked(ctx context.Context) (didWork bool, err error) {
 	d := r.dispatcher
-	cache := c.cache
-	if !c.isEnabled() {
-		return false, nil
-	}
-	span, limit, ok := cache.nextScanStep(time.Now(), d.refreshQueueOwnershipLocked().Queues)
+	scan := &d.resources.scan
+	span, limit, ok := d.resources.nextScanStep(time.Now(), d.refreshQueueOwnershipLocked().Queues)
 	if !ok {
 		return false, nil
 	}
@@ -274,21 +272,45 @@ func (r *storeReader) runNextScanQueryLocked(
 		foundSubqueues, err = d.cfg.Queue.ScanSubqueues(ctx, span.startAfterSubqueue, limit)
 	})
 	if err != nil {
-		cache.scan.remainingRanges = append(cache.scan.remainingRanges, span)
+		scan.remainingRanges = append(scan.remainingRanges, span)
 		return true, err
 	}
 	for _, key := range foundSubqueues {
-		if d.channelForDestinationLocked(key.Destination) != c || !span.contains(key) ||
-			!d.canDispatchSubqueueLocked(key) {
+		if !span.contains(key) || !d.canDispatchSubqueueLocked(key) {
 			continue
 		}
-		if cache.scan.isReconciliation && cache.subqueues[key] == nil {
+		cache := d.channelForDestinationLocked(key.Destination).cache
+		if scan.isReconciliation && cache.subqueues[key] == nil {
 			d.reconciler.recordUncachedSubqueue(key)
 		}
 		cache.markSubqueuePartiallyCached(key)
 		d.watchdog.addScannedSubqueue(key)
 	}
-	cache.scan.totalQueryDuration += time.Since(v.startedAt)
-	cache.scan.updateRemainingRanges(time.Now(), span, foundSubqueues, len(foundSubqueues) >= limit)
+	scan.totalQueryDuration += time.Since(v.startedAt)
+	scan.updateRemainingRanges(time.Now(), span, foundSubqueues, len(foundSubqueues) >= limit)
+	return true, nil
+}
+
+// scanOverflowLocked runs the next query of an overflowScan whose account has room.
+func (r *storeReader) scanOverflowLocked(ctx context.Context) (didWork bool, err error) {
+	d := r.dispatcher
+	scan := &d.resources.scan
+	overflow, limit, ok := scan.nextOverflowStep()
+	if !ok {
+		return false, nil
+	}
+	after := scan.overflows[overflow].after
+	var found []sink.Subqueue
+	r.callStoreWithoutLock(func() { found, err = d.cfg.Queue.ScanSubqueues(ctx, after, limit) })
+	if err != nil {
+		return true, err
+	}
+	for _, key := range found {
+		if overflow.contains(key) && d.canDispatchSubqueueLocked(key) &&
+			d.channelForDestinationLocked(key.Destination).cache == overflow.cache {
+			overflow.cache.markSubqueuePartiallyCached(key)
+		}
+	}
+	scan.advanceOverflow(overflow, found, len(found) >= limit)
 	return true, nil
 }

@@ -99,9 +99,7 @@ func (r *reconciler) clearSuspectedDueTimeAnomalies() {
 func (d *Dispatcher) suppressAnomalyReportsLocked() {
 	clear(d.reconciler.suspectedAnomalies)
 	d.reconciler.expectsNoDueDeliveries = false
-	for _, c := range d.channels {
-		c.cache.scan.tolerateUncachedSubqueues()
-	}
+	d.resources.scan.tolerateUncachedSubqueues()
 }
 
 // isNewDeliveryLocked reports whether a delivery that the store has returned is new to the
@@ -111,7 +109,7 @@ func (d *Dispatcher) suppressAnomalyReportsLocked() {
 //   - It is not in the dispatcher's cache.
 //   - It did not change while v was in flight.
 func (d *Dispatcher) isNewDeliveryLocked(v *inFlightStoreOp, delivery *sink.Delivery) bool {
-	return d.entries[delivery.Record.ID] == nil && !v.changedDeliveryIDs[delivery.Record.ID]
+	return d.resources.entries[delivery.Record.ID] == nil && !v.changedDeliveryIDs[delivery.Record.ID]
 }
 
 // recheckSuspectedAnomalyLocked rechecks a suspected anomaly that a scan of the store recorded for
@@ -129,7 +127,7 @@ func (d *Dispatcher) recheckSuspectedAnomalyLocked(
 		return
 	}
 	delete(d.reconciler.suspectedAnomalies, key)
-	if !d.channelForDestinationLocked(key.Destination).cache.scan.isReconciliation {
+	if !d.resources.scan.isReconciliation {
 		return
 	}
 	for _, delivery := range deliveries {

@@ -1,6 +1,7 @@
 package dispatch
 
 import (
+	"strings"
 	"time"
 
 	"forebay/sink"
@@ -8,7 +9,7 @@ import (
 )
 
 // subqueueScan searches the store for subqueues (groups of ready deliveries) that are missing from
-// a channel's cache. After startup, or after this process has taken over a delivery queue, all
+// the caches. After startup, or after this process has taken over a delivery queue, all
 // subqueues are missing. Later, only the subqueues that did not fit into the cache are missing.
 //
 // The scan runs in rounds. Each round covers every priority of every queue that this process owns.
@@ -28,6 +29,83 @@ type subqueueScan struct {
 	// bug), but the next round of the scan must not report it as one.
 	expectsUncachedSubqueues  bool
 	startNextRoundImmediately bool // if set, the next round starts without waiting for nextRoundAt
+	// hasEvictedSubqueues means that blocked subqueues were evicted since the last round began.
+	hasEvictedSubqueues bool
+	overflows           map[overflowKey]*overflowScan
+}
+
+// overflowScan finds the subqueues that an account had no room for, and proceeds whenever the
+// account has room again. It is not part of a round, because the round would have to wait for that
+// account, and all other accounts with it.
+type overflowScan struct {
+	after sink.Subqueue
+	// mustRepeat means that a subqueue was left out during this scan, possibly one before after.
+	mustRepeat bool
+}
+
+// overflowKey identifies the subqueues that an overflowScan covers.
+type overflowKey struct {
+	cache    *deliveryCache
+	account  string
+	queue    sink.QueueID
+	priority message.Priority
+}
+
+// start returns the position before the first subqueue. A destination starts with its channel's
+// name.
+func (k overflowKey) start() sink.Subqueue {
+	return sink.Subqueue{
+		Queue: k.queue, Priority: k.priority, Account: k.account, Destination: k.cache.channelName,
+	}
+}
+
+func (k overflowKey) contains(f sink.Subqueue) bool {
+	return f.Account == k.account && strings.HasPrefix(f.Destination, k.cache.channelName)
+}
+
+// recordOverflow records that f was left out of the cache c, because its account has its share.
+func (s *subqueueScan) recordOverflow(c *deliveryCache, f sink.Subqueue) {
+	s.tolerateUncachedSubqueues()
+	key := overflowKey{c, f.Account, f.Queue, f.Priority}
+	if overflow := s.overflows[key]; overflow != nil {
+		overflow.mustRepeat = true
+		return
+	}
+	key.account = strings.Clone(key.account)
+	s.overflows[key] = &overflowScan{after: key.start()}
+}
+
+func (s *subqueueScan) hasOverflow(account string) bool {
+	for key := range s.overflows {
+		if key.account == account {
+			return true
+		}
+	}
+	return false
+}
+
+// nextOverflowStep returns an overflowScan whose account has room for up to limit subqueues.
+func (s *subqueueScan) nextOverflowStep() (_ overflowKey, limit int, ok bool) {
+	for key := range s.overflows { // in random order
+		for limit := subqueueScanBatchSize; limit >= minSubqueuesPerChannel/2; limit /= 4 {
+			if key.cache.makeRoomForSubqueues(key.account, limit, false) {
+				return key, limit, true
+			}
+		}
+	}
+	return overflowKey{}, 0, false
+}
+
+// advanceOverflow updates an overflowScan after a query that has returned the given subqueues.
+func (s *subqueueScan) advanceOverflow(key overflowKey, found []sink.Subqueue, hasMore bool) {
+	switch overflow := s.overflows[key]; {
+	case hasMore && key.contains(found[len(found)-1]):
+		overflow.after = found[len(found)-1]
+	case overflow.mustRepeat:
+		*overflow = overflowScan{after: key.start()}
+	default:
+		delete(s.overflows, key)
+	}
 }
 
 // subqueueScanRange is a range of delivery subqueues (see sink.Subqueue) that has not been scanned
@@ -64,6 +142,20 @@ func (s *subqueueScan) expediteNextRound() {
 	s.startNextRoundImmediately = true
 }
 
+// recordEviction records that a blocked subqueue was evicted from the cache.
+func (s *subqueueScan) recordEviction() {
+	s.tolerateUncachedSubqueues()
+	s.hasEvictedSubqueues = true
+}
+
+// findEvictedSubqueues expedites the next round if blocked subqueues may be missing from the cache.
+// Call it when such subqueues may be able to send again.
+func (s *subqueueScan) findEvictedSubqueues() {
+	if s.hasEvictedSubqueues {
+		s.expediteNextRound()
+	}
+}
+
 // isActive reports whether a scan of the store is in progress or about to start.
 func (s *subqueueScan) isActive() bool {
 	return len(s.remainingRanges) > 0 || s.startNextRoundImmediately
@@ -77,7 +169,8 @@ func (s *subqueueScan) startIfDue(now time.Time, queues []sink.QueueID) {
 	}
 	*s = subqueueScan{
 		nextRoundAt:      now.Add(subqueueScanInterval),
-		isReconciliation: !s.expectsUncachedSubqueues,
+		isReconciliation: !s.expectsUncachedSubqueues && len(s.overflows) == 0,
+		overflows:        s.overflows,
 	}
 	for _, q := range queues {
 		for priority := range message.Priority(message.NumPriorities) {
@@ -85,6 +178,26 @@ func (s *subqueueScan) startIfDue(now time.Time, queues []sink.QueueID) {
 				subqueueScanRange{startAfterSubqueue: sink.Subqueue{Queue: q, Priority: priority}})
 		}
 	}
+}
+
+// nextScanStep plans the next query of the scan's current round. nextSpan is the range to query.
+// maxSubqueues is the maximum number of subqueues that the query may return, and never exceeds the
+// caches' free capacity. ok is false if no scan is due, or if the caches have too little free
+// capacity to justify a query.
+func (r *resources) nextScanStep(
+	now time.Time, queues []sink.QueueID,
+) (nextSpan subqueueScanRange, maxSubqueues int, ok bool) {
+	r.scan.startIfDue(now, queues)
+	if len(r.scan.remainingRanges) == 0 {
+		return nextSpan, 0, false
+	}
+	batchSize := min(subqueueScanBatchSize, r.cacheBudget.maxSubqueues)
+	r.makeSubqueuesFree(batchSize)
+	maxSubqueues = min(r.cacheBudget.freeSubqueues(), batchSize)
+	if maxSubqueues < max(batchSize/8, 1) {
+		return nextSpan, 0, false
+	}
+	return r.scan.popSubqueueRange(), maxSubqueues, true
 }
 
 // popSubqueueRange removes and returns the next range of delivery subqueues to query. The slice

@@ -61,12 +61,15 @@ type simulation struct {
 	requestTimeByAccount map[string]time.Duration
 }
 
-func newSimulation(fastSlots, slowSlots int, destinations []*simDestination) *simulation {
+// newSimulation returns a simulation with 1,900 slots. fastWorkers is workers_per_channel.
+func newSimulation(fastWorkers int, destinations []*simDestination) *simulation {
 	weights := map[string]int{}
 	s := &simulation{arrivedAt: map[*cacheEntry]time.Duration{}, destinationOf: map[*cacheEntry]*simDestination{}, waitTimes: map[*simDestination][]time.Duration{}, requestTimeByAccount: map[string]time.Duration{}}
-	s.deliveryCache = newDeliveryCache(nil, func(account string) int { return weights[account] })
+	r := newResources()
+	r.configure(&Settings{Slots: 1900, CacheBytes: 64 << 20})
+	s.deliveryCache = newDeliveryCache("webhook", r, func(account string) int { return weights[account] }, func() {})
 	s.startTime = time.Unix(0, 0)
-	s.scheduler.fastDestinationPool.slotCount, s.scheduler.slowDestinationPool.slotCount = fastSlots, slowSlots
+	s.scheduler.fastWorkers.limit, s.scheduler.slowWorkers.limit, s.scheduler.timeout = fastWorkers, math.MaxInt, 15*time.Second
 	for _, dest := range destinations {
 		weights[dest.account] = dest.weight
 		for _, at := range dest.arrivalTimes {
@@ -82,7 +85,14 @@ func admitAll(*deliverySubqueue) bool { return true }
 func (s *simulation) run(until time.Duration) {
 	at := func(d time.Duration) time.Time { return s.startTime.Add(d) }
 	for s.now < until {
-		for entry := s.pickNextDelivery(at(s.now), math.MaxInt, admitAll); entry != nil; entry = s.pickNextDelivery(at(s.now), math.MaxInt, admitAll) {
+		for {
+			isUnblocked := s.resources.slots.unblockNext()
+			entry := s.pickNextDelivery(at(s.now), admitAll)
+			if entry == nil && isUnblocked {
+				continue
+			} else if entry == nil {
+				break
+			}
 			dest := s.destinationOf[entry]
 			s.waitTimes[dest] = append(s.waitTimes[dest], s.now-s.arrivedAt[entry])
 			heap.Push(s, simEvent{s.now + dest.latency, dest, entry})
@@ -172,7 +182,7 @@ func randomDestinations(rng *rand.Rand) (healthyDestinations, allDestinations []
 func TestSlowDestinationsDoNotDelayHealthyOnes(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		healthyDestinations, allDestinations := randomDestinations(rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 0)))
-		baseline, simWithSlow := newSimulation(32, 1000, healthyDestinations), newSimulation(32, 1000, allDestinations)
+		baseline, simWithSlow := newSimulation(math.MaxInt, healthyDestinations), newSimulation(math.MaxInt, allDestinations)
 		baseline.run(2 * time.Minute)
 		simWithSlow.run(2 * time.Minute)
 		hasSlowDestinationByAccount := map[string]bool{}
@@ -211,7 +221,7 @@ func TestSaturatedAccountsShareTimeByWeight(t *testing.T) {
 				destinations = append(destinations, s)
 			}
 		}
-		s := newSimulation(32, 1000, destinations)
+		s := newSimulation(32, destinations)
 		s.run(5 * time.Second)
 		requestTimeBefore := map[string]time.Duration{}
 		for a, requestTime := range s.requestTimeByAccount {
@@ -240,7 +250,7 @@ func TestLowPrioritiesDoNotStarve(t *testing.T) {
 	for priority := range message.Priority(message.NumPriorities) {
 		destinations = append(destinations, &simDestination{account: priority.String(), name: priority.String(), latency: 10 * time.Millisecond, priority: priority, arrivalTimes: make([]time.Duration, 8), hasEndlessBacklog: true})
 	}
-	s := newSimulation(8, 8, destinations)
+	s := newSimulation(8, destinations)
 	s.run(20 * time.Second)
 	counts := make([]int, len(destinations))
 	for i, dest := range destinations {

@@ -77,7 +77,7 @@ func (d *Dispatcher) UnrecordedOutcomeCount() int {
 func (d *Dispatcher) InFlightIDs(q *message.Query) (ids []message.ID) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	for id, entry := range d.entries {
+	for id, entry := range d.resources.entries {
 		if entry.phase == entryPhaseSending && q.Matches(&entry.Record) {
 			ids = append(ids, id)
 		}

@@ -2,7 +2,6 @@ package dispatch
 
 import (
 	"context"
-	"math"
 	"slices"
 	"time"
 
@@ -101,7 +100,7 @@ func (d *Dispatcher) findNewlyOverdueMessages(
 	var readyDeliveries []*sink.Delivery
 	if len(cursors) > 0 {
 		var err error
-		readyDeliveries, _, err = d.cfg.Queue.ReadSubqueues(ctx, cursors, math.MaxInt)
+		readyDeliveries, _, err = d.cfg.Queue.ReadSubqueues(ctx, cursors, maxBytesPerRead)
 		if err != nil {
 			// Ignore the error, because storeReader already reports failures to read from the
 			// store.
@@ -113,7 +112,7 @@ func (d *Dispatcher) findNewlyOverdueMessages(
 	defer d.mu.Unlock()
 	candidates := map[sink.Subqueue]sink.StuckMessage{}
 	for _, delivery := range readyDeliveries {
-		entry := d.entries[delivery.Record.ID]
+		entry := d.resources.entries[delivery.Record.ID]
 		if entry != nil && entry.phase != entryPhaseWaiting {
 			continue // the message is making progress
 		}
@@ -140,9 +139,16 @@ func (d *Dispatcher) findNewlyOverdueMessages(
 //   - d.watchdog.scannedSubqueues
 //   - a random sample of each channel's cache
 func (d *Dispatcher) subqueueCursorsToCheckLocked(now time.Time) (cursors []sink.SubqueueCursor) {
+	// Count the requests in flight anew, because the scheduler's counts may be what is wrong.
+	inFlight := map[*deliveryCache]int{}
+	for _, entry := range d.resources.entries {
+		if entry.phase == entryPhaseSending {
+			inFlight[entry.subqueue.cache()]++
+		}
+	}
 	hadCapacityByChannel := map[*channel]bool{}
 	for _, c := range d.channels {
-		hadCapacityByChannel[c] = d.hadSpareCapacityLocked(c)
+		hadCapacityByChannel[c] = d.hadSpareCapacityLocked(c, inFlight[c.cache])
 	}
 	seenSubqueues := map[sink.Subqueue]bool{}
 	addSubqueueCursor := func(f sink.Subqueue) {
@@ -188,7 +194,7 @@ func (d *Dispatcher) isSubqueueUnblockedLocked(f sink.Subqueue, now time.Time) b
 		return false
 	}
 	dest := c.cache.destinations[destinationKey{f.Account, f.Destination}]
-	if dest != nil && dest.atConcurrencyLimit() {
+	if dest != nil && dest.atConcurrencyLimit() || d.resources.isAccountAtShare(f.Account) {
 		return false
 	}
 	return d.holdReasonForSubqueueLocked(f, "", now).reason == ""
@@ -199,19 +205,14 @@ func (d *Dispatcher) isSubqueueUnblockedLocked(f sink.Subqueue, now time.Time) b
 //
 //   - The channel was idle at some point in the period.
 //   - The channel started no request in the period, although it has free slots.
-func (d *Dispatcher) hadSpareCapacityLocked(c *channel) bool {
+func (d *Dispatcher) hadSpareCapacityLocked(c *channel, inFlight int) bool {
 	if c.lastIdleAt.After(d.watchdog.lastCheckAt) {
 		return true
 	}
 	if c.lastRequestAt.After(d.watchdog.lastCheckAt) {
 		return false
 	}
-	inFlight := 0
-	for _, entry := range d.entries {
-		if entry.phase == entryPhaseSending &&
-			c.cache.subqueues[entry.subqueue.Subqueue] == entry.subqueue {
-			inFlight++
-		}
-	}
-	return inFlight < c.cache.scheduler.fastDestinationPool.slotCount
+	s := &c.cache.scheduler
+	return inFlight < s.fastWorkers.limit && s.slots.free() > 0 && s.slowWorkers.free() > 0 &&
+		(s.providerLimit == nil || inFlight < s.providerLimit.value())
 }

@@ -90,8 +90,7 @@ func TestWatchdogReportsOnlyOverdueMessages(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				queue := newFakeStore().queueForNewProcess(1, 1)
 				settings := withDefaults(webhookSettings(backlog.fakeChannel))
-				settings.FastDestinationSlots /= backlog.scaleDivisor
-				settings.SlowDestinationSlots /= backlog.scaleDivisor
+				settings.Slots = 400 / backlog.scaleDivisor // too few to finish before the watchdog acts
 				settings.CacheBytes /= backlog.scaleDivisor
 				h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
 				defer h.stop()

@@ -1,0 +1,259 @@
+package dispatch_test
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"pgregory.net/rapid"
+
+	"forebay/sink"
+	"forebay/sink/dispatch"
+	"forebay/wal/message"
+)
+
+// hostileLoad is what each account of a group sends at once. Its fields are exported so that rapid
+// prints them.
+type hostileLoad struct {
+	Accounts     int
+	Start        time.Duration
+	Stagger      time.Duration // time between the accounts
+	UseProviders bool          // each destination is a provider of the account's own
+	Ordered      bool
+	Critical     bool
+	Offered      bool // false means that only a scan finds the messages
+	Destinations int
+	Messages     int
+	PayloadBytes int
+	ResponseTime time.Duration
+	// HangAfter is the number of requests after which the account's receivers stop responding, and
+	// HangEvery makes every nth request hang. 0 means never.
+	HangAfter, HangEvery int
+}
+
+func (l *hostileLoad) destination(account string, n int) string {
+	switch {
+	case l.UseProviders:
+		return fmt.Sprint(account, "-", n%min(l.Destinations, 40))
+	case l.Ordered:
+		return fmt.Sprintf("webhook:%s.test:443/%d/ordered", account, n%l.Destinations)
+	}
+	return fmt.Sprintf("webhook:%s.test:443/%d", account, n%l.Destinations)
+}
+
+// bystanderLoad is the traffic of an account whose receiver responds after 150 ms.
+type bystanderLoad struct {
+	Destination  string
+	Interval     time.Duration
+	PayloadBytes int
+}
+
+// slowReadingQueue makes reads take 1 ms, and another 10 ms for each MiB.
+type slowReadingQueue struct{ *fakeQueue }
+
+func (q slowReadingQueue) ReadSubqueues(ctx context.Context, cursors []sink.SubqueueCursor, maxBytes int) ([]*sink.Delivery, bool, error) {
+	found, isCut, err := q.fakeQueue.ReadSubqueues(ctx, cursors, maxBytes)
+	bytes := 0
+	for _, d := range found {
+		bytes += len(d.Record.Body)
+	}
+	time.Sleep(time.Millisecond + time.Duration(bytes)*10*time.Millisecond>>20)
+	return found, isCut, err
+}
+
+// isolationResult is what runBesideHostileAccounts has observed.
+type isolationResult struct {
+	longestWait      time.Duration // of a bystander's message, until its first attempt
+	maxInFlight      int
+	maxBytesInFlight int
+}
+
+// These are the limits of a node whose memory.limit is 716 MiB.
+const smallNodeSlots, smallNodeCacheBytes = 1900, 30 << 20
+
+func runBesideHostileAccounts(t *testing.T, bystander bystanderLoad, loads []hostileLoad) (result isolationResult) {
+	const warmUp, duration = 3 * time.Second, 25 * time.Second
+	payload := strings.Repeat("x", 900<<10)
+	synctest.Test(t, func(t *testing.T) {
+		var mu sync.Mutex // guards the following variables and result
+		insertedAt, requestCounts, bytesInFlight := map[string]time.Time{}, map[string]int{}, 0
+		loadByAccount, channel := map[string]*hostileLoad{}, &fakeChannel{}
+		channel.handler = func(ctx context.Context, d *sink.Delivery) error {
+			r, responseTime := &d.Record, 150*time.Millisecond
+			mu.Lock()
+			requestCounts[r.Account]++
+			if l, n := loadByAccount[r.Account], requestCounts[r.Account]; l != nil {
+				responseTime = l.ResponseTime
+				if l.HangAfter > 0 && n > l.HangAfter || l.HangEvery > 0 && n%l.HangEvery == 0 {
+					responseTime = time.Hour
+				}
+			} else if at, ok := insertedAt[r.ClientRef]; ok {
+				result.longestWait = max(result.longestWait, time.Since(at))
+				delete(insertedAt, r.ClientRef)
+			}
+			bytesInFlight += len(r.Body)
+			result.maxBytesInFlight = max(result.maxBytesInFlight, bytesInFlight)
+			mu.Unlock()
+			err := respondAfter(responseTime)(ctx, d)
+			mu.Lock()
+			defer mu.Unlock()
+			bytesInFlight -= len(r.Body)
+			return err
+		}
+		settings := settingsForTargets(channel)
+		settings.Slots, settings.CacheBytes, settings.ShutdownGrace = smallNodeSlots, smallNodeCacheBytes, time.Millisecond
+		queue := newFakeStore().queueForNewProcess(1, 1)
+		var attacks []func(*harness)
+		for group := range loads {
+			l := &loads[group]
+			for n := range l.Accounts {
+				account := fmt.Sprint("a", group, "-", n) // sorts before the bystander
+				loadByAccount[account] = l
+				records := newWebhooks(account, "", l.Messages)
+				for i := range records {
+					records[i].Destination, records[i].Body = l.destination(account, i), payload[:l.PayloadBytes]
+					if l.Critical {
+						records[i].Priority = message.Critical
+					}
+					if l.UseProviders {
+						settings.Channels[records[i].Destination] = dispatch.ChannelSettings{Channel: channel}
+					}
+				}
+				attacks = append(attacks, func(h *harness) {
+					time.Sleep(l.Start + time.Duration(n)*l.Stagger)
+					queue.insert(l.Offered, records...)
+					if !l.Offered {
+						h.ReevaluateDeliveries()
+					}
+				})
+			}
+		}
+		h := startDispatcherWithWrappedQueue(t, queue, slowReadingQueue{queue}, dispatch.Config{Settings: settings,
+			IsDestinationOrdered: func(destination string) bool { return strings.HasSuffix(destination, "/ordered") }})
+		var attackers sync.WaitGroup
+		for _, attack := range attacks {
+			attackers.Go(func() { time.Sleep(warmUp); attack(h) })
+		}
+		for start := time.Now(); time.Since(start) < duration; time.Sleep(bystander.Interval) {
+			r := newWebhook("bystander", "", 0)
+			r.Destination, r.Body, r.ClientRef = bystander.Destination, payload[:bystander.PayloadBytes], time.Since(start).String()
+			if time.Since(start) >= warmUp { // until then, the bystander's own limit is still growing
+				mu.Lock()
+				insertedAt[r.ClientRef] = time.Now()
+				mu.Unlock()
+			}
+			queue.insert(true, r)
+		}
+		attackers.Wait()
+		time.Sleep(time.Second)
+		h.stop()
+		for _, at := range insertedAt {
+			result.longestWait = max(result.longestWait, time.Since(at))
+		}
+		result.maxInFlight = channel.takeMaxInFlight()
+	})
+	return result
+}
+
+func (r isolationResult) check(t interface{ Fatalf(string, ...any) }) {
+	if r.longestWait > time.Second {
+		t.Fatalf("a message of the bystander waited %v for its first attempt", r.longestWait)
+	}
+	if r.maxInFlight > smallNodeSlots || r.maxBytesInFlight > smallNodeSlots*dispatch.BytesPerSlot {
+		t.Fatalf("%d requests and %d bytes were in flight, more than the slots allow", r.maxInFlight, r.maxBytesInFlight)
+	}
+}
+
+// TestHostileAccountsDoNotDelayBystander searches for traffic with which up to twelve accounts
+// delay the first attempt of another account's message by more than a second.
+func TestHostileAccountsDoNotDelayBystander(t *testing.T) {
+	const ms, s = time.Millisecond, time.Second
+	hostile := rapid.Custom(func(t *rapid.T) hostileLoad {
+		return hostileLoad{
+			Accounts:     rapid.SampledFrom([]int{4, 1}).Draw(t, "accounts"),
+			Start:        rapid.SampledFrom([]time.Duration{0, 4 * s, 8 * s}).Draw(t, "start"),
+			Stagger:      rapid.SampledFrom([]time.Duration{s, 0}).Draw(t, "stagger"),
+			UseProviders: rapid.Bool().Draw(t, "providers"),
+			Ordered:      rapid.Bool().Draw(t, "ordered"),
+			Critical:     rapid.Bool().Draw(t, "critical"),
+			Offered:      rapid.Bool().Draw(t, "offered"),
+			Destinations: rapid.SampledFrom([]int{100, 1, 4000}).Draw(t, "destinations"),
+			Messages:     rapid.SampledFrom([]int{4000, 300}).Draw(t, "messages"),
+			PayloadBytes: rapid.SampledFrom([]int{200 << 10, 100, 900 << 10, 20 << 10}).Draw(t, "payload"),
+			ResponseTime: rapid.SampledFrom([]time.Duration{14 * s, 10 * ms, 900 * ms}).Draw(t, "response time"),
+			HangAfter:    rapid.SampledFrom([]int{0, 40, 1500}).Draw(t, "hang after"),
+			HangEvery:    rapid.SampledFrom([]int{0, 2, 20}).Draw(t, "hang every"),
+		}
+	})
+	bystander := rapid.SampledFrom([]bystanderLoad{
+		{targets["endpoint"], 50 * ms, 1000}, {targets["provider"], 50 * ms, 1000}, {"webhook:x.test:443/ordered", s / 2, 1000},
+		{targets["endpoint"], 7 * s, 1000}, {targets["provider"], 7 * s, 1000}, {targets["endpoint"], 7 * s, 500 << 10},
+	})
+	rapid.Check(t, func(rt *rapid.T) {
+		runBesideHostileAccounts(t, bystander.Draw(rt, "bystander"), rapid.SliceOfN(hostile, 1, 3).Draw(rt, "hostile")).check(rt)
+	})
+}
+
+// Each of these attacks aims at one resource. The search above finds them only by chance.
+func TestKnownAttacksDoNotDelayBystander(t *testing.T) {
+	const ms, s = time.Millisecond, time.Second
+	for name, load := range map[string]hostileLoad{
+		"slots, by a sudden hang":    {Accounts: 12, Stagger: s, Destinations: 20, Messages: 2500, ResponseTime: 10 * ms, HangAfter: 1500},
+		"slots, by new endpoints":    {Accounts: 12, Stagger: s, Destinations: 1000, Messages: 1000, ResponseTime: 14 * s},
+		"slots, by providers":        {Accounts: 12, Stagger: s, Destinations: 40, Messages: 1300, ResponseTime: 14 * s, UseProviders: true},
+		"cache bytes":                {Accounts: 12, Destinations: 100, Messages: 2000, ResponseTime: 14 * s, PayloadBytes: 200 << 10},
+		"subqueues":                  {Accounts: 2, Destinations: 12_000, Messages: 12_000, ResponseTime: 14 * s},
+		"reads, by large messages":   {Accounts: 2, Destinations: 300, Messages: 2000, ResponseTime: 10 * ms, PayloadBytes: 900 << 10},
+		"reads, by ordered messages": {Accounts: 2, Destinations: 2000, Messages: 8000, ResponseTime: 10 * ms, PayloadBytes: 20 << 10, Ordered: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			load.Offered, load.Critical = true, true
+			for _, bystander := range []bystanderLoad{{targets["endpoint"], 50 * ms, 1000}, {"webhook:x.test:443/ordered", s / 2, 1000}} {
+				result := runBesideHostileAccounts(t, bystander, []hostileLoad{load})
+				t.Logf("%+v", result)
+				result.check(t)
+			}
+		})
+	}
+}
+
+// An account's backlog fills its share of every resource, but leaves room for its other messages.
+func TestBacklogDoesNotBlockOtherMessagesOfItsAccount(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		channel := &fakeChannel{handler: func(ctx context.Context, d *sink.Delivery) error {
+			if d.Record.ClientRef == "backlog" {
+				return respondAfter(10*time.Second)(ctx, d)
+			}
+			return nil
+		}}
+		settings := settingsForTargets(channel)
+		settings.Channels["email"] = dispatch.ChannelSettings{Channel: channel}
+		settings.Slots, settings.CacheBytes = 300, 2<<20
+		h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 1), dispatch.Config{Settings: settings})
+		defer h.stop()
+		body := strings.Repeat("x", 10_000)
+		for i := range 1000 {
+			r := newEmail("a", fmt.Sprint(i, ".example"), i)
+			r.Priority, r.Body, r.ClientRef = message.Low, body, "backlog"
+			h.queue.insert(true, r)
+		}
+		time.Sleep(time.Second)
+		code, webhook := newEmail("a", "new.example", 0), newWebhook("a", "x", 0)
+		code.Priority, code.Body, webhook.Body = message.Critical, body, body
+		h.queue.insert(true, code, webhook)
+		time.Sleep(time.Millisecond)
+		if arrived, _ := channel.countAcceptedAndDuplicated(); arrived != 2 {
+			t.Errorf("%d of 2 messages arrived beside the backlog", arrived)
+		}
+		waiting := newEmail("a", "0.example", 0)
+		waiting.Status = message.Queued
+		if cause := h.LiveMessageState(&waiting).HoldCause; !strings.Contains(cause, "whole share") {
+			t.Errorf("got the cause %q, want the account's share", cause)
+		}
+		h.queue.waitForPending(0)
+	})
+}
