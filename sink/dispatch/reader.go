@@ -234,10 +234,6 @@ func (r *storeReader) finalizeExpiredDeliveriesLocked(
 	v := r.callStoreWithoutLock(func() {
 		expiredDeliveries, err = d.cfg.Queue.ListExpired(ctx, expiryBatchSize)
 	})
-	if len(expiredDeliveries) >= expiryBatchSize {
-		// A full batch means that more deliveries may have expired, so check again immediately.
-		r.nextExpiryCheckAt = now
-	}
 	var batch []sink.DeliveryChange
 	for _, delivery := range expiredDeliveries {
 		if v.changedDeliveryIDs[delivery.Record.ID] {
@@ -250,6 +246,7 @@ func (r *storeReader) finalizeExpiredDeliveriesLocked(
 	if len(batch) == 0 {
 		return false, err
 	}
+	r.nextExpiryCheckAt = now // more deliveries may have expired
 	r.callStoreWithoutLock(func() {
 		if d.outcomeWriter.writeBatch(ctx, batch) {
 			d.onChangesRecorded(batch)

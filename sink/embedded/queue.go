@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
@@ -192,7 +193,7 @@ func (s *Store) MarkDueDeliveriesReady(
 			keyPrefixDeferredDelivery, message.NodeInstant(s.earliestDueAt.Load()), message.ID{})
 		dueDeliveryIDs, nextDueIn = listDueMessageIDs(ctx, w.snapshot.txn, from, now, limit)
 		readRecord := withEventContent(w.readMessage)
-		return s.forEachIndexedMessage(ctx, dueDeliveryIDs, readRecord, func(r *record) error {
+		isCut, err := s.forEachMessageInBatch(ctx, dueDeliveryIDs, readRecord, func(r *record) error {
 			if len(readyDeliveries) == 0 {
 				s.earliestDueAt.Store(int64(r.dueAt))
 			}
@@ -205,6 +206,10 @@ func (s *Store) MarkDueDeliveriesReady(
 			readyDeliveries = append(readyDeliveries, s.newDelivery(r, now))
 			return err
 		})
+		if isCut {
+			nextDueIn = 0
+		}
+		return err
 	})
 	if err != nil {
 		return nil, 0, err
@@ -220,12 +225,35 @@ func (s *Store) ListExpired(
 	err = s.withSnapshot(ctx, "list_expired", func(snap *snapshot) error {
 		ids, _ := listDueMessageIDs(ctx, snap.txn, []byte{keyPrefixDeliveryExpiry}, now, limit)
 		readWithContent := withEventContent(snap.readMessage)
-		return s.forEachIndexedMessage(ctx, ids, readWithContent, func(r *record) error {
+		_, err := s.forEachMessageInBatch(ctx, ids, readWithContent, func(r *record) error {
 			deliveries = append(deliveries, s.newDelivery(r, now))
 			return nil
 		})
+		return err
 	})
 	return deliveries, err
+}
+
+// forEachMessageInBatch is like forEachIndexedMessage, but stops at sink.MaxBatchBytes. isCut says
+// whether it has left out some of the IDs.
+func (s *Store) forEachMessageInBatch(
+	ctx context.Context, ids []message.ID, read func(message.ID) (record, error),
+	visit func(*record) error,
+) (isCut bool, _ error) {
+	totalBytes := 0
+	measureAndVisit := func(r *record) error {
+		totalBytes += r.EncodedSizeHint()
+		return visit(r)
+	}
+	for id := range slices.Chunk(ids, 1) {
+		if totalBytes >= sink.MaxBatchBytes {
+			return true, nil
+		}
+		if err := s.forEachIndexedMessage(ctx, id, read, measureAndVisit); err != nil {
+			return false, err
+		}
+	}
+	return false, nil
 }
 
 // RecordChanges implements sink.Queue.

@@ -97,10 +97,20 @@ func (s *Store) ReadSubqueues(
 }
 
 // ListExpired implements sink.Queue.
-func (s *Store) ListExpired(ctx context.Context, limit int) ([]*sink.Delivery, error) {
-	return s.readDeliveries(ctx, "list_expired", "/* list_expired */ SELECT "+deliveryColumns+` FROM unnest($1::int4[]) q
+func (s *Store) ListExpired(ctx context.Context, limit int) (expired []*sink.Delivery, err error) {
+	err = s.runTxWithIsolation(ctx, "list_expired", pgx.RepeatableRead, func(ctx context.Context, conn *pgx.Conn) error {
+		rows, err := s.queryDeliveryRows(ctx, conn, "/* list_expired */ SELECT "+deliveryColumns+` FROM unnest($1::int4[]) q
 		CROSS JOIN LATERAL (SELECT * FROM deliveries WHERE queue = q AND expires_at <= now() ORDER BY expires_at LIMIT $2) d
 		ORDER BY expires_at LIMIT $2`, s.Ownership().Queues, limit)
+		if err == nil {
+			rows, err = s.loadPrefix(ctx, conn, rows, sink.MaxBatchBytes)
+		}
+		if err == nil {
+			expired, err = s.completeDeliveries(ctx, conn, rows)
+		}
+		return err
+	})
+	return expired, err
 }
 
 // FindDelivery implements sink.Queue.
@@ -357,6 +367,9 @@ const nextDueDeliveriesSQL = `/* list_due */ SELECT id, due_at - now() ` +
 		SELECT id, due_at FROM deliveries WHERE queue = q.queue AND due_at > '-infinity' ORDER BY due_at LIMIT $2) d
 	WHERE owner = $1 ORDER BY due_at LIMIT $2`
 
+// minDeliveriesToMeasure messages stay below sink.MaxBatchBytes, because a message is under 1 MiB.
+const minDeliveriesToMeasure = sink.MaxBatchBytes >> 20
+
 type dueDelivery struct {
 	ID    message.ID
 	DueIn time.Duration // zero or negative if the delivery is already due
@@ -383,7 +396,7 @@ var markDeliveriesReadySQL = `/* mark_ready */ UPDATE deliveries d SET due_at = 
 // Some listed deliveries may stay deferred. The result untilNextDue is the time until the first of
 // them is due, so no second query is needed. A delivery stays deferred in any of these cases:
 //   - It is not yet due.
-//   - The call has already reached its limit.
+//   - The call has already reached its limit, or sink.MaxBatchBytes.
 //   - Another transaction has changed the delivery.
 func (s *Store) MarkDueDeliveriesReady(
 	ctx context.Context, limit int,
@@ -395,6 +408,11 @@ func (s *Store) MarkDueDeliveriesReady(
 		if d.DueIn <= 0 && len(ids) < limit {
 			ids = append(ids, d.ID)
 		}
+	}
+	if len(ids) > minDeliveriesToMeasure {
+		var count int
+		err = s.queryRowInTx(ctx, "list_due", measurePrefixSQL, []any{ids, sink.MaxBatchBytes}, &count)
+		ids = ids[:count]
 	}
 	promoted := map[message.ID]bool{}
 	if len(ids) > 0 {

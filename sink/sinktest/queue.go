@@ -46,6 +46,7 @@ func RunQueueSuite(
 			{"insert without delivery", q.testInsertCreatesNoDeliveryForIneligibleMessages},
 			{"scan subqueues", q.testScanSubqueues},
 			{"read stops at the byte limit", q.testReadStopsAtByteLimit},
+			{"batches stop at the byte limit", q.testBatchesStopAtByteLimit},
 			{"retries have their own subqueue", q.testRetriesAreQueuedApartFromFirstAttempts},
 			{"scheduled message", q.testSchedule},
 			{"promote during a change", q.testConcurrentCancelHidesNoDueDeliveries},

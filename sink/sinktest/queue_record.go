@@ -4,6 +4,7 @@ import (
 	"context"
 	"math"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -96,6 +97,31 @@ func (q *queueSuite) testListExpired(t *testing.T) {
 	}
 	if found, err := q.queue.ListExpired(context.Background(), 100); err != nil || len(found) != 0 {
 		t.Errorf("%d are still expired, error %v", len(found), err)
+	}
+}
+
+// testBatchesStopAtByteLimit checks that large deliveries that are due or expired are returned in
+// several batches.
+func (q *queueSuite) testBatchesStopAtByteLimit(t *testing.T) {
+	m := webhookMessage(q.newAccount(), strings.Repeat("a", sink.MaxBatchBytes/16))
+	m.TTL = time.Second // q.enqueue gives each message that age
+	deliveries := q.enqueue(t, q.newNode(), m, "webhook:a", 20)
+	for _, d := range deliveries {
+		state := withAttempt(d.Record.State, message.Queued, "temporary_failure")
+		q.recordChanges(t, sink.DeliveryChange{Delivery: d, State: state, RetryDelay: time.Millisecond})
+	}
+	time.Sleep(10 * time.Millisecond)
+	for _, want := range []int{16, 4} {
+		ready, nextDue, err := q.queue.MarkDueDeliveriesReady(t.Context(), 100)
+		if err != nil || len(ready) != want || (nextDue == 0) != (want == 16) {
+			t.Errorf("%d are due, and the next in %v, error %v; want %d", len(ready), nextDue, err, want)
+		}
+	}
+	if expired, err := q.queue.ListExpired(t.Context(), 100); err != nil || len(expired) != 16 {
+		t.Errorf("%d expired, error %v; want 16", len(expired), err)
+	}
+	for _, d := range deliveries {
+		q.recordChanges(t, sink.DeliveryChange{Delivery: d, State: d.Record.State.AsCanceled()})
 	}
 }
 
