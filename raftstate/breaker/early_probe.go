@@ -48,6 +48,7 @@ func (reg *Registry) RequestEarlyProbes(name string) {
 	now := time.Now()
 	if s := reg.getOrCreateBreakerLocked(name, now); s != nil {
 		s.earlyProbe.requestProbesUntil = now.Add(reg.settings.RecoveryTime)
+		reg.breakersToProbeEarly[s] = struct{}{}
 	}
 }
 
@@ -76,11 +77,12 @@ func (s *serviceBreaker) mayProbeEarly(now time.Time) bool {
 // early probe is due.
 func (reg *Registry) requestEarlyProbesLocked(report *StateReport, now time.Time) {
 	probeInterval := reg.settings.CriticalProbeInterval
-	if probeInterval == 0 {
-		return
-	}
-	for _, s := range reg.services {
-		probeDue := now.Before(s.earlyProbe.requestProbesUntil) && now.Sub(s.earlyProbe.lastVersionChangeAt) >= probeInterval
+	for s := range reg.breakersToProbeEarly {
+		if !now.Before(s.earlyProbe.requestProbesUntil) {
+			delete(reg.breakersToProbeEarly, s)
+			continue
+		}
+		probeDue := probeInterval > 0 && now.Sub(s.earlyProbe.lastVersionChangeAt) >= probeInterval
 		isReplicated := s.replicatedState.Version > 0
 		if probeDue && isReplicated && s.isAwaitingRecovery(now) && len(report.Updates) < maxUpdatesPerReport {
 			s.earlyProbe.versionAtProbeRequest = s.replicatedState.Version

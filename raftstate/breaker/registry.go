@@ -41,6 +41,8 @@ type Registry struct {
 	// breakersToReplicate holds the services whose breaker state on this node may not have been
 	// replicated through Raft yet.
 	breakersToReplicate map[*serviceBreaker]struct{}
+	// breakersToProbeEarly holds the services for which RequestEarlyProbes was recently called.
+	breakersToProbeEarly map[*serviceBreaker]struct{}
 	// reservedByAccount counts the breakers in services by their reservedFor field.
 	reservedByAccount map[string]int
 }
@@ -86,13 +88,14 @@ type serviceBreaker struct {
 // replicates breaker states only while its Run method is running.
 func New(cfg Config) *Registry {
 	reg := &Registry{
-		cfg:                 cfg,
-		settings:            cfg.Settings,
-		services:            map[string]*serviceBreaker{},
-		healthChecks:        map[string]func() bool{},
-		inFlight:            map[*Request]struct{}{},
-		breakersToReplicate: map[*serviceBreaker]struct{}{},
-		reservedByAccount:   map[string]int{},
+		cfg:                  cfg,
+		settings:             cfg.Settings,
+		services:             map[string]*serviceBreaker{},
+		healthChecks:         map[string]func() bool{},
+		inFlight:             map[*Request]struct{}{},
+		breakersToReplicate:  map[*serviceBreaker]struct{}{},
+		breakersToProbeEarly: map[*serviceBreaker]struct{}{},
+		reservedByAccount:    map[string]int{},
 	}
 	reg.metrics = newMetrics(cfg.Registerer, reg)
 	return reg

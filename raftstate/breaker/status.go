@@ -146,10 +146,9 @@ func (reg *Registry) Statuses() []Status {
 	defer reg.mu.Unlock()
 	members := reg.cfg.Members()
 	list := make([]Status, 0, len(reg.services))
-	for _, s := range reg.services {
-		list = append(list, reg.statusOf(s, members))
+	for _, name := range slices.Sorted(maps.Keys(reg.services)) {
+		list = append(list, reg.statusOf(reg.services[name], members))
 	}
-	slices.SortFunc(list, func(a, b Status) int { return strings.Compare(a.Name, b.Name) })
 	return list
 }
 
@@ -161,7 +160,7 @@ var BuiltinServiceNames = []string{"database", "email", "webhook", "whatsapp"}
 
 // WorstStatusByName returns one status for each name in BuiltinServiceNames and for each provider.
 // Webhooks have one breaker per host, so the entry "webhook" reports the host in the worst state.
-// Open is worse than half-open, which is worse than closed.
+// Open is worse than half-open, which is worse than closed. The caller must not modify the map.
 //
 // If there are more than maxBreakersForExactSummary breakers, the result may be up to a second old.
 // Unauthenticated clients can call this method through /readyz, and the accounts' webhook hosts
@@ -177,7 +176,7 @@ func (reg *Registry) WorstStatusByName() map[string]Status {
 			summary.reuseUntil = now.Add(time.Second)
 		}
 	}
-	return maps.Clone(summary.worstByName)
+	return summary.worstByName
 }
 
 const maxBreakersForExactSummary = 64

@@ -34,3 +34,18 @@ func TestSummaryOfManyBreakersIsRecomputedOncePerSecond(t *testing.T) {
 		}
 	})
 }
+
+// A scrape reads the summary once for each provider. Copying the summary would therefore make the
+// cost of a scrape grow with the square of the number of providers.
+func TestReadingSummaryOfManyProvidersAllocatesNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		members := func() []uint16 { return []uint16{1} }
+		reg := New(Config{Node: 1, Logger: slog.New(slog.DiscardHandler), Members: members})
+		for i := range 1000 {
+			reg.RegisterService(fmt.Sprint("provider", i))
+		}
+		if got := testing.AllocsPerRun(100, func() { reg.WorstStatusByName() }); got != 0 {
+			t.Errorf("got %v allocations, want 0", got)
+		}
+	})
+}
