@@ -40,7 +40,7 @@ type ReportHandler struct {
 // VerifySubscription handles Meta's webhook verification request. It accepts the verify token of
 // any WhatsApp provider.
 func (h ReportHandler) VerifySubscription(query url.Values) (challenge string, ok bool) {
-	for _, provider := range h.whatsAppProviders() {
+	for _, provider := range h.ActiveChannels.Load().whatsAppProviders() {
 		if challenge, ok = whatsapp.VerifySubscription(provider.WhatsApp.VerifyToken.Reveal(), query); ok {
 			break
 		}
@@ -51,10 +51,10 @@ func (h ReportHandler) VerifySubscription(query url.Values) (challenge string, o
 // whatsAppProviders returns, by name, the providers whose WhatsApp credentials can authenticate an
 // incoming status report. The result includes the provider configured in channels.whatsapp even if
 // that channel is currently disabled.
-func (h ReportHandler) whatsAppProviders() map[string]config.Provider {
-	c := h.cfg.CurrentConfig()
-	providers := c.AllProviders()
-	providers["whatsapp"] = config.Provider{WhatsApp: c.Channels.WhatsApp}
+func (s *ChannelSet) whatsAppProviders() map[string]config.Provider {
+	providers := map[string]config.Provider{}
+	maps.Copy(providers, s.providers)
+	providers["whatsapp"] = config.Provider{WhatsApp: s.Config.WhatsApp}
 	return providers
 }
 
@@ -65,11 +65,8 @@ func (h ReportHandler) ReceiveReport(ctx context.Context, channel string, header
 	if channel == message.ChannelEmail.String() {
 		return h.receiveEmailReport(ctx, header, body)
 	}
-	providers := h.whatsAppProviders()
-	maps.DeleteFunc(providers, func(_ string, provider config.Provider) bool {
-		return !sink.VerifySignature(provider.WhatsApp.AppSecret.Reveal(), header.Get("X-Hub-Signature-256"), "sha256=", body)
-	})
-	if len(providers) == 0 {
+	app := h.ActiveChannels.Load().whatsAppApps.findSigner(header.Get("X-Hub-Signature-256"), body)
+	if app == nil {
 		h.reportTracker.recordFailure(reportSourceWhatsApp, reportRejected, errors.New(
 			"X-Hub-Signature-256 is missing or matches no WhatsApp provider's app_secret_file"))
 		return problem.New(problem.Forbidden, "The signature does not match the request body.")
@@ -90,10 +87,7 @@ func (h ReportHandler) ReceiveReport(ctx context.Context, channel string, header
 	}
 	// The signature proves only which WhatsApp app sent the request. Accept only the updates for
 	// that app's phone numbers.
-	providersByNumber := map[string][]string{} // phone number ID -> provider names
-	for name, provider := range providers {
-		providersByNumber[provider.WhatsApp.PhoneNumberID] = append(providersByNumber[provider.WhatsApp.PhoneNumberID], name)
-	}
+	providersByNumber := app.providersByNumber
 	reports = slices.DeleteFunc(reports, func(r message.Report) bool { return providersByNumber[r.PhoneNumberID] == nil })
 	preferences = slices.DeleteFunc(preferences, func(pref whatsapp.MarketingPreference) bool { return providersByNumber[pref.PhoneNumberID] == nil })
 	for i := range reports {
@@ -231,11 +225,15 @@ func (s *Service) recordReportParseResult(source string, reports []email.Report,
 // unreadable. The result is sorted by source. A source is omitted if its channel (WhatsApp or
 // email) has no provider configured, because no genuine report can then come from that source.
 func (s *Service) ReportFailures() []sink.ReportFailureStreak {
+	streaks := s.reportTracker.listConsecutiveFailures()
+	if len(streaks) == 0 {
+		return streaks
+	}
 	hasProvider := map[string]bool{}
 	for _, provider := range s.ActiveChannels.Load().providers {
 		hasProvider[provider.Channel] = true
 	}
-	return slices.DeleteFunc(s.reportTracker.listConsecutiveFailures(), func(run sink.ReportFailureStreak) bool {
+	return slices.DeleteFunc(streaks, func(run sink.ReportFailureStreak) bool {
 		if run.Source == reportSourceWhatsApp {
 			return !hasProvider[message.ChannelWhatsApp.String()]
 		}
