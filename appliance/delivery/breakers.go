@@ -1,7 +1,6 @@
 package delivery
 
 import (
-	"maps"
 	"slices"
 	"strings"
 
@@ -15,22 +14,22 @@ import (
 // built-in breakers (for the channels and the database) are always included, even if they have not
 // handled a request yet.
 func (s *Service) Breakers() []breaker.Status {
-	byName := map[string]breaker.Status{}
-	for _, name := range breaker.BuiltinServiceNames {
-		byName[name] = breaker.Status{Name: name, State: breaker.StateClosed}
-	}
-	for _, status := range s.cfg.Cluster.Breakers.Statuses() {
-		if s.isInapplicableDatabaseBreaker(status.Name) {
-			continue
-		}
-		if status.LastFailureWasFatal {
+	statuses := s.cfg.Cluster.Breakers.Statuses()
+	for i := range statuses {
+		if status := &statuses[i]; status.LastFailureWasFatal {
 			status.Reason = "The channel has stopped: " + status.Reason
 		}
-		byName[status.Name] = status
 	}
-	return slices.SortedFunc(maps.Values(byName), func(x, y breaker.Status) int {
-		return strings.Compare(x.Name, y.Name)
-	})
+	compareName := func(b breaker.Status, name string) int { return strings.Compare(b.Name, name) }
+	for _, name := range breaker.BuiltinServiceNames {
+		closed := breaker.Status{Name: name, State: breaker.StateClosed}
+		if i, isListed := slices.BinarySearchFunc(statuses, name, compareName); !isListed {
+			statuses = slices.Insert(statuses, i, closed)
+		} else if s.isInapplicableDatabaseBreaker(name) {
+			statuses[i] = closed
+		}
+	}
+	return statuses
 }
 
 // isInapplicableDatabaseBreaker reports whether service names the database's circuit breaker on a
@@ -42,8 +41,9 @@ func (s *Service) isInapplicableDatabaseBreaker(service string) bool {
 // BreakerReadinessByName returns the circuit breaker states for /readyz. degraded is true if any
 // breaker is not closed, ignoring the breakers of individual webhook hosts.
 func (s *Service) BreakerReadinessByName() (checks map[string]admin.BreakerReadiness, degraded bool) {
-	checks = make(map[string]admin.BreakerReadiness, len(breaker.BuiltinServiceNames))
-	for name, status := range s.cfg.Cluster.Breakers.WorstStatusByName() {
+	worstByName := s.cfg.Cluster.Breakers.WorstStatusByName()
+	checks = make(map[string]admin.BreakerReadiness, len(worstByName))
+	for name, status := range worstByName {
 		if s.isInapplicableDatabaseBreaker(name) {
 			status = breaker.Status{Name: name, State: breaker.StateClosed}
 		}
