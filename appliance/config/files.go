@@ -54,11 +54,19 @@ func (f Files) defaults() Config {
 
 // InputPaths returns, in sorted order, the paths of the configuration files and of the secret files
 // that c refers to. The result includes configuration files that do not exist but that Load would
-// read if they did.
-func (f Files) InputPaths(c Config) []string {
+// read if they did. secretPaths must be c.SecretPaths().
+func (f Files) InputPaths(c Config, secretPaths []string) []string {
 	paths, _ := f.listFiles(f.DropInDir(), dropInNamePattern)
 	paths = append(paths, f.Path, f.overlayPath(f.environmentName(c)))
-	for _, l := range leafSettingsOf(&c) {
+	paths = append(paths, secretPaths...)
+	slices.Sort(paths)
+	return slices.Compact(paths)
+}
+
+// SecretPaths returns the paths of the files that c refers to. It visits every setting of every
+// provider, so a caller that polls the files should keep the result.
+func (c *Config) SecretPaths() (paths []string) {
+	for _, l := range leafSettingsOf(c) {
 		paths = append(paths, l.filePaths()...)
 	}
 	slices.Sort(paths)

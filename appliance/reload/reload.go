@@ -91,7 +91,8 @@ type reloaderState struct {
 	runningConfig config.Config
 	// fileConfig is the configuration that the files contained at the last successful reload.
 	// Unlike runningConfig, it includes changes that take effect only after a restart.
-	fileConfig config.Config
+	fileConfig  config.Config
+	secretPaths []string // fileConfig.SecretPaths()
 	// fileContents maps the name of each file that fileConfig was loaded from to that file's
 	// contents.
 	fileContents map[string]string
@@ -314,6 +315,7 @@ func errorOnOneLine(err error) string { return strings.ReplaceAll(err.Error(), "
 
 func (r *Reloader) publishConfigState(s reloaderState) {
 	s.runningConfig = s.runningConfig.WithDerivedFields()
+	s.secretPaths = s.fileConfig.SecretPaths()
 	r.state.Store(&s)
 	r.metrics.configVersion.Set(float64(s.version))
 	r.metrics.lastReloadSuccess.Set(1)

@@ -124,7 +124,10 @@ func (r *Reloader) retryDisabledComponents(ctx context.Context) {
 	}
 }
 
-func (r *Reloader) inputPaths() []string { return r.cfg.Files.InputPaths(r.state.Load().fileConfig) }
+func (r *Reloader) inputPaths() []string {
+	s := r.state.Load()
+	return r.cfg.Files.InputPaths(s.fileConfig, s.secretPaths)
+}
 
 // fileFingerprints maps the path of each existing file to a string that changes whenever the file
 // is written or replaced.

@@ -145,6 +145,22 @@ func newWatchedFile(t *testing.T, prepare func(dir string)) *watchedFile {
 	return w
 }
 
+func TestIdleProvidersAddNoCostToPollingFiles(t *testing.T) {
+	countAllocations := func(providerCount int) float64 {
+		text := "providers:\n"
+		for i := range providerCount {
+			text += fmt.Sprintf("  p%d: {channel: email, host: a.test, from: a@a.test}\n", i)
+		}
+		w := newWatchedFile(t, func(dir string) {
+			writeFile(t, filepath.Join(dir, "forebay.yaml"), text)
+		})
+		return testing.AllocsPerRun(100, func() { w.reloader.statFiles() })
+	}
+	if one, many := countAllocations(1), countAllocations(100); many >= 2*one {
+		t.Errorf("got %v allocations with 100 providers, and %v with one", many, one)
+	}
+}
+
 func mustSucceed(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
