@@ -101,6 +101,7 @@ postgres: test-tools ## run the store's tests on the oldest and newest supported
 
 # To run only some benchmarks: make bench RUN=Ladder, or RUN=Ladder/production
 # FOREBAY_BENCH_SCALE=0.05 shrinks the database of BenchmarkLargeDatabase, which has 4 million rows.
+# FOREBAY_BENCH_DURATION=10s shortens each run of BenchmarkArrival, which takes 70s.
 bench: build ## run the benchmarks and report each result next to its baseline (takes over an hour on two cores)
 	@$(INSTALL) $(POSTGRES)
 	@$(GO) test -tags system,bench -run '^$$' -bench '$(or $(RUN),.)' -benchtime 1x -timeout 120m ./appliance

@@ -239,6 +239,7 @@ func (f deliveryFixture) startNode(b *testing.B) *appliancetest.Node {
 	b.Helper()
 	return appliancetest.Start(b, func(c *config.Config) {
 		c.RateLimiting.Enabled = false
+		// With the default, "auto", the node would send more at once than the baseline loop.
 		c.Delivery.FastDestinationSlots = benchWorkers
 		c.CircuitBreaker.Timeout, c.Channels.Webhook.Timeout = 5*time.Minute, 5*time.Minute
 	}, f.nodeOption)

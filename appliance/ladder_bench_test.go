@@ -158,15 +158,19 @@ func (s ladderStep) loadConfig(urls, apiKeys []string, d time.Duration) loadtest
 		},
 		AppendRequest: func(dst []byte, _ uint64) []byte {
 			apiKey, body := apiKeys[rand.N(len(apiKeys))], bodies[rand.N(len(bodies))]
-			dst = fmt.Appendf(dst, "POST /v1/messages HTTP/1.1\r\nHost: localhost\r\n"+
-				"Authorization: Bearer %s\r\nContent-Type: application/json\r\n", apiKey)
-			if s.idempotency { // random like a UUID; ascending keys would be cheaper to index
-				dst = fmt.Appendf(dst, "Idempotency-Key: %016x%016x\r\n",
-					rand.Uint64(), rand.Uint64())
-			}
-			return fmt.Appendf(dst, "Content-Length: %d\r\n\r\n%s", len(body), body)
+			return s.appendRequest(dst, apiKey, body)
 		},
 	}
+}
+
+func (s ladderStep) appendRequest(dst []byte, apiKey, body string) []byte {
+	dst = fmt.Appendf(dst, "POST /v1/messages HTTP/1.1\r\nHost: localhost\r\n"+
+		"Authorization: Bearer %s\r\nContent-Type: application/json\r\n", apiKey)
+	if s.idempotency { // random like a UUID; ascending keys would be cheaper to index
+		dst = fmt.Appendf(dst, "Idempotency-Key: %016x%016x\r\n",
+			rand.Uint64(), rand.Uint64())
+	}
+	return fmt.Appendf(dst, "Content-Length: %d\r\n\r\n%s", len(body), body)
 }
 
 // generateBodies returns request bodies of about 600 bytes, each with a different invoice. A single
@@ -216,9 +220,7 @@ func (s ladderStep) deploy(b *testing.B, certDir string) (d ladderDeployment) {
 		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=true",
 		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]"}
 	if s.postgres {
-		d.postgres = sinktest.StartPostgres(b, sinktest.WithFsync(), sinktest.WithTCP(),
-			sinktest.WithMaxConnections(300), sinktest.WithSetting("shared_buffers", "1GB"),
-			sinktest.WithSetting("max_wal_size", "8GB"))
+		d.postgres = startProductionPostgres(b)
 		url := d.postgres.TCPURL(d.postgres.Password())
 		settings = append(settings, "FOREBAY_DATABASE_URL="+url)
 	}
@@ -245,16 +247,29 @@ func (s ladderStep) deploy(b *testing.B, certDir string) (d ladderDeployment) {
 		d.completedMetric = `forebay_messages_final_total{channel="webhook",status="delivered"}`
 		receiverURL, _ = startNginx(b, "204")
 	}
-	d.apiKeys = createLadderAccounts(b, d.nodes[0], max(s.accounts, 1), receiverURL)
+	addEndpoint := func(account string, target appliancetest.APITarget) error {
+		if !s.events {
+			return nil
+		}
+		return target.AddEndpoint(receiverURL + "/" + account)
+	}
+	d.apiKeys = createAccounts(b, d.nodes[0], "a", max(s.accounts, 1), addEndpoint)
 	waitUntilIdle(b, d.nodes...)
 	return d
 }
 
-// createLadderAccounts creates n accounts and returns their API keys. If receiverURL is not empty,
-// each account gets an endpoint there. The accounts are created concurrently, because a cluster
-// takes about a tenth of a second for each change.
-func createLadderAccounts(
-	b *testing.B, p *appliancetest.Process, n int, receiverURL string,
+func startProductionPostgres(b *testing.B) *sinktest.Postgres {
+	return sinktest.StartPostgres(b, sinktest.WithFsync(), sinktest.WithTCP(),
+		sinktest.WithMaxConnections(300), sinktest.WithSetting("shared_buffers", "1GB"),
+		sinktest.WithSetting("max_wal_size", "8GB"))
+}
+
+// createAccounts creates n accounts, named prefix followed by a number from 0, and returns their
+// API keys. It calls setUp for each account. The accounts are created concurrently, because a
+// cluster takes about a tenth of a second for each change.
+func createAccounts(
+	b *testing.B, p *appliancetest.Process, prefix string, n int,
+	setUp func(account string, target appliancetest.APITarget) error,
 ) []string {
 	admin, apiKeys := p.Admin(), make([]string, n)
 	defer admin.Close()
@@ -262,13 +277,10 @@ func createLadderAccounts(
 	group.SetLimit(20)
 	for i := range apiKeys {
 		group.Go(func() error {
-			name, target := fmt.Sprint("a", i), p.Target()
+			name, target := fmt.Sprint(prefix, i), p.Target()
 			target.APIKey = appliancetest.EnsureAccount(b, admin, name, "test")
 			apiKeys[i] = target.APIKey
-			if receiverURL == "" {
-				return nil
-			}
-			return target.AddEndpoint(receiverURL + "/" + name)
+			return setUp(name, target)
 		})
 	}
 	mustSucceed(b, group.Wait())
