@@ -42,7 +42,8 @@ linters:
       - linters: [forbidigo]
         text: opens connections
         path: "^(\
-          sink/(dialer|resolver|transport)\\.go|sink/(email|gateway|webhook|whatsapp)/|appliance/delivery/channels\\.go|\
+          sink/(connection_pool|dialer|resolver|session_store|transport)\\.go|\
+          sink/(email|gateway|webhook|whatsapp)/|appliance/delivery/channels\\.go|\
           sink/postgres/|raftstate/peernet/|appliance/monitor/notifier\\.go|\
           appliance/(cmd|loadtest|outbox)/|httpapi/client/|httpapi/admin/(client|listen)\\.go|\
           appliance/(appliancetest|testenv)/|sink/sinktest/)"
@@ -178,7 +179,7 @@ linters:
       forbid:
         - pattern: ^(fmt\.Print(f|ln)?|print|println)$
           msg: write to the logger, or to the command's stdout
-        - pattern: ^(http\.(Client|Transport|DefaultClient|DefaultTransport|Get|Head|Post|PostForm)|(net|tls)\.Dial\w*|sink\.(Dialer|RotatingTransport))$
+        - pattern: ^(http\.(Client|Transport|DefaultClient|DefaultTransport|Get|Head|Post|PostForm)|(net|tls)\.Dial\w*|sink\.(Dialer|Transport))$
           msg: this opens connections; submit a message instead, and let a channel send it
         - pattern: ^\w+\.Channel\.(Send|Fetch)$
           msg: this bypasses the plan and the circuit breakers; submit a message instead

@@ -9,9 +9,10 @@ import (
 	"net/http"
 	"net/netip"
 	"net/url"
+	"slices"
+	"sync"
 	"syscall"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"forebay/appliance/testenv/sim"
@@ -46,6 +47,41 @@ func TestDialerFallsBackToNextAddress(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A host with many addresses that never respond must not multiply the sockets of its dials. A host
+// whose first address is dead must be reachable meanwhile.
+func TestParallelDialsUseBoundedSockets(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		f := newFixture(t, nil)
+		const dials = 200
+		f.resolve = func(host string) (addrs []netip.Addr) {
+			if host == "bystander.example.com." {
+				return []netip.Addr{deadAddr, firstAddr}
+			}
+			return slices.Repeat([]netip.Addr{deadAddr}, 50)
+		}
+		var wg sync.WaitGroup
+		for range dials {
+			wg.Go(func() { _, _ = f.dialer.DialContext(t.Context(), "tcp", "hostile.example.com:443") })
+		}
+		wg.Wait()
+		if got, want := f.counts().peak, dials+maxExtraSockets; got != want {
+			t.Errorf("got %d sockets at once, want %d", got, want)
+		}
+		if got := f.dialer.Resolver.extraSockets.Swap(maxExtraSockets); got != 0 {
+			t.Errorf("%d extra sockets are still counted", got)
+		}
+		start := time.Now()
+		conn, err := f.dialer.DialContext(t.Context(), "tcp", "bystander.example.com:443")
+		if err != nil {
+			t.Fatal(err)
+		}
+		conn.Close()
+		if elapsed, want := time.Since(start), sequentialDialTimeout+happyEyeballsDelay; elapsed != want {
+			t.Errorf("without extra sockets: connected after %v, want %v", elapsed, want)
+		}
+	})
 }
 
 // deadAddressNetwork is a Network in which connections to one address fail.
@@ -112,43 +148,6 @@ func TestProxyReceivesOnlyAllowedAddresses(t *testing.T) {
 			if got := <-proxyRequests; got != test.want {
 				t.Errorf("proxy received %q, want %q", got, test.want)
 			}
-		}
-	})
-}
-
-// TestRotatingTransportReplacesOldConnections checks that consecutive requests share a connection,
-// but only for maxConnectionAge.
-func TestRotatingTransportReplacesOldConnections(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		dialCount := 0
-		transport := &RotatingTransport{NewTransport: func() *http.Transport {
-			return &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) {
-				dialCount++
-				clientConn, serverConn := net.Pipe()
-				go func() {
-					defer serverConn.Close()
-					for in := bufio.NewReader(serverConn); ; {
-						if _, err := http.ReadRequest(in); err != nil {
-							return
-						}
-						_, _ = io.WriteString(serverConn, "HTTP/1.1 204 No Content\r\n\r\n")
-					}
-				}()
-				return clientConn, nil
-			}}
-		}}
-		defer transport.CloseIdleConnections()
-		client := http.Client{Transport: transport}
-		for range 120 {
-			resp, err := client.Get("http://example.org/")
-			if err != nil {
-				t.Fatal(err)
-			}
-			resp.Body.Close()
-			time.Sleep(time.Second)
-		}
-		if dialCount < 3 || dialCount > 5 {
-			t.Errorf("got %d connections in two minutes, want about 4", dialCount)
 		}
 	})
 }

@@ -14,8 +14,15 @@
 //	when an attempt is retried                 dispatch/outcome.go; backoff: retry/
 //	side effects of a status change            effects.go, hooks.go
 //	outbound connections, DNS and TLS          dialer.go, resolver.go, tls.go
+//	reuse of HTTP connections                  transport.go, connection_pool.go, http2.go
 //	moving messages from the WAL to the store  drain/
 //	which message is sent next                 dispatch/
 //	HTTP providers defined by configuration    gateway/
 //	simulated delivery of test messages        simulated/
+//
+// Webhooks use HTTP/2, and providers do not. With 2,000 webhooks a second to 200 hosts that take
+// 150 ms, HTTP/2 needs 200 connections instead of 3,800, and about a third less memory. With a
+// single host, which is what a provider is, it saves little memory and no CPU time. A broken HTTP/2
+// connection also leaves all its requests with an unknown outcome. Webhook receivers detect the
+// duplicates, but a provider would send each of those messages twice, or not at all.
 package sink

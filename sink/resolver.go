@@ -6,8 +6,10 @@ import (
 	"errors"
 	"net"
 	"net/netip"
+	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/net/publicsuffix"
@@ -28,6 +30,8 @@ type Resolver struct {
 
 	mu    sync.Mutex
 	cache map[string]*cacheEntry
+
+	extraSockets atomic.Int32 // of all Dialers that use this Resolver; see maxExtraSockets
 }
 
 func (r *Resolver) network() Network {
@@ -66,6 +70,28 @@ func (r *Resolver) Lookup(ctx context.Context, host string) ([]netip.Addr, error
 	if addr, err := netip.ParseAddr(host); err == nil {
 		return []netip.Addr{addr}, nil
 	}
+	addrs, _, err := r.lookupCached(ctx, host, true)
+	return addrs, err
+}
+
+// confirm reports whether hop's host still resolves to hop's address, and if so, updates
+// hop.confirmedAt. Unless wait is set, confirm uses an expired cache entry without waiting for its
+// refresh.
+func (r *Resolver) confirm(ctx context.Context, hop *hop, wait bool) bool {
+	if !hop.addr.IsValid() {
+		return false
+	}
+	addrs, resolvedAt, _ := r.lookupCached(ctx, hop.host, wait)
+	if !slices.ContainsFunc(addrs, func(a netip.Addr) bool { return a.WithZone("") == hop.addr }) {
+		return false
+	}
+	hop.confirmedAt.Store(&resolvedAt)
+	return true
+}
+
+func (r *Resolver) lookupCached(
+	ctx context.Context, host string, wait bool,
+) (_ []netip.Addr, resolvedAt time.Time, _ error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	entry := r.cache[host]
@@ -80,7 +106,7 @@ func (r *Resolver) Lookup(ctx context.Context, host string) ([]netip.Addr, error
 		entry.lookupDone = make(chan struct{})
 		go r.refreshEntry(host, entry)
 	}
-	if lookupDone := entry.lookupDone; lookupDone != nil {
+	if lookupDone := entry.lookupDone; lookupDone != nil && wait {
 		var staleTimeout <-chan time.Time
 		if len(entry.addrs) > 0 {
 			staleTimeout = time.After(staleEntryFallbackDelay)
@@ -94,9 +120,9 @@ func (r *Resolver) Lookup(ctx context.Context, host string) ([]netip.Addr, error
 		r.mu.Lock()
 	}
 	if len(entry.addrs) == 0 {
-		return nil, cmp.Or(context.Cause(ctx), entry.err)
+		return nil, time.Time{}, cmp.Or(context.Cause(ctx), entry.err)
 	}
-	return entry.addrs, nil
+	return entry.addrs, entry.resolvedAt, nil
 }
 
 // refreshEntry resolves the host and updates its cache entry. If the lookup fails with "no such

@@ -274,7 +274,7 @@ func (f *attachmentFetcher) fetchAttachmentsWithinLimit(
 	defer cancel()
 	for i := range j.attachments {
 		if a := &j.attachments[i]; a.URL != "" {
-			a.Content, err = f.fetch(ctx, a.URL, remainingBytes)
+			a.Content, err = f.fetch(sink.WithAccount(ctx, j.account), a.URL, remainingBytes)
 			if jobCtx.Err() != nil {
 				return attachmentsNotReadyError("The attachments must be downloaded again.", 0)
 			}

@@ -42,7 +42,7 @@ func newTestChannel(t *testing.T, s Settings, handler http.HandlerFunc) *Channel
 		s.Body = cmp.Or(s.Body, `{"to": {{json .To}}, "text": {{json .Body}}}`)
 	}
 	s.TokenFile, s.Token = "file", token
-	c, err := New(s, sink.Dialer{Resolver: sinktest.Resolver(t)})
+	c, err := New(s, sink.Dialer{Resolver: sinktest.Resolver(t)}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -173,7 +173,7 @@ func TestIncompleteResponseOutcomeDependsOnWhetherRequestWasSent(t *testing.T) {
 			sink.OutcomeTemporaryFailure: nil,
 			sink.OutcomeChannelStopped:   func(netip.AddrPort, netip.Addr) error { return io.EOF },
 		} {
-			c, err := New(closedPort, sink.Dialer{Resolver: sinktest.Resolver(t), CheckAddr: check})
+			c, err := New(closedPort, sink.Dialer{Resolver: sinktest.Resolver(t), CheckAddr: check}, nil)
 			if err != nil {
 				t.Fatal(err)
 			}

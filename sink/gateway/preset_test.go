@@ -35,7 +35,7 @@ func newPresetChannel(t *testing.T, preset string, handler http.HandlerFunc) *ga
 	settings := cfg.Providers["a"].HTTP
 	settings.URL = message.Secret(strings.Replace(settings.URL.Reveal(), settings.Origin(), server.URL, 1))
 	settings.Token = "secret"
-	channel, err := gateway.New(settings, sink.Dialer{Resolver: sinktest.Resolver(t)})
+	channel, err := gateway.New(settings, sink.Dialer{Resolver: sinktest.Resolver(t)}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,7 +1,6 @@
 package webhook
 
 import (
-	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -18,24 +17,31 @@ import (
 	"forebay/sink"
 )
 
-// connect dials a webhook receiver. If tlsServerName is not empty, connect also performs a TLS
-// handshake, using tlsServerName as the server name.
-func (c *Channel) connect(ctx context.Context, address, tlsServerName string) (net.Conn, error) {
+// connect dials a webhook receiver. If config is not nil, connect also performs a TLS handshake.
+func (c *Channel) connect(
+	ctx context.Context, address string, config *tls.Config,
+) (net.Conn, error) {
 	rawConn, err := c.dial(ctx, address)
 	if err != nil {
 		return nil, err
 	}
-	if tlsServerName == "" {
+	if config == nil {
 		return &responseRecordingConn{Conn: rawConn, readDone: make(chan struct{})}, nil
 	}
-	config := cmp.Or(c.config.TLS.Clone(), sink.ClientTLSConfig())
-	config.ServerName = tlsServerName
-	if slices.ContainsFunc(c.config.LegacyTLSHosts, func(host string) bool { return strings.EqualFold(host, tlsServerName) }) {
+	if custom := c.config.TLS.Clone(); custom != nil {
+		custom.ServerName, custom.ClientSessionCache = config.ServerName, config.ClientSessionCache
+		custom.NextProtos = config.NextProtos
+		config = custom
+	}
+	if slices.ContainsFunc(c.config.LegacyTLSHosts, func(host string) bool { return strings.EqualFold(host, config.ServerName) }) {
 		allowLegacyTLS(config)
 	}
 	conn, err := c.handshakeTLS(ctx, rawConn, config)
 	if err != nil {
 		return nil, c.diagnoseHandshakeError(ctx, address, config, err)
+	}
+	if conn.ConnectionState().NegotiatedProtocol == "h2" {
+		return conn, nil
 	}
 	return &responseRecordingConn{Conn: conn, readDone: make(chan struct{})}, nil
 }
@@ -61,20 +67,14 @@ func (c *Channel) forbidsAddr(addr netip.Addr) bool {
 }
 
 func (c *Channel) handshakeTLS(ctx context.Context, raw net.Conn, config *tls.Config) (*tls.Conn, error) {
-	ctx, cancel := context.WithTimeout(ctx, min(tlsHandshakeTimeout, c.config.Timeout/2))
-	defer cancel()
-	conn := tls.Client(raw, config)
-	if err := conn.HandshakeContext(ctx); err != nil {
-		_ = raw.Close()
-		return nil, err
-	}
-	return conn, nil
+	return sink.HandshakeTLS(ctx, raw, config, min(tlsHandshakeTimeout, c.config.Timeout/2))
 }
 
 // allowLegacyTLS enables what crypto/tls disables by default: TLS 1.0 and 1.1, and obsolete cipher
 // suites such as those without forward secrecy.
 func allowLegacyTLS(config *tls.Config) {
 	config.MinVersion = tls.VersionTLS10
+	config.NextProtos = nil // HTTP/2 forbids them (RFC 9113 §9.2)
 	for _, suite := range slices.Concat(tls.CipherSuites(), tls.InsecureCipherSuites()) {
 		config.CipherSuites = append(config.CipherSuites, suite.ID)
 	}
@@ -95,6 +95,7 @@ func (c *Channel) diagnoseHandshakeError(
 		return err
 	}
 	allowLegacyTLS(config)
+	config.ClientSessionCache = nil // the session of a legacy handshake must not be stored
 	conn, legacyTLSErr := c.handshakeTLS(ctx, raw, config)
 	if legacyTLSErr != nil {
 		return err

@@ -3,6 +3,8 @@ package webhook
 import (
 	"bufio"
 	"crypto/tls"
+	"errors"
+	"fmt"
 	"io"
 	"net/http"
 	"strings"
@@ -71,6 +73,44 @@ func TestLegacyTLSIsDiagnosedAndCanBeAllowed(t *testing.T) {
 			TLS: clientTLS}, oldSecret)
 		if _, err := c.Send(t.Context(), newDelivery(r.URL, "{}")); err != nil {
 			t.Errorf("with legacy TLS allowed: %v", err)
+		}
+	})
+}
+
+func TestOnlySmallFirstAttemptsUseHTTP2(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		r := sim.NewUnstartedServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			_, _ = io.Copy(io.Discard, r.Body)
+			if r.URL.Path == "/abort" {
+				panic(http.ErrAbortHandler)
+			}
+			_, _ = fmt.Fprint(w, r.Proto, " resumed=", r.TLS.DidResume)
+		}))
+		r.TLS = &tls.Config{NextProtos: []string{"h2", "http/1.1"}}
+		r.StartTLS()
+		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes},
+			TLS: r.Client().Transport.(*http.Transport).TLSClientConfig}, oldSecret)
+		for _, test := range []struct {
+			attempt, size int
+			want          string
+		}{
+			{1, maxHTTP2BodyBytes, "HTTP/2.0 resumed=false"},
+			{1, maxHTTP2BodyBytes + 1, "HTTP/1.1 resumed=true"},
+			{2, 1, "HTTP/1.1 resumed=true"},
+		} {
+			d := newDelivery(r.URL, strings.Repeat("x", test.size))
+			d.Attempt = test.attempt
+			if got, err := c.Send(t.Context(), d); err != nil || got.ResponseExcerpt != test.want || !got.IsResponsePrivate {
+				t.Errorf("%+v: got %+v, %v", test, got, err)
+			}
+		}
+		// The variant with stricter rules must not get the open connection.
+		req, _ := http.NewRequestWithContext(t.Context(), http.MethodPost, r.URL, nil)
+		if _, err := c.WithPublicHostsOnly(true).transport.RoundTripHTTP2(req); !errors.Is(err, errAddressForbidden) {
+			t.Errorf("public hosts only: got %v, want %v", err, errAddressForbidden)
+		}
+		if _, err := c.Send(t.Context(), newDelivery(r.URL+"/abort", "{}")); outcomeName(err) != "unknown" {
+			t.Errorf("reset stream: got %s (%v), want an unknown outcome", outcomeName(err), err)
 		}
 	})
 }

@@ -23,7 +23,10 @@
 // the response body leaves this package.
 //
 // Once the status line has been received, the status code decides the outcome, even if the rest of
-// the response is malformed: see responseRecordingConn.
+// the response is malformed: see responseRecordingConn. That holds only for HTTP/1.1.
+//
+// A first attempt uses HTTP/2 if the receiver offers it. A retry always uses HTTP/1.1, so that a
+// receiver gets its messages however its HTTP/2 is broken. Package sink gives the reasons.
 //
 // classify.go maps responses to attempt outcomes. health.go decides how long an endpoint may fail
 // before it is disabled, and when its account is warned.

@@ -50,7 +50,8 @@ type Settings struct {
 // Config configures a Channel. The caller must have validated the Settings.
 type Config struct {
 	Settings
-	Dialer        *sink.Dialer // if nil, a default dialer is used
+	Dialer        *sink.Dialer         // if nil, a default dialer is used
+	Pool          *sink.ConnectionPool // if nil, the channel creates its own pool
 	SignMessageID SignMessageIDFunc
 }
 
@@ -92,7 +93,7 @@ type Channel struct {
 	phoneNumberID    string
 	signMessageID    SignMessageIDFunc
 	accessToken      string
-	transport        *sink.RotatingTransport
+	transport        *sink.Transport
 	recipientLimiter recipientLimiter
 }
 
@@ -114,21 +115,13 @@ func New(cfg Config) (*Channel, error) {
 		phoneNumberID: cfg.PhoneNumberID,
 		signMessageID: cfg.SignMessageID,
 		accessToken:   token,
-		transport: &sink.RotatingTransport{NewTransport: func() *http.Transport {
-			return &http.Transport{
-				DialContext:         cfg.Dialer.DialContext,
-				TLSClientConfig:     sink.ClientTLSConfig(),
-				TLSHandshakeTimeout: 5 * time.Second,
-				MaxIdleConnsPerHost: 64,
-				IdleConnTimeout:     90 * time.Second,
-			}
-		}},
+		transport:     cfg.Dialer.NewTransport(cfg.Pool),
 	}, nil
 }
 
 // Close closes the idle connections. It must not be called while a Send is in flight.
 func (c *Channel) Close() error {
-	c.transport.CloseIdleConnections()
+	c.transport.Close()
 	return nil
 }
 
@@ -150,7 +143,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 		return sink.SendResult{}, permanentFailure.WithReason(codeInvalidContent,
 			"The message cannot be encoded as JSON.").ToError("", 0, err)
 	}
-	r, err := c.post(ctx, d.Record.TraceParent, body)
+	r, err := c.post(sink.WithAccount(ctx, d.Record.Account), d.Record.TraceParent, body)
 	if err != nil {
 		return sink.SendResult{}, err
 	}
@@ -178,8 +171,6 @@ func (c *Channel) post(ctx context.Context, traceParent string, body []byte) (ap
 	if traceParent != "" {
 		req.Header.Set("Traceparent", traceParent)
 	}
-	// Do not set the Idempotency-Key header. Meta ignores the header, and net/http automatically
-	// retries requests that have it.
 	resp, err := c.transport.RoundTrip(req)
 	if err != nil {
 		return apiResponse{}, noResponseError(ctx, err, mayHaveSent.Load())

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	stdlog "log"
 	"log/slog"
 	"net"
 	"os"
@@ -21,6 +22,7 @@ import (
 	"forebay/appliance/pressure"
 	"forebay/appliance/recovery"
 	"forebay/appliance/reload"
+	"forebay/sink"
 	"forebay/sink/retry"
 	"forebay/wal/compat"
 )
@@ -54,6 +56,7 @@ func loadAndServe(ctx context.Context, a *app, log *logQueue, dev bool) error {
 	logger, configureLog := newLogger(log)
 	configureLog(c.Log)
 	slog.SetDefault(logger) // also captures libraries that use the standard log package
+	stdlog.SetOutput(sink.FilterHTTP2Log(stdlog.Writer()))
 	for _, text := range config.Warnings(c, startup.Sources) {
 		logger.Warn("configuration", "warning", text)
 	}

@@ -1,0 +1,55 @@
+package delivery
+
+import (
+	"net"
+	"net/http"
+	"net/netip"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+
+	"forebay/appliance/config"
+	"forebay/appliance/testenv/sim"
+	"forebay/sink"
+	"forebay/sink/gateway"
+	"forebay/sink/whatsapp"
+	"forebay/wal/message"
+)
+
+func TestProvidersShareOneConnectionLimit(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		var opened, closed atomic.Int32
+		server := sim.NewUnstartedServer(t, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
+		server.Config.ConnState = func(_ net.Conn, state http.ConnState) {
+			switch state {
+			case http.StateNew:
+				opened.Add(1)
+			case http.StateClosed:
+				closed.Add(1)
+			}
+		}
+		server.Start()
+		resolver := &sink.Resolver{Network: sim.NetworkOf(t).Host("node")}
+		var pool sink.ConnectionPool
+		pool.SetLimit(1)
+		for _, provider := range []config.Provider{
+			{Channel: "whatsapp", WhatsApp: whatsapp.Settings{BaseURL: server.URL}},
+			{Channel: "http", HTTP: gateway.Settings{URL: message.Secret(server.URL), Method: http.MethodPost,
+				Body:       `{"to": {{json .To}}, "text": {{json .Body}}}`,
+				AllowCIDRs: []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}}},
+		} {
+			channel, err := new(ChannelSet).newChannelForProvider(provider, resolver, &pool,
+				func(string, message.ID) string { return "tag" }, nil, nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer channel.Close()
+			_, _ = channel.Send(t.Context(), &sink.Delivery{Record: message.Record{
+				Message: message.Message{To: "+4915112345678", Body: "text"}}})
+		}
+		synctest.Wait()
+		if opened.Load() != 2 || closed.Load() != 1 {
+			t.Errorf("%d connections were opened and %d closed, want 2 and 1", opened.Load(), closed.Load())
+		}
+	})
+}
