@@ -81,7 +81,9 @@ func (b *cacheBudget) setNeedsRead(f *deliverySubqueue, needsRead bool) {
 }
 
 // place adds an item to q, moves it within q or removes it from q.
-func place[T any](q *fairshare.Queue[T], e *fairshare.Entry[T], item T, isMember bool, rank float64) {
+func place[T any](
+	q *fairshare.Queue[T], e *fairshare.Entry[T], item T, isMember bool, rank float64,
+) {
 	switch {
 	case !isMember:
 		e.Remove()

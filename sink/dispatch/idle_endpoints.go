@@ -2,7 +2,7 @@ package dispatch
 
 import "forebay/raftstate/fairshare"
 
-// idleEndpoints remembers what was learned about the endpoints that have no deliveries in the cache.
+// idleEndpoints remembers what was learned about the endpoints that have no cached deliveries.
 // When it is full, it forgets a random endpoint of the account that has the most.
 type idleEndpoints struct {
 	capacity, count int

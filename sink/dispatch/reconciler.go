@@ -109,7 +109,8 @@ func (d *Dispatcher) suppressAnomalyReportsLocked() {
 //   - It is not in the dispatcher's cache.
 //   - It did not change while v was in flight.
 func (d *Dispatcher) isNewDeliveryLocked(v *inFlightStoreOp, delivery *sink.Delivery) bool {
-	return d.resources.entries[delivery.Record.ID] == nil && !v.changedDeliveryIDs[delivery.Record.ID]
+	id := delivery.Record.ID
+	return d.resources.entries[id] == nil && !v.changedDeliveryIDs[id]
 }
 
 // recheckSuspectedAnomalyLocked rechecks a suspected anomaly that a scan of the store recorded for

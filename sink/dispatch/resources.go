@@ -23,9 +23,10 @@ type accountUsage struct {
 	// evictableSubqueues holds the account's part of cacheBudget.evictableSubqueues. It may be nil.
 	evictableSubqueues subqueueSet
 
-	cachedBytes       int                            // size of the waiting deliveries
-	largestEntryBytes int                            // size of the largest recent delivery; decays gradually
-	position          fairshare.Entry[*accountUsage] // in cacheBudget.largestFirst
+	cachedBytes       int // size of the waiting deliveries
+	largestEntryBytes int // size of the largest recent delivery; decays gradually
+
+	position fairshare.Entry[*accountUsage] // in cacheBudget.largestFirst
 	// evictionOrder holds the subqueues that have waiting deliveries, and readOrder those that need
 	// a read from the store. Both are ordered by deliverySubqueue.cacheCost.
 	evictionOrder, readOrder fairshare.Queue[*deliverySubqueue]

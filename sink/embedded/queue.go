@@ -187,13 +187,13 @@ func (s *Store) MarkDueDeliveriesReady(
 	ctx context.Context, limit int,
 ) (readyDeliveries []*sink.Delivery, nextDueIn time.Duration, err error) {
 	err = s.update(ctx, "mark_ready", func(w *writer) error {
-		var dueDeliveryIDs []message.ID
+		var dueIDs []message.ID
 		now := s.cfg.Now().Node
 		from := timeIndexKey(
 			keyPrefixDeferredDelivery, message.NodeInstant(s.earliestDueAt.Load()), message.ID{})
-		dueDeliveryIDs, nextDueIn = listDueMessageIDs(ctx, w.snapshot.txn, from, now, limit)
+		dueIDs, nextDueIn = listDueMessageIDs(ctx, w.snapshot.txn, from, now, limit)
 		readRecord := withEventContent(w.readMessage)
-		isCut, err := s.forEachMessageInBatch(ctx, dueDeliveryIDs, readRecord, func(r *record) error {
+		isCut, err := s.forEachMessageInBatch(ctx, dueIDs, readRecord, func(r *record) error {
 			if len(readyDeliveries) == 0 {
 				s.earliestDueAt.Store(int64(r.dueAt))
 			}
