@@ -20,9 +20,9 @@
 //	HTTP providers defined by configuration    gateway/
 //	simulated delivery of test messages        simulated/
 //
-// Webhooks use HTTP/2, and providers do not. With 2,000 webhooks a second to 200 hosts that take
-// 150 ms, HTTP/2 needs 200 connections instead of 3,800, and about a third less memory. With a
-// single host, which is what a provider is, it saves little memory and no CPU time. A broken HTTP/2
+// Webhooks use HTTP/2, and providers do not. With 1,300 webhooks a second to 200 hosts that take
+// 150 ms, HTTP/2 needs 200 connections instead of 2,000, a quarter less memory, and the same CPU
+// time. With a single host, which is what a provider is, it saves little memory. A broken HTTP/2
 // connection also leaves all its requests with an unknown outcome. Webhook receivers detect the
 // duplicates, but a provider would send each of those messages twice, or not at all.
 package sink

@@ -11,6 +11,9 @@ import (
 //
 // A waiting delivery can be read again, so an account that holds little may evict the deliveries
 // of the account that holds the most. The same rule applies among the subqueues of one account.
+//
+// Each provider has a share too. If a provider is down or slow, the messages of thousands of
+// accounts wait for it, and would fill the cache although no account holds much.
 type cacheBudget struct {
 	maxBytes, usedBytes         int
 	maxSubqueues, subqueueCount int
@@ -27,8 +30,11 @@ const (
 	entryOverheadBytes    = 600 // estimated size of a cache entry without its message
 	subqueueOverheadBytes = 1200
 	// minSubqueuesPerChannel is how many subqueues an account may have on each channel, regardless
-	// of its share. A newsletter to 100,000 domains thus does not block the account's webhooks.
+	// of its share, while a quarter of the room is free. A newsletter to 100,000 domains thus does
+	// not block the account's webhooks.
 	minSubqueuesPerChannel = 8
+	// A provider may always hold 1/minProviderShareDivisor of the bytes and of the subqueues.
+	minProviderShareDivisor = 32
 )
 
 // cacheCost weights a number of cached bytes by how unimportant f's deliveries are to f's account.
@@ -48,18 +54,30 @@ func (f *deliverySubqueue) cacheCost(bytes int) float64 {
 
 // addBytes adds n, which may be negative, to the size of f's waiting deliveries.
 func (b *cacheBudget) addBytes(f *deliverySubqueue, n int) {
-	a := f.usage()
 	f.cachedBytes += n
-	a.cachedBytes += n
-	b.usedBytes += n
-	place(&a.evictionOrder, &f.evictionPosition, f, f.cachedBytes > 0, -f.cacheCost(f.cachedBytes))
+	b.addToTotals(f, n)
+	a := f.usage()
 	place(&b.largestFirst, &a.position, a, a.cachedBytes > 0, -float64(a.cachedBytes))
+	f.updateEvictionOrder()
+}
+
+// addToTotals adds n bytes to everything that f is a part of.
+func (b *cacheBudget) addToTotals(f *deliverySubqueue, n int) {
+	f.usage().cachedBytes += n
+	f.cache().cachedBytes += n
+	b.usedBytes += n
+}
+
+func (f *deliverySubqueue) updateEvictionOrder() {
+	hasEntries, rank := f.cachedBytes > 0, -f.cacheCost(f.cachedBytes)
+	place(&f.usage().evictionOrder, &f.evictionPositionInAccount, f, hasEntries, rank)
+	place(&f.cache().evictionOrder, &f.evictionPositionInChannel, f, hasEntries, rank)
 }
 
 // refreshSubqueue is the part of deliveryCache.refreshSubqueueState that concerns the budget.
 func (b *cacheBudget) refreshSubqueue(f *deliverySubqueue) {
 	a := f.usage()
-	f.evictionPosition.SetUsage(-f.cacheCost(f.cachedBytes))
+	f.updateEvictionOrder()
 	b.setNeedsRead(f, f.needsStoreRead())
 	b.subqueuesToTopUp.setMembership(f, f.canTopUp())
 	isEvictable := f.isDeliveryBlocked() && f.inFlightCount == 0
@@ -94,46 +112,63 @@ func place[T any](
 	}
 }
 
-// mayCache reports whether f may cache n more bytes, if necessary by evicting other deliveries.
-func (b *cacheBudget) mayCache(f *deliverySubqueue, n int) bool {
-	free := b.maxBytes - b.usedBytes
-	if f.cachedBytes > 0 {
-		free -= b.maxBytes / 8 // or small deliveries could keep a large one out forever
-	}
-	return fairshare.IsWithinShare(f.usage().cachedBytes, n, free) || b.usedBytes == 0 ||
-		b.subqueueToEvict(f, n) != nil
+// exceedsProviderShare reports whether c is a provider's cache, and may not hold the given amount
+// of a resource.
+func (c *deliveryCache) exceedsProviderShare(amount, free, size int) bool {
+	return c.scheduler.providerLimit != nil && amount > size/minProviderShareDivisor &&
+		float64(free) < freeNeededToHold(amount, size)
 }
 
-// subqueueToEvict returns the subqueue that must yield if f needs n bytes, or nil if none must. The
-// factor of two keeps two subqueues from evicting each other in turns.
-func (b *cacheBudget) subqueueToEvict(f *deliverySubqueue, n int) *deliverySubqueue {
-	a := f.usage()
+// mayCache reports whether f may cache n more bytes, if necessary by evicting other deliveries.
+func (b *cacheBudget) mayCache(f *deliverySubqueue, n int) bool {
+	_, _, ok := b.planEviction(f, n)
+	return ok
+}
+
+// planEviction decides whether f may cache n more bytes. If so, bytesToEvict must be evicted first,
+// from the subqueues in victims. The factors of two keep subqueues from evicting each other in
+// turns.
+func (b *cacheBudget) planEviction(
+	f *deliverySubqueue, n int,
+) (victims *fairshare.Queue[*deliverySubqueue], bytesToEvict int, ok bool) {
+	startsWithCostlier := func(order *fairshare.Queue[*deliverySubqueue]) bool {
+		first, ok := order.Peek()
+		return ok && first.cacheCost(first.cachedBytes) > 2*f.cacheCost(f.cachedBytes+n)
+	}
+	a, c, free := f.usage(), f.cache(), b.maxBytes-b.usedBytes
+	if c.exceedsProviderShare(c.cachedBytes, free, b.maxBytes) {
+		isEnough := c.cachedBytes-f.cachedBytes >= n
+		return &c.evictionOrder, n, isEnough && startsWithCostlier(&c.evictionOrder)
+	}
+	reserve := 0
+	if f.cachedBytes > 0 {
+		reserve = b.maxBytes / 8 // or small deliveries could keep a large one out forever
+	}
+	if fairshare.IsWithinShare(a.cachedBytes, n, free-reserve) || b.usedBytes == 0 {
+		return nil, 0, true
+	}
+	bytesToEvict = min(n-free, n) // free is negative after memory.limit was lowered
 	if largest, ok := b.largestFirst.Peek(); ok && largest.cachedBytes > 2*(a.cachedBytes+n) {
-		victim, _ := largest.evictionOrder.Peek()
-		return victim
+		return &largest.evictionOrder, bytesToEvict, true
 	}
-	victim, ok := a.evictionOrder.Peek()
-	if ok && victim.cacheCost(victim.cachedBytes) > 2*f.cacheCost(f.cachedBytes+n) {
-		return victim
-	}
-	return nil
+	isEnough := a.cachedBytes-f.cachedBytes >= bytesToEvict
+	return &a.evictionOrder, bytesToEvict, isEnough && startsWithCostlier(&a.evictionOrder)
 }
 
 // makeRoom reports whether f may cache a delivery of the given size, and evicts other deliveries if
 // that is necessary.
 func (b *cacheBudget) makeRoom(f *deliverySubqueue, size int) bool {
 	f.nextEntryBytes = size
-	if !b.mayCache(f, size) {
-		return false
-	}
-	for b.usedBytes > 0 && b.usedBytes+size > b.maxBytes {
-		victim := b.subqueueToEvict(f, size)
-		if victim == nil {
+	victims, bytesToEvict, ok := b.planEviction(f, size)
+	for ok && bytesToEvict > 0 {
+		victim, _ := victims.Peek()
+		if victim == f {
 			return false
 		}
+		bytesToEvict -= victim.cachedBytes
 		victim.cache().reloadSubqueue(victim)
 	}
-	return true
+	return ok
 }
 
 // observeEntrySize records the size of one of the account's deliveries, for planning reads.
@@ -143,33 +178,53 @@ func (a *accountUsage) observeEntrySize(size int) {
 
 func (b *cacheBudget) freeSubqueues() int { return b.maxSubqueues - b.subqueueCount }
 
-// mayAddSubqueues reports whether an account may add n subqueues to the cache c. Critical messages
-// may take the account to twice its share.
-func (c *deliveryCache) mayAddSubqueues(account string, n int, isCritical bool) bool {
-	budget, a := &c.resources.cacheBudget, c.accounts[account]
-	if budget.freeSubqueues() < n {
-		return false
+// channelMayAddSubqueues reports whether the cache c has room for n more of an account's subqueues,
+// disregarding the account's share. Critical messages and new accounts may take a provider to twice
+// its share.
+func (c *deliveryCache) channelMayAddSubqueues(account string, n int, isCritical bool) bool {
+	budget, total := &c.resources.cacheBudget, len(c.subqueues)+n
+	if isCritical || c.accounts[account] == nil {
+		total /= 2
 	}
-	if a == nil || a.subqueueCount+n <= minSubqueuesPerChannel {
-		return n <= minSubqueuesPerChannel
+	free := budget.freeSubqueues() - n
+	return free >= 0 && !c.exceedsProviderShare(total, free, budget.maxSubqueues)
+}
+
+// accountMayAddSubqueues reports whether n more subqueues in the cache c are within an account's
+// share. Critical messages may take the account to twice its share.
+func (c *deliveryCache) accountMayAddSubqueues(account string, n int, isCritical bool) bool {
+	budget, total, onChannel := &c.resources.cacheBudget, n, n
+	if a := c.resources.accounts[account]; a != nil {
+		total += a.subqueueCount
 	}
-	total := a.usage.subqueueCount + n
+	if a := c.accounts[account]; a != nil {
+		onChannel += a.subqueueCount
+	}
+	free := budget.freeSubqueues() - n
+	if total <= minSubqueuesPerChannel ||
+		onChannel <= minSubqueuesPerChannel && free > budget.maxSubqueues/4 {
+		return true
+	}
 	if isCritical {
 		total /= 2
 	}
-	return float64(budget.freeSubqueues()-n) >= freeNeededToHold(total, budget.maxSubqueues)
+	return float64(free) >= freeNeededToHold(total, budget.maxSubqueues)
 }
 
-// makeRoomForSubqueues is like mayAddSubqueues, but first evicts blocked subqueues if necessary.
-// Those of other accounts are evicted only if the caches are full.
+// makeRoomForSubqueues reports whether an account may add n subqueues to the cache c. It evicts
+// blocked subqueues if necessary, but those of other accounts only if the channel has no room.
 func (c *deliveryCache) makeRoomForSubqueues(account string, n int, isCritical bool) bool {
 	r := c.resources
-	hasRoom := func() bool { return c.mayAddSubqueues(account, n, isCritical) }
+	accountHasRoom := func() bool { return c.accountMayAddSubqueues(account, n, isCritical) }
+	channelHasRoom := func() bool { return c.channelMayAddSubqueues(account, n, isCritical) }
 	if a := r.accounts[account]; a != nil {
-		r.evictSubqueuesUntil(a.evictableSubqueues, hasRoom)
+		r.evictSubqueuesUntil(a.evictableSubqueues, accountHasRoom)
 	}
-	r.makeSubqueuesFree(n)
-	return hasRoom()
+	if !accountHasRoom() {
+		return false
+	}
+	r.evictSubqueuesUntil(r.cacheBudget.evictableSubqueues, channelHasRoom)
+	return channelHasRoom()
 }
 
 // makeSubqueuesFree evicts blocked subqueues until the caches have room for n more, if possible.

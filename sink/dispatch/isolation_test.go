@@ -257,3 +257,40 @@ func TestBacklogDoesNotBlockOtherMessagesOfItsAccount(t *testing.T) {
 		h.queue.waitForPending(0)
 	})
 }
+
+// The messages of many accounts wait for one provider. No account holds much of the cache.
+func TestStalledProviderDoesNotDelayOtherChannels(t *testing.T) {
+	for name, c := range map[string]struct{ accounts, domains, bytes int }{
+		"bytes": {100, 1, 20_000}, "subqueues": {1000, 8, 10},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				channel, breakers := &fakeChannel{}, newBreakers()
+				settings := settingsForTargets(channel)
+				settings.Channels["email"], settings.CacheBytes = dispatch.ChannelSettings{Channel: channel}, 8<<20
+				h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 1), dispatch.Config{Settings: settings, Breakers: breakers})
+				defer h.stop()
+				synctest.Wait()
+				forceBreakerOpen(breakers, "email", true)
+				for i := range 8 * c.accounts {
+					r := newEmail(fmt.Sprint(i%c.accounts), fmt.Sprint(i/c.accounts%c.domains, ".example"), i)
+					r.Body = strings.Repeat("x", c.bytes)
+					h.queue.insert(true, r)
+				}
+				time.Sleep(time.Minute)
+				others := append(newMessagesTo("sms", 1), newWebhook("b", "x", 0))
+				others[1].Body = strings.Repeat("x", 700_000)
+				h.queue.insert(true, others...)
+				time.Sleep(time.Millisecond)
+				if arrived, _ := channel.countAcceptedAndDuplicated(); arrived != 2 {
+					t.Errorf("%d of 2 messages arrived during the outage", arrived)
+				}
+				forceBreakerOpen(breakers, "email", false)
+				time.Sleep(time.Second)
+				if n := h.queue.pendingCount(); n > 0 {
+					t.Errorf("%d messages are left a second after the outage", n)
+				}
+			})
+		})
+	}
+}

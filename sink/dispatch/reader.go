@@ -163,6 +163,10 @@ func (r *storeReader) prefetchLocked(ctx context.Context) (didWork bool, err err
 			d.finishOrderedReadLocked(c, f, v, found, hasMore)
 			continue
 		}
+		if f != nil && f.readCursor.IsZero() && !cursor.After.IsZero() {
+			// f was rewound during the read, and may have lost deliveries that should go first.
+			found, hasMore = nil, true
+		}
 		for _, delivery := range found {
 			if !d.cacheDeliveryLocked(v, delivery, true) {
 				hasMore = true

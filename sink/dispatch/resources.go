@@ -5,8 +5,8 @@ import (
 	"forebay/wal/message"
 )
 
-// resources holds what the caches of all channels share. Each resource is divided by account, so
-// that an account gains nothing from having more endpoints or providers. Dispatcher.mu guards it.
+// resources holds what the caches of all channels share. See "What accounts share" in the package
+// comment. Dispatcher.mu guards it.
 type resources struct {
 	entries       map[message.ID]*cacheEntry
 	accounts      map[string]*accountUsage // the accounts that have subqueues in a cache

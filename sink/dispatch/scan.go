@@ -51,19 +51,21 @@ type overflowKey struct {
 	priority message.Priority
 }
 
-// start returns the position before the first subqueue. A destination starts with its channel's
-// name.
+// start returns the position just before the first subqueue. A destination starts with its
+// channel's name, and may be only that name.
 func (k overflowKey) start() sink.Subqueue {
-	return sink.Subqueue{
-		Queue: k.queue, Priority: k.priority, Account: k.account, Destination: k.cache.channelName,
-	}
+	before := []byte(k.cache.channelName)
+	before[len(before)-1]--
+	return sink.Subqueue{Queue: k.queue, Priority: k.priority, Account: k.account,
+		Destination: string(before) + destinationUpperBound}
 }
 
 func (k overflowKey) contains(f sink.Subqueue) bool {
 	return f.Account == k.account && strings.HasPrefix(f.Destination, k.cache.channelName)
 }
 
-// recordOverflow records that f was left out of the cache c, because its account has its share.
+// recordOverflow records that f was left out of the cache c, because its account or its
+// provider has its share.
 func (s *subqueueScan) recordOverflow(c *deliveryCache, f sink.Subqueue) {
 	s.tolerateUncachedSubqueues()
 	key := overflowKey{c, f.Account, f.Queue, f.Priority}
@@ -86,8 +88,13 @@ func (s *subqueueScan) hasOverflow(account string) bool {
 
 // nextOverflowStep returns an overflowScan whose account has room for up to limit subqueues.
 func (s *subqueueScan) nextOverflowStep() (_ overflowKey, limit int, ok bool) {
+	examined := 0
 	for key := range s.overflows { // in random order
-		for limit := subqueueScanBatchSize; limit >= minSubqueuesPerChannel/2; limit /= 4 {
+		examined++
+		if examined > maxOverflowsToExamine {
+			break
+		}
+		for limit := subqueueScanBatchSize; limit > 0; limit /= 4 {
 			if key.cache.makeRoomForSubqueues(key.account, limit, false) {
 				return key, limit, true
 			}
@@ -120,6 +127,9 @@ const (
 	// subqueueScanBatchSize is the maximum number of delivery subqueues (see sink.Subqueue) that
 	// one scan query returns.
 	subqueueScanBatchSize = 256
+	// maxOverflowsToExamine bounds the work in each of the storeReader's rounds. While a provider
+	// is down, thousands of accounts may have an overflowScan that cannot proceed.
+	maxOverflowsToExamine = 32
 	subqueueScanInterval  = 30 * time.Second
 	// pauseToScanTimeRatio makes the pause after a scan round at least 30 times as long as the
 	// round's queries took. subqueueScan.expediteNextRound skips the pause.

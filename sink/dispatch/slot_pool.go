@@ -17,7 +17,8 @@ type slotPool struct {
 }
 
 // slotClass divides an account's requests into groups that each have a share of their own. The
-// account's dead endpoints thus delay neither its healthy endpoints nor its messages to providers.
+// endpoints that are known to be dead thus delay neither the account's fast endpoints nor its
+// messages to providers.
 type slotClass uint8
 
 const (
