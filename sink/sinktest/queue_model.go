@@ -62,7 +62,9 @@ func (q *queueSuite) testReadStopsAtByteLimit(t *testing.T) {
 	event.Body = large
 	q.enqueue(t, n, webhookMessage(account, "a"), "email/b", 2)
 	q.enqueue(t, n, withParts, "email/b", 2)
-	q.enqueue(t, n, webhookMessage(account, large), "email/a", 2)
+	withBody := webhookMessage(account, "a")
+	withBody.Body = large
+	q.enqueue(t, n, withBody, "email/a", 2)
 	q.enqueue(t, n, webhookMessage(account, "a"), "email/a", 2)
 	q.insert(t, n.acceptMessage(event))
 	var cursors []sink.SubqueueCursor

@@ -103,7 +103,8 @@ func (q *queueSuite) testListExpired(t *testing.T) {
 // testBatchesStopAtByteLimit checks that large deliveries that are due or expired are returned in
 // several batches.
 func (q *queueSuite) testBatchesStopAtByteLimit(t *testing.T) {
-	m := webhookMessage(q.newAccount(), strings.Repeat("a", sink.MaxBatchBytes/16))
+	m := webhookMessage(q.newAccount(), "a")
+	m.Body = strings.Repeat("a", sink.MaxBatchBytes/16)
 	m.TTL = time.Second // q.enqueue gives each message that age
 	deliveries := q.enqueue(t, q.newNode(), m, "webhook:a", 20)
 	for _, d := range deliveries {
