@@ -231,6 +231,7 @@ func (s *fakeChannelServers) checkDuplicates(t *testing.T, ackedMessages map[str
 }
 
 // maxUnrecordedAttempts is the maximum number of delivery attempts that a node may repeat after it
-// is killed. An attempt is repeated if its outcome had not been recorded yet. See the package
-// comment of sink/dispatch.
+// is killed. An attempt is repeated if its outcome had not been recorded yet. The requests in
+// flight may be repeated too, but few are, because the tests' receivers respond at once. See the
+// package comment of sink/dispatch.
 const maxUnrecordedAttempts = 256
