@@ -377,6 +377,8 @@ func (r *streamRun) send(b *testing.B, urls []string) error {
 	events := step.generateBodies()
 	load := step.loadConfig(urls, r.apiKeys, r.duration)
 	load.MessagesPerSecond, load.MessageCount = float64(r.stream.rate), uint64(len(r.arrivedAt))
+	// The node closes a new connection if its first request takes too long to come.
+	load.Connections = min(load.Connections, r.stream.rate)
 	load.AppendRequest = func(dst []byte, i uint64) []byte {
 		mark := numberStartMark + strconv.FormatUint(i, 10) + numberEndMark
 		var body string
