@@ -3,6 +3,7 @@ package tracking
 import (
 	"time"
 
+	"forebay/httpapi/admin"
 	"forebay/wal/message"
 )
 
@@ -20,14 +21,6 @@ const (
 
 // MaxResendBatch is the maximum number of messages in one ResendRequest.
 const MaxResendBatch = 1000
-
-// MessageContent is the content of a message, as shown to operators and in exports.
-type MessageContent struct {
-	Subject string `json:"subject,omitzero"`
-	Body    string `json:"body,omitzero"`
-	HTML    string `json:"html,omitzero"`
-	*message.ChannelFields
-}
 
 // DataSubject is the body of POST /erasures and POST /exports. It selects the messages of a person
 // or an account. Exactly one field must be set.
@@ -49,8 +42,8 @@ type ErasureResponse struct {
 
 // ExportedMessage is one line of the NDJSON response of POST /exports.
 type ExportedMessage struct {
-	Message any            `json:"message"`
-	Content MessageContent `json:"content"`
+	Message any                  `json:"message"`
+	Content admin.MessageContent `json:"content"`
 }
 
 // ResendRequest is the body of POST /messages/resend. Repeating the request is safe. An

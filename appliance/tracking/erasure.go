@@ -86,7 +86,7 @@ func (t *Tracker) exportMessages(req *admin.Request, subject DataSubject) (any, 
 	writePage := func(page message.Page) (next message.ID, _ error) {
 		for i := range page.Records {
 			r := &page.Records[i]
-			line := ExportedMessage{Message: operatorMessageView(r), Content: contentOf(r)}
+			line := ExportedMessage{Message: admin.NewMessageView(r), Content: admin.NewMessageContent(r)}
 			if err := json.MarshalEncode(out, line, json.Deterministic(true)); err != nil {
 				return next, err
 			}

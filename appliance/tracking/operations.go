@@ -13,12 +13,6 @@ import (
 	"forebay/wal/message"
 )
 
-// messageListParameters declares the query parameters of the operations that list messages.
-var messageListParameters = access.Inputs{
-	"account status channel to endpoint client_ref contains callbacks": access.AnyRole,
-	"type webhook_id host accepted_after accepted_before limit cursor": access.AnyRole,
-}
-
 // Operations returns the admin operations on the messages of all accounts.
 func (t *Tracker) Operations() []admin.Operation {
 	return slices.Concat(t.messageAdminOperations(), t.accountAdminOperations(),
@@ -29,7 +23,7 @@ func (t *Tracker) messageAdminOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: routeListMessages, Summary: "list messages",
 		MinRole: admin.RoleViewer, ReturnsSensitiveData: true, IsCalledRepeatedly: true,
-		Query:        messageListParameters,
+		Query:        admin.MessageListParameters,
 		Command:      "message list",
 		Handle:       t.listMessagesForOperator,
 		HandleOnNode: adaptToNodeHandler(t.listLocalMessages),
@@ -70,41 +64,6 @@ func (t *Tracker) messageAdminOperations() []admin.Operation {
 	}}
 }
 
-// operatorMessageView returns the JSON representation of a message for operators. It includes
-// internal error details that are hidden from the account that owns the message.
-func operatorMessageView(r *message.Record) httpapi.MessageView {
-	v := httpapi.NewMessageView(r)
-	v.Account = message.AccountID(r.Account).Name().String()
-	v.Node, v.Seq = r.ID.Node(), r.Seq
-	v.IsCallback = r.IsCallback
-	for i := range v.Attempts {
-		v.Attempts[i].Cause = r.Attempts[i].Cause
-	}
-	v.HoldExplanation = r.HoldCause
-	if v.HoldExplanation == "" && r.Status == message.Sent && !v.IsFinal {
-		v.HoldExplanation = "The provider has accepted the message, and may still report its delivery " +
-			"status."
-	}
-	if !v.IsFinal {
-		v.WaitingSince = message.Timestamp{Time: lastProgressAt(r)}
-	}
-	return v
-}
-
-// lastProgressAt returns when a message last made progress. Being accepted, attempted, sent or
-// delivered counts as progress.
-func lastProgressAt(r *message.Record) time.Time {
-	since := r.AcceptedAt()
-	if n := len(r.Attempts); n > 0 {
-		since = r.Attempts[n-1].At.Add(r.Attempts[n-1].Duration)
-	}
-	return slices.MaxFunc([]time.Time{since, r.SentAt, r.DeliveredAt}, time.Time.Compare)
-}
-
-func contentOf(r *message.Record) MessageContent {
-	return MessageContent{Subject: r.Subject, Body: r.Body, HTML: r.HTML, ChannelFields: r.Parts}
-}
-
 // runActionOnRequestedMessage calls action for the message whose ID is in the request's URL path.
 // It converts the record that action returns to the admin API's representation.
 func (t *Tracker) runActionOnRequestedMessage(
@@ -118,7 +77,7 @@ func (t *Tracker) runActionOnRequestedMessage(
 	if err != nil {
 		return nil, err
 	}
-	v := operatorMessageView(&r)
+	v := admin.NewMessageView(&r)
 	v.NoEndpointMatched = isFannedOut(&r) && len(r.Deliveries) == 0
 	t.addEndpointURLs(req, &v, true)
 	return v, nil
@@ -134,7 +93,7 @@ func (t *Tracker) messageContent(req *admin.Request) (any, error) {
 		return nil, err
 	}
 	req.Log("admin: message content was read", "message", r.ID, "account", r.Account)
-	return contentOf(&r), nil
+	return admin.NewMessageContent(&r), nil
 }
 
 func (t *Tracker) listMessagesForOperator(req *admin.Request) (any, error) {
@@ -159,7 +118,7 @@ func (t *Tracker) listMessagesForOperator(req *admin.Request) (any, error) {
 	}
 	unmatchedEvents := t.findUnmatchedEvents(req.Context(), page.Records)
 	return httpapi.NewPage(page, func(r *message.Record) httpapi.MessageView {
-		v := operatorMessageView(r)
+		v := admin.NewMessageView(r)
 		v.NoEndpointMatched = unmatchedEvents[r.ID]
 		t.addEndpointURLs(req, &v, accountID != "")
 		return v

@@ -18,7 +18,7 @@ func (t *Tracker) storeAdminOperations() []admin.Operation {
 		Route:   "GET /messages/may-repeat",
 		Summary: "list the paused messages that may already have been sent",
 		MinRole: admin.RoleViewer, ReturnsSensitiveData: true,
-		Query:   messageListParameters,
+		Query:   admin.MessageListParameters,
 		Command: "message list --may-repeat",
 		Handle:  t.listPossibleRepeats,
 	}, {
@@ -134,7 +134,7 @@ func (t *Tracker) listPossibleRepeats(req *admin.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return httpapi.NewPage(page, operatorMessageView), nil
+	return httpapi.NewPage(page, admin.NewMessageView), nil
 }
 
 func (t *Tracker) pageOfPossibleRepeats(

@@ -16,6 +16,7 @@
 //	confirm.go        confirmation of operations that can lose or repeat messages
 //	auth.go           authentication and roles
 //	session.go        browser sessions for the status page
+//	message.go        the operators' view of a message
 //	nodes.go          node-to-node calls
 //	request_log.go    request logging and redaction
 //	audit_log.go      the audit log file
