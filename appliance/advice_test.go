@@ -36,7 +36,7 @@ var testsBySuggestedCommand = map[string]map[string]string{
 	"appliance/outbox": {"outbox": "TestOutboxSendsOnlyCommittedRows", "outbox --print-schema": "TestOutboxSendsOnlyCommittedRows"},
 	"appliance/reload": {"config reload": "TestConfigReloadsOnFileChangeSIGHUPAndCLICommand",
 		"config rollback %": "TestRollbackCommandWritesConfigFilesThatServerCannotWrite"},
-	"appliance/tracking": {"account delete ID --waiting cancel": "TestAccountSuspensionCancellationAndDeletion"},
+	"appliance/erasure": {"account delete ID --waiting cancel": "TestAccountSuspensionCancellationAndDeletion"},
 	"appliance/transfer": {
 		"account export":   "TestAccountExportAndImportCommands",
 		"key revoke KEYID": "TestImportReportsKeyThatIsRevokedOnlyInTheFile",

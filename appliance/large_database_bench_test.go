@@ -22,7 +22,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
-	"forebay/appliance/tracking"
+	"forebay/appliance/erasure"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/sink/sinktest"
@@ -472,13 +472,13 @@ func (d *largeDatabase) measureUpdateRate() float64 {
 func (d *largeDatabase) measureExportAndErasure() {
 	baseline := d.measureUpdateRate()
 	exportRate := measureRowsPerSecond(d.countMessages(exportedAccount, "NOT derived"), func() {
-		subject := tracking.DataSubject{Account: accountName(exportedAccount)}
+		subject := erasure.DataSubject{Account: accountName(exportedAccount)}
 		_, err := d.admin.Stream(d.b.Context(), "POST /exports", subject, io.Discard)
 		mustSucceed(d.b, err)
 	})
 	d.addRateRow("export an account", exportRate, baseline, "")
 	erasureRate := measureRowsPerSecond(d.countMessages(erasedAccount, "true"), func() {
-		subject := tracking.DataSubject{Account: accountName(erasedAccount)}
+		subject := erasure.DataSubject{Account: accountName(erasedAccount)}
 		_, err := admin.Call[any](d.b.Context(), d.admin.Client, "POST /erasures", subject)
 		mustSucceed(d.b, err)
 	})

@@ -229,7 +229,7 @@ var mutants = []mutant{
 	{"TestClusterSimulation", "a takeover or a restart after a crash marks no message as maybe sent", "sink/postgres/owner.go",
 		`recordInterruptionSQL("timeout_ms = 0")`,
 		`recordInterruptionSQL("true")`},
-	{"TestClusterSimulation", "an erasure misses the callbacks that are still in a WAL", "appliance/tracking/erasure_copies.go",
+	{"TestClusterSimulation", "an erasure misses the callbacks that are still in a WAL", "appliance/erasure/copies.go",
 		`q.To == "" || len(records) == 0`,
 		"true"},
 	{"TestScheduledMessageIsSentOnTime", "the store does not notify the dispatcher when a delivery is due", "appliance/wiring.go",

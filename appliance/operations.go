@@ -41,6 +41,7 @@ func (a *Appliance) operations() []admin.Operation {
 		a.clusterAPI().Operations(),
 		a.transferAPI().Operations(),
 		a.tracker.Operations(),
+		a.eraser.Operations(),
 		a.delivery.Operations(),
 		a.limiter.Operations(a.api.RateLimitStats),
 		a.accountsView().Operations(),

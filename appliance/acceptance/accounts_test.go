@@ -17,9 +17,9 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/erasure"
 	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
-	"forebay/appliance/tracking"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
@@ -225,7 +225,7 @@ func checkIdempotentProvisioning(t *testing.T, c *appliancetest.Cluster, token s
 // not be sent. Verification must still pass on every node. Other people's messages must be kept.
 func checkExportAndErasure(t *testing.T, webhooks *appliancetest.WebhookReceiver, nodes ...*appliancetest.Node) {
 	t.Helper()
-	annSubject, bobSubject := tracking.DataSubject{To: webhooks.URL + "/ann"}, tracking.DataSubject{To: webhooks.URL + "/bob"}
+	annSubject, bobSubject := erasure.DataSubject{To: webhooks.URL + "/ann"}, erasure.DataSubject{To: webhooks.URL + "/bob"}
 	webhooks.FailNext("/ann", 1<<30)
 	var ids []string
 	for i, n := range nodes {
@@ -239,7 +239,7 @@ func checkExportAndErasure(t *testing.T, webhooks *appliancetest.WebhookReceiver
 	}
 	nodes[0].MustSubmit(map[string]any{"channel": "webhook", "to": bobSubject.To, "body": "a reply to Ann's", "client_ref": ids[0]})
 	operator := nodes[0].Admin
-	export := func(subject tracking.DataSubject) string {
+	export := func(subject erasure.DataSubject) string {
 		t.Helper()
 		var text strings.Builder
 		_, err := operator.Stream(t.Context(), "POST /exports", subject, &text)
@@ -253,7 +253,7 @@ func checkExportAndErasure(t *testing.T, webhooks *appliancetest.WebhookReceiver
 		}
 	}
 	nodes[0].BackUp(filepath.Join(t.TempDir(), "backup"))
-	response, err := admin.Call[tracking.ErasureResponse](t.Context(), operator.Client, "POST /erasures", annSubject)
+	response, err := admin.Call[erasure.Response](t.Context(), operator.Client, "POST /erasures", annSubject)
 	if err != nil || response.Erased != len(ids) || len(response.AffectedBackupTimes) != 1 {
 		t.Errorf("erase: got %+v, %v; want %d messages, and one backup that still contains them", response, err, len(ids))
 	}
@@ -339,8 +339,8 @@ func TestPlatformHandlesPlanChangesSupportRequestsAndErasure(t *testing.T) {
 			{admin.RoleBilling, "PATCH /accounts/user-7", map[string]string{"plan": "enterprise"}, `"plan":"enterprise"`},
 			{admin.RoleBilling, "GET /messages?account=user-7", nil, "this token "},
 			{admin.RoleViewer, "GET /messages?account=user-7", nil, `"to":"user-7@example.org"`},
-			{admin.RoleViewer, "POST /erasures", tracking.DataSubject{Account: "user-7"}, "this token "},
-			{admin.RoleAdmin, "POST /erasures", tracking.DataSubject{Account: "user-7"}, `"erased":1,`},
+			{admin.RoleViewer, "POST /erasures", erasure.DataSubject{Account: "user-7"}, "this token "},
+			{admin.RoleAdmin, "POST /erasures", erasure.DataSubject{Account: "user-7"}, `"erased":1,`},
 			{admin.RoleViewer, "GET /messages?account=user-7", nil, `"data":[]`},
 			{admin.RoleViewer, "GET /messages?account=user-8", nil, `"to":"user-8@example.org"`},
 			{admin.RoleViewer, "GET /verify", nil, `"missing":0`},
@@ -429,7 +429,7 @@ func checkErasureOfCcAndBcc(t *testing.T, n *appliancetest.Node) {
 			t.Errorf("suppress %s: got %d %s, want 204", address, status, text)
 		}
 	}
-	response, err := admin.Call[tracking.ErasureResponse](t.Context(), n.Admin.Client, "POST /erasures", tracking.DataSubject{To: "eve@example.org"})
+	response, err := admin.Call[erasure.Response](t.Context(), n.Admin.Client, "POST /erasures", erasure.DataSubject{To: "eve@example.org"})
 	if err != nil || response.Erased != len(idsToErase) {
 		t.Errorf("erase: %+v, %v, want %d messages", response, err, len(idsToErase))
 	}

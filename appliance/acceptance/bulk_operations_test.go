@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/appliance/tracking"
+	"forebay/appliance/erasure"
 	"forebay/httpapi/admin"
 	"forebay/sink/sinktest"
 )
@@ -48,8 +48,8 @@ func TestAccountErasureWorksInBatches(t *testing.T) {
 		const queryCountMetric = "forebay_store_query_duration_seconds_count"
 		queryCountBefore := n.Metric(queryCountMetric)
 		for _, want := range []int{3 * countPerKind, 0} {
-			response, err := admin.Call[tracking.ErasureResponse](t.Context(), n.Admin.Client,
-				"POST /erasures", tracking.DataSubject{Account: "acme"})
+			response, err := admin.Call[erasure.Response](t.Context(), n.Admin.Client,
+				"POST /erasures", erasure.DataSubject{Account: "acme"})
 			if err != nil || response.Erased != want {
 				t.Fatalf("got %+v, %v; want %d erased", response, err, want)
 			}

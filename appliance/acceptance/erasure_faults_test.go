@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/appliance/tracking"
+	"forebay/appliance/erasure"
 )
 
 // TestErasureFindsQuarantinedRows adds a constraint that rejects a message and a resent callback.
@@ -27,7 +27,7 @@ func TestErasureFindsQuarantinedRows(t *testing.T) {
 		}
 		n.WaitForStatus(resend.ID, "failed")
 		n.WaitForStatus(submitWebhook(n, to, nil), "failed")
-		f.erase(n, tracking.DataSubject{To: to}, "person-1")
+		f.erase(n, erasure.DataSubject{To: to}, "person-1")
 		f.checkNothingIsLeft()
 	})
 }
@@ -53,8 +53,8 @@ func TestErasureRetriesSearchForLateCallback(t *testing.T) {
 			RETURN NULL; END $$`)
 		f.postgres.ExecSQL(`CREATE TRIGGER interfere AFTER UPDATE ON messages FOR EACH ROW
 			WHEN (NEW.account = '') EXECUTE FUNCTION interfere()`)
-		_, _ = n.Admin.Erase(t.Context(), tracking.DataSubject{To: to}) // the next erasure must succeed
-		f.erase(n, tracking.DataSubject{To: to}, "person-1")
+		_, _ = n.Admin.Erase(t.Context(), erasure.DataSubject{To: to}) // the next erasure must succeed
+		f.erase(n, erasure.DataSubject{To: to}, "person-1")
 		f.checkNothingIsLeft()
 	})
 }
@@ -71,7 +71,7 @@ func TestErasureFailsWhileMessagesKeepArriving(t *testing.T) {
 				f.postgres.ExecSQL(`CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN OLD; END $$`)
 				f.postgres.ExecSQL("CREATE TRIGGER keep BEFORE UPDATE ON messages FOR EACH ROW WHEN (" +
 					condition + ") EXECUTE FUNCTION keep()")
-				_, err := f.Nodes[1].Admin.Erase(t.Context(), tracking.DataSubject{Account: "acme"})
+				_, err := f.Nodes[1].Admin.Erase(t.Context(), erasure.DataSubject{Account: "acme"})
 				if err == nil || !strings.Contains(err.Error(), "incomplete") {
 					t.Errorf("got error %v, want an error that says that the erasure is incomplete", err)
 				}

@@ -12,9 +12,9 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/erasure"
 	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
-	"forebay/appliance/tracking"
 	"forebay/sink/sinktest"
 )
 
@@ -67,7 +67,7 @@ func (f *erasureFixture) checkNotErased(what, text string) {
 }
 
 // erase erases a data subject, all of whose messages contain name.
-func (f *erasureFixture) erase(n *appliancetest.Node, subject tracking.DataSubject, name string) {
+func (f *erasureFixture) erase(n *appliancetest.Node, subject erasure.DataSubject, name string) {
 	_, err := n.Admin.Erase(f.t.Context(), subject)
 	must(f.t, "erase "+name, err)
 	f.mu.Lock()
@@ -121,9 +121,9 @@ func (f *erasureFixture) eraseAtRandomMoment(random *rand.Rand, name string) {
 	randomURL := func() string { return f.receiverURL + []string{"/ok", "/ok", "/slow", "/failing"}[random.IntN(4)] }
 	randomDelay := func(limit time.Duration) time.Duration { return time.Duration(random.Int64N(int64(limit))) }
 	to := randomURL() + "/" + name
-	subject := tracking.DataSubject{To: to}
+	subject := erasure.DataSubject{To: to}
 	if random.IntN(4) == 0 {
-		subject = tracking.DataSubject{Account: "acme"}
+		subject = erasure.DataSubject{Account: "acme"}
 	}
 	for range 2 {
 		submitWebhook(randomNode(), to, map[string]any{"callback_url": randomURL()})
@@ -168,7 +168,7 @@ func TestErasureFindsCallbackInReplicaOfLostWAL(t *testing.T) {
 		_, err = f.Nodes[1].Admin.RemoveMember(t.Context(), "3")
 		must(t, "remove the node", err)
 		awaitRaftCatchUp(t, f.Nodes[2])
-		f.erase(f.Nodes[2], tracking.DataSubject{To: to}, "person-1")
+		f.erase(f.Nodes[2], erasure.DataSubject{To: to}, "person-1")
 		f.checkNothingIsLeft()
 		if rows := appliancetest.PostgresRows(t, f.postgres.URL()); len(rows) != len(callbacks)+2 {
 			t.Errorf("got %d rows, want the message, %d callbacks and the resend", len(rows), len(callbacks))

@@ -14,7 +14,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/delivery"
-	"forebay/appliance/tracking"
+	"forebay/appliance/erasure"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
@@ -65,7 +65,7 @@ func TestNothingSecretIsLogged(t *testing.T) {
 	_, err = admin.Call[any](t.Context(), c.Client, "PATCH /endpoints/"+endpoints[0].ID, change)
 	must(t, "change an endpoint", err)
 	for request, body := range map[string]any{"DELETE /accounts/acme/suppressions/hush@example.org": nil,
-		"POST /exports": tracking.DataSubject{To: "hush@example.org"}, "POST /erasures": tracking.DataSubject{To: "hush@example.org"},
+		"POST /exports": erasure.DataSubject{To: "hush@example.org"}, "POST /erasures": erasure.DataSubject{To: "hush@example.org"},
 		"POST /providers/email/test": delivery.ProviderTestRequest{To: "hush@example.org"}, "GET /messages?to=hush@example.org": nil,
 		"GET /hush": nil, "POST /hush/hush": nil} {
 		_, err = admin.Call[any](t.Context(), c.Client, request, body)

@@ -14,8 +14,8 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/erasure"
 	"forebay/appliance/testenv/sim"
-	"forebay/appliance/tracking"
 	"forebay/httpapi/admin"
 	"forebay/sink/sinktest"
 )
@@ -83,8 +83,8 @@ func TestDisplayNamesAppearOnlyInHeaders(t *testing.T) {
 		n.WaitForStatus(n.MustSubmit(fields), "suppressed")
 
 		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "to": ann, "body": "note"}), "stored")
-		erasureResponse, err := admin.Call[tracking.ErasureResponse](t.Context(), n.Admin.Client, "POST /erasures",
-			tracking.DataSubject{To: ann})
+		erasureResponse, err := admin.Call[erasure.Response](t.Context(), n.Admin.Client, "POST /erasures",
+			erasure.DataSubject{To: ann})
 		if err != nil || erasureResponse.Erased != 3 {
 			t.Errorf("erased %+v, %v; want two emails and a note", erasureResponse, err)
 		}

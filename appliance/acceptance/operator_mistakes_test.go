@@ -16,6 +16,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
+	"forebay/appliance/erasure"
 	"forebay/appliance/monitor"
 	"forebay/appliance/testenv/sim"
 	"forebay/appliance/tracking"
@@ -154,7 +155,7 @@ func TestErasureFindsResentCallback(t *testing.T) {
 			return n
 		}
 		countBeforeErasure := countCallbacksWithAddress()
-		_, err = admin.Call[any](ctx, adminClient.Client, "POST /erasures", tracking.DataSubject{To: ann})
+		_, err = admin.Call[any](ctx, adminClient.Client, "POST /erasures", erasure.DataSubject{To: ann})
 		must(t, "erase", err)
 		if countAfter := countCallbacksWithAddress(); countBeforeErasure != 2 || countAfter != 0 {
 			t.Errorf("%d callbacks have the address, and %d after erasing; want 2 and 0", countBeforeErasure, countAfter)
@@ -172,9 +173,9 @@ func TestErasureFailsWhileNodeIsUnreachable(t *testing.T) {
 		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b",
 			"send_at": time.Now().Add(time.Hour).Format(time.RFC3339)})
 		n.WaitForStatus(id, "scheduled")
-		erase := func() (tracking.ErasureResponse, error) {
-			subject := tracking.DataSubject{To: "http://127.0.0.1:1/"}
-			return admin.Call[tracking.ErasureResponse](t.Context(), n.Admin.Client, "POST /erasures", subject)
+		erase := func() (erasure.Response, error) {
+			subject := erasure.DataSubject{To: "http://127.0.0.1:1/"}
+			return admin.Call[erasure.Response](t.Context(), n.Admin.Client, "POST /erasures", subject)
 		}
 		c.Stop(3)
 		if result, err := erase(); err == nil {

@@ -12,6 +12,7 @@ import (
 	"forebay/appliance"
 	"forebay/appliance/cluster"
 	"forebay/appliance/delivery"
+	"forebay/appliance/erasure"
 	"forebay/appliance/limits"
 	"forebay/appliance/monitor"
 	"forebay/appliance/recovery"
@@ -76,8 +77,8 @@ func (c Admin) PatchAccount(
 }
 
 // CancelAccountMessages cancels the pending messages of an account.
-func (c Admin) CancelAccountMessages(ctx context.Context, id string) (tracking.CancelAccountMessagesResponse, error) {
-	return adminPost[tracking.CancelAccountMessagesResponse](ctx, c, joinPath("/accounts", id, "cancel"), nil)
+func (c Admin) CancelAccountMessages(ctx context.Context, id string) (erasure.CancelAccountMessagesResponse, error) {
+	return adminPost[erasure.CancelAccountMessagesResponse](ctx, c, joinPath("/accounts", id, "cancel"), nil)
 }
 
 // DeleteAccount deletes an account. pendingPolicy is the query parameter "waiting", which selects

@@ -8,15 +8,15 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 	"github.com/jackc/pgx/v5"
 
-	"forebay/appliance/tracking"
+	"forebay/appliance/erasure"
 	"forebay/sink/sinktest"
 )
 
 // Erase erases the messages of a recipient or an account.
 func (c Admin) Erase(
-	ctx context.Context, subject tracking.DataSubject,
-) (tracking.ErasureResponse, error) {
-	return adminPost[tracking.ErasureResponse](ctx, c, "/erasures", subject)
+	ctx context.Context, subject erasure.DataSubject,
+) (erasure.Response, error) {
+	return adminPost[erasure.Response](ctx, c, "/erasures", subject)
 }
 
 // MessageIDs returns the IDs of all messages that match q, including callbacks.

@@ -259,15 +259,13 @@ func (t *Tracker) findLocalPendingMessages(
 	return newestIDs(ids, q.Limit), err
 }
 
-// searchWAL returns the IDs of the messages in the WAL for which the match function returns true. A
-// message is skipped unless its encoded form contains the given text.
-//
-// searchWAL reads the whole WAL, so it is meant for operators, who share one search slot.
-func (t *Tracker) searchWAL(
-	ctx context.Context, text string, match func(*message.Message) bool,
+// SearchWAL returns the IDs of the messages in the WAL for whose payload match returns true. It
+// reads the whole WAL, so it is meant for operators, who share one search slot.
+func (t *Tracker) SearchWAL(
+	ctx context.Context, match func(payload []byte) bool,
 ) ([]message.ID, error) {
 	return t.withWALSearchSlot(ctx, "", func() ([]message.ID, error) {
-		return t.cfg.WAL.FindByPayload(ctx, payloadMatcher(text, match))
+		return t.cfg.WAL.FindByPayload(ctx, match)
 	})
 }
 
@@ -285,20 +283,6 @@ func (t *Tracker) withWALSearchSlot(
 		return nil, fmt.Errorf("%w: %w", message.ErrUnavailable, err)
 	}
 	return ids, nil
-}
-
-// payloadMatcher returns a function that reports whether an encoded message contains text and
-// satisfies match.
-func payloadMatcher(text string, match func(*message.Message) bool) func(payload []byte) bool {
-	needle := []byte(text)
-	return func(payload []byte) bool {
-		// This cheap check rules out most messages without decoding them.
-		if !bytes.Contains(payload, needle) {
-			return false
-		}
-		m, err := message.Decode(payload)
-		return err == nil && match(&m)
-	}
 }
 
 // cancelLocalMessage cancels a message that is in this node's WAL or in a delivery queue that this

@@ -8,7 +8,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/sink"
 	"forebay/wal/message"
 )
 
@@ -73,36 +72,6 @@ func TestWALSearchSlotsAreSharedFairly(t *testing.T) {
 		search("good")
 		if time.Since(start) != time.Second {
 			t.Errorf("the search took %v, want 1s", time.Since(start))
-		}
-	})
-}
-
-// slowSearchWAL is a fake WAL whose FindByPayload takes a minute, as if the WAL had millions of
-// messages.
-type slowSearchWAL struct{ WAL }
-
-func (slowSearchWAL) FindByPayload(ctx context.Context, _ func([]byte) bool) ([]message.ID, error) {
-	select {
-	case <-time.After(time.Minute):
-		return nil, nil
-	case <-ctx.Done():
-		return nil, ctx.Err()
-	}
-}
-
-type emptyStore struct{ Store }
-
-func (emptyStore) VisitPending(context.Context, sink.PendingFilter, func([]*sink.Delivery) error) error {
-	return nil
-}
-
-// The search for an account's pending messages must run to completion, however long it takes.
-func TestPendingMessageSearchOfLargeWALDoesNotTimeOut(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		tracker := &Tracker{cfg: Config{WAL: slowSearchWAL{}, Store: emptyStore{}}}
-		tracker.SetStorePoolSize(200)
-		if hasPending, err := tracker.hasLocalPendingMessages(t.Context(), "acme"); err != nil || hasPending {
-			t.Errorf("hasPendingLocal = %+v, %v; want false, nil", hasPending, err)
 		}
 	})
 }

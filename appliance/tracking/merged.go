@@ -42,7 +42,7 @@ func (t *Tracker) listFromAllNodes(
 	}
 	var merged message.Page
 	var errs error
-	forEachConcurrently(len(nodes), nodes, func(m roster.Member) (message.Page, error) {
+	forEachConcurrently(nodes, func(m roster.Member) (message.Page, error) {
 		if m.Node == t.cfg.Node {
 			return t.listLocalMessages(ctx, accountID, q)
 		}

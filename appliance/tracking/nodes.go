@@ -19,12 +19,8 @@ const (
 	routeListInFlight        = "NODE /messages/in-flight"
 	routeListEventDeliveries = "NODE /deliveries"
 	routeFindResends         = "NODE /resends"
-	routeAwaitCopies         = "NODE /erasures/copies"
-	routeEraseCallbackCopies = "NODE /erasures/callbacks"
 	routeApplyReports        = "NODE /reports"
 	routeIdempotencyKeys     = "NODE /idempotency-keys"
-	routeCancelBatch         = "NODE /messages/cancel"
-	routeCancelProgress      = "NODE /cancel-progress"
 )
 
 // nodeToNodeOperations returns the admin operations that only other nodes can call. A node calls
@@ -45,14 +41,6 @@ func (t *Tracker) nodeToNodeOperations() []admin.Operation {
 		Route: routeFindResends, Summary: "find the earlier resends of messages",
 		HandleOnNode: adaptToNodeHandler(t.findLocalResends),
 	}, {
-		Route: routeAwaitCopies, Summary: "wait for the copies of messages that are being erased",
-		LongRunning:  true,
-		HandleOnNode: adaptToNodeHandler(t.awaitLocalCopies),
-	}, {
-		Route: routeEraseCallbackCopies, Summary: "erase callbacks that are not stored yet",
-		LongRunning:  true,
-		HandleOnNode: adaptToNodeHandler(t.eraseLocalCallbackCopies),
-	}, {
 		Route: routeApplyReports, Summary: "record a provider's delivery reports",
 		HandleOnNode: adaptToNodeHandler(func(
 			ctx context.Context, _ string, reports []message.Report,
@@ -62,17 +50,6 @@ func (t *Tracker) nodeToNodeOperations() []admin.Operation {
 	}, {
 		Route: routeIdempotencyKeys, Summary: "look up idempotency keys",
 		HandleOnNode: admin.NodeHandlerWithBody(t.lookupLocalIdempotencyKeys),
-	}, {
-		Route: routeCancelBatch, Summary: "cancel messages that are about to be erased",
-		LongRunning: true,
-		HandleOnNode: adaptToNodeHandler(func(
-			ctx context.Context, _ string, ids []message.ID,
-		) ([]message.ID, error) {
-			return t.cfg.Dispatcher.CancelBatch(ctx, ids)
-		}),
-	}, {
-		Route: routeCancelProgress, Summary: "report the progress of a cancellation",
-		HandleOnNode: adaptToNodeHandler(t.localCancelProgress),
 	}}
 }
 
@@ -92,19 +69,14 @@ func adaptToNodeHandler[Req, Resp any](
 	})
 }
 
-// forEachConcurrently calls fn for each item, at most limit calls at a time, and passes each result
-// to collect. Calls of collect are serialized.
-func forEachConcurrently[T, R any](limit int, items []T, fn func(T) (R, error), collect func(R, error)) {
-	var (
-		mu    sync.Mutex // held while collect runs
-		wg    sync.WaitGroup
-		slots = make(chan struct{}, limit)
-	)
+// forEachConcurrently calls fn for all items at once, and passes each result to collect. Calls of
+// collect are serialized.
+func forEachConcurrently[T, R any](items []T, fn func(T) (R, error), collect func(R, error)) {
+	var mu sync.Mutex // held while collect runs
+	var wg sync.WaitGroup
 	for _, item := range items {
-		slots <- struct{}{}
 		wg.Go(func() {
 			result, err := fn(item)
-			<-slots
 			mu.Lock()
 			defer mu.Unlock()
 			collect(result, err)

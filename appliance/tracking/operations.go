@@ -15,7 +15,7 @@ import (
 
 // Operations returns the admin operations on the messages of all accounts.
 func (t *Tracker) Operations() []admin.Operation {
-	return slices.Concat(t.messageAdminOperations(), t.accountAdminOperations(),
+	return slices.Concat(t.messageAdminOperations(),
 		t.storeAdminOperations(), t.conflictAdminOperations(), t.nodeToNodeOperations())
 }
 

@@ -5,7 +5,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
+	"sync"
 	"time"
 
 	"forebay/httpapi"
@@ -209,4 +211,44 @@ func (t *Tracker) appendResend(
 		t.cfg.OnResend(&m)
 	}
 	return receipt, err
+}
+
+// activeResends tracks the resends that may have read their original, but whose copy is not in the
+// WAL yet.
+type activeResends struct {
+	mu   sync.Mutex
+	done map[chan struct{}]bool // each channel is closed when its resend ends
+}
+
+// BeginResend implements httpapi.MessageService.
+func (t *Tracker) BeginResend() (end func()) {
+	r, done := &t.activeResends, make(chan struct{})
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.done == nil {
+		r.done = map[chan struct{}]bool{}
+	}
+	r.done[done] = true
+	return func() {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		delete(r.done, done)
+		close(done)
+	}
+}
+
+// AwaitResends waits until the resends that are active on this node at the time of the call have
+// ended.
+func (t *Tracker) AwaitResends(ctx context.Context) error {
+	t.activeResends.mu.Lock()
+	active := slices.Collect(maps.Keys(t.activeResends.done))
+	t.activeResends.mu.Unlock()
+	for _, done := range active {
+		select {
+		case <-done:
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+	return nil
 }

@@ -12,7 +12,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
-	"forebay/appliance/tracking"
+	"forebay/appliance/erasure"
 	"forebay/raftstate/account"
 )
 
@@ -68,7 +68,7 @@ func (m *accountModel) modifyAccount(ctx context.Context, admin appliancetest.Ad
 	switch choice := m.random.IntN(10); {
 	case choice == 0:
 		a.exists = false
-		return admin.DeleteAccount(ctx, a.id, tracking.PendingActionSend)
+		return admin.DeleteAccount(ctx, a.id, erasure.PendingActionSend)
 	case choice < 4:
 		a.plan = map[string]string{"basic": "premium", "premium": "basic"}[a.plan]
 		_, err := admin.PatchAccount(ctx, a.id, account.FieldChanges{Plan: &a.plan})

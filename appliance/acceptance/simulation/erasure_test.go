@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/erasure"
 	"forebay/appliance/testenv/sim"
-	"forebay/appliance/tracking"
 )
 
 // This file checks that nothing about a recipient is stored or sent after a successful erasure.
@@ -65,7 +65,7 @@ func (c *testCluster) runErasureClient(ctx context.Context) {
 				target.Send("/"+callback+"/resend", map[string]any{}, nil)
 			}
 			erase := func(ctx context.Context, admin appliancetest.Admin) error {
-				_, err := admin.Erase(ctx, tracking.DataSubject{To: to})
+				_, err := admin.Erase(ctx, erasure.DataSubject{To: to})
 				return err
 			}
 			for node = nextNode(node); c.callAdmin(ctx, node, erase) != nil; node = nextNode(node) {

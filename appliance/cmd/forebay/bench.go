@@ -12,8 +12,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"forebay/appliance/cluster"
+	"forebay/appliance/erasure"
 	"forebay/appliance/loadtest"
-	"forebay/appliance/tracking"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/wal/message"
@@ -152,7 +152,7 @@ func deleteBenchAccounts(c *admin.Client, accountCount int) (lastErr error) {
 	defer cancel()
 	for i := range accountCount {
 		request := routeFor("account delete", benchAccountID(i))
-		_, err := admin.Call[any](ctx, c, request+"?waiting="+tracking.PendingActionCancel, nil)
+		_, err := admin.Call[any](ctx, c, request+"?waiting="+erasure.PendingActionCancel, nil)
 		if err != nil && !problem.Is(err, problem.NotFound) {
 			lastErr = fmt.Errorf("delete account %s: %w", benchAccountID(i), err)
 		}

@@ -1,4 +1,4 @@
-package tracking
+package erasure
 
 import (
 	"context"
@@ -77,7 +77,7 @@ func visitPagesOnNode[Page any](
 
 // exportMessages streams all messages of a recipient or an account as NDJSON, one line for each
 // message.
-func (t *Tracker) exportMessages(req *admin.Request, subject DataSubject) (any, error) {
+func (e *Eraser) exportMessages(req *admin.Request, subject DataSubject) (any, error) {
 	queries, err := queriesForDataSubject(req, subject)
 	if err != nil {
 		return nil, err
@@ -93,8 +93,8 @@ func (t *Tracker) exportMessages(req *admin.Request, subject DataSubject) (any, 
 		}
 		return page.Next, nil
 	}
-	for _, m := range t.cfg.Cluster.Members.List() {
-		if t.cfg.NodesShareStore && m.Node != t.cfg.Node {
+	for _, m := range e.cfg.Cluster.Members.List() {
+		if e.cfg.NodesShareStore && m.Node != e.cfg.Nodes.LocalID {
 			continue
 		}
 		if err := visitPagesOnNode(req, m.Node, queries, writePage); err != nil {
@@ -104,45 +104,45 @@ func (t *Tracker) exportMessages(req *admin.Request, subject DataSubject) (any, 
 	return nil, nil
 }
 
-func (t *Tracker) exportLocalMessagePage(
+func (e *Eraser) exportLocalMessagePage(
 	ctx context.Context, _ admin.NodeRequest, q message.Query,
 ) (message.Page, error) {
-	ids, err := t.findMatchesInWAL(ctx, q)
+	ids, err := e.findMatchesInWAL(ctx, q)
 	if err != nil {
 		return message.Page{}, err
 	}
-	return t.waitForStoreThenList(ctx, ids, q)
+	return e.waitForStoreThenList(ctx, ids, q)
 }
 
 // findMatchesInWAL returns the IDs of the messages that match q and are still in the WAL. The
 // caller waits for those messages to reach the store before it fetches the first page of results.
 // For a later page, findMatchesInWAL returns nil.
-func (t *Tracker) findMatchesInWAL(ctx context.Context, q message.Query) ([]message.ID, error) {
+func (e *Eraser) findMatchesInWAL(ctx context.Context, q message.Query) ([]message.ID, error) {
 	if !q.Cursor.IsZero() {
 		return nil, nil
 	}
-	if health := t.cfg.Store.Health(); !health.Up {
+	if health := e.cfg.Store.Health(); !health.Up {
 		return nil, &sink.UnavailableError{Err: errors.New(health.Detail)}
 	}
-	return t.searchWAL(ctx, q.Account, func(m *message.Message) bool {
+	return e.searchWAL(ctx, q.Account, func(m *message.Message) bool {
 		return q.Matches(&message.Record{Message: *m})
 	})
 }
 
 // waitForStoreThenList waits until the store has the messages with the given IDs, and then runs
 // the query.
-func (t *Tracker) waitForStoreThenList(
+func (e *Eraser) waitForStoreThenList(
 	ctx context.Context, ids []message.ID, q message.Query,
 ) (message.Page, error) {
 	for _, id := range ids {
-		if _, err := t.cfg.WAL.LookupMessage(id); errors.Is(err, message.ErrNotFound) {
+		if _, err := e.cfg.WAL.LookupMessage(id); errors.Is(err, message.ErrNotFound) {
 			continue // already drained, which spares a store query for each message
 		}
-		if _, err := t.WaitUntilStored(ctx, id); err != nil {
+		if _, err := e.cfg.Tracker.WaitUntilStored(ctx, id); err != nil {
 			return message.Page{}, err
 		}
 	}
-	return t.cfg.Store.List(ctx, q)
+	return e.cfg.Store.List(ctx, q)
 }
 
 const erasureBackupsNotice = "These backups, and any backups of the database, still contain the " +
@@ -155,21 +155,21 @@ const erasureBackupsNotice = "These backups, and any backups of the database, st
 //
 // Each batch is erased permanently before the next batch starts. After an interruption, repeating
 // the request erases the remaining messages. The progress reports start at erasedEarlier.
-func (t *Tracker) eraseDataSubject(
+func (e *Eraser) eraseDataSubject(
 	req *admin.Request, subject DataSubject, erasedEarlier int,
-) (ErasureResponse, error) {
+) (Response, error) {
 	queries, err := queriesForDataSubject(req, subject)
 	if err != nil {
-		return ErasureResponse{}, err
+		return Response{}, err
 	}
 	for i := range queries {
 		// The messages of an account include its callbacks and the deliveries of its events. The
 		// list is newest first, so the deliveries of an event are erased no later than the event.
 		queries[i].Submitted, queries[i].Limit = queries[i].To != "", erasureBatchSize
 	}
-	resp := ErasureResponse{NextSteps: erasureBackupsNotice}
+	resp := Response{NextSteps: erasureBackupsNotice}
 	oldestAcceptedAt := time.Now()
-	for _, m := range t.cfg.Cluster.Members.List() {
+	for _, m := range e.cfg.Cluster.Members.List() {
 		var backupTimes []time.Time
 		err := visitPagesOnNode(req, m.Node, queries, func(batch erasedBatch) (message.ID, error) {
 			resp.Erased += batch.SubmittedCount
@@ -183,7 +183,7 @@ func (t *Tracker) eraseDataSubject(
 			return batch.Next, nil
 		})
 		if err != nil {
-			return ErasureResponse{}, err
+			return Response{}, err
 		}
 		resp.AffectedBackupTimes = append(resp.AffectedBackupTimes, backupTimes...)
 	}
@@ -203,18 +203,18 @@ type erasedBatch struct {
 	Backups []time.Time `json:"backups"`
 }
 
-func (t *Tracker) eraseLocalMessagePage(
+func (e *Eraser) eraseLocalMessagePage(
 	ctx context.Context, _ admin.NodeRequest, q message.Query,
 ) (erasedBatch, error) {
 	q.OmitContent = true
-	ids, err := t.findMatchesInWAL(ctx, q)
+	ids, err := e.findMatchesInWAL(ctx, q)
 	if err != nil {
 		return erasedBatch{}, err
 	}
-	if err := t.cancelInWAL(ctx, ids, func(message.CancelCounts) {}); err != nil {
+	if err := e.cancelInWAL(ctx, ids, func(message.CancelCounts) {}); err != nil {
 		return erasedBatch{}, err
 	}
-	page, err := t.waitForStoreThenList(ctx, ids, q)
+	page, err := e.waitForStoreThenList(ctx, ids, q)
 	if err != nil {
 		return erasedBatch{}, err
 	}
@@ -225,25 +225,25 @@ func (t *Tracker) eraseLocalMessagePage(
 			p.SubmittedCount++
 		}
 	}
-	if err := t.eraseRecordsWithCopies(ctx, q, page.Records); err != nil {
+	if err := e.eraseRecordsWithCopies(ctx, q, page.Records); err != nil {
 		return erasedBatch{}, err
 	}
 	if !page.Next.IsZero() {
 		return p, nil
 	}
-	p.Backups = t.cfg.BackupTimes()
-	return p, t.unsuppressForAllAccounts(ctx, message.NormalizeRecipient(q.To))
+	p.Backups = e.cfg.Backups.BackupTimes()
+	return p, e.unsuppressForAllAccounts(ctx, message.NormalizeRecipient(q.To))
 }
 
-func (t *Tracker) unsuppressForAllAccounts(ctx context.Context, address string) error {
+func (e *Eraser) unsuppressForAllAccounts(ctx context.Context, address string) error {
 	if address == "" {
 		return nil
 	}
 	var removals []message.Suppression
-	for _, id := range t.cfg.Cluster.Access.AccountIDs() {
+	for _, id := range e.cfg.Cluster.Access.AccountIDs() {
 		removals = append(removals, message.Suppression{Account: string(id), Address: address})
 	}
-	return t.cfg.Store.UpdateSuppressions(ctx, removals, 0)
+	return e.cfg.Store.UpdateSuppressions(ctx, removals, 0)
 }
 
 func recordIDs(records []message.Record) []message.ID {
@@ -256,20 +256,20 @@ func recordIDs(records []message.Record) []message.ID {
 
 // eraseRecords cancels and erases the given messages, but not their status callbacks. The number of
 // store queries does not depend on the number of messages, except for messages that are being sent.
-func (t *Tracker) eraseRecords(ctx context.Context, records []message.Record) error {
+func (e *Eraser) eraseRecords(ctx context.Context, records []message.Record) error {
 	if len(records) == 0 {
 		return nil
 	}
-	if err := t.cancelPendingRecords(ctx, records); err != nil {
+	if err := e.cancelPendingRecords(ctx, records); err != nil {
 		return err
 	}
-	return t.cfg.Store.EraseMessages(ctx, recordIDs(records))
+	return e.cfg.Store.EraseMessages(ctx, recordIDs(records))
 }
 
 // cancelPendingRecords returns once none of the given messages is pending. The nodes that own the
 // messages' queues cancel the waiting messages in batches. The few remaining messages are being
 // sent or have just been sent, and are handled one by one.
-func (t *Tracker) cancelPendingRecords(ctx context.Context, records []message.Record) (err error) {
+func (e *Eraser) cancelPendingRecords(ctx context.Context, records []message.Record) (err error) {
 	var ids []message.ID
 	for i := range records {
 		if records[i].Status.IsPending() {
@@ -283,16 +283,17 @@ func (t *Tracker) cancelPendingRecords(ctx context.Context, records []message.Re
 			isCanceled[id] = true
 		}
 	}
-	collect(t.cfg.Dispatcher.CancelBatch(ctx, ids))
-	if t.cfg.NodesShareStore && len(isCanceled) < len(ids) {
-		admin.CallOtherNodes(ctx, t.cfg.Nodes, newNodeRequest(routeCancelBatch, "", ids), collect)
+	collect(e.cfg.Dispatcher.CancelBatch(ctx, ids))
+	if e.cfg.NodesShareStore && len(isCanceled) < len(ids) {
+		nodeReq := admin.NodeRequest{Route: routeCancelBatch, Body: ids}
+		admin.CallOtherNodes(ctx, e.cfg.Nodes, nodeReq, collect)
 	}
 	if err != nil {
 		return err
 	}
 	for _, r := range records {
 		if !isCanceled[r.ID] {
-			if _, err := t.cancelOrWaitUntilFinal(ctx, r); err != nil {
+			if _, err := e.cancelOrWaitUntilFinal(ctx, r); err != nil {
 				return err
 			}
 		}
@@ -302,11 +303,11 @@ func (t *Tracker) cancelPendingRecords(ctx context.Context, records []message.Re
 
 // cancelOrWaitUntilFinal cancels a pending message. If the message is being sent,
 // cancelOrWaitUntilFinal waits for the outcome of the attempt.
-func (t *Tracker) cancelOrWaitUntilFinal(ctx context.Context, r message.Record) (message.Record, error) {
+func (e *Eraser) cancelOrWaitUntilFinal(ctx context.Context, r message.Record) (message.Record, error) {
 	for r.Status.IsPending() {
-		currentRecord, err := t.Cancel(ctx, "", r.ID)
+		currentRecord, err := e.cfg.Tracker.Cancel(ctx, "", r.ID)
 		if errors.Is(err, httpapi.ErrNotCancelable) {
-			currentRecord, err = t.Get(ctx, "", r.ID)
+			currentRecord, err = e.cfg.Tracker.Get(ctx, "", r.ID)
 			if err == nil && currentRecord.Status.IsPending() {
 				err = retry.Sleep(ctx, 100*time.Millisecond)
 			}

@@ -1,4 +1,4 @@
-package tracking
+package erasure
 
 import (
 	"context"
@@ -17,11 +17,11 @@ type cancelProgress struct {
 	Canceled int `json:"canceled"`
 }
 
-func (t *Tracker) localCancelProgress(
-	_ context.Context, accountID string, _ struct{},
+func (e *Eraser) localCancelProgress(
+	_ context.Context, q admin.NodeRequest, _ struct{},
 ) (cancelProgress, error) {
-	progress := cancelProgress{Node: t.cfg.Node}
-	if counter, ok := t.cancelCounters.Load(accountID); ok {
+	progress := cancelProgress{Node: e.cfg.Nodes.LocalID}
+	if counter, ok := e.cancelCounters.Load(string(q.Account)); ok {
 		progress.Canceled = int(counter.(*atomic.Int64).Load())
 	}
 	return progress, nil
@@ -29,7 +29,7 @@ func (t *Tracker) localCancelProgress(
 
 // startReportingCancelProgress polls all nodes for the number of canceled messages of req's
 // account, and reports the sum to the client. Call stop before the response is written.
-func (t *Tracker) startReportingCancelProgress(req *admin.Request) (stop func()) {
+func (e *Eraser) startReportingCancelProgress(req *admin.Request) (stop func()) {
 	ctx, cancel := context.WithCancel(req.Context())
 	// A node forgets its count when its part ends, so the highest count of each node is kept.
 	canceledByNode, total := map[uint16]int{}, 0
@@ -41,11 +41,11 @@ func (t *Tracker) startReportingCancelProgress(req *admin.Request) (stop func())
 	}
 	var poller sync.WaitGroup
 	poller.Go(func() {
-		accountID := string(req.Account)
+		nodeReq := admin.NodeRequest{Route: routeCancelProgress, Account: req.Account,
+			Body: struct{}{}}
 		for retry.Sleep(ctx, admin.ProgressInterval) == nil {
-			collect(t.localCancelProgress(ctx, accountID, struct{}{}))
-			nodeReq := newNodeRequest(routeCancelProgress, accountID, struct{}{})
-			admin.CallOtherNodes(ctx, t.cfg.Nodes, nodeReq, collect)
+			collect(e.localCancelProgress(ctx, nodeReq, struct{}{}))
+			admin.CallOtherNodes(ctx, e.cfg.Nodes, nodeReq, collect)
 			req.ReportProgress(admin.Progress{Action: "canceled", Count: total})
 		}
 	})

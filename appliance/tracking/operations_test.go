@@ -1,28 +1,12 @@
 package tracking
 
 import (
-	"errors"
 	"testing"
 	"testing/synctest"
 	"time"
 
-	"forebay/sink"
 	"forebay/wal/message"
 )
-
-type downStore struct{ Store }
-
-func (downStore) Health() sink.Health { return sink.Health{} }
-
-// The Tracker has no WAL, so any attempt to search the WAL would panic.
-func TestAccountCancellationFailsBeforeReadingWALIfStoreIsDown(t *testing.T) {
-	tracker := &Tracker{cfg: Config{Store: downStore{}}}
-	tracker.SetStorePoolSize(200)
-	_, err := tracker.cancelLocalAccountMessages(t.Context(), "acme")
-	if !errors.Is(err, errCancelNeedsStore) {
-		t.Errorf("got %v, want errCancelNeedsStore", err)
-	}
-}
 
 func TestEmptyPagesAreSkippedUntilMatchOrTimeout(t *testing.T) {
 	const pageDuration = time.Second

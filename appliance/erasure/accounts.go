@@ -1,13 +1,15 @@
-package tracking
+package erasure
 
 import (
 	"cmp"
 	"context"
 	"errors"
 	"slices"
+	"sync"
 	"sync/atomic"
 
-	"forebay/httpapi/access"
+	"golang.org/x/sync/errgroup"
+
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
@@ -15,53 +17,13 @@ import (
 	"forebay/wal/message"
 )
 
-// accountAdminOperations returns the admin operations that act on all messages of an account, or on
-// all messages to one recipient. Each of these operations runs on every node.
-func (t *Tracker) accountAdminOperations() []admin.Operation {
-	return []admin.Operation{{
-		Route:   "POST /accounts/:account/cancel",
-		Summary: "cancel all waiting messages of account :account",
-		MinRole: admin.RoleOperator,
-		Command: "account cancel ID",
-		Handle:  t.cancelAccountMessages,
-		HandleOnNode: admin.NewNodeHandler(func(
-			ctx context.Context, q admin.NodeRequest,
-		) (message.CancelCounts, error) {
-			return t.cancelLocalAccountMessages(ctx, string(q.Account))
-		}),
-		LongRunning: true,
-	}, {
-		Route: "DELETE /accounts/:account", Summary: "delete account :account",
-		MinRole: admin.RoleAdmin, AllowBillingRole: true,
-		Query:        access.Inputs{"waiting": access.AdminRole | access.BillingRole},
-		Headers:      access.Inputs{"If-Match": access.AnyRole},
-		Command:      "account delete ID",
-		Handle:       t.deleteAccount,
-		HandleOnNode: admin.NewNodeHandler(t.prepareLocalAccountDeletion), LongRunning: true,
-	}, {
-		Route: "POST /erasures", Summary: "erase messages",
-		MinRole: admin.RoleAdmin, LoggedFields: "account",
-		Body:         access.Inputs{"to account": access.AdminRole},
-		Command:      "erase",
-		Handle:       admin.WithJSONBody(t.eraseWithCopies),
-		HandleOnNode: admin.NodeHandlerWithBody(t.eraseLocalMessagePage), LongRunning: true,
-	}, {
-		Route: "POST /exports", Summary: "export messages with their content",
-		MinRole: admin.RoleViewer, LoggedFields: "account",
-		Body:         access.Inputs{"to account": access.AnyRole},
-		Command:      "export",
-		Handle:       admin.WithJSONBody(t.exportMessages),
-		HandleOnNode: admin.NodeHandlerWithBody(t.exportLocalMessagePage), LongRunning: true,
-	}}
-}
-
 // cancelAccountMessages cancels an account's pending messages on all nodes. After an error, some
 // messages may remain pending, and repeating the request cancels them.
-func (t *Tracker) cancelAccountMessages(req *admin.Request) (any, error) {
-	if _, err := t.cfg.Cluster.Access.Account(req.Account); err != nil {
+func (e *Eraser) cancelAccountMessages(req *admin.Request) (any, error) {
+	if _, err := e.cfg.Cluster.Access.Account(req.Account); err != nil {
 		return nil, err
 	}
-	defer t.startReportingCancelProgress(req)()
+	defer e.startReportingCancelProgress(req)()
 	canceledCounts, nodeErrs := admin.CallAllNodes[message.CancelCounts](req)
 	var resp CancelAccountMessagesResponse
 	for _, n := range canceledCounts {
@@ -77,8 +39,8 @@ var errMessagesPending = problem.New(problem.MessagesWaiting,
 // deleteAccount deletes an account. If the account has pending messages, the query parameter
 // "waiting" must say whether to cancel or deliver those messages. If they are to be canceled,
 // deleteAccount first suspends the account, so that no new messages arrive.
-func (t *Tracker) deleteAccount(req *admin.Request) (any, error) {
-	access, pendingAction, ifVersion := t.cfg.Cluster.Access, req.Query("waiting"), req.IfMatch()
+func (e *Eraser) deleteAccount(req *admin.Request) (any, error) {
+	access, pendingAction, ifVersion := e.cfg.Cluster.Access, req.Query("waiting"), req.IfMatch()
 	if _, err := access.Account(req.Account); err != nil {
 		return nil, err
 	}
@@ -94,7 +56,7 @@ func (t *Tracker) deleteAccount(req *admin.Request) (any, error) {
 		// The update above has already checked the client's If-Match version, and has changed the
 		// account's version. Checking the old version again would fail, so clear it.
 		ifVersion = ""
-		defer t.startReportingCancelProgress(req)()
+		defer e.startReportingCancelProgress(req)()
 	}
 	if pendingAction != PendingActionSend {
 		hasPending, nodeErrs := admin.CallAllNodes[bool](req)
@@ -111,27 +73,31 @@ func (t *Tracker) deleteAccount(req *admin.Request) (any, error) {
 // prepareLocalAccountDeletion does this node's part of deleting an account. If the request has the
 // query parameter waiting=cancel, it cancels the account's pending messages on this node. Otherwise
 // it reports whether the account has pending messages on this node.
-func (t *Tracker) prepareLocalAccountDeletion(
+func (e *Eraser) prepareLocalAccountDeletion(
 	ctx context.Context, q admin.NodeRequest,
 ) (bool, error) {
 	if q.Query.Get("waiting") == PendingActionCancel {
-		_, err := t.cancelLocalAccountMessages(ctx, string(q.Account))
+		_, err := e.cancelLocalAccountMessages(ctx, string(q.Account))
 		return false, err
 	}
-	return t.hasLocalPendingMessages(ctx, string(q.Account))
+	return e.hasLocalPendingMessages(ctx, string(q.Account))
 }
 
 // listAccountIDsInWAL returns the IDs of an account's messages in this node's WAL, excluding
 // callbacks.
-func (t *Tracker) listAccountIDsInWAL(ctx context.Context, accountID string) ([]message.ID, error) {
-	return t.searchWAL(ctx, accountID, func(m *message.Message) bool {
+func (e *Eraser) listAccountIDsInWAL(ctx context.Context, accountID string) ([]message.ID, error) {
+	return e.searchWAL(ctx, accountID, func(m *message.Message) bool {
 		return m.Account == accountID && !m.IsCallback
 	})
 }
 
-func (t *Tracker) isPendingInWAL(id message.ID) bool {
-	r, found := t.getFromWAL(id)
-	return found && r.Status.IsPending()
+func (e *Eraser) isPendingInWAL(id message.ID) bool {
+	entry, err := e.cfg.WAL.LookupMessage(id)
+	if err != nil {
+		return false
+	}
+	r, err := entry.Record()
+	return err == nil && r.Status.IsPending()
 }
 
 var errFoundPendingMessage = errors.New("found a pending message")
@@ -139,16 +105,16 @@ var errFoundPendingMessage = errors.New("found a pending message")
 // hasLocalPendingMessages reports whether this node has any pending messages for the account. It
 // checks the WAL before the store's delivery queues, because messages move from the WAL to the
 // store. Checking in the opposite order could miss a message that moves between the two checks.
-func (t *Tracker) hasLocalPendingMessages(ctx context.Context, accountID string) (bool, error) {
-	ids, err := t.listAccountIDsInWAL(ctx, accountID)
+func (e *Eraser) hasLocalPendingMessages(ctx context.Context, accountID string) (bool, error) {
+	ids, err := e.listAccountIDsInWAL(ctx, accountID)
 	if err != nil {
 		return false, err
 	}
-	if slices.ContainsFunc(ids, t.isPendingInWAL) {
+	if slices.ContainsFunc(ids, e.isPendingInWAL) {
 		return true, nil
 	}
 	filter := sink.PendingFilter{Account: accountID}
-	err = t.cfg.Store.VisitPending(ctx, filter, func(deliveries []*sink.Delivery) error {
+	err = e.cfg.Store.VisitPending(ctx, filter, func(deliveries []*sink.Delivery) error {
 		if slices.ContainsFunc(deliveries, func(d *sink.Delivery) bool { return !d.Record.IsCallback }) {
 			return errFoundPendingMessage
 		}
@@ -168,27 +134,27 @@ var errCancelNeedsStore = problem.New(problem.Unavailable,
 // them. It cancels the messages in the WAL first, and then those in the delivery
 // queues. In this order, a message that moves from the WAL to a queue in the meantime cannot be
 // missed.
-func (t *Tracker) cancelLocalAccountMessages(
+func (e *Eraser) cancelLocalAccountMessages(
 	ctx context.Context, accountID string,
 ) (total message.CancelCounts, _ error) {
 	// Without the store, the cancellation would fail only after all the work on the WAL.
-	if !t.cfg.Store.Health().Up {
+	if !e.cfg.Store.Health().Up {
 		return total, errCancelNeedsStore
 	}
 	counter := new(atomic.Int64)
-	t.cancelCounters.Store(accountID, counter)
-	defer t.cancelCounters.CompareAndDelete(accountID, counter)
+	e.cancelCounters.Store(accountID, counter)
+	defer e.cancelCounters.CompareAndDelete(accountID, counter)
 	addCanceled := func(batch message.CancelCounts) {
 		total.Add(batch)
 		counter.Store(int64(total.Canceled))
 	}
 
-	ids, err := t.listAccountIDsInWAL(ctx, accountID)
+	ids, err := e.listAccountIDsInWAL(ctx, accountID)
 	if err == nil {
-		err = t.cancelInWAL(ctx, ids, addCanceled)
+		err = e.cancelInWAL(ctx, ids, addCanceled)
 	}
 	if err == nil {
-		err = t.cfg.Dispatcher.CancelAll(ctx, accountID, addCanceled)
+		err = e.cfg.Dispatcher.CancelAll(ctx, accountID, addCanceled)
 	}
 	return total, err
 }
@@ -200,25 +166,32 @@ const maxConcurrentCancels = 64
 // cancelInWAL cancels messages in the WAL, and calls onCanceled with the counts of messages that
 // each batch has canceled. It skips messages that are no longer pending or have been drained to the
 // store in the meantime. It stops after the first batch with an error.
-func (t *Tracker) cancelInWAL(
+func (e *Eraser) cancelInWAL(
 	ctx context.Context, ids []message.ID, onCanceled func(message.CancelCounts),
-) (err error) {
-	cancel := func(id message.ID) (message.Record, error) {
-		if !t.isPendingInWAL(id) {
-			return message.Record{}, sink.ErrNotFound
-		}
-		return t.cfg.Drain.Cancel(ctx, id)
-	}
+) error {
 	for batch := range slices.Chunk(ids, sink.PendingBatchSize) {
+		var mu sync.Mutex // guards counts
 		var counts message.CancelCounts
-		collect := func(r message.Record, cancelErr error) {
-			if cancelErr == nil {
-				counts.Count(&r.State)
-			} else if err == nil && !errors.Is(cancelErr, sink.ErrNotFound) {
-				err = cancelErr
-			}
+		var cancels errgroup.Group
+		cancels.SetLimit(maxConcurrentCancels)
+		for _, id := range batch {
+			cancels.Go(func() error {
+				if !e.isPendingInWAL(id) {
+					return nil
+				}
+				r, err := e.cfg.Drain.Cancel(ctx, id)
+				if errors.Is(err, sink.ErrNotFound) {
+					return nil
+				}
+				if err == nil {
+					mu.Lock()
+					defer mu.Unlock()
+					counts.Count(&r.State)
+				}
+				return err
+			})
 		}
-		forEachConcurrently(maxConcurrentCancels, batch, cancel, collect)
+		err := cancels.Wait()
 		onCanceled(counts)
 		if err = cmp.Or(err, context.Cause(ctx)); err != nil {
 			return err

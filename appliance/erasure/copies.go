@@ -1,12 +1,10 @@
-package tracking
+package erasure
 
 import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
-	"sync"
 	"time"
 
 	"forebay/httpapi/admin"
@@ -20,7 +18,7 @@ import (
 // the store later:
 //
 //	where the copy is                            how the erasure finds it
-//	in a request that has read the original      awaitResends waits until the copy is in the WAL
+//	in a request that has read the original      AwaitResends waits until the copy is in the WAL
 //	in a node's WAL                              it is canceled there, and awaited in the store
 //	in a replica of a lost WAL                   awaitReplicasStored waits for the WAL follower
 //	in an outcome that is not recorded yet       the message is pending, so the outcome is awaited
@@ -42,20 +40,20 @@ const (
 
 // eraseWithCopies handles POST /erasures. It repeats eraseDataSubject until a pass finds no
 // message. The second pass is always needed, because the first one does not wait for copies.
-func (t *Tracker) eraseWithCopies(req *admin.Request, subject DataSubject) (any, error) {
+func (e *Eraser) eraseWithCopies(req *admin.Request, subject DataSubject) (any, error) {
 	queries, err := queriesForDataSubject(req, subject)
 	if err != nil {
 		return nil, err
 	}
-	total, err := t.eraseDataSubject(req, subject, 0)
+	total, err := e.eraseDataSubject(req, subject, 0)
 	if err != nil {
 		return nil, err
 	}
 	for range maxErasurePasses - 1 {
-		if _, err := callEachNode[any](req.Context(), t, routeAwaitCopies, queries); err != nil {
+		if _, err := callEachNode[any](req.Context(), e, routeAwaitCopies, queries); err != nil {
 			return nil, err
 		}
-		pass, err := t.eraseDataSubject(req, subject, total.Erased)
+		pass, err := e.eraseDataSubject(req, subject, total.Erased)
 		if err != nil {
 			return nil, err
 		}
@@ -76,10 +74,11 @@ func (t *Tracker) eraseWithCopies(req *admin.Request, subject DataSubject) (any,
 // callEachNode calls a route on one cluster member after another, including this node. It stops at
 // the first error.
 func callEachNode[T any](
-	ctx context.Context, t *Tracker, route string, body any,
+	ctx context.Context, e *Eraser, route string, body any,
 ) (results []T, _ error) {
-	for _, m := range t.cfg.Cluster.Members.List() {
-		result, err := admin.CallNode[T](ctx, t.cfg.Nodes, m.Node, newNodeRequest(route, "", body))
+	nodeReq := admin.NodeRequest{Route: route, Body: body}
+	for _, m := range e.cfg.Cluster.Members.List() {
+		result, err := admin.CallNode[T](ctx, e.cfg.Nodes, m.Node, nodeReq)
 		if err != nil {
 			return nil, err
 		}
@@ -91,20 +90,20 @@ func callEachNode[T any](
 // awaitLocalCopies returns once the next pass of an erasure can find all messages on this node that
 // match one of the queries. It also waits for attempts in flight, because a message can be erased
 // during an attempt if a delivery report or a suppression has given the message its final status.
-func (t *Tracker) awaitLocalCopies(
-	ctx context.Context, _ string, queries []message.Query,
+func (e *Eraser) awaitLocalCopies(
+	ctx context.Context, _ admin.NodeRequest, queries []message.Query,
 ) (struct{}, error) {
-	if err := t.awaitResends(ctx); err != nil {
+	if err := e.cfg.Tracker.AwaitResends(ctx); err != nil {
 		return struct{}{}, err
 	}
 	for _, q := range queries {
 		q.Submitted = q.To != ""
 		matches := func(m *message.Message) bool { return q.Matches(&message.Record{Message: *m}) }
-		if err := t.awaitReplicasStored(ctx, q.Account, matches); err != nil {
+		if err := e.awaitReplicasStored(ctx, q.Account, matches); err != nil {
 			return struct{}{}, err
 		}
-		for _, id := range t.cfg.Dispatcher.InFlightIDs(&q) {
-			for slices.Contains(t.cfg.Dispatcher.InFlightIDs(&q), id) {
+		for _, id := range e.cfg.Dispatcher.InFlightIDs(&q) {
+			for slices.Contains(e.cfg.Dispatcher.InFlightIDs(&q), id) {
 				if err := retry.Sleep(ctx, erasurePollInterval); err != nil {
 					return struct{}{}, err
 				}
@@ -119,32 +118,32 @@ func (t *Tracker) awaitLocalCopies(
 // message's recipient, however, and can be found only while the message's ID is known. The
 // callbacks are therefore erased first, so that a failed erasure can be repeated. They are searched
 // again afterward, because the messages can get further callbacks until they are erased.
-func (t *Tracker) eraseRecordsWithCopies(
+func (e *Eraser) eraseRecordsWithCopies(
 	ctx context.Context, q message.Query, records []message.Record,
 ) error {
 	if q.To == "" || len(records) == 0 {
-		return t.eraseRecords(ctx, records)
+		return e.eraseRecords(ctx, records)
 	}
 	ids := recordIDs(records)
 	// Cancel first, so that the messages are not sent even if an unreachable node fails the
 	// erasure.
-	if err := t.cancelPendingRecords(ctx, records); err != nil {
+	if err := e.cancelPendingRecords(ctx, records); err != nil {
 		return err
 	}
-	if err := t.eraseCallbackCopies(ctx, ids); err != nil {
+	if err := e.eraseCallbackCopies(ctx, ids); err != nil {
 		return err
 	}
-	if err := t.cfg.Store.EraseMessages(ctx, ids); err != nil {
+	if err := e.cfg.Store.EraseMessages(ctx, ids); err != nil {
 		return err
 	}
-	return t.eraseLateCallbacks(ctx, ids)
+	return e.eraseLateCallbacks(ctx, ids)
 }
 
 // eraseLateCallbacks erases the callbacks of messages that are already erased. A later erasure
 // could not find these callbacks, so eraseLateCallbacks retries after an error.
-func (t *Tracker) eraseLateCallbacks(ctx context.Context, messageIDs []message.ID) error {
+func (e *Eraser) eraseLateCallbacks(ctx context.Context, messageIDs []message.ID) error {
 	for attempt := 1; ; attempt++ {
-		err := t.eraseCallbackCopies(ctx, messageIDs)
+		err := e.eraseCallbackCopies(ctx, messageIDs)
 		if err == nil || attempt == lateCallbackSearchAttempts || retry.Sleep(ctx, time.Second) != nil {
 			return err
 		}
@@ -152,9 +151,9 @@ func (t *Tracker) eraseLateCallbacks(ctx context.Context, messageIDs []message.I
 }
 
 // eraseCallbackCopies erases the callbacks of the given messages until no node finds another one.
-func (t *Tracker) eraseCallbackCopies(ctx context.Context, messageIDs []message.ID) error {
+func (e *Eraser) eraseCallbackCopies(ctx context.Context, messageIDs []message.ID) error {
 	for {
-		found, err := callEachNode[bool](ctx, t, routeEraseCallbackCopies, messageIDs)
+		found, err := callEachNode[bool](ctx, e, routeEraseCallbackCopies, messageIDs)
 		if !slices.Contains(found, true) {
 			return err
 		}
@@ -163,55 +162,55 @@ func (t *Tracker) eraseCallbackCopies(ctx context.Context, messageIDs []message.
 
 // eraseLocalCallbackCopies moves the resent callbacks of the given messages from this node to the
 // store, and erases all of the messages' callbacks there. It reports whether there were any.
-func (t *Tracker) eraseLocalCallbackCopies(
-	ctx context.Context, _ string, messageIDs []message.ID,
+func (e *Eraser) eraseLocalCallbackCopies(
+	ctx context.Context, _ admin.NodeRequest, messageIDs []message.ID,
 ) (found bool, _ error) {
-	if err := t.awaitResends(ctx); err != nil {
+	if err := e.cfg.Tracker.AwaitResends(ctx); err != nil {
 		return false, err
 	}
 	isResentCallback := func(m *message.Message) bool {
 		id, err := message.ParseID(m.ClientRef)
 		return m.IsCallback && err == nil && slices.Contains(messageIDs, id)
 	}
-	idsInWAL, err := t.searchWAL(ctx, callbackTypePrefix, isResentCallback)
+	idsInWAL, err := e.searchWAL(ctx, callbackTypePrefix, isResentCallback)
 	if err != nil {
 		return false, err
 	}
 	for _, id := range idsInWAL {
-		_, err := t.cfg.Drain.Cancel(ctx, id)
+		_, err := e.cfg.Drain.Cancel(ctx, id)
 		if err != nil && !errors.Is(err, message.ErrNotFound) {
 			return false, err
 		}
-		if _, err := t.WaitUntilStored(ctx, id); err != nil {
+		if _, err := e.cfg.Tracker.WaitUntilStored(ctx, id); err != nil {
 			return false, err
 		}
 	}
-	if err := t.awaitReplicasStored(ctx, callbackTypePrefix, isResentCallback); err != nil {
+	if err := e.awaitReplicasStored(ctx, callbackTypePrefix, isResentCallback); err != nil {
 		return false, err
 	}
-	callbacks, err := t.cfg.Store.ListCallbacks(ctx, messageIDs)
+	callbacks, err := e.cfg.Store.ListCallbacks(ctx, messageIDs)
 	if len(callbacks) == 0 {
 		return false, err
 	}
-	return true, t.eraseRecords(ctx, callbacks)
+	return true, e.eraseRecords(ctx, callbacks)
 }
 
 // awaitReplicasStored waits until the store has the matching messages of which this node holds WAL
 // replicas; text and match are as for searchWAL. The store normally has these messages already. If
 // their node has lost its WAL or has left the cluster, this node drains the replicas in about a
 // minute.
-func (t *Tracker) awaitReplicasStored(
+func (e *Eraser) awaitReplicasStored(
 	ctx context.Context, text string, match func(*message.Message) bool,
 ) error {
-	ids, err := t.cfg.WAL.FindReplicasByPayload(ctx, payloadMatcher(text, match))
+	ids, err := e.cfg.WAL.FindReplicasByPayload(ctx, payloadMatcher(text, match))
 	if err != nil {
 		return fmt.Errorf("%w: %w", message.ErrUnavailable, err)
 	}
 	for _, id := range ids {
 		for {
 			// A replica is deleted only after the message was stored or has moved to another node.
-			_, replicaErr := t.cfg.WAL.LookupMessage(id)
-			_, err := t.cfg.Store.Get(ctx, "", id)
+			_, replicaErr := e.cfg.WAL.LookupMessage(id)
+			_, err := e.cfg.Store.Get(ctx, "", id)
 			if err == nil || errors.Is(replicaErr, message.ErrNotFound) {
 				break
 			}
@@ -221,46 +220,6 @@ func (t *Tracker) awaitReplicasStored(
 			if err != nil {
 				return err
 			}
-		}
-	}
-	return nil
-}
-
-// activeResends tracks the resends that may have read their original, but whose copy is not in the
-// WAL yet.
-type activeResends struct {
-	mu   sync.Mutex
-	done map[chan struct{}]bool // each channel is closed when its resend ends
-}
-
-// BeginResend implements httpapi.MessageService.
-func (t *Tracker) BeginResend() (end func()) {
-	r, done := &t.activeResends, make(chan struct{})
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if r.done == nil {
-		r.done = map[chan struct{}]bool{}
-	}
-	r.done[done] = true
-	return func() {
-		r.mu.Lock()
-		defer r.mu.Unlock()
-		delete(r.done, done)
-		close(done)
-	}
-}
-
-// awaitResends waits until the resends that are active on this node at the time of the call have
-// ended.
-func (t *Tracker) awaitResends(ctx context.Context) error {
-	t.activeResends.mu.Lock()
-	active := slices.Collect(maps.Keys(t.activeResends.done))
-	t.activeResends.mu.Unlock()
-	for _, done := range active {
-		select {
-		case <-done:
-		case <-ctx.Done():
-			return context.Cause(ctx)
 		}
 	}
 	return nil

@@ -1,0 +1,152 @@
+// Package erasure erases and exports the messages of a person or an account, and cancels the
+// messages of an account before the account is deleted.
+//
+// An erasure asks every node, because a message may still be in the WAL of the node that accepted
+// it. Messages are erased only in the store: a message in a WAL is canceled there, and is erased
+// once it has been drained. An interrupted operation is completed by repeating it.
+//
+//	subject.go   erasure and export
+//	copies.go    erasure of the resends and callbacks that are not stored yet
+//	accounts.go  canceling an account's messages, and deleting the account
+//	progress.go  the progress of canceling an account's messages
+//	bodies.go    request and response bodies
+package erasure
+
+import (
+	"bytes"
+	"context"
+	"sync"
+	"time"
+
+	"forebay/httpapi/access"
+	"forebay/httpapi/admin"
+	"forebay/raftstate"
+	"forebay/sink"
+	"forebay/sink/dispatch"
+	"forebay/sink/drain"
+	"forebay/wal"
+	"forebay/wal/message"
+)
+
+// Config configures an Eraser. All fields are required.
+type Config struct {
+	NodesShareStore bool // all nodes use the same store
+	WAL             *wal.Log
+	Store           interface {
+		sink.Store
+		sink.Queue
+	}
+	Drain      *drain.Drain
+	Dispatcher *dispatch.Dispatcher
+	Cluster    *raftstate.Node
+	Nodes      *admin.NodeRPC
+	Tracker    Tracker
+	Backups    interface{ BackupTimes() []time.Time } // this node's known backups
+}
+
+// Tracker finds and cancels single messages. The methods are documented on tracking.Tracker.
+type Tracker interface {
+	Get(ctx context.Context, accountID string, id message.ID) (message.Record, error)
+	Cancel(ctx context.Context, accountID string, id message.ID) (message.Record, error)
+	WaitUntilStored(ctx context.Context, id message.ID) (message.State, error)
+	SearchWAL(ctx context.Context, match func(payload []byte) bool) ([]message.ID, error)
+	AwaitResends(ctx context.Context) error
+}
+
+// Eraser implements the admin operations on all messages of a person or an account.
+type Eraser struct {
+	cfg Config
+	// cancelCounters maps the ID of an account whose messages are being canceled to an
+	// *atomic.Int64 that counts the canceled messages.
+	cancelCounters sync.Map
+}
+
+// New returns an Eraser.
+func New(cfg Config) *Eraser { return &Eraser{cfg: cfg} }
+
+// These are the routes that only other nodes can call.
+const (
+	routeAwaitCopies         = "NODE /erasures/copies"
+	routeEraseCallbackCopies = "NODE /erasures/callbacks"
+	routeCancelBatch         = "NODE /messages/cancel"
+	routeCancelProgress      = "NODE /cancel-progress"
+)
+
+// Operations returns the admin operations that act on all messages of an account, or on all
+// messages to one recipient. Each of these operations runs on every node.
+func (e *Eraser) Operations() []admin.Operation {
+	return []admin.Operation{{
+		Route:   "POST /accounts/:account/cancel",
+		Summary: "cancel all waiting messages of account :account",
+		MinRole: admin.RoleOperator,
+		Command: "account cancel ID",
+		Handle:  e.cancelAccountMessages,
+		HandleOnNode: admin.NewNodeHandler(func(
+			ctx context.Context, q admin.NodeRequest,
+		) (message.CancelCounts, error) {
+			return e.cancelLocalAccountMessages(ctx, string(q.Account))
+		}),
+		LongRunning: true,
+	}, {
+		Route: "DELETE /accounts/:account", Summary: "delete account :account",
+		MinRole: admin.RoleAdmin, AllowBillingRole: true,
+		Query:        access.Inputs{"waiting": access.AdminRole | access.BillingRole},
+		Headers:      access.Inputs{"If-Match": access.AnyRole},
+		Command:      "account delete ID",
+		Handle:       e.deleteAccount,
+		HandleOnNode: admin.NewNodeHandler(e.prepareLocalAccountDeletion), LongRunning: true,
+	}, {
+		Route: "POST /erasures", Summary: "erase messages",
+		MinRole: admin.RoleAdmin, LoggedFields: "account",
+		Body:         access.Inputs{"to account": access.AdminRole},
+		Command:      "erase",
+		Handle:       admin.WithJSONBody(e.eraseWithCopies),
+		HandleOnNode: admin.NodeHandlerWithBody(e.eraseLocalMessagePage), LongRunning: true,
+	}, {
+		Route: "POST /exports", Summary: "export messages with their content",
+		MinRole: admin.RoleViewer, LoggedFields: "account",
+		Body:         access.Inputs{"to account": access.AnyRole},
+		Command:      "export",
+		Handle:       admin.WithJSONBody(e.exportMessages),
+		HandleOnNode: admin.NodeHandlerWithBody(e.exportLocalMessagePage), LongRunning: true,
+	}, {
+		Route: routeAwaitCopies, Summary: "wait for the copies of messages that are being erased",
+		HandleOnNode: admin.NodeHandlerWithBody(e.awaitLocalCopies), LongRunning: true,
+	}, {
+		Route: routeEraseCallbackCopies, Summary: "erase callbacks that are not stored yet",
+		HandleOnNode: admin.NodeHandlerWithBody(e.eraseLocalCallbackCopies), LongRunning: true,
+	}, {
+		Route: routeCancelBatch, Summary: "cancel messages that are about to be erased",
+		LongRunning: true,
+		HandleOnNode: admin.NodeHandlerWithBody(func(
+			ctx context.Context, _ admin.NodeRequest, ids []message.ID,
+		) ([]message.ID, error) {
+			return e.cfg.Dispatcher.CancelBatch(ctx, ids)
+		}),
+	}, {
+		Route: routeCancelProgress, Summary: "report the progress of a cancellation",
+		HandleOnNode: admin.NodeHandlerWithBody(e.localCancelProgress),
+	}}
+}
+
+// searchWAL returns the IDs of the messages in the WAL for which the match function returns true. A
+// message is skipped unless its encoded form contains the given text.
+func (e *Eraser) searchWAL(
+	ctx context.Context, text string, match func(*message.Message) bool,
+) ([]message.ID, error) {
+	return e.cfg.Tracker.SearchWAL(ctx, payloadMatcher(text, match))
+}
+
+// payloadMatcher returns a function that reports whether an encoded message contains text and
+// satisfies match.
+func payloadMatcher(text string, match func(*message.Message) bool) func(payload []byte) bool {
+	needle := []byte(text)
+	return func(payload []byte) bool {
+		// This cheap check rules out most messages without decoding them.
+		if !bytes.Contains(payload, needle) {
+			return false
+		}
+		m, err := message.Decode(payload)
+		return err == nil && match(&m)
+	}
+}
