@@ -42,6 +42,8 @@ func (a *Appliance) operations() []admin.Operation {
 		a.transferAPI().Operations(),
 		a.tracker.Operations(),
 		a.eraser.Operations(),
+		recovery.Review{NodesShareStore: !a.cfg.UsesEmbeddedStore(), Store: a.storeWithForwarding,
+			Cluster: a.cluster, Verifier: a.verifier}.Operations(),
 		a.delivery.Operations(),
 		a.limiter.Operations(a.api.RateLimitStats),
 		a.accountsView().Operations(),

@@ -41,7 +41,7 @@ func TestRestoreDoesNotBringBackEndpointsOrCredentials(t *testing.T) {
 			appliancetest.MustCallEndpointsAPI[any](n, "PATCH", "/"+id, map[string]any{"url": r.URL + path})
 		}
 		listConflicts := func() (list []string) {
-			response, err := admin.Call[admin.ListResponse[tracking.ConflictView]](t.Context(), n.Admin.Client, "GET /conflicts", nil)
+			response, err := admin.Call[admin.ListResponse[recovery.ConflictView]](t.Context(), n.Admin.Client, "GET /conflicts", nil)
 			must(t, "list the conflicts", err)
 			for _, c := range response.Data {
 				kind, _, _ := strings.Cut(c.ID, ":")
@@ -159,7 +159,7 @@ func TestDeletionMissingFromJournalIsNoConflict(t *testing.T) {
 		n = n.Restart()
 		pg.Start()
 		time.Sleep(time.Minute)
-		conflicts, err := admin.Call[admin.ListResponse[tracking.ConflictView]](t.Context(), n.Admin.Client, "GET /conflicts", nil)
+		conflicts, err := admin.Call[admin.ListResponse[recovery.ConflictView]](t.Context(), n.Admin.Client, "GET /conflicts", nil)
 		if err != nil || len(conflicts.Data) > 0 {
 			t.Errorf("got the conflicts %+v and error %v, want neither", conflicts.Data, err)
 		}

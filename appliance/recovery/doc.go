@@ -11,6 +11,7 @@
 //	adopt.go                  adopting a database that the cluster has rejected
 //	consequences.go           what the commands on a stopped node would lose
 //	journal.go                detecting changes to endpoints and keys that a restore has undone
+//	review.go, conflicts.go   reviewing a restore, and resuming delivery
 //	verify.go, writtenoff.go  verification that no message is missing
 //	retained.go               deleting WAL blocks that were retained after the drain
 //	operations.go             admin operations

@@ -15,8 +15,7 @@ import (
 
 // Operations returns the admin operations on the messages of all accounts.
 func (t *Tracker) Operations() []admin.Operation {
-	return slices.Concat(t.messageAdminOperations(),
-		t.storeAdminOperations(), t.conflictAdminOperations(), t.nodeToNodeOperations())
+	return slices.Concat(t.messageAdminOperations(), t.nodeToNodeOperations())
 }
 
 func (t *Tracker) messageAdminOperations() []admin.Operation {
@@ -103,7 +102,9 @@ func (t *Tracker) listMessagesForOperator(req *admin.Request) (any, error) {
 	}
 	listPage := func(q message.Query) (message.Page, error) {
 		q.Account = string(accountID)
-		t.resolveHostEndpoints(&q)
+		if q.Host != nil {
+			q.Host.EndpointIDs = t.cfg.Cluster.Endpoints.IDsOnHost(q.Host)
+		}
 		list := func(q message.Query) (message.Page, error) {
 			return t.listFromAllNodes(req.Context(), "", q)
 		}
@@ -123,13 +124,6 @@ func (t *Tracker) listMessagesForOperator(req *admin.Request) (any, error) {
 		t.addEndpointURLs(req, &v, accountID != "")
 		return v
 	}), nil
-}
-
-// resolveHostEndpoints fills in the endpoints of the query's host filter, if there is one.
-func (t *Tracker) resolveHostEndpoints(q *message.Query) {
-	if q.Host != nil {
-		q.Host.EndpointIDs = t.cfg.Cluster.Endpoints.IDsOnHost(q.Host)
-	}
 }
 
 // emptyPageSkipTimeout is how long skipEmptyPages searches before it returns an empty page.

@@ -1,4 +1,4 @@
-package tracking
+package recovery
 
 import (
 	"fmt"
@@ -11,22 +11,22 @@ import (
 	"forebay/wal/message"
 )
 
-func (t *Tracker) conflictAdminOperations() []admin.Operation {
+func (rv Review) conflictOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /conflicts", Summary: "list the changes that a restore has undone",
 		MinRole: admin.RoleViewer,
 		Command: "conflict list",
-		Handle:  t.listConflicts,
+		Handle:  rv.listConflicts,
 	}, {
 		Route: "DELETE /conflicts/:conflict", Summary: "resolve conflict :conflict",
 		MinRole: admin.RoleAdmin, NeedsConfirmation: true,
 		Command: "conflict resolve [ID]",
-		Handle:  t.resolveConflicts,
+		Handle:  rv.resolveConflicts,
 	}, {
 		Route: "DELETE /conflicts", Summary: "resolve all conflicts",
 		MinRole: admin.RoleAdmin, NeedsConfirmation: true,
 		Command: "conflict resolve [ID]",
-		Handle:  t.resolveConflicts,
+		Handle:  rv.resolveConflicts,
 	}}
 }
 
@@ -42,9 +42,9 @@ type ConflictView struct {
 	Effect string `json:"effect"`
 }
 
-func (t *Tracker) listConflicts(*admin.Request) (any, error) {
+func (rv Review) listConflicts(*admin.Request) (any, error) {
 	var views []ConflictView
-	for _, c := range t.cfg.Cluster.Conflicts.List() {
+	for _, c := range rv.Cluster.Conflicts.List() {
 		v := ConflictView{ID: c.ID(), Account: message.AccountID(c.Account).Name().String(),
 			ChangedAt: c.At, Effect: "deliveries paused"}
 		switch {
@@ -66,8 +66,8 @@ func (t *Tracker) listConflicts(*admin.Request) (any, error) {
 
 // resolveConflicts resolves the conflict in the request's path, or all conflicts if the path names
 // none.
-func (t *Tracker) resolveConflicts(req *admin.Request) (any, error) {
-	conflicts := t.cfg.Cluster.Conflicts.List()
+func (rv Review) resolveConflicts(req *admin.Request) (any, error) {
+	conflicts := rv.Cluster.Conflicts.List()
 	if id := req.Param("conflict"); id != "" {
 		conflicts = slices.DeleteFunc(conflicts, func(c fence.Conflict) bool { return c.ID() != id })
 		if len(conflicts) == 0 {
@@ -75,7 +75,7 @@ func (t *Tracker) resolveConflicts(req *admin.Request) (any, error) {
 				"there is no such conflict; `forebay conflict list` lists the conflicts")
 		}
 	}
-	consequences, err := t.describeResolution(req, conflicts)
+	consequences, err := rv.describeResolution(req, conflicts)
 	if err == nil {
 		err = req.Confirm(consequences)
 	}
@@ -88,7 +88,7 @@ func (t *Tracker) resolveConflicts(req *admin.Request) (any, error) {
 		for _, c := range batch {
 			ids = append(ids, c.ID())
 		}
-		if err := t.cfg.Cluster.Conflicts.Resolve(req.Context(), ids); err != nil {
+		if err := rv.Cluster.Conflicts.Resolve(req.Context(), ids); err != nil {
 			return nil, err
 		}
 	}
@@ -97,14 +97,14 @@ func (t *Tracker) resolveConflicts(req *admin.Request) (any, error) {
 
 // describeResolution says what happens to the paused deliveries if the given conflicts are
 // resolved. The result is empty if no conflict concerns an endpoint.
-func (t *Tracker) describeResolution(req *admin.Request, conflicts []fence.Conflict) (string, error) {
+func (rv Review) describeResolution(req *admin.Request, conflicts []fence.Conflict) (string, error) {
 	var deleted, resumed struct{ endpoints, messages int }
 	for _, c := range conflicts {
 		if c.Kind != fence.KindEndpoint {
 			continue
 		}
 		query := message.Query{Account: c.Account, To: c.Object}
-		count, err := t.countPending(req.Context(), query, func(*message.Record) bool { return true })
+		count, err := rv.countPending(req.Context(), query, func(*message.Record) bool { return true })
 		if err != nil {
 			return "", err
 		}

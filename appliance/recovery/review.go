@@ -1,4 +1,4 @@
-package tracking
+package recovery
 
 import (
 	"context"
@@ -9,28 +9,45 @@ import (
 
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
+	"forebay/raftstate"
+	"forebay/sink"
 	"forebay/sink/embedded"
 	"forebay/wal/message"
 )
 
-func (t *Tracker) storeAdminOperations() []admin.Operation {
+// Review lets an operator see what a restore has undone, and which messages may be sent twice,
+// before delivery resumes.
+type Review struct {
+	NodesShareStore bool
+	Store           sink.Store
+	Cluster         *raftstate.Node
+	Verifier        *SequenceVerifier
+}
+
+// Operations returns the admin operations on paused messages and on conflicts.
+func (rv Review) Operations() []admin.Operation {
+	return slices.Concat(rv.pauseOperations(), rv.conflictOperations())
+}
+
+func (rv Review) pauseOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route:   "GET /messages/may-repeat",
 		Summary: "list the paused messages that may already have been sent",
 		MinRole: admin.RoleViewer, ReturnsSensitiveData: true,
 		Query:   admin.MessageListParameters,
 		Command: "message list --may-repeat",
-		Handle:  t.listPossibleRepeats,
+		Handle:  rv.listPossibleRepeats,
 	}, {
 		Route:   "POST /messages/release",
 		Summary: "resume delivery of the messages in a restored store",
 		MinRole: admin.RoleOperator, NeedsConfirmation: true,
 		Command: "message release",
-		Handle:  t.resumeDeliveryAfterRestore,
+		Handle:  rv.resumeDeliveryAfterRestore,
 		HandleOnNode: admin.NewNodeHandler(func(
 			ctx context.Context, _ admin.NodeRequest,
 		) (uint64, error) {
-			return t.cfg.CountRecoverableMessages(ctx)
+			result, err := rv.Verifier.Verify(ctx, time.Time{})
+			return result.RecoverableFromWAL, err
 		}),
 		LongRunning: true,
 	}}
@@ -43,12 +60,12 @@ type deliveryPause struct {
 	coversWALs bool      // see fence.State.PauseCoversWALs
 }
 
-func (t *Tracker) currentPause(ctx context.Context) (deliveryPause, error) {
-	if store, ok := t.cfg.Store.(*embedded.Store); ok {
+func (rv Review) currentPause(ctx context.Context) (deliveryPause, error) {
+	if store, ok := rv.Store.(*embedded.Store); ok {
 		since, err := store.PausedAt(ctx)
 		return deliveryPause{since: since, coversWALs: true}, err
 	}
-	if state := t.cfg.Cluster.Database.State(); state.DeliveryPaused {
+	if state := rv.Cluster.Database.State(); state.DeliveryPaused {
 		return deliveryPause{since: state.PausedAt, coversWALs: state.PauseCoversWALs}, nil
 	}
 	return deliveryPause{}, nil
@@ -74,13 +91,13 @@ var pendingStatuses = []message.Status{message.Queued, message.Sending, message.
 
 // visitStored calls visit for each stored message that matches q, until visit returns false. It
 // ignores q.Limit.
-func (t *Tracker) visitStored(
+func (rv Review) visitStored(
 	ctx context.Context, q message.Query, visit func(*message.Record) bool,
 ) error {
 	// With a zero At, a query matches the stored status, so no message matches two statuses.
 	q.Limit, q.OmitContent, q.At = 1000, true, time.Time{}
 	for {
-		page, err := t.cfg.Store.List(ctx, q)
+		page, err := rv.Store.List(ctx, q)
 		if err != nil {
 			return err
 		}
@@ -96,11 +113,11 @@ func (t *Tracker) visitStored(
 }
 
 // countPending counts the pending messages in the store that match both q and include.
-func (t *Tracker) countPending(
+func (rv Review) countPending(
 	ctx context.Context, q message.Query, include func(*message.Record) bool,
 ) (count int, err error) {
 	for _, q.Status = range pendingStatuses {
-		err := t.visitStored(ctx, q, func(r *message.Record) bool {
+		err := rv.visitStored(ctx, q, func(r *message.Record) bool {
 			if include(r) {
 				count++
 			}
@@ -116,19 +133,21 @@ func (t *Tracker) countPending(
 // listPossibleRepeats lists the messages that would be sent a second time, or for the first time,
 // if delivery were resumed: the store cannot tell which. The list is empty unless delivery is
 // paused.
-func (t *Tracker) listPossibleRepeats(req *admin.Request) (any, error) {
+func (rv Review) listPossibleRepeats(req *admin.Request) (any, error) {
 	accountID, err := req.ResolveOptionalAccount(req.Query("account"))
 	if err != nil {
 		return nil, err
 	}
-	pause, err := t.currentPause(req.Context())
+	pause, err := rv.currentPause(req.Context())
 	if err != nil {
 		return nil, err
 	}
 	listPage := func(q message.Query) (message.Page, error) {
 		q.Account = string(accountID)
-		t.resolveHostEndpoints(&q)
-		return t.pageOfPossibleRepeats(req.Context(), pause, q)
+		if q.Host != nil {
+			q.Host.EndpointIDs = rv.Cluster.Endpoints.IDsOnHost(q.Host)
+		}
+		return rv.pageOfPossibleRepeats(req.Context(), pause, q)
 	}
 	page, err := httpapi.ListByQueryString(req.HTTP.URL.RawQuery, listPage)
 	if err != nil {
@@ -137,7 +156,7 @@ func (t *Tracker) listPossibleRepeats(req *admin.Request) (any, error) {
 	return httpapi.NewPage(page, admin.NewMessageView), nil
 }
 
-func (t *Tracker) pageOfPossibleRepeats(
+func (rv Review) pageOfPossibleRepeats(
 	ctx context.Context, pause deliveryPause, q message.Query,
 ) (page message.Page, err error) {
 	wantedStatus := q.Status
@@ -147,7 +166,7 @@ func (t *Tracker) pageOfPossibleRepeats(
 		}
 		// Collect one message more than a page holds, to learn whether another page follows.
 		maxRecords := len(page.Records) + q.Limit + 1
-		err := t.visitStored(ctx, q, func(r *message.Record) bool {
+		err := rv.visitStored(ctx, q, func(r *message.Record) bool {
 			if pause.mayHaveSent(r) {
 				page.Records = append(page.Records, *r)
 			}
@@ -167,24 +186,24 @@ func (t *Tracker) pageOfPossibleRepeats(
 // resumeDeliveryAfterRestore resumes delivery of the messages that were paused when the store was
 // restored from a backup. If the nodes share a database, delivery resumes on every node. The call
 // does nothing if no messages are paused.
-func (t *Tracker) resumeDeliveryAfterRestore(req *admin.Request) (any, error) {
-	consequences, err := t.describeRelease(req)
+func (rv Review) resumeDeliveryAfterRestore(req *admin.Request) (any, error) {
+	consequences, err := rv.describeRelease(req)
 	if err == nil {
 		err = req.Confirm(consequences)
 	}
 	if err != nil {
 		return nil, err
 	}
-	if store, ok := t.cfg.Store.(*embedded.Store); ok {
+	if store, ok := rv.Store.(*embedded.Store); ok {
 		return nil, store.ResumeDelivery(req.Context())
 	}
-	return nil, t.cfg.Cluster.Database.ResumeDeliveries(req.Context())
+	return nil, rv.Cluster.Database.ResumeDeliveries(req.Context())
 }
 
 // describeRelease says how many messages may be sent twice if delivery is resumed. The result is
 // empty if there are none.
-func (t *Tracker) describeRelease(req *admin.Request) (string, error) {
-	pause, err := t.currentPause(req.Context())
+func (rv Review) describeRelease(req *admin.Request) (string, error) {
+	pause, err := rv.currentPause(req.Context())
 	if err != nil || pause.since.IsZero() {
 		return "", err
 	}
@@ -192,14 +211,14 @@ func (t *Tracker) describeRelease(req *admin.Request) (string, error) {
 	// meantime is then counted twice instead of being missed.
 	var countInWALs uint64
 	var nodeErrs []error
-	if t.cfg.NodesShareStore {
+	if rv.NodesShareStore {
 		var counts []uint64
 		counts, nodeErrs = admin.CallAllNodes[uint64](req)
 		for _, n := range counts {
 			countInWALs += n
 		}
 	}
-	count, err := t.countPending(req.Context(), message.Query{}, pause.mayHaveSent)
+	count, err := rv.countPending(req.Context(), message.Query{}, pause.mayHaveSent)
 	if err != nil || count == 0 && countInWALs == 0 && len(nodeErrs) == 0 {
 		return "", err
 	}
