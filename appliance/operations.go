@@ -57,7 +57,7 @@ func (a *Appliance) operations() []admin.Operation {
 func (a *Appliance) clusterAPI() cluster.Admin {
 	return cluster.Admin{
 		RaftNode:             a.cluster,
-		CurrentConfig:        a.currentConfig,
+		Settings:             a.reloader,
 		Status:               func() roster.Status { return a.monitor.Status().Raft },
 		CheckAccountChanges:  a.delivery.ValidateAccountChanges,
 		NormalizePlatformURL: a.delivery.NormalizePlatformURL,
@@ -69,7 +69,7 @@ func (a *Appliance) transferAPI() transfer.Admin {
 	return transfer.Admin{
 		RaftNode:             a.cluster,
 		Journal:              journal,
-		CurrentConfig:        a.currentConfig,
+		Settings:             a.reloader,
 		CheckAccountChanges:  a.delivery.ValidateAccountChanges,
 		NormalizePlatformURL: a.delivery.NormalizePlatformURL,
 		NormalizeEndpointURL: a.delivery.NormalizeEndpointURL,

@@ -27,9 +27,9 @@ import (
 
 // Admin provides the admin API operations on the replicated state. All fields are required.
 type Admin struct {
-	RaftNode      *raftstate.Node
-	CurrentConfig func() config.Config
-	Status        func() roster.Status // the cluster section of the node's status
+	RaftNode *raftstate.Node
+	Settings config.Source
+	Status   func() roster.Status // the cluster section of the node's status
 	// CheckAccountChanges validates account changes against this node's configuration, and
 	// normalizes their values in place.
 	CheckAccountChanges func(*account.FieldChanges) error

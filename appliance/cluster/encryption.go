@@ -61,7 +61,7 @@ type NodeKeys struct {
 const unreadableKeyID = "unreadable"
 
 func (a Admin) localKeys() NodeKeys {
-	keys := NodeKeys{Node: a.CurrentConfig().NodeID}
+	keys := NodeKeys{Node: a.Settings.RunningConfig().NodeID}
 	for _, id := range a.RaftNode.Encryption.Keyring.KeyIDs() {
 		keys.KeyIDs = append(keys.KeyIDs, cmp.Or(id, unreadableKeyID))
 	}

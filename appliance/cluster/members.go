@@ -91,7 +91,7 @@ func (a Admin) removeMember(req *admin.Request) (any, error) {
 		if m.Node != uint16(node) {
 			continue
 		}
-		cfg := a.CurrentConfig()
+		cfg := a.Settings.RunningConfig()
 		if err := req.Confirm(m.DescribeRemoval(!cfg.UsesEmbeddedStore())); err != nil {
 			return nil, err
 		}

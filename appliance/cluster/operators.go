@@ -15,7 +15,7 @@ import (
 // Operators returns everyone who may call the admin API over TCP: the holders of the tokens in this
 // node's configuration, followed by the operators in the replicated state.
 func (a Admin) Operators() []account.Operator {
-	httpConfig := a.CurrentConfig().HTTP
+	httpConfig := a.Settings.RunningConfig().HTTP
 	var operators []account.Operator
 	for _, t := range []struct {
 		role, file string

@@ -51,7 +51,7 @@ func (a Admin) patchOverrides(req *admin.Request, body map[string]any) (any, err
 		toSet = append(toSet, name)
 		values[name] = body[name]
 	}
-	plan, invalidFields := config.ParsePlan("overrides", values, a.CurrentConfig())
+	plan, invalidFields := config.ParsePlan("overrides", values, a.Settings.RunningConfig())
 	if len(invalidFields) > 0 {
 		return nil, problem.New(problem.Invalid, "the limits are invalid", invalidFields...)
 	}

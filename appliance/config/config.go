@@ -62,6 +62,12 @@ type Config struct {
 	Log     Log                     `yaml:"log"`
 }
 
+// Source provides the configuration in effect, including changes since startup. It is implemented
+// by reload.Reloader.
+type Source interface {
+	RunningConfig() Config
+}
+
 // HTTP is the http section: the public API, the ops listener and the admin socket.
 type HTTP struct {
 	Listen    string `yaml:"listen" default:":8080" change:"restart"`

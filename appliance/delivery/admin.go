@@ -186,7 +186,7 @@ func (s *Service) normalizeCallbackURL(owner, rawURL string) (string, error) {
 	if rawURL == "" {
 		return "", nil
 	}
-	allowHTTP := s.cfg.CurrentConfig().Channels.Webhook.AllowHTTP
+	allowHTTP := s.cfg.Settings.RunningConfig().Channels.Webhook.AllowHTTP
 	if _, violation := message.ParseWebhookURL(rawURL, allowHTTP); violation != "" {
 		if _, problemIfHTTPAllowed := message.ParseWebhookURL(rawURL, true); problemIfHTTPAllowed == "" {
 			violation += ", because channels.webhook.allow_http is false"

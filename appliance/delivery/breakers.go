@@ -35,7 +35,7 @@ func (s *Service) Breakers() []breaker.Status {
 // isInapplicableDatabaseBreaker reports whether service names the database's circuit breaker on a
 // node that uses the embedded store. On such a node, that breaker has no effect.
 func (s *Service) isInapplicableDatabaseBreaker(service string) bool {
-	return service == sink.DatabaseBreakerName && s.cfg.CurrentConfig().UsesEmbeddedStore()
+	return service == sink.DatabaseBreakerName && s.cfg.Settings.RunningConfig().UsesEmbeddedStore()
 }
 
 // BreakerReadinessByName returns the circuit breaker states for /readyz. degraded is true if any

@@ -53,7 +53,7 @@ func TestProviderSelectionAndMailboxTrust(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		service := &Service{cfg: Config{Cluster: cluster, CurrentConfig: func() config.Config { return config.Config{} }}}
+		service := &Service{cfg: Config{Cluster: cluster}}
 		channels := &ChannelSet{enabledByName: map[string]sink.Channel{}, providers: map[string]config.Provider{}}
 		for _, name := range []string{"email", "fast", "private"} {
 			channels.enabledByName[name], channels.providers[name] = simulated.Channel{}, config.Provider{Channel: "email"}

@@ -36,7 +36,7 @@ func (s *Service) notifyAccount(ctx context.Context, account string, update http
 	}
 	body, err := json.Marshal(update, json.Deterministic(true))
 	m := &message.Message{Account: account, Channel: message.ChannelWebhook, Priority: message.High,
-		IsCallback: true, Type: update.Type, To: recipient, Body: string(body), TTL: s.cfg.CurrentConfig().Channels.Webhook.DefaultTTL,
+		IsCallback: true, Type: update.Type, To: recipient, Body: string(body), TTL: s.cfg.Settings.RunningConfig().Channels.Webhook.DefaultTTL,
 		// The prefix avoids collisions with clients' idempotency keys, which never start with a
 		// control character.
 		IdempotencyKey: "\x01" + fmt.Sprint(dedupKey...)}

@@ -191,7 +191,7 @@ func identifyEmailSource(header http.Header) string {
 func (h ReportHandler) parseEmailReport(
 	ctx context.Context, source string, header http.Header, body []byte,
 ) ([]email.Report, error) {
-	c := h.cfg.CurrentConfig().Channels.Bounces
+	c := h.cfg.Settings.RunningConfig().Channels.Bounces
 	switch source {
 	case reportSourceSES:
 		//nolint:forbidigo // The requests go only to Amazon SNS, and no account is involved.
@@ -430,7 +430,7 @@ const (
 // canceled. If the nodes share a database, only the Raft leader does this work.
 func (s *Service) RunReportTimeoutLoop(ctx context.Context) error {
 	return retry.RunPeriodically(ctx, 0, reportTimeoutCheckInterval, func() {
-		if !s.cfg.CurrentConfig().UsesEmbeddedStore() && s.cfg.Cluster.Members.Leader() != s.cfg.Node {
+		if !s.cfg.Settings.RunningConfig().UsesEmbeddedStore() && s.cfg.Cluster.Members.Leader() != s.cfg.Node {
 			return
 		}
 		for n := overdueReportBatchSize; n == overdueReportBatchSize && ctx.Err() == nil; {

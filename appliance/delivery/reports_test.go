@@ -47,6 +47,10 @@ type storeAndQueue interface {
 	sink.Queue
 }
 
+type fixedSettings config.Config
+
+func (s fixedSettings) RunningConfig() config.Config { return config.Config(s) }
+
 const sesID = "0100018c2f5e7a1b-6d1c0b52-93f4-4e0a-8a57-c1d2e3f40516-000000"
 
 const bounceWithProviderID = `Content-Type: multipart/report; report-type=delivery-status; boundary=b
@@ -83,7 +87,7 @@ func TestBounceIsAppliedEvenIfItArrivesBeforeProviderIDIsStored(t *testing.T) {
 			store := &storeWithDelayedProviderID{availableAt: start.Add(c.storedAfter)}
 			var settings config.Config
 			settings.Channels.Bounces.Secret = "hush"
-			cfg := Config{Store: store, CurrentConfig: func() config.Config { return settings }}
+			cfg := Config{Store: store, Settings: fixedSettings(settings)}
 			h := ReportHandler{Service: &Service{cfg: cfg, reportTracker: newReportTracker(slog.New(slog.DiscardHandler), nil)}, MessageTracker: store}
 			header := http.Header{"Authorization": {"Bearer hush"}}
 			body := strings.ReplaceAll(bounceWithProviderID, "\n", "\r\n")

@@ -30,8 +30,7 @@ type Config struct {
 	// CollectStatus gathers the node's current status. It must not block, and it is never called
 	// concurrently.
 	CollectStatus func(*SampleWindow) Status
-	// AlertConfig returns the current alert thresholds and notification targets.
-	AlertConfig func() config.Alerts
+	Settings      config.Source // provides the alert thresholds and notification targets
 	// Transport sends webhook notifications. Nil means http.DefaultTransport.
 	Transport http.RoundTripper
 	// SendEmail sends a plain-text notification to the address in alerts.email.
@@ -73,14 +72,16 @@ func New(cfg Config) *Monitor {
 	m.updateFiringAlertsGauge(nil)
 	m.latestFeedUpdate.Store(newStatusFeedUpdate(func() []byte { return nil }))
 	m.webhookNotifier = newNotifier(cfg.Logger, cfg.Transport,
-		func() string { return cfg.AlertConfig().WebhookURL.Reveal() }, func() string { return cfg.AlertConfig().Format })
-	m.emailNotifier = newNotifier(cfg.Logger, nil, func() string { return cfg.AlertConfig().Email }, nil)
+		func() string { return m.settings().WebhookURL.Reveal() }, func() string { return m.settings().Format })
+	m.emailNotifier = newNotifier(cfg.Logger, nil, func() string { return m.settings().Email }, nil)
 	m.emailNotifier.send = func(ctx context.Context, to string, n Notification) error {
 		title, remediation := n.titleAndRemediation()
 		return cfg.SendEmail(ctx, to, title, title+"\n\n"+remediation+"\n")
 	}
 	return m
 }
+
+func (m *Monitor) settings() config.Alerts { return m.cfg.Settings.RunningConfig().Alerts }
 
 // Run samples the status every second and sends notifications until ctx is canceled. It always
 // returns nil.
@@ -112,7 +113,7 @@ func (m *Monitor) collectStatus(now time.Time) Status {
 
 func (m *Monitor) runTick(now time.Time, tickNumber int) {
 	s := m.collectStatus(now)
-	activeAlerts := (&alertRuleEvaluator{Status: &s, thresholds: m.cfg.AlertConfig(), now: now}).evaluate()
+	activeAlerts := (&alertRuleEvaluator{Status: &s, thresholds: m.settings(), now: now}).evaluate()
 	changes := m.alerts.update(now, activeAlerts)
 	s.Alerts = m.alerts.firingAlerts()
 	var topAlert *Alert

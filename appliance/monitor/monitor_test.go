@@ -37,6 +37,10 @@ func (node *fakeNode) updateStatus(f func(*Status)) {
 	f(&node.status)
 }
 
+type fixedAlerts config.Alerts
+
+func (a fixedAlerts) RunningConfig() config.Config { return config.Config{Alerts: config.Alerts(a)} }
+
 func (node *fakeNode) newMonitor(t *testing.T, alertConfig config.Alerts) *Monitor {
 	t.Helper()
 	node.status = healthyStatus()
@@ -45,7 +49,7 @@ func (node *fakeNode) newMonitor(t *testing.T, alertConfig config.Alerts) *Monit
 		defer node.mu.Unlock()
 		node.status.MeasuredAt, node.status.Alerts = time.Now(), window.Alerts
 		return node.status
-	}, AlertConfig: func() config.Alerts { return alertConfig }, Logger: slog.New(slog.NewTextHandler(&node.logs, nil)), Registerer: prometheus.NewPedanticRegistry()})
+	}, Settings: fixedAlerts(alertConfig), Logger: slog.New(slog.NewTextHandler(&node.logs, nil)), Registerer: prometheus.NewPedanticRegistry()})
 }
 
 // newMonitorWithWebhook is like newMonitor, but posts notifications to url.

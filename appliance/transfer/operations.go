@@ -25,9 +25,9 @@ type Journal interface {
 
 // Admin provides the admin API operations that export and import accounts.
 type Admin struct {
-	RaftNode      *raftstate.Node
-	Journal       Journal // nil with the embedded store
-	CurrentConfig func() config.Config
+	RaftNode *raftstate.Node
+	Journal  Journal // nil with the embedded store
+	Settings config.Source
 
 	// These functions validate values against this node's configuration, and normalize them.
 	CheckAccountChanges  func(*account.FieldChanges) error
@@ -82,7 +82,7 @@ func (a Admin) handleExport(req *admin.Request, body ExportRequest) (any, error)
 }
 
 func (a Admin) handleImport(req *admin.Request) (any, error) {
-	im := &importer{cfg: a.CurrentConfig(), keyring: a.RaftNode.Encryption.Keyring}
+	im := &importer{cfg: a.Settings.RunningConfig(), keyring: a.RaftNode.Encryption.Keyring}
 	f, err := a.readImportRequest(req, im)
 	if err != nil {
 		return nil, err

@@ -114,7 +114,7 @@ func (a Admin) validate(f *File) error {
 	for i, p := range untilFull(&v.fileErrors, f.Plans) {
 		at := fileRoot.element("plans", i)
 		v.checkUnique(at, "plan", p.Name)
-		_, invalidFields := p.toStored(a.CurrentConfig())
+		_, invalidFields := p.toStored(a.Settings.RunningConfig())
 		v.addFields(at, invalidFields)
 	}
 	for i := range untilFull(&v.fileErrors, f.Platforms) {
@@ -202,7 +202,7 @@ func (v *validator) checkOverrides(at location, l Limits) {
 	for _, required := range []**int{&l.RequestsPerMinute, &l.Burst, &l.MaxConcurrent} {
 		*required = cmp.Or(*required, new(1))
 	}
-	_, invalidFields := Plan{Name: "overrides", Limits: l}.toStored(v.admin.CurrentConfig())
+	_, invalidFields := Plan{Name: "overrides", Limits: l}.toStored(v.admin.Settings.RunningConfig())
 	v.addFields(at, invalidFields)
 }
 
