@@ -60,6 +60,7 @@ func (a *Appliance) reloadSteps(applyProcessConfig func(config.Config) error) []
 			a.wal.Configure(c.Buffer.Limits)
 			a.drain.Configure(c.Buffer.Settings)
 			a.delivery.ApplyConfig(c)
+			a.reports.Configure(c)
 			// Configure the API after the delivery service, so that a newly enabled channel is set
 			// up for delivery before the API accepts messages for that channel.
 			a.api.Configure(c.HTTP.Limits)

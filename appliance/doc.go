@@ -12,7 +12,8 @@
 // Where to make a change:
 //
 //	enforcing an account's plan                     package limits
-//	providers, callbacks and delivery reports       package delivery
+//	providers and callbacks                         package delivery
+//	delivery reports, bounces and opt-outs          package reports
 //	admin operations and calls between nodes        operations.go, nodes.go
 //	status, alerts and /readyz                      status.go, readiness.go
 //	applying a configuration key on reload          configuration.go

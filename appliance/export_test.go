@@ -26,7 +26,7 @@ func (a *Appliance) AdminConfig() admin.Config { return a.adminConfig() }
 // FinalizeUnreportedMessages stops waiting for the delivery reports of all messages that were sent
 // before t.
 func (a *Appliance) FinalizeUnreportedMessages(ctx context.Context, t time.Time) int {
-	return a.delivery.FinalizeUnreportedMessages(ctx, t)
+	return a.reports.FinalizeUnreportedMessages(ctx, t)
 }
 
 // SetEndpointHealth records an endpoint's health in the cluster, as if this node had observed it.

@@ -3,7 +3,6 @@ package delivery
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -190,9 +189,6 @@ func (s *Service) ChannelStatuses(counterRate func(name string, count uint64) fl
 		c.SendRate = counterRate("sent by "+c.Name, c.SentCount)
 		c.BreakerState = string(worstBreakers[c.Name].State)
 		c.ThrottledUntil = c.ThrottledUntil.UTC()
-		if mailboxErr, _ := s.mailboxErrors.Load(c.Name); mailboxErr != nil {
-			c.MailboxError = fmt.Sprint(mailboxErr)
-		}
 	}
 	return channelStats
 }

@@ -18,7 +18,7 @@ import (
 // A message may name its provider, but only a provider that is assigned to the message's account.
 // If the message names no provider, Forebay uses the first of these that is set: the account's
 // provider, the plan's provider, the channel's default provider.
-func TestProviderSelectionAndMailboxTrust(t *testing.T) {
+func TestProviderSelection(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		rateLimiting := raftstate.RateLimitSettings{Window: account.Duration(time.Minute)}
@@ -69,20 +69,6 @@ func TestProviderSelectionAndMailboxTrust(t *testing.T) {
 			m := &message.Message{Account: c.account, Channel: message.ChannelEmail, To: "a@example.org", Parts: &message.ChannelFields{Provider: c.requestedProvider}}
 			if provider := sink.DestinationServiceName(service.Destination(m)); provider != c.provider || service.IsProviderAllowed(m) != c.allowed {
 				t.Errorf("account %s requesting provider %q: got provider %s, allowed = %v", c.account, c.requestedProvider, provider, service.IsProviderAllowed(m))
-			}
-		}
-		// If a provider is assigned to one account, reports in that provider's bounce mailbox are
-		// trusted only for that account. All other bounce mailboxes belong to the operator and are
-		// trusted for every account.
-		for _, c := range []struct {
-			provider, account string
-			wantTrusted       bool
-		}{{"private", "own", true}, {"private", "rich", false}, {"private", "poor", false},
-			{"fast", "rich", true}, {"fast", "own", true}, {"email", "poor", true}, {"email", "own", true}} {
-			if trusted := (ReportHandler{Service: service}).
-				mailboxAccountFilter(c.provider)(c.account); trusted != c.wantTrusted {
-				t.Errorf("mailbox of provider %s, account %s: got trusted = %v", c.provider,
-					c.account, trusted)
 			}
 		}
 		failure := service.ValidateMessage(&message.Record{Message: message.Message{Account: "poor", Channel: message.ChannelWhatsApp}})

@@ -44,7 +44,7 @@ func (e Endpoints) Apply(ctx context.Context, c endpoint.Change) (r endpoint.Res
 // public, because every delivery would then fail; see endpoint.Endpoint.RequiresPublicHost.
 func (e Endpoints) checkURLAllowsPortalHeaders(c *endpoint.Update) error {
 	current, _ := e.Get(c.ID)
-	channel := e.service.ActiveChannels.Load().Webhook.WithPublicHostsOnly(true)
+	channel := e.service.WebhookChannel().WithPublicHostsOnly(true)
 	if current == nil || channel.ValidateURL(current.URL.Origin()) == nil {
 		return nil
 	}
@@ -62,7 +62,7 @@ func (e Endpoints) checkURLAllowsPortalHeaders(c *endpoint.Update) error {
 // error if the URL would not be a valid webhook recipient.
 func (s *Service) NormalizeEndpointURL(plaintext secret.URL, publicOnly bool) (secret.URL, error) {
 	rawURL := message.TrimAddress(string(plaintext))
-	channel := s.ActiveChannels.Load().Webhook.WithPublicHostsOnly(publicOnly)
+	channel := s.WebhookChannel().WithPublicHostsOnly(publicOnly)
 	if f := channel.ValidateURL(rawURL); f != nil {
 		urlProblem := strings.TrimSuffix(strings.TrimPrefix(f.Message, "The URL "), ".")
 		return "", problem.New(problem.Invalid, "The endpoint is not valid: url "+urlProblem+".",

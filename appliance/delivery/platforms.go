@@ -15,7 +15,7 @@ func (s *Service) NormalizePlatformURL(rawURL string) (secret.URL, error) {
 	if rawURL == "" {
 		return "", err
 	}
-	if !s.ActiveChannels.Load().Webhook.AllowsPlatformURL(rawURL) {
+	if !s.WebhookChannel().AllowsPlatformURL(rawURL) {
 		const violation = "must not have an address that is link-local, reserved or in " +
 			"channels.webhook.deny_cidrs; use another address of the application"
 		return "", problem.New(problem.Invalid, "the platform is not valid: callback_url "+violation,

@@ -1,4 +1,4 @@
-package delivery
+package reports
 
 import (
 	"context"
@@ -18,7 +18,7 @@ import (
 // provider ID does not find the email. The store records the reports and suppressions that it
 // receives.
 type storeWithDelayedProviderID struct {
-	storeAndQueue
+	sink.Store
 	availableAt  time.Time
 	reports      []message.Report
 	suppressions []message.Suppression
@@ -40,11 +40,6 @@ func (s *storeWithDelayedProviderID) ApplyReports(_ context.Context, list []mess
 func (s *storeWithDelayedProviderID) UpdateSuppressions(_ context.Context, list []message.Suppression, _ int) error {
 	s.suppressions = append(s.suppressions, list...)
 	return nil
-}
-
-type storeAndQueue interface {
-	sink.Store
-	sink.Queue
 }
 
 type fixedSettings config.Config
@@ -87,8 +82,8 @@ func TestBounceIsAppliedEvenIfItArrivesBeforeProviderIDIsStored(t *testing.T) {
 			store := &storeWithDelayedProviderID{availableAt: start.Add(c.storedAfter)}
 			var settings config.Config
 			settings.Channels.Bounces.Secret = "hush"
-			cfg := Config{Store: store, Settings: fixedSettings(settings)}
-			h := ReportHandler{Service: &Service{cfg: cfg, reportTracker: newReportTracker(slog.New(slog.DiscardHandler), nil)}, MessageTracker: store}
+			cfg := Config{Store: store, Tracker: store, Settings: fixedSettings(settings)}
+			h := Handler{cfg: cfg, stats: newReportTracker(slog.New(slog.DiscardHandler), nil)}
 			header := http.Header{"Authorization": {"Bearer hush"}}
 			body := strings.ReplaceAll(bounceWithProviderID, "\n", "\r\n")
 			err := h.ReceiveReport(t.Context(), "email", header, []byte(body))

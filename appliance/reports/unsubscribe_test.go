@@ -1,4 +1,4 @@
-package delivery
+package reports
 
 import (
 	"context"
@@ -10,7 +10,7 @@ import (
 	"forebay/wal/message"
 )
 
-// slowTracker is a ReportHandler.MessageTracker whose lookups take a second.
+// slowTracker is a Tracker whose lookups take a second.
 type slowTracker struct{}
 
 func (slowTracker) Get(context.Context, string, message.ID) (message.Record, error) {
@@ -24,7 +24,7 @@ func (slowTracker) UpdateSuppressions(context.Context, []message.Suppression, in
 
 func TestOneUnsubscribeLinkRunsOneQueryAtATime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		h := ReportHandler{Service: &Service{}, MessageTracker: slowTracker{}}
+		h := Handler{cfg: Config{Tracker: slowTracker{}}}
 		h.unsubscribeSlots.SetSize(maxConcurrentUnsubscribes)
 		unsubscribe := func(id message.ID) {
 			if err := h.unsubscribeRecipient(t.Context(), id, true); err != nil {

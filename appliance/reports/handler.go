@@ -1,0 +1,263 @@
+// Package reports handles what providers and recipients send back: delivery reports, bounces,
+// complaints and opt-outs. A report is authenticated first, and is acknowledged only after the
+// store has recorded it. After a crash, the provider therefore sends it again.
+//
+//	handler.go        the Handler; WhatsApp reports; giving up on reports that never arrive
+//	whatsapp_apps.go  finding the Meta app that signed a report
+//	email.go          bounces and complaints
+//	mailbox.go        reading bounces from IMAP mailboxes
+//	unsubscribe.go    unsubscribe links
+//	stats.go          counting and logging the reports that cannot be used
+package reports
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"maps"
+	"net/http"
+	"net/url"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"forebay/appliance/config"
+	"forebay/httpapi/problem"
+	"forebay/raftstate"
+	"forebay/raftstate/fairshare"
+	"forebay/sink"
+	"forebay/sink/dispatch"
+	"forebay/sink/email"
+	"forebay/sink/retry"
+	"forebay/sink/webhook"
+	"forebay/sink/whatsapp"
+	"forebay/wal/message"
+)
+
+// Config configures a Handler. All fields are required.
+type Config struct {
+	Node       uint16 // this node's ID
+	Settings   config.Source
+	Cluster    *raftstate.Node
+	Store      sink.Store
+	Channels   Channels
+	Dispatcher *dispatch.Dispatcher
+	Tracker    Tracker
+	Logger     *slog.Logger
+	Registerer prometheus.Registerer
+}
+
+// Channels is the sending side. The methods are documented in package delivery.
+type Channels interface {
+	EmailChannels() map[string]*email.Channel
+	WebhookChannel() *webhook.Channel
+	MessageSigner() (func(purpose string, id message.ID) string, error)
+	UnsubscribeToken(id message.ID) (string, error)
+}
+
+// Tracker finds and updates messages on any node. The methods are documented on tracking.Tracker.
+type Tracker interface {
+	Get(ctx context.Context, accountID string, id message.ID) (message.Record, error)
+	ApplyReports(ctx context.Context, entries []message.Report) error
+	UpdateSuppressions(ctx context.Context, entries []message.Suppression, maxEntries int) error
+}
+
+// Handler processes incoming reports, regardless of which node sent the original message. It
+// implements httpapi.ProviderWebhookHandler.
+type Handler struct {
+	cfg              Config
+	providers        atomic.Pointer[providerSet]
+	stats            *reportStatsTracker
+	mailgunParser    email.MailgunParser
+	snsCertificates  *email.SNSCertificateCache
+	unsubscribeSlots fairshare.Pool // limits the store queries for unsubscribe links
+	// mailboxErrors maps a provider's name to the error from the last poll of the provider's bounce
+	// mailbox. The error is nil if that poll succeeded.
+	mailboxErrors sync.Map
+}
+
+// providerSet holds the providers of one version of the configuration. It is immutable.
+type providerSet struct {
+	byName        map[string]config.Provider
+	whatsAppApps  whatsAppApps
+	emailChannels map[string]*email.Channel
+}
+
+// New returns a Handler for the current configuration.
+func New(cfg Config) *Handler {
+	h := &Handler{cfg: cfg, stats: newReportTracker(cfg.Logger, cfg.Registerer),
+		snsCertificates: email.NewSNSCertificateCache()}
+	h.unsubscribeSlots.SetSize(maxConcurrentUnsubscribes)
+	h.Configure(cfg.Settings.RunningConfig())
+	return h
+}
+
+// Configure applies a new configuration, which Config.Channels must already use.
+func (h *Handler) Configure(c config.Config) {
+	// Reports for channels.whatsapp are accepted even if that channel is currently disabled.
+	byName := map[string]config.Provider{"whatsapp": {WhatsApp: c.Channels.WhatsApp}}
+	maps.Copy(byName, c.AllProviders())
+	next := &providerSet{byName, newWhatsAppApps(byName), h.cfg.Channels.EmailChannels()}
+	previous := h.providers.Swap(next)
+	if previous != nil && !maps.Equal(previous.emailChannels, next.emailChannels) {
+		h.mailboxErrors.Clear()
+	}
+}
+
+// VerifySubscription handles Meta's webhook verification request. It accepts the verify token of
+// any WhatsApp provider.
+func (h *Handler) VerifySubscription(query url.Values) (challenge string, ok bool) {
+	for _, provider := range h.providers.Load().byName {
+		if challenge, ok = whatsapp.VerifySubscription(provider.WhatsApp.VerifyToken.Reveal(), query); ok {
+			break
+		}
+	}
+	return challenge, ok
+}
+
+// ReceiveReport authenticates and applies a report that an email or WhatsApp provider has posted.
+// It returns a problem.Forbidden error if authentication fails. Reports that are rejected or
+// unreadable are counted and logged; see reportStatsTracker.
+func (h *Handler) ReceiveReport(ctx context.Context, channel string, header http.Header, body []byte) error {
+	if channel == message.ChannelEmail.String() {
+		return h.receiveEmailReport(ctx, header, body)
+	}
+	app := h.providers.Load().whatsAppApps.findSigner(header.Get("X-Hub-Signature-256"), body)
+	if app == nil {
+		h.stats.recordFailure(reportSourceWhatsApp, reportRejected, errors.New(
+			"X-Hub-Signature-256 is missing or matches no WhatsApp provider's app_secret_file"))
+		return problem.New(problem.Forbidden, "The signature does not match the request body.")
+	}
+	sign, err := h.cfg.Channels.MessageSigner()
+	if err != nil {
+		return err // the response is 503, so Meta sends the report again
+	}
+	reports, preferences, skippedErrs, err := whatsapp.ParseReports(body, sign)
+	if err != nil {
+		h.stats.recordFailure(reportSourceWhatsApp, reportUnreadable, err)
+		return problem.New(problem.Malformed, "The request body is not a valid WhatsApp webhook.")
+	}
+	if len(skippedErrs) > 0 {
+		h.stats.recordFailure(reportSourceWhatsApp, reportUnreadable, skippedErrs[0])
+	} else {
+		h.stats.recordSuccess(reportSourceWhatsApp, len(reports)+len(preferences))
+	}
+	// The signature proves only which WhatsApp app sent the request. Accept only the updates for
+	// that app's phone numbers.
+	providersByNumber := app.providersByNumber
+	reports = slices.DeleteFunc(reports, func(r message.Report) bool { return providersByNumber[r.PhoneNumberID] == nil })
+	preferences = slices.DeleteFunc(preferences, func(pref whatsapp.MarketingPreference) bool { return providersByNumber[pref.PhoneNumberID] == nil })
+	for i := range reports {
+		if deliveryErr := whatsapp.DeliveryErrorFromReport(&reports[i]); deliveryErr != nil {
+			for _, name := range providersByNumber[reports[i].PhoneNumberID] {
+				h.cfg.Dispatcher.HandleReportedError(name, deliveryErr)
+			}
+		}
+	}
+	for _, pref := range preferences {
+		err = errors.Join(err, h.applyMarketingPreference(ctx, pref))
+	}
+	return errors.Join(err, h.cfg.Tracker.ApplyReports(ctx, reports))
+}
+
+// RecordRejectedReport counts and logs a delivery report that was rejected before its body was
+// read.
+func (h *Handler) RecordRejectedReport(channel string, header http.Header, cause error) {
+	source := reportSourceWhatsApp
+	if channel == message.ChannelEmail.String() {
+		source = identifyEmailSource(header)
+	}
+	h.stats.recordFailure(source, reportRejected, cause)
+}
+
+// applyMarketingPreference applies a WhatsApp user's opt-out or opt-in. The preference refers to
+// one business phone number, and applies to every account that has messaged the user from that
+// number. An opt-out adds the user to these accounts' suppression lists, and an opt-in removes the
+// user. Suppression list entries that were added for another reason are left unchanged.
+func (h *Handler) applyMarketingPreference(ctx context.Context, pref whatsapp.MarketingPreference) error {
+	sentMessages, err := h.cfg.Store.List(ctx, message.Query{To: pref.To, Channel: message.ChannelWhatsApp, Limit: 100})
+	senderAccounts := map[string]bool{}
+	for _, r := range sentMessages.Records {
+		if whatsapp.IsSentFromPhoneNumber(pref.PhoneNumberID, r.ProviderID) {
+			senderAccounts[r.Account] = true
+		}
+	}
+	var changes []message.Suppression
+	// If the recipient's preference is "resume", reason stays empty. An empty reason removes the
+	// suppression.
+	reason := ""
+	if pref.Value == "stop" {
+		reason = message.ReasonUnsubscribe
+	}
+	for account := range senderAccounts {
+		suppressions, listErr := h.cfg.Store.ListSuppressions(ctx, account, pref.To, 1)
+		hasOtherReason := len(suppressions) > 0 && suppressions[0].Address == pref.To &&
+			suppressions[0].Reason != message.ReasonUnsubscribe
+		err = errors.Join(err, listErr)
+		if !hasOtherReason {
+			changes = append(changes, message.Suppression{Account: account, Address: pref.To, Reason: reason, CreatedAt: time.Now()})
+		}
+	}
+	return errors.Join(err, h.cfg.Store.UpdateSuppressions(ctx, changes, 0))
+}
+
+// Failures describes each source of delivery reports whose latest reports were rejected or
+// unreadable. The result is sorted by source. A source is omitted if its channel (WhatsApp or
+// email) has no provider configured, because no genuine report can then come from that source.
+func (h *Handler) Failures() []sink.ReportFailureStreak {
+	streaks := h.stats.listConsecutiveFailures()
+	if len(streaks) == 0 {
+		return streaks
+	}
+	hasProvider := map[string]bool{}
+	for _, provider := range h.providers.Load().byName {
+		hasProvider[provider.Channel] = true
+	}
+	return slices.DeleteFunc(streaks, func(run sink.ReportFailureStreak) bool {
+		if run.Source == reportSourceWhatsApp {
+			return !hasProvider[message.ChannelWhatsApp.String()]
+		}
+		return !hasProvider[message.ChannelEmail.String()]
+	})
+}
+
+const (
+	// deliveryReportTimeout is how long to wait for a sent message's delivery report.
+	deliveryReportTimeout      = message.MaxDeliveryReportWait
+	reportTimeoutCheckInterval = time.Minute
+	overdueReportBatchSize     = 500
+)
+
+// RunTimeoutLoop periodically gives up on delivery reports that have not arrived within
+// deliveryReportTimeout, and marks the affected sent messages as final. It runs until ctx is
+// canceled. If the nodes share a database, only the Raft leader does this work.
+func (h *Handler) RunTimeoutLoop(ctx context.Context) error {
+	return retry.RunPeriodically(ctx, 0, reportTimeoutCheckInterval, func() {
+		if !h.cfg.Settings.RunningConfig().UsesEmbeddedStore() && h.cfg.Cluster.Members.Leader() != h.cfg.Node {
+			return
+		}
+		for n := overdueReportBatchSize; n == overdueReportBatchSize && ctx.Err() == nil; {
+			n = h.FinalizeUnreportedMessages(ctx, time.Now().Add(-deliveryReportTimeout))
+		}
+	})
+}
+
+// FinalizeUnreportedMessages stops waiting for the delivery reports of messages that were sent
+// before sentBefore. One call handles at most overdueReportBatchSize messages. It returns the
+// number of messages finalized.
+func (h *Handler) FinalizeUnreportedMessages(ctx context.Context, sentBefore time.Time) int {
+	records, err := h.cfg.Store.FinalizeUnreportedMessages(ctx, sentBefore, overdueReportBatchSize)
+	switch {
+	case errors.Is(err, message.ErrUnavailable), ctx.Err() != nil:
+	case err != nil:
+		h.cfg.Logger.Error("cannot finalize messages without a delivery report; will retry",
+			"err", err)
+	case len(records) > 0:
+		h.cfg.Logger.Info("finalized sent messages that got no delivery report",
+			"messages", len(records), "waited", deliveryReportTimeout)
+	}
+	return len(records)
+}

@@ -1,0 +1,47 @@
+package reports
+
+import (
+	"context"
+	"crypto/hmac"
+	"fmt"
+	"strings"
+	"time"
+
+	"forebay/httpapi/problem"
+	"forebay/wal/message"
+)
+
+// maxConcurrentUnsubscribes limits the unsubscribe requests that use the store at the same time. No
+// plan limits these requests, and every recipient of an email has a valid link.
+const maxConcurrentUnsubscribes = 2
+
+// Unsubscribe verifies the token of an unsubscribe link. If confirmed is set, it also adds the
+// message's recipient to the account's suppression list. An invalid token yields a problem.NotFound
+// error.
+func (h *Handler) Unsubscribe(ctx context.Context, token string, confirmed bool) error {
+	text, _, _ := strings.Cut(token, ".")
+	id, err := message.ParseID(text)
+	validToken, signErr := h.cfg.Channels.UnsubscribeToken(id)
+	if signErr != nil {
+		return signErr
+	}
+	if err != nil || !hmac.Equal([]byte(token), []byte(validToken)) {
+		return problem.New(problem.NotFound, "This link is invalid or incomplete.")
+	}
+	return h.unsubscribeRecipient(ctx, id, confirmed)
+}
+
+// unsubscribeRecipient is the part of Unsubscribe that uses the store.
+func (h *Handler) unsubscribeRecipient(ctx context.Context, id message.ID, confirmed bool) error {
+	if err := h.unsubscribeSlots.Acquire(ctx, id.String(), 1); err != nil {
+		return fmt.Errorf("wait for unsubscribe slot: %w", err)
+	}
+	defer h.unsubscribeSlots.Release(id.String(), 1)
+	r, err := h.cfg.Tracker.Get(ctx, "", id)
+	if err == nil && confirmed {
+		err = h.cfg.Tracker.UpdateSuppressions(ctx, []message.Suppression{{
+			Account: r.Account, Address: message.NormalizeAddress(r.To),
+			Reason: message.ReasonUnsubscribe, CreatedAt: time.Now()}}, 0)
+	}
+	return err
+}
