@@ -10,9 +10,6 @@ import (
 
 // API implements the public HTTP API. To serve it, pass a listener to API.Server().Serve.
 type API struct {
-	// Streams delivers status updates to the clients of GET /v1/stream.
-	Streams *StreamHub
-
 	cfg            *Config
 	limits         atomic.Pointer[Limits] // replaced by Configure while requests are being served
 	responder      *responder
@@ -47,7 +44,6 @@ func New(cfg Config) (*API, error) {
 	a.admission = newAdmissionController(a.cfg, &a.limits)
 	a.rejections = &rejectionThrottle{minDelay: minRejectionDelay}
 	a.intake = newSubmissionHandler(a)
-	a.Streams = newStreamHub(a.admission)
 	mux := newRouter(a.routes(), a.routeHandler)
 	a.server = wire.New(wire.Config{
 		Handler:               mux,

@@ -32,6 +32,7 @@ type Config struct {
 	Portal    PortalConfig
 	Hooks     ProviderWebhookHandler
 	Limiter   Limiter
+	Streams   *StreamHub
 
 	// HasProvider reports whether the message's account may use the provider that the message
 	// names. A provider is an SMTP relay, a WhatsApp number or an HTTP API. If the message names no

@@ -301,6 +301,7 @@ func testConfig(wal WAL) Config {
 		Pressure:  func() PressureLevel { return PressureNormal },
 		Audit:     func(AuditEntry) {},
 		Portal:    testPortalConfig(),
+		Streams:   NewStreamHub(),
 		ResolveRecipient: func(m *message.Message) string {
 			if m.IsEvent() {
 				m.EndpointIDs = []string{"ep_of " + m.Type}

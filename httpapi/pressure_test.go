@@ -144,7 +144,7 @@ func TestHighPressureShedsStreams(t *testing.T) {
 		start := time.Now()
 		address := f.serve(t)
 		nextEvent, disconnect := openStream(t, address, "")
-		f.Streams.Publish([]*message.Record{recordWithStatus(testAccount, 1, message.Queued)})
+		f.cfg.Streams.Publish([]*message.Record{recordWithStatus(testAccount, 1, message.Queued)})
 		lastEventID, event, _ := nextEvent()
 		if event != "message.queued" {
 			t.Fatalf("got %s, want message.queued", event)
@@ -154,7 +154,7 @@ func TestHighPressureShedsStreams(t *testing.T) {
 			t.Errorf("under high pressure: got %s, want the end of the stream", event)
 		}
 		checkElapsed(t, start, apiKeyRecheckInterval)
-		f.Streams.Publish([]*message.Record{recordWithStatus(testAccount, 4, message.Delivered)})
+		f.cfg.Streams.Publish([]*message.Record{recordWithStatus(testAccount, 4, message.Delivered)})
 		for _, path := range []string{"/v1/stream", "/v1/usage?month=2026-11", "/v1/messages"} {
 			rec := f.do(http.MethodGet, path, "")
 			checkProblem(t, rec, string(problem.Overloaded))
@@ -164,7 +164,7 @@ func TestHighPressureShedsStreams(t *testing.T) {
 		}
 		level.Store(uint32(PressureNormal))
 		nextResumedEvent, disconnectResumed := openStream(t, address, lastEventID)
-		f.Streams.Publish([]*message.Record{recordWithStatus(testAccount, 5, message.Read)})
+		f.cfg.Streams.Publish([]*message.Record{recordWithStatus(testAccount, 5, message.Read)})
 		for _, want := range []string{"message.delivered", "message.read"} {
 			if _, event, data := nextResumedEvent(); event != want {
 				t.Errorf("after resuming: got %s %s, want %s", event, data, want)

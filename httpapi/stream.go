@@ -20,12 +20,11 @@ import (
 	"forebay/wal/message"
 )
 
-// StreamHub serves GET /v1/stream, which sends status updates as server-sent events. The hub
+// StreamHub feeds GET /v1/stream, which sends status updates as server-sent events. The hub
 // buffers the latest updates of each account that has readers (connected clients). Each reader
 // tracks its own position in its account's buffer, so publishing never waits for a reader. A reader
 // that falls behind is disconnected and can resume with Last-Event-ID.
 type StreamHub struct {
-	admission *admissionController
 	// eventIDPrefix is the random prefix of event IDs, to recognize IDs from before a restart.
 	eventIDPrefix string
 	readerSlots   fairshare.Pool // limits the number of concurrent readers, fairly among accounts
@@ -92,9 +91,9 @@ var closedChan = func() <-chan struct{} {
 	return c
 }()
 
-func newStreamHub(admission *admissionController) *StreamHub {
+// NewStreamHub returns a hub without readers.
+func NewStreamHub() *StreamHub {
 	h := &StreamHub{
-		admission:     admission,
 		eventIDPrefix: strconv.FormatUint(rand.Uint64(), 36),
 		accounts:      make(map[string]*accountStream),
 	}
@@ -137,8 +136,8 @@ func streamName(accountID string, isTest bool) string {
 //   - The client disconnects or falls behind.
 //   - The API key becomes invalid.
 //   - The node comes under high load or starts to shut down.
-func (h *StreamHub) serveStream(req *apiRequest) error {
-	if h.admission.isDraining() {
+func (a *API) serveStream(req *apiRequest) error {
+	if a.admission.isDraining() {
 		return message.ErrClosed
 	}
 	if req.r.Method == http.MethodHead {
@@ -146,7 +145,7 @@ func (h *StreamHub) serveStream(req *apiRequest) error {
 		req.writeResponse(http.StatusOK, nil)
 		return nil
 	}
-	reader, noUpdatesMissed := h.subscribe(
+	reader, noUpdatesMissed := a.cfg.Streams.subscribe(
 		streamName(req.principal.Account, req.principal.IsTestKey),
 		req.r.Header.Get(headerLastEventID),
 	)
@@ -154,7 +153,7 @@ func (h *StreamHub) serveStream(req *apiRequest) error {
 		const detail = "Too many streams are open for this account or on this node."
 		return problem.New(problem.Overloaded, detail).WithRetryAfter(10 * time.Second)
 	}
-	defer h.unsubscribe(reader)
+	defer a.cfg.Streams.unsubscribe(reader)
 	req.clientRequestedWait = true
 	req.setHeader(headerContentType, mediaTypeEventStream)
 	req.setHeader("Cache-Control", "no-store")
@@ -166,14 +165,14 @@ func (h *StreamHub) serveStream(req *apiRequest) error {
 		preamble = append(preamble, missedUpdatesEvent...)
 	}
 	req.status = http.StatusOK
-	h.streamUpdates(req, reader, preamble)
+	a.streamUpdates(req, reader, preamble)
 	return nil
 }
 
 // streamUpdates first writes the given frames to the client, and then writes each status update as
 // it is published. Each write has its own deadline. streamUpdates also checks periodically that the
 // API key is still valid.
-func (h *StreamHub) streamUpdates(req *apiRequest, reader *streamReader, frames []byte) {
+func (a *API) streamUpdates(req *apiRequest, reader *streamReader, frames []byte) {
 	controller := http.NewResponseController(req.w)
 	keyRecheckTicker := time.NewTicker(apiKeyRecheckInterval)
 	defer keyRecheckTicker.Stop()
@@ -185,21 +184,21 @@ func (h *StreamHub) streamUpdates(req *apiRequest, reader *streamReader, frames 
 		frames = nil
 		select {
 		case <-notify:
-			if frames, notify = h.nextUpdates(reader); notify == nil {
+			if frames, notify = a.cfg.Streams.nextUpdates(reader); notify == nil {
 				return // disconnect the client, because it has fallen too far behind
 			}
 		case <-keyRecheckTicker.C:
-			if p := h.admission.recheckAPIKey(req.r, &req.principal); p != nil {
+			if p := a.admission.recheckAPIKey(req.r, &req.principal); p != nil {
 				return
 			}
-			if h.admission.cfg.Pressure() >= PressureHigh {
+			if a.cfg.Pressure() >= PressureHigh {
 				return // close the stream to shed load; the client can reconnect later
 			}
 			checkCount++
 			if checkCount%streamKeepAliveSeconds == 0 {
 				frames = []byte(": alive\n\n")
 			}
-		case <-h.admission.shutdownStartedCtx.Done():
+		case <-a.admission.shutdownStartedCtx.Done():
 			return
 		case <-req.r.Context().Done():
 			return

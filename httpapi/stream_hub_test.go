@@ -69,11 +69,11 @@ func TestStreamDeliversAndResumesStatusUpdates(t *testing.T) {
 		f := newFixture(t)
 		address := f.serve(t)
 		// This update is published before any reader connects, so the reader must not receive it.
-		f.Streams.Publish([]*message.Record{recordWithStatus(testAccount, 1, message.Queued)})
+		f.cfg.Streams.Publish([]*message.Record{recordWithStatus(testAccount, 1, message.Queued)})
 		nextEvent, disconnect := openStream(t, address, "")
 		callback := recordWithStatus(testAccount, 6, message.Delivered)
 		callback.IsCallback = true
-		f.Streams.Publish([]*message.Record{callback, recordWithStatus("other", 2, message.Queued), recordWithStatus(testAccount, 3, message.Sent), recordWithStatus(testAccount, 4, message.Delivered)})
+		f.cfg.Streams.Publish([]*message.Record{callback, recordWithStatus("other", 2, message.Queued), recordWithStatus(testAccount, 3, message.Sent), recordWithStatus(testAccount, 4, message.Delivered)})
 		firstID, event, data := nextEvent()
 		if event != "message.sent" || !strings.Contains(data, `"type":"message.sent"`) || !strings.Contains(data, `"status":"sent"`) || strings.Contains(data, "secret") {
 			t.Errorf("first event %s %s, want the message that was sent, without its body", event, data)
@@ -83,11 +83,11 @@ func TestStreamDeliversAndResumesStatusUpdates(t *testing.T) {
 		}
 		disconnect()
 		eventually(t, "the reader is unsubscribed", func() bool {
-			f.Streams.mu.Lock()
-			defer f.Streams.mu.Unlock()
-			return f.Streams.readerSlots.TotalInUse() == 0
+			f.cfg.Streams.mu.Lock()
+			defer f.cfg.Streams.mu.Unlock()
+			return f.cfg.Streams.readerSlots.TotalInUse() == 0
 		})
-		f.Streams.Publish([]*message.Record{recordWithStatus(testAccount, 5, message.Read)})
+		f.cfg.Streams.Publish([]*message.Record{recordWithStatus(testAccount, 5, message.Read)})
 
 		resumed, _ := openStream(t, address, firstID)
 		for _, want := range []string{"message.delivered", "message.read"} {
@@ -113,7 +113,7 @@ func TestStreamDeliversAndResumesStatusUpdates(t *testing.T) {
 // connected if the dropped updates belong to another account.
 func TestStreamHubIsBounded(t *testing.T) {
 	t.Parallel()
-	hub := newStreamHub(nil)
+	hub := NewStreamHub()
 	quietReader, _ := hub.subscribe("quiet", "")
 	var slowReader *streamReader
 	for range maxStreams / 2 {
@@ -154,7 +154,7 @@ func TestStreamHubIsBounded(t *testing.T) {
 // updates, even if another client of the account reconnected first.
 func TestStreamReportsGapAfterInactivity(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		hub := newStreamHub(nil)
+		hub := NewStreamHub()
 		publish := func() { hub.Publish([]*message.Record{recordWithStatus("a", 1, message.Sent)}) }
 		reader, _ := hub.subscribe("a", "")
 		publish()
@@ -183,7 +183,7 @@ func TestTestKeysAndLiveKeysHaveSeparateStreams(t *testing.T) {
 		for key, want := range map[string]message.ID{validAPIKey: live.ID, testModeAPIKey: test.ID} {
 			conn := f.dialAndSend(t, "GET /v1/stream HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer "+key+"\r\n\r\n")
 			advanceClock(t)
-			f.Streams.Publish([]*message.Record{live, test})
+			f.cfg.Streams.Publish([]*message.Record{live, test})
 			_ = conn.SetReadDeadline(time.Now().Add(time.Second))
 			text, _ := io.ReadAll(conn) // ends at the deadline
 			if got := string(text); strings.Count(got, "event: ") != 1 || !strings.Contains(got, want.String()) {
@@ -198,7 +198,7 @@ func TestTestKeysAndLiveKeysHaveSeparateStreams(t *testing.T) {
 // A reader must get exactly its account's updates, also after some of them have been evicted.
 func TestStreamBuffersAreSeparateByAccount(t *testing.T) {
 	t.Parallel()
-	hub := newStreamHub(nil)
+	hub := NewStreamHub()
 	reader, _ := hub.subscribe("a", "")
 	hub.subscribe("neighbor", "")
 	publish := func(account string, count int) (lastEventID string) {
@@ -244,7 +244,7 @@ func TestStreamBuffersAreSeparateByAccount(t *testing.T) {
 // removed yet has missed updates all the same.
 func TestStreamReportsGapBeforeInactiveAccountIsRemoved(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		hub := newStreamHub(nil)
+		hub := NewStreamHub()
 		reader, _ := hub.subscribe("a", "")
 		lastEventID := fmt.Sprintf("%s-%d", hub.eventIDPrefix, hub.lastSeq)
 		time.Sleep(time.Minute)

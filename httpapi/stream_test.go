@@ -75,7 +75,7 @@ func TestRevokingAPIKeyEndsItsStreams(t *testing.T) {
 				if got := readLine(); !strings.Contains(got, `"id"`) {
 					t.Errorf("while the key cannot be checked: got %s, want an ID", got)
 				}
-				f.Streams.Publish([]*message.Record{recordWithStatus(testAccount, 1, message.Sent)})
+				f.cfg.Streams.Publish([]*message.Record{recordWithStatus(testAccount, 1, message.Sent)})
 				if _, event, _ := next(); event != "message.sent" {
 					t.Errorf("while the key cannot be checked: got event %s, want message.sent", event)
 				}
