@@ -60,7 +60,7 @@ func (a *Appliance) AppliedConfigValue(key string) (text string, ok bool) {
 	values.add("memory.elevated", thresholds.Elevated)
 	values.add("memory.high", thresholds.High)
 	values.add("memory.critical", thresholds.Critical)
-	values.add("channels.capture", a.delivery.ActiveChannels.Load().Config.CaptureOnly)
+	values.add("channels.capture", a.router.ActiveChannels.Load().Config.CaptureOnly)
 	values.add("channels.email_headers", apiLimits.ExtraEmailHeaders)
 	values.add("channels.bounces.ses_topic", c.Channels.Bounces.SESTopic)
 	values.add("http.public_url", c.HTTP.PublicURL)
@@ -96,7 +96,7 @@ func (a *Appliance) addAppliedBufferSettings(values appliedConfigValues) {
 	values.add("buffer.idempotency_ttl", limits.IdempotencyTTL)
 	values.add("buffer.batch_size", drain.BatchSize)
 	values.add("buffer.batch_timeout", drain.BatchTimeout)
-	values.add("http.shutdown_timeout", a.delivery.Settings().ShutdownGrace*4)
+	values.add("http.shutdown_timeout", a.delivery.Dispatcher.Settings().ShutdownGrace*4)
 }
 
 // addMemoryBudgetMismatches compares each component's actual memory budget with the budget derived
@@ -107,7 +107,7 @@ func (a *Appliance) addMemoryBudgetMismatches(applied appliedConfigValues, c con
 	for component, sizes := range map[string][2]int64{
 		"bodies": {int64(want.RequestBodyMemory), a.api.Limits().MaxBufferedBytes}, "prefetch": {int64(want.WALPrefetch), a.wal.Limits().PrefetchBytes},
 		"batch": {int64(want.MaxInsertBatchBytes), int64(drain.MaxBatchBytes)},
-		"queue": {int64(want.DeliveryCache), int64(a.delivery.Settings().CacheBytes)},
+		"queue": {int64(want.DeliveryCache), int64(a.delivery.Dispatcher.Settings().CacheBytes)},
 	} {
 		if sizes[0] != sizes[1] {
 			applied.add("memory.limit", fmt.Sprintf("%s: %d instead of %d", component, sizes[1], sizes[0]))
@@ -158,13 +158,13 @@ func (a *Appliance) collectRateLimitSettings(values appliedConfigValues) {
 	values.add("rate_limiting.without_quorum", map[bool]string{true: "reject", false: "share"}[a.limiter.RejectWithoutQuorum.Load()])
 	b := settings.CircuitBreaker
 	values.add("circuit_breaker.failure_threshold", b.FailureThreshold)
-	values.add("circuit_breaker.timeout", b.Timeout, a.delivery.Settings().AttemptTimeout)
+	values.add("circuit_breaker.timeout", b.Timeout, a.delivery.Dispatcher.Settings().AttemptTimeout)
 	values.add("circuit_breaker.recovery_time", b.RecoveryTime)
 	values.add("circuit_breaker.critical_probe_interval", b.CriticalProbeInterval)
 }
 
 func (a *Appliance) collectDeliverySettings(values appliedConfigValues) {
-	d, webhookConfig := a.delivery.Settings(), a.delivery.ActiveChannels.Load().Config.Webhook
+	d, webhookConfig := a.delivery.Dispatcher.Settings(), a.router.ActiveChannels.Load().Config.Webhook
 	values.add("delivery.max_attempts", d.MaxAttempts)
 	values.add("delivery.base_delay", d.BaseDelay)
 	values.add("delivery.max_delay", d.MaxDelay)
@@ -179,7 +179,7 @@ func (a *Appliance) collectDeliverySettings(values appliedConfigValues) {
 	values.add("channels.webhook.allow_http", webhookConfig.AllowHTTP)
 	values.add("channels.webhook.allow_legacy_tls", webhookConfig.LegacyTLSHosts)
 	values.add("channels.webhook.svix_headers", webhookConfig.SvixHeaders)
-	values.add("channels.proxy_url", a.delivery.ActiveChannels.Load().Config.ProxyURL.Reveal())
+	values.add("channels.proxy_url", a.router.ActiveChannels.Load().Config.ProxyURL.Reveal())
 	if c, on := d.Channels["whatsapp"]; on {
 		values.add("channels.whatsapp.messages_per_second", c.MaxPerSecond)
 		values.add("channels.whatsapp.unknown_outcome", c.UnknownOutcomePolicy)

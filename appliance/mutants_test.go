@@ -233,7 +233,7 @@ var mutants = []mutant{
 		`q.To == "" || len(records) == 0`,
 		"true"},
 	{"TestScheduledMessageIsSentOnTime", "the store does not notify the dispatcher when a delivery is due", "appliance/wiring.go",
-		"a.delivery.NotifyDeliveriesDue(delay)",
+		"a.delivery.Dispatcher.NotifyDeliveriesDue(delay)",
 		""},
 
 	// Each of the following mutants makes the simulated next release break a rule of upgrades.

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"forebay/appliance/cluster"
+	"forebay/appliance/delivery"
 	"forebay/appliance/recovery"
 	"forebay/appliance/transfer"
 	"forebay/httpapi/access"
@@ -16,6 +17,7 @@ import (
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/roster"
 	"forebay/raftstate/secret"
+	"forebay/sink/dispatch"
 	"forebay/web"
 )
 
@@ -44,7 +46,7 @@ func (a *Appliance) operations() []admin.Operation {
 		a.eraser.Operations(),
 		recovery.Review{NodesShareStore: !a.cfg.UsesEmbeddedStore(), Store: a.storeWithForwarding,
 			Cluster: a.cluster, Verifier: a.verifier}.Operations(),
-		a.delivery.Operations(),
+		a.deliveryAPI().Operations(),
 		a.limiter.Operations(a.api.RateLimitStats),
 		a.accountsView().Operations(),
 		a.reloader.Operations(),
@@ -59,8 +61,8 @@ func (a *Appliance) clusterAPI() cluster.Admin {
 		RaftNode:             a.cluster,
 		Settings:             a.reloader,
 		Status:               func() roster.Status { return a.monitor.Status().Raft },
-		CheckAccountChanges:  a.delivery.ValidateAccountChanges,
-		NormalizePlatformURL: a.delivery.NormalizePlatformURL,
+		CheckAccountChanges:  a.router.ValidateAccountChanges,
+		NormalizePlatformURL: a.router.NormalizePlatformURL,
 	}
 }
 
@@ -70,10 +72,15 @@ func (a *Appliance) transferAPI() transfer.Admin {
 		RaftNode:             a.cluster,
 		Journal:              journal,
 		Settings:             a.reloader,
-		CheckAccountChanges:  a.delivery.ValidateAccountChanges,
-		NormalizePlatformURL: a.delivery.NormalizePlatformURL,
-		NormalizeEndpointURL: a.delivery.NormalizeEndpointURL,
+		CheckAccountChanges:  a.router.ValidateAccountChanges,
+		NormalizePlatformURL: a.router.NormalizePlatformURL,
+		NormalizeEndpointURL: a.router.NormalizeEndpointURL,
 	}
+}
+
+func (a *Appliance) deliveryAPI() delivery.Admin {
+	return delivery.Admin{Router: a.router, Service: a.delivery, Cluster: a.cluster,
+		ChannelStats: func() []dispatch.ChannelStats { return a.monitor.Status().Channels }}
 }
 
 func (a *Appliance) adminConfig() admin.Config {

@@ -119,7 +119,7 @@ func (l *lifecycle) waitForDrainReport(ctx context.Context) (DrainReport, error)
 // both the WAL drain and message delivery have stopped. If this node holds replicas of other nodes'
 // messages, finishDrain first tries until drainDeadline to write those messages to the store.
 func (a *Appliance) finishDrain(ctx context.Context, drainDeadline time.Time) DrainReport {
-	report := DrainReport{UnrecordedOutcomes: a.delivery.UnrecordedOutcomeCount(), UsesEmbeddedStore: a.cfg.UsesEmbeddedStore()}
+	report := DrainReport{UnrecordedOutcomes: a.delivery.Dispatcher.UnrecordedOutcomeCount(), UsesEmbeddedStore: a.cfg.UsesEmbeddedStore()}
 	for _, n := range a.wal.Stats().Backlog {
 		report.MessagesInWAL += n
 	}

@@ -2,6 +2,8 @@ package delivery
 
 import (
 	"cmp"
+	"context"
+	"maps"
 	"slices"
 	"time"
 
@@ -9,91 +11,102 @@ import (
 	"forebay/httpapi/access"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
-	"forebay/raftstate/account"
+	"forebay/raftstate"
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/endpoint"
+	"forebay/sink"
+	"forebay/sink/dispatch"
 	"forebay/wal/message"
 )
 
-// Operations returns the admin API operations for endpoints, webhook receivers, providers and
-// circuit breakers.
-func (s *Service) Operations() []admin.Operation {
-	return slices.Concat(s.endpointOperations(), s.webhookReceiverAdminOperations(),
-		s.providerOperations(), s.breakerOperations())
+// Admin implements this package's admin operations.
+type Admin struct {
+	Router  *Router
+	Service *Service
+	Cluster *raftstate.Node
+	// ChannelStats returns the statistics shown in the node's status.
+	ChannelStats func() []dispatch.ChannelStats
 }
 
-func (s *Service) endpointOperations() []admin.Operation {
+// Operations returns the admin API operations for endpoints, webhook receivers, providers and
+// circuit breakers.
+func (a Admin) Operations() []admin.Operation {
+	return slices.Concat(a.endpointOperations(), a.webhookReceiverAdminOperations(),
+		a.providerOperations(), a.breakerOperations())
+}
+
+func (a Admin) endpointOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /endpoints", Summary: "list endpoints",
 		MinRole: admin.RoleViewer,
 		Query:   access.Inputs{"account": access.AnyRole},
 		Command: "endpoint list [ACCOUNT]",
-		Handle:  s.listEndpoints,
+		Handle:  a.listEndpoints,
 	}, {
 		Route: "PATCH /endpoints/:endpoint", Summary: "change endpoint :endpoint",
 		MinRole: admin.RoleAdmin,
 		Body:    access.Inputs{"url description types headers ordered": access.AdminRole},
 		Headers: access.Inputs{"Idempotency-Key": access.AnyRole},
 		Command: "endpoint set ID",
-		Handle:  admin.WithJSONBody(s.updateEndpoint),
+		Handle:  admin.WithJSONBody(a.updateEndpoint),
 	}, {
 		Route: "POST /endpoints/:endpoint/enable", Summary: "enable endpoint :endpoint",
 		MinRole: admin.RoleOperator,
 		Headers: access.Inputs{"Idempotency-Key": access.AnyRole},
 		Command: "endpoint enable ID",
-		Handle:  s.setEndpointDisabled(false),
+		Handle:  a.setEndpointDisabled(false),
 	}, {
 		Route: "POST /endpoints/:endpoint/disable", Summary: "disable endpoint :endpoint",
 		MinRole: admin.RoleOperator,
 		Headers: access.Inputs{"Idempotency-Key": access.AnyRole},
 		Command: "endpoint disable ID",
-		Handle:  s.setEndpointDisabled(true),
+		Handle:  a.setEndpointDisabled(true),
 	}}
 }
 
-func (s *Service) providerOperations() []admin.Operation {
+func (a Admin) providerOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /providers", Summary: "list the providers",
 		MinRole: admin.RoleViewer,
 		Command: "provider list",
-		Handle:  func(*admin.Request) (any, error) { return admin.NewListResponse(s.Providers(), nil) },
+		Handle:  func(*admin.Request) (any, error) { return admin.NewListResponse(a.Providers(), nil) },
 	}, {
 		Route: "GET /providers/:provider", Summary: "show provider :provider",
 		MinRole: admin.RoleViewer,
 		Command: "provider show NAME",
-		Handle:  func(req *admin.Request) (any, error) { return s.Provider(req.Param("provider")) },
+		Handle:  func(req *admin.Request) (any, error) { return a.Provider(req.Param("provider")) },
 	}, {
 		Route: "POST /providers/:provider/test", Summary: "send a test message through provider :provider",
 		MinRole: admin.RoleOperator,
 		Body:    access.Inputs{"to": access.OperatorRole | access.AdminRole},
 		Command: "provider test NAME",
 		Handle: admin.WithJSONBody(func(req *admin.Request, body ProviderTestRequest) (any, error) {
-			return s.TestProvider(req.Context(), req.Param("provider"), body.To)
+			return a.TestProvider(req.Context(), req.Param("provider"), body.To)
 		}),
 	}}
 }
 
-func (s *Service) breakerOperations() []admin.Operation {
+func (a Admin) breakerOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /breakers", Summary: "list the breakers",
 		MinRole: admin.RoleViewer,
 		Command: "breaker list",
-		Handle:  func(*admin.Request) (any, error) { return admin.NewListResponse(s.Breakers(), nil) },
+		Handle:  func(*admin.Request) (any, error) { return admin.NewListResponse(a.Service.Breakers(), nil) },
 	}, {
 		Route: "POST /breakers/:breaker/open", Summary: "force breaker :breaker open",
 		MinRole: admin.RoleOperator,
 		Command: "breaker open NAME",
-		Handle:  func(req *admin.Request) (any, error) { return s.forceBreaker(req, breaker.ForcedOpen) },
+		Handle:  func(req *admin.Request) (any, error) { return a.forceBreaker(req, breaker.ForcedOpen) },
 	}, {
 		Route: "POST /breakers/:breaker/close", Summary: "force breaker :breaker closed",
 		MinRole: admin.RoleOperator,
 		Command: "breaker close NAME",
-		Handle:  func(req *admin.Request) (any, error) { return s.forceBreaker(req, breaker.ForcedClosed) },
+		Handle:  func(req *admin.Request) (any, error) { return a.forceBreaker(req, breaker.ForcedClosed) },
 	}, {
 		Route: "POST /breakers/:breaker/auto", Summary: "return breaker :breaker to automatic mode",
 		MinRole: admin.RoleOperator,
 		Command: "breaker auto NAME",
-		Handle:  func(req *admin.Request) (any, error) { return s.forceBreaker(req, breaker.NoOverride) },
+		Handle:  func(req *admin.Request) (any, error) { return a.forceBreaker(req, breaker.NoOverride) },
 	}}
 }
 
@@ -101,20 +114,20 @@ func (s *Service) breakerOperations() []admin.Operation {
 // lists every endpoint of any account that is disabled or failing. The disabled endpoints then come
 // before the failing ones. Within each of the two groups, the endpoint that has been failing
 // longest comes first.
-func (s *Service) listEndpoints(req *admin.Request) (any, error) {
+func (a Admin) listEndpoints(req *admin.Request) (any, error) {
 	id, err := req.ResolveOptionalAccount(req.Query("account"))
 	if err != nil {
 		return nil, err
 	}
 	var list []httpapi.EndpointView
 	if id != "" {
-		for _, e := range s.Endpoints().EndpointsOf(id) {
-			list = append(list, s.endpointViewForCaller(req, e))
+		for _, e := range a.Router.Endpoints().EndpointsOf(id) {
+			list = append(list, a.endpointViewForCaller(req, e))
 		}
-		_, err := s.cfg.Cluster.Access.Account(id)
+		_, err := a.Cluster.Access.Account(id)
 		return admin.NewListResponse(list, err)
 	}
-	_, unhealthy := s.Endpoints().CountAndListUnhealthy()
+	_, unhealthy := a.Router.Endpoints().CountAndListUnhealthy()
 	for _, e := range unhealthy {
 		list = append(list, operatorEndpointView(e))
 	}
@@ -138,90 +151,190 @@ func operatorEndpointView(e *endpoint.Endpoint) httpapi.EndpointView {
 
 // endpointViewForCaller is like operatorEndpointView, but includes the full URL if the caller may
 // read secrets.
-func (s *Service) endpointViewForCaller(
+func (a Admin) endpointViewForCaller(
 	req *admin.Request, e *endpoint.Endpoint,
 ) httpapi.EndpointView {
 	v := operatorEndpointView(e)
 	if req.AuthorizeSecretRead() {
 		// The URL stays empty while its key is missing.
-		v.URL, _ = s.cfg.Cluster.Encryption.Keyring.Decrypt(e.URL.Text())
+		v.URL, _ = a.Cluster.Encryption.Keyring.Decrypt(e.URL.Text())
 	}
 	return v
 }
 
-func (s *Service) updateEndpoint(req *admin.Request, body httpapi.PatchEndpointRequest) (any, error) {
-	return s.changeEndpoint(req, endpoint.Change{Update: body.ToCommand(req.Param("endpoint"), "")})
+func (a Admin) updateEndpoint(req *admin.Request, body httpapi.PatchEndpointRequest) (any, error) {
+	return a.changeEndpoint(req, endpoint.Change{Update: body.ToCommand(req.Param("endpoint"), "")})
 }
 
 // setEndpointDisabled returns the handler that enables or disables an endpoint on behalf of an
 // operator. The account cannot re-enable an endpoint that an operator has disabled.
-func (s *Service) setEndpointDisabled(disabled bool) func(*admin.Request) (any, error) {
+func (a Admin) setEndpointDisabled(disabled bool) func(*admin.Request) (any, error) {
 	return func(req *admin.Request) (any, error) {
 		cmd := endpoint.SetDisabled{ID: req.Param("endpoint"), Disabled: disabled}
-		return s.changeEndpoint(req, endpoint.Change{SetDisabled: &cmd})
+		return a.changeEndpoint(req, endpoint.Change{SetDisabled: &cmd})
 	}
 }
 
 // changeEndpoint applies an operator's change, at most once for each Idempotency-Key.
-func (s *Service) changeEndpoint(req *admin.Request, c endpoint.Change) (any, error) {
+func (a Admin) changeEndpoint(req *admin.Request, c endpoint.Change) (any, error) {
 	key, p := httpapi.ParseIdempotencyKey(req.HTTP.Header)
 	if p != nil {
 		return nil, p
 	}
-	result, err := s.Endpoints().Apply(req.Context(), c.WithIdempotencyKey("", key, time.Now()))
+	result, err := a.Router.Endpoints().Apply(req.Context(), c.WithIdempotencyKey("", key, time.Now()))
 	if err != nil {
 		return nil, err
 	}
 	if result.Replayed {
 		req.SetHeader("Idempotent-Replayed", "true")
 	}
-	return s.endpointViewForCaller(req, result.Endpoint), nil
+	return a.endpointViewForCaller(req, result.Endpoint), nil
 }
 
-// normalizeCallbackURL returns a callback URL in the form in which it is stored. It returns an
-// error if the URL would not be a valid webhook recipient. The error text starts with owner, such
-// as "the account".
-func (s *Service) normalizeCallbackURL(owner, rawURL string) (string, error) {
-	rawURL = message.TrimAddress(rawURL)
-	if rawURL == "" {
-		return "", nil
+func (a Admin) forceBreaker(req *admin.Request, mode breaker.OverrideMode) (any, error) {
+	name := req.Param("breaker")
+	if a.Service.isInapplicableDatabaseBreaker(name) && mode != breaker.NoOverride {
+		return nil, problem.New(problem.Invalid,
+			"no database is configured: messages go to the embedded store, which has no circuit "+
+				"breaker")
 	}
-	allowHTTP := s.cfg.Settings.RunningConfig().Channels.Webhook.AllowHTTP
-	if _, violation := message.ParseWebhookURL(rawURL, allowHTTP); violation != "" {
-		if _, problemIfHTTPAllowed := message.ParseWebhookURL(rawURL, true); problemIfHTTPAllowed == "" {
-			violation += ", because channels.webhook.allow_http is false"
-		}
-		return "", problem.New(problem.Invalid, owner+" is not valid: callback_url "+violation,
-			problem.FieldError{Pointer: "#/callback_url", Detail: violation})
+	if err := a.Cluster.ForceBreaker(req.Context(), name, mode, req.Actor()); err != nil {
+		return nil, err
 	}
-	return rawURL, nil
+	return a.Cluster.Breakers.Status(name), nil
 }
 
-// ValidateAccountChanges validates the account changes whose validity depends on this node's
-// configuration: the callback URL, the allowed From addresses and the provider names. It also
-// normalizes the first two in c.
-func (s *Service) ValidateAccountChanges(c *account.FieldChanges) error {
-	if c.CallbackURL != nil {
-		callbackURL, err := s.normalizeCallbackURL("the account", *c.CallbackURL)
-		if err != nil {
-			return err
+// ProviderStatus is the response to GET /providers/PROVIDER.
+type ProviderStatus struct {
+	Channel string `json:"channel"`
+	// From identifies the sender. It is an email address, a WhatsApp phone number ID, or an HTTP
+	// provider's "from" setting. If an HTTP provider has no "from" setting, From is the origin of
+	// the provider's URL.
+	From string `json:"from"`
+	// The provider that takes over while this one is down.
+	Fallback string `json:"fallback,omitzero"`
+	dispatch.ChannelStats
+}
+
+// Providers returns the status of every configured provider, sorted by name.
+func (a Admin) Providers() (list []ProviderStatus) {
+	providers, statsByName := a.Router.ActiveChannels.Load().providers, map[string]dispatch.ChannelStats{}
+	for _, stats := range a.ChannelStats() {
+		statsByName[stats.Name] = stats
+	}
+	for _, name := range slices.Sorted(maps.Keys(providers)) {
+		p := providers[name]
+		sender := cmp.Or(p.Email.From, p.WhatsApp.PhoneNumberID, p.HTTP.From, p.HTTP.Origin())
+		stats := statsByName[name]
+		stats.Name = name // a newly added provider has no statistics yet
+		list = append(list, ProviderStatus{p.Channel, sender, p.Fallback, stats})
+	}
+	return list
+}
+
+// Provider returns the status of one provider, or a problem.NotFound error.
+func (a Admin) Provider(name string) (ProviderStatus, error) {
+	for _, p := range a.Providers() {
+		if p.Name == name {
+			return p, nil
 		}
-		c.CallbackURL = &callbackURL
 	}
-	if c.AllowedFrom != nil {
-		allowedFrom, err := s.normalizeAccountAllowedFrom(*c.AllowedFrom)
-		if err != nil {
-			return err
-		}
-		c.AllowedFrom = &allowedFrom
+	return ProviderStatus{}, unknownProviderProblem(name)
+}
+
+func unknownProviderProblem(name string) error {
+	return problem.New(problem.NotFound,
+		"there is no provider "+name+"; run `forebay provider list` to see the providers")
+}
+
+// ProviderTestRequest is the body of POST /providers/PROVIDER/test.
+type ProviderTestRequest struct {
+	To string `json:"to"`
+}
+
+// ProviderTestResponse is the response to POST /providers/PROVIDER/test.
+type ProviderTestResponse struct {
+	Provider    string `json:"provider"`
+	ProviderID  string `json:"provider_id,omitzero"`
+	ChannelCode string `json:"channel_code,omitzero"`
+}
+
+// TestProvider sends a test message directly through a provider, bypassing the queue. It returns a
+// problem.Invalid error if the message is not sent. A circuit breaker that failures have opened
+// does not stop the test, whose purpose is to diagnose such failures. A breaker that an operator
+// has forced open does stop the test.
+func (a Admin) TestProvider(
+	ctx context.Context, name, to string,
+) (resp ProviderTestResponse, err error) {
+	provider, err := a.Provider(name)
+	if err != nil {
+		return resp, err
 	}
-	if c.Providers == nil {
-		return nil
+	delivery := &sink.Delivery{Record: message.Record{ID: message.RandomID(time.Now(), a.Router.cfg.Node, message.Normal),
+		Message: message.Message{To: message.TrimAddress(to), Subject: "Test of provider " + name,
+			Body: "This is a test message from the provider " + name + "."}}}
+	delivery.Record.Channel, _ = message.ParseChannel(provider.Channel)
+	channel := a.Router.ActiveChannels.Load().enabledByName[name]
+	if channel == nil {
+		return resp, problem.New(problem.Invalid,
+			"the provider cannot be used right now; `forebay status` shows why")
 	}
-	for _, name := range *c.Providers {
-		if _, err := s.Provider(name); err != nil {
-			return err
-		}
+	if a.Cluster.Breakers.IsForcedOpenByName(name) {
+		return resp, problem.New(problem.Invalid,
+			"the provider's circuit breaker was forced open by an operator; see `forebay breaker "+
+				"list`")
 	}
-	return nil
+	if f := channel.Validate(&delivery.Record.Message); f != nil {
+		return resp, problem.New(problem.Invalid, f.Message)
+	}
+	ctx, cancel := context.WithTimeout(ctx, a.Router.cfg.Settings.RunningConfig().CircuitBreaker.Timeout)
+	defer cancel()
+	sendResult, err := channel.Send(ctx, delivery) //nolint:forbidigo // no account is involved
+	if err != nil {
+		return resp, problem.New(problem.Invalid, "the message was not sent: "+err.Error())
+	}
+	return ProviderTestResponse{Provider: name, ProviderID: message.UnprefixedProviderID(sendResult.ProviderID),
+		ChannelCode: sendResult.ChannelCode}, nil
+}
+
+func (a Admin) webhookReceiverAdminOperations() []admin.Operation {
+	return []admin.Operation{{
+		Route: "POST /receivers/:receiver/retry", Summary: "retry the messages waiting for :receiver now",
+		MinRole: admin.RoleOperator,
+		Handle:  a.handleRetryFailingReceiver,
+		HandleOnNode: admin.NewNodeHandler(func(
+			_ context.Context, q admin.NodeRequest,
+		) (bool, error) {
+			return a.Service.scheduleLocalRetryForReceiver(q.Params["receiver"]), nil
+		}),
+	}}
+}
+
+// RetryReceiverResponse is the response to POST /receivers/RECEIVER/retry.
+type RetryReceiverResponse struct {
+	// NodeErrors has one entry for each node that could not retry its messages for this receiver.
+	// The entry names the node and the reason.
+	NodeErrors []string `json:"unreachable_nodes,omitempty"`
+}
+
+// handleRetryFailingReceiver makes all nodes immediately retry the messages that are waiting for a
+// failing webhook receiver (see webhook.FailingReceiver).
+func (a Admin) handleRetryFailingReceiver(req *admin.Request) (any, error) {
+	host, _ := a.Router.resolveBreakerService(req.Param("receiver"))
+	status := a.Cluster.Breakers.Status(host)
+	if status.ForcedState == breaker.ForcedOpen {
+		return nil, problem.New(problem.Invalid,
+			"the receiver's circuit breaker was forced open by an operator; see `forebay breaker "+
+				"list`")
+	}
+	knownOnNodes, nodeErrs := admin.CallAllNodes[bool](req)
+	if !slices.Contains(knownOnNodes, true) {
+		return nil, problem.New(problem.NotFound,
+			"no failing receiver has this name; /status.json lists them in webhooks.backlog")
+	}
+	var err error
+	if status.State != breaker.StateClosed {
+		err = a.Cluster.ForceBreaker(req.Context(), host, breaker.NoOverride, req.Actor())
+	}
+	return RetryReceiverResponse{NodeErrors: admin.NodeErrorStrings(nodeErrs)}, err
 }

@@ -99,7 +99,7 @@ func (s *Service) groupBacklogs(backlogs []sink.Backlog, sampled bool) backlogCo
 // channelOf returns the name of a provider's channel. A provider that is no longer configured
 // counts as a channel of its own.
 func (s *Service) channelOf(provider string) string {
-	return cmp.Or(s.ActiveChannels.Load().providers[provider].Channel, provider)
+	return cmp.Or(s.cfg.Router.ActiveChannels.Load().providers[provider].Channel, provider)
 }
 
 func (s *Service) newStoreBacklog(
@@ -125,7 +125,7 @@ func (s *Service) StoreBacklogByChannel() roster.Backlog {
 	counts := s.latestBacklogCounts.Load()
 	byChannel, cachedCounts := map[string]roster.Waiting{}, map[string]int{}
 	maps.Copy(byChannel, counts.byChannel)
-	for _, provider := range s.Stats() {
+	for _, provider := range s.Dispatcher.Stats() {
 		cachedCounts[s.channelOf(provider.Name)] += provider.QueuedCount
 	}
 	for channel, cachedCount := range cachedCounts {
@@ -150,7 +150,7 @@ func (s *Service) channelBacklog(name string) (readyCount, deferredCount uint64)
 // DisabledChannelBacklog returns the number of this node's deliveries that are waiting for each
 // disabled channel, keyed by channel name.
 func (s *Service) DisabledChannelBacklog() map[string]int {
-	counts, enabledChannels := map[string]int{}, s.ActiveChannels.Load().enabledByName
+	counts, enabledChannels := map[string]int{}, s.cfg.Router.ActiveChannels.Load().enabledByName
 	for _, backlog := range s.latestBacklogCounts.Load().byService {
 		channel, _, _ := strings.Cut(backlog.Service, ":")
 		if backlog.OwnerNode == s.cfg.Node && channel != dispatch.TestMessageChannelName && enabledChannels[channel] == nil {
@@ -181,7 +181,7 @@ func (s *Service) QueuesCreatedBy(node uint16) (queues []roster.DeliveryQueue) {
 // name and current value of a counter, and returns how fast that counter is increasing.
 func (s *Service) ChannelStatuses(counterRate func(name string, count uint64) float64) []dispatch.ChannelStats {
 	worstBreakers := s.cfg.Cluster.Breakers.WorstStatusByName()
-	channelStats := s.Stats()
+	channelStats := s.Dispatcher.Stats()
 	for i := range channelStats {
 		c := &channelStats[i]
 		readyCount, deferredCount := s.channelBacklog(c.Name)

@@ -5,7 +5,6 @@ import (
 	"strings"
 
 	"forebay/httpapi/admin"
-	"forebay/httpapi/problem"
 	"forebay/raftstate/breaker"
 	"forebay/sink"
 )
@@ -51,17 +50,4 @@ func (s *Service) BreakerReadinessByName() (checks map[string]admin.BreakerReadi
 		degraded = degraded || status.Name == name && status.State != breaker.StateClosed
 	}
 	return checks, degraded
-}
-
-func (s *Service) forceBreaker(req *admin.Request, mode breaker.OverrideMode) (any, error) {
-	name := req.Param("breaker")
-	if s.isInapplicableDatabaseBreaker(name) && mode != breaker.NoOverride {
-		return nil, problem.New(problem.Invalid,
-			"no database is configured: messages go to the embedded store, which has no circuit "+
-				"breaker")
-	}
-	if err := s.cfg.Cluster.ForceBreaker(req.Context(), name, mode, req.Actor()); err != nil {
-		return nil, err
-	}
-	return s.cfg.Cluster.Breakers.Status(name), nil
 }

@@ -5,7 +5,9 @@ import (
 	"sync"
 	"time"
 
+	"forebay/raftstate/endpoint"
 	"forebay/sink/retry"
+	"forebay/sink/webhook"
 )
 
 // accountDestination identifies one destination of one account.
@@ -85,4 +87,22 @@ func (s *destinationsToReevaluate) finish(d accountDestination) {
 	delete(s.running, d)
 	s.mu.Unlock()
 	retry.TrySignal(s.wake)
+}
+
+// WatchEndpoints reacts to endpoint changes until ctx is canceled. If an endpoint's URL changes,
+// its waiting messages are sent to the new URL. If an endpoint is deleted, its waiting messages are
+// canceled. Should the process die before handling a change, the change still takes effect for each
+// message at that message's next attempt.
+func (s *Service) WatchEndpoints(ctx context.Context) error {
+	s.cfg.Cluster.Endpoints.OnURLOrStateChange(s.reevaluateEndpoint)
+	s.changedDestinations.run(ctx, s.Dispatcher.DestinationChanged)
+	return nil
+}
+
+// reevaluateEndpoint schedules a re-evaluation of the messages that wait for e. It includes the
+// destination for resends even if e is not ordered, because e may have been ordered earlier.
+func (s *Service) reevaluateEndpoint(e *endpoint.Endpoint) {
+	destination := webhook.DestinationFor(e.ID)
+	s.changedDestinations.add(e.Account, destination)
+	s.changedDestinations.add(e.Account, destination+webhook.ResendDestinationSuffix)
 }

@@ -17,20 +17,20 @@ import (
 // node's configuration. It implements httpapi.EndpointService.
 type Endpoints struct {
 	*raftstate.Endpoints
-	service *Service
+	router *Router
 }
 
 // Endpoints returns the service for managing webhook endpoints.
-func (s *Service) Endpoints() Endpoints { return Endpoints{s.cfg.Cluster.Endpoints, s} }
+func (rt *Router) Endpoints() Endpoints { return Endpoints{rt.cfg.Cluster.Endpoints, rt} }
 
 // Apply validates and normalizes the URL in a change, if there is one, and then applies the change.
 func (e Endpoints) Apply(ctx context.Context, c endpoint.Change) (r endpoint.Result, err error) {
 	switch {
 	case c.Create != nil:
-		c.Create.URL, err = e.service.NormalizeEndpointURL(c.Create.URL,
+		c.Create.URL, err = e.router.NormalizeEndpointURL(c.Create.URL,
 			c.Create.PublicAddressesOnly)
 	case c.Update != nil && c.Update.URL != nil:
-		*c.Update.URL, err = e.service.NormalizeEndpointURL(*c.Update.URL, c.Update.ViaPortalLink)
+		*c.Update.URL, err = e.router.NormalizeEndpointURL(*c.Update.URL, c.Update.ViaPortalLink)
 	case c.Update != nil && c.Update.ViaPortalLink:
 		err = e.checkURLAllowsPortalHeaders(c.Update)
 	}
@@ -44,7 +44,7 @@ func (e Endpoints) Apply(ctx context.Context, c endpoint.Change) (r endpoint.Res
 // public, because every delivery would then fail; see endpoint.Endpoint.RequiresPublicHost.
 func (e Endpoints) checkURLAllowsPortalHeaders(c *endpoint.Update) error {
 	current, _ := e.Get(c.ID)
-	channel := e.service.WebhookChannel().WithPublicHostsOnly(true)
+	channel := e.router.WebhookChannel().WithPublicHostsOnly(true)
 	if current == nil || channel.ValidateURL(current.URL.Origin()) == nil {
 		return nil
 	}
@@ -60,9 +60,9 @@ func (e Endpoints) checkURLAllowsPortalHeaders(c *endpoint.Update) error {
 
 // NormalizeEndpointURL returns an endpoint's URL in the form in which it is stored. It returns an
 // error if the URL would not be a valid webhook recipient.
-func (s *Service) NormalizeEndpointURL(plaintext secret.URL, publicOnly bool) (secret.URL, error) {
+func (rt *Router) NormalizeEndpointURL(plaintext secret.URL, publicOnly bool) (secret.URL, error) {
 	rawURL := message.TrimAddress(string(plaintext))
-	channel := s.WebhookChannel().WithPublicHostsOnly(publicOnly)
+	channel := rt.WebhookChannel().WithPublicHostsOnly(publicOnly)
 	if f := channel.ValidateURL(rawURL); f != nil {
 		urlProblem := strings.TrimSuffix(strings.TrimPrefix(f.Message, "The URL "), ".")
 		return "", problem.New(problem.Invalid, "The endpoint is not valid: url "+urlProblem+".",
@@ -80,8 +80,8 @@ func (s *Service) NormalizeEndpointURL(plaintext secret.URL, publicOnly bool) (s
 // control endpoints through portal links, and could otherwise read, stop or redirect that message.
 //
 // A non-empty result describes what is wrong with the "to" field.
-func (s *Service) ResolveEndpoints(m *message.Message) (problem string) {
-	endpoints := s.cfg.Cluster.Endpoints
+func (rt *Router) ResolveEndpoints(m *message.Message) (problem string) {
+	endpoints := rt.cfg.Cluster.Endpoints
 	switch id := message.AccountID(m.Account); {
 	case m.Channel != message.ChannelWebhook:
 	case m.IsEvent():
@@ -102,12 +102,12 @@ func (s *Service) ResolveEndpoints(m *message.Message) (problem string) {
 //
 // A disabled endpoint is not mapped to its host. Its messages therefore fail immediately instead of
 // waiting for the host's breaker. The result "exists" is false if the endpoint was deleted.
-func (s *Service) resolveBreakerService(destination string) (service string, exists bool) {
+func (rt *Router) resolveBreakerService(destination string) (service string, exists bool) {
 	id, ok := webhook.EndpointIDFromDestination(strings.TrimPrefix(destination, "test:"))
 	if !ok {
-		return s.serviceOfDestination(destination), true
+		return rt.serviceOfDestination(destination), true
 	}
-	e, deleted := s.cfg.Cluster.Endpoints.Get(id)
+	e, deleted := rt.cfg.Cluster.Endpoints.Get(id)
 	if e == nil || e.IsDisabled() {
 		return message.ChannelWebhook.String(), !deleted
 	}
@@ -116,24 +116,24 @@ func (s *Service) resolveBreakerService(destination string) (service string, exi
 
 // isDestinationPaused implements dispatch.Config.IsDestinationPaused. Test messages are never
 // paused, because they do not reach the endpoint.
-func (s *Service) isDestinationPaused(destination string) bool {
+func (rt *Router) isDestinationPaused(destination string) bool {
 	id, isEndpoint := webhook.EndpointIDFromDestination(destination)
-	return isEndpoint && s.cfg.IsEndpointPaused(id)
+	return isEndpoint && rt.cfg.Pauses.IsEndpointPaused(id)
 }
 
 // isDestinationOrdered implements dispatch.Config.IsDestinationOrdered.
-func (s *Service) isDestinationOrdered(destination string) bool {
+func (rt *Router) isDestinationOrdered(destination string) bool {
 	id, isEndpoint := webhook.EndpointIDFromDestination(destination)
-	return isEndpoint && s.isEndpointOrdered(id)
+	return isEndpoint && rt.isEndpointOrdered(id)
 }
 
 // isEndpointOrdered reports whether a recipient is the ID of an ordered endpoint. An endpoint that
 // has not been replicated to this node yet may be ordered, and therefore counts as ordered.
-func (s *Service) isEndpointOrdered(recipient string) bool {
+func (rt *Router) isEndpointOrdered(recipient string) bool {
 	if !endpoint.IsID(recipient) {
 		return false
 	}
-	e, deleted := s.cfg.Cluster.Endpoints.Get(recipient)
+	e, deleted := rt.cfg.Cluster.Endpoints.Get(recipient)
 	if e == nil {
 		return !deleted
 	}
@@ -141,32 +141,14 @@ func (s *Service) isEndpointOrdered(recipient string) bool {
 }
 
 // HasOrderedEndpoint reports whether any of the messages goes to an ordered endpoint.
-func (s *Service) HasOrderedEndpoint(records []message.Record) bool {
+func (rt *Router) HasOrderedEndpoint(records []message.Record) bool {
 	return slices.ContainsFunc(records, func(r message.Record) bool {
-		return s.isEndpointOrdered(r.To) || slices.ContainsFunc(r.EndpointIDs, s.isEndpointOrdered)
+		return rt.isEndpointOrdered(r.To) || slices.ContainsFunc(r.EndpointIDs, rt.isEndpointOrdered)
 	})
 }
 
 // isDestinationForgotten implements dispatch.Config.IsDestinationForgotten.
-func (s *Service) isDestinationForgotten(r *message.Record) bool {
+func (rt *Router) isDestinationForgotten(r *message.Record) bool {
 	id, ok := webhook.EndpointIDFromDestination(strings.TrimPrefix(r.Destination, "test:"))
-	return ok && s.cfg.Cluster.Endpoints.IsForgotten(message.AccountID(r.Account), id, r.ID.Time())
-}
-
-// WatchEndpoints reacts to endpoint changes until ctx is canceled. If an endpoint's URL changes,
-// its waiting messages are sent to the new URL. If an endpoint is deleted, its waiting messages are
-// canceled. Should the process die before handling a change, the change still takes effect for each
-// message at that message's next attempt.
-func (s *Service) WatchEndpoints(ctx context.Context) error {
-	s.cfg.Cluster.Endpoints.OnURLOrStateChange(s.reevaluateEndpoint)
-	s.changedDestinations.run(ctx, s.DestinationChanged)
-	return nil
-}
-
-// reevaluateEndpoint schedules a re-evaluation of the messages that wait for e. It includes the
-// destination for resends even if e is not ordered, because e may have been ordered earlier.
-func (s *Service) reevaluateEndpoint(e *endpoint.Endpoint) {
-	destination := webhook.DestinationFor(e.ID)
-	s.changedDestinations.add(e.Account, destination)
-	s.changedDestinations.add(e.Account, destination+webhook.ResendDestinationSuffix)
+	return ok && rt.cfg.Cluster.Endpoints.IsForgotten(message.AccountID(r.Account), id, r.ID.Time())
 }

@@ -14,18 +14,18 @@ import (
 // first be noticed during an outage.
 //
 // Any address is allowed if no provider is configured, as in capture mode, where nothing is sent.
-func (s *Service) CheckFrom(m *message.Message) (violation string) {
+func (rt *Router) CheckFrom(m *message.Message) (violation string) {
 	if m.Parts == nil || m.Parts.From == "" {
 		return ""
 	}
-	providers := s.ActiveChannels.Load().providers
-	name, role := s.providerFor(m), "provider"
+	providers := rt.ActiveChannels.Load().providers
+	name, role := rt.providerFor(m), "provider"
 	for range len(providers) { // bounded, because the chain may contain a cycle
 		provider, isConfigured := providers[name]
 		if !isConfigured {
 			break
 		}
-		if !provider.Email.AllowsFrom(m.Parts.From, s.accountAllowedFrom(m.Account, name)) {
+		if !provider.Email.AllowsFrom(m.Parts.From, rt.accountAllowedFrom(m.Account, name)) {
 			return fmt.Sprintf("is not allowed for this account on the %s %q; ask the operator "+
 				"to add the address or its domain to allowed_from", role, name)
 		}
@@ -36,8 +36,8 @@ func (s *Service) CheckFrom(m *message.Message) (violation string) {
 
 // accountAllowedFrom returns the addresses and domains that an account's allowed_from field lists
 // for one provider.
-func (s *Service) accountAllowedFrom(accountID, provider string) (entries []string) {
-	acct, _ := s.cfg.Cluster.Access.AccountAndPlan(accountID)
+func (rt *Router) accountAllowedFrom(accountID, provider string) (entries []string) {
+	acct, _ := rt.cfg.Cluster.Access.AccountAndPlan(accountID)
 	for _, item := range acct.AllowedFrom {
 		if entry, ok := strings.CutPrefix(item, provider+":"); ok {
 			entries = append(entries, entry)
@@ -48,8 +48,8 @@ func (s *Service) accountAllowedFrom(accountID, provider string) (entries []stri
 
 // normalizeAccountAllowedFrom returns the canonical form of an account's allowed_from field, or a
 // problem.Invalid error.
-func (s *Service) normalizeAccountAllowedFrom(list []string) ([]string, error) {
-	providers := s.ActiveChannels.Load().providers
+func (rt *Router) normalizeAccountAllowedFrom(list []string) ([]string, error) {
+	providers := rt.ActiveChannels.Load().providers
 	items := slices.Clone(list)
 	for i, item := range items {
 		provider, entry, _ := strings.Cut(strings.TrimSpace(item), ":")

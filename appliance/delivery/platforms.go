@@ -2,6 +2,7 @@ package delivery
 
 import (
 	"forebay/httpapi/problem"
+	"forebay/raftstate"
 	"forebay/raftstate/secret"
 	"forebay/sink"
 	"forebay/sink/webhook"
@@ -10,12 +11,12 @@ import (
 
 // NormalizePlatformURL returns a platform's callback URL in the form in which it is proposed to
 // Raft. It returns an error if this node would not send to the URL. An empty URL is valid.
-func (s *Service) NormalizePlatformURL(rawURL string) (secret.URL, error) {
-	rawURL, err := s.normalizeCallbackURL("the platform", rawURL)
+func (rt *Router) NormalizePlatformURL(rawURL string) (secret.URL, error) {
+	rawURL, err := rt.normalizeCallbackURL("the platform", rawURL)
 	if rawURL == "" {
 		return "", err
 	}
-	if !s.WebhookChannel().AllowsPlatformURL(rawURL) {
+	if !rt.WebhookChannel().AllowsPlatformURL(rawURL) {
 		const violation = "must not have an address that is link-local, reserved or in " +
 			"channels.webhook.deny_cidrs; use another address of the application"
 		return "", problem.New(problem.Invalid, "the platform is not valid: callback_url "+violation,
@@ -27,17 +28,17 @@ func (s *Service) NormalizePlatformURL(rawURL string) (secret.URL, error) {
 
 // defaultCallbackRecipient returns where an account's callbacks go unless a message has a callback
 // URL of its own; see account.Account.CallbackRecipient.
-func (s *Service) defaultCallbackRecipient(accountID string) string {
-	acct, _ := s.cfg.Cluster.Access.AccountAndPlan(accountID)
-	platform, _ := s.cfg.Cluster.Access.PlatformOf(message.AccountID(accountID))
+func defaultCallbackRecipient(access *raftstate.AccessControl, accountID string) string {
+	acct, _ := access.AccountAndPlan(accountID)
+	platform, _ := access.PlatformOf(message.AccountID(accountID))
 	return acct.CallbackRecipient(platform)
 }
 
 // serviceOfDestination is like sink.DestinationServiceName, but maps the destination of a platform
 // to the host of the platform's current callback URL.
-func (s *Service) serviceOfDestination(destination string) string {
+func (rt *Router) serviceOfDestination(destination string) string {
 	if name, ok := webhook.PlatformFromDestination(destination); ok {
-		if p, err := s.cfg.Cluster.Access.Platform(name); err == nil && p.CallbackURL != "" {
+		if p, err := rt.cfg.Cluster.Access.Platform(name); err == nil && p.CallbackURL != "" {
 			return webhook.ServiceNameForStoredURL(p.CallbackURL)
 		}
 	}

@@ -2,13 +2,9 @@ package delivery
 
 import (
 	"cmp"
-	"context"
 	"slices"
 	"strings"
 
-	"forebay/httpapi/admin"
-	"forebay/httpapi/problem"
-	"forebay/raftstate/breaker"
 	"forebay/raftstate/endpoint"
 	"forebay/sink"
 	"forebay/sink/webhook"
@@ -31,7 +27,7 @@ func (s *Service) FailingReceiverBacklog() (blocked webhook.FailingReceiverBackl
 			waitingCountByService[backlog.Service] += backlog.ReadyCount + backlog.DeferredCount
 		}
 	}
-	for _, f := range s.webhookFailures.List() {
+	for _, f := range s.cfg.Router.webhookFailures.List() {
 		name := sink.DestinationServiceName(f.Destination)
 		if waitingCountByService[name] == 0 {
 			continue
@@ -62,7 +58,7 @@ func (s *Service) FailingReceiverBacklog() (blocked webhook.FailingReceiverBackl
 func (s *Service) fillReceiverDetails(r *webhook.FailingReceiver) (isFailing bool) {
 	id, ok := webhook.EndpointIDFromDestination(r.Name)
 	if !ok {
-		r.Host = webhook.HostFromServiceName(s.serviceOfDestination(r.Name))
+		r.Host = webhook.HostFromServiceName(s.cfg.Router.serviceOfDestination(r.Name))
 		return true
 	}
 	e, _ := s.cfg.Cluster.Endpoints.Get(id)
@@ -72,48 +68,6 @@ func (s *Service) fillReceiverDetails(r *webhook.FailingReceiver) (isFailing boo
 	view := operatorEndpointView(e)
 	r.EndpointID, r.Account, r.Host, r.Since = id, view.Account, view.Host, e.FailingSince
 	return true
-}
-
-func (s *Service) webhookReceiverAdminOperations() []admin.Operation {
-	return []admin.Operation{{
-		Route: "POST /receivers/:receiver/retry", Summary: "retry the messages waiting for :receiver now",
-		MinRole: admin.RoleOperator,
-		Handle:  s.handleRetryFailingReceiver,
-		HandleOnNode: admin.NewNodeHandler(func(
-			_ context.Context, q admin.NodeRequest,
-		) (bool, error) {
-			return s.scheduleLocalRetryForReceiver(q.Params["receiver"]), nil
-		}),
-	}}
-}
-
-// RetryReceiverResponse is the response to POST /receivers/RECEIVER/retry.
-type RetryReceiverResponse struct {
-	// NodeErrors has one entry for each node that could not retry its messages for this receiver.
-	// The entry names the node and the reason.
-	NodeErrors []string `json:"unreachable_nodes,omitempty"`
-}
-
-// handleRetryFailingReceiver makes all nodes immediately retry the messages that are waiting for a
-// failing webhook receiver (see webhook.FailingReceiver).
-func (s *Service) handleRetryFailingReceiver(req *admin.Request) (any, error) {
-	host, _ := s.resolveBreakerService(req.Param("receiver"))
-	status := s.cfg.Cluster.Breakers.Status(host)
-	if status.ForcedState == breaker.ForcedOpen {
-		return nil, problem.New(problem.Invalid,
-			"the receiver's circuit breaker was forced open by an operator; see `forebay breaker "+
-				"list`")
-	}
-	knownOnNodes, nodeErrs := admin.CallAllNodes[bool](req)
-	if !slices.Contains(knownOnNodes, true) {
-		return nil, problem.New(problem.NotFound,
-			"no failing receiver has this name; /status.json lists them in webhooks.backlog")
-	}
-	var err error
-	if status.State != breaker.StateClosed {
-		err = s.cfg.Cluster.ForceBreaker(req.Context(), host, breaker.NoOverride, req.Actor())
-	}
-	return RetryReceiverResponse{NodeErrors: admin.NodeErrorStrings(nodeErrs)}, err
 }
 
 // scheduleLocalRetryForReceiver schedules a background retry of this node's messages for a
@@ -126,7 +80,7 @@ func (s *Service) scheduleLocalRetryForReceiver(name string) bool {
 		}
 		return e != nil
 	}
-	failures := slices.DeleteFunc(s.webhookFailures.List(), func(f webhook.FailingDestination) bool {
+	failures := slices.DeleteFunc(s.cfg.Router.webhookFailures.List(), func(f webhook.FailingDestination) bool {
 		return sink.DestinationServiceName(f.Destination) != name
 	})
 	for _, f := range failures[:min(len(failures), maxURLsPerManualRetry)] {

@@ -25,11 +25,11 @@ func newRecipientParsers(providers map[string]config.Provider) map[string]*gatew
 // ResolveRecipient implements httpapi.Config.ResolveRecipient. It checks the recipient against the
 // recipient format of the message's provider. The fallback provider needs no separate check,
 // because configuration validation requires both providers to have the same recipient format.
-func (s *Service) ResolveRecipient(m *message.Message) (violation string) {
+func (rt *Router) ResolveRecipient(m *message.Message) (violation string) {
 	if m.Channel != message.ChannelHTTP {
-		return s.ResolveEndpoints(m)
+		return rt.ResolveEndpoints(m)
 	}
-	parser := s.ActiveChannels.Load().recipientParsers[s.providerFor(m)]
+	parser := rt.ActiveChannels.Load().recipientParsers[rt.providerFor(m)]
 	selectsSimulatedOutcome := m.Test && strings.HasPrefix(m.To, "+000")
 	if parser == nil || selectsSimulatedOutcome {
 		return ""
@@ -39,9 +39,9 @@ func (s *Service) ResolveRecipient(m *message.Message) (violation string) {
 }
 
 // IsRecipientID implements httpapi.Config.IsRecipientID.
-func (s *Service) IsRecipientID(account, id string) bool {
-	parsers := s.ActiveChannels.Load().recipientParsers
-	for _, provider := range s.allowedProviders(account, message.ChannelHTTP) {
+func (rt *Router) IsRecipientID(account, id string) bool {
+	parsers := rt.ActiveChannels.Load().recipientParsers
+	for _, provider := range rt.allowedProviders(account, message.ChannelHTTP) {
 		if parser := parsers[provider]; parser != nil && parser.IsOpaqueID(id) {
 			return true
 		}

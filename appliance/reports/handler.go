@@ -50,7 +50,7 @@ type Config struct {
 	Registerer prometheus.Registerer
 }
 
-// Channels is the sending side. The methods are documented in package delivery.
+// Channels is the sending side. The methods are documented on delivery.Router.
 type Channels interface {
 	EmailChannels() map[string]*email.Channel
 	WebhookChannel() *webhook.Channel

@@ -53,12 +53,12 @@ func TestProviderSelection(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		service := &Service{cfg: Config{Cluster: cluster}}
+		router := &Router{cfg: RouterConfig{Cluster: cluster}}
 		channels := &ChannelSet{enabledByName: map[string]sink.Channel{}, providers: map[string]config.Provider{}}
 		for _, name := range []string{"email", "fast", "private"} {
 			channels.enabledByName[name], channels.providers[name] = simulated.Channel{}, config.Provider{Channel: "email"}
 		}
-		service.ActiveChannels.Store(channels)
+		router.ActiveChannels.Store(channels)
 		for _, c := range []struct {
 			account, requestedProvider, provider string
 			allowed                              bool
@@ -67,11 +67,11 @@ func TestProviderSelection(t *testing.T) {
 			{"own", "private", "private", true}, {"own", "fast", "fast", false}, {"poor", "private", "private", false},
 		} {
 			m := &message.Message{Account: c.account, Channel: message.ChannelEmail, To: "a@example.org", Parts: &message.ChannelFields{Provider: c.requestedProvider}}
-			if provider := sink.DestinationServiceName(service.Destination(m)); provider != c.provider || service.IsProviderAllowed(m) != c.allowed {
-				t.Errorf("account %s requesting provider %q: got provider %s, allowed = %v", c.account, c.requestedProvider, provider, service.IsProviderAllowed(m))
+			if provider := sink.DestinationServiceName(router.Destination(m)); provider != c.provider || router.IsProviderAllowed(m) != c.allowed {
+				t.Errorf("account %s requesting provider %q: got provider %s, allowed = %v", c.account, c.requestedProvider, provider, router.IsProviderAllowed(m))
 			}
 		}
-		failure := service.ValidateMessage(&message.Record{Message: message.Message{Account: "poor", Channel: message.ChannelWhatsApp}})
+		failure := router.ValidateMessage(&message.Record{Message: message.Message{Account: "poor", Channel: message.ChannelWhatsApp}})
 		if failure == nil || failure.Code != "channel_not_in_plan" {
 			t.Errorf("channel that is not in the plan: got %+v, want channel_not_in_plan", failure)
 		}

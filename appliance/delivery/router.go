@@ -1,0 +1,116 @@
+package delivery
+
+import (
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/go-json-experiment/json"
+
+	"forebay/appliance/config"
+	"forebay/httpapi"
+	"forebay/raftstate"
+	"forebay/sink"
+	"forebay/sink/webhook"
+	"forebay/wal/message"
+)
+
+// RouterConfig configures a Router. All fields except Network are required.
+type RouterConfig struct {
+	Node     uint16       // this node's ID
+	Version  string       // the Forebay version, for the User-Agent header
+	Network  sink.Network // nil means the operating system's network
+	Cluster  *raftstate.Node
+	Settings config.Source
+	Notifier *Notifier
+	Pauses   EndpointPauses
+	Logger   *slog.Logger
+}
+
+// EndpointPauses reports whether the deliveries to an endpoint must wait after a restore.
+type EndpointPauses interface {
+	IsEndpointPaused(id string) bool
+}
+
+// Router holds the channels, and decides where a message goes and whether it may go there. It reads
+// only the configuration and the replicated state.
+type Router struct {
+	EndpointHealth *webhook.HealthMonitor
+	ActiveChannels atomic.Pointer[ChannelSet]
+
+	cfg             RouterConfig
+	resolver        *sink.Resolver
+	connections     sink.ConnectionPool // of all HTTP channels
+	webhookFailures webhook.FailureTracker
+	backgroundTasks sync.WaitGroup // the goroutines that close replaced channels
+}
+
+// NewRouter builds the channels from the current configuration. The caller must call Close.
+func NewRouter(cfg RouterConfig) *Router {
+	rt := &Router{cfg: cfg, resolver: &sink.Resolver{Network: cfg.Network}}
+	rt.EndpointHealth = webhook.NewHealthMonitor(cfg.Logger)
+	rt.EndpointHealth.PublishHealth = cfg.Cluster.Endpoints.ReportHealth
+	rt.EndpointHealth.WarnEndpointOwner = cfg.Notifier.notifyEndpointFailing
+	rt.ActiveChannels.Store(&ChannelSet{})
+	rt.connections.SetLimit(cfg.Settings.RunningConfig().Delivery.Slots)
+	rt.swapChannelSet(rt.buildChannelSet(cfg.Settings.RunningConfig()))
+	return rt
+}
+
+// NewCallback returns the callback message that reports r's status to r's account. It returns nil
+// in any of these cases:
+//   - There is no callback URL. Test messages use neither the account's URL nor the platform's.
+//   - The record r is itself a callback, or is a test event.
+//   - The status of r is still "accepted".
+func (rt *Router) NewCallback(r *message.Record) *message.Record {
+	callbackURL := r.CallbackURL
+	if callbackURL == "" && !r.Test {
+		callbackURL = defaultCallbackRecipient(rt.cfg.Cluster.Access, r.Account)
+	}
+	if callbackURL == "" || r.IsCallback || r.IsTestEvent || r.Status == message.Accepted {
+		return nil
+	}
+	update := httpapi.NewMessageStatusUpdate(r, time.Now())
+	body, err := json.Marshal(update, json.Deterministic(true))
+	if err != nil {
+		rt.cfg.Logger.Error("cannot encode callback; skipping it", "id", r.ID, "err", err)
+		return nil
+	}
+	callback := &message.Record{Message: message.Message{Account: r.Account, Channel: message.ChannelWebhook,
+		Priority: r.Priority, IsCallback: true, Test: r.Test, Type: update.Type, To: callbackURL,
+		ClientRef: r.ID.String(), // lets clients find a message's callbacks
+		Body:      string(body), TTL: rt.cfg.Settings.RunningConfig().Channels.Webhook.DefaultTTL,
+		TraceParent: r.TraceParent, RequestID: r.RequestID}}
+	callback.Destination = rt.Destination(&callback.Message)
+	return callback
+}
+
+// ValidateMessage returns the reason why an accepted message can never be sent, or nil if there is
+// no such reason. The account's plan must include the channel, and the channel must consider the
+// message valid.
+//
+// Messages of a suspended account pass this validation and then wait in the store; see
+// accountHoldReason.
+func (rt *Router) ValidateMessage(r *message.Record) *message.Failure {
+	if r.IsCallback {
+		return nil
+	}
+	if _, plan := rt.cfg.Cluster.Access.AccountAndPlan(r.Account); plan != nil && !plan.AllowsChannel(r.Channel.String()) {
+		return &message.Failure{Code: "channel_not_in_plan", Category: "account",
+			Message: "the account's plan does not include the channel " + r.Channel.String()}
+	}
+	if r.Test || r.IsEvent() {
+		return nil
+	}
+	if r.Parts != nil && r.Parts.AddUnsubscribeLink && rt.cfg.Settings.RunningConfig().HTTP.PublicURL == "" {
+		return &message.Failure{Code: "no_public_url", Category: "channel",
+			Message: errNoPublicURL.Error()}
+	}
+	if channel := rt.ActiveChannels.Load().enabledByName[rt.providerFor(&r.Message)]; channel != nil {
+		return channel.Validate(&r.Message)
+	}
+	// The channel is disabled, so it cannot validate the message. The message is not rejected; it
+	// waits until the channel is enabled.
+	return nil
+}

@@ -1,0 +1,90 @@
+// Package delivery connects the dispatcher (package dispatch) and the channels to the node's
+// configuration and accounts. It decides which provider sends a message, what share of the capacity
+// each account gets, and which callbacks an account receives.
+//
+// The Router makes these decisions for the API, the drain, the store and the dispatcher, and depends
+// on none of them:
+//
+//	router.go      message validation and callbacks
+//	channels.go    building channels from the configuration
+//	providers.go   choosing a message's provider and destination
+//	accounts.go    account weights and holds; validating an account's settings
+//	recipients.go  checking recipients against the formats of HTTP providers
+//	from.go        checking the From address of an email against allowed_from
+//	endpoints.go   validating and routing to webhook endpoints
+//	platforms.go   validating and routing to the callback URLs of platforms
+//	signing.go     signing message IDs for unsubscribe links and delivery reports
+//
+// The Service owns the dispatcher:
+//
+//	destination_changes.go  re-evaluating waiting messages after their destination has changed
+//	receivers.go            listing and retrying failing webhook receivers
+//	backlog.go              queue depth for the status page
+//	breakers.go             listing circuit breakers
+package delivery
+
+import (
+	"log/slog"
+	"sync/atomic"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"forebay/appliance/config"
+	"forebay/raftstate"
+	"forebay/sink"
+	"forebay/sink/dispatch"
+)
+
+// Config configures a Service. All fields are required.
+type Config struct {
+	Node    uint16 // this node's ID
+	Router  *Router
+	Cluster *raftstate.Node
+	Store   interface {
+		sink.Store
+		sink.Queue
+	}
+	Settings config.Source
+	// NodeCount returns the number of nodes that share each provider's rate limit.
+	NodeCount  func() int
+	Logger     *slog.Logger
+	Registerer prometheus.Registerer
+}
+
+// Service keeps a node's dispatcher in step with the configuration and the endpoints, and reports
+// what waits for delivery.
+type Service struct {
+	Dispatcher *dispatch.Dispatcher
+
+	cfg                 Config
+	changedDestinations *destinationsToReevaluate
+	latestBacklogCounts atomic.Pointer[backlogCounts] // the latest counts from PollBacklog
+	backlogChanged      atomic.Bool                   // see NotifyBacklogChanged
+}
+
+// New builds the dispatcher from the current configuration. It does not start the dispatcher.
+func New(cfg Config) *Service {
+	s := &Service{cfg: cfg, changedDestinations: newDestinationsToReevaluate()}
+	s.latestBacklogCounts.Store(&backlogCounts{})
+	settings := cfg.Settings.RunningConfig().Delivery.Settings
+	settings.Channels = cfg.Router.ActiveChannels.Load().dispatchSettings()
+	s.Dispatcher = dispatch.New(dispatch.Config{Queue: cfg.Store, Settings: settings,
+		Breakers: cfg.Cluster.Breakers, NodeCount: cfg.NodeCount, AccountWeight: s.cfg.Router.accountWeight,
+		AccountHoldReason: s.cfg.Router.accountHoldReason, ResolveBreakerService: s.cfg.Router.resolveBreakerService,
+		IsDestinationPaused: s.cfg.Router.isDestinationPaused, IsDestinationForgotten: s.cfg.Router.isDestinationForgotten,
+		IsDestinationOrdered: s.cfg.Router.isDestinationOrdered,
+		Logger:               cfg.Logger, Registerer: cfg.Registerer})
+	cfg.Cluster.Access.OnSuspensionChange(s.Dispatcher.ReevaluateDeliveries)
+	return s
+}
+
+// ApplyConfig applies a new configuration. Channels that were stopped by a fatal error are tried
+// again, because the reload may have fixed the cause, for example by replacing an expired access
+// token.
+func (s *Service) ApplyConfig(cfg config.Config) {
+	channelSet := s.cfg.Router.buildChannelSet(cfg)
+	cfg.Delivery.Channels = channelSet.dispatchSettings()
+	s.cfg.Router.connections.SetLimit(cfg.Delivery.Slots)
+	s.Dispatcher.Configure(cfg.Delivery.Settings)
+	s.cfg.Router.swapChannelSet(channelSet)
+}
