@@ -21,6 +21,7 @@ import (
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
 	"forebay/httpapi"
+	"forebay/raftstate/account"
 	"forebay/sink"
 	"forebay/sink/email"
 	"forebay/sink/sinktest"
@@ -313,7 +314,7 @@ func ownCPUTime() time.Duration {
 func newWebhookFixture(b *testing.B) deliveryFixture {
 	receiver := sinktest.NewWebhookReceiver(b, false, nil, benchSecret)
 	client := webhook.New(webhook.Config{Settings: webhook.Settings{Timeout: 15 * time.Second, AllowHTTP: true, AllowCIDRs: []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}},
-		SigningSecret: fixedSigningSecret})
+		Accounts: fixedAccounts{}})
 	b.Cleanup(func() { mustSucceed(b, client.Close()) })
 	return deliveryFixture{message.Message{Account: "acme", Channel: message.ChannelWebhook, To: receiver.URL() + "/x", Body: "x"},
 		client, receiver.Pause, receiver.SetLatency, receiver.TotalAccepted, appliancetest.WithWebhooks, receiver.AddSecret, ""}
@@ -373,7 +374,13 @@ func waitForFinishedMessages(b *testing.B, node *appliancetest.Node, n int) {
 
 const benchSecret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 
-func fixedSigningSecret(message.AccountID) (message.WebhookSecret, error) {
+type fixedAccounts struct{}
+
+func (fixedAccounts) PlatformOf(message.AccountID) (account.Platform, bool) {
+	return account.Platform{}, false
+}
+
+func (fixedAccounts) WebhookSecret(message.AccountID) (message.WebhookSecret, error) {
 	return message.WebhookSecret{Secret: benchSecret}, nil
 }
 

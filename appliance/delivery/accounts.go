@@ -55,10 +55,10 @@ func (rt *Router) ValidateAccountChanges(c *account.FieldChanges) error {
 	return nil
 }
 
-// accountWeight returns an account's weight in fair scheduling. The weight depends on the rate
+// AccountWeight returns an account's weight in fair scheduling. The weight depends on the rate
 // limit of the account's plan. It is 1 below 1,000 requests per minute, 2 from 1,000, 4 from
 // 10,000, and so on.
-func (rt *Router) accountWeight(accountID string) int {
+func (rt *Router) AccountWeight(accountID string) int {
 	weight := 1
 	if _, plan := rt.cfg.Cluster.Access.AccountAndPlan(accountID); plan != nil {
 		for rate := plan.RequestsPerMinute; rate >= 1000; rate /= 10 {
@@ -68,9 +68,9 @@ func (rt *Router) accountWeight(accountID string) int {
 	return weight
 }
 
-// accountHoldReason returns the reason why all of an account's messages are currently held back, or
+// AccountHoldReason returns the reason why all of an account's messages are currently held back, or
 // "" if the account is not blocked.
-func (rt *Router) accountHoldReason(accountID string) string {
+func (rt *Router) AccountHoldReason(accountID string) string {
 	if acct, _ := rt.cfg.Cluster.Access.AccountAndPlan(accountID); acct.Suspended {
 		return sink.HoldReasonSuspended
 	}

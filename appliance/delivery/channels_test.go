@@ -7,9 +7,12 @@ import (
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"forebay/appliance/config"
 	"forebay/appliance/testenv/sim"
+	"forebay/raftstate"
+	"forebay/raftstate/account"
 	"forebay/sink"
 	"forebay/sink/gateway"
 	"forebay/sink/whatsapp"
@@ -30,16 +33,16 @@ func TestProvidersShareOneConnectionLimit(t *testing.T) {
 		}
 		server.Start()
 		resolver := &sink.Resolver{Network: sim.NetworkOf(t).Host("node")}
-		var pool sink.ConnectionPool
-		pool.SetLimit(1)
+		cluster := startRaftNode(t, raftstate.RateLimitSettings{Window: account.Duration(time.Minute)})
+		router := &Router{cfg: RouterConfig{Cluster: cluster}, resolver: resolver}
+		router.connections.SetLimit(1)
 		for _, provider := range []config.Provider{
 			{Channel: "whatsapp", WhatsApp: whatsapp.Settings{BaseURL: server.URL}},
 			{Channel: "http", HTTP: gateway.Settings{URL: message.Secret(server.URL), Method: http.MethodPost,
 				Body:       `{"to": {{json .To}}, "text": {{json .Body}}}`,
 				AllowCIDRs: []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}}},
 		} {
-			channel, err := new(ChannelSet).newChannelForProvider(provider, resolver, &pool,
-				func(string, message.ID) string { return "tag" }, nil, nil)
+			channel, err := router.newChannelForProvider(&ChannelSet{}, provider.Channel, provider)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -96,13 +96,13 @@ func (rt *Router) ResolveEndpoints(m *message.Message) (problem string) {
 	return ""
 }
 
-// resolveBreakerService returns the name of the service that a destination belongs to (see
-// dispatch.Config). Each service has its own circuit breaker. For a webhook endpoint, the service
+// ResolveBreakerService returns the name of the service that a destination belongs to (see
+// dispatch.Policy). Each service has its own circuit breaker. For a webhook endpoint, the service
 // is the host of the endpoint's current URL.
 //
 // A disabled endpoint is not mapped to its host. Its messages therefore fail immediately instead of
 // waiting for the host's breaker. The result "exists" is false if the endpoint was deleted.
-func (rt *Router) resolveBreakerService(destination string) (service string, exists bool) {
+func (rt *Router) ResolveBreakerService(destination string) (service string, exists bool) {
 	id, ok := webhook.EndpointIDFromDestination(strings.TrimPrefix(destination, "test:"))
 	if !ok {
 		return rt.serviceOfDestination(destination), true
@@ -114,15 +114,15 @@ func (rt *Router) resolveBreakerService(destination string) (service string, exi
 	return webhook.ServiceNameForStoredURL(e.URL), true
 }
 
-// isDestinationPaused implements dispatch.Config.IsDestinationPaused. Test messages are never
+// IsDestinationPaused implements dispatch.Policy. Test messages are never
 // paused, because they do not reach the endpoint.
-func (rt *Router) isDestinationPaused(destination string) bool {
+func (rt *Router) IsDestinationPaused(destination string) bool {
 	id, isEndpoint := webhook.EndpointIDFromDestination(destination)
 	return isEndpoint && rt.cfg.Pauses.IsEndpointPaused(id)
 }
 
-// isDestinationOrdered implements dispatch.Config.IsDestinationOrdered.
-func (rt *Router) isDestinationOrdered(destination string) bool {
+// IsDestinationOrdered implements dispatch.Policy.
+func (rt *Router) IsDestinationOrdered(destination string) bool {
 	id, isEndpoint := webhook.EndpointIDFromDestination(destination)
 	return isEndpoint && rt.isEndpointOrdered(id)
 }
@@ -147,8 +147,8 @@ func (rt *Router) HasOrderedEndpoint(records []message.Record) bool {
 	})
 }
 
-// isDestinationForgotten implements dispatch.Config.IsDestinationForgotten.
-func (rt *Router) isDestinationForgotten(r *message.Record) bool {
+// IsDestinationForgotten implements dispatch.Policy.
+func (rt *Router) IsDestinationForgotten(r *message.Record) bool {
 	id, ok := webhook.EndpointIDFromDestination(strings.TrimPrefix(r.Destination, "test:"))
 	return ok && rt.cfg.Cluster.Endpoints.IsForgotten(message.AccountID(r.Account), id, r.ID.Time())
 }

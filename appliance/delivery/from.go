@@ -25,7 +25,7 @@ func (rt *Router) CheckFrom(m *message.Message) (violation string) {
 		if !isConfigured {
 			break
 		}
-		if !provider.Email.AllowsFrom(m.Parts.From, rt.accountAllowedFrom(m.Account, name)) {
+		if !provider.Email.AllowsFrom(m.Parts.From, rt.AccountAllowedFrom(m.Account, name)) {
 			return fmt.Sprintf("is not allowed for this account on the %s %q; ask the operator "+
 				"to add the address or its domain to allowed_from", role, name)
 		}
@@ -34,9 +34,9 @@ func (rt *Router) CheckFrom(m *message.Message) (violation string) {
 	return ""
 }
 
-// accountAllowedFrom returns the addresses and domains that an account's allowed_from field lists
+// AccountAllowedFrom returns the addresses and domains that an account's allowed_from field lists
 // for one provider.
-func (rt *Router) accountAllowedFrom(accountID, provider string) (entries []string) {
+func (rt *Router) AccountAllowedFrom(accountID, provider string) (entries []string) {
 	acct, _ := rt.cfg.Cluster.Access.AccountAndPlan(accountID)
 	for _, item := range acct.AllowedFrom {
 		if entry, ok := strings.CutPrefix(item, provider+":"); ok {

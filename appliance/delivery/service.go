@@ -69,11 +69,8 @@ func New(cfg Config) *Service {
 	settings := cfg.Settings.RunningConfig().Delivery.Settings
 	settings.Channels = cfg.Router.ActiveChannels.Load().dispatchSettings()
 	s.Dispatcher = dispatch.New(dispatch.Config{Queue: cfg.Store, Settings: settings,
-		Breakers: cfg.Cluster.Breakers, NodeCount: cfg.NodeCount, AccountWeight: s.cfg.Router.accountWeight,
-		AccountHoldReason: s.cfg.Router.accountHoldReason, ResolveBreakerService: s.cfg.Router.resolveBreakerService,
-		IsDestinationPaused: s.cfg.Router.isDestinationPaused, IsDestinationForgotten: s.cfg.Router.isDestinationForgotten,
-		IsDestinationOrdered: s.cfg.Router.isDestinationOrdered,
-		Logger:               cfg.Logger, Registerer: cfg.Registerer})
+		Breakers: cfg.Cluster.Breakers, NodeCount: cfg.NodeCount, Policy: cfg.Router,
+		Logger: cfg.Logger, Registerer: cfg.Registerer})
 	cfg.Cluster.Access.OnSuspensionChange(s.Dispatcher.ReevaluateDeliveries)
 	return s
 }

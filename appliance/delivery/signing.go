@@ -14,8 +14,8 @@ import (
 var errNoPublicURL = errors.New(
 	"cannot create an unsubscribe link because http.public_url is not set")
 
-// unsubscribeURL returns a message's unsubscribe link.
-func (rt *Router) unsubscribeURL(id message.ID) (string, error) {
+// UnsubscribeURL returns a message's unsubscribe link.
+func (rt *Router) UnsubscribeURL(id message.ID) (string, error) {
 	publicURL := rt.cfg.Settings.RunningConfig().HTTP.PublicURL
 	if publicURL == "" {
 		return "", errNoPublicURL

@@ -239,6 +239,11 @@ func (r *Replicator) MayBeStoredByPeer(id message.ID) bool {
 	return id.Node() != r.Node || lastID != nil && id.Compare(*lastID) <= 0
 }
 
+// CanCancelInWALOnly implements drain.Replicator.
+func (r *Replicator) CanCancelInWALOnly(id message.ID) bool {
+	return id.Node() == r.Node && r.WaitUntilChangesReplicated()
+}
+
 // IsUnreplicated reports whether some messages exist only on this node although they should have a
 // replica.
 func (r *Replicator) IsUnreplicated() bool { return r.unreplicated.Load() }

@@ -79,7 +79,7 @@ func (d *Dispatcher) CancelBatch(
 // Only the deliveries to that destination are read, and ready deliveries only if the destination
 // was deleted. Calls for different destinations may run concurrently.
 func (d *Dispatcher) DestinationChanged(ctx context.Context, account, destination string) error {
-	_, exists := d.cfg.ResolveBreakerService(destination)
+	_, exists := d.cfg.Policy.ResolveBreakerService(destination)
 	d.mu.Lock()
 	d.channelForDestinationLocked(destination).resetDestinationThrottling(account, destination)
 	d.mu.Unlock()

@@ -85,7 +85,7 @@ func TestCancelAllCancelsMessageAboutToBeSent(t *testing.T) {
 		}
 		queue := newFakeStore().queueForNewProcess(1, 7)
 		serialChannels := map[string]dispatch.ChannelSettings{"email": {Channel: channel, MaxConcurrency: 1}}
-		h := startDispatcher(t, queue, dispatch.Config{Settings: dispatch.Settings{Channels: serialChannels}, AccountHoldReason: holdReason})
+		h := startDispatcher(t, queue, dispatch.Config{Settings: dispatch.Settings{Channels: serialChannels}, Policy: fakePolicy{holdReason: holdReason}})
 		defer h.stop()
 		queue.insert(true, newEmail("a", "a.example", 1), newEmail("a", "a.example", 2))
 		time.Sleep(requestDuration - time.Second)

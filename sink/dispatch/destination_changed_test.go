@@ -56,7 +56,7 @@ func TestEndpointChangeSendsOrCancelsPendingMessages(t *testing.T) {
 						}
 						return nil
 					})
-					h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel), ResolveBreakerService: endpoint.resolveService})
+					h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel), Policy: fakePolicy{resolveService: endpoint.resolveService}})
 					defer h.stop()
 					queue.insert(true, messagesToEndpoint(3)...)
 					queue.insert(true, newWebhook("acme", "other", 1)) // another endpoint, which also fails
@@ -107,7 +107,7 @@ func TestDestinationChangeDuringAttemptRetriesOrCancels(t *testing.T) {
 					return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, Code: "code"}.ToError("503", time.Hour, nil)
 				})
 				queue.latency = storeLatency
-				h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel), ResolveBreakerService: endpoint.resolveService})
+				h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel), Policy: fakePolicy{resolveService: endpoint.resolveService}})
 				defer h.stop()
 				queue.insert(true, messagesToEndpoint(1)...)
 				<-requestStarted
@@ -131,7 +131,7 @@ func TestEndpointDeletedWhileNodeWasDownCancelsMessages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel, endpoint := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}, &fakeEndpoint{}
 		queue.insert(false, messagesToEndpoint(20)...)
-		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel), ResolveBreakerService: endpoint.resolveService})
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel), Policy: fakePolicy{resolveService: endpoint.resolveService}})
 		defer h.stop()
 		time.Sleep(time.Minute)
 		if arrived, _ := channel.countAcceptedAndDuplicated(); arrived != 0 || queue.countByStatus()[message.Canceled] != 20 {
@@ -145,7 +145,7 @@ func TestMessagesToForgottenEndpointAreCanceled(t *testing.T) {
 		queue, channel := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}
 		queue.insert(false, messagesToEndpoint(20)...)
 		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel),
-			IsDestinationForgotten: func(*message.Record) bool { return true }})
+			Policy: fakePolicy{isForgotten: true}})
 		defer h.stop()
 		time.Sleep(time.Minute)
 		if got := queue.countByStatus(); got[message.Canceled] != 20 {

@@ -104,9 +104,8 @@ func startDispatcherWithWrappedQueue(t testing.TB, queue *fakeQueue, wrappedQueu
 	anomalies := anomalytest.NewLogWatcher(t)
 	queue.anomalyWatcher = anomalies
 	cfg.Queue, cfg.Logger, cfg.Settings = wrappedQueue, slog.New(anomalies.Handler()), withDefaults(cfg.Settings)
-	cfg.AccountWeight = func(string) int { return 1 }
-	if cfg.AccountHoldReason == nil {
-		cfg.AccountHoldReason = func(string) string { return "" }
+	if cfg.Policy == nil {
+		cfg.Policy = fakePolicy{}
 	}
 	if cfg.Breakers == nil {
 		cfg.Breakers = newBreakers()
@@ -198,4 +197,34 @@ func (h *harness) holdReason(r *message.Record) (reason string, until time.Time)
 // responseError returns the error for a response with the given outcome and status code.
 func responseError(outcome sink.Outcome, code string) *sink.DeliveryError {
 	return &sink.DeliveryError{Classification: sink.Classification{Outcome: outcome, Code: "code", Text: "text"}, ChannelCode: code}
+}
+
+// fakePolicy is a dispatch.Policy. With the zero value, every message may be sent, in any order.
+type fakePolicy struct {
+	holdReason     func(account string) string
+	isOrdered      func(destination string) bool
+	resolveService func(destination string) (service string, exists bool)
+	isForgotten    bool
+}
+
+func (fakePolicy) AccountWeight(string) int                      { return 1 }
+func (fakePolicy) IsDestinationPaused(string) bool               { return false }
+func (p fakePolicy) IsDestinationForgotten(*message.Record) bool { return p.isForgotten }
+
+func (p fakePolicy) AccountHoldReason(account string) string {
+	if p.holdReason == nil {
+		return ""
+	}
+	return p.holdReason(account)
+}
+
+func (p fakePolicy) IsDestinationOrdered(destination string) bool {
+	return p.isOrdered != nil && p.isOrdered(destination)
+}
+
+func (p fakePolicy) ResolveBreakerService(destination string) (string, bool) {
+	if p.resolveService == nil {
+		return sink.DestinationServiceName(destination), true
+	}
+	return p.resolveService(destination)
 }

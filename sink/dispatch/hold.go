@@ -78,11 +78,11 @@ func (d *Dispatcher) LiveMessageState(r *message.Record) message.State {
 //
 // If none of these applies, the result is a zero deliveryBlocker.
 func (d *Dispatcher) findOperatorBlockerLocked(account, destination string) deliveryBlocker {
-	if reason := d.cfg.AccountHoldReason(account); reason != "" {
+	if reason := d.cfg.Policy.AccountHoldReason(account); reason != "" {
 		cause := "No messages of this account are sent until an operator resumes it."
 		return deliveryBlocker{reason: reason, cause: cause}
 	}
-	if d.isDestinationPaused(destination) {
+	if d.cfg.Policy.IsDestinationPaused(destination) {
 		cause := "The endpoint is paused, because a restore may have undone changes to it. See " +
 			"`forebay conflict list`."
 		return deliveryBlocker{reason: sink.HoldReasonChannelStopped, cause: cause}
@@ -103,7 +103,7 @@ func (d *Dispatcher) holdReasonForSubqueueLocked(
 	f sink.Subqueue, recipient string, now time.Time,
 ) deliveryBlocker {
 	c := d.channelForDestinationLocked(f.Destination)
-	service, _ := c.resolveBreakerService(f.Destination)
+	service, _ := c.policy.ResolveBreakerService(f.Destination)
 	openUntil, breakerOpen := c.breakers.OpenUntil(service)
 	// Treat a half-open circuit breaker as open too, because it blocks all other requests while its
 	// probe request is in flight.

@@ -133,7 +133,7 @@ func runBesideHostileAccounts(t *testing.T, bystander bystanderLoad, loads []hos
 			}
 		}
 		h := startDispatcherWithWrappedQueue(t, queue, slowReadingQueue{queue}, dispatch.Config{Settings: settings,
-			IsDestinationOrdered: func(destination string) bool { return strings.HasSuffix(destination, "/ordered") }})
+			Policy: fakePolicy{isOrdered: func(destination string) bool { return strings.HasSuffix(destination, "/ordered") }}})
 		var attackers sync.WaitGroup
 		for _, attack := range attacks {
 			attackers.Go(func() { time.Sleep(warmUp); attack(h) })

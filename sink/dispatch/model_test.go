@@ -137,7 +137,7 @@ func (m *dispatcherModel) start() {
 	settings := withDefaults(dispatch.Settings{BaseDelay: 10 * time.Millisecond, Channels: map[string]dispatch.ChannelSettings{
 		"webhook": {Channel: m}, "whatsapp": {Channel: m, HasDeliveryReports: true}}})
 	d := dispatch.New(dispatch.Config{Queue: m.store, Settings: settings, Breakers: newBreakersWithSettings(breaker.Settings{FailureThreshold: 5, Timeout: time.Second, RecoveryTime: 20 * time.Millisecond}), NodeCount: func() int { return 1 },
-		AccountWeight: func(string) int { return 1 }, AccountHoldReason: func(string) string { return "" },
+		Policy: fakePolicy{},
 		Logger: slog.New(anomalytest.NewLogWatcher(m.T).Handler())})
 	m.dispatcher.Store(d)
 	ctx, cancel := context.WithCancel(context.Background())

@@ -38,9 +38,9 @@ func runWithOrderedDestination(t *testing.T, test func(*testing.T, *orderedHarne
 		}
 		cfg := dispatch.Config{Settings: webhookSettings(&h.channel)}
 		cfg.Settings.CacheBytes = 32 << 10 // room for about ten deliveries
-		cfg.IsDestinationOrdered = func(destination string) bool {
+		cfg.Policy = fakePolicy{isOrdered: func(destination string) bool {
 			return strings.HasSuffix(destination, "/ordered") && !h.unordered.Load()
-		}
+		}}
 		h.harness = startDispatcher(t, newFakeStore().queueForNewProcess(1, 1), cfg)
 		defer h.stop()
 		synctest.Wait()

@@ -61,13 +61,21 @@ type simulation struct {
 	requestTimeByAccount map[string]time.Duration
 }
 
+// weightPolicy is a Policy that knows only the weights of accounts.
+type weightPolicy struct {
+	Policy
+	weights map[string]int
+}
+
+func (p weightPolicy) AccountWeight(account string) int { return p.weights[account] }
+
 // newSimulation returns a simulation with 1,900 slots. fastWorkers is workers_per_channel.
 func newSimulation(fastWorkers int, destinations []*simDestination) *simulation {
 	weights := map[string]int{}
 	s := &simulation{arrivedAt: map[*cacheEntry]time.Duration{}, destinationOf: map[*cacheEntry]*simDestination{}, waitTimes: map[*simDestination][]time.Duration{}, requestTimeByAccount: map[string]time.Duration{}}
 	r := newResources()
 	r.configure(&Settings{Slots: 1900, CacheBytes: 64 << 20})
-	s.deliveryCache = newDeliveryCache("webhook", r, func(account string) int { return weights[account] }, func() {})
+	s.deliveryCache = newDeliveryCache("webhook", r, weightPolicy{weights: weights}, func() {})
 	s.startTime = time.Unix(0, 0)
 	s.scheduler.fastWorkers.limit, s.scheduler.slowWorkers.limit, s.scheduler.timeout = fastWorkers, math.MaxInt, 15*time.Second
 	for _, dest := range destinations {

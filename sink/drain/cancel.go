@@ -54,7 +54,7 @@ func (d *Drain) Cancel(ctx context.Context, id message.ID) (message.Record, erro
 			return message.Record{}, err
 		}
 		// CanCancelInWALOnly contacts other nodes, which can change what mayHaveBeenStored returns.
-		isFinal := d.cfg.CanCancelInWALOnly == nil || d.cfg.CanCancelInWALOnly(id)
+		isFinal := d.cfg.Replicator.CanCancelInWALOnly(id)
 		if isFinal && (wasLookedUp || !d.mayHaveBeenStored(id)) {
 			return r, nil
 		}
@@ -75,8 +75,7 @@ func (d *Drain) Cancel(ctx context.Context, id message.ID) (message.Record, erro
 // mayHaveBeenStored reports whether another process may have inserted a message from the WAL into
 // the store: either the previous process on this node, or another node.
 func (d *Drain) mayHaveBeenStored(id message.ID) bool {
-	return id.Compare(d.cfg.LastIDAtStartup) <= 0 ||
-		d.cfg.MayBeStoredByPeer != nil && d.cfg.MayBeStoredByPeer(id)
+	return id.Compare(d.cfg.LastIDAtStartup) <= 0 || d.cfg.Replicator.MayBeStoredByPeer(id)
 }
 
 // markMaybeSentIfDue is called for a message that may have been stored before. Such a message may

@@ -44,7 +44,7 @@ func TestCancelOfReplicatedMessageReportsStoredStatus(t *testing.T) {
 				}
 				f.appendMessageCopies(webhookMessage("a"), 1)
 				p := f.start(drain.Config{
-					Workers: 1, Settings: drain.Settings{BatchSize: 1}, CanCancelInWALOnly: func(message.ID) bool { return false },
+					Workers: 1, Settings: drain.Settings{BatchSize: 1}, Replicator: fakePeers{haveStaleReplicas: true},
 				})
 				defer p.stop()
 				defer close(release)
@@ -70,7 +70,7 @@ func TestDrainResumesAfterMessageCancellationTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
 		f.store.SetDown("connection refused")
-		p := f.start(drain.Config{Workers: 1, CanCancelInWALOnly: func(message.ID) bool { return false }})
+		p := f.start(drain.Config{Workers: 1, Replicator: fakePeers{haveStaleReplicas: true}})
 		defer p.stop()
 		ids := f.appendMessageCopies(webhookMessage("a"), 2)
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)

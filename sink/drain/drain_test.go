@@ -318,12 +318,7 @@ func TestInvalidMessageIsStoredAsRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
 		ids := append(f.appendMessageCopies(webhookMessage("nowhere"), 1), f.appendMessageCopies(webhookMessage("a"), 1)...)
-		p := f.start(drain.Config{ValidateMessage: func(r *message.Record) *message.Failure {
-			if r.To == "nowhere" {
-				return &message.Failure{Code: "no_address"}
-			}
-			return nil
-		}})
+		p := f.start(drain.Config{})
 		time.Sleep(time.Second)
 		if err := p.stop(); err != nil {
 			t.Error(err)

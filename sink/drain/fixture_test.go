@@ -100,10 +100,10 @@ func (f *fixture) start(cfg drain.Config) *simulatedProcess {
 	f.mu.Unlock()
 	p := &simulatedProcess{fixture: f}
 	cfg.Log, cfg.Store, cfg.Logger = p, simulatedProcessStore{p}, slog.New(slog.DiscardHandler)
-	if cfg.ValidateMessage == nil {
-		cfg.ValidateMessage = func(*message.Record) *message.Failure { return nil }
+	cfg.Router = fakeRouter{}
+	if cfg.Replicator == nil {
+		cfg.Replicator = fakePeers{}
 	}
-	cfg.DestinationOf = func(m *message.Message) string { return "webhook:x:443/" + m.To }
 	settings := &cfg.Settings
 	settings.BatchSize, settings.BatchTimeout = cmp.Or(settings.BatchSize, 1000), cmp.Or(settings.BatchTimeout, 100*time.Millisecond)
 	settings.MaxBatchBytes, settings.ShutdownGrace = cmp.Or(settings.MaxBatchBytes, 8<<20), cmp.Or(settings.ShutdownGrace, 10*time.Second)
@@ -265,3 +265,23 @@ func (f *fixture) takeInsertCalls() []insertCall {
 	defer func() { f.inserts = nil }()
 	return f.inserts
 }
+
+// fakeRouter rejects the recipient "nowhere", and treats every other one as an ordered endpoint.
+type fakeRouter struct{}
+
+func (fakeRouter) Destination(m *message.Message) string    { return "webhook:x:443/" + m.To }
+func (fakeRouter) HasOrderedEndpoint([]message.Record) bool { return true }
+
+func (fakeRouter) ValidateMessage(r *message.Record) *message.Failure {
+	if r.To == "nowhere" {
+		return &message.Failure{Code: "no_address"}
+	}
+	return nil
+}
+
+// fakePeers stands for the other nodes. With the zero value, they play no part.
+type fakePeers struct{ haveStaleReplicas, mayForward bool }
+
+func (p fakePeers) CanCancelInWALOnly(message.ID) bool { return !p.haveStaleReplicas }
+func (p fakePeers) MayBeStoredByPeer(message.ID) bool  { return false }
+func (p fakePeers) MayForward() bool                   { return p.mayForward }

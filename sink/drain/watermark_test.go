@@ -25,8 +25,8 @@ func TestWatermarkStaysBelowOvertakenBatch(t *testing.T) {
 			}
 			var watermark atomic.Pointer[sink.DrainWatermark]
 			defer f.start(drain.Config{
-				OnWatermark:       func(w sink.DrainWatermark) { watermark.Store(&w) },
-				MustInsertInOrder: func([]message.Record) bool { return inOrder },
+				OnWatermark: func(w sink.DrainWatermark) { watermark.Store(&w) },
+				Forwarder:   fakePeers{mayForward: inOrder},
 			}).stop()
 			want := sink.MaxDrainWatermark()
 			want[message.Normal] = f.appendMessageCopies(archiveMessage, 1)[0]

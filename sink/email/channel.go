@@ -42,12 +42,18 @@ type Config struct {
 	// FetchAttachment downloads an attachment of at most maxBytes. If the download fails, the
 	// returned error becomes the outcome of the delivery attempt.
 	FetchAttachment func(ctx context.Context, url string, maxBytes int64) ([]byte, error)
+	Provider        string // the provider's name
+	Router          Router
+}
+
+// Router provides what depends on an account or on the cluster.
+type Router interface {
 	// UnsubscribeURL returns the link for a message that has AddUnsubscribeLink set. After an
 	// error, the message is retried without using an attempt.
-	UnsubscribeURL func(message.ID) (string, error)
-	// AccountAllowedFrom returns the From addresses and domains that one account may use on this
+	UnsubscribeURL(message.ID) (string, error)
+	// AccountAllowedFrom returns the From addresses and domains that one account may use on a
 	// provider in addition to Settings.AllowedFrom.
-	AccountAllowedFrom func(account string) []string
+	AccountAllowedFrom(account, provider string) []string
 }
 
 // Channel sends email through one relay, using one connection per concurrent Send. It is safe for
@@ -185,7 +191,8 @@ func (c *Channel) authorizedFrom(m *message.Message) (*mail.Address, error) {
 	if m.Parts == nil || m.Parts.From == "" {
 		return c.from, nil
 	}
-	if !c.config.AllowsFrom(m.Parts.From, c.config.AccountAllowedFrom(m.Account)) {
+	accountEntries := c.config.Router.AccountAllowedFrom(m.Account, c.config.Provider)
+	if !c.config.AllowsFrom(m.Parts.From, accountEntries) {
 		return nil, permanentFailure.WithReason("from_not_allowed",
 			"The account may not use the from address on this provider.").ToError("", 0, nil)
 	}
@@ -199,7 +206,7 @@ func (c *Channel) addUnsubscribeHeaders(r *message.Record) error {
 	if r.Parts == nil || !r.Parts.AddUnsubscribeLink {
 		return nil
 	}
-	link, err := c.config.UnsubscribeURL(r.ID)
+	link, err := c.config.Router.UnsubscribeURL(r.ID)
 	if err != nil {
 		return sink.Classification{Outcome: sink.OutcomeNotAttempted, Code: "channel_unavailable",
 			Text: "The unsubscribe link cannot be created at the moment."}.ToError("", 0, err)

@@ -42,7 +42,7 @@ func TestSendSetsExpectedHeadersAndBody(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {
 				r := sinktest.NewWebhookReceiver(t, true, nil, oldSecret)
 				c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes},
-					TLS: r.ClientTLSConfig(), SigningSecret: staticSecret{Secret: newSecret, Previous: oldSecret, PreviousExpiresAt: time.Now().Add(time.Hour)}.WebhookSecret})
+					TLS: r.ClientTLSConfig(), Accounts: staticSecret{Secret: newSecret, Previous: oldSecret, PreviousExpiresAt: time.Now().Add(time.Hour)}})
 				d := newDelivery(r.URL()+"/hook?x=1", test.body)
 				d.Record.TraceParent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 				sendResult, err := c.Send(t.Context(), d)

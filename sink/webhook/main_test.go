@@ -7,6 +7,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"forebay/raftstate/account"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -25,12 +26,16 @@ func (s staticSecret) WebhookSecret(message.AccountID) (message.WebhookSecret, e
 	return message.WebhookSecret(s), nil
 }
 
+func (staticSecret) PlatformOf(message.AccountID) (account.Platform, bool) {
+	return account.Platform{}, false
+}
+
 func newTestChannel(t *testing.T, config Config, secrets ...string) *Channel {
 	t.Helper()
 	config.UserAgent, config.Timeout = "Forebay", cmp.Or(config.Timeout, 15*time.Second)
-	if config.SigningSecret == nil {
+	if config.Accounts == nil {
 		secrets = append(secrets, "", "")
-		config.SigningSecret = staticSecret{Secret: secrets[0], Previous: secrets[1], PreviousExpiresAt: time.Now().Add(time.Hour)}.WebhookSecret
+		config.Accounts = staticSecret{Secret: secrets[0], Previous: secrets[1], PreviousExpiresAt: time.Now().Add(time.Hour)}
 	}
 	config.Resolver = cmp.Or(config.Resolver, sinktest.Resolver(t))
 	c := New(config)

@@ -50,10 +50,10 @@ func (c *Channel) resolveTarget(m *message.Message) (t deliveryTarget, err error
 		if rawURL, err = t.decryptEndpoint(c.config.Keyring); err != nil {
 			return t, notAttemptedError("The endpoint's secrets are unavailable.", err)
 		}
-	} else if t.secrets, err = c.config.SigningSecret(message.AccountID(m.Account)); err != nil {
+	} else if t.secrets, err = c.config.Accounts.WebhookSecret(message.AccountID(m.Account)); err != nil {
 		return t, notAttemptedError("The signing secret is unavailable.",
 			err) // err may be temporary: a missing account may be restored from a backup
-	} else if m.IsCallback && c.config.LookupPlatform != nil {
+	} else if m.IsCallback {
 		if rawURL, err = c.resolvePlatform(m, &t); err != nil {
 			return t, err
 		}
@@ -84,7 +84,7 @@ func IsToPlatform(m *message.Message) bool {
 func (c *Channel) resolvePlatform(
 	callback *message.Message, t *deliveryTarget,
 ) (rawURL string, err error) {
-	platform, found := c.config.LookupPlatform(message.AccountID(callback.Account))
+	platform, found := c.config.Accounts.PlatformOf(message.AccountID(callback.Account))
 	rawURL, t.isPlatformURL = callback.To, IsToPlatform(callback)
 	if t.isPlatformURL && platform.CallbackURL == "" {
 		// Keep retrying, because an operator may set a URL or create the platform again.

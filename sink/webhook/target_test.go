@@ -14,7 +14,7 @@ func TestTestCallbackIsNeverSignedWithLiveSecret(t *testing.T) {
 	now := time.Now()
 	live := message.WebhookSecret{Secret: message.GenerateWebhookSecret(), Previous: message.GenerateWebhookSecret(),
 		PreviousExpiresAt: now.Add(time.Hour)}
-	c := New(Config{SigningSecret: func(message.AccountID) (message.WebhookSecret, error) { return live, nil }})
+	c := New(Config{Accounts: staticSecret(live)})
 	target, err := c.resolveTarget(&message.Message{To: "https://example.org/", Test: true, IsCallback: true})
 	secrets := target.secrets.ActiveSecrets(now)
 	if err != nil || !target.publicHostsOnly || len(secrets) != 2 ||
@@ -26,14 +26,21 @@ func TestTestCallbackIsNeverSignedWithLiveSecret(t *testing.T) {
 	}
 }
 
+type accountsOfPlatform struct {
+	staticSecret
+	platform account.Platform
+}
+
+func (a accountsOfPlatform) PlatformOf(message.AccountID) (account.Platform, bool) {
+	return a.platform, true
+}
+
 func TestTestCallbackIsSignedWithPlatformsTestSecret(t *testing.T) {
 	live := message.WebhookSecret{Secret: message.GenerateWebhookSecret()}
-	c := New(Config{
-		SigningSecret: staticSecret{Secret: message.GenerateWebhookSecret()}.WebhookSecret,
-		LookupPlatform: func(message.AccountID) (account.Platform, bool) {
-			return account.Platform{Secret: secret.Signing{Secret: secret.Text(live.Secret)}}, true
-		},
-	})
+	c := New(Config{Accounts: accountsOfPlatform{
+		staticSecret{Secret: message.GenerateWebhookSecret()},
+		account.Platform{Secret: secret.Signing{Secret: secret.Text(live.Secret)}},
+	}})
 	callback := message.Message{To: "https://example.org/", Test: true, IsCallback: true}
 	target, err := c.resolveTarget(&callback)
 	secrets := target.activeSecrets(time.Now())
