@@ -6,7 +6,7 @@
 //
 //	httpapi ► wal              direct; through replication.ReplicatedWAL with PostgreSQL
 //	wal ► sink/drain ► store   buildDrain in wiring.go; through forwarding.Store with PostgreSQL
-//	store ► sink/dispatch      newStoreHooks in wiring.go
+//	store ► sink/dispatch      store_listener.go
 //	sink/dispatch ► channels   package delivery
 //
 // Where to make a change:

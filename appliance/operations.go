@@ -42,7 +42,7 @@ func (a *Appliance) operations() []admin.Operation {
 	return slices.Concat(
 		a.clusterAPI().Operations(),
 		a.transferAPI().Operations(),
-		a.tracker.Operations(),
+		a.tracker.Operations(a.api.CountResentMessage),
 		a.eraser.Operations(),
 		recovery.Review{NodesShareStore: !a.cfg.UsesEmbeddedStore(), Store: a.storeWithForwarding,
 			Cluster: a.cluster, Verifier: a.verifier}.Operations(),

@@ -112,19 +112,20 @@ func (e *SideEffects) AddDelivery(r *message.Record, queue QueueID) {
 // CallHooks calls e.Hooks to report the changes that a transaction made. The store calls CallHooks
 // once the transaction is durable.
 //
-// The offer argument is the func that StoreHooks.BeginDeliveryHandoff returned, and may be nil.
+// The offer argument is the func that StoreListener.BeginDeliveryHandoff returned, and may be nil.
 // CallHooks uses it to give the dispatcher the new deliveries that can be sent immediately.
 func (e *SideEffects) CallHooks(offer func([]*Delivery)) {
-	h := e.Hooks
-	if h.OnStatusChange != nil && len(e.statusChangedRecords) > 0 {
+	h := e.Hooks.Listener
+	if h == nil {
+		return
+	}
+	if len(e.statusChangedRecords) > 0 {
 		h.OnStatusChange(e.statusChangedRecords)
 	}
 	for _, r := range e.finalizedRecords {
-		if h.OnMessageFinal != nil {
-			h.OnMessageFinal(r)
-		}
+		h.OnMessageFinal(r)
 	}
-	if h.OnDeliveryOutcomes != nil && len(e.deliveryOutcomes) > 0 {
+	if len(e.deliveryOutcomes) > 0 {
 		h.OnDeliveryOutcomes(e.deliveryOutcomes)
 	}
 	ready := make([]*Delivery, 0, len(e.Deliveries))
@@ -142,7 +143,7 @@ func (e *SideEffects) CallHooks(offer func([]*Delivery)) {
 	if e.HasAlreadyInsertedRecords {
 		nextDue = 0
 	}
-	if h.OnDeliveriesDue != nil && nextDue >= 0 {
+	if nextDue >= 0 {
 		h.OnDeliveriesDue(nextDue)
 	}
 }

@@ -7,13 +7,18 @@ import (
 	"forebay/wal/message"
 )
 
+type callbackRouter func(*message.Record) *message.Record
+
+func (f callbackRouter) NewCallback(r *message.Record) *message.Record { return f(r) }
+func (callbackRouter) Destination(*message.Message) string             { return "" }
+
 // TestStatusChangesCreateCallbacks checks which statuses get a callback for each state transition.
 func TestStatusChangesCreateCallbacks(t *testing.T) {
 	var callbackStatuses []message.Status
-	h := StoreHooks{NewCallbackRecord: func(r *message.Record) *message.Record {
+	h := StoreHooks{Router: callbackRouter(func(r *message.Record) *message.Record {
 		callbackStatuses = append(callbackStatuses, r.Status)
 		return &message.Record{Message: message.Message{Account: r.Account, Priority: message.High}, Destination: "webhook:example.com:443/a"}
-	}}
+	})}
 	sentState := message.State{Status: message.Sent}
 	for _, c := range []struct {
 		before, after message.State

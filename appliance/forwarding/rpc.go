@@ -63,7 +63,7 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 		r.State = results[i].State
 		storedRecords[i] = &r
 	}
-	s.cfg.OnStored(storedRecords)
+	s.cfg.Listener.OnStored(storedRecords)
 	return results, nil
 }
 

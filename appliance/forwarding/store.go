@@ -45,15 +45,17 @@ type Config struct {
 	Database Database // this node's direct connection to the database
 	Net      RPCTransport
 	Members  func() []roster.Member // the cluster's members
-	// OnStored is called with this node's messages after another node has stored them on this
-	// node's behalf.
-	OnStored func([]*message.Record)
+	Listener Listener
+}
 
-	// OnReconnect is called when this node stops forwarding, normally because the node can reach
-	// the database again. While forwarding, the node may have written scheduled retries to the
-	// database through other nodes. The callback should check the database for retries that are now
-	// due.
-	OnReconnect func()
+// Listener learns of the changes that other nodes have made on this node's behalf.
+type Listener interface {
+	// OnStored is called with this node's messages after another node has stored them.
+	OnStored([]*message.Record)
+	// OnDeliveriesDue is called with 0 when this node stops forwarding, normally because the node
+	// can reach the database again. While forwarding, the node may have written scheduled retries
+	// to the database through other nodes.
+	OnDeliveriesDue(delay time.Duration)
 }
 
 // Store wraps a Database, and forwards Insert, RecordChanges, Get and List through another node
@@ -108,7 +110,7 @@ func (s *Store) updateForwardingRoute() {
 	}
 	s.mu.Unlock()
 	if reconnected {
-		s.cfg.OnReconnect()
+		s.cfg.Listener.OnDeliveriesDue(0)
 	}
 }
 

@@ -36,7 +36,7 @@ type testNode struct {
 	store           *Store
 	databaseLink    databaseLinkState
 	handlers        map[string]peernet.Handler
-	onStoredRecords []*message.Record // the records passed to Config.OnStored
+	onStoredRecords []*message.Record // the records passed to Listener.OnStored
 	// unready makes the node reject submissions for a reason other than its database connection.
 	unready bool
 }
@@ -55,8 +55,7 @@ func newTestCluster(t *testing.T) *testCluster {
 	var running sync.WaitGroup
 	for id := uint16(1); id <= 3; id++ {
 		n := &testNode{testCluster: cluster, id: id, databaseLink: linkUp, handlers: map[string]peernet.Handler{}}
-		n.store = New(Config{Node: id, Database: n, Net: n, Members: cluster.members, OnReconnect: func() {},
-			OnStored: func(records []*message.Record) { n.onStoredRecords = append(n.onStoredRecords, records...) }})
+		n.store = New(Config{Node: id, Database: n, Net: n, Members: cluster.members, Listener: n})
 		cluster.nodes[id] = n
 		running.Go(func() { _ = n.store.Run(ctx) })
 	}
@@ -76,6 +75,12 @@ func (cluster *testCluster) members() (members []roster.Member) {
 		members = append(members, roster.Member{Node: id, Reachable: true, Summary: summary})
 	}
 	return members
+}
+
+func (n *testNode) OnDeliveriesDue(time.Duration) {}
+
+func (n *testNode) OnStored(records []*message.Record) {
+	n.onStoredRecords = append(n.onStoredRecords, records...)
 }
 
 // setDatabaseLinks sets the state of the database connections of nodes 1, 2 and so on.

@@ -33,7 +33,7 @@ type outcomeSlot struct {
 	byChannel map[string]*roster.Outcomes
 }
 
-// Record implements sink.StoreHooks.OnDeliveryOutcomes.
+// Record implements sink.StoreListener.OnDeliveryOutcomes.
 func (c *OutcomeCounter) Record(ended []sink.DeliveryOutcome) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

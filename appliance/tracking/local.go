@@ -87,7 +87,7 @@ func (t *Tracker) getLocalMessage(
 		return message.Record{}, err
 	}
 	if isStored && r.Status.IsPending() {
-		r.Destination = t.cfg.ComputeDestination(&r.Message)
+		r.Destination = t.cfg.Router.Destination(&r.Message)
 		r.State = t.cfg.Dispatcher.LiveMessageState(&r)
 	}
 	return r, nil
@@ -129,7 +129,7 @@ func (t *Tracker) reasonStillInWAL(id message.ID) (reason, cause string) {
 // WaitUntilStored blocks until the store has the message, and returns the message's state. If ctx
 // is canceled first, it returns the context's cause.
 func (t *Tracker) WaitUntilStored(ctx context.Context, id message.ID) (message.State, error) {
-	return t.storedMessageNotifier.waitUntilStored(ctx, id, func() (message.State, bool, error) {
+	return t.cfg.Stored.waitUntilStored(ctx, id, func() (message.State, bool, error) {
 		if _, err := t.cfg.WAL.LookupMessage(id); !errors.Is(err, sink.ErrNotFound) {
 			return message.State{}, false, err
 		}
@@ -137,24 +137,6 @@ func (t *Tracker) WaitUntilStored(ctx context.Context, id message.ID) (message.S
 		return r.State, err == nil, err
 	})
 }
-
-// OnStatusChange must be called whenever the store changes the status of messages. records holds
-// the changed messages.
-func (t *Tracker) OnStatusChange(records []*message.Record) {
-	t.storedMessageNotifier.OnStatusChange(records)
-	var ids []message.ID
-	for _, r := range records {
-		// Events and archived messages end as Stored, and never have a delivery of their own.
-		if !r.Status.IsPending() && r.Status != message.Stored {
-			ids = append(ids, r.ID)
-		}
-	}
-	t.cfg.Dispatcher.EvictFromCache(ids)
-}
-
-// OnDrained tells the Tracker that the given entries have reached the store and have been removed
-// from the WAL. It must be called for all drained entries.
-func (t *Tracker) OnDrained(entries []message.Entry) { t.storedMessageNotifier.OnDrained(entries) }
 
 // UpdateSuppressions applies changes to an account's suppression list in the store. The call counts
 // against that account's share of concurrent store queries. suppressions must not be empty.
@@ -195,7 +177,7 @@ func (t *Tracker) currentMessageState(r *message.Record, inFlightIDs []message.I
 	if !r.Status.IsPending() {
 		return r.State
 	}
-	r.Destination = t.cfg.ComputeDestination(&r.Message)
+	r.Destination = t.cfg.Router.Destination(&r.Message)
 	s := t.cfg.Dispatcher.LiveMessageState(r)
 	if s.Status == message.Queued && slices.Contains(inFlightIDs, r.ID) {
 		s.Status, s.HoldReason, s.NextAttemptAt = message.Sending, "", time.Time{}

@@ -117,7 +117,7 @@ func (t *Tracker) listMessagesOnNode(
 		return message.Page{}, err
 	}
 	for i := range p.Records {
-		p.Records[i].Destination = t.cfg.ComputeDestination(&p.Records[i].Message)
+		p.Records[i].Destination = t.cfg.Router.Destination(&p.Records[i].Message)
 	}
 	return p, nil
 }

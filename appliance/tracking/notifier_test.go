@@ -21,27 +21,27 @@ func TestNotifierWakesWaiterWithoutPolling(t *testing.T) {
 	entries, records := []message.Entry{{ID: id}}, []*message.Record{{ID: id, State: storedState}}
 	errStore := errors.New("broken")
 	for name, test := range map[string]struct {
-		beforeCheck, afterCheck func(*messageStoredNotifier) // run before and after the first check
+		beforeCheck, afterCheck func(*StoredNotifier) // run before and after the first check
 		// The message has already left the WAL when the waiter first checks it.
 		alreadyDrained bool
 		err            error // the error to return when the waiter checks the message's state
 		wantCheckCount int
 		want           error
 	}{
-		"stored while waiting":                      {afterCheck: func(n *messageStoredNotifier) { n.OnStatusChange(records) }, wantCheckCount: 1},
-		"stored just before, drained while waiting": {beforeCheck: func(n *messageStoredNotifier) { n.OnStatusChange(records) }, afterCheck: func(n *messageStoredNotifier) { n.OnDrained(entries) }, wantCheckCount: 2},
-		"drained before waiting":                    {beforeCheck: func(n *messageStoredNotifier) { n.OnStatusChange(records); n.OnDrained(entries) }, alreadyDrained: true, wantCheckCount: 1},
+		"stored while waiting":                      {afterCheck: func(n *StoredNotifier) { n.OnStatusChange(records) }, wantCheckCount: 1},
+		"stored just before, drained while waiting": {beforeCheck: func(n *StoredNotifier) { n.OnStatusChange(records) }, afterCheck: func(n *StoredNotifier) { n.OnDrained(entries) }, wantCheckCount: 2},
+		"drained before waiting":                    {beforeCheck: func(n *StoredNotifier) { n.OnStatusChange(records); n.OnDrained(entries) }, alreadyDrained: true, wantCheckCount: 1},
 		"never stored":                              {wantCheckCount: 1, want: context.DeadlineExceeded},
 		"store returns an error":                    {err: errStore, wantCheckCount: 1, want: errStore},
-		"notifications for another message": {afterCheck: func(n *messageStoredNotifier) {
+		"notifications for another message": {afterCheck: func(n *StoredNotifier) {
 			n.OnDrained([]message.Entry{{}})
 			n.OnStatusChange([]*message.Record{{}})
 		}, wantCheckCount: 1, want: context.DeadlineExceeded},
-		"stored and drained while waiting": {afterCheck: func(n *messageStoredNotifier) { n.OnStatusChange(records); n.OnDrained(entries) }, wantCheckCount: 1},
+		"stored and drained while waiting": {afterCheck: func(n *StoredNotifier) { n.OnStatusChange(records); n.OnDrained(entries) }, wantCheckCount: 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				n, checkCount := newNotifier(), 0
+				n, checkCount := NewStoredNotifier(), 0
 				if test.beforeCheck != nil {
 					test.beforeCheck(n)
 				}

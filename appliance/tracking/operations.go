@@ -2,7 +2,6 @@ package tracking
 
 import (
 	"context"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -13,13 +12,10 @@ import (
 	"forebay/wal/message"
 )
 
-// Operations returns the admin operations on the messages of all accounts.
-func (t *Tracker) Operations() []admin.Operation {
-	return slices.Concat(t.messageAdminOperations(), t.nodeToNodeOperations())
-}
-
-func (t *Tracker) messageAdminOperations() []admin.Operation {
-	return []admin.Operation{{
+// Operations returns the admin operations on the messages of all accounts. onResend is called
+// with each message that an operator has resent.
+func (t *Tracker) Operations(onResend func(*message.Message)) []admin.Operation {
+	return append([]admin.Operation{{
 		Route: routeListMessages, Summary: "list messages",
 		MinRole: admin.RoleViewer, ReturnsSensitiveData: true, IsCalledRepeatedly: true,
 		Query:        admin.MessageListParameters,
@@ -47,7 +43,9 @@ func (t *Tracker) messageAdminOperations() []admin.Operation {
 		MinRole: admin.RoleOperator, LoggedFields: "ids priority dry_run",
 		Body:    access.Inputs{"ids priority dry_run": access.OperatorRole | access.AdminRole},
 		Command: "message resend [ID…]",
-		Handle:  admin.WithJSONBody(t.resendBatch),
+		Handle: admin.WithJSONBody(func(req *admin.Request, body ResendRequest) (any, error) {
+			return t.resendBatch(req, body, onResend)
+		}),
 	}, {
 		Route: routeUsage, Summary: "count the messages of account :account",
 		MinRole:      admin.RoleViewer,
@@ -60,7 +58,7 @@ func (t *Tracker) messageAdminOperations() []admin.Operation {
 		Summary: "remove an address from the suppression list of account :account",
 		MinRole: admin.RoleOperator,
 		Handle:  t.deleteSuppression,
-	}}
+	}}, t.nodeToNodeOperations()...)
 }
 
 // runActionOnRequestedMessage calls action for the message whose ID is in the request's URL path.

@@ -115,7 +115,9 @@ func (t *Tracker) findLocalResends(
 // resendBatch handles POST /messages/resend. It resends the messages oldest first. It skips an
 // unsuccessful message if another copy has reached the recipient or is waiting to be sent. If the
 // message itself was successful, the resend is forced; see message.ResendHistory.NeedsResend.
-func (t *Tracker) resendBatch(req *admin.Request, body ResendRequest) (any, error) {
+func (t *Tracker) resendBatch(
+	req *admin.Request, body ResendRequest, onResend func(*message.Message),
+) (any, error) {
 	priority, known := message.ParsePriority(cmp.Or(body.Priority, message.Low.String()))
 	if !known || len(body.IDs) == 0 || len(body.IDs) > MaxResendBatch {
 		return nil, problem.New(problem.Invalid, fmt.Sprintf("invalid resend request: specify 1 "+
@@ -144,7 +146,8 @@ func (t *Tracker) resendBatch(req *admin.Request, body ResendRequest) (any, erro
 		if body.DryRun {
 			continue
 		}
-		receipt, err := t.appendResend(req.Context(), r.ID, priority, &histories[i], isForced)
+		receipt, err := t.appendResend(req.Context(), r.ID, priority, &histories[i], isForced,
+			onResend)
 		switch {
 		case errors.Is(err, message.ErrWALFull), errors.Is(err, message.ErrClosed):
 			walFullProblem := problem.New(problem.Unavailable,
@@ -190,7 +193,7 @@ func (t *Tracker) selectResendable(
 // appendResend appends a copy of a message to the WAL on behalf of an operator.
 func (t *Tracker) appendResend(
 	ctx context.Context, id message.ID, priority message.Priority, history *message.ResendHistory,
-	isForced bool,
+	isForced bool, onResend func(*message.Message),
 ) (message.Receipt, error) {
 	defer t.BeginResend()()
 	r, err := t.GetRecordForResend(ctx, "", id)
@@ -208,7 +211,7 @@ func (t *Tracker) appendResend(
 	}
 	receipt, err := t.cfg.WAL.Append(ctx, &m)
 	if err == nil && !receipt.IsIdempotentReplay {
-		t.cfg.OnResend(&m)
+		onResend(&m)
 	}
 	return receipt, err
 }

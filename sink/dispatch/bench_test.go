@@ -51,7 +51,7 @@ func BenchmarkDispatch(b *testing.B) {
 					all = all[n:]
 				}
 			}
-			queue.hooks.BeginDeliveryHandoff = func() func([]*sink.Delivery) { return recordDelivered }
+			queue.hooks.Handoff = func() func([]*sink.Delivery) { return recordDelivered }
 			start := processCPUTime()
 			for n := 0; n < b.N; n += batch {
 				queue.insert(true, newBatch(accounts, n)[:min(batch, b.N-n)]...)

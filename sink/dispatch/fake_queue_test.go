@@ -11,6 +11,7 @@ import (
 	"forebay/sink"
 	"forebay/sink/anomaly"
 	"forebay/sink/anomaly/anomalytest"
+	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -41,7 +42,7 @@ type fakeQueue struct {
 	*fakeStore
 	node           uint16
 	ownership      *sink.QueueOwnership
-	hooks          sink.StoreHooks
+	hooks          sinktest.Listener
 	anomalyWatcher *anomalytest.LogWatcher // watches the log of the dispatcher that uses this queue; may be nil
 
 	isDown                bool          // every call fails and changes nothing
@@ -97,8 +98,8 @@ func (q *fakeQueue) updateOwnership(change func(*sink.QueueOwnership)) {
 }
 
 func (q *fakeQueue) notifyOwnershipChange() {
-	if q.hooks.OnDeliveriesDue != nil {
-		q.hooks.OnDeliveriesDue(0)
+	if q.hooks.Due != nil {
+		q.hooks.Due(0)
 	}
 }
 
@@ -155,8 +156,8 @@ func (s *fakeStore) copyDelivery(row *deliveryRow) *sink.Delivery {
 // tells the test to tolerate that report.
 func (q *fakeQueue) insert(offerToDispatcher bool, records ...message.Record) {
 	finishOffer := func([]*sink.Delivery) {}
-	if offerToDispatcher && q.hooks.BeginDeliveryHandoff != nil {
-		finishOffer = q.hooks.BeginDeliveryHandoff()
+	if offerToDispatcher && q.hooks.Handoff != nil {
+		finishOffer = q.hooks.Handoff()
 	}
 	if !offerToDispatcher && q.anomalyWatcher != nil {
 		q.anomalyWatcher.AllowAnomalies(anomaly.MissedReadyDeliveryCheck)
@@ -189,8 +190,8 @@ func (q *fakeQueue) insert(offerToDispatcher bool, records ...message.Record) {
 	}
 	q.mu.Unlock()
 	finishOffer(ready)
-	if nextDue >= 0 && q.hooks.OnDeliveriesDue != nil {
-		q.hooks.OnDeliveriesDue(nextDue)
+	if nextDue >= 0 && q.hooks.Due != nil {
+		q.hooks.Due(nextDue)
 	}
 }
 

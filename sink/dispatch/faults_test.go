@@ -117,8 +117,8 @@ func TestLateInsertNotificationCausesNoDuplicates(t *testing.T) {
 		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
 		defer h.stop()
 		time.Sleep(time.Second) // Let the dispatcher finish its initial scan of the store.
-		beginOffer := queue.hooks.BeginDeliveryHandoff
-		queue.hooks.BeginDeliveryHandoff = func() func([]*sink.Delivery) {
+		beginOffer := queue.hooks.Handoff
+		queue.hooks.Handoff = func() func([]*sink.Delivery) {
 			finishOffer := beginOffer()
 			return func(deliveries []*sink.Delivery) { time.Sleep(400 * time.Millisecond); finishOffer(deliveries) }
 		}

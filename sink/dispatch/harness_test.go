@@ -15,6 +15,7 @@ import (
 	"forebay/sink"
 	"forebay/sink/anomaly/anomalytest"
 	"forebay/sink/dispatch"
+	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -114,7 +115,7 @@ func startDispatcherWithWrappedQueue(t testing.TB, queue *fakeQueue, wrappedQueu
 		cfg.NodeCount = func() int { return 1 }
 	}
 	d := dispatch.New(cfg)
-	queue.hooks = sink.StoreHooks{BeginDeliveryHandoff: d.BeginDeliveryOffer, OnDeliveriesDue: d.NotifyDeliveriesDue}
+	queue.hooks = sinktest.Listener{Handoff: d.BeginDeliveryOffer, Due: d.NotifyDeliveriesDue}
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan struct{})
 	go func() {

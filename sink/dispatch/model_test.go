@@ -118,11 +118,11 @@ type dispatcherModel struct {
 
 // start simulates the start of a process: it opens the store and runs a dispatcher.
 func (m *dispatcherModel) start() {
-	m.store = m.openStore(sink.StoreHooks{OnDeliveriesDue: func(delay time.Duration) {
+	m.store = m.openStore(sink.StoreHooks{Listener: sinktest.Listener{Due: func(delay time.Duration) {
 		if d := m.dispatcher.Load(); d != nil {
 			d.NotifyDeliveriesDue(delay)
 		}
-	}, BeginDeliveryHandoff: func() func([]*sink.Delivery) {
+	}, Handoff: func() func([]*sink.Delivery) {
 		finishOffer := m.dispatcher.Load().BeginDeliveryOffer()
 		return func(deliveries []*sink.Delivery) {
 			if m.delayInsertNotifications.Load() {
@@ -133,7 +133,7 @@ func (m *dispatcherModel) start() {
 			}
 			finishOffer(deliveries)
 		}
-	}})
+	}}})
 	settings := withDefaults(dispatch.Settings{BaseDelay: 10 * time.Millisecond, Channels: map[string]dispatch.ChannelSettings{
 		"webhook": {Channel: m}, "whatsapp": {Channel: m, HasDeliveryReports: true}}})
 	d := dispatch.New(dispatch.Config{Queue: m.store, Settings: settings, Breakers: newBreakersWithSettings(breaker.Settings{FailureThreshold: 5, Timeout: time.Second, RecoveryTime: 20 * time.Millisecond}), NodeCount: func() int { return 1 },

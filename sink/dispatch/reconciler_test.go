@@ -41,12 +41,12 @@ func TestDeliveryInsertedWithoutNotificationIsSentAndLoggedAsAnomaly(t *testing.
 		}},
 		"due time never announced": {wantAnomalyCheck: anomaly.MissedDueDeliveryCheck, injectFault: func(h *harness, queue *fakeQueue) {
 			h.anomalies.AllowAnomalies(anomaly.MissedDueDeliveryCheck)
-			queue.hooks.OnDeliveriesDue = nil
-			queue.hooks.BeginDeliveryHandoff = nil
+			queue.hooks.Due = nil
+			queue.hooks.Handoff = nil
 			queue.insert(true, newScheduledRecord())
 		}},
 		"offered a minute late": {injectFault: func(h *harness, queue *fakeQueue) {
-			queue.hooks.BeginDeliveryHandoff = func() func([]*sink.Delivery) {
+			queue.hooks.Handoff = func() func([]*sink.Delivery) {
 				finishOffer := h.BeginDeliveryOffer()
 				return func(deliveries []*sink.Delivery) {
 					time.Sleep(time.Minute)
@@ -56,8 +56,8 @@ func TestDeliveryInsertedWithoutNotificationIsSentAndLoggedAsAnomaly(t *testing.
 			queue.insert(true, newWebhook("a", "x", 0))
 		}},
 		"due time announced just after the poll": {injectFault: func(h *harness, queue *fakeQueue) {
-			queue.hooks.BeginDeliveryHandoff = nil
-			queue.hooks.OnDeliveriesDue = func(delay time.Duration) {
+			queue.hooks.Handoff = nil
+			queue.hooks.Due = func(delay time.Duration) {
 				time.Sleep(21 * time.Second)
 				h.NotifyDeliveriesDue(delay)
 			}

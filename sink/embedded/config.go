@@ -69,9 +69,6 @@ func (c Config) withDefaults() Config {
 		}
 	}
 	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
-	if c.Hooks.OnDeliveriesDue == nil {
-		c.Hooks.OnDeliveriesDue = func(time.Duration) {}
-	}
 	if c.measureFreeDiskBytes == nil {
 		c.measureFreeDiskBytes = badgerfile.FreeBytes
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/dgraph-io/badger/v4"
 
 	"forebay/sink"
+	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -24,7 +25,7 @@ func TestEventContentIsKeptUntilLastDeliveryFinishes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, func(c *Config) {
 			c.Retention, c.IdempotencyTTL = 24*time.Hour, time.Hour
-			c.Hooks.ComputeDestination = func(*message.Message) string { return "webhook" }
+			c.Hooks.Router = sinktest.Router{DestinationOf: func(*message.Message) string { return "webhook" }}
 		})
 		f.lastAcceptedAt = time.Now().Add(-48 * time.Hour)
 		endpoints := make([]string, 600) // the event's 600 deliveries fill several storage blocks

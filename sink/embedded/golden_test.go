@@ -12,6 +12,7 @@ import (
 
 	"forebay/appliance/testenv/golden"
 	"forebay/sink"
+	"forebay/sink/sinktest"
 	"forebay/wal/compat"
 	"forebay/wal/message"
 )
@@ -20,7 +21,7 @@ func TestGoldenFormat(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		golden.Check(t, compat.V1, func(g *golden.File) {
 			f := newFixture(t, func(c *Config) {
-				c.Hooks.ComputeDestination = func(*message.Message) string { return "endpoint" }
+				c.Hooks.Router = sinktest.Router{DestinationOf: func(*message.Message) string { return "endpoint" }}
 			})
 			writeEveryKindOfKey(t, f)
 			f.updateBadgerDirectly(func(txn *badger.Txn) error { return describeEntries(g, txn) })

@@ -3,7 +3,7 @@ package embedded
 import (
 	"testing"
 
-	"forebay/wal/message"
+	"forebay/sink/sinktest"
 )
 
 // Each message needs two allocations: its encoding, and the bytes of the account name to hash. The
@@ -11,7 +11,7 @@ import (
 func TestInsertAllocatesLittlePerMessage(t *testing.T) {
 	const runs, batchSize = 5, 1000
 	f := newFixture(t, func(c *Config) {
-		c.Hooks.NewCallbackRecord = func(*message.Record) *message.Record { return nil }
+		c.Hooks.Router = sinktest.Router{}
 	})
 	batches := makeBatches(runs+1, batchSize, 200) // AllocsPerRun adds a warm-up run
 	allocations := testing.AllocsPerRun(runs, func() {

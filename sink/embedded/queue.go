@@ -77,7 +77,7 @@ func (s *Store) ResumeDelivery(ctx context.Context) error {
 	})
 	if err == nil {
 		s.setQueueOwnership(false)
-		s.cfg.Hooks.OnDeliveriesDue(0)
+		s.cfg.Hooks.RequestRescan()
 	}
 	return err
 }

@@ -119,7 +119,7 @@ func (s *Store) Run(ctx context.Context) error {
 			if err := s.open(ctx); err != nil && ctx.Err() == nil {
 				return err
 			}
-			s.cfg.Hooks.OnDeliveriesDue(0)
+			s.cfg.Hooks.RequestRescan()
 		}
 		s.checkDiskCapacity()
 		if db := s.db.Load(); db != nil {

@@ -298,7 +298,7 @@ func (o *ownershipManager) setDeliveryPaused(paused bool) {
 	}
 	newOwnership.DeliveryPaused = paused
 	o.queueOwnership.Store(&newOwnership)
-	if onDue := o.cfg.Hooks.OnDeliveriesDue; onDue != nil && !paused {
-		onDue(0)
+	if !paused {
+		o.cfg.Hooks.RequestRescan()
 	}
 }

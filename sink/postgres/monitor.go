@@ -362,7 +362,7 @@ func (m *healthMonitor) queryHealth(ctx context.Context, conn *pgx.Conn) error {
 		// The server ID has changed, so PostgreSQL has restarted or failed over and may have lost
 		// recent changes. Completed deliveries may then be pending again. Make the dispatcher
 		// rescan the queues to find them.
-		m.queueOwner.notifyDispatcher()
+		m.queueOwner.cfg.Hooks.RequestRescan()
 		m.transactionIDHistory = nil // another server may be at another transaction ID
 	}
 	return nil

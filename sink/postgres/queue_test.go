@@ -74,9 +74,9 @@ func testLookupIdempotencyKeys(t *testing.T, pg *sinktest.Postgres) {
 func testQuarantinedMessageGetsCallback(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) {
 		c.Node = 7
-		c.Hooks.NewCallbackRecord = func(r *message.Record) *message.Record {
+		c.Hooks.Router = sinktest.Router{CallbackOf: func(r *message.Record) *message.Record {
 			return &message.Record{Message: message.Message{Account: r.Account, Channel: message.ChannelWebhook, Body: r.Status.String()}, Destination: "webhook:c"}
-		}
+		}}
 	})
 	unstorableRecord := f.gen.record("body")
 	unstorableRecord.ClientRef = incompressibleText(8000)
@@ -96,9 +96,9 @@ func testQuarantinedMessageGetsCallback(t *testing.T, pg *sinktest.Postgres) {
 func testCallbackGoesToNewQueueAfterTakeover(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) {
 		c.Node = 7
-		c.Hooks.NewCallbackRecord = func(r *message.Record) *message.Record {
+		c.Hooks.Router = sinktest.Router{CallbackOf: func(r *message.Record) *message.Record {
 			return &message.Record{Message: message.Message{Account: "callbacks", Channel: message.ChannelWebhook, Body: r.Status.String()}, Destination: "webhook:c"}
-		}
+		}}
 	})
 	// The stored status is Queued. If expectedStatus matches it, RecordChanges overwrites the
 	// stored state. If not, RecordChanges merges the new state into the stored state. Test both

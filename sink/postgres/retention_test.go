@@ -356,7 +356,7 @@ func testExpiredContentIsErasedButRowIsKept(t *testing.T, pg *sinktest.Postgres)
 // once for all endpoints, and is kept until the last delivery has finished.
 func testEventContentIsRetainedUntilLastDeliveryEnds(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) {
-		c.Node, c.Hooks.ComputeDestination = 7, func(*message.Message) string { return "webhook" }
+		c.Node, c.Hooks.Router = 7, sinktest.Router{DestinationOf: func(*message.Message) string { return "webhook" }}
 	})
 	now := time.Now()
 	event := f.gen.webhookRecords(1)[0]

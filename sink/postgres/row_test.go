@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"forebay/appliance/testenv/sim"
+	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -12,7 +13,7 @@ func TestEventContentIsStoredOnceByCopyAndByInsert(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		f := newFixture(t, func(c *Config) {
 			c.Node = 7
-			c.Hooks.ComputeDestination = func(m *message.Message) string { return m.To }
+			c.Hooks.Router = sinktest.Router{DestinationOf: func(m *message.Message) string { return m.To }}
 		})
 		events := f.gen.records(2)
 		for i := range events {

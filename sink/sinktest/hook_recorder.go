@@ -25,7 +25,7 @@ func (h *HookRecorder) recordOfferedDeliveries(deliveries []*sink.Delivery) {
 	h.offeredDeliveries = append(h.offeredDeliveries, deliveries...)
 }
 
-// recordOnMessageFinalCall implements StoreHooks.OnMessageFinal by counting the calls for each
+// recordOnMessageFinalCall implements StoreListener.OnMessageFinal by counting the calls for each
 // message. If the message does not actually have a final status, its call count is set to -1, so
 // that checkOnMessageFinalCalls fails.
 func (h *HookRecorder) recordOnMessageFinalCall(r *message.Record) {
@@ -44,9 +44,8 @@ func (h *HookRecorder) recordOnMessageFinalCall(r *message.Record) {
 // URL, the hooks create a callback for each change of the message's status. The callback's
 // destination is that URL.
 func (h *HookRecorder) Hooks() sink.StoreHooks {
-	return sink.StoreHooks{
-		ComputeDestination: func(m *message.Message) string { return m.Channel.String() },
-		NewCallbackRecord: func(r *message.Record) *message.Record {
+	return sink.StoreHooks{Router: Router{
+		CallbackOf: func(r *message.Record) *message.Record {
 			if r.CallbackURL == "" {
 				return nil
 			}
@@ -60,21 +59,22 @@ func (h *HookRecorder) Hooks() sink.StoreHooks {
 			return &message.Record{Message: message.Message{Account: r.Account, Channel: message.ChannelWebhook, Priority: r.Priority, To: r.CallbackURL,
 				Body: r.ID.String() + " " + r.Status.String(), TTL: 72 * time.Hour}, Destination: r.CallbackURL}
 		},
-		BeginDeliveryHandoff: func() func([]*sink.Delivery) { return h.recordOfferedDeliveries },
-		OnStatusChange: func(records []*message.Record) {
+	}, Listener: Listener{
+		Handoff: func() func([]*sink.Delivery) { return h.recordOfferedDeliveries },
+		StatusChange: func(records []*message.Record) {
 			h.mu.Lock()
 			defer h.mu.Unlock()
 			for _, r := range records {
 				h.changedRecords = append(h.changedRecords, *r)
 			}
 		},
-		OnMessageFinal: h.recordOnMessageFinalCall,
-		OnDeliveriesDue: func(delay time.Duration) {
+		Final: h.recordOnMessageFinalCall,
+		Due: func(delay time.Duration) {
 			h.mu.Lock()
 			defer h.mu.Unlock()
 			h.onDueCallDelays = append(h.onDueCallDelays, delay)
 		},
-	}
+	}}
 }
 
 // takeRecordedCalls returns and clears the hook calls recorded since the previous call.

@@ -81,7 +81,7 @@ func RunQueueSuite(
 }
 
 // enqueue inserts count copies of m for the destination. It returns the resulting deliveries, which
-// the store announces through StoreHooks.BeginDeliveryHandoff.
+// the store announces through StoreListener.BeginDeliveryHandoff.
 func (q *queueSuite) enqueue(
 	t testingT, n *fakeNode, m message.Message, destination string, count int,
 ) []*sink.Delivery {
@@ -266,7 +266,7 @@ func (q *queueSuite) testSchedule(t *testing.T) {
 		t.Errorf("due in %v, want 300 ms", dueDelays)
 	}
 	// The store must have handed over exactly two deliveries for immediate sending (through
-	// StoreHooks.BeginDeliveryHandoff). One is a status callback. The other is overdueRecord, whose
+	// StoreListener.BeginDeliveryHandoff). One is a status callback. The other is overdueRecord, whose
 	// send time has passed. The scheduled message r must not be among them.
 	if ids := deliveryIDs(offeredDeliveries); !slices.Contains(ids, overdueRecord.ID) || slices.Contains(ids, r.ID) || len(ids) != 2 {
 		t.Errorf("offered %v", ids)

@@ -47,7 +47,7 @@ func WithUnstorableRecord(makeUnstorable func(*message.Record)) Option {
 	return func(s *storeSuite) { s.makeUnstorable = makeUnstorable }
 }
 
-// checkOnMessageFinalCalls checks that the store has called StoreHooks.OnMessageFinal exactly want
+// checkOnMessageFinalCalls checks that the store has called StoreListener.OnMessageFinal exactly want
 // times for each record.
 func (s *storeSuite) checkOnMessageFinalCalls(t testingT, want int, records ...message.Record) {
 	t.Helper()
@@ -68,7 +68,7 @@ func (s *storeSuite) checkOnMessageFinalCalls(t testingT, want int, records ...m
 func RunStoreSuite(t *testing.T, open func(*testing.T, sink.StoreHooks) QueueStore, opts ...Option) {
 	sim.Run(t, func(t *testing.T) {
 		hooks := &HookRecorder{}
-		s := &storeSuite{store: open(t, sink.StoreHooks{OnMessageFinal: hooks.recordOnMessageFinalCall}), hooks: hooks}
+		s := &storeSuite{store: open(t, sink.StoreHooks{Listener: Listener{Final: hooks.recordOnMessageFinalCall}}), hooks: hooks}
 		for _, o := range opts {
 			o(s)
 		}

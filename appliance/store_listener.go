@@ -1,0 +1,73 @@
+package appliance
+
+import (
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"forebay/appliance/delivery"
+	"forebay/appliance/monitor"
+	"forebay/appliance/tracking"
+	"forebay/httpapi"
+	"forebay/sink"
+	"forebay/wal/message"
+)
+
+// storeListener passes the store's changes to the components that react to them. It implements
+// sink.StoreListener and forwarding.Listener.
+type storeListener struct {
+	stored   *tracking.StoredNotifier
+	streams  *httpapi.StreamHub
+	outcomes monitor.OutcomeCounter // delivered and failed messages, for the status page
+	finals   *prometheus.CounterVec
+	// The dispatcher and the store call each other, so buildDeliveryService sets this field. The
+	// store changes nothing before Appliance.Run.
+	delivery *delivery.Service
+}
+
+func newStoreListener(streams *httpapi.StreamHub, registerer prometheus.Registerer) *storeListener {
+	finals := prometheus.NewCounterVec(prometheus.CounterOpts{Name: "forebay_messages_final_total",
+		Help: "Messages that reached a final status, by channel and status."},
+		[]string{"channel", "status"})
+	registerer.MustRegister(finals)
+	// Create one time series now, so that the metric is exported before any message has reached a
+	// final status.
+	finals.WithLabelValues(message.ChannelArchive.String(), message.Stored.String())
+	return &storeListener{stored: tracking.NewStoredNotifier(), streams: streams, finals: finals}
+}
+
+func (l *storeListener) BeginDeliveryHandoff() func([]*sink.Delivery) {
+	return l.delivery.Dispatcher.BeginDeliveryOffer()
+}
+
+func (l *storeListener) OnDeliveriesDue(delay time.Duration) {
+	l.delivery.Dispatcher.NotifyDeliveriesDue(delay)
+}
+
+func (l *storeListener) OnStored(records []*message.Record) {
+	l.stored.OnStatusChange(records)
+	var ids []message.ID
+	for _, r := range records {
+		// Events and archived messages end as Stored, and never have a delivery of their own.
+		if !r.Status.IsPending() && r.Status != message.Stored {
+			ids = append(ids, r.ID)
+		}
+	}
+	l.delivery.Dispatcher.EvictFromCache(ids)
+}
+
+func (l *storeListener) OnStatusChange(records []*message.Record) {
+	l.OnStored(records)
+	l.streams.Publish(records)
+	l.delivery.NotifyBacklogChanged()
+}
+
+func (l *storeListener) OnMessageFinal(r *message.Record) {
+	if !r.IsCallback {
+		l.finals.WithLabelValues(r.Channel.String(), r.Status.String()).Inc()
+	}
+}
+
+func (l *storeListener) OnDeliveryOutcomes(outcomes []sink.DeliveryOutcome) {
+	l.outcomes.Record(outcomes)
+}
