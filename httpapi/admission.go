@@ -51,7 +51,7 @@ func (a *API) CheckAccepting() error {
 	if err := a.cfg.WAL.CheckAccepting(); err != nil {
 		return err
 	}
-	if p := loadSheddingProblem(a.cfg.Pressure(), message.Normal); p != nil {
+	if p := loadSheddingProblem(a.cfg.Health.Pressure(), message.Normal); p != nil {
 		return p
 	}
 	return nil

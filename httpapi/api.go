@@ -46,15 +46,14 @@ func New(cfg Config) (*API, error) {
 	a.intake = newSubmissionHandler(a)
 	mux := newRouter(a.routes(), a.routeHandler)
 	a.server = wire.New(wire.Config{
-		Handler:               mux,
-		LookupFastPathHandler: mux.lookupFastPath,
-		IsExemptFromConnLimit: mux.isExemptFromConnLimit,
-		NoEventLoop:           cfg.NoEventLoop,
-		ShutdownIdleGrace:     idleConnShutdownGracePeriod,
-		MaxHandlerDuration:    maxPreferHeaderWait,
-		OnReject:              m.countPreHandlerRejection,
-		OnEvict:               m.evictedConns.Inc,
-		Logger:                cfg.Logger,
+		Handler:            mux,
+		Router:             mux,
+		NoEventLoop:        cfg.NoEventLoop,
+		ShutdownIdleGrace:  idleConnShutdownGracePeriod,
+		MaxHandlerDuration: maxPreferHeaderWait,
+		OnReject:           m.countPreHandlerRejection,
+		OnEvict:            m.evictedConns.Inc,
+		Logger:             cfg.Logger,
 	})
 	a.Configure(cfg.Limits)
 	return a, nil

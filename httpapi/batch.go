@@ -252,7 +252,7 @@ func (b *batchRequest) applyBackpressure() {
 		<-b.bytesFreed
 	}
 	if !b.intake.admission.isDraining() && !b.halted.Load() {
-		time.Sleep(pressurePolicies[b.intake.cfg.Pressure()].lineDelay)
+		time.Sleep(pressurePolicies[b.intake.cfg.Health.Pressure()].lineDelay)
 	}
 }
 
@@ -283,7 +283,7 @@ func (b *batchRequest) decodeLine(entry *batchEntry, text []byte) *problem.Probl
 		}
 		return p
 	}
-	return loadSheddingProblem(in.cfg.Pressure(), entry.message.Priority)
+	return loadSheddingProblem(in.cfg.Health.Pressure(), entry.message.Priority)
 }
 
 // reserveMemory adds size bytes to the entry's reservation, and reports whether it succeeded.

@@ -180,7 +180,7 @@ func TestOrderedBatchHaltsAtTemporaryRejection(t *testing.T) {
 				tokens := &tokenPool{remainingTokens: 3}
 				f := newFixture(t, func(c *Config) {
 					c.Limiter, c.Keys = tokenPoolLimiter{tokens}, fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 3, MaxConcurrent: 1000}}
-					c.Pressure = func() PressureLevel { return PressureHigh }
+					c.Health = fakeHealth{pressure: func() PressureLevel { return PressureHigh }}
 				})
 				// Delay the first append, so that the next lines wait and are then processed
 				// together.

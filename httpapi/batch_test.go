@@ -281,7 +281,9 @@ func TestBatchRejectsEachLineWhileDraining(t *testing.T) {
 		// The first number exceeds the capacity of the batch's line queue.
 		const linesBeforeRelease, linesAfterRelease = 3000, 20
 		var pressure atomic.Int32
-		f := newFixture(t, func(c *Config) { c.Pressure = func() PressureLevel { return PressureLevel(pressure.Load()) } })
+		f := newFixture(t, func(c *Config) {
+			c.Health = fakeHealth{pressure: func() PressureLevel { return PressureLevel(pressure.Load()) }}
+		})
 		appendEntered, release := make(chan struct{}), make(chan struct{})
 		var once sync.Once
 		f.wal.beforeAppend = func([]*message.Message) { once.Do(func() { close(appendEntered); <-release }) }

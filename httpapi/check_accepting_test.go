@@ -15,7 +15,7 @@ func TestCheckAcceptingAgreesWithSubmissions(t *testing.T) {
 	for _, walErr := range walErrors {
 		for level := range PressureLevel(len(pressurePolicies)) {
 			for _, draining := range []bool{false, true} {
-				f := newFixture(t, func(c *Config) { c.Pressure = func() PressureLevel { return level } })
+				f := newFixture(t, func(c *Config) { c.Health = fakeHealth{pressure: func() PressureLevel { return level }} })
 				f.wal.appendErr = func(*message.Message) error { return walErr }
 				if draining {
 					f.API.Drain(0)

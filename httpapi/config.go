@@ -29,39 +29,48 @@ type Config struct {
 	Keys      KeyService
 	Endpoints EndpointService
 	Keyring   *secret.Keyring // decrypts the secrets of endpoints; nil means no keys
-	Portal    PortalConfig
+	Portal    Portal
 	Hooks     ProviderWebhookHandler
 	Limiter   Limiter
 	Streams   *StreamHub
-
-	// HasProvider reports whether the message's account may use the provider that the message
-	// names. A provider is an SMTP relay, a WhatsApp number or an HTTP API. If the message names no
-	// provider, the result is true if the account has any provider for the message's channel.
-	HasProvider func(*message.Message) bool
-	// CheckFrom returns the reason why the message's account may not use the message's "from"
-	// field. It returns "" if the account may, or if the field is not set.
-	CheckFrom func(*message.Message) (violation string)
-	// ResolveRecipient checks a message's recipient, and may modify the message in place. An event
-	// (a message with a type but no recipient) gets the IDs of the endpoints that subscribe to its
-	// type. An endpoint ID must belong to the message's account. For a message on the http channel,
-	// ResolveRecipient checks and normalizes the recipient according to the provider's format. The
-	// result describes why the recipient is invalid, or is "" if it is valid.
-	ResolveRecipient func(*message.Message) (violation string)
-	// IsRecipientID reports whether id is a valid opaque recipient ID, such as a chat ID, for one
-	// of the account's HTTP providers. Letter case is ignored.
-	IsRecipientID func(account, id string) bool
-	// Readiness backs GET /readyz. It reports whether the node accepts messages, and returns the
-	// value to send as the JSON response body.
-	Readiness func() (acceptingMessages bool, readiness any)
-	// Pressure returns the node's current load level, which controls load shedding. It is called
-	// for every message and must not block.
-	Pressure func() PressureLevel
+	Router    MessageRouter
+	Health    Health
 
 	// Audit writes an entry to the audit log. It is called on the request's goroutine.
 	Audit func(AuditEntry)
 
 	Registerer prometheus.Registerer
 	Logger     *slog.Logger
+}
+
+// MessageRouter checks messages against the providers and endpoints of their accounts.
+type MessageRouter interface {
+	// HasProvider reports whether the message's account may use the provider that the message
+	// names. A provider is an SMTP relay, a WhatsApp number or an HTTP API. If the message names no
+	// provider, the result is true if the account has any provider for the message's channel.
+	HasProvider(*message.Message) bool
+	// CheckFrom returns the reason why the message's account may not use the message's "from"
+	// field. It returns "" if the account may, or if the field is not set.
+	CheckFrom(*message.Message) (violation string)
+	// ResolveRecipient checks a message's recipient, and may modify the message in place. An event
+	// (a message with a type but no recipient) gets the IDs of the endpoints that subscribe to its
+	// type. An endpoint ID must belong to the message's account. For a message on the http channel,
+	// ResolveRecipient checks and normalizes the recipient according to the provider's format. The
+	// result describes why the recipient is invalid, or is "" if it is valid.
+	ResolveRecipient(*message.Message) (violation string)
+	// IsRecipientID reports whether id is a valid opaque recipient ID, such as a chat ID, for one
+	// of the account's HTTP providers. Letter case is ignored.
+	IsRecipientID(account, id string) bool
+}
+
+// Health describes the state of the whole node.
+type Health interface {
+	// Readiness backs GET /readyz. It reports whether the node accepts messages, and returns the
+	// value to send as the JSON response body.
+	Readiness() (acceptingMessages bool, readiness any)
+	// Pressure returns the node's current load level, which controls load shedding. It is called
+	// for every message and must not block.
+	Pressure() PressureLevel
 }
 
 // Limits holds the API's reloadable settings. Fields with a YAML name are keys in the http section

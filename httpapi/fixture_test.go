@@ -294,23 +294,54 @@ func (unlimitedLimiter) Admit(context.Context, *Principal) (Permit, limiter.Deci
 }
 func (unlimitedLimiter) Quota(*Principal) (limiter.Quota, bool) { return limiter.Quota{}, false }
 
+// fakeRouter allows everything except the provider "another's".
+type fakeRouter struct{ panics bool }
+
+func (fakeRouter) IsRecipientID(string, string) bool { return false }
+func (fakeRouter) CheckFrom(*message.Message) string { return "" }
+
+func (r fakeRouter) HasProvider(m *message.Message) bool {
+	if r.panics {
+		panic("on purpose")
+	}
+	return m.Parts == nil || m.Parts.Provider != "another's"
+}
+
+func (fakeRouter) ResolveRecipient(m *message.Message) string {
+	if m.IsEvent() {
+		m.EndpointIDs = []string{"ep_of " + m.Type}
+	}
+	return ""
+}
+
+// fakeHealth describes a node. With the zero value, the node is ready and under no pressure.
+type fakeHealth struct {
+	status   string
+	pressure func() PressureLevel
+}
+
+func (h fakeHealth) Readiness() (bool, any) {
+	if h.status == "" {
+		h.status = "ready"
+	}
+	return h.status != "unready", readinessBody(h.status)
+}
+
+func (h fakeHealth) Pressure() PressureLevel {
+	if h.pressure == nil {
+		return PressureNormal
+	}
+	return h.pressure()
+}
+
 // testConfig returns a complete Config that uses the given WAL and fakes for everything else.
 func testConfig(wal WAL) Config {
 	return Config{WAL: wal, Messages: &fakeMessageService{}, Keys: fakeKeyService{map[string]string{}}, Limiter: unlimitedLimiter{}, Registerer: prometheus.NewRegistry(), Logger: slog.New(slog.DiscardHandler),
-		Readiness: func() (bool, any) { return true, readinessBody("ready") },
-		Pressure:  func() PressureLevel { return PressureNormal },
-		Audit:     func(AuditEntry) {},
-		Portal:    testPortalConfig(),
-		Streams:   NewStreamHub(),
-		ResolveRecipient: func(m *message.Message) string {
-			if m.IsEvent() {
-				m.EndpointIDs = []string{"ep_of " + m.Type}
-			}
-			return ""
-		},
-		IsRecipientID: func(string, string) bool { return false },
-		CheckFrom:     func(*message.Message) string { return "" },
-		HasProvider:   func(m *message.Message) bool { return m.Parts == nil || m.Parts.Provider != "another's" },
+		Health:  fakeHealth{},
+		Audit:   func(AuditEntry) {},
+		Portal:  fakePortal{},
+		Streams: NewStreamHub(),
+		Router:  fakeRouter{},
 		Limits: Limits{ConnLimits: wire.ConnLimits{MaxConnections: 20000, ReadTimeout: 10 * time.Second, IdleTimeout: 75 * time.Second},
 			Channels: payload.NewChannelSet(message.Channels...), MaxBodyBytes: 256 << 10, DefaultTTL: 24 * time.Hour, WebhookTTL: 72 * time.Hour}}
 }

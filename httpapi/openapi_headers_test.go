@@ -107,7 +107,7 @@ func provokeResponses(t *testing.T, rt *route) (responses []*httptest.ResponseRe
 			s.decision = limiter.Decision{Reason: limiter.ReasonRateLimit, RetryAfter: time.Second}
 		},
 		"unready": func(s *routeSample) {
-			s.cfg.Readiness = func() (bool, any) { return false, readinessBody("unready") }
+			s.cfg.Health = fakeHealth{status: "unready"}
 		},
 	}
 	if rule.Query.CallersOf("format") != 0 {

@@ -65,8 +65,7 @@ func newRouteSample(t *testing.T, rt *route) *routeSample {
 		c.Endpoints, c.Hooks, c.Limiter = endpoints, acceptingHooks{}, sampleLimiter{sample: s}
 		c.Messages = sampleMessages{c.Messages.(*fakeMessageService)}
 		c.Keys = fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 1000}}
-		c.Portal.Page = http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})
-		c.Pressure = func() PressureLevel { return s.pressure }
+		c.Health = fakeHealth{pressure: func() PressureLevel { return s.pressure }}
 	})
 	for i := range sampleRecordCount {
 		s.wal.Append(t.Context(), &message.Message{Account: testAccount, To: sampleEndpointID,

@@ -14,12 +14,11 @@ import (
 	"forebay/wal/message"
 )
 
-// PortalConfig configures the portal, the web page on which an account's own customers manage their
-// webhook endpoints.
-type PortalConfig struct {
-	Page       http.Handler       // serves everything under /portal/
-	PublicURL  func() string      // base URL at which customers reach Forebay; "" if unknown
-	EventTypes func() []EventType // returns the catalog of event types
+// Portal is the web page on which an account's own customers manage their webhook endpoints.
+type Portal interface {
+	http.Handler             // serves everything under /portal/
+	PublicURL() string       // base URL at which customers reach Forebay; "" if unknown
+	EventTypes() []EventType // returns the catalog of event types
 }
 
 // EventType is an entry in the catalog of event types that customers can subscribe to.
@@ -75,8 +74,7 @@ func (a *API) listEventTypes(req *apiRequest) error {
 }
 
 // exampleData returns the catalog's example for an event type, or a placeholder if there is none.
-func (p PortalConfig) exampleData(eventType string) jsontext.Value {
-	eventTypes := p.EventTypes()
+func exampleData(eventTypes []EventType, eventType string) jsontext.Value {
 	i := slices.IndexFunc(eventTypes, func(t EventType) bool { return t.Name == eventType })
 	if i >= 0 && len(eventTypes[i].Example) > 0 {
 		return eventTypes[i].Example
@@ -89,7 +87,7 @@ func (p PortalConfig) exampleData(eventType string) jsontext.Value {
 func (a *API) servePortal(req *apiRequest) error {
 	req.discardBody()
 	req.status = http.StatusOK
-	a.cfg.Portal.Page.ServeHTTP(statusRecorder{req.w, &req.status}, req.r)
+	a.cfg.Portal.ServeHTTP(statusRecorder{req.w, &req.status}, req.r)
 	return nil
 }
 

@@ -10,11 +10,13 @@ import (
 	"forebay/wal/message"
 )
 
-func testPortalConfig() PortalConfig {
-	return PortalConfig{Page: http.NotFoundHandler(), PublicURL: func() string { return "" },
-		EventTypes: func() []EventType {
-			return []EventType{{Name: "a.b", Example: []byte(`{"total":12.50}`)}, {Name: "c"}}
-		}}
+type fakePortal struct{}
+
+func (fakePortal) ServeHTTP(http.ResponseWriter, *http.Request) {}
+func (fakePortal) PublicURL() string                            { return "" }
+
+func (fakePortal) EventTypes() []EventType {
+	return []EventType{{Name: "a.b", Example: []byte(`{"total":12.50}`)}, {Name: "c"}}
 }
 
 // TestPortalRoutes checks the responses of the routes that the portal uses, and the restrictions on

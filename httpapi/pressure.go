@@ -53,7 +53,7 @@ var pressurePolicies = [...]struct {
 // setPressureHeader returns the current pressure level. If the level is above normal, it also adds
 // the level to the response headers.
 func (a *admissionController) setPressureHeader(req *apiRequest) PressureLevel {
-	level := a.cfg.Pressure()
+	level := a.cfg.Health.Pressure()
 	if level > PressureNormal {
 		req.setHeader(headerBackpressure, level.String())
 	}

@@ -21,7 +21,9 @@ import (
 func TestLoadSheddingByPressureLevel(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		var level atomic.Uint32
-		f := newFixture(t, func(c *Config) { c.Pressure = func() PressureLevel { return PressureLevel(level.Load()) } })
+		f := newFixture(t, func(c *Config) {
+			c.Health = fakeHealth{pressure: func() PressureLevel { return PressureLevel(level.Load()) }}
+		})
 		address := f.serve(t)
 		body := func(p message.Priority) string {
 			return `{"channel":"archive","body":"b","priority":"` + p.String() + `"}`
@@ -102,7 +104,7 @@ func (b failOnReadBody) Read([]byte) (int, error) {
 // At PressureFull, the server rejects a submission without reading the request body, so that the
 // body takes up no memory.
 func TestHighestPressureLevelRejectsSubmissionWithoutReadingBody(t *testing.T) {
-	f := newFixture(t, func(c *Config) { c.Pressure = func() PressureLevel { return PressureFull } })
+	f := newFixture(t, func(c *Config) { c.Health = fakeHealth{pressure: func() PressureLevel { return PressureFull }} })
 	r := newRequest(http.MethodPost, "/v1/messages", "")
 	r.Body = io.NopCloser(failOnReadBody{t})
 	rec := httptest.NewRecorder()
@@ -140,7 +142,9 @@ func TestSmallBodyIsAcceptedWhenMemoryBudgetIsNearlyFull(t *testing.T) {
 func TestHighPressureShedsStreams(t *testing.T) {
 	runOnNetHTTP(t, func(t *testing.T) {
 		var level atomic.Uint32
-		f := newFixture(t, func(c *Config) { c.Pressure = func() PressureLevel { return PressureLevel(level.Load()) } })
+		f := newFixture(t, func(c *Config) {
+			c.Health = fakeHealth{pressure: func() PressureLevel { return PressureLevel(level.Load()) }}
+		})
 		start := time.Now()
 		address := f.serve(t)
 		nextEvent, disconnect := openStream(t, address, "")

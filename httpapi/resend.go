@@ -99,7 +99,7 @@ func (in *submissionHandler) buildResentMessage(
 		}
 		m.To = params.Endpoint
 	}
-	if violation := in.cfg.ResolveRecipient(m); violation != "" {
+	if violation := in.cfg.Router.ResolveRecipient(m); violation != "" {
 		// The provider's recipient format has changed since m was accepted.
 		if m.Channel == message.ChannelHTTP {
 			detail := "The message cannot be resent, because its recipient " + violation + "."
@@ -130,13 +130,13 @@ func (in *submissionHandler) checkMessageAllowed(req *apiRequest) error {
 		return forbiddenProblem("The account's plan does not include the channel " + channel + ".")
 	case !m.Test && !in.limits.Load().Channels.Has(m.Channel):
 		return forbiddenProblem("The channel " + channel + " is not enabled on this server.")
-	case !in.cfg.HasProvider(m):
+	case !in.cfg.Router.HasProvider(m):
 		return forbiddenProblem("The account no longer has access to this message's provider.")
 	}
-	if violation := in.cfg.CheckFrom(m); violation != "" {
+	if violation := in.cfg.Router.CheckFrom(m); violation != "" {
 		return forbiddenProblem("The message's from address " + violation + ".")
 	}
-	if p := loadSheddingProblem(in.cfg.Pressure(), m.Priority); p != nil {
+	if p := loadSheddingProblem(in.cfg.Health.Pressure(), m.Priority); p != nil {
 		return p
 	}
 	return nil

@@ -87,7 +87,7 @@ func TestFastPathLookupDoesNotAllocate(t *testing.T) {
 	f := newFixture(t)
 	mux := newRouter(f.routes(), f.API.routeHandler)
 	if n := testing.AllocsPerRun(100, func() {
-		if handle, _ := mux.lookupFastPath(http.MethodPost, "/v1/messages"); handle == nil {
+		if handle, _ := mux.LookupFastPathHandler(http.MethodPost, "/v1/messages"); handle == nil {
 			t.Error("the event loop does not serve submissions")
 		}
 	}); n > 0 {

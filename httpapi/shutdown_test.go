@@ -192,8 +192,10 @@ func TestSubmissionAlwaysReleasesResources(t *testing.T) {
 			"panic in the WAL": {body: lowPriority, injectFault: func(_ *Config, l *fakeWAL) {
 				l.submitsSynchronously, l.beforeAppend = true, func([]*message.Message) { panic("on purpose") }
 			}, initialTokens: 5, usedTokens: 1, status: 503},
-			"panic while decoding":   {body: lowPriority, injectFault: func(c *Config, _ *fakeWAL) { c.HasProvider = func(*message.Message) bool { panic("on purpose") } }, initialTokens: 5, status: 503},
-			"pressure while reading": {body: lowPriority, injectFault: func(c *Config, _ *fakeWAL) { c.Pressure = func() PressureLevel { return PressureHigh } }, initialTokens: 5, status: 503},
+			"panic while decoding": {body: lowPriority, injectFault: func(c *Config, _ *fakeWAL) { c.Router = fakeRouter{panics: true} }, initialTokens: 5, status: 503},
+			"pressure while reading": {body: lowPriority, injectFault: func(c *Config, _ *fakeWAL) {
+				c.Health = fakeHealth{pressure: func() PressureLevel { return PressureHigh }}
+			}, initialTokens: 5, status: 503},
 		} {
 			l := &tokenPool{remainingTokens: test.initialTokens}
 			f := newFixture(t, func(c *Config) {

@@ -191,7 +191,7 @@ func (a *API) streamUpdates(req *apiRequest, reader *streamReader, frames []byte
 			if p := a.admission.recheckAPIKey(req.r, &req.principal); p != nil {
 				return
 			}
-			if a.cfg.Pressure() >= PressureHigh {
+			if a.cfg.Health.Pressure() >= PressureHigh {
 				return // close the stream to shed load; the client can reconnect later
 			}
 			checkCount++

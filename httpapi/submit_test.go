@@ -175,7 +175,7 @@ func TestDrainRejectsNewSubmissions(t *testing.T) {
 func TestReadyzReportsReadiness(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		for status, want := range map[string]int{"ready": 200, "degraded": 200, "unready": 503} {
-			f := newFixture(t, func(c *Config) { c.Readiness = func() (bool, any) { return want == 200, readinessBody(status) } })
+			f := newFixture(t, func(c *Config) { c.Health = fakeHealth{status: status} })
 			rec := f.do("GET", "/readyz", "")
 			if body := `{"checks":{"wal":{"status":"ok"}},"status":"` + status + `"}`; rec.Code != want || !sameJSON(rec.Body.String(), body) {
 				t.Errorf("%s: got %d %s", status, rec.Code, rec.Body)

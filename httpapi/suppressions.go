@@ -225,7 +225,8 @@ func (a *API) parseSuppression(
 	// A recipient that is not an address is accepted only if it is a valid recipient ID for one of
 	// the account's providers. Anything else is probably a mistyped address, and would suppress
 	// nothing.
-	ok := message.NormalizeAddress(recipient) != "" || a.cfg.IsRecipientID(entry.Account, recipient)
+	ok := message.NormalizeAddress(recipient) != "" ||
+		a.cfg.Router.IsRecipientID(entry.Account, recipient)
 	ok = ok && message.IsValidText(recipient)
 	ok = ok && slices.Contains(message.SuppressionReasons, entry.Reason)
 	if columns[2] != "" && ok {

@@ -73,7 +73,7 @@ func (rt *Router) NormalizeEndpointURL(plaintext secret.URL, publicOnly bool) (s
 }
 
 // ResolveEndpoints decides which endpoints a webhook message goes to. It is called when the message
-// is accepted (see httpapi.Config). An event gets the IDs of all endpoints that subscribe to the
+// is accepted (see httpapi.MessageRouter). An event gets the IDs of all endpoints that subscribe to the
 // event's type.
 //
 // A message to a URL never goes to an endpoint, even if an endpoint has the same URL. Customers

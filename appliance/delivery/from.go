@@ -9,7 +9,7 @@ import (
 	"forebay/wal/message"
 )
 
-// CheckFrom implements httpapi.Config.CheckFrom. The address must be allowed on the message's
+// CheckFrom implements httpapi.MessageRouter. The address must be allowed on the message's
 // provider and on the whole chain of fallback providers. Otherwise a missing permission would
 // first be noticed during an outage.
 //

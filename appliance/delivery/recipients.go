@@ -22,7 +22,7 @@ func newRecipientParsers(providers map[string]config.Provider) map[string]*gatew
 	return parsers
 }
 
-// ResolveRecipient implements httpapi.Config.ResolveRecipient. It checks the recipient against the
+// ResolveRecipient implements httpapi.MessageRouter. It checks the recipient against the
 // recipient format of the message's provider. The fallback provider needs no separate check,
 // because configuration validation requires both providers to have the same recipient format.
 func (rt *Router) ResolveRecipient(m *message.Message) (violation string) {
@@ -38,7 +38,7 @@ func (rt *Router) ResolveRecipient(m *message.Message) (violation string) {
 	return violation
 }
 
-// IsRecipientID implements httpapi.Config.IsRecipientID.
+// IsRecipientID implements httpapi.MessageRouter.
 func (rt *Router) IsRecipientID(account, id string) bool {
 	parsers := rt.ActiveChannels.Load().recipientParsers
 	for _, provider := range rt.allowedProviders(account, message.ChannelHTTP) {

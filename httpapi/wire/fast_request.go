@@ -57,7 +57,7 @@ func (r *fastPathRequest) reset() {
 //
 // A request qualifies if all of the following hold:
 //   - Its headers have arrived in full.
-//   - Config.LookupFastPathHandler returns a handler for it.
+//   - Router.LookupFastPathHandler returns a handler for it.
 //   - It has no Transfer-Encoding, Expect, Upgrade or Prefer header, and no repeated header. These
 //     need special handling by the server.
 //   - net/http would not reject it.
@@ -86,7 +86,7 @@ func (r *fastPathRequest) parseRequestLine(line string) bool {
 	if !ok {
 		return false
 	}
-	r.handle, r.params = r.conn.server.cfg.LookupFastPathHandler(method, path)
+	r.handle, r.params = r.conn.server.cfg.Router.LookupFastPathHandler(method, path)
 	if r.handle == nil {
 		return false
 	}

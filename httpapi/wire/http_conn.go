@@ -47,7 +47,7 @@ type httpConn struct {
 	chargedBytes atomic.Int64
 
 	// isOverConnLimit means that the connection was accepted although the connection limit had been
-	// reached. The connection's first request is rejected unless Config.IsExemptFromConnLimit
+	// reached. The connection's first request is rejected unless Router.IsExemptFromConnLimit
 	// exempts that request.
 	isOverConnLimit bool
 

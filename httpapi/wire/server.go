@@ -32,18 +32,9 @@ const (
 // Config configures a Server. All fields are required, except that LookupFastPathHandler may be nil
 // if NoEventLoop is set.
 type Config struct {
-	Handler http.Handler
-	// LookupFastPathHandler returns the fast path handler for a method and request target, or nil
-	// if there is none. Even if a handler exists, net/http serves the request if the request is too
-	// large for the fast path or has unsupported headers.
-	//
-	// Fast path handlers must produce short responses. The http.ResponseWriter that they receive is
-	// a *FastResponseWriter.
-	LookupFastPathHandler func(method, target string) (httprouter.Handle, httprouter.Params)
-	NoEventLoop           bool // disables the fast path, so that net/http serves all requests
-	// IsExemptFromConnLimit reports whether a request must be served even if its connection exceeds
-	// the connection limit.
-	IsExemptFromConnLimit func(*http.Request) bool
+	Handler     http.Handler
+	Router      Router // may be nil if NoEventLoop is set
+	NoEventLoop bool   // disables the fast path, so that net/http serves all requests
 
 	// ShutdownIdleGrace is how long idle connections stay open during shutdown. They are not closed
 	// immediately, because a client may have sent a request that has not arrived yet.
@@ -55,6 +46,20 @@ type Config struct {
 	OnReject func(problem.Code) // called for each request rejected before it reaches a handler
 	OnEvict  func()             // called for each idle connection that is evicted
 	Logger   *slog.Logger
+}
+
+// Router knows which requests get special treatment.
+type Router interface {
+	// LookupFastPathHandler returns the fast path handler for a method and request target, or nil
+	// if there is none. Even if a handler exists, net/http serves the request if the request is too
+	// large for the fast path or has unsupported headers.
+	//
+	// Fast path handlers must produce short responses. The http.ResponseWriter that they receive is
+	// a *FastResponseWriter.
+	LookupFastPathHandler(method, target string) (httprouter.Handle, httprouter.Params)
+	// IsExemptFromConnLimit reports whether a request must be served even if its connection exceeds
+	// the connection limit.
+	IsExemptFromConnLimit(*http.Request) bool
 }
 
 // ConnLimits holds the connection settings of the http section of the configuration. The struct
@@ -108,7 +113,7 @@ func (l *ConnLimits) IsTrustedProxy(addr netip.Addr) bool {
 //
 // If nothing can be evicted, the new connection is still accepted rather than left in the listen
 // backlog. The first request on that connection gets 503 overloaded, unless
-// Config.IsExemptFromConnLimit exempts the request.
+// Router.IsExemptFromConnLimit exempts the request.
 type Server struct {
 	Handler http.Handler // initialized from Config.Handler
 
@@ -204,7 +209,7 @@ func (s *Server) serveNetHTTP(w http.ResponseWriter, r *http.Request) {
 	if c.isOverConnLimit {
 		w.Header()["Connection"] = []string{"close"}
 	}
-	if c.isOverConnLimit && !s.cfg.IsExemptFromConnLimit(r) {
+	if c.isOverConnLimit && (s.cfg.Router == nil || !s.cfg.Router.IsExemptFromConnLimit(r)) {
 		s.cfg.OnReject(problem.Overloaded)
 		CloseAfterResponse(r.Context())
 		p := &problem.Problem{Code: problem.Overloaded, RetryAfter: time.Second,

@@ -43,7 +43,7 @@ func startTLSServer(t *testing.T, options ...func(*Config, *ConnLimits)) (s *Ser
 		c.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			respond(w, r, "net/http")
 		})
-		c.LookupFastPathHandler = func(_, target string) (httprouter.Handle, httprouter.Params) {
+		c.Router = fastRoutes(func(_, target string) (httprouter.Handle, httprouter.Params) {
 			body, ok := map[string]string{"/fast": "fast path", "/large": largeBody}[target]
 			if !ok {
 				return nil, nil
@@ -52,7 +52,7 @@ func startTLSServer(t *testing.T, options ...func(*Config, *ConnLimits)) (s *Ser
 				respond(w, r, body)
 				w.(*FastResponseWriter).SendOrAbort(false)
 			}, nil
-		}
+		})
 	})...)
 	l, done := newTLSListener(sim.Listen(t)), make(chan error)
 	go func() { done <- s.Serve(l) }()
@@ -281,7 +281,7 @@ func TestTransportLimitsAndOrdersUnsentBytes(t *testing.T) {
 func TestEvictionRacesWithDelayedResponse(t *testing.T) {
 	delayed := make(chan *httpConn)
 	s := newServer(io.Discard, func(c *Config, _ *ConnLimits) {
-		c.LookupFastPathHandler = func(_, _ string) (httprouter.Handle, httprouter.Params) {
+		c.Router = fastRoutes(func(_, _ string) (httprouter.Handle, httprouter.Params) {
 			return func(w http.ResponseWriter, _ *http.Request, _ httprouter.Params) {
 				fast := w.(*FastResponseWriter)
 				fast.Go(func() {
@@ -289,7 +289,7 @@ func TestEvictionRacesWithDelayedResponse(t *testing.T) {
 					delayed <- fast.conn.httpConn
 				})
 			}, nil
-		}
+		})
 	})
 	l, done := newTLSListener(sim.Listen(t)), make(chan error)
 	go func() { done <- s.Serve(l) }()

@@ -42,11 +42,11 @@ func newServer(logs io.Writer, options ...func(*Config, *ConnLimits)) *Server {
 		})
 	}
 	cfg := Config{Handler: respondOK,
-		LookupFastPathHandler: func(method, target string) (httprouter.Handle, httprouter.Params) {
+		Router: fastRoutes(func(method, target string) (httprouter.Handle, httprouter.Params) {
 			handle, params, _ := fastRouter.Lookup(method, target)
 			return handle, params
-		},
-		IsExemptFromConnLimit: func(*http.Request) bool { return false }, OnReject: func(problem.Code) {}, OnEvict: func() {},
+		}),
+		OnReject: func(problem.Code) {}, OnEvict: func() {},
 		MaxHandlerDuration: time.Minute, ShutdownIdleGrace: 250 * time.Millisecond, Logger: slog.New(slog.NewTextHandler(logs, nil))}
 	limits := ConnLimits{MaxConnections: 100, ReadTimeout: time.Hour, IdleTimeout: time.Hour}
 	for _, option := range options {
@@ -55,6 +55,15 @@ func newServer(logs io.Writer, options ...func(*Config, *ConnLimits)) *Server {
 	s := New(cfg)
 	s.SetLimits(limits)
 	return s
+}
+
+// fastRoutes is a Router that exempts no request from the connection limit.
+type fastRoutes func(method, target string) (httprouter.Handle, httprouter.Params)
+
+func (fastRoutes) IsExemptFromConnLimit(*http.Request) bool { return false }
+
+func (f fastRoutes) LookupFastPathHandler(method, target string) (httprouter.Handle, httprouter.Params) {
+	return f(method, target)
 }
 
 // eventually polls until ok returns true, and fails the test after a minute.
@@ -154,7 +163,7 @@ func TestPanicClosesOnlyOneConnection(t *testing.T) {
 				t.Fatal(err)
 			}
 			var logs bytes.Buffer
-			server := newServer(&logs, func(c *Config, _ *ConnLimits) { c.LookupFastPathHandler = test.lookupFastPath })
+			server := newServer(&logs, func(c *Config, _ *ConnLimits) { c.Router = fastRoutes(test.lookupFastPath) })
 			serveErr := make(chan error)
 			go func() { serveErr <- server.Serve(test.wrap(tcpListener)) }()
 			conn, err := net.Dial("tcp", tcpListener.Addr().String())

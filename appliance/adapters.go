@@ -1,0 +1,92 @@
+package appliance
+
+import (
+	"context"
+	"errors"
+	"net/http"
+
+	"forebay/appliance/config"
+	"forebay/httpapi"
+	"forebay/httpapi/admin"
+	"forebay/httpapi/problem"
+	"forebay/raftstate"
+	"forebay/raftstate/account"
+	"forebay/raftstate/rejection"
+	"forebay/raftstate/secret"
+	"forebay/wal/message"
+)
+
+// This file adapts components to the interfaces that other components declare.
+
+// publicHealth implements httpapi.Health. It needs the whole node, because the API's own load is
+// part of the node's health.
+type publicHealth struct{ node *Appliance }
+
+func (h publicHealth) Readiness() (bool, any) {
+	r := h.node.readiness().WithoutDetail()
+	return r.Status != admin.StatusUnready, r
+}
+
+func (h publicHealth) Pressure() httpapi.PressureLevel {
+	if h.node.wal.IsFull() {
+		return httpapi.PressureStorageFull
+	}
+	return h.node.pressure.Level()
+}
+
+// portal implements httpapi.Portal. It reads the current configuration on every request, so it
+// needs no reload step.
+type portal struct {
+	http.Handler
+	settings config.Source
+}
+
+func (p portal) PublicURL() string { return p.settings.RunningConfig().HTTP.PublicURL }
+
+func (p portal) EventTypes() (types []httpapi.EventType) {
+	for _, t := range p.settings.RunningConfig().Portal.EventTypes {
+		eventType := httpapi.EventType{Name: t.Name, Description: t.Description}
+		if t.Example != "" {
+			eventType.Example = []byte(t.Example)
+		}
+		types = append(types, eventType)
+	}
+	return types
+}
+
+// apiKeyService adapts the cluster's accounts and API keys to httpapi.KeyService.
+type apiKeyService struct {
+	*raftstate.AccessControl
+	cluster *raftstate.Node
+}
+
+// AssignPlan implements httpapi.KeyService. Changing a plan requires a quorum. If this node has no
+// quorum and the account already exists, AssignPlan skips the change and returns nil.
+func (k apiKeyService) AssignPlan(
+	ctx context.Context, name message.AccountName, plan string,
+) (err error) {
+	id := k.CurrentAccountID(name)
+	if _, current := k.AccountAndPlan(string(id)); current == nil || !k.cluster.HasLostQuorum() {
+		err = k.AccessControl.AssignPlan(ctx, name, plan)
+	}
+	if p, ok := problem.FromError(err); ok && p.Code != problem.ClusterFull {
+		return problem.New(problem.Invalid, p.Detail, p.Errors...)
+	}
+	return err
+}
+
+// EnsureAccount implements httpapi.KeyService.
+func (k apiKeyService) EnsureAccount(
+	ctx context.Context, name message.AccountName, plan string,
+) error {
+	_, err := k.UpdateAccount(ctx, account.UpdateAccount{
+		ID:            k.CurrentAccountID(name),
+		IfVersion:     "0", // a concurrent request may have created the account on another plan
+		FieldChanges:  account.FieldChanges{Plan: &plan},
+		WebhookSecret: secret.GenerateSigningSecret(),
+	})
+	if errors.Is(err, rejection.AlreadyExists) {
+		return nil
+	}
+	return err
+}
