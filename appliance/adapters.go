@@ -6,11 +6,14 @@ import (
 	"net/http"
 
 	"forebay/appliance/config"
+	"forebay/appliance/monitor"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate"
 	"forebay/raftstate/account"
+	"forebay/raftstate/endpoint"
+	"forebay/raftstate/limiter"
 	"forebay/raftstate/rejection"
 	"forebay/raftstate/secret"
 	"forebay/wal/message"
@@ -33,6 +36,15 @@ func (h publicHealth) Pressure() httpapi.PressureLevel {
 	}
 	return h.node.pressure.Level()
 }
+
+// adminMonitor implements admin.Monitor.
+type adminMonitor struct {
+	*monitor.Monitor
+	node *Appliance
+}
+
+func (m adminMonitor) Status() any                { return m.Monitor.Status() }
+func (m adminMonitor) Readiness() admin.Readiness { return m.node.readiness() }
 
 // portal implements httpapi.Portal. It reads the current configuration on every request, so it
 // needs no reload step.
@@ -89,4 +101,41 @@ func (k apiKeyService) EnsureAccount(
 		return nil
 	}
 	return err
+}
+
+// accountSource implements monitor.AccountSource.
+type accountSource struct{ node *Appliance }
+
+func (s accountSource) ListIDs() []message.AccountID { return s.node.cluster.Access.AccountIDs() }
+
+func (s accountSource) Exists(id message.AccountID) bool {
+	_, plan := s.node.cluster.Access.AccountAndPlan(string(id))
+	return plan != nil
+}
+
+func (s accountSource) ListBusiest() []limiter.AccountTraffic {
+	return s.node.limiter.TopAccounts(monitor.MaxListedAccounts)
+}
+
+func (s accountSource) ListUnhealthyEndpoints() []*endpoint.Endpoint {
+	_, unhealthy := s.node.cluster.Endpoints.CountAndListUnhealthy()
+	return unhealthy
+}
+
+func (s accountSource) CountOnNode() monitor.NodeAccountCounts {
+	backlog := s.node.delivery.StoreBacklogByAccount()
+	backlog.WAL = waitingInWAL(s.node.wal.DeliveryBacklogByAccount())
+	return monitor.NodeAccountCounts{Backlog: backlog, RateLimited: s.node.api.RateLimitCounts()}
+}
+
+func (s accountSource) PlanUsage(ctx context.Context, id message.AccountID) monitor.PlanUsage {
+	view, _ := s.node.limiter.AccountUsage(ctx, id) // empty if the account has just been deleted
+	acct, _ := s.node.cluster.Access.AccountAndPlan(string(id))
+	usage := monitor.PlanUsage{Plan: view.Plan, Suspended: acct.Suspended,
+		RateUsed: view.SpentTokens, RateLimit: view.RequestsPerMinute}
+	for _, p := range view.Quotas {
+		usage.Quotas = append(usage.Quotas,
+			monitor.QuotaUsage{Period: p.Name, Used: s.node.limiter.QuotaUsed(p), Limit: p.Limit})
+	}
+	return usage
 }

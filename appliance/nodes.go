@@ -7,7 +7,9 @@ import (
 
 	"forebay/httpapi"
 	"forebay/httpapi/problem"
+	"forebay/raftstate"
 	"forebay/raftstate/peernet"
+	"forebay/raftstate/roster"
 	"forebay/wal/message"
 )
 
@@ -36,10 +38,14 @@ func (a *Appliance) handleNodeRPC(ctx context.Context, from uint16, request []by
 	return nil, peernet.NewError(string(problem.Unavailable), err.Error())
 }
 
-// callNode implements admin.NodeRPC.Call. A node that is still starting has no handler for the RPC
-// yet. callNode treats such a node as unreachable.
-func (a *Appliance) callNode(ctx context.Context, node uint16, request []byte) ([]byte, error) {
-	response, err := a.cluster.Net.Call(ctx, node, rpcAdminOperation, request)
+// adminPeers implements admin.Peers.
+type adminPeers struct{ cluster *raftstate.Node }
+
+func (p adminPeers) Members() []roster.Member { return p.cluster.Members.List() }
+
+// Call treats a node that is still starting, and has no handler for the RPC yet, as unreachable.
+func (p adminPeers) Call(ctx context.Context, node uint16, request []byte) ([]byte, error) {
+	response, err := p.cluster.Net.Call(ctx, node, rpcAdminOperation, request)
 	if err == nil {
 		return response, nil
 	}

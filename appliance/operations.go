@@ -8,6 +8,7 @@ import (
 
 	"forebay/appliance/cluster"
 	"forebay/appliance/delivery"
+	"forebay/appliance/monitor"
 	"forebay/appliance/recovery"
 	"forebay/appliance/transfer"
 	"forebay/httpapi/access"
@@ -48,7 +49,8 @@ func (a *Appliance) operations() []admin.Operation {
 			Cluster: a.cluster, Verifier: a.verifier}.Operations(),
 		a.deliveryAPI().Operations(),
 		a.limiter.Operations(a.api.RateLimitStats),
-		a.accountsView().Operations(),
+		monitor.Accounts{SharedStore: !a.cfg.UsesEmbeddedStore(),
+			Source: accountSource{a}}.Operations(),
 		a.reloader.Operations(),
 		recovery.Operations(a.dataDir, a.verifier, a.options.Version),
 		admin.BuiltinOperations(a.auditLog),
@@ -58,23 +60,20 @@ func (a *Appliance) operations() []admin.Operation {
 
 func (a *Appliance) clusterAPI() cluster.Admin {
 	return cluster.Admin{
-		RaftNode:             a.cluster,
-		Settings:             a.reloader,
-		Status:               func() roster.Status { return a.monitor.Status().Raft },
-		CheckAccountChanges:  a.router.ValidateAccountChanges,
-		NormalizePlatformURL: a.router.NormalizePlatformURL,
+		RaftNode:  a.cluster,
+		Settings:  a.reloader,
+		Status:    func() roster.Status { return a.monitor.Status().Raft },
+		Validator: a.router,
 	}
 }
 
 func (a *Appliance) transferAPI() transfer.Admin {
 	journal, _ := a.store.(transfer.Journal) // only PostgreSQL has an access journal
 	return transfer.Admin{
-		RaftNode:             a.cluster,
-		Journal:              journal,
-		Settings:             a.reloader,
-		CheckAccountChanges:  a.router.ValidateAccountChanges,
-		NormalizePlatformURL: a.router.NormalizePlatformURL,
-		NormalizeEndpointURL: a.router.NormalizeEndpointURL,
+		RaftNode:  a.cluster,
+		Journal:   journal,
+		Settings:  a.reloader,
+		Validator: a.router,
 	}
 }
 
@@ -85,19 +84,15 @@ func (a *Appliance) deliveryAPI() delivery.Admin {
 
 func (a *Appliance) adminConfig() admin.Config {
 	return admin.Config{
-		Operations:     a.operations(),
-		NodeRPC:        a.nodeRPC,
-		Operators:      a.clusterAPI().Operators,
-		ResolveAccount: a.cluster.Access.CurrentAccountID,
-		ToClientError:  mapClusterError,
-		AuditLog:       a.auditLog,
+		Operations:    a.operations(),
+		NodeRPC:       a.nodeRPC,
+		Directory:     a.clusterAPI(),
+		ToClientError: mapClusterError,
+		AuditLog:      a.auditLog,
 
-		Status:       func() any { return a.monitor.Status() },
-		LatestStatus: a.monitor.LatestStatus,
-		ChartHistory: a.monitor.History,
-		Readiness:    a.readiness,
-		Gatherer:     a.registry,
-		StatusPage:   web.Handler(),
+		Monitor:    adminMonitor{a.monitor, a},
+		Gatherer:   a.registry,
+		StatusPage: web.Handler(),
 
 		Logger:     a.logger.With("component", "admin"),
 		Registerer: a.registry,

@@ -63,6 +63,14 @@ func newAdminHarness(t *testing.T, n *appliancetest.Node, options ...func(*admin
 	return h
 }
 
+// fixedOperators replaces the operators of a directory.
+type fixedOperators struct {
+	admin.Directory
+	operators []account.Operator
+}
+
+func (f fixedOperators) Operators() []account.Operator { return f.operators }
+
 func doNothing(*admin.Request) (any, error) { return nil, nil }
 
 // adminRequest sends a request such as "GET /accounts" from the loopback address, as the actor
@@ -366,7 +374,7 @@ func TestOperationsEnforceTheirRole(t *testing.T) {
 			operators = append(operators, account.Operator{Role: role, TokenHash: admin.HashToken("of-" + role)})
 		}
 		h := newAdminHarness(t, appliancetest.Start(t), func(c *admin.Config) {
-			c.Operators = func() []account.Operator { return operators }
+			c.Directory = fixedOperators{c.Directory, operators}
 			for i := range c.Operations {
 				c.Operations[i].Handle = doNothing
 			}

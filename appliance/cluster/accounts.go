@@ -27,14 +27,16 @@ import (
 
 // Admin provides the admin API operations on the replicated state. All fields are required.
 type Admin struct {
-	RaftNode *raftstate.Node
-	Settings config.Source
-	Status   func() roster.Status // the cluster section of the node's status
-	// CheckAccountChanges validates account changes against this node's configuration, and
-	// normalizes their values in place.
-	CheckAccountChanges func(*account.FieldChanges) error
-	// NormalizePlatformURL validates a platform's callback URL and returns its canonical form.
-	NormalizePlatformURL func(rawURL string) (secret.URL, error)
+	RaftNode  *raftstate.Node
+	Settings  config.Source
+	Status    func() roster.Status // the cluster section of the node's status
+	Validator Validator
+}
+
+// Validator validates values against this node's configuration, and normalizes them.
+type Validator interface {
+	ValidateAccountChanges(*account.FieldChanges) error
+	NormalizePlatformURL(rawURL string) (secret.URL, error)
 }
 
 // The request body fields whose values may be written to the audit log.
@@ -194,7 +196,7 @@ func (a Admin) updateAccount(req *admin.Request, body account.FieldChanges) (any
 }
 
 func (a Admin) applyAccountUpdate(req *admin.Request, cmd account.UpdateAccount) (any, error) {
-	if err := a.CheckAccountChanges(&cmd.FieldChanges); err != nil {
+	if err := a.Validator.ValidateAccountChanges(&cmd.FieldChanges); err != nil {
 		return nil, err
 	}
 	// A plan can name providers too, so a change of plan must not bypass the rule for "providers"

@@ -35,6 +35,11 @@ func (a Admin) Operators() []account.Operator {
 	return append(operators, a.RaftNode.Access.Operators()...)
 }
 
+// ResolveAccount implements admin.Directory.
+func (a Admin) ResolveAccount(name message.AccountName) message.AccountID {
+	return a.RaftNode.Access.CurrentAccountID(name)
+}
+
 // listOperators returns the operators without their token hashes.
 func (a Admin) listOperators() []account.Operator {
 	operators := a.Operators()

@@ -76,7 +76,7 @@ func (a Admin) createKeyWithPlatform(
 	req *admin.Request, template account.Key, body CreateKeyRequest,
 ) (response CreateKeyResponse, err error) {
 	cmd := account.CreatePlatformKey{Key: template, Plan: body.Plan}
-	if cmd.CallbackURL, err = a.NormalizePlatformURL(body.CallbackURL); err != nil {
+	if cmd.CallbackURL, err = a.Validator.NormalizePlatformURL(body.CallbackURL); err != nil {
 		return response, err
 	}
 	response.Key, response.Secret, err = a.RaftNode.Access.CreatePlatformKey(req.Context(), cmd)
@@ -98,7 +98,7 @@ type UpdatePlatformRequest struct {
 func (a Admin) updatePlatform(req *admin.Request, body UpdatePlatformRequest) (any, error) {
 	cmd := account.UpdatePlatform{Name: req.Param("name"), Plan: body.Plan}
 	if body.CallbackURL != nil {
-		callbackURL, err := a.NormalizePlatformURL(*body.CallbackURL)
+		callbackURL, err := a.Validator.NormalizePlatformURL(*body.CallbackURL)
 		if err != nil {
 			return nil, err
 		}

@@ -22,16 +22,21 @@ const MaxListedAccounts = 50
 // does not depend on the number of accounts. All maps are keyed by account ID.
 type Accounts struct {
 	SharedStore bool // whether all nodes use one database
+	Source      AccountSource
+}
+
+// AccountSource provides the data of the accounts view.
+type AccountSource interface {
 	// ListIDs returns the IDs of all accounts, which may include deleted accounts.
-	ListIDs func() []message.AccountID
-	Exists  func(message.AccountID) bool
+	ListIDs() []message.AccountID
+	Exists(message.AccountID) bool
 	// ListBusiest returns the MaxListedAccounts accounts with the most messages in the rate limit
 	// window.
-	ListBusiest            func() []limiter.AccountTraffic
-	ListUnhealthyEndpoints func() []*endpoint.Endpoint
+	ListBusiest() []limiter.AccountTraffic
+	ListUnhealthyEndpoints() []*endpoint.Endpoint
 	// CountOnNode returns the counts that only this node knows.
-	CountOnNode func() NodeAccountCounts
-	PlanUsage   func(context.Context, message.AccountID) PlanUsage
+	CountOnNode() NodeAccountCounts
+	PlanUsage(context.Context, message.AccountID) PlanUsage
 }
 
 // NodeAccountCounts holds one node's counts, by account ID.
@@ -101,7 +106,7 @@ func (a Accounts) Operations() []admin.Operation {
 // listActivity calls the other nodes twice. The first round selects the accounts to list. The
 // second round completes their counts, because an account may rank high on only some nodes.
 func (a Accounts) listActivity(req *admin.Request) (any, error) {
-	local, isNodeMissing := a.CountOnNode(), false
+	local, isNodeMissing := a.Source.CountOnNode(), false
 	collectCounts := func(body accountCountsRequest) []NodeAccountCounts {
 		all := []NodeAccountCounts{local.only(body.IDs)}
 		admin.CallOtherNodes(req.Context(), req.Nodes, req.NewNodeRequest(body),
@@ -115,11 +120,11 @@ func (a Accounts) listActivity(req *admin.Request) (any, error) {
 		return all
 	}
 	search := req.Query("search")
-	selected := a.rank(a.ListIDs(), search, collectCounts(accountCountsRequest{}))
+	selected := a.rank(a.Source.ListIDs(), search, collectCounts(accountCountsRequest{}))
 	list := a.rank(selected.ids(), search, collectCounts(accountCountsRequest{IDs: selected.ids()}))
 	list.HasMore = selected.HasMore
 	for i := range list.Data {
-		list.Data[i].Usage = a.PlanUsage(req.Context(), list.Data[i].id)
+		list.Data[i].Usage = a.Source.PlanUsage(req.Context(), list.Data[i].id)
 	}
 	if isNodeMissing {
 		list.Uncounted = append(list.Uncounted, "unreachable nodes")
@@ -130,11 +135,11 @@ func (a Accounts) listActivity(req *admin.Request) (any, error) {
 func (a Accounts) reportCounts(
 	_ context.Context, req admin.NodeRequest, body accountCountsRequest,
 ) (NodeAccountCounts, error) {
-	counts := a.CountOnNode()
+	counts := a.Source.CountOnNode()
 	if len(body.IDs) > 0 {
 		return counts.only(body.IDs), nil
 	}
-	selected := a.rank(a.ListIDs(), req.Query.Get("search"), []NodeAccountCounts{counts})
+	selected := a.rank(a.Source.ListIDs(), req.Query.Get("search"), []NodeAccountCounts{counts})
 	return counts.only(selected.ids()), nil
 }
 
@@ -176,14 +181,14 @@ func (a Accounts) rank(
 	}
 	waiting, accuracy := sumBacklogs(backlogs, a.SharedStore)
 	failing, disabled, traffic := map[string]int{}, map[string]int{}, map[string]int64{}
-	for _, e := range a.ListUnhealthyEndpoints() {
+	for _, e := range a.Source.ListUnhealthyEndpoints() {
 		if e.IsDisabled() {
 			disabled[e.Account]++
 		} else {
 			failing[e.Account]++
 		}
 	}
-	for _, busy := range a.ListBusiest() {
+	for _, busy := range a.Source.ListBusiest() {
 		traffic[busy.Account] = busy.MessagesInWindow
 	}
 	list.Accuracy = accuracy
@@ -205,7 +210,7 @@ func (a Accounts) rank(
 		slices.Sort(activity.ExceededLimits)
 		activity.ExceededLimits = slices.Compact(activity.ExceededLimits)
 		isBelowList := list.HasMore && compareActivity(activity, list.Data[len(list.Data)-1]) > 0
-		if isBelowList || !a.Exists(id) {
+		if isBelowList || !a.Source.Exists(id) {
 			continue
 		}
 		i, _ := slices.BinarySearchFunc(list.Data, activity, compareActivity)

@@ -55,11 +55,16 @@ func BenchmarkRank100000Accounts(b *testing.B) {
 		ids = append(ids, message.AccountID(id))
 		backlog.Store[id] = roster.Waiting{Count: i % 100, OldestSeconds: 60}
 	}
-	a := Accounts{ListBusiest: func() []limiter.AccountTraffic { return nil },
-		Exists:                 func(message.AccountID) bool { return true },
-		ListUnhealthyEndpoints: func() []*endpoint.Endpoint { return nil }}
+	a := Accounts{Source: idleAccounts{}}
 	b.ReportAllocs()
 	for b.Loop() {
 		a.rank(ids, "", []NodeAccountCounts{{Backlog: backlog}})
 	}
 }
+
+// idleAccounts is an AccountSource in which all accounts exist, without traffic or endpoints.
+type idleAccounts struct{ AccountSource }
+
+func (idleAccounts) Exists(message.AccountID) bool                { return true }
+func (idleAccounts) ListBusiest() []limiter.AccountTraffic        { return nil }
+func (idleAccounts) ListUnhealthyEndpoints() []*endpoint.Endpoint { return nil }

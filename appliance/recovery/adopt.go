@@ -58,7 +58,7 @@ func checkCurrentDatabaseIsGone(req *admin.Request, database *postgres.Store) er
 			"and restart this node. If database.url is already correct, wait for this node to "+
 			"connect. If you must abandon that database, stop it first")
 	}
-	for _, m := range req.Nodes.Members() {
+	for _, m := range req.Nodes.Peers.Members() {
 		if m.Node != req.Nodes.LocalID && m.Reachable && m.Summary != nil && m.Summary.StoreHealthy {
 			return reject(fmt.Sprintf("node %d can still reach the cluster's database", m.Node))
 		}

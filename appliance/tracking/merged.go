@@ -35,7 +35,7 @@ func (t *Tracker) listFromAllNodes(
 		return t.listLocalMessages(ctx, accountID, q)
 	}
 	nodes := []roster.Member{{Node: t.cfg.Node}}
-	for _, m := range t.cfg.Nodes.Members() {
+	for _, m := range t.cfg.Nodes.Peers.Members() {
 		if m.Node != t.cfg.Node {
 			nodes = append(nodes, m)
 		}

@@ -25,14 +25,17 @@ type Journal interface {
 
 // Admin provides the admin API operations that export and import accounts.
 type Admin struct {
-	RaftNode *raftstate.Node
-	Journal  Journal // nil with the embedded store
-	Settings config.Source
+	RaftNode  *raftstate.Node
+	Journal   Journal // nil with the embedded store
+	Settings  config.Source
+	Validator Validator
+}
 
-	// These functions validate values against this node's configuration, and normalize them.
-	CheckAccountChanges  func(*account.FieldChanges) error
-	NormalizePlatformURL func(rawURL string) (secret.URL, error)
-	NormalizeEndpointURL func(plaintext secret.URL, publicOnly bool) (secret.URL, error)
+// Validator validates values against this node's configuration, and normalizes them.
+type Validator interface {
+	ValidateAccountChanges(*account.FieldChanges) error
+	NormalizePlatformURL(rawURL string) (secret.URL, error)
+	NormalizeEndpointURL(plaintext secret.URL, publicOnly bool) (secret.URL, error)
 }
 
 // Operations returns the operations that export and import accounts.

@@ -167,7 +167,7 @@ func (v *validator) checkPlatform(at location, p *Platform) {
 	v.require(p.Prefix == "" || message.ValidName(p.Prefix), at.field("prefix"),
 		"must be a prefix of account names")
 	v.checkSigningSecret(at, p.SigningSecret)
-	url, err := v.admin.NormalizePlatformURL(string(p.CallbackURL))
+	url, err := v.admin.Validator.NormalizePlatformURL(string(p.CallbackURL))
 	p.CallbackURL = url.Text()
 	v.addError(at, err)
 }
@@ -180,7 +180,7 @@ func (v *validator) checkAccount(at location, a *Account) {
 	v.checkSigningSecret(at, a.SigningSecret)
 	fields := account.FieldChanges{Plan: &a.Plan, Name: &a.Name, CallbackURL: &a.CallbackURL,
 		TimeZone: &a.TimeZone, Providers: &a.Providers, AllowedFrom: &a.AllowedFrom}
-	v.addError(at, v.admin.CheckAccountChanges(&fields))
+	v.addError(at, v.admin.Validator.ValidateAccountChanges(&fields))
 	v.addError(at, account.UpdateAccount{FieldChanges: fields}.Validate())
 	a.CallbackURL, a.AllowedFrom = *fields.CallbackURL, *fields.AllowedFrom
 	if a.Overrides != (Limits{}) {
@@ -260,7 +260,7 @@ func (v *validator) checkEndpoint(at location, e *Endpoint) {
 	settings := endpoint.Endpoint{Description: e.Description, EventTypes: e.Types,
 		Headers: e.Headers}
 	v.addError(at, settings.Validate())
-	url, err := v.admin.NormalizeEndpointURL(secret.URL(e.URL), e.URLSetInPortal)
+	url, err := v.admin.Validator.NormalizeEndpointURL(secret.URL(e.URL), e.URLSetInPortal)
 	e.URL = url.Text()
 	v.addError(at, err)
 }

@@ -137,7 +137,7 @@ func authenticatePeer(r *http.Request, _ Operation) (caller, error) {
 // themselves with a token or a session cookie.
 func (h *Handler) authenticateToken(r *http.Request, op Operation) (caller, error) {
 	var err error
-	operators := h.cfg.Operators()
+	operators := h.cfg.Directory.Operators()
 	c, identified := h.identifyCaller(operators, r)
 	switch {
 	case len(operators) == 0:

@@ -6,11 +6,9 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"strings"
-	"sync/atomic"
 	"testing"
 
 	"forebay/appliance/testenv/sim"
-	"forebay/raftstate/account"
 )
 
 // TestNonLoopbackHostHeaderRequiresToken calls a loopback listener with various Host headers. In a
@@ -19,13 +17,7 @@ import (
 func TestNonLoopbackHostHeaderRequiresToken(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		f := newFixture(t)
-		var tokensExist atomic.Bool
-		f.Handler.cfg.Operators = func() []account.Operator {
-			if !tokensExist.Load() {
-				return nil
-			}
-			return f.operators
-		}
+		f.tokensHidden.Store(true)
 		l := sim.Listen(t)
 		serveInBackground(t, func(ctx context.Context) error { return f.ServeOpsListener(ctx, l) })
 		client := sim.Client(t)
@@ -53,7 +45,7 @@ func TestNonLoopbackHostHeaderRequiresToken(t *testing.T) {
 			"[::1]:9090", "[::1]"} {
 			for _, path := range []string{"/status.json", "/metrics"} {
 				for exist, want := range map[bool]int{false: 200, true: 401} {
-					tokensExist.Store(exist)
+					f.tokensHidden.Store(!exist)
 					if code, body := get(host, path, ""); code != want {
 						t.Errorf("%s with Host %q, tokens exist %v: got %d %s, want %d", path, host, exist, code, body, want)
 					}
@@ -62,11 +54,11 @@ func TestNonLoopbackHostHeaderRequiresToken(t *testing.T) {
 		}
 		for _, host := range []string{"evil.example:9090", "evil.example", "localhost.evil.example", "127.0.0.1.evil.example:9090", "notlocalhost", "2130706433:9090", "0x7f.1", "192.0.2.7:9090", "[2001:db8::7]:9090"} {
 			for _, path := range []string{"/status.json", "/metrics", "/", "/nothing"} {
-				tokensExist.Store(false)
+				f.tokensHidden.Store(!false)
 				if code, body := get(host, path, ""); code != 403 {
 					t.Errorf("%s with Host %q, before any token exists: got %d %s, want 403", path, host, code, body)
 				}
-				tokensExist.Store(true)
+				f.tokensHidden.Store(false)
 				code, body := get(host, path, "")
 				if code != 401 || !strings.Contains(body, "a valid token is needed") {
 					t.Errorf("%s with Host %q: got %d %s, want 401", path, host, code, body)

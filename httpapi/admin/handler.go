@@ -25,28 +25,38 @@ import (
 type Config struct {
 	Operations []Operation // the operations of all components, plus BuiltinOperations
 	NodeRPC    *NodeRPC
-	Operators  func() []account.Operator // the operators whose tokens are accepted over TCP
-	// ResolveAccount returns the ID of the account that currently has the given name. If there is
-	// no such account, it returns the ID that a new account with that name would get.
-	ResolveAccount func(message.AccountName) message.AccountID
+	Directory  Directory
 	// ToClientError converts an internal error that clients may see to an error that wraps a
 	// *problem.Problem. It returns all other errors unchanged.
 	ToClientError func(error) error
 	AuditLog      *AuditLog
 
-	// Status returns the current status document, to be encoded as JSON.
-	Status func() any
-	// LatestStatus returns the most recent status as JSON, and a channel that is closed when a
-	// newer status is available. The channel is nil once the node has stopped publishing updates.
-	LatestStatus func() (status []byte, updated <-chan struct{})
-	// ChartHistory returns up to one hour of data for the status page's charts.
-	ChartHistory func(since time.Time) any
-	Readiness    func() Readiness
-	Gatherer     prometheus.Gatherer // for /metrics
-	StatusPage   http.Handler        // serves the paths / and /assets/
+	Monitor    Monitor
+	Gatherer   prometheus.Gatherer // for /metrics
+	StatusPage http.Handler        // serves the paths / and /assets/
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // for metrics about /metrics itself
+}
+
+// Directory knows the operators and the accounts.
+type Directory interface {
+	Operators() []account.Operator // the operators whose tokens are accepted over TCP
+	// ResolveAccount returns the ID of the account that currently has the given name. If there is
+	// no such account, it returns the ID that a new account with that name would get.
+	ResolveAccount(message.AccountName) message.AccountID
+}
+
+// Monitor describes the state of the node.
+type Monitor interface {
+	// Status returns the current status document, to be encoded as JSON.
+	Status() any
+	// LatestStatus returns the most recent status as JSON, and a channel that is closed when a
+	// newer status is available. The channel is nil once the node has stopped publishing updates.
+	LatestStatus() (status []byte, updated <-chan struct{})
+	// History returns up to one hour of data for the status page's charts.
+	History(since time.Time) any
+	Readiness() Readiness
 }
 
 // Handler serves the admin API on two listeners: a local Unix socket (ServeSocket), and the TCP
@@ -114,7 +124,7 @@ func BuiltinOperations(auditLog *AuditLog) []Operation {
 
 const statusRouteSummary = "show the status"
 
-func getStatus(req *Request) (any, error) { return req.handler.cfg.Status(), nil }
+func getStatus(req *Request) (any, error) { return req.handler.cfg.Monitor.Status(), nil }
 
 // publicHandler returns the handler for a route outside /admin/v1. The handler does not
 // authenticate the caller. If the route needs a token, the router or the handle function must check
@@ -150,7 +160,7 @@ func (h *Handler) OpsHandler(trustLocalRequests bool) http.Handler {
 	localRouter := h.newOpsRouter(true, allowAll)
 	protectedRouter := h.newOpsRouter(false, h.requireToken)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if trustLocalRequests && isLocalRequest(r) && len(h.cfg.Operators()) == 0 {
+		if trustLocalRequests && isLocalRequest(r) && len(h.cfg.Directory.Operators()) == 0 {
 			localRouter.ServeHTTP(w, r)
 		} else {
 			protectedRouter.ServeHTTP(w, r)
@@ -255,7 +265,7 @@ func (h *Handler) addHealthRoutes(r *httprouter.Router, isTrusted bool) {
 		return nil, nil
 	})
 	readyz := h.publicHandler(statusRouteSummary, func(req *Request) (any, error) {
-		readiness := h.cfg.Readiness()
+		readiness := h.cfg.Monitor.Readiness()
 		_, authErr := h.authenticateToken(req.HTTP, Operation{MinRole: RoleMetrics})
 		if !isTrusted && authErr != nil {
 			readiness = readiness.WithoutDetail()

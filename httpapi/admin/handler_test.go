@@ -113,7 +113,7 @@ func TestInternalErrorIsLoggedButNotExposed(t *testing.T) {
 }
 
 func TestPanicIsLoggedAndReturns503(t *testing.T) {
-	w := newFixture(t, func(w *fixture) { w.cfg.Status = func() any { panic("oh no") } })
+	w := newFixture(t, func(w *fixture) { w.statusPanics = true })
 	for _, handler := range []http.Handler{w.SocketHandler(), w.OpsHandler(true)} {
 		got := serveRequest(handler, "GET", "/admin/v1/status", "", "Authorization", "Bearer "+adminToken)
 		if got.Code != 503 || strings.Contains(got.Body.String(), "oh no") {

@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -44,6 +45,9 @@ type fixture struct {
 	err            error // if set, account lookups fail with this error
 	drainRequested bool
 	readiness      Readiness
+	tokensHidden   atomic.Bool // if set, there are no operators
+	statusPanics   bool
+	latestStatus   func() ([]byte, <-chan struct{})
 	backup         func(ctx context.Context, w io.Writer) error
 	logs           *logBuffer
 }
@@ -59,17 +63,15 @@ func newFixture(t testing.TB, options ...func(*fixture)) *fixture {
 	f.operators = operatorList{{Name: "token", Role: RoleAdmin, TokenHash: HashToken(adminToken + "\n")}, {Name: "token", Role: RoleMetrics, TokenHash: HashToken(metricsToken)}}
 	reg := prometheus.NewPedanticRegistry()
 	f.cfg = Config{
-		NodeRPC:        peerNodes{}.newRPC(),
-		Operators:      func() []account.Operator { return f.operators },
-		ResolveAccount: func(name message.AccountName) message.AccountID { return name.ID(1) },
-		AuditLog:       &AuditLog{Path: filepath.Join(t.TempDir(), "audit.jsonl"), Node: 7},
-		ToClientError:  func(err error) error { return err },
-		Status:         func() any { return map[string]any{"node": 7, "version": "1.2.3"} },
-		Readiness:      func() Readiness { return f.readiness },
-		Gatherer:       reg,
-		StatusPage:     http.NotFoundHandler(),
-		Logger:         slog.New(slog.NewTextHandler(f.logs, &slog.HandlerOptions{Level: slog.LevelDebug})),
-		Registerer:     reg,
+		NodeRPC:       peerNodes{}.newRPC(),
+		Directory:     f,
+		AuditLog:      &AuditLog{Path: filepath.Join(t.TempDir(), "audit.jsonl"), Node: 7},
+		ToClientError: func(err error) error { return err },
+		Monitor:       f,
+		Gatherer:      reg,
+		StatusPage:    http.NotFoundHandler(),
+		Logger:        slog.New(slog.NewTextHandler(f.logs, &slog.HandlerOptions{Level: slog.LevelDebug})),
+		Registerer:    reg,
 	}
 	f.cfg.Operations = append(f.operations(), BuiltinOperations(f.cfg.AuditLog)...)
 	for _, option := range options {
@@ -78,6 +80,26 @@ func newFixture(t testing.TB, options ...func(*fixture)) *fixture {
 	f.cfg.NodeRPC.Operations = f.cfg.Operations
 	f.Handler = New(f.cfg)
 	return f
+}
+
+func (f *fixture) ResolveAccount(name message.AccountName) message.AccountID { return name.ID(1) }
+
+func (f *fixture) LatestStatus() ([]byte, <-chan struct{}) { return f.latestStatus() }
+func (f *fixture) History(time.Time) any                   { return nil }
+func (f *fixture) Readiness() Readiness                    { return f.readiness }
+
+func (f *fixture) Operators() []account.Operator {
+	if f.tokensHidden.Load() {
+		return nil
+	}
+	return f.operators
+}
+
+func (f *fixture) Status() any {
+	if f.statusPanics {
+		panic("oh no")
+	}
+	return map[string]any{"node": 7, "version": "1.2.3"}
 }
 
 // logBuffer collects log output. It is safe for concurrent use.
@@ -176,18 +198,21 @@ func (f *fixture) operations() []Operation {
 type peerNodes map[uint16]*fixture
 
 // newRPC returns a NodeRPC through which node 7 calls the peers.
-func (peers peerNodes) newRPC() *NodeRPC {
+func (peers peerNodes) newRPC() *NodeRPC { return &NodeRPC{LocalID: 7, Peers: peers} }
+
+func (peers peerNodes) Members() []roster.Member {
 	members := []roster.Member{{Node: 7, Reachable: true}}
 	for node := range peers {
 		members = append(members, roster.Member{Node: node, Reachable: true})
 	}
-	call := func(ctx context.Context, node uint16, request []byte) ([]byte, error) {
-		if peers[node] == nil {
-			return nil, fmt.Errorf("node %d is unreachable", node)
-		}
-		return peers[node].cfg.NodeRPC.HandleCall(ctx, 7, request)
+	return members
+}
+
+func (peers peerNodes) Call(ctx context.Context, node uint16, request []byte) ([]byte, error) {
+	if peers[node] == nil {
+		return nil, fmt.Errorf("node %d is unreachable", node)
 	}
-	return &NodeRPC{LocalID: 7, Members: func() []roster.Member { return members }, Call: call}
+	return peers[node].cfg.NodeRPC.HandleCall(ctx, 7, request)
 }
 
 var errWithSecret = errors.New("dial db.internal: password hunter2")

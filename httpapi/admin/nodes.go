@@ -28,16 +28,21 @@ const (
 // node is responsible for authorization.
 type NodeRPC struct {
 	LocalID uint16
-	Members func() []roster.Member
+	Peers   Peers
+	// Operations lists all operations, including those that only other nodes may call. The field
+	// must be set before any RPC is sent or received.
+	Operations []Operation
+}
+
+// Peers reaches the members of the cluster.
+type Peers interface {
+	Members() []roster.Member
 	// Call sends an encoded request to another node and returns the encoded response. The other
 	// node passes the request to HandleCall. If HandleCall fails with message.ErrNotFound or
 	// httpapi.ErrNotCancelable, Call returns that error. Every other error matches
 	// message.ErrUnavailable. If the node did not respond, the error also matches
 	// httpapi.ErrNodeUnreachable.
-	Call func(ctx context.Context, node uint16, request []byte) ([]byte, error)
-	// Operations lists all operations, including those that only other nodes may call. The field
-	// must be set before any RPC is sent or received.
-	Operations []Operation
+	Call(ctx context.Context, node uint16, request []byte) ([]byte, error)
 }
 
 // NodeRequest asks a node to run its part of an operation (Operation.HandleOnNode).
@@ -130,10 +135,11 @@ func (n *NodeRPC) HandleCall(ctx context.Context, from uint16, request []byte) (
 }
 
 // CallNode runs nodeReq on one node, which may be the local node. It returns message.ErrNotFound if
-// the node is not a cluster member. For other errors, see NodeRPC.Call.
+// the node is not a cluster member. For other errors, see Peers.Call.
 func CallNode[T any](ctx context.Context, n *NodeRPC, node uint16, nodeReq NodeRequest) (T, error) {
 	var result T
-	if !slices.ContainsFunc(n.Members(), func(m roster.Member) bool { return m.Node == node }) {
+	isNode := func(m roster.Member) bool { return m.Node == node }
+	if !slices.ContainsFunc(n.Peers.Members(), isNode) {
 		return result, message.ErrNotFound
 	}
 	op, err := n.findNodeOperation(nodeReq.Route)
@@ -150,7 +156,7 @@ func CallNode[T any](ctx context.Context, n *NodeRPC, node uint16, nodeReq NodeR
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	response, err := n.Call(ctx, node, request)
+	response, err := n.Peers.Call(ctx, node, request)
 	if err != nil {
 		return result, err
 	}
@@ -167,7 +173,7 @@ func CallOtherNodes[T any](
 ) {
 	var mu sync.Mutex // serializes calls to onResult
 	var calls sync.WaitGroup
-	for _, m := range n.Members() {
+	for _, m := range n.Peers.Members() {
 		if m.Node == n.LocalID {
 			continue
 		}

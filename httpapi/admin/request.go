@@ -136,7 +136,7 @@ func (req *Request) ResolveAccount(text string) (message.AccountID, error) {
 			fmt.Sprintf("%q is not a valid account name", text),
 			problem.FieldError{Pointer: "#/id", Detail: message.AccountNameRuleText})
 	}
-	return req.handler.cfg.ResolveAccount(name), nil
+	return req.handler.cfg.Directory.ResolveAccount(name), nil
 }
 
 // ResolveOptionalAccount is like ResolveAccount, but returns an empty ID for an empty name.

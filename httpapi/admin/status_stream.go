@@ -25,7 +25,7 @@ func (h *Handler) serveHistory(req *Request) (any, error) {
 		}
 		since = time.Unix(n, 0)
 	}
-	return h.cfg.ChartHistory(since), nil
+	return h.cfg.Monitor.History(since), nil
 }
 
 // streamStatus streams the node's status as server-sent events (WHATWG HTML, section 9.2). Each
@@ -40,9 +40,9 @@ func (h *Handler) streamStatus(req *Request, isTokenless bool) (any, error) {
 	if _, err := fmt.Fprintf(req.w, "retry: %d\n", streamRetryInterval.Milliseconds()); err != nil {
 		return nil, nil // the client has disconnected
 	}
-	_, statusUpdated := h.cfg.LatestStatus()
+	_, statusUpdated := h.cfg.Monitor.LatestStatus()
 	// Compute a fresh status for the first event, because the cached one can be a second old.
-	statusJSON, err := json.Marshal(h.cfg.Status(), json.Deterministic(true))
+	statusJSON, err := json.Marshal(h.cfg.Monitor.Status(), json.Deterministic(true))
 	if err != nil {
 		return nil, err
 	}
@@ -60,7 +60,7 @@ func (h *Handler) streamStatus(req *Request, isTokenless bool) (any, error) {
 		case <-req.Context().Done():
 			return nil, nil
 		}
-		statusJSON, statusUpdated = h.cfg.LatestStatus()
+		statusJSON, statusUpdated = h.cfg.Monitor.LatestStatus()
 	}
 	return nil, nil
 }
@@ -70,7 +70,7 @@ func (h *Handler) streamStatus(req *Request, isTokenless bool) (any, error) {
 // token or its session.
 func (h *Handler) mayContinueStream(r *http.Request, isTokenless bool) bool {
 	if isTokenless {
-		return len(h.cfg.Operators()) == 0
+		return len(h.cfg.Directory.Operators()) == 0
 	}
 	_, err := h.authenticateToken(r, Operation{MinRole: RoleMetrics})
 	return err == nil

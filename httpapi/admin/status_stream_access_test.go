@@ -38,7 +38,7 @@ func TestStatusStreamEndsWhenClientLosesAccess(t *testing.T) {
 			updated, statusCount := make(chan struct{}), 0
 			close(updated)
 			f := newFixture(t, func(f *fixture) {
-				f.cfg.LatestStatus = func() ([]byte, <-chan struct{}) {
+				f.latestStatus = func() ([]byte, <-chan struct{}) {
 					switch statusCount++; statusCount {
 					case eventsWithAccess + 1:
 						endAccess()
