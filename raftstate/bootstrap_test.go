@@ -329,7 +329,7 @@ func TestNodeWithoutStateMayJoinButNotMakeChanges(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 1).startAll(1)
-		n, err := peernet.Open(peernet.Config{Node: 2, LookupAddresses: func(uint16) []string { return []string{c.peers[1]} },
+		n, err := peernet.Open(peernet.Config{Node: 2, Peers: c.nodes[1].peers,
 			Logger: c.nodes[1].cfg.Logger, Network: hostOf(t, 2)})
 		if err != nil {
 			t.Fatal(err)

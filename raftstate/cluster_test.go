@@ -298,7 +298,7 @@ func TestNodeAddressChangeIsReplicated(t *testing.T) {
 		c.waitForSameState()
 		for n, node := range c.nodes {
 			eventually(t, fmt.Sprintf("node %d knows the new address of node %d", n, movedNode),
-				func() bool { return node.peers.addresses(movedNode)[0] == address })
+				func() bool { return node.peers.Addresses(movedNode)[0] == address })
 		}
 	})
 }

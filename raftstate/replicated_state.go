@@ -231,7 +231,7 @@ func (s *replicatedState) checkHasLeader() error {
 	if !s.quorumLost.Load() || s.server.Leader() != 0 {
 		return nil
 	}
-	if !s.peers.isMember(s.server.cfg.NodeID) {
+	if !s.peers.IsMember(s.server.cfg.NodeID) {
 		return fmt.Errorf("%w: %w", ErrStateNotReady, peernet.NewError(CodeUnavailable,
 			"this node is not a member of the cluster: make the change on a member"))
 	}

@@ -175,9 +175,9 @@ func (p *peerSet) checkSelfCompatible() error {
 // it cannot run at its cluster's format version.
 func (n *Node) CheckCompatible() error { return n.peers.checkSelfCompatible() }
 
-// recordIncompatibleCaller records that a node's request was rejected because of the node's format
+// RecordIncompatibleCaller records that a node's request was rejected because of the node's format
 // version. For a node that is not a member, such requests are the only source of information.
-func (p *peerSet) recordIncompatibleCaller(node uint16, err error) {
+func (p *peerSet) RecordIncompatibleCaller(node uint16, err error) {
 	var isNew bool
 	p.updatePeerInfo(node, func(info *peerInfo) {
 		isNew = info.recentRequestErr() == nil

@@ -44,7 +44,7 @@ type Config struct {
 	Node     uint16
 	Database Database // this node's direct connection to the database
 	Net      RPCTransport
-	Members  func() []roster.Member // the cluster's members
+	Members  roster.Lister
 	Listener Listener
 }
 
@@ -116,7 +116,7 @@ func (s *Store) updateForwardingRoute() {
 
 // peersWithDatabaseAccess returns the other nodes that can reach the database.
 func (s *Store) peersWithDatabaseAccess() (nodes []uint16) {
-	for _, m := range s.cfg.Members() {
+	for _, m := range s.cfg.Members.List() {
 		if s.canForwardThrough(&m) {
 			nodes = append(nodes, m.Node)
 		}
@@ -167,7 +167,7 @@ func (s *Store) ShouldLeaveLoadBalancer() bool {
 	if s.timeCutOffFromDatabase() < loadBalancerWithdrawDelay {
 		return false
 	}
-	members, healthyPeerCount := s.cfg.Members(), 0
+	members, healthyPeerCount := s.cfg.Members.List(), 0
 	for _, m := range members {
 		if s.canForwardThrough(&m) && m.Summary.Health != admin.StatusUnready {
 			healthyPeerCount++

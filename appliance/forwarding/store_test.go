@@ -55,7 +55,7 @@ func newTestCluster(t *testing.T) *testCluster {
 	var running sync.WaitGroup
 	for id := uint16(1); id <= 3; id++ {
 		n := &testNode{testCluster: cluster, id: id, databaseLink: linkUp, handlers: map[string]peernet.Handler{}}
-		n.store = New(Config{Node: id, Database: n, Net: n, Members: cluster.members, Listener: n})
+		n.store = New(Config{Node: id, Database: n, Net: n, Members: cluster, Listener: n})
 		cluster.nodes[id] = n
 		running.Go(func() { _ = n.store.Run(ctx) })
 	}
@@ -63,7 +63,7 @@ func newTestCluster(t *testing.T) *testCluster {
 	return cluster
 }
 
-func (cluster *testCluster) members() (members []roster.Member) {
+func (cluster *testCluster) List() (members []roster.Member) {
 	cluster.mu.Lock()
 	defer cluster.mu.Unlock()
 	for _, id := range slices.Sorted(maps.Keys(cluster.nodes)) {

@@ -82,7 +82,7 @@ func (f *Follower) handleReplicate(ctx context.Context, from uint16, body []byte
 func (f *Follower) Run(ctx context.Context) error {
 	var pausedUntil time.Time // while the store is down, Run skips its work until this time
 	for retry.Sleep(ctx, orphanedReplicaScanInterval) == nil {
-		start, storeUp := time.Now(), f.IsStoreUp()
+		start, storeUp := time.Now(), f.Store.Health().Up
 		if !storeUp && start.Before(pausedUntil) {
 			continue
 		}
@@ -112,7 +112,7 @@ func (f *Follower) Run(ctx context.Context) error {
 func (f *Follower) DrainReplicasBeforeStop(ctx context.Context, deadline time.Time) uint16 {
 	drainCtx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
-	remaining, _ := f.storeOrphanedReplicas(drainCtx, f.IsStoreUp(), func(node uint16, _ time.Duration) bool {
+	remaining, _ := f.storeOrphanedReplicas(drainCtx, f.Store.Health().Up, func(node uint16, _ time.Duration) bool {
 		pingCtx, cancel := context.WithTimeout(ctx, rpcTimeout)
 		defer cancel()
 		_, err := f.Net.Call(pingCtx, node, rpcReplicate, nil)
@@ -191,7 +191,7 @@ func (f *Follower) drainBlocks(ctx context.Context, blockLastIDs []message.ID) e
 		}
 		entries = append(entries, blockEntries...)
 	}
-	err := f.StoreEntries(ctx, entries)
+	err := f.Drain.StoreEntries(ctx, entries, false)
 	if half := len(blockLastIDs) / 2; err != nil && half > 0 && ctx.Err() == nil {
 		return errors.Join(f.drainBlocks(ctx, blockLastIDs[:half]), f.drainBlocks(ctx, blockLastIDs[half:]))
 	} else if err != nil {

@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/sink"
 	"forebay/wal/message"
 )
 
@@ -30,7 +31,7 @@ func TestSlowOrphanScanDelaysNextScan(t *testing.T) {
 				replicator := NewReplicator(1)
 				replicator.Config = n.startNode(1, n.newWALDir(), 1).replicator.Config
 				stallOnce := sync.OnceFunc(func() { time.Sleep(test.scanStallDuration) })
-				replicator.IsStoreUp = func() bool { stallOnce(); return n.store.isUp() }
+				replicator.Store = healthFunc(func() sink.Health { stallOnce(); return n.store.Health() })
 				ctx, cancel := context.WithCancel(t.Context())
 				var running sync.WaitGroup
 				defer running.Wait()
@@ -59,3 +60,7 @@ func TestSlowOrphanScanDelaysNextScan(t *testing.T) {
 		})
 	}
 }
+
+type healthFunc func() sink.Health
+
+func (f healthFunc) Health() sink.Health { return f() }

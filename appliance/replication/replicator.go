@@ -13,6 +13,7 @@ import (
 
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/roster"
+	"forebay/sink"
 	"forebay/sink/retry"
 	"forebay/wal"
 	"forebay/wal/message"
@@ -57,13 +58,12 @@ type Config struct {
 	Node    uint16
 	WAL     *wal.Log
 	Net     Net
-	Members func() []roster.Member // the cluster's members
+	Members roster.Lister
 	Logger  *slog.Logger
-	// IsStoreUp reports whether the store is reachable.
-	IsStoreUp func() bool
-	// StoreEntries inserts messages into the store. An error means that at least one was not
-	// stored.
-	StoreEntries func(context.Context, []message.Entry) error
+	Store   interface{ Health() sink.Health }
+	Drain   interface { // see drain.Drain
+		StoreEntries(ctx context.Context, entries []message.Entry, reinsert bool) error
+	}
 }
 
 // rpcReplicate is the RPC that sends the changes of one node's WAL to another node. The request is
@@ -432,7 +432,7 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 	// peer may then have passed its replicas of this node's WAL to any other member. Mark every
 	// member as a former follower, because former followers are told to delete their replicas.
 	if time.Since(r.lastResponseTimeByNode[node]) > followerSilenceTimeout {
-		for _, m := range r.Members() {
+		for _, m := range r.Members.List() {
 			r.formerFollowers[m.Node] = true
 		}
 		delete(r.formerFollowers, r.Node)
@@ -515,7 +515,7 @@ func (r *Replicator) cleanUpFormerFollowers(ctx context.Context) {
 // reevaluateFollower updates the list of nodes that could be this node's WAL follower. It stops
 // using the current follower if that follower is too slow.
 func (r *Replicator) reevaluateFollower() {
-	members, otherNodes := r.Members(), map[uint16]bool{}
+	members, otherNodes := r.Members.List(), map[uint16]bool{}
 	var higherNodes, lowerNodes []uint16
 	for _, m := range members {
 		otherNodes[m.Node] = true

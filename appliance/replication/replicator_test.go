@@ -15,6 +15,7 @@ import (
 
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/roster"
+	"forebay/sink"
 	"forebay/sink/retry"
 	"forebay/wal"
 	"forebay/wal/message"
@@ -28,10 +29,10 @@ type fakeStore struct {
 	idsBySeq         map[uint64]message.ID
 }
 
-func (s *fakeStore) isUp() bool {
+func (s *fakeStore) Health() sink.Health {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.up
+	return sink.Health{Up: s.up}
 }
 
 func (s *fakeStore) setAvailable(up bool) {
@@ -40,7 +41,7 @@ func (s *fakeStore) setAvailable(up bool) {
 	s.up = up
 }
 
-func (s *fakeStore) storeEntries(_ context.Context, entries []message.Entry) error {
+func (s *fakeStore) StoreEntries(_ context.Context, entries []message.Entry, _ bool) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.up {
@@ -98,7 +99,7 @@ func newTestNetwork(t testing.TB) *testNetwork {
 
 func (n *testNode) Handle(_ string, h peernet.Handler) { n.handler = h }
 
-func (n *testNode) members() (list []roster.Member) {
+func (n *testNode) List() (list []roster.Member) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for i := range uint16(3) {
@@ -127,7 +128,7 @@ func (n *testNetwork) startNode(id uint16, dir string, replicas int) *testNode {
 	if node.log, err = wal.Open(wal.Config{Dir: dir, Node: id, MemTableSize: 2 << 20, Limits: wal.Limits{MinFreeDiskBytes: message.Size(n.minFreeDiskBytes[id])}, RetainCompleted: true, Replicate: node.replicator.OnWALCommit}); err != nil {
 		n.t.Fatal(err)
 	}
-	cfg := Config{Node: id, WAL: node.log, Net: node, Members: node.members, Logger: slog.New(slog.DiscardHandler), IsStoreUp: n.store.isUp, StoreEntries: n.store.storeEntries}
+	cfg := Config{Node: id, WAL: node.log, Net: node, Members: node, Logger: slog.New(slog.DiscardHandler), Store: n.store, Drain: n.store}
 	node.replicator.Config = cfg
 	node.follower = NewFollower(node.replicator)
 	ctx, stop := context.WithCancel(context.Background())

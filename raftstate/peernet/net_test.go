@@ -22,8 +22,8 @@ import (
 func startNet(t *testing.T, node uint16, incarnationID string, files TLSFiles, addresses map[uint16]string, options ...func(*Config)) *Net {
 	t.Helper()
 	cfg := Config{Node: node, Listen: "127.0.0.1:0", TLS: files, Logger: slog.New(slog.DiscardHandler),
-		Network:         sim.NetworkOf(t).Host(fmt.Sprint("node", node)),
-		LookupAddresses: func(node uint16) []string { return []string{addresses[node]} }}
+		Network: sim.NetworkOf(t).Host(fmt.Sprint("node", node)),
+		Peers:   fakePeers{addresses: addresses}}
 	for _, option := range options {
 		option(&cfg)
 	}
@@ -44,6 +44,15 @@ func startNet(t *testing.T, node uint16, incarnationID string, files TLSFiles, a
 	addresses[node] = n.listener.Addr().String()
 	return n
 }
+
+type fakePeers struct {
+	addresses  map[uint16]string
+	areMembers func() bool // nil means true
+}
+
+func (p fakePeers) Addresses(node uint16) []string       { return []string{p.addresses[node]} }
+func (p fakePeers) IsMember(uint16) bool                 { return p.areMembers == nil || p.areMembers() }
+func (fakePeers) RecordIncompatibleCaller(uint16, error) {}
 
 // callEcho sends an echo RPC to another node and returns the error.
 func callEcho(t *testing.T, from *Net, to uint16) error {
@@ -123,7 +132,7 @@ func TestRevocationAppliesToOpenConnections(t *testing.T) {
 		addresses := map[uint16]string{}
 		var nodeRemoved atomic.Bool
 		caller := startNet(t, 1, "g", tlsFilesFor(1), addresses)
-		startNet(t, 2, "g", tlsFilesFor(2), addresses, func(c *Config) { c.IsMember = func(uint16) bool { return !nodeRemoved.Load() } })
+		startNet(t, 2, "g", tlsFilesFor(2), addresses, func(c *Config) { c.Peers = fakePeers{addresses, func() bool { return !nodeRemoved.Load() }} })
 		originalCA, err := os.ReadFile(tlsFilesFor(2).CAFile)
 		if err != nil {
 			t.Fatal(err)

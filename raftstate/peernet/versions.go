@@ -78,8 +78,8 @@ func (n *Net) acceptRequestVersion(from uint16, r *http.Request) error {
 	local, remote := n.Versions(), parseVersionHeaders(r.Header)
 	isEmpty := r.Header.Get(headerIncarnationID) == ""
 	err := remote.CheckCompatible(from, isEmpty, local.Format)
-	if err != nil && n.cfg.OnIncompatibleCaller != nil {
-		n.cfg.OnIncompatibleCaller(from, err)
+	if err != nil {
+		n.cfg.Peers.RecordIncompatibleCaller(from, err)
 	}
 	if err == nil {
 		err = local.CheckCompatible(n.cfg.Node, false, remote.Format)
@@ -106,7 +106,7 @@ func (n *Net) acceptResponseVersion(from uint16, resp *http.Response) error {
 func (n *Net) raiseFormat(peer uint16, r *http.Request, v compat.Version) error {
 	switch {
 	case v <= n.cfg.Format.Current():
-	case r.Header.Get(headerIncarnationID) != "" && n.isMember(peer):
+	case r.Header.Get(headerIncarnationID) != "" && n.cfg.Peers.IsMember(peer):
 		if err := n.cfg.Format.Raise(fmt.Sprintf("node %d", peer), v); err != nil {
 			return NewError(CodeInternal,
 				fmt.Sprintf("record format version %d on node %d: %v", v, n.cfg.Node, err))

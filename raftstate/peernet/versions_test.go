@@ -36,7 +36,7 @@ func TestFormatVersionSpreadsOnlyBetweenMembers(t *testing.T) {
 			start := func(node uint16, incarnation string, s side) *Net {
 				return startNet(t, node, incarnation, TLSFiles{}, addresses, func(cfg *Config) {
 					cfg.Format = compat.NewTracker(compat.Range{Oldest: s.current, Newest: s.newest})
-					cfg.IsMember = func(uint16) bool { return test.members }
+					cfg.Peers = fakePeers{addresses, func() bool { return test.members }}
 					cfg.NonMemberRPCPaths = []string{"echo"}
 				})
 			}

@@ -86,6 +86,11 @@ type Member struct {
 	LagCause     string    `json:"lag_cause,omitzero"`
 }
 
+// Lister lists the cluster's members.
+type Lister interface {
+	List() []Member
+}
+
 // BlocksUpgradeTo reports whether the member is down, or too old for format version v.
 func (m *Member) BlocksUpgradeTo(v compat.Version) bool {
 	return !m.Reachable && m.Incompatibility == "" || m.FormatVersions.Newest < v
