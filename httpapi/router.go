@@ -84,11 +84,13 @@ func (mux *router) add(rt *route, handle httprouter.Handle) {
 
 func (mux *router) ServeHTTP(w http.ResponseWriter, r *http.Request) { mux.primary.ServeHTTP(w, r) }
 
-// LookupFastPathHandler returns the fast path handler for a request, or nil if net/http must serve the
-// request. A request with a path parameter takes the fast path only if the parameter is a valid
+// LookupFastPathHandler returns the fast path handler for a request, or nil if net/http must serve
+// the request. A request with a path parameter takes the fast path only if the parameter is a valid
 // message ID. Any other value may really be a static path segment such as "batch", or may contain
 // escapes or a query string.
-func (mux *router) LookupFastPathHandler(method, target string) (httprouter.Handle, httprouter.Params) {
+func (mux *router) LookupFastPathHandler(
+	method, target string,
+) (httprouter.Handle, httprouter.Params) {
 	handle, params, _ := mux.fastPath.Lookup(method, target)
 	if len(params) > 0 {
 		if _, err := message.ParseID(params[0].Value); err != nil {

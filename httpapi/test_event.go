@@ -72,7 +72,8 @@ func (a *API) buildTestEvent(req *apiRequest, meta *submissionHeaderInfo) error 
 		Type      string            `json:"type"`
 		Timestamp message.Timestamp `json:"timestamp"`
 		Data      jsontext.Value    `json:"data"`
-	}{eventType, message.Timestamp{Time: req.startedAt}, exampleData(a.cfg.Portal.EventTypes(), eventType)})
+	}{eventType, message.Timestamp{Time: req.startedAt},
+		exampleData(a.cfg.Portal.EventTypes(), eventType)})
 	if err != nil {
 		return fmt.Errorf("encode test event: %w", err)
 	}

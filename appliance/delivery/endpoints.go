@@ -73,8 +73,8 @@ func (rt *Router) NormalizeEndpointURL(plaintext secret.URL, publicOnly bool) (s
 }
 
 // ResolveEndpoints decides which endpoints a webhook message goes to. It is called when the message
-// is accepted (see httpapi.MessageRouter). An event gets the IDs of all endpoints that subscribe to the
-// event's type.
+// is accepted (see httpapi.MessageRouter). An event gets the IDs of all endpoints that subscribe to
+// the event's type.
 //
 // A message to a URL never goes to an endpoint, even if an endpoint has the same URL. Customers
 // control endpoints through portal links, and could otherwise read, stop or redirect that message.

@@ -19,7 +19,8 @@ import (
 	"forebay/wal/message"
 )
 
-// Notifier tells accounts about failing endpoints and quota usage. All exported fields are required.
+// Notifier tells accounts about failing endpoints and quota usage. All exported fields are
+// required.
 type Notifier struct {
 	Access   *raftstate.AccessControl
 	Settings config.Source

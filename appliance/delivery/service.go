@@ -2,8 +2,8 @@
 // configuration and accounts. It decides which provider sends a message, what share of the capacity
 // each account gets, and which callbacks an account receives.
 //
-// The Router makes these decisions for the API, the drain, the store and the dispatcher, and depends
-// on none of them:
+// The Router makes these decisions for the API, the drain, the store and the dispatcher, and
+// depends on none of them:
 //
 //	router.go      message validation and callbacks
 //	channels.go    building channels from the configuration

@@ -266,8 +266,8 @@ func (q *queueSuite) testSchedule(t *testing.T) {
 		t.Errorf("due in %v, want 300 ms", dueDelays)
 	}
 	// The store must have handed over exactly two deliveries for immediate sending (through
-	// StoreListener.BeginDeliveryHandoff). One is a status callback. The other is overdueRecord, whose
-	// send time has passed. The scheduled message r must not be among them.
+	// StoreListener.BeginDeliveryHandoff). One is a status callback. The other is overdueRecord,
+	// whose send time has passed. The scheduled message r must not be among them.
 	if ids := deliveryIDs(offeredDeliveries); !slices.Contains(ids, overdueRecord.ID) || slices.Contains(ids, r.ID) || len(ids) != 2 {
 		t.Errorf("offered %v", ids)
 	}

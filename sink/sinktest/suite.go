@@ -47,8 +47,8 @@ func WithUnstorableRecord(makeUnstorable func(*message.Record)) Option {
 	return func(s *storeSuite) { s.makeUnstorable = makeUnstorable }
 }
 
-// checkOnMessageFinalCalls checks that the store has called StoreListener.OnMessageFinal exactly want
-// times for each record.
+// checkOnMessageFinalCalls checks that the store has called StoreListener.OnMessageFinal exactly
+// want times for each record.
 func (s *storeSuite) checkOnMessageFinalCalls(t testingT, want int, records ...message.Record) {
 	t.Helper()
 	s.hooks.mu.Lock()
