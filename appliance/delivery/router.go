@@ -50,7 +50,7 @@ type Router struct {
 func NewRouter(cfg RouterConfig) *Router {
 	rt := &Router{cfg: cfg, resolver: &sink.Resolver{Network: cfg.Network}}
 	rt.EndpointHealth = webhook.NewHealthMonitor(cfg.Logger)
-	rt.EndpointHealth.PublishHealth = cfg.Cluster.Endpoints.ReportHealth
+	rt.EndpointHealth.Endpoints = cfg.Cluster.Endpoints
 	rt.EndpointHealth.WarnEndpointOwner = cfg.Notifier.notifyEndpointFailing
 	rt.ActiveChannels.Store(&ChannelSet{})
 	rt.connections.SetLimit(cfg.Settings.RunningConfig().Delivery.Slots)

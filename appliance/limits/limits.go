@@ -54,8 +54,7 @@ func New(node uint16, raft *raftstate.Node, cfg config.RateLimiting,
 ) *Limiter {
 	lim := &Limiter{raft: raft}
 	lim.localLeaseServer = limiter.NewLocalServer(limiter.LocalConfig{
-		Window: raft.Limits.RateLimitWindow, Limits: raft.Limits.ForAccount,
-		NodeCount: lim.nodeCount})
+		Plans: raft.Limits, NodeCount: lim.nodeCount})
 	lim.Configure(cfg)
 	lim.client = limiter.NewClient(limiter.Config{Node: node, LeaseServer: raft.Limits,
 		LeaseSource: lim.leaseSource, LocalServer: lim.localLeaseServer,

@@ -31,16 +31,19 @@ type Config struct {
 	// concurrently.
 	CollectStatus func(*SampleWindow) Status
 	Settings      config.Source // provides the alert thresholds and notification targets
-	// Transport sends webhook notifications. Nil means http.DefaultTransport.
-	Transport http.RoundTripper
-	// SendEmail sends a plain-text notification to the address in alerts.email.
-	SendEmail func(ctx context.Context, to, subject, text string) error
+	Sender        Sender
 	// AlertResolveDelay is how long a problem must be absent before its alert resolves. The default
 	// is 10 s, and only tests change it.
 	AlertResolveDelay time.Duration
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
+}
+
+// Sender sends notifications without the delivery queue.
+type Sender interface {
+	AlertTransport() http.RoundTripper // for webhooks
+	SendAlertEmail(ctx context.Context, to, subject, text string) error
 }
 
 // Monitor samples the node's status and raises alerts. Its methods are safe for concurrent use.
@@ -71,12 +74,12 @@ func New(cfg Config) *Monitor {
 				"by alert name."}, []string{"name"})}
 	m.updateFiringAlertsGauge(nil)
 	m.latestFeedUpdate.Store(newStatusFeedUpdate(func() []byte { return nil }))
-	m.webhookNotifier = newNotifier(cfg.Logger, cfg.Transport,
+	m.webhookNotifier = newNotifier(cfg.Logger, cfg.Sender.AlertTransport(),
 		func() string { return m.settings().WebhookURL.Reveal() }, func() string { return m.settings().Format })
 	m.emailNotifier = newNotifier(cfg.Logger, nil, func() string { return m.settings().Email }, nil)
 	m.emailNotifier.send = func(ctx context.Context, to string, n Notification) error {
 		title, remediation := n.titleAndRemediation()
-		return cfg.SendEmail(ctx, to, title, title+"\n\n"+remediation+"\n")
+		return cfg.Sender.SendAlertEmail(ctx, to, title, title+"\n\n"+remediation+"\n")
 	}
 	return m
 }
@@ -186,7 +189,7 @@ func newStatusFeedUpdate(encode func() []byte) *statusFeedUpdate {
 	return &statusFeedUpdate{sync.OnceValue(encode), make(chan struct{})}
 }
 
-// LatestStatus implements admin.Config.LatestStatus. It returns the node's most recent status as
+// LatestStatus implements admin.Monitor. It returns the node's most recent status as
 // JSON, and a channel that is closed when a newer status is available. Every five seconds, the JSON
 // also includes the newest point of the Monitor's History. status is nil until the Monitor has
 // collected the first status. After Run has returned, both results are nil.

@@ -37,6 +37,11 @@ func (node *fakeNode) updateStatus(f func(*Status)) {
 	f(&node.status)
 }
 
+// webhookSender is a Sender that cannot send email.
+type webhookSender struct{ Sender }
+
+func (webhookSender) AlertTransport() http.RoundTripper { return http.DefaultTransport }
+
 type fixedAlerts config.Alerts
 
 func (a fixedAlerts) RunningConfig() config.Config { return config.Config{Alerts: config.Alerts(a)} }
@@ -49,7 +54,7 @@ func (node *fakeNode) newMonitor(t *testing.T, alertConfig config.Alerts) *Monit
 		defer node.mu.Unlock()
 		node.status.MeasuredAt, node.status.Alerts = time.Now(), window.Alerts
 		return node.status
-	}, Settings: fixedAlerts(alertConfig), Logger: slog.New(slog.NewTextHandler(&node.logs, nil)), Registerer: prometheus.NewPedanticRegistry()})
+	}, Sender: webhookSender{}, Settings: fixedAlerts(alertConfig), Logger: slog.New(slog.NewTextHandler(&node.logs, nil)), Registerer: prometheus.NewPedanticRegistry()})
 }
 
 // newMonitorWithWebhook is like newMonitor, but posts notifications to url.

@@ -62,8 +62,8 @@ func TestMaintenanceEvictsOnlyIdleAccounts(t *testing.T) {
 // conclude that the node holds no tokens, and would grant the same tokens twice.
 func TestEvictedAccountIsOmittedFromLeaseRequest(t *testing.T) {
 	l := Limits{Rate: 1000, Burst: 1000, MaxConcurrent: 10}
-	server := NewLocalServer(LocalConfig{Window: fixedWindow(time.Minute), NodeCount: alwaysOneNode,
-		Limits: func(string) (Limits, bool) { return l, true }})
+	server := NewLocalServer(LocalConfig{NodeCount: alwaysOneNode,
+		Plans: fakePlans{fixedWindow(time.Minute), func(string) (Limits, bool) { return l, true }}})
 	client := NewClient(Config{Node: 1, LeaseServer: server}, 1)
 	evictedAccount := touchAccount(client, "a", l, -leaseIdleTimeout)
 	client.maintainLeasesAndEvictIdle(0)

@@ -14,8 +14,8 @@ var generousLimits = Limits{Rate: 100_000_000_000, Burst: 1_000_000_000, MaxConc
 
 func startClient(tb testing.TB, l Limits) *Client {
 	tb.Helper()
-	client := NewClient(Config{Node: 1, LeaseServer: NewLocalServer(LocalConfig{Window: fixedWindow(time.Minute), NodeCount: alwaysOneNode,
-		Limits: func(string) (Limits, bool) { return l, true }})}, 1)
+	client := NewClient(Config{Node: 1, LeaseServer: NewLocalServer(LocalConfig{NodeCount: alwaysOneNode,
+		Plans: fakePlans{fixedWindow(time.Minute), func(string) (Limits, bool) { return l, true }}})}, 1)
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- client.Run(ctx, time.Second) }()

@@ -18,8 +18,8 @@ func alwaysOneNode() int64 { return 1 }
 // and the rate limit window is one hour.
 func startSingleNodeClient(t *testing.T, l Limits) (client *Client, stop func()) {
 	t.Helper()
-	return startClientWithServer(t, NewLocalServer(LocalConfig{Window: fixedWindow(time.Hour), NodeCount: alwaysOneNode,
-		Limits: func(string) (Limits, bool) { return l, true }}))
+	return startClientWithServer(t, NewLocalServer(LocalConfig{NodeCount: alwaysOneNode,
+		Plans: fakePlans{fixedWindow(time.Hour), func(string) (Limits, bool) { return l, true }}}))
 }
 
 func startClientWithServer(t *testing.T, server LeaseServer) (client *Client, stop func()) {
@@ -115,8 +115,8 @@ func TestShutdownResendsUnacknowledgedUsageReport(t *testing.T) {
 	// Limits so low that the node reports its usage after every message.
 	l := Limits{Rate: 16, Burst: 16, MaxConcurrent: 4}
 	synctest.Test(t, func(t *testing.T) {
-		server := &flakyServer{LocalServer: NewLocalServer(LocalConfig{Window: fixedWindow(time.Hour), NodeCount: alwaysOneNode,
-			Limits: func(string) (Limits, bool) { return l, true }})}
+		server := &flakyServer{LocalServer: NewLocalServer(LocalConfig{NodeCount: alwaysOneNode,
+			Plans: fakePlans{fixedWindow(time.Hour), func(string) (Limits, bool) { return l, true }}})}
 		client, stop := startClientWithServer(t, server)
 		p, _ := client.Admit(t.Context(), "a", l)
 		got, decision := p.AcquireTokens(t.Context(), 3)

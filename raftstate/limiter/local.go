@@ -22,11 +22,16 @@ type LocalServer struct {
 
 // LocalConfig configures a LocalServer. All fields except Now are required.
 type LocalConfig struct {
-	Window func() time.Duration // the rate limit window
-	Limits LimitsFunc
+	Plans Plans
 	// NodeCount returns the number of equal shares into which each plan's limits are divided.
 	NodeCount func() int64
 	Now       func() time.Duration // the time since the process started
+}
+
+// Plans provides the limits in effect.
+type Plans interface {
+	RateLimitWindow() time.Duration
+	ForAccount(account string) (Limits, bool) // see LimitsFunc
 }
 
 // NewLocalServer returns a LocalServer with an empty State.
@@ -81,9 +86,9 @@ func (l *LocalServer) deleteIdleAccountsLocked() {
 // ends, so each process starts with its full share of every quota.
 func (l *LocalServer) initAccountLimitsLocked(reports []AccountLeaseReport) LimitsFunc {
 	now, nodeCount := l.cfg.Now().Milliseconds(), l.cfg.NodeCount()
-	l.state.SetRateWindow(now, l.cfg.Window().Milliseconds())
+	l.state.SetRateWindow(now, l.cfg.Plans.RateLimitWindow().Milliseconds())
 	limitsOf := func(account string) (Limits, bool) {
-		limits, ok := l.cfg.Limits.limitsForAccountOrQuota(account)
+		limits, ok := LimitsFunc(l.cfg.Plans.ForAccount).limitsForAccountOrQuota(account)
 		return limits.DividedBy(nodeCount), ok
 	}
 	if nodeCount == 1 || now >= spentTokenLifetimeMillis(l.state.WindowMillis) {

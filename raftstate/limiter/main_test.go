@@ -13,3 +13,11 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 func fixedWindow(window time.Duration) func() time.Duration {
 	return func() time.Duration { return window }
 }
+
+type fakePlans struct {
+	window func() time.Duration
+	limits LimitsFunc
+}
+
+func (p fakePlans) RateLimitWindow() time.Duration           { return p.window() }
+func (p fakePlans) ForAccount(account string) (Limits, bool) { return p.limits(account) }

@@ -40,7 +40,7 @@ func acquireUntilRejected(client *Client, account string, l Limits) (n int64, de
 func withSingleNode(t *testing.T, rt *rapid.T, window time.Duration, plans LimitsFunc, f func(client *Client) error) {
 	var err error
 	synctest.Test(t, func(*testing.T) {
-		client := NewClient(Config{Node: 1, LeaseServer: NewLocalServer(LocalConfig{Window: fixedWindow(window), NodeCount: alwaysOneNode, Limits: plans})}, 1)
+		client := NewClient(Config{Node: 1, LeaseServer: NewLocalServer(LocalConfig{NodeCount: alwaysOneNode, Plans: fakePlans{fixedWindow(window), plans}})}, 1)
 		ctx, cancel := context.WithCancel(context.Background())
 		done := make(chan error, 1)
 		go func() { done <- client.Run(ctx, time.Second) }()

@@ -54,7 +54,7 @@ func (n *simNode) start() {
 	n.incarnation++
 	n.up, n.startedAt, n.clock = true, n.sim.now, n.newClock()
 	n.noLeader = false
-	local := NewLocalServer(LocalConfig{Window: func() time.Duration { return n.sim.rateLimitWindow }, Limits: n.currentLimits, NodeCount: n.planLimitDivisor, Now: n.monotonicTime})
+	local := NewLocalServer(LocalConfig{Plans: fakePlans{func() time.Duration { return n.sim.rateLimitWindow }, n.currentLimits}, NodeCount: n.planLimitDivisor, Now: n.monotonicTime})
 	client := NewClient(Config{Node: n.id, LeaseServer: n, Now: n.monotonicTime, WallClock: func() time.Time { return simStartTime.Add(n.sim.now) },
 		OnQuotaThreshold: func(string, int64) {}, LeaseSource: n.leaseSource, LocalServer: local}, n.sim.rng.Uint64())
 	client.waitForSignal = n.wait

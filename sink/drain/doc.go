@@ -25,8 +25,8 @@
 // Workers insert their batches concurrently, so messages can reach the store out of order. The
 // drain publishes a watermark below which the store has no gaps, and the dispatcher holds back the
 // messages to ordered endpoints until the watermark has passed them. No insert thus waits for
-// another, unless Config.MustInsertInOrder asks for that. A single message that the store rejects
-// does not hold the watermark back.
+// another, unless they may be forwarded and go to an ordered endpoint. A single message that the
+// store rejects does not hold the watermark back.
 //
 // # Store outages
 //

@@ -334,7 +334,7 @@ func TestResponseExcerptIsRedacted(t *testing.T) {
 			cluster := newFakeCluster(t, r.URL+"/")
 			cluster.Update(endpoint.Update{ID: endpointID(0), Headers: map[string]*secret.Text{"Authorization": new(secret.Text("Bearer 4711"))}})
 			c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true},
-				LookupEndpoint: cluster.Get}, oldSecret)
+				Endpoints: cluster}, oldSecret)
 			sendResult, err := c.Send(t.Context(), newDelivery(endpointID(0), "{}"))
 			excerpt := sendResult.ResponseExcerpt
 			if err != nil {
@@ -359,7 +359,7 @@ func TestEndpointURLIsRedactedFromResponseExcerpt(t *testing.T) {
 			"/a": "<a>/a, /a, </a>",
 		} {
 			c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true},
-				LookupEndpoint: newFakeCluster(t, r.URL+path).Get}, oldSecret)
+				Endpoints: newFakeCluster(t, r.URL+path)}, oldSecret)
 			if got, err := c.Send(t.Context(), newDelivery(endpointID(0), "{}")); got.ResponseExcerpt != want {
 				t.Errorf("got %q, %v; want %q", got.ResponseExcerpt, err, want)
 			}

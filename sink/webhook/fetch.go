@@ -67,7 +67,8 @@ func (c *Channel) Fetch(ctx context.Context, rawURL string, maxBytes int64) ([]b
 var errHostPaused = errors.New("an operator has forced the host's circuit breaker open")
 
 func (c *Channel) checkHostNotPaused(r *http.Request) error {
-	if c.config.IsForcedOpen != nil && c.config.IsForcedOpen(ServiceNameForURL(r.URL.String())) {
+	service := ServiceNameForURL(r.URL.String())
+	if c.config.Breakers != nil && c.config.Breakers.IsForcedOpenByName(service) {
 		return errHostPaused
 	}
 	return nil

@@ -25,7 +25,7 @@ const (
 	// and success: a node marks the endpoint as failing at most once per interval, unless the
 	// endpoint is edited. The interval is also the delay before a failed publish is retried.
 	healthPublishInterval = 10 * time.Minute
-	// How long a delivery attempt waits for PublishHealth, and for WarnEndpointOwner.
+	// How long a delivery attempt waits for ReportHealth, and for WarnEndpointOwner.
 	publishHealthTimeout = 5 * time.Second
 	// maxTrackedURLs bounds memory use. The bound is needed because a client may use a new URL for
 	// every message, for example a URL that contains an order number.
@@ -43,9 +43,7 @@ const (
 // delivery attempt. For URLs that are not registered as endpoints, the monitor only keeps counts
 // (see CountRecentlyRequestedURLs).
 type HealthMonitor struct {
-	// PublishHealth replicates an endpoint's health to all nodes and returns the updated endpoint.
-	// It returns an error if the endpoint has been modified since the health was observed.
-	PublishHealth func(context.Context, endpoint.ReportHealth) (*endpoint.Endpoint, error)
+	Endpoints Endpoints
 	// MaxFailureDuration is how long an endpoint may keep failing before it is disabled. Messages
 	// to a disabled endpoint fail.
 	MaxFailureDuration time.Duration
@@ -67,8 +65,8 @@ type endpointFailureState struct {
 	// failingSince is the time of the first failure after the last success. The field is reset to
 	// zero once its value has been replicated to the cluster as the endpoint's FailingSince.
 	failingSince        time.Time
-	isPublishingHealth  bool      // a PublishHealth call is in flight
-	nextHealthPublishAt time.Time // earliest time to retry after PublishHealth has failed
+	isPublishingHealth  bool      // a ReportHealth call is in flight
+	nextHealthPublishAt time.Time // earliest time to retry after ReportHealth has failed
 }
 
 // requestResult is the result of one webhook request. If neither ok (a 2xx response) nor
@@ -80,7 +78,7 @@ type requestResult struct {
 }
 
 // NewHealthMonitor returns a HealthMonitor with the default MaxFailureDuration. Before using the
-// monitor, the caller must set its PublishHealth and WarnEndpointOwner fields.
+// monitor, the caller must set its ReportHealth and WarnEndpointOwner fields.
 func NewHealthMonitor(logger *slog.Logger) *HealthMonitor {
 	return &HealthMonitor{
 		MaxFailureDuration: defaultMaxFailureDuration,
@@ -164,10 +162,10 @@ func (h *HealthMonitor) recordEndpointResult(ctx context.Context, e *endpoint.En
 	ctx = context.WithoutCancel(ctx)
 	publishCtx, cancel := context.WithTimeout(ctx, publishHealthTimeout)
 	defer cancel()
-	updatedEndpoint, err := h.PublishHealth(publishCtx,
+	updatedEndpoint, err := h.Endpoints.ReportHealth(publishCtx,
 		endpoint.ReportHealth{ID: e.ID, EndpointVersion: e.Version, Health: nextHealth})
 	h.mu.Lock()
-	// If PublishHealth failed, delay the next PublishHealth call for this endpoint. The delay is
+	// If ReportHealth failed, delay the next ReportHealth call for this endpoint. The delay is
 	// also set after a successful call, but then has no effect. A successful call increments the
 	// endpoint's version, and this node discards its state for the endpoint (s) when the version
 	// changes.
@@ -197,7 +195,7 @@ func (h *HealthMonitor) evaluateEndpoint(
 		return nextHealth, s, false
 	case result.ok && e.FailingSince.IsZero():
 		if s != nil {
-			s.failingSince = time.Time{} // the other fields must keep limiting PublishHealth calls
+			s.failingSince = time.Time{} // the other fields must keep limiting ReportHealth calls
 		}
 		return nextHealth, s, false
 	}

@@ -45,12 +45,12 @@ func (cluster *fakeCluster) Get(id string) (e *endpoint.Endpoint, deleted bool) 
 	return cluster.ByID.Get(id), deleted
 }
 
-func (cluster *fakeCluster) publishHealth(_ context.Context, c endpoint.ReportHealth) (*endpoint.Endpoint, error) {
+func (cluster *fakeCluster) ReportHealth(_ context.Context, c endpoint.ReportHealth) (*endpoint.Endpoint, error) {
 	cluster.reportCount++
 	if cluster.err != nil {
 		return nil, cluster.err
 	}
-	r := cluster.ReportHealth(c)
+	r := cluster.State.ReportHealth(c)
 	if r.Err != nil {
 		return nil, r.Err
 	}
@@ -68,7 +68,7 @@ type healthFixture struct {
 func newHealthFixture(cluster *fakeCluster) *healthFixture {
 	fixture := &healthFixture{cluster: cluster}
 	fixture.HealthMonitor = NewHealthMonitor(slog.New(slog.DiscardHandler))
-	fixture.PublishHealth, fixture.MaxFailureDuration = cluster.publishHealth, 100*time.Hour
+	fixture.Endpoints, fixture.MaxFailureDuration = cluster, 100*time.Hour
 	fixture.WarnEndpointOwner = func(_ context.Context, e *endpoint.Endpoint) {
 		fixture.warnedEndpoints = append(fixture.warnedEndpoints, e)
 	}
@@ -255,7 +255,7 @@ func TestSendUsesCurrentEndpointSettings(t *testing.T) {
 		cluster.Update(endpoint.Update{ID: endpointID(0), Headers: map[string]*secret.Text{"Authorization": new(secret.Text("Bearer 4711")), "User-Agent": new(secret.Text("x"))}})
 		fixture := newHealthFixture(cluster)
 		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true},
-			HealthMonitor: fixture.HealthMonitor, LookupEndpoint: cluster.Get}, oldSecret)
+			HealthMonitor: fixture.HealthMonitor, Endpoints: cluster}, oldSecret)
 		send := func(to string) string {
 			_, err := c.Send(t.Context(), newDelivery(to, "{}"))
 			if err == nil {

@@ -42,7 +42,7 @@ func (c *Channel) resolveTarget(m *message.Message) (t deliveryTarget, err error
 		// If the lookup finds no endpoint, the endpoint has not been replicated to this node yet.
 		// The endpoint cannot have been deleted, because the dispatcher cancels messages to deleted
 		// endpoints before they get here.
-		if t.endpoint, _ = c.config.LookupEndpoint(m.To); t.endpoint == nil {
+		if t.endpoint, _ = c.config.Endpoints.Get(m.To); t.endpoint == nil {
 			return t, notAttemptedError("The endpoint has not been replicated to this node yet.",
 				nil)
 		}
