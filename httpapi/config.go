@@ -104,6 +104,9 @@ type Limits struct {
 // replication.ReplicatedWAL. The methods are safe for concurrent use, and keep no reference to a
 // message after delivering its receipt. For failures that have a sentinel error in package message,
 // the methods return that error.
+//
+// If a message has an idempotency key, the key is also looked up on the other nodes. Concurrent
+// appends share a lookup, which takes up to 50 ms, or one second if the nodes do not share a store.
 type WAL interface {
 	// CheckAccepting returns the error with which every append is currently rejected, or nil.
 	CheckAccepting() error
@@ -114,10 +117,6 @@ type WAL interface {
 	// AppendBatch appends messages as one batch and returns when the whole batch is durable.
 	// receipts must have the same length as messages. receipts[i].Err is set if messages[i] was not
 	// accepted or its outcome is unknown.
-	//
-	// If a message has an idempotency key, the key is also looked up on the other nodes. The lookup
-	// can delay the message by up to 50 ms. If the nodes do not share a store, the delay can reach
-	// one second.
 	AppendBatch(ctx context.Context, messages []*message.Message, receipts []message.Receipt) error
 	// AppendOrdered is like AppendBatch, but stops writing at the first message that fails with a
 	// temporary error. All later messages get an error too.

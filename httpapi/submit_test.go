@@ -191,6 +191,7 @@ func sameJSON(a, b string) bool {
 
 func TestHandlerPanicBecomes503(t *testing.T) {
 	f := newFixture(t)
+	f.wal.submitsSynchronously = true
 	f.wal.beforeAppend = func([]*message.Message) { panic("boom") }
 	rec := f.callHandler("POST", "/v1/messages", validMessage)
 	if rec.Code != 503 {

@@ -41,14 +41,15 @@
 //	before Complete      NextBatch returns the message again; inserting it is idempotent.
 //
 // The writer blocks only on the disk. Each request has a goroutine that waits for its result:
-// normally the caller's own. For a batch of messages from Submit, it is the goroutine that runs
-// their callbacks.
+// normally the caller's own. For a batch of messages, it is the goroutine that runs their
+// callbacks. Submit and the Append methods fill the same batches.
 //
 // If other nodes may hold an idempotency key (see SetRemoteIdempotencyLookup), the waiting
 // goroutine asks those nodes before passing the request to the writer. Messages are thus batched
 // only in the request queue, and each batch needs only one remote lookup. Messages without a key go
-// into separate batches and never wait for a lookup. The only messages that arrive already batched
-// are those of an HTTP batch request; see package httpapi.
+// into separate batches and never wait for a lookup, unless they arrive in one call with messages
+// that have keys. Do not give each caller its own lookup: a burst of retries then overloads the
+// database, the lookups time out, and the retries are accepted as new messages.
 //
 // # Integrity
 //

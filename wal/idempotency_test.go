@@ -167,7 +167,7 @@ func TestCanceledAppendKeepsIdempotencyKeyReserved(t *testing.T) {
 			t.Fatalf("while the first is being written: %v", err)
 		}
 		out := make([]message.Receipt, 2)
-		if err := l.AppendBatch(t.Context(), []*message.Message{messageWithIdempotencyKey(1), messageWithIdempotencyKey(1)}, out); err != nil || !errors.Is(out[0].Err, message.ErrIdempotencyInProgress) || !errors.Is(out[1].Err, message.ErrIdempotencyInProgress) {
+		if err := l.AppendBatch(t.Context(), []*message.Message{messageWithIdempotencyKey(1), messageWithIdempotencyKey(1)}, out); err != out[0].Err || !errors.Is(out[0].Err, message.ErrIdempotencyInProgress) || !errors.Is(out[1].Err, message.ErrIdempotencyInProgress) {
 			t.Fatalf("in a batch: %v, %+v", err, out)
 		}
 		close(unblock)

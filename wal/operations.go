@@ -43,7 +43,10 @@ type op struct {
 	badgerKey []byte
 
 	reservation *keyReservation       // set only for an opAppend that has an idempotency key
-	callback    func(message.Receipt) // set only for an opAppend that came from Submit
+	callback    func(message.Receipt) // set only for an opAppend
+	// followsPrevious makes a temporary error of the previous op fail this op too; see
+	// AppendOrdered.
+	followsPrevious bool
 
 	// The remaining fields hold the op's results. They are set by the writer, or by the lookup of
 	// the idempotency key on other nodes.
@@ -84,13 +87,13 @@ func (o *op) receipt() message.Receipt {
 // been accepted.
 func (l *Log) Append(ctx context.Context, m *message.Message) (message.Receipt, error) {
 	var out [1]message.Receipt
-	_ = l.AppendBatch(ctx, []*message.Message{m}, out[:]) // the error is also in the receipt
-	return out[0], out[0].Err
+	err := l.AppendBatch(ctx, []*message.Message{m}, out[:])
+	return out[0], err
 }
 
 // AppendBatch appends msgs in order and stores the result for msgs[i] in receipts[i]. The two
-// slices must have the same length. Some messages may be accepted while others are rejected. If an
-// error affects the whole batch, AppendBatch also returns that error.
+// slices must have the same length. Some messages may be accepted while others are rejected.
+// AppendBatch returns the first error in receipts.
 func (l *Log) AppendBatch(
 	ctx context.Context, msgs []*message.Message, receipts []message.Receipt,
 ) error {
@@ -115,50 +118,71 @@ func isTemporaryAppendError(err error) bool {
 func (l *Log) appendMessages(
 	ctx context.Context, msgs []*message.Message, receipts []message.Receipt, ordered bool,
 ) error {
-	r := newRequest(make([]op, 0, len(msgs)))
-	r.preserveOrder = ordered
+	ops := make([]op, 0, len(msgs))
+	// The callbacks may run after ctx is done, so they must not touch receipts.
+	results, done := make([]message.Receipt, 0, len(msgs)), make(chan struct{})
+	callback := func(r message.Receipt) {
+		results = append(results, r)
+		if len(results) == len(ops) {
+			close(done)
+		}
+	}
 	msgIndexes := make([]int, 0, len(msgs)) // for each op, the index of its message
 	for i, m := range msgs {
 		if ordered && i > 0 && isTemporaryAppendError(receipts[i-1].Err) {
 			receipts[i] = receipts[i-1]
 			continue
 		}
-		var o op
+		o := op{callback: callback, followsPrevious: ordered && len(ops) > 0}
 		err := l.prepareAppend(&o, m)
 		receipts[i] = message.Receipt{Err: err}
 		if err == nil {
-			r.ops = append(r.ops, o)
-			r.needsIdempotencyLookup = r.needsIdempotencyLookup ||
-				l.queue.idempotencyReservations.needsRemoteLookup(&o)
+			ops = append(ops, o)
 			msgIndexes = append(msgIndexes, i)
 		}
 	}
-	if len(r.ops) == 0 {
-		return nil
+	if len(ops) == 0 {
+		return firstError(receipts)
 	}
-	err := l.queue.submit(ctx, r, l.stallDetector.commitTimeoutSignal())
+	err := l.queue.addToPendingBatch(l.stallDetector.commitTimeoutSignal(), ops...)
+	if err == nil {
+		select {
+		case <-done:
+		case <-ctx.Done():
+			err = context.Cause(ctx)
+		}
+	}
 	for j, i := range msgIndexes {
 		if err != nil {
 			receipts[i].Err = err
 		} else {
-			receipts[i] = r.ops[j].receipt()
+			receipts[i] = results[j]
 		}
 	}
-	return err
+	return firstError(receipts)
+}
+
+func firstError(receipts []message.Receipt) error {
+	for _, r := range receipts {
+		if r.Err != nil {
+			return r.Err
+		}
+	}
+	return nil
 }
 
 // Submit is the asynchronous form of Append, for callers that must not block. It returns
 // immediately and does not retain m. done is called exactly once with the receipt, possibly before
 // Submit returns.
 //
-// Messages that are submitted while the writer is busy form one batch. The callbacks of a batch run
-// one after another. A callback that blocks therefore delays the remaining callbacks of its batch,
-// but no others.
+// Messages that arrive while the writer is busy form one batch, whichever method appends them. The
+// callbacks of a batch run one after another. A callback that blocks therefore delays the remaining
+// receipts of its batch, but no others.
 func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
 	o := op{callback: done}
 	err := l.prepareAppend(&o, m)
 	if err == nil {
-		err = l.queue.addToPendingBatch(&o, l.stallDetector.commitTimeoutSignal())
+		err = l.queue.addToPendingBatch(l.stallDetector.commitTimeoutSignal(), o)
 	}
 	if err != nil {
 		done(message.Receipt{Err: err})

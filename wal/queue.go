@@ -9,7 +9,7 @@ import (
 )
 
 // writeRequest is a list of operations that the writer goroutine executes and reports on as a unit.
-// A request holds either the operations of one caller or the messages of many Submit calls. A
+// A request holds either the operations of one caller or a batch of appends from many callers. A
 // request without operations writes only the checkpoint; see CheckWriterAlive.
 type writeRequest struct {
 	ops           []op
@@ -19,12 +19,7 @@ type writeRequest struct {
 
 	needsIdempotencyLookup bool // look up the idempotency keys on other nodes before queuing
 	hasCriticalPriority    bool // the messages have critical priority; see promoteCriticalRequest
-	preserveOrder          bool // a temporary error also fails all later ops; see AppendOrdered
-	payloadBytes           int  // total payload size of a batch from Submit
-}
-
-func newRequest(ops []op) *writeRequest {
-	return &writeRequest{ops: ops, done: make(chan struct{})}
+	payloadBytes           int  // total payload size of a batch of appends
 }
 
 // wait blocks until the writer has finished the request, and returns the request's error. It
@@ -41,7 +36,7 @@ func (r *writeRequest) wait(ctx context.Context, stalled <-chan struct{}) error 
 	}
 }
 
-// These constants limit the size of a batch that is collected from Submit calls. A single goroutine
+// These constants limit the size of a batch that is collected from many callers. A single goroutine
 // runs the callbacks of a batch one after another, so the limits bound how long the last callback
 // has to wait.
 const (
@@ -53,14 +48,15 @@ func (r *writeRequest) isFull() bool {
 	return len(r.ops) >= maxBatchMessages || r.payloadBytes >= maxBatchBytes
 }
 
-// advancePastAddedOp advances past the op that the writer has just added to a transaction. In an
-// ordered request, a temporary failure of that op makes the remaining ops fail with the same error.
+// advancePastAddedOp advances past the op that the writer has just added to a transaction. If that
+// op failed temporarily, the remaining ops of the same AppendOrdered call fail with the same error.
 func (r *writeRequest) advancePastAddedOp() {
 	err := r.ops[r.opsAddedToTxn].err
 	r.opsAddedToTxn++
-	if r.preserveOrder && isTemporaryAppendError(err) {
-		for ; r.opsAddedToTxn < len(r.ops); r.opsAddedToTxn++ {
+	if isTemporaryAppendError(err) {
+		for r.opsAddedToTxn < len(r.ops) && r.ops[r.opsAddedToTxn].followsPrevious {
 			r.ops[r.opsAddedToTxn].err = err
+			r.opsAddedToTxn++
 		}
 	}
 }
@@ -70,7 +66,7 @@ var requestPool = sync.Pool{New: func() any { return new(writeRequest) }}
 
 // requestQueue holds the requests that are waiting for the writer.
 //
-// Messages from Submit are collected into batches. Batching adds no delay, because a message joins
+// All messages are collected into batches. Batching adds no delay, because a message joins
 // a batch only if the batch has to wait anyway. A batch may be waiting for the writer, or for its
 // turn to look up idempotency keys on other nodes.
 type requestQueue struct {
@@ -81,8 +77,7 @@ type requestQueue struct {
 	// guards the fields below and the contents of the requests in unsealedBatches
 	mu       sync.Mutex
 	requests []*writeRequest // ready for the writer
-	// unsealedBatches holds the batches that still accept messages. There is at most one batch for
-	// each combination of the flags needsIdempotencyLookup and isCritical.
+	// unsealedBatches holds the batches that still accept messages.
 	unsealedBatches []*writeRequest
 	closed          bool
 }
@@ -125,38 +120,46 @@ func (q *requestQueue) enqueueLocked(r *writeRequest) {
 
 // commitOps submits ops as one request and waits until they are committed.
 func (q *requestQueue) commitOps(ctx context.Context, ops ...op) error {
-	err := q.submit(ctx, newRequest(ops), nil)
+	err := q.submit(ctx, &writeRequest{ops: ops, done: make(chan struct{})}, nil)
 	if err == nil && len(ops) == 1 {
 		return ops[0].err
 	}
 	return err
 }
 
-// addToPendingBatch adds the append operation o to a batch that still accepts operations, and
-// starts a new batch if necessary. Critical and non-critical operations never share a batch. Nor do
-// operations that need a remote idempotency key lookup share a batch with those that do not.
+// addToPendingBatch is the only way for a message to reach the writer. It adds the append
+// operations ops to one batch that has room for them, and starts a new batch if necessary. Separate
+// batches take the calls whose ops are all critical, and the calls in which any op needs a remote
+// idempotency key lookup.
 //
-// If addToPendingBatch returns nil, o's callback is called exactly once: when the writer has
-// finished the batch, or when diskStalled is closed.
-func (q *requestQueue) addToPendingBatch(o *op, diskStalled <-chan struct{}) error {
-	needsKeyLookup := q.idempotencyReservations.needsRemoteLookup(o)
-	critical := o.priority == message.Critical
+// If addToPendingBatch returns nil, each op's callback is called exactly once, in order: when the
+// writer has finished the batch, or when diskStalled is closed.
+func (q *requestQueue) addToPendingBatch(diskStalled <-chan struct{}, ops ...op) error {
+	needsKeyLookup, critical, payloadBytes := false, true, 0
+	for i := range ops {
+		needsKeyLookup = needsKeyLookup || q.idempotencyReservations.needsRemoteLookup(&ops[i])
+		critical = critical && ops[i].priority == message.Critical
+		payloadBytes += len(ops[i].payload)
+	}
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.closed {
-		q.idempotencyReservations.release(o)
+		for i := range ops {
+			q.idempotencyReservations.release(&ops[i])
+		}
 		return message.ErrClosed
 	}
 	i := slices.IndexFunc(q.unsealedBatches, func(req *writeRequest) bool {
-		return req.needsIdempotencyLookup == needsKeyLookup && req.hasCriticalPriority == critical
+		return req.needsIdempotencyLookup == needsKeyLookup &&
+			req.hasCriticalPriority == critical && len(req.ops)+len(ops) <= maxBatchMessages
 	})
 	if i < 0 {
 		i = len(q.unsealedBatches)
 		q.openBatchLocked(needsKeyLookup, critical, diskStalled)
 	}
 	req := q.unsealedBatches[i]
-	req.ops = append(req.ops, *o)
-	req.payloadBytes += len(o.payload)
+	req.ops = append(req.ops, ops...)
+	req.payloadBytes += payloadBytes
 	if req.isFull() {
 		q.unsealedBatches = slices.Delete(q.unsealedBatches, i, i+1)
 	}

@@ -1,6 +1,7 @@
 package wal
 
 import (
+	"context"
 	"errors"
 	"sync"
 	"testing"
@@ -58,6 +59,58 @@ func TestWaitingMessagesShareOneRemoteIdempotencyLookup(t *testing.T) {
 		}
 		if keys := <-lookups; len(keys) != 100 {
 			t.Errorf("the next lookup has %d keys, want 100", len(keys))
+		}
+	})
+}
+
+// Callers of all append methods share one lookup, but not their failures: an ordered call that
+// halts and a caller that gives up leave the other messages of the batch alone.
+func TestAllAppendMethodsShareOneRemoteIdempotencyLookup(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := mustOpen(t, testConfig(t))
+		lookups, release := blockRemoteLookups(t, l)
+		keyed := func(numbers ...int) (msgs []*message.Message) {
+			for _, n := range numbers {
+				m := messageWithIdempotencyKey(n)
+				m.Priority = message.Normal
+				msgs = append(msgs, m)
+			}
+			return msgs
+		}
+		for i := range cap(l.queue.idempotencyReservations.remoteLookupSlots) {
+			submitAsync(l, keyed(100 + i)[0])
+			<-lookups
+		}
+		canceled, cancel := context.WithCancel(t.Context())
+		cancel()
+		got := make([]message.Receipt, 10)
+		for _, call := range []func(){
+			func() { _ = l.AppendOrdered(t.Context(), keyed(0, 1, 2), got[0:3]) },
+			func() { _ = l.AppendOrdered(t.Context(), keyed(3, 4), got[3:5]) },
+			func() { _ = l.AppendBatch(t.Context(), keyed(5, 6), got[5:7]) },
+			func() { _ = l.AppendBatch(canceled, keyed(7), got[7:8]) },
+			func() { got[8], _ = l.Append(t.Context(), keyed(8)[0]) },
+			func() { got[9] = <-submitAsync(l, keyed(9)[0]) },
+		} {
+			go call()
+			synctest.Wait()
+		}
+		for _, m := range keyed(1, 5) { // another node takes these keys
+			l.CheckIdempotencyKeyConflicts([]message.IdempotencyKey{m.ScopedIdempotencyKey()}, true)
+		}
+		release()
+		synctest.Wait()
+		if keys := <-lookups; len(keys) != len(got) {
+			t.Errorf("the next lookup has %d keys, want %d", len(keys), len(got))
+		}
+		inProgress := message.ErrIdempotencyInProgress
+		want := map[int]error{1: inProgress, 2: inProgress, 5: inProgress, 7: context.Canceled}
+		for i, r := range got {
+			written, _ := l.LookupIdempotencyKey(keyed(i)[0].ScopedIdempotencyKey())
+			if !errors.Is(r.Err, want[i]) || r.Err != context.Canceled && r.ID != written.ID {
+				t.Errorf("message %d: got %+v, want ID %v and error %v", i, r, written.ID, want[i])
+			}
 		}
 	})
 }

@@ -89,6 +89,34 @@ func TestWaitingMessagesShareOneCommit(t *testing.T) {
 	})
 }
 
+// The messages of one call stay together, and never make a shared batch exceed its limit. One
+// critical message does not let the others of its call overtake a backlog.
+func TestAppendBatchJoinsOnlyBatchWithRoom(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cfg := testConfig(t)
+		disk := newBlockingDisk(&cfg)
+		l := mustOpen(t, cfg)
+		_, release := disk.blockCommit(t, l)
+		defer release()
+		for _, size := range []int{2, maxBatchMessages - 1, 3} {
+			msgs := slices.Repeat([]*message.Message{testMessage(int(message.Normal))}, size)
+			msgs[0] = testMessage(int(message.Critical))
+			go l.AppendBatch(t.Context(), msgs, make([]message.Receipt, size))
+			synctest.Wait()
+		}
+		var sizes []int
+		for _, r := range l.queue.requests {
+			if !r.hasCriticalPriority {
+				sizes = append(sizes, len(r.ops))
+			}
+		}
+		if want := []int{5, maxBatchMessages - 1}; !slices.Equal(sizes, want) {
+			t.Errorf("got non-critical batches of %v messages, want %v", sizes, want)
+		}
+	})
+}
+
 // TestBlockedCallbackDoesNotBlockWriter checks that a blocked Submit callback delays no later
 // message, but does delay Close.
 func TestBlockedCallbackDoesNotBlockWriter(t *testing.T) {
