@@ -13,6 +13,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/proxytest"
 	"forebay/sink/sinktest"
 	"forebay/sink/sinktest/freeport"
 )
@@ -34,8 +35,8 @@ func TestAccountMovesToAnotherCluster(t *testing.T) {
 	webhooks := sinktest.NewWebhookReceiver(t, false, nil, secrets...)
 	cellMapFile, address := filepath.Join(t.TempDir(), "cells.map"), freeport.Address(t)
 	must(t, "write the map", os.WriteFile(cellMapFile, []byte(strings.Split(cells[1].APIKey, "_")[2]+" cell2\n"), 0o644))
-	url := startProxy(t, address, configFromManual(t, "scaling.md", "haproxy", "/etc/haproxy/cells.map", cellMapFile, "bind :80", "bind "+address,
-		"10.0.1.1:8080", cells[0].Addr().String(), "10.0.2.1:8080", cells[1].Addr().String()), "haproxy", "-db", "-f")
+	url := proxytest.StartHAProxy(t, address, proxytest.ConfigFromManual(t, "scaling.md", "haproxy", "/etc/haproxy/cells.map", cellMapFile, "bind :80", "bind "+address,
+		"10.0.1.1:8080", cells[0].Addr().String(), "10.0.2.1:8080", cells[1].Addr().String()))
 	appliancetest.Eventually(t, time.Minute, "the second cell responds", func() bool {
 		var limitsResponse any
 		status, err := appliancetest.APITarget{URL: url, APIKey: cells[1].APIKey, Client: http.DefaultClient}.Get("/v1/limits", &limitsResponse)

@@ -9,6 +9,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
+	"forebay/appliance/testenv/proxytest"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
 	"forebay/sink/sinktest/freeport"
@@ -25,8 +26,8 @@ func TestStatusPageBehindProxyRequiresToken(t *testing.T) {
 	must(t, "create a token", err)
 	for _, omitted := range []string{"", "proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;"} {
 		address := freeport.Address(t)
-		serverBlock := configFromManual(t, "monitoring.md", "nginx", "listen 80", "listen "+address, "127.0.0.1:9090", n.OpsAddr().String(), omitted+"\n", "\n")
-		url := startProxy(t, address, wrapNginxSnippet(t.TempDir(), serverBlock), "nginx", "-c")
+		serverBlock := proxytest.ConfigFromManual(t, "monitoring.md", "nginx", "listen 80", "listen "+address, "127.0.0.1:9090", n.OpsAddr().String(), omitted+"\n", "\n")
+		url := proxytest.StartNginx(t, address, serverBlock)
 		for _, host := range []string{"status.example.org", "localhost", "127.0.0.1:9090"} {
 			for token, want := range map[string]int{"": http.StatusUnauthorized, "Bearer " + created.Secret: http.StatusOK} {
 				if got := getStatusCode(t, url+"/status.json", http.Header{"Host": {host}, "Authorization": {token}}); got != want {
@@ -43,7 +44,7 @@ func TestStatusPageBehindProxyRequiresToken(t *testing.T) {
 func TestStatusPageBehindDefaultHAProxyRequiresToken(t *testing.T) {
 	t.Parallel()
 	n, address := appliancetest.Start(t), freeport.Address(t)
-	url := startProxy(t, address, fmt.Sprintf(`defaults
+	url := proxytest.StartHAProxy(t, address, fmt.Sprintf(`defaults
 	mode http
 	timeout connect 5s
 	timeout client 50s
@@ -51,7 +52,7 @@ func TestStatusPageBehindDefaultHAProxyRequiresToken(t *testing.T) {
 listen status
 	bind %s
 	server node %s
-`, address, n.OpsAddr()), "haproxy", "-db", "-f")
+`, address, n.OpsAddr()))
 	// This is the remaining condition that security.md states.
 	if got := getStatusCode(t, url+"/status.json", http.Header{"Host": {"localhost"}}); got != http.StatusOK {
 		t.Errorf("before any token exists: got %d, want 200", got)

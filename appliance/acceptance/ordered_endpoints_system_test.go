@@ -12,6 +12,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
+	"forebay/appliance/testenv/proxytest"
 	"forebay/sink/sinktest/freeport"
 	"forebay/wal/message"
 )
@@ -37,16 +38,16 @@ func TestLoadBalancersKeepAnAccountOnOneNode(t *testing.T) {
 			example := fmt.Sprintf("10.0.0.%d:8080", id)
 			replacements = append(replacements, example, n.Addr().String())
 		}
-		hashing := configFromManual(t, "deployment.md#Keeping an account on one node", proxy)
+		hashing := proxytest.ConfigFromManual(t, "deployment.md#Keeping an account on one node", proxy)
 		replacements = append(replacements, replacedLine, hashing)
-		return configFromManual(t, "deployment.md", proxy, replacements...)
+		return proxytest.ConfigFromManual(t, "deployment.md", proxy, replacements...)
 	}
 	haproxy, nginx := freeport.Address(t), freeport.Address(t)
 	haproxyConfig := configFor("haproxy", "balance roundrobin", "bind :80", "bind "+haproxy)
 	nginxConfig := configFor("nginx", "upstream forebay {", "listen 80", "listen "+nginx)
 	for proxy, url := range map[string]string{
-		"HAProxy": startProxy(t, haproxy, haproxyConfig, "haproxy", "-db", "-f"),
-		"nginx":   startProxy(t, nginx, wrapNginxSnippet(t.TempDir(), nginxConfig), "nginx", "-c"),
+		"HAProxy": proxytest.StartHAProxy(t, haproxy, haproxyConfig),
+		"nginx":   proxytest.StartNginx(t, nginx, nginxConfig),
 	} {
 		for _, keyKind := range []string{"ordinary", "platform"} {
 			accountsByNode := map[uint16]int{}

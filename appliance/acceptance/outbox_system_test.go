@@ -26,6 +26,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/proxytest"
 	"forebay/sink/sinktest"
 	"forebay/sink/sinktest/freeport"
 )
@@ -211,7 +212,7 @@ func TestOutboxSplitsBatchesThatProxyRejects(t *testing.T) {
 	a := newMultiProcessOutboxApp(t)
 	address := freeport.Address(t)
 	nginxConfig := fmt.Sprintf("server { listen %s; client_max_body_size 4k; location / { proxy_pass %s; } }", address, a.node.URL)
-	proxyURL := startProxy(t, address, wrapNginxSnippet(t.TempDir(), nginxConfig), "nginx", "-c")
+	proxyURL := proxytest.StartNginx(t, address, nginxConfig)
 	a.insertMessages("", "order-", 400)
 	oversizedRows := []struct{ predecessor, bodyBytes int }{{0, 5000}, {70, 100_000}, {71, 5000}, {200, 2_000_000}}
 	for _, row := range oversizedRows {

@@ -9,7 +9,6 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -21,6 +20,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/proxytest"
 	"forebay/sink/sinktest/freeport"
 )
 
@@ -188,8 +188,8 @@ func TestRestartBehindLoadBalancerDropsNoRequests(t *testing.T) {
 	}
 	haproxyAddress, nginxAddress := freeport.Address(t), freeport.Address(t)
 	urls := []string{
-		startProxy(t, haproxyAddress, configFromManual(t, "deployment.md", "haproxy", append(addressReplacements, "bind :80", "bind "+haproxyAddress)...), "haproxy", "-db", "-f"),
-		startProxy(t, nginxAddress, wrapNginxSnippet(t.TempDir(), configFromManual(t, "deployment.md", "nginx", append(addressReplacements, "listen 80", "listen "+nginxAddress)...)), "nginx", "-c"),
+		proxytest.StartHAProxy(t, haproxyAddress, proxytest.ConfigFromManual(t, "deployment.md", "haproxy", append(addressReplacements, "bind :80", "bind "+haproxyAddress)...)),
+		proxytest.StartNginx(t, nginxAddress, proxytest.ConfigFromManual(t, "deployment.md", "nginx", append(addressReplacements, "listen 80", "listen "+nginxAddress)...)),
 	}
 	ledger := appliancetest.NewSubmissionLedger()
 	restartUnderLoad := func() {
@@ -219,55 +219,4 @@ func exitCode(err error) int {
 		return exit.ExitCode()
 	}
 	return -1
-}
-
-// configFromManual returns the first code block in the given language on a page of the manual.
-// If page has the form FILE#HEADING, the search starts at that heading.
-// replacements lists the substitutions to make in the block, as pairs of old and new strings.
-func configFromManual(t *testing.T, page, language string, replacements ...string) string {
-	t.Helper()
-	page, heading, _ := strings.Cut(page, "#")
-	pageContent, err := os.ReadFile("../../packaging/doc/" + page)
-	must(t, "read the manual", err)
-	_, section, _ := strings.Cut(string(pageContent), "# "+heading)
-	_, text, found := strings.Cut(section, "```"+language+"\n")
-	text, _, hasClosingFence := strings.Cut(text, "```")
-	if !found || !hasClosingFence {
-		t.Fatalf("the manual shows no configuration of %s", language)
-	}
-	return strings.NewReplacer(replacements...).Replace(text)
-}
-
-// startProxy runs a proxy until the test ends. The parameter text is the content of the proxy's
-// configuration file. startProxy waits until a ready node can be reached through the proxy, and
-// returns the proxy's URL.
-func startProxy(t *testing.T, address, text string, command ...string) string {
-	t.Helper()
-	file := filepath.Join(t.TempDir(), "proxy.conf")
-	must(t, "write the configuration", os.WriteFile(file, []byte(text), 0o644))
-	cmd := exec.Command(testenv.RequireProgram(t, command[0]), append(command[1:], file)...)
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	cmd.Stdout, cmd.Stderr = t.Output(), t.Output()
-	must(t, "start "+command[0], cmd.Start())
-	t.Cleanup(func() { _ = cmd.Process.Kill(); _ = cmd.Wait() })
-	url := "http://" + address
-	appliancetest.Eventually(t, time.Minute, command[0]+" reaches a node", func() bool {
-		r, err := http.Get(url + "/readyz")
-		if err != nil {
-			return false
-		}
-		r.Body.Close()
-		return r.StatusCode == http.StatusOK
-	})
-	return url
-}
-
-// wrapNginxSnippet wraps text, a snippet meant for /etc/nginx/conf.d, in a complete nginx
-// configuration. That configuration makes nginx write files only in dir.
-func wrapNginxSnippet(dir, text string) string {
-	tempPathDirectives := ""
-	for _, name := range []string{"client_body", "proxy", "fastcgi", "uwsgi", "scgi"} {
-		tempPathDirectives += fmt.Sprintf("%s_temp_path %s/%[1]s;\n", name, dir)
-	}
-	return fmt.Sprintf("daemon off; master_process off; pid %s/pid; error_log stderr warn;\nevents {}\nhttp {\naccess_log off;\n%s%s}\n", dir, tempPathDirectives, text)
 }

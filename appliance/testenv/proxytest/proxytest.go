@@ -1,0 +1,89 @@
+// Package proxytest runs HAProxy and nginx, usually with a configuration from the manual.
+package proxytest
+
+import (
+	"fmt"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"forebay/appliance/testenv"
+)
+
+// ConfigFromManual returns the first code block in the given language on a page of the manual.
+// If page has the form FILE#HEADING, the search starts at that heading.
+// replacements lists the substitutions to make in the block, as pairs of old and new strings.
+func ConfigFromManual(tb testing.TB, page, language string, replacements ...string) string {
+	tb.Helper()
+	page, heading, _ := strings.Cut(page, "#")
+	// The test's directory is one or two levels below the root of the repository.
+	content, err := os.ReadFile("../packaging/doc/" + page)
+	if err != nil {
+		content, err = os.ReadFile("../../packaging/doc/" + page)
+	}
+	if err != nil {
+		tb.Fatal(err)
+	}
+	_, section, _ := strings.Cut(string(content), "# "+heading)
+	_, text, found := strings.Cut(section, "```"+language+"\n")
+	text, _, hasClosingFence := strings.Cut(text, "```")
+	if !found || !hasClosingFence {
+		tb.Fatalf("the manual shows no configuration of %s", language)
+	}
+	return strings.NewReplacer(replacements...).Replace(text)
+}
+
+// StartHAProxy runs HAProxy until the test ends. config must make it listen on address.
+// StartHAProxy waits until a ready node can be reached through the proxy, and returns its URL.
+func StartHAProxy(tb testing.TB, address, config string) string {
+	tb.Helper()
+	return start(tb, address, config, "haproxy", "-db", "-f")
+}
+
+// StartNginx is like StartHAProxy. snippet is the content of a file in /etc/nginx/conf.d.
+func StartNginx(tb testing.TB, address, snippet string) string {
+	tb.Helper()
+	dir := tb.TempDir()
+	config := "daemon off; master_process off; pid " + dir + "/pid; error_log stderr warn;\n" +
+		"events { worker_connections 4096; }\nhttp {\naccess_log off;\n"
+	for _, name := range []string{"client_body", "proxy", "fastcgi", "uwsgi", "scgi"} {
+		config += fmt.Sprintf("%s_temp_path %s/%[1]s;\n", name, dir)
+	}
+	return start(tb, address, config+snippet+"}\n", "nginx", "-c")
+}
+
+func start(tb testing.TB, address, config, program string, args ...string) string {
+	tb.Helper()
+	file := filepath.Join(tb.TempDir(), "proxy.conf")
+	if err := os.WriteFile(file, []byte(config), 0o644); err != nil {
+		tb.Fatal(err)
+	}
+	cmd := exec.Command(testenv.RequireProgram(tb, program), append(args, file)...)
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	cmd.Stdout, cmd.Stderr = tb.Output(), tb.Output()
+	if err := cmd.Start(); err != nil {
+		tb.Fatal(err)
+	}
+	tb.Cleanup(func() { _ = cmd.Process.Kill(); _ = cmd.Wait() })
+	url := "http://" + address
+	for deadline := time.Now().Add(time.Minute); !isReady(url); time.Sleep(20 * time.Millisecond) {
+		if time.Now().After(deadline) {
+			tb.Fatalf("%s reaches no ready node", program)
+		}
+	}
+	return url
+}
+
+func isReady(url string) bool {
+	resp, err := http.Get(url + "/readyz")
+	if err != nil {
+		return false
+	}
+	defer resp.Body.Close()
+	return resp.StatusCode == http.StatusOK
+}
