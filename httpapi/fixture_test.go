@@ -37,7 +37,7 @@ func TestMain(m *testing.M) {
 
 // The API keys that fakeKeyService recognizes.
 const (
-	validAPIKey          = "fb_good"
+	validAPIKey          = "fb_live_id_good"
 	testModeAPIKey       = "fb_test"
 	sendScopeAPIKey      = "fb_send"
 	readScopeAPIKey      = "fb_read"

@@ -95,6 +95,18 @@ services:
           server node2 forebay-2:8080
           server node3 forebay-3:8080
           use_backend unready if { nbsrv(forebay) eq 0 }
+          acl submit url /v1/messages
+          acl small req.hdr_val(Content-Length) lt 10000
+          acl waits req.hdr(Prefer) -m found
+          use_backend submissions if METH_POST submit small !waits { nbsrv(submissions) gt 0 }
+        # Small submissions get their own connections, which stay on Forebay's event loop.
+        backend submissions
+          option httpchk GET /readyz
+          option redispatch 1
+          default-server check inter 1s fall 2 rise 1 init-addr none resolvers docker
+          server node1 forebay-1:8080
+          server node2 forebay-2:8080
+          server node3 forebay-3:8080
         # If no node is ready, use the running nodes, which may still accept critical messages.
         backend unready
           option httpchk GET /healthz

@@ -5,6 +5,7 @@ package acceptance
 import (
 	"fmt"
 	"net/http"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -33,18 +34,20 @@ func TestLoadBalancersKeepAnAccountOnOneNode(t *testing.T) {
 	for _, n := range c.Nodes {
 		awaitRaftCatchUp(t, n)
 	}
-	configFor := func(proxy, replacedLine string, replacements ...string) string {
+	configFor := func(proxy string, replacements ...string) string {
 		for id, n := range c.Nodes {
 			example := fmt.Sprintf("10.0.0.%d:8080", id)
 			replacements = append(replacements, example, n.Addr().String())
 		}
-		hashing := proxytest.ConfigFromManual(t, "deployment.md#Keeping an account on one node", proxy)
-		replacements = append(replacements, replacedLine, hashing)
 		return proxytest.ConfigFromManual(t, "deployment.md", proxy, replacements...)
 	}
 	haproxy, nginx := freeport.Address(t), freeport.Address(t)
-	haproxyConfig := configFor("haproxy", "balance roundrobin", "bind :80", "bind "+haproxy)
-	nginxConfig := configFor("nginx", "upstream forebay {", "listen 80", "listen "+nginx)
+	const section = "deployment.md#Keeping an account on one node"
+	haproxyConfig := configFor("haproxy", "bind :80", "bind "+haproxy,
+		"balance roundrobin", proxytest.ConfigFromManual(t, section, "haproxy"))
+	nginxConfig := regexp.MustCompile(`(?m)^upstream \w+ {`).ReplaceAllString(
+		configFor("nginx", "listen 80", "listen "+nginx), "$0 hash $$forebay_account consistent;")
+	nginxConfig += proxytest.ConfigFromManual(t, section, "nginx")
 	for proxy, url := range map[string]string{
 		"HAProxy": proxytest.StartHAProxy(t, haproxy, haproxyConfig),
 		"nginx":   proxytest.StartNginx(t, nginx, nginxConfig),
@@ -60,7 +63,10 @@ func TestLoadBalancersKeepAnAccountOnOneNode(t *testing.T) {
 				header.Set("Authorization", "Bearer "+key)
 				node := findAcceptingNode(t, url, header)
 				accountsByNode[node]++
-				for range 3 {
+				for i := range 4 {
+					if i == 2 { // the proxy's other pool must choose the same node
+						header.Set("Prefer", "respond-async")
+					}
 					if findAcceptingNode(t, url, header) != node {
 						t.Fatalf("%s, %s key: %s changed nodes", proxy, keyKind, account)
 					}

@@ -4,14 +4,19 @@
 //	Server ──► fast path:     fastPathConn, on the event loop of package reactor
 //	      └──► net/http path: http.Server, reading through an httpConn
 //
-// Almost every request is eligible for the fast path: it is small, targets one of a few routes, and
-// arrives in one piece. These requests bypass net/http, whose per-request overhead is about as
-// large as the handler's own work on a message, and which keeps two buffers and a goroutine stack
-// for every connection, even an idle one. (Bypassing net/http but keeping a goroutine per
-// connection uses 25% more CPU per request than package reactor.) The fast path accepts a strict
-// subset of the requests that net/http accepts, with the same handlers and the same semantics; a
-// differential test in package httpapi verifies this. On its first ineligible request, a connection
-// is handed off to net/http permanently, along with the bytes already read.
+// A request is eligible for the fast path if it is small, targets one of a few routes, keeps its
+// connection open, and its headers arrive in one piece. These requests bypass net/http, whose
+// per-request overhead is about as large as the handler's own work on a message, and which keeps
+// two buffers and a goroutine stack for every connection, even an idle one. (Bypassing net/http but
+// keeping a goroutine per connection uses 25% more CPU per request than package reactor.) The fast
+// path accepts a strict subset of the requests that net/http accepts, with the same handlers and
+// the same semantics; a differential test in package httpapi verifies this.
+//
+// On its first ineligible request, a connection is handed off to net/http permanently, along with
+// the bytes already read. Both paths therefore carry production load. In a shared connection pool,
+// 1% of other requests move about 90% of the submissions to net/http, which is why the manual's
+// proxies have a separate pool for submissions. Clients that send "Connection: close", such as
+// Python's urllib, always use net/http.
 //
 // TLS connections take the same two paths. A temporary goroutine performs the handshake. After
 // that, the event loop calls crypto/tls, which reads and writes through a nonblocking transport.
