@@ -20,7 +20,9 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/loadtest"
+	"forebay/appliance/testenv/proxytest"
 	"forebay/sink/sinktest"
+	"forebay/sink/sinktest/freeport"
 )
 
 const (
@@ -40,6 +42,8 @@ type ladderStep struct {
 	postgres    bool
 	events      bool // each message is an event, and is delivered to its account's endpoint
 	cluster     bool // three nodes share the load, and keep two replicas of each message
+	// The manual's nginx terminates TLS in front of the node, and 1 request in 100 is a list.
+	nginx bool
 }
 
 var ladderSteps = []ladderStep{
@@ -52,6 +56,8 @@ var ladderSteps = []ladderStep{
 	{name: "postgres-idempotency", postgres: true, idempotency: true},
 	{name: "postgres-events", postgres: true, events: true},
 	{name: "production", postgres: true, events: true, idempotency: true, accounts: 200, tls: true},
+	{name: "nginx", postgres: true, events: true, idempotency: true, accounts: 200, tls: true,
+		nginx: true},
 	{name: "cluster", postgres: true, events: true, idempotency: true, accounts: 200, tls: true,
 		cluster: true},
 }
@@ -106,24 +112,29 @@ func (s ladderStep) measure(b *testing.B) map[string]float64 {
 	for _, p := range d.nodes {
 		urls = append(urls, p.URL)
 	}
+	if s.nginx {
+		urls = []string{startManualNginx(b, urls[0], certDir)}
+	}
 
 	var start time.Time
 	var costsBefore map[string]float64
 	load := s.loadConfig(urls, d.apiKeys, ladderDuration)
 	load.OnStart = func() { costsBefore, start = d.readCosts(b), time.Now() }
 	r := runLoadWithoutRejections(b, load)
-	d.waitUntilCompleted(b, r.OK)
-	completedRate := float64(r.OK) / time.Since(start).Seconds()
+	accepted := r.StatusCodes[http.StatusAccepted]
+	d.waitUntilCompleted(b, accepted)
+	completedRate := float64(accepted) / time.Since(start).Seconds()
 
-	results := map[string]float64{"accepted/s": r.Throughput, "ms-p99": r.Latency.P99,
-		"completed/s": completedRate, "ratio": completedRate / bareThroughput}
+	results := map[string]float64{"accepted/s": float64(accepted) / r.Seconds,
+		"ms-p99": r.Latency.P99, "completed/s": completedRate, "ratio": completedRate / bareThroughput}
 	for unit, total := range d.readCosts(b) {
-		results[unit+"/msg"] = (total - costsBefore[unit]) / float64(r.OK)
+		results[unit+"/msg"] = (total - costsBefore[unit]) / float64(accepted)
 	}
 	return results
 }
 
 func (s ladderStep) measureBareHandler(b *testing.B, certDir string) (throughput float64) {
+	s.nginx = false // the bare handler gets only submissions, and gets them directly
 	kind := "bare"
 	if s.tls {
 		kind = "bare-tls"
@@ -139,8 +150,9 @@ func runLoadWithoutRejections(b *testing.B, c loadtest.Config) loadtest.Result {
 	r, err := loadtest.Run(b.Context(), c)
 	mustSucceed(b, err)
 	requireAllConnections(b, r)
-	if accepted := r.StatusCodes[http.StatusAccepted]; accepted != r.SentCount {
-		b.Fatalf("%d of %d messages were accepted: %v", accepted, r.SentCount, r.RejectionsByCode)
+	// Submissions get 202, and lists get 200.
+	if ok := r.StatusCodes[http.StatusAccepted] + r.StatusCodes[http.StatusOK]; ok != r.SentCount {
+		b.Fatalf("%d of %d requests succeeded: %v", ok, r.SentCount, r.RejectionsByCode)
 	}
 	return r
 }
@@ -164,6 +176,10 @@ func (s ladderStep) loadConfig(urls, apiKeys []string, d time.Duration) loadtest
 }
 
 func (s ladderStep) appendRequest(dst []byte, apiKey, body string) []byte {
+	if s.nginx && rand.N(100) == 0 {
+		return fmt.Appendf(dst, "GET /v1/endpoints HTTP/1.1\r\nHost: localhost\r\n"+
+			"Authorization: Bearer %s\r\n\r\n", apiKey)
+	}
 	dst = fmt.Appendf(dst, "POST /v1/messages HTTP/1.1\r\nHost: localhost\r\n"+
 		"Authorization: Bearer %s\r\nContent-Type: application/json\r\n", apiKey)
 	if s.idempotency { // random like a UUID; ascending keys would be cheaper to index
@@ -231,7 +247,7 @@ func (s ladderStep) deploy(b *testing.B, certDir string) (d ladderDeployment) {
 		d.nodes = append(d.nodes, appliancetest.NewProcess(b, dir, settings...))
 	}
 	for _, p := range d.nodes {
-		if s.tls {
+		if s.tls && !s.nginx {
 			enableTLS(p, certDir)
 		}
 		p.Spawn()
@@ -256,6 +272,19 @@ func (s ladderStep) deploy(b *testing.B, certDir string) (d ladderDeployment) {
 	d.apiKeys = createAccounts(b, d.nodes[0], "a", max(s.accounts, 1), addEndpoint)
 	waitUntilIdle(b, d.nodes...)
 	return d
+}
+
+// startManualNginx runs nginx as the manual configures it, with the one node in the place of all
+// three, and returns nginx's HTTPS URL.
+func startManualNginx(b *testing.B, nodeURL, certDir string) string {
+	node := strings.TrimPrefix(nodeURL, "http://")
+	address, tlsAddress := freeport.Address(b), freeport.Address(b)
+	certFile, keyFile := serverCertFiles(certDir)
+	listen := fmt.Sprintf("listen %s; listen %s ssl; ssl_certificate %s; ssl_certificate_key %s",
+		address, tlsAddress, certFile, keyFile)
+	proxytest.StartNginx(b, address, proxytest.ConfigFromManual(b, "deployment.md", "nginx",
+		"listen 80", listen, "10.0.0.1:8080", node, "10.0.0.2:8080", node, "10.0.0.3:8080", node))
+	return "https://" + tlsAddress
 }
 
 func startProductionPostgres(b *testing.B) *sinktest.Postgres {
