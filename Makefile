@@ -117,6 +117,7 @@ compare: ## benchmark against Redis Streams, NATS JetStream, RabbitMQ, PostgreSQ
 
 lint: $(LINT) ## run golangci-lint, and check that forebay also compiles for macOS
 	@$(LINT) run ./...
+	@cd httpapi/client && $(CURDIR)/$(LINT) run ./...
 	@GOOS=darwin $(GO) vet ./appliance/cmd/forebay
 
 $(LINT):
@@ -172,6 +173,8 @@ $(SBOM):
 # timestamp, the machine's GOARCH in package URLs, and the hashes of the generator's own executable.
 SBOM_FLAGS       := -json -std -noserial -notimestamp -short-purls -version $(VERSION)
 DROP_TOOL_HASHES := /"tools": \[/,/"externalReferences"/{/"hashes": \[/,/\]/d}
+# The binary records the Go client's module by its directory, which makes no valid package URL.
+NAME_CLIENT      := s,\./httpapi/client,forebay/httpapi/client,; s,(devel),$(VERSION),
 
 release: vulncheck build $(SBOM) ## build a release in dist/release: packages and images for Linux, archives for Linux and macOS, SBOMs and checksums
 	@$(INSTALL) qemu-aarch64-static=qemu-user-static
@@ -184,7 +187,7 @@ release: vulncheck build $(SBOM) ## build a release in dist/release: packages an
 	@set -e; umask 022; for platform in linux_amd64 linux_arm64 darwin_amd64 darwin_arm64; do \
 		$(MAKE) --no-print-directory BIN=dist/$$platform/forebay GOOS=$${platform%_*} GOARCH=$${platform#*_} licenses; \
 		$(SBOM) bin $(SBOM_FLAGS) -output $(RELEASE)_$$platform.cdx.json dist/$$platform/forebay; \
-		sed -i '$(DROP_TOOL_HASHES)' $(RELEASE)_$$platform.cdx.json; \
+		sed -i -e '$(DROP_TOOL_HASHES)' -e '$(NAME_CLIENT)' $(RELEASE)_$$platform.cdx.json; \
 		cp dist/LICENSES packaging/forebay.yaml dist/$$platform; \
 		tar --sort=name --mtime=@$(SOURCE_DATE_EPOCH) --owner=0 --group=0 --numeric-owner --mode=a+rX,u+w,go-w \
 			--transform="s,^$$platform,forebay," -C dist -c $$platform | gzip -9n > $(RELEASE)_$$platform.tar.gz; \

@@ -2,7 +2,10 @@ module forebay
 
 go 1.26.0
 
+replace forebay/httpapi/client => ./httpapi/client
+
 require (
+	forebay/httpapi/client v0.0.0
 	github.com/HdrHistogram/hdrhistogram-go v1.4.0
 	github.com/coreos/go-systemd/v22 v22.7.0
 	github.com/dgraph-io/badger/v4 v4.9.6 // nothing older: 4.9.4 and before resurrect deleted keys or drop acknowledged writes

@@ -73,7 +73,7 @@ func installClient(t *testing.T, language string) *clientProject {
 	must(t, "find the checkout", err)
 	switch language {
 	case "go":
-		p.run(t, "go", "mod", "init", "example.org/shop")
+		p.writeFile(t, "go.mod", "module example.org/shop\n\ngo 1.24\n")
 	case "typescript":
 		testenv.RequireProgram(t, "npm")
 		p.env = []string{"npm_config_prefer_offline=true", "npm_config_audit=false"}
@@ -90,8 +90,24 @@ func installClient(t *testing.T, language string) *clientProject {
 	}
 	p.env = append(p.env, "CHECKOUT="+checkout)
 	p.run(t, "sh", "-ec", blocks[0][1])
+	if language == "go" {
+		p.checkGoRequirements(t)
+	}
 	must(t, "copy the drivers", os.CopyFS(p.dir, os.DirFS("testdata/clients")))
 	return p
+}
+
+// checkGoRequirements checks that installing the Go client has left the application's Go version
+// alone, and has added no module but the client and its one dependency.
+func (p *clientProject) checkGoRequirements(t *testing.T) {
+	const format = "{{if .Main}}go {{.GoVersion}}{{else}}{{.Path}}{{end}}"
+	const want = "go 1.24\nforebay/httpapi/client\n" +
+		"github.com/standard-webhooks/standard-webhooks/libraries\n"
+	got, err := p.command(t, "go", "list", "-m", "-f", format, "all").Output()
+	must(t, "list the modules", err)
+	if string(got) != want {
+		t.Errorf("the application requires:\n%swant:\n%s", got, want)
+	}
 }
 
 func (p *clientProject) writeFile(t *testing.T, name, text string) {

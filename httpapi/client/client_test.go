@@ -1,3 +1,6 @@
+// testing/synctest needs a newer Go than the client itself does.
+//go:build go1.25
+
 package client
 
 import (

@@ -36,7 +36,8 @@ func (c *Client) attemptWithRetries(ctx context.Context, r request) error {
 func (c *Client) waitForRetry(ctx context.Context, err error, failures int) error {
 	delay := firstBackoff << min(failures-1, maxBackoffDoublings)
 	temporary := errors.Is(err, ErrNoResponse)
-	if rejection, ok := errors.AsType[*Error](err); ok {
+	var rejection *Error
+	if errors.As(err, &rejection) {
 		temporary, delay = rejection.isTemporary(), cmp.Or(rejection.RetryAfter, delay)
 	}
 	if !temporary || failures >= c.cfg.MaxAttempts || delay > maxRetryAfter {

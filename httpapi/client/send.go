@@ -112,7 +112,8 @@ func (c *Client) SendBatch(ctx context.Context, messages []Submission) ([]BatchL
 		chunk := lines[len(results):min(len(results)+maxBatchLines, len(lines))]
 		newResults, err := c.SendNDJSON(ctx, bytes.Join(chunk, nil))
 		for _, result := range newResults {
-			if rejection, ok := errors.AsType[*Error](result.Err()); ok && rejection.isTemporary() {
+			var rejection *Error
+			if errors.As(result.Err(), &rejection) && rejection.isTemporary() {
 				err = rejection
 				break
 			}

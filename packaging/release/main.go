@@ -72,6 +72,9 @@ func writeLicenses(out *os.File, info *debug.BuildInfo) error {
 	dirs := map[string]string{"Go": root}
 	names := []string{"Go"}
 	for _, m := range info.Deps {
+		if strings.HasPrefix(m.Path, info.Main.Path+"/") {
+			continue // Forebay's own license covers the Go client
+		}
 		dir, err := exec.Command("go", "list", "-C", "..", "-m", "-f", "{{.Dir}}", m.Path).Output()
 		if err != nil {
 			return fmt.Errorf("find directory of module %s: %w", m.Path, err)

@@ -5,9 +5,12 @@
 # Usage: test.sh TIER, from the root of the repository. The Makefile calls this script after it has
 # built bin/forebay and bin/gotestsum. Two variables select the tests to run:
 #
-#   PKG  packages of the main module, such as ./wal/...
+#   PKG  packages of the main module, such as ./wal/..., or forebay/httpapi/client
 #   RUN  a regular expression for go test -run
 set -euo pipefail
+
+# The Go client is a separate module, which ./... does not match.
+all_packages='./... forebay/httpapi/client'
 
 # The packages with the most concurrency. The system tier also runs their tests with -race.
 race_packages=(./wal ./httpapi ./httpapi/wire/... ./raftstate ./raftstate/breaker ./raftstate/limiter
@@ -42,7 +45,7 @@ packages_with() {
 # shellcheck disable=SC2086,SC2046
 
 tier_default() {
-	go_test -timeout 20m -run "${RUN:-}" ${PKG:-./...}
+	go_test -timeout 20m -run "${RUN:-}" ${PKG:-$all_packages}
 }
 
 tier_system() {
@@ -58,7 +61,7 @@ tier_system() {
 
 # The soak build tag raises the number of iterations of every randomized test.
 tier_soak() {
-	RAPID_CHECKS=1000 go_test -timeout 6h -tags system,soak -run "${RUN:-}" -skip '^TestMutants$' ${PKG:-./...}
+	RAPID_CHECKS=1000 go_test -timeout 6h -tags system,soak -run "${RUN:-}" -skip '^TestMutants$' ${PKG:-$all_packages}
 	[[ -z ${PKG:-}${RUN:-} ]] || return 0
 	tier_fuzz
 	tier_mutants
