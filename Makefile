@@ -30,7 +30,7 @@ export GOFLAGS     := $(shell $(GO) env GOFLAGS 2>/dev/null) -trimpath
 
 .DEFAULT_GOAL := help
 .PHONY: help build run test test-system soak fuzz mutants postgres bench compare lint vulncheck
-.PHONY: fixtures goldens generate licenses package image containers release screenshots clean test-tools system-programs
+.PHONY: fixtures generate licenses package image containers release screenshots clean test-tools system-programs
 
 help: ## show this help
 	@echo 'Usage: make TARGET'
@@ -66,10 +66,6 @@ mutants: test-tools system-programs ## run the mutation tests: break the code be
 fixtures: test-tools ## save data written by this release, which all later releases must read
 	@CI=true TMPDIR=/tmp $(TEST) fixtures
 
-goldens: ## rewrite the golden files of the stored and transmitted formats; review the diff
-	@FOREBAYTEST_UPDATE_GOLDENS=1 $(GO) test -vet=off -count=1 -run '^TestGolden' \
-		$$(find . -name golden_test.go -not -path './bin/*' -exec dirname {} +)
-
 test-tools: build bin/gotestsum
 
 bin/gotestsum: packaging/go.mod
@@ -79,8 +75,13 @@ system-programs:
 	@$(INSTALL)
 	@packaging/scripts/unpack-postfix.sh
 
-generate: bin/clients/package.json ## regenerate the clients' types from OpenAPI and compile the TypeScript client (needs npm)
+# Tests write the manual's tables and the golden files; see testenv.CheckGenerated. They run one
+# package at a time, because several packages write to the same page.
+GENERATORS := Test(Generated|Golden)
+generate: bin/clients/package.json ## regenerate all generated files: clients, the manual's tables and golden files (needs npm)
 	@GO=$(GO) packaging/clients/generate.sh
+	@FOREBAYTEST_GENERATE=1 $(GO) test -p 1 -vet=off -count=1 -run '^$(GENERATORS)' \
+		$$(grep -rlE --include='*_test.go' --exclude-dir=bin --exclude-dir=packaging '^func $(GENERATORS)' . | xargs dirname | sort -u)
 
 # Installs the npm packages that generate and compile the TypeScript client. The test targets may
 # have to install npm first; `make generate` does not, so that it needs no root.

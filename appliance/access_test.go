@@ -5,17 +5,16 @@ import (
 	"io"
 	"maps"
 	"net/http"
-	"os"
 	"regexp"
 	"slices"
 	"strings"
 	"testing"
 
 	"github.com/go-json-experiment/json"
-	"github.com/google/go-cmp/cmp"
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi"
 	"forebay/httpapi/access"
@@ -24,7 +23,7 @@ import (
 )
 
 // This file tests the access rules of both APIs. The tests walk the rules, so they cover a new route
-// or input as soon as it is declared. TestAccessTablesMatchRules makes each change of a rule visible
+// or input as soon as it is declared. TestGeneratedAccessTables makes each change of a rule visible
 // in the manual.
 
 // namedCallers is one column of an access table.
@@ -235,7 +234,7 @@ func checkAdminRules(t *testing.T) {
 
 const accessDocPath = "../packaging/doc/access.md"
 
-func TestAccessTablesMatchRules(t *testing.T) {
+func TestGeneratedAccessTables(t *testing.T) {
 	t.Parallel()
 	const heading = "\n## Public API\n\n"
 	publicRules, adminRules := httpapi.AccessRules(), map[string]access.Rule{}
@@ -254,13 +253,7 @@ func TestAccessTablesMatchRules(t *testing.T) {
 		formatAccessTable(publicRules, append(slices.Clone(keyKinds), namedCallers{"portal link", access.PortalLink})) +
 		"\nThese routes need no API key:\n\n" + anonymousRoutes +
 		"\n## Admin API\n\n" + formatAccessTable(adminRules, tokenRoles)
-	if *updateOperationsDoc {
-		must(t, "write the page", os.WriteFile(accessDocPath, []byte(want), 0o644))
-	}
-	if diff := cmp.Diff(readText(t, accessDocPath), want); diff != "" {
-		t.Errorf("%s (-) differs from the access rules (+). If that is intended, run "+
-			"`go test ./appliance -run TestAccessTables -update`:\n%s", accessDocPath, diff)
-	}
+	testenv.CheckGenerated(t, accessDocPath, want)
 }
 
 // formatAccessTable returns a Markdown table with one row for each route. The row lists the inputs

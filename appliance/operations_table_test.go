@@ -1,9 +1,7 @@
 package appliance_test
 
 import (
-	"flag"
 	"fmt"
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -16,23 +14,21 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
 )
 
-var updateOperationsDoc = flag.Bool("update", false, "write the table of operations into "+operationsDocPath)
-
 const operationsDocPath = "../packaging/doc/admin.md"
 
 // TestOperationsMatchCLIDocsAndStatusPage checks that the table of admin operations is consistent
-// with everything that depends on it: the generated CLI commands, the generated documents, and the
+// with everything that depends on it: the generated CLI commands, the OpenAPI documents, and the
 // routes that the status page calls.
 func TestOperationsMatchCLIDocsAndStatusPage(t *testing.T) {
 	t.Parallel()
 	operations := appliance.Operations()
 	t.Run("entries", func(t *testing.T) { checkRoutesAndHandlers(t, operations) })
 	t.Run("summaries", func(t *testing.T) { checkSummaries(t, operations) })
-	t.Run("manual", func(t *testing.T) { checkOperationsTableInManual(t, operations) })
 	t.Run("openapi", func(t *testing.T) { sim.Run(t, checkOpenAPI) })
 	t.Run("page", func(t *testing.T) {
 		files, err := filepath.Glob("../web/static/*.js")
@@ -99,7 +95,9 @@ func checkSummaries(t *testing.T, operations []admin.Operation) {
 	}
 }
 
-func checkOperationsTableInManual(t *testing.T, operations []admin.Operation) {
+func TestGeneratedOperationsTable(t *testing.T) {
+	t.Parallel()
+	operations := appliance.Operations()
 	const tableHeader = "| operation | request | command | role | in audit log | calls other nodes |\n|---|---|---|---|---|---|\n"
 	upperCaseParams := func(text string) string {
 		return routeParameterPattern.ReplaceAllStringFunc(text, func(p string) string {
@@ -133,13 +131,7 @@ func checkOperationsTableInManual(t *testing.T, operations []admin.Operation) {
 			upperCaseParams(op.Route), strings.Join(commands, "or "), role, yesOrBlank[isAuditLogged], yesOrBlank[op.HandleOnNode != nil])
 	}
 	want += nodeOnlyList
-	if *updateOperationsDoc {
-		must(t, "write the page", os.WriteFile(operationsDocPath, []byte(want), 0o644))
-	}
-	if diff := cmp.Diff(readText(t, operationsDocPath), want); diff != "" {
-		t.Errorf("%s (-) differs from the table (+). If that is intended, run "+
-			"`go test ./appliance -run TestOperationsMatchCLIDocsAndStatusPage -update`:\n%s", operationsDocPath, diff)
-	}
+	testenv.CheckGenerated(t, operationsDocPath, want)
 }
 
 // checkOpenAPI checks that each role gets a valid OpenAPI document. The document must describe

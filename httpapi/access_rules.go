@@ -34,7 +34,7 @@ var platformHeaders = access.Inputs{
 
 // accessRules holds the access rule of each route, by method and OpenAPI path. Nobody may call a
 // route that has no entry. After a change, regenerate packaging/doc/access.md with
-// `go test ./appliance -run TestAccessTables -update`.
+// `make generate`.
 var accessRules = map[string]access.Rule{
 	"POST /v1/messages": {
 		Callers: sendKeys,

@@ -15,7 +15,8 @@ import (
 )
 
 // This file compares the documented defaults with the values that the loader produces.
-// TestSampleConfigEqualsDefaults and TestReference cover the keys that exist without configuration.
+// TestSampleConfigEqualsDefaults and TestGeneratedReference cover the keys that exist without
+// configuration.
 
 func mustLoadText(t *testing.T, text string, environ ...string) Config {
 	t.Helper()

@@ -2,39 +2,23 @@ package config
 
 import (
 	"cmp"
-	"flag"
 	"fmt"
 	"os"
 	"strings"
 	"testing"
+
+	"forebay/appliance/testenv"
 )
 
 const referencePath = "../../packaging/doc/configuration.md"
 
-var updateReferenceDoc = flag.Bool("update", false, "write "+referencePath)
-
-// The manual's configuration reference is generated from the schema and the sample file. After
-// changing either, run:
-//
-//	go test ./appliance/config -run TestReference -update
-func TestReference(t *testing.T) {
+// The manual's configuration reference is generated from the schema and the sample file.
+func TestGeneratedReference(t *testing.T) {
 	sample, err := os.ReadFile(samplePath)
 	if err != nil {
 		t.Fatal(err)
 	}
-	want := renderReference(string(sample))
-	if *updateReferenceDoc {
-		if err := os.WriteFile(referencePath, []byte(want), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	got, err := os.ReadFile(referencePath)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if string(got) != want {
-		t.Errorf("%s does not match the schema and the sample; run: go test ./appliance/config -run TestReference -update", referencePath)
-	}
+	testenv.CheckGenerated(t, referencePath, renderReference(string(sample)))
 }
 
 // renderReference returns the manual's configuration reference as Markdown, with the keys in the

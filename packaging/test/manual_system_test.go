@@ -199,7 +199,7 @@ func (m *manual) findUntested(history string) (untested []string) {
 		case b.page == "tutorial": // covered by TestTutorialBuildsExampleApplication
 		case b.page == "outbox": // covered by TestOutboxSendsOnlyCommittedRows in appliance/acceptance
 		case b.page == "containers": // covered by TestContainerInstructionsWork
-		case b.page == "presets": // covered by TestDocumentationShowsPresets in sink/gateway
+		case b.page == "presets": // covered by TestGeneratedPresetsPage in sink/gateway
 		case b.section == "Reading a profile": // covered by TestProfilingCommandsInManual
 		case b.page == "contributing": // needs no test: the page has only style examples and development commands
 		case b.language == "haproxy", b.language == "nginx":

@@ -7,6 +7,6 @@ import (
 )
 
 // The response table in the manual must match ResponseRules.
-func TestDocumentationMatchesResponseRules(t *testing.T) {
+func TestGeneratedResponseRulesTable(t *testing.T) {
 	sinktest.CheckRulesAreDocumented(t, "email", ResponseRules())
 }

@@ -24,7 +24,7 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // The response table in the manual must match ResponseRules.
-func TestDocumentationMatchesResponseRules(t *testing.T) {
+func TestGeneratedResponseRulesTable(t *testing.T) {
 	sinktest.CheckRulesAreDocumented(t, "http", ResponseRules())
 }
 

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/gateway"
@@ -202,9 +203,9 @@ func describeResult(result sink.SendResult, err error) string {
 	return text
 }
 
-// The manual's page on presets must show the contents of the embedded preset files. With
-// UPDATE_MANUAL=1 in the environment, the test rewrites everything after the page's introduction.
-func TestDocumentationShowsPresets(t *testing.T) {
+// The manual's page on presets must show the contents of the embedded preset files.
+// `make generate` rewrites everything after the page's introduction.
+func TestGeneratedPresetsPage(t *testing.T) {
 	const path = "../../packaging/doc/presets.md"
 	page, err := os.ReadFile(path)
 	if err != nil {
@@ -215,13 +216,5 @@ func TestDocumentationShowsPresets(t *testing.T) {
 		text, _ := gateway.Preset(name)
 		want += fmt.Sprintf("\n## %s\n\n```yaml\n%s```\n", name, text)
 	}
-	if string(page) == want {
-		return
-	}
-	if os.Getenv("UPDATE_MANUAL") == "" {
-		t.Fatalf("%s is out of date; run the test with UPDATE_MANUAL=1 to regenerate it", path)
-	}
-	if err := os.WriteFile(path, []byte(want), 0o644); err != nil {
-		t.Fatal(err)
-	}
+	testenv.CheckGenerated(t, path, want)
 }

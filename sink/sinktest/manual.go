@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/sink"
 )
 
@@ -34,8 +35,7 @@ func formatRuleAsMarkdown(rule sink.ResponseRule) string {
 }
 
 // CheckRulesAreDocumented checks that the manual's table of a channel's response rules is up to
-// date. The table is between the comments <!-- NAME --> and <!-- end -->. With UPDATE_MANUAL=1 in
-// the environment, CheckRulesAreDocumented rewrites the table instead of failing.
+// date. The table is between the comments <!-- NAME --> and <!-- end -->. `make generate` writes it.
 func CheckRulesAreDocumented(t *testing.T, name string, rules []sink.ResponseRule) {
 	t.Helper()
 	page, err := os.ReadFile(deliveryDocPath)
@@ -44,7 +44,7 @@ func CheckRulesAreDocumented(t *testing.T, name string, rules []sink.ResponseRul
 	}
 	marker := "<!-- " + name + " -->\n"
 	textBeforeMarker, rest, ok := strings.Cut(string(page), marker)
-	got, after, hasEnd := strings.Cut(rest, "<!-- end -->\n")
+	_, after, hasEnd := strings.Cut(rest, "<!-- end -->\n")
 	if !ok || !hasEnd {
 		t.Fatalf("%s has no table between %q and <!-- end -->", deliveryDocPath, strings.TrimSpace(marker))
 	}
@@ -53,14 +53,5 @@ func CheckRulesAreDocumented(t *testing.T, name string, rules []sink.ResponseRul
 		want += formatRuleAsMarkdown(rule)
 	}
 	want += "\n"
-	if got == want {
-		return
-	}
-	if os.Getenv("UPDATE_MANUAL") == "" {
-		t.Fatalf("the %s table in %s is out of date; run the test with UPDATE_MANUAL=1 to "+
-			"regenerate it", name, deliveryDocPath)
-	}
-	if err := os.WriteFile(deliveryDocPath, []byte(textBeforeMarker+marker+want+"<!-- end -->\n"+after), 0o644); err != nil {
-		t.Fatal(err)
-	}
+	testenv.CheckGenerated(t, deliveryDocPath, textBeforeMarker+marker+want+"<!-- end -->\n"+after)
 }

@@ -4,25 +4,24 @@
 // rollback also need the opposite: until an upgrade is finalized, the previous release must be able
 // to read everything that the current source writes. Each package that defines a format therefore
 // has a test named TestGolden..., which describes the format and compares the description with
-// testdata/format-N.golden. `make goldens` rewrites those files.
+// testdata/format-N.golden. `make generate` adds new lines to those files. It never changes or
+// removes a line, so that regenerating something else cannot hide a broken format.
 package golden
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"os"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/go-json-experiment/json"
-	"github.com/google/go-cmp/cmp"
 
+	"forebay/appliance/testenv"
 	"forebay/wal/compat"
 )
-
-const updateEnvVar = "FOREBAYTEST_UPDATE_GOLDENS"
 
 const changeAdvice = `%s: what is written at format version %d has changed (-golden +now):
 %s
@@ -30,8 +29,8 @@ The previous release must be able to read this, in a rolling upgrade and after a
   - If a line changed or disappeared, undo that. Add the new encoding next to the old one, under a
     new format version; the comment of package wal/compat has the rules.
   - If a member, a command or an RPC is new, make sure that it is not written or called before the
-    node runs at a new format version. A member needs omitzero for that. Then run "make goldens".
-  - If this format version is not released yet, just run "make goldens".`
+    node runs at a new format version. A member needs omitzero for that. Then run "make generate".
+  - If this format version is not released yet, delete the file and run "make generate".`
 
 // File collects the description of a package's formats.
 type File struct {
@@ -47,18 +46,14 @@ func Check(tb testing.TB, version compat.Version, describe func(*File)) {
 	f := &File{tb: tb, pathByStruct: map[reflect.Type]string{}}
 	describe(f)
 	path := fmt.Sprintf("testdata/format-%d.golden", version)
-	if os.Getenv(updateEnvVar) != "" && !tb.Failed() {
-		err := os.MkdirAll("testdata", 0o755)
-		if err = errors.Join(err, os.WriteFile(path, []byte(f.text.String()), 0o644)); err != nil {
-			tb.Fatal(err)
+	old, _ := os.ReadFile(path) // a new format version has no file yet
+	newLines := slices.Collect(strings.Lines(f.text.String()))
+	for line := range strings.Lines(string(old)) {
+		if !slices.Contains(newLines, line) {
+			tb.Fail() // keeps `make generate` from writing the file
 		}
 	}
-	want, err := os.ReadFile(path)
-	if err != nil {
-		tb.Fatalf(`%v; for a new format version, run "make goldens"`, err)
-	}
-	wantLines, gotLines := strings.Split(string(want), "\n"), strings.Split(f.text.String(), "\n")
-	if diff := cmp.Diff(wantLines, gotLines); diff != "" {
+	if diff := testenv.DiffGenerated(tb, path, f.text.String()); diff != "" {
 		tb.Errorf(changeAdvice, path, version, diff)
 	}
 }
