@@ -13,10 +13,25 @@
 // again. Only `forebay upgrade finalize` raises the version. A new cluster starts at the newest
 // version that its binary supports, unless the data directory already has a version.
 //
-// # Rules
+// # New fields
 //
-//  1. Code writes a new encoding only if Tracker.Current has reached the version that introduced
-//     the encoding. Until then it writes exactly what the previous release writes.
+// A new field is optional, takes no bytes when empty, and nothing may set it before the upgrade is
+// finalized. Data without the field therefore keeps its encoding. The tag "since" names the version
+// that introduces the field:
+//
+//	Region string `since:"2" number:"1"`             // in message.Message or message.State
+//	Region string `since:"2" json:"region,omitzero"` // at any depth of a Raft command or snapshot
+//
+// Until then, the WAL and the stores refuse a message or a state that sets the field
+// (Tracker.CheckFields), and package raftstate refuses such a command. Both APIs turn the error,
+// ErrNotFinalized, into a problem, so a field that comes from a request needs no check of its own.
+// Code that sets a field unasked must consult Tracker.Current, or its writes fail until the upgrade
+// is finalized. A field of the snapshot may be set only by a command that needs its version.
+//
+// # Rules for all data
+//
+//  1. Until Tracker.Current has reached a version, code writes exactly what the previous release
+//     writes. For anything but a field, such as a new kind of key, the writer checks that itself.
 //  2. Code reads an encoding whatever Tracker.Current returns. Finalizing does not rewrite stored
 //     data, so the reader of a stored encoding outlives the writer.
 //  3. A node calls Tracker.Raise before it handles data of a higher version, whether the data comes

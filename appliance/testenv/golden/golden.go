@@ -26,16 +26,18 @@ import (
 const changeAdvice = `%s: what is written at format version %d has changed (-golden +now):
 %s
 The previous release must be able to read this, in a rolling upgrade and after a rollback.
-  - If a line changed or disappeared, undo that. Add the new encoding next to the old one, under a
-    new format version; the comment of package wal/compat has the rules.
-  - If a member, a command or an RPC is new, make sure that it is not written or called before the
-    node runs at a new format version. A member needs omitzero for that. Then run "make generate".
+  - If a line changed or disappeared, undo that; the comment of package wal/compat has the rules.
+  - If a member is new, give its field omitzero and the tag "since". This file then stays as it is.
+    The same goes for a new kind of Raft command and its introducedIn.
+  - If an RPC is new, make sure that it is not called before the node runs at a new format version.
+    Then run "make generate".
   - If this format version is not released yet, delete the file and run "make generate".`
 
 // File collects the description of a package's formats.
 type File struct {
-	text strings.Builder
-	tb   testing.TB
+	text    strings.Builder
+	tb      testing.TB
+	version compat.Version
 	// pathByStruct says where each struct type was first described.
 	pathByStruct map[reflect.Type]string
 }
@@ -43,7 +45,7 @@ type File struct {
 // Check calls describe, and compares the description with the package's golden file for version.
 func Check(tb testing.TB, version compat.Version, describe func(*File)) {
 	tb.Helper()
-	f := &File{tb: tb, pathByStruct: map[reflect.Type]string{}}
+	f := &File{tb: tb, version: version, pathByStruct: map[reflect.Type]string{}}
 	describe(f)
 	path := fmt.Sprintf("testdata/format-%d.golden", version)
 	old, _ := os.ReadFile(path) // a new format version has no file yet

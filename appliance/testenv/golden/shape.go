@@ -11,7 +11,7 @@ import (
 
 // Shape records the name, options and type of every member that the JSON encoding of v's type can
 // have. Go's names and the order of fields are left out, so they can change. v is a value, a
-// reflect.Type, or nil for an empty body.
+// reflect.Type, or nil for an empty body. Optional fields of later format versions are left out.
 //
 // For a type that encodes itself, Shape records only the encoding of the zero value. The type's own
 // package must record an example.
@@ -51,6 +51,9 @@ func (f *File) describeType(path, options string, t reflect.Type) {
 		f.Value(path+options, "object")
 		fields := fieldsByMemberName(t)
 		for _, name := range slices.Sorted(maps.Keys(fields)) {
+			if isOmittedAt(f.version, fields[name]) {
+				continue
+			}
 			options := strings.TrimPrefix(fields[name].Tag.Get("json"), name)
 			f.describeType(path+"."+name, options, fields[name].Type)
 		}
