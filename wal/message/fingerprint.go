@@ -21,8 +21,8 @@ type Fingerprint [16]byte
 // default has changed, a retry would look like a different payload.
 //
 // A retry may reach a later release than the request did, so the fingerprint of a payload must
-// never change, not even with a new format version. The hash is therefore independent of the
-// message's encoding. To add a field, give it an unused number.
+// never change, not even with a new format version. The hash therefore has its own field numbers.
+// It covers every optionalField that is set.
 func (m *Message) PayloadFingerprint() Fingerprint {
 	in := fingerprintInputPool.Get().(*fingerprintInput)
 	defer fingerprintInputPool.Put(in)
@@ -53,6 +53,12 @@ func (m *Message) PayloadFingerprint() Fingerprint {
 		// Marshal sorts map keys and omits empty fields. It cannot fail for a validated message.
 		parts, _ := json.Marshal(m.Parts)
 		in.addString(21, string(parts))
+	}
+	c, size := codec{out: append(*in, 22)}, len(*in)
+	optionalMessageFields.encodeOrDecode(&c, m)
+	*in = c.out
+	if len(*in) == size+1 { // no optional field is set
+		*in = c.out[:size]
 	}
 	sum := sha256.Sum256(*in)
 	return Fingerprint(sum[:16])

@@ -7,6 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/google/go-cmp/cmp"
+
 	"forebay/appliance/testenv/golden"
 	"forebay/wal/compat"
 )
@@ -54,12 +56,39 @@ func TestGoldenFormat(t *testing.T) {
 	})
 }
 
+func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
+	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 86}, Message{}, State{})
+}
+
+func TestEveryFieldIsEncoded(t *testing.T) {
+	want := Record{Message: goldenMessage(), State: goldenState()}
+	want.Parts.Template.Components = []byte("[1]") // the encoding removes spaces
+	golden.FillNewFields(&want)
+	got, err := Entry{
+		Payload: want.Message.AppendEncoded(nil), EncodedState: want.State.AppendEncoded(nil),
+	}.Record()
+	if diff := cmp.Diff(want, got); diff != "" {
+		t.Error(err, diff)
+	}
+}
+
+// A field that Merge misses would be lost whenever a store merges an outcome or a report.
+func TestMergeKeepsEveryStoredField(t *testing.T) {
+	want := goldenState()
+	want.Status, want.Hold = Queued, nil
+	golden.FillNewFields(&want)
+	if diff := cmp.Diff(want, State{Status: Queued}.Merge(want)); diff != "" {
+		t.Error(diff)
+	}
+}
+
 // A field that the fingerprint misses would let a different message pass as a retry.
 func TestFingerprintCoversEveryPayloadField(t *testing.T) {
 	excluded := []string{
 		"IdempotencyKey", "Fingerprint", "TraceParent", "RequestID", "EndpointIDs", "TTL",
 	}
 	full := goldenMessage()
+	golden.FillNewFields(&full)
 	for field := range reflect.TypeFor[Message]().Fields() {
 		m := full
 		value := reflect.ValueOf(&m).Elem().FieldByIndex(field.Index)

@@ -8,7 +8,7 @@ import (
 )
 
 // State is the mutable part of a message: its status and delivery history. The timestamp of a
-// status that has not been reached is zero.
+// status that has not been reached is zero. To add a field, see optionalField.
 type State struct {
 	Status        Status
 	StoredAt      time.Time
