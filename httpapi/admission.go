@@ -14,6 +14,7 @@ import (
 	"forebay/httpapi/wire"
 	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -307,7 +308,7 @@ func (req *apiRequest) chargeOrRefundReservations() {
 // was not written. After any other error, the message may be in the WAL.
 var definitelyNotAppendedErrors = []error{
 	message.ErrIdempotencyInProgress, message.ErrIdempotencyMismatch, message.ErrTooLarge,
-	message.ErrWALFull, message.ErrDiskStalled, message.ErrClosed,
+	message.ErrWALFull, message.ErrDiskStalled, message.ErrClosed, compat.ErrNotFinalized,
 }
 
 func isDefinitelyNotAppended(err error) bool {

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"forebay/httpapi/problem"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 
 	"github.com/google/go-cmp/cmp"
@@ -121,6 +122,8 @@ func TestRequestsGetDocumentedResponses(t *testing.T) {
 		{name: "in progress", walErr: message.ErrIdempotencyInProgress, body: validMessage, status: 409, code: "in_progress", headers: map[string]string{"Retry-After": "1"}},
 		{name: "mismatch", walErr: message.ErrIdempotencyMismatch, body: validMessage, status: 422, code: "idempotency_mismatch"},
 		{name: "too large for the WAL", walErr: message.ErrTooLarge, body: validMessage, status: 413, code: "too_large"},
+		{name: "upgrade not finalized", walErr: compat.ErrNotFinalized, body: validMessage,
+			status: 403, code: "forbidden"},
 		{name: "storage full", walErr: message.ErrWALFull, body: validMessage, status: 503, code: "storage_full", headers: map[string]string{"Retry-After": "30"}},
 		{name: "WAL closed", walErr: message.ErrClosed, body: validMessage, status: 503, code: "draining", headers: map[string]string{"Connection": "close", "Retry-After": "5"}},
 		{name: "disk stalled", walErr: message.ErrDiskStalled, body: validMessage, status: 503, code: "unavailable", headers: map[string]string{"Retry-After": "5"}},

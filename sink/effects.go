@@ -2,8 +2,10 @@ package sink
 
 import (
 	"cmp"
+	"fmt"
 	"time"
 
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -11,6 +13,10 @@ import (
 // Deliveries, Suppressions and UsageDeltas in that same transaction, and calls CallHooks once the
 // transaction is durable.
 type SideEffects struct {
+	Format *compat.Tracker
+	// Err is set if a change uses a field that may not be written yet. The store must not commit.
+	Err error
+
 	Hooks      *StoreHooks
 	Deliveries []*Delivery // newly created deliveries
 	// HasAlreadyInsertedRecords means that an earlier transaction had already inserted some of the
@@ -97,7 +103,25 @@ func (e *SideEffects) CollectFromChange(r *message.Record, previousState *messag
 		e.finalizedRecords = append(e.finalizedRecords, r)
 	}
 	e.collectDeliveryOutcome(r, previousState.Status)
-	return e.Hooks.BuildCallbacksAndDeliveries(r, previousState, node)
+	derived := e.Hooks.BuildCallbacksAndDeliveries(r, previousState, node)
+	e.checkFields(r, r, previousState)
+	for i := range derived {
+		e.checkFields(&derived[i], r, previousState)
+	}
+	return derived
+}
+
+// checkFields checks a record that is written because of a change to r. If r's message or previous
+// state already needs that record's format version, the upgrade has been finalized, although this
+// node may not have learned of that yet.
+func (e *SideEffects) checkFields(written, r *message.Record, previous *message.State) {
+	err := e.Format.CheckFields(written)
+	if err == nil {
+		return
+	}
+	if compat.VersionOf(written) > max(compat.VersionOf(&r.Message), compat.VersionOf(*previous)) {
+		e.Err = fmt.Errorf("write message %s: %w", r.ID, err)
+	}
 }
 
 // AddDelivery adds a delivery of r to a queue.

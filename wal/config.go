@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"forebay/wal/badgerfile"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -29,6 +30,9 @@ type Config struct {
 	// CommitTimeout is how long a commit may take before its callers get message.ErrCommitTimeout.
 	// The default is 10 s.
 	CommitTimeout time.Duration
+
+	// Format decides which fields may be written; nil means compat.NewTracker(compat.Supported()).
+	Format *compat.Tracker
 
 	Logger     *slog.Logger          // default: discard all output
 	Registerer prometheus.Registerer // default: no metrics
@@ -86,6 +90,7 @@ func (c Config) withDefaults() Config {
 	c.IdempotencyTTL = cmp.Or(c.IdempotencyTTL, 24*time.Hour)
 	c.CommitTimeout = cmp.Or(c.CommitTimeout, 10*time.Second)
 	c.MinFreeDiskBytes = max(c.MinFreeDiskBytes, message.Size(c.diskReserveBytes()))
+	c.Format = cmp.Or(c.Format, compat.NewTracker(compat.Supported()))
 	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
 	c.spaceReclaimInterval = cmp.Or(c.spaceReclaimInterval, defaultSpaceReclaimInterval)
 	c.expiredKeyRetention = cmp.Or(c.expiredKeyRetention, defaultIdempotencyKeyGracePeriod)

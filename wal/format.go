@@ -16,6 +16,8 @@ import (
 // formatVersion is the format version that introduced the WAL's newest encoding of keys and values.
 // It is the tag in the file HIGHWATER and in the header of a WAL backup.
 //
+// A new field of a message or of its state does not count as a new encoding.
+//
 // To change an encoding, follow the rules in package compat. Keep writing the old encoding and the
 // old tag until the node runs at the new version. A WAL then holds values in both encodings, and
 // values have no tag of their own, so the new encoding needs a new key prefix or another marker.

@@ -2,6 +2,7 @@ package wal
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"sync"
@@ -10,6 +11,7 @@ import (
 	"time"
 
 	"forebay/appliance/testenv"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -135,4 +137,26 @@ func TestLargeBacklogIsRecoveredAfterCrash(t *testing.T) {
 		t.Fatalf("got %d queued messages after recovery", l.QueuedCount())
 	}
 	mustClose(t, l)
+}
+
+func TestDataOfNewerFormatIsRefusedUntilFinalized(t *testing.T) {
+	cfg := realTimeConfig(tempDir(t), 0)
+	cfg.Format = compat.NewTracker(compat.Range{Newest: compat.V1}) // every field is too new
+	l := mustOpen(t, cfg)
+	defer mustClose(t, l)
+	m := testMessage(1)
+	m.IdempotencyKey = "must not stay reserved"
+	_, err := l.Append(t.Context(), m)
+	if !errors.Is(err, compat.ErrNotFinalized) || isTemporaryAppendError(err) {
+		t.Errorf("append: got %v, want an error that does not halt an ordered batch", err)
+	}
+	state := message.State{Status: message.Canceled}
+	err = l.UpdateState(t.Context(), message.ID{}, state.AppendEncoded(nil))
+	if !errors.Is(err, compat.ErrNotFinalized) {
+		t.Errorf("update state: %v", err)
+	}
+	if err := cfg.Format.Raise("the test", compat.V1); err != nil {
+		t.Fatal(err)
+	}
+	mustAppend(t, l, m)
 }

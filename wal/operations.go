@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -82,9 +83,9 @@ func (o *op) receipt() message.Receipt {
 // error is ErrIdempotencyInProgress. The earlier message may also be on another node; see
 // SetRemoteIdempotencyLookup.
 //
-// Other errors are ErrWALFull, ErrDiskStalled, ErrTooLarge, ErrFailed and ErrClosed. If ctx is done
-// first, or the commit times out (ErrCommitTimeout), the outcome is unknown: the message may have
-// been accepted.
+// Other errors are ErrWALFull, ErrDiskStalled, ErrTooLarge, ErrFailed, ErrClosed and
+// compat.ErrNotFinalized. If ctx is done first, or the commit times out (ErrCommitTimeout), the
+// outcome is unknown: the message may have been accepted.
 func (l *Log) Append(ctx context.Context, m *message.Message) (message.Receipt, error) {
 	var out [1]message.Receipt
 	err := l.AppendBatch(ctx, []*message.Message{m}, out[:])
@@ -111,7 +112,7 @@ func (l *Log) AppendOrdered(
 
 // isTemporaryAppendError reports whether a retry of the same message may succeed after err.
 func isTemporaryAppendError(err error) bool {
-	return err != nil &&
+	return err != nil && !errors.Is(err, compat.ErrNotFinalized) &&
 		!errors.Is(err, message.ErrTooLarge) && !errors.Is(err, message.ErrIdempotencyMismatch)
 }
 
@@ -213,6 +214,9 @@ func (l *Log) prepareAppend(o *op, m *message.Message) error {
 	if err := l.CheckAccepting(); err != nil {
 		return err
 	}
+	if err := l.cfg.Format.CheckFields(m); err != nil {
+		return err
+	}
 	o.kind, o.priority = opAppend, m.Priority
 	o.payload = m.AppendEncoded(make([]byte, 0, m.EncodedSizeHint()))
 	size, maxSize := recordHeaderSize+len(o.payload), MaxRecordSize(l.cfg.MemTableSize)
@@ -246,6 +250,10 @@ func (l *Log) UpdateState(ctx context.Context, id message.ID, state []byte) erro
 	}
 	if l.IsFull() {
 		return message.ErrWALFull
+	}
+	decoded, _ := message.DecodeState(state) // an invalid state is reported when it is read
+	if err := l.cfg.Format.CheckFields(&decoded); err != nil {
+		return err
 	}
 	e, err := l.LookupMessage(id)
 	if err != nil {

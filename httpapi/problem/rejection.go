@@ -4,6 +4,7 @@ import (
 	"errors"
 
 	"forebay/raftstate/rejection"
+	"forebay/wal/compat"
 )
 
 // codeByRejectionKind maps each reason for which the cluster can reject a Raft command to the
@@ -22,11 +23,15 @@ var codeByRejectionKind = map[rejection.Kind]Code{
 }
 
 // FromError finds or derives a Problem for err. If err's chain contains a Problem, FromError
-// returns that Problem. Otherwise it converts a *rejection.Error in the chain to a Problem. It
-// returns false if the chain contains neither type.
+// returns that Problem. Otherwise it converts a *rejection.Error or compat.ErrNotFinalized in the
+// chain to a Problem. It returns false if the chain contains none of them.
 func FromError(err error) (*Problem, bool) {
 	if p, ok := errors.AsType[*Problem](err); ok {
 		return p, true
+	}
+	if errors.Is(err, compat.ErrNotFinalized) {
+		return New(Forbidden, "The request uses a feature that is not available until an operator "+
+			"has upgraded all nodes and run `forebay upgrade finalize`."), true
 	}
 	rejected, ok := errors.AsType[*rejection.Error](err)
 	if !ok {

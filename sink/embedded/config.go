@@ -9,6 +9,7 @@ import (
 
 	"forebay/sink"
 	"forebay/wal/badgerfile"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -39,6 +40,9 @@ type Config struct {
 	// clock.
 	Now func() message.ClockReading
 
+	// Format decides which fields may be written; nil means compat.NewTracker(compat.Supported()).
+	Format *compat.Tracker
+
 	Logger     *slog.Logger          // nil discards log output
 	Registerer prometheus.Registerer // nil means that the metrics are not registered
 
@@ -68,6 +72,7 @@ func (c Config) withDefaults() Config {
 			return message.ClockReading{Wall: now, Node: message.NodeInstant(now)}
 		}
 	}
+	c.Format = cmp.Or(c.Format, compat.NewTracker(compat.Supported()))
 	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
 	if c.measureFreeDiskBytes == nil {
 		c.measureFreeDiskBytes = badgerfile.FreeBytes

@@ -52,6 +52,8 @@ const (
 // formatVersion is the format version that introduced the store's newest encoding of keys and
 // values, which doc.go describes. It is the first byte of the Checkpoint.
 //
+// A new field of a message or of its state does not count as a new encoding.
+//
 // To change an encoding, follow the rules in package compat. Keep writing the old encoding and the
 // old tag until the node runs at the new version. Old values stay until retention deletes them,
 // which may be never, so give the new encoding a new key prefix, and keep reading the old one.

@@ -100,6 +100,9 @@ func (s *Store) saveUnmatchedReport(ctx context.Context, w *writer, r *message.R
 	key = binary.BigEndian.AppendUint64(key, uint64(r.At.UnixMilli()))
 	key = append(key, byte(r.Status))
 	state := r.ToPartialState()
+	if err := s.cfg.Format.CheckFields(&state); err != nil {
+		return err
+	}
 	w.setWithTTL(sink.UnmatchedReportRetention, key, state.AppendEncoded(nil))
 	return nil
 }

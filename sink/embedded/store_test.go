@@ -483,3 +483,23 @@ func TestQueryMetricsAreRecordedAndPassLint(t *testing.T) {
 		}
 	})
 }
+
+// Another node may have accepted a message after a finalization that this node has yet to learn of.
+func TestOnlyAcceptedMessagesMayBeAheadOfFormatVersion(t *testing.T) {
+	format := compat.NewTracker(compat.Range{Newest: compat.V1}) // every field is too new
+	s, err := Open(Config{Dir: t.TempDir(), Format: format})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.Close()
+	r := message.Record{ID: message.RandomID(time.Now(), 1, message.Normal), Seq: 1}
+	r.Channel, r.Status = message.ChannelArchive, message.Accepted
+	if _, err := s.Insert(t.Context(), []message.Record{r}); err != nil {
+		t.Errorf("insert: %v", err)
+	}
+	early := message.Report{Channel: message.ChannelWhatsApp, ProviderID: "p", Status: message.Sent}
+	err = s.ApplyReports(t.Context(), []message.Report{early})
+	if !errors.Is(err, compat.ErrNotFinalized) {
+		t.Errorf("early report: %v", err)
+	}
+}

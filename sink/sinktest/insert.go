@@ -12,6 +12,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv/golden"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/wal/message"
@@ -22,6 +23,7 @@ func (s *storeSuite) testFieldsRoundTrip(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	rapid.Check(sim.TB(t), func(t *rapid.T) {
 		input := n.acceptMessage(genMessage(account).Draw(t, "message"))
+		golden.FillNewFields(&input)
 		if rapid.Bool().Draw(t, "keyed") {
 			input.IdempotencyKey = fmt.Sprint("key ", input.Seq)
 			input.Fingerprint = input.PayloadFingerprint()
