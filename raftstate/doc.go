@@ -81,8 +81,8 @@
 // The state holds the cluster's format version (see package compat). A new cluster starts at the
 // newest version that the bootstrapping node supports; a restored or recovered cluster keeps the
 // version of its state. Only Node.FinalizeUpgrade raises the version, after every member has
-// responded and supports the new one. Until then, newer kinds of commands are rejected
-// (commandKind.introducedIn), and a snapshot must contain nothing that is newer than state.Version.
+// responded and supports the new one. Until then, newer kinds and fields of commands are rejected
+// (command.setVersion), and a snapshot must contain nothing that is newer than state.Version.
 //
 // Each command and snapshot carries the version that a binary needs in order to read it. For the
 // command that finalizes an upgrade, that is the new version. A node raises Config.Format before it

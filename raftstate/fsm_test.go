@@ -61,7 +61,7 @@ func TestInvalidRaftCommandIsSkipped(t *testing.T) {
 		"no window":      {kind: "settings", body: []byte(`{"settings":{}}`)},
 	}
 	for name, c := range entries {
-		if c.validate() == nil {
+		if c.validate(compat.V1) == nil {
 			t.Errorf("%s: passed validation, want an error", name)
 		}
 	}

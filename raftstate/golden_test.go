@@ -31,6 +31,21 @@ func TestGoldenFormat(t *testing.T) {
 	})
 }
 
+func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
+	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 236}, state{})
+	commands := map[compat.Version][]any{}
+	for _, kind := range commandKinds {
+		cmd, _ := kind.decode([]byte("null"))
+		version := max(compat.V1, kind.introducedIn)
+		commands[version] = append(commands[version], cmd)
+	}
+	// The outer key is the version of the kinds. Their original fields count as V1.
+	want := map[compat.Version]golden.FieldCounts{compat.V1: {compat.V1: 390}}
+	for version := range commands {
+		golden.CheckFieldCounts(t, want[version], commands[version]...)
+	}
+}
+
 // describeCommands records the encoding and the effect of each kind of command. Nodes of two
 // releases apply the same log, and their states would diverge if an effect changed. An effect is
 // recorded as the hash of a snapshot, so editing an entry of commandExamples changes it too.
@@ -39,7 +54,9 @@ func describeCommands(t *testing.T, g *golden.File) {
 	g.Bytes("command", c.encode())
 	for _, kind := range slices.Sorted(maps.Keys(commandKinds)) {
 		cmd, _ := commandKinds[kind].decode([]byte("null"))
-		g.Shape("command "+kind, cmd)
+		if commandKinds[kind].introducedIn <= compat.V1 {
+			g.Shape("command "+kind, cmd)
+		}
 	}
 	newDriver := func() *commandDriver {
 		cryptotest.SetGlobalRandom(t, 1) // The examples generate secrets.
@@ -55,7 +72,11 @@ func describeCommands(t *testing.T, g *golden.File) {
 	g.Value("snapshot before each example", string(snapshotOf(newDriver())))
 	forEachCommand(t, func(name, kind string, example commandExample) {
 		d := newDriver()
-		d.mustApply(kind, example.build(d, 1))
+		cmd, c := example.build(d, 1), command{kind: kind}
+		if c.setVersion(cmd, compat.V1) != nil {
+			return
+		}
+		d.mustApply(kind, cmd)
 		hash := sha256.Sum256(snapshotOf(d))
 		g.Value("hash of the snapshot after the example "+name, fmt.Sprintf("%x", hash[:8]))
 	})

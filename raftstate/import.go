@@ -164,8 +164,12 @@ func (n *Node) BeginImport(ctx context.Context) (*Import, error) {
 
 // Add adds a validated object, whose secrets must be in plaintext. The result is false if the
 // cluster has the object or has removed it. The error is a *rejection.Error or wraps
-// secret.ErrKeyMissing.
+// secret.ErrKeyMissing or compat.ErrNotFinalized.
 func (i *Import) Add(o ImportObject) (added bool, _ error) {
+	// Commit would refuse the object too, but only after it has added the earlier objects.
+	if err := i.state.server.cfg.Format.CheckFields(&o); err != nil {
+		return false, err
+	}
 	// Apply the encrypted form, because that form is larger and counts toward the limits.
 	var stored ImportObject
 	encoded, err := json.Marshal(o, i.state.encryptSecrets)

@@ -123,9 +123,6 @@ func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (re
 			err = fmt.Errorf("%s: %w", kind, err)
 		}
 	}()
-	if err := checkKindEnabled(kind, s.committedVersion()); err != nil {
-		return nil, err
-	}
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	body, err := json.Marshal(cmd, s.encryptionOptionFor(cmd))
@@ -136,6 +133,9 @@ func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (re
 		return nil, fmt.Errorf("encode: %w", err)
 	}
 	c := newCommand(kind, body)
+	if err := c.setVersion(cmd, s.committedVersion()); err != nil {
+		return nil, err
+	}
 	applyResult, stopWaiting := s.fsm.subscribeToResult(c.id)
 	defer stopWaiting()
 
@@ -264,18 +264,15 @@ func (s *replicatedState) handlePropose(ctx context.Context, from uint16, body [
 		err = errors.New("lease commands must use the lease RPC")
 	}
 	if err == nil {
-		err = c.validate()
-	}
-	if err == nil {
-		err = checkKindEnabled(c.kind, s.server.cfg.Format.Current())
+		err = c.validate(s.server.cfg.Format.Current())
 	}
 	if err != nil {
 		return nil, peernet.NewError(codeCommandRejected, err.Error())
 	}
 	// The proposer has checked the members too, but only the leader's list of members is current.
-	if v := c.formatVersion(); c.kind == kindFinalizeUpgrade && v > s.committedVersion() {
+	if c.kind == kindFinalizeUpgrade && c.version > s.committedVersion() {
 		supported := s.peers.querySupportedFormats(ctx)
-		if err := s.peers.checkAllMembersSupport(v, supported); err != nil {
+		if err := s.peers.checkAllMembersSupport(c.version, supported); err != nil {
 			return nil, err
 		}
 	}

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"forebay/raftstate/peernet"
-	"forebay/raftstate/rejection"
 	"forebay/wal/compat"
 )
 
@@ -107,16 +106,6 @@ func (p *peerSet) checkAllMembersSupport(
 	}
 	return peernet.NewError(CodeUnavailable, fmt.Sprintf(
 		"cannot finalize the upgrade to format version %d: %s", v, strings.Join(problems, ", ")))
-}
-
-// checkKindEnabled rejects a kind of command that is newer than the given format version.
-func checkKindEnabled(kind string, current compat.Version) error {
-	if needed := commandKinds[kind].introducedIn; needed > current {
-		return rejection.New(rejection.Forbidden, fmt.Sprintf("this change needs format version "+
-			"%d, but the cluster has version %d: an operator must upgrade all nodes and run "+
-			"`forebay upgrade finalize`", needed, current))
-	}
-	return nil
 }
 
 // committedVersion returns the format version of the FSM that Raft applies commands to. Unlike the

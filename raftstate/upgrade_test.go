@@ -16,7 +16,6 @@ import (
 
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/limiter"
-	"forebay/raftstate/rejection"
 	"forebay/raftstate/storage"
 	"forebay/wal/compat"
 	"forebay/wal/disk"
@@ -187,24 +186,58 @@ func TestFinalizeNeedsEveryMember(t *testing.T) {
 }
 
 // This test is not parallel, because it modifies commandKinds.
-func TestNewCommandKindIsRejectedUntilFinalized(t *testing.T) {
-	kind := newCommandKind(func(*fsm, struct{}) any { return nil })
+func TestNewCommandKindsAndFieldsAreRejectedUntilFinalized(t *testing.T) {
+	type item struct {
+		Added string `since:"2" json:"added,omitzero"`
+	}
+	type body struct{ Items []item }
+	kind := newCommandKind(func(*fsm, body) any { return nil })
+	commandKinds["old_kind"] = kind
+	defer delete(commandKinds, "old_kind")
 	kind.introducedIn = 2
 	commandKinds["new_kind"] = kind
 	defer delete(commandKinds, "new_kind")
+	tooNew := map[string]body{"new_kind": {}, "old_kind": {[]item{{}, {"set"}}}}
 	sim.Run(t, func(t *testing.T) {
 		c := newClusterAtVersion1(t, 1)
 		c.install(secondRelease, 1)
 		node := c.nodes[1]
-		err := node.executeCommand(t.Context(), "new_kind", struct{}{})
-		wantText(t, err, "forebay upgrade finalize", string(rejection.Forbidden))
-		wantText(t, node.sendToLeader(t.Context(), newCommand("new_kind", []byte("{}"))),
-			"finalize")
+		wantLoggedAs := func(version byte, kind string, cmd body) {
+			t.Helper()
+			var entry raft.Log
+			err := errors.Join(node.executeCommand(t.Context(), kind, cmd),
+				node.watchdog.GetLog(node.server.raft.LastIndex(), &entry))
+			if err != nil || entry.Data[0] != version {
+				t.Errorf("%s: got %q (%v), want version %d", kind, entry.Data, err, version)
+			}
+		}
+		for kind, cmd := range tooNew {
+			err := node.executeCommand(t.Context(), kind, cmd)
+			if !errors.Is(err, compat.ErrNotFinalized) {
+				t.Errorf("%s: %v", kind, err)
+			}
+			wantText(t, node.sendToLeader(t.Context(), newCommand(kind, mustMarshal(t, cmd))),
+				"forebay upgrade finalize")
+		}
+		wantLoggedAs(1, "old_kind", body{[]item{{}}})
 		c.wantFormat(1, 1)
 		c.mustFinalize(1)
-		if err := node.executeCommand(t.Context(), "new_kind", struct{}{}); err != nil {
-			t.Error(err)
+		for kind, cmd := range tooNew {
+			wantLoggedAs(2, kind, cmd)
 		}
+	})
+}
+
+func TestWipedNodeJoinsWithoutFinalizingUpgrade(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newClusterAtVersion1(t, 3)
+		c.install(secondRelease, 2, 3)
+		c.stop(1) // the node that would bootstrap a new cluster
+		c.dirs[1] = t.TempDir()
+		c.install(secondRelease, 1)
+		c.wantFormat(1, 1, 2, 3)
+		c.install(firstRelease, 1)
 	})
 }
 
@@ -252,6 +285,9 @@ func TestFinalizeNeverLowersVersionAndIsFatalIfUnsupported(t *testing.T) {
 	m.format = compat.NewTracker(secondRelease)
 	for i, v := range []compat.Version{2, 1, 3} {
 		c := newCommand(kindFinalizeUpgrade, mustMarshal(t, finalizeUpgrade{v}))
+		if err := c.validate(compat.V1); err != nil {
+			t.Fatal(err)
+		}
 		m.Apply(commandEntry(uint64(i+1), c))
 		if m.Version != 2 || m.format.Current() != 2 ||
 			errors.Is(fatalErr, compat.ErrIncompatible) != (v == 3) {
