@@ -241,31 +241,55 @@ var mutants = []mutant{
 		"return s2.Decode(dst, content)",
 		"return nil, errCorrupt"},
 	{"TestUpgradeToNextRelease", "old Raft commands cannot be read",
-		nextReleaseDir + "raftstate.go",
-		"next := newCommandKind(",
-		"delete(commandKinds, `update_account`)\n\tnext := newCommandKind("},
+		"raftstate/fsm.go",
+		"if !known {",
+		"if !known || c.kind == `update_account` && c.version < m.format.Supported().Newest {"},
 	{"TestUpgradeToNextRelease", "new WAL blocks are written too early", nextReleaseDir + "wal.go",
-		"if compat.MayWriteNext() {",
-		"if compat.MayWriteNext() || true {"},
-	{"TestUpgradeToNextRelease", "new Raft commands are written too early",
-		nextReleaseDir + "raftstate.go",
-		"introducedIn = compat.Next",
-		"introducedIn = compat.Next - 1"},
-	{"TestUpgradeToNextRelease", "the new snapshot field is written too early",
-		nextReleaseDir + "raftstate.go",
-		",omitzero",
-		""},
+		">= compat.Next {",
+		">= compat.Next-1 {"},
+	{"TestUpgradeToNextRelease", "new Raft commands are written too early", nextReleaseEdits,
+		`since:"NEXT_FORMAT" json:"next_release_command`,
+		`json:"next_release_command`},
+	{"TestUpgradeToNextRelease", "the new snapshot field is written too early", nextReleaseEdits,
+		"next_release_field,omitzero",
+		"next_release_field"},
 	{"TestUpgradeToNextRelease", "the schema is contracted too early",
 		nextReleaseDir + "contract.sql",
 		"NEXT_FORMAT",
 		"PREVIOUS_FORMAT"},
 	{"TestFinalizationSurvivesKill", "old WAL blocks cannot be read after the finalization",
 		nextReleaseDir + "wal.go",
-		"return s2.Decode(dst, content)",
-		"if compat.MayWriteNext() { return nil, errCorrupt }\n\treturn s2.Decode(dst, content)"},
+		")\n\nfunc decompressBlock(dst, content []byte) ([]byte, error) {",
+		`"os")
+		func decompressBlock(dst, content []byte) ([]byte, error) {
+			v, _ := compat.ReadVersion(os.Getenv("FOREBAY_DATA_DIR"))
+			if v == compat.Next && content[0] != 0 { return nil, errCorrupt }`},
+	{"TestNewFieldsNeedFinalization", "the WAL accepts new fields", "wal/operations.go",
+		"CheckFields(m)",
+		"CheckFields(nil)"},
+	{"TestNewFieldsNeedFinalization", "refused messages use quota", "httpapi/admission.go",
+		"compat.ErrNotFinalized,",
+		"compat.ErrIncompatible,"},
+	{"TestNewFieldsNeedFinalization", "PostgreSQL stores new fields",
+		"sink/postgres/transaction.go",
+		"if tx.SideEffects.Err != nil {",
+		"if false {"},
+	{"TestNewFieldsNeedFinalization", "callbacks may have new fields", "sink/effects.go",
+		"e.checkFields(&derived[i], r, previousState)",
+		"_ = i"},
+	{"TestNewFieldsNeedFinalization", "Raft commands may have new fields", "raftstate/command.go",
+		"compat.VersionOf(cmd)",
+		"compat.V1"},
+	{"TestNewInstallationStartsAtNewestFormat", "a new cluster starts at the oldest format",
+		"raftstate/bootstrap.go",
+		"b.cfg.Format.Supported().Newest",
+		"b.cfg.Format.Supported().Oldest"},
 }
 
-const nextReleaseDir = "appliance/acceptance/upgrade/nextrelease/testdata/"
+const (
+	nextReleaseDir   = "appliance/acceptance/upgrade/nextrelease/testdata/"
+	nextReleaseEdits = "appliance/acceptance/upgrade/nextrelease/edits.go"
+)
 
 // apply returns the contents of the mutant's file with the edit applied.
 func (m *mutant) apply() (string, error) {

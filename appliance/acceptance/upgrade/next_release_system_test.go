@@ -27,6 +27,7 @@ func TestUpgradeToNextRelease(t *testing.T) {
 	forEachDeployment(t, older, func(w *workload) {
 		w.rollOut(newer)
 		w.waitForSchema("to_regclass('next_index') IS NOT NULL")
+		w.checkRequestsNeedFinalization()
 		w.rollOut(older)
 		w.rollOut(newer)
 		for _, n := range w.nodes {
@@ -270,7 +271,9 @@ func (n *node) findNewEncodings() (found []string) {
 func (w *workload) waitForNewFormats() {
 	w.t.Helper()
 	w.step("write the new formats", func() {
+		w.useNewFields()
 		w.exercise()
+		w.useNewFields() // again, because the snapshots have truncated the Raft logs
 		w.waitForAll(fmt.Sprint("has written ", newEncodings), func(n *node) bool {
 			return slices.Equal(n.findNewEncodings(), newEncodings)
 		})

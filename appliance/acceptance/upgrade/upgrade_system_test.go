@@ -25,10 +25,12 @@ func TestUpgradeFromLastRelease(t *testing.T) {
 	})
 }
 
+var deploymentSizes = map[string]int{"cluster": 3, "embedded": 1}
+
 // forEachDeployment runs a test on three nodes with PostgreSQL, and on one node with the embedded
 // store. The nodes start with the build b.
 func forEachDeployment(t *testing.T, b *build, test func(*workload)) {
-	for name, size := range map[string]int{"cluster": 3, "embedded": 1} {
+	for name, size := range deploymentSizes {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			test(newWorkload(startCluster(t, b, size)))

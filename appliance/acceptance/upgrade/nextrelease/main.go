@@ -1,7 +1,8 @@
 // Command nextrelease builds a simulated next release of Forebay, so that an upgrade to new formats
 // can be tested before any release has them. The simulated release is the current source with one
-// more format version, which changes the WAL's blocks, a Raft command, the Raft snapshot and the
-// SQL schema. The changes are in testdata, and follow the rules of package compat.
+// more format version, which adds a field to messages, their state, Raft commands and the Raft
+// snapshot, and changes the WAL's blocks and the SQL schema. The changes are in edits.go and
+// testdata, and follow the rules of package compat.
 //
 // Usage, in any directory of the main module:
 //
@@ -26,17 +27,6 @@ import (
 //
 //go:embed testdata
 var additions embed.FS
-
-// edits connect the additions to the existing code. Each oldText must occur exactly once.
-var edits = []struct{ file, oldText, newText string }{
-	{"wal/compat/version.go", "func Supported(", "func previouslySupported("},
-	{"wal/compat/tracker.go", "func OpenTracker(", "func openNodeTracker("},
-	{"wal/block.go", "func encodeBlock(", "func encodePreviousBlock("},
-	{"wal/block.go", "s2.Decode(", "decompressBlock("},
-	{"raftstate/replicated_state.go", ") propose(", ") proposeAsGiven("},
-	{"raftstate/fsm.go", "\tledger *table.Ledger", "\tnextState\n\tledger *table.Ledger"},
-	{"sink/postgres/transaction.go", "CALL insert_usage_and_deliveries", "CALL next_procedure"},
-}
 
 func main() {
 	if len(os.Args) != 2 {
@@ -92,9 +82,8 @@ func changedFiles() (map[string]string, error) {
 		return nil, err
 	}
 	destinations := map[string]string{
-		"compat.go":    "wal/compat/next_release.go",
-		"wal.go":       "wal/next_release.go",
-		"raftstate.go": "raftstate/next_release.go",
+		"compat.go": "wal/compat/next_release.go",
+		"wal.go":    "wal/next_release.go",
 	}
 	for i, name := range []string{"expand.sql", "index.sql", "contract.sql"} {
 		number := len(migrations) + 1 + i
@@ -103,7 +92,10 @@ func changedFiles() (map[string]string, error) {
 	newest := compat.Supported().Newest
 	versions := strings.NewReplacer(
 		"PREVIOUS_FORMAT", fmt.Sprint(newest), "NEXT_FORMAT", fmt.Sprint(newest+1))
-	files := map[string]string{}
+	files, err := readInheritedOverlay()
+	if err != nil {
+		return nil, fmt.Errorf("read the overlay in GOFLAGS: %w", err)
+	}
 	for name, destination := range destinations {
 		text, err := additions.ReadFile("testdata/" + name)
 		if err != nil {
@@ -122,9 +114,36 @@ func changedFiles() (map[string]string, error) {
 		}
 		if n := strings.Count(files[path], e.oldText); n != 1 {
 			return nil, fmt.Errorf("%s contains %q %d times, want exactly once: adapt the edits "+
-				"in appliance/acceptance/upgrade/nextrelease/main.go", e.file, e.oldText, n)
+				"in appliance/acceptance/upgrade/nextrelease/edits.go", e.file, e.oldText, n)
 		}
-		files[path] = strings.Replace(files[path], e.oldText, e.newText, 1)
+		files[path] = strings.Replace(files[path], e.oldText, versions.Replace(e.newText), 1)
+	}
+	return files, nil
+}
+
+// readInheritedOverlay returns the content of each file that an overlay in GOFLAGS replaces. That
+// is how a mutant is applied, and the go command uses only one overlay.
+func readInheritedOverlay() (map[string]string, error) {
+	files := map[string]string{}
+	_, flags, hasOverlay := strings.Cut(os.Getenv("GOFLAGS"), "-overlay=")
+	if !hasOverlay {
+		return files, nil
+	}
+	overlayPath, _, _ := strings.Cut(flags, " ")
+	text, err := os.ReadFile(overlayPath)
+	if err != nil {
+		return nil, err
+	}
+	var overlay struct{ Replace map[string]string }
+	if err := json.Unmarshal(text, &overlay); err != nil {
+		return nil, err
+	}
+	for path, replacement := range overlay.Replace {
+		text, err := os.ReadFile(replacement)
+		if err != nil {
+			return nil, err
+		}
+		files[path] = string(text)
 	}
 	return files, nil
 }

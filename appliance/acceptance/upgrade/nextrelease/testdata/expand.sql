@@ -1,5 +1,5 @@
 -- Requires format version PREVIOUS_FORMAT.
-ALTER TABLE messages ADD COLUMN next_column text;
+ALTER TABLE messages ADD COLUMN next_column text, ADD COLUMN next_state text;
 
 -- The simulated release calls a copy of the procedure that every insert needs.
 DO $$
