@@ -77,6 +77,7 @@ func (o operatorCLI) waitForAlertResolved(alert string) {
 // had survived on only one node.
 func TestSuggestedCommandsRecoverCluster(t *testing.T) {
 	t.Parallel()
+	database := startSharedDatabase(t)
 	var nodes [4]operatorCLI
 	var addresses [4]string
 	var peers []string
@@ -87,6 +88,7 @@ func TestSuggestedCommandsRecoverCluster(t *testing.T) {
 	for n := 1; n <= 3; n++ {
 		nodes[n] = operatorCLI{t, appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), fmt.Sprint("FOREBAY_NODE=", n),
 			"FOREBAY_CLUSTER_LISTEN="+addresses[n], "FOREBAY_CLUSTER_PEERS={"+strings.Join(peers, ", ")+"}")}
+		nodes[n].SetEnv(database...)
 		nodes[n].Spawn()
 	}
 	firstNode, secondNode, thirdNode := nodes[1], nodes[2], nodes[3]
@@ -95,6 +97,7 @@ func TestSuggestedCommandsRecoverCluster(t *testing.T) {
 		for _, o := range nodes {
 			o.WaitUntilReady(time.Minute)
 			o.waitForOutput("account list", "kept")
+			o.WaitForStore()
 			o.mustRun("verify")
 		}
 	}

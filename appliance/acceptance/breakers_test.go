@@ -240,6 +240,7 @@ func TestStartingNodeRespectsForcedBreaker(t *testing.T) {
 		must(t, "force the breaker open while the node is stopped", err)
 		time.Sleep(time.Until(sendAt))
 		c.Start(node)
+		c.Nodes[node].WaitForStore()
 		waitForMessageView(t, c.Nodes[node], first, "the breaker blocks a message that became due meanwhile", isBlockedByBreaker)
 
 		secondWebhook, unblockedID := scheduleMessage(newWebhook()), scheduleMessage(whatsAppSubmission(phoneNumber(1)))
@@ -247,7 +248,7 @@ func TestStartingNodeRespectsForcedBreaker(t *testing.T) {
 			c.Stop(n)
 		}
 		time.Sleep(time.Until(sendAt))
-		c.StartWithoutWaiting(node)
+		c.StartWithoutWaiting(node).WaitForStore()
 		waitForMessageView(t, c.Nodes[node], secondWebhook, "without a quorum the breaker blocks the message", isBlockedByBreaker)
 		waitForMessageView(t, c.Nodes[node], unblockedID, "without a quorum the node sends on another channel", func(v appliancetest.MessageView) bool { return v.Status == "sent" })
 

@@ -208,7 +208,8 @@ func TestConcurrentBulkResendsSendEachEventOnce(t *testing.T) {
 // unreachable.
 func TestBulkResendWaitsForUnreachableNode(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, withShortIdempotencyTTL)
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithEmbeddedStore,
+			appliancetest.WithWebhooks, withShortIdempotencyTTL)
 		f := newResendFixture(t, c.Nodes[1])
 		f.submitEvent(c.Nodes[1])
 		f.waitForIdempotencyKeyExpiry()

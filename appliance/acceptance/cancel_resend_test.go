@@ -247,11 +247,11 @@ func TestCancelByReferenceWorksWhileDatabaseIsDown(t *testing.T) {
 }
 
 // TestCancelByClientRefReachesAllNodes checks that a request to any node cancels the matching
-// messages on all nodes. Each node has its own store. If a node is down, the response is marked
-// incomplete.
+// messages on all nodes. If a node is down, the response is marked incomplete.
 func TestCancelByClientRefReachesAllNodes(t *testing.T) {
-	runOnVirtualTime(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		c := appliancetest.StartCluster(t, 3, append(options, appliancetest.WithWebhooks)...)
 		futureSendAt := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
 		scheduleMessage := func(n *appliancetest.Node, ref string) string {
 			return n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "client_ref": ref, "send_at": futureSendAt})

@@ -53,6 +53,7 @@ func (o operatorCLI) getFromOpsPort(path string) (status int, text string) {
 // process, which lists the first three as peers and waits to be added to the cluster. The returned
 // arrays are indexed by node ID.
 func startClusterWithSpare(t *testing.T, settings ...string) (nodes [5]operatorCLI, addresses [5]string) {
+	settings = append(startSharedDatabase(t), settings...)
 	var peers []string
 	for n := 1; n <= 4; n++ {
 		addresses[n] = freeport.Address(t)

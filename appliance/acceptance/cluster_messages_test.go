@@ -101,11 +101,13 @@ func wantNodeAcceptsMessage(t *testing.T, n *appliancetest.Node) {
 }
 
 // TestClusterMessageLookupWorksOnAnyNode looks up messages on the nodes that did not accept them.
-// It covers three cases: the messages are in the accepting node's WAL, the messages are in that
-// node's embedded store, and that node is down.
+// It covers three cases: the messages are in the accepting node's WAL, the messages are in the
+// store, and that node is down.
 func TestClusterMessageLookupWorksOnAnyNode(t *testing.T) {
-	runOnVirtualTime(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3)
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		c := appliancetest.StartCluster(t, 3, options...)
+		sharesStore := c.Nodes[1].StartupConfig().Database.URL != ""
 		ids := map[uint16]string{}
 		for nodeID, n := range c.Nodes {
 			status, a := n.Submit(`{"channel":"archive","body":"from anywhere"}`)
@@ -119,7 +121,7 @@ func TestClusterMessageLookupWorksOnAnyNode(t *testing.T) {
 			for nodeID, n := range c.Nodes {
 				for ownerNodeID, id := range ids {
 					want := http.StatusOK
-					if c.Nodes[ownerNodeID] == nil {
+					if c.Nodes[ownerNodeID] == nil && !sharesStore {
 						want = http.StatusServiceUnavailable
 					}
 					if status, a := n.Get("/v1/messages/" + id); status != want || want == http.StatusOK && a.ID != id {
@@ -217,8 +219,10 @@ func TestClusterStatusReportsRolesReachabilityAndLag(t *testing.T) {
 // TestClusterCancelWorksOnAnyNode checks that a cancellation is decided by the node that owns the
 // message, whichever node receives the request. All nodes must report the same result afterward.
 func TestClusterCancelWorksOnAnyNode(t *testing.T) {
-	runOnVirtualTime(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3)
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		c := appliancetest.StartCluster(t, 3, options...)
+		sharesStore := c.Nodes[1].StartupConfig().Database.URL != ""
 		sendAt := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
 		status, scheduledResponse := c.Nodes[1].Submit(`{"channel":"webhook","to":"https://later.invalid/","body":"b","send_at":"` + sendAt + `"}`)
 		if status != http.StatusAccepted {
@@ -242,8 +246,14 @@ func TestClusterCancelWorksOnAnyNode(t *testing.T) {
 			}
 		}
 		c.Stop(1)
-		if status, text := c.Nodes[2].Request("POST", "/v1/messages/"+scheduledResponse.ID+"/cancel", ""); status != http.StatusServiceUnavailable {
-			t.Errorf("cancel while the owning node is down: got %d %s, want 503", status, text)
+		want := http.StatusServiceUnavailable
+		if sharesStore {
+			want = http.StatusOK
+		}
+		path := "/v1/messages/" + scheduledResponse.ID + "/cancel"
+		status, text := c.Nodes[2].Request("POST", path, "")
+		if status != want {
+			t.Errorf("cancel while the owning node is down: got %d %s, want %d", status, text, want)
 		}
 	})
 }

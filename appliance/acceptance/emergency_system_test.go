@@ -86,9 +86,13 @@ func TestLostQuorumProcedure(t *testing.T) {
 			peers = append(peers, fmt.Sprintf("%d: %q", n, addresses[n]))
 		}
 	}
+	database := startSharedDatabase(t)
 	newNode := func(n int, peers string) operatorCLI {
-		return operatorCLI{t, appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), fmt.Sprint("FOREBAY_NODE=", n),
-			"FOREBAY_CLUSTER_LISTEN="+addresses[n], "FOREBAY_CLUSTER_PEERS={"+peers+"}")}
+		p := appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"),
+			fmt.Sprint("FOREBAY_NODE=", n),
+			"FOREBAY_CLUSTER_LISTEN="+addresses[n], "FOREBAY_CLUSTER_PEERS={"+peers+"}")
+		p.SetEnv(database...)
+		return operatorCLI{t, p}
 	}
 	allPeers := strings.Join(peers, ", ")
 	node1, node2, node3 := newNode(1, allPeers), newNode(2, allPeers), newNode(3, allPeers)

@@ -32,7 +32,9 @@ type erasureFixture struct {
 
 func startErasureFixture(t *testing.T, nodeCount int, usePostgres bool) *erasureFixture {
 	f := &erasureFixture{t: t}
-	options := []appliancetest.Option{appliancetest.WithWebhooks, withoutBreakers}
+	options := []appliancetest.Option{
+		appliancetest.WithEmbeddedStore, appliancetest.WithWebhooks, withoutBreakers,
+	}
 	if usePostgres {
 		f.postgres = sinktest.StartPostgres(t)
 		options = append(options, appliancetest.WithPostgres(f.postgres.URL()), func(c *config.Config) {

@@ -103,6 +103,7 @@ type netNamespaceCluster struct {
 func startNamespacedCluster(t *testing.T, settings ...string) *netNamespaceCluster {
 	c := &netNamespaceCluster{t: t, network: appliancetest.NewNetwork(t, 3),
 		nodes: map[int]*appliancetest.Process{}, admins: map[int]appliancetest.Admin{}}
+	settings = append(startSharedDatabase(t), settings...)
 	certs := t.TempDir()
 	_, err := peernet.GenerateCertificates(certs, certs, []uint16{1, 2, 3})
 	must(t, "generate certificates", err)

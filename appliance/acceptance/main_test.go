@@ -126,7 +126,7 @@ func runOnVirtualTime(t *testing.T, test func(t *testing.T)) {
 // PostgreSQL.
 func simulateWithEachStore(t *testing.T, test func(t *testing.T, options ...appliancetest.Option)) {
 	t.Run("store=embedded", func(t *testing.T) {
-		runOnVirtualTime(t, func(t *testing.T) { test(t) })
+		runOnVirtualTime(t, func(t *testing.T) { test(t, appliancetest.WithEmbeddedStore) })
 	})
 	t.Run("store=postgres", func(t *testing.T) {
 		runOnVirtualTime(t, func(t *testing.T) {

@@ -122,7 +122,8 @@ func TestAlertFiresWhileMessagesWaitForRemovedProvider(t *testing.T) {
 func TestErasureFindsResentCallback(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		const ann = "ann@example.org"
-		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithEmbeddedStore,
+			appliancetest.WithWebhooks)
 		ctx, adminClient := t.Context(), c.Nodes[2].Admin
 		id := c.Nodes[3].MustSubmit(map[string]any{"channel": "archive", "to": ann, "body": "b",
 			"callback_url": "http://127.0.0.1:1/"})
@@ -168,7 +169,8 @@ func TestErasureFindsResentCallback(t *testing.T) {
 // When the node is back, a second erasure request must find and erase those canceled messages.
 func TestErasureFailsWhileNodeIsUnreachable(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithEmbeddedStore,
+			appliancetest.WithWebhooks)
 		n := c.Nodes[1]
 		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b",
 			"send_at": time.Now().Add(time.Hour).Format(time.RFC3339)})

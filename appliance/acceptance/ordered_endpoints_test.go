@@ -271,7 +271,9 @@ func (f *orderFixture) run(faults []orderFault) {
 func TestOrderedEndpointGetsFirstAttemptsInOrderDespiteFaults(t *testing.T) {
 	t.Parallel()
 	t.Run("store=embedded", func(t *testing.T) {
-		runOnVirtualTime(t, func(t *testing.T) { newOrderFixture(t, 1).run(orderFaultsOfAnyStore) })
+		runOnVirtualTime(t, func(t *testing.T) {
+			newOrderFixture(t, 1, appliancetest.WithEmbeddedStore).run(orderFaultsOfAnyStore)
+		})
 	})
 	for nodeCount, faults := range map[int][]orderFault{
 		1: orderFaultsOfAnyStore, 3: orderFaultsOfCluster,

@@ -12,8 +12,15 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/raftstate/roster"
+	"forebay/sink/sinktest"
 	"forebay/sink/sinktest/freeport"
 )
+
+// startSharedDatabase starts PostgreSQL, and returns the environment variables that make the
+// processes of a cluster use it.
+func startSharedDatabase(t *testing.T) (env []string) {
+	return storeFixture{sinktest.StartPostgres(t, sinktest.WithFsync())}.processEnv()
+}
 
 // startThreeProcessCluster starts a cluster of three processes that share one database. urls[i] is
 // the database URL for node i+1.

@@ -185,7 +185,9 @@ func checkForgedReportsRejected(t *testing.T, n *appliancetest.Node, whatsAppSer
 // startWhatsAppReportCluster starts two nodes that send to the fake WhatsApp server. The server
 // posts its status reports to node 2.
 func startWhatsAppReportCluster(t *testing.T, w storeFixture, whatsAppServer *sinktest.WhatsAppServer, option appliancetest.Option) *appliancetest.Cluster {
-	options := []appliancetest.Option{withWhatsApp(t, whatsAppServer), option}
+	options := []appliancetest.Option{
+		appliancetest.WithEmbeddedStore, withWhatsApp(t, whatsAppServer), option,
+	}
 	if w.pg != nil {
 		options = append(options, appliancetest.WithPostgres(w.pg.URL()))
 	}

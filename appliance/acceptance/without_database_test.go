@@ -19,7 +19,8 @@ import (
 func TestIdempotencyKeysWorkAcrossNodesWithoutDatabase(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		hooks := appliancetest.NewWebhookReceiver(t)
-		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithEmbeddedStore,
+			appliancetest.WithWebhooks)
 		message := map[string]any{"channel": "webhook", "to": hooks.URL + "/hook", "body": "b"}
 		send := func(node uint16, key string, fields map[string]any) appliancetest.SubmitResult {
 			return c.Nodes[node].Target().Send("", fields, http.Header{"Idempotency-Key": {key}})
@@ -77,7 +78,7 @@ func TestIdempotencyKeysWorkAcrossNodesWithoutDatabase(t *testing.T) {
 // two must report that node as unreachable.
 func TestListAndUsageSpanNodesWithoutDatabase(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3)
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithEmbeddedStore)
 		var messageIDs []string // newest first
 		nodeOrder := []uint16{1, 3, 3, 2, 1}
 		for i := range 40 {

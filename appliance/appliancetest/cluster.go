@@ -11,6 +11,7 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/raftstate/roster"
+	"forebay/sink/sinktest"
 	"forebay/sink/sinktest/freeport"
 )
 
@@ -20,12 +21,14 @@ type Cluster struct {
 	Nodes  map[uint16]*Node // the running nodes, by node ID
 	APIKey string
 
-	tb      testing.TB
-	configs map[uint16]config.Config
+	tb       testing.TB
+	configs  map[uint16]config.Config
+	postgres *sinktest.Postgres // nil if the options of every node choose its store
 }
 
 // StartCluster starts n nodes, numbered from 1, and waits until all are ready. The options are
-// applied to the configuration of each node.
+// applied to the configuration of each node. As in production, the nodes share a PostgreSQL
+// database. StartCluster provides one, unless an option is WithPostgres or WithEmbeddedStore.
 func StartCluster(tb testing.TB, n int, options ...Option) *Cluster {
 	tb.Helper()
 	c := NewCluster(tb, n, options...)
@@ -54,7 +57,7 @@ func (c *Cluster) WaitForAPIKey(key string) {
 	}
 }
 
-// NewCluster configures n nodes without starting them.
+// NewCluster configures n nodes like StartCluster, but does not start them.
 func NewCluster(tb testing.TB, n int, options ...Option) *Cluster {
 	tb.Helper()
 	c := &Cluster{Nodes: map[uint16]*Node{}, tb: tb, configs: map[uint16]config.Config{}}
@@ -74,8 +77,17 @@ func (c *Cluster) AddNodeConfig(node uint16, address string, peers map[uint16]st
 	cfg := DefaultConfig(c.tb.TempDir())
 	cfg.NodeID = node
 	cfg.Cluster.ListenAddress, cfg.Cluster.Peers = address, maps.Clone(peers)
+	const notChosen = "not chosen" // the empty URL would choose the embedded store
+	cfg.Database.URL = notChosen
 	for _, o := range options {
 		o(&cfg)
+	}
+	if cfg.Database.URL == notChosen {
+		if c.postgres == nil {
+			// Without fsync, the nodes would raise an alert and report that they are degraded.
+			c.postgres = sinktest.StartPostgres(c.tb, sinktest.WithFsync())
+		}
+		WithPostgres(c.postgres.URL())(&cfg)
 	}
 	c.configs[node] = cfg
 }

@@ -86,7 +86,10 @@ func StartClusterFromFiles(tb testing.TB, n int, extraYAML string) (*Cluster, ma
 			peers = append(peers, fmt.Sprintf("%d: %q", peerID, address))
 		}
 		f.environ = []string{fmt.Sprint("FOREBAY_NODE=", node), "FOREBAY_CLUSTER_LISTEN=" + cfg.Cluster.ListenAddress,
-			"FOREBAY_CLUSTER_PEERS={" + strings.Join(peers, ", ") + "}"}
+			"FOREBAY_CLUSTER_PEERS={" + strings.Join(peers, ", ") + "}",
+			"FOREBAY_DATABASE_URL=" + c.postgres.URL(),
+			fmt.Sprint("FOREBAY_DATABASE_MIN_POOL_SIZE=", cfg.Database.MinPoolSize),
+			fmt.Sprint("FOREBAY_DATABASE_MAX_POOL_SIZE=", cfg.Database.MaxPoolSize)}
 		cfg, _, err := f.Files().Load()
 		if err != nil {
 			tb.Fatalf("load the configuration: %v", err)

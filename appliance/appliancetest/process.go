@@ -288,10 +288,7 @@ func (p *Process) WaitForStore() {
 	p.tb.Helper()
 	c := p.Admin()
 	defer c.Close()
-	Eventually(p.tb, time.Minute, "the store is up", func() bool {
-		s, err := c.Status(p.tb.Context())
-		return err == nil && s.Store.Up
-	})
+	waitForStore(p.tb, c)
 }
 
 // WaitUntilReady waits until /readyz returns 200. It fails the test if the process exits first or

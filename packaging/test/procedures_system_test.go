@@ -207,6 +207,13 @@ func checkRemoveAndPurge(m *machine) {
 // into a cluster.
 func checkCluster(m *machine) {
 	m.mustRun("apt install -y /root/forebay_VERSION_amd64.deb")
+	// The two extra processes have no systemd credentials, so the URL is in the configuration.
+	useNewDatabase := func(name string) {
+		m.mustRun("sudo -u postgres createdb -O forebay -E UTF8 -T template0 " + name)
+		m.mustRun(`echo 'database: {url: "postgres://forebay:secret@127.0.0.1/` + name +
+			`"}' > /etc/forebay/conf.d/20-database.yaml`)
+	}
+	useNewDatabase("formed")
 	toLoopback := []string{"10.0.0.1:", "127.0.0.1:", "10.0.0.2:", "127.0.0.2:", "10.0.0.3:", "127.0.0.3:"}
 	startNode := func(n, peersEnv string) string {
 		return "install -m 0640 -g forebay /root/certs/node-" + n + "*.pem /etc/forebay/cluster/\n" +
@@ -230,6 +237,7 @@ func checkCluster(m *machine) {
 		out, _ := m.tryRun("forebay cluster status")
 		return regexp.MustCompile(`(?m)^2 .*voter +yes`).MatchString(out)
 	})
+	useNewDatabase("grown")
 	m.mustRun("sed -i 's/, 2: .*}/}/' /etc/forebay/conf.d/40-cluster.yaml && systemctl stop node2 'forebay*' && rm -r /var/lib/forebay /var/lib/node2 /var/lib/node3 && systemctl start forebay")
 	singlePeerEnv := " FOREBAY_CLUSTER_PEERS='{1: \"127.0.0.1:7070\"}'"
 	m.follow("deployment", "Growing from one node to three", append(toLoopback, "forebay cluster add 2", startNode("2", singlePeerEnv)+startNode("3", singlePeerEnv)+"forebay cluster add 2")...)
