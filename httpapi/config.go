@@ -23,6 +23,9 @@ type Config struct {
 
 	NoEventLoop bool   // disables the fast path, so that net/http serves all requests
 	SpillDir    string // directory for request bodies and batch results that spill to disk
+	// Unreplicated makes the API report a single replica for every accepted message, whatever the
+	// message's receipt says.
+	Unreplicated bool
 
 	WAL       WAL
 	Messages  MessageService

@@ -1478,7 +1478,7 @@ components:
     Replicas:
       description: |
         Indicates that the message is stored on only one node, because no other node can currently accept a replica.
-        Sent only by a cluster that keeps two replicas, which is the default with PostgreSQL.
+        A cluster with PostgreSQL sends it only if it keeps two replicas (the default). A cluster without always sends it.
       schema: {type: string, enum: ["1"]}
     IdempotentReplayed:
       description: The request had already been accepted with the same `Idempotency-Key`.

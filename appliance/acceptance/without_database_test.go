@@ -7,9 +7,13 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+	"strings"
 	"testing"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/outbox"
+	"forebay/sink/sinktest"
+	"forebay/sink/sinktest/freeport"
 )
 
 // Three nodes run without a shared database, each with its own embedded store. Even so, no message
@@ -150,5 +154,79 @@ func TestListAndUsageSpanNodesWithoutDatabase(t *testing.T) {
 				t.Errorf("without node %d, node %d lists %d messages", stoppedNode, nodeID, n)
 			}
 		}
+	})
+}
+
+// The test needs real processes, for their startup warnings and for the event loop.
+func TestOnlyClusterWithoutDatabaseWarnsAndReportsOneReplica(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct{ cluster, postgres, eventLoop, want bool }{
+		"cluster on the event loop": {cluster: true, eventLoop: true, want: true},
+		"cluster on net-http":       {cluster: true, want: true},
+		"cluster with PostgreSQL":   {cluster: true, postgres: true},
+		"single node":               {},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			p := appliancetest.NewProcess(t, t.TempDir(),
+				fmt.Sprint("FOREBAY_HTTP_EVENT_LOOP=", test.eventLoop))
+			if test.cluster {
+				address := freeport.Address(t)
+				p.SetEnv("FOREBAY_CLUSTER_LISTEN="+address,
+					fmt.Sprintf("FOREBAY_CLUSTER_PEERS={1: %q}", address))
+			}
+			if test.postgres {
+				p.SetEnv(storeFixture{sinktest.StartPostgres(t)}.processEnv()...)
+			}
+			checkOutput, err := p.Output("config", "check")
+			must(t, "check the configuration", err)
+			p.StartWithAccount()
+			p.Client.CloseIdleConnections() // a new connection starts on the fast path
+			single := p.Target().Send("", map[string]any{"channel": "archive", "body": "b"}, nil)
+			_, batch := p.AsNode().Request(http.MethodPost, "/v1/messages/batch",
+				`{"channel":"archive","body":"b"}`+"\n", "Content-Type", "application/x-ndjson")
+			if single.StatusCode != http.StatusAccepted || !strings.Contains(batch, `"accepted"`) {
+				t.Fatalf("got %+v and %s, want both accepted", single, batch)
+			}
+			p.Kill()
+			const warning = "a cluster without PostgreSQL is deprecated"
+			for claim, got := range map[string]bool{
+				"config check warns":               strings.Contains(string(checkOutput), warning),
+				"the node warns at startup":        strings.Contains(p.LogTail(), warning),
+				"a response reports one replica":   single.Unreplicated,
+				"a batch line reports one replica": strings.Contains(batch, `"replicas":1`),
+			} {
+				if got != test.want {
+					t.Errorf("%s: got %v, want %v", claim, got, test.want)
+				}
+			}
+		})
+	}
+}
+
+// After "Forebay-Replicas: 1", clients such as the outbox poller repeat their request until it gets
+// 201. A load balancer may send the repeated request to any node.
+func TestRetryWaitsUntilStoredOnAnyNodeWithoutDatabase(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithEmbeddedStore)
+		fields := map[string]any{"channel": "archive", "body": "b"}
+		for nodeID, n := range c.Nodes {
+			header := http.Header{"Idempotency-Key": {rand.Text()}}
+			first := c.Nodes[1].Target().Send("", fields, header)
+			header.Set("Prefer", "wait=1")
+			got := n.Target().Send("", fields, header)
+			if got.StatusCode != http.StatusCreated || got.ID != first.ID || !got.Unreplicated {
+				t.Errorf("node %d: got %+v, want 201 and one replica for %s", nodeID, got, first.ID)
+			}
+			if status := c.Nodes[1].GetMessage(first.ID).Status; status != "stored" {
+				t.Errorf("node %d responded while the message was %s", nodeID, status)
+			}
+		}
+
+		a := &outboxApp{t: t, pg: sinktest.StartPostgres(t), node: c.Nodes[1], apiKey: c.APIKey}
+		a.useDatabase(a.pg.URL(), outbox.SchemaSQL)
+		a.insertMessages("", "row", 5)
+		a.runPoller(a.node.URL)
+		a.awaitNoRows("true")
 	})
 }

@@ -11,6 +11,7 @@ import (
 	"forebay/httpapi"
 	"forebay/sink"
 	"forebay/sink/dispatch"
+	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
@@ -129,6 +130,16 @@ func (t *Tracker) reasonStillInWAL(id message.ID) (reason, cause string) {
 // WaitUntilStored blocks until the store has the message, and returns the message's state. If ctx
 // is canceled first, it returns the context's cause.
 func (t *Tracker) WaitUntilStored(ctx context.Context, id message.ID) (message.State, error) {
+	// Without a shared store, only the node that accepted the message can tell.
+	for !t.cfg.NodesShareStore && id.Node() != t.cfg.Node {
+		r, err := t.findRecord(ctx, "", id)
+		if err != nil || !r.StoredAt.IsZero() {
+			return r.State, err
+		}
+		if err := retry.Sleep(ctx, 50*time.Millisecond); err != nil {
+			return message.State{}, err
+		}
+	}
 	return t.cfg.Stored.waitUntilStored(ctx, id, func() (message.State, bool, error) {
 		if _, err := t.cfg.WAL.LookupMessage(id); !errors.Is(err, sink.ErrNotFound) {
 			return message.State{}, false, err

@@ -2268,7 +2268,7 @@ export interface components {
         PreferenceApplied: string;
         /**
          * @description Indicates that the message is stored on only one node, because no other node can currently accept a replica.
-         *     Sent only by a cluster that keeps two replicas, which is the default with PostgreSQL.
+         *     A cluster with PostgreSQL sends it only if it keeps two replicas (the default). A cluster without always sends it.
          */
         Replicas: "1";
         /** @description The request had already been accepted with the same `Idempotency-Key`. */
