@@ -37,8 +37,10 @@ import (
 //     them.
 //   - A new account with the same name sees none of the old account's data.
 func TestAccountSuspensionCancellationAndDeletion(t *testing.T) {
-	runOnVirtualTime(t, func(t *testing.T) {
-		c, webhooks := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks), appliancetest.NewWebhookReceiver(t)
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		c := appliancetest.StartCluster(t, 3, append(options, appliancetest.WithWebhooks)...)
+		webhooks := appliancetest.NewWebhookReceiver(t)
 		webhooks.FailNext("/held", 1<<30)
 		operator, ctx := c.Nodes[2].Admin, t.Context()
 		retryingIDByNode, scheduledIDByNode := map[uint16]string{}, map[uint16]string{}

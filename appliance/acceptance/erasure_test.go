@@ -205,3 +205,27 @@ func TestRemovedNodeRejectsSubmissionsAndStillStoresItsWAL(t *testing.T) {
 		}
 	})
 }
+
+func TestExportCoversWALsOfOtherNodes(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		// Without replicas, node 1 cannot find the message in its own WAL.
+		c := appliancetest.StartCluster(t, 3, func(c *config.Config) { c.Buffer.Replicas = 1 })
+		export := func() (string, error) {
+			var text strings.Builder
+			subject := erasure.DataSubject{Account: "acme"}
+			_, err := c.Nodes[1].Admin.Stream(t.Context(), "POST /exports", subject, &text)
+			return text.String(), err
+		}
+		const count = 5
+		for range count {
+			c.Nodes[3].MustSubmit(map[string]any{"channel": "archive", "body": "b"})
+		}
+		if text, err := export(); err != nil || strings.Count(text, "\n") != count {
+			t.Errorf("got %v and this export, want %d messages:\n%s", err, count, text)
+		}
+		c.Stop(3)
+		if _, err := export(); err == nil {
+			t.Error("the export succeeded while node 3 was unreachable")
+		}
+	})
+}

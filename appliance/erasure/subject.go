@@ -93,15 +93,21 @@ func (e *Eraser) exportMessages(req *admin.Request, subject DataSubject) (any, e
 		}
 		return page.Next, nil
 	}
+	visitRemotePage := writePage
+	if e.cfg.NodesShareStore {
+		// This node reads all pages. The others are still asked for their first page, because they
+		// respond only once the matching messages in their WALs have reached the store.
+		visitRemotePage = func(message.Page) (next message.ID, _ error) { return next, nil }
+	}
 	for _, m := range e.cfg.Cluster.Members.List() {
-		if e.cfg.NodesShareStore && m.Node != e.cfg.Nodes.LocalID {
+		if m.Node == e.cfg.Nodes.LocalID {
 			continue
 		}
-		if err := visitPagesOnNode(req, m.Node, queries, writePage); err != nil {
+		if err := visitPagesOnNode(req, m.Node, queries, visitRemotePage); err != nil {
 			return nil, err
 		}
 	}
-	return nil, nil
+	return nil, visitPagesOnNode(req, e.cfg.Nodes.LocalID, queries, writePage)
 }
 
 func (e *Eraser) exportLocalMessagePage(
