@@ -83,7 +83,14 @@ func preallocateWithRetry(fd int, offset, length int64) {
 	}
 }
 
+// SkipPreallocation makes this process behave as on a file system without fallocate. Only tests
+// set it, before they open a database.
+var SkipPreallocation bool
+
 func fallocate(fd int, offset, length int64) error {
+	if SkipPreallocation {
+		return unix.EOPNOTSUPP
+	}
 	for {
 		if err := disk.PreallocateRange(fd, offset, length); err != unix.EINTR {
 			return err
