@@ -191,7 +191,8 @@ func (m *healthMonitor) markDatabaseDown(err error) {
 }
 
 // healthCheckSQL reads everything that a health check needs; see queryHealth for the columns. The
-// last column provides the text for healthMonitor.slowQueryDetail.
+// last column provides the text for healthMonitor.slowQueryDetail. It avoids the view
+// pg_stat_activity, whose joins would have to be planned for each check.
 const healthCheckSQL = `SELECT current_setting('transaction_read_only') = 'on', has_table_privilege('messages', 'INSERT'),
 	clock_timestamp(), $1 = '' OR EXISTS (SELECT FROM cluster_owner WHERE cluster_id = $1),
 	concat_ws(', ', CASE current_setting('fsync') WHEN 'off' THEN 'fsync = off' END,
@@ -199,8 +200,10 @@ const healthCheckSQL = `SELECT current_setting('transaction_read_only') = 'on', 
 	concat(pg_postmaster_start_time(), ' ', 'messages'::regclass::oid),
 	coalesce((SELECT concat_ws(' ', 'A statement is waiting for', coalesce(wait_event_type || ' ' || wait_event, 'CPU'),
 			'held by process ' || nullif(array_to_string(pg_blocking_pids(pid), ', '), '')) || '.'
-		FROM pg_stat_activity WHERE state = 'active' AND application_name = current_setting('application_name')
-			AND datname = current_database() AND query_start < now() - interval '1 s' ORDER BY query_start LIMIT 1), '')`
+		FROM pg_stat_get_activity(NULL)
+		WHERE state = 'active' AND application_name = current_setting('application_name')
+			AND datid = (SELECT oid FROM pg_database WHERE datname = current_database())
+			AND query_start < now() - interval '1 s' ORDER BY query_start LIMIT 1), '')`
 
 // runHealthChecks returns nil when ctx is done, or an error if the database is incompatible.
 func (m *healthMonitor) runHealthChecks(ctx context.Context) error {
