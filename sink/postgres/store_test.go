@@ -157,7 +157,7 @@ func testRecreatedDatabaseIsMigrated(t *testing.T, pg *sinktest.Postgres) {
 	pg.ExecSQL("DROP DATABASE " + config.Database + " WITH (FORCE)")
 	// CREATE DATABASE takes an unpredictable amount of real time. That is harmless in this
 	// virtual-time test, because the test does not depend on the statement's duration.
-	pg.ExecSQL("CREATE DATABASE " + config.Database + " OWNER " + config.User)
+	pg.ExecSQL("CREATE DATABASE " + config.Database + " TEMPLATE template0 OWNER " + config.User)
 	laterBatch := f.gen.webhookRecords(1)
 	eventually(t, "the store accepts messages again", func() error {
 		_, err := f.Insert(t.Context(), laterBatch)

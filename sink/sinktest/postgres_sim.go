@@ -81,9 +81,11 @@ func (c *virtualClock) installSQL() string {
 		EXECUTE format('ALTER DATABASE %I SET search_path = public, virtual, pg_catalog', current_database());
 	END $$;
 	CREATE SCHEMA virtual; GRANT USAGE ON SCHEMA virtual TO PUBLIC;`
+	// Unlike an SQL function, a PL/pgSQL function is parsed only once per connection.
 	for _, name := range []string{"now", "clock_timestamp"} {
 		sql += fmt.Sprintf(`CREATE FUNCTION virtual.%s() RETURNS timestamptz STABLE SECURITY DEFINER
-			LANGUAGE sql AS $$ SELECT pg_read_file('%s')::timestamptz $$;`, name, c.file.Name())
+			LANGUAGE plpgsql AS $$ BEGIN RETURN pg_read_file('%s')::timestamptz; END $$;`,
+			name, c.file.Name())
 	}
 	return sql
 }

@@ -3,21 +3,27 @@ package sinktest
 import (
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync"
 	"syscall"
 )
 
 // dataDirTemplateVersion is part of the template directory's name. Increment it whenever
 // buildTemplateDir changes.
-const dataDirTemplateVersion = 1
+const dataDirTemplateVersion = 2
+
+var initdbVersion = sync.OnceValues(func() ([]byte, error) {
+	return exec.Command(filepath.Join(findPostgresBinDir(), "initdb"), "--version").Output()
+})
 
 // ensureTemplateDataDir returns the path of a template data directory, creating the directory if
 // necessary. Test servers copy the template instead of running initdb, which takes longer than the
 // rest of the startup. The template is cached in the temporary directory across test runs. Its name
 // includes the OS user and the PostgreSQL version.
 func (p *Postgres) ensureTemplateDataDir() (string, error) {
-	version, err := p.command("initdb", "--version").Output()
+	version, err := initdbVersion()
 	if err != nil {
 		return "", fmt.Errorf("run initdb --version: %w", err)
 	}
@@ -67,10 +73,14 @@ func (p *Postgres) buildTemplateDir(path string) error {
 	if out, err := initdb.CombinedOutput(); err != nil {
 		return fmt.Errorf("initdb: %w: %s", err, out)
 	}
-	// In single-user mode, PostgreSQL reads one statement per line.
-	singleUserCmd := p.command("postgres", "--single", "-D", data, "-c", "fsync=off", "postgres")
+	// In single-user mode, PostgreSQL reads one statement per line. The template is kept small,
+	// because each server copies it: it has no template1, and its WAL segment is a sparse file.
+	singleUserCmd := p.command("postgres", "--single", "-D", data, "-c", "fsync=off",
+		"-c", "wal_init_zero=off", "-c", "wal_recycle=off", "postgres")
 	singleUserCmd.Stdin = strings.NewReader("CREATE ROLE " + pgRole + " LOGIN PASSWORD '" + pgPassword + "'\n" +
-		"CREATE DATABASE " + pgDatabase + " OWNER " + pgRole + "\n")
+		"CREATE DATABASE " + pgDatabase + " OWNER " + pgRole + "\n" +
+		"ALTER DATABASE template1 IS_TEMPLATE false\nDROP DATABASE template1\n" +
+		"SELECT pg_switch_wal()\n")
 	if out, err := singleUserCmd.CombinedOutput(); err != nil || strings.Contains(string(out), "ERROR") {
 		return fmt.Errorf("create role and database: %v: %s", err, out)
 	}
