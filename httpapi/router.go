@@ -48,11 +48,12 @@ func newRouter(table []*route, newRouteHandler func(*route) httprouter.Handle) *
 	}
 	mux := &router{primary: base, messageIDRouter: base}
 	mux.primary.NotFound = &mux.messageIDRouter
+	messageFields := payload.FieldNames()
 	for _, rt := range table {
 		rt.metricLabel = rt.method + " " + openAPIPath(rt.path)
 		rt.access = accessRuleFor(rt.metricLabel)
 		rt.mayWriteWholeMessage = rt.access.Callers
-		for _, field := range payload.FieldNames() {
+		for _, field := range messageFields {
 			rt.mayWriteWholeMessage &= rt.access.Body.CallersOf(field)
 		}
 		rt.maxBodyBytes = cmp.Or(rt.maxBodyBytes, defaultMaxBodyBytes)
@@ -105,9 +106,11 @@ func (mux *router) IsExemptFromConnLimit(r *http.Request) bool {
 	return handle != nil
 }
 
+var pathParameterPattern = regexp.MustCompile(`[:*](\w+)`)
+
 // openAPIPath converts an httprouter pattern such as /v1/messages/:id to the OpenAPI form
 // /v1/messages/{id}. It also converts catch-all parameters (*name), whose values start with a slash
 // and may contain further slashes.
 func openAPIPath(path string) string {
-	return regexp.MustCompile(`[:*](\w+)`).ReplaceAllString(path, "{$1}")
+	return pathParameterPattern.ReplaceAllString(path, "{$1}")
 }
