@@ -45,7 +45,9 @@ packages_with() {
 # shellcheck disable=SC2086,SC2046
 
 tier_default() {
-	go_test -timeout 20m -run "${RUN:-}" ${PKG:-$all_packages}
+	# With -o, go keeps the test binaries, and links only those whose code has changed. GOGC
+	# trades memory for CPU time in the compiler, the linker and the tests.
+	GOGC=${GOGC:-300} go_test -o bin/tests/ -timeout 20m -run "${RUN:-}" ${PKG:-$all_packages}
 }
 
 tier_system() {
