@@ -19,6 +19,7 @@ import (
 	"fmt"
 	"os"
 	"runtime"
+	"runtime/pprof"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -65,6 +66,8 @@ func RunAt(t *testing.T, start time.Time, test func(t *testing.T)) {
 	defer close(realTimeCalls)
 	go serveRealTimeCalls(t.Name(), realTimeCalls, &ticks)
 
+	// The label lets `go tool pprof -tags` show the CPU time of each test.
+	pprof.SetGoroutineLabels(pprof.WithLabels(t.Context(), pprof.Labels("test", t.Name())))
 	skipped := false
 	synctest.Test(t, func(t *testing.T) {
 		defer func() { skipped = t.Skipped() }()
