@@ -3,12 +3,14 @@ package httpapi
 import (
 	"bytes"
 	"context"
+	"flag"
 	"io"
 	"log/slog"
 	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -18,6 +20,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/goleak"
 
+	"forebay/appliance/testenv"
 	"forebay/httpapi/payload"
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
@@ -27,6 +30,11 @@ import (
 )
 
 func TestMain(m *testing.M) {
+	// Run few rapid checks by default, because most start a server. The -rapid.checks flag, parsed
+	// later, overrides this value.
+	if err := flag.Set("rapid.checks", strconv.Itoa(testenv.IterationCount(25, 1000))); err != nil {
+		panic(err)
+	}
 	for _, t := range []string{mediaTypeNDJSON, "application/yaml"} {
 		openapi3filter.RegisterBodyDecoder(t, openapi3filter.PlainBodyDecoder)
 	}
@@ -173,8 +181,11 @@ func (m *fakeMessageService) Get(ctx context.Context, account string, id message
 			return message.Record{}, err
 		}
 	}
-	for _, r := range m.wal.allRecords() {
-		if r.ID == id && r.Account == account {
+	m.wal.mu.Lock()
+	defer m.wal.mu.Unlock()
+	for i := range m.wal.records {
+		if m.wal.records[i].ID == id && m.wal.records[i].Account == account {
+			r := m.wal.records[i]
 			if m.storedState != nil {
 				r.State = *m.storedState
 			}

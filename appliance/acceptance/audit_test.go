@@ -90,7 +90,7 @@ func TestEveryChangeAndSecretReadNamesItsCredential(t *testing.T) {
 		secretPattern, auditedCount := regexp.MustCompile(`whsec_|fb_(live|test|link)_`), 0
 
 		check := func(actor, method, path, body string, header ...string) (status int) {
-			time.Sleep(time.Minute) // identical reads get one entry per minute
+			time.Sleep(time.Second) // so that a change gives updated_at a new value
 			before, entriesBefore := storedObjects(t, n), len(auditEntries(t, n, "account=acme"))+len(auditEntries(t, n, "account=new"))
 			status, text := n.Request(method, path, body, header...)
 			after := storedObjects(t, n)
@@ -100,6 +100,7 @@ func TestEveryChangeAndSecretReadNamesItsCredential(t *testing.T) {
 				wantKind = "account_change"
 			} else if secretPattern.MatchString(text) {
 				wantKind = "account_access"
+				time.Sleep(time.Minute) // identical reads get one entry per minute
 			}
 			if wantKind != "" {
 				auditedCount++
@@ -117,13 +118,15 @@ func TestEveryChangeAndSecretReadNamesItsCredential(t *testing.T) {
 		}
 
 		keyHeader := []string{"Authorization", "Bearer " + key.Secret}
+		portalKey := createPortalKey(t, n, keyHeader...)
+		time.Sleep(time.Minute) // creating the link was a read
 		for i, route := range documentedRoutes(t, n) {
 			if !strings.HasPrefix(route.path, "/v1/") || route.path == "/v1/stream" {
 				continue
 			}
 			for actor, header := range map[string][]string{
 				"key:" + key.ID:         keyHeader,
-				"link:" + key.ID:        {"Authorization", "Bearer " + createPortalKey(t, n, keyHeader...)},
+				"link:" + key.ID:        {"Authorization", "Bearer " + portalKey},
 				"key:" + platformKey.ID: {"Authorization", "Bearer " + platformKey.Secret, "Forebay-Account", "acme"},
 			} {
 				// Each credential works on an endpoint of its own.

@@ -17,9 +17,9 @@ func TestRejectedProviderReportsAreLoggedOncePerMinute(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log strings.Builder
 		tracker := newReportTracker(slog.New(slog.NewTextHandler(&log, nil)), nil)
-		for range 1500 {
+		for range 150 {
 			tracker.recordFailure(reportSourceRelay, reportRejected, errors.New(strings.Repeat("long ", 10_000)))
-			time.Sleep(100 * time.Millisecond)
+			time.Sleep(time.Second)
 		}
 		tracker.recordFailure(reportSourceRelay, reportUnreadable, errors.New("not a report"))
 		text := log.String()

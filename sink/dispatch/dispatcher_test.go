@@ -80,7 +80,7 @@ func TestScansResumeAfterStoreOutage(t *testing.T) {
 // priorities under adverse conditions. The cache is small, some endpoints are slow or fail
 // temporarily, some inserts do not notify the dispatcher, and the store is sometimes slow or down.
 func TestEveryMessageArrivesExactlyOnce(t *testing.T) {
-	for seed := range uint64(testenv.IterationCount(4, 200)) {
+	for seed := range uint64(testenv.IterationCount(2, 200)) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) { checkEveryMessageArrivesOnce(t, rand.New(rand.NewPCG(seed, 1))) })
 		})

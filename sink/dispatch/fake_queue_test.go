@@ -17,8 +17,9 @@ import (
 
 // fakeStore is an in-memory table of deliveries that several simulated processes share.
 type fakeStore struct {
-	mu   sync.Mutex
-	rows map[message.ID]*deliveryRow
+	mu           sync.Mutex
+	rows         map[message.ID]*deliveryRow
+	deferredRows map[*deliveryRow]bool // the rows that are not ready
 	// subqueues maps each delivery subqueue to its ready rows, sorted by ID. Rows are deleted
 	// lazily: a deleted row stays in its slice until it reaches the front.
 	subqueues       map[sink.Subqueue][]*deliveryRow
@@ -53,6 +54,7 @@ type fakeQueue struct {
 
 func newFakeStore() *fakeStore {
 	s := &fakeStore{rows: map[message.ID]*deliveryRow{}, subqueues: map[sink.Subqueue][]*deliveryRow{}, states: map[message.ID]message.State{}, ownersByQueue: map[sink.QueueID]*fakeQueue{}}
+	s.deferredRows = map[*deliveryRow]bool{}
 	s.rowRemoved = sync.NewCond(&s.mu)
 	return s
 }
@@ -135,6 +137,7 @@ func (q *fakeQueue) setDown(down bool) {
 
 func (s *fakeStore) markRowReady(row *deliveryRow) {
 	row.ready = true
+	delete(s.deferredRows, row)
 	key := row.delivery.Subqueue()
 	rows, subqueueExists := s.subqueues[key]
 	if !subqueueExists {
@@ -179,7 +182,7 @@ func (q *fakeQueue) insert(offerToDispatcher bool, records ...message.Record) {
 		}
 		q.rows[record.ID], q.states[record.ID] = row, record.State
 		if wait := time.Until(record.SendAt); !record.SendAt.IsZero() && wait > 0 {
-			row.dueAt = record.SendAt
+			row.dueAt, q.deferredRows[row] = record.SendAt, true
 			if nextDue < 0 || wait < nextDue {
 				nextDue = wait
 			}
@@ -263,10 +266,10 @@ func (q *fakeQueue) MarkDueDeliveriesReady(ctx context.Context, limit int) (read
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	untilNextDue = -1
-	for _, row := range q.rows {
+	for row := range q.deferredRows {
 		untilDue := time.Until(row.dueAt)
 		switch {
-		case row.ready || q.ownersByQueue[row.delivery.Queue] != q:
+		case q.ownersByQueue[row.delivery.Queue] != q:
 		case untilDue <= 0 && len(ready) < limit:
 			row.delivery.Record.State = row.delivery.Record.State.AsOf(time.Now())
 			q.markRowReady(row)
@@ -365,7 +368,7 @@ func (q *fakeQueue) RecordChanges(ctx context.Context, changes []sink.DeliveryCh
 		row = &deliveryRow{delivery: &updatedDelivery}
 		q.rows[id] = row
 		if c.RetryDelay > 0 {
-			row.dueAt = time.Now().Add(c.RetryDelay)
+			row.dueAt, q.deferredRows[row] = time.Now().Add(c.RetryDelay), true
 		} else {
 			q.markRowReady(row)
 		}
@@ -380,6 +383,7 @@ func (q *fakeQueue) RecordChanges(ctx context.Context, changes []sink.DeliveryCh
 func (s *fakeStore) removeRow(row *deliveryRow) {
 	s.rowRemoved.Broadcast()
 	delete(s.rows, row.delivery.Record.ID)
+	delete(s.deferredRows, row)
 	row.deleted = true
 	key := row.delivery.Subqueue()
 	rows := s.subqueues[key]

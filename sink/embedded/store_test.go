@@ -30,7 +30,7 @@ func TestMain(m *testing.M) {
 	// Run only a few iterations of each rapid property test by default, because each iteration
 	// writes to disk hundreds of times. `make soak` runs more iterations. The -rapid.checks flag is
 	// parsed later and overrides this default.
-	if err := flag.Set("rapid.checks", strconv.Itoa(testenv.IterationCount(10, 300))); err != nil {
+	if err := flag.Set("rapid.checks", strconv.Itoa(testenv.IterationCount(5, 300))); err != nil {
 		panic(err)
 	}
 	goleak.VerifyTestMain(m)

@@ -19,6 +19,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"reflect"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -247,6 +248,9 @@ func (s *storeSuite) get(t testingT, account string, id message.ID) message.Reco
 // empty slices and maps equal nil.
 func checkEqual(t testingT, label string, got, want any) {
 	t.Helper()
+	if reflect.DeepEqual(got, want) { // much faster than cmp.Diff
+		return
+	}
 	if diff := cmp.Diff(want, got, cmpopts.EquateEmpty()); diff != "" {
 		t.Errorf("%s (-want +got):\n%s", label, diff)
 	}
