@@ -15,7 +15,7 @@ type FieldCounts map[compat.Version]int
 
 // CheckFieldCounts counts the encoded fields of the values' types and of the types nested in them,
 // so that a new field without the tag "since" fails the test. The expected counts are not in a
-// golden file, because `make goldens` must not be able to accept such a field.
+// golden file, because `make generate` must not be able to accept such a field.
 func CheckFieldCounts(tb testing.TB, want FieldCounts, values ...any) {
 	tb.Helper()
 	got, seen := FieldCounts{}, map[reflect.Type]bool{}
