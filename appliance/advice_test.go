@@ -54,9 +54,9 @@ var testsBySuggestedCommand = map[string]map[string]string{
 		"config rollback %":             "TestConfigReloadsOnFileChangeSIGHUPAndCLICommand",
 		"message release":               "TestRestoredStorePausesDelivery",
 	},
-	"httpapi/admin": {"token create NAME": "TestTokenFileAuthenticatesToRemoteServer"},
+	"httpapi/admin":   {"token create NAME": "TestTokenFileAuthenticatesToRemoteServer"},
+	"httpapi/problem": {"upgrade finalize": "TestNewFieldsNeedFinalization"},
 	"raftstate": {
-		"upgrade finalize":                 "TestNewCommandKindIsRejectedUntilFinalized",
 		"cluster add % %":                  "TestSuggestedCommandsRecoverCluster",
 		"cluster add NODE ADDRESS":         "TestSuggestedCommandsRecoverCluster",
 		"cluster certs":                    "TestRecoverFailsOnTLSMismatch",
