@@ -152,7 +152,7 @@ func checkEveryWayToCancel(t *testing.T, n *appliancetest.Node, loseOutcomes fun
 	checkMaybeSent(t, n, "a message to a deleted endpoint", deleted, "canceled", true)
 
 	counts, err := n.Admin.CancelAccountMessages(t.Context(), "acme")
-	if want := (message.CancelCounts{Canceled: 2, MaybeSent: 1}); err != nil || counts != want {
+	if want := (message.CancelCounts{Canceled: 2, MaybeSent: 1}); err != nil || counts.CancelCounts != want {
 		t.Errorf("cancel the account's messages: got %+v, %v; want %+v", counts, err, want)
 	}
 	checkMaybeSent(t, n, "a message of the canceled account", byAccount, "canceled", true)

@@ -4,9 +4,11 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -14,22 +16,94 @@ import (
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
 	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
+// takeoverWait is how long the cancellation of an account's messages waits for other nodes to take
+// over the WAL and the queues of an unreachable node. It covers the longer wait for a message that
+// the node was sending.
+const takeoverWait = 90 * time.Second
+
 // cancelAccountMessages cancels an account's pending messages on all nodes. After an error, some
 // messages may remain pending, and repeating the request cancels them.
+//
+// With a shared store, an unreachable node is no error once the others have its messages.
 func (e *Eraser) cancelAccountMessages(req *admin.Request) (any, error) {
 	if _, err := e.cfg.Cluster.Access.Account(req.Account); err != nil {
 		return nil, err
 	}
 	defer e.startReportingCancelProgress(req)()
-	canceledCounts, nodeErrs := admin.CallAllNodes[message.CancelCounts](req)
+	// IDs have a resolution of one millisecond, and the current one must be included.
+	q := message.Query{Account: string(req.Account), NoCallbacks: true,
+		AcceptedBefore: time.Now().Add(time.Millisecond)}
 	var resp CancelAccountMessagesResponse
-	for _, n := range canceledCounts {
-		resp.Add(n)
+	unreachable, err := cancelOnAllNodes(req, &resp.CancelCounts)
+	ctx, cancel := context.WithTimeout(req.Context(), takeoverWait)
+	defer cancel()
+	for e.cfg.NodesShareStore && len(unreachable) > 0 {
+		if e.isNothingPending(ctx, q, unreachable) {
+			resp.Warning = fmt.Sprintf("Unreachable nodes: %v. Their stored and replicated "+
+				"messages are canceled. They may have messages without a replica, so keep the "+
+				"account suspended, and repeat the request when they are back.", unreachable)
+			return resp, nil
+		}
+		if retry.Sleep(ctx, time.Second) != nil {
+			break
+		}
+		unreachable, err = cancelOnAllNodes(req, &resp.CancelCounts)
 	}
-	return resp, errors.Join(nodeErrs...)
+	if err != nil && (resp.Canceled > 0 || !errors.Is(err, errCancelNeedsStore)) {
+		err = admin.PartlyDone(fmt.Sprintf("at least %d messages were canceled (%d maybe sent), "+
+			"but others may be pending, so keep the account suspended and repeat the request",
+			resp.Canceled, resp.MaybeSent), err)
+	}
+	return resp, err
+}
+
+// cancelOnAllNodes runs cancelLocalAccountMessages on every node, and adds the counts to total. If
+// the only error is that nodes are unreachable, it also returns those nodes.
+func cancelOnAllNodes(
+	req *admin.Request, total *message.CancelCounts,
+) (unreachable []uint16, _ error) {
+	counts, nodeErrs := admin.CallAllNodes[message.CancelCounts](req)
+	for _, n := range counts {
+		total.Add(n)
+	}
+	for _, err := range nodeErrs {
+		nodeErr, ok := errors.AsType[*admin.UnreachableNodeError](err)
+		if !ok {
+			return nil, err
+		}
+		unreachable = append(unreachable, nodeErr.Node)
+	}
+	slices.Sort(unreachable)
+	return unreachable, errors.Join(nodeErrs...)
+}
+
+// isNothingPending waits until the other nodes' WAL replicas of the messages that match q are in
+// the shared store, and reports whether it is certain that none of the stored messages is pending.
+func (e *Eraser) isNothingPending(ctx context.Context, q message.Query, unreachable []uint16) bool {
+	nodeReq := admin.NodeRequest{Route: routeAwaitCopies, Body: []message.Query{q}}
+	for _, m := range e.cfg.Cluster.Members.List() {
+		if slices.Contains(unreachable, m.Node) {
+			continue
+		}
+		if _, err := admin.CallNode[any](ctx, e.cfg.Nodes, m.Node, nodeReq); err != nil {
+			return false
+		}
+	}
+	q.Limit, q.OmitContent = 1, true
+	for _, q.Status = range []message.Status{message.Scheduled, message.Queued, message.Sending} {
+		for hasMorePages := true; hasMorePages; hasMorePages = !q.Cursor.IsZero() {
+			page, err := e.cfg.Store.List(ctx, q)
+			if err != nil || len(page.Records) > 0 {
+				return false
+			}
+			q.Cursor = page.Next
+		}
+	}
+	return true
 }
 
 var errMessagesPending = problem.New(problem.MessagesWaiting,
@@ -60,6 +134,10 @@ func (e *Eraser) deleteAccount(req *admin.Request) (any, error) {
 	}
 	if pendingAction != PendingActionSend {
 		hasPending, nodeErrs := admin.CallAllNodes[bool](req)
+		if len(nodeErrs) > 0 && pendingAction == PendingActionCancel {
+			return nil, admin.PartlyDone("the account is suspended and messages may have been "+
+				"canceled, but it is not deleted, so repeat the request", errors.Join(nodeErrs...))
+		}
 		if len(nodeErrs) > 0 {
 			return nil, errors.Join(nodeErrs...)
 		}

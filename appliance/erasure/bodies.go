@@ -8,7 +8,11 @@ import (
 )
 
 // CancelAccountMessagesResponse is the response of POST /accounts/ID/cancel.
-type CancelAccountMessagesResponse = message.CancelCounts
+type CancelAccountMessagesResponse struct {
+	message.CancelCounts
+	// Warning names the nodes that did not respond, and says what they may still have.
+	Warning string `json:"warning,omitzero"`
+}
 
 // Values of the query parameter "waiting" in DELETE /accounts/ID. That parameter selects whether
 // the account's pending messages are canceled or delivered.

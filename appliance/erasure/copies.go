@@ -51,7 +51,7 @@ func (e *Eraser) eraseWithCopies(req *admin.Request, subject DataSubject) (any, 
 	}
 	for range maxErasurePasses - 1 {
 		if _, err := callEachNode[any](req.Context(), e, routeAwaitCopies, queries); err != nil {
-			return nil, err
+			return nil, incompleteErasureError(total.Erased, err)
 		}
 		pass, err := e.eraseDataSubject(req, subject, total.Erased)
 		if err != nil {

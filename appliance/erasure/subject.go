@@ -3,6 +3,7 @@ package erasure
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -189,12 +190,17 @@ func (e *Eraser) eraseDataSubject(
 			return batch.Next, nil
 		})
 		if err != nil {
-			return Response{}, err
+			return Response{}, incompleteErasureError(erasedEarlier+resp.Erased, err)
 		}
 		resp.AffectedBackupTimes = append(resp.AffectedBackupTimes, backupTimes...)
 	}
 	resp.AffectedBackupTimes = slices.DeleteFunc(resp.AffectedBackupTimes, oldestAcceptedAt.After)
 	return resp, nil
+}
+
+func incompleteErasureError(erased int, cause error) error {
+	return admin.PartlyDone(fmt.Sprintf("the erasure is incomplete (at least %d messages were "+
+		"erased, and others may have been canceled), so repeat it", erased), cause)
 }
 
 // erasedBatch describes one batch of messages that a node has erased. Nodes send it to each other.

@@ -2,6 +2,7 @@ package admin
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/url"
 	"reflect"
@@ -44,6 +45,15 @@ type Peers interface {
 	// httpapi.ErrNodeUnreachable.
 	Call(ctx context.Context, node uint16, request []byte) ([]byte, error)
 }
+
+// UnreachableNodeError names a node that did not respond. It matches httpapi.ErrNodeUnreachable.
+type UnreachableNodeError struct {
+	Node uint16
+	err  error
+}
+
+func (e *UnreachableNodeError) Error() string { return e.err.Error() }
+func (e *UnreachableNodeError) Unwrap() error { return e.err }
 
 // NodeRequest asks a node to run its part of an operation (Operation.HandleOnNode).
 type NodeRequest struct {
@@ -156,7 +166,19 @@ func CallNode[T any](ctx context.Context, n *NodeRPC, node uint16, nodeReq NodeR
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+	var watcher sync.WaitGroup
+	if op.LongRunning {
+		watcher.Go(func() {
+			n.waitUntilUnreachable(ctx, node)
+			cancel()
+		})
+	}
 	response, err := n.Peers.Call(ctx, node, request)
+	cancel()
+	watcher.Wait()
+	if errors.Is(err, httpapi.ErrNodeUnreachable) {
+		err = &UnreachableNodeError{node, err}
+	}
 	if err != nil {
 		return result, err
 	}
@@ -164,6 +186,22 @@ func CallNode[T any](ctx context.Context, n *NodeRPC, node uint16, nodeReq NodeR
 		return result, fmt.Errorf("decode response from node %d: %w", node, err)
 	}
 	return result, nil
+}
+
+// waitUntilUnreachable blocks until ctx is done, or node has been unreachable for nodeCallTimeout.
+// A call to a frozen node would otherwise last for the whole longRunningCallTimeout.
+func (n *NodeRPC) waitUntilUnreachable(ctx context.Context, node uint16) {
+	isReachable := func(m roster.Member) bool { return m.Node == node && m.Reachable }
+	for reachedAt := time.Now(); time.Since(reachedAt) < nodeCallTimeout; {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(time.Second):
+		}
+		if slices.ContainsFunc(n.Peers.Members(), isReachable) {
+			reachedAt = time.Now()
+		}
+	}
 }
 
 // CallOtherNodes runs nodeReq concurrently on every member except the local node, and waits for all
@@ -184,6 +222,7 @@ func CallOtherNodes[T any](
 				result, err = CallNode[T](ctx, n, m.Node, nodeReq)
 			} else {
 				err = fmt.Errorf("node %d: %w", m.Node, httpapi.ErrNodeUnreachable)
+				err = &UnreachableNodeError{m.Node, err}
 			}
 			mu.Lock()
 			defer mu.Unlock()

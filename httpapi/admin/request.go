@@ -328,6 +328,14 @@ func checkCrossOrigin(r *http.Request) error {
 	return nil
 }
 
+// PartlyDone returns the error for an operation that failed with err after it may have made
+// changes. The response starts with effect, which says what was done and what remains to do.
+func PartlyDone(effect string, err error) error {
+	p := toProblem(err)
+	p.Detail = effect + ": " + p.Detail
+	return fmt.Errorf("%w: %w", p, err)
+}
+
 // toProblem converts err into the error response for the client. The response is a generic 503 if
 // err is unrecognized or is a Problem with a Cause. Internal details therefore appear only in the
 // log output.
@@ -338,6 +346,7 @@ func toProblem(err error) *problem.Problem {
 	p := problem.New(problem.Unavailable,
 		"a component of the node is currently unavailable; see the node's log for details")
 	sourceProblem, ok := problem.FromError(err)
+	unreachable, namesNode := errors.AsType[*UnreachableNodeError](err)
 	switch {
 	case ok && sourceProblem.Cause == nil:
 		*p = *sourceProblem
@@ -346,6 +355,9 @@ func toProblem(err error) *problem.Problem {
 	case errors.Is(err, httpapi.ErrNotCancelable):
 		p = problem.New(problem.NotCancelable, "the message is being sent or already has a final "+
 			"status")
+	case namesNode:
+		p.Detail = fmt.Sprintf("the request needs another node, but node %d is unreachable; see "+
+			"`forebay cluster status`", unreachable.Node)
 	case errors.Is(err, httpapi.ErrNodeUnreachable):
 		p.Detail = "the message is on another node, which is currently unreachable; see `forebay " +
 			"cluster status`"
