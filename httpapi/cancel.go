@@ -97,11 +97,15 @@ func (a *API) cancelAllByClientRef(
 			ids = append(ids, id)
 		}
 	}
-	listedBytes := 0
+	listedBytes, isCounted := 0, map[message.ID]bool{}
 	for _, id := range ids {
 		record, err := a.cfg.Messages.Cancel(req.r.Context(), req.principal.Account, id)
 		if err == nil {
-			view := req.messageView(&record)
+			if isCounted[record.ID] {
+				continue // the message has a second ID
+			}
+			isCounted[record.ID] = true
+			view := req.messageView(&record, record.ID)
 			resp.Canceled++
 			if listedBytes < maxCancelResponseBytes {
 				encoded, _ := json.Marshal(view) // writeJSON reports an error

@@ -132,7 +132,8 @@ type WAL interface {
 }
 
 // MessageService looks up and cancels accepted messages, whether they are in a WAL or in the store.
-// It also provides usage counts and suppression lists.
+// It also provides usage counts and suppression lists. A method that is given a second ID (see
+// message.State.IsSecondID) acts on the original, and returns the original's record or state.
 type MessageService interface {
 	// Get returns one of the account's messages. It returns ErrNotFound if the message does not
 	// exist or belongs to another account. It returns ErrUnavailable if the message may exist but

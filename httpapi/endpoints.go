@@ -222,5 +222,6 @@ func (a *API) getDelivery(req *apiRequest, e *endpoint.Endpoint) (any, error) {
 	if req.withholdsContent(&r) {
 		r.Body = ""
 	}
-	return EndpointDeliveryView{req.redactedMessageView(&r), r.WebhookIDHeader(), r.Body}, nil
+	view := req.redactedMessageView(&r).WithRequestedID(id)
+	return EndpointDeliveryView{view, r.WebhookIDHeader(), r.Body}, nil
 }

@@ -30,7 +30,7 @@ func (a *API) respondWithMessage(
 	if err != nil {
 		return fmt.Errorf("%s %s: %w", req.route.metricLabel, id, err)
 	}
-	return req.writeJSON(req.messageView(&record))
+	return req.writeJSON(req.messageView(&record, id))
 }
 
 // checkMessageIsVisible returns message.ErrNotFound if the request uses a test key and the message
@@ -63,8 +63,8 @@ func (req *apiRequest) searchMode() message.Mode {
 // messageView returns the fields of a message that the request's API key is allowed to see. A key
 // that lacks read permission (account.ScopeRead) sees only the ID, channel, status (with final and
 // maybe_sent), priority and acceptance time.
-func (req *apiRequest) messageView(r *message.Record) MessageView {
-	v := NewMessageView(r)
+func (req *apiRequest) messageView(r *message.Record, requestedID message.ID) MessageView {
+	v := NewMessageView(r).WithRequestedID(requestedID)
 	if req.principal.HasScope(account.ScopeRead) {
 		return v
 	}

@@ -2093,7 +2093,7 @@ components:
             - `node_unreachable`: the node that has the message is not responding.
         hold: {$ref: "#/components/schemas/Hold"}
         provider_id: {type: string}
-        duplicate_of: {$ref: "#/components/schemas/Id"}
+        duplicate_of: {$ref: "#/components/schemas/Id", description: "The ID of the original, if two nodes accepted the same `Idempotency-Key`. Getting, canceling or resending this message acts on the original, and shows the original's status, unless the error is `idempotency_mismatch`. Lists and callbacks show the status `duplicate`."}
         test_event: {type: boolean, description: "True if the message is a test event from `POST /v1/endpoints/{id}/test`."}
         resend_of: {$ref: "#/components/schemas/Id", description: "The ID of the message or event that this message resends. After several resends, this is always the ID of the original."}
         error: {$ref: "#/components/schemas/Failure"}

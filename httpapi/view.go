@@ -168,6 +168,15 @@ func NewMessageView(r *message.Record) MessageView {
 	return v
 }
 
+// WithRequestedID returns the view for a client that has asked for the message by id. If that is a
+// second ID, the client gets its own ID back, and finds the original's in DuplicateOf.
+func (v MessageView) WithRequestedID(id message.ID) MessageView {
+	if v.ID != id {
+		v.ID, v.DuplicateOf = id, v.ID
+	}
+	return v
+}
+
 func endedMaybeSent(r message.Record) bool { return r.EndedMaybeSent() }
 
 // makeTimestampsMonotonic makes the message's timestamps chronological. If a stage (such as

@@ -137,6 +137,7 @@ func (k *idempotencyReservations) lookupOnOtherNodes(ops []op) (err error) {
 		o.err = r.Err
 		if r.IsIdempotentReplay {
 			o.markIdempotentReplay(r.ID, message.ClockReading{Wall: r.AcceptedAt.UnixMilli()})
+			o.isUnreplicated = r.Unreplicated
 		}
 	}
 	return nil

@@ -55,6 +55,7 @@ type op struct {
 	// isIdempotentReplay means that an earlier message has the same idempotency key. The fields id
 	// and acceptedAt then describe that earlier message.
 	isIdempotentReplay bool
+	isUnreplicated     bool  // the earlier message is on another node, and has no replica
 	err                error // why the op was not written
 }
 
@@ -72,6 +73,7 @@ func (o *op) receipt() message.Receipt {
 		Seq:                o.seq,
 		AcceptedAt:         at,
 		IsIdempotentReplay: o.isIdempotentReplay,
+		Unreplicated:       o.isUnreplicated,
 	}
 }
 

@@ -108,9 +108,7 @@ func submitConcurrently(ledger *appliancetest.SubmissionLedger, prefix string, k
 // with the same idempotency key. It covers requests with and without a Prefer header, and batch
 // requests.
 //
-// If the database is responsive, the repeated request gets the original response. If the database
-// hangs, the repeated request is accepted after a short delay, and its message later gets the
-// status "duplicate".
+// The repeated request gets the original response: after a short delay if the database hangs.
 func TestIdempotencyKeyIsHonoredAcrossNodes(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
@@ -149,19 +147,10 @@ func TestIdempotencyKeyIsHonoredAcrossNodes(t *testing.T) {
 		pg.Pause()
 		start := time.Now()
 		status, lateResponse := node2.Submit(body, "Idempotency-Key", "late")
-		if elapsed := time.Since(start); status != http.StatusAccepted || lateResponse.ID == first.ID || elapsed != 50*time.Millisecond {
-			t.Errorf("while the database hangs: %d %+v after %v, want another message after 50ms", status, lateResponse, elapsed)
+		if elapsed := time.Since(start); status != http.StatusAccepted || lateResponse.ID != first.ID || elapsed != 50*time.Millisecond {
+			t.Errorf("while the database hangs: %d %+v after %v, want the original after 50ms", status, lateResponse, elapsed)
 		}
 		pg.Resume()
-		appliancetest.WaitUntilDrained(t, node2.Admin)
-		var v struct {
-			Status      string
-			Final       bool
-			DuplicateOf string `json:"duplicate_of"`
-		}
-		if status, err := node2.Target().Get("/v1/messages/"+lateResponse.ID, &v); err != nil || status != http.StatusOK || v.Status != "duplicate" || v.DuplicateOf != first.ID || !v.Final {
-			t.Fatalf("the duplicate: %d %+v %v", status, v, err)
-		}
 	})
 }
 

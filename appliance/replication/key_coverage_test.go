@@ -28,7 +28,7 @@ func newLookupFixture(t *testing.T, isStandalone bool) *lookupFixture {
 	n := newTestNetwork(t)
 	f := &lookupFixture{testNode: n.startNode(1, n.newWALDir(), 1)}
 	f.health = sink.Health{Up: true, ServerID: "first"}
-	f.wal = NewReplicatedWAL(f.replicator, f, isStandalone)
+	f.wal = NewReplicatedWAL(f.replicator, f, f, isStandalone)
 	f.setTTL(time.Minute)
 	return f
 }
@@ -47,6 +47,10 @@ func (f *lookupFixture) LookupIdempotencyKeys(
 		f.onLookup(ctx)
 	}
 	return make([]postgres.IdempotencyClaim, len(keys)), nil
+}
+
+func (*lookupFixture) LookupKeysOnPeers([]message.IdempotencyKey, bool) []message.Receipt {
+	return nil
 }
 
 func (f *lookupFixture) setTTL(ttl time.Duration) {

@@ -37,19 +37,29 @@ type KeyStore interface {
 	) ([]postgres.IdempotencyClaim, error)
 }
 
+// KeyPeers looks up idempotency keys in the WALs of the other nodes.
+type KeyPeers interface {
+	// LookupKeysOnPeers returns one receipt per key, or none if no node responded in time. With
+	// onlyLagging, it asks only the nodes whose messages are slow to reach the store.
+	LookupKeysOnPeers(keys []message.IdempotencyKey, onlyLagging bool) []message.Receipt
+}
+
 // ReplicatedWAL wraps the WAL of a node that shares its store with other nodes. It adds two things:
 // submissions wait for replication, and idempotency keys work across nodes.
 //
 // A client may send this node a retry of a request that another node has accepted. ReplicatedWAL
 // then finds the idempotency key in the store and returns the original response. If the store does
-// not have the original message yet, or responds too slowly, the retry is accepted as a new
-// message. That message is recognized as a duplicate later, when it is inserted into the store.
+// not respond in time, the other nodes are asked. So is a node whose drain lags. A healthy cluster
+// thus spends no RPC on keys, but misses a retry that arrives in the moment before the original is
+// stored. A missed retry is accepted as a new message, and is recognized as a duplicate when it is
+// inserted into the store. Package tracking makes its ID stand for the original.
 //
 // A standalone node skips the lookup while its WAL has all of the store's keys; see keyCoverage.
 type ReplicatedWAL struct {
 	*wal.Log
 	replicator             *Replicator
 	store                  KeyStore
+	peers                  KeyPeers
 	isStandalone           bool
 	keyCoverage            keyCoverage
 	idempotencyLookupSlots chan struct{} // a semaphore with one element for each lookup in flight
@@ -57,15 +67,18 @@ type ReplicatedWAL struct {
 
 // NewReplicatedWAL wraps the replicator's WAL. Call NewReplicatedWAL before that WAL receives its
 // first message. isStandalone means that no other node can join this one while the process runs.
-func NewReplicatedWAL(replicator *Replicator, store KeyStore, isStandalone bool) *ReplicatedWAL {
+func NewReplicatedWAL(
+	replicator *Replicator, store KeyStore, peers KeyPeers, isStandalone bool,
+) *ReplicatedWAL {
 	l := &ReplicatedWAL{
 		Log:                    replicator.WAL,
 		replicator:             replicator,
 		store:                  store,
+		peers:                  peers,
 		isStandalone:           isStandalone,
 		idempotencyLookupSlots: make(chan struct{}, maxConcurrentIdempotencyLookups),
 	}
-	l.SetRemoteIdempotencyLookup(l.receiptsFromStore)
+	l.SetRemoteIdempotencyLookup(l.receiptsFromCluster)
 	return l
 }
 
@@ -151,6 +164,24 @@ func (l *ReplicatedWAL) waitForReplica(r *message.Receipt) {
 	if r.Err == nil && r.ID.Node() == l.replicator.Node {
 		r.Unreplicated = !l.replicator.WaitUntilReplicated(r.ID)
 	}
+}
+
+// receiptsFromCluster is like receiptsFromStore, but also asks other nodes where necessary. The
+// store's answer takes precedence, because the store decides which message is the original.
+func (l *ReplicatedWAL) receiptsFromCluster(keys []message.IdempotencyKey) []message.Receipt {
+	receipts := l.receiptsFromStore(keys)
+	if l.isStandalone {
+		return receipts
+	}
+	if len(receipts) == 0 {
+		return l.peers.LookupKeysOnPeers(keys, false)
+	}
+	for i, r := range l.peers.LookupKeysOnPeers(keys, true) {
+		if !receipts[i].IsIdempotentReplay && receipts[i].Err == nil {
+			receipts[i] = r
+		}
+	}
+	return receipts
 }
 
 // receiptsFromStore looks up idempotency keys in the store, and returns one receipt per key. If the

@@ -503,7 +503,7 @@ func TestSubmitWaitsForFollower(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newTestNetwork(t)
 		owner := n.startNode(1, n.newWALDir(), 2)
-		log := NewReplicatedWAL(owner.replicator, nil, false)
+		log := NewReplicatedWAL(owner.replicator, nil, nil, false)
 		submit := func() message.Receipt {
 			receipt := make(chan message.Receipt)
 			log.Submit(&message.Message{Account: "a", Body: "b"}, func(r message.Receipt) { receipt <- r })

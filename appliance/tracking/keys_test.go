@@ -115,3 +115,26 @@ func TestIdempotencyKeyAcceptedByTwoNodesReplaysConsistently(t *testing.T) {
 		}
 	}
 }
+
+type fixedReplicator bool
+
+func (r fixedReplicator) WaitUntilReplicated(message.ID) bool { return bool(r) }
+
+// A client may delete its own copy of a message unless the response says that there is no replica.
+func TestReplayFromPeerSaysWhetherMessageIsReplicated(t *testing.T) {
+	logs := openPeerWALs(t, func() bool { return false })
+	m := &message.Message{Account: "a", IdempotencyKey: "k"}
+	first, _ := logs[0].Append(t.Context(), m)
+	for _, replicated := range []bool{true, false} {
+		owner := New(Config{NodesShareStore: true, WAL: logs[0], Nodes: &admin.NodeRPC{},
+			Replicator: fixedReplicator(replicated)})
+		other := New(Config{NodesShareStore: true, WAL: logs[1]})
+		logs[1].SetRemoteIdempotencyLookup(func(keys []message.IdempotencyKey) []message.Receipt {
+			statuses, _ := owner.lookupLocalIdempotencyKeys(t.Context(), admin.NodeRequest{}, keys)
+			return other.mergeIdempotencyStatuses(keys, [][]idempotencyKeyStatus{statuses})
+		})
+		if r, _ := logs[1].Append(t.Context(), m); r.ID != first.ID || r.Unreplicated == replicated {
+			t.Errorf("replicated=%v: got %+v", replicated, r)
+		}
+	}
+}

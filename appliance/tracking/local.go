@@ -128,13 +128,27 @@ func (t *Tracker) reasonStillInWAL(id message.ID) (reason, cause string) {
 }
 
 // WaitUntilStored blocks until the store has the message, and returns the message's state. If ctx
-// is canceled first, it returns the context's cause.
+// is canceled first, it returns the context's cause. For a second ID, the state is the original's.
 func (t *Tracker) WaitUntilStored(ctx context.Context, id message.ID) (message.State, error) {
-	// Without a shared store, only the node that accepted the message can tell.
-	for !t.cfg.NodesShareStore && id.Node() != t.cfg.Node {
-		r, err := t.findRecord(ctx, "", id)
-		if err != nil || !r.StoredAt.IsZero() {
-			return r.State, err
+	state, err := t.awaitStoredState(ctx, id)
+	if err == nil && state.IsSecondID() {
+		original, err := t.findOriginal(ctx, "", id)
+		return original.State, err
+	}
+	return state, err
+}
+
+func (t *Tracker) awaitStoredState(ctx context.Context, id message.ID) (message.State, error) {
+	// Only the node that accepted the message is notified, so the others poll.
+	for id.Node() != t.cfg.Node {
+		if !t.cfg.NodesShareStore {
+			if r, err := t.findRecord(ctx, "", id); err != nil || !r.StoredAt.IsZero() {
+				return r.State, err
+			}
+		} else if t.cfg.Store.Health().Up {
+			if r, err := t.cfg.Store.Get(ctx, "", id); err == nil {
+				return r.State, nil
+			}
 		}
 		if err := retry.Sleep(ctx, 50*time.Millisecond); err != nil {
 			return message.State{}, err
@@ -177,7 +191,7 @@ func (t *Tracker) awaitNewestMessageStored(ctx context.Context) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, storeCatchUpTimeout)
 	defer cancel()
-	_, _ = t.WaitUntilStored(ctx, newestID) // after an error, the list may lack the newest message
+	_, _ = t.awaitStoredState(ctx, newestID) // after an error, the list may lack the newest message
 }
 
 // currentMessageState returns the current state of a message that was read from the store. The
@@ -295,7 +309,7 @@ func (t *Tracker) cancelLocalMessage(
 		if !r.Status.IsPending() && (r.Status != message.Canceled || !r.StoredAt.IsZero()) {
 			return cancelResultIfNotPending(r)
 		}
-		r, err = t.cfg.Drain.Cancel(ctx, id)
+		r, err = t.cancelUndrained(ctx, &r)
 		if errors.Is(err, sink.ErrNotFound) {
 			r, err = t.cfg.Dispatcher.Cancel(ctx, id)
 		}

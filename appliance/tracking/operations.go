@@ -77,7 +77,7 @@ func (t *Tracker) runActionOnRequestedMessage(
 	v := admin.NewMessageView(&r)
 	v.NoEndpointMatched = isFannedOut(&r) && len(r.Deliveries) == 0
 	t.addEndpointURLs(req, &v, true)
-	return v, nil
+	return v.WithRequestedID(id), nil
 }
 
 func (t *Tracker) messageContent(req *admin.Request) (any, error) {

@@ -22,7 +22,7 @@ import (
 func (t *Tracker) GetRecordForResend(
 	ctx context.Context, accountID string, id message.ID,
 ) (message.Record, error) {
-	r, err := t.findRecord(ctx, accountID, id)
+	r, err := t.findOriginal(ctx, accountID, id)
 	if err == nil && !r.EventID.IsZero() {
 		var event message.Record
 		event, err = t.findRecord(ctx, accountID, r.EventID)

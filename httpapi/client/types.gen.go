@@ -741,7 +741,7 @@ type Message struct {
 	// Message lists omit this field.
 	Deliveries []Delivery `json:"deliveries,omitempty,omitzero"`
 
-	// DuplicateOf A UUIDv7 (RFC 9562).
+	// DuplicateOf The ID of the original, if two nodes accepted the same `Idempotency-Key`. Getting, canceling or resending this message acts on the original, and shows the original's status, unless the error is `idempotency_mismatch`. Lists and callbacks show the status `duplicate`.
 	DuplicateOf ID `json:"duplicate_of,omitempty,omitzero"`
 
 	// Error Why the message did not arrive, or why its last attempt failed.

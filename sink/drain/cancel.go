@@ -72,6 +72,41 @@ func (d *Drain) Cancel(ctx context.Context, id message.ID) (message.Record, erro
 	}
 }
 
+// CancelInStore is like Cancel, but inserts the message into the store as canceled, ahead of the
+// backlog. The insert claims the message's idempotency key, so no other message with that key will
+// be sent. If another message holds the key already, the record has the status Duplicate. The WAL
+// changes only after the store has decided, so it never shows a cancellation that did not happen.
+func (d *Drain) CancelInStore(ctx context.Context, id message.ID) (message.Record, error) {
+	e, err := d.cfg.Log.LookupMessage(id)
+	if err != nil {
+		return message.Record{}, err
+	}
+	r, err := e.Record()
+	if err != nil {
+		return r, err
+	}
+	r.AgeSinceAcceptance = d.cfg.Log.Now().Node.Sub(r.AcceptanceTime.Node)
+	if r.Status.IsPending() && d.mayHaveBeenStored(id) {
+		markMaybeSentIfDue(&r)
+	}
+	r.State = r.State.AsCanceled()
+	results, err := d.cfg.Store.Insert(ctx, []message.Record{r})
+	if err != nil {
+		return message.Record{}, fmt.Errorf("insert canceled message: %w", err)
+	}
+	d.metrics.rowsByOutcome.WithLabelValues(string(results[0].Outcome)).Inc()
+	switch results[0].Outcome {
+	case sink.InsertRejected:
+		return message.Record{}, errors.New("the store rejects the message")
+	case sink.InsertStored:
+		// This keeps the message canceled if a failover loses the row. After an error, the
+		// cancellation is still as durable as that of any stored message.
+		_ = d.cfg.Log.UpdateState(ctx, id, r.State.AppendEncoded(nil))
+	}
+	r.State = results[0].State
+	return cancelResultFromStoreLookup(r, nil)
+}
+
 // mayHaveBeenStored reports whether another process may have inserted a message from the WAL into
 // the store: either the previous process on this node, or another node.
 func (d *Drain) mayHaveBeenStored(id message.ID) bool {

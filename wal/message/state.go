@@ -166,10 +166,18 @@ func (s State) AsCanceled() State {
 func (s *State) MarkDuplicate(original ID, samePayload bool) {
 	s.Status, s.DuplicateOf = Duplicate, original
 	if !samePayload {
-		s.Error = &Failure{Code: "idempotency_mismatch", Category: "validation",
+		s.Error = &Failure{Code: codeIdempotencyMismatch, Category: "validation",
 			Message: "the idempotency key was already used for a different message, which was " +
 				"accepted on another node"}
 	}
+}
+
+const codeIdempotencyMismatch = "idempotency_mismatch"
+
+// IsSecondID reports whether the message is a duplicate with the same payload as DuplicateOf, so
+// that its ID stands for that message.
+func (s *State) IsSecondID() bool {
+	return s.Status == Duplicate && (s.Error == nil || s.Error.Code != codeIdempotencyMismatch)
 }
 
 // WithoutAttemptResponses returns a copy of the state with the Response of every attempt cleared.

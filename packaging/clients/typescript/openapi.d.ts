@@ -1932,6 +1932,7 @@ export interface components {
             hold_reason?: string;
             hold?: components["schemas"]["Hold"];
             provider_id?: string;
+            /** @description The ID of the original, if two nodes accepted the same `Idempotency-Key`. Getting, canceling or resending this message acts on the original, and shows the original's status, unless the error is `idempotency_mismatch`. Lists and callbacks show the status `duplicate`. */
             duplicate_of?: components["schemas"]["Id"];
             /** @description True if the message is a test event from `POST /v1/endpoints/{id}/test`. */
             test_event?: boolean;
