@@ -61,12 +61,16 @@ type largeCancelService struct{ MessageService }
 func (largeCancelService) FindPendingByClientRef(
 	context.Context, string, string, message.Mode, int,
 ) ([]message.ID, error) {
-	return make([]message.ID, 50), nil
+	ids := make([]message.ID, 50)
+	for i := range ids {
+		ids[i][0] = byte(i)
+	}
+	return ids, nil
 }
 
-func (largeCancelService) Cancel(context.Context, string, message.ID) (message.Record, error) {
+func (largeCancelService) Cancel(_ context.Context, _ string, id message.ID) (message.Record, error) {
 	m := message.Message{Channel: message.ChannelArchive, To: strings.Repeat("x", 100<<10)}
-	return message.Record{Message: m}, nil
+	return message.Record{ID: id, Message: m}, nil
 }
 
 func TestCancelCountsMoreMessagesThanItLists(t *testing.T) {
