@@ -143,3 +143,36 @@ func TestClusterNodeAlwaysLooksUpKeys(t *testing.T) {
 		f.expectLookup(true)
 	})
 }
+
+// slowPeers takes 10 ms to return its receipt.
+type slowPeers struct{ receipt message.Receipt }
+
+func (p *slowPeers) LookupKeysOnPeers([]message.IdempotencyKey, bool) []message.Receipt {
+	time.Sleep(10 * time.Millisecond)
+	return []message.Receipt{p.receipt}
+}
+
+func TestPeerLookupsPauseAfterMissWhileStoreIsUp(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, peers := newLookupFixture(t, false), &slowPeers{}
+		f.wal.peers = peers
+		expectAsked := func(want bool) {
+			t.Helper()
+			start := time.Now()
+			f.wal.receiptsFromCluster(make([]message.IdempotencyKey, 1))
+			if asked := time.Since(start) > 0; asked != want {
+				t.Errorf("the peers were asked: %v, want %v", asked, want)
+			}
+		}
+		expectAsked(true)
+		f.health.Up = false
+		expectAsked(true)
+		f.health.Up = true
+		time.Sleep(199 * time.Millisecond)
+		expectAsked(false)
+		time.Sleep(time.Millisecond)
+		peers.receipt.IsIdempotentReplay = true
+		expectAsked(true)
+		expectAsked(true)
+	})
+}

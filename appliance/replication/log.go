@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"forebay/sink"
@@ -25,6 +26,10 @@ const (
 	// idempotencyLookupTimeout). Without the limit, such abandoned lookups would pile up while the
 	// store is slow.
 	maxConcurrentIdempotencyLookups = 4
+	// peerLookupPauseFactor limits the cost of asking other nodes for keys while the store is up.
+	// The store is then slow because the cluster is busy, and more RPCs would make that worse. After
+	// a lookup that found no key, the nodes are not asked for this multiple of its duration.
+	peerLookupPauseFactor = 20
 )
 
 // KeyStore is the database in which idempotency keys are looked up. See postgres.Store for the
@@ -62,7 +67,8 @@ type ReplicatedWAL struct {
 	peers                  KeyPeers
 	isStandalone           bool
 	keyCoverage            keyCoverage
-	idempotencyLookupSlots chan struct{} // a semaphore with one element for each lookup in flight
+	idempotencyLookupSlots chan struct{}             // a semaphore with one element for each lookup in flight
+	peerLookupsResumeAt    atomic.Pointer[time.Time] // see peerLookupPauseFactor
 }
 
 // NewReplicatedWAL wraps the replicator's WAL. Call NewReplicatedWAL before that WAL receives its
@@ -173,11 +179,21 @@ func (l *ReplicatedWAL) receiptsFromCluster(keys []message.IdempotencyKey) []mes
 	if l.isStandalone {
 		return receipts
 	}
-	if len(receipts) == 0 {
-		return l.peers.LookupKeysOnPeers(keys, false)
+	start, resumeAt := time.Now(), l.peerLookupsResumeAt.Load()
+	if resumeAt != nil && start.Before(*resumeAt) && l.store.Health().Up {
+		return receipts
 	}
-	for i, r := range l.peers.LookupKeysOnPeers(keys, true) {
-		if !receipts[i].IsIdempotentReplay && receipts[i].Err == nil {
+	storeAnswered := len(receipts) > 0
+	fromPeers := l.peers.LookupKeysOnPeers(keys, storeAnswered)
+	isFound := func(r message.Receipt) bool { return r.IsIdempotentReplay || r.Err != nil }
+	if len(fromPeers) > 0 && !slices.ContainsFunc(fromPeers, isFound) {
+		l.peerLookupsResumeAt.Store(new(time.Now().Add(peerLookupPauseFactor * time.Since(start))))
+	}
+	if !storeAnswered {
+		return fromPeers
+	}
+	for i, r := range fromPeers {
+		if !isFound(receipts[i]) {
 			receipts[i] = r
 		}
 	}
