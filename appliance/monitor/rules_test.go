@@ -50,7 +50,7 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 		{"long backlog", func(s *Status) {
 			s.Pressure = newPressureStatus("elevated", PressureSignal{Name: "backlog", Level: "elevated", Value: 1.463, Detail: "73150 messages waiting, buffer.capacity is 50000"})
 		}, "backlog", "warning", "", "at 146 % of its limit: 73150 messages waiting, buffer.capacity is 50000. No requests are being rejected yet."},
-		{"database down", func(s *Status) { s.Store.Up, s.Store.DownReason = false, "connection refused" }, "database_down", "critical", "", "connection refused."},
+		{"database down", func(s *Status) { s.Store.Up, s.Store.DownReason = false, "connection refused" }, "database_down", "critical", "", "nothing is delivered and messages can expire: connection refused."},
 		{"node partitioned from the database", func(s *Status) {
 			s.Store.Up, s.Store.ForwardsViaPeers, s.Store.DownReason = false, true, "i/o timeout"
 		}, "database_unreachable", "warning", "", "This node cannot reach the database, but other nodes can: i/o timeout. Its messages are forwarded"},
@@ -59,7 +59,7 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 		}, "database_slow", "warning", "", "at 100 % of its limit: a batch takes 3s. A statement waits for Lock relation of process 7. No requests are being rejected"},
 		{"database disk full", func(s *Status) {
 			s.Store.DownSince, s.Store.DownReason = &testNow, "no space left on device; free space"
-		}, "database_down", "critical", "", "rejecting writes: no space left on device; free space. Fix"},
+		}, "database_down", "critical", "", "rejecting writes, so nothing is delivered and messages can expire: no space left on device; free space. Fix"},
 		{"embedded store down", func(s *Status) { s.Store.Up, s.Store.Kind = false, "embedded" }, "database_down", "critical", "", "df -h"},
 		{"time until the WAL is full", func(s *Status) {
 			s.Store.Up, s.WAL.Backlog["normal"], s.WAL.DiskBytes = false, 1<<20, 1<<30

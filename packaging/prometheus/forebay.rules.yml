@@ -33,7 +33,7 @@ groups:
         expr: forebay_alerts_firing{name=~"error_rate|messages_missing|database_down|database_unsafe|delivery_paused|restore_conflicts|messages_stuck|channel_stopped|webhooks_failing|raft_no_leader|node_incompatible"} > 0
         labels: {severity: critical}
         annotations:
-          summary: "Forebay on {{ $labels.instance }} is firing the alert {{ $labels.name }}."
+          summary: 'Forebay on {{ $labels.instance }} is firing the alert {{ $labels.name }}.{{ if eq $labels.name "database_down" }} Nothing is delivered, and messages can expire.{{ end }}'
           remediation: "See the node's status page, or run `forebay status --output json`, for the remediation steps."
 
       - alert: ForebayAlert

@@ -115,5 +115,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: forebay, instance: a, name: database_down}
             exp_annotations:
-              summary: "Forebay on a is firing the alert database_down."
+              summary: "Forebay on a is firing the alert database_down. Nothing is delivered, and messages can expire."
               remediation: "See the node's status page, or run `forebay status --output json`, for the remediation steps."
