@@ -71,6 +71,7 @@ func (a *Appliance) AppliedConfigValue(key string) (text string, ok bool) {
 	values.add("alerts.error_rate", alerts.ErrorRateThreshold)
 	values.add("alerts.backlog_age", alerts.BacklogAgeThreshold)
 	values.add("alerts.transaction_age", alerts.TransactionAge)
+	values.add("alerts.silenced", alerts.Silenced)
 	reportedValues, ok := values[key]
 	return strings.Join(reportedValues, " and "), ok
 }

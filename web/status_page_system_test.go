@@ -108,6 +108,10 @@ func TestStatusPageUpdatesLiveAndReconnects(t *testing.T) {
 	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is healthy." && document.getElementById("connection-text").textContent === "Live"`)
 	s.setStatus(databaseDownStatus(), true)
 	waitFor(t, ctx, healthHeadlineJS+` === "The database is down." && document.title.startsWith("The database is down")`)
+	silenced := healthyStatus()
+	silenced["silenced_alerts"] = []jsonObject{alert("database_unsafe", "", "critical", "fsync is off.", "Turn it on.", time.Hour)}
+	s.setStatus(silenced, true)
+	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is healthy." && document.querySelector("#alerts .tag")?.textContent === "silenced"`)
 	s.setStatus(healthyStatus(), true)
 	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is healthy."`)
 	monitor.failOnRecordedProblems(t)

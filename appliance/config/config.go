@@ -140,17 +140,6 @@ type Delivery struct {
 	DefaultTTL time.Duration `yaml:"default_ttl" default:"24h" range:"1s 30d" change:"live"`
 }
 
-// Alerts is the alerts section: alert thresholds and notification targets.
-type Alerts struct {
-	WebhookURL          message.Secret `yaml:"webhook_url" change:"live"`
-	Format              string         `yaml:"format" default:"forebay" oneof:"forebay slack teams pagerduty" change:"live"`
-	Email               string         `yaml:"email" change:"live"`
-	P99LatencyThreshold time.Duration  `yaml:"p99_latency" default:"500ms" range:"1ms 1m" change:"live"`
-	ErrorRateThreshold  float64        `yaml:"error_rate" default:"0.01" range:"0.0001 1" change:"live"`
-	BacklogAgeThreshold time.Duration  `yaml:"backlog_age" default:"1m" range:"1s 7d" change:"live"`
-	TransactionAge      time.Duration  `yaml:"transaction_age" default:"5m" range:"10s 7d" change:"live"`
-}
-
 // Log is the log section, which configures log output.
 type Log struct {
 	Level  string `yaml:"level" default:"info" oneof:"debug info warn error" change:"live"`

@@ -66,9 +66,7 @@ func (c *Config) Validate() error {
 			"must be http://HOST:PORT; HTTPS requests are still encrypted end to end through the "+
 				"proxy")
 	}
-	if c.Alerts.WebhookURL != "" {
-		v.checkURL("alerts.webhook_url", c.Alerts.WebhookURL.Reveal())
-	}
+	v.checkAlerts(&c.Alerts)
 	return v.problems.asError()
 }
 

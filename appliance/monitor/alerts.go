@@ -22,6 +22,7 @@ type trackedAlert struct {
 type alertTracker struct {
 	byKey        map[alertKey]*trackedAlert
 	resolveDelay time.Duration // see Config.AlertResolveDelay
+	silenced     []string      // the names of the alerts that are tracked, but never fire
 }
 
 const (
@@ -37,6 +38,33 @@ type Notification struct {
 	Node      uint16    `json:"node"`
 	Version   string    `json:"version"`
 	Alert     Alert     `json:"alert"`
+	// Silenced means that the alert was resolved by alerts.silenced, so its problem may persist.
+	Silenced bool `json:"silenced,omitzero"`
+}
+
+// silence replaces the names of the silenced alerts. Those that are firing resolve at once, so that
+// no incident stays open at the receiver of the notifications.
+func (t *alertTracker) silence(now time.Time, names []string) (resolved []Notification) {
+	t.silenced = names
+	for _, a := range t.byKey {
+		if a.firing && slices.Contains(names, a.Name) {
+			a.firing = false
+			resolved = append(resolved,
+				Notification{Type: eventTypeResolved, Timestamp: now.UTC(), Alert: a.Alert, Silenced: true})
+		}
+	}
+	return resolved
+}
+
+// silencedAlerts returns the alerts that would fire if they were not silenced, most severe first.
+func (t *alertTracker) silencedAlerts() (list []Alert) {
+	for _, a := range t.byKey {
+		if slices.Contains(t.silenced, a.Name) && a.lastSeenAt.Sub(a.Since) >= alertFiringDelay {
+			list = append(list, a.Alert)
+		}
+	}
+	slices.SortFunc(list, compareBySeverity)
+	return list
 }
 
 // update records the problems observed at now and returns a notification for each alert that fired,
@@ -52,6 +80,9 @@ func (t *alertTracker) update(now time.Time, activeAlerts []Alert) (notification
 		p.Since = a.Since
 		escalated := a.firing && severityRank(p) < severityRank(a.Alert)
 		a.Alert, a.lastSeenAt = p, now
+		if slices.Contains(t.silenced, p.Name) {
+			continue
+		}
 		if escalated || !a.firing && now.Sub(a.Since) >= alertFiringDelay {
 			a.firing = true
 			notifications = append(notifications, Notification{Type: eventTypeFiring, Timestamp: now.UTC(), Alert: p})

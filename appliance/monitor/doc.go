@@ -11,7 +11,7 @@
 //	history.go   chart data for the last hour
 //	rules.go     the conditions that raise alerts
 //	alerts.txt   the summary and remediation text of each alert
-//	alerts.go    when alerts fire and resolve
+//	alerts.go    when alerts fire and resolve, unless they are silenced
 //	notifier.go  sending notifications by webhook and email
 //
 // No state is persisted. After a restart, an alert whose condition still holds fires again with a

@@ -116,9 +116,10 @@ func (m *Monitor) collectStatus(now time.Time) Status {
 
 func (m *Monitor) runTick(now time.Time, tickNumber int) {
 	s := m.collectStatus(now)
-	activeAlerts := (&alertRuleEvaluator{Status: &s, thresholds: m.settings(), now: now}).evaluate()
-	changes := m.alerts.update(now, activeAlerts)
-	s.Alerts = m.alerts.firingAlerts()
+	settings := m.settings()
+	activeAlerts := (&alertRuleEvaluator{Status: &s, thresholds: settings, now: now}).evaluate()
+	changes := append(m.alerts.silence(now, settings.Silenced), m.alerts.update(now, activeAlerts)...)
+	s.Alerts, s.SilencedAlerts = m.alerts.firingAlerts(), m.alerts.silencedAlerts()
 	var topAlert *Alert
 	if len(s.Alerts) > 0 && s.Alerts[0].Severity != SeverityNotice {
 		topAlert = &s.Alerts[0]
@@ -126,7 +127,7 @@ func (m *Monitor) runTick(now time.Time, tickNumber int) {
 	m.TopAlert.Store(topAlert)
 	var newPoint historyPoint
 	m.mu.Lock()
-	m.window.Alerts = s.Alerts
+	m.window.Alerts, m.window.SilencedAlerts = s.Alerts, s.SilencedAlerts
 	if tickNumber%historyPointIntervalSeconds == 0 {
 		newPoint = m.history.add(&s)
 	}
@@ -169,7 +170,7 @@ func (m *Monitor) notify(s *Status, changes []Notification) {
 }
 
 func (m *Monitor) updateFiringAlertsGauge(firing []Alert) {
-	for _, name := range AlertNames {
+	for _, name := range config.AlertNames {
 		m.firingAlertsGauge.WithLabelValues(name).Set(0)
 	}
 	for _, a := range firing {

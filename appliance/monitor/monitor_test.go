@@ -316,3 +316,46 @@ func (tr *outageTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	tr.receivedNotifications = append(tr.receivedNotifications, n.Alert.Name+" "+strings.TrimPrefix(n.Type, "alert."))
 	return &http.Response{StatusCode: http.StatusOK, Body: http.NoBody, Request: r}, err
 }
+
+func TestSilencingResolvesAlertUntilItIsLifted(t *testing.T) {
+	node, now := fakeNode{}, testNow
+	m := node.newMonitorWithWebhook(t, "http://receiver.test")
+	node.status.Store.UnsafeSettings = "fsync = off"
+	for i, step := range []struct {
+		silenced         []string
+		wantNotification string // the first word of its title
+	}{
+		{[]string{"database_unsafe"}, ""},
+		{nil, "Forebay,"},
+		{[]string{"database_unsafe"}, "Silenced:"},
+		{[]string{"disk"}, "Forebay,"},
+	} {
+		settings := m.settings()
+		settings.Silenced = step.silenced
+		m.cfg.Settings = fixedAlerts(settings)
+		node.logs.Reset()
+		got := ""
+		for tick := range 30 {
+			now = now.Add(tickInterval)
+			m.runTick(now, tick)
+			if n, ok := m.webhookNotifier.dequeue(); ok {
+				title, _ := n.titleAndRemediation()
+				got += strings.Fields(title)[0]
+			}
+		}
+		if got != step.wantNotification {
+			t.Errorf("step %d: notified %q, want %q", i, got, step.wantNotification)
+		}
+		for place, isFiring := range map[string]bool{
+			"health":          m.TopAlert.Load() != nil,
+			"metric":          testutil.ToFloat64(m.firingAlertsGauge.WithLabelValues("database_unsafe")) > 0,
+			"log":             strings.Contains(node.logs.String(), "WARN"),
+			"firing alerts":   len(m.window.Alerts) > 0,
+			"silenced alerts": len(m.window.SilencedAlerts) == 0,
+		} {
+			if isFiring == settings.IsSilenced("database_unsafe") {
+				t.Errorf("step %d: according to the %s, firing is %v", i, place, isFiring)
+			}
+		}
+	}
+}

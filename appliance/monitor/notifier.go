@@ -174,6 +174,9 @@ func (nf *alertNotifier) post(ctx context.Context, target string, n Notification
 
 func (n *Notification) titleAndRemediation() (title, remediation string) {
 	title = fmt.Sprintf("Forebay, node %d: %s", n.Node, n.Alert.Summary)
+	if n.Silenced {
+		return "Silenced: " + title, "The alert was added to alerts.silenced."
+	}
 	if n.Type == eventTypeResolved {
 		return "Resolved: " + title, "No action is needed."
 	}

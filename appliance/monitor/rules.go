@@ -23,21 +23,16 @@ import (
 //go:embed alerts.txt
 var alertTexts string
 
-// alertTemplates holds the sections of alerts.txt by ID (NAME or NAME/VARIANT). AlertNames lists
-// the name of every alert. Alert names must not change, because the systems that receive alerts
-// route them by name.
-var alertTemplates, AlertNames = func() (templatesByName map[string]Alert, names []string) {
-	templatesByName = map[string]Alert{}
+// alertTemplates holds the sections of alerts.txt by ID (NAME or NAME/VARIANT).
+var alertTemplates = func() map[string]Alert {
+	templatesByName := map[string]Alert{}
 	for section := range strings.SplitSeq(strings.TrimSpace(alertTexts), "\n\n") {
 		lines := strings.Split(section, "\n")
 		id, severity, _ := strings.Cut(strings.TrimPrefix(lines[0], "== "), ": ")
-		name, _, isVariant := strings.Cut(id, "/")
-		if !isVariant {
-			names = append(names, name)
-		}
+		name, _, _ := strings.Cut(id, "/")
 		templatesByName[id] = Alert{Name: name, Severity: severity, Summary: lines[1], Remediation: lines[2]}
 	}
-	return templatesByName, names
+	return templatesByName
 }()
 
 // alertRuleEvaluator applies the alert rules to one Status and collects the problems that the rules
@@ -59,6 +54,10 @@ func (e *alertRuleEvaluator) evaluate() []Alert {
 	}
 	return e.alerts
 }
+
+// notifies reports whether operators would hear of an alert. A silenced alert must not stand in for
+// another one that may have a different cause.
+func (e *alertRuleEvaluator) notifies(name string) bool { return !e.thresholds.IsSilenced(name) }
 
 // templateIDWithVariant returns the template ID "name/variant" if useVariant is true, and name
 // otherwise.
@@ -165,7 +164,9 @@ func (e *alertRuleEvaluator) checkPressureSignals() {
 		alertsWhenElevated := name == "backlog" || name == "disk" || name == "database_slow"
 		// Skip the "backlog" alert if another alert already names the cause of the backlog: a
 		// resource is running out, or the store is down.
-		causeAlreadyAlerted := name == "backlog" && (len(seenAlertNames) > 0 || !e.Store.Up)
+		causeAlreadyAlerted := name == "backlog" &&
+			(slices.ContainsFunc(slices.Collect(maps.Keys(seenAlertNames)), e.notifies) ||
+				!e.Store.Up && e.notifies("database_down"))
 		severity, consequence := SeverityCritical, "No requests are being rejected yet."
 		switch {
 		case !hasAlertName, seenAlertNames[name], causeAlreadyAlerted, s.Level == "normal",
@@ -371,7 +372,7 @@ func (e *alertRuleEvaluator) checkChannels() {
 			e.raiseAlert("channel_stopped", "subject", c.Name, "reason", formatDetailSuffix(c.StopReason))
 		}
 	}
-	if len(e.Config.DisabledComponents) > 0 {
+	if len(e.Config.DisabledComponents) > 0 && e.notifies("component_unavailable") {
 		// Skip the channel_disabled alerts. The alert component_unavailable already explains why a
 		// channel is disabled.
 		return

@@ -3,6 +3,7 @@ package monitor
 import (
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -26,7 +27,7 @@ func newPressureStatus(level string, signals ...PressureSignal) *PressureStatus 
 }
 
 // Each case sets up one unhealthy condition and checks that it raises the expected alert and no
-// other. Every name in AlertNames must be covered.
+// other. Every name in config.AlertNames must be covered.
 func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 	if alerts := evaluateRules(healthyStatus()); len(alerts) != 0 {
 		t.Fatalf("healthy status raised %+v, want no alerts", alerts)
@@ -226,13 +227,13 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 			t.Errorf("%s: got %q and %q, want both to end with a period and one to contain %q", test.desc, alert.Summary, alert.Remediation, test.wantText)
 		}
 	}
-	for _, name := range AlertNames {
+	for _, name := range config.AlertNames {
 		if !seen[name] {
 			t.Errorf("no case raises %s", name)
 		}
 	}
-	if len(seen) != len(AlertNames) {
-		t.Errorf("rules raise alerts that are not in AlertNames: %v", seen)
+	if len(seen) != len(config.AlertNames) {
+		t.Errorf("rules raise alerts that are not in config.AlertNames: %v", seen)
 	}
 }
 
@@ -243,7 +244,7 @@ func TestManualListsEveryAlert(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, table, found := strings.Cut(string(page), "| alert | severity | when |")
-	for _, name := range AlertNames {
+	for _, name := range config.AlertNames {
 		if !found || !strings.Contains(table, "`"+name+"`") {
 			t.Errorf("the manual's alert table does not list %s", name)
 		}
@@ -260,5 +261,34 @@ func TestSomeFailingWebhooksRaiseNoAlert(t *testing.T) {
 	}
 	if alerts := evaluateRules(s); len(alerts) != 0 {
 		t.Errorf("got alerts %+v, want none", alerts)
+	}
+}
+
+func TestSilencedAlertDoesNotHideAnother(t *testing.T) {
+	backlog := PressureSignal{Name: "backlog", Level: "elevated"}
+	for _, test := range []struct {
+		silenced, want string
+		change         func(*Status)
+	}{
+		{"database_slow", "backlog", func(s *Status) {
+			s.Pressure = newPressureStatus("elevated", PressureSignal{Name: "store", Level: "elevated"}, backlog)
+		}},
+		{"database_down", "backlog", func(s *Status) {
+			s.Store.Up, s.Pressure = false, newPressureStatus("elevated", backlog)
+		}},
+		{"component_unavailable", "channel_disabled", func(s *Status) {
+			s.Config.DisabledComponents = config.Problems{{Key: "http.ops_listen"}}
+			s.DisabledChannelBacklog = map[string]int{"sms": 1}
+		}},
+	} {
+		s, settings := healthyStatus(), testThresholds
+		test.change(&s)
+		for _, settings.Silenced = range [][]string{nil, {test.silenced}} {
+			alerts := (&alertRuleEvaluator{Status: &s, thresholds: settings, now: testNow}).evaluate()
+			isRaised := slices.ContainsFunc(alerts, func(a Alert) bool { return a.Name == test.want })
+			if isRaised != (settings.Silenced != nil) {
+				t.Errorf("with %v silenced, %s is raised: %v", settings.Silenced, test.want, isRaised)
+			}
+		}
 	}
 }

@@ -46,6 +46,8 @@ type Status struct {
 	Memory        *MemoryStatus       `json:"memory,omitzero"`
 	Config        config.Status       `json:"config"`
 	Alerts        []Alert             `json:"alerts"` // firing alerts, most severe first
+	// SilencedAlerts would be firing if alerts.silenced did not list them.
+	SilencedAlerts []Alert `json:"silenced_alerts,omitempty"`
 	// ReportFailures has an entry for each source whose latest delivery reports were rejected or
 	// unreadable.
 	ReportFailures []sink.ReportFailureStreak `json:"report_failures,omitempty"`
@@ -191,7 +193,7 @@ type MemoryStatus struct {
 // Alert is a problem that needs an operator's attention. The wording of each alert comes from
 // alerts.txt.
 type Alert struct {
-	Name string `json:"name"` // stable identifier, such as database_down; see AlertNames
+	Name string `json:"name"` // stable identifier, such as database_down; see config.AlertNames
 	// Subject distinguishes alerts with the same name. It names, for example, the affected breaker
 	// or node. Subject is empty if the alert cannot have several instances at a time.
 	Subject     string    `json:"subject,omitzero"`

@@ -13,7 +13,8 @@ const sampleWindowSeconds = 10
 // SampleWindow derives rates and quantiles over the last ten seconds from cumulative counters. It
 // is not safe for concurrent use.
 type SampleWindow struct {
-	Alerts []Alert // the alerts that were firing at the monitor's last tick
+	Alerts         []Alert // the alerts that were firing at the monitor's last tick
+	SilencedAlerts []Alert // those that would have been firing, but for alerts.silenced
 
 	samples       []counterSample // one per second, oldest first
 	currentSample counterSample

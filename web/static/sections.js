@@ -31,7 +31,10 @@ const severityClass = { critical: "bad", warning: "warn", notice: "" };
 /** renderAlerts lists all alerts except the headline alert, grouped by alert name. */
 export function renderAlerts(status, admin) {
   const alertsByName = Map.groupBy(
-    (status.alerts ?? []).filter((alert) => alert !== headlineAlert(status)),
+    [
+      ...(status.alerts ?? []).filter((alert) => alert !== headlineAlert(status)),
+      ...(status.silenced_alerts ?? []).map((alert) => ({ ...alert, severity: "silenced" })),
+    ],
     (alert) => alert.name,
   );
   setVisible("alerts-section", alertsByName.size > 0);

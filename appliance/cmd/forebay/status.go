@@ -151,6 +151,9 @@ func printStatus(w io.Writer, s monitor.Status) {
 		printRowf(a.Severity, "%s, since %s: %s", strings.TrimSpace(a.Name+" "+a.Subject), formatLocalTime(a.Since), a.Summary)
 		printRow(w, "", "→ "+a.Remediation)
 	}
+	for _, a := range s.SilencedAlerts {
+		printRowf("silenced", "%s: %s", strings.TrimSpace(a.Name+" "+a.Subject), a.Summary)
+	}
 	printDeliveries(w, s.Deliveries)
 	printRowf("node", "%d, version %s, up %s", s.Node, s.Version, formatSeconds(s.UptimeSeconds))
 	if p := s.Pressure; p != nil && len(p.Signals) > 0 {

@@ -1,0 +1,52 @@
+package config
+
+import (
+	"slices"
+	"strings"
+	"time"
+
+	"forebay/wal/message"
+)
+
+// Alerts is the alerts section: alert thresholds and notification targets.
+type Alerts struct {
+	WebhookURL          message.Secret `yaml:"webhook_url" change:"live"`
+	Format              string         `yaml:"format" default:"forebay" oneof:"forebay slack teams pagerduty" change:"live"`
+	Email               string         `yaml:"email" change:"live"`
+	P99LatencyThreshold time.Duration  `yaml:"p99_latency" default:"500ms" range:"1ms 1m" change:"live"`
+	ErrorRateThreshold  float64        `yaml:"error_rate" default:"0.01" range:"0.0001 1" change:"live"`
+	BacklogAgeThreshold time.Duration  `yaml:"backlog_age" default:"1m" range:"1s 7d" change:"live"`
+	TransactionAge      time.Duration  `yaml:"transaction_age" default:"5m" range:"10s 7d" change:"live"`
+	Silenced            []string       `yaml:"silenced" change:"live"`
+}
+
+// AlertNames lists the name of every alert that package monitor raises. The names must not change,
+// because alerts are routed and silenced by name.
+var AlertNames = []string{
+	"acceptance_latency", "backlog", "backlog_age", "breaker_forced", "breaker_open",
+	"certificate_expiring", "channel_disabled", "channel_stopped", "clock_skew", "cluster_full",
+	"component_unavailable", "config_drift", "config_reload_failed", "connections",
+	"database_down", "database_lost_messages", "database_old_transaction", "database_slow",
+	"database_unreachable", "database_unsafe", "delivery_paused", "disk", "encryption_key_missing",
+	"error_rate", "mailbox_unreadable", "memory", "messages_missing", "messages_rejected",
+	"messages_stuck", "node_incompatible", "raft_member_incompatible", "raft_member_lagging",
+	"raft_member_unreachable", "raft_no_leader", "reports_failing", "restore_conflicts",
+	"wal_unreplicated", "webhooks_failing",
+}
+
+// IsSilenced reports whether alerts.silenced lists the alert.
+func (a *Alerts) IsSilenced(name string) bool { return slices.Contains(a.Silenced, name) }
+
+func (v *validator) checkAlerts(a *Alerts) {
+	if a.WebhookURL != "" {
+		v.checkURL("alerts.webhook_url", a.WebhookURL.Reveal())
+	}
+	for _, name := range a.Silenced {
+		hint := "use one of " + strings.Join(AlertNames, ", ")
+		if suggestion := closestMatch(name, AlertNames); suggestion != "" {
+			hint = "did you mean " + suggestion + "?"
+		}
+		v.require(slices.Contains(AlertNames, name), "alerts.silenced",
+			"%s is not the name of an alert; %s", quoteExcerpt(name), hint)
+	}
+}
