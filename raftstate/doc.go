@@ -11,6 +11,7 @@
 //	the node has no state          bootstrapper.bootstrapOrJoin; see "Empty nodes"
 //	the node is not a member       readinessTracker.reevaluateReadiness, from the leader's response
 //	the cluster has no leader      readinessTracker.checkQuorum; see "Without a quorum"
+//	the leader has not reached it  readinessTracker.checkQuorum; a starting node stays unready
 //	other nodes have newer state   peerSet.anyHasNewerState
 //	the node is incompatible       peerSet.checkSelfCompatible; see "Format versions"
 //
@@ -124,6 +125,7 @@
 // After a restart, the local state is the snapshot plus the entire Raft log, replayed outside of
 // Raft, because Raft applies only entries that a leader has reported as committed. Nothing can be
 // changed in the meantime, and a key that was revoked on the other nodes still works on this one.
+// A restarted node does not begin to serve this way while a leader responds to its pings.
 //
 // # Empty nodes
 //

@@ -54,7 +54,8 @@ func (n *Node) raftStatus() roster.Status {
 		CAExpiresAt:   caExpiry,
 		StateSize:     n.stateSize(),
 	}
-	if s.Leader == 0 && !n.peers.anyHasNewerState() {
+	_, leaderResponds := n.peers.latestLeaderPingResponse()
+	if s.Leader == 0 && !n.peers.anyHasNewerState() && (s.Ready || !leaderResponds) {
 		s.WaitingFor = n.peers.describeUnavailableNodes(n.peers.otherNodes())
 	} else if s.Leader == 0 || n.HasLostQuorum() {
 		s.WaitingFor = n.readiness.notReadyReason()

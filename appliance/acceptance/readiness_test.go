@@ -2,11 +2,13 @@ package acceptance
 
 import (
 	"net/http"
+	"strings"
 	"testing"
 	"time"
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
 	"forebay/sink/sinktest"
 	"forebay/sink/sinktest/freeport"
@@ -94,4 +96,37 @@ func TestNodeIsUnreadyWheneverItRejectsSubmissions(t *testing.T) {
 // listenOnFixedPort gives the public API a fixed port, which stays closed until the node can serve.
 func listenOnFixedPort(t *testing.T) appliancetest.Option {
 	return func(c *config.Config) { c.HTTP.Listen = freeport.Address(t) }
+}
+
+// A Kubernetes rollout gives each pod a new address, and stops the next pod when the last one is
+// ready. Until DNS has caught up, the new pod reaches the others, but they do not reach it.
+func TestRolloutWithDNSLagKeepsQuorum(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		const dnsLag = 30 * time.Second
+		c, network := appliancetest.StartCluster(t, 3), sim.NetworkOf(t)
+		for _, node := range []uint16{3, 2, 1} {
+			c.Stop(node)
+			stoppedAt := time.Now()
+			c.WaitForLeader()
+			if d := time.Since(stoppedAt); d > 5*time.Second {
+				t.Fatalf("after node %d stopped, the others had no leader for %v", node, d)
+			}
+			host := appliancetest.HostName(node)
+			network.SetNameStale(host, true)
+			time.AfterFunc(dnsLag, func() { network.SetNameStale(host, false) })
+			n := c.StartWithoutWaiting(node)
+			lastReason := ""
+			appliancetest.Eventually(t, dnsLag+10*time.Second, "the node is ready", func() bool {
+				s, err := n.Admin.Status(t.Context())
+				must(t, "read the status", err)
+				if s.Raft.Leader == 0 {
+					lastReason = s.Reason
+				}
+				return s.Health != admin.StatusUnready
+			})
+			if !strings.Contains(lastReason, "has not reached this node at") {
+				t.Errorf("node %d explained its wait with %q", node, lastReason)
+			}
+		}
+	})
 }

@@ -24,6 +24,7 @@ type Network struct {
 	bridges       map[string]realServerBridge
 	conns         map[*conn]struct{}
 	isolatedHosts map[string]bool
+	staleNames    map[string]bool // by host; see SetNameStale
 	// Pairs of hosts that are cut off from each other, in both orders.
 	partitions     map[[2]string]bool
 	lastListenPort int // the most recently assigned listener port
@@ -37,6 +38,7 @@ func newNetwork(realTimeCalls chan func()) *Network {
 		bridges:       map[string]realServerBridge{},
 		conns:         map[*conn]struct{}{},
 		isolatedHosts: map[string]bool{},
+		staleNames:    map[string]bool{},
 		partitions:    map[[2]string]bool{},
 		// Start below the kernel's ephemeral port range, so that simulated listeners do not get the
 		// same port numbers as the real ports that package freeport reserves.
@@ -74,6 +76,14 @@ func (n *Network) Partition(a, b string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.partitions[[2]string{a, b}], n.partitions[[2]string{b, a}] = true, true
+}
+
+// SetNameStale simulates a DNS name that still has a host's previous address. While it is stale,
+// dials to the host time out, except those of ClientHost. The host's own dials work.
+func (n *Network) SetNameStale(host string, isStale bool) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.staleNames[host] = isStale
 }
 
 // Heal ends every partition and isolation.
@@ -181,10 +191,13 @@ func (h Host) DialContext(ctx context.Context, network, address string) (net.Con
 
 	n.mu.Lock()
 	defer n.mu.Unlock()
+	hasOldAddress := false
 	for ; ctx.Err() == nil; n.changed.Wait() {
 		l := cmp.Or(n.listeners[address], n.listeners[addr.String()])
 		b, bridged := n.bridges[addr.String()]
 		switch {
+		case hasOldAddress, l != nil && n.staleNames[l.host.name] && h.name != ClientHost:
+			hasOldAddress = true
 		case bridged && !n.isPartitioned(h.name, b.host):
 			return b.connect(h, addr)
 		case l != nil && !n.isPartitioned(h.name, l.host.name):
