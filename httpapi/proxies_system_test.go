@@ -12,8 +12,6 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"go.yaml.in/yaml/v4"
-
 	"forebay/appliance/testenv/proxytest"
 	"forebay/sink/sinktest/freeport"
 )
@@ -30,7 +28,7 @@ func TestProxiesKeepSubmissionsOnFastPath(t *testing.T) {
 		"HAProxy": proxytest.ConfigFromManual(t, "deployment.md", "haproxy"),
 		"cells": proxytest.ConfigFromManual(t, "scaling.md", "haproxy",
 			"/etc/haproxy/cells.map", cellMap),
-		"Compose": readComposeProxyConfig(t),
+		"Compose": proxytest.ConfigFromCompose(t),
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := newFixture(t, func(c *Config) { c.MaxBodyBytes = 64 << 10 })
@@ -45,6 +43,7 @@ func TestProxiesKeepSubmissionsOnFastPath(t *testing.T) {
 			}
 			address := freeport.Address(t)
 			config = regexp.MustCompile(`\S+:8080`).ReplaceAllString(config, f.serve(t))
+			config = strings.ReplaceAll(config, " port 9090", "") // there is no ops listener
 			listener := regexp.MustCompile(`(bind|listen) :?\d+`)
 			config = listener.ReplaceAllString(config, "$1 "+address)
 			start := proxytest.StartHAProxy
@@ -90,20 +89,4 @@ func sendMixedRequests(t *testing.T, url string) {
 			send(newRequest("POST", url, validMessage, "User-Agent", "small"))
 		}
 	}
-}
-
-func readComposeProxyConfig(t *testing.T) string {
-	var compose struct {
-		Services struct {
-			Proxy struct{ Environment map[string]string }
-		}
-	}
-	text, err := os.ReadFile("../packaging/compose.yaml")
-	if err == nil {
-		err = yaml.Unmarshal(text, &compose)
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-	return compose.Services.Proxy.Environment["CONFIG"]
 }

@@ -26,6 +26,7 @@ x-certificate: &certificate
 
 x-membership: &membership
   <<: *settings
+  FOREBAY_HTTP_OPS_LISTEN: ":9090" # for the proxy's health checks; see doc/deployment.md
   FOREBAY_CLUSTER_LISTEN: ":7070"
   FOREBAY_CLUSTER_PEERS: '{1: "forebay-1:7070", 2: "forebay-2:7070", 3: "forebay-3:7070"}'
   FOREBAY_CLUSTER_TLS_CA_FILE: /certs/ca.pem
@@ -82,18 +83,19 @@ services:
       CONFIG: |
         defaults
           mode http
-          timeout connect 5s
+          timeout connect 2s
           timeout client 75s
           timeout server 75s
           option forwardfor
+          option redispatch 1
+          default-server inter 1s fall 2 rise 1 on-marked-down shutdown-sessions init-addr none resolvers docker
         listen forebay
           bind :8080
           option httpchk GET /readyz
-          option redispatch 1
-          default-server check inter 1s fall 2 rise 1 init-addr none resolvers docker
-          server node1 forebay-1:8080
-          server node2 forebay-2:8080
-          server node3 forebay-3:8080
+          http-check expect error-status L7OKC status 200
+          server node1 forebay-1:8080 check port 9090
+          server node2 forebay-2:8080 check port 9090
+          server node3 forebay-3:8080 check port 9090
           use_backend unready if { nbsrv(forebay) eq 0 }
           acl submit url /v1/messages
           acl small req.hdr_val(Content-Length) lt 10000
@@ -102,19 +104,16 @@ services:
         # Small submissions get their own connections, which stay on Forebay's event loop.
         backend submissions
           option httpchk GET /readyz
-          option redispatch 1
-          default-server check inter 1s fall 2 rise 1 init-addr none resolvers docker
-          server node1 forebay-1:8080
-          server node2 forebay-2:8080
-          server node3 forebay-3:8080
+          http-check expect error-status L7OKC status 200
+          server node1 forebay-1:8080 check port 9090
+          server node2 forebay-2:8080 check port 9090
+          server node3 forebay-3:8080 check port 9090
         # If no node is ready, use the running nodes, which may still accept critical messages.
         backend unready
           option httpchk GET /healthz
-          option redispatch 1
-          default-server check inter 1s fall 2 rise 1 init-addr none resolvers docker
-          server node1 forebay-1:8080
-          server node2 forebay-2:8080
-          server node3 forebay-3:8080
+          server node1 forebay-1:8080 check
+          server node2 forebay-2:8080 check
+          server node3 forebay-3:8080 check
         resolvers docker
           parse-resolv-conf
 

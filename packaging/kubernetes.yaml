@@ -31,6 +31,7 @@ spec:
   replicas: 3
   ordinals: {start: 1} # a pod's ordinal is its node number, which must not be 0
   podManagementPolicy: Parallel # the cluster bootstraps only after all three nodes have started
+  minReadySeconds: 30 # lets every DNS cache learn a pod's new address before the next pod stops
   selector: {matchLabels: {app: forebay}}
   template:
     metadata: {labels: {app: forebay}}
@@ -60,13 +61,19 @@ spec:
           readinessProbe: # fails only if the node would reject messages, not if the database is down
             httpGet: {path: /readyz, port: ops}
             periodSeconds: 1
-            timeoutSeconds: 5
+            timeoutSeconds: 2
             failureThreshold: 2
-          livenessProbe: # uses the ops port, which clients cannot reach; allows two minutes, because a node reads its WAL at startup
+          startupProbe: # allows ten minutes, because a node reads its WAL at startup
             httpGet: {path: /healthz, port: ops}
-            periodSeconds: 10
-            timeoutSeconds: 10
-            failureThreshold: 12
+            periodSeconds: 1
+            timeoutSeconds: 2
+            failureThreshold: 600
+          livenessProbe: # kills a frozen node, because nothing else closes its clients' connections
+            httpGet: {path: /healthz, port: ops}
+            periodSeconds: 1
+            timeoutSeconds: 2
+            failureThreshold: 3
+            terminationGracePeriodSeconds: 1
           resources: {requests: {cpu: "1", memory: 1Gi}, limits: {memory: 1Gi}}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           volumeMounts:

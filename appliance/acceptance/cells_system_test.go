@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -35,8 +36,10 @@ func TestAccountMovesToAnotherCluster(t *testing.T) {
 	webhooks := sinktest.NewWebhookReceiver(t, false, nil, secrets...)
 	cellMapFile, address := filepath.Join(t.TempDir(), "cells.map"), freeport.Address(t)
 	must(t, "write the map", os.WriteFile(cellMapFile, []byte(strings.Split(cells[1].APIKey, "_")[2]+" cell2\n"), 0o644))
-	url := proxytest.StartHAProxy(t, address, proxytest.ConfigFromManual(t, "scaling.md", "haproxy", "/etc/haproxy/cells.map", cellMapFile, "bind :80", "bind "+address,
-		"10.0.1.1:8080", cells[0].Addr().String(), "10.0.2.1:8080", cells[1].Addr().String()))
+	replacements := slices.Concat([]string{"/etc/haproxy/cells.map", cellMapFile, "bind :80", "bind " + address},
+		proxytest.ReplaceHost("10.0.1.1", cells[0].URL, cells[0].OpsURL),
+		proxytest.ReplaceHost("10.0.2.1", cells[1].URL, cells[1].OpsURL))
+	url := proxytest.StartHAProxy(t, address, proxytest.ConfigFromManual(t, "scaling.md", "haproxy", replacements...))
 	appliancetest.Eventually(t, time.Minute, "the second cell responds", func() bool {
 		var limitsResponse any
 		status, err := appliancetest.APITarget{URL: url, APIKey: cells[1].APIKey, Client: http.DefaultClient}.Get("/v1/limits", &limitsResponse)

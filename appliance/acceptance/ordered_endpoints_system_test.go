@@ -5,7 +5,6 @@ package acceptance
 import (
 	"fmt"
 	"net/http"
-	"regexp"
 	"strings"
 	"testing"
 
@@ -36,8 +35,8 @@ func TestLoadBalancersKeepAnAccountOnOneNode(t *testing.T) {
 	}
 	configFor := func(proxy string, replacements ...string) string {
 		for id, n := range c.Nodes {
-			example := fmt.Sprintf("10.0.0.%d:8080", id)
-			replacements = append(replacements, example, n.Addr().String())
+			replacements = append(replacements,
+				proxytest.ReplaceHost(fmt.Sprint("10.0.0.", id), n.URL, n.OpsURL)...)
 		}
 		return proxytest.ConfigFromManual(t, "deployment.md", proxy, replacements...)
 	}
@@ -45,8 +44,8 @@ func TestLoadBalancersKeepAnAccountOnOneNode(t *testing.T) {
 	const section = "deployment.md#Keeping an account on one node"
 	haproxyConfig := configFor("haproxy", "bind :80", "bind "+haproxy,
 		"balance roundrobin", proxytest.ConfigFromManual(t, section, "haproxy"))
-	nginxConfig := regexp.MustCompile(`(?m)^upstream \w+ {`).ReplaceAllString(
-		configFor("nginx", "listen 80", "listen "+nginx), "$0 hash $$forebay_account consistent;")
+	nginxConfig := configFor("nginx", "listen 80", "listen "+nginx,
+		"hash $request_id;", "hash $forebay_account consistent;")
 	nginxConfig += proxytest.ConfigFromManual(t, section, "nginx")
 	for proxy, url := range map[string]string{
 		"HAProxy": proxytest.StartHAProxy(t, haproxy, haproxyConfig),

@@ -180,11 +180,11 @@ func TestRestartBehindLoadBalancerDropsNoRequests(t *testing.T) {
 	t.Parallel()
 	c := appliancetest.StartCluster(t, 3, func(c *config.Config) {
 		c.HTTP.Listen, c.HTTP.ShutdownTimeout = freeport.Address(t), 30*time.Second
-		c.HTTP.ShutdownDelay = config.AutoValue
+		c.HTTP.OpsListen, c.HTTP.ShutdownDelay = freeport.Address(t), config.AutoValue
 	})
 	var addressReplacements []string
 	for n := range uint16(3) {
-		addressReplacements = append(addressReplacements, fmt.Sprintf("10.0.0.%d:8080", n+1), c.Nodes[n+1].Addr().String())
+		addressReplacements = append(addressReplacements, proxytest.ReplaceHost(fmt.Sprint("10.0.0.", n+1), c.Nodes[n+1].URL, c.Nodes[n+1].OpsURL)...)
 	}
 	haproxyAddress, nginxAddress := freeport.Address(t), freeport.Address(t)
 	urls := []string{

@@ -12,6 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"go.yaml.in/yaml/v4"
+
 	"forebay/appliance/testenv"
 )
 
@@ -21,14 +23,7 @@ import (
 func ConfigFromManual(tb testing.TB, page, language string, replacements ...string) string {
 	tb.Helper()
 	page, heading, _ := strings.Cut(page, "#")
-	// The test's directory is one or two levels below the root of the repository.
-	content, err := os.ReadFile("../packaging/doc/" + page)
-	if err != nil {
-		content, err = os.ReadFile("../../packaging/doc/" + page)
-	}
-	if err != nil {
-		tb.Fatal(err)
-	}
+	content := readPackagingFile(tb, "doc/"+page)
 	_, section, _ := strings.Cut(string(content), "# "+heading)
 	_, text, found := strings.Cut(section, "```"+language+"\n")
 	text, _, hasClosingFence := strings.Cut(text, "```")
@@ -36,6 +31,39 @@ func ConfigFromManual(tb testing.TB, page, language string, replacements ...stri
 		tb.Fatalf("the manual shows no configuration of %s", language)
 	}
 	return strings.NewReplacer(replacements...).Replace(text)
+}
+
+// ConfigFromCompose returns the configuration of HAProxy in compose.yaml.
+func ConfigFromCompose(tb testing.TB) string {
+	tb.Helper()
+	var compose struct {
+		Services struct {
+			Proxy struct{ Environment map[string]string }
+		}
+	}
+	if err := yaml.Unmarshal(readPackagingFile(tb, "compose.yaml"), &compose); err != nil {
+		tb.Fatal(err)
+	}
+	return compose.Services.Proxy.Environment["CONFIG"]
+}
+
+func readPackagingFile(tb testing.TB, name string) []byte {
+	tb.Helper()
+	// The test's directory is one or two levels below the root of the repository.
+	content, err := os.ReadFile("../packaging/" + name)
+	if err != nil {
+		content, err = os.ReadFile("../../packaging/" + name)
+	}
+	if err != nil {
+		tb.Fatal(err)
+	}
+	return content
+}
+
+// ReplaceHost returns the replacements that put a node in the place of a host in an example.
+func ReplaceHost(host, apiURL, opsURL string) []string {
+	api, opsPort := strings.TrimPrefix(apiURL, "http://"), opsURL[strings.LastIndex(opsURL, ":")+1:]
+	return []string{host + ":8080 check port 9090", api + " check port " + opsPort, host + ":8080", api}
 }
 
 // StartHAProxy runs HAProxy until the test ends. config must make it listen on address.
