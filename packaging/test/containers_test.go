@@ -38,13 +38,27 @@ func TestContainerInstructionsWork(t *testing.T) {
 	compose := func(command string) string {
 		return m.mustRun("cd /root/packaging; docker compose --profile cluster " + command)
 	}
-	compose("down --volumes")
-
-	m.follow("containers", "Docker Compose with three nodes")
 	post := func(message string) {
 		t.Helper()
 		m.mustRun(`cd /root/packaging; curl -sSf -m 30 http://localhost:8080/v1/messages -H "Authorization: Bearer $(cat acme.key)" -H 'Content-Type: application/json' -d '` + message + "'")
 	}
+	// restore loses all volumes and restores them. The old API key must then work again.
+	restore := func(node string, replacements ...string) {
+		t.Helper()
+		m.follow("containers", "Backing up with Compose", replacements...)
+		compose("down --volumes")
+		m.follow("containers", "Restoring with Compose", replacements...)
+		eventually(t, time.Minute, "delivery is paused", func() bool {
+			return strings.Contains(compose("exec -T "+node+" /forebay status"), "delivery_paused")
+		})
+		compose("exec -T " + node + " /forebay message release --yes")
+		post(`{"channel":"archive","body":"after a restore"}`)
+	}
+	restore("forebay")
+	m.waitForStatusCounts("stored|2")
+	compose("down --volumes")
+
+	m.follow("containers", "Docker Compose with three nodes")
 	post(`{"channel":"webhook","to":"http://receiver:3000/","body":"Hello"}`)
 	m.waitForStatusCounts("delivered|1", "stored|1")
 	m.mustRun("docker kill packaging-forebay-2-1")
@@ -59,6 +73,9 @@ func TestContainerInstructionsWork(t *testing.T) {
 	compose("up --detach --wait proxy")
 	post(`{"channel":"archive","body":"after a pause"}`)
 	m.waitForStatusCounts("delivered|1", "stored|22")
+	restore("forebay-1", "=(forebay)", "=(forebay-1 forebay-2 forebay-3)", "--wait forebay", "--wait proxy")
+	post(`{"channel":"webhook","to":"http://receiver:3000/","body":"Hello again"}`)
+	m.waitForStatusCounts("delivered|2", "stored|23")
 	compose("down --volumes")
 }
 
@@ -94,7 +111,7 @@ fi
 exec $as postgres -D $data -h '*' -k /tmp
 END
 chmod +x /usr/local/bin/database
-path="ENV LANG=C.UTF-8 PATH=$(dirname /usr/lib/postgresql/*/bin/initdb):/usr/local/bin:/usr/sbin:/usr/bin"
+path="ENV LANG=C.UTF-8 PGHOST=/tmp PATH=$(dirname /usr/lib/postgresql/*/bin/initdb):/usr/local/bin:/usr/sbin:/usr/bin"
 tar -C / --one-file-system --exclude ./var --exclude ./root --exclude ./usr/lib/llvm* -c . | docker import --change "$path" --change 'CMD ["database"]' --change 'STOPSIGNAL SIGINT' - postgres:17
 docker run --name other postgres:17 true
 docker commit --change 'CMD ["haproxy"]' --change 'USER haproxy' --change 'STOPSIGNAL SIGUSR1' other haproxy:3.0

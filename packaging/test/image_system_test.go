@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"runtime"
 	"slices"
 	"strconv"
@@ -230,5 +231,19 @@ func extractTar(r *tar.Reader, root string) error {
 		if err = errors.Join(err, os.Chmod(path, mode), os.Chown(path, h.Uid, h.Gid)); err != nil {
 			return fmt.Errorf("%s: %w", h.Name, err)
 		}
+	}
+}
+
+// With other cluster settings than its node has, the restore pod would restore the wrong accounts.
+func TestRestorePodHasTheSettingsOfTheNodes(t *testing.T) {
+	setting := regexp.MustCompile(`(name: FOREBAY_(DATA|CLUSTER)|image:|accessModes:|securityContext:).*`)
+	read := func(file string) []string {
+		text, err := os.ReadFile(file)
+		must(t, "read "+file, err)
+		return slices.Sorted(slices.Values(setting.FindAllString(string(text), -1)))
+	}
+	got, want := read("../kubernetes-restore.yaml"), read("../kubernetes.yaml")
+	if len(want) == 0 || !slices.Equal(got, want) {
+		t.Errorf("the restore pod has %q, want %q", got, want)
 	}
 }

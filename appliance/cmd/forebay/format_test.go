@@ -196,3 +196,32 @@ func TestClusterRestoreOverNewerFormatKeepsNoRaftState(t *testing.T) {
 		appliancetest.CheckNoMessagesMissing(t, nodes.Nodes[1].Admin)
 	})
 }
+
+func TestRestoreReadsStandardInputAndLeavesNoCopy(t *testing.T) {
+	dir, tempDir := t.TempDir(), t.TempDir()
+	t.Setenv("TMPDIR", tempDir)
+	t.Chdir(dir)
+	sim.Run(t, func(t *testing.T) {
+		c := appliancetest.DefaultConfig(filepath.Join(dir, "data"))
+		n := appliancetest.StartWithConfig(t, c)
+		n.BackUp("backup")
+		requireNoError(t, n.Stop())
+		requireNoError(t, os.RemoveAll(c.DataDir))
+		requireNoError(t, os.Mkdir(c.DataDir, 0o700))
+		backup, err := os.ReadFile("backup")
+		requireNoError(t, err)
+		for size, want := range map[int]int{len(backup) / 2: exitFailure, len(backup): exitOK} {
+			var out strings.Builder
+			a := &app{stdin: strings.NewReader(string(backup[:size])), stdout: &out, stderr: &out}
+			code := execute(t.Context(), a, []string{"restore", "-"})
+			if left, _ := filepath.Glob(tempDir + "/*.zip"); code != want || len(left) > 0 {
+				t.Fatalf("%d of %d bytes: exit code %d, left %v: %s", size, len(backup), code, left, &out)
+			}
+		}
+		target := appliancetest.StartWithConfig(t, c).Target()
+		target.APIKey = n.APIKey
+		if status, err := target.Get("/v1/limits", new(any)); status != 200 {
+			t.Errorf("the API key in the backup: got %d, %v", status, err)
+		}
+	})
+}

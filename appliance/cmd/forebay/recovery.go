@@ -169,6 +169,12 @@ func restoreCommand(a *app) *cobra.Command {
 			return err
 		}
 		opts.BackupFile = strings.Join(args, "")
+		if opts.BackupFile == "-" {
+			if opts.BackupFile, err = copyToTempFile(cmd.Context(), a.stdin); err != nil {
+				return fmt.Errorf("copy the backup from standard input to TMPDIR: %w", err)
+			}
+			defer os.Remove(opts.BackupFile)
+		}
 		return runRestore(cmd.Context(), a, c, opts)
 	})
 	cmd.Flags().StringVar(&opts.Component, "component", "", "")
@@ -176,6 +182,27 @@ func restoreCommand(a *app) *cobra.Command {
 	cmd.Flags().BoolVar(&opts.AcceptExistingData, "as-is", false, "")
 	cmd.Flags().BoolVar(&opts.AllowAccountLoss, "yes-lose-accounts", false, "")
 	return a.addYesFlag(cmd)
+}
+
+// copyToTempFile saves r in a file that only its owner can read, and returns the file's name. A zip
+// file cannot be read as a stream.
+func copyToTempFile(ctx context.Context, r io.Reader) (name string, err error) {
+	f, err := os.CreateTemp("", "forebay-stdin-*.zip")
+	if err != nil {
+		return "", err
+	}
+	// As in app.confirm, an interrupt does not end the read, but the exit of the process does.
+	done := make(chan error, 1)
+	go func() { _, err := io.Copy(f, r); done <- errors.Join(err, f.Close()) }()
+	select {
+	case err = <-done:
+	case <-ctx.Done():
+		err = context.Cause(ctx)
+	}
+	if err != nil {
+		return "", errors.Join(err, os.Remove(f.Name()))
+	}
+	return f.Name(), nil
 }
 
 func runRestore(ctx context.Context, a *app, c config.Config, opts recovery.RestoreOptions) error {
