@@ -29,6 +29,11 @@ func isFencingError(err error) bool {
 // errWaitingForCluster means that the cluster cannot tell this node yet which database is current.
 var errWaitingForCluster = errors.New("this node needs its cluster before it can use the database")
 
+// errFailoverPending replaces the cluster's rejection of a copy that will become current by itself,
+// unless another node still uses the current database.
+const errFailoverPending fence.ClaimRejection = "this copy is about to replace the database " +
+	"that no longer responds"
+
 const codeDiskFull = "53100"
 
 const diskFullRemedy = "the disk of the database server is full: free up space or enlarge the disk"
@@ -56,7 +61,8 @@ var errorInfoBySQLState = map[string]struct {
 	class  errorClass
 	remedy string
 }{
-	"08": {errorClassTransient, "check that the server is running and can be reached"},
+	"08": {errorClassTransient, "check that the current primary can be reached, but never start " +
+		"a primary that a standby is replacing"},
 	"08P01": {errorClassNeedsOperator, "if you use a connection pooler, check which databases, " +
 		"users and startup parameters it accepts"},
 	"0A000": {errorClassTransient, ""}, // a schema change invalidated a cached query plan
@@ -64,8 +70,8 @@ var errorInfoBySQLState = map[string]struct {
 	"22023": {errorClassRowRejected, "the server rejects the value of a parameter in " +
 		"database.url: change the value"},
 	"23": {errorClassRowRejected, ""},
-	"25006": {errorClassTransient, "database.url points to a standby: list all hosts and add " +
-		"target_session_attrs=read-write"},
+	"25006": {errorClassTransient, "database.url points to a standby: unless it is being " +
+		"promoted, list all hosts and add target_session_attrs=read-write"},
 	"25P03": {errorClassTransient, ""}, // idle_in_transaction_session_timeout
 	"25P04": {errorClassTransient, ""}, // transaction_timeout
 	// Class 26 means that a prepared statement does not exist. This happens when a connection
@@ -110,7 +116,7 @@ var errorInfoBySQLState = map[string]struct {
 	"55P03": {errorClassTransient, "wait for the transaction that holds the lock, such as a " +
 		"backup or a long query, or end that transaction; pg_stat_activity lists it"},
 	"57":    {errorClassTransient, ""}, // shutting down, starting up, or query canceled
-	"57P03": {errorClassTransient, "wait until the server has started"},
+	"57P03": {errorClassTransient, "wait until the server has started, or a standby has replaced it"},
 	"57P04": {errorClassNeedsOperator, "create the database, or specify another database in " +
 		"database.url"},
 	"58":    {errorClassTransient, ""},
@@ -163,6 +169,9 @@ func remedyFor(err error) string {
 	var dnsErr *net.DNSError
 	var certErr *tls.CertificateVerificationError
 	switch {
+	case errors.Is(err, errFailoverPending): // err may also hold the old primary's error
+		return "wait, and do not start the old primary: the cluster switches within seconds, " +
+			"unless another node still uses that server"
 	case errors.As(err, &pgErr):
 		_, text := lookupSQLState(pgErr.Code)
 		return text
@@ -171,9 +180,9 @@ func remedyFor(err error) string {
 	case errors.Is(err, fence.ErrEpochUnconfirmed):
 		return fmt.Sprintf("wait: the cluster decides within %v", fence.LeaseTimeout)
 	case errors.As(err, new(fence.ClaimRejection)):
-		return "set database.url to the database that the cluster uses, and start that database " +
-			"if it is down. Only if it is permanently lost, run `forebay database adopt`, which " +
-			"first shows how many messages that would lose or repeat"
+		return "set database.url to the database that the cluster uses, but never run two " +
+			"primaries at once. If this copy has replaced that database for good, run " +
+			"`forebay database adopt`, which first shows how many messages that would lose or repeat"
 	case errors.Is(err, errOwnedByOtherCluster):
 		return "specify another database in database.url; or, if this cluster replaces the other " +
 			"cluster, shut the other cluster down permanently and run `forebay database adopt`"

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"strconv"
 	"strings"
 	"time"
@@ -122,7 +123,8 @@ func (db *database) checkDatabaseNotStale(ctx context.Context, conn *pgconn.PgCo
 	if err != nil || info.isStandby || state.MayBeCurrentDatabase(info.ConnectedDatabase) {
 		return err
 	}
-	return fence.ClaimRejection("the cluster uses another copy of the database, on " + state.DatabaseAddress)
+	// Only the health check can tell a stale copy from a standby that has just been promoted.
+	return fence.ErrEpochUnconfirmed
 }
 
 // epochTracker ensures that this process uses only the cluster's current database, and never a
@@ -231,6 +233,11 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 		case !mayBeCurrent && !isFencingError(err):
 			return fmt.Errorf("%w: %w", errWaitingForCluster, err)
 		case !mayBeCurrent:
+			// Evaluate the claim as if the current database had been unused for long.
+			if _, rejection := state.EvaluateOwnershipClaim(math.MaxUint64, claim); rejection == "" &&
+				!errors.Is(err, fence.ErrEpochUnconfirmed) && dbInfo.Epoch > 0 {
+				return fmt.Errorf("%w on %s", errFailoverPending, state.DatabaseAddress)
+			}
 			return err
 		case errors.Is(err, fence.ErrEpochUnconfirmed) && dbInfo.SafeToDeliver && dbInfo.Epoch > 0 && dbInfo.isClusterDatabase(state):
 			// The database lacks the latest epoch, and that epoch may never be written. Use the

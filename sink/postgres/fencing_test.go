@@ -301,3 +301,25 @@ func TestNodesWaitForLeaseTimeoutIfFirstEpochIsNeverWritten(t *testing.T) {
 		p.wantNoDatabaseCloneWarning(t)
 	})
 }
+
+// An operator who starts the old primary during a failover gets two primaries.
+func TestAdviceDuringFailoverIsToWait(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		oldPrimary := sinktest.StartPostgres(t)
+		newPrimary := oldPrimary.StartStandby()
+		p := (&fakeCluster{}).startMember(t, oldPrimary, oldPrimary.MultiHostURL(newPrimary), 1)
+		p.insertWhenStoreIsUp(t)
+		oldPrimary.Kill()
+		newPrimary.Promote()
+		eventually(t, "the store reports the failover", func() error {
+			p.wantNoDatabaseCloneWarning(t)
+			if h := p.Health(); !strings.Contains(h.Detail, "do not start the old primary") {
+				return fmt.Errorf("%+v", h)
+			}
+			return nil
+		})
+		p.insertWhenStoreIsUp(t)
+		p.wantNoDatabaseCloneWarning(t)
+	})
+}
