@@ -195,6 +195,19 @@ func (c *contentSummary) addTimeIndexEntry(entry seqTimestamp) bool {
 	return true
 }
 
+// SampleAcceptanceTimes returns the acceptance times of a few messages, by sequence number. The
+// sample covers the WAL's whole life, and includes messages that the WAL has deleted.
+func (l *Log) SampleAcceptanceTimes() map[uint64]time.Time {
+	c := l.contentSummary
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	times := map[uint64]time.Time{}
+	for _, entry := range c.timeIndex {
+		times[entry.Seq] = time.UnixMilli(entry.UnixMilli).UTC()
+	}
+	return times
+}
+
 // FirstSequenceSince returns the first sequence number issued at or after t. The result may be
 // somewhat too high, because the WAL records the issue time for only a sample of the sequence
 // numbers. If the WAL has no sample from t or later, the result is the next sequence number to be

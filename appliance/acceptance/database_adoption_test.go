@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/recovery"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
@@ -170,5 +171,39 @@ func TestClusterDoesNotLeaveItsDatabaseByItself(t *testing.T) {
 			"lacks 3 accepted messages")
 		must(t, "adopt the empty database", c.Nodes[1].Admin.TakeDatabaseOwnership(t.Context()))
 		appliancetest.WaitUntilDrained(t, c.Nodes[1].Admin)
+	})
+}
+
+// A rebuilt cluster has a new ID, but its database still has its messages. The database of an
+// unrelated cluster has other messages with the same node and sequence numbers.
+func TestAdoptionAfterRebuildCountsStoredMessages(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pg := sinktest.StartPostgres(t)
+		unrelatedURL, ownURL := pg.NewDatabase(), pg.NewDatabase()
+		var n *appliancetest.Node
+		for _, url := range []string{unrelatedURL, ownURL} {
+			n = appliancetest.Start(t, appliancetest.WithPostgres(url))
+			for range 3 {
+				n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
+			}
+			time.Sleep(time.Second)
+			if url == ownURL {
+				time.Sleep(150 * time.Second) // the WAL deletes the stored messages
+			}
+			n.Kill()
+		}
+		c := n.StartupConfig()
+		_, err := recovery.Restore(t.Context(), c,
+			recovery.RestoreOptions{Component: "raft", Reinitialize: true, AllowAccountLoss: true})
+		must(t, "reset the accounts", err)
+		for url, want := range map[string]string{
+			unrelatedURL: "The 3 messages in this cluster's previous database are lost",
+			ownURL:       "lacks 0 accepted messages",
+		} {
+			appliancetest.WithPostgres(url)(&c)
+			n = appliancetest.StartWithConfig(t, c)
+			awaitProblem(t, n, "POST /database/adopt", problem.ConfirmationRequired, want)
+			must(t, "stop", n.Stop())
+		}
 	})
 }

@@ -79,6 +79,8 @@ type nodeSequenceNumbers struct {
 	Accepted postgres.SeqRange `json:"accepted"`
 	// InWAL covers the messages that the WAL still holds, and can therefore store again.
 	InWAL []postgres.SeqRange `json:"in_wal"`
+	// Samples is empty if the node runs release 0.2.0.
+	Samples []postgres.MessageSample `json:"samples,omitempty"`
 }
 
 // listSequenceNumbers returns this node's nodeSequenceNumbers.
@@ -113,6 +115,9 @@ func (d *DataDir) listSequenceNumbers(
 	for _, r := range appendSeqsToRanges(nil, seqs) {
 		result.InWAL = append(result.InWAL, postgres.SeqRange{Node: node, First: r.First, Last: r.Last})
 	}
+	for seq, at := range d.wal.SampleAcceptanceTimes() {
+		result.Samples = append(result.Samples, postgres.MessageSample{Node: node, Seq: seq, AcceptedAt: at})
+	}
 	return result, nil
 }
 
@@ -121,15 +126,18 @@ func (d *DataDir) listSequenceNumbers(
 func describeAdoption(req *admin.Request, database *postgres.Store) (string, error) {
 	nodes, nodeErrs := admin.CallAllNodes[nodeSequenceNumbers](req)
 	var accepted, inWAL []postgres.SeqRange
+	var samples []postgres.MessageSample
 	for _, n := range nodes {
+		samples = append(samples, n.Samples...)
 		accepted, inWAL = append(accepted, n.Accepted), append(inWAL, n.InWAL...)
 	}
-	candidate, err := database.InspectCandidate(req.Context(), accepted, inWAL)
+	candidate, err := database.InspectCandidate(req.Context(), accepted, inWAL, samples)
 	if err != nil {
 		return "", err
 	}
 	var text strings.Builder
-	if candidate.OwnedByOtherCluster {
+	isUnrelated := candidate.OwnedByOtherCluster && !candidate.HasOwnMessages
+	if isUnrelated {
 		fmt.Fprintf(&text, "The database on %s belongs to another cluster, which will be locked "+
 			"out. This cluster takes over its %d pending messages.",
 			candidate.Address, candidate.PendingCount)
@@ -140,7 +148,11 @@ func describeAdoption(req *admin.Request, database *postgres.Store) (string, err
 			candidate.RecoverableCount, candidate.MissingCount-candidate.RecoverableCount,
 			candidate.PendingCount)
 	}
-	if candidate.OwnedByOtherCluster && candidate.MissingCount > candidate.RecoverableCount {
+	if candidate.OwnedByOtherCluster && candidate.HasOwnMessages {
+		text.WriteString(" These nodes have used it before, but it belongs to another cluster, as " +
+			"is normal after a rebuild. If that cluster still runs, it will be locked out.")
+	}
+	if isUnrelated && candidate.MissingCount > candidate.RecoverableCount {
 		fmt.Fprintf(&text, " The %d messages in this cluster's previous database are lost.",
 			candidate.MissingCount-candidate.RecoverableCount)
 	}

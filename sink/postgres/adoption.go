@@ -84,10 +84,18 @@ type SeqRange struct {
 	Last  uint64 `json:"last"`
 }
 
+// MessageSample identifies a message across clusters, which all use the same sequence numbers.
+type MessageSample struct {
+	Node       uint16    `json:"node"`
+	Seq        uint64    `json:"seq"`
+	AcceptedAt time.Time `json:"accepted_at"`
+}
+
 // AdoptionCandidate describes a database that the cluster has rejected. See Store.InspectCandidate.
 type AdoptionCandidate struct {
 	Address             string
 	OwnedByOtherCluster bool
+	HasOwnMessages      bool   // this cluster's nodes have used it, possibly before a rebuild
 	PendingCount        uint64 // messages that the database lists as still to be sent
 	MissingCount        uint64 // accepted messages that the database lacks
 	RecoverableCount    uint64 // the missing messages that a WAL still holds
@@ -95,9 +103,9 @@ type AdoptionCandidate struct {
 
 // InspectCandidate reads the database in Config.URL without modifying it, even if the cluster has
 // rejected that database. accepted covers the messages that the database should have, and inWAL
-// covers those of the accepted messages that a WAL still holds.
+// covers those of the accepted messages that a WAL still holds. samples are some accepted messages.
 func (s *Store) InspectCandidate(
-	ctx context.Context, accepted, inWAL []SeqRange,
+	ctx context.Context, accepted, inWAL []SeqRange, samples []MessageSample,
 ) (c AdoptionCandidate, err error) {
 	cfg := s.connConfig.Load()
 	if cfg == nil {
@@ -123,8 +131,12 @@ func (s *Store) InspectCandidate(
 		err = conn.QueryRow(ctx, "SELECT count(*) FROM deliveries").Scan(&c.PendingCount)
 	}
 	c.MissingCount, c.RecoverableCount = countSeqs(accepted), countSeqs(inWAL)
-	// The sequence numbers in another cluster's database belong to other messages.
-	if err != nil || info.ownerClusterID != s.clusterID {
+	c.HasOwnMessages = info.ownerClusterID == s.clusterID
+	if err == nil && c.OwnedByOtherCluster {
+		// A rebuilt cluster has a new ID, so only the messages can tell whose database this is.
+		c.HasOwnMessages, err = hasAnyMessage(ctx, conn, samples)
+	}
+	if err != nil || !c.HasOwnMessages {
 		return c, err
 	}
 	storedCount, err := countStoredSeqs(ctx, conn, accepted)
@@ -135,6 +147,21 @@ func (s *Store) InspectCandidate(
 	c.MissingCount -= storedCount
 	c.RecoverableCount -= storedCountInWAL
 	return c, err
+}
+
+const findSamplesSQL = `/* find_samples */ SELECT EXISTS (
+	SELECT FROM unnest($1::int4[], $2::int8[], $3::timestamptz[]) AS s (node, seq, accepted_at),
+	LATERAL (SELECT FROM messages m WHERE m.node = s.node AND m.seq > 0 AND m.seq = s.seq
+		AND m.accepted_at = s.accepted_at LIMIT 1) found)`
+
+func hasAnyMessage(ctx context.Context, conn *pgx.Conn, samples []MessageSample) (found bool, err error) {
+	n := len(samples)
+	nodes, seqs, times := make([]int32, n), make([]int64, n), make([]time.Time, n)
+	for i, s := range samples {
+		nodes[i], seqs[i], times[i] = int32(s.Node), int64(s.Seq), s.AcceptedAt
+	}
+	err = conn.QueryRow(ctx, findSamplesSQL, nodes, seqs, times).Scan(&found)
+	return found, err
 }
 
 func countSeqs(ranges []SeqRange) (count uint64) {
