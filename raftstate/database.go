@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/go-json-experiment/json"
 
@@ -42,6 +43,11 @@ func (d *DatabaseFencer) Claim(ctx context.Context, claim fence.OwnershipClaim) 
 	if err := d.checkClaim(ctx, claim); err != nil {
 		return 0, err
 	}
+	if claim.ForceTakeover {
+		if claim.At, err = d.endOfLastUse(ctx, claim); err != nil {
+			return 0, err
+		}
+	}
 	result, err := d.state.propose(ctx, "claim_database", claim)
 	if err != nil {
 		return 0, err
@@ -50,6 +56,27 @@ func (d *DatabaseFencer) Claim(ctx context.Context, claim fence.OwnershipClaim) 
 		return 0, rejection
 	}
 	return result.(uint64), nil
+}
+
+// maxUseAfterClaim is how long after the last accepted claim nodes may have stored or sent messages.
+// It covers the longest lease on the database and that on a queue.
+const maxUseAfterClaim = 30 * time.Second
+
+// endOfLastUse returns a time after which no node has used the database that the claim replaces.
+// Nodes also use a database without claims while they have no leader. But cluster time stands still
+// then, which makes the result later by just as much.
+func (d *DatabaseFencer) endOfLastUse(ctx context.Context, c fence.OwnershipClaim) (time.Time, error) {
+	if s := d.State(); s.RestoredFromBackup || c.OwnedByOtherCluster || c.Epoch > s.Epoch {
+		return c.At, nil // the state does not know of the latest claims
+	}
+	// Commit an empty command, which brings this node's cluster time up to date.
+	if _, err := d.state.propose(ctx, "import_objects", importCommand{}); err != nil {
+		return c.At, err
+	}
+	unusedFor := readState(d.state, func(m *fsm) time.Duration {
+		return time.Duration(m.ClusterTimeMillis-m.DatabaseFencing.LastClaimMillis) * time.Millisecond
+	})
+	return c.At.Add(-max(unusedFor-maxUseAfterClaim, 0)), nil
 }
 
 // checkClaim asks the leader whether a database claim would be accepted. Nothing is committed. A

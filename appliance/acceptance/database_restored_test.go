@@ -2,6 +2,7 @@ package acceptance
 
 import (
 	"path/filepath"
+	"slices"
 	"testing"
 	"time"
 
@@ -55,7 +56,8 @@ func TestRestoredDatabasePausesDelivery(t *testing.T) {
 				n.APIKey = key
 				_, err = n.Admin.ForceBreaker(t.Context(), "webhook", "auto")
 				must(t, "return the breaker to automatic control", err)
-				ids = append(ids, send())
+				time.Sleep(time.Second) // the node connects to the database
+				n.WaitForStatus(send(), "delivered")
 				if restoreDatabase {
 					for _, id := range ids {
 						appliancetest.Eventually(t, time.Minute, id+" is paused", func() bool {
@@ -65,8 +67,8 @@ func TestRestoredDatabasePausesDelivery(t *testing.T) {
 					appliancetest.Eventually(t, time.Minute, "the alert delivery_paused fires", func() bool {
 						return isAlertFiring(n.Admin, "delivery_paused")
 					})
-					if deliveredBodies := r.AcceptedBodies("/hook"); len(deliveredBodies) != 3 {
-						t.Errorf("got %d deliveries before the release, want only the 3 from before the restore", len(deliveredBodies))
+					if deliveredBodies := r.AcceptedBodies("/hook"); len(deliveredBodies) != 4 {
+						t.Errorf("got %d deliveries before the release, want the 3 from before the restore and the new one", len(deliveredBodies))
 					}
 					const waitDescription = "a message can be canceled, which requires this node to own the queue"
 					appliancetest.Eventually(t, 3*time.Minute, waitDescription, func() bool {
@@ -93,4 +95,51 @@ func TestRestoredDatabasePausesDelivery(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestRestoredDatabaseHoldsOnlyMessagesThatMayHaveBeenSent(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pg, r := sinktest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
+		n.AddEndpoint(r.URL + "/events")
+		send := func(body string, delay time.Duration) string {
+			return n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/hook",
+				"body": body, "send_at": time.Now().Add(delay)})
+		}
+		checkArrivals := func(wantEvents int, want ...string) {
+			t.Helper()
+			got, events := r.AcceptedBodies("/hook"), r.AcceptedBodies("/events")
+			if !slices.Equal(slices.Sorted(slices.Values(got)), want) || len(events) != wantEvents {
+				t.Fatalf("got %q and %d events, want %q and %d", got, len(events), want, wantEvents)
+			}
+		}
+		inBackup := send("backup", 10*time.Second)
+		appliancetest.WaitUntilDrained(t, n.Admin)
+		backup := pg.Backup()
+		time.Sleep(time.Minute)
+		send("wal", 0)
+		n.MustSubmit(map[string]any{"channel": "webhook", "type": "t", "payload": "p"})
+		time.Sleep(time.Second)
+		pg.Stop(sinktest.StopFast)
+		time.Sleep(time.Minute)
+		send("outage", 0)
+
+		// After a restart, the node no longer knows which messages it has tried to store.
+		c, key := n.StartupConfig(), n.APIKey
+		n.Kill()
+		backup.Start()
+		appliancetest.WithPostgres(backup.URL())(&c)
+		n = appliancetest.StartWithConfig(t, c)
+		n.APIKey = key
+		must(t, "adopt the backup", n.Admin.TakeDatabaseOwnership(t.Context()))
+		send("new", 0)
+		time.Sleep(40 * time.Second)
+		checkArrivals(1, "backup", "new", "outage", "wal")
+		if got := listPossibleRepeats(t, n); len(got) != 3 || !slices.Contains(got, inBackup) {
+			t.Errorf("got the possible repeats %v, want the two old messages and the event", got)
+		}
+		must(t, "release", n.Admin.ReleasePausedMessages(t.Context()))
+		time.Sleep(5 * time.Second)
+		checkArrivals(2, "backup", "backup", "new", "outage", "wal", "wal")
+	})
 }

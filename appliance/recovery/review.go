@@ -53,37 +53,16 @@ func (rv Review) pauseOperations() []admin.Operation {
 	}}
 }
 
-// deliveryPause describes a pause of delivery that began because the store was restored or is a
-// stale copy.
-type deliveryPause struct {
-	since      time.Time // zero if delivery is not paused
-	coversWALs bool      // see fence.State.PauseCoversWALs
-}
-
-func (rv Review) currentPause(ctx context.Context) (deliveryPause, error) {
+// currentPause returns the zero value if delivery is not paused.
+func (rv Review) currentPause(ctx context.Context) (sink.DeliveryPause, error) {
 	if store, ok := rv.Store.(*embedded.Store); ok {
 		since, err := store.PausedAt(ctx)
-		return deliveryPause{since: since, coversWALs: true}, err
+		return sink.DeliveryPause{Since: since, CoversWALs: true}, err
 	}
 	if state := rv.Cluster.Database.State(); state.DeliveryPaused {
-		return deliveryPause{since: state.PausedAt, coversWALs: state.PauseCoversWALs}, nil
+		return sink.DeliveryPause{Since: state.PausedAt, CoversWALs: state.PauseCoversWALs}, nil
 	}
-	return deliveryPause{}, nil
-}
-
-// mayHaveSent reports whether a pending message may have been sent without the store's knowledge.
-// That is impossible for a message that was first stored, or first due, during the pause.
-func (p deliveryPause) mayHaveSent(r *message.Record) bool {
-	switch {
-	case r.Status == message.Sending:
-		// A message also has this status if the store had lost it and a WAL has supplied it again.
-		return true
-	case r.ScheduledAt.After(p.since):
-		return false
-	case p.coversWALs:
-		return !r.AcceptedAt().After(p.since)
-	}
-	return r.StoredAt.Before(p.since)
+	return sink.DeliveryPause{}, nil
 }
 
 // pendingStatuses are the statuses of the stored messages that still have to be sent.
@@ -157,17 +136,17 @@ func (rv Review) listPossibleRepeats(req *admin.Request) (any, error) {
 }
 
 func (rv Review) pageOfPossibleRepeats(
-	ctx context.Context, pause deliveryPause, q message.Query,
+	ctx context.Context, pause sink.DeliveryPause, q message.Query,
 ) (page message.Page, err error) {
 	wantedStatus := q.Status
 	for _, q.Status = range pendingStatuses {
-		if pause.since.IsZero() || wantedStatus != 0 && wantedStatus != q.Status {
+		if pause.Since.IsZero() || wantedStatus != 0 && wantedStatus != q.Status {
 			continue
 		}
 		// Collect one message more than a page holds, to learn whether another page follows.
 		maxRecords := len(page.Records) + q.Limit + 1
 		err := rv.visitStored(ctx, q, func(r *message.Record) bool {
-			if pause.mayHaveSent(r) {
+			if pause.MayHaveSent(r) {
 				page.Records = append(page.Records, *r)
 			}
 			return len(page.Records) < maxRecords
@@ -204,7 +183,7 @@ func (rv Review) resumeDeliveryAfterRestore(req *admin.Request) (any, error) {
 // empty if there are none.
 func (rv Review) describeRelease(req *admin.Request) (string, error) {
 	pause, err := rv.currentPause(req.Context())
-	if err != nil || pause.since.IsZero() {
+	if err != nil || pause.Since.IsZero() {
 		return "", err
 	}
 	// Count in the WALs first and in the store second. A message that moves to the store in the
@@ -218,7 +197,7 @@ func (rv Review) describeRelease(req *admin.Request) (string, error) {
 			countInWALs += n
 		}
 	}
-	count, err := rv.countPending(req.Context(), message.Query{}, pause.mayHaveSent)
+	count, err := rv.countPending(req.Context(), message.Query{}, pause.MayHaveSent)
 	if err != nil || count == 0 && countInWALs == 0 && len(nodeErrs) == 0 {
 		return "", err
 	}

@@ -37,7 +37,7 @@
 // because the cluster cannot know whether its database was restored too. Only a server that has run
 // continuously since the last epoch was written is certainly not a restored backup
 // (ConnectedDatabase.SafeToDeliver). State.PausedAt separates the messages that may have been sent
-// from the messages that were stored during the pause.
+// from later messages, which are delivered during the pause.
 //
 // # Changes that a restore of the cluster undoes
 //

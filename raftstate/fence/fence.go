@@ -46,10 +46,10 @@ type State struct {
 	// RestoredFromBackup means that the cluster was restored from a backup and has not claimed a
 	// database since.
 	RestoredFromBackup bool `json:"restored"`
-	// DeliveryPaused means that no messages are sent until an operator resumes delivery.
+	// DeliveryPaused means that messages that may already have been sent wait for an operator.
 	DeliveryPaused bool `json:"delivery_paused"`
-	// PausedAt is the wall clock time of the last claim that paused delivery. The messages that the
-	// database listed as pending before that time may already have been sent.
+	// PausedAt is the field At of the last claim that paused delivery. The messages that were
+	// pending before that time may already have been sent.
 	PausedAt time.Time `json:"paused_at,omitzero"`
 	// PauseCoversWALs means that the nodes were restored too. The messages that their WALs held at
 	// PausedAt may therefore also have been sent.
@@ -80,7 +80,8 @@ type OwnershipClaim struct {
 	ForceTakeover bool `json:"adopt"`
 	// DatabaseName is the name of the database on its server.
 	DatabaseName string `json:"name,omitzero"`
-	// At is the wall clock time of the claiming node, in UTC.
+	// At is the wall clock time of the claiming node, in UTC. For the adoption of a stale copy,
+	// it is moved back to when the current database was certainly out of use.
 	At time.Time `json:"at,omitzero"`
 }
 

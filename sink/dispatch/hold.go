@@ -44,6 +44,11 @@ func (d *Dispatcher) LiveMessageState(r *message.Record) message.State {
 		return s
 	}
 	h := d.findOperatorBlockerLocked(r.Account, r.Destination)
+	if h.reason == "" && d.cfg.Queue.Ownership().Holds(r) {
+		cause := "Delivery is paused because the store was restored from a backup, and some " +
+			"messages may already have been sent. Run `forebay message release` to resume."
+		h = deliveryBlocker{reason: sink.HoldReasonChannelStopped, cause: cause}
+	}
 	if h.reason == "" {
 		c := d.channelForDestinationLocked(r.Destination)
 		f := (&sink.Delivery{Record: *r}).Subqueue()
@@ -109,10 +114,6 @@ func (d *Dispatcher) holdReasonForSubqueueLocked(
 	// probe request is in flight.
 	breakerOpen = breakerOpen || c.breakers.RemainingBlockTime(service) > 0
 	switch {
-	case d.queueOwnership.DeliveryPaused:
-		cause := "Delivery is paused because the store was restored from a backup, and some " +
-			"messages may already have been sent. Run `forebay message release` to resume."
-		return deliveryBlocker{reason: sink.HoldReasonChannelStopped, cause: cause}
 	case breakerOpen && c.breakers.FatalFailureReason(service) != "":
 		cause := c.breakers.FatalFailureReason(service)
 		return deliveryBlocker{

@@ -187,3 +187,28 @@ func TestTurningOrderingOffReleasesMessagesThatWaitForAPredecessor(t *testing.T)
 		h.expectAfter(t, 30*time.Second, h.records[1]) // the next scan triggers a read
 	})
 }
+
+func TestNewMessagesPassHeldOnesUnlessOrdered(t *testing.T) {
+	runWithOrderedDestination(t, func(t *testing.T, h *orderedHarness) {
+		h.queue.insert(true, h.records[:2]...)
+		time.Sleep(time.Second / 2) // the first is in flight, and the second is cached
+		h.queue.updateOwnership(func(o *sink.QueueOwnership) {
+			o.DeliveryPaused, o.Pause.Since = true, time.Now()
+		})
+		held := newWebhooks("a", "other", 100) // more than the cache holds
+		h.queue.insert(true, held...)
+		time.Sleep(time.Second)
+		other, ordered := newWebhook("a", "other", 1000), newWebhook("a", "ordered", 1000)
+		h.ReevaluateDeliveries()
+		h.queue.insert(true, other, ordered)
+		h.expectAfter(t, 2*time.Second, h.records[0], other)
+		h.expectAfter(t, 10*time.Minute, h.records[0], other)
+
+		h.queue.updateOwnership(func(o *sink.QueueOwnership) { o.DeliveryPaused = false })
+		time.Sleep(2 * time.Minute)
+		got := h.channel.acceptedMessageBodies()
+		if len(got) != 104 || slices.Index(got, ordered.Body) < slices.Index(got, h.records[1].Body) {
+			t.Errorf("got %q, want 104 messages with the ordered ones in order", got)
+		}
+	})
+}

@@ -276,8 +276,10 @@ func (r *storeReader) runNextScanQueryLocked(ctx context.Context) (didWork bool,
 		scan.remainingRanges = append(scan.remainingRanges, span)
 		return true, err
 	}
+	// During a pause, each reconciliation would read all held deliveries again, and report them.
+	skip := scan.isReconciliation && d.queueOwnership.DeliveryPaused
 	for _, key := range foundSubqueues {
-		if !span.contains(key) || !d.canDispatchSubqueueLocked(key) {
+		if skip || !span.contains(key) || !d.canDispatchSubqueueLocked(key) {
 			continue
 		}
 		cache := d.channelForDestinationLocked(key.Destination).cache

@@ -116,6 +116,9 @@ func (d *Dispatcher) findNewlyOverdueMessages(
 		if entry != nil && entry.phase != entryPhaseWaiting {
 			continue // the message is making progress
 		}
+		if d.queueOwnership.Holds(&delivery.Record) {
+			continue
+		}
 		stuckMessage := d.watchdog.overdueCandidates[delivery.Subqueue()]
 		if stuckMessage.ID != delivery.Record.ID {
 			stuckMessage = sink.StuckMessage{

@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"forebay/raftstate/fence"
+	"forebay/sink"
 	"forebay/sink/retry"
 )
 
@@ -254,7 +255,8 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	if forceAdoption && !ownedByOtherCluster {
 		t.forceDatabaseTakeover.Store(false)
 	}
-	t.setDeliveryPaused(state.DeliveryPaused)
+	t.setDeliveryPaused(state.DeliveryPaused,
+		sink.DeliveryPause{Since: state.PausedAt, CoversWALs: state.PauseCoversWALs})
 	if pool := t.pool.Load(); pool != nil && state.DatabaseID != t.databaseID {
 		// The cluster has switched to another database, but the pool may still hold connections to
 		// the previous database.
@@ -296,14 +298,14 @@ func (t *epochTracker) writeEpoch(ctx context.Context, conn *pgconn.PgConn) erro
 }
 
 // setDeliveryPaused pauses or resumes delivery from the queues of this process.
-func (o *ownershipManager) setDeliveryPaused(paused bool) {
+func (o *ownershipManager) setDeliveryPaused(paused bool, pause sink.DeliveryPause) {
 	o.heartbeatMu.Lock()
 	defer o.heartbeatMu.Unlock()
 	newOwnership := *o.queueOwnership.Load()
-	if newOwnership.DeliveryPaused == paused {
+	if newOwnership.DeliveryPaused == paused && (!paused || newOwnership.Pause == pause) {
 		return
 	}
-	newOwnership.DeliveryPaused = paused
+	newOwnership.DeliveryPaused, newOwnership.Pause = paused, pause
 	o.queueOwnership.Store(&newOwnership)
 	if !paused {
 		o.cfg.Hooks.RequestRescan()

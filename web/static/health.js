@@ -45,7 +45,7 @@ const headlines = {
   database_slow: () => "The database is slow.",
   database_unsafe: () => "The database's settings risk data loss.",
   database_old_transaction: () => "An old transaction is slowing the database down.",
-  delivery_paused: () => "Delivery is paused.",
+  delivery_paused: () => "Messages are paused after a restore.",
   restore_conflicts: () => "A restore has undone changes to endpoints or keys.",
   breaker_open: (status, alert) =>
     (({ email: "The SMTP relay", whatsapp: "WhatsApp", database: "The database" })[alert.subject] ??

@@ -260,7 +260,7 @@ func formatStoreState(s *monitor.StoreStatus) string {
 		}
 	}
 	if s.DeliveryPaused {
-		state += ", RESTORED: delivery is paused until you run `forebay message release`"
+		state += ", RESTORED: messages are paused until you run `forebay message release`"
 	}
 	return state
 }
