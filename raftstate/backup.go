@@ -13,6 +13,7 @@ import (
 
 	"github.com/go-json-experiment/json/jsontext"
 
+	"forebay/raftstate/account"
 	"forebay/raftstate/storage"
 	"forebay/wal/compat"
 	"forebay/wal/disk"
@@ -51,15 +52,25 @@ const stagedBackupFile = "from-backup"
 //
 // previousDir is the directory to which the node's previous Raft state was moved, or "" if the node
 // had no Raft state. API keys that were revoked in the previous state stay revoked.
-func RestoreBackup(node uint16, dir, previousDir string, backup io.Reader) error {
+//
+// The backup's permissions are replaced with those in journaled, which have changed since the
+// backup, and then with those of the previous state.
+func RestoreBackup(
+	node uint16, dir, previousDir string, backup io.Reader,
+	journaled map[account.Subject]account.Permissions,
+) error {
 	s, err := decodeSnapshot(backup, compat.Supported())
 	if err == nil {
 		err = compat.Supported().Check("the backup", s.Version)
 	}
 	if err == nil {
+		s.Accounts.ApplyPermissions(journaled)
 		if previousDir != "" {
 			if previous, _ := loadOfflineState(node, previousDir); previous != nil {
 				s.Accounts.ApplyRevocationsFrom(previous.Accounts)
+				if previous.ClusterID == s.ClusterID && previous.AppliedIndex > s.AppliedIndex {
+					s.Accounts.ApplyPermissionsFrom(previous.Accounts)
+				}
 				s.Endpoints.ApplyChangesFrom(previous.Endpoints)
 			}
 		}

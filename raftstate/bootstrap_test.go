@@ -235,7 +235,7 @@ func TestRestoredNodesFormOneClusterWithNewestState(t *testing.T) {
 						if err := os.CopyFS(c.dirs[n], os.DirFS(dir)); err != nil {
 							t.Fatal(err)
 						}
-					} else if err := RestoreBackup(n, c.dirs[n], "", strings.NewReader(backups[n])); err != nil {
+					} else if err := RestoreBackup(n, c.dirs[n], "", strings.NewReader(backups[n]), nil); err != nil {
 						t.Fatal(err)
 					}
 				}
@@ -273,7 +273,7 @@ func TestRecoverFromRestoredBackup(t *testing.T) {
 			originalCluster.stop(n)
 		}
 		c := newCluster(t, 3)
-		if err := RestoreBackup(1, c.dirs[1], "", strings.NewReader(backup)); err != nil {
+		if err := RestoreBackup(1, c.dirs[1], "", strings.NewReader(backup), nil); err != nil {
 			t.Fatal(err)
 		}
 		c.start(1)

@@ -184,7 +184,7 @@ func (m *fsm) applyConflictResolution(cmd resolveConflicts) any {
 
 // applyAndJournal applies a command, and publishes the changes that belong in the access journal.
 func (m *fsm) applyAndJournal(kind commandKind, cmd any) (result any) {
-	changes := m.describeRemovals(cmd)
+	changes, subjects := m.describeRemovals(cmd), m.subjectsOf(cmd)
 	result = kind.apply(m, cmd)
 	switch r := result.(type) {
 	case error:
@@ -200,6 +200,11 @@ func (m *fsm) applyAndJournal(kind commandKind, cmd any) (result any) {
 		}
 	}
 	m.publishAccessChanges(changes...)
+	if publish := m.onPermissionChange.Load(); publish != nil {
+		for _, subject := range subjects {
+			(*publish)(subject)
+		}
+	}
 	return result
 }
 

@@ -67,7 +67,7 @@ func TestRestoredClusterPausesDelivery(t *testing.T) {
 		db.Epoch = epoch
 		for _, notFromBackup := range []bool{true, false} {
 			dir := filepath.Join(t.TempDir(), "raft")
-			if err := RestoreBackup(1, dir, "", bytes.NewReader([]byte(backup))); err != nil {
+			if err := RestoreBackup(1, dir, "", bytes.NewReader([]byte(backup)), nil); err != nil {
 				t.Fatal(err)
 			}
 			r := startNode(t, dir).waitUntilReady(t)

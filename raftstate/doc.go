@@ -58,6 +58,7 @@
 //	expiry.go                      deleting expired tombstones, idempotency keys and usage
 //	database.go                    fencing: which copy of the database the cluster uses
 //	conflicts.go                   changes to endpoints and credentials that a restore has undone
+//	permissions.go                 changes to permissions, which a restore must keep
 //	state_copy.go, import.go       reading the state for an export; adding exported objects
 //	bootstrap.go, backup.go        how an empty node enters a cluster; backup and restore
 //	upgrade.go                     finalizing an upgrade; detecting incompatible nodes

@@ -28,6 +28,7 @@ func TestGoldenFormat(t *testing.T) {
 		describeCommands(t, g)
 		describeRPCs(g)
 		describeValues(g)
+		g.Shape("journaled permissions", account.Permissions{})
 	})
 }
 

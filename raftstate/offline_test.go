@@ -87,7 +87,7 @@ func TestLastCopyOfRaftStateCannotBeDiscarded(t *testing.T) {
 		// A node must not discard its Raft state if no peer can supply that state again. Here the
 		// peer has only been restored from an older backup.
 		c.stop(2)
-		if err := RestoreBackup(2, c.dirs[2], "", strings.NewReader(backup)); err != nil {
+		if err := RestoreBackup(2, c.dirs[2], "", strings.NewReader(backup), nil); err != nil {
 			t.Fatal(err)
 		}
 		c.start(2)
@@ -118,7 +118,7 @@ func TestStateMayBeDiscardedIfPeerHasNewerBackup(t *testing.T) {
 		c.stop(1)
 		c.stop(2)
 		c.wipeDisks(t, 1, 2)
-		if err := RestoreBackup(2, c.dirs[2], "", strings.NewReader(backup)); err != nil {
+		if err := RestoreBackup(2, c.dirs[2], "", strings.NewReader(backup), nil); err != nil {
 			t.Fatal(err)
 		}
 		c.start(1)

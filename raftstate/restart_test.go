@@ -86,13 +86,13 @@ func TestBackupAndRestore(t *testing.T) {
 		apiKeys := node.createAccountsWithKeys(t, 3)
 		backup := node.backupJSON(t)
 		dir := filepath.Join(t.TempDir(), "raft")
-		if err := RestoreBackup(1, dir, "", strings.NewReader(backup[:len(backup)-5])); err == nil {
+		if err := RestoreBackup(1, dir, "", strings.NewReader(backup[:len(backup)-5]), nil); err == nil {
 			t.Error("a truncated backup was restored")
 		}
 		if _, err := os.Stat(dir); err == nil {
 			t.Error("a rejected backup left a directory behind")
 		}
-		if err := RestoreBackup(1, dir, "", strings.NewReader(backup)); err != nil {
+		if err := RestoreBackup(1, dir, "", strings.NewReader(backup), nil); err != nil {
 			t.Fatal(err)
 		}
 		for range 2 {
@@ -125,7 +125,7 @@ func TestBackupAndRestore(t *testing.T) {
 		}
 		node.stop()
 		dir = filepath.Join(t.TempDir(), "raft")
-		if err := RestoreBackup(1, dir, node.cfg.Dir, strings.NewReader(backup)); err != nil {
+		if err := RestoreBackup(1, dir, node.cfg.Dir, strings.NewReader(backup), nil); err != nil {
 			t.Fatal(err)
 		}
 		restarted := startNode(t, dir).waitUntilReady(t)

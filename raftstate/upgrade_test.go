@@ -121,7 +121,7 @@ func TestRestoredAndRecoveredClustersKeepTheirFormat(t *testing.T) {
 		c := newClusterAtVersion1(t, 1)
 		backup := c.nodes[1].backupJSON(t)
 		c.dirs[1] = t.TempDir()
-		if err := RestoreBackup(1, c.dirs[1], "", strings.NewReader(backup)); err != nil {
+		if err := RestoreBackup(1, c.dirs[1], "", strings.NewReader(backup), nil); err != nil {
 			t.Fatal(err)
 		}
 		c.install(secondRelease, 1)

@@ -165,3 +165,48 @@ func TestDeletionMissingFromJournalIsNoConflict(t *testing.T) {
 		}
 	})
 }
+
+// The changes come from the database if the disk is lost, and otherwise from the replaced data.
+func TestRestoreDoesNotBringBackPermissions(t *testing.T) {
+	for name, isDiskLost := range map[string]bool{"lost disk": true, "embedded store": false} {
+		t.Run(name, func(t *testing.T) {
+			runOnVirtualTime(t, func(t *testing.T) {
+				var options []appliancetest.Option
+				if isDiskLost {
+					options = append(options, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+				}
+				c, r := startCell(t, options...), appliancetest.NewWebhookReceiver(t)
+				c.call("PATCH /accounts/acme", map[string]any{"allowed_from": []string{"email:a.org"}})
+				c.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL, "body": "b",
+					"send_at": time.Now().Add(10 * time.Second)})
+				file, cfg := filepath.Join(t.TempDir(), "backup.zip"), c.StartupConfig()
+				c.BackUp(file)
+				c.call("PUT /plans/tiny", map[string]any{"requests_per_minute": 1, "burst": 1, "concurrent": 1})
+				c.call("PATCH /accounts/acme",
+					map[string]any{"suspended": true, "allowed_from": []string{}, "plan": "tiny"})
+				describe := func() string {
+					a := c.call("GET /accounts/acme", nil)
+					return fmt.Sprint(a["suspended"], a["allowed_from"], a["plan"])
+				}
+				want := describe()
+				time.Sleep(time.Second)
+				must(t, "stop", c.Stop())
+
+				opts := recovery.RestoreOptions{BackupFile: file, Component: "raft"}
+				if isDiskLost {
+					cfg.DataDir, opts.Component = filepath.Join(t.TempDir(), "data"), ""
+				}
+				_, err := recovery.Restore(t.Context(), cfg, opts)
+				must(t, "restore", err)
+				c.Node = appliancetest.StartWithConfig(t, cfg)
+				if got := describe(); got != want {
+					t.Errorf("the account is %q, want %q", got, want)
+				}
+				time.Sleep(30 * time.Second)
+				if len(r.AcceptedBodies("/")) > 0 {
+					t.Error("the suspended account's message was sent")
+				}
+			})
+		})
+	}
+}

@@ -13,6 +13,7 @@ import (
 	"github.com/go-json-experiment/json"
 
 	"forebay/raftstate"
+	"forebay/raftstate/account"
 	"forebay/sink"
 	"forebay/sink/embedded"
 	"forebay/wal/compat"
@@ -39,6 +40,8 @@ type backupManifest struct {
 	// The backup contains every message with a sequence number up to LastSeq, unless PostgreSQL has
 	// that message.
 	LastSeq uint64 `json:"last_seq"`
+	// The backup may lack changes from StartedAt on. Releases up to 0.2.0 do not set the field.
+	StartedAt time.Time `json:"started_at,omitzero"`
 }
 
 // Backup writes a backup of the running node to w. A backup is a zip file with one member for each
@@ -50,7 +53,8 @@ type backupManifest struct {
 // such a message is in at least one of the members "wal" and "store". The message may be in both,
 // which is harmless.
 func (d *DataDir) Backup(ctx context.Context, w io.Writer, store sink.Store, release string) error {
-	manifest := backupManifest{Release: release, Node: d.cfg.NodeID, LastSeq: d.wal.Stats().LastSeq}
+	manifest := backupManifest{Release: release, Node: d.cfg.NodeID, LastSeq: d.wal.Stats().LastSeq,
+		StartedAt: time.Now().UTC()}
 	return d.writeBackup(w, manifest, map[string]func(io.Writer) error{
 		componentRaft:  d.raftNode.WriteBackup,
 		componentWAL:   func(w io.Writer) error { return d.wal.Backup(ctx, w) },
@@ -108,9 +112,10 @@ func (d *DataDir) BackupTimes() (times []time.Time) {
 // backupFile is an open backup whose checksums have been verified.
 type backupFile struct {
 	*zip.ReadCloser
-	filesByName     map[string]*zip.File
-	previousRaftDir string // directory to which the restore moved the old Raft state
-	manifest        backupManifest
+	filesByName      map[string]*zip.File
+	previousRaftDir  string // directory to which the restore moved the old Raft state
+	manifest         backupManifest
+	laterPermissions map[account.Subject]account.Permissions // see readLaterPermissions
 }
 
 // anyNode makes openBackup accept the backup of any node. No node has this ID.
@@ -123,6 +128,10 @@ func ReadAccountsInBackup(file string) (s raftstate.StateCopy, err error) {
 		return s, err
 	}
 	defer b.Close()
+	return b.readAccounts()
+}
+
+func (b *backupFile) readAccounts() (s raftstate.StateCopy, err error) {
 	err = b.readMember(componentRaft, func(r io.Reader) (err error) {
 		s, err = raftstate.ReadBackupState(r)
 		return err

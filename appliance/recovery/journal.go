@@ -1,7 +1,9 @@
 package recovery
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"log/slog"
 	"maps"
 	"slices"
@@ -9,7 +11,9 @@ import (
 	"sync/atomic"
 	"time"
 
+	"forebay/appliance/config"
 	"forebay/raftstate"
+	"forebay/raftstate/account"
 	"forebay/raftstate/fence"
 	"forebay/sink"
 	"forebay/sink/postgres"
@@ -23,7 +27,7 @@ const (
 
 // AccessJournal detects that a restore has undone changes to endpoints, keys, tokens or accounts.
 // It writes such changes to PostgreSQL, and compares them with the cluster's state when the node
-// starts. See package fence.
+// starts. It also writes changed permissions, which Restore reads. See package fence.
 type AccessJournal struct {
 	cluster *raftstate.Node
 	logger  *slog.Logger
@@ -32,9 +36,10 @@ type AccessJournal struct {
 	// not yet reported to the cluster. The pointer is nil until the journal has been read.
 	suspectEndpoints atomic.Pointer[map[string]bool]
 
-	mu        sync.Mutex // guards unwritten
+	mu        sync.Mutex // guards unwritten and changedAt
 	unwritten unwrittenChanges
-	wake      chan struct{} // signals a new entry in unwritten
+	changedAt map[account.Subject]time.Time // the permissions that wait for the database
+	wake      chan struct{}                 // signals a new entry in either
 }
 
 // unwrittenChanges holds the changes that wait for the database. Like the journal in the database,
@@ -66,7 +71,51 @@ func (u *unwrittenChanges) add(c fence.AccessChange) {
 func NewAccessJournal(cluster *raftstate.Node, logger *slog.Logger) *AccessJournal {
 	j := &AccessJournal{cluster: cluster, logger: logger, wake: make(chan struct{}, 1)}
 	cluster.Conflicts.OnAccessChange(j.collect)
+	j.changedAt = map[account.Subject]time.Time{}
+	cluster.Access.OnPermissionChange(j.collectSubject)
 	return j
+}
+
+func (j *AccessJournal) collectSubject(subject account.Subject) {
+	j.mu.Lock()
+	j.changedAt[subject] = time.Now()
+	j.mu.Unlock()
+	retry.TrySignal(j.wake)
+}
+
+func (j *AccessJournal) writePermissions(ctx context.Context, store *postgres.Store) {
+	j.mu.Lock()
+	changedAt := j.changedAt
+	j.changedAt = map[account.Subject]time.Time{}
+	j.mu.Unlock()
+	for subjects := range slices.Chunk(slices.Collect(maps.Keys(changedAt)), journalBatchSize) {
+		var batch []postgres.PermissionChange
+		for _, s := range subjects {
+			batch = append(batch, postgres.PermissionChange{
+				Subject: s, Permissions: j.cluster.Access.PermissionsOf(s), At: changedAt[s]})
+		}
+		j.retryUntilDone(ctx, store, "write to the access journal", func() error {
+			return store.RecordPermissions(ctx, batch)
+		})
+	}
+}
+
+// readLaterPermissions returns the permissions that have changed since the backup was made.
+func (b *backupFile) readLaterPermissions(
+	ctx context.Context, cfg config.Config,
+) (map[account.Subject]account.Permissions, error) {
+	database := postgres.Config{URL: cfg.Database.URL.Reveal(), Settings: cfg.Database.Settings}
+	if database.URL == "" {
+		return nil, errors.New("the database URL is not available: set FOREBAY_DATABASE_URL_FILE")
+	}
+	state, err := b.readAccounts()
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, restoreTimeout)
+	defer cancel()
+	since := cmp.Or(b.manifest.StartedAt, b.manifest.CreatedAt)
+	return postgres.ReadPermissions(ctx, database, state.ClusterID, since)
 }
 
 func (j *AccessJournal) collect(change fence.AccessChange) {
@@ -111,6 +160,7 @@ func (j *AccessJournal) Run(ctx context.Context, store *postgres.Store, onPauseC
 				return store.RecordAccessChanges(ctx, batch)
 			})
 		}
+		j.writePermissions(ctx, store)
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"syscall"
 	"time"
 
@@ -143,6 +144,14 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 	} else {
 		consequences = describeRestore(cfg, components, opts, b.manifest.LastSeq)
 	}
+	hasJournal := !cfg.UsesEmbeddedStore() || opts.Component != "" && inv.usesPostgres
+	if hasJournal && opts.BackupFile != "" && slices.Contains(components, componentRaft) {
+		if b.laterPermissions, err = b.readLaterPermissions(ctx, cfg); err != nil {
+			consequences = strings.TrimSpace(fmt.Sprintf("%s The database cannot be read (%v), so "+
+				"accounts may get back permissions that were withdrawn after the backup, and "+
+				"suspended accounts may send again.", consequences, err))
+		}
+	}
 	if err := opts.Confirm.ask(ctx, consequences); err != nil {
 		return result, err
 	}
@@ -206,7 +215,7 @@ func (b *backupFile) restoreComponent(
 	err = b.readMember(component, func(r io.Reader) (err error) {
 		switch component {
 		case componentRaft:
-			return raftstate.RestoreBackup(inv.cfg.NodeID, dir, b.previousRaftDir, r)
+			return raftstate.RestoreBackup(inv.cfg.NodeID, dir, b.previousRaftDir, r, b.laterPermissions)
 		case componentStore:
 			return embedded.Restore(r, dir)
 		}

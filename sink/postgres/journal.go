@@ -2,12 +2,15 @@ package postgres
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
 
+	"github.com/go-json-experiment/json"
 	"github.com/jackc/pgx/v5"
 
+	"forebay/raftstate/account"
 	"forebay/raftstate/fence"
 	"forebay/sink/retry"
 )
@@ -133,4 +136,66 @@ func (s *Store) FindAccessChanges(
 		}
 	}
 	return changes, nil
+}
+
+// PermissionChange holds a subject's permissions, which are no older than At.
+type PermissionChange struct {
+	Subject     account.Subject
+	Permissions account.Permissions
+	At          time.Time
+}
+
+// recordPermissionsSQL orders changes by the wall clock, because a restore sets all counters back.
+const recordPermissionsSQL = `/* record_permissions */ INSERT INTO permissions AS old
+		(cluster_id, subject, value, changed_at)
+	SELECT $1, * FROM unnest($2::text[], $3::text[]::json[], $4::timestamptz[]) ORDER BY 2
+	ON CONFLICT (cluster_id, subject) DO UPDATE
+		SET value = excluded.value, changed_at = excluded.changed_at
+		WHERE excluded.changed_at >= old.changed_at`
+
+// RecordPermissions writes changes of distinct subjects to the access journal. It is idempotent.
+func (s *Store) RecordPermissions(ctx context.Context, changes []PermissionChange) error {
+	n := len(changes)
+	subjects, values, times := make([]string, n), make([]string, n), make([]time.Time, n)
+	for i, c := range changes {
+		value, err := json.Marshal(c.Permissions)
+		if err != nil {
+			return fmt.Errorf("encode permissions of %s: %w", c.Subject, err)
+		}
+		subjects[i], values[i], times[i] = string(c.Subject), string(value), c.At
+	}
+	return s.runTx(ctx, "record_permissions", func(ctx context.Context, conn *pgx.Conn) error {
+		_, err := conn.Exec(ctx, recordPermissionsSQL, s.clusterID, subjects, values, times)
+		return err
+	})
+}
+
+// ReadPermissions returns the permissions that a cluster has changed since the given time. It needs
+// no running Store, and writes nothing.
+func ReadPermissions(
+	ctx context.Context, cfg Config, clusterID string, since time.Time,
+) (map[account.Subject]account.Permissions, error) {
+	poolConfig, err := cfg.poolConfig()
+	if err != nil {
+		return nil, err
+	}
+	conn, err := pgx.ConnectConfig(ctx, poolConfig.ConnConfig)
+	if err != nil {
+		return nil, errors.New(describeError(err))
+	}
+	defer conn.Close(ctx)
+	latest := map[account.Subject]account.Permissions{}
+	var subject, value string
+	rows, _ := conn.Query(ctx, `/* read_permissions */ SELECT subject, value::text FROM permissions
+		WHERE cluster_id = $1 AND changed_at >= $2`, clusterID, since)
+	_, err = pgx.ForEachRow(rows, []any{&subject, &value}, func() error {
+		var p account.Permissions
+		err := json.Unmarshal([]byte(value), &p)
+		latest[account.Subject(subject)] = p
+		return err
+	})
+	if err != nil && sqlState(err) != "42P01" { // undefined_table: nothing was ever recorded
+		return nil, err
+	}
+	return latest, nil
 }

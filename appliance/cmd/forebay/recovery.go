@@ -159,11 +159,13 @@ func restoreCommand(a *app) *cobra.Command {
 			return err
 		}
 		c, sources, err := a.loadConfig()
-		// Read the database URL only if the WAL is being restored. The restore then queries the
+		// Require the database URL only if the WAL is being restored. The restore then queries the
 		// database for its highest sequence number, because the WAL must continue after that
 		// number.
 		if err == nil && opts.Component != "raft" && opts.Component != "store" {
 			err = c.ReadDatabaseURL(sources)
+		} else if err == nil {
+			_ = c.ReadDatabaseURL(sources) // without the access journal, Restore asks to confirm
 		}
 		if err != nil {
 			return err
@@ -211,10 +213,11 @@ func runRestore(ctx context.Context, a *app, c config.Config, opts recovery.Rest
 func undoneChangesAdvice(c config.Config) string {
 	const undone = "if the accounts come from the backup, later changes to endpoints and keys are undone; "
 	if c.UsesEmbeddedStore() {
-		return undone + "check `forebay endpoint list ACCOUNT` and `forebay key list ACCOUNT` " +
-			"before you resume delivery"
+		return undone + "check `forebay account list`, `forebay endpoint list ACCOUNT` and " +
+			"`forebay key list ACCOUNT` before you resume delivery"
 	}
-	return undone + "after the start, `forebay conflict list` shows those that the database knows of"
+	return undone + "after the start, `forebay conflict list` shows those that the database knows " +
+		"of. If a platform's callback URL has changed since, check `forebay platform list`"
 }
 
 const pausedDeliveryAdvice = "because the store does not know which messages were sent after the " +

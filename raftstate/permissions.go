@@ -1,0 +1,63 @@
+package raftstate
+
+import (
+	"maps"
+	"slices"
+
+	"forebay/raftstate/account"
+	"forebay/wal/message"
+)
+
+// OnPermissionChange registers f to be called with each subject whose permissions may have changed.
+// The rules of OnAccessChange apply to f.
+func (a *AccessControl) OnPermissionChange(f func(account.Subject)) {
+	a.state.fsm.onPermissionChange.Store(&f)
+}
+
+// PermissionsOf returns a subject's permissions, which the caller must not modify.
+func (a *AccessControl) PermissionsOf(subject account.Subject) account.Permissions {
+	return readState(a.state, func(m *fsm) account.Permissions { return m.Accounts.PermissionsOf(subject) })
+}
+
+// subjectsOf returns the subjects whose permissions cmd may change. It must be called before cmd is
+// applied. TestEveryCommandReportsItsPermissionChanges checks that no case is missing.
+func (m *fsm) subjectsOf(cmd any) (subjects []account.Subject) {
+	add := func(s account.Subject) { subjects = append(subjects, s) }
+	switch c := cmd.(type) {
+	case account.UpdateAccount:
+		add(account.AccountSubject(string(m.Accounts.CurrentAccountID(c.ID.Name()))))
+	case account.DeleteAccount:
+		add(account.AccountSubject(string(c.ID)))
+	case account.RotateKeySecret:
+		key, _, _ := m.Accounts.LookupKey(c.ID, message.AccountName{})
+		add(account.AccountSubject(key.Account))
+	case account.PutPlan:
+		add(account.PlanSubject(c.Name))
+	case account.DeletePlan:
+		add(account.PlanSubject(c.Name))
+	case replaceSettingsCommand:
+		for _, settings := range []Settings{m.Settings, c.Settings} {
+			for _, name := range slices.Sorted(maps.Keys(settings.RateLimiting.Plans)) {
+				add(account.PlanSubject(name))
+			}
+		}
+	case account.CreatePlatformKey:
+		add(account.PlatformSubject(account.Platform{AccountPrefix: c.Key.AccountPrefix}.Name()))
+	case account.UpdatePlatform:
+		add(account.PlatformSubject(c.Name))
+	case account.DeletePlatform:
+		add(account.PlatformSubject(c.Name))
+	case importCommand:
+		for _, o := range c.Objects {
+			switch {
+			case o.Plan != nil:
+				add(account.PlanSubject(o.Plan.Name))
+			case o.Platform != nil:
+				add(account.PlatformSubject(o.Platform.Name()))
+			case o.Account != nil:
+				add(account.AccountSubject(o.Account.ID))
+			}
+		}
+	}
+	return subjects
+}

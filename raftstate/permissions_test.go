@@ -1,0 +1,36 @@
+package raftstate
+
+import (
+	"reflect"
+	"slices"
+	"testing"
+
+	"forebay/raftstate/account"
+)
+
+func TestEveryCommandReportsItsPermissionChanges(t *testing.T) {
+	check := func(name, kind string, example commandExample) {
+		d := newCommandDriver(t)
+		cmd := example.build(d, 1)
+		before, reported := d.Accounts.Clone(), map[account.Subject]bool{}
+		d.onPermissionChange.Store(new(func(s account.Subject) { reported[s] = true }))
+		d.mustApply(kind, cmd)
+		for _, s := range slices.Concat(before.Subjects(), d.Accounts.Subjects()) {
+			if !reported[s] && !reflect.DeepEqual(before.PermissionsOf(s), d.Accounts.PermissionsOf(s)) {
+				t.Errorf("a restore would undo what %s does to %s: add a case to subjectsOf", name, s)
+			}
+		}
+	}
+	forEachCommand(t, check)
+	// The examples of these two commands change no permissions.
+	check("a reload", "settings", commandExample{build: func(*commandDriver, int) any {
+		settings := settingsWithPlans()
+		settings.RateLimiting.Plans["added"] = examplePlan("added")
+		return replaceSettingsCommand{Settings: settings}
+	}})
+	check("a new plan", "update_platform", commandExample{build: func(d *commandDriver, _ int) any {
+		d.mustApply("create_platform_key", d.nextPlatform(0))
+		d.mustApply("put_plan", account.PutPlan{Plan: examplePlan("added")})
+		return account.UpdatePlatform{Name: "p0-*", Plan: new("added")}
+	}})
+}
