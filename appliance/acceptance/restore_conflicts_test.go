@@ -1,6 +1,8 @@
 package acceptance
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"net/http"
@@ -194,6 +196,13 @@ func TestRestoreDoesNotBringBackPermissions(t *testing.T) {
 
 				opts := recovery.RestoreOptions{BackupFile: file, Component: "raft"}
 				if isDiskLost {
+					offline, declined := cfg, opts
+					appliancetest.WithPostgres("postgres://u@127.0.0.1:1/d")(&offline)
+					declined.Confirm = func(_ context.Context, text string) error { return errors.New(text) }
+					_, err := recovery.Restore(t.Context(), offline, declined)
+					if !strings.Contains(fmt.Sprint(err), "suspended accounts may send again") {
+						t.Fatalf("restore without the database: got %v, want a warning", err)
+					}
 					cfg.DataDir, opts.Component = filepath.Join(t.TempDir(), "data"), ""
 				}
 				_, err := recovery.Restore(t.Context(), cfg, opts)

@@ -81,7 +81,7 @@ func (r *StoredAccount) permissions() Permissions {
 		RotatedKeys: map[string]map[string]time.Time{}}
 	p.Account.Name = ""
 	for id, k := range r.Keys {
-		if len(k.Secrets) < 2 { // a rotation always leaves the old secret and the new one
+		if !slices.ContainsFunc(k.Secrets, func(s HashedSecret) bool { return !s.ExpiresAt.IsZero() }) {
 			continue
 		}
 		p.RotatedKeys[id] = map[string]time.Time{}
