@@ -37,7 +37,7 @@
 // because the cluster cannot know whether its database was restored too. Only a server that has run
 // continuously since the last epoch was written is certainly not a restored backup
 // (ConnectedDatabase.SafeToDeliver). State.PausedAt separates the messages that may have been sent
-// from the messages that were stored during the pause.
+// from later messages, which are delivered during the pause.
 //
 // # Changes that a restore of the cluster undoes
 //
@@ -48,4 +48,7 @@
 // then repeats the revocation, or pauses the endpoint's deliveries until an operator resolves the
 // conflict. An entry is written just after its change is committed, so the journal misses a change
 // if every node stops before writing the entry, for example during a database outage.
+//
+// The journal also has the latest account.Permissions of each account, plan and platform. They
+// cause no conflicts, because the restore itself applies them, before the node can send anything.
 package fence

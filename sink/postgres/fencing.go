@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"strconv"
 	"strings"
 	"time"
@@ -11,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"forebay/raftstate/fence"
+	"forebay/sink"
 	"forebay/sink/retry"
 )
 
@@ -122,7 +124,8 @@ func (db *database) checkDatabaseNotStale(ctx context.Context, conn *pgconn.PgCo
 	if err != nil || info.isStandby || state.MayBeCurrentDatabase(info.ConnectedDatabase) {
 		return err
 	}
-	return fence.ClaimRejection("the cluster uses another copy of the database, on " + state.DatabaseAddress)
+	// Only the health check can tell a stale copy from a standby that has just been promoted.
+	return fence.ErrEpochUnconfirmed
 }
 
 // epochTracker ensures that this process uses only the cluster's current database, and never a
@@ -231,6 +234,11 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 		case !mayBeCurrent && !isFencingError(err):
 			return fmt.Errorf("%w: %w", errWaitingForCluster, err)
 		case !mayBeCurrent:
+			// Evaluate the claim as if the current database had been unused for long.
+			if _, rejection := state.EvaluateOwnershipClaim(math.MaxUint64, claim); rejection == "" &&
+				!errors.Is(err, fence.ErrEpochUnconfirmed) && dbInfo.Epoch > 0 {
+				return fmt.Errorf("%w on %s", errFailoverPending, state.DatabaseAddress)
+			}
 			return err
 		case errors.Is(err, fence.ErrEpochUnconfirmed) && dbInfo.SafeToDeliver && dbInfo.Epoch > 0 && dbInfo.isClusterDatabase(state):
 			// The database lacks the latest epoch, and that epoch may never be written. Use the
@@ -247,7 +255,8 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	if forceAdoption && !ownedByOtherCluster {
 		t.forceDatabaseTakeover.Store(false)
 	}
-	t.setDeliveryPaused(state.DeliveryPaused)
+	t.setDeliveryPaused(state.DeliveryPaused,
+		sink.DeliveryPause{Since: state.PausedAt, CoversWALs: state.PauseCoversWALs})
 	if pool := t.pool.Load(); pool != nil && state.DatabaseID != t.databaseID {
 		// The cluster has switched to another database, but the pool may still hold connections to
 		// the previous database.
@@ -289,14 +298,14 @@ func (t *epochTracker) writeEpoch(ctx context.Context, conn *pgconn.PgConn) erro
 }
 
 // setDeliveryPaused pauses or resumes delivery from the queues of this process.
-func (o *ownershipManager) setDeliveryPaused(paused bool) {
+func (o *ownershipManager) setDeliveryPaused(paused bool, pause sink.DeliveryPause) {
 	o.heartbeatMu.Lock()
 	defer o.heartbeatMu.Unlock()
 	newOwnership := *o.queueOwnership.Load()
-	if newOwnership.DeliveryPaused == paused {
+	if newOwnership.DeliveryPaused == paused && (!paused || newOwnership.Pause == pause) {
 		return
 	}
-	newOwnership.DeliveryPaused = paused
+	newOwnership.DeliveryPaused, newOwnership.Pause = paused, pause
 	o.queueOwnership.Store(&newOwnership)
 	if !paused {
 		o.cfg.Hooks.RequestRescan()
