@@ -217,6 +217,9 @@ type Health struct {
 	// WaitingForCluster means that Up is false only because this node needs its cluster in order to
 	// use the database. Nothing is known to be wrong with the database.
 	WaitingForCluster bool
+	// Importing means that the database is reachable, but does not have all messages of an embedded
+	// store yet. If Up is false, that is the reason.
+	Importing bool
 	// ClockSkew is a lower bound on how far the store's clock is ahead of this node's. It is
 	// negative if the store's clock is behind.
 	ClockSkew time.Duration

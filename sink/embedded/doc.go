@@ -22,6 +22,7 @@
 //	retention.go    retention and erasure
 //	compaction.go   giving the space of deleted messages back to the file system
 //	restore.go      restoring a backup and salvaging a corrupt store
+//	export.go       reading the store for its move to PostgreSQL, and deleting it afterward
 //
 // # Keys
 //

@@ -9,6 +9,7 @@ import (
 	"hash/fnv"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/dgraph-io/badger/v4"
 	"github.com/klauspost/compress/s2"
@@ -213,6 +214,16 @@ func usageKey(u sink.UsageKey) []byte {
 	key := accountIndexKeyPrefix(keyPrefixUsage, u.Account)
 	key = binary.BigEndian.AppendUint32(key, daysSinceEpoch)
 	return append(key, byte(u.Channel), byte(u.Status))
+}
+
+func decodeUsageKey(key []byte) sink.UsageKey {
+	account, rest := cutAccount(key)
+	return sink.UsageKey{
+		Account: account,
+		Day:     time.Unix(int64(binary.BigEndian.Uint32(rest))*secondsPerDay, 0).UTC(),
+		Channel: message.Channel(rest[4]),
+		Status:  message.Status(rest[5]),
+	}
 }
 
 // record is a message together with the data that the delivery queue uses to schedule the message.

@@ -554,13 +554,11 @@ func (d *database) Usage(
 	prefix := accountIndexKeyPrefix(keyPrefixUsage, q.Account)
 	err = d.withSnapshot(ctx, "usage", func(snap *snapshot) error {
 		for key, data := range d.scanVerifiedValues(ctx, snap.txn, prefix, nil) {
-			tail := key[len(prefix):]
-			day := time.Unix(int64(binary.BigEndian.Uint32(tail))*secondsPerDay, 0).UTC()
-			if !day.Before(q.From) && day.Before(q.To) {
+			if u := decodeUsageKey(key); !u.Day.Before(q.From) && u.Day.Before(q.To) {
 				usageCounts = append(usageCounts, message.UsageCount{
-					Day:     day,
-					Channel: message.Channel(tail[4]),
-					Status:  message.Status(tail[5]),
+					Day:     u.Day,
+					Channel: u.Channel,
+					Status:  u.Status,
 					Count:   binary.BigEndian.Uint64(data),
 				})
 			}

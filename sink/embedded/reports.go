@@ -63,16 +63,16 @@ func (s *Store) findMessageForReport(
 }
 
 // FindByProviderID implements sink.Store.
-func (s *Store) FindByProviderID(
+func (d *database) FindByProviderID(
 	ctx context.Context, c message.Channel, providerIDs ...string,
 ) (records []message.Record, err error) {
-	err = s.withSnapshot(ctx, "find_by_provider_id", func(snap *snapshot) error {
+	err = d.withSnapshot(ctx, "find_by_provider_id", func(snap *snapshot) error {
 		var ids []message.ID
 		for _, providerID := range providerIDs {
 			prefix := keyPrefixWithNameHash(keyPrefixProviderID, c, providerID)
 			ids = append(ids, idsWithPrefix(ctx, snap.txn, prefix)...)
 		}
-		return s.forEachIndexedMessage(ctx, ids, snap.readMessage, func(r *record) error {
+		return d.forEachIndexedMessage(ctx, ids, snap.readMessage, func(r *record) error {
 			// The index holds only hashes of provider IDs, and may be out of date. Check the
 			// provider ID in the record itself.
 			if r.Channel == c && slices.Contains(providerIDs, r.ProviderID) {

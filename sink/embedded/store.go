@@ -187,6 +187,24 @@ func ReadCheckpoint(dir string) (cp Checkpoint, err error) {
 	return cp, err
 }
 
+// IsPaused reports whether delivery is paused in the store in dir. It reads the files in the same
+// way as ReadCheckpoint.
+func IsPaused(dir string) (paused bool, err error) {
+	newestVersion := uint64(0)
+	err = badgerfile.ScanFiles(dir, deliveryPausedKey, false, func(e badgerfile.KeyVersion) {
+		if bytes.Equal(e.Key, deliveryPausedKey) && e.Version > newestVersion {
+			newestVersion, paused = e.Version, !e.Deleted
+		}
+	})
+	if isCorrupt(err) {
+		err = withRecoveryAdvice(err)
+	}
+	if err != nil {
+		err = fmt.Errorf("read embedded store in %s: %w", dir, err)
+	}
+	return paused, err
+}
+
 // loadOrInitCheckpoint returns the checkpoint of an open store, and whether delivery is paused. For
 // a new store, it writes the initial checkpoint.
 func loadOrInitCheckpoint(db *badger.DB) (cp Checkpoint, deliveryPaused bool, err error) {

@@ -125,14 +125,18 @@ func (s *Store) ListSuppressions(
 			if len(suppressions) == limit {
 				break
 			}
-			suppressions = append(suppressions, message.Suppression{
-				Account:   account,
-				Address:   string(key[len(prefix):]),
-				Reason:    string(data[8:]),
-				CreatedAt: time.Unix(int64(binary.BigEndian.Uint64(data)), 0).UTC(),
-			})
+			suppressions = append(suppressions, decodeSuppression(account, key[len(prefix):], data))
 		}
 		return nil
 	})
 	return suppressions, err
+}
+
+func decodeSuppression(account string, address, data []byte) message.Suppression {
+	return message.Suppression{
+		Account:   account,
+		Address:   string(address),
+		Reason:    string(data[8:]),
+		CreatedAt: time.Unix(int64(binary.BigEndian.Uint64(data)), 0).UTC(),
+	}
 }

@@ -31,6 +31,9 @@
 //	verify.go        sequence number queries for verification
 //	partition.go     creation of partitions
 //	retention.go     periodic maintenance, retention and erasure
+//	import.go        copying and verifying an embedded store
+//	import_state.go  the progress of imports, and which operations must wait for them
+//	import_reads.go  lookups, which may need messages that are not imported yet
 //
 // The migrations define the tables and explain their design. Nothing depends on session state:
 // there are no temporary tables, LISTEN commands, session-level locks or session-level settings.
@@ -143,6 +146,26 @@
 // its rows was stored within the retention period. A backlog that is drained late is thus kept as
 // long as other messages. The sequence numbers of dropped messages are kept permanently, so that a
 // node that comes back with an old WAL or WAL replica cannot insert those messages again.
+//
+// # Importing an embedded store
+//
+// A node that had an embedded store copies it in batches. Each batch commits together with the
+// node's row in the table imports, which is the only record of progress. A crash, a lost response
+// or a failover therefore neither skips nor repeats a batch.
+//
+//	awaited       another member has begun, and this one has not connected   the store is down
+//	preparation   subtracts the usage that an abandoned import has added     the store is down
+//	live data     see sink.ImportSource.ReadLiveData                         the store is down
+//	history       copies all other messages                                  lookups import on demand
+//	verification  compares every message with its row
+//	verified      waits until fencing rejects any database without the copy, then deletes the source
+//
+// The store is down on all members, because a client may repeat on one node a request that another
+// has accepted. A lookup that may need another member's history fails as unavailable.
+//
+// If the node returns to its embedded store, the source's version changes, and the next import
+// starts over as a merge: of two copies of a message, the one that has got further is kept. The
+// store then stays down until the history is copied.
 //
 // # When the database is down
 //

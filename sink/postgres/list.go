@@ -15,8 +15,7 @@ import (
 	"forebay/wal/message"
 )
 
-// Get implements sink.Store.
-func (s *Store) Get(
+func (s *Store) get(
 	ctx context.Context, account string, id message.ID,
 ) (found message.Record, err error) {
 	err = s.runTx(ctx, "get", func(ctx context.Context, conn *pgx.Conn) (err error) {
@@ -207,8 +206,8 @@ func sortDirection(q *message.Query) string {
 	return "DESC"
 }
 
-// List implements sink.Store. q.Limit must be between 1 and 1000.
-func (s *Store) List(ctx context.Context, q message.Query) (page message.Page, err error) {
+// list is List without regard to imports. q.Limit must be between 1 and 1000.
+func (s *Store) list(ctx context.Context, q message.Query) (page message.Page, err error) {
 	const maxLimit = 1000
 	if q.Limit < 1 || q.Limit > maxLimit {
 		return page, fmt.Errorf("list: limit %d is not between 1 and %d", q.Limit, maxLimit)

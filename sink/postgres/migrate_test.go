@@ -224,7 +224,7 @@ func testRunFailsOnIncompatibleDatabase(t *testing.T, pg *sinktest.Postgres) {
 		f.exec(t, sql)
 		return f.url
 	}
-	newer := newAlteredDatabase("INSERT INTO schema_version VALUES (2, 'future', 'x', 99)")
+	newer := newAlteredDatabase("INSERT INTO schema_version SELECT max(version) + 1, 'future', 'x', 99 FROM schema_version")
 	for url, want := range map[string]error{
 		newer: compat.ErrIncompatible,
 		newAlteredDatabase("UPDATE schema_version SET checksum = 'x'"):       errSchemaChanged,

@@ -30,6 +30,9 @@ func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) erro
 	if len(validReports) == 0 {
 		return nil
 	}
+	if err := s.importReportedMessages(ctx, validReports); err != nil {
+		return err
+	}
 	err := bisectOnRejection(validReports, func(subset []deliveryReportRow) error {
 		return s.runTx(ctx, "insert_reports", func(ctx context.Context, conn *pgx.Conn) error {
 			rows := pgx.CopyFromSlice(len(subset), func(i int) ([]any, error) { return subset[i].columnValues(), nil })
@@ -165,9 +168,8 @@ func (s *Store) findReports(
 	return stored, err
 }
 
-// FindByProviderID implements sink.Store.
-func (s *Store) FindByProviderID(
-	ctx context.Context, c message.Channel, providerIDs ...string,
+func (s *Store) findByProviderID(
+	ctx context.Context, c message.Channel, providerIDs []string,
 ) ([]message.Record, error) {
 	return queryInTx(ctx, s.database, "find_by_provider_id", scanRecord, "/* find_by_provider_id */ SELECT "+recordColumns+` FROM messages
 		WHERE provider_id IS NOT NULL AND channel = $1 AND provider_id = ANY($2)

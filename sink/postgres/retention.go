@@ -17,6 +17,7 @@ import (
 // runMaintenance creates partitions, aggregates usage and applies retention once a minute, until
 // ctx is done. A step that fails is retried in the next run.
 func (db *database) runMaintenance(ctx context.Context) {
+	ctx = ignoreImports(ctx)
 	_ = retry.RunPeriodically(ctx, 0, time.Minute, func() {
 		err := errors.Join(db.runTx(ctx, "create_partitions", db.createUpcomingPartitions), db.rollUpUsage(ctx))
 		now, errClock := db.clampToServerTime(ctx, time.Now())
@@ -40,17 +41,26 @@ func (db *database) clampToServerTime(ctx context.Context, now time.Time) (earli
 // RetentionCutoff implements sink.Store. The cutoff is normally derived from the retention period,
 // but it is never earlier than the end of the newest dropped partition. This lower bound matters
 // after the retention period has been increased: the longer period may reach back into partitions
-// that were already dropped.
+// that were already dropped. Nor is it earlier than the cutoff of an imported store.
 func (db *database) RetentionCutoff(ctx context.Context) (time.Time, error) {
 	var droppedUpperBound message.ID
-	err := db.queryRowInTx(ctx, "read_retention_cutoff", `/* read_retention_cutoff */ SELECT id_upper_bound FROM dropped_seq_ranges
-		UNION ALL SELECT '00000000-0000-0000-0000-000000000000' ORDER BY 1 DESC LIMIT 1`, nil, &droppedUpperBound)
-	return max(dayOf(droppedUpperBound), dayAt(sink.RetentionCutoff(db.Settings().Retention))).start(), err
+	var importCutoff time.Time
+	err := db.queryRowInTx(ctx, "read_retention_cutoff", `/* read_retention_cutoff */ SELECT (SELECT id_upper_bound FROM dropped_seq_ranges
+		UNION ALL SELECT '00000000-0000-0000-0000-000000000000' ORDER BY 1 DESC LIMIT 1),
+		(SELECT coalesce(max(retention_cutoff), 'epoch') FROM imports)`, nil, &droppedUpperBound, &importCutoff)
+	cutoff := max(dayOf(droppedUpperBound), dayAt(sink.RetentionCutoff(db.Settings().Retention))).start()
+	if importCutoff.After(cutoff) {
+		cutoff = importCutoff
+	}
+	return cutoff, err
 }
 
 // dropExpiredPartitions drops the partitions that are past the retention period. A failure to drop
 // one partition does not prevent dropping the others.
 func (db *database) dropExpiredPartitions(ctx context.Context, now time.Time) error {
+	if db.imports.active.Load() {
+		return nil // the import would write the rows again, and queue those that were pending
+	}
 	cutoff := now.Add(-db.Settings().Retention)
 	partitions, err := queryInTx(ctx, db, "list_partitions", scanPartition, listPartitionsSQL)
 	for _, p := range partitions {

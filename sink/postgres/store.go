@@ -19,6 +19,7 @@ type Store struct {
 	*ownershipManager
 	monitor       *healthMonitor
 	searchTimeout time.Duration // defaultSearchTimeout, except in tests
+	createdAt     time.Time
 }
 
 var (
@@ -46,7 +47,7 @@ func New(cfg Config) (*Store, error) {
 	o := newQueueOwner(db)
 	m := &healthMonitor{database: db, queueOwner: o}
 	m.epochTracker = &epochTracker{ownershipManager: o}
-	return &Store{ownershipManager: o, monitor: m, searchTimeout: defaultSearchTimeout}, nil
+	return &Store{ownershipManager: o, monitor: m, searchTimeout: defaultSearchTimeout, createdAt: time.Now()}, nil
 }
 
 // Run implements sink.Store.

@@ -152,8 +152,14 @@ func (tx *transaction) applySuppressions(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	return tx.suppressListedRecipients(ctx, pendingRecords)
+}
+
+// suppressListedRecipients gives the status "suppressed" to those of the given messages that have a
+// recipient on a suppression list. The transaction must have locked or inserted their rows.
+func (tx *transaction) suppressListedRecipients(ctx context.Context, pendingRecords []message.Record) error {
 	checkedRecords := slices.Clone(pendingRecords)
-	err = markSuppressedMessages(ctx, tx.Conn, len(checkedRecords), func(i int) *message.Record { return &checkedRecords[i] })
+	err := markSuppressedMessages(ctx, tx.Conn, len(checkedRecords), func(i int) *message.Record { return &checkedRecords[i] })
 	var suppressionChanges []sink.DeliveryChange
 	for i, r := range checkedRecords {
 		if r.Status != pendingRecords[i].Status {

@@ -1,0 +1,377 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"forebay/sink"
+	"forebay/sink/retry"
+	"forebay/wal/message"
+)
+
+const (
+	importPollInterval = 250 * time.Millisecond
+	importRetryDelay   = time.Second
+	importLogInterval  = 10 * time.Second
+)
+
+// RunImport copies Config.Import, if it is set, and follows the imports of the other nodes. Every
+// node must call it alongside Run. It returns when ctx is done, or if the source cannot be opened.
+func (s *Store) RunImport(ctx context.Context) error {
+	if s.HasImportSource() {
+		s.logger.Info("Moving the embedded store to the database. New messages wait in the WAL " +
+			"until the live data is copied.")
+		if err := s.cfg.Import.Open(ctx); err != nil && ctx.Err() == nil {
+			return err
+		}
+	}
+	im := importer{Store: s}
+	for delay := time.Duration(0); retry.Sleep(ctx, delay) == nil && ctx.Err() == nil; {
+		delay = importPollInterval
+		if !s.imports.active.Load() || !s.database.Health().Up {
+			continue
+		}
+		progressed, err := im.step(ignoreImports(ctx))
+		if err != nil && ctx.Err() == nil {
+			im.reportFailure(err)
+			delay = importRetryDelay
+			continue
+		}
+		s.imports.failure.Store(nil)
+		if progressed {
+			delay = 0
+		}
+	}
+	return nil
+}
+
+// importer holds the state of RunImport. The import itself depends only on the table imports.
+type importer struct {
+	*Store
+	wasBlocked              bool
+	loggedStage             importStage
+	loggedAt, errorLoggedAt time.Time
+}
+
+func (im *importer) reportFailure(err error) {
+	im.imports.failure.Store(new(fmt.Errorf("move the embedded store to the database: %w", err)))
+	if time.Since(im.errorLoggedAt) >= importLogInterval {
+		im.errorLoggedAt = time.Now()
+		im.logger.Error("Cannot continue to move the embedded store; will retry.", "error", err)
+	}
+}
+
+// step does the next unit of work. It returns false if there is nothing to do but wait.
+func (im *importer) step(ctx context.Context) (progressed bool, err error) {
+	var list importList
+	if err := im.runTx(ctx, "read_imports", func(ctx context.Context, conn *pgx.Conn) (err error) {
+		list, err = im.registerImport(ctx, conn)
+		return err
+	}); err != nil {
+		return false, err
+	}
+	blocked := slices.ContainsFunc(list, importProgress.blocksStore)
+	if im.wasBlocked && !blocked {
+		im.logger.Info("The live data is in the database. Messages are stored and sent again.")
+		im.cfg.Hooks.RequestRescan()
+	}
+	im.wasBlocked = blocked
+	if !im.HasImportSource() {
+		im.imports.active.Store(!list.allSettled())
+		return false, nil
+	}
+	p, _ := list.ofNode(im.cfg.Node)
+	if p.Stage != im.loggedStage || p.Stage != stageVerified && time.Since(im.loggedAt) >= importLogInterval {
+		im.loggedStage, im.loggedAt = p.Stage, time.Now()
+		im.logger.Info("Moving the embedded store.", "stage", stageNames[p.Stage], "items", p.Copied)
+	}
+	switch {
+	case p.Stage == stagePreparation:
+		return true, im.undoEarlierUsage(ctx, p)
+	case p.Stage != stageVerified:
+		return true, im.importNextBatch(ctx, p)
+	case !p.Settled || blocked: // while a member is awaited, the cluster may still go back
+		return false, nil
+	}
+	if err := im.cfg.Import.Remove(); err != nil {
+		return false, err
+	}
+	im.imports.sourceRemoved.Store(true)
+	im.logger.Info("The embedded store has moved to the database, and its files are deleted.",
+		"messages", p.Copied)
+	return true, nil
+}
+
+// advanceImport records a batch of count items. A nil cursor ends the stage. It fails unless the
+// import is still at p, which it is not after a failover or a commit that arrived late.
+func advanceImport(ctx context.Context, conn *pgx.Conn, p importProgress, cursor []byte, count int) error {
+	stage, copied := p.Stage, p.Copied+int64(count)
+	if cursor == nil {
+		if stage++; stage != stageVerified {
+			copied = 0
+		}
+	}
+	tag, err := conn.Exec(ctx, `/* advance_import */ UPDATE imports SET stage = $5, source_cursor = $6, copied = $7,
+			epoch = coalesce((SELECT epoch FROM cluster_owner), 0)
+		WHERE node = $1 AND source_version = $2 AND stage = $3 AND source_cursor IS NOT DISTINCT FROM $4`,
+		p.Node, p.Version, p.Stage, p.Cursor, stage, cursor, copied)
+	if err == nil && tag.RowsAffected() == 0 {
+		err = &nonOutageError{errors.New("the database has a different part of the copy than before")}
+	}
+	return err
+}
+
+const undoUsageSQL = `/* undo_import */ WITH undone AS (DELETE FROM imported_usage
+		WHERE ctid = ANY(ARRAY(SELECT ctid FROM imported_usage WHERE node = $1 LIMIT 10000)) RETURNING *),
+	subtracted AS (INSERT INTO usage_changes (account, day, channel, status, count)
+		SELECT account, day, channel, status, -count FROM undone WHERE $2)
+	SELECT count(*) FROM undone`
+
+// undoEarlierUsage subtracts a part of the usage that an earlier import of the same store added.
+// The store is a different one if that import was finished and the source has only later messages.
+func (s *Store) undoEarlierUsage(ctx context.Context, p importProgress) error {
+	isSameStore := p.PreviousLastID.IsZero()
+	if !isSameStore {
+		page, err := s.cfg.Import.List(ctx, message.Query{OldestFirst: true, OmitContent: true, Limit: 1})
+		if err != nil {
+			return err
+		}
+		isSameStore = len(page.Records) > 0 && page.Records[0].ID.Compare(p.PreviousLastID) <= 0
+	}
+	return s.runTx(ctx, "import", func(ctx context.Context, conn *pgx.Conn) error {
+		var count int
+		if err := conn.QueryRow(ctx, undoUsageSQL, p.Node, isSameStore).Scan(&count); err != nil {
+			return err
+		}
+		var cursor []byte
+		if count > 0 {
+			cursor = []byte{0}
+		}
+		return advanceImport(ctx, conn, p, cursor, count)
+	})
+}
+
+func (s *Store) importNextBatch(ctx context.Context, p importProgress) error {
+	read := s.cfg.Import.ReadHistory
+	if p.Stage == stageLiveData {
+		read = s.cfg.Import.ReadLiveData
+	}
+	b, err := read(ctx, p.Cursor)
+	if err == nil && p.Stage == stageVerification {
+		err = s.applyWaitingReports(ctx, b.Messages)
+	}
+	if err != nil {
+		return err
+	}
+	return s.updateWithPartitions(ctx, b.Messages, func(ctx context.Context, tx *transaction) (err error) {
+		if p.Stage == stageVerification {
+			err = tx.verifyImport(ctx, p, b.Messages)
+		} else {
+			err = s.writeImportBatch(ctx, tx, p, b)
+		}
+		if err != nil {
+			return err
+		}
+		count := len(b.Messages) + len(b.KeyHolders) + len(b.Suppressions) + len(b.Usage) + len(b.Reports)
+		return advanceImport(ctx, tx.Conn, p, b.Next, count)
+	})
+}
+
+// updateWithPartitions is like updateMessages, and creates the partitions that messages need.
+func (s *Store) updateWithPartitions(
+	ctx context.Context, messages []sink.ImportedMessage, work func(context.Context, *transaction) error,
+) error {
+	err := s.updateMessages(ctx, "import", work)
+	if rejection, ok := errors.AsType[*rowRejectedError](err); ok && classify(rejection.err) == errorClassNoPartition {
+		s.ensurePartitions(ctx, entriesOf(messages))
+		err = s.updateMessages(ctx, "import", work)
+	}
+	if rejection, ok := errors.AsType[*rowRejectedError](err); ok {
+		return fmt.Errorf("the database rejects a row (%s): remove the constraint or trigger until "+
+			"the move is finished", describeError(rejection.err))
+	}
+	return err
+}
+
+func entriesOf(messages []sink.ImportedMessage) []*messageToInsert {
+	entries := make([]*messageToInsert, len(messages))
+	for i := range messages {
+		entries[i] = &messageToInsert{messageRow: newMessageRow(&messages[i].Record)}
+	}
+	return entries
+}
+
+const importUsageSQL = `/* import_usage */ INSERT INTO imported_usage (account, day, channel, status, count, node)
+	SELECT unnest($1::text[]), unnest($2::date[]), unnest($3::text[]), unnest($4::text[]), unnest($5::int8[]), $6`
+
+func (s *Store) writeImportBatch(ctx context.Context, tx *transaction, p importProgress, b sink.ImportBatch) error {
+	for _, entry := range b.Suppressions {
+		entry.Address = sanitizeText(entry.Address)
+		tx.Suppressions = append(tx.Suppressions, entry)
+	}
+	if len(b.Usage) > 0 {
+		tx.UsageDeltas = maps.Clone(b.Usage)
+		if _, err := tx.Exec(ctx, importUsageSQL, append(usageArrayArgs(b.Usage), p.Node)...); err != nil {
+			return err
+		}
+	}
+	if len(b.Reports) > 0 {
+		rows := pgx.CopyFromSlice(len(b.Reports), func(i int) ([]any, error) {
+			return (&deliveryReportRow{Report: b.Reports[i]}).columnValues(), nil
+		})
+		if _, err := tx.CopyFrom(ctx, pgx.Identifier{"reports"}, reportColumns, rows); err != nil {
+			return err
+		}
+	}
+	holders := make([]*messageToInsert, len(b.KeyHolders))
+	for i := range holders {
+		holders[i] = &messageToInsert{messageRow: newMessageRow(&b.KeyHolders[i])}
+	}
+	if err := s.claimIdempotencyKeys(ctx, tx.Conn, holders); err != nil || len(b.Messages) == 0 {
+		return err
+	}
+	if p.Merging {
+		if err := tx.deleteOutdatedMessages(ctx, b.Messages); err != nil {
+			return err
+		}
+	}
+	return tx.importMessages(ctx, b.Messages)
+}
+
+// deleteOutdatedMessages deletes the rows of the messages that have got further in the source, or
+// were erased there. importMessages then writes them again.
+func (tx *transaction) deleteOutdatedMessages(ctx context.Context, messages []sink.ImportedMessage) error {
+	byID := make(map[message.ID]*sink.ImportedMessage, len(messages))
+	for i := range messages {
+		byID[messages[i].ID] = &messages[i]
+	}
+	rows, err := tx.lockMessages(ctx, slices.Collect(maps.Keys(byID)))
+	var outdated []message.ID
+	for _, row := range rows {
+		m := byID[row.ID]
+		isAhead := m.Status != row.Status && row.Merge(m.State).Status == m.Status
+		if row.Status.IsPending() {
+			isAhead = !m.Status.IsPending() || m.Status == message.Sending || len(m.Attempts) > len(row.Attempts)
+		}
+		if row.Account != "" && (m.Account == "" || isAhead) {
+			outdated = append(outdated, row.ID)
+		}
+	}
+	if err == nil && len(outdated) > 0 {
+		_, err = tx.Exec(ctx, `/* delete_outdated */ WITH d AS (DELETE FROM deliveries WHERE id = ANY($1))
+			DELETE FROM messages WHERE id = ANY($1)`, outdated)
+	}
+	return err
+}
+
+// importDeliveriesSQL checks the queue's owner in the same way as insertUsageAndDeliveriesSQL.
+const importDeliveriesSQL = `/* import_deliveries */ INSERT INTO deliveries
+		(queue, id, priority, account, destination, attempted, eligible_at, due_at, expires_at)
+	SELECT (SELECT queue FROM queues WHERE queue = $1 AND owner = $2 FOR KEY SHARE),
+		id, priority, account, destination, attempted, greatest(stored_at, send_at),
+		coalesce(now() + nullif(due_in, '0'), '-infinity'), now() + expires_in
+	FROM unnest($3::uuid[], $4::int4[], $5::text[], $6::text[], $7::bool[], $8::timestamptz[], $9::timestamptz[],
+		$10::interval[], $11::interval[]) d (id, priority, account, destination, attempted, stored_at, send_at, due_in, expires_in)`
+
+// importMessages inserts the messages that the database lacks, with their deliveries. Unlike an
+// insert from the WAL, it adds no callbacks, event deliveries or usage: the source has those.
+func (tx *transaction) importMessages(ctx context.Context, messages []sink.ImportedMessage) error {
+	inserted := make(map[message.ID]bool, len(messages))
+	err := tx.collectIDs(ctx, inserted, insertSQL, columnArrays(messageColumns, sortedRows(entriesOf(messages))))
+	var pending []*sink.ImportedMessage
+	var records []message.Record
+	for i := range messages {
+		if m := &messages[i]; inserted[m.ID] && m.Destination != "" {
+			delete(inserted, m.ID)
+			pending, records = append(pending, m), append(records, m.Record)
+		}
+	}
+	if err != nil || len(pending) == 0 {
+		return err
+	}
+	_, err = tx.Exec(ctx, importDeliveriesSQL, int32(tx.queue), tx.owner.processID,
+		arrayOf(pending, func(m *sink.ImportedMessage) any { return [16]byte(m.ID) }),
+		arrayOf(pending, func(m *sink.ImportedMessage) any { return int32(m.Priority) }),
+		arrayOf(pending, func(m *sink.ImportedMessage) any { return m.Account }),
+		arrayOf(pending, func(m *sink.ImportedMessage) any { return sanitizeText(m.Destination) }),
+		arrayOf(pending, func(m *sink.ImportedMessage) any { return m.HasAttempts() }),
+		arrayOf(pending, func(m *sink.ImportedMessage) any { return m.StoredAt }),
+		arrayOf(pending, func(m *sink.ImportedMessage) any { return m.SendAt }),
+		arrayOf(pending, func(m *sink.ImportedMessage) any { return m.DueIn }),
+		arrayOf(pending, func(m *sink.ImportedMessage) any { return m.ExpiresIn }))
+	if err != nil {
+		return err
+	}
+	// The database may have suppressions that the source lacks, such as those of other nodes.
+	return tx.suppressListedRecipients(ctx, records)
+}
+
+// applyWaitingReports applies the reports that reached other nodes before messages were imported.
+func (s *Store) applyWaitingReports(ctx context.Context, messages []sink.ImportedMessage) error {
+	var lookups []deliveryReportRow
+	for i := range messages {
+		if m := &messages[i]; m.Channel != message.ChannelArchive && m.Channel != message.ChannelWebhook {
+			lookups = append(lookups, deliveryReportRow{Report: message.Report{ID: m.ID, ProviderID: m.ProviderID}})
+		}
+	}
+	if len(lookups) == 0 {
+		return nil
+	}
+	return s.applyReportsToMessages(ctx, lookups)
+}
+
+// findDifferencesSQL returns the IDs of the given messages whose rows are missing or differ. Its
+// parameters are the arrays of messageColumns, and an array that says whose status cannot have
+// changed. The rows have been in use, so it allows for erasure and for expired content.
+var findDifferencesSQL = func() string {
+	var wanted, conditions []string
+	for i, c := range messageColumns {
+		wanted = append(wanted, fmt.Sprintf("unnest($%d::%s[]) AS %s", i+1, c.typ, c.name))
+		same := fmt.Sprintf("m.%[1]s IS NOT DISTINCT FROM w.%[1]s", c.name)
+		if c.typ == "json" {
+			same = fmt.Sprintf("m.%[1]s::text IS NOT DISTINCT FROM w.%[1]s::text", c.name)
+		}
+		switch {
+		case c.name == "status":
+			conditions = append(conditions, "(NOT is_immutable OR "+same+")")
+		case c.name == "stored_at", c.name == "text_expires_at", i >= len(messageColumns)-len(stateColumns):
+		case slices.Contains(contentColumns, c.name):
+			conditions = append(conditions, "(m.text_expires_at IS DISTINCT FROM w.text_expires_at OR "+same+")")
+		default:
+			conditions = append(conditions, same)
+		}
+	}
+	return fmt.Sprintf(`/* verify_import */ SELECT w.id FROM (SELECT %s, unnest($%d::bool[]) AS is_immutable) w
+		LEFT JOIN LATERAL (SELECT * FROM messages WHERE id = w.id LIMIT 1) m ON true
+		WHERE (m.account = '' OR %s) IS NOT TRUE`,
+		strings.Join(wanted, ", "), len(messageColumns)+1, strings.Join(conditions, " AND "))
+}()
+
+// verifyImport compares messages with their rows. It writes missing rows again.
+func (tx *transaction) verifyImport(ctx context.Context, p importProgress, messages []sink.ImportedMessage) error {
+	rows := sortedRows(entriesOf(messages))
+	args := append(columnArrays(messageColumns, rows),
+		arrayOf(rows, func(r *messageRow) any { return !p.Merging && r.IsImmutable(p.StartedAt) }))
+	for repaired := false; len(rows) > 0; repaired = true {
+		different := map[message.ID]bool{}
+		if err := tx.collectIDs(ctx, different, findDifferencesSQL, args); err != nil || len(different) == 0 {
+			return err
+		}
+		if repaired {
+			return &nonOutageError{fmt.Errorf("message %s differs from its copy in the table messages: "+
+				"remove any trigger that changes rows, and delete that row, which is then copied again",
+				slices.MinFunc(slices.Collect(maps.Keys(different)), message.ID.Compare))}
+		}
+		if err := tx.importMessages(ctx, messages); err != nil {
+			return err
+		}
+	}
+	return nil
+}
