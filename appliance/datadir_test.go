@@ -304,7 +304,7 @@ func TestSequenceNumbersInDatabaseAreNeverReused(t *testing.T) {
 		}
 		seenSeqs := map[uint64]bool{}
 		rows := appliancetest.PostgresRows(t, pg.URL())
-		for _, row := range append(rows, appliancetest.ReadEmbeddedStoreRows(t, c.DataDir)...) {
+		for _, row := range rows {
 			if seenSeqs[row.Seq] {
 				t.Errorf("sequence number %d is used by two messages", row.Seq)
 			}

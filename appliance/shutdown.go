@@ -102,6 +102,8 @@ type DrainReport struct {
 	// replicas, or 0 if there is no such node. The replicas may be the only remaining copy of the
 	// unreachable node's messages.
 	UnreachableWALOwnerNode uint16 `json:"replicas_of,omitzero"`
+	// MovingStore means that the move of the embedded store to PostgreSQL is unfinished.
+	MovingStore bool `json:"moving_store,omitzero"`
 }
 
 // waitForDrainReport waits until shutdown has finished moving messages from the WAL to the store,
@@ -151,6 +153,9 @@ func (a *Appliance) finishDrain(ctx context.Context, drainDeadline time.Time) Dr
 			a.logger.Warn("cannot record the clean shutdown in the embedded store; pending "+
 				"messages that are canceled or expire later will be marked as maybe sent", "err", err)
 		}
+	}
+	if database, ok := a.store.(*postgres.Store); ok {
+		report.MovingStore = database.HasImportSource()
 	}
 	a.lifecycle.drainReport = report
 	close(a.lifecycle.drainDone)

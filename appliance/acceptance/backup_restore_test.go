@@ -14,7 +14,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
@@ -287,30 +286,5 @@ func TestRestoredStorePausesDelivery(t *testing.T) {
 		}
 		appliancetest.Eventually(t, time.Minute, "the alert is resolved", func() bool { return !isAlertFiring(n.Admin, "delivery_paused") })
 		must(t, "stop", n.Stop())
-	})
-}
-
-// TestSwitchToDatabaseRequiresNoPendingMessages switches a node's configuration from the embedded
-// store to PostgreSQL. The node must not start while its embedded store still has messages to send.
-func TestSwitchToDatabaseRequiresNoPendingMessages(t *testing.T) {
-	runOnVirtualTime(t, func(t *testing.T) {
-		n := appliancetest.Start(t, appliancetest.WithWebhooks)
-		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "send_at": time.Now().Add(time.Hour)})
-		n.WaitForStatus(id, "scheduled")
-		must(t, "stop", n.Stop())
-
-		c := appliancetest.DefaultConfig(n.DataDir())
-		c.Database.URL = message.Secret("postgres://nobody@127.0.0.1:1/none")
-		a, err := appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(1))})
-		if err == nil {
-			a.Close()
-		}
-		if err == nil || !strings.Contains(err.Error(), "the embedded store has 1 unsent messages") {
-			t.Fatalf("start with a database: got %v, want an error about the pending message", err)
-		}
-		must(t, "move the store away", os.Rename(filepath.Join(n.DataDir(), "store"), filepath.Join(t.TempDir(), "store")))
-		a, err = appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(1))})
-		must(t, "start without the store", err)
-		must(t, "close", a.Close())
 	})
 }

@@ -305,8 +305,8 @@ func TestVerifyFindsNothingMissingAfterSwitchToDatabase(t *testing.T) {
 		n = appliancetest.StartWithConfig(t, c)
 		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored")
 		verification, err := n.Admin.Verify(t.Context(), time.Time{})
-		if err != nil || verification.AcceptedCount != 1 || verification.MissingCount != 0 || verification.StoredCount != 1 || verification.FinalStatusCount != 1 {
-			t.Errorf("verify: got %+v, %v; want only the message since the switch", verification, err)
+		if err != nil || verification.AcceptedCount != 21 || verification.MissingCount != 0 || verification.StoredCount != 21 || verification.FinalStatusCount != 21 {
+			t.Errorf("verify: got %+v, %v; want the messages from before and after the switch", verification, err)
 		}
 		wantUnknownNodeError()
 	})

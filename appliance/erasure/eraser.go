@@ -28,7 +28,7 @@ import (
 	"forebay/wal/message"
 )
 
-// Config configures an Eraser. All fields are required.
+// Config configures an Eraser. All fields but Imports are required.
 type Config struct {
 	NodesShareStore bool // all nodes use the same store
 	WAL             *wal.Log
@@ -41,7 +41,20 @@ type Config struct {
 	Cluster    *raftstate.Node
 	Nodes      *admin.NodeRPC
 	Tracker    Tracker
-	Backups    interface{ BackupTimes() []time.Time } // this node's known backups
+	Backups    Backups
+	Imports    Imports // nil with the embedded store
+}
+
+// Backups lists this node's copies of messages that an erasure does not reach. The methods are
+// documented on recovery.DataDir.
+type Backups interface {
+	BackupTimes() []time.Time
+	AbandonedStore() string
+}
+
+// Imports is implemented by postgres.Store.
+type Imports interface {
+	AwaitImports(ctx context.Context) error
 }
 
 // Tracker finds and cancels single messages. The methods are documented on tracking.Tracker.

@@ -3,6 +3,7 @@ package erasure
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -177,9 +178,10 @@ func (e *Eraser) eraseDataSubject(
 	oldestAcceptedAt := time.Now()
 	for _, m := range e.cfg.Cluster.Members.List() {
 		var backupTimes []time.Time
+		var abandonedStore string
 		err := visitPagesOnNode(req, m.Node, queries, func(batch erasedBatch) (message.ID, error) {
 			resp.Erased += batch.SubmittedCount
-			backupTimes = batch.Backups
+			backupTimes, abandonedStore = batch.Backups, batch.AbandonedStore
 			isEmpty := batch.OldestAcceptedAt.IsZero()
 			resp.foundAny = resp.foundAny || !isEmpty
 			if !isEmpty && batch.OldestAcceptedAt.Before(oldestAcceptedAt) {
@@ -192,6 +194,10 @@ func (e *Eraser) eraseDataSubject(
 			return Response{}, err
 		}
 		resp.AffectedBackupTimes = append(resp.AffectedBackupTimes, backupTimes...)
+		if abandonedStore != "" {
+			resp.NextSteps += fmt.Sprintf(" The unused embedded store %s on node %d may contain "+
+				"such messages too: delete it.", abandonedStore, m.Node)
+		}
 	}
 	resp.AffectedBackupTimes = slices.DeleteFunc(resp.AffectedBackupTimes, oldestAcceptedAt.After)
 	return resp, nil
@@ -207,11 +213,19 @@ type erasedBatch struct {
 	// Backups holds the times at which the node's backups were taken. It is set only in the last
 	// batch.
 	Backups []time.Time `json:"backups"`
+	// AbandonedStore is also set only in the last batch; see Backups.
+	AbandonedStore string `json:"abandoned_store,omitzero"`
 }
 
 func (e *Eraser) eraseLocalMessagePage(
 	ctx context.Context, _ admin.NodeRequest, q message.Query,
 ) (erasedBatch, error) {
+	// An embedded store that is moving to the database has the messages too, until it is deleted.
+	if e.cfg.Imports != nil {
+		if err := e.cfg.Imports.AwaitImports(ctx); err != nil {
+			return erasedBatch{}, err
+		}
+	}
 	q.OmitContent = true
 	ids, err := e.findMatchesInWAL(ctx, q)
 	if err != nil {
@@ -237,7 +251,7 @@ func (e *Eraser) eraseLocalMessagePage(
 	if !page.Next.IsZero() {
 		return p, nil
 	}
-	p.Backups = e.cfg.Backups.BackupTimes()
+	p.Backups, p.AbandonedStore = e.cfg.Backups.BackupTimes(), e.cfg.Backups.AbandonedStore()
 	return p, e.unsuppressForAllAccounts(ctx, message.NormalizeRecipient(q.To))
 }
 

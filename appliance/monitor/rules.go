@@ -230,6 +230,8 @@ func (e *alertRuleEvaluator) checkDatabase() {
 	id := templateIDWithVariant("database_down", e.Store.Up, "rejects_writes")
 	if e.Store.Kind == "embedded" {
 		id = "database_down/embedded"
+	} else if e.Store.Importing && !e.Store.Up {
+		id = "database_down/importing"
 	}
 	switch {
 	case e.Store.WaitingForCluster: // checkCluster reports the cause

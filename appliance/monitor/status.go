@@ -145,6 +145,8 @@ type StoreStatus struct {
 	DownReason    string         `json:"detail,omitzero"` // the reason why the store is down
 	// WaitingForCluster means that Up is false only because this node is waiting for its cluster.
 	WaitingForCluster bool `json:"waiting_for_cluster,omitzero"`
+	// Importing means that an embedded store is being copied to the database.
+	Importing bool `json:"importing,omitzero"`
 	// DeliveryPaused reports that delivery is paused because the store was restored from a backup.
 	// Nothing is sent until an operator runs `forebay message release`.
 	DeliveryPaused bool `json:"delivery_paused,omitzero"`

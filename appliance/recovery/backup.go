@@ -12,6 +12,7 @@ import (
 
 	"github.com/go-json-experiment/json"
 
+	"forebay/httpapi/problem"
 	"forebay/raftstate"
 	"forebay/sink"
 	"forebay/sink/embedded"
@@ -50,6 +51,10 @@ type backupManifest struct {
 // such a message is in at least one of the members "wal" and "store". The message may be in both,
 // which is harmless.
 func (d *DataDir) Backup(ctx context.Context, w io.Writer, store sink.Store, release string) error {
+	if h := store.Health(); d.movesStore && componentHasData(d.cfg, componentStore) && (h.Importing || !h.Up) {
+		return problem.New(problem.Unavailable, "the embedded store is being moved to the database, "+
+			"so a backup would be incomplete: repeat it when the log says that the store has moved")
+	}
 	manifest := backupManifest{Release: release, Node: d.cfg.NodeID, LastSeq: d.wal.Stats().LastSeq}
 	return d.writeBackup(w, manifest, map[string]func(io.Writer) error{
 		componentRaft:  d.raftNode.WriteBackup,

@@ -3,15 +3,12 @@ package recovery
 import (
 	"context"
 	"errors"
-	"fmt"
 	"log/slog"
-	"time"
 
 	"forebay/appliance/config"
 	"forebay/raftstate"
 	"forebay/sink/embedded"
 	"forebay/wal"
-	"forebay/wal/badgerfile"
 	"forebay/wal/compat"
 	"forebay/wal/message"
 )
@@ -27,9 +24,6 @@ type DataDir struct {
 	// The fields below are set by CheckNotStale.
 	wal      *wal.Log
 	raftNode *raftstate.Node
-	// embeddedStoreLastSeq is set only if the node has switched from the embedded store to
-	// PostgreSQL. It is the last sequence number in the embedded store.
-	embeddedStoreLastSeq uint64
 }
 
 // Open locks the data directory and returns an error if one of the directory's components (the WAL,
@@ -45,6 +39,9 @@ func Open(c config.Config, logger *slog.Logger) (*DataDir, error) {
 		return nil, err
 	}
 	format, err := i.openFormatTracker()
+	if err == nil {
+		err = embedded.FinishRemoval(dataComponentDir(c, componentStore))
+	}
 	if err != nil {
 		return nil, errors.Join(err, i.Close())
 	}
@@ -65,7 +62,7 @@ func Open(c config.Config, logger *slog.Logger) (*DataDir, error) {
 // CheckNotStale before opening the store.
 func (d *DataDir) CheckNotStale(log *wal.Log, cluster *raftstate.Node) (err error) {
 	d.wal, d.raftNode = log, cluster
-	if d.embeddedStoreLastSeq, err = checkSwitchToPostgres(d.cfg); err != nil {
+	if err := d.planStoreMove(); err != nil {
 		return err
 	}
 	// If the WAL is new or restored, make it continue after the sequence number recorded in
@@ -87,7 +84,7 @@ func (d *DataDir) CheckNotStale(log *wal.Log, cluster *raftstate.Node) (err erro
 		cluster.LastIndexAtOpen() < raftWatermark.Seq {
 		return unusableComponentError(d.cfg, componentRaft, true, staleDataReason)
 	}
-	if !d.cfg.UsesEmbeddedStore() {
+	if !d.cfg.UsesEmbeddedStore() && !d.movesStore {
 		return nil
 	}
 	checkpoint, err := embedded.ReadCheckpoint(dataComponentDir(d.cfg, componentStore))
@@ -115,10 +112,12 @@ func (d *DataDir) CheckNotStale(log *wal.Log, cluster *raftstate.Node) (err erro
 // now exist. It also records each component's current position, such as the WAL's last sequence
 // number. The next start then fails if a component is missing or is behind its recorded position.
 func (d *DataDir) SaveComponentInventory() error {
+	beginsMove := d.movesStore && !d.usesPostgres
 	err := d.saveComponentWatermarks()
 	// Writing the inventory file can fail, for example on a full disk. Let the node start anyway if
-	// the existing file already lists every component.
-	if err != nil && d.allStartupChecksEnabled() {
+	// the existing file already lists every component. But the switch to PostgreSQL must be recorded:
+	// otherwise the node could return to the embedded store and send its pending messages again.
+	if err != nil && d.allStartupChecksEnabled() && !beginsMove {
 		d.warnInventoryNotSaved(err)
 		return nil
 	}
@@ -153,45 +152,6 @@ func (d *DataDir) SaveWALAndRaftPositions() {
 func (d *DataDir) warnInventoryNotSaved(err error) {
 	d.logger.Warn("cannot write the data directory's inventory; the next start may not detect a "+
 		"stale component", "err", err)
-}
-
-// backlogQueryTimeout limits the time for counting the embedded store's unsent messages.
-const backlogQueryTimeout = 10 * time.Second
-
-// checkSwitchToPostgres detects whether the node has been switched from the embedded store to
-// PostgreSQL. If so, it returns the embedded store's last sequence number. Otherwise it returns 0.
-// It returns an error if the embedded store still has unsent messages, because a node that uses
-// PostgreSQL would never deliver them.
-func checkSwitchToPostgres(c config.Config) (lastSeq uint64, err error) {
-	dir := dataComponentDir(c, componentStore)
-	if c.UsesEmbeddedStore() || !badgerfile.HasDataFiles(dir) {
-		return 0, nil
-	}
-	var store *embedded.Store
-	checkpoint, err := embedded.ReadCheckpoint(dir)
-	if err == nil {
-		store, err = openEmbeddedStore(c)
-	}
-	if err != nil {
-		return 0, fmt.Errorf("check embedded store for unsent messages: %w. To discard them, "+
-			"move %s elsewhere", err, dir)
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), backlogQueryTimeout)
-	defer cancel()
-	counts, _, err := store.Backlog(ctx)
-	if err = errors.Join(err, store.Close()); err != nil {
-		return 0, fmt.Errorf("check embedded store for unsent messages: %w", err)
-	}
-	pending := 0
-	for _, n := range counts {
-		pending += n.ReadyCount + n.DeferredCount
-	}
-	if pending == 0 {
-		return lastPositionInCheckpoint(checkpoint, c.NodeID).Seq, nil
-	}
-	return 0, fmt.Errorf("the embedded store has %d unsent messages, which would never be "+
-		"delivered with a database configured: start without database.url until `forebay status` "+
-		"shows nothing queued or due later, or move %s elsewhere to discard them", pending, dir)
 }
 
 func openEmbeddedStore(cfg config.Config) (*embedded.Store, error) {

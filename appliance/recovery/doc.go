@@ -3,6 +3,7 @@
 // starting if a component is missing or stale, and verifies that no accepted message is lost.
 //
 //	datadir.go, inventory.go  startup checks, and the state recorded for the next start
+//	move.go                   whether the embedded store moves to PostgreSQL
 //	format.go                 checking and setting the directory's format version
 //	errors.go                 startup errors that tell the operator how to recover
 //	sequence.go               keeping sequence numbers unique after a restore

@@ -74,6 +74,11 @@ type dataDirInventory struct {
 	usesPostgres         bool           // the node stored its messages in PostgreSQL at its last start
 	formatVersion        compat.Version // the result of CheckFormat when the directory was locked
 	unlock               func()
+
+	movesStore bool // the embedded store, if it still exists, is being moved to PostgreSQL
+	// embeddedStoreLastSeq is the last sequence number in an embedded store that an earlier release
+	// left behind, or 0. See planStoreMove.
+	embeddedStoreLastSeq uint64
 }
 
 // positionWatermark records how far a component of the data directory had advanced. For the WAL,
@@ -97,6 +102,10 @@ type inventoryContents struct {
 	DirID        string                       `json:"data_dir_id"`
 	UsesPostgres bool                         `json:"uses_postgres"`
 	Components   map[string]positionWatermark `json:"components"`
+
+	// Release 0.2.0 drops these fields. A move that it has interrupted thus counts as abandoned.
+	MovesStore           bool   `json:"moves_store,omitzero"`
+	EmbeddedStoreLastSeq uint64 `json:"embedded_store_last_seq,omitzero"`
 }
 
 const inventoryFile = "INVENTORY"
@@ -116,6 +125,9 @@ func (i *dataDirInventory) contents() inventoryContents {
 		DirID:        i.dirID,
 		UsesPostgres: i.usesPostgres,
 		Components:   maps.Clone(i.watermarkByComponent),
+
+		MovesStore:           i.movesStore,
+		EmbeddedStoreLastSeq: i.embeddedStoreLastSeq,
 	}
 }
 
@@ -141,6 +153,7 @@ func openInventory(
 	case err == nil && savedInventory.Node == c.NodeID:
 		maps.Copy(i.watermarkByComponent, savedInventory.Components)
 		i.usesPostgres = savedInventory.UsesPostgres
+		i.movesStore, i.embeddedStoreLastSeq = savedInventory.MovesStore, savedInventory.EmbeddedStoreLastSeq
 	case err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, disk.ErrCorrupt):
 		unlock()
 		return nil, err

@@ -75,9 +75,7 @@ type SequenceVerifier struct {
 	isSeqInWAL func(seq uint64) bool
 	store      sink.Store
 	drain      *drain.Drain // reinserts messages that the store has lost
-	// embeddedStoreLastSeq is 0 unless the node has switched from the embedded store to PostgreSQL.
-	// After such a switch, it is the last sequence number in the embedded store. Only higher
-	// sequence numbers are verified.
+	// Only sequence numbers above embeddedStoreLastSeq are verified; see dataDirInventory.
 	embeddedStoreLastSeq uint64
 	logger               *slog.Logger
 	lossDetector         messageLossDetector
@@ -170,7 +168,7 @@ func (v *SequenceVerifier) Run(ctx context.Context) error {
 	return retry.RunPeriodically(ctx, verifyPollInterval, verifyPollInterval, func() {
 		health := v.store.Health()
 		blockCleaner.deleteRetainedBlocksIfDue(ctx, lastVerificationClean && health.Up && health.ServerID == serverID)
-		if !health.Up || health.ServerID == serverID && time.Now().Before(nextRun) {
+		if !health.Up || health.Importing || health.ServerID == serverID && time.Now().Before(nextRun) {
 			return
 		}
 		// While delivery is paused, store lost messages again immediately, so that the operator can

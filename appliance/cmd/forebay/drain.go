@@ -68,6 +68,9 @@ func checkDrainComplete(report appliance.DrainReport) error {
 		return fmt.Errorf("%d accepted messages remain in the WAL because they could not be "+
 			"written to the store: keep the data directory, and start this node again once the "+
 			"store is up", report.MessagesInWAL)
+	case report.MovingStore:
+		return errors.New("the embedded store has not finished moving to the database: keep the " +
+			"data directory, and start this node again")
 	case report.UnreachableWALOwnerNode > 0:
 		return fmt.Errorf("node %d is unreachable, and replicas of its messages remain on this "+
 			"node because they could not be written to the database: keep the data directory and "+

@@ -259,6 +259,9 @@ func formatStoreState(s *monitor.StoreStatus) string {
 			state = "DOWN since " + formatLocalTime(*s.DownSince) + ": " + s.DownReason
 		}
 	}
+	if s.Up && s.Importing {
+		state += ", copying the history of the embedded store"
+	}
 	if s.DeliveryPaused {
 		state += ", RESTORED: delivery is paused until you run `forebay message release`"
 	}

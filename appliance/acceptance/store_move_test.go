@@ -1,0 +1,297 @@
+package acceptance
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"forebay/appliance"
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/config"
+	"forebay/appliance/erasure"
+	"forebay/appliance/recovery"
+	"forebay/appliance/testenv/sim"
+	"forebay/sink/postgres"
+	"forebay/sink/sinktest"
+	"forebay/wal/disk"
+)
+
+// Values of the column imports.stage.
+const (
+	moveStageLiveData = 2 + iota
+	moveStageHistory
+	moveStageVerification
+	moveStageVerified
+)
+
+// startPostgresWithTables starts a database in which holdMoveAt works before any node connects.
+func startPostgresWithTables(t *testing.T) *sinktest.Postgres {
+	pg := sinktest.StartPostgres(t)
+	store, err := postgres.New(postgres.Config{URL: pg.URL(), Network: sinktest.Network(t),
+		Settings: appliancetest.DefaultConfig(t.TempDir()).WithDerivedFields().Database.Settings})
+	must(t, "create store", err)
+	sinktest.StartStore(t, store)
+	return pg
+}
+
+// holdMoveAt makes the last batch of a stage fail.
+func holdMoveAt(pg *sinktest.Postgres, stage int) {
+	pg.ExecSQL(fmt.Sprintf("ALTER TABLE imports DROP CONSTRAINT IF EXISTS hold, ADD CONSTRAINT hold CHECK (stage <= %d)", stage))
+}
+
+func startWithStore(t *testing.T, stopped *appliancetest.Node, store appliancetest.Option) *appliancetest.Node {
+	c := stopped.StartupConfig()
+	store(&c)
+	return appliancetest.StartWithConfig(t, c)
+}
+
+func hasEmbeddedStore(n *appliancetest.Node) bool {
+	_, err := os.Stat(filepath.Join(n.DataDir(), "store"))
+	return err == nil
+}
+
+func mustSuppress(t *testing.T, n *appliancetest.Node, address string) {
+	t.Helper()
+	if status, text := n.Request(http.MethodPut, "/v1/suppressions/"+address, `{"reason":"complaint"}`); status != 204 {
+		t.Fatalf("suppress %s: %d %s", address, status, text)
+	}
+}
+
+func newRelay(t *testing.T) *sinktest.SMTPServer {
+	return sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, sinktest.NewFaultRules(t, 1), nil)
+}
+
+func emailIn(delay time.Duration) map[string]any {
+	m := emailTo("later@example.org")
+	m["send_at"] = time.Now().Add(delay)
+	return m
+}
+
+func wantEmailCount(t *testing.T, relay *sinktest.SMTPServer, want int) {
+	t.Helper()
+	if got := relay.TotalAccepted(); got != want {
+		t.Errorf("the relay accepted %d emails, want %d", got, want)
+	}
+}
+
+func TestMoveToPostgresSurvivesKillInEveryStage(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pg, relay, receiver := startPostgresWithTables(t), newRelay(t), appliancetest.NewWebhookReceiver(t)
+		n := appliancetest.Start(t, withSMTPRelay(relay), appliancetest.WithWebhooks)
+		mustSuppress(t, n, "gone@example.org")
+		old, scheduled := n.MustSubmit(emailTo("ann@example.org")), n.MustSubmit(emailIn(40*time.Second))
+		n.WaitForStatus(old, "sent")
+		var responds atomic.Bool // until it is set, the events queue up behind the first one
+		server := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
+			if responds.Load() {
+				receiver.ServeHTTP(w, req)
+				return
+			}
+			io.Copy(io.Discard, req.Body)
+			<-req.Context().Done()
+		}))
+		appliancetest.MustCallEndpointsAPI[any](n, http.MethodPost, "", map[string]any{"url": server.URL + "/ordered", "ordered": true})
+		var events, suppressed []string
+		submit := func() {
+			events = append(events, fmt.Sprint(len(events)))
+			n.MustSubmit(map[string]any{"channel": "webhook", "type": "a.b", "body": events[len(events)-1]})
+			suppressed = append(suppressed, n.MustSubmit(emailTo("gone@example.org")))
+			time.Sleep(2 * time.Second)
+		}
+		submit()
+		submit()
+		for stage := moveStageLiveData; stage <= moveStageVerified; stage++ {
+			n.Kill()
+			responds.Store(true)
+			holdMoveAt(pg, stage)
+			n = startWithStore(t, n, appliancetest.WithPostgres(pg.URL()))
+			submit()
+			if _, err := n.Admin.Backup(t.Context(), io.Discard); (err != nil) != (stage <= moveStageHistory) {
+				t.Errorf("backup in stage %d: %v", stage, err)
+			}
+		}
+		if report, err := n.Admin.DrainAndWait(t.Context()); !report.MovingStore {
+			t.Errorf("drain: got %+v, %v; want it to report the unfinished move", report, err)
+		}
+		n = n.Restart()
+		n.WaitForStore()
+		erased, err := n.Admin.Erase(t.Context(), erasure.DataSubject{To: "ann@example.org"})
+		if left := appliancetest.SearchPostgres(t, pg.URL(), "ann@example.org"); erased.Erased != 1 || hasEmbeddedStore(n) || left != nil {
+			t.Errorf("erase: got %+v, %v; old store exists: %v; left in the database: %v", erased, err, hasEmbeddedStore(n), left)
+		}
+		n.WaitForStatus(scheduled, "sent")
+		for _, id := range suppressed {
+			n.WaitForStatus(id, "suppressed")
+		}
+		wantEmailCount(t, relay, 2)
+		if got := receiver.AcceptedBodies("/ordered"); !slices.Equal(got, events) {
+			t.Errorf("ordered endpoint: got %v, want %v", got, events)
+		}
+
+		// A crash has interrupted the deletion of the old store.
+		n.Kill()
+		dir := filepath.Join(n.DataDir(), "store")
+		must(t, "leave files", errors.Join(os.Mkdir(dir, 0o700), os.WriteFile(dir+"/REMOVING", nil, 0o600),
+			os.WriteFile(dir+"/000001.sst", []byte("rest"), 0o600)))
+		n = appliancetest.StartWithConfig(t, n.StartupConfig())
+		n.WaitForStore()
+		if v, err := n.Admin.Verify(t.Context(), time.Time{}); v.StoredCount != 14 || v.MissingCount > 0 || hasEmbeddedStore(n) {
+			t.Errorf("verify: got %+v, %v; want 14 messages; old store exists: %v", v, err, hasEmbeddedStore(n))
+		}
+	})
+}
+
+func TestMoveToPostgresSurvivesFailoverThatLosesTheCopy(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pg, relay := startPostgresWithTables(t), newRelay(t)
+		standby := pg.StartStandby()
+		pg.DetachStandby(standby)
+		n := appliancetest.Start(t, withSMTPRelay(relay))
+		mustSuppress(t, n, "gone@example.org")
+		old := n.MustSubmit(emailTo("ann@example.org"))
+		n.WaitForStatus(old, "sent")
+		must(t, "stop", n.Stop())
+		pg.Stop(sinktest.StopFast)
+		n = startWithStore(t, n, appliancetest.WithPostgres(pg.URL()))
+		first := n.MustSubmit(emailTo("gone@example.org"))
+		pg.Start()
+		n.WaitForStatus(first, "suppressed")
+		time.Sleep(10 * time.Second)
+		pg.FailOver(standby)
+		n.WaitForStatus(n.MustSubmit(emailTo("gone@example.org")), "suppressed")
+		appliancetest.Eventually(t, 2*time.Minute, "the old store is deleted", func() bool { return !hasEmbeddedStore(n) })
+		n.WaitForStatus(old, "sent")
+		wantEmailCount(t, relay, 1)
+	})
+}
+
+func TestMoveToPostgresWaitsForEveryMember(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pg, relay := sinktest.StartPostgres(t), newRelay(t)
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithEmbeddedStore, withSMTPRelay(relay))
+		const body = `{"channel":"email","to":"ann@example.org","subject":"s","body":"b"}`
+		mustSuppress(t, c.Nodes[3], "gone@example.org")
+		_, original := c.Nodes[3].Submit(body, "Idempotency-Key", "k")
+		c.Nodes[3].WaitForStatus(original.ID, "sent")
+		var scheduled, suppressed []string
+		for id := uint16(1); id <= 3; id++ {
+			scheduled = append(scheduled, c.Nodes[id].MustSubmit(emailIn(45*time.Second)))
+			c.Stop(id)
+			c.Configure(id, appliancetest.WithPostgres(pg.URL()))
+			c.Start(id)
+			suppressed = append(suppressed, c.Nodes[id].MustSubmit(emailTo("gone@example.org")))
+			if status, _ := c.Nodes[id].Submit(body, "Idempotency-Key", "k"); status >= 300 {
+				t.Errorf("retry on node %d: got status %d", id, status)
+			}
+			time.Sleep(6 * time.Second)
+		}
+		for i := range scheduled {
+			c.Nodes[1].WaitForStatus(suppressed[i], "suppressed")
+			c.Nodes[1].WaitForStatus(scheduled[i], "sent")
+		}
+		for _, n := range c.Nodes {
+			appliancetest.Eventually(t, 2*time.Minute, "the old store is deleted", func() bool { return !hasEmbeddedStore(n) })
+			appliancetest.CheckNoMessagesMissing(t, n.Admin)
+		}
+		wantEmailCount(t, relay, 4)
+	})
+}
+
+func TestMoveToPostgresCanBeAbandonedAndRepeated(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pg, relay := sinktest.StartPostgres(t), newRelay(t)
+		n := appliancetest.Start(t, withSMTPRelay(relay))
+		withoutDatabase := n.StartupConfig()
+		scheduled := n.MustSubmit(emailIn(20 * time.Second))
+		must(t, "stop", n.Stop())
+		n = startWithStore(t, n, appliancetest.WithPostgres(pg.URL()))
+		withDatabase := n.StartupConfig()
+		n.WaitForStore()
+		must(t, "stop", n.Stop())
+
+		wantRefusal := func(c config.Config, text string) {
+			t.Helper()
+			a, err := appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(1))})
+			if err == nil {
+				a.Close()
+			}
+			if err == nil || !strings.Contains(err.Error(), text) {
+				t.Fatalf("start: got %v, want %q", err, text)
+			}
+		}
+		wantRefusal(withoutDatabase, "forebay restore --component store --as-is")
+		_, err := recovery.Restore(t.Context(), withoutDatabase, recovery.RestoreOptions{Component: "store", AcceptExistingData: true})
+		must(t, "return to the embedded store", err)
+		wantRefusal(withDatabase, "review and release")
+		n = appliancetest.StartWithConfig(t, withoutDatabase)
+		must(t, "release", n.Admin.ReleasePausedMessages(t.Context()))
+		n.WaitForStatus(scheduled, "sent")
+		later := n.MustSubmit(emailIn(10 * time.Second))
+		must(t, "stop", n.Stop())
+
+		n = appliancetest.StartWithConfig(t, withDatabase)
+		n.WaitForStatus(later, "sent")
+		wantEmailCount(t, relay, 2)
+	})
+}
+
+func TestMoveToPostgresDoesNotReportExpiredMessagesAsMissing(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t, func(c *config.Config) { c.Database.Retention, c.Buffer.IdempotencyTTL = time.Hour, time.Hour })
+		n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
+		must(t, "stop", n.Stop())
+		time.Sleep(3 * time.Hour)
+		n = appliancetest.StartWithConfig(t, n.StartupConfig())
+		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored")
+		must(t, "stop", n.Stop())
+		n = startWithStore(t, n, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		time.Sleep(2 * time.Second)
+		if v, err := n.Admin.Verify(t.Context(), time.Time{}); v.StoredCount != 1 || v.MissingCount > 0 {
+			t.Errorf("verify: got %+v, %v; want one message and none missing", v, err)
+		}
+	})
+}
+
+func TestStoreLeftByEarlierReleaseMovesOnlyOnRequest(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t, withSMTPRelay(newRelay(t)))
+		mustSuppress(t, n, "lifted@example.org")
+		old := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
+		must(t, "stop", n.Stop())
+		// This is all that release 0.2.0 changed in the data directory when it got a database.
+		var inventory map[string]any
+		path := filepath.Join(n.DataDir(), "INVENTORY")
+		must(t, "read inventory", disk.ReadExtensibleJSON(path, &inventory))
+		inventory["uses_postgres"] = true
+		must(t, "write inventory", disk.WriteChecksummedJSON(path, inventory))
+
+		n = startWithStore(t, n, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		n.WaitForStatus(n.MustSubmit(emailTo("lifted@example.org")), "sent")
+		if status, _ := n.Get("/v1/messages/" + old); status != http.StatusNotFound {
+			t.Errorf("message in the old store: got %d, want 404", status)
+		}
+		dir, aside := filepath.Join(n.DataDir(), "store"), filepath.Join(t.TempDir(), "store")
+		if r, err := n.Admin.Erase(t.Context(), erasure.DataSubject{To: "x@example.org"}); !strings.Contains(r.NextSteps, dir) {
+			t.Errorf("erase: got %+v, %v; want it to name the old store", r, err)
+		}
+		must(t, "delete the old store", os.Rename(dir, aside))
+		n = n.Restart()
+		n.WaitForStore()
+		appliancetest.CheckNoMessagesMissing(t, n.Admin)
+
+		must(t, "stop and put the store back", errors.Join(n.Stop(), os.Rename(aside, dir)))
+		_, err := recovery.Restore(t.Context(), n.StartupConfig(), recovery.RestoreOptions{Component: "store", AcceptExistingData: true})
+		must(t, "ask for the move", err)
+		n = appliancetest.StartWithConfig(t, n.StartupConfig())
+		n.WaitForStatus(n.MustSubmit(emailTo("lifted@example.org")), "suppressed")
+		n.WaitForStatus(old, "stored")
+	})
+}

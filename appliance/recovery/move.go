@@ -1,0 +1,96 @@
+package recovery
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"forebay/sink/embedded"
+	"forebay/wal/message"
+)
+
+// planStoreMove decides what happens to an embedded store on a node that has a database.
+//
+// Releases up to 0.2.0 left the store behind. Such a store is not copied unless the operator asks
+// for that, because nothing records which of its messages and suppressions were erased since.
+func (d *DataDir) planStoreMove() error {
+	dir := dataComponentDir(d.cfg, componentStore)
+	hasOldStore := !d.cfg.UsesEmbeddedStore() && componentHasData(d.cfg, componentStore)
+	d.movesStore = hasOldStore && (d.movesStore || !d.usesPostgres)
+	if !hasOldStore {
+		return nil
+	}
+	if d.movesStore {
+		d.embeddedStoreLastSeq = 0
+		return d.checkNoReviewPending(dir)
+	}
+	checkpoint, err := embedded.ReadCheckpoint(dir)
+	if err != nil {
+		return fmt.Errorf("%w. The node no longer uses that store, so you can also delete it", err)
+	}
+	d.embeddedStoreLastSeq = lastPositionInCheckpoint(checkpoint, d.cfg.NodeID).Seq
+	d.logger.Warn("An earlier release left the embedded store behind when this node switched to "+
+		"PostgreSQL. Its suppression lists do not apply, and erasure does not reach it. Delete it, or "+
+		"have it copied, including anything that was erased or unsuppressed since: stop the node, and "+
+		"run `forebay restore --component store --as-is`.", "dir", dir)
+	return nil
+}
+
+// checkNoReviewPending returns an error if the store in dir was restored and has pending messages
+// that the operator has not released. They may have been sent, and the pause would not move along.
+func (d *DataDir) checkNoReviewPending(dir string) error {
+	if paused, err := embedded.IsPaused(dir); err != nil || !paused {
+		return err
+	}
+	store, err := openEmbeddedStore(d.cfg)
+	if err != nil {
+		return err
+	}
+	backlogs, _, err := store.Backlog(context.Background())
+	if err = errors.Join(err, store.Close()); err != nil || len(backlogs) == 0 {
+		return err
+	}
+	return fmt.Errorf("the embedded store was restored, and its pending messages may already have "+
+		"been sent. Nothing was changed. Start without a database, review and release them as "+
+		"`forebay status` says, and then configure the database again. If the database already has "+
+		"all of the store's data, move %s elsewhere instead", dir)
+}
+
+// ExportStore returns the embedded store that has to move to the database, or nil if there is none.
+// It must be called after CheckNotStale, and before messages are accepted.
+func (d *DataDir) ExportStore(cfg embedded.Config) (*embedded.Export, error) {
+	if !d.movesStore {
+		return nil, nil
+	}
+	blockIDsByNode, err := d.wal.ListBlockIDsByNode()
+	if err != nil {
+		return nil, fmt.Errorf("find oldest message in WAL: %w", err)
+	}
+	replayFrom := time.Now()
+	var seen [message.NumPriorities]bool // a block holds messages of one priority
+	for _, id := range slices.SortedFunc(slices.Values(blockIDsByNode[d.cfg.NodeID]), message.ID.Compare) {
+		if seen[id.Priority()] {
+			continue
+		}
+		seen[id.Priority()] = true
+		entries, _, err := d.wal.ReadBlock(id)
+		if err != nil {
+			return nil, fmt.Errorf("find oldest message in WAL: %w", err)
+		}
+		if len(entries) > 0 && entries[0].ID.Time().Before(replayFrom) {
+			replayFrom = entries[0].ID.Time()
+		}
+	}
+	return embedded.NewExport(cfg, replayFrom)
+}
+
+// AbandonedStore returns the directory of an embedded store that an earlier release left behind, or
+// "" if there is none.
+func (d *DataDir) AbandonedStore() string {
+	if d.cfg.UsesEmbeddedStore() || d.movesStore || !componentHasData(d.cfg, componentStore) {
+		return ""
+	}
+	return dataComponentDir(d.cfg, componentStore)
+}
