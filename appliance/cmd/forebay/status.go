@@ -262,6 +262,9 @@ func formatStoreState(s *monitor.StoreStatus) string {
 			state = "DOWN since " + formatLocalTime(*s.DownSince) + ": " + s.DownReason
 		}
 	}
+	if s.Up && s.Importing {
+		state += ", copying the history of the embedded store"
+	}
 	if s.DeliveryPaused {
 		state += ", RESTORED: messages are paused until you run `forebay message release`"
 	}
