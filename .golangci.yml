@@ -82,6 +82,7 @@ linters:
             - forebay/raftstate/account
             - forebay/raftstate/endpoint
             - forebay/raftstate/breaker
+            - forebay/raftstate/failover
             - forebay/raftstate/fairshare
             - forebay/raftstate/fence
             - forebay/raftstate/limiter

@@ -13,6 +13,7 @@ type Version int
 // that introduced it, and the tags have different integer types.
 const (
 	V1 = 1 // release 0.1.0
+	V2 = 2 // release 0.3.0
 )
 
 // Supported returns the versions at which this binary can run.

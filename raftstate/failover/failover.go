@@ -1,0 +1,58 @@
+// Package failover holds the timeouts that decide how long a failure delays messages.
+//
+// After any single failure, critical messages must flow again within Target. A stall of up to
+// MaxStall must not count as a failure. Each timeout lies between the two, and the test of this
+// package checks the relations that the comments give.
+//
+//	what has failed      who notices        after             what happens
+//	a node               every other node   QueueTakeover     one of them takes over its queue
+//	                     its WAL follower   ReplicaTakeover   the follower stores its messages
+//	the database         every node         DatabaseLease     a promoted standby may replace it
+//
+// A process whose place is taken has always stopped relying on it earlier: its lease is shorter
+// than the others' wait. Nodes of format version 1 have longer leases, so the waits are those of
+// version 1 until the upgrade is finalized.
+package failover
+
+import (
+	"time"
+
+	"forebay/wal/compat"
+)
+
+const (
+	// Target is the longest that a single failure may delay a critical message. For the database,
+	// it counts from when a server is writable again.
+	Target = 10 * time.Second
+	// MaxStall is the longest pause of a disk or a process that must cause no takeover.
+	MaxStall = 2 * time.Second
+
+	// HeartbeatInterval is how often a node renews each of the leases below, and how often it
+	// checks those of other nodes.
+	HeartbeatInterval = time.Second
+	// MaxBackoff is the longest wait between two attempts to reach the database. It adds to the
+	// time that a recovery takes.
+	MaxBackoff = time.Second
+
+	// QueueLease is how long after sending a heartbeat the owner of a delivery queue may start
+	// attempts. It outlasts a heartbeat that is delayed by MaxStall.
+	QueueLease = 4 * time.Second
+	// QueueTakeover is how long another node must see no heartbeat before it takes the queue. It
+	// exceeds QueueLease by enough for the outcomes of ordinary requests to be recorded.
+	QueueTakeover = 5 * time.Second
+
+	// ReplicaLease is how long after a response from its WAL follower a node may assume that the
+	// follower has left the replicas alone.
+	ReplicaLease = 3 * time.Second
+	// ReplicaTakeover is how long a node must be silent and unreachable before its WAL follower
+	// stores the replicas. It exceeds ReplicaLease by more than the duration of one request.
+	ReplicaTakeover = 4500 * time.Millisecond
+
+	// DatabaseLease is how long after its last renewal the current database still counts as in use,
+	// so that no other copy may replace it. It outlasts a renewal that is delayed by MaxStall.
+	DatabaseLease = 4 * time.Second
+)
+
+// HasShortLeases reports whether all nodes of a cluster at format version v keep to the leases of
+// this package.
+func HasShortLeases(v compat.Version) bool { return v >= compat.V2 }
