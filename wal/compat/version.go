@@ -17,7 +17,7 @@ const (
 )
 
 // Supported returns the versions at which this binary can run.
-func Supported() Range { return Range{Oldest: V1, Newest: V1} }
+func Supported() Range { return Range{Oldest: V1, Newest: V2} }
 
 // ErrIncompatible is wrapped by every error that reports intact data, or another node, whose format
 // version this binary does not support.
