@@ -38,8 +38,8 @@ const (
 	// attempts. It outlasts a heartbeat that is delayed by MaxStall.
 	QueueLease = 4 * time.Second
 	// QueueTakeover is how long another node must see no heartbeat before it takes the queue. It
-	// exceeds QueueLease by enough for the outcomes of ordinary requests to be recorded.
-	QueueTakeover = 5 * time.Second
+	// exceeds QueueLease, and lies between two checks, so that their jitter does not matter.
+	QueueTakeover = 4500 * time.Millisecond
 
 	// ReplicaLease is how long after a response from its WAL follower a node may assume that the
 	// follower has left the replicas alone.

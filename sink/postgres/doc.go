@@ -118,12 +118,13 @@
 //
 // # Queue ownership
 //
-// Only one process, the queue's owner, sends the deliveries of a queue. The owner increments the
-// queue's heartbeat every 5 s. Its lease expires 15 s after it sent the last successful heartbeat,
-// and it starts no attempts after that. Another process takes the queue over once it has seen the
-// heartbeat unchanged for 15 s plus the owner's attempt timeout, so a message is never in flight on
-// both. Time during which the observer could not query the database does not count. A starting node
-// immediately reclaims the queues that belong to its data directory.
+// Only one process, the queue's owner, starts attempts for the deliveries of a queue. The owner
+// increments the queue's heartbeat every second, and starts no attempt once its lease has expired.
+// Another process takes the queue over once it has seen the heartbeat unchanged for longer than the
+// lease, or once the owner has released the queue. Package failover has the times. An attempt of the
+// previous owner may still be in flight then; see "Crash recovery" in package dispatch. Time during
+// which the observer could not query the database does not count. A starting node immediately
+// reclaims the queues that belong to its data directory.
 //
 //	start ──► owned ──(no heartbeat)──► taken over ──(empty)──► deleted
 //	            ▲                           │

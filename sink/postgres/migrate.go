@@ -100,7 +100,7 @@ func (db *database) inMigrationTx(
 		}
 		return work()
 	}
-	return runInTransaction(ctx, conn, pgx.ReadCommitted, txTimeout, lockAndWork)
+	return db.runInTransaction(ctx, conn, pgx.ReadCommitted, txTimeout, lockAndWork)
 }
 
 // commitMigration records m as applied, runs sql and commits. The COMMIT is sent together with sql,

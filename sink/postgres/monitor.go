@@ -159,7 +159,7 @@ func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error
 		err = m.migrate(ctx, conn, m.schema.countNeededBy(m.cfg.Format.Supported()))
 	}
 	if err == nil {
-		err = runInTransaction(ctx, conn, pgx.ReadCommitted, txTimeout, m.createUpcomingPartitions)
+		err = m.runInTransaction(ctx, conn, pgx.ReadCommitted, txTimeout, m.createUpcomingPartitions)
 	}
 	// Limit this node's connections. All nodes together may use 3/4 of the server's connections,
 	// and each node gets an equal share.

@@ -11,20 +11,39 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/jackc/pgx/v5"
+
 	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/failover"
 	"forebay/sink"
 	"forebay/sink/sinktest"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
 // startNode starts a store that has a node number, and therefore its own delivery queue.
 func startNode(t *testing.T, pg *sinktest.Postgres, url string, number uint16) *fixture {
 	t.Helper()
-	f := newUnstartedFixture(t, pg, url, func(c *Config) { c.Node, c.AttemptTimeout = number, 10*time.Second })
+	f := newUnstartedFixture(t, pg, url, func(c *Config) { c.Node, c.Format = number, formatAt(compat.V2) })
 	f.gen.nodeNumber = number
 	sinktest.StartStore(t, f.Store)
 	return f
+}
+
+func formatAt(v compat.Version) *compat.Tracker {
+	return compat.NewTracker(compat.Range{Oldest: v, Newest: compat.V2})
+}
+
+// waitForTakeover waits until the node owns the queue.
+func (f *fixture) waitForTakeover(t *testing.T, queue sink.QueueID) {
+	t.Helper()
+	eventually(t, "takeover", func() error {
+		if queues := f.Ownership().Queues; !slices.Contains(queues, queue) {
+			return fmt.Errorf("the node owns the queues %v", queues)
+		}
+		return nil
+	})
 }
 
 // setHeartbeatsStopped stops or resumes the heartbeats of a node, to simulate a frozen process.
@@ -72,8 +91,8 @@ func (f *fixture) markDelivered(t *testing.T, deliveries []*sink.Delivery) {
 }
 
 // testFrozenNodeQueueIsTakenOver freezes a node so that it stops sending heartbeats. Another node
-// must take over the frozen node's delivery queue, but only once all of the frozen node's attempts
-// are certain to have timed out. When the frozen node resumes, it must continue with a new queue.
+// must take over the frozen node's delivery queue, but only once the frozen node's lease
+// has expired. When the frozen node resumes, it must continue with a new queue.
 // Recording the outcomes of its earlier attempts must not reschedule deliveries in the old queue.
 func testFrozenNodeQueueIsTakenOver(t *testing.T, pg *sinktest.Postgres) {
 	url := pg.NewDatabase()
@@ -89,16 +108,10 @@ func testFrozenNodeQueueIsTakenOver(t *testing.T, pg *sinktest.Postgres) {
 
 	a.setHeartbeatsStopped(true)
 	leaseExpiry := a.Ownership().LeaseExpiry
-	eventually(t, "takeover", func() error {
-		if !slices.Contains(b.Ownership().Queues, lostQueue) {
-			return fmt.Errorf("%v", b.Ownership().Queues)
-		}
-		return nil
-	})
-	// The takeover may be late by up to one heartbeat interval. That is how long the new owner may
-	// need to see the frozen node's last heartbeat.
-	if takeoverDelay := time.Since(leaseExpiry.Add(a.cfg.AttemptTimeout)); takeoverDelay < 0 || takeoverDelay > heartbeatInterval+healthCheckInterval {
-		t.Errorf("taken over %v after the deadline of the last attempt, want within one heartbeat interval", takeoverDelay)
+	b.waitForTakeover(t, lostQueue)
+	// The new owner needs up to one interval to see the last heartbeat, and one to see that it is old.
+	if delay := time.Since(leaseExpiry); delay <= 0 || delay > failover.QueueTakeover-failover.QueueLease+2*failover.HeartbeatInterval {
+		t.Errorf("taken over %v after the lease expired, want within two heartbeat intervals", delay)
 	}
 	if got := b.readyDeliveries(t); len(got) != 19 {
 		t.Fatalf("%d ready at the new owner, want 19", len(got))
@@ -143,6 +156,68 @@ func testFrozenNodeQueueIsTakenOver(t *testing.T, pg *sinktest.Postgres) {
 	})
 }
 
+// freezeInInsert stops the node in a transaction that holds the locks of an insert.
+func (f *fixture) freezeInInsert(t *testing.T) {
+	t.Helper()
+	f.setHeartbeatsStopped(true)
+	conn := connect(t, f.url)
+	if err := f.beginTx(t.Context(), conn, pgx.ReadCommitted, time.Hour); err != nil {
+		t.Fatal(err)
+	}
+	_, err := conn.Exec(t.Context(), "SELECT FROM queues WHERE owner = $1 FOR KEY SHARE", f.processID)
+	if err == nil {
+		_, err = conn.Exec(t.Context(), "LOCK claims IN ROW EXCLUSIVE MODE")
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// testFrozenNodeLosesItsLocks checks that a node's open transaction delays neither the takeover of
+// its queue nor the node's next process. The transactions of other nodes must continue.
+func testFrozenNodeLosesItsLocks(t *testing.T, pg *sinktest.Postgres) {
+	const countLocksSQL = `SELECT count(*) FROM pg_locks WHERE relation = 'claims'::regclass
+		AND database = (SELECT oid FROM pg_database WHERE datname = current_database())`
+	url := pg.NewDatabase()
+	a, b := startNode(t, pg, url, 1), startNode(t, pg, url, 2)
+	healthyTx := connect(t, url)
+	if err := b.beginTx(t.Context(), healthyTx, pgx.ReadCommitted, time.Hour); err != nil {
+		t.Fatal(err)
+	}
+	a.freezeInInsert(t)
+	if b.queryInt(t, countLocksSQL) == 0 {
+		t.Fatal("the frozen node holds no lock")
+	}
+	start := time.Now()
+	b.waitForTakeover(t, a.Ownership().Queues[0])
+	if elapsed, locks := time.Since(start), b.queryInt(t, countLocksSQL); elapsed > failover.Target || locks > 0 {
+		t.Errorf("taken over after %v, with %d locks left", elapsed, locks)
+	}
+	if _, err := healthyTx.Exec(t.Context(), "COMMIT"); err != nil {
+		t.Errorf("the transaction of the healthy node failed: %v", err)
+	}
+
+	b.freezeInInsert(t)
+	start = time.Now()
+	restarted := startNode(t, pg, url, 2)
+	if elapsed := time.Since(start); elapsed >= failover.QueueLease || !slices.Contains(restarted.Ownership().Queues, b.Ownership().Queues[0]) {
+		t.Errorf("the next process has the queues %v after %v", restarted.Ownership().Queues, elapsed)
+	}
+}
+
+func testReleasedQueueIsTakenOverAtNextCheck(t *testing.T, pg *sinktest.Postgres) {
+	url := pg.NewDatabase()
+	a, b := startNode(t, pg, url, 1), startNode(t, pg, url, 2)
+	if err := a.ReleaseQueues(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	time.Sleep(failover.HeartbeatInterval)
+	synctest.Wait()
+	if queues := b.Ownership().Queues; !slices.Contains(queues, a.Ownership().Queues[0]) {
+		t.Errorf("the other node has the queues %v, without the released one", queues)
+	}
+}
+
 // testRestartReclaimsQueue checks that a restarted node takes back its own delivery queue. It also
 // starts several processes concurrently, and checks that each delivery ends up with exactly one
 // owner.
@@ -167,7 +242,7 @@ func testRestartReclaimsQueue(t *testing.T, pg *sinktest.Postgres) {
 	newestProcess := startNode(t, pg, url, 1)
 	// The two older processes, firstProcess and restartedNode, have lost their delivery queues to a
 	// newer process. Wait until they notice the loss at their next heartbeat.
-	time.Sleep(heartbeatInterval + healthCheckInterval)
+	time.Sleep(2 * failover.HeartbeatInterval)
 	synctest.Wait()
 	if n := len(firstProcess.Ownership().Queues) + len(restartedNode.Ownership().Queues); n != 2 || slices.Equal(firstProcess.Ownership().Queues, restartedNode.Ownership().Queues) {
 		t.Errorf("the processes that lost their queue have queues %v and %v, want a new queue each", firstProcess.Ownership().Queues, restartedNode.Ownership().Queues)
@@ -259,41 +334,46 @@ func testHeartbeatPublishesAttemptTimeout(t *testing.T, pg *sinktest.Postgres) {
 	}
 }
 
-// TestLongGapBetweenHeartbeatReadsCausesNoQueueTakeover covers a node that has not read the other
-// nodes' heartbeats for a long time. That gap alone must not make the node take over another node's
-// queue.
-func TestLongGapBetweenHeartbeatReadsCausesNoQueueTakeover(t *testing.T) {
+// TestOnlyObservedSilenceCausesQueueTakeover reads another node's heartbeat after each of a list of
+// gaps. The last read of each list, and no earlier one, must take over the queue.
+func TestOnlyObservedSilenceCausesQueueTakeover(t *testing.T) {
+	const s, heartbeat = time.Second, -1
+	repeat := func(count int) []time.Duration { return slices.Repeat([]time.Duration{s}, count) }
 	sim.Run(t, func(t *testing.T) {
-		f := newFixture(t, func(c *Config) { c.Node = 1 })
-		// Hold the lock, so that the store's background queue maintenance cannot run during the
-		// test.
-		f.ownershipManager.heartbeatMu.Lock()
-		defer f.ownershipManager.heartbeatMu.Unlock()
-		f.exec(t, "INSERT INTO queues (created_by, node, data_dir_id, owner, timeout_ms) VALUES (2, 2, 'node-2', $1, 5000)", [16]byte{1})
-		conn := connect(t, f.url)
-		readHeartbeatsAfter := func(after time.Duration) int {
-			// Simulate a wait of the given duration since the previous read of the heartbeats, by
-			// moving each queue's observedAt into the past.
-			for queue, s := range f.ownershipManager.peerQueues {
-				s.observedAt = s.observedAt.Add(-after)
-				f.ownershipManager.peerQueues[queue] = s
-			}
-			if err := f.ownershipManager.takeOverStaleQueuesLocked(context.Background(), conn); err != nil {
-				t.Fatalf("check other queues: %v", err)
-			}
-			return len(f.Ownership().Queues) - 1
-		}
-		for i, step := range []struct {
-			after          time.Duration
-			sendsHeartbeat bool
-			want           int
-		}{{0, false, 0}, {time.Hour, false, 0}, {5 * time.Second, false, 0}, {5 * time.Second, true, 0}, {5 * time.Second, false, 0},
-			{5 * time.Second, false, 0}, {5 * time.Second, false, 0}, {4 * time.Second, false, 0}, {2 * time.Second, false, 1}} {
-			if step.sendsHeartbeat {
-				f.exec(t, "UPDATE queues SET heartbeat = heartbeat + 1 WHERE node = 2")
-			}
-			if got := readHeartbeatsAfter(step.after); got != step.want {
-				t.Errorf("step %d: %d taken over, want %d", i, got, step.want)
+		pg := sinktest.StartPostgres(t)
+		for _, test := range []struct {
+			name   string
+			format compat.Version
+			gaps   []time.Duration
+		}{
+			{"silence", compat.V2, repeat(5)},
+			{"a heartbeat restarts the count", compat.V2, slices.Concat(repeat(4), []time.Duration{heartbeat}, repeat(5))},
+			{"a stall counts as 1.5 s", compat.V2, []time.Duration{s, 3 * s, s, s}},
+			{"an outage restarts the count", compat.V2, slices.Concat(repeat(4), []time.Duration{time.Hour}, repeat(5))},
+			{"version 1 waits for its lease and its attempts", compat.V1, repeat(15 + 5)},
+		} {
+			f := newFixtureOnServer(t, pg, func(c *Config) { c.Node, c.Format = 1, formatAt(test.format) })
+			f.setHeartbeatsStopped(true) // only the test reads the heartbeats
+			f.exec(t, "INSERT INTO queues (created_by, node, data_dir_id, owner, timeout_ms) VALUES (2, 2, 'node-2', $1, 5000)", [16]byte{1})
+			conn := connect(t, f.url)
+			for i, gap := range slices.Concat([]time.Duration{0}, test.gaps) {
+				if gap == heartbeat {
+					f.exec(t, "UPDATE queues SET heartbeat = heartbeat + 1 WHERE node = 2")
+				}
+				// Move the previous read into the past, which is cheaper than sleeping.
+				for queue, peer := range f.peerQueues {
+					peer.observedAt = peer.observedAt.Add(-max(gap, 0))
+					f.peerQueues[queue] = peer
+				}
+				f.heartbeatMu.Lock()
+				err := f.takeOverStaleQueuesLocked(t.Context(), conn)
+				f.heartbeatMu.Unlock()
+				if err != nil {
+					t.Fatal(err)
+				}
+				if got, want := len(f.Ownership().Queues) > 1, i == len(test.gaps); got != want {
+					t.Errorf("%s: read %d: taken over: %v, want %v", test.name, i, got, want)
+				}
 			}
 		}
 	})

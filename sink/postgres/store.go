@@ -3,6 +3,7 @@ package postgres
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"fmt"
 	"log/slog"
 	"time"
@@ -37,6 +38,7 @@ func New(cfg Config) (*Store, error) {
 		return nil, fmt.Errorf("configure PostgreSQL: %w", err)
 	}
 	db := &database{cfg: cfg, logger: cfg.Logger, healthCheckTrigger: make(chan struct{}, 1)}
+	rand.Read(db.processID[:]) // never fails
 	var err error
 	if db.schema, err = readSchema(migrationFiles); err != nil {
 		return nil, err

@@ -29,6 +29,8 @@ func TestStore(t *testing.T) {
 		test func(*testing.T, *sinktest.Postgres)
 	}{
 		{"queue takeover", testFrozenNodeQueueIsTakenOver},
+		{"frozen node loses its locks", testFrozenNodeLosesItsLocks},
+		{"released queue", testReleasedQueueIsTakenOverAtNextCheck},
 		{"restart reclaims queue", testRestartReclaimsQueue},
 		{"insert during takeover", testInsertDuringTakeover},
 		{"queue lost repeatedly", testInsertFailsWhileNodeKeepsLosingQueueOwnership},

@@ -1,0 +1,29 @@
+package failover
+
+import (
+	"testing"
+	"time"
+)
+
+func TestTimeoutsKeepTheirRelations(t *testing.T) {
+	// After a takeover, the new owner reads the queue and may wait for the backoff of one retry.
+	const timeToSend = 2 * time.Second
+	for _, c := range []struct {
+		relation        string
+		shorter, longer time.Duration
+	}{
+		{"a stall does not end a queue's lease", HeartbeatInterval + MaxStall, QueueLease},
+		{"a stall does not end the database's lease", HeartbeatInterval + MaxStall, DatabaseLease},
+		{"a stall does not orphan replicas", HeartbeatInterval + MaxStall, ReplicaTakeover},
+		{"the owner of a queue stops before the takeover", QueueLease, QueueTakeover},
+		{"the owner of a WAL expects the takeover", ReplicaLease + HeartbeatInterval, ReplicaTakeover},
+		// One check sees the last heartbeat, and another one sees that the time is up.
+		{"a queue is taken over in time", QueueTakeover + 2*HeartbeatInterval + timeToSend, Target},
+		{"replicas are stored in time", ReplicaTakeover + HeartbeatInterval + timeToSend, Target},
+		{"a standby is used in time", DatabaseLease + 2*HeartbeatInterval + MaxBackoff + timeToSend, Target},
+	} {
+		if c.shorter >= c.longer {
+			t.Errorf("%s: needs %v < %v", c.relation, c.shorter, c.longer)
+		}
+	}
+}
