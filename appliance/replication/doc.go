@@ -15,7 +15,7 @@
 // deletions, to one other node, its WAL follower (unrelated to Raft followers). The follower writes
 // the replicas to its own WAL, next to its own messages: see wal.Log.ApplyReplicaChanges.
 //
-// Replicas are orphaned if their owner has not responded for a minute, or has lost its own copies.
+// Replicas are orphaned if their owner is lost (Follower.isLost), or has lost its own copies.
 // A Follower drains orphaned replicas to the store. The store identifies each message by its ID and
 // ignores duplicates, so two nodes may insert the same message, and need not agree on which of them
 // does. While the store is down, the follower also replicates orphans to its own follower, so that

@@ -1,24 +1,31 @@
 package replication
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
+	"forebay/raftstate/failover"
 	"forebay/raftstate/peernet"
+	"forebay/raftstate/roster"
 	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
 const (
 	// sourceNodeSilenceTimeout is how long an owner may be silent before this node considers it
-	// lost. An owner is a node that replicates its WAL to this node.
-	sourceNodeSilenceTimeout    = time.Minute
-	orphanedReplicaScanInterval = 5 * time.Second // time between scans for orphaned replicas
+	// lost, even if it responds to pings. An owner is a node that replicates its WAL to this node.
+	sourceNodeSilenceTimeout = time.Minute
+	// ownerCheckInterval is the time between checks for owners that have failed or restarted. Unlike
+	// a scan for orphaned replicas, a check does not read the WAL.
+	ownerCheckInterval          = failover.HeartbeatInterval / 2
+	orphanedReplicaScanInterval = 5 * time.Second // time between scans if no check finds anything
 	// maxReplicaScanInterval caps the pause between scans for orphaned replicas while the store is
 	// down. That pause grows with the duration of the previous scan.
 	maxReplicaScanInterval = 30 * time.Second
@@ -30,6 +37,8 @@ type Follower struct {
 	Config
 	replicator *Replicator // this node's own Replicator
 	startedAt  time.Time
+
+	ownerRestarted atomic.Bool // an owner has made its first contact since the last scan
 
 	mu                sync.Mutex // guards sourceStateByNode
 	sourceStateByNode map[uint16]replicationSourceState
@@ -66,6 +75,9 @@ func (f *Follower) handleReplicate(ctx context.Context, from uint16, body []byte
 	f.mu.Lock()
 	f.sourceStateByNode[from] = replicationSourceState{hdr, time.Now()}
 	f.mu.Unlock()
+	if hdr.IsFirstContact {
+		f.ownerRestarted.Store(true)
+	}
 	if changes := body[n:]; len(changes) > 0 {
 		err = f.WAL.ApplyReplicaChanges(ctx, from, f.WAL.Now().Node.Sub(hdr.Now), changes)
 	}
@@ -80,16 +92,16 @@ func (f *Follower) handleReplicate(ctx context.Context, from uint16, body []byte
 // node that accepted its messages is lost or no longer has those messages. While the store is down,
 // Run has the orphaned replicas copied to another node instead of draining them.
 func (f *Follower) Run(ctx context.Context) error {
-	var pausedUntil time.Time // while the store is down, Run skips its work until this time
-	for retry.Sleep(ctx, orphanedReplicaScanInterval) == nil {
-		start, storeUp := time.Now(), f.Store.Health().Up
-		if !storeUp && start.Before(pausedUntil) {
+	nextScanAt, storeWasUp := time.Now().Add(orphanedReplicaScanInterval), false
+	var lostAtLastScan []uint16
+	for retry.Sleep(ctx, ownerCheckInterval) == nil {
+		start, storeUp, lost := time.Now(), f.Store.Health().Up, f.lostMembers()
+		isUrgent := storeUp && (f.ownerRestarted.Swap(false) || !storeWasUp || !slices.Equal(lost, lostAtLastScan))
+		if !isUrgent && start.Before(nextScanAt) {
 			continue
 		}
-		ownerTimedOut := func(_ uint16, silence time.Duration) bool {
-			return silence > sourceNodeSilenceTimeout
-		}
-		remainingOrphans, err := f.storeOrphanedReplicas(ctx, storeUp, ownerTimedOut)
+		storeWasUp, lostAtLastScan = storeUp, lost
+		remainingOrphans, err := f.storeOrphanedReplicas(ctx, storeUp, f.isLost)
 		if err != nil && ctx.Err() == nil {
 			f.Logger.Error("failed to drain some replicas of another node's messages to the "+
 				"store; will retry",
@@ -99,11 +111,46 @@ func (f *Follower) Run(ctx context.Context) error {
 		// While the store is down, the WAL keeps growing, so each scan for orphaned replicas takes
 		// longer than the previous one. Pause in proportion to the duration of the last scan, so
 		// that scanning takes only a small share of the time.
+		pause := orphanedReplicaScanInterval
 		if !storeUp {
-			pausedUntil = time.Now().Add(min(20*time.Since(start), maxReplicaScanInterval))
+			pause = max(pause, min(20*time.Since(start), maxReplicaScanInterval))
 		}
+		nextScanAt = time.Now().Add(pause)
 	}
 	return nil
+}
+
+// sourceState returns what this node knows about an owner.
+func (f *Follower) sourceState(node uint16) replicationSourceState {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	state, isKnown := f.sourceStateByNode[node]
+	if !isKnown {
+		// The owner has not contacted this process yet. Assume that it has not lost any part of its
+		// WAL.
+		state.lastContactAt, state.LastIssuedID = f.startedAt, message.ID{0: 0xff}
+	}
+	return state
+}
+
+// isLost reports whether this node must store an owner's messages in its place. A short silence
+// alone proves nothing, because the owner may have chosen another follower.
+func (f *Follower) isLost(node uint16) bool {
+	silence := time.Since(f.sourceState(node).lastContactAt)
+	isReachable := func(m roster.Member) bool { return m.Node == node && m.Reachable }
+	return silence > sourceNodeSilenceTimeout ||
+		silence > failover.ReplicaTakeover && failover.HasShortLeases(f.Format.Current()) &&
+			!slices.ContainsFunc(f.Members.List(), isReachable)
+}
+
+// lostMembers returns the unreachable members for which isLost is true.
+func (f *Follower) lostMembers() (nodes []uint16) {
+	for _, m := range f.Members.List() {
+		if !m.Reachable && f.isLost(m.Node) {
+			nodes = append(nodes, m.Node)
+		}
+	}
+	return nodes
 }
 
 // DrainReplicasBeforeStop is called when this node is about to shut down. It writes to the store
@@ -112,7 +159,7 @@ func (f *Follower) Run(ctx context.Context) error {
 func (f *Follower) DrainReplicasBeforeStop(ctx context.Context, deadline time.Time) uint16 {
 	drainCtx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
-	remaining, _ := f.storeOrphanedReplicas(drainCtx, f.Store.Health().Up, func(node uint16, _ time.Duration) bool {
+	remaining, _ := f.storeOrphanedReplicas(drainCtx, f.Store.Health().Up, func(node uint16) bool {
 		pingCtx, cancel := context.WithTimeout(ctx, rpcTimeout)
 		defer cancel()
 		_, err := f.Net.Call(pingCtx, node, rpcReplicate, nil)
@@ -131,23 +178,15 @@ func (f *Follower) DrainReplicasBeforeStop(ctx context.Context, deadline time.Ti
 // If the store is up, the method drains the orphans itself. It returns the orphans that are still
 // not stored.
 //
-// isNodeLost reports whether an owner counts as lost, given the time since that owner last
-// contacted this node.
+// isNodeLost reports whether an owner counts as lost.
 func (f *Follower) storeOrphanedReplicas(
-	ctx context.Context, storeUp bool, isNodeLost func(uint16, time.Duration) bool,
+	ctx context.Context, storeUp bool, isNodeLost func(uint16) bool,
 ) (remainingBlockIDs []message.ID, err error) {
 	blockIDsByNode, err := f.WAL.ListBlockIDsByNode()
 	delete(blockIDsByNode, f.Node)
 	for node, nodeBlocks := range blockIDsByNode {
-		f.mu.Lock()
-		o, isKnownOwner := f.sourceStateByNode[node]
-		f.mu.Unlock()
-		if !isKnownOwner {
-			// The node that owns these blocks has not contacted this process yet. Assume that the
-			// owner has not lost any part of its WAL.
-			o.lastContactAt, o.LastIssuedID = f.startedAt, message.ID{0: 0xff}
-		}
-		if isNodeLost(node, time.Since(o.lastContactAt)) {
+		o := f.sourceState(node)
+		if isNodeLost(node) {
 			o.LastIssuedID = message.ID{}
 			if storeUp {
 				f.Logger.Warn("a node is unresponsive; draining the replicas of its messages to "+
@@ -165,6 +204,7 @@ func (f *Follower) storeOrphanedReplicas(
 		nodeBlocks = slices.DeleteFunc(nodeBlocks, func(blockLastID message.ID) bool {
 			return blockLastID.Compare(o.StoredBeforeID) > 0 && blockLastID.Compare(o.LastIssuedID) <= 0
 		})
+		slices.SortStableFunc(nodeBlocks, func(a, b message.ID) int { return cmp.Compare(a.Priority(), b.Priority()) })
 		for chunk := range slices.Chunk(nodeBlocks, 1000) {
 			if storeUp {
 				drainErr := f.drainBlocks(ctx, chunk)

@@ -1,19 +1,22 @@
 package replication
 
 import (
+	"cmp"
 	"context"
+	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"forebay/raftstate/failover"
 	"forebay/sink"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
 // While the store is down, a slow scan for orphaned replicas postpones the next scan. The wait is
-// at most maxReplicaScanInterval. Once the store is up again, the next scan starts after the normal
-// interval.
+// at most maxReplicaScanInterval. Once the store is up again, the next check starts a scan.
 func TestSlowOrphanScanDelaysNextScan(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
@@ -23,7 +26,7 @@ func TestSlowOrphanScanDelaysNextScan(t *testing.T) {
 		"fast scan":     {scanStallDuration: 0, want: orphanedReplicaScanInterval},
 		"slow scan":     {scanStallDuration: time.Second / 2, want: 10 * time.Second},
 		"stalled scan":  {scanStallDuration: 4 * time.Second, want: maxReplicaScanInterval},
-		"store returns": {scanStallDuration: 4 * time.Second, want: orphanedReplicaScanInterval, storeRecovers: true},
+		"store returns": {scanStallDuration: 4 * time.Second, want: ownerCheckInterval, storeRecovers: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -31,7 +34,13 @@ func TestSlowOrphanScanDelaysNextScan(t *testing.T) {
 				replicator := NewReplicator(1)
 				replicator.Config = n.startNode(1, n.newWALDir(), 1).replicator.Config
 				stallOnce := sync.OnceFunc(func() { time.Sleep(test.scanStallDuration) })
-				replicator.Store = healthFunc(func() sink.Health { stallOnce(); return n.store.Health() })
+				firstScanAt := time.Now().Add(orphanedReplicaScanInterval)
+				replicator.Store = healthFunc(func() sink.Health {
+					if !time.Now().Before(firstScanAt) {
+						stallOnce()
+					}
+					return n.store.Health()
+				})
 				ctx, cancel := context.WithCancel(t.Context())
 				var running sync.WaitGroup
 				defer running.Wait()
@@ -55,6 +64,50 @@ func TestSlowOrphanScanDelaysNextScan(t *testing.T) {
 				}
 				if !isScanRunWithin(time.Nanosecond) {
 					t.Errorf("no scan after %v", test.want)
+				}
+			})
+		})
+	}
+}
+
+// The test's nodes never drain their own WALs, so only the follower can store the messages.
+func TestFollowerStoresMessagesOnlyOnceOwnerIsLost(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct {
+		format compat.Version
+		fail   func(owner *testNode)
+		want   time.Duration
+	}{
+		"owner is down":                 {compat.V2, (*testNode).shutDown, failover.ReplicaTakeover},
+		"owner still responds to pings": {compat.V2, func(owner *testNode) { owner.cancel() }, sourceNodeSilenceTimeout},
+		"upgrade is not finalized":      {compat.V1, (*testNode).shutDown, sourceNodeSilenceTimeout},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				n := newTestNetwork(t)
+				n.format = compat.NewTracker(compat.Range{Oldest: test.format, Newest: compat.V2})
+				n.store.setAvailable(true)
+				owner := n.startNode(1, n.newWALDir(), 2)
+				n.startNode(2, n.newWALDir(), 2)
+				n.eventually("node 2 follows node 1", func() bool { return owner.replicator.FollowerNode() == 2 })
+				ids := owner.appendMessages(20)
+				owner.replicator.WaitUntilReplicated(ids[len(ids)-1])
+				test.fail(owner)
+
+				time.Sleep(test.want)
+				synctest.Wait()
+				if stored := len(n.store.insertedIDs); stored > 0 {
+					t.Fatalf("%d messages were stored within %v", stored, test.want)
+				}
+				maxDelay := ownerCheckInterval
+				if test.want == sourceNodeSilenceTimeout {
+					maxDelay = orphanedReplicaScanInterval
+				}
+				time.Sleep(maxDelay)
+				synctest.Wait()
+				slices.SortStableFunc(ids, func(a, b message.ID) int { return cmp.Compare(a.Priority(), b.Priority()) })
+				if !slices.Equal(n.store.insertedIDs, ids) {
+					t.Errorf("stored %v, want all messages by priority: %v", n.store.insertedIDs, ids)
 				}
 			})
 		})

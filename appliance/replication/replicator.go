@@ -11,11 +11,13 @@ import (
 	"sync/atomic"
 	"time"
 
+	"forebay/raftstate/failover"
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/roster"
 	"forebay/sink"
 	"forebay/sink/retry"
 	"forebay/wal"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -27,15 +29,10 @@ const (
 	// rpcTimeout limits the wait for a WAL follower's response. It is also the interval between
 	// heartbeats to the follower. Without heartbeats, an idle node would not notice that its
 	// follower has restarted and lost the replicas.
-	rpcTimeout = time.Second
+	rpcTimeout = failover.HeartbeatInterval
 	// failedPeerCooldown is how long a peer is avoided after an RPC to it has failed. During that
 	// time, this node tries not to choose the peer as its WAL follower.
 	failedPeerCooldown = 10 * time.Second
-	// followerSilenceTimeout is how long this node assumes that a silent WAL follower still holds
-	// the replicas of this node's WAL. After a longer silence, the follower may have considered
-	// this node lost and passed the replicas on to other nodes (see sendChanges). The value must be
-	// well below sourceNodeSilenceTimeout.
-	followerSilenceTimeout = 20 * time.Second
 	// The WAL follower is replaced if it is slow. It counts as slow if its average latency exceeds
 	// both slowFollowerLatency and twice the latency of some other node.
 	slowFollowerLatency = 100 * time.Millisecond
@@ -59,6 +56,7 @@ type Config struct {
 	WAL     *wal.Log
 	Net     Net
 	Members roster.Lister
+	Format  *compat.Tracker
 	Logger  *slog.Logger
 	Store   interface{ Health() sink.Health }
 	Drain   interface { // see drain.Drain
@@ -431,7 +429,7 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 	// After a long time without contact, the peer may have concluded that this node is lost. The
 	// peer may then have passed its replicas of this node's WAL to any other member. Mark every
 	// member as a former follower, because former followers are told to delete their replicas.
-	if time.Since(r.lastResponseTimeByNode[node]) > followerSilenceTimeout {
+	if time.Since(r.lastResponseTimeByNode[node]) > failover.ReplicaLease {
 		for _, m := range r.Members.List() {
 			r.formerFollowers[m.Node] = true
 		}
@@ -441,7 +439,7 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 	// this node while shutting down. In the second case, this node's RPCs to that node have failed
 	// too.
 	lastResponseAt := r.lastResponseTimeByNode[node]
-	contactWasLost := time.Since(lastResponseAt) > followerSilenceTimeout ||
+	contactWasLost := time.Since(lastResponseAt) > failover.ReplicaLease ||
 		r.lastFailureTimeByNode[node].After(lastResponseAt)
 	if contactWasLost && !lastResponseAt.IsZero() {
 		r.lastIDAtContactLoss.Store(&highestID)

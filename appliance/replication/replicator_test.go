@@ -13,11 +13,13 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/raftstate/failover"
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/roster"
 	"forebay/sink"
 	"forebay/sink/retry"
 	"forebay/wal"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -27,6 +29,7 @@ type fakeStore struct {
 	up               bool
 	encodedStateByID map[message.ID]string // the encoded state of each stored message
 	idsBySeq         map[uint64]message.ID
+	insertedIDs      []message.ID // in the order of insertion
 }
 
 func (s *fakeStore) Health() sink.Health {
@@ -50,6 +53,7 @@ func (s *fakeStore) StoreEntries(_ context.Context, entries []message.Entry, _ b
 	for _, e := range entries {
 		if _, known := s.encodedStateByID[e.ID]; !known {
 			s.encodedStateByID[e.ID] = string(e.EncodedState)
+			s.insertedIDs = append(s.insertedIDs, e.ID)
 		}
 		if otherID, seqUsed := s.idsBySeq[e.Seq]; seqUsed && otherID != e.ID && e.ID.Node() == otherID.Node() {
 			return fmt.Errorf("sequence number %d is used by two messages", e.Seq)
@@ -68,6 +72,7 @@ type testNetwork struct {
 	responseDelay    map[uint16]time.Duration // the response delay of each node
 	minFreeDiskBytes map[uint16]int64         // wal.Limits.MinFreeDiskBytes of each node
 	store            *fakeStore
+	format           *compat.Tracker
 }
 
 // testNode is a member of a testNetwork. It implements Net.
@@ -89,6 +94,7 @@ func newTestNetwork(t testing.TB) *testNetwork {
 	// nodes, so that the directories are removed last.
 	t.TempDir()
 	n := &testNetwork{t: t, nodes: map[uint16]*testNode{}, partitioned: map[uint16]bool{}, responseDelay: map[uint16]time.Duration{}, minFreeDiskBytes: map[uint16]int64{}, store: &fakeStore{encodedStateByID: map[message.ID]string{}, idsBySeq: map[uint64]message.ID{}}}
+	n.format = compat.NewTracker(compat.Range{Oldest: compat.V2, Newest: compat.V2})
 	t.Cleanup(func() {
 		for _, node := range n.nodes {
 			node.shutDown()
@@ -128,7 +134,7 @@ func (n *testNetwork) startNode(id uint16, dir string, replicas int) *testNode {
 	if node.log, err = wal.Open(wal.Config{Dir: dir, Node: id, MemTableSize: 2 << 20, Limits: wal.Limits{MinFreeDiskBytes: message.Size(n.minFreeDiskBytes[id])}, RetainCompleted: true, Replicate: node.replicator.OnWALCommit}); err != nil {
 		n.t.Fatal(err)
 	}
-	cfg := Config{Node: id, WAL: node.log, Net: node, Members: node, Logger: slog.New(slog.DiscardHandler), Store: n.store, Drain: n.store}
+	cfg := Config{Node: id, WAL: node.log, Net: node, Members: node, Format: n.format, Logger: slog.New(slog.DiscardHandler), Store: n.store, Drain: n.store}
 	node.replicator.Config = cfg
 	node.follower = NewFollower(node.replicator)
 	ctx, stop := context.WithCancel(context.Background())
@@ -165,8 +171,7 @@ func (n *testNode) appendMessages(count int) (ids []message.ID) {
 }
 
 // eventually polls a condition on virtual time, and gives up after a quarter of
-// sourceNodeSilenceTimeout. If a test needs an unresponsive node to be declared lost, the test must
-// sleep for sourceNodeSilenceTimeout before it calls eventually.
+// sourceNodeSilenceTimeout.
 func (n *testNetwork) eventually(description string, condition func() bool) {
 	n.t.Helper()
 	const timeout = sourceNodeSilenceTimeout / 4
@@ -241,7 +246,6 @@ func TestReplicasSurviveLossOfOwner(t *testing.T) {
 				owner.shutDown()
 				n.store.setAvailable(true)
 				if replicas != 1 {
-					time.Sleep(sourceNodeSilenceTimeout)
 					n.eventually("the store has the messages of both owners", n.allMessagesStoredCondition(append(ids, laterIDs...)))
 					return
 				}
@@ -282,7 +286,7 @@ func TestReplicasOfFailedNodeSurviveFollowerFailure(t *testing.T) {
 				if tc.lostNodeReplaced {
 					n.startNode(1, n.newWALDir(), tc.replicas)
 				} else {
-					time.Sleep(sourceNodeSilenceTimeout - 2*rpcTimeout)
+					time.Sleep(failover.ReplicaLease)
 					if !hasReplicas(third, 0)() {
 						t.Error("node 3 has replicas before the owner is considered lost")
 					}
@@ -327,7 +331,7 @@ func TestCancellationReachesAllReplicasAfterPartition(t *testing.T) {
 		n.eventually("node 2 has a replica", func() bool { return state(secondNode) == "" })
 		setPartitioned(true)
 		// Keep the partition in place for sourceNodeSilenceTimeout. The shorter timeouts
-		// followerSilenceTimeout and failedPeerCooldown expire during that time too.
+		// failover.ReplicaLease and failedPeerCooldown expire during that time too.
 		time.Sleep(sourceNodeSilenceTimeout)
 		n.eventually("node 3 has a replica too", func() bool { return state(thirdNode) == "" })
 		setPartitioned(false)
