@@ -21,6 +21,7 @@ type lifecycle struct {
 	// need not be kept, so the channel's capacity is 1.
 	fatalErr chan error
 
+	walDrained  chan struct{} // closed once the WAL drain has stopped
 	drainDone   chan struct{} // closed once drainReport is set
 	drainReport DrainReport
 
@@ -53,7 +54,8 @@ type lifecycle struct {
 const stopTimeoutAfterFailure = 3 * time.Second
 
 func newLifecycle() *lifecycle {
-	return &lifecycle{stopRequested: make(chan struct{}), drainDone: make(chan struct{}), fatalErr: make(chan error, 1)}
+	return &lifecycle{stopRequested: make(chan struct{}), walDrained: make(chan struct{}),
+		drainDone: make(chan struct{}), fatalErr: make(chan error, 1)}
 }
 
 // reportFatal reports the failure of a component, which makes Run return err. It does not block.

@@ -52,7 +52,8 @@ func (a *Appliance) shutdown(server *wire.Server) error {
 
 	// Step 3: Drain the WAL into the store, so that the data directory can be deleted afterward
 	// without losing messages. Messages that the store does not accept stay on disk for the next
-	// start. Meanwhile, in-flight delivery attempts finish and their outcomes are recorded.
+	// start. Meanwhile, in-flight delivery attempts finish and their outcomes are recorded. Only
+	// critical messages are still sent.
 	deadline, _ := ctx.Deadline()
 	settings := a.drain.Settings()
 	drainDeadline := deadline.Add(-timeout / postDrainTimeoutDivisor)

@@ -47,6 +47,7 @@ type Config struct {
 	Settings config.Source
 	// NodeCount returns the number of nodes that share each provider's rate limit.
 	NodeCount  func() int
+	Drained    <-chan struct{} // see dispatch.Config
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 }
@@ -70,7 +71,7 @@ func New(cfg Config) *Service {
 	settings.Channels = cfg.Router.ActiveChannels.Load().dispatchSettings()
 	s.Dispatcher = dispatch.New(dispatch.Config{Queue: cfg.Store, Settings: settings,
 		Breakers: cfg.Cluster.Breakers, NodeCount: cfg.NodeCount, Policy: cfg.Router,
-		Logger: cfg.Logger, Registerer: cfg.Registerer})
+		Drained: cfg.Drained, Logger: cfg.Logger, Registerer: cfg.Registerer})
 	cfg.Cluster.Access.OnSuspensionChange(s.Dispatcher.ReevaluateDeliveries)
 	return s
 }

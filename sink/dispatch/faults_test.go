@@ -3,6 +3,7 @@ package dispatch_test
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -387,7 +388,7 @@ func TestFailoverToLaggingStandbyCausesNoDuplicates(t *testing.T) {
 	})
 }
 
-// TestShutdownWaitsForAttemptsAndRecordsOutcomes checks that no attempt starts after shutdown
+// TestShutdownWaitsForAttemptsAndRecordsOutcomes checks that no normal attempt starts after shutdown
 // begins, that attempts in flight get the grace period, and that their outcomes are recorded before
 // Run returns.
 func TestShutdownWaitsForAttemptsAndRecordsOutcomes(t *testing.T) {
@@ -416,6 +417,80 @@ func TestShutdownWaitsForAttemptsAndRecordsOutcomes(t *testing.T) {
 			if s.Status == message.Queued && len(s.Attempts) != 0 {
 				t.Errorf("a request canceled by shutdown was counted as an attempt: %+v", s)
 			}
+		}
+	})
+}
+
+// No other node can send a process's deliveries until the process has stopped. A shutdown that
+// waits for a slow attempt or for the WAL drain must therefore not hold up critical messages.
+func TestCriticalMessagesAreSentWhileShutdownWaits(t *testing.T) {
+	for name, test := range map[string]struct{ attempt, drain, wantDuration time.Duration }{
+		"slow attempt": {attempt: 5 * time.Second, wantDuration: 5 * time.Second},
+		"slow drain":   {drain: 5 * time.Second, wantDuration: 5 * time.Second},
+		"hung drain":   {drain: time.Hour, wantDuration: 10 * time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				queue, channel := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}
+				channel.setHandler(func(_ context.Context, d *sink.Delivery) error {
+					if d.Record.Account == "slow" {
+						time.Sleep(test.attempt)
+					}
+					return nil
+				})
+				drained := make(chan struct{})
+				defer time.AfterFunc(test.drain, func() { close(drained) }).Stop()
+				h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel), Drained: drained})
+				queue.insert(true, newWebhook("slow", "x", 0))
+				synctest.Wait()
+				time.AfterFunc(time.Second, func() {
+					critical := newWebhook("a", "y", 0)
+					critical.Priority = message.Critical
+					queue.insert(true, critical, newWebhook("a", "y", 1))
+					synctest.Wait()
+					if sent := channel.acceptedMessageBodies(); !slices.Contains(sent, critical.Body) {
+						t.Errorf("sent only %q during the shutdown", sent)
+					}
+				})
+				start := time.Now()
+				h.stop()
+				if elapsed := time.Since(start); elapsed != test.wantDuration {
+					t.Errorf("shutdown took %v, want %v", elapsed, test.wantDuration)
+				}
+				if got := queue.countByStatus(); got[message.Delivered] != 2 || queue.pendingCount() != 1 {
+					t.Errorf("got %v with %d pending; want 2 delivered, and the normal message pending", got, queue.pendingCount())
+				}
+			})
+		})
+	}
+}
+
+// A provider with a fallback records the status "sending" too, but its messages may be retried. They
+// must not wait like those that FailOnUnknownOutcome protects.
+func TestInterruptedAttemptWithFallbackIsRetriedPromptly(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		store, channel, fallback := newFakeStore(), &fakeChannel{}, &fakeChannel{}
+		settingsWith := func(first sink.Channel) dispatch.Settings {
+			return dispatch.Settings{Channels: map[string]dispatch.ChannelSettings{
+				"first": {Channel: first, Fallback: "second"}, "second": {Channel: fallback}}}
+		}
+		killed := &killableChannel{fakeChannel: channel}
+		killed.isKilled.Store(true)
+		queue := store.queueForNewProcess(1, 7)
+		defer startDispatcher(t, queue, dispatch.Config{Settings: settingsWith(killed)}).stop()
+		email := newEmail("a", "x.example", 0)
+		email.Destination = "first/x.example"
+		queue.insert(true, email)
+		time.Sleep(time.Second)
+		if s := queue.soleMessageState().Status; s != message.Sending {
+			t.Fatalf("during the attempt the store has the status %v, want sending", s)
+		}
+		queue.setDown(true)
+
+		defer startDispatcher(t, store.queueForNewProcess(1, 7), dispatch.Config{Settings: settingsWith(channel)}).stop()
+		time.Sleep(2 * time.Second)
+		if sent, moved := channel.acceptedMessageBodies(), fallback.acceptedMessageBodies(); len(sent) != 1 || len(moved) > 0 {
+			t.Errorf("the provider sent %q and its fallback %q, want one message by the provider", sent, moved)
 		}
 	})
 }

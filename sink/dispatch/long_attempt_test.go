@@ -2,7 +2,6 @@ package dispatch_test
 
 import (
 	"context"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -54,32 +53,21 @@ func TestSlowRelayGetsEachMessageOnce(t *testing.T) {
 	}
 }
 
-// TestLongAttemptIsCanceledAfterLeaseExpiry lets the node's lease on its delivery queue expire.
-// Another node may take over the queue once AttemptTimeout has passed since the expiry. All
-// attempts must have ended by then.
-func TestLongAttemptIsCanceledAfterLeaseExpiry(t *testing.T) {
+// Canceling an attempt does not unsend its email. An attempt therefore outlasts a database outage,
+// in which the lease expires.
+func TestLongAttemptOutlastsLease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		start := time.Now()
-		var elapsed atomic.Int64 // how long after start the attempt ended, as a time.Duration
-		channel := &fakeChannel{handler: func(ctx context.Context, _ *sink.Delivery) error {
-			<-ctx.Done()
-			elapsed.Store(int64(time.Since(start)))
-			return unreachableServiceError()
-		}}
+		channel := &fakeChannel{handler: respondAfter(8 * time.Minute)}
 		settings := emailSettings(channel)
 		settings.Channels["email"] = dispatch.ChannelSettings{Channel: channel, AttemptTimeout: time.Hour}
 		queue := newFakeStore().queueForNewProcess(1, 7)
 		h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
 		defer h.stop()
-		queue.updateOwnership(func(o *sink.QueueOwnership) { o.LeaseExpiry = start.Add(15 * time.Second) })
+		queue.updateOwnership(func(o *sink.QueueOwnership) { o.LeaseExpiry = time.Now().Add(time.Second) })
 		queue.insert(true, newEmail("a", "x.test", 0))
-		time.Sleep(10 * time.Second)
-		// Renew the lease one last time.
-		queue.updateOwnership(func(o *sink.QueueOwnership) { o.LeaseExpiry = start.Add(5 * time.Minute) })
-		time.Sleep(10 * time.Minute)
-		endedAfter := time.Duration(elapsed.Load())
-		if want := 5*time.Minute + 30*time.Second; endedAfter != want {
-			t.Errorf("the attempt ended after %v, want %v", endedAfter, want)
+		time.Sleep(9 * time.Minute)
+		if arrivedCount, _ := channel.countAcceptedAndDuplicated(); arrivedCount != 1 {
+			t.Error("the relay's response was not awaited")
 		}
 	})
 }

@@ -45,7 +45,6 @@ func (r *storeReader) run(ctx context.Context) {
 			r.waitForWork(ctx)
 		}
 	}
-	r.dispatcher.reportMissedNotifications(0)
 }
 
 // runStepWithBackoff calls step with the dispatcher's lock held. If step fails, the method sleeps
