@@ -10,6 +10,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/raftstate/failover"
 	"forebay/sink/sinktest"
 )
 
@@ -69,9 +70,6 @@ func TestWALReplicaSurvivesLossOfNode(t *testing.T) {
 						return !slices.ContainsFunc(rows, func(r appliancetest.Row) bool { return r.ID == id })
 					})
 				}
-				// Once a node has been unreachable for a minute, the node that holds its WAL
-				// replica drains the replica to the database.
-				time.Sleep(time.Minute)
 				appliancetest.EventuallyWithSlowPolling(t, time.Minute, "the database has the lost node's messages", allStored)
 				c.Start(1)
 				ids = append(ids, c.Nodes[1].MustSubmit(map[string]any{"channel": "archive", "body": "b"}))
@@ -112,7 +110,7 @@ func TestWALRestoresMessagesLostInFailover(t *testing.T) {
 		})
 		primary.Kill()
 		standby.Promote()
-		appliancetest.EventuallyWithSlowPolling(t, 3*time.Minute, "the new primary has all messages", func() bool {
+		appliancetest.EventuallyWithSlowPolling(t, failover.Target, "the new primary has all messages", func() bool {
 			rows := appliancetest.PostgresRows(t, standby.URL())
 			return !slices.ContainsFunc(ids, func(id string) bool {
 				return !slices.ContainsFunc(rows, func(r appliancetest.Row) bool { return r.ID == id })

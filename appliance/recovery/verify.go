@@ -14,6 +14,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"forebay/raftstate/failover"
 	"forebay/sink"
 	"forebay/sink/anomaly"
 	"forebay/sink/drain"
@@ -30,7 +31,7 @@ const (
 )
 
 const (
-	verifyPollInterval = 5 * time.Second // how often Run checks whether a verification is due
+	verifyPollInterval = failover.HeartbeatInterval // how often Run checks whether a verification is due
 	verifyInterval     = 24 * time.Hour
 	// minVerifyBackoff is the initial delay before repeating a verification that failed or found
 	// messages missing. The delay doubles with each further unsuccessful verification, up to one
@@ -155,8 +156,9 @@ func (v *SequenceVerifier) LastSuccess() time.Time {
 //   - once a day.
 func (v *SequenceVerifier) Run(ctx context.Context) error {
 	var (
-		serverID string
-		nextRun  time.Time
+		serverID     string
+		serverSeenAt time.Time // when the server with serverID was last up
+		nextRun      time.Time
 		// backoff is the delay after a verification that failed or that found missing messages.
 		backoff     time.Duration
 		needsRepair bool // the store lacks messages that the WAL still has
@@ -168,7 +170,14 @@ func (v *SequenceVerifier) Run(ctx context.Context) error {
 	return retry.RunPeriodically(ctx, verifyPollInterval, verifyPollInterval, func() {
 		health := v.store.Health()
 		blockCleaner.deleteRetainedBlocksIfDue(ctx, lastVerificationClean && health.Up && health.ServerID == serverID)
-		if !health.Up || health.Importing || health.ServerID == serverID && time.Now().Before(nextRun) {
+		if !health.Up || health.Importing {
+			return
+		}
+		if health.ServerID != serverID && !serverSeenAt.IsZero() {
+			v.repairSince(ctx, serverSeenAt.Add(-walBlockRetention))
+		}
+		serverSeenAt = time.Now()
+		if health.ServerID == serverID && time.Now().Before(nextRun) {
 			return
 		}
 		// While delivery is paused, store lost messages again immediately, so that the operator can
@@ -208,6 +217,17 @@ func (v *SequenceVerifier) Run(ctx context.Context) error {
 			"final", result.FinalStatusCount, "waiting", result.PendingCount, "in_wal", result.RecoverableFromWAL,
 			"missing", result.MissingCount, "missing_seqs", result.MissingSeqs)
 	})
+}
+
+// repairSince reinserts the messages that were accepted since the given time and that the store has
+// lost. After a failover, they should not wait for a full verification, which reads the whole
+// history. That verification follows anyway, and also covers a failure of this one.
+func (v *SequenceVerifier) repairSince(ctx context.Context, since time.Time) {
+	v.repairEnabled.Store(true)
+	defer v.repairEnabled.Store(false)
+	if _, err := v.scanForMissingMessages(ctx, since); err != nil && ctx.Err() == nil {
+		v.logger.Warn("cannot check the most recent messages after a database failover", "err", err)
+	}
 }
 
 // Verify looks for missing messages among those that this node has accepted since the given time.
