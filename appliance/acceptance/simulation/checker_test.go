@@ -15,7 +15,8 @@ import (
 const maxDelayWithoutFaults = time.Second
 
 // findViolations returns the violations of Forebay's four guarantees (durability, rate limits,
-// delivery and tenant isolation) and of the rules for cancellation and erasure, at most five each.
+// delivery and tenant isolation) and of the rules for recovery, cancellation and erasure, at most
+// five each.
 func (h *runHistory) findViolations() []string {
 	var allViolations []string
 	for _, guarantee := range []struct {
@@ -27,6 +28,7 @@ func (h *runHistory) findViolations() []string {
 		{"a limit is never exceeded", h.checkLimits},
 		{"nothing accepted is lost", h.checkDelivery},
 		{"tenants are isolated", h.checkIsolation},
+		{"critical messages flow again in seconds", h.checkRecovery},
 		{"a cancellation claims only what is known", h.checkCancellations},
 		{"erasure is complete", h.checkErasures},
 	} {

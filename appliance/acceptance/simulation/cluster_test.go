@@ -122,7 +122,7 @@ func (c *testCluster) run(faults []fault) *runHistory {
 		c.runWithoutFaults()
 	}
 	stopWorkload()
-	c.awaitDeliveries(kindWebhook, kindEvent, kindWhatsApp, kindWebhookToFailingReceiver)
+	c.awaitDeliveries(kindWebhook, kindEvent, kindCritical, kindDelayedCritical, kindWhatsApp, kindWebhookToFailingReceiver)
 	return c.finishHistory()
 }
 

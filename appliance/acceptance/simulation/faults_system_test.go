@@ -52,6 +52,7 @@ func (c *testCluster) forEachNodeInTurn(firstNode uint16, action func(n uint16))
 }
 
 func (c *testCluster) killTwoNodes(n uint16) {
+	defer c.expectOutage()()
 	c.recorder.recordQuorumLost(allNodes...)
 	c.Kill(n)
 	c.Kill(nextNode(n))
@@ -106,6 +107,7 @@ func (c *testCluster) restoreAllFromBackups(uint16) {
 	defer c.accounts.paused.Store(false)
 	time.Sleep(accountChangeTimeout)
 	c.recorder.recordQuorumLost(allNodes...)
+	defer c.expectOutage()()
 	backups := map[uint16][]byte{}
 	for _, n := range allNodes {
 		backups[n] = c.takeBackup(n)
@@ -191,6 +193,7 @@ func (c *testCluster) startForeignClusterNode(n uint16) {
 }
 
 func (c *testCluster) hangDatabase(uint16) {
+	defer c.expectOutage()()
 	c.postgres.Pause()
 	c.awaitDatabaseDown()
 	c.sleepForFaultDuration()
@@ -247,10 +250,12 @@ func (c *testCluster) bringOldPrimaryBack(firstNode uint16) {
 // replica of the killed node's WAL to the database. It then restarts the killed node with its old
 // WAL.
 func (c *testCluster) restartAfterReplicaIsDrained(n uint16) {
+	endOutage := c.expectOutage()
 	c.postgres.Stop(sinktest.StopFast)
 	c.awaitDatabaseDown()
 	c.Kill(n)
 	c.postgres.Start()
+	endOutage()
 	c.awaitStored()
 	c.StartWithoutWaiting(n)
 }
@@ -259,13 +264,14 @@ func (c *testCluster) restartAfterReplicaIsDrained(n uint16) {
 // until another node has drained those messages from a replica of n's WAL. Afterward, node n drains
 // the same messages a second time.
 func (c *testCluster) isolateNodeWithBacklog(n uint16) {
+	endOutage := c.expectOutage() // the second failure follows before the first is overcome
 	c.network.Partition(appliancetest.HostName(n), c.postgres.Host())
 	time.Sleep(5 * time.Second)
 	c.recorder.recordQuorumLost(n)
+	defer c.expectIsolation(n)()
 	c.network.Isolate(appliancetest.HostName(n))
+	endOutage()
 	c.awaitNoLeader(n)
-	// Once the isolated node has been unreachable for a minute, its WAL follower drains the
-	// replicas of the isolated node's messages to the store.
 	time.Sleep(2 * time.Minute)
 	c.network.Heal()
 }

@@ -6,6 +6,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/monitor"
+	"forebay/raftstate/failover"
 	"forebay/sink/sinktest"
 )
 
@@ -22,6 +23,7 @@ type fault struct {
 var commonFaults = []fault{
 	{"restart", (*testCluster).restart},
 	{"kill", (*testCluster).killAndRestart},
+	{"kill a node for good", (*testCluster).killUntilRecovered},
 	{"kill the leader", func(c *testCluster, _ uint16) { c.killAndRestart(c.WaitForLeader()) }},
 	{"isolate the leader", func(c *testCluster, _ uint16) { c.isolate(c.WaitForLeader()) }},
 	{"stop the database", (*testCluster).stopDatabase},
@@ -37,10 +39,12 @@ func (c *testCluster) sleepRandomDuration(minDuration, maxDuration time.Duration
 	time.Sleep(randomDuration(c.random, minDuration, maxDuration))
 }
 
-// sleepForFaultDuration sleeps for a random time between one second and one minute. Other nodes
-// take over an unreachable node's delivery queue after 45 s, so some faults cause a takeover and
-// some do not.
-func (c *testCluster) sleepForFaultDuration() { c.sleepRandomDuration(time.Second, time.Minute) }
+// sleepForFaultDuration sleeps for a random time between one second and one minute. Half of the
+// faults end around the time at which other nodes take over.
+func (c *testCluster) sleepForFaultDuration() {
+	longest := []time.Duration{2 * failover.QueueTakeover, time.Minute}[c.random.IntN(2)]
+	c.sleepRandomDuration(time.Second, longest)
+}
 
 // expectOtherNodesAvailable records that the nodes other than n have to accept messages until the
 // returned function is called.
@@ -57,6 +61,7 @@ func (c *testCluster) expectOtherNodesAvailable(n uint16) (endExpectation func()
 
 func (c *testCluster) restart(n uint16) {
 	defer c.expectOtherNodesAvailable(n)()
+	defer c.recordPeriod(func(h *runHistory) *periods { return &h.gracefulStops })()
 	c.Stop(n)
 	c.sleepRandomDuration(0, 5*time.Second)
 	c.StartWithoutWaiting(n)
@@ -66,6 +71,15 @@ func (c *testCluster) killAndRestart(n uint16) {
 	defer c.expectOtherNodesAvailable(n)()
 	c.Kill(n)
 	c.sleepForFaultDuration()
+	c.StartWithoutWaiting(n)
+}
+
+// killUntilRecovered keeps a node down for so long that only the other nodes can send its messages
+// in time.
+func (c *testCluster) killUntilRecovered(n uint16) {
+	defer c.expectOtherNodesAvailable(n)()
+	c.Kill(n)
+	time.Sleep(failover.Target + criticalSendDelay)
 	c.StartWithoutWaiting(n)
 }
 
@@ -79,6 +93,7 @@ func (c *testCluster) awaitNoLeader(n uint16) {
 func (c *testCluster) isolate(n uint16) {
 	defer c.expectOtherNodesAvailable(n)()
 	c.recorder.recordQuorumLost(n)
+	defer c.expectIsolation(n)()
 	c.network.Isolate(appliancetest.HostName(n))
 	c.awaitNoLeader(n)
 	if _, err := c.Nodes[n].Admin.ForceBreaker(c.t.Context(), "email", "auto"); err == nil {
@@ -135,6 +150,7 @@ func (c *testCluster) stopDatabase(uint16) {
 	for _, n := range allNodes[:2] {
 		defer c.expectOtherNodesAvailable(n)()
 	}
+	defer c.expectOutage()()
 	c.postgres.Kill()
 	c.awaitDatabaseDown()
 	c.sleepForFaultDuration()
@@ -154,6 +170,7 @@ func (c *testCluster) killAndEraseDisk(n uint16) {
 // calls loseNode, which must take down the node with ID n. Finally, it restarts the database and
 // starts a replacement node. These last two steps run in random order.
 func (c *testCluster) loseNodeDuringDatabaseOutage(n uint16, loseNode func()) {
+	endOutage := c.expectOutage()
 	c.postgres.Stop(sinktest.StopFast)
 	c.awaitStatus("the WALs have a backlog", allNodes, func(s monitor.Status) bool {
 		return s.WAL.OldestAgeSeconds > 2
@@ -164,5 +181,6 @@ func (c *testCluster) loseNodeDuringDatabaseOutage(n uint16, loseNode func()) {
 	recoverySteps[firstIndex]()
 	c.sleepRandomDuration(0, 10*time.Second)
 	recoverySteps[1-firstIndex]()
+	endOutage()
 	c.awaitStored()
 }

@@ -36,6 +36,9 @@ type runHistory struct {
 	diskLostAt map[uint16]time.Time
 	// Periods during which the database committed data that a failover then lost.
 	failovers periods
+	// See recovery_test.go for these three fields.
+	outages, gracefulStops periods
+	isolationsByNode       [4]periods
 
 	rows                    map[string]appliancetest.Row // keyed by message ID
 	reportedMissingSeqCount uint64                       // number of missing sequence numbers that the nodes reported
@@ -47,6 +50,7 @@ type submissionRecord struct {
 	account, clientRef  string
 	node                uint16
 	sentAt, respondedAt time.Time
+	sendAt              time.Time // zero unless the message is scheduled
 
 	status       int    // 0 if there was no response
 	code         string // problem code of a rejection
@@ -56,6 +60,14 @@ type submissionRecord struct {
 }
 
 func (r submissionRecord) accepted() bool { return r.status == http.StatusAccepted }
+
+// dueAt returns when the message could first be sent.
+func (r submissionRecord) dueAt() time.Time {
+	if r.sendAt.After(r.respondedAt) {
+		return r.sendAt
+	}
+	return r.respondedAt
+}
 
 func (r submissionRecord) String() string {
 	return fmt.Sprintf("%q %s (node %d, %s, status %d %s)",

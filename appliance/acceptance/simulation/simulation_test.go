@@ -25,6 +25,7 @@ import (
 	"time"
 
 	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/failover"
 )
 
 // TestClusterSimulation runs the simulation with a few fixed seeds. Together, these runs inject
@@ -104,6 +105,16 @@ func checkViolationsAreDetected(t *testing.T, validHistory *runHistory) {
 		"is in the database after its erasure": falsifyErasedRows,
 		"was sent after its erasure":           falsifyErasedRequests,
 		"was rate limited":                     func(h *runHistory) { firstAcceptedRequest(h, kindEvent).status = 429 },
+		"longer than 10s": func(h *runHistory) {
+			r := firstAcceptedRequest(h, kindCritical)
+			h.deliveryTimesByID[r.id] = []time.Time{r.dueAt().Add(failover.Target + time.Millisecond)}
+			h.outages = nil
+		},
+		"longer than 2s": func(h *runHistory) {
+			r := firstAcceptedRequest(h, kindCritical)
+			h.deliveryTimesByID[r.id] = []time.Time{r.dueAt().Add(maxDelayInGracefulStop + time.Millisecond)}
+			h.outages, h.gracefulStops = nil, periods{{start: r.sentAt}}
+		},
 		"arrived late": func(h *runHistory) {
 			r := firstAcceptedRequest(h, kindWebhook)
 			h.deliveryTimesByID[r.id] = []time.Time{r.sentAt.Add(2 * maxDelayWithoutFaults)}
