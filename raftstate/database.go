@@ -8,6 +8,7 @@ import (
 
 	"github.com/go-json-experiment/json"
 
+	"forebay/raftstate/failover"
 	"forebay/raftstate/fence"
 	"forebay/raftstate/peernet"
 )
@@ -34,11 +35,16 @@ func (d *DatabaseFencer) State() fence.State {
 // Claim asks the cluster whether this node may use the database that the node is connected to. That
 // database could be a stale copy. On success, the caller must write the returned fencing epoch to
 // the database. If the cluster rejects the claim, the error is a fence.ClaimRejection. If there is
-// no leader, the error wraps ErrStateNotReady.
+// no leader, the error wraps ErrStateNotReady. The claim's fields of format version 2 are ignored
+// until the upgrade is finalized.
 func (d *DatabaseFencer) Claim(ctx context.Context, claim fence.OwnershipClaim) (epoch uint64, err error) {
 	if d.peers.server.Leader() == 0 {
 		return 0, fmt.Errorf("%w: the cluster has no leader to decide which copy of the database "+
 			"is current", ErrStateNotReady)
+	}
+	// Unlike Config.Format, the committed version is not raised by an interrupted finalization.
+	if !failover.HasShortLeases(d.state.committedVersion()) {
+		claim.LeaseMillis, claim.ConnectionID = 0, 0
 	}
 	if err := d.checkClaim(ctx, claim); err != nil {
 		return 0, err
@@ -59,7 +65,8 @@ func (d *DatabaseFencer) Claim(ctx context.Context, claim fence.OwnershipClaim) 
 }
 
 // maxUseAfterClaim is how long after the last accepted claim nodes may have stored or sent messages.
-// It covers the longest lease on the database and that on a queue.
+// It covers the lease on the database and that on a queue at format version 1, where they are
+// longest. A value that is too high only pauses more messages than necessary.
 const maxUseAfterClaim = 30 * time.Second
 
 // endOfLastUse returns a time after which no node has used the database that the claim replaces.

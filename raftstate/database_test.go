@@ -5,8 +5,10 @@ import (
 	"errors"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/failover"
 	"forebay/raftstate/fence"
 )
 
@@ -47,6 +49,40 @@ func TestAllNodesUseDatabaseOnceOwnershipClaimIsAccepted(t *testing.T) {
 			t.Errorf("forced claim: %v", err)
 		}
 		eventually(t, "the follower has applied the forced claim", func() bool { return follower.State().DatabaseID == "db2" })
+	})
+}
+
+func TestDatabaseLeaseIsShortOnlyAfterFinalization(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newClusterAtVersion1(t, 3)
+		c.install(secondRelease, 1, 2, 3)
+		fencer := c.nodes[c.follower()].Database
+		wantFailoverAfter := func(lease time.Duration, from, to string) {
+			t.Helper()
+			claim := func(id string) error {
+				_, err := fencer.Claim(t.Context(), fence.OwnershipClaim{
+					ConnectedDatabase: fence.ConnectedDatabase{ID: id, Epoch: fencer.State().Epoch},
+					LeaseMillis:       uint64(failover.DatabaseLease.Milliseconds()), ConnectionID: 1,
+				})
+				return err
+			}
+			if err := claim(from); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(lease - 100*time.Millisecond)
+			if err := claim(to); !errors.As(err, new(fence.ClaimRejection)) {
+				t.Errorf("just before %v: got %v, want a rejection", lease, err)
+			}
+			time.Sleep(100 * time.Millisecond)
+			if err := claim(to); err != nil {
+				t.Errorf("after %v: %v", lease, err)
+			}
+		}
+		wantFailoverAfter(fence.DefaultLease, "db1", "db2")
+		c.wantFormat(1, 1, 2, 3)
+		c.mustFinalize(1)
+		wantFailoverAfter(failover.DatabaseLease, "db2", "db3")
 	})
 }
 

@@ -30,10 +30,14 @@ func TestGoldenFormat(t *testing.T) {
 		describeValues(g)
 		g.Shape("journaled permissions", account.Permissions{})
 	})
+	golden.Check(t, compat.V2, func(g *golden.File) {
+		g.Shape("snapshot.database", fence.State{})
+		g.Shape("command claim_database", fence.OwnershipClaim{})
+	})
 }
 
 func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
-	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 236}, state{})
+	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 236, compat.V2: 1}, state{})
 	commands := map[compat.Version][]any{}
 	for _, kind := range commandKinds {
 		cmd, _ := kind.decode([]byte("null"))
@@ -41,7 +45,7 @@ func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
 		commands[version] = append(commands[version], cmd)
 	}
 	// The outer key is the version of the kinds. Their original fields count as V1.
-	want := map[compat.Version]golden.FieldCounts{compat.V1: {compat.V1: 390}}
+	want := map[compat.Version]golden.FieldCounts{compat.V1: {compat.V1: 390, compat.V2: 2}}
 	for version := range commands {
 		golden.CheckFieldCounts(t, want[version], commands[version]...)
 	}

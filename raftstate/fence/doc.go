@@ -20,14 +20,21 @@
 //	a copy that lags by more, or an empty database rejected without OwnershipClaim.ForceTakeover
 //	the first database ever used                   becomes current
 //
+// The current database counts as in use until its lease expires: failover.DatabaseLease after the
+// last accepted request for an epoch (a claim). Until format version 2 is finalized, the lease is
+// DefaultLease. One of the nodes renews the lease every failover.HeartbeatInterval. A renewal is a
+// Raft entry, so even an idle cluster takes a Raft snapshot about once an hour.
+//
 // An epoch is committed in Raft before it is written to the database. A database therefore never
 // has an epoch that the cluster does not know, unless the cluster itself was restored from an older
-// backup. If a node crashes between the two steps, no copy has the latest epoch. The same happens
-// if a node's request for an epoch (its claim) is committed, but times out because the leader
-// changes. Further claims are then rejected with ErrEpochUnconfirmed until LeaseTimeout has passed.
-// In the meantime, nodes that already use the database keep using it. A node may also connect to
-// the server on which the previous epoch was written (ConnectedDatabase.SafeToDeliver). All other
-// nodes wait.
+// backup. If a node crashes between the two steps, no copy has the latest epoch. Further claims are
+// then rejected with ErrEpochUnconfirmed until the lease expires. In the meantime, nodes that
+// already use the database keep using it. A node may also connect to the server on which the
+// previous epoch was written (ConnectedDatabase.SafeToDeliver). All other nodes wait.
+//
+// A claim can also be committed but time out, because a disk stalls or the leader changes. The node
+// then finds its claim in the state (State.LastConnectionID) and writes the epoch late, so the lease
+// does not expire. At format version 1, such a timeout has the same effect as a crash.
 //
 // # Messages that may already have been sent
 //

@@ -1,25 +1,26 @@
 package fence
 
 import (
+	"cmp"
 	"fmt"
 	"time"
 )
 
+// These values are rules of the state machine. Changing one would make replicas diverge.
 const (
-	// EpochRenewalInterval is how often a node that uses the database asks the cluster for a new
-	// fencing epoch and writes it to the database.
-	EpochRenewalInterval = 5 * time.Second
-	// LeaseTimeout is how long the current database still counts as in use after the last accepted
-	// claim. During that time, the cluster does not switch automatically to another copy of the
-	// database.
-	LeaseTimeout = 15 * time.Second
+	// DefaultLease applies to a claim without LeaseMillis. It allows for release 0.2.0, which renews
+	// its claim only every five seconds.
+	DefaultLease = 15 * time.Second
+	// maxEpochAdvance limits how far one claim advances the epoch. It does not shrink with the
+	// lease: nodes keep using the database while renewals are late, and that time is lag too.
+	maxEpochAdvance = 15 * time.Second
 	// MaxFailoverLag is the largest lag at which a copy of the database, such as a standby, can
 	// become the current database without an operator's approval.
 	//
 	// Such a failover loses no messages. Each WAL retains messages for one minute after they were
 	// stored, and the node inserts them again if the database lacks them. MaxFailoverLag is shorter
-	// than one minute to leave a margin: the newest epoch in a copy may be up to ten seconds older
-	// than the copy's newest data.
+	// than one minute to leave a margin: the true lag may exceed the measured one by two renewal
+	// intervals, which is ten seconds with release 0.2.0.
 	MaxFailoverLag = 45 * time.Second
 )
 
@@ -42,6 +43,8 @@ type State struct {
 	// LastClaimMillis is the cluster time, in milliseconds, at which a node last claimed the
 	// database successfully.
 	LastClaimMillis uint64 `json:"used_at"`
+	// LastConnectionID is the ConnectionID of that claim.
+	LastConnectionID uint64 `since:"2" json:"connection_id,omitzero"`
 
 	// RestoredFromBackup means that the cluster was restored from a backup and has not claimed a
 	// database since.
@@ -83,6 +86,12 @@ type OwnershipClaim struct {
 	// At is the wall clock time of the claiming node, in UTC. For the adoption of a stale copy,
 	// it is moved back to when the current database was certainly out of use.
 	At time.Time `json:"at,omitzero"`
+	// LeaseMillis is how long after the last accepted claim the current database still counts as in
+	// use, for the purpose of this claim. Zero means DefaultLease.
+	LeaseMillis uint64 `since:"2" json:"lease_millis,omitzero"`
+	// ConnectionID is a random number that identifies the node's connection to the database. With
+	// it, a node that got no response can tell from the state that its claim was accepted.
+	ConnectionID uint64 `since:"2" json:"connection_id,omitzero"`
 }
 
 // ClaimRejection is an error that explains to operators why a claim was rejected. The empty
@@ -94,7 +103,7 @@ func (r ClaimRejection) Error() string { return string(r) }
 // ErrEpochUnconfirmed rejects a database that has every fencing epoch except the latest one. The
 // error is returned only while no node has seen the latest epoch in any copy of the database. That
 // epoch may simply not have been written yet, so the error does not imply that a second copy
-// exists. The rejection lasts for at most LeaseTimeout.
+// exists. The rejection lasts until the lease expires.
 const ErrEpochUnconfirmed ClaimRejection = "the cluster has not yet confirmed that this is its current database"
 
 // MayBeCurrentDatabase reports whether db may be the database that the cluster currently uses,
@@ -122,11 +131,12 @@ func (s *State) EvaluateOwnershipClaim(now uint64, c OwnershipClaim) (pauseDeliv
 	// If the database's epoch is far ahead of the cluster's epoch, the cluster's state was restored
 	// from an older backup.
 	isClusterStateStale := c.Epoch > s.Epoch+durationToMillis(MaxFailoverLag)
+	isLeased := now < s.LastClaimMillis+cmp.Or(c.LeaseMillis, durationToMillis(DefaultLease))
 	switch {
 	case c.ForceTakeover, s.Epoch == 0, s.isCurrentDatabase(c.ConnectedDatabase):
-	case s.MayBeCurrentDatabase(c.ConnectedDatabase) && now < s.LastClaimMillis+durationToMillis(LeaseTimeout):
+	case s.MayBeCurrentDatabase(c.ConnectedDatabase) && isLeased:
 		return false, ErrEpochUnconfirmed
-	case isDatabaseStale, now < s.LastClaimMillis+durationToMillis(LeaseTimeout):
+	case isDatabaseStale, isLeased:
 		text := "the cluster uses another copy of the database, on " + s.DatabaseAddress
 		if c.Epoch == 0 && isDatabaseStale {
 			text += "; this database has none of the cluster's data"
@@ -157,10 +167,11 @@ func (s *State) Apply(now uint64, c OwnershipClaim) (epoch uint64, rejection Cla
 	// Advance the epoch by the number of milliseconds since the last claim. A copy of the database
 	// holds the last epoch that was written to it. The difference between a stale copy's epoch and
 	// the current epoch thus shows how many milliseconds the copy lags behind. The increase is
-	// capped at LeaseTimeout, so that time in which the database was unused does not count as lag.
-	elapsed := min(now-min(s.LastClaimMillis, now), durationToMillis(LeaseTimeout))
+	// capped, so that time in which the database was unused does not count as lag.
+	elapsed := min(now-min(s.LastClaimMillis, now), durationToMillis(maxEpochAdvance))
 	s.Epoch = max(s.Epoch, c.Epoch) + max(elapsed, 1)
 	s.DatabaseID, s.ConfirmedEpoch, s.LastClaimMillis = c.ID, c.Epoch, now
+	s.LastConnectionID = c.ConnectionID
 	s.RestoredFromBackup, s.DeliveryPaused = false, s.DeliveryPaused || pauseDelivery
 	return s.Epoch, ""
 }

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"forebay/raftstate/failover"
 )
 
 // testCluster simulates a cluster's fencing state and clock.
@@ -14,20 +16,29 @@ type testCluster struct {
 	testing.TB
 	state State
 	now   time.Duration // the simulated cluster-wide clock
+	// How the nodes claim the database. A lease of zero means DefaultLease.
+	renewalInterval, lease time.Duration
 }
 
-func newTestCluster(t testing.TB) *testCluster { return &testCluster{TB: t, now: time.Hour} }
+// newTestCluster returns a cluster whose nodes behave like release 0.2.0.
+func newTestCluster(t testing.TB) *testCluster {
+	return &testCluster{TB: t, now: time.Hour, renewalInterval: 5 * time.Second}
+}
+
+func (cluster *testCluster) finalizeUpgrade() {
+	cluster.renewalInterval, cluster.lease = failover.HeartbeatInterval, failover.DatabaseLease
+}
 
 // simulateDatabaseUse simulates normal use of db for the duration d. It claims db once per
-// EpochRenewalInterval and writes each new fencing epoch to db. If any claims are rejected, it
+// renewalInterval and writes each new fencing epoch to db. If any claims are rejected, it
 // returns the first rejection. Otherwise it returns "".
 func (cluster *testCluster) simulateDatabaseUse(db *ConnectedDatabase, d time.Duration) ClaimRejection {
 	return cluster.renewClaimForDuration(db, d, OwnershipClaim{})
 }
 
 func (cluster *testCluster) renewClaimForDuration(db *ConnectedDatabase, d time.Duration, claim OwnershipClaim) ClaimRejection {
-	for end := cluster.now + d; ; cluster.now += EpochRenewalInterval {
-		claim.ConnectedDatabase = *db
+	for end := cluster.now + d; ; cluster.now += cluster.renewalInterval {
+		claim.ConnectedDatabase, claim.LeaseMillis = *db, durationToMillis(cluster.lease)
 		epoch, rejection := cluster.state.Apply(durationToMillis(cluster.now), claim)
 		if rejection != "" {
 			return rejection
@@ -82,19 +93,46 @@ func TestLaggingStandbyTakesOverAndOldPrimaryIsRejected(t *testing.T) {
 			db2 := copyDatabase(db1, ids[1])
 			// Keep using db1, which advances db1's fencing epoch. The standby db2 keeps the epoch
 			// that it was copied with, so it falls behind.
-			cluster.simulateDatabaseUse(db1, MaxFailoverLag-LeaseTimeout)
+			cluster.simulateDatabaseUse(db1, MaxFailoverLag-DefaultLease)
 			cluster.wantClaimRejected(db2, "on db1; this copy is behind by ")
-			cluster.now += LeaseTimeout
+			cluster.now += DefaultLease
 			cluster.wantClaimAccepted(db2, false)
 			cluster.wantClaimRejected(db1, "the cluster uses another copy of the database")
 			cluster.now += time.Hour // db1 must stay rejected even after db2 has been down for an hour
 			cluster.wantClaimRejected(db1, "this copy is behind by ")
 
 			db3 := copyDatabase(db2, ids[2])
-			cluster.now += LeaseTimeout
+			cluster.now += DefaultLease
 			cluster.wantClaimAccepted(db3, false)
 		})
 	}
+}
+
+// Release 0.2.0 applies the same log, so a claim without a lease must keep its 15 seconds.
+func TestStandbyTakesOverWhenLeaseOfClaimExpires(t *testing.T) {
+	for lease, wait := range map[time.Duration]time.Duration{
+		0: 15 * time.Second, failover.DatabaseLease: failover.DatabaseLease,
+	} {
+		cluster, primary := newTestCluster(t), &ConnectedDatabase{ID: "1", Address: "db1"}
+		cluster.lease = lease
+		cluster.wantClaimAccepted(primary, false)
+		standby := copyDatabase(primary, "2")
+		cluster.now += wait - time.Millisecond
+		cluster.wantClaimRejected(standby, "the cluster uses another copy of the database")
+		cluster.now += time.Millisecond
+		cluster.wantClaimAccepted(standby, false)
+	}
+}
+
+func TestLagIncludesTimeBetweenLateRenewals(t *testing.T) {
+	cluster, db := newTestCluster(t), &ConnectedDatabase{ID: "1", Address: "db"}
+	cluster.finalizeUpgrade()
+	cluster.wantClaimAccepted(db, false)
+	standby := copyDatabase(db, "2")
+	cluster.renewalInterval = 10 * time.Second
+	cluster.wantClaimAccepted(db, false)
+	cluster.now += time.Hour
+	cluster.wantClaimRejected(standby, "this copy is behind by 50s")
 }
 
 // The old PostgreSQL primary is rejected as soon as the cluster has switched to the new primary,
@@ -103,7 +141,7 @@ func TestOldPrimaryIsRejectedImmediately(t *testing.T) {
 	cluster, db1 := newTestCluster(t), &ConnectedDatabase{ID: "1", Address: "db1"}
 	cluster.wantClaimAccepted(db1, false)
 	db2 := copyDatabase(db1, "2")
-	cluster.now += LeaseTimeout
+	cluster.now += DefaultLease
 	if rejection := cluster.simulateDatabaseUse(db2, 0); rejection != "" {
 		t.Fatal(rejection)
 	}
@@ -116,18 +154,18 @@ func TestDatabaseCloneWithSameServerIDIsRejected(t *testing.T) {
 	cluster, db := newTestCluster(t), &ConnectedDatabase{ID: "1", Address: "db", SafeToDeliver: true}
 	cluster.wantClaimAccepted(db, false)
 	clone := copyDatabase(db, "1")
-	cluster.simulateDatabaseUse(db, EpochRenewalInterval)
+	cluster.simulateDatabaseUse(db, cluster.renewalInterval)
 	cluster.wantClaimRejected(clone, "the cluster uses another copy of the database, on db")
 
 	// Simulate a node that receives a new epoch from the cluster, but crashes before writing the
 	// epoch to the database. Nodes that already use the database must be able to keep using it. Any
-	// new claim on the database must be rejected until LeaseTimeout has passed.
+	// new claim on the database must be rejected until DefaultLease has passed.
 	cluster.state.Apply(durationToMillis(cluster.now), OwnershipClaim{ConnectedDatabase: *db})
 	if !cluster.state.MayBeCurrentDatabase(*db) {
 		t.Error("MayBeCurrent is false, so nodes that already use the database would stop")
 	}
 	cluster.wantClaimRejected(db, string(ErrEpochUnconfirmed))
-	cluster.now += LeaseTimeout
+	cluster.now += DefaultLease
 	cluster.wantClaimAccepted(db, false)
 	cluster.wantClaimRejected(clone, "this copy is behind by ")
 }
@@ -198,7 +236,7 @@ func TestRestoredClusterPausesDeliveryUnlessDatabaseNeverStopped(t *testing.T) {
 				cluster.now = time.Duration(nodesBackup.LastClaimMillis) * time.Millisecond
 			}
 			restoredDatabase.SafeToDeliver = !test.restarted
-			cluster.now += LeaseTimeout
+			cluster.now += DefaultLease
 			if test.wantRejected {
 				cluster.wantClaimRejected(&restoredDatabase, "this copy is behind by 1h")
 				return
@@ -243,6 +281,9 @@ func TestClusterAcceptsFirstDatabaseItConnectsTo(t *testing.T) {
 func TestAtMostOneDatabaseCopyIsCurrent(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		cluster := newTestCluster(t)
+		if rapid.Bool().Draw(rt, "finalized") {
+			cluster.finalizeUpgrade()
+		}
 		serversHaveIDs := rapid.Bool().Draw(rt, "servers have IDs")
 		databaseCopies := []*ConnectedDatabase{{Address: "0", SafeToDeliver: true}}
 		lagOf := func(c *ConnectedDatabase) time.Duration {
@@ -268,7 +309,7 @@ func TestAtMostOneDatabaseCopyIsCurrent(t *testing.T) {
 				if stateBefore.Epoch > 0 && lag > MaxFailoverLag {
 					rt.Fatalf("accepted %+v, which lags by %v", c, lag)
 				}
-				if d < 2*EpochRenewalInterval {
+				if d < 2*cluster.renewalInterval {
 					continue
 				}
 				for _, otherCopy := range databaseCopies {

@@ -178,7 +178,7 @@ func remedyFor(err error) string {
 	case errors.Is(err, errIndexBuildInProgress):
 		return "wait: pg_stat_progress_create_index shows the progress"
 	case errors.Is(err, fence.ErrEpochUnconfirmed):
-		return fmt.Sprintf("wait: the cluster decides within %v", fence.LeaseTimeout)
+		return "wait: the cluster decides within seconds"
 	case errors.As(err, new(fence.ClaimRejection)):
 		return "set database.url to the database that the cluster uses, but never run two " +
 			"primaries at once. If this copy has replaced that database for good, run " +

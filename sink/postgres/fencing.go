@@ -5,12 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"math/rand/v2"
 	"strconv"
 	"strings"
 	"time"
 
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"forebay/raftstate/failover"
 	"forebay/raftstate/fence"
 	"forebay/sink"
 	"forebay/sink/retry"
@@ -119,8 +121,8 @@ func (db *database) checkDatabaseNotStale(ctx context.Context, conn *pgconn.PgCo
 	if db.cfg.Fencer == nil {
 		return nil
 	}
+	state := db.cfg.Fencer.State() // must be read first; see checkEpoch
 	info, err := db.inspectDatabase(ctx, conn)
-	state := db.cfg.Fencer.State()
 	if err != nil || info.isStandby || state.MayBeCurrentDatabase(info.ConnectedDatabase) {
 		return err
 	}
@@ -136,9 +138,11 @@ type epochTracker struct {
 	*ownershipManager
 	// The last epoch that the cluster issued to this process, or 0.
 	epoch uint64
+	// The fence.OwnershipClaim.ConnectionID of the connection that was checked last; never 0.
+	connectionID uint64
 	// The value of fence.State.LastClaimMillis that this process last saw.
 	lastSeenClaimTimeMillis uint64
-	// When the current value of lastSeenClaimTimeMillis was first observed.
+	// When this process first saw that value, or, for a claim of its own, when it sent the claim.
 	lastClaimSeenAt time.Time
 	databaseID      string // the ID of the cluster's current database
 }
@@ -147,6 +151,9 @@ const (
 	epochPollInterval = 100 * time.Millisecond
 	// epochWaitTimeout is how long to wait for another node to write a newly issued epoch.
 	epochWaitTimeout = 2 * time.Second
+	// minRenewalAge is how old the last claim must be for a health check to renew it. It is less than
+	// the interval between checks, or a check that is slightly early would skip the renewal.
+	minRenewalAge = failover.HeartbeatInterval / 2
 )
 
 // checkNewConn verifies that a new connection reaches the database that the cluster currently uses.
@@ -159,7 +166,7 @@ func (t *epochTracker) checkNewConn(ctx context.Context, conn *pgconn.PgConn) er
 	// Forget the fencing epoch that the cluster issued to this process. The new connection may lead
 	// to a different copy of the database, such as a restored backup, and the epoch must not be
 	// written there.
-	t.epoch = 0
+	t.epoch, t.connectionID = 0, rand.Uint64()|1
 	for deadline := time.Now().Add(epochWaitTimeout); ; {
 		err := t.checkEpoch(ctx, conn, true)
 		done := !errors.Is(err, fence.ErrEpochUnconfirmed) || time.Now().After(deadline)
@@ -190,7 +197,7 @@ func (t *epochTracker) recheckConn(ctx context.Context, conn *pgconn.PgConn) err
 //
 //   - The connection is new.
 //   - According to this node's copy of the fencing state, the database is not the current one.
-//   - No node has asked within the last fence.EpochRenewalInterval.
+//   - No other node has asked since the previous check. Normally, one node thus does all renewals.
 //
 // If Claim fails because the cluster has no leader, the node keeps using the database that it knows
 // to be current. The node also keeps using a database that lacks only the latest epoch, because
@@ -199,6 +206,9 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	if t.cfg.Fencer == nil {
 		return nil
 	}
+	// Read the state before the database. In the other order, a pause between the two reads would
+	// let other nodes confirm a later epoch, and the current database would look stale.
+	state := t.cfg.Fencer.State()
 	dbInfo, err := t.inspectDatabase(ctx, conn)
 	ownedByOtherCluster := dbInfo.ownerClusterID != "" && dbInfo.ownerClusterID != t.clusterID
 	forceAdoption := t.forceDatabaseTakeover.Load()
@@ -208,19 +218,30 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	if err != nil || dbInfo.isStandby || ownedByOtherCluster && !forceAdoption && !ownershipReleased {
 		return err
 	}
-	state := t.cfg.Fencer.State()
-	if state.LastClaimMillis != t.lastSeenClaimTimeMillis {
-		t.lastSeenClaimTimeMillis, t.lastClaimSeenAt = state.LastClaimMillis, time.Now()
-	}
+	now := time.Now()
 	mayBeCurrent := state.MayBeCurrentDatabase(dbInfo.ConnectedDatabase)
-	if isNewConn || !mayBeCurrent || time.Since(t.lastClaimSeenAt) >= fence.EpochRenewalInterval {
+	switch {
+	case mayBeCurrent && dbInfo.ownerClusterID == t.clusterID &&
+		state.LastConnectionID == t.connectionID && dbInfo.Epoch < state.Epoch:
+		// The last claim timed out, but was accepted. No node can renew the lease until the database
+		// has that claim's epoch.
+		t.epoch, dbInfo.Epoch = state.Epoch, state.Epoch
+		if err := t.writeEpoch(ctx, conn); err != nil {
+			return err
+		}
+	case state.LastClaimMillis != t.lastSeenClaimTimeMillis:
+		t.lastSeenClaimTimeMillis, t.lastClaimSeenAt = state.LastClaimMillis, now
+	}
+	if isNewConn || !mayBeCurrent || now.Sub(t.lastClaimSeenAt) >= minRenewalAge {
 		dbInfo.SafeToDeliver = dbInfo.SafeToDeliver || ownedByOtherCluster && dbInfo.ownershipReleased
 		claim := fence.OwnershipClaim{
 			ConnectedDatabase:   dbInfo.ConnectedDatabase,
 			OwnedByOtherCluster: ownedByOtherCluster,
 			ForceTakeover:       forceAdoption,
 			DatabaseName:        t.connConfig.Load().Database,
-			At:                  time.Now().UTC().Truncate(time.Millisecond),
+			At:                  now.UTC().Truncate(time.Millisecond),
+			LeaseMillis:         uint64(failover.DatabaseLease.Milliseconds()),
+			ConnectionID:        t.connectionID,
 		}
 		if !mayBeCurrent {
 			if err := t.checkCurrentDatabaseIsGone(ctx, state, claim); err != nil {
@@ -231,6 +252,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 		switch {
 		case err == nil:
 			t.epoch, state = epoch, t.cfg.Fencer.State()
+			t.lastSeenClaimTimeMillis, t.lastClaimSeenAt = state.LastClaimMillis, now
 		case !mayBeCurrent && !isFencingError(err):
 			return fmt.Errorf("%w: %w", errWaitingForCluster, err)
 		case !mayBeCurrent:
@@ -266,6 +288,9 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	if dbInfo.ownerClusterID != t.clusterID || dbInfo.Epoch >= t.epoch {
 		return nil
 	}
+	// The claim may have used up the deadline, and an epoch that is not written blocks all renewals.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), healthCheckTimeout)
+	defer cancel()
 	return t.writeEpoch(ctx, conn)
 }
 

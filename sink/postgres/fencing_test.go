@@ -10,9 +10,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5/pgconn"
+
 	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/failover"
 	"forebay/raftstate/fence"
 	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/sink/sinktest"
 )
 
@@ -20,29 +24,67 @@ import (
 type fakeCluster struct {
 	mu    sync.Mutex // guards the fields below
 	state fence.State
-	// If set, the next claim is granted but its response is lost, as can happen during a leader
-	// change.
+	// If set, the next claim is granted, but its node never finds out, as if the node had crashed.
 	dropNextClaimResponse bool
+	// The response to the next granted claim takes this long, as it does while a disk stalls.
+	nextClaimDelay time.Duration
+	nextStateDelay time.Duration   // the next call of State first pauses for this long
+	claimTimes     []time.Duration // of the granted claims
 }
 
 func (cluster *fakeCluster) State() fence.State {
+	var delay time.Duration
+	cluster.update(func() { delay, cluster.nextStateDelay = cluster.nextStateDelay, 0 })
+	time.Sleep(delay)
 	cluster.mu.Lock()
 	defer cluster.mu.Unlock()
 	return cluster.state
 }
 
-func (cluster *fakeCluster) Claim(_ context.Context, c fence.OwnershipClaim) (uint64, error) {
+func (cluster *fakeCluster) update(f func()) {
 	cluster.mu.Lock()
 	defer cluster.mu.Unlock()
-	epoch, rejection := cluster.state.Apply(uint64(time.Since(sim.StartTime).Milliseconds()), c)
-	if rejection != "" {
-		return 0, rejection
-	}
-	if cluster.dropNextClaimResponse {
-		cluster.dropNextClaimResponse = false
+	f()
+}
+
+func (cluster *fakeCluster) Claim(ctx context.Context, c fence.OwnershipClaim) (uint64, error) {
+	epoch, delay, err := cluster.apply(c)
+	if delay > 0 && retry.Sleep(ctx, delay) != nil {
 		return 0, errors.New("the outcome is unknown")
 	}
-	return epoch, nil
+	return epoch, err
+}
+
+func (cluster *fakeCluster) apply(c fence.OwnershipClaim) (epoch uint64, delay time.Duration, err error) {
+	cluster.mu.Lock()
+	defer cluster.mu.Unlock()
+	now := time.Since(sim.StartTime)
+	epoch, rejection := cluster.state.Apply(uint64(now.Milliseconds()), c)
+	if rejection != "" {
+		return 0, 0, rejection
+	}
+	cluster.claimTimes = append(cluster.claimTimes, now)
+	if cluster.dropNextClaimResponse {
+		cluster.dropNextClaimResponse, cluster.state.LastConnectionID = false, 0
+		return 0, 0, errors.New("the outcome is unknown")
+	}
+	delay, cluster.nextClaimDelay = cluster.nextClaimDelay, 0
+	return epoch, delay, nil
+}
+
+// observeClaims waits for d. It returns the number of claims that were granted meanwhile, and the
+// longest time without one.
+func (cluster *fakeCluster) observeClaims(d time.Duration) (count int, longestGap time.Duration) {
+	cluster.update(func() { cluster.claimTimes = cluster.claimTimes[len(cluster.claimTimes)-1:] })
+	time.Sleep(d)
+	cluster.update(func() {
+		count = len(cluster.claimTimes) - 1
+		times := append(cluster.claimTimes, time.Since(sim.StartTime))
+		for i := range times[1:] {
+			longestGap = max(longestGap, times[i+1]-times[i])
+		}
+	})
+	return count, longestGap
 }
 
 // loseNextClaimResponse makes the cluster drop its response to the next successful Claim, and waits
@@ -199,7 +241,7 @@ func TestOldPrimaryIsFencedAfterFailover(t *testing.T) {
 			}
 			return nil
 		}
-		time.Sleep(time.Minute + 2*fence.EpochRenewalInterval)
+		time.Sleep(time.Minute + 2*failover.HeartbeatInterval)
 		eventually(t, "the old primary lags by more than the WALs retain", checkRejected)
 		if _, err := oldPrimaryNode.Insert(t.Context(), oldPrimaryNode.gen.records(1)); !errors.As(err, new(*sink.UnavailableError)) {
 			t.Errorf("insert into the old primary: error %v", err)
@@ -248,7 +290,7 @@ func (p simulatedProcess) wantNoDatabaseCloneWarning(t *testing.T) {
 	}
 }
 
-// TestNodeStartsWhenLatestEpochWasNeverWritten simulates a Raft leader change during which a
+// TestNodeStartsWhenLatestEpochWasNeverWritten simulates a crash, because of which a
 // fencing epoch is issued but never written to the database. A node that starts afterward must
 // still use the database immediately. That is safe because the PostgreSQL server has not restarted
 // since the previous epoch was written, so the database cannot be a restored backup. The node must
@@ -269,7 +311,7 @@ func TestNodeStartsWhenLatestEpochWasNeverWritten(t *testing.T) {
 		if h := startingNode.Health(); !h.Up {
 			t.Errorf("the starting node does not use the database: %s", h.Detail)
 		}
-		for end := time.Now().Add(fence.LeaseTimeout - healthCheckInterval); time.Now().Before(end); time.Sleep(epochPollInterval) {
+		for end := time.Now().Add(failover.DatabaseLease - healthCheckInterval); time.Now().Before(end); time.Sleep(epochPollInterval) {
 			if cloneNode.Health().Up {
 				t.Fatal("a node uses the clone")
 			}
@@ -279,19 +321,19 @@ func TestNodeStartsWhenLatestEpochWasNeverWritten(t *testing.T) {
 	})
 }
 
-// In TestNodesWaitForLeaseTimeoutIfFirstEpochIsNeverWritten, the cluster issues the first fencing
+// In TestNodesWaitForLeaseIfFirstEpochIsNeverWritten, the cluster issues the first fencing
 // epoch, but the epoch is never written to the database. Without an epoch in the database, the
 // nodes cannot tell whether the epoch is about to be written to a clone of that database. They must
-// therefore wait for fence.LeaseTimeout before they use the database. The store's health report
+// therefore wait for failover.DatabaseLease before they use the database. The store's health report
 // must explain the wait, and must not advise shutting down the PostgreSQL server.
-func TestNodesWaitForLeaseTimeoutIfFirstEpochIsNeverWritten(t *testing.T) {
+func TestNodesWaitForLeaseIfFirstEpochIsNeverWritten(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		db := sinktest.StartPostgres(t)
 		cluster := &fakeCluster{dropNextClaimResponse: true}
 		p := cluster.startMember(t, db, db.URL(), 1)
-		time.Sleep(fence.LeaseTimeout - epochPollInterval)
-		if h := p.Health(); h.Up || !strings.Contains(h.Detail, "wait: the cluster decides within 15s") {
+		time.Sleep(failover.DatabaseLease - epochPollInterval)
+		if h := p.Health(); h.Up || !strings.Contains(h.Detail, "wait: the cluster decides within seconds") {
 			t.Errorf("health while the epoch may still be written = %+v, want down and waiting", h)
 		}
 		time.Sleep(connectBackoff.Max + 2*epochPollInterval)
@@ -299,6 +341,74 @@ func TestNodesWaitForLeaseTimeoutIfFirstEpochIsNeverWritten(t *testing.T) {
 			t.Errorf("health after the lease expired = %+v, want up", h)
 		}
 		p.wantNoDatabaseCloneWarning(t)
+	})
+}
+
+// startMembers starts n stores whose health checks are out of phase, and waits for a steady state.
+func (cluster *fakeCluster) startMembers(t *testing.T, db *sinktest.Postgres, n uint16) (members []simulatedProcess) {
+	for node := range n {
+		members = append(members, cluster.startMember(t, db, db.URL(), node+1))
+		members[node].insertWhenStoreIsUp(t)
+		time.Sleep(failover.HeartbeatInterval * 3 / 10)
+	}
+	time.Sleep(2 * failover.HeartbeatInterval)
+	return members
+}
+
+// Each renewal is a Raft entry, so their number must not grow with the number of nodes.
+func TestLeaseIsRenewedOncePerHeartbeatInterval(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		cluster := &fakeCluster{}
+		members := cluster.startMembers(t, sinktest.StartPostgres(t), 3)
+		for running := len(members); running > 0; running-- {
+			count, gap := cluster.observeClaims(10 * failover.HeartbeatInterval)
+			if count != 10 || gap != failover.HeartbeatInterval {
+				t.Errorf("%d nodes: got %d claims, at most %v apart, want 10, one per interval", running, count, gap)
+			}
+			members[running-1].stop() // the node that made the last claim, and thus renews the lease
+			if _, gap := cluster.observeClaims(3 * failover.HeartbeatInterval); running > 1 && gap > 2*failover.HeartbeatInterval {
+				t.Errorf("after one of %d nodes stopped: no claim for %v", running, gap)
+			}
+		}
+	})
+}
+
+// If the lease expired, a node that reaches only a promoted standby could switch the cluster to it.
+func TestStalledClaimDoesNotLetLeaseExpire(t *testing.T) {
+	t.Parallel()
+	for _, nodes := range []uint16{1, 3} {
+		t.Run(fmt.Sprint(nodes, " nodes"), func(t *testing.T) {
+			t.Parallel()
+			sim.Run(t, func(t *testing.T) {
+				cluster := &fakeCluster{}
+				cluster.startMembers(t, sinktest.StartPostgres(t), nodes)
+				// The response arrives just in time, or just too late.
+				for _, stall := range []time.Duration{failover.MaxStall - time.Nanosecond, failover.MaxStall + time.Nanosecond} {
+					cluster.update(func() { cluster.nextClaimDelay = stall })
+					if _, gap := cluster.observeClaims(2 * failover.DatabaseLease); gap < stall-time.Nanosecond || gap > failover.MaxStall+failover.HeartbeatInterval {
+						t.Errorf("stall of %v: no claim for %v", stall, gap)
+					}
+				}
+			})
+		})
+	}
+}
+
+// Other nodes confirm later epochs while a node is paused in the middle of a check.
+func TestPausedNodeDoesNotMistakeDatabaseForStaleCopy(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		cluster := &fakeCluster{}
+		p := cluster.startMembers(t, sinktest.StartPostgres(t), 2)[0]
+		conn, err := pgconn.ConnectConfig(t.Context(), &p.connConfig.Load().Config)
+		mustSucceed(t, err)
+		defer conn.Close(t.Context())
+		tracker := &epochTracker{ownershipManager: p.ownershipManager, connectionID: 2}
+		for _, check := range []pgconn.ValidateConnectFunc{p.checkDatabaseNotStale, tracker.recheckConn} {
+			cluster.update(func() { cluster.nextStateDelay = failover.MaxStall })
+			mustSucceed(t, check(t.Context(), conn))
+		}
 	})
 }
 
