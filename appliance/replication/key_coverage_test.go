@@ -145,9 +145,16 @@ func TestClusterNodeAlwaysLooksUpKeys(t *testing.T) {
 }
 
 // slowPeers takes 10 ms to return its receipt.
-type slowPeers struct{ receipt message.Receipt }
+type slowPeers struct {
+	receipt message.Receipt
+	timeOut bool // return nothing, after 200 ms
+}
 
 func (p *slowPeers) LookupKeysOnPeers([]message.IdempotencyKey, bool) []message.Receipt {
+	if p.timeOut {
+		time.Sleep(200 * time.Millisecond)
+		return nil
+	}
 	time.Sleep(10 * time.Millisecond)
 	return []message.Receipt{p.receipt}
 }
@@ -168,11 +175,14 @@ func TestPeerLookupsPauseAfterMissWhileStoreIsUp(t *testing.T) {
 		f.health.Up = false
 		expectAsked(true)
 		f.health.Up = true
-		time.Sleep(199 * time.Millisecond)
+		time.Sleep(999 * time.Millisecond)
 		expectAsked(false)
 		time.Sleep(time.Millisecond)
 		peers.receipt.IsIdempotentReplay = true
 		expectAsked(true)
 		expectAsked(true)
+		peers.timeOut = true
+		expectAsked(true)
+		expectAsked(false)
 	})
 }

@@ -29,7 +29,8 @@ const (
 	// peerLookupPauseFactor limits the cost of asking other nodes for keys while the store is up.
 	// The store is then slow because the cluster is busy, and more RPCs would make that worse. After
 	// a lookup that found no key, the nodes are not asked for this multiple of its duration.
-	peerLookupPauseFactor = 20
+	// Every batch waits for its lookup, so a saturated node loses about one part in this many.
+	peerLookupPauseFactor = 100
 )
 
 // KeyStore is the database in which idempotency keys are looked up. See postgres.Store for the
@@ -186,8 +187,11 @@ func (l *ReplicatedWAL) receiptsFromCluster(keys []message.IdempotencyKey) []mes
 	storeAnswered := len(receipts) > 0
 	fromPeers := l.peers.LookupKeysOnPeers(keys, storeAnswered)
 	isFound := func(r message.Receipt) bool { return r.IsIdempotentReplay || r.Err != nil }
-	if len(fromPeers) > 0 && !slices.ContainsFunc(fromPeers, isFound) {
-		l.peerLookupsResumeAt.Store(new(time.Now().Add(peerLookupPauseFactor * time.Since(start))))
+	elapsed := time.Since(start)
+	// There are no receipts if no node had to be asked, or if all of them timed out.
+	wereAsked := len(fromPeers) > 0 || elapsed >= idempotencyLookupTimeout
+	if wereAsked && !slices.ContainsFunc(fromPeers, isFound) {
+		l.peerLookupsResumeAt.Store(new(time.Now().Add(peerLookupPauseFactor * elapsed)))
 	}
 	if !storeAnswered {
 		return fromPeers
