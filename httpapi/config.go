@@ -142,7 +142,7 @@ type MessageService interface {
 	// List returns one page of the messages that match q, in the order that q specifies.
 	List(ctx context.Context, q message.Query) (message.Page, error)
 	// WaitUntilStored blocks until the message is in the store or ctx is done.
-	WaitUntilStored(ctx context.Context, id message.ID) (message.State, error)
+	WaitUntilStored(ctx context.Context, account string, id message.ID) (message.State, error)
 
 	// BeginResend must be called before GetRecordForResend. Call the returned function once the
 	// resent copy is in the WAL or has been abandoned. An erasure waits for that call, so that the

@@ -215,7 +215,7 @@ func (m *fakeMessageService) List(_ context.Context, q message.Query) (message.P
 	return page, m.err
 }
 
-func (m *fakeMessageService) WaitUntilStored(ctx context.Context, id message.ID) (message.State, error) {
+func (m *fakeMessageService) WaitUntilStored(ctx context.Context, _ string, id message.ID) (message.State, error) {
 	if m.waitUntilStored != nil {
 		return m.waitUntilStored(ctx, id)
 	}

@@ -30,7 +30,7 @@ func (blockingMessageService) List(ctx context.Context, _ message.Query) (messag
 	return message.Page{}, ctx.Err()
 }
 
-func (blockingMessageService) WaitUntilStored(ctx context.Context, _ message.ID) (message.State, error) {
+func (blockingMessageService) WaitUntilStored(ctx context.Context, _ string, _ message.ID) (message.State, error) {
 	<-ctx.Done()
 	return message.State{}, ctx.Err()
 }

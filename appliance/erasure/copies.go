@@ -181,7 +181,7 @@ func (e *Eraser) eraseLocalCallbackCopies(
 		if err != nil && !errors.Is(err, message.ErrNotFound) {
 			return false, err
 		}
-		if _, err := e.cfg.Tracker.WaitUntilStored(ctx, id); err != nil {
+		if _, err := e.cfg.Tracker.WaitUntilStored(ctx, "", id); err != nil {
 			return false, err
 		}
 	}

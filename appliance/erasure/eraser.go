@@ -61,7 +61,7 @@ type Imports interface {
 type Tracker interface {
 	Get(ctx context.Context, accountID string, id message.ID) (message.Record, error)
 	Cancel(ctx context.Context, accountID string, id message.ID) (message.Record, error)
-	WaitUntilStored(ctx context.Context, id message.ID) (message.State, error)
+	WaitUntilStored(ctx context.Context, accountID string, id message.ID) (message.State, error)
 	SearchWAL(ctx context.Context, match func(payload []byte) bool) ([]message.ID, error)
 	AwaitResends(ctx context.Context) error
 }

@@ -145,7 +145,7 @@ func (e *Eraser) waitForStoreThenList(
 		if _, err := e.cfg.WAL.LookupMessage(id); errors.Is(err, message.ErrNotFound) {
 			continue // already drained, which spares a store query for each message
 		}
-		if _, err := e.cfg.Tracker.WaitUntilStored(ctx, id); err != nil {
+		if _, err := e.cfg.Tracker.WaitUntilStored(ctx, "", id); err != nil {
 			return message.Page{}, err
 		}
 	}

@@ -129,8 +129,11 @@ func (t *Tracker) reasonStillInWAL(id message.ID) (reason, cause string) {
 
 // WaitUntilStored blocks until the store has the message, and returns the message's state. If ctx
 // is canceled first, it returns the context's cause. For a second ID, the state is the original's.
-func (t *Tracker) WaitUntilStored(ctx context.Context, id message.ID) (message.State, error) {
-	state, err := t.awaitStoredState(ctx, id)
+// Polling a shared store uses the query slots of accountID, which is empty for an operator.
+func (t *Tracker) WaitUntilStored(
+	ctx context.Context, accountID string, id message.ID,
+) (message.State, error) {
+	state, err := t.awaitStoredState(ctx, accountID, id)
 	if err == nil && state.IsSecondID() {
 		original, err := t.findOriginal(ctx, "", id)
 		return original.State, err
@@ -138,7 +141,9 @@ func (t *Tracker) WaitUntilStored(ctx context.Context, id message.ID) (message.S
 	return state, err
 }
 
-func (t *Tracker) awaitStoredState(ctx context.Context, id message.ID) (message.State, error) {
+func (t *Tracker) awaitStoredState(
+	ctx context.Context, accountID string, id message.ID,
+) (message.State, error) {
 	// Only the node that accepted the message is notified, so the others poll.
 	for id.Node() != t.cfg.Node {
 		if !t.cfg.NodesShareStore {
@@ -146,7 +151,10 @@ func (t *Tracker) awaitStoredState(ctx context.Context, id message.ID) (message.
 				return r.State, err
 			}
 		} else if t.cfg.Store.Health().Up {
-			if r, err := t.cfg.Store.Get(ctx, "", id); err == nil {
+			r, err := withQuerySlot(ctx, t, accountID, func(ctx context.Context) (message.Record, error) {
+				return t.cfg.Store.Get(ctx, "", id)
+			})
+			if err == nil {
 				return r.State, nil
 			}
 		}
@@ -191,7 +199,7 @@ func (t *Tracker) awaitNewestMessageStored(ctx context.Context) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, storeCatchUpTimeout)
 	defer cancel()
-	_, _ = t.awaitStoredState(ctx, newestID) // after an error, the list may lack the newest message
+	_, _ = t.awaitStoredState(ctx, "", newestID) // after an error, the list may lack the newest message
 }
 
 // currentMessageState returns the current state of a message that was read from the store. The

@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"forebay/sink"
 	"forebay/wal/message"
 )
 
@@ -45,6 +47,41 @@ func TestQuerySlotsAreSharedFairly(t *testing.T) {
 		if succeededCount != 3 || time.Since(start) != queryTimeout {
 			t.Errorf("%d queries succeeded and the slow ones ended after %v, want 3 and queryTimeout", succeededCount, time.Since(start))
 		}
+	})
+}
+
+// slowStore takes a second to find that it lacks a message.
+type slowStore struct {
+	Store
+	queryCount atomic.Int32
+}
+
+func (*slowStore) Health() sink.Health { return sink.Health{Up: true} }
+
+func (s *slowStore) Get(context.Context, string, message.ID) (message.Record, error) {
+	s.queryCount.Add(1)
+	time.Sleep(time.Second)
+	return message.Record{}, sink.ErrNotFound
+}
+
+// Retries with Prefer: wait poll the store for messages that are in another node's WAL. They must
+// not take the connections that the drain and the other accounts need.
+func TestWaitsForOtherNodesUseQuerySlots(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		store := &slowStore{}
+		tracker := New(Config{Node: 1, NodesShareStore: true, Store: store})
+		ctx, cancel := context.WithCancel(t.Context())
+		var waits sync.WaitGroup
+		for range 40 {
+			id := message.RandomID(time.Now(), 2, message.Normal)
+			waits.Go(func() { _, _ = tracker.WaitUntilStored(ctx, "greedy", id) })
+		}
+		synctest.Wait()
+		if n := store.queryCount.Load(); n == 0 || n >= maxConcurrentQueries {
+			t.Errorf("one account runs %d queries at once, want 1 to %d", n, maxConcurrentQueries-1)
+		}
+		cancel()
+		waits.Wait()
 	})
 }
 
