@@ -10,6 +10,7 @@ import (
 	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/fence"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -200,7 +201,7 @@ func (m *fsm) applyAndJournal(kind commandKind, cmd any) (result any) {
 		}
 	}
 	m.publishAccessChanges(changes...)
-	if publish := m.onPermissionChange.Load(); publish != nil {
+	if publish := m.onPermissionChange.Load(); publish != nil && m.Version >= compat.V2 {
 		for _, subject := range subjects {
 			(*publish)(subject)
 		}

@@ -28,7 +28,6 @@ func TestGoldenFormat(t *testing.T) {
 		describeCommands(t, g)
 		describeRPCs(g)
 		describeValues(g)
-		g.Shape("journaled permissions", account.Permissions{})
 	})
 	golden.Check(t, compat.V2, func(g *golden.File) {
 		g.Shape("snapshot.database", fence.State{})

@@ -9,14 +9,19 @@ import (
 )
 
 // OnPermissionChange registers f to be called with each subject whose permissions may have changed.
-// The rules of OnAccessChange apply to f.
+// The rules of OnAccessChange apply to f. The journal has permissions from format version 2 on, so
+// f is not called for earlier changes.
 func (a *AccessControl) OnPermissionChange(f func(account.Subject)) {
 	a.state.fsm.onPermissionChange.Store(&f)
 }
 
-// PermissionsOf returns a subject's permissions, which the caller must not modify.
+// PermissionsOf returns a subject's permissions, which the caller must not modify. They include
+// every change that OnPermissionChange has reported, even while reads are served from the disk.
 func (a *AccessControl) PermissionsOf(subject account.Subject) account.Permissions {
-	return readState(a.state, func(m *fsm) account.Permissions { return m.Accounts.PermissionsOf(subject) })
+	m := a.state.fsm
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.Accounts.PermissionsOf(subject)
 }
 
 // subjectsOf returns the subjects whose permissions cmd may change. It must be called before cmd is

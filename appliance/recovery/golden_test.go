@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"forebay/appliance/testenv/golden"
+	"forebay/raftstate/account"
 	"forebay/wal/compat"
 )
 
@@ -14,5 +15,8 @@ func TestGoldenFormat(t *testing.T) {
 		g.Value("members of a backup", manifestMember, componentRaft, componentWAL, componentStore)
 		g.Shape(manifestMember, backupManifest{})
 		g.Shape(backupListFile, []backupManifest{})
+	})
+	golden.Check(t, compat.V2, func(g *golden.File) {
+		g.Shape("journaled permissions", account.Permissions{})
 	})
 }
