@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"forebay/raftstate/failover"
 	"forebay/sink"
 	"forebay/sink/retry"
 	"forebay/wal/message"
@@ -26,7 +27,7 @@ const (
 )
 
 // storeBackoff is the retry schedule for failed store operations.
-var storeBackoff = retry.Backoff{Base: 100 * time.Millisecond, Max: 5 * time.Second}
+var storeBackoff = retry.Backoff{Base: 100 * time.Millisecond, Max: failover.MaxBackoff}
 
 // outcomeWriter buffers the outcomes of attempts and writes them to the store in batches.
 type outcomeWriter struct {
