@@ -51,6 +51,12 @@ const (
 	// DatabaseLease is how long after its last renewal the current database still counts as in use,
 	// so that no other copy may replace it. It outlasts a renewal that is delayed by MaxStall.
 	DatabaseLease = 4 * time.Second
+
+	// DatabaseTimeout is how long a health check waits for each response of the database. It exceeds
+	// MaxStall, and together with HeartbeatInterval it is shorter than QueueLease. A node needs
+	// HeartbeatInterval, DatabaseTimeout, a second to cancel the check, and MaxBackoff to give up on
+	// a silent server; the sum must be well below Target.
+	DatabaseTimeout = 2500 * time.Millisecond
 )
 
 // HasShortLeases reports whether all nodes of a cluster at format version v keep to the leases of

@@ -58,11 +58,11 @@ func (db *database) isCurrentDatabaseRunning(
 	if strings.HasPrefix(state.DatabaseAddress, "/") {
 		network = "unix"
 	}
-	configured := db.connConfig.Load()
-	cfg := configured.Copy()
+	cfg := db.newConnConfig()
+	dial := cfg.DialFunc
 	cfg.Database = state.DatabaseName
 	cfg.DialFunc = func(ctx context.Context, _, _ string) (net.Conn, error) {
-		return configured.DialFunc(ctx, network, state.DatabaseAddress)
+		return dial(ctx, network, state.DatabaseAddress)
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -107,8 +107,7 @@ type AdoptionCandidate struct {
 func (s *Store) InspectCandidate(
 	ctx context.Context, accepted, inWAL []SeqRange, samples []MessageSample,
 ) (c AdoptionCandidate, err error) {
-	cfg := s.connConfig.Load()
-	if cfg == nil {
+	if s.connConfig.Load() == nil {
 		return c, s.unavailableError()
 	}
 	defer func() {
@@ -116,11 +115,11 @@ func (s *Store) InspectCandidate(
 			err = fmt.Errorf("inspect the database in database.url: %s", describeWithRemedy(err))
 		}
 	}()
-	conn, err := pgx.ConnectConfig(ctx, cfg)
+	conn, err := connectOnce(ctx, s.newConnConfig())
 	if err != nil {
 		return c, err
 	}
-	defer conn.Close(ctx)
+	defer conn.close(ctx)
 	info, err := s.inspectDatabase(ctx, conn.PgConn())
 	if err != nil {
 		return c, err
@@ -134,16 +133,16 @@ func (s *Store) InspectCandidate(
 	c.HasOwnMessages = info.ownerClusterID == s.clusterID
 	if err == nil && c.OwnedByOtherCluster {
 		// A rebuilt cluster has a new ID, so only the messages can tell whose database this is.
-		c.HasOwnMessages, err = hasAnyMessage(ctx, conn, samples)
+		c.HasOwnMessages, err = hasAnyMessage(ctx, conn.Conn, samples)
 	}
 	if err != nil || !c.HasOwnMessages {
 		return c, err
 	}
-	storedCount, err := countStoredSeqs(ctx, conn, accepted)
+	storedCount, err := countStoredSeqs(ctx, conn.Conn, accepted)
 	if err != nil {
 		return c, err
 	}
-	storedCountInWAL, err := countStoredSeqs(ctx, conn, inWAL)
+	storedCountInWAL, err := countStoredSeqs(ctx, conn.Conn, inWAL)
 	c.MissingCount -= storedCount
 	c.RecoverableCount -= storedCountInWAL
 	return c, err

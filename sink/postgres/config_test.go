@@ -100,7 +100,7 @@ func TestPoolConfigCombinesURLAndSettings(t *testing.T) {
 			t.Errorf("%s = %q, want %q", name, got, want)
 		}
 	}
-	if p.MaxConns != 20 || p.MinConns != 2 || p.PingTimeout == 0 || p.MaxConnLifetimeJitter == 0 || p.ConnConfig.ConnectTimeout != 30*time.Second {
+	if p.MaxConns != 20 || p.MinConns != 2 || p.PingTimeout == 0 || p.MaxConnLifetimeJitter == 0 || p.ConnConfig.ConnectTimeout != time.Second {
 		t.Errorf("got pool size %d to %d, ping timeout %v, lifetime jitter %v, connect timeout %v", p.MinConns, p.MaxConns, p.PingTimeout, p.MaxConnLifetimeJitter, p.ConnConfig.ConnectTimeout)
 	}
 	if p.ConnConfig.DefaultQueryExecMode != pgx.QueryExecModeCacheDescribe || p.ConnConfig.DescriptionCacheCapacity == 0 {

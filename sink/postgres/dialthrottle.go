@@ -11,6 +11,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
 
+	"forebay/raftstate/failover"
 	"forebay/sink/retry"
 )
 
@@ -28,7 +29,7 @@ type dialThrottle struct {
 	retryAt      time.Time  // no caller may dial before this time
 }
 
-var dialBackoff = retry.Backoff{Base: 50 * time.Millisecond, Max: time.Second}
+var dialBackoff = retry.Backoff{Base: 50 * time.Millisecond, Max: failover.MaxBackoff}
 
 // dialThrottledError means that dialThrottle prevented a connection attempt. It wraps the error of
 // the last attempt that failed.
@@ -76,7 +77,8 @@ func (t *dialThrottle) checkDialAllowed(now time.Time) error {
 // recordFailure extends the backoff if err is a failed connection attempt. It ignores other errors.
 func (t *dialThrottle) recordFailure(err error, now time.Time) {
 	_, throttled := errors.AsType[dialThrottledError](err)
-	if _, isConnectError := errors.AsType[*pgconn.ConnectError](err); throttled || !isConnectError {
+	_, isConnectError := errors.AsType[*pgconn.ConnectError](err)
+	if throttled || !isConnectError || errors.Is(err, errSocketsClosed) {
 		return
 	}
 	t.mu.Lock()

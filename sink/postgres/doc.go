@@ -3,6 +3,8 @@
 //	store.go         Store and its constructor
 //	config.go        Config, URL validation and pool configuration
 //	database.go      the connection pool, transactions and retries
+//	search.go        finding a usable server among the hosts and addresses of the URL
+//	sockets.go       closing the connections to a server that does not respond
 //	cancel.go        cancellation of running statements
 //	dialthrottle.go  backoff between connection attempts
 //	errors.go        error classification and remedies for operators
@@ -173,4 +175,9 @@
 // to act, the remedy is logged periodically. Run returns an error only for permanent causes: a
 // schema that this release does not support (compat.ErrIncompatible), a server that is too old, or
 // an encoding other than UTF-8.
+//
+// Only the health monitor looks for a server (see serverSearch). The pool tries first the server
+// that the monitor has found. The monitor closes the pool's sockets when it finds a different
+// server, and when it marks the database as down for lack of a response. No operation thus waits
+// for its timeout on a dead machine.
 package postgres

@@ -222,15 +222,25 @@ func describeError(err error) string {
 // describeWithRemedy formats err for operators and appends the suggested remedy.
 func describeWithRemedy(err error) string { return describeError(err) + "; " + remedyFor(err) }
 
-// describeConnectError formats err as a single line. A pgconn.ConnectError has one line for each
-// address and TLS mode that was tried; those lines are deduplicated and joined.
+// describeConnectError formats err as a single line. The error of a failed connection has one line
+// for each address and TLS mode that was tried; those lines are deduplicated and joined.
 func describeConnectError(err error) string {
-	var connectErr *pgconn.ConnectError
-	if !errors.As(err, &connectErr) {
-		return err.Error()
+	attempts, isSearchError := errors.AsType[searchError](err)
+	if !isSearchError {
+		if !errors.As(err, new(*pgconn.ConnectError)) {
+			return err.Error()
+		}
+		attempts = searchError{err}
+	}
+	var text strings.Builder
+	for _, err := range attempts {
+		if connectErr, ok := errors.AsType[*pgconn.ConnectError](err); ok {
+			err = connectErr.Unwrap()
+		}
+		fmt.Fprintln(&text, err)
 	}
 	var lines []string
-	for line := range strings.Lines(connectErr.Unwrap().Error()) {
+	for line := range strings.Lines(text.String()) {
 		line = strings.TrimSpace(line)
 		if _, cause, ok := strings.Cut(line, "dial error: "); ok {
 			line = cause // drop the line's prefix, whose address also appears in cause

@@ -119,11 +119,11 @@ func (s *Store) FindAccessChanges(
 			err = fmt.Errorf("read the access journal: %s", describeWithRemedy(err))
 		}
 	}()
-	conn, err := pgx.ConnectConfig(ctx, s.connConfig.Load())
+	conn, err := connectOnce(ctx, s.newConnConfig())
 	if err != nil {
 		return nil, err
 	}
-	defer conn.Close(ctx)
+	defer conn.close(ctx)
 	kinds := []string{fence.KindAccount, fence.KindEndpoint, fence.KindKey}
 	for batch := range slices.Chunk(objects, journalPageSize) {
 		rows, _ := conn.Query(ctx, findAccessChangesSQL, clusterIDs, kinds, batch)
@@ -179,11 +179,11 @@ func ReadPermissions(
 	if err != nil {
 		return nil, err
 	}
-	conn, err := pgx.ConnectConfig(ctx, poolConfig.ConnConfig)
+	conn, err := connectOnce(ctx, poolConfig.ConnConfig)
 	if err != nil {
 		return nil, errors.New(describeError(err))
 	}
-	defer conn.Close(ctx)
+	defer conn.close(ctx)
 	latest := map[account.Subject]account.Permissions{}
 	var subject, value string
 	rows, _ := conn.Query(ctx, `/* read_permissions */ SELECT subject, value::text FROM permissions

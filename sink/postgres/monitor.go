@@ -11,28 +11,23 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
-	"github.com/jackc/pgx/v5/pgxpool"
 
-	"forebay/sink"
+	"forebay/raftstate/failover"
 	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
 const (
-	healthCheckInterval = time.Second
-	healthCheckTimeout  = 2 * time.Second // for each query of a health check
-	// healthCheckAcquireTimeout limits how long a health check waits for its connection. The
-	// timeout is short, so that a hung server is detected quickly.
-	healthCheckAcquireTimeout = 3 * time.Second
-	healthCheckDialTimeout    = 10 * time.Second // limits opening the health monitor's connection
+	healthCheckInterval = failover.HeartbeatInterval
+	healthCheckTimeout  = failover.DatabaseTimeout // for each query of a health check
+	// healthCheckDialTimeout limits each attempt to open the health monitor's connection, unless
+	// the URL has connect_timeout. The attempts overlap, so it also limits their number.
+	healthCheckDialTimeout = 10 * time.Second
 )
 
 // diskFullErrorTTL is how long a disk-full error is remembered. An outage that begins within this
 // time is attributed to the full disk.
 const diskFullErrorTTL = time.Minute
-
-// connectBackoff is the delay between attempts to connect and set up the database.
-var connectBackoff = retry.Backoff{Base: 100 * time.Millisecond, Max: 5 * time.Second}
 
 // healthMonitor sets up the database, and then checks the database's health every second. It also
 // sends the heartbeats that this process needs in order to keep owning its delivery queues.
@@ -40,9 +35,9 @@ type healthMonitor struct {
 	*database
 	queueOwner   *ownershipManager
 	epochTracker *epochTracker
-	// monitorPool holds one connection that is reserved for health checks, so that a check never
-	// has to wait for a connection from the main pool.
-	monitorPool *pgxpool.Pool
+	// conn is reserved for health checks, so that a check never has to wait for a connection from
+	// the pool. It is nil after a failed check.
+	conn *serverConn
 	// PostgreSQL's disk was full when the database was last marked as down.
 	wasDiskFull         bool
 	contraryCheckStreak int // consecutive checks that contradicted the current health status
@@ -73,15 +68,12 @@ func (m *healthMonitor) run(ctx context.Context) error {
 		m.clusterID = m.cfg.WaitForClusterID(ctx)
 		m.health.Store(&before)
 	}
-	// An invalid URL is reported below, when the pool is created.
-	if poolConfig, err := m.cfg.poolConfig(); err == nil {
-		m.connConfig.Store(poolConfig.ConnConfig)
-	}
-	var err error
-	m.monitorPool, err = m.newPool(sink.Settings{MaxPoolSize: 1, ConnectionTimeout: min(m.Settings().ConnectionTimeout, healthCheckDialTimeout)},
-		func(p *pgxpool.Config) { addConnectCheck(&p.ConnConfig.Config, m.epochTracker.checkNewConn) })
+	cfg := m.cfg
+	cfg.ConnectionTimeout = min(m.Settings().ConnectionTimeout, healthCheckDialTimeout)
+	poolConfig, err := cfg.poolConfig()
 	if err == nil {
-		defer m.monitorPool.Close()
+		m.connConfig.Store(poolConfig.ConnConfig)
+		defer m.disconnect(ctx)
 		err = m.setUpWithRetry(ctx)
 	}
 	if ctx.Err() != nil {
@@ -119,19 +111,62 @@ func (m *healthMonitor) monitorAndMaintain(ctx context.Context) error {
 // setUpWithRetry connects to the database and runs setUpDatabase. It retries until the setup
 // succeeds, the database turns out to be incompatible, or ctx is done.
 func (m *healthMonitor) setUpWithRetry(ctx context.Context) error {
+	reportFailure := func(err error) {
+		m.logErrorThrottled(err)
+		m.markDatabaseDown(err)
+	}
 	for n := 1; ; n++ {
-		err := m.monitorPool.AcquireFunc(ctx, func(conn *pgxpool.Conn) error { return m.setUpDatabase(ctx, conn.Conn()) })
+		if !m.connect(ctx, healthCheckTimeout, reportFailure) {
+			return nil
+		}
+		err := m.setUpDatabase(ctx, m.conn.Conn)
 		if err == nil || isIncompatible(err) || ctx.Err() != nil {
 			return err
 		}
-		m.logErrorThrottled(err)
-		m.markDatabaseDown(err)
-		// Close the pooled connections, so that the next attempt opens a new one. Another host may
-		// have become the primary database server.
-		m.monitorPool.Reset()
+		reportFailure(err)
+		m.disconnect(ctx) // another host may have become the primary
 		if retry.Sleep(ctx, connectBackoff.Delay(n, rand.Uint64())) != nil {
 			return nil
 		}
+	}
+}
+
+// connect opens m.conn to a server that is writable and has the cluster's current database. It
+// returns false if ctx is done first. See serverSearch.repeatUntilFound for the parameters.
+func (m *healthMonitor) connect(ctx context.Context, patience time.Duration, onFailure func(error)) bool {
+	search := serverSearch{
+		config: func() *pgx.ConnConfig {
+			c := m.newConnConfig()
+			addConnectCheck(&c.Config, checkWritable)
+			return c
+		},
+		check: func(ctx context.Context, conn *pgconn.PgConn) error {
+			ctx, cancel := context.WithTimeout(ctx, epochWaitTimeout+healthCheckTimeout)
+			defer cancel()
+			return m.epochTracker.checkNewConn(ctx, conn)
+		},
+	}
+	if s := m.lastGoodServer.Load(); s != nil {
+		search.preferred = *s
+	}
+	m.conn = search.repeatUntilFound(ctx, patience, onFailure)
+	return m.conn != nil
+}
+
+// checkWritable rejects a standby, even if the URL lacks target_session_attrs. Otherwise a standby
+// that responds sooner than the primary would end every search.
+func checkWritable(ctx context.Context, conn *pgconn.PgConn) error {
+	err := pgconn.ValidateConnectTargetSessionAttrsReadWrite(ctx, conn)
+	if errors.Is(err, pgconn.ErrReadOnlyConnection) {
+		return errReadOnly
+	}
+	return err
+}
+
+func (m *healthMonitor) disconnect(ctx context.Context) {
+	if m.conn != nil {
+		m.conn.close(context.WithoutCancel(ctx))
+		m.conn = nil
 	}
 }
 
@@ -212,6 +247,7 @@ const healthCheckSQL = `SELECT current_setting('transaction_read_only') = 'on', 
 func (m *healthMonitor) runHealthChecks(ctx context.Context) error {
 	tick := time.NewTicker(healthCheckInterval)
 	defer tick.Stop()
+	var lastCheckDuration time.Duration
 	for {
 		select {
 		case <-ctx.Done():
@@ -220,6 +256,16 @@ func (m *healthMonitor) runHealthChecks(ctx context.Context) error {
 		case <-m.healthCheckTrigger:
 		}
 		start := time.Now()
+		if m.conn == nil {
+			// A server that has already let a check time out gets no second allowance for a stall.
+			patience := healthCheckTimeout - lastCheckDuration
+			if !m.connect(ctx, patience, func(err error) { m.recordCheck(start, err); start = time.Now() }) {
+				return nil
+			}
+			// What ended the monitor's connection may also affect the pool, such as a revoked role.
+			m.pool.Load().Reset()
+			start = time.Now()
+		}
 		err := m.checkOnce(ctx)
 		if ctx.Err() != nil {
 			return nil
@@ -227,11 +273,21 @@ func (m *healthMonitor) runHealthChecks(ctx context.Context) error {
 		if isIncompatible(err) {
 			return err
 		}
-		noResponse := err != nil && sqlState(err) == "" && !isFencingError(err) || isTooManyConnections(err)
-		if noResponse && m.lastSuccessUnixNano.Load() >= start.UnixNano() {
-			continue // another operation succeeded during the check, so the database is up
-		}
-		m.updateHealth(err)
+		lastCheckDuration = time.Since(start)
+		m.recordCheck(start, err)
+	}
+}
+
+// recordCheck handles the result of a health check, or of an attempt to connect for one.
+func (m *healthMonitor) recordCheck(start time.Time, err error) {
+	noResponse := err != nil && sqlState(err) == "" && !isFencingError(err)
+	if (noResponse || isTooManyConnections(err)) && m.lastSuccessUnixNano.Load() >= start.UnixNano() {
+		return // another operation succeeded during the check, so the database is up
+	}
+	m.updateHealth(err)
+	// A server that responds must get cancel requests instead, or its backends would keep waiting.
+	if noResponse && !m.Health().Up {
+		m.abortPooledConns()
 	}
 }
 
@@ -279,15 +335,8 @@ var (
 // delivery queues, checkOnce sends it. If the database was recreated, or restored from before a
 // migration, checkOnce sets up the database again.
 func (m *healthMonitor) checkOnce(ctx context.Context) error {
-	acquireCtx, cancel := context.WithTimeout(ctx, healthCheckAcquireTimeout)
-	defer cancel()
-	pooledConn, err := m.monitorPool.Acquire(acquireCtx)
-	if err != nil {
-		return err
-	}
-	defer pooledConn.Release()
-	conn := pooledConn.Conn()
-	err = m.queryHealth(ctx, conn)
+	conn := m.conn.Conn
+	err := m.queryHealth(ctx, conn)
 	needsSetup := sqlState(err) == "42P01" || errors.Is(err, errClaimedByOtherCluster)
 	if err == nil {
 		needsSetup, err = m.recheckSchema(ctx, conn)
@@ -312,7 +361,7 @@ func (m *healthMonitor) checkOnce(ctx context.Context) error {
 	if err != nil {
 		// The error may mean that the PostgreSQL primary has moved to another host. Close the
 		// connection, so that the next check reconnects.
-		conn.Close(acquireCtx)
+		m.disconnect(ctx)
 	}
 	return err
 }
@@ -364,7 +413,12 @@ func (m *healthMonitor) queryHealth(ctx context.Context, conn *pgx.Conn) error {
 	}
 	h.ClockSkew = message.ClockSkew(serverTime, queriedAt, time.Now())
 	m.health.Store(&h)
-	if previousServer != "" && h.ServerID != previousServer {
+	serverChanged := previousServer != "" && h.ServerID != previousServer
+	reached := m.conn.server
+	if previous := m.lastGoodServer.Swap(&reached); serverChanged || previous != nil && *previous != reached {
+		m.abortPooledConns()
+	}
+	if serverChanged {
 		// The server ID has changed, so PostgreSQL has restarted or failed over and may have lost
 		// recent changes. Completed deliveries may then be pending again. Make the dispatcher
 		// rescan the queues to find them.

@@ -141,15 +141,15 @@ func (db *database) listPendingMigrations(ctx context.Context) (pending []string
 			err = fmt.Errorf("read the database's schema: %s", describeWithRemedy(err))
 		}
 	}()
-	conn, err := pgx.ConnectConfig(ctx, poolConfig.ConnConfig)
+	conn, err := connectOnce(ctx, poolConfig.ConnConfig)
 	if err != nil {
 		return nil, err
 	}
-	defer conn.Close(ctx)
-	if err := checkVersionAndEncoding(ctx, conn); err != nil {
+	defer conn.close(ctx)
+	if err := checkVersionAndEncoding(ctx, conn.Conn); err != nil {
 		return nil, err
 	}
-	applied, err := db.countAppliedMigrations(ctx, conn)
+	applied, err := db.countAppliedMigrations(ctx, conn.Conn)
 	if err != nil {
 		return nil, err
 	}
