@@ -7,6 +7,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/recovery"
+	"forebay/raftstate/failover"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
@@ -27,11 +28,18 @@ func TestVerificationDetectsLostMessages(t *testing.T) {
 			w.pg.ExecSQL("DELETE FROM messages WHERE seq <= 20")
 			w.pg.Stop(sinktest.StopFast)
 			w.pg.Start()
+			allStored := func() bool { return len(appliancetest.PostgresRows(t, w.pg.URL())) == messages }
+			appliancetest.EventuallyWithSlowPolling(t, failover.Target, "the messages are stored again at once", allStored)
+
+			// A node that has just started knows of no failover, and repairs with its second verification.
+			must(t, "stop", n.Stop())
+			w.pg.ExecSQL("DELETE FROM messages WHERE seq <= 20")
+			n = appliancetest.StartWithConfig(t, n.StartupConfig())
 			appliancetest.Eventually(t, time.Minute, "verification finds the messages in the WAL", func() bool {
 				s, err := n.Admin.Status(t.Context())
 				return err == nil && s.WAL.RecoverableMessages == 20 && s.WAL.MissingMessages == 0
 			})
-			appliancetest.EventuallyWithSlowPolling(t, 3*time.Minute, "the messages are stored again", func() bool { return len(appliancetest.PostgresRows(t, w.pg.URL())) == messages })
+			appliancetest.EventuallyWithSlowPolling(t, 3*time.Minute, "the messages are stored again", allStored)
 			appliancetest.CheckNoMessagesMissing(t, n.Admin)
 			if s, err := n.Admin.Status(t.Context()); err != nil || time.Since(s.WAL.VerifiedAt) > time.Minute {
 				t.Errorf("last successful verification: got %v, %v; want just now", s.WAL.VerifiedAt, err)
