@@ -82,7 +82,10 @@ func (w *writer) applySuppressions(
 		if err := w.updateSuppression(entry, maxEntries); err != nil {
 			return err
 		}
-		ids := idsWithPrefix(ctx, w.snapshot.txn, recipientPrefix(entry.Account, entry.Address))
+		var ids []message.ID
+		if entry.Reason != "" { // a removal suppresses nothing
+			ids = idsWithPrefix(ctx, w.snapshot.txn, recipientPrefix(entry.Account, entry.Address))
+		}
 		err := w.store.forEachIndexedMessage(ctx, ids, w.readMessage, func(r *record) error {
 			updatedRecord := r.Record
 			err := w.markIfSuppressed(&updatedRecord)

@@ -129,11 +129,14 @@ func (tx *transaction) findPendingByRecipient(
 // inserted concurrently may also be delivered, because an insert checks the suppression lists only
 // once, just before it writes.
 func (tx *transaction) applySuppressions(ctx context.Context) error {
-	var accounts, addresses, reasons []string
+	var accounts, addresses, reasons, addedAccounts, addedAddresses []string
 	var times []time.Time
 	for _, entry := range tx.Suppressions {
 		accounts, addresses = append(accounts, entry.Account), append(addresses, entry.Address)
 		reasons, times = append(reasons, entry.Reason), append(times, entry.CreatedAt)
+		if entry.Reason != "" { // a removal suppresses nothing
+			addedAccounts, addedAddresses = append(addedAccounts, entry.Account), append(addedAddresses, entry.Address)
+		}
 	}
 	tx.Suppressions = nil
 	if len(accounts) == 0 {
@@ -144,7 +147,10 @@ func (tx *transaction) applySuppressions(ctx context.Context) error {
 		return err
 	}
 	tx.suppressionCountChanged = tag.RowsAffected() > 0
-	ids, err := tx.findPendingByRecipient(ctx, accounts, addresses)
+	if len(addedAccounts) == 0 {
+		return nil
+	}
+	ids, err := tx.findPendingByRecipient(ctx, addedAccounts, addedAddresses)
 	if err != nil || len(ids) == 0 {
 		return err
 	}

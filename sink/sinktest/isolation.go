@@ -79,6 +79,10 @@ func RunIsolationSuite(t *testing.T, open func(*testing.T) MeasuredStore) {
 		if !WithinFactorOfTwo(large[i], small[i]) {
 			t.Errorf("%s: %d pages beside a large neighbor, %d beside a small one", op, large[i], small[i])
 		}
+		// The account has pending messages to the removed address, which a removal need not read.
+		if op.String() == "UpdateSuppressions(remove)" && !WithinFactorOfTwo(large[i], large[i-1]) {
+			t.Errorf("%s: %d pages, but %d for %s", op, large[i], large[i-1], operations[i-1])
+		}
 	}
 	if slices.Max(small) == 0 {
 		t.Error("the store counted no pages")
@@ -277,9 +281,9 @@ func (w *TenantWorkload) Operations() []StoreOperation {
 			return s.RecordChanges(ctx, []sink.DeliveryChange{change})
 		}
 	}
-	suppress := func(address, reason string) func(context.Context) error {
+	suppress := func(account, address, reason string) func(context.Context) error {
 		return func(ctx context.Context) error {
-			entry := message.Suppression{Account: tenantAccount, Address: address, Reason: reason, CreatedAt: time.Now()}
+			entry := message.Suppression{Account: account, Address: address, Reason: reason, CreatedAt: time.Now()}
 			return s.UpdateSuppressions(ctx, []message.Suppression{entry}, 1_000_000)
 		}
 	}
@@ -347,8 +351,10 @@ func (w *TenantWorkload) Operations() []StoreOperation {
 		{"ApplyReports", "", func(ctx context.Context) error {
 			return s.ApplyReports(ctx, []message.Report{{Channel: message.ChannelEmail, ProviderID: w.sent.ProviderID, Status: message.Delivered, At: time.Now()}})
 		}},
-		{"UpdateSuppressions", "add", suppress("other@example.com", message.ReasonBounce)},
-		{"UpdateSuppressions", "remove", suppress(sharedRecipient, "")},
+		{"UpdateSuppressions", "add", suppress(tenantAccount, "other@example.com", message.ReasonBounce)},
+		// For the measured account, this would suppress the messages that must stay pending.
+		{"UpdateSuppressions", "add the neighbors' recipient", suppress(tenantAccount+"2", sharedRecipient, message.ReasonBounce)},
+		{"UpdateSuppressions", "remove", suppress(tenantAccount, sharedRecipient, "")},
 	}...)
 	return operations
 }
