@@ -78,9 +78,10 @@ var testsBySuggestedCommand = map[string]map[string]string{
 		"restore --component store --as-is": "TestSuggestedCommandsRepairCorruptDataDir",
 		"restore FILE --component store":    "TestSuggestedCommandsRepairCorruptDataDir",
 	},
-	"sink/postgres": {"database adopt": "TestDatabaseOfAnotherClusterIsUnusedUntilAdopted"},
-	"wal/compat":    {"upgrade finalize": "TestReplayOfOldSnapshotAndFinalizeEntry"},
-	"wal":           {"restore FILE --component wal": "TestDataDirLossIsDetectedAndRecoverable", "wal salvage": "TestSuggestedCommandsRepairCorruptDataDir"},
+	"sink/postgres": {"database adopt": "TestDatabaseOfAnotherClusterIsUnusedUntilAdopted",
+		"restore --component store --empty": "TestSecondMoveToPostgresKeepsOneOfTheStores"},
+	"wal/compat": {"upgrade finalize": "TestReplayOfOldSnapshotAndFinalizeEntry"},
+	"wal":        {"restore FILE --component wal": "TestDataDirLossIsDetectedAndRecoverable", "wal salvage": "TestSuggestedCommandsRepairCorruptDataDir"},
 }
 
 // readOnlyCommandPattern matches the commands that change nothing.

@@ -297,9 +297,17 @@ func TestSequenceNumbersInDatabaseAreNeverReused(t *testing.T) {
 			n = appliancetest.StartWithConfig(t, configWithoutDatabase)
 			send(n)
 			must(t, "stop", n.Stop())
+			if i > 0 { // The database takes no second copy.
+				_, err = recovery.Restore(t.Context(), c, recovery.RestoreOptions{Component: "store", Reinitialize: true})
+				must(t, "discard the embedded store", err)
+			}
 			n = appliancetest.StartWithConfig(t, c)
 			send(n)
-			appliancetest.CheckNoMessagesMissing(t, n.Admin)
+			if i == 0 {
+				appliancetest.CheckNoMessagesMissing(t, n.Admin)
+			} else if v, err := n.Admin.Verify(t.Context(), time.Time{}); v.MissingCount != 3 {
+				t.Errorf("verify: got %+v, %v; want the three discarded sequence numbers to stay unused", v, err)
+			}
 			must(t, "stop", n.Stop())
 		}
 		seenSeqs := map[uint64]bool{}
@@ -310,8 +318,8 @@ func TestSequenceNumbersInDatabaseAreNeverReused(t *testing.T) {
 			}
 			seenSeqs[row.Seq] = true
 		}
-		if len(seenSeqs) != 27 {
-			t.Errorf("got %d stored messages, want 27", len(seenSeqs))
+		if len(seenSeqs) != 24 {
+			t.Errorf("got %d stored messages, want 24", len(seenSeqs))
 		}
 	})
 }

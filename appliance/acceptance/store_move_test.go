@@ -26,7 +26,7 @@ import (
 
 // Values of the column imports.stage.
 const (
-	moveStageLiveData = 2 + iota
+	moveStageLiveData = 1 + iota
 	moveStageHistory
 	moveStageVerification
 	moveStageVerified
@@ -205,42 +205,70 @@ func TestMoveToPostgresWaitsForEveryMember(t *testing.T) {
 	})
 }
 
-func TestMoveToPostgresCanBeAbandonedAndRepeated(t *testing.T) {
-	runOnVirtualTime(t, func(t *testing.T) {
-		pg, relay := sinktest.StartPostgres(t), newRelay(t)
-		n := appliancetest.Start(t, withSMTPRelay(relay))
-		withoutDatabase := n.StartupConfig()
-		scheduled := n.MustSubmit(emailIn(20 * time.Second))
-		must(t, "stop", n.Stop())
-		n = startWithStore(t, n, appliancetest.WithPostgres(pg.URL()))
-		withDatabase := n.StartupConfig()
-		n.WaitForStore()
-		must(t, "stop", n.Stop())
+func wantStartRefused(t *testing.T, c config.Config, text string) {
+	t.Helper()
+	a, err := appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(1))})
+	if err == nil {
+		a.Close()
+	}
+	if err == nil || !strings.Contains(err.Error(), text) {
+		t.Fatalf("start: got %v, want %q", err, text)
+	}
+}
 
-		wantRefusal := func(c config.Config, text string) {
-			t.Helper()
-			a, err := appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(1))})
-			if err == nil {
-				a.Close()
-			}
-			if err == nil || !strings.Contains(err.Error(), text) {
-				t.Fatalf("start: got %v, want %q", err, text)
-			}
-		}
-		wantRefusal(withoutDatabase, "forebay restore --component store --as-is")
-		_, err := recovery.Restore(t.Context(), withoutDatabase, recovery.RestoreOptions{Component: "store", AcceptExistingData: true})
-		must(t, "return to the embedded store", err)
-		wantRefusal(withDatabase, "review and release")
-		n = appliancetest.StartWithConfig(t, withoutDatabase)
+func mustDiscardStore(t *testing.T, c config.Config) {
+	t.Helper()
+	_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{Component: "store", Reinitialize: true})
+	must(t, "discard the embedded store", err)
+}
+
+func TestSecondMoveToPostgresKeepsOneOfTheStores(t *testing.T) {
+	for _, kept := range []string{"embedded store", "database"} {
+		t.Run(kept, func(t *testing.T) { runOnVirtualTime(t, func(t *testing.T) { testSecondMove(t, kept == "database") }) })
+	}
+}
+
+func testSecondMove(t *testing.T, keepsDatabase bool) {
+	pg, relay := sinktest.StartPostgres(t), newRelay(t)
+	n := appliancetest.Start(t, withSMTPRelay(relay))
+	withoutDatabase := n.StartupConfig()
+	scheduled := n.MustSubmit(emailIn(8 * time.Second))
+	must(t, "stop", n.Stop())
+	n = startWithStore(t, n, appliancetest.WithPostgres(pg.URL()))
+	withDatabase := n.StartupConfig()
+	n.WaitForStore()
+	must(t, "stop", n.Stop())
+
+	wantStartRefused(t, withoutDatabase, "forebay restore --component store --as-is")
+	_, err := recovery.Restore(t.Context(), withoutDatabase, recovery.RestoreOptions{Component: "store", AcceptExistingData: true})
+	must(t, "return to the embedded store", err)
+	wantStartRefused(t, withDatabase, "review and release")
+	n = appliancetest.StartWithConfig(t, withoutDatabase)
+	must(t, "release", n.Admin.ReleasePausedMessages(t.Context()))
+	n.WaitForStatus(scheduled, "sent")
+	later := n.MustSubmit(emailIn(2 * time.Second))
+	must(t, "stop", n.Stop())
+
+	// The database still has the scheduled message as pending.
+	n = appliancetest.StartWithConfig(t, withDatabase)
+	meanwhile := n.MustSubmit(emailTo("ann@example.org"))
+	time.Sleep(5 * time.Second)
+	wantEmailCount(t, relay, 1)
+	must(t, "stop", n.Stop())
+
+	if keepsDatabase {
+		mustDiscardStore(t, withDatabase)
+	} else {
+		pg.ExecSQL("DROP SCHEMA public CASCADE; CREATE SCHEMA public; GRANT ALL ON SCHEMA public TO PUBLIC")
+	}
+	n = appliancetest.StartWithConfig(t, withDatabase)
+	n.WaitForStatus(meanwhile, "sent")
+	n.WaitForStatus(scheduled, "sent")
+	if !keepsDatabase {
 		must(t, "release", n.Admin.ReleasePausedMessages(t.Context()))
-		n.WaitForStatus(scheduled, "sent")
-		later := n.MustSubmit(emailIn(10 * time.Second))
-		must(t, "stop", n.Stop())
-
-		n = appliancetest.StartWithConfig(t, withDatabase)
 		n.WaitForStatus(later, "sent")
-		wantEmailCount(t, relay, 2)
-	})
+		wantEmailCount(t, relay, 3)
+	}
 }
 
 func TestMoveToPostgresDoesNotReportExpiredMessagesAsMissing(t *testing.T) {

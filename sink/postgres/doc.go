@@ -154,7 +154,6 @@
 // or a failover therefore neither skips nor repeats a batch.
 //
 //	awaited       another member has begun, and this one has not connected   the store is down
-//	preparation   subtracts the usage that an abandoned import has added     the store is down
 //	live data     see sink.ImportSource.ReadLiveData                         the store is down
 //	history       copies all other messages                                  lookups import on demand
 //	verification  compares every message with its row
@@ -163,9 +162,10 @@
 // The store is down on all members, because a client may repeat on one node a request that another
 // has accepted. A lookup that may need another member's history fails as unavailable.
 //
-// If the node returns to its embedded store, the source's version changes, and the next import
-// starts over as a merge: of two copies of a message, the one that has got further is kept. The
-// store then stays down until the history is copied.
+// A database takes one copy from each node. If the node returns to its embedded store, both stores
+// change, and neither records what it has deleted. A merge could thus restore a lifted suppression
+// or send a message again. The source's version no longer matches, and the store stays down on that
+// node until the operator gives up one of the two.
 //
 // # When the database is down
 //

@@ -88,13 +88,14 @@ func (im *importer) step(ctx context.Context) (progressed bool, err error) {
 		return false, nil
 	}
 	p, _ := list.ofNode(im.cfg.Node)
+	if p.isRefused() {
+		return false, list.explain(importProgress.isRefused).Err
+	}
 	if p.Stage != im.loggedStage || p.Stage != stageVerified && time.Since(im.loggedAt) >= importLogInterval {
 		im.loggedStage, im.loggedAt = p.Stage, time.Now()
 		im.logger.Info("Moving the embedded store.", "stage", stageNames[p.Stage], "items", p.Copied)
 	}
 	switch {
-	case p.Stage == stagePreparation:
-		return true, im.undoEarlierUsage(ctx, p)
 	case p.Stage != stageVerified:
 		return true, im.importNextBatch(ctx, p)
 	case !p.Settled || blocked: // while a member is awaited, the cluster may still go back
@@ -128,36 +129,6 @@ func advanceImport(ctx context.Context, conn *pgx.Conn, p importProgress, cursor
 	return err
 }
 
-const undoUsageSQL = `/* undo_import */ WITH undone AS (DELETE FROM imported_usage
-		WHERE ctid = ANY(ARRAY(SELECT ctid FROM imported_usage WHERE node = $1 LIMIT 10000)) RETURNING *),
-	subtracted AS (INSERT INTO usage_changes (account, day, channel, status, count)
-		SELECT account, day, channel, status, -count FROM undone WHERE $2)
-	SELECT count(*) FROM undone`
-
-// undoEarlierUsage subtracts a part of the usage that an earlier import of the same store added.
-// The store is a different one if that import was finished and the source has only later messages.
-func (s *Store) undoEarlierUsage(ctx context.Context, p importProgress) error {
-	isSameStore := p.PreviousLastID.IsZero()
-	if !isSameStore {
-		page, err := s.cfg.Import.List(ctx, message.Query{OldestFirst: true, OmitContent: true, Limit: 1})
-		if err != nil {
-			return err
-		}
-		isSameStore = len(page.Records) > 0 && page.Records[0].ID.Compare(p.PreviousLastID) <= 0
-	}
-	return s.runTx(ctx, "import", func(ctx context.Context, conn *pgx.Conn) error {
-		var count int
-		if err := conn.QueryRow(ctx, undoUsageSQL, p.Node, isSameStore).Scan(&count); err != nil {
-			return err
-		}
-		var cursor []byte
-		if count > 0 {
-			cursor = []byte{0}
-		}
-		return advanceImport(ctx, conn, p, cursor, count)
-	})
-}
-
 func (s *Store) importNextBatch(ctx context.Context, p importProgress) error {
 	read := s.cfg.Import.ReadHistory
 	if p.Stage == stageLiveData {
@@ -174,7 +145,7 @@ func (s *Store) importNextBatch(ctx context.Context, p importProgress) error {
 		if p.Stage == stageVerification {
 			err = tx.verifyImport(ctx, p, b.Messages)
 		} else {
-			err = s.writeImportBatch(ctx, tx, p, b)
+			err = s.writeImportBatch(ctx, tx, b)
 		}
 		if err != nil {
 			return err
@@ -208,20 +179,12 @@ func entriesOf(messages []sink.ImportedMessage) []*messageToInsert {
 	return entries
 }
 
-const importUsageSQL = `/* import_usage */ INSERT INTO imported_usage (account, day, channel, status, count, node)
-	SELECT unnest($1::text[]), unnest($2::date[]), unnest($3::text[]), unnest($4::text[]), unnest($5::int8[]), $6`
-
-func (s *Store) writeImportBatch(ctx context.Context, tx *transaction, p importProgress, b sink.ImportBatch) error {
+func (s *Store) writeImportBatch(ctx context.Context, tx *transaction, b sink.ImportBatch) error {
 	for _, entry := range b.Suppressions {
 		entry.Address = sanitizeText(entry.Address)
 		tx.Suppressions = append(tx.Suppressions, entry)
 	}
-	if len(b.Usage) > 0 {
-		tx.UsageDeltas = maps.Clone(b.Usage)
-		if _, err := tx.Exec(ctx, importUsageSQL, append(usageArrayArgs(b.Usage), p.Node)...); err != nil {
-			return err
-		}
-	}
+	tx.UsageDeltas = maps.Clone(b.Usage)
 	if len(b.Reports) > 0 {
 		rows := pgx.CopyFromSlice(len(b.Reports), func(i int) ([]any, error) {
 			return (&deliveryReportRow{Report: b.Reports[i]}).columnValues(), nil
@@ -237,38 +200,7 @@ func (s *Store) writeImportBatch(ctx context.Context, tx *transaction, p importP
 	if err := s.claimIdempotencyKeys(ctx, tx.Conn, holders); err != nil || len(b.Messages) == 0 {
 		return err
 	}
-	if p.Merging {
-		if err := tx.deleteOutdatedMessages(ctx, b.Messages); err != nil {
-			return err
-		}
-	}
 	return tx.importMessages(ctx, b.Messages)
-}
-
-// deleteOutdatedMessages deletes the rows of the messages that have got further in the source, or
-// were erased there. importMessages then writes them again.
-func (tx *transaction) deleteOutdatedMessages(ctx context.Context, messages []sink.ImportedMessage) error {
-	byID := make(map[message.ID]*sink.ImportedMessage, len(messages))
-	for i := range messages {
-		byID[messages[i].ID] = &messages[i]
-	}
-	rows, err := tx.lockMessages(ctx, slices.Collect(maps.Keys(byID)))
-	var outdated []message.ID
-	for _, row := range rows {
-		m := byID[row.ID]
-		isAhead := m.Status != row.Status && row.Merge(m.State).Status == m.Status
-		if row.Status.IsPending() {
-			isAhead = !m.Status.IsPending() || m.Status == message.Sending || len(m.Attempts) > len(row.Attempts)
-		}
-		if row.Account != "" && (m.Account == "" || isAhead) {
-			outdated = append(outdated, row.ID)
-		}
-	}
-	if err == nil && len(outdated) > 0 {
-		_, err = tx.Exec(ctx, `/* delete_outdated */ WITH d AS (DELETE FROM deliveries WHERE id = ANY($1))
-			DELETE FROM messages WHERE id = ANY($1)`, outdated)
-	}
-	return err
 }
 
 // importDeliveriesSQL checks the queue's owner in the same way as insertUsageAndDeliveriesSQL.
@@ -358,7 +290,7 @@ var findDifferencesSQL = func() string {
 func (tx *transaction) verifyImport(ctx context.Context, p importProgress, messages []sink.ImportedMessage) error {
 	rows := sortedRows(entriesOf(messages))
 	args := append(columnArrays(messageColumns, rows),
-		arrayOf(rows, func(r *messageRow) any { return !p.Merging && r.IsImmutable(p.StartedAt) }))
+		arrayOf(rows, func(r *messageRow) any { return r.IsImmutable(p.StartedAt) }))
 	for repaired := false; len(rows) > 0; repaired = true {
 		different := map[message.ID]bool{}
 		if err := tx.collectIDs(ctx, different, findDifferencesSQL, args); err != nil || len(different) == 0 {

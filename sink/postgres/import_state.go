@@ -21,26 +21,26 @@ type importStage int32
 
 const (
 	stageAwaited importStage = iota // the node has not connected to the database yet
-	stagePreparation
 	stageLiveData
 	stageHistory
 	stageVerification
 	stageVerified
+	stageAbandoned // the source was discarded before its copy was verified
 )
 
-var stageNames = [...]string{"awaited", "preparation", "live data", "history", "verification", "verified"}
+var stageNames = [...]string{"awaited", "live data", "history", "verification", "verified", "abandoned"}
 
 // importProgress is a row of the table imports.
 type importProgress struct {
-	Node                   uint16
-	Stage                  importStage
-	Version                string
-	Cursor                 []byte
-	Copied                 int64
-	Merging                bool
-	LastID, PreviousLastID message.ID
-	StartedAt              time.Time
+	Node      uint16
+	Stage     importStage
+	Version   string
+	Cursor    []byte
+	Copied    int64
+	LastID    message.ID
+	StartedAt time.Time
 	// Settled means that the copy is verified, and that fencing rejects any database that lacks it.
+	// An abandoned import is settled too.
 	Settled bool
 }
 
@@ -49,17 +49,18 @@ type importProgress struct {
 const importSettleTime = fence.MaxFailoverLag + 10*time.Second
 
 var readImportsSQL = fmt.Sprintf(`/* read_imports */ SELECT node, stage, source_version, source_cursor, copied,
-	merging, last_id, previous_last_id, started_at,
-	stage = %d AND abs(epoch - coalesce((SELECT epoch FROM cluster_owner), 0)) > %d
-	FROM imports ORDER BY node`, stageVerified, importSettleTime.Milliseconds())
+	last_id, started_at,
+	stage = %d OR stage = %d AND abs(epoch - coalesce((SELECT epoch FROM cluster_owner), 0)) > %d
+	FROM imports ORDER BY node`, stageAbandoned, stageVerified, importSettleTime.Milliseconds())
 
 func (p importProgress) lacksHistory() bool { return p.Stage <= stageHistory }
 
 // blocksStore reports whether using the store could send a message twice, or to a suppressed
-// recipient. In a merge, only the history tells which of the database's pending messages were sent.
-func (p importProgress) blocksStore() bool {
-	return p.Stage <= stageLiveData || p.Merging && p.lacksHistory()
-}
+// recipient.
+func (p importProgress) blocksStore() bool { return p.Stage <= stageLiveData }
+
+// isRefused reports whether the node's source is not the one that the database has copied from.
+func (p importProgress) isRefused() bool { return p.Stage == stageAwaited && p.Version != "" }
 
 // importState is what this process knows about imports.
 type importState struct {
@@ -81,7 +82,12 @@ func (l importList) explain(matches func(importProgress) bool) *sink.Unavailable
 		return nil
 	}
 	format := "the embedded store of node %d is being copied to the database; that node logs the progress"
-	if l[i].Stage == stageAwaited {
+	if l[i].isRefused() {
+		format = "the database has an earlier copy from node %d, and the two cannot be merged. To keep " +
+			"the embedded store's data, drop the database and create it again. To keep the database's " +
+			"data, including pending messages that may have been sent since, stop the node and run " +
+			"`forebay restore --component store --empty`"
+	} else if l[i].Stage == stageAwaited {
 		format = "the embedded store of node %d has yet to be copied to the database: start that " +
 			"node with this release and the same database, or remove it from the cluster if it is lost"
 	}
@@ -120,7 +126,7 @@ func (db *database) members() []uint16 {
 }
 
 // readImports reads the imports of the cluster's members. If this node has a source that the
-// database does not know, the node's stage is stageAwaited.
+// database is not copying from, the node's stage is stageAwaited.
 func (db *database) readImports(ctx context.Context, conn *pgx.Conn) (list importList, err error) {
 	rows, _ := conn.Query(ctx, readImportsSQL) // CollectRows returns the error
 	if list, err = pgx.CollectRows(rows, pgx.RowToStructByPos[importProgress]); err != nil {
@@ -131,16 +137,8 @@ func (db *database) readImports(ctx context.Context, conn *pgx.Conn) (list impor
 	list = slices.DeleteFunc(list, func(p importProgress) bool {
 		return p.Node == db.cfg.Node || !slices.Contains(members, p.Node)
 	})
-	if db.HasImportSource() {
-		source := db.cfg.Import.Summary()
-		// Restoring a backup from before the import brings back an older version of the source.
-		isOlder := own.Settled && !source.LastID.IsZero() && source.LastID.Compare(own.LastID) < 0
-		if own.Version != source.Version && !isOlder {
-			if own.Settled {
-				own.PreviousLastID = own.LastID
-			}
-			own.Node, own.Stage, own.Settled, found = db.cfg.Node, stageAwaited, false, true
-		}
+	if db.HasImportSource() && (own.Version != db.cfg.Import.Summary().Version || own.Stage == stageAbandoned) {
+		own.Node, own.Stage, own.Settled, found = db.cfg.Node, stageAwaited, false, true
 	}
 	if found {
 		list = append(list, own)
@@ -156,11 +154,9 @@ const awaitMembersSQL = `/* await_imports */ INSERT INTO imports (node)
 	ORDER BY member ON CONFLICT DO NOTHING`
 
 const beginImportSQL = `/* begin_import */ INSERT INTO imports AS earlier
-		(node, stage, source_version, last_id, previous_last_id, retention_cutoff, started_at, merging)
-	VALUES ($1, $2, $3, $4, $5, $6, $7, (SELECT max(seq) FROM messages WHERE node = $1 AND seq > 0) IS NOT NULL)
-	ON CONFLICT (node) DO UPDATE SET stage = $2, source_version = $3, last_id = $4, previous_last_id = $5,
-		retention_cutoff = greatest(earlier.retention_cutoff, $6), started_at = $7, source_cursor = NULL, copied = 0,
-		merging = excluded.merging OR earlier.source_version <> ''`
+		(node, stage, source_version, last_id, retention_cutoff, started_at) VALUES ($1, $2, $3, $4, $5, $6)
+	ON CONFLICT (node) DO UPDATE SET stage = $2, source_version = $3, last_id = $4, retention_cutoff = $5, started_at = $6
+		WHERE earlier.source_version = ''`
 
 // registerImport makes this node's row in the table imports agree with its source, and returns all
 // imports. It needs no transaction. It must run before the node creates its first queue.
@@ -168,21 +164,21 @@ func (db *database) registerImport(ctx context.Context, conn *pgx.Conn) (importL
 	list, err := db.readImports(ctx, conn)
 	own, found := list.ofNode(db.cfg.Node)
 	switch {
-	case !found:
+	case !found || own.isRefused():
 		return list, err
 	case db.HasImportSource() && own.Stage == stageAwaited:
 		source := db.cfg.Import.Summary()
 		if _, err = conn.Exec(ctx, awaitMembersSQL, db.members()); err == nil {
-			_, err = conn.Exec(ctx, beginImportSQL, own.Node, stagePreparation, source.Version,
-				source.LastID, own.PreviousLastID, source.RetentionCutoff, time.Now())
+			_, err = conn.Exec(ctx, beginImportSQL, own.Node, stageLiveData, source.Version,
+				source.LastID, source.RetentionCutoff, time.Now())
 		}
-	case !db.HasImportSource() && own.Stage != stageVerified:
-		if own.Stage != stageAwaited {
-			db.logger.Error("The copy of this node's embedded store is unfinished, and the store is "+
-				"no longer available. `forebay verify` counts the missing messages.",
-				"stage", stageNames[own.Stage])
-		}
-		_, err = conn.Exec(ctx, "/* abandon_import */ DELETE FROM imports WHERE node = $1", own.Node)
+	case own.Stage == stageAwaited:
+		_, err = conn.Exec(ctx, "/* skip_import */ DELETE FROM imports WHERE node = $1", own.Node)
+	case !db.HasImportSource() && own.Stage < stageVerified:
+		db.logger.Error("The copy of this node's embedded store is unfinished, and the store is "+
+			"no longer available. `forebay verify` counts the missing messages.",
+			"stage", stageNames[own.Stage])
+		_, err = conn.Exec(ctx, "/* abandon_import */ UPDATE imports SET stage = $2 WHERE node = $1", own.Node, stageAbandoned)
 	default:
 		return list, nil
 	}
@@ -264,7 +260,7 @@ func (s *Store) AwaitImports(ctx context.Context) error {
 		}
 		// The other node may be down for a long time.
 		if err := s.imports.latest.Load().refuse(func(p importProgress) bool {
-			return p.Node != s.cfg.Node && p.Stage != stageVerified
+			return p.Node != s.cfg.Node && p.Stage < stageVerified
 		}); err != nil {
 			return err
 		}

@@ -125,6 +125,10 @@ func (x *importFixture) withProcess(t *testing.T, use func(*fixture)) {
 	mustSucceed(t, err)
 	defer source.Close()
 	mustSucceed(t, source.Open(t.Context()))
+	x.withImport(t, source, use)
+}
+
+func (x *importFixture) withImport(t *testing.T, source sink.ImportSource, use func(*fixture)) {
 	f := newUnstartedFixture(t, x.pg, x.pg.URL(), func(c *Config) {
 		c.Node, c.Import, c.Hooks = 1, source, x.cfg.Hooks
 		c.WaitForClusterID = func(context.Context) string { return "cluster" }
@@ -170,7 +174,7 @@ func TestImportSurvivesInterruptionAtEveryStep(t *testing.T) {
 	x := newImportFixture(t, 1100)
 	want := x.withSource(t, func(*embedded.Store) {})
 	x.pg.ExecSQL("CREATE FUNCTION crash() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE EXCEPTION ''crash''; END'")
-	for stage := stagePreparation; stage != stageVerified; {
+	for stage := stageLiveData; stage != stageVerified; {
 		x.withProcess(t, func(f *fixture) {
 			// The WAL supplies a message that was already sent.
 			results, err := f.Insert(t.Context(), []message.Record{x.inWAL})
@@ -266,27 +270,39 @@ func TestImportKeepsSourceWhileCopyDiffers(t *testing.T) {
 	})
 }
 
-func TestSecondImportMergesWhatHappenedInEmbeddedStore(t *testing.T) {
-	x := newImportFixture(t, 3)
-	x.withProcess(t, func(f *fixture) { f.importUntil(t, stageVerified) })
-	want := x.withSource(t, func(s *embedded.Store) {
-		_, err := s.Insert(t.Context(), x.gen.records(2))
-		mustSucceed(t, errors.Join(err, s.EraseMessages(t.Context(), []message.ID{x.keyed.ID}),
-			s.RecordChanges(t.Context(), []sink.DeliveryChange{sentAs(x.ready, "later")}),
-			s.ApplyReports(t.Context(), deliveredReport("sent"))))
-	})
-	x.withProcess(t, func(f *fixture) {
-		f.importUntil(t, stageHistory)
-		if _, _, err := f.FindDelivery(t.Context(), x.ready.ID); !errors.Is(err, message.ErrUnavailable) {
-			t.Errorf("delivery of a sent message during the merge: got %v", err)
-		}
-		f.importUntil(t, stageVerified)
-		if _, _, err := f.FindDelivery(t.Context(), x.ready.ID); !errors.Is(err, sink.ErrNotFound) {
-			t.Errorf("delivery of a sent message after the merge: got %v", err)
-		}
-		wantContents(t, f, want)
-		if n := f.queryInt(t, "SELECT count(*) FROM messages WHERE body = 'keyed'"); n > 0 {
-			t.Error("the database still has an erased message")
-		}
-	})
+// withoutSource runs a store on the same node after its embedded store has been discarded.
+func (x *importFixture) withoutSource(t *testing.T, use func(*fixture)) { x.withImport(t, nil, use) }
+
+func TestDatabaseTakesOneCopyFromEachNode(t *testing.T) {
+	for name, stage := range map[string]importStage{"unfinished": stageHistory, "verified": stageVerified, "abandoned": stageHistory} {
+		t.Run(name, func(t *testing.T) {
+			x := newImportFixture(t, 3)
+			var want []string
+			x.withProcess(t, func(f *fixture) {
+				f.importUntil(t, stage)
+				mustSucceed(t, f.UpdateSuppressions(t.Context(), []message.Suppression{{Account: "account", Address: "ann@example.org"}}, 0))
+				want = storeContents(t, f)
+				f.exec(t, "UPDATE cluster_owner SET epoch = epoch + 60000")
+			})
+			if name == "abandoned" {
+				x.withoutSource(t, func(*fixture) {})
+			} else {
+				x.withSource(t, func(s *embedded.Store) {
+					mustSucceed(t, s.RecordChanges(t.Context(), []sink.DeliveryChange{sentAs(x.ready, "later")}))
+				})
+			}
+			x.withProcess(t, func(f *fixture) {
+				err := f.importStep(t)
+				if h := f.Health(); err == nil || h.Up || !strings.Contains(h.Detail, "cannot be merged") {
+					t.Errorf("second import: got %v and %+v; want a refusal", err, h)
+				}
+				if _, _, err := f.FindDelivery(t.Context(), x.ready.ID); !errors.Is(err, message.ErrUnavailable) {
+					t.Errorf("delivery of a message that the embedded store may have sent: got %v", err)
+				}
+			})
+			_, err := os.Stat(x.cfg.Dir)
+			mustSucceed(t, err)
+			x.withoutSource(t, func(f *fixture) { wantContents(t, f, want) })
+		})
+	}
 }
