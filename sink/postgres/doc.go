@@ -154,7 +154,7 @@
 // or a failover therefore neither skips nor repeats a batch.
 //
 //	awaited       another member has begun, and this one has not connected   the store is down
-//	live data     see sink.ImportSource.ReadLiveData                         the store is down
+//	live data     see sink.ImportSource.ReadLiveData; verifies each batch    the store is down
 //	history       copies all other messages                                  lookups import on demand
 //	verification  compares every message with its row
 //	verified      waits until fencing rejects any database without the copy, then deletes the source

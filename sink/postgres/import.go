@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -179,28 +180,120 @@ func entriesOf(messages []sink.ImportedMessage) []*messageToInsert {
 	return entries
 }
 
+// writeImportBatch writes a batch, and checks all of it but the messages in the same transaction.
+// Once the store is in use, a missing suppression could not be told from one that has been lifted.
 func (s *Store) writeImportBatch(ctx context.Context, tx *transaction, b sink.ImportBatch) error {
-	for _, entry := range b.Suppressions {
-		entry.Address = sanitizeText(entry.Address)
-		tx.Suppressions = append(tx.Suppressions, entry)
+	err := tx.importSuppressions(ctx, b.Suppressions)
+	if err == nil {
+		err = tx.importUsage(ctx, b.Usage)
 	}
-	tx.UsageDeltas = maps.Clone(b.Usage)
-	if len(b.Reports) > 0 {
-		rows := pgx.CopyFromSlice(len(b.Reports), func(i int) ([]any, error) {
-			return (&deliveryReportRow{Report: b.Reports[i]}).columnValues(), nil
-		})
-		if _, err := tx.CopyFrom(ctx, pgx.Identifier{"reports"}, reportColumns, rows); err != nil {
-			return err
-		}
+	if err == nil {
+		err = tx.importReports(ctx, b.Reports)
 	}
-	holders := make([]*messageToInsert, len(b.KeyHolders))
-	for i := range holders {
-		holders[i] = &messageToInsert{messageRow: newMessageRow(&b.KeyHolders[i])}
+	if err == nil {
+		err = s.importIdempotencyKeys(ctx, tx, b.KeyHolders)
 	}
-	if err := s.claimIdempotencyKeys(ctx, tx.Conn, holders); err != nil || len(b.Messages) == 0 {
+	if err != nil || len(b.Messages) == 0 {
 		return err
 	}
 	return tx.importMessages(ctx, b.Messages)
+}
+
+// checkRowCount returns an error unless the table has as many correct rows as were written.
+func checkRowCount(table string, correct int64, written int) error {
+	if correct == int64(written) {
+		return nil
+	}
+	return &nonOutageError{fmt.Errorf("the table %s has lost or changed %d of %d copied rows: remove "+
+		"its triggers and rules until the move is finished", table, int64(written)-correct, written)}
+}
+
+// readBack is checkRowCount with a query that counts the correct rows.
+func (tx *transaction) readBack(ctx context.Context, table string, written int, sql string, args ...any) error {
+	var correct int64
+	if err := tx.QueryRow(ctx, sql, args...).Scan(&correct); err != nil {
+		return err
+	}
+	return checkRowCount(table, correct, written)
+}
+
+// verifySuppressionsSQL allows for another node's entry, which an unsubscribe does not replace.
+const verifySuppressionsSQL = `/* verify_import */ SELECT count(*)
+	FROM unnest($1::text[], $2::text[], $3::text[], $4::timestamptz[]) w (account, address, reason, created_at)
+	CROSS JOIN LATERAL (SELECT reason, created_at FROM suppressions
+		WHERE account = w.account AND address = w.address LIMIT 1) s
+	WHERE w.reason = 'unsubscribe' OR s.reason = w.reason AND s.created_at = w.created_at`
+
+func (tx *transaction) importSuppressions(ctx context.Context, entries []message.Suppression) error {
+	if len(entries) == 0 {
+		return nil
+	}
+	for i := range entries {
+		entries[i].Address = sanitizeText(entries[i].Address)
+	}
+	tx.Suppressions = entries
+	if err := tx.applySuppressions(ctx); err != nil {
+		return err
+	}
+	var accounts, addresses, reasons []string
+	var times []time.Time
+	for _, e := range entries {
+		accounts, addresses = append(accounts, e.Account), append(addresses, e.Address)
+		reasons, times = append(reasons, e.Reason), append(times, e.CreatedAt)
+	}
+	return tx.readBack(ctx, "suppressions", len(entries), verifySuppressionsSQL, accounts, addresses, reasons, times)
+}
+
+const (
+	usageArraysSQL = `SELECT * FROM unnest($1::text[], $2::date[], $3::text[], $4::text[], $5::int8[])`
+	importUsageSQL = `/* import_usage */ WITH new AS (INSERT INTO usage_changes (account, day, channel, status, count)
+		` + usageArraysSQL + ` RETURNING change_id) SELECT array_agg(change_id) FROM new`
+	verifyUsageSQL = `/* verify_import */ SELECT count(*) FROM (` + usageArraysSQL + ` INTERSECT ALL
+		SELECT account, day, channel, status, count FROM usage_changes WHERE change_id = ANY($6::int8[])) same`
+)
+
+// importUsage requires that no count is zero.
+func (tx *transaction) importUsage(ctx context.Context, usage map[sink.UsageKey]int64) error {
+	if len(usage) == 0 {
+		return nil
+	}
+	args := usageArrayArgs(usage)
+	var changeIDs []int64
+	if err := tx.QueryRow(ctx, importUsageSQL, args...).Scan(&changeIDs); err != nil {
+		return err
+	}
+	return tx.readBack(ctx, "usage_changes", len(usage), verifyUsageSQL, append(args, changeIDs)...)
+}
+
+func (tx *transaction) importReports(ctx context.Context, reports []message.Report) error {
+	if len(reports) == 0 {
+		return nil
+	}
+	rows := pgx.CopyFromSlice(len(reports), func(i int) ([]any, error) {
+		return (&deliveryReportRow{Report: reports[i]}).columnValues(), nil
+	})
+	copied, err := tx.CopyFrom(ctx, pgx.Identifier{"reports"}, reportColumns, rows)
+	return cmp.Or(err, checkRowCount("reports", copied, len(reports)))
+}
+
+// verifyClaimsSQL allows for a key that another message holds, such as one from another node.
+const verifyClaimsSQL = `/* verify_import */ SELECT count(*)
+	FROM unnest($1::text[], $2::text[], $3::uuid[], $4::uuid[], $5::timestamptz[]) w (account, key, id, fingerprint, accepted_at)
+	CROSS JOIN LATERAL (SELECT id, fingerprint, accepted_at FROM claims WHERE account = w.account AND key = w.key LIMIT 1) c
+	WHERE c.id <> w.id OR c.fingerprint IS NOT DISTINCT FROM w.fingerprint AND c.accepted_at = w.accepted_at`
+
+func (s *Store) importIdempotencyKeys(ctx context.Context, tx *transaction, holders []message.Record) error {
+	if len(holders) == 0 {
+		return nil
+	}
+	entries := make([]*messageToInsert, len(holders))
+	for i := range entries {
+		entries[i] = &messageToInsert{messageRow: newMessageRow(&holders[i])}
+	}
+	if err := s.claimIdempotencyKeys(ctx, tx.Conn, entries); err != nil {
+		return err
+	}
+	return tx.readBack(ctx, "claims", len(entries), verifyClaimsSQL, columnArrays(idempotencyClaimColumns, sortedRows(entries))...)
 }
 
 // importDeliveriesSQL checks the queue's owner in the same way as insertUsageAndDeliveriesSQL.
@@ -228,7 +321,7 @@ func (tx *transaction) importMessages(ctx context.Context, messages []sink.Impor
 	if err != nil || len(pending) == 0 {
 		return err
 	}
-	_, err = tx.Exec(ctx, importDeliveriesSQL, int32(tx.queue), tx.owner.processID,
+	tag, err := tx.Exec(ctx, importDeliveriesSQL, int32(tx.queue), tx.owner.processID,
 		arrayOf(pending, func(m *sink.ImportedMessage) any { return [16]byte(m.ID) }),
 		arrayOf(pending, func(m *sink.ImportedMessage) any { return int32(m.Priority) }),
 		arrayOf(pending, func(m *sink.ImportedMessage) any { return m.Account }),
@@ -238,7 +331,7 @@ func (tx *transaction) importMessages(ctx context.Context, messages []sink.Impor
 		arrayOf(pending, func(m *sink.ImportedMessage) any { return m.SendAt }),
 		arrayOf(pending, func(m *sink.ImportedMessage) any { return m.DueIn }),
 		arrayOf(pending, func(m *sink.ImportedMessage) any { return m.ExpiresIn }))
-	if err != nil {
+	if err = cmp.Or(err, checkRowCount("deliveries", tag.RowsAffected(), len(pending))); err != nil {
 		return err
 	}
 	// The database may have suppressions that the source lacks, such as those of other nodes.

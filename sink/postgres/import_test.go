@@ -270,6 +270,37 @@ func TestImportKeepsSourceWhileCopyDiffers(t *testing.T) {
 	})
 }
 
+// One table after another, in the order of the copy, loses or changes what it is given.
+func TestImportStopsWhileLiveDataDiffers(t *testing.T) {
+	x := newImportFixture(t, 3)
+	want := x.withSource(t, func(*embedded.Store) {})
+	x.withProcess(t, func(f *fixture) {
+		for _, fault := range []struct{ table, statement string }{
+			{"suppressions", "RETURN NULL"},
+			{"suppressions", "NEW.reason = 'unsubscribe'"},
+			{"usage_changes", "RETURN NULL"},
+			{"usage_changes", "NEW.count = NEW.count + 1"},
+			{"reports", "RETURN NULL"},
+			{"claims", "RETURN NULL"},
+			{"claims", "NEW.fingerprint = NEW.id"},
+			{"deliveries", "RETURN NULL"},
+		} {
+			x.pg.ExecSQL("CREATE FUNCTION fault() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN " + fault.statement + "; RETURN NEW; END$$;" +
+				"CREATE TRIGGER fault BEFORE INSERT ON " + fault.table + " FOR EACH ROW EXECUTE FUNCTION fault()")
+			var err error
+			for err == nil && f.importStage(t) == stageLiveData {
+				err = f.importStep(t)
+			}
+			if err == nil || !strings.Contains(err.Error(), "table "+fault.table) {
+				t.Fatalf("%v: got %v, want an error that names the table", fault, err)
+			}
+			x.pg.ExecSQL("DROP FUNCTION fault CASCADE")
+		}
+		f.importUntil(t, stageVerified)
+		wantContents(t, f, want)
+	})
+}
+
 // withoutSource runs a store on the same node after its embedded store has been discarded.
 func (x *importFixture) withoutSource(t *testing.T, use func(*fixture)) { x.withImport(t, nil, use) }
 
