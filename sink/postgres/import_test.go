@@ -301,6 +301,28 @@ func TestImportStopsWhileLiveDataDiffers(t *testing.T) {
 	})
 }
 
+// Another node may have connected before the import began. If it dropped a message that has been
+// sent since, the import would write that message again, as pending.
+func TestNoNodeAppliesRetentionDuringImport(t *testing.T) {
+	x := newImportFixture(t, 3)
+	x.withProcess(t, func(f *fixture) {
+		countAfterRetention := func() int {
+			f.imports.active.Store(false)
+			defer f.imports.active.Store(true)
+			f.mustDropExpiredPartitions(t, time.Now().Add(f.Settings().Retention+2*oneDay))
+			return f.queryInt(t, "SELECT count(*) FROM messages WHERE accepted_at < now() - interval '10 days'")
+		}
+		f.importUntil(t, stageVerification)
+		if n := countAfterRetention(); n != 3 {
+			t.Errorf("during the import: %d old messages are left, want 3", n)
+		}
+		f.importUntil(t, stageVerified)
+		if n := countAfterRetention(); n != 0 {
+			t.Errorf("after the import: %d old messages are left, want 0", n)
+		}
+	})
+}
+
 // withoutSource runs a store on the same node after its embedded store has been discarded.
 func (x *importFixture) withoutSource(t *testing.T, use func(*fixture)) { x.withImport(t, nil, use) }
 
