@@ -31,6 +31,7 @@ var testsBySuggestedCommand = map[string]map[string]string{
 		"restore --component % --as-is":     "TestDataDirLossIsDetectedAndRecoverable",
 		"restore --component raft --empty":  "TestSuggestedCommandsRecoverCluster",
 		"restore --component store --as-is": "TestStoreLeftByEarlierReleaseMovesOnlyOnRequest",
+		"restore --component store --empty": "TestSecondMoveToPostgresKeepsOneOfTheStores",
 		"restore --component store %":       "TestSuggestedCommandsRepairCorruptDataDir",
 		"restore FILE --component %":        "TestDataDirLossIsDetectedAndRecoverable",
 	},

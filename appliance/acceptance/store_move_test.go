@@ -271,6 +271,31 @@ func testSecondMove(t *testing.T, keepsDatabase bool) {
 	}
 }
 
+// The store may be on a volume that is not mounted yet.
+func TestMoveToPostgresRequiresTheStore(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pg := startPostgresWithTables(t)
+		holdMoveAt(pg, moveStageLiveData)
+		n := appliancetest.Start(t)
+		old := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
+		c := n.StartupConfig()
+		appliancetest.WithPostgres(pg.URL())(&c)
+		dir, aside := filepath.Join(n.DataDir(), "store"), filepath.Join(t.TempDir(), "store")
+		for range 2 { // before the move, and in the middle of it
+			must(t, "stop and take the store away", errors.Join(n.Stop(), os.Rename(dir, aside)))
+			wantStartRefused(t, c, dir+" is missing")
+			must(t, "put the store back", os.Rename(aside, dir))
+			n = appliancetest.StartWithConfig(t, c)
+			time.Sleep(time.Second)
+		}
+		holdMoveAt(pg, moveStageVerified)
+		n.WaitForStatus(old, "stored")
+		appliancetest.Eventually(t, 2*time.Minute, "the old store is deleted", func() bool { return !hasEmbeddedStore(n) })
+		n.Kill()
+		appliancetest.StartWithConfig(t, c).WaitForStatus(old, "stored")
+	})
+}
+
 func TestMoveToPostgresDoesNotReportExpiredMessagesAsMissing(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, func(c *config.Config) { c.Database.Retention, c.Buffer.IdempotencyTTL = time.Hour, time.Hour })

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"sync"
 
 	"forebay/appliance/config"
 	"forebay/raftstate"
@@ -20,6 +21,7 @@ type DataDir struct {
 	// Format holds the format version at which the node runs.
 	Format *compat.Tracker
 	logger *slog.Logger
+	saveMu sync.Mutex // serializes the writes of the inventory file while the node runs
 
 	// The fields below are set by CheckNotStale.
 	wal      *wal.Log
@@ -39,8 +41,9 @@ func Open(c config.Config, logger *slog.Logger) (*DataDir, error) {
 		return nil, err
 	}
 	format, err := i.openFormatTracker()
+	d := &DataDir{dataDirInventory: i, Format: format, logger: logger}
 	if err == nil {
-		err = embedded.FinishRemoval(dataComponentDir(c, componentStore))
+		err = embedded.FinishRemoval(dataComponentDir(c, componentStore), d.recordStoreRemoval)
 	}
 	if err != nil {
 		return nil, errors.Join(err, i.Close())
@@ -49,7 +52,7 @@ func Open(c config.Config, logger *slog.Logger) (*DataDir, error) {
 		// Write the inventory file before the first component is created.
 		err = i.saveWatermarks(nil)
 	}
-	return &DataDir{dataDirInventory: i, Format: format, logger: logger}, err
+	return d, err
 }
 
 // CheckNotStale returns an error if a component holds less data than it did in the node's previous
@@ -113,6 +116,9 @@ func (d *DataDir) CheckNotStale(log *wal.Log, cluster *raftstate.Node) (err erro
 // number. The next start then fails if a component is missing or is behind its recorded position.
 func (d *DataDir) SaveComponentInventory() error {
 	beginsMove := d.movesStore && !d.usesPostgres
+	if d.movesStore {
+		d.watermarkByComponent[componentStore] = positionWatermark{Seq: storeIsMoving}
+	}
 	err := d.saveComponentWatermarks()
 	// Writing the inventory file can fail, for example on a full disk. Let the node start anyway if
 	// the existing file already lists every component. But the switch to PostgreSQL must be recorded:
@@ -125,6 +131,8 @@ func (d *DataDir) SaveComponentInventory() error {
 }
 
 func (d *DataDir) saveComponentWatermarks() error {
+	d.saveMu.Lock()
+	defer d.saveMu.Unlock()
 	d.usesPostgres = !d.cfg.UsesEmbeddedStore()
 	lastIssued := d.wal.LastIssuedPosition()
 	watermarks := map[string]positionWatermark{

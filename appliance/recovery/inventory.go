@@ -64,7 +64,7 @@ func componentHasData(c config.Config, component string) bool {
 // INVENTORY file, the file must therefore have been lost. In that case the node requires all
 // components to be present, and writes the file again.
 //
-// A dataDirInventory is not safe for concurrent use.
+// A dataDirInventory is not safe for concurrent use; see DataDir.saveMu.
 type dataDirInventory struct {
 	cfg   config.Config
 	dirID string // identifies the data directory; see keepOrReplaceDirID
@@ -75,7 +75,7 @@ type dataDirInventory struct {
 	formatVersion        compat.Version // the result of CheckFormat when the directory was locked
 	unlock               func()
 
-	movesStore bool // the embedded store, if it still exists, is being moved to PostgreSQL
+	movesStore bool // the embedded store, if it still exists, is being moved to PostgreSQL; see planStoreMove
 	// embeddedStoreLastSeq is the last sequence number in an embedded store that an earlier release
 	// left behind, or 0. See planStoreMove.
 	embeddedStoreLastSeq uint64
@@ -103,8 +103,6 @@ type inventoryContents struct {
 	UsesPostgres bool                         `json:"uses_postgres"`
 	Components   map[string]positionWatermark `json:"components"`
 
-	// Release 0.2.0 drops these fields. A move that it has interrupted thus counts as abandoned.
-	MovesStore           bool   `json:"moves_store,omitzero"`
 	EmbeddedStoreLastSeq uint64 `json:"embedded_store_last_seq,omitzero"`
 }
 
@@ -126,7 +124,6 @@ func (i *dataDirInventory) contents() inventoryContents {
 		UsesPostgres: i.usesPostgres,
 		Components:   maps.Clone(i.watermarkByComponent),
 
-		MovesStore:           i.movesStore,
 		EmbeddedStoreLastSeq: i.embeddedStoreLastSeq,
 	}
 }
@@ -153,7 +150,7 @@ func openInventory(
 	case err == nil && savedInventory.Node == c.NodeID:
 		maps.Copy(i.watermarkByComponent, savedInventory.Components)
 		i.usesPostgres = savedInventory.UsesPostgres
-		i.movesStore, i.embeddedStoreLastSeq = savedInventory.MovesStore, savedInventory.EmbeddedStoreLastSeq
+		i.embeddedStoreLastSeq = savedInventory.EmbeddedStoreLastSeq
 	case err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, disk.ErrCorrupt):
 		unlock()
 		return nil, err
@@ -197,10 +194,14 @@ func (i *dataDirInventory) Close() error {
 
 // checkComponentsPresent returns an error if a component that existed at the last start is missing.
 func (i *dataDirInventory) checkComponentsPresent() error {
-	for _, component := range dataDirComponentsInUse(i.cfg) {
+	components := dataDirComponentsInUse(i.cfg)
+	if _, hadStore := i.watermarkByComponent[componentStore]; hadStore && i.storeMustMove() {
+		components = append(components, componentStore)
+	}
+	for _, component := range components {
 		// Fail if the node used a database at its last start but has no database configured now.
 		// That happens if the configuration was purged while the data was kept.
-		if component == componentStore && i.usesPostgres {
+		if component == componentStore && i.usesPostgres && i.cfg.UsesEmbeddedStore() {
 			return i.missingDatabaseConfigError()
 		}
 		if i.watermarkByComponent[component].SkipChecks {

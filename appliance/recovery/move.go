@@ -11,6 +11,24 @@ import (
 	"forebay/wal/message"
 )
 
+// storeIsMoving is the position in the store's watermark from the first start with a database until
+// the store is removed. It is otherwise 0. Unlike a new field, it survives a rollback to 0.2.0, unless
+// that release goes back to the embedded store.
+const storeIsMoving = 1
+
+// storeMustMove reports whether the node's embedded store, if it has one, belongs in its database.
+func (i *dataDirInventory) storeMustMove() bool {
+	return !i.cfg.UsesEmbeddedStore() &&
+		(!i.usesPostgres || i.watermarkByComponent[componentStore].Seq == storeIsMoving)
+}
+
+// recordStoreRemoval lets the node start without its embedded store.
+func (d *DataDir) recordStoreRemoval() error {
+	d.saveMu.Lock()
+	defer d.saveMu.Unlock()
+	return d.saveWatermarks(map[string]positionWatermark{componentStore: {SkipChecks: true}})
+}
+
 // planStoreMove decides what happens to an embedded store on a node that has a database.
 //
 // Releases up to 0.2.0 left the store behind. Such a store is not copied unless the operator asks
@@ -18,7 +36,7 @@ import (
 func (d *DataDir) planStoreMove() error {
 	dir := dataComponentDir(d.cfg, componentStore)
 	hasOldStore := !d.cfg.UsesEmbeddedStore() && componentHasData(d.cfg, componentStore)
-	d.movesStore = hasOldStore && (d.movesStore || !d.usesPostgres)
+	d.movesStore = hasOldStore && d.storeMustMove()
 	if !hasOldStore {
 		return nil
 	}
@@ -55,7 +73,7 @@ func (d *DataDir) checkNoReviewPending(dir string) error {
 	return fmt.Errorf("the embedded store was restored, and its pending messages may already have "+
 		"been sent. Nothing was changed. Start without a database, review and release them as "+
 		"`forebay status` says, and then configure the database again. If the database already has "+
-		"all of the store's data, move %s elsewhere instead", dir)
+		"all of the data in %s, run `forebay restore --component store --empty` instead", dir)
 }
 
 // ExportStore returns the embedded store that has to move to the database, or nil if there is none.
@@ -83,7 +101,7 @@ func (d *DataDir) ExportStore(cfg embedded.Config) (*embedded.Export, error) {
 			replayFrom = entries[0].ID.Time()
 		}
 	}
-	return embedded.NewExport(cfg, replayFrom)
+	return embedded.NewExport(cfg, replayFrom, d.recordStoreRemoval)
 }
 
 // AbandonedStore returns the directory of an embedded store that an earlier release left behind, or

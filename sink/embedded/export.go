@@ -32,17 +32,19 @@ type Export struct {
 	*database
 	summary          sink.ImportSummary
 	replayFrom       time.Time
+	onRemoval        func() error
 	lastInterruption *interruption // set before Badger is available
 }
 
 // NewExport returns an Export of the store in cfg.Dir. replayFrom is a time before which the WAL
-// has no message. The caller must call Close.
-func NewExport(cfg Config, replayFrom time.Time) (*Export, error) {
+// has no message. onRemoval is as in FinishRemoval. The caller must call Close.
+func NewExport(cfg Config, replayFrom time.Time, onRemoval func() error) (*Export, error) {
 	cp, err := ReadCheckpoint(cfg.Dir)
 	if err != nil {
 		return nil, err
 	}
-	e := &Export{database: newStore(cfg.withDefaults()).database, replayFrom: replayFrom}
+	e := &Export{replayFrom: replayFrom, onRemoval: onRemoval}
+	e.database = newStore(cfg.withDefaults()).database
 	e.checkpoint = cp
 	e.summary = sink.ImportSummary{
 		Version:         fmt.Sprintf("%s/%d", cp.ID, cp.Position),
@@ -293,17 +295,21 @@ func (e *Export) Remove() error {
 	if err != nil {
 		return fmt.Errorf("remove embedded store: %w", err)
 	}
-	return FinishRemoval(e.cfg.Dir)
+	return FinishRemoval(e.cfg.Dir, e.onRemoval)
 }
 
 // FinishRemoval deletes the store in dir if Export.Remove has begun to do so. It deletes the files
-// in place, because dir may be a mount point or a symbolic link.
-func FinishRemoval(dir string) error {
+// in place, because dir may be a mount point or a symbolic link. It first calls onRemoval, which
+// records that the store is no longer needed.
+func FinishRemoval(dir string, onRemoval func() error) error {
 	files, _ := os.ReadDir(dir) // whoever needs the store reports an unreadable directory
 	if !slices.ContainsFunc(files, func(f fs.DirEntry) bool { return f.Name() == removalMarker }) {
 		return nil
 	}
 	err := disk.SyncDir(dir)
+	if err == nil {
+		err = onRemoval()
+	}
 	for _, file := range files {
 		if err == nil && !file.IsDir() && file.Name() != removalMarker {
 			err = os.Remove(filepath.Join(dir, file.Name()))

@@ -121,7 +121,7 @@ func wantContents(t *testing.T, s sink.Store, want []string) {
 // withProcess runs a store whose import advances only through importStep. Nothing but the database
 // and the source's files outlives the call.
 func (x *importFixture) withProcess(t *testing.T, use func(*fixture)) {
-	source, err := embedded.NewExport(x.cfg, x.inWAL.ID.Time())
+	source, err := embedded.NewExport(x.cfg, x.inWAL.ID.Time(), func() error { return nil })
 	mustSucceed(t, err)
 	defer source.Close()
 	mustSucceed(t, source.Open(t.Context()))
