@@ -332,10 +332,15 @@ func TestStoreLeftByEarlierReleaseMovesOnlyOnRequest(t *testing.T) {
 			t.Errorf("message in the old store: got %d, want 404", status)
 		}
 		dir, aside := filepath.Join(n.DataDir(), "store"), filepath.Join(t.TempDir(), "store")
-		if r, err := n.Admin.Erase(t.Context(), erasure.DataSubject{To: "x@example.org"}); !strings.Contains(r.NextSteps, dir) {
-			t.Errorf("erase: got %+v, %v; want it to name the old store", r, err)
+		subject := erasure.DataSubject{To: "ann@example.org"}
+		n.WaitForStatus(n.MustSubmit(emailTo(subject.To)), "sent")
+		if r, err := n.Admin.Erase(t.Context(), subject); err == nil || !strings.Contains(err.Error(), dir) {
+			t.Errorf("erase: got %+v, %v; want an error that names the old store", r, err)
 		}
 		must(t, "delete the old store", os.Rename(dir, aside))
+		if r, err := n.Admin.Erase(t.Context(), subject); err != nil || r.Erased != 0 {
+			t.Errorf("erase again: got %+v, %v; want success with nothing left to erase", r, err)
+		}
 		n = n.Restart()
 		n.WaitForStore()
 		appliancetest.CheckNoMessagesMissing(t, n.Admin)

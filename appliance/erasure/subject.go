@@ -195,8 +195,7 @@ func (e *Eraser) eraseDataSubject(
 		}
 		resp.AffectedBackupTimes = append(resp.AffectedBackupTimes, backupTimes...)
 		if abandonedStore != "" {
-			resp.NextSteps += fmt.Sprintf(" The unused embedded store %s on node %d may contain "+
-				"such messages too: delete it.", abandonedStore, m.Node)
+			resp.abandonedStores = append(resp.abandonedStores, fmt.Sprintf("%s on node %d", abandonedStore, m.Node))
 		}
 	}
 	resp.AffectedBackupTimes = slices.DeleteFunc(resp.AffectedBackupTimes, oldestAcceptedAt.After)
