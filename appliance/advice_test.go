@@ -31,6 +31,7 @@ var testsBySuggestedCommand = map[string]map[string]string{
 		"restore --component % --as-is":     "TestDataDirLossIsDetectedAndRecoverable",
 		"restore --component raft --empty":  "TestSuggestedCommandsRecoverCluster",
 		"restore --component store --as-is": "TestStoreLeftByEarlierReleaseMovesOnlyOnRequest",
+		"restore --component store --empty": "TestSecondMoveToPostgresKeepsOneOfTheStores",
 		"restore --component store %":       "TestSuggestedCommandsRepairCorruptDataDir",
 		"restore FILE --component %":        "TestDataDirLossIsDetectedAndRecoverable",
 	},
@@ -78,9 +79,10 @@ var testsBySuggestedCommand = map[string]map[string]string{
 		"restore --component store --as-is": "TestSuggestedCommandsRepairCorruptDataDir",
 		"restore FILE --component store":    "TestSuggestedCommandsRepairCorruptDataDir",
 	},
-	"sink/postgres": {"database adopt": "TestDatabaseOfAnotherClusterIsUnusedUntilAdopted"},
-	"wal/compat":    {"upgrade finalize": "TestReplayOfOldSnapshotAndFinalizeEntry"},
-	"wal":           {"restore FILE --component wal": "TestDataDirLossIsDetectedAndRecoverable", "wal salvage": "TestSuggestedCommandsRepairCorruptDataDir"},
+	"sink/postgres": {"database adopt": "TestDatabaseOfAnotherClusterIsUnusedUntilAdopted",
+		"restore --component store --empty": "TestSecondMoveToPostgresKeepsOneOfTheStores"},
+	"wal/compat": {"upgrade finalize": "TestReplayOfOldSnapshotAndFinalizeEntry"},
+	"wal":        {"restore FILE --component wal": "TestDataDirLossIsDetectedAndRecoverable", "wal salvage": "TestSuggestedCommandsRepairCorruptDataDir"},
 }
 
 // readOnlyCommandPattern matches the commands that change nothing.

@@ -26,7 +26,7 @@ import (
 
 // Values of the column imports.stage.
 const (
-	moveStageLiveData = 2 + iota
+	moveStageLiveData = 1 + iota
 	moveStageHistory
 	moveStageVerification
 	moveStageVerified
@@ -205,41 +205,94 @@ func TestMoveToPostgresWaitsForEveryMember(t *testing.T) {
 	})
 }
 
-func TestMoveToPostgresCanBeAbandonedAndRepeated(t *testing.T) {
-	runOnVirtualTime(t, func(t *testing.T) {
-		pg, relay := sinktest.StartPostgres(t), newRelay(t)
-		n := appliancetest.Start(t, withSMTPRelay(relay))
-		withoutDatabase := n.StartupConfig()
-		scheduled := n.MustSubmit(emailIn(20 * time.Second))
-		must(t, "stop", n.Stop())
-		n = startWithStore(t, n, appliancetest.WithPostgres(pg.URL()))
-		withDatabase := n.StartupConfig()
-		n.WaitForStore()
-		must(t, "stop", n.Stop())
+func wantStartRefused(t *testing.T, c config.Config, text string) {
+	t.Helper()
+	a, err := appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(1))})
+	if err == nil {
+		a.Close()
+	}
+	if err == nil || !strings.Contains(err.Error(), text) {
+		t.Fatalf("start: got %v, want %q", err, text)
+	}
+}
 
-		wantRefusal := func(c config.Config, text string) {
-			t.Helper()
-			a, err := appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(1))})
-			if err == nil {
-				a.Close()
-			}
-			if err == nil || !strings.Contains(err.Error(), text) {
-				t.Fatalf("start: got %v, want %q", err, text)
-			}
-		}
-		wantRefusal(withoutDatabase, "forebay restore --component store --as-is")
-		_, err := recovery.Restore(t.Context(), withoutDatabase, recovery.RestoreOptions{Component: "store", AcceptExistingData: true})
-		must(t, "return to the embedded store", err)
-		wantRefusal(withDatabase, "review and release")
-		n = appliancetest.StartWithConfig(t, withoutDatabase)
+func mustDiscardStore(t *testing.T, c config.Config) {
+	t.Helper()
+	_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{Component: "store", Reinitialize: true})
+	must(t, "discard the embedded store", err)
+}
+
+func TestSecondMoveToPostgresKeepsOneOfTheStores(t *testing.T) {
+	for _, kept := range []string{"embedded store", "database"} {
+		t.Run(kept, func(t *testing.T) { runOnVirtualTime(t, func(t *testing.T) { testSecondMove(t, kept == "database") }) })
+	}
+}
+
+func testSecondMove(t *testing.T, keepsDatabase bool) {
+	pg, relay := sinktest.StartPostgres(t), newRelay(t)
+	n := appliancetest.Start(t, withSMTPRelay(relay))
+	withoutDatabase := n.StartupConfig()
+	scheduled := n.MustSubmit(emailIn(8 * time.Second))
+	must(t, "stop", n.Stop())
+	n = startWithStore(t, n, appliancetest.WithPostgres(pg.URL()))
+	withDatabase := n.StartupConfig()
+	n.WaitForStore()
+	must(t, "stop", n.Stop())
+
+	wantStartRefused(t, withoutDatabase, "forebay restore --component store --as-is")
+	_, err := recovery.Restore(t.Context(), withoutDatabase, recovery.RestoreOptions{Component: "store", AcceptExistingData: true})
+	must(t, "return to the embedded store", err)
+	wantStartRefused(t, withDatabase, "review and release")
+	n = appliancetest.StartWithConfig(t, withoutDatabase)
+	must(t, "release", n.Admin.ReleasePausedMessages(t.Context()))
+	n.WaitForStatus(scheduled, "sent")
+	later := n.MustSubmit(emailIn(2 * time.Second))
+	must(t, "stop", n.Stop())
+
+	// The database still has the scheduled message as pending.
+	n = appliancetest.StartWithConfig(t, withDatabase)
+	meanwhile := n.MustSubmit(emailTo("ann@example.org"))
+	time.Sleep(5 * time.Second)
+	wantEmailCount(t, relay, 1)
+	must(t, "stop", n.Stop())
+
+	if keepsDatabase {
+		mustDiscardStore(t, withDatabase)
+	} else {
+		pg.ExecSQL("DROP SCHEMA public CASCADE; CREATE SCHEMA public; GRANT ALL ON SCHEMA public TO PUBLIC")
+	}
+	n = appliancetest.StartWithConfig(t, withDatabase)
+	n.WaitForStatus(meanwhile, "sent")
+	n.WaitForStatus(scheduled, "sent")
+	if !keepsDatabase {
 		must(t, "release", n.Admin.ReleasePausedMessages(t.Context()))
-		n.WaitForStatus(scheduled, "sent")
-		later := n.MustSubmit(emailIn(10 * time.Second))
-		must(t, "stop", n.Stop())
-
-		n = appliancetest.StartWithConfig(t, withDatabase)
 		n.WaitForStatus(later, "sent")
-		wantEmailCount(t, relay, 2)
+		wantEmailCount(t, relay, 3)
+	}
+}
+
+// The store may be on a volume that is not mounted yet.
+func TestMoveToPostgresRequiresTheStore(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pg := startPostgresWithTables(t)
+		holdMoveAt(pg, moveStageLiveData)
+		n := appliancetest.Start(t)
+		old := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
+		c := n.StartupConfig()
+		appliancetest.WithPostgres(pg.URL())(&c)
+		dir, aside := filepath.Join(n.DataDir(), "store"), filepath.Join(t.TempDir(), "store")
+		for range 2 { // before the move, and in the middle of it
+			must(t, "stop and take the store away", errors.Join(n.Stop(), os.Rename(dir, aside)))
+			wantStartRefused(t, c, dir+" is missing")
+			must(t, "put the store back", os.Rename(aside, dir))
+			n = appliancetest.StartWithConfig(t, c)
+			time.Sleep(time.Second)
+		}
+		holdMoveAt(pg, moveStageVerified)
+		n.WaitForStatus(old, "stored")
+		appliancetest.Eventually(t, 2*time.Minute, "the old store is deleted", func() bool { return !hasEmbeddedStore(n) })
+		n.Kill()
+		appliancetest.StartWithConfig(t, c).WaitForStatus(old, "stored")
 	})
 }
 
@@ -279,10 +332,15 @@ func TestStoreLeftByEarlierReleaseMovesOnlyOnRequest(t *testing.T) {
 			t.Errorf("message in the old store: got %d, want 404", status)
 		}
 		dir, aside := filepath.Join(n.DataDir(), "store"), filepath.Join(t.TempDir(), "store")
-		if r, err := n.Admin.Erase(t.Context(), erasure.DataSubject{To: "x@example.org"}); !strings.Contains(r.NextSteps, dir) {
-			t.Errorf("erase: got %+v, %v; want it to name the old store", r, err)
+		subject := erasure.DataSubject{To: "ann@example.org"}
+		n.WaitForStatus(n.MustSubmit(emailTo(subject.To)), "sent")
+		if r, err := n.Admin.Erase(t.Context(), subject); err == nil || !strings.Contains(err.Error(), dir) {
+			t.Errorf("erase: got %+v, %v; want an error that names the old store", r, err)
 		}
 		must(t, "delete the old store", os.Rename(dir, aside))
+		if r, err := n.Admin.Erase(t.Context(), subject); err != nil || r.Erased != 0 {
+			t.Errorf("erase again: got %+v, %v; want success with nothing left to erase", r, err)
+		}
 		n = n.Restart()
 		n.WaitForStore()
 		appliancetest.CheckNoMessagesMissing(t, n.Admin)

@@ -121,10 +121,14 @@ func wantContents(t *testing.T, s sink.Store, want []string) {
 // withProcess runs a store whose import advances only through importStep. Nothing but the database
 // and the source's files outlives the call.
 func (x *importFixture) withProcess(t *testing.T, use func(*fixture)) {
-	source, err := embedded.NewExport(x.cfg, x.inWAL.ID.Time())
+	source, err := embedded.NewExport(x.cfg, x.inWAL.ID.Time(), func() error { return nil })
 	mustSucceed(t, err)
 	defer source.Close()
 	mustSucceed(t, source.Open(t.Context()))
+	x.withImport(t, source, use)
+}
+
+func (x *importFixture) withImport(t *testing.T, source sink.ImportSource, use func(*fixture)) {
 	f := newUnstartedFixture(t, x.pg, x.pg.URL(), func(c *Config) {
 		c.Node, c.Import, c.Hooks = 1, source, x.cfg.Hooks
 		c.WaitForClusterID = func(context.Context) string { return "cluster" }
@@ -170,7 +174,7 @@ func TestImportSurvivesInterruptionAtEveryStep(t *testing.T) {
 	x := newImportFixture(t, 1100)
 	want := x.withSource(t, func(*embedded.Store) {})
 	x.pg.ExecSQL("CREATE FUNCTION crash() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE EXCEPTION ''crash''; END'")
-	for stage := stagePreparation; stage != stageVerified; {
+	for stage := stageLiveData; stage != stageVerified; {
 		x.withProcess(t, func(f *fixture) {
 			// The WAL supplies a message that was already sent.
 			results, err := f.Insert(t.Context(), []message.Record{x.inWAL})
@@ -266,27 +270,92 @@ func TestImportKeepsSourceWhileCopyDiffers(t *testing.T) {
 	})
 }
 
-func TestSecondImportMergesWhatHappenedInEmbeddedStore(t *testing.T) {
+// One table after another, in the order of the copy, loses or changes what it is given.
+func TestImportStopsWhileLiveDataDiffers(t *testing.T) {
 	x := newImportFixture(t, 3)
-	x.withProcess(t, func(f *fixture) { f.importUntil(t, stageVerified) })
-	want := x.withSource(t, func(s *embedded.Store) {
-		_, err := s.Insert(t.Context(), x.gen.records(2))
-		mustSucceed(t, errors.Join(err, s.EraseMessages(t.Context(), []message.ID{x.keyed.ID}),
-			s.RecordChanges(t.Context(), []sink.DeliveryChange{sentAs(x.ready, "later")}),
-			s.ApplyReports(t.Context(), deliveredReport("sent"))))
-	})
+	want := x.withSource(t, func(*embedded.Store) {})
 	x.withProcess(t, func(f *fixture) {
-		f.importUntil(t, stageHistory)
-		if _, _, err := f.FindDelivery(t.Context(), x.ready.ID); !errors.Is(err, message.ErrUnavailable) {
-			t.Errorf("delivery of a sent message during the merge: got %v", err)
+		for _, fault := range []struct{ table, statement string }{
+			{"suppressions", "RETURN NULL"},
+			{"suppressions", "NEW.reason = 'unsubscribe'"},
+			{"usage_changes", "RETURN NULL"},
+			{"usage_changes", "NEW.count = NEW.count + 1"},
+			{"reports", "RETURN NULL"},
+			{"claims", "RETURN NULL"},
+			{"claims", "NEW.fingerprint = NEW.id"},
+			{"deliveries", "RETURN NULL"},
+		} {
+			x.pg.ExecSQL("CREATE FUNCTION fault() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN " + fault.statement + "; RETURN NEW; END$$;" +
+				"CREATE TRIGGER fault BEFORE INSERT ON " + fault.table + " FOR EACH ROW EXECUTE FUNCTION fault()")
+			var err error
+			for err == nil && f.importStage(t) == stageLiveData {
+				err = f.importStep(t)
+			}
+			if err == nil || !strings.Contains(err.Error(), "table "+fault.table) {
+				t.Fatalf("%v: got %v, want an error that names the table", fault, err)
+			}
+			x.pg.ExecSQL("DROP FUNCTION fault CASCADE")
 		}
 		f.importUntil(t, stageVerified)
-		if _, _, err := f.FindDelivery(t.Context(), x.ready.ID); !errors.Is(err, sink.ErrNotFound) {
-			t.Errorf("delivery of a sent message after the merge: got %v", err)
-		}
 		wantContents(t, f, want)
-		if n := f.queryInt(t, "SELECT count(*) FROM messages WHERE body = 'keyed'"); n > 0 {
-			t.Error("the database still has an erased message")
+	})
+}
+
+// Another node may have connected before the import began. If it dropped a message that has been
+// sent since, the import would write that message again, as pending.
+func TestNoNodeAppliesRetentionDuringImport(t *testing.T) {
+	x := newImportFixture(t, 3)
+	x.withProcess(t, func(f *fixture) {
+		countAfterRetention := func() int {
+			f.imports.active.Store(false)
+			defer f.imports.active.Store(true)
+			f.mustDropExpiredPartitions(t, time.Now().Add(f.Settings().Retention+2*oneDay))
+			return f.queryInt(t, "SELECT count(*) FROM messages WHERE accepted_at < now() - interval '10 days'")
+		}
+		f.importUntil(t, stageVerification)
+		if n := countAfterRetention(); n != 3 {
+			t.Errorf("during the import: %d old messages are left, want 3", n)
+		}
+		f.importUntil(t, stageVerified)
+		if n := countAfterRetention(); n != 0 {
+			t.Errorf("after the import: %d old messages are left, want 0", n)
 		}
 	})
+}
+
+// withoutSource runs a store on the same node after its embedded store has been discarded.
+func (x *importFixture) withoutSource(t *testing.T, use func(*fixture)) { x.withImport(t, nil, use) }
+
+func TestDatabaseTakesOneCopyFromEachNode(t *testing.T) {
+	for name, stage := range map[string]importStage{"unfinished": stageHistory, "verified": stageVerified, "abandoned": stageHistory} {
+		t.Run(name, func(t *testing.T) {
+			x := newImportFixture(t, 3)
+			var want []string
+			x.withProcess(t, func(f *fixture) {
+				f.importUntil(t, stage)
+				mustSucceed(t, f.UpdateSuppressions(t.Context(), []message.Suppression{{Account: "account", Address: "ann@example.org"}}, 0))
+				want = storeContents(t, f)
+				f.exec(t, "UPDATE cluster_owner SET epoch = epoch + 60000")
+			})
+			if name == "abandoned" {
+				x.withoutSource(t, func(*fixture) {})
+			} else {
+				x.withSource(t, func(s *embedded.Store) {
+					mustSucceed(t, s.RecordChanges(t.Context(), []sink.DeliveryChange{sentAs(x.ready, "later")}))
+				})
+			}
+			x.withProcess(t, func(f *fixture) {
+				err := f.importStep(t)
+				if h := f.Health(); err == nil || h.Up || !strings.Contains(h.Detail, "cannot be merged") {
+					t.Errorf("second import: got %v and %+v; want a refusal", err, h)
+				}
+				if _, _, err := f.FindDelivery(t.Context(), x.ready.ID); !errors.Is(err, message.ErrUnavailable) {
+					t.Errorf("delivery of a message that the embedded store may have sent: got %v", err)
+				}
+			})
+			_, err := os.Stat(x.cfg.Dir)
+			mustSucceed(t, err)
+			x.withoutSource(t, func(f *fixture) { wantContents(t, f, want) })
+		})
+	}
 }
