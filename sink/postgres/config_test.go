@@ -86,8 +86,8 @@ func TestPlaintextPasswordNeedsTLSOrOptOut(t *testing.T) {
 	}
 }
 
-// TestPoolConfigCombinesURLAndSettings checks that the session parameters come from the URL, and
-// that the pool settings come from the Config.
+// TestPoolConfigCombinesURLAndSettings checks that the session parameters and connect_timeout come
+// from the URL, and that the pool settings come from the Config.
 func TestPoolConfigCombinesURLAndSettings(t *testing.T) {
 	cfg := Config{URL: "postgres://u:p@h/d?statement_timeout=7000&pool_max_conns=3&connect_timeout=1", Settings: sink.Settings{MaxPoolSize: 20, MinPoolSize: 2, ConnectionTimeout: 30 * time.Second}}
 	cfg.URL += "&default_query_exec_mode=simple_protocol&description_cache_capacity=0&keepalives=1&gssencmode=disable"

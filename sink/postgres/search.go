@@ -129,8 +129,9 @@ type serverSearch struct {
 	stop   context.CancelFunc
 	rounds sync.WaitGroup
 
-	checkMu chanLock // held while a callback runs; guards found
-	found   *serverConn
+	checkMu     chanLock // held while a callback runs; guards the next two fields
+	checkFailed bool
+	found       *serverConn
 
 	mu       sync.Mutex       // guards failures
 	failures map[string]error // by address, since the last call to takeFailures
@@ -166,15 +167,14 @@ func (s *serverSearch) repeatUntilFound(
 			defer close(roundEnded)
 			s.tryHosts(ctx)
 		})
+		isSlow := false
 		select {
 		case <-roundEnded:
 		case <-time.After(connectBackoff.Max):
-			if time.Since(start) < patience {
-				continue
-			}
+			isSlow = true
 		}
-		s.checkMu.Lock()
-		if ctx.Err() == nil {
+		s.checkMu.Lock() // also keeps connections from piling up behind a slow check
+		if ctx.Err() == nil && (!isSlow || s.checkFailed || time.Since(start) >= patience) {
 			onFailure(s.takeFailures())
 		}
 		s.checkMu.Unlock()
@@ -217,17 +217,14 @@ func (s *serverSearch) tryHosts(ctx context.Context) {
 			}
 		}
 		tryStaggered(ctx, moveToFront(ips, s.preferred.ip), func(ip string) {
-			target := server{h, ip}
-			s.recordFailure(target.String(), nil)
-			if err := s.tryServer(ctx, c.Copy(), target); err != nil {
-				s.recordFailure(target.String(), err)
-			}
+			s.tryServer(ctx, c.Copy(), server{h, ip})
 		})
 	})
 }
 
-// tryServer returns nil if it has ended the search, or if the server did not respond in time.
-func (s *serverSearch) tryServer(ctx context.Context, c *pgx.ConnConfig, target server) error {
+// tryServer either ends the search or records a failure.
+func (s *serverSearch) tryServer(ctx context.Context, c *pgx.ConnConfig, target server) {
+	s.recordFailure(target.String(), nil)
 	setHosts(&c.Config, target.host)
 	c.LookupFunc = func(context.Context, string) ([]string, error) { return []string{target.ip}, nil }
 	conn := &serverConn{server: target, sockets: newSocketGroup()}
@@ -247,11 +244,12 @@ func (s *serverSearch) tryServer(ctx context.Context, c *pgx.ConnConfig, target 
 		if err == nil {
 			conn.close(ctx)
 		}
-		return nil
+		return
 	}
 	if err != nil {
 		conn.sockets.close()
-		return err
+		s.recordFailure(target.String(), err)
+		return
 	}
 
 	s.checkMu.Lock()
@@ -261,12 +259,13 @@ func (s *serverSearch) tryServer(ctx context.Context, c *pgx.ConnConfig, target 
 	}
 	if err != nil {
 		conn.close(context.WithoutCancel(ctx))
-		return fmt.Errorf("%v: %w", target, err)
+		s.checkFailed = true
+		s.recordFailure(target.String(), fmt.Errorf("%v: %w", target, err))
+		return
 	}
 	scanTimesInUTC(conn.Conn)
 	s.found = conn
 	s.stop()
-	return nil
 }
 
 // recordFailure records why address is unusable. A nil err records that an attempt has begun.
