@@ -53,6 +53,9 @@ func (a *Appliance) reloadSteps(applyProcessConfig func(config.Config) error) []
 			return a.listeners.loadCertificates(c.HTTP)
 		}},
 		{Name: "store", Apply: func(c config.Config) error {
+			if store, ok := a.store.(*postgres.Store); ok {
+				store.SetCredentials(c.Database.URL.Reveal())
+			}
 			return a.store.Configure(c.Database.Settings)
 		}},
 		{Name: "components that accept any valid configuration", Apply: func(c config.Config) error {

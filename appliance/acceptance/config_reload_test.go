@@ -297,7 +297,8 @@ func TestReloadHistoryOutlivesRestart(t *testing.T) {
 }
 
 // TestReloadWorksWithDatabaseURLFile checks that reloads work in the usual setup, where the
-// database URL is in a separate secret file. A changed URL takes effect only after a restart.
+// database URL is in a separate secret file. A change to more than its credentials takes effect
+// only after a restart.
 func TestReloadWorksWithDatabaseURLFile(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		pg, urlFile := sinktest.StartPostgres(t), filepath.Join(t.TempDir(), "database_url")

@@ -39,7 +39,8 @@ type outboxApp struct {
 	pg   *sinktest.Postgres
 	db   *pgxpool.Pool
 
-	databaseURL, apiKey string // the database URL and API key that the outbox pollers use
+	databaseURL, apiKey string        // the database URL and API key that the outbox pollers use
+	rereadDatabaseURL   func() string // see outbox.Config
 	// log, if not nil, receives the pollers' log output, which otherwise goes to the test's log.
 	log io.Writer
 	// dial, if not nil, opens the pollers' network connections.
@@ -74,7 +75,8 @@ func (a *outboxApp) useDatabase(url, schema string) {
 func (a *outboxApp) newPoller(url string) *outbox.Poller {
 	cfg := outbox.Config{
 		DatabaseURL: a.databaseURL, URL: url, APIKey: a.apiKey, Dial: a.dial,
-		Logger: slog.New(slog.NewTextHandler(cmp.Or(a.log, a.t.Output()), nil)),
+		Logger:            slog.New(slog.NewTextHandler(cmp.Or(a.log, a.t.Output()), nil)),
+		RereadDatabaseURL: a.rereadDatabaseURL,
 	}
 	if cfg.Dial == nil {
 		cfg.Dial = sim.Dialer(a.t)

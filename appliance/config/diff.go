@@ -2,6 +2,8 @@ package config
 
 import (
 	"reflect"
+	"regexp"
+	"slices"
 	"strings"
 )
 
@@ -71,6 +73,34 @@ func (l SettingKeyValue) equal(other SettingKeyValue) bool {
 
 // NeedsRestart reports whether a change to key takes effect only after a restart.
 func NeedsRestart(key string) bool { return leafSettingsByKey(&Config{})[key].ChangeMode == "restart" }
+
+// IsSameExceptCredentials reports whether the URLs of d and other differ at most in the user and
+// the password. Such a change needs no restart.
+func (d Database) IsSameExceptCredentials(other Database) bool {
+	return d.URL != "" && other.URL != "" &&
+		withoutCredentials(d.URL.Reveal()) == withoutCredentials(other.URL.Reveal())
+}
+
+var (
+	urlPartsPattern = regexp.MustCompile(`(?s)^postgres(?:ql)?://(?:[^@/?]*@)?([^?]*)\??(.*)`)
+	dsnPairPattern  = regexp.MustCompile(`(?s)[A-Za-z_.]+\s*=\s*(?:'(?:[^'\\]|\\.)*'|(?:\\.|[^\s\\])*)`)
+)
+
+// withoutCredentials returns the parts of a connection string, in either of libpq's formats, other
+// than the user and the password.
+func withoutCredentials(url string) string {
+	var parts []string
+	if match := urlPartsPattern.FindStringSubmatch(url); match != nil {
+		parts = append(strings.Split(match[2], "&"), match[1])
+	} else {
+		parts = dsnPairPattern.FindAllString(url, -1)
+	}
+	return strings.Join(slices.DeleteFunc(parts, func(part string) bool {
+		key, _, _ := strings.Cut(part, "=")
+		key = strings.TrimSpace(key)
+		return part == "" || key != part && (key == "user" || key == "password")
+	}), "\x00")
+}
 
 // WithChangesReverted returns a copy of c with the given changes undone: each changed key is reset
 // to its value in the running configuration. If a key names a file, the file's loaded content is

@@ -41,8 +41,12 @@ const (
 // Config configures a Poller.
 type Config struct {
 	DatabaseURL string // URL of the PostgreSQL database that has the outbox table
-	URL         string // base URL of Forebay's public API, without a trailing slash
-	TLS         *tls.Config
+	// RereadDatabaseURL, if set, is called for each new connection, which then logs in with the user
+	// and password of the result. A result that is empty or invalid is ignored.
+	RereadDatabaseURL func() string
+
+	URL string // base URL of Forebay's public API, without a trailing slash
+	TLS *tls.Config
 	// Either an API key for one account, or a platform key (valid for many accounts).
 	APIKey string
 	Logger *slog.Logger
@@ -102,7 +106,7 @@ func New(cfg Config) (*Poller, error) {
 	if err != nil {
 		return nil, err
 	}
-	table, err := openTable(cfg.DatabaseURL, cfg.Dial)
+	table, err := openTable(cfg)
 	if err != nil {
 		return nil, err
 	}

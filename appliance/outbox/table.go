@@ -36,17 +36,26 @@ type table struct {
 	anyQuerySucceeded atomic.Bool
 }
 
-func openTable(url string, dial pgconn.DialFunc) (*table, error) {
-	c, err := pgxpool.ParseConfig(url)
+func openTable(cfg Config) (*table, error) {
+	c, err := pgxpool.ParseConfig(cfg.DatabaseURL)
 	if err != nil { // do not wrap err: it may quote part of the password
 		return nil, errors.New("invalid database URL: it should look like " +
 			"postgres://USER:PASSWORD@HOST:5432/DATABASE")
 	}
-	if dial != nil {
-		c.ConnConfig.DialFunc = dial
+	if cfg.Dial != nil {
+		c.ConnConfig.DialFunc = cfg.Dial
+	}
+	if cfg.RereadDatabaseURL != nil {
+		c.BeforeConnect = func(_ context.Context, connCfg *pgx.ConnConfig) error {
+			url := cfg.RereadDatabaseURL()
+			if latest, err := pgconn.ParseConfig(url); err == nil && url != "" {
+				connCfg.User, connCfg.Password = latest.User, latest.Password
+			}
+			return nil
+		}
 	}
 	c.MaxConns = maxConcurrentBatches
-	c.ConnConfig.ConnectTimeout = connectTimeout
+	c.ConnConfig.ConnectTimeout = cmp.Or(c.ConnConfig.ConnectTimeout, connectTimeout)
 	// If the URL has several hosts, or its host has several addresses, skip the standbys.
 	c.ConnConfig.ValidateConnect = pgconn.ValidateConnectTargetSessionAttrsReadWrite
 	// Do not use prepared statements: behind pgbouncer, each transaction may run on a different

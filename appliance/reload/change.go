@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	"forebay/appliance/config"
 )
@@ -113,6 +114,9 @@ func (r *Reloader) changesNeedingRestart(oldConfig, newConfig config.Config) (ch
 		// A request body must fit into a WAL memtable, whose size is fixed at startup.
 		bodyLimitTooLarge := c.Key == "http.max_body_bytes" &&
 			!r.cfg.StartupConfig.SupportsBodySize(newConfig.HTTP.MaxBodyBytes)
+		if strings.HasPrefix(c.Key, "database.url") && oldConfig.Database.IsSameExceptCredentials(newConfig.Database) {
+			continue
+		}
 		// A key that normally needs a restart is exempt while its component is disabled, because
 		// that component has not started yet.
 		if config.NeedsRestart(c.Key) && !r.belongsToDisabledComponent(c.Key) || bodyLimitTooLarge {

@@ -35,8 +35,12 @@ func outboxCommand(a *app) *cobra.Command {
 		}
 		cfg := outbox.Config{
 			DatabaseURL: strings.TrimSpace(string(databaseURL)),
-			APIKey:      keys[0],
-			Logger:      slog.New(slog.NewTextHandler(a.stderr, nil)),
+			RereadDatabaseURL: func() string {
+				latest, _ := os.ReadFile(databaseFile) // empty after an error
+				return strings.TrimSpace(string(latest))
+			},
+			APIKey: keys[0],
+			Logger: slog.New(slog.NewTextHandler(a.stderr, nil)),
 		}
 		if a.outputFormat == "json" {
 			cfg.Logger = slog.New(slog.NewJSONHandler(a.stderr, nil))
