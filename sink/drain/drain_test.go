@@ -83,17 +83,17 @@ func TestInsertsBackOffDuringOutage(t *testing.T) {
 				f.mu.Lock()
 				inFlight := len(f.inFlight)
 				f.mu.Unlock()
-				if n := len(f.takeInsertCalls()); healthReportsDown && (inFlight > 1 || n > 0) || !healthReportsDown && (inFlight > 1+10 || n < 2*60 || n > 2*130) {
-					t.Errorf("got %d inserts in ten minutes and %d messages in flight; want one insert every 5 to 10 seconds for each of the first two batches", n, inFlight)
+				if n := len(f.takeInsertCalls()); healthReportsDown && (inFlight > 1 || n > 0) || !healthReportsDown && (inFlight > 1+10 || n < 2*600 || n > 2*1210) {
+					t.Errorf("got %d inserts in ten minutes and %d messages in flight; want one insert every 0.5 to 1 second for each of the first two batches", n, inFlight)
 				}
 				if p.Stats().FailingSince.IsZero() != healthReportsDown {
 					t.Error("FailingSince must be set if and only if an insert has failed")
 				}
 				f.store.SetDown("")
 				storeIsDown.Store(false)
-				time.Sleep(11 * time.Second)
+				time.Sleep(2 * time.Second)
 				if f.remainingInWAL() != 0 || !p.Stats().FailingSince.IsZero() {
-					t.Errorf("11s after the outage: %d messages remain and FailingSince is %v, want 0 and zero", f.remainingInWAL(), p.Stats().FailingSince)
+					t.Errorf("2s after the outage: %d messages remain and FailingSince is %v, want 0 and zero", f.remainingInWAL(), p.Stats().FailingSince)
 				}
 			})
 		})
