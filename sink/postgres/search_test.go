@@ -114,21 +114,23 @@ func TestStallsAbortNothing(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
-		p := (&fakeCluster{}).startMember(t, pg, pg.URL(), 1)
+		network := &faultyNetwork{Network: sinktest.Network(t)}
+		p := newUnstartedFixture(t, pg, pg.URL(), func(c *Config) {
+			c.Node, c.MaxPoolSize, c.Network = 7, 1, network
+		}).start(t)
 		p.insertWhenStoreIsUp(t)
-		const monitorSQL = "SELECT min(pid) FROM pg_stat_activity WHERE usename = 'forebay'"
-		monitorPID := p.queryInt(t, monitorSQL)
+		dialsBefore := network.dialCount.Load()
 		for range 10 {
 			pg.Pause()
-			time.AfterFunc(failover.MaxStall, pg.Resume)
+			time.AfterFunc(failover.MaxStall+20*time.Millisecond, pg.Resume) // plus a round trip
 			p.insert(t, p.gen.records(1)...)
 			if time.Now().After(p.Ownership().LeaseExpiry) {
 				t.Error("the lease on the queue has expired")
 			}
 			time.Sleep(healthCheckInterval + 111*time.Millisecond)
 		}
-		if pid := p.queryInt(t, monitorSQL); pid != monitorPID || strings.Contains(p.log.String(), "database is down") {
-			t.Errorf("a health check has failed: the oldest backend changed from %d to %d", monitorPID, pid)
+		if dials := network.dialCount.Load() - dialsBefore; dials > 0 || !p.Health().Up {
+			t.Errorf("got %d reconnects or cancel requests, and health %+v", dials, p.Health())
 		}
 	})
 }
