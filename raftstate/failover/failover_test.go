@@ -15,11 +15,14 @@ func TestTimeoutsKeepTheirRelations(t *testing.T) {
 		{"a stall does not end a queue's lease", HeartbeatInterval + MaxStall, QueueLease},
 		{"a stall does not end the database's lease", HeartbeatInterval + MaxStall, DatabaseLease},
 		{"a stall does not orphan replicas", HeartbeatInterval + MaxStall, ReplicaTakeover},
+		{"a stall fails no health check", MaxStall, DatabaseTimeout},
+		{"a check that times out does not end a queue's lease", HeartbeatInterval + DatabaseTimeout, QueueLease},
 		{"the owner of a queue stops before the takeover", QueueLease, QueueTakeover},
 		{"the owner of a WAL expects the takeover", ReplicaLease + HeartbeatInterval, ReplicaTakeover},
 		// One check sees the last heartbeat, and another one sees that the time is up.
 		{"a queue is taken over in time", QueueTakeover + 2*HeartbeatInterval + timeToSend, Target},
 		{"replicas are stored in time", ReplicaTakeover + HeartbeatInterval + timeToSend, Target},
+		{"a silent server is given up in time", HeartbeatInterval + DatabaseTimeout + time.Second + MaxBackoff + timeToSend, Target},
 		{"a standby is used in time", DatabaseLease + 2*HeartbeatInterval + MaxBackoff + timeToSend, Target},
 	} {
 		if c.shorter >= c.longer {
