@@ -135,3 +135,22 @@ func TestMessageSuppressedByAnotherNodeIsNotSent(t *testing.T) {
 		}
 	})
 }
+
+// Another node may take over the queue, and send the message, while a cancellation is being written.
+func TestCancellationThatOutlastsLeaseIsMaybeSent(t *testing.T) {
+	for lease, want := range map[time.Duration]bool{time.Millisecond: true, time.Minute: false} {
+		synctest.Test(t, func(t *testing.T) {
+			queue := newFakeStore().queueForNewProcess(1, 7)
+			h := startDispatcherWithWrappedQueue(t, queue, slowlyRecordingQueue{queue}, dispatch.Config{})
+			defer h.stop()
+			m := newWebhook("a", "x", 0)
+			m.ID = message.NewID(uint64(time.Now().UnixMilli()), 0, 1, message.Normal, 1)
+			queue.insert(true, m)
+			queue.updateOwnership(func(o *sink.QueueOwnership) { o.LeaseExpiry = time.Now().Add(lease) })
+			r, err := h.Cancel(t.Context(), m.ID)
+			if stored := queue.soleMessageState(); err != nil || r.MaybeSent != want || stored.MaybeSent != want {
+				t.Errorf("lease of %v: maybe sent: %v, in the store: %v, error %v; want %v", lease, r.MaybeSent, stored.MaybeSent, err, want)
+			}
+		})
+	}
+}
