@@ -274,3 +274,5 @@ func (e *rowRejectedError) Error() string { return "row rejected: " + describeEr
 
 // unconfirmedCommitError means that a COMMIT was not confirmed, but may have taken effect.
 type unconfirmedCommitError struct{ error }
+
+func (e unconfirmedCommitError) Unwrap() error { return e.error }

@@ -96,3 +96,20 @@ func TestConnectErrorDescriptionIsOneLine(t *testing.T) {
 		t.Errorf("describeError() = %q, want %q", describeError(err), want)
 	}
 }
+
+func TestCommitIsUnconfirmedUnlessServerReportsRollback(t *testing.T) {
+	for _, test := range []struct {
+		err  error
+		want bool
+	}{
+		{nil, false},
+		{&pgconn.PgError{SeverityUnlocalized: "ERROR", Code: "40001"}, false},
+		{&pgconn.PgError{SeverityUnlocalized: "FATAL", Code: "57P01"}, true},
+		{&pgconn.PgError{Severity: "FATAL", Code: "08P01"}, true}, // PgBouncer has lost the server
+		{errors.New("connection reset"), true},
+	} {
+		if got := errors.As(classifyCommitError(t.Context(), test.err), new(unconfirmedCommitError)); got != test.want {
+			t.Errorf("%v: unconfirmed: %v, want %v", test.err, got, test.want)
+		}
+	}
+}
