@@ -204,8 +204,8 @@ func (e *Eraser) eraseLocalCallbackCopies(
 
 // awaitReplicasStored waits until the store has the matching messages of which this node holds WAL
 // replicas; text and match are as for searchWAL. The store normally has these messages already. If
-// their node has lost its WAL or has left the cluster, this node drains the replicas in about a
-// minute.
+// their node has lost its WAL or has left the cluster, this node drains the replicas in its
+// place.
 func (e *Eraser) awaitReplicasStored(
 	ctx context.Context, text string, match func(*message.Message) bool,
 ) error {

@@ -9,7 +9,7 @@
 //	                     its WAL follower   ReplicaTakeover   the follower stores its messages
 //	the database         every node         DatabaseLease     a promoted standby may replace it
 //
-// A process whose place is taken has always stopped relying on it earlier: its lease is shorter
+// A process whose place is taken has stopped starting new work by then: its lease is shorter
 // than the others' wait. Nodes of format version 1 have longer leases, so the waits are those of
 // version 1 until the upgrade is finalized.
 package failover
@@ -53,7 +53,7 @@ const (
 	DatabaseLease = 4 * time.Second
 
 	// DatabaseTimeout is how long a health check waits for each response of the database. It exceeds
-	// MaxStall, and together with HeartbeatInterval it is shorter than QueueLease. A node needs
+	// MaxStall, and one such wait in a check does not let QueueLease expire. A node needs
 	// HeartbeatInterval, DatabaseTimeout, a second to cancel the check, and MaxBackoff to give up on
 	// a silent server; the sum must be well below Target.
 	DatabaseTimeout = 2500 * time.Millisecond

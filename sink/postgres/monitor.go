@@ -259,7 +259,12 @@ func (m *healthMonitor) runHealthChecks(ctx context.Context) error {
 		if m.conn == nil {
 			// A server that has already let a check time out gets no second allowance for a stall.
 			patience := healthCheckTimeout - lastCheckDuration
-			if !m.connect(ctx, patience, func(err error) { m.recordCheck(start, err); start = time.Now() }) {
+			onFailure := func(err error) {
+				m.recordCheck(start, err)
+				start = time.Now()
+				m.maintainQueuesThroughPool(ctx)
+			}
+			if !m.connect(ctx, patience, onFailure) {
 				return nil
 			}
 			// What ended the monitor's connection may also affect the pool, such as a revoked role.
@@ -278,11 +283,33 @@ func (m *healthMonitor) runHealthChecks(ctx context.Context) error {
 	}
 }
 
+func (m *healthMonitor) isPoolWorking() bool {
+	return time.Since(time.Unix(0, m.lastSuccessUnixNano.Load())) <= healthCheckInterval
+}
+
+// maintainQueuesThroughPool keeps the heartbeats going while the pool works but the monitor cannot
+// connect, as on a server that has run out of connections.
+func (m *healthMonitor) maintainQueuesThroughPool(ctx context.Context) {
+	if m.cfg.Node == 0 || !m.ready.Load() || !m.Health().Up || !m.isPoolWorking() {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, healthCheckTimeout)
+	defer cancel()
+	// The failure that matters is the monitor's, which has been recorded.
+	_ = m.withConn(ctx, healthCheckTimeout, func(ctx context.Context, conn *pgx.Conn) error {
+		if err := m.checkDatabaseNotStale(ctx, conn.PgConn()); err != nil {
+			return err
+		}
+		return m.queueOwner.maintainQueues(ctx, conn)
+	})
+}
+
 // recordCheck handles the result of a health check, or of an attempt to connect for one.
 func (m *healthMonitor) recordCheck(start time.Time, err error) {
 	noResponse := err != nil && sqlState(err) == "" && !isFencingError(err)
-	if (noResponse || isTooManyConnections(err)) && m.lastSuccessUnixNano.Load() >= start.UnixNano() {
-		return // another operation succeeded during the check, so the database is up
+	if noResponse && m.lastSuccessUnixNano.Load() >= start.UnixNano() ||
+		isTooManyConnections(err) && m.isPoolWorking() {
+		return // other operations succeed, so the database is up
 	}
 	m.updateHealth(err)
 	// A server that responds must get cancel requests instead, or its backends would keep waiting.

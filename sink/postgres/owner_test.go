@@ -342,19 +342,26 @@ func TestOnlyObservedSilenceCausesQueueTakeover(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		for _, test := range []struct {
-			name   string
-			format compat.Version
-			gaps   []time.Duration
+			name                          string
+			format                        compat.Version
+			gaps                          []time.Duration
+			isReachable, hasReachedServer bool
 		}{
-			{"silence", compat.V2, repeat(5)},
-			{"a heartbeat restarts the count", compat.V2, slices.Concat(repeat(4), []time.Duration{heartbeat}, repeat(5))},
-			{"a stall counts as 1.5 s", compat.V2, []time.Duration{s, 3 * s, s, s}},
-			{"an outage restarts the count", compat.V2, slices.Concat(repeat(4), []time.Duration{time.Hour}, repeat(5))},
-			{"version 1 waits for its lease and its attempts", compat.V1, repeat(15 + 5)},
+			{name: "silence", format: compat.V2, gaps: repeat(5)},
+			{name: "a heartbeat restarts the count", format: compat.V2, gaps: slices.Concat(repeat(4), []time.Duration{heartbeat}, repeat(5))},
+			{name: "a stall counts as 1.5 s", format: compat.V2, gaps: []time.Duration{s, 3 * s, s, s}},
+			{name: "an outage restarts the count", format: compat.V2, gaps: slices.Concat(repeat(4), []time.Duration{time.Hour}, repeat(5))},
+			{name: "a running node has lost the database", format: compat.V2, gaps: repeat(5), isReachable: true, hasReachedServer: true},
+			{name: "a running node is late after a failover", format: compat.V2, gaps: repeat(15 + 5), isReachable: true},
+			{name: "version 1 waits for its lease and its attempts", format: compat.V1, gaps: repeat(15 + 5)},
 		} {
-			f := newFixtureOnServer(t, pg, func(c *Config) { c.Node, c.Format = 1, formatAt(test.format) })
+			f := newFixtureOnServer(t, pg, func(c *Config) {
+				c.Node, c.Format = 1, formatAt(test.format)
+				c.IsReachable = func(node uint16) bool { return node == 2 && test.isReachable }
+			})
 			f.setHeartbeatsStopped(true) // only the test reads the heartbeats
-			f.exec(t, "INSERT INTO queues (created_by, node, data_dir_id, owner, timeout_ms) VALUES (2, 2, 'node-2', $1, 5000)", [16]byte{1})
+			f.exec(t, `INSERT INTO queues (created_by, node, data_dir_id, owner, timeout_ms, server_id)
+				SELECT 2, 2, 'node-2', $1, 5000, CASE WHEN $2 THEN server_id ELSE 'old' END FROM queues`, [16]byte{1}, test.hasReachedServer)
 			conn := connect(t, f.url)
 			for i, gap := range slices.Concat([]time.Duration{0}, test.gaps) {
 				if gap == heartbeat {
@@ -391,4 +398,24 @@ func testStoreWithoutNodeIDCreatesNoDeliveryQueue(t *testing.T, pg *sinktest.Pos
 	if n := f.queryInt(t, "SELECT count(*) FROM queues"); n != 0 {
 		t.Errorf("%d queues, want none", n)
 	}
+}
+
+func TestBusyNodeKeepsLeaseWhileMonitorCannotConnect(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		f := newFixture(t, func(c *Config) { c.Node, c.MaxPoolSize = 1, 1 })
+		f.insert(t, f.gen.records(1)...)
+		f.pg.ExecSQL("ALTER ROLE forebay CONNECTION LIMIT 1")
+		f.pg.ExecSQL(`SELECT pg_terminate_backend(pid) FROM (SELECT pid FROM pg_stat_activity
+			WHERE usename = 'forebay' ORDER BY backend_start LIMIT 1) AS monitor`)
+		for end := time.Now().Add(2 * failover.QueueLease); time.Now().Before(end); time.Sleep(20 * time.Millisecond) {
+			f.insert(t, f.gen.records(1)...)
+			if time.Now().After(f.Ownership().LeaseExpiry) {
+				t.Fatal("the lease has expired")
+			}
+		}
+		if n := f.queryInt(t, "SELECT count(*) FROM pg_stat_activity WHERE usename = 'forebay'"); n != 1 {
+			t.Errorf("the store has %d connections, want only that of the pool", n)
+		}
+	})
 }
