@@ -518,3 +518,44 @@ func TestBacklogDoesNotStarveSlowOrUntriedEndpoints(t *testing.T) {
 		}
 	})
 }
+
+type slowlyReadingQueue struct{ sink.Queue }
+
+func (q slowlyReadingQueue) ReadSubqueues(
+	ctx context.Context, cursors []sink.SubqueueCursor, maxBytes int,
+) ([]*sink.Delivery, bool, error) {
+	time.Sleep(600 * time.Millisecond)
+	return q.Queue.ReadSubqueues(ctx, cursors, maxBytes)
+}
+
+// After an outage or a takeover, all deliveries must be read from a store that is busy. Critical
+// messages must catch up although they arrive faster than an equal part of each read supplies them.
+func TestCriticalMessagesCatchUpBesideBacklogInSlowStore(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}
+		for i := range 100 {
+			queue.insert(false, newWebhooks(fmt.Sprint("bulk", i), "x", 200)...)
+		}
+		insertCritical := func(count int, notify bool) {
+			messages := newWebhooks("codes", "x", count)
+			for i := range messages {
+				messages[i].Priority = message.Critical
+			}
+			queue.insert(notify, messages...)
+		}
+		insertCritical(200, false)
+		h := startDispatcherWithWrappedQueue(t, queue, slowlyReadingQueue{queue}, dispatch.Config{Settings: webhookSettings(channel)})
+		defer h.stop()
+		for range 5 {
+			insertCritical(40, true)
+			time.Sleep(time.Second)
+		}
+		if queue.pendingCount() < 1000 {
+			t.Fatal("the backlog did not last")
+		}
+		isBulk := func(body string) bool { return strings.HasPrefix(body, "bulk") }
+		if sent := len(slices.DeleteFunc(channel.acceptedMessageBodies(), isBulk)); sent != 400 {
+			t.Errorf("%d of 400 critical messages were sent", sent)
+		}
+	})
+}
