@@ -66,7 +66,7 @@ func TestPostgresAbortsTransactionOfUnresponsiveNode(t *testing.T) {
 	// Send BEGIN and LOCK in one request, so that the session does not become idle until it holds
 	// the lock. Disable statement_timeout, so that only idle_in_transaction_session_timeout can
 	// abort the transaction.
-	sql := fmt.Sprintf(beginSQL, pgx.ReadCommitted, 2000) + "; SET LOCAL statement_timeout = 0; LOCK TABLE messages"
+	sql := fmt.Sprintf(beginSQL, pgx.ReadCommitted, 2000, processLockKey([16]byte{1})) + "; SET LOCAL statement_timeout = 0; LOCK TABLE messages"
 	if _, err := frozenConn.Exec(t.Context(), sql); err != nil {
 		t.Fatal(err)
 	}
