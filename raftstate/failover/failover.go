@@ -7,6 +7,7 @@
 //	what has failed      who notices        after             what happens
 //	a node               every other node   QueueTakeover     one of them takes over its queue
 //	                     its WAL follower   ReplicaTakeover   the follower stores its messages
+//	a node's disk        the node           DiskTimeout       its clients move to other nodes
 //	the database         every node         DatabaseLease     a promoted standby may replace it
 //
 // A process whose place is taken has stopped starting new work by then: its lease is shorter
@@ -57,6 +58,11 @@ const (
 	// HeartbeatInterval, DatabaseTimeout, a second to cancel the check, and MaxBackoff to give up on
 	// a silent server; the sum must be well below Target.
 	DatabaseTimeout = 2500 * time.Millisecond
+
+	// DiskTimeout is how long a commit of the WAL may take before the node rejects messages and
+	// reports that it is not ready. It exceeds MaxStall, and leaves time for a load balancer to
+	// notice and for the client to retry.
+	DiskTimeout = 4 * time.Second
 )
 
 // HasShortLeases reports whether all nodes of a cluster at format version v keep to the leases of

@@ -8,6 +8,7 @@ import (
 func TestTimeoutsKeepTheirRelations(t *testing.T) {
 	// After a takeover, the new owner reads the queue and may wait for the backoff of one retry.
 	const timeToSend = 2 * time.Second
+	const loadBalancerCheckInterval = time.Second // in the manual's examples; two checks must fail
 	for _, c := range []struct {
 		relation        string
 		shorter, longer time.Duration
@@ -15,6 +16,7 @@ func TestTimeoutsKeepTheirRelations(t *testing.T) {
 		{"a stall does not end a queue's lease", HeartbeatInterval + MaxStall, QueueLease},
 		{"a stall does not end the database's lease", HeartbeatInterval + MaxStall, DatabaseLease},
 		{"a stall does not orphan replicas", HeartbeatInterval + MaxStall, ReplicaTakeover},
+		{"a stall fails no commit", MaxStall, DiskTimeout},
 		{"a stall fails no health check", MaxStall, DatabaseTimeout},
 		{"a check that times out does not end a queue's lease", HeartbeatInterval + DatabaseTimeout, QueueLease},
 		{"the owner of a queue stops before the takeover", QueueLease, QueueTakeover},
@@ -23,6 +25,7 @@ func TestTimeoutsKeepTheirRelations(t *testing.T) {
 		{"a queue is taken over in time", QueueTakeover + 2*HeartbeatInterval + timeToSend, Target},
 		{"replicas are stored in time", ReplicaTakeover + HeartbeatInterval + timeToSend, Target},
 		{"a silent server is given up in time", HeartbeatInterval + DatabaseTimeout + time.Second + MaxBackoff + timeToSend, Target},
+		{"clients leave a hung disk in time", DiskTimeout + 2*loadBalancerCheckInterval + timeToSend, Target},
 		{"a standby is used in time", DatabaseLease + 2*HeartbeatInterval + MaxBackoff + timeToSend, Target},
 	} {
 		if c.shorter >= c.longer {
