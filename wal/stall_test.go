@@ -59,8 +59,8 @@ func TestHungDiskTimesOutAndRejectsAppends(t *testing.T) {
 					t.Fatalf("%s: append during the stall: got %v, want ErrDiskStalled", mode, err)
 				}
 			}
-			if elapsed := time.Since(start); elapsed != 10*time.Second {
-				t.Errorf("%s: the results came after %v, want 10s", mode, elapsed)
+			if elapsed := time.Since(start); elapsed != 4*time.Second {
+				t.Errorf("%s: the results came after %v, want 4s", mode, elapsed)
 			}
 			close(unblock)
 			synctest.Wait()
