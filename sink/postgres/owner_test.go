@@ -342,10 +342,10 @@ func TestOnlyObservedSilenceCausesQueueTakeover(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		for _, test := range []struct {
-			name                          string
-			format                        compat.Version
-			gaps                          []time.Duration
-			isReachable, hasReachedServer bool
+			name                                      string
+			format                                    compat.Version
+			gaps                                      []time.Duration
+			isReachable, hasReachedServer, isReplaced bool
 		}{
 			{name: "silence", format: compat.V2, gaps: repeat(5)},
 			{name: "a heartbeat restarts the count", format: compat.V2, gaps: slices.Concat(repeat(4), []time.Duration{heartbeat}, repeat(5))},
@@ -353,10 +353,14 @@ func TestOnlyObservedSilenceCausesQueueTakeover(t *testing.T) {
 			{name: "an outage restarts the count", format: compat.V2, gaps: slices.Concat(repeat(4), []time.Duration{time.Hour}, repeat(5))},
 			{name: "a running node has lost the database", format: compat.V2, gaps: repeat(5), isReachable: true, hasReachedServer: true},
 			{name: "a running node is late after a failover", format: compat.V2, gaps: repeat(15 + 5), isReachable: true},
+			{name: "a node was replaced during an outage", format: compat.V2, gaps: repeat(5), isReachable: true, isReplaced: true},
 			{name: "version 1 waits for its lease and its attempts", format: compat.V1, gaps: repeat(15 + 5)},
 		} {
 			f := newFixtureOnServer(t, pg, func(c *Config) {
 				c.Node, c.Format = 1, formatAt(test.format)
+				if test.isReplaced {
+					c.Node, c.DataDirID = 2, "new disk"
+				}
 				c.IsReachable = func(node uint16) bool { return node == 2 && test.isReachable }
 			})
 			f.setHeartbeatsStopped(true) // only the test reads the heartbeats
