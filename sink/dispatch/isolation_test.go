@@ -221,6 +221,16 @@ func TestKnownAttacksDoNotDelayBystander(t *testing.T) {
 	}
 }
 
+// Critical messages are read first. A few large ones must not fill the whole read.
+func TestLargeCriticalMessagesDoNotTakeWholeRead(t *testing.T) {
+	const ms, s = time.Millisecond, time.Second
+	runBesideHostileAccounts(t, bystanderLoad{"webhook:x.test:443/ordered", s / 2, 1000}, []hostileLoad{
+		{Accounts: 4, Stagger: s, UseProviders: true, Destinations: 4000, Messages: 4000, PayloadBytes: 100, ResponseTime: 14 * s},
+		{Accounts: 4, Start: 4 * s, Critical: true, Destinations: 100, Messages: 300, PayloadBytes: 900 << 10, ResponseTime: 900 * ms, HangEvery: 2},
+		{Accounts: 1, Start: 4 * s, UseProviders: true, Critical: true, Offered: true, Destinations: 1, Messages: 4000, PayloadBytes: 100, ResponseTime: 10 * ms, HangEvery: 20},
+	}).check(t)
+}
+
 // An account's backlog fills its share of every resource, but leaves room for its other messages.
 func TestBacklogDoesNotBlockOtherMessagesOfItsAccount(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
