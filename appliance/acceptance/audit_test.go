@@ -234,3 +234,16 @@ func TestSecretURLsAreShownOnlyToAdminsAndAudited(t *testing.T) {
 		}
 	})
 }
+
+// The key filter matches text, so anything but a key ID would select unrelated entries.
+func TestAuditLogFilterNeedsKeyID(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t)
+		for _, key := range []string{"admin", n.APIKey} {
+			_, err := admin.Call[admin.ListResponse[map[string]any]](t.Context(), n.Admin.Client, "GET /audit-log?key="+key, nil)
+			if err == nil || !strings.Contains(err.Error(), "ID of an API key") || strings.Contains(err.Error(), n.APIKey) {
+				t.Errorf("got error %v, want one that asks for a key ID", err)
+			}
+		}
+	})
+}

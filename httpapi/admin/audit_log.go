@@ -16,6 +16,8 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 
 	"forebay/httpapi"
+	"forebay/httpapi/problem"
+	"forebay/raftstate/account"
 )
 
 // AuditLog records who changed or read what, one JSON object per line. It consists of these files:
@@ -135,6 +137,11 @@ func (l *AuditLog) isFirstOccurrenceThisMinute(entry string) bool {
 
 // getClusterAuditLog returns the recent audit log entries of all nodes, newest first.
 func getClusterAuditLog(req *Request) (any, error) {
+	// The filter matches text anywhere in an entry, which is specific only for a whole key ID.
+	if id := req.HTTP.URL.Query().Get("key"); id != "" && !account.IsKeyID(id) {
+		return nil, problem.New(problem.Invalid,
+			"key must be the ID of an API key, as `forebay key list` shows it")
+	}
 	linesByNode, nodeErrs := CallAllNodes[[]jsontext.Value](req)
 	lines := slices.Concat(linesByNode...)
 	slices.SortStableFunc(lines, func(a, b jsontext.Value) int {
