@@ -136,6 +136,13 @@ func TestMessageSuppressedByAnotherNodeIsNotSent(t *testing.T) {
 	})
 }
 
+type slowlyRecordingQueue struct{ sink.Queue }
+
+func (q slowlyRecordingQueue) RecordChanges(ctx context.Context, changes []sink.DeliveryChange) error {
+	time.Sleep(250 * time.Millisecond)
+	return q.Queue.RecordChanges(ctx, changes)
+}
+
 // Another node may take over the queue, and send the message, while a cancellation is being written.
 func TestCancellationThatOutlastsLeaseIsMaybeSent(t *testing.T) {
 	for lease, want := range map[time.Duration]bool{time.Millisecond: true, time.Minute: false} {

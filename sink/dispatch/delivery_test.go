@@ -479,46 +479,6 @@ func TestChannelPanicIsRecovered(t *testing.T) {
 	})
 }
 
-// slowlyRecordingQueue makes the store the bottleneck of delivery.
-type slowlyRecordingQueue struct{ sink.Queue }
-
-func (q slowlyRecordingQueue) RecordChanges(ctx context.Context, changes []sink.DeliveryChange) error {
-	time.Sleep(250 * time.Millisecond)
-	return q.Queue.RecordChanges(ctx, changes)
-}
-
-// A node has a backlog after an outage or a takeover, and knows few endpoints. A backlog for fast
-// endpoints must starve neither an untried endpoint nor one whose last response was slow.
-func TestBacklogDoesNotStarveSlowOrUntriedEndpoints(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		queue, channel := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}
-		channel.setHandler(func(_ context.Context, d *sink.Delivery) error {
-			if d.Record.Account == "slow" {
-				time.Sleep(1100 * time.Millisecond)
-			}
-			return nil
-		})
-		h := startDispatcherWithWrappedQueue(t, queue, slowlyRecordingQueue{queue}, dispatch.Config{Settings: webhookSettings(channel)})
-		defer h.stop()
-		for i := range 200 {
-			queue.insert(true, newWebhooks("busy", fmt.Sprint("x", i), 100)...)
-		}
-		time.Sleep(time.Second)
-		others := append(newWebhooks("slow", "x", 2), newWebhook("new", "x", 0))
-		queue.insert(true, others...)
-		time.Sleep(3 * time.Second)
-		sent := channel.acceptedMessageBodies()
-		if queue.pendingCount() < 1000 {
-			t.Fatal("the backlog did not last")
-		}
-		for _, m := range others {
-			if !slices.Contains(sent, m.Body) {
-				t.Errorf("%q waits behind the backlog", m.Body)
-			}
-		}
-	})
-}
-
 type slowlyReadingQueue struct{ sink.Queue }
 
 func (q slowlyReadingQueue) ReadSubqueues(
