@@ -264,11 +264,13 @@ func (c *testCluster) finishHistory() *runHistory {
 // this state includes every acknowledged account change.
 func (c *testCluster) checkNodesAgree() {
 	c.t.Helper()
-	// A Raft snapshot begins with the timestamp of its last command. The rate limiter submits
-	// occasional commands even without load, so the nodes' snapshots may be from different moments.
-	// Retake the snapshots until their timestamps are equal.
+	// A Raft snapshot begins with the timestamp of its last command. There are commands even without
+	// load, so the nodes' snapshots may be from different moments. Retake the snapshots until their
+	// timestamps are equal.
 	var snapshots [3]string
 	pollUntil(func() bool {
+		// The database's lease is renewed once a second, so do not poll in step with it.
+		time.Sleep(300 * time.Millisecond)
 		for i, n := range allNodes {
 			snapshots[i] = c.readRaftSnapshot(n)
 		}
