@@ -33,7 +33,8 @@ func openMeasuredStore(t *testing.T) *measuredStore {
 	s.Store = newStore(t, url, &logBuffer{}, func(c *Config) { c.Node = 7 })
 	s.searchTimeout = time.Hour // on a slow machine, a search would stop early and read fewer pages
 	// Set the store up without Run, so that no health checks and no maintenance are counted.
-	if err := errors.Join(s.monitor.setUpDatabase(t.Context(), connect(t, url)), s.openPool()); err != nil {
+	s.monitor.conn = &serverConn{Conn: connect(t, url)}
+	if err := errors.Join(s.monitor.setUpDatabase(t.Context(), s.monitor.conn.Conn), s.openPool()); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { s.Close() })
