@@ -92,11 +92,16 @@ func TestFollowerStoresMessagesOnlyOnceOwnerIsLost(t *testing.T) {
 				n.eventually("node 2 follows node 1", func() bool { return owner.replicator.FollowerNode() == 2 })
 				ids := owner.appendMessages(20)
 				owner.replicator.WaitUntilReplicated(ids[len(ids)-1])
+				insertedIDs := func() []message.ID {
+					synctest.Wait()
+					n.store.mu.Lock()
+					defer n.store.mu.Unlock()
+					return slices.Clone(n.store.insertedIDs)
+				}
 				test.fail(owner)
 
 				time.Sleep(test.want)
-				synctest.Wait()
-				if stored := len(n.store.insertedIDs); stored > 0 {
+				if stored := len(insertedIDs()); stored > 0 {
 					t.Fatalf("%d messages were stored within %v", stored, test.want)
 				}
 				maxDelay := ownerCheckInterval
@@ -104,10 +109,9 @@ func TestFollowerStoresMessagesOnlyOnceOwnerIsLost(t *testing.T) {
 					maxDelay = orphanedReplicaScanInterval
 				}
 				time.Sleep(maxDelay)
-				synctest.Wait()
 				slices.SortStableFunc(ids, func(a, b message.ID) int { return cmp.Compare(a.Priority(), b.Priority()) })
-				if !slices.Equal(n.store.insertedIDs, ids) {
-					t.Errorf("stored %v, want all messages by priority: %v", n.store.insertedIDs, ids)
+				if stored := insertedIDs(); !slices.Equal(stored, ids) {
+					t.Errorf("stored %v, want all messages by priority: %v", stored, ids)
 				}
 			})
 		})
