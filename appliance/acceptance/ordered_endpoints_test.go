@@ -233,6 +233,20 @@ var orderFaultsOfCluster = []orderFault{
 		f.submitBurst()
 		sim.NetworkOf(f.t).Heal()
 	}},
+	// The queue is taken over before the node gives up on the database and forwards the rest.
+	{"forwarding with a gap in the store", func(f *orderFixture) {
+		f.awaitFirstAttempts()
+		f.pg.ExecSQL(fmt.Sprintf(`CREATE OR REPLACE FUNCTION refuse() RETURNS trigger
+			LANGUAGE plpgsql AS $$ BEGIN RAISE 'no space' USING ERRCODE = 'disk_full'; END $$;
+			CREATE TRIGGER refuse BEFORE INSERT ON messages FOR EACH ROW WHEN (NEW.body = '%d')
+			EXECUTE FUNCTION refuse()`, f.eventCount+1))
+		f.submitBatch(10)
+		time.Sleep(150 * time.Millisecond)
+		sim.NetworkOf(f.t).Partition(appliancetest.HostName(1), f.pg.Host())
+		f.pg.ExecSQL(sinktest.DropTriggerSQL("refuse"))
+		f.awaitFirstAttempts()
+		sim.NetworkOf(f.t).Heal()
+	}},
 	{"queue takeover", func(f *orderFixture) {
 		f.ordered.withLock(func() { f.ordered.maxLatency = time.Second })
 		f.submitBatch(40)

@@ -41,6 +41,10 @@ const (
 	// QueueTakeover is how long another node must see no heartbeat before it takes the queue. It
 	// exceeds QueueLease, and lies between two checks, so that their jitter does not matter.
 	QueueTakeover = 4500 * time.Millisecond
+	// OrderedDelay is how long after such a takeover the queue's messages to ordered endpoints
+	// wait. The silent node stored batches concurrently, so earlier messages may be missing until
+	// it forwards them, or until its WAL follower stores the replicas.
+	OrderedDelay = 3 * time.Second
 
 	// ReplicaLease is how long after a response from its WAL follower a node may assume that the
 	// follower has left the replicas alone.

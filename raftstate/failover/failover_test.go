@@ -23,6 +23,10 @@ func TestTimeoutsKeepTheirRelations(t *testing.T) {
 		{"the owner of a WAL expects the takeover", ReplicaLease + HeartbeatInterval, ReplicaTakeover},
 		// One check sees the last heartbeat, and another one sees that the time is up.
 		{"a queue is taken over in time", QueueTakeover + 2*HeartbeatInterval + timeToSend, Target},
+		// The last heartbeat can precede the failure by an interval.
+		{"forwarded messages keep their place", HeartbeatInterval + DatabaseTimeout + time.Second + MaxBackoff, QueueTakeover - HeartbeatInterval + OrderedDelay},
+		{"replicas keep their place", ReplicaTakeover + HeartbeatInterval, QueueTakeover - HeartbeatInterval + OrderedDelay},
+		{"ordered endpoints resume in time", QueueTakeover + 2*HeartbeatInterval + OrderedDelay, Target},
 		{"replicas are stored in time", ReplicaTakeover + HeartbeatInterval + timeToSend, Target},
 		{"a silent server is given up in time", HeartbeatInterval + DatabaseTimeout + time.Second + MaxBackoff + timeToSend, Target},
 		{"clients leave a hung disk in time", DiskTimeout + 2*loadBalancerCheckInterval + timeToSend, Target},

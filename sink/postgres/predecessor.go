@@ -69,8 +69,9 @@ func (s *Store) markPredecessorsElsewhere(
 		headsBySubqueue[key] = append(headsBySubqueue[key], head)
 	}
 	for _, d := range deliveries {
-		d.HasPredecessorElsewhere = slices.ContainsFunc(headsBySubqueue[d.Subqueue()],
-			func(head otherQueueHead) bool { return head.mayPrecede(d.Record.ID) })
+		d.HasPredecessorElsewhere = s.mayLackEarlierMessages(d.Queue) ||
+			slices.ContainsFunc(headsBySubqueue[d.Subqueue()],
+				func(head otherQueueHead) bool { return head.mayPrecede(d.Record.ID) })
 	}
 	return err
 }

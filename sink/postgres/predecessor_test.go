@@ -3,8 +3,10 @@ package postgres
 import (
 	"math"
 	"testing"
+	"time"
 
 	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/failover"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 )
@@ -19,14 +21,9 @@ func TestOrderedReadFindsPredecessorsInOtherQueues(t *testing.T) {
 		acceptedByA := b.gen.webhookRecords(3)
 		a.insert(t, acceptedByA[1])
 		key := a.readyDeliveries(t)[0].Subqueue()
-		cursors := []sink.SubqueueCursor{{Subqueue: key, Limit: 1, Ordered: true}}
 		expect := func(otherQueue string, want bool) {
 			t.Helper()
-			found, _, err := a.ReadSubqueues(t.Context(), cursors, math.MaxInt)
-			if err != nil {
-				t.Fatal(err)
-			}
-			if got := found[0].HasPredecessorElsewhere; got != want {
+			if got := a.firstHasPredecessor(t, key); got != want {
 				t.Errorf("the other queue has %s: got %t, want %t", otherQueue, got, want)
 			}
 		}
@@ -41,4 +38,35 @@ func TestOrderedReadFindsPredecessorsInOtherQueues(t *testing.T) {
 		b.insert(t, acceptedByA[0])
 		expect("an earlier message of the same node", true)
 	})
+}
+
+func TestOrderedReadWaitsAfterTakeoverFromSilentNode(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		pg := sinktest.StartPostgres(t)
+		a, b := startNode(t, pg, pg.URL(), 1), startNode(t, pg, pg.URL(), 2)
+		a.insert(t, a.gen.webhookRecords(1)...)
+		key := a.readyDeliveries(t)[0].Subqueue()
+		a.setHeartbeatsStopped(true)
+		b.waitForTakeover(t, key.Queue)
+		time.Sleep(time.Until(b.lastTakeoverAt.Load().Add(failover.OrderedDelay - 1)))
+		if !b.firstHasPredecessor(t, key) {
+			t.Error("the message does not wait for the rest of the silent node's WAL")
+		}
+		time.Sleep(1)
+		if b.firstHasPredecessor(t, key) {
+			t.Error("the message still waits after the delay")
+		}
+	})
+}
+
+// firstHasPredecessor reads the first delivery of an ordered subqueue.
+func (f *fixture) firstHasPredecessor(t *testing.T, key sink.Subqueue) bool {
+	t.Helper()
+	cursors := []sink.SubqueueCursor{{Subqueue: key, Limit: 1, Ordered: true}}
+	found, _, err := f.ReadSubqueues(t.Context(), cursors, math.MaxInt)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return found[0].HasPredecessorElsewhere
 }
