@@ -126,7 +126,8 @@
 // lease, or once the owner has released the queue. Package failover has the times. An attempt of the
 // previous owner may still be in flight then; see "Crash recovery" in package dispatch. Time during
 // which the observer could not query the database does not count. A starting node immediately
-// reclaims the queues that belong to its data directory.
+// reclaims the queues that belong to its data directory. In a cluster, it also creates a queue for
+// its new deliveries.
 //
 //	start ──► owned ──(no heartbeat)──► taken over ──(empty)──► deleted
 //	            ▲                           │

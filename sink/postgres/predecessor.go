@@ -10,9 +10,8 @@ import (
 	"forebay/wal/message"
 )
 
-// maxPredecessorsPerQueue bounds the search in another queue for a delivery's predecessor, which is
-// an earlier first attempt that the same node accepted. If that queue has this many earlier
-// deliveries, the search stops and assumes that a predecessor exists.
+// maxPredecessorsPerQueue bounds the search in another queue for a delivery's predecessor. See
+// otherQueueHead.mayPrecede.
 const maxPredecessorsPerQueue = 100
 
 // readOtherQueuesSQL returns a row for each given subqueue and each other queue. The row lists the
@@ -32,11 +31,17 @@ type otherQueueHead struct {
 	IDs     []message.ID // in ascending order
 }
 
-// mayPrecede reports whether the queue may have an earlier delivery from the node that issued id.
+// mayPrecede reports whether the delivery with the given ID must wait for the queue. It must if the
+// queue has an earlier delivery from the same node, or if most of the queue's head is earlier, as
+// it is after a load balancer has moved the account to another node.
+//
+// Waiting for every earlier delivery would cost a poll for each message of an account whose
+// requests are spread over the nodes. Such an account's queues have later deliveries too, and so
+// advance side by side.
 func (h otherQueueHead) mayPrecede(id message.ID) bool {
 	earlierCount, _ := slices.BinarySearchFunc(h.IDs, id, message.ID.Compare)
 	hasSameNode := func(other message.ID) bool { return other.Node() == id.Node() }
-	return earlierCount == maxPredecessorsPerQueue ||
+	return 2*earlierCount > len(h.IDs) ||
 		slices.ContainsFunc(h.IDs[:earlierCount], hasSameNode)
 }
 

@@ -29,14 +29,36 @@ func TestOrderedReadFindsPredecessorsInOtherQueues(t *testing.T) {
 		}
 		b.insert(t, acceptedByA[2])
 		expect("a later message", false)
-		b.insert(t, acceptedByB[1:]...)
-		expect("earlier messages of another node", false)
 		b.insert(t, acceptedByB[0])
+		expect("as many later messages as earlier ones of another node", false)
+		b.insert(t, acceptedByB[1])
+		expect("mostly earlier messages of another node", true)
+		b.insert(t, acceptedByB[2:]...)
 		expect("too many earlier messages to search", true)
 		b.markDelivered(t, b.readyDeliveries(t))
 		expect("no messages", false)
-		b.insert(t, acceptedByA[0])
+		b.insert(t, append(b.gen.webhookRecords(2), acceptedByA[0])...)
 		expect("an earlier message of the same node", true)
+	})
+}
+
+// The node is back before another node has taken over its queue.
+func TestOrderSurvivesQuickRestartThatMovesAccount(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		pg := sinktest.StartPostgres(t)
+		a, b := startNode(t, pg, pg.URL(), 1), startNode(t, pg, pg.URL(), 2)
+		accept := func(f *fixture, count int) {
+			a.gen.nodeNumber = f.cfg.Node // one generator, so that the IDs increase
+			f.insert(t, a.gen.webhookRecords(count)...)
+		}
+		accept(a, 1)
+		accept(b, 1)
+		a.setHeartbeatsStopped(true)
+		accept(startNode(t, pg, pg.URL(), 1), 5)
+		if !b.firstHasPredecessor(t, b.readyDeliveries(t)[0].Subqueue()) {
+			t.Error("the message does not wait for the one from before the restart")
+		}
 	})
 }
 
