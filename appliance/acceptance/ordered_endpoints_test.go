@@ -35,6 +35,7 @@ type orderReceiver struct {
 	inProgress  int
 	requests    map[int]int // number of requests by event
 	lastArrival time.Time
+	accepted    []int // the events in the order in which they first got a 200
 }
 
 const statusAbortConnection = -1
@@ -65,6 +66,11 @@ func (r *orderReceiver) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 			r.firstSeen = append(r.firstSeen, event)
 		})
 	}
+	r.withLock(func() {
+		if status == http.StatusOK && !slices.Contains(r.accepted, event) {
+			r.accepted = append(r.accepted, event)
+		}
+	})
 	if status == statusAbortConnection {
 		panic(http.ErrAbortHandler)
 	}
@@ -83,19 +89,20 @@ func (r *orderReceiver) violations() (inversions [][]int, overlaps int) {
 	return inversions, r.overlaps
 }
 
-// orderFixture submits events to node 1, for one ordered and one unordered endpoint.
+// orderFixture submits events to one node, for one ordered and one unordered endpoint.
 type orderFixture struct {
 	*appliancetest.Cluster
 	t                *testing.T
 	random           *rand.Rand
 	pg               *sinktest.Postgres // nil for the embedded store
 	ordered, control *orderReceiver
+	acceptingNode    uint16
 	eventCount       int
 	awaitedEvents    []int // the events that have yet to reach the ordered endpoint
 }
 
 func newOrderFixture(t *testing.T, nodeCount int, options ...appliancetest.Option) *orderFixture {
-	f := &orderFixture{t: t, random: rand.New(rand.NewPCG(testenv.Seed(t), 0))}
+	f := &orderFixture{t: t, acceptingNode: 1, random: rand.New(rand.NewPCG(testenv.Seed(t), 0))}
 	options = append(options, appliancetest.WithWebhooks, func(c *config.Config) {
 		c.Buffer.BatchSize = 2 // makes the drain's workers race with each other
 		c.Delivery.BaseDelay, c.Delivery.MaxDelay = time.Second, 10*time.Second
@@ -130,8 +137,8 @@ func (f *orderFixture) submitBatch(count int) {
 		f.awaitedEvents = append(f.awaitedEvents, f.eventCount)
 		fmt.Fprintf(&lines, `{"channel":"webhook","type":"tick","body":"%d"}`+"\n", f.eventCount)
 	}
-	status, text := f.Nodes[1].Request("POST", "/v1/messages/batch?ordered=true", lines.String(),
-		"Content-Type", "application/x-ndjson")
+	status, text := f.Nodes[f.acceptingNode].Request("POST", "/v1/messages/batch?ordered=true",
+		lines.String(), "Content-Type", "application/x-ndjson")
 	if strings.Count(text, `"accepted"`) != count {
 		f.t.Fatalf("submit %d events: %d %s", count, status, text)
 	}
@@ -180,6 +187,7 @@ func receiverFault(name string, status int) orderFault {
 }
 
 var orderFaultsOfAnyStore = []orderFault{
+	receiverFault("500 responses", http.StatusInternalServerError),
 	receiverFault("503 responses", http.StatusServiceUnavailable),
 	receiverFault("429 responses", http.StatusTooManyRequests),
 	receiverFault("aborted connections", statusAbortConnection),
@@ -247,6 +255,19 @@ var orderFaultsOfCluster = []orderFault{
 		f.awaitFirstAttempts()
 		sim.NetworkOf(f.t).Heal()
 	}},
+	{"restart that moves the account", func(f *orderFixture) {
+		f.ordered.withLock(func() { f.ordered.maxLatency = time.Second })
+		f.submitBatch(40)
+		f.Stop(1)
+		f.acceptingNode = 2
+		f.submitBurst()
+		f.sleepUpTo(2 * time.Second) // another node may or may not take over the queue
+		f.Start(1)
+		time.Sleep(f.Nodes[1].StartupConfig().Buffer.BatchTimeout)
+		f.acceptingNode = 1
+		f.submitDuringFault()
+		f.ordered.withLock(func() { f.ordered.maxLatency = 40 * time.Millisecond })
+	}},
 	{"queue takeover", func(f *orderFixture) {
 		f.ordered.withLock(func() { f.ordered.maxLatency = time.Second })
 		f.submitBatch(40)
@@ -301,6 +322,41 @@ func TestOrderedEndpointGetsFirstAttemptsInOrderDespiteFaults(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestOrderedEndpointAcceptsEventsInOrderDespiteHiccups(t *testing.T) {
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		f := newOrderFixture(t, 1, options...)
+		for _, status := range []int{429, 502, 503, 504, statusAbortConnection} {
+			f.submitBurst()
+			receiverFault("", status).inject(f)
+			f.awaitFirstAttempts()
+		}
+		time.Sleep(time.Second)
+		f.ordered.withLock(func() {
+			if got := f.ordered.accepted; len(got) != f.eventCount || !slices.IsSorted(got) {
+				t.Errorf("the receiver accepted %v, want 1 to %d in order", got, f.eventCount)
+			}
+		})
+	})
+}
+
+// The nodes must not take turns, which would cost a poll of the store for each event.
+func TestOrderedEndpointKeepsUpIfEventsAreSpreadOverNodes(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := newOrderFixture(t, 3)
+		for i := range 150 {
+			f.acceptingNode = uint16(1 + i%3)
+			f.submitBatch(1)
+			time.Sleep(20 * time.Millisecond)
+		}
+		start := time.Now()
+		f.awaitFirstAttempts()
+		if lag := time.Since(start); lag > 10*time.Second {
+			t.Errorf("the last event arrived %v after it was accepted", lag)
+		}
+	})
 }
 
 func TestResendsDoNotDelayOrderedEndpoint(t *testing.T) {

@@ -422,7 +422,8 @@ type Endpoint struct {
 	LastResponse string `json:"last_response,omitempty,omitzero"`
 
 	// Ordered If true, the first attempts of messages that have the same priority and were accepted by the same node are made
-	// one at a time, in order of acceptance. Later messages do not wait for retries, resends or scheduled messages.
+	// one at a time, in order of acceptance. After a 429, a 502 to 504 or a failed connection, later messages wait for
+	// the retry for up to a minute. They do not wait for other retries, for resends or for scheduled messages.
 	// Endpoints are not ordered unless you set this field, and responses omit it if it is false. A portal link cannot
 	// set it.
 	Ordered EndpointOrdered `json:"ordered,omitempty,omitzero"`
@@ -476,7 +477,8 @@ type EndpointChanges struct {
 	Headers map[string]*string `json:"headers,omitempty,omitzero"`
 
 	// Ordered If true, the first attempts of messages that have the same priority and were accepted by the same node are made
-	// one at a time, in order of acceptance. Later messages do not wait for retries, resends or scheduled messages.
+	// one at a time, in order of acceptance. After a 429, a 502 to 504 or a failed connection, later messages wait for
+	// the retry for up to a minute. They do not wait for other retries, for resends or for scheduled messages.
 	// Endpoints are not ordered unless you set this field, and responses omit it if it is false. A portal link cannot
 	// set it.
 	Ordered *EndpointOrdered `json:"ordered,omitempty"`
@@ -519,7 +521,8 @@ type EndpointList struct {
 }
 
 // EndpointOrdered If true, the first attempts of messages that have the same priority and were accepted by the same node are made
-// one at a time, in order of acceptance. Later messages do not wait for retries, resends or scheduled messages.
+// one at a time, in order of acceptance. After a 429, a 502 to 504 or a failed connection, later messages wait for
+// the retry for up to a minute. They do not wait for other retries, for resends or for scheduled messages.
 // Endpoints are not ordered unless you set this field, and responses omit it if it is false. A portal link cannot
 // set it.
 type EndpointOrdered = bool
@@ -875,7 +878,8 @@ type NewEndpoint struct {
 	HideFromPortal bool `json:"hide_from_portal,omitempty,omitzero"`
 
 	// Ordered If true, the first attempts of messages that have the same priority and were accepted by the same node are made
-	// one at a time, in order of acceptance. Later messages do not wait for retries, resends or scheduled messages.
+	// one at a time, in order of acceptance. After a 429, a 502 to 504 or a failed connection, later messages wait for
+	// the retry for up to a minute. They do not wait for other retries, for resends or for scheduled messages.
 	// Endpoints are not ordered unless you set this field, and responses omit it if it is false. A portal link cannot
 	// set it.
 	Ordered EndpointOrdered `json:"ordered,omitempty,omitzero"`

@@ -443,6 +443,12 @@ func (s *fakeStore) countByStatus() map[message.Status]int {
 	return n
 }
 
+func (s *fakeStore) state(id message.ID) message.State {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.states[id]
+}
+
 // soleMessageState returns the state of the store's only message.
 func (s *fakeStore) soleMessageState() (state message.State) {
 	s.mu.Lock()

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"math"
+	"slices"
 	"strings"
 	"time"
 
@@ -29,6 +30,9 @@ func (d *Dispatcher) LiveMessageState(r *message.Record) message.State {
 	s := r.State.AsOf(now)
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	if c := d.channelForDestinationLocked(r.Destination); c != nil && s.Status == message.Queued {
+		s.Attempts = slices.Concat(s.Attempts, c.cache.stalledAttempts(r))
+	}
 	if entry := d.resources.entries[r.ID]; entry != nil && entry.phase == entryPhaseSending {
 		s.Status = message.Sending
 		s.HoldReason = ""

@@ -108,7 +108,7 @@ func TestRetryInFlightDoesNotDelayOrderedFirstAttempts(t *testing.T) {
 				return nil
 			}
 			time.Sleep(time.Duration(d.Attempt-1) * 9 * time.Second)
-			return responseError(sink.OutcomeTemporaryFailure, "503")
+			return responseError(sink.OutcomeTemporaryFailure, "500")
 		})
 		h.queue.insert(true, h.records[0])
 		time.Sleep(3 * time.Second)
@@ -129,6 +129,100 @@ func TestOrderedMessageKeepsItsPlaceIfNoRequestWasMade(t *testing.T) {
 		h.queue.insert(true, h.records[:5]...)
 		h.expectAfter(t, time.Second)
 		h.expectAfter(t, 5*time.Second, h.records[:5]...) // each backoff is 1 to 2 s
+	})
+}
+
+func TestOrderedMessageKeepsItsPlaceWhileEndpointIsUnavailable(t *testing.T) {
+	for name, err := range map[string]error{
+		"429":             responseError(sink.OutcomeThrottled, "429"),
+		"502":             responseError(sink.OutcomeTemporaryFailure, "502"),
+		"503":             responseError(sink.OutcomeTemporaryFailure, "503"),
+		"504":             responseError(sink.OutcomeTemporaryFailure, "504"),
+		"no connection":   unreachableServiceError(),
+		"lost connection": responseError(sink.OutcomeUnknown, ""),
+	} {
+		t.Run(name, func(t *testing.T) {
+			runWithOrderedDestination(t, func(t *testing.T, h *orderedHarness) {
+				var requests atomic.Int32
+				h.channel.setHandler(func(context.Context, *sink.Delivery) error {
+					if n := requests.Add(1); n >= 2 && n <= 4 {
+						return err
+					}
+					return nil
+				})
+				h.queue.insert(true, h.records[:5]...)
+				time.Sleep(time.Second / 4)
+				waiting := h.records[1]
+				waiting.Status = message.Queued
+				if got := h.LiveMessageState(&waiting).Attempts; len(got) != 1 {
+					t.Errorf("the waiting message shows the attempts %+v, want one", got)
+				}
+				h.expectAfter(t, maxOrderedStall/2, h.records[:5]...)
+				if got := h.queue.state(waiting.ID).Attempts; len(got) != 4 {
+					t.Errorf("the store has the attempts %+v, want all four", got)
+				}
+			})
+		})
+	}
+}
+
+const maxOrderedStall = time.Minute
+
+func TestOrderedMessagesWaitOnlyOnceForEndpointThatStaysUnavailable(t *testing.T) {
+	runWithOrderedDestination(t, func(t *testing.T, h *orderedHarness) {
+		var isDown atomic.Bool
+		var lastAttempted atomic.Pointer[sink.Delivery]
+		isDown.Store(true)
+		h.channel.setHandler(func(_ context.Context, d *sink.Delivery) error {
+			if !d.Record.HasAttempts() {
+				lastAttempted.Store(d)
+			}
+			if isDown.Load() {
+				return responseError(sink.OutcomeTemporaryFailure, "503")
+			}
+			return nil
+		})
+		expectReached := func(wait time.Duration, want int) {
+			t.Helper()
+			time.Sleep(wait)
+			synctest.Wait()
+			if got := lastAttempted.Load().Record.Body; got != h.records[want].Body {
+				t.Fatalf("the last first attempt was for %q, want number %d", got, want)
+			}
+		}
+		h.queue.insert(true, h.records[:5]...)
+		expectReached(maxOrderedStall-1, 0)
+		expectReached(15*time.Second, 4) // the longest backoff in an outage
+		time.Sleep(time.Hour)
+		h.queue.insert(true, h.records[5:7]...)
+		expectReached(0, 6)
+
+		isDown.Store(false)
+		time.Sleep(5 * time.Hour)
+		isDown.Store(true)
+		h.queue.insert(true, h.records[7:9]...)
+		expectReached(maxOrderedStall-1, 7)
+	})
+}
+
+func TestOtherSuccessesDoNotExtendWaitForOrderedMessage(t *testing.T) {
+	runWithOrderedDestination(t, func(t *testing.T, h *orderedHarness) {
+		h.channel.setHandler(func(_ context.Context, d *sink.Delivery) error {
+			if d.Record.ID == h.records[0].ID {
+				return responseError(sink.OutcomeTemporaryFailure, "504")
+			}
+			return nil
+		})
+		h.queue.insert(true, h.records[:2]...)
+		for i := range 80 {
+			other := newWebhook("a", "ordered", 1000+i)
+			other.Priority = message.High
+			h.queue.insert(true, other)
+			time.Sleep(time.Second)
+		}
+		if !slices.Contains(h.channel.acceptedMessageBodies(), h.records[1].Body) {
+			t.Error("the second message still waits for the first")
+		}
 	})
 }
 
