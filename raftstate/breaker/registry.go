@@ -124,6 +124,9 @@ type Request struct {
 	nextScheduledProbeAt time.Time
 }
 
+// IsProbe reports whether the request tests a breaker that is not closed.
+func (req *Request) IsProbe() bool { return req != nil && req.permit.isProbe }
+
 // Allow reports whether a request to the named service may start now. It never blocks. If ok is
 // true, the caller must call req.Done when the request has finished.
 func (reg *Registry) Allow(name string) (req *Request, ok bool) {

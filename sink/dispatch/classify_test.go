@@ -15,16 +15,16 @@ import (
 )
 
 // TestAccountsTakeTurnsProbingStoppedProvider checks that a channel resumes even if some accounts'
-// messages always get a 403 response. The number and priority of those messages must not matter.
+// messages always get a 401 response. The number and priority of those messages must not matter.
 // The channel must also resume after a period in which the provider rejected the messages of all
 // accounts.
 //
-// The first 403 stops the channel in this test. There is too little traffic for the dispatcher to
-// tell that the 403 concerns only one message.
+// The first 401 stops the channel in this test. There is too little traffic for the dispatcher to
+// tell that the 401 concerns only one message.
 func TestAccountsTakeTurnsProbingStoppedProvider(t *testing.T) {
 	for _, tc := range []struct {
 		name                 string
-		rejectedAccountCount int // accounts whose messages get 403
+		rejectedAccountCount int // accounts whose messages get 401
 		rejections           int // how often the healthy account's message is rejected before it is accepted
 		maxProbes            int // the healthy account's message must be accepted within this many probes
 	}{
@@ -48,7 +48,7 @@ func TestAccountsTakeTurnsProbingStoppedProvider(t *testing.T) {
 						rejections--
 					}
 					requests = append(requests, d.Record.Account)
-					return responseError(sink.OutcomeChannelStopped, "403")
+					return responseError(sink.OutcomeChannelStopped, "401")
 				}}
 				queue := newFakeStore().queueForNewProcess(1, 7)
 				h := startDispatcher(t, queue, dispatch.Config{Settings: emailSettings(channel)})

@@ -279,6 +279,9 @@ func countUnclassifiedFailures(attempts []message.Attempt) (n int) {
 	return n
 }
 
+// lastAcceptedAt returns when the provider last accepted a message.
+func (h *responseHistory) lastAcceptedAt() time.Time { return h.lastAcceptedAccounts[0].at }
+
 // otherAccountSucceededWithin reports whether the provider has accepted a message from any other
 // account within the given duration before now.
 func (h *responseHistory) otherAccountSucceededWithin(

@@ -82,7 +82,7 @@ func ResponseRules() (rules []sink.ResponseRule) {
 		{Response: "2xx, and either the field that a `sent` rule checks is missing or only some parts of the message were sent",
 			Classification: ambiguousResponse},
 		{Response: "any other 2xx", Classification: messageAccepted},
-		{Response: "401, 403", Classification: authFailure},
+		{Response: "401", Classification: authFailure},
 		{Response: "429", Classification: rateLimitFailure},
 		{Response: "any other 4xx", Classification: unclassifiedFailure},
 		{Response: "502, 503, 504", Classification: providerUnavailableFailure},
@@ -113,7 +113,7 @@ func (s *Settings) classify(r response) sink.Classification {
 	switch status := r.status; {
 	case status/100 == 2:
 		return s.classifyUnmatched2xx(r)
-	case status == http.StatusUnauthorized, status == http.StatusForbidden:
+	case status == http.StatusUnauthorized:
 		return authFailure
 	case status == http.StatusTooManyRequests:
 		return rateLimitFailure

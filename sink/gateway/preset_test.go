@@ -163,7 +163,7 @@ func TestPresetsClassifyDocumentedResponses(t *testing.T) {
 			{"telegram", 200, `{"ok":true,"result":{"message_id":42,"chat":{"id":1}}}`, "sent as 42"},
 			{"telegram", 403, telegramError(403, "Forbidden: bot was blocked by the user"), "permanent_failure, suppressed"},
 			{"telegram", 403, telegramError(403, "Forbidden: bot was kicked from the group chat"), "permanent_failure"},
-			{"telegram", 403, "<html>A firewall's page</html>", "channel_stopped"},
+			{"telegram", 403, "<html>A firewall's page</html>", "unclassified_failure"},
 			{"telegram", 400, telegramError(400, "Bad Request: chat not found"), "permanent_failure"},
 			{"telegram", 400, telegramError(400, "Bad Request: the bot has already been closed"), "unclassified_failure"},
 			{"telegram", 401, telegramError(401, "Unauthorized: invalid token specified"), "channel_stopped"},
