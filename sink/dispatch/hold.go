@@ -57,7 +57,9 @@ func (d *Dispatcher) LiveMessageState(r *message.Record) message.State {
 		c := d.channelForDestinationLocked(r.Destination)
 		f := (&sink.Delivery{Record: *r}).Subqueue()
 		if s.NextAttemptAt.After(now) { // the message is still waiting for its retry time
-			if limiterHold := c.strictestLimitBlocker(f, r.To, now); limiterHold.reason != "" {
+			limiterHold := c.strictestLimitBlocker(f, r.To, now)
+			isExempt := limiterHold.reason == sink.HoldReasonRetryBudget && isFreeRetry(r)
+			if limiterHold.reason != "" && !isExempt {
 				s.HoldReason, s.Hold = limiterHold.reason, limiterHold.limitDetails
 				s.HoldCause = limiterHold.cause
 			}

@@ -83,7 +83,7 @@ var (
 	// retryBudgetPolicy limits only retries. Its buckets lose tokens when a retry is rejected,
 	// unless the rejection is a throttling response such as 429. Rejected first attempts cost no
 	// tokens. If they did, messages to a domain that greylists every message would never be
-	// retried.
+	// retried. Nor does the budget apply to a critical message's first retry (see isFreeRetry).
 	//
 	// Once retries succeed again, the allowed rate rises steeply. Retries can thus make use of a
 	// provider that is up for only a few seconds.
