@@ -100,12 +100,19 @@ func (t *providerThrottle) waitTime(now time.Time, inFlight int) time.Duration {
 		return minThrottleCooldown - now.Sub(t.throttledSince)
 	case t.awaitingInFlightRequests:
 		t.awaitingInFlightRequests = false
-		cooldown := min(max(now.Sub(t.throttledSince)/8, minThrottleCooldown), maxThrottleCooldown)
-		if until := now.Add(cooldown); until.After(t.cooldownUntil) {
+		if until := now.Add(t.cooldownAt(now)); until.After(t.cooldownUntil) {
 			t.cooldownUntil = until
 		}
 	}
 	return max(t.cooldownUntil.Sub(now), t.tokenBucketDelay(now))
+}
+
+// cooldownAt returns the length of a cooldown that starts now.
+func (t *providerThrottle) cooldownAt(now time.Time) time.Duration {
+	if t.throttledSince.IsZero() {
+		return minThrottleCooldown
+	}
+	return min(max(now.Sub(t.throttledSince)/8, minThrottleCooldown), maxThrottleCooldown)
 }
 
 // tokenBucketDelay returns how long the next request must wait for a token from the token bucket.
