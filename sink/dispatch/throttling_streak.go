@@ -54,7 +54,8 @@ func (c *channel) detectTotalThrottling(entry *cacheEntry, res *attemptResult, n
 		}
 		res.err = new(*res.err)
 		res.err.AffectsRecipientOnly = false
-		res.err.Code, res.err.Text = "channel_rate_limited", "The provider is rate limiting requests."
+		res.err.Code = "channel_rate_limited"
+		res.err.Text = "The provider is rate limiting requests."
 	}
 	isLasting := now.Sub(streak.startedAt) >= minTotalThrottlingDuration
 	isLongWait := res.err.RetryAfter > fallbackRoutingDuration
