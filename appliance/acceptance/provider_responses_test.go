@@ -142,6 +142,18 @@ func TestProviderResponseReportingRevokedTokenRaisesAlert(t *testing.T) {
 	})
 }
 
+// A firewall in front of a provider may respond 403 to a single message.
+func TestUnmatched403DoesNotStopProvider(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := startWithPreset(t, "preset: twilio", 403, "Request blocked")
+		for _, to := range []string{"+4915112345678", "+4915112345679"} {
+			id := n.submitTo(to)
+			appliancetest.Eventually(t, 5*time.Second, "the message to "+to+" is attempted",
+				func() bool { return len(n.GetMessage(id).Attempts) > 0 })
+		}
+	})
+}
+
 func TestFailOnUnknownOutcomePolicyPreventsRetryAfter5xxOrRedirect(t *testing.T) {
 	for _, status := range []int{302, 500, 504} {
 		t.Run(fmt.Sprint(status), func(t *testing.T) {

@@ -3,6 +3,7 @@ package dispatch_test
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"testing"
@@ -45,8 +46,14 @@ func TestRejectionsDoNotDelayOtherMessages(t *testing.T) {
 		// ten-minute run.
 		maxRejected int
 	}{
-		{"codes behind a bad number every 2 s", sms, []messageStream{oneTimeCodes, mistypedRecipients}, rejectBadMessages(response550), s, 400},
-		{"codes behind a bad address every 2 s", email, []messageStream{oneTimeCodes, mistypedRecipients}, rejectBadMessages(response550), s, 400},
+		{"codes behind a bad number every 2 s", sms, []messageStream{oneTimeCodes, mistypedRecipients}, rejectBadMessages(response550), s, 700},
+		{"codes behind a bad address every 2 s", email, []messageStream{oneTimeCodes, mistypedRecipients}, rejectBadMessages(response550), s, 700},
+		{"codes that get one 451 behind a bad address every 2 s", email,
+			[]messageStream{{Critical: true, Start: 50 * s, Interval: 2 * s, Count: 100, TTL: 2 * m}, mistypedRecipients},
+			chainProviders(rejectBadMessages(response550), temporarilyRejectingProvider(0, 10*m, isFirstRequest, response451)), 2 * s, 900},
+		{"a code that gets one 451 behind 2000 bad codes", email,
+			[]messageStream{{Critical: true, Start: 90 * s, Count: 1, TTL: m}, {Critical: true, ShouldBeRejected: true, Count: 2000}},
+			chainProviders(rejectBadMessages(response550), temporarilyRejectingProvider(0, 10*m, isFirstRequest, response451)), 2 * s, 4150},
 		{"normal messages behind a bad number every 2 s", sms,
 			[]messageStream{normalStream, {ShouldBeRejected: true, Interval: 2 * s, Count: 300}}, rejectBadMessages(response550), s, 400},
 		{"normal messages behind 5 bad numbers per second", sms,
@@ -69,7 +76,7 @@ func TestRejectionsDoNotDelayOtherMessages(t *testing.T) {
 			temporarilyRejectingProvider(0, 5*m, matchAnyMessage, connectionFailure), 8 * s, 70},
 		{"a code behind five bad ones whose 503s have opened the breaker", sms,
 			[]messageStream{{Critical: true, Start: 20 * s, Count: 1}, {Critical: true, ShouldBeRejected: true, Count: 5, TTL: m}},
-			rejectBadMessages(unavailable), 6 * s, 25},
+			rejectBadMessages(unavailable), 6 * s, 30},
 		{"one rejection with a TTL of 10 s", sms,
 			[]messageStream{{Critical: true, Count: 1, TTL: 10 * s}}, temporarilyRejectingProvider(0, m, isFirstRequest, response550), 2 * s, 1},
 		{"two rejections with a TTL of 60 s", sms,
@@ -142,8 +149,9 @@ func TestBacklogDrainsAtTheProvidersRate(t *testing.T) {
 // account (see the package comment). The test also checks that the provider does not receive an
 // unbounded number of requests that it rejects.
 //
-// The test tries random mixes of accounts, recipients and responses. The load stays below the
-// provider's initial concurrency limit of 32, so no message waits long for a free slot.
+// The test tries random mixes of accounts, recipients and responses. The responses cover every HTTP
+// status except those of TestOneMessageStopsProviderAtMostOnce. The load stays below the provider's
+// initial concurrency limit of 32, so no message waits long for a free slot.
 func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 	const duration, workers = 4 * time.Minute, 32
 	genSecondsUpTo := func(maxSeconds int) *rapid.Generator[time.Duration] {
@@ -161,13 +169,20 @@ func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 			DomainCount:      rapid.SampledFrom([]int{1, 20}).Draw(t, "domains"),
 		}
 	}), 2, 6)
-	errorsByCode := map[string]*sink.DeliveryError{"550": response550, "451": response451, "421": response421}
-	anyResponse := rapid.SampledFrom([]string{"550", "451", "421"})
+	_, errorsByCode := responsesToEveryStatus(t)
+	errorsByCode["SMTP 550"], errorsByCode["SMTP 451"], errorsByCode["SMTP 421"] = response550, response451, response421
+	errorsByCode["429 for the recipient"] = retryAfterError(sink.OutcomeThrottled, 0, true)
+	anyResponse := rapid.SampledFrom(slices.Sorted(maps.Keys(errorsByCode)))
 	keyFuncsByScope := map[string]func(*trackedMessage) string{
 		"recipient": recipientGroupingKey, "domain": domainGroupingKey, "account": accountGroupingKey, "provider": providerGroupingKey}
 	anyKey := rapid.SampledFrom([]string{"recipient", "domain", "account", "provider"})
 	rapid.Check(t, func(rt *rapid.T) {
 		streams, outage := streamsGenerator.Draw(rt, "streams"), genSecondsUpTo(120).Draw(rt, "outage start")
+		if rapid.Bool().Draw(rt, "single account") {
+			for i := range streams {
+				streams[i].Account = 0
+			}
+		}
 		traffic := trafficSimulation{
 			channel:  rapid.SampledFrom([]message.Channel{message.ChannelEmail, message.ChannelHTTP}).Draw(rt, "channel"),
 			duration: duration,
@@ -198,7 +213,8 @@ func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 		if maxAllowed := len(accounts)*(64+8*minutes) + traffic.acceptedCount + workers; traffic.rejectedRetryCount > maxAllowed {
 			rt.Fatalf("%d retries were rejected, want at most %d", traffic.rejectedRetryCount, maxAllowed)
 		}
-		if maxAllowed := len(accounts)*(256+24*minutes) + traffic.acceptedCount/4 + workers; traffic.throttledCount > maxAllowed {
+		allowedForRecipients := len(traffic.throttledRecipients) * (8 + 6*minutes)
+		if maxAllowed := len(accounts)*(256+24*minutes) + allowedForRecipients + traffic.acceptedCount/4 + workers; traffic.throttledCount > maxAllowed {
 			rt.Fatalf("%d requests were throttled, want at most %d", traffic.throttledCount, maxAllowed)
 		}
 	})

@@ -49,6 +49,7 @@ type trackedMessage struct {
 	firstAttemptAt time.Duration // 0 if the message was never attempted
 	acceptedAt     time.Duration // 0 if the provider never accepted the message
 	requestCount   int
+	failureCount   int // a critical message's first two rejections other than throttling
 	state          message.State
 }
 
@@ -71,9 +72,10 @@ type trafficSimulation struct {
 	config       dispatch.Config
 
 	acceptedCount, rejectedCount int
-	rejectedRetryCount           int // rejected retries, excluding throttled requests
+	rejectedRetryCount           int // rejected retries that need the retry budget
 	// Throttled requests, not counting first attempts of critical messages.
 	throttledCount            int
+	throttledRecipients       map[string]bool       // those with a response "for this recipient"
 	firstThrottledAtByAccount map[int]time.Duration // time of each account's first throttled request
 }
 
@@ -95,7 +97,7 @@ func generateMessages(duration time.Duration, streams []messageStream) (messages
 
 func (traffic *trafficSimulation) run(t *testing.T) {
 	slices.SortStableFunc(traffic.messages, func(a, b *trackedMessage) int { return cmp.Compare(a.arrivedAt, b.arrivedAt) })
-	traffic.firstThrottledAtByAccount = map[int]time.Duration{}
+	traffic.firstThrottledAtByAccount, traffic.throttledRecipients = map[int]time.Duration{}, map[string]bool{}
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
 		start, byID := time.Now(), map[message.ID]*trackedMessage{}
@@ -163,9 +165,14 @@ func (traffic *trafficSimulation) respond(m *trackedMessage, now time.Duration) 
 		return nil
 	case response.Outcome == sink.OutcomeThrottled:
 		traffic.firstThrottledAtByAccount[m.Account] = cmp.Or(traffic.firstThrottledAtByAccount[m.Account], now)
+		if response.AffectsRecipientOnly {
+			traffic.throttledRecipients[m.recipient] = true
+		}
 		if !m.Critical || m.requestCount > 1 {
 			traffic.throttledCount++
 		}
+	case m.Critical && m.failureCount < 2: // the first retry needs no budget
+		m.failureCount++
 	case m.requestCount > 1:
 		traffic.rejectedRetryCount++
 	}
