@@ -419,7 +419,7 @@ paths:
       operationId: usage
       security: [{key: [read]}]
       summary: Get message counts for a month by day (UTC), channel and status
-      description: "Test messages are not counted. To get CSV, send `Accept: text/csv` or `format=csv`."
+      description: "Each recipient of an email counts as one message, under that recipient's status. Test messages are not counted. To get CSV, send `Accept: text/csv` or `format=csv`."
       parameters:
         - {name: month, in: query, description: "The month to report, for example 2026-11. Defaults to the current month.", schema: {type: string, pattern: "^[0-9]{4}-[0-9]{2}$"}}
         - {name: format, in: query, schema: {type: string, enum: [json, csv]}}
@@ -995,7 +995,7 @@ paths:
       security: [{key: [send]}]
       summary: Add an address to the suppression list
       description: |
-        Pending messages to this address get the status `suppressed`. If the address is already listed for another
+        Pending messages to this address get the status `suppressed`, unless they have other recipients. If the address is already listed for another
         reason, the reason `unsubscribe` does not replace that reason.
       requestBody:
         required: false
@@ -1808,7 +1808,7 @@ components:
         | `failed` | The message could not be sent. | `delivered` |
         | `expired` | The message could not be sent before it expired. | `delivered` |
         | `canceled` | You or an operator canceled the message. See `maybe_sent`. | `delivered` |
-        | `suppressed` | The recipient's address is on the suppression list. | `delivered` |
+        | `suppressed` | The address of every recipient is on the suppression list. | `delivered` |
         | `rejected` | Forebay cannot send the message, for example because the address is invalid. | |
         | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 
@@ -2075,6 +2075,7 @@ components:
             True if the message is `canceled`, `expired` or `failed`, but an attempt may have reached the receiver or
             provider. Either the outcome of an attempt is unknown, as after a timeout, or the message was due when a node
             crashed or the database restarted or failed over. An event has the field if one of its deliveries has it.
+            So does an email that was canceled after it had been sent to some of its recipients.
             The field is omitted otherwise.
         hold_reason:
           type: string
@@ -2099,12 +2100,28 @@ components:
         resend_of: {$ref: "#/components/schemas/Id", description: "The ID of the message or event that this message resends. After several resends, this is always the ID of the original."}
         error: {$ref: "#/components/schemas/Failure"}
         attempts: {type: array, items: {$ref: "#/components/schemas/Attempt"}, description: "The delivery attempts. If there were many attempts, only the most recent ones are included."}
+        left_out:
+          type: array
+          description: |
+            For an email with several recipients, those who were rejected, deferred or suppressed, or whose copy bounced.
+            The others get the email. It stays `queued` while a deferred recipient is retried, and fails only if nobody
+            gets it.
+          items: {$ref: "#/components/schemas/LeftOutRecipient"}
         deliveries:
           type: array
           description: |
             For an event, the state of its delivery to each endpoint. The event itself keeps the status `stored`.
             Message lists omit this field.
           items: {$ref: "#/components/schemas/Delivery"}
+    LeftOutRecipient:
+      type: object
+      description: A recipient that an email has not reached. While the status is `queued`, the email is retried for them.
+      additionalProperties: false
+      required: [status, error]
+      properties:
+        address: {type: string, description: "The address, spelled as in suppression lists. It is deleted with the message's content."}
+        status: {$ref: "#/components/schemas/Status"}
+        error: {$ref: "#/components/schemas/Failure"}
     Delivery:
       type: object
       description: |

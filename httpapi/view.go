@@ -42,6 +42,8 @@ type MessageView struct {
 	ResendOf message.ID       `json:"resend_of,omitzero"`
 	Error    *message.Failure `json:"error,omitzero"`
 	Attempts []AttemptView    `json:"attempts,omitzero"`
+	// LeftOut lists those of an email's several recipients who do not have it, and why.
+	LeftOut []LeftOutRecipientView `json:"left_out,omitzero"`
 	// Deliveries lists an event's deliveries to its endpoints. It is set only when the event is
 	// looked up individually.
 	Deliveries []DeliveryView `json:"deliveries,omitzero"`
@@ -81,6 +83,23 @@ type AttemptView struct {
 
 	// IsResponsePrivate is a copy of message.Attempt.IsResponsePrivate.
 	IsResponsePrivate bool `json:"-"`
+}
+
+// LeftOutRecipientView is a recipient that an email has not reached, or not yet.
+type LeftOutRecipientView struct {
+	Address string           `json:"address,omitzero"` // deleted with the message's content
+	Status  string           `json:"status"`
+	Error   *message.Failure `json:"error"`
+}
+
+func newLeftOutRecipientViews(s *message.State) (views []LeftOutRecipientView) {
+	for i, r := range s.RecipientStates {
+		if r.Error != nil {
+			views = append(views,
+				LeftOutRecipientView{r.Address, s.RecipientStatus(i).String(), r.Error})
+		}
+	}
+	return views
 }
 
 // DeliveryView is the status of an event's delivery to one endpoint.
@@ -150,6 +169,7 @@ func NewMessageView(r *message.Record) MessageView {
 		ResendOf:      r.ResendOf,
 		Error:         r.State.Error,
 		Attempts:      newAttemptViews(r.Attempts),
+		LeftOut:       newLeftOutRecipientViews(&r.State),
 		Deliveries:    newDeliveryViews(r),
 	}
 	if r.Status == message.Delivered || r.Status == message.Read {

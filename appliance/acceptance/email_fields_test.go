@@ -139,8 +139,12 @@ func TestEmailFieldsReachRelayAndBounceSuppressesOnlyItsRecipient(t *testing.T) 
 		n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/email",
 			formatBounce(lastEmail(relay).Text, "bob@example.org", "5.1.1"),
 			"Authorization", "Bearer "+bounceSecret)
-		n.WaitForStatus(n.MustSubmit(emailWith(severalTo)), "suppressed")
-		n.WaitForStatus(n.MustSubmit(emailWith(onlyBCC)), "suppressed")
+		for _, fields := range []map[string]any{severalTo, onlyBCC} {
+			v := n.WaitForStatus(n.MustSubmit(emailWith(fields)), "sent")
+			if to := lastEmail(relay).To; to != "ann@example.org" || len(v.LeftOut) != 1 {
+				t.Errorf("sent to %s and left out %v, want Bob to be left out", to, v.LeftOut)
+			}
+		}
 	})
 }
 

@@ -91,17 +91,16 @@ func TestForgeableReportSuppressesNoOtherRecipient(t *testing.T) {
 			"Feedback-Type: abuse\nOriginal-Rcpt-To: VICTIM\n\n" +
 			"--b\nContent-Type: text/rfc822-headers\n\nMessage-ID: <UUID@x>\n\n--b--\n"
 		for name, c := range map[string]struct {
-			report, wantStatus string
-			wantSuppressed     bool
+			report         string
+			wantBounces    int
+			wantSuppressed bool
 		}{
-			"dsn": {formatBounce("Message-ID: <UUID@x>\n", "VICTIM", "5.1.1"),
-				"undelivered", false},
-			"arf": {complaint, "sent", false},
+			"dsn": {formatBounce("Message-ID: <UUID@x>\n", "VICTIM", "5.1.1"), 2, false},
+			"arf": {complaint, 0, false},
 
-			"complained": {mailgun + `"event":"complained"}`, "sent", false},
-			"delayed": {rejection + `,"flags":{"is-delayed-bounce":true}}`,
-				"undelivered", false},
-			"rejected": {rejection + "}", "undelivered", true},
+			"complained": {mailgun + `"event":"complained"}`, 0, false},
+			"delayed":    {rejection + `,"flags":{"is-delayed-bounce":true}}`, 2, false},
+			"rejected":   {rejection + "}", 2, true},
 		} {
 			to, cc := name+"-to@example.org", name+"-cc@example.org"
 			submission := emailTo(to)
@@ -120,8 +119,8 @@ func TestForgeableReportSuppressesNoOtherRecipient(t *testing.T) {
 					t.Errorf("%s: got %d, suppressed = %v", victim, status, got)
 				}
 			}
-			if got := n.GetMessage(id).Status; got != c.wantStatus {
-				t.Errorf("%s: got status %s, want %s", name, got, c.wantStatus)
+			if v := n.GetMessage(id); v.Status != "sent" || len(v.LeftOut) != c.wantBounces {
+				t.Errorf("%s: got %+v, want sent with %d bounces", name, v, c.wantBounces)
 			}
 		}
 	})

@@ -53,6 +53,10 @@ type MessageView struct {
 		Code        string
 		ChannelCode string `json:"channel_code"`
 	}
+	LeftOut []struct {
+		Address, Status string
+		Error           struct{ Code string }
+	} `json:"left_out"`
 }
 
 func (n *Node) must(action string, err error) {

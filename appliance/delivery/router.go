@@ -82,6 +82,9 @@ func (rt *Router) NewCallback(r *message.Record) *message.Record {
 		ClientRef: r.ID.String(), // lets clients find a message's callbacks
 		Body:      string(body), TTL: rt.cfg.Settings.RunningConfig().Channels.Webhook.DefaultTTL,
 		TraceParent: r.TraceParent, RequestID: r.RequestID}}
+	if len(r.RecipientStates) > 0 { // the body may have addresses that are part of r's content
+		callback.ContentExpiresAt = r.ContentExpiresAt
+	}
 	callback.Destination = rt.Destination(&callback.Message)
 	return callback
 }

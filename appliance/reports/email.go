@@ -135,9 +135,8 @@ func (h *Handler) findMessageForReport(ctx context.Context, report email.Report)
 
 // applyEmailReport applies a bounce, complaint or delivery report to its message. It ignores the
 // report if isTrustedFor returns false for the message's account, or if the reported address is not
-// one of the message's recipients. Only a report about the first recipient changes the
-// message's status. A complaint adds the recipient to the suppression list, even though the email
-// was delivered. A forgeable report suppresses nobody.
+// one of the message's recipients. A complaint adds the recipient to the suppression list, even
+// though the email was delivered. A forgeable report suppresses nobody.
 func (h *Handler) applyEmailReport(
 	ctx context.Context, source string, report email.Report, isTrustedFor func(account string) bool,
 ) error {
@@ -170,18 +169,38 @@ func (h *Handler) applyEmailReport(
 		report.Failure = &unproven
 	}
 	h.stats.recordMessageMatch(source)
-	r.Status, r.Error = message.Undelivered, report.Failure
-	if report.Failure == nil {
-		r.Status = message.Delivered
-	}
-	if recipientIndex <= 0 {
-		err = h.cfg.Tracker.ApplyReports(ctx, []message.Report{{Channel: message.ChannelEmail, ID: r.ID, Status: r.Status,
-			At: time.Now(), Failure: report.Failure}})
-	} else {
-		r.To = report.Address
-	}
+	err = h.cfg.Tracker.ApplyReports(ctx, reportsForStore(&r, report))
+	r.To = cmp.Or(report.Address, r.To)
+	r.State = message.State{Status: message.Undelivered, Error: report.Failure}
 	if suppression := r.SuppressionForFailure(); suppression.Reason != "" {
 		err = errors.Join(err, h.cfg.Tracker.UpdateSuppressions(ctx, []message.Suppression{suppression}, 0))
 	}
 	return err
+}
+
+// reportsForStore converts a report about the email r. If r has RecipientStates, the report
+// concerns only the recipient that it names. Otherwise the first recipient stands for the email.
+func reportsForStore(r *message.Record, report email.Report) (reports []message.Report) {
+	converted := message.Report{Channel: message.ChannelEmail, ID: r.ID,
+		Status: message.Undelivered, At: time.Now(), Failure: report.Failure}
+	if report.Failure == nil {
+		converted.Status = message.Delivered
+	}
+	addresses := r.NormalizedRecipients()
+	if len(r.RecipientStates) == 0 {
+		if report.Address == "" || report.Address == addresses[0] {
+			reports = append(reports, converted)
+		}
+		return reports
+	}
+	for i, address := range addresses {
+		// A recipient who waits for a retry has no copy that could bounce. Another recipient must
+		// not be able to stop that retry.
+		isDeferred := r.RecipientStates[i].Status.IsPending() && r.RecipientStates[i].Error != nil
+		if address == report.Address && (!isDeferred || !report.IsForgeable(r)) {
+			converted.RecipientNumber = i + 1
+			reports = append(reports, converted)
+		}
+	}
+	return reports
 }

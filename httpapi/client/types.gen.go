@@ -390,7 +390,7 @@ type Delivery struct {
 	// | `failed` | The message could not be sent. | `delivered` |
 	// | `expired` | The message could not be sent before it expired. | `delivered` |
 	// | `canceled` | You or an operator canceled the message. See `maybe_sent`. | `delivered` |
-	// | `suppressed` | The recipient's address is on the suppression list. | `delivered` |
+	// | `suppressed` | The address of every recipient is on the suppression list. | `delivered` |
 	// | `rejected` | Forebay cannot send the message, for example because the address is invalid. | |
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
@@ -627,6 +627,39 @@ type HoldScope string
 // ID A UUIDv7 (RFC 9562).
 type ID = string
 
+// LeftOutRecipient A recipient that an email has not reached. While the status is `queued`, the email is retried for them.
+type LeftOutRecipient struct {
+	// Address The address, spelled as in suppression lists. It is deleted with the message's content.
+	Address string `json:"address,omitempty,omitzero"`
+
+	// Error Why the message did not arrive, or why its last attempt failed.
+	Error Failure `json:"error"`
+
+	// Status The delivery status of a message.
+	//
+	// | Status | Meaning | Possible next statuses |
+	// |---|---|---|
+	// | `accepted` | The message is durable on disk. | `stored`, `scheduled`, `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
+	// | `stored` | The message is stored in the database. This is the final status on the `archive` channel. | |
+	// | `scheduled` | The message is waiting for its `send_at` time. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
+	// | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
+	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
+	// | `sent` | The provider accepted the message. Most emails, and all messages on the `http` channel, keep this status. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
+	// | `delivered` | The message reached the recipient. | `read` |
+	// | `read` | WhatsApp reported that the recipient opened the message. | |
+	// | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |
+	// | `failed` | The message could not be sent. | `delivered` |
+	// | `expired` | The message could not be sent before it expired. | `delivered` |
+	// | `canceled` | You or an operator canceled the message. See `maybe_sent`. | `delivered` |
+	// | `suppressed` | The address of every recipient is on the suppression list. | `delivered` |
+	// | `rejected` | Forebay cannot send the message, for example because the address is invalid. | |
+	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
+	//
+	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only if a
+	// response from the SMTP relay or WhatsApp was lost and the message had in fact been sent.
+	Status Status `json:"status"`
+}
+
 // Limits defines model for Limits.
 type Limits struct {
 	// InFlight The number of the account's requests that are in flight on this node.
@@ -786,9 +819,15 @@ type Message struct {
 	// ID A UUIDv7 (RFC 9562).
 	ID ID `json:"id"`
 
+	// LeftOut For an email with several recipients, those who were rejected, deferred or suppressed, or whose copy bounced.
+	// The others get the email. It stays `queued` while a deferred recipient is retried, and fails only if nobody
+	// gets it.
+	LeftOut []LeftOutRecipient `json:"left_out,omitempty,omitzero"`
+
 	// MaybeSent True if the message is `canceled`, `expired` or `failed`, but an attempt may have reached the receiver or
 	// provider. Either the outcome of an attempt is unknown, as after a timeout, or the message was due when a node
 	// crashed or the database restarted or failed over. An event has the field if one of its deliveries has it.
+	// So does an email that was canceled after it had been sent to some of its recipients.
 	// The field is omitted otherwise.
 	MaybeSent bool              `json:"maybe_sent,omitempty,omitzero"`
 	Metadata  map[string]string `json:"metadata,omitempty,omitzero"`
@@ -826,7 +865,7 @@ type Message struct {
 	// | `failed` | The message could not be sent. | `delivered` |
 	// | `expired` | The message could not be sent before it expired. | `delivered` |
 	// | `canceled` | You or an operator canceled the message. See `maybe_sent`. | `delivered` |
-	// | `suppressed` | The recipient's address is on the suppression list. | `delivered` |
+	// | `suppressed` | The address of every recipient is on the suppression list. | `delivered` |
 	// | `rejected` | Forebay cannot send the message, for example because the address is invalid. | |
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
@@ -1016,7 +1055,7 @@ type Receipt struct {
 	// | `failed` | The message could not be sent. | `delivered` |
 	// | `expired` | The message could not be sent before it expired. | `delivered` |
 	// | `canceled` | You or an operator canceled the message. See `maybe_sent`. | `delivered` |
-	// | `suppressed` | The recipient's address is on the suppression list. | `delivered` |
+	// | `suppressed` | The address of every recipient is on the suppression list. | `delivered` |
 	// | `rejected` | Forebay cannot send the message, for example because the address is invalid. | |
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
@@ -1047,7 +1086,7 @@ type ResendRequest struct {
 // | `failed` | The message could not be sent. | `delivered` |
 // | `expired` | The message could not be sent before it expired. | `delivered` |
 // | `canceled` | You or an operator canceled the message. See `maybe_sent`. | `delivered` |
-// | `suppressed` | The recipient's address is on the suppression list. | `delivered` |
+// | `suppressed` | The address of every recipient is on the suppression list. | `delivered` |
 // | `rejected` | Forebay cannot send the message, for example because the address is invalid. | |
 // | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 //
@@ -1253,7 +1292,7 @@ type UsageCount struct {
 	// | `failed` | The message could not be sent. | `delivered` |
 	// | `expired` | The message could not be sent before it expired. | `delivered` |
 	// | `canceled` | You or an operator canceled the message. See `maybe_sent`. | `delivered` |
-	// | `suppressed` | The recipient's address is on the suppression list. | `delivered` |
+	// | `suppressed` | The address of every recipient is on the suppression list. | `delivered` |
 	// | `rejected` | Forebay cannot send the message, for example because the address is invalid. | |
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//

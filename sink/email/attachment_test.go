@@ -135,8 +135,8 @@ func TestIrregularLocalPartsAreQuoted(t *testing.T) {
 	}
 }
 
-// If the relay rejects one recipient of an email, no recipient gets the email. The retry then
-// delivers the email exactly once to every recipient.
+// If the relay rejects one recipient of an email without RecipientStates, no recipient gets the
+// email. The retry then delivers the email exactly once to every recipient.
 func TestRejectedRecipientAbortsWholeEmail(t *testing.T) {
 	rules := sinktest.NewFaultRules(t, 1)
 	s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{}, rules, nil)

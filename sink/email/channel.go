@@ -11,7 +11,6 @@ import (
 	"net/mail"
 	"net/textproto"
 	"regexp"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -171,8 +170,9 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 		return sink.SendResult{}, permanentFailure.WithReason("invalid_content",
 			"The email could not be composed.").ToError("", 0, err)
 	}
+	e := &envelope{to, needsSMTPUTF8, r.RecipientStates, map[string]*textproto.Error{}}
 	if conn := c.takeIdleConn(); conn != nil {
-		sent, err, retryOnNewConn := c.sendOnConn(ctx, conn, m, to, needsSMTPUTF8)
+		sent, err, retryOnNewConn := c.sendOnConn(ctx, conn, m, e)
 		if !retryOnNewConn {
 			return sent, err
 		}
@@ -181,7 +181,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 	if err != nil {
 		return sink.SendResult{}, classifyDialError(ctx, err)
 	}
-	sent, err, _ := c.sendOnConn(ctx, conn, m, to, needsSMTPUTF8)
+	sent, err, _ := c.sendOnConn(ctx, conn, m, e)
 	return sent, err
 }
 
@@ -236,9 +236,9 @@ func parseRecipients(m *message.Message) (to []string, needsSMTPUTF8 bool, probl
 // a way that may be specific to this connection. In that case nothing was sent, and a new
 // connection may succeed.
 func (c *Channel) sendOnConn(
-	ctx context.Context, conn *connection, m *gomail.Msg, to []string, needsSMTPUTF8 bool,
+	ctx context.Context, conn *connection, m *gomail.Msg, e *envelope,
 ) (sendResult sink.SendResult, err error, retryOnNewConn bool) {
-	if supportsSMTPUTF8, _ := conn.smtp.Extension("SMTPUTF8"); needsSMTPUTF8 && !supportsSMTPUTF8 {
+	if supportsSMTPUTF8, _ := conn.smtp.Extension("SMTPUTF8"); e.needsSMTPUTF8 && !supportsSMTPUTF8 {
 		// RFC 6531 §3.2 forbids sending an email that needs SMTPUTF8 to a relay that lacks this
 		// extension. The SMTP client library does not enforce that rule, so reject the email here.
 		c.releaseConn(conn, true)
@@ -247,33 +247,28 @@ func (c *Channel) sendOnConn(
 	}
 	// Request SMTPUTF8 only if the email needs it. An email sent with SMTPUTF8 bounces if any mail
 	// server along its route lacks the extension.
-	conn.smtp.SkipSMTPUTF8(!needsSMTPUTF8)
+	conn.smtp.SkipSMTPUTF8(!e.needsSMTPUTF8)
 	// The SMTP client does not take a context. To abort the client when ctx is done, close its
 	// connection.
 	stop := context.AfterFunc(ctx, func() { _ = conn.rawConn.Close() })
-	response, stage, err := conn.sendMail(m, c.from.Address, to, &c.timeouts)
+	response, stage, err := conn.sendMail(m, c.from.Address, e, &c.timeouts)
 	wasAborted := !stop()
+	sendResult = e.result(err == nil)
 	if err == nil {
 		c.releaseConn(conn, !wasAborted)
-		return sink.SendResult{
-			ProviderID:      parseQueueID(withoutCustomMessageID(response, m)),
-			ChannelCode:     "250",
-			ResponseExcerpt: sink.SanitizedExcerpt("250 " + response),
-		}, nil, false
+		sendResult.ProviderID = parseQueueID(withoutCustomMessageID(response, m))
+		sendResult.ChannelCode = "250"
+		sendResult.ResponseExcerpt = sink.SanitizedExcerpt("250 " + response)
+		return sendResult, nil, false
 	}
 	reply, ok := errors.AsType[*textproto.Error](err)
-	addressesToRedact := slices.Clone(to)
-	for _, address := range to {
-		// Also redact the address as it is written in SMTP commands, because the relay repeats that
-		// form in its replies.
-		addressesToRedact = append(addressesToRedact, strings.Trim(message.FormatSMTPAddress(address), "<>"))
-	}
-	sendErr, reusable := classifySendError(ctx, stage, err, addressesToRedact...)
-	if rejected, isRcpt := errors.AsType[*recipientError](err); ok && isRcpt && len(to) > 1 {
+	sendErr, reusable := classifySendError(ctx, stage, err, e.addressesToRedact()...)
+	rejected, isRcpt := errors.AsType[*recipientError](err)
+	if ok && isRcpt && len(e.to) > 1 && len(e.states) == 0 {
 		// Give the position instead of the address, because the text may be logged.
 		sink.AsDeliveryError(sendErr).Text += fmt.Sprintf(
 			" This concerns recipient %d of %d; the email was sent to nobody.",
-			rejected.index+1, len(to))
+			rejected.index+1, len(e.to))
 	}
 	// Decide whether a new connection might succeed where this one failed. Relays limit the number
 	// of emails per connection and close idle connections. Each of these failures may have such a

@@ -141,21 +141,24 @@ func (e *recipientError) Unwrap() error { return e.error }
 
 // sendMail runs one SMTP transaction. It returns the relay's final reply and the last stage of the
 // transaction that was reached.
-//
-// If the relay rejects any recipient, sendMail sends the email to nobody. Otherwise, a retry would
-// deliver a second copy to the recipients that the relay had accepted.
 func (c *connection) sendMail(
-	m *gomail.Msg, from string, to []string, timeouts *smtpTimeouts,
+	m *gomail.Msg, from string, e *envelope, timeouts *smtpTimeouts,
 ) (response, stage string, err error) {
 	c.rawConn.setReadTimeout(timeouts.command)
 	if err = c.smtp.Mail(message.FormatSMTPAddress(from)); err != nil {
 		return "", stageMailFrom, err
 	}
-	for i, address := range to {
+	for i, address := range e.to {
+		if !e.needsRcpt(i) {
+			continue
+		}
 		c.rawConn.setReadTimeout(timeouts.command)
-		if err = c.smtp.Rcpt(message.FormatSMTPAddress(address)); err != nil {
+		if err = c.smtp.Rcpt(message.FormatSMTPAddress(address)); !e.recordRcpt(i, err) {
 			return "", stageRcptTo, &recipientError{i, err}
 		}
+	}
+	if !e.hasAcceptedRecipient() {
+		return "", stageRcptTo, e.leastFinalRejection()
 	}
 	c.rawConn.setReadTimeout(timeouts.dataCommandReply)
 	content, err := c.smtp.Data()

@@ -11,6 +11,9 @@
 // has not accepted the email, and the attempt is retried. If it is lost after the final dot but
 // before the reply, the outcome is unknown.
 //
+// An email goes to the recipients that the relay accepts, and a retry only to those that it has
+// deferred: see envelope.go.
+//
 // A connection serves one attempt at a time. It is reused until it fails or the channel has been
 // idle for 30 seconds. If the relay turns out to have closed an idle connection, the same attempt
 // continues on a new one.

@@ -3,10 +3,12 @@
 package email
 
 import (
+	"slices"
 	"strings"
 	"sync"
 	"testing"
 
+	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
@@ -63,8 +65,8 @@ func TestEximStoresEachAcceptedEmailOnce(t *testing.T) {
 	}
 }
 
-// If Exim rejects one recipient, nobody gets the email. An email with only Bcc recipients reaches
-// each of them without revealing any.
+// If Exim rejects one recipient of an email without RecipientStates, nobody gets the email. An email
+// with only Bcc recipients reaches each of them without revealing any.
 func TestEximDeliversToAllRecipientsOrNone(t *testing.T) {
 	server := sinktest.StartExim(t)
 	c := newTestChannel(t, Config{TLSConfig: server.ClientTLSConfig(), Settings: Settings{
@@ -84,6 +86,39 @@ func TestEximDeliversToAllRecipientsOrNone(t *testing.T) {
 	for _, text := range server.WaitForEmails(t, 2) {
 		if strings.Contains(text, "hidden") || !strings.Contains(text, "To: undisclosed-recipients:;") {
 			t.Errorf("got:\n%s", text)
+		}
+	}
+}
+
+// Exim rejects one recipient and defers another. The retry goes only to the deferred one.
+func TestEximDeliversOnceToEachRecipientThatItAccepts(t *testing.T) {
+	server := sinktest.StartExim(t)
+	c := newTestChannel(t, Config{TLSConfig: server.ClientTLSConfig(), Settings: Settings{
+		Host: "127.0.0.1", Port: server.Port, TLS: TLSStartTLS, From: fromAddress,
+		Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword}})
+	d := newDelivery(1, "nobody@example.org")
+	d.Record.Parts = &message.ChannelFields{CC: []string{"ann@example.org", "later@example.org"}}
+	d.Record.TrackRecipients()
+	send := func(wantOutcome sink.Outcome, want ...message.Status) {
+		t.Helper()
+		result, err := c.Send(t.Context(), d)
+		d.Record.RecipientStates = result.RecipientStates
+		var got []message.Status
+		for _, r := range result.RecipientStates {
+			got = append(got, r.Status)
+		}
+		if sink.OutcomeOf(sink.AsDeliveryError(err)) != wantOutcome || !slices.Equal(got, want) {
+			t.Fatalf("got %v and the error %v, want %v and %v", got, err, want, wantOutcome)
+		}
+	}
+	send(sink.OutcomeSent, message.Failed, message.Sent, message.Queued)
+	send(sink.OutcomeTemporaryFailure, message.Failed, message.Sent, message.Queued)
+	server.StopDeferringRecipients(t)
+	send(sink.OutcomeSent, message.Failed, message.Sent, message.Sent)
+	texts := strings.Join(server.WaitForEmails(t, 2), "")
+	for _, address := range d.Record.Parts.CC {
+		if got := strings.Count(texts, "for "+address); got != 1 { // in the Received header
+			t.Errorf("%s has %d copies, want 1:\n%s", address, got, texts)
 		}
 	}
 }

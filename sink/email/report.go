@@ -47,7 +47,9 @@ const minUnguessableIDLength = 32
 // knows.
 func (r Report) IsForgeable(m *message.Record) bool {
 	hasGuessableID := r.ID.IsZero() && len(m.ProviderID) < minUnguessableIDLength
-	return !r.IsFirsthand && (m.RecipientCount() > 1 || hasGuessableID)
+	// RecipientCount is 1 once the content has been deleted.
+	hasOtherRecipients := m.RecipientCount() > 1 || len(m.RecipientStates) > 1
+	return !r.IsFirsthand && (hasOtherRecipients || hasGuessableID)
 }
 
 var complaintFailure = &message.Failure{Code: message.ReasonComplaint, Category: "recipient",

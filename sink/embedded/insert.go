@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"forebay/sink"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -62,6 +63,9 @@ func (s *Store) insertOne(
 		// If the original message cannot be read, assume that the payloads are the same.
 		samePayload := err != nil || original.Fingerprint == r.Fingerprint
 		r.MarkDuplicate(keyOwner, samePayload)
+	}
+	if s.cfg.Format.Current() >= compat.V2 {
+		r.TrackRecipients()
 	}
 	if err := w.markIfSuppressed(&r.Record); err != nil {
 		return sink.InsertResult{}, err
@@ -156,5 +160,5 @@ func failOversizedRecord(r *message.Record) {
 		Code: "store_refused", Category: "store", Message: fmt.Sprintf(text, MaxRecordBytes),
 	}
 	r.Message = r.WithoutContent()
-	r.Attempts = nil
+	r.Attempts, r.RecipientStates = nil, nil
 }

@@ -157,7 +157,8 @@ func (s *Store) eraseExpiredContent(ctx context.Context) error {
 	}
 	return s.rewriteMessages(ctx, "expire_texts", ids, func(r *record) {
 		if !r.needsDelivery() { // a delivery report may have requeued the message since the scan
-			r.Message, r.State = r.WithoutContent(), r.WithoutAttemptResponses()
+			r.Message = r.WithoutContent()
+			r.State = r.WithoutAttemptResponses().WithoutRecipientAddresses()
 			r.ContentExpiresAt = time.Time{}
 		}
 	})

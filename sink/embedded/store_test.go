@@ -39,7 +39,8 @@ func TestMain(m *testing.M) {
 func TestStoreConformance(t *testing.T) {
 	t.Parallel()
 	sinktest.RunStoreSuite(t, func(t *testing.T, hooks sink.StoreHooks) sinktest.QueueStore {
-		s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{IdempotencyTTL: time.Minute}, Hooks: hooks, searchTimeout: -1})
+		s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{IdempotencyTTL: time.Minute}, Hooks: hooks, searchTimeout: -1,
+			Format: sinktest.NewestFormat()})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -19,8 +19,7 @@ func recipientPrefix(account, address string) []byte {
 	return keyPrefixWithNameHash(keyPrefixRecipientIndex, 0, account+" "+strings.ToLower(address))
 }
 
-// markIfSuppressed marks a pending message as suppressed if one of its recipients is on the
-// account's suppression list.
+// markIfSuppressed applies the account's suppression list to a pending message.
 func (w *writer) markIfSuppressed(r *message.Record) error {
 	for _, address := range r.NormalizedRecipients() {
 		key := append(accountIndexKeyPrefix(keyPrefixSuppression, r.Account), address...)
@@ -89,10 +88,10 @@ func (w *writer) applySuppressions(
 		err := w.store.forEachIndexedMessage(ctx, ids, w.readMessage, func(r *record) error {
 			updatedRecord := r.Record
 			err := w.markIfSuppressed(&updatedRecord)
-			if err != nil || updatedRecord.Status == r.Status {
+			if err != nil || updatedRecord.Equivalent(&r.State) {
 				return err
 			}
-			return w.setState(ctx, r, updatedRecord.State, 0)
+			return w.setState(ctx, r, updatedRecord.State, r.dueAt)
 		})
 		if err == nil {
 			// Make sure that the next entry fits into the transaction.

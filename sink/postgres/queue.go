@@ -445,7 +445,8 @@ func (s *Store) markDeliveriesReady(
 		ready, err = s.collectDeliveries(ctx, tx.Conn, markDeliveriesReadySQL, ids, s.processID)
 		for _, d := range ready {
 			if slices.Contains(queuedIDs, d.Record.ID) {
-				tx.trackStateChange(&d.Record, &message.State{Status: message.Scheduled})
+				tx.trackStateChange(&d.Record, &message.State{
+					Status: message.Scheduled, RecipientStates: d.Record.RecipientStates})
 			}
 		}
 		return err

@@ -93,8 +93,9 @@ func (s *Store) RecordChanges(ctx context.Context, changes []sink.DeliveryChange
 			continue
 		}
 		// Overwrite the stored state only if the message's status was pending before this change.
-		// Otherwise merge the change into the stored state.
-		if !c.Record.Status.IsPending() {
+		// Otherwise merge the change into the stored state. A recipient's state can change without
+		// the status, so it is always merged.
+		if !c.Record.Status.IsPending() || len(c.Record.RecipientStates) > 0 {
 			c = asMergeOnlyChange(c)
 		}
 		latestChanges = append(latestChanges, c)

@@ -76,12 +76,14 @@ type deliveryReportRow struct {
 	message.Report
 }
 
-var reportColumns = []string{"channel", "provider_id", "message_id", "status", "reported_at", "error"}
+var reportColumns = []string{
+	"channel", "provider_id", "message_id", "status", "reported_at", "error", "recipient_number",
+}
 
 // columnValues returns pointers to the fields of r, in the order of reportColumns.
 func (r *deliveryReportRow) columnValues() []any {
 	return []any{(*channelText)(&r.Channel), (*nullIfEmptyText)(&r.ProviderID), (*zeronull.UUID)(&r.ID),
-		(*statusText)(&r.Status), (*zeronull.Timestamptz)(&r.At), &r.Failure}
+		(*statusText)(&r.Status), (*zeronull.Timestamptz)(&r.At), &r.Failure, &r.RecipientNumber}
 }
 
 // refersTo reports whether r refers to m. A Forebay message ID in r takes precedence over the
@@ -123,7 +125,7 @@ func (s *Store) mergeReportsInTransaction(ctx context.Context, reportsToLookUp [
 				}
 			}
 			if !mergedRecord.State.Equivalent(&m.State) {
-				changes = append(changes, newDeliveryChange(m, mergedRecord.State, 0))
+				changes = append(changes, newDeliveryChange(m, mergedRecord.State, keepDueTime))
 			}
 		}
 		if _, err = tx.applyStateChanges(ctx, changes); err != nil || len(mergedRowIDs) == 0 {
@@ -159,7 +161,8 @@ func (s *Store) findReports(
 	stored, err := queryRows(ctx, s.logger, conn, func(row pgx.CollectableRow) (r deliveryReportRow, err error) {
 		err = row.Scan(append([]any{&r.rowID}, r.columnValues()...)...)
 		return r, err
-	}, `/* find_reports */ SELECT report_id, channel, provider_id, message_id, status, reported_at, error FROM reports
+	}, `/* find_reports */ SELECT report_id, channel, provider_id, message_id, status, reported_at, error,
+		recipient_number FROM reports
 		WHERE report_id = ANY(ARRAY(SELECT report_id FROM reports WHERE message_id = ANY($1) UNION ALL SELECT report_id FROM reports
 			WHERE left(provider_id, 200) = ANY(ARRAY(SELECT left(p, 200) FROM unnest($2::text[]) p))))`, ids, providerIDs)
 	slices.SortFunc(stored, func(a, b deliveryReportRow) int {

@@ -156,7 +156,9 @@ func (db *database) dropPartition(
 // finds those deliveries by an ID range: their IDs differ from the event's ID only in the last four
 // hex digits (see message.Record.EndpointDeliveries).
 var eraseExpiredContentSQL = "/* expire_texts */ UPDATE messages SET text_expires_at = NULL, " + strings.Join(contentColumns, " = NULL, ") + ` = NULL,
-	attempts = (SELECT json_agg(a::jsonb - 'response' ORDER BY n) FROM json_array_elements(attempts) WITH ORDINALITY AS l(a, n))
+	attempts = (SELECT json_agg(a::jsonb - 'response' ORDER BY n) FROM json_array_elements(attempts) WITH ORDINALITY AS l(a, n)),
+	recipient_states = (SELECT json_agg((r::jsonb - 'address') #- '{error,message}' ORDER BY n)
+		FROM json_array_elements(recipient_states) WITH ORDINALITY AS l(r, n))
 	WHERE id = ANY(ARRAY(SELECT id FROM messages m
 		WHERE text_expires_at <= $1 AND status NOT IN ('accepted', 'scheduled', 'queued', 'sending')
 			AND (status <> 'stored' OR NOT EXISTS (SELECT FROM deliveries d

@@ -131,7 +131,9 @@ func (n *statementCounter) TraceCopyFromEnd(context.Context, *pgx.Conn, pgx.Trac
 // testStoreSuite runs the conformance suite for sink.Store.
 func testStoreSuite(t *testing.T, pg *sinktest.Postgres) {
 	sinktest.RunStoreSuite(t, func(t *testing.T, hooks sink.StoreHooks) sinktest.QueueStore {
-		s := newStore(t, pg.ShareWithSimulation(t).NewDatabase(), &logBuffer{}, func(c *Config) { c.IdempotencyTTL, c.Hooks = time.Minute, hooks })
+		s := newStore(t, pg.ShareWithSimulation(t).NewDatabase(), &logBuffer{}, func(c *Config) {
+			c.IdempotencyTTL, c.Hooks, c.Format = time.Minute, hooks, sinktest.NewestFormat()
+		})
 		s.searchTimeout = -1 // A negative timeout makes every search time out after its first step.
 		return s
 	}, sinktest.WithIdempotencyTTL(time.Minute), sinktest.WithUnstorableRecord(func(r *message.Record) { r.ClientRef = incompressibleText(8000) }))

@@ -161,15 +161,16 @@ func (tx *transaction) applySuppressions(ctx context.Context) error {
 	return tx.suppressListedRecipients(ctx, pendingRecords)
 }
 
-// suppressListedRecipients gives the status "suppressed" to those of the given messages that have a
-// recipient on a suppression list. The transaction must have locked or inserted their rows.
+// suppressListedRecipients applies the suppression lists to the given messages. The transaction
+// must have locked or inserted their rows.
 func (tx *transaction) suppressListedRecipients(ctx context.Context, pendingRecords []message.Record) error {
 	checkedRecords := slices.Clone(pendingRecords)
 	err := markSuppressedMessages(ctx, tx.Conn, len(checkedRecords), func(i int) *message.Record { return &checkedRecords[i] })
 	var suppressionChanges []sink.DeliveryChange
 	for i, r := range checkedRecords {
-		if r.Status != pendingRecords[i].Status {
-			suppressionChanges = append(suppressionChanges, newDeliveryChange(pendingRecords[i], r.State, 0))
+		if !r.Equivalent(&pendingRecords[i].State) {
+			suppressionChanges = append(suppressionChanges,
+				newDeliveryChange(pendingRecords[i], r.State, keepDueTime))
 		}
 	}
 	if err == nil {

@@ -1,6 +1,7 @@
 package sinktest
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"os/exec"
@@ -19,6 +20,8 @@ type ForwardingRelay struct {
 	AliasesFile string // in the format of /etc/aliases; must be readable by every user
 	// Loopback port of the server that receives email for all domains except LocalDomain.
 	NextHopPort int
+	// RecipientLimit is the number of recipients in one transaction; 0 means 1000.
+	RecipientLimit int
 }
 
 // eximRelayConfig is completed by ForwardingRelay.StartExim, which replaces the names in braces.
@@ -26,6 +29,7 @@ const eximRelayConfig = eximBaseConfig + `
 {macros}
 domainlist local_domains = {domain}
 tls_advertise_hosts =
+recipients_max = {limit}
 acl_smtp_rcpt = accept
 begin routers
 {aliases router}
@@ -56,6 +60,7 @@ func (r ForwardingRelay) StartExim(t testing.TB, macros string) (port int) {
 	}
 	return startExim(t, strings.NewReplacer(
 		"{macros}", macros, "{domain}", r.LocalDomain, "{port}", fmt.Sprint(r.NextHopPort),
+		"{limit}", fmt.Sprint(cmp.Or(r.RecipientLimit, 1000)),
 		"{aliases router}", readDebianConfig("router/400_exim4-config_system_aliases"),
 		"{pipe transport}", readDebianConfig("transport/30_exim4-config_address_pipe"),
 	).Replace(eximRelayConfig)).Port
@@ -81,6 +86,7 @@ mydestination = {domain}
 relayhost = [127.0.0.1]:{next hop}
 alias_maps = texthash:{dir}/aliases
 smtpd_peername_lookup = no
+smtpd_recipient_limit = {limit}
 `
 
 const postfixMasterConfig = `
@@ -116,6 +122,7 @@ func (r ForwardingRelay) StartPostfix(t testing.TB, root string) (port int) {
 		t.Fatal(err)
 	}
 	fill := strings.NewReplacer("{dir}", dir, "{root}", root, "{domain}", r.LocalDomain,
+		"{limit}", fmt.Sprint(cmp.Or(r.RecipientLimit, 1000)),
 		"{port}", fmt.Sprint(port), "{next hop}", fmt.Sprint(r.NextHopPort)).Replace
 	for name, text := range map[string]string{
 		"main.cf": fill(postfixMainConfig), "master.cf": fill(postfixMasterConfig),

@@ -343,13 +343,14 @@ func (s *smtpSession) Mail(from string, opts *smtp.MailOptions) error {
 
 func (s *smtpSession) Rcpt(to string, _ *smtp.RcptOptions) error {
 	s.server.delay(s.server.done)
-	s.to, s.emailFault = strings.TrimSpace(s.to+" "+to), s.server.FaultRules.nextFault(to)
+	s.emailFault = s.server.FaultRules.nextFault(to)
 	if s.emailFault == FaultDropAtRcpt {
 		return s.dropConnection()
 	}
 	if e := smtpErrorForFault(s.emailFault, "rcpt"); e != nil {
 		return e
 	}
+	s.to = strings.TrimSpace(s.to + " " + to)
 	return nil
 }
 

@@ -29,6 +29,7 @@ import (
 
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -59,6 +60,12 @@ func (s *storeSuite) checkOnMessageFinalCalls(t testingT, want int, records ...m
 			t.Errorf("OnFinal was called for %s %d times, want %d", r.ID, n, want)
 		}
 	}
+}
+
+// NewestFormat returns the tracker of a cluster that may write every field, as RunStoreSuite does.
+func NewestFormat() *compat.Tracker {
+	newest := compat.Supported().Newest
+	return compat.NewTracker(compat.Range{Oldest: newest, Newest: newest})
 }
 
 // RunStoreSuite runs the conformance suite for sink.Store. open must return a new, empty store that

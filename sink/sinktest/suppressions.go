@@ -130,7 +130,7 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 }
 
 // testSuppressionOfAnyRecipient checks that a new suppression also stops the pending emails in
-// which the address is not the first recipient.
+// which the address is not the first recipient. At format version 1, it stops them for everyone.
 func (s *storeSuite) testSuppressionOfAnyRecipient(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	const first = "first@example.org"

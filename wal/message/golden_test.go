@@ -54,10 +54,16 @@ func TestGoldenFormat(t *testing.T) {
 		g.Shape("attempt", Attempt{})
 		g.Shape("error", Failure{})
 	})
+	golden.Check(t, compat.V2, func(g *golden.File) {
+		s := State{Status: Sent, RecipientStates: []RecipientState{
+			{Address: "to", Status: Sent}, {"cc", Failed, goldenState().Error},
+		}}
+		g.Bytes("state", s.AppendEncoded(nil))
+	})
 }
 
 func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
-	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 86}, Message{}, State{})
+	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 86, compat.V2: 9}, Message{}, State{})
 }
 
 func TestEveryFieldIsEncoded(t *testing.T) {

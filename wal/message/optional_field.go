@@ -16,7 +16,7 @@ import (
 //	Region string `since:"2" number:"1"`
 //
 // Numbers are 1 to 255, unique within the struct, and never reused. The field is a string, a bool,
-// a non-negative int, a time.Time or an ID.
+// a non-negative int, a time.Time, an ID or a []RecipientState.
 type optionalField struct {
 	number byte
 	typ    reflect.Type
@@ -79,6 +79,8 @@ func (f optionalField) encodeOrDecodeValue(c *codec, structPointer unsafe.Pointe
 		c.encodeOrDecodeTime((*time.Time)(p))
 	case f.typ == reflect.TypeFor[ID]():
 		c.encodeOrDecodeID((*[16]byte)(p))
+	case f.typ == reflect.TypeFor[[]RecipientState]():
+		c.encodeOrDecodeRecipientStates((*[]RecipientState)(p))
 	default:
 		panic("an optional field cannot have the type " + f.typ.String())
 	}

@@ -1,6 +1,7 @@
 package message
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 	"time"
@@ -140,7 +141,15 @@ func (r *Record) IsImmutable(now time.Time) bool {
 // The argument report comes from Report.ToPartialState. If the message's status can no longer
 // change at time now (see IsImmutable), a report that would change the status is ignored.
 func (r *Record) MergeReport(report State, now time.Time) State {
-	s := r.Merge(report)
+	s := r.State
+	switch {
+	case len(report.RecipientStates) == 0:
+		s = s.Merge(report)
+	case len(s.RecipientStates) > 0:
+		s.RecipientStates = mergeRecipientStates(s.RecipientStates, report.RecipientStates)
+		s.DeliveredAt = cmp.Or(s.DeliveredAt, report.DeliveredAt)
+		s.reconcileWithRecipients(r.Status)
+	}
 	if s.Status != r.Status && r.IsImmutable(now) {
 		return r.State
 	}

@@ -16,6 +16,9 @@ type Report struct {
 	// The cause, if Status is Undelivered or Queued; otherwise nil.
 	Failure       *Failure `json:"failure"`
 	PhoneNumberID string   `json:"-"` // ID of the sending WhatsApp number; not stored
+	// RecipientNumber limits the report to one of State.RecipientStates, counted from 1. If it is
+	// 0, the report concerns the whole message.
+	RecipientNumber int `since:"2" json:"recipient_number,omitzero"`
 }
 
 // MustWaitUntilSent reports whether the delivery report must wait before it can be merged into the
@@ -37,7 +40,7 @@ func (r *Report) Valid() bool {
 	return false
 }
 
-// ToPartialState converts the report to a partial state that can be passed to State.Merge.
+// ToPartialState converts the report to a partial state that can be passed to Record.MergeReport.
 func (r *Report) ToPartialState() State {
 	s := State{Status: r.Status, ProviderID: r.ProviderID}
 	at := r.At.UTC().Truncate(time.Millisecond)
@@ -50,6 +53,10 @@ func (r *Report) ToPartialState() State {
 		s.ReadAt = at
 	case Undelivered, Queued:
 		s.FailedAt, s.Error = at, r.Failure
+	}
+	if n := r.RecipientNumber; n > 0 {
+		s.RecipientStates = make([]RecipientState, n)
+		s.RecipientStates[n-1] = RecipientState{Status: r.Status, Error: s.Error}
 	}
 	return s
 }

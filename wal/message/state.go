@@ -30,6 +30,9 @@ type State struct {
 	// status does not say so. Either the outcome of an attempt is unknown, or a crash or a database
 	// failover may have lost the record of an attempt. The flag is never cleared.
 	MaybeSent bool
+	// RecipientStates has an element for each of Message.Recipients, or none; see
+	// Record.TrackRecipients. Copies of a State share the slice, so it is never modified in place.
+	RecipientStates []RecipientState `since:"2" number:"1"`
 }
 
 // Attempt records one attempt to deliver a message.
@@ -156,6 +159,7 @@ func (s *State) EndedMaybeSent() bool {
 // AsCanceled returns the state of the message after it is canceled.
 func (s State) AsCanceled() State {
 	s.Status, s.HoldReason, s.NextAttemptAt, s.Error = Canceled, "", time.Time{}, nil
+	s.MaybeSent = s.MaybeSent || slices.ContainsFunc(s.RecipientStates, RecipientState.wasSent)
 	return s
 }
 
@@ -198,6 +202,9 @@ func (s State) WithoutAttemptResponses() State {
 // once. If s and update both have a pending status, the state with more attempts counts as newer.
 // If they have the same number of attempts, update counts as newer. Updates with a pending status
 // must therefore come from a single source, in order. Delivery reports may arrive in any order.
+//
+// The states of an email's recipients advance one by one, and can override the status of update.
+// For example, an email that expires after it has reached one recipient becomes Sent.
 func (s State) Merge(update State) State {
 	// A tombstone has the status Stored. A late outcome or report must not add data to it.
 	if !update.Status.Valid() || s.Status == Stored {
@@ -205,7 +212,7 @@ func (s State) Merge(update State) State {
 	}
 	switch {
 	case update.Status == Queued && update.ProviderID != "" && update.ProviderID == s.ProviderID &&
-		s.AwaitsDeliveryReport():
+		s.AwaitsDeliveryReport() && len(s.RecipientStates) == 0:
 		return s.withRetryScheduled(update)
 	case update.Status == Sent && len(update.Attempts) == 0 && s.Status.IsPending() &&
 		s.lastAttemptSucceeded():
@@ -238,6 +245,8 @@ func (s State) Merge(update State) State {
 	if merged.Status == Delivered || merged.Status == Read {
 		merged.FailedAt = time.Time{}
 	}
+	merged.RecipientStates = mergeRecipientStates(s.RecipientStates, update.RecipientStates)
+	merged.reconcileWithRecipients(s.Status)
 	return merged
 }
 

@@ -70,19 +70,24 @@ func (m *Message) NormalizedRecipients() (addresses []string) {
 }
 
 // ApplySuppression gives the message the final status Suppressed. entry is the suppression list
-// entry that matched one of the message's recipients. There are two exceptions:
+// entry that matched one of the message's recipients. There are three exceptions:
 //
+//   - A message with RecipientStates only leaves out that recipient, as long as others remain.
 //   - A message with critical priority ignores an entry whose reason is ReasonUnsubscribe.
 //   - A test message ignores all entries. Its status would otherwise reveal to a test key who is on
 //     the list.
 func (r *Record) ApplySuppression(entry Suppression) {
-	if !r.Test && (entry.Reason != ReasonUnsubscribe || r.Priority != Critical) {
-		r.State = r.State.AsCanceled()
-		r.Status, r.FailedAt = Suppressed, time.Now().UTC().Truncate(time.Millisecond)
-		r.Error = &Failure{Code: "suppressed", Category: "recipient",
-			Message: entry.Address + " is on the account's suppression list (" +
-				entry.Reason + ")."}
+	if r.Test || entry.Reason == ReasonUnsubscribe && r.Priority == Critical {
+		return
 	}
+	failure := &Failure{Code: "suppressed", Category: "recipient",
+		Message: entry.Address + " is on the account's suppression list (" + entry.Reason + ")."}
+	if len(r.RecipientStates) > 0 {
+		r.suppressRecipient(entry.Address, failure)
+		return
+	}
+	r.State = r.State.AsCanceled()
+	r.Status, r.FailedAt, r.Error = Suppressed, time.Now().UTC().Truncate(time.Millisecond), failure
 }
 
 // suppressionReasonByCode lists the Failure codes that add a recipient to the account's suppression
@@ -100,10 +105,11 @@ var suppressionReasonByCode = map[string]string{
 // SuppressionForFailure returns the entry to add to the suppression list because the message could
 // not be delivered. It returns the zero value if no address should be suppressed. A message with
 // the status Failed and several recipients yields no entry, because Forebay cannot tell which
-// recipient the provider rejected.
+// recipient the provider rejected. Neither does any message with RecipientStates.
 func (r *Record) SuppressionForFailure() Suppression {
 	f := r.Error
-	if f == nil || f.Retryable || suppressionReasonByCode[f.Code] == "" || r.Test {
+	if f == nil || f.Retryable || suppressionReasonByCode[f.Code] == "" || r.Test ||
+		len(r.RecipientStates) > 0 {
 		return Suppression{}
 	}
 	if r.Status == Undelivered || r.Status == Failed && r.RecipientCount() == 1 {

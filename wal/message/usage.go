@@ -10,7 +10,8 @@ type UsageQuery struct {
 	To      time.Time `json:"to"`
 }
 
-// UsageCount is the number of messages for one combination of day, channel and status.
+// UsageCount is the number of messages for one combination of day, channel and status. Each
+// recipient of an email counts as a message.
 type UsageCount struct {
 	Day     time.Time `json:"day"` // the start of the day, in UTC
 	Channel Channel   `json:"channel"`

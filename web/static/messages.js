@@ -461,6 +461,12 @@ export class MessagesView {
       ["Channel", describeChannel(message)],
       ["Type", message.type],
       ["To", message.endpoint_url ?? message.to],
+      [
+        "Left out",
+        message.left_out
+          ?.map((r) => `${r.address ?? "A recipient"} (${r.status}): ${r.error.message ?? r.error.code}`)
+          .join(" "),
+      ],
       ["Endpoint", message.endpoint_url && message.to],
       ["Event", message.event],
       ["Priority", message.priority],

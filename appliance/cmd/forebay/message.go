@@ -50,7 +50,9 @@ func messageFollowCommand(a *app) *cobra.Command {
 			fields := fieldsByName(toJSONNode(m))
 			status := formatCell(fields["status"])
 			summary := status
-			for _, name := range []string{"maybe_sent", "hold_reason", "next_attempt_at", "error"} {
+			for _, name := range []string{
+				"maybe_sent", "hold_reason", "next_attempt_at", "error", "left_out",
+			} {
 				if fields[name] != nil {
 					summary += ", " + fieldLabel(name) + ": " + formatCell(fields[name])
 				}

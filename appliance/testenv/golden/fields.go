@@ -74,6 +74,12 @@ func fill(v reflect.Value, isNew bool) {
 	case kind == reflect.Slice && v.Len() > 0, kind == reflect.Array:
 		fill(v.Index(0), isNew)
 	case !isNew:
+	case kind == reflect.Pointer:
+		v.Set(reflect.New(v.Type().Elem()))
+		fill(v, isNew)
+	case kind == reflect.Slice:
+		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
+		fill(v, isNew)
 	case kind == reflect.String:
 		v.SetString("new")
 	case kind == reflect.Bool:

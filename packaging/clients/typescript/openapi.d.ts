@@ -347,7 +347,7 @@ export interface paths {
         };
         /**
          * Get message counts for a month by day (UTC), channel and status
-         * @description Test messages are not counted. To get CSV, send `Accept: text/csv` or `format=csv`.
+         * @description Each recipient of an email counts as one message, under that recipient's status. Test messages are not counted. To get CSV, send `Accept: text/csv` or `format=csv`.
          */
         get: operations["usage"];
         put?: never;
@@ -942,7 +942,7 @@ export interface paths {
         get?: never;
         /**
          * Add an address to the suppression list
-         * @description Pending messages to this address get the status `suppressed`. If the address is already listed for another
+         * @description Pending messages to this address get the status `suppressed`, unless they have other recipients. If the address is already listed for another
          *     reason, the reason `unsubscribe` does not replace that reason.
          */
         put: operations["suppress"];
@@ -1647,7 +1647,7 @@ export interface components {
          *     | `failed` | The message could not be sent. | `delivered` |
          *     | `expired` | The message could not be sent before it expired. | `delivered` |
          *     | `canceled` | You or an operator canceled the message. See `maybe_sent`. | `delivered` |
-         *     | `suppressed` | The recipient's address is on the suppression list. | `delivered` |
+         *     | `suppressed` | The address of every recipient is on the suppression list. | `delivered` |
          *     | `rejected` | Forebay cannot send the message, for example because the address is invalid. | |
          *     | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
          *
@@ -1912,6 +1912,7 @@ export interface components {
              * @description True if the message is `canceled`, `expired` or `failed`, but an attempt may have reached the receiver or
              *     provider. Either the outcome of an attempt is unknown, as after a timeout, or the message was due when a node
              *     crashed or the database restarted or failed over. An event has the field if one of its deliveries has it.
+             *     So does an email that was canceled after it had been sent to some of its recipients.
              *     The field is omitted otherwise.
              */
             maybe_sent?: boolean;
@@ -1943,10 +1944,23 @@ export interface components {
             /** @description The delivery attempts. If there were many attempts, only the most recent ones are included. */
             attempts?: components["schemas"]["Attempt"][];
             /**
+             * @description For an email with several recipients, those who were rejected, deferred or suppressed, or whose copy bounced.
+             *     The others get the email. It stays `queued` while a deferred recipient is retried, and fails only if nobody
+             *     gets it.
+             */
+            left_out?: components["schemas"]["LeftOutRecipient"][];
+            /**
              * @description For an event, the state of its delivery to each endpoint. The event itself keeps the status `stored`.
              *     Message lists omit this field.
              */
             deliveries?: components["schemas"]["Delivery"][];
+        };
+        /** @description A recipient that an email has not reached. While the status is `queued`, the email is retried for them. */
+        LeftOutRecipient: {
+            /** @description The address, spelled as in suppression lists. It is deleted with the message's content. */
+            address?: string;
+            status: components["schemas"]["Status"];
+            error: components["schemas"]["Failure"];
         };
         /**
          * @description The delivery of an event to one endpoint. A delivery is a separate message whose `event` field contains the
@@ -2323,6 +2337,7 @@ export type BulkResendResult = components['schemas']['BulkResendResult'];
 export type Receipt = components['schemas']['Receipt'];
 export type BatchLine = components['schemas']['BatchLine'];
 export type Message = components['schemas']['Message'];
+export type LeftOutRecipient = components['schemas']['LeftOutRecipient'];
 export type Delivery = components['schemas']['Delivery'];
 export type Failure = components['schemas']['Failure'];
 export type Hold = components['schemas']['Hold'];
