@@ -18,7 +18,7 @@ import (
 type storeListener struct {
 	stored   *tracking.StoredNotifier
 	streams  *httpapi.StreamHub
-	outcomes monitor.OutcomeCounter // delivered and failed messages, for the status page
+	outcomes *monitor.OutcomeCounter // delivered and failed messages, for the status page
 	finals   *prometheus.CounterVec
 	// The dispatcher and the store call each other, so buildDeliveryService sets this field. The
 	// store changes nothing before Appliance.Run.
@@ -33,7 +33,8 @@ func newStoreListener(streams *httpapi.StreamHub, registerer prometheus.Register
 	// Create one time series now, so that the metric is exported before any message has reached a
 	// final status.
 	finals.WithLabelValues(message.ChannelArchive.String(), message.Stored.String())
-	return &storeListener{stored: tracking.NewStoredNotifier(), streams: streams, finals: finals}
+	return &storeListener{stored: tracking.NewStoredNotifier(), streams: streams, finals: finals,
+		outcomes: monitor.NewOutcomeCounter()}
 }
 
 func (l *storeListener) BeginDeliveryHandoff() func([]*sink.Delivery) {
@@ -68,6 +69,6 @@ func (l *storeListener) OnMessageFinal(r *message.Record) {
 	}
 }
 
-func (l *storeListener) OnDeliveryOutcomes(outcomes []sink.DeliveryOutcome) {
-	l.outcomes.Record(outcomes)
+func (l *storeListener) OnDeliveryOutcomes(changes []sink.OutcomeChange) {
+	l.outcomes.Record(changes)
 }

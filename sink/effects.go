@@ -29,36 +29,51 @@ type SideEffects struct {
 	UsageDeltas          map[UsageKey]int64
 	statusChangedRecords []*message.Record
 	finalizedRecords     []*message.Record
-	deliveryOutcomes     []DeliveryOutcome
+	outcomeChanges       []OutcomeChange
 }
 
-// DeliveryOutcome describes a message that its provider or receiver has accepted, or that has failed.
-// A message that is accepted and bounces later is reported twice: first as a success, and then as a
-// failure. Test messages, archive messages, events (as opposed to their deliveries), duplicates and
-// canceled messages are not reported.
+// OutcomeChange describes a message that has got an outcome, or whose outcome has been revised. For
+// example, a bounce turns a success into a failure. Test messages, archive messages, events (as
+// opposed to their deliveries), duplicates and canceled messages have no outcome.
+type OutcomeChange struct {
+	Record        *message.Record
+	Before, After DeliveryOutcome
+}
+
+// DeliveryOutcome says that a message's provider or receiver has accepted it, or that the message
+// has failed. The zero value means that neither is the case.
 type DeliveryOutcome struct {
-	Channel message.Channel
-	Status  message.Status
+	Status message.Status
+	At     time.Time
 	// Duration is the time from the message's acceptance, or from its send_at, to its delivery.
 	Duration time.Duration
 }
 
-func (e *SideEffects) collectDeliveryOutcome(r *message.Record, previous message.Status) {
-	if r.Test || r.Channel == message.ChannelArchive || previous.IsFinal() {
+// deliveryOutcomeOf returns the outcome that r has in the state s.
+func deliveryOutcomeOf(r *message.Record, s *message.State) DeliveryOutcome {
+	switch s.Status {
+	case message.Sent, message.Delivered, message.Read:
+		sentAt := cmp.Or(s.SentAt, time.Now())
+		return DeliveryOutcome{Status: s.Status, At: sentAt,
+			Duration: min(sentAt.Sub(r.AcceptedAt()), sentAt.Sub(r.SendAt))}
+	case message.Failed, message.Undelivered, message.Rejected, message.Expired, message.Suppressed:
+		return DeliveryOutcome{Status: s.Status, At: cmp.Or(s.FailedAt, time.Now())}
+	}
+	return DeliveryOutcome{}
+}
+
+func (e *SideEffects) collectOutcomeChange(r *message.Record, previous *message.State) {
+	if r.Test || r.Channel == message.ChannelArchive {
 		return
 	}
-	switch r.Status {
-	case message.Sent, message.Delivered, message.Read:
-		if previous.IsPending() {
-			sentAt := cmp.Or(r.SentAt, time.Now())
-			e.deliveryOutcomes = append(e.deliveryOutcomes, DeliveryOutcome{
-				Channel: r.Channel, Status: r.Status,
-				Duration: min(sentAt.Sub(r.AcceptedAt()), sentAt.Sub(r.SendAt))})
-		}
-	case message.Failed, message.Undelivered, message.Rejected, message.Expired, message.Suppressed:
-		e.deliveryOutcomes = append(e.deliveryOutcomes,
-			DeliveryOutcome{Channel: r.Channel, Status: r.Status})
+	before, after := deliveryOutcomeOf(r, previous), deliveryOutcomeOf(r, &r.State)
+	if before.Status == after.Status || before.Status.IsSuccessful() && after.Status.IsSuccessful() {
+		return
 	}
+	if !r.Status.IsSuccessful() {
+		after.At = time.Now() // FailedAt may come from a report, and so from another clock
+	}
+	e.outcomeChanges = append(e.outcomeChanges, OutcomeChange{r, before, after})
 }
 
 // UsageKey identifies a usage counter. The counters cover only the messages that clients submit.
@@ -101,7 +116,7 @@ func (e *SideEffects) CollectFromChange(r *message.Record, previousState *messag
 	if !oldRecord.IsFinal() && r.IsFinal() {
 		e.finalizedRecords = append(e.finalizedRecords, r)
 	}
-	e.collectDeliveryOutcome(r, previousState.Status)
+	e.collectOutcomeChange(r, previousState)
 	derived := e.Hooks.BuildCallbacksAndDeliveries(r, previousState, node)
 	e.checkFields(r, r, previousState)
 	for i := range derived {
@@ -161,8 +176,8 @@ func (e *SideEffects) CallHooks(offer func([]*Delivery)) {
 	for _, r := range e.finalizedRecords {
 		h.OnMessageFinal(r)
 	}
-	if len(e.deliveryOutcomes) > 0 {
-		h.OnDeliveryOutcomes(e.deliveryOutcomes)
+	if len(e.outcomeChanges) > 0 {
+		h.OnDeliveryOutcomes(e.outcomeChanges)
 	}
 	ready := make([]*Delivery, 0, len(e.Deliveries))
 	nextDue := time.Duration(-1)

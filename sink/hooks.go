@@ -58,8 +58,9 @@ type StoreListener interface {
 	// OnMessageFinal is called once for each message. The call happens either when the message gets
 	// a final status, or when the store stops expecting delivery reports for the message.
 	OnMessageFinal(*message.Record)
-	// OnDeliveryOutcomes receives the messages that were delivered or have failed.
-	OnDeliveryOutcomes([]DeliveryOutcome)
+	// OnDeliveryOutcomes receives the messages that were delivered or have failed, and those for
+	// which that is no longer true. It must neither modify nor retain the records.
+	OnDeliveryOutcomes([]OutcomeChange)
 }
 
 // RequestRescan asks the dispatcher to check the store again; see StoreListener.OnDeliveriesDue.

@@ -120,6 +120,19 @@ func TestStalledChannelIsTheHeadlineWithoutAnAlert(t *testing.T) {
 	waitForText(t, ctx, "#deliveries tr", "email stalled", "oldest 5 min")
 }
 
+func TestCallbacksHaveTheirOwnRow(t *testing.T) {
+	s, ctx := newFakeNode(t), newBrowserTab(t)
+	status := healthyStatus()
+	status["deliveries"].(jsonObject)["callbacks"] = monitor.ChannelDeliveries{
+		LastHour: monitor.OutcomeSummary{Delivered: 40, Failed: 3, TopFailure: "expired"}}
+	s.setStatus(status, true)
+	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(s.URL+"/"))
+	waitForText(t, ctx, "#deliveries tr:last-child", "callbacks", "40", "not in the totals")
+	const links = `[...document.querySelectorAll("#deliveries a[href*='channel=webhook']")]`
+	waitFor(t, ctx, links+`.map((a) => new URL(a.href).searchParams.get("callbacks")).join() ===
+		"false,true,true"`) // failed webhooks, waiting webhooks, failed callbacks
+}
+
 func TestAccountsViewShowsUsageAndSearches(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
 	page := monitorPage(t, ctx, s.URL)

@@ -6,6 +6,7 @@ import (
 	"math"
 	"net/http"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -111,6 +112,57 @@ func TestStatusCountsTheWALWhileTheDatabaseIsDown(t *testing.T) {
 		d = fetchDeliveries(t, n)
 		if d.Total.Waiting.Count != 0 || d.Total.LastHour.Delivered != 2 || d.Uncounted != nil {
 			t.Errorf("after the outage: got %+v, want 2 delivered and none waiting", d)
+		}
+	})
+}
+
+// The messages fail in the response or in a later report, which reaches another node. Neither their
+// acceptance nor the callbacks about them may count as a delivery.
+func TestFailedMessagesAndTheirCallbacksAreNotCountedAsDelivered(t *testing.T) {
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		rules := sinktest.NewFaultRules(t, 1).ForEveryNthRequest(2, sinktest.WhatsAppErrorFault(400, 131026, 0))
+		provider := newUnlimitedWhatsAppServer(t, 1, rules)
+		provider.SetAsyncFailureRate(1)
+		provider.PauseUpdates()
+		var callbackCount atomic.Int32
+		receiver := sim.NewServer(t, http.HandlerFunc(func(http.ResponseWriter, *http.Request) { callbackCount.Add(1) }))
+		c := appliancetest.StartCluster(t, 3, append(options, withWhatsApp(t, provider), appliancetest.WithWebhooks)...)
+		provider.PostUpdatesTo(c.Nodes[2].URL + "/hooks/whatsapp")
+		n := c.Nodes[1]
+		for i := range 20 {
+			m := whatsAppSubmission(phoneNumber(i))
+			m["callback_url"] = receiver.URL
+			n.MustSubmit(m)
+		}
+		time.Sleep(5 * time.Second)
+		if hour := fetchDeliveries(t, n).Total.LastHour; hour.Delivered != 10 || hour.Failed != 10 {
+			t.Errorf("before the reports: got %+v, want 10 delivered and 10 failed", hour)
+		}
+		provider.PostPendingUpdates(10)
+		time.Sleep(10 * time.Second)
+		var sentCount, sentCallbacks uint64
+		var finalCount float64
+		for id, n := range c.Nodes {
+			s, err := n.Admin.Status(t.Context())
+			must(t, "get the status", err)
+			d := s.Deliveries
+			for _, period := range []monitor.OutcomeSummary{d.Total.LastMinute, d.Total.LastHour} {
+				if period.Delivered != 0 || period.Failed != 20 || period.TimeToDelivery.P99 != 0 {
+					t.Errorf("node %d: got %+v, want only 20 failed", id, period)
+				}
+			}
+			// Each message was queued and has failed, and half of them were sent in between.
+			if got := d.Callbacks.LastHour.Delivered; got != 50 || callbackCount.Load() != 50 {
+				t.Errorf("node %d counts %d callbacks, and %d arrived; want 50", id, got, callbackCount.Load())
+			}
+			for _, channel := range s.Channels {
+				sentCount, sentCallbacks = sentCount+channel.SentCount, sentCallbacks+channel.SentCallbacks
+			}
+			finalCount += n.Metric("forebay_messages_final_total")
+		}
+		if sentCount != 10 || sentCallbacks != 50 || finalCount != 20 {
+			t.Errorf("the channels sent %d messages and %d callbacks, and %v messages are final; want 10, 50 and 20",
+				sentCount, sentCallbacks, finalCount)
 		}
 	})
 }

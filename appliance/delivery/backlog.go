@@ -186,7 +186,7 @@ func (s *Service) ChannelStatuses(counterRate func(name string, count uint64) fl
 		c := &channelStats[i]
 		readyCount, deferredCount := s.channelBacklog(c.Name)
 		c.QueuedCount, c.DeferredCount = max(c.QueuedCount, int(readyCount)), int(deferredCount)
-		c.SendRate = counterRate("sent by "+c.Name, c.SentCount)
+		c.SendRate = counterRate("sent by "+c.Name, c.SentCount+c.SentCallbacks)
 		c.BreakerState = string(worstBreakers[c.Name].State)
 		c.ThrottledUntil = c.ThrottledUntil.UTC()
 	}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"forebay/raftstate/roster"
+	"forebay/wal/message"
 )
 
 // delayThreshold is how long a message may wait before the status page calls it delayed.
@@ -16,7 +17,10 @@ const delayThreshold = 30 * time.Second
 type Deliveries struct {
 	Total    ChannelDeliveries   `json:"total"`
 	Channels []ChannelDeliveries `json:"channels"` // sorted by name
-	Accuracy `json:",embed"`
+	// Callbacks has the outcomes of callbacks, which are not part of Total and Channels. The queues
+	// do not tell callbacks apart, so waiting callbacks count as waiting webhooks.
+	Callbacks ChannelDeliveries `json:"callbacks,omitzero"`
+	Accuracy  `json:",embed"`
 }
 
 // Channel returns the entry for the named channel, or the zero value if there is none.
@@ -74,11 +78,15 @@ func SumDeliveries(
 		names = slices.AppendSeq(names, maps.Keys(r.LastHour))
 	}
 	slices.Sort(names)
-	names = slices.Compact(names)
-	d := Deliveries{Total: sumChannels(reports, waiting, names...), Accuracy: accuracy}
+	names = slices.DeleteFunc(slices.Compact(names), func(n string) bool { return n == callbacksName })
+	d := Deliveries{Total: sumChannels(reports, waiting, names...), Accuracy: accuracy,
+		Callbacks: sumChannels(reports, nil, callbacksName)}
 	for _, name := range names {
 		channel := sumChannels(reports, waiting, name)
 		channel.Name = name
+		if name == message.ChannelWebhook.String() && d.Callbacks.LastMinute.Delivered > 0 {
+			channel.Stalled = false // the waiting webhooks may be callbacks
+		}
 		d.Channels = append(d.Channels, channel)
 	}
 	return d
@@ -96,7 +104,7 @@ func sumChannels(
 		}
 	}
 	sum.LastMinute, sum.LastHour = summarizeOutcomes(lastMinute), summarizeOutcomes(lastHour)
-	sum.Stalled = isDelayed(sum.Waiting) && lastMinute.Delivered == 0
+	sum.Stalled = isDelayed(sum.Waiting) && sum.LastMinute.Delivered == 0
 	return sum
 }
 

@@ -10,16 +10,20 @@ import (
 	"forebay/raftstate/limiter"
 	"forebay/raftstate/roster"
 	"forebay/sink"
+	"forebay/sink/sinktest"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
 func TestOutcomesLeaveTheirWindows(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var c OutcomeCounter
-		c.Record([]sink.DeliveryOutcome{
-			{Channel: message.ChannelEmail, Status: message.Sent, Duration: 128 * time.Millisecond},
-			{Channel: message.ChannelEmail, Status: message.Sent, Duration: 4096 * time.Millisecond},
-			{Channel: message.ChannelEmail, Status: message.Expired}})
+		c, email := NewOutcomeCounter(), &message.Record{Message: message.Message{Channel: message.ChannelEmail}}
+		for _, outcome := range []sink.DeliveryOutcome{
+			{Status: message.Sent, At: time.Now(), Duration: 128 * time.Millisecond},
+			{Status: message.Sent, At: time.Now(), Duration: 4096 * time.Millisecond},
+			{Status: message.Expired, At: time.Now()}} {
+			c.Record([]sink.OutcomeChange{{Record: email, After: outcome}})
+		}
 		all, none := OutcomeSummary{2, 1, Quantiles{.128, 4.096, 4.096}, "expired"}, OutcomeSummary{}
 		for _, step := range []struct {
 			sleep        time.Duration
@@ -34,6 +38,59 @@ func TestOutcomesLeaveTheirWindows(t *testing.T) {
 		}
 	})
 }
+
+// Each change is applied as a store applies it, and reaches another node than the previous one.
+func TestMessageCountsOnceByItsLatestOutcome(t *testing.T) {
+	for _, c := range []struct {
+		statuses          []message.Status
+		pause             time.Duration
+		delivered, failed int
+	}{
+		{[]message.Status{message.Sent, message.Delivered, message.Read}, time.Minute, 1, 0},
+		{[]message.Status{message.Sent, message.Undelivered}, time.Minute, 0, 1},
+		{[]message.Status{message.Sent, message.Undelivered}, 2 * time.Hour, 0, 1},
+		{[]message.Status{message.Sent, message.Queued}, time.Minute, 0, 0},
+		{[]message.Status{message.Sent, message.Queued, message.Sent}, time.Minute, 1, 0},
+		{[]message.Status{message.Expired, message.Delivered}, time.Minute, 1, 0},
+		{[]message.Status{message.Sent, message.Undelivered, message.Read}, time.Minute, 1, 0},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			nodes := []*OutcomeCounter{NewOutcomeCounter(), NewOutcomeCounter()}
+			r := message.Record{Message: message.Message{Channel: message.ChannelWhatsApp}}
+			r.Status = message.Queued
+			for i, status := range c.statuses {
+				time.Sleep(c.pause)
+				previous := r.State
+				switch r.Status = status; status {
+				case message.Sent:
+					r.SentAt = time.Now()
+				case message.Undelivered, message.Expired:
+					r.FailedAt = time.Now()
+				}
+				effects := sink.SideEffects{Format: new(compat.Tracker),
+					Hooks: &sink.StoreHooks{Listener: outcomeListener{counter: nodes[i%2]}}}
+				effects.CollectFromChange(&r, &previous, 1)
+				effects.CallHooks(nil)
+			}
+			var sum roster.Outcomes
+			for _, node := range nodes {
+				_, hour := node.Totals()
+				sum.Add(hour["whatsapp"])
+			}
+			if got := summarizeOutcomes(sum); got.Delivered != c.delivered || got.Failed != c.failed ||
+				(got.TimeToDelivery.P50 > 0) != (c.delivered > 0) {
+				t.Errorf("%+v: got %+v", c, got)
+			}
+		})
+	}
+}
+
+type outcomeListener struct {
+	sinktest.Listener
+	counter *OutcomeCounter
+}
+
+func (l outcomeListener) OnDeliveryOutcomes(changes []sink.OutcomeChange) { l.counter.Record(changes) }
 
 func TestSharedStoreIsCountedByANodeThatReachesIt(t *testing.T) {
 	emails := func(n int) map[string]roster.Waiting {

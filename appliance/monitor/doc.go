@@ -4,6 +4,8 @@
 //	monitor.go   the sampling loop and the live feed
 //	status.go    the Status type
 //	outcomes.go  this node's delivered and failed messages, and their time to delivery
+//	sliding_window.go
+//	             counts by the time to which they belong
 //	deliveries.go
 //	             delivered, failed and waiting messages of the whole cluster
 //	accounts.go  the accounts view of the status page

@@ -12,75 +12,86 @@ import (
 )
 
 const (
-	slotsPerWindow = 60
 	// bucketsPerDoubling is the resolution of roster.Outcomes.Durations. A quantile is accurate to
 	// 9%.
 	bucketsPerDoubling = 4
+	// callbacksName takes the place of the channel's name for the outcomes of callbacks.
+	callbacksName = "callbacks"
 )
 
-// OutcomeCounter counts this node's deliveries of the last minute and the last hour. The zero value
-// is ready for use, and the methods are safe for concurrent use.
+// OutcomeCounter counts this node's deliveries of the last minute and the last hour. Its methods
+// are safe for concurrent use.
+//
+// Each message counts once: a revised outcome is subtracted from the period in which it was
+// counted. A report can arrive at another node than the one that sent the message, so only the sum
+// over all nodes is meaningful.
 type OutcomeCounter struct {
+	startedAt time.Time
+
 	mu           sync.Mutex
-	minute, hour outcomeWindow
+	minute, hour slidingWindow[*roster.Outcomes] // by channel
 }
 
-// outcomeWindow is a sliding window, oldest slot first. Idle periods have no slots.
-type outcomeWindow []outcomeSlot
-
-type outcomeSlot struct {
-	start     time.Time
-	byChannel map[string]*roster.Outcomes
+// NewOutcomeCounter returns a counter that starts now.
+func NewOutcomeCounter() *OutcomeCounter {
+	c := &OutcomeCounter{startedAt: time.Now().Truncate(time.Millisecond)}
+	c.minute.length, c.hour.length = time.Minute, time.Hour
+	return c
 }
 
 // Record implements sink.StoreListener.OnDeliveryOutcomes.
-func (c *OutcomeCounter) Record(ended []sink.DeliveryOutcome) {
+func (c *OutcomeCounter) Record(changes []sink.OutcomeChange) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.minute.record(time.Minute, ended)
-	c.hour.record(time.Hour, ended)
+	now := time.Now()
+	for _, change := range changes {
+		name := change.Record.Channel.String()
+		if change.Record.IsCallback {
+			name = callbacksName
+		}
+		if !change.Before.At.Before(c.startedAt) { // earlier counts were lost with the process
+			c.add(name, change.Before, -1, now)
+		}
+		if change.After.Status.Valid() {
+			c.add(name, change.After, 1, now)
+		}
+	}
+}
+
+func (c *OutcomeCounter) add(name string, d sink.DeliveryOutcome, delta int, now time.Time) {
+	for _, w := range []*slidingWindow[*roster.Outcomes]{&c.minute, &c.hour} {
+		slot := w.slotAt(d.At, now)
+		if slot == nil {
+			continue
+		}
+		outcomes := slot[name]
+		if outcomes == nil {
+			outcomes = &roster.Outcomes{Failed: map[string]int{}, Durations: map[int]int{}}
+			slot[name] = outcomes
+		}
+		if !d.Status.IsSuccessful() {
+			outcomes.Failed[d.Status.String()] += delta
+			continue
+		}
+		outcomes.Delivered += delta
+		millis := float64(max(1, d.Duration.Milliseconds()))
+		outcomes.Durations[int(math.Round(bucketsPerDoubling*math.Log2(millis)))] += delta
+	}
 }
 
 // Totals returns the outcomes by channel name.
 func (c *OutcomeCounter) Totals() (lastMinute, lastHour map[string]roster.Outcomes) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.minute.sum(time.Minute), c.hour.sum(time.Hour)
+	return sumOutcomes(&c.minute), sumOutcomes(&c.hour)
 }
 
-func (w *outcomeWindow) record(length time.Duration, ended []sink.DeliveryOutcome) {
-	if len(*w) == 0 || time.Since((*w)[len(*w)-1].start) >= length/slotsPerWindow {
-		kept := (*w)[max(0, len(*w)-slotsPerWindow):]
-		*w = append(kept, outcomeSlot{time.Now(), map[string]*roster.Outcomes{}})
-	}
-	byChannel := (*w)[len(*w)-1].byChannel
-	for _, d := range ended {
-		outcomes := byChannel[d.Channel.String()]
-		if outcomes == nil {
-			outcomes = &roster.Outcomes{Failed: map[string]int{}, Durations: map[int]int{}}
-			byChannel[d.Channel.String()] = outcomes
-		}
-		if !d.Status.IsSuccessful() {
-			outcomes.Failed[d.Status.String()]++
-			continue
-		}
-		outcomes.Delivered++
-		millis := float64(max(1, d.Duration.Milliseconds()))
-		outcomes.Durations[int(math.Round(bucketsPerDoubling*math.Log2(millis)))]++
-	}
-}
-
-func (w *outcomeWindow) sum(length time.Duration) map[string]roster.Outcomes {
+func sumOutcomes(w *slidingWindow[*roster.Outcomes]) map[string]roster.Outcomes {
 	sums := map[string]roster.Outcomes{}
-	for _, slot := range *w {
-		if time.Since(slot.start) >= length {
-			continue
-		}
-		for channel, outcomes := range slot.byChannel {
-			sum := sums[channel]
-			sum.Add(*outcomes)
-			sums[channel] = sum
-		}
+	for name, outcomes := range w.last(w.length) {
+		sum := sums[name]
+		sum.Add(*outcomes)
+		sums[name] = sum
 	}
 	return sums
 }
@@ -100,16 +111,17 @@ func summarizeOutcomes(o roster.Outcomes) OutcomeSummary {
 		count := 0
 		for _, bucket := range buckets {
 			count += o.Durations[bucket]
-			if float64(count) >= q*float64(o.Delivered) {
+			if count > 0 && float64(count) >= q*float64(o.Delivered) {
 				return math.Round(math.Exp2(float64(bucket)/bucketsPerDoubling)) / 1000
 			}
 		}
 		return 0
 	}
-	summary := OutcomeSummary{Delivered: o.Delivered,
+	// A sum is negative if it lacks the node that counted an outcome before it was revised.
+	summary := OutcomeSummary{Delivered: max(0, o.Delivered),
 		TimeToDelivery: Quantiles{P50: quantile(0.5), P90: quantile(0.9), P99: quantile(0.99)}}
 	for _, status := range slices.Sorted(maps.Keys(o.Failed)) {
-		summary.Failed += o.Failed[status]
+		summary.Failed += max(0, o.Failed[status])
 		if o.Failed[status] > o.Failed[summary.TopFailure] {
 			summary.TopFailure = status
 		}

@@ -3,7 +3,9 @@ package roster
 // DeliveryReport is one node's part of the cluster's delivery statistics. The keys of its maps are
 // channel names.
 type DeliveryReport struct {
-	// LastMinute and LastHour hold the outcomes that the node has written to the store.
+	// LastMinute and LastHour hold the outcomes that the node has written to the store. Those of
+	// callbacks have the key "callbacks". A count is negative if the node has revised outcomes that
+	// another node counted.
 	LastMinute map[string]Outcomes `json:"last_minute,omitempty"`
 	LastHour   map[string]Outcomes `json:"last_hour,omitempty"`
 	Backlog    Backlog             `json:"backlog"`

@@ -25,6 +25,9 @@ type ChannelStats struct {
 	// FailedCount counts the messages that have failed since the process started. A failed attempt
 	// that is retried does not count.
 	FailedCount uint64 `json:"failed"`
+	// Callbacks are not part of SentCount and FailedCount.
+	SentCallbacks   uint64 `json:"sent_callbacks,omitzero"`
+	FailedCallbacks uint64 `json:"failed_callbacks,omitzero"`
 	// StopReason is the provider's response that caused the channel to stop sending, such as a
 	// rejected login.
 	StopReason string `json:"stop_reason,omitzero"`
@@ -50,9 +53,12 @@ func (d *Dispatcher) Stats() []ChannelStats {
 			Name:          c.name,
 			InFlightCount: c.inFlight(),
 			QueuedCount:   c.cache.waitingCount(),
-			SentCount:     c.sentCount,
-			FailedCount:   c.failedCount,
+			SentCount:     c.messages.sent,
+			FailedCount:   c.messages.failed,
 			StopReason:    c.breakers.FatalFailureReason(c.name),
+
+			SentCallbacks:   c.callbacks.sent,
+			FailedCallbacks: c.callbacks.failed,
 
 			Rejections: c.history.rejectionSummaries(c.name, time.Now()),
 		}

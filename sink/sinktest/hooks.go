@@ -68,4 +68,4 @@ func (l Listener) OnMessageFinal(r *message.Record) {
 }
 
 // OnDeliveryOutcomes implements sink.StoreListener.
-func (Listener) OnDeliveryOutcomes([]sink.DeliveryOutcome) {}
+func (Listener) OnDeliveryOutcomes([]sink.OutcomeChange) {}

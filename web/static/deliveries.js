@@ -58,7 +58,6 @@ export function renderDeliveries(status) {
   setText(
     $("deliveries-scope"),
     (status.raft.members?.length > 1 ? "All nodes, last hour" : "Last hour") +
-      ", including callbacks" +
       (status.uptime_seconds < 3600
         ? ` (this node started counting ${formatDuration(status.uptime_seconds)} ago)`
         : ""),
@@ -85,10 +84,13 @@ export function renderDeliveries(status) {
   );
   setMetric("time", formatMedian(hour), hour.delivered ? "median; " + describeP99(hour) : "");
   setText($("deliveries-accuracy"), describeAccuracy(deliveries));
-  setVisible("deliveries-table", deliveries.channels.length);
+  const rows = deliveries.channels.concat(
+    deliveries.callbacks ? { ...deliveries.callbacks, name: "callbacks" } : [],
+  );
+  setVisible("deliveries-table", rows.length);
   syncList(
     $("deliveries"),
-    deliveries.channels,
+    rows,
     (channel) => channel.name,
     (channel) =>
       el(
@@ -104,7 +106,12 @@ export function renderDeliveries(status) {
 function renderChannelRow(row, channel, accuracy) {
   const [name, delivered, failed, waiting, time] = row.children,
     hour = channel.last_hour,
-    queryFor = (status) => ({ channel: channel.name, status, callbacks: true });
+    isCallbacks = channel.name === "callbacks",
+    queryFor = (status) => ({
+      channel: isCallbacks ? "webhook" : channel.name,
+      status,
+      callbacks: isCallbacks || status === "queued",
+    });
   setText(
     name.lastElementChild,
     channel.stalled ? "stalled" : isMostlyFailing(channel) ? "failing" : "",
@@ -112,7 +119,12 @@ function renderChannelRow(row, channel, accuracy) {
   setCountCell(
     delivered,
     formatCount(hour.delivered),
-    hour.delivered ? formatCount(channel.last_minute.delivered) + "/min" : "",
+    [
+      hour.delivered && formatCount(channel.last_minute.delivered) + "/min",
+      isCallbacks && "not in the totals",
+    ]
+      .filter(Boolean)
+      .join("\n"),
   );
   setCountCell(
     failed,
@@ -122,8 +134,8 @@ function renderChannelRow(row, channel, accuracy) {
   );
   setCountCell(
     waiting,
-    formatWaiting(channel.waiting.count, accuracy),
-    describeWaiting(channel.waiting),
+    isCallbacks ? "–" : formatWaiting(channel.waiting.count, accuracy),
+    isCallbacks ? "counted as webhook" : describeWaiting(channel.waiting),
     channel.waiting.count && queryFor("queued"),
   );
   waiting.classList.toggle("trouble", Boolean(channel.stalled));

@@ -377,7 +377,7 @@ export function renderChannels(status) {
           link,
           "href",
           messageStatus && text !== "0"
-            ? `messages?channel=${channel.name}&status=${messageStatus}${channel.name === "webhook" ? "&callbacks=true" : ""}`
+            ? `messages?channel=${channel.name}&status=${messageStatus}${channel.name === "webhook" && messageStatus === "queued" ? "&callbacks=true" : ""}`
             : false,
         );
       });

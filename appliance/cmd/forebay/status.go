@@ -192,6 +192,9 @@ func printStatus(w io.Writer, s monitor.Status) {
 		printRowf(c.Name, "%.0f/s, %s; %d queued, %d in flight, %d deferred; %d sent, %d failed",
 			c.SendRate, formatChannelState(&c, s.Breakers),
 			c.QueuedCount, c.InFlightCount, c.DeferredCount, c.SentCount, c.FailedCount)
+		if c.SentCallbacks+c.FailedCallbacks > 0 {
+			printRowf("", "callbacks: %d sent, %d failed", c.SentCallbacks, c.FailedCallbacks)
+		}
 		for _, r := range c.Rejections {
 			printRowf("", "%s %s: %d of the last %d first attempts rejected, since %s: %s",
 				r.Scope, r.ScopeName, r.RejectedAttempts, r.Attempts, formatLocalTime(r.Since), r.LastResponse)
@@ -210,6 +213,9 @@ func printDeliveries(w io.Writer, d monitor.Deliveries) {
 	printRow(w, "deliveries", formatDeliveries(d.Total, d.Accuracy))
 	for _, c := range d.Channels {
 		printRow(w, "", c.Name+": "+formatDeliveries(c, d.Accuracy))
+	}
+	if hour := d.Callbacks.LastHour; hour.Delivered+hour.Failed > 0 {
+		printRow(w, "callbacks", formatLastHour(hour))
 	}
 	if len(d.Uncounted) > 0 {
 		printRow(w, "", "cannot count the messages of "+strings.Join(d.Uncounted, " and "))
@@ -235,11 +241,15 @@ func formatDeliveries(c monitor.ChannelDeliveries, accuracy monitor.Accuracy) st
 	if c.Waiting.Scheduled > 0 {
 		text += fmt.Sprintf(", %d scheduled", c.Waiting.Scheduled)
 	}
-	text += fmt.Sprintf("; last hour: %d delivered", c.LastHour.Delivered)
-	if times := c.LastHour.TimeToDelivery; times.P99 > 0 {
+	return text + "; " + formatLastHour(c.LastHour)
+}
+
+func formatLastHour(hour monitor.OutcomeSummary) string {
+	text := fmt.Sprintf("last hour: %d delivered", hour.Delivered)
+	if times := hour.TimeToDelivery; times.P99 > 0 {
 		text += fmt.Sprintf(" (p50 %s, p99 %s)", formatSeconds(times.P50), formatSeconds(times.P99))
 	}
-	return text + fmt.Sprintf(", %d failed", c.LastHour.Failed)
+	return text + fmt.Sprintf(", %d failed", hour.Failed)
 }
 
 func formatLastVerification(l *monitor.WALStatus) string {
