@@ -19,6 +19,7 @@ type storeListener struct {
 	stored   *tracking.StoredNotifier
 	streams  *httpapi.StreamHub
 	outcomes *monitor.OutcomeCounter // delivered and failed messages, for the status page
+	arrivals *monitor.ArrivalCounter // the same by provider, for alerts
 	finals   *prometheus.CounterVec
 	// The dispatcher and the store call each other, so buildDeliveryService sets this field. The
 	// store changes nothing before Appliance.Run.
@@ -34,7 +35,7 @@ func newStoreListener(streams *httpapi.StreamHub, registerer prometheus.Register
 	// final status.
 	finals.WithLabelValues(message.ChannelArchive.String(), message.Stored.String())
 	return &storeListener{stored: tracking.NewStoredNotifier(), streams: streams, finals: finals,
-		outcomes: monitor.NewOutcomeCounter()}
+		outcomes: monitor.NewOutcomeCounter(), arrivals: monitor.NewArrivalCounter()}
 }
 
 func (l *storeListener) BeginDeliveryHandoff() func([]*sink.Delivery) {
@@ -71,4 +72,9 @@ func (l *storeListener) OnMessageFinal(r *message.Record) {
 
 func (l *storeListener) OnDeliveryOutcomes(changes []sink.OutcomeChange) {
 	l.outcomes.Record(changes)
+	for _, change := range changes {
+		if provider, ok := l.delivery.ResponsibleProvider(change.Record); ok {
+			l.arrivals.Record(provider, change)
+		}
+	}
 }

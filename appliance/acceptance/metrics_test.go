@@ -33,6 +33,7 @@ var expectedLabelsByMetric = map[string]string{
 	"reports_total":           "outcome,source",
 	"limiter_decisions_total": "outcome", "limiter_lease_requests_total": "outcome", "raft_commands_total": "kind", "raft_apply_duration_seconds": "",
 	"raft_state_bytes": "", "raft_state_limit_bytes": "", "format_version": "",
+	"alerts_firing": "name", "alerts_critical": "name",
 	"raft_leader": "", "config_version": "", "config_reloads_total": "outcome", "config_last_reload_success": "", "anomalies_total": "check", "log_lines_dropped_total": "",
 }
 

@@ -81,6 +81,7 @@ func (s *Service) groupBacklogs(backlogs []sink.Backlog, sampled bool) backlogCo
 		}
 		counts.byService[i].ReadyCount += b.ReadyCount
 		counts.byService[i].DeferredCount += b.DeferredCount
+		counts.byService[i].OldestAge = max(counts.byService[i].OldestAge, b.OldestAge)
 		counts.total += b.ReadyCount + b.DeferredCount
 
 		provider, _, _ := strings.Cut(b.Service, ":")
@@ -136,15 +137,16 @@ func (s *Service) StoreBacklogByChannel() roster.Backlog {
 	return s.newStoreBacklog(counts, byChannel)
 }
 
-// channelBacklog returns how many of this node's deliveries for a channel are ready now, and how
-// many are deferred to a later time.
-func (s *Service) channelBacklog(name string) (readyCount, deferredCount uint64) {
+// channelBacklog returns the counts and the oldest age of this node's deliveries for a channel.
+func (s *Service) channelBacklog(name string) (sum sink.Backlog) {
 	for _, backlog := range s.latestBacklogCounts.Load().byService {
 		if channel, _, _ := strings.Cut(strings.TrimPrefix(backlog.Service, "test:"), ":"); channel == name && backlog.OwnerNode == s.cfg.Node {
-			readyCount, deferredCount = readyCount+uint64(backlog.ReadyCount), deferredCount+uint64(backlog.DeferredCount)
+			sum.ReadyCount += backlog.ReadyCount
+			sum.DeferredCount += backlog.DeferredCount
+			sum.OldestAge = max(sum.OldestAge, backlog.OldestAge)
 		}
 	}
-	return readyCount, deferredCount
+	return sum
 }
 
 // DisabledChannelBacklog returns the number of this node's deliveries that are waiting for each
@@ -184,8 +186,9 @@ func (s *Service) ChannelStatuses(counterRate func(name string, count uint64) fl
 	channelStats := s.Dispatcher.Stats()
 	for i := range channelStats {
 		c := &channelStats[i]
-		readyCount, deferredCount := s.channelBacklog(c.Name)
-		c.QueuedCount, c.DeferredCount = max(c.QueuedCount, int(readyCount)), int(deferredCount)
+		backlog := s.channelBacklog(c.Name)
+		c.QueuedCount, c.DeferredCount = max(c.QueuedCount, backlog.ReadyCount), backlog.DeferredCount
+		c.OldestSeconds = backlog.OldestAge.Seconds()
 		c.SendRate = counterRate("sent by "+c.Name, c.SentCount+c.SentCallbacks)
 		c.BreakerState = string(worstBreakers[c.Name].State)
 		c.ThrottledUntil = c.ThrottledUntil.UTC()

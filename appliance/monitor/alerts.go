@@ -16,6 +16,11 @@ type trackedAlert struct {
 	lastSeenAt time.Time // when the problem was last observed
 }
 
+// isDue reports whether the problem has lasted long enough for the alert to fire.
+func (a *trackedAlert) isDue() bool {
+	return a.lastSeenAt.Sub(a.Since) >= cmp.Or(a.firingDelay, alertFiringDelay)
+}
+
 // alertTracker turns problems into alerts. The problems come from the alert rules, which run every
 // second. An alert fires once its problem has lasted for alertFiringDelay, and resolves once the
 // problem has been absent for resolveDelay. The caller supplies the current time.
@@ -59,7 +64,7 @@ func (t *alertTracker) silence(now time.Time, names []string) (resolved []Notifi
 // silencedAlerts returns the alerts that would fire if they were not silenced, most severe first.
 func (t *alertTracker) silencedAlerts() (list []Alert) {
 	for _, a := range t.byKey {
-		if slices.Contains(t.silenced, a.Name) && a.lastSeenAt.Sub(a.Since) >= alertFiringDelay {
+		if slices.Contains(t.silenced, a.Name) && a.isDue() {
 			list = append(list, a.Alert)
 		}
 	}
@@ -83,7 +88,7 @@ func (t *alertTracker) update(now time.Time, activeAlerts []Alert) (notification
 		if slices.Contains(t.silenced, p.Name) {
 			continue
 		}
-		if escalated || !a.firing && now.Sub(a.Since) >= alertFiringDelay {
+		if escalated || !a.firing && a.isDue() {
 			a.firing = true
 			notifications = append(notifications, Notification{Type: eventTypeFiring, Timestamp: now.UTC(), Alert: p})
 		}

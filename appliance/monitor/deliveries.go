@@ -21,6 +21,8 @@ type Deliveries struct {
 	// do not tell callbacks apart, so waiting callbacks count as waiting webhooks.
 	Callbacks ChannelDeliveries `json:"callbacks,omitzero"`
 	Accuracy  `json:",embed"`
+
+	arrivalsByProvider map[string]clusterArrivals // for the alert rules
 }
 
 // Channel returns the entry for the named channel, or the zero value if there is none.
@@ -81,6 +83,12 @@ func SumDeliveries(
 	names = slices.DeleteFunc(slices.Compact(names), func(n string) bool { return n == callbacksName })
 	d := Deliveries{Total: sumChannels(reports, waiting, names...), Accuracy: accuracy,
 		Callbacks: sumChannels(reports, nil, callbacksName)}
+	d.arrivalsByProvider = map[string]clusterArrivals{}
+	for _, r := range reports {
+		for provider, arrivals := range r.Providers {
+			d.arrivalsByProvider[provider] = append(d.arrivalsByProvider[provider], arrivals)
+		}
+	}
 	for _, name := range names {
 		channel := sumChannels(reports, waiting, name)
 		channel.Name = name

@@ -4,6 +4,7 @@
 //	monitor.go   the sampling loop and the live feed
 //	status.go    the Status type
 //	outcomes.go  this node's delivered and failed messages, and their time to delivery
+//	arrivals.go  whether most of a provider's messages arrive
 //	sliding_window.go
 //	             counts by the time to which they belong
 //	deliveries.go

@@ -52,12 +52,13 @@ type Monitor struct {
 	// firing.
 	TopAlert atomic.Pointer[Alert]
 
-	cfg               Config
-	firingAlertsGauge *prometheus.GaugeVec
-	alerts            alertTracker   // owned by Run's goroutine
-	webhookNotifier   *alertNotifier // sends to alerts.webhook_url
-	emailNotifier     *alertNotifier // sends to alerts.email
-	latestFeedUpdate  atomic.Pointer[statusFeedUpdate]
+	cfg                 Config
+	firingAlertsGauge   *prometheus.GaugeVec
+	criticalAlertsGauge *prometheus.GaugeVec
+	alerts              alertTracker   // owned by Run's goroutine
+	webhookNotifier     *alertNotifier // sends to alerts.webhook_url
+	emailNotifier       *alertNotifier // sends to alerts.email
+	latestFeedUpdate    atomic.Pointer[statusFeedUpdate]
 
 	mu      sync.Mutex // guards the fields below; held during CollectStatus
 	window  SampleWindow
@@ -71,7 +72,10 @@ func New(cfg Config) *Monitor {
 			resolveDelay: cmp.Or(cfg.AlertResolveDelay, 10*time.Second)},
 		firingAlertsGauge: promauto.With(cfg.Registerer).NewGaugeVec(
 			prometheus.GaugeOpts{Name: "forebay_alerts_firing", Help: "Number of firing alerts, " +
-				"by alert name."}, []string{"name"})}
+				"by alert name."}, []string{"name"}),
+		criticalAlertsGauge: promauto.With(cfg.Registerer).NewGaugeVec(
+			prometheus.GaugeOpts{Name: "forebay_alerts_critical", Help: "Number of firing alerts " +
+				"with the severity critical, by alert name."}, []string{"name"})}
 	m.updateFiringAlertsGauge(nil)
 	m.latestFeedUpdate.Store(newStatusFeedUpdate(func() []byte { return nil }))
 	m.webhookNotifier = newNotifier(cfg.Logger, cfg.Sender.AlertTransport(),
@@ -164,17 +168,20 @@ func (m *Monitor) notify(s *Status, changes []Notification) {
 		m.webhookNotifier.enqueue(c)
 		m.emailNotifier.enqueue(c)
 	}
-	if len(changes) > 0 {
-		m.updateFiringAlertsGauge(s.Alerts)
-	}
+	m.updateFiringAlertsGauge(s.Alerts) // an alert can become less severe without a notification
 }
 
 func (m *Monitor) updateFiringAlertsGauge(firing []Alert) {
-	for _, name := range config.AlertNames {
-		m.firingAlertsGauge.WithLabelValues(name).Set(0)
-	}
+	all, critical := map[string]float64{}, map[string]float64{}
 	for _, a := range firing {
-		m.firingAlertsGauge.WithLabelValues(a.Name).Inc()
+		all[a.Name]++
+		if a.Severity == SeverityCritical {
+			critical[a.Name]++
+		}
+	}
+	for _, name := range config.AlertNames {
+		m.firingAlertsGauge.WithLabelValues(name).Set(all[name])
+		m.criticalAlertsGauge.WithLabelValues(name).Set(critical[name])
 	}
 }
 

@@ -47,9 +47,9 @@ type alertRuleEvaluator struct {
 func (e *alertRuleEvaluator) evaluate() []Alert {
 	for _, check := range []func(){
 		e.checkSubmissionHealth, e.checkPressureSignals, e.checkDatabase, e.checkConfig,
-		e.checkBreakers, e.checkChannels, e.checkProviderRejections, e.checkWebhooks,
-		e.checkDeliveryReportFailures, e.checkCluster, e.checkStateSize, e.checkClocks,
-		e.checkOldestTransaction} {
+		e.checkBreakers, e.checkChannels, e.checkProviderRejections, e.checkArrivals,
+		e.checkWebhooks, e.checkDeliveryReportFailures, e.checkCluster, e.checkStateSize,
+		e.checkClocks, e.checkOldestTransaction} {
 		check()
 	}
 	return e.alerts
@@ -418,6 +418,48 @@ func (e *alertRuleEvaluator) checkProviderRejections() {
 			}
 		}
 	}
+}
+
+// checkArrivals raises an alert if a provider's messages do not arrive, whatever the cause: most of
+// them fail, or they wait and none goes out.
+func (e *alertRuleEvaluator) checkArrivals() {
+	for _, c := range e.Channels {
+		if e.hasAlertForCause(c.Name) {
+			continue
+		}
+		arrivals := e.Deliveries.arrivalsByProvider[c.Name]
+		if minutes := arrivals.failingPeriod(); minutes > 0 {
+			sum := arrivals.sum(minutes, "")
+			// The failures of a batch can be known before its successes, hence the delay.
+			e.raiseAlert("messages_rejected/failing", "subject", c.Name, "failed", fmt.Sprint(sum.Failed),
+				"total", fmt.Sprint(sum.Failed+sum.Arrived), "minutes", fmt.Sprint(minutes),
+				"error", formatDetailSuffix(arrivals.lastError())).firingDelay = rejectionAlertDelay
+			continue
+		}
+		stalledFor := min(e.now.Sub(c.Stall.Since).Seconds(), c.OldestSeconds)
+		// The stall is this node's, but other accounts' messages may arrive through any node.
+		concernsOneAccount := c.Stall.Account != "" &&
+			arrivals.sum(quarterHour, c.Stall.Account).Arrived > 0
+		if !c.Stall.Since.IsZero() && stalledFor >= temporaryRejectionAlertDelay.Seconds() &&
+			!concernsOneAccount {
+			e.raiseAlert("messages_rejected/stalled", "subject", c.Name,
+				"duration", formatSeconds(stalledFor), "error", formatDetailSuffix(c.Stall.LastError))
+		}
+	}
+}
+
+// hasAlertForCause reports whether a critical alert already says why a provider's messages do not
+// arrive, or whether an operator has stopped them.
+func (e *alertRuleEvaluator) hasAlertForCause(provider string) bool {
+	return e.isForcedOpen(provider) || slices.ContainsFunc(e.alerts, func(a Alert) bool {
+		switch a.Name {
+		case "messages_rejected", "channel_stopped":
+			return a.Subject == provider && e.notifies(a.Name)
+		case "database_down":
+			return e.notifies(a.Name)
+		}
+		return false
+	})
 }
 
 // describeRejectedAccounts returns a sentence that names up to five of the accounts whose messages

@@ -138,6 +138,22 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 				{Scope: "domain", ScopeName: "b.example", Since: testNow.Add(-time.Minute)},
 			}}}
 		}, "messages_rejected", "warning", "email/b.example", "all recent messages to b.example."},
+		{"a provider whose messages expire", func(s *Status) {
+			s.Channels = []dispatch.ChannelStats{{Name: "sms"}}
+			counts := roster.ArrivalsByAccount{"shop": {Arrived: 2, Failed: 9, NewFailures: 9}}
+			s.Deliveries.arrivalsByProvider = map[string]clusterArrivals{"sms": {{
+				ByMinutes: map[int]roster.ArrivalsByAccount{quarterHour: counts}, LastError: "the latest is expired"}}}
+		}, "messages_rejected", "critical", "sms", "9 of the 11 messages for provider sms in the last 15 minutes did not arrive: the latest is expired."},
+		{"a provider that accepts nothing, beside one that has only just stopped and one whose fallback sends", func(s *Status) {
+			stall := dispatch.Stall{Since: testNow.Add(-10 * time.Minute), LastError: "channel_rate_limited 429"}
+			s.Channels = []dispatch.ChannelStats{{Name: "sms", Stall: stall, OldestSeconds: 600},
+				{Name: "email", Stall: dispatch.Stall{Since: testNow.Add(-9 * time.Minute)}, OldestSeconds: 9000},
+				{Name: "primary", Stall: stall, OldestSeconds: 1}}
+		}, "messages_rejected", "critical", "sms", "accepted none for 10 minutes: channel_rate_limited 429."},
+		{"a stopped channel that accepts nothing", func(s *Status) {
+			s.Channels = []dispatch.ChannelStats{{Name: "sms", StopReason: "bad credentials",
+				Stall: dispatch.Stall{Since: testNow.Add(-time.Hour)}, OldestSeconds: 3600}}
+		}, "channel_stopped", "critical", "sms", "bad credentials"},
 		{"disk full", func(s *Status) {
 			s.WAL.Full, s.Pressure = true, newPressureStatus("critical", PressureSignal{Name: "disk", Level: "critical", Value: 1.1}, PressureSignal{Name: "wal", Level: "elevated"})
 		}, "disk", "critical", "", "storage_full"},

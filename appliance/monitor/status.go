@@ -203,6 +203,8 @@ type Alert struct {
 	Since       time.Time `json:"since"`       // when the alert's condition was first met
 	Summary     string    `json:"summary"`     // what is wrong and what the impact is
 	Remediation string    `json:"remediation"` // what to do, including the commands to run
+
+	firingDelay time.Duration // replaces alertFiringDelay if set
 }
 
 // Values of Alert.Severity, most severe first.

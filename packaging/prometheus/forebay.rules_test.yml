@@ -117,3 +117,22 @@ tests:
             exp_annotations:
               summary: "Forebay on a is firing the alert database_down. Nothing is delivered, and messages can expire."
               remediation: "See the node's status page, or run `forebay status --output json`, for the remediation steps."
+
+  - name: an alert with several severities is forwarded with the one that it has on the node
+    interval: 15s
+    input_series:
+      - {series: 'forebay_alerts_firing{job="forebay",instance="a",name="messages_rejected"}', values: '1x11'}
+      - {series: 'forebay_alerts_critical{job="forebay",instance="a",name="messages_rejected"}', values: '0x5 1x5'}
+    alert_rule_test:
+      - alertname: ForebayAlert
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay, instance: a, name: messages_rejected}
+            exp_annotations: &rejected
+              summary: "Forebay on a is firing the alert messages_rejected."
+              remediation: "See the node's status page, or run `forebay status --output json`, for the remediation steps."
+      - alertname: ForebayAlert
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: forebay, instance: a, name: messages_rejected}
+            exp_annotations: *rejected

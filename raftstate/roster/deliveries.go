@@ -1,7 +1,7 @@
 package roster
 
 // DeliveryReport is one node's part of the cluster's delivery statistics. The keys of its maps are
-// channel names.
+// channel names, unless stated otherwise.
 type DeliveryReport struct {
 	// LastMinute and LastHour hold the outcomes that the node has written to the store. Those of
 	// callbacks have the key "callbacks". A count is negative if the node has revised outcomes that
@@ -9,6 +9,34 @@ type DeliveryReport struct {
 	LastMinute map[string]Outcomes `json:"last_minute,omitempty"`
 	LastHour   map[string]Outcomes `json:"last_hour,omitempty"`
 	Backlog    Backlog             `json:"backlog"`
+	// Providers holds the arrivals of the last hour by provider name.
+	Providers map[string]ProviderArrivals `json:"providers,omitempty"`
+}
+
+// ProviderArrivals says how many of the messages for one provider have arrived.
+type ProviderArrivals struct {
+	// ByMinutes has an entry for each period that ends now, by its length in minutes.
+	ByMinutes map[int]ArrivalsByAccount `json:"by_minutes"`
+	LastError string                    `json:"last_error,omitzero"` // describes the latest failure
+}
+
+// ArrivalsByAccount has entries for the IDs of the busiest accounts. The key "" covers all others.
+type ArrivalsByAccount map[string]Arrivals
+
+// Arrivals counts the messages of a period.
+type Arrivals struct {
+	// A message that its provider accepts and later reports as failed moves from Arrived to Failed
+	// in the period in which it was sent. Arrived is negative if another node sent it.
+	Arrived int `json:"arrived,omitzero"`
+	Failed  int `json:"failed,omitzero"`
+	// NewFailures counts the failures that became known in the period.
+	NewFailures int `json:"new_failures,omitzero"`
+}
+
+// Plus returns the sum of a and other.
+func (a Arrivals) Plus(other Arrivals) Arrivals {
+	return Arrivals{
+		a.Arrived + other.Arrived, a.Failed + other.Failed, a.NewFailures + other.NewFailures}
 }
 
 // Outcomes counts the deliveries that have ended in a period.

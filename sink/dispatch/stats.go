@@ -9,7 +9,7 @@ import (
 // ChannelStats holds a channel's statistics for the node's status report. The dispatcher fills in
 // most fields, and its caller must complete the rest:
 //
-//   - The caller sets SendRate, BreakerState, DeferredCount and MailboxError.
+//   - The caller sets SendRate, BreakerState, DeferredCount, OldestSeconds and MailboxError.
 //   - QueuedCount initially counts only cached deliveries. The caller adds the deliveries that are
 //     only in the store.
 type ChannelStats struct {
@@ -38,6 +38,10 @@ type ChannelStats struct {
 	// Rejections lists up to 50 accounts and domains whose messages are mostly being rejected by
 	// the provider.
 	Rejections []RejectionSummary `json:"rejections,omitzero"`
+	// Stall is brief in normal operation, so only the alert rules use it.
+	Stall Stall `json:"-"`
+	// OldestSeconds is how long ago the oldest message in this node's queues was first due.
+	OldestSeconds float64 `json:"-"`
 }
 
 // Stats returns the current statistics of the enabled channels, excluding TestMessageChannelName.
@@ -61,6 +65,7 @@ func (d *Dispatcher) Stats() []ChannelStats {
 			FailedCallbacks: c.callbacks.failed,
 
 			Rejections: c.history.rejectionSummaries(c.name, time.Now()),
+			Stall:      c.stall(),
 		}
 		if c.throttle.cooldownUntil.After(time.Now()) {
 			s.ThrottledUntil = c.throttle.cooldownUntil

@@ -59,7 +59,7 @@ const headlines = {
     "The bounce mailbox of " + alert.subject + " is unreadable.",
   reports_failing: (status, alert) =>
     "Delivery reports are not being recorded (" + alert.subject + ").",
-  messages_rejected: (status, alert) => "A provider is rejecting messages (" + alert.subject + ").",
+  messages_rejected: (status, alert) => "Messages are not arriving (" + alert.subject + ").",
   webhooks_failing: () => "Most webhook deliveries are failing.",
   disk: (status) => (status.wal.full ? "The disk is full." : "Disk space is low."),
   memory: loadSheddingHeadline,

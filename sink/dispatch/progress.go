@@ -1,0 +1,76 @@
+package dispatch
+
+import (
+	"time"
+
+	"forebay/sink"
+	"forebay/wal/message"
+)
+
+// providerProgress records what has happened to a provider's messages since it last accepted one,
+// whatever the cause. It only serves alerts. The dispatcher's lock guards it.
+//
+// Retries do not count. A few full mailboxes can be retried for a day while nothing else is sent.
+type providerProgress struct {
+	lastAcceptedAt time.Time
+	// deferredCount counts the messages that were put off at their first turn.
+	deferredCount int
+	deferred      Stall
+}
+
+// Stall says that a provider has had new messages to send, but has accepted none.
+type Stall struct {
+	Since time.Time
+	// Account is set if all of these messages belong to one account. It is the account's ID.
+	Account string
+	// LastError is the error code of the last failed attempt, if there was one.
+	LastError string
+}
+
+// add includes a message that has been waiting since the given time.
+func (s *Stall) add(account string, since time.Time) {
+	if s.Since.IsZero() {
+		s.Since, s.Account = since, account
+	}
+	if since.Before(s.Since) {
+		s.Since = since
+	}
+	if account != s.Account {
+		s.Account = ""
+	}
+}
+
+// record is called with the change that ends a message's turn.
+func (p *providerProgress) record(entry *cacheEntry, change *sink.DeliveryChange, now time.Time) {
+	switch state := &change.State; {
+	case state.Status == message.Sent, state.Status == message.Delivered:
+		*p = providerProgress{lastAcceptedAt: now}
+	case state.Status.IsPending() && !entry.subqueue.IsRetry && entry.fallbackChannel == "":
+		p.deferredCount++
+		p.deferred.add(entry.Record.Account, now)
+		if state.Error != nil {
+			p.deferred.LastError = state.Error.Code + " " + state.Error.ChannelCode
+		}
+	}
+}
+
+// stall returns the zero value unless, since the provider last accepted a message, several messages
+// have been put off or any is waiting for its first turn.
+func (c *channel) stall() (s Stall) {
+	if c.name == message.ChannelWebhook.String() {
+		return Stall{} // a failing receiver concerns only its owner
+	}
+	if c.progress.deferredCount >= minRejectionsForOutage {
+		s = c.progress.deferred
+	}
+	for _, f := range c.cache.subqueues {
+		if !f.IsRetry && len(f.entries) > 0 {
+			s.add(f.Account, f.entries[0].cachedAt)
+			s.LastError = c.progress.deferred.LastError
+		}
+	}
+	if !s.Since.IsZero() && s.Since.Before(c.progress.lastAcceptedAt) {
+		s.Since = c.progress.lastAcceptedAt
+	}
+	return s
+}
