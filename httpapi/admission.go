@@ -241,16 +241,15 @@ func (req *apiRequest) acquireTokensAndStorage() error {
 	if req.rateLimitPermit == nil {
 		return nil
 	}
-	wantedTokens := req.message.RecipientCount()
-	admitted, decision := req.rateLimitPermit.AcquireTokens(context.Background(), wantedTokens)
-	p := rateLimitProblem(decision)
+	wantedTokens, priority := req.message.RecipientCount(), req.priorityForLimits(&req.message)
+	admitted, p := req.acquireTokens(wantedTokens, priority)
 	if p != nil {
 		req.rateLimitPermit.ChargeOrRefundTokens(0)
-		p = req.scaleRetryAfterByRecipients(p, wantedTokens, admitted)
+		p = req.scaleRetryAfterByRecipients(p, &req.message, admitted)
 		req.setQuotaHeaders(req.rateLimitPermit)
 		return p
 	}
-	decision = req.rateLimitPermit.AcquireStorage(context.Background(), storageUnits(&req.message))
+	decision := req.rateLimitPermit.AcquireStorage(context.Background(), storageUnits(&req.message))
 	if p := rateLimitProblem(decision); p != nil {
 		req.rateLimitPermit.ChargeOrRefundTokens(0)
 		req.setQuotaHeaders(req.rateLimitPermit)
@@ -261,13 +260,40 @@ func (req *apiRequest) acquireTokensAndStorage() error {
 	return nil
 }
 
+// priorityForLimits returns message.Low if m must leave the plan's headroom unused, and
+// message.Normal otherwise. A low-priority message may use the headroom if the plan allows no
+// higher priority, or if the message has too many recipients to ever fit without it.
+func (req *apiRequest) priorityForLimits(m *message.Message) message.Priority {
+	plan := &req.principal.Plan
+	if m.Priority != message.Low || plan.HighestPriority == message.Low.String() {
+		return message.Normal
+	}
+	limit := int64(min(plan.Burst, plan.RequestsPerMinute))
+	if m.RecipientCount() > limit-limiter.HeadroomOf(limit) {
+		return message.Normal
+	}
+	return message.Low
+}
+
+// acquireTokens acquires up to n rate limit tokens. The problem says why it acquired fewer.
+func (req *apiRequest) acquireTokens(n int64, priority message.Priority) (int64, *problem.Problem) {
+	acquired, decision := req.rateLimitPermit.AcquireTokens(context.Background(), n, priority)
+	p := rateLimitProblem(decision)
+	if r := decision.Reason; priority == message.Low &&
+		(r == limiter.ReasonRateLimit || r == limiter.ReasonBurstLimit) {
+		p.Detail += " Messages with the priority low may not use the last tenth of this limit."
+	}
+	return acquired, p
+}
+
 // scaleRetryAfterByRecipients lengthens the RetryAfter of the problem p for a message with several
 // recipients. Such a message needs one rate limit token per recipient, but the limiter reports only
-// the time until one token is available. The message needed wantedTokens, of which only
-// availableTokens were available.
+// the time until one token is available. Of the tokens that m needed, only availableTokens were
+// available.
 func (req *apiRequest) scaleRetryAfterByRecipients(
-	p *problem.Problem, wantedTokens, availableTokens int64,
+	p *problem.Problem, m *message.Message, availableTokens int64,
 ) *problem.Problem {
+	wantedTokens := m.RecipientCount()
 	if wantedTokens == 1 || p.Code == problem.Unavailable {
 		return p
 	}
@@ -275,6 +301,9 @@ func (req *apiRequest) scaleRetryAfterByRecipients(
 	burst := time.Duration(req.principal.Plan.Burst)
 	extraTokens := wantedTokens - availableTokens - 1
 	extendedProblem.RetryAfter += time.Duration(extraTokens) * q.BucketRefillDuration / burst
+	if req.priorityForLimits(m) == message.Low {
+		q.WindowRemaining -= limiter.HeadroomOf(q.Limits.Rate)
+	}
 	if wantedTokens > q.WindowRemaining {
 		// The rate limit window also has too few tokens left. The client must wait one full window,
 		// after which its earlier messages no longer count. Add 2 % to allow for clock differences

@@ -211,7 +211,7 @@ func (l *tokenPool) Admit(context.Context, *Principal) (Permit, limiter.Decision
 	return l, limiter.Decision{}
 }
 
-func (l *tokenPool) AcquireTokens(_ context.Context, n int64) (int64, limiter.Decision) {
+func (l *tokenPool) AcquireTokens(_ context.Context, n int64, _ message.Priority) (int64, limiter.Decision) {
 	got := min(n, l.remainingTokens)
 	l.remainingTokens, l.acquiredTokens = l.remainingTokens-got, got
 	if got < n {

@@ -8,6 +8,7 @@ import (
 	"io"
 	"net/http"
 	"os"
+	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -371,7 +372,7 @@ func (b *batchRequest) haltAtTemporaryRejection(entries []*batchEntry) []*batchE
 		return entries
 	}
 	for i, entry := range entries {
-		if entry.problem != nil && entry.problem.RetryAfter > 0 {
+		if entry.isRejectedTemporarily() {
 			b.halted.Store(true)
 			return entries[:i+1]
 		}
@@ -386,15 +387,24 @@ func (b *batchRequest) appendWithinQuota(lines []*batchEntry) {
 		b.writeToWAL(lines)
 		return
 	}
+	priority, n := b.firstRunOfPriority(lines)
+	if n < len(lines) {
+		priority = message.Low // only mixed lines that all fit below the headroom share an append
+	}
 	var wantedTokens int64
 	for _, entry := range lines {
 		wantedTokens += entry.message.RecipientCount()
 	}
-	admitted, decision := b.req.rateLimitPermit.AcquireTokens(context.Background(), wantedTokens)
+	admitted, p := b.req.acquireTokens(wantedTokens, priority)
+	if p != nil && p.Code != problem.Unavailable && n < len(lines) {
+		b.req.rateLimitPermit.ChargeOrRefundTokens(0)
+		b.appendEachRunOfPriority(lines)
+		return
+	}
 	// Defer chargeOrRefundLines so that it runs even if this function panics. After a panic, a line
 	// that has no result yet may already be in the WAL, so the account is charged for that line.
 	defer func() { b.chargeOrRefundLines(lines) }()
-	if p := rateLimitProblem(decision); p != nil {
+	if p != nil {
 		n := countLinesCoveredByTokens(lines, admitted)
 		b.rejectOrReplayLines(lines[n:], p)
 		lines = lines[:n]
@@ -404,6 +414,30 @@ func (b *batchRequest) appendWithinQuota(lines []*batchEntry) {
 		lines = lines[:n]
 	}
 	b.writeToWAL(lines)
+}
+
+// firstRunOfPriority returns the priorityForLimits of the first line, and the number of consecutive
+// lines that have it.
+func (b *batchRequest) firstRunOfPriority(lines []*batchEntry) (priority message.Priority, n int) {
+	priority = b.req.priorityForLimits(&lines[0].message)
+	for n < len(lines) && b.req.priorityForLimits(&lines[n].message) == priority {
+		n++
+	}
+	return priority, n
+}
+
+// appendEachRunOfPriority applies the limits to each run of lines separately, so that only the
+// low-priority lines are kept out of the headroom. The lines after the one that halts an ordered
+// batch get no result.
+func (b *batchRequest) appendEachRunOfPriority(lines []*batchEntry) {
+	for len(lines) > 0 {
+		_, n := b.firstRunOfPriority(lines)
+		b.appendWithinQuota(lines[:n])
+		if b.preserveOrder && slices.ContainsFunc(lines[:n], (*batchEntry).isRejectedTemporarily) {
+			return
+		}
+		lines = lines[n:]
+	}
 }
 
 // countLinesCoveredByTokens returns how many lines, counted from the first, can be paid for with
@@ -466,11 +500,13 @@ func (b *batchRequest) rejectOrReplayLines(entries []*batchEntry, limitProblem *
 		if receipt, found := b.intake.cfg.WAL.LookupIdempotencyKey(key); found {
 			entry.setReceipt(receipt)
 		} else {
-			entry.problem = b.req.scaleRetryAfterByRecipients(
-				limitProblem, entry.message.RecipientCount(), 0,
-			)
+			entry.problem = b.req.scaleRetryAfterByRecipients(limitProblem, &entry.message, 0)
 		}
 	}
+}
+
+func (entry *batchEntry) isRejectedTemporarily() bool {
+	return entry.problem != nil && entry.problem.RetryAfter > 0
 }
 
 func (entry *batchEntry) setReceipt(r message.Receipt) {

@@ -55,7 +55,7 @@ type concurrencyPermit struct {
 	acquiredTokens int64
 }
 
-func (p *concurrencyPermit) AcquireTokens(_ context.Context, n int64) (int64, limiter.Decision) {
+func (p *concurrencyPermit) AcquireTokens(_ context.Context, n int64, _ message.Priority) (int64, limiter.Decision) {
 	p.limiter.mu.Lock()
 	defer p.limiter.mu.Unlock()
 	p.limiter.reservedTokens += n

@@ -231,8 +231,8 @@ type Limiter interface {
 type Permit interface {
 	// AcquireTokens acquires up to n rate limit tokens and returns the number acquired. If that
 	// number is below n, the Decision gives the reason. The caller must call ChargeOrRefundTokens
-	// afterward.
-	AcquireTokens(ctx context.Context, n int64) (int64, limiter.Decision)
+	// afterward. With message.Low, it leaves the plan's headroom unused (see limiter.HeadroomOf).
+	AcquireTokens(ctx context.Context, n int64, priority message.Priority) (int64, limiter.Decision)
 	// ChargeOrRefundTokens ends the reservation of rate limit tokens that AcquireTokens made. It
 	// charges chargedTokens of them to the account and refunds the others.
 	ChargeOrRefundTokens(chargedTokens int64)

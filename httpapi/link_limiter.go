@@ -6,6 +6,7 @@ import (
 
 	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
+	"forebay/wal/message"
 )
 
 // keyReserveDivisor sets the part of each limit that portal links cannot use: a quarter, rounded
@@ -46,8 +47,10 @@ func usesKeyReserve(remaining, limit int64) bool { return remaining < limit/keyR
 type linkPermit struct{ Permit }
 
 // AcquireTokens implements Permit. The caller's ChargeOrRefundTokens refunds rejected tokens.
-func (p linkPermit) AcquireTokens(ctx context.Context, n int64) (int64, limiter.Decision) {
-	acquired, decision := p.Permit.AcquireTokens(ctx, n)
+func (p linkPermit) AcquireTokens(
+	ctx context.Context, n int64, priority message.Priority,
+) (int64, limiter.Decision) {
+	acquired, decision := p.Permit.AcquireTokens(ctx, n, priority)
 	if decision.Reason != limiter.ReasonNone {
 		return acquired, decision
 	}

@@ -1528,6 +1528,9 @@ components:
         unless other clients of the account have used up the quota first. The rejected request does not count toward the
         limits.
 
+        Messages with the priority `low` are rejected earlier: they may not use the last tenth of the rate limit and of
+        the burst limit. The `RateLimit` header still counts that tenth as remaining.
+
         If a daily or monthly quota is exhausted, `violated-policies` names that quota, and `Retry-After` is the time
         until the day or month ends in the account's time zone. The `bytes` quota limits the data that the account may
         store per day: messages with their attachments, suppression list entries, endpoint headers and API keys.

@@ -163,7 +163,7 @@ func sendOverNetwork(t *testing.T, f *fixture, method, target, contentType, body
 // storagePermit is a fake Permit with a fixed storage quota and unlimited tokens.
 type storagePermit struct{ remainingUnits, reservedUnits int64 }
 
-func (p *storagePermit) AcquireTokens(_ context.Context, n int64) (got int64, decision limiter.Decision) {
+func (p *storagePermit) AcquireTokens(_ context.Context, n int64, _ message.Priority) (got int64, decision limiter.Decision) {
 	return n, decision
 }
 func (p *storagePermit) ChargeOrRefundTokens(int64) {}

@@ -32,11 +32,13 @@ func TestGoldenFormat(t *testing.T) {
 	golden.Check(t, compat.V2, func(g *golden.File) {
 		g.Shape("snapshot.database", fence.State{})
 		g.Shape("command claim_database", fence.OwnershipClaim{})
+		g.Shape("command lease", limiter.Request{})
+		g.Shape("snapshot.limiter.sessions.last_response", limiter.Response{})
 	})
 }
 
 func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
-	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 236, compat.V2: 1}, state{})
+	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 236, compat.V2: 3}, state{})
 	commands := map[compat.Version][]any{}
 	for _, kind := range commandKinds {
 		cmd, _ := kind.decode([]byte("null"))
@@ -44,7 +46,7 @@ func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
 		commands[version] = append(commands[version], cmd)
 	}
 	// The outer key is the version of the kinds. Their original fields count as V1.
-	want := map[compat.Version]golden.FieldCounts{compat.V1: {compat.V1: 390, compat.V2: 2}}
+	want := map[compat.Version]golden.FieldCounts{compat.V1: {compat.V1: 390, compat.V2: 4}}
 	for version := range commands {
 		golden.CheckFieldCounts(t, want[version], commands[version]...)
 	}

@@ -15,6 +15,7 @@ import (
 	"forebay/raftstate/account"
 	"forebay/raftstate/secret"
 	"forebay/sink/anomaly/anomalytest"
+	"forebay/wal/message"
 )
 
 // Messages beyond the burst are rejected with a retry delay, Quota reports the remaining allowance,
@@ -61,7 +62,7 @@ func TestLimiterEnforcesPlanUntilDisabled(t *testing.T) {
 					n++ // a nil permit means that rate limiting is disabled
 					continue
 				}
-				got, tokenDecision := permit.AcquireTokens(ctx, 1)
+				got, tokenDecision := permit.AcquireTokens(ctx, 1, message.Normal)
 				if got == 0 && max(admitDecision.RetryAfter, tokenDecision.RetryAfter) <= 0 {
 					t.Error("got a rejection without RetryAfter")
 				}

@@ -104,11 +104,14 @@ func (a *accountState) buildLeaseReportLocked(now time.Duration) AccountLeaseRep
 		SpentTokens:    t.spentSinceReport,
 		ReservedTokens: t.reserved,
 		InFlight:       s.inFlight,
+
+		NeededLowTokens: a.waiters.neededLowTokens,
+		HasLowDemand:    a.waiters.neededLowTokens > 0 || now < a.demandEstimator.lowDemandUntil,
 	}
 	// A request that is waiting for a slot will also need a token.
 	report.NeededTokens = a.waiters.neededTokens + a.waiters.neededSlots
 	t.spentSinceReport = 0
-	if a.shouldReturnUnusedLease && report.NeededTokens == 0 {
+	if a.shouldReturnUnusedLease && a.waiters.isEmpty() {
 		t.dropFreeTokens()
 		report.WantedSlots = min(s.maxInFlight, s.inFlight)
 	} else {
@@ -188,10 +191,8 @@ const (
 // cachedLeaseRejection remembers that the cluster's last response granted too few tokens or
 // concurrency slots. The zero value means that the cluster granted everything that the node needed.
 type cachedLeaseRejection struct {
-	// reason is why too few tokens were granted. It is ReasonNone if enough were granted.
-	reason      RejectionReason
-	cachedUntil time.Duration // when the node may ask the cluster for tokens again
-	retryAt     time.Duration // when a token will be available
+	tokenRejection
+	low tokenRejection // for low-priority messages
 	// nextSlotRequestAt is when the node may ask the cluster for slots again. It is 0 if the
 	// cluster granted enough slots.
 	nextSlotRequestAt time.Duration
@@ -202,22 +203,35 @@ type cachedLeaseRejection struct {
 func (r *cachedLeaseRejection) updateFromGrant(
 	g *LeaseGrant, requestedSlots int64, now time.Duration,
 ) {
-	r.reason = g.Reason
-	if g.Reason != ReasonNone {
-		wait := time.Duration(g.RetryAfterMillis) * time.Millisecond
-		wait += wait/500 + 5*time.Millisecond // margin for clock drift between nodes
-		r.retryAt = now + wait
-		r.cachedUntil = now + min(wait, rejectionCacheTTL)
-	}
+	r.update(g.Reason, g.RetryAfterMillis, now)
+	r.low.update(g.LowReason, g.LowRetryAfterMillis, now)
 	r.nextSlotRequestAt = 0
 	if g.ConcurrencySlots < requestedSlots { // the cluster has no more slots for this account
 		r.nextSlotRequestAt = now + slotRejectionCacheTTL
 	}
 }
 
+// tokenRejection is the part of a cachedLeaseRejection that concerns tokens.
+type tokenRejection struct {
+	// reason is why too few tokens were granted. It is ReasonNone if enough were granted.
+	reason      RejectionReason
+	cachedUntil time.Duration // when the node may ask the cluster for tokens again
+	retryAt     time.Duration // when a token will be available
+}
+
+func (r *tokenRejection) update(reason RejectionReason, waitMillis int64, now time.Duration) {
+	r.reason = reason
+	if reason != ReasonNone {
+		wait := time.Duration(waitMillis) * time.Millisecond
+		wait += wait/500 + 5*time.Millisecond // margin for clock drift between nodes
+		r.retryAt = now + wait
+		r.cachedUntil = now + min(wait, rejectionCacheTTL)
+	}
+}
+
 // isUnexpired reports whether a cached rejection from the cluster is in effect at the given time.
 // While the rejection is in effect, the node rejects the account's messages without asking the
 // cluster again.
-func (r *cachedLeaseRejection) isUnexpired(now time.Duration) bool {
+func (r *tokenRejection) isUnexpired(now time.Duration) bool {
 	return r.reason != ReasonNone && now < r.cachedUntil
 }

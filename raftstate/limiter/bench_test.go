@@ -7,6 +7,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"forebay/wal/message"
 )
 
 // generousLimits is a plan that no test exhausts.
@@ -33,7 +35,7 @@ func submitOneMessage(client *Client, account string) Decision {
 	if decision.Reason != ReasonNone {
 		return decision
 	}
-	got, decision := p.AcquireTokens(context.Background(), 1)
+	got, decision := p.AcquireTokens(context.Background(), 1, message.Normal)
 	p.ChargeOrRefundTokens(got)
 	p.Release()
 	return decision

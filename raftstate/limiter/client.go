@@ -4,6 +4,8 @@ import (
 	"context"
 	"sync/atomic"
 	"time"
+
+	"forebay/wal/compat"
 )
 
 // LeaseServer applies lease requests to a State. A request for which Exchange returns an error may
@@ -21,6 +23,9 @@ type Config struct {
 	// the node always uses LeaseSourceCluster.
 	LeaseSource func() LeaseSource
 	LocalServer *LocalServer // required if LeaseSource is set
+
+	// FormatVersion returns the cluster's format version. If it is nil, the version is the newest.
+	FormatVersion func() compat.Version
 
 	// Now returns the monotonic time since a fixed moment. nil means the process's monotonic clock.
 	Now func() time.Duration
@@ -60,6 +65,9 @@ type Client struct {
 	stats    clientCounters
 
 	leaseSource atomic.Uint32 // the LeaseSource that Run last read from Config.LeaseSource
+	// keepsHeadroom is false until the cluster's format version lets lease requests say that
+	// messages have low priority.
+	keepsHeadroom atomic.Bool
 	// leaseRequestsFailingSince is when lease requests began to fail, as measured by Config.Now. It
 	// is nil while lease requests succeed.
 	leaseRequestsFailingSince atomic.Pointer[time.Duration]
@@ -184,24 +192,27 @@ func (c *Client) prefetchLeaseLocked(acct *accountState, now time.Duration) {
 // awaitTokens reserves up to n tokens, and requests tokens from the cluster if necessary. The
 // caller must hold acct's lock. awaitTokens releases the lock while it waits.
 func (c *Client) awaitTokens(
-	ctx context.Context, acct *accountState, n int64, now time.Duration,
+	ctx context.Context, acct *accountState, n int64, isLow bool, now time.Duration,
 ) (acquired int64, decision Decision) {
+	rejection, neededTokens := &acct.cachedRejection.tokenRejection, &acct.waiters.neededTokens
+	if isLow {
+		rejection, neededTokens = &acct.cachedRejection.low, &acct.waiters.neededLowTokens
+	}
 	tokensRequested := false
 	for {
 		acct.lease.expireIfDue(now)
-		acquired += acct.lease.tokens.reserve(n - acquired)
+		acquired += acct.lease.tokens.reserve(n-acquired, isLow)
 		if acquired == n {
 			return acquired, Decision{}
 		}
-		if acct.cachedRejection.isUnexpired(now) ||
-			tokensRequested && acct.cachedRejection.reason != ReasonNone {
-			retryAfter := max(time.Millisecond, acct.cachedRejection.retryAt-now)
-			return acquired, Decision{Reason: acct.cachedRejection.reason, RetryAfter: retryAfter}
+		if rejection.isUnexpired(now) || tokensRequested && rejection.reason != ReasonNone {
+			retryAfter := max(time.Millisecond, rejection.retryAt-now)
+			return acquired, Decision{Reason: rejection.reason, RetryAfter: retryAfter}
 		}
 		c.queue.push(acct)
-		acct.waiters.neededTokens += n - acquired
+		*neededTokens += n - acquired
 		waitResult := c.awaitLeaseResponse(ctx, acct)
-		acct.waiters.neededTokens -= n - acquired
+		*neededTokens -= n - acquired
 		if waitResult.Reason != ReasonNone {
 			return acquired, waitResult
 		}

@@ -59,6 +59,14 @@
 // plan, with a Rate under 40, a Burst under a fifth of Rate, or a W far below a minute. If an
 // account uses less than half of its plan, the node holds ten seconds of demand.
 //
+// # Headroom
+//
+// Low-priority messages may not use the last tenth of Rate and of Burst (HeadroomOf), so that an
+// account's bulk traffic does not lock out its urgent messages. The State grants neither tokens for
+// such messages nor prefetches of a node that has them from this headroom, and computes a separate
+// Retry-After for them. Leased tokens have no priority. A node that was granted tokens from the
+// headroom therefore withholds as many from low-priority messages. Quotas have no headroom.
+//
 // # Loss of quorum
 //
 // Ten seconds without a leader are treated as a loss of quorum rather than an election. Until then,

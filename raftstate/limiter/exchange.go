@@ -7,6 +7,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"forebay/wal/compat"
 )
 
 const (
@@ -118,6 +120,7 @@ func (c *Client) buildRequest(now time.Duration) *inFlightLeaseRequest {
 	if len(accounts) == 0 {
 		return nil
 	}
+	c.keepsHeadroom.Store(c.cfg.FormatVersion == nil || c.cfg.FormatVersion() >= compat.V2)
 	request := c.sessionsBySource[c.LeaseSource()].nextRequest(len(accounts))
 	out := &inFlightLeaseRequest{request: request, accounts: accounts, sentAt: now}
 	for i, acct := range accounts {
@@ -173,11 +176,19 @@ func (c *Client) applyResponse(out *inFlightLeaseRequest, resp *Response, now ti
 		})
 		return
 	}
+	shares := int64(1)
+	if c.LeaseSource() == LeaseSourceLocal {
+		shares = c.cfg.LocalServer.cfg.NodeCount()
+	}
 	for i, acct := range out.accounts {
+		g := &resp.Grants[i]
 		acct.mu.Lock()
-		acct.applyGrantLocked(&resp.Grants[i], out.sentAt, now)
+		acct.applyGrantLocked(g, out.sentAt, now)
+		room := acct.limits.DividedBy(shares).headroom()
+		acct.lease.tokens.headroomShortfall =
+			max(0, room.rate-g.RemainingTokens, room.burst-g.TokensInBucket)
 		acct.mu.Unlock()
-		for _, percent := range resp.Grants[i].CrossedQuotaPercents {
+		for _, percent := range g.CrossedQuotaPercents {
 			c.cfg.OnQuotaThreshold(acct.account, percent)
 		}
 	}

@@ -73,10 +73,16 @@ type tokenCounts struct {
 	reserved         int64
 	spentSinceReport int64 // tokens spent since the last report to the cluster
 	refillThreshold  int64 // the node requests more tokens when only this many free tokens are left
+	// headroomShortfall is how much of the plan's headroom the cluster had leased out or counted as
+	// spent at its last response. Low-priority messages leave that many of the free tokens unused.
+	headroomShortfall int64
 }
 
-func (t *tokenCounts) reserve(n int64) (reservedCount int64) {
+func (t *tokenCounts) reserve(n int64, isLow bool) (reservedCount int64) {
 	reservedCount = min(n, t.free)
+	if isLow {
+		reservedCount = min(n, max(0, t.free-t.headroomShortfall))
+	}
 	t.free -= reservedCount
 	t.reserved += reservedCount
 	return reservedCount
@@ -123,6 +129,7 @@ type tokenDemandEstimator struct {
 	lastUpdatedAt   time.Duration // when the last Report to the cluster was built
 	tokensRequested int64         // tokens requested for messages since lastUpdatedAt
 	tokensPerSecond float64       // averaged over demandAveragingWindow
+	lowDemandUntil  time.Duration // leaseIdleTimeout after the last low-priority message
 }
 
 // update adds the tokens that were requested since the last update to the moving average of the

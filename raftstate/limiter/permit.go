@@ -3,6 +3,8 @@ package limiter
 import (
 	"context"
 	"time"
+
+	"forebay/wal/message"
 )
 
 // Permit represents a request that the limiter has admitted and that is still in flight. The caller
@@ -38,16 +40,20 @@ func (p *Permit) consumesTokens(l Limits) bool {
 
 // AcquireTokens reserves tokens for up to n messages, and returns the number of reserved tokens. If
 // that number is less than n, the Decision gives the reason. If the plan is in shadow mode (not
-// enforced), the Decision always allows all messages.
+// enforced), the Decision always allows all messages. Messages of the priority message.Low do not
+// get the plan's headroom.
 //
 // AcquireTokens waits for the cluster only if this node has too few tokens. The caller must call
 // ChargeOrRefundTokens before calling AcquireTokens again.
-func (p *Permit) AcquireTokens(ctx context.Context, n int64) (acquired int64, decision Decision) {
+func (p *Permit) AcquireTokens(
+	ctx context.Context, n int64, priority message.Priority,
+) (acquired int64, decision Decision) {
 	l, periods := p.currentLimits()
 	stats := &p.client.stats
 	p.quotaReservations = p.quotaReservations[:0]
 	if p.consumesTokens(l) {
-		acquired, decision = p.reserveFromAllLimits(ctx, periods, n)
+		isLow := priority == message.Low && p.client.keepsHeadroom.Load()
+		acquired, decision = p.reserveFromAllLimits(ctx, periods, n, isLow)
 	}
 	if l.ShadowMode {
 		stats.countDecisions(ReasonNone, n)
@@ -63,7 +69,7 @@ func (p *Permit) AcquireTokens(ctx context.Context, n int64) (acquired int64, de
 // each message quota. That number is n if all of these limits have n tokens left. Otherwise it is
 // the lowest number that any of them has left.
 func (p *Permit) reserveFromAllLimits(
-	ctx context.Context, periods []QuotaPeriod, n int64,
+	ctx context.Context, periods []QuotaPeriod, n int64, isLow bool,
 ) (acquiredTokens int64, decision Decision) {
 	c := p.client
 	acquiredTokens = n
@@ -77,7 +83,7 @@ func (p *Permit) reserveFromAllLimits(
 		}
 		p.quotaReservations = append(p.quotaReservations, quotaReservation)
 	}
-	windowDecision := p.reserveRateLimitTokens(ctx, acquiredTokens)
+	windowDecision := p.reserveRateLimitTokens(ctx, acquiredTokens, isLow)
 	if p.rateLimitReservation.tokens < acquiredTokens {
 		acquiredTokens, decision = p.rateLimitReservation.tokens, windowDecision
 	}
@@ -89,11 +95,11 @@ func (p *Permit) reserveFromAllLimits(
 
 // reserveRateLimitTokens reserves up to n tokens in the account's rate limit window. If fewer than
 // n tokens could be reserved, the returned Decision says why.
-func (p *Permit) reserveRateLimitTokens(ctx context.Context, n int64) Decision {
+func (p *Permit) reserveRateLimitTokens(ctx context.Context, n int64, isLow bool) Decision {
 	acct := p.rateLimitReservation.account
 	acct.mu.Lock()
 	defer acct.mu.Unlock()
-	return p.rateLimitReservation.acquireTokensLocked(ctx, p.client, n)
+	return p.rateLimitReservation.acquireTokensLocked(ctx, p.client, n, isLow)
 }
 
 // reserveQuota reserves up to n tokens from a daily or monthly quota. If fewer than n are reserved,
@@ -104,7 +110,7 @@ func (c *Client) reserveQuota(
 	acct := c.accounts.getOrCreateAndLock(period.QuotaKey, period.Limits)
 	defer acct.mu.Unlock()
 	res := tokenReservation{account: acct}
-	decision := res.acquireTokensLocked(ctx, c, n)
+	decision := res.acquireTokensLocked(ctx, c, n, false)
 	if res.tokens < n && decision.Reason != ReasonUnavailable {
 		decision.Reason = period.RejectionReason
 		untilPeriodEnds := period.EndsAt.Sub(c.cfg.WallClock())
@@ -190,14 +196,19 @@ type tokenReservation struct {
 // acquireTokensLocked reserves up to n tokens. The caller must hold the account's lock. That lock
 // is released temporarily while acquireTokensLocked waits for the cluster.
 func (r *tokenReservation) acquireTokensLocked(
-	ctx context.Context, c *Client, n int64,
+	ctx context.Context, c *Client, n int64, isLow bool,
 ) (decision Decision) {
 	acct, now := r.account, c.cfg.Now()
 	r.leaseRevocationCount = acct.lease.revocationCount
 	acct.demandEstimator.tokensRequested += n
 	acct.demandEstimator.lastUsedAt = now
-	r.tokens, decision = c.awaitTokens(ctx, acct, n, now)
-	c.prefetchLeaseLocked(acct, now)
+	if isLow {
+		acct.demandEstimator.lowDemandUntil = now + leaseIdleTimeout
+	}
+	r.tokens, decision = c.awaitTokens(ctx, acct, n, isLow, now)
+	if !isLow || decision.Reason == ReasonNone { // otherwise there is nothing to prefetch
+		c.prefetchLeaseLocked(acct, now)
+	}
 	return decision
 }
 

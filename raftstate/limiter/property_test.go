@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"forebay/wal/message"
 )
 
 func drawLimits(t *rapid.T) Limits {
@@ -24,7 +26,7 @@ func acquireUntilRejected(client *Client, account string, l Limits) (n int64, de
 		if decision.Reason != ReasonNone {
 			return n, decision
 		}
-		got, decision := p.AcquireTokens(context.Background(), 1)
+		got, decision := p.AcquireTokens(context.Background(), 1, message.Normal)
 		p.ChargeOrRefundTokens(got)
 		p.Release()
 		if decision.Reason != ReasonNone {

@@ -14,6 +14,12 @@ type AccountLeaseReport struct {
 	PrefetchTokens int64 `json:"prefetch,omitzero"`  // tokens that the node expects to need soon
 	WantedSlots    int64 `json:"slots,omitzero"`     // how many concurrency slots the node asks for
 	InFlight       int64 `json:"in_flight,omitzero"` // admitted requests that have not finished
+
+	// NeededLowTokens is like NeededTokens, for low-priority messages. NeededTokens excludes them.
+	NeededLowTokens int64 `since:"2" json:"wanted_low,omitzero"`
+	// HasLowDemand means that the node has recently had low-priority messages. Its PrefetchTokens
+	// then must not come from the headroom, which other nodes may need.
+	HasLowDemand bool `since:"2" json:"low_demand,omitzero"`
 }
 
 // Request is a node's lease request to the cluster. Each process numbers its requests (Seq) within
@@ -42,6 +48,9 @@ type LeaseGrant struct {
 	// RetryAfterMillis is the time until another token becomes available. It is set if fewer tokens
 	// were granted than the node needs.
 	RetryAfterMillis int64 `json:"wait_ms,omitzero"`
+	// LowReason and LowRetryAfterMillis are like Reason and RetryAfterMillis, for NeededLowTokens.
+	LowReason           RejectionReason `since:"2" json:"low_reason,omitzero"`
+	LowRetryAfterMillis int64           `since:"2" json:"low_wait_ms,omitzero"`
 	// Tokens left in the rate limit window, cluster-wide.
 	RemainingTokens int64 `json:"remaining,omitzero"`
 	// TokensInBucket is the number of tokens left in the account's cluster-wide token bucket.

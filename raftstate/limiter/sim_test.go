@@ -24,6 +24,8 @@ import (
 // probability per network message, and a time.Duration field is the mean time between faults. A
 // zero value disables the fault.
 type faults struct {
+	lowPriorityProbability float64 // the part of generateLoad's messages that has low priority
+
 	lossProbability, duplicateProbability float64       // probabilities per network message, in each direction
 	maxDelay                              time.Duration // the maximum network delay
 	lateDuplicateProbability              float64       // probability that a duplicate is delayed by up to 10 s
@@ -333,7 +335,8 @@ func (sim *simulation) changePlan(account string, l Limits) {
 func (sim *simulation) generateLoad(account string, pick func() *simNode, meanInterval time.Duration) {
 	sim.schedule(time.Duration(sim.rng.ExpFloat64()*float64(meanInterval)), nil, func() {
 		n := pick()
-		sim.schedule(0, n, func() { n.serve(&request{account: account, messageCount: 1}) })
+		isLow := sim.trueWithProbability(sim.faults.lowPriorityProbability)
+		sim.schedule(0, n, func() { n.serve(&request{account: account, messageCount: 1, isLow: isLow}) })
 		sim.generateLoad(account, pick, meanInterval)
 	})
 }

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"slices"
 	"time"
+
+	"forebay/wal/message"
 )
 
 // simNode is a simulated machine that runs one process with a real Client.
@@ -280,6 +282,7 @@ type request struct {
 	account      string
 	node         uint16
 	messageCount int64
+	isLow        bool
 	storageUnits int64 // the storage units of all messages together
 	quotaDay     string
 	duration     time.Duration
@@ -334,7 +337,11 @@ func (n *simNode) serve(r *request) {
 		sim.requests[r.account] = append(sim.requests[r.account], r)
 		n.inFlightRequests = append(n.inFlightRequests, r)
 		r.planVersion = n.newestPlanVersion[r.account]
-		r.acquiredTokens, r.tokenDecision = p.AcquireTokens(context.Background(), r.messageCount)
+		priority := message.Normal
+		if r.isLow {
+			priority = message.Low
+		}
+		r.acquiredTokens, r.tokenDecision = p.AcquireTokens(context.Background(), r.messageCount, priority)
 		if r.acquiredTokens > 0 && r.storageUnits > 0 {
 			r.quotaDay = dateInBerlin(sim.now)
 			if decision := p.AcquireStorage(context.Background(), r.storageUnits); decision.Reason != ReasonNone {

@@ -14,7 +14,8 @@ import (
 var allFaults = faults{lossProbability: 0.02, duplicateProbability: 0.1, maxDelay: 20 * time.Millisecond, lateDuplicateProbability: 0.3, meanTimeBetweenElections: 40 * time.Second,
 	meanTimeBetweenCrashes:   50 * time.Second,
 	meanTimeBetweenShutdowns: 100 * time.Second, meanTimeBetweenDiskLosses: 150 * time.Second, meanTimeBetweenPauses: 60 * time.Second, meanTimeBetweenPartitions: 90 * time.Second,
-	meanTimeBetweenPlanChanges: 30 * time.Second, maxClockDrift: 0.001, rejectAfterAdmitProbability: 0.05, enforceLocallyWithoutQuorum: true}
+	meanTimeBetweenPlanChanges: 30 * time.Second, maxClockDrift: 0.001, rejectAfterAdmitProbability: 0.05, enforceLocallyWithoutQuorum: true,
+	lowPriorityProbability: 0.3}
 
 var simPlans = map[string]Limits{
 	"hot":      {Rate: 200, Burst: 40, MaxConcurrent: 20},

@@ -232,9 +232,9 @@ func (s *State) applyUsageReport(
 }
 
 // extendLease grants a node what the node's report asks for, as far as the limits allow. It grants
-// concurrency slots first, then tokens for waiting callers, and then tokens to prefetch. For
-// prefetching, the remaining tokens are divided equally among the reachable nodes, and the node
-// gets at most its share.
+// concurrency slots first, then tokens for waiting callers, those of low priority last, and then
+// tokens to prefetch. For prefetching, the remaining tokens are divided equally among the reachable
+// nodes, and the node gets at most its share.
 //
 // The result "contended" is true if the node got less than it needs because other nodes hold the
 // remaining tokens or slots.
@@ -250,22 +250,33 @@ func (s *State) extendLease(
 		slotsOnOtherNodes > 0
 
 	u.clampBucket(s.Now, window, l)
-	freeTokens := max(0, min(l.Rate-u.spentAndLeasedTokens(s.Now, window), u.BucketLevel/window))
+	inWindow, inBucket := l.Rate-u.spentAndLeasedTokens(s.Now, window), u.BucketLevel/window
+	freeTokens, room := max(0, min(inWindow, inBucket)), l.headroom()
 	immediateTokens := min(report.NeededTokens, freeTokens)
-	contended = contended ||
-		immediateTokens < report.NeededTokens && u.unspentLeasedTokens(s.Now) > lease.Tokens
+	spareTokens := freeTokens - immediateTokens
+	if report.HasLowDemand {
+		spareTokens = max(0, min(inWindow-room.rate, inBucket-room.burst)-immediateTokens)
+	}
+	lowTokens := min(report.NeededLowTokens, spareTokens)
+	isShort := immediateTokens < report.NeededTokens || lowTokens < report.NeededLowTokens
+	contended = contended || isShort && u.unspentLeasedTokens(s.Now) > lease.Tokens
 	// Grant tokens only if the node is able to serve a request for the account. Without a
 	// concurrency slot, the tokens would sit unused while another node may need them.
 	if l.ShadowMode || report.InFlight > 0 || min(lease.ConcurrencySlots, availableSlots) > 0 {
 		unreservedTokens := lease.Tokens - min(report.ReservedTokens, lease.Tokens)
 		prefetchTokens := max(0, report.PrefetchTokens-unreservedTokens)
-		g.Tokens = immediateTokens +
-			min(prefetchTokens, (freeTokens-immediateTokens)/int64(max(1, len(s.reachableNodes))))
+		g.Tokens = immediateTokens + lowTokens +
+			min(prefetchTokens, (spareTokens-lowTokens)/int64(max(1, len(s.reachableNodes))))
 	}
 	lease.Tokens += g.Tokens
 	u.BucketLevel -= g.Tokens * window
 	if g.Tokens < report.NeededTokens {
-		g.Reason, g.RetryAfterMillis = u.retryAfter(lease.Node, s.Now, window, l, s.reachableNodes)
+		g.Reason, g.RetryAfterMillis = u.retryAfter(
+			lease.Node, s.Now, window, l, headroom{}, s.reachableNodes)
+	}
+	if lowTokens < report.NeededLowTokens {
+		g.LowReason, g.LowRetryAfterMillis = u.retryAfter(
+			lease.Node, s.Now, window, l, room, s.reachableNodes)
 	}
 	return contended
 }

@@ -240,13 +240,14 @@ func (u *accountUsage) isIdle(now, windowMillis int64) bool {
 const unusedTokenReturnMillis = 900
 
 // retryAfter reports which limit prevents the given node from getting a token, and estimates how
-// many milliseconds the node has to wait. The estimate makes these assumptions:
+// many milliseconds the node has to wait if it must leave room unused. The estimate makes these
+// assumptions:
 //
 //   - No other message is accepted in the meantime.
 //   - Reachable nodes return their unused tokens.
 //   - Tokens leased to unreachable nodes are unavailable until the leases expire.
 func (u *accountUsage) retryAfter(
-	node uint16, now, window int64, l Limits, reachable []uint16,
+	node uint16, now, window int64, l Limits, room headroom, reachable []uint16,
 ) (RejectionReason, int64) {
 	// Sum the tokens and slots leased to unreachable nodes, and find when the last of those leases
 	// expires.
@@ -263,7 +264,13 @@ func (u *accountUsage) retryAfter(
 		}
 	}
 	waitMillisByReason := [...]int64{
-		ReasonRateLimit: u.millisUntilRateAllows(node, now, window, l, reachable),
+		ReasonRateLimit: u.millisUntilRateAllows(node, now, window, l.Rate-room.rate, reachable),
+	}
+	if room.rate > 1 && waitMillisByReason[ReasonRateLimit] > 0 {
+		// Wait for more than one token. Urgent messages would take that one first, again and again,
+		// until the API client gives up.
+		waitMillisByReason[ReasonRateLimit] = u.millisUntilRateAllows(
+			node, now, window, l.Rate-room.rate-room.rate/2, reachable)
 	}
 	if slots >= l.MaxConcurrent {
 		retentionMillis := max(
@@ -271,12 +278,12 @@ func (u *accountUsage) retryAfter(
 		)
 		waitMillisByReason[ReasonConcurrencyLimit] = lastLeaseExpiry + retentionMillis - now
 	}
-	switch {
-	case tokens >= l.Burst:
-		waitMillisByReason[ReasonBurstLimit] = lastLeaseExpiry + window/l.Rate + 1 - now
-	case u.BucketLevel < window:
-		waitMillisByReason[ReasonBurstLimit] = (window-u.BucketLevel)/l.Rate + 1
-		if u.unspentLeasedTokens(now) >= l.Burst {
+	switch burst, neededLevel := l.Burst-room.burst, (room.burst+1)*window; {
+	case tokens >= burst:
+		waitMillisByReason[ReasonBurstLimit] = lastLeaseExpiry + neededLevel/l.Rate + 1 - now
+	case u.BucketLevel < neededLevel:
+		waitMillisByReason[ReasonBurstLimit] = (neededLevel-u.BucketLevel)/l.Rate + 1
+		if u.unspentLeasedTokens(now) >= burst {
 			waitMillisByReason[ReasonBurstLimit] += unusedTokenReturnMillis
 		}
 	}
@@ -289,12 +296,12 @@ func (u *accountUsage) retryAfter(
 	return reason, longestWait
 }
 
-// millisUntilRateAllows returns how many milliseconds the node must wait until l.Rate allows it to
+// millisUntilRateAllows returns how many milliseconds the node must wait until rate allows it to
 // accept another message.
 func (u *accountUsage) millisUntilRateAllows(
-	node uint16, now, windowMillis int64, l Limits, reachableNodes []uint16,
+	node uint16, now, windowMillis, rate int64, reachableNodes []uint16,
 ) int64 {
-	excessTokens := u.spentAndLeasedTokens(now, windowMillis) - l.Rate + 1
+	excessTokens := u.spentAndLeasedTokens(now, windowMillis) - rate + 1
 	if excessTokens <= 0 {
 		return 0
 	}

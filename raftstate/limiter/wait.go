@@ -10,11 +10,14 @@ import (
 // next responds to a lease request for the account.
 type leaseWaiters struct {
 	neededTokens     int64
+	neededLowTokens  int64 // for low-priority messages, which neededTokens excludes
 	neededSlots      int64
 	clusterResponded chan struct{} // closed by wakeAll; nil if no caller is waiting
 }
 
-func (w *leaseWaiters) isEmpty() bool { return w.neededTokens == 0 && w.neededSlots == 0 }
+func (w *leaseWaiters) isEmpty() bool {
+	return w.neededTokens == 0 && w.neededLowTokens == 0 && w.neededSlots == 0
+}
 
 // nextResponseSignal returns a channel that is closed when the cluster's next response for the
 // account arrives.

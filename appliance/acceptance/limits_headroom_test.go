@@ -1,0 +1,122 @@
+package acceptance
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/config"
+	"forebay/raftstate/account"
+)
+
+func archiveMessageWithPriority(priority string) string {
+	return fmt.Sprintf(`{"channel":"archive","body":"x","priority":%q}`, priority)
+}
+
+// submitBatchOfPriorities returns one letter for each result: a for accepted, or r for rejected.
+func submitBatchOfPriorities(t *testing.T, n *appliancetest.Node, key, query, priorities string) (results string) {
+	t.Helper()
+	var lines []string
+	for priority := range strings.FieldsSeq(priorities) {
+		lines = append(lines, archiveMessageWithPriority(priority))
+	}
+	_, text := requestWithAPIKey(t, n, key, "/v1/messages/batch"+query, "application/x-ndjson", strings.Join(lines, "\n"))
+	for line := range strings.Lines(text) {
+		results += map[bool]string{true: "a", false: "r"}[strings.Contains(line, `"accepted"`)]
+	}
+	return results
+}
+
+// A newsletter takes all that it can get on one node, while login codes arrive at another.
+func TestNewsletterLeavesRoomForLoginCodes(t *testing.T) {
+	for _, nodeCount := range []int{1, 3} {
+		t.Run(fmt.Sprint("nodes=", nodeCount), func(t *testing.T) {
+			runOnVirtualTime(t, func(t *testing.T) {
+				const rate, window = 200, 10 * time.Second
+				c := appliancetest.StartCluster(t, nodeCount, withSmallPlan(window, account.Plan{RequestsPerMinute: rate, Burst: 50, MaxConcurrent: 20}))
+				key := ensureAccountOnSmallPlan(t, c.Nodes[1])
+				c.WaitForAPIKey(key)
+				accepted := 0
+				for i := range 2 * window / (500 * time.Millisecond) {
+					accepted += strings.Count(submitBatchOfPriorities(t, c.Nodes[1], key, "", strings.Repeat("low ", 60)), "a")
+					if i%2 == 1 {
+						resp, text := requestWithAPIKey(t, c.Nodes[uint16(nodeCount)], key, "/v1/messages", "application/json", archiveMessageWithPriority("critical"))
+						if resp.status != 202 {
+							t.Errorf("code %d: %s", i/2, text)
+						}
+					}
+					time.Sleep(500 * time.Millisecond)
+				}
+				if accepted < 2*rate*3/4 {
+					t.Errorf("the newsletter got only %d messages in two windows", accepted)
+				}
+			})
+		})
+	}
+}
+
+func TestLowPriorityStopsAtHeadroom(t *testing.T) {
+	for _, c := range []struct {
+		name                  string
+		plan                  account.Plan
+		wantLow, wantCritical int
+	}{
+		{"burst", account.Plan{RequestsPerMinute: 100, Burst: 20}, 18, 2},
+		{"window", account.Plan{RequestsPerMinute: 20, Burst: 20}, 18, 2},
+		{"two messages", account.Plan{RequestsPerMinute: 2, Burst: 2}, 1, 1},
+		{"one message", account.Plan{RequestsPerMinute: 1, Burst: 1}, 1, 0},
+		{"only low", account.Plan{RequestsPerMinute: 20, Burst: 20, HighestPriority: "low"}, 20, 0},
+	} {
+		for _, eventLoop := range []bool{true, false} {
+			t.Run(fmt.Sprint(c.name, "/event_loop=", eventLoop), func(t *testing.T) {
+				runOnVirtualTime(t, func(t *testing.T) {
+					plan := c.plan
+					plan.MaxConcurrent = 4
+					n := appliancetest.Start(t, withSmallPlan(time.Minute, plan), func(c *config.Config) { c.HTTP.EventLoop = eventLoop })
+					key := ensureAccountOnSmallPlan(t, n)
+					sendAll := func(priority string) (accepted int, last rateLimitResponse) {
+						for ; ; accepted++ {
+							last, _ = requestWithAPIKey(t, n, key, "/v1/messages", "application/json", archiveMessageWithPriority(priority))
+							if last.status != 202 {
+								return accepted, last
+							}
+						}
+					}
+					low, _ := sendAll("low")
+					critical, _ := sendAll("critical")
+					if low != c.wantLow || critical != c.wantCritical {
+						t.Errorf("accepted %d low and %d critical, want %d and %d", low, critical, c.wantLow, c.wantCritical)
+					}
+					if c.name != "burst" {
+						return // package limiter tests the long waits
+					}
+					time.Sleep(time.Second)
+					_, rejection := sendAll("low")
+					time.Sleep(time.Duration(rejection.RetryAfter) * time.Second)
+					if low, _ = sendAll("low"); low == 0 || rejection.Code != "burst_limited" {
+						t.Errorf("accepted %d after the rejection %+v", low, rejection)
+					}
+				})
+			})
+		}
+	}
+}
+
+func TestOnlyLowLinesOfBatchStopAtHeadroom(t *testing.T) {
+	for query, want := range map[string]string{"": "araarr", "?ordered=true": "ar"} {
+		t.Run(query, func(t *testing.T) {
+			runOnVirtualTime(t, func(t *testing.T) {
+				n := appliancetest.Start(t, withSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 30, Burst: 30, MaxConcurrent: 4}))
+				key := ensureAccountOnSmallPlan(t, n)
+				if got := submitBatchOfPriorities(t, n, key, query, strings.Repeat("low normal low ", 9)); got != strings.Repeat("a", 27) {
+					t.Errorf("below the headroom: got %s", got)
+				}
+				if got := submitBatchOfPriorities(t, n, key, query, "critical low high normal low critical"); got != want {
+					t.Errorf("got %s, want %s", got, want)
+				}
+			})
+		})
+	}
+}
