@@ -2186,6 +2186,8 @@ components:
             - `temporary_failure`: the failure may be transient, so the message is retried.
             - `throttled`: the provider or receiver applied a rate limit, so the message is retried.
             - `unknown`: the request was sent, but no response arrived.
+
+            If the provider accepts an attempt and later reports a retryable error, the error has an entry of its own.
         channel_code: {type: string}
         duration_ms: {type: integer, minimum: 0}
         response:

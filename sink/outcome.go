@@ -143,6 +143,17 @@ type DeliveryError struct {
 	ResponseExcerpt string
 	// IsResponsePrivate becomes message.Attempt.IsResponsePrivate.
 	IsResponsePrivate bool
+	// IsReported means that the error came in a delivery report, after the attempt was accepted.
+	IsReported bool
+}
+
+// AddToReport makes r a report of the error e. A permanent error makes the message undelivered. Any
+// other queues it again, so the message's Channel must be a ReportClassifier.
+func (e *DeliveryError) AddToReport(r *message.Report) {
+	r.Status, r.Failure, r.Response = message.Queued, e.Failure(), e.ResponseExcerpt
+	if e.Outcome == OutcomePermanentFailure {
+		r.Status = message.Undelivered
+	}
 }
 
 // WithResponseExcerpt sets ResponseExcerpt on the *DeliveryError in err's chain, if there is one,

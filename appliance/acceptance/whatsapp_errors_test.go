@@ -108,7 +108,7 @@ func testPerMessageWhatsAppErrors(t *testing.T) {
 		submitWithFault(c, 99, sinktest.WhatsAppAsyncFailure(c.whatsAppCode), "undelivered", "sent")
 	}
 	// WhatsApp accepts this message and reports the failure later, which leads to a retry.
-	submitWithFault(whatsAppErrorCase{132015, "template_error"}, 99, sinktest.FaultFailQualityAssessment, "queued", "sent")
+	submitWithFault(whatsAppErrorCase{132015, "template_error"}, 99, sinktest.FaultFailQualityAssessment, "queued", "sent temporary_failure")
 	for i, c := range transientWhatsAppErrors {
 		submitWithFault(c, 2, sinktest.WhatsAppErrorFault([]int{400, 500, 503}[i%3], c.whatsAppCode, 0), "sent or later", "temporary_failure temporary_failure sent")
 	}

@@ -34,6 +34,7 @@ import (
 	"forebay/sink/retry"
 	"forebay/sink/webhook"
 	"forebay/sink/whatsapp"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -42,6 +43,7 @@ type Config struct {
 	Node       uint16 // this node's ID
 	Settings   config.Source
 	Cluster    *raftstate.Node
+	Format     *compat.Tracker
 	Store      sink.Store
 	Channels   Channels
 	Dispatcher *dispatch.Dispatcher
@@ -160,7 +162,17 @@ func (h *Handler) ReceiveReport(ctx context.Context, channel string, header http
 	for _, pref := range preferences {
 		err = errors.Join(err, h.applyMarketingPreference(ctx, pref))
 	}
-	return errors.Join(err, h.cfg.Tracker.ApplyReports(ctx, reports))
+	return errors.Join(err, h.applyReports(ctx, reports))
+}
+
+// applyReports stores reports, without the fields that the cluster's format version lacks.
+func (h *Handler) applyReports(ctx context.Context, reports []message.Report) error {
+	if h.cfg.Format.Current() < compat.V2 {
+		for i := range reports {
+			reports[i].Response = ""
+		}
+	}
+	return h.cfg.Tracker.ApplyReports(ctx, reports)
 }
 
 // RecordRejectedReport counts and logs a delivery report that was rejected before its body was

@@ -277,6 +277,8 @@ type Attempt struct {
 	// - `temporary_failure`: the failure may be transient, so the message is retried.
 	// - `throttled`: the provider or receiver applied a rate limit, so the message is retried.
 	// - `unknown`: the request was sent, but no response arrived.
+	//
+	// If the provider accepts an attempt and later reports a retryable error, the error has an entry of its own.
 	Outcome string `json:"outcome"`
 
 	// Response The first kilobyte of the response from the webhook receiver, the SMTP relay or WhatsApp, as plain text.

@@ -1,6 +1,10 @@
 package dispatch
 
-import "forebay/wal/message"
+import (
+	"slices"
+
+	"forebay/wal/message"
+)
 
 // finalStateCache remembers the final states of recently finished messages. After a failover to a
 // lagging standby, the database may have lost those states, so that the messages appear to be
@@ -39,6 +43,9 @@ func (c *finalStateCache) lookupLostFinalState(
 	if isCached {
 		finalState, _ = message.DecodeState(encoded)
 	}
+	// A reported error that uses no attempt, such as throttling, lowers attemptsUsed again.
+	isLast := func(a message.Attempt) bool { return a.At.Equal(lastAttempt(&finalState).At) }
 	return finalState, finalState.Status == message.Canceled ||
-		attemptsUsed(&finalState) > attemptsUsed(&r.State)
+		attemptsUsed(&finalState) > attemptsUsed(&r.State) &&
+			!slices.ContainsFunc(r.Attempts, isLast)
 }

@@ -76,6 +76,8 @@ type providerResponseHistory struct {
 	lastRejectedAt            time.Time
 	lastRejectionText         string // text of the last rejection, shown to operators
 	lastRejectionWasTemporary bool   // the last rejection was a temporary failure
+	// lastRevokedAt is when a delivery report last turned an accepted first attempt into a failure.
+	lastRevokedAt time.Time
 
 	// rejectionStreak counts the messages rejected since lastAcceptedAt, excluding permanent
 	// rejections. If all counted messages belong to one account, soleRejectedAccount names that
@@ -129,11 +131,15 @@ func (h *responseHistory) recordAccepted(
 		h.lastAcceptedAccounts[1] = h.lastAcceptedAccounts[0]
 	}
 	h.lastAcceptedAccounts[0] = acceptedRequest{r.account, now}
-	if countUnclassifiedFailures(priorAttempts) > 0 {
+	isEvidence := !mayFailAgainInReport(priorAttempts)
+	if isEvidence && countUnclassifiedFailures(priorAttempts) > 0 {
 		h.lastAcceptAfterRejectionAt = now
 	}
 	for s := range h.scopeHistoriesFor(r) {
-		s.lastAcceptedAt, s.rejectionStreak = now, 0
+		s.rejectionStreak = 0
+		if isEvidence {
+			s.lastAcceptedAt = now
+		}
 		if len(priorAttempts) == 0 {
 			s.recordFirstAttemptResult(false)
 		} else {
@@ -169,7 +175,15 @@ func (h *responseHistory) recordRejection(
 		if err.Cause != nil {
 			s.lastRejectionText = err.Cause.Error()
 		}
-		if isFirstSinceStart {
+		if err.IsReported && len(priorAttempts) == 0 {
+			s.lastRevokedAt = now
+		}
+		switch {
+		case err.IsReported && s.rejectedCount() < s.recentAttemptCount:
+			// The attempt was counted as accepted. Set the newest bit that is clear.
+			s.recentRejectionBitmap |= s.recentRejectionBitmap + 1
+			s.updateMajorityRejectedSince(now)
+		case isFirstSinceStart:
 			s.recordFirstAttemptResult(true)
 			s.updateMajorityRejectedSince(now)
 		}
@@ -255,7 +269,8 @@ func (h *responseHistory) inOutage(r accountAndDestination) bool {
 //   - The message has had at least minRejectionsToFailMessage such rejections, counting the current
 //     one and those in priorAttempts.
 //   - Since the message's previous attempt, the provider has accepted another message from the same
-//     account to the same destination. This shows that there is no outage.
+//     account to the same destination. This shows that there is no outage, unless the provider has
+//     also reported such a message as failed.
 //   - No rejected message has succeeded on a retry within recentRetrySuccessWindow. This shows that
 //     the provider is not rejecting at random.
 func (h *responseHistory) isRejectionPermanent(
@@ -267,7 +282,8 @@ func (h *responseHistory) isRejectionPermanent(
 	}
 	previous := priorAttempts[len(priorAttempts)-1]
 	s := h.scopes[limitScope{limitScopeDestination, r.account, r.destination}]
-	return s != nil && s.lastAcceptedAt.After(previous.At.Add(previous.Duration))
+	since := previous.At.Add(previous.Duration)
+	return s != nil && s.lastAcceptedAt.After(since) && !s.lastRevokedAt.After(since)
 }
 
 func countUnclassifiedFailures(attempts []message.Attempt) (n int) {

@@ -34,6 +34,9 @@ func (r *storeReader) run(ctx context.Context) {
 		r.didWorkThisRound = false
 		r.runStepWithBackoff(ctx, func() (bool, error) { return r.loadDueDeliveriesLocked(ctx) })
 		r.runStepWithBackoff(ctx, func() (bool, error) {
+			return r.recordReportedFailuresLocked(ctx), nil
+		})
+		r.runStepWithBackoff(ctx, func() (bool, error) {
 			return r.finalizeExpiredDeliveriesLocked(ctx)
 		})
 		r.runStepWithBackoff(ctx, func() (bool, error) { return r.prefetchLocked(ctx) })

@@ -22,11 +22,12 @@ func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) erro
 			}
 			r, err := s.findMessageForReport(ctx, w, &reports[i])
 			mergedState := r.MergeReport(reports[i].ToPartialState(), time.Now())
-			switch {
-			case errors.Is(err, sink.ErrNotFound),
-				err == nil && reports[i].MustWaitUntilSent(r.State):
+			mustWait := errors.Is(err, sink.ErrNotFound) ||
+				err == nil && reports[i].MustWaitUntilSent(r.State)
+			if mustWait || err == nil && reports[i].MustBeMergedAgain(r.State) {
 				err = s.saveUnmatchedReport(ctx, w, &reports[i])
-			case err == nil && !mergedState.Equivalent(&r.State):
+			}
+			if err == nil && !mustWait && !mergedState.Equivalent(&r.State) {
 				dueAt := r.dueAt
 				if mergedState.Status.IsPending() && !r.Status.IsPending() {
 					dueAt = w.requeueSentMessage(&r, mergedState)

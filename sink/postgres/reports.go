@@ -3,6 +3,8 @@ package postgres
 import (
 	"cmp"
 	"context"
+	"database/sql/driver"
+	"encoding/json"
 	"slices"
 	"time"
 
@@ -83,7 +85,34 @@ var reportColumns = []string{
 // columnValues returns pointers to the fields of r, in the order of reportColumns.
 func (r *deliveryReportRow) columnValues() []any {
 	return []any{(*channelText)(&r.Channel), (*nullIfEmptyText)(&r.ProviderID), (*zeronull.UUID)(&r.ID),
-		(*statusText)(&r.Status), (*zeronull.Timestamptz)(&r.At), &r.Failure, &r.RecipientNumber}
+		(*statusText)(&r.Status), (*zeronull.Timestamptz)(&r.At), (*reportError)(&r.Report), &r.RecipientNumber}
+}
+
+// reportError maps a report's Failure and Response to the JSON column reports.error.
+type reportError message.Report
+
+type reportErrorJSON struct {
+	*message.Failure
+	Response string `json:"response,omitzero"`
+}
+
+// Value implements driver.Valuer.
+func (r *reportError) Value() (driver.Value, error) {
+	if r.Failure == nil {
+		return nil, nil
+	}
+	text, err := json.Marshal(reportErrorJSON{r.Failure, r.Response})
+	return string(text), err
+}
+
+// ScanBytes implements pgtype.BytesScanner.
+func (r *reportError) ScanBytes(text []byte) (err error) {
+	var decoded reportErrorJSON
+	if text != nil {
+		err = json.Unmarshal(text, &decoded)
+	}
+	r.Failure, r.Response = decoded.Failure, decoded.Response
+	return err
 }
 
 // refersTo reports whether r refers to m. A Forebay message ID in r takes precedence over the
@@ -121,7 +150,9 @@ func (s *Store) mergeReportsInTransaction(ctx context.Context, reportsToLookUp [
 			for _, r := range storedReports { // findReports returns the earliest report first
 				if r.refersTo(&m) && !r.MustWaitUntilSent(mergedRecord.State) {
 					mergedRecord.State = mergedRecord.MergeReport(r.ToPartialState(), time.Now())
-					mergedRowIDs = append(mergedRowIDs, r.rowID)
+					if !r.MustBeMergedAgain(mergedRecord.State) {
+						mergedRowIDs = append(mergedRowIDs, r.rowID)
+					}
 				}
 			}
 			if !mergedRecord.State.Equivalent(&m.State) {

@@ -64,6 +64,7 @@ func RunQueueSuite(
 			{"report completes delivery", q.testReportCompletesDelivery},
 			{"report before outcome", q.testReportArrivesBeforeOutcome},
 			{"report requeues message", q.testRetryableFailureReportQueuesMessageAgain},
+			{"report explains attempt", q.testReportExplainsAttempt},
 			{"callbacks", q.testCallbacks},
 			{"callbacks have no sequence number", q.testCallbacksHaveNoSequenceNumber},
 			{"event fan-out", q.testEventFanOut},

@@ -320,6 +320,32 @@ func (q *queueSuite) testRetryableFailureReportQueuesMessageAgain(t *testing.T) 
 	}
 }
 
+// testReportExplainsAttempt checks that the provider's explanation in a failure report becomes the
+// response of the attempt, whether the report arrives before or after the attempt is recorded.
+func (q *queueSuite) testReportExplainsAttempt(t *testing.T) {
+	for _, reportArrivesEarly := range []bool{false, true} {
+		n, account := q.newNode(), q.newAccount()
+		d := q.enqueue(t, n, whatsAppMessage(account), "whatsapp", 1)[0]
+		report := message.Report{Channel: message.ChannelWhatsApp, ID: d.Record.ID,
+			ProviderID: account + "p", Status: message.Undelivered, At: time.Now(),
+			Failure: &message.Failure{Code: "x"}, Response: "the file is too large"}
+		sentState := withAttempt(d.Record.State, message.Sent, "sent")
+		sentState.SentAt, sentState.ProviderID = recentTimePlusMillis(8), report.ProviderID
+		if reportArrivesEarly {
+			q.applyReports(t, report)
+		}
+		q.recordChanges(t, sink.DeliveryChange{Delivery: d, State: sentState})
+		if !reportArrivesEarly {
+			q.applyReports(t, report)
+		}
+		got := q.get(t, account, d.Record.ID)
+		if got.Status != message.Undelivered || *got.Error != *report.Failure ||
+			len(got.Attempts) != 1 || got.Attempts[0].Response != report.Response {
+			t.Errorf("early %v: got %+v", reportArrivesEarly, got.State)
+		}
+	}
+}
+
 // testCallbacks checks that every status change after the initial status "accepted" creates a
 // callback, whichever store method makes the change. It also checks that callbacks do not have
 // callbacks of their own.

@@ -97,7 +97,10 @@ type Channel struct {
 	recipientLimiter recipientLimiter
 }
 
-var _ sink.Channel = (*Channel)(nil)
+var (
+	_ sink.Channel          = (*Channel)(nil)
+	_ sink.ReportClassifier = (*Channel)(nil)
+)
 
 // New returns a WhatsApp channel. No connection is opened until the first Send.
 func New(cfg Config) (*Channel, error) {

@@ -60,8 +60,13 @@ type statusUpdate struct {
 	Status       string         `json:"status"`
 	Timestamp    jsontext.Value `json:"timestamp"` // Unix seconds; Meta currently sends a string
 	CallbackData string         `json:"biz_opaque_callback_data"`
+	RecipientID  string         `json:"recipient_id"`
 	Errors       []struct {
-		Code int `json:"code"`
+		Code    int    `json:"code"`
+		Message string `json:"message"`
+		Data    struct {
+			Details string `json:"details"`
+		} `json:"error_data"`
 	} `json:"errors"`
 }
 
@@ -142,13 +147,7 @@ func (u *statusUpdate) toReport(
 	case "read", "played": // "played" is the equivalent of "read" for voice messages
 		r.Status = message.Read
 	case "failed":
-		r.Status, r.Failure = message.Undelivered, u.toFailure()
-		switch sink.OutcomeOf(DeliveryErrorFromReport(&r)) {
-		// These errors are not permanent, so queue the message for a retry, just as if the error
-		// had come in the API response.
-		case sink.OutcomeChannelStopped, sink.OutcomeTemporaryFailure, sink.OutcomeThrottled:
-			r.Status, r.Failure.Retryable = message.Queued, true
-		}
+		u.toError().AddToReport(&r)
 	default: // ignore other statuses, such as "deleted"
 		return r, false
 	}
@@ -165,42 +164,36 @@ func (u *statusUpdate) toReport(
 	return r, r.Valid()
 }
 
-// DeliveryErrorFromReport classifies the failure in a status report. It uses the same table of
-// error codes that classifies API responses. It returns nil if the report has no failure, or if the
-// failure has no Graph API error code.
-//
-// If the failure concerns the whole WhatsApp account, the returned error has the outcome
-// sink.OutcomeChannelStopped. Sending must stop, because Meta would accept each further message and
-// then report it as failed.
+// ClassifyReport implements sink.ReportClassifier.
+func (*Channel) ClassifyReport(f *message.Failure) sink.Classification {
+	return classifyReportedCode(f.ChannelCode)
+}
+
+// DeliveryErrorFromReport returns the error in a status report, or nil if it has none.
 func DeliveryErrorFromReport(r *message.Report) *sink.DeliveryError {
 	if r.Failure == nil {
 		return nil
 	}
-	code, err := strconv.Atoi(r.Failure.ChannelCode)
-	if err != nil {
-		return nil
-	}
-	errorClassification := classifyError(200, code, 0, false)
-	if errorClassification.Category() == "account" {
-		errorClassification.Outcome = sink.OutcomeChannelStopped
-	}
-	return sink.AsDeliveryError(errorClassification.ToError(r.Failure.ChannelCode, 0, nil))
+	code := r.Failure.ChannelCode
+	return &sink.DeliveryError{Classification: classifyReportedCode(code), ChannelCode: code}
 }
 
-func (u *statusUpdate) toFailure() *message.Failure {
-	code := graphCodeNone
-	if len(u.Errors) > 0 {
-		code = u.Errors[0].Code
-	}
-	if code == graphCodeNone {
+func classifyReportedCode(channelCode string) sink.Classification {
+	code, err := strconv.Atoi(channelCode)
+	if err != nil {
 		return permanentFailure.WithReason(codeRecipientUnreachable,
-			"WhatsApp could not deliver the message and gave no reason.").ToClientVisibleFailure()
+			"WhatsApp could not deliver the message and gave no reason.")
 	}
-	classification := classifyError(200, code, 0, false)
-	// Treat the error as a permanent failure here. toReport decides separately whether to retry the
-	// message.
-	classification.Outcome = sink.OutcomePermanentFailure
-	f := classification.ToClientVisibleFailure()
-	f.ChannelCode = strconv.Itoa(code)
-	return f
+	return classifyError(200, code, 0, false)
+}
+
+func (u *statusUpdate) toError() *sink.DeliveryError {
+	err := &sink.DeliveryError{}
+	if len(u.Errors) > 0 {
+		e := u.Errors[0]
+		err.ChannelCode = strconv.Itoa(e.Code)
+		err.ResponseExcerpt = sink.SanitizedExcerpt(e.Message+"\n"+e.Data.Details, u.RecipientID)
+	}
+	err.Classification = classifyReportedCode(err.ChannelCode)
+	return err
 }

@@ -104,8 +104,8 @@ func TestParseReports(t *testing.T) {
 			r.Failure = &message.Failure{Code: "channel_unavailable", Category: "channel", ChannelCode: "131000", Message: classificationByCode["131000"].Text, Retryable: true}
 		})},
 		"failed with an unknown code": {failedStatus(131999), editedReports(func(r *message.Report) {
-			r.Status = message.Undelivered
-			r.Failure = &message.Failure{Code: "invalid_content", Category: "content", ChannelCode: "131999", Message: "WhatsApp rejected the message."}
+			r.Status = message.Queued
+			r.Failure = &message.Failure{Code: "invalid_content", Category: "content", ChannelCode: "131999", Message: "WhatsApp rejected the message.", Retryable: true}
 		})},
 		"failed without a reason": {status("status", "failed"), editedReports(func(r *message.Report) {
 			r.Status = message.Undelivered

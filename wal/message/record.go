@@ -3,6 +3,7 @@ package message
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 	"unsafe"
@@ -141,6 +142,8 @@ func (r *Record) IsImmutable(now time.Time) bool {
 // The argument report comes from Report.ToPartialState. If the message's status can no longer
 // change at time now (see IsImmutable), a report that would change the status is ignored.
 func (r *Record) MergeReport(report State, now time.Time) State {
+	explanations := report.Attempts
+	report.Attempts = nil
 	s := r.State
 	switch {
 	case len(report.RecipientStates) == 0:
@@ -152,6 +155,14 @@ func (r *Record) MergeReport(report State, now time.Time) State {
 	}
 	if s.Status != r.Status && r.IsImmutable(now) {
 		return r.State
+	}
+	// A response is deleted with the content, so none may be added afterward.
+	hasContent := r.Body != "" || r.Parts != nil
+	if len(explanations) > 0 && hasContent && report.ProviderID == r.ProviderID &&
+		r.lastAttemptSucceeded() {
+		s.Attempts = slices.Clone(s.Attempts)
+		s.Attempts[len(s.Attempts)-1].Response = explanations[0].Response
+		DropOldAttemptText(s.Attempts)
 	}
 	return s
 }

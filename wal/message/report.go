@@ -14,8 +14,11 @@ type Report struct {
 	Status Status    `json:"status"`
 	At     time.Time `json:"at"`
 	// The cause, if Status is Undelivered or Queued; otherwise nil.
-	Failure       *Failure `json:"failure"`
-	PhoneNumberID string   `json:"-"` // ID of the sending WhatsApp number; not stored
+	Failure *Failure `json:"failure"`
+	// Response is the provider's own explanation of Failure. It becomes the Response of the attempt
+	// that the report is about.
+	Response      string `since:"2" json:"response,omitzero"`
+	PhoneNumberID string `json:"-"` // ID of the sending WhatsApp number; not stored
 	// RecipientNumber limits the report to one of State.RecipientStates, counted from 1. If it is
 	// 0, the report concerns the whole message.
 	RecipientNumber int `since:"2" json:"recipient_number,omitzero"`
@@ -26,6 +29,12 @@ type Report struct {
 // report cannot be merged until the message has been recorded as sent.
 func (r *Report) MustWaitUntilSent(s State) bool {
 	return r.Status == Queued && (s.Status.IsPending() || !s.lastAttemptSucceeded())
+}
+
+// MustBeMergedAgain reports whether the store must keep the report after merging it into s, because
+// the attempt that gets the report's Response has not been recorded yet.
+func (r *Report) MustBeMergedAgain(s State) bool {
+	return r.Response != "" && !s.lastAttemptSucceeded()
 }
 
 // Valid reports whether the delivery report is usable. It must have a known channel and a status
@@ -40,7 +49,7 @@ func (r *Report) Valid() bool {
 	return false
 }
 
-// ToPartialState converts the report to a partial state that can be passed to Record.MergeReport.
+// ToPartialState converts the report to a partial state for Record.MergeReport.
 func (r *Report) ToPartialState() State {
 	s := State{Status: r.Status, ProviderID: r.ProviderID}
 	at := r.At.UTC().Truncate(time.Millisecond)
@@ -53,6 +62,9 @@ func (r *Report) ToPartialState() State {
 		s.ReadAt = at
 	case Undelivered, Queued:
 		s.FailedAt, s.Error = at, r.Failure
+		if r.Response != "" {
+			s.Attempts = []Attempt{{Response: r.Response}}
+		}
 	}
 	if n := r.RecipientNumber; n > 0 {
 		s.RecipientStates = make([]RecipientState, n)

@@ -66,6 +66,18 @@ func (a *Attempt) mayHaveReachedProvider() bool {
 // Message.EstimatedStoreSize), so no response can make the account exceed its storage quota.
 const MaxAttemptTextBytes = 1536
 
+// DropOldAttemptText clears the Response and Cause of the oldest attempts, until the remaining text
+// fits in MaxAttemptTextBytes.
+func DropOldAttemptText(attempts []Attempt) {
+	textBytes := 0
+	for i, a := range slices.Backward(attempts) {
+		textBytes += len(a.Response) + len(a.Cause)
+		if textBytes > MaxAttemptTextBytes {
+			attempts[i].Response, attempts[i].Cause = "", ""
+		}
+	}
+}
+
 // Failure describes why a message was not delivered. All of its fields may be shown to clients.
 type Failure struct {
 	Code string `json:"code"` // stable code defined by Forebay
@@ -215,9 +227,9 @@ func (s State) Merge(update State) State {
 		s.AwaitsDeliveryReport() && len(s.RecipientStates) == 0:
 		return s.withRetryScheduled(update)
 	case update.Status == Sent && len(update.Attempts) == 0 && s.Status.IsPending() &&
-		s.lastAttemptSucceeded():
-		// Ignore this "sent" report, because it is out of date. The message's last attempt
-		// succeeded, yet the message is pending again. That means that the provider has already
+		s.lastHandoffSucceeded():
+		// Ignore this "sent" report, because it is out of date. The provider accepted the
+		// message, yet the message is pending again. That means that the provider has already
 		// reported a later failure, and the message is waiting for a retry.
 		return s
 	}
@@ -257,16 +269,25 @@ func (s State) lastAttemptSucceeded() bool {
 	return n > 0 && s.Attempts[n-1].Outcome == "sent"
 }
 
+// lastHandoffSucceeded is like lastAttemptSucceeded, but ignores the attempts that were rejected.
+func (s State) lastHandoffSucceeded() bool {
+	for _, a := range slices.Backward(s.Attempts) {
+		if a.mayHaveReachedProvider() {
+			return a.Outcome == "sent"
+		}
+	}
+	return false
+}
+
 // withRetryScheduled returns the new state of a message that the provider accepted but later
-// reported as failed for a transient reason. The message is queued for a retry with exponential
-// backoff.
+// reported as failed for a transient reason. The message is due at once, so that the dispatcher
+// decides whether and when to retry it.
 //
 // Merge recognizes such a report by two properties: its status is Queued, and its ProviderID
 // matches the message's ProviderID. When Forebay itself sets the status Queued, the update has no
 // ProviderID. A report about an earlier attempt has a different ProviderID.
 func (s State) withRetryScheduled(reportedState State) State {
 	s.Status, s.Error, s.HoldReason = Queued, reportedState.Error, "retry"
-	s.NextAttemptAt = reportedState.FailedAt.Add(time.Minute << min(len(s.Attempts), 8))
 	s.ProviderID, s.SentAt, s.MaybeSent = "", time.Time{}, true
 	return s
 }

@@ -2014,6 +2014,8 @@ export interface components {
              *     - `temporary_failure`: the failure may be transient, so the message is retried.
              *     - `throttled`: the provider or receiver applied a rate limit, so the message is retried.
              *     - `unknown`: the request was sent, but no response arrived.
+             *
+             *     If the provider accepts an attempt and later reports a retryable error, the error has an entry of its own.
              */
             outcome: string;
             channel_code?: string;
@@ -2182,6 +2184,9 @@ export interface components {
          *     `too_many_concurrent`. Retry the same request after the time in `Retry-After`. The retry is then accepted,
          *     unless other clients of the account have used up the quota first. The rejected request does not count toward the
          *     limits.
+         *
+         *     Messages with the priority `low` are rejected earlier: they may not use the last tenth of the rate limit and of
+         *     the burst limit. The `RateLimit` header still counts that tenth as remaining.
          *
          *     If a daily or monthly quota is exhausted, `violated-policies` names that quota, and `Retry-After` is the time
          *     until the day or month ends in the account's time zone. The `bytes` quota limits the data that the account may

@@ -1,0 +1,194 @@
+package acceptance
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/config"
+	"forebay/sink/sinktest"
+	"forebay/wal/message"
+)
+
+func withDefaultBackoff(c *config.Config) {
+	c.Delivery.BaseDelay, c.Delivery.MaxDelay = time.Second, 4*time.Hour
+}
+
+// explainedMessage is the part of a message that says why it failed.
+type explainedMessage struct {
+	Status        string
+	HoldReason    string    `json:"hold_reason"`
+	NextAttemptAt time.Time `json:"next_attempt_at"`
+	Error         message.Failure
+	Attempts      []struct {
+		At                time.Time
+		Outcome, Response string
+	}
+}
+
+func getExplainedMessage(t *testing.T, n *appliancetest.Node, id string) (m explainedMessage) {
+	t.Helper()
+	_, err := n.Target().Get("/v1/messages/"+id, &m)
+	must(t, "get the message", err)
+	return m
+}
+
+// Node 1 sends two messages for each error code. One gets the error in the response. The other's
+// error is reported to node 2, twice, and usually before the attempt is in the store.
+func TestErrorIsHandledAlikeInResponseAndReport(t *testing.T) {
+	t.Parallel()
+	simulateWithEachStoreFixture(t, func(t *testing.T, w storeFixture, _ ...appliancetest.Option) {
+		rules := sinktest.NewFaultRules(t, 1)
+		meta := newUnlimitedWhatsAppServer(t, 1, rules)
+		n := startWhatsAppReportCluster(t, w, meta, func(c *config.Config) {
+			c.Delivery.BaseDelay, c.Delivery.MaxDelay = 10*time.Second, 4*time.Hour
+		}).Nodes[1]
+		for i, c := range []struct {
+			code             int
+			minWait, maxWait time.Duration // 0 if the error is permanent
+		}{
+			{131057, time.Minute, time.Minute},
+			{132015, time.Hour, time.Hour},
+			{131053, 0, 0},
+			{131000, 5 * time.Second, 10 * time.Second},
+			{131048, 5 * time.Second, 10 * time.Second},
+			{131999, 5 * time.Second, 10 * time.Second},
+			{130429, 5 * time.Second, 10 * time.Second},
+		} {
+			// An accepted message keeps the errors from counting as an outage.
+			rules.ForFirstRequestsTo(phoneNumber(100+i), 1, sinktest.FaultNoStatusUpdates)
+			n.WaitForStatus(n.MustSubmit(whatsAppSubmission(phoneNumber(100+i))), "sent")
+			var views [2]explainedMessage
+			for j, fault := range []sinktest.Fault{sinktest.WhatsAppErrorFault(400, c.code, 0), sinktest.WhatsAppAsyncFailure(c.code)} {
+				rules.ForFirstRequestsTo(phoneNumber(2*i+j), 1, fault)
+				id := n.MustSubmit(whatsAppSubmission(phoneNumber(2*i + j)))
+				time.Sleep(time.Second)
+				m := getExplainedMessage(t, n, id)
+				last := m.Attempts[len(m.Attempts)-1]
+				wait := m.NextAttemptAt.Sub(last.At).Round(time.Second)
+				if c.maxWait > 0 && (wait < c.minWait || wait > c.maxWait) {
+					t.Errorf("%s: the retry waits %v, want %v to %v", fault, wait, c.minWait, c.maxWait)
+				}
+				views[j] = m
+			}
+			direct, reported := views[0], views[1]
+			wantStatus, wantAttempts := "queued", []string{"sent", direct.Attempts[0].Outcome}
+			if c.maxWait == 0 {
+				wantStatus, wantAttempts = "undelivered", wantAttempts[:1]
+			}
+			var outcomes []string
+			for _, a := range reported.Attempts {
+				outcomes = append(outcomes, a.Outcome)
+			}
+			if reported.Status != wantStatus || !slices.Equal(outcomes, wantAttempts) ||
+				reported.Error != direct.Error || reported.HoldReason != direct.HoldReason ||
+				!strings.Contains(reported.Attempts[len(outcomes)-1].Response, "Message Undeliverable") {
+				t.Errorf("code %d:\nin a response %+v\nin a report   %+v", c.code, direct, reported)
+			}
+		}
+	})
+}
+
+func TestLoginCodeIsRetriedAfterReportedError(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		rules := sinktest.NewFaultRules(t, 1)
+		meta := newUnlimitedWhatsAppServer(t, 1, rules)
+		n := appliancetest.Start(t, withWhatsApp(t, meta), withDefaultBackoff, func(c *config.Config) { c.Delivery.MaxAttempts = 2 })
+		meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")
+		for i, c := range []struct {
+			code, failures, wantRequests int
+			wantUndelivered              bool
+		}{
+			{131000, 1, 2, false},
+			{131000, 9, 2, true},
+			{130429, 3, 4, false}, // throttling uses no attempts
+		} {
+			rules.ForFirstRequestsTo(phoneNumber(i), c.failures, sinktest.WhatsAppAsyncFailure(c.code))
+			code := whatsAppSubmission(phoneNumber(i))
+			code["priority"], code["ttl_seconds"] = "critical", 60
+			id := n.MustSubmit(code)
+			time.Sleep(10 * time.Second)
+			if v := n.GetMessage(id); meta.TimesAccepted(id) != c.wantRequests || (v.Status == "undelivered") != c.wantUndelivered {
+				t.Errorf("%+v: got %d requests and %+v", c, meta.TimesAccepted(id), v)
+			}
+		}
+	})
+}
+
+// Meta accepts every message of one account, and reports a restriction for each.
+func TestReportedErrorsOfOneAccountStayItsOwn(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		const campaignSize = 100
+		rules := sinktest.NewFaultRules(t, 1)
+		meta := newUnlimitedWhatsAppServer(t, 1, rules)
+		n := appliancetest.Start(t, withWhatsApp(t, meta), withDefaultBackoff)
+		meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")
+		other := *n
+		other.APIKey = appliancetest.EnsureAccount(t, n.Admin, "other", "premium")
+		var campaign []string
+		for i := range campaignSize {
+			rules.ForFirstRequestsTo(phoneNumber(i), 99, sinktest.WhatsAppAsyncFailure(131048))
+			campaign = append(campaign, n.MustSubmit(whatsAppSubmission(phoneNumber(i))))
+			time.Sleep(100 * time.Millisecond)
+		}
+		for i := range 15 {
+			id := other.MustSubmit(whatsAppSubmission(phoneNumber(200 + i)))
+			time.Sleep(time.Second)
+			if meta.TimesAccepted(id) != 1 {
+				t.Fatalf("the other account's message waits: %+v", other.GetMessage(id))
+			}
+			time.Sleep(9 * time.Second)
+		}
+		if !isAlertFiring(n.Admin, "messages_rejected") {
+			t.Error("no alert fires")
+		}
+		requests := 0
+		for _, id := range campaign {
+			requests += meta.TimesAccepted(id)
+			if v := n.GetMessage(id); v.Status != "queued" && v.Status != "sent" {
+				t.Fatalf("a message does not wait for the restriction to end: %+v", v)
+			}
+		}
+		// Without the retry budget, each message would have had four attempts by now.
+		if requests > campaignSize*5/2 {
+			t.Errorf("%d messages took %d requests", campaignSize, requests)
+		}
+		t.Log(requests, "requests")
+	})
+}
+
+func TestReportedFatalErrorStopsChannelWithoutUsingAnAttempt(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		meta := newUnlimitedWhatsAppServer(t, 1, sinktest.NewFaultRules(t, 1).ForFirstRequests(1, sinktest.WhatsAppAsyncFailure(131045)))
+		n := appliancetest.Start(t, withWhatsApp(t, meta), func(c *config.Config) { c.Delivery.MaxAttempts = 1 })
+		meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")
+		id := n.MustSubmit(whatsAppSubmission(phoneNumber(0)))
+		time.Sleep(10 * time.Second)
+		if v := n.GetMessage(id); v.HoldReason != "channel_stopped" || len(v.Attempts) != 2 || meta.TimesAccepted(id) != 1 {
+			t.Errorf("got %d requests and %+v", meta.TimesAccepted(id), v)
+		}
+		time.Sleep(time.Minute)
+		if meta.TimesAccepted(id) != 2 {
+			t.Errorf("the message was not sent again: %+v", n.GetMessage(id))
+		}
+	})
+}
+
+func TestReportedErrorOfUnknownCauseIsPermanentWhileOthersArrive(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		rules := sinktest.NewFaultRules(t, 1).ForFirstRequestsTo(phoneNumber(0), 99, sinktest.WhatsAppAsyncFailure(135000))
+		meta := newUnlimitedWhatsAppServer(t, 1, rules)
+		n := appliancetest.Start(t, withWhatsApp(t, meta), withDefaultBackoff)
+		meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")
+		id := n.MustSubmit(whatsAppSubmission(phoneNumber(0)))
+		time.Sleep(10 * time.Second)
+		n.MustSubmit(whatsAppSubmission(phoneNumber(1)))
+		time.Sleep(70 * time.Second)
+		if got := fmt.Sprint(n.GetMessage(id).Status, " ", meta.TimesAccepted(id)); got != "undelivered 3" {
+			t.Errorf("got status and requests %q, want undelivered after 3", got)
+		}
+	})
+}
