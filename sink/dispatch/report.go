@@ -59,6 +59,7 @@ func (c *channel) changeForReportedFailure(r retryRules, d *sink.Delivery) sink.
 	entry := &cacheEntry{Delivery: &before, subqueue: &deliverySubqueue{
 		Subqueue: before.Subqueue(), destination: &destination{route: route, isProvider: true},
 	}}
+	entry.isFreeRetry = isFreeRetry(&before.Record)
 	res := attemptResult{startedAt: nowInStorePrecision(), err: err}
 	c.classifyResult(entry, &res, time.Now()) // for the breaker, see HandleReportedError
 	change := r.changeForAttemptResult(&before, res)
