@@ -285,3 +285,15 @@ func TestEmailGoesToAllRecipientsOrNoneUntilUpgradeIsFinalized(t *testing.T) {
 			"sent | ann | gone:failed:invalid_recipient")
 	})
 }
+
+func TestFullMailboxInEveryEmailRaisesNoAlert(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := newRecipientsFixture(t)
+		for range 15 {
+			f.check(f.send("ann full", nil), time.Minute, "queued | ann | full:queued:recipient_unreachable")
+		}
+		if alerts := alertsAbout(t, f.Node, "email"); len(alerts) > 0 {
+			t.Errorf("got the alerts %+v", alerts)
+		}
+	})
+}

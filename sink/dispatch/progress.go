@@ -43,7 +43,8 @@ func (s *Stall) add(account string, since time.Time) {
 // record is called with the change that ends a message's turn.
 func (p *providerProgress) record(entry *cacheEntry, change *sink.DeliveryChange, now time.Time) {
 	switch state := &change.State; {
-	case state.Status == message.Sent, state.Status == message.Delivered:
+	// An email that was accepted for some of its recipients is still pending.
+	case state.Status.IsSuccessful(), state.SentAt.After(entry.Record.SentAt):
 		*p = providerProgress{lastAcceptedAt: now}
 	case state.Status.IsPending() && !entry.subqueue.IsRetry && entry.fallbackChannel == "":
 		p.deferredCount++
