@@ -264,13 +264,17 @@ func TestAddressesOfLeftOutRecipientsAreDeletedWithContent(t *testing.T) {
 	})
 }
 
+func withFormatVersion1(t *testing.T) appliancetest.Option {
+	return func(c *config.Config) {
+		must(t, "create the data directory", os.MkdirAll(c.DataDir, 0o700))
+		must(t, "set the format version", compat.WriteVersion(c.DataDir, compat.V1))
+	}
+}
+
 // The previous release could not tell who already has an email, and counts each email once.
 func TestEmailGoesToAllRecipientsOrNoneUntilUpgradeIsFinalized(t *testing.T) {
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		f := newRecipientsFixture(t, append(options, func(c *config.Config) {
-			must(t, "create the data directory", os.MkdirAll(c.DataDir, 0o700))
-			must(t, "set the format version", compat.WriteVersion(c.DataDir, compat.V1))
-		})...)
+		f := newRecipientsFixture(t, append(options, withFormatVersion1(t))...)
 		f.check(f.send("ann gone", nil), 5*time.Second, "failed |  |")
 		f.suppress("left")
 		f.check(f.send("ann left", nil), 5*time.Second, "suppressed |  |")

@@ -33,6 +33,7 @@ import (
 	"forebay/raftstate"
 	"forebay/sink"
 	"forebay/sink/dispatch"
+	"forebay/wal/compat"
 )
 
 // Config configures a Service. All fields are required.
@@ -48,6 +49,7 @@ type Config struct {
 	// NodeCount returns the number of nodes that share each provider's rate limit.
 	NodeCount  func() int
 	Drained    <-chan struct{} // see dispatch.Config
+	Format     *compat.Tracker
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 }
@@ -71,7 +73,7 @@ func New(cfg Config) *Service {
 	settings.Channels = cfg.Router.ActiveChannels.Load().dispatchSettings()
 	s.Dispatcher = dispatch.New(dispatch.Config{Queue: cfg.Store, Settings: settings,
 		Breakers: cfg.Cluster.Breakers, NodeCount: cfg.NodeCount, Policy: cfg.Router,
-		Drained: cfg.Drained, Logger: cfg.Logger, Registerer: cfg.Registerer})
+		Drained: cfg.Drained, Format: cfg.Format, Logger: cfg.Logger, Registerer: cfg.Registerer})
 	cfg.Cluster.Access.OnSuspensionChange(s.Dispatcher.ReevaluateDeliveries)
 	return s
 }
