@@ -35,7 +35,7 @@ func TestInvalidPhoneNumbersDoNotDelayLoginCodes(t *testing.T) {
 		rules := sinktest.NewFaultRules(t, 1)
 		n := appliancetest.Start(t, withWhatsApp(t, newUnlimitedWhatsAppServer(t, 1, rules)))
 		var lastInvalidID string
-		for i := range 40 {
+		for i := range 80 { // the retry budget is spent on second retries, which wait for a minute
 			rules.ForRecipient(phoneNumber(i), sinktest.WhatsAppErrorFault(400, 100, 0))
 			lastInvalidID = n.MustSubmit(newLoginCodeMessage(phoneNumber(i)))
 			validMessageID := ""

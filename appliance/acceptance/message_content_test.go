@@ -79,8 +79,11 @@ func TestDisplayNamesAppearOnlyInHeaders(t *testing.T) {
 
 		n.Request(http.MethodPut, "/v1/suppressions/Bob%20%3Cbob@example.org%3E", "")
 		n.WaitForStatus(n.MustSubmit(emailTo("Somebody Else <Bob@example.org>")), "suppressed")
-		// This message is suppressed too, because it has Bob as a Cc recipient.
-		n.WaitForStatus(n.MustSubmit(fields), "suppressed")
+		withBobInCc := n.MustSubmit(fields)
+		n.WaitForStatus(withBobInCc, "sent")
+		if leftOut := n.GetMessage(withBobInCc).LeftOut; len(leftOut) != 1 || leftOut[0].Address != "bob@example.org" {
+			t.Errorf("got the left-out recipients %+v, want Bob", leftOut)
+		}
 
 		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "to": ann, "body": "note"}), "stored")
 		erasureResponse, err := admin.Call[erasure.Response](t.Context(), n.Admin.Client, "POST /erasures",

@@ -190,7 +190,7 @@ func TestAlertWhenMessagesDoNotArrive(t *testing.T) {
 		{"throttled until they expire", sinktest.WhatsAppErrorFault(429, 130429, 0), 60, 3 * time.Minute,
 			"did not arrive: the latest is expired"},
 		{"each recipient is throttled", sinktest.WhatsAppErrorFault(400, 131056, 0), 86400, 620 * time.Second,
-			"accepted none for 10 minutes: recipient_rate_limited 131056."},
+			"accepted none for 10 minutes: channel_rate_limited 131056."},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			runOnVirtualTime(t, func(t *testing.T) {
