@@ -123,15 +123,14 @@ func (h *responseHistory) scopeHistoriesFor(
 }
 
 // recordAccepted records that the provider accepted a message. priorAttempts are the message's
-// earlier attempts.
+// earlier attempts. isEvidence is false if the provider may well report this message as failed.
 func (h *responseHistory) recordAccepted(
-	r accountAndDestination, priorAttempts []message.Attempt, now time.Time,
+	r accountAndDestination, priorAttempts []message.Attempt, isEvidence bool, now time.Time,
 ) {
 	if h.lastAcceptedAccounts[0].account != r.account {
 		h.lastAcceptedAccounts[1] = h.lastAcceptedAccounts[0]
 	}
 	h.lastAcceptedAccounts[0] = acceptedRequest{r.account, now}
-	isEvidence := !mayFailAgainInReport(priorAttempts)
 	if isEvidence && countUnclassifiedFailures(priorAttempts) > 0 {
 		h.lastAcceptAfterRejectionAt = now
 	}

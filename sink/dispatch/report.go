@@ -27,9 +27,10 @@ func (c *channel) hasReportedFailure(s *message.State) bool {
 func wasAccepted(a message.Attempt) bool { return a.Outcome == sink.OutcomeSent.String() }
 
 // mayFailAgainInReport reports whether a message has been accepted and then reported as failed. The
-// acceptance of its retry is no evidence that the provider has recovered.
-func mayFailAgainInReport(priorAttempts []message.Attempt) bool {
-	return slices.ContainsFunc(priorAttempts, wasAccepted)
+// acceptance of its retry is no evidence that the provider has recovered. An email with several
+// recipients is retried after an accepted attempt only for those who were deferred.
+func mayFailAgainInReport(s *message.State) bool {
+	return len(s.RecipientStates) == 0 && slices.ContainsFunc(s.Attempts, wasAccepted)
 }
 
 // handleReportedFailureLocked handles the error of a delivery for which hasReportedFailure is true.

@@ -35,7 +35,7 @@ func TestRejectionTrackingUsesBoundedMemory(t *testing.T) {
 		t.Errorf("rejections that have ended are still reported: %+v", report)
 	}
 	now = now.Add(rejectionHistoryTTL + time.Minute)
-	history.recordAccepted(accountAndDestination{"a", "email/0"}, nil, now)
+	history.recordAccepted(accountAndDestination{"a", "email/0"}, nil, true, now)
 	limiter.recordAcceptedRequest(accountAndDestination{"a", "email/0"}, "0", now)
 	if scopeCount, bucketCount := len(history.scopes), len(limiter.buckets); scopeCount > 0 || bucketCount > 0 {
 		t.Errorf("%d scopes and %d buckets are left long after the last rejection", scopeCount, bucketCount)
