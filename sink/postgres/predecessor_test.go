@@ -75,7 +75,7 @@ func TestOrderedReadWaitsAfterTakeoverFromSilentNode(t *testing.T) {
 		if !b.firstHasPredecessor(t, key) {
 			t.Error("the message does not wait for the rest of the silent node's WAL")
 		}
-		time.Sleep(1)
+		time.Sleep(time.Nanosecond)
 		if b.firstHasPredecessor(t, key) {
 			t.Error("the message still waits after the delay")
 		}
