@@ -99,7 +99,10 @@ func startBreakableRelay(t *testing.T, fault sinktest.Fault) breakableProvider {
 }
 
 func startRandomBreakableProvider(t *testing.T, rng *rand.Rand) breakableProvider {
-	whatsAppCode := pickOne(rng, pickOne(rng, permanentWhatsAppErrors, transientWhatsAppErrors,
+	// An opt-out is no failure of the provider; see TestProviderEnforcesItsOwnOptOuts.
+	permanentErrors := slices.DeleteFunc(slices.Clone(permanentWhatsAppErrors),
+		func(c whatsAppErrorCase) bool { return c.messageErrorCode == "opted_out" })
+	whatsAppCode := pickOne(rng, pickOne(rng, permanentErrors, transientWhatsAppErrors,
 		unclassifiedWhatsAppErrors, whatsAppLongBackoffErrors, whatsAppRateLimitErrors,
 		whatsAppRecipientRateLimitErrors, fatalWhatsAppErrors)...).whatsAppCode
 	switch rng.IntN(4) {

@@ -46,17 +46,18 @@ func (n *nodeWithHTTPProvider) submitTo(recipient string) (id string) {
 	return n.MustSubmit(map[string]any{"channel": "http", "to": recipient, "body": "Hi"})
 }
 
-// Once a provider reports that a recipient has opted out, Forebay sends no further requests for
+// Once a response matches a rule with the outcome suppress, Forebay sends no further requests for
 // that recipient. The account can then list, export, remove and import the suppression, whether the
 // recipient is a phone number or a chat ID.
-func TestOptOutAtProviderSuppressesRecipient(t *testing.T) {
+func TestSuppressRuleSuppressesRecipient(t *testing.T) {
 	for _, c := range []struct {
 		settings, to, listed string
 		status               int
 		body                 string
 	}{
-		{"preset: twilio", "+15005550004", "+15005550004", 400, `{"code": 21610, "status": 400}`},
-		{"preset: telegram", "4711", "4711", 403,
+		{"preset: twilio, rules: [{pointer: /code, values: [21610], outcome: suppress}]",
+			"+15005550004", "+15005550004", 400, `{"code": 21610, "status": 400}`},
+		{"preset: telegram, rules: [{status: 403, outcome: suppress}]", "4711", "4711", 403,
 			`{"ok":false,"error_code":403,"description":"Forbidden: bot was blocked by the user"}`},
 		{"preset: slack, rules: [{pointer: /error, values: [is_archived], outcome: suppress}]",
 			"C1H9RESGL", "c1h9resgl", 200, `{"ok": false, "error": "is_archived"}`},

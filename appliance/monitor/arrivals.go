@@ -36,7 +36,8 @@ const (
 )
 
 // ArrivalCounter counts, for each provider, the messages that arrive and those that end as failed,
-// undelivered or expired. Its methods are safe for concurrent use.
+// undelivered or expired. A message whose recipient has opted out counts as neither. The methods
+// are safe for concurrent use.
 //
 // A reported failure counts for the time at which the message was sent. Otherwise the few bounces
 // that follow a newsletter would be the majority of a quiet period.
@@ -87,6 +88,7 @@ func (c *ArrivalCounter) Record(provider string, change sink.OutcomeChange) {
 	switch {
 	case r.Status.IsSuccessful():
 		w.add(r.Account, change.After.At, now, roster.Arrivals{Arrived: 1})
+	case r.Error.IsOptOut():
 	// A provider can accept each attempt and then ask for another, for as long as the message
 	// lives. The first such report counts as a failure.
 	case isProviderFailure(r.Status), r.Status.IsPending() && countAcceptedAttempts(r) <= 1:

@@ -153,11 +153,14 @@ func (h *responseHistory) recordAccepted(
 }
 
 // recordRejection records that the provider rejected a message. priorAttempts are the message's
-// earlier attempts.
+// earlier attempts. A recipient's opt-out does not count.
 func (h *responseHistory) recordRejection(
 	r accountAndDestination, priorAttempts []message.Attempt, err *sink.DeliveryError,
 	now time.Time,
 ) {
+	if err.Code == message.CodeOptedOut {
+		return
+	}
 	h.dropExpiredScopes(now)
 	// Count only a message's first attempt since h.startedAt. If retries were counted too, a few
 	// bad messages would look like an outage.

@@ -26,10 +26,11 @@ var (
 	permanentFailure     = sink.Classification{Outcome: sink.OutcomePermanentFailure}
 	recipientUnreachable = permanentFailure.WithReason("recipient_unreachable",
 		"The provider cannot deliver this message to this recipient.")
-	// The code opted_out makes the store add the recipient to the account's suppression list; see
+	recipientOptedOut = permanentFailure.WithReason(message.CodeOptedOut,
+		"The recipient has opted out at the provider.")
+	// The store adds the recipient to the account's suppression list; see
 	// message.Record.SuppressionForFailure.
-	recipientOptedOut = permanentFailure.WithReason("opted_out",
-		"The recipient no longer accepts messages from this sender.")
+	recipientToSuppress = permanentFailure.WithReason(message.CodeOptedOut, message.SuppressRuleText)
 	unclassifiedFailure = sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure}.
 				WithReason("invalid_content", "The provider rejected the message.")
 	authFailure = sink.Classification{Outcome: sink.OutcomeChannelStopped}.WithReason("channel_auth",

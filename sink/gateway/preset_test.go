@@ -125,7 +125,7 @@ func TestPresetsClassifyDocumentedResponses(t *testing.T) {
 			body, want string
 		}{
 			{"twilio", 201, `{"error_code": null, "sid": "SMaaaa", "status": "queued"}`, "sent as SMaaaa"},
-			{"twilio", 400, twilioError(400, 21610), "permanent_failure, suppressed"},
+			{"twilio", 400, twilioError(400, 21610), "permanent_failure, opted out"},
 			{"twilio", 400, twilioError(400, 21211), "permanent_failure"},
 			{"twilio", 400, twilioError(400, 21606), "unclassified_failure"},
 			{"twilio", 400, twilioError(400, 21611), "throttled, provider"},
@@ -143,7 +143,7 @@ func TestPresetsClassifyDocumentedResponses(t *testing.T) {
 			{"vonage", 200, vonageError("5"), "unknown"},
 			{"vonage", 200, vonageError("7"), "permanent_failure"},
 			{"vonage", 200, vonageError("9"), "channel_stopped"},
-			{"vonage", 200, vonageError("33"), "permanent_failure, suppressed"},
+			{"vonage", 200, vonageError("33"), "permanent_failure"},
 			{"vonage", 200, vonageTwoPartResponse("0", "0"), "sent as A"},
 			{"vonage", 200, vonageTwoPartResponse("9", "9"), "channel_stopped"},
 			{"vonage", 200, vonageTwoPartResponse("0", "9"), "unknown"},
@@ -161,7 +161,8 @@ func TestPresetsClassifyDocumentedResponses(t *testing.T) {
 			{"slack", 200, slackError("fatal_error"), "unknown"},
 
 			{"telegram", 200, `{"ok":true,"result":{"message_id":42,"chat":{"id":1}}}`, "sent as 42"},
-			{"telegram", 403, telegramError(403, "Forbidden: bot was blocked by the user"), "permanent_failure, suppressed"},
+			{"telegram", 403, telegramError(403, "Forbidden: bot was blocked by the user"), "permanent_failure, opted out"},
+			{"telegram", 403, telegramError(403, "Forbidden: user is deactivated"), "permanent_failure"},
 			{"telegram", 403, telegramError(403, "Forbidden: bot was kicked from the group chat"), "permanent_failure"},
 			{"telegram", 403, "<html>A firewall's page</html>", "unclassified_failure"},
 			{"telegram", 400, telegramError(400, "Bad Request: chat not found"), "permanent_failure"},
@@ -195,6 +196,8 @@ func describeResult(result sink.SendResult, err error) string {
 	switch {
 	case failedMessage.SuppressionForFailure().Reason != "":
 		text += ", suppressed"
+	case failedMessage.Error.IsOptOut():
+		text += ", opted out"
 	case failure.AffectsRecipientOnly:
 		text += ", recipient"
 	case failure.IsProviderWide:

@@ -39,7 +39,8 @@ const outcomeSent = "sent"
 var ruleOutcomes = []ruleOutcome{
 	{outcomeSent, messageAccepted},
 	{"failed", recipientUnreachable},
-	{"suppress", recipientOptedOut},
+	{"opted_out", recipientOptedOut},
+	{"suppress", recipientToSuppress},
 	{"retry", providerProcessingFailure},
 	{"throttled_recipient", recipientRateLimited},
 	{"throttled_provider", providerRateLimited},

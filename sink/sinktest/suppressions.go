@@ -119,8 +119,16 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 	}
 	optedOut, pendingForChat, messageToFreeTextID := chatMessage("C4711"), chatMessage("C4711"), chatMessage("zoë's chat")
 	s.insert(t, optedOut, pendingForChat, messageToFreeTextID)
-	optedOut.State = message.State{Status: message.Failed, FailedAt: recentTimePlusMillis(40), Error: &message.Failure{Code: "opted_out", Category: "recipient"}}
+	optedOut.State = message.State{Status: message.Failed, FailedAt: recentTimePlusMillis(40),
+		Error: &message.Failure{Code: "opted_out", Category: "recipient", Message: message.SuppressRuleText}}
 	s.updateStates(t, optedOut)
+	// Neither an opt-out that the provider enforces nor a webhook's invalid URL adds an entry.
+	enforcedByProvider, webhook := chatMessage("C4712"), chatMessage("http://example.org/hook")
+	webhook.Channel = message.ChannelWebhook
+	s.insert(t, enforcedByProvider, webhook)
+	enforcedByProvider.State = message.State{Status: message.Failed, FailedAt: recentTimePlusMillis(40), Error: &message.Failure{Code: "opted_out", Category: "recipient"}}
+	webhook.State = message.State{Status: message.Failed, FailedAt: recentTimePlusMillis(40), Error: &message.Failure{Code: "invalid_recipient", Category: "recipient"}}
+	s.updateStates(t, enforcedByProvider, webhook)
 	messageToLowercaseID := chatMessage("c4711")
 	s.insert(t, messageToLowercaseID)
 	checkEqual(t, "suppression list", listReasons(), []string{"bob@example.org bounce", "c4711 unsubscribe", "c@example.org bounce", "d@example.org bounce"})

@@ -136,7 +136,7 @@ func (r *Record) SuppressionsForRejectedRecipients(previous *State) (entries []S
 	for i, before := range previous.RecipientStates {
 		if now := r.RecipientStates[i]; before.isPending() && now.Status == Failed {
 			alone := Record{
-				Message: Message{Account: r.Account, To: now.Address},
+				Message: Message{Account: r.Account, Channel: r.Channel, To: now.Address},
 				State:   State{Status: Failed, Error: now.Error},
 			}
 			if entry := alone.SuppressionForFailure(); entry.Address != "" {

@@ -94,13 +94,27 @@ func (r *Record) ApplySuppression(entry Suppression) {
 // list. It maps each code to the reason that is recorded in the suppression entry.
 //
 // A channel may give a failure that is not retryable one of these codes only on evidence that the
-// address does not exist, or that the recipient wants no more messages.
+// address does not exist, or that the recipient wants no more messages. For CodeOptedOut, see
+// SuppressRuleText.
 var suppressionReasonByCode = map[string]string{
 	ReasonBounce:        ReasonBounce,
 	"invalid_recipient": ReasonBounce,
 	ReasonComplaint:     ReasonComplaint,
-	"opted_out":         ReasonUnsubscribe,
+	CodeOptedOut:        ReasonUnsubscribe,
 }
+
+// CodeOptedOut is the Failure code of a message whose recipient has opted out at the provider. It
+// says nothing about the provider's health. Forebay would not see such an opt-out lifted, so it
+// leaves the enforcement to the provider.
+const CodeOptedOut = "opted_out"
+
+// SuppressRuleText is the Message of the only failure with CodeOptedOut that adds the recipient to
+// the suppression list: that of an HTTP provider's rule with the outcome suppress. Clients rely on
+// the code, and the encoding of a Failure has no other field that could tell the two apart.
+const SuppressRuleText = "The recipient no longer accepts messages from this sender."
+
+// IsOptOut reports whether f, which may be nil, has the code CodeOptedOut.
+func (f *Failure) IsOptOut() bool { return f != nil && f.Code == CodeOptedOut }
 
 // SuppressionForFailure returns the entry to add to the suppression list because the message could
 // not be delivered. It returns the zero value if no address should be suppressed. A message with
@@ -109,7 +123,8 @@ var suppressionReasonByCode = map[string]string{
 func (r *Record) SuppressionForFailure() Suppression {
 	f := r.Error
 	if f == nil || f.Retryable || suppressionReasonByCode[f.Code] == "" || r.Test ||
-		len(r.RecipientStates) > 0 {
+		len(r.RecipientStates) > 0 || !r.Channel.UsesSuppressionList() ||
+		f.IsOptOut() && f.Message != SuppressRuleText {
 		return Suppression{}
 	}
 	if r.Status == Undelivered || r.Status == Failed && r.RecipientCount() == 1 {

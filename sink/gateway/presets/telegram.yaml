@@ -15,12 +15,10 @@ per_second: 30
 rules:
   - status: 403
     pointer: /description
-    values:
-      - "Forbidden: bot was blocked by the user"
-      - "Forbidden: user is deactivated"
-    outcome: suppress
+    values: ["Forbidden: bot was blocked by the user"]
+    outcome: opted_out
   # Telegram's other 403 responses also concern a single chat, not the bot's credentials. For
-  # example, a group may have removed the bot.
+  # example, a group may have removed the bot, or a user may have deleted their account.
   - status: 403
     pointer: /error_code
     values: [403]

@@ -17,7 +17,7 @@ rules:
   - status: 4xx
     pointer: /code
     values: [21610] # the recipient has replied STOP
-    outcome: suppress
+    outcome: opted_out
   - status: 4xx
     pointer: /code
     values:

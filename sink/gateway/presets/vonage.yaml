@@ -22,14 +22,12 @@ rules:
     values: [0]
     outcome: sent
   - pointer: /messages/*/status
-    values: [33] # the number is deactivated
-    outcome: suppress
-  - pointer: /messages/*/status
     values:
       - 6 # the message cannot be processed, for example because of an unknown number prefix
       - 7 # the number is barred
       - 12 # the text is too long
       - 29 # the Vonage account is in demo mode, and the number is not one of its test numbers
+      - 33 # the number is deactivated
     outcome: failed
   - pointer: /messages/*/status
     values:
