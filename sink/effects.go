@@ -151,6 +151,16 @@ func (e *SideEffects) checkFields(written, r *message.Record, previous *message.
 	}
 }
 
+// DefersSuppressionCheck reports whether the suppression list must not be applied to r yet, because
+// an entry may be removed before r is due.
+//
+// Nodes of format version 1 send a due message unchecked, so the check is deferred only from
+// version 2 on. Queue.MarkDueDeliveriesReady checks at every version, because another node may have
+// learned of the finalization first.
+func (e *SideEffects) DefersSuppressionCheck(r *message.Record) bool {
+	return r.Status == message.Scheduled && e.Format.Current() >= compat.V2
+}
+
 // AddDelivery adds a delivery of r to a queue.
 func (e *SideEffects) AddDelivery(r *message.Record, queue QueueID) {
 	d := &Delivery{Record: *r, Queue: queue}

@@ -178,8 +178,8 @@ func TestSuppressionLeavesOneRecipientOutOfWaitingEmail(t *testing.T) {
 		id := f.send("ann bob", map[string]any{"send_at": time.Now().Add(2 * time.Minute)})
 		f.WaitForStatus(id, "scheduled")
 		f.suppress("ann")
-		f.check(id, time.Minute, "scheduled |  | ann:suppressed:suppressed")
-		f.checkUsage("scheduled:1 suppressed:1")
+		f.check(id, time.Minute, "scheduled |  |")
+		f.checkUsage("scheduled:2")
 		f.check(id, 65*time.Second, "sent | bob | ann:suppressed:suppressed")
 		f.checkUsage("sent:1 suppressed:1")
 

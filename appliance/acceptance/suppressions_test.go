@@ -36,12 +36,13 @@ func TestSuppressionListBlocksEmail(t *testing.T) {
 			t.Errorf("the next email to an address that does not exist: %+v", v)
 		}
 		scheduledEmail := emailTo("ann@example.org")
-		scheduledEmail["send_at"] = time.Now().Add(time.Hour).Format(time.RFC3339)
+		scheduledEmail["send_at"] = time.Now().Add(10 * time.Second).Format(time.RFC3339)
 		scheduledID := n.MustSubmit(scheduledEmail)
 		n.WaitForStatus(scheduledID, "scheduled")
 		if status, text := n.Request(http.MethodPut, "/v1/suppressions/ann@example.org", `{"reason":"unsubscribe"}`); status != 204 {
 			t.Fatalf("add to the suppression list: %d %s", status, text)
 		}
+		time.Sleep(11 * time.Second)
 		if v := n.GetMessage(scheduledID); v.Status != "suppressed" {
 			t.Errorf("scheduled message: got %+v, want suppressed", v)
 		}

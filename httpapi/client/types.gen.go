@@ -382,7 +382,7 @@ type Delivery struct {
 	// |---|---|---|
 	// | `accepted` | The message is durable on disk. | `stored`, `scheduled`, `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
 	// | `stored` | The message is stored in the database. This is the final status on the `archive` channel. | |
-	// | `scheduled` | The message is waiting for its `send_at` time. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
+	// | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 	// | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
 	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
 	// | `sent` | The provider accepted the message. Most emails, and all messages on the `http` channel, keep this status. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
@@ -643,7 +643,7 @@ type LeftOutRecipient struct {
 	// |---|---|---|
 	// | `accepted` | The message is durable on disk. | `stored`, `scheduled`, `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
 	// | `stored` | The message is stored in the database. This is the final status on the `archive` channel. | |
-	// | `scheduled` | The message is waiting for its `send_at` time. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
+	// | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 	// | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
 	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
 	// | `sent` | The provider accepted the message. Most emails, and all messages on the `http` channel, keep this status. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
@@ -857,7 +857,7 @@ type Message struct {
 	// |---|---|---|
 	// | `accepted` | The message is durable on disk. | `stored`, `scheduled`, `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
 	// | `stored` | The message is stored in the database. This is the final status on the `archive` channel. | |
-	// | `scheduled` | The message is waiting for its `send_at` time. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
+	// | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 	// | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
 	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
 	// | `sent` | The provider accepted the message. Most emails, and all messages on the `http` channel, keep this status. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
@@ -1047,7 +1047,7 @@ type Receipt struct {
 	// |---|---|---|
 	// | `accepted` | The message is durable on disk. | `stored`, `scheduled`, `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
 	// | `stored` | The message is stored in the database. This is the final status on the `archive` channel. | |
-	// | `scheduled` | The message is waiting for its `send_at` time. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
+	// | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 	// | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
 	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
 	// | `sent` | The provider accepted the message. Most emails, and all messages on the `http` channel, keep this status. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
@@ -1078,7 +1078,7 @@ type ResendRequest struct {
 // |---|---|---|
 // | `accepted` | The message is durable on disk. | `stored`, `scheduled`, `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
 // | `stored` | The message is stored in the database. This is the final status on the `archive` channel. | |
-// | `scheduled` | The message is waiting for its `send_at` time. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
+// | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 // | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
 // | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
 // | `sent` | The provider accepted the message. Most emails, and all messages on the `http` channel, keep this status. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
@@ -1284,7 +1284,7 @@ type UsageCount struct {
 	// |---|---|---|
 	// | `accepted` | The message is durable on disk. | `stored`, `scheduled`, `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
 	// | `stored` | The message is stored in the database. This is the final status on the `archive` channel. | |
-	// | `scheduled` | The message is waiting for its `send_at` time. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
+	// | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 	// | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
 	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
 	// | `sent` | The provider accepted the message. Most emails, and all messages on the `http` channel, keep this status. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |

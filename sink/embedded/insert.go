@@ -67,8 +67,10 @@ func (s *Store) insertOne(
 	if s.cfg.Format.Current() >= compat.V2 {
 		r.TrackRecipients()
 	}
-	if err := w.markIfSuppressed(&r.Record); err != nil {
-		return sink.InsertResult{}, err
+	if !w.sideEffects.DefersSuppressionCheck(&r.Record) {
+		if err := w.markIfSuppressed(&r.Record); err != nil {
+			return sink.InsertResult{}, err
+		}
 	}
 	encoded := w.encodeMessage(r)
 	if len(encoded.data) > MaxRecordBytes {

@@ -197,12 +197,15 @@ func (s *Store) MarkDueDeliveriesReady(
 			if len(readyDeliveries) == 0 {
 				s.earliestDueAt.Store(int64(r.dueAt))
 			}
-			state := r.State
-			state.HoldReason, state.NextAttemptAt = "", time.Time{}
-			if state.Status == message.Scheduled {
-				state.Status = message.Queued
+			due := r.Record
+			due.HoldReason, due.NextAttemptAt = "", time.Time{}
+			if due.Status == message.Scheduled {
+				due.Status = message.Queued
+				if err := w.markIfSuppressed(&due); err != nil {
+					return err
+				}
 			}
-			err := w.setState(ctx, r, state, 0)
+			err := w.setState(ctx, r, due.State, 0)
 			readyDeliveries = append(readyDeliveries, s.newDelivery(r, now))
 			return err
 		})
@@ -214,7 +217,8 @@ func (s *Store) MarkDueDeliveriesReady(
 	if err != nil {
 		return nil, 0, err
 	}
-	return readyDeliveries, nextDueIn, nil
+	isSuppressed := func(d *sink.Delivery) bool { return d.Record.Status == message.Suppressed }
+	return slices.DeleteFunc(readyDeliveries, isSuppressed), nextDueIn, nil
 }
 
 // ListExpired implements sink.Queue.

@@ -86,6 +86,9 @@ func (w *writer) applySuppressions(
 			ids = idsWithPrefix(ctx, w.snapshot.txn, recipientPrefix(entry.Account, entry.Address))
 		}
 		err := w.store.forEachIndexedMessage(ctx, ids, w.readMessage, func(r *record) error {
+			if w.sideEffects.DefersSuppressionCheck(&r.Record) {
+				return nil
+			}
 			updatedRecord := r.Record
 			err := w.markIfSuppressed(&updatedRecord)
 			if err != nil || updatedRecord.Equivalent(&r.State) {

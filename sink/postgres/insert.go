@@ -220,8 +220,10 @@ func (s *Store) insertEntries(ctx context.Context, entries []*messageToInsert) (
 			if err := s.claimIdempotencyKeys(ctx, tx.Conn, entries); err != nil {
 				return err
 			}
-			recordAt := func(i int) *message.Record { return entries[i].Record }
-			if err := markSuppressedMessages(ctx, tx.Conn, len(entries), recordAt); err != nil {
+			due := slices.DeleteFunc(slices.Clone(entries),
+				func(e *messageToInsert) bool { return tx.DefersSuppressionCheck(e.Record) })
+			recordAt := func(i int) *message.Record { return due[i].Record }
+			if err := markSuppressedMessages(ctx, tx.Conn, len(due), recordAt); err != nil {
 				return err
 			}
 			return write(ctx, tx, entries)

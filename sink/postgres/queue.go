@@ -375,20 +375,28 @@ type dueDelivery struct {
 	DueIn time.Duration // zero or negative if the delivery is already due
 }
 
-// queueScheduledMessagesSQL changes the status of scheduled messages to queued.
+// lockScheduledMessagesSQL locks the scheduled messages among those that are due.
 // markDeliveriesReadySQL then marks the corresponding deliveries as ready, but only in queues that
 // this process still owns. The statements run in this order because every transaction must lock
-// message rows before delivery rows.
+// message rows before delivery rows. A message stays scheduled unless its delivery has become
+// ready, or the queue's next owner would not check it against the suppression list.
 //
 // Both statements spell their conditions so that the planner cannot match them to the predicates of
 // the indexes messages_pending and deliveries_due_at. Only the primary keys remain.
-const queueScheduledMessagesSQL = `/* queue_scheduled */ UPDATE messages ` +
-	`SET status = 'queued', next_attempt_at = NULL, hold_reason = NULL
-	WHERE id = ANY($1) AND status = (SELECT 'scheduled') RETURNING id`
+const lockScheduledMessagesSQL = `/* lock_scheduled */ SELECT id FROM messages
+	WHERE id = ANY($1) AND status = (SELECT 'scheduled') ORDER BY id FOR NO KEY UPDATE`
 
 var markDeliveriesReadySQL = `/* mark_ready */ UPDATE deliveries d SET due_at = '-infinity' ` +
 	`WHERE id = ANY($1) AND due_at <> '-infinity' AND due_at <= now()
 	AND ` + ownedQueueCondition("$2") + " RETURNING " + deliveryColumns
+
+const queueMessagesSQL = `/* queue_scheduled */ UPDATE messages
+	SET status = 'queued', next_attempt_at = NULL, hold_reason = NULL WHERE id = ANY($1)`
+
+// deferQuarantinedSQL undoes markDeliveriesReadySQL for scheduled messages that were unreadable, so
+// that they are checked once they have been repaired. The "+ 0" leaves only the primary key.
+const deferQuarantinedSQL = `/* defer_quarantined */ UPDATE deliveries SET due_at = now()
+	WHERE id = ANY($1) AND queue + 0 = 0`
 
 // MarkDueDeliveriesReady implements sink.Queue. It lists the deferred deliveries in order of due
 // time, and marks those that are due as ready.
@@ -420,8 +428,10 @@ func (s *Store) MarkDueDeliveriesReady(
 			promotedDeliveries, err := s.markDeliveriesReady(ctx, subset)
 			for _, d := range promotedDeliveries {
 				promoted[d.Record.ID] = true
+				if d.Record.Status != message.Suppressed {
+					ready = append(ready, d)
+				}
 			}
-			ready = append(ready, promotedDeliveries...)
 			return err
 		}, func(id message.ID, reason error) error { return s.quarantineRejectedMessage(ctx, id, reason) })
 	}
@@ -433,26 +443,72 @@ func (s *Store) MarkDueDeliveriesReady(
 }
 
 // markDeliveriesReady marks the given deliveries as ready if they are still due, and returns the
-// deliveries that it changed.
+// deliveries that it changed. These include the deliveries of messages that it has suppressed.
 func (s *Store) markDeliveriesReady(
 	ctx context.Context, ids []message.ID,
-) (ready []*sink.Delivery, err error) {
+) (promoted []*sink.Delivery, err error) {
 	err = s.updateMessages(ctx, "mark_ready", func(ctx context.Context, tx *transaction) error {
-		queuedIDs, err := queryRows(ctx, s.logger, tx.Conn, pgx.RowTo[message.ID], queueScheduledMessagesSQL, ids)
+		scheduledIDs := map[message.ID]bool{}
+		err := tx.collectIDs(ctx, scheduledIDs, lockScheduledMessagesSQL, []any{ids})
 		if err != nil {
 			return err
 		}
-		ready, err = s.collectDeliveries(ctx, tx.Conn, markDeliveriesReadySQL, ids, s.processID)
-		for _, d := range ready {
-			if slices.Contains(queuedIDs, d.Record.ID) {
-				tx.trackStateChange(&d.Record, &message.State{
-					Status: message.Scheduled, RecipientStates: d.Record.RecipientStates})
+		promoted, err = s.collectDeliveries(ctx, tx.Conn, markDeliveriesReadySQL, ids, s.processID)
+		if err != nil {
+			return err
+		}
+		var scheduled []*message.Record
+		for _, d := range promoted {
+			if scheduledIDs[d.Record.ID] {
+				delete(scheduledIDs, d.Record.ID)
+				scheduled = append(scheduled, &d.Record)
 			}
 		}
-		return err
+		if len(scheduledIDs) > 0 {
+			_, err = tx.Exec(ctx, deferQuarantinedSQL, slices.Collect(maps.Keys(scheduledIDs)))
+			if err != nil {
+				return err
+			}
+		}
+		return tx.queueScheduledMessages(ctx, scheduled)
 	})
 	if err != nil {
 		return nil, err
 	}
-	return ready, nil
+	return promoted, nil
+}
+
+// queueScheduledMessages gives scheduled messages the status queued, and applies the suppression
+// lists to them. It updates records, whose rows the transaction must have locked.
+func (tx *transaction) queueScheduledMessages(
+	ctx context.Context, records []*message.Record,
+) error {
+	checked := make([]message.Record, len(records))
+	for i, r := range records {
+		checked[i] = *r
+		checked[i].State = r.AsOf(r.ScheduledAt)
+	}
+	recordAt := func(i int) *message.Record { return &checked[i] }
+	if err := markSuppressedMessages(ctx, tx.Conn, len(checked), recordAt); err != nil {
+		return err
+	}
+	var unaffectedIDs []message.ID
+	var suppressionChanges []sink.DeliveryChange
+	for i, r := range records {
+		if queued := r.AsOf(r.ScheduledAt); checked[i].Equivalent(&queued) {
+			unaffectedIDs = append(unaffectedIDs, r.ID)
+			tx.trackStateChange(&checked[i], &r.State)
+		} else {
+			suppressionChanges = append(suppressionChanges,
+				newDeliveryChange(*r, checked[i].State, keepDueTime))
+		}
+		r.State = checked[i].State
+	}
+	if len(unaffectedIDs) > 0 {
+		if _, err := tx.Exec(ctx, queueMessagesSQL, unaffectedIDs); err != nil {
+			return err
+		}
+	}
+	_, err := tx.applyStateChanges(ctx, suppressionChanges)
+	return err
 }

@@ -29,6 +29,8 @@ func TestStore(t *testing.T) {
 		test func(*testing.T, *sinktest.Postgres)
 	}{
 		{"queue takeover", testFrozenNodeQueueIsTakenOver},
+		{"due message after takeover", testDueMessageIsCheckedAfterTakeover},
+		{"due message cannot be checked", testDueMessageWaitsUntilItCanBeChecked},
 		{"frozen node loses its locks", testFrozenNodeLosesItsLocks},
 		{"released queue", testReleasedQueueIsTakenOverAtNextCheck},
 		{"restart reclaims queue", testRestartReclaimsQueue},
@@ -132,7 +134,7 @@ func (n *statementCounter) TraceCopyFromEnd(context.Context, *pgx.Conn, pgx.Trac
 func testStoreSuite(t *testing.T, pg *sinktest.Postgres) {
 	sinktest.RunStoreSuite(t, func(t *testing.T, hooks sink.StoreHooks) sinktest.QueueStore {
 		s := newStore(t, pg.ShareWithSimulation(t).NewDatabase(), &logBuffer{}, func(c *Config) {
-			c.IdempotencyTTL, c.Hooks, c.Format = time.Minute, hooks, sinktest.NewestFormat()
+			c.Node, c.IdempotencyTTL, c.Hooks, c.Format = 7, time.Minute, hooks, sinktest.NewestFormat()
 		})
 		s.searchTimeout = -1 // A negative timeout makes every search time out after its first step.
 		return s

@@ -162,8 +162,11 @@ func (tx *transaction) applySuppressions(ctx context.Context) error {
 }
 
 // suppressListedRecipients applies the suppression lists to the given messages. The transaction
-// must have locked or inserted their rows.
+// must have locked or inserted their rows. That includes the scheduled messages, which are skipped:
+// the lock makes queueScheduledMessages wait for this transaction's entries.
 func (tx *transaction) suppressListedRecipients(ctx context.Context, pendingRecords []message.Record) error {
+	pendingRecords = slices.DeleteFunc(slices.Clone(pendingRecords),
+		func(r message.Record) bool { return tx.DefersSuppressionCheck(&r) })
 	checkedRecords := slices.Clone(pendingRecords)
 	err := markSuppressedMessages(ctx, tx.Conn, len(checkedRecords), func(i int) *message.Record { return &checkedRecords[i] })
 	var suppressionChanges []sink.DeliveryChange

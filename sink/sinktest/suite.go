@@ -4,7 +4,8 @@
 //
 // The files of this package are:
 //
-//	sink.Store suite   suite.go, insert.go, list.go, lifecycle.go, reports.go, verify.go, model.go
+//	sink.Store suite   suite.go, insert.go, list.go, lifecycle.go, reports.go, verify.go, model.go,
+//	                   scheduled_suppressions.go
 //	sink.Queue suite   queue.go, queue_model.go, queue_record.go, events.go, suppressions.go,
 //	                   bulk.go
 //	cost per account   isolation.go
@@ -121,6 +122,7 @@ func RunStoreSuite(t *testing.T, open func(*testing.T, sink.StoreHooks) QueueSto
 			{"store model", s.testStoreModel},
 		})
 	})
+	sim.Run(t, func(t *testing.T) { runScheduledSuppressionCases(t, open) })
 }
 
 // suiteCase is one named test of a conformance suite.
