@@ -30,8 +30,10 @@ func escapeFuncFor(contentType string) string {
 // safeTemplateFuncs lists the template functions whose output is safe to embed in any format.
 var safeTemplateFuncs = []string{"urlquery", "len", "not", "eq", "ne", "lt", "le", "gt", "ge"}
 
-// trustedTemplateFields lists the template fields that customers cannot control.
-var trustedTemplateFields = []string{".ID", ".Priority", ".From", ".Username", ".Token"}
+// trustedTemplateFields lists the template fields into which customers cannot put text.
+var trustedTemplateFields = []string{
+	".ID", ".Priority", ".TTLSeconds", ".From", ".Username", ".Token",
+}
 
 // checkEscaping checks that the URL template and the body template escape all text that comes from
 // customers. It returns an error for the first place where they may not. Headers need no escaping,

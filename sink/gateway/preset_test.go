@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"forebay/appliance/config"
 	"forebay/appliance/testenv"
@@ -77,6 +78,36 @@ func TestPresetsSendDocumentedRequests(t *testing.T) {
 			_, _ = sendText(t, channel, c.to, c.text)
 			if got := <-requests; got != c.want {
 				t.Errorf("%s:\ngot  %s\nwant %s", c.preset, got, c.want)
+			}
+		}
+	})
+}
+
+// The ranges come from the API descriptions that the presets cite.
+func TestPresetsClampTTLToVendorsRange(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		fieldByPreset := map[string]string{"twilio": "ValidityPeriod", "vonage": "ttl"}
+		for _, c := range []struct {
+			preset    string
+			remaining time.Duration
+			want      string
+		}{
+			{"twilio", -time.Second, "1"},
+			{"twilio", 0, "1"},
+			{"twilio", 299500 * time.Millisecond, "300"},
+			{"twilio", 24 * time.Hour, "36000"},
+			{"vonage", 5 * time.Second, "20000"},
+			{"vonage", 5 * time.Minute, "300000"},
+			{"vonage", 30 * 24 * time.Hour, "604800000"},
+		} {
+			values := make(chan string, 1)
+			channel := newPresetChannel(t, c.preset, func(_ http.ResponseWriter, r *http.Request) {
+				values <- r.PostFormValue(fieldByPreset[c.preset])
+			})
+			_, _ = channel.Send(t.Context(), &sink.Delivery{ExpiresAt: time.Now().Add(c.remaining),
+				Record: message.Record{Message: message.Message{To: "+14155550100", Body: "Hi"}}})
+			if got := <-values; got != c.want {
+				t.Errorf("%s with %v left: got %q, want %q", c.preset, c.remaining, got, c.want)
 			}
 		}
 	})

@@ -7,7 +7,9 @@ url: https://api.twilio.com/2010-04-01/Accounts/{{urlquery .Username}}/Messages.
 headers:
   Authorization: '{{basic .Username .Token}}'
   Content-Type: application/x-www-form-urlencoded
-body: From={{urlquery .From}}&To={{urlquery .To}}&Body={{urlquery .Body}}
+# ValidityPeriod limits how long the message may wait in Twilio's queue.
+body: "From={{urlquery .From}}&To={{urlquery .To}}&Body={{urlquery .Body}}\
+  {{if .TTLSeconds}}&ValidityPeriod={{clamp 1 36000 .TTLSeconds}}{{end}}"
 recipient_format: phone
 id_pointer: /sid
 # The error codes for an invalid sender (21212, 21606) have no rule. Twilio also returns 21606 if the

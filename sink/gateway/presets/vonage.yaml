@@ -9,9 +9,10 @@ headers:
   Authorization: '{{basic .Username .Token}}'
   Content-Type: application/x-www-form-urlencoded
 # Vonage expects the recipient without the plus sign. A text with characters outside the GSM
-# alphabet needs type=unicode, which fits fewer characters into each SMS.
+# alphabet needs type=unicode, which fits fewer characters into each SMS. ttl is in milliseconds.
 body: "from={{urlquery .From}}&to={{slice .To 1 | urlquery}}&text={{urlquery .Body}}\
-  {{if not (isGSM .Body)}}&type=unicode{{end}}"
+  {{if not (isGSM .Body)}}&type=unicode{{end}}\
+  {{if .TTLSeconds}}&ttl={{clamp 20 604800 .TTLSeconds}}000{{end}}"
 recipient_format: phone
 # The response has one entry for each part of a long text.
 id_pointer: /messages/0/message-id
