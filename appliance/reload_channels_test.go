@@ -249,6 +249,11 @@ func (w *channelsHarness) acceptsEmailFromShop() bool {
 	return status == http.StatusAccepted
 }
 
+func (w *channelsHarness) rejectsWhatsAppToFrance() bool {
+	status, _ := w.Node.Submit(`{"channel":"whatsapp","to":"+33612345678","body":"b"}`)
+	return status == http.StatusUnprocessableEntity
+}
+
 func (w *channelsHarness) submitWhatsApp() {
 	w.t.Helper()
 	w.submittedIDs = append(w.submittedIDs, w.Node.MustSubmit(map[string]any{"channel": "whatsapp", "to": fmt.Sprintf("+4915112345%03d", len(w.submittedIDs)), "body": "b"}))
@@ -367,6 +372,7 @@ func TestReloadAppliesEveryChannelConfigKey(t *testing.T) {
 			"whatsapp.access_token_file":   {w.secretFile("another-token"), w.submitWhatsApp, w.graphAPIs[0].requestReceivedCondition("Bearer another-token")},
 			"whatsapp.app_secret_file":     {w.secretFile("another-app"), nil, w.whatsAppSecretAcceptedCondition("another-app")},
 			"whatsapp.verify_token_file":   {w.secretFile("another-verify"), nil, w.whatsAppTokenAcceptedCondition("another-verify")},
+			"whatsapp.allowed_countries":   {"[DE]", nil, w.rejectsWhatsAppToFrance},
 			"whatsapp.messages_per_second": {"77", nil, isApplied("whatsapp.messages_per_second", "77")},
 			"whatsapp.unknown_outcome":     {"fail", nil, isApplied("whatsapp.unknown_outcome", "fail")},
 			"email.unknown_outcome":        {"fail", nil, isApplied("email.unknown_outcome", "fail")},

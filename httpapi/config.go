@@ -58,8 +58,9 @@ type MessageRouter interface {
 	// ResolveRecipient checks a message's recipient, and may modify the message in place. An event
 	// (a message with a type but no recipient) gets the IDs of the endpoints that subscribe to its
 	// type. An endpoint ID must belong to the message's account. For a message on the http channel,
-	// ResolveRecipient checks and normalizes the recipient according to the provider's format. The
-	// result describes why the recipient is invalid, or is "" if it is valid.
+	// ResolveRecipient checks and normalizes the recipient according to the provider's format. A
+	// phone number must be in one of the provider's allowed countries. The result describes why the
+	// recipient is invalid, or is "" if it is valid.
 	ResolveRecipient(*message.Message) (violation string)
 	// IsRecipientID reports whether id is a valid opaque recipient ID, such as a chat ID, for one
 	// of the account's HTTP providers. Letter case is ignored.

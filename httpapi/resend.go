@@ -100,8 +100,8 @@ func (in *submissionHandler) buildResentMessage(
 		m.To = params.Endpoint
 	}
 	if violation := in.cfg.Router.ResolveRecipient(m); violation != "" {
-		// The provider's recipient format has changed since m was accepted.
-		if m.Channel == message.ChannelHTTP {
+		// The provider's settings have changed since m was accepted.
+		if m.Channel.HasProviders() {
 			detail := "The message cannot be resent, because its recipient " + violation + "."
 			return problem.New(problem.Invalid, detail)
 		}

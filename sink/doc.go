@@ -11,6 +11,7 @@
 //	topic                                      where to find it
 //	the contract of a store                    store.go, queue.go; conformance suites: sinktest/
 //	the contract of a channel                  channel.go, outcome.go
+//	the countries that a provider may send to  countries.go
 //	when an attempt is retried                 dispatch/outcome.go; backoff: retry/
 //	side effects of a status change            effects.go, hooks.go
 //	outbound connections, DNS and TLS          dialer.go, resolver.go, tls.go

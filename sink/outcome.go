@@ -77,7 +77,7 @@ var categoryByCode = map[string]string{
 	"invalid_recipient": "recipient", "recipient_unreachable": "recipient", "recipient_refused": "recipient",
 	"blocked": "recipient", "opted_out": "recipient", "endpoint_disabled": "recipient", "invalid_content": "content",
 	"too_large": "content", "refused_by_policy": "content", "template_error": "content", "window_closed": "content",
-	"attachment_unavailable": "content", "from_not_allowed": "account",
+	"attachment_unavailable": "content", "from_not_allowed": "account", "country_not_allowed": "recipient",
 	"recipient_rate_limited": "throttle", "channel_rate_limited": "throttle", "channel_unavailable": "channel",
 	"channel_timeout": "channel", "outcome_unknown": "channel", "internal": "channel", "channel_auth": "account",
 	"channel_restricted": "account", "channel_billing": "account", "expired": "lifecycle",

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"forebay/sink"
 	"forebay/sink/email"
 	"forebay/sink/gateway"
 	"forebay/sink/webhook"
@@ -61,6 +62,14 @@ type Provider struct {
 	Fallback string `yaml:"fallback" change:"live"`
 
 	Section string `yaml:"-"` // configuration key, such as providers.acme; set by AllProviders
+}
+
+// AllowedCountries returns the provider's setting allowed_countries. An email provider has none.
+func (p *Provider) AllowedCountries() sink.AllowedCountries {
+	if p.Channel == message.ChannelWhatsApp.String() {
+		return p.WhatsApp.AllowedCountries
+	}
+	return p.HTTP.AllowedCountries
 }
 
 // AllProviders returns all configured providers by name. It includes channels.email and
@@ -160,6 +169,10 @@ func (v *validator) checkProviders(c *Config) {
 		v.require(!isHTTP || !validFallback || sameFormat, p.Section+".fallback",
 			"%s has a different recipient_format or recipient_pattern; a fallback provider must "+
 				"accept the same recipients", quoteExcerpt(p.Fallback))
+		fallback := providers[p.Fallback]
+		v.require(!validFallback || fallback.AllowedCountries().Equal(p.AllowedCountries()),
+			p.Section+".fallback", "%s has different allowed_countries; a fallback provider must "+
+				"accept the same recipients", quoteExcerpt(p.Fallback))
 	}
 	for name, plan := range c.RateLimiting.Plans {
 		for _, provider := range plan.Providers {
@@ -183,6 +196,10 @@ func (v *validator) checkProvider(provider *Provider) {
 			requiredBy = "channel"
 		}
 		v.require(value != "", section+key, "is empty, but %s requires it", section+requiredBy)
+	}
+	for _, code := range provider.AllowedCountries().Unknown() {
+		v.require(false, section+"allowed_countries", "%s is not a country code; use uppercase "+
+			"ISO 3166-1 codes such as DE, GB or US", quoteExcerpt(code))
 	}
 	switch channel, _ := message.ParseChannel(provider.Channel); channel {
 	case message.ChannelEmail:

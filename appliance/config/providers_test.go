@@ -87,6 +87,11 @@ func TestProviderConfigProblemsAreReportedOnce(t *testing.T) {
 		httpProviderYAML + "body: '{}'\nrecipient_format: sms":    "6: providers.a.recipient_format: ",
 		httpProviderYAML + "body: '{}'\nrecipient_pattern: a)|(b": "6: providers.a.recipient_pattern: is not a regular expression",
 
+		httpProviderYAML + "body: '{}'\nallowed_countries: [DE, UK]":                              `6: providers.a.allowed_countries: "UK" is not a country code`,
+		httpProviderYAML + "body: '{}'\nallowed_countries: ['001']":                               `6: providers.a.allowed_countries: "001" is not a country code`,
+		httpProviderYAML + "body: '{}'\nallowed_countries: [DE]\nrecipient_format: id":            "6: providers.a.allowed_countries: applies only to phone numbers",
+		"channel: whatsapp\nphone_number_id: '1'\naccess_token_file: /a\nallowed_countries: [de]": `6: providers.a.allowed_countries: "de" is not a country code`,
+
 		"preset: twillio": `3: providers.a.preset: "twillio" is not a preset; use one of slack, telegram, twilio, vonage`,
 		"preset: slack":   "2: providers.a.token_file: is empty, but a template of the preset slack uses .Token",
 		"preset: twilio\nfrom: a\ntoken_file: /a":               "2: providers.a.username: is empty",
@@ -100,16 +105,43 @@ func TestProviderConfigProblemsAreReportedOnce(t *testing.T) {
 	}
 }
 
+// During an outage, a fallback with fewer countries would fail accepted messages, and one with more
+// would send the waiting messages that its provider must stop.
+func TestFallbackMustAllowSameCountries(t *testing.T) {
+	for _, c := range []struct {
+		provider, fallback string
+		isValid            bool
+	}{
+		{"[DE, US]", "[US, DE]", true},
+		{"[DE]", "[DE, US]", false},
+		{"[DE]", "[]", false},
+		{"[DE, US]", "[DE]", false},
+		{"[]", "[DE]", false},
+	} {
+		const number = "phone_number_id: '1', access_token_file: /a, allowed_countries: "
+		path := filepath.Join(t.TempDir(), "f.yaml")
+		text := "channels: {whatsapp: {enabled: true, fallback: b, " + number + c.provider + "}}\n" +
+			"providers: {b: {channel: whatsapp, " + number + c.fallback + "}}"
+		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		_, _, err := Load(path, nil)
+		if (err == nil) != c.isValid || err != nil && !strings.Contains(err.Error(), "different allowed_countries") {
+			t.Errorf("%s with a fallback for %s: %v", c.provider, c.fallback, err)
+		}
+	}
+}
+
 // When a provider's configuration is printed, only the keys that apply to the provider's channel
 // are listed. Secrets that were pasted into the URL or headers are redacted.
 func TestPrintedProviderConfigOmitsOtherChannelsSettings(t *testing.T) {
 	const commonKeys = " per_second unknown_outcome fallback"
 	for providerYAML, want := range map[string]string{
 		"channel: whatsapp\nphone_number_id: '1'\naccess_token_file: /a": "channel base_url " +
-			"api_version phone_number_id access_token_file app_secret_file verify_token_file" + commonKeys,
+			"api_version phone_number_id access_token_file app_secret_file verify_token_file allowed_countries" + commonKeys,
 		"url: https://a.example/hunter2\nheaders: {X-Key: hunter2}\nbody: |\n  {}\nrules: [{status: 403, outcome: failed}]\n" +
 			"channel: http": "channel preset url method headers body from username token_file recipient_format " +
-			"recipient_pattern id_pointer rules allow_cidrs" + commonKeys,
+			"recipient_pattern allowed_countries id_pointer rules allow_cidrs" + commonKeys,
 	} {
 		c, sources, err := loadProvider(t, providerYAML)
 		if err != nil {

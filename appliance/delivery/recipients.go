@@ -22,20 +22,24 @@ func newRecipientParsers(providers map[string]config.Provider) map[string]*gatew
 	return parsers
 }
 
-// ResolveRecipient implements httpapi.MessageRouter. It checks the recipient against the
-// recipient format of the message's provider. The fallback provider needs no separate check,
-// because configuration validation requires both providers to have the same recipient format.
+// ResolveRecipient implements httpapi.MessageRouter. It checks the recipient against the recipient
+// format and the allowed countries of the message's provider. The fallback provider needs no
+// separate check, because configuration validation requires it to accept the same recipients.
 func (rt *Router) ResolveRecipient(m *message.Message) (violation string) {
-	if m.Channel != message.ChannelHTTP {
+	if m.Channel != message.ChannelHTTP && m.Channel != message.ChannelWhatsApp {
 		return rt.ResolveEndpoints(m)
 	}
-	parser := rt.ActiveChannels.Load().recipientParsers[rt.providerFor(m)]
-	selectsSimulatedOutcome := m.Test && strings.HasPrefix(m.To, "+000")
-	if parser == nil || selectsSimulatedOutcome {
+	if selectsSimulatedOutcome := m.Test && strings.HasPrefix(m.To, "+000"); selectsSimulatedOutcome {
 		return ""
 	}
-	m.To, violation = parser.Parse(m.To)
-	return violation
+	channels, name := rt.ActiveChannels.Load(), rt.providerFor(m)
+	if parser := channels.recipientParsers[name]; parser != nil {
+		if m.To, violation = parser.Parse(m.To); violation != "" {
+			return violation
+		}
+	}
+	provider := channels.providers[name]
+	return provider.AllowedCountries().Check(m.To)
 }
 
 // IsRecipientID implements httpapi.MessageRouter.

@@ -9,7 +9,7 @@
 //	channels.go    building channels from the configuration
 //	providers.go   choosing a message's provider and destination
 //	accounts.go    account weights and holds; validating an account's settings
-//	recipients.go  checking recipients against the formats of HTTP providers
+//	recipients.go  checking recipients against their providers' formats and allowed countries
 //	from.go        checking the From address of an email against allowed_from
 //	endpoints.go   validating and routing to webhook endpoints
 //	platforms.go   validating and routing to the callback URLs of platforms

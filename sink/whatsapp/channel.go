@@ -37,6 +37,8 @@ type Settings struct {
 	// handshake.
 	VerifyTokenFile string `yaml:"verify_token_file" change:"live"`
 
+	AllowedCountries sink.AllowedCountries `yaml:"allowed_countries" change:"live"`
+
 	MessagesPerSecond    int    `yaml:"messages_per_second" provider:"-" default:"80" range:"1 10000" change:"live"`
 	UnknownOutcomePolicy string `yaml:"unknown_outcome" provider:"-" oneof:"retry fail" change:"live"`
 	Fallback             string `yaml:"fallback" provider:"-" change:"live"`
@@ -93,6 +95,7 @@ type Channel struct {
 	phoneNumberID    string
 	signMessageID    SignMessageIDFunc
 	accessToken      string
+	countries        sink.AllowedCountries
 	transport        *sink.Transport
 	recipientLimiter recipientLimiter
 }
@@ -118,6 +121,7 @@ func New(cfg Config) (*Channel, error) {
 		phoneNumberID: cfg.PhoneNumberID,
 		signMessageID: cfg.SignMessageID,
 		accessToken:   token,
+		countries:     cfg.AllowedCountries,
 		transport:     cfg.Dialer.NewTransport(cfg.Pool),
 	}, nil
 }
@@ -131,6 +135,9 @@ func (c *Channel) Close() error {
 // Send makes one delivery attempt. If the recipient's rate limit is exhausted, it returns a
 // throttled outcome without sending a request.
 func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
+	if err := c.countries.CheckDelivery(&d.Record.Message); err != nil {
+		return sink.SendResult{}, err
+	}
 	callbackData := c.signMessageID.callbackData(c.phoneNumberID, d.Record.ID)
 	if strings.HasSuffix(callbackData, ".") { // the tag is empty
 		return sink.SendResult{}, sink.Classification{Outcome: sink.OutcomeNotAttempted}.
