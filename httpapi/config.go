@@ -63,7 +63,7 @@ type MessageRouter interface {
 	// recipient is invalid, or is "" if it is valid.
 	ResolveRecipient(*message.Message) (violation string)
 	// IsRecipientID reports whether id is a valid opaque recipient ID, such as a chat ID, for one
-	// of the account's HTTP providers. Letter case is ignored.
+	// of the account's HTTP or WhatsApp providers. Letter case is ignored.
 	IsRecipientID(account, id string) bool
 }
 

@@ -987,7 +987,7 @@ paths:
     parameters:
       - $ref: "#/components/parameters/Account"
       - $ref: "#/components/parameters/Plan"
-      - {name: address, in: path, required: true, description: "An email address, a phone number with a leading +, or a recipient ID (such as a chat ID) of one of the account's `http` providers. Letter case is ignored.", schema: {type: string}}
+      - {name: address, in: path, required: true, description: "An email address, a phone number with a leading +, a WhatsApp user ID, or a recipient ID (such as a chat ID) of one of the account's `http` providers. Letter case is ignored.", schema: {type: string}}
       - $ref: "#/components/parameters/RequestId"
     put:
       tags: [account]
@@ -1846,6 +1846,9 @@ components:
             one of the account's endpoints. Required unless `channel` is `archive` or the message is an event (see
             `type`). Spaces and invisible characters are removed from the beginning and end, and are rejected anywhere
             else.
+
+            On the `whatsapp` channel, `to` can also be a business-scoped user ID, such as `US.13491208655302741918`,
+            exactly as WhatsApp wrote it.
 
             On the `http` channel, the provider determines the format: one phone number in E.164 format, one email
             address, or one ID such as a chat ID. A recipient in any other format is rejected with 422.

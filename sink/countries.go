@@ -27,13 +27,13 @@ func (allowed AllowedCountries) Equal(other AllowedCountries) bool {
 	return slices.Equal(slices.Sorted(slices.Values(allowed)), slices.Sorted(slices.Values(other)))
 }
 
-// Check returns a text for the client if the list does not allow the phone number to, and ""
-// otherwise. A list allows no number whose country is unknown, such as a satellite phone's.
+// Check returns a text for the client if the list does not allow to, a phone number or a WhatsApp
+// user ID. A list allows no number whose country is unknown, such as a satellite phone's.
 func (allowed AllowedCountries) Check(to string) (violation string) {
 	if len(allowed) == 0 {
 		return ""
 	}
-	switch country := countryOf(to); {
+	switch country := CountryOf(to); {
 	case slices.Contains(allowed, country):
 		return ""
 	case phonenumbers.GetSupportedRegions()[country]:
@@ -53,7 +53,12 @@ func (allowed AllowedCountries) CheckDelivery(m *message.Message) error {
 		WithReason("country_not_allowed", "The recipient "+violation+".").ToError("", 0, nil)
 }
 
-func countryOf(to string) string {
+// CountryOf returns the country code of a phone number or a WhatsApp user ID. If the country is
+// unknown, the result is not the code of any country.
+func CountryOf(to string) string {
+	if message.IsWhatsAppUserID(to) {
+		return to[:2]
+	}
 	number, err := phonenumbers.Parse(to, "")
 	if err != nil {
 		return ""

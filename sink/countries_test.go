@@ -12,6 +12,8 @@ func TestAllowedCountriesTellApartCountriesThatShareCallingCode(t *testing.T) {
 		"+12015550123":   "",
 		"+447400123456":  "",
 		"+5215512345678": "", // Mexico, as WhatsApp writes it
+		"DE.ENT.12345":   "",
+		"BR.12345":       "BR",
 		"+33612345678":   "FR",
 		"+15062345678":   "CA",
 		"+18762101234":   "JM",

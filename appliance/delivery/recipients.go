@@ -5,6 +5,7 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/sink/gateway"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -32,6 +33,11 @@ func (rt *Router) ResolveRecipient(m *message.Message) (violation string) {
 	if selectsSimulatedOutcome := m.Test && strings.HasPrefix(m.To, "+000"); selectsSimulatedOutcome {
 		return ""
 	}
+	// A node of the previous release may take over the message, and cannot send to a user ID.
+	if m.Channel == message.ChannelWhatsApp && rt.cfg.Format.Current() < compat.V2 &&
+		message.IsWhatsAppUserID(m.To) {
+		return "must be a phone number until the operator has finalized the server's upgrade"
+	}
 	channels, name := rt.ActiveChannels.Load(), rt.providerFor(m)
 	if parser := channels.recipientParsers[name]; parser != nil {
 		if m.To, violation = parser.Parse(m.To); violation != "" {
@@ -44,6 +50,11 @@ func (rt *Router) ResolveRecipient(m *message.Message) (violation string) {
 
 // IsRecipientID implements httpapi.MessageRouter.
 func (rt *Router) IsRecipientID(account, id string) bool {
+	// Exported suppression lists have user IDs in lowercase.
+	if message.CheckRecipientID(id) == "" && message.IsWhatsAppUserID(strings.ToUpper(id)) &&
+		len(rt.allowedProviders(account, message.ChannelWhatsApp)) > 0 {
+		return true
+	}
 	parsers := rt.ActiveChannels.Load().recipientParsers
 	for _, provider := range rt.allowedProviders(account, message.ChannelHTTP) {
 		if parser := parsers[provider]; parser != nil && parser.IsOpaqueID(id) {

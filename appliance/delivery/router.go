@@ -13,6 +13,7 @@ import (
 	"forebay/raftstate"
 	"forebay/sink"
 	"forebay/sink/webhook"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -22,6 +23,7 @@ type RouterConfig struct {
 	Version  string       // the Forebay version, for the User-Agent header
 	Network  sink.Network // nil means the operating system's network
 	Cluster  *raftstate.Node
+	Format   *compat.Tracker
 	Settings config.Source
 	Notifier *Notifier
 	Pauses   EndpointPauses

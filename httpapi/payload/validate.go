@@ -157,7 +157,7 @@ func (v *validator) checkRecipient(m *message.Message, sub *submission) {
 	violation := ""
 	switch m.Channel {
 	case message.ChannelWhatsApp:
-		violation = message.CheckPhoneNumber(m.To)
+		violation = message.CheckWhatsAppRecipient(m.To)
 	case message.ChannelWebhook:
 		if !endpoint.IsID(m.To) {
 			_, violation = message.ParseWebhookURL(m.To, v.rules.AllowHTTP)

@@ -2,6 +2,7 @@ package sinktest
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -145,10 +146,15 @@ func (w *WhatsAppServer) LastTraceParent() string {
 
 var e164Pattern = regexp.MustCompile(`^\+[1-9]\d{6,14}$`)
 
+// userIDPattern follows "Business-scoped user IDs" in Meta's documentation, as do the fields
+// recipient, user_id and recipient_user_id.
+var userIDPattern = regexp.MustCompile(`^[A-Z]{2}(\.ENT)?\.[[:alnum:]]{1,128}$`)
+
 type whatsAppRequest struct {
 	Product       string `json:"messaging_product"`
 	RecipientType string `json:"recipient_type"`
 	To            string `json:"to"`
+	UserID        string `json:"recipient"`
 	Type          string `json:"type"`
 	Text          *struct {
 		PreviewURL bool   `json:"preview_url"`
@@ -170,6 +176,19 @@ type whatsAppRequest struct {
 		MessageID string `json:"message_id"`
 	} `json:"context"`
 	CallbackData string `json:"biz_opaque_callback_data"`
+}
+
+// recipient returns the phone number or, if there is none, the user ID.
+func (r *whatsAppRequest) recipient() string { return cmp.Or(r.To, r.UserID) }
+
+// identify adds the recipient to an object in a response or a status update.
+func (r *whatsAppRequest) identify(object map[string]any, phoneField, userIDField string) map[string]any {
+	if r.To != "" {
+		object[phoneField] = r.To[1:]
+	} else {
+		object[userIDField] = r.UserID
+	}
+	return object
 }
 
 // messageID returns the Forebay message ID, which precedes the signature in the callback data.
@@ -217,7 +236,7 @@ func (w *WhatsAppServer) ServeHTTP(rw http.ResponseWriter, req *http.Request) {
 	decoder := json.NewDecoder(bytes.NewReader(body))
 	decoder.DisallowUnknownFields()
 	decodeErr := decoder.Decode(&msg)
-	fault := w.FaultRules.nextFault(msg.To)
+	fault := w.FaultRules.nextFault(msg.recipient())
 	if fault == FaultDropBeforeRead {
 		panic(http.ErrAbortHandler)
 	}
@@ -251,7 +270,9 @@ func (w *WhatsAppServer) validateRequest(
 		return 100, 0, "an Idempotency-Key header would make net/http retry the request"
 	case msg.Product != "whatsapp" || msg.RecipientType != "individual":
 		return 100, 0, "invalid messaging_product or recipient_type"
-	case !e164Pattern.MatchString(msg.To):
+	case msg.To == "" && !userIDPattern.MatchString(msg.UserID):
+		return 131009, 0, "to is missing, and recipient is not a user ID: " + msg.UserID
+	case msg.To != "" && !e164Pattern.MatchString(msg.To):
 		return 131009, 0, "to is not E.164: " + msg.To
 	case len(msg.CallbackData) > 512 || msg.CallbackData == "":
 		return 131009, 0, "biz_opaque_callback_data is empty or too long"
@@ -371,7 +392,7 @@ func (w *WhatsAppServer) respond(
 		return
 	}
 	rw.Header().Set("Content-Type", "application/json")
-	response := map[string]any{"messaging_product": "whatsapp", "contacts": []any{map[string]any{"input": msg.To, "wa_id": msg.To[1:]}}}
+	response := map[string]any{"messaging_product": "whatsapp", "contacts": []any{msg.identify(map[string]any{"input": msg.recipient()}, "wa_id", "user_id")}}
 	if fault != FaultNoMessageID {
 		messageEntry := map[string]any{"id": id}
 		if fault == FaultFailQualityAssessment {

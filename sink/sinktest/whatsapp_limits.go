@@ -88,10 +88,10 @@ func (w *WhatsAppServer) enforceLimits(msg *whatsAppRequest, now time.Time) (sta
 		l.rejectionsByCode[code]++
 		return status, code, reason
 	}
-	if msg.Type == "text" && !l.allServiceWindowsOpen && now.Sub(l.lastInboundAt[msg.To]) >= whatsAppServiceWindow {
+	if msg.Type == "text" && !l.allServiceWindowsOpen && now.Sub(l.lastInboundAt[msg.recipient()]) >= whatsAppServiceWindow {
 		return reject(400, 131047, "more than 24 hours have passed since the customer last replied")
 	}
-	recipientBucketFullAt, ok := l.recipientBucket.takeToken(l.recipientBucketFullAt[msg.To], now)
+	recipientBucketFullAt, ok := l.recipientBucket.takeToken(l.recipientBucketFullAt[msg.recipient()], now)
 	if !ok {
 		return reject(429, 131056, "too many messages from this phone number to the same phone number")
 	}
@@ -99,7 +99,7 @@ func (w *WhatsAppServer) enforceLimits(msg *whatsAppRequest, now time.Time) (sta
 	if !ok {
 		return reject(400, 130429, "Cloud API message throughput has been reached")
 	}
-	l.recipientBucketFullAt[msg.To], l.senderBucketFullAt = recipientBucketFullAt, numberFullAt
+	l.recipientBucketFullAt[msg.recipient()], l.senderBucketFullAt = recipientBucketFullAt, numberFullAt
 	return 0, 0, ""
 }
 

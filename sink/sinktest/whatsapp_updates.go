@@ -121,7 +121,8 @@ func (w *WhatsAppServer) generateUpdatesLocked(id string, msg *whatsAppRequest, 
 	var statuses []any
 	for _, name := range statusSequence {
 		s := map[string]any{"id": id, "status": name, "timestamp": strconv.FormatInt(time.Now().Unix(), 10),
-			"recipient_id": msg.To[1:], "biz_opaque_callback_data": msg.CallbackData, "pricing": map[string]any{"billable": true}}
+			"biz_opaque_callback_data": msg.CallbackData, "pricing": map[string]any{"billable": true}}
+		msg.identify(s, "recipient_id", "recipient_user_id")
 		if name == "failed" {
 			s["errors"] = []any{map[string]any{"code": code, "title": "Message undeliverable", "error_data": map[string]any{"details": "Message Undeliverable – “ä”."}}}
 		}

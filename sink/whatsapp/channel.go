@@ -196,7 +196,7 @@ var legacyPhoneNumberPattern = regexp.MustCompile(`^\+(521\d{10}|225\d{8})$`)
 
 // Validate returns a failure in any of these cases:
 //
-//   - The recipient is not a possible phone number in its country's numbering plan.
+//   - The recipient is neither a user ID nor a possible number in its country's numbering plan.
 //   - The recipient has a national prefix, such as 0, after the country code.
 //   - The message has no parts, and its text is blank.
 func (c *Channel) Validate(m *message.Message) *message.Failure {
@@ -205,23 +205,32 @@ func (c *Channel) Validate(m *message.Message) *message.Failure {
 		// the outcome to simulate.
 		return nil
 	}
+	if !message.IsWhatsAppUserID(m.To) {
+		if failure := validatePhoneNumber(m.To); failure != nil {
+			return failure
+		}
+	}
+	if m.Parts == nil && strings.TrimSpace(m.Body) == "" {
+		return permanentFailure.WithReason(codeInvalidContent,
+			"The text is empty or contains only whitespace.").ToClientVisibleFailure()
+	}
+	return nil
+}
+
+func validatePhoneNumber(to string) *message.Failure {
 	// Without the leading plus, Meta would prepend the sending number's country code and deliver
 	// the message to the wrong person.
-	number, err := phonenumbers.Parse(m.To, "")
-	if !strings.HasPrefix(m.To, "+") || len(m.To) < len("+1234567") || err != nil ||
-		!phonenumbers.IsPossibleNumber(number) && !legacyPhoneNumberPattern.MatchString(m.To) {
+	number, err := phonenumbers.Parse(to, "")
+	if !strings.HasPrefix(to, "+") || len(to) < len("+1234567") || err != nil ||
+		!phonenumbers.IsPossibleNumber(number) && !legacyPhoneNumberPattern.MatchString(to) {
 		return permanentFailure.WithReason("invalid_recipient",
 			"The phone number is not possible in its country's numbering plan.").ToClientVisibleFailure()
 	}
 	// Reject a number that has a national prefix. Such a number would not match its entry in a
 	// suppression list, which is written without the prefix.
-	if phonenumbers.Format(number, phonenumbers.E164) != m.To {
+	if phonenumbers.Format(number, phonenumbers.E164) != to {
 		return permanentFailure.WithReason("invalid_recipient", "The phone number must not have a "+
 			"national prefix, such as 0, after the country code.").ToClientVisibleFailure()
-	}
-	if m.Parts == nil && strings.TrimSpace(m.Body) == "" {
-		return permanentFailure.WithReason(codeInvalidContent,
-			"The text is empty or contains only whitespace.").ToClientVisibleFailure()
 	}
 	return nil
 }
@@ -232,7 +241,9 @@ func (c *Channel) Validate(m *message.Message) *message.Failure {
 // because WhatsApp may block one provider, country or template while the others keep working.
 func Destination(provider string, m *message.Message) string {
 	countryCode := ""
-	if phoneNumber, err := phonenumbers.Parse(m.To, ""); err == nil {
+	if message.IsWhatsAppUserID(m.To) {
+		countryCode = "+" + strconv.Itoa(phonenumbers.GetCountryCodeForRegion(sink.CountryOf(m.To)))
+	} else if phoneNumber, err := phonenumbers.Parse(m.To, ""); err == nil {
 		countryCode = "+" + strconv.Itoa(int(phoneNumber.GetCountryCode()))
 	}
 	destination := provider + "/" + countryCode

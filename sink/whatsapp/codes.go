@@ -101,6 +101,8 @@ var graphCodeRules = []sink.ResponseRule{
 	newRule("131056", recipientThrottled.WithReason("recipient_rate_limited", "Too many messages were sent to this recipient in a short time.")),
 	newRule("131057", temporaryFailureWithDelay(time.Minute).WithReason(codeUnavailable,
 		"The WhatsApp account is under maintenance.")),
+	newRule("131062", permanentFailure.WithReason(codeInvalidContent,
+		"This message, such as an authentication template, needs a phone number instead of a user ID.")),
 	newRule("131063", permanentFailure.WithReason(codeTemplateError,
 		"Marketing templates are disabled for the WhatsApp Business account.")),
 	newRule("131064", unclassifiedFailure.WithReason(codeChannelRestricted,

@@ -13,8 +13,13 @@ type jsonObject = map[string]any
 // renderRequestBody returns the JSON body of POST /{version}/{phone number ID}/messages for a
 // message.
 func renderRequestBody(callbackData string, m *message.Message) ([]byte, error) {
-	body := jsonObject{"messaging_product": "whatsapp", "recipient_type": "individual", "to": m.To,
+	body := jsonObject{"messaging_product": "whatsapp", "recipient_type": "individual",
 		"biz_opaque_callback_data": callbackData} // Meta echoes this value in every status update
+	if message.IsWhatsAppUserID(m.To) {
+		body["recipient"] = m.To
+	} else {
+		body["to"] = m.To
+	}
 	parts := cmp.Or(m.Parts, &message.ChannelFields{})
 	if parts.InReplyTo != "" {
 		body["context"] = jsonObject{"message_id": parts.InReplyTo}

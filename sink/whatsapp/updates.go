@@ -61,6 +61,8 @@ type statusUpdate struct {
 	Timestamp    jsontext.Value `json:"timestamp"` // Unix seconds; Meta currently sends a string
 	CallbackData string         `json:"biz_opaque_callback_data"`
 	RecipientID  string         `json:"recipient_id"`
+	UserID       string         `json:"recipient_user_id"`
+	ParentUserID string         `json:"recipient_parent_user_id"`
 	Errors       []struct {
 		Code    int    `json:"code"`
 		Message string `json:"message"`
@@ -192,7 +194,8 @@ func (u *statusUpdate) toError() *sink.DeliveryError {
 	if len(u.Errors) > 0 {
 		e := u.Errors[0]
 		err.ChannelCode = strconv.Itoa(e.Code)
-		err.ResponseExcerpt = sink.SanitizedExcerpt(e.Message+"\n"+e.Data.Details, u.RecipientID)
+		err.ResponseExcerpt = sink.SanitizedExcerpt(e.Message+"\n"+e.Data.Details,
+			u.UserID, u.ParentUserID, u.RecipientID)
 	}
 	err.Classification = classifyReportedCode(err.ChannelCode)
 	return err

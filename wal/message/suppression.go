@@ -39,8 +39,8 @@ func NormalizeAddress(address string) string {
 }
 
 // NormalizeRecipient is like NormalizeAddress, but also accepts the opaque recipient IDs that HTTP
-// providers use (see CheckRecipientID). It returns such an ID in lowercase. It returns "" if
-// recipient is neither a valid address nor a valid ID.
+// providers and WhatsApp use (see CheckRecipientID). It returns such an ID in lowercase. It returns
+// "" if recipient is neither a valid address nor a valid ID.
 func NormalizeRecipient(recipient string) string {
 	address := NormalizeAddress(recipient)
 	if address == "" && CheckRecipientID(recipient) == "" {

@@ -1,0 +1,109 @@
+package acceptance
+
+import (
+	"encoding/json"
+	"net/url"
+	"strings"
+	"testing"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/config"
+	"forebay/appliance/erasure"
+	"forebay/sink/sinktest"
+)
+
+const (
+	whatsAppUserID       = "BR.1234567890123456789"
+	whatsAppParentUserID = "US.ENT.118157992aB886844830"
+)
+
+func mustRequest(t *testing.T, n *appliancetest.Node, wantStatus int, method, path, body string, header ...string) string {
+	t.Helper()
+	status, text := n.Request(method, path, body, header...)
+	if status != wantStatus {
+		t.Fatalf("%s %s %s: got %d %s, want %d", method, path, body, status, text, wantStatus)
+	}
+	return text
+}
+
+func textToWhatsApp(to string) string {
+	return `{"channel": "whatsapp", "to": "` + to + `", "body": "text"}`
+}
+
+// Meta must get a user ID as it was written, although suppression lists store it in lowercase.
+func TestWhatsAppUserIDIsSentListedSuppressedAndErased(t *testing.T) {
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		rules := sinktest.NewFaultRules(t, 1).ForRecipient(whatsAppUserID, sinktest.WhatsAppAsyncFailure(131026))
+		meta := newUnlimitedWhatsAppServer(t, 1, rules)
+		n := appliancetest.Start(t, append(options, withWhatsApp(t, meta))...)
+		meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")
+		n.WaitForStatus(n.MustSubmit(whatsAppSubmission(whatsAppUserID)), "undelivered")
+		meta.PauseUpdates()
+
+		const to = whatsAppParentUserID
+		submit := func() string { return n.MustSubmit(whatsAppSubmission(to)) }
+		id := submit()
+		n.WaitForStatus(id, "sent")
+		var request map[string]any
+		must(t, "parse the request", json.Unmarshal(meta.LastBody(), &request))
+		if request["recipient"] != to || request["to"] != nil {
+			t.Errorf("Meta got %s", meta.LastBody())
+		}
+		for _, spelling := range []string{to, strings.ToLower(to)} {
+			if list := n.MustGet("/v1/messages?to=" + url.QueryEscape(spelling)); !strings.Contains(list, id) {
+				t.Errorf("the messages to %s are %s", spelling, list)
+			}
+		}
+
+		mustRequest(t, n, 204, "PUT", "/v1/suppressions/"+to, "{}")
+		n.WaitForStatus(submit(), "suppressed")
+		exported := n.MustGet("/v1/suppressions?format=csv")
+		mustRequest(t, n, 204, "DELETE", "/v1/suppressions/"+to, "")
+		n.WaitForStatus(submit(), "sent")
+		mustRequest(t, n, 204, "PUT", "/v1/suppressions", exported, "Content-Type", "text/csv")
+		n.WaitForStatus(submit(), "suppressed")
+
+		erased, err := n.Admin.Erase(t.Context(), erasure.DataSubject{To: to})
+		if err != nil || erased.Erased != 4 {
+			t.Errorf("erase: got %+v, %v, want 4 messages", erased, err)
+		}
+		for _, path := range []string{"/v1/messages", "/v1/suppressions"} {
+			if text := n.MustGet(path); strings.Contains(strings.ToUpper(text), strings.ToUpper(to)) {
+				t.Errorf("%s after the erasure: %s", path, text)
+			}
+		}
+	})
+}
+
+func TestWhatsAppUserIDMustBeWellFormedAndInAllowedCountry(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t, withWhatsApp(t, newUnlimitedWhatsAppServer(t, 1, sinktest.NewFaultRules(t, 1))),
+			func(c *config.Config) { c.Channels.WhatsApp.AllowedCountries = []string{"BR"} })
+		n.WaitForStatus(n.MustSubmit(whatsAppSubmission(whatsAppUserID)), "sent")
+		for to, want := range map[string]string{
+			whatsAppParentUserID:             "but is in US",
+			"ZZ.123":                         "no known country",
+			"br.123":                         "user ID",
+			"BR.":                            "user ID",
+			"BR.1,BR.2":                      "user ID",
+			"BR." + strings.Repeat("1", 129): "user ID",
+		} {
+			if text := mustRequest(t, n, 422, "POST", "/v1/messages", textToWhatsApp(to)); !strings.Contains(text, want) {
+				t.Errorf("%s: got %s, want %q", to, text, want)
+			}
+		}
+	})
+}
+
+// A node of the previous release would send the ID to Meta as a phone number.
+func TestWhatsAppUserIDIsRefusedUntilUpgradeIsFinalized(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		meta := newUnlimitedWhatsAppServer(t, 1, sinktest.NewFaultRules(t, 1))
+		n := appliancetest.Start(t, withWhatsApp(t, meta), withFormatVersion1(t))
+		if text := mustRequest(t, n, 422, "POST", "/v1/messages", textToWhatsApp(whatsAppUserID)); !strings.Contains(text, "upgrade") {
+			t.Errorf("got %s, want a reason that names the upgrade", text)
+		}
+		n.WaitForStatus(n.MustSubmit(whatsAppSubmission(phoneNumber(0))), "sent")
+	})
+}
