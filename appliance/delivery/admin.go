@@ -81,8 +81,11 @@ func (a Admin) providerOperations() []admin.Operation {
 		Body:    access.Inputs{"to": access.OperatorRole | access.AdminRole},
 		Command: "provider test NAME",
 		Handle: admin.WithJSONBody(func(req *admin.Request, body ProviderTestRequest) (any, error) {
-			return a.TestProvider(req.Context(), req.Param("provider"), body.To)
+			return a.TestProvider(req, req.Param("provider"), body.To)
 		}),
+	}, {
+		Route: routePollTestReports, Summary: "return the reports about a provider test",
+		HandleOnNode: admin.NodeHandlerWithBody(a.pollLocalTestReports),
 	}}
 }
 
@@ -257,14 +260,17 @@ type ProviderTestResponse struct {
 	Provider    string `json:"provider"`
 	ProviderID  string `json:"provider_id,omitzero"`
 	ChannelCode string `json:"channel_code,omitzero"`
+	// Status is Delivered if the provider has reported that, and Sent if it has only accepted the
+	// message.
+	Status message.Status `json:"status"`
 }
 
 // TestProvider sends a test message directly through a provider, bypassing the queue. It returns a
-// problem.Invalid error if the message is not sent. A circuit breaker that failures have opened
-// does not stop the test, whose purpose is to diagnose such failures. A breaker that an operator
-// has forced open does stop the test.
+// problem.Invalid error if the message is not sent or, on WhatsApp, not reported as delivered. A
+// circuit breaker that failures have opened does not stop the test, whose purpose is to diagnose
+// such failures. A breaker that an operator has forced open does stop the test.
 func (a Admin) TestProvider(
-	ctx context.Context, name, to string,
+	req *admin.Request, name, to string,
 ) (resp ProviderTestResponse, err error) {
 	provider, err := a.Provider(name)
 	if err != nil {
@@ -287,14 +293,26 @@ func (a Admin) TestProvider(
 	if f := channel.Validate(&delivery.Record.Message); f != nil {
 		return resp, problem.New(problem.Invalid, f.Message)
 	}
-	ctx, cancel := context.WithTimeout(ctx, a.Router.cfg.Settings.RunningConfig().CircuitBreaker.Timeout)
+	id, awaitsReport := delivery.Record.ID, delivery.Record.Channel == message.ChannelWhatsApp
+	if awaitsReport {
+		a.pollTestReports(req, id) // start watching, because a report can precede the response
+	}
+	timeout := a.Router.cfg.Settings.RunningConfig().CircuitBreaker.Timeout
+	ctx, cancel := context.WithTimeout(req.Context(), timeout)
 	defer cancel()
 	sendResult, err := channel.Send(ctx, delivery) //nolint:forbidigo // no account is involved
 	if err != nil {
 		return resp, problem.New(problem.Invalid, "the message was not sent: "+err.Error())
 	}
+	status := message.Sent
+	if awaitsReport {
+		if err := a.awaitWhatsAppDelivery(req, name, id); err != nil {
+			return resp, err
+		}
+		status = message.Delivered
+	}
 	return ProviderTestResponse{Provider: name, ProviderID: message.UnprefixedProviderID(sendResult.ProviderID),
-		ChannelCode: sendResult.ChannelCode}, nil
+		ChannelCode: sendResult.ChannelCode, Status: status}, nil
 }
 
 func (a Admin) webhookReceiverAdminOperations() []admin.Operation {

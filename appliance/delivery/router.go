@@ -45,6 +45,7 @@ type Router struct {
 	resolver        *sink.Resolver
 	connections     sink.ConnectionPool // of all HTTP channels
 	webhookFailures webhook.FailureTracker
+	reportWatch     reportWatch
 	backgroundTasks sync.WaitGroup // the goroutines that close replaced channels
 }
 

@@ -15,6 +15,9 @@
 //	platforms.go   validating and routing to the callback URLs of platforms
 //	signing.go     signing message IDs for unsubscribe links and delivery reports
 //
+// Admin implements the operations (admin.go), and waits for the report about a provider test
+// (report_watch.go).
+//
 // The Service owns the dispatcher:
 //
 //	destination_changes.go  re-evaluating waiting messages after their destination has changed

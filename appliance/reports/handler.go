@@ -55,6 +55,7 @@ type Config struct {
 // Channels is the sending side. The methods are documented on delivery.Router.
 type Channels interface {
 	EmailChannels() map[string]*email.Channel
+	ObserveReports([]message.Report)
 	WebhookChannel() *webhook.Channel
 	MessageSigner() (func(purpose string, id message.ID) string, error)
 	UnsubscribeToken(id message.ID) (string, error)
@@ -152,6 +153,7 @@ func (h *Handler) ReceiveReport(ctx context.Context, channel string, header http
 	providersByNumber := app.providersByNumber
 	reports = slices.DeleteFunc(reports, func(r message.Report) bool { return providersByNumber[r.PhoneNumberID] == nil })
 	preferences = slices.DeleteFunc(preferences, func(pref whatsapp.MarketingPreference) bool { return providersByNumber[pref.PhoneNumberID] == nil })
+	h.cfg.Channels.ObserveReports(reports)
 	for i := range reports {
 		if deliveryErr := whatsapp.DeliveryErrorFromReport(&reports[i]); deliveryErr != nil {
 			for _, name := range providersByNumber[reports[i].PhoneNumberID] {
