@@ -83,8 +83,9 @@ generate: bin/clients/package.json ## regenerate all generated files: clients, t
 	@FOREBAYTEST_GENERATE=1 $(GO) test -p 1 -vet=off -count=1 -run '^$(GENERATORS)' \
 		$$(grep -rlE --include='*_test.go' --exclude-dir=bin --exclude-dir=packaging '^func $(GENERATORS)' . | xargs dirname | sort -u)
 
-# Installs the npm packages that generate and compile the TypeScript client. The test targets may
-# have to install npm first; `make generate` does not, so that it needs no root.
+# Installs the npm packages that generate and compile the TypeScript client, and the SMS vendors'
+# own. The test targets may have to install npm first; `make generate` does not, so that it needs no
+# root.
 bin/clients/package.json: packaging/clients/package.json | $(if $(filter generate,$(MAKECMDGOALS)),,system-programs)
 	@command -v npm >/dev/null || exit 0; mkdir -p $(@D) && cp $< $@; \
 	npm install --prefix $(@D) --silent --no-fund --no-audit --no-package-lock || { rm $@; exit 1; }
