@@ -934,7 +934,7 @@ export interface paths {
                 "X-Request-Id"?: components["parameters"]["RequestId"];
             };
             path: {
-                /** @description An email address, a phone number with a leading +, or a recipient ID (such as a chat ID) of one of the account's `http` providers. Letter case is ignored. */
+                /** @description An email address, a phone number with a leading +, a WhatsApp user ID, or a recipient ID (such as a chat ID) of one of the account's `http` providers. Letter case is ignored. */
                 address: string;
             };
             cookie?: never;
@@ -1677,8 +1677,12 @@ export interface components {
              *     `type`). Spaces and invisible characters are removed from the beginning and end, and are rejected anywhere
              *     else.
              *
+             *     On the `whatsapp` channel, `to` can also be a business-scoped user ID, such as `US.13491208655302741918`,
+             *     exactly as WhatsApp wrote it.
+             *
              *     On the `http` channel, the provider determines the format: one phone number in E.164 format, one email
              *     address, or one ID such as a chat ID. A recipient in any other format is rejected with 422.
+             *     So is a recipient, also on `whatsapp`, in a country that the provider is not allowed to send to.
              *
              *     On the `email` channel, `to` can be an array, and is optional if `cc` or `bcc` is set. An email has at most
              *     50 recipients in total. Each recipient counts as one message against the plan.
@@ -4164,7 +4168,7 @@ export interface operations {
                 "X-Request-Id"?: components["parameters"]["RequestId"];
             };
             path: {
-                /** @description An email address, a phone number with a leading +, or a recipient ID (such as a chat ID) of one of the account's `http` providers. Letter case is ignored. */
+                /** @description An email address, a phone number with a leading +, a WhatsApp user ID, or a recipient ID (such as a chat ID) of one of the account's `http` providers. Letter case is ignored. */
                 address: string;
             };
             cookie?: never;
@@ -4227,7 +4231,7 @@ export interface operations {
                 "X-Request-Id"?: components["parameters"]["RequestId"];
             };
             path: {
-                /** @description An email address, a phone number with a leading +, or a recipient ID (such as a chat ID) of one of the account's `http` providers. Letter case is ignored. */
+                /** @description An email address, a phone number with a leading +, a WhatsApp user ID, or a recipient ID (such as a chat ID) of one of the account's `http` providers. Letter case is ignored. */
                 address: string;
             };
             cookie?: never;
