@@ -84,10 +84,10 @@ func CheckPhoneNumber(text string) (problem string) {
 
 var whatsAppUserIDPattern = regexp.MustCompile(`^[A-Z]{2}\.(ENT\.)?[0-9A-Za-z]{1,128}$`)
 
-// IsWhatsAppUserID reports whether text is a business-scoped user ID such as US.13491208655302741918,
-// or a parent ID such as US.ENT.11815799212886844830 (Cloud API, "Business-scoped user IDs"). The
-// first two letters are the ISO 3166-1 code of the user's country. The lowercase form in suppression
-// lists is not such an ID.
+// IsWhatsAppUserID reports whether text is a business-scoped user ID such as US.1349120865530, or a
+// parent ID such as US.ENT.1181579921288 (Cloud API, "Business-scoped user IDs"). The first two
+// letters are the ISO 3166-1 code of the user's country. The lowercase form in suppression lists is
+// not such an ID.
 func IsWhatsAppUserID(text string) bool { return whatsAppUserIDPattern.MatchString(text) }
 
 // CheckWhatsAppRecipient checks that text is a phone number or a WhatsApp user ID.
@@ -96,7 +96,7 @@ func CheckWhatsAppRecipient(text string) (problem string) {
 		return ""
 	}
 	if strings.Contains(text, ".") && text[0] != '+' {
-		return "must be a phone number in E.164 format, or a user ID such as US.13491208655302741918"
+		return "must be a phone number in E.164 format, or a user ID such as US.1349120865530"
 	}
 	return problem
 }
