@@ -127,6 +127,9 @@ var accessRules = map[string]access.Rule{
 		Body:    access.Inputs{"ttl_seconds": liveEndpointsKeys},
 	},
 
+	"GET /hooks/http/{provider}/{token}":  {Callers: access.Anonymous},
+	"POST /hooks/http/{provider}/{token}": {Callers: access.Anonymous},
+
 	"GET /hooks/whatsapp":       {Callers: access.Anonymous},
 	"POST /hooks/whatsapp":      {Callers: access.Anonymous},
 	"POST /hooks/email":         {Callers: access.Anonymous},

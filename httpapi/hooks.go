@@ -25,13 +25,29 @@ type ProviderWebhookHandler interface {
 	// RecordRejectedReport counts and logs a report whose body was not read, for example because
 	// the body is too large.
 	RecordRejectedReport(channel string, header http.Header, cause error)
+	// ReceiveHTTPHook authenticates and processes a request from an HTTP provider, and returns once
+	// its effects are durable. It counts the requests that it rejects.
+	ReceiveHTTPHook(ctx context.Context, req HTTPHookRequest) error
 	// Unsubscribe adds the recipient identified by the token of an unsubscribe link to the
 	// suppression list. If confirmed is false, it only validates the token. It may return
 	// message.ErrNotFound.
 	Unsubscribe(ctx context.Context, token string, confirmed bool) error
 }
 
+// HTTPHookRequest is a request to /hooks/http/{provider}/{token}. Token is a secret.
+type HTTPHookRequest struct {
+	Provider, Token string
+	Query           string // URL-encoded
+	ContentType     string
+	// ReadBody may be called once, after the token has been verified. The body is valid until
+	// ReceiveHTTPHook returns. The error is the response to the request.
+	ReadBody func() ([]byte, error)
+}
+
 const (
+	// maxHTTPHookBytes is the size limit for the body of a request from an HTTP provider. An SMS of
+	// 1,600 characters takes up to 19 KiB in a form.
+	maxHTTPHookBytes = 32 << 10
 	// maxProviderReportBytes is the size limit for a provider's report. Meta sends up to 1,000
 	// updates in one request, 3 MB at most.
 	maxProviderReportBytes = 4 << 20
@@ -86,6 +102,37 @@ func (a *API) receiveReport(req *apiRequest, channel message.Channel) error {
 		return fmt.Errorf("receive delivery report: %w", err)
 	}
 	return req.writeText(mediaTypePlainText, []byte("ok\n"))
+}
+
+// receiveHTTPHook handles a request from an HTTP provider. The response is empty TwiML, because
+// Twilio would send a plain text response to the person as an SMS. Other providers ignore it.
+func (a *API) receiveHTTPHook(req *apiRequest) error {
+	var buf *body.Buffer
+	defer func() {
+		if buf != nil {
+			a.reportBodyBudget.ReleaseBuffer(buf)
+		}
+	}()
+	provider := req.params.ByName("provider")
+	err := a.cfg.Hooks.ReceiveHTTPHook(req.r.Context(), HTTPHookRequest{
+		Provider: provider, Token: req.params.ByName("token"),
+		Query: req.r.URL.RawQuery, ContentType: req.r.Header.Get(headerContentType),
+		ReadBody: func() ([]byte, error) {
+			var p *problem.Problem
+			// The request is authenticated, so it does not share the budget of its IP address.
+			buf, p = a.reportBodyBudget.ReadAtMost(req.r, "http/"+provider, req.route.maxBodyBytes)
+			if p != nil {
+				return nil, p
+			}
+			req.bodyConsumed = true
+			return buf.Bytes, nil
+		},
+	})
+	if err != nil {
+		return fmt.Errorf("receive request from HTTP provider: %w", err)
+	}
+	req.setHeader("Cache-Control", "no-store")
+	return req.writeText("text/xml", []byte("<Response/>"))
 }
 
 // unsubscribe handles GET and POST /unsubscribe/{token}. GET only shows a confirmation page,

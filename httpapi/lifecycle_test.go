@@ -257,6 +257,14 @@ func (h *fakeHookHandler) ReceiveReport(_ context.Context, channel string, heade
 	return h.err
 }
 
+func (h *fakeHookHandler) ReceiveHTTPHook(_ context.Context, req HTTPHookRequest) error {
+	if req.Provider+"/"+req.Token+"?"+req.Query != "sms/token?a=1" {
+		return problem.New(problem.Forbidden, "")
+	}
+	_, err := req.ReadBody()
+	return err
+}
+
 func (h *fakeHookHandler) RecordRejectedReport(string, http.Header, error) { h.rejectedCount.Add(1) }
 
 func TestProviderWebhookRoutesVerifyAndProcessRequests(t *testing.T) {
@@ -283,6 +291,10 @@ func TestProviderWebhookRoutesVerifyAndProcessRequests(t *testing.T) {
 			{"POST", path, strings.Repeat("x", 3<<20), "sha256=3145728", nil, 200, "ok"},
 			{"POST", "/hooks/email", "{}", "", nil, 403, "forbidden"},
 			{"POST", "/hooks/email", "{}", "sha256=2", nil, 403, "forbidden"},
+			{"GET", "/hooks/http/sms/token?a=1", "", "", nil, 200, "<Response/>"},
+			{"POST", "/hooks/http/sms/token?a=1", strings.Repeat("x", maxHTTPHookBytes), "", nil, 200, "<Response/>"},
+			{"POST", "/hooks/http/sms/token?a=1", strings.Repeat("x", maxHTTPHookBytes+1), "", nil, 413, "too_large"},
+			{"POST", "/hooks/http/sms/other?a=1", strings.Repeat("x", maxHTTPHookBytes+1), "", nil, 403, "forbidden"},
 			// A GET request must only show a confirmation button. It must not unsubscribe the
 			// recipient, because email security scanners follow links.
 			{"GET", "/unsubscribe/token", "", "", nil, 200, "<button>Unsubscribe</button>"},

@@ -1154,6 +1154,43 @@ paths:
         "413": {$ref: "#/components/responses/Problem"}
         "503": {$ref: "#/components/responses/RetryLater"}
 
+  /hooks/http/{provider}/{token}:
+    parameters:
+      - $ref: "#/components/parameters/RequestId"
+      - {name: provider, in: path, required: true, schema: {type: string}}
+      - {name: token, in: path, required: true, schema: {type: string}}
+    get:
+      tags: [server]
+      operationId: receiveHttpHookQuery
+      summary: Receive a delivery report from an HTTP provider, as a query
+      description: Like `POST`, for providers that put the fields in the query.
+      security: []
+      responses: &httpHookResponses
+        "200":
+          description: The request was accepted. The body is `<Response/>`.
+          headers: *requestIdHeader
+          content: {text/xml: {schema: {type: string}}}
+        "400": {$ref: "#/components/responses/Problem"}
+        "403": {$ref: "#/components/responses/Problem"}
+        "408": {$ref: "#/components/responses/Problem"}
+        "413": {$ref: "#/components/responses/Problem"}
+        "503": {$ref: "#/components/responses/RetryLater"}
+    post:
+      tags: [server]
+      operationId: receiveHttpHook
+      summary: Receive a delivery report from an HTTP provider
+      description: |
+        Forebay gives the provider this URL with each message. The token authenticates the request, and is valid for
+        one message and one provider. The body is a form or a JSON object of at most 32 KiB.
+
+        Forebay responds with 200 once the report is durable. A report that matches none of the provider's
+        `reports.rules` also gets 200, and changes nothing.
+      security: []
+      requestBody:
+        content:
+          "*/*": {schema: {type: string}}
+      responses: *httpHookResponses
+
   /unsubscribe/{token}:
     parameters:
       - $ref: "#/components/parameters/RequestId"

@@ -131,6 +131,8 @@ type acceptingHooks struct{ ProviderWebhookHandler }
 func (acceptingHooks) VerifySubscription(url.Values) (string, bool)    { return "challenge", true }
 func (acceptingHooks) Unsubscribe(context.Context, string, bool) error { return nil }
 
+func (acceptingHooks) ReceiveHTTPHook(context.Context, HTTPHookRequest) error { return nil }
+
 func (acceptingHooks) ReceiveReport(context.Context, string, http.Header, []byte) error {
 	return nil
 }

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"strings"
 
+	"forebay/sink/gateway"
 	"forebay/wal/message"
 )
 
@@ -34,6 +35,19 @@ func (rt *Router) UnsubscribeToken(id message.ID) (string, error) {
 	return id.String() + "." + sign("unsubscribe", id), nil
 }
 
+// ReportToken returns the token that authenticates one provider's reports about one message. It
+// fails while this node does not have the cluster's signing secret.
+func (rt *Router) ReportToken(provider string, id message.ID) (string, error) {
+	signingSecret, err := rt.cfg.Cluster.SigningSecret()
+	if err == nil && signingSecret == "" {
+		err = message.ErrUnavailable // the node has no Raft state yet
+	}
+	if err != nil {
+		return "", fmt.Errorf("read the cluster's signing secret: %w", err)
+	}
+	return gateway.NewReportToken(id, messageIDMAC(signingSecret, "report/"+provider, id)), nil
+}
+
 // MessageSigner returns a function that computes an HMAC of a message ID. The HMAC key combines the
 // cluster's signing secret with the purpose argument, so that a MAC made for one purpose is useless
 // for another. The error wraps secret.ErrKeyMissing.
@@ -48,9 +62,13 @@ func (rt *Router) MessageSigner() (func(purpose string, id message.ID) string, e
 }
 
 func signMessageID(signingSecret, purpose string, id message.ID) string {
+	return hex.EncodeToString(messageIDMAC(signingSecret, purpose, id)[:16])
+}
+
+func messageIDMAC(signingSecret, purpose string, id message.ID) []byte {
 	mac := hmac.New(sha256.New, []byte(purpose+" "+signingSecret))
 	mac.Write(id[:])
-	return hex.EncodeToString(mac.Sum(nil)[:16])
+	return mac.Sum(nil)
 }
 
 // signWhatsAppMessageID implements whatsapp.SignMessageIDFunc for outgoing messages.

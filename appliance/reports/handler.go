@@ -4,6 +4,7 @@
 //
 //	handler.go        the Handler; WhatsApp reports; giving up on reports that never arrive
 //	whatsapp_apps.go  finding the Meta app that signed a report
+//	http.go           reports of HTTP providers
 //	email.go          bounces and complaints
 //	mailbox.go        reading bounces from IMAP mailboxes
 //	unsubscribe.go    unsubscribe links
@@ -59,6 +60,7 @@ type Channels interface {
 	WebhookChannel() *webhook.Channel
 	MessageSigner() (func(purpose string, id message.ID) string, error)
 	UnsubscribeToken(id message.ID) (string, error)
+	ReportToken(provider string, id message.ID) (string, error)
 }
 
 // Tracker finds and updates messages on any node. The methods are documented on tracking.Tracker.
@@ -219,8 +221,8 @@ func (h *Handler) applyMarketingPreference(ctx context.Context, pref whatsapp.Ma
 }
 
 // Failures describes each source of delivery reports whose latest reports were rejected or
-// unreadable. The result is sorted by source. A source is omitted if its channel (WhatsApp or
-// email) has no provider configured, because no genuine report can then come from that source.
+// unreadable. The result is sorted by source. A source is omitted if its channel has no
+// provider configured, because no genuine report can then come from that source.
 func (h *Handler) Failures() []sink.ReportFailureStreak {
 	streaks := h.stats.listConsecutiveFailures()
 	if len(streaks) == 0 {
@@ -231,8 +233,8 @@ func (h *Handler) Failures() []sink.ReportFailureStreak {
 		hasProvider[provider.Channel] = true
 	}
 	return slices.DeleteFunc(streaks, func(run sink.ReportFailureStreak) bool {
-		if run.Source == reportSourceWhatsApp {
-			return !hasProvider[message.ChannelWhatsApp.String()]
+		if run.Source == reportSourceWhatsApp || run.Source == reportSourceHTTP {
+			return !hasProvider[run.Source] // these sources are named after their channels
 		}
 		return !hasProvider[message.ChannelEmail.String()]
 	})

@@ -1055,6 +1055,43 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/hooks/http/{provider}/{token}": {
+        parameters: {
+            query?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
+            path: {
+                provider: string;
+                token: string;
+            };
+            cookie?: never;
+        };
+        /**
+         * Receive a delivery report from an HTTP provider, as a query
+         * @description Like `POST`, for providers that put the fields in the query.
+         */
+        get: operations["receiveHttpHookQuery"];
+        put?: never;
+        /**
+         * Receive a delivery report from an HTTP provider
+         * @description Forebay gives the provider this URL with each message. The token authenticates the request, and is valid for
+         *     one message and one provider. The body is a form or a JSON object of at most 32 KiB.
+         *
+         *     Forebay responds with 200 once the report is durable. A report that matches none of the provider's
+         *     `reports.rules` also gets 200, and changes nothing.
+         */
+        post: operations["receiveHttpHook"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/unsubscribe/{token}": {
         parameters: {
             query?: never;
@@ -4417,6 +4454,80 @@ export interface operations {
                     "text/plain": string;
                 };
             };
+            403: components["responses"]["Problem"];
+            408: components["responses"]["Problem"];
+            413: components["responses"]["Problem"];
+            503: components["responses"]["RetryLater"];
+        };
+    };
+    receiveHttpHookQuery: {
+        parameters: {
+            query?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
+            path: {
+                provider: string;
+                token: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The request was accepted. The body is `<Response/>`. */
+            200: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "text/xml": string;
+                };
+            };
+            400: components["responses"]["Problem"];
+            403: components["responses"]["Problem"];
+            408: components["responses"]["Problem"];
+            413: components["responses"]["Problem"];
+            503: components["responses"]["RetryLater"];
+        };
+    };
+    receiveHttpHook: {
+        parameters: {
+            query?: never;
+            header?: {
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
+            path: {
+                provider: string;
+                token: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "*/*": string;
+            };
+        };
+        responses: {
+            /** @description The request was accepted. The body is `<Response/>`. */
+            200: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "text/xml": string;
+                };
+            };
+            400: components["responses"]["Problem"];
             403: components["responses"]["Problem"];
             408: components["responses"]["Problem"];
             413: components["responses"]["Problem"];

@@ -1,0 +1,60 @@
+package reports
+
+import (
+	"context"
+	"crypto/hmac"
+	"errors"
+	"fmt"
+
+	"forebay/httpapi"
+	"forebay/httpapi/problem"
+	"forebay/sink/gateway"
+)
+
+// ReceiveHTTPHook authenticates and applies a request to /hooks/http/PROVIDER/TOKEN.
+func (h *Handler) ReceiveHTTPHook(ctx context.Context, req httpapi.HTTPHookRequest) error {
+	return h.receiveHTTPReport(ctx, req)
+}
+
+// rejectHTTPToken counts a request with a wrong token, and returns its response.
+func (h *Handler) rejectHTTPToken() error {
+	h.stats.recordFailure(reportSourceHTTP, reportRejected,
+		errors.New("the URL's token is not one that this cluster issued for the provider"))
+	return problem.New(problem.Forbidden, "The token in the URL is wrong.")
+}
+
+// readHTTPFields returns the fields of an authenticated request as a JSON object. If it cannot, it
+// counts the request and returns its response.
+func (h *Handler) readHTTPFields(req httpapi.HTTPHookRequest) ([]byte, error) {
+	body, err := req.ReadBody()
+	if err != nil {
+		h.stats.recordFailure(reportSourceHTTP, reportRejected,
+			fmt.Errorf("provider %s: %w", req.Provider, err))
+		return nil, err
+	}
+	fields, err := gateway.FieldsAsJSON(req.Query, req.ContentType, body)
+	if err != nil {
+		h.stats.recordFailure(reportSourceHTTP, reportUnreadable,
+			fmt.Errorf("provider %s: %w", req.Provider, err))
+		return nil, problem.New(problem.Malformed, "The request cannot be read: "+err.Error()+".")
+	}
+	return fields, nil
+}
+
+// receiveHTTPReport handles a delivery report. The token names the message, so nothing in the
+// report has to be trusted to find it.
+func (h *Handler) receiveHTTPReport(_ context.Context, req httpapi.HTTPHookRequest) error {
+	id := gateway.MessageIDInToken(req.Token)
+	validToken, err := h.cfg.Channels.ReportToken(req.Provider, id)
+	if err != nil {
+		return err
+	}
+	if !hmac.Equal([]byte(req.Token), []byte(validToken)) {
+		return h.rejectHTTPToken()
+	}
+	if _, err = h.readHTTPFields(req); err != nil {
+		return err
+	}
+	h.stats.recordSuccess(reportSourceHTTP, 0)
+	return nil
+}

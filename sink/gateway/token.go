@@ -1,0 +1,34 @@
+package gateway
+
+import (
+	"encoding/base64"
+
+	"forebay/wal/message"
+)
+
+// TokenEncoding encodes the tokens in the URLs that providers call. It is base64url with "~" in
+// place of "_", because Twilio's API description forbids underscores in a callback URL.
+var TokenEncoding = base64.NewEncoding(
+	"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-~").
+	WithPadding(base64.NoPadding)
+
+// A report token is a message ID followed by a MAC over the provider's name and that ID. The MAC is
+// short because Vonage limits the whole URL to 100 characters.
+const (
+	reportMACBytes    = 12
+	ReportTokenLength = 38 // in characters
+)
+
+// NewReportToken returns the token for a message. mac must have at least 12 bytes.
+func NewReportToken(id message.ID, mac []byte) string {
+	return TokenEncoding.EncodeToString(append(id[:], mac[:reportMACBytes]...))
+}
+
+// MessageIDInToken returns the ID that a report token claims, without verifying the token.
+func MessageIDInToken(token string) (id message.ID) {
+	if len(token) == ReportTokenLength {
+		decoded, _ := TokenEncoding.DecodeString(token) // an invalid token fails verification
+		copy(id[:], decoded)
+	}
+	return id
+}
