@@ -127,6 +127,9 @@ const minRedeliveryDelay = 10 * time.Millisecond
 // TTL so that the new delivery is due at NextAttemptAt and keeps the original expiry time.
 func (h *StoreHooks) PrepareRedelivery(r message.Record) message.Record {
 	r.Destination, r.AgeSinceAcceptance = h.Router.Destination(&r.Message), time.Since(r.AcceptedAt())
+	if r.FallbackProvider != "" { // the reported error concerns that provider
+		r.Destination = DestinationAtProvider(r.Destination, r.FallbackProvider)
+	}
 	remainingTTL, hasTTL := r.RemainingTTL()
 	if r.SendAt = r.NextAttemptAt; time.Until(r.SendAt) < minRedeliveryDelay {
 		r.SendAt = time.Now().Add(minRedeliveryDelay)

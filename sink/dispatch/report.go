@@ -33,6 +33,10 @@ func mayFailAgainInReport(s *message.State) bool {
 	return len(s.RecipientStates) == 0 && slices.ContainsFunc(s.Attempts, wasAccepted)
 }
 
+func (d *Dispatcher) isAtFormatVersion1() bool {
+	return d.cfg.Format != nil && d.cfg.Format.Current() < compat.V2
+}
+
 // handleReportedFailureLocked handles the error of a delivery for which hasReportedFailure is true.
 // The delivery stays reserved until the storeReader has recorded the resulting change.
 func (d *Dispatcher) handleReportedFailureLocked(c *channel, delivery *sink.Delivery) {
@@ -40,7 +44,7 @@ func (d *Dispatcher) handleReportedFailureLocked(c *channel, delivery *sink.Deli
 		return
 	}
 	changeFor := c.changeForReportedFailure
-	if d.cfg.Format != nil && d.cfg.Format.Current() < compat.V2 {
+	if d.isAtFormatVersion1() {
 		changeFor = version1ChangeForReportedFailure
 	}
 	change := changeFor(retryRules{d.settings, c.settings}, delivery)

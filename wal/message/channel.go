@@ -73,7 +73,12 @@ var traitsByChannel = [...]channelTraits{
 		reportWindow: 7 * 24 * time.Hour,
 	},
 	ChannelWebhook: {name: "webhook", hasConfigSection: true},
-	ChannelHTTP:    {name: "http", hasProviders: true, usesSuppressionList: true},
+	ChannelHTTP: {
+		name:                "http",
+		hasProviders:        true,
+		usesSuppressionList: true,
+		reportWindow:        4 * 24 * time.Hour, // Vonage reports within 72 hours
+	},
 }
 
 // Channels lists all known channels in numeric order.
@@ -139,7 +144,7 @@ func (c Channel) HasProviders() bool { return c.traits().hasProviders }
 
 // HasDeliveryReports reports whether the provider sends a delivery report for every message. SMTP
 // relays report only bounces, if anything, and a webhook's HTTP response is already its final
-// result.
+// result. A provider may differ from its channel; see State.ReportExpectation.
 func (c Channel) HasDeliveryReports() bool { return c.traits().hasDeliveryReports }
 
 // UsesSuppressionList reports whether the account's suppression list applies to the channel's

@@ -59,11 +59,15 @@ func TestGoldenFormat(t *testing.T) {
 			{Address: "to", Status: Sent}, {"cc", Failed, goldenState().Error},
 		}}
 		g.Bytes("state", s.AppendEncoded(nil))
+		for _, e := range []ReportExpectation{ReportNotExpected, ReportExpected} {
+			s = State{Status: Sent, ReportExpectation: e, FallbackProvider: "fallback"}
+			g.Bytes("state", s.AppendEncoded(nil))
+		}
 	})
 }
 
 func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
-	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 86, compat.V2: 9}, Message{}, State{})
+	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 86, compat.V2: 11}, Message{}, State{})
 }
 
 func TestEveryFieldIsEncoded(t *testing.T) {

@@ -92,14 +92,25 @@ func (r *Record) IsFinal() bool { return r.State.IsFinal() || r.isSentAndFinal()
 // result is always false for a message submitted with a test API key. The delivery of such a
 // message is simulated, and its status moves on from "sent" to "delivered".
 func (r *Record) isSentAndFinal() bool {
-	return r.Status == Sent && r.Channel.SentIsFinal() && !r.Test
+	return r.Status == Sent && !r.Test &&
+		(r.Channel.SentIsFinal() || r.ReportExpectation == ReportNotExpected)
 }
 
 // AwaitsReport reports whether the message was sent and is waiting for a delivery report. Unlike
 // State.AwaitsDeliveryReport, it returns true only if the providers of the message's channel always
-// send delivery reports.
+// send delivery reports. It is also true with ReportNotExpected, so that such a message eventually
+// leaves PostgreSQL's index of these messages. That causes no callback, because it is already final.
 func (r *Record) AwaitsReport() bool {
 	return r.State.AwaitsDeliveryReport() && r.Channel.HasDeliveryReports()
+}
+
+// reportWindow returns how long after the last attempt a report may change the message's status.
+func (r *Record) reportWindow() time.Duration {
+	if r.ReportExpectation == ReportNotExpected ||
+		r.Channel == ChannelHTTP && r.ReportExpectation != ReportExpected {
+		return 0
+	}
+	return r.Channel.traits().reportWindow
 }
 
 // IsImmutable reports whether the message's status can never change again.
@@ -109,7 +120,7 @@ func (r *Record) AwaitsReport() bool {
 // the channel's time limit for reports has passed. The statuses are documented in
 // httpapi/openapi.yaml.
 func (r *Record) IsImmutable(now time.Time) bool {
-	reportWindow := r.Channel.traits().reportWindow
+	reportWindow := r.reportWindow()
 	switch {
 	case r.Status.IsPending():
 		return false
@@ -121,10 +132,15 @@ func (r *Record) IsImmutable(now time.Time) bool {
 	case len(reachableStatuses[r.Status]) == 0,
 		r.Status == Delivered && !r.Channel.HasDeliveryReports():
 		return true
-	case r.Status == Undelivered && r.sentExactlyOnce():
+	case r.Status == Undelivered && r.sentExactlyOnce() &&
+		(r.Channel != ChannelHTTP || !r.wasRetriedAfterResponse()):
 		return true
 	}
 	lastProviderHandoffAt := r.SentAt
+	if r.Channel == ChannelHTTP && r.Status == Undelivered && r.SentAt.IsZero() {
+		// The attempt is not recorded yet, so the report may be about one of several copies.
+		lastProviderHandoffAt = r.FailedAt
+	}
 	for _, a := range r.Attempts {
 		if a.mayHaveReachedProvider() && a.At.After(lastProviderHandoffAt) {
 			lastProviderHandoffAt = a.At
@@ -145,6 +161,10 @@ func (r *Record) MergeReport(report State, now time.Time) State {
 	explanations := report.Attempts
 	report.Attempts = nil
 	s := r.State
+	if r.Channel == ChannelHTTP && r.Status.IsPending() {
+		// The report precedes the record of its attempt. Without this, "sent" would be final.
+		s.ReportExpectation = ReportExpected
+	}
 	switch {
 	case len(report.RecipientStates) == 0:
 		s = s.Merge(report)

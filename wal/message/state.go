@@ -33,7 +33,22 @@ type State struct {
 	// RecipientStates has an element for each of Message.Recipients, or none; see
 	// Record.TrackRecipients. Copies of a State share the slice, so it is never modified in place.
 	RecipientStates []RecipientState `since:"2" number:"1"`
+	// ReportExpectation is decided by the provider that has or may have accepted the message.
+	ReportExpectation ReportExpectation `since:"2" number:"2"`
+	// FallbackProvider is set once the message has moved to a fallback provider. That provider then
+	// makes all further attempts, unless the message moves again.
+	FallbackProvider string `since:"2" number:"4"`
 }
+
+// ReportExpectation says whether a message's provider sends a delivery report for it.
+type ReportExpectation int
+
+// The numbers are written to disk. When states are merged, the higher value wins.
+const (
+	ReportDependsOnChannel ReportExpectation = 0 // see Channel.HasDeliveryReports
+	ReportNotExpected      ReportExpectation = 1
+	ReportExpected         ReportExpectation = 2
+)
 
 // Attempt records one attempt to deliver a message.
 type Attempt struct {
@@ -125,9 +140,10 @@ func (s State) AsOf(t time.Time) State {
 
 // IsFinal reports whether Forebay has finished processing the message. That is true in two cases:
 //   - The message's status is final.
-//   - The message was sent, and the wait for a delivery report has timed out.
+//   - The message was sent, and either the wait for a delivery report has timed out or the provider
+//     is known to send none.
 func (s *State) IsFinal() bool {
-	return s.Status.IsFinal() ||
+	return s.Status.IsFinal() || s.Status == Sent && s.ReportExpectation == ReportNotExpected ||
 		s.Status == Sent && s.Error != nil && s.Error.Code == CodeNoDeliveryReport
 }
 
@@ -148,7 +164,16 @@ func (s *State) sentExactlyOnce() bool {
 			return false // the attempt may or may not have reached the provider
 		}
 	}
-	return providerHandoffCount == 1
+	// If the last attempt was accepted, MaybeSent stands for an attempt whose record was lost.
+	return providerHandoffCount == 1 && (!s.MaybeSent || !s.lastAttemptSucceeded())
+}
+
+// wasRetriedAfterResponse reports whether an attempt was retried after a response such as 503,
+// which does not prove that an HTTP provider has not sent the message.
+func (s *State) wasRetriedAfterResponse() bool {
+	return slices.ContainsFunc(s.Attempts, func(a Attempt) bool {
+		return a.Outcome == "temporary_failure" && a.ChannelCode != ""
+	})
 }
 
 // WithReportTimeoutError returns the state of a sent message after the wait for its delivery report
@@ -311,6 +336,8 @@ func (s *State) fillMissingFields(update State) {
 	s.ProviderID = cmp.Or(s.ProviderID, update.ProviderID)
 	s.DuplicateOf = cmp.Or(s.DuplicateOf, update.DuplicateOf)
 	s.MaybeSent = s.MaybeSent || update.MaybeSent
+	s.ReportExpectation = max(s.ReportExpectation, update.ReportExpectation)
+	s.FallbackProvider = cmp.Or(update.FallbackProvider, s.FallbackProvider)
 	if hasNewerAttempts(update.Attempts, s.Attempts) {
 		s.Attempts = update.Attempts
 	}
