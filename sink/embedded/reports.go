@@ -43,14 +43,17 @@ func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) erro
 }
 
 // findMessageForReport returns the message that a delivery report refers to, or sink.ErrNotFound.
-// If the report has both a Forebay message ID and a provider ID, the Forebay ID takes precedence.
+// If the report has both a Forebay message ID and a provider ID, only the Forebay ID counts.
 // The message must be on the same channel as the report.
 func (s *Store) findMessageForReport(
 	ctx context.Context, w *writer, report *message.Report,
 ) (record, error) {
-	prefix := keyPrefixWithNameHash(keyPrefixProviderID, report.Channel, report.ProviderID)
-	candidates := idsWithPrefix(ctx, w.snapshot.txn, prefix)
-	for _, id := range append([]message.ID{report.ID}, candidates...) {
+	candidates := []message.ID{report.ID}
+	if report.ID.IsZero() {
+		prefix := keyPrefixWithNameHash(keyPrefixProviderID, report.Channel, report.ProviderID)
+		candidates = idsWithPrefix(ctx, w.snapshot.txn, prefix)
+	}
+	for _, id := range candidates {
 		r, err := w.readMessage(id)
 		idMatches := id == report.ID || r.ProviderID == report.ProviderID
 		if err == nil && idMatches && r.Channel == report.Channel {

@@ -56,6 +56,10 @@ func (s *storeSuite) testDeliveryReportMatching(t *testing.T) {
 	reportByMessageID.ProviderID, reportByMessageID.ID = "", batch[3].ID
 	reports := []message.Report{newReport(0, message.Read, 40), newReport(1, message.Undelivered, 30), newReport(0, message.Delivered, 30),
 		newReport(0, message.Read, 40), reportByMessageID, {Channel: message.ChannelWhatsApp, Status: message.Delivered}, {ProviderID: batch[2].ProviderID, Status: message.Read}}
+	// A report about a message that no longer exists must not match another by its provider ID.
+	deleted := newReport(2, message.Delivered, 30)
+	deleted.ID = n.acceptMessage(whatsAppMessage(account)).ID
+	reports = append(reports, deleted)
 	s.applyReports(t, reports...)
 	s.applyReports(t, reports...) // applying the same reports again must change nothing
 	for i, want := range []message.Status{message.Read, message.Undelivered, message.Sent, message.Delivered} {
