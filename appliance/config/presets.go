@@ -43,13 +43,7 @@ func (l *loader) applyPreset(provider *Provider, section string, text []byte) {
 	presetValue, providerValue := reflect.ValueOf(&preset).Elem(), reflect.ValueOf(provider).Elem()
 	d.decodeValue(document.Content[0], presetValue, section, false)
 
-	for _, f := range fieldsValidInSection(presetValue) {
-		key := joinKeyPath(section, f.configKey)
-		if d.keyLocations[key] != "" && l.sources.keyLocations[key] == "" {
-			providerValue.FieldByIndex(f.index).Set(presetValue.FieldByIndex(f.index))
-			l.sources.keyLocations[key] = location
-		}
-	}
+	l.copyUnsetKeys(providerValue, presetValue, section, d.keyLocations)
 	settings := &provider.HTTP
 	for name, value := range preset.HTTP.Headers {
 		isSameHeader := func(other string) bool { return strings.EqualFold(name, other) }
@@ -57,12 +51,37 @@ func (l *loader) applyPreset(provider *Provider, section string, text []byte) {
 			settings.Headers[name] = value
 		}
 	}
-	// Append the preset's rules after the operator's rules. The first matching rule wins, so the
-	// operator's rules take precedence.
-	for _, rule := range preset.HTTP.Rules {
-		isSameRule := func(other gateway.Rule) bool { return reflect.DeepEqual(rule, other) }
-		if !slices.ContainsFunc(settings.Rules, isSameRule) {
-			settings.Rules = append(settings.Rules, rule)
+	settings.Rules = appendPresetRules(settings.Rules, preset.HTTP.Rules)
+	settings.Reports.Rules = appendPresetRules(settings.Reports.Rules, preset.HTTP.Reports.Rules)
+}
+
+// copyUnsetKeys copies each key of a section that the preset has set and no other source has. A
+// subsection is copied key by key.
+func (l *loader) copyUnsetKeys(
+	provider, preset reflect.Value, section string, presetLocations map[string]string,
+) {
+	for _, f := range fieldsValidInSection(preset) {
+		key := joinKeyPath(section, f.configKey)
+		to, from := provider.FieldByIndex(f.index), preset.FieldByIndex(f.index)
+		switch {
+		case presetLocations[key] == "":
+		case from.Kind() == reflect.Struct:
+			l.copyUnsetKeys(to, from, key, presetLocations)
+		case l.sources.keyLocations[key] == "":
+			to.Set(from)
+			l.sources.keyLocations[key] = presetLocations[key]
 		}
 	}
+}
+
+// appendPresetRules appends the preset's rules after the operator's rules. The first matching rule
+// wins, so the operator's rules take precedence.
+func appendPresetRules(rules, presetRules []gateway.Rule) []gateway.Rule {
+	for _, rule := range presetRules {
+		isSameRule := func(other gateway.Rule) bool { return reflect.DeepEqual(rule, other) }
+		if !slices.ContainsFunc(rules, isSameRule) {
+			rules = append(rules, rule)
+		}
+	}
+	return rules
 }

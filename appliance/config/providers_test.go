@@ -46,6 +46,7 @@ func TestProviderConfigProblemsAreReportedOnce(t *testing.T) {
 		httpProviderYAML     = "channel: http\nurl: https://sms.example/\n"
 		body                 = "channel: http\nbody: '{}'\n"
 		yamlBeforeSecondRule = httpProviderYAML + "body: '{}'\nrules:\n- {status: 5xx, outcome: retry}\n- "
+		reports              = httpProviderYAML + "body: '{}'\nreports:\n  "
 		formHeaderYAML       = "headers: {Content-Type: application/x-www-form-urlencoded}\n"
 	)
 	for providerYAML, want := range map[string]string{
@@ -83,6 +84,12 @@ func TestProviderConfigProblemsAreReportedOnce(t *testing.T) {
 		yamlBeforeSecondRule + "{pointer: /ok, values: [''], outcome: sent}": "8: providers.a.rules: rule 2 has an empty value",
 		yamlBeforeSecondRule + "{status: 400, outcome: fail}":                `8: providers.a.rules: rule 2 has the outcome "fail"; use one of sent, failed`,
 		yamlBeforeSecondRule + "{status: 400, outcome: sent, value: [1]}":    "8: providers.a.rules.value: unknown key; did you mean",
+
+		httpProviderYAML + "body: '{{json .ReportURL}}'":                "2: providers.a.reports.rules: is empty, but a template uses .ReportURL",
+		reports + "code_pointer: code":                                  "7: providers.a.reports.code_pointer: is not a JSON pointer",
+		reports + "rules: [{status: 200, outcome: sent}]":               "7: providers.a.reports.rules: rule 1 needs pointer and values",
+		reports + "rules: [{pointer: /a, outcome: sent}]":               "7: providers.a.reports.rules: rule 1 needs both",
+		reports + "rules: [{pointer: /a, values: [1], outcome: retry}]": `7: providers.a.reports.rules: rule 1 has the outcome "retry"`,
 
 		httpProviderYAML + "body: '{}'\nrecipient_format: sms":    "6: providers.a.recipient_format: ",
 		httpProviderYAML + "body: '{}'\nrecipient_pattern: a)|(b": "6: providers.a.recipient_pattern: is not a regular expression",
@@ -141,7 +148,8 @@ func TestPrintedProviderConfigOmitsOtherChannelsSettings(t *testing.T) {
 			"api_version phone_number_id access_token_file app_secret_file verify_token_file allowed_countries" + commonKeys,
 		"url: https://a.example/hunter2\nheaders: {X-Key: hunter2}\nbody: |\n  {}\nrules: [{status: 403, outcome: failed}]\n" +
 			"channel: http": "channel preset url method headers body from username token_file recipient_format " +
-			"recipient_pattern allowed_countries id_pointer rules allow_cidrs" + commonKeys,
+			"recipient_pattern allowed_countries id_pointer rules reports.enabled reports.id_pointer " +
+			"reports.code_pointer reports.max_url_length reports.rules allow_cidrs" + commonKeys,
 	} {
 		c, sources, err := loadProvider(t, providerYAML)
 		if err != nil {
@@ -255,6 +263,22 @@ func TestProviderWithPresetSurvivesYAMLRoundTrip(t *testing.T) {
 		restored, _, err := Parse(c.YAML(), "version 1", c)
 		if changes := Diff(c, restored); err != nil || len(changes) > 0 {
 			t.Errorf("%s: got the changes %+v and the error %v", preset, changes, err)
+		}
+	}
+}
+
+// Such a configuration was valid before presets requested reports.
+func TestTooLongReportURLOnlyWarns(t *testing.T) {
+	c, sources, err := loadProvider(t, "preset: vonage\nusername: a\nfrom: b\ntoken_file: /c")
+	if err != nil {
+		t.Fatal(err)
+	}
+	const longest = 100 - len("/hooks/http/a/") - gateway.ReportTokenLength
+	for length, wantWarning := range map[int]bool{longest: false, longest + 1: true} {
+		c.HTTP.PublicURL = "https://" + strings.Repeat("a", length-len("https://"))
+		hasWarning := strings.Contains(strings.Join(Warnings(c, sources), ""), "requests no delivery reports")
+		if hasWarning != wantWarning || c.Providers["a"].HTTP.RequestsReports(c.HTTP.PublicURL, "a") == wantWarning {
+			t.Errorf("with %d characters, got the warnings %q", length, Warnings(c, sources))
 		}
 	}
 }

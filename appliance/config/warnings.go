@@ -96,6 +96,12 @@ func providerWarnings(c *Config) (warnings []string) {
 			warnings = append(warnings, providersConfigKey+"."+name+" cannot send: its url or a header "+
 				"contains the placeholder that `forebay config show` prints in place of a secret")
 		}
+		if base := c.HTTP.PublicURL; base != "" && s.WantsReports() && !s.RequestsReports(base, name) {
+			warnings = append(warnings, fmt.Sprintf("%s.%s requests no delivery reports, because "+
+				"their URL would exceed %d characters; shorten http.public_url or the provider's "+
+				"name, or set reports.enabled to false",
+				providersConfigKey, name, s.Reports.MaxURLLength))
+		}
 		if isCleartextURL(s.Origin()) && len(s.AllowCIDRs) == 0 {
 			warnings = append(warnings, providersConfigKey+"."+name+
 				".url is not https, so messages and the token cross the network in clear text")

@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"forebay/sink/gateway"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -33,6 +34,16 @@ func (rt *Router) UnsubscribeToken(id message.ID) (string, error) {
 		return "", err
 	}
 	return id.String() + "." + sign("unsubscribe", id), nil
+}
+
+// reportURL returns the URL for an HTTP provider's reports about a message, or "" to request none.
+// The previous release has no such route. A message does not wait for a missing signing secret.
+func (rt *Router) reportURL(provider, publicURL string, id message.ID) string {
+	token, err := rt.ReportToken(provider, id)
+	if err != nil || rt.cfg.Format.Current() < compat.V2 {
+		return ""
+	}
+	return gateway.HookURL(publicURL, provider, token)
 }
 
 // ReportToken returns the token that authenticates one provider's reports about one message. It

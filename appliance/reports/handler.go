@@ -222,15 +222,19 @@ func (h *Handler) applyMarketingPreference(ctx context.Context, pref whatsapp.Ma
 
 // Failures describes each source of delivery reports whose latest reports were rejected or
 // unreadable. The result is sorted by source. A source is omitted if its channel has no
-// provider configured, because no genuine report can then come from that source.
+// provider that may send reports, because no genuine report can then come from that source.
 func (h *Handler) Failures() []sink.ReportFailureStreak {
 	streaks := h.stats.listConsecutiveFailures()
 	if len(streaks) == 0 {
 		return streaks
 	}
+	publicURL := h.cfg.Settings.RunningConfig().HTTP.PublicURL
 	hasProvider := map[string]bool{}
-	for _, provider := range h.providers.Load().byName {
-		hasProvider[provider.Channel] = true
+	for name, provider := range h.providers.Load().byName {
+		isHTTP := provider.Channel == message.ChannelHTTP.String()
+		if !isHTTP || provider.HTTP.RequestsReports(publicURL, name) {
+			hasProvider[provider.Channel] = true
+		}
 	}
 	return slices.DeleteFunc(streaks, func(run sink.ReportFailureStreak) bool {
 		if run.Source == reportSourceWhatsApp || run.Source == reportSourceHTTP {

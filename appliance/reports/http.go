@@ -5,14 +5,17 @@ import (
 	"crypto/hmac"
 	"errors"
 	"fmt"
+	"time"
 
 	"forebay/httpapi"
 	"forebay/httpapi/problem"
 	"forebay/sink/gateway"
+	"forebay/wal/message"
 )
 
 // ReceiveHTTPHook authenticates and applies a request to /hooks/http/PROVIDER/TOKEN.
 func (h *Handler) ReceiveHTTPHook(ctx context.Context, req httpapi.HTTPHookRequest) error {
+	req.Provider = gateway.ProviderInHookURL(req.Provider)
 	return h.receiveHTTPReport(ctx, req)
 }
 
@@ -43,7 +46,7 @@ func (h *Handler) readHTTPFields(req httpapi.HTTPHookRequest) ([]byte, error) {
 
 // receiveHTTPReport handles a delivery report. The token names the message, so nothing in the
 // report has to be trusted to find it.
-func (h *Handler) receiveHTTPReport(_ context.Context, req httpapi.HTTPHookRequest) error {
+func (h *Handler) receiveHTTPReport(ctx context.Context, req httpapi.HTTPHookRequest) error {
 	id := gateway.MessageIDInToken(req.Token)
 	validToken, err := h.cfg.Channels.ReportToken(req.Provider, id)
 	if err != nil {
@@ -52,9 +55,30 @@ func (h *Handler) receiveHTTPReport(_ context.Context, req httpapi.HTTPHookReque
 	if !hmac.Equal([]byte(req.Token), []byte(validToken)) {
 		return h.rejectHTTPToken()
 	}
-	if _, err = h.readHTTPFields(req); err != nil {
+	fields, err := h.readHTTPFields(req)
+	if err != nil {
 		return err
 	}
-	h.stats.recordSuccess(reportSourceHTTP, 0)
+	// The rules still apply to earlier messages after reports have been turned off.
+	settings := h.providers.Load().byName[req.Provider].HTTP.Reports
+	report, hasRule := settings.Classify(fields)
+	if !hasRule {
+		h.stats.recordSuccess(reportSourceHTTP, 0)
+		return nil
+	}
+	r, err := h.cfg.Tracker.Get(ctx, "", id)
+	switch {
+	// The message was deleted or erased, or `forebay provider test` sent it.
+	case errors.Is(err, message.ErrNotFound), err == nil && r.Status == message.Stored:
+		h.stats.recordSuccess(reportSourceHTTP, 0)
+		return nil
+	case err != nil:
+		return fmt.Errorf("find the reported message: %w", err)
+	}
+	report.ID, report.At = id, time.Now()
+	if err := h.applyReports(ctx, []message.Report{report}); err != nil {
+		return fmt.Errorf("apply report: %w", err)
+	}
+	h.stats.recordSuccess(reportSourceHTTP, 1)
 	return nil
 }

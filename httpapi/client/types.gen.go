@@ -385,7 +385,7 @@ type Delivery struct {
 	// | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 	// | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
 	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
-	// | `sent` | The provider accepted the message. Most emails, and all messages on the `http` channel, keep this status. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
+	// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
 	// | `delivered` | The message reached the recipient. | `read` |
 	// | `read` | WhatsApp reported that the recipient opened the message. | |
 	// | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |
@@ -397,7 +397,7 @@ type Delivery struct {
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
 	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only if a
-	// response from the SMTP relay or WhatsApp was lost and the message had in fact been sent.
+	// response from the provider was lost and the message had in fact been sent.
 	Status Status `json:"status"`
 }
 
@@ -646,7 +646,7 @@ type LeftOutRecipient struct {
 	// | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 	// | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
 	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
-	// | `sent` | The provider accepted the message. Most emails, and all messages on the `http` channel, keep this status. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
+	// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
 	// | `delivered` | The message reached the recipient. | `read` |
 	// | `read` | WhatsApp reported that the recipient opened the message. | |
 	// | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |
@@ -658,7 +658,7 @@ type LeftOutRecipient struct {
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
 	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only if a
-	// response from the SMTP relay or WhatsApp was lost and the message had in fact been sent.
+	// response from the provider was lost and the message had in fact been sent.
 	Status Status `json:"status"`
 }
 
@@ -795,8 +795,9 @@ type Message struct {
 	FailedAt Time `json:"failed_at,omitempty,omitzero"`
 
 	// Final True if the status will not change again and no further callback follows. The field stays false while a
-	// delivery report can still arrive: for 7 days after an email was sent, and for 30 days after a WhatsApp
-	// message was sent. To find out whether a message was sent, check `status` instead of waiting for `final`.
+	// delivery report can still arrive: for 7 days after an email was sent, for 30 days after a WhatsApp message
+	// was sent, and for 4 days on the `http` channel if the provider sends reports.
+	// To find out whether a message was sent, check `status` instead of waiting for `final`.
 	Final bool `json:"final"`
 
 	// Hold The limit that the message is waiting for: a rate limit if `hold_reason` is `throttled`, or a retry budget if
@@ -860,7 +861,7 @@ type Message struct {
 	// | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 	// | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
 	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
-	// | `sent` | The provider accepted the message. Most emails, and all messages on the `http` channel, keep this status. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
+	// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
 	// | `delivered` | The message reached the recipient. | `read` |
 	// | `read` | WhatsApp reported that the recipient opened the message. | |
 	// | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |
@@ -872,7 +873,7 @@ type Message struct {
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
 	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only if a
-	// response from the SMTP relay or WhatsApp was lost and the message had in fact been sent.
+	// response from the provider was lost and the message had in fact been sent.
 	Status Status `json:"status"`
 
 	// StoredAt An RFC 3339 timestamp in UTC with millisecond precision.
@@ -1050,7 +1051,7 @@ type Receipt struct {
 	// | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 	// | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
 	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
-	// | `sent` | The provider accepted the message. Most emails, and all messages on the `http` channel, keep this status. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
+	// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
 	// | `delivered` | The message reached the recipient. | `read` |
 	// | `read` | WhatsApp reported that the recipient opened the message. | |
 	// | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |
@@ -1062,7 +1063,7 @@ type Receipt struct {
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
 	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only if a
-	// response from the SMTP relay or WhatsApp was lost and the message had in fact been sent.
+	// response from the provider was lost and the message had in fact been sent.
 	Status Status `json:"status"`
 }
 
@@ -1081,7 +1082,7 @@ type ResendRequest struct {
 // | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 // | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
 // | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
-// | `sent` | The provider accepted the message. Most emails, and all messages on the `http` channel, keep this status. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
+// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
 // | `delivered` | The message reached the recipient. | `read` |
 // | `read` | WhatsApp reported that the recipient opened the message. | |
 // | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |
@@ -1093,7 +1094,7 @@ type ResendRequest struct {
 // | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 //
 // If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only if a
-// response from the SMTP relay or WhatsApp was lost and the message had in fact been sent.
+// response from the provider was lost and the message had in fact been sent.
 type Status string
 
 // Submission A message to submit. Setting any field except `channel` to `null` is the same as omitting the field.
@@ -1291,7 +1292,7 @@ type UsageCount struct {
 	// | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 	// | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
 	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
-	// | `sent` | The provider accepted the message. Most emails, and all messages on the `http` channel, keep this status. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
+	// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
 	// | `delivered` | The message reached the recipient. | `read` |
 	// | `read` | WhatsApp reported that the recipient opened the message. | |
 	// | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |
@@ -1303,7 +1304,7 @@ type UsageCount struct {
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
 	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only if a
-	// response from the SMTP relay or WhatsApp was lost and the message had in fact been sent.
+	// response from the provider was lost and the message had in fact been sent.
 	Status Status `json:"status"`
 }
 

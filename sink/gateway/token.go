@@ -2,6 +2,7 @@ package gateway
 
 import (
 	"encoding/base64"
+	"strings"
 
 	"forebay/wal/message"
 )
@@ -18,6 +19,16 @@ const (
 	reportMACBytes    = 12
 	ReportTokenLength = 38 // in characters
 )
+
+// HookURL returns the URL that the named provider calls with a token. Like the token, the name has
+// "~" in place of "_".
+func HookURL(publicURL, provider, token string) string {
+	return strings.TrimSuffix(publicURL, "/") + "/hooks/http/" +
+		strings.ReplaceAll(provider, "_", "~") + "/" + token
+}
+
+// ProviderInHookURL returns the name of the provider for a path segment of a HookURL.
+func ProviderInHookURL(segment string) string { return strings.ReplaceAll(segment, "~", "_") }
 
 // NewReportToken returns the token for a message. mac must have at least 12 bytes.
 func NewReportToken(id message.ID, mac []byte) string {

@@ -71,8 +71,9 @@ func messageFollowCommand(a *app) *cobra.Command {
 			if slices.Contains([]string{"failed", "undelivered", "rejected", "expired"}, status) {
 				return fmt.Errorf("message %s was not delivered: %s", args[0], summary)
 			}
-			channel, _ := message.ParseChannel(formatCell(fields["channel"]))
-			reachedRecipient := status == "delivered" || status == "sent" && channel.SentIsFinal()
+			// Most emails get no report, but are not final for days.
+			isEmail := formatCell(fields["channel"]) == message.ChannelEmail.String()
+			reachedRecipient := status == "delivered" || status == "sent" && isEmail
 			if reachedRecipient || formatCell(fields["final"]) == "yes" {
 				return nil
 			}

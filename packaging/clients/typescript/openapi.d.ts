@@ -1677,7 +1677,7 @@ export interface components {
          *     | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
          *     | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
          *     | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
-         *     | `sent` | The provider accepted the message. Most emails, and all messages on the `http` channel, keep this status. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
+         *     | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
          *     | `delivered` | The message reached the recipient. | `read` |
          *     | `read` | WhatsApp reported that the recipient opened the message. | |
          *     | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |
@@ -1689,7 +1689,7 @@ export interface components {
          *     | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
          *
          *     If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only if a
-         *     response from the SMTP relay or WhatsApp was lost and the message had in fact been sent.
+         *     response from the provider was lost and the message had in fact been sent.
          * @enum {string}
          */
         Status: "accepted" | "queued" | "sending" | "sent" | "delivered" | "read" | "undelivered" | "failed" | "rejected" | "canceled" | "expired" | "duplicate" | "scheduled" | "stored" | "suppressed";
@@ -1931,8 +1931,9 @@ export interface components {
             status: components["schemas"]["Status"];
             /**
              * @description True if the status will not change again and no further callback follows. The field stays false while a
-             *     delivery report can still arrive: for 7 days after an email was sent, and for 30 days after a WhatsApp
-             *     message was sent. To find out whether a message was sent, check `status` instead of waiting for `final`.
+             *     delivery report can still arrive: for 7 days after an email was sent, for 30 days after a WhatsApp message
+             *     was sent, and for 4 days on the `http` channel if the provider sends reports.
+             *     To find out whether a message was sent, check `status` instead of waiting for `final`.
              */
             final: boolean;
             priority: components["schemas"]["Priority"];

@@ -3,13 +3,16 @@
 # Sources:
 # - The request: spec/json/twilio_api_v2010.json in https://github.com/twilio/twilio-oai
 # - The codes: the Error and Warning Dictionary, https://www.twilio.com/docs/api/errors
+# - The fragment: https://www.twilio.com/docs/usage/webhooks/webhooks-connection-overrides
 url: https://api.twilio.com/2010-04-01/Accounts/{{urlquery .Username}}/Messages.json
 headers:
   Authorization: '{{basic .Username .Token}}'
   Content-Type: application/x-www-form-urlencoded
-# ValidityPeriod limits how long the message may wait in Twilio's queue.
+# ValidityPeriod limits how long the message may wait in Twilio's queue. The fragment of
+# StatusCallback makes Twilio retry a report three times after a timeout or a 5xx response.
 body: "From={{urlquery .From}}&To={{urlquery .To}}&Body={{urlquery .Body}}\
-  {{if .TTLSeconds}}&ValidityPeriod={{clamp 1 36000 .TTLSeconds}}{{end}}"
+  {{if .TTLSeconds}}&ValidityPeriod={{clamp 1 36000 .TTLSeconds}}{{end}}\
+  {{if .ReportURL}}&StatusCallback={{print .ReportURL `#rc=3&rp=ct,rt,5xx` | urlquery}}{{end}}"
 recipient_format: phone
 id_pointer: /sid
 # The error codes for an invalid sender (21212, 21606) have no rule. Twilio also returns 21606 if the
@@ -42,3 +45,12 @@ rules:
       - 20003 # the credentials are invalid
       - 20005 # the Twilio account is not active
     outcome: unauthorized
+reports:
+  id_pointer: /MessageSid
+  code_pointer: /ErrorCode
+  rules:
+    # With a Messaging Service, only the report says that the recipient has replied STOP.
+    - {pointer: /ErrorCode, values: [21610], outcome: opted_out}
+    - {pointer: /MessageStatus, values: [delivered, read], outcome: delivered}
+    - {pointer: /MessageStatus, values: [undelivered, failed, canceled], outcome: failed}
+    - {pointer: /MessageStatus, values: [accepted, scheduled, queued, sending, sent], outcome: sent}

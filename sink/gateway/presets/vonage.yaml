@@ -4,6 +4,7 @@
 # - The request: https://developer.vonage.com/en/api/sms, and definitions/sms.yml in
 #   https://github.com/Nexmo/api-specification
 # - The codes: https://developer.vonage.com/en/api-errors/sms
+# - The reports: https://developer.vonage.com/messaging/sms/guides/delivery-receipts
 url: https://rest.nexmo.com/sms/json
 headers:
   Authorization: '{{basic .Username .Token}}'
@@ -12,7 +13,8 @@ headers:
 # alphabet needs type=unicode, which fits fewer characters into each SMS. ttl is in milliseconds.
 body: "from={{urlquery .From}}&to={{slice .To 1 | urlquery}}&text={{urlquery .Body}}\
   {{if not (isGSM .Body)}}&type=unicode{{end}}\
-  {{if .TTLSeconds}}&ttl={{clamp 20 604800 .TTLSeconds}}000{{end}}"
+  {{if .TTLSeconds}}&ttl={{clamp 20 604800 .TTLSeconds}}000{{end}}\
+  {{if .ReportURL}}&callback={{urlquery .ReportURL}}{{end}}"
 recipient_format: phone
 # The response has one entry for each part of a long text.
 id_pointer: /messages/0/message-id
@@ -46,3 +48,11 @@ rules:
   - pointer: /messages/*/status
     values: [5] # an internal error occurred while Vonage was processing the message
     outcome: unknown
+reports:
+  id_pointer: /messageId
+  code_pointer: /err-code
+  max_url_length: 100
+  rules:
+    - {pointer: /status, values: [delivered], outcome: delivered}
+    - {pointer: /status, values: [expired, failed, rejected], outcome: failed}
+    - {pointer: /status, values: [accepted, buffered, unknown], outcome: sent}

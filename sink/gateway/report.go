@@ -1,0 +1,113 @@
+package gateway
+
+import (
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/go-json-experiment/json/jsontext"
+
+	"forebay/sink"
+	"forebay/wal/message"
+)
+
+// ReportSettings describes a provider's delivery reports. The pointers address the result of
+// FieldsAsJSON.
+type ReportSettings struct {
+	Enabled bool `yaml:"enabled" default:"true" change:"live"`
+	// MessageIDPointer locates the provider's ID, which is needed if the response to the send was
+	// lost. CodePointer locates the provider's code for a failure.
+	MessageIDPointer string `yaml:"id_pointer" change:"live"`
+	CodePointer      string `yaml:"code_pointer" change:"live"`
+	// MaxURLLength is the length of the longest URL that the provider accepts; 0 means no limit.
+	MaxURLLength int `yaml:"max_url_length" range:"0 10000" change:"live"`
+	// Rules classify reports. The first rule that matches decides.
+	Rules []Rule `yaml:"rules" change:"live"`
+}
+
+const (
+	outcomeDelivered = "delivered"
+	reportURLField   = ".ReportURL"
+)
+
+// reportOutcomes lists the outcomes of a rule for reports. None of them causes a retry, because the
+// provider has already charged for the message.
+var reportOutcomes = []string{outcomeSent, outcomeDelivered, "failed", "opted_out", "suppress"}
+
+// WantsReports reports whether the settings ask for delivery reports.
+func (s *Settings) WantsReports() bool {
+	return s.Reports.Enabled && s.templatesUseField(reportURLField)
+}
+
+// RequestsReports reports whether the named provider is given a report URL below publicURL with
+// each message. publicURL may be empty.
+func (s *Settings) RequestsReports(publicURL, provider string) bool {
+	length := len(HookURL(publicURL, provider, "")) + ReportTokenLength
+	return publicURL != "" && s.WantsReports() &&
+		(s.Reports.MaxURLLength == 0 || length <= s.Reports.MaxURLLength)
+}
+
+func (s *Settings) validateReports() (errs []ConfigError) {
+	r := &s.Reports
+	if s.WantsReports() && len(r.Rules) == 0 {
+		errs = append(errs, ConfigError{Key: "reports.rules",
+			Text: "is empty, but a template uses " + reportURLField})
+	}
+	for _, p := range []struct{ key, value string }{
+		{"reports.id_pointer", r.MessageIDPointer}, {"reports.code_pointer", r.CodePointer},
+	} {
+		if !jsontext.Pointer(p.value).IsValid() {
+			errs = append(errs, ConfigError{Key: p.key,
+				Text: "is not a JSON pointer; for example, write /id"})
+		}
+	}
+	for i, rule := range r.Rules {
+		problem := ""
+		switch {
+		case rule.Status != "" || rule.Pointer == "":
+			problem = "needs pointer and values, and no status, because a report is a request"
+		case !slices.Contains(reportOutcomes, rule.Outcome):
+			problem = fmt.Sprintf("has the outcome %q; use one of %s",
+				rule.Outcome, strings.Join(reportOutcomes, ", "))
+		default:
+			rule.Outcome = outcomeSent // valid for responses too
+			problem = rule.describeViolation()
+		}
+		if problem != "" {
+			errs = append(errs, ConfigError{Key: "reports.rules", Line: i + 1,
+				Text: fmt.Sprintf("rule %d %s", i+1, problem)})
+		}
+	}
+	return errs
+}
+
+// identifierPattern matches the IDs and codes that are taken from a report. Anything else may be
+// free text, which could quote the message and would outlive its content.
+var identifierPattern = regexp.MustCompile(`^[\w.:/+=@-]{1,128}$`)
+
+// Classify converts the fields of a report (see FieldsAsJSON). The caller must add the message's ID
+// and the time. ok is false if no rule matches.
+func (s *ReportSettings) Classify(fields []byte) (report message.Report, ok bool) {
+	i := slices.IndexFunc(s.Rules, func(r Rule) bool { return r.matches(response{body: fields}) })
+	if i < 0 {
+		return message.Report{}, false
+	}
+	identifierAt := func(pointer string) string {
+		return identifierPattern.FindString(jsonValueAt(fields, pointer))
+	}
+	report = message.Report{
+		Channel: message.ChannelHTTP, ProviderID: identifierAt(s.MessageIDPointer),
+	}
+	switch rule := &s.Rules[i]; rule.Outcome {
+	case outcomeSent:
+		report.Status = message.Sent
+	case outcomeDelivered:
+		report.Status = message.Delivered
+	default:
+		failure := sink.DeliveryError{ChannelCode: identifierAt(s.CodePointer)}
+		failure.Classification, _ = rule.classification() // Validate has checked the outcome
+		failure.AddToReport(&report)
+	}
+	return report, true
+}
