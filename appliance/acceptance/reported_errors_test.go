@@ -9,6 +9,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/httpapi/admin"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
@@ -114,6 +115,33 @@ func TestLoginCodeIsRetriedAfterReportedError(t *testing.T) {
 			if v := n.GetMessage(id); meta.TimesAccepted(id) != c.wantRequests || (v.Status == "undelivered") != c.wantUndelivered {
 				t.Errorf("%+v: got %d requests and %+v", c, meta.TimesAccepted(id), v)
 			}
+		}
+	})
+}
+
+// The first provider recovers before the report arrives. It must not be charged with the error.
+func TestErrorThatFallbackReportsIsHandledByFallback(t *testing.T) {
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		first := newUnlimitedWhatsAppServer(t, 1, sinktest.NewFaultRules(t, 1))
+		spare := newUnlimitedWhatsAppServer(t, 1,
+			sinktest.NewFaultRules(t, 1).ForFirstRequests(1, sinktest.WhatsAppAsyncFailure(130429)))
+		n := appliancetest.Start(t, append(options, withWhatsApp(t, first), func(c *config.Config) {
+			settings := c.Channels.WhatsApp
+			settings.BaseURL, c.Channels.WhatsApp.Fallback = spare.URL(), "spare"
+			c.Providers = map[string]*config.Provider{"spare": {Channel: "whatsapp", WhatsApp: settings}}
+		})...)
+		spare.PauseUpdates()
+		spare.PostUpdatesTo(n.URL + "/hooks/whatsapp")
+		_, err := admin.Call[any](t.Context(), n.Admin.Client, "POST /breakers/whatsapp/open", nil)
+		must(t, "open the breaker", err)
+		id := n.MustSubmit(whatsAppSubmission(phoneNumber(0)))
+		n.WaitForStatus(id, "sent")
+		_, err = admin.Call[any](t.Context(), n.Admin.Client, "POST /breakers/whatsapp/auto", nil)
+		must(t, "reset the breaker", err)
+		spare.PostPendingUpdates(100)
+		time.Sleep(10 * time.Second)
+		if a, b := first.TimesAccepted(id), spare.TimesAccepted(id); a != 0 || b != 2 {
+			t.Errorf("the first provider got %d requests and its fallback %d, want 0 and 2", a, b)
 		}
 	})
 }
