@@ -28,11 +28,7 @@ func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) erro
 				err = s.saveUnmatchedReport(ctx, w, &reports[i])
 			}
 			if err == nil && !mustWait && !mergedState.Equivalent(&r.State) {
-				dueAt := r.dueAt
-				if mergedState.Status.IsPending() && !r.Status.IsPending() {
-					dueAt = w.requeueSentMessage(&r, mergedState)
-				}
-				err = w.setState(ctx, &r, mergedState, dueAt)
+				err = s.setReportedState(ctx, w, &r, mergedState)
 			}
 			if err != nil {
 				return err
@@ -40,6 +36,27 @@ func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) erro
 		}
 		return nil
 	})
+}
+
+func (s *Store) setReportedState(
+	ctx context.Context, w *writer, r *record, state message.State,
+) error {
+	wasPending, dueAt := r.Status.IsPending(), r.dueAt
+	if state.Status.IsPending() && !wasPending {
+		dueAt = w.requeueSentMessage(r, state)
+	}
+	err := w.setState(ctx, r, state, dueAt)
+	if err != nil || !wasPending || state.Status != message.Sent || !state.LastAttemptWasAccepted() {
+		return err
+	}
+	// The report has replaced a lost response, for which an earlier report may be waiting.
+	state, reportKeys := s.mergeUnmatchedReports(ctx, w, &r.Record, state)
+	if len(reportKeys) == 0 {
+		return nil
+	}
+	err = s.setReportedState(ctx, w, r, state)
+	w.delete(reportKeys...)
+	return err
 }
 
 // findMessageForReport returns the message that a delivery report refers to, or sink.ErrNotFound.

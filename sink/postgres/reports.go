@@ -62,7 +62,9 @@ func (s *Store) dropReport(r deliveryReportRow, reason error) error {
 func (s *Store) applyEarlyDeliveryReports(ctx context.Context, sentChanges []sink.DeliveryChange) error {
 	var reportLookupKeys []deliveryReportRow
 	for _, c := range sentChanges {
-		if providerID := c.State.ProviderID; providerID != "" {
+		// If the response was lost, a report may have supplied the ID.
+		mayHaveLostResponse := c.State.MaybeSent && c.Record.Channel.HasDeliveryReports()
+		if providerID := c.State.ProviderID; providerID != "" || mayHaveLostResponse {
 			reportLookupKeys = append(reportLookupKeys,
 				deliveryReportRow{Report: message.Report{ID: c.Record.ID, ProviderID: providerID}})
 		}
@@ -196,8 +198,14 @@ func (s *Store) findReports(
 		recipient_number FROM reports
 		WHERE report_id = ANY(ARRAY(SELECT report_id FROM reports WHERE message_id = ANY($1) UNION ALL SELECT report_id FROM reports
 			WHERE left(provider_id, 200) = ANY(ARRAY(SELECT left(p, 200) FROM unnest($2::text[]) p))))`, ids, providerIDs)
+	rank := func(s message.Status) message.Status {
+		if s == message.Queued { // a failure follows "sent", even within the same second
+			return message.Undelivered
+		}
+		return s
+	}
 	slices.SortFunc(stored, func(a, b deliveryReportRow) int {
-		return cmp.Or(a.At.Compare(b.At), cmp.Compare(a.Status, b.Status))
+		return cmp.Or(a.At.Compare(b.At), cmp.Compare(rank(a.Status), rank(b.Status)))
 	})
 	return stored, err
 }

@@ -64,6 +64,7 @@ func RunQueueSuite(
 			{"report completes delivery", q.testReportCompletesDelivery},
 			{"report before outcome", q.testReportArrivesBeforeOutcome},
 			{"report requeues message", q.testRetryableFailureReportQueuesMessageAgain},
+			{"report requeues after lost response", q.testFailureReportRequeuesAfterLostResponse},
 			{"report explains attempt", q.testReportExplainsAttempt},
 			{"callbacks", q.testCallbacks},
 			{"callbacks have no sequence number", q.testCallbacksHaveNoSequenceNumber},

@@ -320,6 +320,49 @@ func (q *queueSuite) testRetryableFailureReportQueuesMessageAgain(t *testing.T) 
 	}
 }
 
+// testFailureReportRequeuesAfterLostResponse records an unknown outcome (u), a "sent" report (s)
+// and a retryable failure report (f) in every order. The message must end up queued, as if the
+// response had arrived. With R, the reports are about a retry whose outcome is recorded last.
+func (q *queueSuite) testFailureReportRequeuesAfterLostResponse(t *testing.T) {
+	for _, order := range []string{"usf", "ufs", "suf", "sfu", "fus", "fsu", "usfR"} {
+		n, account := q.newNode(), q.newAccount()
+		d := q.enqueue(t, n, whatsAppMessage(account), "whatsapp", 1)[0]
+		unknown := withAttempt(d.Record.State, message.Queued, "unknown")
+		unknown.MaybeSent = true
+		sent := message.Report{Channel: message.ChannelWhatsApp, ID: d.Record.ID,
+			ProviderID: account + "p", Status: message.Sent, At: recentTimePlusMillis(8)}
+		if order == "usfR" {
+			sent.At = sent.At.Add(30 * time.Second)
+		}
+		failed := sent
+		failed.Status = message.Queued
+		failed.Failure = &message.Failure{Code: "x", Retryable: true}
+		for _, step := range order {
+			switch step {
+			case 'u':
+				q.recordChanges(t, sink.DeliveryChange{Delivery: d, State: unknown, RetryDelay: 10 * time.Millisecond})
+			case 's':
+				q.applyReports(t, sent)
+			case 'f':
+				q.applyReports(t, failed)
+			case 'R':
+				retried := withAttempt(unknown, message.Sent, "sent")
+				retried.SentAt, retried.ProviderID = sent.At, sent.ProviderID
+				q.recordChanges(t, sink.DeliveryChange{Delivery: d, State: retried})
+			}
+		}
+		q.applyReports(t, sent) // a repeated report must not stop the retry
+		if got := q.get(t, account, d.Record.ID); got.Status != message.Queued {
+			t.Errorf("%s: got %v, want queued", order, got.Status)
+			continue
+		}
+		r := q.pollUntilDeliveryReady(t, d.Record.ID).Record
+		if r.Attempts[len(r.Attempts)-1].Outcome != "sent" {
+			t.Errorf("%s: got the attempts %+v, want the last one accepted", order, r.Attempts)
+		}
+	}
+}
+
 // testReportExplainsAttempt checks that the provider's explanation in a failure report becomes the
 // response of the attempt, whether the report arrives before or after the attempt is recorded.
 func (q *queueSuite) testReportExplainsAttempt(t *testing.T) {

@@ -179,7 +179,7 @@ func (r *Record) MergeReport(report State, now time.Time) State {
 	// A response is deleted with the content, so none may be added afterward.
 	hasContent := r.Body != "" || r.Parts != nil
 	if len(explanations) > 0 && hasContent && report.ProviderID == r.ProviderID &&
-		r.lastAttemptSucceeded() {
+		r.LastAttemptWasAccepted() {
 		s.Attempts = slices.Clone(s.Attempts)
 		s.Attempts[len(s.Attempts)-1].Response = explanations[0].Response
 		DropOldAttemptText(s.Attempts)

@@ -28,13 +28,13 @@ type Report struct {
 // message state s. Only a report that requests a retry (status Queued) ever has to wait. Such a
 // report cannot be merged until the message has been recorded as sent.
 func (r *Report) MustWaitUntilSent(s State) bool {
-	return r.Status == Queued && (s.Status.IsPending() || !s.lastAttemptSucceeded())
+	return r.Status == Queued && (s.Status.IsPending() || !s.LastAttemptWasAccepted())
 }
 
 // MustBeMergedAgain reports whether the store must keep the report after merging it into s, because
 // the attempt that gets the report's Response has not been recorded yet.
 func (r *Report) MustBeMergedAgain(s State) bool {
-	return r.Response != "" && !s.lastAttemptSucceeded()
+	return r.Response != "" && !s.LastAttemptWasAccepted()
 }
 
 // Valid reports whether the delivery report is usable. It must have a known channel and a status

@@ -294,6 +294,22 @@ func (s State) lastAttemptSucceeded() bool {
 	return n > 0 && s.Attempts[n-1].Outcome == "sent"
 }
 
+// lostResponseTolerance allows for the error of a provider's clock. It is half of the time for which
+// the retry after a lost response waits for a report.
+const lostResponseTolerance = 15 * time.Second
+
+// LastAttemptWasAccepted is like lastAttemptSucceeded, but also true if the response was lost and a
+// report has since said that the attempt was accepted. A later SentAt belongs to a retry that has
+// not been recorded yet.
+func (s *State) LastAttemptWasAccepted() bool {
+	if len(s.Attempts) == 0 {
+		return false
+	}
+	last := &s.Attempts[len(s.Attempts)-1]
+	return last.Outcome == "sent" || last.Outcome == "unknown" && s.Status == Sent &&
+		s.SentAt.Before(last.At.Add(last.Duration+lostResponseTolerance))
+}
+
 // lastHandoffSucceeded is like lastAttemptSucceeded, but ignores the attempts that were rejected.
 func (s State) lastHandoffSucceeded() bool {
 	for _, a := range slices.Backward(s.Attempts) {
@@ -312,6 +328,12 @@ func (s State) lastHandoffSucceeded() bool {
 // matches the message's ProviderID. When Forebay itself sets the status Queued, the update has no
 // ProviderID. A report about an earlier attempt has a different ProviderID.
 func (s State) withRetryScheduled(reportedState State) State {
+	if s.LastAttemptWasAccepted() && !s.lastAttemptSucceeded() {
+		// The dispatcher handles a reported error only after an accepted attempt.
+		s.Attempts = slices.Clone(s.Attempts)
+		last := &s.Attempts[len(s.Attempts)-1]
+		last.Outcome, last.Cause = "sent", ""
+	}
 	s.Status, s.Error, s.HoldReason = Queued, reportedState.Error, "retry"
 	s.ProviderID, s.SentAt, s.MaybeSent = "", time.Time{}, true
 	return s
