@@ -46,7 +46,8 @@ func (s *Store) setReportedState(
 		dueAt = w.requeueSentMessage(r, state)
 	}
 	err := w.setState(ctx, r, state, dueAt)
-	if err != nil || !wasPending || state.Status != message.Sent || !state.LastAttemptWasAccepted() {
+	isNewlySent := wasPending && state.Status == message.Sent
+	if err != nil || !isNewlySent || !state.LastAttemptWasAccepted() {
 		return err
 	}
 	// The report has replaced a lost response, for which an earlier report may be waiting.

@@ -33,3 +33,18 @@ func TestRemainingTimeUsesRecordAge(t *testing.T) {
 		}
 	}
 }
+
+func TestSMSWithoutReportIsFinalAfterFourDays(t *testing.T) {
+	r := Record{Message: Message{Channel: ChannelHTTP},
+		State: State{Status: Sent, SentAt: goldenTime(0), ReportExpectation: ReportExpected}}
+	end := r.SentAt.Add(4 * 24 * time.Hour)
+	for now, want := range map[time.Time]Status{end.Add(-time.Second): Delivered, end: Sent} {
+		got := r.MergeReport(State{Status: Delivered}, now).Status
+		if got != want || r.IsImmutable(now) != (want == Sent) {
+			t.Errorf("after %v: a report yields %v, want %v", now.Sub(r.SentAt), got, want)
+		}
+	}
+	if r.AwaitsReport() {
+		t.Error("the store would time out the wait for a report, and send a callback")
+	}
+}

@@ -294,7 +294,7 @@ func (s State) lastAttemptSucceeded() bool {
 	return n > 0 && s.Attempts[n-1].Outcome == "sent"
 }
 
-// lostResponseTolerance allows for the error of a provider's clock. It is half of the time for which
+// lostResponseTolerance allows for the error of a provider's clock. It is half the time for which
 // the retry after a lost response waits for a report.
 const lostResponseTolerance = 15 * time.Second
 
