@@ -66,7 +66,8 @@ func compareMedianMicroseconds(b *testing.B, first, second sinktest.StoreOperati
 func preparePostgresOperations(b *testing.B, neighborItems int) []sinktest.StoreOperation {
 	pg := sinktest.StartPostgres(b, sinktest.WithSetting("shared_buffers", "256MB"), sinktest.WithSetting("max_wal_size", "4GB"))
 	store, err := postgres.New(postgres.Config{URL: pg.URL(), Node: 1, Settings: sink.Settings{MaxPoolSize: 2,
-		ConnectionTimeout: time.Minute, Retention: 30 * 24 * time.Hour, IdempotencyTTL: 24 * time.Hour, AttemptTimeout: time.Minute}})
+		ConnectionTimeout: time.Minute, Retention: 30 * 24 * time.Hour, IdempotencyTTL: 24 * time.Hour, AttemptTimeout: time.Minute},
+		Format: sinktest.NewestFormat()})
 	mustSucceed(b, err)
 	runErr := make(chan error, 1)
 	go func() { runErr <- store.Run(b.Context()) }()
@@ -82,7 +83,7 @@ func preparePostgresOperations(b *testing.B, neighborItems int) []sinktest.Store
 type reopenableStore struct{ *embedded.Store }
 
 func prepareEmbeddedOperations(b *testing.B, neighborItems int) []sinktest.StoreOperation {
-	cfg := embedded.Config{Dir: b.TempDir()}
+	cfg := embedded.Config{Dir: b.TempDir(), Format: sinktest.NewestFormat()}
 	var store reopenableStore
 	var err error
 	store.Store, err = embedded.Open(cfg)

@@ -83,7 +83,7 @@ var accessRules = map[string]access.Rule{
 	"PUT /v1/suppressions": {Callers: liveSendKeys},
 	"PUT /v1/suppressions/{address}": {
 		Callers: liveSendKeys,
-		Body:    access.Inputs{"reason": liveSendKeys},
+		Body:    access.Inputs{"reason scope": liveSendKeys},
 	},
 	"DELETE /v1/suppressions/{address}": {Callers: liveSendKeys},
 

@@ -14,6 +14,7 @@ import (
 	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
 	"forebay/raftstate/secret"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -38,6 +39,7 @@ type Config struct {
 	Streams   *StreamHub
 	Router    MessageRouter
 	Health    Health
+	Format    *compat.Tracker
 
 	// Audit writes an entry to the audit log. It is called on the request's goroutine.
 	Audit func(AuditEntry)
@@ -65,6 +67,9 @@ type MessageRouter interface {
 	// IsRecipientID reports whether id is a valid opaque recipient ID, such as a chat ID, for one
 	// of the account's HTTP or WhatsApp providers. Letter case is ignored.
 	IsRecipientID(account, id string) bool
+	// CanSendThrough reports whether provider is one of the account's HTTP providers, or a fallback
+	// of one.
+	CanSendThrough(account, provider string) bool
 }
 
 // Health describes the state of the whole node.
@@ -178,9 +183,9 @@ type MessageService interface {
 	// and the error is message.ErrSuppressionListFull. A maxEntries of 0 means no limit.
 	UpdateSuppressions(ctx context.Context, list []message.Suppression, maxEntries int) error
 	// ListSuppressions returns up to limit entries of an account's suppression list, sorted by
-	// address. It skips the addresses that sort before afterAddress.
+	// address. It starts at the position from; see message.Suppression.Cursor.
 	ListSuppressions(
-		ctx context.Context, account, afterAddress string, limit int,
+		ctx context.Context, account, from string, limit int,
 	) ([]message.Suppression, error)
 }
 

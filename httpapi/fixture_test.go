@@ -26,6 +26,7 @@ import (
 	"forebay/httpapi/wire"
 	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -309,7 +310,9 @@ func (unlimitedLimiter) Quota(*Principal) (limiter.Quota, bool) { return limiter
 type fakeRouter struct{ panics bool }
 
 func (fakeRouter) IsRecipientID(string, string) bool { return false }
-func (fakeRouter) CheckFrom(*message.Message) string { return "" }
+
+func (fakeRouter) CanSendThrough(string, string) bool { return false }
+func (fakeRouter) CheckFrom(*message.Message) string  { return "" }
 
 func (r fakeRouter) HasProvider(m *message.Message) bool {
 	if r.panics {
@@ -349,6 +352,7 @@ func (h fakeHealth) Pressure() PressureLevel {
 func testConfig(wal WAL) Config {
 	return Config{WAL: wal, Messages: &fakeMessageService{}, Keys: fakeKeyService{map[string]string{}}, Limiter: unlimitedLimiter{}, Registerer: prometheus.NewRegistry(), Logger: slog.New(slog.DiscardHandler),
 		Health:  fakeHealth{},
+		Format:  compat.NewTracker(compat.Supported()),
 		Audit:   func(AuditEntry) {},
 		Portal:  fakePortal{},
 		Streams: NewStreamHub(),

@@ -479,7 +479,7 @@ func TestSuppressionListRoundTrips(t *testing.T) {
 			t.Error(diff)
 		}
 		list := do("GET", path, "", 200, "Accept", mediaTypeCSV)
-		if !strings.HasPrefix(list, "address,reason,created_at\n+4915112345678,manual,") || !strings.HasSuffix(list, "\nbob@example.org,bounce,2026-11-23T13:20:00Z\n") {
+		if !strings.HasPrefix(list, "address,reason,created_at,scope,provider\n+4915112345678,manual,") || !strings.HasSuffix(list, "\nbob@example.org,bounce,2026-11-23T13:20:00Z,all,\n") {
 			t.Errorf("as CSV: %s", list)
 		}
 		suppressionsBefore := slices.Clone(lifecycle.suppressions)

@@ -926,9 +926,10 @@ paths:
       security: [{key: [read]}]
       summary: List suppressed addresses
       description: |
-        A message to an address on the suppression list is not sent and immediately gets the status `suppressed`. Hard
-        bounces, complaints and unsubscribes add addresses to the list automatically, and you can add addresses
-        yourself. To export the whole list as CSV, send `Accept: text/csv` or `format=csv`.
+        A message that an entry of the suppression list applies to is not sent and immediately gets the status
+        `suppressed`. Hard bounces, complaints, unsubscribes and the SMS reply STOP add entries automatically, and you
+        can add entries yourself. An address has one entry for each scope and provider. To export the whole list as
+        CSV, send `Accept: text/csv` or `format=csv`.
       parameters:
         - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 100, default: 20}}
         - {name: cursor, in: query, description: The `next_cursor` value from the previous page., schema: {type: string}}
@@ -942,7 +943,7 @@ paths:
             application/json:
               schema: {$ref: "#/components/schemas/Suppressions"}
             text/csv:
-              schema: {type: string, description: "CSV with a header line and the columns address, reason and created_at."}
+              schema: {type: string, description: "CSV with a header line and the columns address, reason, created_at, scope and provider."}
         "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
@@ -957,11 +958,11 @@ paths:
       security: [{key: [send]}]
       summary: Import addresses into the suppression list from a CSV file
       description: |
-        Each line contains an address and, optionally, a reason and a time, in the format of the exported list. The
-        maximum file size is 4 MiB. Addresses that are already on the list stay on it. If any line is invalid, the list
-        is not changed.
+        Each line contains an address and, optionally, a reason, a time, a scope and a provider, in the format of the
+        exported list. The last two columns are ignored if a header line gives them other names. The maximum file size
+        is 4 MiB. Addresses that are already on the list stay on it. If any line is invalid, the list is not changed.
 
-        The list can hold 1,000 addresses for each message per minute that your plan allows. An import that exceeds this
+        The list can hold 1,000 entries for each message per minute that your plan allows. An import that exceeds this
         limit is rejected with 422, but some of its earlier addresses may already have been added.
       parameters:
         - $ref: "#/components/parameters/RequestId"
@@ -995,8 +996,9 @@ paths:
       security: [{key: [send]}]
       summary: Add an address to the suppression list
       description: |
-        Pending messages to this address get the status `suppressed`, unless they have other recipients. If the address is already listed for another
-        reason, the reason `unsubscribe` does not replace that reason.
+        Pending messages to this address get the status `suppressed`, unless they have other recipients or are outside the
+        scope. If the address is already listed with this scope for another reason, the reason `unsubscribe` does not
+        replace that reason. The address's other entries stay as they are.
       requestBody:
         required: false
         content:
@@ -1006,6 +1008,7 @@ paths:
               additionalProperties: false
               properties:
                 reason: {$ref: "#/components/schemas/Reason"}
+                scope: {$ref: "#/components/schemas/SuppressionScope"}
       responses:
         "204":
           description: The address is on the suppression list.
@@ -1023,7 +1026,7 @@ paths:
       tags: [account]
       operationId: unsuppress
       security: [{key: [send]}]
-      summary: Remove an address from the suppression list
+      summary: Remove all entries of an address from the suppression list
       responses:
         "204":
           description: "The address was removed, or was not on the suppression list."
@@ -1825,8 +1828,15 @@ components:
       type: string
       description: |
         Why the address is on the suppression list. Messages with priority `critical` are still sent if the reason is
-        `unsubscribe`.
+        `unsubscribe` and the scope is `all`.
       enum: [bounce, complaint, unsubscribe, manual]
+    SuppressionScope:
+      type: string
+      description: |
+        Which messages to the address the entry blocks. The default, `all`, covers every channel. `bulk_email` requires
+        an email address, and covers email with `unsubscribe` or a `List-Unsubscribe` header. `sms` requires a phone
+        number, and covers the `http` channel.
+      enum: [all, bulk_email, sms]
     Status:
       type: string
       enum: [accepted, queued, sending, sent, delivered, read, undelivered, failed, rejected, canceled, expired,
@@ -1941,7 +1951,8 @@ components:
           type: [boolean, "null"]
           description: |
             `email` only. Enables one-click unsubscribe (RFC 8058). When the recipient unsubscribes, the address is
-            added to the account's suppression list. The email must have exactly one recipient.
+            added to the account's suppression list with the scope `bulk_email`. The email must have exactly one
+            recipient.
         priority: {anyOf: [{$ref: "#/components/schemas/Priority"}, {type: "null"}], description: "Defaults to `normal`, or to `low` if the plan allows nothing higher. If the plan does not allow the priority, the response is 403."}
         send_at:
           type: [string, "null"]
@@ -2271,11 +2282,15 @@ components:
     Suppression:
       type: object
       additionalProperties: false
-      required: [address, reason, created_at]
+      required: [address, reason, created_at, scope]
       properties:
         address: {type: string}
         reason: {$ref: "#/components/schemas/Reason"}
         created_at: {type: string, format: date-time}
+        scope: {$ref: "#/components/schemas/SuppressionScope"}
+        provider:
+          type: string
+          description: The provider through which the recipient replied STOP. START through it removes the entry.
     Suppressions:
       type: object
       additionalProperties: false

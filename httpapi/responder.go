@@ -140,7 +140,7 @@ var problemsBySentinelError = []struct {
 	{message.ErrTooLarge, problem.TooLarge, 0,
 		"The message is too large."},
 	{message.ErrSuppressionListFull, problem.Invalid, 0,
-		"The suppression list has as many addresses as the account's plan allows."},
+		"The suppression list has as many entries as the account's plan allows."},
 	{message.ErrWALFull, problem.StorageFull, 30 * time.Second,
 		"The server has reached its disk limit."},
 	{message.ErrClosed, problem.Draining, 5 * time.Second,

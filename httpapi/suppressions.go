@@ -55,7 +55,7 @@ func (a *API) listSuppressions(req *apiRequest) error {
 		cursor = ""
 		hasMore = len(list) > q.Limit
 		if hasMore {
-			cursor = list[q.Limit].Address
+			cursor = list[q.Limit].Cursor()
 			list = list[:q.Limit]
 		}
 		if !asCSV {
@@ -66,12 +66,14 @@ func (a *API) listSuppressions(req *apiRequest) error {
 		if req.status == 0 {
 			req.setCSVHeaders("suppressions")
 			req.status = http.StatusOK
-			text = []byte("address,reason,created_at\n")
+			text = []byte("address,reason,created_at,scope,provider\n")
 		}
-		// Addresses contain no commas or quotes, so they need no CSV escaping.
+		// Addresses and the names of providers contain no commas or quotes, so they need no CSV
+		// escaping.
 		for _, entry := range list {
 			createdAt := entry.CreatedAt.Format(time.RFC3339)
-			text = fmt.Appendf(text, "%s,%s,%s\n", entry.Address, entry.Reason, createdAt)
+			text = fmt.Appendf(text, "%s,%s,%s,%s,%s\n",
+				entry.Address, entry.Reason, createdAt, entry.Scope, entry.Provider)
 		}
 		_, _ = req.w.Write(text) // fails only if the client has disconnected
 	}
@@ -92,11 +94,13 @@ func (req *apiRequest) suppressedAddress() string {
 func (a *API) addSuppression(req *apiRequest) error {
 	var input struct {
 		Reason string `json:"reason"`
+		Scope  string `json:"scope"`
 	}
 	if err := req.readOptionalJSON(&input); err != nil {
 		return err
 	}
-	entry, err := a.parseSuppression(req, 1, []string{req.suppressedAddress(), input.Reason})
+	record := []string{req.suppressedAddress(), input.Reason, "", input.Scope}
+	entry, err := a.parseSuppression(req, 1, record)
 	if err != nil {
 		return err
 	}
@@ -155,7 +159,7 @@ func normalizeSuppressedAddress(address string) string {
 func (a *API) storeSuppressions(req *apiRequest, list []message.Suppression) error {
 	size := 0
 	for _, entry := range list {
-		size += suppressionOverheadBytes + len(entry.Address)
+		size += suppressionOverheadBytes + len(entry.Address) + len(entry.Provider)
 	}
 	return a.admission.withStorageQuota(req, size, func() error {
 		maxEntries := req.principal.Plan.MaxSuppressions()
@@ -178,6 +182,7 @@ func (a *API) parseSuppressionCSV(
 	reader := csv.NewReader(source)
 	reader.FieldsPerRecord, reader.ReuseRecord = -1, true
 	var batch []message.Suppression
+	columnCount := suppressionColumnCount // how many columns are read
 	for number := 1; ; number++ {
 		source.N = maxCSVRecordBytes
 		record, err := reader.Read()
@@ -192,9 +197,10 @@ func (a *API) parseSuppressionCSV(
 		case err != nil:
 			return problem.New(problem.Malformed, "The body is not valid CSV (RFC 4180).")
 		case number == 1 && record[0] == "address":
+			columnCount = countSuppressionColumns(record)
 			continue // the header row
 		}
-		entry, err := a.parseSuppression(req, number, record)
+		entry, err := a.parseSuppression(req, number, record[:min(len(record), columnCount)])
 		if err != nil {
 			return err
 		}
@@ -208,12 +214,26 @@ func (a *API) parseSuppressionCSV(
 	}
 }
 
-// parseSuppression parses the columns address, reason and created_at, of which the last two are
-// optional. number identifies the entry in an error.
+const suppressionColumnCount = 5
+
+// countSuppressionColumns returns how many columns to read from a file with the given header. The
+// export of another service may have other data after the third column.
+func countSuppressionColumns(header []string) int {
+	switch {
+	case len(header) < 4 || header[3] != "scope":
+		return 3
+	case len(header) < 5 || header[4] != "provider":
+		return 4
+	}
+	return suppressionColumnCount
+}
+
+// parseSuppression parses the columns address, reason, created_at, scope and provider, of which all
+// but the first are optional. number identifies the entry in an error.
 func (a *API) parseSuppression(
 	req *apiRequest, number int, record []string,
 ) (message.Suppression, error) {
-	var columns [3]string
+	var columns [suppressionColumnCount]string
 	copy(columns[:], record)
 	recipient := message.TrimAddress(message.StripDisplayName(columns[0]))
 	entry := message.Suppression{
@@ -239,5 +259,37 @@ func (a *API) parseSuppression(
 		detail := fmt.Sprintf(format, number, strings.Join(message.SuppressionReasons, ", "))
 		return entry, problem.New(problem.Invalid, detail)
 	}
-	return entry, nil
+	if violation := a.setSuppressionScope(&entry, columns[3], columns[4]); violation != "" {
+		detail := fmt.Sprintf("Nothing was changed. Entry %d %s.", number, violation)
+		return entry, problem.New(problem.Invalid, detail)
+	}
+	// The store checks this too, but only after an import has written its earlier batches.
+	return entry, a.cfg.Format.CheckFields(&entry)
+}
+
+// setSuppressionScope sets an entry's scope and provider, and says why they do not fit the entry.
+// An import may name a provider, so that START still lifts a STOP that was exported.
+func (a *API) setSuppressionScope(
+	e *message.Suppression, scope, provider string,
+) (violation string) {
+	err := e.Scope.UnmarshalText([]byte(cmp.Or(scope, message.ScopeAll.String())))
+	e.Provider = provider
+	isPhoneNumber := message.CheckPhoneNumber(e.Address) == ""
+	switch {
+	case err != nil:
+		return "must have the scope all, bulk_email or sms"
+	case e.Scope == message.ScopeSMS && !isPhoneNumber:
+		return "has the scope sms, which requires a phone number"
+	case e.Scope == message.ScopeBulkEmail &&
+		(isPhoneNumber || message.NormalizeAddress(e.Address) == ""):
+		return "has the scope bulk_email, which requires an email address"
+	case provider == "":
+		return ""
+	case e.Scope != message.ScopeSMS || e.Reason != message.ReasonUnsubscribe:
+		return "has a provider, which requires the scope sms and the reason unsubscribe"
+	case !a.cfg.Router.CanSendThrough(e.Account, provider):
+		return "has a provider that the account does not use. Without a provider, the entry " +
+			"blocks the same messages, but START does not remove it"
+	}
+	return ""
 }

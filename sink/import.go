@@ -27,8 +27,9 @@ type ImportSource interface {
 	// ReadMessages reads the given messages until the batch is full, and returns the remaining IDs.
 	// It ignores unknown IDs.
 	ReadMessages(ctx context.Context, ids []message.ID) (_ ImportBatch, rest []message.ID, _ error)
-	// List and FindByProviderID are as in Store.
+	// List, ListSenders and FindByProviderID are as in Store.
 	List(ctx context.Context, q message.Query) (message.Page, error)
+	ListSenders(ctx context.Context, provider, phoneNumber string) (accounts []string, err error)
 	FindByProviderID(ctx context.Context, c message.Channel, providerIDs ...string) ([]message.Record, error)
 	// Remove closes the source and deletes its files.
 	Remove() error

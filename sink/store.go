@@ -52,7 +52,8 @@ type Store interface {
 	//
 	// maxEntries limits the size of a list, and 0 means no limit. If a limit is set, all entries
 	// must belong to the same account. If the list would exceed the limit, the error is
-	// message.ErrSuppressionListFull.
+	// message.ErrSuppressionListFull. An entry with a scope yields compat.ErrNotFinalized before
+	// format version 2.
 	//
 	// Two other operations use the lists. Insert checks new messages against them. Recording a
 	// message's final status can add an entry (see message.Record.SuppressionForFailure).
@@ -61,9 +62,18 @@ type Store interface {
 	// SideEffects.DefersSuppressionCheck.
 	UpdateSuppressions(ctx context.Context, entries []message.Suppression, maxEntries int) error
 
-	// ListSuppressions returns up to limit entries of an account's suppression list, ordered by
-	// address. It returns only entries with address >= from.
+	// ListSuppressions returns up to limit entries of an account's suppression list, in order. It
+	// starts at the position from; see message.Suppression.Cursor.
 	ListSuppressions(ctx context.Context, account, from string, limit int) ([]message.Suppression, error)
+
+	// LiftStop removes from all suppression lists the entries of a phone number whose Provider is
+	// provider. It reads nothing but those entries and the other entries of their addresses.
+	LiftStop(ctx context.Context, provider, phoneNumber string) error
+
+	// ListSenders returns, in any order, the accounts that have a stored message to a phone number
+	// whose message.State.SentThrough is provider. A store may ignore all but an account's newest
+	// 100,000 messages to the number.
+	ListSenders(ctx context.Context, provider, phoneNumber string) (accounts []string, err error)
 
 	// Usage counts an account's messages, grouped and ordered by day, channel and status. Messages
 	// deleted by retention remain counted for at least UsageRetention.

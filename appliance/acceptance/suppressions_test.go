@@ -136,7 +136,7 @@ MAIL
 
 // A bounce report updates the status of the bounced message and suppresses later emails to the same
 // address. An unauthenticated bounce report has no effect. A recipient who has unsubscribed gets
-// only critical messages.
+// only email without an unsubscribe link.
 func TestBouncesAndUnsubscribesSuppressRecipient(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
@@ -231,7 +231,7 @@ func TestBouncesAndUnsubscribesSuppressRecipient(t *testing.T) {
 			if status, text := n.RequestWithoutDefaultHeaders(step.method, step.path, "List-Unsubscribe=One-Click", "Content-Type", "application/x-www-form-urlencoded"); status != step.status {
 				t.Errorf("%s %s: %d %s", step.method, step.path, status, text)
 			}
-			n.WaitForStatus(n.MustSubmit(emailTo("bob@example.org")), step.wantNextEmailStatus)
+			n.WaitForStatus(n.MustSubmit(submission), step.wantNextEmailStatus)
 		}
 		criticalEmail := emailTo("bob@example.org")
 		criticalEmail["priority"] = "critical"

@@ -63,3 +63,23 @@ func (rt *Router) IsRecipientID(account, id string) bool {
 	}
 	return false
 }
+
+// CanSendThrough implements httpapi.MessageRouter.
+func (rt *Router) CanSendThrough(account, provider string) bool {
+	providers := rt.ActiveChannels.Load().providers
+	for _, name := range rt.allowedProviders(account, message.ChannelHTTP) {
+		for range len(providers) { // bounded, because the chain may contain a cycle
+			if name == provider {
+				return true
+			}
+			name = providers[name].Fallback
+		}
+	}
+	return false
+}
+
+// AccountExists reports whether the account with the given ID has not been deleted.
+func (rt *Router) AccountExists(account string) bool {
+	_, err := rt.cfg.Cluster.Access.Account(message.AccountID(account))
+	return err == nil
+}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"forebay/httpapi/problem"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -16,8 +17,8 @@ import (
 const maxConcurrentUnsubscribes = 2
 
 // Unsubscribe verifies the token of an unsubscribe link. If confirmed is set, it also adds the
-// message's recipient to the account's suppression list. An invalid token yields a problem.NotFound
-// error.
+// message's recipient to the account's suppression list, for email that has an unsubscribe link. An
+// invalid token yields a problem.NotFound error.
 func (h *Handler) Unsubscribe(ctx context.Context, token string, confirmed bool) error {
 	text, _, _ := strings.Cut(token, ".")
 	id, err := message.ParseID(text)
@@ -38,10 +39,13 @@ func (h *Handler) unsubscribeRecipient(ctx context.Context, id message.ID, confi
 	}
 	defer h.unsubscribeSlots.Release(id.String(), 1)
 	r, err := h.cfg.Tracker.Get(ctx, "", id)
-	if err == nil && confirmed {
-		err = h.cfg.Tracker.UpdateSuppressions(ctx, []message.Suppression{{
-			Account: r.Account, Address: message.NormalizeAddress(r.To),
-			Reason: message.ReasonUnsubscribe, CreatedAt: time.Now()}}, 0)
+	if err != nil || !confirmed {
+		return err
 	}
-	return err
+	entry := message.Suppression{Account: r.Account, Address: message.NormalizeAddress(r.To),
+		Reason: message.ReasonUnsubscribe, CreatedAt: time.Now()}
+	if h.cfg.Format.Current() >= compat.V2 {
+		entry.Scope = message.ScopeBulkEmail
+	}
+	return h.cfg.Tracker.UpdateSuppressions(ctx, []message.Suppression{entry}, 0)
 }

@@ -212,6 +212,13 @@ const (
 	StatusUndelivered Status = "undelivered"
 )
 
+// Defines values for SuppressionScope.
+const (
+	SuppressionScopeAll       SuppressionScope = "all"
+	SuppressionScopeBulkEmail SuppressionScope = "bulk_email"
+	SuppressionScopeSms       SuppressionScope = "sms"
+)
+
 // Alert defines model for Alert.
 type Alert struct {
 	// Name The name of the alert. Names are stable, so you can use them to route alerts.
@@ -1031,7 +1038,7 @@ type Readiness struct {
 type ReadinessStatus string
 
 // Reason Why the address is on the suppression list. Messages with priority `critical` are still sent if the reason is
-// `unsubscribe`.
+// `unsubscribe` and the scope is `all`.
 type Reason string
 
 // Receipt defines model for Receipt.
@@ -1213,7 +1220,8 @@ type Submission struct {
 	Type string `json:"type,omitzero"`
 
 	// Unsubscribe `email` only. Enables one-click unsubscribe (RFC 8058). When the recipient unsubscribes, the address is
-	// added to the account's suppression list. The email must have exactly one recipient.
+	// added to the account's suppression list with the scope `bulk_email`. The email must have exactly one
+	// recipient.
 	Unsubscribe bool `json:"unsubscribe,omitzero"`
 }
 
@@ -1222,10 +1230,23 @@ type Suppression struct {
 	Address   string    `json:"address"`
 	CreatedAt time.Time `json:"created_at"`
 
+	// Provider The provider through which the recipient replied STOP. START through it removes the entry.
+	Provider string `json:"provider,omitempty,omitzero"`
+
 	// Reason Why the address is on the suppression list. Messages with priority `critical` are still sent if the reason is
-	// `unsubscribe`.
+	// `unsubscribe` and the scope is `all`.
 	Reason Reason `json:"reason"`
+
+	// Scope Which messages to the address the entry blocks. The default, `all`, covers every channel. `bulk_email` requires
+	// an email address, and covers email with `unsubscribe` or a `List-Unsubscribe` header. `sms` requires a phone
+	// number, and covers the `http` channel.
+	Scope SuppressionScope `json:"scope"`
 }
+
+// SuppressionScope Which messages to the address the entry blocks. The default, `all`, covers every channel. `bulk_email` requires
+// an email address, and covers email with `unsubscribe` or a `List-Unsubscribe` header. `sms` requires a phone
+// number, and covers the `http` channel.
+type SuppressionScope string
 
 // Suppressions defines model for Suppressions.
 type Suppressions struct {

@@ -48,6 +48,9 @@
 //	u account day channel status    → the number of messages with that status; see usageKey
 //	s account address               → when and why the address was added to the suppression list;
 //	                                  without an address, the number of entries on the list
+//	s account address 0             → the address's entries that have a scope; see scopedEntry
+//	k provider 0 address 0 account  → empty; only for entries that a STOP has added
+//	h hash(provider, to) account id → empty; only for messages with a SentThrough
 //	b hash(account, to) id          → empty; for each recipient of a suppressible delivery
 //	x "head"                        → the Checkpoint
 //	x "paused"                      → when delivery was paused (Unix ns); absent unless paused
@@ -58,7 +61,7 @@
 // deliveries, encoded as: priority · account · 0 · destination · 0 · retry flag (1 byte).
 //
 // An ID is 16 bytes and sorts by time; last and first are the IDs that bound a block. In c, a, u,
-// s, F and R keys, the account is prefixed with its length. due and expires are message.NodeInstant
+// s, h, F and R keys, the account is prefixed with its length. due and expires are message.NodeInstant
 // values, and the other times are Unix milliseconds; each takes 8 bytes.
 //
 //	value:    CRC-32C of the key and the data (4 bytes) · data

@@ -204,10 +204,9 @@ func (b *exportBatch) addSuppression(item *badger.Item) error {
 	if err != nil {
 		return err
 	}
-	if account, address := cutAccount(item.Key()); len(address) > 0 { // not the list's size
-		b.Suppressions = append(b.Suppressions, decodeSuppression(account, address, data))
-	}
-	return nil
+	entries, err := decodeSuppressions(item.Key(), data)
+	b.Suppressions = append(b.Suppressions, entries...)
+	return err
 }
 
 func (b *exportBatch) addUsage(item *badger.Item) error {

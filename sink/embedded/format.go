@@ -48,12 +48,17 @@ const (
 	keyPrefixAccountClientRef = 'R'
 
 	keyPrefixDeferredBySubqueue = 'd'
+
+	// The indexes 'h' and 'k' are written only from format version 2 on.
+	keyPrefixSenderIndex = 'h'
+	keyPrefixStopIndex   = 'k'
 )
 
 // formatVersion is the format version that introduced the store's newest encoding of keys and
 // values, which doc.go describes. It is the first byte of the Checkpoint.
 //
-// A new field of a message or of its state does not count as a new encoding.
+// A new field of a message or of its state does not count as a new encoding, and neither does a
+// new kind of key.
 //
 // To change an encoding, follow the rules in package compat. Keep writing the old encoding and the
 // old tag until the node runs at the new version. Old values stay until retention deletes them,

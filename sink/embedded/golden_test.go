@@ -35,6 +35,11 @@ func TestGoldenFormat(t *testing.T) {
 				g.Value("status index has "+s.String(), isIndexedStatus(s))
 			}
 		})
+		golden.Check(t, compat.V2, func(g *golden.File) {
+			f := newFixture(t, func(c *Config) { c.Format = sinktest.NewestFormat() })
+			writeSMSAndStop(f)
+			f.updateBadgerDirectly(func(txn *badger.Txn) error { return describeEntries(g, txn) })
+		})
 	})
 }
 
@@ -74,6 +79,18 @@ func writeEveryKindOfKey(t *testing.T, f *fixture) {
 	)
 	if err != nil {
 		t.Fatal(err)
+	}
+}
+
+// writeSMSAndStop writes the kinds of key that format version 2 has added.
+func writeSMSAndStop(f *fixture) {
+	r := f.newRecord(message.Message{To: "+491"})
+	r.Channel, r.Status, r.SentThrough = message.ChannelHTTP, message.Sent, "sms"
+	f.insert(r)
+	stop := message.Suppression{Account: "account", Address: "+491", Scope: message.ScopeSMS,
+		Provider: "sms", Reason: message.ReasonUnsubscribe, CreatedAt: time.Now()}
+	if err := f.UpdateSuppressions(f.t.Context(), []message.Suppression{stop}, 0); err != nil {
+		f.t.Fatal(err)
 	}
 }
 

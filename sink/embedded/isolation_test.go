@@ -15,7 +15,7 @@ type measuredStore struct{ *Store }
 // openMeasuredStore opens a store whose blocks hold only a few keys each, so that the count of
 // blocks is precise. The store's memtable is large enough that all data ends up in one table.
 func openMeasuredStore(t *testing.T) sinktest.MeasuredStore {
-	cfg := Config{Dir: t.TempDir(), MemTableSize: 64 << 20}.withDefaults()
+	cfg := Config{Dir: t.TempDir(), MemTableSize: 64 << 20, Format: sinktest.NewestFormat()}.withDefaults()
 	s := &measuredStore{newStore(cfg)}
 	s.applySettings(sink.Settings{})
 	db, err := badgerfile.Open(badgerOptions(cfg.Dir, cfg.MemTableSize).WithBlockSize(2<<10), s.logger, s.cancelFatalErrorCtx)

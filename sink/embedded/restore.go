@@ -2,6 +2,7 @@ package embedded
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -58,7 +59,7 @@ func Salvage(ctx context.Context, corruptDir, dir string) error {
 		}
 		err = s.update(ctx, "salvage", func(w *writer) error {
 			w.setKey(deliveryPausedKey, encodePauseTime())
-			return rebuildIndexes(ctx, w)
+			return cmp.Or(rebuildIndexes(ctx, w), rebuildStopIndex(ctx, w))
 		})
 		return errors.Join(err, s.Close())
 	})

@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 
 	"forebay/appliance/testenv"
+	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -54,6 +55,32 @@ func TestSalvageRecoversMostMessages(t *testing.T) {
 			}
 			t.Logf("%s, byte %d: %d of %d lost", pattern, offset, len(lostSeqs), messages+2)
 			salvagedFixture.close()
+		}
+	})
+}
+
+func TestStopAndStartWorkAfterSalvage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, func(c *Config) { c.Format = sinktest.NewestFormat() })
+		writeSMSAndStop(f)
+		salvaged := &fixture{t: t, cfg: f.cfg, log: f.log}
+		salvaged.cfg.Dir = filepath.Join(t.TempDir(), "store")
+		if err := Salvage(t.Context(), f.copyDirSimulatingCrash(), salvaged.cfg.Dir); err != nil {
+			t.Fatal(err)
+		}
+		salvaged.open()
+		defer salvaged.close()
+		if senders, err := salvaged.ListSenders(t.Context(), "sms", "+491"); len(senders) != 1 {
+			t.Errorf("senders: got %v, %v", senders, err)
+		}
+		for _, want := range []int{1, 0} {
+			list, err := salvaged.ListSuppressions(t.Context(), "account", "", 10)
+			if err != nil || len(list) != want {
+				t.Errorf("got %v, %v; want %d entries", list, err, want)
+			}
+			if err := salvaged.LiftStop(t.Context(), "sms", "+491"); err != nil {
+				t.Fatal(err)
+			}
 		}
 	})
 }

@@ -7,8 +7,12 @@ import (
 	"encoding/binary"
 	"errors"
 	"math"
+	"slices"
 	"strings"
 	"time"
+
+	"github.com/dgraph-io/badger/v4"
+	"github.com/go-json-experiment/json"
 
 	"forebay/sink"
 	"forebay/wal/message"
@@ -19,56 +23,185 @@ func recipientPrefix(account, address string) []byte {
 	return keyPrefixWithNameHash(keyPrefixRecipientIndex, 0, account+" "+strings.ToLower(address))
 }
 
+// suppressionKey returns the key of the address's entry with message.ScopeAll. Without an address,
+// it returns the prefix of all keys of the list, under which the number of entries is stored.
+func suppressionKey(account, address string) []byte {
+	return append(accountIndexKeyPrefix(keyPrefixSuppression, account), address...)
+}
+
+// scopedSuppressionsKey returns the key of the address's other entries. They share one key, so that
+// checking a message needs no iterator.
+func scopedSuppressionsKey(account, address string) []byte {
+	return append(suppressionKey(account, address), 0)
+}
+
+// stopKey returns the key that indexes an entry with a provider. Without an account, it returns the
+// prefix of the keys of all accounts.
+func stopKey(provider, address, account string) []byte {
+	return append([]byte{keyPrefixStopIndex}, provider+"\x00"+address+"\x00"+account...)
+}
+
+// scopedEntry is an element of the JSON array under a scopedSuppressionsKey. The array is ordered
+// by compareSuppressions.
+type scopedEntry struct {
+	Scope     string `json:"scope"`
+	Provider  string `json:"provider,omitzero"`
+	Reason    string `json:"reason"`
+	CreatedAt int64  `json:"created_at"` // in Unix seconds
+}
+
+// compareSuppressions compares the positions of two entries in a list.
+func compareSuppressions(a, b message.Suppression) int {
+	return cmp.Or(cmp.Compare(a.Address, b.Address), cmp.Compare(a.Scope, b.Scope),
+		cmp.Compare(a.Provider, b.Provider))
+}
+
+// decodeSuppressions returns the entries that are stored under a key with keyPrefixSuppression.
+func decodeSuppressions(key, data []byte) (entries []message.Suppression, _ error) {
+	account, rest := cutAccount(key)
+	var stored []scopedEntry
+	address, isScoped := strings.CutSuffix(string(rest), "\x00")
+	if isScoped {
+		if err := json.Unmarshal(data, &stored); err != nil {
+			return nil, corruptValueError(key, err)
+		}
+	} else if address != "" { // not the list's size
+		createdAt := int64(binary.BigEndian.Uint64(data))
+		stored = []scopedEntry{{Reason: string(data[8:]), CreatedAt: createdAt}}
+	}
+	for _, e := range stored {
+		entries = append(entries, message.Suppression{
+			Account: account, Address: address, Reason: e.Reason, Provider: e.Provider,
+			Scope: message.SuppressionScope(e.Scope), CreatedAt: time.Unix(e.CreatedAt, 0).UTC(),
+		})
+	}
+	return entries, nil
+}
+
+// readSuppressions returns the entries under a key. A missing or corrupt value has none.
+func (d *database) readSuppressions(txn *badger.Txn, key []byte) ([]message.Suppression, error) {
+	var entries []message.Suppression
+	data, err := getVerifiedValue(txn, key)
+	if err == nil {
+		entries, err = decodeSuppressions(key, data)
+	}
+	if err = d.treatCorruptAsNotFound(err); errors.Is(err, sink.ErrNotFound) {
+		return nil, nil
+	}
+	return entries, err
+}
+
 // markIfSuppressed applies the account's suppression list to a pending message.
 func (w *writer) markIfSuppressed(r *message.Record) error {
 	for _, address := range r.NormalizedRecipients() {
-		key := append(accountIndexKeyPrefix(keyPrefixSuppression, r.Account), address...)
-		data, err := getVerifiedValue(w.txn, key)
-		if err = w.store.treatCorruptAsNotFound(err); err == nil && r.Status.IsPending() {
-			r.ApplySuppression(message.Suppression{Address: address, Reason: string(data[8:])})
-		} else if err != nil && !errors.Is(err, sink.ErrNotFound) {
+		entries, err := w.store.readSuppressions(w.txn, suppressionKey(r.Account, address))
+		if err == nil && r.SuppressionScope() != message.ScopeAll {
+			var scoped []message.Suppression
+			scoped, err = w.store.readSuppressions(w.txn, scopedSuppressionsKey(r.Account, address))
+			entries = append(entries, scoped...)
+		}
+		if err != nil {
 			return err
+		}
+		for _, entry := range entries {
+			if r.Status.IsPending() {
+				r.ApplySuppression(entry)
+			}
 		}
 	}
 	return nil
 }
 
-// updateSuppression adds an entry to an account's suppression list, or removes the entry if
-// entry.Reason is empty. It also updates the number of entries in the list. That number is stored
-// under the bare prefix that all of the list's keys share.
-func (w *writer) updateSuppression(entry message.Suppression, maxEntries int) error {
-	if entry.Address == "" {
-		return nil // Ignore the entry. With an empty address, its key would equal countKey.
+// addSuppression adds an entry to an account's suppression list, or replaces an entry.
+func (w *writer) addSuppression(entry message.Suppression, maxEntries int) error {
+	key := suppressionKey(entry.Account, entry.Address)
+	if entry.Scope != message.ScopeAll {
+		key = scopedSuppressionsKey(entry.Account, entry.Address)
 	}
-	countKey := accountIndexKeyPrefix(keyPrefixSuppression, entry.Account)
-	key := append(bytes.Clone(countKey), entry.Address...)
-	_, err := getVerifiedValue(w.txn, key)
-	entryExists := err == nil
-	isRemoval := entry.Reason == ""
-	if isRemoval && !entryExists || entry.Reason == message.ReasonUnsubscribe && entryExists {
+	entries, err := w.store.readSuppressions(w.txn, key)
+	i, exists := slices.BinarySearchFunc(entries, entry, compareSuppressions)
+	switch {
+	case err != nil, exists && entry.Reason == message.ReasonUnsubscribe:
+		return err
+	case exists:
+		entries[i] = entry
+	default:
+		if err := w.changeSuppressionCount(entry.Account, 1, maxEntries); err != nil {
+			return err
+		}
+		entries = slices.Insert(entries, i, entry)
+	}
+	if entry.Provider != "" {
+		w.setKey(stopKey(entry.Provider, entry.Address, entry.Account), nil)
+	}
+	return w.writeSuppressions(key, entries)
+}
+
+// removeSuppressions removes those entries under a key for which isRemoved returns true.
+func (w *writer) removeSuppressions(key []byte, isRemoved func(message.Suppression) bool) error {
+	entries, err := w.store.readSuppressions(w.txn, key)
+	var kept []message.Suppression
+	for _, entry := range entries {
+		if !isRemoved(entry) {
+			kept = append(kept, entry)
+		} else if entry.Provider != "" {
+			w.delete(stopKey(entry.Provider, entry.Address, entry.Account))
+		}
+	}
+	if err != nil || len(kept) == len(entries) {
+		return err
+	}
+	err = w.changeSuppressionCount(entries[0].Account, len(kept)-len(entries), math.MaxInt)
+	return cmp.Or(err, w.writeSuppressions(key, kept))
+}
+
+// writeSuppressions is the inverse of readSuppressions.
+func (w *writer) writeSuppressions(key []byte, entries []message.Suppression) error {
+	switch {
+	case len(entries) == 0:
+		w.delete(key)
+		return nil
+	case entries[0].Scope == message.ScopeAll:
+		data := binary.BigEndian.AppendUint64(nil, uint64(entries[0].CreatedAt.Unix()))
+		w.setKey(key, append(data, entries[0].Reason...))
 		return nil
 	}
-	n := 0
-	if data, err := getVerifiedValue(w.txn, countKey); err == nil {
-		n = int(binary.BigEndian.Uint64(data))
+	stored := make([]scopedEntry, len(entries))
+	for i, e := range entries {
+		stored[i] = scopedEntry{string(e.Scope), e.Provider, e.Reason, e.CreatedAt.Unix()}
+	}
+	data, err := json.Marshal(stored)
+	w.setKey(key, data)
+	return err
+}
+
+// changeSuppressionCount adds delta to the number of entries in an account's list.
+func (w *writer) changeSuppressionCount(account string, delta, maxEntries int) error {
+	key, n := suppressionKey(account, ""), delta
+	if data, err := getVerifiedValue(w.txn, key); err == nil {
+		n += int(binary.BigEndian.Uint64(data))
 	} else if !errors.Is(err, sink.ErrNotFound) {
 		return err
 	}
-	switch {
-	case isRemoval:
-		w.delete(key)
-		n--
-	case !entryExists && n >= maxEntries:
+	if n > maxEntries {
 		return message.ErrSuppressionListFull
-	default:
-		data := binary.BigEndian.AppendUint64(nil, uint64(entry.CreatedAt.Unix()))
-		w.setKey(key, append(data, entry.Reason...))
-		if !entryExists {
-			n++
-		}
 	}
-	w.setKey(countKey, binary.BigEndian.AppendUint64(nil, uint64(max(0, n))))
+	w.setKey(key, binary.BigEndian.AppendUint64(nil, uint64(max(0, n))))
 	return nil
+}
+
+// updateSuppression adds an entry to an account's suppression list, or removes all entries of its
+// address if entry.Reason is empty.
+func (w *writer) updateSuppression(entry message.Suppression, maxEntries int) error {
+	switch {
+	case entry.Address == "":
+		return nil // Ignore the entry. With an empty address, its key would be that of the count.
+	case entry.Reason != "":
+		return w.addSuppression(entry, maxEntries)
+	}
+	all := func(message.Suppression) bool { return true }
+	return cmp.Or(w.removeSuppressions(suppressionKey(entry.Account, entry.Address), all),
+		w.removeSuppressions(scopedSuppressionsKey(entry.Account, entry.Address), all))
 }
 
 // applySuppressions updates the suppression lists, and suppresses the pending messages to the
@@ -111,6 +244,9 @@ func (w *writer) applySuppressions(
 func (s *Store) UpdateSuppressions(
 	ctx context.Context, list []message.Suppression, maxEntries int,
 ) error {
+	if err := s.cfg.Format.CheckFields(list); err != nil {
+		return err
+	}
 	return s.update(ctx, "suppress", func(w *writer) error {
 		return w.applySuppressions(ctx, list, cmp.Or(maxEntries, math.MaxInt))
 	})
@@ -120,28 +256,97 @@ func (s *Store) UpdateSuppressions(
 func (s *Store) ListSuppressions(
 	ctx context.Context, account, from string, limit int,
 ) (suppressions []message.Suppression, err error) {
-	prefix := accountIndexKeyPrefix(keyPrefixSuppression, account)
+	first := message.ParseSuppressionCursor(from)
+	prefix, startKey := suppressionKey(account, ""), suppressionKey(account, first.Address)
 	err = s.withSnapshot(ctx, "suppressions", func(snap *snapshot) error {
-		startKey := append(bytes.Clone(prefix), from...)
 		for key, data := range s.scanVerifiedValues(ctx, snap.txn, prefix, startKey) {
-			if len(key) == len(prefix) {
-				continue // this key holds the count of suppressions, not a suppression
+			entries, err := decodeSuppressions(key, data)
+			for _, entry := range entries {
+				if len(suppressions) < limit && compareSuppressions(entry, first) >= 0 {
+					suppressions = append(suppressions, entry)
+				}
 			}
-			if len(suppressions) == limit {
-				break
+			if err != nil || len(suppressions) == limit {
+				return err
 			}
-			suppressions = append(suppressions, decodeSuppression(account, key[len(prefix):], data))
 		}
 		return nil
 	})
 	return suppressions, err
 }
 
-func decodeSuppression(account string, address, data []byte) message.Suppression {
-	return message.Suppression{
-		Account:   account,
-		Address:   string(address),
-		Reason:    string(data[8:]),
-		CreatedAt: time.Unix(int64(binary.BigEndian.Uint64(data)), 0).UTC(),
+// LiftStop implements sink.Store.
+func (s *Store) LiftStop(ctx context.Context, provider, phoneNumber string) error {
+	prefix := stopKey(provider, phoneNumber, "")
+	isStop := func(entry message.Suppression) bool { return entry.Provider == provider }
+	return s.update(ctx, "lift_stop", func(w *writer) error {
+		for item := range scanPrefix(ctx, w.snapshot.txn, prefix, nil) {
+			key := scopedSuppressionsKey(string(item.Key()[len(prefix):]), phoneNumber)
+			if err := w.removeSuppressions(key, isStop); err != nil {
+				return err
+			}
+			if err := w.ensureTxnCapacity(ctx, 0); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+// rebuildStopIndex writes the stopKey of every readable entry that has a provider.
+func rebuildStopIndex(ctx context.Context, w *writer) error {
+	prefix := []byte{keyPrefixSuppression}
+	for key, data := range w.store.scanVerifiedValues(ctx, w.snapshot.txn, prefix, nil) {
+		entries, _ := decodeSuppressions(key, data)
+		for _, entry := range entries {
+			if entry.Provider != "" {
+				w.setKey(stopKey(entry.Provider, entry.Address, entry.Account), nil)
+			}
+		}
+		if err := w.ensureTxnCapacity(ctx, 0); err != nil {
+			return err
+		}
 	}
+	return nil
+}
+
+// sendersKeyPrefix returns the key prefix that indexes the messages that a provider has sent to a
+// recipient.
+func sendersKeyPrefix(provider, to string) []byte {
+	return appendNameHash([]byte{keyPrefixSenderIndex}, provider+" "+to)
+}
+
+// senderKeyPrefix is like sendersKeyPrefix, for the messages of one account.
+func senderKeyPrefix(provider, to, account string) []byte {
+	key := binary.AppendUvarint(sendersKeyPrefix(provider, to), uint64(len(account)))
+	return append(key, account...)
+}
+
+// ListSenders implements sink.Store. It reads one message of each account, because the index has
+// only a hash of the recipient, and then jumps to the next account.
+func (d *database) ListSenders(
+	ctx context.Context, provider, phoneNumber string,
+) (accounts []string, err error) {
+	prefix := sendersKeyPrefix(provider, phoneNumber)
+	err = d.withSnapshot(ctx, "list_senders", func(snap *snapshot) error {
+		it := snap.txn.NewIterator(badger.IteratorOptions{Prefix: prefix})
+		defer it.Close()
+		for it.Rewind(); it.Valid() && ctx.Err() == nil; {
+			key := it.Item().KeyCopy(nil)
+			next, ids := append(key, 0), []message.ID{idFromKey(key)}
+			err := d.forEachIndexedMessage(ctx, ids, snap.readMessage, func(r *record) error {
+				if r.SentThrough == provider && r.To == phoneNumber {
+					accounts = append(accounts, r.Account)
+					next = append(key[:len(key)-idLen], bytes.Repeat([]byte{0xff}, idLen+1)...)
+				}
+				return nil
+			})
+			if err != nil {
+				return err
+			}
+			it.Seek(next)
+		}
+		return nil
+	})
+	return accounts, err
 }

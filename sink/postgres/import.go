@@ -218,11 +218,12 @@ func (tx *transaction) readBack(ctx context.Context, table string, written int, 
 }
 
 // verifySuppressionsSQL allows for another node's entry, which an unsubscribe does not replace.
-const verifySuppressionsSQL = `/* verify_import */ SELECT count(*)
-	FROM unnest($1::text[], $2::text[], $3::text[], $4::timestamptz[]) w (account, address, reason, created_at)
-	CROSS JOIN LATERAL (SELECT reason, created_at FROM suppressions
-		WHERE account = w.account AND address = w.address LIMIT 1) s
-	WHERE w.reason = 'unsubscribe' OR s.reason = w.reason AND s.created_at = w.created_at`
+const verifySuppressionsSQL = `/* verify_import */ SELECT count(*) FROM ` + suppressionArraysSQL + `
+	CROSS JOIN LATERAL ((SELECT reason, created_at FROM suppressions
+			WHERE entry.scope = '' AND account = entry.account AND address = entry.address LIMIT 1)
+		UNION ALL (SELECT reason, created_at FROM scoped_suppressions WHERE account = entry.account
+			AND address = entry.address AND scope = entry.scope AND provider = entry.provider LIMIT 1)) s
+	WHERE entry.reason = 'unsubscribe' OR s.reason = entry.reason AND s.created_at = entry.created_at`
 
 func (tx *transaction) importSuppressions(ctx context.Context, entries []message.Suppression) error {
 	if len(entries) == 0 {
@@ -235,13 +236,21 @@ func (tx *transaction) importSuppressions(ctx context.Context, entries []message
 	if err := tx.applySuppressions(ctx); err != nil {
 		return err
 	}
-	var accounts, addresses, reasons []string
-	var times []time.Time
+	entriesByTable := map[string][]message.Suppression{}
 	for _, e := range entries {
-		accounts, addresses = append(accounts, e.Account), append(addresses, e.Address)
-		reasons, times = append(reasons, e.Reason), append(times, e.CreatedAt)
+		table := "scoped_suppressions"
+		if e.Scope == message.ScopeAll {
+			table = "suppressions"
+		}
+		entriesByTable[table] = append(entriesByTable[table], e)
 	}
-	return tx.readBack(ctx, "suppressions", len(entries), verifySuppressionsSQL, accounts, addresses, reasons, times)
+	for table, list := range entriesByTable {
+		err := tx.readBack(ctx, table, len(list), verifySuppressionsSQL, suppressionArrays(list)...)
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 const (

@@ -99,6 +99,22 @@ func (s *Store) List(ctx context.Context, q message.Query) (message.Page, error)
 	return page, nil
 }
 
+// ListSenders implements sink.Store.
+func (s *Store) ListSenders(ctx context.Context, provider, phoneNumber string) ([]string, error) {
+	var inSource []string
+	others, err := s.importOnDemand(ctx, func() (_ []message.ID, err error) {
+		inSource, err = s.cfg.Import.ListSenders(ctx, provider, phoneNumber)
+		return nil, err
+	})
+	if err = cmp.Or(err, others.refuse(importProgress.lacksHistory)); err != nil {
+		return nil, err
+	}
+	accounts, err := s.listSenders(ctx, provider, phoneNumber)
+	accounts = append(accounts, inSource...)
+	slices.Sort(accounts)
+	return slices.Compact(accounts), err
+}
+
 // FindByProviderID implements sink.Store.
 func (s *Store) FindByProviderID(ctx context.Context, c message.Channel, providerIDs ...string) ([]message.Record, error) {
 	others, err := s.importOnDemand(ctx, func() ([]message.ID, error) {

@@ -30,7 +30,7 @@ type importFixture struct {
 func newImportFixture(t *testing.T, historySize int) *importFixture {
 	x := &importFixture{pg: sinktest.StartPostgres(t), cfg: embedded.Config{
 		Dir: filepath.Join(t.TempDir(), "store"), Settings: testConfig("").Settings,
-		Hooks: new(sinktest.HookRecorder).Hooks()}}
+		Hooks: new(sinktest.HookRecorder).Hooks(), Format: sinktest.NewestFormat()}}
 	now := time.Now().UTC().Truncate(time.Millisecond)
 	x.gen = recordGenerator{nodeNumber: 1, baseTime: now.Add(-20 * 24 * time.Hour)}
 	batch := x.gen.records(historySize)
@@ -49,18 +49,22 @@ func newImportFixture(t *testing.T, historySize int) *importFixture {
 	x.keyed.Fingerprint = x.keyed.PayloadFingerprint()
 	event := x.gen.record(`{"total":12}`)
 	event.Channel, event.Type, event.EndpointIDs = message.ChannelWebhook, "invoice.paid", []string{"ep_a", "ep_b"}
+	sms := x.gen.record("sms")
+	sms.Channel, sms.To, sms.Status, sms.SentThrough = message.ChannelHTTP, "+15005550007", message.Sent, "sms"
 	x.gen.baseTime = now.Add(-time.Minute)
 	x.inWAL = whatsApp()
 	x.withSource(t, func(s *embedded.Store) {
 		ctx := t.Context()
-		_, err := s.Insert(ctx, append(batch, x.sent, x.scheduled, x.retried, x.ready, x.erased, x.keyed, event, x.inWAL))
+		stop := message.Suppression{Account: "account", Address: sms.To, Provider: "sms",
+			Scope: message.ScopeSMS, Reason: message.ReasonUnsubscribe, CreatedAt: now}
+		_, err := s.Insert(ctx, append(batch, sms, x.sent, x.scheduled, x.retried, x.ready, x.erased, x.keyed, event, x.inWAL))
 		mustSucceed(t, errors.Join(err,
 			s.RecordChanges(ctx, []sink.DeliveryChange{sentAs(x.sent, "sent"), sentAs(x.inWAL, "in WAL"),
 				newDeliveryChange(x.retried, message.State{Status: message.Queued,
 					Attempts: []message.Attempt{{Number: 1, At: now, Outcome: "failed"}}}, 2*time.Hour)}),
 			s.EraseMessages(ctx, []message.ID{x.erased.ID}),
 			s.ApplyReports(ctx, deliveredReport("early")),
-			s.UpdateSuppressions(ctx, []message.Suppression{
+			s.UpdateSuppressions(ctx, []message.Suppression{stop,
 				{Account: "account", Address: "ann@example.org", Reason: message.ReasonBounce, CreatedAt: now}}, 0)))
 	})
 	return x
@@ -130,7 +134,7 @@ func (x *importFixture) withProcess(t *testing.T, use func(*fixture)) {
 
 func (x *importFixture) withImport(t *testing.T, source sink.ImportSource, use func(*fixture)) {
 	f := newUnstartedFixture(t, x.pg, x.pg.URL(), func(c *Config) {
-		c.Node, c.Import, c.Hooks = 1, source, x.cfg.Hooks
+		c.Node, c.Import, c.Hooks, c.Format = 1, source, x.cfg.Hooks, x.cfg.Format
 		c.WaitForClusterID = func(context.Context) string { return "cluster" }
 	})
 	ctx, cancel := context.WithCancel(t.Context())
@@ -236,6 +240,9 @@ func TestStoreIsUsableBeforeHistoryIsImported(t *testing.T) {
 		if _, err := f.MissingSequences(ctx, 1, 1, 10, 10); !errors.Is(err, message.ErrUnavailable) {
 			t.Errorf("verification: got %v, want it to be unavailable", err)
 		}
+		if senders, err := f.ListSenders(ctx, "sms", "+15005550007"); len(senders) != 1 {
+			t.Errorf("list senders: got %v, %v", senders, err)
+		}
 		f.wantMessageStatus(t, x.keyed.ID, message.Stored)
 		if found, err := f.FindByProviderID(ctx, message.ChannelWhatsApp, "sent"); len(found) != 1 {
 			t.Errorf("find by provider ID: got %v, %v", found, err)
@@ -278,6 +285,8 @@ func TestImportStopsWhileLiveDataDiffers(t *testing.T) {
 		for _, fault := range []struct{ table, statement string }{
 			{"suppressions", "RETURN NULL"},
 			{"suppressions", "NEW.reason = 'unsubscribe'"},
+			{"scoped_suppressions", "RETURN NULL"},
+			{"scoped_suppressions", "NEW.provider = ''"},
 			{"usage_changes", "RETURN NULL"},
 			{"usage_changes", "NEW.count = NEW.count + 1"},
 			{"reports", "RETURN NULL"},

@@ -30,7 +30,7 @@ func openMeasuredStore(t *testing.T) *measuredStore {
 	pg.ExecSQL("CREATE EXTENSION pg_stat_statements")
 	s := &measuredStore{admin: connect(t, pg.AdminURL())}
 	url := pg.StartPgbouncer()(pg.URL())
-	s.Store = newStore(t, url, &logBuffer{}, func(c *Config) { c.Node = 7 })
+	s.Store = newStore(t, url, &logBuffer{}, func(c *Config) { c.Node, c.Format = 7, sinktest.NewestFormat() })
 	s.searchTimeout = time.Hour // on a slow machine, a search would stop early and read fewer pages
 	// Set the store up without Run, so that no health checks and no maintenance are counted.
 	s.monitor.conn = &serverConn{Conn: connect(t, url)}

@@ -68,11 +68,13 @@ func (f *fixture) populateTables(t *testing.T) {
 		FROM messages WHERE status = 'queued'`, f.Ownership().Queues[0])
 	f.exec(t, `INSERT INTO reports (channel, provider_id, status, reported_at) SELECT 'whatsapp', 'wamid.foreign' || i, 'delivered', now() FROM generate_series(1, $1::int) i`, *finishedMessageCount/5)
 	f.exec(t, "INSERT INTO suppressions SELECT 'big', '+4930' || i, 'bounce', now() FROM generate_series(1, $1::int) i", *finishedMessageCount/5)
+	f.exec(t, `INSERT INTO scoped_suppressions SELECT 'big', '+4930' || i, 'sms', 'sms', 'unsubscribe', now()
+		FROM generate_series(1, $1::int) i`, *finishedMessageCount/5)
 	f.exec(t, `INSERT INTO usage SELECT account, accepted_at::date, channel, status, count(*) FROM messages WHERE NOT derived GROUP BY 1, 2, 3, 4 ON CONFLICT DO NOTHING`)
 }
 
 var (
-	queryPlanScanPattern = regexp.MustCompile(`(Seq )?Scan.* on ((?:messages|reports|deliveries|usage|claims|suppressions)\S*).*actual rows=(\d+)(?:\.\d+)? loops=(\d+)`)
+	queryPlanScanPattern = regexp.MustCompile(`(Seq )?Scan.* on ((?:messages|reports|deliveries|usage|claims|(?:scoped_)?suppressions)\S*).*actual rows=(\d+)(?:\.\d+)? loops=(\d+)`)
 	rowsRemovedPattern   = regexp.MustCompile(`Rows Removed by \w+(?: \w+)?: (\d+)`)
 	// maintenanceQueryPattern matches background statements, which may run at any moment.
 	maintenanceQueryPattern = regexp.MustCompile(`Query Text: /\* (aggregate_usage|check_late_rows|drop_|expire_|delete_reports)`)
@@ -271,6 +273,8 @@ func (f *fixture) frequentOperations(t *testing.T) []rowLimitedOperation {
 		{"unsuppress", 20, func() error {
 			return f.UpdateSuppressions(ctx, []message.Suppression{{Account: "big", Address: "+4915177"}}, 0)
 		}},
+		{"lift STOP", 10, func() error { return f.LiftStop(ctx, "sms", "+493077") }},
+		{"list senders", 20, func() error { _, err := f.ListSenders(ctx, "sms", "+491511"); return err }},
 		{"suppressions", 30, func() error { _, err := f.ListSuppressions(ctx, "big", "+49305", 20); return err }},
 		{"usage", 5000, func() error {
 			_, err := f.Usage(ctx, message.UsageQuery{Account: "big", From: now.Add(-31 * oneDay), To: now})

@@ -4,7 +4,6 @@ import (
 	"context"
 	"slices"
 	"strings"
-	"time"
 	"unicode"
 
 	"github.com/jackc/pgx/v5"
@@ -13,24 +12,30 @@ import (
 	"forebay/wal/message"
 )
 
-// checkSuppressionsSQL does one index lookup per address, no matter how long the accounts'
-// suppression lists are.
-const checkSuppressionsSQL = `/* check_suppressions */ SELECT ordinal, suppressed.address, reason FROM
-		(SELECT unnest($1::int4[]) AS ordinal, unnest($2::text[]) AS account, unnest($3::text[]) AS address) wanted
-	CROSS JOIN LATERAL (SELECT address, reason FROM suppressions
-		WHERE account = wanted.account AND address = wanted.address LIMIT 1) suppressed`
+// checkSuppressionsSQL does one index lookup per address, and a second one for a message that has a
+// scope, no matter how long the accounts' suppression lists are.
+const checkSuppressionsSQL = `/* check_suppressions */ SELECT ordinal, wanted.address, reason,
+		suppressed.scope FROM
+		(SELECT unnest($1::int4[]) AS ordinal, unnest($2::text[]) AS account, unnest($3::text[]) AS address,
+			unnest($4::text[]) AS scope) wanted
+	CROSS JOIN LATERAL ((SELECT reason, ''::text AS scope FROM suppressions
+			WHERE account = wanted.account AND address = wanted.address LIMIT 1)
+		UNION ALL (SELECT reason, scope FROM scoped_suppressions WHERE wanted.scope <> ''
+			AND account = wanted.account AND address = wanted.address AND scope = wanted.scope
+			LIMIT 1)) suppressed`
 
 // markSuppressedMessages marks each message whose recipient is on the account's suppression list as
 // suppressed. It checks n pending messages, which it obtains by calling recordAt(0) through
 // recordAt(n-1).
 func markSuppressedMessages(ctx context.Context, conn *pgx.Conn, n int, recordAt func(int) *message.Record) error {
 	var indexes []int32
-	var accounts, addresses []string
+	var accounts, addresses, scopes []string
 	for i := range n {
 		r := recordAt(i)
 		for _, address := range r.NormalizedRecipients() {
 			if r.Status.IsPending() {
 				indexes, accounts, addresses = append(indexes, int32(i)), append(accounts, r.Account), append(addresses, address)
+				scopes = append(scopes, string(r.SuppressionScope()))
 			}
 		}
 	}
@@ -38,11 +43,14 @@ func markSuppressedMessages(ctx context.Context, conn *pgx.Conn, n int, recordAt
 		return nil
 	}
 	// Ignore the error from Query, because ForEachRow below returns the same error.
-	rows, _ := conn.Query(ctx, checkSuppressionsSQL, indexes, accounts, addresses)
+	rows, _ := conn.Query(ctx, checkSuppressionsSQL, indexes, accounts, addresses, scopes)
 	var index int32
 	var entry message.Suppression
-	_, err := pgx.ForEachRow(rows, []any{&index, &entry.Address, &entry.Reason}, func() error {
-		recordAt(int(index)).ApplySuppression(entry)
+	targets := []any{&index, &entry.Address, &entry.Reason, &entry.Scope}
+	_, err := pgx.ForEachRow(rows, targets, func() error {
+		if r := recordAt(int(index)); r.Status.IsPending() {
+			r.ApplySuppression(entry)
+		}
 		return nil
 	})
 	return err
@@ -50,25 +58,58 @@ func markSuppressedMessages(ctx context.Context, conn *pgx.Conn, n int, recordAt
 
 // updateSuppressionsSQL updates the suppression lists and their entry counts. Every transaction
 // updates the rows in the same order. If an input entry has an empty reason, its address is removed
-// from the account's list. The condition xmax = 0 is true when the upsert inserted a new row
+// from both tables. The condition xmax = 0 is true when the upsert inserted a new row
 // instead of updating an existing one.
 //
 // The rows to remove are found by primary key and deleted by ctid, because DELETE … USING would be
 // a join. If another transaction has just renewed such a row, the row may stay, as if the removal
 // had come first.
-const updateSuppressionsSQL = `/* suppress */ WITH new AS (SELECT DISTINCT ON (account, address) * FROM (
-			SELECT unnest($1::text[]) AS account, unnest($2::text[]) AS address, unnest($3::text[]) AS reason,
-				unnest($4::timestamptz[]) AS created_at) list ORDER BY account, address, reason = 'unsubscribe'),
+const updateSuppressionsSQL = `/* suppress */ WITH new AS (
+			SELECT DISTINCT ON (account, address, scope, provider) * FROM ` + suppressionArraysSQL + `
+			ORDER BY account, address, scope, provider, reason = 'unsubscribe'),
 		removed AS (DELETE FROM suppressions WHERE ctid = ANY(ARRAY(SELECT (SELECT ctid FROM suppressions s
 			WHERE s.account = new.account AND s.address = new.address) FROM new WHERE reason = '')) RETURNING account),
 		upserted AS (INSERT INTO suppressions (account, address, reason, created_at)
-			SELECT * FROM new WHERE reason <> '' ON CONFLICT (account, address)
+			SELECT account, address, reason, created_at FROM new WHERE reason <> '' AND scope = ''
+			ON CONFLICT (account, address)
 			DO UPDATE SET reason = excluded.reason, created_at = excluded.created_at WHERE excluded.reason <> 'unsubscribe'
-			RETURNING account, xmax = 0 AS added)
-	INSERT INTO suppression_counts (account, entries)
-		SELECT account, sum(n) FROM (SELECT account, 1 AS n FROM upserted WHERE added
-			UNION ALL SELECT account, -1 FROM removed) changes GROUP BY account HAVING sum(n) <> 0 ORDER BY account
-		ON CONFLICT (account) DO UPDATE SET entries = suppression_counts.entries + excluded.entries`
+			RETURNING account, xmax = 0 AS added),
+		removed_scoped AS (DELETE FROM scoped_suppressions WHERE ctid = ANY(ARRAY(
+			SELECT location FROM new CROSS JOIN LATERAL (SELECT ctid AS location FROM scoped_suppressions s
+				WHERE s.account = new.account AND s.address = new.address OFFSET 0) found
+			WHERE reason = '')) RETURNING account),
+		upserted_scoped AS (INSERT INTO scoped_suppressions
+				(account, address, reason, created_at, scope, provider)
+			SELECT * FROM new WHERE reason <> '' AND scope <> ''
+			ON CONFLICT (account, address, scope, provider)
+			DO UPDATE SET reason = excluded.reason, created_at = excluded.created_at
+				WHERE excluded.reason <> 'unsubscribe'
+			RETURNING account, xmax = 0 AS added),
+		changes (account, n) AS (SELECT account, 1 FROM upserted WHERE added
+			UNION ALL SELECT account, -1 FROM removed
+			UNION ALL SELECT account, 1 FROM upserted_scoped WHERE added
+			UNION ALL SELECT account, -1 FROM removed_scoped)
+	` + updateSuppressionCountsSQL
+
+// updateSuppressionCountsSQL ends a statement that defines changes (account, n).
+const updateSuppressionCountsSQL = `INSERT INTO suppression_counts (account, entries)
+	SELECT account, sum(n) FROM changes GROUP BY account HAVING sum(n) <> 0 ORDER BY account
+	ON CONFLICT (account) DO UPDATE SET entries = suppression_counts.entries + excluded.entries`
+
+// suppressionArraysSQL is a FROM item with the entries that were passed to suppressionArrays.
+const suppressionArraysSQL = `unnest($1::text[], $2::text[], $3::text[], $4::timestamptz[],
+	$5::text[], $6::text[]) entry (account, address, reason, created_at, scope, provider)`
+
+func suppressionArrays(entries []message.Suppression) []any {
+	return []any{
+		arrayOf(entries, func(e message.Suppression) any { return e.Account }),
+		arrayOf(entries, func(e message.Suppression) any { return e.Address }),
+		arrayOf(entries, func(e message.Suppression) any { return e.Reason }),
+		arrayOf(entries, func(e message.Suppression) any { return e.CreatedAt }),
+		arrayOf(entries, func(e message.Suppression) any { return string(e.Scope) }),
+		arrayOf(entries, func(e message.Suppression) any { return e.Provider }),
+	}
+}
 
 // pendingByRecipientSQL finds the pending messages for pairs of account and recipient. OFFSET 0
 // keeps the planner from choosing an index other than the recipient index.
@@ -129,20 +170,18 @@ func (tx *transaction) findPendingByRecipient(
 // inserted concurrently may also be delivered, because an insert checks the suppression lists only
 // once, just before it writes.
 func (tx *transaction) applySuppressions(ctx context.Context) error {
-	var accounts, addresses, reasons, addedAccounts, addedAddresses []string
-	var times []time.Time
-	for _, entry := range tx.Suppressions {
-		accounts, addresses = append(accounts, entry.Account), append(addresses, entry.Address)
-		reasons, times = append(reasons, entry.Reason), append(times, entry.CreatedAt)
+	entries := tx.Suppressions
+	var addedAccounts, addedAddresses []string
+	for _, entry := range entries {
 		if entry.Reason != "" { // a removal suppresses nothing
 			addedAccounts, addedAddresses = append(addedAccounts, entry.Account), append(addedAddresses, entry.Address)
 		}
 	}
 	tx.Suppressions = nil
-	if len(accounts) == 0 {
+	if len(entries) == 0 {
 		return nil
 	}
-	tag, err := tx.Exec(ctx, updateSuppressionsSQL, accounts, addresses, reasons, times)
+	tag, err := tx.Exec(ctx, updateSuppressionsSQL, suppressionArrays(entries)...)
 	if err != nil {
 		return err
 	}
@@ -185,6 +224,9 @@ func (tx *transaction) suppressListedRecipients(ctx context.Context, pendingReco
 // UpdateSuppressions implements sink.Store. Transactions that add entries to the same list are
 // serialized, because each of them updates the list's row in suppression_counts.
 func (s *Store) UpdateSuppressions(ctx context.Context, suppressions []message.Suppression, maxEntries int) error {
+	if err := s.cfg.Format.CheckFields(suppressions); err != nil {
+		return err
+	}
 	return s.updateMessages(ctx, "suppress", func(ctx context.Context, tx *transaction) error {
 		tx.Suppressions = suppressions
 		err := tx.applySuppressions(ctx)
@@ -201,11 +243,66 @@ func (s *Store) UpdateSuppressions(ctx context.Context, suppressions []message.S
 	})
 }
 
+// listSuppressionsSQL merges a page of each table. The entry in suppressions comes first among
+// those of its address.
+const listSuppressionsSQL = `/* suppressions */ SELECT account, address, reason,
+		date_trunc('second', created_at), scope, provider FROM (
+	(SELECT account, address, reason, created_at, ''::text AS scope, ''::text AS provider
+		FROM suppressions WHERE account = $1 AND address >= $2 AND (address > $2 OR $3::text = '')
+		ORDER BY address LIMIT $5)
+	UNION ALL (SELECT account, address, reason, created_at, scope, provider FROM scoped_suppressions
+		WHERE account = $1 AND address >= $2 AND (address > $2 OR (scope, provider) >= ($3, $4))
+		ORDER BY address, scope, provider LIMIT $5)) entries
+	ORDER BY address, scope, provider LIMIT $5`
+
 // ListSuppressions implements sink.Store.
 func (s *Store) ListSuppressions(
 	ctx context.Context, account, from string, limit int,
 ) ([]message.Suppression, error) {
+	first := message.ParseSuppressionCursor(from)
 	return queryInTx(ctx, s.database, "suppressions", pgx.RowToStructByPos[message.Suppression],
-		`/* suppressions */ SELECT account, address, reason, date_trunc('second', created_at) FROM suppressions
-		WHERE account = $1 AND address >= $2 ORDER BY address LIMIT $3`, account, from, limit)
+		listSuppressionsSQL, account, first.Address, string(first.Scope), first.Provider, limit)
+}
+
+// liftStopSQL must use the expression and the predicate of the index scoped_suppressions_stop.
+const liftStopSQL = `/* lift_stop */ WITH changes (account, n) AS (DELETE FROM scoped_suppressions
+		WHERE provider <> '' AND provider || ' ' || address = $1 RETURNING account, -1)
+	` + updateSuppressionCountsSQL
+
+// LiftStop implements sink.Store.
+func (s *Store) LiftStop(ctx context.Context, provider, phoneNumber string) error {
+	return s.runTx(ctx, "lift_stop", func(ctx context.Context, conn *pgx.Conn) error {
+		_, err := conn.Exec(ctx, liftStopSQL, provider+" "+phoneNumber)
+		return err
+	})
+}
+
+// listSendersSQL jumps from account to account in the index messages_recipient, which the ORDER BY
+// clauses select (see listIndex). It reads an account's messages up to the first match. The limit
+// keeps one account's messages from making the statement time out for all.
+const listSendersSQL = `/* list_senders */ WITH RECURSIVE accounts (name) AS (SELECT ''::text
+		UNION ALL SELECT (SELECT account FROM messages WHERE recipient IS NOT NULL
+			AND lower(left(recipient, 200)) = ANY(ARRAY[$2::text]) AND account > name
+			ORDER BY lower(left(recipient, 200)), account LIMIT 1)
+		FROM accounts WHERE name IS NOT NULL)
+	SELECT name FROM accounts CROSS JOIN LATERAL (SELECT FROM (
+			SELECT sent_through FROM messages WHERE recipient IS NOT NULL
+				AND lower(left(recipient, 200)) = ANY(ARRAY[$2::text]) AND account = name
+			ORDER BY lower(left(recipient, 200)) DESC, id DESC LIMIT 100000) newest
+		WHERE sent_through = $1 LIMIT 1) found
+	WHERE name <> ''`
+
+// listSenders is ListSenders without regard to imports.
+func (s *Store) listSenders(
+	ctx context.Context, provider, phoneNumber string,
+) (accounts []string, err error) {
+	err = s.runTx(ctx, "list_senders", func(ctx context.Context, conn *pgx.Conn) error {
+		if _, err := conn.Exec(ctx, forbidSortsSQL); err != nil {
+			return err
+		}
+		accounts, err = queryRows(ctx, s.logger, conn, pgx.RowTo[string], listSendersSQL,
+			provider, phoneNumber)
+		return err
+	})
+	return accounts, err
 }

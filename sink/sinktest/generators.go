@@ -77,6 +77,7 @@ func genState() *rapid.Generator[message.State] {
 			NextAttemptAt: genTime().Draw(t, "next attempt"),
 			HoldReason:    genText(20).Draw(t, "hold reason"),
 			ProviderID:    genText(20).Draw(t, "provider id"),
+			SentThrough:   genText(10).Draw(t, "sent through"),
 		}
 		if rapid.Bool().Draw(t, "error") {
 			s.Error = &message.Failure{Code: genText(10).Draw(t, "code"), Category: genText(10).Draw(t, "category"),

@@ -35,6 +35,7 @@ var sharedMethods = map[string]string{
 	"ListExpired":                "the dispatcher, for all accounts together",
 	"FinalizeUnreportedMessages": "a timer, for all accounts together",
 	"Backlog":                    "a timer, for all accounts together",
+	"ListSenders":                "a person's STOP, for all accounts together",
 	"ListCallbacks":              "operators",
 	"EraseMessages":              "operators",
 	"CountInSequenceRange":       "verification",
@@ -166,7 +167,8 @@ type TenantWorkload struct {
 
 // NewTenantWorkload fills an empty store, which must be up and own a delivery queue. The neighbors
 // get neighborItems messages in total, half of them older and half of them newer than the measured
-// account's messages. They also get a quarter as many suppressions and unmatched reports.
+// account's messages. They also get a quarter as many bounces, STOPs and unmatched reports.
+// The store must have the NewestFormat.
 func NewTenantWorkload(tb testing.TB, store QueueStore, neighborItems int) *TenantWorkload {
 	tb.Helper()
 	// All IDs fall on the same day, so that the time of day cannot change the number of partitions
@@ -220,7 +222,8 @@ func (w *TenantWorkload) addItems(ctx context.Context, account string, count int
 			switch i % 4 {
 			case 0:
 				suppressions = append(suppressions, message.Suppression{Account: account, CreatedAt: time.Now(),
-					Address: fmt.Sprint("gone-", r.Seq, "@example.com"), Reason: message.ReasonBounce})
+					Address: fmt.Sprint("gone-", r.Seq, "@example.com"), Reason: message.ReasonBounce},
+					newStop(account, fmt.Sprint("+49151", r.Seq), "sms"))
 				reports = append(reports, message.Report{Channel: message.ChannelEmail, At: time.Now(),
 					ProviderID: fmt.Sprint("unknown-", r.Seq), Status: message.Delivered})
 				if account == tenantAccount {
@@ -340,6 +343,11 @@ func (w *TenantWorkload) Operations() []StoreOperation {
 	}
 	operations = append(operations, []StoreOperation{
 		{"Insert", "", insertAndRecord(nil)},
+		{"Insert", "with a scope", func(ctx context.Context) error {
+			r := w.newEmail(tenantAccount)
+			r.Channel, r.Destination, r.To, r.ClientRef = message.ChannelHTTP, "sms", "+4940123456", "new"
+			return errorOf(s.Insert(ctx, []message.Record{r}))
+		}},
 		{"Insert", "already stored", func(ctx context.Context) error { return errorOf(s.Insert(ctx, []message.Record{lastPending})) }},
 		{"RecordChanges", "sent", insertAndRecord(func(c *sink.DeliveryChange) {
 			c.State.Status, c.State.SentAt, c.State.ProviderID = message.Sent, time.Now(), "provider-"+c.Record.ID.String()
@@ -355,6 +363,13 @@ func (w *TenantWorkload) Operations() []StoreOperation {
 		// For the measured account, this would suppress the messages that must stay pending.
 		{"UpdateSuppressions", "add the neighbors' recipient", suppress(tenantAccount+"2", sharedRecipient, message.ReasonBounce)},
 		{"UpdateSuppressions", "remove", suppress(tenantAccount, sharedRecipient, "")},
+		{"LiftStop", "nothing to lift", func(ctx context.Context) error {
+			return s.LiftStop(ctx, "sms", "+4930123456")
+		}},
+		{"LiftStop", "after a STOP", func(ctx context.Context) error {
+			stop := []message.Suppression{newStop(tenantAccount, "+4930123456", "sms")}
+			return errors.Join(s.UpdateSuppressions(ctx, stop, 0), s.LiftStop(ctx, "sms", "+4930123456"))
+		}},
 	}...)
 	return operations
 }

@@ -3,6 +3,7 @@ package sinktest
 import (
 	"context"
 	"errors"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -248,4 +249,167 @@ func (s *storeSuite) testFullSuppressionList(t *testing.T) {
 	add(3, message.ErrSuppressionListFull, "e", "f")
 	add(0, nil, "g")
 	checkListLen(4)
+}
+
+// newStop returns the entry that the reply STOP adds.
+func newStop(account, phoneNumber, provider string) message.Suppression {
+	return message.Suppression{Account: account, Address: phoneNumber, Scope: message.ScopeSMS,
+		Provider: provider, Reason: message.ReasonUnsubscribe, CreatedAt: recentTimePlusMillis(1)}
+}
+
+func (s *storeSuite) updateSuppressions(t *testing.T, entries ...message.Suppression) {
+	t.Helper()
+	if err := s.store.UpdateSuppressions(t.Context(), entries, 0); err != nil {
+		t.Fatalf("update suppressions: %v", err)
+	}
+}
+
+// testSuppressionScopes checks which pending and new messages an entry with a scope blocks. All
+// messages are critical, which exempts them from the entries without a scope.
+func (s *storeSuite) testSuppressionScopes(t *testing.T) {
+	const ann, phone = "ann@example.org", "+4915112345678"
+	n, account := s.newNode(), s.newAccount()
+	ownLink := &message.ChannelFields{Headers: map[string]string{"list-unsubscribe": "<x:y>"}}
+	cases := []struct {
+		channel message.Channel
+		to      string
+		parts   *message.ChannelFields
+		want    message.Status
+	}{
+		{message.ChannelEmail, ann, &message.ChannelFields{AddUnsubscribeLink: true}, message.Suppressed},
+		{message.ChannelEmail, ann, ownLink, message.Suppressed},
+		{message.ChannelEmail, ann, nil, message.Queued},
+		{message.ChannelEmail, "bob@example.org", ownLink, message.Queued},
+		{message.ChannelHTTP, ann, nil, message.Queued},
+		{message.ChannelHTTP, phone, nil, message.Suppressed},
+		{message.ChannelHTTP, phone, &message.ChannelFields{Provider: "other"}, message.Suppressed},
+		{message.ChannelWhatsApp, phone, nil, message.Queued},
+	}
+	insertAll := func() (records []message.Record) {
+		for _, c := range cases {
+			r := n.acceptMessage(message.Message{Account: account, Channel: c.channel, To: c.to,
+				Parts: c.parts, Priority: message.Critical, Body: "hello"})
+			r.Destination = "provider"
+			records = append(records, r)
+		}
+		s.insert(t, records...)
+		return records
+	}
+	pending := insertAll()
+	s.updateSuppressions(t, newStop(account, phone, "a"), newStop(account, phone, "b"),
+		message.Suppression{Account: account, Address: phone, Reason: message.ReasonUnsubscribe},
+		message.Suppression{Account: account, Address: ann, Reason: message.ReasonUnsubscribe,
+			Scope: message.ScopeBulkEmail})
+	for i, r := range append(pending, insertAll()...) {
+		if got, c := s.get(t, account, r.ID).Status, cases[i%len(cases)]; got != c.want {
+			t.Errorf("message %d: got %v, want %+v", i, got, c)
+		}
+	}
+}
+
+// testEntriesOfOneAddress checks that the entries of an address are listed, counted and lifted one
+// by one, and removed together.
+func (s *storeSuite) testEntriesOfOneAddress(t *testing.T) {
+	const phone, longerPhone = "+4915100000001", "+49151000000012"
+	ctx, account, neighbor := t.Context(), s.newAccount(), s.newAccount()
+	// check reads the list in pages of one entry, and finds its size by filling it.
+	check := func(account string, want ...string) {
+		t.Helper()
+		var got []string
+		for cursor := ""; len(got) <= len(want); {
+			page, err := s.store.ListSuppressions(ctx, account, cursor, 2)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if len(page) > 0 {
+				got = append(got, page[0].Cursor()+" "+page[0].Reason)
+			}
+			if len(page) < 2 {
+				break
+			}
+			cursor = page[1].Cursor()
+		}
+		checkEqual(t, "suppression list", got, want)
+		extra := []message.Suppression{newStop(account, "+4930123456", "")}
+		err := s.store.UpdateSuppressions(ctx, extra, len(want))
+		if !errors.Is(err, message.ErrSuppressionListFull) {
+			t.Errorf("add to a full list: %v", err)
+		}
+		if err := s.store.UpdateSuppressions(ctx, extra, len(want)+1); err != nil {
+			t.Errorf("add to a list with room for one entry: %v", err)
+		}
+		s.updateSuppressions(t, message.Suppression{Account: account, Address: extra[0].Address})
+	}
+	lift := func(provider string) {
+		t.Helper()
+		if err := s.store.LiftStop(ctx, provider, phone); err != nil {
+			t.Fatal(err)
+		}
+	}
+	fromAPI := newStop(account, phone, "")
+	s.updateSuppressions(t, newStop(account, phone, "b"), newStop(account, phone, "a"), fromAPI,
+		newStop(account, longerPhone, "a"), newStop(neighbor, phone, "a"), newStop(neighbor, phone, "ab"),
+		message.Suppression{Account: account, Address: phone, Reason: message.ReasonUnsubscribe})
+	fromAPI.Reason = message.ReasonManual
+	s.updateSuppressions(t, fromAPI)
+	s.updateSuppressions(t, newStop(account, phone, ""), newStop(account, phone, "a")) // no change
+	check(account, phone+" unsubscribe", phone+",sms manual", phone+",sms,a unsubscribe",
+		phone+",sms,b unsubscribe", longerPhone+",sms,a unsubscribe")
+
+	lift("a")
+	lift("a")
+	lift("unused")
+	check(account, phone+" unsubscribe", phone+",sms manual", phone+",sms,b unsubscribe",
+		longerPhone+",sms,a unsubscribe")
+	check(neighbor, phone+",sms,ab unsubscribe")
+
+	s.updateSuppressions(t, message.Suppression{Account: account, Address: phone})
+	lift("b")
+	check(account, longerPhone+",sms,a unsubscribe")
+	check(neighbor, phone+",sms,ab unsubscribe")
+}
+
+// testListSenders checks that an account is found behind many newer messages of its own and of
+// others, and no longer once its message is erased.
+func (s *storeSuite) testListSenders(t *testing.T) {
+	const phone = "+4915100000002"
+	n := s.newNode()
+	send := func(account, to, provider string, count int) message.ID {
+		records := make([]message.Record, count)
+		for i := range records {
+			records[i] = n.acceptMessage(message.Message{Account: account, To: to,
+				Channel: message.ChannelHTTP, Priority: message.Normal, Body: "hello"})
+			records[i].Destination = provider
+		}
+		s.insert(t, records...)
+		for i := range records {
+			records[i].State = sentState(records[i].ID.String())
+			records[i].SentThrough = provider
+		}
+		s.updateStates(t, records...)
+		return records[0].ID
+	}
+	check := func(provider string, want ...string) {
+		t.Helper()
+		got, err := s.store.ListSenders(t.Context(), provider, phone)
+		if err != nil {
+			t.Fatal(err)
+		}
+		slices.Sort(got)
+		slices.Sort(want)
+		checkEqual(t, "senders through "+provider, got, want)
+	}
+	quiet, busy, other := s.newAccount(), s.newAccount(), s.newAccount()
+	id := send(quiet, phone, "a", 1)
+	send(busy, phone, "b", 1)
+	send(busy, phone, "a", 1100)
+	send(other, phone, "b", 1)
+	send(other, phone+"1", "a", 1)
+	check("a", quiet, busy)
+	check("b", busy, other)
+	check("c")
+	if err := s.store.EraseMessages(t.Context(), []message.ID{id}); err != nil {
+		t.Fatal(err)
+	}
+	check("a", busy)
 }

@@ -38,6 +38,9 @@ type State struct {
 	// FallbackProvider is set once the message has moved to a fallback provider. That provider then
 	// makes all further attempts, unless the message moves again.
 	FallbackProvider string `since:"2" number:"4"`
+	// SentThrough names the provider that has accepted a live message of the http channel, or may
+	// have. A recipient's STOP applies to the accounts whose messages name the provider.
+	SentThrough string `since:"2" number:"3"`
 }
 
 // ReportExpectation says whether a message's provider sends a delivery report for it.
@@ -356,6 +359,7 @@ func (s *State) fillMissingFields(update State) {
 		}
 	}
 	s.ProviderID = cmp.Or(s.ProviderID, update.ProviderID)
+	s.SentThrough = cmp.Or(s.SentThrough, update.SentThrough)
 	s.DuplicateOf = cmp.Or(s.DuplicateOf, update.DuplicateOf)
 	s.MaybeSent = s.MaybeSent || update.MaybeSent
 	s.ReportExpectation = max(s.ReportExpectation, update.ReportExpectation)

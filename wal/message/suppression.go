@@ -2,16 +2,87 @@ package message
 
 import (
 	"cmp"
+	"errors"
 	"strings"
 	"time"
 )
 
-// Suppression is an entry in an account's suppression list, the addresses to which nothing is sent.
+// Suppression is an entry in an account's suppression list, the addresses to which messages are not
+// sent. An address has at most one entry for each combination of Scope and Provider, and the
+// entries are independent of each other.
 type Suppression struct {
-	Account   string    `json:"-"`
-	Address   string    `json:"address"`    // as returned by NormalizeRecipient
-	Reason    string    `json:"reason"`     // one of SuppressionReasons; empty removes the entry
-	CreatedAt time.Time `json:"created_at"` // when the entry was added, in whole seconds
+	Account string `json:"-"`
+	Address string `json:"address"` // as returned by NormalizeRecipient
+	// Reason is one of SuppressionReasons. In a change, an empty Reason removes all entries of the
+	// address.
+	Reason    string           `json:"reason"`
+	CreatedAt time.Time        `json:"created_at"` // when the entry was added, in whole seconds
+	Scope     SuppressionScope `json:"scope" since:"2"`
+	// Provider is the HTTP provider through which the recipient replied STOP, and through which
+	// START removes the entry. It is empty for all other entries, and requires ScopeSMS.
+	Provider string `json:"provider,omitzero" since:"2"`
+}
+
+// Cursor returns the entry's position in its list, which is ordered by address, scope and provider.
+// An address alone is the position of its first entry. No address contains a comma.
+func (s *Suppression) Cursor() string {
+	return strings.TrimRight(s.Address+","+string(s.Scope)+","+s.Provider, ",")
+}
+
+// ParseSuppressionCursor returns the address, scope and provider that a cursor consists of.
+func ParseSuppressionCursor(cursor string) Suppression {
+	address, rest, _ := strings.Cut(cursor, ",")
+	scope, provider, _ := strings.Cut(rest, ",")
+	return Suppression{Address: address, Scope: SuppressionScope(scope), Provider: provider}
+}
+
+// SuppressionScope says which messages to its address a Suppression blocks.
+type SuppressionScope string
+
+// The scopes. The values are stored.
+const (
+	ScopeAll       SuppressionScope = ""           // every channel; named "all"
+	ScopeBulkEmail SuppressionScope = "bulk_email" // email that has an unsubscribe link
+	ScopeSMS       SuppressionScope = "sms"        // the http channel, through any provider
+)
+
+func (s SuppressionScope) String() string { return cmp.Or(string(s), "all") }
+
+// MarshalText returns the scope's name.
+func (s SuppressionScope) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
+
+// UnmarshalText parses a scope's name.
+func (s *SuppressionScope) UnmarshalText(name []byte) error {
+	*s = SuppressionScope(name)
+	switch *s {
+	case "all":
+		*s = ScopeAll
+	case ScopeBulkEmail, ScopeSMS:
+	default:
+		return errors.New("unknown suppression scope")
+	}
+	return nil
+}
+
+// SuppressionScope returns the narrowest scope that includes the message. Only entries with that
+// scope or with ScopeAll can block it. The message must have its Parts.
+func (m *Message) SuppressionScope() SuppressionScope {
+	switch {
+	case m.Channel == ChannelHTTP && CheckPhoneNumber(m.To) == "":
+		return ScopeSMS
+	case m.Channel == ChannelEmail && m.Parts != nil && m.Parts.hasUnsubscribeLink():
+		return ScopeBulkEmail
+	}
+	return ScopeAll
+}
+
+func (p *ChannelFields) hasUnsubscribeLink() bool {
+	for name := range p.Headers {
+		if strings.EqualFold(name, "List-Unsubscribe") {
+			return true
+		}
+	}
+	return p.AddUnsubscribeLink
 }
 
 // Reasons for suppressing an address. Some are also used as Failure codes.
@@ -19,8 +90,8 @@ const (
 	ReasonBounce    = "bounce"
 	ReasonComplaint = "complaint"
 	// ReasonUnsubscribe marks a recipient who has unsubscribed. A suppression list entry with this
-	// reason does not block messages with critical priority. If the recipient is already on the
-	// list for another reason, unsubscribing does not replace that entry.
+	// reason and ScopeAll does not block messages with critical priority. Unsubscribing never
+	// replaces an existing entry.
 	ReasonUnsubscribe = "unsubscribe"
 	ReasonManual      = "manual"
 )
@@ -70,18 +141,23 @@ func (m *Message) NormalizedRecipients() (addresses []string) {
 }
 
 // ApplySuppression gives the message the final status Suppressed. entry is the suppression list
-// entry that matched one of the message's recipients. There are three exceptions:
+// entry that matched one of the message's recipients. There are four exceptions:
 //
+//   - A message ignores an entry whose scope does not include it.
 //   - A message with RecipientStates only leaves out that recipient, as long as others remain.
-//   - A message with critical priority ignores an entry whose reason is ReasonUnsubscribe.
+//   - A message with critical priority ignores an entry with ScopeAll and ReasonUnsubscribe.
 //   - A test message ignores all entries. Its status would otherwise reveal to a test key who is on
 //     the list.
 func (r *Record) ApplySuppression(entry Suppression) {
-	if r.Test || entry.Reason == ReasonUnsubscribe && r.Priority == Critical {
+	isExempt, cause := entry.Reason == ReasonUnsubscribe && r.Priority == Critical, entry.Reason
+	if entry.Scope != ScopeAll {
+		isExempt, cause = entry.Scope != r.SuppressionScope(), cause+", scope "+string(entry.Scope)
+	}
+	if r.Test || isExempt {
 		return
 	}
 	failure := &Failure{Code: "suppressed", Category: "recipient",
-		Message: entry.Address + " is on the account's suppression list (" + entry.Reason + ")."}
+		Message: entry.Address + " is on the account's suppression list (" + cause + ")."}
 	if len(r.RecipientStates) > 0 {
 		r.suppressRecipient(entry.Address, failure)
 		return
@@ -129,7 +205,8 @@ func (r *Record) SuppressionForFailure() Suppression {
 	}
 	if r.Status == Undelivered || r.Status == Failed && r.RecipientCount() == 1 {
 		reason := suppressionReasonByCode[f.Code]
-		return Suppression{r.Account, NormalizeRecipient(r.To), reason, time.Now()}
+		return Suppression{Account: r.Account, Address: NormalizeRecipient(r.To), Reason: reason,
+			CreatedAt: time.Now()}
 	}
 	return Suppression{}
 }

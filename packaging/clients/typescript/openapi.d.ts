@@ -883,18 +883,19 @@ export interface paths {
         };
         /**
          * List suppressed addresses
-         * @description A message to an address on the suppression list is not sent and immediately gets the status `suppressed`. Hard
-         *     bounces, complaints and unsubscribes add addresses to the list automatically, and you can add addresses
-         *     yourself. To export the whole list as CSV, send `Accept: text/csv` or `format=csv`.
+         * @description A message that an entry of the suppression list applies to is not sent and immediately gets the status
+         *     `suppressed`. Hard bounces, complaints, unsubscribes and the SMS reply STOP add entries automatically, and you
+         *     can add entries yourself. An address has one entry for each scope and provider. To export the whole list as
+         *     CSV, send `Accept: text/csv` or `format=csv`.
          */
         get: operations["listSuppressions"];
         /**
          * Import addresses into the suppression list from a CSV file
-         * @description Each line contains an address and, optionally, a reason and a time, in the format of the exported list. The
-         *     maximum file size is 4 MiB. Addresses that are already on the list stay on it. If any line is invalid, the list
-         *     is not changed.
+         * @description Each line contains an address and, optionally, a reason, a time, a scope and a provider, in the format of the
+         *     exported list. The last two columns are ignored if a header line gives them other names. The maximum file size
+         *     is 4 MiB. Addresses that are already on the list stay on it. If any line is invalid, the list is not changed.
          *
-         *     The list can hold 1,000 addresses for each message per minute that your plan allows. An import that exceeds this
+         *     The list can hold 1,000 entries for each message per minute that your plan allows. An import that exceeds this
          *     limit is rejected with 422, but some of its earlier addresses may already have been added.
          */
         put: operations["importSuppressions"];
@@ -942,12 +943,13 @@ export interface paths {
         get?: never;
         /**
          * Add an address to the suppression list
-         * @description Pending messages to this address get the status `suppressed`, unless they have other recipients. If the address is already listed for another
-         *     reason, the reason `unsubscribe` does not replace that reason.
+         * @description Pending messages to this address get the status `suppressed`, unless they have other recipients or are outside the
+         *     scope. If the address is already listed with this scope for another reason, the reason `unsubscribe` does not
+         *     replace that reason. The address's other entries stay as they are.
          */
         put: operations["suppress"];
         post?: never;
-        /** Remove an address from the suppression list */
+        /** Remove all entries of an address from the suppression list */
         delete: operations["unsuppress"];
         options?: never;
         head?: never;
@@ -1663,10 +1665,17 @@ export interface components {
         Priority: "critical" | "high" | "normal" | "low";
         /**
          * @description Why the address is on the suppression list. Messages with priority `critical` are still sent if the reason is
-         *     `unsubscribe`.
+         *     `unsubscribe` and the scope is `all`.
          * @enum {string}
          */
         Reason: "bounce" | "complaint" | "unsubscribe" | "manual";
+        /**
+         * @description Which messages to the address the entry blocks. The default, `all`, covers every channel. `bulk_email` requires
+         *     an email address, and covers email with `unsubscribe` or a `List-Unsubscribe` header. `sms` requires a phone
+         *     number, and covers the `http` channel.
+         * @enum {string}
+         */
+        SuppressionScope: "all" | "bulk_email" | "sms";
         /**
          * @description The delivery status of a message.
          *
@@ -1779,7 +1788,8 @@ export interface components {
             attachments?: components["schemas"]["Attachment"][] | null;
             /**
              * @description `email` only. Enables one-click unsubscribe (RFC 8058). When the recipient unsubscribes, the address is
-             *     added to the account's suppression list. The email must have exactly one recipient.
+             *     added to the account's suppression list with the scope `bulk_email`. The email must have exactly one
+             *     recipient.
              */
             unsubscribe?: boolean | null;
             /** @description Defaults to `normal`, or to `low` if the plan allows nothing higher. If the plan does not allow the priority, the response is 403. */
@@ -2096,6 +2106,9 @@ export interface components {
             reason: components["schemas"]["Reason"];
             /** Format: date-time */
             created_at: string;
+            scope: components["schemas"]["SuppressionScope"];
+            /** @description The provider through which the recipient replied STOP. START through it removes the entry. */
+            provider?: string;
         };
         Suppressions: {
             data: components["schemas"]["Suppression"][];
@@ -2371,6 +2384,7 @@ export type Time = components['schemas']['Time'];
 export type Channel = components['schemas']['Channel'];
 export type Priority = components['schemas']['Priority'];
 export type Reason = components['schemas']['Reason'];
+export type SuppressionScope = components['schemas']['SuppressionScope'];
 export type Status = components['schemas']['Status'];
 export type Submission = components['schemas']['Submission'];
 export type Template = components['schemas']['Template'];
@@ -4215,6 +4229,7 @@ export interface operations {
             content: {
                 "application/json": {
                     reason?: components["schemas"]["Reason"];
+                    scope?: components["schemas"]["SuppressionScope"];
                 };
             };
         };

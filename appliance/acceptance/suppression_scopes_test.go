@@ -1,0 +1,136 @@
+package acceptance
+
+import (
+	"net/http"
+	"net/url"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/go-json-experiment/json"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/config"
+	"forebay/appliance/erasure"
+	"forebay/httpapi"
+	"forebay/httpapi/admin"
+	"forebay/wal/message"
+)
+
+func withUnsubscribeLinks(c *config.Config) { c.HTTP.PublicURL = "https://mail.example.org" }
+
+// leaveNewsletter sends a newsletter to a recipient, who then uses its unsubscribe link.
+func (f recipientsFixture) leaveNewsletter(name string) {
+	f.t.Helper()
+	f.WaitForStatus(f.send(name, map[string]any{"unsubscribe": true}), "sent")
+	emails := f.relay.RecentEmails()
+	link := regexp.MustCompile(`/unsubscribe/[^>]+`).FindString(emails[len(emails)-1].Text)
+	if status, text := f.RequestWithoutDefaultHeaders(http.MethodPost, link, ""); status != 200 {
+		f.t.Fatalf("unsubscribe: got %d %s", status, text)
+	}
+}
+
+// changeSuppressions sends a request with a JSON body, or with CSV if address is empty.
+func changeSuppressions(
+	t *testing.T, n *appliancetest.Node, want int, method, address, body string,
+) {
+	t.Helper()
+	path, contentType := "/v1/suppressions/"+address, "application/json"
+	if address == "" {
+		path, contentType = "/v1/suppressions", "text/csv"
+	}
+	if status, text := n.Request(method, path, body, "Content-Type", contentType); status != want {
+		t.Errorf("%s %s with %q: got %d %s, want %d", method, path, body, status, text, want)
+	}
+}
+
+// checkSuppressions reads the list one entry at a time, and compares the entries' cursors.
+func checkSuppressions(t *testing.T, n *appliancetest.Node, want ...string) {
+	t.Helper()
+	var got []string
+	for cursor, hasMore := "", true; hasMore && len(got) <= len(want); {
+		var page httpapi.Page[message.Suppression]
+		text := n.MustGet("/v1/suppressions?limit=1&cursor=" + url.QueryEscape(cursor))
+		must(t, "decode the page", json.Unmarshal([]byte(text), &page))
+		for _, entry := range page.Data {
+			got = append(got, entry.Cursor())
+		}
+		cursor, hasMore = page.NextCursor, page.HasMore
+	}
+	if strings.Join(got, " ") != strings.Join(want, " ") {
+		t.Errorf("suppression list: got %v, want %v", got, want)
+	}
+}
+
+func TestLeavingNewsletterBlocksOnlyEmailWithUnsubscribeLink(t *testing.T) {
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		f := newRecipientsFixture(t, append(options, withUnsubscribeLinks)...)
+		f.leaveNewsletter("ann")
+		passwordReset := f.send("ann", map[string]any{"priority": "high"})
+		f.WaitForStatus(passwordReset, "sent")
+		f.WaitForStatus(f.send("ann", map[string]any{"unsubscribe": true, "priority": "critical"}),
+			"suppressed")
+		ownLink := map[string]any{"headers": map[string]string{"List-Unsubscribe": "<mailto:a@b.example>"}}
+		f.WaitForStatus(f.send("ann", ownLink), "suppressed")
+		id := f.send("ann bob", ownLink)
+		f.WaitForStatus(id, "sent")
+		f.check(id, 0, "sent | bob | ann:suppressed:suppressed")
+
+		f.bounce(passwordReset, "ann")
+		f.WaitForStatus(f.send("ann", map[string]any{"priority": "critical"}), "suppressed")
+		checkSuppressions(t, f.Node, "ann@example.org", "ann@example.org,bulk_email")
+
+		_, err := f.Admin.Erase(t.Context(), erasure.DataSubject{To: "ann@example.org"})
+		must(t, "erase the recipient", err)
+		checkSuppressions(t, f.Node)
+	})
+}
+
+// The previous release would not apply an entry that has a scope.
+func TestSuppressionsHaveNoScopeUntilUpgradeIsFinalized(t *testing.T) {
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		f := newRecipientsFixture(t, append(options, withUnsubscribeLinks, withFormatVersion1(t))...)
+		f.leaveNewsletter("ann")
+		changeSuppressions(t, f.Node, 403, "PUT", "bob@example.org", `{"scope":"bulk_email"}`)
+		twoBatches := strings.Repeat("bob@example.org\n", 1000) + "+4915112345678,,,sms\n"
+		changeSuppressions(t, f.Node, 403, "PUT", "", twoBatches)
+		changeSuppressions(t, f.Node, 204, "PUT", "", f.MustGet("/v1/suppressions?format=csv"))
+
+		_, err := admin.Call[any](t.Context(), f.Admin.Client,
+			"POST /upgrade/finalize?confirm=true", nil)
+		must(t, "finalize the upgrade", err)
+		f.WaitForStatus(f.send("ann", nil), "suppressed")
+		f.WaitForStatus(f.send("ann", map[string]any{"priority": "critical"}), "sent")
+		f.leaveNewsletter("carl")
+		checkSuppressions(t, f.Node, "ann@example.org", "carl@example.org,bulk_email")
+	})
+}
+
+func TestSuppressionScopesAreValidatedAndSurviveExport(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		const phone = "+4915112345678"
+		n := startWithPreset(t, "preset: twilio", 201, `{"sid": "SM1"}`)
+		for _, line := range []string{
+			phone + ",,,bulk_email", "ann@example.org,,,sms", phone + ",,,whatsapp",
+			phone + ",unsubscribe,,sms,other", phone + ",unsubscribe,,all,a", phone + ",manual,,sms,a",
+		} {
+			changeSuppressions(t, n.Node, 422, "PUT", "", line)
+		}
+		changeSuppressions(t, n.Node, 422, "PUT", "ann@example.org", `{"scope":"sms"}`)
+		changeSuppressions(t, n.Node, 204, "PUT", phone, `{"scope":"sms"}`)
+		n.WaitForStatus(n.submitTo(phone), "suppressed")
+		changeSuppressions(t, n.Node, 204, "PUT", "", phone+",unsubscribe,,sms,a\n"+phone)
+		changeSuppressions(t, n.Node, 204, "PUT", "", "address,why,when,notes\nann@example.org,,,sms")
+		want := []string{phone, phone + ",sms", phone + ",sms,a", "ann@example.org"}
+		checkSuppressions(t, n.Node, want...)
+
+		exported := n.MustGet("/v1/suppressions?format=csv")
+		changeSuppressions(t, n.Node, 204, "DELETE", phone, "")
+		checkSuppressions(t, n.Node, "ann@example.org")
+		n.WaitForStatus(n.submitTo(phone), "sent")
+		changeSuppressions(t, n.Node, 204, "PUT", "", exported)
+		if got := n.MustGet("/v1/suppressions?format=csv"); got != exported {
+			t.Errorf("after an import: got %s, want %s", got, exported)
+		}
+	})
+}
