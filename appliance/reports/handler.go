@@ -8,6 +8,7 @@
 //	email.go          bounces and complaints
 //	mailbox.go        reading bounces from IMAP mailboxes
 //	unsubscribe.go    unsubscribe links
+//	keywords.go       the effect of the SMS replies STOP and START
 //	stats.go          counting and logging the reports that cannot be used
 package reports
 
@@ -61,6 +62,8 @@ type Channels interface {
 	MessageSigner() (func(purpose string, id message.ID) string, error)
 	UnsubscribeToken(id message.ID) (string, error)
 	ReportToken(provider string, id message.ID) (string, error)
+	AccountExists(account string) bool
+	CanSendThrough(account, provider string) bool
 }
 
 // Tracker finds and updates messages on any node. The methods are documented on tracking.Tracker.

@@ -1,0 +1,65 @@
+package reports
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"forebay/wal/message"
+)
+
+// applyKeyword applies the SMS reply STOP or START that a person has sent to a provider. STOP
+// blocks the SMS of every account that has sent to the person through that provider, and START
+// removes the entries that STOP has added. phoneNumber is in E.164 format, and the upgrade must be
+// finalized. After an error, repeating the call completes the change.
+func (h *Handler) applyKeyword(
+	ctx context.Context, provider, phoneNumber string, isStop bool,
+) error {
+	if !isStop {
+		if err := h.cfg.Store.LiftStop(ctx, provider, phoneNumber); err != nil {
+			return fmt.Errorf("apply START: %w", err)
+		}
+		return nil
+	}
+	accounts, err := h.findSenders(ctx, provider, phoneNumber)
+	// Each account has its own transaction, which also suppresses its pending messages. A failure
+	// then does not undo the entries of other accounts.
+	for _, account := range accounts {
+		if !h.cfg.Channels.AccountExists(account) {
+			continue // an erasure would not find the entry of a deleted account
+		}
+		err = errors.Join(err, h.cfg.Store.UpdateSuppressions(ctx, []message.Suppression{{
+			Account: account, Address: phoneNumber, Scope: message.ScopeSMS, Provider: provider,
+			Reason: message.ReasonUnsubscribe, CreatedAt: time.Now()}}, 0))
+	}
+	if err != nil {
+		return fmt.Errorf("apply STOP: %w", err)
+	}
+	return nil
+}
+
+// findSenders returns the accounts that have sent to a phone number through a provider. After an
+// error, it returns those that it has found.
+//
+// A message that was sent before the upgrade was finalized does not name its provider, and no index
+// finds it. One page of the newest messages is searched for such messages, and each counts if its
+// account can use the provider.
+func (h *Handler) findSenders(ctx context.Context, provider, phoneNumber string) ([]string, error) {
+	accounts, err := h.cfg.Store.ListSenders(ctx, provider, phoneNumber)
+	if err != nil {
+		return nil, err
+	}
+	newest, err := h.cfg.Store.List(ctx, message.Query{To: phoneNumber,
+		Channel: message.ChannelHTTP, Mode: message.LiveOnly, OmitContent: true, Limit: 1000})
+	for i := range newest.Records {
+		r := &newest.Records[i]
+		if r.SentThrough == "" && (!r.SentAt.IsZero() || r.MaybeSent) &&
+			h.cfg.Channels.CanSendThrough(r.Account, provider) {
+			accounts = append(accounts, r.Account)
+		}
+	}
+	slices.Sort(accounts)
+	return slices.Compact(accounts), err
+}
