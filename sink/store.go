@@ -66,6 +66,10 @@ type Store interface {
 	// starts at the position from; see message.Suppression.Cursor.
 	ListSuppressions(ctx context.Context, account, from string, limit int) ([]message.Suppression, error)
 
+	// ListSuppressionAccounts returns, in any order, the accounts that have ever had an entry in
+	// their suppression list. Deleting an account does not delete its list.
+	ListSuppressionAccounts(ctx context.Context) ([]string, error)
+
 	// LiftStop removes from all suppression lists the entries of a phone number whose Provider is
 	// provider. It reads nothing but those entries and the other entries of their addresses.
 	LiftStop(ctx context.Context, provider, phoneNumber string) error

@@ -14,6 +14,7 @@ import (
 	"forebay/appliance/erasure"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
+	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -131,6 +132,21 @@ func TestSuppressionScopesAreValidatedAndSurviveExport(t *testing.T) {
 		changeSuppressions(t, n.Node, 204, "PUT", "", exported)
 		if got := n.MustGet("/v1/suppressions?format=csv"); got != exported {
 			t.Errorf("after an import: got %s, want %s", got, exported)
+		}
+	})
+}
+
+func TestErasureReachesSuppressionListOfDeletedAccount(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		url := sinktest.StartPostgres(t).URL()
+		n := appliancetest.Start(t, appliancetest.WithPostgres(url))
+		changeSuppressions(t, n, 204, "PUT", "", "ann@example.org\nann@example.org,,,bulk_email")
+		_, err := admin.Call[any](t.Context(), n.Admin.Client, "DELETE /accounts/acme", nil)
+		must(t, "delete the account", err)
+		_, err = n.Admin.Erase(t.Context(), erasure.DataSubject{To: "ann@example.org"})
+		must(t, "erase the recipient", err)
+		if rows := appliancetest.SearchPostgres(t, url, "ann@example.org"); len(rows) > 0 {
+			t.Errorf("the database still has the address: %v", rows)
 		}
 	})
 }

@@ -77,9 +77,3 @@ func (rt *Router) CanSendThrough(account, provider string) bool {
 	}
 	return false
 }
-
-// AccountExists reports whether the account with the given ID has not been deleted.
-func (rt *Router) AccountExists(account string) bool {
-	_, err := rt.cfg.Cluster.Access.Account(message.AccountID(account))
-	return err == nil
-}

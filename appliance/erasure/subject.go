@@ -263,9 +263,13 @@ func (e *Eraser) unsuppressForAllAccounts(ctx context.Context, address string) e
 	if address == "" {
 		return nil
 	}
+	accounts, err := e.cfg.Store.ListSuppressionAccounts(ctx) // including deleted ones
+	if err != nil {
+		return err
+	}
 	var removals []message.Suppression
-	for _, id := range e.cfg.Cluster.Access.AccountIDs() {
-		removals = append(removals, message.Suppression{Account: string(id), Address: address})
+	for _, account := range accounts {
+		removals = append(removals, message.Suppression{Account: account, Address: address})
 	}
 	return e.cfg.Store.UpdateSuppressions(ctx, removals, 0)
 }

@@ -62,7 +62,6 @@ type Channels interface {
 	MessageSigner() (func(purpose string, id message.ID) string, error)
 	UnsubscribeToken(id message.ID) (string, error)
 	ReportToken(provider string, id message.ID) (string, error)
-	AccountExists(account string) bool
 	CanSendThrough(account, provider string) bool
 }
 

@@ -27,9 +27,6 @@ func (h *Handler) applyKeyword(
 	// Each account has its own transaction, which also suppresses its pending messages. A failure
 	// then does not undo the entries of other accounts.
 	for _, account := range accounts {
-		if !h.cfg.Channels.AccountExists(account) {
-			continue // an erasure would not find the entry of a deleted account
-		}
 		err = errors.Join(err, h.cfg.Store.UpdateSuppressions(ctx, []message.Suppression{{
 			Account: account, Address: phoneNumber, Scope: message.ScopeSMS, Provider: provider,
 			Reason: message.ReasonUnsubscribe, CreatedAt: time.Now()}}, 0))

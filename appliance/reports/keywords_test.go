@@ -14,10 +14,8 @@ import (
 )
 
 // fakeAccounts lets every account use the providers whose names it contains, such as "a" and "b"
-// for the account "ab". Only the account "deleted" does not exist.
+// for the account "ab".
 type fakeAccounts struct{ Channels }
-
-func (fakeAccounts) AccountExists(account string) bool { return account != "deleted" }
 
 func (fakeAccounts) CanSendThrough(account, provider string) bool {
 	return strings.Contains(account, provider)
@@ -52,7 +50,6 @@ func TestStopBlocksTheAccountsThatSentThroughTheProvider(t *testing.T) {
 		insert("ab3", false, message.State{Status: message.Failed})
 		insert("ab4", true, sentThrough(""))
 		insert("a5", false, sentThrough("")) // before the upgrade was finalized
-		insert("deleted", false, sentThrough("a"))
 
 		h := Handler{cfg: Config{Store: store, Channels: fakeAccounts{}}}
 		for _, step := range []struct {

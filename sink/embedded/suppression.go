@@ -275,6 +275,21 @@ func (s *Store) ListSuppressions(
 	return suppressions, err
 }
 
+// ListSuppressionAccounts implements sink.Store.
+func (s *Store) ListSuppressionAccounts(ctx context.Context) (accounts []string, err error) {
+	err = s.withSnapshot(ctx, "suppression_accounts", func(snap *snapshot) error {
+		it := snap.txn.NewIterator(badger.IteratorOptions{Prefix: []byte{keyPrefixSuppression}})
+		defer it.Close()
+		for it.Rewind(); it.Valid() && ctx.Err() == nil; {
+			account, _ := cutAccount(it.Item().Key())
+			accounts = append(accounts, account)
+			it.Seek(suppressionKey(account, "\xff\xff")) // after every address
+		}
+		return nil
+	})
+	return accounts, err
+}
+
 // LiftStop implements sink.Store.
 func (s *Store) LiftStop(ctx context.Context, provider, phoneNumber string) error {
 	prefix := stopKey(provider, phoneNumber, "")

@@ -174,6 +174,9 @@ func (s *measuredStore) sharedOperations() []sinktest.StoreOperation {
 		operation("LookupIdempotencyKeys", "", func(ctx context.Context) (any, error) {
 			return s.LookupIdempotencyKeys(ctx, []string{"account-m", "account-n"}, []string{"key-1", "key-2"})
 		}),
+		operation("ListSenders", "", func(ctx context.Context) (any, error) {
+			return s.ListSenders(ctx, "sms", "+4940123456")
+		}),
 		list("all accounts", message.Query{}),
 		list("all accounts, failed", message.Query{Status: message.Failed}),
 		list("all accounts, scheduled", message.Query{Status: message.Scheduled}),

@@ -264,6 +264,12 @@ func (s *Store) ListSuppressions(
 		listSuppressionsSQL, account, first.Address, string(first.Scope), first.Provider, limit)
 }
 
+// ListSuppressionAccounts implements sink.Store.
+func (s *Store) ListSuppressionAccounts(ctx context.Context) ([]string, error) {
+	return queryInTx(ctx, s.database, "suppression_accounts", pgx.RowTo[string],
+		"/* suppression_accounts */ SELECT account FROM suppression_counts ORDER BY account")
+}
+
 // liftStopSQL must use the expression and the predicate of the index scoped_suppressions_stop.
 const liftStopSQL = `/* lift_stop */ WITH changes (account, n) AS (DELETE FROM scoped_suppressions
 		WHERE provider <> '' AND provider || ' ' || address = $1 RETURNING account, -1)

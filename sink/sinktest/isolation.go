@@ -37,6 +37,7 @@ var sharedMethods = map[string]string{
 	"Backlog":                    "a timer, for all accounts together",
 	"ListSenders":                "a person's STOP, for all accounts together",
 	"ListCallbacks":              "operators",
+	"ListSuppressionAccounts":    "operators",
 	"EraseMessages":              "operators",
 	"CountInSequenceRange":       "verification",
 	"MissingSequences":           "verification",

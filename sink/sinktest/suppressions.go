@@ -356,6 +356,11 @@ func (s *storeSuite) testEntriesOfOneAddress(t *testing.T) {
 	check(account, phone+" unsubscribe", phone+",sms manual", phone+",sms,a unsubscribe",
 		phone+",sms,b unsubscribe", longerPhone+",sms,a unsubscribe")
 
+	accounts, err := s.store.ListSuppressionAccounts(ctx)
+	if err != nil || !slices.Contains(accounts, account) || !slices.Contains(accounts, neighbor) {
+		t.Errorf("accounts with a list: got %v, %v", accounts, err)
+	}
+
 	lift("a")
 	lift("a")
 	lift("unused")
