@@ -61,8 +61,8 @@
 // deliveries, encoded as: priority · account · 0 · destination · 0 · retry flag (1 byte).
 //
 // An ID is 16 bytes and sorts by time; last and first are the IDs that bound a block. In c, a, u,
-// s, h, F and R keys, the account is prefixed with its length. due and expires are message.NodeInstant
-// values, and the other times are Unix milliseconds; each takes 8 bytes.
+// s, h, F and R keys, the account is prefixed with its length. due and expires are
+// message.NodeInstant values, and the other times are Unix milliseconds; each takes 8 bytes.
 //
 //	value:    CRC-32C of the key and the data (4 bytes) · data
 //	message:  seq (varint) · ms from accepted_at to the ID's timestamp (varint)
