@@ -145,6 +145,21 @@ func (c *Client) Admit(ctx context.Context, account string, limits Limits) (Perm
 	return p, Decision{}
 }
 
+// ReserveStorage reserves storage quota for data that arrives outside the account's requests, and
+// that therefore needs no concurrency slot. The caller must call ChargeOrRefundStorage.
+func (c *Client) ReserveStorage(
+	ctx context.Context, account string, limits Limits, units int64,
+) (Permit, Decision) {
+	acct := c.accounts.getOrCreateAndLock(account, limits)
+	if acct.setLimitsLocked(limits) {
+		c.queue.push(acct)
+	}
+	acct.mu.Unlock()
+	p := Permit{client: c, rateLimitReservation: tokenReservation{account: acct}}
+	decision := p.AcquireStorage(ctx, units)
+	return p, decision
+}
+
 // awaitSlot waits until the account has a free concurrency slot or the request is rejected. It asks
 // the cluster for slots if necessary. The caller must hold acct.mu, which awaitSlot releases while
 // waiting.
