@@ -1098,7 +1098,7 @@ paths:
     post:
       tags: [server]
       operationId: receiveHook
-      summary: Receive WhatsApp status updates from Meta
+      summary: Receive WhatsApp status updates and replies from Meta
       description: |
         Forebay responds with 200 once the updates are durable on disk. Meta may send updates in any order and more than
         once.
@@ -1122,6 +1122,7 @@ paths:
         "404": {$ref: "#/components/responses/Problem"}
         "408": {$ref: "#/components/responses/Problem"}
         "413": {$ref: "#/components/responses/Problem"}
+        "429": {$ref: "#/components/responses/Problem"}
 
   /hooks/email:
     parameters: [{$ref: "#/components/parameters/RequestId"}]
@@ -1165,7 +1166,7 @@ paths:
     get:
       tags: [server]
       operationId: receiveHttpHookQuery
-      summary: Receive a delivery report from an HTTP provider, as a query
+      summary: Receive a delivery report or a reply from an HTTP provider, as a query
       description: Like `POST`, for providers that put the fields in the query.
       security: []
       responses: &httpHookResponses
@@ -1177,17 +1178,20 @@ paths:
         "403": {$ref: "#/components/responses/Problem"}
         "408": {$ref: "#/components/responses/Problem"}
         "413": {$ref: "#/components/responses/Problem"}
+        "429": {$ref: "#/components/responses/Problem"}
         "503": {$ref: "#/components/responses/RetryLater"}
     post:
       tags: [server]
       operationId: receiveHttpHook
-      summary: Receive a delivery report from an HTTP provider
+      summary: Receive a delivery report or a reply from an HTTP provider
       description: |
         Forebay gives the provider this URL with each message. The token authenticates the request, and is valid for
         one message and one provider. The body is a form or a JSON object of at most 32 KiB.
 
         Forebay responds with 200 once the report is durable. A report that matches none of the provider's
         `reports.rules` also gets 200, and changes nothing.
+
+        Replies arrive at a URL with a fixed token, which `forebay provider show` prints.
       security: []
       requestBody:
         content:
@@ -1409,6 +1413,35 @@ webhooks:
           application/json:
             schema: {$ref: "#/components/schemas/QuotaEvent"}
             example: {type: quota.reached, timestamp: "2026-11-23T13:20:00.123Z", account: acme, data: {period: 2026-11, percent: 80}}
+      responses: {"2XX": {description: The callback is acknowledged and is not retried.}}
+  reply:
+    parameters: *signed
+    post:
+      operationId: onReply
+      security: []
+      summary: A person has replied by SMS or WhatsApp
+      description: |
+        Forebay posts this callback to the callback URL of the account or its platform or, if there is none, to the
+        `callback_url` of the message that was replied to. Replies can arrive in any order. `timestamp` is when the person
+        sent the reply on WhatsApp, and when Forebay received it otherwise.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: "#/components/schemas/ReplyEvent"}
+            example:
+              type: reply.received
+              timestamp: "2026-11-23T13:25:00.000Z"
+              account: acme
+              data:
+                channel: whatsapp
+                provider: whatsapp
+                provider_id: wamid.HBgNNDkx
+                from: "+4915112345678"
+                type: button
+                text: Confirm
+                in_reply_to: {id: 019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f, to: "+4915112345678", client_ref: visit-4711}
+                original: {id: wamid.HBgNNDkx, from: "4915112345678", type: button, button: {text: Confirm, payload: yes-4711}}
       responses: {"2XX": {description: The callback is acknowledged and is not retried.}}
   alert:
     post:
@@ -2393,6 +2426,38 @@ components:
             period: {type: string, description: "The day or month in the account's time zone, such as 2026-11-23 or 2026-11."}
             percent: {type: integer, enum: [80, 100]}
             unit: {type: string, enum: [bytes], description: "Present only for the daily storage quota, and omitted for message quotas."}
+    ReplyEvent:
+      type: object
+      additionalProperties: false
+      required: [type, timestamp, account, data]
+      properties:
+        type: {type: string, enum: [reply.received]}
+        timestamp: {$ref: "#/components/schemas/Time"}
+        account: {type: string}
+        data: {$ref: "#/components/schemas/Reply"}
+    Reply:
+      type: object
+      additionalProperties: false
+      required: [channel, provider, from, type, original]
+      properties:
+        channel: {$ref: "#/components/schemas/Channel"}
+        provider: {type: string, description: The provider at whose number the reply has arrived.}
+        provider_id: {type: string, description: "The provider's ID for the reply. A marketing preference has none."}
+        from: {type: string, description: "The sender's phone number in E.164 format, or else the provider's ID for the sender, such as a WhatsApp user ID."}
+        type: {type: string, description: "`text` for an SMS. On WhatsApp, Meta's type of the message, such as `text`, `button`, `interactive` or `image`, or `user_preferences` for a marketing preference."}
+        text: {type: string, description: "The text, the title of the chosen button or list item, a caption, or a reaction's emoji."}
+        in_reply_to: {$ref: "#/components/schemas/QuotedMessage"}
+        original: {type: object, additionalProperties: true, description: "The provider's own object, with everything else, such as a button's payload or a media ID."}
+    QuotedMessage:
+      type: object
+      description: The message that was replied to. An SMS does not name one.
+      additionalProperties: false
+      required: [id, to]
+      properties:
+        id: {$ref: "#/components/schemas/Id"}
+        to: {type: string}
+        client_ref: {type: string}
+        metadata: {type: object, additionalProperties: {type: string}}
     AlertEvent:
       type: object
       additionalProperties: false

@@ -3,6 +3,8 @@ package httpapi
 import (
 	"time"
 
+	"github.com/go-json-experiment/json/jsontext"
+
 	"forebay/wal/message"
 )
 
@@ -12,6 +14,7 @@ import (
 //   - A message's status has changed.
 //   - An endpoint is failing or has been disabled.
 //   - A quota is running out.
+//   - A person has replied. Replies go only to callback URLs.
 type StatusUpdate struct {
 	Type      string            `json:"type"`
 	Timestamp message.Timestamp `json:"timestamp"`
@@ -41,7 +44,29 @@ const (
 	UpdateTypeEndpointDisabled = "endpoint.disabled"
 	// The account has used 80 % or 100 % of a quota.
 	UpdateTypeQuotaReached = "quota.reached"
+	// A person has sent something to a provider's number. The data is a ReplyView.
+	UpdateTypeReplyReceived = "reply.received"
 )
+
+// ReplyView is the JSON representation of a reply; see Reply in openapi.yaml.
+type ReplyView struct {
+	Channel    string             `json:"channel"`
+	Provider   string             `json:"provider"`
+	ProviderID string             `json:"provider_id,omitzero"`
+	From       string             `json:"from"`
+	Type       string             `json:"type"`
+	Text       string             `json:"text,omitzero"`
+	InReplyTo  *QuotedMessageView `json:"in_reply_to,omitzero"`
+	Original   jsontext.Value     `json:"original"`
+}
+
+// QuotedMessageView identifies the message that a person has replied to.
+type QuotedMessageView struct {
+	ID        message.ID        `json:"id"`
+	To        string            `json:"to"`
+	ClientRef string            `json:"client_ref,omitzero"`
+	Metadata  map[string]string `json:"metadata,omitzero"`
+}
 
 // NewMessageStatusUpdate returns the status update that announces a message's current status. The
 // update lists the message's delivery attempts, but omits each attempt's Response.

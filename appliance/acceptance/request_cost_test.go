@@ -109,6 +109,7 @@ var validBodies = map[string][]string{
 	"POST /hooks/email":              {`{"signature":{},"event-data":{}}`},
 	"POST /hooks/whatsapp": {`{"object":"whatsapp_business_account","entry":[{"changes":[{"value":{
 		"metadata":{"phone_number_id":"1"},"user_preferences":[{"wa_id":"49151","value":"stop"}],
+		"messages":[{"id":"a","from":"49151","type":"text","text":{"body":"a"}}],
 		"statuses":[{"id":"a","status":"failed","timestamp":"1700000000","errors":[{}]}]}}]}]}`},
 	"POST /admin/v1/erasures":        {`{"to":"bob@example.org"}`},
 	"POST /admin/v1/exports":         {`{"to":"bob@example.org"}`},

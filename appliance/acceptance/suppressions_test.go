@@ -59,38 +59,6 @@ func TestSuppressionListBlocksEmail(t *testing.T) {
 	})
 }
 
-// A WhatsApp user can opt out of marketing messages from a business phone number. The user is then
-// added to the suppression list of the account that used that number to message the user. If the
-// user opts in again, the list entry is removed, provided that the entry came from the opt-out.
-func TestWhatsAppOptOutUpdatesSuppressionList(t *testing.T) {
-	runOnVirtualTime(t, func(t *testing.T) {
-		whatsAppServer := newUnlimitedWhatsAppServer(t, 1, nil)
-		n := appliancetest.Start(t, withWhatsApp(t, whatsAppServer))
-		postPreference := func(value string) {
-			t.Helper()
-			for _, phoneIndex := range []int{1, 2} {
-				body := sinktest.WhatsAppMarketingPreferenceBody(phoneNumber(phoneIndex)[1:], value)
-				if status, text := n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(sinktest.WhatsAppAppSecret, body)); status != 200 {
-					t.Fatalf("post to the hook: got %d %s", status, text)
-				}
-			}
-		}
-		n.WaitForStatus(n.MustSubmit(whatsAppSubmission(phoneNumber(1))), "sent")
-		n.WaitForStatus(n.MustSubmit(whatsAppSubmission(phoneNumber(2))), "sent")
-		if status, text := n.Request(http.MethodPut, "/v1/suppressions/%2B"+phoneNumber(2)[1:], ""); status != 204 {
-			t.Fatalf("add to the suppression list: %d %s", status, text)
-		}
-		postPreference("stop")
-		n.WaitForStatus(n.MustSubmit(whatsAppSubmission(phoneNumber(1))), "suppressed")
-		criticalMessage := whatsAppSubmission(phoneNumber(1))
-		criticalMessage["priority"] = "critical"
-		n.WaitForStatus(n.MustSubmit(criticalMessage), "sent")
-		postPreference("resume")
-		n.WaitForStatus(n.MustSubmit(whatsAppSubmission(phoneNumber(1))), "sent")
-		n.WaitForStatus(n.MustSubmit(whatsAppSubmission(phoneNumber(2))), "suppressed")
-	})
-}
-
 // bounceForMessage returns a bounce (an RFC 3464 delivery status notification) for an email that
 // the relay has received. id is the email's message ID.
 func bounceForMessage(relay *sinktest.SMTPServer, id, address, status string) string {

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"strconv"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -61,13 +62,14 @@ func TestStatusReportsAffectOnlyTheirOwnProvider(t *testing.T) {
 			secretFile := filepath.Join(dir, account)
 			must(t, "write a secret", os.WriteFile(secretFile, []byte(account+"-secret\n"), 0o600))
 			providerConfigs["wa-"+account] = &config.Provider{Channel: "whatsapp", WhatsApp: whatsapp.Settings{BaseURL: server.URL, APIVersion: "v23.0",
-				PhoneNumberID: number, AccessTokenFile: secretFile, AppSecretFile: secretFile}}
+				PhoneNumberID: number, AccessTokenFile: secretFile, AppSecretFile: secretFile, ReplyAccount: account}}
 		}
-		options = append(options, func(c *config.Config) { c.Providers = providerConfigs })
+		receiver := appliancetest.NewWebhookReceiver(t)
+		options = append(options, appliancetest.WithWebhooks, func(c *config.Config) { c.Providers = providerConfigs })
 		n := appliancetest.Start(t, options...)
 		bobNode := *n
 		bobNode.APIKey = appliancetest.EnsureAccount(t, n.Admin, "bob", "premium")
-		_, err := n.Admin.PatchAccount(t.Context(), "bob", account.FieldChanges{Providers: &[]string{"wa-bob"}})
+		_, err := n.Admin.PatchAccount(t.Context(), "bob", account.FieldChanges{Providers: &[]string{"wa-bob"}, CallbackURL: &receiver.URL})
 		must(t, "give bob his provider", err)
 
 		postReport := func(signer, number, value string) {
@@ -97,6 +99,7 @@ func TestStatusReportsAffectOnlyTheirOwnProvider(t *testing.T) {
 				postReport("acme", claimedNumber, failureReport(reportIDs[0], reportIDs[1], 131042))
 			}
 			postReport("acme", claimedNumber, optOut)
+			postReport("acme", claimedNumber, `"messages":[`+whatsAppText("in.1", "Cancel", providerID)+`]`)
 		}
 		if v := bobNode.GetMessage(id); v.Status != "sent" || v.ProviderID != providerID {
 			t.Errorf("after acme's reports: %+v", v)
@@ -104,8 +107,17 @@ func TestStatusReportsAffectOnlyTheirOwnProvider(t *testing.T) {
 		id = bobNode.MustSubmit(whatsAppSubmission(phoneNumber(1)))
 		bobNode.WaitForStatus(id, "sent")
 
+		repliesToBob := func() int {
+			time.Sleep(time.Second)
+			return strings.Count(strings.Join(receiver.AcceptedBodies("/"), ""), "reply.received")
+		}
+		if got := repliesToBob(); got != 0 {
+			t.Errorf("bob got %d replies that acme has signed", got)
+		}
 		postReport("bob", "222", optOut)
-		bobNode.WaitForStatus(bobNode.MustSubmit(whatsAppSubmission(phoneNumber(1))), "suppressed")
+		if got := repliesToBob(); got != 1 {
+			t.Errorf("bob got %d of his own replies, want 1", got)
+		}
 		// A status report can identify its message by Meta's message ID or by Forebay's callback
 		// data. Test both ways.
 		for i, byProviderID := range []bool{true, false} {

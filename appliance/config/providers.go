@@ -1,6 +1,7 @@
 package config
 
 import (
+	"cmp"
 	"maps"
 	"net/url"
 	"regexp"
@@ -115,6 +116,12 @@ func (v *validator) checkWhatsApp(keyPrefix string, w *whatsapp.Settings) {
 	v.checkURL(keyPrefix+"base_url", w.BaseURL)
 	v.require(!strings.Contains(w.BaseURL, "@"), keyPrefix+"base_url",
 		"must not contain a user name or password")
+	v.checkReplyAccount(keyPrefix, w.ReplyAccount)
+}
+
+func (v *validator) checkReplyAccount(keyPrefix, name string) {
+	v.require(name == "" || message.ValidName(name), keyPrefix+"reply_account",
+		"%s is not an account name; it %s", quoteExcerpt(name), message.AccountNameRuleText)
 }
 
 func (v *validator) checkEmail(section string, e *email.Settings) {
@@ -151,6 +158,7 @@ var reservedProviderNames = append(message.ChannelNames(message.Channel.Valid), 
 
 func (v *validator) checkProviders(c *Config) {
 	providers := c.AllProviders()
+	replyAccountByNumber := map[string]string{}
 	for _, name := range slices.Sorted(maps.Keys(providers)) {
 		p := providers[name]
 		if p.isInProvidersSection() {
@@ -158,6 +166,12 @@ func (v *validator) checkProviders(c *Config) {
 				"is not a valid provider name; "+invalidNameHint+", and do not use a channel name")
 		}
 		v.checkProvider(&p)
+		if w := &p.WhatsApp; w.ReplyAccount != "" {
+			other := cmp.Or(replyAccountByNumber[w.PhoneNumberID], w.ReplyAccount)
+			v.require(other == w.ReplyAccount, p.Section+".reply_account",
+				"must be %s, as for the other provider with this phone_number_id", quoteExcerpt(other))
+			replyAccountByNumber[w.PhoneNumberID] = other
+		}
 		validFallback := p.Fallback != name && providers[p.Fallback].Channel == p.Channel
 		v.require(p.Fallback == "" || validFallback, p.Section+".fallback",
 			"%s is not another provider of the same channel", quoteExcerpt(p.Fallback))
@@ -221,6 +235,7 @@ func (v *validator) checkProvider(provider *Provider) {
 		requireValue("phone_number_id", w.PhoneNumberID)
 		requireValue("access_token_file", w.AccessTokenFile)
 	case message.ChannelHTTP:
+		v.checkReplyAccount(section, provider.HTTP.ReplyAccount)
 		for _, m := range provider.HTTP.Validate() {
 			p := Problem{Key: section + m.Key, Line: m.Line, Message: m.Text}
 			v.problems = append(v.problems, p)

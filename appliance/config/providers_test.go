@@ -94,10 +94,13 @@ func TestProviderConfigProblemsAreReportedOnce(t *testing.T) {
 		httpProviderYAML + "body: '{}'\nrecipient_format: sms":    "6: providers.a.recipient_format: ",
 		httpProviderYAML + "body: '{}'\nrecipient_pattern: a)|(b": "6: providers.a.recipient_pattern: is not a regular expression",
 
-		httpProviderYAML + "body: '{}'\nallowed_countries: [DE, UK]":                              `6: providers.a.allowed_countries: "UK" is not a country code`,
-		httpProviderYAML + "body: '{}'\nallowed_countries: ['001']":                               `6: providers.a.allowed_countries: "001" is not a country code`,
-		httpProviderYAML + "body: '{}'\nallowed_countries: [DE]\nrecipient_format: id":            "6: providers.a.allowed_countries: applies only to phone numbers",
-		"channel: whatsapp\nphone_number_id: '1'\naccess_token_file: /a\nallowed_countries: [de]": `6: providers.a.allowed_countries: "de" is not a country code`,
+		httpProviderYAML + "body: '{}'\nallowed_countries: [DE, UK]":                                              `6: providers.a.allowed_countries: "UK" is not a country code`,
+		httpProviderYAML + "body: '{}'\nallowed_countries: ['001']":                                               `6: providers.a.allowed_countries: "001" is not a country code`,
+		httpProviderYAML + "body: '{}'\nallowed_countries: [DE]\nrecipient_format: id":                            "6: providers.a.allowed_countries: applies only to phone numbers",
+		"channel: whatsapp\nphone_number_id: '1'\naccess_token_file: /a\nallowed_countries: [de]":                 `6: providers.a.allowed_countries: "de" is not a country code`,
+		httpProviderYAML + "body: '{}'\nreplies: {id_pointer: /a, from_pointer: /b, text_pointer: c}":             "6: providers.a.replies.text_pointer: must be a JSON pointer",
+		httpProviderYAML + "body: '{}'\nreplies: {id_pointer: /a, from_pointer: /b, text_pointer: /c, stop: [X]}": "2: providers.a.replies.start: is empty",
+		"preset: twilio\nfrom: a\ntoken_file: /a\nusername: u\nreply_account: acme~2":                             `7: providers.a.reply_account: "acme~2" is not an account name`,
 
 		"preset: twillio": `3: providers.a.preset: "twillio" is not a preset; use one of slack, telegram, twilio, vonage`,
 		"preset: slack":   "2: providers.a.token_file: is empty, but a template of the preset slack uses .Token",
@@ -145,11 +148,12 @@ func TestPrintedProviderConfigOmitsOtherChannelsSettings(t *testing.T) {
 	const commonKeys = " per_second unknown_outcome fallback"
 	for providerYAML, want := range map[string]string{
 		"channel: whatsapp\nphone_number_id: '1'\naccess_token_file: /a": "channel base_url " +
-			"api_version phone_number_id access_token_file app_secret_file verify_token_file allowed_countries" + commonKeys,
+			"api_version phone_number_id access_token_file app_secret_file verify_token_file allowed_countries reply_account" + commonKeys,
 		"url: https://a.example/hunter2\nheaders: {X-Key: hunter2}\nbody: |\n  {}\nrules: [{status: 403, outcome: failed}]\n" +
 			"channel: http": "channel preset url method headers body from username token_file recipient_format " +
 			"recipient_pattern allowed_countries id_pointer rules reports.enabled reports.id_pointer " +
-			"reports.code_pointer reports.max_url_length reports.rules allow_cidrs" + commonKeys,
+			"reports.code_pointer reports.max_url_length reports.rules allow_cidrs " +
+			"replies.id_pointer replies.from_pointer replies.text_pointer replies.stop replies.start reply_account" + commonKeys,
 	} {
 		c, sources, err := loadProvider(t, providerYAML)
 		if err != nil {

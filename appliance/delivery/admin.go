@@ -74,7 +74,7 @@ func (a Admin) providerOperations() []admin.Operation {
 		Route: "GET /providers/:provider", Summary: "show provider :provider",
 		MinRole: admin.RoleViewer,
 		Command: "provider show NAME",
-		Handle:  func(req *admin.Request) (any, error) { return a.Provider(req.Param("provider")) },
+		Handle:  a.showProvider,
 	}, {
 		Route: "POST /providers/:provider/test", Summary: "send a test message through provider :provider",
 		MinRole: admin.RoleOperator,
@@ -216,6 +216,9 @@ type ProviderStatus struct {
 	From string `json:"from"`
 	// The provider that takes over while this one is down.
 	Fallback string `json:"fallback,omitzero"`
+	// ReplyURL is where an HTTP provider must pass on replies. It is a secret, and is set only for
+	// an admin who asks for a single provider.
+	ReplyURL string `json:"reply_url,omitzero"`
 	dispatch.ChannelStats
 }
 
@@ -230,7 +233,8 @@ func (a Admin) Providers() (list []ProviderStatus) {
 		sender := cmp.Or(p.Email.From, p.WhatsApp.PhoneNumberID, p.HTTP.From, p.HTTP.Origin())
 		stats := statsByName[name]
 		stats.Name = name // a newly added provider has no statistics yet
-		list = append(list, ProviderStatus{p.Channel, sender, p.Fallback, stats})
+		list = append(list, ProviderStatus{Channel: p.Channel, From: sender, Fallback: p.Fallback,
+			ChannelStats: stats})
 	}
 	return list
 }
@@ -243,6 +247,14 @@ func (a Admin) Provider(name string) (ProviderStatus, error) {
 		}
 	}
 	return ProviderStatus{}, unknownProviderProblem(name)
+}
+
+func (a Admin) showProvider(req *admin.Request) (any, error) {
+	p, err := a.Provider(req.Param("provider"))
+	if url := a.Router.replyURL(p.Name); url != "" && req.AuthorizeSecretRead() {
+		p.ReplyURL = url
+	}
+	return p, err
 }
 
 func unknownProviderProblem(name string) error {

@@ -49,14 +49,47 @@ func (rt *Router) reportURL(provider, publicURL string, id message.ID) string {
 // ReportToken returns the token that authenticates one provider's reports about one message. It
 // fails while this node does not have the cluster's signing secret.
 func (rt *Router) ReportToken(provider string, id message.ID) (string, error) {
+	mac, err := rt.tokenMAC("report/"+provider, id)
+	if err != nil {
+		return "", err
+	}
+	return gateway.NewReportToken(id, mac), nil
+}
+
+// ReplyToken returns the token that authenticates the replies that an HTTP provider passes on. It
+// depends on the provider's credentials, so that the operator can revoke it by replacing those. It
+// fails while this node lacks them, or the cluster's signing secret.
+func (rt *Router) ReplyToken(provider string, settings *gateway.Settings) (string, error) {
+	if settings.TokenFile != "" && settings.Token == "" {
+		return "", fmt.Errorf("read %s: %w", settings.TokenFile, message.ErrUnavailable)
+	}
+	mac, err := rt.tokenMAC("reply/"+provider+"/"+settings.Token.Reveal(), message.ID{})
+	if err != nil {
+		return "", err
+	}
+	return gateway.ReplyTokenPrefix + gateway.TokenEncoding.EncodeToString(mac[:18]), nil
+}
+
+// replyURL returns the URL to which a provider must pass on replies, or "" if it has none.
+func (rt *Router) replyURL(provider string) string {
+	settings := rt.ActiveChannels.Load().providers[provider].HTTP
+	publicURL := rt.cfg.Settings.RunningConfig().HTTP.PublicURL
+	token, err := rt.ReplyToken(provider, &settings)
+	if !settings.HasReplies() || publicURL == "" || err != nil {
+		return ""
+	}
+	return strings.TrimSuffix(publicURL, "/") + "/hooks/http/" + provider + "/" + token
+}
+
+func (rt *Router) tokenMAC(purpose string, id message.ID) ([]byte, error) {
 	signingSecret, err := rt.cfg.Cluster.SigningSecret()
 	if err == nil && signingSecret == "" {
 		err = message.ErrUnavailable // the node has no Raft state yet
 	}
 	if err != nil {
-		return "", fmt.Errorf("read the cluster's signing secret: %w", err)
+		return nil, fmt.Errorf("read the cluster's signing secret: %w", err)
 	}
-	return gateway.NewReportToken(id, messageIDMAC(signingSecret, "report/"+provider, id)), nil
+	return messageIDMAC(signingSecret, purpose, id), nil
 }
 
 // MessageSigner returns a function that computes an HMAC of a message ID. The HMAC key combines the

@@ -1,18 +1,20 @@
 // Package reports handles what providers and recipients send back: delivery reports, bounces,
-// complaints and opt-outs. A report is authenticated first, and is acknowledged only after the
-// store has recorded it. After a crash, the provider therefore sends it again.
+// complaints, replies and opt-outs. A report is authenticated first, and is acknowledged only once
+// it is durable. After a crash, the provider therefore sends it again.
 //
 //	handler.go        the Handler; WhatsApp reports; giving up on reports that never arrive
 //	whatsapp_apps.go  finding the Meta app that signed a report
-//	http.go           reports of HTTP providers
+//	http.go           reports and replies of HTTP providers
 //	email.go          bounces and complaints
 //	mailbox.go        reading bounces from IMAP mailboxes
+//	replies.go        passing replies on to their accounts
 //	unsubscribe.go    unsubscribe links
 //	keywords.go       the effect of the SMS replies STOP and START
 //	stats.go          counting and logging the reports that cannot be used
 package reports
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -30,9 +32,11 @@ import (
 	"forebay/httpapi/problem"
 	"forebay/raftstate"
 	"forebay/raftstate/fairshare"
+	"forebay/raftstate/limiter"
 	"forebay/sink"
 	"forebay/sink/dispatch"
 	"forebay/sink/email"
+	"forebay/sink/gateway"
 	"forebay/sink/retry"
 	"forebay/sink/webhook"
 	"forebay/sink/whatsapp"
@@ -47,6 +51,8 @@ type Config struct {
 	Cluster    *raftstate.Node
 	Format     *compat.Tracker
 	Store      sink.Store
+	WAL        WAL
+	Limiter    Limiter
 	Channels   Channels
 	Dispatcher *dispatch.Dispatcher
 	Tracker    Tracker
@@ -63,6 +69,20 @@ type Channels interface {
 	UnsubscribeToken(id message.ID) (string, error)
 	ReportToken(provider string, id message.ID) (string, error)
 	CanSendThrough(account, provider string) bool
+	ReplyToken(provider string, settings *gateway.Settings) (string, error)
+}
+
+// WAL stores replies. The methods are documented on httpapi.WAL.
+type WAL interface {
+	AppendBatch(ctx context.Context, messages []*message.Message, receipts []message.Receipt) error
+	LookupIdempotencyKey(key message.IdempotencyKey) (r message.Receipt, found bool)
+}
+
+// Limiter is implemented by limits.Limiter.
+type Limiter interface {
+	ReserveStorage(
+		ctx context.Context, accountID string, bytes int64,
+	) (settle func(isStored bool), _ limiter.Decision)
 }
 
 // Tracker finds and updates messages on any node. The methods are documented on tracking.Tracker.
@@ -78,6 +98,7 @@ type Handler struct {
 	cfg              Config
 	providers        atomic.Pointer[providerSet]
 	stats            *reportStatsTracker
+	replyStats       *replyStats
 	mailgunParser    email.MailgunParser
 	snsCertificates  *email.SNSCertificateCache
 	unsubscribeSlots fairshare.Pool // limits the store queries for unsubscribe links
@@ -96,6 +117,7 @@ type providerSet struct {
 // New returns a Handler for the current configuration.
 func New(cfg Config) *Handler {
 	h := &Handler{cfg: cfg, stats: newReportTracker(cfg.Logger, cfg.Registerer),
+		replyStats:      newReplyStats(cfg.Logger, cfg.Registerer),
 		snsCertificates: email.NewSNSCertificateCache()}
 	h.unsubscribeSlots.SetSize(maxConcurrentUnsubscribes)
 	h.Configure(cfg.Settings.RunningConfig())
@@ -105,7 +127,8 @@ func New(cfg Config) *Handler {
 // Configure applies a new configuration, which Config.Channels must already use.
 func (h *Handler) Configure(c config.Config) {
 	// Reports for channels.whatsapp are accepted even if that channel is currently disabled.
-	byName := map[string]config.Provider{"whatsapp": {WhatsApp: c.Channels.WhatsApp}}
+	byName := map[string]config.Provider{
+		"whatsapp": {Section: "channels.whatsapp", WhatsApp: c.Channels.WhatsApp}}
 	maps.Copy(byName, c.AllProviders())
 	next := &providerSet{byName, newWhatsAppApps(byName), h.cfg.Channels.EmailChannels()}
 	previous := h.providers.Swap(next)
@@ -142,21 +165,20 @@ func (h *Handler) ReceiveReport(ctx context.Context, channel string, header http
 	if err != nil {
 		return err // the response is 503, so Meta sends the report again
 	}
-	reports, preferences, skippedErrs, err := whatsapp.ParseReports(body, sign)
+	updates, err := whatsapp.ParseUpdates(body, sign)
 	if err != nil {
 		h.stats.recordFailure(reportSourceWhatsApp, reportUnreadable, err)
 		return problem.New(problem.Malformed, "The request body is not a valid WhatsApp webhook.")
 	}
-	if len(skippedErrs) > 0 {
-		h.stats.recordFailure(reportSourceWhatsApp, reportUnreadable, skippedErrs[0])
+	if errs := slices.Concat(updates.ReplyErrs, updates.ReportErrs); len(errs) > 0 {
+		h.stats.recordFailure(reportSourceWhatsApp, reportUnreadable, errs[0])
 	} else {
-		h.stats.recordSuccess(reportSourceWhatsApp, len(reports)+len(preferences))
+		h.stats.recordSuccess(reportSourceWhatsApp, len(updates.Reports)+len(updates.Replies))
 	}
 	// The signature proves only which WhatsApp app sent the request. Accept only the updates for
 	// that app's phone numbers.
 	providersByNumber := app.providersByNumber
-	reports = slices.DeleteFunc(reports, func(r message.Report) bool { return providersByNumber[r.PhoneNumberID] == nil })
-	preferences = slices.DeleteFunc(preferences, func(pref whatsapp.MarketingPreference) bool { return providersByNumber[pref.PhoneNumberID] == nil })
+	reports := slices.DeleteFunc(updates.Reports, func(r message.Report) bool { return providersByNumber[r.PhoneNumberID] == nil })
 	h.cfg.Channels.ObserveReports(reports)
 	for i := range reports {
 		if deliveryErr := whatsapp.DeliveryErrorFromReport(&reports[i]); deliveryErr != nil {
@@ -165,10 +187,18 @@ func (h *Handler) ReceiveReport(ctx context.Context, channel string, header http
 			}
 		}
 	}
-	for _, pref := range preferences {
-		err = errors.Join(err, h.applyMarketingPreference(ctx, pref))
+	var replies []incomingReply
+	for _, r := range updates.Replies {
+		if receiver, ok := app.receiversByNumber[r.PhoneNumberID]; ok {
+			replies = append(replies, incomingReply{r.Reply, receiver})
+		}
 	}
-	return errors.Join(err, h.applyReports(ctx, reports))
+	// A request can have the updates of several accounts, so one that fails holds up no other.
+	err = cmp.Or(h.acceptReplies(ctx, replies), h.applyReports(ctx, reports))
+	if err == nil && len(updates.ReplyErrs) > 0 {
+		return problem.New(problem.Malformed, "A reply is malformed or too large.")
+	}
+	return err
 }
 
 // applyReports stores reports, without the fields that the cluster's format version lacks.
@@ -189,37 +219,6 @@ func (h *Handler) RecordRejectedReport(channel string, header http.Header, cause
 		source = identifyEmailSource(header)
 	}
 	h.stats.recordFailure(source, reportRejected, cause)
-}
-
-// applyMarketingPreference applies a WhatsApp user's opt-out or opt-in. The preference refers to
-// one business phone number, and applies to every account that has messaged the user from that
-// number. An opt-out adds the user to these accounts' suppression lists, and an opt-in removes the
-// user. Suppression list entries that were added for another reason are left unchanged.
-func (h *Handler) applyMarketingPreference(ctx context.Context, pref whatsapp.MarketingPreference) error {
-	sentMessages, err := h.cfg.Store.List(ctx, message.Query{To: pref.To, Channel: message.ChannelWhatsApp, Limit: 100})
-	senderAccounts := map[string]bool{}
-	for _, r := range sentMessages.Records {
-		if whatsapp.IsSentFromPhoneNumber(pref.PhoneNumberID, r.ProviderID) {
-			senderAccounts[r.Account] = true
-		}
-	}
-	var changes []message.Suppression
-	// If the recipient's preference is "resume", reason stays empty. An empty reason removes the
-	// suppression.
-	reason := ""
-	if pref.Value == "stop" {
-		reason = message.ReasonUnsubscribe
-	}
-	for account := range senderAccounts {
-		suppressions, listErr := h.cfg.Store.ListSuppressions(ctx, account, pref.To, 1)
-		hasOtherReason := len(suppressions) > 0 && suppressions[0].Address == pref.To &&
-			suppressions[0].Reason != message.ReasonUnsubscribe
-		err = errors.Join(err, listErr)
-		if !hasOtherReason {
-			changes = append(changes, message.Suppression{Account: account, Address: pref.To, Reason: reason, CreatedAt: time.Now()})
-		}
-	}
-	return errors.Join(err, h.cfg.Store.UpdateSuppressions(ctx, changes, 0))
 }
 
 // Failures describes each source of delivery reports whose latest reports were rejected or

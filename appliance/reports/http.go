@@ -1,22 +1,59 @@
 package reports
 
 import (
+	"cmp"
 	"context"
 	"crypto/hmac"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"forebay/httpapi"
 	"forebay/httpapi/problem"
 	"forebay/sink/gateway"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
 // ReceiveHTTPHook authenticates and applies a request to /hooks/http/PROVIDER/TOKEN.
 func (h *Handler) ReceiveHTTPHook(ctx context.Context, req httpapi.HTTPHookRequest) error {
 	req.Provider = gateway.ProviderInHookURL(req.Provider)
+	if strings.HasPrefix(req.Token, gateway.ReplyTokenPrefix) {
+		return h.receiveHTTPReply(ctx, req)
+	}
 	return h.receiveHTTPReport(ctx, req)
+}
+
+// receiveHTTPReply handles a reply. A keyword takes effect even if the reply has nowhere to go.
+func (h *Handler) receiveHTTPReply(ctx context.Context, req httpapi.HTTPHookRequest) error {
+	provider := h.providers.Load().byName[req.Provider]
+	validToken, err := h.cfg.Channels.ReplyToken(req.Provider, &provider.HTTP)
+	if err != nil {
+		return err
+	}
+	if !hmac.Equal([]byte(req.Token), []byte(validToken)) || !provider.HTTP.HasReplies() {
+		return h.rejectHTTPToken()
+	}
+	fields, err := h.readHTTPFields(req)
+	if err != nil {
+		return err
+	}
+	reply, err := provider.HTTP.ParseReply(fields)
+	if err != nil {
+		h.stats.recordFailure(reportSourceHTTP, reportUnreadable,
+			fmt.Errorf("provider %s: %w", req.Provider, err))
+		return problem.New(problem.Malformed, "The request cannot be read: "+err.Error()+".")
+	}
+	h.stats.recordSuccess(reportSourceHTTP, 1)
+	// The reply comes first, because the WAL takes it even while the store is down.
+	err = h.acceptReplies(ctx, []incomingReply{{reply, replyReceiver{req.Provider,
+		message.ChannelHTTP, provider.Section, provider.HTTP.ReplyAccount}}})
+	isStop, isStart := provider.HTTP.MatchKeyword(&reply)
+	if (isStop || isStart) && h.cfg.Format.Current() >= compat.V2 {
+		return cmp.Or(h.applyKeyword(ctx, req.Provider, reply.From, isStop), err)
+	}
+	return err
 }
 
 // rejectHTTPToken counts a request with a wrong token, and returns its response.

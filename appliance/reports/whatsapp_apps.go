@@ -2,6 +2,8 @@ package reports
 
 import (
 	"bytes"
+	"maps"
+	"slices"
 
 	"forebay/appliance/config"
 	"forebay/sink"
@@ -12,6 +14,7 @@ import (
 type whatsAppApp struct {
 	secret            message.Secret
 	providersByNumber map[string][]string // phone number ID -> provider names
+	receiversByNumber map[string]replyReceiver
 }
 
 // whatsAppApps holds the apps of all WhatsApp providers. It is immutable.
@@ -22,16 +25,24 @@ type whatsAppApps struct {
 
 func newWhatsAppApps(providers map[string]config.Provider) whatsAppApps {
 	apps := whatsAppApps{map[message.Secret]*whatsAppApp{}, map[string]*whatsAppApp{}}
-	for name, provider := range providers {
+	for _, name := range slices.Sorted(maps.Keys(providers)) {
+		provider := providers[name]
 		secret, number := provider.WhatsApp.AppSecret, provider.WhatsApp.PhoneNumberID
 		if secret == "" {
 			continue
 		}
 		app := apps.bySecret[secret]
 		if app == nil {
-			app = &whatsAppApp{secret: secret, providersByNumber: map[string][]string{}}
+			app = &whatsAppApp{secret: secret, providersByNumber: map[string][]string{},
+				receiversByNumber: map[string]replyReceiver{}}
 		}
 		app.providersByNumber[number] = append(app.providersByNumber[number], name)
+		// If providers share a number, those that have a reply_account have the same one.
+		if first, ok := app.receiversByNumber[number]; !ok ||
+			first.account == "" && provider.WhatsApp.ReplyAccount != "" {
+			app.receiversByNumber[number] = replyReceiver{name, message.ChannelWhatsApp,
+				provider.Section, provider.WhatsApp.ReplyAccount}
+		}
 		apps.bySecret[secret], apps.byNumber[number] = app, app
 	}
 	return apps

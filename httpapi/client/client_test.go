@@ -84,6 +84,7 @@ func TestCallbackIsDecodedByType(t *testing.T) {
 	for eventType, want := range map[string]string{
 		"message.sent":     "*client.MessageEvent",
 		"endpoint.failing": "*client.EndpointEvent",
+		"reply.received":   "*client.ReplyEvent",
 		"quota.reached":    "*client.QuotaEvent",
 		"future.kind":      "*json.RawMessage",
 	} {

@@ -193,6 +193,11 @@ const (
 	ReasonUnsubscribe Reason = "unsubscribe"
 )
 
+// Defines values for ReplyEventType.
+const (
+	ReplyEventTypeReplyReceived ReplyEventType = "reply.received"
+)
+
 // Defines values for Status.
 const (
 	StatusAccepted    Status = "accepted"
@@ -1028,6 +1033,16 @@ type QuotaEventDataUnit string
 // QuotaEventType defines model for QuotaEvent.Type.
 type QuotaEventType string
 
+// QuotedMessage The message that was replied to. An SMS does not name one.
+type QuotedMessage struct {
+	ClientRef string `json:"client_ref,omitempty,omitzero"`
+
+	// ID A UUIDv7 (RFC 9562).
+	ID       ID                `json:"id"`
+	Metadata map[string]string `json:"metadata,omitempty,omitzero"`
+	To       string            `json:"to"`
+}
+
 // Readiness defines model for Readiness.
 type Readiness struct {
 	Checks map[string]any  `json:"checks"`
@@ -1073,6 +1088,47 @@ type Receipt struct {
 	// response from the provider was lost and the message had in fact been sent.
 	Status Status `json:"status"`
 }
+
+// Reply defines model for Reply.
+type Reply struct {
+	// Channel The delivery channel. `http` covers any other provider that the operator has configured, such as an SMS service.
+	// On that channel, the format of `to` depends on the provider.
+	Channel Channel `json:"channel"`
+
+	// From The sender's phone number in E.164 format, or else the provider's ID for the sender, such as a WhatsApp user ID.
+	From string `json:"from"`
+
+	// InReplyTo The message that was replied to. An SMS does not name one.
+	InReplyTo QuotedMessage `json:"in_reply_to,omitempty,omitzero"`
+
+	// Original The provider's own object, with everything else, such as a button's payload or a media ID.
+	Original map[string]any `json:"original"`
+
+	// Provider The provider at whose number the reply has arrived.
+	Provider string `json:"provider"`
+
+	// ProviderID The provider's ID for the reply. A marketing preference has none.
+	ProviderID string `json:"provider_id,omitempty,omitzero"`
+
+	// Text The text, the title of the chosen button or list item, a caption, or a reaction's emoji.
+	Text string `json:"text,omitempty,omitzero"`
+
+	// Type `text` for an SMS. On WhatsApp, Meta's type of the message, such as `text`, `button`, `interactive` or `image`, or `user_preferences` for a marketing preference.
+	Type string `json:"type"`
+}
+
+// ReplyEvent defines model for ReplyEvent.
+type ReplyEvent struct {
+	Account string `json:"account"`
+	Data    Reply  `json:"data"`
+
+	// Timestamp An RFC 3339 timestamp in UTC with millisecond precision.
+	Timestamp Time           `json:"timestamp"`
+	Type      ReplyEventType `json:"type"`
+}
+
+// ReplyEventType defines model for ReplyEvent.Type.
+type ReplyEventType string
 
 // ResendRequest defines model for ResendRequest.
 type ResendRequest struct {

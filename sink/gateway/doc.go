@@ -19,6 +19,7 @@
 //	rule.go       the rules with which an operator classifies responses
 //	classify.go   mapping responses to attempt outcomes
 //	report.go     requesting and classifying delivery reports
+//	reply.go      reading replies, and recognizing STOP and START
 //	token.go      the tokens in the URLs that providers call
 //	fields.go     reading a provider's query, form or JSON as one JSON object
 package gateway

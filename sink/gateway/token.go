@@ -43,3 +43,7 @@ func MessageIDInToken(token string) (id message.ID) {
 	}
 	return id
 }
+
+// ReplyTokenPrefix starts the token in a provider's reply URL. No report token starts with it,
+// because a message ID starts with a timestamp.
+const ReplyTokenPrefix = "reply-"

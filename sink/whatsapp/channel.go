@@ -36,6 +36,8 @@ type Settings struct {
 	// VerifyTokenFile is the path of the file with the token for Meta's webhook subscription
 	// handshake.
 	VerifyTokenFile string `yaml:"verify_token_file" change:"live"`
+	// ReplyAccount names the account that gets the replies that quote no known message.
+	ReplyAccount string `yaml:"reply_account" change:"live"`
 
 	AllowedCountries sink.AllowedCountries `yaml:"allowed_countries" change:"live"`
 
@@ -80,13 +82,6 @@ func qualifiedProviderID(phoneNumberID, wamid string) string {
 		return ""
 	}
 	return phoneNumberID + " " + wamid
-}
-
-// IsSentFromPhoneNumber reports whether a message was sent from a given business phone number. The
-// argument phoneNumberID is the ID of that phone number. providerID is the message's stored
-// provider ID, which starts with the ID of the phone number that sent the message.
-func IsSentFromPhoneNumber(phoneNumberID, providerID string) bool {
-	return strings.HasPrefix(providerID, phoneNumberID+" ")
 }
 
 // Channel sends messages from one phone number. It is safe for concurrent use.

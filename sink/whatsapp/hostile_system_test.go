@@ -11,5 +11,5 @@ import (
 // Parsing an untrusted webhook body must take time linear in its size.
 func TestReportParsingTakesLinearTime(t *testing.T) {
 	t.Parallel()
-	hostile.CheckLinearTime(t, nil, func(b []byte) { _, _, _, _ = ParseReports(b, fakeSignMessageID) })
+	hostile.CheckLinearTime(t, nil, func(b []byte) { _, _ = ParseUpdates(b, fakeSignMessageID) })
 }

@@ -43,16 +43,9 @@ type webhookChangeValue struct {
 	Metadata struct {
 		PhoneNumberID string `json:"phone_number_id"`
 	} `json:"metadata"`
-	Statuses    []jsontext.Value      `json:"statuses"` // each element is a statusUpdate
-	Preferences []MarketingPreference `json:"user_preferences"`
-}
-
-// MarketingPreference reports that a WhatsApp user has opted out of, or back into, marketing
-// messages.
-type MarketingPreference struct {
-	To            string `json:"wa_id"` // the user's phone number
-	Value         string `json:"value"` // "stop" or "resume"
-	PhoneNumberID string `json:"-"`     // ID of the business's sending number
+	Statuses    []jsontext.Value `json:"statuses"` // each element is a statusUpdate
+	Messages    []jsontext.Value `json:"messages"`
+	Preferences []jsontext.Value `json:"user_preferences"`
 }
 
 type statusUpdate struct {
@@ -77,25 +70,30 @@ var lenientJSON = json.JoinOptions(
 	jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true),
 )
 
-// maxUpdatesPerWebhook limits the marketing preferences, and the unreadable status updates, in one
-// webhook body. Meta never sends more than this many updates in one batch.
+// maxUpdatesPerWebhook limits the replies, and the unreadable updates, in one webhook body. Meta
+// never sends more than this many updates in one batch.
 const maxUpdatesPerWebhook = 1000
 
 var errTooManyUpdates = errors.New("parse WhatsApp webhook: too many updates")
 
-// ParseReports extracts the status updates and marketing preferences from the body of a Meta
-// webhook. The results contain phone number IDs, and the caller must verify the body's signature
-// for each of those IDs. The result skippedErrs holds one error for each status update that could
-// not be parsed. A non-nil err means that the body is not a valid WhatsApp webhook.
-func ParseReports(
-	body []byte, signMessageID SignMessageIDFunc,
-) (reports []message.Report, preferences []MarketingPreference, skippedErrs []error, err error) {
+// Updates is the content of a Meta webhook. Reports and replies contain phone number IDs, and the
+// caller must verify the body's signature for each of those IDs.
+type Updates struct {
+	Reports []message.Report
+	Replies []Reply
+	// There is one error for each status update, and for each reply, that could not be parsed.
+	ReportErrs, ReplyErrs []error
+}
+
+// ParseUpdates parses the body of a Meta webhook. An error means that the body is not a valid
+// WhatsApp webhook.
+func ParseUpdates(body []byte, signMessageID SignMessageIDFunc) (updates Updates, _ error) {
 	var payload webhookPayload
 	if err := json.Unmarshal(body, &payload, lenientJSON); err != nil {
-		return nil, nil, nil, fmt.Errorf("parse WhatsApp webhook: %w", err)
+		return Updates{}, fmt.Errorf("parse WhatsApp webhook: %w", err)
 	}
 	if payload.Object != "whatsapp_business_account" {
-		return nil, nil, nil, errors.New("parse WhatsApp webhook: object is not " +
+		return Updates{}, errors.New("parse WhatsApp webhook: object is not " +
 			"whatsapp_business_account")
 	}
 	for _, entry := range payload.Entry {
@@ -106,31 +104,39 @@ func ParseReports(
 			if json.Unmarshal(change.Value, &v, lenientJSON) != nil {
 				continue
 			}
-			for _, pref := range v.Preferences {
-				if pref.To == "" || !message.IsValidText(pref.To) {
-					continue
-				}
-				preferences = append(preferences,
-					MarketingPreference{"+" + pref.To, pref.Value, v.Metadata.PhoneNumberID})
+			replyCount := len(updates.Replies) + len(updates.ReplyErrs)
+			if replyCount+len(v.Messages)+len(v.Preferences) > maxUpdatesPerWebhook {
+				return Updates{}, errTooManyUpdates
 			}
-			if len(preferences) > maxUpdatesPerWebhook {
-				return nil, nil, nil, errTooManyUpdates
+			for _, m := range v.Messages {
+				updates.addReply(parseMessage(m, v.Metadata.PhoneNumberID))
+			}
+			for _, preference := range v.Preferences {
+				updates.addReply(parsePreference(preference, v.Metadata.PhoneNumberID))
 			}
 			for _, status := range v.Statuses {
-				if len(skippedErrs) > maxUpdatesPerWebhook {
-					return nil, nil, nil, errTooManyUpdates
+				if len(updates.ReportErrs) > maxUpdatesPerWebhook {
+					return Updates{}, errTooManyUpdates
 				}
 				var u statusUpdate
 				if err := json.Unmarshal(status, &u, lenientJSON); err != nil {
-					skippedErrs = append(skippedErrs, fmt.Errorf("parse status update for %q: %w",
-						u.ID, err))
+					updates.ReportErrs = append(updates.ReportErrs,
+						fmt.Errorf("parse status update for %q: %w", u.ID, err))
 				} else if r, ok := u.toReport(v.Metadata.PhoneNumberID, signMessageID); ok {
-					reports = append(reports, r)
+					updates.Reports = append(updates.Reports, r)
 				}
 			}
 		}
 	}
-	return reports, preferences, skippedErrs, nil
+	return updates, nil
+}
+
+func (u *Updates) addReply(r Reply, err error) {
+	if err != nil {
+		u.ReplyErrs = append(u.ReplyErrs, err)
+	} else {
+		u.Replies = append(u.Replies, r)
+	}
 }
 
 func (u *statusUpdate) toReport(
@@ -158,12 +164,18 @@ func (u *statusUpdate) toReport(
 		hmac.Equal([]byte(u.CallbackData), []byte(signMessageID.callbackData(phoneNumberID, id))) {
 		r.ID = id
 	}
-	seconds, err := strconv.ParseInt(strings.Trim(string(u.Timestamp), `"`), 10, 64)
+	at, ok := parseTimestamp(u.Timestamp)
+	r.At = at
+	return r, ok && r.Valid()
+}
+
+// parseTimestamp parses Unix seconds, which Meta sends as a string or as a number.
+func parseTimestamp(value jsontext.Value) (_ time.Time, ok bool) {
+	seconds, err := strconv.ParseInt(strings.Trim(string(value), `"`), 10, 64)
 	if err != nil || seconds < 1_000_000_000 || seconds > 1<<36 {
-		return r, false
+		return time.Time{}, false
 	}
-	r.At = time.Unix(seconds, 0).UTC()
-	return r, r.Valid()
+	return time.Unix(seconds, 0).UTC(), true
 }
 
 // ClassifyReport implements sink.ReportClassifier.

@@ -112,7 +112,8 @@ func TestParseReports(t *testing.T) {
 			r.Failure = &message.Failure{Code: "recipient_unreachable", Category: "recipient", Message: "WhatsApp could not deliver the message and gave no reason."}
 		})},
 	} {
-		got, _, _, err := ParseReports(sinktest.WhatsAppStatusBody(test.status), fakeSignMessageID)
+		updates, err := ParseUpdates(sinktest.WhatsAppStatusBody(test.status), fakeSignMessageID)
+		got := updates.Reports
 		if err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -129,22 +130,14 @@ func TestParseReportsIgnoresNotificationsWithoutMessageStatus(t *testing.T) {
 		"malformed statuses": `{"object":"whatsapp_business_account","entry":[{"changes":[{"field":"messages","value":{"statuses":"none"}}]}]}`,
 		"repeated names":     `{"object":"x","object":"whatsapp_business_account","entry":[]}`,
 	} {
-		if got, _, _, err := ParseReports([]byte(body), fakeSignMessageID); err != nil || len(got) > 0 {
+		if got, err := ParseUpdates([]byte(body), fakeSignMessageID); err != nil || len(got.Reports) > 0 {
 			t.Errorf("%s: got %v, %v", name, got, err)
 		}
 	}
 	for name, body := range map[string]string{"no JSON": "x", "page": `{"object":"page"}`, "list": "[]", "empty": ""} {
-		if _, _, _, err := ParseReports([]byte(body), fakeSignMessageID); err == nil {
+		if _, err := ParseUpdates([]byte(body), fakeSignMessageID); err == nil {
 			t.Errorf("%s: no error", name)
 		}
-	}
-}
-
-// The request body in this test follows the example in Meta's documentation.
-func TestParseMarketingPreference(t *testing.T) {
-	reports, preferences, _, err := ParseReports(sinktest.WhatsAppMarketingPreferenceBody("16505551234", "stop"), fakeSignMessageID)
-	if want := []MarketingPreference{{To: "+16505551234", Value: "stop", PhoneNumberID: sinktest.WhatsAppNumberID}}; err != nil || len(reports) > 0 || !cmp.Equal(preferences, want) {
-		t.Errorf("got %v, %v, %v, want %v", reports, preferences, err, want)
 	}
 }
 
@@ -153,7 +146,8 @@ func TestParseReportsSkipsMalformedUpdate(t *testing.T) {
 	body := `{"object":"whatsapp_business_account","entry":[{"changes":[{"field":"messages","value":{"statuses":[
 		{"id":"wamid.1","status":"failed","timestamp":"1770000000","errors":[{"code":"131026"}]},
 		{"id":"wamid.2","status":"sent","timestamp":"1770000000"}]}}]}]}`
-	got, _, skippedErrs, err := ParseReports([]byte(body), fakeSignMessageID)
+	updates, err := ParseUpdates([]byte(body), fakeSignMessageID)
+	got, skippedErrs := updates.Reports, updates.ReportErrs
 	if err != nil || len(got) != 1 || got[0].ProviderID != " wamid.2" || len(skippedErrs) != 1 || !strings.Contains(skippedErrs[0].Error(), "wamid.1") {
 		t.Errorf("got reports %v, skipped %v, error %v", got, skippedErrs, err)
 	}
@@ -164,8 +158,8 @@ func TestParseReportsSkipsMalformedUpdate(t *testing.T) {
 func FuzzParseReports(f *testing.F) {
 	f.Add(sinktest.WhatsAppStatusBody(map[string]any{"id": "wamid.1", "status": "failed", "timestamp": "1795432800", "errors": []any{map[string]any{"code": 1}}}))
 	f.Fuzz(func(t *testing.T, body []byte) {
-		reports, _, _, err := ParseReports(body, fakeSignMessageID)
-		for _, r := range reports {
+		updates, err := ParseUpdates(body, fakeSignMessageID)
+		for _, r := range updates.Reports {
 			if err != nil || !r.Valid() {
 				t.Errorf("got %+v, %v", r, err)
 			}

@@ -1014,7 +1014,7 @@ export interface paths {
         get: operations["checkHook"];
         put?: never;
         /**
-         * Receive WhatsApp status updates from Meta
+         * Receive WhatsApp status updates and replies from Meta
          * @description Forebay responds with 200 once the updates are durable on disk. Meta may send updates in any order and more than
          *     once.
          */
@@ -1074,18 +1074,20 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Receive a delivery report from an HTTP provider, as a query
+         * Receive a delivery report or a reply from an HTTP provider, as a query
          * @description Like `POST`, for providers that put the fields in the query.
          */
         get: operations["receiveHttpHookQuery"];
         put?: never;
         /**
-         * Receive a delivery report from an HTTP provider
+         * Receive a delivery report or a reply from an HTTP provider
          * @description Forebay gives the provider this URL with each message. The token authenticates the request, and is valid for
          *     one message and one provider. The body is a form or a JSON object of at most 32 KiB.
          *
          *     Forebay responds with 200 once the report is durable. A report that matches none of the provider's
          *     `reports.rules` also gets 200, and changes nothing.
+         *
+         *     Replies arrive at a URL with a fixed token, which `forebay provider show` prints.
          */
         post: operations["receiveHttpHook"];
         delete?: never;
@@ -1394,6 +1396,45 @@ export interface webhooks {
          * @description Forebay posts this callback to the callback URL of the account or its platform.
          */
         post: operations["onQuota"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    reply: {
+        parameters: {
+            query?: never;
+            header: {
+                /** @description An ID that stays the same across retries, so that you can detect duplicates. */
+                "webhook-id": string;
+                /** @description The same value as `type` in the body. */
+                "forebay-event-type": string;
+                /** @description When Forebay created this callback, in RFC 3339 format. The value stays the same across retries and resends. */
+                "forebay-event-time": string;
+                /** @description The Unix time in seconds. Reject requests that are more than five minutes old. */
+                "webhook-timestamp": string;
+                /** @description The signature in Standard Webhooks format: `v1,` followed by the signature in base64. During a secret rotation, the header contains two signatures, separated by a space. */
+                "webhook-signature": string;
+                /** @description A copy of `webhook-id`, if `channels.webhook.svix_headers` is set. */
+                "svix-id"?: string;
+                /** @description A copy of `webhook-timestamp`, if `channels.webhook.svix_headers` is set. */
+                "svix-timestamp"?: string;
+                /** @description A copy of `webhook-signature`, if `channels.webhook.svix_headers` is set. */
+                "svix-signature"?: string;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * A person has replied by SMS or WhatsApp
+         * @description Forebay posts this callback to the callback URL of the account or its platform or, if there is none, to the
+         *     `callback_url` of the message that was replied to. Replies can arrive in any order. `timestamp` is when the person
+         *     sent the reply on WhatsApp, and when Forebay received it otherwise.
+         */
+        post: operations["onReply"];
         delete?: never;
         options?: never;
         head?: never;
@@ -2185,6 +2226,40 @@ export interface components {
                 unit?: "bytes";
             };
         };
+        ReplyEvent: {
+            /** @enum {string} */
+            type: "reply.received";
+            timestamp: components["schemas"]["Time"];
+            account: string;
+            data: components["schemas"]["Reply"];
+        };
+        Reply: {
+            channel: components["schemas"]["Channel"];
+            /** @description The provider at whose number the reply has arrived. */
+            provider: string;
+            /** @description The provider's ID for the reply. A marketing preference has none. */
+            provider_id?: string;
+            /** @description The sender's phone number in E.164 format, or else the provider's ID for the sender, such as a WhatsApp user ID. */
+            from: string;
+            /** @description `text` for an SMS. On WhatsApp, Meta's type of the message, such as `text`, `button`, `interactive` or `image`, or `user_preferences` for a marketing preference. */
+            type: string;
+            /** @description The text, the title of the chosen button or list item, a caption, or a reaction's emoji. */
+            text?: string;
+            in_reply_to?: components["schemas"]["QuotedMessage"];
+            /** @description The provider's own object, with everything else, such as a button's payload or a media ID. */
+            original: {
+                [key: string]: unknown;
+            };
+        };
+        /** @description The message that was replied to. An SMS does not name one. */
+        QuotedMessage: {
+            id: components["schemas"]["Id"];
+            to: string;
+            client_ref?: string;
+            metadata?: {
+                [key: string]: string;
+            };
+        };
         AlertEvent: {
             /** @enum {string} */
             type: "alert.firing" | "alert.resolved";
@@ -2415,6 +2490,9 @@ export type FieldError = components['schemas']['FieldError'];
 export type MessageEvent = components['schemas']['MessageEvent'];
 export type EndpointEvent = components['schemas']['EndpointEvent'];
 export type QuotaEvent = components['schemas']['QuotaEvent'];
+export type ReplyEvent = components['schemas']['ReplyEvent'];
+export type Reply = components['schemas']['Reply'];
+export type QuotedMessage = components['schemas']['QuotedMessage'];
 export type AlertEvent = components['schemas']['AlertEvent'];
 export type Alert = components['schemas']['Alert'];
 export type ResponseProblem = components['responses']['Problem'];
@@ -4436,6 +4514,7 @@ export interface operations {
             404: components["responses"]["Problem"];
             408: components["responses"]["Problem"];
             413: components["responses"]["Problem"];
+            429: components["responses"]["Problem"];
         };
     };
     receiveMail: {
@@ -4508,6 +4587,7 @@ export interface operations {
             403: components["responses"]["Problem"];
             408: components["responses"]["Problem"];
             413: components["responses"]["Problem"];
+            429: components["responses"]["Problem"];
             503: components["responses"]["RetryLater"];
         };
     };
@@ -4547,6 +4627,7 @@ export interface operations {
             403: components["responses"]["Problem"];
             408: components["responses"]["Problem"];
             413: components["responses"]["Problem"];
+            429: components["responses"]["Problem"];
             503: components["responses"]["RetryLater"];
         };
     };
@@ -4965,6 +5046,74 @@ export interface operations {
                  *     }
                  */
                 "application/json": components["schemas"]["QuotaEvent"];
+            };
+        };
+        responses: {
+            /** @description The callback is acknowledged and is not retried. */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+        };
+    };
+    onReply: {
+        parameters: {
+            query?: never;
+            header: {
+                /** @description An ID that stays the same across retries, so that you can detect duplicates. */
+                "webhook-id": string;
+                /** @description The same value as `type` in the body. */
+                "forebay-event-type": string;
+                /** @description When Forebay created this callback, in RFC 3339 format. The value stays the same across retries and resends. */
+                "forebay-event-time": string;
+                /** @description The Unix time in seconds. Reject requests that are more than five minutes old. */
+                "webhook-timestamp": string;
+                /** @description The signature in Standard Webhooks format: `v1,` followed by the signature in base64. During a secret rotation, the header contains two signatures, separated by a space. */
+                "webhook-signature": string;
+                /** @description A copy of `webhook-id`, if `channels.webhook.svix_headers` is set. */
+                "svix-id"?: string;
+                /** @description A copy of `webhook-timestamp`, if `channels.webhook.svix_headers` is set. */
+                "svix-timestamp"?: string;
+                /** @description A copy of `webhook-signature`, if `channels.webhook.svix_headers` is set. */
+                "svix-signature"?: string;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                /**
+                 * @example {
+                 *       "type": "reply.received",
+                 *       "timestamp": "2026-11-23T13:25:00.000Z",
+                 *       "account": "acme",
+                 *       "data": {
+                 *         "channel": "whatsapp",
+                 *         "provider": "whatsapp",
+                 *         "provider_id": "wamid.HBgNNDkx",
+                 *         "from": "+4915112345678",
+                 *         "type": "button",
+                 *         "text": "Confirm",
+                 *         "in_reply_to": {
+                 *           "id": "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f",
+                 *           "to": "+4915112345678",
+                 *           "client_ref": "visit-4711"
+                 *         },
+                 *         "original": {
+                 *           "id": "wamid.HBgNNDkx",
+                 *           "from": "4915112345678",
+                 *           "type": "button",
+                 *           "button": {
+                 *             "text": "Confirm",
+                 *             "payload": "yes-4711"
+                 *           }
+                 *         }
+                 *       }
+                 *     }
+                 */
+                "application/json": components["schemas"]["ReplyEvent"];
             };
         };
         responses: {

@@ -54,3 +54,11 @@ reports:
     - {pointer: /MessageStatus, values: [delivered, read], outcome: delivered}
     - {pointer: /MessageStatus, values: [undelivered, failed, canceled], outcome: failed}
     - {pointer: /MessageStatus, values: [accepted, scheduled, queued, sending, sent], outcome: sent}
+# The fields: https://www.twilio.com/docs/messaging/guides/webhook-request
+# The keywords are those on which Twilio itself acts; see its support article 223134027.
+replies:
+  id_pointer: /MessageSid
+  from_pointer: /From
+  text_pointer: /Body
+  stop: [STOP, STOPALL, UNSUBSCRIBE, CANCEL, END, QUIT, REVOKE, OPTOUT]
+  start: [START, UNSTOP, "YES"]

@@ -56,3 +56,10 @@ reports:
     - {pointer: /status, values: [delivered], outcome: delivered}
     - {pointer: /status, values: [expired, failed, rejected], outcome: failed}
     - {pointer: /status, values: [accepted, buffered, unknown], outcome: sent}
+# The fields: https://developer.vonage.com/messaging/sms/guides/inbound-sms
+replies:
+  id_pointer: /messageId
+  from_pointer: /msisdn
+  text_pointer: /text
+  stop: [STOP, STOPALL, UNSUBSCRIBE]
+  start: [START, UNSTOP]

@@ -27,7 +27,7 @@ export interface EventOptions extends Omit<api.Submission, "channel" | "type" | 
     timestamp?: Date | string;
 }
 export type SendResult = api.Receipt & Pick<api.BatchLine, "replayed" | "replicas">;
-export type Callback = api.MessageEvent | api.EndpointEvent | api.QuotaEvent;
+export type Callback = api.MessageEvent | api.ReplyEvent | api.EndpointEvent | api.QuotaEvent;
 export type MessageFilter = NonNullable<api.operations["listMessages"]["parameters"]["query"]>;
 /** A request was rejected, or got no usable response. */
 export declare class ForebayError extends Error {

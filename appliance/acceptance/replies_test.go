@@ -1,0 +1,489 @@
+package acceptance
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/getkin/kin-openapi/openapi3"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/cluster"
+	"forebay/appliance/config"
+	"forebay/appliance/delivery"
+	"forebay/appliance/erasure"
+	"forebay/appliance/testenv/sim"
+	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
+	"forebay/sink/sinktest"
+)
+
+const (
+	patient     = "+4915112345678"
+	replySecret = "secret"
+)
+
+// replyFixture has the accounts "acme" and "bob", which share the providers "wa", "twilio" and
+// "vonage". The reply_account of the first two is "acme". Vonage is Twilio's fallback.
+type replyFixture struct {
+	*appliancetest.Node
+	t              *testing.T
+	bob            *appliancetest.Node
+	graphAPI       *fakeGraphAPI
+	receiver       *appliancetest.WebhookReceiver
+	isTwilioDown   atomic.Bool
+	providerConfig map[string]*config.Provider
+}
+
+func newReplyFixture(t *testing.T) *replyFixture {
+	f := &replyFixture{t: t, graphAPI: new(fakeGraphAPI), receiver: appliancetest.NewWebhookReceiver(t)}
+	sms := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/twilio" && f.isTwilioDown.Load() {
+			w.WriteHeader(http.StatusUnauthorized)
+		}
+		_, _ = io.WriteString(w, `{"sid":"SM1","messages":[{"status":"0","message-id":"1"}]}`)
+	}))
+	secretFile := filepath.Join(t.TempDir(), "secret")
+	must(t, "write a secret", os.WriteFile(secretFile, []byte(replySecret), 0o600))
+	c, _, err := appliancetest.NewConfigFile(t, strings.NewReplacer("SECRET", secretFile, "SMS", sms.URL,
+		"META", sim.NewServer(t, f.graphAPI).URL).Replace(`providers:
+  wa: {channel: whatsapp, base_url: "META", phone_number_id: "7", access_token_file: "SECRET", app_secret_file: "SECRET", reply_account: acme}
+  twilio: {preset: twilio, url: "SMS/twilio", allow_cidrs: [127.0.0.0/8], username: u, token_file: "SECRET", from: f, reply_account: acme, fallback: vonage}
+  vonage: {preset: vonage, url: "SMS/vonage", allow_cidrs: [127.0.0.0/8], username: u, token_file: "SECRET", from: f, replies: {stop: [HALT]}}
+`)).Files().Load()
+	must(t, "load the providers", err)
+	f.providerConfig = c.Providers
+	return f
+}
+
+func (f *replyFixture) configure(c *config.Config) {
+	appliancetest.WithWebhooks(c)
+	c.HTTP.PublicURL, c.Providers = "https://forebay.test", f.providerConfig
+}
+
+func (f *replyFixture) useNode(n *appliancetest.Node) {
+	bob := *n
+	bob.APIKey = appliancetest.EnsureAccount(f.t, n.Admin, "bob", "premium")
+	f.Node, f.bob = n, &bob
+	for _, name := range []string{"acme", "bob"} {
+		_, err := n.Admin.PatchAccount(f.t.Context(), name, account.FieldChanges{
+			CallbackURL: new(f.receiver.URL + "/" + name), Providers: &[]string{"wa", "twilio", "vonage"}})
+		must(f.t, "set up "+name, err)
+	}
+}
+
+func startReplyFixture(t *testing.T, options ...appliancetest.Option) *replyFixture {
+	f := newReplyFixture(t)
+	f.useNode(appliancetest.Start(t, append(options, f.configure)...))
+	return f
+}
+
+// whatsAppText returns an incoming message as in Meta's "Text messages webhook reference".
+func whatsAppText(id, text, quotedID string) string {
+	quote := ""
+	if quotedID != "" {
+		quote = fmt.Sprintf(`"context":{"from":"15550783881","id":%q},`, quotedID)
+	}
+	return fmt.Sprintf(`{%s"from":%q,"id":%q,"timestamp":"1770000000","type":"text","text":{"body":"%s"}}`,
+		quote, patient[1:], id, text)
+}
+
+func postWhatsAppUpdates(n *appliancetest.Node, field string, updates ...string) (status int) {
+	body := fmt.Sprintf(`{"object":"whatsapp_business_account","entry":[{"changes":[{"field":%q,
+		"value":{"metadata":{"phone_number_id":"7"},%[1]q:[%s]}}]}]}`, field, strings.Join(updates, ","))
+	status, _ = n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/whatsapp", body,
+		"X-Hub-Signature-256", sinktest.HubSignature(replySecret, []byte(body)))
+	return status
+}
+
+func (f *replyFixture) postWhatsApp(wantStatus int, messages ...string) {
+	f.t.Helper()
+	if status := postWhatsAppUpdates(f.Node, "messages", messages...); status != wantStatus {
+		f.t.Fatalf("Meta got %d, want %d", status, wantStatus)
+	}
+}
+
+func (f *replyFixture) replyPath(provider string) string {
+	f.t.Helper()
+	p, err := admin.Call[delivery.ProviderStatus](f.t.Context(), f.Admin.Client, "GET /providers/"+provider, nil)
+	must(f.t, "show the provider", err)
+	path, ok := strings.CutPrefix(p.ReplyURL, "https://forebay.test")
+	if !ok {
+		f.t.Fatalf("reply URL = %q", p.ReplyURL)
+	}
+	return path
+}
+
+// postTwilio posts a form as in https://www.twilio.com/docs/messaging/guides/webhook-request.
+func (f *replyFixture) postTwilio(path, id, text string) (status int, response string) {
+	form := url.Values{"MessageSid": {id}, "From": {patient}, "To": {"+15017122661"}, "Body": {text}, "NumMedia": {"0"}}
+	return f.RequestWithoutDefaultHeaders(http.MethodPost, path, form.Encode(),
+		"Content-Type", "application/x-www-form-urlencoded")
+}
+
+// replyBySMS posts a reply that must be accepted. Vonage's request is that of
+// https://developer.vonage.com/messaging/sms/guides/inbound-sms.
+func (f *replyFixture) replyBySMS(provider, id, text string) {
+	f.t.Helper()
+	var status int
+	var response string
+	if path := f.replyPath(provider); provider == "twilio" {
+		status, response = f.postTwilio(path, id, text)
+	} else {
+		query := url.Values{"messageId": {id}, "msisdn": {patient[1:]}, "to": {"447700900000"}, "text": {text}, "type": {"text"}}
+		status, response = f.RequestWithoutDefaultHeaders(http.MethodGet, path+"?"+query.Encode(), "")
+	}
+	if status != http.StatusOK || response != "<Response/>" {
+		f.t.Fatalf("%s got %d %s", provider, status, response)
+	}
+}
+
+// replyBodies waits for callbacks in flight, and returns the replies that an account has received.
+func (f *replyFixture) replyBodies(account string) []string {
+	time.Sleep(2 * time.Second)
+	return slices.DeleteFunc(f.receiver.AcceptedBodies("/"+account), func(body string) bool {
+		return !strings.HasPrefix(body, `{"type":"reply.received"`)
+	})
+}
+
+func (f *replyFixture) checkReplies(account string, wantTexts ...string) {
+	f.t.Helper()
+	var texts []string
+	for _, body := range f.replyBodies(account) {
+		var event struct{ Data struct{ Text string } }
+		must(f.t, "decode "+body, json.Unmarshal([]byte(body), &event))
+		texts = append(texts, event.Data.Text)
+	}
+	if slices.Sort(texts); !slices.Equal(texts, slices.Sorted(slices.Values(wantTexts))) {
+		f.t.Errorf("%s got the replies %q, want %q", account, texts, wantTexts)
+	}
+}
+
+func (f *replyFixture) checkCount(series string, want float64) {
+	f.t.Helper()
+	if got := f.Metric(series); got != want {
+		f.t.Errorf("%s = %v, want %v", series, got, want)
+	}
+}
+
+// sendWhatsApp returns the IDs that Forebay and Meta have given to a new message.
+func (f *replyFixture) sendWhatsApp(n *appliancetest.Node, to string) (id, wamid string) {
+	m := whatsAppSubmission(to)
+	m["client_ref"], m["metadata"] = "visit-1", map[string]string{"room": "4"}
+	id = n.MustSubmit(m)
+	n.WaitForStatus(id, "sent")
+	wamid, _ = f.graphAPI.lastMessage()
+	return id, wamid
+}
+
+func TestReplyGoesToAccountOfQuotedMessageOrToReplyAccount(t *testing.T) {
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		f := startReplyFixture(t, options...)
+		id, wamid := f.sendWhatsApp(f.bob, patient)
+		quoting := whatsAppText("in.1", "Yes", wamid)
+		for range 2 { // Meta repeats requests, and batches them differently
+			f.postWhatsApp(200, quoting, quoting, whatsAppText("in.2", `Hi \u0000 \ud83d`, ""))
+			f.postWhatsApp(200, quoting, whatsAppText("in.3", "Old", "wamid.unknown"))
+			f.replyBySMS("twilio", "SM9", "See you & thanks")
+		}
+		// Only bob has sent to the person, but that does not prove that the others are for bob.
+		f.checkReplies("acme", "Hi \x00 \uFFFD", "Old", "See you & thanks")
+		want := `{"type":"reply.received","timestamp":"2026-02-02T02:40:00.000Z","account":"bob","data":{` +
+			`"channel":"whatsapp","provider":"wa","provider_id":"in.1","from":"` + patient + `","type":"text","text":"Yes",` +
+			`"in_reply_to":{"id":"` + id + `","to":"` + patient + `","client_ref":"visit-1","metadata":{"room":"4"}},` +
+			`"original":` + quoting + `}}`
+		if got := f.replyBodies("bob"); !slices.Equal(got, []string{want}) {
+			t.Errorf("bob got\n%s\nwant\n%s", got, want)
+		}
+		f.checkCount(`forebay_replies_total{outcome="accepted"}`, 4)
+
+		doc, err := openapi3.NewLoader().LoadFromData([]byte(f.MustGet("/openapi.yaml")))
+		must(t, "load the OpenAPI document", err)
+		for _, body := range append(f.replyBodies("acme"), want) {
+			var event any
+			must(t, "decode "+body, json.Unmarshal([]byte(body), &event))
+			must(t, "validate "+body, doc.Components.Schemas["ReplyEvent"].Value.VisitJSON(event))
+		}
+
+		// A reply to a deleted account's message is nobody else's.
+		must(t, "delete bob", f.Admin.DeleteAccount(t.Context(), "bob", "cancel"))
+		f.postWhatsApp(200, whatsAppText("in.4", "For bob", wamid))
+		f.replyBySMS("vonage", "1", "There is no reply_account")
+		f.checkCount(`forebay_replies_total{outcome="unassigned"}`, 2)
+		f.checkReplies("acme", "Hi \x00 \uFFFD", "Old", "See you & thanks")
+	})
+}
+
+// An automatic reply can overtake the outcome of the attempt.
+func TestReplyWaitsForQuotedMessageToBeRecorded(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := startReplyFixture(t)
+		m := whatsAppSubmission(patient)
+		m["send_at"] = time.Now().Add(500 * time.Millisecond)
+		f.bob.MustSubmit(m)
+		f.postWhatsApp(200, whatsAppText("in.1", "I am away", "wamid.1"))
+		f.checkReplies("bob", "I am away")
+		f.checkReplies("acme")
+	})
+}
+
+// Meta enforces the preference itself, and for marketing templates only.
+func TestMarketingPreferenceIsPassedOnAndChangesNoSuppression(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := startReplyFixture(t)
+		f.sendWhatsApp(f.Node, patient)
+		post := func(value string) {
+			status := postWhatsAppUpdates(f.Node, "user_preferences", fmt.Sprintf(
+				`{"wa_id":%q,"category":"marketing_messages","value":%q,"timestamp":1770000000}`, patient[1:], value))
+			if status != 200 {
+				t.Fatalf("Meta got %d", status)
+			}
+		}
+		post("stop")
+		post("stop")
+		f.postWhatsApp(200, whatsAppText("in.1", "STOP", "")) // WhatsApp has no keywords
+		f.sendWhatsApp(f.Node, patient)
+		if status, text := f.Request(http.MethodPut, "/v1/suppressions/"+patient, `{"reason":"unsubscribe"}`); status != 204 {
+			t.Fatalf("add to the suppression list: %d %s", status, text)
+		}
+		post("resume")
+		f.WaitForStatus(f.MustSubmit(whatsAppSubmission(patient)), "suppressed")
+		f.checkReplies("acme", "", "", "STOP")
+	})
+}
+
+func TestBadReplyGets4xxAndChangesNothing(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := startReplyFixture(t)
+		path := f.replyPath("twilio")
+		_, vonageToken, _ := strings.Cut(f.replyPath("vonage"), "vonage/")
+		for _, c := range []struct {
+			name, path, id, text string
+			want                 int
+		}{
+			{"forged token", path + "A", "SM1", "STOP", 403},
+			{"another provider's token", "/hooks/http/twilio/" + vonageToken, "SM1", "STOP", 403},
+			{"provider without replies", "/hooks/http/wa/" + vonageToken, "SM1", "STOP", 403},
+			{"no ID", path, "", "STOP", 400},
+			{"oversized", path, "SM1", strings.Repeat("x", 40<<10), 413},
+		} {
+			if status, text := f.postTwilio(c.path, c.id, c.text); status != c.want {
+				t.Errorf("%s: got %d %s, want %d", c.name, status, text, c.want)
+			}
+		}
+		f.checkCount(`forebay_reports_total{outcome="rejected",source="http"}`, 4)
+		f.checkCount(`forebay_reports_total{outcome="unreadable",source="http"}`, 1)
+		// The request can also have the replies to other accounts.
+		f.postWhatsApp(400, whatsAppText("in.1", strings.Repeat("x", 200<<10), ""), whatsAppText("in.2", "Valid", ""))
+		f.checkCount(`forebay_reports_total{outcome="unreadable",source="whatsapp"}`, 1)
+		f.checkReplies("acme", "Valid")
+	})
+}
+
+func TestRepliesAreLimitedByTheirAccountsStorageQuota(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := startReplyFixture(t, withSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 1, Burst: 1,
+			MaxConcurrent: 1, MessagesPerDay: 1, BytesPerDay: 4 << 20}))
+		_, err := f.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Plan: new("small")})
+		must(t, "change the plan", err)
+		_, wamid := f.sendWhatsApp(f.bob, patient)
+		large := func(i int) string { return whatsAppText(fmt.Sprint("in.", i), strings.Repeat("x", 100<<10), "") }
+		accepted := 0
+		for accepted < 30 && postWhatsAppUpdates(f.Node, "messages", large(accepted)) == 200 {
+			accepted++
+		}
+		// Each reply has its text twice. Neither the rate limit nor the message quota applies.
+		if got := len(f.replyBodies("acme")); accepted != 20 || got != accepted {
+			t.Fatalf("%d replies were accepted and %d passed on, want 20", accepted, got)
+		}
+		f.postWhatsApp(200, large(0))
+		f.postWhatsApp(429, large(accepted), whatsAppText("other", "For bob", wamid))
+		f.checkReplies("bob", "For bob")
+		f.checkCount(`forebay_replies_total{outcome="over_quota"}`, 2)
+	})
+}
+
+func TestRepliesAreExportedAndErasedWithTheirSender(t *testing.T) {
+	t.Parallel()
+	simulateWithEachStoreFixture(t, func(t *testing.T, w storeFixture, options ...appliancetest.Option) {
+		f := startReplyFixture(t, options...)
+		f.replyBySMS("twilio", "SM1", "my-diagnosis")
+		f.checkReplies("acme", "my-diagnosis")
+		f.receiver.FailNext("/acme", 1<<30)
+		f.postWhatsApp(200, whatsAppText("in.1", "my-diagnosis", ""))
+		// WhatsApp spells the numbers of some countries differently.
+		const otherSpelling = "+4915199999999"
+		_, wamid := f.sendWhatsApp(f.bob, otherSpelling)
+		f.postWhatsApp(200, whatsAppText("in.2", "my-diagnosis", wamid))
+		// A client that cancels by phone number does not cancel the waiting reply.
+		f.Request(http.MethodDelete, "/v1/messages?client_ref="+url.QueryEscape(patient), "")
+
+		for address, want := range map[string]int{patient: 2, otherSpelling: 1} {
+			var export strings.Builder
+			_, err := f.Admin.Stream(t.Context(), "POST /exports", erasure.DataSubject{To: address}, &export)
+			must(t, "export", err)
+			if got := strings.Count(export.String(), `"reply.received"`); got != want || strings.Contains(export.String(), "canceled") {
+				t.Errorf("the export of %s has %d replies, want %d:\n%s", address, got, want, &export)
+			}
+			resp, err := f.Admin.Erase(t.Context(), erasure.DataSubject{To: address})
+			if err != nil || resp.Erased != 2 {
+				t.Errorf("erase %s: got %+v, %v; want 2 messages", address, resp, err)
+			}
+		}
+		f.receiver.FailNext("/acme", 0)
+		f.checkReplies("acme", "my-diagnosis")
+		if w.pg != nil {
+			for _, text := range []string{"my-diagnosis", patient[1:]} {
+				if rows := appliancetest.SearchPostgres(t, w.pg.URL(), text); len(rows) > 0 {
+					t.Errorf("the database still has %q", rows)
+				}
+			}
+		}
+	})
+}
+
+func TestTextRetentionAppliesToReplies(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := startReplyFixture(t, withSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 1, Burst: 1,
+			MaxConcurrent: 1, MessageTextRetention: account.Duration(time.Minute)}))
+		_, err := f.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Plan: new("small")})
+		must(t, "change the plan", err)
+		f.replyBySMS("twilio", "SM1", "my-diagnosis")
+		f.checkReplies("acme", "my-diagnosis")
+		ids, err := f.Admin.MessageIDs(t.Context(), appliancetest.MessageQuery{Account: "acme"})
+		if err != nil || len(ids) != 1 {
+			t.Fatalf("list the callback: %v, %v", ids, err)
+		}
+		hasText := func() bool {
+			text, _ := f.Admin.MessageWithContent(t.Context(), ids[0])
+			return strings.Contains(text, "my-diagnosis")
+		}
+		if !hasText() {
+			t.Fatal("the callback has no text")
+		}
+		appliancetest.EventuallyWithSlowPolling(t, time.Hour, "the text is deleted", func() bool { return !hasText() })
+	})
+}
+
+// The node that has acknowledged a reply is lost before the database has it, and the provider
+// repeats the reply to another node.
+func TestAcknowledgedReplySurvivesItsNodeAndArrivesOnce(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f, pg := newReplyFixture(t), sinktest.StartPostgres(t)
+		c := appliancetest.StartCluster(t, 3, f.configure, appliancetest.WithPostgres(pg.URL()))
+		followers := c.Followers()
+		f.useNode(c.Nodes[followers[0]])
+		_, wamid := f.sendWhatsApp(f.Node, patient)
+		pg.Stop(sinktest.StopImmediate)
+		// Without the database, nobody can say whose message is quoted.
+		f.postWhatsApp(503, whatsAppText("in.0", "Quoting", wamid))
+		f.postWhatsApp(200, whatsAppText("in.2", "Repeated", ""))
+		// A response before the end of this partition would leave the reply on one node.
+		sim.NetworkOf(t).Isolate(appliancetest.HostName(followers[0]))
+		heal := time.AfterFunc(300*time.Millisecond, sim.NetworkOf(t).Heal)
+		f.postWhatsApp(200, whatsAppText("in.1", "Lost node", ""))
+		if heal.Stop() {
+			t.Fatal("the reply was acknowledged before it was replicated")
+		}
+		c.Kill(followers[0])
+		f.Node = c.Nodes[followers[1]]
+		f.postWhatsApp(200, whatsAppText("in.2", "Repeated", ""))
+		f.checkReplies("acme")
+		pg.Start()
+		appliancetest.Eventually(t, 5*time.Minute, "the replies arrive", func() bool { return len(f.replyBodies("acme")) >= 2 })
+		time.Sleep(30 * time.Second)
+		f.checkReplies("acme", "Lost node", "Repeated")
+	})
+}
+
+func TestRepliesAreNotStoredUntilUpgradeIsFinalized(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := startReplyFixture(t, withFormatVersion1(t))
+		f.postWhatsApp(200, whatsAppText("in.1", "Before", ""))
+		f.checkCount(`forebay_replies_total{outcome="unassigned"}`, 1)
+		_, err := admin.Call[any](t.Context(), f.Admin.Client, "POST /upgrade/finalize?confirm=true", nil)
+		must(t, "finalize the upgrade", err)
+		f.postWhatsApp(200, whatsAppText("in.2", "After", ""))
+		f.checkReplies("acme", "After")
+	})
+}
+
+func TestReplyURLIsOnlyForAdminsAndEndsWithTheProvidersToken(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := startReplyFixture(t)
+		path := f.replyPath("twilio")
+		for _, role := range []string{admin.RoleViewer, admin.RoleOperator, admin.RoleAdmin} {
+			token, err := admin.Call[cluster.CreateTokenResponse](t.Context(), f.Admin.Client, "POST /tokens",
+				map[string]string{"name": role, "role": role})
+			must(t, "create a token", err)
+			client, err := admin.NewClient(f.OpsURL, token.Secret)
+			must(t, "create a client", err)
+			client.Dial = sim.Dialer(t)
+			t.Cleanup(client.Close)
+			for _, route := range []string{"GET /providers", "GET /providers/twilio"} {
+				var response strings.Builder
+				_, err = client.Stream(t.Context(), route, nil, &response)
+				must(t, route, err)
+				want := role == admin.RoleAdmin && route == "GET /providers/twilio"
+				if got := strings.Contains(response.String(), path); got != want {
+					t.Errorf("%s as %s: shows the URL = %v, want %v", route, role, got, want)
+				}
+			}
+		}
+
+		must(t, "stop", f.Stop())
+		f.Node = f.Restart()
+		f.replyBySMS("twilio", "SM1", "After a restart")
+		if got := f.replyPath("twilio"); got != path {
+			t.Errorf("a restart has changed the URL from %s to %s", path, got)
+		}
+		must(t, "stop", f.Stop())
+		must(t, "replace the token", os.WriteFile(f.providerConfig["twilio"].HTTP.TokenFile, []byte("new"), 0o600))
+		f.Node = f.Restart()
+		if status, _ := f.postTwilio(path, "SM2", "Forged"); status != 403 {
+			t.Errorf("the old URL: got %d, want 403", status)
+		}
+	})
+}
+
+func TestStopBlocksSMSOfThoseWhoHaveSentUntilStart(t *testing.T) {
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		f := startReplyFixture(t, options...)
+		check := func(n *appliancetest.Node, provider, want string) {
+			t.Helper()
+			n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "http", "provider": provider,
+				"to": patient, "body": "Hello", "priority": "critical"}), want)
+		}
+		check(f.bob, "twilio", "sent")
+		f.replyBySMS("twilio", "SM1", "Please stop by")
+		check(f.bob, "twilio", "sent")
+		f.replyBySMS("twilio", "SM2", " Stop\n")
+		check(f.bob, "twilio", "suppressed")
+		f.sendWhatsApp(f.bob, patient)
+		check(f.Node, "vonage", "sent") // acme has not sent through Twilio
+		f.isTwilioDown.Store(true)
+		check(f.bob, "twilio", "suppressed")
+		f.isTwilioDown.Store(false)
+
+		f.replyBySMS("vonage", "1", "START")
+		check(f.bob, "vonage", "suppressed")
+		f.replyBySMS("vonage", "2", "STOP") // replaced by the operator's list
+		check(f.Node, "vonage", "sent")
+		f.replyBySMS("vonage", "3", "halt") // no account gets this reply
+		f.replyBySMS("twilio", "SM3", "START")
+		check(f.bob, "twilio", "sent")
+		check(f.Node, "twilio", "suppressed")
+		f.checkReplies("acme", "Please stop by", " Stop\n", "START")
+	})
+}
