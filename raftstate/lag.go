@@ -10,6 +10,7 @@ func (p *peerSet) trackLag() {
 	for _, node := range p.otherNodes() {
 		isReachable := p.respondedRecently(node)
 		p.updatePeerInfo(node, func(info *peerInfo) {
+			info.dueIndex, info.nextDueIndex = info.nextDueIndex, appliedIndex
 			if !isReachable || info.AppliedIndex >= info.lagTargetIndex {
 				info.lagTargetIndex, info.lagTargetSetAt = appliedIndex, time.Now()
 			}

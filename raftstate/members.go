@@ -67,6 +67,7 @@ func (m *Members) List() (list []roster.Member) {
 		info, isSelf := m.peers.infoFor(node), node == m.cfg.NodeID
 		if isSelf {
 			info.AppliedIndex, info.Versions = m.raft.AppliedIndex(), m.peers.net.Versions()
+			info.dueIndex = lastIndex
 		}
 		if isSelf && m.cfg.StatusSummary != nil {
 			info.Summary = m.cfg.StatusSummary()
@@ -80,7 +81,7 @@ func (m *Members) List() (list []roster.Member) {
 		}
 		if member.Reachable {
 			member.LaggingSince, member.LagCause = info.lag()
-			member.RaftLogLag = new(lastIndex - min(info.AppliedIndex, lastIndex))
+			member.RaftLogLag = new(info.dueIndex - min(info.AppliedIndex, info.dueIndex))
 		}
 		if node == leaderID {
 			member.Role = "leader"

@@ -190,6 +190,18 @@ func TestClusterStatusReportsRolesReachabilityAndLag(t *testing.T) {
 				t.Fatalf("node %d reports node %d as the leader, which is not running", nodeID, leader)
 			}
 		}
+		// The cluster writes an entry each second, and pings as often. Whatever the phase between the
+		// two, a healthy peer has no lag.
+		for range 20 {
+			time.Sleep(110 * time.Millisecond)
+			s, err := c.Nodes[c.Followers()[0]].Admin.Cluster(t.Context())
+			must(t, "get the members", err)
+			for _, m := range s.Members {
+				if m.Node != c.Followers()[0] && *m.RaftLogLag != 0 {
+					t.Fatalf("node %d has a lag of %d", m.Node, *m.RaftLogLag)
+				}
+			}
+		}
 		stoppedNode := c.Followers()[0]
 		c.Stop(stoppedNode)
 		survivor := c.Nodes[c.WaitForLeader()]

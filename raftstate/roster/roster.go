@@ -64,8 +64,8 @@ type Member struct {
 	Address   string `json:"address"`
 	Role      string `json:"role"`      // leader, voter or nonvoter
 	Reachable bool   `json:"reachable"` // the member has responded to a recent ping
-	// RaftLogLag is how many Raft log entries the member has yet to apply. It is nil if the member
-	// is unreachable.
+	// RaftLogLag is how many Raft log entries the member has yet to apply, not counting those of the
+	// last second for another node. It is nil if the member is unreachable.
 	RaftLogLag *uint64 `json:"lag,omitzero"`
 	// ClockAheadSeconds is a lower bound on how far the member's clock is ahead of this node's
 	// clock. A negative value means that the member's clock is behind.
