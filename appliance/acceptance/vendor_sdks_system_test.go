@@ -3,6 +3,7 @@
 package acceptance
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"net/http"
@@ -114,7 +115,8 @@ func TestPresetsSendSameRequestsAsVendorsSDKs(t *testing.T) {
 				ours := <-requests
 				// These two values vary, so the package gets them from our request.
 				ttl, _ := strconv.Atoi(ours.Fields.Get(vendor.ttlField))
-				callback := ours.Fields.Get(vendor.callbackField)
+				// If our request lacks the field, the requests differ.
+				callback := cmp.Or(ours.Fields.Get(vendor.callbackField), "https://example.org/missing")
 				lowest, highest := min(c.ttl-time.Since(start), vendor.maxTTL), min(c.ttl, vendor.maxTTL)
 				if got := time.Duration(ttl) * vendor.ttlUnit; got < lowest || got > highest {
 					t.Errorf("%s is %v, want %v to %v", vendor.ttlField, got, lowest, highest)
