@@ -78,7 +78,7 @@ func (rt *Router) replyURL(provider string) string {
 	if !settings.HasReplies() || publicURL == "" || err != nil {
 		return ""
 	}
-	return strings.TrimSuffix(publicURL, "/") + "/hooks/http/" + provider + "/" + token
+	return gateway.HookURL(publicURL, provider, token)
 }
 
 func (rt *Router) tokenMAC(purpose string, id message.ID) ([]byte, error) {

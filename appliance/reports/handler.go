@@ -233,7 +233,8 @@ func (h *Handler) Failures() []sink.ReportFailureStreak {
 	hasProvider := map[string]bool{}
 	for name, provider := range h.providers.Load().byName {
 		isHTTP := provider.Channel == message.ChannelHTTP.String()
-		if !isHTTP || provider.HTTP.RequestsReports(publicURL, name) {
+		if !isHTTP || provider.HTTP.RequestsReports(publicURL, name) ||
+			provider.HTTP.HasReplies() && publicURL != "" {
 			hasProvider[provider.Channel] = true
 		}
 	}

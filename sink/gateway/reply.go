@@ -46,9 +46,8 @@ func (s *Settings) validateReplies() (errs []ConfigError) {
 
 // ParseReply reads a reply from the result of FieldsAsJSON. The error has no personal data.
 func (s *Settings) ParseReply(fields []byte) (sink.Reply, error) {
-	valueAt := func(pointer string) string { return append(jsonValuesAt(fields, pointer), "")[0] }
-	r := sink.Reply{ProviderID: valueAt(s.Replies.IDPointer), Type: "text", Original: fields,
-		From: strings.TrimSpace(valueAt(s.Replies.FromPointer))}
+	r := sink.Reply{ProviderID: jsonValueAt(fields, s.Replies.IDPointer), Type: "text",
+		From: strings.TrimSpace(jsonValueAt(fields, s.Replies.FromPointer)), Original: fields}
 	// The text can be empty, as in an MMS. If it is missing, the request is probably a report.
 	texts := jsonValuesAt(fields, s.Replies.TextPointer)
 	if r.ProviderID == "" || len(texts) == 0 {
