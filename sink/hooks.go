@@ -127,8 +127,8 @@ const minRedeliveryDelay = 10 * time.Millisecond
 // TTL so that the new delivery is due at NextAttemptAt and keeps the original expiry time.
 func (h *StoreHooks) PrepareRedelivery(r message.Record) message.Record {
 	r.Destination, r.AgeSinceAcceptance = h.Router.Destination(&r.Message), time.Since(r.AcceptedAt())
-	if r.FallbackProvider != "" { // the reported error concerns that provider
-		r.Destination = DestinationAtProvider(r.Destination, r.FallbackProvider)
+	if r.CurrentProvider != "" { // the reported error concerns that provider
+		r.Destination = DestinationAtProvider(r.Destination, r.CurrentProvider)
 	}
 	remainingTTL, hasTTL := r.RemainingTTL()
 	if r.SendAt = r.NextAttemptAt; time.Until(r.SendAt) < minRedeliveryDelay {

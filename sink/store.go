@@ -75,7 +75,7 @@ type Store interface {
 	LiftStop(ctx context.Context, provider, phoneNumber string) error
 
 	// ListSenders returns, in any order, the accounts that have a stored message to a phone number
-	// whose message.State.SentThrough is provider. A store may ignore all but an account's newest
+	// whose message.State.CurrentProvider is provider. A store may ignore all but an account's newest
 	// 100,000 messages to the number.
 	ListSenders(ctx context.Context, provider, phoneNumber string) (accounts []string, err error)
 

@@ -52,7 +52,7 @@ func (h *Handler) findSenders(ctx context.Context, provider, phoneNumber string)
 		Channel: message.ChannelHTTP, Mode: message.LiveOnly, OmitContent: true, Limit: 1000})
 	for i := range newest.Records {
 		r := &newest.Records[i]
-		if r.SentThrough == "" && (!r.SentAt.IsZero() || r.MaybeSent) &&
+		if r.CurrentProvider == "" && (!r.SentAt.IsZero() || r.MaybeSent) &&
 			h.cfg.Channels.CanSendThrough(r.Account, provider) {
 			accounts = append(accounts, r.Account)
 		}

@@ -42,7 +42,7 @@ func TestStopBlocksTheAccountsThatSentThroughTheProvider(t *testing.T) {
 			}
 		}
 		sentThrough := func(provider string) message.State {
-			return message.State{Status: message.Sent, SentAt: time.Now(), SentThrough: provider}
+			return message.State{Status: message.Sent, SentAt: time.Now(), CurrentProvider: provider}
 		}
 		insert("ab1", false, sentThrough("a"))
 		insert("ab1", false, sentThrough("b"))

@@ -50,7 +50,7 @@
 //	                                  without an address, the number of entries on the list
 //	s account address 0             → the address's entries that have a scope; see scopedEntry
 //	k provider 0 address 0 account  → empty; only for entries that a STOP has added
-//	h hash(provider, to) account id → empty; only for messages with a SentThrough
+//	h hash(provider, to) account id → empty; only for http messages with a CurrentProvider
 //	b hash(account, to) id          → empty; for each recipient of a suppressible delivery
 //	x "head"                        → the Checkpoint
 //	x "paused"                      → when delivery was paused (Unix ns); absent unless paused

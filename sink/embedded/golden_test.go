@@ -85,7 +85,7 @@ func writeEveryKindOfKey(t *testing.T, f *fixture) {
 // writeSMSAndStop writes the kinds of key that format version 2 has added.
 func writeSMSAndStop(f *fixture) {
 	r := f.newRecord(message.Message{To: "+491"})
-	r.Channel, r.Status, r.SentThrough = message.ChannelHTTP, message.Sent, "sms"
+	r.Channel, r.Status, r.CurrentProvider = message.ChannelHTTP, message.Sent, "sms"
 	f.insert(r)
 	stop := message.Suppression{Account: "account", Address: "+491", Scope: message.ScopeSMS,
 		Provider: "sms", Reason: message.ReasonUnsubscribe, CreatedAt: time.Now()}

@@ -36,8 +36,8 @@ func indexEntries(r *record) (entries []indexEntry) {
 		prefix := keyPrefixWithNameHash(keyPrefixProviderID, r.Channel, r.ProviderID)
 		add(append(prefix, r.ID[:]...), nil)
 	}
-	if r.SentThrough != "" {
-		add(append(senderKeyPrefix(r.SentThrough, r.To, r.Account), r.ID[:]...), nil)
+	if r.CurrentProvider != "" && r.Channel == message.ChannelHTTP {
+		add(append(senderKeyPrefix(r.CurrentProvider, r.To, r.Account), r.ID[:]...), nil)
 	}
 	if !r.ResendOf.IsZero() {
 		add(append(resendGroupKeyPrefix(r.ResendGroup()), r.ID[:]...), nil)

@@ -350,7 +350,7 @@ func (d *database) ListSenders(
 			key := it.Item().KeyCopy(nil)
 			next, ids := append(key, 0), []message.ID{idFromKey(key)}
 			err := d.forEachIndexedMessage(ctx, ids, snap.readMessage, func(r *record) error {
-				if r.SentThrough == provider && r.To == phoneNumber {
+				if r.CurrentProvider == provider && r.To == phoneNumber {
 					accounts = append(accounts, r.Account)
 					next = append(key[:len(key)-idLen], bytes.Repeat([]byte{0xff}, idLen+1)...)
 				}

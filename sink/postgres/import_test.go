@@ -50,7 +50,7 @@ func newImportFixture(t *testing.T, historySize int) *importFixture {
 	event := x.gen.record(`{"total":12}`)
 	event.Channel, event.Type, event.EndpointIDs = message.ChannelWebhook, "invoice.paid", []string{"ep_a", "ep_b"}
 	sms := x.gen.record("sms")
-	sms.Channel, sms.To, sms.Status, sms.SentThrough = message.ChannelHTTP, "+15005550007", message.Sent, "sms"
+	sms.Channel, sms.To, sms.Status, sms.CurrentProvider = message.ChannelHTTP, "+15005550007", message.Sent, "sms"
 	x.gen.baseTime = now.Add(-time.Minute)
 	x.inWAL = whatsApp()
 	x.withSource(t, func(s *embedded.Store) {

@@ -292,10 +292,10 @@ const listSendersSQL = `/* list_senders */ WITH RECURSIVE accounts (name) AS (SE
 			ORDER BY lower(left(recipient, 200)), account LIMIT 1)
 		FROM accounts WHERE name IS NOT NULL)
 	SELECT name FROM accounts CROSS JOIN LATERAL (SELECT FROM (
-			SELECT sent_through FROM messages WHERE recipient IS NOT NULL
+			SELECT current_provider FROM messages WHERE recipient IS NOT NULL
 				AND lower(left(recipient, 200)) = ANY(ARRAY[$2::text]) AND account = name
 			ORDER BY lower(left(recipient, 200)) DESC, id DESC LIMIT 100000) newest
-		WHERE sent_through = $1 LIMIT 1) found
+		WHERE current_provider = $1 LIMIT 1) found
 	WHERE name <> ''`
 
 // listSenders is ListSenders without regard to imports.

@@ -389,7 +389,7 @@ func (s *storeSuite) testListSenders(t *testing.T) {
 		s.insert(t, records...)
 		for i := range records {
 			records[i].State = sentState(records[i].ID.String())
-			records[i].SentThrough = provider
+			records[i].CurrentProvider = provider
 		}
 		s.updateStates(t, records...)
 		return records[0].ID

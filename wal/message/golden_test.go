@@ -60,15 +60,14 @@ func TestGoldenFormat(t *testing.T) {
 		}}
 		g.Bytes("state", s.AppendEncoded(nil))
 		for _, e := range []ReportExpectation{ReportNotExpected, ReportExpected} {
-			s = State{Status: Sent, ReportExpectation: e, FallbackProvider: "fallback"}
+			s = State{Status: Sent, ReportExpectation: e, CurrentProvider: "fallback"}
 			g.Bytes("state", s.AppendEncoded(nil))
 		}
-		g.Bytes("sent through", (&State{Status: Sent, SentThrough: "sms"}).AppendEncoded(nil))
 	})
 }
 
 func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
-	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 86, compat.V2: 12}, Message{}, State{})
+	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 86, compat.V2: 11}, Message{}, State{})
 }
 
 func TestEveryFieldIsEncoded(t *testing.T) {

@@ -35,12 +35,10 @@ type State struct {
 	RecipientStates []RecipientState `since:"2" number:"1"`
 	// ReportExpectation is decided by the provider that has or may have accepted the message.
 	ReportExpectation ReportExpectation `since:"2" number:"2"`
-	// FallbackProvider is set once the message has moved to a fallback provider. That provider then
-	// makes all further attempts, unless the message moves again.
-	FallbackProvider string `since:"2" number:"4"`
-	// SentThrough names the provider that has accepted a live message of the http channel, or may
-	// have. A recipient's STOP applies to the accounts whose messages name the provider.
-	SentThrough string `since:"2" number:"3"`
+	// CurrentProvider is the provider that the message has reached. It is set when the message moves
+	// to a fallback, which then makes all further attempts, and when an HTTP provider has or may have
+	// accepted a live message. A recipient's STOP applies to the accounts whose messages name it.
+	CurrentProvider string `since:"2" number:"3"`
 }
 
 // ReportExpectation says whether a message's provider sends a delivery report for it.
@@ -359,11 +357,10 @@ func (s *State) fillMissingFields(update State) {
 		}
 	}
 	s.ProviderID = cmp.Or(s.ProviderID, update.ProviderID)
-	s.SentThrough = cmp.Or(s.SentThrough, update.SentThrough)
 	s.DuplicateOf = cmp.Or(s.DuplicateOf, update.DuplicateOf)
 	s.MaybeSent = s.MaybeSent || update.MaybeSent
 	s.ReportExpectation = max(s.ReportExpectation, update.ReportExpectation)
-	s.FallbackProvider = cmp.Or(update.FallbackProvider, s.FallbackProvider)
+	s.CurrentProvider = cmp.Or(update.CurrentProvider, s.CurrentProvider)
 	if hasNewerAttempts(update.Attempts, s.Attempts) {
 		s.Attempts = update.Attempts
 	}

@@ -19,7 +19,3 @@ COMMENT ON COLUMN scoped_suppressions.scope IS 'One of bulk_email or sms.';
 COMMENT ON COLUMN scoped_suppressions.provider IS 'The provider through which the recipient replied STOP, or empty.';
 COMMENT ON TABLE suppression_counts IS
     'The number of rows of each account in suppressions and scoped_suppressions, updated in the same transaction.';
-
-ALTER TABLE messages ADD COLUMN sent_through text;
-COMMENT ON COLUMN messages.sent_through IS
-    'For a live message of the http channel, the provider that has accepted it, or may have. That can be a fallback.';
