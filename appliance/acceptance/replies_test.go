@@ -41,6 +41,7 @@ type replyFixture struct {
 	graphAPI       *fakeGraphAPI
 	receiver       *appliancetest.WebhookReceiver
 	isTwilioDown   atomic.Bool
+	reportPath     atomic.Pointer[string] // of the latest SMS
 	providerConfig map[string]*config.Provider
 }
 
@@ -49,6 +50,9 @@ func newReplyFixture(t *testing.T) *replyFixture {
 	sms := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/twilio" && f.isTwilioDown.Load() {
 			w.WriteHeader(http.StatusUnauthorized)
+		}
+		if u, err := url.Parse(r.FormValue("StatusCallback")); err == nil {
+			f.reportPath.Store(&u.Path)
 		}
 		_, _ = io.WriteString(w, `{"sid":"SM1","messages":[{"status":"0","message-id":"1"}]}`)
 	}))
@@ -185,6 +189,12 @@ func (f *replyFixture) sendWhatsApp(n *appliancetest.Node, to string) (id, wamid
 	return id, wamid
 }
 
+func (f *replyFixture) sendSMS(n *appliancetest.Node, provider, wantStatus string) {
+	f.t.Helper()
+	n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "http", "provider": provider,
+		"to": patient, "body": "Hello", "priority": "critical"}), wantStatus)
+}
+
 func TestReplyGoesToAccountOfQuotedMessageOrToReplyAccount(t *testing.T) {
 	t.Parallel()
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
@@ -281,8 +291,9 @@ func TestBadReplyGets4xxAndChangesNothing(t *testing.T) {
 				t.Errorf("%s: got %d %s, want %d", c.name, status, text, c.want)
 			}
 		}
-		f.checkCount(`forebay_reports_total{outcome="rejected",source="http"}`, 4)
-		f.checkCount(`forebay_reports_total{outcome="unreadable",source="http"}`, 1)
+		f.checkCount(`forebay_reports_total{outcome="rejected",source="http_reply"}`, 3)
+		f.checkCount(`forebay_reports_total{outcome="rejected",source="http"}`, 1)
+		f.checkCount(`forebay_reports_total{outcome="unreadable",source="http_reply"}`, 1)
 		// The request can also have the replies to other accounts.
 		f.postWhatsApp(400, whatsAppText("in.1", strings.Repeat("x", 200<<10), ""), whatsAppText("in.2", "Valid", ""))
 		f.checkCount(`forebay_reports_total{outcome="unreadable",source="whatsapp"}`, 1)
@@ -450,9 +461,17 @@ func TestReplyURLIsOnlyForAdminsAndEndsWithTheProvidersToken(t *testing.T) {
 		must(t, "stop", f.Stop())
 		must(t, "replace the token", os.WriteFile(f.providerConfig["twilio"].HTTP.TokenFile, []byte("new"), 0o600))
 		f.Node = f.Restart()
-		if status, _ := f.postTwilio(path, "SM2", "Forged"); status != 403 {
-			t.Errorf("the old URL: got %d, want 403", status)
+		f.sendSMS(f.Node, "twilio", "sent")
+		for range 5 {
+			if status, _ := f.postTwilio(path, "SM2", "STOP"); status != 403 {
+				t.Errorf("the old URL: got %d, want 403", status)
+			}
+			// Valid reports must not hide that every reply is lost.
+			if status, text := f.RequestWithoutDefaultHeaders(http.MethodGet, *f.reportPath.Load()+"?MessageStatus=sent", ""); status != 200 {
+				t.Fatalf("a report: got %d %s", status, text)
+			}
 		}
+		appliancetest.Eventually(t, time.Minute, "an alert fires", func() bool { return isAlertFiring(f.Admin, "reports_failing") })
 	})
 }
 
@@ -460,30 +479,25 @@ func TestStopBlocksSMSOfThoseWhoHaveSentUntilStart(t *testing.T) {
 	t.Parallel()
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := startReplyFixture(t, options...)
-		check := func(n *appliancetest.Node, provider, want string) {
-			t.Helper()
-			n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "http", "provider": provider,
-				"to": patient, "body": "Hello", "priority": "critical"}), want)
-		}
-		check(f.bob, "twilio", "sent")
+		f.sendSMS(f.bob, "twilio", "sent")
 		f.replyBySMS("twilio", "SM1", "Please stop by")
-		check(f.bob, "twilio", "sent")
+		f.sendSMS(f.bob, "twilio", "sent")
 		f.replyBySMS("twilio", "SM2", " Stop\n")
-		check(f.bob, "twilio", "suppressed")
+		f.sendSMS(f.bob, "twilio", "suppressed")
 		f.sendWhatsApp(f.bob, patient)
-		check(f.Node, "vonage", "sent") // acme has not sent through Twilio
+		f.sendSMS(f.Node, "vonage", "sent") // acme has not sent through Twilio
 		f.isTwilioDown.Store(true)
-		check(f.bob, "twilio", "suppressed")
+		f.sendSMS(f.bob, "twilio", "suppressed")
 		f.isTwilioDown.Store(false)
 
 		f.replyBySMS("vonage", "1", "START")
-		check(f.bob, "vonage", "suppressed")
+		f.sendSMS(f.bob, "vonage", "suppressed")
 		f.replyBySMS("vonage", "2", "STOP") // replaced by the operator's list
-		check(f.Node, "vonage", "sent")
+		f.sendSMS(f.Node, "vonage", "sent")
 		f.replyBySMS("vonage", "3", "halt") // no account gets this reply
 		f.replyBySMS("twilio", "SM3", "START")
-		check(f.bob, "twilio", "sent")
-		check(f.Node, "twilio", "suppressed")
+		f.sendSMS(f.bob, "twilio", "sent")
+		f.sendSMS(f.Node, "twilio", "suppressed")
 		f.checkReplies("acme", "Please stop by", " Stop\n", "START")
 	})
 }

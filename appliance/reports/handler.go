@@ -233,14 +233,16 @@ func (h *Handler) Failures() []sink.ReportFailureStreak {
 	hasProvider := map[string]bool{}
 	for name, provider := range h.providers.Load().byName {
 		isHTTP := provider.Channel == message.ChannelHTTP.String()
-		if !isHTTP || provider.HTTP.RequestsReports(publicURL, name) ||
-			provider.HTTP.HasReplies() && publicURL != "" {
+		if !isHTTP || provider.HTTP.RequestsReports(publicURL, name) {
 			hasProvider[provider.Channel] = true
 		}
 	}
 	return slices.DeleteFunc(streaks, func(run sink.ReportFailureStreak) bool {
-		if run.Source == reportSourceWhatsApp || run.Source == reportSourceHTTP {
+		switch run.Source {
+		case reportSourceWhatsApp, reportSourceHTTP:
 			return !hasProvider[run.Source] // these sources are named after their channels
+		case reportSourceHTTPReply: // counted only for a provider that has replies
+			return publicURL == ""
 		}
 		return !hasProvider[message.ChannelEmail.String()]
 	})

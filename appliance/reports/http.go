@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"forebay/appliance/config"
 	"forebay/httpapi"
 	"forebay/httpapi/problem"
 	"forebay/sink/gateway"
@@ -19,33 +20,35 @@ import (
 // ReceiveHTTPHook authenticates and applies a request to /hooks/http/PROVIDER/TOKEN.
 func (h *Handler) ReceiveHTTPHook(ctx context.Context, req httpapi.HTTPHookRequest) error {
 	req.Provider = gateway.ProviderInHookURL(req.Provider)
-	if strings.HasPrefix(req.Token, gateway.ReplyTokenPrefix) {
-		return h.receiveHTTPReply(ctx, req)
+	provider := h.providers.Load().byName[req.Provider]
+	if strings.HasPrefix(req.Token, gateway.ReplyTokenPrefix) && provider.HTTP.HasReplies() {
+		return h.receiveHTTPReply(ctx, req, &provider)
 	}
 	return h.receiveHTTPReport(ctx, req)
 }
 
 // receiveHTTPReply handles a reply. A keyword takes effect even if the reply has nowhere to go.
-func (h *Handler) receiveHTTPReply(ctx context.Context, req httpapi.HTTPHookRequest) error {
-	provider := h.providers.Load().byName[req.Provider]
+func (h *Handler) receiveHTTPReply(
+	ctx context.Context, req httpapi.HTTPHookRequest, provider *config.Provider,
+) error {
 	validToken, err := h.cfg.Channels.ReplyToken(req.Provider, &provider.HTTP)
 	if err != nil {
 		return err
 	}
-	if !hmac.Equal([]byte(req.Token), []byte(validToken)) || !provider.HTTP.HasReplies() {
-		return h.rejectHTTPToken()
+	if !hmac.Equal([]byte(req.Token), []byte(validToken)) {
+		return h.rejectHTTPToken(reportSourceHTTPReply)
 	}
-	fields, err := h.readHTTPFields(req)
+	fields, err := h.readHTTPFields(reportSourceHTTPReply, req)
 	if err != nil {
 		return err
 	}
 	reply, err := provider.HTTP.ParseReply(fields)
 	if err != nil {
-		h.stats.recordFailure(reportSourceHTTP, reportUnreadable,
+		h.stats.recordFailure(reportSourceHTTPReply, reportUnreadable,
 			fmt.Errorf("provider %s: %w", req.Provider, err))
 		return problem.New(problem.Malformed, "The request cannot be read: "+err.Error()+".")
 	}
-	h.stats.recordSuccess(reportSourceHTTP, 1)
+	h.stats.recordSuccess(reportSourceHTTPReply, 1)
 	// The reply comes first, because the WAL takes it even while the store is down.
 	err = h.acceptReplies(ctx, []incomingReply{{reply, replyReceiver{req.Provider,
 		message.ChannelHTTP, provider.Section, provider.HTTP.ReplyAccount}}})
@@ -57,24 +60,24 @@ func (h *Handler) receiveHTTPReply(ctx context.Context, req httpapi.HTTPHookRequ
 }
 
 // rejectHTTPToken counts a request with a wrong token, and returns its response.
-func (h *Handler) rejectHTTPToken() error {
-	h.stats.recordFailure(reportSourceHTTP, reportRejected,
+func (h *Handler) rejectHTTPToken(source string) error {
+	h.stats.recordFailure(source, reportRejected,
 		errors.New("the URL's token is not one that this cluster issued for the provider"))
 	return problem.New(problem.Forbidden, "The token in the URL is wrong.")
 }
 
 // readHTTPFields returns the fields of an authenticated request as a JSON object. If it cannot, it
 // counts the request and returns its response.
-func (h *Handler) readHTTPFields(req httpapi.HTTPHookRequest) ([]byte, error) {
+func (h *Handler) readHTTPFields(source string, req httpapi.HTTPHookRequest) ([]byte, error) {
 	body, err := req.ReadBody()
 	if err != nil {
-		h.stats.recordFailure(reportSourceHTTP, reportRejected,
+		h.stats.recordFailure(source, reportRejected,
 			fmt.Errorf("provider %s: %w", req.Provider, err))
 		return nil, err
 	}
 	fields, err := gateway.FieldsAsJSON(req.Query, req.ContentType, body)
 	if err != nil {
-		h.stats.recordFailure(reportSourceHTTP, reportUnreadable,
+		h.stats.recordFailure(source, reportUnreadable,
 			fmt.Errorf("provider %s: %w", req.Provider, err))
 		return nil, problem.New(problem.Malformed, "The request cannot be read: "+err.Error()+".")
 	}
@@ -90,9 +93,9 @@ func (h *Handler) receiveHTTPReport(ctx context.Context, req httpapi.HTTPHookReq
 		return err
 	}
 	if !hmac.Equal([]byte(req.Token), []byte(validToken)) {
-		return h.rejectHTTPToken()
+		return h.rejectHTTPToken(reportSourceHTTP)
 	}
-	fields, err := h.readHTTPFields(req)
+	fields, err := h.readHTTPFields(reportSourceHTTP, req)
 	if err != nil {
 		return err
 	}

@@ -17,16 +17,18 @@ import (
 // The sources of delivery reports. These constants are also the values of the "source" label of the
 // metric forebay_reports_total.
 const (
-	reportSourceHTTP     = "http" // any provider of the http channel
-	reportSourceIMAP     = "imap"
-	reportSourceMailgun  = "mailgun"
-	reportSourceRelay    = "relay" // a mail server that pipes bounces to /hooks/email
-	reportSourceSES      = "ses"
-	reportSourceWhatsApp = "whatsapp"
+	reportSourceHTTP = "http" // any provider of the http channel
+	// Replies have their own source, because valid reports must not hide that they are rejected.
+	reportSourceHTTPReply = "http_reply"
+	reportSourceIMAP      = "imap"
+	reportSourceMailgun   = "mailgun"
+	reportSourceRelay     = "relay" // a mail server that pipes bounces to /hooks/email
+	reportSourceSES       = "ses"
+	reportSourceWhatsApp  = "whatsapp"
 )
 
-var reportSources = []string{reportSourceHTTP, reportSourceIMAP, reportSourceMailgun,
-	reportSourceRelay, reportSourceSES, reportSourceWhatsApp}
+var reportSources = []string{reportSourceHTTP, reportSourceHTTPReply, reportSourceIMAP,
+	reportSourceMailgun, reportSourceRelay, reportSourceSES, reportSourceWhatsApp}
 
 // reportOutcome is the result of authenticating and parsing one request or email. It is also the
 // value of the "outcome" label of the metric forebay_reports_total.
