@@ -501,3 +501,30 @@ func TestStopBlocksSMSOfThoseWhoHaveSentUntilStart(t *testing.T) {
 		f.checkReplies("acme", "Please stop by", " Stop\n", "START")
 	})
 }
+
+func TestKeywordAppliesAfterDatabaseOutageWithoutARepeat(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pg := sinktest.StartPostgres(t)
+		f := startReplyFixture(t, appliancetest.WithPostgres(pg.URL()))
+		f.sendSMS(f.bob, "twilio", "sent")
+		path, count := f.replyPath("twilio"), 0
+		replyDuringOutage := func(texts ...string) {
+			pg.Stop(sinktest.StopImmediate)
+			for _, text := range texts {
+				count++
+				if status, _ := f.postTwilio(path, fmt.Sprint("SM", count), text); status != 503 {
+					t.Fatalf("%s: got %d, want 503", text, status)
+				}
+			}
+			time.Sleep(20 * time.Second)
+			pg.Start()
+			f.WaitForStore()
+			time.Sleep(2 * time.Second)
+		}
+		replyDuringOutage("START", "STOP")
+		f.sendSMS(f.bob, "vonage", "suppressed")
+		replyDuringOutage("START")
+		f.sendSMS(f.bob, "vonage", "sent")
+		f.checkReplies("acme", "START", "STOP", "START")
+	})
+}

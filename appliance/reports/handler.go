@@ -99,6 +99,7 @@ type Handler struct {
 	providers        atomic.Pointer[providerSet]
 	stats            *reportStatsTracker
 	replyStats       *replyStats
+	keywordRetries   keywordRetries
 	mailgunParser    email.MailgunParser
 	snsCertificates  *email.SNSCertificateCache
 	unsubscribeSlots fairshare.Pool // limits the store queries for unsubscribe links

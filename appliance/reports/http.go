@@ -53,10 +53,13 @@ func (h *Handler) receiveHTTPReply(
 	err = h.acceptReplies(ctx, []incomingReply{{reply, replyReceiver{req.Provider,
 		message.ChannelHTTP, provider.Section, provider.HTTP.ReplyAccount}}})
 	isStop, isStart := provider.HTTP.MatchKeyword(&reply)
-	if (isStop || isStart) && h.cfg.Format.Current() >= compat.V2 {
-		return cmp.Or(h.applyKeyword(ctx, req.Provider, reply.From, isStop), err)
+	if !isStop && !isStart || h.cfg.Format.Current() < compat.V2 {
+		return err
 	}
-	return err
+	if p, ok := problem.FromError(err); ok && p.Code == problem.RateLimited {
+		err = nil // repeats, for the rest of the day, could undo the person's next keyword
+	}
+	return cmp.Or(h.receiveKeyword(ctx, keywordSender{req.Provider, reply.From}, isStop), err)
 }
 
 // rejectHTTPToken counts a request with a wrong token, and returns its response.

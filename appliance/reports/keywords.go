@@ -4,11 +4,65 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
+	"sync"
 	"time"
 
+	"forebay/sink/retry"
 	"forebay/wal/message"
 )
+
+// keywordRetries holds the latest keyword of each person for whom the store has failed. Twilio
+// repeats a reply for only 15 seconds, which is less than most database failovers take. The zero
+// value is ready to use.
+type keywordRetries struct {
+	mu      sync.Mutex
+	pending map[keywordSender]*bool // whether it is STOP; each keyword has its own pointer
+}
+
+type keywordSender struct{ provider, phoneNumber string }
+
+const (
+	keywordRetryInterval = time.Second
+	maxKeywordRetries    = 100_000
+)
+
+// receiveKeyword is like applyKeyword, but this node keeps trying after an error.
+func (h *Handler) receiveKeyword(ctx context.Context, sender keywordSender, isStop bool) error {
+	err := h.applyKeyword(ctx, sender.provider, sender.phoneNumber, isStop)
+	r := &h.keywordRetries
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	// An earlier keyword may be being retried, so this one is applied again after it.
+	if r.pending[sender] != nil || err != nil && len(r.pending) < maxKeywordRetries {
+		if r.pending == nil {
+			r.pending = map[keywordSender]*bool{}
+		}
+		r.pending[sender] = &isStop
+	}
+	return err
+}
+
+// RetryKeywords applies the keywords for which the store has failed, until ctx is canceled.
+func (h *Handler) RetryKeywords(ctx context.Context) error {
+	r := &h.keywordRetries
+	return retry.RunPeriodically(ctx, 0, keywordRetryInterval, func() {
+		r.mu.Lock()
+		pending := maps.Clone(r.pending)
+		r.mu.Unlock()
+		for sender, isStop := range pending {
+			if h.applyKeyword(ctx, sender.provider, sender.phoneNumber, *isStop) != nil {
+				return
+			}
+			r.mu.Lock()
+			if r.pending[sender] == isStop {
+				delete(r.pending, sender)
+			}
+			r.mu.Unlock()
+		}
+	})
+}
 
 // applyKeyword applies the SMS reply STOP or START that a person has sent to a provider. STOP
 // blocks the SMS of every account that has sent to the person through that provider, and START
