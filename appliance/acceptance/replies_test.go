@@ -303,8 +303,8 @@ func TestBadReplyGets4xxAndChangesNothing(t *testing.T) {
 
 func TestRepliesAreLimitedByTheirAccountsStorageQuota(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		f := startReplyFixture(t, withSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 1, Burst: 1,
-			MaxConcurrent: 1, MessagesPerDay: 1, BytesPerDay: 4 << 20}))
+		f := startReplyFixture(t, withSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 2, Burst: 2,
+			MaxConcurrent: 1, MessagesPerDay: 2, BytesPerDay: 4 << 20}))
 		_, err := f.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Plan: new("small")})
 		must(t, "change the plan", err)
 		_, wamid := f.sendWhatsApp(f.bob, patient)
@@ -313,14 +313,24 @@ func TestRepliesAreLimitedByTheirAccountsStorageQuota(t *testing.T) {
 		for accepted < 30 && postWhatsAppUpdates(f.Node, "messages", large(accepted)) == 200 {
 			accepted++
 		}
-		// Each reply has its text twice. Neither the rate limit nor the message quota applies.
-		if got := len(f.replyBodies("acme")); accepted != 20 || got != accepted {
-			t.Fatalf("%d replies were accepted and %d passed on, want 20", accepted, got)
+		// Each reply has its text twice, and replies may use half of the quota. Neither the rate limit
+		// nor the message quota applies.
+		if got := len(f.replyBodies("acme")); accepted != 10 || got != accepted {
+			t.Fatalf("%d replies were accepted and %d passed on, want 10", accepted, got)
 		}
 		f.postWhatsApp(200, large(0))
 		f.postWhatsApp(429, large(accepted), whatsAppText("other", "For bob", wamid))
 		f.checkReplies("bob", "For bob")
 		f.checkCount(`forebay_replies_total{outcome="over_quota"}`, 2)
+
+		path := f.replyPath("twilio")
+		for i, status := 0, 200; status == 200 && i < 100; i++ {
+			status, _ = f.postTwilio(path, fmt.Sprint("SM", i), "Hi")
+		}
+		f.checkCount(`forebay_replies_total{outcome="over_quota"}`, 3)
+		f.sendSMS(f.Node, "twilio", "sent") // strangers cannot stop the account from sending
+		f.replyBySMS("twilio", "stop", "STOP")
+		f.sendSMS(f.Node, "twilio", "suppressed")
 	})
 }
 

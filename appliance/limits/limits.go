@@ -35,6 +35,7 @@ type Limiter struct {
 	localLeaseServer    *limiter.LocalServer
 	client              *limiter.Client
 	leaseMonitor        *leaseMonitor
+	replyUsage          replyUsage
 	Enabled             atomic.Bool
 	RejectWithoutQuorum atomic.Bool // set if rate_limiting.without_quorum is "reject"
 
@@ -136,26 +137,6 @@ func (lim *Limiter) Admit(
 		raftstate.PlanLimits(&principal.Plan, principal.TimeZone,
 			lim.raft.Limits.RateLimitWindow()))
 	return &limiterPermitAdapter{Permit: p, limiter: lim}, decision
-}
-
-// ReserveStorage reserves bytes of an account's daily storage quota, outside a request of that
-// account. The caller must call settle, which charges or refunds them, unless the Decision is a
-// rejection; settle then does nothing.
-func (lim *Limiter) ReserveStorage(
-	ctx context.Context, accountID string, bytes int64,
-) (settle func(isStored bool), _ limiter.Decision) {
-	limits, exists := lim.raft.Limits.ForAccount(accountID)
-	if !lim.Enabled.Load() || !exists {
-		return func(bool) {}, limiter.Decision{}
-	}
-	units := (bytes + limiter.StorageUnitBytes - 1) / limiter.StorageUnitBytes
-	permit, decision := lim.client.ReserveStorage(ctx, accountID, limits, units)
-	return func(isStored bool) {
-		if !isStored {
-			units = 0
-		}
-		permit.ChargeOrRefundStorage(units)
-	}, decision
 }
 
 // limiterPermitAdapter adapts limiter.Permit to httpapi.Permit.

@@ -80,7 +80,7 @@ type WAL interface {
 
 // Limiter is implemented by limits.Limiter.
 type Limiter interface {
-	ReserveStorage(
+	ReserveReplyStorage(
 		ctx context.Context, accountID string, bytes int64,
 	) (settle func(isStored bool), _ limiter.Decision)
 }

@@ -184,7 +184,7 @@ type pendingReply struct {
 func (h *Handler) reserveStorage(
 	ctx context.Context, reply *incomingReply, callback *message.Message,
 ) (settle func(isStored bool), _ error) {
-	settle, decision := h.cfg.Limiter.ReserveStorage(ctx, callback.Account,
+	settle, decision := h.cfg.Limiter.ReserveReplyStorage(ctx, callback.Account,
 		callback.EstimatedStoreSize())
 	if decision.Reason == limiter.ReasonNone {
 		return settle, nil
@@ -196,7 +196,8 @@ func (h *Handler) reserveStorage(
 		return nil, fmt.Errorf("reserve storage quota: %w", message.ErrUnavailable)
 	}
 	h.replyStats.record(replyOverQuota, reply, "the account "+
-		message.AccountID(callback.Account).Name().String()+" has used up its plan's bytes_per_day")
+		message.AccountID(callback.Account).Name().String()+" has used up its plan's bytes_per_day, "+
+		"or replies have used half of it")
 	return nil, problem.New(problem.RateLimited,
 		"The reply's account has used up its daily storage quota.").WithRetryAfter(decision.RetryAfter)
 }
