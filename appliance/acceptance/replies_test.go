@@ -294,9 +294,10 @@ func TestBadReplyGets4xxAndChangesNothing(t *testing.T) {
 		f.checkCount(`forebay_reports_total{outcome="rejected",source="http_reply"}`, 3)
 		f.checkCount(`forebay_reports_total{outcome="rejected",source="http"}`, 1)
 		f.checkCount(`forebay_reports_total{outcome="unreadable",source="http_reply"}`, 1)
-		// The request can also have the replies to other accounts.
-		f.postWhatsApp(400, whatsAppText("in.1", strings.Repeat("x", 200<<10), ""), whatsAppText("in.2", "Valid", ""))
-		f.checkCount(`forebay_reports_total{outcome="unreadable",source="whatsapp"}`, 1)
+		oversized := whatsAppText("in.1", strings.Repeat("x", 200<<10), "")
+		f.postWhatsApp(400, oversized)
+		f.postWhatsApp(200, oversized, whatsAppText("in.2", "Valid", "")) // or Meta would repeat both
+		f.checkCount(`forebay_reports_total{outcome="unreadable",source="whatsapp"}`, 2)
 		f.checkReplies("acme", "Valid")
 	})
 }
@@ -536,5 +537,19 @@ func TestKeywordAppliesAfterDatabaseOutageWithoutARepeat(t *testing.T) {
 		replyDuringOutage("START")
 		f.sendSMS(f.bob, "vonage", "sent")
 		f.checkReplies("acme", "START", "STOP", "START")
+	})
+}
+
+// Each node of such a cluster knows only the messages that it has accepted.
+func TestClusterWithoutPostgresDoesNotGuessWhoseMessageIsQuoted(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := newReplyFixture(t)
+		c := appliancetest.StartCluster(t, 3, f.configure, appliancetest.WithEmbeddedStore)
+		f.useNode(c.Nodes[1])
+		_, wamid := f.sendWhatsApp(f.bob, patient)
+		f.Node = c.Nodes[2]
+		f.postWhatsApp(200, whatsAppText("in.1", "For bob", wamid))
+		f.checkReplies("acme")
+		f.checkCount(`forebay_replies_total{outcome="unassigned"}`, 1)
 	})
 }

@@ -114,6 +114,9 @@ func TestStatusReportsAffectOnlyTheirOwnProvider(t *testing.T) {
 		if got := repliesToBob(); got != 0 {
 			t.Errorf("bob got %d replies that acme has signed", got)
 		}
+		if got := n.Metric(`forebay_replies_total{outcome="unassigned"}`); got != 8 {
+			t.Errorf("%v replies were counted, want all 8", got)
+		}
 		postReport("bob", "222", optOut)
 		if got := repliesToBob(); got != 1 {
 			t.Errorf("bob got %d of his own replies, want 1", got)

@@ -17,6 +17,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"maps"
 	"net/http"
@@ -192,14 +193,17 @@ func (h *Handler) ReceiveReport(ctx context.Context, channel string, header http
 	for _, r := range updates.Replies {
 		if receiver, ok := app.receiversByNumber[r.PhoneNumberID]; ok {
 			replies = append(replies, incomingReply{r.Reply, receiver})
+		} else {
+			h.replyStats.record(replyUnassigned, &incomingReply{}, fmt.Sprintf(
+				"no provider with this app's secret has the phone_number_id %.32q", r.PhoneNumberID))
 		}
 	}
-	// A request can have the updates of several accounts, so one that fails holds up no other.
-	err = cmp.Or(h.acceptReplies(ctx, replies), h.applyReports(ctx, reports))
-	if err == nil && len(updates.ReplyErrs) > 0 {
-		return problem.New(problem.Malformed, "A reply is malformed or too large.")
+	// A request can have the updates of several accounts, so one that fails holds up no other. Meta
+	// would repeat them all for days after a 400.
+	if len(updates.ReplyErrs) > 0 && len(replies)+len(reports) == 0 {
+		return problem.New(problem.Malformed, "The reply is malformed or too large.")
 	}
-	return err
+	return cmp.Or(h.acceptReplies(ctx, replies), h.applyReports(ctx, reports))
 }
 
 // applyReports stores reports, without the fields that the cluster's format version lacks.

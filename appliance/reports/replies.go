@@ -123,6 +123,10 @@ func (h *Handler) newReplyCallback(
 		// A person's address at WhatsApp can differ from the one that the application has sent to,
 		// and by which it will ask for an erasure.
 		person, quotedCallbackURL = quoted.To, quoted.CallbackURL
+	} else if reply.QuotedProviderID != "" && h.cfg.Cluster.Members.MemberCount() > 1 &&
+		h.cfg.Settings.RunningConfig().UsesEmbeddedStore() {
+		return nil, "another node may have the message that it quotes; a cluster needs PostgreSQL " +
+			"for replies"
 	} else if name, ok := message.ParseAccountName(reply.account); ok {
 		accountID = access.CurrentAccountID(name)
 	} else {
