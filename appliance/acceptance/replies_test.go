@@ -350,13 +350,20 @@ func TestRepliesAreExportedAndErasedWithTheirSender(t *testing.T) {
 		// A client that cancels by phone number does not cancel the waiting reply.
 		f.Request(http.MethodDelete, "/v1/messages?client_ref="+url.QueryEscape(patient), "")
 
-		for address, want := range map[string]int{patient: 2, otherSpelling: 1} {
+		f.postWhatsApp(200, `{"id":"in.3","from_user_id":"US.1a","type":"text","text":{"body":"my-diagnosis"}}`,
+			`{"id":"in.4","from_user_id":"US.1a","type":"image"}`)
+
+		checkExport := func(subject erasure.DataSubject, want int) {
 			var export strings.Builder
-			_, err := f.Admin.Stream(t.Context(), "POST /exports", erasure.DataSubject{To: address}, &export)
+			_, err := f.Admin.Stream(t.Context(), "POST /exports", subject, &export)
 			must(t, "export", err)
 			if got := strings.Count(export.String(), `"reply.received"`); got != want || strings.Contains(export.String(), "canceled") {
-				t.Errorf("the export of %s has %d replies, want %d:\n%s", address, got, want, &export)
+				t.Errorf("the export of %+v has %d replies, want %d:\n%s", subject, got, want, &export)
 			}
+		}
+		checkExport(erasure.DataSubject{Account: "acme"}, 4)
+		for address, want := range map[string]int{patient: 2, otherSpelling: 1, "us.1A": 2} {
+			checkExport(erasure.DataSubject{To: address}, want)
 			resp, err := f.Admin.Erase(t.Context(), erasure.DataSubject{To: address})
 			if err != nil || resp.Erased != 2 {
 				t.Errorf("erase %s: got %+v, %v; want 2 messages", address, resp, err)

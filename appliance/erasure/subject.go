@@ -84,6 +84,10 @@ func (e *Eraser) exportMessages(req *admin.Request, subject DataSubject) (any, e
 	if err != nil {
 		return nil, err
 	}
+	if account := queries[0].Account; account != "" {
+		queries = append(queries, message.Query{Account: account, Limit: exportPageSize,
+			Type: httpapi.UpdateTypeReplyReceived})
+	}
 	out := jsontext.NewEncoder(req.StreamWriter("application/x-ndjson"))
 	writePage := func(page message.Page) (next message.ID, _ error) {
 		for i := range page.Records {
