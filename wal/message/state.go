@@ -35,9 +35,9 @@ type State struct {
 	RecipientStates []RecipientState `since:"2" number:"1"`
 	// ReportExpectation is decided by the provider that has or may have accepted the message.
 	ReportExpectation ReportExpectation `since:"2" number:"2"`
-	// CurrentProvider is the provider that the message has reached. It is set when the message moves
-	// to a fallback, which then makes all further attempts, and when an HTTP provider has or may have
-	// accepted a live message. A recipient's STOP applies to the accounts whose messages name it.
+	// CurrentProvider is the provider that the message has reached. It is set when the message
+	// moves to a fallback, which then makes all further attempts, and when an HTTP provider has or
+	// may have accepted a live message. A STOP applies to the accounts whose messages name it.
 	CurrentProvider string `since:"2" number:"3"`
 }
 
