@@ -39,6 +39,10 @@ var testsBySuggestedCommand = map[string]map[string]string{
 	"appliance/reload": {"config reload": "TestConfigReloadsOnFileChangeSIGHUPAndCLICommand",
 		"config rollback %": "TestRollbackCommandWritesConfigFilesThatServerCannotWrite"},
 	"appliance/erasure": {"account delete ID --waiting cancel": "TestAccountSuspensionCancellationAndDeletion"},
+	"appliance/reports": {
+		"account set % --callback-url URL": "TestReplyNeedsACallbackURL",
+		"upgrade finalize":                 "TestRepliesAreNotStoredUntilUpgradeIsFinalized",
+	},
 	"appliance/transfer": {
 		"account export":   "TestAccountExportAndImportCommands",
 		"key revoke KEYID": "TestImportReportsKeyThatIsRevokedOnlyInTheFile",

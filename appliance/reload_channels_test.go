@@ -26,6 +26,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/reload"
 	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/account"
 	"forebay/sink/dispatch"
 	"forebay/sink/sinktest"
 )
@@ -249,6 +250,15 @@ func (w *channelsHarness) acceptsEmailFromShop() bool {
 	return status == http.StatusAccepted
 }
 
+func (w *channelsHarness) acceptsWhatsAppReply() bool {
+	_, err := w.Node.Admin.PatchAccount(w.t.Context(), "acme", account.FieldChanges{CallbackURL: new("https://example.org/")})
+	body := `{"object":"whatsapp_business_account","entry":[{"changes":[{"value":{
+		"metadata":{"phone_number_id":"111"},"messages":[{"id":"1","from":"4915112345678"}]}}]}]}`
+	w.Node.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", body, "X-Hub-Signature-256", sinktest.HubSignature("app", []byte(body)))
+	_, resetErr := w.Node.Admin.PatchAccount(w.t.Context(), "acme", account.FieldChanges{CallbackURL: new("")})
+	return err == nil && resetErr == nil && w.Node.Metric(`forebay_replies_total{outcome="accepted"}`) > 0
+}
+
 func (w *channelsHarness) rejectsWhatsAppToFrance() bool {
 	status, _ := w.Node.Submit(`{"channel":"whatsapp","to":"+33612345678","body":"b"}`)
 	return status == http.StatusUnprocessableEntity
@@ -372,6 +382,7 @@ func TestReloadAppliesEveryChannelConfigKey(t *testing.T) {
 			"whatsapp.access_token_file":   {w.secretFile("another-token"), w.submitWhatsApp, w.graphAPIs[0].requestReceivedCondition("Bearer another-token")},
 			"whatsapp.app_secret_file":     {w.secretFile("another-app"), nil, w.whatsAppSecretAcceptedCondition("another-app")},
 			"whatsapp.verify_token_file":   {w.secretFile("another-verify"), nil, w.whatsAppTokenAcceptedCondition("another-verify")},
+			"whatsapp.reply_account":       {"acme", nil, w.acceptsWhatsAppReply},
 			"whatsapp.allowed_countries":   {"[DE]", nil, w.rejectsWhatsAppToFrance},
 			"whatsapp.messages_per_second": {"77", nil, isApplied("whatsapp.messages_per_second", "77")},
 			"whatsapp.unknown_outcome":     {"fail", nil, isApplied("whatsapp.unknown_outcome", "fail")},

@@ -560,3 +560,23 @@ func TestClusterWithoutPostgresDoesNotGuessWhoseMessageIsQuoted(t *testing.T) {
 		f.checkCount(`forebay_replies_total{outcome="unassigned"}`, 1)
 	})
 }
+
+func TestReplyNeedsACallbackURL(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := startReplyFixture(t)
+		setURL := func(url string) {
+			_, err := f.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{CallbackURL: &url})
+			must(t, "set the callback URL", err)
+		}
+		setURL("")
+		m := whatsAppSubmission(patient)
+		m["callback_url"] = f.receiver.URL + "/message"
+		f.WaitForStatus(f.MustSubmit(m), "sent")
+		f.postWhatsApp(200, whatsAppText("in.1", "Nowhere", ""), whatsAppText("in.2", "Quoting", "wamid.1"))
+		f.checkCount(`forebay_replies_total{outcome="unassigned"}`, 1)
+		setURL(f.receiver.URL + "/acme")
+		f.postWhatsApp(200, whatsAppText("in.3", "Now", ""), whatsAppText("in.4", "Quoting again", "wamid.1"))
+		f.checkReplies("message", "Quoting")
+		f.checkReplies("acme", "Now", "Quoting again")
+	})
+}

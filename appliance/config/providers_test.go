@@ -148,7 +148,7 @@ func TestPrintedProviderConfigOmitsOtherChannelsSettings(t *testing.T) {
 	const commonKeys = " per_second unknown_outcome fallback"
 	for providerYAML, want := range map[string]string{
 		"channel: whatsapp\nphone_number_id: '1'\naccess_token_file: /a": "channel base_url " +
-			"api_version phone_number_id access_token_file app_secret_file verify_token_file allowed_countries reply_account" + commonKeys,
+			"api_version phone_number_id access_token_file app_secret_file verify_token_file reply_account allowed_countries" + commonKeys,
 		"url: https://a.example/hunter2\nheaders: {X-Key: hunter2}\nbody: |\n  {}\nrules: [{status: 403, outcome: failed}]\n" +
 			"channel: http": "channel preset url method headers body from username token_file recipient_format " +
 			"recipient_pattern allowed_countries id_pointer rules reports.enabled reports.id_pointer " +

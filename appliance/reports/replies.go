@@ -140,8 +140,8 @@ func (h *Handler) newReplyCallback(
 	platform, _ := access.PlatformOf(accountID)
 	to := cmp.Or(acct.CallbackRecipient(platform), quotedCallbackURL)
 	if to == "" {
-		return nil, "its account has no callback URL; run `forebay account set " +
-			accountID.Name().String() + " --callback-url URL`"
+		return nil, fmt.Sprintf("its account has no callback URL; run `forebay account set %s "+
+			"--callback-url URL`", accountID.Name())
 	}
 	now := time.Now()
 	update := httpapi.NewStatusUpdate(httpapi.UpdateTypeReplyReceived, string(accountID),
