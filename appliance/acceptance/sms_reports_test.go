@@ -199,8 +199,10 @@ func TestSMSGetsReportedStatusInAnyOrderOnAnyNode(t *testing.T) {
 		for i := range len(plans) {
 			plans[phoneNumber(i)].id = n.MustSubmit(smsSubmission([]string{"my_sms", "vonage"}[i%2], phoneNumber(i)))
 		}
-		time.Sleep(3 * time.Second)
 		for to, p := range plans {
+			appliancetest.Eventually(t, time.Minute, "the attempt is recorded", func() bool {
+				return len(n.GetMessage(p.id).Attempts) > 0
+			})
 			requests := v.requestsFor(to)
 			if len(requests) != 1 {
 				t.Fatalf("%+v: got %d requests, want 1", p, len(requests))
