@@ -19,6 +19,7 @@ func runScheduledSuppressionCases(t *testing.T, open func(*testing.T, sink.Store
 	runCases(t, []suiteCase{
 		{"suppression when due", q.testScheduledMessageIsCheckedWhenDue},
 		{"suppression during promotion", q.testSuppressionWhileMessageBecomesDue},
+		{"suppression when almost due", q.testAlmostDueMessageIsChecked},
 	})
 }
 
@@ -121,6 +122,28 @@ func (q *queueSuite) testScheduledMessageIsCheckedWhenDue(t *testing.T) {
 	// From now on, a new entry applies at once.
 	q.setSuppression(t, account, releasedEarly, message.ReasonManual)
 	checkEqual(t, "status", q.get(t, account, queued[0].ID).Status, message.Suppressed)
+}
+
+// testAlmostDueMessageIsChecked inserts messages around their due time, one of them with the status
+// scheduled already set. None may become ready without the check.
+func (q *queueSuite) testAlmostDueMessageIsChecked(t *testing.T) {
+	n, account := q.newNode(), q.newAccount()
+	q.setSuppression(t, account, "ann@example.org", message.ReasonManual)
+	var records []message.Record
+	for _, delay := range []time.Duration{-1, 0, 1, time.Millisecond - 1, time.Millisecond} {
+		r := scheduledEmail(n, account, "ann@example.org")
+		r.AgeSinceAcceptance = time.Second - delay
+		records = append(records, r)
+	}
+	records[0].Status, records[0].ScheduledAt = message.Scheduled, records[0].SendAt
+	q.insert(t, records...)
+	checkEqual(t, "ready deliveries", len(q.readyDeliveryIDs(t, account, "email")), 0)
+	time.Sleep(time.Millisecond)
+	q.promoteAllDue(t, account)
+	for _, r := range records {
+		checkEqual(t, "status with "+(time.Second-r.AgeSinceAcceptance).String()+" left",
+			q.get(t, account, r.ID).Status, message.Suppressed)
+	}
 }
 
 // testSuppressionWhileMessageBecomesDue lets each of the two transactions start while the other one

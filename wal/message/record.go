@@ -69,8 +69,16 @@ func (r *Record) ExpiresAt() time.Time {
 
 // RemainingDelay returns how much of the scheduled delay was left when the message was handed to
 // the store. Zero means that the message can be sent immediately.
+//
+// With the status Scheduled, the result is at least a millisecond, the unit in which PostgreSQL is
+// given delays. The delivery must start out deferred, because the message is checked against the
+// suppression list only when the store marks the delivery as ready.
 func (r *Record) RemainingDelay() time.Duration {
-	return max(0, r.scheduledDelay()-r.AgeSinceAcceptance)
+	delay := r.scheduledDelay() - r.AgeSinceAcceptance
+	if r.Status == Scheduled {
+		return max(delay, time.Millisecond)
+	}
+	return max(delay, 0)
 }
 
 // RemainingTTL returns how much of the message's TTL was left when the message was passed to the
