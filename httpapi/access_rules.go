@@ -85,7 +85,10 @@ var accessRules = map[string]access.Rule{
 		Callers: liveSendKeys,
 		Body:    access.Inputs{"reason scope": liveSendKeys},
 	},
-	"DELETE /v1/suppressions/{address}": {Callers: liveSendKeys},
+	"DELETE /v1/suppressions/{address}": {
+		Callers: liveSendKeys,
+		Query:   access.Inputs{"scope": liveSendKeys},
+	},
 
 	"GET /v1/endpoints": {Callers: endpointManagers},
 	"POST /v1/endpoints": {

@@ -1026,14 +1026,22 @@ paths:
       tags: [account]
       operationId: unsuppress
       security: [{key: [send]}]
-      summary: Remove all entries of an address from the suppression list
+      summary: Remove entries of an address from the suppression list
+      parameters:
+        - name: scope
+          in: query
+          description: |
+            Removes only the entries with this scope, whatever their provider. `all` names the entry that covers every
+            channel. Without this parameter, the entries of every scope are removed.
+          schema: {$ref: "#/components/schemas/SuppressionScope"}
       responses:
         "204":
-          description: "The address was removed, or was not on the suppression list."
+          description: "The entries were removed, or were not on the suppression list."
           headers: *limitHeaders
         "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
+        "422": {$ref: "#/components/responses/Problem"}
         "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
         "503": {$ref: "#/components/responses/RetryLater"}

@@ -114,12 +114,31 @@ func (a *API) addSuppression(req *apiRequest) error {
 // removeSuppression handles DELETE /v1/suppressions/{address}.
 func (a *API) removeSuppression(req *apiRequest) error {
 	address := normalizeSuppressedAddress(req.suppressedAddress())
-	list := []message.Suppression{{Account: req.principal.Account, Address: address}}
+	removal, p := ParseSuppressionRemoval(req.principal.Account, address, req.r.URL.RawQuery)
+	if p != nil {
+		return p
+	}
+	list := []message.Suppression{removal}
 	if err := a.cfg.Messages.UpdateSuppressions(req.r.Context(), list, 0); err != nil {
 		return fmt.Errorf("change suppression list: %w", err)
 	}
 	req.writeResponse(http.StatusNoContent, nil)
 	return nil
+}
+
+// ParseSuppressionRemoval returns the change that removes a normalized address from an account's
+// list: the entries with the scope that the query names, or else all entries. Unlike an empty
+// filter, an empty scope is an error, because ignoring it would remove more than was meant.
+func ParseSuppressionRemoval(
+	account, address, rawQuery string,
+) (message.Suppression, *problem.Problem) {
+	values, p := parseParameters(rawQuery)
+	removal := message.Suppression{Account: account, Address: address}
+	removal.OnlyScope = values.Has("scope")
+	if removal.OnlyScope && removal.Scope.UnmarshalText([]byte(values.Get("scope"))) != nil {
+		p = InvalidParameter("scope", "must be all, bulk_email or sms")
+	}
+	return removal, p
 }
 
 // importSuppressions handles PUT /v1/suppressions, whose body is CSV. An invalid entry must change

@@ -1,6 +1,7 @@
 package acceptance
 
 import (
+	"errors"
 	"net/http"
 	"net/url"
 	"regexp"
@@ -87,12 +88,47 @@ func TestLeavingNewsletterBlocksOnlyEmailWithUnsubscribeLink(t *testing.T) {
 	})
 }
 
+func TestRemovalWithScopeKeepsOtherEntries(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		const ann = "ann@example.org"
+		n := appliancetest.Start(t)
+		asOperator := func(query string) error {
+			_, err := admin.Call[any](t.Context(), n.Admin.Client,
+				"DELETE /accounts/acme/suppressions/"+ann+query, nil)
+			return err
+		}
+		asAccount := func(query string) error {
+			if status, text := n.Request("DELETE", "/v1/suppressions/"+ann+query, ""); status != 204 {
+				return errors.New(text)
+			}
+			return nil
+		}
+		for _, remove := range []func(string) error{asAccount, asOperator} {
+			changeSuppressions(t, n, 204, "PUT", "", ann+",complaint\n"+ann+",,,bulk_email")
+			for _, query := range []string{"?scope=", "?scope=email", "?scope=sms&scope=all", "?scope=%"} {
+				if remove(query) == nil {
+					t.Errorf("%s was accepted", query)
+				}
+			}
+			must(t, "subscribe again", remove("?scope=bulk_email"))
+			checkSuppressions(t, n, ann)
+			changeSuppressions(t, n, 204, "PUT", ann, `{"scope":"bulk_email"}`)
+			must(t, "remove the complaint", remove("?scope=all"))
+			checkSuppressions(t, n, ann+",bulk_email")
+			must(t, "remove everything", remove(""))
+			checkSuppressions(t, n)
+		}
+	})
+}
+
 // The previous release would not apply an entry that has a scope.
 func TestSuppressionsHaveNoScopeUntilUpgradeIsFinalized(t *testing.T) {
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := newRecipientsFixture(t, append(options, withUnsubscribeLinks, withFormatVersion1(t))...)
 		f.leaveNewsletter("ann")
 		changeSuppressions(t, f.Node, 403, "PUT", "bob@example.org", `{"scope":"bulk_email"}`)
+		changeSuppressions(t, f.Node, 403, "DELETE", "ann@example.org?scope=bulk_email", "")
+		changeSuppressions(t, f.Node, 204, "DELETE", "bob@example.org?scope=all", "")
 		twoBatches := strings.Repeat("bob@example.org\n", 1000) + "+4915112345678,,,sms\n"
 		changeSuppressions(t, f.Node, 403, "PUT", "", twoBatches)
 		changeSuppressions(t, f.Node, 204, "PUT", "", f.MustGet("/v1/suppressions?format=csv"))

@@ -57,6 +57,7 @@ func (t *Tracker) Operations(onResend func(*message.Message)) []admin.Operation 
 		Route:   "DELETE /accounts/:account/suppressions/*address",
 		Summary: "remove an address from the suppression list of account :account",
 		MinRole: admin.RoleOperator,
+		Query:   access.Inputs{"scope": access.AnyRole},
 		Handle:  t.deleteSuppression,
 	}}, t.nodeToNodeOperations()...)
 }
@@ -173,6 +174,9 @@ func (t *Tracker) monthlyUsage(req *admin.Request) (any, error) {
 
 func (t *Tracker) deleteSuppression(req *admin.Request) (any, error) {
 	address := message.NormalizeRecipient(strings.TrimPrefix(req.Param("address"), "/"))
-	entry := message.Suppression{Account: string(req.Account), Address: address}
-	return nil, t.UpdateSuppressions(req.Context(), []message.Suppression{entry}, 0)
+	removal, p := httpapi.ParseSuppressionRemoval(string(req.Account), address, req.HTTP.URL.RawQuery)
+	if p != nil {
+		return nil, p
+	}
+	return nil, t.UpdateSuppressions(req.Context(), []message.Suppression{removal}, 0)
 }

@@ -190,7 +190,7 @@ func (w *writer) changeSuppressionCount(account string, delta, maxEntries int) e
 	return nil
 }
 
-// updateSuppression adds an entry to an account's suppression list, or removes all entries of its
+// updateSuppression adds an entry to an account's suppression list, or removes entries of its
 // address if entry.Reason is empty.
 func (w *writer) updateSuppression(entry message.Suppression, maxEntries int) error {
 	switch {
@@ -199,9 +199,11 @@ func (w *writer) updateSuppression(entry message.Suppression, maxEntries int) er
 	case entry.Reason != "":
 		return w.addSuppression(entry, maxEntries)
 	}
-	all := func(message.Suppression) bool { return true }
-	return cmp.Or(w.removeSuppressions(suppressionKey(entry.Account, entry.Address), all),
-		w.removeSuppressions(scopedSuppressionsKey(entry.Account, entry.Address), all))
+	matches := func(e message.Suppression) bool {
+		return !entry.OnlyScope || e.Scope == entry.Scope
+	}
+	return cmp.Or(w.removeSuppressions(suppressionKey(entry.Account, entry.Address), matches),
+		w.removeSuppressions(scopedSuppressionsKey(entry.Account, entry.Address), matches))
 }
 
 // applySuppressions updates the suppression lists, and suppresses the pending messages to the

@@ -57,9 +57,9 @@ func markSuppressedMessages(ctx context.Context, conn *pgx.Conn, n int, recordAt
 }
 
 // updateSuppressionsSQL updates the suppression lists and their entry counts. Every transaction
-// updates the rows in the same order. If an input entry has an empty reason, its address is removed
-// from both tables. The condition xmax = 0 is true when the upsert inserted a new row
-// instead of updating an existing one.
+// updates the rows in the same order. If an input entry has an empty reason, its address loses the
+// entries with its scope, or all entries if the scope is NULL. The condition xmax = 0 is true when
+// the upsert inserted a new row instead of updating an existing one.
 //
 // The rows to remove are found by primary key and deleted by ctid, because DELETE … USING would be
 // a join. If another transaction has just renewed such a row, the row may stay, as if the removal
@@ -68,7 +68,8 @@ const updateSuppressionsSQL = `/* suppress */ WITH new AS (
 			SELECT DISTINCT ON (account, address, scope, provider) * FROM ` + suppressionArraysSQL + `
 			ORDER BY account, address, scope, provider, reason = 'unsubscribe'),
 		removed AS (DELETE FROM suppressions WHERE ctid = ANY(ARRAY(SELECT (SELECT ctid FROM suppressions s
-			WHERE s.account = new.account AND s.address = new.address) FROM new WHERE reason = '')) RETURNING account),
+			WHERE s.account = new.account AND s.address = new.address)
+			FROM new WHERE reason = '' AND coalesce(scope, '') = '')) RETURNING account),
 		upserted AS (INSERT INTO suppressions (account, address, reason, created_at)
 			SELECT account, address, reason, created_at FROM new WHERE reason <> '' AND scope = ''
 			ON CONFLICT (account, address)
@@ -76,7 +77,8 @@ const updateSuppressionsSQL = `/* suppress */ WITH new AS (
 			RETURNING account, xmax = 0 AS added),
 		removed_scoped AS (DELETE FROM scoped_suppressions WHERE ctid = ANY(ARRAY(
 			SELECT location FROM new CROSS JOIN LATERAL (SELECT ctid AS location FROM scoped_suppressions s
-				WHERE s.account = new.account AND s.address = new.address OFFSET 0) found
+				WHERE s.account = new.account AND s.address = new.address
+					AND s.scope = coalesce(new.scope, s.scope) OFFSET 0) found
 			WHERE reason = '')) RETURNING account),
 		upserted_scoped AS (INSERT INTO scoped_suppressions
 				(account, address, reason, created_at, scope, provider)
@@ -106,7 +108,12 @@ func suppressionArrays(entries []message.Suppression) []any {
 		arrayOf(entries, func(e message.Suppression) any { return e.Address }),
 		arrayOf(entries, func(e message.Suppression) any { return e.Reason }),
 		arrayOf(entries, func(e message.Suppression) any { return e.CreatedAt }),
-		arrayOf(entries, func(e message.Suppression) any { return string(e.Scope) }),
+		arrayOf(entries, func(e message.Suppression) any {
+			if e.Reason == "" && !e.OnlyScope {
+				return nil
+			}
+			return string(e.Scope)
+		}),
 		arrayOf(entries, func(e message.Suppression) any { return e.Provider }),
 	}
 }

@@ -308,7 +308,7 @@ func (s *storeSuite) testSuppressionScopes(t *testing.T) {
 }
 
 // testEntriesOfOneAddress checks that the entries of an address are listed, counted and lifted one
-// by one, and removed together.
+// by one, and removed by scope or together.
 func (s *storeSuite) testEntriesOfOneAddress(t *testing.T) {
 	const phone, longerPhone = "+4915100000001", "+49151000000012"
 	ctx, account, neighbor := t.Context(), s.newAccount(), s.newAccount()
@@ -368,6 +368,18 @@ func (s *storeSuite) testEntriesOfOneAddress(t *testing.T) {
 		longerPhone+",sms,a unsubscribe")
 	check(neighbor, phone+",sms,ab unsubscribe")
 
+	removeScope := func(scope message.SuppressionScope) {
+		s.updateSuppressions(t,
+			message.Suppression{Account: account, Address: phone, Scope: scope, OnlyScope: true})
+	}
+	removeScope(message.ScopeBulkEmail)
+	removeScope(message.ScopeAll)
+	check(account, phone+",sms manual", phone+",sms,b unsubscribe", longerPhone+",sms,a unsubscribe")
+	s.setSuppression(t, account, phone, message.ReasonComplaint)
+	removeScope(message.ScopeSMS)
+	check(account, phone+" complaint", longerPhone+",sms,a unsubscribe")
+
+	s.updateSuppressions(t, fromAPI, newStop(account, phone, "b"))
 	s.updateSuppressions(t, message.Suppression{Account: account, Address: phone})
 	lift("b")
 	check(account, longerPhone+",sms,a unsubscribe")

@@ -14,13 +14,15 @@ type Suppression struct {
 	Account string `json:"-"`
 	Address string `json:"address"` // as returned by NormalizeRecipient
 	// Reason is one of SuppressionReasons. In a change, an empty Reason removes all entries of the
-	// address.
+	// address, but see OnlyScope.
 	Reason    string           `json:"reason"`
 	CreatedAt time.Time        `json:"created_at"` // when the entry was added, in whole seconds
 	Scope     SuppressionScope `json:"scope" since:"2"`
 	// Provider is the HTTP provider through which the recipient replied STOP, and through which
 	// START removes the entry. It is empty for all other entries, and requires ScopeSMS.
 	Provider string `json:"provider,omitzero" since:"2"`
+	// OnlyScope limits a removal to the entries whose scope is Scope, whatever their Provider.
+	OnlyScope bool `json:"-" db:"-"`
 }
 
 // Cursor returns the entry's position in its list, which is ordered by address, scope and provider.
@@ -156,6 +158,7 @@ func (r *Record) ApplySuppression(entry Suppression) {
 	if r.Test || isExempt {
 		return
 	}
+	// The status page reads the address and the scope from this text.
 	failure := &Failure{Code: "suppressed", Category: "recipient",
 		Message: entry.Address + " is on the account's suppression list (" + cause + ")."}
 	if len(r.RecipientStates) > 0 {

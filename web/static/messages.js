@@ -511,16 +511,18 @@ export class MessagesView {
   }
 
   async removeSuppression() {
-    // The error of a suppressed message starts with the suppressed address.
+    // The error of a suppressed message starts with the suppressed address, and names any scope
+    // other than "all" at its end.
     const message = this.message,
-      [address] = message.error.message.split(" ");
+      [address] = message.error.message.split(" "),
+      scope = message.error.message.match(/, scope (\w+)\)\.$/)?.[1] ?? "all";
     await this.admin.confirmAndRequest(
       `Allow messages to ${address} again?`,
-      `The address is removed from the suppression list of account ${message.account}. To send this message, resend it afterward.`,
+      `The entries with the scope "${scope}" are removed from the suppression list of account ${message.account}. Other entries of the address stay. To send this message, resend it afterward.`,
       "Remove from list",
       "DELETE /accounts/:account/suppressions/*address",
-      { path: [message.account, address] },
-      "Address removed from the suppression list.",
+      { path: [message.account, address], query: { scope } },
+      "Entries removed from the suppression list.",
     );
   }
 

@@ -949,7 +949,7 @@ export interface paths {
          */
         put: operations["suppress"];
         post?: never;
-        /** Remove all entries of an address from the suppression list */
+        /** Remove entries of an address from the suppression list */
         delete: operations["unsuppress"];
         options?: never;
         head?: never;
@@ -4335,7 +4335,13 @@ export interface operations {
     };
     unsuppress: {
         parameters: {
-            query?: never;
+            query?: {
+                /**
+                 * @description Removes only the entries with this scope, whatever their provider. `all` names the entry that covers every
+                 *     channel. Without this parameter, the entries of every scope are removed.
+                 */
+                scope?: components["schemas"]["SuppressionScope"];
+            };
             header?: {
                 /**
                  * @description The account on whose behalf the request is made. This header is required with a platform key and is not allowed
@@ -4369,7 +4375,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The address was removed, or was not on the suppression list. */
+            /** @description The entries were removed, or were not on the suppression list. */
             204: {
                 headers: {
                     RateLimit: components["headers"]["RateLimit"];
@@ -4382,6 +4388,7 @@ export interface operations {
             400: components["responses"]["Problem"];
             401: components["responses"]["Unauthenticated"];
             403: components["responses"]["Problem"];
+            422: components["responses"]["Problem"];
             429: components["responses"]["RateLimited"];
             431: components["responses"]["Problem"];
             503: components["responses"]["RetryLater"];
