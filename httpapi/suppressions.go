@@ -216,7 +216,9 @@ func (a *API) parseSuppressionCSV(
 		case err != nil:
 			return problem.New(problem.Malformed, "The body is not valid CSV (RFC 4180).")
 		case number == 1 && record[0] == "address":
-			columnCount = countSuppressionColumns(record)
+			if len(record) < 4 || record[3] != "scope" {
+				columnCount = 3 // the export of another service may have other data after that
+			}
 			continue // the header row
 		}
 		entry, err := a.parseSuppression(req, number, record[:min(len(record), columnCount)])
@@ -235,18 +237,6 @@ func (a *API) parseSuppressionCSV(
 
 const suppressionColumnCount = 5
 
-// countSuppressionColumns returns how many columns to read from a file with the given header. The
-// export of another service may have other data after the third column.
-func countSuppressionColumns(header []string) int {
-	switch {
-	case len(header) < 4 || header[3] != "scope":
-		return 3
-	case len(header) < 5 || header[4] != "provider":
-		return 4
-	}
-	return suppressionColumnCount
-}
-
 // parseSuppression parses the columns address, reason, created_at, scope and provider, of which all
 // but the first are optional. number identifies the entry in an error.
 func (a *API) parseSuppression(
@@ -263,8 +253,9 @@ func (a *API) parseSuppression(
 	}
 	// A recipient that is not an address is accepted only if it is a valid recipient ID for one of
 	// the account's providers. Anything else is probably a mistyped address, and would suppress
-	// nothing.
-	ok := message.NormalizeAddress(recipient) != "" ||
+	// nothing. A line with a time and a scope is from an export, and may outlive its provider.
+	isExported := columns[2] != "" && columns[3] != "" && entry.Address != ""
+	ok := message.NormalizeAddress(recipient) != "" || isExported ||
 		a.cfg.Router.IsRecipientID(entry.Account, recipient)
 	ok = ok && message.IsValidText(recipient)
 	ok = ok && slices.Contains(message.SuppressionReasons, entry.Reason)
@@ -286,13 +277,13 @@ func (a *API) parseSuppression(
 	return entry, a.cfg.Format.CheckFields(&entry)
 }
 
-// setSuppressionScope sets an entry's scope and provider, and says why they do not fit the entry.
-// An import may name a provider, so that START still lifts a STOP that was exported.
+// setSuppressionScope sets an entry's scope and provider, or says why the scope does not fit.
+// The provider is kept only for a STOP that START can still lift. Without it, the entry blocks the
+// same messages.
 func (a *API) setSuppressionScope(
 	e *message.Suppression, scope, provider string,
 ) (violation string) {
 	err := e.Scope.UnmarshalText([]byte(cmp.Or(scope, message.ScopeAll.String())))
-	e.Provider = provider
 	isPhoneNumber := message.CheckPhoneNumber(e.Address) == ""
 	switch {
 	case err != nil:
@@ -302,13 +293,9 @@ func (a *API) setSuppressionScope(
 	case e.Scope == message.ScopeBulkEmail &&
 		(isPhoneNumber || message.NormalizeAddress(e.Address) == ""):
 		return "has the scope bulk_email, which requires an email address"
-	case provider == "":
-		return ""
-	case e.Scope != message.ScopeSMS || e.Reason != message.ReasonUnsubscribe:
-		return "has a provider, which requires the scope sms and the reason unsubscribe"
-	case !a.cfg.Router.CanSendThrough(e.Account, provider):
-		return "has a provider that the account does not use. Without a provider, the entry " +
-			"blocks the same messages, but START does not remove it"
+	case e.Scope == message.ScopeSMS && e.Reason == message.ReasonUnsubscribe &&
+		provider != "" && a.cfg.Router.CanSendThrough(e.Account, provider):
+		e.Provider = provider
 	}
 	return ""
 }

@@ -149,7 +149,7 @@ func TestSuppressionScopesAreValidatedAndSurviveExport(t *testing.T) {
 		n := startWithPreset(t, "preset: twilio", 201, `{"sid": "SM1"}`)
 		for _, line := range []string{
 			phone + ",,,bulk_email", "ann@example.org,,,sms", phone + ",,,whatsapp",
-			phone + ",unsubscribe,,sms,other", phone + ",unsubscribe,,all,a", phone + ",manual,,sms,a",
+			"c4711,,,all", "c4711,,2026-11-23T13:20:00Z",
 		} {
 			changeSuppressions(t, n.Node, 422, "PUT", "", line)
 		}
@@ -169,6 +169,23 @@ func TestSuppressionScopesAreValidatedAndSurviveExport(t *testing.T) {
 		if got := n.MustGet("/v1/suppressions?format=csv"); got != exported {
 			t.Errorf("after an import: got %s, want %s", got, exported)
 		}
+	})
+}
+
+// An export may name providers, and their recipient IDs, that the account no longer has.
+func TestImportKeepsEntriesOfFormerProviders(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := startWithPreset(t, "preset: twilio", 201, `{"sid": "SM1"}`)
+		changeSuppressions(t, n.Node, 204, "PUT", "", `address,reason,created_at,scope,provider
++4915100000001,unsubscribe,2026-11-23T13:20:00Z,sms,former
++4915100000001,unsubscribe,2026-11-23T13:20:00Z,sms,renamed
++4915100000002,unsubscribe,2026-11-23T13:20:00Z,all,a
++4915100000002,manual,2026-11-23T13:20:00Z,sms,a
+c4711,unsubscribe,2026-11-23T13:20:00Z,all,
+`)
+		checkSuppressions(t, n.Node,
+			"+4915100000001,sms", "+4915100000002", "+4915100000002,sms", "c4711")
+		n.WaitForStatus(n.submitTo("+4915100000001"), "suppressed")
 	})
 }
 

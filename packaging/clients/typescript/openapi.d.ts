@@ -892,8 +892,9 @@ export interface paths {
         /**
          * Import addresses into the suppression list from a CSV file
          * @description Each line contains an address and, optionally, a reason, a time, a scope and a provider, in the format of the
-         *     exported list. The last two columns are ignored if a header line gives them other names. The maximum file size
-         *     is 4 MiB. Addresses that are already on the list stay on it. If any line is invalid, the list is not changed.
+         *     exported list. The last two columns are ignored if a header line does not name the fourth `scope`. A provider is
+         *     kept only for a STOP (`unsubscribe`, `sms`) through a provider that the account uses. The maximum file size is
+         *     4 MiB. Addresses that are already on the list stay on it. If any line is invalid, the list is not changed.
          *
          *     The list can hold 1,000 entries for each message per minute that your plan allows. An import that exceeds this
          *     limit is rejected with 422, but some of its earlier addresses may already have been added.
