@@ -4,6 +4,7 @@ import (
 	"errors"
 	"net/http"
 	"net/url"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -13,6 +14,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/erasure"
+	"forebay/appliance/recovery"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/sink/sinktest"
@@ -186,6 +188,30 @@ c4711,unsubscribe,2026-11-23T13:20:00Z,all,
 		checkSuppressions(t, n.Node,
 			"+4915100000001,sms", "+4915100000002", "+4915100000002,sms", "c4711")
 		n.WaitForStatus(n.submitTo("+4915100000001"), "suppressed")
+	})
+}
+
+func TestStartLiftsStopAfterRestore(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := startReplyFixture(t)
+		sms := map[string]any{"channel": "http", "provider": "twilio", "to": patient, "body": "x"}
+		f.WaitForStatus(f.MustSubmit(sms), "sent")
+		f.replyBySMS("twilio", "SM2", "STOP")
+		changeSuppressions(t, f.Node, 204, "PUT", "ann@example.org", `{"scope":"bulk_email"}`)
+		file, key := filepath.Join(t.TempDir(), "backup.zip"), f.APIKey
+		f.BackUp(file)
+		must(t, "stop", f.Stop())
+
+		c := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
+		f.configure(&c)
+		_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{BackupFile: file})
+		must(t, "restore", err)
+		f.Node = appliancetest.StartWithConfig(t, c)
+		f.APIKey = key
+		checkSuppressions(t, f.Node, patient+",sms,twilio", "ann@example.org,bulk_email")
+		f.WaitForStatus(f.MustSubmit(sms), "suppressed")
+		f.replyBySMS("twilio", "SM3", "START")
+		checkSuppressions(t, f.Node, "ann@example.org,bulk_email")
 	})
 }
 
