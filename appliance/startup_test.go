@@ -129,6 +129,8 @@ func TestFallbackNeverRemovesProtection(t *testing.T) {
 		{"rate_limiting: {enabled: false}", typo, "rate_limiting.enabled"},
 		{relay + ", tls: none}}", relay + "}}" + typo, "providers.a.tls"},
 		{"", proxy + typo, "channels.proxy_url"},
+		{gateway + "'", gateway + "'\n  allowed_countries: [DE, UK]", "providers.a.allowed_countries"},
+		{"", "channels: {whatsapp: {allowed_countries: [DE]}}" + typo, "whatsapp.allowed_countries"},
 
 		// The error hides the setting.
 		{"", "encryption: {key_files: /none}", "encryption.key_files"},
@@ -145,6 +147,9 @@ func TestFallbackNeverRemovesProtection(t *testing.T) {
 		{"", "tls: {cert: /none}", anyKey},
 		{"", "log: {}\n---\n" + token, anyKey},
 		{"", "  http: {admin_token_file: /none\nlog: {}", anyKey},
+		{gateway + "'", gateway + "'\n  allowed_countries: {DE: true}", "providers.a.allowed_countries"},
+		{gateway + "'", gateway + "'\n  alowed_countries: [DE]", "providers.a.allowed_countries"},
+		{gateway + "'", gateway + "'\n  allowed_countries: [DE", "allowed_countries"},
 		{proxy, proxy + "}", "channels.proxy_url"},
 		{database, database + "}", "database.url"},
 
@@ -152,6 +157,9 @@ func TestFallbackNeverRemovesProtection(t *testing.T) {
 		{proxy, proxy + typo, ""},
 		{database, database + typo, ""},
 		{gateway + "'", gateway, ""},
+		{gateway + "'", typo, ""},
+		{gateway + "'", gateway + "'" + typo, ""},
+		{gateway + "'\n  allowed_countries: [DE]", gateway + "'\n  allowed_countries: [DE]" + typo, ""},
 		{"", relay + ", prot: 25}}", ""},
 		{"", "http: {read_timout: 1s, idle_timeout: long}", ""},
 		{"", "# comment\nlog: {level: info\n# tls_cert_file: x", ""},

@@ -39,8 +39,8 @@ func (l SettingKeyValue) couldBeSafer() bool {
 
 // CheckFallback returns an error unless a node may run fallback in place of c, which was loaded
 // from the invalid files that s describes. Each of securityKeys must either have its strictest
-// value in fallback, or be known to have the same value in the files. The secrets of both
-// configurations must have been read.
+// value in fallback, or be known to have the same value in the files. Nor may the files change
+// allowed_countries. The secrets of both configurations must have been read.
 func (s ValueSources) CheckFallback(c, fallback Config) error {
 	var unreadable, atRisk []string
 	for _, key := range s.unreadableKeys {
@@ -54,7 +54,12 @@ func (s ValueSources) CheckFallback(c, fallback Config) error {
 		hidesKey := func(key string) bool { return strings.HasPrefix(l.Key+".", key+".") }
 		wanted, exists := inFiles[l.Key]
 		isUnchanged := exists && wanted.equal(l) && !slices.ContainsFunc(unreadable, hidesKey)
-		if !isUnchanged && l.couldBeSafer() {
+		// An empty allowed_countries allows everything. Most providers have that value, so it is at
+		// risk only if the files mention the key. An unreadable section that does so yields the key
+		// in channels.whatsapp; see keysMentionedIn.
+		mayLimitCountries := strings.HasSuffix(l.Key, ".allowed_countries") &&
+			(exists && !wanted.equal(l) || slices.Contains(unreadable, l.Key))
+		if !isUnchanged && l.couldBeSafer() || mayLimitCountries {
 			atRisk = append(atRisk, l.Key)
 		}
 	}
