@@ -98,7 +98,7 @@ func UsageKeyOf(r *message.Record, s message.Status) UsageKey {
 func (e *SideEffects) CollectFromChange(r *message.Record, previousState *message.State, node uint16) []message.Record {
 	if StatusChanged(previousState, &r.State) {
 		e.statusChangedRecords = append(e.statusChangedRecords, r)
-		if suppression := r.SuppressionForFailure(); suppression.Reason != "" {
+		if suppression := e.suppressionForFailure(r); suppression.Reason != "" {
 			e.Suppressions = append(e.Suppressions, suppression)
 		}
 	}
@@ -123,6 +123,15 @@ func (e *SideEffects) CollectFromChange(r *message.Record, previousState *messag
 		e.checkFields(&derived[i], r, previousState)
 	}
 	return derived
+}
+
+// suppressionForFailure copies the opt-outs of HTTP providers at format version 1. The reply STOP
+// has no effect at that version, so nothing else keeps a fallback provider from sending.
+func (e *SideEffects) suppressionForFailure(r *message.Record) message.Suppression {
+	if r.Channel == message.ChannelHTTP && r.Error.IsOptOut() && e.Format.Current() < compat.V2 {
+		return r.SuppressionForFailureOrOptOut()
+	}
+	return r.SuppressionForFailure()
 }
 
 // addUsage adds delta to the counter of each of r's recipients, given that r has the state s.

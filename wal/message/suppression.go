@@ -200,10 +200,18 @@ func (f *Failure) IsOptOut() bool { return f != nil && f.Code == CodeOptedOut }
 // the status Failed and several recipients yields no entry, because Forebay cannot tell which
 // recipient the provider rejected. Neither does any message with RecipientStates.
 func (r *Record) SuppressionForFailure() Suppression {
+	if r.Error.IsOptOut() && r.Error.Message != SuppressRuleText {
+		return Suppression{}
+	}
+	return r.SuppressionForFailureOrOptOut()
+}
+
+// SuppressionForFailureOrOptOut is like SuppressionForFailure, but also copies an opt-out that the
+// provider enforces.
+func (r *Record) SuppressionForFailureOrOptOut() Suppression {
 	f := r.Error
 	if f == nil || f.Retryable || suppressionReasonByCode[f.Code] == "" || r.Test ||
-		len(r.RecipientStates) > 0 || !r.Channel.UsesSuppressionList() ||
-		f.IsOptOut() && f.Message != SuppressRuleText {
+		len(r.RecipientStates) > 0 || !r.Channel.UsesSuppressionList() {
 		return Suppression{}
 	}
 	if r.Status == Undelivered || r.Status == Failed && r.RecipientCount() == 1 {
