@@ -259,6 +259,39 @@ func TestSMSReportSettlesLostResponse(t *testing.T) {
 	})
 }
 
+// Vonage accepts the first part of a long SMS and reports on it, but throttles the second.
+func TestReportAboutPartlySentSMSSettlesNothing(t *testing.T) {
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		v := newSMSVendors(t, "sms", "preset: vonage", "once", "preset: vonage, unknown_outcome: fail")
+		n := v.start(options...)
+		v.onRequest(func(w http.ResponseWriter, r smsRequest) bool {
+			if r.number == 1 {
+				w.Header().Set("Retry-After", "5")
+				respondJSON(w, 200, `{"messages": [{"status": "0", "message-id": "SM1"}, {"status": "1"}]}`)
+			}
+			return r.number == 1
+		})
+		for i, status := range []string{"sent", "delivered", "undelivered 6"} {
+			id, first := v.send(n, "sms", phoneNumber(i))
+			first.report(n, status)
+			time.Sleep(10 * time.Second)
+			requests := v.requestsFor(phoneNumber(i))
+			if len(requests) != 2 {
+				t.Fatalf("got %d requests after the report %q, want 2", len(requests), status)
+			}
+			wantSMS(t, n, id, "sent")
+			requests[1].report(n, "delivered")
+			wantSMS(t, n, id, "delivered final")
+		}
+		id, r := v.send(n, "once", phoneNumber(9))
+		r.report(n, "sent")
+		time.Sleep(time.Minute)
+		r.report(n, "delivered")
+		wantSMS(t, n, id, "failed outcome_unknown 200 partial")
+	})
+}
+
 func TestSMSReportsSurviveCrash(t *testing.T) {
 	t.Parallel()
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {

@@ -50,6 +50,8 @@ var (
 	// working.
 	ambiguousResponse = sink.Classification{Outcome: sink.OutcomeUnknown}.WithReason(
 		"outcome_unknown", "The response does not say whether the message was sent.")
+	partlySentFailure = ambiguousResponse.WithReason(ambiguousResponse.Code,
+		"The provider accepted only some parts of the message.")
 	providerUnavailableFailure = sink.Classification{
 		Outcome:       sink.OutcomeUnknown,
 		BreakerResult: breaker.OutcomeFailure,
@@ -80,8 +82,10 @@ func ResponseRules() (rules []sink.ResponseRule) {
 	return append(rules, []sink.ResponseRule{
 		{Response: "2xx, and the field that a `sent` rule checks has a value that matches no rule",
 			Classification: unclassifiedFailure},
-		{Response: "2xx, and either the field that a `sent` rule checks is missing or only some parts of the message were sent",
+		{Response: "2xx, and the field that a `sent` rule checks is missing",
 			Classification: ambiguousResponse},
+		{Response: "2xx, and a `sent` rule matches only some parts of the message",
+			Classification: partlySentFailure},
 		{Response: "any other 2xx", Classification: messageAccepted},
 		{Response: "401", Classification: authFailure},
 		{Response: "429", Classification: rateLimitFailure},
@@ -140,7 +144,7 @@ func (s *Settings) classifyUnmatched2xx(r response) sink.Classification {
 		// The body has values that this rule lists as success. The rule did not match, so the body
 		// also has other values. The message may therefore have been sent in part.
 		case listed > 0:
-			return ambiguousResponse
+			return partlySentFailure
 		case unlisted > 0:
 			return unclassifiedFailure
 		}
@@ -173,6 +177,9 @@ func (c *Channel) classifyResponse(r response, m *message.Message, secrets []str
 	body := string(r.body)
 	textsToRedact := slices.Concat(secrets, personalDataToRedact(m))
 	cause := sink.SummarizeResponse("the provider responded with "+code+" "+body, textsToRedact...)
+	if classification == partlySentFailure {
+		code += message.PartlySentSuffix
+	}
 	err := classification.ToError(code, r.retryAfter, errors.New(cause))
 	mayBeSuccess := classification.Outcome == sink.OutcomeUnknown && r.status < 400
 	if classification.Outcome == sink.OutcomeChannelStopped || mayBeSuccess {

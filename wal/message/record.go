@@ -166,6 +166,9 @@ func (r *Record) IsImmutable(now time.Time) bool {
 // The argument report comes from Report.ToPartialState. If the message's status can no longer
 // change at time now (see IsImmutable), a report that would change the status is ignored.
 func (r *Record) MergeReport(report State, now time.Time) State {
+	if r.Channel == ChannelHTTP && r.wasSentOnlyInPart() {
+		return r.State // the report is about one part, and must not cancel the retry
+	}
 	explanations := report.Attempts
 	report.Attempts = nil
 	s := r.State

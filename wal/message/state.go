@@ -177,6 +177,18 @@ func (s *State) wasRetriedAfterResponse() bool {
 	})
 }
 
+// PartlySentSuffix ends the ChannelCode of an attempt in which an HTTP provider accepted only some
+// parts of a long SMS.
+const PartlySentSuffix = " partial"
+
+// wasSentOnlyInPart reports whether the provider has accepted some parts of the message, and is not
+// known to have accepted all of them in another attempt.
+func (s *State) wasSentOnlyInPart() bool {
+	return !s.lastAttemptSucceeded() && slices.ContainsFunc(s.Attempts, func(a Attempt) bool {
+		return strings.HasSuffix(a.ChannelCode, PartlySentSuffix)
+	})
+}
+
 // WithReportTimeoutError returns the state of a sent message after the wait for its delivery report
 // has timed out.
 func (s State) WithReportTimeoutError() State {
