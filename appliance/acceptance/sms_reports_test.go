@@ -507,7 +507,7 @@ func TestFallbackProviderDecidesWhetherReportIsExpected(t *testing.T) {
 			return r.isTwilio
 		})
 		for i, c := range []struct{ provider, afterSend, afterFailure, afterDelivery string }{
-			{"loud-loud", "sent", "undelivered recipient_unreachable 30003", "delivered final"},
+			{"loud-loud", "sent", "sent", "delivered final"},
 			{"loud-quiet", "sent final", "sent final", "sent final"},
 			{"quiet-loud", "sent", "sent", "delivered final"},
 		} {
@@ -526,6 +526,37 @@ func TestFallbackProviderDecidesWhetherReportIsExpected(t *testing.T) {
 			}
 			wantSMS(t, n, id, c.afterDelivery)
 		}
+	})
+}
+
+// The first provider responds with 503 and reports later, while the fallback throttles the SMS.
+func TestOnlyDeliveryCountsFromProviderThatSMSHasLeft(t *testing.T) {
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		v := newSMSVendors(t, "sms", "preset: twilio, fallback: spare", "spare", "preset: vonage")
+		n := v.start(options...)
+		v.onRequest(func(w http.ResponseWriter, r smsRequest) bool {
+			if r.number <= 2 {
+				w.Header().Set("Retry-After", "5")
+				respondJSON(w, []int{503, 429}[r.number-1], `{}`)
+			}
+			return r.number <= 2
+		})
+		id, first := v.send(n, "sms", phoneNumber(0))
+		_, err := admin.Call[any](t.Context(), n.Admin.Client, "POST /breakers/sms/open", nil)
+		must(t, "open the breaker", err)
+		appliancetest.Eventually(t, time.Minute, "the fallback has throttled the SMS", func() bool {
+			return len(n.GetMessage(id).Attempts) == 2
+		})
+		first.report(n, "sent")
+		first.report(n, "undelivered 30003")
+		time.Sleep(time.Minute)
+		if requests := v.requestsFor(phoneNumber(0)); len(requests) != 3 {
+			t.Errorf("got the requests %+v, want a retry at the fallback", requests)
+		}
+		wantSMS(t, n, id, "sent")
+		first.report(n, "delivered")
+		wantSMS(t, n, id, "delivered final")
 	})
 }
 

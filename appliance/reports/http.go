@@ -117,6 +117,11 @@ func (h *Handler) receiveHTTPReport(ctx context.Context, req httpapi.HTTPHookReq
 		return nil
 	case err != nil:
 		return fmt.Errorf("find the reported message: %w", err)
+	// The message has moved to a fallback, whose attempts only a delivery makes unnecessary.
+	case r.CurrentProvider != "" && r.CurrentProvider != req.Provider &&
+		report.Status != message.Delivered:
+		h.stats.recordSuccess(reportSourceHTTP, 0)
+		return nil
 	}
 	report.ID, report.At = id, time.Now()
 	if err := h.applyReports(ctx, []message.Report{report}); err != nil {
