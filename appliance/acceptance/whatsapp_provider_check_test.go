@@ -2,6 +2,7 @@ package acceptance
 
 import (
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -86,5 +87,22 @@ func TestProviderTestSaysIfWhatsAppReportsCannotBeVerified(t *testing.T) {
 		if err == nil || !strings.Contains(err.Error(), "app_secret_file") || meta.LastBody() == nil {
 			t.Errorf("got %v after the request %s", err, meta.LastBody())
 		}
+	})
+}
+
+func TestProviderTestWaitsForReportThatAnotherProviderVerifies(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		meta := newUnlimitedWhatsAppServer(t, 1, sinktest.NewFaultRules(t, 1))
+		n := appliancetest.Start(t, withWhatsApp(t, meta), func(c *config.Config) {
+			second := config.Provider{Channel: "whatsapp", WhatsApp: c.Channels.WhatsApp,
+				UnknownOutcomePolicy: "retry"}
+			second.WhatsApp.AppSecretFile, second.WhatsApp.VerifyTokenFile = "", ""
+			c.Providers = map[string]*config.Provider{"second": &second}
+		})
+		var posted sync.WaitGroup
+		posted.Go(func() { postStatusOfLastMessage(t, meta, n, "delivered") })
+		_, err := n.Admin.TestProvider(t.Context(), "second", phoneNumber(0))
+		posted.Wait()
+		must(t, "test the provider", err)
 	})
 }

@@ -114,7 +114,7 @@ func (a Admin) awaitWhatsAppDelivery(req *admin.Request, provider string, id mes
 	}
 	const windowHint = "the test is free text, which arrives only if the recipient has messaged " +
 		"this number in the last 24 hours"
-	if a.Router.ActiveChannels.Load().providers[provider].WhatsApp.AppSecret == "" {
+	if !a.Router.ActiveChannels.Load().hasDeliveryReports(provider) {
 		return notDelivered("delivery is unconfirmed, because its reports need app_secret_file; %s",
 			windowHint)
 	}
