@@ -178,6 +178,9 @@ func NewMessageView(r *message.Record) MessageView {
 		// devices failed.
 		v.FailedAt = message.Timestamp{}
 	}
+	if r.Status == message.Sent && r.ReportExpectation == message.ReportNotExpected {
+		v.Error = nil // the message was final when it was sent; see message.Record.AwaitsReport
+	}
 	v.makeTimestampsMonotonic()
 	if len(r.Metadata) > 0 {
 		v.Metadata = make(map[string]string, len(r.Metadata))

@@ -25,7 +25,7 @@ import (
 // processed earlier.
 func seedStore(t *testing.T, dir string, batch ...message.Record) {
 	t.Helper()
-	store, err := embedded.Open(embedded.Config{Dir: filepath.Join(dir, "store")})
+	store, err := embedded.Open(embedded.Config{Dir: filepath.Join(dir, "store"), Format: sinktest.NewestFormat()})
 	must(t, "open the store", err)
 	_, err = store.Insert(context.Background(), batch)
 	must(t, "insert", err)
@@ -263,8 +263,11 @@ func TestSentMessageWithoutReportBecomesFinal(t *testing.T) {
 		whatsApp := newUnlimitedWhatsAppServer(t, 1, nil)
 		n := appliancetest.Start(t, withWhatsApp(t, whatsApp))
 		must(t, "stop", n.Stop())
-		oldRecords, recentRecords := sentRecordsWithoutReport(message.MaxDeliveryReportWait+time.Minute, 3), sentRecordsWithoutReport(message.MaxDeliveryReportWait-10*time.Minute, 3)
+		oldRecords, recentRecords := sentRecordsWithoutReport(message.MaxDeliveryReportWait+time.Minute, 4), sentRecordsWithoutReport(message.MaxDeliveryReportWait-10*time.Minute, 3)
+		// The oldest message has been final all along, because its provider has no app secret.
+		oldRecords[0].ReportExpectation = message.ReportNotExpected
 		seedStore(t, n.DataDir(), append(oldRecords, recentRecords...)...)
+		alreadyFinal, oldRecords := oldRecords[0], oldRecords[1:]
 		n = n.Restart()
 		for _, r := range oldRecords {
 			appliancetest.Eventually(t, time.Minute, r.ID.String()+" is final", func() bool {
@@ -272,6 +275,7 @@ func TestSentMessageWithoutReportBecomesFinal(t *testing.T) {
 				return v.Final && v.Status == "sent" && v.Error.Code == message.CodeNoDeliveryReport
 			})
 		}
+		wantSMS(t, n, alreadyFinal.ID.String(), "sent final")
 		for _, r := range recentRecords {
 			if v := n.GetMessage(r.ID.String()); v.Final || v.Error.Code != "" {
 				t.Errorf("%s was finalized too early: %+v", r.ID, v)

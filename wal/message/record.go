@@ -107,7 +107,8 @@ func (r *Record) isSentAndFinal() bool {
 // AwaitsReport reports whether the message was sent and is waiting for a delivery report. Unlike
 // State.AwaitsDeliveryReport, it returns true only if the providers of the message's channel always
 // send delivery reports. It is also true with ReportNotExpected, so that such a message eventually
-// leaves PostgreSQL's index of these messages. That causes no callback, because it is final.
+// leaves PostgreSQL's index of these messages. That causes no callback, because it is final, and
+// clients are not shown the error that it gets.
 func (r *Record) AwaitsReport() bool {
 	return r.State.AwaitsDeliveryReport() && r.Channel.HasDeliveryReports()
 }
