@@ -71,9 +71,10 @@ func messageFollowCommand(a *app) *cobra.Command {
 			if slices.Contains([]string{"failed", "undelivered", "rejected", "expired"}, status) {
 				return fmt.Errorf("message %s was not delivered: %s", args[0], summary)
 			}
-			// Most emails get no report, but are not final for days.
-			isEmail := formatCell(fields["channel"]) == message.ChannelEmail.String()
-			reachedRecipient := status == "delivered" || status == "sent" && isEmail
+			// Most emails and many SMS get no report, but are not final for days.
+			channel, _ := message.ParseChannel(formatCell(fields["channel"]))
+			mayGetNoReport := channel == message.ChannelEmail || channel == message.ChannelHTTP
+			reachedRecipient := status == "delivered" || status == "sent" && mayGetNoReport
 			if reachedRecipient || formatCell(fields["final"]) == "yes" {
 				return nil
 			}

@@ -37,3 +37,23 @@ func TestMessageFollowAndShowPrintAttempts(t *testing.T) {
 		t.Errorf("show: %+v", o)
 	}
 }
+
+// Most emails and many SMS get no report, and are not final for days.
+func TestMessageFollowWaitsForReportOnlyOnWhatsApp(t *testing.T) {
+	for channel, want := range map[string]string{"email": "sent", "http": "sent", "whatsapp": "delivered"} {
+		var requests atomic.Int32
+		api := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			status := "sent"
+			if requests.Add(1) > 1 {
+				status = "delivered"
+			}
+			w.Header().Set("Content-Type", "application/json")
+			_, _ = w.Write([]byte(`{"id":"m1","channel":"` + channel + `","status":"` + status + `","final":false}`))
+		}))
+		t.Cleanup(api.Close)
+		o := runCommand(t, t.TempDir(), nil, "message", "follow", "m1", "--server", api.URL)
+		if o.exitCode != 0 || !strings.HasSuffix(strings.TrimSpace(o.stdout), want) {
+			t.Errorf("%s: got %+v, want the last status %s", channel, o, want)
+		}
+	}
+}
