@@ -408,8 +408,9 @@ type Delivery struct {
 	// | `rejected` | Forebay cannot send the message, for example because the address is invalid. | |
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
-	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only if a
-	// response from the provider was lost and the message had in fact been sent.
+	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only while
+	// `final` is false: if an attempt without a clear response, such as a timeout or a 5xx, had in fact sent it, or if
+	// the provider reported the failure before Forebay had recorded the attempt.
 	Status Status `json:"status"`
 }
 
@@ -669,8 +670,9 @@ type LeftOutRecipient struct {
 	// | `rejected` | Forebay cannot send the message, for example because the address is invalid. | |
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
-	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only if a
-	// response from the provider was lost and the message had in fact been sent.
+	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only while
+	// `final` is false: if an attempt without a clear response, such as a timeout or a 5xx, had in fact sent it, or if
+	// the provider reported the failure before Forebay had recorded the attempt.
 	Status Status `json:"status"`
 }
 
@@ -884,8 +886,9 @@ type Message struct {
 	// | `rejected` | Forebay cannot send the message, for example because the address is invalid. | |
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
-	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only if a
-	// response from the provider was lost and the message had in fact been sent.
+	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only while
+	// `final` is false: if an attempt without a clear response, such as a timeout or a 5xx, had in fact sent it, or if
+	// the provider reported the failure before Forebay had recorded the attempt.
 	Status Status `json:"status"`
 
 	// StoredAt An RFC 3339 timestamp in UTC with millisecond precision.
@@ -1084,8 +1087,9 @@ type Receipt struct {
 	// | `rejected` | Forebay cannot send the message, for example because the address is invalid. | |
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
-	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only if a
-	// response from the provider was lost and the message had in fact been sent.
+	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only while
+	// `final` is false: if an attempt without a clear response, such as a timeout or a 5xx, had in fact sent it, or if
+	// the provider reported the failure before Forebay had recorded the attempt.
 	Status Status `json:"status"`
 }
 
@@ -1156,8 +1160,9 @@ type ResendRequest struct {
 // | `rejected` | Forebay cannot send the message, for example because the address is invalid. | |
 // | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 //
-// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only if a
-// response from the provider was lost and the message had in fact been sent.
+// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only while
+// `final` is false: if an attempt without a clear response, such as a timeout or a 5xx, had in fact sent it, or if
+// the provider reported the failure before Forebay had recorded the attempt.
 type Status string
 
 // Submission A message to submit. Setting any field except `channel` to `null` is the same as omitting the field.
@@ -1380,8 +1385,9 @@ type UsageCount struct {
 	// | `rejected` | Forebay cannot send the message, for example because the address is invalid. | |
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
-	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only if a
-	// response from the provider was lost and the message had in fact been sent.
+	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only while
+	// `final` is false: if an attempt without a clear response, such as a timeout or a 5xx, had in fact sent it, or if
+	// the provider reported the failure before Forebay had recorded the attempt.
 	Status Status `json:"status"`
 }
 

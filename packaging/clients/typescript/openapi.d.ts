@@ -1739,8 +1739,9 @@ export interface components {
          *     | `rejected` | Forebay cannot send the message, for example because the address is invalid. | |
          *     | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
          *
-         *     If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only if a
-         *     response from the provider was lost and the message had in fact been sent.
+         *     If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only while
+         *     `final` is false: if an attempt without a clear response, such as a timeout or a 5xx, had in fact sent it, or if
+         *     the provider reported the failure before Forebay had recorded the attempt.
          * @enum {string}
          */
         Status: "accepted" | "queued" | "sending" | "sent" | "delivered" | "read" | "undelivered" | "failed" | "rejected" | "canceled" | "expired" | "duplicate" | "scheduled" | "stored" | "suppressed";
