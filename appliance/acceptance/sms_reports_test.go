@@ -316,6 +316,29 @@ func TestSMSReportsSurviveCrash(t *testing.T) {
 	})
 }
 
+func TestSMSReportGets503WhileStoreIsUnavailable(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pg := sinktest.StartPostgres(t)
+		v := newSMSVendors(t, "sms", "preset: twilio")
+		n := v.start(appliancetest.WithPostgres(pg.URL()))
+		id, r := v.send(n, "sms", phoneNumber(0))
+		pg.Stop(sinktest.StopFast)
+		for range 2 { // before and after the node has noticed
+			if status := r.report(n, "delivered"); status != 503 {
+				t.Errorf("got status %d without the store, want 503", status)
+			}
+			time.Sleep(5 * time.Second)
+		}
+		pg.Start()
+		time.Sleep(15 * time.Second)
+		wantSMS(t, n, id, "sent")
+		if status := r.report(n, "delivered"); status != 200 {
+			t.Errorf("the repeated report got status %d", status)
+		}
+		wantSMS(t, n, id, "delivered final")
+	})
+}
+
 func TestSMSFailureReportIsFinalAndSuppressesOnlyByRule(t *testing.T) {
 	t.Parallel()
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
