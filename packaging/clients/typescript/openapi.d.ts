@@ -1527,7 +1527,8 @@ export interface components {
         /**
          * @description If true, the first attempts of messages that have the same priority and were accepted by the same node are made
          *     one at a time, in order of acceptance. After a 429, a 502 to 504 or a failed connection, later messages wait for
-         *     the retry for up to a minute. They do not wait for other retries, for resends or for scheduled messages.
+         *     the retry, until the endpoint has accepted nothing for a minute. They do not wait for other retries, for resends or
+         *     for scheduled messages.
          *     Endpoints are not ordered unless you set this field, and responses omit it if it is false. A portal link cannot
          *     set it.
          */
