@@ -48,6 +48,7 @@ var testedElsewhere = map[string]string{
 	"forebay provider list":                           "TestProvidersFallBackAndServeOnlyAssignedAccounts",
 	"forebay provider test":                           "TestProvidersFallBackAndServeOnlyAssignedAccounts",
 	"forebay provider test sms":                       "TestProviderExamplesInManual",
+	"forebay provider show sms":                       "TestReplyURLIsOnlyForAdminsAndEndsWithTheProvidersToken",
 	"forebay erase":                                   "TestAccountSuspensionCancellationAndDeletion",
 	"forebay erase --to ann@example.org":              "TestAccountSuspensionCancellationAndDeletion",
 	"forebay export --to ann@example.org > ann.jsonl": "TestAccountSuspensionCancellationAndDeletion",
