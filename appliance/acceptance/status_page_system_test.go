@@ -214,6 +214,37 @@ func TestStatusPageAdminActionsTakeEffect(t *testing.T) {
 	p.checkNoProblems()
 }
 
+func TestStatusPageRemovesOnlyTheSuppressionThatBlockedAMessage(t *testing.T) {
+	t.Parallel()
+	token := filepath.Join(t.TempDir(), "admin.token")
+	must(t, "write the token", os.WriteFile(token, []byte("correct-horse\n"), 0o600))
+	n, f := appliancetest.StartWithoutFileWatch(t, "")
+	p := openPage(t, n.OpsURL)
+	p.awaitCondition(`document.documentElement.dataset.connection === "live"`)
+	f.Write(fmt.Sprintf("http: {admin_token_file: %q, public_url: https://forebay.test}\nchannels: {capture: true}\n", token))
+	n.ReloadConfig()
+	p.awaitCondition(readHealthTitleJS + ` === "Log in to see the current status."`)
+	p.do("log in", chromedp.Click("#login"), chromedp.SendKeys("#token", "correct-horse"), chromedp.Click("#login-form .primary"))
+	p.awaitCondition(`document.getElementById("login").textContent === "Log out"`)
+
+	n.Request("PUT", "/v1/suppressions/ann@example.org", `{"scope": "bulk_email"}`)
+	newsletter := emailTo("ann@example.org")
+	newsletter["unsubscribe"], newsletter["client_ref"] = true, "news-7"
+	id := n.MustSubmit(newsletter)
+	n.WaitForStatus(id, "suppressed")
+	n.Request("PUT", "/v1/suppressions/ann@example.org", `{"reason": "complaint"}`)
+
+	p.do("open the messages and search", chromedp.Click(`nav a[href="messages"]`), chromedp.SendKeys("#filter-text", id))
+	p.awaitCondition(`!document.getElementById("message").hidden && document.getElementById("message-status").textContent.startsWith("suppressed")`)
+	p.clickAndConfirm("#message-unsuppress")
+	p.awaitToast("Entries removed")
+	p.saveScreenshot("real-unsuppressed")
+	if list := n.MustGet("/v1/suppressions"); strings.Contains(list, "bulk_email") || !strings.Contains(list, "complaint") {
+		t.Errorf("got %s, want only the complaint", list)
+	}
+	p.checkNoProblems()
+}
+
 // While the node is under high pressure, the status page explains which messages are rejected, why,
 // and what to do. Once the pressure is gone, the page shows the node as healthy again.
 func TestStatusPageExplainsPressure(t *testing.T) {
