@@ -2,6 +2,7 @@ package limiter
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -36,6 +37,7 @@ var scenarioStepsGen = rapid.SliceOfN(rapid.Custom(func(t *rapid.T) scenarioStep
 // runScenarioSteps runs a sequence of requests and faults for an account, and then waits until all
 // nodes have recovered.
 func (sim *simulation) runScenarioSteps(account string, steps []scenarioStep) {
+	var slowRequests []*request
 	for _, s := range steps {
 		sim.runUntil(sim.now + s.Delay)
 		n := sim.nodes[s.Node]
@@ -47,7 +49,8 @@ func (sim *simulation) runScenarioSteps(account string, steps []scenarioStep) {
 		case "batch":
 			sim.send(n, account, s.Amount)
 		case "in flight":
-			sim.send(n, account, 1).duration = time.Duration(s.Amount) * time.Second
+			r := sim.send(n, account, 1)
+			r.duration, slowRequests = time.Duration(s.Amount)*time.Second, append(slowRequests, r)
 		case "crash":
 			n.crash()
 		case "stop":
@@ -66,6 +69,10 @@ func (sim *simulation) runScenarioSteps(account string, steps []scenarioStep) {
 	}
 	clear(sim.pendingDropsByKind)
 	sim.runUntil(sim.now + 50*time.Second)
+	// A request that has waited for a partition to end can still hold a concurrency slot.
+	if slices.ContainsFunc(slowRequests, func(r *request) bool { return !r.done }) {
+		sim.runUntil(sim.now + 50*time.Second)
+	}
 }
 
 // runRandomScenarioAndCheck runs a random sequence of requests and faults for an account with a
