@@ -123,7 +123,8 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 	optedOut.State = message.State{Status: message.Failed, FailedAt: recentTimePlusMillis(40),
 		Error: &message.Failure{Code: "opted_out", Category: "recipient", Message: message.SuppressRuleText}}
 	s.updateStates(t, optedOut)
-	// Neither an opt-out that the provider enforces nor a webhook's invalid URL adds an entry.
+	// A webhook's invalid URL adds no entry. An opt-out that the provider enforces does, because
+	// this suite runs at format version 1.
 	enforcedByProvider, webhook := chatMessage("C4712"), chatMessage("http://example.org/hook")
 	webhook.Channel = message.ChannelWebhook
 	s.insert(t, enforcedByProvider, webhook)
@@ -132,7 +133,7 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 	s.updateStates(t, enforcedByProvider, webhook)
 	messageToLowercaseID := chatMessage("c4711")
 	s.insert(t, messageToLowercaseID)
-	checkEqual(t, "suppression list", listReasons(), []string{"bob@example.org bounce", "c4711 unsubscribe", "c@example.org bounce", "d@example.org bounce"})
+	checkEqual(t, "suppression list", listReasons(), []string{"bob@example.org bounce", "c4711 unsubscribe", "c4712 unsubscribe", "c@example.org bounce", "d@example.org bounce"})
 	checkStatus("pending message to the ID that opted out", pendingForChat, message.Suppressed)
 	checkStatus("new message to the ID in lowercase", messageToLowercaseID, message.Suppressed)
 	checkStatus("message to a recipient that no list can hold", messageToFreeTextID, message.Queued)
