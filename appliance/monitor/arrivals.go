@@ -78,16 +78,21 @@ func (c *ArrivalCounter) Record(provider string, change sink.OutcomeChange) {
 		c.byProvider[strings.Clone(provider)] = w
 	}
 	failedAt := now
+	// Acceptance stands for arrival until a report says otherwise, but not once two reports have.
+	arrival := 1
+	if countAcceptedAttempts(r) > 2 && len(r.RecipientStates) == 0 {
+		arrival = 0
+	}
 	switch {
 	case before.Status.IsSuccessful():
-		w.add(r.Account, before.At, now, roster.Arrivals{Arrived: -1})
+		w.add(r.Account, before.At, now, roster.Arrivals{Arrived: -arrival})
 		failedAt = before.At
 	case isProviderFailure(before.Status):
 		w.add(r.Account, before.At, now, roster.Arrivals{Failed: -1})
 	}
 	switch {
 	case r.Status.IsSuccessful():
-		w.add(r.Account, change.After.At, now, roster.Arrivals{Arrived: 1})
+		w.add(r.Account, change.After.At, now, roster.Arrivals{Arrived: arrival})
 	case r.Error.IsOptOut():
 	// A provider can accept each attempt and then ask for another, for as long as the message
 	// lives. The first such report counts as a failure.

@@ -112,3 +112,26 @@ func TestBouncesAfterANewsletterAreNotAFailure(t *testing.T) {
 		})
 	}
 }
+
+// The provider accepts each attempt at once, and asks for another in a report two minutes later.
+func TestMessagesThatKeepFailingInReportsAreNotArrivals(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, r := NewArrivalCounter(), &message.Record{Message: message.Message{Account: "shop"}}
+		for range 3 {
+			sent := sink.DeliveryOutcome{Status: message.Sent, At: time.Now()}
+			r.Status, r.Attempts = message.Sent, append(r.Attempts, message.Attempt{Outcome: "sent"})
+			for range 12 {
+				c.Record("p", sink.OutcomeChange{Record: r, After: sent})
+			}
+			isFailing := clusterArrivals{c.Totals()["p"]}.failingPeriod() > 0
+			if want := len(r.Attempts) == 3; isFailing != want {
+				t.Errorf("after attempt %d: failing = %v, want %v", len(r.Attempts), isFailing, want)
+			}
+			time.Sleep(2 * time.Minute)
+			r.Status = message.Queued
+			for range 12 {
+				c.Record("p", sink.OutcomeChange{Record: r, Before: sent})
+			}
+		}
+	})
+}
