@@ -25,6 +25,7 @@ func TestVerificationDetectsLostMessages(t *testing.T) {
 		appliancetest.WaitUntilDrained(t, n.Admin)
 		appliancetest.CheckNoMessagesMissing(t, n.Admin)
 		if w.pg != nil {
+			time.Sleep(2 * failover.HeartbeatInterval) // until the verifier knows the first server
 			w.pg.ExecSQL("DELETE FROM messages WHERE seq <= 20")
 			w.pg.Stop(sinktest.StopFast)
 			w.pg.Start()
