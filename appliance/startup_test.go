@@ -148,7 +148,7 @@ func TestFallbackNeverRemovesProtection(t *testing.T) {
 		{"", "log: {}\n---\n" + token, anyKey},
 		{"", "  http: {admin_token_file: /none\nlog: {}", anyKey},
 		{gateway + "'", gateway + "'\n  allowed_countries: {DE: true}", "providers.a.allowed_countries"},
-		{gateway + "'", gateway + "'\n  alowed_countries: [DE]", "providers.a.allowed_countries"},
+		{gateway + "'", gateway + "'\n  allowed_countrys: [DE]", "providers.a.allowed_countries"},
 		{gateway + "'", gateway + "'\n  allowed_countries: [DE", "allowed_countries"},
 		{proxy, proxy + "}", "channels.proxy_url"},
 		{database, database + "}", "database.url"},
