@@ -42,6 +42,8 @@ if [[ ! -e $result ]]; then
 	mkdir -p "$(dirname "$result")"
 	# shellcheck disable=SC2086 # output may be a pattern
 	cp "$source"/$output "$result.$$"
-	mv "$result.$$" "$result"
+	# A parallel test may have finished first and be running its result, which must stay in place.
+	ln "$result.$$" "$result" 2>/dev/null || [[ -e $result ]] || mv "$result.$$" "$result"
+	rm -f "$result.$$"
 fi
 echo "$result"
