@@ -130,7 +130,12 @@ func NewProcess(tb testing.TB, dir string, settings ...string) *Process {
 			"burst: 1000000, concurrent: 100000, highest_priority: critical}}")
 	p.env = append(p.env, settings...)
 	p.Anomalies = anomalytest.NewLogWatcher(tb)
-	tb.Cleanup(p.Kill)
+	tb.Cleanup(func() {
+		p.Kill()
+		if tb.Failed() && p.cmd != nil && p.cmd.Process != nil {
+			tb.Logf("end of the log of process %d (%v):\n%s", p.PID(), p.Wait(), p.LogTail())
+		}
+	})
 	return p
 }
 
