@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"io/fs"
 	"net/http"
+	"net/url"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -34,6 +35,12 @@ encryption: {key_files: [KEY_FILE]}
 channels:
   webhook: {allow_http: true, allow_cidrs: [127.0.0.0/8]}
   email: {enabled: true, host: 127.0.0.1, port: SMTP_PORT, tls: none, from: noreply@example.org}
+providers:
+  sms:
+    preset: twilio
+    url: http://RECEIVER/sms
+    allow_cidrs: [127.0.0.0/8]
+    account_settings: [username, token, from]
 `
 
 // TestWriteFixtures is `make fixtures`. It runs the forebay binary, and saves what the binary wrote
@@ -60,6 +67,7 @@ func TestWriteFixtures(t *testing.T) {
 		w := newFixtureWriter(t, store)
 		w.writeAccounts()
 		w.writeFinishedMessages()
+		w.writeOwnNumber()
 		w.writeWaitingMessages()
 		w.stopWithUndrainedWAL()
 		w.manifest.WrittenAt = time.Now().UTC()
@@ -84,24 +92,30 @@ type fixtureWriter struct {
 	pg           *sinktest.Postgres // nil with the embedded store
 	relay        *sinktest.SMTPServer
 	receiverDown atomic.Bool
+	reportURLs   chan string      // the StatusCallback of each SMS
 	endpoints    []fixtureWebhook // without ID and Body
 }
 
 func newFixtureWriter(t *testing.T, store string) *fixtureWriter {
-	w := &fixtureWriter{t: t, dir: t.TempDir()}
+	w := &fixtureWriter{t: t, dir: t.TempDir(), reportURLs: make(chan string, 1)}
 	if store == "postgres" {
 		w.pg = sinktest.StartPostgres(t)
 	}
 	w.relay = sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
-	receiver := sim.NewServer(t, http.HandlerFunc(func(rw http.ResponseWriter, _ *http.Request) {
-		if w.receiverDown.Load() {
+	receiver := sim.NewServer(t, http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
+		switch {
+		case w.receiverDown.Load():
 			http.Error(rw, "out of order", http.StatusInternalServerError)
+		case r.URL.Path == "/sms":
+			w.reportURLs <- r.FormValue("StatusCallback")
+			fmt.Fprint(rw, `{"sid":"SM1"}`)
 		}
 	}))
+	address := receiver.Listener.Addr().String()
 	w.manifest = fixtureManifest{
-		Config:          fixtureConfig,
+		Config:          strings.Replace(fixtureConfig, "RECEIVER", address, 1),
 		EncryptionKey:   strings.Repeat("0123456789abcdef", 4),
-		ReceiverAddress: receiver.Listener.Addr().String(),
+		ReceiverAddress: address,
 	}
 	file := appliancetest.NewConfigFile(t, w.manifest.configYAML(t, w.relay))
 	w.process = appliancetest.NewProcess(t, filepath.Join(w.dir, "data"),
@@ -203,16 +217,20 @@ func (w *fixtureWriter) submit(key, body string) (id string) {
 
 func (w *fixtureWriter) writeFinishedMessages() {
 	w.call(204, "PUT /v1/suppressions/bob@example.org", `{"reason":"complaint"}`)
+	w.call(204, "PUT /v1/suppressions/dora@example.org", `{"scope":"bulk_email"}`)
 	w.record(w.call(200, "GET /v1/suppressions", ""))
 	const email = `{"channel":"email","to":%q,"subject":"News","body":"text","unsubscribe":true}`
 	const webhook = `{"channel":"webhook","to":"http://%s/done","payload":{"n":1}}`
-	for _, m := range []struct{ status, body string }{
+	const partlySuppressed = `{"channel":"email","to":"dora@example.org","cc":["bob@example.org"],` +
+		`"subject":"Receipt","body":"text"}`
+	for i, m := range []struct{ status, body string }{
 		{"stored", `{"channel":"archive","body":"Grüße","client_ref":"r1","metadata":{"k":"v"}}`},
 		{"delivered", fmt.Sprintf(webhook, w.manifest.ReceiverAddress)},
 		{"sent", fmt.Sprintf(email, "ann@example.org")},
 		{"suppressed", fmt.Sprintf(email, "bob@example.org")},
+		{"sent", partlySuppressed},
 	} {
-		id := w.submit(m.status, m.body)
+		id := w.submit(fmt.Sprint("finished-", i), m.body)
 		w.process.AsNode().WaitForStatus(id, m.status)
 		defer func() { w.record(w.call(200, "GET /v1/messages/"+id, "")) }()
 	}
@@ -224,6 +242,42 @@ func (w *fixtureWriter) writeFinishedMessages() {
 	w.record(w.call(200, "GET /v1/messages?status=suppressed", ""))
 	link := regexp.MustCompile(`/unsubscribe/[\w.-]+`).FindString(w.relay.RecentEmails()[0].Text)
 	w.record(w.call(200, "GET "+link, ""))
+}
+
+// writeOwnNumber gives an account its own SMS credentials, a recipient who has opted out, and an SMS
+// whose delivery report is outstanding. The vendor keeps the URLs for that report and for replies,
+// so later releases must accept them.
+func (w *fixtureWriter) writeOwnNumber() {
+	w.run("account create cus_Clinic --plan gold")
+	w.run("account set cus_Clinic --providers sms")
+	n := w.process.AsNode()
+	n.APIKey = w.run("key create cus_Clinic")
+	clinic := bearerHeader(n.APIKey)
+	w.call(200, "PUT /v1/providers/sms",
+		`{"username":"AC1","token":"own-token","from":"+15017122661"}`, clinic...)
+	provider := w.call(200, "GET /v1/providers/sms", "", clinic...)
+	w.record(provider)
+
+	form := []string{"Content-Type", "application/x-www-form-urlencoded"}
+	replyRoute := w.hookRoute(provider.member("reply_url"))
+	w.call(200, replyRoute, "MessageSid=SM2&From=%2B4915112345671&Body=STOP", form...)
+	w.record(w.call(200, "GET /v1/suppressions", "", clinic...))
+
+	id := w.call(202, "POST /v1/messages",
+		`{"channel":"http","to":"+4915112345672","body":"Tomorrow at 9"}`, clinic...).member("id")
+	n.WaitForStatus(id, "sent")
+	w.record(w.call(200, "GET /v1/messages/"+id, "", clinic...))
+	// Only later releases get this report.
+	w.record(fixtureRequest{Route: w.hookRoute(<-w.reportURLs), Headers: form,
+		Body: "MessageSid=SM1&MessageStatus=delivered", Status: 200})
+	w.record(w.call(200, replyRoute, "MessageSid=SM3&From=%2B4915112345672&Body=Thanks", form...))
+}
+
+// hookRoute returns the route to which a vendor posts if it is given hookURL.
+func (w *fixtureWriter) hookRoute(hookURL string) string {
+	u, err := url.Parse(hookURL)
+	must(w.t, "parse "+hookURL, err)
+	return "POST " + u.RequestURI()
 }
 
 func (w *fixtureWriter) writeWaitingMessages() {
