@@ -11,7 +11,13 @@ import (
 // releasedMigrations has the SHA-256 checksum of every migration that is part of a release. Entries
 // are only ever added.
 var releasedMigrations = map[string]string{
-	"0001_messages.sql": "c5dbef3677d761815b9c40ab514904e5cfb787abb44e941982cb71420b36a026",
+	"0001_messages.sql":           "c5dbef3677d761815b9c40ab514904e5cfb787abb44e941982cb71420b36a026",
+	"0002_permissions.sql":        "39f531bbf6a493a709b682be1a09399354608763929f7802de8c2d320ea4f357",
+	"0003_imports.sql":            "15c51bc1d23704919f629c09fd54a2ce43e75df2e91947cbaa5ca4e3679e27e5",
+	"0004_recipient_states.sql":   "815f12b1768d968e93994faf0cc70a8fdfb5bd3e1e245379d3d9f703c0e2cab7",
+	"0005_report_recipient.sql":   "e561c9a78e3949d7b1f9f03feff9c185811c80f71c5d3ecf9e1bb3a5c3e7c7f3",
+	"0006_report_expectation.sql": "185fb40395c2988cdef9d0bc7883a855dfac0bb5fa1318a6975ebe2fd8d9138b",
+	"0007_suppression_scopes.sql": "028d6dca34d61e311302c0edc90755be9a72744a4b367b2ccef4f397acfa69a0",
 }
 
 func TestReleasedMigrationsAreUnchanged(t *testing.T) {
