@@ -357,5 +357,10 @@ func (r *attackedRoute) send(t *testing.T, in requestInputs) requestCost {
 	}
 	runtime.ReadMemStats(&after)
 	cost.allocatedBytes = int(after.TotalAlloc - before.TotalAlloc)
+	if response.Close {
+		// net/http may hold the connection for another 500 ms, so that the client sees the response.
+		// If virtual time stood still, such connections would add up to the connection limit.
+		time.Sleep(10 * time.Millisecond)
+	}
 	return cost
 }

@@ -12,6 +12,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"reflect"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -139,13 +140,13 @@ func TestRecipientsAreStringOrArray(t *testing.T) {
 func TestCallbackIsDecodedByType(t *testing.T) {
 	c, _ := newFailingClient(t)
 	signer, _ := standardwebhooks.NewWebhook(testSecret)
-	for eventType, want := range map[string]string{
-		"message.sent":     "*client.MessageEvent",
-		"endpoint.failing": "*client.EndpointEvent",
-		"reply.received":   "*client.ReplyEvent",
-		"provider.failing": "*client.ProviderEvent",
-		"quota.reached":    "*client.QuotaEvent",
-		"future.kind":      "*json.RawMessage",
+	for eventType, want := range map[string]any{
+		"message.sent":     new(MessageEvent),
+		"endpoint.failing": new(EndpointEvent),
+		"reply.received":   new(ReplyEvent),
+		"provider.failing": new(ProviderEvent),
+		"quota.reached":    new(QuotaEvent),
+		"future.kind":      new(json.RawMessage),
 	} {
 		body, now := fmt.Appendf(nil, `{"type":%q}`, eventType), time.Now()
 		signature, _ := signer.Sign("id", now, body)
@@ -153,8 +154,8 @@ func TestCallbackIsDecodedByType(t *testing.T) {
 			"Webhook-Id": {"id"}, "Webhook-Signature": {signature},
 			"Webhook-Timestamp": {fmt.Sprint(now.Unix())},
 		})
-		if got := fmt.Sprintf("%T", event); got != want {
-			t.Errorf("%s: got %s, %v, want %s", eventType, got, err, want)
+		if reflect.TypeOf(event) != reflect.TypeOf(want) {
+			t.Errorf("%s: got %T, %v, want %T", eventType, event, err, want)
 		}
 	}
 }
