@@ -190,18 +190,15 @@ func TestMemoryPressureShedsLoadBeforeOOMKill(t *testing.T) {
 			return appliancetest.Submission{ClientRef: fmt.Sprint("bulk-", n), Priority: message.Priority(1 + n%3), Body: text[r.IntN(len(text)/2):]}
 		})
 	})
-	// The load leaves connections in the client's pool that never carried a request. The node closes
-	// them after http.read_timeout, possibly just as a probe starts to use one.
-	probeTarget := withoutKeepAlive(p.Target())
 	appliancetest.Eventually(t, time.Minute, "the node reports memory pressure", func() bool {
-		return pressureSignalValue(t, c, "memory") >= 0.85 && pressureLevel(t, probeTarget) != "normal" && isAlertFiring(c, "memory")
+		return pressureSignalValue(t, c, "memory") >= 0.85 && pressureLevel(t, p.Target()) != "normal" && isAlertFiring(c, "memory")
 	})
 	cancel()
 	loadWG.Wait()
 	close(stop)
 	criticalWG.Wait()
 	appliancetest.Eventually(t, time.Minute, "the node reports normal pressure again", func() bool {
-		return pressureLevel(t, probeTarget) == "normal" && !isAlertFiring(c, "memory")
+		return pressureLevel(t, p.Target()) == "normal" && !isAlertFiring(c, "memory")
 	})
 	t.Logf("bulk: %s; critical: %s", bulkLedger.Summary(), urgentLedger.Summary())
 	must(t, "check the responses to critical messages", checkOutcomes(urgentLedger, "202"))

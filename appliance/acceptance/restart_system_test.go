@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
-	"net/http"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -111,8 +110,7 @@ func TestRestartOnInheritedSocketDropsNoRequests(t *testing.T) {
 	}
 	stop := start()
 	target := appliancetest.APITarget{URL: "http://" + tcp.Addr().String(), APIKey: n.APIKey,
-		Client: &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 100}}}
-	defer target.Client.CloseIdleConnections()
+		Client: appliancetest.NewRealTimeClient(t)}
 	ledger := appliancetest.NewSubmissionLedger()
 	awaitTraffic := func() {
 		acceptedBefore := ledger.Count("202")
@@ -198,8 +196,7 @@ func TestRestartBehindLoadBalancerDropsNoRequests(t *testing.T) {
 		c.Start(leader)
 	}
 	for i, url := range urls {
-		target, innerAction := appliancetest.APITarget{URL: url, APIKey: c.APIKey, Client: &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 100}}}, restartUnderLoad
-		defer target.Client.CloseIdleConnections()
+		target, innerAction := appliancetest.APITarget{URL: url, APIKey: c.APIKey, Client: appliancetest.NewRealTimeClient(t)}, restartUnderLoad
 		restartUnderLoad = func() { runLoadDuring(ledger, target, 8, fmt.Sprintf("p%d-", i), testenv.Seed(t), innerAction) }
 	}
 	restartUnderLoad()

@@ -25,6 +25,16 @@ type APITarget struct {
 	Client *http.Client
 }
 
+// NewRealTimeClient returns a client for load on a real TCP port. Under load, its pool collects
+// connections that never carry a request, which a node closes after http.read_timeout. The client
+// closes them first, because it would not repeat a POST that met the node's close.
+func NewRealTimeClient(tb testing.TB) *http.Client {
+	transport := &http.Transport{
+		MaxIdleConnsPerHost: 1000, IdleConnTimeout: 5 * time.Second, DisableCompression: true}
+	tb.Cleanup(transport.CloseIdleConnections)
+	return &http.Client{Transport: transport}
+}
+
 // responseTimeout is how long a test client waits for a response. It is much longer than any
 // response should take.
 const responseTimeout = 60 * time.Second

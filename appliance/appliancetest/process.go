@@ -117,8 +117,7 @@ func NewProcess(tb testing.TB, dir string, settings ...string) *Process {
 	tb.Helper()
 	apiAddress, opsAddress := freeport.Address(tb), freeport.Address(tb)
 	p := &Process{tb: tb, DataDir: dir, URL: "http://" + apiAddress, OpsURL: "http://" + opsAddress}
-	p.Client = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 1000, DisableCompression: true}}
-	tb.Cleanup(p.Client.CloseIdleConnections)
+	p.Client = NewRealTimeClient(tb)
 	configPath := filepath.Join(tb.TempDir(), "forebay.yaml")
 	if err := os.WriteFile(configPath, []byte("node: 1\nlog: {level: warn}\n"), 0o600); err != nil {
 		tb.Fatal(err)
