@@ -126,8 +126,9 @@ $(LINT):
 	@GOBIN=$(CURDIR)/bin $(GO) install github.com/golangci/golangci-lint/v2/cmd/golangci-lint@$(LINT_VERSION)
 	@mv bin/golangci-lint $@
 
+# govulncheck runs the first go in PATH, and does not follow GOTOOLCHAIN in every call.
 vulncheck: $(VULNCHECK) ## check that forebay calls no code with a known vulnerability, in a module or in Go itself
-	@$(VULNCHECK) -db $(VULN_DB) ./appliance/cmd/forebay
+	@PATH="$$($(GO) env GOROOT)/bin:$$PATH" $(VULNCHECK) -db $(VULN_DB) ./appliance/cmd/forebay
 
 $(VULNCHECK):
 	@GOBIN=$(CURDIR)/bin $(GO) install golang.org/x/vuln/cmd/govulncheck@$(VULNCHECK_VERSION)
