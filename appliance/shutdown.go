@@ -33,7 +33,8 @@ func (a *Appliance) shutdown(server *wire.Server) error {
 
 	// Step 1: Make /readyz fail, but keep accepting messages until load balancers have noticed.
 	// Then let each connection finish one last request, so that clients move to other nodes or to
-	// the process that replaces this one.
+	// the process that replaces this one. Idle connections are closed before the API starts to
+	// reject requests, because a proxy retries after a close but passes a 503 on.
 	a.lifecycle.draining.Store(true)
 	a.listeners.waitForLoadBalancers(ctx, a.currentConfig().HTTP)
 	a.listeners.drainConnections(ctx, a.currentConfig().HTTP, server)

@@ -49,7 +49,6 @@ func New(cfg Config) (*API, error) {
 		Handler:            mux,
 		Router:             mux,
 		NoEventLoop:        cfg.NoEventLoop,
-		ShutdownIdleGrace:  idleConnShutdownGracePeriod,
 		MaxHandlerDuration: maxPreferHeaderWait,
 		OnReject:           m.countPreHandlerRejection,
 		OnEvict:            m.evictedConns.Inc,
@@ -95,10 +94,6 @@ func (a *API) Limits() Limits { return *a.limits.Load() }
 const (
 	// maxPreferHeaderWait is the longest wait that a "Prefer: wait" header may request.
 	maxPreferHeaderWait = 30 * time.Second
-	// idleConnShutdownGracePeriod is how long idle connections stay open during shutdown. A
-	// connection that looks idle may have a request on its way, and closing the connection at once
-	// would make that request fail.
-	idleConnShutdownGracePeriod = 250 * time.Millisecond
 	// streamWriteTimeout is how long one write of status updates to a stream client may block.
 	streamWriteTimeout = 15 * time.Second
 	// batchIOTimeout is how long the client of a batch request may take to send its next line, or

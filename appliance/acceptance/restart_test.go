@@ -3,6 +3,7 @@ package acceptance
 import (
 	"context"
 	"fmt"
+	"maps"
 	"syscall"
 	"testing"
 	"time"
@@ -53,6 +54,34 @@ func runLoadDuring(ledger *appliancetest.SubmissionLedger, target appliancetest.
 	action()
 	cancel()
 	<-done
+}
+
+// A proxy keeps more connections open than a quiet node needs, and may use one at any moment of a
+// shutdown. It moves to another node if the connection is closed, but passes a 503 on to its client.
+func TestIdleConnectionIsServedOrClosedDuringShutdown(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		n := appliancetest.Start(t)
+		before, during := appliancetest.NewSubmissionLedger(), appliancetest.NewSubmissionLedger()
+		connections := make([]appliancetest.APITarget, 50)
+		for i := range connections {
+			connections[i] = appliancetest.APITarget{URL: n.URL, APIKey: n.APIKey, Client: sim.Client(t)}
+			before.Submit(connections[i], appliancetest.Submission{ClientRef: fmt.Sprint(i), Body: "x"})
+		}
+		must(t, "open the connections", checkOutcomes(before, "202"))
+
+		n.RequestShutdown()
+		start := time.Now()
+		for i, connection := range connections {
+			time.Sleep(time.Until(start.Add(time.Duration(i+1) * 30 * time.Millisecond)))
+			during.Submit(connection, appliancetest.Submission{ClientRef: fmt.Sprint(i), Body: "x"})
+		}
+		// With the default shutdown timeout, open connections have one second for a last request.
+		want := map[string]int{"202": 33, "no response": 17}
+		if got := during.OutcomeCounts(); !maps.Equal(got, want) {
+			t.Errorf("got %v, want %v", got, want)
+		}
+	})
 }
 
 // A node may be stopped gracefully at any moment and under any load. Each request then gets either

@@ -9,7 +9,7 @@ import "net/http"
 // does the same on the fast path.
 //
 // http.Server.SetKeepAlivesEnabled would add the header too, but it also closes idle connections
-// immediately. Idle connections must stay open for Config.ShutdownIdleGrace.
+// immediately. Idle connections must stay open during Server.DrainConns.
 type connectionCloseHeaderWriter struct {
 	http.ResponseWriter
 	server *Server

@@ -20,10 +20,10 @@ func TestResponseDuringShutdownClosesConnection(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {
-				s, conn := startServerAndConnect(t, time.Hour)
+				s, conn := startServerAndConnect(t)
 				var wait func()
 				s.Handler = http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-					wait = beginShutdown(t, s)
+					wait = beginShutdown(t, s, time.Hour)
 					respond(w)
 				})
 				checkResponseClosesConn(t, conn, "GET / HTTP/1.1\r\nHost: x\r\n\r\n")

@@ -36,9 +36,6 @@ type Config struct {
 	Router      Router // may be nil if NoEventLoop is set
 	NoEventLoop bool   // disables the fast path, so that net/http serves all requests
 
-	// ShutdownIdleGrace is how long idle connections stay open during shutdown. They are not closed
-	// immediately, because a client may have sent a request that has not arrived yet.
-	ShutdownIdleGrace time.Duration
 	// MaxHandlerDuration is the longest time that a handler is expected to run. The write deadline
 	// for the response is extended by this duration, unless the handler sets its own deadline.
 	MaxHandlerDuration time.Duration
@@ -406,37 +403,41 @@ func (s *Server) renderProblem(p *problem.Problem) []byte {
 
 const shutdownPollInterval = 10 * time.Millisecond
 
-// DrainConns stops accepting connections, and waits until all open connections have closed or ctx
-// is canceled. Each connection closes after its last response. If another process also holds the
+// DrainConns stops accepting connections, and gives each open one until ctx is canceled for a last
+// request. It then closes those that are still idle. If another process also holds the
 // listening socket, new connections wait in the socket's backlog until that process accepts them.
 func (s *Server) DrainConns(ctx context.Context) {
 	s.stopAccepting()
 	for s.OpenConns() > 0 && ctx.Err() == nil {
 		waitForNextPoll(ctx)
 	}
+	s.closeIdleConns()
 }
 
-// Shutdown stops accepting connections, waits for all in-flight requests to finish, and closes the
-// server. If ctx is canceled first, Shutdown returns an error and the caller must call Close.
+// Shutdown stops accepting connections, closes the idle ones, waits for all in-flight requests to
+// finish, and closes the server. If ctx is canceled first, Shutdown returns an error and the caller
+// must call Close. To serve the requests that are still in transit, call DrainConns first.
 func (s *Server) Shutdown(ctx context.Context) error {
 	// http.Server.Shutdown is not used because it drops requests whose headers have not been read
 	// yet.
-	graceCtx, cancel := context.WithTimeout(ctx, s.cfg.ShutdownIdleGrace)
-	defer cancel()
-	s.DrainConns(graceCtx)
+	s.stopAccepting()
 	for s.OpenConns() > 0 {
-		idleConns, _ := s.idleConns()
-		for _, candidate := range idleConns {
-			if candidate.status.state == idleStateAwaitingRequest {
-				candidate.conn.closeIfStillIdle(candidate.status)
-			}
-		}
+		s.closeIdleConns()
 		waitForNextPoll(ctx)
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
 	}
 	return s.Close()
+}
+
+func (s *Server) closeIdleConns() {
+	idleConns, _ := s.idleConns()
+	for _, candidate := range idleConns {
+		if candidate.status.state == idleStateAwaitingRequest {
+			candidate.conn.closeIfStillIdle(candidate.status)
+		}
+	}
 }
 
 func waitForNextPoll(ctx context.Context) {

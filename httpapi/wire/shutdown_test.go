@@ -2,6 +2,7 @@ package wire
 
 import (
 	"bufio"
+	"context"
 	"io"
 	"net"
 	"net/http"
@@ -20,10 +21,10 @@ func runOnEventLoopAndNetHTTP(t *testing.T, test func(t *testing.T)) {
 
 // startServerAndConnect starts a server, and returns once the server has accepted a connection. If
 // the test runs in a simulation, the server's event loop is disabled.
-func startServerAndConnect(t *testing.T, idleGrace time.Duration) (*Server, net.Conn) {
+func startServerAndConnect(t *testing.T) (*Server, net.Conn) {
 	t.Helper()
 	s := newServer(io.Discard, func(c *Config, _ *ConnLimits) {
-		c.NoEventLoop, c.ShutdownIdleGrace = sim.NetworkOf(t) != nil, idleGrace
+		c.NoEventLoop = sim.NetworkOf(t) != nil
 	})
 	l, serveErr := sim.Listen(t), make(chan error, 1)
 	go func() { serveErr <- s.Serve(l) }()
@@ -39,11 +40,16 @@ func startServerAndConnect(t *testing.T, idleGrace time.Duration) (*Server, net.
 	return s, conn
 }
 
-// beginShutdown calls Shutdown in the background and returns once the shutdown has begun. The
-// returned function waits for Shutdown to finish.
-func beginShutdown(t *testing.T, s *Server) (wait func()) {
+// beginShutdown calls DrainConns for idleGrace and then Shutdown, in the background. It returns once
+// the shutdown has begun. The returned function waits for Shutdown to finish.
+func beginShutdown(t *testing.T, s *Server, idleGrace time.Duration) (wait func()) {
 	stopped := make(chan error, 1)
-	go func() { stopped <- s.Shutdown(t.Context()) }()
+	go func() {
+		ctx, cancel := context.WithTimeout(t.Context(), idleGrace)
+		defer cancel()
+		s.DrainConns(ctx)
+		stopped <- s.Shutdown(t.Context())
+	}()
 	<-s.shutdownCtx.Done()
 	return func() {
 		t.Helper()
@@ -66,22 +72,21 @@ func checkResponseClosesConn(t *testing.T, conn net.Conn, text string) {
 	}
 }
 
-// A connection on which the client has sent nothing delays shutdown only for
-// Config.ShutdownIdleGrace. Shutdown does not wait for the connection's read timeout.
+// A connection on which the client has sent nothing delays shutdown only until the deadline of
+// DrainConns. Shutdown does not wait for the connection's read timeout.
 func TestShutdownClosesUnusedConnectionAfterGracePeriod(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		const idleGrace = 2*shutdownPollInterval + time.Millisecond
-		s, conn := startServerAndConnect(t, idleGrace)
+		s, conn := startServerAndConnect(t)
 		start := time.Now()
-		wait := beginShutdown(t, s)
+		wait := beginShutdown(t, s, idleGrace)
 		if _, err := conn.Read(make([]byte, 1)); err != io.EOF {
 			t.Fatalf("got %v, want the connection to be closed", err)
 		}
-		wait()
-		want := idleGrace + shutdownPollInterval
-		if elapsed := time.Since(start); elapsed < want || elapsed > want && sim.NetworkOf(t) != nil {
-			t.Errorf("the shutdown took %v, want %v", elapsed, want)
+		if elapsed := time.Since(start); elapsed < idleGrace || elapsed > idleGrace && sim.NetworkOf(t) != nil {
+			t.Errorf("the connection was closed after %v, want %v", elapsed, idleGrace)
 		}
+		wait()
 	})
 }
 
@@ -90,8 +95,8 @@ func TestShutdownServesRequestsDuringGracePeriod(t *testing.T) {
 	for _, path := range []string{"fast", "other"} {
 		t.Run(path, func(t *testing.T) {
 			runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
-				s, conn := startServerAndConnect(t, time.Hour)
-				wait := beginShutdown(t, s)
+				s, conn := startServerAndConnect(t)
+				wait := beginShutdown(t, s, time.Hour)
 				checkResponseClosesConn(t, conn, "GET /"+path+" HTTP/1.1\r\nHost: x\r\n\r\n")
 				wait()
 			})
@@ -101,8 +106,8 @@ func TestShutdownServesRequestsDuringGracePeriod(t *testing.T) {
 
 // The event loop can still hand connections off to net/http after the listener is closed.
 func TestSlowRequestIsHandedOffToNetHTTPDuringShutdown(t *testing.T) {
-	s, conn := startServerAndConnect(t, time.Hour)
-	wait := beginShutdown(t, s)
+	s, conn := startServerAndConnect(t)
+	wait := beginShutdown(t, s, time.Hour)
 	s.acceptLoopWG.Wait()
 	idleConns, _ := s.idleConns()
 	if _, err := io.WriteString(conn, "POST /fast HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\na"); err != nil {

@@ -160,7 +160,7 @@ func TestTLSOnEventLoop(t *testing.T) {
 			c.expectCloseNotify()
 		},
 		"shutdown sends close_notify": func(s *Server, c *tlsClient) {
-			defer beginShutdown(c.t, s)()
+			defer beginShutdown(c.t, s, 250*time.Millisecond)()
 			c.expectCloseNotify()
 		},
 		"corrupt record": func(s *Server, c *tlsClient) {
@@ -223,7 +223,7 @@ func TestStalledHandshakeEnds(t *testing.T) {
 			case "eviction":
 				sim.Dial(t, addr)
 			case "shutdown":
-				beginShutdown(t, s)()
+				beginShutdown(t, s, 0)()
 			case "close":
 				_ = s.Close()
 			}

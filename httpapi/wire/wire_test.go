@@ -47,7 +47,7 @@ func newServer(logs io.Writer, options ...func(*Config, *ConnLimits)) *Server {
 			return handle, params
 		}),
 		OnReject: func(problem.Code) {}, OnEvict: func() {},
-		MaxHandlerDuration: time.Minute, ShutdownIdleGrace: 250 * time.Millisecond, Logger: slog.New(slog.NewTextHandler(logs, nil))}
+		MaxHandlerDuration: time.Minute, Logger: slog.New(slog.NewTextHandler(logs, nil))}
 	limits := ConnLimits{MaxConnections: 100, ReadTimeout: time.Hour, IdleTimeout: time.Hour}
 	for _, option := range options {
 		option(&cfg, &limits)
