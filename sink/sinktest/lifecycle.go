@@ -274,7 +274,10 @@ func (s *storeSuite) testLifecycleModel(t *testing.T) {
 				}
 			}
 			for _, b := range recordsBefore {
-				if current := s.get(t, account, b.ID); current.Status != b.Status && !b.Status.CanEventuallyBecome(current.Status) {
+				current := s.get(t, account, b.ID)
+				// A sent message returns to the queue if its provider reports a temporary failure.
+				isRequeued := b.AwaitsDeliveryReport() && current.Status == message.Queued
+				if current.Status != b.Status && !b.Status.CanEventuallyBecome(current.Status) && !isRequeued {
 					t.Fatalf("invalid status transition from %v to %v", b.Status, current.Status)
 				}
 			}

@@ -77,7 +77,8 @@ func NewestFormat() *compat.Tracker {
 func RunStoreSuite(t *testing.T, open func(*testing.T, sink.StoreHooks) QueueStore, opts ...Option) {
 	sim.Run(t, func(t *testing.T) {
 		hooks := &HookRecorder{}
-		s := &storeSuite{store: open(t, sink.StoreHooks{Listener: Listener{Final: hooks.recordOnMessageFinalCall}}), hooks: hooks}
+		s := &storeSuite{hooks: hooks, store: open(t, sink.StoreHooks{
+			Router: Router{}, Listener: Listener{Final: hooks.recordOnMessageFinalCall}})}
 		for _, o := range opts {
 			o(s)
 		}
