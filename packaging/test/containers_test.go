@@ -4,6 +4,7 @@ package test
 
 import (
 	"bytes"
+	"fmt"
 	"os"
 	"os/exec"
 	"strings"
@@ -38,9 +39,9 @@ func TestContainerInstructionsWork(t *testing.T) {
 	compose := func(command string) string {
 		return m.mustRun("cd /root/packaging; docker compose --profile cluster " + command)
 	}
-	post := func(message string) {
+	post := func(message string, curlFlags ...string) {
 		t.Helper()
-		m.mustRun(`cd /root/packaging; curl -sSf -m 30 http://localhost:8080/v1/messages -H "Authorization: Bearer $(cat acme.key)" -H 'Content-Type: application/json' -d '` + message + "'")
+		m.mustRun(`cd /root/packaging; curl -sSf -m 30 http://localhost:8080/v1/messages -H "Authorization: Bearer $(cat acme.key)" -H 'Content-Type: application/json' -d '` + message + "' " + strings.Join(curlFlags, " "))
 	}
 	// restore loses all volumes and restores them. The old API key must then work again.
 	restore := func(node string, replacements ...string) {
@@ -62,8 +63,10 @@ func TestContainerInstructionsWork(t *testing.T) {
 	post(`{"channel":"webhook","to":"http://receiver:3000/","body":"Hello"}`)
 	m.waitForStatusCounts("delivered|1", "stored|1")
 	m.mustRun("docker kill packaging-forebay-2-1")
-	for range 20 {
-		post(`{"channel":"archive","body":"with two"}`)
+	// When HAProxy marks the node as down, it closes the connection of a request that waits for that
+	// node. As the manual says, the client then retries, and its second attempt must succeed.
+	for i := range 20 {
+		post(`{"channel":"archive","body":"with two"}`, fmt.Sprintf("-H 'Idempotency-Key: %d' --retry 1 --retry-all-errors", i))
 	}
 	m.waitForStatusCounts("delivered|1", "stored|21")
 	compose("down")
