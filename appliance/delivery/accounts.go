@@ -20,7 +20,7 @@ func (rt *Router) normalizeCallbackURL(owner, rawURL string) (string, error) {
 		if _, problemIfHTTPAllowed := message.ParseWebhookURL(rawURL, true); problemIfHTTPAllowed == "" {
 			violation += ", because channels.webhook.allow_http is false"
 		}
-		return "", problem.New(problem.Invalid, owner+" is not valid: callback_url "+violation,
+		return "", problem.New(problem.Invalid, owner+" is not valid",
 			problem.FieldError{Pointer: "#/callback_url", Detail: violation})
 	}
 	return rawURL, nil

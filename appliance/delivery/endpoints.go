@@ -51,7 +51,7 @@ func (e Endpoints) checkURLAllowsPortalHeaders(c *endpoint.Update) error {
 	for _, value := range c.Headers {
 		if value != nil {
 			const rule = "can be set only if the URL uses https and has a public host"
-			return problem.New(problem.Invalid, "The endpoint is not valid: headers "+rule+".",
+			return problem.New(problem.Invalid, "The endpoint is not valid.",
 				problem.FieldError{Pointer: "#/headers", Detail: rule})
 		}
 	}
@@ -65,7 +65,7 @@ func (rt *Router) NormalizeEndpointURL(plaintext secret.URL, publicOnly bool) (s
 	channel := rt.WebhookChannel().WithPublicHostsOnly(publicOnly)
 	if f := channel.ValidateURL(rawURL); f != nil {
 		urlProblem := strings.TrimSuffix(strings.TrimPrefix(f.Message, "The URL "), ".")
-		return "", problem.New(problem.Invalid, "The endpoint is not valid: url "+urlProblem+".",
+		return "", problem.New(problem.Invalid, "The endpoint is not valid.",
 			problem.FieldError{Pointer: "#/url", Detail: urlProblem})
 	}
 	u, _ := message.ParseWebhookURL(rawURL, true)

@@ -55,9 +55,9 @@ func (rt *Router) normalizeAccountAllowedFrom(list []string) ([]string, error) {
 		provider, entry, _ := strings.Cut(strings.TrimSpace(item), ":")
 		entry = message.NormalizeAllowedFrom(entry)
 		if entry == "" || providers[provider].Channel != message.ChannelEmail.String() {
-			violation := fmt.Sprintf("entry %d must be the name of an email provider, a colon, "+
-				"and an address or a domain, as in email:acme.example", i+1)
-			return nil, problem.New(problem.Invalid, "allowed_from is invalid: "+violation,
+			const violation = "must be the name of an email provider, a colon, " +
+				"and an address or a domain, as in email:acme.example"
+			return nil, problem.New(problem.Invalid, "the account is not valid",
 				problem.FieldError{Pointer: fmt.Sprint("#/allowed_from/", i), Detail: violation})
 		}
 		items[i] = provider + ":" + entry

@@ -19,7 +19,7 @@ func (rt *Router) NormalizePlatformURL(rawURL string) (secret.URL, error) {
 	if !rt.WebhookChannel().AllowsPlatformURL(rawURL) {
 		const violation = "must not have an address that is link-local, reserved or in " +
 			"channels.webhook.deny_cidrs; use another address of the application"
-		return "", problem.New(problem.Invalid, "the platform is not valid: callback_url "+violation,
+		return "", problem.New(problem.Invalid, "the platform is not valid",
 			problem.FieldError{Pointer: "#/callback_url", Detail: violation})
 	}
 	u, _ := message.ParseWebhookURL(rawURL, true)

@@ -239,8 +239,7 @@ func reject(kind rejection.Kind, format string, args ...any) Result {
 }
 
 func rejectURL(urlProblem string) Result {
-	return Result{Err: rejection.New(rejection.Invalid,
-		"The endpoint is not valid: url "+urlProblem+".",
+	return Result{Err: rejection.New(rejection.Invalid, "The endpoint is not valid.",
 		rejection.InvalidField{Name: "url", Detail: urlProblem})}
 }
 

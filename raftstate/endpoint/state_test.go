@@ -95,7 +95,7 @@ func TestCreateEnforcesEndpointLimitAndUniqueURL(t *testing.T) {
 	}
 	duplicateURL := newTestEndpoint("two", "a")
 	duplicateURL.URL = "https://one/"
-	if r := s.Create(duplicateURL, 2); rejectionKind(r) != rejection.Invalid || !strings.Contains(r.Err.Detail, "one") {
+	if r := s.Create(duplicateURL, 2); rejectionKind(r) != rejection.Invalid || !strings.Contains(r.Err.Error(), "endpoint one") {
 		t.Errorf("duplicate URL: got %+v, want Invalid", r)
 	}
 	if r := s.Create(newTestEndpoint("two", "a"), 1); rejectionKind(r) != rejection.Forbidden {
