@@ -118,6 +118,7 @@ func TestParseWebhookURL(t *testing.T) {
 		"https://127.1/":                            "",
 		"https://[fe80::1%25eth0]/":                 "",
 		"https://" + strings.Repeat("a", 64) + ".o": "",
+
 		"https://x.example/" + strings.Repeat("a", MaxWebhookURLLen): "",
 		"": "",
 	} {
