@@ -152,9 +152,11 @@ func TestProxiesLetSlowRequestsFinishDuringShutdown(t *testing.T) {
 			upload, w := io.Pipe()
 			clients.Go(func() {
 				defer w.Close()
+				// Late wakeups must not add up, or the upload would exceed http.read_timeout.
+				start, interval := time.Now(), 9*time.Second/time.Duration(len(proxiedMessage))
 				for i := range len(proxiedMessage) {
 					io.WriteString(w, proxiedMessage[i:i+1])
-					time.Sleep(9 * time.Second / time.Duration(len(proxiedMessage)))
+					time.Sleep(time.Until(start.Add(time.Duration(i+1) * interval)))
 				}
 			})
 			for prefer, body := range map[string]io.Reader{"": upload, "wait=7": strings.NewReader(proxiedMessage)} {
