@@ -14,6 +14,8 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/failover"
 	"forebay/sink/sinktest"
 )
 
@@ -247,7 +249,8 @@ func TestCancelByReferenceWorksWhileDatabaseIsDown(t *testing.T) {
 }
 
 // TestCancelByClientRefReachesAllNodes checks that a request to any node cancels the matching
-// messages on all nodes. If a node is down, the response is marked incomplete.
+// messages on all nodes. If a node is unreachable, the response is marked incomplete, and that
+// node's messages can be canceled only after another node has taken over its queue.
 func TestCancelByClientRefReachesAllNodes(t *testing.T) {
 	t.Parallel()
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
@@ -272,20 +275,44 @@ func TestCancelByClientRefReachesAllNodes(t *testing.T) {
 				}
 			}
 		}
-		idsByNode, stoppedNodeID := map[uint16]string{}, c.Followers()[1]
+		idsByNode, lostNodeID := map[uint16]string{}, c.Followers()[1]
 		for nodeID, n := range c.Nodes {
-			idsByNode[nodeID] = scheduleMessage(n, "again")
+			idsByNode[nodeID] = scheduleMessage(n, "partitioned")
+			scheduleMessage(n, "stopped")
+			appliancetest.WaitUntilDrained(t, n.Admin)
 		}
-		c.Stop(stoppedNodeID)
-		status, text = follower.Request(http.MethodPost, "/v1/messages/cancel?client_ref=again", "")
-		if status != http.StatusOK || !strings.Contains(text, `"canceled":2`) || !strings.Contains(text, `"incomplete":true`) {
-			t.Errorf("with a node down: got %d %s, want 2 canceled and incomplete", status, text)
+		checkIncompleteCancel := func(ref string, wantCanceled int) {
+			t.Helper()
+			status, text := follower.Request(http.MethodPost, "/v1/messages/cancel?client_ref="+ref, "")
+			if status != http.StatusOK || !strings.Contains(text, fmt.Sprintf(`"canceled":%d,`, wantCanceled)) || !strings.Contains(text, `"incomplete":true`) {
+				t.Errorf("with a node %s: got %d %s, want %d canceled and incomplete", ref, status, text, wantCanceled)
+			}
+			if status, text = follower.Request(http.MethodPost, "/v1/messages/cancel?client_ref=unheard", ""); status != http.StatusServiceUnavailable {
+				t.Errorf("cancel a reference that only the %s node may have: got %d %s, want 503", ref, status, text)
+			}
 		}
-		if _, err := follower.Admin.CancelMessage(t.Context(), idsByNode[stoppedNodeID]); err == nil || !strings.Contains(err.Error(), "another node") {
-			t.Errorf("cancel a message of the stopped node through the admin API: got %v, want an error", err)
+
+		// The node still reaches its store, so it keeps its queue however long the requests take.
+		network := sim.NetworkOf(t)
+		for nodeID := range c.Nodes {
+			if nodeID != lostNodeID {
+				network.Partition(appliancetest.HostName(nodeID), appliancetest.HostName(lostNodeID))
+			}
 		}
-		if status, text = follower.Request(http.MethodPost, "/v1/messages/cancel?client_ref=unheard", ""); status != http.StatusServiceUnavailable {
-			t.Errorf("cancel a reference that only the stopped node may have: got %d %s, want 503", status, text)
+		checkIncompleteCancel("partitioned", 2)
+		if _, err := follower.Admin.CancelMessage(t.Context(), idsByNode[lostNodeID]); err == nil || !strings.Contains(err.Error(), "another node") {
+			t.Errorf("cancel a message of the partitioned node through the admin API: got %v, want an error", err)
+		}
+		network.Heal()
+
+		// A node that stops releases its queue in PostgreSQL. Another node takes the queue over
+		// with its next heartbeat, and can then cancel the message.
+		c.Stop(lostNodeID)
+		time.Sleep(2 * failover.HeartbeatInterval)
+		if sharesStore := follower.StartupConfig().Database.URL != ""; sharesStore {
+			checkIncompleteCancel("stopped", 3)
+		} else {
+			checkIncompleteCancel("stopped", 2)
 		}
 	})
 }
