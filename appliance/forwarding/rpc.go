@@ -46,7 +46,10 @@ type getMessageRequest struct {
 func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
 	node := s.PickForwarderNode()
 	if node == 0 {
-		ctx, cancel := s.directDatabaseContext(ctx)
+		ctx, cancel, err := s.beginDirectWrite(ctx)
+		if err != nil {
+			return nil, err
+		}
 		defer cancel()
 		return s.Database.Insert(ctx, batch)
 	}
@@ -73,7 +76,10 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 func (s *Store) RecordChanges(ctx context.Context, changes []sink.DeliveryChange) error {
 	node := s.PickForwarderNode()
 	if node == 0 {
-		ctx, cancel := s.directDatabaseContext(ctx)
+		ctx, cancel, err := s.beginDirectWrite(ctx)
+		if err != nil {
+			return err
+		}
 		defer cancel()
 		return s.Database.RecordChanges(ctx, changes)
 	}
@@ -105,16 +111,22 @@ func (s *Store) List(ctx context.Context, q message.Query) (page message.Page, e
 	return page, err
 }
 
-// directDatabaseContext returns a context for a request that this node sends to the database
-// itself, rather than through another node. The context is canceled when this node is cut off from
-// the database.
-func (s *Store) directDatabaseContext(ctx context.Context) (directCtx context.Context, release func()) {
+// beginDirectWrite returns a context for a write that this node sends to the database itself,
+// rather than through another node. The context is canceled when this node is cut off from the
+// database, and the write's outcome is then unknown.
+//
+// A node that has just lost its last forwarder still counts as cut off. Its write must not start,
+// and fails with a known outcome.
+func (s *Store) beginDirectWrite(ctx context.Context) (_ context.Context, release func(), _ error) {
 	s.mu.Lock()
 	directRouteCtx := s.directWritesCtx
 	s.mu.Unlock()
+	if directRouteCtx.Err() != nil {
+		return nil, nil, &sink.UnavailableError{Err: errCutOff}
+	}
 	directCtx, cancel := context.WithCancelCause(ctx)
 	stop := context.AfterFunc(directRouteCtx, func() { cancel(context.Cause(directRouteCtx)) })
-	return directCtx, func() { stop(); cancel(nil) }
+	return directCtx, func() { stop(); cancel(nil) }, nil
 }
 
 // forwardOperation sends an operation to another node as an RPC. It returns the errors that

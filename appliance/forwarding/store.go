@@ -26,6 +26,8 @@ const (
 	loadBalancerWithdrawDelay = 15 * time.Second
 )
 
+var errCutOff = errors.New("this node is cut off from the database")
+
 // Database is the store that all nodes share.
 type Database interface {
 	sink.Store
@@ -103,8 +105,7 @@ func (s *Store) updateForwardingRoute() {
 	switch {
 	case cutOffFromDatabase && s.databaseUnreachableSince.IsZero():
 		s.databaseUnreachableSince = time.Now()
-		cause := errors.New("this node is cut off from the database")
-		s.cancelDirectWrites(&sink.UnavailableError{Err: cause, OutcomeUnknown: true})
+		s.cancelDirectWrites(&sink.UnavailableError{Err: errCutOff, OutcomeUnknown: true})
 	case reconnected:
 		s.databaseUnreachableSince = time.Time{}
 		s.directWritesCtx, s.cancelDirectWrites = context.WithCancelCause(context.Background())

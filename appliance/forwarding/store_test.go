@@ -108,17 +108,25 @@ func (n *testNode) Health() sink.Health {
 	return sink.Health{Up: n.databaseLink == linkUp}
 }
 
-func (n *testNode) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
+// reachDatabaseLocked returns the error that a write gets from the node's database connection.
+func (n *testNode) reachDatabaseLocked(ctx context.Context) error {
 	switch n.databaseLink {
 	case linkBlackholed:
 		n.mu.Unlock()
 		<-ctx.Done()
 		n.mu.Lock()
-		return nil, context.Cause(ctx)
+		return context.Cause(ctx)
 	case linkDown:
-		return nil, &sink.UnavailableError{Err: errors.New("connection refused")}
+		return &sink.UnavailableError{Err: errors.New("connection refused")}
+	}
+	return nil
+}
+
+func (n *testNode) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if err := n.reachDatabaseLocked(ctx); err != nil {
+		return nil, err
 	}
 	results := make([]sink.InsertResult, len(batch))
 	for i, r := range batch {
@@ -133,11 +141,11 @@ func (n *testNode) Insert(ctx context.Context, batch []message.Record) ([]sink.I
 	return results, nil
 }
 
-func (n *testNode) RecordChanges(_ context.Context, changes []sink.DeliveryChange) error {
+func (n *testNode) RecordChanges(ctx context.Context, changes []sink.DeliveryChange) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.databaseLink != linkUp {
-		return &sink.UnavailableError{Err: errors.New("connection refused")}
+	if err := n.reachDatabaseLocked(ctx); err != nil {
+		return err
 	}
 	for _, c := range changes {
 		r := c.Delivery.Record
@@ -254,6 +262,25 @@ func TestNodeWithoutDatabaseConnectionForwardsInserts(t *testing.T) {
 		_, err = n.store.Insert(t.Context(), []message.Record{newRecord(3)})
 		if unavailableErr, ok := errors.AsType[*sink.UnavailableError](err); !ok || unavailableErr.OutcomeUnknown || n.store.Health().Up {
 			t.Errorf("database down for all nodes: got %v, want unavailable with a known outcome", err)
+		}
+	})
+}
+
+// A node learns that its last forwarder is gone before its next check of the route. A write in
+// between reaches nobody. An unknown outcome would make the drain mark its messages as maybe sent.
+func TestWriteWithoutAnyRouteHasKnownOutcome(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster := newTestCluster(t)
+		cluster.setDatabaseLinks(linkUp, linkUp, linkBlackholed)
+		time.Sleep(forwardingCheckInterval * 3 / 2)
+		cluster.setDatabaseLinks(linkDown, linkDown, linkBlackholed)
+		store, r := cluster.nodes[3].store, newRecord(1)
+		_, insertErr := store.Insert(t.Context(), []message.Record{r})
+		changeErr := store.RecordChanges(t.Context(), []sink.DeliveryChange{{Delivery: &sink.Delivery{Record: r}}})
+		for op, err := range map[string]error{"Insert": insertErr, "RecordChanges": changeErr} {
+			if unavailableErr, ok := errors.AsType[*sink.UnavailableError](err); !ok || unavailableErr.OutcomeUnknown {
+				t.Errorf("%s: got %#v, want unavailable with a known outcome", op, err)
+			}
 		}
 	})
 }
