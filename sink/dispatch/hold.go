@@ -79,6 +79,16 @@ func (d *Dispatcher) LiveMessageState(r *message.Record) message.State {
 	return s
 }
 
+// holdReasonLocked returns the sink.HoldReason… constant for what blocks a delivery, or "" if it
+// only waits for its turn.
+func (d *Dispatcher) holdReasonLocked(delivery *sink.Delivery) string {
+	r := &delivery.Record
+	if h := d.findOperatorBlockerLocked(r.Account, r.Destination); h.reason != "" {
+		return h.reason
+	}
+	return d.holdReasonForSubqueueLocked(delivery.Subqueue(), r.To, time.Now()).reason
+}
+
 // findOperatorBlockerLocked returns the reason why messages are held, if the cause is one that only
 // an operator can remove:
 //

@@ -246,7 +246,7 @@ func (r *storeReader) finalizeExpiredDeliveriesLocked(
 			continue
 		}
 		if ok := d.reserveMessageLocked(delivery.Record.ID); ok {
-			batch = append(batch, newMessageExpiredChange(delivery))
+			batch = append(batch, newMessageExpiredChange(delivery, d.holdReasonLocked(delivery)))
 		}
 	}
 	if len(batch) == 0 {
