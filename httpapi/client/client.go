@@ -28,7 +28,7 @@ import (
 )
 
 // Version is the release of Forebay that this client belongs to. `make generate` sets it.
-const Version = "0.3.1-dev"
+const Version = "0.4.0-dev"
 
 const (
 	defaultMaxAttempts = 6
