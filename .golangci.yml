@@ -85,6 +85,7 @@ linters:
             - forebay/raftstate/failover
             - forebay/raftstate/fairshare
             - forebay/raftstate/fence
+            - forebay/raftstate/heapsize
             - forebay/raftstate/limiter
             - forebay/raftstate/rejection
             - forebay/raftstate/roster
@@ -120,11 +121,12 @@ linters:
           files:
             - "!$test"
             - ${config-path}/httpapi/problem/*.go
-            - ${config-path}/raftstate/{account,endpoint,fairshare,fence,limiter,roster,secret,table}/*.go
+            - ${config-path}/raftstate/{account,endpoint,fairshare,fence,heapsize,limiter,roster,secret,table}/*.go
           deny:
             - {pkg: forebay/, desc: "a pure package may import only the packages of shared types"}
           allow:
             - forebay/raftstate/account
+            - forebay/raftstate/heapsize
             - forebay/raftstate/rejection
             - forebay/raftstate/secret
             - forebay/raftstate/table

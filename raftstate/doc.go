@@ -40,7 +40,7 @@
 //	secret/                        the types of stored secrets, and their encryption
 //	table/                         maps that charge accounts for memory, and enforce limits
 //	account/ endpoint/ limiter/    the pure state machines, and the node-local logic around them
-//	breaker/ fence/ fairshare/
+//	breaker/ fence/ fairshare/ heapsize/
 //	fsm.go, command.go             the Raft FSM, its commands and its snapshots
 //	raft_server.go                 the local Raft instance: leader, members and voters
 //	peers.go                       pings, and the last known status of the other nodes

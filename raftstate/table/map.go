@@ -8,6 +8,7 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 	"github.com/tidwall/btree"
 
+	"forebay/raftstate/heapsize"
 	"forebay/raftstate/rejection"
 )
 
@@ -104,7 +105,7 @@ func (m *Map[K, V]) put(key K, value V, check limitCheck) *rejection.Error {
 	entry := chargedValue[V]{value: value}
 	if m.ledger != nil {
 		account, indexBytes := m.ownerOf(key, value)
-		entry.bytes = EntryBytes + allocationSize(len(key)) + heapSize(value) + indexBytes
+		entry.bytes = EntryBytes + heapsize.OfAllocation(len(key)) + heapsize.Of(value) + indexBytes
 		growth := entry.bytes - m.byKey[key].bytes
 		if err := m.ledger.checkGrowth(account, growth, check); err != nil {
 			return err

@@ -1,4 +1,5 @@
-package table
+// Package heapsize estimates the memory that a value takes, so that a budget can charge for it.
+package heapsize
 
 import (
 	"reflect"
@@ -14,23 +15,23 @@ const (
 	pointerBytes   = 8
 )
 
-// heapSize returns an upper bound for the heap that value refers to, including the unused space in
-// allocations, slices and maps. The size is found by reflection, so a field that is added to a
-// stored type is charged without further work.
+// Of returns an upper bound, in bytes, for the heap that value refers to, including the unused
+// space in allocations, slices and maps. The size is found by reflection, so a field that is added
+// to a stored type is charged without further work. value must not contain a cycle.
 //
 // The bound holds for slices and maps that have only grown. Neither gives memory back, so code that
 // removes many elements must store a new slice or map.
-func heapSize(value any) int64 { return referencedBytes(reflect.ValueOf(value)) }
+func Of(value any) int64 { return referencedBytes(reflect.ValueOf(value)) }
 
 func referencedBytes(v reflect.Value) (bytes int64) {
 	switch v.Kind() {
 	case reflect.String:
-		return allocationSize(v.Len())
+		return OfAllocation(v.Len())
 	case reflect.Pointer, reflect.Interface:
 		if v.IsNil() {
 			return 0
 		}
-		return allocationSize(typeSize(v.Elem().Type())) + referencedBytes(v.Elem())
+		return OfAllocation(typeSize(v.Elem().Type())) + referencedBytes(v.Elem())
 	case reflect.Struct:
 		if v.Type() == reflect.TypeFor[time.Time]() { // all times share a few locations
 			return 0
@@ -40,7 +41,7 @@ func referencedBytes(v reflect.Value) (bytes int64) {
 		}
 	case reflect.Slice:
 		// Appending can leave a slice with twice the capacity that it needs.
-		return allocationSize(2*v.Len()*typeSize(v.Type().Elem())) + bytesReferencedByElements(v)
+		return OfAllocation(2*v.Len()*typeSize(v.Type().Elem())) + bytesReferencedByElements(v)
 	case reflect.Array:
 		return bytesReferencedByElements(v)
 	case reflect.Map:
@@ -70,7 +71,7 @@ func mapSize(t reflect.Type, n int) (bytes int64) {
 	}
 	elementSize := typeSize(t.Elem())
 	if elementSize > maxInlineBytes {
-		bytes, elementSize = int64(n)*allocationSize(elementSize), pointerBytes
+		bytes, elementSize = int64(n)*OfAllocation(elementSize), pointerBytes
 	}
 	slots := slotsPerGroup
 	if n > slotsPerGroup {
@@ -78,7 +79,7 @@ func mapSize(t reflect.Type, n int) (bytes int64) {
 	}
 	const controlBytesPerSlot = 1
 	slotSize := controlBytesPerSlot + typeSize(t.Key()) + elementSize
-	return bytes + mapHeaderBytes + allocationSize(slots*slotSize)
+	return bytes + mapHeaderBytes + OfAllocation(slots*slotSize)
 }
 
 // typeSize returns the size of a value of type t. Large structs are rounded up, so that adding a
@@ -91,8 +92,8 @@ func typeSize(t reflect.Type) int {
 	return roundUp(int(t.Size()), step)
 }
 
-// allocationSize returns an upper bound for the heap that an allocation of n bytes takes. Go rounds
+// OfAllocation returns an upper bound for the heap that an allocation of n bytes takes. Go rounds
 // each allocation up to a size class, which adds 16 bytes or a fifth at most.
-func allocationSize(n int) int64 { return int64(roundUp(n+n/5, 16)) }
+func OfAllocation(n int) int64 { return int64(roundUp(n+n/5, 16)) }
 
 func roundUp(n, step int) int { return (n + step - 1) / step * step }
