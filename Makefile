@@ -38,6 +38,7 @@ help: ## show this help
 
 build: ## build bin/forebay
 	@$(GO) list -m >/dev/null 2>&1 || { echo "Building Forebay needs Go 1.26 or newer (https://go.dev/dl). Found: $$($(GO) version 2>&1)" >&2; exit 1; }
+	@packaging/scripts/warn-about-old-go.sh "$$($(GO) env GOVERSION)"
 	@test -e $(BIN) || echo 'Building $(BIN). The first build takes a few minutes.'
 	@$(GO) build -ldflags '-s -w -X main.version=$(VERSION) -X main.commit=$(COMMIT)' -o $(BIN) ./appliance/cmd/forebay
 
