@@ -10,6 +10,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"forebay/raftstate/fairshare"
 )
 
 const (
@@ -33,6 +35,10 @@ const (
 // Accounts reuse each other's idle connections, but a connection is always charged to the account
 // that opened it. An account therefore cannot make another account's connections its own, and then
 // have them evicted.
+//
+// A second limit covers the memory that connections take beyond BytesPerConnection each; see
+// memory_charge.go. Above it, the pool closes connections that have such an excess: idle ones first,
+// then the largest of the account with the most. Their requests fail with errConnectionTooLarge.
 type ConnectionPool struct {
 	mu           sync.Mutex
 	limit        *int // nil means defaultConnectionLimit
@@ -45,6 +51,12 @@ type ConnectionPool struct {
 	shared     map[sharingKey]*pooledConn
 	http1Until map[origin]time.Time // see fallBackToHTTP1
 	sessions   sessionStore
+
+	totalExcess     int
+	excessByAccount usageByAccount                // counts bytes
+	withExcess      map[*pooledConn]*accountUsage // the values are in excessByAccount
+
+	largeHandshakes fairshare.Pool // has its own lock; see maxLargeHandshakes
 }
 
 // origin identifies the requests that may share connections and a TLS session.
@@ -77,6 +89,17 @@ type pooledConn struct {
 	route           []*hop
 	rootCAs         *x509.CertPool // the trusted CAs at the time of the handshake
 	settingsAcked   chan struct{}  // nil for HTTP/1.1; see awaitSettings
+	tls             *meteredConn   // nil without TLS
+	// resumptionBytes is the memory that the certificates take when a session is resumed. It is nil
+	// if they are too large for a session.
+	resumptionBytes *int
+
+	// These charges belong to the goroutine that reads. chargedBytes is the sum of all charges.
+	tlsCharge, sessionCharge memoryCharge
+	protocol                 protocolMeter
+	chargedBytes             atomic.Int64
+	isTooLarge               atomic.Bool // the pool has closed the connection to free memory
+	isReadingBody            atomic.Bool // of a response with HTTP/1.1
 
 	totalRequests atomic.Int64
 	bytesRead     atomic.Int64 // counted only for HTTP/2
@@ -88,6 +111,8 @@ type pooledConn struct {
 	sharedWith  string        // the account in its latest key in ConnectionPool.shared
 	idleElement *list.Element // nil unless the connection is idle
 	idleTimer   *time.Timer
+	socket      net.Conn // nil until the connection is charged for anything that it reads
+	excess      int      // bytes beyond BytesPerConnection
 	isOpen      bool
 	isRetired   bool // takes no more requests
 	isRemoved   bool
@@ -99,6 +124,12 @@ func (c *pooledConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
 	if c.isHTTP2() && c.bytesRead.Add(int64(n)) > c.totalRequests.Load()*readAllowancePerRequest {
 		return 0, errHTTP2Flood
+	}
+	if c.tls != nil && n > 0 {
+		c.tls.received = 0
+	}
+	if err := c.chargeForProtocol(p[:n]); err != nil {
+		return 0, err
 	}
 	return n, err
 }
@@ -121,7 +152,8 @@ func (c *pooledConn) Close() error {
 }
 
 // SetLimit sets the maximum number of connections, and closes idle connections that exceed it. TLS
-// sessions may take sessionBytesPerConnection for each connection.
+// sessions may take sessionBytesPerConnection for each connection, and the connections' excess
+// BytesPerConnection.
 func (p *ConnectionPool) SetLimit(connections int) {
 	p.mu.Lock()
 	p.limit = &connections
@@ -168,9 +200,11 @@ func (p *ConnectionPool) acquire(key origin, account string, mayWait bool) (*poo
 		p.count++
 		conn, next = &pooledConn{origin: key, owner: p.accounts.charge(account, 1),
 			opened: make(chan struct{}), closed: make(chan struct{})}, openConn
+		conn.tlsCharge.conn, conn.sessionCharge.conn, conn.protocol.charge.conn = conn, conn, conn
 	}
 	conn.requests++
 	conn.totalRequests.Add(1)
+	conn.isReadingBody.Store(false)
 	if key.offersHTTP2 && shared == nil {
 		if p.shared == nil {
 			p.shared = map[sharingKey]*pooledConn{}
@@ -271,7 +305,8 @@ func (p *ConnectionPool) closeTransport(t *Transport) {
 	}
 }
 
-// evictAndUnlock closes idle connections until the pool is within its limit or none is idle.
+// evictAndUnlock closes idle connections until the pool is within its limit or none is idle, and
+// connections with an excess until the rest fit in the reserve.
 func (p *ConnectionPool) evictAndUnlock() {
 	var evicted []*pooledConn
 	for p.count > p.limitLocked() && p.idle.Len() > 0 {
@@ -279,9 +314,21 @@ func (p *ConnectionPool) evictAndUnlock() {
 		p.removeLocked(conn)
 		evicted = append(evicted, conn)
 	}
+	var sockets []net.Conn
+	for p.totalExcess > p.limitLocked()*BytesPerConnection {
+		conn := p.firstToFreeLocked()
+		conn.isTooLarge.Store(true)
+		p.removeLocked(conn)
+		if conn.socket != nil {
+			sockets = append(sockets, conn.socket)
+		}
+	}
 	p.mu.Unlock()
 	for _, conn := range evicted {
 		_ = conn.client.Close()
+	}
+	for _, socket := range sockets {
+		_ = socket.Close()
 	}
 }
 
@@ -300,6 +347,7 @@ func (p *ConnectionPool) removeLocked(conn *pooledConn) {
 	close(conn.closed)
 	p.stopSharingLocked(conn)
 	p.unlistIdleLocked(conn)
+	p.setExcessLocked(conn, 0)
 	p.count--
 	p.accounts.charge(conn.owner.account, -1)
 }

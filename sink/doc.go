@@ -14,7 +14,8 @@
 //	the countries that a provider may send to  countries.go
 //	when an attempt is retried                 dispatch/outcome.go; backoff: retry/
 //	side effects of a status change            effects.go, hooks.go
-//	outbound connections, DNS and TLS          dialer.go, resolver.go, tls.go
+//	outbound connections, DNS and TLS          dialer.go, resolver.go, tls.go, handshake.go
+//	memory that a remote party can take        memory_charge.go
 //	reuse of HTTP connections                  transport.go, connection_pool.go, http2.go
 //	moving messages from the WAL to the store  drain/
 //	which message is sent next                 dispatch/

@@ -199,7 +199,6 @@ func TestFailureWithHTTP2FallsBackForAnHour(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {
 				f := newHTTP2Fixture(t, nil)
-				f.transport.MaxResponseHeaderBytes = 16 << 10
 				f.handle = func(w http.ResponseWriter, r *http.Request) {
 					if r.URL.Path == "/fail" {
 						fail(w, r)

@@ -108,11 +108,12 @@ func (c Classification) WithReason(code, text string) Classification {
 // AdjustForMissingResponse adjusts the classification of a request that failed before a response
 // arrived. It takes the request's context and error. If the request timed out, the result has the
 // error code channel_timeout and the description timeoutText. If the request was canceled, the
-// result does not count against the circuit breaker.
+// result does not count against the circuit breaker. Neither does a connection that the node has
+// closed to free memory.
 func (c Classification) AdjustForMissingResponse(ctx context.Context, err error, timeoutText string) Classification {
 	var netErr net.Error
 	switch {
-	case ctx.Err() == context.Canceled:
+	case ctx.Err() == context.Canceled, errors.Is(err, errConnectionTooLarge):
 		c.BreakerResult = breaker.OutcomeNeutral
 	case ctx.Err() != nil, errors.Is(err, context.DeadlineExceeded), errors.As(err, &netErr) && netErr.Timeout():
 		c.Code, c.Text = "channel_timeout", timeoutText
@@ -122,12 +123,16 @@ func (c Classification) AdjustForMissingResponse(ctx context.Context, err error,
 
 // ToError returns a *DeliveryError with this classification, or nil if the outcome is OutcomeSent.
 // channelCode is the status code that the provider or webhook receiver returned. The error's retry
-// delay is the longer of retryAfter and c.RetryAfter.
+// delay is the longer of retryAfter and c.RetryAfter. A cause with a long text, which may quote
+// anything that the service has sent, is replaced with its summary.
 func (c Classification) ToError(channelCode string, retryAfter time.Duration, cause error) error {
 	if c.Outcome == OutcomeSent {
 		return nil
 	}
 	c.RetryAfter = max(retryAfter, c.RetryAfter)
+	if cause != nil && len(cause.Error()) > maxResponseSummaryBytes {
+		cause = errors.New(SummarizeResponse(cause.Error()))
+	}
 	return &DeliveryError{Classification: c, ChannelCode: channelCode, Cause: cause}
 }
 

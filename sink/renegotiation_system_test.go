@@ -4,19 +4,17 @@ package sink
 
 import (
 	"bufio"
-	"crypto/tls"
+	"context"
 	"crypto/x509"
 	"encoding/pem"
 	"fmt"
 	"io"
-	"net"
 	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	"forebay/appliance/testenv"
 	"forebay/sink/sinktest/freeport"
@@ -64,12 +62,14 @@ func TestClientAllowsTLSRenegotiation(t *testing.T) {
 		t.Fatalf("openssl exited before printing %q", substring)
 	}
 	waitForOutput("ACCEPT")
-	config := ClientTLSConfig()
-	config.InsecureSkipVerify = true
-	conn, err := tls.DialWithDialer(&net.Dialer{Timeout: time.Minute}, "tcp", address, config)
-	if err != nil {
+	trustOnly(t, server.Certificate())
+	dialer := &Dialer{Resolver: &Resolver{}}
+	transport := dialer.NewTransport(nil)
+	pooled, _ := transport.Pool.acquire(origin{transport: transport, address: address, usesTLS: true}, "", false)
+	if err := transport.connectTLS(context.WithValue(t.Context(), openingConnKey{}, pooled), pooled, "example.com"); err != nil {
 		t.Fatal(err)
 	}
+	conn := pooled.Conn
 	defer conn.Close()
 	got := make(chan string, 1)
 	go func() {
@@ -82,5 +82,8 @@ func TestClientAllowsTLSRenegotiation(t *testing.T) {
 	_, _ = io.WriteString(stdin, "hello\n")
 	if line := <-got; line != "hello\n<nil>" {
 		t.Errorf("got %q after the renegotiation, want hello and no error", line)
+	}
+	if rate := pooled.tls.bytesPerByte; rate != bytesPerHandshakeByte {
+		t.Errorf("each byte is charged as %d, want %d as in a handshake", rate, bytesPerHandshakeByte)
 	}
 }

@@ -31,6 +31,7 @@ type session struct {
 	origin        origin
 	owner         *accountUsage
 	ticket, state []byte
+	parsedBytes   int // see pooledConn.resumptionBytes
 }
 
 func (s *session) size() int {
@@ -83,7 +84,7 @@ func (s *sessionStore) trim(maxBytes int) {
 // has not expired and that its CA is still trusted.
 type originSessionCache struct {
 	origin       origin
-	account      string
+	conn         *pooledConn
 	wasDiscarded atomic.Bool // crypto/tls has discarded the session, as after a failed handshake
 	// hasStored makes Put ignore further tickets. A hostile server could send them endlessly.
 	hasStored atomic.Bool
@@ -99,7 +100,7 @@ func (c *originSessionCache) Get(string) (*tls.ClientSessionState, bool) {
 		stored = element.Value.(*session)
 	}
 	pool.mu.Unlock()
-	if stored == nil {
+	if stored == nil || c.conn.sessionCharge.set(stored.size()+stored.parsedBytes) != nil {
 		return nil, false
 	}
 	state, err := tls.ParseSessionState(stored.state)
@@ -119,14 +120,14 @@ func (c *originSessionCache) Put(_ string, resumable *tls.ClientSessionState) {
 		pool.sessions.delete(c.origin)
 		return
 	}
-	if c.hasStored.Swap(true) {
+	if c.hasStored.Swap(true) || c.conn.resumptionBytes == nil {
 		return
 	}
 	ticket, state, err := resumable.ResumptionState()
 	if err != nil {
 		return
 	}
-	next := &session{origin: c.origin, ticket: ticket}
+	next := &session{origin: c.origin, ticket: ticket, parsedBytes: *c.conn.resumptionBytes}
 	if next.state, err = state.Bytes(); err != nil || next.size() > maxSessionBytes {
 		return
 	}
@@ -135,7 +136,7 @@ func (c *originSessionCache) Put(_ string, resumable *tls.ClientSessionState) {
 	pool.mu.Lock()
 	defer pool.mu.Unlock()
 	if !c.origin.transport.isClosed {
-		pool.sessions.put(next, c.account)
+		pool.sessions.put(next, c.conn.owner.account)
 		pool.sessions.trim(pool.limitLocked() * sessionBytesPerConnection)
 	}
 }

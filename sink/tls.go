@@ -2,11 +2,9 @@ package sink
 
 import (
 	"cmp"
-	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
-	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -29,47 +27,6 @@ func ClientTLSConfig() *tls.Config {
 		// prevents a server from forcing an endless series of handshakes.
 		Renegotiation: tls.RenegotiateOnceAsClient,
 	}
-}
-
-// maxHandshakeBytes limits what a server may send during a handshake, which is typically 5 KiB. A
-// connection keeps the server's certificates, of which crypto/tls would accept 256 KiB.
-const maxHandshakeBytes = 64 << 10
-
-var errHandshakeTooLarge = fmt.Errorf("the server's TLS handshake exceeds %d KiB",
-	maxHandshakeBytes>>10)
-
-// HandshakeTLS performs a client's TLS handshake on raw. If the handshake fails, it closes raw.
-func HandshakeTLS(
-	ctx context.Context, raw net.Conn, config *tls.Config, timeout time.Duration,
-) (*tls.Conn, error) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	limited := &handshakeLimitedConn{Conn: raw}
-	conn := tls.Client(limited, config)
-	if err := conn.HandshakeContext(ctx); err != nil {
-		_ = raw.Close()
-		return nil, err
-	}
-	limited.isHandshakeDone = true
-	return conn, nil
-}
-
-type handshakeLimitedConn struct {
-	net.Conn
-	bytesRead       int
-	isHandshakeDone bool
-}
-
-func (c *handshakeLimitedConn) Read(p []byte) (int, error) {
-	if c.isHandshakeDone {
-		return c.Conn.Read(p)
-	}
-	if c.bytesRead == maxHandshakeBytes {
-		return 0, errHandshakeTooLarge
-	}
-	n, err := c.Conn.Read(p[:min(len(p), maxHandshakeBytes-c.bytesRead)])
-	c.bytesRead += n
-	return n, err
 }
 
 // These are the locations in which Go looks for root CAs on Linux (crypto/x509/root_linux.go). From

@@ -31,6 +31,9 @@ const (
 // addresses that were added to a host's name get traffic too.
 const addressValiditiesPerLifetime = 12
 
+// maxResponseHeaderBytes is also the default limit of Node.js, so servers stay below it.
+const maxResponseHeaderBytes = 16 << 10
+
 // Transport is an http.RoundTripper that keeps its connections in a ConnectionPool.
 // Transports that share a pool share its limit, but never a connection or a TLS session: each may
 // have its own rules for addresses and TLS. A Transport that is not in use holds no resources.
@@ -51,9 +54,8 @@ type Transport struct {
 	Connect func(ctx context.Context, address string, tlsConfig *tls.Config) (net.Conn, error)
 
 	// These fields have the same meaning as in http.Transport.
-	MaxResponseHeaderBytes int64
-	DisableCompression     bool
-	DisableKeepAlives      bool
+	DisableCompression bool
+	DisableKeepAlives  bool
 
 	isClosed bool // guarded by Pool.mu
 }
@@ -61,9 +63,15 @@ type Transport struct {
 type accountKey struct{}
 
 // WithAccount returns a context for requests on behalf of an account. A ConnectionPool charges the
-// account for the connections and TLS sessions that such requests create.
+// account for the connections and TLS sessions that such requests create, and a Resolver for the
+// host names.
 func WithAccount(ctx context.Context, account string) context.Context {
 	return context.WithValue(ctx, accountKey{}, account)
+}
+
+func accountOf(ctx context.Context) string {
+	account, _ := ctx.Value(accountKey{}).(string)
+	return account
 }
 
 // RoundTrip sends a request with HTTP/1.1. If a reused connection breaks, RoundTrip sends the
@@ -107,6 +115,7 @@ func (t *Transport) roundTrip(req *http.Request, prefersHTTP2 bool) (*http.Respo
 			t.releaseAfterResponse(ctx, conn, resp)
 			return resp, nil
 		}
+		err = conn.explain(err)
 		isUnwritten := conn.writes.Load() == writesBefore
 		isSafeToRepeat := isReused && (isUnwritten || req.Method == http.MethodGet)
 		if conn.isHTTP2() {
@@ -138,8 +147,10 @@ func (t *Transport) releaseAfterResponse(
 		t.Pool.release(conn)
 		return
 	}
-	body := &releasingBody{ReadCloser: resp.Body, conn: conn}
+	body := &releasingBody{ReadCloser: resp.Body, conn: conn, charge: memoryCharge{conn: conn}}
 	resp.Body = body
+	conn.isReadingBody.Store(true)
+	_ = body.charge.set(responseBytes(resp)) // if this closes the connection, reading the body fails
 	if !conn.isHTTP2() {
 		return
 	}
@@ -180,7 +191,7 @@ func (t *Transport) originOf(req *http.Request) (origin, error) {
 func (t *Transport) getConn(
 	ctx context.Context, key origin,
 ) (_ *pooledConn, isReused bool, _ error) {
-	account, _ := ctx.Value(accountKey{}).(string)
+	account := accountOf(ctx)
 	for waits := 0; ctx.Err() == nil; {
 		switch conn, next := t.Pool.acquire(key, account, waits < maxDialWaits); next {
 		case reuseConn:
@@ -203,7 +214,7 @@ func (t *Transport) getConn(
 				}
 			}
 		case openConn:
-			err := t.open(ctx, conn, account)
+			err := t.open(ctx, conn)
 			isUnusable := errors.Is(err, errHTTP2Unusable)
 			if conn.origin.offersHTTP2 && (isUnusable || err == nil && !conn.isHTTP2()) {
 				t.Pool.fallBackToHTTP1(conn.origin)
@@ -241,16 +252,18 @@ func (t *Transport) isStillValid(ctx context.Context, conn *pooledConn) bool {
 }
 
 // open connects conn and reserves it for one request.
-func (t *Transport) open(ctx context.Context, conn *pooledConn, account string) error {
+func (t *Transport) open(ctx context.Context, conn *pooledConn) error {
+	ctx = context.WithValue(ctx, openingConnKey{}, conn)
 	key := conn.origin
 	conn.openedAt = time.Now()
 	conn.addressValidity = minAddressValidity + rand.N(maxAddressValidity-minAddressValidity)
 	host, _, _ := net.SplitHostPort(key.address)
 	var err error
 	if key.usesTLS {
-		err = t.connectTLS(ctx, conn, host, account)
+		err = t.connectTLS(ctx, conn, host)
 	} else {
 		conn.Conn, err = t.Connect(ctx, key.address, nil)
+		t.Pool.setSocket(conn, conn.Conn)
 	}
 	if err != nil {
 		return err
@@ -269,7 +282,7 @@ func (t *Transport) open(ctx context.Context, conn *pooledConn, account string) 
 		DialContext: func(context.Context, string, string) (net.Conn, error) {
 			return conn, nil
 		},
-		MaxResponseHeaderBytes: t.MaxResponseHeaderBytes,
+		MaxResponseHeaderBytes: maxResponseHeaderBytes,
 		DisableCompression:     t.DisableCompression,
 		DisableKeepAlives:      t.DisableKeepAlives,
 		ReadBufferSize:         1 << 10, // crypto/tls has its own buffer
@@ -290,15 +303,16 @@ func (t *Transport) open(ctx context.Context, conn *pooledConn, account string) 
 	if err != nil {
 		_ = conn.Close()
 		if conn.isHTTP2() && ctx.Err() == nil {
-			return errHTTP2Unusable
+			err = errHTTP2Unusable
 		}
+		return conn.explain(err)
 	}
-	return err
+	return nil
 }
 
-func (t *Transport) connectTLS(ctx context.Context, conn *pooledConn, host, account string) error {
+func (t *Transport) connectTLS(ctx context.Context, conn *pooledConn, host string) error {
 	config := ClientTLSConfig()
-	sessions := &originSessionCache{origin: conn.origin, account: account}
+	sessions := &originSessionCache{origin: conn.origin, conn: conn}
 	if conn.origin.offersHTTP2 {
 		config.NextProtos = []string{"h2", "http/1.1"}
 		sessions.origin.offersHTTP2 = false // a session serves both protocols
@@ -315,12 +329,27 @@ func (t *Transport) connectTLS(ctx context.Context, conn *pooledConn, host, acco
 	return err
 }
 
-// releasingBody is a response body that returns its connection to the pool when it is closed.
+// releasingBody is a response body that returns its connection to the pool when it is closed. Until
+// then, the connection is charged for the response.
 type releasingBody struct {
 	io.ReadCloser
 	conn         *pooledConn
+	charge       memoryCharge
+	isKept       bool        // the caller keeps what it reads; see ReadBody
 	stopWatchdog func() bool // nil for HTTP/1.1; see stalledBodyTimeout
 	isClosed     atomic.Bool
+}
+
+func (b *releasingBody) Read(p []byte) (int, error) {
+	n, err := b.ReadCloser.Read(p)
+	if b.isKept {
+		// The buffer may be twice as large as its content.
+		err = cmp.Or(err, b.charge.set(b.charge.bytes+2*n))
+	}
+	if err != nil && err != io.EOF {
+		err = b.conn.explain(err)
+	}
+	return n, err
 }
 
 func (b *releasingBody) Close() error {
@@ -329,6 +358,7 @@ func (b *releasingBody) Close() error {
 		b.stopWatchdog()
 	}
 	if wasClosed := b.isClosed.Swap(true); !wasClosed {
+		_ = b.charge.set(0)
 		b.conn.origin.transport.Pool.release(b.conn)
 	}
 	return err

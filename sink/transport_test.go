@@ -400,7 +400,7 @@ func TestOversizedHandshakeIsRejected(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		f := newFixture(t, nil)
 		cert := &f.server.TLS.Certificates[0]
-		for len(cert.Certificate)*len(cert.Certificate[0]) < maxHandshakeBytes {
+		for len(cert.Certificate)*len(cert.Certificate[0]) < MaxHandshakeBytes {
 			cert.Certificate = append(cert.Certificate, cert.Certificate[0])
 		}
 		if _, err := f.try("a", testURL, time.Second); !errors.Is(err, errHandshakeTooLarge) {

@@ -3,7 +3,6 @@ package whatsapp
 import (
 	"context"
 	"errors"
-	"io"
 	"net/http"
 	"strconv"
 	"strings"
@@ -34,7 +33,10 @@ type apiResponse struct {
 	} `json:"error"`
 }
 
-const maxResponseBytes = 64 << 10 // limit on how much of a response body is read
+const (
+	maxResponseBytes  = 64 << 10 // limit on how much of a response body is read
+	maxMessageIDBytes = 512      // a real one has less than 100
+)
 
 func readResponse(resp *http.Response, now time.Time) apiResponse {
 	r := apiResponse{status: resp.StatusCode, retryAfter: parseRetryAfter(resp.Header, now)}
@@ -42,7 +44,8 @@ func readResponse(resp *http.Response, now time.Time) apiResponse {
 	// Do not read the body of a 101 Switching Protocols response. That body is the raw connection,
 	// and reads from it would ignore the context's deadline.
 	if r.status != http.StatusSwitchingProtocols {
-		_ = json.UnmarshalRead(io.LimitReader(resp.Body, maxResponseBytes), &r)
+		body, _ := sink.ReadBody(resp, maxResponseBytes)
+		_ = json.Unmarshal(body, &r)
 	}
 	return r
 }
@@ -74,7 +77,7 @@ func classifyResponse(r apiResponse, to string) (sink.SendResult, error) {
 		// retry would send a duplicate. WhatsApp's status updates also carry the Forebay message
 		// ID, so they can still be matched to the message.
 		sent := sink.SendResult{ChannelCode: strconv.Itoa(r.status)}
-		if len(r.Messages) > 0 {
+		if len(r.Messages) > 0 && len(r.Messages[0].ID) <= maxMessageIDBytes {
 			sent.ProviderID = r.Messages[0].ID
 		}
 		return sent, nil
