@@ -20,15 +20,31 @@ func SummarizeResponse(text string, secrets ...string) string {
 			text = strings.ReplaceAll(text, secret, "…")
 		}
 	}
-	text = strings.Join(strings.FieldsFunc(text, func(r rune) bool { return unicode.IsSpace(r) || !unicode.IsPrint(r) }), " ")
-	if len(text) <= maxResponseSummaryBytes {
+	var summary strings.Builder
+	isSeparator := func(r rune) bool { return unicode.IsSpace(r) || !unicode.IsPrint(r) }
+	for word := range strings.FieldsFuncSeq(text, isSeparator) {
+		if summary.Len() > maxResponseSummaryBytes {
+			break
+		} else if summary.Len() > 0 {
+			summary.WriteByte(' ')
+		}
+		summary.WriteString(word[:min(len(word), maxResponseSummaryBytes+1)])
+	}
+	if summary.Len() <= maxResponseSummaryBytes {
+		return summary.String()
+	}
+	return truncate(summary.String(), maxResponseSummaryBytes-len("…")) + "…"
+}
+
+// truncate returns the whole characters in the first maxBytes of text.
+func truncate(text string, maxBytes int) string {
+	if len(text) <= maxBytes {
 		return text
 	}
-	end := maxResponseSummaryBytes - len("…")
-	for !utf8.RuneStart(text[end]) {
-		end--
+	for !utf8.RuneStart(text[maxBytes]) {
+		maxBytes--
 	}
-	return text[:end] + "…"
+	return text[:maxBytes]
 }
 
 // MaxExcerptBytes is the maximum length of a stored response excerpt.
@@ -52,15 +68,8 @@ func SanitizedExcerpt(response string, secrets ...string) string {
 		}
 		return -1
 	}, strings.ReplaceAll(response, "\r\n", "\n"))
-	response = strings.TrimSpace(response)
-	if len(response) <= MaxExcerptBytes {
-		return response
-	}
-	end := MaxExcerptBytes
-	for !utf8.RuneStart(response[end]) {
-		end--
-	}
-	return response[:end]
+	// A substring would keep the whole response in memory.
+	return strings.Clone(truncate(strings.TrimSpace(response), MaxExcerptBytes))
 }
 
 // ParseRetryAfter returns the delay that the Retry-After header asks for (RFC 9110 §10.2.3), capped
