@@ -2,8 +2,10 @@ package sink
 
 import (
 	"cmp"
+	"container/list"
 	"context"
 	"errors"
+	"fmt"
 	"net"
 	"net/netip"
 	"slices"
@@ -23,22 +25,58 @@ import (
 // other than "no such host", the stale result stays in use. The DNS record's own TTL is ignored,
 // for two reasons: Go's resolver does not expose it, and Forebay must notice a changed address
 // within a minute even if the TTL is longer.
+//
+// An entry takes at most bytesPerCachedHost. It is charged to the account that first needed it (see
+// WithAccount), and a full cache drops the least recently used entry of the account with the most.
 type Resolver struct {
 	// Network is used both to resolve names and, by a Dialer, to connect to the resulting
 	// addresses. A nil Network means the operating system's network.
 	Network Network
 
-	mu    sync.Mutex
-	cache map[string]*cacheEntry
+	mu       sync.Mutex
+	cache    map[string]*list.Element
+	byAge    list.List      // of *cacheEntry, least recently used first
+	accounts usageByAccount // counts entries
 
 	extraSockets atomic.Int32 // of all Dialers that use this Resolver; see maxExtraSockets
 }
 
 func (r *Resolver) network() Network {
 	if r == nil || r.Network == nil {
-		return systemNetwork{&net.Dialer{KeepAlive: 30 * time.Second}, net.DefaultResolver}
+		return systemNetwork{&net.Dialer{KeepAlive: 30 * time.Second},
+			&net.Resolver{PreferGo: net.DefaultResolver.PreferGo, Dial: dialNameServer}}
 	}
 	return r.Network
+}
+
+// dialNameServer connects like net.DefaultResolver, but limits the size of an answer. Go keeps the
+// parsed answer for one address family while it waits for the other.
+func dialNameServer(ctx context.Context, network, address string) (net.Conn, error) {
+	dial := net.DefaultResolver.Dial
+	if dial == nil {
+		dial = new(net.Dialer).DialContext
+	}
+	conn, err := dial(ctx, network, address)
+	if _, isUDP := conn.(net.PacketConn); err != nil || isUDP {
+		return conn, err // Go reads at most 1,232 bytes of a datagram
+	}
+	return &nameServerConn{Conn: conn}, nil
+}
+
+// nameServerConn carries one query over TCP.
+type nameServerConn struct {
+	net.Conn
+	bytesRead int
+}
+
+func (c *nameServerConn) Read(p []byte) (int, error) {
+	// Go reads the answer's length first, and then asks for that many bytes.
+	if c.bytesRead > 0 && c.bytesRead+len(p) > maxAnswerBytes {
+		return 0, errAnswerTooLarge
+	}
+	n, err := c.Conn.Read(p)
+	c.bytesRead += n
+	return n, err
 }
 
 // LookupCNAME returns the canonical name of a host. The result is not cached.
@@ -47,6 +85,8 @@ func (r *Resolver) LookupCNAME(ctx context.Context, host string) (string, error)
 }
 
 type cacheEntry struct {
+	host  string
+	owner *accountUsage
 	addrs []netip.Addr
 	err   error // error of the last lookup
 	// resolvedAt is when the last lookup finished. The next lookup is due dnsCacheTTL later. If a
@@ -57,18 +97,30 @@ type cacheEntry struct {
 }
 
 const (
-	dnsCacheTTL    = 20 * time.Second
-	maxCachedHosts = 10_000           // the whole cache is cleared when it reaches this size
-	lookupTimeout  = 30 * time.Second // long enough to try several name servers
+	dnsCacheTTL   = 20 * time.Second
+	lookupTimeout = 30 * time.Second // long enough to try several name servers
 	// staleEntryFallbackDelay is how long to wait for a new DNS lookup before falling back to an
 	// expired cache entry.
 	staleEntryFallbackDelay = time.Second
+
+	maxCachedHosts     = 10_000
+	bytesPerCachedHost = 1536
+	maxHostBytes       = 254 // with a final dot (RFC 1035 §2.3.4)
+	// maxAddrsPerFamily limits the IPv4 addresses of a host, and its IPv6 addresses. A dial has time
+	// for about 20.
+	maxAddrsPerFamily = 16
+	maxAnswerBytes    = 8 << 10 // about 500 IPv4 addresses
 )
+
+var errAnswerTooLarge = fmt.Errorf("the name server's answer exceeds %d KiB", maxAnswerBytes>>10)
 
 // Lookup returns at least one IP address for host, or an error. host may be an IP literal.
 func (r *Resolver) Lookup(ctx context.Context, host string) ([]netip.Addr, error) {
 	if addr, err := netip.ParseAddr(host); err == nil {
 		return []netip.Addr{addr}, nil
+	}
+	if len(host) > maxHostBytes {
+		return nil, &net.DNSError{Err: "no such host", Name: host, IsNotFound: true}
 	}
 	addrs, _, err := r.lookupCached(ctx, host, true)
 	return addrs, err
@@ -94,17 +146,10 @@ func (r *Resolver) lookupCached(
 ) (_ []netip.Addr, resolvedAt time.Time, _ error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	entry := r.cache[host]
-	if entry == nil {
-		if len(r.cache) >= maxCachedHosts || r.cache == nil {
-			r.cache = map[string]*cacheEntry{}
-		}
-		entry = &cacheEntry{}
-		r.cache[host] = entry
-	}
+	entry := r.useEntryLocked(host, accountOf(ctx))
 	if entry.lookupDone == nil && time.Since(entry.resolvedAt) > dnsCacheTTL {
 		entry.lookupDone = make(chan struct{})
-		go r.refreshEntry(host, entry)
+		go r.refreshEntry(entry)
 	}
 	if lookupDone := entry.lookupDone; lookupDone != nil && wait {
 		var staleTimeout <-chan time.Time
@@ -125,16 +170,34 @@ func (r *Resolver) lookupCached(
 	return entry.addrs, entry.resolvedAt, nil
 }
 
+// useEntryLocked returns a host's entry, which it creates if necessary.
+func (r *Resolver) useEntryLocked(host, account string) *cacheEntry {
+	if element := r.cache[host]; element != nil {
+		r.byAge.MoveToBack(element)
+		return element.Value.(*cacheEntry)
+	}
+	if r.cache == nil {
+		r.cache = map[string]*list.Element{}
+	}
+	if len(r.cache) == maxCachedHosts {
+		oldest := oldestOfLargestAccount(&r.byAge, func(e *cacheEntry) int { return e.owner.amount })
+		r.byAge.Remove(r.cache[oldest.host])
+		delete(r.cache, oldest.host)
+		r.accounts.charge(oldest.owner.account, -1)
+	}
+	entry := &cacheEntry{host: strings.Clone(host), owner: r.accounts.charge(account, 1)}
+	r.cache[entry.host] = r.byAge.PushBack(entry)
+	return entry
+}
+
 // refreshEntry resolves the host and updates its cache entry. If the lookup fails with "no such
 // host", the entry loses its old addresses. After any other error, the entry keeps them for another
 // dnsCacheTTL.
-func (r *Resolver) refreshEntry(host string, entry *cacheEntry) {
+func (r *Resolver) refreshEntry(entry *cacheEntry) {
 	ctx, cancel := context.WithTimeout(context.Background(), lookupTimeout)
 	defer cancel()
-	addrs, err := r.lookupPreferringFQDN(ctx, host)
-	for i := range addrs {
-		addrs[i] = addrs[i].Unmap()
-	}
+	addrs, err := r.lookupPreferringFQDN(ctx, entry.host)
+	addrs = firstOfEachFamily(addrs)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	dnsErr, _ := errors.AsType[*net.DNSError](err)
@@ -148,6 +211,20 @@ func (r *Resolver) refreshEntry(host string, entry *cacheEntry) {
 	}
 	close(entry.lookupDone)
 	entry.lookupDone = nil
+}
+
+// firstOfEachFamily returns a copy of addrs with at most maxAddrsPerFamily of each family.
+func firstOfEachFamily(addrs []netip.Addr) []netip.Addr {
+	var first []netip.Addr
+	countByIs4 := map[bool]int{}
+	for _, addr := range addrs {
+		addr = addr.Unmap()
+		if countByIs4[addr.Is4()] < maxAddrsPerFamily {
+			countByIs4[addr.Is4()]++
+			first = append(first, addr)
+		}
+	}
+	return slices.Clone(first) // without the spare capacity
 }
 
 // lookupPreferringFQDN resolves a host name. If the name contains a dot, it is first looked up as a

@@ -2,13 +2,17 @@ package sink
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
+	"fmt"
 	"net"
 	"net/netip"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"golang.org/x/net/dns/dnsmessage"
 )
 
 var firstAddr, secondAddr = netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")
@@ -148,4 +152,72 @@ type stubResolver struct {
 
 func (r stubResolver) LookupNetIP(ctx context.Context, network, host string) ([]netip.Addr, error) {
 	return r.lookup(ctx, network, host)
+}
+
+func TestManyHostsDoNotEvictBystandersAddress(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var lookupErr error
+		resolver := newStubbedResolver(func(context.Context, string, string) ([]netip.Addr, error) {
+			if lookupErr != nil {
+				return nil, lookupErr
+			}
+			return []netip.Addr{firstAddr}, nil
+		})
+		lookup := func(account, host string) {
+			if _, err := resolver.Lookup(WithAccount(t.Context(), account), host); err != nil {
+				t.Fatalf("%s: %v", host, err)
+			}
+		}
+		lookup("bystander", "example.org")
+		for i := range maxCachedHosts + 10 {
+			lookup("hostile", fmt.Sprintf("host%d.example.org", i))
+		}
+		lookupErr = errors.New("the name server is down")
+		lookup("bystander", "example.org")
+		if len(resolver.cache) != maxCachedHosts {
+			t.Errorf("got %d entries, want %d", len(resolver.cache), maxCachedHosts)
+		}
+	})
+}
+
+// The test uses Go's own resolver, with a name server at the other end of a stream.
+func TestLargeAnswersAreShortenedAndHugeOnesRejected(t *testing.T) {
+	defer func(r *net.Resolver) { net.DefaultResolver = r }(net.DefaultResolver)
+	for count, wantErr := range map[int]string{250: "", 4000: "the name server's answer exceeds 8 KiB"} {
+		net.DefaultResolver = &net.Resolver{PreferGo: true, Dial: func(context.Context, string, string) (net.Conn, error) {
+			client, server := net.Pipe()
+			go answerWithAddrs(server, count)
+			return client, nil
+		}}
+		addrs, err := new(Resolver).Lookup(t.Context(), "example.org")
+		if wantErr != "" {
+			if err == nil || !strings.Contains(err.Error(), wantErr) {
+				t.Errorf("%d addresses: got %v, want %q", count, err, wantErr)
+			}
+		} else if len(addrs) != 2*maxAddrsPerFamily {
+			t.Errorf("%d addresses: got %d and error %v, want %d", count, len(addrs), err, 2*maxAddrsPerFamily)
+		}
+	}
+}
+
+// answerWithAddrs answers one query with count addresses, or with as many as fit (RFC 1035 §4.2.2).
+func answerWithAddrs(conn net.Conn, count int) {
+	defer conn.Close()
+	query := make([]byte, 1024)
+	n, _ := conn.Read(query)
+	var m dnsmessage.Message
+	if m.Unpack(query[2:max(n, 2)]) != nil {
+		return
+	}
+	m.Response, m.RecursionAvailable, m.Additionals = true, true, nil
+	for i := range min(count, 2000) {
+		var body dnsmessage.ResourceBody = &dnsmessage.AResource{A: [4]byte{127, 1, byte(i >> 8), byte(i)}}
+		if m.Questions[0].Type == dnsmessage.TypeAAAA {
+			body = &dnsmessage.AAAAResource{AAAA: netip.IPv6Loopback().As16()}
+		}
+		header := dnsmessage.ResourceHeader{Name: m.Questions[0].Name, Class: dnsmessage.ClassINET}
+		m.Answers = append(m.Answers, dnsmessage.Resource{Header: header, Body: body})
+	}
+	answer, _ := m.Pack()
+	_, _ = conn.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(answer))), answer...))
 }
