@@ -301,7 +301,7 @@ func parseQueueID(response string) string {
 		if _, rest, ok := strings.Cut(response, marker); ok {
 			id, _, _ := strings.Cut(strings.TrimSpace(rest), " ")
 			if id = strings.Trim(id, ".,;<>"); id != "" && len(id) <= 128 && utf8.RuneCountInString(id) == len(id) {
-				return id
+				return strings.Clone(id) // without the rest of the reply
 			}
 		}
 	}

@@ -30,6 +30,8 @@ const (
 	idleConnTimeout = 30 * time.Second
 	quitTimeout     = 2 * time.Second
 	dialTimeout     = 10 * time.Second
+	// maxReplyBytes allows 32 lines of the maximum length (RFC 5321 §4.5.3.1.5).
+	maxReplyBytes = 16 << 10
 )
 
 // smtpTimeouts holds the timeout for each SMTP step (RFC 5321 §4.5.3.2). The timeouts are
@@ -60,25 +62,43 @@ const MaxAttemptDuration = 30 * time.Minute
 // connection is an SMTP connection to the relay. It must be used by one goroutine at a time.
 type connection struct {
 	smtp    *smtp.Client
-	rawConn *deadlineConn // the connection beneath TLS; closing it aborts any I/O in progress
+	rawConn *relayConn // the connection beneath TLS; closing it aborts any I/O in progress
 }
 
-// deadlineConn sets a new deadline for every write. The timeout thus applies to each write rather
+// relayConn sets a new deadline for every write. The timeout thus applies to each write rather
 // than to the whole message, so a large message does not need a longer timeout.
-type deadlineConn struct {
+//
+// It also limits what the relay may send in response to a write, because the SMTP client reads
+// replies of any size, and keeps the reply to EHLO.
+type relayConn struct {
 	net.Conn
 	writeTimeout time.Duration
+	readLimit    int // in bytes
+	bytesRead    int // since the last write
 }
 
-func (c *deadlineConn) Write(p []byte) (int, error) {
+func (c *relayConn) Write(p []byte) (int, error) {
+	c.readLimit, c.bytesRead = maxReplyBytes, 0
+	if len(p) > 0 && p[0] == sink.RecordTypeHandshake {
+		c.readLimit = sink.MaxHandshakeBytes
+	}
 	if err := c.SetWriteDeadline(time.Now().Add(c.writeTimeout)); err != nil {
 		return 0, err
 	}
 	return c.Conn.Write(p)
 }
 
+func (c *relayConn) Read(p []byte) (int, error) {
+	if c.bytesRead == c.readLimit {
+		return 0, fmt.Errorf("the relay's response exceeds %d KiB", c.readLimit>>10)
+	}
+	n, err := c.Conn.Read(p[:min(len(p), c.readLimit-c.bytesRead)])
+	c.bytesRead += n
+	return n, err
+}
+
 // setReadTimeout sets the deadline for the reply to the next SMTP step.
-func (c *deadlineConn) setReadTimeout(timeout time.Duration) {
+func (c *relayConn) setReadTimeout(timeout time.Duration) {
 	// SetReadDeadline fails only if the connection is closed, in which case the next read fails
 	// too.
 	_ = c.SetReadDeadline(time.Now().Add(timeout))
@@ -94,7 +114,8 @@ func (c *Channel) connect(ctx context.Context, heloName string) (_ *connection, 
 	if err != nil {
 		return nil, fmt.Errorf("connect to the relay: %w", err)
 	}
-	conn := &connection{rawConn: &deadlineConn{tcpConn, c.timeouts.dataWrite}}
+	conn := &connection{rawConn: &relayConn{Conn: tcpConn, writeTimeout: c.timeouts.dataWrite,
+		readLimit: maxReplyBytes}}
 	// The SMTP client does not take a context. To interrupt the client, close its TCP connection
 	// when ctx is done.
 	stop := context.AfterFunc(ctx, func() { _ = tcpConn.Close() })
@@ -196,7 +217,7 @@ func requirePrivateAddr(to netip.AddrPort, _ netip.Addr) error {
 
 func (c *Channel) tlsConfig() *tls.Config {
 	config := cmp.Or(c.config.TLSConfig.Clone(), sink.ClientTLSConfig())
-	config.ServerName = c.config.Host
+	config.ServerName, config.VerifyConnection = c.config.Host, sink.TrimCertificates
 	return config
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"iter"
 	"net"
 	"slices"
 	"sync/atomic"
@@ -91,7 +92,7 @@ func (c *Channel) ReadMailbox(
 		return err
 	}
 	start := time.Now()
-	for _, uid := range found.AllUIDs() {
+	for uid := range eachUID(found) {
 		if time.Since(start) > maxMailboxReadDuration {
 			break
 		}
@@ -103,6 +104,21 @@ func (c *Channel) ReadMailbox(
 		err = errors.Join(err, stepErr)
 	}
 	return errors.Join(err, client.Expunge().Close())
+}
+
+// eachUID yields the UIDs that a search has found. SearchData.AllUIDs would allocate 16 GiB for the
+// range "1:4294967295".
+func eachUID(found *imap.SearchData) iter.Seq[imap.UID] {
+	return func(yield func(imap.UID) bool) {
+		ranges, _ := found.All.(imap.UIDSet)
+		for _, r := range ranges {
+			for uid := r.Start; uid != 0 && uid <= r.Stop; uid++ { // 0 stands for "*"
+				if !yield(uid) {
+					return
+				}
+			}
+		}
+	}
 }
 
 func isClosed(client *imapclient.Client) bool {

@@ -7,11 +7,14 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"net/http"
 	"runtime"
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/emersion/go-imap/v2"
 
 	"forebay/appliance/testenv/sim"
 	"forebay/sink/sinktest"
@@ -190,4 +193,18 @@ func TestReadMailboxWithOAuth(t *testing.T) {
 			t.Error("the report is still in the mailbox")
 		}
 	})
+}
+
+func TestHugeSearchResultIsNotExpanded(t *testing.T) {
+	const last = math.MaxUint32
+	found := &imap.SearchData{All: imap.UIDSet{{Start: last - 1, Stop: last}, {Start: 7, Stop: 0}, {Start: 1, Stop: last}}}
+	var got []imap.UID
+	for uid := range eachUID(found) {
+		if got = append(got, uid); len(got) == 4 {
+			break
+		}
+	}
+	if want := []imap.UID{last - 1, last, 1, 2}; !slices.Equal(got, want) {
+		t.Errorf("got %v, want %v", got, want)
+	}
 }

@@ -3,6 +3,7 @@ package email
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"net/http"
 	"net/url"
 	"strings"
@@ -16,6 +17,9 @@ import (
 
 // tokenExpiryMargin is how long before its expiry a token is refreshed.
 const tokenExpiryMargin = time.Minute
+
+// maxTokenBytes limits the tokens that a provider keeps. Real ones take a few KiB.
+const maxTokenBytes = 64 << 10
 
 // tokenSource fetches and caches a channel's OAuth access token.
 type tokenSource struct {
@@ -50,6 +54,9 @@ func (s *tokenSource) token(ctx context.Context) (string, error) {
 	token, err := s.fetch(ctx)
 	if err != nil {
 		return "", sanitizeTokenError(err)
+	}
+	if len(token.AccessToken)+len(token.RefreshToken) > maxTokenBytes {
+		return "", fmt.Errorf("the token endpoint's tokens exceed %d KiB", maxTokenBytes>>10)
 	}
 	// If the response gives no expiry time, expiresAt is zero, and the cached token always counts
 	// as expired. Such a token is therefore used only for the current login.
