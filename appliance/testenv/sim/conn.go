@@ -44,7 +44,9 @@ func (c *conn) Read(p []byte) (int, error) {
 				c.peer.stateChanged.Broadcast()
 			}
 			n := copy(p, c.unread)
-			c.unread = c.unread[n:]
+			if c.unread = c.unread[n:]; len(c.unread) == 0 {
+				c.unread = nil // for tests that measure the heap
+			}
 			return n, nil
 		case c.peer.writeClosed:
 			return 0, io.EOF
