@@ -37,8 +37,9 @@ const (
 // have them evicted.
 //
 // A second limit covers the memory that connections take beyond BytesPerConnection each; see
-// memory_charge.go. Above it, the pool closes connections that have such an excess: idle ones first,
-// then the largest of the account with the most. Their requests fail with errConnectionTooLarge.
+// memory_charge.go. Above it, the pool closes connections that have such an excess: idle ones
+// first, then the largest of the account with the most. Their requests fail with
+// errConnectionTooLarge.
 type ConnectionPool struct {
 	mu           sync.Mutex
 	limit        *int // nil means defaultConnectionLimit

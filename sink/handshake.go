@@ -21,7 +21,7 @@ const (
 	// MaxHandshakeBytes limits what a server may send during a handshake, which is typically 5 KiB,
 	// and later without any application data. crypto/tls would buffer 256 KiB at any time.
 	MaxHandshakeBytes = 64 << 10
-	// maxTLSReadBytes keeps crypto/tls from reading far ahead, and from growing its buffer to do so.
+	// maxTLSReadBytes keeps crypto/tls from growing its buffer in order to read ahead.
 	maxTLSReadBytes = 4 << 10
 
 	// For each byte of a handshake, crypto/tls has two buffers, which may be twice as large as
@@ -41,8 +41,8 @@ const (
 	largeHandshakeBytes = 8 << 10
 	maxLargeHandshakes  = 2
 
-	// RecordTypeHandshake is the first byte of a TLS record with a handshake message, unless TLS 1.3
-	// has encrypted it (RFC 8446 §5.1).
+	// RecordTypeHandshake is the first byte of a TLS record with a handshake message, unless
+	// TLS 1.3 has encrypted it (RFC 8446 §5.1).
 	RecordTypeHandshake = 22
 )
 
@@ -117,9 +117,8 @@ func trimCertificates(state tls.ConnectionState) map[*x509.Certificate]*x509.Cer
 		}
 	}
 	// The list cannot shrink, so the smallest certificate takes the place of each unused one.
-	smallest := slices.MinFunc(slices.Collect(maps.Values(copies)), func(a, b *x509.Certificate) int {
-		return len(a.Raw) - len(b.Raw)
-	})
+	smallest := slices.MinFunc(slices.Collect(maps.Values(copies)),
+		func(a, b *x509.Certificate) int { return len(a.Raw) - len(b.Raw) })
 	for i, cert := range state.PeerCertificates {
 		state.PeerCertificates[i] = cmp.Or(copies[cert], smallest)
 	}

@@ -75,7 +75,8 @@ func suggestsBrokenHTTP2(ctx context.Context, err error, hasSucceeded bool) bool
 	if reset, ok := errors.AsType[streamError](err); ok {
 		return reset.Code != codeRefusedStream
 	}
-	if errors.Is(ctx.Err(), context.Canceled) || isUnprocessed(err) || err == errConnectionTooLarge {
+	if errors.Is(ctx.Err(), context.Canceled) || isUnprocessed(err) ||
+		errors.Is(err, errConnectionTooLarge) {
 		return false
 	}
 	_, isNetErr := errors.AsType[net.Error](err) // includes timeouts

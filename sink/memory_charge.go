@@ -42,8 +42,8 @@ const (
 var errConnectionTooLarge = errors.New("the server's certificates or responses take too much " +
 	"memory for this many connections")
 
-// memoryCharge is the part of a connection's memory for which one layer accounts. It is not safe for
-// concurrent use, but different charges of a connection are.
+// memoryCharge is the part of a connection's memory for which one layer accounts. It is not safe
+// for concurrent use, but different charges of a connection are.
 type memoryCharge struct {
 	conn  *pooledConn
 	bytes int

@@ -30,6 +30,7 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/crypto/chacha20poly1305"
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
 
@@ -258,9 +259,6 @@ func (p *peer) sendHandshakeMessageAfterHandshake(size int) {
 	config := p.validChain()
 	config.KeyLogWriter, config.SessionTicketsDisabled = &keyLog, true
 	state := p.startTLS(config).Conn.(*tls.Conn).ConnectionState()
-	if state.CipherSuite != tls.TLS_AES_128_GCM_SHA256 {
-		p.world.t.Errorf("got %s, want AES-128", tls.CipherSuiteName(state.CipherSuite))
-	}
 	_, line, _ := strings.Cut(keyLog.String(), "SERVER_TRAFFIC_SECRET_0")
 	secret := must(hex.DecodeString(strings.Fields(line)[1]))
 	expand := func(label string, n int) []byte {
@@ -268,6 +266,9 @@ func (p *peer) sendHandshakeMessageAfterHandshake(size int) {
 		return must(hkdf.Expand(sha256.New, secret, string(info), n))
 	}
 	aead := must(cipher.NewGCM(must(aes.NewCipher(expand("key", 16)))))
+	if state.CipherSuite == tls.TLS_CHACHA20_POLY1305_SHA256 { // the CPU has no AES instructions
+		aead = must(chacha20poly1305.New(expand("key", 32)))
+	}
 	const typeCertificate, typeApplicationData = 11, 23
 	sequence := byte(0)
 	for fragment := range slices.Chunk(append([]byte{typeCertificate, 4, 0, 0}, make([]byte, size)...), 16<<10) {

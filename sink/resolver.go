@@ -106,8 +106,8 @@ const (
 	maxCachedHosts     = 10_000
 	bytesPerCachedHost = 1536
 	maxHostBytes       = 254 // with a final dot (RFC 1035 §2.3.4)
-	// maxAddrsPerFamily limits the IPv4 addresses of a host, and its IPv6 addresses. A dial has time
-	// for about 20.
+	// maxAddrsPerFamily limits the IPv4 addresses of a host, and its IPv6 addresses. A dial has
+	// time for about 20.
 	maxAddrsPerFamily = 16
 	maxAnswerBytes    = 8 << 10 // about 500 IPv4 addresses
 )
@@ -180,7 +180,8 @@ func (r *Resolver) useEntryLocked(host, account string) *cacheEntry {
 		r.cache = map[string]*list.Element{}
 	}
 	if len(r.cache) == maxCachedHosts {
-		oldest := oldestOfLargestAccount(&r.byAge, func(e *cacheEntry) int { return e.owner.amount })
+		ownerUsage := func(e *cacheEntry) int { return e.owner.amount }
+		oldest := oldestOfLargestAccount(&r.byAge, ownerUsage)
 		r.byAge.Remove(r.cache[oldest.host])
 		delete(r.cache, oldest.host)
 		r.accounts.charge(oldest.owner.account, -1)

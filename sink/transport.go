@@ -150,7 +150,8 @@ func (t *Transport) releaseAfterResponse(
 	body := &releasingBody{ReadCloser: resp.Body, conn: conn, charge: memoryCharge{conn: conn}}
 	resp.Body = body
 	conn.isReadingBody.Store(true)
-	_ = body.charge.set(responseBytes(resp)) // if this closes the connection, reading the body fails
+	// If the charge closes the connection, reading the body fails.
+	_ = body.charge.set(responseBytes(resp))
 	if !conn.isHTTP2() {
 		return
 	}

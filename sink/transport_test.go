@@ -408,3 +408,27 @@ func TestOversizedHandshakeIsRejected(t *testing.T) {
 		}
 	})
 }
+
+func TestOnlyLargeHandshakesWaitForATurn(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		f := newFixture(t, nil)
+		f.transport.DisableKeepAlives = true
+		turns := &f.transport.Pool.largeHandshakes
+		turns.SetSize(maxLargeHandshakes)
+		for i := range maxLargeHandshakes {
+			turns.TryAcquire(fmt.Sprint(i), 1)
+		}
+		time.AfterFunc(time.Second, func() { turns.Release("0", 1) })
+		start := time.Now()
+		f.post("a", testURL)
+		small := time.Since(start)
+		f.server.TLS.Certificates[0].OCSPStaple = make([]byte, largeHandshakeBytes)
+		f.post("a", "https://large.example.com")
+		if large := time.Since(start); small != 0 || large != time.Second {
+			t.Errorf("the small handshake took %v and the large one %v, want 0s and 1s", small, large)
+		}
+		if got := turns.TotalInUse(); got != maxLargeHandshakes-1 {
+			t.Errorf("%d turns are taken, want %d", got, maxLargeHandshakes-1)
+		}
+	})
+}
