@@ -13,6 +13,7 @@ import (
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
 	"forebay/raftstate/account"
+	"forebay/raftstate/fairshare"
 	"forebay/raftstate/limiter"
 	"forebay/wal/compat"
 	"forebay/wal/message"
@@ -24,8 +25,8 @@ type admissionController struct {
 	cfg                     *Config
 	limiter                 Limiter // cfg.Limiter, wrapped in a linkLimiter
 	limits                  *atomic.Pointer[Limits]
-	nonSubmitRequestLimiter localLimiter // rate-limits requests that submit no message
-	readBurstPacer          localLimiter // see paceReadBurst
+	nonSubmitRequestLimiter fairshare.RateLimiter // rate-limits requests that submit no message
+	readBurstPacer          fairshare.RateLimiter // see paceReadBurst
 
 	// shutdownStartedCtx is canceled when API.Drain is called. The cancellation ends any wait that
 	// a request is blocked in, but does not abort the request.
@@ -346,10 +347,10 @@ func isDefinitelyNotAppended(err error) bool {
 }
 
 const (
-	// readRateLimitMultiplier sets an account's rate limit for read requests, as a multiple of the
+	// ReadRateLimitMultiplier sets an account's rate limit for read requests, as a multiple of the
 	// account's rate limit for messages. The multiplier is high because clients poll the status of
 	// each message until the message is delivered.
-	readRateLimitMultiplier = 20
+	ReadRateLimitMultiplier = 20
 	// minReadPace is the lowest limit, in requests per second, that paceReadBurst applies.
 	minReadPace = 1000
 	// limiterTimeoutForReads limits how long a read request waits for the limiter. After the
@@ -381,13 +382,13 @@ func (a *admissionController) admitNonSubmitRequest(req *apiRequest) error {
 	}
 	req.rateLimitPermit = permit
 	plan, q := req.principal.Plan, permit.Quota()
-	plan.RequestsPerMinute *= readRateLimitMultiplier
-	plan.Burst = plan.RequestsPerMinute / limitToBurstRatio
-	remaining, retryAfter := a.nonSubmitRequestLimiter.takeTokens(
+	plan.RequestsPerMinute *= ReadRateLimitMultiplier
+	plan.Burst = plan.RequestsPerMinute / fairshare.LimitToBurstRatio
+	remaining, retryAfter := a.nonSubmitRequestLimiter.TakeTokens(
 		req.principal.Namespace()+req.principal.Account, 1,
 		plan.RequestsPerMinute, q.Window, false)
 	q.BurstRemaining = remaining
-	q.BucketRefillDuration = q.Window / (limitToBurstRatio - 1)
+	q.BucketRefillDuration = q.Window / (fairshare.LimitToBurstRatio - 1)
 	q.PeriodQuotas = nil
 	q.WindowRemaining = remaining + int64(plan.RequestsPerMinute-plan.Burst)
 	req.setRateLimitHeaders(&plan, q)
@@ -419,7 +420,7 @@ func (a *admissionController) paceReadBurst(
 	}
 	sustainedRate := int(float64(readLimits.RequestsPerMinute) / window.Seconds())
 	pace := max(readLimits.Burst, sustainedRate, minReadPace)
-	_, wait := a.readBurstPacer.takeTokens(
+	_, wait := a.readBurstPacer.TakeTokens(
 		principal.Namespace()+principal.Account, 1, pace, time.Second, true)
 	time.Sleep(wait)
 }

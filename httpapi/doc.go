@@ -9,7 +9,6 @@
 //	responder.go             conversion of errors to problem responses (toProblem)
 //	response_budget.go       the memory of large responses
 //	admission.go             authentication, access checks and enforcement of plan limits
-//	local_limiter.go         node-local rate limits for reads and rejections
 //	rejection_throttle.go    slowing down clients that cause many rejections
 //	link_limiter.go          the part of each limit that portal links cannot use
 //	storage_quota.go         the quota on stored bytes

@@ -3,6 +3,8 @@ package httpapi
 import (
 	"math/rand/v2"
 	"time"
+
+	"forebay/raftstate/fairshare"
 )
 
 const (
@@ -23,7 +25,7 @@ const (
 // An idempotent replay of a message uses no quota either, and so counts as a rejection.
 type rejectionThrottle struct {
 	minDelay        time.Duration // minRejectionDelay, except in tests
-	requests, lines localLimiter
+	requests, lines fairshare.RateLimiter
 }
 
 // responseDelay returns how long to wait before sending the response to a finished request. The
@@ -45,12 +47,12 @@ func (t *rejectionThrottle) exceedsRejectionRate(req *apiRequest) bool {
 	if !usedNoQuota || req.withinReadLimits {
 		return false
 	}
-	_, wait := t.requests.takeTokens(account, 1, maxRejectedRequestsPerSecond, time.Second, false)
+	_, wait := t.requests.TakeTokens(account, 1, maxRejectedRequestsPerSecond, time.Second, false)
 	return wait > 0
 }
 
 // batchDelay counts an account's rejected lines, and returns how long the batch must pause.
 func (t *rejectionThrottle) batchDelay(account string, lines int) time.Duration {
-	_, wait := t.lines.takeTokens(account, lines, maxRejectedLinesPerSecond, time.Second, true)
+	_, wait := t.lines.TakeTokens(account, lines, maxRejectedLinesPerSecond, time.Second, true)
 	return wait
 }

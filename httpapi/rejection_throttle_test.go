@@ -10,10 +10,11 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus/testutil"
 
+	"forebay/raftstate/fairshare"
 	"forebay/wal/message"
 )
 
-const rejectionBurst = maxRejectedRequestsPerSecond / limitToBurstRatio
+const rejectionBurst = maxRejectedRequestsPerSecond / fairshare.LimitToBurstRatio
 
 // fastPathReadURL is served on the fast path, because it has a well-formed message ID.
 const fastPathReadURL = "/v1/messages/019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"
@@ -35,7 +36,7 @@ func (f *fixture) exhaustRejections() {
 	const limit = maxRejectedRequestsPerSecond
 	principal, _ := f.cfg.Keys.Authenticate(validAPIKey, message.AccountName{})
 	for _, account := range []string{"", principal.Account} {
-		f.rejections.requests.takeTokens(account, 3600*limit, limit, time.Second, true)
+		f.rejections.requests.TakeTokens(account, 3600*limit, limit, time.Second, true)
 	}
 }
 

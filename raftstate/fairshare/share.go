@@ -7,7 +7,7 @@
 //
 // A Pool applies both rules. Code that has its own lock and counters, such as the dispatcher, uses
 // IsWithinShare and Queue directly. Work that must never wait behind other work gets a separate
-// Pool.
+// Pool. A RateLimiter limits each tenant's requests over time.
 package fairshare
 
 import "net/netip"

@@ -3,71 +3,14 @@ package httpapi
 import (
 	"net/http"
 	"testing"
-	"testing/synctest"
 	"time"
-
-	"pgregory.net/rapid"
 
 	"forebay/httpapi/access"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
+	"forebay/raftstate/fairshare"
 )
-
-// Three properties must hold for any request pattern:
-//
-//   - In any time window, no more requests are admitted than the limit allows.
-//   - A tenth of the limit is available as a burst.
-//   - A rejected request succeeds if it is retried after the delay that the limiter returned.
-func TestLocalLimiterNeverExceedsLimitInAnyWindow(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
-		limit := rapid.IntRange(limitToBurstRatio, 100).Draw(rt, "limit")
-		pauses := rapid.SliceOfN(rapid.IntRange(0, 5000), 1, 300).Draw(rt, "pauses in ms")
-		synctest.Test(t, func(t *testing.T) {
-			const window = time.Minute
-			var r localLimiter
-			var admittedAt []time.Time
-			for i, pause := range pauses {
-				time.Sleep(time.Duration(pause) * time.Millisecond)
-				_, wait := r.takeTokens("a", 1, limit, window, false)
-				if wait > 0 {
-					if i < limit/limitToBurstRatio {
-						rt.Fatalf("request %d was rejected within the burst of limit %d", i, limit)
-					}
-					time.Sleep(wait)
-					if _, secondWait := r.takeTokens("a", 1, limit, window, false); secondWait > 0 {
-						rt.Fatalf("rejected again after waiting %v", wait)
-					}
-				}
-				admittedAt = append(admittedAt, time.Now())
-				if n := len(admittedAt); n > limit && admittedAt[n-1].Sub(admittedAt[n-1-limit]) < window {
-					rt.Fatalf("more than %d requests were admitted within %v", limit, window)
-				}
-			}
-		})
-	})
-}
-
-func TestLocalLimiterDelaysRequestLargerThanBurst(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		// For a plan of 100 requests per second, the local limiter uses a bucket of 10 tokens and
-		// refills it at 90 tokens per second.
-		var r localLimiter
-		if _, wait := r.takeTokens("a", 100, 100, time.Second, true); wait != time.Second {
-			t.Errorf("got a wait of %v, want 1s", wait)
-		}
-	})
-}
-
-func TestLocalLimiterScalesRemainingTokensToNewLimit(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		var r localLimiter
-		r.takeTokens("a", 5, 100, time.Minute, false) // a limit of 100 allows a burst of 10; take half of that burst
-		if remaining, _ := r.takeTokens("a", 1, 1000, time.Minute, false); remaining != 49 {
-			t.Errorf("%d uses are left, want 49", remaining)
-		}
-	})
-}
 
 // The plan's limits also apply to the authenticated routes that do not submit messages. Such a
 // request is rate-limited and holds a concurrency slot while it runs. These routes share the
@@ -99,7 +42,7 @@ func TestPlanLimitsApplyToNonSubmissionRoutes(t *testing.T) {
 		rec = f.do(http.MethodGet, "/v1/usage", "")
 		// The token bucket keeps refilling, so the number of allowed requests varies. Loop until a
 		// request is rejected.
-		for n := 1; n < readRateLimitMultiplier && rec.Code == http.StatusOK; n++ {
+		for n := 1; n < ReadRateLimitMultiplier && rec.Code == http.StatusOK; n++ {
 			rec = f.do(http.MethodGet, "/v1/usage", "")
 		}
 		checkProblem(t, rec, string(problem.RateLimited))
@@ -121,7 +64,8 @@ func TestBurstOfReadsIsSpreadOverOneSecond(t *testing.T) {
 				c.Limiter, c.Keys = &concurrencyLimiter{limit: 1}, fixedPlanKeyService{plan: plan}
 			})
 			start := time.Now()
-			for range plan.RequestsPerMinute * readRateLimitMultiplier / limitToBurstRatio {
+			limit := plan.RequestsPerMinute * ReadRateLimitMultiplier
+			for range limit / fairshare.LimitToBurstRatio {
 				if rec := f.callHandler(http.MethodGet, "/v1/messages", ""); rec.Code != 200 {
 					t.Fatalf("got %d, want 200", rec.Code)
 				}
@@ -141,7 +85,7 @@ func TestSteadyReadsWithinThePlanAreNotDelayed(t *testing.T) {
 				c.Limiter = &concurrencyLimiter{limit: 1, window: window}
 				c.Keys = fixedPlanKeyService{plan: plan}
 			})
-			readsPerWindow := plan.RequestsPerMinute * readRateLimitMultiplier * 8 / 10
+			readsPerWindow := plan.RequestsPerMinute * ReadRateLimitMultiplier * 8 / 10
 			for i := range 3000 {
 				start := time.Now()
 				rec := f.callHandler(http.MethodGet, "/v1/messages", "")

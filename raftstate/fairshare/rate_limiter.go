@@ -1,4 +1,4 @@
-package httpapi
+package fairshare
 
 import (
 	"maps"
@@ -9,9 +9,10 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// localLimiter is a per-account rate limiter that does not coordinate with other nodes. It never
-// grants more tokens than the limit within any sliding window.
-type localLimiter struct {
+// RateLimiter is a per-account rate limiter that does not coordinate with other nodes. It never
+// grants more tokens than the limit within any sliding window. It is safe for concurrent use,
+// and the zero value is ready to use.
+type RateLimiter struct {
 	mu sync.Mutex // guards the fields below
 	// buckets holds one token bucket per account. A missing bucket is equivalent to a full one, so
 	// full buckets are periodically deleted.
@@ -19,17 +20,17 @@ type localLimiter struct {
 	lastSweepAt time.Time
 }
 
-// limitToBurstRatio is the ratio of a rate limit to its burst size: a tenth of the limit can be
+// LimitToBurstRatio is the ratio of a rate limit to its burst size: a tenth of the limit can be
 // used at once. The other nine tenths become available at an even rate over the window.
-const limitToBurstRatio = 10
+const LimitToBurstRatio = 10
 
-// takeTokens takes n tokens from the account's token bucket and returns how many are left. The
+// TakeTokens takes n tokens from the account's token bucket and returns how many are left. The
 // bucket allows at most limit tokens per window.
 //
 // If too few tokens are available, the returned wait is the time until there will be enough. If
 // willWait is true, the caller promises to sleep for that time, and the tokens are taken in
 // advance. If willWait is false, no tokens are taken.
-func (l *localLimiter) takeTokens(
+func (l *RateLimiter) TakeTokens(
 	account string, n, limit int, window time.Duration, willWait bool,
 ) (remaining int64, wait time.Duration) {
 	l.mu.Lock()
@@ -60,13 +61,13 @@ func (l *localLimiter) takeTokens(
 //
 // If limit has changed, the bucket is replaced. The new bucket starts at the same fill percentage
 // as the old one.
-func (l *localLimiter) ensureBucketLocked(
+func (l *RateLimiter) ensureBucketLocked(
 	account string, limit int, window time.Duration, now time.Time,
 ) *rate.Limiter {
 	refillRate := rate.Limit(
-		float64(limit) * (limitToBurstRatio - 1) / limitToBurstRatio / window.Seconds(),
+		float64(limit) * (LimitToBurstRatio - 1) / LimitToBurstRatio / window.Seconds(),
 	)
-	burst := max(1, limit/limitToBurstRatio)
+	burst := max(1, limit/LimitToBurstRatio)
 	old := l.buckets[account]
 	if old != nil && old.Limit() == refillRate && old.Burst() == burst {
 		return old
