@@ -6,6 +6,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"forebay/appliance/delivery"
+	"forebay/appliance/limits"
 	"forebay/appliance/monitor"
 	"forebay/appliance/tracking"
 	"forebay/httpapi"
@@ -21,12 +22,15 @@ type storeListener struct {
 	outcomes *monitor.OutcomeCounter // delivered and failed messages, for the status page
 	arrivals *monitor.ArrivalCounter // the same by provider, for alerts
 	finals   *prometheus.CounterVec
+	limiter  *limits.Limiter
 	// The dispatcher and the store call each other, so buildDeliveryService sets this field. The
 	// store changes nothing before Appliance.Run.
 	delivery *delivery.Service
 }
 
-func newStoreListener(streams *httpapi.StreamHub, registerer prometheus.Registerer) *storeListener {
+func newStoreListener(
+	streams *httpapi.StreamHub, limiter *limits.Limiter, registerer prometheus.Registerer,
+) *storeListener {
 	finals := prometheus.NewCounterVec(prometheus.CounterOpts{Name: "forebay_messages_final_total",
 		Help: "Messages that reached a final status, by channel and status."},
 		[]string{"channel", "status"})
@@ -35,7 +39,8 @@ func newStoreListener(streams *httpapi.StreamHub, registerer prometheus.Register
 	// final status.
 	finals.WithLabelValues(message.ChannelArchive.String(), message.Stored.String())
 	return &storeListener{stored: tracking.NewStoredNotifier(), streams: streams, finals: finals,
-		outcomes: monitor.NewOutcomeCounter(), arrivals: monitor.NewArrivalCounter()}
+		outcomes: monitor.NewOutcomeCounter(), arrivals: monitor.NewArrivalCounter(),
+		limiter: limiter}
 }
 
 func (l *storeListener) BeginDeliveryHandoff() func([]*sink.Delivery) {
@@ -61,6 +66,7 @@ func (l *storeListener) OnStored(records []*message.Record) {
 func (l *storeListener) OnStatusChange(records []*message.Record) {
 	l.OnStored(records)
 	l.streams.Publish(records)
+	l.limiter.ExpectReplies(records)
 	l.delivery.NotifyBacklogChanged()
 }
 

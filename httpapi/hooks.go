@@ -43,6 +43,8 @@ type HTTPHookRequest struct {
 	// ReceiveHTTPHook returns. The error is the response to the request. isOperators means that
 	// only the operator and the provider know the token; otherwise an account may have sent it.
 	ReadBody func(isOperators bool) ([]byte, error)
+	// DelayResponse slows down a client that exceeds its account's limits; see rejectionThrottle.
+	DelayResponse func()
 }
 
 const (
@@ -132,6 +134,7 @@ func (a *API) receiveHTTPHook(req *apiRequest) error {
 			req.bodyConsumed = true
 			return buf.Bytes, nil
 		},
+		DelayResponse: func() { req.exceedsReadLimits = true },
 	})
 	if err != nil {
 		return fmt.Errorf("receive request from HTTP provider: %w", err)

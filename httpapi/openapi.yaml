@@ -1218,7 +1218,7 @@ paths:
       summary: Receive WhatsApp status updates and replies from Meta
       description: |
         Forebay responds with 200 once the updates are durable on disk. Meta may send updates in any order and more than
-        once.
+        once. The response is 429 if a reply's account is over a limit or suspended; all other updates take effect.
       security: []
       parameters:
         - {name: X-Hub-Signature-256, in: header, schema: {type: string}}
@@ -1295,7 +1295,6 @@ paths:
         "403": {$ref: "#/components/responses/Problem"}
         "408": {$ref: "#/components/responses/Problem"}
         "413": {$ref: "#/components/responses/Problem"}
-        "429": {$ref: "#/components/responses/Problem"}
         "503": {$ref: "#/components/responses/RetryLater"}
     post:
       tags: [server]
@@ -1309,6 +1308,9 @@ paths:
         `reports.rules` also gets 200, and changes nothing.
 
         Replies arrive at a URL with a fixed token, which `forebay provider show` prints.
+
+        A request that exceeds its account's limits gets 503, because providers retry after that status. So does a reply
+        to a suspended account. STOP and START take effect all the same, and get 200.
       security: []
       requestBody:
         content:
@@ -1331,6 +1333,7 @@ paths:
           headers: *requestIdHeader
           content: {text/html: {schema: {type: string}}}
         "404": {$ref: "#/components/responses/Problem"}
+        "429": {$ref: "#/components/responses/Problem"}
         "503": {$ref: "#/components/responses/RetryLater"}
     post:
       tags: [server]
@@ -1343,6 +1346,7 @@ paths:
           headers: *requestIdHeader
           content: {text/html: {schema: {type: string}}}
         "404": {$ref: "#/components/responses/Problem"}
+        "429": {$ref: "#/components/responses/Problem"}
         "503": {$ref: "#/components/responses/RetryLater"}
 
   /v1/limits:

@@ -41,7 +41,7 @@ type apiRequest struct {
 	// clientRequestedWait means that the client asked the server to delay the response, for example
 	// with "Prefer: wait". The duration of such a request is not counted as server latency.
 	clientRequestedWait bool
-	exceedsReadLimits   bool      // admitNonSubmitRequest has rejected the request
+	exceedsReadLimits   bool      // or the limits for hooks; delays the response
 	withinReadLimits    bool      // admitNonSubmitRequest has admitted the request
 	bodyConsumed        bool      // the handler has consumed the request body
 	headerValues        []string  // backing array for the response header values; see setHeader

@@ -304,8 +304,8 @@ func TestBadReplyGets4xxAndChangesNothing(t *testing.T) {
 
 func TestRepliesAreLimitedByTheirAccountsStorageQuota(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		f := startReplyFixture(t, withSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 2, Burst: 2,
-			MaxConcurrent: 1, MessagesPerDay: 2, BytesPerDay: 4 << 20}))
+		f := startReplyFixture(t, withSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 1000,
+			Burst: 2, MaxConcurrent: 1, MessagesPerDay: 2, BytesPerDay: 4 << 20}))
 		_, err := f.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Plan: new("small")})
 		must(t, "change the plan", err)
 		_, wamid := f.sendWhatsApp(f.bob, patient)
@@ -314,8 +314,8 @@ func TestRepliesAreLimitedByTheirAccountsStorageQuota(t *testing.T) {
 		for accepted < 30 && postWhatsAppUpdates(f.Node, "messages", large(accepted)) == 200 {
 			accepted++
 		}
-		// Each reply has its text twice, and replies may use half of the quota. Neither the rate limit
-		// nor the message quota applies.
+		// Each reply has its text twice, and replies may use half of the quota. Neither the burst
+		// limit nor the message quota applies.
 		if got := len(f.replyBodies("acme")); accepted != 10 || got != accepted {
 			t.Fatalf("%d replies were accepted and %d passed on, want 10", accepted, got)
 		}

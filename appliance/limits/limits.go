@@ -20,6 +20,7 @@ import (
 	"forebay/httpapi"
 	"forebay/raftstate"
 	"forebay/raftstate/account"
+	"forebay/raftstate/fairshare"
 	"forebay/raftstate/limiter"
 	"forebay/sink/anomaly"
 	"forebay/sink/retry"
@@ -36,6 +37,9 @@ type Limiter struct {
 	client              *limiter.Client
 	leaseMonitor        *leaseMonitor
 	replyUsage          replyUsage
+	replyCredits        replyCredits
+	replies             fairshare.RateLimiter
+	hookRequests        fairshare.RateLimiter
 	Enabled             atomic.Bool
 	RejectWithoutQuorum atomic.Bool // set if rate_limiting.without_quorum is "reject"
 

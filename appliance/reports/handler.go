@@ -2,9 +2,14 @@
 // complaints, replies and opt-outs. A report is authenticated first, and is acknowledged only once
 // it is durable. After a crash, the provider therefore sends it again.
 //
+// An account can call some hooks itself, and strangers can write to its number. Both count against
+// the account's plan, apart from its messages. A request over a limit gets a status after which its
+// provider retries. An opt-out takes effect whatever the limits, even during a suspension.
+//
 //	handler.go        the Handler; WhatsApp reports; giving up on reports that never arrive
 //	whatsapp_apps.go  finding the Meta app that signed a report
 //	http.go           reports and replies of HTTP providers
+//	message_hooks.go  limiting the requests about one message
 //	email.go          bounces and complaints
 //	mailbox.go        reading bounces from IMAP mailboxes
 //	replies.go        passing replies on to their accounts
@@ -81,6 +86,8 @@ type WAL interface {
 
 // Limiter is implemented by limits.Limiter.
 type Limiter interface {
+	AdmitHookRequest(accountID string) (retryAfter time.Duration)
+	AdmitReply(accountID string) (retryAfter time.Duration)
 	ReserveReplyStorage(
 		ctx context.Context, accountID string, bytes int64,
 	) (settle func(isStored bool), _ limiter.Decision)
@@ -96,15 +103,17 @@ type Tracker interface {
 // Handler processes incoming reports, regardless of which node sent the original message. It
 // implements httpapi.ProviderWebhookHandler.
 type Handler struct {
-	cfg              Config
-	providers        atomic.Pointer[providerSet]
-	stats            *reportStatsTracker
-	replyStats       *replyStats
-	keywordRetries   keywordRetries
-	mailgunParser    email.MailgunParser
-	snsCertificates  *email.SNSCertificateCache
-	unsubscribeSlots fairshare.Pool // limits the store queries for unsubscribe links
-	accountHookSlots fairshare.Pool // see maxConcurrentAccountHooks
+	cfg               Config
+	providers         atomic.Pointer[providerSet]
+	stats             *reportStatsTracker
+	replyStats        *replyStats
+	keywordRetries    keywordRetries
+	mailgunParser     email.MailgunParser
+	snsCertificates   *email.SNSCertificateCache
+	unsubscribeSlots  fairshare.Pool // limits the store queries for unsubscribe links
+	accountHookSlots  fairshare.Pool // see maxConcurrentAccountHooks
+	keywordSlots      fairshare.Pool // see maxConcurrentOwnKeywords
+	messageHookCounts messageHookCounts
 	// mailboxErrors maps a provider's name to the error from the last poll of the provider's bounce
 	// mailbox. The error is nil if that poll succeeded.
 	mailboxErrors sync.Map
@@ -124,6 +133,7 @@ func New(cfg Config) *Handler {
 		snsCertificates: email.NewSNSCertificateCache()}
 	h.unsubscribeSlots.SetSize(maxConcurrentUnsubscribes)
 	h.accountHookSlots.SetSize(maxConcurrentAccountHooks)
+	h.keywordSlots.SetSize(maxConcurrentOwnKeywords)
 	h.Configure(cfg.Settings.RunningConfig())
 	return h
 }
@@ -204,11 +214,50 @@ func (h *Handler) ReceiveReport(ctx context.Context, channel string, header http
 		}
 	}
 	// A request can have the updates of several accounts, so one that fails holds up no other. Meta
-	// would repeat them all for days after a 400.
+	// would repeat them all for days after a 400. It does so after any status but 200 ("Webhook
+	// delivery failure" in its guide to WhatsApp's webhooks), so a reply over a limit is not lost.
 	if len(updates.ReplyErrs) > 0 && len(replies)+len(reports) == 0 {
 		return problem.New(problem.Malformed, "The reply is malformed or too large.")
 	}
-	return cmp.Or(h.acceptReplies(ctx, replies), h.applyReports(ctx, reports))
+	return cmp.Or(h.acceptReplies(ctx, replies), h.applyWhatsAppReports(ctx, app, reports))
+}
+
+// applyWhatsAppReports applies reports, except those that exceed the limit of their number's owner.
+//
+// An account can send from its own number without Forebay, and the store would keep the reports for
+// days. They have no valid tag, or repeat one. Nobody waits for them, so Meta need not retry.
+func (h *Handler) applyWhatsAppReports(
+	ctx context.Context, app *whatsAppApp, reports []message.Report,
+) error {
+	access := h.cfg.Cluster.Access
+	isOperators := func(r *message.Report) bool {
+		return len(app.providersByNumber[r.PhoneNumberID]) > 0
+	}
+	reports = slices.DeleteFunc(reports, func(r message.Report) bool {
+		switch {
+		case isOperators(&r):
+			return false
+		case !r.ID.IsZero():
+			return h.admitMessageHook(messageHook{r.ID, hookReport}) != nil
+		}
+		owner := string(access.OwnerOfNumber(r.PhoneNumberID))
+		return h.isSuspended(owner) || h.cfg.Limiter.AdmitHookRequest(owner) > 0
+	})
+	if err := h.applyReports(ctx, reports); err != nil {
+		return err
+	}
+	for i := range reports {
+		if r := &reports[i]; !isOperators(r) && !r.ID.IsZero() {
+			owner := access.OwnerOfNumber(r.PhoneNumberID)
+			h.messageHookCounts.add(messageHook{r.ID, hookReport}, string(owner))
+		}
+	}
+	return nil
+}
+
+func (h *Handler) isSuspended(accountID string) bool {
+	acct, _ := h.cfg.Cluster.Access.AccountAndPlan(accountID)
+	return acct.Suspended
 }
 
 // applyReports stores reports, without the fields that the cluster's format version lacks.

@@ -19,7 +19,7 @@ import (
 
 // maxConcurrentAccountHooks limits the reports and replies in progress for the providers at which
 // each account has its own credentials. An account can read those URLs at its vendor and call them
-// itself, and no plan limits such requests.
+// itself.
 const maxConcurrentAccountHooks = 64
 
 // httpHook is a request from one of the configured HTTP providers, or one that claims to be.
@@ -30,7 +30,21 @@ type httpHook struct {
 }
 
 // ReceiveHTTPHook authenticates and applies a request to /hooks/http/PROVIDER/TOKEN.
+//
+// A request over a limit gets 503 instead of 429. Twilio retries only after what the URL's
+// fragment lists, and the URLs that it has been given list 5xx but not 4xx
+// (https://www.twilio.com/docs/usage/webhooks/webhooks-connection-overrides). Vonage retries after
+// both (https://api.support.vonage.com/hc/en-us/articles/360028543292).
 func (h *Handler) ReceiveHTTPHook(ctx context.Context, req httpapi.HTTPHookRequest) error {
+	err := h.routeHTTPHook(ctx, req)
+	if p, ok := problem.FromError(err); ok && p.Code == problem.RateLimited {
+		req.DelayResponse()
+		return problem.New(problem.Unavailable, p.Detail).WithRetryAfter(p.RetryAfter)
+	}
+	return err
+}
+
+func (h *Handler) routeHTTPHook(ctx context.Context, req httpapi.HTTPHookRequest) error {
 	req.Provider = gateway.ProviderInHookURL(req.Provider)
 	provider := h.providers.Load().byName[req.Provider]
 	if strings.HasPrefix(req.Token, gateway.ReplyTokenPrefix) && provider.HTTP.HasReplies() {
@@ -39,7 +53,8 @@ func (h *Handler) ReceiveHTTPHook(ctx context.Context, req httpapi.HTTPHookReque
 	return h.receiveHTTPReport(ctx, httpHook{req, &provider, reportSourceHTTP})
 }
 
-// receiveHTTPReply handles a reply. A keyword takes effect even if the reply has nowhere to go.
+// receiveHTTPReply handles a reply. A keyword takes effect even if the reply has nowhere to go, or
+// exceeds a limit.
 func (h *Handler) receiveHTTPReply(ctx context.Context, req httpHook) error {
 	provider, owner := req.provider, gateway.AccountInToken(req.Token)
 	validToken, err := h.cfg.Channels.ReplyToken(req.Provider, message.AccountID(owner))
@@ -48,6 +63,11 @@ func (h *Handler) receiveHTTPReply(ctx context.Context, req httpHook) error {
 	}
 	if err != nil || !hmac.Equal([]byte(req.Token), []byte(validToken)) {
 		return h.rejectHTTPToken(req)
+	}
+	// This limit rejects nothing. It slows down what the limit on replies lets pass, such as
+	// keywords and repeats.
+	if owner != "" && h.cfg.Limiter.AdmitHookRequest(owner) > 0 {
+		req.DelayResponse()
 	}
 	fields, err := h.readHTTPFields(req)
 	if err != nil {
@@ -61,23 +81,27 @@ func (h *Handler) receiveHTTPReply(ctx context.Context, req httpHook) error {
 		return h.rejectUnreadableHook(req, err)
 	}
 	h.recordHookSuccess(req, 1)
-	release, err := h.acquireHookSlot(ctx, req, owner)
-	if err != nil {
-		return err
-	}
-	defer release()
 	// The reply comes first, because the WAL takes it even while the store is down.
-	err = h.acceptReplies(ctx, []incomingReply{{reply, replyReceiver{provider: req.Provider,
+	err = h.acceptHTTPReply(ctx, req, incomingReply{reply, replyReceiver{provider: req.Provider,
 		channel: message.ChannelHTTP, owner: message.AccountID(owner), section: provider.Section,
-		account: provider.HTTP.ReplyAccount}}})
+		account: provider.HTTP.ReplyAccount}})
 	isStop, isStart := provider.HTTP.MatchKeyword(&reply)
 	if !isStop && !isStart || h.cfg.Format.Current() < compat.V2 {
 		return err
 	}
-	if p, ok := problem.FromError(err); ok && p.Code == problem.RateLimited {
+	if isRateLimited(err) {
 		err = nil // repeats, for the rest of the day, could undo the person's next keyword
 	}
 	return cmp.Or(h.receiveKeyword(ctx, keywordSender{req.Provider, reply.From, owner}, isStop), err)
+}
+
+func (h *Handler) acceptHTTPReply(ctx context.Context, req httpHook, reply incomingReply) error {
+	release, err := h.acquireHookSlot(ctx, req, string(reply.owner))
+	if err != nil {
+		return err
+	}
+	defer release()
+	return h.acceptReplies(ctx, []incomingReply{reply})
 }
 
 // acquireHookSlot waits for the tenant's turn, if the provider takes account settings.
@@ -159,33 +183,49 @@ func (h *Handler) receiveHTTPReport(ctx context.Context, req httpHook) error {
 		h.recordHookSuccess(req, 0)
 		return nil
 	}
-	release, err := h.acquireHookSlot(ctx, req, id.String()) // the account is not known yet
-	if err != nil {
+	hook := messageHook{id, hookReport}
+	if err := h.admitMessageHook(hook); err != nil {
 		return err
 	}
-	r, err := h.cfg.Tracker.Get(ctx, "", id)
+	report.ID = id
+	account, err := h.applyHTTPReport(ctx, req, report)
+	if err == nil && req.provider.IsPerAccount() { // no account knows the URLs of other providers
+		h.messageHookCounts.add(hook, account)
+	}
+	return err
+}
+
+// applyHTTPReport returns the account of the reported message, or "" if the message is unknown.
+func (h *Handler) applyHTTPReport(
+	ctx context.Context, req httpHook, report message.Report,
+) (account string, _ error) {
+	release, err := h.acquireHookSlot(ctx, req, report.ID.String()) // the account is not known yet
+	if err != nil {
+		return "", err
+	}
+	r, err := h.cfg.Tracker.Get(ctx, "", report.ID)
 	release()
 	switch {
 	// The message was deleted or erased, or `forebay provider test` sent it.
 	case errors.Is(err, message.ErrNotFound), err == nil && r.Status == message.Stored:
 		h.recordHookSuccess(req, 0)
-		return nil
+		return "", nil
 	case err != nil:
-		return fmt.Errorf("find the reported message: %w", err)
+		return "", fmt.Errorf("find the reported message: %w", err)
 	// The message has moved to a fallback, whose attempts only a delivery makes unnecessary.
 	case r.CurrentProvider != "" && r.CurrentProvider != req.Provider &&
 		report.Status != message.Delivered:
 		h.recordHookSuccess(req, 0)
-		return nil
+		return r.Account, nil
 	}
 	if release, err = h.acquireHookSlot(ctx, req, r.Account); err != nil {
-		return err
+		return "", err
 	}
 	defer release()
-	report.ID, report.At = id, time.Now()
+	report.At = time.Now()
 	if err := h.applyReports(ctx, []message.Report{report}); err != nil {
-		return fmt.Errorf("apply report: %w", err)
+		return "", fmt.Errorf("apply report: %w", err)
 	}
 	h.recordHookSuccess(req, 1)
-	return nil
+	return r.Account, nil
 }

@@ -32,11 +32,14 @@ const (
 	keywordRetryInterval      = time.Second
 	maxKeywordRetries         = 100_000
 	maxKeywordRetriesPerOwner = 1000
+	// maxConcurrentOwnKeywords limits the keywords at accounts' own numbers that use the store at
+	// the same time. An account can invent keywords, but no rate limit may reject one.
+	maxConcurrentOwnKeywords = 4
 )
 
 // receiveKeyword is like applyKeyword, but this node keeps trying after an error.
 func (h *Handler) receiveKeyword(ctx context.Context, sender keywordSender, isStop bool) error {
-	err := h.applyKeyword(ctx, sender, isStop)
+	err := h.applyKeywordInTurn(ctx, sender, isStop)
 	r := &h.keywordRetries
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -54,6 +57,16 @@ func (h *Handler) receiveKeyword(ctx context.Context, sender keywordSender, isSt
 		r.countByOwner[sender.owner]++
 	}
 	return err
+}
+
+func (h *Handler) applyKeywordInTurn(ctx context.Context, sender keywordSender, isStop bool) error {
+	if sender.owner != "" {
+		if err := h.keywordSlots.Acquire(ctx, sender.owner, 1); err != nil {
+			return fmt.Errorf("wait for keyword slot: %w", err)
+		}
+		defer h.keywordSlots.Release(sender.owner, 1)
+	}
+	return h.applyKeyword(ctx, sender, isStop)
 }
 
 // RetryKeywords applies the keywords for which the store has failed, until ctx is canceled.

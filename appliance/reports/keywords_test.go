@@ -1,13 +1,16 @@
 package reports
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"forebay/sink"
 	"forebay/sink/embedded"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -80,6 +83,41 @@ func TestStopBlocksTheAccountsThatSentThroughTheProvider(t *testing.T) {
 			if fmt.Sprint(got) != step.want {
 				t.Errorf("%+v: got %v", step, got)
 			}
+		}
+	})
+}
+
+// slowStore is a store in which START takes a second.
+type slowStore struct{ sink.Store }
+
+func (slowStore) LiftStop(context.Context, string, string, string) error {
+	time.Sleep(time.Second)
+	return nil
+}
+
+func TestInventedKeywordsUseTwoQueriesAtATimeAndDelayNobodyElse(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := Handler{cfg: Config{Store: slowStore{}}}
+		h.keywordSlots.SetSize(maxConcurrentOwnKeywords)
+		start := time.Now()
+		receive := func(owner string) {
+			err := h.receiveKeyword(t.Context(), keywordSender{owner: owner}, false)
+			if err != nil {
+				t.Error(err)
+			}
+		}
+		var flood sync.WaitGroup
+		for range 100 {
+			flood.Go(func() { receive("eve") })
+		}
+		synctest.Wait()
+		receive("ann")
+		if got := time.Since(start); got != time.Second {
+			t.Errorf("another account's keyword took %v, want 1s", got)
+		}
+		flood.Wait()
+		if got := time.Since(start); got != 50*time.Second {
+			t.Errorf("100 keywords took %v, want 50s", got)
 		}
 	})
 }

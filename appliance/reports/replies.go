@@ -18,7 +18,6 @@ import (
 	"golang.org/x/time/rate"
 
 	"forebay/httpapi"
-	"forebay/httpapi/problem"
 	"forebay/raftstate/limiter"
 	"forebay/sink"
 	"forebay/sink/retry"
@@ -65,7 +64,7 @@ func (h *Handler) acceptReplies(ctx context.Context, replies []incomingReply) (e
 			continue
 		}
 		isInBatch[callback.ScopedIdempotencyKey()] = true
-		settle, reserveErr := h.reserveStorage(ctx, reply, callback)
+		settle, reserveErr := h.admitReply(ctx, reply, callback)
 		if reserveErr == nil {
 			batch = append(batch, pendingReply{reply, callback, settle})
 		} else if err = reserveErr; errors.Is(err, message.ErrUnavailable) {
@@ -193,28 +192,40 @@ type pendingReply struct {
 	settle   func(isStored bool)
 }
 
-// reserveStorage reserves the callback's size from its account's daily storage quota. The repeat of
-// an accepted reply needs no quota.
-func (h *Handler) reserveStorage(
+// admitReply counts a reply against its account's rate limit for replies, and reserves the
+// callback's size from the daily storage quota. The error is a problem.RateLimited if the account
+// is over a limit or suspended. The repeat of an accepted reply is not counted.
+func (h *Handler) admitReply(
 	ctx context.Context, reply *incomingReply, callback *message.Message,
 ) (settle func(isStored bool), _ error) {
+	if _, isRepeat := h.cfg.WAL.LookupIdempotencyKey(callback.ScopedIdempotencyKey()); isRepeat {
+		return func(bool) {}, nil
+	}
+	reject := func(cause string, retryAfter time.Duration) error {
+		name := message.AccountID(callback.Account).Name().String()
+		h.replyStats.record(replyOverQuota, reply, "the account "+name+" "+cause)
+		return rateLimitProblem("The reply's account "+cause+".", retryAfter)
+	}
+	if h.isSuspended(callback.Account) {
+		return nil, reject("is suspended", suspendedRetryAfter)
+	}
+	if retryAfter := h.cfg.Limiter.AdmitReply(callback.Account); retryAfter > 0 {
+		return nil, reject("receives replies faster than its plan allows", retryAfter)
+	}
 	settle, decision := h.cfg.Limiter.ReserveReplyStorage(ctx, callback.Account,
 		callback.EstimatedStoreSize())
 	if decision.Reason == limiter.ReasonNone {
 		return settle, nil
 	}
-	if _, isRepeat := h.cfg.WAL.LookupIdempotencyKey(callback.ScopedIdempotencyKey()); isRepeat {
-		return settle, nil
-	}
 	if decision.Reason != limiter.ReasonStorageQuota {
 		return nil, fmt.Errorf("reserve storage quota: %w", message.ErrUnavailable)
 	}
-	h.replyStats.record(replyOverQuota, reply, "the account "+
-		message.AccountID(callback.Account).Name().String()+" has used up its plan's bytes_per_day, "+
-		"or replies have used half of it")
-	return nil, problem.New(problem.RateLimited,
-		"The reply's account has used up its daily storage quota.").WithRetryAfter(decision.RetryAfter)
+	return nil, reject("has used up its plan's bytes_per_day, or replies have used half of it",
+		decision.RetryAfter)
 }
+
+// suspendedRetryAfter is arbitrary, because nobody knows when a suspension ends.
+const suspendedRetryAfter = time.Minute
 
 func (h *Handler) appendReplies(ctx context.Context, batch []pendingReply) error {
 	callbacks, receipts := make([]*message.Message, len(batch)), make([]message.Receipt, len(batch))
@@ -242,7 +253,7 @@ type replyOutcome string
 const (
 	replyAccepted   replyOutcome = "accepted"
 	replyUnassigned replyOutcome = "unassigned" // discarded, because it has nowhere to go
-	replyOverQuota  replyOutcome = "over_quota"
+	replyOverQuota  replyOutcome = "over_quota" // its account is over a limit, or suspended
 )
 
 // replyStats counts valid replies, and logs why one is not passed on. Requests that are forged or

@@ -3,6 +3,7 @@ package reports
 import (
 	"context"
 	"crypto/hmac"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -13,12 +14,12 @@ import (
 )
 
 // maxConcurrentUnsubscribes limits the unsubscribe requests that use the store at the same time. No
-// plan limits these requests, and every recipient of an email has a valid link.
+// plan limits a link's first requests, and every recipient of an email has a valid link.
 const maxConcurrentUnsubscribes = 2
 
 // Unsubscribe verifies the token of an unsubscribe link. If confirmed is set, it also adds the
 // message's recipient to the account's suppression list, for email that has an unsubscribe link. An
-// invalid token yields a problem.NotFound error.
+// invalid token yields a problem.NotFound error, and too many repeats a problem.RateLimited error.
 func (h *Handler) Unsubscribe(ctx context.Context, token string, confirmed bool) error {
 	text, _, _ := strings.Cut(token, ".")
 	id, err := message.ParseID(text)
@@ -34,14 +35,28 @@ func (h *Handler) Unsubscribe(ctx context.Context, token string, confirmed bool)
 
 // unsubscribeRecipient is the part of Unsubscribe that uses the store.
 func (h *Handler) unsubscribeRecipient(ctx context.Context, id message.ID, confirmed bool) error {
+	hook := messageHook{id, hookUnsubscribePage}
+	if confirmed {
+		hook.kind = hookUnsubscribe
+	}
+	if err := h.admitMessageHook(hook); err != nil {
+		return err
+	}
 	if err := h.unsubscribeSlots.Acquire(ctx, id.String(), 1); err != nil {
 		return fmt.Errorf("wait for unsubscribe slot: %w", err)
 	}
 	defer h.unsubscribeSlots.Release(id.String(), 1)
 	r, err := h.cfg.Tracker.Get(ctx, "", id)
-	if err != nil || !confirmed {
-		return err
+	if err == nil && confirmed {
+		err = h.suppressBulkEmail(ctx, &r)
 	}
+	if err == nil || errors.Is(err, message.ErrNotFound) {
+		h.messageHookCounts.add(hook, r.Account)
+	}
+	return err
+}
+
+func (h *Handler) suppressBulkEmail(ctx context.Context, r *message.Record) error {
 	entry := message.Suppression{Account: r.Account, Address: message.NormalizeAddress(r.To),
 		Reason: message.ReasonUnsubscribe, CreatedAt: time.Now()}
 	if h.cfg.Format.Current() >= compat.V2 {

@@ -1108,7 +1108,7 @@ export interface paths {
         /**
          * Receive WhatsApp status updates and replies from Meta
          * @description Forebay responds with 200 once the updates are durable on disk. Meta may send updates in any order and more than
-         *     once.
+         *     once. The response is 429 if a reply's account is over a limit or suspended; all other updates take effect.
          */
         post: operations["receiveHook"];
         delete?: never;
@@ -1180,6 +1180,9 @@ export interface paths {
          *     `reports.rules` also gets 200, and changes nothing.
          *
          *     Replies arrive at a URL with a fixed token, which `forebay provider show` prints.
+         *
+         *     A request that exceeds its account's limits gets 503, because providers retry after that status. So does a reply
+         *     to a suspended account. STOP and START take effect all the same, and get 200.
          */
         post: operations["receiveHttpHook"];
         delete?: never;
@@ -5033,7 +5036,6 @@ export interface operations {
             403: components["responses"]["Problem"];
             408: components["responses"]["Problem"];
             413: components["responses"]["Problem"];
-            429: components["responses"]["Problem"];
             503: components["responses"]["RetryLater"];
         };
     };
@@ -5073,7 +5075,6 @@ export interface operations {
             403: components["responses"]["Problem"];
             408: components["responses"]["Problem"];
             413: components["responses"]["Problem"];
-            429: components["responses"]["Problem"];
             503: components["responses"]["RetryLater"];
         };
     };
@@ -5105,6 +5106,7 @@ export interface operations {
                 };
             };
             404: components["responses"]["Problem"];
+            429: components["responses"]["Problem"];
             503: components["responses"]["RetryLater"];
         };
     };
@@ -5136,6 +5138,7 @@ export interface operations {
                 };
             };
             404: components["responses"]["Problem"];
+            429: components["responses"]["Problem"];
             503: components["responses"]["RetryLater"];
         };
     };

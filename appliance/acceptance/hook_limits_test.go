@@ -1,0 +1,353 @@
+package acceptance
+
+import (
+	"fmt"
+	"maps"
+	"net/http"
+	"net/url"
+	"regexp"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/config"
+	"forebay/raftstate/account"
+	"forebay/sink/sinktest"
+)
+
+// On the plan "small" with 10 messages a minute, an account gets a burst of 4 replies and one of 20
+// other requests.
+const replyBurst, hookRequestBurst, freeRequestsPerMessage = 4, 20, 20
+
+var withTenMessagesAMinute = withSmallPlan(time.Minute,
+	account.Plan{RequestsPerMinute: 10, Burst: 10, MaxConcurrent: 10})
+
+func (c tenantClient) change(changes account.FieldChanges) tenantClient {
+	_, err := c.Admin.PatchAccount(c.f.t.Context(), c.name, changes)
+	must(c.f.t, "change "+c.name, err)
+	return c
+}
+
+func (f *tenantFixture) addSmallTenant(n *appliancetest.Node, name string) tenantClient {
+	return f.addTenant(n, name, "sms", "wa").change(account.FieldChanges{Plan: new("small")})
+}
+
+// countStatuses makes requests at the same moment.
+func countStatuses(count int, request func(i int) (status int)) map[int]int {
+	var mu sync.Mutex
+	var wg sync.WaitGroup
+	counts := map[int]int{}
+	for i := range count {
+		wg.Go(func() {
+			status := request(i)
+			mu.Lock()
+			defer mu.Unlock()
+			counts[status]++
+		})
+	}
+	wg.Wait()
+	return counts
+}
+
+func wantStatuses(t *testing.T, what string, got, want map[int]int) {
+	t.Helper()
+	if !maps.Equal(got, want) {
+		t.Errorf("%s: got the statuses %v, want %v", what, got, want)
+	}
+}
+
+func (c tenantClient) wantReplyCount(want int) {
+	c.f.t.Helper()
+	if got := len(c.callbacks("reply.received")); got != want {
+		c.f.t.Errorf("%s got %d replies, want %d", c.name, got, want)
+	}
+}
+
+func postSMSFrom(n *appliancetest.Node, replyURL string, person int, text string) (status int) {
+	return postForm(n, replyURL, url.Values{"MessageSid": {fmt.Sprint("SM", text, person)},
+		"From": {phoneNumber(person)}, "Body": {text}})
+}
+
+func TestRepliesCountAgainstThePlanApartFromMessages(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := newTenantFixture(t)
+		n := appliancetest.Start(t, f.configure, withTenMessagesAMinute)
+		eve, ann := f.addSmallTenant(n, "eve"), f.addSmallTenant(n, "ann")
+		eveURL, annURL := eve.set("sms", "6").ReplyURL, ann.set("sms", "1").ReplyURL
+		first := func(int) int { return postSMSFrom(n, eveURL, 0, "First") }
+		first(0)
+		// Twilio would not retry after a 429.
+		wantStatuses(t, "invented replies",
+			countStatuses(50, func(i int) int { return postSMSFrom(n, eveURL, i, "Hi") }),
+			map[int]int{200: replyBurst - 1, 503: 51 - replyBurst})
+		wantStatuses(t, "repeats", countStatuses(10, first), map[int]int{200: 10})
+		wantStatuses(t, "a neighbor's replies",
+			countStatuses(replyBurst, func(i int) int { return postSMSFrom(n, annURL, i, "Hi") }),
+			map[int]int{200: replyBurst})
+		eve.MustGet("/v1/messages")
+		eve.send("sms", 10) // the whole burst
+		eve.wantReplyCount(replyBurst)
+		eve.wantNoAlerts()
+	})
+}
+
+func TestRejectedReplyIsAcceptedAfterRetryAfter(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := newTenantFixture(t)
+		n := appliancetest.Start(t, f.configure, withTenMessagesAMinute)
+		ann := f.addSmallTenant(n, "ann")
+		replyURL := ann.set("sms", "1").ReplyURL
+		countStatuses(replyBurst, func(i int) int { return postSMSFrom(n, replyURL, i, "Hi") })
+		path := strings.TrimPrefix(replyURL, smsPublicURL) + "?MessageSid=1&From=1&Body=Late"
+		status, text := n.RequestWithoutDefaultHeaders(http.MethodGet, path, "")
+		if status != 503 || !strings.Contains(text, `"retry_after_seconds":2`) {
+			t.Fatalf("got %d %s, want 503 and a wait of 2 s", status, text)
+		}
+		time.Sleep(2 * time.Second)
+		if status, text = n.RequestWithoutDefaultHeaders(http.MethodGet, path, ""); status != 200 {
+			t.Errorf("the retry got %d %s", status, text)
+		}
+	})
+}
+
+func TestRepliesAreNotLimitedIfMessagesAreNot(t *testing.T) {
+	for name, option := range map[string]appliancetest.Option{
+		"disabled": func(c *config.Config) { c.RateLimiting.Enabled = false },
+		"shadow": withSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 10, Burst: 10,
+			MaxConcurrent: 10, Mode: account.PlanModeShadow}),
+	} {
+		t.Run(name, func(t *testing.T) {
+			runOnVirtualTime(t, func(t *testing.T) {
+				f := newTenantFixture(t)
+				n := appliancetest.Start(t, f.configure, withTenMessagesAMinute, option)
+				replyURL := f.addSmallTenant(n, "ann").set("sms", "1").ReplyURL
+				post := func(i int) int { return postSMSFrom(n, replyURL, i, "Hi") }
+				wantStatuses(t, "replies", countStatuses(30, post), map[int]int{200: 30})
+			})
+		})
+	}
+}
+
+func TestStopAppliesBeyondEveryLimitWithoutACallback(t *testing.T) {
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		f := newTenantFixture(t)
+		n := appliancetest.Start(t, append(options, f.configure, withTenMessagesAMinute)...)
+		eve := f.addSmallTenant(n, "eve")
+		replyURL := eve.set("sms", "6").ReplyURL
+		stop := func(i int) int { return postSMSFrom(n, replyURL, i, "STOP") }
+		wantStatuses(t, "STOP", countStatuses(60, stop), map[int]int{200: 60})
+		start := time.Now()
+		countStatuses(2*hookRequestBurst, stop)
+		if elapsed := time.Since(start); elapsed < 100*time.Millisecond {
+			t.Errorf("the responses beyond the limit took %v, want a delay", elapsed)
+		}
+		if got := strings.Count(eve.MustGet("/v1/suppressions?format=csv"), "\n+49"); got != 60 {
+			t.Errorf("%d people are on the suppression list, want 60", got)
+		}
+		eve.wantReplyCount(replyBurst)
+	})
+}
+
+func TestSuspendedAccountGetsOptOutsButNoReplies(t *testing.T) {
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		f := newTenantFixture(t)
+		n := appliancetest.Start(t, append(options, f.configure)...)
+		eve := f.addTenant(n, "eve", "sms", "wa")
+		eve.set("wa", "6")
+		replyURL := eve.set("sms", "66").ReplyURL
+		postReplies := func() (sms, whatsApp int) {
+			return postSMSFrom(n, replyURL, 1, "SMS"),
+				postToNumber(n, replySecret, "6", "messages", whatsAppText("in.1", "WhatsApp", ""))
+		}
+		eve.change(account.FieldChanges{Suspended: new(true)})
+		if sms, whatsApp := postReplies(); sms != 503 || whatsApp != 429 {
+			t.Errorf("the replies got %d and %d, want 503 and 429", sms, whatsApp)
+		}
+		if status := postSMSReply(n, replyURL, "STOP"); status != 200 {
+			t.Errorf("STOP got %d", status)
+		}
+		eve.change(account.FieldChanges{Suspended: new(false)})
+		eve.wantReplies()
+		eve.WaitForStatus(eve.send("sms", 1)[0], "suppressed")
+		postReplies() // the vendors retry
+		eve.wantReplies("SMS", "WhatsApp")
+	})
+}
+
+// Meta repeats the whole request until the last of its replies has been accepted.
+func TestAccountOverItsLimitHoldsUpNoOtherUpdateInMetasRequest(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := newTenantFixture(t)
+		n := appliancetest.Start(t, f.configure, withTenMessagesAMinute)
+		eve, ann := f.addSmallTenant(n, "eve"), f.addSmallTenant(n, "ann")
+		eve.set("wa", "6")
+		ann.set("wa", "1")
+		id := ann.send("wa", 1)[0]
+		ann.WaitForStatus(id, "sent")
+		var flood []string
+		for i := range 2 * replyBurst {
+			flood = append(flood, whatsAppText(fmt.Sprint("in.", i), "For eve", ""))
+		}
+		body := fmt.Sprintf(`{"object":"whatsapp_business_account","entry":[{"changes":[
+			{"value":{"metadata":{"phone_number_id":"6"},"messages":[%s]}},
+			{"value":{"metadata":{"phone_number_id":"1"},"messages":[%s],"statuses":[%s]}}]}]}`,
+			strings.Join(flood, ","), whatsAppText("in.ann", "For ann", ""),
+			f.vendor.requestsWith("TOKEN-1")[0].whatsAppStatus("delivered", 0))
+		for _, want := range []struct{ status, replies int }{{429, replyBurst}, {200, len(flood)}} {
+			status, _ := n.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", body,
+				"X-Hub-Signature-256", sinktest.HubSignature(replySecret, []byte(body)))
+			if status != want.status {
+				t.Errorf("Meta got %d, want %d", status, want.status)
+			}
+			ann.want("delivered", id)
+			ann.wantReplies("For ann")
+			eve.wantReplyCount(want.replies)
+			time.Sleep(time.Minute)
+		}
+	})
+}
+
+// The plan accepts the campaign over ten minutes. It leaves all at once, and its reports and
+// replies return as fast. The vendor retries nothing.
+func TestScheduledCampaignGetsAllItsReportsAndReplies(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		const count = 100
+		f := newTenantFixture(t)
+		n := appliancetest.Start(t, f.configure, withTenMessagesAMinute)
+		ann := f.addSmallTenant(n, "ann")
+		replyURL := ann.set("sms", "1").ReplyURL
+		sendAt := time.Now().Add(12 * time.Minute)
+		for i := range count {
+			ann.MustSubmit(map[string]any{"channel": "http", "to": phoneNumber(i), "body": "Vote!",
+				"send_at": sendAt})
+			time.Sleep(7 * time.Second)
+		}
+		time.Sleep(time.Until(sendAt) + 10*time.Second)
+		sent := f.vendor.requestsWith("TOKEN-1")
+		if len(sent) != count {
+			t.Fatalf("%d messages were sent, want %d", len(sent), count)
+		}
+		for _, status := range []string{"queued", "sent", "delivered"} {
+			wantStatuses(t, status, countStatuses(count, func(i int) int {
+				return postForm(n, sent[i].reference, url.Values{"MessageStatus": {status}})
+			}), map[int]int{200: count})
+		}
+		reply := func(i int) int { return postSMSFrom(n, replyURL, i, "Yes") }
+		wantStatuses(t, "replies", countStatuses(count, reply), map[int]int{200: count})
+		time.Sleep(time.Minute)
+		ann.wantReplyCount(count)
+		if got := len(ann.callbacks("message.delivered")); got != count {
+			t.Errorf("%d deliveries were reported, want %d", got, count)
+		}
+	})
+}
+
+func TestRepeatedReportsCountAgainstThePlan(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := newTenantFixture(t)
+		n := appliancetest.Start(t, f.configure, withTenMessagesAMinute)
+		eve := f.addSmallTenant(n, "eve")
+		eve.set("sms", "6")
+		ids := eve.send("sms", 2)
+		time.Sleep(2 * time.Second)
+		report := func(message int, status string) int {
+			return postForm(n, f.vendor.requestsWith("TOKEN-6")[message].reference,
+				url.Values{"MessageStatus": {status}})
+		}
+		for range freeRequestsPerMessage {
+			report(0, "delivered")
+		}
+		wantStatuses(t, "repeats", countStatuses(50, func(int) int { return report(0, "sent") }),
+			map[int]int{200: hookRequestBurst, 503: 50 - hookRequestBurst})
+		report(1, "delivered")
+		eve.want("delivered", ids...)
+	})
+}
+
+func TestRepeatedUnsubscribeRequestsCountAgainstThePlan(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := newTenantFixture(t)
+		relay := sinktest.NewSMTPServer(t,
+			sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		n := appliancetest.Start(t, f.configure, withTenMessagesAMinute, withSMTPRelay(relay))
+		eve := f.addSmallTenant(n, "eve")
+		newsletter := emailTo("ann@example.org")
+		newsletter["unsubscribe"] = true
+		eve.WaitForStatus(eve.MustSubmit(newsletter), "sent")
+		link := regexp.MustCompile(`/unsubscribe/[^>]+`).FindString(relay.RecentEmails()[0].Text)
+		repeat := func(method string, count int) map[int]int {
+			return countStatuses(count, func(int) int {
+				status, _ := n.RequestWithoutDefaultHeaders(method, link, "")
+				return status
+			})
+		}
+		repeat("GET", freeRequestsPerMessage)
+		wantStatuses(t, "GET", repeat("GET", 50),
+			map[int]int{200: hookRequestBurst, 429: 50 - hookRequestBurst})
+		wantStatuses(t, "the first POSTs", repeat("POST", freeRequestsPerMessage),
+			map[int]int{200: freeRequestsPerMessage})
+		wantStatuses(t, "further POSTs", repeat("POST", 10), map[int]int{429: 10})
+		if !isSuppressed(eve.Node, "ann@example.org") {
+			t.Error("the recipient is not on the suppression list")
+		}
+	})
+}
+
+// Eve sends from her number without Forebay, and Meta reports on those messages too.
+func TestReportsAboutForeignMessagesCountAgainstThePlan(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f, pg := newTenantFixture(t), sinktest.StartPostgres(t)
+		n := appliancetest.Start(t, f.configure, withTenMessagesAMinute,
+			appliancetest.WithPostgres(pg.URL()))
+		eve := f.addSmallTenant(n, "eve")
+		eve.set("wa", "6")
+		id := eve.send("wa", 1)[0]
+		eve.WaitForStatus(id, "sent")
+		report := func(name string, wantStored int, more ...string) {
+			t.Helper()
+			var updates []string
+			for i := range 100 {
+				foreign := tenantRequest{providerID: fmt.Sprint(name, i)}
+				updates = append(updates, foreign.whatsAppStatus("sent", 0))
+			}
+			status := postToNumber(n, replySecret, "6", "statuses",
+				strings.Join(append(updates, more...), ","))
+			stored := appliancetest.SearchPostgres(t, pg.URL(), name)
+			if status != 200 || len(stored) != wantStored {
+				t.Errorf("got %d and %d stored reports, want %d", status, len(stored), wantStored)
+			}
+		}
+		sent := f.vendor.requestsWith("TOKEN-6")[0]
+		report("while-active", hookRequestBurst, sent.whatsAppStatus("delivered", 0))
+		eve.want("delivered", id)
+		eve.change(account.FieldChanges{Suspended: new(true)})
+		time.Sleep(time.Minute)
+		report("while-suspended", 0, sent.whatsAppStatus("read", 0))
+		eve.change(account.FieldChanges{Suspended: new(false)}).want("read", id)
+	})
+}
+
+// Eve can copy the tag of her message into the messages that she sends without Forebay.
+func TestReportsThatRepeatATagCountAgainstThePlan(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := newTenantFixture(t)
+		n := appliancetest.Start(t, f.configure, withTenMessagesAMinute)
+		eve := f.addSmallTenant(n, "eve")
+		eve.set("wa", "6")
+		id := eve.send("wa", 1)[0]
+		eve.WaitForStatus(id, "sent")
+		report := func(status string, count int) {
+			update := f.vendor.requestsWith("TOKEN-6")[0].whatsAppStatus(status, 0)
+			postToNumber(n, replySecret, "6", "statuses",
+				strings.Repeat(update+",", count-1)+update)
+		}
+		report("sent", freeRequestsPerMessage)
+		report("delivered", hookRequestBurst)
+		report("read", 1)
+		eve.want("delivered", id)
+	})
+}
