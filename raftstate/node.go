@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -14,6 +15,7 @@ import (
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/rejection"
+	"forebay/wal/message"
 )
 
 const (
@@ -315,7 +317,11 @@ func (n *Node) proposeBreakerReport(ctx context.Context, r breaker.StateReport) 
 func (n *Node) ForceBreaker(
 	ctx context.Context, service string, mode breaker.OverrideMode, operator string,
 ) error {
-	if !n.Breakers.HasService(service) {
+	// An account's breaker for a provider appears only with its first message, which an operator
+	// may have to hold.
+	provider, accountID, _ := strings.Cut(service, ":")
+	hasSettings := n.Access.ProviderSettings(message.AccountID(accountID), provider).Revision != ""
+	if !hasSettings && !n.Breakers.HasService(service) {
 		return rejection.New(rejection.NotFound, "there is no breaker "+service+"; `forebay breaker list` lists the breakers")
 	}
 	return n.executeCommand(ctx, "breaker_force", breaker.Override{

@@ -10,8 +10,10 @@ package cluster
 
 import (
 	"context"
+	"maps"
 	"net/http"
 	"slices"
+	"strings"
 
 	"forebay/appliance/config"
 	"forebay/httpapi"
@@ -350,15 +352,68 @@ func (a Admin) revokeAPIKey(req *admin.Request) (any, error) {
 		}
 		response.Endpoints = append(response.Endpoints, v)
 	}
+	response.ProviderSettings = a.listExposedProviderSettings(&key, owner, req.Role())
 	return response, nil
+}
+
+// listExposedProviderSettings returns the provider settings to which a key has had access. key is
+// in the form of Key.ForDisplay, and owner is empty for a platform key.
+//
+// Who has changed the settings does not matter: a key that has only read them knows the reply URL.
+func (a Admin) listExposedProviderSettings(
+	key *account.Key, owner message.AccountID, role string,
+) (list []ExposedProviderSettings) {
+	if key.IsTestKey || key.Scope != "" && key.Scope != account.ScopeProviders {
+		return nil
+	}
+	ids := []message.AccountID{owner}
+	if prefix, isPlatformKey := strings.CutSuffix(key.Account, "*"); isPlatformKey {
+		ids = slices.DeleteFunc(a.RaftNode.Access.AccountIDs(), func(id message.AccountID) bool {
+			return !strings.HasPrefix(id.Name().String(), prefix)
+		})
+		slices.Sort(ids)
+	}
+	for _, id := range ids {
+		byProvider := a.RaftNode.Access.AllProviderSettings(id)
+		for _, provider := range slices.Sorted(maps.Keys(byProvider)) {
+			s := byProvider[provider]
+			if !s.IsSet() {
+				continue
+			}
+			v := ExposedProviderSettings{Account: id.Name().String(), Provider: provider,
+				Breaker:   account.ProviderService(provider, id),
+				UpdatedAt: message.Timestamp{Time: s.UpdatedAt}}
+			if role != admin.RoleBilling {
+				v.Username, v.From, v.PhoneNumberID = s.Username, s.From, s.PhoneNumberID
+			}
+			list = append(list, v)
+		}
+	}
+	return list
 }
 
 // RevokeKeyResponse is the response to the revocation of an API key. Endpoints lists the endpoints
 // that the key or its portal links have ever created or changed. They keep receiving events, so an
-// operator must review them if the key has leaked.
+// operator must review them if the key has leaked. The same goes for ProviderSettings, which lists
+// the settings that the key could read and change.
 type RevokeKeyResponse struct {
 	account.Key
-	Endpoints []AuthoredEndpoint `json:"endpoints"`
+	Endpoints        []AuthoredEndpoint        `json:"endpoints"`
+	ProviderSettings []ExposedProviderSettings `json:"provider_settings"`
+}
+
+// ExposedProviderSettings describes an account's settings for a provider, to which a revoked key
+// has had access. It has neither the token nor the reply URL.
+type ExposedProviderSettings struct {
+	Account  string `json:"account"`
+	Provider string `json:"provider"`
+	// Breaker names the circuit breaker that holds the messages that would use the settings.
+	Breaker string `json:"breaker"`
+	// The values are omitted for the billing role.
+	Username      string            `json:"username,omitzero"`
+	From          string            `json:"from,omitzero"`
+	PhoneNumberID string            `json:"phone_number_id,omitzero"`
+	UpdatedAt     message.Timestamp `json:"updated_at"`
 }
 
 // AuthoredEndpoint is an endpoint that a revoked key has created or changed.

@@ -122,6 +122,19 @@ components:
               created_by: {type: string}
               updated_by: {type: string}
               updated_at: {type: string, format: date-time}
+        provider_settings:
+          type: array
+          description: Only in the response to a revocation. The provider settings that the key could read and change. The `billing` role gets no `username`, `from` or `phone_number_id`.
+          items:
+            type: object
+            properties:
+              account: {type: string}
+              provider: {type: string}
+              breaker: {type: string, description: The circuit breaker that holds the account's messages for the provider.}
+              username: {type: string}
+              from: {type: string}
+              phone_number_id: {type: string}
+              updated_at: {type: string, format: date-time}
         version: {type: integer}
     Plan:
       type: object

@@ -130,20 +130,27 @@ func withResultPrinter(v textPrinter) commandOption {
 	return func(o *operationCommand) { o.resultPrinter = v }
 }
 
-// revokedKeyPrinter returns a printer for a revoked key and the endpoints that the key has created
-// or changed.
+// revokedKeyPrinter returns a printer for a revoked key, the endpoints that the key has created or
+// changed, and the provider settings to which it has had access.
 func revokedKeyPrinter(printKey textPrinter) textPrinter {
 	return func(w io.Writer, result any) {
 		printKey(w, result)
-		endpoints := fieldsByName(toJSONNode(result))["endpoints"]
-		if endpoints == nil || len(endpoints.children) == 0 {
-			return
+		fields := fieldsByName(toJSONNode(result))
+		printForReview := func(field, heading string, columns ...string) {
+			if list := fields[field]; list != nil && len(list.children) > 0 {
+				printRow(w, "")
+				printRow(w, heading)
+				printRow(w,
+					"If the key has leaked, review them as emergency.md in the manual describes.")
+				printTable(w, list.children, columns)
+			}
 		}
-		printRow(w, "")
-		printRow(w, "The key has created or changed these endpoints, which still receive events.")
-		printRow(w, "If the key has leaked, review them as emergency.md in the manual describes.")
-		printTable(w, endpoints.children,
-			[]string{"id", "account", "host", "state", "created_by", "updated_by", "updated_at"})
+		printForReview("endpoints",
+			"The key has created or changed these endpoints, which still receive events.",
+			"id", "account", "host", "state", "created_by", "updated_by", "updated_at")
+		printForReview("provider_settings",
+			"The key could read and change these provider settings, which are still in use.",
+			"account", "provider", "username", "from", "phone_number_id", "updated_at", "breaker")
 	}
 }
 

@@ -47,6 +47,17 @@ func TestConfigCheckSaysWhichSecretsAreExposed(t *testing.T) {
 	}
 }
 
+func TestKeyRevokeListsProviderSettings(t *testing.T) {
+	f := newFakeAdmin(t, map[string]string{"DELETE /keys/k1": `{"id":"k1","endpoints":[],
+		"provider_settings":[{"account":"acme","provider":"sms","username":"ACthief",
+		"breaker":"sms:acme"}]}`})
+	o := runCommand(t, f.dir, nil, "key", "revoke", "k1")
+	if o.exitCode != 0 || !strings.Contains(o.stdout, "ACthief") ||
+		!strings.Contains(o.stdout, "sms:acme") || strings.Contains(o.stdout, "endpoints") {
+		t.Errorf("got %+v, want only the provider settings", o)
+	}
+}
+
 func TestKeyRevokeListsEndpoints(t *testing.T) {
 	f := newFakeAdmin(t, map[string]string{
 		"DELETE /keys/k1":       `{"id":"k1","endpoints":[{"id":"ep_1","account":"acme","host":"evil.example","created_by":"key:k1"}]}`,
