@@ -139,9 +139,9 @@ func startFakeSNS(t *testing.T) *fakeSNS {
 	return s
 }
 
-// post signs a message and posts it with the headers that SNS sends. See "Verifying the signatures
-// of Amazon SNS messages" and "HTTP/HTTPS headers" in the SNS Developer Guide.
-func (s *fakeSNS) post(t *testing.T, n *appliancetest.Node, m map[string]string) {
+// sign returns the body of a message. See "Verifying the signatures of Amazon SNS messages" in the
+// SNS Developer Guide.
+func (s *fakeSNS) sign(t *testing.T, m map[string]string) string {
 	t.Helper()
 	m["MessageId"], m["Timestamp"] = rand.Text(), time.Now().UTC().Format("2006-01-02T15:04:05.000Z")
 	digest := sha256.New()
@@ -156,23 +156,62 @@ func (s *fakeSNS) post(t *testing.T, n *appliancetest.Node, m map[string]string)
 	m["SigningCertURL"] = "https://" + snsHost + "/SimpleNotificationService-f3ecfb72.pem"
 	body, err := json.Marshal(m)
 	must(t, "encode the message", err)
-	status, text := n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/email", string(body), "Content-Type", "text/plain; charset=UTF-8",
+	return string(body)
+}
+
+// post signs a message and posts it with the headers that SNS sends. See "HTTP/HTTPS headers" in
+// the SNS Developer Guide.
+func (s *fakeSNS) post(t *testing.T, n *appliancetest.Node, m map[string]string) {
+	t.Helper()
+	body := s.sign(t, m)
+	status, text := n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/email", body,
+		"Content-Type", "text/plain; charset=UTF-8",
 		"X-Amz-Sns-Message-Type", m["Type"], "X-Amz-Sns-Message-Id", m["MessageId"], "X-Amz-Sns-Topic-Arn", m["TopicArn"])
 	if status != 200 {
 		t.Fatalf("post %s: got %d %s", m["Type"], status, text)
 	}
 }
 
+const sesTopic = "arn:aws:sns:eu-west-1:123456789012:mail"
+
+func startProcessWithSES(t *testing.T, settings ...string) (*fakeSNS, *appliancetest.Process) {
+	sns := startFakeSNS(t)
+	relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+	settings = append(settings, "SSL_CERT_FILE="+sns.certFile,
+		"FOREBAY_CHANNELS_PROXY_URL="+sns.proxyURL,
+		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[0.0.0.0/0]",
+		"FOREBAY_CHANNELS_BOUNCES_SES_TOPIC="+sesTopic,
+		"FOREBAY_CHANNELS_EMAIL_ENABLED=true", "FOREBAY_CHANNELS_EMAIL_HOST=127.0.0.1",
+		fmt.Sprint("FOREBAY_CHANNELS_EMAIL_PORT=", relay.Port()),
+		"FOREBAY_CHANNELS_EMAIL_TLS=none", "FOREBAY_CHANNELS_EMAIL_FROM=noreply@example.org")
+	return sns, appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), settings...)
+}
+
+// This is the part of TestEveryHookToleratesInvalidValues for Amazon SES.
+func TestSESNotificationsWithInvalidValuesAreNotRetried(t *testing.T) {
+	t.Parallel()
+	sns, p := startProcessWithSES(t, "FOREBAY_RATE_LIMITING_ENABLED=false",
+		"FOREBAY_DATABASE_URL="+sinktest.StartPostgres(t).URL())
+	p.WaitForStore()
+	send := sendEmailFor(p.AsNode(), func(content string) requestInputs {
+		content = strings.ToValidUTF8(content, `\ud800`) // an SNS message is valid UTF-8
+		return requestInputs{headers: map[string]string{"X-Amz-Sns-Message-Type": "Notification"},
+			body: sns.sign(t, map[string]string{"Type": "Notification", "TopicArn": sesTopic,
+				"Message": content})}
+	})
+	hookSample{"POST /hooks/email", `{"bounce":{"bounceType":"«Permanent»","bouncedRecipients":[
+		{"emailAddress":"«$TO»","status":"«5.1.1»","diagnosticCode":"smtp; «550»"}]},
+		"mail":{"messageId":"«$PROVIDER_ID»","headers":[{"name":"Message-ID","value":"«a»"}]}}`,
+		escapeJSON, send}.attack(t, p.AsNode())
+}
+
 // The test's notifications are modeled on the section "Amazon SNS notification contents for Amazon
 // SES" in the SES Developer Guide.
 func TestSESNotificationsAreApplied(t *testing.T) {
 	t.Parallel()
-	const topic = "arn:aws:sns:eu-west-1:123456789012:mail"
-	sns, relay := startFakeSNS(t), sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
-	n := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "SSL_CERT_FILE="+sns.certFile,
-		"FOREBAY_CHANNELS_PROXY_URL="+sns.proxyURL, "FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[0.0.0.0/0]", "FOREBAY_CHANNELS_BOUNCES_SES_TOPIC="+topic,
-		"FOREBAY_CHANNELS_EMAIL_ENABLED=true", "FOREBAY_CHANNELS_EMAIL_HOST=127.0.0.1", fmt.Sprint("FOREBAY_CHANNELS_EMAIL_PORT=", relay.Port()),
-		"FOREBAY_CHANNELS_EMAIL_TLS=none", "FOREBAY_CHANNELS_EMAIL_FROM=noreply@example.org").AsNode()
+	const topic = sesTopic
+	sns, p := startProcessWithSES(t)
+	n := p.AsNode()
 	sns.post(t, n, map[string]string{"Type": "SubscriptionConfirmation", "TopicArn": topic, "Token": "2336", "Message": "You have chosen to subscribe.",
 		"SubscribeURL": "https://" + snsHost + "/?Action=ConfirmSubscription&TopicArn=" + topic + "&Token=2336"})
 	if !sns.isSubscribed.Load() {

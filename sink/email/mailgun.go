@@ -153,12 +153,15 @@ func (e *mailgunEvent) bounceFailure() *message.Failure {
 	// Mailgun may give up retrying an email, or drop the email because the recipient is on one of
 	// Mailgun's own suppression lists. In both cases the recipient's server has not rejected the
 	// email permanently, so the bounce does not prove that the mailbox is gone.
-	number, _ := strconv.Atoi(code) // 0 if the event has no code
+	number, err := strconv.Atoi(code)
+	if err != nil { // the event has no code, or one that overflows
+		number = 0
+	}
 	isDecidedByMailgun := number >= 600 || e.Reason == "old" ||
 		strings.HasPrefix(e.Reason, "suppress-")
 	failure := newDiagnosis("", reply).bounceFailure(!isDecidedByMailgun)
 	if number >= 600 {
-		failure.ChannelCode = code
+		failure.ChannelCode = strconv.Itoa(number)
 	}
 	return failure
 }

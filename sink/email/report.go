@@ -289,12 +289,15 @@ func normalizeRecipient(address string) string {
 // providerIDCandidates returns the IDs that a provider may have assigned to the email with the
 // given Message-ID. Some providers, such as Amazon SES, replace the Message-ID with an ID of their
 // own followed by a domain. They also send that ID, without the domain, in the final SMTP reply;
-// see parseQueueID.
+// see parseQueueID. Anyone can write a Message-ID, so what no store could look up is left out.
 func providerIDCandidates(messageID string) []string {
 	fullID := strings.Trim(messageID, " <>")
 	localPart, _, _ := strings.Cut(fullID, "@")
-	if localPart == "" {
+	switch {
+	case localPart == "" || !message.IsValidProviderText(localPart):
 		return nil
+	case !message.IsValidProviderText(fullID):
+		return []string{localPart}
 	}
 	return []string{localPart, fullID}
 }

@@ -127,8 +127,9 @@ func parseSESNotification(text []byte) ([]Report, error) {
 			id = cmp.Or(id, parseMessageID(h.Value))
 		}
 	}
-	if len(reports) > 0 && id.IsZero() && n.Mail.MessageID == "" {
-		return nil, unreadableError("the notification has no mail.messageId")
+	providerIDs := providerIDCandidates(n.Mail.MessageID)
+	if len(reports) > 0 && id.IsZero() && providerIDs == nil {
+		return nil, unreadableError("the notification has no valid mail.messageId")
 	}
 	for i := range reports {
 		reports[i].ID = id
@@ -136,7 +137,7 @@ func parseSESNotification(text []byte) ([]Report, error) {
 		// those headers from its notifications. In that case, identify the message by the ID that
 		// SES gave it.
 		if id.IsZero() {
-			reports[i].ProviderIDs = providerIDCandidates(n.Mail.MessageID)
+			reports[i].ProviderIDs = providerIDs
 		}
 	}
 	return reports, nil

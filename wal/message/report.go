@@ -39,15 +39,22 @@ func (r *Report) MustBeMergedAgain(s State) bool {
 
 // Valid reports whether the delivery report is usable. It must have a known channel and a status
 // that providers can report. It must also identify the message by Forebay's ID, the provider's ID,
-// or both.
+// or both. The provider's ID and error code must pass IsValidProviderText.
 func (r *Report) Valid() bool {
 	switch r.Status {
 	case Queued, Sent, Delivered, Read, Undelivered:
 		return r.Channel.Valid() && (r.ProviderID != "" || !r.ID.IsZero()) &&
-			IsValidText(r.ProviderID)
+			IsValidProviderText(r.ProviderID) &&
+			(r.Failure == nil || IsValidProviderText(r.Failure.ChannelCode))
 	}
 	return false
 }
+
+// maxProviderTextBytes is the longest line of an email (RFC 5322 §2.1.1), and so of a Message-ID.
+const maxProviderTextBytes = 998
+
+// IsValidProviderText reports whether an ID or a code from a provider can be stored and looked up.
+func IsValidProviderText(s string) bool { return len(s) <= maxProviderTextBytes && IsValidText(s) }
 
 // ToPartialState converts the report to a partial state for Record.MergeReport.
 func (r *Report) ToPartialState() State {
