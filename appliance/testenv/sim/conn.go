@@ -118,6 +118,9 @@ func (c *conn) close() {
 	c.setDeadline(&c.readDeadline, time.Time{})
 	c.setDeadline(&c.writeDeadline, time.Time{})
 	delete(c.network.conns, c)
+	if c.peer.closed { // for tests that measure the heap
+		c.unread, c.peer.unread = nil, nil
+	}
 	c.stateChanged.Broadcast()
 	c.peer.stateChanged.Broadcast()
 }
