@@ -37,9 +37,8 @@ const (
 // have them evicted.
 //
 // A second limit covers the memory that connections take beyond BytesPerConnection each; see
-// memory_charge.go. Above it, the pool closes connections that have such an excess: idle ones
-// first, then the largest of the account with the most. Their requests fail with
-// errConnectionTooLarge.
+// memory_charge.go. Above it, the pool closes even busy connections, whose requests then fail with
+// ErrConnectionTooLarge.
 type ConnectionPool struct {
 	mu           sync.Mutex
 	limit        *int // nil means defaultConnectionLimit
@@ -127,7 +126,7 @@ func (c *pooledConn) Read(p []byte) (int, error) {
 		return 0, errHTTP2Flood
 	}
 	if c.tls != nil && n > 0 {
-		c.tls.received = 0
+		c.tls.recordProgress()
 	}
 	if err := c.chargeForProtocol(p[:n]); err != nil {
 		return 0, err

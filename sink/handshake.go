@@ -64,8 +64,7 @@ func HandshakeTLS(
 	config.VerifyConnection = metered.keepCertificates
 	conn := tls.Client(metered, config)
 	err := conn.HandshakeContext(ctx)
-	metered.endTurn()
-	metered.handshakeCtx, metered.received, metered.bytesPerByte = nil, 0, bytesPerRecordByte
+	metered.endHandshake()
 	if err == nil {
 		err = cmp.Or(pooled.sessionCharge.set(0), metered.updateCharge())
 	}
@@ -113,7 +112,7 @@ func trimCertificates(state tls.ConnectionState) map[*x509.Certificate]*x509.Cer
 			if copies[cert] == nil && slices.Contains(state.PeerCertificates, cert) {
 				copies[cert] = &x509.Certificate{Raw: bytes.Clone(cert.Raw)}
 			}
-			chain[i] = cmp.Or(copies[cert], cert) // the root belongs to the trust store
+			chain[i] = cmp.Or(copies[cert], cert) // a trusted root is not the server's choice
 		}
 	}
 	// The list cannot shrink, so the smallest certificate takes the place of each unused one.
@@ -165,6 +164,16 @@ func (c *meteredConn) Write(p []byte) (int, error) {
 		c.bytesPerByte = bytesPerHandshakeByte
 	}
 	return c.Conn.Write(p)
+}
+
+// recordProgress notes that crypto/tls has emptied its buffers. It keeps their capacity, so
+// mostReceived stays as it is.
+func (c *meteredConn) recordProgress() { c.received = 0 }
+
+func (c *meteredConn) endHandshake() {
+	c.endTurn()
+	c.recordProgress()
+	c.handshakeCtx, c.bytesPerByte = nil, bytesPerRecordByte
 }
 
 func (c *meteredConn) updateCharge() error {

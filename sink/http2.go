@@ -76,7 +76,7 @@ func suggestsBrokenHTTP2(ctx context.Context, err error, hasSucceeded bool) bool
 		return reset.Code != codeRefusedStream
 	}
 	if errors.Is(ctx.Err(), context.Canceled) || isUnprocessed(err) ||
-		errors.Is(err, errConnectionTooLarge) {
+		errors.Is(err, ErrConnectionTooLarge) {
 		return false
 	}
 	_, isNetErr := errors.AsType[net.Error](err) // includes timeouts

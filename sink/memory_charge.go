@@ -2,12 +2,12 @@ package sink
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"io"
 	"net"
 	"net/http"
-	"slices"
 )
 
 // A server decides how much memory a connection to it takes: two bytes of a certificate can become
@@ -20,8 +20,8 @@ import (
 //	a response, until its body is closed  releasingBody, ReadBody
 //
 // A connection may take BytesPerConnection. The rest, its excess, comes from a reserve of the same
-// size for each connection of the pool's limit. Ordinary servers cannot use up the reserve. If
-// others do, the pool closes connections that have an excess: see ConnectionPool.
+// size for each connection of the pool's limit. Many ordinary connections have an excess, but too
+// little to use up the reserve. If others do, the pool closes connections: see firstToFreeLocked.
 //
 // TestRemotePartiesCannotExceedTheirCharge lists everything that a remote party can make a node
 // keep, here and elsewhere, and checks the rates against the heap.
@@ -36,10 +36,20 @@ const (
 	// bytesPerHeaderField is the entry of a field in an http.Header, without its text.
 	bytesPerHeaderField = 160
 	gzipReaderBytes     = 56 << 10
+	// With HTTP/2, one byte can stand for a whole field, until the fields reach
+	// maxResponseHeaderBytes. An unfinished field may have a name and a value of that size.
+	bytesPerHTTP2Field  = 80
+	maxHTTP2FieldsBytes = 40 << 10
+	maxHTTP2TextBytes   = 2 * maxResponseHeaderBytes
+
+	// maxOrdinaryExcess is so low that an account's third of the requests cannot use up the reserve
+	// with ordinary connections.
+	maxOrdinaryExcess = 2 * BytesPerConnection
 )
 
-// errConnectionTooLarge is the error of a request whose connection the pool has closed.
-var errConnectionTooLarge = errors.New("the server's certificates or responses take too much " +
+// ErrConnectionTooLarge is the error of a request whose connection the pool has closed to free
+// memory.
+var ErrConnectionTooLarge = errors.New("the server's certificates or responses take too much " +
 	"memory for this many connections")
 
 // memoryCharge is the part of a connection's memory for which one layer accounts. It is not safe
@@ -49,7 +59,7 @@ type memoryCharge struct {
 	bytes int
 }
 
-// set changes the charge. It returns errConnectionTooLarge if the pool has closed the connection
+// set changes the charge. It returns ErrConnectionTooLarge if the pool has closed the connection
 // to free memory, now or earlier. The caller must then not parse what it has charged for.
 func (c *memoryCharge) set(bytes int) error {
 	if delta := int64(bytes - c.bytes); delta != 0 {
@@ -65,7 +75,7 @@ func (c *memoryCharge) set(bytes int) error {
 // explain returns err, unless the pool has closed the connection to free memory.
 func (c *pooledConn) explain(err error) error {
 	if c.isTooLarge.Load() {
-		return errConnectionTooLarge
+		return ErrConnectionTooLarge
 	}
 	return err
 }
@@ -111,16 +121,26 @@ func (p *ConnectionPool) setExcessLocked(conn *pooledConn, excess int) {
 	p.withExcess[conn] = usage
 }
 
-// firstToFreeLocked returns the connection to close when the reserve is used up.
+// firstToFreeLocked returns the connection to close when the reserve is used up. Those with more
+// than maxOrdinaryExcess go first. In each of the two groups, idle connections go before busy ones,
+// and larger before smaller, except that large ones are taken from the account with the most.
+//
+// No single account can therefore interrupt a request on an ordinary connection. No number of
+// accounts can if that connection's excess is within BytesPerConnection.
 func (p *ConnectionPool) firstToFreeLocked() (first *pooledConn) {
-	var highest [3]int
+	type rank struct{ isLarge, isIdle, accountExcess, excess int }
+	var highest rank
 	for conn, usage := range p.withExcess {
-		rank := [3]int{0, usage.amount, conn.excess}
-		if conn.idleElement != nil {
-			rank[0] = 1
+		r := rank{excess: conn.excess}
+		if conn.excess > maxOrdinaryExcess {
+			r.isLarge, r.accountExcess = 1, usage.amount
 		}
-		if slices.Compare(rank[:], highest[:]) > 0 {
-			first, highest = conn, rank
+		if conn.idleElement != nil {
+			r.isIdle = 1
+		}
+		if cmp.Or(r.isLarge-highest.isLarge, r.isIdle-highest.isIdle,
+			r.accountExcess-highest.accountExcess, r.excess-highest.excess) > 0 {
+			first, highest = conn, r
 		}
 	}
 	return first
@@ -142,13 +162,13 @@ func (c *pooledConn) chargeForProtocol(data []byte) error {
 	var charge int
 	switch received := c.protocol.bytes + len(data); {
 	case c.isHTTP2():
-		// The header of a frame is enough to allocate all of it. One byte can stand for a whole
-		// field, until the fields reach maxResponseHeaderBytes. An unfinished field may have a name
-		// and a value of that size.
+		// The header of a frame is enough to allocate all of it. A buffer may be twice as large as
+		// its content.
 		c.protocol.bytes = received
-		charge = http2Config.MaxReadFrameSize + min(80*received, 40<<10) +
-			2*min(received, 2*maxResponseHeaderBytes)
+		charge = http2Config.MaxReadFrameSize + 2*min(received, maxHTTP2TextBytes) +
+			min(bytesPerHTTP2Field*received, maxHTTP2FieldsBytes)
 	case !c.isReadingBody.Load():
+		// The text is in a line buffer, and in the field that is made of it.
 		c.protocol.bytes = received
 		c.protocol.lines += bytes.Count(data, []byte{'\n'})
 		charge = 3*received + bytesPerHeaderField*c.protocol.lines

@@ -15,6 +15,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -455,25 +456,31 @@ func TestHostileReceiversCostOnlyTheirAccountsConnections(t *testing.T) {
 		w := newWorld(t)
 		const limit = 30
 		w.pool.SetLimit(limit)
-		bystanderDials := 0
+		var bystanderDials atomic.Int32
 		w.serve = func(p *peer) {
-			if p.peekServerName() != "bystander.example.com" {
+			host := p.peekServerName()
+			if strings.HasPrefix(host, "host") {
 				p.stallHandshake(withTimestamps(p.validChain(), 10_000), 10)
 				return
 			}
-			bystanderDials++
+			bystanderDials.Add(1)
 			p.startTLS(chainOf(w.root.leaf(hostNames(300)))) // has an excess too
-			time.Sleep(time.Second)
+			if host == "busy.example.com" {
+				time.Sleep(time.Second)
+			}
 			p.respond(responseOK).respond(responseOK)
 		}
 		var bystander, hostile sync.WaitGroup
-		bystander.Go(func() {
-			for range 2 {
-				if _, err := w.send(w.webhooks, "bystander", "https://bystander.example.com"); err != nil {
-					t.Error(err)
+		for _, host := range []string{"busy", "idle"} {
+			bystander.Go(func() {
+				for range 2 {
+					if _, err := w.send(w.webhooks, "bystander", "https://"+host+".example.com"); err != nil {
+						t.Error(err)
+					}
+					time.Sleep(time.Second)
 				}
-			}
-		})
+			})
+		}
 		errs := make(chan error, limit/3)
 		for i := range limit / 3 {
 			synctest.Wait()
@@ -483,7 +490,7 @@ func TestHostileReceiversCostOnlyTheirAccountsConnections(t *testing.T) {
 			})
 		}
 		synctest.Wait()
-		if charged := w.pool.ChargedBytes(); charged > (limit+limit/3+1)*sink.BytesPerConnection {
+		if charged := w.pool.ChargedBytes(); charged > (limit+limit/3+2)*sink.BytesPerConnection {
 			t.Errorf("the connections take %d KiB", charged>>10)
 		}
 		if len(errs) == 0 {
@@ -498,8 +505,8 @@ func TestHostileReceiversCostOnlyTheirAccountsConnections(t *testing.T) {
 		}
 		bystander.Wait()
 		hostile.Wait()
-		if bystanderDials != 1 {
-			t.Errorf("the bystander needed %d connections, want 1", bystanderDials)
+		if got := bystanderDials.Load(); got != 2 {
+			t.Errorf("the bystander needed %d connections, want 2", got)
 		}
 		w.webhooks.Close()
 		if charged := w.pool.ChargedBytes(); charged != 0 {

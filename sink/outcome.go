@@ -113,7 +113,7 @@ func (c Classification) WithReason(code, text string) Classification {
 func (c Classification) AdjustForMissingResponse(ctx context.Context, err error, timeoutText string) Classification {
 	var netErr net.Error
 	switch {
-	case ctx.Err() == context.Canceled, errors.Is(err, errConnectionTooLarge):
+	case ctx.Err() == context.Canceled, errors.Is(err, ErrConnectionTooLarge):
 		c.BreakerResult = breaker.OutcomeNeutral
 	case ctx.Err() != nil, errors.Is(err, context.DeadlineExceeded), errors.As(err, &netErr) && netErr.Timeout():
 		c.Code, c.Text = "channel_timeout", timeoutText

@@ -322,7 +322,7 @@ func (t *Transport) connectTLS(ctx context.Context, conn *pooledConn, host strin
 	conn.rootCAs = config.RootCAs
 	var err error
 	conn.Conn, err = t.Connect(ctx, conn.origin.address, config.Clone())
-	if err != nil && sessions.wasDiscarded.Load() && ctx.Err() == nil {
+	if err != nil && sessions.wasDiscarded.Load() && ctx.Err() == nil && !conn.isTooLarge.Load() {
 		// Some servers abort a handshake that offers a session, instead of ignoring the offer.
 		config.ClientSessionCache = nil
 		conn.Conn, err = t.Connect(ctx, conn.origin.address, config)

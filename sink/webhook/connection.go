@@ -87,7 +87,8 @@ func (c *Channel) diagnoseHandshakeError(
 	ctx context.Context, address string, config *tls.Config, err error,
 ) error {
 	var certErr *tls.CertificateVerificationError
-	if config.MinVersion == tls.VersionTLS10 || errors.As(err, &certErr) || errors.Is(err, context.DeadlineExceeded) {
+	if config.MinVersion == tls.VersionTLS10 || errors.As(err, &certErr) ||
+		errors.Is(err, context.DeadlineExceeded) || errors.Is(err, sink.ErrConnectionTooLarge) {
 		return err
 	}
 	raw, dialErr := c.dial(ctx, address)
