@@ -122,6 +122,8 @@ func TestRequestsGetDocumentedResponses(t *testing.T) {
 		{name: "in progress", walErr: message.ErrIdempotencyInProgress, body: validMessage, status: 409, code: "in_progress", headers: map[string]string{"Retry-After": "1"}},
 		{name: "mismatch", walErr: message.ErrIdempotencyMismatch, body: validMessage, status: 422, code: "idempotency_mismatch"},
 		{name: "too large for the WAL", walErr: message.ErrTooLarge, body: validMessage, status: 413, code: "too_large"},
+		{name: "too large once it is encoded", status: 413, code: "too_large", body: `{"channel":"whatsapp","to":"+4915112345678",` +
+			`"template":{"name":"n","language":"de","parameters":["` + strings.Repeat("<", 200<<10) + `"]}}`},
 		{name: "upgrade not finalized", walErr: compat.ErrNotFinalized, body: validMessage,
 			status: 403, code: "forbidden"},
 		{name: "storage full", walErr: message.ErrWALFull, body: validMessage, status: 503, code: "storage_full", headers: map[string]string{"Retry-After": "30"}},

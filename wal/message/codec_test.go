@@ -8,6 +8,7 @@ import (
 	"time"
 	"unsafe"
 
+	"github.com/go-json-experiment/json/jsontext"
 	"github.com/google/go-cmp/cmp"
 	"github.com/google/go-cmp/cmp/cmpopts"
 	"pgregory.net/rapid"
@@ -249,5 +250,20 @@ func TestDecodedRecordSharesPayloadMemoryButCopiesAccountID(t *testing.T) {
 	}
 	if r.Account != m.Account || aliasesPayload(r.Account) {
 		t.Errorf("account %q is wrong or aliases the payload", r.Account)
+	}
+}
+
+func TestSizeHintCountsEscapes(t *testing.T) {
+	for _, char := range []string{"a", "<", "&", "\"", "\n", "\x01", "\u2029", "€"} {
+		text := strings.Repeat(char, 10_000)
+		components, _ := jsontext.AppendQuote(nil, text)
+		m := Message{Channel: ChannelWhatsApp, Parts: &ChannelFields{
+			Template:    &Template{Parameters: []string{text}, Components: components},
+			Media:       &WhatsAppMedia{ID: text},
+			Headers:     map[string]string{"a": text},
+			Attachments: []Attachment{{ContentType: text}}}}
+		if size, hint := len(m.AppendEncoded(nil)), m.EncodedSizeHint(); hint < size || hint > size+1000 {
+			t.Errorf("%q: size hint %d for %d bytes", char, hint, size)
+		}
 	}
 }

@@ -85,28 +85,59 @@ func (p *ChannelFields) IsEmpty() bool {
 		len(p.DisplayNames) == 0 && !p.AddUnsubscribeLink && !p.BodyIsJSON
 }
 
-// sizeHint estimates the size of the JSON encoding of p in bytes.
+// sizeHint estimates the size of the JSON encoding of p in bytes, erring on the high side.
 func (p *ChannelFields) sizeHint() int {
 	if p == nil {
 		return 0
 	}
-	n := 500 + len(p.Provider) + len(p.InReplyTo) + len(p.ReplyTo)
-	n += 2*len(p.From) + stringsSizeHint(p.To) + stringsSizeHint(p.CC) + stringsSizeHint(p.BCC)
+	n := 500 + jsonStringsSize(p.Provider, p.InReplyTo, p.ReplyTo, p.From)
+	n += jsonStringsSize(p.To...) + jsonStringsSize(p.CC...) + jsonStringsSize(p.BCC...)
 	if t := p.Template; t != nil {
-		n += len(t.Name) + len(t.Language) + len(t.Components) + stringsSizeHint(t.Parameters)
+		n += jsonStringsSize(t.Name, t.Language) + jsonStringsSize(t.Parameters...)
+		n += len(t.Components) + htmlEscapingBytes(t.Components)
 	}
 	if m := p.Media; m != nil {
-		n += len(m.Type) + len(m.Link) + len(m.ID) + len(m.Caption) + len(m.Filename)
+		n += jsonStringsSize(m.Type, m.Link, m.ID, m.Caption, m.Filename)
 	}
 	for name, value := range p.Headers {
-		n += 6 + len(name) + len(value)
+		n += jsonStringsSize(name, value)
 	}
 	for address, name := range p.DisplayNames {
-		n += 6 + len(address) + 2*len(name) // escaping can double the length of the name
+		n += jsonStringsSize(address, name)
 	}
 	for _, a := range p.Attachments {
-		n += 100 + len(a.Filename) + len(a.ContentType) + len(a.URL) + len(a.ContentID)
+		n += 100 + jsonStringsSize(a.Filename, a.ContentType, a.URL, a.ContentID)
 		n += len(a.Content) * 4 / 3 // the content is encoded as base64
+	}
+	return n
+}
+
+// jsonStringsSize returns the size of valid UTF-8 texts as JSON strings, each with a separator.
+func jsonStringsSize(texts ...string) (n int) {
+	for _, text := range texts {
+		n += len(`"",`) + len(text) + htmlEscapingBytes(text)
+		for i := range len(text) {
+			switch c := text[i]; {
+			case c == '"', c == '\\', c == '\n', c == '\r', c == '\t', c == '\b', c == '\f':
+				n++
+			case c < ' ':
+				n += len(`\u0000`) - 1
+			}
+		}
+	}
+	return n
+}
+
+// htmlEscapingBytes returns the bytes that encoding/json adds to make text safe in HTML. They can
+// make it six times as large.
+func htmlEscapingBytes[T ~string | ~[]byte](text T) (n int) {
+	for i := range len(text) {
+		switch c := text[i]; {
+		case c == '<', c == '>', c == '&':
+			n += len(`\u003c`) - 1
+		case c == 0xe2 && i+2 < len(text) && text[i+1] == 0x80 && text[i+2]&^1 == 0xa8:
+			n += len(`\u2028`) - len("\u2028") // or U+2029
+		}
 	}
 	return n
 }
