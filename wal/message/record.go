@@ -40,6 +40,9 @@ type Record struct {
 	// event to that endpoint. The stores save these messages as separate records. The field is
 	// filled in only when the event is looked up individually.
 	Deliveries []Record
+	// IsContentOmitted means that the message has content that this record lacks; see Envelope.
+	// Such a record must be neither sent to its recipient nor inserted into a store.
+	IsContentOmitted bool `json:"-"`
 }
 
 // AcceptedAt returns the wall clock time at which the message was accepted.
@@ -188,8 +191,7 @@ func (r *Record) MergeReport(report State, now time.Time) State {
 		return r.State
 	}
 	// A response is deleted with the content, so none may be added afterward.
-	hasContent := r.Body != "" || r.Parts != nil
-	if len(explanations) > 0 && hasContent && report.ProviderID == r.ProviderID &&
+	if len(explanations) > 0 && r.HasContent() && report.ProviderID == r.ProviderID &&
 		r.LastAttemptWasAccepted() {
 		s.Attempts = slices.Clone(s.Attempts)
 		s.Attempts[len(s.Attempts)-1].Response = explanations[0].Response
