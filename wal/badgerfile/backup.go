@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
@@ -13,38 +14,60 @@ import (
 	"path/filepath"
 
 	"github.com/dgraph-io/badger/v4"
+	"github.com/dgraph-io/badger/v4/pb"
 	"github.com/dgraph-io/ristretto/v2/z"
+	"google.golang.org/protobuf/proto"
 )
 
-// Backup writes a consistent snapshot of the database to w, in Badger's backup format.
+const (
+	// backupChunkBytes is the size at which Backup writes the entries that it has collected.
+	backupChunkBytes = 1 << 20
+	kvOverheadBytes  = 200 // about the size of a pb.KV
+)
+
+// Backup writes a consistent snapshot of the database to w, in Badger's backup format: lists of
+// keys and values, each preceded by its length. Badger's own Backup is not used, because it reads
+// up to 32 buffers of 16 MiB ahead of a slow writer.
 func (d *DB) Backup(ctx context.Context, w io.Writer) error {
 	if err := d.Acquire(); err != nil {
 		return err
 	}
 	defer d.Release()
-	stream := d.NewStream()
-	stream.LogPrefix = "backup"
-	stream.NumGo = 1 // multiple goroutines would each read a different snapshot
-	out := &contextWriter{ctx: ctx, w: w}
-	_, err := stream.Backup(out, 0)
-	// Prefer out.err. If ctx was canceled, out.err holds the cause of the cancellation, which
-	// Badger's error does not include.
-	return cmp.Or(out.err, err)
-}
-
-// contextWriter is an io.Writer that fails once its context is done.
-type contextWriter struct {
-	ctx context.Context
-	w   io.Writer
-	err error // the first error returned by Write
-}
-
-func (c *contextWriter) Write(p []byte) (n int, err error) {
-	if err = context.Cause(c.ctx); err == nil {
-		n, err = c.w.Write(p)
+	txn := d.NewTransaction(false)
+	defer txn.Discard()
+	it := txn.NewIterator(badger.IteratorOptions{})
+	defer it.Close()
+	var encoded []byte
+	for it.Rewind(); it.Valid(); {
+		list, err := readBackupChunk(it)
+		if err = cmp.Or(context.Cause(ctx), err); err != nil {
+			return err
+		}
+		encoded = binary.LittleEndian.AppendUint64(encoded[:0], uint64(proto.Size(list)))
+		if encoded, err = (proto.MarshalOptions{}).MarshalAppend(encoded, list); err != nil {
+			return err
+		}
+		if _, err := w.Write(encoded); err != nil {
+			return err
+		}
 	}
-	c.err = cmp.Or(c.err, err)
-	return n, err
+	return nil
+}
+
+func readBackupChunk(it *badger.Iterator) (*pb.KVList, error) {
+	list := &pb.KVList{}
+	for size := 0; it.Valid() && size < backupChunkBytes; it.Next() {
+		item := it.Item()
+		value, err := item.ValueCopy(nil)
+		if err != nil {
+			return nil, err
+		}
+		list.Kv = append(list.Kv, &pb.KV{Key: item.KeyCopy(nil), Value: value,
+			UserMeta: []byte{item.UserMeta()}, Version: item.Version(),
+			ExpiresAt: item.ExpiresAt()})
+		size += len(item.Key()) + len(value) + kvOverheadBytes
+	}
+	return list, nil
 }
 
 // createDB creates a database, populates it by calling the fill function, and closes it. createDB
