@@ -16,6 +16,11 @@ import (
 // All methods are safe for concurrent use, and return when ctx is done. They return ErrNotFound for
 // a missing message, and an *UnavailableError if the store is temporarily unavailable and a retry
 // may succeed. Any other error indicates an invalid call or a bug.
+//
+// No method holds more than a small multiple of MaxBatchBytes of stored messages in memory,
+// whatever their number and size; sinktest.RunMemorySuite checks that. Only Get, List,
+// Queue.ReadSubqueues and Queue.MarkDueDeliveriesReady return content. The other methods work with
+// envelopes (see message.Record.Envelope), and may pass envelopes to the StoreHooks.
 type Store interface {
 	// Insert stores a batch of records. Each record is stored atomically and durably. Insert
 	// returns one InsertResult per record, in order. After an error, some records may have been
@@ -33,6 +38,8 @@ type Store interface {
 	// If a new record has a Destination and its status is not final, a delivery is queued for it:
 	// see Queue. A new event is stored together with one message per endpoint, and each of those
 	// messages gets its own delivery: see message.Record.EndpointDeliveries.
+	//
+	// If a record has IsContentOmitted, nothing is stored, and the error is ErrContentOmitted.
 	Insert(ctx context.Context, batch []message.Record) ([]InsertResult, error)
 
 	// ApplyReports merges providers' delivery reports into the messages that the reports are about.
@@ -44,11 +51,14 @@ type Store interface {
 
 	// FinalizeUnreportedMessages gives up waiting for delivery reports. It applies to messages that
 	// were sent before t, and changes and returns at most limit of them. Each message gets the
-	// error code message.CodeNoDeliveryReport, and its status "sent" becomes final.
+	// error code message.CodeNoDeliveryReport, and its status "sent" becomes final. The method
+	// stops early at MaxBatchBytes.
 	FinalizeUnreportedMessages(ctx context.Context, t time.Time, limit int) ([]message.Record, error)
 
 	// UpdateSuppressions changes accounts' suppression lists. In the same transaction, pending
-	// messages to the suppressed addresses get a final status.
+	// messages to the suppressed addresses get a final status. If they are too many for one
+	// transaction, further ones follow before the method returns. After an error, some messages may
+	// therefore still be pending, until the call is repeated.
 	//
 	// maxEntries limits the size of a list, and 0 means no limit. If a limit is set, all entries
 	// must belong to the same account. If the list would exceed the limit, the error is
@@ -97,15 +107,20 @@ type Store interface {
 	// those messages without the event's body.
 	Get(ctx context.Context, account string, id message.ID) (message.Record, error)
 
+	// GetEnvelope is like Get, but returns only the message's envelope.
+	GetEnvelope(ctx context.Context, account string, id message.ID) (message.Record, error)
+
 	// FindByProviderID returns the messages of channel c that have one of the given provider IDs.
-	// An ID can match several messages, because some providers reuse IDs.
+	// An ID can match several messages, because some providers reuse IDs. The newest messages come
+	// first, and the result ends at MaxBatchBytes.
 	FindByProviderID(ctx context.Context, c message.Channel, providerIDs ...string) ([]message.Record, error)
 
-	// List returns a page of the messages that match q, in the order that q specifies.
+	// List returns a page of the messages that match q, in the order that q specifies. The page
+	// ends early at MaxBatchBytes.
 	List(ctx context.Context, q message.Query) (message.Page, error)
 
 	// ListCallbacks returns the status callbacks that report on the given messages, in any order
-	// and without their content.
+	// and without their content. It stops early at MaxBatchBytes.
 	ListCallbacks(ctx context.Context, ids []message.ID) ([]message.Record, error)
 
 	// ResendHistories returns, for each group, a summary of the group's stored resends. The
@@ -287,6 +302,19 @@ var ErrNotFound = message.ErrNotFound
 // ErrPartlyStored is wrapped by an error from Store.Insert if some of the batch's records were
 // stored before the error occurred.
 var ErrPartlyStored = errors.New("part of the batch is stored")
+
+// ErrContentOmitted means that Store.Insert was given an envelope, and so would have lost content.
+var ErrContentOmitted = errors.New("a record lacks its content")
+
+// CheckInsertable returns ErrContentOmitted if a record of the batch has IsContentOmitted.
+func CheckInsertable(batch []message.Record) error {
+	for i := range batch {
+		if batch[i].IsContentOmitted {
+			return fmt.Errorf("insert message %s: %w", batch[i].ID, ErrContentOmitted)
+		}
+	}
+	return nil
+}
 
 // UnavailableError means that the store is temporarily unavailable.
 type UnavailableError struct {

@@ -101,6 +101,17 @@ func (s *Store) Get(ctx context.Context, account string, id message.ID) (
 	return r, err
 }
 
+// GetEnvelope implements sink.Store. It has no RPC of its own.
+func (s *Store) GetEnvelope(
+	ctx context.Context, account string, id message.ID,
+) (message.Record, error) {
+	if s.PickForwarderNode() == 0 {
+		return s.Database.GetEnvelope(ctx, account, id)
+	}
+	r, err := s.Get(ctx, account, id)
+	return r.Envelope(), err
+}
+
 // List implements sink.Store.
 func (s *Store) List(ctx context.Context, q message.Query) (page message.Page, err error) {
 	node := s.PickForwarderNode()

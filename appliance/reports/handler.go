@@ -311,7 +311,7 @@ const (
 	// deliveryReportTimeout is how long to wait for a sent message's delivery report.
 	deliveryReportTimeout      = message.MaxDeliveryReportWait
 	reportTimeoutCheckInterval = time.Minute
-	overdueReportBatchSize     = 500
+	overdueReportBatchSize     = 100 // so few envelopes never reach sink.MaxBatchBytes
 )
 
 // RunTimeoutLoop periodically gives up on delivery reports that have not arrived within

@@ -58,13 +58,14 @@ func (d *Dispatcher) CancelAll(
 func (d *Dispatcher) CancelBatch(
 	ctx context.Context, ids []message.ID,
 ) (canceledIDs []message.ID, _ error) {
-	for batch := range slices.Chunk(ids, sink.PendingBatchSize) {
-		changes, err := d.readAndReviseDeliveries(ctx, batch, reviseToCanceled)
-		if err != nil {
-			return nil, err
-		}
+	collect := func(changes []sink.DeliveryChange) {
 		for _, c := range changes {
 			canceledIDs = append(canceledIDs, c.Record.ID)
+		}
+	}
+	for batch := range slices.Chunk(ids, sink.PendingBatchSize) {
+		if err := d.readAndReviseDeliveries(ctx, batch, reviseToCanceled, collect); err != nil {
+			return nil, err
 		}
 	}
 	return canceledIDs, nil
@@ -149,13 +150,14 @@ func (d *Dispatcher) runBulkUpdate(ctx context.Context, u *bulkUpdate) error {
 		return err
 	}
 	return d.cfg.Queue.VisitPending(ctx, u.filter, func(deliveries []*sink.Delivery) error {
-		changes, err := d.reviseDeliveries(ctx, read, deliveries, u.revise)
-		if err != nil {
-			return err
-		}
 		var counts message.CancelCounts
-		for i := range changes {
-			counts.Count(&changes[i].State)
+		count := func(changes []sink.DeliveryChange) {
+			for i := range changes {
+				counts.Count(&changes[i].State)
+			}
+		}
+		if err := d.reviseDeliveries(ctx, read, deliveries, u.revise, count); err != nil {
+			return err
 		}
 		u.onBatchRecorded(counts)
 		return beginBatch()
@@ -178,26 +180,31 @@ func (d *Dispatcher) endStoreOp(op *inFlightStoreOp) {
 // and passes them to reviseDeliveries.
 func (d *Dispatcher) readAndReviseDeliveries(
 	ctx context.Context, ids []message.ID, revise updateDeliveryFunc,
-) ([]sink.DeliveryChange, error) {
-	read := d.beginStoreOp()
-	defer d.endStoreOp(read)
-	deliveries, err := d.cfg.Queue.FindOwnedDeliveries(ctx, ids)
-	if err != nil {
-		return nil, err
+	onRecorded func([]sink.DeliveryChange),
+) (err error) {
+	for len(ids) > 0 && err == nil {
+		var deliveries []*sink.Delivery
+		read := d.beginStoreOp()
+		deliveries, ids, err = d.cfg.Queue.FindOwnedDeliveries(ctx, ids)
+		if err == nil {
+			err = d.reviseDeliveries(ctx, read, deliveries, revise, onRecorded)
+		}
+		d.endStoreOp(read)
 	}
-	return d.reviseDeliveries(ctx, read, deliveries, revise)
+	return err
 }
 
 // reviseDeliveries applies revise to the deliveries that the store operation read has returned,
-// records the changes, and returns the changes. For a delivery with an attempt in flight, revise is
-// postponed until the attempt has ended. A delivery that has changed since read began is read
-// again, because the message may have been sent or canceled in the meantime. If another caller has
-// reserved a delivery, reviseDeliveries waits for that reservation to end and reads the delivery
-// again.
+// records the changes, and passes them to onRecorded. For a delivery with an attempt in flight,
+// revise is postponed until the attempt has ended. A delivery that has changed since read began is
+// read again, because the message may have been sent or canceled in the meantime. If another caller
+// has reserved a delivery, reviseDeliveries waits for that reservation to end and reads the
+// delivery again.
 func (d *Dispatcher) reviseDeliveries(
 	ctx context.Context, read *inFlightStoreOp, deliveries []*sink.Delivery,
-	revise updateDeliveryFunc,
-) (batch []sink.DeliveryChange, _ error) {
+	revise updateDeliveryFunc, onRecorded func([]sink.DeliveryChange),
+) error {
+	var batch []sink.DeliveryChange
 	var staleIDs []message.ID
 	var otherReservations []<-chan struct{}
 	d.mu.Lock()
@@ -220,21 +227,18 @@ func (d *Dispatcher) reviseDeliveries(
 	}
 	d.mu.Unlock()
 	if err := d.recordReservedChanges(ctx, batch); err != nil {
-		return nil, err
+		return err
 	}
-	if len(staleIDs) == 0 {
-		return batch, nil
-	}
+	onRecorded(batch)
 	// This caller's own reservations have ended, so two callers cannot wait for each other.
 	for _, ended := range otherReservations {
 		select {
 		case <-ended:
 		case <-ctx.Done():
-			return batch, context.Cause(ctx)
+			return context.Cause(ctx)
 		}
 	}
-	laterChanges, err := d.readAndReviseDeliveries(ctx, staleIDs, revise)
-	return append(batch, laterChanges...), err
+	return d.readAndReviseDeliveries(ctx, staleIDs, revise, onRecorded)
 }
 
 // recordReservedChanges records changes in one transaction, and ends the reservations that

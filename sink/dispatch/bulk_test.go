@@ -195,3 +195,24 @@ func TestCancelAllCancelsMessageThatAnotherUpdateIsChanging(t *testing.T) {
 		}
 	})
 }
+
+// A change that makes a delivery ready has only the delivery's envelope.
+func TestChangedDeliveriesAreSentWithTheirContent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel := newFakeStore().queueForNewProcess(1, 7), newDeferringChannel()
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
+		defer h.stop()
+		records := newWebhooks("acme", "changed", 1)
+		records[0].Body = "content"
+		queue.insert(true, records...)
+		time.Sleep(time.Minute)
+		channel.setHandler(nil)
+		if err := h.DestinationChanged(t.Context(), "acme", records[0].Destination); err != nil {
+			t.Fatal(err)
+		}
+		synctest.Wait()
+		if got := channel.acceptedMessageBodies(); len(got) != 1 || got[0] != "content" {
+			t.Errorf("sent the bodies %q at once, want the message's", got)
+		}
+	})
+}

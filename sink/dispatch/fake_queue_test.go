@@ -289,7 +289,7 @@ func (q *fakeQueue) ListExpired(ctx context.Context, limit int) (deliveries []*s
 	defer q.mu.Unlock()
 	for _, row := range q.rows {
 		if q.ownersByQueue[row.delivery.Queue] == q && !row.delivery.ExpiresAt.IsZero() && !time.Now().Before(row.delivery.ExpiresAt) && len(deliveries) < limit {
-			deliveries = append(deliveries, q.copyDelivery(row))
+			deliveries = append(deliveries, q.copyEnvelope(row))
 		}
 	}
 	return deliveries, nil
@@ -315,8 +315,13 @@ func (q *fakeQueue) VisitPending(ctx context.Context, filter sink.PendingFilter,
 	return nil
 }
 
-func (q *fakeQueue) FindOwnedDeliveries(ctx context.Context, ids []message.ID) ([]*sink.Delivery, error) {
-	return q.findOwned(ctx, func(row *deliveryRow) bool { return slices.Contains(ids, row.delivery.Record.ID) })
+func (q *fakeQueue) FindOwnedDeliveries(
+	ctx context.Context, ids []message.ID,
+) ([]*sink.Delivery, []message.ID, error) {
+	found, err := q.findOwned(ctx, func(row *deliveryRow) bool {
+		return slices.Contains(ids, row.delivery.Record.ID)
+	})
+	return found, nil, err
 }
 
 func (q *fakeQueue) findOwned(ctx context.Context, match func(*deliveryRow) bool) (found []*sink.Delivery, _ error) {
@@ -327,10 +332,16 @@ func (q *fakeQueue) findOwned(ctx context.Context, match func(*deliveryRow) bool
 	defer q.mu.Unlock()
 	for _, row := range q.rows {
 		if q.ownersByQueue[row.delivery.Queue] == q && match(row) {
-			found = append(found, q.copyDelivery(row))
+			found = append(found, q.copyEnvelope(row))
 		}
 	}
 	return found, nil
+}
+
+func (q *fakeQueue) copyEnvelope(row *deliveryRow) *sink.Delivery {
+	d := q.copyDelivery(row)
+	d.Record = d.Record.Envelope()
+	return d
 }
 
 func (q *fakeQueue) RecordChanges(ctx context.Context, changes []sink.DeliveryChange) error {
@@ -403,7 +414,7 @@ func (q *fakeQueue) FindDelivery(ctx context.Context, id message.ID) (*sink.Deli
 	if row == nil {
 		return nil, 0, sink.ErrNotFound
 	}
-	return q.copyDelivery(row), q.ownersByQueue[row.delivery.Queue].node, nil
+	return q.copyEnvelope(row), q.ownersByQueue[row.delivery.Queue].node, nil
 }
 
 func (q *fakeQueue) Backlog(context.Context) ([]sink.Backlog, bool, error) { return nil, false, nil }

@@ -68,7 +68,7 @@ func (c *backlogCounter) countDeferred(subqueue sink.Subqueue, id message.ID) {
 	group := c.groupFor(subqueue)
 	group.DeferredCount++
 	if !subqueue.IsRetry {
-		if r, ok := c.readMessage(id); !ok || r.Status == message.Scheduled {
+		if r, ok := c.readEnvelope(id); !ok || r.Status == message.Scheduled {
 			group.ScheduledCount++
 			return
 		}
@@ -77,18 +77,18 @@ func (c *backlogCounter) countDeferred(subqueue sink.Subqueue, id message.ID) {
 }
 
 func (c *backlogCounter) firstDueAt(id message.ID) time.Time {
-	if r, ok := c.readMessage(id); ok && r.SendAt.After(id.Time()) {
+	if r, ok := c.readEnvelope(id); ok && r.SendAt.After(id.Time()) {
 		return r.SendAt
 	}
 	return id.Time()
 }
 
-func (c *backlogCounter) readMessage(id message.ID) (r record, ok bool) {
+func (c *backlogCounter) readEnvelope(id message.ID) (r record, ok bool) {
 	if c.readCount == maxBacklogMessageReads {
 		return r, false
 	}
 	c.readCount++
-	r, err := c.snap.readMessage(id)
+	r, err := c.snap.readEnvelope(id)
 	return r, err == nil
 }
 

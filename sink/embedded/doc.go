@@ -10,6 +10,7 @@
 //	format.go       the encoding of keys, values and blocks
 //	index.go        the index keys that are derived from a message
 //	read.go         snapshots, lookups and lists
+//	budget.go       the byte limit of a read, and loading content
 //	writer.go       the write lock, transactions, state changes and their side effects
 //	insert.go       inserts from the WAL, idempotency keys
 //	queue.go        the delivery queue
@@ -86,6 +87,12 @@
 // Whatever an account can trigger reads only keys that start with its own prefix, or that belong to
 // its own messages. An iterator must be limited to that prefix too, because Badger reads ahead and
 // silently skips any number of tombstones. sinktest.RunIsolationSuite checks every such operation.
+//
+// # Memory
+//
+// Reading a message decompresses its block, but decodes only its envelope. Only
+// snapshot.loadContent decodes the content, and it takes a byte limit. A change of state has a key
+// of its own, so writing a changed envelope back cannot lose content.
 //
 // # Crash safety
 //

@@ -156,7 +156,7 @@ func (e *Export) ReadMessages(
 ) (sink.ImportBatch, []message.ID, error) {
 	batch, err := e.readBatch(ctx, func(b *exportBatch) (err error) {
 		for ; len(ids) > 0 && !b.isFull() && err == nil; ids = ids[1:] {
-			err = b.addMessage(b.snap.readMessage(ids[0]))
+			err = b.addMessage(b.snap.readWholeMessage(ids[0]))
 		}
 		return err
 	})
@@ -240,9 +240,8 @@ func (b *exportBatch) addKeyHolders(item *badger.Item) error {
 	for _, entry := range entries {
 		b.byteCount += len(entry.recordData)
 		// A duplicate has that status from the start. ReadHistory logs undecodable messages.
-		r, err := decodeRecord(entry.id, entry.recordData)
+		r, err := decodeEnvelope(entry.id, entry.recordData)
 		if err == nil && r.IdempotencyKey != "" && r.DuplicateOf.IsZero() {
-			r.Message = r.WithoutContent()
 			b.KeyHolders = append(b.KeyHolders, r.Record)
 		}
 	}
@@ -250,17 +249,17 @@ func (b *exportBatch) addKeyHolders(item *badger.Item) error {
 }
 
 func (b *exportBatch) addDelivery(item *badger.Item) error {
-	r, err := b.snap.readMessage(idFromKey(item.Key()))
+	r, err := b.snap.readWholeMessage(idFromKey(item.Key()))
 	if err = b.addMessage(r, err); err != nil || r.EventID.IsZero() {
 		return err
 	}
-	return b.addMessage(b.snap.readMessage(r.EventID))
+	return b.addMessage(b.snap.readWholeMessage(r.EventID))
 }
 
 func (b *exportBatch) addBlock(item *badger.Item) error {
 	entries, err := readBlock(item)
 	for i := 0; i < len(entries) && err == nil; i++ {
-		err = b.addMessage(decodeBlockEntry(b.snap.txn, entries[i]))
+		err = b.addMessage(b.snap.readWholeMessage(entries[i].id))
 	}
 	return err
 }

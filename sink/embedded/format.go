@@ -278,8 +278,25 @@ func appendMutableState(dst []byte, r *record) []byte {
 	return binary.AppendVarint(dst, int64(r.expiresAt))
 }
 
-// decodeRecord decodes the output of appendRecord. The record does not alias data.
-func decodeRecord(id message.ID, data []byte) (r record, err error) {
+// decodeEnvelope decodes the output of appendRecord, except for the content. The record does not
+// alias data.
+func decodeEnvelope(id message.ID, data []byte) (record, error) {
+	r, encodedMessage, err := decodeRecordHeader(id, data)
+	if err == nil {
+		err = r.DecodeEnvelope(encodedMessage)
+	}
+	if err != nil {
+		return record{}, corruptMessageError(id, err)
+	}
+	return r, nil
+}
+
+func corruptMessageError(id message.ID, err error) error {
+	return fmt.Errorf("%w message %s: %w", badgerfile.ErrCorrupt, id, err)
+}
+
+// decodeRecordHeader decodes what precedes the message in the output of appendRecord.
+func decodeRecordHeader(id message.ID, data []byte) (r record, encodedMessage []byte, err error) {
 	dec := decoder{unreadBytes: data}
 	r.ID, r.Seq = id, uint64(dec.readVarint())
 	if clockOffset := dec.readVarint(); clockOffset != 0 {
@@ -289,13 +306,7 @@ func decodeRecord(id message.ID, data []byte) (r record, err error) {
 		r.AcceptanceTime.Wall = int64(id.UnixMilli()) - clockOffset
 	}
 	err = decodeMutableState(&r, dec.readBytes())
-	if err == nil {
-		r.Message, err = message.Decode(dec.unreadBytes)
-	}
-	if err != nil {
-		return record{}, fmt.Errorf("%w message %s: %w", badgerfile.ErrCorrupt, id, err)
-	}
-	return r, nil
+	return r, dec.unreadBytes, err
 }
 
 func decodeMutableState(r *record, data []byte) (err error) {

@@ -43,7 +43,12 @@ func TestChecksumDetectsCorruption(t *testing.T) {
 				if err != nil {
 					return record{}, err
 				}
-				return decodeRecord(blockEntries[0].id, blockEntries[0].recordData)
+				entry := blockEntries[0]
+				decoded, encodedMessage, err := decodeRecordHeader(entry.id, entry.recordData)
+				if err == nil {
+					decoded.Message, err = message.Decode(encodedMessage)
+				}
+				return decoded, err
 			}},
 			{messageStateKey(r.ID), appendMutableState(nil, &r), func(data []byte) (record, error) {
 				decodedRecord := r
@@ -94,7 +99,8 @@ func FuzzBlock(f *testing.F) {
 			return
 		}
 		for _, item := range block {
-			if got, err := decodeRecord(item.id, item.recordData); err == nil && got.ID != item.id {
+			got, err := decodeEnvelope(item.id, item.recordData)
+			if err == nil && got.ID != item.id {
 				t.Errorf("decoded %v", got.ID)
 			}
 		}

@@ -14,6 +14,9 @@ import (
 // Insert implements sink.Store. A batch is normally written in one transaction with one sync. A
 // batch that exceeds Badger's transaction limit of about 2 MiB is split into several transactions.
 func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
+	if err := sink.CheckInsertable(batch); err != nil {
+		return nil, err
+	}
 	results := make([]sink.InsertResult, len(batch))
 	partlyStored := false
 	err := s.update(ctx, "insert", func(w *writer) (err error) {
@@ -59,7 +62,7 @@ func (s *Store) insertOne(
 	r.State = sink.InitialStoredState(&r.Record, now)
 	if !keyOwner.IsZero() {
 		outcome = sink.InsertDuplicateKey
-		original, err := w.readMessage(keyOwner)
+		original, err := w.readEnvelope(keyOwner)
 		// If the original message cannot be read, assume that the payloads are the same.
 		samePayload := err != nil || original.Fingerprint == r.Fingerprint
 		r.MarkDuplicate(keyOwner, samePayload)
@@ -84,6 +87,7 @@ func (s *Store) insertOne(
 		return sink.InsertResult{}, err
 	}
 	w.addMessage(encoded)
+	w.insertedRecordsByID[r.ID] = r
 	if isCorrupt(lookupErr) {
 		// The store already has the message, but the stored copy is corrupt, so the copy from the
 		// WAL replaces it. Keep the replacement out of the block that the batch's other messages
@@ -117,7 +121,7 @@ func (s *Store) findExistingRecord(w *writer, id message.ID) (record, error) {
 		*highestStoredID = id
 		return record{}, sink.ErrNotFound
 	}
-	r, err := w.readMessage(id)
+	r, err := w.readEnvelope(id)
 	if isCorrupt(err) {
 		s.logger.Error("Replacing a corrupt message with its copy from the WAL.",
 			"err", err)

@@ -56,11 +56,7 @@ func (s *Store) visitKeyRange(
 		if err != nil {
 			return err
 		}
-		deliveries, err := s.FindOwnedDeliveries(ctx, ids)
-		if err == nil && len(deliveries) > 0 {
-			err = visit(deliveries)
-		}
-		if err != nil {
+		if err := sink.VisitOwnedDeliveries(ctx, s, ids, visit); err != nil {
 			return err
 		}
 		from = nextKey
@@ -71,28 +67,32 @@ func (s *Store) visitKeyRange(
 // FindOwnedDeliveries implements sink.Queue.
 func (s *Store) FindOwnedDeliveries(
 	ctx context.Context, ids []message.ID,
-) (deliveries []*sink.Delivery, err error) {
+) (deliveries []*sink.Delivery, rest []message.ID, err error) {
 	if len(ids) == 0 {
-		return nil, nil
+		return nil, nil, nil
 	}
 	now := s.cfg.Now().Node
 	err = s.withSnapshot(ctx, "find_deliveries", func(snap *snapshot) error {
-		readRecord := withEventContent(snap.readMessage)
-		for _, id := range ids {
-			r, err := readRecord(id)
+		budget := readBudget(sink.MaxBatchBytes)
+		for i, id := range ids {
+			r, err := snap.readEnvelope(id)
 			switch err = s.treatCorruptAsNotFound(err); {
-			case err == nil && r.needsDelivery():
-				deliveries = append(deliveries, s.newDelivery(&r, now))
 			case err != nil && !errors.Is(err, sink.ErrNotFound):
 				return err
+			case err != nil, !r.needsDelivery():
+			case budget.charge(&r) != nil:
+				rest = ids[i:]
+				return nil
+			default:
+				deliveries = append(deliveries, s.newDelivery(&r, now))
 			}
 		}
 		return nil
 	})
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
-	return deliveries, nil
+	return deliveries, rest, nil
 }
 
 // maxDeliveriesSortedForList limits how many deliveries scanDeliveries sorts in memory.

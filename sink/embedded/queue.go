@@ -122,14 +122,15 @@ func (s *Store) ReadSubqueues(
 	ctx context.Context, cursors []sink.SubqueueCursor, maxBytes int,
 ) (deliveries []*sink.Delivery, isCut bool, err error) {
 	now := s.cfg.Now().Node
-	totalBytes := 0
 	add := func(r *record) error {
-		totalBytes += r.EncodedSizeHint()
 		deliveries = append(deliveries, s.newDelivery(r, now))
 		return nil
 	}
 	err = s.withSnapshot(ctx, "read_queue", func(snap *snapshot) error {
-		readRecord := withEventContent(snap.readMessage)
+		budget := readBudget(maxBytes)
+		readRecord := func(id message.ID) (record, error) {
+			return snap.readForSending(snap.txn, id, &budget)
+		}
 		for _, cursor := range cursors {
 			prefix := deliverySubqueueKeyPrefix(cursor.Subqueue)
 			// The final zero byte makes the scan start after the cursor's own key.
@@ -139,10 +140,6 @@ func (s *Store) ReadSubqueues(
 				if len(deliveries) >= maxFoundCount {
 					break
 				}
-				if totalBytes >= maxBytes {
-					isCut = true
-					return nil
-				}
 				ids := []message.ID{idFromKey(item.Key())}
 				if err := s.forEachIndexedMessage(ctx, ids, readRecord, add); err != nil {
 					return fmt.Errorf("read delivery: %w", err)
@@ -151,24 +148,8 @@ func (s *Store) ReadSubqueues(
 		}
 		return nil
 	})
+	isCut, err = wasCut(err)
 	return deliveries, isCut, err
-}
-
-// withEventContent wraps a function that reads a message. The delivery of an event to an endpoint
-// is stored without the event's content. For such a message, the wrapper also reads the event and
-// copies the content into the returned record.
-func withEventContent(
-	readRecord func(message.ID) (record, error),
-) func(message.ID) (record, error) {
-	return func(id message.ID) (record, error) {
-		r, err := readRecord(id)
-		if err != nil || r.EventID.IsZero() {
-			return r, err
-		}
-		event, err := readRecord(r.EventID)
-		r.CopyEventContent(&event.Message)
-		return r, err
-	}
 }
 
 // newDelivery converts a pending message to a sink.Delivery. now is the current time on the node's
@@ -192,8 +173,11 @@ func (s *Store) MarkDueDeliveriesReady(
 		from := timeIndexKey(
 			keyPrefixDeferredDelivery, message.NodeInstant(s.earliestDueAt.Load()), message.ID{})
 		dueIDs, nextDueIn = listDueMessageIDs(ctx, w.snapshot.txn, from, now, limit)
-		readRecord := withEventContent(w.readMessage)
-		isCut, err := s.forEachMessageInBatch(ctx, dueIDs, readRecord, func(r *record) error {
+		budget := readBudget(sink.MaxBatchBytes)
+		readRecord := func(id message.ID) (record, error) {
+			return w.snapshot.readForSending(w.txn, id, &budget) // w.txn changes with each commit
+		}
+		err := s.forEachIndexedMessage(ctx, dueIDs, readRecord, func(r *record) error {
 			if len(readyDeliveries) == 0 {
 				s.earliestDueAt.Store(int64(r.dueAt))
 			}
@@ -209,6 +193,7 @@ func (s *Store) MarkDueDeliveriesReady(
 			readyDeliveries = append(readyDeliveries, s.newDelivery(r, now))
 			return err
 		})
+		isCut, err := wasCut(err)
 		if isCut {
 			nextDueIn = 0
 		}
@@ -228,36 +213,17 @@ func (s *Store) ListExpired(
 	now := s.cfg.Now().Node
 	err = s.withSnapshot(ctx, "list_expired", func(snap *snapshot) error {
 		ids, _ := listDueMessageIDs(ctx, snap.txn, []byte{keyPrefixDeliveryExpiry}, now, limit)
-		readWithContent := withEventContent(snap.readMessage)
-		_, err := s.forEachMessageInBatch(ctx, ids, readWithContent, func(r *record) error {
-			deliveries = append(deliveries, s.newDelivery(r, now))
-			return nil
+		budget := readBudget(sink.MaxBatchBytes)
+		return s.forEachIndexedMessage(ctx, ids, snap.readEnvelope, func(r *record) error {
+			err := budget.charge(r)
+			if err == nil {
+				deliveries = append(deliveries, s.newDelivery(r, now))
+			}
+			return err
 		})
-		return err
 	})
+	_, err = wasCut(err)
 	return deliveries, err
-}
-
-// forEachMessageInBatch is like forEachIndexedMessage, but stops at sink.MaxBatchBytes. isCut says
-// whether it has left out some of the IDs.
-func (s *Store) forEachMessageInBatch(
-	ctx context.Context, ids []message.ID, read func(message.ID) (record, error),
-	visit func(*record) error,
-) (isCut bool, _ error) {
-	totalBytes := 0
-	measureAndVisit := func(r *record) error {
-		totalBytes += r.EncodedSizeHint()
-		return visit(r)
-	}
-	for id := range slices.Chunk(ids, 1) {
-		if totalBytes >= sink.MaxBatchBytes {
-			return true, nil
-		}
-		if err := s.forEachIndexedMessage(ctx, id, read, measureAndVisit); err != nil {
-			return false, err
-		}
-	}
-	return false, nil
 }
 
 // RecordChanges implements sink.Queue.
@@ -265,7 +231,7 @@ func (s *Store) RecordChanges(ctx context.Context, changes []sink.DeliveryChange
 	return s.update(ctx, "record_outcomes", func(w *writer) error {
 		for i := range changes {
 			c := &changes[i]
-			r, err := w.readMessage(c.Record.ID)
+			r, err := w.readEnvelope(c.Record.ID)
 			if err = s.treatCorruptAsNotFound(err); errors.Is(err, sink.ErrNotFound) {
 				continue // the message was deleted by retention, or is corrupt
 			}
@@ -302,7 +268,7 @@ func (s *Store) FindDelivery(
 	ctx context.Context, id message.ID,
 ) (d *sink.Delivery, node uint16, err error) {
 	err = s.withSnapshot(ctx, "find_delivery", func(snap *snapshot) error {
-		r, err := withEventContent(snap.readMessage)(id)
+		r, err := snap.readEnvelope(id)
 		if err == nil && !r.needsDelivery() {
 			err = sink.ErrNotFound
 		}

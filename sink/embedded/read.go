@@ -109,8 +109,8 @@ func searchBlock(block []blockEntry, id message.ID) (blockEntry, bool) {
 	return block[index], true
 }
 
-// readMessage returns a message with its current state, or sink.ErrNotFound.
-func (snap *snapshot) readMessage(id message.ID) (record, error) {
+// readEnvelope returns a message's envelope with its current state, or sink.ErrNotFound.
+func (snap *snapshot) readEnvelope(id message.ID) (record, error) {
 	item, err := snap.findBlockEntry(id)
 	if err != nil {
 		return record{}, err
@@ -118,10 +118,10 @@ func (snap *snapshot) readMessage(id message.ID) (record, error) {
 	return decodeBlockEntry(snap.txn, item)
 }
 
-// decodeBlockEntry decodes a message from its entry in a block, and gives the message its current
+// decodeBlockEntry decodes an envelope from its entry in a block, and gives the message its current
 // state.
 func decodeBlockEntry(txn *badger.Txn, item blockEntry) (record, error) {
-	r, err := decodeRecord(item.id, item.recordData)
+	r, err := decodeEnvelope(item.id, item.recordData)
 	if err != nil {
 		return r, err
 	}
@@ -306,11 +306,23 @@ func listDueMessageIDs(
 
 // Get implements sink.Store. If the message exists but cannot be read, the error wraps
 // badgerfile.ErrCorrupt.
-func (d *database) Get(
+func (d *database) Get(ctx context.Context, account string, id message.ID) (message.Record, error) {
+	return d.get(ctx, account, id, (*snapshot).readWholeMessage)
+}
+
+// GetEnvelope implements sink.Store. Its errors are those of Get.
+func (d *database) GetEnvelope(
 	ctx context.Context, account string, id message.ID,
+) (message.Record, error) {
+	return d.get(ctx, account, id, (*snapshot).readEnvelope)
+}
+
+func (d *database) get(
+	ctx context.Context, account string, id message.ID,
+	read func(*snapshot, message.ID) (record, error),
 ) (m message.Record, err error) {
 	err = d.withSnapshot(ctx, "get", func(snap *snapshot) error {
-		found, err := snap.readMessage(id)
+		found, err := read(snap, id)
 		if err == nil && account != "" && found.Account != account {
 			err = sink.ErrNotFound
 		}
@@ -322,8 +334,24 @@ func (d *database) Get(
 	return m, err
 }
 
-// scanNewestFirst iterates over the block items under prefix with first ≤ ID < end, newest first.
-// It logs and skips unreadable blocks.
+// appendEntriesInRange appends the items with first ≤ ID < end of a block under prefix. The entries
+// of messages get only their ID, because a time bucket can hold any number of large messages.
+func appendEntriesInRange(
+	dst, items []blockEntry, prefix []byte, first, end message.ID,
+) []blockEntry {
+	for _, item := range items {
+		if prefix[0] == keyPrefixMessage {
+			item.recordData = nil
+		}
+		if item.id.Compare(first) >= 0 && item.id.Compare(end) < 0 {
+			dst = append(dst, item)
+		}
+	}
+	return dst
+}
+
+// scanNewestFirst iterates over the block items under prefix with first ≤ ID < end, newest first;
+// see appendEntriesInRange. It logs and skips unreadable blocks.
 func (d *database) scanNewestFirst(
 	ctx context.Context, snap *snapshot, prefix []byte, first, end message.ID,
 ) iter.Seq[blockEntry] {
@@ -357,11 +385,7 @@ func (d *database) scanNewestFirst(
 			}
 			items, err := verifyAndDecodeBlock(key, value)
 			_ = d.treatCorruptAsNotFound(err)
-			for _, item := range items {
-				if item.id.Compare(first) >= 0 && item.id.Compare(end) < 0 {
-					bufferedItems = append(bufferedItems, item)
-				}
-			}
+			bufferedItems = appendEntriesInRange(bufferedItems, items, prefix, first, end)
 			slices.SortFunc(bufferedItems, func(a, b blockEntry) int { return b.id.Compare(a.id) })
 			// A message that was reinserted from the WAL may be in two blocks.
 			sameID := func(a, b blockEntry) bool { return a.id == b.id }
@@ -401,11 +425,7 @@ func (d *database) scanOldestFirst(
 			}
 			items, err := readBlock(block)
 			_ = d.treatCorruptAsNotFound(err)
-			for _, item := range items {
-				if item.id.Compare(first) >= 0 && item.id.Compare(end) < 0 {
-					bucketItems = append(bucketItems, item)
-				}
-			}
+			bucketItems = appendEntriesInRange(bucketItems, items, prefix, first, end)
 		}
 		yieldBucket()
 	}
@@ -448,6 +468,26 @@ func (d *database) List(ctx context.Context, q message.Query) (page message.Page
 				candidates, mayMatch = deliveries, func([]byte) bool { return true }
 			}
 		}
+		budget := readBudget(sink.MaxBatchBytes)
+		add := func(r *record) (err error) {
+			switch {
+			case !q.Matches(&r.Record):
+				return nil
+			case len(page.Records) == q.Limit, budget.isSpent():
+				page.Next = page.Records[len(page.Records)-1].ID
+				return nil
+			case q.OmitContent:
+				r.Parts, r.IsContentOmitted = nil, true
+				err = budget.charge(r)
+			default:
+				*r, err = snap.loadContent(snap.txn, r.ID, &budget)
+			}
+			if err = d.treatCorruptAsNotFound(err); errors.Is(err, sink.ErrNotFound) {
+				return nil
+			}
+			page.Records = append(page.Records, r.Record)
+			return err
+		}
 		start, scanned := time.Now(), 0
 		for item := range candidates {
 			scanned++
@@ -456,20 +496,7 @@ func (d *database) List(ctx context.Context, q message.Query) (page message.Page
 			}
 			var err error
 			if mayMatch(item.recordData) {
-				ids := []message.ID{item.id}
-				err = d.forEachIndexedMessage(ctx, ids, snap.readMessage, func(r *record) error {
-					switch {
-					case !q.Matches(&r.Record):
-					case len(page.Records) == q.Limit:
-						page.Next = page.Records[q.Limit-1].ID
-					case q.OmitContent:
-						r.Message = r.Message.WithoutContent()
-						fallthrough
-					default:
-						page.Records = append(page.Records, r.Record)
-					}
-					return nil
-				})
+				err = d.forEachIndexedMessage(ctx, []message.ID{item.id}, snap.readEnvelope, add)
 			}
 			if err != nil || !page.Next.IsZero() {
 				return err
@@ -491,6 +518,7 @@ func (d *database) ListCallbacks(
 	err = d.withSnapshot(ctx, "list_callbacks", func(snap *snapshot) error {
 		it := snap.txn.NewIterator(badger.IteratorOptions{Prefix: []byte{keyPrefixClientRef}})
 		defer it.Close()
+		budget := readBudget(sink.MaxBatchBytes)
 		for _, id := range ids {
 			var candidateIDs []message.ID
 			ref := id.String()
@@ -499,20 +527,23 @@ func (d *database) ListCallbacks(
 				candidateIDs = append(candidateIDs, idFromKey(it.Item().Key()))
 			}
 			add := func(r *record) error {
-				if r.IsCallback && r.ClientRef == ref {
-					r.Message = r.Message.WithoutContent()
+				if !r.IsCallback || r.ClientRef != ref {
+					return nil
+				}
+				err := budget.charge(r)
+				if err == nil {
 					callbacks = append(callbacks, r.Record)
 				}
-				return nil
+				return err
 			}
-			err := d.forEachIndexedMessage(ctx, candidateIDs, snap.readMessage, add)
+			err := d.forEachIndexedMessage(ctx, candidateIDs, snap.readEnvelope, add)
 			if err != nil {
 				return err
 			}
 		}
 		return nil
 	})
-	if err != nil {
+	if _, err = wasCut(err); err != nil {
 		return nil, fmt.Errorf("list callbacks: %w", err)
 	}
 	return callbacks, nil
@@ -527,7 +558,7 @@ func (d *database) ResendHistories(
 		for i, group := range groups {
 			for item := range scanPrefix(ctx, snap.txn, resendGroupKeyPrefix(group), nil) {
 				ids := []message.ID{idFromKey(item.Key())}
-				err := d.forEachIndexedMessage(ctx, ids, snap.readMessage, func(r *record) error {
+				err := d.forEachIndexedMessage(ctx, ids, snap.readEnvelope, func(r *record) error {
 					if r.ResendGroup() == group {
 						histories[i].Add(&r.Record)
 					}

@@ -72,7 +72,7 @@ func (s *Store) findMessageForReport(
 		candidates = idsWithPrefix(ctx, w.snapshot.txn, prefix)
 	}
 	for _, id := range candidates {
-		r, err := w.readMessage(id)
+		r, err := w.readEnvelope(id)
 		idMatches := id == report.ID || r.ProviderID == report.ProviderID
 		if err == nil && idMatches && r.Channel == report.Channel {
 			return r, nil
@@ -94,15 +94,22 @@ func (d *database) FindByProviderID(
 			prefix := keyPrefixWithNameHash(keyPrefixProviderID, c, providerID)
 			ids = append(ids, idsWithPrefix(ctx, snap.txn, prefix)...)
 		}
-		return d.forEachIndexedMessage(ctx, ids, snap.readMessage, func(r *record) error {
+		slices.SortFunc(ids, func(a, b message.ID) int { return b.Compare(a) })
+		budget := readBudget(sink.MaxBatchBytes)
+		return d.forEachIndexedMessage(ctx, ids, snap.readEnvelope, func(r *record) error {
 			// The index holds only hashes of provider IDs, and may be out of date. Check the
 			// provider ID in the record itself.
-			if r.Channel == c && slices.Contains(providerIDs, r.ProviderID) {
+			if r.Channel != c || !slices.Contains(providerIDs, r.ProviderID) {
+				return nil
+			}
+			err := budget.charge(r)
+			if err == nil {
 				records = append(records, r.Record)
 			}
-			return nil
+			return err
 		})
 	})
+	_, err = wasCut(err)
 	return records, err
 }
 
@@ -159,11 +166,17 @@ func (s *Store) FinalizeUnreportedMessages(
 		cutoff := message.NodeInstant(t.UnixMilli()) - 1
 		ids, _ := listDueMessageIDs(
 			ctx, w.snapshot.txn, []byte{keyPrefixAwaitingReport}, cutoff, limit)
-		return s.forEachIndexedMessage(ctx, ids, w.readMessage, func(r *record) error {
+		budget := readBudget(sink.MaxBatchBytes)
+		err := s.forEachIndexedMessage(ctx, ids, w.readEnvelope, func(r *record) error {
+			if err := budget.charge(r); err != nil {
+				return err
+			}
 			err := w.setState(ctx, r, r.WithReportTimeoutError(), 0)
 			finalized = append(finalized, r.Record)
 			return err
 		})
+		_, err = wasCut(err)
+		return err
 	})
 	if err != nil {
 		return nil, err

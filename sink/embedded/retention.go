@@ -103,7 +103,7 @@ func (s *Store) hasPendingDeliveries(ctx context.Context, snap *snapshot, event 
 	q := message.Query{Event: event.ID}
 	first, endID := q.IDRange()
 	for item := range s.scanNewestFirst(ctx, snap, []byte{keyPrefixMessage}, first, endID) {
-		r, err := decodeBlockEntry(snap.txn, item)
+		r, err := snap.readEnvelope(item.id)
 		if err == nil && r.needsDelivery() {
 			return true
 		}
@@ -147,7 +147,7 @@ func (s *Store) eraseExpiredContent(ctx context.Context) error {
 		now := message.NodeInstant(s.monotonicNow().UnixMilli())
 		ids, _ = listDueMessageIDs(ctx, snap.txn, []byte{keyPrefixContentExpiry}, now, math.MaxInt)
 		ids = slices.DeleteFunc(ids, func(id message.ID) bool {
-			r, err := snap.readMessage(id)
+			r, err := snap.readEnvelope(id)
 			return err == nil && s.hasPendingDeliveries(ctx, snap, &r)
 		})
 		return nil
@@ -213,7 +213,7 @@ func (s *Store) rewriteBlock(
 	// Decode all of the block's messages before writing anything, so that a corrupt block is left
 	// unchanged.
 	for n, item := range snap.recentBlocks[0] {
-		r, readErr := decodeRecord(item.id, item.recordData)
+		r, readErr := decodeEnvelope(item.id, item.recordData)
 		messages[n] = encodedRecord{&r, item.recordData}
 		err = cmp.Or(err, readErr)
 	}
@@ -228,7 +228,8 @@ func (s *Store) rewriteBlock(
 			continue
 		}
 		delete(uneditedIDs, m.ID)
-		r, readErr := withCurrentState(w.txn, *m.record)
+		// The record is encoded again, so an envelope does not suffice.
+		r, readErr := snap.loadContent(w.txn, m.ID, new(readBudget(MaxRecordBytes)))
 		blockIDs := newIDRange(messages[0].ID, messages[len(messages)-1].ID)
 		keys, keysErr := s.badgerKeysOfMessage(w, blockIDs, &r)
 		if readErr = cmp.Or(readErr, keysErr); readErr != nil {

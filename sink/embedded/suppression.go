@@ -220,7 +220,7 @@ func (w *writer) applySuppressions(
 		if entry.Reason != "" { // a removal suppresses nothing
 			ids = idsWithPrefix(ctx, w.snapshot.txn, recipientPrefix(entry.Account, entry.Address))
 		}
-		err := w.store.forEachIndexedMessage(ctx, ids, w.readMessage, func(r *record) error {
+		err := w.store.forEachIndexedMessage(ctx, ids, w.readEnvelope, func(r *record) error {
 			if w.sideEffects.DefersSuppressionCheck(&r.Record) {
 				return nil
 			}
@@ -355,7 +355,7 @@ func (d *database) ListSenders(
 		for it.Rewind(); it.Valid() && ctx.Err() == nil; {
 			key := it.Item().KeyCopy(nil)
 			next, ids := append(key, 0), []message.ID{idFromKey(key)}
-			err := d.forEachIndexedMessage(ctx, ids, snap.readMessage, func(r *record) error {
+			err := d.forEachIndexedMessage(ctx, ids, snap.readEnvelope, func(r *record) error {
 				if r.CurrentProvider == provider && r.To == phoneNumber {
 					accounts = append(accounts, r.Account)
 					next = append(key[:len(key)-idLen], bytes.Repeat([]byte{0xff}, idLen+1)...)

@@ -19,6 +19,7 @@
 //	owner.go         queue ownership, heartbeats and database ownership
 //	interruption.go  which deliveries may have been sent without a record
 //	row.go           the mapping between messages and columns
+//	read.go          reading messages within a byte limit
 //	transaction.go   state changes and their side effects: callbacks, deliveries, hooks
 //	insert.go        inserts from the WAL
 //	idempotency.go   claims on idempotency keys
@@ -56,6 +57,17 @@
 // A delivery is a message's row in the deliveries table (the send queue). It exists exactly as long
 // as the message is pending: accepted, scheduled, queued or sending. Both rows always change
 // together, and a transaction locks the message's row before the delivery's row.
+//
+// # Memory
+//
+// Messages are read by two functions. loadContent takes a byte limit, and is the only one that
+// returns content. queryEnvelopes returns envelopes, up to sink.MaxBatchBytes. An UPDATE never
+// copies content from a record, so writing a changed envelope back cannot lose any.
+//
+// One suppression or report can concern any number of messages. Its transaction changes the first
+// 1,000, or fewer at the byte limit, and further transactions change the others. After a crash or
+// an outage in between, they stay unchanged until the client or the provider repeats its request,
+// which has not succeeded.
 //
 // # Query plans
 //

@@ -54,7 +54,20 @@ func idsOfRecords(records []message.Record) []message.ID {
 
 // Get implements sink.Store.
 func (s *Store) Get(ctx context.Context, account string, id message.ID) (message.Record, error) {
-	r, err := s.get(ctx, account, id)
+	return s.getOrImport(ctx, account, id, s.lookUpWholeMessage)
+}
+
+// GetEnvelope implements sink.Store.
+func (s *Store) GetEnvelope(
+	ctx context.Context, account string, id message.ID,
+) (message.Record, error) {
+	return s.getOrImport(ctx, account, id, lookUpEnvelope)
+}
+
+func (s *Store) getOrImport(
+	ctx context.Context, account string, id message.ID, lookUp messageLookup,
+) (message.Record, error) {
+	r, err := s.get(ctx, account, id, lookUp)
 	if !errors.Is(err, sink.ErrNotFound) || !s.imports.active.Load() {
 		return r, err
 	}
@@ -64,7 +77,7 @@ func (s *Store) Get(ctx context.Context, account string, id message.ID) (message
 	})); err != nil {
 		return r, err
 	}
-	return s.get(ctx, account, id)
+	return s.get(ctx, account, id, lookUp)
 }
 
 // List implements sink.Store.

@@ -32,6 +32,9 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 	if len(batch) == 0 {
 		return nil, nil
 	}
+	if err := sink.CheckInsertable(batch); err != nil {
+		return nil, err
+	}
 	now := time.Now().UTC().Truncate(time.Millisecond)
 	entries, byID := make([]*messageToInsert, 0, len(batch)), make(map[message.ID]*messageToInsert, len(batch))
 	for i := range batch {
@@ -374,7 +377,8 @@ func (s *Store) loadExistingStates(ctx context.Context, entries []*messageToInse
 	if len(existingByID) == 0 {
 		return nil
 	}
-	existingRecords, err := queryInTx(ctx, s.database, "read_existing", scanRecord,
+	existingRecords, err := queryInTx(ctx, s.database, "read_existing",
+		newRecordScanner(messageColumns),
 		"/* read_existing */ SELECT "+columnsWithoutContent+
 			" FROM messages WHERE id = ANY($1) FOR KEY SHARE",
 		slices.Collect(maps.Keys(existingByID)))

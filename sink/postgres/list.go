@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"regexp"
@@ -15,12 +16,32 @@ import (
 	"forebay/wal/message"
 )
 
+// messageLookup reads one message, or returns pgx.ErrNoRows.
+type messageLookup func(context.Context, *pgx.Conn, message.ID) (message.Record, error)
+
+func (s *Store) lookUpWholeMessage(
+	ctx context.Context, conn *pgx.Conn, id message.ID,
+) (message.Record, error) {
+	wanted := newWantedMessages(id)
+	_, err := s.loadContent(ctx, conn, wanted, asStored, sink.MaxBatchBytes)
+	if !wanted[0].isLoaded {
+		err = cmp.Or(err, wanted[0].err, pgx.ErrNoRows)
+	}
+	return *wanted[0].record, err
+}
+
+func lookUpEnvelope(ctx context.Context, conn *pgx.Conn, id message.ID) (message.Record, error) {
+	rows, _ := conn.Query(ctx,
+		"/* get */ SELECT "+envelopeSelectList+" FROM messages WHERE id = $1", id)
+	r, err := pgx.CollectOneRow(rows, newRecordScanner(envelopeColumns))
+	return r.Envelope(), err
+}
+
 func (s *Store) get(
-	ctx context.Context, account string, id message.ID,
+	ctx context.Context, account string, id message.ID, lookUp messageLookup,
 ) (found message.Record, err error) {
 	err = s.runTx(ctx, "get", func(ctx context.Context, conn *pgx.Conn) (err error) {
-		rows, _ := conn.Query(ctx, "/* get */ SELECT "+recordColumns+" FROM messages WHERE id = $1", id)
-		found, err = pgx.CollectOneRow(rows, scanRecord)
+		found, err = lookUp(ctx, conn, id)
 		return err
 	})
 	if err == nil && account != "" && found.Account != account {
@@ -217,24 +238,50 @@ func (s *Store) list(ctx context.Context, q message.Query) (page message.Page, e
 	if q.Limit < 1 || q.Limit > maxLimit {
 		return page, fmt.Errorf("list: limit %d is not between 1 and %d", q.Limit, maxLimit)
 	}
-	columns := recordColumns
-	if q.OmitContent {
-		columns = columnsWithoutContent
-	}
 	err = s.runTx(ctx, "list", func(ctx context.Context, conn *pgx.Conn) error {
 		ids, nextCursor, err := s.searchIDs(ctx, conn, &q)
 		page = message.Page{Next: nextCursor}
 		if err != nil || len(ids) == 0 {
 			return err
 		}
-		page.Records, err = queryRows(ctx, s.logger, conn, scanRecord,
-			"/* read_page */ SELECT "+columns+" FROM messages WHERE id = ANY($1) ORDER BY id "+sortDirection(&q), ids)
+		var count int
+		page.Records, count, err = s.readPage(ctx, conn, &q, ids)
+		if err == nil && count < len(ids) {
+			page.Next = ids[count-1]
+		}
 		page.Records = slices.DeleteFunc(page.Records, func(r message.Record) bool {
 			return !q.Host.Matches(&r.Message) // see hostURLPattern
 		})
 		return err
 	})
 	return page, err
+}
+
+// readPage reads the first count of the given messages, which are in the order of q. count is less
+// than len(ids) only because of sink.MaxBatchBytes.
+func (s *Store) readPage(
+	ctx context.Context, conn *pgx.Conn, q *message.Query, ids []message.ID,
+) (records []message.Record, count int, err error) {
+	if q.OmitContent {
+		records, next, err := s.queryEnvelopes(ctx, conn, "/* read_page */ SELECT "+
+			columnsWithoutContent+" FROM messages WHERE id = ANY($1) ORDER BY id "+sortDirection(q),
+			ids)
+		for i := range records {
+			records[i].IsContentOmitted = true
+		}
+		if next.IsZero() {
+			return records, len(ids), err
+		}
+		return records, slices.Index(ids, next), err
+	}
+	wanted := newWantedMessages(ids...)
+	count, err = s.loadContent(ctx, conn, wanted, asStored, sink.MaxBatchBytes)
+	for _, w := range wanted[:count] {
+		if w.isLoaded {
+			records = append(records, *w.record)
+		}
+	}
+	return records, count, err
 }
 
 // searchIDs returns the message IDs for one page of the query's results. It also returns the cursor
@@ -305,8 +352,8 @@ func (s *Store) ListCallbacks(ctx context.Context, ids []message.ID) ([]message.
 	for i, id := range ids {
 		refs[i] = id.String()
 	}
-	return queryInTx(ctx, s.database, "list_callbacks", scanRecord,
-		"/* list_callbacks */ SELECT "+columnsWithoutContent+` FROM messages
+	return s.queryEnvelopesInTx(ctx, "list_callbacks",
+		"/* list_callbacks */ SELECT "+envelopeSelectList+` FROM messages
 		WHERE client_ref = ANY($1) AND derived AND event IS NULL`, refs)
 }
 

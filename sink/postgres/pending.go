@@ -78,10 +78,7 @@ func (s *Store) visitIndexRange(
 		for i, key := range keys {
 			ids[i], after = key.ID, key
 		}
-		deliveries, err := s.FindOwnedDeliveries(ctx, ids)
-		if err == nil && len(deliveries) > 0 {
-			err = visit(deliveries)
-		}
+		err = sink.VisitOwnedDeliveries(ctx, s, ids, visit)
 		if err != nil || len(keys) < sink.PendingBatchSize {
 			return err
 		}
@@ -98,9 +95,9 @@ const findOwnedDeliveriesSQL = "/* find_deliveries */ SELECT " + deliveryColumns
 // FindOwnedDeliveries implements sink.Queue.
 func (s *Store) FindOwnedDeliveries(
 	ctx context.Context, ids []message.ID,
-) ([]*sink.Delivery, error) {
+) (deliveries []*sink.Delivery, rest []message.ID, err error) {
 	if len(ids) == 0 {
-		return nil, nil
+		return nil, nil, nil
 	}
 	return s.readDeliveries(ctx, "find_deliveries",
 		findOwnedDeliveriesSQL, ids, s.Ownership().Queues)

@@ -3,21 +3,18 @@ package postgres
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"maps"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgtype"
-	"github.com/jackc/pgx/v5/pgtype/zeronull"
 
 	"forebay/sink"
 	"forebay/wal/message"
 )
 
-// deliveryColumns lists the columns that collectDeliveries expects.
+// deliveryColumns lists the columns that queryDeliveryRows expects.
 const deliveryColumns = "id, queue, destination, expires_at - now(), eligible_at"
 
 // scanSubqueuesSQL lists the subqueues that sort after a given subqueue. A subqueue is the set of
@@ -79,12 +76,16 @@ func (s *Store) ReadSubqueues(
 		if err != nil {
 			return err
 		}
-		prefix, err := s.loadPrefix(ctx, conn, rows, maxBytes)
+		wanted := make([]*wantedMessage, len(rows))
+		for i, d := range rows {
+			wanted[i] = &d.wantedMessage
+		}
+		count, err := s.loadContent(ctx, conn, wanted, forSending, maxBytes)
 		if err != nil {
 			return err
 		}
-		isCut = len(prefix) < len(rows)
-		deliveries, err = s.completeDeliveries(ctx, conn, prefix)
+		isCut = count < len(rows)
+		deliveries, err = s.completeDeliveries(ctx, conn, rows[:count])
 		if err != nil {
 			return err
 		}
@@ -97,19 +98,11 @@ func (s *Store) ReadSubqueues(
 }
 
 // ListExpired implements sink.Queue.
-func (s *Store) ListExpired(ctx context.Context, limit int) (expired []*sink.Delivery, err error) {
-	err = s.runTxWithIsolation(ctx, "list_expired", pgx.RepeatableRead, func(ctx context.Context, conn *pgx.Conn) error {
-		rows, err := s.queryDeliveryRows(ctx, conn, "/* list_expired */ SELECT "+deliveryColumns+` FROM unnest($1::int4[]) q
+func (s *Store) ListExpired(ctx context.Context, limit int) ([]*sink.Delivery, error) {
+	expired, _, err := s.readDeliveries(ctx, "list_expired",
+		"/* list_expired */ SELECT "+deliveryColumns+` FROM unnest($1::int4[]) q
 		CROSS JOIN LATERAL (SELECT * FROM deliveries WHERE queue = q AND expires_at <= now() ORDER BY expires_at LIMIT $2) d
 		ORDER BY expires_at LIMIT $2`, s.Ownership().Queues, limit)
-		if err == nil {
-			rows, err = s.loadPrefix(ctx, conn, rows, sink.MaxBatchBytes)
-		}
-		if err == nil {
-			expired, err = s.completeDeliveries(ctx, conn, rows)
-		}
-		return err
-	})
 	return expired, err
 }
 
@@ -120,39 +113,53 @@ func (s *Store) FindDelivery(ctx context.Context, id message.ID) (*sink.Delivery
 	if err != nil {
 		return nil, 0, err
 	}
-	found, err := s.readDeliveries(ctx, "find_delivery", "/* find_delivery */ SELECT "+deliveryColumns+" FROM deliveries WHERE id = $1", id)
+	found, _, err := s.readDeliveries(ctx, "find_delivery",
+		"/* find_delivery */ SELECT "+deliveryColumns+" FROM deliveries WHERE id = $1", id)
 	if err != nil || len(found) == 0 {
 		return nil, 0, cmp.Or(err, sink.ErrNotFound)
 	}
 	return found[0], uint16(node), nil
 }
 
-// readDeliveries runs collectDeliveries in a REPEATABLE READ transaction, so that the deliveries
-// and their messages come from the same snapshot.
+var readEnvelopesSQL = "/* read_envelopes */ SELECT " + envelopeSelectList +
+	" FROM messages WHERE id = ANY($1) ORDER BY id"
+
+// readDeliveries runs sql, which must return deliveryColumns, and loads the envelope of each
+// delivery from the same snapshot. rest lists the deliveries that it has left out because of
+// sink.MaxBatchBytes. If a message cannot be read, its delivery is omitted and taken out of the
+// queue; see quarantineDeliveries.
 func (s *Store) readDeliveries(
 	ctx context.Context, op, sql string, args ...any,
-) (deliveries []*sink.Delivery, err error) {
-	err = s.runTxWithIsolation(ctx, op, pgx.RepeatableRead, func(ctx context.Context, conn *pgx.Conn) (err error) {
-		deliveries, err = s.collectDeliveries(ctx, conn, sql, args...)
+) (deliveries []*sink.Delivery, rest []message.ID, err error) {
+	read := func(ctx context.Context, conn *pgx.Conn) error {
+		deliveries, rest = nil, nil
+		rows, err := s.queryDeliveryRows(ctx, conn, sql, args...)
+		if err != nil || len(rows) == 0 {
+			return err
+		}
+		records, next, err := s.queryEnvelopes(ctx, conn, readEnvelopesSQL,
+			arrayOf(rows, (*deliveryRow).idField))
+		if err != nil {
+			return err
+		}
+		var kept []*deliveryRow
+		for _, d := range rows {
+			if !next.IsZero() && d.Record.ID.Compare(next) >= 0 {
+				rest = append(rest, d.Record.ID)
+				continue
+			}
+			i, isReadable := slices.BinarySearchFunc(records, d.Record.ID,
+				func(r message.Record, id message.ID) int { return r.ID.Compare(id) })
+			if isReadable {
+				d.set(records[i])
+			}
+			kept = append(kept, d)
+		}
+		deliveries, err = s.completeDeliveries(ctx, conn, kept)
 		return err
-	})
-	return deliveries, err
-}
-
-// collectDeliveries runs sql, which must return deliveryColumns, and loads the message of each
-// delivery. If a message cannot be read, its delivery is omitted and taken out of the queue; see
-// quarantineDeliveries.
-func (s *Store) collectDeliveries(
-	ctx context.Context, conn *pgx.Conn, sql string, args ...any,
-) ([]*sink.Delivery, error) {
-	rows, err := s.queryDeliveryRows(ctx, conn, sql, args...)
-	if err != nil || len(rows) == 0 {
-		return nil, err
 	}
-	if err := s.loadMessages(ctx, conn, rows, ""); err != nil {
-		return nil, err
-	}
-	return s.completeDeliveries(ctx, conn, rows)
+	err = s.runTxWithIsolation(ctx, op, pgx.RepeatableRead, read)
+	return deliveries, rest, err
 }
 
 // queryDeliveryRows runs sql, which must return deliveryColumns. It loads no messages.
@@ -162,6 +169,7 @@ func (s *Store) queryDeliveryRows(
 	queriedAt := time.Now()
 	return queryRows(ctx, s.logger, conn, func(row pgx.CollectableRow) (*deliveryRow, error) {
 		d := &deliveryRow{Delivery: &sink.Delivery{}}
+		d.record = &d.Record
 		var ttl *time.Duration
 		err := row.Scan(d.idField(), &d.Queue, &d.Record.Destination, &ttl, &d.eligibleAt)
 		if ttl != nil {
@@ -205,126 +213,8 @@ func (s *Store) completeDeliveries(
 // deliveryRow is a row of the deliveries table.
 type deliveryRow struct {
 	*sink.Delivery
-	eligibleAt pgtype.Timestamptz
-	isLoaded   bool // whether Record has the whole message, including its content
-}
-
-func (d *deliveryRow) idField() any { return (*zeronull.UUID)(&d.Record.ID) }
-
-// Messages are not joined to their deliveries, because only an explicit list of IDs lets the planner
-// prune partitions.
-var (
-	readMessagesSQL = "/* read_messages */ SELECT " + recordColumns +
-		" FROM messages WHERE id = ANY($1)"
-	readEventsSQL = "/* read_events */ SELECT id, " + strings.Join(eventContentColumns, ", ") +
-		" FROM messages WHERE id = ANY($1)"
-	readEventsColumns = append(columnsByName("id"), columnsByName(eventContentColumns...)...)
-)
-
-// loadMessages reads the message of each delivery, and sets isLoaded if it succeeds. If a message
-// delivers an event to an endpoint, the content is copied from the event's row. filterSQL is empty,
-// or is "AND" and a condition that the rows of both the message and the event must meet.
-func (s *Store) loadMessages(
-	ctx context.Context, conn *pgx.Conn, rows []*deliveryRow, filterSQL string,
-) error {
-	byID := make(map[message.ID][]*deliveryRow, len(rows)) // overlapping cursors repeat a delivery
-	for _, d := range rows {
-		byID[d.Record.ID] = append(byID[d.Record.ID], d)
-	}
-	byEventID := make(map[message.ID][]*deliveryRow, len(rows))
-	setMessage := func(r message.Record) {
-		for _, d := range byID[r.ID] {
-			r.Destination = d.Record.Destination
-			d.Record, d.isLoaded = r, r.EventID.IsZero()
-			if !d.isLoaded {
-				byEventID[r.EventID] = append(byEventID[r.EventID], d)
-			}
-		}
-	}
-	err := forEachRow(ctx, s.logger, conn, newRecordScanner(messageColumns), setMessage,
-		readMessagesSQL+filterSQL, arrayOf(rows, (*deliveryRow).idField))
-	if err != nil || len(byEventID) == 0 {
-		return err
-	}
-	setContent := func(event message.Record) {
-		for _, d := range byEventID[event.ID] {
-			d.Record.CopyEventContent(&event.Message)
-			d.isLoaded = true
-		}
-	}
-	return forEachRow(ctx, s.logger, conn, newRecordScanner(readEventsColumns), setContent,
-		readEventsSQL+filterSQL, slices.Collect(maps.Keys(byEventID)))
-}
-
-// contentSizeSQL approximates the size of a row of the messages table once it is loaded. For text
-// and bytea, octet_length takes the uncompressed size from the TOAST header. PostgreSQL has no such
-// function for json, so it has to fetch and decompress the parts.
-const contentSizeSQL = `(coalesce(octet_length(subject), 0) + coalesce(octet_length(body), 0)
-	+ coalesce(octet_length(html), 0) + coalesce(octet_length(parts::text), 0)
-	+ coalesce(octet_length(rejected_payload), 0))`
-
-// smallMessageFilterSQL is a format for a filter of loadMessages, with the maximum size as its
-// operand. Parts that are large even in their stored form are rejected without being decompressed.
-const smallMessageFilterSQL = ` AND CASE WHEN pg_column_size(parts) > 1024 THEN false
-	ELSE ` + contentSizeSQL + ` <= %d END`
-
-// measurePrefixSQL returns how many of the messages $1 it takes to reach $2 bytes, including the
-// content of their events. Unlike a window function, the recursion measures no message after these.
-const measurePrefixSQL = `/* measure_messages */ WITH RECURSIVE prefix (n, bytes) AS (
-		SELECT 0, 0::int8
-		UNION ALL
-		SELECT n + 1, bytes + coalesce((SELECT ` + contentSizeSQL + ` + coalesce(
-				(SELECT ` + contentSizeSQL + ` FROM messages WHERE id = m.event), 0)
-			FROM messages m WHERE id = ($1::uuid[])[n + 1]), 0)
-		FROM prefix WHERE bytes < $2 AND n < cardinality($1::uuid[]))
-	SELECT max(n) FROM prefix`
-
-// loadPrefix loads the messages of rows until their sizes add up to maxBytes, and returns the rows
-// up to that point. A returned row that is not loaded is unreadable.
-//
-// Measuring the messages first would slow down every read. loadPrefix therefore begins by loading
-// all messages that fit into an equal share of maxBytes, which usually leaves none to measure.
-func (s *Store) loadPrefix(
-	ctx context.Context, conn *pgx.Conn, rows []*deliveryRow, maxBytes int,
-) ([]*deliveryRow, error) {
-	if len(rows) == 0 {
-		return nil, nil
-	}
-	filterSQL := fmt.Sprintf(smallMessageFilterSQL, maxBytes/len(rows))
-	if err := s.loadMessages(ctx, conn, rows, filterSQL); err != nil {
-		return nil, err
-	}
-	remainingBytes, measuredEnd := maxBytes, 0
-	for i, d := range rows {
-		if !d.isLoaded && i >= measuredEnd {
-			count, err := s.loadLargeMessages(ctx, conn, rows[i:], remainingBytes)
-			if err != nil {
-				return nil, err
-			}
-			measuredEnd = i + count
-		}
-		if d.isLoaded {
-			remainingBytes -= d.Record.EncodedSizeHint()
-		}
-		if remainingBytes <= 0 {
-			return rows[:i+1], nil
-		}
-	}
-	return rows, nil
-}
-
-// loadLargeMessages counts how many rows it takes to reach maxBytes, and loads those of them that
-// are not loaded yet.
-func (s *Store) loadLargeMessages(
-	ctx context.Context, conn *pgx.Conn, rows []*deliveryRow, maxBytes int,
-) (count int, err error) {
-	ids := arrayOf(rows, (*deliveryRow).idField)
-	if err := conn.QueryRow(ctx, measurePrefixSQL, ids, maxBytes).Scan(&count); err != nil {
-		return 0, err
-	}
-	isLoaded := func(d *deliveryRow) bool { return d.isLoaded }
-	missing := slices.DeleteFunc(slices.Clone(rows[:count]), isLoaded)
-	return count, s.loadMessages(ctx, conn, missing, "")
+	wantedMessage // refers to Delivery.Record
+	eligibleAt    pgtype.Timestamptz
 }
 
 // backlogSQL counts the waiting deliveries. It reads at most about 1,000 pages of the deliveries
@@ -366,9 +256,6 @@ const nextDueDeliveriesSQL = `/* list_due */ SELECT id, due_at - now() ` +
 	`FROM queues q CROSS JOIN LATERAL (
 		SELECT id, due_at FROM deliveries WHERE queue = q.queue AND due_at > '-infinity' ORDER BY due_at LIMIT $2) d
 	WHERE owner = $1 ORDER BY due_at LIMIT $2`
-
-// minDeliveriesToMeasure messages stay below sink.MaxBatchBytes, because a message is under 1 MiB.
-const minDeliveriesToMeasure = sink.MaxBatchBytes >> 20
 
 type dueDelivery struct {
 	ID    message.ID
@@ -417,17 +304,16 @@ func (s *Store) MarkDueDeliveriesReady(
 			ids = append(ids, d.ID)
 		}
 	}
-	if len(ids) > minDeliveriesToMeasure {
-		var count int
-		err = s.queryRowInTx(ctx, "list_due", measurePrefixSQL, []any{ids, sink.MaxBatchBytes}, &count)
-		ids = ids[:count]
-	}
-	promoted := map[message.ID]bool{}
+	promoted, remainingBytes := map[message.ID]bool{}, sink.MaxBatchBytes
 	if len(ids) > 0 {
 		err = bisectOnRejection(ids, func(subset []message.ID) error {
-			promotedDeliveries, err := s.markDeliveriesReady(ctx, subset)
+			if remainingBytes <= 0 {
+				return nil
+			}
+			promotedDeliveries, err := s.markDeliveriesReady(ctx, subset, remainingBytes)
 			for _, d := range promotedDeliveries {
 				promoted[d.Record.ID] = true
+				remainingBytes -= d.Record.EncodedSizeHint()
 				if d.Record.Status != message.Suppressed {
 					ready = append(ready, d)
 				}
@@ -442,10 +328,11 @@ func (s *Store) MarkDueDeliveriesReady(
 	return ready, untilNextDue, err
 }
 
-// markDeliveriesReady marks the given deliveries as ready if they are still due, and returns the
-// deliveries that it changed. These include the deliveries of messages that it has suppressed.
+// markDeliveriesReady marks the given deliveries as ready if they are still due, up to maxBytes,
+// and returns the deliveries that it changed. These include the deliveries of messages that it has
+// suppressed.
 func (s *Store) markDeliveriesReady(
-	ctx context.Context, ids []message.ID,
+	ctx context.Context, ids []message.ID, maxBytes int,
 ) (promoted []*sink.Delivery, err error) {
 	err = s.updateMessages(ctx, "mark_ready", func(ctx context.Context, tx *transaction) error {
 		scheduledIDs := map[message.ID]bool{}
@@ -453,8 +340,25 @@ func (s *Store) markDeliveriesReady(
 		if err != nil {
 			return err
 		}
-		promoted, err = s.collectDeliveries(ctx, tx.Conn, markDeliveriesReadySQL, ids, s.processID)
+		wanted := newWantedMessages(ids...)
+		count, err := s.loadContent(ctx, tx.Conn, wanted, forSending, maxBytes)
 		if err != nil {
+			return err
+		}
+		for _, id := range ids[count:] {
+			delete(scheduledIDs, id)
+		}
+		rows, err := s.queryDeliveryRows(ctx, tx.Conn, markDeliveriesReadySQL, ids[:count],
+			s.processID)
+		if err != nil {
+			return err
+		}
+		for _, d := range rows {
+			if w := wanted[slices.Index(ids, d.Record.ID)]; w.isLoaded {
+				d.set(*w.record)
+			}
+		}
+		if promoted, err = s.completeDeliveries(ctx, tx.Conn, rows); err != nil {
 			return err
 		}
 		var scheduled []*message.Record

@@ -66,15 +66,19 @@ func (s *Store) recordChangesTx(ctx context.Context, changes []sink.DeliveryChan
 			ids[i] = c.Record.ID
 			byID[ids[i]] = c
 		}
-		records, err := tx.lockMessages(ctx, ids)
-		if err != nil {
-			return err
-		}
-		mergedChanges := make([]sink.DeliveryChange, len(records))
-		for i, r := range records {
-			c := byID[r.ID]
-			r.Destination = c.Record.Destination
-			mergedChanges[i] = newDeliveryChange(r, r.Merge(c.State), c.RetryDelay)
+		// The caller holds a record of each of these messages, so their envelopes fit into memory.
+		var mergedChanges []sink.DeliveryChange
+		for ids = sortedUniqueIDs(ids); len(ids) > 0; {
+			var records []message.Record
+			if records, ids, err = tx.lockMessages(ctx, ids, 0); err != nil {
+				return err
+			}
+			for _, r := range records {
+				c := byID[r.ID]
+				r.Destination = c.Record.Destination
+				mergedChanges = append(mergedChanges,
+					newDeliveryChange(r, r.Merge(c.State), c.RetryDelay))
+			}
 		}
 		_, err = tx.applyStateChanges(ctx, mergedChanges)
 		return err

@@ -141,32 +141,40 @@ func (s *Store) mergeReportsInTransaction(ctx context.Context, reportsToLookUp [
 		if err != nil {
 			return err
 		}
-		records, err := tx.lockMessages(ctx, ids)
-		if err != nil {
-			return err
+		merge := func(ctx context.Context, tx *transaction, records []message.Record) error {
+			return tx.mergeReports(ctx, storedReports, records)
 		}
-		var mergedRowIDs []int64
-		var changes []sink.DeliveryChange
-		for _, m := range records {
-			mergedRecord := m
-			for _, r := range storedReports { // findReports returns the earliest report first
-				if r.refersTo(&m) && !r.MustWaitUntilSent(mergedRecord.State) {
-					mergedRecord.State = mergedRecord.MergeReport(r.ToPartialState(), time.Now())
-					if !r.MustBeMergedAgain(mergedRecord.State) {
-						mergedRowIDs = append(mergedRowIDs, r.rowID)
-					}
+		return tx.changeMessages(ctx, sortedUniqueIDs(ids), 0, merge)
+	})
+}
+
+// mergeReports merges the result of findReports into locked messages, and deletes the reports that
+// are no longer needed.
+func (tx *transaction) mergeReports(
+	ctx context.Context, storedReports []deliveryReportRow, records []message.Record,
+) (err error) {
+	var mergedRowIDs []int64
+	var changes []sink.DeliveryChange
+	for _, m := range records {
+		mergedRecord := m
+		for _, r := range storedReports { // findReports returns the earliest report first
+			if r.refersTo(&m) && !r.MustWaitUntilSent(mergedRecord.State) {
+				mergedRecord.State = mergedRecord.MergeReport(r.ToPartialState(), time.Now())
+				if !r.MustBeMergedAgain(mergedRecord.State) {
+					mergedRowIDs = append(mergedRowIDs, r.rowID)
 				}
 			}
-			if !mergedRecord.State.Equivalent(&m.State) {
-				changes = append(changes, newDeliveryChange(m, mergedRecord.State, keepDueTime))
-			}
 		}
-		if _, err = tx.applyStateChanges(ctx, changes); err != nil || len(mergedRowIDs) == 0 {
-			return err
+		if !mergedRecord.State.Equivalent(&m.State) {
+			changes = append(changes, newDeliveryChange(m, mergedRecord.State, keepDueTime))
 		}
-		_, err = tx.Exec(ctx, "/* delete_reports */ DELETE FROM reports WHERE report_id = ANY($1)", mergedRowIDs)
+	}
+	if _, err = tx.applyStateChanges(ctx, changes); err != nil || len(mergedRowIDs) == 0 {
 		return err
-	})
+	}
+	_, err = tx.Exec(ctx, "/* delete_reports */ DELETE FROM reports WHERE report_id = ANY($1)",
+		mergedRowIDs)
+	return err
 }
 
 // reportIDs returns the message IDs and the provider IDs in reports.
@@ -213,9 +221,13 @@ func (s *Store) findReports(
 func (s *Store) findByProviderID(
 	ctx context.Context, c message.Channel, providerIDs []string,
 ) ([]message.Record, error) {
-	return queryInTx(ctx, s.database, "find_by_provider_id", scanRecord, "/* find_by_provider_id */ SELECT "+recordColumns+` FROM messages
-		WHERE provider_id IS NOT NULL AND channel = $1 AND provider_id = ANY($2)
-		AND left(provider_id, 200) = ANY(ARRAY(SELECT left(p, 200) FROM unnest($2::text[]) p))`, c.String(), providerIDs)
+	// OFFSET 0 keeps the planner from scanning the primary key, which has the wanted order.
+	return s.queryEnvelopesInTx(ctx, "find_by_provider_id",
+		"/* find_by_provider_id */ SELECT "+envelopeSelectList+` FROM (
+		SELECT * FROM messages WHERE provider_id IS NOT NULL AND channel = $1
+		AND provider_id = ANY($2)
+		AND left(provider_id, 200) = ANY(ARRAY(SELECT left(p, 200) FROM unnest($2::text[]) p))
+		OFFSET 0) found ORDER BY id DESC`, c.String(), providerIDs)
 }
 
 // findMessageIDsForReports returns the IDs of the messages that the reports may refer to.
@@ -238,8 +250,8 @@ func (s *Store) findMessageIDsForReports(
 func (s *Store) FinalizeUnreportedMessages(
 	ctx context.Context, t time.Time, limit int,
 ) ([]message.Record, error) {
-	unreportedRecords, err := queryInTx(ctx, s.database, "list_unreported", scanRecord,
-		"/* list_unreported */ SELECT "+recordColumns+` FROM messages
+	unreportedRecords, err := s.queryEnvelopesInTx(ctx, "list_unreported",
+		"/* list_unreported */ SELECT "+envelopeSelectList+` FROM messages
 		WHERE status = 'sent' AND error IS NULL AND channel = 'whatsapp' AND sent_at < $1 ORDER BY sent_at LIMIT $2`, t, limit)
 	if err != nil || len(unreportedRecords) == 0 {
 		return nil, err

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/wal/compat"
 	"forebay/wal/message"
@@ -49,7 +50,8 @@ func testDueMessageIsCheckedAfterTakeover(t *testing.T, pg *sinktest.Postgres) {
 	a.setHeartbeatsStopped(true)
 	time.Sleep(20 * time.Second) // format version 1 waits that long
 	b.waitForTakeover(t, lostQueue)
-	if promoted, err := a.markDeliveriesReady(t.Context(), []message.ID{id}); err != nil || len(promoted) > 0 {
+	promoted, err := a.markDeliveriesReady(t.Context(), []message.ID{id}, sink.MaxBatchBytes)
+	if err != nil || len(promoted) > 0 {
 		t.Errorf("the previous owner promoted %d deliveries, error %v", len(promoted), err)
 	}
 	b.wantStatus(t, id, message.Scheduled)

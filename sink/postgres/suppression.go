@@ -200,11 +200,14 @@ func (tx *transaction) applySuppressions(ctx context.Context) error {
 	if err != nil || len(ids) == 0 {
 		return err
 	}
-	pendingRecords, err := tx.lockMessages(ctx, ids)
-	if err != nil {
-		return err
+	var skippedStatus message.Status
+	if tx.DefersSuppressionCheck(&message.Record{State: message.State{Status: message.Scheduled}}) {
+		skippedStatus = message.Scheduled
 	}
-	return tx.suppressListedRecipients(ctx, pendingRecords)
+	suppress := func(ctx context.Context, tx *transaction, records []message.Record) error {
+		return tx.suppressListedRecipients(ctx, records)
+	}
+	return tx.changeMessages(ctx, sortedUniqueIDs(ids), skippedStatus, suppress)
 }
 
 // suppressListedRecipients applies the suppression lists to the given messages. The transaction

@@ -77,9 +77,10 @@ func (q *queueSuite) testFindOwnedDeliveries(t *testing.T) {
 	q.deferDeliveries(t, deliveries[1:2])
 	q.cancelDeliveries(t, deliveries[2:])
 	unknownID := n.acceptMessage(webhookMessage(account, "a")).ID
-	found, err := q.queue.FindOwnedDeliveries(t.Context(), append(deliveryIDs(deliveries), unknownID))
-	if err != nil {
-		t.Fatal(err)
+	found, rest, err := q.queue.FindOwnedDeliveries(t.Context(),
+		append(deliveryIDs(deliveries), unknownID))
+	if err != nil || len(rest) > 0 {
+		t.Fatalf("%d IDs remain, error %v", len(rest), err)
 	}
 	checkEqual(t, "deliveries", sortedDeliveryIDs(found), sortedDeliveryIDs(deliveries[:2]))
 }

@@ -301,7 +301,11 @@ func (w *TenantWorkload) Operations() []StoreOperation {
 		{"VisitPending", "destination", visitPending(sink.PendingFilter{Destination: sharedDestination})},
 		{"VisitPending", "unused destination", visitPending(sink.PendingFilter{Destination: "email/z.example"})},
 		{"FindOwnedDeliveries", "", func(ctx context.Context) error {
-			return errorOf(s.FindOwnedDeliveries(ctx, []message.ID{lastPending.ID, w.sent.ID}))
+			_, _, err := s.FindOwnedDeliveries(ctx, []message.ID{lastPending.ID, w.sent.ID})
+			return err
+		}},
+		{"GetEnvelope", "", func(ctx context.Context) error {
+			return errorOf(s.GetEnvelope(ctx, tenantAccount, w.sent.ID))
 		}},
 		{"Get", "", func(ctx context.Context) error { return errorOf(s.Get(ctx, tenantAccount, w.sent.ID)) }},
 		{"Get", "unknown ID", func(ctx context.Context) error {

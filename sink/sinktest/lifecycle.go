@@ -380,6 +380,7 @@ func (s *storeSuite) testFindByProviderID(t *testing.T) {
 	providerID := strings.Repeat("long", 100) + account
 	r.State, otherRecord.State = sentState(providerID), sentState(providerID+"2")
 	r.State = s.updateStates(t, r, otherRecord)[0]
+	r = r.Envelope()
 	for c, want := range map[message.Channel][]message.Record{message.ChannelWhatsApp: {r}, message.ChannelEmail: nil} {
 		got, err := s.store.FindByProviderID(t.Context(), c, "unknown ID", providerID)
 		if err != nil {

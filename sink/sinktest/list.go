@@ -399,7 +399,7 @@ func (s *storeSuite) testListWithoutContent(t *testing.T) {
 	m.Parts = &message.ChannelFields{Template: &message.Template{Name: "t", Language: "en", Parameters: []string{"p"}}, CC: []string{"c@example.org"}}
 	r := n.acceptMessage(m)
 	r.State = s.insert(t, r)[0].State
-	r.Subject, r.Body, r.HTML, r.Parts = "", "", "", nil
+	r.Subject, r.Body, r.HTML, r.Parts, r.IsContentOmitted = "", "", "", nil, true
 	got, err := s.store.List(context.Background(), message.Query{Account: account, Limit: 2, OmitContent: true})
 	if err != nil || m.Body == "" {
 		t.Fatalf("list: %v", err)

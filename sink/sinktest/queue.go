@@ -47,6 +47,7 @@ func RunQueueSuite(
 			{"scan subqueues", q.testScanSubqueues},
 			{"read stops at the byte limit", q.testReadStopsAtByteLimit},
 			{"batches stop at the byte limit", q.testBatchesStopAtByteLimit},
+			{"envelopes lose no content", q.testEnvelopesLoseNoContent},
 			{"retries have their own subqueue", q.testRetriesAreQueuedApartFromFirstAttempts},
 			{"scheduled message", q.testSchedule},
 			{"promote during a change", q.testConcurrentCancelHidesNoDueDeliveries},
@@ -192,7 +193,11 @@ func (q *queueSuite) testInsertCreatesDeliveries(t *testing.T) {
 		want := offeredDeliveries[i%3]
 		got := d.Record
 		got.AgeSinceAcceptance = want.Record.AgeSinceAcceptance
-		checkEqual(t, "record", got, want.Record)
+		wantRecord := want.Record
+		if i == len(readDeliveries) { // from FindDelivery
+			wantRecord = wantRecord.Envelope()
+		}
+		checkEqual(t, "record", got, wantRecord)
 		checkEqual(t, "record in the store", q.get(t, account, got.ID).State, got.State)
 		if got.Status != message.Queued || d.Queue != q.queue.Ownership().Queues[0] {
 			t.Errorf("delivery in queue %d with status %v", d.Queue, got.Status)

@@ -100,8 +100,8 @@ func (q *queueSuite) testListExpired(t *testing.T) {
 	}
 }
 
-// testBatchesStopAtByteLimit checks that large deliveries that are due or expired are returned in
-// several batches.
+// testBatchesStopAtByteLimit checks that large deliveries that are due are returned in several
+// batches. Expired ones need only one, because they have no content.
 func (q *queueSuite) testBatchesStopAtByteLimit(t *testing.T) {
 	m := webhookMessage(q.newAccount(), "a")
 	m.Body = strings.Repeat("a", sink.MaxBatchBytes/16)
@@ -118,8 +118,8 @@ func (q *queueSuite) testBatchesStopAtByteLimit(t *testing.T) {
 			t.Errorf("%d are due, and the next in %v, error %v; want %d", len(ready), nextDue, err, want)
 		}
 	}
-	if expired, err := q.queue.ListExpired(t.Context(), 100); err != nil || len(expired) != 16 {
-		t.Errorf("%d expired, error %v; want 16", len(expired), err)
+	if expired, err := q.queue.ListExpired(t.Context(), 100); err != nil || len(expired) != 20 {
+		t.Errorf("%d expired, error %v; want 20", len(expired), err)
 	}
 	for _, d := range deliveries {
 		q.recordChanges(t, sink.DeliveryChange{Delivery: d, State: d.Record.State.AsCanceled()})

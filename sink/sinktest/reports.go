@@ -183,7 +183,7 @@ func (s *storeSuite) testMessagesWithoutReportBecomeFinal(t *testing.T) {
 				continue // this record was left in the shared store by an earlier test case
 			}
 			finalized = append(finalized, r.ID)
-			checkEqual(t, "record", s.get(t, account, r.ID), r)
+			checkEqual(t, "record", s.get(t, account, r.ID).Envelope(), r)
 			if r.Status != message.Sent || r.Error == nil || r.Error.Code != message.CodeNoDeliveryReport || !r.IsFinal() {
 				t.Errorf("%s is %v with %+v, want the final status sent with code %s",
 					r.ID, r.Status, r.Error, message.CodeNoDeliveryReport)

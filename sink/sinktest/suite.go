@@ -7,8 +7,9 @@
 //	sink.Store suite   suite.go, insert.go, list.go, lifecycle.go, reports.go, verify.go, model.go,
 //	                   scheduled_suppressions.go
 //	sink.Queue suite   queue.go, queue_model.go, queue_record.go, events.go, suppressions.go,
-//	                   bulk.go
+//	                   bulk.go, envelopes.go
 //	cost per account   isolation.go
+//	memory             memory.go
 //	suite helpers      generators.go, hook_recorder.go
 //	real servers       postgres*.go, pgbouncer.go, exim.go
 //	fake servers       smtp.go, imap.go, webhook.go, whatsapp*.go
