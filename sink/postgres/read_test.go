@@ -1,0 +1,26 @@
+package postgres
+
+import (
+	"testing"
+
+	"forebay/appliance/testenv/heaptest"
+	"forebay/appliance/testenv/sim"
+	"forebay/sink"
+	"forebay/sink/sinktest"
+)
+
+// Maintenance needs no operations here, because it runs within the server.
+func TestReadsHoldBoundedMemory(t *testing.T) {
+	t.Parallel()
+	heaptest.Run(t, func(t *testing.T, meter heaptest.Meter) {
+		sim.Run(t, func(t *testing.T) {
+			pg := sinktest.StartPostgres(t, sinktest.WithSetting("autovacuum", "off"))
+			open := func(hooks sink.StoreHooks) (sinktest.QueueStore, []sinktest.StoreOperation) {
+				return newStore(t, pg.URL(), &logBuffer{}, func(c *Config) {
+					c.Node, c.Hooks, c.Format = 7, hooks, sinktest.NewestFormat()
+				}), nil
+			}
+			sinktest.RunMemorySuite(t, meter, open)
+		})
+	})
+}
