@@ -230,10 +230,14 @@ func (b *bulkResend) resendRecords(records []message.Record) error {
 func (b *bulkResend) resendMessage(id message.ID, history *message.ResendHistory) error {
 	in, req := b.in, b.req
 	defer in.cfg.Messages.BeginResend()()
-	r, err := in.cfg.Messages.GetRecordForResend(req.r.Context(), req.principal.Account, id)
+	r, reservation, err := in.loadContent(req, id, in.cfg.Messages.GetRecordForResend)
 	if err != nil {
-		return fmt.Errorf("get message %s: %w", id, err)
+		return err
 	}
+	defer func() {
+		req.message = req.message.WithoutContent()
+		in.bodyBudget.Release(reservation)
+	}()
 	if err = in.buildResentMessage(req, &r, ResendRequest{}, &b.headerInfo); err != nil {
 		return err
 	}

@@ -145,10 +145,14 @@ type WAL interface {
 // It also provides usage counts and suppression lists. A method that is given a second ID (see
 // message.State.IsSecondID) acts on the original, and returns the original's record or state.
 type MessageService interface {
-	// Get returns one of the account's messages. It returns ErrNotFound if the message does not
-	// exist or belongs to another account. It returns ErrUnavailable if the message may exist but
-	// cannot be looked up now.
+	// Get returns the envelope of one of the account's messages. It returns ErrNotFound if the
+	// message does not exist or belongs to another account. It returns ErrUnavailable if the
+	// message may exist but cannot be looked up now.
 	Get(ctx context.Context, account string, id message.ID) (message.Record, error)
+	// GetWithContent is like Get, but includes the content, and omits an event's deliveries. The
+	// delivery of an event gets the event's content. Call it through
+	// submissionHandler.loadContent, which accounts for the memory, as for GetRecordForResend.
+	GetWithContent(ctx context.Context, account string, id message.ID) (message.Record, error)
 	// List returns one page of the messages that match q, in the order that q specifies.
 	List(ctx context.Context, q message.Query) (message.Page, error)
 	// WaitUntilStored blocks until the message is in the store or ctx is done.

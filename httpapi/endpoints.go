@@ -205,19 +205,13 @@ func (a *API) getDelivery(req *apiRequest, e *endpoint.Endpoint) (any, error) {
 	if err != nil {
 		return nil, message.ErrNotFound // a malformed ID cannot match any message
 	}
-	r, err := a.cfg.Messages.Get(req.r.Context(), req.principal.Account, id)
+	r, reservation, err := a.intake.loadContent(req, id, a.cfg.Messages.GetWithContent)
 	if err != nil {
-		return nil, fmt.Errorf("get message %s: %w", id, err)
+		return nil, err
 	}
+	defer a.intake.bodyBudget.Release(reservation) // the response has a budget of its own
 	if r.Channel != message.ChannelWebhook || r.To != e.ID {
 		return nil, message.ErrNotFound
-	}
-	if !r.EventID.IsZero() {
-		event, err := a.cfg.Messages.Get(req.r.Context(), req.principal.Account, r.EventID)
-		if err != nil {
-			return nil, fmt.Errorf("get event %s: %w", r.EventID, err)
-		}
-		r.CopyEventContent(&event.Message)
 	}
 	if req.withholdsContent(&r) {
 		r.Body = ""

@@ -177,6 +177,13 @@ type fakeMessageService struct {
 }
 
 func (m *fakeMessageService) Get(ctx context.Context, account string, id message.ID) (message.Record, error) {
+	r, err := m.GetWithContent(ctx, account, id)
+	return r.Envelope(), err
+}
+
+func (m *fakeMessageService) GetWithContent(
+	ctx context.Context, account string, id message.ID,
+) (message.Record, error) {
 	if m.beforeGet != nil {
 		if err := m.beforeGet(ctx); err != nil {
 			return message.Record{}, err
@@ -189,6 +196,11 @@ func (m *fakeMessageService) Get(ctx context.Context, account string, id message
 			r := m.wal.records[i]
 			if m.storedState != nil {
 				r.State = *m.storedState
+			}
+			for _, event := range m.wal.records {
+				if event.ID == r.EventID {
+					r.CopyEventContent(&event.Message)
+				}
 			}
 			return r, m.err
 		}

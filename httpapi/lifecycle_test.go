@@ -58,7 +58,7 @@ func (l *fakeMessageOperations) GetRecordForResend(ctx context.Context, account 
 	if l.resendableRecord != nil {
 		return *l.resendableRecord, nil
 	}
-	r, err := l.fixture.messages.Get(ctx, account, id)
+	r, err := l.fixture.messages.GetWithContent(ctx, account, id)
 	if err == nil && l.inFlightIDs[id] {
 		err = ErrNotResendable
 	}

@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"context"
 	"fmt"
 	"time"
 
@@ -39,10 +40,11 @@ func (in *submissionHandler) resend(req *apiRequest) error {
 		return err
 	}
 	defer in.cfg.Messages.BeginResend()()
-	original, err := in.cfg.Messages.GetRecordForResend(req.r.Context(), req.principal.Account, id)
+	original, reservation, err := in.loadContent(req, id, in.cfg.Messages.GetRecordForResend)
 	if err != nil {
-		return fmt.Errorf("get message %s: %w", id, err)
+		return err
 	}
+	req.reservation = reservation
 	toEndpoint := original.Channel == message.ChannelWebhook && endpoint.IsID(original.To)
 	if !req.principal.HasScope(account.ScopeSend) && !toEndpoint {
 		return forbiddenProblem("This key may only resend messages that were sent to an endpoint.")
@@ -52,14 +54,6 @@ func (in *submissionHandler) resend(req *apiRequest) error {
 			return message.ErrNotFound
 		}
 	}
-	reservation := body.Reservation{
-		Bytes: int64(original.EncodedSizeHint()), Owner: req.principal.Account,
-	}
-	if reserved := in.bodyBudget.Reserve(req.r.Context(), reservation); !reserved {
-		return body.OverloadedProblem()
-	}
-	req.reservation = reservation
-	wire.ResetWriteDeadline(req.r.Context())
 	if err = in.buildResentMessage(req, &original, params, &meta); err != nil {
 		return err
 	}
@@ -67,6 +61,27 @@ func (in *submissionHandler) resend(req *apiRequest) error {
 		return err
 	}
 	return in.appendAndRespond(req)
+}
+
+// loadContent calls get, which returns a message with its content. It reserves the memory first, so
+// that a request that waits for memory holds no message. Unless there is an error, the caller must
+// release the reservation.
+func (in *submissionHandler) loadContent(
+	req *apiRequest, id message.ID,
+	get func(ctx context.Context, account string, id message.ID) (message.Record, error),
+) (message.Record, body.Reservation, error) {
+	ctx, account := req.r.Context(), req.principal.Account
+	reservation, isReserved := in.bodyBudget.ReserveForLargestMessage(ctx, account)
+	if !isReserved {
+		return message.Record{}, body.Reservation{}, body.OverloadedProblem()
+	}
+	r, err := get(ctx, account, id)
+	if err != nil {
+		in.bodyBudget.Release(reservation)
+		return message.Record{}, body.Reservation{}, fmt.Errorf("get message %s: %w", id, err)
+	}
+	wire.ResetWriteDeadline(ctx)
+	return r, in.bodyBudget.Shrink(reservation, int64(r.EncodedSizeHint())), nil
 }
 
 // buildResentMessage sets req.message to a copy of the original message. If the account may no

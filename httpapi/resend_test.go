@@ -1,8 +1,10 @@
 package httpapi
 
 import (
+	"context"
 	"net/http"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -111,6 +113,31 @@ func TestBulkResendResendsEachMessageOnce(t *testing.T) {
 		walRecords := f.wal.allRecords()
 		if lastRecord := walRecords[len(walRecords)-1]; len(walRecords) != 5 || lastRecord.ResendOf != newestID || lastRecord.Priority != message.Low || lastRecord.To != "ep_one" {
 			t.Errorf("got %d messages, the last being %+v; want 5, the last a low-priority resend of the newest", len(walRecords), lastRecord)
+		}
+	})
+}
+
+// Any number of resends can wait for memory, so none may have read its message by then.
+func TestResendReservesMemoryBeforeItReadsTheMessage(t *testing.T) {
+	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
+		f, _ := newLifecycleFixture(t)
+		original := &message.Message{Account: testAccount, Channel: message.ChannelArchive,
+			Body: "x"}
+		receipt, err := f.wal.Append(t.Context(), original)
+		if err != nil {
+			t.Fatal(err)
+		}
+		var reservedBytes atomic.Int64
+		f.messages.beforeGet = func(context.Context) error {
+			reservedBytes.Store(f.intake.bodyBudget.BytesInUse())
+			return nil
+		}
+		rec := f.do("POST", "/v1/messages/"+receipt.ID.String()+"/resend", "")
+		if rec.Code != http.StatusAccepted {
+			t.Fatalf("resend: got %d %s, want 202", rec.Code, rec.Body)
+		}
+		if got, want := reservedBytes.Load(), int64(f.limits.Load().MaxBodyBytes); got != want {
+			t.Errorf("%d bytes were reserved during the read, want %d", got, want)
 		}
 	})
 }

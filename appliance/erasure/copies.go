@@ -217,7 +217,7 @@ func (e *Eraser) awaitReplicasStored(
 		for {
 			// A replica is deleted only after the message was stored or has moved to another node.
 			_, replicaErr := e.cfg.WAL.LookupMessage(id)
-			_, err := e.cfg.Store.Get(ctx, "", id)
+			_, err := e.cfg.Store.GetEnvelope(ctx, "", id)
 			if err == nil || errors.Is(replicaErr, message.ErrNotFound) {
 				break
 			}

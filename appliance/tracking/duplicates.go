@@ -17,13 +17,13 @@ import (
 // findOriginal is like findRecord, but returns the original if id is a second ID. If retention or
 // an erasure has removed the original, it returns the duplicate.
 func (t *Tracker) findOriginal(
-	ctx context.Context, accountID string, id message.ID,
+	ctx context.Context, accountID string, id message.ID, form recordForm,
 ) (message.Record, error) {
-	r, err := t.findRecord(ctx, accountID, id)
+	r, err := t.findRecord(ctx, accountID, id, form)
 	if err != nil || !r.IsSecondID() {
 		return r, err
 	}
-	original, err := t.findRecord(ctx, r.Account, r.DuplicateOf)
+	original, err := t.findRecord(ctx, r.Account, r.DuplicateOf, form)
 	if errors.Is(err, message.ErrNotFound) {
 		return r, nil
 	}

@@ -66,15 +66,19 @@ func withQuerySlot[T any](
 // getLocalMessage looks up a message in this node's WAL, and then in the store. This order ensures
 // that a message is found even while it is moving from the WAL to the store.
 func (t *Tracker) getLocalMessage(
-	ctx context.Context, accountID string, id message.ID,
+	ctx context.Context, accountID string, id message.ID, form recordForm,
 ) (r message.Record, err error) {
 	walRecord, inWAL := t.getFromWAL(id)
+	walRecord = form.of(walRecord)
 	isStored := false
 	// Query the store. The query is skipped only if the message was found in the WAL and the store
 	// is down.
 	if !inWAL || t.cfg.Store.Health().Up {
 		r, err = withQuerySlot(ctx, t, accountID, func(ctx context.Context) (message.Record, error) {
-			return t.cfg.Store.Get(ctx, "", id)
+			if form == withContent {
+				return t.cfg.Store.Get(ctx, "", id)
+			}
+			return t.cfg.Store.GetEnvelope(ctx, "", id)
 		})
 		isStored = err == nil
 	}
@@ -135,7 +139,7 @@ func (t *Tracker) WaitUntilStored(
 ) (message.State, error) {
 	state, err := t.awaitStoredState(ctx, accountID, id)
 	if err == nil && state.IsSecondID() {
-		original, err := t.findOriginal(ctx, "", id)
+		original, err := t.findOriginal(ctx, "", id, envelopeOnly)
 		return original.State, err
 	}
 	return state, err
@@ -147,12 +151,13 @@ func (t *Tracker) awaitStoredState(
 	// Only the node that accepted the message is notified, so the others poll.
 	for id.Node() != t.cfg.Node {
 		if !t.cfg.NodesShareStore {
-			if r, err := t.findRecord(ctx, "", id); err != nil || !r.StoredAt.IsZero() {
+			r, err := t.findRecord(ctx, "", id, envelopeOnly)
+			if err != nil || !r.StoredAt.IsZero() {
 				return r.State, err
 			}
 		} else if t.cfg.Store.Health().Up {
 			r, err := withQuerySlot(ctx, t, accountID, func(ctx context.Context) (message.Record, error) {
-				return t.cfg.Store.Get(ctx, "", id)
+				return t.cfg.Store.GetEnvelope(ctx, "", id)
 			})
 			if err == nil {
 				return r.State, nil
@@ -166,7 +171,7 @@ func (t *Tracker) awaitStoredState(
 		if _, err := t.cfg.WAL.LookupMessage(id); !errors.Is(err, sink.ErrNotFound) {
 			return message.State{}, false, err
 		}
-		r, err := t.cfg.Store.Get(ctx, "", id)
+		r, err := t.cfg.Store.GetEnvelope(ctx, "", id)
 		return r.State, err == nil, err
 	})
 }
@@ -224,7 +229,7 @@ func (t *Tracker) inFlightRecords(
 	ctx context.Context, q message.Query, inFlight []message.ID,
 ) (records []message.Record, err error) {
 	for _, id := range slices.Compact(slices.SortedFunc(slices.Values(inFlight), q.CompareIDs)) {
-		r, err := t.cfg.Store.Get(ctx, "", id)
+		r, err := t.cfg.Store.GetEnvelope(ctx, "", id)
 		if err != nil && !errors.Is(err, sink.ErrNotFound) {
 			return nil, err
 		}
@@ -232,7 +237,6 @@ func (t *Tracker) inFlightRecords(
 			continue // the attempt has finished, or the store already lists the message as sending
 		}
 		r.State = t.currentMessageState(&r, inFlight)
-		r.Message = r.Message.WithoutContent()
 		records = append(records, r)
 		if len(records) > q.Limit {
 			break
@@ -317,7 +321,7 @@ func (t *Tracker) cancelLocalMessage(
 	defer cancel()
 	for {
 		// getLocalMessage returns ErrNotFound if the message belongs to another account.
-		r, err := t.getLocalMessage(ctx, accountID, id)
+		r, err := t.getLocalMessage(ctx, accountID, id, envelopeOnly)
 		if err != nil {
 			return r, err
 		}
@@ -325,6 +329,7 @@ func (t *Tracker) cancelLocalMessage(
 			return cancelResultIfNotPending(r)
 		}
 		r, err = t.cancelUndrained(ctx, &r)
+		r = r.Envelope()
 		if errors.Is(err, sink.ErrNotFound) {
 			r, err = t.cfg.Dispatcher.Cancel(ctx, id)
 		}

@@ -58,7 +58,7 @@ type slowStore struct {
 
 func (*slowStore) Health() sink.Health { return sink.Health{Up: true} }
 
-func (s *slowStore) Get(context.Context, string, message.ID) (message.Record, error) {
+func (s *slowStore) GetEnvelope(context.Context, string, message.ID) (message.Record, error) {
 	s.queryCount.Add(1)
 	time.Sleep(time.Second)
 	return message.Record{}, sink.ErrNotFound
@@ -167,6 +167,31 @@ func TestWALSearchSlotsAreSharedFairly(t *testing.T) {
 		search("good")
 		if time.Since(start) != time.Second {
 			t.Errorf("the search took %v, want 1s", time.Since(start))
+		}
+	})
+}
+
+// singleMessageWAL has the same message under every ID.
+type singleMessageWAL struct {
+	WAL
+	payload []byte
+}
+
+func (w singleMessageWAL) LookupMessage(id message.ID) (message.Entry, error) {
+	state := message.State{Status: message.Canceled}
+	return message.Entry{ID: id, Payload: w.payload, EncodedState: state.AppendEncoded(nil)}, nil
+}
+
+// Any number of lookups can wait for a query slot, so they must not hold content. slowStore has no
+// method that loads content.
+func TestGetHoldsNoContent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := message.Message{Account: "acme", Channel: message.ChannelWebhook, Body: "content"}
+		wal := singleMessageWAL{payload: m.AppendEncoded(nil)}
+		tracker := New(Config{Node: 1, NodesShareStore: true, Store: &slowStore{}, WAL: wal})
+		r, err := tracker.Get(t.Context(), "acme", message.RandomID(time.Now(), 1, message.Normal))
+		if err != nil || r.Body != "" || !r.IsContentOmitted {
+			t.Errorf("got %+v, error %v; want an envelope", r, err)
 		}
 	})
 }

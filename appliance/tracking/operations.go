@@ -27,9 +27,16 @@ func (t *Tracker) Operations(onResend func(*message.Message)) []admin.Operation 
 	}, {
 		Route: routeGetMessage, Summary: "show message :message",
 		MinRole: admin.RoleViewer, ReturnsSensitiveData: true, IsCalledRepeatedly: true,
-		Command:      "message show ID, message follow ID",
-		Handle:       func(req *admin.Request) (any, error) { return t.runActionOnRequestedMessage(req, t.Get) },
-		HandleOnNode: adaptToNodeHandler(t.getLocalMessage),
+		Command: "message show ID, message follow ID",
+		Handle: func(req *admin.Request) (any, error) {
+			return t.runActionOnRequestedMessage(req, t.Get)
+		},
+		HandleOnNode: adaptToNodeHandler(func(
+			ctx context.Context, accountID string, id message.ID,
+		) (message.Record, error) {
+			// The request does not say whether the other node needs the content.
+			return t.getLocalMessage(ctx, accountID, id, withContent)
+		}),
 	}, {
 		Route: "GET /messages/:message/content", Summary: "read the content of message :message",
 		MinRole: admin.RoleViewer, ReturnsSensitiveData: true,
@@ -84,7 +91,7 @@ func (t *Tracker) runActionOnRequestedMessage(
 	return v.WithRequestedID(id), nil
 }
 
-// addProvider names the provider of r, which must have been read with its content.
+// addProvider names the provider of r, which must not come from a list.
 func (t *Tracker) addProvider(v *httpapi.MessageView, r *message.Record) {
 	if !r.Channel.HasProviders() || r.Test {
 		return
@@ -99,7 +106,7 @@ func (t *Tracker) messageContent(req *admin.Request) (any, error) {
 	if err != nil {
 		return nil, message.ErrNotFound
 	}
-	r, err := t.Get(req.Context(), "", id)
+	r, err := t.findOriginal(req.Context(), "", id, withContent)
 	if err != nil {
 		return nil, err
 	}

@@ -16,18 +16,11 @@ import (
 	"forebay/wal/message"
 )
 
-// GetRecordForResend implements httpapi.MessageService. A message that delivers an event to an
-// endpoint has no content of its own. For such a message, GetRecordForResend copies the event's
-// content into the returned record.
+// GetRecordForResend implements httpapi.MessageService.
 func (t *Tracker) GetRecordForResend(
 	ctx context.Context, accountID string, id message.ID,
 ) (message.Record, error) {
-	r, err := t.findOriginal(ctx, accountID, id)
-	if err == nil && !r.EventID.IsZero() {
-		var event message.Record
-		event, err = t.findRecord(ctx, accountID, r.EventID)
-		r.CopyEventContent(&event.Message)
-	}
+	r, err := t.GetWithContent(ctx, accountID, id)
 	hasText := r.Body != "" || r.HTML != "" || r.Parts != nil
 	if err == nil && (r.Status.IsPending() || !hasText || !r.Channel.Valid()) {
 		err = httpapi.ErrNotResendable

@@ -270,6 +270,20 @@ func (b *Budget) Reserve(ctx context.Context, r Reservation) bool {
 	return b.memoryPool.Acquire(ctx, r.Owner, r.Bytes) == nil
 }
 
+// ReserveForLargestMessage is like Reserve, for a message whose size is not known yet. Like a large
+// body, the reservation cannot starve the owner's small requests.
+func (b *Budget) ReserveForLargestMessage(ctx context.Context, owner string) (Reservation, bool) {
+	r := Reservation{Bytes: b.maxBodySize.Load(), Owner: owner + largeBodyAccountSuffix}
+	return r, b.Reserve(ctx, r)
+}
+
+// Shrink releases what r has beyond size bytes, and returns the remaining reservation.
+func (b *Budget) Shrink(r Reservation, size int64) Reservation {
+	size = min(size, r.Bytes)
+	b.memoryPool.Release(r.Owner, r.Bytes-size)
+	return Reservation{Bytes: size, Owner: r.Owner}
+}
+
 // Release returns the memory of a reservation to the budget.
 func (b *Budget) Release(r Reservation) { b.memoryPool.Release(r.Owner, r.Bytes) }
 
