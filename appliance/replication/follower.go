@@ -14,6 +14,7 @@ import (
 	"forebay/raftstate/failover"
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/roster"
+	"forebay/sink"
 	"forebay/sink/retry"
 	"forebay/wal/message"
 )
@@ -205,37 +206,78 @@ func (f *Follower) storeOrphanedReplicas(
 			return blockLastID.Compare(o.StoredBeforeID) > 0 && blockLastID.Compare(o.LastIssuedID) <= 0
 		})
 		slices.SortStableFunc(nodeBlocks, func(a, b message.ID) int { return cmp.Compare(a.Priority(), b.Priority()) })
-		for chunk := range slices.Chunk(nodeBlocks, 1000) {
-			if storeUp {
-				drainErr := f.drainBlocks(ctx, chunk)
-				if drainErr == nil {
-					continue
-				}
+		if storeUp {
+			var drainErr error
+			if nodeBlocks, drainErr = f.drainBlocks(ctx, nodeBlocks); drainErr != nil {
 				err = errors.Join(err, fmt.Errorf("node %d: %w", node, drainErr))
 			}
-			remainingBlockIDs = append(remainingBlockIDs, chunk...)
 		}
+		remainingBlockIDs = append(remainingBlockIDs, nodeBlocks...)
 	}
 	return remainingBlockIDs, err
 }
 
+// maxBlocksPerInsert limits a batch of replicas, as does sink.MaxBatchBytes.
+const maxBlocksPerInsert = 1000
+
+// replicaBlock is a block that has been read from the WAL.
+type replicaBlock struct {
+	lastID  message.ID
+	entries []message.Entry
+}
+
 // drainBlocks inserts the messages of the given WAL blocks into the store, and deletes the blocks.
-// If the insert fails, drainBlocks splits the blocks into two halves and retries each half, so that
-// one bad message does not hold up the other blocks.
-func (f *Follower) drainBlocks(ctx context.Context, blockLastIDs []message.ID) error {
-	var entries []message.Entry
-	for _, blockID := range blockLastIDs {
-		blockEntries, _, err := f.WAL.ReadBlock(blockID)
-		if err != nil {
-			return err
+// It returns the blocks of the batches in which that has failed.
+func (f *Follower) drainBlocks(
+	ctx context.Context, blockLastIDs []message.ID,
+) (failedIDs []message.ID, errs error) {
+	for len(blockLastIDs) > 0 && ctx.Err() == nil {
+		var blocks []replicaBlock
+		count, maxCount := 0, min(len(blockLastIDs), maxBlocksPerInsert)
+		for size := 0; count < maxCount && size < sink.MaxBatchBytes; {
+			id := blockLastIDs[count]
+			count++
+			entries, _, err := f.WAL.ReadBlock(id)
+			if err != nil {
+				failedIDs, errs = append(failedIDs, id), errors.Join(errs, err)
+				continue
+			}
+			blocks = append(blocks, replicaBlock{id, entries})
+			for _, e := range entries {
+				size += len(e.Payload)
+			}
 		}
-		entries = append(entries, blockEntries...)
+		if err := f.storeBlocks(ctx, blocks); err != nil {
+			failedIDs, errs = append(failedIDs, lastIDsOf(blocks)...), errors.Join(errs, err)
+		}
+		blockLastIDs = blockLastIDs[count:]
+	}
+	if len(blockLastIDs) > 0 {
+		errs = errors.Join(errs, context.Cause(ctx))
+	}
+	return append(failedIDs, blockLastIDs...), errs
+}
+
+// storeBlocks inserts one batch of blocks, and deletes them. If the insert fails, storeBlocks
+// splits the blocks into two halves and retries each half, so that one bad message does not hold up
+// the other blocks.
+func (f *Follower) storeBlocks(ctx context.Context, blocks []replicaBlock) error {
+	var entries []message.Entry
+	for _, b := range blocks {
+		entries = append(entries, b.entries...)
 	}
 	err := f.Drain.StoreEntries(ctx, entries, false)
-	if half := len(blockLastIDs) / 2; err != nil && half > 0 && ctx.Err() == nil {
-		return errors.Join(f.drainBlocks(ctx, blockLastIDs[:half]), f.drainBlocks(ctx, blockLastIDs[half:]))
+	if half := len(blocks) / 2; err != nil && half > 0 && ctx.Err() == nil {
+		return errors.Join(f.storeBlocks(ctx, blocks[:half]), f.storeBlocks(ctx, blocks[half:]))
 	} else if err != nil {
 		return err
 	}
-	return f.WAL.DeleteBlocks(ctx, blockLastIDs)
+	return f.WAL.DeleteBlocks(ctx, lastIDsOf(blocks))
+}
+
+func lastIDsOf(blocks []replicaBlock) (ids []message.ID) {
+	for _, b := range blocks {
+		ids = append(ids, b.lastID)
+	}
+	return ids
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -121,3 +122,50 @@ func TestFollowerStoresMessagesOnlyOnceOwnerIsLost(t *testing.T) {
 type healthFunc func() sink.Health
 
 func (f healthFunc) Health() sink.Health { return f() }
+
+// batchSizeRecorder records the size of the largest batch that it is asked to store.
+type batchSizeRecorder struct{ maxBytes, entryCount int }
+
+func (r *batchSizeRecorder) StoreEntries(_ context.Context, entries []message.Entry, _ bool) error {
+	size := 0
+	for _, e := range entries {
+		size += len(e.Payload)
+	}
+	r.maxBytes, r.entryCount = max(r.maxBytes, size), r.entryCount+len(entries)
+	return nil
+}
+
+func TestOrphanedReplicasAreReadInBoundedBatches(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const count, size = 120, 200_000
+		n := newTestNetwork(t)
+		owner, holder := n.startNode(1, n.newWALDir(), 2), n.startNode(2, n.newWALDir(), 2)
+		n.eventually("node 2 follows node 1", func() bool {
+			return owner.replicator.FollowerNode() == 2
+		})
+		m := &message.Message{Account: "a", Channel: message.ChannelArchive,
+			Body: strings.Repeat("a", size)}
+		for range count {
+			r, err := owner.log.Append(t.Context(), m)
+			if err != nil || !owner.replicator.WaitUntilReplicated(r.ID) {
+				t.Fatalf("append and replicate: %v", err)
+			}
+		}
+		owner.shutDown()
+		holder.cancel()
+		holder.goroutines.Wait()
+
+		var recorder batchSizeRecorder
+		holder.follower.Drain = &recorder
+		isLost := func(uint16) bool { return true }
+		remaining, err := holder.follower.storeOrphanedReplicas(t.Context(), true, isLost)
+		if err != nil || len(remaining) > 0 || recorder.entryCount != count {
+			t.Errorf("stored %d messages, %d blocks remain, error %v", recorder.entryCount,
+				len(remaining), err)
+		}
+		if recorder.maxBytes > sink.MaxBatchBytes+2*size {
+			t.Errorf("a batch has %d bytes, want about %d", recorder.maxBytes, sink.MaxBatchBytes)
+		}
+	})
+}
