@@ -595,3 +595,20 @@ func testNoMessageIsLost(t *testing.T, r *rand.Rand) {
 		}
 	}
 }
+
+// An event is small in the WAL, but the store makes a record for each of its endpoints.
+func TestDeliveriesOfEventsCountTowardBatchSize(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		event := webhookMessage("a")
+		event.To, event.Type, event.EndpointIDs = "", "invoice.paid", make([]string, 1000)
+		f.appendMessageCopies(event, 10)
+		p := f.start(drain.Config{Workers: 1, Settings: drain.Settings{MaxBatchBytes: 8 << 20}})
+		defer p.stop()
+		time.Sleep(time.Second)
+		if calls := f.takeInsertCalls(); len(calls) != 3 || f.store.count() != 10 {
+			t.Errorf("stored %d events in the inserts %v, want 10 in batches of 4", f.store.count(),
+				calls)
+		}
+	})
+}
