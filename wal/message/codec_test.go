@@ -2,6 +2,7 @@ package message
 
 import (
 	"bytes"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -264,6 +265,26 @@ func TestSizeHintCountsEscapes(t *testing.T) {
 			Attachments: []Attachment{{ContentType: text}}}}
 		if size, hint := len(m.AppendEncoded(nil)), m.EncodedSizeHint(); hint < size || hint > size+1000 {
 			t.Errorf("%q: size hint %d for %d bytes", char, hint, size)
+		}
+	}
+}
+
+func TestShortStringsDoNotKeepALargeMessageInMemory(t *testing.T) {
+	m := goldenMessage()
+	m.Body = strings.Repeat("x", 100<<10)
+	encoding := string(m.AppendEncoded(nil))
+	decoded, err := decodeWithoutCopying(encoding)
+	if err != nil {
+		t.Fatal(err)
+	}
+	start := uintptr(unsafe.Pointer(unsafe.StringData(encoding)))
+	for field, value := range reflect.ValueOf(decoded).Fields() {
+		if value.Kind() != reflect.String {
+			continue
+		}
+		offset := uintptr(unsafe.Pointer(unsafe.StringData(value.String()))) - start
+		if isShared := offset < uintptr(len(encoding)); isShared != (field.Name == "Body") {
+			t.Errorf("%s points into the encoding: got %v", field.Name, isShared)
 		}
 	}
 }

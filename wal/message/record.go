@@ -232,10 +232,9 @@ type Entry struct {
 }
 
 // Record decodes the entry. The message's strings share memory with e.Payload, because copying them
-// would double the memory used by pending messages. A caller that keeps one of the strings longer
-// than it keeps the message must clone the string. Otherwise the entire payload stays in memory.
-// The Account field is an exception: Record always clones it, because that string often outlives
-// the message.
+// would double the memory used by pending messages. A string that outlives the message therefore
+// keeps the entire payload in memory. The exceptions are the short strings of a large message, and
+// the Account field, which often outlives the message.
 func (e Entry) Record() (Record, error) {
 	r := Record{ID: e.ID, Seq: e.Seq, AcceptanceTime: e.AcceptedAt, State: State{Status: Accepted}}
 	var err error
