@@ -146,6 +146,9 @@ func (op StoreOperation) String() string { return op.Method + "(" + op.Variant +
 const (
 	tenantAccount = "account-m"
 	tenantItems   = 400
+	// insertingAccount gets the messages that the operations add. In tenantAccount, each round of
+	// operations would leave more of them for its lists to skip.
+	insertingAccount = "account-m1"
 )
 
 var neighborAccounts = [...]string{"account-l", "account-n"}
@@ -271,9 +274,9 @@ func (w *TenantWorkload) Operations() []StoreOperation {
 	lastPending := w.pending[len(w.pending)-1]
 	insertAndRecord := func(edit func(*sink.DeliveryChange)) func(context.Context) error {
 		return func(ctx context.Context) error {
-			// The message has its own destination and recipient, to leave the other operations'
-			// data unchanged.
-			r := w.newEmail(tenantAccount)
+			// The message has its own account, destination and recipient, to leave the other
+			// operations' data unchanged.
+			r := w.newEmail(insertingAccount)
 			r.Destination, r.To, r.ClientRef = "email/a.example", "new@a.example", "new"
 			results, err := s.Insert(ctx, []message.Record{r})
 			if err != nil || edit == nil {
@@ -349,7 +352,7 @@ func (w *TenantWorkload) Operations() []StoreOperation {
 	operations = append(operations, []StoreOperation{
 		{"Insert", "", insertAndRecord(nil)},
 		{"Insert", "with a scope", func(ctx context.Context) error {
-			r := w.newEmail(tenantAccount)
+			r := w.newEmail(insertingAccount)
 			r.Channel, r.Destination, r.To, r.ClientRef = message.ChannelHTTP, "sms", "+4940123456", "new"
 			return errorOf(s.Insert(ctx, []message.Record{r}))
 		}},
