@@ -198,6 +198,10 @@ func (m *manual) findUntested(history string) (untested []string) {
 		case b.page == "containers": // covered by TestContainerInstructionsWork
 		case b.page == "whatsapp-and-sms": // covered by TestWhatsAppAndSMSGuide
 		case b.page == "presets": // covered by TestGeneratedPresetsPage in sink/gateway
+		case b.section == "Provider settings and reply URLs":
+			// Covered by TestLeakedKeyProcedureEndsAccessThroughProviderSettings.
+		case b.section == "Leaked portal link":
+			// Covered by TestPortalLinkGrantsNoMoreAccessThanKeyThatSignedIt.
 		case b.section == "Reading a profile": // covered by TestProfilingCommandsInManual
 		case b.page == "contributing": // needs no test: the page has only style examples and development commands
 		case b.language == "haproxy", b.language == "nginx":
