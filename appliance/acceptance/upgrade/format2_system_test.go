@@ -183,14 +183,16 @@ func (f *format2) useWaitingMessages() {
 	patient := f.sent.sms.to
 	f.replyBySMS(provider.ReplyURL, patient, "STOP")
 	f.post(f.unsubscribeLink, "")
-	f.replyOnWhatsApp(f.sent.whatsApp, "See you")
 	f.report(f.sent.whatsApp, "read", 0)
 	f.change("account", "resume", "clinic")
 	f.waitForReplication()
+	// While the account was suspended, opt-outs took effect, but no reply was passed on.
+	f.replyOnWhatsApp(f.sent.whatsApp, "See you")
+	f.replyBySMS(provider.ReplyURL, patient, "Thanks")
 
 	f.waitFor(f.sent.whatsApp, "read")
 	f.waitForCallback("clinic", "reply.received", `"text":"See you"`, f.sent.whatsApp.id)
-	f.waitForCallback("clinic", "reply.received", `"text":"STOP"`, patient)
+	f.waitForCallback("clinic", "reply.received", `"text":"Thanks"`, patient)
 	wantText(t, f.mustCall("clinic", "GET", "/v1/suppressions", ""),
 		`"scope":"sms"`, `"scope":"bulk_email"`)
 	f.waitForUnsent(f.waiting.newsletter, "suppressed")
