@@ -47,6 +47,10 @@ func TestWallClockStepsDoNotAffectTimers(t *testing.T) {
 		submit := func(step int, want string, minDuration time.Duration, fields map[string]any) {
 			at, clockTime := time.Now(), clock.Now()
 			fields["channel"], fields["body"] = "webhook", "x"
+			if minDuration == delay {
+				// The delay must start after at, also once Forebay has truncated it to milliseconds.
+				fields["send_at"] = clockTime.Add(delay + time.Millisecond)
+			}
 			m := message{n.MustSubmit(fields), want, step, at, minDuration}
 			if at := n.GetMessage(m.id).AcceptedAt; at.Before(clockTime.Add(-time.Second)) || at.After(clock.Now().Add(time.Second)) {
 				t.Errorf("after %d steps: accepted_at is %v, but the clock shows %v", step, at, clock.Now())
@@ -54,7 +58,7 @@ func TestWallClockStepsDoNotAffectTimers(t *testing.T) {
 			pendingMessages = append(pendingMessages, m)
 		}
 		for i, delta := range []time.Duration{time.Minute, -time.Minute, 24 * time.Hour, -48 * time.Hour, 24 * time.Hour} {
-			submit(i, "delivered", delay, map[string]any{"to": webhooks.URL + "/scheduled", "send_at": clock.Now().Add(delay), "ttl_seconds": 3600})
+			submit(i, "delivered", delay, map[string]any{"to": webhooks.URL + "/scheduled", "ttl_seconds": 3600})
 			submit(i, "delivered", 0, map[string]any{"to": webhooks.URL + "/later", "ttl_seconds": 3600})
 			submit(i, "expired", ttl, map[string]any{"to": webhooks.URL + "/never", "ttl_seconds": int(ttl / time.Second)})
 			clock.Shift(delta)
