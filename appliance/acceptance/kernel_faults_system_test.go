@@ -45,7 +45,7 @@ func TestClusterSurvivesKernelFaults(t *testing.T) {
 
 	t.Log("the leader is frozen")
 	leader, followers := c.awaitLeader()
-	c.nodes[leader].Signal(syscall.SIGSTOP)
+	c.nodes[leader].Freeze()
 	c.awaitAccountCreation(followers...)
 	c.nodes[leader].Signal(syscall.SIGCONT)
 	c.awaitConvergence()

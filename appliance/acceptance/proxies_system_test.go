@@ -98,7 +98,7 @@ func (c proxiedCluster) submit(ctx context.Context, url, prefer string, body io.
 func TestProxiesRecoverFromFrozenNode(t *testing.T) {
 	t.Parallel()
 	c := startProxiedCluster(t)
-	c.nodes[2].Signal(syscall.SIGSTOP)
+	c.nodes[2].Freeze()
 	frozenAt := time.Now()
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()

@@ -346,6 +346,14 @@ func (p *Process) Kill() {
 // Signal sends the signal s to the process.
 func (p *Process) Signal(s syscall.Signal) { p.cmd.Process.Signal(s) }
 
+// Freeze stops the process with SIGSTOP. On a busy machine, its threads may go on for a while after
+// the signal was sent, so Freeze waits until none does.
+func (p *Process) Freeze() {
+	p.tb.Helper()
+	p.Signal(syscall.SIGSTOP)
+	Eventually(p.tb, time.Minute, "the process has stopped", p.hasNoActiveThread)
+}
+
 // Wait waits until the process has exited and returns the error from exec.Cmd.Wait.
 func (p *Process) Wait() error {
 	err := <-p.done
@@ -356,7 +364,9 @@ func (p *Process) Wait() error {
 // IsExiting reports whether the process has exited or is exiting. It returns true if none of the
 // process's threads is running (state R) or in interruptible sleep (state S); see stat in proc(5).
 // Some threads, including the main thread, may then still be blocked in the kernel.
-func (p *Process) IsExiting() bool {
+func (p *Process) IsExiting() bool { return p.hasNoActiveThread() }
+
+func (p *Process) hasNoActiveThread() bool {
 	threadStatFiles, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/stat", p.PID()))
 	return !slices.ContainsFunc(threadStatFiles, func(path string) bool {
 		text, _ := os.ReadFile(path) // a read error means that the thread has exited
