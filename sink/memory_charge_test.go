@@ -10,6 +10,7 @@ import (
 	"io"
 	"net/netip"
 	"net/url"
+	"regexp"
 	"runtime"
 	"runtime/metrics"
 	"slices"
@@ -142,10 +143,10 @@ func TestRemotePartiesCannotExceedTheirCharge(t *testing.T) {
 	for _, place := range []struct {
 		name    string
 		serve   func(*peer)
-		addrs   int   // in each DNS answer, if not one
-		visit   visit // nil means sendWebhook
-		wantErr string
-		budget  int // for each visit, besides the charges of the pool and the resolver
+		addrs   int    // in each DNS answer, if not one
+		visit   visit  // nil means sendWebhook
+		wantErr string // a regular expression
+		budget  int    // for each visit, besides the charges of the pool and the resolver
 	}{
 		{name: "ordinary receiver", serve: responds(responseOK)},
 		{name: "ordinary receiver that takes its time", wantErr: "in flight", serve: responds("")},
@@ -239,7 +240,8 @@ func TestRemotePartiesCannotExceedTheirCharge(t *testing.T) {
 			_ = framer.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: block[:16_000]})
 			_ = framer.WriteContinuation(1, false, block[16_000:32_000])
 		}},
-		{name: "announced trailers with HTTP/2", wantErr: "in flight", serve: func(p *peer) {
+		// Newer patch releases of Go count the announced names toward the limit of the header.
+		{name: "announced trailers with HTTP/2", wantErr: "in flight|header list larger", serve: func(p *peer) {
 			_ = p.awaitHTTP2Request().WriteHeaders(http2.HeadersFrameParam{StreamID: 1, EndHeaders: true,
 				BlockFragment: headerBlock("trailer", distinctNames(16_000, ","))})
 		}},
@@ -333,7 +335,10 @@ func TestRemotePartiesCannotExceedTheirCharge(t *testing.T) {
 					synctest.Wait()
 				}
 				measure := func() (used, charged int) {
-					if place.wantErr != "in flight" {
+					mu.Lock()
+					isStalled := errs[0] == errInFlight
+					mu.Unlock()
+					if !isStalled {
 						// A stopped timer may keep a closed connection until the time for which it was set.
 						time.Sleep(10 * time.Second)
 						synctest.Wait()
@@ -354,8 +359,9 @@ func TestRemotePartiesCannotExceedTheirCharge(t *testing.T) {
 				}
 				mu.Lock()
 				defer mu.Unlock()
+				wantErr := regexp.MustCompile(place.wantErr)
 				for _, err := range errs {
-					if (err == nil) != (place.wantErr == "") || err != nil && !strings.Contains(err.Error(), place.wantErr) {
+					if (err == nil) != (place.wantErr == "") || err != nil && !wantErr.MatchString(err.Error()) {
 						t.Fatalf("got error %.300v, want %q", err, place.wantErr)
 					}
 				}
