@@ -56,6 +56,9 @@ type ConnectionPool struct {
 	excessByAccount usageByAccount                // counts bytes
 	withExcess      map[*pooledConn]*accountUsage // the values are in excessByAccount
 
+	totalLingering     int            // see connectionsPerLingering
+	lingeringByAccount usageByAccount // counts connections
+
 	largeHandshakes fairshare.Pool // has its own lock; see maxLargeHandshakes
 }
 
@@ -186,6 +189,10 @@ func (p *ConnectionPool) acquire(key origin, account string, mayWait bool) (*poo
 		key.offersHTTP2 = false
 	}
 	shared, idle := p.shared[sharingKey{key, account}], p.idleByOrigin[key]
+	if key.offersHTTP2 && shared == nil && len(idle) == 0 && !p.mayOpenHTTP2Locked(account) {
+		key.offersHTTP2 = false
+		idle = p.idleByOrigin[key]
+	}
 	var conn *pooledConn
 	next := reuseConn
 	switch {

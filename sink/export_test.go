@@ -6,7 +6,7 @@ var TrustOnly = trustOnly
 func (p *ConnectionPool) ChargedBytes() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.count*BytesPerConnection + p.totalExcess + p.sessions.size
+	return (p.count+2*p.totalLingering)*BytesPerConnection + p.totalExcess + p.sessions.size
 }
 
 // ChargedBytes returns the memory that the cache's limit allows for its entries.

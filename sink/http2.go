@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"regexp"
 	"strings"
+	"sync/atomic"
 	"time"
 )
 
@@ -115,6 +116,72 @@ func (p *ConnectionPool) fallBackToHTTP1(key origin) {
 	}
 	p.http1Until[key] = time.Now().Add(http1FallbackDuration)
 }
+
+// net/http does not stop a connection's ping timer when the connection is closed, so its HTTP/2
+// state lingers in memory for SendPingTimeout. Nothing can free it earlier. Instead, an account
+// gets no new HTTP/2 connections while it has more than its share of the lingering ones.
+//
+// One connection may linger for every connectionsPerLingering of the pool's limit. Its buffers take
+// at most twice BytesPerConnection.
+const connectionsPerLingering = 4
+
+func (p *ConnectionPool) mayOpenHTTP2Locked(account string) bool {
+	usage := p.lingeringByAccount[account]
+	return usage == nil || usage.amount < p.limitLocked()/connectionsPerLingering-p.totalLingering
+}
+
+func (p *ConnectionPool) addLingering(account string, n int) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.lingeringByAccount.charge(account, n)
+	p.totalLingering += n
+}
+
+// detachableConn is the connection that net/http gets for HTTP/2. Once closed, it no longer refers
+// to the pooledConn, whose TLS state would otherwise linger too.
+type detachableConn struct {
+	conn          atomic.Pointer[pooledConn]
+	local, remote net.Addr
+}
+
+func newDetachableConn(conn *pooledConn) *detachableConn {
+	c := &detachableConn{local: conn.LocalAddr(), remote: conn.RemoteAddr()}
+	c.conn.Store(conn)
+	return c
+}
+
+func (c *detachableConn) Read(p []byte) (int, error) {
+	if conn := c.conn.Load(); conn != nil {
+		return conn.Read(p)
+	}
+	return 0, net.ErrClosed
+}
+
+func (c *detachableConn) Write(p []byte) (int, error) {
+	if conn := c.conn.Load(); conn != nil {
+		return conn.Write(p)
+	}
+	return 0, net.ErrClosed
+}
+
+func (c *detachableConn) Close() error {
+	conn := c.conn.Swap(nil)
+	if conn == nil {
+		return net.ErrClosed
+	}
+	pool, account := conn.origin.transport.Pool, conn.owner.account
+	pool.addLingering(account, 1)
+	time.AfterFunc(http2Config.SendPingTimeout, func() { pool.addLingering(account, -1) })
+	return conn.Close()
+}
+
+func (c *detachableConn) LocalAddr() net.Addr  { return c.local }
+func (c *detachableConn) RemoteAddr() net.Addr { return c.remote }
+
+// net/http sets no deadline with http2Config.
+func (*detachableConn) SetDeadline(time.Time) error      { return errors.ErrUnsupported }
+func (*detachableConn) SetReadDeadline(time.Time) error  { return errors.ErrUnsupported }
+func (*detachableConn) SetWriteDeadline(time.Time) error { return errors.ErrUnsupported }
 
 // FilterHTTP2Log wraps the output of the standard log package, whose flags must be 0. It drops the
 // lines that net/http logs for each bad frame, with which a receiver could flood the log.

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"golang.org/x/net/http2"
@@ -237,4 +238,26 @@ func TestFloodOfFramesClosesConnectionAndIsNotLogged(t *testing.T) {
 	if got := logged.String(); got != "another line\n" {
 		t.Errorf("logged %.200q", got)
 	}
+}
+
+func TestAccountWithManyClosedConnectionsGetsHTTP1ForAWhile(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		f := newHTTP2Fixture(t, nil)
+		f.transport.Pool.SetLimit(4 * connectionsPerLingering)
+		post := func(account, host, want string) {
+			t.Helper()
+			if got := f.post(account, "https://"+host+".example.com"); !strings.HasPrefix(got, want) {
+				t.Errorf("%s: got %q, want %s", host, got, want)
+			}
+			f.server.CloseClientConnections()
+			synctest.Wait()
+		}
+		post("a", "first", "HTTP/2")
+		post("a", "second", "HTTP/2")
+		post("a", "third", "HTTP/1.1")
+		post("b", "bystander", "HTTP/2")
+		time.Sleep(http2Config.SendPingTimeout)
+		synctest.Wait()
+		post("a", "third", "HTTP/2")
+	})
 }

@@ -150,7 +150,7 @@ func TestRemotePartiesCannotExceedTheirCharge(t *testing.T) {
 	}{
 		{name: "ordinary receiver", serve: responds(responseOK)},
 		{name: "ordinary receiver that takes its time", wantErr: "in flight", serve: responds("")},
-		{name: "ordinary receiver with HTTP/2", wantErr: "in flight", serve: func(p *peer) { p.awaitHTTP2Request() }},
+		{name: "ordinary receiver with HTTP/2", wantErr: "in flight", serve: func(p *peer) { p.awaitHTTP2Request(p.validChain()) }},
 
 		// A connection keeps its handshake.
 		{name: "names in an unused certificate", serve: func(p *peer) {
@@ -230,20 +230,27 @@ func TestRemotePartiesCannotExceedTheirCharge(t *testing.T) {
 		}},
 		{name: "unfinished header with HTTP/2", wantErr: "in flight", serve: func(p *peer) {
 			block := headerBlock(slices.Repeat([]string{"a", ""}, 490)...)
-			framer := p.awaitHTTP2Request()
+			framer := p.awaitHTTP2Request(p.validChain())
 			_ = framer.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: block})
 			_, _ = p.Write([]byte{0, 0x40, 0, byte(http2.FrameContinuation), 0, 0, 0, 0, 1})
 		}},
 		{name: "unfinished field with HTTP/2", wantErr: "in flight", serve: func(p *peer) {
 			block := headerBlock(strings.Repeat("|", 16_000), strings.Repeat("|", 16_000))
-			framer := p.awaitHTTP2Request()
+			framer := p.awaitHTTP2Request(p.validChain())
 			_ = framer.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: block[:16_000]})
 			_ = framer.WriteContinuation(1, false, block[16_000:32_000])
 		}},
 		// Newer patch releases of Go count the announced names toward the limit of the header.
 		{name: "announced trailers with HTTP/2", wantErr: "in flight|header list larger", serve: func(p *peer) {
-			_ = p.awaitHTTP2Request().WriteHeaders(http2.HeadersFrameParam{StreamID: 1, EndHeaders: true,
+			_ = p.awaitHTTP2Request(p.validChain()).WriteHeaders(http2.HeadersFrameParam{StreamID: 1, EndHeaders: true,
 				BlockFragment: headerBlock("trailer", distinctNames(16_000, ","))})
+		}},
+		{name: "closed connection with HTTP/2", wantErr: "EOF", serve: func(p *peer) {
+			block := headerBlock(strings.Repeat("|", 16_000), strings.Repeat("|", 16_000))
+			framer := p.awaitHTTP2Request(withTimestamps(p.validChain(), 20_000))
+			_ = framer.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: block[:16_000]})
+			_ = framer.WriteContinuation(1, false, block[16_000:32_000])
+			p.Close()
 		}},
 		{name: "provider's stalled body", visit: sendToProvider, wantErr: "in flight",
 			serve: responds("HTTP/1.1 200 OK\r\n\r\n" + megabyte)},

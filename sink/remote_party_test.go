@@ -227,8 +227,7 @@ func distinctNames(size int, suffix string) string {
 }
 
 // awaitHTTP2Request returns at the end of the first request, which has stream 1.
-func (p *peer) awaitHTTP2Request() *http2.Framer {
-	config := p.validChain()
+func (p *peer) awaitHTTP2Request(config *tls.Config) *http2.Framer {
 	config.NextProtos = []string{"h2"}
 	_, _ = io.CopyN(io.Discard, p.startTLS(config), int64(len(http2.ClientPreface)))
 	framer := http2.NewFramer(p, p)

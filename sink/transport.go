@@ -279,9 +279,10 @@ func (t *Transport) open(ctx context.Context, conn *pooledConn) error {
 		t.Resolver.confirm(ctx, hop, false)
 	}
 	// net/http only speaks the protocol. For it the scheme is always http, because conn does TLS.
+	var protocolConn net.Conn = conn
 	protocol := &http.Transport{
 		DialContext: func(context.Context, string, string) (net.Conn, error) {
-			return conn, nil
+			return protocolConn, nil
 		},
 		MaxResponseHeaderBytes: maxResponseHeaderBytes,
 		DisableCompression:     t.DisableCompression,
@@ -293,6 +294,7 @@ func (t *Transport) open(ctx context.Context, conn *pooledConn) error {
 		protocol.HTTP2, protocol.Protocols = &http2Config, new(http.Protocols)
 		protocol.Protocols.SetUnencryptedHTTP2(true)
 		conn.settingsAcked = make(chan struct{})
+		protocolConn = newDetachableConn(conn)
 	}
 	conn.client, err = protocol.NewClientConn(ctx, "http", key.address)
 	if err == nil && conn.isHTTP2() {
@@ -302,7 +304,7 @@ func (t *Transport) open(ctx context.Context, conn *pooledConn) error {
 		err = conn.client.Reserve()
 	}
 	if err != nil {
-		_ = conn.Close()
+		_ = protocolConn.Close()
 		if conn.isHTTP2() && ctx.Err() == nil {
 			err = errHTTP2Unusable
 		}
