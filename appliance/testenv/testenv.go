@@ -9,7 +9,9 @@ import (
 	"math/rand/v2"
 	"os"
 	"os/exec"
+	"path"
 	"strconv"
+	"sync"
 	"testing"
 )
 
@@ -18,8 +20,8 @@ import (
 func RequireProgram(tb testing.TB, name string) string {
 	tb.Helper()
 	for _, dir := range []string{"", "/usr/sbin/", "/sbin/"} {
-		if path, err := exec.LookPath(dir + name); err == nil {
-			return path
+		if file, err := exec.LookPath(dir + name); err == nil {
+			return file
 		}
 	}
 	tb.Skipf("%s is not installed", name)
@@ -34,17 +36,32 @@ func RequireRoot(tb testing.TB) {
 	}
 }
 
-// Seed returns a random seed and logs it. Setting FOREBAY_TEST_SEED to the logged value repeats
-// the test with the same seed.
+// seedsByTest maps the name of each running test that has called Seed to its seed.
+var seedsByTest sync.Map
+
+// Seed returns the test's random seed, which is never 0. The first call logs the seed, so that a
+// failure prints it. Setting FOREBAY_TEST_SEED to the logged value repeats the test with that seed.
+//
+// All calls in a test return the same seed, and so do later calls in its subtests, so that one
+// value repeats both the test's own choices and the jitter of the code under test.
 func Seed(tb testing.TB) uint64 {
 	tb.Helper()
-	seed := rand.Uint64()
-	if text := os.Getenv("FOREBAY_TEST_SEED"); text != "" {
-		var err error
-		if seed, err = strconv.ParseUint(text, 10, 64); err != nil {
-			tb.Fatalf("parse FOREBAY_TEST_SEED: %v", err)
+	for name := tb.Name(); name != "."; name = path.Dir(name) {
+		if seed, ok := seedsByTest.Load(name); ok {
+			return seed.(uint64)
 		}
 	}
+	seed := max(rand.Uint64(), 1)
+	if text := os.Getenv("FOREBAY_TEST_SEED"); text != "" {
+		var err error
+		if seed, err = strconv.ParseUint(text, 10, 64); err != nil || seed == 0 {
+			tb.Fatalf("FOREBAY_TEST_SEED is %q, want a positive integer", text)
+		}
+	}
+	if earlier, ok := seedsByTest.LoadOrStore(tb.Name(), seed); ok {
+		return earlier.(uint64)
+	}
+	tb.Cleanup(func() { seedsByTest.Delete(tb.Name()) })
 	tb.Logf("FOREBAY_TEST_SEED=%d", seed)
 	return seed
 }
