@@ -8,7 +8,6 @@ import (
 
 	"github.com/go-json-experiment/json"
 
-	"forebay/raftstate/failover"
 	"forebay/raftstate/fence"
 	"forebay/raftstate/peernet"
 )
@@ -35,16 +34,11 @@ func (d *DatabaseFencer) State() fence.State {
 // Claim asks the cluster whether this node may use the database that the node is connected to. That
 // database could be a stale copy. On success, the caller must write the returned fencing epoch to
 // the database. If the cluster rejects the claim, the error is a fence.ClaimRejection. If there is
-// no leader, the error wraps ErrStateNotReady. The claim's fields of format version 2 are ignored
-// until the upgrade is finalized.
+// no leader, the error wraps ErrStateNotReady.
 func (d *DatabaseFencer) Claim(ctx context.Context, claim fence.OwnershipClaim) (epoch uint64, err error) {
 	if d.peers.server.Leader() == 0 {
 		return 0, fmt.Errorf("%w: the cluster has no leader to decide which copy of the database "+
 			"is current", ErrStateNotReady)
-	}
-	// Unlike Config.Format, the committed version is not raised by an interrupted finalization.
-	if !failover.HasShortLeases(d.state.committedVersion()) {
-		claim.LeaseMillis, claim.ConnectionID = 0, 0
 	}
 	if err := d.checkClaim(ctx, claim); err != nil {
 		return 0, err

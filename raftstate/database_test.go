@@ -52,37 +52,28 @@ func TestAllNodesUseDatabaseOnceOwnershipClaimIsAccepted(t *testing.T) {
 	})
 }
 
-func TestDatabaseLeaseIsShortOnlyAfterFinalization(t *testing.T) {
+func TestOtherDatabaseIsAcceptedWhenLeaseExpires(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		c := newClusterAtVersion1(t, 3)
-		c.install(secondRelease, 1, 2, 3)
-		fencer := c.nodes[c.follower()].Database
-		wantFailoverAfter := func(lease time.Duration, from, to string) {
-			t.Helper()
-			claim := func(id string) error {
-				_, err := fencer.Claim(t.Context(), fence.OwnershipClaim{
-					ConnectedDatabase: fence.ConnectedDatabase{ID: id, Epoch: fencer.State().Epoch},
-					LeaseMillis:       uint64(failover.DatabaseLease.Milliseconds()), ConnectionID: 1,
-				})
-				return err
-			}
-			if err := claim(from); err != nil {
-				t.Fatal(err)
-			}
-			time.Sleep(lease - 100*time.Millisecond)
-			if err := claim(to); !errors.As(err, new(fence.ClaimRejection)) {
-				t.Errorf("just before %v: got %v, want a rejection", lease, err)
-			}
-			time.Sleep(100 * time.Millisecond)
-			if err := claim(to); err != nil {
-				t.Errorf("after %v: %v", lease, err)
-			}
+		fencer := startNode(t, t.TempDir()).waitUntilReady(t).Database
+		claim := func(id string) error {
+			_, err := fencer.Claim(t.Context(), fence.OwnershipClaim{
+				ConnectedDatabase: fence.ConnectedDatabase{ID: id, Epoch: fencer.State().Epoch},
+				LeaseMillis:       uint64(failover.DatabaseLease.Milliseconds()), ConnectionID: 1,
+			})
+			return err
 		}
-		wantFailoverAfter(fence.DefaultLease, "db1", "db2")
-		c.wantFormat(1, 1, 2, 3)
-		c.mustFinalize(1)
-		wantFailoverAfter(failover.DatabaseLease, "db2", "db3")
+		if err := claim("db1"); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(failover.DatabaseLease - 100*time.Millisecond)
+		if err := claim("db2"); !errors.As(err, new(fence.ClaimRejection)) {
+			t.Errorf("just before the lease expires: got %v, want a rejection", err)
+		}
+		time.Sleep(100 * time.Millisecond)
+		if err := claim("db2"); err != nil {
+			t.Errorf("after the lease has expired: %v", err)
+		}
 	})
 }
 

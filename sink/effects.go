@@ -98,7 +98,7 @@ func UsageKeyOf(r *message.Record, s message.Status) UsageKey {
 func (e *SideEffects) CollectFromChange(r *message.Record, previousState *message.State, node uint16) []message.Record {
 	if StatusChanged(previousState, &r.State) {
 		e.statusChangedRecords = append(e.statusChangedRecords, r)
-		if suppression := e.suppressionForFailure(r); suppression.Reason != "" {
+		if suppression := r.SuppressionForFailure(); suppression.Reason != "" {
 			e.Suppressions = append(e.Suppressions, suppression)
 		}
 	}
@@ -125,15 +125,6 @@ func (e *SideEffects) CollectFromChange(r *message.Record, previousState *messag
 	return derived
 }
 
-// suppressionForFailure copies the opt-outs of HTTP providers at format version 1. The reply STOP
-// has no effect at that version, so nothing else keeps a fallback provider from sending.
-func (e *SideEffects) suppressionForFailure(r *message.Record) message.Suppression {
-	if r.Channel == message.ChannelHTTP && r.Error.IsOptOut() && e.Format.Current() < compat.V2 {
-		return r.SuppressionForFailureOrOptOut()
-	}
-	return r.SuppressionForFailure()
-}
-
 // addUsage adds delta to the counter of each of r's recipients, given that r has the state s.
 func (e *SideEffects) addUsage(r *message.Record, s *message.State, delta int64) {
 	if e.UsageDeltas == nil {
@@ -158,16 +149,6 @@ func (e *SideEffects) checkFields(written, r *message.Record, previous *message.
 	if compat.VersionOf(written) > max(compat.VersionOf(&r.Message), compat.VersionOf(*previous)) {
 		e.Err = fmt.Errorf("write message %s: %w", r.ID, err)
 	}
-}
-
-// DefersSuppressionCheck reports whether the suppression list must not be applied to r yet, because
-// an entry may be removed before r is due.
-//
-// Nodes of format version 1 send a due message unchecked, so the check is deferred only from
-// version 2 on. Queue.MarkDueDeliveriesReady checks at every version, because another node may have
-// learned of the finalization first.
-func (e *SideEffects) DefersSuppressionCheck(r *message.Record) bool {
-	return r.Status == message.Scheduled && e.Format.Current() >= compat.V2
 }
 
 // AddDelivery adds a delivery of r to a queue.

@@ -68,8 +68,8 @@ type Store interface {
 	// Two other operations use the lists. Insert checks new messages against them. Recording a
 	// message's final status can add an entry (see message.Record.SuppressionForFailure).
 	//
-	// Scheduled messages are checked only when they become due: see
-	// SideEffects.DefersSuppressionCheck.
+	// Scheduled messages are checked only when they become due (Queue.MarkDueDeliveriesReady),
+	// because an entry may be removed before then.
 	UpdateSuppressions(ctx context.Context, entries []message.Suppression, maxEntries int) error
 
 	// ListSuppressions returns up to limit entries of an account's suppression list, in order. It

@@ -271,25 +271,6 @@ func withFormatVersion1(t *testing.T) appliancetest.Option {
 	}
 }
 
-// The previous release could not tell who already has an email, and counts each email once.
-func TestEmailGoesToAllRecipientsOrNoneUntilUpgradeIsFinalized(t *testing.T) {
-	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		f := newRecipientsFixture(t, append(options, withFormatVersion1(t))...)
-		f.check(f.send("ann gone", nil), 5*time.Second, "failed |  |")
-		f.suppress("left")
-		f.check(f.send("ann left", nil), 5*time.Second, "suppressed |  |")
-		id := f.send("ann grey", nil)
-		f.check(id, 5*time.Second, "queued |  |")
-		_, err := admin.Call[any](t.Context(), f.Admin.Client,
-			"POST /upgrade/finalize?confirm=true", nil)
-		must(t, "finalize the upgrade", err)
-		f.check(id, time.Minute, "sent | ann grey |")
-		f.checkUsage("failed:1 sent:1 suppressed:1")
-		f.check(f.send("ann gone", nil), 5*time.Second,
-			"sent | ann | gone:failed:invalid_recipient")
-	})
-}
-
 func TestFullMailboxInEveryEmailRaisesNoAlert(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		f := newRecipientsFixture(t)

@@ -12,7 +12,6 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/testenv/sim"
-	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
 	"forebay/sink/sinktest"
 )
@@ -116,26 +115,4 @@ func TestProviderEnforcesItsOwnOptOuts(t *testing.T) {
 			})
 		})
 	}
-}
-
-// The reply STOP has no effect at format version 1, so only the copy keeps the fallback from sending.
-func TestOptOutAtHTTPProviderIsCopiedUntilUpgradeIsFinalized(t *testing.T) {
-	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		v := newSMSVendors(t, "sms", "preset: twilio, fallback: spare", "spare", "preset: vonage")
-		n := v.start(append(options, withFormatVersion1(t))...)
-		v.onRequest(func(w http.ResponseWriter, r smsRequest) bool {
-			if r.isTwilio {
-				respondJSON(w, 400, `{"code": 21610}`)
-			}
-			return r.isTwilio
-		})
-		id, _ := v.send(n, "sms", phoneNumber(0))
-		wantSMS(t, n, id, "failed final opted_out 400")
-		_, err := admin.Call[any](t.Context(), n.Admin.Client, "POST /breakers/sms/open", nil)
-		must(t, "open the breaker", err)
-		id, r := v.send(n, "sms", phoneNumber(0))
-		if status := n.GetMessage(id).Status; status != "suppressed" || r.provider != "sms" {
-			t.Errorf("the next SMS is %s, and the last request went to %s", status, r.provider)
-		}
-	})
 }

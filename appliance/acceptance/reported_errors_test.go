@@ -146,26 +146,6 @@ func TestErrorThatFallbackReportsIsHandledByFallback(t *testing.T) {
 	})
 }
 
-// A node of the previous release ignores a late "sent" report only if the last attempt was accepted.
-func TestReportedErrorAddsNoAttemptUntilUpgradeIsFinalized(t *testing.T) {
-	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		rules := sinktest.NewFaultRules(t, 1).ForRecipient(phoneNumber(0), sinktest.WhatsAppAsyncFailure(131000))
-		meta := newUnlimitedWhatsAppServer(t, 1, rules)
-		n := appliancetest.Start(t, append(options, withWhatsApp(t, meta), withFormatVersion1(t),
-			func(c *config.Config) { c.Delivery.MaxAttempts = 2 })...)
-		meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")
-		id := n.MustSubmit(whatsAppSubmission(phoneNumber(0)))
-		time.Sleep(time.Minute)
-		if m := getExplainedMessage(t, n, id); m.Status != "queued" || len(m.Attempts) != 1 {
-			t.Errorf("got %+v, want a queued message with only the accepted attempt", m)
-		}
-		time.Sleep(2 * time.Minute)
-		if m := getExplainedMessage(t, n, id); m.Status != "undelivered" || meta.TimesAccepted(id) != 2 {
-			t.Errorf("got %+v after %d requests, want undelivered after 2", m, meta.TimesAccepted(id))
-		}
-	})
-}
-
 // Meta accepts every message of one account, and reports a restriction for each.
 func TestReportedErrorsOfOneAccountStayItsOwn(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {

@@ -131,16 +131,3 @@ func TestTestMessageIsDeliveredOnlyIfItsProviderReports(t *testing.T) {
 		})
 	}
 }
-
-// The previous release would wait forever for a test message to leave the status "sent".
-func TestTestEmailEndsAsSentOnceUpgradeIsFinalized(t *testing.T) {
-	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		n := appliancetest.Start(t, append(options, withFormatVersion1(t))...)
-		useTestKey(t, n)
-		n.WaitForStatus(n.MustSubmit(emailTo("ann@example.org")), "delivered")
-		finalizeUpgradeOf(t, n)
-		if v := n.WaitForStatus(n.MustSubmit(emailTo("ann@example.org")), "sent"); !v.Final {
-			t.Errorf("%+v is not final", v)
-		}
-	})
-}

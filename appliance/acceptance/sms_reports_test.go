@@ -494,25 +494,6 @@ func TestWhatsAppWithoutAppSecretExpectsNoReport(t *testing.T) {
 	})
 }
 
-// The previous release has neither the route nor the fields.
-func TestNoSMSReportIsRequestedUntilUpgradeIsFinalized(t *testing.T) {
-	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		v := newSMSVendors(t, "sms", "preset: twilio, fallback: spare", "spare", "preset: vonage")
-		n := v.start(append(options, withFormatVersion1(t))...)
-		_, err := admin.Call[any](t.Context(), n.Admin.Client, "POST /breakers/sms/open", nil)
-		must(t, "open the breaker", err)
-		id, r := v.send(n, "sms", phoneNumber(0))
-		wantSMS(t, n, id, "sent final")
-		_, err = admin.Call[any](t.Context(), n.Admin.Client, "POST /upgrade/finalize?confirm=true", nil)
-		must(t, "finalize the upgrade", err)
-		id, later := v.send(n, "sms", phoneNumber(1))
-		wantSMS(t, n, id, "sent")
-		if r.provider != "spare" || r.reportURL != "" || later.reportURL == "" {
-			t.Errorf("got the request %+v before finalizing, and %+v after", r, later)
-		}
-	})
-}
-
 // The first provider responds with 503, although it has sent the SMS.
 func TestFallbackProviderDecidesWhetherReportIsExpected(t *testing.T) {
 	const off = ", reports: {enabled: false}"

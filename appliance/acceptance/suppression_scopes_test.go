@@ -123,28 +123,6 @@ func TestRemovalWithScopeKeepsOtherEntries(t *testing.T) {
 	})
 }
 
-// The previous release would not apply an entry that has a scope.
-func TestSuppressionsHaveNoScopeUntilUpgradeIsFinalized(t *testing.T) {
-	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		f := newRecipientsFixture(t, append(options, withUnsubscribeLinks, withFormatVersion1(t))...)
-		f.leaveNewsletter("ann")
-		changeSuppressions(t, f.Node, 403, "PUT", "bob@example.org", `{"scope":"bulk_email"}`)
-		changeSuppressions(t, f.Node, 403, "DELETE", "ann@example.org?scope=bulk_email", "")
-		changeSuppressions(t, f.Node, 204, "DELETE", "bob@example.org?scope=all", "")
-		twoBatches := strings.Repeat("bob@example.org\n", 1000) + "+4915112345678,,,sms\n"
-		changeSuppressions(t, f.Node, 403, "PUT", "", twoBatches)
-		changeSuppressions(t, f.Node, 204, "PUT", "", f.MustGet("/v1/suppressions?format=csv"))
-
-		_, err := admin.Call[any](t.Context(), f.Admin.Client,
-			"POST /upgrade/finalize?confirm=true", nil)
-		must(t, "finalize the upgrade", err)
-		f.WaitForStatus(f.send("ann", nil), "suppressed")
-		f.WaitForStatus(f.send("ann", map[string]any{"priority": "critical"}), "sent")
-		f.leaveNewsletter("carl")
-		checkSuppressions(t, f.Node, "ann@example.org", "carl@example.org,bulk_email")
-	})
-}
-
 func TestSuppressionScopesAreValidatedAndSurviveExport(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		const phone = "+4915112345678"

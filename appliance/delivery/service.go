@@ -37,7 +37,6 @@ import (
 	"forebay/raftstate"
 	"forebay/sink"
 	"forebay/sink/dispatch"
-	"forebay/wal/compat"
 )
 
 // Config configures a Service. All fields are required.
@@ -53,7 +52,6 @@ type Config struct {
 	// NodeCount returns the number of nodes that share each provider's rate limit.
 	NodeCount  func() int
 	Drained    <-chan struct{} // see dispatch.Config
-	Format     *compat.Tracker
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 }
@@ -77,7 +75,7 @@ func New(cfg Config) *Service {
 	settings.Channels = cfg.Router.ActiveChannels.Load().dispatchSettings()
 	s.Dispatcher = dispatch.New(dispatch.Config{Queue: cfg.Store, Settings: settings,
 		Breakers: cfg.Cluster.Breakers, NodeCount: cfg.NodeCount, Policy: cfg.Router,
-		Drained: cfg.Drained, Format: cfg.Format, Logger: cfg.Logger, Registerer: cfg.Registerer,
+		Drained: cfg.Drained, Logger: cfg.Logger, Registerer: cfg.Registerer,
 		OnAccountOutage: cfg.Router.AccountProviders().notifyRejections})
 	cfg.Cluster.Access.OnSuspensionChange(s.Dispatcher.ReevaluateDeliveries)
 	return s

@@ -12,7 +12,6 @@ import (
 
 	"forebay/raftstate/failover"
 	"forebay/sink"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -75,18 +74,15 @@ func TestSlowOrphanScanDelaysNextScan(t *testing.T) {
 func TestFollowerStoresMessagesOnlyOnceOwnerIsLost(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
-		format compat.Version
-		fail   func(owner *testNode)
-		want   time.Duration
+		fail func(owner *testNode)
+		want time.Duration
 	}{
-		"owner is down":                 {compat.V2, (*testNode).shutDown, failover.ReplicaTakeover},
-		"owner still responds to pings": {compat.V2, func(owner *testNode) { owner.cancel() }, sourceNodeSilenceTimeout},
-		"upgrade is not finalized":      {compat.V1, (*testNode).shutDown, sourceNodeSilenceTimeout},
+		"owner is down":                 {(*testNode).shutDown, failover.ReplicaTakeover},
+		"owner still responds to pings": {func(owner *testNode) { owner.cancel() }, sourceNodeSilenceTimeout},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newTestNetwork(t)
-				n.format = compat.NewTracker(compat.Range{Oldest: test.format, Newest: compat.V2})
 				n.store.setAvailable(true)
 				owner := n.startNode(1, n.newWALDir(), 2)
 				n.startNode(2, n.newWALDir(), 2)

@@ -17,7 +17,6 @@ import (
 	"forebay/sink"
 	"forebay/sink/retry"
 	"forebay/wal"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -56,7 +55,6 @@ type Config struct {
 	WAL     *wal.Log
 	Net     Net
 	Members roster.Lister
-	Format  *compat.Tracker
 	Logger  *slog.Logger
 	Store   interface{ Health() sink.Health }
 	Drain   interface { // see drain.Drain

@@ -19,7 +19,6 @@ import (
 	"forebay/sink"
 	"forebay/sink/retry"
 	"forebay/wal"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -72,7 +71,6 @@ type testNetwork struct {
 	responseDelay    map[uint16]time.Duration // the response delay of each node
 	minFreeDiskBytes map[uint16]int64         // wal.Limits.MinFreeDiskBytes of each node
 	store            *fakeStore
-	format           *compat.Tracker
 }
 
 // testNode is a member of a testNetwork. It implements Net.
@@ -94,7 +92,6 @@ func newTestNetwork(t testing.TB) *testNetwork {
 	// nodes, so that the directories are removed last.
 	t.TempDir()
 	n := &testNetwork{t: t, nodes: map[uint16]*testNode{}, partitioned: map[uint16]bool{}, responseDelay: map[uint16]time.Duration{}, minFreeDiskBytes: map[uint16]int64{}, store: &fakeStore{encodedStateByID: map[message.ID]string{}, idsBySeq: map[uint64]message.ID{}}}
-	n.format = compat.NewTracker(compat.Range{Oldest: compat.V2, Newest: compat.V2})
 	t.Cleanup(func() {
 		for _, node := range n.nodes {
 			node.shutDown()
@@ -134,7 +131,7 @@ func (n *testNetwork) startNode(id uint16, dir string, replicas int) *testNode {
 	if node.log, err = wal.Open(wal.Config{Dir: dir, Node: id, MemTableSize: 2 << 20, Limits: wal.Limits{MinFreeDiskBytes: message.Size(n.minFreeDiskBytes[id])}, RetainCompleted: true, Replicate: node.replicator.OnWALCommit}); err != nil {
 		n.t.Fatal(err)
 	}
-	cfg := Config{Node: id, WAL: node.log, Net: node, Members: node, Format: n.format, Logger: slog.New(slog.DiscardHandler), Store: n.store, Drain: n.store}
+	cfg := Config{Node: id, WAL: node.log, Net: node, Members: node, Logger: slog.New(slog.DiscardHandler), Store: n.store, Drain: n.store}
 	node.replicator.Config = cfg
 	node.follower = NewFollower(node.replicator)
 	ctx, stop := context.WithCancel(context.Background())

@@ -11,15 +11,10 @@
 //	the database         every node         DatabaseLease     a promoted standby may replace it
 //
 // A process whose place is taken has stopped starting new work by then: its lease is shorter
-// than the others' wait. Nodes of format version 1 have longer leases, so the waits are those of
-// version 1 until the upgrade is finalized.
+// than the others' wait.
 package failover
 
-import (
-	"time"
-
-	"forebay/wal/compat"
-)
+import "time"
 
 const (
 	// Target is the longest that a single failure may delay a critical message. For the database,
@@ -68,7 +63,3 @@ const (
 	// notice and for the client to retry.
 	DiskTimeout = 4 * time.Second
 )
-
-// HasShortLeases reports whether all nodes of a cluster at format version v keep to the leases of
-// this package.
-func HasShortLeases(v compat.Version) bool { return v >= compat.V2 }

@@ -7,12 +7,12 @@ import (
 	"time"
 
 	"forebay/sink"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
 // hasReportedFailure reports whether the store has queued a sent message again because of a
-// delivery report, and the dispatcher has not handled the report's error yet.
+// delivery report, and the dispatcher has not handled the report's error yet. In a message of
+// format version 1, the accepted attempt's Cause marks the report as handled.
 func (c *channel) hasReportedFailure(s *message.State) bool {
 	last := lastAttempt(s)
 	if s.Status != message.Queued || !wasAccepted(last) || last.Cause != "" || s.Error == nil {
@@ -33,40 +33,14 @@ func mayFailAgainInReport(s *message.State) bool {
 	return len(s.RecipientStates) == 0 && slices.ContainsFunc(s.Attempts, wasAccepted)
 }
 
-func (d *Dispatcher) isAtFormatVersion1() bool {
-	return d.cfg.Format != nil && d.cfg.Format.Current() < compat.V2
-}
-
 // handleReportedFailureLocked handles the error of a delivery for which hasReportedFailure is true.
 // The delivery stays reserved until the storeReader has recorded the resulting change.
 func (d *Dispatcher) handleReportedFailureLocked(c *channel, delivery *sink.Delivery) {
 	if !d.reserveMessageLocked(delivery.Record.ID) {
 		return
 	}
-	changeFor := c.changeForReportedFailure
-	if d.isAtFormatVersion1() {
-		changeFor = version1ChangeForReportedFailure
-	}
-	change := changeFor(retryRules{d.settings, c.settings}, delivery)
+	change := c.changeForReportedFailure(retryRules{d.settings, c.settings}, delivery)
 	d.reportedFailures = append(d.reportedFailures, change)
-}
-
-// version1ChangeForReportedFailure retries a message as nodes of format version 1 do. The accepted
-// attempt must stay the last one, or such a node would take a late "sent" report for the outcome of
-// the retry, and drop the retry. The attempt's Cause marks the report as handled.
-func version1ChangeForReportedFailure(r retryRules, d *sink.Delivery) sink.DeliveryChange {
-	c := newStateChange(d)
-	s := &c.State
-	s.Attempts = slices.Clone(s.Attempts)
-	last := &s.Attempts[len(s.Attempts)-1]
-	last.Cause = "The provider reported the error " + s.Error.ChannelCode + "."
-	last.At = last.At.Add(time.Millisecond) // or message.State.Merge would ignore the change
-	if r.attemptsExhausted(s) {
-		s.Status, s.FailedAt = message.Undelivered, nowInStorePrecision()
-	} else {
-		scheduleRetry(&c, sink.HoldReasonRetry, time.Minute<<min(len(s.Attempts), 8), 0)
-	}
-	return c
 }
 
 // changeForReportedFailure handles a reported error as if it had been the response to the

@@ -70,7 +70,7 @@ func (s *Store) insertOne(
 	if s.cfg.Format.Current() >= compat.V2 {
 		r.TrackRecipients()
 	}
-	if !w.sideEffects.DefersSuppressionCheck(&r.Record) {
+	if r.Status != message.Scheduled {
 		if err := w.markIfSuppressed(&r.Record); err != nil {
 			return sink.InsertResult{}, err
 		}

@@ -221,7 +221,7 @@ func (w *writer) applySuppressions(
 			ids = idsWithPrefix(ctx, w.snapshot.txn, recipientPrefix(entry.Account, entry.Address))
 		}
 		err := w.store.forEachIndexedMessage(ctx, ids, w.readEnvelope, func(r *record) error {
-			if w.sideEffects.DefersSuppressionCheck(&r.Record) {
+			if r.Status == message.Scheduled {
 				return nil
 			}
 			updatedRecord := r.Record

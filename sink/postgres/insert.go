@@ -224,7 +224,7 @@ func (s *Store) insertEntries(ctx context.Context, entries []*messageToInsert) (
 				return err
 			}
 			due := slices.DeleteFunc(slices.Clone(entries),
-				func(e *messageToInsert) bool { return tx.DefersSuppressionCheck(e.Record) })
+				func(e *messageToInsert) bool { return e.Status == message.Scheduled })
 			recordAt := func(i int) *message.Record { return due[i].Record }
 			if err := markSuppressedMessages(ctx, tx.Conn, len(due), recordAt); err != nil {
 				return err

@@ -18,21 +18,16 @@ import (
 	"forebay/raftstate/failover"
 	"forebay/sink"
 	"forebay/sink/sinktest"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
 // startNode starts a store that has a node number, and therefore its own delivery queue.
 func startNode(t *testing.T, pg *sinktest.Postgres, url string, number uint16) *fixture {
 	t.Helper()
-	f := newUnstartedFixture(t, pg, url, func(c *Config) { c.Node, c.Format = number, formatAt(compat.V2) })
+	f := newUnstartedFixture(t, pg, url, func(c *Config) { c.Node, c.Format = number, sinktest.NewestFormat() })
 	f.gen.nodeNumber = number
 	sinktest.StartStore(t, f.Store)
 	return f
-}
-
-func formatAt(v compat.Version) *compat.Tracker {
-	return compat.NewTracker(compat.Range{Oldest: v, Newest: compat.V2})
 }
 
 // waitForTakeover waits until the node owns the queue.
@@ -343,21 +338,19 @@ func TestOnlyObservedSilenceCausesQueueTakeover(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		for _, test := range []struct {
 			name                                      string
-			format                                    compat.Version
 			gaps                                      []time.Duration
 			isReachable, hasReachedServer, isReplaced bool
 		}{
-			{name: "silence", format: compat.V2, gaps: repeat(5)},
-			{name: "a heartbeat restarts the count", format: compat.V2, gaps: slices.Concat(repeat(4), []time.Duration{heartbeat}, repeat(5))},
-			{name: "a stall counts as 1.5 s", format: compat.V2, gaps: []time.Duration{s, 3 * s, s, s}},
-			{name: "an outage restarts the count", format: compat.V2, gaps: slices.Concat(repeat(4), []time.Duration{time.Hour}, repeat(5))},
-			{name: "a running node has lost the database", format: compat.V2, gaps: repeat(5), isReachable: true, hasReachedServer: true},
-			{name: "a running node is late after a failover", format: compat.V2, gaps: repeat(15 + 5), isReachable: true},
-			{name: "a node was replaced during an outage", format: compat.V2, gaps: repeat(5), isReachable: true, isReplaced: true},
-			{name: "version 1 waits for its lease and its attempts", format: compat.V1, gaps: repeat(15 + 5)},
+			{name: "silence", gaps: repeat(5)},
+			{name: "a heartbeat restarts the count", gaps: slices.Concat(repeat(4), []time.Duration{heartbeat}, repeat(5))},
+			{name: "a stall counts as 1.5 s", gaps: []time.Duration{s, 3 * s, s, s}},
+			{name: "an outage restarts the count", gaps: slices.Concat(repeat(4), []time.Duration{time.Hour}, repeat(5))},
+			{name: "a running node has lost the database", gaps: repeat(5), isReachable: true, hasReachedServer: true},
+			{name: "a running node is late after a failover", gaps: repeat(15 + 5), isReachable: true},
+			{name: "a node was replaced during an outage", gaps: repeat(5), isReachable: true, isReplaced: true},
 		} {
 			f := newFixtureOnServer(t, pg, func(c *Config) {
-				c.Node, c.Format = 1, formatAt(test.format)
+				c.Node = 1
 				if test.isReplaced {
 					c.Node, c.DataDirID = 2, "new disk"
 				}

@@ -6,7 +6,6 @@ import (
 
 	"forebay/sink"
 	"forebay/sink/sinktest"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -40,15 +39,13 @@ func (f *fixture) wantSuppressedWhenPromoted(t *testing.T, id message.ID) {
 }
 
 // testDueMessageIsCheckedAfterTakeover lets a node promote a message that it listed before it lost
-// its queue. The new owner has not learned yet that the upgrade is finalized.
+// its queue.
 func testDueMessageIsCheckedAfterTakeover(t *testing.T, pg *sinktest.Postgres) {
 	url := pg.NewDatabase()
 	a := startNode(t, pg, url, 1)
 	id, lostQueue := a.insertDueMessageToListedNumber(t), a.Ownership().Queues[0]
-	b := newUnstartedFixture(t, pg, url, func(c *Config) { c.Node, c.Format = 2, formatAt(compat.V1) })
-	sinktest.StartStore(t, b.Store)
+	b := startNode(t, pg, url, 2)
 	a.setHeartbeatsStopped(true)
-	time.Sleep(20 * time.Second) // format version 1 waits that long
 	b.waitForTakeover(t, lostQueue)
 	promoted, err := a.markDeliveriesReady(t.Context(), []message.ID{id}, sink.MaxBatchBytes)
 	if err != nil || len(promoted) > 0 {

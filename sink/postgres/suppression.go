@@ -200,14 +200,10 @@ func (tx *transaction) applySuppressions(ctx context.Context) error {
 	if err != nil || len(ids) == 0 {
 		return err
 	}
-	var skippedStatus message.Status
-	if tx.DefersSuppressionCheck(&message.Record{State: message.State{Status: message.Scheduled}}) {
-		skippedStatus = message.Scheduled
-	}
 	suppress := func(ctx context.Context, tx *transaction, records []message.Record) error {
 		return tx.suppressListedRecipients(ctx, records)
 	}
-	return tx.changeMessages(ctx, sortedUniqueIDs(ids), skippedStatus, suppress)
+	return tx.changeMessages(ctx, sortedUniqueIDs(ids), message.Scheduled, suppress)
 }
 
 // suppressListedRecipients applies the suppression lists to the given messages. The transaction
@@ -215,7 +211,7 @@ func (tx *transaction) applySuppressions(ctx context.Context) error {
 // the lock makes queueScheduledMessages wait for this transaction's entries.
 func (tx *transaction) suppressListedRecipients(ctx context.Context, pendingRecords []message.Record) error {
 	pendingRecords = slices.DeleteFunc(slices.Clone(pendingRecords),
-		func(r message.Record) bool { return tx.DefersSuppressionCheck(&r) })
+		func(r message.Record) bool { return r.Status == message.Scheduled })
 	checkedRecords := slices.Clone(pendingRecords)
 	err := markSuppressedMessages(ctx, tx.Conn, len(checkedRecords), func(i int) *message.Record { return &checkedRecords[i] })
 	var suppressionChanges []sink.DeliveryChange

@@ -60,10 +60,10 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 	s.insert(t, pendingRecord, scheduled, otherAccountRecord, pendingCritical)
 	suppress("ann@example.org", message.ReasonUnsubscribe)
 	checkStatus("pending message", pendingRecord, message.Suppressed)
-	checkStatus("scheduled message", scheduled, message.Suppressed)
+	checkStatus("scheduled message", scheduled, message.Scheduled)
 	checkStatus("another account's message", otherAccountRecord, message.Queued)
 	checkStatus("critical message", pendingCritical, message.Queued)
-	s.checkOnMessageFinalCalls(t, 1, pendingRecord, scheduled)
+	s.checkOnMessageFinalCalls(t, 1, pendingRecord)
 
 	incoming, withCC, criticalRecord, unsuppressedEmail := email(account, "ann@example.org", message.Normal), email(account, "bob@example.org", message.Normal, "ANN@example.org"), email(account, "ann@example.org", message.Critical), email(account, "bob@example.org", message.Normal)
 	results := s.insert(t, incoming, withCC, criticalRecord, unsuppressedEmail)
@@ -123,8 +123,7 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 	optedOut.State = message.State{Status: message.Failed, FailedAt: recentTimePlusMillis(40),
 		Error: &message.Failure{Code: "opted_out", Category: "recipient", Message: message.SuppressRuleText}}
 	s.updateStates(t, optedOut)
-	// A webhook's invalid URL adds no entry. An opt-out that the provider enforces does, because
-	// this suite runs at format version 1.
+	// A webhook's invalid URL adds no entry, nor does an opt-out that the provider enforces.
 	enforcedByProvider, webhook := chatMessage("C4712"), chatMessage("http://example.org/hook")
 	webhook.Channel = message.ChannelWebhook
 	s.insert(t, enforcedByProvider, webhook)
@@ -133,7 +132,7 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 	s.updateStates(t, enforcedByProvider, webhook)
 	messageToLowercaseID := chatMessage("c4711")
 	s.insert(t, messageToLowercaseID)
-	checkEqual(t, "suppression list", listReasons(), []string{"bob@example.org bounce", "c4711 unsubscribe", "c4712 unsubscribe", "c@example.org bounce", "d@example.org bounce"})
+	checkEqual(t, "suppression list", listReasons(), []string{"bob@example.org bounce", "c4711 unsubscribe", "c@example.org bounce", "d@example.org bounce"})
 	checkStatus("pending message to the ID that opted out", pendingForChat, message.Suppressed)
 	checkStatus("new message to the ID in lowercase", messageToLowercaseID, message.Suppressed)
 	checkStatus("message to a recipient that no list can hold", messageToFreeTextID, message.Queued)

@@ -203,12 +203,6 @@ func (r *Record) SuppressionForFailure() Suppression {
 	if r.Error.IsOptOut() && r.Error.Message != SuppressRuleText {
 		return Suppression{}
 	}
-	return r.SuppressionForFailureOrOptOut()
-}
-
-// SuppressionForFailureOrOptOut is like SuppressionForFailure, but also copies an opt-out that the
-// provider enforces.
-func (r *Record) SuppressionForFailureOrOptOut() Suppression {
 	f := r.Error
 	if f == nil || f.Retryable || suppressionReasonByCode[f.Code] == "" || r.Test ||
 		len(r.RecipientStates) > 0 || !r.Channel.UsesSuppressionList() {
