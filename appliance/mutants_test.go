@@ -232,8 +232,8 @@ var mutants = []mutant{
 	{"TestClusterSimulation", "an erasure misses the callbacks that are still in a WAL", "appliance/erasure/copies.go",
 		`q.To == "" || len(records) == 0`,
 		"true"},
-	{"TestScheduledMessageIsSentOnTime", "the store does not notify the dispatcher when a delivery is due", "appliance/store_listener.go",
-		"l.delivery.Dispatcher.NotifyDeliveriesDue(delay)",
+	{"TestScheduledMessageIsSentOnTime", "the store does not notify the dispatcher when a delivery is due", "sink/effects.go",
+		"h.OnDeliveriesDue(nextDue)",
 		""},
 
 	// Each of the following mutants makes the simulated next release break a rule of upgrades.

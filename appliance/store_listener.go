@@ -1,8 +1,6 @@
 package appliance
 
 import (
-	"time"
-
 	"github.com/prometheus/client_golang/prometheus"
 
 	"forebay/appliance/delivery"
@@ -17,15 +15,17 @@ import (
 // storeListener passes the store's changes to the components that react to them. It implements
 // sink.StoreListener and forwarding.Listener.
 type storeListener struct {
+	// The dispatcher and the store call each other, so buildDeliveryService sets these two fields.
+	// The store changes nothing before Appliance.Run.
+	sink.DeliveryListener // the dispatcher
+	delivery              *delivery.Service
+
 	stored   *tracking.StoredNotifier
 	streams  *httpapi.StreamHub
 	outcomes *monitor.OutcomeCounter // delivered and failed messages, for the status page
 	arrivals *monitor.ArrivalCounter // the same by provider, for alerts
 	finals   *prometheus.CounterVec
 	limiter  *limits.Limiter
-	// The dispatcher and the store call each other, so buildDeliveryService sets this field. The
-	// store changes nothing before Appliance.Run.
-	delivery *delivery.Service
 }
 
 func newStoreListener(
@@ -41,14 +41,6 @@ func newStoreListener(
 	return &storeListener{stored: tracking.NewStoredNotifier(), streams: streams, finals: finals,
 		outcomes: monitor.NewOutcomeCounter(), arrivals: monitor.NewArrivalCounter(),
 		limiter: limiter}
-}
-
-func (l *storeListener) BeginDeliveryHandoff() func([]*sink.Delivery) {
-	return l.delivery.Dispatcher.BeginDeliveryOffer()
-}
-
-func (l *storeListener) OnDeliveriesDue(delay time.Duration) {
-	l.delivery.Dispatcher.NotifyDeliveriesDue(delay)
 }
 
 func (l *storeListener) OnStored(records []*message.Record) {

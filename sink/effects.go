@@ -163,9 +163,9 @@ func (e *SideEffects) AddDelivery(r *message.Record, queue QueueID) {
 // CallHooks calls e.Hooks to report the changes that a transaction made. The store calls CallHooks
 // once the transaction is durable.
 //
-// The offer argument is the func that StoreListener.BeginDeliveryHandoff returned, and may be nil.
+// finishHandoff is the func that DeliveryListener.BeginDeliveryHandoff returned, and may be nil.
 // CallHooks uses it to give the dispatcher the new deliveries that can be sent immediately.
-func (e *SideEffects) CallHooks(offer func([]*Delivery)) {
+func (e *SideEffects) CallHooks(finishHandoff func([]*Delivery)) {
 	h := e.Hooks.Listener
 	if h == nil {
 		return
@@ -188,13 +188,12 @@ func (e *SideEffects) CallHooks(offer func([]*Delivery)) {
 			nextDue = delay
 		}
 	}
-	if offer != nil {
-		offer(ready)
+	if finishHandoff != nil {
+		finishHandoff(ready)
 	}
 	if e.HasAlreadyInsertedRecords {
-		nextDue = 0
-	}
-	if nextDue >= 0 {
+		h.RequestRescan()
+	} else if nextDue >= 0 {
 		h.OnDeliveriesDue(nextDue)
 	}
 }

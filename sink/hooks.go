@@ -27,12 +27,11 @@ type Router interface {
 	Destination(*message.Message) string
 }
 
-// StoreListener learns of a store's changes. The methods whose names start with "On" run only after
-// the change is durable.
-type StoreListener interface {
-	// BeginDeliveryHandoff lets the store hand new deliveries (messages to be sent) directly to the
-	// dispatcher, so that the dispatcher does not have to read them from the store. Such a handoff,
-	// also called an offer, has two steps:
+// DeliveryListener learns when a store has deliveries (messages to be sent). The dispatcher
+// implements it.
+type DeliveryListener interface {
+	// BeginDeliveryHandoff lets the store hand new deliveries directly to the dispatcher, so that
+	// the dispatcher does not have to read them from the store. A handoff has two steps:
 	//
 	//   - First, the store calls BeginDeliveryHandoff before the deliveries become visible in a
 	//     queue that this process owns.
@@ -46,12 +45,18 @@ type StoreListener interface {
 	// OnDeliveriesDue notifies the dispatcher that a newly inserted delivery becomes due after
 	// delay. The dispatcher needs this notification because the delivery did not exist yet when
 	// Queue.MarkDueDeliveriesReady last reported the next due time.
-	//
-	// A delay of 0 asks the dispatcher to check the store again, for one of two reasons:
-	//   - The result of Queue.Ownership has changed.
-	//   - The database's response to a commit was lost, so some deliveries may not have reached the
-	//     dispatcher through BeginDeliveryHandoff.
 	OnDeliveriesDue(delay time.Duration)
+	// RequestRescan asks the dispatcher to check the store again, for one of two reasons:
+	//   - The result of Queue.Ownership has changed.
+	//   - The store may have deliveries that no handoff has passed on, for example because the
+	//     database's response to a commit was lost.
+	RequestRescan()
+}
+
+// StoreListener learns of a store's changes. The methods whose names start with "On" run only after
+// the change is durable.
+type StoreListener interface {
+	DeliveryListener
 	// OnStatusChange receives the records whose status has changed. It must neither modify nor
 	// retain them.
 	OnStatusChange([]*message.Record)
@@ -63,10 +68,10 @@ type StoreListener interface {
 	OnDeliveryOutcomes([]OutcomeChange)
 }
 
-// RequestRescan asks the dispatcher to check the store again; see StoreListener.OnDeliveriesDue.
+// RequestRescan calls DeliveryListener.RequestRescan, if there is a listener.
 func (h *StoreHooks) RequestRescan() {
 	if h.Listener != nil {
-		h.Listener.OnDeliveriesDue(0)
+		h.Listener.RequestRescan()
 	}
 }
 

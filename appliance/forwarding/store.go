@@ -54,10 +54,10 @@ type Config struct {
 type Listener interface {
 	// OnStored is called with this node's messages after another node has stored them.
 	OnStored([]*message.Record)
-	// OnDeliveriesDue is called with 0 when this node stops forwarding, normally because the node
-	// can reach the database again. While forwarding, the node may have written scheduled retries
-	// to the database through other nodes.
-	OnDeliveriesDue(delay time.Duration)
+	// RequestRescan is called when this node stops forwarding, normally because the node can reach
+	// the database again. While forwarding, the node may have written scheduled retries to the
+	// database through other nodes.
+	RequestRescan()
 }
 
 // Store wraps a Database, and forwards Insert, RecordChanges, Get and List through another node
@@ -112,7 +112,7 @@ func (s *Store) updateForwardingRoute() {
 	}
 	s.mu.Unlock()
 	if reconnected {
-		s.cfg.Listener.OnDeliveriesDue(0)
+		s.cfg.Listener.RequestRescan()
 	}
 }
 

@@ -77,7 +77,7 @@ func (cluster *testCluster) List() (members []roster.Member) {
 	return members
 }
 
-func (n *testNode) OnDeliveriesDue(time.Duration) {}
+func (n *testNode) RequestRescan() {}
 
 func (n *testNode) OnStored(records []*message.Record) {
 	n.onStoredRecords = append(n.onStoredRecords, records...)

@@ -41,7 +41,7 @@ func TestDeliveriesAreSentOnceWithOrWithoutNotification(t *testing.T) {
 		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
 		defer h.stop()
 		for range 50 {
-			queue.insert(true, newWebhooks("offered", "b", 20)...)
+			queue.insert(true, newWebhooks("handed off", "b", 20)...)
 			time.Sleep(time.Millisecond)
 		}
 		queue.insert(false, newWebhooks("lost", "c", 100)...)

@@ -100,9 +100,7 @@ func (q *fakeQueue) updateOwnership(change func(*sink.QueueOwnership)) {
 }
 
 func (q *fakeQueue) notifyOwnershipChange() {
-	if q.hooks.Due != nil {
-		q.hooks.Due(0)
-	}
+	q.hooks.RequestRescan()
 }
 
 func (q *fakeQueue) Ownership() *sink.QueueOwnership {
@@ -153,16 +151,16 @@ func (s *fakeStore) copyDelivery(row *deliveryRow) *sink.Delivery {
 	return &d
 }
 
-// insert stores messages as Store.Insert does. If offerToDispatcher is true, insert hands the
+// insert stores messages as Store.Insert does. If handOff is true, insert hands the
 // deliveries that are ready to send directly to the dispatcher. Otherwise the dispatcher must find
 // them by scanning the store. The dispatcher reports deliveries found that way as missed, so insert
 // tells the test to tolerate that report.
-func (q *fakeQueue) insert(offerToDispatcher bool, records ...message.Record) {
-	finishOffer := func([]*sink.Delivery) {}
-	if offerToDispatcher && q.hooks.Handoff != nil {
-		finishOffer = q.hooks.Handoff()
+func (q *fakeQueue) insert(handOff bool, records ...message.Record) {
+	finishHandoff := func([]*sink.Delivery) {}
+	if handOff && q.hooks.Handoff != nil {
+		finishHandoff = q.hooks.Handoff()
 	}
-	if !offerToDispatcher && q.anomalyWatcher != nil {
+	if !handOff && q.anomalyWatcher != nil {
 		q.anomalyWatcher.AllowAnomalies(anomaly.MissedReadyDeliveryCheck)
 	}
 	q.mu.Lock()
@@ -192,7 +190,7 @@ func (q *fakeQueue) insert(offerToDispatcher bool, records ...message.Record) {
 		ready = append(ready, q.copyDelivery(row))
 	}
 	q.mu.Unlock()
-	finishOffer(ready)
+	finishHandoff(ready)
 	if nextDue >= 0 && q.hooks.Due != nil {
 		q.hooks.Due(nextDue)
 	}

@@ -118,10 +118,10 @@ func TestLateInsertNotificationCausesNoDuplicates(t *testing.T) {
 		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
 		defer h.stop()
 		time.Sleep(time.Second) // Let the dispatcher finish its initial scan of the store.
-		beginOffer := queue.hooks.Handoff
+		beginHandoff := queue.hooks.Handoff
 		queue.hooks.Handoff = func() func([]*sink.Delivery) {
-			finishOffer := beginOffer()
-			return func(deliveries []*sink.Delivery) { time.Sleep(400 * time.Millisecond); finishOffer(deliveries) }
+			finishHandoff := beginHandoff()
+			return func(deliveries []*sink.Delivery) { time.Sleep(400 * time.Millisecond); finishHandoff(deliveries) }
 		}
 		canceledWebhook := newWebhook("a", "x", 0)
 		canceledWebhook.ID = message.NewID(1, 1, 1, message.Normal, 1)
@@ -284,7 +284,7 @@ func TestNoAttemptWhilePausedOrWithoutLease(t *testing.T) {
 			t.Error("nothing was sent after the lease was renewed")
 		}
 		h.stop()
-		h.NotifyDeliveriesDue(0)
+		h.RequestRescan()
 		// Let the last worker goroutine finish its call to nextDelivery before counting the calls
 		// to Ownership.
 		synctest.Wait()

@@ -115,7 +115,7 @@ func startDispatcherWithWrappedQueue(t testing.TB, queue *fakeQueue, wrappedQueu
 		cfg.NodeCount = func() int { return 1 }
 	}
 	d := dispatch.New(cfg)
-	queue.hooks = sinktest.Listener{Handoff: d.BeginDeliveryOffer, Due: d.NotifyDeliveriesDue}
+	queue.hooks = sinktest.Listener{Handoff: d.BeginDeliveryHandoff, Due: d.OnDeliveriesDue, Rescan: d.RequestRescan}
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan struct{})
 	go func() {

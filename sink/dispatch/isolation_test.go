@@ -25,7 +25,7 @@ type hostileLoad struct {
 	UseProviders bool          // each destination is a provider of the account's own
 	Ordered      bool
 	Critical     bool
-	Offered      bool // false means that only a scan finds the messages
+	HandedOff    bool // false means that only a scan finds the messages
 	Destinations int
 	Messages     int
 	PayloadBytes int
@@ -125,8 +125,8 @@ func runBesideHostileAccounts(t *testing.T, bystander bystanderLoad, loads []hos
 				}
 				attacks = append(attacks, func(h *harness) {
 					time.Sleep(l.Start + time.Duration(n)*l.Stagger)
-					queue.insert(l.Offered, records...)
-					if !l.Offered {
+					queue.insert(l.HandedOff, records...)
+					if !l.HandedOff {
 						h.ReevaluateDeliveries()
 					}
 				})
@@ -180,7 +180,7 @@ func TestHostileAccountsDoNotDelayBystander(t *testing.T) {
 			UseProviders: rapid.Bool().Draw(t, "providers"),
 			Ordered:      rapid.Bool().Draw(t, "ordered"),
 			Critical:     rapid.Bool().Draw(t, "critical"),
-			Offered:      rapid.Bool().Draw(t, "offered"),
+			HandedOff:    rapid.Bool().Draw(t, "handed off"),
 			Destinations: rapid.SampledFrom([]int{100, 1, 4000}).Draw(t, "destinations"),
 			Messages:     rapid.SampledFrom([]int{4000, 300}).Draw(t, "messages"),
 			PayloadBytes: rapid.SampledFrom([]int{200 << 10, 100, 900 << 10, 20 << 10}).Draw(t, "payload"),
@@ -211,7 +211,7 @@ func TestKnownAttacksDoNotDelayBystander(t *testing.T) {
 		"reads, by ordered messages": {Accounts: 2, Destinations: 2000, Messages: 8000, ResponseTime: 10 * ms, PayloadBytes: 20 << 10, Ordered: true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			load.Offered, load.Critical = true, true
+			load.HandedOff, load.Critical = true, true
 			for _, bystander := range []bystanderLoad{{targets["endpoint"], 50 * ms, 1000}, {"webhook:x.test:443/ordered", s / 2, 1000}} {
 				result := runBesideHostileAccounts(t, bystander, []hostileLoad{load})
 				t.Logf("%+v", result)
@@ -227,7 +227,7 @@ func TestLargeCriticalMessagesDoNotTakeWholeRead(t *testing.T) {
 	runBesideHostileAccounts(t, bystanderLoad{"webhook:x.test:443/ordered", s / 2, 1000}, []hostileLoad{
 		{Accounts: 4, Stagger: s, UseProviders: true, Destinations: 4000, Messages: 4000, PayloadBytes: 100, ResponseTime: 14 * s},
 		{Accounts: 4, Start: 4 * s, Critical: true, Destinations: 100, Messages: 300, PayloadBytes: 900 << 10, ResponseTime: 900 * ms, HangEvery: 2},
-		{Accounts: 1, Start: 4 * s, UseProviders: true, Critical: true, Offered: true, Destinations: 1, Messages: 4000, PayloadBytes: 100, ResponseTime: 10 * ms, HangEvery: 20},
+		{Accounts: 1, Start: 4 * s, UseProviders: true, Critical: true, HandedOff: true, Destinations: 1, Messages: 4000, PayloadBytes: 100, ResponseTime: 10 * ms, HangEvery: 20},
 	}).check(t)
 }
 

@@ -120,18 +120,22 @@ type dispatcherModel struct {
 func (m *dispatcherModel) start() {
 	m.store = m.openStore(sink.StoreHooks{Listener: sinktest.Listener{Due: func(delay time.Duration) {
 		if d := m.dispatcher.Load(); d != nil {
-			d.NotifyDeliveriesDue(delay)
+			d.OnDeliveriesDue(delay)
+		}
+	}, Rescan: func() {
+		if d := m.dispatcher.Load(); d != nil {
+			d.RequestRescan()
 		}
 	}, Handoff: func() func([]*sink.Delivery) {
-		finishOffer := m.dispatcher.Load().BeginDeliveryOffer()
+		finishHandoff := m.dispatcher.Load().BeginDeliveryHandoff()
 		return func(deliveries []*sink.Delivery) {
 			if m.delayInsertNotifications.Load() {
-				// Trigger a scan of the store and delay the insert notification (finishOffer), so
+				// Trigger a scan of the store and delay the insert notification (finishHandoff), so
 				// that the dispatcher finds the new deliveries by scanning first.
 				m.dispatcher.Load().ReevaluateDeliveries()
 				time.Sleep(300 * time.Millisecond)
 			}
-			finishOffer(deliveries)
+			finishHandoff(deliveries)
 		}
 	}}})
 	settings := withDefaults(dispatch.Settings{BaseDelay: 10 * time.Millisecond, Channels: map[string]dispatch.ChannelSettings{

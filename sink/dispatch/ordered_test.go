@@ -82,7 +82,7 @@ func TestOnlyOrderedDestinationsWaitForTheDrain(t *testing.T) {
 	})
 }
 
-func TestOrderedBacklogSurvivesShuffledInsertsLostOffersAndFullCache(t *testing.T) {
+func TestOrderedBacklogSurvivesShuffledInsertsLostHandoffsAndFullCache(t *testing.T) {
 	runWithOrderedDestination(t, func(t *testing.T, h *orderedHarness) {
 		random := rand.New(rand.NewPCG(testenv.Seed(t), 0))
 		h.channel.setHandler(nil)

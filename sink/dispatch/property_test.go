@@ -29,7 +29,7 @@ func TestProperty15_MessagesWaitForTheirBreaker(t *testing.T) {
 				synctest.Wait()
 				arrivedBefore, _ := channel.countAcceptedAndDuplicated()
 				for i := range rapid.IntRange(0, 20).Draw(rt, "messages") {
-					queue.insert(rapid.Bool().Draw(rt, "offered"), newWebhook("a", fmt.Sprint(i%3), 0))
+					queue.insert(rapid.Bool().Draw(rt, "handed off"), newWebhook("a", fmt.Sprint(i%3), 0))
 					submittedCount++
 				}
 				time.Sleep(time.Duration(rapid.IntRange(0, 3600).Draw(rt, "seconds open")) * time.Second)

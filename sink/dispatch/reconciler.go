@@ -145,7 +145,7 @@ func (d *Dispatcher) recheckSuspectedAnomalyLocked(
 // delivery is reported only if it is still unannounced gracePeriod after it was found in the store.
 func (d *Dispatcher) reportMissedNotifications(gracePeriod time.Duration) {
 	for key, f := range d.takeUnexplainedAnomalies(gracePeriod) {
-		cause := "a delivery was ready in the store, but was never offered to the dispatcher"
+		cause := "a delivery was ready in the store, but was never handed off to the dispatcher"
 		if f.reporter == d.reconciler.dueScanReporter {
 			cause = "a delivery was due in the store, but the dispatcher was not notified"
 		}
@@ -174,7 +174,7 @@ func (d *Dispatcher) takeUnexplainedAnomalies(
 
 // hasStoreOpOlderThanLocked reports whether a store operation that began no later than cutoff is
 // still in progress. Such an operation may yet pass its deliveries to the dispatcher; see
-// BeginDeliveryOffer.
+// BeginDeliveryHandoff.
 func (d *Dispatcher) hasStoreOpOlderThanLocked(cutoff time.Time) bool {
 	for v := range d.inFlightStoreOps {
 		if !v.startedAt.After(cutoff) {

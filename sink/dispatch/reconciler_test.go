@@ -36,7 +36,7 @@ func TestDeliveryInsertedWithoutNotificationIsSentAndLoggedAsAnomaly(t *testing.
 		injectFault      func(h *harness, queue *fakeQueue)
 		wantAnomalyCheck string // name of the anomaly check that must fire; empty if none may fire
 	}{
-		"never offered": {wantAnomalyCheck: anomaly.MissedReadyDeliveryCheck, injectFault: func(_ *harness, queue *fakeQueue) {
+		"never handed off": {wantAnomalyCheck: anomaly.MissedReadyDeliveryCheck, injectFault: func(_ *harness, queue *fakeQueue) {
 			queue.insert(false, newWebhook("a", "x", 0))
 		}},
 		"due time never announced": {wantAnomalyCheck: anomaly.MissedDueDeliveryCheck, injectFault: func(h *harness, queue *fakeQueue) {
@@ -45,12 +45,12 @@ func TestDeliveryInsertedWithoutNotificationIsSentAndLoggedAsAnomaly(t *testing.
 			queue.hooks.Handoff = nil
 			queue.insert(true, newScheduledRecord())
 		}},
-		"offered a minute late": {injectFault: func(h *harness, queue *fakeQueue) {
+		"handed off a minute late": {injectFault: func(h *harness, queue *fakeQueue) {
 			queue.hooks.Handoff = func() func([]*sink.Delivery) {
-				finishOffer := h.BeginDeliveryOffer()
+				finishHandoff := h.BeginDeliveryHandoff()
 				return func(deliveries []*sink.Delivery) {
 					time.Sleep(time.Minute)
-					finishOffer(deliveries)
+					finishHandoff(deliveries)
 				}
 			}
 			queue.insert(true, newWebhook("a", "x", 0))
@@ -59,12 +59,12 @@ func TestDeliveryInsertedWithoutNotificationIsSentAndLoggedAsAnomaly(t *testing.
 			queue.hooks.Handoff = nil
 			queue.hooks.Due = func(delay time.Duration) {
 				time.Sleep(21 * time.Second)
-				h.NotifyDeliveriesDue(delay)
+				h.OnDeliveriesDue(delay)
 			}
 			queue.insert(true, newScheduledRecord())
 		}},
 		"commit response lost": {injectFault: func(h *harness, queue *fakeQueue) {
-			h.BeginDeliveryOffer()(nil)
+			h.BeginDeliveryHandoff()(nil)
 			queue.insert(false, newWebhook("a", "x", 0))
 		}},
 		"store was down": {injectFault: func(_ *harness, queue *fakeQueue) {
@@ -119,7 +119,7 @@ func TestRetryThatBecomesDueDuringSlowCommitIsSentPromptly(t *testing.T) {
 		defer h.stop()
 		time.Sleep(time.Second)
 		queue.insert(true, newWebhook("a", "x", 0))
-		h.NotifyDeliveriesDue(2 * time.Second) // trigger a poll for due deliveries while RecordChanges is still blocked
+		h.OnDeliveriesDue(2 * time.Second) // trigger a poll for due deliveries while RecordChanges is still blocked
 		time.Sleep(10 * time.Second)
 		if arrivedCount, _ := channel.countAcceptedAndDuplicated(); arrivedCount != 1 {
 			t.Error("the message was not retried")

@@ -8,7 +8,6 @@ import (
 	"net"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"forebay/sink"
 	"forebay/sink/sinktest"
@@ -69,11 +68,7 @@ func testLostCommitResponses(t *testing.T, pg *sinktest.Postgres) {
 	var rescanCount atomic.Int32 // how often the store has asked the dispatcher to rescan the queues
 	f := newUnstartedFixture(t, pg, pg.NewDatabase(), func(c *Config) {
 		c.Node, c.MaxPoolSize, c.Network = 7, 1, network
-		c.Hooks.Listener = sinktest.Listener{Due: func(delay time.Duration) {
-			if delay == 0 {
-				rescanCount.Add(1)
-			}
-		}}
+		c.Hooks.Listener = sinktest.Listener{Rescan: func() { rescanCount.Add(1) }}
 		c.Hooks.Router = sinktest.Router{CallbackOf: func(r *message.Record) *message.Record {
 			return &message.Record{Message: message.Message{Account: "callbacks", Channel: message.ChannelWebhook, Priority: message.Normal, Body: r.Status.String()}, Destination: "webhook:c"}
 		}}

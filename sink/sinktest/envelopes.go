@@ -22,9 +22,9 @@ func (q *queueSuite) testEnvelopesLoseNoContent(t *testing.T) {
 			Headers: map[string]string{"List-Unsubscribe": "<https://example.com>",
 				"X-A": "\x00"},
 			Attachments: []message.Attachment{{Filename: "a", Content: []byte("content")}}}}
-	offered := q.enqueue(t, n, m, "relay/example.com", 1)[0]
-	defer q.cancelDeliveries(t, []*sink.Delivery{offered})
-	id := offered.Record.ID
+	handedOff := q.enqueue(t, n, m, "relay/example.com", 1)[0]
+	defer q.cancelDeliveries(t, []*sink.Delivery{handedOff})
+	id := handedOff.Record.ID
 
 	envelope, err := q.store.GetEnvelope(t.Context(), account, id)
 	if err != nil {

@@ -32,17 +32,17 @@ func (q *queueSuite) testEventFanOut(t *testing.T) {
 	q.hooks.takeRecordedCalls()
 	insertResult := q.insert(t, input)[0]
 	checkInsertResult(t, input, insertResult, sink.InsertStored, message.ID{})
-	offeredDeliveries, changedRecords, _ := q.hooks.takeRecordedCalls()
-	if len(offeredDeliveries) != 3 || len(changedRecords) != 1 {
-		t.Fatalf("got %d offered and %d changed, want 3 deliveries offered and the event changed",
-			len(offeredDeliveries), len(changedRecords))
+	handedOff, changedRecords, _ := q.hooks.takeRecordedCalls()
+	if len(handedOff) != 3 || len(changedRecords) != 1 {
+		t.Fatalf("got %d handed off and %d changed, want 3 deliveries handed off and the event changed",
+			len(handedOff), len(changedRecords))
 	}
 	readDeliveries, _, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor(account, "webhook"), Limit: 10}}, math.MaxInt)
 	if err != nil || len(readDeliveries) != 3 {
 		t.Fatalf("read: %d deliveries, error %v", len(readDeliveries), err)
 	}
 	listedDeliveries := q.listDeliveries(t, input.ID, 10)
-	for i, d := range slices.Concat(offeredDeliveries, readDeliveries) {
+	for i, d := range slices.Concat(handedOff, readDeliveries) {
 		r := d.Record
 		if r.To != []string{"ep_a", "ep_b", "ep_c"}[i%3] || r.EventID != input.ID || r.WebhookID() != input.ID || r.Type != input.Type ||
 			r.Body != input.Body || !r.Parts.BodyIsJSON || r.TraceParent != input.TraceParent || r.Status != message.Queued || r.Seq != 0 {
@@ -135,8 +135,8 @@ func (q *queueSuite) testEventsWithoutDeliveries(t *testing.T) {
 	}
 	// The store must hand five deliveries directly to the dispatcher. Two of them send an event to
 	// webhook endpoints. The other three are callbacks, which notify the client of a status change.
-	if offeredDeliveries, _, _ := q.hooks.takeRecordedCalls(); len(offeredDeliveries) != 5 {
-		t.Errorf("got %d offered deliveries, want 5", len(offeredDeliveries))
+	if handedOff, _, _ := q.hooks.takeRecordedCalls(); len(handedOff) != 5 {
+		t.Errorf("got %d handed off deliveries, want 5", len(handedOff))
 	}
 }
 
@@ -224,11 +224,11 @@ func (q *queueSuite) testResendHistories(t *testing.T) {
 	m.EndpointIDs = []string{"ep_b"}
 	q.hooks.takeRecordedCalls()
 	insertResend(m, message.Accepted)
-	offered, _, _ := q.hooks.takeRecordedCalls()
-	if len(offered) != 1 {
-		t.Fatalf("the resent event has %d deliveries, want 1", len(offered))
+	handedOff, _, _ := q.hooks.takeRecordedCalls()
+	if len(handedOff) != 1 {
+		t.Fatalf("the resent event has %d deliveries, want 1", len(handedOff))
 	}
-	delivery := offered[0]
+	delivery := handedOff[0]
 	want[1] = message.ResendHistory{Pending: true, LastResendID: delivery.Record.ID}
 	check("resent event")
 

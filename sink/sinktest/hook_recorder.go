@@ -11,7 +11,7 @@ import (
 // HookRecorder records the calls that a store makes to its sink.StoreHooks.
 type HookRecorder struct {
 	mu                  sync.Mutex // guards the fields below
-	offeredDeliveries   []*sink.Delivery
+	handedOff           []*sink.Delivery
 	changedRecords      []message.Record
 	onDueCallDelays     []time.Duration
 	finalHookCountsByID map[message.ID]int // number of OnMessageFinal calls per message
@@ -19,10 +19,10 @@ type HookRecorder struct {
 	nextTxHook func()
 }
 
-func (h *HookRecorder) recordOfferedDeliveries(deliveries []*sink.Delivery) {
+func (h *HookRecorder) recordHandoff(deliveries []*sink.Delivery) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.offeredDeliveries = append(h.offeredDeliveries, deliveries...)
+	h.handedOff = append(h.handedOff, deliveries...)
 }
 
 // recordOnMessageFinalCall implements StoreListener.OnMessageFinal by counting the calls for each
@@ -60,7 +60,7 @@ func (h *HookRecorder) Hooks() sink.StoreHooks {
 				Body: r.ID.String() + " " + r.Status.String(), TTL: 72 * time.Hour}, Destination: r.CallbackURL}
 		},
 	}, Listener: Listener{
-		Handoff: func() func([]*sink.Delivery) { return h.recordOfferedDeliveries },
+		Handoff: func() func([]*sink.Delivery) { return h.recordHandoff },
 		StatusChange: func(records []*message.Record) {
 			h.mu.Lock()
 			defer h.mu.Unlock()
@@ -78,12 +78,12 @@ func (h *HookRecorder) Hooks() sink.StoreHooks {
 }
 
 // takeRecordedCalls returns and clears the hook calls recorded since the previous call.
-func (h *HookRecorder) takeRecordedCalls() (offeredDeliveries []*sink.Delivery, changedRecords []message.Record, dueDelays []time.Duration) {
+func (h *HookRecorder) takeRecordedCalls() (handedOff []*sink.Delivery, changedRecords []message.Record, dueDelays []time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	offeredDeliveries, changedRecords, dueDelays = h.offeredDeliveries, h.changedRecords, h.onDueCallDelays
-	h.offeredDeliveries, h.changedRecords, h.onDueCallDelays = nil, nil, nil
-	return offeredDeliveries, changedRecords, dueDelays
+	handedOff, changedRecords, dueDelays = h.handedOff, h.changedRecords, h.onDueCallDelays
+	h.handedOff, h.changedRecords, h.onDueCallDelays = nil, nil, nil
+	return handedOff, changedRecords, dueDelays
 }
 
 // runInNextTx arranges for fn to run inside the next store transaction that creates a callback.

@@ -34,6 +34,7 @@ func (rt Router) Destination(m *message.Message) string {
 type Listener struct {
 	Handoff      func() func([]*sink.Delivery)
 	Due          func(time.Duration)
+	Rescan       func()
 	StatusChange func([]*message.Record)
 	Final        func(*message.Record)
 }
@@ -50,6 +51,13 @@ func (l Listener) BeginDeliveryHandoff() func([]*sink.Delivery) {
 func (l Listener) OnDeliveriesDue(delay time.Duration) {
 	if l.Due != nil {
 		l.Due(delay)
+	}
+}
+
+// RequestRescan implements sink.StoreListener.
+func (l Listener) RequestRescan() {
+	if l.Rescan != nil {
+		l.Rescan()
 	}
 }
 

@@ -84,7 +84,7 @@ func RunQueueSuite(
 }
 
 // enqueue inserts count copies of m for the destination. It returns the resulting deliveries, which
-// the store announces through StoreListener.BeginDeliveryHandoff.
+// the store announces through DeliveryListener.BeginDeliveryHandoff.
 func (q *queueSuite) enqueue(
 	t testingT, n *fakeNode, m message.Message, destination string, count int,
 ) []*sink.Delivery {
@@ -96,8 +96,8 @@ func (q *queueSuite) enqueue(
 		batch[i].Destination, batch[i].AgeSinceAcceptance = destination, time.Second
 	}
 	q.insert(t, batch...)
-	offeredDeliveries, _, _ := q.hooks.takeRecordedCalls()
-	return offeredDeliveries
+	handedOff, _, _ := q.hooks.takeRecordedCalls()
+	return handedOff
 }
 
 // deliverySubqueueFor returns the sink.Subqueue (a group of deliveries in the queue) for the given
@@ -181,16 +181,16 @@ func (q *queueSuite) testInsertCreatesDeliveries(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	m := webhookMessage(account, "a.example")
 	m.TTL, m.Metadata, m.Subject = time.Hour, []message.MetadataPair{{Key: "k", Value: "v"}}, "subject"
-	offeredDeliveries := q.enqueue(t, n, m, "webhook:a.example:443/1", 3)
-	if len(offeredDeliveries) != 3 {
-		t.Fatalf("%d deliveries offered, want 3", len(offeredDeliveries))
+	handedOff := q.enqueue(t, n, m, "webhook:a.example:443/1", 3)
+	if len(handedOff) != 3 {
+		t.Fatalf("%d deliveries handed off, want 3", len(handedOff))
 	}
 	readDeliveries, _, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor(account, "webhook:a.example:443/1"), Limit: 10}}, math.MaxInt)
 	if err != nil || len(readDeliveries) != 3 {
 		t.Fatalf("read: %d deliveries, error %v", len(readDeliveries), err)
 	}
-	for i, d := range append(readDeliveries, q.checkFindDelivery(t, offeredDeliveries[0].Record.ID, true)) {
-		want := offeredDeliveries[i%3]
+	for i, d := range append(readDeliveries, q.checkFindDelivery(t, handedOff[0].Record.ID, true)) {
+		want := handedOff[i%3]
 		got := d.Record
 		got.AgeSinceAcceptance = want.Record.AgeSinceAcceptance
 		wantRecord := want.Record
@@ -210,19 +210,19 @@ func (q *queueSuite) testInsertCreatesDeliveries(t *testing.T) {
 		}
 	}
 	// Inserting a message again changes nothing, even if the message has been sent in the meantime.
-	q.recordChanges(t, sink.DeliveryChange{Delivery: offeredDeliveries[0], State: withAttempt(offeredDeliveries[0].Record.State, message.Delivered, "sent")})
-	repeatedRecord := offeredDeliveries[0].Record
+	q.recordChanges(t, sink.DeliveryChange{Delivery: handedOff[0], State: withAttempt(handedOff[0].Record.State, message.Delivered, "sent")})
+	repeatedRecord := handedOff[0].Record
 	repeatedRecord.State = message.State{Status: message.Accepted}
 	q.hooks.takeRecordedCalls()
 	if res := q.insert(t, repeatedRecord)[0]; res.Outcome != sink.InsertAlreadyStored || res.State.Status != message.Delivered {
 		t.Errorf("reinsert: got outcome %v and status %v", res.Outcome, res.State.Status)
 	}
-	if offeredDeliveries, changed, _ := q.hooks.takeRecordedCalls(); len(offeredDeliveries)+len(changed) != 0 {
-		t.Errorf("the reinsert offered %d deliveries and changed %d records, want none",
-			len(offeredDeliveries), len(changed))
+	if handedOff, changed, _ := q.hooks.takeRecordedCalls(); len(handedOff)+len(changed) != 0 {
+		t.Errorf("the reinsert handed off %d deliveries and changed %d records, want none",
+			len(handedOff), len(changed))
 	}
 	q.checkFindDelivery(t, repeatedRecord.ID, false)
-	checkEqual(t, "ready deliveries", q.readyDeliveryIDs(t, account, "webhook:a.example:443/1"), deliveryIDs(offeredDeliveries[1:]))
+	checkEqual(t, "ready deliveries", q.readyDeliveryIDs(t, account, "webhook:a.example:443/1"), deliveryIDs(handedOff[1:]))
 }
 
 // testInsertCreatesNoDeliveryForIneligibleMessages checks that the store creates no delivery for
@@ -242,8 +242,8 @@ func (q *queueSuite) testInsertCreatesNoDeliveryForIneligibleMessages(t *testing
 	batch[2].State = sentState("")
 	q.hooks.takeRecordedCalls()
 	results := q.insert(t, batch...)
-	offeredDeliveries, changedRecords, _ := q.hooks.takeRecordedCalls()
-	checkEqual(t, "offered", deliveryIDs(offeredDeliveries), []message.ID{batch[3].ID})
+	handedOff, changedRecords, _ := q.hooks.takeRecordedCalls()
+	checkEqual(t, "handed off", deliveryIDs(handedOff), []message.ID{batch[3].ID})
 	if results[4].Outcome != sink.InsertDuplicateKey || len(changedRecords) != len(batch) {
 		t.Errorf("got outcome %v and %d changed records, want a duplicate and all records changed",
 			results[4].Outcome, len(changedRecords))
@@ -268,15 +268,15 @@ func (q *queueSuite) testSchedule(t *testing.T) {
 	if s := results[0].State; s.Status != message.Scheduled || !s.ScheduledAt.Equal(r.SendAt) || results[1].State.Status != message.Queued {
 		t.Fatalf("states %+v, want scheduled and queued", results)
 	}
-	offeredDeliveries, _, dueDelays := q.hooks.takeRecordedCalls()
+	handedOff, _, dueDelays := q.hooks.takeRecordedCalls()
 	if len(dueDelays) != 1 || dueDelays[0] != 300*time.Millisecond {
 		t.Errorf("due in %v, want 300 ms", dueDelays)
 	}
-	// The store must have handed over exactly two deliveries for immediate sending (through
-	// StoreListener.BeginDeliveryHandoff). One is a status callback. The other is overdueRecord,
+	// The store must have handed off exactly two deliveries for immediate sending (through
+	// DeliveryListener.BeginDeliveryHandoff). One is a status callback. The other is overdueRecord,
 	// whose send time has passed. The scheduled message r must not be among them.
-	if ids := deliveryIDs(offeredDeliveries); !slices.Contains(ids, overdueRecord.ID) || slices.Contains(ids, r.ID) || len(ids) != 2 {
-		t.Errorf("offered %v", ids)
+	if ids := deliveryIDs(handedOff); !slices.Contains(ids, overdueRecord.ID) || slices.Contains(ids, r.ID) || len(ids) != 2 {
+		t.Errorf("handed off %v", ids)
 	}
 	q.checkFindDelivery(t, r.ID, true)
 	promotedDeliveries := q.pollUntilDeliveryReady(t, r.ID)

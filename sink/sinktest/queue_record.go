@@ -201,9 +201,9 @@ func (q *queueSuite) testRecordChangesIsIdempotent(t *testing.T) {
 		q.recordChanges(t, sink.DeliveryChange{Delivery: d, State: sentState})
 	}
 	checkEqual(t, "callbacks", q.callbackStatuses(t, account, d.Record.ID), []string{"queued", "sent"})
-	if offeredDeliveries, changedRecords, _ := q.hooks.takeRecordedCalls(); len(offeredDeliveries) != 1 || len(changedRecords) != 1 {
-		t.Errorf("got %d offered and %d changed, want one callback offered and one message "+
-			"changed", len(offeredDeliveries), len(changedRecords))
+	if handedOff, changedRecords, _ := q.hooks.takeRecordedCalls(); len(handedOff) != 1 || len(changedRecords) != 1 {
+		t.Errorf("got %d handed off and %d changed, want one callback handed off and one message "+
+			"changed", len(handedOff), len(changedRecords))
 	}
 	// Recording a late temporary failure from an earlier attempt must not requeue the sent message.
 	q.recordChanges(t, sink.DeliveryChange{Delivery: d, State: withAttempt(d.Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Hour})
@@ -398,7 +398,7 @@ func (q *queueSuite) testCallbacks(t *testing.T) {
 	m.Channel, m.CallbackURL = message.ChannelWhatsApp, "webhook:callback"
 	deliveries := q.enqueue(t, n, m, "whatsapp", 1)
 	if len(deliveries) != 2 {
-		t.Fatalf("%d offered, want the message and its callback", len(deliveries))
+		t.Fatalf("%d handed off, want the message and its callback", len(deliveries))
 	}
 	d := deliveries[0]
 	if d.Record.IsCallback {
