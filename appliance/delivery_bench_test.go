@@ -240,8 +240,6 @@ func (f deliveryFixture) startNode(b *testing.B) *appliancetest.Node {
 	b.Helper()
 	return appliancetest.Start(b, func(c *config.Config) {
 		c.RateLimiting.Enabled = false
-		// With the default, "auto", the node would send more at once than the baseline loop.
-		c.Delivery.FastDestinationSlots = benchWorkers
 		c.CircuitBreaker.Timeout, c.Channels.Webhook.Timeout = 5*time.Minute, 5*time.Minute
 	}, f.nodeOption)
 }
@@ -313,6 +311,7 @@ func ownCPUTime() time.Duration {
 
 func newWebhookFixture(b *testing.B) deliveryFixture {
 	receiver := sinktest.NewWebhookReceiver(b, false, nil, benchSecret)
+	receiver.SetWorkers(benchWorkers) // or the node would be served more at once than the baseline loop
 	client := webhook.New(webhook.Config{Settings: webhook.Settings{Timeout: 15 * time.Second, AllowHTTP: true, AllowCIDRs: []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}},
 		Accounts: fixedAccounts{}})
 	b.Cleanup(func() { mustSucceed(b, client.Close()) })

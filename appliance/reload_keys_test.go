@@ -33,7 +33,6 @@ var alternativeValuesByConfigKey = map[string]string{
 	"channels.proxy_url": "http://127.0.0.1:3128", "channels.webhook.allow_legacy_tls": "[old.example.org]", "channels.email_headers": "[X-Campaign]", "channels.webhook.allow_cidrs": "[10.0.0.0/8]", "channels.webhook.deny_cidrs": "[198.51.100.0/24]", "memory.elevated": "0.5", "memory.high": "0.8", "memory.critical": "0.9", "alerts.error_rate": "0.5",
 	"portal.color": `"#635bff"`, "portal.frame_ancestors": "[app.example.org]", "portal.event_types": "[{name: a, example: {b: 1}}]",
 	"channels.email.allowed_from": "[shop.example]", "channels.whatsapp.allowed_countries": "[DE]", "http.max_body_bytes": "512KiB",
-	"delivery.workers_per_channel": "32", "delivery.slow_workers_per_channel": "1000",
 	"buffer.replicas": "1", "buffer.capacity": "30000", "buffer.backpressure_threshold": "20000", "database.min_pool_size": "3", "memory.limit": "256MiB",
 }
 

@@ -29,7 +29,7 @@ import (
 // webhook whose outcome was not recorded.
 func TestClusterLosesNoMessagesUnderRandomFaults(t *testing.T) {
 	t.Parallel()
-	const workerCount, policy = 8, "fail"
+	const policy = "fail"
 	seed := testenv.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
 	s := newFakeChannelServers(t, seed)
@@ -44,7 +44,7 @@ func TestClusterLosesNoMessagesUnderRandomFaults(t *testing.T) {
 		f.proxies[n] = appliancetest.NewSocketProxy(t, sockets[0])
 		urls[n] = strings.Replace(pg.URL(), pg.Dir(), f.proxies[n].Dir, 1)
 	}
-	f.nodes = startThreeProcessCluster(t, urls, append(s.envVars(t, workerCount, policy), "FOREBAY_CIRCUIT_BREAKER_TIMEOUT=5s")...)
+	f.nodes = startThreeProcessCluster(t, urls, append(s.envVars(t, policy), "FOREBAY_CIRCUIT_BREAKER_TIMEOUT=5s")...)
 
 	l := &lowRateLoad{channelByAcceptedID: map[string]string{}}
 	stop := make(chan struct{})

@@ -31,11 +31,10 @@ func TestKillDuringDeliveryFollowsUnknownOutcomePolicy(t *testing.T) {
 }
 
 func testKillDuringDeliveryWithPolicy(t *testing.T, policy string) {
-	const workers = 8
 	seed := testenv.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
 	s := newFakeChannelServers(t, seed)
-	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), s.envVars(t, workers, policy)...)
+	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), s.envVars(t, policy)...)
 	var mu sync.Mutex
 	ackedChannelsByID := map[string]string{} // the channel of each acknowledged message, by message ID
 	rounds := testenv.IterationCount(3, 30)

@@ -120,7 +120,7 @@ func newFakeChannelServers(t *testing.T, seed uint64) *fakeChannelServers {
 }
 
 // envVars returns the environment variables that make a process deliver to the fake servers.
-func (s *fakeChannelServers) envVars(t *testing.T, workers int, policy string) []string {
+func (s *fakeChannelServers) envVars(t *testing.T, policy string) []string {
 	tokenFile := filepath.Join(t.TempDir(), "token")
 	must(t, "write the token", os.WriteFile(tokenFile, []byte(sinktest.WhatsAppToken), 0o600))
 	return []string{"FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]", "FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=true",
@@ -129,7 +129,7 @@ func (s *fakeChannelServers) envVars(t *testing.T, workers int, policy string) [
 		"FOREBAY_CHANNELS_WHATSAPP_ENABLED=true", "FOREBAY_CHANNELS_WHATSAPP_BASE_URL=" + s.whatsApp.URL(), "FOREBAY_CHANNELS_WHATSAPP_PHONE_NUMBER_ID=" + sinktest.WhatsAppNumberID,
 		"FOREBAY_CHANNELS_WHATSAPP_ACCESS_TOKEN_FILE=" + tokenFile, "FOREBAY_CHANNELS_WHATSAPP_MESSAGES_PER_SECOND=10000",
 		"FOREBAY_CIRCUIT_BREAKER_FAILURE_THRESHOLD=1000", "FOREBAY_RATE_LIMITING_ENABLED=false", "FOREBAY_DELIVERY_UNKNOWN_OUTCOME=" + policy,
-		"FOREBAY_DELIVERY_BASE_DELAY=20ms", "FOREBAY_DELIVERY_MAX_DELAY=200ms", "FOREBAY_DELIVERY_MAX_ATTEMPTS=20", fmt.Sprint("FOREBAY_DELIVERY_WORKERS_PER_CHANNEL=", workers)}
+		"FOREBAY_DELIVERY_BASE_DELAY=20ms", "FOREBAY_DELIVERY_MAX_DELAY=200ms", "FOREBAY_DELIVERY_MAX_ATTEMPTS=20"}
 }
 
 // nthMessage returns the i-th message of a test load. Consecutive messages use the channels in

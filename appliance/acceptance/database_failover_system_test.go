@@ -18,11 +18,11 @@ import (
 // delivery attempt may be repeated only if it was in flight during the failover.
 func TestDatabaseFailsOver(t *testing.T) {
 	t.Parallel()
-	const workerCount, clientCount, unknownOutcomePolicy = 8, 6, "retry"
+	const maxDuplicates, clientCount, unknownOutcomePolicy = 8, 6, "retry"
 	s := newFakeChannelServers(t, testenv.Seed(t))
 	primary := sinktest.StartPostgres(t)
 	standby := primary.StartStandby()
-	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), append(s.envVars(t, workerCount, unknownOutcomePolicy), "FOREBAY_DATABASE_URL="+primary.MultiHostURL(standby))...)
+	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), append(s.envVars(t, unknownOutcomePolicy), "FOREBAY_DATABASE_URL="+primary.MultiHostURL(standby))...)
 	var mu sync.Mutex
 	channelByAckedID := map[string]string{} // the channel of each acknowledged message, by message ID
 	count := func() int {
@@ -72,7 +72,7 @@ func TestDatabaseFailsOver(t *testing.T) {
 	waitForMoreMessages("after the failover")
 	close(stop)
 	load.Wait()
-	s.awaitOutcomesAndCheckDuplicates(t, p, channelByAckedID, unknownOutcomePolicy, workerCount)
+	s.awaitOutcomesAndCheckDuplicates(t, p, channelByAckedID, unknownOutcomePolicy, maxDuplicates)
 	verification, err := p.Admin().Verify(t.Context(), time.Time{})
 	must(t, "verify", err)
 	if verification.MissingCount+verification.RecoverableFromWAL != 0 || verification.AcceptedCount < uint64(len(channelByAckedID)) {

@@ -133,9 +133,7 @@ func NewNoisyNeighborHarness(tb testing.TB) *NoisyNeighborHarness {
 		fmt.Sprint("FOREBAY_CHANNELS_EMAIL_PORT=", relay.Port()),
 		"FOREBAY_CHANNELS_EMAIL_TLS=none",
 		"FOREBAY_CHANNELS_EMAIL_FROM=forebay@example.org",
-		"FOREBAY_CHANNELS_EMAIL_CONNECTIONS=8",
-		"FOREBAY_DELIVERY_WORKERS_PER_CHANNEL=8",
-		"FOREBAY_DELIVERY_SLOW_WORKERS_PER_CHANNEL=100")
+		"FOREBAY_CHANNELS_EMAIL_CONNECTIONS=8")
 	admin := node.Admin()
 	defer admin.Close()
 	secret, err := admin.WebhookSecret(tb.Context(), "acme")

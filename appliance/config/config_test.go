@@ -197,7 +197,7 @@ channels: {webhook: {allow_cidrs: ["0.0.0.0/0"]}}
 func TestAllIndependentConfigProblemsAreReported(t *testing.T) {
 	path := filepath.Join(writeFiles(t, map[string]string{"forebay.yaml": `
 buffer: {capcity: 200000, batch_size: 0, backpressure_threshold: 90000}
-delivery: {workers_per_channel: many}
+delivery: {max_attempts: many}
 http: {shutdown_delay: 20s}
 database: {url_file: /nowhere}
 `}), "forebay.yaml")
@@ -208,7 +208,7 @@ database: {url_file: /nowhere}
 	for _, p := range problems {
 		keys = append(keys, p.Key)
 	}
-	want := []string{"buffer.capcity", "delivery.workers_per_channel", "buffer.batch_size", "http.shutdown_delay", "database.url_file"}
+	want := []string{"buffer.capcity", "delivery.max_attempts", "buffer.batch_size", "http.shutdown_delay", "database.url_file"}
 	if !slices.Equal(keys, want) {
 		t.Errorf("got problems for %q, want %q:\n%v", keys, want, err)
 	}

@@ -63,6 +63,12 @@ func (l *loader) applyEnvVars(environ []string) {
 }
 
 func (l *loader) applyEnvVar(name, value string) {
+	for key := range removedSettings {
+		if EnvVarName(key) == name {
+			l.sources.keyLocations[key] = name // for removalWarnings
+			return
+		}
+	}
 	keyByEnvVar := map[string]string{EnvVarName(plansConfigKey): plansConfigKey, EnvVarName(providersConfigKey): providersConfigKey}
 	isFlowYAML := keyByEnvVar[name] != ""
 	for _, leaf := range leafSettingsOf(&l.cfg) {

@@ -18,7 +18,7 @@ const minTokenLength = 16
 
 // Warnings returns a message for each setting that is valid but probably unsafe or unintended.
 func Warnings(c Config, s ValueSources) []string {
-	var warnings []string
+	warnings := removalWarnings(&c, s)
 	warnIf := func(condition bool, format string, args ...any) {
 		if condition {
 			warnings = append(warnings, fmt.Sprintf(format, args...))

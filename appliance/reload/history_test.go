@@ -4,6 +4,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -52,6 +53,33 @@ func TestChangedFileContentsCreateNewVersion(t *testing.T) {
 				t.Errorf("after rolling back one version, got file contents %q, want %q: %v", text, edit.text, err)
 			}
 		})
+	}
+}
+
+func TestVersionWithRemovedSettingCanBeComparedAndRestored(t *testing.T) {
+	const oldText = "delivery: {workers_per_channel: 32}\n"
+	w := newWatchedFile(t, func(dir string) { writeFile(t, filepath.Join(dir, "forebay.yaml"), oldText) })
+	// Release 0.3.0 also wrote the setting into the version's effective configuration.
+	oldVersion := &w.reloader.state.Load().history[0]
+	oldVersion.YAML = strings.Replace(oldVersion.YAML, "\ndelivery:\n", "\ndelivery:\n  workers_per_channel: 32\n", 1)
+	writeFile(t, w.path, batchSizeYAML(7))
+	_, err := w.reloader.Reload(t.Context(), SourceAdmin, "anna")
+	mustSucceed(t, err)
+	diff, err := w.reloader.diffVersions(1, 2)
+	if err != nil || len(diff.Changes) != 1 {
+		t.Errorf("got the changes %v and the error %v, want only buffer.batch_size", diff.Changes, err)
+	}
+	result, err := w.reloader.rollBack("ben", 1)
+	mustSucceed(t, err)
+	const warning = "delivery.workers_per_channel: this setting was removed in 0.4.0"
+	if result.Outcome != OutcomeApplied || !strings.Contains(strings.Join(result.Warnings, "\n"), warning) {
+		t.Errorf("got %+v, want the rollback applied with a warning", result)
+	}
+	if !strings.Contains(w.logOutput.String(), warning) {
+		t.Errorf("the log lacks the warning:\n%s", w.logOutput)
+	}
+	if keys := w.reloader.detailedStatus().KeysDifferingFromFiles; len(keys) > 0 {
+		t.Errorf("got drift in %q, want none", keys)
 	}
 }
 

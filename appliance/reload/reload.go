@@ -240,6 +240,9 @@ func (r *Reloader) reloadLocked(v Version) Result {
 	r.emptyConfigFiles, v.Files = sources.EmptyFiles, sources.Contents
 	result := r.applyConfigChange(nextConfig, v)
 	result.Warnings = r.configWarnings(nextConfig, sources)
+	for _, text := range result.Warnings { // after a file change or a signal, nobody sees the Result
+		r.cfg.Logger.Warn("configuration", "warning", text)
+	}
 	if result.Outcome != OutcomeFailed {
 		r.updateDisabledComponents(disabledComponents)
 	}

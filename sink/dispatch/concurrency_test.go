@@ -179,29 +179,26 @@ func TestEndpointKeepsItsLimitWhileIdleAndRaisesItOnlyWhileUsed(t *testing.T) {
 	})
 }
 
-func TestWorkerSettingsAndSlotsAreUpperBounds(t *testing.T) {
+func TestShareOfSlotsIsUpperBound(t *testing.T) {
 	for name, destination := range targets {
-		for _, c := range []struct{ workers, slots, want int }{{5, 1000, 5}, {0, 100, 32}} {
-			t.Run(fmt.Sprint(name, c), func(t *testing.T) {
-				synctest.Test(t, func(t *testing.T) {
-					receiver := newSimulatedReceiver(t, unlimitedWorkers, 100*time.Millisecond, 0)
-					settings := settingsForTargets(receiver)
-					settings.FastDestinationSlots, settings.Slots = c.workers, c.slots
-					h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 1), dispatch.Config{Settings: settings})
-					defer h.stop()
-					h.queue.insert(true, newMessagesTo(destination, 1000)...)
-					h.queue.waitForPending(0)
-					if n := receiver.takeMaxInFlight(); n != c.want {
-						t.Errorf("got %d requests in flight, want %d", n, c.want)
-					}
-				})
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				receiver := newSimulatedReceiver(t, unlimitedWorkers, 100*time.Millisecond, 0)
+				settings := settingsForTargets(receiver)
+				settings.Slots = 100
+				h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 1), dispatch.Config{Settings: settings})
+				defer h.stop()
+				h.queue.insert(true, newMessagesTo(destination, 1000)...)
+				h.queue.waitForPending(0)
+				if n := receiver.takeMaxInFlight(); n != 32 {
+					t.Errorf("got %d requests in flight, want 32", n)
+				}
 			})
-		}
+		})
 	}
 }
 
-// Configuration files from before 0.3.0 set workers_per_channel to 32.
-func TestHungEndpointFreesConfiguredWorkersAfterOneSecond(t *testing.T) {
+func TestFastEndpointThatHangsDoesNotDelayOtherAccount(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var isHung atomic.Bool
 		channel := &fakeChannel{handler: func(ctx context.Context, d *sink.Delivery) error {
@@ -211,7 +208,7 @@ func TestHungEndpointFreesConfiguredWorkersAfterOneSecond(t *testing.T) {
 			return respondAfter(10*time.Millisecond)(ctx, d)
 		}}
 		settings := webhookSettings(channel)
-		settings.FastDestinationSlots = 32
+		settings.Slots = 100
 		h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 1), dispatch.Config{Settings: settings})
 		defer h.stop()
 		h.queue.insert(true, append(newWebhooks("a", "x", 500), newWebhook("b", "y", 0))...)
@@ -219,7 +216,7 @@ func TestHungEndpointFreesConfiguredWorkersAfterOneSecond(t *testing.T) {
 		isHung.Store(true)
 		h.queue.insert(true, newWebhooks("a", "x", 500)...)
 		h.queue.insert(true, newWebhook("b", "y", 1))
-		time.Sleep(time.Second + 11*time.Millisecond)
+		time.Sleep(11 * time.Millisecond)
 		if !slices.Contains(channel.acceptedMessageBodies(), "b y 1") {
 			t.Error("the other account's message has not arrived")
 		}

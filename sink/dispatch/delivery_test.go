@@ -170,7 +170,7 @@ func TestCriticalMessageOvertakesBacklog(t *testing.T) {
 			return nil
 		}}
 		settings := webhookSettings(channel)
-		settings.FastDestinationSlots = 1
+		settings.Slots = 1
 		h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
 		defer h.stop()
 		queue.insert(true, newWebhooks("a", "x", 1000)...)

@@ -100,7 +100,7 @@ func checkEveryMessageArrivesOnce(t *testing.T, rng *rand.Rand) {
 		return nil
 	})
 	settings := webhookSettings(channel)
-	settings.CacheBytes, settings.FastDestinationSlots, settings.SlowDestinationSlots = 1<<20, 1+rng.IntN(40), 1+rng.IntN(100)
+	settings.CacheBytes, settings.Slots = 1<<20, 2+rng.IntN(140)
 	h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
 	defer h.stop()
 	total := 0

@@ -259,7 +259,7 @@ func TestNoAttemptWhilePausedOrWithoutLease(t *testing.T) {
 		queue.updateOwnership(func(o *sink.QueueOwnership) { o.DeliveryPaused = true })
 		queue.insert(false, newWebhooks("a", "x", 20_000)...)
 		settings := webhookSettings(channel)
-		settings.FastDestinationSlots = 32 // so that the backlog outlasts the lease
+		settings.Slots = 100 // so that the backlog outlasts the lease
 		h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
 		defer h.stop()
 		time.Sleep(time.Minute)
@@ -354,7 +354,7 @@ func TestFailoverToLaggingStandbyCausesNoDuplicates(t *testing.T) {
 			return nil
 		})
 		settings := webhookSettings(channel)
-		settings.FastDestinationSlots, settings.SlowDestinationSlots = 1, 1
+		settings.Slots = 1
 		h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
 		defer h.stop()
 		messages := []message.Record{newWebhook("slow", "x", 0), newWebhook("a", "x", 0), newWebhook("b", "x", 0)}

@@ -69,15 +69,15 @@ type weightPolicy struct {
 
 func (p weightPolicy) AccountWeight(account string) int { return p.weights[account] }
 
-// newSimulation returns a simulation with 1,900 slots. fastWorkers is workers_per_channel.
-func newSimulation(fastWorkers int, destinations []*simDestination) *simulation {
+// newSimulation returns a simulation with 1,900 slots. See ChannelSettings.MaxConcurrency.
+func newSimulation(maxConcurrency int, destinations []*simDestination) *simulation {
 	weights := map[string]int{}
 	s := &simulation{arrivedAt: map[*cacheEntry]time.Duration{}, destinationOf: map[*cacheEntry]*simDestination{}, waitTimes: map[*simDestination][]time.Duration{}, requestTimeByAccount: map[string]time.Duration{}}
 	r := newResources()
 	r.configure(&Settings{Slots: 1900, CacheBytes: 64 << 20})
 	s.deliveryCache = newDeliveryCache("webhook", r, weightPolicy{weights: weights}, func() {})
 	s.startTime = time.Unix(0, 0)
-	s.scheduler.fastWorkers.limit, s.scheduler.slowWorkers.limit, s.scheduler.timeout = fastWorkers, math.MaxInt, 15*time.Second
+	s.scheduler.maxConcurrency, s.scheduler.timeout = maxConcurrency, 15*time.Second
 	for _, dest := range destinations {
 		weights[dest.account] = dest.weight
 		for _, at := range dest.arrivalTimes {
@@ -190,7 +190,7 @@ func randomDestinations(rng *rand.Rand) (healthyDestinations, allDestinations []
 func TestSlowDestinationsDoNotDelayHealthyOnes(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		healthyDestinations, allDestinations := randomDestinations(rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 0)))
-		baseline, simWithSlow := newSimulation(math.MaxInt, healthyDestinations), newSimulation(math.MaxInt, allDestinations)
+		baseline, simWithSlow := newSimulation(0, healthyDestinations), newSimulation(0, allDestinations)
 		baseline.run(2 * time.Minute)
 		simWithSlow.run(2 * time.Minute)
 		hasSlowDestinationByAccount := map[string]bool{}

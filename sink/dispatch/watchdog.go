@@ -216,6 +216,6 @@ func (d *Dispatcher) hadSpareCapacityLocked(c *channel, inFlight int) bool {
 		return false
 	}
 	s := &c.cache.scheduler
-	return inFlight < s.fastWorkers.limit && s.slots.free() > 0 && s.slowWorkers.free() > 0 &&
+	return (s.maxConcurrency == 0 || inFlight < s.maxConcurrency) && s.slots.free() > 0 &&
 		(s.providerLimit == nil || inFlight < s.providerLimit.value())
 }

@@ -11,6 +11,7 @@ type responseDelayer struct {
 	mu      sync.Mutex
 	resumed chan struct{} // closed on resume; nil if not paused
 	latency time.Duration
+	workers chan struct{} // a semaphore; nil if any number of requests can be served at once
 }
 
 // SetLatency delays every later request by latency, to simulate network and processing time.
@@ -18,6 +19,13 @@ func (d *responseDelayer) SetLatency(latency time.Duration) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.latency = latency
+}
+
+// SetWorkers lets only n requests spend their latency at once. The others wait for their turn.
+func (d *responseDelayer) SetWorkers(n int) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.workers = make(chan struct{}, n)
 }
 
 // Pause blocks all later requests until resume is called. resume must be called only once.
@@ -38,7 +46,7 @@ func (d *responseDelayer) Pause() (resume func()) {
 // returns early if done is closed.
 func (d *responseDelayer) delay(done <-chan struct{}) {
 	d.mu.Lock()
-	resumed, latency := d.resumed, d.latency
+	resumed, latency, workers := d.resumed, d.latency, d.workers
 	d.mu.Unlock()
 	if resumed != nil {
 		select {
@@ -48,6 +56,10 @@ func (d *responseDelayer) delay(done <-chan struct{}) {
 	}
 	if latency == 0 {
 		return
+	}
+	if workers != nil {
+		workers <- struct{}{}
+		defer func() { <-workers }()
 	}
 	timer := time.NewTimer(latency)
 	defer timer.Stop()

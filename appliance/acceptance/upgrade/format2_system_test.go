@@ -118,7 +118,6 @@ func (f *format2) checkUnused() {
 func (f *format2) use() {
 	f.t.Helper()
 	f.configure("upgraded.yaml", `
-delivery: {workers_per_channel: auto, slow_workers_per_channel: auto}
 providers:
   sms: {reply_account: clinic}
   own-sms: {TWILIO, account_settings: [username, token, from]}
