@@ -15,6 +15,7 @@ import (
 	"forebay/raftstate/account"
 	"forebay/sink"
 	"forebay/sink/gateway"
+	"forebay/sink/outbound"
 	"forebay/sink/whatsapp"
 	"forebay/wal/message"
 )
@@ -32,7 +33,7 @@ func TestProvidersShareOneConnectionLimit(t *testing.T) {
 			}
 		}
 		server.Start()
-		resolver := &sink.Resolver{Network: sim.NetworkOf(t).Host("node")}
+		resolver := &outbound.Resolver{Network: sim.NetworkOf(t).Host("node")}
 		cluster := startRaftNode(t, raftstate.RateLimitSettings{Window: account.Duration(time.Minute)})
 		router := &Router{cfg: RouterConfig{Cluster: cluster}, resolver: resolver}
 		router.connections.SetLimit(1)

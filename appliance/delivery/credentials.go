@@ -20,6 +20,7 @@ import (
 	"forebay/raftstate/secret"
 	"forebay/sink"
 	"forebay/sink/gateway"
+	"forebay/sink/outbound"
 	"forebay/sink/whatsapp"
 	"forebay/wal/compat"
 	"forebay/wal/message"
@@ -307,7 +308,7 @@ func (a AccountProviders) verifyNumber(
 	if !isUsable {
 		return fmt.Errorf("use provider %s: %w", provider, message.ErrUnavailable)
 	}
-	ctx, cancel := context.WithTimeout(sink.WithAccount(ctx, string(id)),
+	ctx, cancel := context.WithTimeout(outbound.WithAccount(ctx, string(id)),
 		rt.cfg.Settings.RunningConfig().CircuitBreaker.Timeout)
 	defer cancel()
 	return channel.VerifyNumber(ctx, mergeCredentials(new(channels.providers[provider]), own))

@@ -12,6 +12,7 @@ import (
 	"forebay/httpapi"
 	"forebay/raftstate"
 	"forebay/sink"
+	"forebay/sink/outbound"
 	"forebay/sink/webhook"
 	"forebay/wal/compat"
 	"forebay/wal/message"
@@ -42,8 +43,8 @@ type Router struct {
 	ActiveChannels atomic.Pointer[ChannelSet]
 
 	cfg             RouterConfig
-	resolver        *sink.Resolver
-	connections     sink.ConnectionPool // of all HTTP channels
+	resolver        *outbound.Resolver
+	connections     outbound.ConnectionPool // of all HTTP channels
 	webhookFailures webhook.FailureTracker
 	reportWatch     reportWatch
 	backgroundTasks sync.WaitGroup // the goroutines that close replaced channels
@@ -51,7 +52,7 @@ type Router struct {
 
 // NewRouter builds the channels from the current configuration. The caller must call Close.
 func NewRouter(cfg RouterConfig) *Router {
-	rt := &Router{cfg: cfg, resolver: &sink.Resolver{Network: cfg.Network}}
+	rt := &Router{cfg: cfg, resolver: &outbound.Resolver{Network: cfg.Network}}
 	rt.EndpointHealth = webhook.NewHealthMonitor(cfg.Logger)
 	rt.EndpointHealth.Endpoints = cfg.Cluster.Endpoints
 	rt.EndpointHealth.WarnEndpointOwner = cfg.Notifier.notifyEndpointFailing

@@ -20,6 +20,7 @@ import (
 	gomail "github.com/wneessen/go-mail"
 
 	"forebay/sink"
+	"forebay/sink/outbound"
 	"forebay/wal/message"
 )
 
@@ -34,8 +35,8 @@ const (
 // New validates.
 type Config struct {
 	Settings
-	TLSConfig *tls.Config    // nil means the defaults
-	Resolver  *sink.Resolver // if nil, the channel creates its own resolver
+	TLSConfig *tls.Config        // nil means the defaults
+	Resolver  *outbound.Resolver // if nil, the channel creates its own resolver
 	// For OAuth token requests; nil means http.DefaultTransport.
 	OAuthTokenTransport http.RoundTripper
 	// FetchAttachment downloads an attachment of at most maxBytes. If the download fails, the
@@ -85,7 +86,7 @@ func New(cfg Config) (*Channel, error) {
 	if err != nil || from.Address == "" {
 		return nil, errors.New("email: the from address is not a valid email address")
 	}
-	cfg.Resolver = cmp.Or(cfg.Resolver, &sink.Resolver{})
+	cfg.Resolver = cmp.Or(cfg.Resolver, &outbound.Resolver{})
 	channel := &Channel{config: cfg, from: from, fetcher: newAttachmentFetcher(cfg.FetchAttachment), timeouts: defaultTimeouts,
 		tokenSource: tokenSource{OAuth: cfg.OAuth, transport: cfg.OAuthTokenTransport, lock: make(chan struct{}, 1)}}
 	channel.idleTimer = time.AfterFunc(idleConnTimeout, channel.closeIdleConns)

@@ -22,7 +22,7 @@ import (
 	"github.com/wneessen/go-mail/smtp"
 	"golang.org/x/oauth2"
 
-	"forebay/sink"
+	"forebay/sink/outbound"
 	"forebay/wal/message"
 )
 
@@ -79,8 +79,8 @@ type relayConn struct {
 
 func (c *relayConn) Write(p []byte) (int, error) {
 	c.readLimit, c.bytesRead = maxReplyBytes, 0
-	if len(p) > 0 && p[0] == sink.RecordTypeHandshake {
-		c.readLimit = sink.MaxHandshakeBytes
+	if len(p) > 0 && p[0] == outbound.RecordTypeHandshake {
+		c.readLimit = outbound.MaxHandshakeBytes
 	}
 	if err := c.SetWriteDeadline(time.Now().Add(c.writeTimeout)); err != nil {
 		return 0, err
@@ -148,8 +148,8 @@ func (c *Channel) connect(ctx context.Context, heloName string) (_ *connection, 
 }
 
 // newDialer returns the dialer for SMTP and IMAP connections.
-func (c *Channel) newDialer() *sink.Dialer {
-	return &sink.Dialer{Resolver: c.config.Resolver, Timeout: dialTimeout}
+func (c *Channel) newDialer() *outbound.Dialer {
+	return &outbound.Dialer{Resolver: c.config.Resolver, Timeout: dialTimeout}
 }
 
 // recipientError is the error of one RCPT command.
@@ -216,8 +216,8 @@ func requirePrivateAddr(to netip.AddrPort, _ netip.Addr) error {
 }
 
 func (c *Channel) tlsConfig() *tls.Config {
-	config := cmp.Or(c.config.TLSConfig.Clone(), sink.ClientTLSConfig())
-	config.ServerName, config.VerifyConnection = c.config.Host, sink.TrimCertificates
+	config := cmp.Or(c.config.TLSConfig.Clone(), outbound.ClientTLSConfig())
+	config.ServerName, config.VerifyConnection = c.config.Host, outbound.TrimCertificates
 	return config
 }
 
@@ -248,7 +248,7 @@ func (c *Channel) heloName(ctx context.Context) (string, error) {
 	return qualifyHostname(ctx, c.config.Resolver, host, domain), nil
 }
 
-func qualifyHostname(ctx context.Context, resolver *sink.Resolver, host, domain string) string {
+func qualifyHostname(ctx context.Context, resolver *outbound.Resolver, host, domain string) string {
 	if isFQDN(host) {
 		return host
 	}

@@ -10,6 +10,7 @@ import (
 
 	"forebay/raftstate/fairshare"
 	"forebay/sink"
+	"forebay/sink/outbound"
 	"forebay/wal/message"
 )
 
@@ -274,7 +275,7 @@ func (f *attachmentFetcher) fetchAttachmentsWithinLimit(
 	defer cancel()
 	for i := range j.attachments {
 		if a := &j.attachments[i]; a.URL != "" {
-			a.Content, err = f.fetch(sink.WithAccount(ctx, j.account), a.URL, remainingBytes)
+			a.Content, err = f.fetch(outbound.WithAccount(ctx, j.account), a.URL, remainingBytes)
 			if jobCtx.Err() != nil {
 				return attachmentsNotReadyError("The attachments must be downloaded again.", 0)
 			}

@@ -17,6 +17,7 @@ import (
 
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
+	"forebay/sink/outbound"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
@@ -42,7 +43,7 @@ func newTestChannel(t *testing.T, s Settings, handler http.HandlerFunc) *Channel
 		s.Body = cmp.Or(s.Body, `{"to": {{json .To}}, "text": {{json .Body}}}`)
 	}
 	s.TokenFile, s.Token = "file", token
-	c, err := New(s, sink.Dialer{Resolver: sinktest.Resolver(t)}, nil)
+	c, err := New(s, outbound.Dialer{Resolver: sinktest.Resolver(t)}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -174,7 +175,7 @@ func TestIncompleteResponseOutcomeDependsOnWhetherRequestWasSent(t *testing.T) {
 			sink.OutcomeTemporaryFailure: nil,
 			sink.OutcomeChannelStopped:   func(netip.AddrPort, netip.Addr) error { return io.EOF },
 		} {
-			c, err := New(closedPort, sink.Dialer{Resolver: sinktest.Resolver(t), CheckAddr: check}, nil)
+			c, err := New(closedPort, outbound.Dialer{Resolver: sinktest.Resolver(t), CheckAddr: check}, nil)
 			if err != nil {
 				t.Fatal(err)
 			}

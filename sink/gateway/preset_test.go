@@ -15,6 +15,7 @@ import (
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/gateway"
+	"forebay/sink/outbound"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
@@ -37,7 +38,7 @@ func newPresetChannel(t *testing.T, preset string, handler http.HandlerFunc) *ga
 	settings := cfg.Providers["a"].HTTP
 	settings.URL = message.Secret(strings.Replace(settings.URL.Reveal(), settings.Origin(), server.URL, 1))
 	settings.Token = "secret"
-	channel, err := gateway.New(settings, sink.Dialer{Resolver: sinktest.Resolver(t)}, nil)
+	channel, err := gateway.New(settings, outbound.Dialer{Resolver: sinktest.Resolver(t)}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}

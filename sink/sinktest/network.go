@@ -5,6 +5,7 @@ import (
 
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
+	"forebay/sink/outbound"
 )
 
 // Network returns the network for a store or channel under test. If tb runs in a simulation, the
@@ -19,4 +20,4 @@ func Network(tb testing.TB) sink.Network {
 
 // Resolver returns a resolver for a channel under test. The channel then connects through
 // [Network].
-func Resolver(tb testing.TB) *sink.Resolver { return &sink.Resolver{Network: Network(tb)} }
+func Resolver(tb testing.TB) *outbound.Resolver { return &outbound.Resolver{Network: Network(tb)} }

@@ -19,6 +19,7 @@ import (
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/secret"
 	"forebay/sink"
+	"forebay/sink/outbound"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
@@ -242,7 +243,7 @@ func TestErrorInBodyOverridesStatus200OnlyForTeamsHosts(t *testing.T) {
 		defer r.Close()
 		c := newTestChannel(t, Config{
 			Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true},
-			Resolver: &sink.Resolver{Network: loopbackNetwork{sinktest.Network(t)}},
+			Resolver: &outbound.Resolver{Network: loopbackNetwork{sinktest.Network(t)}},
 		}, oldSecret)
 		for _, test := range []struct{ host, response, want string }{
 			{"acme.webhook.office.com", "1", "sent"},

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"forebay/sink"
+	"forebay/sink/outbound"
 )
 
 // connect dials a webhook receiver. If config is not nil, connect also performs a TLS handshake.
@@ -67,7 +68,7 @@ func (c *Channel) forbidsAddr(addr netip.Addr) bool {
 }
 
 func (c *Channel) handshakeTLS(ctx context.Context, raw net.Conn, config *tls.Config) (*tls.Conn, error) {
-	return sink.HandshakeTLS(ctx, raw, config, min(tlsHandshakeTimeout, c.config.Timeout/2))
+	return outbound.HandshakeTLS(ctx, raw, config, min(tlsHandshakeTimeout, c.config.Timeout/2))
 }
 
 // allowLegacyTLS enables what crypto/tls disables by default: TLS 1.0 and 1.1, and obsolete cipher

@@ -11,7 +11,7 @@ import (
 
 	"code.dny.dev/ssrf"
 
-	"forebay/sink"
+	"forebay/sink/outbound"
 )
 
 var errAddressForbidden = errors.New("address is not public")
@@ -59,7 +59,7 @@ func newSSRFFilter(allow, deny []netip.Prefix, allowHTTP bool) *ssrfFilter {
 	}
 }
 
-// NewSSRFCheck returns a sink.Dialer.CheckAddr function for a URL that the operator has
+// NewSSRFCheck returns a outbound.Dialer.CheckAddr function for a URL that the operator has
 // configured. The function allows every address that webhooks may reach, and the addresses in
 // extraCIDRs. It also allows plain HTTP.
 func (s *Settings) NewSSRFCheck(extraCIDRs []netip.Prefix) func(netip.AddrPort, netip.Addr) error {
@@ -72,7 +72,7 @@ func (s *Settings) NewSSRFCheck(extraCIDRs []netip.Prefix) func(netip.AddrPort, 
 func (f *ssrfFilter) checkAddr(target netip.AddrPort, dialedAddr netip.Addr) error {
 	// Normalize the address: remove any IPv6 zone, and extract the IPv4 address if one is embedded
 	// in an IPv6 address.
-	addr := sink.UnmapNAT64(target.Addr().Unmap().WithZone(""))
+	addr := outbound.UnmapNAT64(target.Addr().Unmap().WithZone(""))
 	if containsAddr(f.allowedPrefixes, addr) {
 		return nil
 	}
@@ -100,7 +100,7 @@ func (f *ssrfFilter) checkAddr(target netip.AddrPort, dialedAddr netip.Addr) err
 // internal, on any port. Denied networks stay forbidden, and so do link-local addresses, where most
 // clouds have their metadata services.
 func (f *ssrfFilter) checkPrivateAddr(target netip.AddrPort, dialedAddr netip.Addr) error {
-	addr := sink.UnmapNAT64(target.Addr().Unmap().WithZone(""))
+	addr := outbound.UnmapNAT64(target.Addr().Unmap().WithZone(""))
 	isHost := addr.IsGlobalUnicast() || addr.IsLoopback() // the former includes private addresses
 	if !isHost || containsAddr(f.deniedPrefixes, addr) ||
 		containsAddr(f.deniedPrefixes, dialedAddr.Unmap().WithZone("")) {

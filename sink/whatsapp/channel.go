@@ -18,6 +18,7 @@ import (
 	"github.com/nyaruka/phonenumbers"
 
 	"forebay/sink"
+	"forebay/sink/outbound"
 	"forebay/wal/message"
 )
 
@@ -54,8 +55,8 @@ type Settings struct {
 // Config configures a Channel. The caller must have validated the Settings.
 type Config struct {
 	Settings
-	Dialer        *sink.Dialer         // if nil, a default dialer is used
-	Pool          *sink.ConnectionPool // if nil, the channel creates its own pool
+	Dialer        *outbound.Dialer         // if nil, a default dialer is used
+	Pool          *outbound.ConnectionPool // if nil, the channel creates its own pool
 	SignMessageID SignMessageIDFunc
 	// Credentials, if not nil, replaces the phone number ID and the access token in Settings.
 	Credentials sink.CredentialSource
@@ -93,7 +94,7 @@ type Channel struct {
 	credentials      sink.CredentialSource
 	signMessageID    SignMessageIDFunc
 	countries        sink.AllowedCountries
-	transport        *sink.Transport
+	transport        *outbound.Transport
 	recipientLimiter recipientLimiter
 }
 
@@ -112,7 +113,7 @@ func New(cfg Config) (*Channel, error) {
 	if err != nil {
 		return nil, fmt.Errorf("whatsapp: parse base URL: %w", err)
 	}
-	cfg.Dialer = cmp.Or(cfg.Dialer, &sink.Dialer{Resolver: &sink.Resolver{}})
+	cfg.Dialer = cmp.Or(cfg.Dialer, &outbound.Dialer{Resolver: &outbound.Resolver{}})
 	if cfg.Credentials == nil {
 		cfg.Credentials = func(string) (sink.Credentials, error) {
 			return sink.Credentials{PhoneNumberID: cfg.PhoneNumberID, Token: cfg.AccessToken}, nil
@@ -159,7 +160,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 		return sink.SendResult{}, permanentFailure.WithReason(codeInvalidContent,
 			"The message cannot be encoded as JSON.").ToError("", 0, err)
 	}
-	r, err := c.post(sink.WithAccount(ctx, d.Record.Account), sender, d.Record.TraceParent, body)
+	r, err := c.post(outbound.WithAccount(ctx, d.Record.Account), sender, d.Record.TraceParent, body)
 	if err != nil {
 		return sink.SendResult{}, err
 	}

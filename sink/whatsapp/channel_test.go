@@ -16,6 +16,7 @@ import (
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/breaker"
 	"forebay/sink"
+	"forebay/sink/outbound"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
@@ -35,7 +36,7 @@ func newFixture(t *testing.T) *fixture {
 	w.server.OpenAllServiceWindows()
 	var err error
 	w.Channel, err = New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: w.server.URL(), PhoneNumberID: sinktest.WhatsAppNumberID, AccessToken: sinktest.WhatsAppToken},
-		SignMessageID: fakeSignMessageID, Dialer: &sink.Dialer{Resolver: sinktest.Resolver(t)}})
+		SignMessageID: fakeSignMessageID, Dialer: &outbound.Dialer{Resolver: sinktest.Resolver(t)}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -246,7 +247,7 @@ func TestServiceWindowAndRateLimitRejectionsAreClassified(t *testing.T) {
 		w.server = sinktest.NewWhatsAppServer(t, 1, rules)
 		var err error
 		if w.Channel, err = New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: w.server.URL(), PhoneNumberID: sinktest.WhatsAppNumberID, AccessToken: sinktest.WhatsAppToken},
-			SignMessageID: fakeSignMessageID, Dialer: &sink.Dialer{Resolver: sinktest.Resolver(t)}}); err != nil {
+			SignMessageID: fakeSignMessageID, Dialer: &outbound.Dialer{Resolver: sinktest.Resolver(t)}}); err != nil {
 			t.Fatal(err)
 		}
 		send := func(to string) (errorSummary, message.Failure) {
@@ -300,7 +301,7 @@ func TestServiceWindowAndRateLimitRejectionsAreClassified(t *testing.T) {
 func TestConnectFailureIsTemporary(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		channel, err := New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: "http://127.0.0.1:1", PhoneNumberID: "1", AccessToken: sinktest.WhatsAppToken},
-			SignMessageID: fakeSignMessageID, Dialer: &sink.Dialer{Resolver: sinktest.Resolver(t)}})
+			SignMessageID: fakeSignMessageID, Dialer: &outbound.Dialer{Resolver: sinktest.Resolver(t)}})
 		if err != nil {
 			t.Fatal(err)
 		}

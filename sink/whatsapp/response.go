@@ -11,6 +11,7 @@ import (
 	"github.com/go-json-experiment/json"
 
 	"forebay/sink"
+	"forebay/sink/outbound"
 )
 
 // apiResponse is a response from the Cloud API. It holds either the WhatsApp message ID or an
@@ -44,7 +45,7 @@ func readResponse(resp *http.Response, now time.Time) apiResponse {
 	// Do not read the body of a 101 Switching Protocols response. That body is the raw connection,
 	// and reads from it would ignore the context's deadline.
 	if r.status != http.StatusSwitchingProtocols {
-		body, _ := sink.ReadBody(resp, maxResponseBytes)
+		body, _ := outbound.ReadBody(resp, maxResponseBytes)
 		_ = json.Unmarshal(body, &r)
 	}
 	return r

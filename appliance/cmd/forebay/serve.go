@@ -22,7 +22,7 @@ import (
 	"forebay/appliance/pressure"
 	"forebay/appliance/recovery"
 	"forebay/appliance/reload"
-	"forebay/sink"
+	"forebay/sink/outbound"
 	"forebay/sink/retry"
 	"forebay/wal/compat"
 )
@@ -56,7 +56,7 @@ func loadAndServe(ctx context.Context, a *app, log *logQueue, dev bool) error {
 	logger, configureLog := newLogger(log)
 	configureLog(c.Log)
 	slog.SetDefault(logger) // also captures libraries that use the standard log package
-	stdlog.SetOutput(sink.FilterHTTP2Log(stdlog.Writer()))
+	stdlog.SetOutput(outbound.FilterHTTP2Log(stdlog.Writer()))
 	for _, text := range config.Warnings(c, startup.Sources) {
 		logger.Warn("configuration", "warning", text)
 	}

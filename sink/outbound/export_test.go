@@ -1,4 +1,4 @@
-package sink
+package outbound
 
 var TrustOnly = trustOnly
 

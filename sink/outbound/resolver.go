@@ -1,4 +1,4 @@
-package sink
+package outbound
 
 import (
 	"cmp"
@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"golang.org/x/net/publicsuffix"
+
+	"forebay/sink"
 )
 
 // Resolver is a caching DNS resolver. Its zero value is ready to use. A lookup may take longer than
@@ -31,7 +33,7 @@ import (
 type Resolver struct {
 	// Network is used both to resolve names and, by a Dialer, to connect to the resulting
 	// addresses. A nil Network means the operating system's network.
-	Network Network
+	Network sink.Network
 
 	mu       sync.Mutex
 	cache    map[string]*list.Element
@@ -41,7 +43,7 @@ type Resolver struct {
 	extraSockets atomic.Int32 // of all Dialers that use this Resolver; see maxExtraSockets
 }
 
-func (r *Resolver) network() Network {
+func (r *Resolver) network() sink.Network {
 	if r == nil || r.Network == nil {
 		return systemNetwork{&net.Dialer{KeepAlive: 30 * time.Second},
 			&net.Resolver{PreferGo: net.DefaultResolver.PreferGo, Dial: dialNameServer}}

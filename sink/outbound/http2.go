@@ -1,4 +1,4 @@
-package sink
+package outbound
 
 import (
 	"context"
@@ -10,6 +10,8 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
+
+	"forebay/sink"
 )
 
 const (
@@ -77,7 +79,7 @@ func suggestsBrokenHTTP2(ctx context.Context, err error, hasSucceeded bool) bool
 		return reset.Code != codeRefusedStream
 	}
 	if errors.Is(ctx.Err(), context.Canceled) || isUnprocessed(err) ||
-		errors.Is(err, ErrConnectionTooLarge) {
+		errors.Is(err, sink.ErrConnectionTooLarge) {
 		return false
 	}
 	_, isNetErr := errors.AsType[net.Error](err) // includes timeouts

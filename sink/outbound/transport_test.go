@@ -1,4 +1,4 @@
-package sink
+package outbound
 
 import (
 	"bufio"
@@ -24,6 +24,7 @@ import (
 	"time"
 
 	"forebay/appliance/testenv/sim"
+	"forebay/sink"
 )
 
 const testURL = "https://example.com/"
@@ -33,7 +34,7 @@ var deadAddr = netip.MustParseAddr("192.0.2.99") // never responds
 // fixture is a Transport, and a network in which all addresses lead to one HTTPS server. The server
 // takes as long to respond as the URL's query says, such as "?1s".
 type fixture struct {
-	Network
+	sink.Network
 	t         *testing.T
 	server    *httptest.Server
 	dialer    *Dialer

@@ -1,4 +1,4 @@
-package sink
+package outbound
 
 import (
 	"bytes"
@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"forebay/raftstate/heapsize"
+	"forebay/sink"
 )
 
 const (
@@ -79,7 +80,7 @@ func HandshakeTLS(
 // withoutCertificates replaces an error that refers to parsed certificates with one that does not.
 func withoutCertificates(err error) error {
 	if rejection, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
-		reason := SummarizeResponse(rejection.Err.Error())
+		reason := sink.SummarizeResponse(rejection.Err.Error())
 		return &tls.CertificateVerificationError{Err: errors.New(reason)}
 	}
 	return err

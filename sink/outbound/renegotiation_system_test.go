@@ -1,6 +1,6 @@
 //go:build system
 
-package sink
+package outbound
 
 import (
 	"bufio"

@@ -1,4 +1,4 @@
-package sink_test
+package outbound_test
 
 import (
 	"bytes"
@@ -28,6 +28,7 @@ import (
 	"forebay/sink"
 	"forebay/sink/email"
 	"forebay/sink/gateway"
+	"forebay/sink/outbound"
 	"forebay/sink/whatsapp"
 	"forebay/wal/message"
 )
@@ -51,19 +52,19 @@ func sendToProvider(w *world, host string) (any, error) {
 	channel := must(gateway.New(gateway.Settings{URL: message.Secret("https://" + host + "/"),
 		Method: "POST", Body: "{{urlquery .Body}}", MessageIDPointer: "/id",
 		Headers: map[string]message.Secret{"Content-Type": "application/x-www-form-urlencoded"}},
-		sink.Dialer{Resolver: w.resolver}, w.pool))
+		outbound.Dialer{Resolver: w.resolver}, w.pool))
 	return w.send(channel, "acme", "+4915112345678")
 }
 
 func sendToWhatsApp(w *world, host string) (any, error) {
 	channel := must(whatsapp.New(whatsapp.Config{Settings: whatsapp.Settings{BaseURL: "https://" + host},
-		Dialer: &sink.Dialer{Resolver: w.resolver}, Pool: w.pool,
+		Dialer: &outbound.Dialer{Resolver: w.resolver}, Pool: w.pool,
 		SignMessageID: func(string, message.ID) string { return "tag" }}))
 	return w.send(channel, "acme", "+4915112345678")
 }
 
 func newEmailChannel(w *world, host string, oauth email.OAuth) *email.Channel {
-	dialer := &sink.Dialer{Resolver: w.resolver}
+	dialer := &outbound.Dialer{Resolver: w.resolver}
 	return must(email.New(email.Config{Resolver: w.resolver, OAuthTokenTransport: dialer.NewTransport(w.pool),
 		Settings: email.Settings{Host: host, Port: 587, TLS: email.TLSStartTLS, From: "a@example.org",
 			HeloName: "node.example.org", OAuth: oauth}}))
@@ -261,7 +262,7 @@ func TestRemotePartiesCannotExceedTheirCharge(t *testing.T) {
 		{name: "proxy's unfinished header", wantErr: "open a tunnel",
 			serve: func(p *peer) { p.respond("HTTP/1.1 200 OK\r\n" + distinctNames(1<<18, ":\n")).closeAfterClient() },
 			visit: func(w *world, host string) (any, error) {
-				dialer := sink.Dialer{Resolver: w.resolver, Proxy: &url.URL{Host: "proxy.example.com:3128"}}
+				dialer := outbound.Dialer{Resolver: w.resolver, Proxy: &url.URL{Host: "proxy.example.com:3128"}}
 				return dialer.DialContext(w.t.Context(), "tcp", host+":443")
 			}},
 
@@ -503,7 +504,7 @@ func TestHostileReceiversCostOnlyTheirAccountsConnections(t *testing.T) {
 			})
 		}
 		synctest.Wait()
-		if charged := w.pool.ChargedBytes(); charged > (limit+limit/3+2)*sink.BytesPerConnection {
+		if charged := w.pool.ChargedBytes(); charged > (limit+limit/3+2)*outbound.BytesPerConnection {
 			t.Errorf("the connections take %d KiB", charged>>10)
 		}
 		if len(errs) == 0 {

@@ -1,4 +1,4 @@
-package sink
+package outbound
 
 import (
 	"container/list"
@@ -38,7 +38,7 @@ const (
 //
 // A second limit covers the memory that connections take beyond BytesPerConnection each; see
 // memory_charge.go. Above it, the pool closes even busy connections, whose requests then fail with
-// ErrConnectionTooLarge.
+// sink.ErrConnectionTooLarge.
 type ConnectionPool struct {
 	mu           sync.Mutex
 	limit        *int // nil means defaultConnectionLimit

@@ -1,13 +1,14 @@
-package sink
+package outbound
 
 import (
 	"bytes"
 	"cmp"
 	"context"
-	"errors"
 	"io"
 	"net"
 	"net/http"
+
+	"forebay/sink"
 )
 
 // A server decides how much memory a connection to it takes: two bytes of a certificate can become
@@ -47,11 +48,6 @@ const (
 	maxOrdinaryExcess = 2 * BytesPerConnection
 )
 
-// ErrConnectionTooLarge is the error of a request whose connection the pool has closed to free
-// memory.
-var ErrConnectionTooLarge = errors.New("the server's certificates or responses take too much " +
-	"memory for this many connections")
-
 // memoryCharge is the part of a connection's memory for which one layer accounts. It is not safe
 // for concurrent use, but different charges of a connection are.
 type memoryCharge struct {
@@ -59,7 +55,7 @@ type memoryCharge struct {
 	bytes int
 }
 
-// set changes the charge. It returns ErrConnectionTooLarge if the pool has closed the connection
+// set changes the charge. It returns sink.ErrConnectionTooLarge if the pool has closed the connection
 // to free memory, now or earlier. The caller must then not parse what it has charged for.
 func (c *memoryCharge) set(bytes int) error {
 	if delta := int64(bytes - c.bytes); delta != 0 {
@@ -75,7 +71,7 @@ func (c *memoryCharge) set(bytes int) error {
 // explain returns err, unless the pool has closed the connection to free memory.
 func (c *pooledConn) explain(err error) error {
 	if c.isTooLarge.Load() {
-		return ErrConnectionTooLarge
+		return sink.ErrConnectionTooLarge
 	}
 	return err
 }

@@ -1,4 +1,4 @@
-package sink
+package outbound
 
 import (
 	"bufio"
@@ -17,14 +17,6 @@ import (
 	"sync/atomic"
 	"time"
 )
-
-// Network is the subset of net.Dialer and net.Resolver that stores and channels use. Tests
-// substitute a simulated network.
-type Network interface {
-	DialContext(ctx context.Context, network, address string) (net.Conn, error)
-	LookupNetIP(ctx context.Context, network, host string) ([]netip.Addr, error)
-	LookupCNAME(ctx context.Context, host string) (string, error)
-}
 
 // systemNetwork is the Network of the operating system.
 type systemNetwork struct {

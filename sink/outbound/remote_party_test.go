@@ -1,4 +1,4 @@
-package sink_test
+package outbound_test
 
 import (
 	"bufio"
@@ -37,6 +37,7 @@ import (
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/sink"
+	"forebay/sink/outbound"
 	"forebay/sink/webhook"
 	"forebay/wal/message"
 )
@@ -53,17 +54,17 @@ type world struct {
 	serve    func(*peer)
 	addrs    func() []netip.Addr // the answer to every lookup
 
-	pool     *sink.ConnectionPool
-	resolver *sink.Resolver
+	pool     *outbound.ConnectionPool
+	resolver *outbound.Resolver
 	webhooks *webhook.Channel
 }
 
 func newWorld(t *testing.T) *world {
 	w := &world{t: t, Network: sim.NetworkOf(t).Host("node"), listener: sim.Listen(t),
-		root: newIssuer("root", nil), pool: &sink.ConnectionPool{},
+		root: newIssuer("root", nil), pool: &outbound.ConnectionPool{},
 		addrs: func() []netip.Addr { return []netip.Addr{netip.MustParseAddr("93.184.216.34")} }}
-	sink.TrustOnly(t, w.root.cert)
-	w.resolver = &sink.Resolver{Network: w}
+	outbound.TrustOnly(t, w.root.cert)
+	w.resolver = &outbound.Resolver{Network: w}
 	w.webhooks = webhook.New(webhook.Config{Settings: webhook.Settings{Timeout: 15 * time.Second},
 		Resolver: w.resolver, Pool: w.pool, Accounts: oneSecret{}})
 	t.Cleanup(func() { w.listener.Close(); w.webhooks.Close() })
@@ -275,7 +276,7 @@ func (p *peer) sendHandshakeMessageAfterHandshake(size int) {
 		nonce[11] ^= sequence
 		sequence++
 		header := binary.BigEndian.AppendUint16([]byte{typeApplicationData, 3, 3}, uint16(len(fragment)+1+aead.Overhead()))
-		_, _ = p.socket.Write(slices.Concat(header, aead.Seal(nil, nonce, append(fragment, sink.RecordTypeHandshake), header)))
+		_, _ = p.socket.Write(slices.Concat(header, aead.Seal(nil, nonce, append(fragment, outbound.RecordTypeHandshake), header)))
 	}
 }
 

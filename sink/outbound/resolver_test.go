@@ -1,4 +1,4 @@
-package sink
+package outbound
 
 import (
 	"context"
@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"golang.org/x/net/dns/dnsmessage"
+
+	"forebay/sink"
 )
 
 var firstAddr, secondAddr = netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")
@@ -146,7 +148,7 @@ func newStubbedResolver(lookup lookupFunc) *Resolver {
 type lookupFunc func(ctx context.Context, network, host string) ([]netip.Addr, error)
 
 type stubResolver struct {
-	Network
+	sink.Network
 	lookup lookupFunc
 }
 

@@ -1,4 +1,4 @@
-package sink
+package outbound
 
 import (
 	"bufio"
@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"forebay/appliance/testenv/sim"
+	"forebay/sink"
 	"forebay/sink/retry"
 )
 
@@ -86,7 +87,7 @@ func TestParallelDialsUseBoundedSockets(t *testing.T) {
 
 // deadAddressNetwork is a Network in which connections to one address fail.
 type deadAddressNetwork struct {
-	Network
+	sink.Network
 	address string
 	dial    func(context.Context) error
 }
