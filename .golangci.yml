@@ -42,7 +42,7 @@ linters:
       - linters: [forbidigo]
         text: opens connections
         path: "^(\
-          sink/(connection_pool|dialer|resolver|session_store|transport)\\.go|\
+          sink/outbound/(connection_pool|dialer|resolver|session_store|transport)\\.go|\
           sink/(email|gateway|webhook|whatsapp)/|appliance/delivery/channels\\.go|\
           sink/postgres/|raftstate/peernet/|appliance/monitor/notifier\\.go|\
           appliance/(cmd|loadtest|outbox)/|httpapi/client/|httpapi/admin/(client|listen)\\.go|\
@@ -149,6 +149,7 @@ linters:
             - {pkg: forebay/sink/, desc: "stores and channels do not import each other"}
           allow:
             - forebay/sink/anomaly
+            - forebay/sink/outbound
             - forebay/sink/retry
         public-api:
           list-mode: lax
@@ -182,7 +183,7 @@ linters:
       forbid:
         - pattern: ^(fmt\.Print(f|ln)?|print|println)$
           msg: write to the logger, or to the command's stdout
-        - pattern: ^(http\.(Client|Transport|DefaultClient|DefaultTransport|Get|Head|Post|PostForm)|(net|tls)\.Dial\w*|sink\.(Dialer|Transport))$
+        - pattern: ^(http\.(Client|Transport|DefaultClient|DefaultTransport|Get|Head|Post|PostForm)|(net|tls)\.Dial\w*|outbound\.(Dialer|Transport))$
           msg: this opens connections; submit a message instead, and let a channel send it
         - pattern: ^\w+\.Channel\.(Send|Fetch)$
           msg: this bypasses the plan and the circuit breakers; submit a message instead

@@ -15,7 +15,7 @@ type Network interface {
 	LookupCNAME(ctx context.Context, host string) (string, error)
 }
 
-// ErrConnectionTooLarge is the error of a request whose connection the pool has closed to free
-// memory.
+// ErrConnectionTooLarge is the error of a request whose connection was closed to free memory; see
+// outbound.ConnectionPool.
 var ErrConnectionTooLarge = errors.New("the server's certificates or responses take too much " +
 	"memory for this many connections")

@@ -55,8 +55,9 @@ type memoryCharge struct {
 	bytes int
 }
 
-// set changes the charge. It returns sink.ErrConnectionTooLarge if the pool has closed the connection
-// to free memory, now or earlier. The caller must then not parse what it has charged for.
+// set changes the charge. It returns sink.ErrConnectionTooLarge if the pool has closed the
+// connection to free memory, now or earlier. The caller must then not parse what it has charged
+// for.
 func (c *memoryCharge) set(bytes int) error {
 	if delta := int64(bytes - c.bytes); delta != 0 {
 		c.bytes = bytes
