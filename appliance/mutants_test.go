@@ -83,7 +83,7 @@ var mutants = []mutant{
 		"return b.Base << doublings",
 		"return b.Base"},
 	{"3.3", "the drain retries without backoff during a store outage", "sink/drain/worker.go",
-		"return outageBackoff.Delay(failureCount, rand.Uint64())",
+		"return outageBackoff.Delay(failureCount, d.jitter.Uint64())",
 		"return outageBackoff.Base"},
 	{"3.4", "a database that was down is never marked up again", "sink/postgres/monitor.go",
 		"case m.contraryCheckStreak < 2:",

@@ -42,7 +42,7 @@ func New(cfg Config) (*API, error) {
 		rateLimitStats: a.rateLimitStats,
 	}
 	a.admission = newAdmissionController(a.cfg, &a.limits)
-	a.rejections = &rejectionThrottle{minDelay: minRejectionDelay}
+	a.rejections = newRejectionThrottle(cfg.Seed)
 	a.intake = newSubmissionHandler(a)
 	mux := newRouter(a.routes(), a.routeHandler)
 	a.server = wire.New(wire.Config{

@@ -47,6 +47,8 @@ type Config struct {
 
 	Registerer prometheus.Registerer
 	Logger     *slog.Logger
+
+	Seed uint64 // seeds the jitter; 0 means a random seed
 }
 
 // MessageRouter checks messages against the providers and endpoints of their accounts.

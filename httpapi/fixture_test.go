@@ -397,6 +397,9 @@ func newFixture(t testingT, options ...func(*Config)) *fixture {
 	f := &fixture{wal: &fakeWAL{indexByIdempotencyKey: map[string]int{}}, registry: prometheus.NewPedanticRegistry(), logOutput: &lockedBuffer{}}
 	f.messages = &fakeMessageService{wal: f.wal}
 	cfg := testConfig(f.wal)
+	if tb, ok := t.(testing.TB); ok { // a *rapid.T is not one
+		cfg.Seed = testenv.Seed(tb)
+	}
 	cfg.Messages, cfg.Registerer, cfg.MaxBodyBytes = f.messages, f.registry, 8<<10
 	cfg.Logger = slog.New(slog.NewJSONHandler(f.logOutput, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	cfg.ReadTimeout, cfg.IdleTimeout = time.Hour, time.Hour

@@ -1,7 +1,9 @@
 package httpapi
 
 import (
+	"cmp"
 	"math/rand/v2"
+	"sync"
 	"time"
 
 	"forebay/raftstate/fairshare"
@@ -26,6 +28,14 @@ const (
 type rejectionThrottle struct {
 	minDelay        time.Duration // minRejectionDelay, except in tests
 	requests, lines fairshare.RateLimiter
+
+	mu     sync.Mutex // guards jitter
+	jitter *rand.Rand
+}
+
+func newRejectionThrottle(seed uint64) *rejectionThrottle {
+	jitter := rand.New(rand.NewPCG(cmp.Or(seed, rand.Uint64()), 0))
+	return &rejectionThrottle{minDelay: minRejectionDelay, jitter: jitter}
 }
 
 // responseDelay returns how long to wait before sending the response to a finished request. The
@@ -34,8 +44,10 @@ func (t *rejectionThrottle) responseDelay(req *apiRequest) time.Duration {
 	if !req.exceedsReadLimits && !t.exceedsRejectionRate(req) {
 		return 0
 	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
 	// The jitter keeps a client's connections from all retrying in the same instant.
-	return t.minDelay + rand.N(t.minDelay)
+	return t.minDelay + time.Duration(t.jitter.Int64N(int64(t.minDelay)))
 }
 
 // exceedsRejectionRate counts req if it was rejected without using up any of a plan's rate

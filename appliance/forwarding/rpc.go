@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"time"
 
 	"github.com/go-json-experiment/json"
@@ -152,7 +151,7 @@ func (s *Store) forwardOperation(ctx context.Context, node uint16, path string, 
 	respBody, err := s.cfg.Net.Call(callCtx, node, path, body)
 	code := peernet.CodeOf(err)
 	if err != nil && code != codeNotFound {
-		s.forwarderChoice.Store(rand.Uint32())
+		s.forwarderChoice.Store(uint32(s.jitter.Uint64()))
 	}
 	switch {
 	case err == nil:

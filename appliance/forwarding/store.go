@@ -3,7 +3,6 @@ package forwarding
 import (
 	"context"
 	"errors"
-	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -48,6 +47,7 @@ type Config struct {
 	Net      RPCTransport
 	Members  roster.Lister
 	Listener Listener
+	Seed     uint64 // seeds the choice of a forwarder; 0 means a random seed
 }
 
 // Listener learns of the changes that other nodes have made on this node's behalf.
@@ -64,7 +64,8 @@ type Listener interface {
 // while this node is cut off from the database. All other methods need the direct connection.
 type Store struct {
 	Database
-	cfg Config
+	cfg    Config
+	jitter *retry.Jitter
 	// forwarderChoice is a random number that selects the forwarder. It changes only when a
 	// forwarded operation fails. Each change of forwarder delays ordered endpoints, because the new
 	// forwarder has to wait for the deliveries of the previous one.
@@ -84,9 +85,9 @@ type Store struct {
 // New returns a Store. The Store immediately starts to serve the database operations that other
 // nodes forward to this node.
 func New(cfg Config) *Store {
-	s := &Store{Database: cfg.Database, cfg: cfg}
+	s := &Store{Database: cfg.Database, cfg: cfg, jitter: retry.NewJitter(cfg.Seed)}
 	s.directWritesCtx, s.cancelDirectWrites = context.WithCancelCause(context.Background())
-	s.forwarderChoice.Store(rand.Uint32())
+	s.forwarderChoice.Store(uint32(s.jitter.Uint64()))
 	s.registerHandlers()
 	return s
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"forebay/appliance/testenv"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/roster"
@@ -55,7 +56,8 @@ func newTestCluster(t *testing.T) *testCluster {
 	var running sync.WaitGroup
 	for id := uint16(1); id <= 3; id++ {
 		n := &testNode{testCluster: cluster, id: id, databaseLink: linkUp, handlers: map[string]peernet.Handler{}}
-		n.store = New(Config{Node: id, Database: n, Net: n, Members: cluster, Listener: n})
+		n.store = New(Config{Node: id, Database: n, Net: n, Members: cluster, Listener: n,
+			Seed: testenv.Seed(t) + uint64(id)})
 		cluster.nodes[id] = n
 		running.Go(func() { _ = n.store.Run(ctx) })
 	}

@@ -38,6 +38,8 @@ type Config struct {
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
+
+	Seed uint64 // seeds the jitter; 0 means a random seed
 }
 
 // Sender sends notifications without the delivery queue.
@@ -78,9 +80,9 @@ func New(cfg Config) *Monitor {
 				"with the severity critical, by alert name."}, []string{"name"})}
 	m.updateFiringAlertsGauge(nil)
 	m.latestFeedUpdate.Store(newStatusFeedUpdate(func() []byte { return nil }))
-	m.webhookNotifier = newNotifier(cfg.Logger, cfg.Sender.AlertTransport(),
+	m.webhookNotifier = newNotifier(cfg, cfg.Sender.AlertTransport(),
 		func() string { return m.settings().WebhookURL.Reveal() }, func() string { return m.settings().Format })
-	m.emailNotifier = newNotifier(cfg.Logger, nil, func() string { return m.settings().Email }, nil)
+	m.emailNotifier = newNotifier(cfg, nil, func() string { return m.settings().Email }, nil)
 	m.emailNotifier.send = func(ctx context.Context, to string, n Notification) error {
 		title, remediation := n.titleAndRemediation()
 		return cfg.Sender.SendAlertEmail(ctx, to, title, title+"\n\n"+remediation+"\n")

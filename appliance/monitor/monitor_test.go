@@ -20,6 +20,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/testutil"
 
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/wal/message"
 )
@@ -54,7 +55,7 @@ func (node *fakeNode) newMonitor(t *testing.T, alertConfig config.Alerts) *Monit
 		defer node.mu.Unlock()
 		node.status.MeasuredAt, node.status.Alerts = time.Now(), window.Alerts
 		return node.status
-	}, Sender: webhookSender{}, Settings: fixedAlerts(alertConfig), Logger: slog.New(slog.NewTextHandler(&node.logs, nil)), Registerer: prometheus.NewPedanticRegistry()})
+	}, Seed: testenv.Seed(t), Sender: webhookSender{}, Settings: fixedAlerts(alertConfig), Logger: slog.New(slog.NewTextHandler(&node.logs, nil)), Registerer: prometheus.NewPedanticRegistry()})
 }
 
 // newMonitorWithWebhook is like newMonitor, but posts notifications to url.

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"math/rand/v2"
 	"net/http"
 	"net/url"
 	"slices"
@@ -35,6 +34,7 @@ type alertNotifier struct {
 	client      *http.Client
 	alertFormat func() string // returns the value of the setting alerts.format
 	logger      *slog.Logger
+	jitter      *retry.Jitter
 	// currentNotificationTarget returns the URL or email address to notify. If it returns "",
 	// nothing is sent.
 	currentNotificationTarget func() string
@@ -45,8 +45,8 @@ type alertNotifier struct {
 	queue []Notification // at most one firing and one resolved notification per alert
 }
 
-func newNotifier(logger *slog.Logger, transport http.RoundTripper, targetURL, alertFormat func() string) *alertNotifier {
-	nf := &alertNotifier{logger: logger, currentNotificationTarget: targetURL,
+func newNotifier(cfg Config, transport http.RoundTripper, targetURL, alertFormat func() string) *alertNotifier {
+	nf := &alertNotifier{logger: cfg.Logger, jitter: retry.NewJitter(cfg.Seed), currentNotificationTarget: targetURL,
 		alertFormat: alertFormat, wake: make(chan struct{}, 1),
 		client: &http.Client{
 			Transport: transport,
@@ -132,7 +132,7 @@ func (nf *alertNotifier) deliver(ctx context.Context, n Notification) {
 				return
 			}
 		}
-		if retry.Sleep(ctx, rand.N(delay)) != nil {
+		if retry.Sleep(ctx, nf.jitter.Below(delay)) != nil {
 			return
 		}
 	}

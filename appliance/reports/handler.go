@@ -63,6 +63,8 @@ type Config struct {
 	Tracker    Tracker
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
+
+	Seed uint64 // seeds the jitter; 0 means a random seed
 }
 
 // Channels is the sending side. The methods are documented on delivery.Router.

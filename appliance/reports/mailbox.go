@@ -3,7 +3,6 @@ package reports
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -44,12 +43,13 @@ func (h *Handler) PollMailboxes(ctx context.Context) error {
 	onParsed := func(reports []email.Report, err error) {
 		h.recordReportParseResult(reportSourceIMAP, reports, err)
 	}
+	jitter := retry.NewJitter(h.cfg.Seed)
 	return retry.RunPeriodically(ctx, 0, 4*time.Second, func() {
 		var wg sync.WaitGroup
 		for name, emailChannel := range h.providers.Load().emailChannels {
 			if h.cfg.Cluster.Members.Leader() != h.cfg.Node {
 				h.mailboxErrors.Delete(name)
-			} else if lastErr, _ := h.mailboxErrors.Load(name); lastErr == nil || rand.N(15) == 0 {
+			} else if lastErr, _ := h.mailboxErrors.Load(name); lastErr == nil || jitter.Uint64()%15 == 0 {
 				// After a failed poll, the condition above skips about 14 of every 15 polls of this
 				// mailbox. Frequent failed logins could get the mailbox locked.
 				isTrustedFor := mailboxAccountFilter(name, h.cfg.Cluster.Access.Accounts)

@@ -16,6 +16,7 @@ import (
 	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/drain"
+	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
@@ -541,7 +542,8 @@ func TestRandomFaultsLoseNoMessages(t *testing.T) {
 
 func testNoMessageIsLost(t *testing.T, r *rand.Rand) {
 	f := newFixture(t)
-	f.store.ShouldDropResponse = func() bool { return rand.N(4) == 0 }
+	drops := retry.NewJitter(r.Uint64()) // the workers cannot share r
+	f.store.ShouldDropResponse = func() bool { return drops.Uint64()%4 == 0 }
 	cfg := drain.Config{Workers: 1 + r.IntN(4), Settings: drain.Settings{BatchSize: 1 + r.IntN(100)}}
 	p := f.start(cfg)
 	var (

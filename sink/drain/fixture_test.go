@@ -13,6 +13,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"forebay/appliance/testenv"
 	"forebay/sink"
 	"forebay/sink/drain"
 	"forebay/wal/message"
@@ -100,7 +101,7 @@ func (f *fixture) start(cfg drain.Config) *simulatedProcess {
 	f.mu.Unlock()
 	p := &simulatedProcess{fixture: f}
 	cfg.Log, cfg.Store, cfg.Logger = p, simulatedProcessStore{p}, slog.New(slog.DiscardHandler)
-	cfg.Router = fakeRouter{}
+	cfg.Router, cfg.Seed = fakeRouter{}, testenv.Seed(f.t)
 	if cfg.Replicator == nil {
 		cfg.Replicator = fakePeers{}
 	}

@@ -3,7 +3,6 @@ package postgres
 import (
 	"context"
 	"errors"
-	"math/rand/v2"
 	"sync"
 	"time"
 
@@ -75,7 +74,7 @@ func (t *dialThrottle) checkDialAllowed(now time.Time) error {
 }
 
 // recordFailure extends the backoff if err is a failed connection attempt. It ignores other errors.
-func (t *dialThrottle) recordFailure(err error, now time.Time) {
+func (t *dialThrottle) recordFailure(err error, now time.Time, jitter *retry.Jitter) {
 	_, throttled := errors.AsType[dialThrottledError](err)
 	_, isConnectError := errors.AsType[*pgconn.ConnectError](err)
 	if throttled || !isConnectError || errors.Is(err, errSocketsClosed) {
@@ -84,7 +83,7 @@ func (t *dialThrottle) recordFailure(err error, now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.failureCount++
-	t.lastErr, t.retryAt = err, now.Add(dialBackoff.Delay(t.failureCount, rand.Uint64()))
+	t.lastErr, t.retryAt = err, now.Add(dialBackoff.Delay(t.failureCount, jitter.Uint64()))
 }
 
 func (t *dialThrottle) recordSuccess() {

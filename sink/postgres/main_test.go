@@ -96,7 +96,7 @@ func newUnstartedFixture(t *testing.T, pg *sinktest.Postgres, url string, config
 func newStore(t *testing.T, url string, log *logBuffer, configure func(*Config)) *Store {
 	t.Helper()
 	cfg := testConfig(url)
-	cfg.Network = sinktest.Network(t)
+	cfg.Network, cfg.Seed = sinktest.Network(t), testenv.Seed(t)
 	cfg.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	if configure != nil {
 		configure(&cfg)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -129,7 +128,7 @@ func (m *healthMonitor) runBackgroundMigrations(ctx context.Context) {
 	if m.schema.countNeededBy(m.cfg.Format.Supported()) == len(m.schema) {
 		return
 	}
-	for n := 1; retry.Sleep(ctx, migrationBackoff.Delay(n, rand.Uint64())) == nil; n++ {
+	for n := 1; retry.Sleep(ctx, migrationBackoff.Delay(n, m.jitter.Uint64())) == nil; n++ {
 		var err error
 		count := m.schema.countAllowedAt(m.cfg.Format.Current())
 		if m.Health().Up && int(m.appliedMigrationCount.Load()) < count {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -125,7 +124,7 @@ func (m *healthMonitor) setUpWithRetry(ctx context.Context) error {
 		}
 		reportFailure(err)
 		m.disconnect(ctx) // another host may have become the primary
-		if retry.Sleep(ctx, connectBackoff.Delay(n, rand.Uint64())) != nil {
+		if retry.Sleep(ctx, connectBackoff.Delay(n, m.jitter.Uint64())) != nil {
 			return nil
 		}
 	}
@@ -135,6 +134,7 @@ func (m *healthMonitor) setUpWithRetry(ctx context.Context) error {
 // returns false if ctx is done first. See serverSearch.repeatUntilFound for the parameters.
 func (m *healthMonitor) connect(ctx context.Context, patience time.Duration, onFailure func(error)) bool {
 	search := serverSearch{
+		jitter: m.jitter,
 		config: func() *pgx.ConnConfig {
 			c := m.newConnConfig()
 			addConnectCheck(&c.Config, checkWritable)

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"math/rand/v2"
 	"net"
 	"slices"
 	"strconv"
@@ -124,7 +123,8 @@ type serverSearch struct {
 	config    func() *pgx.ConnConfig // returns a new copy for each call
 	preferred server                 // tried first; may be zero
 	// check, if set, must accept the connection. It is called for one connection at a time.
-	check pgconn.ValidateConnectFunc
+	check  pgconn.ValidateConnectFunc
+	jitter *retry.Jitter // only repeatUntilFound needs it
 
 	stop   context.CancelFunc
 	rounds sync.WaitGroup
@@ -161,7 +161,7 @@ func (s *serverSearch) repeatUntilFound(
 	ctx, s.stop = context.WithCancel(ctx)
 	defer s.stop()
 	for n, start := 1, time.Now(); ctx.Err() == nil; n++ {
-		nextRoundAt := time.Now().Add(connectBackoff.Delay(n, rand.Uint64()))
+		nextRoundAt := time.Now().Add(connectBackoff.Delay(n, s.jitter.Uint64()))
 		roundEnded := make(chan struct{})
 		s.rounds.Go(func() {
 			defer close(roundEnded)

@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/failover"
 	"forebay/sink"
@@ -172,7 +173,8 @@ func newSearchFixture(t *testing.T, parameters string, ips ...string) *searchFix
 // wantFoundAfter runs a search, and returns the failures that it has reported.
 func (f *searchFixture) wantFoundAfter(t *testing.T, want time.Duration, preferred server) (failures []string) {
 	t.Helper()
-	search, start := serverSearch{config: f.config.Copy, preferred: preferred}, time.Now()
+	search := serverSearch{config: f.config.Copy, preferred: preferred, jitter: retry.NewJitter(testenv.Seed(t))}
+	start := time.Now()
 	conn := search.repeatUntilFound(t.Context(), healthCheckTimeout, func(err error) {
 		failures = append(failures, describeError(err))
 	})

@@ -38,6 +38,7 @@ func New(cfg Config) (*Store, error) {
 		return nil, fmt.Errorf("configure PostgreSQL: %w", err)
 	}
 	db := &database{cfg: cfg, logger: cfg.Logger, healthCheckTrigger: make(chan struct{}, 1)}
+	db.jitter = retry.NewJitter(cfg.Seed)
 	rand.Read(db.processID[:]) // never fails
 	var err error
 	if db.schema, err = readSchema(migrationFiles); err != nil {

@@ -97,3 +97,14 @@ func TestProperty10_RetriesComeSoonAfterAnOutage(t *testing.T) {
 		}
 	})
 }
+
+func TestJitterRepeatsOnlyWithTheSameSeed(t *testing.T) {
+	for _, c := range []struct {
+		a, b     uint64
+		wantSame bool
+	}{{1, 1, true}, {1, 2, false}, {0, 0, false}} {
+		if same := retry.NewJitter(c.a).Uint64() == retry.NewJitter(c.b).Uint64(); same != c.wantSame {
+			t.Errorf("seeds %d and %d give the same number: %t, want %t", c.a, c.b, same, c.wantSame)
+		}
+	}
+}
