@@ -22,6 +22,25 @@ import (
 	"forebay/wal/message"
 )
 
+// Up to 10,000 clients submit a message at the same moment of virtual time, each on a connection of
+// its own. Each must get a 202. TestProperty01_ConcurrentRequestsAreAccepted does the same with a
+// real process and real sockets.
+func TestProperty01_SimultaneousRequestsAreAccepted(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore,
+			func(c *config.Config) { c.RateLimiting.Enabled = false })
+		seed := testenv.Seed(t)
+		for _, clients := range []int{1 + int(seed%1000), 10_000} {
+			ledger, sizes := appliancetest.NewSubmissionLedger(), slices.Repeat([]int{100}, clients)
+			submissions := makeSubmissions(fmt.Sprintf("p01-%d-", clients), seed, sizes, int(message.Normal))
+			sendAll(ledger, n.Target(), submissions, clients)
+			if got := ledger.Count("202"); got != clients {
+				t.Errorf("%d of %d requests were accepted: %s", got, clients, ledger.Summary())
+			}
+		}
+	})
+}
+
 // The test sets a tiny buffer.capacity and exceeds it while the database is unavailable. Only
 // messages with an oversized body may be rejected. Once the database is back, it must contain all
 // accepted messages unchanged, and none of the rejected messages.
