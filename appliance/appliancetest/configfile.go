@@ -17,6 +17,9 @@ type ConfigFile struct {
 	baseYAML string
 	environ  []string // environment variables to include in the result of Files
 	tb       testing.TB
+
+	needsEmbeddedStore bool
+	defaultDatabaseURL string // see defaultsToPostgres
 }
 
 // NewConfigFile writes a configuration file in a new directory. The file contains the base settings
@@ -27,6 +30,13 @@ func NewConfigFile(tb testing.TB, extraYAML string) *ConfigFile {
 	f := &ConfigFile{Path: filepath.Join(tb.TempDir(), "forebay.yaml"), tb: tb,
 		baseYAML: fmt.Sprintf("data_dir: %q\nenvironment: production\n", data)}
 	f.Write(extraYAML)
+	return f
+}
+
+// WithEmbeddedStore says that a file without a database means the embedded store. Otherwise, the
+// test must pass on either store. It returns f.
+func (f *ConfigFile) WithEmbeddedStore() *ConfigFile {
+	f.needsEmbeddedStore = true
 	return f
 }
 
@@ -67,6 +77,9 @@ func (f *ConfigFile) Files() config.Files {
 	if environ == nil {
 		environ = []string{"FOREBAY_RATE_LIMITING_PLANS={development: {requests_per_minute: 100000000, " +
 			"burst: 1000000, concurrent: 100000, highest_priority: critical}}"}
+	}
+	if f.defaultDatabaseURL != "" {
+		environ = append([]string{"FOREBAY_DATABASE_URL=" + f.defaultDatabaseURL}, environ...)
 	}
 	return config.Files{Path: f.Path, Environ: append([]string{"FOREBAY_HTTP_LISTEN=127.0.0.1:0", "FOREBAY_HTTP_OPS_LISTEN=127.0.0.1:0",
 		"FOREBAY_BUFFER_MIN_FREE_DISK_BYTES=256MiB", "FOREBAY_HTTP_SHUTDOWN_DELAY=0s"}, environ...)}
@@ -113,6 +126,10 @@ func StartClusterFromFiles(tb testing.TB, n int, extraYAML string) (*Cluster, ma
 func StartFromFile(tb testing.TB, f *ConfigFile, customize func(*appliance.Options)) *Node {
 	tb.Helper()
 	c, _, err := f.Files().Load()
+	if err == nil && c.UsesEmbeddedStore() && !f.needsEmbeddedStore && defaultsToPostgres() {
+		f.defaultDatabaseURL = startDefaultPostgres(tb)
+		c, _, err = f.Files().Load()
+	}
 	if err != nil {
 		tb.Fatalf("load the configuration: %v", err)
 	}
