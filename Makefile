@@ -27,33 +27,38 @@ POSTGRES := $(if $(wildcard /usr/lib/postgresql/*/bin/initdb),,initdb=postgresql
 # Tests and the binary use the same compiler flags, so that they share the build cache.
 export CGO_ENABLED := 0
 export GOFLAGS     := $(shell $(GO) env GOFLAGS 2>/dev/null) -trimpath
+# Trades memory for CPU time in the compiler and the linker.
+GO_BUILD_GC := GOGC=$${GOGC:-300}
 
 .DEFAULT_GOAL := help
-.PHONY: help build run test test-system soak fuzz mutants postgres bench compare lint vulncheck
+.PHONY: help build run test test-acceptance test-system soak fuzz mutants postgres bench compare lint vulncheck
 .PHONY: fixtures generate licenses package image containers release screenshots clean test-tools system-programs
 
 help: ## show this help
 	@echo 'Usage: make TARGET'
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 build: ## build bin/forebay
 	@$(GO) list -m >/dev/null 2>&1 || { echo "Building Forebay needs Go 1.26 or newer (https://go.dev/dl). Found: $$($(GO) version 2>&1)" >&2; exit 1; }
 	@packaging/scripts/warn-about-old-go.sh "$$($(GO) env GOVERSION)"
 	@test -e $(BIN) || echo 'Building $(BIN). The first build takes a few minutes.'
-	@$(GO) build -ldflags '-s -w -X main.version=$(VERSION) -X main.commit=$(COMMIT)' -o $(BIN) ./appliance/cmd/forebay
+	@$(GO_BUILD_GC) $(GO) build -ldflags '-s -w -X main.version=$(VERSION) -X main.commit=$(COMMIT)' -o $(BIN) ./appliance/cmd/forebay
 
 # To add settings to the development defaults: make run CONFIG=packaging/example/forebay.yaml
 run: build ## run Forebay in development mode, with an account ready to use and its data in ./data
 	@exec $(BIN) serve --dev $(if $(CONFIG),--config '$(CONFIG)')
 
 # PKG and RUN select packages and tests in each test tier: make test PKG=./wal RUN='TestOne|TestTwo'
-test: test-tools ## run the tests that need only Go and PostgreSQL, as any user
+test: test-tools ## run the packages' tests, the properties and the guarantees' fault tests, as any user
 	@$(TEST) default
+
+test-acceptance: test-tools ## run the other tests of whole nodes and clusters, as any user
+	@$(TEST) acceptance
 
 test-system: test-tools system-programs bin/clients/package.json ## run the tests that need root, other programs or real time, and the race detector
 	@$(TEST) system
 
-soak: test-tools system-programs bin/clients/package.json ## run all randomized tests with many iterations, then the fuzz and mutation tests (takes hours)
+soak: test-tools system-programs bin/clients/package.json ## run all randomized tests with many iterations, the acceptance tests on PostgreSQL, then the fuzz and mutation tests (takes hours)
 	@$(TEST) soak
 
 fuzz: test-tools ## run each fuzz target for FUZZTIME (default 30s)
@@ -70,7 +75,7 @@ fixtures: test-tools ## save data written by this release, which all later relea
 test-tools: build bin/gotestsum
 
 bin/gotestsum: packaging/go.mod
-	@$(GO) -C packaging build -o ../$@ gotest.tools/gotestsum
+	@$(GO_BUILD_GC) $(GO) -C packaging build -ldflags=-w -o ../$@ gotest.tools/gotestsum
 
 system-programs:
 	@$(INSTALL)

@@ -1,6 +1,7 @@
 package appliance_test
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -27,6 +28,43 @@ func TestPolicyCriteria(t *testing.T) {
 	}
 	if propertyTests := regexp.MustCompile(`TestProperty(\d\d)_`).FindAllString(testNames, -1); len(slices.Compact(slices.Sorted(slices.Values(propertyTests)))) != 22 {
 		t.Errorf("got property tests %q in the table of criteria, want 22 distinct properties", propertyTests)
+	}
+}
+
+// TestPolicyMakeTestRunsPropertiesAndFaultTests checks that `make test` runs a test of each of the
+// 22 properties, and the fault tests that packaging/doc/criteria.md lists for the four guarantees.
+func TestPolicyMakeTestRunsPropertiesAndFaultTests(t *testing.T) {
+	t.Parallel()
+	assignment := regexp.MustCompile(`(?m)^default_acceptance_tests='(.+)'$`).
+		FindStringSubmatch(readText(t, "../packaging/scripts/test.sh"))
+	if assignment == nil {
+		t.Fatal("test.sh does not set default_acceptance_tests")
+	}
+	selection := regexp.MustCompile(assignment[1])
+	var testsRun []string
+	for name, locations := range declaredTests(t) {
+		if slices.ContainsFunc(locations, func(l testLocation) bool {
+			return l.buildTag == "" && (l.dir != "appliance/acceptance" || selection.MatchString(name))
+		}) {
+			testsRun = append(testsRun, name)
+		}
+	}
+	for property := 1; property <= 22; property++ {
+		prefix := fmt.Sprintf("TestProperty%02d_", property)
+		if !slices.ContainsFunc(testsRun, func(name string) bool { return strings.HasPrefix(name, prefix) }) {
+			t.Errorf("make test runs no test of property %d", property)
+		}
+	}
+	testsByGuarantee := testsByDocRow(t, "criteria.md", `(?m)^\| \*\*(.+?)\*\* \|.*$`)
+	if len(testsByGuarantee) != 4 {
+		t.Errorf("got %d guarantees, want 4", len(testsByGuarantee))
+	}
+	for guarantee, names := range testsByGuarantee {
+		for _, name := range names {
+			if !slices.Contains(testsRun, name) {
+				t.Errorf("make test does not run %s, a fault test of %q", name, guarantee)
+			}
+		}
 	}
 }
 

@@ -99,7 +99,11 @@ func TestMain(m *testing.M) {
 	// Run fewer iterations of each rapid property test, because each iteration needs a running node
 	// and the default of 100 would take minutes. Run more tests in parallel than there are CPUs,
 	// because most tests spend their time waiting for alerts, elections and timeouts.
-	for name, value := range map[string]string{"rapid.checks": strconv.Itoa(testenv.IterationCount(2, 20)), "test.parallel": "10"} {
+	for name, value := range map[string]string{
+		"rapid.checks":  strconv.Itoa(testenv.IterationCount(2, 20)),
+		"test.parallel": "10",
+		"test.run":      os.Getenv("FOREBAYTEST_ACCEPTANCE_RUN"), // see packaging/scripts/test.sh
+	} {
 		// Flags given on the command line are parsed later and override this value.
 		if err := flag.Set(name, value); err != nil {
 			panic(err)

@@ -12,6 +12,10 @@ set -euo pipefail
 # The Go client is a separate module, which ./... does not match.
 all_packages='./... forebay/httpapi/client'
 
+# The tests in appliance/acceptance that the default tier runs: the properties, and the fault tests
+# that packaging/doc/criteria.md lists for the guarantees. The acceptance tier runs all the others.
+default_acceptance_tests='^(TestProperty.*|TestCrashLosesNothing|TestNodeWithoutQuorumEnforcesItsShareOfPlan|TestWALReplicaSurvivesLossOfNode)$'
+
 # The packages with the most concurrency. The system tier also runs their tests with -race.
 race_packages=(./wal ./httpapi ./httpapi/wire/... ./raftstate ./raftstate/breaker ./raftstate/limiter
 	./raftstate/peernet ./sink/drain ./sink/dispatch ./sink/embedded ./appliance/replication)
@@ -26,6 +30,13 @@ failed=0
 # go_test runs tests without the result cache, and without go vet, which is part of make lint.
 go_test() {
 	"${GO:-go}" test -json -vet=off -count=1 "$@" || failed=1
+}
+
+# go_test_untagged is go_test for the tiers that need no build tag. With -o, go keeps the test
+# binaries, and links only those whose code has changed. -o also makes go write debug information,
+# which -w turns off again. GOGC trades memory for CPU time in the compiler, the linker and the tests.
+go_test_untagged() {
+	GOGC=${GOGC:-300} go_test -o bin/tests/ -ldflags=-w -timeout 20m "$@"
 }
 
 # tests_in SUFFIX prints a pattern for go test -run that matches the tests in all files whose names
@@ -45,9 +56,18 @@ packages_with() {
 # shellcheck disable=SC2086,SC2046
 
 tier_default() {
-	# With -o, go keeps the test binaries, and links only those whose code has changed. GOGC
-	# trades memory for CPU time in the compiler, the linker and the tests.
-	GOGC=${GOGC:-300} go_test -o bin/tests/ -timeout 20m -run "${RUN:-}" ${PKG:-$all_packages}
+	# go test has one -run for all packages, so the acceptance tests get theirs from a variable.
+	# PKG and RUN select from all tests without a build tag.
+	[[ -n ${PKG:-}${RUN:-} ]] || export FOREBAYTEST_ACCEPTANCE_RUN=$default_acceptance_tests
+	go_test_untagged ${RUN:+-run "$RUN"} ${PKG:-$all_packages}
+}
+
+tier_acceptance() {
+	if [[ -n ${RUN:-} ]]; then
+		go_test_untagged -run "$RUN" ./appliance/acceptance
+	else
+		go_test_untagged -skip "$default_acceptance_tests" ./appliance/acceptance
+	fi
 }
 
 tier_system() {
@@ -64,6 +84,10 @@ tier_system() {
 # The soak build tag raises the number of iterations of every randomized test.
 tier_soak() {
 	RAPID_CHECKS=1000 go_test -timeout 6h -tags system,soak -run "${RUN:-}" -skip '^TestMutants$' ${PKG:-$all_packages}
+	# Repeat the acceptance tests with PostgreSQL for the nodes whose test chooses no store.
+	if "${GO:-go}" list ${PKG:-$all_packages} | grep -x forebay/appliance/acceptance >/dev/null; then
+		FOREBAYTEST_DEFAULT_POSTGRES=1 go_test -timeout 1h -run "${RUN:-}" ./appliance/acceptance
+	fi
 	[[ -z ${PKG:-}${RUN:-} ]] || return 0
 	tier_fuzz
 	tier_mutants
