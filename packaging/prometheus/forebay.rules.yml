@@ -29,16 +29,15 @@ groups:
           summary: "Forebay on {{ $labels.instance }} is not responding to scrapes."
           remediation: "On that machine, run `systemctl status forebay`, then `journalctl -u forebay -n 50`. Accepted messages are safe on its disk."
 
-      # The lists of names serve nodes up to release 0.2.0, which lack forebay_alerts_critical.
       - alert: ForebayAlert
-        expr: forebay_alerts_firing{name=~"error_rate|messages_missing|database_down|database_unsafe|delivery_paused|restore_conflicts|messages_stuck|channel_stopped|webhooks_failing|raft_no_leader|node_incompatible"} > 0 or forebay_alerts_critical > 0
+        expr: forebay_alerts_critical > 0
         labels: {severity: critical}
         annotations:
           summary: 'Forebay on {{ $labels.instance }} is firing the alert {{ $labels.name }}.{{ if eq $labels.name "database_down" }} Nothing is delivered, and messages can expire.{{ end }}'
           remediation: "See the node's status page, or run `forebay status --output json`, for the remediation steps."
 
       - alert: ForebayAlert
-        expr: forebay_alerts_firing{name!~"error_rate|messages_missing|database_down|database_unsafe|delivery_paused|restore_conflicts|messages_stuck|channel_stopped|webhooks_failing|raft_no_leader|node_incompatible"} > 0 unless forebay_alerts_critical > 0
+        expr: forebay_alerts_firing > 0 unless forebay_alerts_critical > 0
         labels: {severity: warning}
         annotations:
           summary: "Forebay on {{ $labels.instance }} is firing the alert {{ $labels.name }}."

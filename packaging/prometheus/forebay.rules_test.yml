@@ -108,6 +108,7 @@ tests:
     interval: 15s
     input_series:
       - {series: 'forebay_alerts_firing{job="forebay",instance="a",name="database_down"}', values: '1x11'}
+      - {series: 'forebay_alerts_critical{job="forebay",instance="a",name="database_down"}', values: '1x11'}
       - {series: 'forebay_store_up{job="forebay",instance="a"}', values: '0x11'}
     alert_rule_test:
       - alertname: ForebayAlert
