@@ -41,7 +41,6 @@ var testsBySuggestedCommand = map[string]map[string]string{
 	"appliance/erasure": {"account delete ID --waiting cancel": "TestAccountSuspensionCancellationAndDeletion"},
 	"appliance/reports": {
 		"account set % --callback-url URL": "TestReplyNeedsACallbackURL",
-		"upgrade finalize":                 "TestRepliesAreNotStoredUntilUpgradeIsFinalized",
 	},
 	"appliance/transfer": {
 		"account export":   "TestAccountExportAndImportCommands",

@@ -48,7 +48,8 @@ func (n *Node) WriteBackup(w io.Writer) error {
 const stagedBackupFile = "from-backup"
 
 // RestoreBackup installs a backup in dir, which must be empty or missing. The backup must come from
-// Node.WriteBackup. The node loads the backup at its next start.
+// Node.WriteBackup. The node loads the backup at its next start. The state may be older than the
+// backup's format version, which the caller checks and records.
 //
 // previousDir is the directory to which the node's previous Raft state was moved, or "" if the node
 // had no Raft state. API keys that were revoked in the previous state stay revoked.
@@ -60,9 +61,6 @@ func RestoreBackup(
 	journaled map[account.Subject]account.Permissions,
 ) error {
 	s, err := decodeSnapshot(backup, compat.Supported())
-	if err == nil {
-		err = compat.Supported().Check("the backup", s.Version)
-	}
 	if err == nil {
 		s.Accounts.ApplyPermissions(journaled)
 		if previousDir != "" {

@@ -10,7 +10,6 @@ import (
 	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/fence"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -201,7 +200,7 @@ func (m *fsm) applyAndJournal(kind commandKind, cmd any) (result any) {
 		}
 	}
 	m.publishAccessChanges(changes...)
-	if publish := m.onPermissionChange.Load(); publish != nil && m.Version >= compat.V2 {
+	if publish := m.onPermissionChange.Load(); publish != nil {
 		for _, subject := range subjects {
 			(*publish)(subject)
 		}

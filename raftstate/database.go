@@ -59,8 +59,8 @@ func (d *DatabaseFencer) Claim(ctx context.Context, claim fence.OwnershipClaim) 
 }
 
 // maxUseAfterClaim is how long after the last accepted claim nodes may have stored or sent messages.
-// It covers the lease on the database and that on a queue at format version 1, where they are
-// longest. A value that is too high only pauses more messages than necessary.
+// It covers the lease on the database and that on a queue, with a wide margin. A value that is too
+// high only pauses more messages than necessary.
 const maxUseAfterClaim = 30 * time.Second
 
 // endOfLastUse returns a time after which no node has used the database that the claim replaces.

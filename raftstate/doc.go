@@ -63,7 +63,6 @@
 //	state_copy.go, import.go       reading the state for an export; adding exported objects
 //	bootstrap.go, backup.go        how an empty node enters a cluster; backup and restore
 //	upgrade.go                     finalizing an upgrade; detecting incompatible nodes
-//	names.go                       the account names that need a finalized upgrade
 //	offline.go                     safety checks before a stopped node is wiped or recovered
 //	node.go, config.go             opening, running and closing a Node
 //	status.go, metrics.go          what operators see

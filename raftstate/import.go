@@ -15,7 +15,6 @@ import (
 	"forebay/raftstate/limiter"
 	"forebay/raftstate/rejection"
 	"forebay/raftstate/secret"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -170,9 +169,6 @@ func (i *Import) Add(o ImportObject) (added bool, _ error) {
 	// Commit would refuse the object too, but only after it has added the earlier objects.
 	if err := i.state.server.cfg.Format.CheckFields(&o); err != nil {
 		return false, err
-	}
-	if versionOfValues(o) > i.state.server.cfg.Format.Current() {
-		return false, compat.ErrNotFinalized
 	}
 	// Apply the encrypted form, because that form is larger and counts toward the limits.
 	var stored ImportObject

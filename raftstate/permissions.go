@@ -9,8 +9,7 @@ import (
 )
 
 // OnPermissionChange registers f to be called with each subject whose permissions may have changed.
-// The rules of OnAccessChange apply to f. The journal has permissions from format version 2 on, so
-// f is not called for earlier changes.
+// The rules of OnAccessChange apply to f.
 func (a *AccessControl) OnPermissionChange(f func(account.Subject)) {
 	a.state.fsm.onPermissionChange.Store(&f)
 }

@@ -6,13 +6,11 @@ import (
 	"testing"
 
 	"forebay/raftstate/account"
-	"forebay/wal/compat"
 )
 
 func TestEveryCommandReportsItsPermissionChanges(t *testing.T) {
 	check := func(name, kind string, example commandExample) {
 		d := newCommandDriver(t)
-		d.Version = compat.V2
 		cmd := example.build(d, 1)
 		before, reported := d.Accounts.Clone(), map[account.Subject]bool{}
 		d.onPermissionChange.Store(new(func(s account.Subject) { reported[s] = true }))
@@ -35,14 +33,6 @@ func TestEveryCommandReportsItsPermissionChanges(t *testing.T) {
 		d.mustApply("put_plan", account.PutPlan{Plan: examplePlan("added")})
 		return account.UpdatePlatform{Name: "p0-*", Plan: new("added")}
 	}})
-}
-
-// Release 0.2.0 would not remove a deleted account's addresses from the journal.
-func TestPermissionsAreNotJournaledBeforeFinalization(t *testing.T) {
-	d := newCommandDriver(t)
-	d.Version = compat.V1
-	d.onPermissionChange.Store(new(func(s account.Subject) { t.Errorf("%s was reported", s) }))
-	d.mustApply("put_plan", account.PutPlan{Plan: examplePlan("added")})
 }
 
 // A node that has started without a quorum serves from its disk until it has caught up. If it

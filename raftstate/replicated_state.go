@@ -133,7 +133,7 @@ func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (re
 		return nil, fmt.Errorf("encode: %w", err)
 	}
 	c := newCommand(kind, body)
-	if err := c.setVersion(cmd, s.committedVersion()); err != nil {
+	if err := c.setVersion(cmd, s.minMemberVersion()); err != nil {
 		return nil, err
 	}
 	applyResult, stopWaiting := s.fsm.subscribeToResult(c.id)

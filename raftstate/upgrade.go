@@ -52,7 +52,7 @@ func (n *Node) FinalizeUpgrade(
 	from = n.FormatVersion()
 	to = from
 	for _, r := range supported {
-		if r.Contains(from) {
+		if r.Contains(max(from, n.cfg.Format.Supported().Oldest)) { // see minMemberVersion
 			to = max(to, r.Newest)
 		}
 	}
@@ -114,6 +114,13 @@ func (s *replicatedState) committedVersion() compat.Version {
 	s.fsm.mu.RLock()
 	defer s.fsm.mu.RUnlock()
 	return s.fsm.Version
+}
+
+// minMemberVersion returns a format version that every member supports, and that the previous
+// release can read. The committed version can be older than this binary supports: while the node
+// catches up, or if the previous release was replaced after an interrupted finalization.
+func (s *replicatedState) minMemberVersion() compat.Version {
+	return max(s.committedVersion(), s.server.cfg.Format.Supported().Oldest)
 }
 
 // checkNotTooOld returns an error if the state that was loaded from dir belongs to a cluster that

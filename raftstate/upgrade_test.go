@@ -15,6 +15,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/fence"
 	"forebay/raftstate/limiter"
 	"forebay/raftstate/storage"
 	"forebay/wal/compat"
@@ -364,6 +365,30 @@ func TestEmptyNodeThatIsAheadJoinsAfterFinalize(t *testing.T) {
 			c.wantFormat(2, 1, 2, 3)
 		})
 	}
+}
+
+// The nodes had recorded the new version, but the command was never committed.
+func TestNextReleaseCompletesInterruptedFinalization(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newClusterAtVersion1(t, 3)
+		c.install(secondRelease, 1, 2, 3)
+		for _, node := range c.nodes {
+			if err := node.Node.cfg.Format.Raise("the test", 2); err != nil {
+				t.Fatal(err)
+			}
+		}
+		c.install(compat.Range{Oldest: 2, Newest: 2}, 1, 2, 3)
+		if _, err := c.nodes[1].Database.Claim(t.Context(), fence.OwnershipClaim{
+			ConnectedDatabase: fence.ConnectedDatabase{ID: "db"}, LeaseMillis: 1}); err != nil {
+			t.Errorf("a command of version 2: %v", err)
+		}
+		if s := c.nodes[1].Status(); s.FormatVersion != 1 || s.FinalizableVersion != 2 {
+			t.Errorf("got %+v, want an upgrade that can be finalized", s)
+		}
+		c.mustFinalize(1)
+		c.wantFormat(2, 1, 2, 3)
+	})
 }
 
 func TestTooOldNodeIsRejected(t *testing.T) {

@@ -62,8 +62,7 @@ type Store interface {
 	//
 	// maxEntries limits the size of a list, and 0 means no limit. If a limit is set, all entries
 	// must belong to the same account. If the list would exceed the limit, the error is
-	// message.ErrSuppressionListFull. An entry with a scope yields compat.ErrNotFinalized before
-	// format version 2.
+	// message.ErrSuppressionListFull.
 	//
 	// Two other operations use the lists. Insert checks new messages against them. Recording a
 	// message's final status can add an entry (see message.Record.SuppressionForFailure).

@@ -2,16 +2,12 @@ package acceptance
 
 import (
 	"encoding/json"
-	"fmt"
 	"net/url"
 	"strings"
 	"testing"
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/appliance/cluster"
-	"forebay/httpapi/admin"
-	"forebay/raftstate/account"
 )
 
 func TestAccountNamesThatDifferInCaseAreDifferentAccounts(t *testing.T) {
@@ -51,51 +47,4 @@ func TestAccountNamesThatDifferInCaseAreDifferentAccounts(t *testing.T) {
 		must(t, "delete an account", n.Admin.DeleteAccount(t.Context(), lower, "cancel"))
 		p.request(p.key.Secret, upper, "GET /v1/messages/"+upperID, "", 200)
 	})
-}
-
-// A node of the previous release would reject every request for such an account.
-func TestUppercaseAccountNamesNeedFinalizedUpgrade(t *testing.T) {
-	runOnVirtualTime(t, func(t *testing.T) {
-		source := startCell(t)
-		key := appliancetest.EnsureAccount(t, source.Admin, "cus_A", "basic")
-		file := source.export("cus_A")
-
-		c := startCell(t, withFormatVersion1(t))
-		p := newShopPlatform(t, c.Node)
-		const advice = "forebay upgrade finalize"
-		c.checkRejected(file, advice)
-		text := p.request(p.key.Secret, "shop-A", "POST /v1/messages", archivedMessageJSON, 403)
-		if !strings.Contains(text, advice) {
-			t.Errorf("got %s", text)
-		}
-		requests := []struct {
-			route string
-			body  any
-		}{
-			{"POST /accounts", cluster.CreateAccountRequest{ID: "B", Plan: "basic"}},
-			{"PUT /accounts/C", account.FieldChanges{Plan: new("basic")}},
-			{"POST /keys", cluster.CreateKeyRequest{IsPlatformKey: true, AccountPrefix: "D"}},
-			{"POST /keys", cluster.CreateKeyRequest{IsPlatformKey: true, AccountPrefix: "E", Plan: "basic"}},
-		}
-		for _, r := range requests {
-			_, err := admin.Call[any](t.Context(), c.Admin.Client, r.route, r.body)
-			if !strings.Contains(fmt.Sprint(err), advice) {
-				t.Errorf("%s %+v: got %v", r.route, r.body, err)
-			}
-		}
-
-		finalizeUpgradeOf(t, c.Node)
-		for _, r := range requests {
-			c.call(r.route, r.body)
-		}
-		p.send("shop-A", archivedMessageJSON)
-		c.mustImport("", file)
-		c.checkKey(key, 200)
-	})
-}
-
-func finalizeUpgradeOf(t *testing.T, n *appliancetest.Node) {
-	t.Helper()
-	_, err := admin.Call[any](t.Context(), n.Admin.Client, "POST /upgrade/finalize?confirm=true", nil)
-	must(t, "finalize the upgrade", err)
 }

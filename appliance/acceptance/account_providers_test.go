@@ -489,23 +489,6 @@ func TestProviderSettingsAreValidated(t *testing.T) {
 	})
 }
 
-func TestProviderSettingsNeedFinalizedUpgrade(t *testing.T) {
-	runOnVirtualTime(t, func(t *testing.T) {
-		f := newTenantFixture(t)
-		n := appliancetest.Start(t, f.configure, withFormatVersion1(t))
-		ann := f.addTenant(n, "ann", "sms")
-		for method, body := range map[string]string{"PUT": tenantSettings("sms", "1"), "DELETE": ""} {
-			if status, text := ann.Request(method, "/v1/providers/sms", body); status < 400 || !strings.Contains(text, "upgrade") {
-				t.Errorf("%s: got %d %s", method, status, text)
-			}
-		}
-		_, err := n.Admin.CreateKey(t.Context(), "ann", cluster.CreateKeyRequest{Scope: account.ScopeProviders})
-		if err == nil || !strings.Contains(err.Error(), "finalize") {
-			t.Errorf("creating a key with a scope that the previous release lacks: %v", err)
-		}
-	})
-}
-
 func TestAccountTokenIsEncryptedAndSurvivesKeyRotation(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		f, oldKey, newKey := newTenantFixture(t), newKeyFile(t), newKeyFile(t)

@@ -3,7 +3,6 @@ package acceptance
 import (
 	"fmt"
 	"net/http"
-	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -14,7 +13,6 @@ import (
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
 	"forebay/sink/sinktest"
-	"forebay/wal/compat"
 )
 
 // recipientsFixture is a node with a relay. Its methods take and return the local parts of
@@ -262,13 +260,6 @@ func TestAddressesOfLeftOutRecipientsAreDeletedWithContent(t *testing.T) {
 		}
 		f.checkUsage("sent:1 suppressed:1 undelivered:1")
 	})
-}
-
-func withFormatVersion1(t *testing.T) appliancetest.Option {
-	return func(c *config.Config) {
-		must(t, "create the data directory", os.MkdirAll(c.DataDir, 0o700))
-		must(t, "set the format version", compat.WriteVersion(c.DataDir, compat.V1))
-	}
 }
 
 func TestFullMailboxInEveryEmailRaisesNoAlert(t *testing.T) {

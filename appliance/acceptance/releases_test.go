@@ -2,12 +2,14 @@ package acceptance
 
 import (
 	"archive/tar"
+	"archive/zip"
 	"bytes"
 	"crypto/sha256"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -22,9 +24,12 @@ import (
 	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/cluster"
 	"forebay/appliance/recovery"
 	"forebay/appliance/testenv/sim"
+	"forebay/httpapi/admin"
 	"forebay/sink/sinktest"
+	"forebay/wal/compat"
 )
 
 // releasesDir has a directory of fixtures for each release. Its README describes the files.
@@ -158,6 +163,7 @@ func TestReleaseFixturesAreReadAndDelivered(t *testing.T) {
 					var m fixtureManifest
 					must(t, "decode the manifest", json.Unmarshal(text, &m))
 					dir := extractFixture(t, prefix+".tar.zst")
+					raiseFixtureFormat(t, dir)
 					sim.RunAt(t, m.WrittenAt.Add(time.Minute), func(t *testing.T) {
 						checkFixture(t, &m, dir, store == "postgres", source == "backup")
 					})
@@ -165,6 +171,50 @@ func TestReleaseFixturesAreReadAndDelivered(t *testing.T) {
 			}
 		}
 	}
+}
+
+// raiseFixtureFormat checks that a fixture whose format version is too old is refused. It then
+// relabels the data directory and the backup, as the first step of a finalization by a release in
+// between would. Finalizing rewrites no data, so all old encodings remain to be read.
+func raiseFixtureFormat(t *testing.T, dir string) {
+	data, backup := filepath.Join(dir, "data"), filepath.Join(dir, "backup.zip")
+	oldest := compat.Supported().Oldest
+	version, err := compat.ReadVersion(data)
+	must(t, "read the format version", err)
+	if version >= oldest {
+		return
+	}
+	_, openErr := recovery.CheckFormat(data)
+	must(t, "lose the file FORMAT", os.Remove(filepath.Join(data, compat.FileName)))
+	_, unlabeledErr := recovery.CheckFormat(data)
+	_, restoreErr := recovery.Restore(t.Context(), appliancetest.DefaultConfig(t.TempDir()),
+		recovery.RestoreOptions{BackupFile: backup})
+	for i, err := range []error{openErr, unlabeledErr, restoreErr} {
+		if !errors.Is(err, compat.ErrIncompatible) {
+			t.Errorf("check %d: got %v, want ErrIncompatible", i, err)
+		}
+	}
+
+	must(t, "raise the format version", compat.WriteVersion(data, oldest))
+	original, err := zip.OpenReader(backup)
+	must(t, "open the backup", err)
+	defer original.Close()
+	var relabeled bytes.Buffer
+	z := zip.NewWriter(&relabeled)
+	for _, member := range original.File {
+		if member.Name != "manifest.json" {
+			must(t, "copy "+member.Name, z.Copy(member))
+			continue
+		}
+		text, err := fs.ReadFile(original, member.Name)
+		must(t, "read the backup's manifest", err)
+		w, err := z.Create(member.Name)
+		must(t, "create the backup's manifest", err)
+		const label = `"format_version":%d`
+		_, err = w.Write(bytes.Replace(text, fmt.Appendf(nil, label, version), fmt.Appendf(nil, label, oldest), 1))
+		must(t, "write the backup's manifest", err)
+	}
+	must(t, "write the backup", errors.Join(z.Close(), os.WriteFile(backup, relabeled.Bytes(), 0o600)))
 }
 
 func checkFixture(t *testing.T, m *fixtureManifest, dir string, usesPostgres, fromBackup bool) {
@@ -220,6 +270,12 @@ func checkFixture(t *testing.T, m *fixtureManifest, dir string, usesPostgres, fr
 	n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "new"}), "stored")
 	appliancetest.WaitUntilDrained(t, n.Admin)
 	appliancetest.CheckNoMessagesMissing(t, n.Admin)
+
+	result, err := admin.Call[cluster.FinalizeUpgradeResponse](t.Context(), n.Admin.Client,
+		"POST /upgrade/finalize?confirm=true", nil)
+	if want := compat.Supported().Newest; err != nil || result.FormatVersion != want {
+		t.Errorf("finalize: got %+v, %v; want format version %d", result, err, want)
+	}
 }
 
 // expectWebhooks starts a receiver at an address of the simulated network. The test fails if a

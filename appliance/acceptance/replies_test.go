@@ -435,18 +435,6 @@ func TestAcknowledgedReplySurvivesItsNodeAndArrivesOnce(t *testing.T) {
 	})
 }
 
-func TestRepliesAreNotStoredUntilUpgradeIsFinalized(t *testing.T) {
-	runOnVirtualTime(t, func(t *testing.T) {
-		f := startReplyFixture(t, withFormatVersion1(t))
-		f.postWhatsApp(200, whatsAppText("in.1", "Before", ""))
-		f.checkCount(`forebay_replies_total{outcome="unassigned"}`, 1)
-		_, err := admin.Call[any](t.Context(), f.Admin.Client, "POST /upgrade/finalize?confirm=true", nil)
-		must(t, "finalize the upgrade", err)
-		f.postWhatsApp(200, whatsAppText("in.2", "After", ""))
-		f.checkReplies("acme", "After")
-	})
-}
-
 func TestReplyURLIsOnlyForAdminsAndEndsWithTheProvidersToken(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		f := startReplyFixture(t)

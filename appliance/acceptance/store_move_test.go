@@ -319,30 +319,24 @@ func TestStoreLeftByEarlierReleaseMovesOnlyOnRequest(t *testing.T) {
 		mustSuppress(t, n, "lifted@example.org")
 		old := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 		must(t, "stop", n.Stop())
-		// This is all that release 0.2.0 changed in the data directory when it got a database.
+		// This is all that releases 0.2.0 and 0.3.0 recorded about the switch to a database.
 		var inventory map[string]any
 		path := filepath.Join(n.DataDir(), "INVENTORY")
 		must(t, "read inventory", disk.ReadExtensibleJSON(path, &inventory))
-		inventory["uses_postgres"] = true
+		inventory["uses_postgres"], inventory["embedded_store_last_seq"] = true, 1
 		must(t, "write inventory", disk.WriteChecksummedJSON(path, inventory))
 
-		n = startWithStore(t, n, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		c := n.StartupConfig()
+		appliancetest.WithPostgres(sinktest.StartPostgres(t).URL())(&c)
+		dir, aside := filepath.Join(n.DataDir(), "store"), filepath.Join(t.TempDir(), "store")
+		wantStartRefused(t, c, dir+" was left behind")
+
+		must(t, "delete the old store", os.Rename(dir, aside))
+		n = appliancetest.StartWithConfig(t, c)
 		n.WaitForStatus(n.MustSubmit(emailTo("lifted@example.org")), "sent")
 		if status, _ := n.Get("/v1/messages/" + old); status != http.StatusNotFound {
 			t.Errorf("message in the old store: got %d, want 404", status)
 		}
-		dir, aside := filepath.Join(n.DataDir(), "store"), filepath.Join(t.TempDir(), "store")
-		subject := erasure.DataSubject{To: "ann@example.org"}
-		n.WaitForStatus(n.MustSubmit(emailTo(subject.To)), "sent")
-		if r, err := n.Admin.Erase(t.Context(), subject); err == nil || !strings.Contains(err.Error(), dir) {
-			t.Errorf("erase: got %+v, %v; want an error that names the old store", r, err)
-		}
-		must(t, "delete the old store", os.Rename(dir, aside))
-		if r, err := n.Admin.Erase(t.Context(), subject); err != nil || r.Erased != 0 {
-			t.Errorf("erase again: got %+v, %v; want success with nothing left to erase", r, err)
-		}
-		n = n.Restart()
-		n.WaitForStore()
 		appliancetest.CheckNoMessagesMissing(t, n.Admin)
 
 		must(t, "stop and put the store back", errors.Join(n.Stop(), os.Rename(aside, dir)))

@@ -69,7 +69,7 @@ func TestProviderTestSeesReportThatPrecedesResponse(t *testing.T) {
 		rules := sinktest.NewFaultRules(t, 1).ForRecipient(phoneNumber(0), sinktest.FaultStatusUpdatesBeforeResponse)
 		meta := newUnlimitedWhatsAppServer(t, 1, rules)
 		meta.SetAsyncFailureRate(1)
-		n := appliancetest.Start(t, withWhatsApp(t, meta), withFormatVersion1(t))
+		n := appliancetest.Start(t, withWhatsApp(t, meta))
 		meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")
 		_, err := n.Admin.TestProvider(t.Context(), "whatsapp", phoneNumber(0))
 		if err == nil || !strings.Contains(err.Error(), "131026") {

@@ -95,15 +95,3 @@ func TestWhatsAppUserIDMustBeWellFormedAndInAllowedCountry(t *testing.T) {
 		}
 	})
 }
-
-// A node of the previous release would send the ID to Meta as a phone number.
-func TestWhatsAppUserIDIsRefusedUntilUpgradeIsFinalized(t *testing.T) {
-	runOnVirtualTime(t, func(t *testing.T) {
-		meta := newUnlimitedWhatsAppServer(t, 1, sinktest.NewFaultRules(t, 1))
-		n := appliancetest.Start(t, withWhatsApp(t, meta), withFormatVersion1(t))
-		if text := mustRequest(t, n, 422, "POST", "/v1/messages", textToWhatsApp(whatsAppUserID)); !strings.Contains(text, "upgrade") {
-			t.Errorf("got %s, want a reason that names the upgrade", text)
-		}
-		n.WaitForStatus(n.MustSubmit(whatsAppSubmission(phoneNumber(0))), "sent")
-	})
-}

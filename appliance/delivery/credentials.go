@@ -22,7 +22,6 @@ import (
 	"forebay/sink/gateway"
 	"forebay/sink/outbound"
 	"forebay/sink/whatsapp"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -227,9 +226,6 @@ func (a AccountProviders) Put(
 	ctx context.Context, id message.AccountID, name string, values map[string]string,
 ) error {
 	rt, channels := a.router, a.router.ActiveChannels.Load()
-	if rt.cfg.Format.Current() < compat.V2 {
-		return compat.ErrNotFinalized
-	}
 	p := channels.providers[name]
 	if !rt.MayOwnNumberAt(name, id) {
 		return problem.New(problem.Forbidden, "The account no longer has access to this provider.")

@@ -5,7 +5,6 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/sink/gateway"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -32,11 +31,6 @@ func (rt *Router) ResolveRecipient(m *message.Message) (violation string) {
 	}
 	if rt.isToTestNumber(m) {
 		return ""
-	}
-	// A node of the previous release may take over the message, and cannot send to a user ID.
-	if m.Channel == message.ChannelWhatsApp && rt.cfg.Format.Current() < compat.V2 &&
-		message.IsWhatsAppUserID(m.To) {
-		return "must be a phone number until the operator has finalized the server's upgrade"
 	}
 	channels, name := rt.ActiveChannels.Load(), rt.providerFor(m)
 	provider, isConfigured := channels.providers[name]

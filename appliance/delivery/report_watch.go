@@ -11,7 +11,6 @@ import (
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/sink/retry"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -90,16 +89,13 @@ func (a Admin) pollLocalTestReports(
 	return a.Router.reportWatch.poll(id), nil
 }
 
-// pollTestReports polls this node and, once the upgrade is finalized, the others. A node that does
-// not respond counts as having no report.
+// pollTestReports polls all nodes. A node that does not respond counts as having no report.
 func (a Admin) pollTestReports(req *admin.Request, id message.ID) testReports {
 	reports := a.Router.reportWatch.poll(id)
-	if a.Router.cfg.Format.Current() >= compat.V2 {
-		nodeReq := admin.NodeRequest{Route: routePollTestReports, Body: id}
-		admin.CallOtherNodes(req.Context(), req.Nodes, nodeReq, func(r testReports, _ error) {
-			reports.merge(r)
-		})
-	}
+	nodeReq := admin.NodeRequest{Route: routePollTestReports, Body: id}
+	admin.CallOtherNodes(req.Context(), req.Nodes, nodeReq, func(r testReports, _ error) {
+		reports.merge(r)
+	})
 	return reports
 }
 

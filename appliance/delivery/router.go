@@ -14,7 +14,6 @@ import (
 	"forebay/sink"
 	"forebay/sink/outbound"
 	"forebay/sink/webhook"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -24,7 +23,6 @@ type RouterConfig struct {
 	Version  string       // the Forebay version, for the User-Agent header
 	Network  sink.Network // nil means the operating system's network
 	Cluster  *raftstate.Node
-	Format   *compat.Tracker
 	Settings config.Source
 	Notifier *Notifier
 	Pauses   EndpointPauses

@@ -9,7 +9,6 @@ import (
 	"strings"
 
 	"forebay/sink/gateway"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -37,10 +36,10 @@ func (rt *Router) UnsubscribeToken(id message.ID) (string, error) {
 }
 
 // reportURL returns the URL for an HTTP provider's reports about a message, or "" to request none.
-// The previous release has no such route. A message does not wait for a missing signing secret.
+// A message does not wait for a missing signing secret.
 func (rt *Router) reportURL(provider, publicURL string, id message.ID) string {
 	token, err := rt.ReportToken(provider, id)
-	if err != nil || rt.cfg.Format.Current() < compat.V2 {
+	if err != nil {
 		return ""
 	}
 	return gateway.HookURL(publicURL, provider, token)

@@ -7,7 +7,6 @@ import (
 	"forebay/sink/gateway"
 	"forebay/sink/simulated"
 	"forebay/sink/whatsapp"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -20,8 +19,7 @@ var defaultRecipientParser, _ = gateway.NewRecipientParser(gateway.RecipientForm
 
 // ConfirmsDelivery implements simulated.Providers.
 func (rt *Router) ConfirmsDelivery(m *message.Message) bool {
-	// The previous release would never regard a test message with the status "sent" as final.
-	if !m.Channel.HasProviders() || m.Test && rt.cfg.Format.Current() < compat.V2 {
+	if !m.Channel.HasProviders() {
 		return true
 	}
 	channels, name := rt.ActiveChannels.Load(), rt.providerFor(m)

@@ -37,8 +37,6 @@ type Response struct {
 	NextSteps           string      `json:"next_step"`
 
 	foundAny bool // whether any record was erased; unlike Erased, this includes callbacks
-	// abandonedStores describes the embedded stores that the erasure has not reached; see Backups.
-	abandonedStores []string
 }
 
 // ExportedMessage is one line of the NDJSON response of POST /exports.

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"forebay/httpapi/admin"
@@ -57,12 +56,6 @@ func (e *Eraser) eraseWithCopies(req *admin.Request, subject DataSubject) (any, 
 		pass, err := e.eraseDataSubject(req, subject, total.Erased)
 		if err != nil {
 			return nil, err
-		}
-		if !pass.foundAny && len(pass.abandonedStores) > 0 {
-			return nil, problem.New(problem.InUse, fmt.Sprintf("the erasure is incomplete: %d messages "+
-				"were erased, but an earlier release has left an embedded store behind, which may have "+
-				"more (%s). Delete that store or have it copied, as the node's log says at startup, "+
-				"and erase again", total.Erased, strings.Join(pass.abandonedStores, ", ")))
 		}
 		if !pass.foundAny {
 			return total, nil

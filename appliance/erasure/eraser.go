@@ -45,11 +45,10 @@ type Config struct {
 	Imports    Imports // nil with the embedded store
 }
 
-// Backups lists this node's copies of messages that an erasure does not reach. The methods are
+// Backups lists this node's copies of messages that an erasure does not reach. The method is
 // documented on recovery.DataDir.
 type Backups interface {
 	BackupTimes() []time.Time
-	AbandonedStore() string
 }
 
 // Imports is implemented by postgres.Store.

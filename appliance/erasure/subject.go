@@ -183,10 +183,9 @@ func (e *Eraser) eraseDataSubject(
 	oldestAcceptedAt := time.Now()
 	for _, m := range e.cfg.Cluster.Members.List() {
 		var backupTimes []time.Time
-		var abandonedStore string
 		err := visitPagesOnNode(req, m.Node, queries, func(batch erasedBatch) (message.ID, error) {
 			resp.Erased += batch.SubmittedCount
-			backupTimes, abandonedStore = batch.Backups, batch.AbandonedStore
+			backupTimes = batch.Backups
 			isEmpty := batch.OldestAcceptedAt.IsZero()
 			resp.foundAny = resp.foundAny || !isEmpty
 			if !isEmpty && batch.OldestAcceptedAt.Before(oldestAcceptedAt) {
@@ -199,9 +198,6 @@ func (e *Eraser) eraseDataSubject(
 			return Response{}, incompleteErasureError(erasedEarlier+resp.Erased, err)
 		}
 		resp.AffectedBackupTimes = append(resp.AffectedBackupTimes, backupTimes...)
-		if abandonedStore != "" {
-			resp.abandonedStores = append(resp.abandonedStores, fmt.Sprintf("%s on node %d", abandonedStore, m.Node))
-		}
 	}
 	resp.AffectedBackupTimes = slices.DeleteFunc(resp.AffectedBackupTimes, oldestAcceptedAt.After)
 	return resp, nil
@@ -222,8 +218,6 @@ type erasedBatch struct {
 	// Backups holds the times at which the node's backups were taken. It is set only in the last
 	// batch.
 	Backups []time.Time `json:"backups"`
-	// AbandonedStore is also set only in the last batch; see Backups.
-	AbandonedStore string `json:"abandoned_store,omitzero"`
 }
 
 func (e *Eraser) eraseLocalMessagePage(
@@ -260,7 +254,7 @@ func (e *Eraser) eraseLocalMessagePage(
 	if !page.Next.IsZero() {
 		return p, nil
 	}
-	p.Backups, p.AbandonedStore = e.cfg.Backups.BackupTimes(), e.cfg.Backups.AbandonedStore()
+	p.Backups = e.cfg.Backups.BackupTimes()
 	return p, e.unsuppressForAllAccounts(ctx, message.NormalizeRecipient(q.To))
 }
 

@@ -63,7 +63,6 @@ func New(node uint16, raft *raftstate.Node, cfg config.RateLimiting,
 	lim.Configure(cfg)
 	lim.client = limiter.NewClient(limiter.Config{Node: node, LeaseServer: raft.Limits,
 		LeaseSource: lim.leaseSource, LocalServer: lim.localLeaseServer,
-		FormatVersion: raft.FormatVersion,
 		OnQuotaThreshold: func(quota string, percent int64) {
 			if lim.client.LeaseSource() != limiter.LeaseSourceLocal || lim.nodeCount() == 1 {
 				onQuotaThreshold(quota, percent)

@@ -78,8 +78,7 @@ type nodeSequenceNumbers struct {
 	// Accepted covers the messages that the node has accepted within the retention period.
 	Accepted postgres.SeqRange `json:"accepted"`
 	// InWAL covers the messages that the WAL still holds, and can therefore store again.
-	InWAL []postgres.SeqRange `json:"in_wal"`
-	// Samples is empty if the node runs release 0.2.0.
+	InWAL   []postgres.SeqRange      `json:"in_wal"`
 	Samples []postgres.MessageSample `json:"samples,omitempty"`
 }
 

@@ -41,7 +41,7 @@ type backupManifest struct {
 	// The backup contains every message with a sequence number up to LastSeq, unless PostgreSQL has
 	// that message.
 	LastSeq uint64 `json:"last_seq"`
-	// The backup may lack changes from StartedAt on. Releases up to 0.2.0 do not set the field.
+	// The backup may lack changes from StartedAt on.
 	StartedAt time.Time `json:"started_at,omitzero"`
 }
 
@@ -180,7 +180,7 @@ func (b *backupFile) loadManifest(file string, node uint16) error {
 	}
 	if !compat.Supported().Contains(m.FormatVersion) {
 		return fmt.Errorf("%w: the backup %s has version %d, but this release supports %s: "+
-			"restore it with Forebay %s, which made it. Nothing was changed",
+			"restore it with Forebay %s, which made it, and upgrade from there. Nothing was changed",
 			compat.ErrIncompatible, file, m.FormatVersion, compat.Supported(), m.Release)
 	}
 	if node != anyNode && m.Node != node {

@@ -40,10 +40,13 @@ func Open(c config.Config, logger *slog.Logger) (*DataDir, error) {
 	if err != nil {
 		return nil, err
 	}
-	format, err := i.openFormatTracker()
-	d := &DataDir{dataDirInventory: i, Format: format, logger: logger}
+	d := &DataDir{dataDirInventory: i, logger: logger}
+	err = embedded.FinishRemoval(dataComponentDir(c, componentStore), d.recordStoreRemoval)
 	if err == nil {
-		err = embedded.FinishRemoval(dataComponentDir(c, componentStore), d.recordStoreRemoval)
+		err = CheckNoStoreLeftBehind(c)
+	}
+	if err == nil {
+		d.Format, err = i.openFormatTracker()
 	}
 	if err != nil {
 		return nil, errors.Join(err, i.Close())

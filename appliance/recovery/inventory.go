@@ -76,8 +76,8 @@ type dataDirInventory struct {
 	unlock               func()
 
 	movesStore bool // the embedded store, if it still exists, is being moved to PostgreSQL; see planStoreMove
-	// embeddedStoreLastSeq is the last sequence number in an embedded store that an earlier release
-	// left behind, or 0. See planStoreMove.
+	// embeddedStoreLastSeq is the last sequence number in an embedded store that was deleted instead
+	// of moved, or 0. The database never had those messages. Only releases up to 0.3.0 record it.
 	embeddedStoreLastSeq uint64
 }
 

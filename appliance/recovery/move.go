@@ -7,13 +7,13 @@ import (
 	"slices"
 	"time"
 
+	"forebay/appliance/config"
 	"forebay/sink/embedded"
 	"forebay/wal/message"
 )
 
 // storeIsMoving is the position in the store's watermark from the first start with a database until
-// the store is removed. It is otherwise 0. Unlike a new field, it survives a rollback to 0.2.0, unless
-// that release goes back to the embedded store.
+// the store is removed. It is otherwise 0.
 const storeIsMoving = 1
 
 // storeMustMove reports whether the node's embedded store, if it has one, belongs in its database.
@@ -29,31 +29,32 @@ func (d *DataDir) recordStoreRemoval() error {
 	return d.saveWatermarks(map[string]positionWatermark{componentStore: {SkipChecks: true}})
 }
 
-// planStoreMove decides what happens to an embedded store on a node that has a database.
-//
-// Releases up to 0.2.0 left the store behind. Such a store is not copied unless the operator asks
-// for that, because nothing records which of its messages and suppressions were erased since.
-func (d *DataDir) planStoreMove() error {
-	dir := dataComponentDir(d.cfg, componentStore)
-	hasOldStore := !d.cfg.UsesEmbeddedStore() && componentHasData(d.cfg, componentStore)
-	d.movesStore = hasOldStore && d.storeMustMove()
-	if !hasOldStore {
+// CheckNoStoreLeftBehind returns an error if a node with a database still has an embedded store that
+// is not being moved. Releases up to 0.2.0 left the store behind. It is not copied unless the
+// operator asks for that, because nothing records which of its messages and suppressions were erased
+// since. CheckNoStoreLeftBehind writes nothing, and the directory may be in use.
+func CheckNoStoreLeftBehind(c config.Config) error {
+	inventory, err := readInventory(c.DataDir) // Open deals with an unreadable inventory
+	if err != nil || c.UsesEmbeddedStore() || !inventory.UsesPostgres ||
+		inventory.Components[componentStore].Seq == storeIsMoving || !componentHasData(c, componentStore) {
 		return nil
 	}
-	if d.movesStore {
-		d.embeddedStoreLastSeq = 0
-		return d.checkNoReviewPending(dir)
+	return fmt.Errorf("the embedded store in %s was left behind when this node switched to "+
+		"PostgreSQL. Its suppression lists do not apply, and erasure does not reach it. Nothing was "+
+		"changed. Delete that directory. Or have it copied, including anything that was erased or "+
+		"unsuppressed since: install release 0.3.0, stop the node, run `forebay restore --component "+
+		"store --as-is`, start the node, and upgrade once it has logged that its store has moved",
+		dataComponentDir(c, componentStore))
+}
+
+// planStoreMove decides whether the embedded store is moved to the database.
+func (d *DataDir) planStoreMove() error {
+	d.movesStore = d.storeMustMove() && componentHasData(d.cfg, componentStore)
+	if !d.movesStore {
+		return nil
 	}
-	checkpoint, err := embedded.ReadCheckpoint(dir)
-	if err != nil {
-		return fmt.Errorf("%w. The node no longer uses that store, so you can also delete it", err)
-	}
-	d.embeddedStoreLastSeq = lastPositionInCheckpoint(checkpoint, d.cfg.NodeID).Seq
-	d.logger.Warn("An earlier release left the embedded store behind when this node switched to "+
-		"PostgreSQL. Its suppression lists do not apply, and erasure does not reach it. Delete it, or "+
-		"have it copied, including anything that was erased or unsuppressed since: stop the node, and "+
-		"run `forebay restore --component store --as-is`.", "dir", dir)
-	return nil
+	d.embeddedStoreLastSeq = 0
+	return d.checkNoReviewPending(dataComponentDir(d.cfg, componentStore))
 }
 
 // checkNoReviewPending returns an error if the store in dir was restored and has pending messages
@@ -102,13 +103,4 @@ func (d *DataDir) ExportStore(cfg embedded.Config) (*embedded.Export, error) {
 		}
 	}
 	return embedded.NewExport(cfg, replayFrom, d.recordStoreRemoval)
-}
-
-// AbandonedStore returns the directory of an embedded store that an earlier release left behind, or
-// "" if there is none.
-func (d *DataDir) AbandonedStore() string {
-	if d.cfg.UsesEmbeddedStore() || d.movesStore || !componentHasData(d.cfg, componentStore) {
-		return ""
-	}
-	return dataComponentDir(d.cfg, componentStore)
 }

@@ -45,7 +45,6 @@ import (
 	"forebay/sink/retry"
 	"forebay/sink/webhook"
 	"forebay/sink/whatsapp"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -54,7 +53,6 @@ type Config struct {
 	Node       uint16 // this node's ID
 	Settings   config.Source
 	Cluster    *raftstate.Node
-	Format     *compat.Tracker
 	Store      sink.Store
 	WAL        WAL
 	Limiter    Limiter
@@ -245,7 +243,7 @@ func (h *Handler) applyWhatsAppReports(
 		owner := string(access.OwnerOfNumber(r.PhoneNumberID))
 		return h.isSuspended(owner) || h.cfg.Limiter.AdmitHookRequest(owner) > 0
 	})
-	if err := h.applyReports(ctx, reports); err != nil {
+	if err := h.cfg.Tracker.ApplyReports(ctx, reports); err != nil {
 		return err
 	}
 	for i := range reports {
@@ -260,16 +258,6 @@ func (h *Handler) applyWhatsAppReports(
 func (h *Handler) isSuspended(accountID string) bool {
 	acct, _ := h.cfg.Cluster.Access.AccountAndPlan(accountID)
 	return acct.Suspended
-}
-
-// applyReports stores reports, without the fields that the cluster's format version lacks.
-func (h *Handler) applyReports(ctx context.Context, reports []message.Report) error {
-	if h.cfg.Format.Current() < compat.V2 {
-		for i := range reports {
-			reports[i].Response = ""
-		}
-	}
-	return h.cfg.Tracker.ApplyReports(ctx, reports)
 }
 
 // RecordRejectedReport counts and logs a delivery report that was rejected before its body was

@@ -13,7 +13,6 @@ import (
 	"forebay/httpapi"
 	"forebay/httpapi/problem"
 	"forebay/sink/gateway"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -86,7 +85,7 @@ func (h *Handler) receiveHTTPReply(ctx context.Context, req httpHook) error {
 		channel: message.ChannelHTTP, owner: message.AccountID(owner), section: provider.Section,
 		account: provider.HTTP.ReplyAccount}})
 	isStop, isStart := provider.HTTP.MatchKeyword(&reply)
-	if !isStop && !isStart || h.cfg.Format.Current() < compat.V2 {
+	if !isStop && !isStart {
 		return err
 	}
 	if isRateLimited(err) {
@@ -223,7 +222,7 @@ func (h *Handler) applyHTTPReport(
 	}
 	defer release()
 	report.At = time.Now()
-	if err := h.applyReports(ctx, []message.Report{report}); err != nil {
+	if err := h.cfg.Tracker.ApplyReports(ctx, []message.Report{report}); err != nil {
 		return "", fmt.Errorf("apply report: %w", err)
 	}
 	h.recordHookSuccess(req, 1)

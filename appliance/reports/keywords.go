@@ -92,8 +92,8 @@ func (h *Handler) RetryKeywords(ctx context.Context) error {
 
 // applyKeyword applies the SMS reply STOP or START that a person has sent to a provider. STOP
 // blocks the SMS of the number's owner, or else of every account that has sent to the person through
-// that provider. START removes the entries that STOP has added. The number is in E.164 format, and
-// the upgrade must be finalized. After an error, repeating the call completes the change.
+// that provider. START removes the entries that STOP has added. The number is in E.164 format.
+// After an error, repeating the call completes the change.
 func (h *Handler) applyKeyword(ctx context.Context, sender keywordSender, isStop bool) error {
 	provider, phoneNumber := sender.provider, sender.phoneNumber
 	if !isStop {
@@ -134,9 +134,9 @@ func (h *Handler) applyKeyword(ctx context.Context, sender keywordSender, isStop
 // findSenders returns the accounts that have sent to a phone number through a provider. After an
 // error, it returns those that it has found.
 //
-// A message that was sent before the upgrade was finalized does not name its provider, and no index
-// finds it. One page of the newest messages is searched for such messages, and each counts if its
-// account can use the provider.
+// A stored message of format version 1 does not name its provider, and no index finds it. One page
+// of the newest messages is searched for such messages, and each counts if its account can use the
+// provider.
 func (h *Handler) findSenders(ctx context.Context, sender keywordSender) ([]string, error) {
 	provider, phoneNumber := sender.provider, sender.phoneNumber
 	accounts, err := h.cfg.Store.ListSenders(ctx, provider, phoneNumber)

@@ -21,7 +21,6 @@ import (
 	"forebay/raftstate/limiter"
 	"forebay/sink"
 	"forebay/sink/retry"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -112,9 +111,6 @@ func (h *Handler) findQuotedMessages(
 func (h *Handler) newReplyCallback(
 	reply *incomingReply, quoted *message.Record,
 ) (_ *message.Message, unassignedCause string) {
-	if h.cfg.Format.Current() < compat.V2 { // the previous release could not erase the callback
-		return nil, "replies are passed on only after `forebay upgrade finalize`"
-	}
 	access := h.cfg.Cluster.Access
 	accountID := reply.owner
 	if accountID != "" && quoted != nil && quoted.Account != string(accountID) {

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"forebay/httpapi/problem"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -58,9 +57,6 @@ func (h *Handler) unsubscribeRecipient(ctx context.Context, id message.ID, confi
 
 func (h *Handler) suppressBulkEmail(ctx context.Context, r *message.Record) error {
 	entry := message.Suppression{Account: r.Account, Address: message.NormalizeAddress(r.To),
-		Reason: message.ReasonUnsubscribe, CreatedAt: time.Now()}
-	if h.cfg.Format.Current() >= compat.V2 {
-		entry.Scope = message.ScopeBulkEmail
-	}
+		Scope: message.ScopeBulkEmail, Reason: message.ReasonUnsubscribe, CreatedAt: time.Now()}
 	return h.cfg.Tracker.UpdateSuppressions(ctx, []message.Suppression{entry}, 0)
 }

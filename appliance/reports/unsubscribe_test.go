@@ -7,7 +7,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -25,7 +24,7 @@ func (slowTracker) UpdateSuppressions(context.Context, []message.Suppression, in
 
 func TestOneUnsubscribeLinkRunsOneQueryAtATime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		h := Handler{cfg: Config{Tracker: slowTracker{}, Format: sinktest.NewestFormat()}}
+		h := Handler{cfg: Config{Tracker: slowTracker{}}}
 		h.unsubscribeSlots.SetSize(maxConcurrentUnsubscribes)
 		unsubscribe := func(id message.ID) {
 			if err := h.unsubscribeRecipient(t.Context(), id, true); err != nil {

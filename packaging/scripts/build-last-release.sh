@@ -2,7 +2,9 @@
 # Builds the last release in packaging/releases.txt from the Git history, with that release's own
 # Makefile, and prints the path of the result. The result is cached in bin/releases/COMMIT.
 #
-# Usage: build-last-release.sh binary|package
+# Usage: build-last-release.sh binary|package [VERSION]
+#
+# With VERSION, it builds that release instead of the last.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
@@ -14,12 +16,13 @@ fail() {
 case ${1:-} in
 binary) target=build output=bin/forebay name=forebay ;;
 package) target=package output='dist/forebay_*.deb' name=forebay.deb ;;
-*) fail "Usage: $0 binary|package" ;;
+*) fail "Usage: $0 binary|package [VERSION]" ;;
 esac
 
-read -r version commit <<<"$(awk '/^[^#]/ { last = $0 } END { print last }' packaging/releases.txt)"
+read -r version commit <<<"$(awk -v want="${2:-}" \
+	'/^[^#]/ && (want == "" || $1 == want) { last = $0 } END { print last }' packaging/releases.txt)"
 [[ $commit =~ ^[0-9a-f]{40}$ ]] ||
-	fail 'The last entry in packaging/releases.txt must be a version and a full commit hash.'
+	fail "packaging/releases.txt must list ${2:-the last release} with a full commit hash."
 result=$PWD/bin/releases/$commit/$name
 
 if [[ ! -e $result ]]; then

@@ -27,7 +27,7 @@ const (
 	// ScopeEndpoints covers the account's endpoints and their deliveries. It is separate from
 	// ScopeSend and ScopeRead because it exposes the endpoints' signing secrets.
 	ScopeEndpoints = "endpoints"
-	// ScopeProviders covers the account's ProviderSettings. It needs format version 2.
+	// ScopeProviders covers the account's ProviderSettings.
 	ScopeProviders = "providers"
 )
 

@@ -21,9 +21,9 @@
 //	the first database ever used                   becomes current
 //
 // The current database counts as in use until its lease expires: failover.DatabaseLease after the
-// last accepted request for an epoch (a claim). Until format version 2 is finalized, the lease is
-// DefaultLease. One of the nodes renews the lease every failover.HeartbeatInterval. A renewal is a
-// Raft entry, so even an idle cluster takes a Raft snapshot about once an hour.
+// last accepted request for an epoch (a claim). One of the nodes renews the lease every
+// failover.HeartbeatInterval. A renewal is a Raft entry, so even an idle cluster takes a Raft
+// snapshot about once an hour.
 //
 // An epoch is committed in Raft before it is written to the database. A database therefore never
 // has an epoch that the cluster does not know, unless the cluster itself was restored from an older
@@ -34,7 +34,7 @@
 //
 // A claim can also be committed but time out, because a disk stalls or the leader changes. The node
 // then finds its claim in the state (State.LastConnectionID) and writes the epoch late, so the lease
-// does not expire. At format version 1, such a timeout has the same effect as a crash.
+// does not expire.
 //
 // # Messages that may already have been sent
 //

@@ -8,8 +8,7 @@ import (
 
 // These values are rules of the state machine. Changing one would make replicas diverge.
 const (
-	// DefaultLease applies to a claim without LeaseMillis. It allows for release 0.2.0, which renews
-	// its claim only every five seconds.
+	// DefaultLease applies to a claim without LeaseMillis, as in a Raft log of format version 1.
 	DefaultLease = 15 * time.Second
 	// maxEpochAdvance limits how far one claim advances the epoch. It does not shrink with the
 	// lease: nodes keep using the database while renewals are late, and that time is lag too.
@@ -20,7 +19,7 @@ const (
 	// Such a failover loses no messages. Each WAL retains messages for one minute after they were
 	// stored, and the node inserts them again if the database lacks them. MaxFailoverLag is shorter
 	// than one minute to leave a margin: the true lag may exceed the measured one by two renewal
-	// intervals, which is ten seconds with release 0.2.0.
+	// intervals.
 	MaxFailoverLag = 45 * time.Second
 )
 

@@ -108,7 +108,7 @@ func TestLaggingStandbyTakesOverAndOldPrimaryIsRejected(t *testing.T) {
 	}
 }
 
-// Release 0.2.0 applies the same log, so a claim without a lease must keep its 15 seconds.
+// Logs of format version 1 are still replayed, so a claim without a lease must keep its 15 seconds.
 func TestStandbyTakesOverWhenLeaseOfClaimExpires(t *testing.T) {
 	for lease, wait := range map[time.Duration]time.Duration{
 		0: 15 * time.Second, failover.DatabaseLease: failover.DatabaseLease,

@@ -4,8 +4,6 @@ import (
 	"context"
 	"sync/atomic"
 	"time"
-
-	"forebay/wal/compat"
 )
 
 // LeaseServer applies lease requests to a State. A request for which Exchange returns an error may
@@ -23,9 +21,6 @@ type Config struct {
 	// the node always uses LeaseSourceCluster.
 	LeaseSource func() LeaseSource
 	LocalServer *LocalServer // required if LeaseSource is set
-
-	// FormatVersion returns the cluster's format version. If it is nil, the version is the newest.
-	FormatVersion func() compat.Version
 
 	// Now returns the monotonic time since a fixed moment. nil means the process's monotonic clock.
 	Now func() time.Duration
@@ -65,9 +60,6 @@ type Client struct {
 	stats    clientCounters
 
 	leaseSource atomic.Uint32 // the LeaseSource that Run last read from Config.LeaseSource
-	// keepsHeadroom is false until the cluster's format version lets lease requests say that
-	// messages have low priority.
-	keepsHeadroom atomic.Bool
 	// leaseRequestsFailingSince is when lease requests began to fail, as measured by Config.Now. It
 	// is nil while lease requests succeed.
 	leaseRequestsFailingSince atomic.Pointer[time.Duration]

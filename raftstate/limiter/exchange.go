@@ -7,8 +7,6 @@ import (
 	"slices"
 	"sync"
 	"time"
-
-	"forebay/wal/compat"
 )
 
 const (
@@ -120,7 +118,6 @@ func (c *Client) buildRequest(now time.Duration) *inFlightLeaseRequest {
 	if len(accounts) == 0 {
 		return nil
 	}
-	c.keepsHeadroom.Store(c.cfg.FormatVersion == nil || c.cfg.FormatVersion() >= compat.V2)
 	request := c.sessionsBySource[c.LeaseSource()].nextRequest(len(accounts))
 	out := &inFlightLeaseRequest{request: request, accounts: accounts, sentAt: now}
 	for i, acct := range accounts {

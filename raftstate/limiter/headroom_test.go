@@ -3,8 +3,6 @@ package limiter
 import (
 	"testing"
 	"time"
-
-	"forebay/wal/compat"
 )
 
 func (sim *simulation) sendLow(n *simNode, messages int64) *request {
@@ -75,17 +73,5 @@ func TestLowPriorityDoesNotUseLeasedHeadroom(t *testing.T) {
 	sim.awaitRequest(sim.send(n, "a", 1))
 	if prefetched, r := n.localTokens()-1, sim.sendLow(n, 1); prefetched <= 0 || r.acquiredTokens != 0 {
 		t.Errorf("got %d of %d prefetched tokens, want none of several", r.acquiredTokens, prefetched)
-	}
-}
-
-func TestNoHeadroomUntilUpgradeIsFinalized(t *testing.T) {
-	sim := newFaultFreeSimulation(t, scenarioLimits)
-	defer sim.close()
-	sim.nodes[0].client.cfg.FormatVersion = func() compat.Version { return compat.V1 }
-	if r := sim.sendLow(sim.nodes[0], 100); r.acquiredTokens != scenarioLimits.Rate {
-		t.Errorf("got %d tokens, want the whole rate", r.acquiredTokens)
-	}
-	if v := compat.VersionOf(sim.state.Sessions); v != compat.V1 {
-		t.Errorf("the state needs format version %d", v)
 	}
 }

@@ -52,8 +52,7 @@ func (p *Permit) AcquireTokens(
 	stats := &p.client.stats
 	p.quotaReservations = p.quotaReservations[:0]
 	if p.consumesTokens(l) {
-		isLow := priority == message.Low && p.client.keepsHeadroom.Load()
-		acquired, decision = p.reserveFromAllLimits(ctx, periods, n, isLow)
+		acquired, decision = p.reserveFromAllLimits(ctx, periods, n, priority == message.Low)
 	}
 	if l.ShadowMode {
 		stats.countDecisions(ReasonNone, n)

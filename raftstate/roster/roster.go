@@ -45,7 +45,9 @@ type Status struct {
 // cluster already has that version.
 func (s *Status) UpgradeTarget() (target compat.Version) {
 	for _, m := range s.Members {
-		if r := m.FormatVersions; r.Contains(s.FormatVersion) && r.Newest > s.FormatVersion {
+		// After an interrupted finalization, a reachable member may support only the new version.
+		r := m.FormatVersions
+		if (m.Reachable || r.Contains(s.FormatVersion)) && r.Newest > s.FormatVersion {
 			target = max(target, r.Newest)
 		}
 	}

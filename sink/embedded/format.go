@@ -49,7 +49,7 @@ const (
 
 	keyPrefixDeferredBySubqueue = 'd'
 
-	// The indexes 'h' and 'k' are written only from format version 2 on.
+	// The indexes 'h' and 'k' lack the data that was stored at format version 1.
 	keyPrefixSenderIndex = 'h'
 	keyPrefixStopIndex   = 'k'
 )

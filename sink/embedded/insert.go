@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"forebay/sink"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -67,9 +66,7 @@ func (s *Store) insertOne(
 		samePayload := err != nil || original.Fingerprint == r.Fingerprint
 		r.MarkDuplicate(keyOwner, samePayload)
 	}
-	if s.cfg.Format.Current() >= compat.V2 {
-		r.TrackRecipients()
-	}
+	r.TrackRecipients()
 	if r.Status != message.Scheduled {
 		if err := w.markIfSuppressed(&r.Record); err != nil {
 			return sink.InsertResult{}, err

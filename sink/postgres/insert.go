@@ -13,7 +13,6 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"forebay/sink"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -216,9 +215,7 @@ func (s *Store) insertEntries(ctx context.Context, entries []*messageToInsert) (
 			for _, e := range entries {
 				// Assume that the row already exists, unless the insert shows that the row is new.
 				e.State, e.outcome = e.initialState, sink.InsertAlreadyStored
-				if s.cfg.Format.Current() >= compat.V2 {
-					e.TrackRecipients()
-				}
+				e.TrackRecipients()
 			}
 			if err := s.claimIdempotencyKeys(ctx, tx.Conn, entries); err != nil {
 				return err

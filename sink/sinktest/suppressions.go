@@ -71,7 +71,7 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 		t.Errorf("insert: got %+v, want a new message with the status suppressed", results[0])
 	}
 	checkStatus("new message", incoming, message.Suppressed)
-	checkStatus("new message with a suppressed CC address", withCC, message.Suppressed)
+	s.checkRecipientStatus(t, withCC, "ann@example.org", message.Suppressed)
 	checkStatus("new critical message", criticalRecord, message.Queued)
 	checkStatus("message to another address", unsuppressedEmail, message.Queued)
 
@@ -138,8 +138,8 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 	checkStatus("message to a recipient that no list can hold", messageToFreeTextID, message.Queued)
 }
 
-// testSuppressionOfAnyRecipient checks that a new suppression also stops the pending emails in
-// which the address is not the first recipient. At format version 1, it stops them for everyone.
+// testSuppressionOfAnyRecipient checks that a new suppression also applies to the pending emails in
+// which the address is not the first recipient. They still go to the other recipients.
 func (s *storeSuite) testSuppressionOfAnyRecipient(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	const first = "first@example.org"
@@ -172,12 +172,28 @@ func (s *storeSuite) testSuppressionOfAnyRecipient(t *testing.T) {
 	}
 	for want, records := range recordsByStatus {
 		for _, r := range records {
-			if got := s.get(t, r.Account, r.ID).Status; got != want {
-				t.Errorf("email to %v: got the status %v, want %v", r.Recipients(), got, want)
-			}
+			s.checkRecipientStatus(t, r, entry.Address, want)
 		}
 	}
-	s.checkOnMessageFinalCalls(t, 1, recordsByStatus[message.Suppressed]...)
+	s.checkOnMessageFinalCalls(t, 0, recordsByStatus[message.Suppressed]...)
+}
+
+// checkRecipientStatus checks that an email with several recipients is queued for all of them,
+// except that address has the status want. Unless that is Queued, address must be a recipient.
+func (s *storeSuite) checkRecipientStatus(t *testing.T, r message.Record, address string, want message.Status) {
+	t.Helper()
+	got, wantStatuses := map[string]message.Status{}, map[string]message.Status{}
+	stored := s.get(t, r.Account, r.ID)
+	for i, recipient := range stored.RecipientStates {
+		got[recipient.Address] = stored.RecipientStatus(i)
+	}
+	for _, recipient := range r.NormalizedRecipients() {
+		wantStatuses[recipient] = message.Queued
+	}
+	if want != message.Queued {
+		wantStatuses[address] = want
+	}
+	checkEqual(t, "statuses of the recipients", got, wantStatuses)
 }
 
 // testSuppressionOfAnySpelling checks that a new suppression stops the pending emails in which the
@@ -200,11 +216,10 @@ func (s *storeSuite) testSuppressionOfAnySpelling(t *testing.T) {
 		if err := s.store.UpdateSuppressions(t.Context(), list, 0); err != nil {
 			t.Fatal(err)
 		}
-		for _, r := range []message.Record{asTo, asCC} {
-			if got := s.get(t, r.Account, r.ID).Status; got != message.Suppressed {
-				t.Errorf("email to %v: got the status %v, want suppressed", r.Recipients(), got)
-			}
+		if got := s.get(t, asTo.Account, asTo.ID).Status; got != message.Suppressed {
+			t.Errorf("email to %s: got the status %v, want suppressed", address, got)
 		}
+		s.checkRecipientStatus(t, asCC, list[0].Address, message.Suppressed)
 	}
 }
 

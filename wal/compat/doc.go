@@ -5,8 +5,8 @@
 // One number, the format version, covers everything that one Forebay process writes and another
 // reads: the WAL, the embedded store, Raft commands and snapshots, the small files in the data
 // directory, backups, RPCs between nodes, and rows in PostgreSQL. A release that changes any of
-// them adds a version. A release can run at its own version and at that of the release before it
-// (Supported).
+// them adds a version. A release can run at its own version and at the newest version of the
+// release before it (Supported). The two are the same if the release changes no format.
 //
 // A cluster runs at one version, which is part of its Raft state. Installing a release does not
 // change that version, so the previous release can run next to the new one, and can be installed
@@ -19,8 +19,8 @@
 // finalized. Data without the field therefore keeps its encoding. The tag "since" names the version
 // that introduces the field:
 //
-//	Region string `since:"2" number:"1"`             // in message.Message or message.State
-//	Region string `since:"2" json:"region,omitzero"` // at any depth of a Raft command or snapshot
+//	Region string `since:"3" number:"1"`             // in message.Message or message.State
+//	Region string `since:"3" json:"region,omitzero"` // at any depth of a Raft command or snapshot
 //
 // Until then, the WAL and the stores refuse a message or a state that sets the field
 // (Tracker.CheckFields), and package raftstate refuses such a command. Both APIs turn the error,

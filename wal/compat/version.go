@@ -17,7 +17,7 @@ const (
 )
 
 // Supported returns the versions at which this binary can run.
-func Supported() Range { return Range{Oldest: V1, Newest: V2} }
+func Supported() Range { return Range{Oldest: V2, Newest: V2} }
 
 // ErrIncompatible is wrapped by every error that reports intact data, or another node, whose format
 // version this binary does not support.
@@ -48,7 +48,10 @@ func (r Range) Check(subject string, v Version) error {
 		return nil
 	}
 	advice := "install a newer release of Forebay"
-	if v < r.Oldest {
+	if v == V1 {
+		advice = "install release 0.3.0 on all nodes and start them, run `forebay upgrade " +
+			"finalize`, and then upgrade one release at a time"
+	} else if v < r.Oldest {
 		advice = "upgrade one release at a time, and run `forebay upgrade finalize` after each"
 	}
 	return fmt.Errorf("%w: %s has version %d, but this release supports %s: %s",

@@ -24,9 +24,9 @@ func (r RecipientState) isPending() bool { return r.Status.IsPending() }
 // storedBytesPerRecipient is the space for a RecipientState with an error, without the address.
 const storedBytesPerRecipient = 256
 
-// TrackRecipients sets the RecipientStates of a new email that has several recipients. The stores
-// call it once format version 2 is in use. An email that was stored earlier goes to all of its
-// recipients or to none, and counts once in the usage.
+// TrackRecipients sets the RecipientStates of a new email that has several recipients. An email
+// that was stored at format version 1 has none: it goes to all of its recipients or to none, and
+// counts once in the usage.
 func (r *Record) TrackRecipients() {
 	if r.Test || r.RecipientCount() == 1 || r.RecipientStates != nil {
 		return

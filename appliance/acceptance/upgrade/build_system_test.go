@@ -22,10 +22,13 @@ import (
 // build is a forebay binary. The exported fields are the output of `forebay version`.
 type build struct {
 	name, path string
-	config     string       // its forebay.yaml; if empty, the nodes use the defaults
-	Version    string       `json:"version"`
-	Commit     string       `json:"commit"`
-	Formats    compat.Range `json:"format_versions"`
+	config     string // its forebay.yaml; if empty, the nodes use the defaults
+	// initialFormat, if set, is the format version of the clusters that start with this build.
+	initialFormat compat.Version
+
+	Version string       `json:"version"`
+	Commit  string       `json:"commit"`
+	Formats compat.Range `json:"format_versions"`
 }
 
 func describeBuild(t *testing.T, name, path string) *build {
@@ -50,6 +53,14 @@ func lastRelease(t *testing.T) *build {
 	path, err := outputOf("../../../packaging/scripts/build-last-release.sh", "binary")
 	must(t, "build the last release", err)
 	return describeBuild(t, "the last release", path)
+}
+
+// release030 is the release that bridges format versions 1 and 2.
+func release030(t *testing.T) *build {
+	t.Helper()
+	path, err := outputOf("../../../packaging/scripts/build-last-release.sh", "binary", "0.3.0")
+	must(t, "build release 0.3.0", err)
+	return describeBuild(t, "release 0.3.0", path)
 }
 
 func nextRelease(t *testing.T) *build {

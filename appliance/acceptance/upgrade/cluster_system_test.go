@@ -151,6 +151,10 @@ func startCluster(t *testing.T, b *build, size int) *cluster {
 		}
 		n := &node{Process: p, t: t, id: uint16(i + 1), admin: p.Admin(), configFile: configFile}
 		n.install(b)
+		if b.initialFormat != 0 {
+			must(t, "create the data directory", os.MkdirAll(n.DataDir, 0o700))
+			must(t, "set the format version", compat.WriteVersion(n.DataDir, b.initialFormat))
+		}
 		c.nodes = append(c.nodes, n)
 		t.Cleanup(func() {
 			n.admin.Close()

@@ -17,7 +17,6 @@ import (
 	clusteradmin "forebay/appliance/cluster"
 	"forebay/appliance/delivery"
 	"forebay/httpapi/admin"
-	"forebay/wal/compat"
 )
 
 const (
@@ -30,8 +29,6 @@ const (
 // accepted. The account "clinic" has sent some of those, and is suspended while the others wait.
 type format2 struct {
 	*providerWorkload
-	// isNew is false if the older release already has format version 2.
-	isNew bool
 
 	sent, waiting struct{ sms, whatsApp, newsletter *entry }
 	// These wait too. The first goes to the recipient of sent.sms, and the second to that of both
@@ -53,7 +50,7 @@ type scheduledEmail struct {
 // prepareFormat2 must be called while the older release runs.
 func prepareFormat2(p *providerWorkload) *format2 {
 	p.t.Helper()
-	f := &format2{providerWorkload: p, isNew: p.nodes[0].formatOnDisk() < compat.V2}
+	f := &format2{providerWorkload: p}
 	f.addAccount("clinic", f.callbacks.URL+"/clinic", "mail", "sms", "wa")
 	f.sent.sms, f.sent.whatsApp = f.send("clinic", "http", nil), f.send("clinic", "whatsapp", nil)
 	f.sent.newsletter = f.send("clinic", "email", fields{"unsubscribe": true})
@@ -93,25 +90,6 @@ func (f *format2) forceBreakers(action string, providers ...string) {
 		})
 	}
 	f.waitForReplication()
-}
-
-// checkUnused must be called when all nodes run the newer release, before the finalization.
-func (f *format2) checkUnused() {
-	f.t.Helper()
-	if !f.isNew {
-		return
-	}
-	f.nodes[0].mustFail("upgrade finalize", "account", "create", customer, "--plan", "test")
-	_, text := f.call("reminders", "PUT", "/v1/suppressions/"+f.newPhoneNumber(), `{"scope":"sms"}`)
-	wantText(f.t, text, finalizeCommand)
-	_, text = f.call("reminders", "POST", "/v1/messages",
-		fmt.Sprintf(`{"channel":"whatsapp","to":%q,"body":"b"}`, whatsAppUserID))
-	wantText(f.t, text, `"status":422`, "upgrade")
-	for _, e := range f.entries {
-		if requests := f.vendor.requestsFor(e.text); len(requests) > 0 && requests[0].reportURL != "" {
-			f.t.Fatalf("a report was requested for %+v", *e)
-		}
-	}
 }
 
 // use must be called after the finalization. It restarts no node.
@@ -207,7 +185,7 @@ func (f *format2) useWaitingMessages() {
 	f.waitFor(f.waiting.sms, "undelivered")
 	f.waitForCallback("clinic", "message.undelivered", f.waiting.sms.id)
 
-	// Meta's error 1 has an unknown cause, which format version 1 does not retry.
+	// Meta's error 1 has an unknown cause, so it is retried.
 	e := f.waiting.whatsApp
 	f.waitFor(e, "sent")
 	f.report(e, "failed", 1)

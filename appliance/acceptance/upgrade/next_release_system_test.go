@@ -153,13 +153,13 @@ func (n *node) checkCannotFinalize(member *node, reason string) {
 	n.mustFail(fmt.Sprintf("node %d %s", member.id, reason), "upgrade", "finalize", "--yes")
 }
 
-// checkDataRejects checks that the older build rejects the node's data directory and a backup of
-// that directory, and changes nothing. It leaves the node stopped, with the older build installed.
-func (n *node) checkDataRejects(older *build) {
+// checkDataRejects checks that a build rejects the node's data directory and a backup of that
+// directory, and changes nothing. It leaves the node stopped, with that build installed.
+func (n *node) checkDataRejects(b *build) {
 	n.t.Helper()
 	backup := filepath.Join(n.t.TempDir(), "backup")
 	n.mustRun("backup", backup)
-	n.install(older)
+	n.install(b)
 	n.mustFail(incompatible, "upgrade", "check")
 	n.stop()
 	before := n.checksumFiles()
@@ -167,7 +167,7 @@ func (n *node) checkDataRejects(older *build) {
 	n.mustFail(incompatible, "serve")
 	n.mustFail(incompatible, "restore", "--yes", backup)
 	if after := n.checksumFiles(); after != before {
-		n.t.Fatalf("%s changed the data directory from\n%s\nto\n%s", older.name, before, after)
+		n.t.Fatalf("%s changed the data directory from\n%s\nto\n%s", b.name, before, after)
 	}
 }
 

@@ -15,7 +15,7 @@ import (
 )
 
 // TestUpgradeFromLastRelease upgrades under load, rolls back, upgrades again, finalizes, and uses
-// the features that had to wait for that.
+// the providers' features on what the older release has left.
 func TestUpgradeFromLastRelease(t *testing.T) {
 	t.Parallel()
 	older, newer := lastRelease(t), currentSource(t)
@@ -28,7 +28,6 @@ func TestUpgradeFromLastRelease(t *testing.T) {
 	forEachDeployment(t, older, func(w *workload) {
 		f := prepareFormat2(newProviderWorkload(w))
 		w.rollOut(newer)
-		f.checkUnused()
 		w.rollOut(older)
 		w.rollOut(newer)
 		w.finalize(f.use)

@@ -93,7 +93,7 @@ func (a *app) runUpgradeChecks(ctx context.Context) []upgradeCheck {
 		secretsErr := config.JoinProblems(c.ReadSecrets(sources), permissionErr)
 		unknowns = append(unknowns, service.unknowns...)
 		configuration = checkConfiguration(c, sources, secretsErr, unknowns)
-		data, database = checkDataDir(c.DataDir), checkDatabase(ctx, c)
+		data, database = checkDataDir(c), checkDatabase(ctx, c)
 		cluster, members = a.checkRunningNode(ctx, c, service)
 	}
 	return []upgradeCheck{
@@ -121,8 +121,13 @@ func checkConfiguration(
 	return checkOK.withDetail("%s", strings.Join(sources.Files, ", "))
 }
 
-func checkDataDir(dir string) checkOutcome {
-	switch version, err := recovery.CheckFormat(dir); {
+func checkDataDir(c config.Config) checkOutcome {
+	dir := c.DataDir
+	version, err := recovery.CheckFormat(dir)
+	if err == nil {
+		err = recovery.CheckNoStoreLeftBehind(c)
+	}
+	switch {
 	case errors.Is(err, fs.ErrPermission):
 		return checkFailed.withDetail("%v; run this command as root or as the service user", err)
 	case err != nil:
