@@ -108,6 +108,13 @@ linters:
           allow:
             - forebay/appliance/testenv # for test-support packages; see test-code
 
+        ground-floor:
+          list-mode: lax
+          files: ["!$test", "${config-path}/wal/**"]
+          deny:
+            - {pkg: forebay/, desc: "everything else builds on wal, so wal imports nothing outside itself"}
+          allow:
+            - forebay/wal
         shared-types:
           list-mode: lax
           files:

@@ -9,7 +9,6 @@ import (
 	"github.com/dgraph-io/badger/v4/options"
 	"github.com/prometheus/client_golang/prometheus"
 
-	"forebay/raftstate/failover"
 	"forebay/wal/badgerfile"
 	"forebay/wal/compat"
 	"forebay/wal/message"
@@ -29,7 +28,7 @@ type Config struct {
 	// most about a seventh of MemTableSize; see MaxRecordSize.
 	MemTableSize int64
 	// CommitTimeout is how long a commit may take before its callers get message.ErrCommitTimeout.
-	// The default is failover.DiskTimeout.
+	// The default is 4 seconds.
 	CommitTimeout time.Duration
 
 	// Format decides which fields may be written; nil means compat.NewTracker(compat.Supported()).
@@ -89,7 +88,7 @@ func (c Config) withDefaults() Config {
 	c.MaxDiskBytes = cmp.Or(c.MaxDiskBytes, 10<<30)
 	c.MemTableSize = cmp.Or(c.MemTableSize, defaultMemTableSize)
 	c.IdempotencyTTL = cmp.Or(c.IdempotencyTTL, 24*time.Hour)
-	c.CommitTimeout = cmp.Or(c.CommitTimeout, failover.DiskTimeout)
+	c.CommitTimeout = cmp.Or(c.CommitTimeout, 4*time.Second)
 	c.MinFreeDiskBytes = max(c.MinFreeDiskBytes, message.Size(c.diskReserveBytes()))
 	c.Format = cmp.Or(c.Format, compat.NewTracker(compat.Supported()))
 	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
