@@ -44,8 +44,8 @@
 // normally the caller's own. For a batch of messages, it is the goroutine that runs their
 // callbacks. Submit and the Append methods fill the same batches.
 //
-// If other nodes may hold an idempotency key (see SetRemoteIdempotencyLookup), the waiting
-// goroutine asks those nodes before passing the request to the writer. Messages are thus batched
+// If an idempotency key may have been used outside this WAL, the waiting goroutine calls the
+// RemoteIdempotencyLookup before passing the request to the writer. Messages are thus batched
 // only in the request queue, and each batch needs only one remote lookup. Messages without a key go
 // into separate batches and never wait for a lookup, unless they arrive in one call with messages
 // that have keys. Do not give each caller its own lookup: a burst of retries then overloads the

@@ -14,14 +14,13 @@ import (
 )
 
 // idempotencyReservations tracks the idempotency keys of messages that are not yet durable. It also
-// asks other nodes whether they already know those keys. Once a message is written, its key is
-// saved as an idempotencyRecord in the WAL's Badger database.
+// passes those keys to the RemoteIdempotencyLookup. Once a message is written, its key is saved
+// as an idempotencyRecord in the WAL's Badger database.
 type idempotencyReservations struct {
 	mu    sync.Mutex // guards byKey
 	byKey map[accountAndKey]*keyReservation
 
-	// remoteLookup queries other nodes for keys; see SetRemoteIdempotencyLookup. It may be nil.
-	remoteLookup func([]message.IdempotencyKey) []message.Receipt
+	remoteLookup RemoteIdempotencyLookup // may be nil
 	// remoteLookupSlots is a semaphore that limits how many batches use remoteLookup at once. A
 	// batch holds a slot from the start of its lookup until the batch has been committed.
 	remoteLookupSlots chan struct{}
@@ -93,15 +92,16 @@ func (k *idempotencyReservations) find(key message.IdempotencyKey) *keyReservati
 	return k.byKey[accountAndKey{key.Account, key.Value}]
 }
 
-// SetRemoteIdempotencyLookup sets the function that looks up idempotency keys on other nodes. The
-// lookup detects a message that the client has already sent to another node. Before the WAL writes
-// a batch, it calls lookup once with all of the batch's idempotency keys.
-// SetRemoteIdempotencyLookup must be called before the first append.
+// RemoteIdempotencyLookup finds idempotency keys that were used outside this WAL. Where it looks
+// and how long it waits is up to the implementation, which must enforce its own timeout.
 //
-// lookup must enforce its own timeout. It returns one receipt per key, or no receipts if no node
-// responded. If a receipt has IsIdempotentReplay or Err set, the message is not written, and the
-// append returns that receipt.
-func (l *Log) SetRemoteIdempotencyLookup(lookup func([]message.IdempotencyKey) []message.Receipt) {
+// It returns one receipt per key, or none if it has no answer. If a receipt has IsIdempotentReplay
+// or Err set, the message is not written, and the append returns that receipt.
+type RemoteIdempotencyLookup = func([]message.IdempotencyKey) []message.Receipt
+
+// SetRemoteIdempotencyLookup makes the WAL call lookup once before it writes a batch, with all of
+// the batch's idempotency keys. It must be called before the first append.
+func (l *Log) SetRemoteIdempotencyLookup(lookup RemoteIdempotencyLookup) {
 	// Allow slightly more concurrent lookups than there are CPUs, because a lookup uses no CPU
 	// while it waits for the network or the disk.
 	maxConcurrent := runtime.GOMAXPROCS(0) + 2
@@ -109,16 +109,16 @@ func (l *Log) SetRemoteIdempotencyLookup(lookup func([]message.IdempotencyKey) [
 	l.queue.idempotencyReservations.remoteLookupSlots = make(chan struct{}, maxConcurrent)
 }
 
-// needsRemoteLookup reports whether o's idempotency key must be looked up on other nodes before o
-// is written.
+// needsRemoteLookup reports whether o's idempotency key must go to remoteLookup before o is
+// written.
 func (k *idempotencyReservations) needsRemoteLookup(o *op) bool {
 	return k.remoteLookup != nil && o.reservation != nil
 }
 
-// lookupOnOtherNodes asks the other nodes whether the idempotency keys of ops are already in use.
-// If an op's key is in use, the op is either marked as a repeat of the earlier message or given the
-// error that the other node reported.
-func (k *idempotencyReservations) lookupOnOtherNodes(ops []op) (err error) {
+// applyRemoteLookup asks remoteLookup whether the idempotency keys of ops are already in use. If an
+// op's key is in use, the op is either marked as a repeat of the earlier message or given the error
+// that the lookup reported.
+func (k *idempotencyReservations) applyRemoteLookup(ops []op) (err error) {
 	defer func() { // A panic must fail only these ops, not crash the process.
 		if v := recover(); v != nil {
 			err = fmt.Errorf("look up idempotency keys: panic: %v\n%s", v, debug.Stack())

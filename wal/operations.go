@@ -49,13 +49,13 @@ type op struct {
 	// AppendOrdered.
 	followsPrevious bool
 
-	// The remaining fields hold the op's results. They are set by the writer, or by the lookup of
-	// the idempotency key on other nodes.
+	// The remaining fields hold the op's results. They are set by the writer, or from the answer of
+	// the RemoteIdempotencyLookup.
 	//
 	// isIdempotentReplay means that an earlier message has the same idempotency key. The fields id
 	// and acceptedAt then describe that earlier message.
 	isIdempotentReplay bool
-	isUnreplicated     bool  // the earlier message is on another node, and has no replica
+	isUnreplicated     bool  // the earlier message is not in this WAL, and has no replica
 	err                error // why the op was not written
 }
 
@@ -82,8 +82,8 @@ func (o *op) receipt() message.Receipt {
 // If the account used the same IdempotencyKey within Limits.IdempotencyTTL, nothing is written.
 // Append then returns the earlier message's receipt if the fingerprints match, and
 // ErrIdempotencyMismatch if they differ. While the earlier message is still being written, the
-// error is ErrIdempotencyInProgress. The earlier message may also be on another node; see
-// SetRemoteIdempotencyLookup.
+// error is ErrIdempotencyInProgress. The earlier message may also be outside this WAL; see
+// RemoteIdempotencyLookup.
 //
 // Other errors are ErrWALFull, ErrDiskStalled, ErrTooLarge, ErrFailed, ErrClosed and
 // compat.ErrNotFinalized. If ctx is done first, or the commit times out (ErrCommitTimeout), the

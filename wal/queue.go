@@ -17,7 +17,7 @@ type writeRequest struct {
 	err           error
 	done          chan struct{} // closed when the request has finished
 
-	needsIdempotencyLookup bool // look up the idempotency keys on other nodes before queuing
+	needsIdempotencyLookup bool // run the RemoteIdempotencyLookup before queuing
 	hasCriticalPriority    bool // the messages have critical priority; see promoteCriticalRequest
 	payloadBytes           int  // total payload size of a batch of appends
 }
@@ -68,7 +68,7 @@ var requestPool = sync.Pool{New: func() any { return new(writeRequest) }}
 //
 // All messages are collected into batches. Batching adds no delay, because a message joins
 // a batch only if the batch has to wait anyway. A batch may be waiting for the writer, or for its
-// turn to look up idempotency keys on other nodes.
+// turn to run the RemoteIdempotencyLookup.
 type requestQueue struct {
 	idempotencyReservations idempotencyReservations
 	wake                    chan struct{}  // wakes the writer; buffered with capacity 1
@@ -91,11 +91,10 @@ func (q *requestQueue) submit(ctx context.Context, r *writeRequest, stalled <-ch
 	return r.wait(ctx, stalled)
 }
 
-// enqueue looks up r's idempotency keys on other nodes, if necessary, and then queues r for the
-// writer.
+// enqueue runs the RemoteIdempotencyLookup, if r needs it, and then queues r for the writer.
 func (q *requestQueue) enqueue(r *writeRequest, stalled <-chan struct{}) error {
 	if r.needsIdempotencyLookup {
-		if err := q.idempotencyReservations.lookupOnOtherNodes(r.ops); err != nil {
+		if err := q.idempotencyReservations.applyRemoteLookup(r.ops); err != nil {
 			return err
 		}
 	}
@@ -183,7 +182,7 @@ func (q *requestQueue) openBatchLocked(needsKeyLookup, isCritical bool, stalled 
 
 // runCallbacks waits until the messages in req have been written. It then passes each message's
 // receipt to that message's callback. Each req gets its own goroutine for runCallbacks, so that the
-// writer never waits for a callback or for an idempotency key lookup on another node.
+// writer never waits for a callback or for the RemoteIdempotencyLookup.
 func (q *requestQueue) runCallbacks(req *writeRequest, stalled <-chan struct{}) {
 	var err error
 	if req.needsIdempotencyLookup {

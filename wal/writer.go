@@ -217,7 +217,7 @@ const defaultIdempotencyKeyGracePeriod = time.Hour
 // claimIdempotencyKey tries to claim the idempotency key of the append operation o, and reports
 // whether the operation's message should be written. If not, the operation already has its result:
 // either an error, or the receipt of an earlier message with the same key. The earlier message may
-// be in this node's WAL or on another node.
+// be in this WAL or outside it.
 func (w *writer) claimIdempotencyKey(b *batch, o *op) bool {
 	if o.isIdempotentReplay || o.err != nil {
 		return false
