@@ -14,7 +14,7 @@ import (
 // format verb written as %. The value names a test that runs the command in the situation in which
 // it is recommended.
 var testsBySuggestedCommand = map[string]map[string]string{
-	"appliance/config": {"backup --force FILE": "TestRestoredWALContinuesAfterLastStoredSequenceNumber", "token create NAME": "TestTokenFileAuthenticatesToRemoteServer"},
+	"appliance/config": {"token create NAME": "TestTokenFileAuthenticatesToRemoteServer"},
 	"appliance/cmd/forebay": {
 		"verify --write-off":  "TestDatabaseOutageProcedure",
 		"cluster remove NODE": "TestLostQuorumProcedure",

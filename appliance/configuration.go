@@ -5,6 +5,7 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/appliance/delivery"
+	"forebay/appliance/recovery"
 	"forebay/appliance/reload"
 	"forebay/raftstate/peernet"
 	"forebay/sink/postgres"
@@ -100,6 +101,7 @@ func CheckConfig(c config.Config, s config.ValueSources) error {
 		}
 		addProblem(key, true, postgres.CheckURL(c.Database.URL.Reveal()))
 	}
+	addProblem("cluster.listen", false, recovery.CheckClusterHasDatabase(c))
 	if t := c.Cluster.TLSFiles; t != (peernet.TLSFiles{}) {
 		// A bad cluster certificate prevents startup. If this node started anyway, it could not
 		// reach the other nodes to coordinate rate limits, and an account might exceed its plan's

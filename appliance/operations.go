@@ -19,6 +19,7 @@ import (
 	"forebay/raftstate/roster"
 	"forebay/raftstate/secret"
 	"forebay/sink/dispatch"
+	"forebay/sink/postgres"
 	"forebay/web"
 )
 
@@ -45,12 +46,11 @@ func (a *Appliance) operations() []admin.Operation {
 		a.transferAPI().Operations(),
 		a.tracker.Operations(a.api.CountResentMessage),
 		a.eraser.Operations(),
-		recovery.Review{NodesShareStore: !a.cfg.UsesEmbeddedStore(), Store: a.storeWithForwarding,
-			Cluster: a.cluster, Verifier: a.verifier}.Operations(),
+		recovery.Review{Store: a.storeWithForwarding, Cluster: a.cluster,
+			Verifier: a.verifier}.Operations(),
 		a.deliveryAPI().Operations(),
 		a.limiter.Operations(a.api.RateLimitStats),
-		monitor.Accounts{SharedStore: !a.cfg.UsesEmbeddedStore(),
-			Source: accountSource{a}}.Operations(),
+		monitor.Accounts{Source: accountSource{a}}.Operations(),
 		a.reloader.Operations(),
 		recovery.Operations(a.dataDir, a.verifier, a.options.Version),
 		admin.BuiltinOperations(a.auditLog),
@@ -60,11 +60,17 @@ func (a *Appliance) operations() []admin.Operation {
 
 func (a *Appliance) clusterAPI() cluster.Admin {
 	return cluster.Admin{
-		RaftNode:  a.cluster,
-		Settings:  a.reloader,
-		Status:    func() roster.Status { return a.monitor.Status().Raft },
-		Validator: a.router,
+		RaftNode:      a.cluster,
+		Settings:      a.reloader,
+		Status:        func() roster.Status { return a.monitor.Status().Raft },
+		Validator:     a.router,
+		IsMovingStore: a.isMovingStore,
 	}
+}
+
+func (a *Appliance) isMovingStore() bool {
+	database, ok := a.store.(*postgres.Store)
+	return ok && database.HasImportSource()
 }
 
 func (a *Appliance) transferAPI() transfer.Admin {

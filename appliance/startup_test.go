@@ -109,7 +109,7 @@ func TestFallbackNeverRemovesProtection(t *testing.T) {
 		database = "database: {url: 'postgres://u:p@db/d'}"
 		relay    = "providers: {a: {channel: email, host: 10.0.0.1, from: a@example.org"
 		gateway  = "providers:\n a:\n  channel: http\n  url: https://a.example/x\n  body: '{}"
-		cluster  = "cluster: {listen: '127.0.0.1:7000'"
+		cluster  = database + "\ncluster: {listen: '127.0.0.1:7000'"
 		anyKey   = "security settings"
 	)
 	// wantKey is what the refusal names. It is empty if the node must fall back.

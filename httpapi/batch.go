@@ -542,7 +542,7 @@ func (b *batchRequest) appendReceipt(r *message.Receipt) {
 	if r.IsIdempotentReplay {
 		b.responseBuf = append(b.responseBuf, `,"replayed":true`...)
 	}
-	if r.Unreplicated || b.intake.cfg.Unreplicated {
+	if r.Unreplicated {
 		b.responseBuf = append(b.responseBuf, `,"replicas":1`...)
 	}
 	b.responseBuf = append(b.responseBuf, "}\n"...)

@@ -83,16 +83,8 @@ func (in *submissionHandler) bulkResend(req *apiRequest) (err error) {
 		return p
 	}
 	hasMore, err := b.resendPages()
-	switch {
-	// Report the progress and ignore err. If the error persists, the client's next request gets it.
-	case b.resentCount > 0:
-	case errors.Is(err, ErrNodeUnreachable):
-		return &problem.Problem{
-			Code: problem.Unavailable, RetryAfter: 5 * time.Second, Cause: err,
-			Detail: "Some of the endpoint's messages may be on a node that is currently " +
-				"unreachable. Retry the request later.",
-		}
-	case err != nil:
+	// After any progress, err is ignored. If it persists, the client's next request gets it.
+	if err != nil && b.resentCount == 0 {
 		return err
 	}
 	resp := BulkResendResponse{Resent: b.resentCount, HasMore: hasMore}
@@ -156,10 +148,6 @@ func (b *bulkResend) resendPages() (hasMore bool, _ error) {
 		page, err := b.in.cfg.Messages.List(b.req.r.Context(), b.query)
 		if err != nil {
 			return true, fmt.Errorf("list messages: %w", err)
-		}
-		// The cursor must not skip messages on unreachable nodes.
-		if len(page.UnreachableNodes) > 0 {
-			return true, fmt.Errorf("nodes %v: %w", page.UnreachableNodes, ErrNodeUnreachable)
 		}
 		if err = b.resendRecords(slices.DeleteFunc(page.Records, b.excludesMessage)); err != nil {
 			return true, err

@@ -24,9 +24,6 @@ type Config struct {
 
 	NoEventLoop bool   // disables the fast path, so that net/http serves all requests
 	SpillDir    string // directory for request bodies and batch results that spill to disk
-	// Unreplicated makes the API report a single replica for every accepted message, whatever the
-	// message's receipt says.
-	Unreplicated bool
 
 	WAL       WAL
 	Messages  MessageService
@@ -121,7 +118,7 @@ type Limits struct {
 // the methods return that error.
 //
 // If a message has an idempotency key, the key is also looked up on the other nodes. Concurrent
-// appends share a lookup, which takes up to 50 ms, or one second if the nodes do not share a store.
+// appends share a lookup, which takes up to 50 ms.
 type WAL interface {
 	// CheckAccepting returns the error with which every append is currently rejected, or nil.
 	CheckAccepting() error
@@ -169,8 +166,7 @@ type MessageService interface {
 	GetRecordForResend(ctx context.Context, account string, id message.ID) (message.Record, error)
 	// ResendHistories returns one history for each of the given records, which belong to account. A
 	// history covers the record's whole message.ResendGroup (an original message and all its
-	// resends) on all nodes. The error is ErrNodeUnreachable if a node that may hold part of a
-	// history does not respond.
+	// resends) on all nodes.
 	ResendHistories(
 		ctx context.Context, account string, records []message.Record,
 	) ([]message.ResendHistory, error)

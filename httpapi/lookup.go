@@ -116,17 +116,11 @@ type Page[T any] struct {
 	Data       []T    `json:"data"`
 	HasMore    bool   `json:"has_more"`
 	NextCursor string `json:"next_cursor,omitzero"` // set if HasMore is true
-	// UnreachableNodes lists the nodes that did not respond. Their messages are missing from the
-	// page.
-	UnreachableNodes []uint16 `json:"unreachable_nodes,omitzero"`
 }
 
 // NewPage converts a page of message records to a response, using view to render each record.
 func NewPage[T any](page message.Page, view func(*message.Record) T) Page[T] {
-	result := Page[T]{
-		Data:             make([]T, 0, len(page.Records)),
-		UnreachableNodes: page.UnreachableNodes,
-	}
+	result := Page[T]{Data: make([]T, 0, len(page.Records))}
 	for i := range page.Records {
 		result.Data = append(result.Data, view(&page.Records[i]))
 	}

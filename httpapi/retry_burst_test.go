@@ -82,6 +82,6 @@ func checkBurstOfRetries(t *testing.T, retry func(f *fixture, key string) (respo
 		})
 	}
 	eventually(t, "the WAL has reserved all keys", func() bool {
-		return !slices.Contains(log.CheckIdempotencyKeyConflicts(keys, false), message.Receipt{})
+		return !slices.Contains(log.CheckIdempotencyKeyConflicts(keys), message.Receipt{})
 	})
 }

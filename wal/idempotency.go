@@ -151,26 +151,14 @@ func (k *idempotencyReservations) applyRemoteLookup(ops []op) (err error) {
 //   - If a message with the key is still being appended, the receipt's error is
 //     ErrIdempotencyInProgress.
 //   - Otherwise the receipt is zero, which means that the other node may write its message.
-//
-// If yieldReservations is true, the other node takes precedence over a local append that has not
-// yet reached the WAL's writer. The local append fails with ErrIdempotencyInProgress, and the other
-// node gets a zero receipt.
-func (l *Log) CheckIdempotencyKeyConflicts(
-	keys []message.IdempotencyKey, yieldReservations bool,
-) []message.Receipt {
+func (l *Log) CheckIdempotencyKeyConflicts(keys []message.IdempotencyKey) []message.Receipt {
 	receipts := make([]message.Receipt, len(keys))
 	// Check the in-memory key reservations first and the Badger database second. An append writes
 	// its key to Badger before releasing its reservation, so one of the two checks always finds the
 	// key of a concurrent append.
 	for i, key := range keys {
 		r := l.queue.idempotencyReservations.find(key)
-		if r == nil {
-			continue
-		}
-		if yieldReservations {
-			r.state.CompareAndSwap(reservationStatePending, reservationStateSuperseded)
-		}
-		if r.state.Load() != reservationStateSuperseded {
+		if r != nil {
 			receipts[i].Err = message.ErrIdempotencyInProgress
 		}
 	}

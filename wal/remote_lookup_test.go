@@ -96,8 +96,8 @@ func TestAllAppendMethodsShareOneRemoteIdempotencyLookup(t *testing.T) {
 			go call()
 			synctest.Wait()
 		}
-		for _, m := range keyed(1, 5) { // another node takes these keys
-			l.CheckIdempotencyKeyConflicts([]message.IdempotencyKey{m.ScopedIdempotencyKey()}, true)
+		for _, m := range keyed(1, 5) { // as if concurrent appends held these keys
+			l.queue.idempotencyReservations.find(m.ScopedIdempotencyKey()).state.Store(reservationStateSuperseded)
 		}
 		release()
 		synctest.Wait()
@@ -143,32 +143,22 @@ func TestMessageIsNotWrittenIfRemoteIdempotencyLookupConflictsOrPanics(t *testin
 	})
 }
 
-// TestAppendInProgressReservesIdempotencyKey checks that an append in progress prevents another
-// node from using the same idempotency key. The exception is a call to CheckIdempotencyKeyConflicts
-// with yieldReservations set to true: the other node then gets the key, and the local append must
-// fail.
+// TestAppendInProgressReservesIdempotencyKey checks that another node is told about an append in
+// progress.
 func TestAppendInProgressReservesIdempotencyKey(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := mustOpen(t, testConfig(t))
 		lookupStarted, release := blockRemoteLookups(t, l)
-		winner := submitAsync(l, messageWithIdempotencyKey(1))
+		pending := submitAsync(l, messageWithIdempotencyKey(1))
 		<-lookupStarted
-		loserReceipt := submitAsync(l, messageWithIdempotencyKey(2))
-		<-lookupStarted
-		if r := l.CheckIdempotencyKeyConflicts([]message.IdempotencyKey{messageWithIdempotencyKey(1).ScopedIdempotencyKey()}, false)[0]; !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
-			t.Errorf("without yield: got %+v, want ErrIdempotencyInProgress", r)
-		}
-		if r := l.CheckIdempotencyKeyConflicts([]message.IdempotencyKey{messageWithIdempotencyKey(2).ScopedIdempotencyKey()}, true)[0]; r != (message.Receipt{}) {
-			t.Errorf("with yield: got %+v, want a zero receipt", r)
+		if r := l.CheckIdempotencyKeyConflicts([]message.IdempotencyKey{messageWithIdempotencyKey(1).ScopedIdempotencyKey()})[0]; !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
+			t.Errorf("before the commit: got %+v, want ErrIdempotencyInProgress", r)
 		}
 		release()
-		winnerReceipt := <-winner
-		if r := <-loserReceipt; !errors.Is(r.Err, message.ErrIdempotencyInProgress) || l.QueuedCount() != 1 {
-			t.Errorf("the append that yielded: got %+v, and %d queued messages", r, l.QueuedCount())
-		}
-		if r := l.CheckIdempotencyKeyConflicts([]message.IdempotencyKey{messageWithIdempotencyKey(1).ScopedIdempotencyKey()}, true)[0]; !r.IsIdempotentReplay || r.ID != winnerReceipt.ID {
-			t.Errorf("after the commit: got %+v, want a replay of %+v", r, winnerReceipt)
+		receipt := <-pending
+		if r := l.CheckIdempotencyKeyConflicts([]message.IdempotencyKey{messageWithIdempotencyKey(1).ScopedIdempotencyKey()})[0]; !r.IsIdempotentReplay || r.ID != receipt.ID {
+			t.Errorf("after the commit: got %+v, want a replay of %+v", r, receipt)
 		}
 	})
 }
@@ -222,7 +212,7 @@ func TestIdempotentReplayWaitsForDiskSync(t *testing.T) {
 		if r, found := l.LookupIdempotencyKey(key); !found || !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
 			t.Errorf("LookupIdempotencyKey: got %+v, %v; want ErrIdempotencyInProgress", r, found)
 		}
-		if r := l.CheckIdempotencyKeyConflicts([]message.IdempotencyKey{key}, true)[0]; !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
+		if r := l.CheckIdempotencyKeyConflicts([]message.IdempotencyKey{key})[0]; !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
 			t.Errorf("CheckKeyConflicts: got %+v, want ErrIdempotencyInProgress", r)
 		}
 		close(unblock)

@@ -39,7 +39,7 @@ import (
 func TestAccountSuspensionCancellationAndDeletion(t *testing.T) {
 	t.Parallel()
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		c := appliancetest.StartCluster(t, 3, append(options, appliancetest.WithWebhooks)...)
+		c := startNodes(t, 3, append(options, appliancetest.WithWebhooks)...)
 		webhooks := appliancetest.NewWebhookReceiver(t)
 		webhooks.FailNext("/held", 1<<30)
 		operator, ctx := c.Nodes[2].Admin, t.Context()

@@ -133,7 +133,7 @@ func (f *resendFixture) checkResendOrder(wantEventIDs ...string) {
 func TestBulkResendSkipsEventsThatHaveArrivedOrAreBeingResent(t *testing.T) {
 	t.Parallel()
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		c := appliancetest.StartCluster(t, 3, append(options, appliancetest.WithWebhooks, withShortIdempotencyTTL, withLongBackoff)...)
+		c := startNodes(t, 3, append(options, appliancetest.WithWebhooks, withShortIdempotencyTTL, withLongBackoff)...)
 		one, two, three := c.Nodes[1], c.Nodes[2], c.Nodes[3]
 		f := newResendFixture(t, one)
 		toEndpoint := `{"endpoint":"` + f.endpointID + `"}`
@@ -186,7 +186,7 @@ func TestBulkResendSkipsEventsThatHaveArrivedOrAreBeingResent(t *testing.T) {
 func TestConcurrentBulkResendsSendEachEventOnce(t *testing.T) {
 	t.Parallel()
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		c := appliancetest.StartCluster(t, 3, append(options, appliancetest.WithWebhooks)...)
+		c := startNodes(t, 3, append(options, appliancetest.WithWebhooks)...)
 		f := newResendFixture(t, c.Nodes[1])
 		for range 5 {
 			f.submitEvent(c.Nodes[1])
@@ -203,25 +203,23 @@ func TestConcurrentBulkResendsSendEachEventOnce(t *testing.T) {
 	})
 }
 
-// A bulk resend must skip messages that have already been resent. Without a shared store, a resend
-// may be known only to the node that made it. A bulk resend must therefore fail while any node is
-// unreachable.
-func TestBulkResendWaitsForUnreachableNode(t *testing.T) {
+// A bulk resend must skip messages that have already been resent, even if the node that resent them
+// is down.
+func TestBulkResendSkipsResendOfUnreachableNode(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3, appliancetest.WithEmbeddedStore,
-			appliancetest.WithWebhooks, withShortIdempotencyTTL)
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, withShortIdempotencyTTL)
 		f := newResendFixture(t, c.Nodes[1])
 		f.submitEvent(c.Nodes[1])
 		f.waitForIdempotencyKeyExpiry()
+		failedID := f.listMessages()[0].ID
 		f.postEndpointAction("enable")
 		f.checkResendAll(c.Nodes[3], "first request", nil, 1)
 		f.waitForIdempotencyKeyExpiry()
 		c.Stop(3)
-		if status, text := f.node.Request("POST", "/v1/endpoints/"+f.endpointID+"/resend", `{"since":"2000-01-01T00:00:00Z"}`); status != 503 {
-			t.Errorf("got %d %s, want 503", status, text)
-		}
-		if resp, err := f.node.Admin.ResendMessages(t.Context(), tracking.ResendRequest{IDs: []message.ID{f.listMessages()[0].ID}}); err == nil {
-			t.Errorf("the operator's request returned %+v, want an error", resp)
+		f.checkResendAll(f.node, "without node 3", nil, 0)
+		resp, err := f.node.Admin.ResendMessages(t.Context(), tracking.ResendRequest{IDs: []message.ID{failedID}})
+		if err != nil || resp.ResentCount != 0 {
+			t.Errorf("the operator's request returned %+v, %v; want nothing resent", resp, err)
 		}
 		f.waitForIdempotencyKeyExpiry()
 		f.checkDeliveryCounts(1)

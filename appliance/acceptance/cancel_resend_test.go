@@ -252,9 +252,8 @@ func TestCancelByReferenceWorksWhileDatabaseIsDown(t *testing.T) {
 // messages on all nodes. If a node is unreachable, the response is marked incomplete, and that
 // node's messages can be canceled only after another node has taken over its queue.
 func TestCancelByClientRefReachesAllNodes(t *testing.T) {
-	t.Parallel()
-	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		c := appliancetest.StartCluster(t, 3, append(options, appliancetest.WithWebhooks)...)
+	runOnVirtualTime(t, func(t *testing.T) {
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
 		futureSendAt := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
 		scheduleMessage := func(n *appliancetest.Node, ref string) string {
 			return n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "client_ref": ref, "send_at": futureSendAt})
@@ -309,10 +308,6 @@ func TestCancelByClientRefReachesAllNodes(t *testing.T) {
 		// with its next heartbeat, and can then cancel the message.
 		c.Stop(lostNodeID)
 		time.Sleep(2 * failover.HeartbeatInterval)
-		if sharesStore := follower.StartupConfig().Database.URL != ""; sharesStore {
-			checkIncompleteCancel("stopped", 3)
-		} else {
-			checkIncompleteCancel("stopped", 2)
-		}
+		checkIncompleteCancel("stopped", 3)
 	})
 }

@@ -219,7 +219,7 @@ func checkOutputOfLimitsShowCommand(t *testing.T, nodes []operatorCLI, limit int
 func TestMembershipCommandsFailOnStandaloneNode(t *testing.T) {
 	t.Parallel()
 	o := operatorCLI{t, appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"))}
-	o.checkCommandFails("cluster add 2 127.0.0.1:7000", 1, "set cluster.listen")
+	o.checkCommandFails("cluster add 2 127.0.0.1:7000", 1, "set database.url_file and cluster.listen")
 	o.checkCommandFails("cluster remove 1 --yes", 1, "not a quorum")
 	o.checkCommandFails("cluster remove 2 --yes", 1, "node 2 is not a member")
 	o.checkCommandFails("cluster transfer", 1, "no other voter")

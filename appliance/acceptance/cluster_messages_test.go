@@ -2,7 +2,10 @@ package acceptance
 
 import (
 	"context"
+	"encoding/json"
+	"fmt"
 	"net/http"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -10,6 +13,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
+	"forebay/httpapi"
 	"forebay/wal/message"
 )
 
@@ -104,10 +108,8 @@ func wantNodeAcceptsMessage(t *testing.T, n *appliancetest.Node) {
 // It covers three cases: the messages are in the accepting node's WAL, the messages are in the
 // store, and that node is down.
 func TestClusterMessageLookupWorksOnAnyNode(t *testing.T) {
-	t.Parallel()
-	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		c := appliancetest.StartCluster(t, 3, options...)
-		sharesStore := c.Nodes[1].StartupConfig().Database.URL != ""
+	runOnVirtualTime(t, func(t *testing.T) {
+		c := appliancetest.StartCluster(t, 3)
 		ids := map[uint16]string{}
 		for nodeID, n := range c.Nodes {
 			status, a := n.Submit(`{"channel":"archive","body":"from anywhere"}`)
@@ -120,14 +122,10 @@ func TestClusterMessageLookupWorksOnAnyNode(t *testing.T) {
 			t.Helper()
 			for nodeID, n := range c.Nodes {
 				for ownerNodeID, id := range ids {
-					want := http.StatusOK
-					if c.Nodes[ownerNodeID] == nil && !sharesStore {
-						want = http.StatusServiceUnavailable
+					if status, a := n.Get("/v1/messages/" + id); status != http.StatusOK || a.ID != id {
+						t.Errorf("%s, on node %d, message of node %d: got %d %+v, want 200", when, nodeID, ownerNodeID, status, a)
 					}
-					if status, a := n.Get("/v1/messages/" + id); status != want || want == http.StatusOK && a.ID != id {
-						t.Errorf("%s, on node %d, message of node %d: got %d %+v, want %d", when, nodeID, ownerNodeID, status, a, want)
-					}
-					if _, err := n.Admin.Message(t.Context(), id); (err == nil) != (want == http.StatusOK) {
+					if _, err := n.Admin.Message(t.Context(), id); err != nil {
 						t.Errorf("%s, admin API on node %d, message of node %d: %v", when, nodeID, ownerNodeID, err)
 					}
 				}
@@ -231,10 +229,8 @@ func TestClusterStatusReportsRolesReachabilityAndLag(t *testing.T) {
 // TestClusterCancelWorksOnAnyNode checks that a cancellation is decided by the node that owns the
 // message, whichever node receives the request. All nodes must report the same result afterward.
 func TestClusterCancelWorksOnAnyNode(t *testing.T) {
-	t.Parallel()
-	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		c := appliancetest.StartCluster(t, 3, options...)
-		sharesStore := c.Nodes[1].StartupConfig().Database.URL != ""
+	runOnVirtualTime(t, func(t *testing.T) {
+		c := appliancetest.StartCluster(t, 3)
 		sendAt := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
 		status, scheduledResponse := c.Nodes[1].Submit(`{"channel":"webhook","to":"https://later.invalid/","body":"b","send_at":"` + sendAt + `"}`)
 		if status != http.StatusAccepted {
@@ -258,14 +254,63 @@ func TestClusterCancelWorksOnAnyNode(t *testing.T) {
 			}
 		}
 		c.Stop(1)
-		want := http.StatusServiceUnavailable
-		if sharesStore {
-			want = http.StatusOK
-		}
 		path := "/v1/messages/" + scheduledResponse.ID + "/cancel"
 		status, text := c.Nodes[2].Request("POST", path, "")
-		if status != want {
-			t.Errorf("cancel while the owning node is down: got %d %s, want %d", status, text, want)
+		if status != http.StatusOK {
+			t.Errorf("cancel while the owning node is down: got %d %s, want 200", status, text)
+		}
+	})
+}
+
+// Every node lists and counts the messages of all nodes, even of one that is down.
+func TestClusterListAndUsageCoverAllNodes(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		c := appliancetest.StartCluster(t, 3)
+		var want []string
+		for i := range uint16(12) {
+			status, resp := c.Nodes[1+i%3].Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30")
+			if status != http.StatusCreated {
+				t.Fatalf("submit: %d %+v", status, resp)
+			}
+			want = append(want, resp.ID)
+		}
+		slices.Sort(want) // within a millisecond, IDs from different nodes have no order
+		slices.Reverse(want)
+		c.Stop(c.Followers()[0])
+		for nodeID, n := range c.Nodes {
+			var got []string
+			for cursor, hasMore := "", true; hasMore; {
+				var page httpapi.Page[struct{ ID string }]
+				must(t, "read the page", json.Unmarshal([]byte(n.MustGet("/v1/messages?limit=5"+cursor)), &page))
+				for _, m := range page.Data {
+					got = append(got, m.ID)
+				}
+				cursor, hasMore = "&cursor="+page.NextCursor, page.HasMore
+			}
+			var usage struct{ Total int }
+			must(t, "read the usage", json.Unmarshal([]byte(n.MustGet("/v1/usage")), &usage))
+			if !slices.Equal(got, want) || usage.Total != len(want) {
+				t.Errorf("node %d counts %d messages and lists\n%v\nwant\n%v", nodeID, usage.Total, got, want)
+			}
+		}
+	})
+}
+
+// After "Forebay-Replicas: 1", clients such as the outbox poller repeat their request until it gets
+// 201. A load balancer may send the repeated request to any node.
+func TestRetryWaitsUntilStoredOnAnyNode(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		c := appliancetest.StartCluster(t, 3)
+		const body = `{"channel":"archive","body":"b"}`
+		for nodeID, n := range c.Nodes {
+			key := fmt.Sprint("key-", nodeID)
+			_, first := c.Nodes[1].Submit(body, "Idempotency-Key", key)
+			if status, _ := n.Submit(body, "Idempotency-Key", key, "Prefer", "wait=1"); status != http.StatusCreated {
+				t.Errorf("node %d: got %d, want 201", nodeID, status)
+			}
+			if status := c.Nodes[1].GetMessage(first.ID).Status; status != "stored" {
+				t.Errorf("node %d responded while the message was %s", nodeID, status)
+			}
 		}
 	})
 }

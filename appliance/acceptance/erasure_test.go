@@ -102,6 +102,9 @@ func TestErasureAtRandomMomentsLeavesNothing(t *testing.T) {
 	t.Parallel()
 	for _, nodeCount := range []int{1, 3} {
 		for store, usePostgres := range map[string]bool{"embedded": false, "postgres": true} {
+			if nodeCount > 1 && !usePostgres {
+				continue // a cluster needs PostgreSQL
+			}
 			t.Run(fmt.Sprintf("nodes=%d,store=%s", nodeCount, store), func(t *testing.T) {
 				seed := rand.Uint64()
 				t.Logf("seed %d", seed)

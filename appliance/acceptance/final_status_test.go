@@ -193,11 +193,10 @@ func formatWhatsAppStatusCounts(t *testing.T, nodes map[uint16]*appliancetest.No
 // exactly once. The message is counted when its provider reports the result. Reports may be
 // repeated, may arrive in any order, and may go to any node.
 func TestClusterCountsFinalStatusOnce(t *testing.T) {
-	t.Parallel()
-	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+	runOnVirtualTime(t, func(t *testing.T) {
 		whatsApp := newUnlimitedWhatsAppServer(t, 1, nil)
 		whatsApp.PauseUpdates()
-		c := appliancetest.StartCluster(t, 2, append(options, withWhatsApp(t, whatsApp))...)
+		c := appliancetest.StartCluster(t, 2, withWhatsApp(t, whatsApp))
 		var ids []string
 		for i := range 4 {
 			ids = append(ids, c.Nodes[1].MustSubmit(whatsAppSubmission(phoneNumber(i))))

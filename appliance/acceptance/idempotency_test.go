@@ -182,7 +182,7 @@ func TestPreferWaitRespondsWhenStoredOrTimedOut(t *testing.T) {
 func TestIdempotencyKeyOfBatchLineIsHonoredAcrossNodes(t *testing.T) {
 	t.Parallel()
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		nodes := appliancetest.StartCluster(t, 3, options...).Nodes
+		nodes := startNodes(t, 3, options...).Nodes
 		for _, n := range nodes {
 			appliancetest.Eventually(t, time.Minute, "the node is connected to its store", func() bool {
 				s, err := n.Admin.Status(t.Context())

@@ -139,6 +139,24 @@ func simulateWithEachStore(t *testing.T, test func(t *testing.T, options ...appl
 	})
 }
 
+// startNodes starts a cluster of n nodes. If the options choose the embedded store, it starts a
+// single node, to which all n node IDs refer.
+func startNodes(t *testing.T, n int, options ...appliancetest.Option) *appliancetest.Cluster {
+	t.Helper()
+	cfg := appliancetest.DefaultConfig(t.TempDir())
+	for _, o := range options {
+		o(&cfg)
+	}
+	if !cfg.UsesEmbeddedStore() {
+		return appliancetest.StartCluster(t, n, options...)
+	}
+	c := appliancetest.StartCluster(t, 1, append(options, appliancetest.WithEmbeddedStore)...)
+	for id := range uint16(n) {
+		c.Nodes[id+1] = c.Nodes[1]
+	}
+	return c
+}
+
 func TestMessageReachesTheStore(t *testing.T) {
 	t.Parallel()
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {

@@ -45,28 +45,37 @@ func TestAccountCancellationCoversMessagesOfDeadNode(t *testing.T) {
 	})
 }
 
-// Without a shared store, no node can act for the frozen one.
-func TestOperationsThatNeedFrozenNodeSayWhatTheyDid(t *testing.T) {
+// The cut-off node still reaches the database and keeps its queue, so no node can act for it.
+func TestOperationsThatNeedUnreachableNodeSayWhatTheyDid(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3, appliancetest.WithEmbeddedStore, appliancetest.WithWebhooks)
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
 		for _, n := range c.Nodes {
 			n.WaitForStatus(submitForTomorrow(n), "scheduled")
 		}
-		sim.NetworkOf(t).Isolate(appliancetest.HostName(3))
+		other := *c.Nodes[1]
+		other.APIKey = appliancetest.EnsureAccount(t, other.Admin, "other", "development")
+		c.WaitForAPIKey(other.APIKey)
+		for range 2 {
+			other.WaitForStatus(other.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored")
+		}
+		for _, node := range []uint16{1, 2} {
+			sim.NetworkOf(t).Partition(appliancetest.HostName(node), appliancetest.HostName(3))
+		}
 		defer sim.NetworkOf(t).Heal()
 		operator, start := c.Nodes[1].Admin, time.Now()
-		check := func(err error, want string) {
+		check := func(err error, want string, limit time.Duration) {
 			t.Helper()
 			if err == nil || !strings.Contains(err.Error(), want) ||
-				!strings.Contains(err.Error(), "node 3 is unreachable") || time.Since(start) > 10*time.Second {
-				t.Errorf("got %v after %v, want %q and the node within 10s", err, time.Since(start), want)
+				!strings.Contains(err.Error(), "node 3 is unreachable") || time.Since(start) > limit {
+				t.Errorf("got %v after %v, want %q and the node within %v", err, time.Since(start), want, limit)
 			}
 			start = time.Now()
 		}
-		_, err := operator.CancelAccountMessages(t.Context(), "acme")
-		check(err, "2 messages were canceled")
-		_, err = admin.Call[erasure.Response](t.Context(), operator.Client, "POST /erasures", erasure.DataSubject{Account: "acme"})
-		check(err, "2 messages were erased")
-		check(operator.DeleteAccount(t.Context(), "acme", "cancel"), "is suspended")
+		_, err := admin.Call[erasure.Response](t.Context(), operator.Client, "POST /erasures", erasure.DataSubject{Account: "other"})
+		check(err, "2 messages were erased", 10*time.Second)
+		// The cancellation waits for 90 seconds, in case another node takes over the queue.
+		_, err = operator.CancelAccountMessages(t.Context(), "acme")
+		check(err, "2 messages were canceled", 100*time.Second)
+		check(operator.DeleteAccount(t.Context(), "acme", "cancel"), "is suspended", 10*time.Second)
 	})
 }

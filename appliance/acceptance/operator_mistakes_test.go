@@ -120,14 +120,12 @@ func TestAlertFiresWhileMessagesWaitForRemovedProvider(t *testing.T) {
 	})
 }
 
-// Without a shared database, a resent callback is stored on the node that resent it. That node may
-// differ from the node that stores the original message. Erasing the message must find the resent
-// callback too.
+// A callback is resent on another node than the one that accepted its message. Erasing the message
+// must find the resent callback too.
 func TestErasureFindsResentCallback(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		const ann = "ann@example.org"
-		c := appliancetest.StartCluster(t, 3, appliancetest.WithEmbeddedStore,
-			appliancetest.WithWebhooks)
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
 		ctx, adminClient := t.Context(), c.Nodes[2].Admin
 		id := c.Nodes[3].MustSubmit(map[string]any{"channel": "archive", "to": ann, "body": "b",
 			"callback_url": "http://127.0.0.1:1/"})
@@ -173,8 +171,7 @@ func TestErasureFindsResentCallback(t *testing.T) {
 // When the node is back, a second erasure request must find and erase those canceled messages.
 func TestErasureFailsWhileNodeIsUnreachable(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3, appliancetest.WithEmbeddedStore,
-			appliancetest.WithWebhooks)
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
 		n := c.Nodes[1]
 		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b",
 			"send_at": time.Now().Add(time.Hour).Format(time.RFC3339)})
@@ -192,8 +189,8 @@ func TestErasureFailsWhileNodeIsUnreachable(t *testing.T) {
 		}
 		c.Start(3)
 		appliancetest.Eventually(t, time.Minute, "the other nodes reach node 3", func() bool {
-			status, _ := n.Request(http.MethodGet, "/v1/usage", "")
-			return status == http.StatusOK
+			s, err := n.Admin.Status(t.Context())
+			return err == nil && s.Raft.Members[2].Reachable
 		})
 		if result, err := erase(); err != nil || result.Erased != 1 {
 			t.Errorf("second erasure: %+v, %v", result, err)

@@ -535,17 +535,16 @@ func TestKeywordAppliesAfterDatabaseOutageWithoutARepeat(t *testing.T) {
 	})
 }
 
-// Each node of such a cluster knows only the messages that it has accepted.
-func TestClusterWithoutPostgresDoesNotGuessWhoseMessageIsQuoted(t *testing.T) {
+func TestReplyFindsQuotedMessageOfAnotherNode(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		f := newReplyFixture(t)
-		c := appliancetest.StartCluster(t, 3, f.configure, appliancetest.WithEmbeddedStore)
+		c := appliancetest.StartCluster(t, 3, f.configure)
 		f.useNode(c.Nodes[1])
 		_, wamid := f.sendWhatsApp(f.bob, patient)
 		f.Node = c.Nodes[2]
 		f.postWhatsApp(200, whatsAppText("in.1", "For bob", wamid))
+		f.checkReplies("bob", "For bob")
 		f.checkReplies("acme")
-		f.checkCount(`forebay_replies_total{outcome="unassigned"}`, 1)
 	})
 }
 

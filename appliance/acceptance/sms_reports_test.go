@@ -169,8 +169,7 @@ func TestSMSGetsReportedStatusInAnyOrderOnAnyNode(t *testing.T) {
 	t.Parallel()
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		v := newSMSVendors(t, "my_sms", "preset: twilio", "vonage", "preset: vonage")
-		c := appliancetest.StartCluster(t, 3,
-			append([]appliancetest.Option{appliancetest.WithEmbeddedStore, v.configure}, options...)...)
+		c := startNodes(t, 3, append(options, v.configure)...)
 		n := v.assignProviders(c.Nodes[1])
 		type plan struct {
 			id, want    string

@@ -15,12 +15,15 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/cluster"
 	"forebay/appliance/config"
 	"forebay/appliance/erasure"
 	"forebay/appliance/recovery"
 	"forebay/appliance/testenv/sim"
+	"forebay/httpapi/problem"
 	"forebay/sink/postgres"
 	"forebay/sink/sinktest"
+	"forebay/sink/sinktest/freeport"
 	"forebay/wal/disk"
 )
 
@@ -173,35 +176,45 @@ func TestMoveToPostgresSurvivesFailoverThatLosesTheCopy(t *testing.T) {
 	})
 }
 
-func TestMoveToPostgresWaitsForEveryMember(t *testing.T) {
+// The node gets its database and its peers in the same restart. It may grow once it has moved.
+func TestClusterAddIsRefusedUntilStoreHasMoved(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg, relay := sinktest.StartPostgres(t), newRelay(t)
-		c := appliancetest.StartCluster(t, 3, appliancetest.WithEmbeddedStore, withSMTPRelay(relay))
-		const body = `{"channel":"email","to":"ann@example.org","subject":"s","body":"b"}`
-		mustSuppress(t, c.Nodes[3], "gone@example.org")
-		_, original := c.Nodes[3].Submit(body, "Idempotency-Key", "k")
-		c.Nodes[3].WaitForStatus(original.ID, "sent")
-		var scheduled, suppressed []string
-		for id := uint16(1); id <= 3; id++ {
-			scheduled = append(scheduled, c.Nodes[id].MustSubmit(emailIn(45*time.Second)))
-			c.Stop(id)
-			c.Configure(id, appliancetest.WithPostgres(pg.URL()))
-			c.Start(id)
-			suppressed = append(suppressed, c.Nodes[id].MustSubmit(emailTo("gone@example.org")))
-			if status, _ := c.Nodes[id].Submit(body, "Idempotency-Key", "k"); status >= 300 {
-				t.Errorf("retry on node %d: got status %d", id, status)
+		pg := startPostgresWithTables(t)
+		database := appliancetest.WithPostgres(pg.URL())
+		addresses := map[uint16]string{1: freeport.Address(t), 2: freeport.Address(t), 3: freeport.Address(t)}
+		c := appliancetest.StartCluster(t, 1, appliancetest.WithEmbeddedStore)
+		add := func() error {
+			_, err := c.Nodes[1].Admin.AddMember(t.Context(), cluster.MemberRequest{Node: 2, Address: addresses[2]})
+			return err
+		}
+		wantRefusal := func(text string) {
+			t.Helper()
+			if err := add(); !problem.Is(err, problem.Invalid) || !strings.Contains(err.Error(), text) {
+				t.Fatalf("cluster add: got %v, want %q", err, text)
 			}
-			time.Sleep(6 * time.Second)
 		}
-		for i := range scheduled {
-			c.Nodes[1].WaitForStatus(suppressed[i], "suppressed")
-			c.Nodes[1].WaitForStatus(scheduled[i], "sent")
+		old := c.Nodes[1].MustSubmit(map[string]any{"channel": "archive", "body": "b"})
+		c.Nodes[1].WaitForStatus(old, "stored")
+		wantRefusal("a cluster needs PostgreSQL")
+
+		c.Stop(1)
+		c.Configure(1, database, func(c *config.Config) { c.Cluster.ListenAddress, c.Cluster.Peers = addresses[1], addresses })
+		c.AddNodeConfig(2, addresses[2], addresses, database)
+		holdMoveAt(pg, moveStageLiveData)
+		c.Start(1)
+		c.StartWithoutWaiting(2)
+		for stage := moveStageLiveData; stage <= moveStageVerified; stage++ {
+			holdMoveAt(pg, stage)
+			time.Sleep(3 * time.Second)
+			wantRefusal("still moving")
 		}
-		for _, n := range c.Nodes {
-			appliancetest.Eventually(t, 2*time.Minute, "the old store is deleted", func() bool { return !hasEmbeddedStore(n) })
-			appliancetest.CheckNoMessagesMissing(t, n.Admin)
+		appliancetest.Eventually(t, 2*time.Minute, "node 2 is added", func() bool { return add() == nil })
+		if hasEmbeddedStore(c.Nodes[1]) {
+			t.Error("node 2 was added before the old store was deleted")
 		}
-		wantEmailCount(t, relay, 4)
+		c.WaitForAPIKey(c.APIKey)
+		c.Nodes[2].WaitForStore()
+		c.Nodes[2].WaitForStatus(old, "stored")
 	})
 }
 

@@ -34,7 +34,7 @@ func postStatusOfLastMessage(t *testing.T, meta *sinktest.WhatsAppServer, n *app
 func TestProviderTestSucceedsOnlyIfWhatsAppReportsDelivery(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		meta := newUnlimitedWhatsAppServer(t, 1, sinktest.NewFaultRules(t, 1))
-		c := appliancetest.StartCluster(t, 2, appliancetest.WithEmbeddedStore, withWhatsApp(t, meta))
+		c := appliancetest.StartCluster(t, 2, withWhatsApp(t, meta))
 		for _, test := range []struct {
 			statuses, wantErr string
 			wantWait          time.Duration

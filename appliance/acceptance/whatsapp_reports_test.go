@@ -191,7 +191,7 @@ func startWhatsAppReportCluster(t *testing.T, w storeFixture, whatsAppServer *si
 	if w.pg != nil {
 		options = append(options, appliancetest.WithPostgres(w.pg.URL()))
 	}
-	c := appliancetest.StartCluster(t, 2, options...)
+	c := startNodes(t, 2, options...)
 	whatsAppServer.PostUpdatesTo(c.Nodes[2].URL + "/hooks/whatsapp")
 	return c
 }
@@ -244,13 +244,8 @@ func TestDeliveryReportReceivedByAnyNodePreventsDuplicateSend(t *testing.T) {
 // Node 1 sends a message, gets no response from the provider, and stops. The provider's status
 // report for the message then reaches node 2. After node 1 restarts, it must not send the message
 // again.
-//
-// With a shared database, node 2 stores the report in that database. With embedded stores, node 2
-// rejects the report, so that the provider posts the report again later. Until then, node 1 can
-// learn of the report only by asking node 2.
 func TestDeliveryReportPreventsDuplicateSendWhileSendingNodeIsDown(t *testing.T) {
-	t.Parallel()
-	simulateWithEachStoreFixture(t, func(t *testing.T, w storeFixture, _ ...appliancetest.Option) {
+	runOnVirtualTime(t, func(t *testing.T) {
 		// Use only a few messages, because Forebay soon throttles its requests to a provider that
 		// never responds.
 		const messages = 5
@@ -258,7 +253,7 @@ func TestDeliveryReportPreventsDuplicateSendWhileSendingNodeIsDown(t *testing.T)
 		rules := sinktest.NewFaultRules(t, seed).ForFirstRequests(messages, sinktest.FaultDropAfterAccept)
 		whatsApp := newUnlimitedWhatsAppServer(t, seed, rules)
 		whatsApp.PauseUpdates()
-		c := startWhatsAppReportCluster(t, w, whatsApp, func(c *config.Config) {
+		c := startWhatsAppReportCluster(t, storeFixture{sinktest.StartPostgres(t)}, whatsApp, func(c *config.Config) {
 			// Use a long backoff, so that the first retry is not due until after the node has
 			// restarted.
 			c.Delivery.BaseDelay, c.Delivery.MaxDelay = 5*time.Minute, 5*time.Minute
@@ -276,19 +271,11 @@ func TestDeliveryReportPreventsDuplicateSendWhileSendingNodeIsDown(t *testing.T)
 			}
 		}
 		postedCount := whatsApp.PostPendingUpdates(40)
-		wantUnacked := 0
-		if w.pg == nil {
-			wantUnacked = postedCount
-		}
-		if postedCount == 0 || whatsApp.UnackedUpdateCount() != wantUnacked || len(awaitingRetry) == 0 {
-			t.Fatalf("control: %d updates, of which %d are unacknowledged, want %d; %d messages are waiting for a retry", postedCount, whatsApp.UnackedUpdateCount(), wantUnacked, len(awaitingRetry))
+		if postedCount == 0 || whatsApp.UnackedUpdateCount() > 0 || len(awaitingRetry) == 0 {
+			t.Fatalf("control: %d updates, of which %d are unacknowledged, want none; %d messages are waiting for a retry", postedCount, whatsApp.UnackedUpdateCount(), len(awaitingRetry))
 		}
 		c.Start(1)
 		appliancetest.WaitUntilDrained(t, c.Nodes[1].Admin)
-		whatsApp.RetryUnackedUpdates()
-		if whatsApp.UnackedUpdateCount() > 0 {
-			t.Errorf("%d updates were not acknowledged after the node was back", whatsApp.UnackedUpdateCount())
-		}
 		for _, id := range awaitingRetry {
 			if whatsApp.TimesAccepted(id) != 1 || !hasReportedStatus(t, c.Nodes[1], whatsApp, id) || !hasReportedStatus(t, c.Nodes[2], whatsApp, id) {
 				t.Errorf("%s was sent %d times and is %s, want once and %v", id, whatsApp.TimesAccepted(id), c.Nodes[1].GetMessage(id).Status, whatsApp.FinalStatuses(id))

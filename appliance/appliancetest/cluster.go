@@ -28,7 +28,8 @@ type Cluster struct {
 
 // StartCluster starts n nodes, numbered from 1, and waits until all are ready. The options are
 // applied to the configuration of each node. As in production, the nodes share a PostgreSQL
-// database. StartCluster provides one, unless an option is WithPostgres or WithEmbeddedStore.
+// database. StartCluster provides one, unless an option is WithPostgres. A single node may use
+// WithEmbeddedStore, and then has no cluster port.
 func StartCluster(tb testing.TB, n int, options ...Option) *Cluster {
 	tb.Helper()
 	c := NewCluster(tb, n, options...)
@@ -88,6 +89,9 @@ func (c *Cluster) AddNodeConfig(node uint16, address string, peers map[uint16]st
 			c.postgres = sinktest.StartPostgres(c.tb, sinktest.WithFsync())
 		}
 		WithPostgres(c.postgres.URL())(&cfg)
+	}
+	if cfg.UsesEmbeddedStore() && len(peers) == 1 {
+		cfg.Cluster.ListenAddress, cfg.Cluster.Peers = "", nil
 	}
 	c.configs[node] = cfg
 }

@@ -33,6 +33,8 @@ type Admin struct {
 	Settings  config.Source
 	Status    func() roster.Status // the cluster section of the node's status
 	Validator Validator
+	// IsMovingStore reports whether the move of the embedded store to PostgreSQL is unfinished.
+	IsMovingStore func() bool
 }
 
 // Validator validates values against this node's configuration, and normalizes them.

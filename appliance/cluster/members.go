@@ -66,7 +66,18 @@ type MemberRequest struct {
 
 // addMember adds a node and, like every membership operation, responds with the resulting cluster
 // status.
+//
+// A node with an embedded store is the only member, so no other node can receive the request.
 func (a Admin) addMember(req *admin.Request, body MemberRequest) (any, error) {
+	switch {
+	case a.Settings.RunningConfig().UsesEmbeddedStore():
+		return nil, problem.New(problem.Invalid, "a cluster needs PostgreSQL, and this node uses the "+
+			"embedded store: set database.url_file and cluster.listen, restart the node, and add "+
+			"the other nodes once it has moved its messages to the database")
+	case a.IsMovingStore():
+		return nil, problem.New(problem.Invalid, "this node is still moving its embedded store to "+
+			"the database: add the other nodes once its log says that the store has moved")
+	}
 	if err := a.RaftNode.Members.AddMember(req.Context(), body.Node, body.Address); err != nil {
 		return nil, err
 	}
@@ -91,8 +102,7 @@ func (a Admin) removeMember(req *admin.Request) (any, error) {
 		if m.Node != uint16(node) {
 			continue
 		}
-		cfg := a.Settings.RunningConfig()
-		if err := req.Confirm(m.DescribeRemoval(!cfg.UsesEmbeddedStore())); err != nil {
+		if err := req.Confirm(m.DescribeRemoval()); err != nil {
 			return nil, err
 		}
 	}

@@ -181,7 +181,7 @@ channels: {webhook: {allow_cidrs: ["0.0.0.0/0"]}}
 		}
 	}
 	checkWarnings("health checks needs a token", "http.listen is open to other machines without TLS", "http.ops_listen is open to other machines without TLS",
-		"allow_cidrs allows every address", "do not share a database", "http.ops_listen and cluster.listen are the same port")
+		"allow_cidrs allows every address", "http.ops_listen and cluster.listen are the same port")
 	c, sources, err = loadText(t, "http: {listen: '127.0.0.1:8080', admin_token_file: "+tokenFile+"}")
 	if err == nil {
 		err = c.ReadSecrets(sources)

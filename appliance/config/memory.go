@@ -118,12 +118,6 @@ func (c Config) UsesEmbeddedStore() bool {
 	return c.Database.URL.Reveal() == "" && c.Database.URLFile == ""
 }
 
-// IsClusterWithoutPostgres reports whether the node is configured for a cluster in which each node
-// has its own embedded store. Such a cluster is deprecated for production.
-func (c Config) IsClusterWithoutPostgres() bool {
-	return c.UsesEmbeddedStore() && c.Cluster.ListenAddress != ""
-}
-
 // AvailableMemory returns the machine's total memory. If this process's cgroup or one of its
 // ancestors (cgroup v1 or v2) has a lower memory limit, it returns the lowest such limit instead.
 //

@@ -60,13 +60,6 @@ func Warnings(c Config, s ValueSources) []string {
 	warnIf(slices.ContainsFunc(c.Channels.Webhook.AllowCIDRs, func(p netip.Prefix) bool { return p.Bits() == 0 }),
 		"channels.webhook.allow_cidrs allows every address: clients can make Forebay send "+
 			"requests to any machine on your network")
-	warnIf(c.IsClusterWithoutPostgres(),
-		"a cluster without PostgreSQL is deprecated for production: its nodes do not share a "+
-			"database, so an address that is suppressed on one node still gets messages from the "+
-			"others; while a node is down, its messages are not sent and a request retried on "+
-			"another node is accepted twice; and if its disk fails, its messages are lost "+
-			"regardless of buffer.replicas; set database.url_file, and until then back up each "+
-			"node every minute with `forebay backup --force FILE`")
 	e := c.Channels.Email
 	warnIf(e.Enabled && e.TLS == "none" && !isLoopback(e.Host),
 		"channels.email.tls is none, so emails and the relay's password cross the network in "+

@@ -28,7 +28,7 @@ const takeoverWait = 90 * time.Second
 // cancelAccountMessages cancels an account's pending messages on all nodes. After an error, some
 // messages may remain pending, and repeating the request cancels them.
 //
-// With a shared store, an unreachable node is no error once the others have its messages.
+// An unreachable node is no error once the others have its messages.
 func (e *Eraser) cancelAccountMessages(req *admin.Request) (any, error) {
 	if _, err := e.cfg.Cluster.Access.Account(req.Account); err != nil {
 		return nil, err
@@ -41,7 +41,7 @@ func (e *Eraser) cancelAccountMessages(req *admin.Request) (any, error) {
 	unreachable, err := cancelOnAllNodes(req, &resp.CancelCounts)
 	ctx, cancel := context.WithTimeout(req.Context(), takeoverWait)
 	defer cancel()
-	for e.cfg.NodesShareStore && len(unreachable) > 0 {
+	for len(unreachable) > 0 {
 		if e.isNothingPending(ctx, q, unreachable) {
 			resp.Warning = fmt.Sprintf("Unreachable nodes: %v. Their stored and replicated "+
 				"messages are canceled. They may have messages without a replica, so keep the "+
@@ -82,7 +82,7 @@ func cancelOnAllNodes(
 }
 
 // isNothingPending waits until the other nodes' WAL replicas of the messages that match q are in
-// the shared store, and reports whether it is certain that none of the stored messages is pending.
+// the store, and reports whether it is certain that none of the stored messages is pending.
 func (e *Eraser) isNothingPending(ctx context.Context, q message.Query, unreachable []uint16) bool {
 	nodeReq := admin.NodeRequest{Route: routeAwaitCopies, Body: []message.Query{q}}
 	for _, m := range e.cfg.Cluster.Members.List() {

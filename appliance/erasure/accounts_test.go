@@ -47,7 +47,7 @@ func (emptyStore) VisitPending(context.Context, sink.PendingFilter, func([]*sink
 // The search for an account's pending messages must run to completion, however long it takes.
 func TestPendingMessageSearchOfLargeWALDoesNotTimeOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		tracker := tracking.New(tracking.Config{WAL: slowSearchWAL{}, NodesShareStore: true})
+		tracker := tracking.New(tracking.Config{WAL: slowSearchWAL{}})
 		eraser := New(Config{Tracker: tracker, Store: emptyStore{}})
 		if hasPending, err := eraser.hasLocalPendingMessages(t.Context(), "acme"); err != nil || hasPending {
 			t.Errorf("hasPendingLocal = %+v, %v; want false, nil", hasPending, err)

@@ -30,9 +30,8 @@ import (
 
 // Config configures an Eraser. All fields but Imports are required.
 type Config struct {
-	NodesShareStore bool // all nodes use the same store
-	WAL             *wal.Log
-	Store           interface {
+	WAL   *wal.Log
+	Store interface {
 		sink.Store
 		sink.Queue
 	}

@@ -99,12 +99,9 @@ func (e *Eraser) exportMessages(req *admin.Request, subject DataSubject) (any, e
 		}
 		return page.Next, nil
 	}
-	visitRemotePage := writePage
-	if e.cfg.NodesShareStore {
-		// This node reads all pages. The others are still asked for their first page, because they
-		// respond only once the matching messages in their WALs have reached the store.
-		visitRemotePage = func(message.Page) (next message.ID, _ error) { return next, nil }
-	}
+	// This node reads all pages. The others are still asked for their first page, because they
+	// respond only once the matching messages in their WALs have reached the store.
+	visitRemotePage := func(message.Page) (next message.ID, _ error) { return next, nil }
 	for _, m := range e.cfg.Cluster.Members.List() {
 		if m.Node == e.cfg.Nodes.LocalID {
 			continue
@@ -311,7 +308,7 @@ func (e *Eraser) cancelPendingRecords(ctx context.Context, records []message.Rec
 		}
 	}
 	collect(e.cfg.Dispatcher.CancelBatch(ctx, ids))
-	if e.cfg.NodesShareStore && len(isCanceled) < len(ids) {
+	if len(isCanceled) < len(ids) {
 		nodeReq := admin.NodeRequest{Route: routeCancelBatch, Body: ids}
 		admin.CallOtherNodes(ctx, e.cfg.Nodes, nodeReq, collect)
 	}

@@ -21,8 +21,7 @@ const MaxListedAccounts = 50
 // memory, and never queries the store. The size of its response and of its requests to other nodes
 // does not depend on the number of accounts. All maps are keyed by account ID.
 type Accounts struct {
-	SharedStore bool // whether all nodes use one database
-	Source      AccountSource
+	Source AccountSource
 }
 
 // AccountSource provides the data of the accounts view.
@@ -179,7 +178,7 @@ func (a Accounts) rank(
 	for _, c := range counts {
 		backlogs = append(backlogs, c.Backlog)
 	}
-	waiting, accuracy := sumBacklogs(backlogs, a.SharedStore)
+	waiting, accuracy := sumBacklogs(backlogs)
 	failing, disabled, traffic := map[string]int{}, map[string]int{}, map[string]int64{}
 	for _, e := range a.Source.ListUnhealthyEndpoints() {
 		if e.IsDisabled() {

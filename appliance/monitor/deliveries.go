@@ -54,11 +54,8 @@ type ChannelDeliveries struct {
 	Stalled bool `json:"stalled,omitzero"`
 }
 
-// SumDeliveries combines the local node's report with the reports of the other members. sharedStore
-// says whether all nodes use one database.
-func SumDeliveries(
-	local roster.DeliveryReport, others []roster.Member, sharedStore bool,
-) Deliveries {
+// SumDeliveries combines the local node's report with the reports of the other members.
+func SumDeliveries(local roster.DeliveryReport, others []roster.Member) Deliveries {
 	reports := []roster.DeliveryReport{local}
 	backlogs := []roster.Backlog{local.Backlog}
 	var uncountedNodes []string
@@ -72,7 +69,7 @@ func SumDeliveries(
 		reports = append(reports, m.Summary.Deliveries)
 		backlogs = append(backlogs, m.Summary.Deliveries.Backlog)
 	}
-	waiting, accuracy := sumBacklogs(backlogs, sharedStore)
+	waiting, accuracy := sumBacklogs(backlogs)
 	accuracy.Uncounted = append(accuracy.Uncounted, uncountedNodes...)
 
 	names := slices.Collect(maps.Keys(waiting))
@@ -118,11 +115,9 @@ func sumChannels(
 
 func isDelayed(w roster.Waiting) bool { return w.OldestSeconds >= delayThreshold.Seconds() }
 
-// sumBacklogs adds up the backlogs of one or more nodes. Every WAL counts. A shared store counts
-// only once, as seen by the first node that can read it.
-func sumBacklogs(
-	backlogs []roster.Backlog, sharedStore bool,
-) (map[string]roster.Waiting, Accuracy) {
+// sumBacklogs adds up the backlogs of one or more nodes. Every WAL counts. The store counts only
+// once, as seen by the first node that can read it.
+func sumBacklogs(backlogs []roster.Backlog) (map[string]roster.Waiting, Accuracy) {
 	sums := make(map[string]roster.Waiting, len(backlogs[0].Store))
 	add := func(counts map[string]roster.Waiting) {
 		for name, waiting := range counts {
@@ -132,18 +127,12 @@ func sumBacklogs(
 	for _, b := range backlogs {
 		add(b.WAL)
 	}
-	if sharedStore {
-		isCounted := func(b roster.Backlog) bool { return b.StoreCounted }
-		i := max(0, slices.IndexFunc(backlogs, isCounted))
-		backlogs = backlogs[i : i+1]
-	}
-	var accuracy Accuracy
-	for _, b := range backlogs {
-		add(b.Store)
-		accuracy.Estimated = accuracy.Estimated || b.StoreEstimated
-		if !b.StoreCounted {
-			accuracy.Uncounted = []string{"the database"}
-		}
+	isCounted := func(b roster.Backlog) bool { return b.StoreCounted }
+	b := backlogs[max(0, slices.IndexFunc(backlogs, isCounted))]
+	add(b.Store)
+	accuracy := Accuracy{Estimated: b.StoreEstimated}
+	if !b.StoreCounted {
+		accuracy.Uncounted = []string{"the database"}
 	}
 	return sums, accuracy
 }

@@ -98,7 +98,7 @@ func TestSharedStoreIsCountedByANodeThatReachesIt(t *testing.T) {
 	}
 	sums, accuracy := sumBacklogs([]roster.Backlog{
 		{WAL: emails(1), Store: emails(900)},
-		{WAL: emails(2), Store: emails(40), StoreCounted: true, StoreEstimated: true}}, true)
+		{WAL: emails(2), Store: emails(40), StoreCounted: true, StoreEstimated: true}})
 	if sums["email"].Count != 43 || accuracy.Uncounted != nil || !accuracy.Estimated {
 		t.Errorf("got %v with accuracy %+v, want an estimate of 43", sums, accuracy)
 	}

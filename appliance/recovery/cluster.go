@@ -2,11 +2,61 @@ package recovery
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"slices"
 
 	"forebay/appliance/config"
 	"forebay/raftstate"
+	"forebay/raftstate/storage"
 )
+
+// moveClusterAdvice is for a cluster whose nodes each have an embedded store. Release 0.3.0 was the
+// last to run such a cluster.
+const moveClusterAdvice = "A cluster whose nodes have embedded stores must move to PostgreSQL " +
+	"with release 0.3.0: install that release, set the same database.url_file on all nodes and " +
+	"restart them, and upgrade once every node has logged that its store has moved"
+
+// CheckClusterHasDatabase returns an error if c has a cluster port but no database.
+func CheckClusterHasDatabase(c config.Config) error {
+	if c.Cluster.ListenAddress == "" || !c.UsesEmbeddedStore() {
+		return nil
+	}
+	return errors.New("a cluster needs PostgreSQL: set database.url_file or, if this is the only " +
+		"node, remove the cluster section. " + moveClusterAdvice)
+}
+
+// checkStoreHasOneNode returns an error if the node would use or move an embedded store as one of
+// several nodes. It writes nothing.
+func (i *dataDirInventory) checkStoreHasOneNode() error {
+	if err := CheckClusterHasDatabase(i.cfg); err != nil {
+		return err
+	}
+	mustMove := i.storeMustMove() && componentHasData(i.cfg, componentStore)
+	if !i.cfg.UsesEmbeddedStore() && !mustMove {
+		return nil
+	}
+	const onlySingleNode = "only a single node can move its embedded store to the database, but "
+	const advice = moveClusterAdvice + ". If this node needs none of the messages in its " +
+		"embedded store: `forebay restore --component store --empty`"
+	members, err := storage.ReadMembers(dataComponentDir(i.cfg, componentRaft), i.cfg.NodeID)
+	hasOthers := slices.ContainsFunc(members, func(node uint16) bool { return node != i.cfg.NodeID })
+	switch {
+	case err != nil:
+		return nil // opening the Raft state reports the error, and knows the remedy
+	case hasOthers && mustMove:
+		return fmt.Errorf(onlySingleNode+"this cluster has the nodes %v. Nothing was changed. %s",
+			members, advice)
+	case hasOthers:
+		return fmt.Errorf("a cluster needs PostgreSQL, but this node uses the embedded store and "+
+			"its cluster has the nodes %v. Nothing was changed. %s", members, moveClusterAdvice)
+	case len(members) == 0 && i.cfg.Cluster.ListenAddress != "":
+		return errors.New(onlySingleNode + "this node is about to form or join a cluster. " +
+			"Nothing was changed. To keep the store, remove the cluster section until the move " +
+			"is finished. " + advice)
+	}
+	return nil
+}
 
 // RecoverCluster turns this node into a single-voter cluster after the other nodes have been
 // permanently lost; see raftstate.RecoverCluster. The node must be stopped.

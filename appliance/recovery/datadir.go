@@ -51,7 +51,10 @@ func Open(c config.Config, logger *slog.Logger) (*DataDir, error) {
 	if err != nil {
 		return nil, errors.Join(err, i.Close())
 	}
-	if err = i.checkComponentsPresent(); err == nil && !i.allStartupChecksEnabled() {
+	if err = i.checkComponentsPresent(); err == nil {
+		err = i.checkStoreHasOneNode()
+	}
+	if err == nil && !i.allStartupChecksEnabled() {
 		// Write the inventory file before the first component is created.
 		err = i.saveWatermarks(nil)
 	}

@@ -18,10 +18,9 @@ import (
 // Review lets an operator see what a restore has undone, and which messages may be sent twice,
 // before delivery resumes.
 type Review struct {
-	NodesShareStore bool
-	Store           sink.Store
-	Cluster         *raftstate.Node
-	Verifier        *SequenceVerifier
+	Store    sink.Store
+	Cluster  *raftstate.Node
+	Verifier *SequenceVerifier
 }
 
 // Operations returns the admin operations on paused messages and on conflicts.
@@ -163,8 +162,8 @@ func (rv Review) pageOfPossibleRepeats(
 }
 
 // resumeDeliveryAfterRestore resumes delivery of the messages that were paused when the store was
-// restored from a backup. If the nodes share a database, delivery resumes on every node. The call
-// does nothing if no messages are paused.
+// restored from a backup. Delivery resumes on every node. The call does nothing
+// if no messages are paused.
 func (rv Review) resumeDeliveryAfterRestore(req *admin.Request) (any, error) {
 	consequences, err := rv.describeRelease(req)
 	if err == nil {
@@ -190,7 +189,7 @@ func (rv Review) describeRelease(req *admin.Request) (string, error) {
 	// meantime is then counted twice instead of being missed.
 	var countInWALs uint64
 	var nodeErrs []error
-	if rv.NodesShareStore {
+	if _, isEmbedded := rv.Store.(*embedded.Store); !isEmbedded { // its WAL retains no messages
 		var counts []uint64
 		counts, nodeErrs = admin.CallAllNodes[uint64](req)
 		for _, n := range counts {

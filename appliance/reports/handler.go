@@ -306,10 +306,10 @@ const (
 
 // RunTimeoutLoop periodically gives up on delivery reports that have not arrived within
 // deliveryReportTimeout, and marks the affected sent messages as final. It runs until ctx is
-// canceled. If the nodes share a database, only the Raft leader does this work.
+// canceled. Only the Raft leader does this work.
 func (h *Handler) RunTimeoutLoop(ctx context.Context) error {
 	return retry.RunPeriodically(ctx, 0, reportTimeoutCheckInterval, func() {
-		if !h.cfg.Settings.RunningConfig().UsesEmbeddedStore() && h.cfg.Cluster.Members.Leader() != h.cfg.Node {
+		if h.cfg.Cluster.Members.Leader() != h.cfg.Node {
 			return
 		}
 		for n := overdueReportBatchSize; n == overdueReportBatchSize && ctx.Err() == nil; {

@@ -125,10 +125,6 @@ func (h *Handler) newReplyCallback(
 		// and by which it will ask for an erasure.
 		person, quotedCallbackURL = quoted.To, quoted.CallbackURL
 	case accountID != "":
-	case reply.QuotedProviderID != "" && h.cfg.Cluster.Members.MemberCount() > 1 &&
-		h.cfg.Settings.RunningConfig().UsesEmbeddedStore():
-		return nil, "another node may have the message that it quotes; a cluster needs PostgreSQL " +
-			"for replies"
 	case hasReplyAccount:
 		accountID = access.CurrentAccountID(name)
 	case reply.section == "":

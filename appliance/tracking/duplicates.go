@@ -34,7 +34,7 @@ func (t *Tracker) findOriginal(
 // another node's copy of it can still be sent. The store decides if it can. Without the store, every
 // other node must confirm that it has accepted no copy.
 func (t *Tracker) cancelUndrained(ctx context.Context, r *message.Record) (message.Record, error) {
-	if r.IdempotencyKey == "" || !t.cfg.NodesShareStore {
+	if r.IdempotencyKey == "" {
 		return t.cfg.Drain.Cancel(ctx, r.ID)
 	}
 	if !r.StoredAt.IsZero() {

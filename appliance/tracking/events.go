@@ -5,7 +5,6 @@ import (
 	"errors"
 
 	"forebay/httpapi"
-	"forebay/httpapi/admin"
 	"forebay/wal/message"
 )
 
@@ -15,32 +14,21 @@ const maxEventDeliveries = 1000
 
 // listEventDeliveries returns the deliveries of a webhook event: one message for each subscribed
 // endpoint. While the event is still in the WAL, the deliveries are computed from the event and
-// have the status "accepted". Once the event is stored, the deliveries are read from the store that
-// holds the event.
+// have the status "accepted". Once the event is stored, the deliveries are read from the store.
 func (t *Tracker) listEventDeliveries(
 	ctx context.Context, accountID string, event *message.Record,
 ) (deliveries []message.Record, err error) {
-	var p message.Page
 	switch {
 	case event.Status.IsPending():
 		return event.EndpointDeliveries(), nil
 	case event.Status != message.Stored:
 		return nil, nil // a canceled, rejected or duplicate event has no deliveries
-	case t.cfg.NodesShareStore, event.ID.Node() == t.cfg.Node:
-		p, err = t.listLocalEventDeliveries(ctx, accountID, event.ID)
-	default:
-		q := newNodeRequest(routeListEventDeliveries, accountID, event.ID)
-		p, err = admin.CallNode[message.Page](ctx, t.cfg.Nodes, event.ID.Node(), q)
 	}
-	return p.Records, err
-}
-
-func (t *Tracker) listLocalEventDeliveries(
-	ctx context.Context, accountID string, id message.ID,
-) (message.Page, error) {
-	return withQuerySlot(ctx, t, accountID, func(ctx context.Context) (message.Page, error) {
-		return t.listWithLiveState(ctx, message.Query{Account: accountID, Event: id, Limit: maxEventDeliveries})
+	q := message.Query{Account: accountID, Event: event.ID, Limit: maxEventDeliveries}
+	p, err := withQuerySlot(ctx, t, accountID, func(ctx context.Context) (message.Page, error) {
+		return t.listWithLiveState(ctx, q)
 	})
+	return p.Records, err
 }
 
 // cancelDeliveries cancels each of an event's deliveries that can still be canceled. It returns

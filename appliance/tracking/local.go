@@ -133,7 +133,7 @@ func (t *Tracker) reasonStillInWAL(id message.ID) (reason, cause string) {
 
 // WaitUntilStored blocks until the store has the message, and returns the message's state. If ctx
 // is canceled first, it returns the context's cause. For a second ID, the state is the original's.
-// Polling a shared store uses the query slots of accountID, which is empty for an operator.
+// Polling the store uses the query slots of accountID, which is empty for an operator.
 func (t *Tracker) WaitUntilStored(
 	ctx context.Context, accountID string, id message.ID,
 ) (message.State, error) {
@@ -150,12 +150,7 @@ func (t *Tracker) awaitStoredState(
 ) (message.State, error) {
 	// Only the node that accepted the message is notified, so the others poll.
 	for id.Node() != t.cfg.Node {
-		if !t.cfg.NodesShareStore {
-			r, err := t.findRecord(ctx, "", id, envelopeOnly)
-			if err != nil || !r.StoredAt.IsZero() {
-				return r.State, err
-			}
-		} else if t.cfg.Store.Health().Up {
+		if t.cfg.Store.Health().Up {
 			r, err := withQuerySlot(ctx, t, accountID, func(ctx context.Context) (message.Record, error) {
 				return t.cfg.Store.GetEnvelope(ctx, "", id)
 			})

@@ -69,7 +69,7 @@ func (s *slowStore) GetEnvelope(context.Context, string, message.ID) (message.Re
 func TestWaitsForOtherNodesUseQuerySlots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := &slowStore{}
-		tracker := New(Config{Node: 1, NodesShareStore: true, Store: store})
+		tracker := New(Config{Node: 1, Store: store})
 		ctx, cancel := context.WithCancel(t.Context())
 		var waits sync.WaitGroup
 		for range 40 {
@@ -134,7 +134,7 @@ func TestSearchForPendingMessagesCostsAsMuchAsSmallerIndex(t *testing.T) {
 		add(test.finishedWithRef, "r", message.Sent)
 		add(test.otherPending, "other", message.Scheduled)
 		add(1, "r", message.Scheduled)
-		tracker := New(Config{NodesShareStore: true, Store: store, WAL: emptyWAL{}})
+		tracker := New(Config{Store: store, WAL: emptyWAL{}})
 		ids, err := tracker.findLocalPendingMessages(t.Context(), "a",
 			message.Query{Account: "a", ClientRef: "r", Limit: 1000})
 		if len(ids) != 1 || err != nil || store.pages != test.wantPages {
@@ -188,7 +188,7 @@ func TestGetHoldsNoContent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := message.Message{Account: "acme", Channel: message.ChannelWebhook, Body: "content"}
 		wal := singleMessageWAL{payload: m.AppendEncoded(nil)}
-		tracker := New(Config{Node: 1, NodesShareStore: true, Store: &slowStore{}, WAL: wal})
+		tracker := New(Config{Node: 1, Store: &slowStore{}, WAL: wal})
 		r, err := tracker.Get(t.Context(), "acme", message.RandomID(time.Now(), 1, message.Normal))
 		if err != nil || r.Body != "" || !r.IsContentOmitted {
 			t.Errorf("got %+v, error %v; want an envelope", r, err)

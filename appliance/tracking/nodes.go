@@ -8,18 +8,14 @@ import (
 	"forebay/wal/message"
 )
 
-// These are the routes that the Tracker calls on other nodes, on behalf of clients, providers or
-// operators. A request that names no account is made on behalf of an operator.
+// These are the routes that the Tracker calls on other nodes, on behalf of clients or operators. A
+// request that names no account is made on behalf of an operator.
 const (
 	routeGetMessage          = "GET /messages/:message"
 	routeCancelMessage       = "POST /messages/:message/cancel"
-	routeListMessages        = "GET /messages"
-	routeUsage               = "GET /usage/:account"
 	routeFindPendingMessages = "NODE /messages/pending"
 	routeListInFlight        = "NODE /messages/in-flight"
-	routeListEventDeliveries = "NODE /deliveries"
 	routeFindResends         = "NODE /resends"
-	routeApplyReports        = "NODE /reports"
 	routeIdempotencyKeys     = "NODE /idempotency-keys"
 )
 
@@ -35,21 +31,11 @@ func (t *Tracker) nodeToNodeOperations() []admin.Operation {
 			return t.cfg.Dispatcher.InFlightIDs(&q), nil
 		}),
 	}, {
-		Route: routeListEventDeliveries, Summary: "list the deliveries of an event",
-		HandleOnNode: adaptToNodeHandler(t.listLocalEventDeliveries),
-	}, {
 		Route: routeFindResends, Summary: "find the earlier resends of messages",
 		HandleOnNode: adaptToNodeHandler(t.findLocalResends),
 	}, {
-		Route: routeApplyReports, Summary: "record a provider's delivery reports",
-		HandleOnNode: adaptToNodeHandler(func(
-			ctx context.Context, _ string, reports []message.Report,
-		) (struct{}, error) {
-			return struct{}{}, t.cfg.Store.ApplyReports(ctx, reports)
-		}),
-	}, {
 		Route: routeIdempotencyKeys, Summary: "look up idempotency keys",
-		HandleOnNode: admin.NodeHandlerWithBody(t.lookupLocalIdempotencyKeys),
+		HandleOnNode: adaptToNodeHandler(t.lookupLocalIdempotencyKeys),
 	}}
 }
 

@@ -18,12 +18,11 @@ import (
 // with each message that an operator has resent.
 func (t *Tracker) Operations(onResend func(*message.Message)) []admin.Operation {
 	return append([]admin.Operation{{
-		Route: routeListMessages, Summary: "list messages",
+		Route: "GET /messages", Summary: "list messages",
 		MinRole: admin.RoleViewer, ReturnsSensitiveData: true, IsCalledRepeatedly: true,
-		Query:        admin.MessageListParameters,
-		Command:      "message list",
-		Handle:       t.listMessagesForOperator,
-		HandleOnNode: adaptToNodeHandler(t.listLocalMessages),
+		Query:   admin.MessageListParameters,
+		Command: "message list",
+		Handle:  t.listMessagesForOperator,
 	}, {
 		Route: routeGetMessage, Summary: "show message :message",
 		MinRole: admin.RoleViewer, ReturnsSensitiveData: true, IsCalledRepeatedly: true,
@@ -56,12 +55,11 @@ func (t *Tracker) Operations(onResend func(*message.Message)) []admin.Operation 
 			return t.resendBatch(req, body, onResend)
 		}),
 	}, {
-		Route: routeUsage, Summary: "count the messages of account :account",
-		MinRole:      admin.RoleViewer,
-		Query:        access.Inputs{"month deleted": access.AnyRole},
-		Command:      "usage ACCOUNT",
-		Handle:       t.monthlyUsage,
-		HandleOnNode: adaptToNodeHandler(t.localUsage),
+		Route: "GET /usage/:account", Summary: "count the messages of account :account",
+		MinRole: admin.RoleViewer,
+		Query:   access.Inputs{"month deleted": access.AnyRole},
+		Command: "usage ACCOUNT",
+		Handle:  t.monthlyUsage,
 	}, {
 		Route:   "DELETE /accounts/:account/suppressions/*address",
 		Summary: "remove an address from the suppression list of account :account",
@@ -125,7 +123,7 @@ func (t *Tracker) listMessagesForOperator(req *admin.Request) (any, error) {
 			q.Host.EndpointIDs = t.cfg.Cluster.Endpoints.IDsOnHost(q.Host)
 		}
 		list := func(q message.Query) (message.Page, error) {
-			return t.listFromAllNodes(req.Context(), "", q)
+			return t.listMessages(req.Context(), "", q)
 		}
 		if q.Status == 0 && q.Type == "" && q.WebhookID.IsZero() && q.Host == nil {
 			return list(q)
@@ -157,9 +155,7 @@ func skipEmptyPages(
 ) (message.Page, error) {
 	for start := time.Now(); ; {
 		page, err := list(q)
-		// A page without some nodes' messages is returned too, so that the caller learns of the gap.
-		isSkippable := len(page.Records) == 0 && !page.Next.IsZero() &&
-			len(page.UnreachableNodes) == 0
+		isSkippable := len(page.Records) == 0 && !page.Next.IsZero()
 		if err != nil || !isSkippable || time.Since(start) >= emptyPageSkipTimeout {
 			return page, err
 		}

@@ -64,11 +64,12 @@ func (t *Tracker) ResendHistories(
 	return histories, nil
 }
 
+// resendLookupTimeout is how long another node has to report the resends that it knows of.
+const resendLookupTimeout = time.Second
+
 // findResendsOnAllNodes asks every node for the resends that it knows of, and merges the results.
-//
-// If each node has its own store, a resend may be in any of those stores, so every node must
-// respond. If the nodes share a store, this node already sees all resends except those that are
-// still in other nodes' WALs. A node that does not respond is then ignored.
+// This node already sees all resends except those that are still in other nodes' WALs, so a node
+// that does not respond is ignored.
 func (t *Tracker) findResendsOnAllNodes(
 	ctx context.Context, accountID string, groups []message.ResendGroup,
 ) ([]message.ResendHistory, error) {
@@ -76,25 +77,19 @@ func (t *Tracker) findResendsOnAllNodes(
 	if err != nil {
 		return nil, err
 	}
-	if t.cfg.NodesShareStore {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, remoteListTimeout)
-		defer cancel()
-	}
+	ctx, cancel := context.WithTimeout(ctx, resendLookupTimeout)
+	defer cancel()
 	req := newNodeRequest(routeFindResends, accountID, groups)
-	admin.CallOtherNodes(ctx, t.cfg.Nodes, req, func(remote []message.ResendHistory, nodeErr error) {
-		if !t.cfg.NodesShareStore {
-			err = errors.Join(err, nodeErr)
-		}
+	admin.CallOtherNodes(ctx, t.cfg.Nodes, req, func(remote []message.ResendHistory, _ error) {
 		for i := range remote {
 			histories[i].Merge(remote[i])
 		}
 	})
-	return histories, err
+	return histories, nil
 }
 
-// findLocalResends summarizes the resends in this node's store, including any that this node has
-// just accepted.
+// findLocalResends summarizes the resends in the store, including any that this node has just
+// accepted.
 func (t *Tracker) findLocalResends(
 	ctx context.Context, accountID string, groups []message.ResendGroup,
 ) ([]message.ResendHistory, error) {

@@ -68,8 +68,7 @@ func (o *Outcomes) Add(other Outcomes) {
 // Backlog holds the waiting messages that one node has counted, either by channel or by account.
 type Backlog struct {
 	WAL map[string]Waiting `json:"wal,omitempty"` // only the messages that this node accepted
-	// Store covers all queues of the node's store. Nodes that share a database therefore count the
-	// same messages.
+	// Store covers all queues of the store, so all nodes count the same messages.
 	Store map[string]Waiting `json:"store,omitempty"`
 	// StoreCounted is false if the node's last attempt to count has failed, or if there has been no
 	// attempt. Store then holds the result of the last successful count, if any.

@@ -74,7 +74,7 @@ type Member struct {
 	ClockAheadSeconds float64 `json:"clock_ahead_seconds,omitzero"`
 	// Summary is the status that the member last reported.
 	Summary *NodeSummary `json:"summary,omitzero"`
-	// Queues are the member's non-empty delivery queues in the shared database.
+	// Queues are the member's non-empty delivery queues in the database.
 	Queues []DeliveryQueue `json:"queues,omitzero"`
 	// Release and FormatVersions describe the member's binary, as the member last reported it.
 	Release        string       `json:"version,omitzero"`
@@ -161,26 +161,22 @@ func (m *Member) DescribePendingMessages() string {
 	return strings.Join(parts, " ")
 }
 
-// DescribeRemoval says how many messages may be lost if the member is removed from the cluster.
-// sharesStore says whether the nodes use a common database. The result is "" if all of the member's
-// pending messages are in that database or in a replica of the member's WAL.
-func (m *Member) DescribeRemoval(sharesStore bool) string {
+// DescribeRemoval says how many messages may be lost if the member is removed from the cluster. The
+// result is "" if all of the member's pending messages are in the database or in a replica of the
+// member's WAL.
+func (m *Member) DescribeRemoval() string {
 	s := m.Summary
 	if s == nil {
 		return fmt.Sprintf("Node %d has not reported its status to this node. Messages that "+
 			"exist only on its disk cannot be counted, and are lost with that disk.", m.Node)
 	}
-	count := s.Backlog
-	if !sharesStore {
-		count += s.UnsentCount
-	}
 	// An unreachable member may have accepted more messages since its last report.
-	if sharesStore && s.ReplicaNode != 0 || m.Reachable && count == 0 {
+	if s.ReplicaNode != 0 || m.Reachable && s.Backlog == 0 {
 		return ""
 	}
 	return fmt.Sprintf("At its last report, node %d had %d pending messages that exist only on "+
 		"its disk. Those messages, and any that the node has accepted since, are lost unless "+
-		"the node keeps running until it has none left.", m.Node, count)
+		"the node keeps running until it has none left.", m.Node, s.Backlog)
 }
 
 // RecoverySteps returns an operator's options for dealing with an unreachable member. hasLeader

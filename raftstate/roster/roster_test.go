@@ -29,18 +29,17 @@ func TestDescribePendingMessages(t *testing.T) {
 
 func TestRemovalIsDescribedOnlyIfMessagesMayBeLost(t *testing.T) {
 	for _, tc := range []struct {
-		member      Member
-		sharesStore bool
-		want        string // "" means that the description must be empty
+		member Member
+		want   string // "" means that the description must be empty
 	}{
-		{Member{Summary: &NodeSummary{Backlog: 7, ReplicaNode: 3}}, true, ""},
-		{Member{Reachable: true, Summary: &NodeSummary{UnsentCount: 5}}, true, ""},
-		{Member{Summary: &NodeSummary{Backlog: 7, UnsentCount: 5}}, true, "had 7 pending"},
-		{Member{Reachable: true, Summary: &NodeSummary{Backlog: 7, UnsentCount: 5}}, false, "had 12 pending"},
-		{Member{Summary: &NodeSummary{}}, true, "had 0 pending"},
-		{Member{}, true, "cannot be counted"},
+		{Member{Summary: &NodeSummary{Backlog: 7, ReplicaNode: 3}}, ""},
+		{Member{Reachable: true, Summary: &NodeSummary{UnsentCount: 5}}, ""},
+		{Member{Summary: &NodeSummary{Backlog: 7, UnsentCount: 5}}, "had 7 pending"},
+		{Member{Reachable: true, Summary: &NodeSummary{Backlog: 7, UnsentCount: 5}}, "had 7 pending"},
+		{Member{Summary: &NodeSummary{}}, "had 0 pending"},
+		{Member{}, "cannot be counted"},
 	} {
-		got := tc.member.DescribeRemoval(tc.sharesStore)
+		got := tc.member.DescribeRemoval()
 		if !strings.Contains(got, tc.want) || (got == "") != (tc.want == "") {
 			t.Errorf("%+v: got %q, want %q", tc, got, tc.want)
 		}

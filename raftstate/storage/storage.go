@@ -12,6 +12,7 @@ package storage
 import (
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -135,13 +136,36 @@ func Open(cfg Config) (*Storage, error) {
 // Replay verifies a Raft directory and replays it into cfg.FSM, with the same errors as Open. It
 // writes nothing, so it also works on a full or read-only disk.
 func Replay(cfg Config) error {
+	_, err := replay(cfg)
+	return err
+}
+
+// ReadMembers returns the sorted node IDs in a Raft directory's latest configuration, or none if the
+// directory has no state. It is like Replay, but decodes neither commands nor the snapshot.
+func ReadMembers(dir string, node uint16) (members []uint16, _ error) {
+	s, err := replay(Config{Dir: dir, Node: node, FSM: discardingFSM{},
+		CheckCommand: func([]byte) error { return nil }})
+	for _, server := range s.Members {
+		id, _ := strconv.ParseUint(string(server.ID), 10, 16)
+		members = append(members, uint16(id))
+	}
+	slices.Sort(members)
+	return members, err
+}
+
+type discardingFSM struct{ raft.FSM }
+
+func (discardingFSM) Apply(*raft.Log) any                  { return nil }
+func (discardingFSM) Restore(snapshot io.ReadCloser) error { return snapshot.Close() }
+
+func replay(cfg Config) (*Storage, error) {
 	snapshots := &SnapshotStore{path: filepath.Join(cfg.Dir, SnapshotFile)}
 	s := &Storage{Dir: cfg.Dir, Snapshots: snapshots}
 	incarnationID, err := readIncarnationID(cfg.Dir, s.LogPath(), cfg.Node)
 	if err != nil || incarnationID == "" {
-		return err
+		return s, err
 	}
-	return s.verifyAndReplay(cfg)
+	return s, s.verifyAndReplay(cfg)
 }
 
 // openLog opens the Raft log with openFile, or with os.OpenFile if openFile is nil.

@@ -18,7 +18,7 @@ func TestPageJSONRoundTrip(t *testing.T) {
 		State: State{Status: Queued, StoredAt: at, HoldReason: "held", HoldCause: "in words",
 			Hold: &RateLimitHoldDetails{LimitScope: "destination", RequestsPerMinute: 4}},
 		Destination: "email", AgeSinceAcceptance: time.Minute,
-	}}, UnreachableNodes: []uint16{3}}
+	}}}
 	text, err := json.Marshal(want)
 	if err != nil {
 		t.Fatal(err)

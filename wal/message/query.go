@@ -147,7 +147,4 @@ type Page struct {
 	// not the last may still have fewer records than the limit, or none, because each query scans
 	// only a bounded number of records.
 	Next ID `json:"next"`
-	// UnreachableNodes lists the nodes that did not respond in time, so their messages may be
-	// missing from the page.
-	UnreachableNodes []uint16 `json:"unreachable_nodes,omitzero"`
 }

@@ -67,7 +67,7 @@ func (h *ResendHistory) Add(r *Record) {
 	h.Merge(added)
 }
 
-// Merge adds another history to h, such as the history from another node's store.
+// Merge adds another history to h, such as the history that another node has found.
 func (h *ResendHistory) Merge(other ResendHistory) {
 	h.Pending, h.Arrived = h.Pending || other.Pending, h.Arrived || other.Arrived
 	h.LastResendID = newerID(h.LastResendID, other.LastResendID)

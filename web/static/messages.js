@@ -603,16 +603,10 @@ function describeResults(count, page) {
   const substringNote = page.query.has("contains")
     ? ` with “${page.query.get("contains")}” in the reference or recipient`
     : "";
-  const unreachableNote = page.unreachable_nodes
-    ? ` Messages from unreachable nodes are not included (node ${page.unreachable_nodes.join(", ")}).`
-    : "";
   if (count > 0)
-    return `${count} shown${substringNote}, newest first${page.has_more ? "; more are available" : ""}.${unreachableNote}`;
-  if (page.has_more)
-    return (
-      "No recent messages match. Click “Show more” to search older messages." + unreachableNote
-    );
-  return (location.search ? "No messages match." : "There are no messages yet.") + unreachableNote;
+    return `${count} shown${substringNote}, newest first${page.has_more ? "; more are available" : ""}.`;
+  if (page.has_more) return "No recent messages match. Click “Show more” to search older messages.";
+  return location.search ? "No messages match." : "There are no messages yet.";
 }
 
 /** describeStatus returns a sentence that explains a message's current status, or "". */

@@ -7,10 +7,9 @@ import (
 	"forebay/wal/message"
 )
 
-// A page that is merged from several stores never has more records than the limit. The page also
-// has no records beyond its cursor (Page.Next). One of the stores may have been searched only up to
-// that cursor, so that store's records would be missing from any part of the page beyond the
-// cursor.
+// A page that is merged from several queries never has more records than the limit. The page also
+// has no records beyond its cursor (Page.Next). One of the queries may have searched only up to
+// that cursor, so its records would be missing from any part of the page beyond the cursor.
 func TestTrimPageEndsAtLimitOrCursor(t *testing.T) {
 	for _, test := range []struct {
 		name       string
@@ -22,7 +21,7 @@ func TestTrimPageEndsAtLimitOrCursor(t *testing.T) {
 	}{
 		{"all records fit", []byte{1, 4, 2, 3}, 0, 5, []byte{4, 3, 2, 1}, 0},
 		{"more records than the limit", []byte{1, 4, 2, 3}, 0, 3, []byte{4, 3, 2}, 2},
-		{"one store returned a full page", []byte{5, 3, 4, 1}, 3, 2, []byte{5, 4}, 4},
+		{"one query returned a full page", []byte{5, 3, 4, 1}, 3, 2, []byte{5, 4}, 4},
 		{"a search stopped early", []byte{5, 3, 2, 1}, 4, 3, []byte{5}, 4},
 		{"a search stopped without results", nil, 4, 3, nil, 4},
 	} {
