@@ -99,7 +99,7 @@ func (s *Store) Run(ctx context.Context) error {
 
 func (s *Store) updateForwardingRoute() {
 	health := s.Database.Health()
-	cutOffFromDatabase := !health.Up && !health.FirstConnectPending && !health.Importing &&
+	cutOffFromDatabase := !health.Up && !health.FirstConnectPending &&
 		len(s.peersWithDatabaseAccess()) > 0
 	s.mu.Lock()
 	reconnected := !cutOffFromDatabase && !s.databaseUnreachableSince.IsZero()

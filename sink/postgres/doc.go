@@ -35,7 +35,7 @@
 //	partition.go     creation of partitions
 //	retention.go     periodic maintenance, retention and erasure
 //	import.go        copying and verifying an embedded store
-//	import_state.go  the progress of imports, and which operations must wait for them
+//	import_state.go  the progress of the import, and which operations must wait for it
 //	import_reads.go  lookups, which may need messages that are not imported yet
 //
 // The migrations define the tables and explain their design. Nothing depends on session state:
@@ -169,19 +169,18 @@
 // node's row in the table imports, which is the only record of progress. A crash, a lost response
 // or a failover therefore neither skips nor repeats a batch.
 //
-//	awaited       another member has begun, and this one has not connected   the store is down
 //	live data     see sink.ImportSource.ReadLiveData; verifies each batch    the store is down
 //	history       copies all other messages                                  lookups import on demand
 //	verification  compares every message with its row
 //	verified      waits until fencing rejects any database without the copy, then deletes the source
 //
-// The store is down on all members, because a client may repeat on one node a request that another
-// has accepted. A lookup that may need another member's history fails as unavailable.
+// The node is the only member of its cluster until the source is deleted (see package recovery and
+// cluster.Admin), so no other node uses the database during an import.
 //
 // A database takes one copy from each node. If the node returns to its embedded store, both stores
 // change, and neither records what it has deleted. A merge could thus restore a lifted suppression
-// or send a message again. The source's version no longer matches, and the store stays down on that
-// node until the operator gives up one of the two.
+// or send a message again. The source's version no longer matches, and the store stays down until
+// the operator gives up one of the two.
 //
 // # When the database is down
 //

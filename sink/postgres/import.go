@@ -23,8 +23,8 @@ const (
 	importLogInterval  = 10 * time.Second
 )
 
-// RunImport copies Config.Import, if it is set, and follows the imports of the other nodes. Every
-// node must call it alongside Run. It returns when ctx is done, or if the source cannot be opened.
+// RunImport copies Config.Import, if it is set. It runs alongside Run, and returns when ctx is done,
+// or if the source cannot be opened.
 func (s *Store) RunImport(ctx context.Context) error {
 	if s.HasImportSource() {
 		s.logger.Info("Moving the embedded store to the database. New messages wait in the WAL " +
@@ -34,9 +34,9 @@ func (s *Store) RunImport(ctx context.Context) error {
 		}
 	}
 	im := importer{Store: s}
-	for delay := time.Duration(0); retry.Sleep(ctx, delay) == nil && ctx.Err() == nil; {
+	for delay := time.Duration(0); s.HasImportSource() && retry.Sleep(ctx, delay) == nil && ctx.Err() == nil; {
 		delay = importPollInterval
-		if !s.imports.active.Load() || !s.database.Health().Up {
+		if !s.isImporting() || !s.database.Health().Up {
 			continue
 		}
 		progressed, err := im.step(ignoreImports(ctx))
@@ -50,6 +50,7 @@ func (s *Store) RunImport(ctx context.Context) error {
 			delay = 0
 		}
 	}
+	<-ctx.Done()
 	return nil
 }
 
@@ -71,26 +72,21 @@ func (im *importer) reportFailure(err error) {
 
 // step does the next unit of work. It returns false if there is nothing to do but wait.
 func (im *importer) step(ctx context.Context) (progressed bool, err error) {
-	var list importList
+	var p importProgress
 	if err := im.runTx(ctx, "read_imports", func(ctx context.Context, conn *pgx.Conn) (err error) {
-		list, err = im.registerImport(ctx, conn)
+		p, err = im.registerImport(ctx, conn)
 		return err
 	}); err != nil {
 		return false, err
 	}
-	blocked := slices.ContainsFunc(list, importProgress.blocksStore)
+	blocked := p.blocksStore()
 	if im.wasBlocked && !blocked {
 		im.logger.Info("The live data is in the database. Messages are stored and sent again.")
 		im.cfg.Hooks.RequestRescan()
 	}
 	im.wasBlocked = blocked
-	if !im.HasImportSource() {
-		im.imports.active.Store(!list.allSettled())
-		return false, nil
-	}
-	p, _ := list.ofNode(im.cfg.Node)
 	if p.isRefused() {
-		return false, list.explain(importProgress.isRefused).Err
+		return false, p.explain()
 	}
 	if p.Stage != im.loggedStage || p.Stage != stageVerified && time.Since(im.loggedAt) >= importLogInterval {
 		im.loggedStage, im.loggedAt = p.Stage, time.Now()
@@ -99,7 +95,7 @@ func (im *importer) step(ctx context.Context) (progressed bool, err error) {
 	switch {
 	case p.Stage != stageVerified:
 		return true, im.importNextBatch(ctx, p)
-	case !p.Settled || blocked: // while a member is awaited, the cluster may still go back
+	case !p.Settled:
 		return false, nil
 	}
 	if err := im.cfg.Import.Remove(); err != nil {
@@ -136,9 +132,6 @@ func (s *Store) importNextBatch(ctx context.Context, p importProgress) error {
 		read = s.cfg.Import.ReadLiveData
 	}
 	b, err := read(ctx, p.Cursor)
-	if err == nil && p.Stage == stageVerification {
-		err = s.applyWaitingReports(ctx, b.Messages)
-	}
 	if err != nil {
 		return err
 	}
@@ -217,7 +210,7 @@ func (tx *transaction) readBack(ctx context.Context, table string, written int, 
 	return checkRowCount(table, correct, written)
 }
 
-// verifySuppressionsSQL allows for another node's entry, which an unsubscribe does not replace.
+// verifySuppressionsSQL allows for an existing entry, which an unsubscribe does not replace.
 const verifySuppressionsSQL = `/* verify_import */ SELECT count(*) FROM ` + suppressionArraysSQL + `
 	CROSS JOIN LATERAL ((SELECT reason, created_at FROM suppressions
 			WHERE entry.scope = '' AND account = entry.account AND address = entry.address LIMIT 1)
@@ -285,7 +278,7 @@ func (tx *transaction) importReports(ctx context.Context, reports []message.Repo
 	return cmp.Or(err, checkRowCount("reports", copied, len(reports)))
 }
 
-// verifyClaimsSQL allows for a key that another message holds, such as one from another node.
+// verifyClaimsSQL allows for a key that a message already in the database holds.
 const verifyClaimsSQL = `/* verify_import */ SELECT count(*)
 	FROM unnest($1::text[], $2::text[], $3::uuid[], $4::uuid[], $5::timestamptz[]) w (account, key, id, fingerprint, accepted_at)
 	CROSS JOIN LATERAL (SELECT id, fingerprint, accepted_at FROM claims WHERE account = w.account AND key = w.key LIMIT 1) c
@@ -343,22 +336,8 @@ func (tx *transaction) importMessages(ctx context.Context, messages []sink.Impor
 	if err = cmp.Or(err, checkRowCount("deliveries", tag.RowsAffected(), len(pending))); err != nil {
 		return err
 	}
-	// The database may have suppressions that the source lacks, such as those of other nodes.
+	// The database may have suppressions that the source lacks.
 	return tx.suppressListedRecipients(ctx, records)
-}
-
-// applyWaitingReports applies the reports that reached other nodes before messages were imported.
-func (s *Store) applyWaitingReports(ctx context.Context, messages []sink.ImportedMessage) error {
-	var lookups []deliveryReportRow
-	for i := range messages {
-		if m := &messages[i]; m.Channel != message.ChannelArchive && m.Channel != message.ChannelWebhook {
-			lookups = append(lookups, deliveryReportRow{Report: message.Report{ID: m.ID, ProviderID: m.ProviderID}})
-		}
-	}
-	if len(lookups) == 0 {
-		return nil
-	}
-	return s.applyReportsToMessages(ctx, lookups)
 }
 
 // findDifferencesSQL returns the IDs of the given messages whose rows are missing or differ. Its

@@ -1,7 +1,6 @@
 package postgres
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -12,27 +11,23 @@ import (
 	"forebay/wal/message"
 )
 
-// importOnDemand imports the messages that find returns ahead of their turn, if this node's history
-// is being imported. It returns the imports of the other nodes whose history is incomplete.
-func (s *Store) importOnDemand(ctx context.Context, find func() ([]message.ID, error)) (others importList, err error) {
-	if !s.imports.active.Load() {
-		return nil, nil
+// importOnDemand imports the messages that find returns ahead of their turn, if the history is being
+// imported.
+func (s *Store) importOnDemand(ctx context.Context, find func() ([]message.ID, error)) error {
+	if !s.isImporting() {
+		return nil
 	}
-	var list importList
-	err = s.runTx(ignoreImports(ctx), "read_imports", func(ctx context.Context, conn *pgx.Conn) (err error) {
-		list, err = s.readImports(ctx, conn)
-		return cmp.Or(err, list.refuse(importProgress.blocksStore))
-	})
-	var ids []message.ID
-	for _, p := range list {
-		switch {
-		case err != nil || !p.lacksHistory():
-		case p.Node != s.cfg.Node:
-			others = append(others, p)
-		case s.HasImportSource():
-			ids, err = find()
+	var p importProgress
+	err := s.runTx(ignoreImports(ctx), "read_imports", func(ctx context.Context, conn *pgx.Conn) (err error) {
+		if p, err = s.readImport(ctx, conn); err == nil && p.blocksStore() {
+			return &sink.UnavailableError{Err: p.explain()}
 		}
+		return err
+	})
+	if err != nil || !p.lacksHistory() {
+		return err
 	}
+	ids, err := find()
 	for len(ids) > 0 && err == nil {
 		var b sink.ImportBatch
 		if b, ids, err = s.cfg.Import.ReadMessages(ctx, ids); len(b.Messages) > 0 {
@@ -41,7 +36,7 @@ func (s *Store) importOnDemand(ctx context.Context, find func() ([]message.ID, e
 			})
 		}
 	}
-	return others, err
+	return err
 }
 
 func idsOfRecords(records []message.Record) []message.ID {
@@ -68,13 +63,10 @@ func (s *Store) getOrImport(
 	ctx context.Context, account string, id message.ID, lookUp messageLookup,
 ) (message.Record, error) {
 	r, err := s.get(ctx, account, id, lookUp)
-	if !errors.Is(err, sink.ErrNotFound) || !s.imports.active.Load() {
+	if !errors.Is(err, sink.ErrNotFound) || !s.isImporting() {
 		return r, err
 	}
-	others, err := s.importOnDemand(ctx, func() ([]message.ID, error) { return []message.ID{id}, nil })
-	if err = cmp.Or(err, others.refuse(func(p importProgress) bool {
-		return p.Node == id.Node() && id.Compare(p.LastID) <= 0
-	})); err != nil {
+	if err := s.importOnDemand(ctx, func() ([]message.ID, error) { return []message.ID{id}, nil }); err != nil {
 		return r, err
 	}
 	return s.get(ctx, account, id, lookUp)
@@ -86,17 +78,14 @@ func (s *Store) List(ctx context.Context, q message.Query) (message.Page, error)
 		return s.list(ctx, q)
 	}
 	var importedUpTo message.ID // zero if the source has no further matches
-	others, err := s.importOnDemand(ctx, func() ([]message.ID, error) {
+	err := s.importOnDemand(ctx, func() ([]message.ID, error) {
 		q := q
 		q.OmitContent = true
 		page, err := s.cfg.Import.List(ctx, q)
 		importedUpTo = page.Next
 		return idsOfRecords(page.Records), err
 	})
-	if err = cmp.Or(err, others.refuse(func(p importProgress) bool {
-		first, _ := q.IDRange()
-		return first.Compare(p.LastID) <= 0 && (q.Event.IsZero() || q.Event.Node() == p.Node)
-	})); err != nil {
+	if err != nil {
 		return message.Page{}, err
 	}
 	page, err := s.list(ctx, q)
@@ -115,11 +104,11 @@ func (s *Store) List(ctx context.Context, q message.Query) (message.Page, error)
 // ListSenders implements sink.Store.
 func (s *Store) ListSenders(ctx context.Context, provider, phoneNumber string) ([]string, error) {
 	var inSource []string
-	others, err := s.importOnDemand(ctx, func() (_ []message.ID, err error) {
+	err := s.importOnDemand(ctx, func() (_ []message.ID, err error) {
 		inSource, err = s.cfg.Import.ListSenders(ctx, provider, phoneNumber)
 		return nil, err
 	})
-	if err = cmp.Or(err, others.refuse(importProgress.lacksHistory)); err != nil {
+	if err != nil {
 		return nil, err
 	}
 	accounts, err := s.listSenders(ctx, provider, phoneNumber)
@@ -130,26 +119,19 @@ func (s *Store) ListSenders(ctx context.Context, provider, phoneNumber string) (
 
 // FindByProviderID implements sink.Store.
 func (s *Store) FindByProviderID(ctx context.Context, c message.Channel, providerIDs ...string) ([]message.Record, error) {
-	others, err := s.importOnDemand(ctx, func() ([]message.ID, error) {
+	err := s.importOnDemand(ctx, func() ([]message.ID, error) {
 		records, err := s.cfg.Import.FindByProviderID(ctx, c, providerIDs...)
 		return idsOfRecords(records), err
 	})
 	if err != nil {
 		return nil, err
 	}
-	records, err := s.findByProviderID(ctx, c, providerIDs)
-	isUnknown := func(id string) bool {
-		return !slices.ContainsFunc(records, func(r message.Record) bool { return r.ProviderID == id })
-	}
-	if err == nil && len(others) > 0 && slices.ContainsFunc(providerIDs, isUnknown) {
-		return nil, others.refuse(importProgress.lacksHistory)
-	}
-	return records, err
+	return s.findByProviderID(ctx, c, providerIDs)
 }
 
 // importReportedMessages lets reports, which may suppress a recipient, take effect at once.
 func (s *Store) importReportedMessages(ctx context.Context, reports []deliveryReportRow) error {
-	_, err := s.importOnDemand(ctx, func() ([]message.ID, error) {
+	return s.importOnDemand(ctx, func() ([]message.ID, error) {
 		ids, _ := reportIDs(reports)
 		for _, r := range reports {
 			records, err := s.cfg.Import.FindByProviderID(ctx, r.Channel, r.ProviderID)
@@ -160,5 +142,4 @@ func (s *Store) importReportedMessages(ctx context.Context, reports []deliveryRe
 		}
 		return ids, nil
 	})
-	return err
 }

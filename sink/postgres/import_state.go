@@ -13,14 +13,13 @@ import (
 	"forebay/raftstate/fence"
 	"forebay/sink"
 	"forebay/sink/retry"
-	"forebay/wal/message"
 )
 
 // importStage is a value of the column imports.stage.
 type importStage int32
 
 const (
-	stageAwaited importStage = iota // the node has not connected to the database yet
+	stageAwaited importStage = iota // the database is not copying from the source
 	stageLiveData
 	stageHistory
 	stageVerification
@@ -37,10 +36,8 @@ type importProgress struct {
 	Version   string
 	Cursor    []byte
 	Copied    int64
-	LastID    message.ID
 	StartedAt time.Time
 	// Settled means that the copy is verified, and that fencing rejects any database that lacks it.
-	// An abandoned import is settled too.
 	Settled bool
 }
 
@@ -48,10 +45,9 @@ type importProgress struct {
 // that is in the database, but that the cluster has not confirmed yet.
 const importSettleTime = fence.MaxFailoverLag + 10*time.Second
 
-var readImportsSQL = fmt.Sprintf(`/* read_imports */ SELECT node, stage, source_version, source_cursor, copied,
-	last_id, started_at,
-	stage = %d OR stage = %d AND abs(epoch - coalesce((SELECT epoch FROM cluster_owner), 0)) > %d
-	FROM imports ORDER BY node`, stageAbandoned, stageVerified, importSettleTime.Milliseconds())
+var readImportSQL = fmt.Sprintf(`/* read_imports */ SELECT node, stage, source_version, source_cursor, copied,
+	started_at, stage = %d AND abs(epoch - coalesce((SELECT epoch FROM cluster_owner), 0)) > %d
+	FROM imports WHERE node = $1`, stageVerified, importSettleTime.Milliseconds())
 
 func (p importProgress) lacksHistory() bool { return p.Stage <= stageHistory }
 
@@ -62,55 +58,22 @@ func (p importProgress) blocksStore() bool { return p.Stage <= stageLiveData }
 // isRefused reports whether the node's source is not the one that the database has copied from.
 func (p importProgress) isRefused() bool { return p.Stage == stageAwaited && p.Version != "" }
 
-// importState is what this process knows about imports.
+// explain describes an import that an operation has to wait for.
+func (p importProgress) explain() error {
+	if p.isRefused() {
+		return fmt.Errorf("the database has an earlier copy from node %d, and the two cannot be merged. "+
+			"To keep the embedded store's data, drop the database and create it again. To keep the "+
+			"database's data, including pending messages that may have been sent since, stop the node "+
+			"and run `forebay restore --component store --empty`", p.Node)
+	}
+	return errors.New("the embedded store is being copied to the database; the log shows the progress")
+}
+
+// importState is what this process knows about its import.
 type importState struct {
-	// active is set from the setup of the database until all imports have settled and this node's
-	// source is removed. Otherwise imports cost nothing.
-	active        atomic.Bool
+	latest        atomic.Pointer[importProgress] // nil until the database is set up
 	sourceRemoved atomic.Bool
-	latest        atomic.Pointer[importList] // not nil while active is set
-	failure       atomic.Pointer[error]      // why the last step failed; nil if it succeeded
-}
-
-// importList holds the imports of the cluster's members.
-type importList []importProgress
-
-// explain returns an error that describes the first import that matches, or nil if none does.
-func (l importList) explain(matches func(importProgress) bool) *sink.UnavailableError {
-	i := slices.IndexFunc(l, matches)
-	if i < 0 {
-		return nil
-	}
-	format := "the embedded store of node %d is being copied to the database; that node logs the progress"
-	if l[i].isRefused() {
-		format = "the database has an earlier copy from node %d, and the two cannot be merged. To keep " +
-			"the embedded store's data, drop the database and create it again. To keep the database's " +
-			"data, including pending messages that may have been sent since, stop the node and run " +
-			"`forebay restore --component store --empty`"
-	} else if l[i].Stage == stageAwaited {
-		format = "the embedded store of node %d has yet to be copied to the database: start that " +
-			"node with this release and the same database, or remove it from the cluster if it is lost"
-	}
-	return &sink.UnavailableError{Err: fmt.Errorf(format, l[i].Node)}
-}
-
-// refuse is like explain, but returns the type error.
-func (l importList) refuse(matches func(importProgress) bool) error {
-	if err := l.explain(matches); err != nil {
-		return err
-	}
-	return nil
-}
-
-func (l importList) ofNode(node uint16) (_ importProgress, found bool) {
-	if i := slices.IndexFunc(l, func(p importProgress) bool { return p.Node == node }); i >= 0 {
-		return l[i], true
-	}
-	return importProgress{}, false
-}
-
-func (l importList) allSettled() bool {
-	return !slices.ContainsFunc(l, func(p importProgress) bool { return !p.Settled })
+	failure       atomic.Pointer[error] // why the last step failed; nil if it succeeded
 }
 
 // HasImportSource reports whether Config.Import is set and has not been removed yet.
@@ -118,81 +81,59 @@ func (db *database) HasImportSource() bool {
 	return db.cfg.Import != nil && !db.imports.sourceRemoved.Load()
 }
 
-func (db *database) members() []uint16 {
-	if db.cfg.Members == nil {
-		return nil
-	}
-	return db.cfg.Members()
+// isImporting reports whether the database is set up and the source still exists. Otherwise the
+// import costs nothing.
+func (db *database) isImporting() bool {
+	return db.HasImportSource() && db.imports.latest.Load() != nil
 }
 
-// readImports reads the imports of the cluster's members. If this node has a source that the
-// database is not copying from, the node's stage is stageAwaited.
-func (db *database) readImports(ctx context.Context, conn *pgx.Conn) (list importList, err error) {
-	rows, _ := conn.Query(ctx, readImportsSQL) // CollectRows returns the error
-	if list, err = pgx.CollectRows(rows, pgx.RowToStructByPos[importProgress]); err != nil {
-		return nil, err
+// readImport reads the progress of the import. The stage is stageAwaited if the database is not
+// copying from Config.Import, which must be set.
+func (db *database) readImport(ctx context.Context, conn *pgx.Conn) (importProgress, error) {
+	rows, _ := conn.Query(ctx, readImportSQL, db.cfg.Node) // CollectOneRow returns the error
+	p, err := pgx.CollectOneRow(rows, pgx.RowToStructByPos[importProgress])
+	if err != nil && !errors.Is(err, pgx.ErrNoRows) {
+		return p, err
 	}
-	own, found := list.ofNode(db.cfg.Node)
-	members := db.members()
-	list = slices.DeleteFunc(list, func(p importProgress) bool {
-		return p.Node == db.cfg.Node || !slices.Contains(members, p.Node)
-	})
-	if db.HasImportSource() && (own.Version != db.cfg.Import.Summary().Version || own.Stage == stageAbandoned) {
-		own.Node, own.Stage, own.Settled, found = db.cfg.Node, stageAwaited, false, true
+	if p.Version != db.cfg.Import.Summary().Version || p.Stage == stageAbandoned {
+		p.Node, p.Stage, p.Settled = db.cfg.Node, stageAwaited, false
 	}
-	if found {
-		list = append(list, own)
-	}
-	db.imports.latest.Store(&list)
-	return list, nil
+	db.imports.latest.Store(&p)
+	return p, nil
 }
-
-// awaitMembersSQL makes a database without messages wait for the members that have never used it.
-const awaitMembersSQL = `/* await_imports */ INSERT INTO imports (node)
-	SELECT member FROM unnest($1::int4[]) member
-	WHERE member NOT IN (SELECT created_by FROM queues) AND (SELECT id FROM messages ORDER BY id LIMIT 1) IS NULL
-	ORDER BY member ON CONFLICT DO NOTHING`
 
 const beginImportSQL = `/* begin_import */ INSERT INTO imports AS earlier
 		(node, stage, source_version, last_id, retention_cutoff, started_at) VALUES ($1, $2, $3, $4, $5, $6)
 	ON CONFLICT (node) DO UPDATE SET stage = $2, source_version = $3, last_id = $4, retention_cutoff = $5, started_at = $6
 		WHERE earlier.source_version = ''`
 
-// registerImport makes this node's row in the table imports agree with its source, and returns all
-// imports. It needs no transaction. It must run before the node creates its first queue.
-func (db *database) registerImport(ctx context.Context, conn *pgx.Conn) (importList, error) {
-	list, err := db.readImports(ctx, conn)
-	own, found := list.ofNode(db.cfg.Node)
-	switch {
-	case !found || own.isRefused():
-		return list, err
-	case db.HasImportSource() && own.Stage == stageAwaited:
-		source := db.cfg.Import.Summary()
-		if _, err = conn.Exec(ctx, awaitMembersSQL, db.members()); err == nil {
-			_, err = conn.Exec(ctx, beginImportSQL, own.Node, stageLiveData, source.Version,
-				source.LastID, source.RetentionCutoff, time.Now())
-		}
-	case own.Stage == stageAwaited:
-		_, err = conn.Exec(ctx, "/* skip_import */ DELETE FROM imports WHERE node = $1", own.Node)
-	case !db.HasImportSource() && own.Stage < stageVerified:
-		db.logger.Error("The copy of this node's embedded store is unfinished, and the store is "+
-			"no longer available. `forebay verify` counts the missing messages.",
-			"stage", stageNames[own.Stage])
-		_, err = conn.Exec(ctx, "/* abandon_import */ UPDATE imports SET stage = $2 WHERE node = $1", own.Node, stageAbandoned)
-	default:
-		return list, nil
+// registerImport is like readImport, but first begins the import if the database has no copy from
+// this node. It needs no transaction.
+func (db *database) registerImport(ctx context.Context, conn *pgx.Conn) (importProgress, error) {
+	p, err := db.readImport(ctx, conn)
+	if err != nil || p.Stage != stageAwaited || p.isRefused() {
+		return p, err
 	}
-	if err != nil {
-		return nil, err
+	source := db.cfg.Import.Summary()
+	if _, err = conn.Exec(ctx, beginImportSQL, p.Node, stageLiveData, source.Version,
+		source.LastID, source.RetentionCutoff, time.Now()); err != nil {
+		return p, err
 	}
-	return db.readImports(ctx, conn)
+	return db.readImport(ctx, conn)
 }
 
-// detectImports is part of the database's setup.
-func (db *database) detectImports(ctx context.Context, conn *pgx.Conn) error {
-	list, err := db.registerImport(ctx, conn)
-	if err == nil && (db.HasImportSource() || !list.allSettled()) {
-		db.imports.active.Store(true)
+// detectImport makes this node's row in the table imports agree with its source. It is part of the
+// database's setup.
+func (db *database) detectImport(ctx context.Context, conn *pgx.Conn) error {
+	if db.HasImportSource() {
+		_, err := db.registerImport(ctx, conn)
+		return err
+	}
+	tag, err := conn.Exec(ctx, "/* abandon_import */ UPDATE imports SET stage = $2 WHERE node = $1 AND stage < $3",
+		db.cfg.Node, stageAbandoned, stageVerified)
+	if tag.RowsAffected() > 0 {
+		db.logger.Error("The copy of this node's embedded store is unfinished, and the store is " +
+			"no longer available. `forebay verify` counts the missing messages.")
 	}
 	return err
 }
@@ -212,7 +153,7 @@ var opsThatNeedHistory = []string{"count", "find_missing", "first_seq_since", "f
 func (db *database) guardAgainstImports(
 	ctx context.Context, op string, fn func(context.Context, *pgx.Conn) error,
 ) func(context.Context, *pgx.Conn) error {
-	if !db.imports.active.Load() || ctx.Value(ignoreImportsKey{}) != nil {
+	if !db.isImporting() || ctx.Value(ignoreImportsKey{}) != nil {
 		return fn
 	}
 	mustWaitFor := importProgress.blocksStore
@@ -220,12 +161,12 @@ func (db *database) guardAgainstImports(
 		mustWaitFor = importProgress.lacksHistory
 	}
 	return func(ctx context.Context, conn *pgx.Conn) error {
-		list, err := db.readImports(ctx, conn)
-		if err == nil {
-			err = list.refuse(mustWaitFor)
-		}
+		p, err := db.readImport(ctx, conn)
 		if err != nil {
 			return err
+		}
+		if mustWaitFor(p) {
+			return &sink.UnavailableError{Err: p.explain()}
 		}
 		return fn(ctx, conn)
 	}
@@ -234,13 +175,13 @@ func (db *database) guardAgainstImports(
 // Health implements sink.Store. The store counts as down while an import blocks it.
 func (s *Store) Health() sink.Health {
 	h := s.database.Health()
-	if !h.Up || !s.imports.active.Load() {
+	if !h.Up || !s.isImporting() {
 		return h
 	}
-	list := *s.imports.latest.Load()
-	h.Importing = slices.ContainsFunc(list, importProgress.lacksHistory)
-	if reason := list.explain(importProgress.blocksStore); reason != nil {
-		h.Up, h.DownSince, h.Detail = false, s.createdAt, reason.Err.Error()
+	p := s.imports.latest.Load()
+	h.Importing = p.lacksHistory()
+	if p.blocksStore() {
+		h.Up, h.DownSince, h.Detail = false, s.createdAt, p.explain().Error()
 		if failure := s.imports.failure.Load(); failure != nil {
 			h.Detail = (*failure).Error()
 		}
@@ -248,21 +189,15 @@ func (s *Store) Health() sink.Health {
 	return h
 }
 
-// AwaitImports returns nil once all imports have settled and this node's source is removed. It
-// returns an *sink.UnavailableError if the store is down or this node's import makes no progress.
+// AwaitImports returns nil once the source is removed. It returns an *sink.UnavailableError if the
+// store is down or the import makes no progress.
 func (s *Store) AwaitImports(ctx context.Context) error {
-	for s.HasImportSource() || s.imports.active.Load() {
+	for s.HasImportSource() {
 		if h := s.Health(); !h.Up {
 			return &sink.UnavailableError{Err: errors.New(h.Detail)}
 		}
 		if failure := s.imports.failure.Load(); failure != nil {
 			return &sink.UnavailableError{Err: *failure}
-		}
-		// The other node may be down for a long time.
-		if err := s.imports.latest.Load().refuse(func(p importProgress) bool {
-			return p.Node != s.cfg.Node && p.Stage < stageVerified
-		}); err != nil {
-			return err
 		}
 		if err := retry.Sleep(ctx, importPollInterval); err != nil {
 			return err

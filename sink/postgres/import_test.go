@@ -252,10 +252,6 @@ func TestStoreIsUsableBeforeHistoryIsImported(t *testing.T) {
 		f.exec(t, "DELETE FROM messages WHERE id = $1", x.sent.ID) // as if nothing had asked for it
 		mustSucceed(t, f.ApplyReports(ctx, deliveredReport("sent")))
 		f.wantMessageStatus(t, x.sent.ID, message.Delivered)
-		// Another node cannot import the message, and only leaves the report.
-		f.exec(t, "INSERT INTO reports (channel, provider_id, status, reported_at) VALUES ('whatsapp', 'sent', 'read', now())")
-		f.importUntil(t, stageVerified)
-		f.wantMessageStatus(t, x.sent.ID, message.Read)
 	})
 }
 
@@ -310,14 +306,12 @@ func TestImportStopsWhileLiveDataDiffers(t *testing.T) {
 	})
 }
 
-// Another node may have connected before the import began. If it dropped a message that has been
-// sent since, the import would write that message again, as pending.
-func TestNoNodeAppliesRetentionDuringImport(t *testing.T) {
+// If retention dropped a message that has been sent since, the import would write that message
+// again, as pending.
+func TestRetentionWaitsForImport(t *testing.T) {
 	x := newImportFixture(t, 3)
 	x.withProcess(t, func(f *fixture) {
 		countAfterRetention := func() int {
-			f.imports.active.Store(false)
-			defer f.imports.active.Store(true)
 			f.mustDropExpiredPartitions(t, time.Now().Add(f.Settings().Retention+2*oneDay))
 			return f.queryInt(t, "SELECT count(*) FROM messages WHERE accepted_at < now() - interval '10 days'")
 		}
@@ -326,6 +320,8 @@ func TestNoNodeAppliesRetentionDuringImport(t *testing.T) {
 			t.Errorf("during the import: %d old messages are left, want 3", n)
 		}
 		f.importUntil(t, stageVerified)
+		f.exec(t, "UPDATE cluster_owner SET epoch = epoch + 60000")
+		mustSucceed(t, f.importStep(t))
 		if n := countAfterRetention(); n != 0 {
 			t.Errorf("after the import: %d old messages are left, want 0", n)
 		}

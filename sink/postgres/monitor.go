@@ -207,7 +207,7 @@ func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error
 		m.maxConns.Store(max(connectionShare-1, 1))
 	}
 	if err == nil && m.cfg.Node != 0 {
-		err = m.detectImports(ctx, conn)
+		err = m.detectImport(ctx, conn)
 	}
 	if err == nil && m.cfg.Node != 0 {
 		err = m.queueOwner.reclaimQueues(ctx, conn)

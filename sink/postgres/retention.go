@@ -58,13 +58,9 @@ func (db *database) RetentionCutoff(ctx context.Context) (time.Time, error) {
 // dropExpiredPartitions drops the partitions that are past the retention period. A failure to drop
 // one partition does not prevent dropping the others.
 func (db *database) dropExpiredPartitions(ctx context.Context, now time.Time) error {
-	// An import would write the rows again, and queue those that were pending. It may have begun
-	// after this process connected, so importState may not know of it.
-	var importing bool
-	if err := db.queryRowInTx(ctx, "read_imports", `/* read_imports */ SELECT EXISTS (SELECT FROM imports
-		WHERE stage BETWEEN $1 AND $2 AND coalesce(node = ANY($3::int4[]), true))`,
-		[]any{stageLiveData, stageVerification, db.members()}, &importing); err != nil || importing {
-		return err
+	// An import would write the rows again, and queue those that were pending.
+	if db.HasImportSource() {
+		return nil
 	}
 	cutoff := now.Add(-db.Settings().Retention)
 	partitions, err := queryInTx(ctx, db, "list_partitions", scanPartition, listPartitionsSQL)
