@@ -1689,7 +1689,7 @@ components:
     Replicas:
       description: |
         Indicates that the message is stored on only one node, because no other node can currently accept a replica.
-        A cluster with PostgreSQL sends it only if it keeps two replicas (the default). A cluster without always sends it.
+        A cluster sends it only if it keeps two replicas (the default).
       schema: {type: string, enum: ["1"]}
     IdempotentReplayed:
       description: The request had already been accepted with the same `Idempotency-Key`.
@@ -2533,9 +2533,7 @@ components:
         unreachable_nodes:
           type: array
           items: {type: integer}
-          description: |
-            The nodes that did not respond. Their messages are missing from this page. Present only in a cluster without
-            PostgreSQL.
+          description: Never present since release 0.4.0.
 
     Readiness:
       type: object

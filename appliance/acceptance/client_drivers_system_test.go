@@ -286,7 +286,7 @@ func describeGoClientError(err error) clientFailure {
 	case responded:
 		f.Kind, f.Status, f.Code = "request", rejection.Status, string(rejection.Code)
 		f.RetryAfter = int(rejection.RetryAfter / time.Second)
-	case errors.Is(err, client.ErrNoResponse), errors.Is(err, client.ErrIncompleteList),
+	case errors.Is(err, client.ErrNoResponse),
 		errors.Is(err, client.ErrIncompleteCancel):
 		f.Kind = "request"
 	case errors.Is(err, client.ErrInvalidSignature):

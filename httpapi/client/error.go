@@ -44,8 +44,7 @@ func IsTemporary(err error) bool {
 	if errors.As(err, &rejection) {
 		return rejection.isTemporary()
 	}
-	return errors.Is(err, ErrNoResponse) || errors.Is(err, ErrIncompleteCancel) ||
-		errors.Is(err, ErrIncompleteList)
+	return errors.Is(err, ErrNoResponse) || errors.Is(err, ErrIncompleteCancel)
 }
 
 func (e *Error) isTemporary() bool {

@@ -3,17 +3,12 @@ package client
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"iter"
 	"net/http"
 	"net/url"
 	"strings"
 )
-
-// ErrIncompleteList ends a list that lacks the messages of an unreachable node. That can happen
-// only in a cluster without PostgreSQL.
-var ErrIncompleteList = errors.New("the list is incomplete, because a node is unreachable")
 
 func messagePath(id string) string { return "/v1/messages/" + url.PathEscape(id) }
 
@@ -42,7 +37,6 @@ func paginate[T any](ctx context.Context, c *Client, path string, filter any) it
 			yield(zero, err)
 			return
 		}
-		incomplete := false
 		for hasMore := true; hasMore; {
 			p, err := call[page](ctx, c, http.MethodGet, withQuery(path, query), nil)
 			if err != nil {
@@ -54,11 +48,8 @@ func paginate[T any](ctx context.Context, c *Client, path string, filter any) it
 					return
 				}
 			}
-			hasMore, incomplete = p.HasMore, incomplete || len(p.UnreachableNodes) > 0
+			hasMore = p.HasMore
 			query.Set("cursor", p.NextCursor)
-		}
-		if incomplete {
-			yield(zero, ErrIncompleteList)
 		}
 	}
 }

@@ -998,8 +998,7 @@ type Page struct {
 	// NextCursor The cursor for the next page. Present if `has_more` is true.
 	NextCursor string `json:"next_cursor,omitempty,omitzero"`
 
-	// UnreachableNodes The nodes that did not respond. Their messages are missing from this page. Present only in a cluster without
-	// PostgreSQL.
+	// UnreachableNodes Never present since release 0.4.0.
 	UnreachableNodes []int `json:"unreachable_nodes,omitempty,omitzero"`
 }
 

@@ -2349,10 +2349,7 @@ export interface components {
             has_more: boolean;
             /** @description The cursor for the next page. Present if `has_more` is true. */
             next_cursor?: string;
-            /**
-             * @description The nodes that did not respond. Their messages are missing from this page. Present only in a cluster without
-             *     PostgreSQL.
-             */
+            /** @description Never present since release 0.4.0. */
             unreachable_nodes?: number[];
         };
         Readiness: {
@@ -2614,7 +2611,7 @@ export interface components {
         PreferenceApplied: string;
         /**
          * @description Indicates that the message is stored on only one node, because no other node can currently accept a replica.
-         *     A cluster with PostgreSQL sends it only if it keeps two replicas (the default). A cluster without always sends it.
+         *     A cluster sends it only if it keeps two replicas (the default).
          */
         Replicas: "1";
         /** @description The request had already been accepted with the same `Idempotency-Key`. */

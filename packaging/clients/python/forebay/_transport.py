@@ -124,14 +124,11 @@ class Transport:
         return result
 
     def paginate(self, path: str, filters: JSONObject) -> Iterator[JSONObject]:
-        query, has_more, incomplete = dict(filters), True, False
+        query, has_more = dict(filters), True
         while has_more:
             page = self.request("GET", with_query(path, query))
             yield from page["data"]
             has_more, query["cursor"] = page["has_more"], page.get("next_cursor")
-            incomplete |= bool(page.get("unreachable_nodes"))
-        if incomplete:
-            raise ForebayError("the list is incomplete, because a node is unreachable")
 
     def attempt_with_retries(
         self,

@@ -244,15 +244,11 @@ class Forebay {
     }
     async *#paginate(path, filter, options) {
         let page;
-        let incomplete = false;
         do {
             page = await this.request("GET", withQuery(path, filter), undefined, options);
             yield* page.data;
-            incomplete ||= Boolean(page.unreachable_nodes?.length);
             filter = { ...filter, cursor: page.next_cursor };
         } while (page.has_more);
-        if (incomplete)
-            throw new ForebayError("the list is incomplete, because a node is unreachable");
     }
     async #attemptWithRetries(path, request, parse) {
         for (let failures = 0;;) {

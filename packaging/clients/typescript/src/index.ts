@@ -372,14 +372,11 @@ export class Forebay {
 
   async *#paginate<T>(path: string, filter: object, options?: CallOptions): AsyncGenerator<T> {
     let page: Omit<api.Page, "data"> & { data: T[] };
-    let incomplete = false;
     do {
       page = await this.request("GET", withQuery(path, filter), undefined, options);
       yield* page.data;
-      incomplete ||= Boolean(page.unreachable_nodes?.length);
       filter = { ...filter, cursor: page.next_cursor };
     } while (page.has_more);
-    if (incomplete) throw new ForebayError("the list is incomplete, because a node is unreachable");
   }
 
   async #attemptWithRetries(path: string, request: RequestInit, parse: (text: string) => any) {
