@@ -31,7 +31,7 @@ export GOFLAGS     := $(shell $(GO) env GOFLAGS 2>/dev/null) -trimpath
 GO_BUILD_GC := GOGC=$${GOGC:-300}
 
 .DEFAULT_GOAL := help
-.PHONY: help build run test test-acceptance test-system soak fuzz mutants postgres bench compare lint vulncheck
+.PHONY: help build run run-cluster test test-acceptance test-system soak fuzz mutants postgres bench compare lint vulncheck
 .PHONY: fixtures generate licenses package image containers release screenshots clean test-tools system-programs
 
 help: ## show this help
@@ -47,6 +47,11 @@ build: ## build bin/forebay
 # To add settings to the development defaults: make run CONFIG=packaging/example/forebay.yaml
 run: build ## run Forebay in development mode, with an account ready to use and its data in ./data
 	@exec $(BIN) serve --dev $(if $(CONFIG),--config '$(CONFIG)')
+
+# The cluster uses nine ports in a row. To choose others: make run-cluster FIRST_PORT=8181
+FIRST_PORT := 8081
+run-cluster: build ## run three nodes and a throwaway PostgreSQL until Ctrl-C, as any user
+	@exec packaging/scripts/run-cluster.sh '$(BIN)' '$(FIRST_PORT)'
 
 # PKG and RUN select packages and tests in each test tier: make test PKG=./wal RUN='TestOne|TestTwo'
 test: test-tools ## run the packages' tests, the properties and the guarantees' fault tests, as any user

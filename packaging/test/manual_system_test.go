@@ -31,8 +31,9 @@ type codeBlock struct {
 // testedElsewhere maps each command that this package does not run to the test or procedure that
 // covers the command.
 var testedElsewhere = map[string]string{
-	"make run":  "TestServeDev, except for the build",
-	"make test": "CI",
+	"make run":         "TestServeDev, except for the build",
+	"make run-cluster": "TestRunClusterDoesWhatItPrints",
+	"make test":        "CI",
 	// The following commands need failing webhook receivers or more nodes, so tests in the main Go
 	// module cover them.
 	"forebay endpoint enable":                         "TestWebhooksUseEndpointSecretAndHeaders",
