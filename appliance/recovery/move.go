@@ -29,21 +29,22 @@ func (d *DataDir) recordStoreRemoval() error {
 	return d.saveWatermarks(map[string]positionWatermark{componentStore: {SkipChecks: true}})
 }
 
-// CheckNoStoreLeftBehind returns an error if a node with a database still has an embedded store that
-// is not being moved. Releases up to 0.2.0 left the store behind. It is not copied unless the
-// operator asks for that, because nothing records which of its messages and suppressions were erased
-// since. CheckNoStoreLeftBehind writes nothing, and the directory may be in use.
+// CheckNoStoreLeftBehind returns an error if a node with a database still has an embedded store
+// that is not being moved. Releases up to 0.2.0 left the store behind. It is not copied unless the
+// operator asks for that, because nothing records which of its messages and suppressions were
+// erased since. CheckNoStoreLeftBehind writes nothing, and the directory may be in use.
 func CheckNoStoreLeftBehind(c config.Config) error {
 	inventory, err := readInventory(c.DataDir) // Open deals with an unreadable inventory
-	if err != nil || c.UsesEmbeddedStore() || !inventory.UsesPostgres ||
-		inventory.Components[componentStore].Seq == storeIsMoving || !componentHasData(c, componentStore) {
+	isMoving := !inventory.UsesPostgres || inventory.Components[componentStore].Seq == storeIsMoving
+	if err != nil || c.UsesEmbeddedStore() || isMoving || !componentHasData(c, componentStore) {
 		return nil
 	}
 	return fmt.Errorf("the embedded store in %s was left behind when this node switched to "+
-		"PostgreSQL. Its suppression lists do not apply, and erasure does not reach it. Nothing was "+
-		"changed. Delete that directory. Or have it copied, including anything that was erased or "+
-		"unsuppressed since: install release 0.3.0, stop the node, run `forebay restore --component "+
-		"store --as-is`, start the node, and upgrade once it has logged that its store has moved",
+		"PostgreSQL. Its suppression lists do not apply, and erasure does not reach it. Nothing "+
+		"was changed. Delete that directory. Or have it copied, including anything that was "+
+		"erased or unsuppressed since: install release 0.3.0, stop the node, run "+
+		"`forebay restore --component store --as-is`, start the node, and upgrade once it has "+
+		"logged that its store has moved",
 		dataComponentDir(c, componentStore))
 }
 
