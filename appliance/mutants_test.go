@@ -110,7 +110,7 @@ var mutants = []mutant{
 		"u, windowMillis := s.getOrCreateUsage(report.Account, l)",
 		"u, windowMillis := s.getOrCreateUsage(report.Account+string(rune(node)), l)"},
 	{"5.1", "all channels share one circuit breaker", "sink/dispatch/channel.go",
-		"service, _ := c.policy.ResolveBreakerService(f.Destination)\n\tpermit",
+		"service, _ := c.policy.ResolveBreakerService(f.destination.route)\n\tpermit",
 		"service := \"channels\"\n\tpermit"},
 	{"5.1", "the database has no circuit breaker", "sink/drain/worker.go",
 		"d.cfg.Breakers.Allow(",

@@ -133,7 +133,7 @@ const minRedeliveryDelay = 10 * time.Millisecond
 func (h *StoreHooks) PrepareRedelivery(r message.Record) message.Record {
 	r.Destination, r.AgeSinceAcceptance = h.Router.Destination(&r.Message), time.Since(r.AcceptedAt())
 	if r.CurrentProvider != "" { // the reported error concerns that provider
-		r.Destination = DestinationAtProvider(r.Destination, r.CurrentProvider)
+		r.Destination = ParseRoute(r.Destination).DestinationAt(r.CurrentProvider)
 	}
 	remainingTTL, hasTTL := r.RemainingTTL()
 	if r.SendAt = r.NextAttemptAt; time.Until(r.SendAt) < minRedeliveryDelay {

@@ -360,7 +360,7 @@ type RetryReceiverResponse struct {
 // handleRetryFailingReceiver makes all nodes immediately retry the messages that are waiting for a
 // failing webhook receiver (see webhook.FailingReceiver).
 func (a Admin) handleRetryFailingReceiver(req *admin.Request) (any, error) {
-	host, _ := a.Router.ResolveBreakerService(req.Param("receiver"))
+	host, _ := a.Router.ResolveBreakerService(sink.ParseRoute(req.Param("receiver")))
 	status := a.Cluster.Breakers.Status(host)
 	if status.ForcedState == breaker.ForcedOpen {
 		return nil, problem.New(problem.Invalid,

@@ -5,7 +5,6 @@ import (
 	"context"
 	"maps"
 	"slices"
-	"strings"
 	"time"
 
 	"forebay/raftstate/roster"
@@ -86,13 +85,13 @@ func (s *Service) groupBacklogs(backlogs []sink.Backlog, sampled bool) backlogCo
 		counts.byService[i].OldestAge = max(counts.byService[i].OldestAge, b.OldestAge)
 		counts.total += b.ReadyCount + b.DeferredCount
 
-		provider, _, _ := strings.Cut(b.Service, ":")
-		if provider == dispatch.TestMessageChannelName {
+		route := sink.ParseRoute(b.Service)
+		if route.IsTest {
 			continue
 		}
 		waiting := roster.Waiting{Count: b.ReadyCount + b.DeferredCount - b.ScheduledCount,
 			Scheduled: b.ScheduledCount, OldestSeconds: b.OldestAge.Seconds()}
-		channel := s.ChannelOf(provider)
+		channel := s.ChannelOf(route.Provider)
 		counts.byChannel[channel] = counts.byChannel[channel].Plus(waiting)
 		counts.byAccount[b.Account] = counts.byAccount[b.Account].Plus(waiting)
 	}
@@ -162,7 +161,7 @@ func (s *Service) QueuedByService() map[string]int {
 // channelBacklog returns the counts and the oldest age of this node's deliveries for a channel.
 func (s *Service) channelBacklog(name string) (sum sink.Backlog) {
 	for _, backlog := range s.latestBacklogCounts.Load().byService {
-		if channel, _, _ := strings.Cut(strings.TrimPrefix(backlog.Service, "test:"), ":"); channel == name && backlog.OwnerNode == s.cfg.Node {
+		if sink.ParseRoute(backlog.Service).Provider == name && backlog.OwnerNode == s.cfg.Node {
 			sum.ReadyCount += backlog.ReadyCount
 			sum.DeferredCount += backlog.DeferredCount
 			sum.OldestAge = max(sum.OldestAge, backlog.OldestAge)
@@ -176,9 +175,9 @@ func (s *Service) channelBacklog(name string) (sum sink.Backlog) {
 func (s *Service) DisabledChannelBacklog() map[string]int {
 	counts, enabledChannels := map[string]int{}, s.cfg.Router.ActiveChannels.Load().enabledByName
 	for _, backlog := range s.latestBacklogCounts.Load().byService {
-		channel, _, _ := strings.Cut(backlog.Service, ":")
-		if backlog.OwnerNode == s.cfg.Node && channel != dispatch.TestMessageChannelName && enabledChannels[channel] == nil {
-			counts[channel] += backlog.ReadyCount + backlog.DeferredCount
+		route := sink.ParseRoute(backlog.Service)
+		if backlog.OwnerNode == s.cfg.Node && !route.IsTest && enabledChannels[route.Provider] == nil {
+			counts[route.Provider] += backlog.ReadyCount + backlog.DeferredCount
 		}
 	}
 	return counts

@@ -331,16 +331,16 @@ func (a AccountProviders) notifyRejections(service string, last *message.Failure
 // cause. notifyFailing does not block. The account gets one callback a day for each set of values
 // and each error code, however many nodes notice the failure, and however often.
 func (a AccountProviders) notifyFailing(status breaker.Status, cause *httpapi.ProviderError) {
-	name, accountID, _ := strings.Cut(status.Name, ":")
-	id, n := message.AccountID(accountID), a.router.cfg.Notifier
+	route := sink.ParseRoute(status.Name)
+	name, id, n := route.Provider, message.AccountID(route.Target), a.router.cfg.Notifier
 	n.backgroundTasks.Go(func() {
 		v, now := a.newView(id, name, status), time.Now()
 		if v.Error == nil { // the account has removed its settings
 			return
 		}
 		v.Error = cmp.Or(cause, v.Error)
-		update := httpapi.NewStatusUpdate(httpapi.UpdateTypeProviderFailing, accountID, now, v)
-		n.notifyAccount(context.Background(), accountID, update, strings.Join([]string{"provider",
+		update := httpapi.NewStatusUpdate(httpapi.UpdateTypeProviderFailing, route.Target, now, v)
+		n.notifyAccount(context.Background(), route.Target, update, strings.Join([]string{"provider",
 			name, n.Access.ProviderSettings(id, name).Revision, v.Error.Code,
 			now.UTC().Format(time.DateOnly)}, " "))
 	})

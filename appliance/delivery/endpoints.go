@@ -9,6 +9,7 @@ import (
 	"forebay/raftstate"
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/secret"
+	"forebay/sink"
 	"forebay/sink/webhook"
 	"forebay/wal/message"
 )
@@ -102,10 +103,10 @@ func (rt *Router) ResolveEndpoints(m *message.Message) (problem string) {
 //
 // A disabled endpoint is not mapped to its host. Its messages therefore fail immediately instead of
 // waiting for the host's breaker. The result "exists" is false if the endpoint was deleted.
-func (rt *Router) ResolveBreakerService(destination string) (service string, exists bool) {
-	id, ok := webhook.EndpointIDFromDestination(strings.TrimPrefix(destination, "test:"))
+func (rt *Router) ResolveBreakerService(route sink.Route) (service string, exists bool) {
+	id, ok := webhook.EndpointIDOf(route)
 	if !ok {
-		return rt.serviceOfDestination(destination), true
+		return rt.serviceOf(route), true
 	}
 	e, deleted := rt.cfg.Cluster.Endpoints.Get(id)
 	if e == nil || e.IsDisabled() {
@@ -116,15 +117,15 @@ func (rt *Router) ResolveBreakerService(destination string) (service string, exi
 
 // IsDestinationPaused implements dispatch.Policy. Test messages are never
 // paused, because they do not reach the endpoint.
-func (rt *Router) IsDestinationPaused(destination string) bool {
-	id, isEndpoint := webhook.EndpointIDFromDestination(destination)
-	return isEndpoint && rt.cfg.Pauses.IsEndpointPaused(id)
+func (rt *Router) IsDestinationPaused(route sink.Route) bool {
+	id, isEndpoint := webhook.EndpointIDOf(route)
+	return isEndpoint && !route.IsTest && rt.cfg.Pauses.IsEndpointPaused(id)
 }
 
 // IsDestinationOrdered implements dispatch.Policy.
-func (rt *Router) IsDestinationOrdered(destination string) bool {
-	id, isEndpoint := webhook.EndpointIDFromDestination(destination)
-	return isEndpoint && rt.isEndpointOrdered(id)
+func (rt *Router) IsDestinationOrdered(route sink.Route) bool {
+	id, isEndpoint := webhook.EndpointIDOf(route)
+	return isEndpoint && !route.IsTest && rt.isEndpointOrdered(id)
 }
 
 // isEndpointOrdered reports whether a recipient is the ID of an ordered endpoint. An endpoint that
@@ -149,6 +150,6 @@ func (rt *Router) HasOrderedEndpoint(records []message.Record) bool {
 
 // IsDestinationForgotten implements dispatch.Policy.
 func (rt *Router) IsDestinationForgotten(r *message.Record) bool {
-	id, ok := webhook.EndpointIDFromDestination(strings.TrimPrefix(r.Destination, "test:"))
+	id, ok := webhook.EndpointIDOf(sink.ParseRoute(r.Destination))
 	return ok && rt.cfg.Cluster.Endpoints.IsForgotten(message.AccountID(r.Account), id, r.ID.Time())
 }

@@ -34,13 +34,13 @@ func defaultCallbackRecipient(access *raftstate.AccessControl, accountID string)
 	return acct.CallbackRecipient(platform)
 }
 
-// serviceOfDestination is like sink.DestinationServiceName, but maps the destination of a platform
-// to the host of the platform's current callback URL.
-func (rt *Router) serviceOfDestination(destination string) string {
-	if name, ok := webhook.PlatformFromDestination(destination); ok {
+// serviceOf returns route.Service, but maps the route to a platform to the host of the platform's
+// current callback URL.
+func (rt *Router) serviceOf(route sink.Route) string {
+	if name, ok := webhook.PlatformOf(route); ok {
 		if p, err := rt.cfg.Cluster.Access.Platform(name); err == nil && p.CallbackURL != "" {
 			return webhook.ServiceNameForStoredURL(p.CallbackURL)
 		}
 	}
-	return sink.DestinationServiceName(destination)
+	return route.Service
 }

@@ -49,7 +49,7 @@ func TestProviderSelection(t *testing.T) {
 			{"own", "private", "private", true}, {"own", "fast", "fast", false}, {"poor", "private", "private", false},
 		} {
 			m := &message.Message{Account: c.account, Channel: message.ChannelEmail, To: "a@example.org", Parts: &message.ChannelFields{Provider: c.requestedProvider}}
-			if provider := sink.DestinationServiceName(router.Destination(m)); provider != c.provider || router.HasProvider(m) != c.allowed {
+			if provider := sink.ParseRoute(router.Destination(m)).Service; provider != c.provider || router.HasProvider(m) != c.allowed {
 				t.Errorf("account %s requesting provider %q: got provider %s, allowed = %v", c.account, c.requestedProvider, provider, router.HasProvider(m))
 			}
 		}

@@ -28,7 +28,7 @@ func (s *Service) FailingReceiverBacklog() (blocked webhook.FailingReceiverBackl
 		}
 	}
 	for _, f := range s.cfg.Router.webhookFailures.List() {
-		name := sink.DestinationServiceName(f.Destination)
+		name := sink.ParseRoute(f.Destination).Service
 		if waitingCountByService[name] == 0 {
 			continue
 		}
@@ -56,9 +56,10 @@ func (s *Service) FailingReceiverBacklog() (blocked webhook.FailingReceiverBackl
 // r.EndpointID and r.Account. An endpoint's replicated state decides whether and since when the
 // endpoint is failing, so that the status page agrees with the portal and the CLI.
 func (s *Service) fillReceiverDetails(r *webhook.FailingReceiver) (isFailing bool) {
-	id, ok := webhook.EndpointIDFromDestination(r.Name)
+	route := sink.ParseRoute(r.Name)
+	id, ok := webhook.EndpointIDOf(route)
 	if !ok {
-		r.Host = webhook.HostFromServiceName(s.cfg.Router.serviceOfDestination(r.Name))
+		r.Host = webhook.HostFromServiceName(s.cfg.Router.serviceOf(route))
 		return true
 	}
 	e, _ := s.cfg.Cluster.Endpoints.Get(id)
@@ -73,7 +74,7 @@ func (s *Service) fillReceiverDetails(r *webhook.FailingReceiver) (isFailing boo
 // scheduleLocalRetryForReceiver schedules a background retry of this node's messages for a
 // receiver. It reports whether this node knows the receiver.
 func (s *Service) scheduleLocalRetryForReceiver(name string) bool {
-	if id, ok := webhook.EndpointIDFromDestination(name); ok {
+	if id, ok := webhook.EndpointIDOf(sink.ParseRoute(name)); ok {
 		e, _ := s.cfg.Cluster.Endpoints.Get(id)
 		if e != nil {
 			s.reevaluateEndpoint(e)
@@ -81,7 +82,7 @@ func (s *Service) scheduleLocalRetryForReceiver(name string) bool {
 		return e != nil
 	}
 	failures := slices.DeleteFunc(s.cfg.Router.webhookFailures.List(), func(f webhook.FailingDestination) bool {
-		return sink.DestinationServiceName(f.Destination) != name
+		return sink.ParseRoute(f.Destination).Service != name
 	})
 	for _, f := range failures[:min(len(failures), maxURLsPerManualRetry)] {
 		s.changedDestinations.add(f.Account, f.Destination)

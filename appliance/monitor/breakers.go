@@ -3,10 +3,9 @@ package monitor
 import (
 	"cmp"
 	"slices"
-	"strings"
 
 	"forebay/raftstate/breaker"
-	"forebay/sink/dispatch"
+	"forebay/sink"
 	"forebay/wal/message"
 )
 
@@ -61,17 +60,18 @@ func (s *Status) AddBreakers(all []breaker.Status, queues DeliveryQueues) {
 	var forcedCount, hostCount int
 	var accounts []breaker.Status
 	for _, b := range all {
-		provider, _, hasOwner := strings.Cut(b.Name, ":")
+		route := sink.ParseRoute(b.Name)
+		hasOwner := route.Target != ""
 		isListed := !hasOwner
 		switch {
 		case !hasOwner:
 		// Forcing a provider's breaker open forces those of all its hosts or accounts.
-		case b.ForcedState == breaker.ForcedOpen && s.isForcedOpen(provider):
+		case b.ForcedState == breaker.ForcedOpen && s.isForcedOpen(route.Provider):
 		case b.ForcedState != "":
 			forcedCount++
 			isListed = forcedCount <= maxListedBreakers
 		case b.State == breaker.StateClosed && len(b.OpenOnNodes) == 0:
-		case provider == message.ChannelWebhook.String(), provider == dispatch.TestMessageChannelName:
+		case route.Kind == sink.RouteEndpoint:
 			hostCount++
 			isListed = hostCount <= maxListedBreakers
 		default:
@@ -89,7 +89,8 @@ func (s *Status) AddBreakers(all []breaker.Status, queues DeliveryQueues) {
 func summarizeFailingAccounts(open []breaker.Status, queues DeliveryQueues) (f FailingAccounts) {
 	queued := queues.QueuedByService()
 	for _, b := range open {
-		provider, owner, _ := strings.Cut(b.Name, ":")
+		route := sink.ParseRoute(b.Name)
+		provider, owner := route.Provider, route.Target
 		channel, messages := queues.ChannelOf(provider), queued[b.Name]
 		f.add(channel, messages)
 		if b.LastFailureWasFatal && !queues.SharesToken(provider) {

@@ -341,7 +341,8 @@ func (e *alertRuleEvaluator) checkBreakers() {
 	for _, b := range e.Breakers {
 		// A failing webhook host concerns only the accounts that send to that host, and so do an
 		// account's own credentials at a provider. They are not a problem for operators.
-		parent, _, concernsAccounts := strings.Cut(b.Name, ":")
+		route := sink.ParseRoute(b.Name)
+		parent, concernsAccounts := route.Provider, route.Target != ""
 		switch {
 		// If an operator has forced the breaker of the whole channel or provider open, that breaker
 		// has its own alert. Raise no additional alert for each host or account.

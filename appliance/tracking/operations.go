@@ -95,7 +95,7 @@ func (t *Tracker) addProvider(v *httpapi.MessageView, r *message.Record) {
 		return
 	}
 	destination := cmp.Or(r.CurrentProvider, t.cfg.Router.Destination(&r.Message))
-	v.Provider, _, _ = strings.Cut(sink.DestinationServiceName(destination), ":")
+	v.Provider = sink.ParseRoute(destination).Provider
 	v.IsProviderAssumed = r.CurrentProvider == "" && (r.Parts == nil || r.Parts.Provider == "")
 }
 

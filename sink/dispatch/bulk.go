@@ -80,7 +80,7 @@ func (d *Dispatcher) CancelBatch(
 // Only the deliveries to that destination are read, and ready deliveries only if the destination
 // was deleted. Calls for different destinations may run concurrently.
 func (d *Dispatcher) DestinationChanged(ctx context.Context, account, destination string) error {
-	_, exists := d.cfg.Policy.ResolveBreakerService(destination)
+	_, exists := d.cfg.Policy.ResolveBreakerService(sink.ParseRoute(destination))
 	d.mu.Lock()
 	if c := d.channelForDestinationLocked(destination); c != nil {
 		c.resetDestinationThrottling(account, destination)

@@ -444,7 +444,7 @@ func TestMessagesInTestModeBypassRealChannels(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel, breakers := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}, newBreakers()
 		settings := webhookSettings(channel)
-		settings.Channels[dispatch.TestMessageChannelName] = dispatch.ChannelSettings{Channel: simulated.Channel{Providers: confirmingProviders{}}}
+		settings.Channels[sink.TestChannelName] = dispatch.ChannelSettings{Channel: simulated.Channel{Providers: confirmingProviders{}}}
 		h := startDispatcher(t, queue, dispatch.Config{Settings: settings, Breakers: breakers})
 		defer h.stop()
 		for _, outcome := range []string{"delivered", "failed", "slow", "throttled"} {

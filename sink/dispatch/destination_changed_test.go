@@ -18,7 +18,7 @@ type fakeEndpoint struct{ service atomic.Pointer[string] }
 
 func (endpoint *fakeEndpoint) resolveService(destination string) (string, bool) {
 	if destination != "webhook:ep_a" {
-		return sink.DestinationServiceName(destination), true
+		return sink.ParseRoute(destination).Service, true
 	}
 	service := endpoint.service.Load()
 	if service == nil {

@@ -209,7 +209,7 @@ type fakePolicy struct {
 }
 
 func (fakePolicy) AccountWeight(string) int                      { return 1 }
-func (fakePolicy) IsDestinationPaused(string) bool               { return false }
+func (fakePolicy) IsDestinationPaused(sink.Route) bool           { return false }
 func (p fakePolicy) IsDestinationForgotten(*message.Record) bool { return p.isForgotten }
 
 func (p fakePolicy) AccountHoldReason(account string) string {
@@ -219,13 +219,13 @@ func (p fakePolicy) AccountHoldReason(account string) string {
 	return p.holdReason(account)
 }
 
-func (p fakePolicy) IsDestinationOrdered(destination string) bool {
-	return p.isOrdered != nil && p.isOrdered(destination)
+func (p fakePolicy) IsDestinationOrdered(r sink.Route) bool {
+	return p.isOrdered != nil && p.isOrdered(r.Destination)
 }
 
-func (p fakePolicy) ResolveBreakerService(destination string) (string, bool) {
+func (p fakePolicy) ResolveBreakerService(r sink.Route) (string, bool) {
 	if p.resolveService == nil {
-		return sink.DestinationServiceName(destination), true
+		return r.Service, true
 	}
-	return p.resolveService(destination)
+	return p.resolveService(r.Destination)
 }

@@ -283,7 +283,7 @@ func (h *responseHistory) isRejectionPermanent(
 		return false
 	}
 	previous := priorAttempts[len(priorAttempts)-1]
-	s := h.scopes[limitScope{limitScopeDestination, r.account, r.destination}]
+	s := h.scopes[limitScope{limitScopeDestination, r.account, r.Destination}]
 	since := previous.At.Add(previous.Duration)
 	return s != nil && s.lastAcceptedAt.After(since) && !s.lastRevokedAt.After(since)
 }
@@ -314,7 +314,7 @@ func (h *responseHistory) otherAccountSucceededWithin(
 
 // resetDestination forgets the responses recorded for the pair of r's account and r's destination.
 func (h *responseHistory) resetDestination(r accountAndDestination) {
-	delete(h.scopes, limitScope{limitScopeDestination, r.account, r.destination})
+	delete(h.scopes, limitScope{limitScopeDestination, r.account, r.Destination})
 }
 
 // dropExpiredScopes deletes the response history of each destination, recipient domain, account or

@@ -103,13 +103,13 @@ func (d *Dispatcher) findOperatorBlockerLocked(account, destination string) deli
 		cause := "No messages of this account are sent until an operator resumes it."
 		return deliveryBlocker{reason: reason, cause: cause}
 	}
-	if d.cfg.Policy.IsDestinationPaused(destination) {
+	if d.cfg.Policy.IsDestinationPaused(sink.ParseRoute(destination)) {
 		cause := "The endpoint is paused, because a restore may have undone changes to it. See " +
 			"`forebay conflict list`."
 		return deliveryBlocker{reason: sink.HoldReasonChannelStopped, cause: cause}
 	}
 	if c := d.channelForDestinationLocked(destination); c == nil || !c.isEnabled() {
-		cause := sink.DestinationServiceName(destination) + " is not configured or is disabled."
+		cause := sink.ParseRoute(destination).Service + " is not configured or is disabled."
 		return deliveryBlocker{reason: sink.HoldReasonChannelDisabled, cause: cause}
 	}
 	return deliveryBlocker{}
@@ -123,7 +123,7 @@ func (d *Dispatcher) holdReasonForSubqueueLocked(
 	f sink.Subqueue, recipient string, now time.Time,
 ) deliveryBlocker {
 	c := d.channelForDestinationLocked(f.Destination)
-	service, _ := c.policy.ResolveBreakerService(f.Destination)
+	service, _ := c.policy.ResolveBreakerService(sink.ParseRoute(f.Destination))
 	openUntil, breakerOpen := c.breakers.OpenUntil(service)
 	// Treat a half-open circuit breaker as open too, because it blocks all other requests while its
 	// probe request is in flight.
@@ -167,7 +167,7 @@ func (c *channel) strictestLimitBlocker(
 	if isCriticalFirstAttempt(f) {
 		return deliveryBlocker{}
 	}
-	r := accountAndDestination{f.Account, f.Destination}
+	r := accountAndDestination{f.Account, sink.ParseRoute(f.Destination)}
 	strictest := c.rateLimiter.rateLimitForDestination(r, now)
 	if recipientLimit := c.rateLimiter.recipientLimit(r, recipient, now); recipientLimit.isLimited {
 		if !strictest.isLimited || recipientLimit.requestsPerSecond < strictest.requestsPerSecond {
@@ -221,7 +221,7 @@ func describeOpenBreaker(s breaker.Status) string {
 // describeQueuePosition explains why a message has not been sent yet. Call it only for a message
 // that is merely waiting its turn behind other messages.
 func (c *channel) describeQueuePosition(f sink.Subqueue) string {
-	if c.cache.ordering.isOrdered(f) {
+	if !f.IsRetry && c.policy.IsDestinationOrdered(sink.ParseRoute(f.Destination)) {
 		return "The endpoint is ordered, so the message waits for the messages accepted before it."
 	}
 	d := c.cache.destinations[destinationKey{f.Account, f.Destination}]

@@ -337,7 +337,7 @@ func (l *limiter) accountBucketDeficit(account string, now time.Time) int {
 // resetDestinationBucket refills a destination's token bucket by deleting it. A new bucket starts
 // full.
 func (l *limiter) resetDestinationBucket(r accountAndDestination) {
-	delete(l.buckets, limitScope{limitScopeDestination, r.account, r.destination})
+	delete(l.buckets, limitScope{limitScopeDestination, r.account, r.Destination})
 }
 
 // evictIdleBuckets deletes token buckets that are full. It runs at most once a minute.

@@ -68,7 +68,7 @@ func (lc limiterCollector) Collect(metrics chan<- prometheus.Metric) {
 	lc.dispatcher.mu.Lock()
 	now := time.Now()
 	for _, c := range lc.dispatcher.channels {
-		if c.isEnabled() && c.name != TestMessageChannelName {
+		if c.isEnabled() && c.name != sink.TestChannelName {
 			collectedMetrics = append(collectedMetrics,
 				c.rateLimiter.collectMetrics(c.name, now)...)
 			collectedMetrics = append(collectedMetrics,

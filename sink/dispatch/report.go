@@ -59,10 +59,8 @@ func (c *channel) changeForReportedFailure(r retryRules, d *sink.Delivery) sink.
 
 	before := *d
 	before.Record.Attempts = d.Record.Attempts[:len(d.Record.Attempts)-1]
-	route := accountAndDestination{d.Record.Account, d.Record.Destination}
 	entry := &cacheEntry{Delivery: &before, subqueue: &deliverySubqueue{
-		Subqueue: before.Subqueue(), destination: &destination{route: route,
-			isProvider: !route.isEndpoint(), endpointProfile: &endpointProfile{}},
+		Subqueue: before.Subqueue(), destination: newDestination(nil, d.Record.Destination, nil),
 	}}
 	entry.isFreeRetry = isFreeRetry(&before.Record)
 	res := attemptResult{startedAt: nowInStorePrecision(), err: err}

@@ -3,7 +3,6 @@ package dispatch
 import (
 	"strings"
 
-	"forebay/raftstate/breaker"
 	"forebay/sink"
 )
 
@@ -41,22 +40,8 @@ type limitScope struct {
 // accountAndDestination is the account and the destination of a message. Together they determine
 // which rate limits apply to the message.
 type accountAndDestination struct {
-	account     string
-	destination string // such as email/DOMAIN, whatsapp/COUNTRY/TEMPLATE or webhook:HOST:PORT/…
-}
-
-// isEndpoint reports whether the destination is a webhook endpoint, or a provider at which the
-// account has its own credentials. Rejections from an endpoint count neither toward the account nor
-// toward the channel as a whole, because one endpoint's rejections say nothing about others.
-func (r accountAndDestination) isEndpoint() bool {
-	breakerName, _, _ := strings.Cut(r.destination, "/")
-	return strings.Contains(breakerName, ":")
-}
-
-// isAccountService reports whether the destination has the form PROVIDER:ACCOUNT.
-func (r accountAndDestination) isAccountService() bool {
-	return breaker.IsAccountService(sink.DestinationServiceName(r.destination)) &&
-		!strings.HasPrefix(r.destination, TestMessageChannelName+":")
+	account string
+	sink.Route
 }
 
 // scopeOf identifies the set of messages whose rejections are counted together with those of r.
@@ -66,15 +51,15 @@ func (r accountAndDestination) isAccountService() bool {
 func (r accountAndDestination) scopeOf(kind limitScopeKind, recipient string) (limitScope, bool) {
 	switch {
 	case kind == limitScopeDestination:
-		return limitScope{kind, r.account, r.destination}, true
-	case kind == limitScopeRecipient && (!r.isEndpoint() || r.isAccountService()):
+		return limitScope{kind, r.account, r.Destination}, true
+	case kind == limitScopeRecipient && r.Kind != sink.RouteEndpoint:
 		return limitScope{kind, r.account, recipient}, recipient != ""
-	case r.isEndpoint():
+	// An endpoint's rejections say nothing about other endpoints, nor do those of an account's own
+	// credentials about other accounts.
+	case r.Kind != sink.RouteSharedProvider:
 		return limitScope{}, false
 	case kind == limitScopeDomain:
-		_, path, _ := strings.Cut(r.destination, "/")
-		domain, _, _ := strings.Cut(path, "/")
-		return limitScope{kind: kind, targetName: domain}, domain != ""
+		return limitScope{kind: kind, targetName: r.Domain()}, r.Domain() != ""
 	case kind == limitScopeAccount:
 		return limitScope{kind: kind, account: r.account}, true
 	}

@@ -3,6 +3,7 @@ package dispatch
 import (
 	"time"
 
+	"forebay/sink"
 	"forebay/wal/message"
 )
 
@@ -44,13 +45,13 @@ type ChannelStats struct {
 	OldestSeconds float64 `json:"-"`
 }
 
-// Stats returns the current statistics of the enabled channels, excluding TestMessageChannelName.
+// Stats returns the current statistics of the enabled channels, excluding sink.TestChannelName.
 func (d *Dispatcher) Stats() []ChannelStats {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	stats := make([]ChannelStats, 0, len(d.channels))
 	for _, c := range d.channels {
-		if c.name == TestMessageChannelName || !c.isEnabled() {
+		if c.name == sink.TestChannelName || !c.isEnabled() {
 			continue
 		}
 		s := ChannelStats{

@@ -15,7 +15,7 @@ func TestRejectionTrackingUsesBoundedMemory(t *testing.T) {
 	rejection := &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure}}
 	for i := range maxResponseHistoryEntries {
 		now = now.Add(100 * time.Millisecond)
-		r := accountAndDestination{"a", fmt.Sprint("email/", i)}
+		r := accountAndDestination{"a", sink.ParseRoute(fmt.Sprint("email/", i))}
 		history.recordRejection(r, nil, rejection, now)
 		limiter.recordRejectedRequest(r, fmt.Sprint(i), now)
 	}
@@ -26,7 +26,7 @@ func TestRejectionTrackingUsesBoundedMemory(t *testing.T) {
 		t.Errorf("the history has %d scopes, and the limiter %d buckets", scopeCount, bucketCount)
 	}
 	for range minRejectionsForOutage {
-		history.recordRejection(accountAndDestination{"b", "email/new.example"}, nil, rejection, now)
+		history.recordRejection(accountAndDestination{"b", sink.ParseRoute("email/new.example")}, nil, rejection, now)
 	}
 	if report := history.rejectionSummaries("email", now); len(report) < 3 || report[2].ScopeName != "b" {
 		t.Errorf("a full history does not report another account: %+v", report)
@@ -35,8 +35,8 @@ func TestRejectionTrackingUsesBoundedMemory(t *testing.T) {
 		t.Errorf("rejections that have ended are still reported: %+v", report)
 	}
 	now = now.Add(rejectionHistoryTTL + time.Minute)
-	history.recordAccepted(accountAndDestination{"a", "email/0"}, nil, true, now)
-	limiter.recordAcceptedRequest(accountAndDestination{"a", "email/0"}, "0", now)
+	history.recordAccepted(accountAndDestination{"a", sink.ParseRoute("email/0")}, nil, true, now)
+	limiter.recordAcceptedRequest(accountAndDestination{"a", sink.ParseRoute("email/0")}, "0", now)
 	if scopeCount, bucketCount := len(history.scopes), len(limiter.buckets); scopeCount > 0 || bucketCount > 0 {
 		t.Errorf("%d scopes and %d buckets are left long after the last rejection", scopeCount, bucketCount)
 	}

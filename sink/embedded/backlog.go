@@ -52,7 +52,7 @@ func (s *Store) Backlog(ctx context.Context) (backlogs []sink.Backlog, sampled b
 }
 
 func (c *backlogCounter) groupFor(subqueue sink.Subqueue) *backlogGroup {
-	key := backlogKey{subqueue.Account, sink.DestinationServiceName(subqueue.Destination)}
+	key := backlogKey{subqueue.Account, sink.ParseRoute(subqueue.Destination).Service}
 	group := c.groups[key]
 	if group == nil {
 		group = &backlogGroup{Backlog: sink.Backlog{Account: key.account, Service: key.service}}

@@ -7,6 +7,7 @@ import (
 
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/secret"
+	"forebay/sink"
 	"forebay/wal/message"
 )
 
@@ -15,7 +16,7 @@ const destinationPrefix = "webhook:" // prefix of webhook destination and servic
 // DestinationFor returns the value of message.Record.Destination for a webhook. The recipient, to,
 // is either an endpoint ID or a URL.
 //
-//   - For an endpoint ID, the destination is "webhook:ID" (see EndpointIDFromDestination). It does
+//   - For an endpoint ID, the destination is "webhook:ID" (see EndpointIDOf). It does
 //     not depend on the endpoint's URL. If that URL changes, messages that are already queued go to
 //     the new URL.
 //   - For a URL, the destination is the host's service name, then "/", then a hash of the URL. The
@@ -37,25 +38,25 @@ func DestinationFor(to string) string {
 // have their own destination, so that new messages do not queue behind them.
 const ResendDestinationSuffix = "/resend"
 
-// EndpointIDFromDestination returns the endpoint ID in a destination. ok is false if the
-// destination is not an endpoint.
-func EndpointIDFromDestination(destination string) (id string, ok bool) {
-	destination = strings.TrimSuffix(destination, ResendDestinationSuffix)
-	id, ok = strings.CutPrefix(destination, destinationPrefix)
-	return id, ok && endpoint.IsID(id)
+// EndpointIDOf returns the ID of the endpoint that a route leads to, or would lead to if it were
+// not that of test messages. ok is false if the route leads anywhere else.
+func EndpointIDOf(r sink.Route) (id string, ok bool) {
+	isToEndpoint := r.Path == "" || r.Path == ResendDestinationSuffix[1:]
+	return r.Target, isToEndpoint && r.Provider == message.ChannelWebhook.String() &&
+		endpoint.IsID(r.Target)
 }
 
-const platformDestinationPrefix = destinationPrefix + "platform:"
+const platformPrefix = "platform:"
 
 // DestinationForPlatform returns the destination of the callbacks to the named platform. Like the
 // destination of an endpoint, it does not depend on the URL.
-func DestinationForPlatform(name string) string { return platformDestinationPrefix + name }
+func DestinationForPlatform(name string) string { return destinationPrefix + platformPrefix + name }
 
-// PlatformFromDestination is the inverse of DestinationForPlatform. ok is false for any other
-// destination, including that of a host called "platform".
-func PlatformFromDestination(destination string) (name string, ok bool) {
-	name, ok = strings.CutPrefix(destination, platformDestinationPrefix)
-	return name, ok && strings.HasSuffix(name, "*")
+// PlatformOf is the inverse of DestinationForPlatform. ok is false for any other route, including
+// that to a host called "platform".
+func PlatformOf(r sink.Route) (name string, ok bool) {
+	name, ok = strings.CutPrefix(r.Target, platformPrefix)
+	return name, ok && strings.HasSuffix(name, "*") && !r.IsTest && r.Path == ""
 }
 
 // ServiceNameForURL returns the service name of a URL's host, such as "webhook:example.org:443", or

@@ -205,7 +205,7 @@ func TestURLValidationAndServiceName(t *testing.T) {
 		if got := c.Validate(m) == nil; got != want.valid {
 			t.Errorf("%q: got valid = %v, want %v", to, got, want.valid)
 		}
-		if got := sink.DestinationServiceName(DestinationFor(to)); got != want.service {
+		if got := sink.ParseRoute(DestinationFor(to)).Service; got != want.service {
 			t.Errorf("%q: service %s, want %s", to, got, want.service)
 		}
 	}
