@@ -50,7 +50,7 @@ func (allowed AllowedCountries) CheckDelivery(m *message.Message) error {
 		return nil
 	}
 	return Classification{Outcome: OutcomePermanentFailure}.
-		WithReason("country_not_allowed", "The recipient "+violation+".").ToError("", 0, nil)
+		WithReason("country_not_allowed", "The recipient "+violation+".").ToErrorWithoutResponse(nil)
 }
 
 // CountryOf returns the country code of a phone number or a WhatsApp user ID. If the country is

@@ -121,25 +121,46 @@ func (c Classification) AdjustForMissingResponse(ctx context.Context, err error,
 	return c
 }
 
-// ToError returns a *DeliveryError with this classification, or nil if the outcome is OutcomeSent.
-// channelCode is the status code that the provider or webhook receiver returned. The error's retry
-// delay is the longer of retryAfter and c.RetryAfter. A cause with a long text, which may quote
-// anything that the service has sent, is replaced with its summary.
+// ToError returns the *DeliveryError for a response with this classification, or nil if the outcome
+// is OutcomeSent. channelCode is the status code that the provider or webhook receiver returned.
+// The error's retry delay is the longer of retryAfter and c.RetryAfter. A cause with a long text,
+// which may quote anything that the service has sent, is replaced with its summary.
 func (c Classification) ToError(channelCode string, retryAfter time.Duration, cause error) error {
+	c.RetryAfter = max(retryAfter, c.RetryAfter)
+	return c.toError(InResponse, channelCode, cause)
+}
+
+// ToErrorWithoutResponse is like ToError, for an attempt that made no request or got no response.
+func (c Classification) ToErrorWithoutResponse(cause error) error {
+	return c.toError(NoResponse, "", cause)
+}
+
+func (c Classification) toError(source ErrorSource, channelCode string, cause error) error {
 	if c.Outcome == OutcomeSent {
 		return nil
 	}
-	c.RetryAfter = max(retryAfter, c.RetryAfter)
 	if cause != nil && len(cause.Error()) > maxResponseSummaryBytes {
 		cause = errors.New(SummarizeResponse(cause.Error()))
 	}
-	return &DeliveryError{Classification: c, ChannelCode: channelCode, Cause: cause}
+	return &DeliveryError{Classification: c, Source: source, ChannelCode: channelCode, Cause: cause}
 }
+
+// ErrorSource says whether and how the service told of a DeliveryError.
+type ErrorSource uint8
+
+const (
+	// NoResponse means that the service has said nothing about the message: no request was made,
+	// or it failed before a response arrived.
+	NoResponse ErrorSource = iota
+	InResponse
+	InReport // the service accepted the attempt, and sent the error in a delivery report
+)
 
 // DeliveryError is the error of an attempt whose outcome is not OutcomeSent.
 type DeliveryError struct {
 	Classification
-	ChannelCode string // the service's own status code; may be empty
+	Source      ErrorSource
+	ChannelCode string // the service's own status code, for display; may be empty
 	// Cause is the underlying error from the service or the operating system, and is meant for
 	// operators. It contains no secrets and no recipient addresses (see SummarizeResponse). It may
 	// be nil.
@@ -149,8 +170,6 @@ type DeliveryError struct {
 	ResponseExcerpt string
 	// IsResponsePrivate becomes message.Attempt.IsResponsePrivate.
 	IsResponsePrivate bool
-	// IsReported means that the error came in a delivery report, after the attempt was accepted.
-	IsReported bool
 }
 
 // AddToReport makes r a report of the error e. A permanent error makes the message undelivered. Any

@@ -41,14 +41,14 @@ func (rt *Router) credentialSource(name string, p config.Provider) sink.Credenti
 	return func(id string) (sink.Credentials, error) {
 		own := rt.cfg.Cluster.Access.ProviderSettings(message.AccountID(id), name)
 		if own.IsRemoved {
-			return sink.Credentials{}, settingsRemoved.ToError("", 0, nil)
+			return sink.Credentials{}, settingsRemoved.ToErrorWithoutResponse(nil)
 		}
 		token, err := rt.cfg.Cluster.Encryption.Keyring.Decrypt(own.Token)
 		own.Token = secret.Text(token)
 		// This node may lag, or the operator may have added a setting since.
 		isMissing := func(setting string) bool { return *settingField(&own, setting) == "" }
 		if err != nil || slices.ContainsFunc(p.AccountSettings, isMissing) {
-			return sink.Credentials{}, settingsUnavailable.ToError("", 0, err)
+			return sink.Credentials{}, settingsUnavailable.ToErrorWithoutResponse(err)
 		}
 		return mergeCredentials(&p, own), nil
 	}

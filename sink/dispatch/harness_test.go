@@ -150,7 +150,7 @@ func forceBreakerOpen(breakers *breaker.Registry, service string, open bool) {
 
 // unreachableServiceError returns the error of a request to a service that cannot be connected to.
 func unreachableServiceError() error {
-	return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, IsProviderWide: true, BreakerResult: breaker.OutcomeFailure, Code: "code"}.ToError("", 0, nil)
+	return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, IsProviderWide: true, BreakerResult: breaker.OutcomeFailure, Code: "code"}.ToErrorWithoutResponse(nil)
 }
 
 // Configure changes the settings, using defaults for zero fields.
@@ -197,7 +197,11 @@ func (h *harness) holdReason(r *message.Record) (reason string, until time.Time)
 
 // responseError returns the error for a response with the given outcome and status code.
 func responseError(outcome sink.Outcome, code string) *sink.DeliveryError {
-	return &sink.DeliveryError{Classification: sink.Classification{Outcome: outcome, Code: "code", Text: "text"}, ChannelCode: code}
+	return &sink.DeliveryError{Classification: sink.Classification{Outcome: outcome, Code: "code", Text: "text"}, Source: sink.InResponse, ChannelCode: code}
+}
+
+func errorWithoutResponse(outcome sink.Outcome) *sink.DeliveryError {
+	return &sink.DeliveryError{Classification: sink.Classification{Outcome: outcome, Code: "code", Text: "text"}, Source: sink.NoResponse}
 }
 
 // fakePolicy is a dispatch.Policy. With the zero value, every message may be sent, in any order.

@@ -177,11 +177,11 @@ func (h *responseHistory) recordRejection(
 		if err.Cause != nil {
 			s.lastRejectionText = err.Cause.Error()
 		}
-		if err.IsReported && len(priorAttempts) == 0 {
+		if err.Source == sink.InReport && len(priorAttempts) == 0 {
 			s.lastRevokedAt = now
 		}
 		switch {
-		case err.IsReported && s.rejectedCount() < s.recentAttemptCount:
+		case err.Source == sink.InReport && s.rejectedCount() < s.recentAttemptCount:
 			// The attempt was counted as accepted. Set the newest bit that is clear.
 			s.recentRejectionBitmap |= s.recentRejectionBitmap + 1
 			s.updateMajorityRejectedSince(now)

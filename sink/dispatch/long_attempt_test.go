@@ -19,7 +19,7 @@ func respondAfter(delay time.Duration) func(context.Context, *sink.Delivery) err
 		if retry.Sleep(ctx, delay) == nil {
 			return nil
 		}
-		return sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.OutcomeFailure, Code: "code"}.ToError("", 0, ctx.Err())
+		return sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.OutcomeFailure, Code: "code"}.ToErrorWithoutResponse(ctx.Err())
 	}
 }
 

@@ -122,7 +122,7 @@ func TestOrderedMessageKeepsItsPlaceIfNoRequestWasMade(t *testing.T) {
 		var calls atomic.Int32
 		h.channel.setHandler(func(context.Context, *sink.Delivery) error {
 			if calls.Add(1) <= 3 {
-				return responseError(sink.OutcomeNotAttempted, "")
+				return errorWithoutResponse(sink.OutcomeNotAttempted)
 			}
 			return nil
 		})
@@ -139,7 +139,7 @@ func TestOrderedMessageKeepsItsPlaceWhileEndpointIsUnavailable(t *testing.T) {
 		"503":             responseError(sink.OutcomeTemporaryFailure, "503"),
 		"504":             responseError(sink.OutcomeTemporaryFailure, "504"),
 		"no connection":   unreachableServiceError(),
-		"lost connection": responseError(sink.OutcomeUnknown, ""),
+		"lost connection": errorWithoutResponse(sink.OutcomeUnknown),
 	} {
 		t.Run(name, func(t *testing.T) {
 			runWithOrderedDestination(t, func(t *testing.T, h *orderedHarness) {

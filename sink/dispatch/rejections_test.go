@@ -28,7 +28,7 @@ func emailSettings(c sink.Channel) dispatch.Settings {
 // unclassified550Error returns an SMTP rejection that does not say whether the recipient or the
 // relay is the cause.
 func unclassified550Error() *sink.DeliveryError {
-	return &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure, Code: "code", Text: "text"}, ChannelCode: "550", Cause: fmt.Errorf("550 go away")}
+	return &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure, Code: "code", Text: "text"}, Source: sink.InResponse, ChannelCode: "550", Cause: fmt.Errorf("550 go away")}
 }
 
 // fakeRelay is a fake SMTP relay that takes 50 ms per email and measures delivery delays. It

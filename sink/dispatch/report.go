@@ -51,7 +51,7 @@ func (c *channel) changeForReportedFailure(r retryRules, d *sink.Delivery) sink.
 		Classification:  c.settings.Channel.(sink.ReportClassifier).ClassifyReport(failure),
 		ChannelCode:     failure.ChannelCode,
 		ResponseExcerpt: accepted.Response,
-		IsReported:      true,
+		Source:          sink.InReport,
 	}
 	err.Cause = errors.New(sink.SummarizeResponse(
 		"The provider reported the error " + err.ChannelCode + ". " + err.Text))

@@ -30,7 +30,7 @@ import (
 // The tests use virtual time. They are system tests because they simulate many hours of traffic,
 // which takes too much CPU time for the default test run.
 
-var explicitGreylistingError = &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeTemporaryFailure, AffectsRecipientOnly: true, RetryAfter: time.Minute, Code: "code"}, ChannelCode: "450"}
+var explicitGreylistingError = &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeTemporaryFailure, AffectsRecipientOnly: true, RetryAfter: time.Minute, Code: "code"}, Source: sink.InResponse, ChannelCode: "450"}
 
 // providerFailureScenario describes a provider failure, and how well the dispatcher must perform
 // while the failure lasts.
@@ -350,7 +350,7 @@ var providerFailureScenarios = []providerFailureScenario{
 	providerFailureScenario{name: "all accounts: 550 for 5 min", affectsAllAccounts: true, affectedMessageAddress: addressCyclingThroughDomains, failureEndOffset: defaultFailureEndOffset, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response550),
 	providerFailureScenario{name: "all accounts: no connection for 5 min", affectsAllAccounts: true, affectedMessageAddress: addressCyclingThroughDomains, failureEndOffset: defaultFailureEndOffset, maxRecoveryDelay: 4 * time.Minute}.alwaysReject(connectionFailure),
 	providerFailureScenario{name: "a number accepts one message per 6 s, 131056", affectedMessageAddress: fixedRecipientAddress, minOnTimeFraction: 0.95}.limitRecipientRate(
-		&sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeThrottled, AffectsRecipientOnly: true, Code: "code"}, ChannelCode: "131056"}),
+		&sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeThrottled, AffectsRecipientOnly: true, Code: "code"}, Source: sink.InResponse, ChannelCode: "131056"}),
 	providerFailureScenario{name: "the provider's limit is below both accounts' total rate, 421", affectedMessageAddress: addressCyclingThroughDomains, minOnTimeFraction: 0.95,
 		trafficPatterns: []trafficPattern{{1, 6, 2}}}.rateLimitAllMessages(5, response421),
 	providerFailureScenario{name: "all accounts: one of three servers responds 451", affectsAllAccounts: true, affectedMessageAddress: addressCyclingThroughDomains, maxRecoveryDelay: time.Minute}.rejectOneThirdOfRequests(response451),
@@ -431,11 +431,11 @@ func checkResponseRules(t *testing.T, sc providerFailureScenario, rules []sink.R
 		if rule.IsProviderWide || rule.Outcome == sink.OutcomeSent {
 			continue
 		}
-		response := &sink.DeliveryError{Classification: rule.Classification, ChannelCode: rule.Response}
+		response := &sink.DeliveryError{Classification: rule.Classification, Source: sink.InResponse, ChannelCode: rule.Response}
 		if rule.BreakerResult != breaker.OutcomeNeutral {
-			response.ChannelCode = ""
+			response.Source, response.ChannelCode = sink.NoResponse, ""
 		}
-		key := ruleBehavior{rule.Classification.WithReason("", ""), response.ChannelCode != ""}
+		key := ruleBehavior{rule.Classification.WithReason("", ""), response.Source != sink.NoResponse}
 		if responsesByBehavior[key] == "" {
 			t.Run(rule.Response, func(t *testing.T) { checkHealthyAccountUnaffected(t, sc, response) })
 		}

@@ -149,7 +149,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 	to, needsSMTPUTF8, problem := parseRecipients(&d.Record.Message)
 	if problem != "" {
 		return sink.SendResult{}, permanentFailure.WithReason("invalid_recipient",
-			"The address "+problem+".").ToError("", 0, nil)
+			"The address "+problem+".").ToErrorWithoutResponse(nil)
 	}
 	from, err := c.authorizedFrom(&d.Record.Message)
 	if err != nil {
@@ -171,7 +171,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 	}
 	if err != nil {
 		return sink.SendResult{}, permanentFailure.WithReason("invalid_content",
-			"The email could not be composed.").ToError("", 0, err)
+			"The email could not be composed.").ToErrorWithoutResponse(err)
 	}
 	e := &envelope{to, needsSMTPUTF8, r.RecipientStates, map[string]*textproto.Error{}}
 	if conn := c.takeIdleConn(); conn != nil {
@@ -197,7 +197,7 @@ func (c *Channel) authorizedFrom(m *message.Message) (*mail.Address, error) {
 	accountEntries := c.config.Router.AccountAllowedFrom(m.Account, c.config.Provider)
 	if !c.config.AllowsFrom(m.Parts.From, accountEntries) {
 		return nil, permanentFailure.WithReason("from_not_allowed",
-			"The account may not use the from address on this provider.").ToError("", 0, nil)
+			"The account may not use the from address on this provider.").ToErrorWithoutResponse(nil)
 	}
 	from, _ := message.ParseFrom(m.Parts.From) // AllowsFrom has rejected an invalid address
 	return &from, nil
@@ -212,7 +212,7 @@ func (c *Channel) addUnsubscribeHeaders(r *message.Record) error {
 	link, err := c.config.Router.UnsubscribeURL(r.ID)
 	if err != nil {
 		return sink.Classification{Outcome: sink.OutcomeNotAttempted, Code: "channel_unavailable",
-			Text: "The unsubscribe link cannot be created at the moment."}.ToError("", 0, err)
+			Text: "The unsubscribe link cannot be created at the moment."}.ToErrorWithoutResponse(err)
 	}
 	r.Parts = new(*r.Parts)
 	r.Parts.Headers = maps.Collect(maps.All(r.Parts.Headers))

@@ -270,7 +270,7 @@ func classifyDialError(ctx context.Context, err error) error {
 		return replyError(stageConnect, reply)
 	}
 	if ctx.Err() == nil && !isTransientNetworkError(err) {
-		return ruleRelayMisconfigured.classification().ToError("", 0, errors.New(sink.SummarizeResponse(err.Error())))
+		return ruleRelayMisconfigured.classification().ToErrorWithoutResponse(errors.New(sink.SummarizeResponse(err.Error())))
 	}
 	return noReplyError(ctx, ruleNoConnection, err)
 }
@@ -297,7 +297,7 @@ func noReplyError(ctx context.Context, rule replyRule, err error, to ...string) 
 	cause := errors.New(sink.SummarizeResponse(err.Error(), to...))
 	return rule.classification().
 		AdjustForMissingResponse(ctx, err, "The mail relay did not respond in time.").
-		ToError("", 0, cause)
+		ToErrorWithoutResponse(cause)
 }
 
 // classifySendError returns the delivery error for a failed SMTP transaction, and whether the

@@ -142,8 +142,8 @@ func (f *attachmentFetcher) resolveAttachments(ctx context.Context, r message.Re
 }
 
 func attachmentsNotReadyError(text string, retryAfter time.Duration) error {
-	classification := sink.Classification{Outcome: sink.OutcomeNotAttempted, Code: "attachment_unavailable", Text: text}
-	return classification.ToError("", retryAfter, nil)
+	classification := sink.Classification{Outcome: sink.OutcomeNotAttempted, Code: "attachment_unavailable", Text: text, RetryAfter: retryAfter}
+	return classification.ToErrorWithoutResponse(nil)
 }
 
 // nextRetryDelay returns the retry delay for an email whose attachments could not be downloaded

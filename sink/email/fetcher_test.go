@@ -27,10 +27,10 @@ func fakeFetch(fetches *atomic.Int32) func(ctx context.Context, url string, maxB
 		fetches.Add(1)
 		unavailable := sink.Classification{Outcome: sink.OutcomeTemporaryFailure, Code: "attachment_unavailable"}
 		if err := retry.Sleep(ctx, seconds*time.Second); err != nil {
-			return nil, unavailable.ToError("", 0, err)
+			return nil, unavailable.ToErrorWithoutResponse(err)
 		}
 		if size > maxBytes {
-			return nil, unavailable.ToError("", 0, sink.ErrFileTooLarge)
+			return nil, unavailable.ToErrorWithoutResponse(sink.ErrFileTooLarge)
 		}
 		return []byte(strings.Repeat("x", int(size))), nil
 	}

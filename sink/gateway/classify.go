@@ -197,11 +197,11 @@ func noResponseError(ctx context.Context, err error, mayHaveSent bool, secrets [
 	classification := connectionFailure
 	switch {
 	case errors.Is(err, errAddressForbidden):
-		return forbiddenAddressFailure.ToError("", 0, cause)
+		return forbiddenAddressFailure.ToErrorWithoutResponse(cause)
 	case mayHaveSent:
 		classification = noResponseFailure
 	}
-	return classification.AdjustForMissingResponse(ctx, err, "The provider did not respond in time.").ToError("", 0, cause)
+	return classification.AdjustForMissingResponse(ctx, err, "The provider did not respond in time.").ToErrorWithoutResponse(cause)
 }
 
 // jsonValueAt returns the first result of jsonValuesAt, or "" if there is none.

@@ -47,7 +47,7 @@ func (c *Channel) credentialsOf(account string) (sink.Credentials, error) {
 		{"username", sender.Username}, {"token", sender.Token.Reveal()}, {"from", sender.From},
 	} {
 		if violation := c.CheckAccountSetting(setting[0], setting[1]); violation != "" {
-			return sender, authFailure.ToError("", 0, errors.New(setting[0]+" "+violation))
+			return sender, authFailure.ToErrorWithoutResponse(errors.New(setting[0] + " " + violation))
 		}
 	}
 	return sender, err

@@ -105,7 +105,7 @@ func (s *ReportSettings) Classify(fields []byte) (report message.Report, ok bool
 	case outcomeDelivered:
 		report.Status = message.Delivered
 	default:
-		failure := sink.DeliveryError{ChannelCode: identifierAt(s.CodePointer)}
+		failure := sink.DeliveryError{Source: sink.InReport, ChannelCode: identifierAt(s.CodePointer)}
 		failure.Classification, _ = rule.classification() // Validate has checked the outcome
 		failure.AddToReport(&report)
 	}

@@ -149,7 +149,7 @@ func classifyStatus(status int, retryAfter time.Duration, priorAttempts []messag
 // attempt. reqCtx is a child of ctx that also has the request timeout.
 func classifyNoResponse(ctx, reqCtx context.Context, err error, usedConn *atomic.Pointer[responseRecordingConn]) error {
 	if errors.Is(err, errAddressForbidden) {
-		return lookupClassification(ruleNameHostNotPublic).ToError("", 0, stripAddressFromError(err))
+		return lookupClassification(ruleNameHostNotPublic).ToErrorWithoutResponse(stripAddressFromError(err))
 	}
 	classification := lookupClassification(ruleNameNoConnection)
 	inconclusive := reqCtx.Err() != nil
@@ -169,7 +169,7 @@ func classifyNoResponse(ctx, reqCtx context.Context, err error, usedConn *atomic
 		// while it was waiting for a connection.
 		classification.BreakerResult = breaker.OutcomeNeutral
 	}
-	return classification.ToError("", 0, stripAddressFromError(err))
+	return classification.ToErrorWithoutResponse(stripAddressFromError(err))
 }
 
 // stripAddressFromError removes the network address from an error, so that the same failure has the

@@ -79,5 +79,5 @@ func fetchError(outcome sink.Outcome, reason string, cause error) error {
 		Outcome: outcome,
 		Code:    "attachment_unavailable",
 		Text:    "Could not download a file: " + reason + ".",
-	}.ToError("", 0, cause)
+	}.ToErrorWithoutResponse(cause)
 }

@@ -91,7 +91,7 @@ func (c *Channel) resolvePlatform(
 		return "", sink.Classification{
 			Outcome: sink.OutcomeTemporaryFailure, Code: "channel_unavailable",
 			Text: "The account's platform has no callback URL.",
-		}.ToError("", 0, nil)
+		}.ToErrorWithoutResponse(nil)
 	}
 	if found {
 		t.platformSecrets, err = c.config.Keyring.DecryptSigning(platform.Secret)
@@ -148,7 +148,7 @@ func (t *deliveryTarget) secretURLParts() []string {
 // notAttemptedError returns the delivery error for a message whose target this node cannot resolve
 // at the moment. Such a failure does not count as an attempt.
 func notAttemptedError(text string, cause error) error {
-	return sink.Classification{Outcome: sink.OutcomeNotAttempted, Code: "channel_unavailable", Text: text}.ToError("", 0, cause)
+	return sink.Classification{Outcome: sink.OutcomeNotAttempted, Code: "channel_unavailable", Text: text}.ToErrorWithoutResponse(cause)
 }
 
 // Validate checks a message's URL with ValidateURL. A message that is addressed to an endpoint ID

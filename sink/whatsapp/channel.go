@@ -148,17 +148,19 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 	if strings.HasSuffix(callbackData, ".") { // the tag is empty
 		return sink.SendResult{}, sink.Classification{Outcome: sink.OutcomeNotAttempted}.
 			WithReason("channel_unavailable", "The signing secret is unavailable.").
-			ToError("", 0, nil)
+			ToErrorWithoutResponse(nil)
 	}
 	to := d.Record.To
 	pair := sender.PhoneNumberID + " " + to // Meta limits each pair of sender and recipient
 	if wait := c.recipientLimiter.reserve(pair, effectivePriority(&d.Record), time.Now()); wait > 0 {
-		return sink.SendResult{}, classifyError(0, graphCodeRecipientRateLimit, 0, false).ToError("", wait, nil)
+		throttled := classifyError(0, graphCodeRecipientRateLimit, 0, false)
+		throttled.RetryAfter = max(throttled.RetryAfter, wait)
+		return sink.SendResult{}, throttled.ToErrorWithoutResponse(nil)
 	}
 	body, err := renderRequestBody(callbackData, &d.Record.Message)
 	if err != nil {
 		return sink.SendResult{}, permanentFailure.WithReason(codeInvalidContent,
-			"The message cannot be encoded as JSON.").ToError("", 0, err)
+			"The message cannot be encoded as JSON.").ToErrorWithoutResponse(err)
 	}
 	r, err := c.post(outbound.WithAccount(ctx, d.Record.Account), sender, d.Record.TraceParent, body)
 	if err != nil {

@@ -100,5 +100,5 @@ func noResponseError(ctx context.Context, err error, mayHaveSent bool) error {
 	if mayHaveSent {
 		classification = ruleNoResponse
 	}
-	return classification.AdjustForMissingResponse(ctx, err, "WhatsApp did not respond in time.").ToError("", 0, err)
+	return classification.AdjustForMissingResponse(ctx, err, "WhatsApp did not respond in time.").ToErrorWithoutResponse(err)
 }

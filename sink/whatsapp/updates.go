@@ -189,7 +189,7 @@ func DeliveryErrorFromReport(r *message.Report) *sink.DeliveryError {
 		return nil
 	}
 	code := r.Failure.ChannelCode
-	return &sink.DeliveryError{Classification: classifyReportedCode(code), ChannelCode: code}
+	return &sink.DeliveryError{Classification: classifyReportedCode(code), Source: sink.InReport, ChannelCode: code}
 }
 
 func classifyReportedCode(channelCode string) sink.Classification {
@@ -202,7 +202,7 @@ func classifyReportedCode(channelCode string) sink.Classification {
 }
 
 func (u *statusUpdate) toError() *sink.DeliveryError {
-	err := &sink.DeliveryError{}
+	err := &sink.DeliveryError{Source: sink.InReport}
 	if len(u.Errors) > 0 {
 		e := u.Errors[0]
 		err.ChannelCode = strconv.Itoa(e.Code)
