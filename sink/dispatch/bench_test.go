@@ -1,6 +1,7 @@
 package dispatch_test
 
 import (
+	"context"
 	"fmt"
 	"syscall"
 	"testing"
@@ -69,6 +70,49 @@ func BenchmarkDispatch(b *testing.B) {
 			}
 			queue.waitForPending(0)
 			reportCPU(b, start)
+		})
+	}
+}
+
+// BenchmarkPausedDomains measures what retries cost while they wait for an exhausted budget: the
+// CPU time, the reads from the store, and the slowest of another account's messages. Each case takes
+// 65 s, which covers two scans of the store. The case domains=0 is the baseline.
+func BenchmarkPausedDomains(b *testing.B) {
+	for _, c := range []struct{ domains, accounts int }{{0, 1}, {100_000, 1}, {100_000, 1000}} {
+		b.Run(fmt.Sprintf("domains=%d/accounts=%d", c.domains, c.accounts), func(b *testing.B) {
+			queue := newFakeStore().queueForNewProcess(1, 7)
+			for i := range c.domains {
+				queue.insert(false, newRejectedEmail(fmt.Sprint("a", i%c.accounts), fmt.Sprint("dead", i), i))
+			}
+			sent := make(chan struct{})
+			relay := &fakeChannel{handler: func(_ context.Context, d *sink.Delivery) error {
+				if isToDeadDomain(&d.Record) {
+					return responseError(sink.OutcomeTemporaryFailure, "451")
+				}
+				sent <- struct{}{}
+				return nil
+			}}
+			h := startDispatcher(b, queue, dispatch.Config{Settings: emailSettings(relay)})
+			defer h.stop()
+			readCount := func() float64 {
+				queue.mu.Lock()
+				defer queue.mu.Unlock()
+				return float64(queue.readCount)
+			}
+			const seconds = 60
+			time.Sleep(5 * time.Second)
+			startCPU, startReads, slowest := processCPUTime(), readCount(), time.Duration(0)
+			for i := range seconds {
+				start := time.Now()
+				queue.insert(true, newEmail("bystander", "example.org", i))
+				<-sent
+				slowest = max(slowest, time.Since(start))
+				time.Sleep(time.Second - 7*time.Millisecond) // out of step with the pauses
+			}
+			b.ReportMetric(float64((processCPUTime()-startCPU).Milliseconds())/seconds, "cpu-ms/s")
+			b.ReportMetric((readCount()-startReads)/seconds, "reads/s")
+			b.ReportMetric(float64(slowest.Milliseconds()), "slowest-ms")
+			b.ReportMetric(0, "ns/op")
 		})
 	}
 }
