@@ -120,7 +120,7 @@ var mutants = []mutant{
 		"if b.Phase == PhaseClosed {"},
 	{"5.3", "messages blocked by an open circuit breaker are never resumed", "sink/dispatch/channel.go",
 		"c.cache.pauseSubqueueForBreaker(f, now.Add(min(wait, maxBreakerRecheckDelay)))",
-		"_ = wait\n\t\tc.cache.markOverRetryBudget(f)"},
+		"_ = wait\n\t\tc.cache.pauseSubqueue(f, now.Add(1000*time.Hour))"},
 	{"5.4", "a half-open circuit breaker allows unlimited concurrent probes", "raftstate/breaker/breaker.go",
 		"b.ProbeInFlight, b.BlockedUntil = true, now.Add(timeout)",
 		"b.ProbeInFlight = true"},

@@ -40,7 +40,8 @@ const (
 // cacheCost weights a number of cached bytes by how unimportant f's deliveries are to f's account.
 // Each step down in priority counts four times as much, and so does an endpoint that is not known
 // to be fast. One of many subqueues on a channel counts 16 times as much, because together they
-// could keep the account's other channels out of the cache.
+// could keep the account's other channels out of the cache. Retries without budget may wait for
+// hours, and yield to everything else.
 func (f *deliverySubqueue) cacheCost(bytes int) float64 {
 	exponent := 2 * int(f.Priority)
 	if f.destination.latencyClass != latencyFast {
@@ -48,6 +49,9 @@ func (f *deliverySubqueue) cacheCost(bytes int) float64 {
 	}
 	if f.destination.account.subqueueCount > minSubqueuesPerChannel {
 		exponent += 4
+	}
+	if f.isOverBudget {
+		exponent += 32
 	}
 	return math.Ldexp(float64(bytes), exponent)
 }
@@ -80,7 +84,7 @@ func (b *cacheBudget) refreshSubqueue(f *deliverySubqueue) {
 	f.updateEvictionOrder()
 	b.setNeedsRead(f, f.needsStoreRead())
 	b.subqueuesToTopUp.setMembership(f, f.canTopUp())
-	isEvictable := f.isDeliveryBlocked() && f.inFlightCount == 0
+	isEvictable := (f.state == subqueueBreakerOpen || f.isOverBudget) && f.inFlightCount == 0
 	if isEvictable && a.evictableSubqueues == nil {
 		a.evictableSubqueues = subqueueSet{}
 	}

@@ -2,6 +2,7 @@ package dispatch
 
 import (
 	"iter"
+	"math/rand/v2"
 	"time"
 )
 
@@ -41,6 +42,9 @@ type limiterPolicy struct {
 	// first accepted request after a rejection adds only this fraction of that amount. The fraction
 	// grows to 1 over the next refillRampUpSuccessCount accepted requests.
 	initialRefillFraction float64
+	// hasJitter lengthens the intervals of an exhausted bucket by up to an eighth. Otherwise, if a
+	// provider fails at regular intervals, every request might coincide with one of those failures.
+	hasJitter bool
 }
 
 type bucketPolicy struct {
@@ -91,6 +95,7 @@ var (
 		name:                  "retry_budget",
 		ratePerSpareToken:     8,
 		initialRefillFraction: 1,
+		hasJitter:             true,
 		bucketPolicyByScope: [numLimitScopeKinds]bucketPolicy{
 			limitScopeDestination: {maxTokens: 16, minRate: 4.0 / 60, refillPerSuccess: 1},
 			limitScopeAccount:     {maxTokens: 64, minRate: 8.0 / 60, refillPerSuccess: 1},
@@ -119,6 +124,7 @@ type tokenBucket struct {
 	tokenDebt     float64
 	updatedAt     time.Time // when tokenDebt last changed
 	lastRequestAt time.Time // start of the last request to which this bucket's limit applied
+	notBefore     time.Time // see limiterPolicy.hasJitter
 	// lastLimitedAt is the time of the last rejection after which the bucket had few enough tokens
 	// to limit requests.
 	lastLimitedAt         time.Time
@@ -157,8 +163,18 @@ func (b *tokenBucket) allowedRate(now time.Time) float64 {
 // nextRequestAt returns when the bucket allows the next request. The result is meaningful only
 // while b.isLimitingRate returns true.
 func (b *tokenBucket) nextRequestAt(now time.Time) time.Time {
-	return b.lastRequestAt.Add(time.Duration(float64(time.Second) / b.allowedRate(now)))
+	if next := b.lastRequestAt.Add(b.interval(now)); next.After(b.notBefore) {
+		return next
+	}
+	return b.notBefore
 }
+
+func (b *tokenBucket) interval(now time.Time) time.Duration {
+	return time.Duration(float64(time.Second) / b.allowedRate(now))
+}
+
+// isExhausted reports whether the bucket is at or near its minimum rate.
+func (b *tokenBucket) isExhausted(now time.Time) bool { return b.spareTokens(now) < 1 }
 
 func newLimiter(p *limiterPolicy) *limiter {
 	return &limiter{limiterPolicy: p, buckets: map[limitScope]*tokenBucket{}}
@@ -243,7 +259,7 @@ func (l *effectiveRateLimit) applyBucketIfStricter(
 		l.isLimited, l.scope, l.requestsPerSecond = true, kind, rate
 	}
 	l.waitTime = max(l.waitTime, b.nextRequestAt(now).Sub(now))
-	l.nearMinRate = l.nearMinRate || b.spareTokens(now) < 1
+	l.nearMinRate = l.nearMinRate || b.isExhausted(now)
 }
 
 // recordRequest records the start of a request in every token bucket that applies to the request.
@@ -255,19 +271,18 @@ func (l *limiter) recordRequest(r accountAndDestination, recipient string, now t
 			// rate would drop. To compensate, backdate the request by up to timerSlack.
 			timerLateness := min(max(now.Sub(b.nextRequestAt(now)), 0), timerSlack)
 			b.lastRequestAt = now.Add(-timerLateness)
+			if l.hasJitter && b.isExhausted(now) {
+				b.notBefore = now.Add(b.interval(now) + rand.N(b.interval(now)/8+1))
+			}
 		}
 	}
 }
 
 // recordAcceptedRequest adds tokens to each bucket that applies to a request, after the receiver
-// has accepted the request. limitRaised is true if one of those buckets was limiting the send rate,
-// which means that the allowed rate has now risen.
-func (l *limiter) recordAcceptedRequest(
-	r accountAndDestination, recipient string, now time.Time,
-) (limitRaised bool) {
+// has accepted the request.
+func (l *limiter) recordAcceptedRequest(r accountAndDestination, recipient string, now time.Time) {
 	for _, b := range l.bucketsOf(r, recipient) {
-		limitRaised = limitRaised || b.consecutiveRejections >= tokenDeficitToStartLimiting ||
-			b.isLimitingRate(now)
+		b.notBefore = time.Time{}
 		rampProgress := min(float64(b.consecutiveAccepted)/refillRampUpSuccessCount, 1)
 		refillFraction := l.initialRefillFraction + (1-l.initialRefillFraction)*rampProgress
 		b.addDebt(-b.refillPerSuccess*refillFraction, now)
@@ -275,7 +290,6 @@ func (l *limiter) recordAcceptedRequest(
 		b.consecutiveRejections = 0
 	}
 	l.evictIdleBuckets(now)
-	return limitRaised
 }
 
 // recordRejectedRequest records that a message was rejected. It takes one token from each of four
@@ -323,15 +337,6 @@ func (l *limiter) takeToken(
 	if b.isLimitingRate(now) {
 		b.lastLimitedAt = now
 	}
-}
-
-// accountBucketDeficit returns how many whole tokens must be added to an account's bucket to fill
-// it.
-func (l *limiter) accountBucketDeficit(account string, now time.Time) int {
-	if b := l.buckets[limitScope{kind: limitScopeAccount, account: account}]; b != nil {
-		return int(b.tokenDebtAt(now))
-	}
-	return 0
 }
 
 // resetDestinationBucket refills a destination's token bucket by deleting it. A new bucket starts

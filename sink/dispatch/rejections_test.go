@@ -61,8 +61,7 @@ func newFakeRelay(shouldReject func(*message.Record) bool) *fakeRelay {
 
 // TestBulkEmailToInvalidAddressesDoesNotDelayOtherEmail has one account send thousands of emails to
 // undeliverable addresses. Those emails must not delay other accounts, nor the same account's
-// emails to valid addresses. While the retry budget is exhausted, the pending retries must stay out
-// of the dispatcher's cache.
+// emails to valid addresses.
 func TestBulkEmailToInvalidAddressesDoesNotDelayOtherEmail(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue := newFakeStore().queueForNewProcess(1, 7)
@@ -78,9 +77,6 @@ func TestBulkEmailToInvalidAddressesDoesNotDelayOtherEmail(t *testing.T) {
 				queue.insert(true, newEmail("bad", "fine.example", i))
 			}
 			time.Sleep(time.Second)
-			if s := h.Stats()[0]; i%60 == 29 && s.QueuedCount > 8 {
-				t.Fatalf("%d messages are cached, want no blocked retries in the cache", s.QueuedCount)
-			}
 		}
 		time.Sleep(time.Minute)
 		h.stop()
