@@ -54,6 +54,7 @@ type Config struct {
 	Drained    <-chan struct{} // see dispatch.Config
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
+	Seed       uint64 // see dispatch.Config
 }
 
 // Service keeps a node's dispatcher in step with the configuration and the endpoints, and reports
@@ -75,7 +76,7 @@ func New(cfg Config) *Service {
 	settings.Channels = cfg.Router.ActiveChannels.Load().dispatchSettings()
 	s.Dispatcher = dispatch.New(dispatch.Config{Queue: cfg.Store, Settings: settings,
 		Breakers: cfg.Cluster.Breakers, NodeCount: cfg.NodeCount, Policy: cfg.Router,
-		Drained: cfg.Drained, Logger: cfg.Logger, Registerer: cfg.Registerer,
+		Drained: cfg.Drained, Logger: cfg.Logger, Registerer: cfg.Registerer, Seed: cfg.Seed,
 		OnAccountOutage: cfg.Router.AccountProviders().notifyRejections})
 	cfg.Cluster.Access.OnSuspensionChange(s.Dispatcher.ReevaluateDeliveries)
 	return s

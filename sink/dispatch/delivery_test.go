@@ -12,8 +12,10 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/sink"
 	"forebay/sink/dispatch"
+	"forebay/sink/retry"
 	"forebay/sink/simulated"
 	"forebay/wal/message"
 )
@@ -115,10 +117,11 @@ func TestBacklogLargerThanCacheIsSent(t *testing.T) {
 // A store call has a high fixed cost, so the backlogs of many accounts must share their reads.
 func TestBacklogOfManyAccountsIsReadInLargeBatches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
+		jitter := retry.NewJitter(testenv.Seed(t))
 		const accounts, perAccount = 200, 100
 		queue, channel := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}
 		channel.setHandler(func(context.Context, *sink.Delivery) error {
-			time.Sleep(randomDuration(10 * time.Millisecond))
+			time.Sleep(jitter.Below(10 * time.Millisecond))
 			return nil
 		})
 		for i := range accounts {

@@ -9,9 +9,11 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/dispatch"
+	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
@@ -39,9 +41,10 @@ func (*killableChannel) Close() error                               { return nil
 // was recorded. Each kill repeats at most the requests in flight plus 256.
 func TestCrashRepeatsOnlyAttemptsWithUnrecordedOutcome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
+		jitter := retry.NewJitter(testenv.Seed(t))
 		const messages, kills = 20_000, 8
 		store, channel := newFakeStore(), &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
-			time.Sleep(randomDuration(200 * time.Millisecond))
+			time.Sleep(jitter.Below(200 * time.Millisecond))
 			return nil
 		}}
 		queue := store.queueForNewProcess(1, 7)
@@ -56,7 +59,7 @@ func TestCrashRepeatsOnlyAttemptsWithUnrecordedOutcome(t *testing.T) {
 			stopFuncs = append(stopFuncs, startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(killable)}).stop)
 			// Let each dispatcher run only briefly before killing it, so that some messages are
 			// still unsent after the last kill.
-			time.Sleep(600*time.Millisecond + randomDuration(100*time.Millisecond))
+			time.Sleep(600*time.Millisecond + jitter.Below(100*time.Millisecond))
 			synctest.Wait()
 			killable.isKilled.Store(true)
 			queue.setDown(true)
@@ -89,6 +92,7 @@ func TestCrashRepeatsOnlyAttemptsWithUnrecordedOutcome(t *testing.T) {
 func TestLostCommitResponsesCauseNoDuplicates(t *testing.T) {
 	for _, policy := range []dispatch.UnknownOutcomePolicy{dispatch.RetryOnUnknownOutcome, dispatch.FailOnUnknownOutcome} {
 		synctest.Test(t, func(t *testing.T) {
+			jitter := retry.NewJitter(testenv.Seed(t))
 			queue, channel := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}
 			settings := webhookSettings(channel)
 			settings.UnknownOutcomePolicy = policy
@@ -99,7 +103,7 @@ func TestLostCommitResponsesCauseNoDuplicates(t *testing.T) {
 				queue.commitResponsesToDrop = i % 3
 				queue.mu.Unlock()
 				queue.insert(i%2 == 0, newWebhooks("a", "x", 10)...)
-				time.Sleep(randomDuration(300 * time.Millisecond))
+				time.Sleep(jitter.Below(300 * time.Millisecond))
 			}
 			time.Sleep(time.Minute)
 			if arrivedCount, repeatedCount := channel.countAcceptedAndDuplicated(); arrivedCount != 1000 || repeatedCount != 0 || queue.pendingCount() != 0 || queue.countByStatus()[message.Delivered] != 1000 {

@@ -5,12 +5,12 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/anomaly/anomalytest"
@@ -114,6 +114,7 @@ func startDispatcherWithWrappedQueue(t testing.TB, queue *fakeQueue, wrappedQueu
 	if cfg.NodeCount == nil {
 		cfg.NodeCount = func() int { return 1 }
 	}
+	cfg.Seed = testenv.Seed(t)
 	d := dispatch.New(cfg)
 	queue.hooks = sinktest.Listener{Handoff: d.BeginDeliveryHandoff, Due: d.OnDeliveriesDue, Rescan: d.RequestRescan}
 	ctx, cancel := context.WithCancel(context.Background())
@@ -180,10 +181,6 @@ func newWebhooks(account, endpoint string, n int) (all []message.Record) {
 		all = append(all, newWebhook(account, endpoint, i))
 	}
 	return all
-}
-
-func randomDuration(limit time.Duration) time.Duration {
-	return time.Duration(rand.Int64N(int64(limit)))
 }
 
 // holdReason returns why, and until when, the dispatcher would hold back the message r if its

@@ -3,7 +3,6 @@ package dispatch
 import (
 	"context"
 	"log/slog"
-	"math/rand/v2"
 	"sync/atomic"
 	"time"
 
@@ -33,15 +32,16 @@ var storeBackoff = retry.Backoff{Base: 100 * time.Millisecond, Max: failover.Max
 type outcomeWriter struct {
 	queueStore      sink.Queue
 	logger          *slog.Logger
+	jitter          *retry.Jitter
 	pendingChanges  chan sink.DeliveryChange
 	lastWriteFailed atomic.Bool // the last write to the store failed
 	// batchBuffer holds the batch that run is collecting or writing.
 	batchBuffer [maxOutcomesPerTransaction]sink.DeliveryChange
 }
 
-func newOutcomeWriter(store sink.Queue, logger *slog.Logger) *outcomeWriter {
+func newOutcomeWriter(store sink.Queue, logger *slog.Logger, jitter *retry.Jitter) *outcomeWriter {
 	pending := make(chan sink.DeliveryChange, maxOutcomesPerTransaction)
-	return &outcomeWriter{queueStore: store, logger: logger, pendingChanges: pending}
+	return &outcomeWriter{queueStore: store, logger: logger, jitter: jitter, pendingChanges: pending}
 }
 
 // run writes the changes from the Go channel w.pendingChanges to the store, until w.pendingChanges
@@ -111,7 +111,7 @@ func (w *outcomeWriter) writeBatch(ctx context.Context, batch []sink.DeliveryCha
 			w.logger.Warn("Cannot record the outcomes of attempts in the store. New attempts are "+
 				"limited until the store recovers.", "outcomes", len(batch), "err", err)
 		}
-		waitErr := retry.Sleep(ctx, storeBackoff.Delay(attempt, rand.Uint64()))
+		waitErr := retry.Sleep(ctx, storeBackoff.Delay(attempt, w.jitter.Uint64()))
 		if waitErr != nil {
 			w.logger.Error("Could not record the outcomes of attempts before shutdown. These "+
 				"messages will be sent again.", "outcomes", len(batch), "err", err)

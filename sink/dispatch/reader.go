@@ -2,7 +2,6 @@ package dispatch
 
 import (
 	"context"
-	"math/rand/v2"
 	"time"
 
 	"forebay/sink"
@@ -66,7 +65,8 @@ func (r *storeReader) runStepWithBackoff(
 	case err != nil:
 		r.didWorkThisRound = true
 		r.recordFailure(ctx, err)
-		_ = retry.Sleep(ctx, storeBackoff.Delay(r.consecutiveFailures, rand.Uint64()))
+		delay := storeBackoff.Delay(r.consecutiveFailures, r.dispatcher.jitter.Uint64())
+		_ = retry.Sleep(ctx, delay)
 	case didWork:
 		r.didWorkThisRound = true
 		r.recordSuccess()

@@ -10,8 +10,10 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/sink"
 	"forebay/sink/dispatch"
+	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
@@ -149,6 +151,7 @@ func TestThrottleAdaptsToRelayLimit(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
+				jitter := retry.NewJitter(testenv.Seed(t))
 				queue, relay := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}
 				var mu sync.Mutex
 				var windowStart time.Time
@@ -164,7 +167,7 @@ func TestThrottleAdaptsToRelayLimit(t *testing.T) {
 					}
 					connections++
 					mu.Unlock()
-					time.Sleep(50*time.Millisecond + randomDuration(100*time.Millisecond))
+					time.Sleep(50*time.Millisecond + jitter.Below(100*time.Millisecond))
 					mu.Lock()
 					connections--
 					if time.Since(windowStart) >= c.window {
