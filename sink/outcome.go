@@ -46,6 +46,16 @@ var outcomeNames = [...]string{"", "sent", "permanent_failure", "unclassified_fa
 
 func (o Outcome) String() string { return outcomeNames[o] }
 
+// CountIn returns how many of a message's attempts had the outcome o.
+func (o Outcome) CountIn(attempts []message.Attempt) (n int) {
+	for _, a := range attempts {
+		if a.Outcome == o.String() {
+			n++
+		}
+	}
+	return n
+}
+
 // Classification says how one kind of response is handled. Each channel has a table of
 // classifications, which is also documented in packaging/doc/delivery.md.
 type Classification struct {

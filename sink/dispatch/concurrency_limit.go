@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// concurrencyLimit learns how many concurrent requests a webhook endpoint or a provider can handle.
+// ConcurrencyLimit learns how many concurrent requests a webhook endpoint or a provider can handle.
 // It reads no clock.
 //
 // The limit grows while it is in use and responses take at most about twice the baseline, which is
@@ -19,7 +19,7 @@ import (
 // Two simpler designs fail. With a moving average as the baseline, the baseline rises with the
 // queue, and the limit grows until requests time out. With the lowest response time as the
 // baseline, a receiver whose response times vary widely gets only part of its capacity.
-type concurrencyLimit struct {
+type ConcurrencyLimit struct {
 	limit     float64
 	initial   int       // failures do not lower the limit below this value
 	loweredAt time.Time // when a failure last lowered the limit
@@ -55,9 +55,6 @@ type limitTrial struct {
 }
 
 const (
-	// initialProviderLimit is how many concurrent requests any provider is assumed to handle. All
-	// accounts share a provider's limit, so one account's failures must not push it lower.
-	initialProviderLimit = 32
 	// smallLimit is a limit that cuts do not go below, and that is reached by doubling.
 	smallLimit = 8
 	// maxLimitCuts is more than one, because a single cut shows little if other nodes or other
@@ -69,23 +66,25 @@ const (
 	toleratedDelay = 100 * time.Millisecond
 )
 
-func newConcurrencyLimit(initial int) concurrencyLimit {
-	return concurrencyLimit{limit: float64(initial), initial: initial}
+// NewConcurrencyLimit returns a limit that starts at initial.
+func NewConcurrencyLimit(initial int) ConcurrencyLimit {
+	return ConcurrencyLimit{limit: float64(initial), initial: initial}
 }
 
-func (l *concurrencyLimit) value() int { return int(l.limit) }
+// Value returns how many requests may be in flight.
+func (l *ConcurrencyLimit) Value() int { return int(l.limit) }
 
 // toleratedDuration returns the longest response time that does not indicate overload.
-func (l *concurrencyLimit) toleratedDuration(timeout time.Duration) time.Duration {
+func (l *ConcurrencyLimit) toleratedDuration(timeout time.Duration) time.Duration {
 	// Several senders to one receiver can mistake each other's load for a slower receiver, and
 	// outbid each other. The cap on raisedTolerance ends that well before requests time out.
 	tolerated := max(2*l.baseline+toleratedDelay, min(l.raisedTolerance, timeout/3))
 	return min(tolerated, (l.baseline+timeout)/2)
 }
 
-// recordSuccess records a successful request. inFlight includes that request, and timeout is the
+// RecordSuccess records a successful request. inFlight includes that request, and timeout is the
 // longest that a request may take.
-func (l *concurrencyLimit) recordSuccess(
+func (l *ConcurrencyLimit) RecordSuccess(
 	duration time.Duration, inFlight int, timeout time.Duration,
 ) {
 	if l.baselineSamples < max(smallLimit, l.initial/2) {
@@ -100,7 +99,7 @@ func (l *concurrencyLimit) recordSuccess(
 	w.count++
 	w.totalDuration += duration
 	w.totalInFlight += inFlight
-	w.hasReachedLimit = w.hasReachedLimit || inFlight >= l.value()
+	w.hasReachedLimit = w.hasReachedLimit || inFlight >= l.Value()
 
 	// A round trip has about l.limit responses, so adding 0.5 for each raises the limit by half.
 	// Doubling would be too fast, because overload shows only a round trip later.
@@ -113,13 +112,13 @@ func (l *concurrencyLimit) recordSuccess(
 	default:
 		l.limit += 0.5
 	}
-	if w.count >= max(l.value(), minWindowSize) {
+	if w.count >= max(l.Value(), minWindowSize) {
 		l.evaluateWindow(inFlight, timeout)
 		l.window = responseWindow{}
 	}
 }
 
-func (l *concurrencyLimit) evaluateWindow(inFlight int, timeout time.Duration) {
+func (l *ConcurrencyLimit) evaluateWindow(inFlight int, timeout time.Duration) {
 	w := &l.window
 	mean := w.totalDuration / time.Duration(w.count)
 	l.slowGrowthWindows = max(l.slowGrowthWindows-1, 0)
@@ -156,14 +155,14 @@ func (l *concurrencyLimit) evaluateWindow(inFlight int, timeout time.Duration) {
 }
 
 // endTrialAndTolerate undoes any cuts, because the load is not the cause of the slow responses.
-func (l *concurrencyLimit) endTrialAndTolerate(duration time.Duration) {
+func (l *ConcurrencyLimit) endTrialAndTolerate(duration time.Duration) {
 	l.limit, l.trial = max(l.limit, l.trial.limitBefore), limitTrial{}
 	l.raisedTolerance = duration
 }
 
-// recordFailure records a request that got no response, or was throttled. Requests that were in
+// RecordFailure records a request that got no response, or was throttled. Requests that were in
 // flight together lower the limit only once.
-func (l *concurrencyLimit) recordFailure(startedAt, now time.Time) {
+func (l *ConcurrencyLimit) RecordFailure(startedAt, now time.Time) {
 	if startedAt.Before(l.loweredAt) {
 		return
 	}

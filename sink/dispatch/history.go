@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	// This many consecutive rejected messages count as a provider outage.
-	minRejectionsForOutage = 5
+	// MinRejectionsForOutage is how many consecutive rejected messages count as an outage.
+	MinRejectionsForOutage = 5
 	// Number of recent first attempts from which the ratio of rejected attempts is computed.
 	rejectionRatioSampleSize = 20
 
@@ -46,8 +46,7 @@ const (
 //   - Is an unclassified rejection permanent?
 //   - Which rejections should raise an alert for operators?
 //
-// Each process has its own history, which is empty at startup. The dispatcher's lock guards the
-// history.
+// Each process has its own history, which is empty at startup.
 type responseHistory struct {
 	// scopes holds one history for each destination, domain and account, and one for the provider
 	// as a whole.
@@ -92,14 +91,14 @@ type providerResponseHistory struct {
 	recentAttemptCount    int // how many bits of recentRejectionBitmap are in use
 	// majorityRejectedSince is when rejections became the majority of the attempts in
 	// recentRejectionBitmap. It is set only while the rejections are the majority and number at
-	// least minRejectionsForOutage. Otherwise it is zero.
+	// least MinRejectionsForOutage. Otherwise it is zero.
 	majorityRejectedSince time.Time
 }
 
-func newResponseHistory() *responseHistory {
+func newResponseHistory(now time.Time) *responseHistory {
 	return &responseHistory{
 		scopes:    map[limitScope]*providerResponseHistory{},
-		startedAt: time.Now(),
+		startedAt: now,
 	}
 }
 
@@ -113,7 +112,7 @@ func (h *responseHistory) scopeHistoriesFor(
 		if len(h.scopes) == 0 {
 			return
 		}
-		for kind := range numLimitScopeKinds {
+		for kind := range numScopes {
 			s, ok := r.scopeOf(kind, "")
 			if history := h.scopes[s]; ok && history != nil && !yield(history) {
 				return
@@ -131,7 +130,7 @@ func (h *responseHistory) recordAccepted(
 		h.lastAcceptedAccounts[1] = h.lastAcceptedAccounts[0]
 	}
 	h.lastAcceptedAccounts[0] = acceptedRequest{r.account, now}
-	if isEvidence && countUnclassifiedFailures(priorAttempts) > 0 {
+	if isEvidence && sink.OutcomeUnclassifiedFailure.CountIn(priorAttempts) > 0 {
 		h.lastAcceptAfterRejectionAt = now
 	}
 	for s := range h.scopeHistoriesFor(r) {
@@ -166,7 +165,7 @@ func (h *responseHistory) recordRejection(
 	// bad messages would look like an outage.
 	isFirstSinceStart := len(priorAttempts) == 0 ||
 		priorAttempts[len(priorAttempts)-1].At.Before(h.startedAt)
-	for kind := range numLimitScopeKinds {
+	for kind := range numScopes {
 		s := h.ensureScopeHistory(r, kind)
 		if s == nil {
 			continue
@@ -200,14 +199,14 @@ func (h *responseHistory) recordRejection(
 // r. Once there are maxResponseHistoryEntries histories, it also returns nil instead of creating a
 // history for a destination or a domain.
 func (h *responseHistory) ensureScopeHistory(
-	r accountAndDestination, kind limitScopeKind,
+	r accountAndDestination, kind Scope,
 ) *providerResponseHistory {
 	key, ok := r.scopeOf(kind, "")
 	if !ok {
 		return nil
 	}
 	s := h.scopes[key]
-	if s == nil && (len(h.scopes) < maxResponseHistoryEntries || kind >= limitScopeAccount) {
+	if s == nil && (len(h.scopes) < maxResponseHistoryEntries || kind >= scopeAccount) {
 		s = &providerResponseHistory{}
 		h.scopes[key.clone()] = s
 	}
@@ -237,7 +236,7 @@ func (s *providerResponseHistory) rejectedCount() int {
 
 func (s *providerResponseHistory) updateMajorityRejectedSince(now time.Time) {
 	switch {
-	case s.rejectedCount() < minRejectionsForOutage ||
+	case s.rejectedCount() < MinRejectionsForOutage ||
 		2*s.rejectedCount() <= s.recentAttemptCount:
 		s.majorityRejectedSince = time.Time{}
 	case s.majorityRejectedSince.IsZero():
@@ -257,7 +256,7 @@ func (s *providerResponseHistory) updateMajorityRejectedSince(now time.Time) {
 // r.account.
 func (h *responseHistory) inOutage(r accountAndDestination) bool {
 	for s := range h.scopeHistoriesFor(r) {
-		if s.rejectionStreak >= minRejectionsForOutage &&
+		if s.rejectionStreak >= MinRejectionsForOutage &&
 			cmp.Or(s.soleRejectedAccount, r.account) == r.account {
 			return true
 		}
@@ -278,23 +277,14 @@ func (h *responseHistory) inOutage(r accountAndDestination) bool {
 func (h *responseHistory) isRejectionPermanent(
 	r accountAndDestination, priorAttempts []message.Attempt, now time.Time,
 ) bool {
-	if countUnclassifiedFailures(priorAttempts)+1 < minRejectionsToFailMessage ||
+	if sink.OutcomeUnclassifiedFailure.CountIn(priorAttempts)+1 < minRejectionsToFailMessage ||
 		now.Sub(h.lastAcceptAfterRejectionAt) < recentRetrySuccessWindow {
 		return false
 	}
 	previous := priorAttempts[len(priorAttempts)-1]
-	s := h.scopes[limitScope{limitScopeDestination, r.account, r.Destination}]
+	s := h.scopes[limitScope{scopeDestination, r.account, r.Destination}]
 	since := previous.At.Add(previous.Duration)
 	return s != nil && s.lastAcceptedAt.After(since) && !s.lastRevokedAt.After(since)
-}
-
-func countUnclassifiedFailures(attempts []message.Attempt) (n int) {
-	for _, a := range attempts {
-		if a.Outcome == sink.OutcomeUnclassifiedFailure.String() {
-			n++
-		}
-	}
-	return n
 }
 
 // lastAcceptedAt returns when the provider last accepted a message.
@@ -314,7 +304,7 @@ func (h *responseHistory) otherAccountSucceededWithin(
 
 // resetDestination forgets the responses recorded for the pair of r's account and r's destination.
 func (h *responseHistory) resetDestination(r accountAndDestination) {
-	delete(h.scopes, limitScope{limitScopeDestination, r.account, r.Destination})
+	delete(h.scopes, limitScope{scopeDestination, r.account, r.Destination})
 }
 
 // dropExpiredScopes deletes the response history of each destination, recipient domain, account or
@@ -379,13 +369,13 @@ func (h *responseHistory) rejectionSummaries(
 		// rejectionHistoryTTL, the streak counts as an outage for all accounts.
 		affectsAllAccounts := s.soleRejectedAccount == "" ||
 			!h.otherAccountSucceededWithin(s.soleRejectedAccount, rejectionHistoryTTL, now)
-		switch isOutage := s.rejectionStreak >= minRejectionsForOutage && affectsAllAccounts; {
-		case key.kind == limitScopeAccount && !s.majorityRejectedSince.IsZero():
+		switch isOutage := s.rejectionStreak >= MinRejectionsForOutage && affectsAllAccounts; {
+		case key.kind == scopeAccount && !s.majorityRejectedSince.IsZero():
 			summary.ScopeName = message.AccountID(key.account).Name().String()
 			summary.Since = s.majorityRejectedSince.UTC()
-		case key.kind == limitScopeDomain && isOutage:
+		case key.kind == scopeDomain && isOutage:
 			summary.ScopeName, summary.Since = key.targetName, s.rejectionStreakStart.UTC()
-		case key.kind == limitScopeProvider && isOutage:
+		case key.kind == scopeProvider && isOutage:
 			summary.ScopeName, summary.Since = provider, s.rejectionStreakStart.UTC()
 		default:
 			continue
@@ -393,7 +383,7 @@ func (h *responseHistory) rejectionSummaries(
 		summaries = append(summaries, summary)
 	}
 	scopeOrder := []string{
-		limitScopeProvider.String(), limitScopeAccount.String(), limitScopeDomain.String(),
+		scopeProvider.String(), scopeAccount.String(), scopeDomain.String(),
 	}
 	slices.SortFunc(summaries, func(a, b RejectionSummary) int {
 		byScope := cmp.Compare(slices.Index(scopeOrder, a.Scope), slices.Index(scopeOrder, b.Scope))

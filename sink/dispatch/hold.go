@@ -128,8 +128,7 @@ func (d *Dispatcher) holdReasonForSubqueueLocked(
 	// Treat a half-open circuit breaker as open too, because it blocks all other requests while its
 	// probe request is in flight.
 	breakerOpen = breakerOpen || c.breakers.RemainingBlockTime(service) > 0
-	throttle, inFlight := c.throttleOf(
-		c.cache.destinations[destinationKey{f.Account, f.Destination}])
+	r := c.requestTo(c.cache.destinations[destinationKey{f.Account, f.Destination}])
 	switch {
 	case breakerOpen && c.breakers.FatalFailureReason(service) != "":
 		cause := c.breakers.FatalFailureReason(service)
@@ -148,9 +147,9 @@ func (d *Dispatcher) holdReasonForSubqueueLocked(
 		cause := "This node's lease on its delivery queue expired at " +
 			formatUTC(d.queueOwnership.LeaseExpiry) + ", and the database has not renewed it."
 		return deliveryBlocker{reason: sink.HoldReasonStoreDown, cause: cause}
-	case throttle.isDelayingRequests(now, inFlight):
+	case c.pacer.Wait(LimitThrottle, &r, now).IsLimited:
 		cause := "Messages for " + c.name + " are being throttled to its rate or connection limit."
-		cooldownUntil := futureTimeOrZero(throttle.cooldownUntil, now)
+		cooldownUntil := c.pacer.Health("", now).CooldownUntil
 		return deliveryBlocker{
 			reason: sink.HoldReasonThrottled, cause: cause, blockedUntil: cooldownUntil,
 		}
@@ -167,33 +166,33 @@ func (c *channel) strictestLimitBlocker(
 	if isCriticalFirstAttempt(f) {
 		return deliveryBlocker{}
 	}
-	r := accountAndDestination{f.Account, sink.ParseRoute(f.Destination)}
-	strictest := c.rateLimiter.rateLimitForDestination(r, now)
-	if recipientLimit := c.rateLimiter.recipientLimit(r, recipient, now); recipientLimit.isLimited {
-		if !strictest.isLimited || recipientLimit.requestsPerSecond < strictest.requestsPerSecond {
+	r := &Request{Account: f.Account, Route: sink.ParseRoute(f.Destination), Recipient: recipient}
+	strictest := c.pacer.Wait(LimitRate, r, now)
+	if recipientLimit := c.pacer.Wait(LimitRecipient, r, now); recipientLimit.IsLimited {
+		if !strictest.IsLimited || recipientLimit.RequestsPerSecond < strictest.RequestsPerSecond {
 			strictest = recipientLimit
 		}
 	}
 	reason := sink.HoldReasonThrottled
 	cause := "The provider has asked for fewer requests, so the rate limit for the message's %s " +
 		"allows %.0f per minute."
-	if budget := c.retryBudget.rateLimitForDestination(r, now); f.IsRetry && budget.isLimited {
-		if !strictest.isLimited || budget.requestsPerSecond < strictest.requestsPerSecond {
+	if budget := c.pacer.Wait(LimitRetryBudget, r, now); f.IsRetry && budget.IsLimited {
+		if !strictest.IsLimited || budget.RequestsPerSecond < strictest.RequestsPerSecond {
 			strictest, reason = budget, sink.HoldReasonRetryBudget
 			cause = "Many retries were rejected, so the retry budget for the message's %s allows " +
 				"%.0f per minute."
 		}
 	}
-	if !strictest.isLimited {
+	if !strictest.IsLimited {
 		return deliveryBlocker{}
 	}
-	perMinute := math.Round(60 * strictest.requestsPerSecond)
+	perMinute := math.Round(60 * strictest.RequestsPerSecond)
 	return deliveryBlocker{
 		reason:       reason,
-		cause:        fmt.Sprintf(cause, strictest.scope, perMinute),
-		blockedUntil: futureTimeOrZero(now.Add(strictest.waitTime), now),
+		cause:        fmt.Sprintf(cause, strictest.Scope, perMinute),
+		blockedUntil: futureTimeOrZero(now.Add(strictest.Delay), now),
 		limitDetails: &message.RateLimitHoldDetails{
-			LimitScope:        strictest.scope.String(),
+			LimitScope:        strictest.Scope.String(),
 			RequestsPerMinute: int(perMinute),
 		},
 	}

@@ -2,14 +2,14 @@ package dispatch
 
 import (
 	"iter"
-	"math/rand/v2"
 	"time"
+
+	"forebay/sink/retry"
 )
 
 // limiter is an adaptive rate limiter for the requests of one channel. It limits requests at four
 // levels, called scopes: a recipient, a destination, an account and the whole provider. Each scope
-// whose requests the provider has recently rejected has a token bucket. The dispatcher's lock
-// guards the limiter.
+// whose requests the provider has recently rejected has a token bucket.
 //
 // A rejection costs one token in every scope that the message belongs to. Accepted requests and
 // elapsed time refill the tokens. A bucket starts to limit the request rate once
@@ -22,6 +22,7 @@ import (
 // their rejections can empty the buckets of the wider scopes.
 type limiter struct {
 	*limiterPolicy
+	jitter         *retry.Jitter
 	buckets        map[limitScope]*tokenBucket
 	rejectionCount uint64 // number of rejections since the process started
 	lastSweepAt    time.Time
@@ -32,7 +33,7 @@ type limiter struct {
 // kind.
 type limiterPolicy struct {
 	name                string // the limiter's name in metrics and in /status.json
-	bucketPolicyByScope [numLimitScopeKinds]bucketPolicy
+	bucketPolicyByScope [numScopes]bucketPolicy
 	// ratePerSpareToken sets the allowed rate while a bucket is nearly empty. In that state, each
 	// spare token (see tokenBucket.spareTokens) adds ratePerSpareToken requests per second to the
 	// bucket's minimum rate.
@@ -76,18 +77,18 @@ var (
 		name:                  "rate_limit",
 		ratePerSpareToken:     0.5,
 		initialRefillFraction: 0.2,
-		bucketPolicyByScope: [numLimitScopeKinds]bucketPolicy{
-			limitScopeRecipient:   {maxTokens: 8, minRate: 0.1, refillPerSuccess: 0.25},
-			limitScopeDestination: {maxTokens: 128, minRate: 0.2, refillPerSuccess: 0.25},
-			limitScopeAccount:     {maxTokens: 256, minRate: 0.4, refillPerSuccess: 0.25},
-			limitScopeProvider:    {maxTokens: 512, minRate: 0.8, refillPerSuccess: 0.1},
+		bucketPolicyByScope: [numScopes]bucketPolicy{
+			scopeRecipient:   {maxTokens: 8, minRate: 0.1, refillPerSuccess: 0.25},
+			scopeDestination: {maxTokens: 128, minRate: 0.2, refillPerSuccess: 0.25},
+			scopeAccount:     {maxTokens: 256, minRate: 0.4, refillPerSuccess: 0.25},
+			scopeProvider:    {maxTokens: 512, minRate: 0.8, refillPerSuccess: 0.1},
 		},
 	}
 
 	// retryBudgetPolicy limits only retries. Its buckets lose tokens when a retry is rejected,
 	// unless the rejection is a throttling response such as 429. Rejected first attempts cost no
 	// tokens. If they did, messages to a domain that greylists every message would never be
-	// retried. Nor does the budget apply to a critical message's first retry (see isFreeRetry).
+	// retried. Nor does the budget apply to a critical message's first retry.
 	//
 	// Once retries succeed again, the allowed rate rises steeply. Retries can thus make use of a
 	// provider that is up for only a few seconds.
@@ -96,10 +97,10 @@ var (
 		ratePerSpareToken:     8,
 		initialRefillFraction: 1,
 		hasJitter:             true,
-		bucketPolicyByScope: [numLimitScopeKinds]bucketPolicy{
-			limitScopeDestination: {maxTokens: 16, minRate: 4.0 / 60, refillPerSuccess: 1},
-			limitScopeAccount:     {maxTokens: 64, minRate: 8.0 / 60, refillPerSuccess: 1},
-			limitScopeProvider:    {maxTokens: 128, minRate: 16.0 / 60, refillPerSuccess: 1},
+		bucketPolicyByScope: [numScopes]bucketPolicy{
+			scopeDestination: {maxTokens: 16, minRate: 4.0 / 60, refillPerSuccess: 1},
+			scopeAccount:     {maxTokens: 64, minRate: 8.0 / 60, refillPerSuccess: 1},
+			scopeProvider:    {maxTokens: 128, minRate: 16.0 / 60, refillPerSuccess: 1},
 		},
 	}
 )
@@ -176,20 +177,20 @@ func (b *tokenBucket) interval(now time.Time) time.Duration {
 // isExhausted reports whether the bucket is at or near its minimum rate.
 func (b *tokenBucket) isExhausted(now time.Time) bool { return b.spareTokens(now) < 1 }
 
-func newLimiter(p *limiterPolicy) *limiter {
-	return &limiter{limiterPolicy: p, buckets: map[limitScope]*tokenBucket{}}
+func newLimiter(p *limiterPolicy, jitter *retry.Jitter) *limiter {
+	return &limiter{limiterPolicy: p, jitter: jitter, buckets: map[limitScope]*tokenBucket{}}
 }
 
 // bucketsOf yields the existing buckets for a message's recipient, destination, account and
 // provider, in that order. recipient may be empty.
 func (l *limiter) bucketsOf(
 	r accountAndDestination, recipient string,
-) iter.Seq2[limitScopeKind, *tokenBucket] {
-	return func(yield func(limitScopeKind, *tokenBucket) bool) {
+) iter.Seq2[Scope, *tokenBucket] {
+	return func(yield func(Scope, *tokenBucket) bool) {
 		if len(l.buckets) == 0 {
 			return
 		}
-		for kind := range numLimitScopeKinds {
+		for kind := range numScopes {
 			s, ok := r.scopeOf(kind, recipient)
 			if b := l.buckets[s]; ok && b != nil && !yield(kind, b) {
 				return
@@ -202,10 +203,10 @@ func (l *limiter) bucketsOf(
 // to r's destination. The provider-wide bucket applies only to accounts whose own messages are
 // being rejected. One account's rejections therefore do not slow down other accounts.
 func (l *limiter) bucketApplies(
-	kind limitScopeKind, b *tokenBucket, r accountAndDestination, now time.Time,
+	kind Scope, b *tokenBucket, r accountAndDestination, now time.Time,
 ) bool {
-	if kind == limitScopeProvider {
-		accountBucket := l.buckets[limitScope{kind: limitScopeAccount, account: r.account}]
+	if kind == scopeProvider {
+		accountBucket := l.buckets[limitScope{kind: scopeAccount, account: r.account}]
 		if accountBucket == nil ||
 			accountBucket.consecutiveRejections < tokenDeficitToStartLimiting &&
 				now.Sub(accountBucket.lastLimitedAt) >= time.Minute {
@@ -215,23 +216,11 @@ func (l *limiter) bucketApplies(
 	return b.isLimitingRate(now)
 }
 
-// effectiveRateLimit is the rate limit that a limiter currently imposes on a set of messages. The
-// zero value means no limit.
-type effectiveRateLimit struct {
-	isLimited bool
-	// What the token bucket with the lowest rate applies to, such as one recipient or one account.
-	scope limitScopeKind
-	// The lowest rate among the applicable buckets, in requests per second.
-	requestsPerSecond float64
-	waitTime          time.Duration // time until all buckets allow the next request
-	nearMinRate       bool          // some bucket is at or near its minimum rate
-}
-
 // rateLimitForDestination returns the rate limit for messages from r's account to r's destination.
 // It ignores the limits of individual recipients.
 func (l *limiter) rateLimitForDestination(
 	r accountAndDestination, now time.Time,
-) (result effectiveRateLimit) {
+) (result Wait) {
 	for kind, b := range l.bucketsOf(r, "") {
 		if l.bucketApplies(kind, b, r, now) {
 			result.applyBucketIfStricter(kind, b, now)
@@ -244,22 +233,20 @@ func (l *limiter) rateLimitForDestination(
 // buckets.
 func (l *limiter) recipientLimit(
 	r accountAndDestination, recipient string, now time.Time,
-) (result effectiveRateLimit) {
-	b := l.buckets[limitScope{limitScopeRecipient, r.account, recipient}]
+) (result Wait) {
+	b := l.buckets[limitScope{scopeRecipient, r.account, recipient}]
 	if b != nil && b.isLimitingRate(now) {
-		result.applyBucketIfStricter(limitScopeRecipient, b, now)
+		result.applyBucketIfStricter(scopeRecipient, b, now)
 	}
 	return result
 }
 
-func (l *effectiveRateLimit) applyBucketIfStricter(
-	kind limitScopeKind, b *tokenBucket, now time.Time,
-) {
-	if rate := b.allowedRate(now); !l.isLimited || rate < l.requestsPerSecond {
-		l.isLimited, l.scope, l.requestsPerSecond = true, kind, rate
+func (w *Wait) applyBucketIfStricter(kind Scope, b *tokenBucket, now time.Time) {
+	if rate := b.allowedRate(now); !w.IsLimited || rate < w.RequestsPerSecond {
+		w.IsLimited, w.Scope, w.RequestsPerSecond = true, kind, rate
 	}
-	l.waitTime = max(l.waitTime, b.nextRequestAt(now).Sub(now))
-	l.nearMinRate = l.nearMinRate || b.isExhausted(now)
+	w.Delay = max(w.Delay, b.nextRequestAt(now).Sub(now))
+	w.IsExhausted = w.IsExhausted || b.isExhausted(now)
 }
 
 // recordRequest records the start of a request in every token bucket that applies to the request.
@@ -268,11 +255,11 @@ func (l *limiter) recordRequest(r accountAndDestination, recipient string, now t
 		if l.bucketApplies(kind, b, r, now) {
 			// The time of the next request is computed from lastRequestAt. If this request started
 			// late because a timer fired late, all later requests would be delayed too, and the
-			// rate would drop. To compensate, backdate the request by up to timerSlack.
-			timerLateness := min(max(now.Sub(b.nextRequestAt(now)), 0), timerSlack)
+			// rate would drop. To compensate, backdate the request by up to TimerSlack.
+			timerLateness := min(max(now.Sub(b.nextRequestAt(now)), 0), TimerSlack)
 			b.lastRequestAt = now.Add(-timerLateness)
 			if l.hasJitter && b.isExhausted(now) {
-				b.notBefore = now.Add(b.interval(now) + rand.N(b.interval(now)/8+1))
+				b.notBefore = now.Add(b.interval(now) + l.jitter.Below(b.interval(now)/8+1))
 			}
 		}
 	}
@@ -297,7 +284,7 @@ func (l *limiter) recordAcceptedRequest(r accountAndDestination, recipient strin
 func (l *limiter) recordRejectedRequest(r accountAndDestination, recipient string, now time.Time) {
 	l.evictIdleBuckets(now)
 	l.rejectionCount++
-	for kind := range numLimitScopeKinds {
+	for kind := range numScopes {
 		l.takeToken(kind, r, recipient, now)
 	}
 }
@@ -310,13 +297,13 @@ func (l *limiter) recordRejectedRecipient(
 ) {
 	l.evictIdleBuckets(now)
 	l.rejectionCount++
-	l.takeToken(limitScopeRecipient, r, recipient, now)
+	l.takeToken(scopeRecipient, r, recipient, now)
 }
 
 // takeToken takes one token from a message's bucket of the given kind, and creates the bucket if
 // necessary. It does nothing if the limiter keeps no such bucket for the message.
 func (l *limiter) takeToken(
-	kind limitScopeKind, r accountAndDestination, recipient string, now time.Time,
+	kind Scope, r accountAndDestination, recipient string, now time.Time,
 ) {
 	s, ok := r.scopeOf(kind, recipient)
 	if !ok || l.bucketPolicyByScope[kind].maxTokens == 0 {
@@ -342,7 +329,7 @@ func (l *limiter) takeToken(
 // resetDestinationBucket refills a destination's token bucket by deleting it. A new bucket starts
 // full.
 func (l *limiter) resetDestinationBucket(r accountAndDestination) {
-	delete(l.buckets, limitScope{limitScopeDestination, r.account, r.Destination})
+	delete(l.buckets, limitScope{scopeDestination, r.account, r.Destination})
 }
 
 // evictIdleBuckets deletes token buckets that are full. It runs at most once a minute.
@@ -356,10 +343,43 @@ func (l *limiter) evictIdleBuckets(now time.Time) {
 	}
 	l.lastSweepAt = now
 	for s, b := range l.buckets {
-		hasRecentRejectionStreak := s.kind == limitScopeAccount && b.consecutiveRejections > 0 &&
+		hasRecentRejectionStreak := s.kind == scopeAccount && b.consecutiveRejections > 0 &&
 			now.Sub(b.updatedAt) < time.Hour
 		if b.tokenDebtAt(now) == 0 && !hasRecentRejectionStreak {
 			delete(l.buckets, s)
 		}
 	}
+}
+
+// LimiterStats describes the state of the rate limit or of the retry budget.
+type LimiterStats struct {
+	Name           string // "rate_limit" or "retry_budget"
+	RejectionCount uint64 // rejections that were charged to the limiter since the process started
+	Scopes         []ScopeStats
+}
+
+// ScopeStats describes a limiter's token buckets of one Scope.
+type ScopeStats struct {
+	Scope         Scope
+	LimitingCount int     // buckets that limit the rate
+	LowestRate    float64 // among those buckets, in requests per second
+}
+
+func (l *limiter) stats(now time.Time) LimiterStats {
+	var byScope [numScopes]ScopeStats
+	for key, b := range l.buckets {
+		if s := &byScope[key.kind]; b.isLimitingRate(now) {
+			if rate := b.allowedRate(now); s.LimitingCount == 0 || rate < s.LowestRate {
+				s.LowestRate = rate
+			}
+			s.LimitingCount++
+		}
+	}
+	stats := LimiterStats{Name: l.name, RejectionCount: l.rejectionCount}
+	for scope, s := range byScope {
+		if s.Scope = Scope(scope); l.bucketPolicyByScope[scope].maxTokens > 0 {
+			stats.Scopes = append(stats.Scopes, s)
+		}
+	}
+	return stats
 }

@@ -64,48 +64,26 @@ func (limiterCollector) Describe(descs chan<- *prometheus.Desc) {
 }
 
 func (lc limiterCollector) Collect(metrics chan<- prometheus.Metric) {
-	var collectedMetrics []prometheus.Metric
+	statsByChannel := map[string][]LimiterStats{}
 	lc.dispatcher.mu.Lock()
-	now := time.Now()
 	for _, c := range lc.dispatcher.channels {
 		if c.isEnabled() && c.name != sink.TestChannelName {
-			collectedMetrics = append(collectedMetrics,
-				c.rateLimiter.collectMetrics(c.name, now)...)
-			collectedMetrics = append(collectedMetrics,
-				c.retryBudget.collectMetrics(c.name, now)...)
+			statsByChannel[c.name] = c.pacer.LimiterStats(time.Now())
 		}
 	}
 	lc.dispatcher.mu.Unlock()
-	for _, m := range collectedMetrics {
-		metrics <- m
-	}
-}
-
-func (l *limiter) collectMetrics(channel string, now time.Time) []prometheus.Metric {
-	var activeBucketCounts, lowestRate [numLimitScopeKinds]float64
-	for s, b := range l.buckets {
-		if !b.isLimitingRate(now) {
-			continue
-		}
-		activeBucketCounts[s.kind]++
-		rate := b.allowedRate(now)
-		if activeBucketCounts[s.kind] == 1 || rate < lowestRate[s.kind] {
-			lowestRate[s.kind] = rate
+	for channel, limiters := range statsByChannel {
+		for _, l := range limiters {
+			metrics <- prometheus.MustNewConstMetric(limiterRejectionsDesc, prometheus.CounterValue,
+				float64(l.RejectionCount), channel, l.Name)
+			for _, s := range l.Scopes {
+				metrics <- prometheus.MustNewConstMetric(activeLimitersDesc, prometheus.GaugeValue,
+					float64(s.LimitingCount), channel, l.Name, s.Scope.String())
+				if s.LimitingCount > 0 {
+					metrics <- prometheus.MustNewConstMetric(limiterLowestRateDesc,
+						prometheus.GaugeValue, s.LowestRate, channel, l.Name, s.Scope.String())
+				}
+			}
 		}
 	}
-	collectedMetrics := []prometheus.Metric{prometheus.MustNewConstMetric(
-		limiterRejectionsDesc, prometheus.CounterValue, float64(l.rejectionCount), channel, l.name)}
-	for kind := range numLimitScopeKinds {
-		addGauge := func(desc *prometheus.Desc, value float64) {
-			collectedMetrics = append(collectedMetrics, prometheus.MustNewConstMetric(
-				desc, prometheus.GaugeValue, value, channel, l.name, kind.String()))
-		}
-		if l.bucketPolicyByScope[kind].maxTokens > 0 {
-			addGauge(activeLimitersDesc, activeBucketCounts[kind])
-		}
-		if activeBucketCounts[kind] > 0 {
-			addGauge(limiterLowestRateDesc, lowestRate[kind])
-		}
-	}
-	return collectedMetrics
 }

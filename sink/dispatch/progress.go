@@ -65,10 +65,10 @@ func (p *providerProgress) recordAvailability(
 	result := breakerResultOf(res.err)
 	if sharesToken && result == breaker.OutcomeFatalFailure {
 		// One such response is enough, even if only one account is sending.
-		account, p.deferredCount = "", max(p.deferredCount, minRejectionsForOutage)
+		account, p.deferredCount = "", max(p.deferredCount, MinRejectionsForOutage)
 	}
 	switch {
-	case result == breaker.OutcomeFailure, account == "", sharesToken && res.failedDuringOutage:
+	case result == breaker.OutcomeFailure, account == "", sharesToken && res.verdict.IsInOutage:
 		p.deferredCount++
 		p.deferred.add(account, now)
 		p.deferred.LastError = res.err.Code + " " + res.err.ChannelCode
@@ -83,7 +83,7 @@ func (c *channel) stall() (s Stall) {
 	if c.name == message.ChannelWebhook.String() {
 		return Stall{} // a failing receiver concerns only its owner
 	}
-	if c.progress.deferredCount >= minRejectionsForOutage {
+	if c.progress.deferredCount >= MinRejectionsForOutage {
 		s = c.progress.deferred
 	}
 	if c.settings.IsPerAccount && s.Account != "" {

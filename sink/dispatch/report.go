@@ -39,7 +39,7 @@ func (d *Dispatcher) handleReportedFailureLocked(c *channel, delivery *sink.Deli
 	if !d.reserveMessageLocked(delivery.Record.ID) {
 		return
 	}
-	change := c.changeForReportedFailure(retryRules{d.settings, c.settings}, delivery)
+	change := c.changeForReportedFailure(d.retryRulesLocked(c), delivery)
 	d.reportedFailures = append(d.reportedFailures, change)
 }
 

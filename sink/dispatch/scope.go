@@ -6,25 +6,25 @@ import (
 	"forebay/sink"
 )
 
-// limitScopeKind is the level, such as one recipient or the whole provider, at which rejections are
+// Scope is the level, such as one recipient or the whole provider, at which rejections are
 // counted and rates are limited. The kinds are ordered from narrowest to widest.
-type limitScopeKind uint8
+type Scope uint8
 
 const (
-	limitScopeRecipient limitScopeKind = iota // one account's messages to one recipient
-	// limitScopeDestination covers one account's messages that share a destination. A destination
+	scopeRecipient Scope = iota // one account's messages to one recipient
+	// scopeDestination covers one account's messages that share a destination. A destination
 	// is a domain, a template or an endpoint.
-	limitScopeDestination
-	// limitScopeDomain covers the messages that all accounts send to one domain. On WhatsApp, the
+	scopeDestination
+	// scopeDomain covers the messages that all accounts send to one domain. On WhatsApp, the
 	// recipient's country takes the place of the domain.
-	limitScopeDomain
-	limitScopeAccount  // all messages of an account
-	limitScopeProvider // all messages of the channel
-	numLimitScopeKinds
+	scopeDomain
+	scopeAccount  // all messages of an account
+	scopeProvider // all messages of the channel
+	numScopes
 )
 
 // String returns the kind's name as it appears in metrics, in the node's status and in the API.
-func (k limitScopeKind) String() string {
+func (k Scope) String() string {
 	return [...]string{"recipient", "destination", "domain", "account", "provider"}[k]
 }
 
@@ -32,7 +32,7 @@ func (k limitScopeKind) String() string {
 // the provider rejects messages, the rejections are counted per set. Fields that do not apply to
 // the given kind of set are empty.
 type limitScope struct {
-	kind       limitScopeKind
+	kind       Scope
 	account    string
 	targetName string // the recipient, the destination or the domain
 }
@@ -48,22 +48,22 @@ type accountAndDestination struct {
 // kind selects the grouping, such as by destination or by account. scopeOf returns false if that
 // grouping does not apply to r. recipient may be empty if the caller is not asking about a
 // particular message.
-func (r accountAndDestination) scopeOf(kind limitScopeKind, recipient string) (limitScope, bool) {
+func (r accountAndDestination) scopeOf(kind Scope, recipient string) (limitScope, bool) {
 	switch {
-	case kind == limitScopeDestination:
+	case kind == scopeDestination:
 		return limitScope{kind, r.account, r.Destination}, true
-	case kind == limitScopeRecipient && r.Kind != sink.RouteEndpoint:
+	case kind == scopeRecipient && r.Kind != sink.RouteEndpoint:
 		return limitScope{kind, r.account, recipient}, recipient != ""
 	// An endpoint's rejections say nothing about other endpoints, nor do those of an account's own
 	// credentials about other accounts.
 	case r.Kind != sink.RouteSharedProvider:
 		return limitScope{}, false
-	case kind == limitScopeDomain:
+	case kind == scopeDomain:
 		return limitScope{kind: kind, targetName: r.Domain()}, r.Domain() != ""
-	case kind == limitScopeAccount:
+	case kind == scopeAccount:
 		return limitScope{kind: kind, account: r.account}, true
 	}
-	return limitScope{kind: limitScopeProvider}, true
+	return limitScope{kind: scopeProvider}, true
 }
 
 // clone returns a copy for use as a map key. The original's strings may point into a message's

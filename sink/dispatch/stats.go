@@ -65,11 +65,9 @@ func (d *Dispatcher) Stats() []ChannelStats {
 			SentCallbacks:   c.callbacks.sent,
 			FailedCallbacks: c.callbacks.failed,
 
-			Rejections: c.history.rejectionSummaries(c.name, time.Now()),
-			Stall:      c.stall(),
-		}
-		if c.throttle.cooldownUntil.After(time.Now()) {
-			s.ThrottledUntil = c.throttle.cooldownUntil
+			Rejections:     c.pacer.Rejections(c.name, time.Now()),
+			Stall:          c.stall(),
+			ThrottledUntil: c.pacer.Health("", time.Now()).CooldownUntil,
 		}
 		stats = append(stats, s)
 	}

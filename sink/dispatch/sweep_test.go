@@ -11,7 +11,7 @@ import (
 // TestRejectionTrackingUsesBoundedMemory checks that the memory for tracking rejections stays
 // bounded when every rejected message has a new recipient and a new domain.
 func TestRejectionTrackingUsesBoundedMemory(t *testing.T) {
-	history, limiter, now := newResponseHistory(), newLimiter(&rateLimitPolicy), time.Now()
+	history, limiter, now := newResponseHistory(time.Now()), newLimiter(&rateLimitPolicy, nil), time.Now()
 	rejection := &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure}}
 	for i := range maxResponseHistoryEntries {
 		now = now.Add(100 * time.Millisecond)
@@ -25,7 +25,7 @@ func TestRejectionTrackingUsesBoundedMemory(t *testing.T) {
 	if scopeCount, bucketCount := len(history.scopes), len(limiter.buckets); scopeCount > maxResponseHistoryEntries+2 || bucketCount > 2*700+2 {
 		t.Errorf("the history has %d scopes, and the limiter %d buckets", scopeCount, bucketCount)
 	}
-	for range minRejectionsForOutage {
+	for range MinRejectionsForOutage {
 		history.recordRejection(accountAndDestination{"b", sink.ParseRoute("email/new.example")}, nil, rejection, now)
 	}
 	if report := history.rejectionSummaries("email", now); len(report) < 3 || report[2].ScopeName != "b" {

@@ -9,10 +9,7 @@ import (
 	"forebay/sink"
 )
 
-// Forever stands for a wait of unknown length, which no timer ends.
-const indefiniteWait time.Duration = math.MaxInt64
-
-// providerThrottle keeps a channel's request rate below both the configured rate and the rate that
+// Throttle keeps a channel's request rate below both the configured rate and the rate that
 // the provider accepts.
 //
 // A provider-wide throttling response is not a failure. After such a response, the throttle lets
@@ -28,7 +25,9 @@ const indefiniteWait time.Duration = math.MaxInt64
 // A "too many connections" response is handled in the same way, but lowers the channel's
 // concurrency instead of its rate. If the provider does not accept any connection at all, the
 // channel pauses for a cooldown.
-type providerThrottle struct {
+//
+// The zero value is ready for use.
+type Throttle struct {
 	configuredRate float64 // requests per second; 0 means no limit
 	// bucket is a token bucket with a burst of 1, which spaces requests evenly. If bucket is nil,
 	// the next request is not delayed.
@@ -62,8 +61,8 @@ type acceptedRequestCounter struct {
 }
 
 const (
-	// timerSlack is how late a timer may fire and still count as on time.
-	timerSlack          = 20 * time.Millisecond
+	// TimerSlack is how late a timer may fire and still count as on time.
+	TimerSlack          = 20 * time.Millisecond
 	minThrottleCooldown = time.Second // shortest wait after a throttling response
 	// maxThrottleCooldown is the longest pause after a throttling response, unless the response's
 	// Retry-After header asks for a longer pause.
@@ -72,7 +71,7 @@ const (
 )
 
 // allowedRateAt returns how many requests per second this process may make.
-func (t *providerThrottle) allowedRateAt(now time.Time, nodeCount int) float64 {
+func (t *Throttle) allowedRateAt(now time.Time, nodeCount int) float64 {
 	rate := math.Inf(1)
 	if t.configuredRate > 0 {
 		rate = t.configuredRate / float64(max(nodeCount, 1))
@@ -91,10 +90,10 @@ func (t *providerThrottle) allowedRateAt(now time.Time, nodeCount int) float64 {
 
 // waitTime returns how long the next request must wait. It has a side effect: if the provider has
 // throttled a request and all requests in flight have finished, waitTime starts the cooldown.
-func (t *providerThrottle) waitTime(now time.Time, inFlight int) time.Duration {
+func (t *Throttle) waitTime(now time.Time, inFlight int) time.Duration {
 	switch {
 	case t.atConcurrencyLimit(inFlight):
-		return indefiniteWait // wait until a request in flight finishes
+		return Indefinite // wait until a request in flight finishes
 	case t.awaitingInFlightRequests && inFlight > 0 &&
 		now.Sub(t.throttledSince) < minThrottleCooldown:
 		return minThrottleCooldown - now.Sub(t.throttledSince)
@@ -108,7 +107,7 @@ func (t *providerThrottle) waitTime(now time.Time, inFlight int) time.Duration {
 }
 
 // cooldownAt returns the length of a cooldown that starts now.
-func (t *providerThrottle) cooldownAt(now time.Time) time.Duration {
+func (t *Throttle) cooldownAt(now time.Time) time.Duration {
 	if t.throttledSince.IsZero() {
 		return minThrottleCooldown
 	}
@@ -116,28 +115,22 @@ func (t *providerThrottle) cooldownAt(now time.Time) time.Duration {
 }
 
 // tokenBucketDelay returns how long the next request must wait for a token from the token bucket.
-// The result is shortened by timerSlack to compensate for timers that fire late. Otherwise, late
+// The result is shortened by TimerSlack to compensate for timers that fire late. Otherwise, late
 // timers would push the request rate below the bucket's rate.
-func (t *providerThrottle) tokenBucketDelay(now time.Time) time.Duration {
+func (t *Throttle) tokenBucketDelay(now time.Time) time.Duration {
 	if t.bucket == nil {
 		return 0
 	}
 	seconds := (1 - t.bucket.TokensAt(now)) / float64(t.bucket.Limit())
-	return max(time.Duration(math.Round(seconds*float64(time.Second)))-timerSlack, 0)
-}
-
-// isDelayingRequests reports whether the throttle is currently delaying requests.
-func (t *providerThrottle) isDelayingRequests(now time.Time, inFlight int) bool {
-	mustWait := t.cooldownUntil.After(now) || t.tokenBucketDelay(now) > 0
-	return mustWait || t.awaitingInFlightRequests || t.atConcurrencyLimit(inFlight)
+	return max(time.Duration(math.Round(seconds*float64(time.Second)))-TimerSlack, 0)
 }
 
 // atConcurrencyLimit reports whether inFlight has reached the provider's learned concurrency limit.
-func (t *providerThrottle) atConcurrencyLimit(inFlight int) bool {
+func (t *Throttle) atConcurrencyLimit(inFlight int) bool {
 	return t.concurrencyLimit > 0 && inFlight >= int(t.concurrencyLimit)
 }
 
-func (t *providerThrottle) recordRequest(now time.Time, nodeCount int) {
+func (t *Throttle) recordRequest(now time.Time, nodeCount int) {
 	limit := min(rate.Limit(t.allowedRateAt(now, nodeCount)), rate.Inf)
 	if t.bucket == nil {
 		t.bucket = rate.NewLimiter(limit, 1)
@@ -146,7 +139,7 @@ func (t *providerThrottle) recordRequest(now time.Time, nodeCount int) {
 	t.bucket.ReserveN(now, 1)
 }
 
-func (t *providerThrottle) recordAccepted(now time.Time) {
+func (t *Throttle) recordAccepted(now time.Time) {
 	if now.Sub(t.currentSecondWindow.startedAt) >= time.Second {
 		t.previousSecondWindow = t.currentSecondWindow
 		t.currentSecondWindow = acceptedRequestCounter{startedAt: now}
@@ -168,7 +161,7 @@ func (t *providerThrottle) recordAccepted(now time.Time) {
 
 // recordThrottlingResponse handles a provider-wide throttling response. inFlightCount is the number
 // of other requests in flight.
-func (t *providerThrottle) recordThrottlingResponse(
+func (t *Throttle) recordThrottlingResponse(
 	err *sink.DeliveryError, inFlightCount int, now time.Time,
 ) {
 	if err.IsConcurrencyLimit && inFlightCount > 0 {
@@ -189,7 +182,7 @@ func (t *providerThrottle) recordThrottlingResponse(
 //
 // The result is true only for the first throttled request since the provider last accepted a
 // request. Later throttled requests give no new information about the provider's rate limit.
-func (t *providerThrottle) pauseUntilRequestsFinish(now time.Time) (startedWaiting bool) {
+func (t *Throttle) pauseUntilRequestsFinish(now time.Time) (startedWaiting bool) {
 	if t.awaitingInFlightRequests {
 		return false
 	}
@@ -202,7 +195,7 @@ func (t *providerThrottle) pauseUntilRequestsFinish(now time.Time) (startedWaiti
 }
 
 // acceptedLastSecond estimates how many requests the provider accepted in the last second.
-func (t *providerThrottle) acceptedLastSecond(now time.Time) float64 {
+func (t *Throttle) acceptedLastSecond(now time.Time) float64 {
 	acceptedCount := t.currentSecondWindow.count
 	if now.Sub(t.previousSecondWindow.startedAt) < 2*time.Second {
 		acceptedCount = max(acceptedCount, t.previousSecondWindow.count)
@@ -212,7 +205,7 @@ func (t *providerThrottle) acceptedLastSecond(now time.Time) float64 {
 
 // reduceRate lowers the request rate to slightly below the rate that the provider has been
 // accepting. That rate is given by the parameter acceptedRate, in requests per second.
-func (t *providerThrottle) reduceRate(now time.Time, acceptedRate float64) {
+func (t *Throttle) reduceRate(now time.Time, acceptedRate float64) {
 	rate := min(t.allowedRateAt(now, 1), max(acceptedRate, 1))
 	if t.reducedRate > 0 {
 		acceptedRate = max(acceptedRate, 0.7*rate/0.95)

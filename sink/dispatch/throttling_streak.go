@@ -6,9 +6,14 @@ import (
 	"time"
 
 	"forebay/sink"
+	"forebay/wal/message"
 )
 
 const (
+	// FallbackDuration is how long a channel's messages go to its fallback channel. The period
+	// starts when a request to the channel's own provider gets no response, or shows that the
+	// provider throttles everything.
+	FallbackDuration = 5 * time.Second
 	// minTotalThrottlingDuration is how long a provider must throttle and accept nothing to count
 	// as throttling everything. A limit per second lets a request through in that time.
 	minTotalThrottlingDuration = 2 * time.Second
@@ -37,41 +42,43 @@ func (s *throttlingStreak) hasManyRecipients() bool {
 }
 
 // detectTotalThrottling looks for a provider that throttles everything, as during a ban or after a
-// daily limit. It is called for each of a provider's throttling responses, and may change res.
+// daily limit. It is called for each of a provider's throttling responses, and may change v.
 //
 // Such a provider's messages go to its fallback. Without a fallback they are not held, because one
 // account's messages may be the cause; the rate limit slows them down.
-func (c *channel) detectTotalThrottling(entry *cacheEntry, res *attemptResult, now time.Time) {
-	if res.err.IsConcurrencyLimit && c.inFlight() > 1 {
+func (p *Pacer) detectTotalThrottling(
+	r *Request, priorAttempts []message.Attempt, v *Verdict, now time.Time,
+) {
+	if v.Err.IsConcurrencyLimit && r.InFlight > 1 {
 		return // the provider is working on the other requests
 	}
-	streak := &c.throttlingStreak
-	streak.extend(entry.Record.To, now)
-	acceptsNothing := now.Sub(c.history.lastAcceptedAt()) >= minTotalThrottlingDuration
-	if res.err.AffectsRecipientOnly {
+	streak := &p.streak
+	streak.extend(r.Recipient, now)
+	acceptsNothing := now.Sub(p.history.lastAcceptedAt()) >= minTotalThrottlingDuration
+	if v.Err.AffectsRecipientOnly {
 		if !acceptsNothing || !streak.hasManyRecipients() {
 			return
 		}
-		res.err = new(*res.err)
-		res.err.AffectsRecipientOnly = false
-		res.err.Code = "channel_rate_limited"
-		res.err.Text = "The provider is rate limiting requests."
+		v.Err = new(*v.Err)
+		v.Err.AffectsRecipientOnly = false
+		v.Err.Code = "channel_rate_limited"
+		v.Err.Text = "The provider is rate limiting requests."
 	}
 	isLasting := now.Sub(streak.startedAt) >= minTotalThrottlingDuration
-	isLongWait := res.err.RetryAfter > fallbackRoutingDuration
+	isLongWait := v.Err.RetryAfter > FallbackDuration
 	switch {
-	case res.err.IsProviderWide && (isLasting || isLongWait):
-		pause := max(res.err.RetryAfter, c.throttle.cooldownAt(now))
-		c.throttlesEverythingUntil = now.Add(max(pause, fallbackRoutingDuration))
+	case v.Err.IsProviderWide && (isLasting || isLongWait):
+		pause := max(v.Err.RetryAfter, p.throttle.cooldownAt(now))
+		p.throttlesEverythingUntil = now.Add(max(pause, FallbackDuration))
 	case isLasting:
-		if until := now.Add(fallbackRoutingDuration); until.After(c.throttlesEverythingUntil) {
-			c.throttlesEverythingUntil = until
+		if until := now.Add(FallbackDuration); until.After(p.throttlesEverythingUntil) {
+			p.throttlesEverythingUntil = until
 		}
-		res.prefersFallback = true
+		v.PrefersFallback = true
 	// The message would be asleep by the time that the streak has lasted. It moves only once, or
 	// two providers that are each other's fallback would pass it back and forth.
-	case isLongWait && (acceptsNothing || isCriticalFirstAttempt(entry.subqueue.Subqueue)):
-		lastOutcome := lastAttempt(&entry.Record.State).Outcome
-		res.prefersFallback = lastOutcome != sink.OutcomeThrottled.String()
+	case isLongWait && (acceptsNothing || r.IsCritical):
+		v.PrefersFallback = len(priorAttempts) == 0 ||
+			priorAttempts[len(priorAttempts)-1].Outcome != sink.OutcomeThrottled.String()
 	}
 }

@@ -217,5 +217,5 @@ func (d *Dispatcher) hadSpareCapacityLocked(c *channel, inFlight int) bool {
 	}
 	s := &c.cache.scheduler
 	return (s.maxConcurrency == 0 || inFlight < s.maxConcurrency) && s.slots.free() > 0 &&
-		(s.providerLimit == nil || inFlight < s.providerLimit.value())
+		(s.providerLimit == nil || inFlight < s.providerLimit.Value())
 }

@@ -1,0 +1,269 @@
+package dispatch
+
+import (
+	"math"
+	"time"
+
+	"forebay/sink"
+	"forebay/sink/retry"
+	"forebay/wal/message"
+)
+
+// Pacer learns from the responses of one channel how fast requests may be made. Ask Wait before a
+// request, call Start when it starts, and pass its result to Observe.
+type Pacer struct {
+	cfg                    PacerConfig
+	maxPerSecond           float64
+	throttle               Throttle // for the requests that have no OwnThrottle
+	rateLimit, retryBudget *limiter
+	history                *responseHistory
+
+	streak                   throttlingStreak
+	throttlesEverythingUntil time.Time
+}
+
+// PacerConfig configures a Pacer.
+type PacerConfig struct {
+	NodeCount func() int // how many nodes share the configured rate
+	Jitter    *retry.Jitter
+}
+
+// NewPacer returns a Pacer that limits nothing yet.
+func NewPacer(cfg PacerConfig, now time.Time) *Pacer {
+	return &Pacer{
+		cfg:         cfg,
+		rateLimit:   newLimiter(&rateLimitPolicy, cfg.Jitter),
+		retryBudget: newLimiter(&retryBudgetPolicy, cfg.Jitter),
+		history:     newResponseHistory(now),
+	}
+}
+
+// Reset forgets what p has learned, and sets the configured rate. That is in requests per second of
+// all nodes together, and 0 means no limit. If isPerAccount, it applies to each OwnThrottle.
+func (p *Pacer) Reset(maxPerSecond float64, isPerAccount bool, now time.Time) {
+	p.maxPerSecond, p.throttle = maxPerSecond, Throttle{}
+	if !isPerAccount {
+		p.throttle.configuredRate = maxPerSecond
+	}
+	clear(p.rateLimit.buckets)
+	clear(p.retryBudget.buckets)
+	p.history = newResponseHistory(now)
+	p.streak, p.throttlesEverythingUntil = throttlingStreak{}, time.Time{}
+}
+
+// ResetDestination forgets the rejections of an account's messages to one destination.
+func (p *Pacer) ResetDestination(account string, route sink.Route) {
+	r := accountAndDestination{account, route}
+	p.rateLimit.resetDestinationBucket(r)
+	p.retryBudget.resetDestinationBucket(r)
+	p.history.resetDestination(r)
+}
+
+// EndLongCooldown ends a cooldown that has more than a minute left. Only a provider's Retry-After
+// header causes such a cooldown, which can last a whole day.
+func (p *Pacer) EndLongCooldown(now time.Time) {
+	if p.throttle.cooldownUntil.Sub(now) > maxThrottleCooldown {
+		p.throttle.cooldownUntil, p.throttlesEverythingUntil = time.Time{}, time.Time{}
+	}
+}
+
+// Request describes the request for one message, or for any message on a route.
+type Request struct {
+	Account   string
+	Route     sink.Route
+	Recipient string // empty if no particular message is meant
+	// IsCritical means that this is the first attempt of a critical message.
+	IsCritical      bool
+	UsesRetryBudget bool
+	// OwnThrottle replaces the channel's throttle, on a route of the kind sink.RouteOwnAccount.
+	OwnThrottle *Throttle
+	// InFlight is how many requests that the throttle covers are in flight. For Observe, it includes
+	// this one.
+	InFlight int
+}
+
+func (r *Request) key() accountAndDestination { return accountAndDestination{r.Account, r.Route} }
+
+func (p *Pacer) throttleOf(r *Request) *Throttle {
+	if r.OwnThrottle == nil {
+		return &p.throttle
+	}
+	r.OwnThrottle.configuredRate = p.maxPerSecond
+	return r.OwnThrottle
+}
+
+// Limit names one of a Pacer's limits.
+type Limit uint8
+
+const (
+	// LimitThrottle is the configured rate, and the rate and the number of connections that the
+	// provider allows for all messages. See Throttle.
+	LimitThrottle Limit = iota
+	// LimitRate follows from 429 responses, for the destination, the account or the provider.
+	LimitRate
+	// LimitRecipient follows from 429 responses, for one recipient.
+	LimitRecipient
+	// LimitRetryBudget follows from rejected retries, for the destination, the account or the
+	// provider.
+	LimitRetryBudget
+)
+
+// Indefinite stands for a wait of unknown length, which no timer ends.
+const Indefinite time.Duration = math.MaxInt64
+
+// Wait describes how a Limit applies to a request. The zero value means that it does not.
+type Wait struct {
+	IsLimited bool
+	// Delay is the time until the limit allows the next request. It may be 0 or Indefinite.
+	Delay time.Duration
+
+	// The remaining fields are not set for LimitThrottle.
+
+	Scope             Scope // of the token bucket with the lowest rate
+	RequestsPerSecond float64
+	IsExhausted       bool // some bucket is at or near its minimum rate
+}
+
+// Wait says how long a limit delays a request. It is up to the caller to exempt a request.
+func (p *Pacer) Wait(limit Limit, r *Request, now time.Time) Wait {
+	switch limit {
+	case LimitThrottle:
+		delay := p.throttleOf(r).waitTime(now, r.InFlight)
+		return Wait{IsLimited: delay > 0, Delay: delay}
+	case LimitRate:
+		return p.rateLimit.rateLimitForDestination(r.key(), now)
+	case LimitRecipient:
+		return p.rateLimit.recipientLimit(r.key(), r.Recipient, now)
+	default:
+		return p.retryBudget.rateLimitForDestination(r.key(), now)
+	}
+}
+
+// Start charges a request to the limits.
+func (p *Pacer) Start(r *Request, now time.Time) {
+	p.throttleOf(r).recordRequest(now, p.cfg.NodeCount())
+	p.rateLimit.recordRequest(r.key(), r.Recipient, now)
+	if r.UsesRetryBudget {
+		p.retryBudget.recordRequest(r.key(), r.Recipient, now)
+	}
+}
+
+// Result is the result of a request, or the error in a delivery report.
+type Result struct {
+	Err           *sink.DeliveryError // nil if the message was accepted
+	PriorAttempts []message.Attempt
+	// MayFailInReport means that the provider may well report the accepted message as failed, so
+	// that its acceptance is no sign of recovery.
+	MayFailInReport bool
+}
+
+// Verdict is what a Pacer concludes about a message from its Result and from those of others.
+type Verdict struct {
+	// Err replaces Result.Err. It differs if a limit "for this recipient" is one for all of them.
+	Err *sink.DeliveryError
+	// IsPermanent means that a rejection of unknown cause is to be treated as permanent.
+	IsPermanent bool
+	// IsInOutage means that the provider is rejecting all similar messages, and BeginsOutage that
+	// this rejection is the first to show it.
+	IsInOutage, BeginsOutage bool
+	// IsRateLimited means that LimitRate already slows down the messages on the route, so that this
+	// one needs no long backoff of its own.
+	IsRateLimited bool
+	// PrefersFallback means that the message should move to an available fallback at once, instead
+	// of waiting for a provider that throttles everything.
+	PrefersFallback bool
+}
+
+// Observe adapts the limits to the result of a request.
+func (p *Pacer) Observe(r *Request, res Result, now time.Time) Verdict {
+	v, key := Verdict{Err: res.Err}, r.key()
+	switch err := res.Err; {
+	case err == nil:
+		p.history.recordAccepted(key, res.PriorAttempts, !res.MayFailInReport, now)
+		p.throttleOf(r).recordAccepted(now)
+		p.streak = throttlingStreak{}
+		p.rateLimit.recordAcceptedRequest(key, r.Recipient, now)
+		if !res.MayFailInReport {
+			p.retryBudget.recordAcceptedRequest(key, r.Recipient, now)
+		}
+	case err.Outcome == sink.OutcomeThrottled:
+		// A reported error may concern a message that the fallback has sent.
+		if err.Source != sink.InReport && r.Route.Kind == sink.RouteSharedProvider {
+			p.detectTotalThrottling(r, res.PriorAttempts, &v, now)
+		}
+		v.IsRateLimited = p.observeThrottling(r, v.Err, now)
+	case err.AffectsRecipientOnly: // the message is retried with its own backoff
+	case err.Source == sink.NoResponse && err.Outcome != sink.OutcomeUnclassifiedFailure:
+	case err.Outcome == sink.OutcomePermanentFailure, err.Outcome == sink.OutcomeUnknown:
+		p.history.recordRejection(key, res.PriorAttempts, err, now)
+	case err.Outcome == sink.OutcomeUnclassifiedFailure,
+		err.Outcome == sink.OutcomeTemporaryFailure && !err.IsProviderWide:
+		wasInOutage := p.history.inOutage(key)
+		p.history.recordRejection(key, res.PriorAttempts, err, now)
+		v.IsInOutage = p.history.inOutage(key)
+		v.BeginsOutage = v.IsInOutage && !wasInOutage
+		v.IsPermanent = err.Outcome == sink.OutcomeUnclassifiedFailure && !v.IsInOutage &&
+			p.history.isRejectionPermanent(key, res.PriorAttempts, now)
+		if r.UsesRetryBudget {
+			p.retryBudget.recordRejectedRequest(key, r.Recipient, now)
+		}
+	}
+	return v
+}
+
+func (p *Pacer) observeThrottling(
+	r *Request, err *sink.DeliveryError, now time.Time,
+) (isRateLimited bool) {
+	switch {
+	case err.IsProviderWide:
+		p.throttleOf(r).recordThrottlingResponse(err, r.InFlight-1, now)
+	case !err.AffectsRecipientOnly:
+		// The first attempt of a critical message bypasses the recipient's rate limit, so the
+		// provider is likely to throttle that attempt. Such a rejection must not lower the rate
+		// limits of the account and the provider. Otherwise, many critical messages to one
+		// recipient would slow down delivery to all other recipients.
+		if !r.IsCritical || p.Wait(LimitRecipient, r, now).Delay == 0 {
+			p.rateLimit.recordRejectedRequest(r.key(), r.Recipient, now)
+		}
+		return p.Wait(LimitRate, r, now).IsLimited
+	// Without a limit for the recipient, every waiting message to it would be attempted again each
+	// time the Retry-After delay ends.
+	case err.Source != sink.NoResponse:
+		p.rateLimit.recordRejectedRecipient(r.key(), r.Recipient, now)
+	}
+	return false
+}
+
+// Health sums up what the responses have shown about a provider.
+type Health struct {
+	LastAcceptedAt time.Time
+	// AcceptsOthers means that another account's message was accepted in the last ten seconds.
+	AcceptsOthers bool
+	// ThrottlesEverything means that messages should go to the fallback, if that is available.
+	ThrottlesEverything bool
+	CooldownUntil       time.Time // zero if the channel's throttle is not in a cooldown
+}
+
+// Health returns the provider's health, as an account sees it.
+func (p *Pacer) Health(account string, now time.Time) Health {
+	h := Health{
+		LastAcceptedAt: p.history.lastAcceptedAt(),
+		AcceptsOthers: p.history.otherAccountSucceededWithin(
+			account, providerAssumedHealthyDuration, now),
+		ThrottlesEverything: now.Before(p.throttlesEverythingUntil),
+	}
+	if p.throttle.cooldownUntil.After(now) {
+		h.CooldownUntil = p.throttle.cooldownUntil
+	}
+	return h
+}
+
+// Rejections returns up to 50 groups of messages that the named provider is mostly rejecting.
+func (p *Pacer) Rejections(provider string, now time.Time) []RejectionSummary {
+	return p.history.rejectionSummaries(provider, now)
+}
+
+// LimiterStats returns the statistics of the rate limit and of the retry budget.
+func (p *Pacer) LimiterStats(now time.Time) []LimiterStats {
+	return []LimiterStats{p.rateLimit.stats(now), p.retryBudget.stats(now)}
+}
