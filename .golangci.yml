@@ -156,6 +156,7 @@ linters:
             - {pkg: forebay/sink/, desc: "stores and channels do not import each other"}
           allow:
             - forebay/sink/anomaly
+            - forebay/sink/dispatch/pace
             - forebay/sink/outbound
             - forebay/sink/retry
         public-api:

@@ -12,7 +12,7 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/sink"
-	"forebay/sink/dispatch"
+	"forebay/sink/dispatch/pace"
 )
 
 // alertTexts defines every alert in three lines: "== NAME: SEVERITY", the summary, and the
@@ -468,7 +468,7 @@ func (e *alertRuleEvaluator) hasAlertForCause(provider string) bool {
 
 // describeRejectedAccounts returns a sentence that names up to five of the accounts whose messages
 // are being rejected. It returns "" if none of the summaries is about an account.
-func describeRejectedAccounts(summaries []dispatch.RejectionSummary) string {
+func describeRejectedAccounts(summaries []pace.RejectionSummary) string {
 	var names []string
 	for _, r := range summaries {
 		if r.Scope == "account" {

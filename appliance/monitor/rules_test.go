@@ -13,6 +13,7 @@ import (
 	"forebay/raftstate/roster"
 	"forebay/sink"
 	"forebay/sink/dispatch"
+	"forebay/sink/dispatch/pace"
 	"forebay/wal/message"
 )
 
@@ -122,18 +123,18 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 			s.ReportFailures = []sink.ReportFailureStreak{{Source: "mailgun", Count: 5, LastCause: "wrong key"}, {Source: "relay", Count: 4}}
 		}, "reports_failing", "warning", "mailgun", "The last 5 reports from the source mailgun were rejected or unreadable: wrong key."},
 		{"a provider that rejects all messages", func(s *Status) {
-			s.Channels = []dispatch.ChannelStats{{Name: "email", Rejections: []dispatch.RejectionSummary{
+			s.Channels = []dispatch.ChannelStats{{Name: "email", Rejections: []pace.RejectionSummary{
 				{Scope: "provider", ScopeName: "email", LastResponse: "550 go away"},
 				{Scope: "account", ScopeName: "acme"}, {Scope: "account", ScopeName: "shop"}, {Scope: "domain", ScopeName: "a.example"},
 			}}}
 		}, "messages_rejected", "critical", "email", "all recent messages: 550 go away. Accounts affected: acme, shop."},
 		{"a provider that rejects most first attempts of an account", func(s *Status) {
-			s.Channels = []dispatch.ChannelStats{{Name: "sms", Rejections: []dispatch.RejectionSummary{
+			s.Channels = []dispatch.ChannelStats{{Name: "sms", Rejections: []pace.RejectionSummary{
 				{Scope: "account", ScopeName: "shop", RejectedAttempts: 18, Attempts: 20, LastResponse: "400 invalid number"},
 			}}}
 		}, "messages_rejected", "warning", "sms/shop", "18 of the last 20 first attempts for account shop: 400 invalid number."},
 		{"a domain that rejects all messages, while another has only just started deferring them", func(s *Status) {
-			s.Channels = []dispatch.ChannelStats{{Name: "email", Rejections: []dispatch.RejectionSummary{
+			s.Channels = []dispatch.ChannelStats{{Name: "email", Rejections: []pace.RejectionSummary{
 				{Scope: "domain", ScopeName: "a.example", IsLastFailureTemporary: true, Since: testNow.Add(-9 * time.Minute)},
 				{Scope: "domain", ScopeName: "b.example", Since: testNow.Add(-time.Minute)},
 			}}}

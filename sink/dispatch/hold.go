@@ -10,6 +10,7 @@ import (
 
 	"forebay/raftstate/breaker"
 	"forebay/sink"
+	"forebay/sink/dispatch/pace"
 	"forebay/wal/message"
 )
 
@@ -147,7 +148,7 @@ func (d *Dispatcher) holdReasonForSubqueueLocked(
 		cause := "This node's lease on its delivery queue expired at " +
 			formatUTC(d.queueOwnership.LeaseExpiry) + ", and the database has not renewed it."
 		return deliveryBlocker{reason: sink.HoldReasonStoreDown, cause: cause}
-	case c.pacer.Wait(LimitThrottle, &r, now).IsLimited:
+	case c.pacer.Wait(pace.LimitThrottle, &r, now).IsLimited:
 		cause := "Messages for " + c.name + " are being throttled to its rate or connection limit."
 		cooldownUntil := c.pacer.Health("", now).CooldownUntil
 		return deliveryBlocker{
@@ -166,9 +167,9 @@ func (c *channel) strictestLimitBlocker(
 	if isCriticalFirstAttempt(f) {
 		return deliveryBlocker{}
 	}
-	r := &Request{Account: f.Account, Route: sink.ParseRoute(f.Destination), Recipient: recipient}
-	strictest := c.pacer.Wait(LimitRate, r, now)
-	if recipientLimit := c.pacer.Wait(LimitRecipient, r, now); recipientLimit.IsLimited {
+	r := &pace.Request{Account: f.Account, Route: sink.ParseRoute(f.Destination), Recipient: recipient}
+	strictest := c.pacer.Wait(pace.LimitRate, r, now)
+	if recipientLimit := c.pacer.Wait(pace.LimitRecipient, r, now); recipientLimit.IsLimited {
 		if !strictest.IsLimited || recipientLimit.RequestsPerSecond < strictest.RequestsPerSecond {
 			strictest = recipientLimit
 		}
@@ -176,7 +177,7 @@ func (c *channel) strictestLimitBlocker(
 	reason := sink.HoldReasonThrottled
 	cause := "The provider has asked for fewer requests, so the rate limit for the message's %s " +
 		"allows %.0f per minute."
-	if budget := c.pacer.Wait(LimitRetryBudget, r, now); f.IsRetry && budget.IsLimited {
+	if budget := c.pacer.Wait(pace.LimitRetryBudget, r, now); f.IsRetry && budget.IsLimited {
 		if !strictest.IsLimited || budget.RequestsPerSecond < strictest.RequestsPerSecond {
 			strictest, reason = budget, sink.HoldReasonRetryBudget
 			cause = "Many retries were rejected, so the retry budget for the message's %s allows " +

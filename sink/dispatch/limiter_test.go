@@ -17,6 +17,7 @@ import (
 	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/dispatch"
+	"forebay/sink/dispatch/pace"
 	"forebay/wal/message"
 )
 
@@ -287,7 +288,7 @@ func checkServerErrorsUseRetryBudgetAndAreReported(t *testing.T, policy dispatch
 		messages: generateMessages(duration, []messageStream{{Count: messageCount}}),
 	}
 	traffic.config.Settings.UnknownOutcomePolicy = policy
-	var summaries []dispatch.RejectionSummary
+	var summaries []pace.RejectionSummary
 	traffic.inspectAtEnd = func(h *harness) {
 		for _, channel := range h.Stats() {
 			summaries = append(summaries, channel.Rejections...)

@@ -7,6 +7,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"forebay/sink"
+	"forebay/sink/dispatch/pace"
 )
 
 type metrics struct {
@@ -64,7 +65,7 @@ func (limiterCollector) Describe(descs chan<- *prometheus.Desc) {
 }
 
 func (lc limiterCollector) Collect(metrics chan<- prometheus.Metric) {
-	statsByChannel := map[string][]LimiterStats{}
+	statsByChannel := map[string][]pace.LimiterStats{}
 	lc.dispatcher.mu.Lock()
 	for _, c := range lc.dispatcher.channels {
 		if c.isEnabled() && c.name != sink.TestChannelName {

@@ -5,6 +5,7 @@ import (
 
 	"forebay/raftstate/breaker"
 	"forebay/sink"
+	"forebay/sink/dispatch/pace"
 	"forebay/wal/message"
 )
 
@@ -65,7 +66,7 @@ func (p *providerProgress) recordAvailability(
 	result := breakerResultOf(res.err)
 	if sharesToken && result == breaker.OutcomeFatalFailure {
 		// One such response is enough, even if only one account is sending.
-		account, p.deferredCount = "", max(p.deferredCount, MinRejectionsForOutage)
+		account, p.deferredCount = "", max(p.deferredCount, pace.MinRejectionsForOutage)
 	}
 	switch {
 	case result == breaker.OutcomeFailure, account == "", sharesToken && res.verdict.IsInOutage:
@@ -83,7 +84,7 @@ func (c *channel) stall() (s Stall) {
 	if c.name == message.ChannelWebhook.String() {
 		return Stall{} // a failing receiver concerns only its owner
 	}
-	if c.progress.deferredCount >= MinRejectionsForOutage {
+	if c.progress.deferredCount >= pace.MinRejectionsForOutage {
 		s = c.progress.deferred
 	}
 	if c.settings.IsPerAccount && s.Account != "" {

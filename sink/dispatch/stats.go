@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"forebay/sink"
+	"forebay/sink/dispatch/pace"
 	"forebay/wal/message"
 )
 
@@ -38,7 +39,7 @@ type ChannelStats struct {
 	ThrottledUntil time.Time `json:"throttled_until,omitzero"`
 	// Rejections lists up to 50 accounts and domains whose messages are mostly being rejected by
 	// the provider.
-	Rejections []RejectionSummary `json:"rejections,omitzero"`
+	Rejections []pace.RejectionSummary `json:"rejections,omitzero"`
 	// Stall is brief in normal operation, so only the alert rules use it.
 	Stall Stall `json:"-"`
 	// OldestSeconds is how long ago the oldest message in this node's queues was first due.

@@ -1,4 +1,4 @@
-package dispatch
+package pace
 
 import (
 	"math"
@@ -12,7 +12,7 @@ import (
 // Pacer learns from the responses of one channel how fast requests may be made. Ask Wait before a
 // request, call Start when it starts, and pass its result to Observe.
 type Pacer struct {
-	cfg                    PacerConfig
+	cfg                    Config
 	maxPerSecond           float64
 	throttle               Throttle // for the requests that have no OwnThrottle
 	rateLimit, retryBudget *limiter
@@ -22,14 +22,14 @@ type Pacer struct {
 	throttlesEverythingUntil time.Time
 }
 
-// PacerConfig configures a Pacer.
-type PacerConfig struct {
+// Config configures a Pacer.
+type Config struct {
 	NodeCount func() int // how many nodes share the configured rate
 	Jitter    *retry.Jitter
 }
 
-// NewPacer returns a Pacer that limits nothing yet.
-func NewPacer(cfg PacerConfig, now time.Time) *Pacer {
+// New returns a Pacer that limits nothing yet.
+func New(cfg Config, now time.Time) *Pacer {
 	return &Pacer{
 		cfg:         cfg,
 		rateLimit:   newLimiter(&rateLimitPolicy, cfg.Jitter),
