@@ -11,6 +11,7 @@
 //	topic                                      where to find it
 //	the contract of a store                    store.go, queue.go; conformance suites: sinktest/
 //	the contract of a channel                  channel.go, outcome.go
+//	the form of a destination                  route.go
 //	the countries that a provider may send to  countries.go
 //	when an attempt is retried                 dispatch/outcome.go; backoff: retry/
 //	side effects of a status change            effects.go, hooks.go
@@ -19,6 +20,7 @@
 //	outbound connections: HTTP, DNS and TLS    outbound/
 //	moving messages from the WAL to the store  drain/
 //	which message is sent next                 dispatch/
+//	why a message waits                        dispatch/gates.go
 //	HTTP providers defined by configuration    gateway/
 //	simulated delivery of test messages        simulated/
 package sink

@@ -170,7 +170,7 @@ const (
 type DeliveryError struct {
 	Classification
 	Source      ErrorSource
-	ChannelCode string // the service's own status code, for display; may be empty
+	ChannelCode string // the service's own status code; may be empty
 	// Cause is the underlying error from the service or the operating system, and is meant for
 	// operators. It contains no secrets and no recipient addresses (see SummarizeResponse). It may
 	// be nil.

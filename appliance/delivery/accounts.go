@@ -3,7 +3,6 @@ package delivery
 import (
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
-	"forebay/sink"
 	"forebay/wal/message"
 )
 
@@ -68,11 +67,8 @@ func (rt *Router) AccountWeight(accountID string) int {
 	return weight
 }
 
-// AccountHoldReason returns the reason why all of an account's messages are currently held back, or
-// "" if the account is not blocked.
-func (rt *Router) AccountHoldReason(accountID string) string {
-	if acct, _ := rt.cfg.Cluster.Access.AccountAndPlan(accountID); acct.Suspended {
-		return sink.HoldReasonSuspended
-	}
-	return ""
+// IsAccountSuspended implements dispatch.Policy.
+func (rt *Router) IsAccountSuspended(accountID string) bool {
+	acct, _ := rt.cfg.Cluster.Access.AccountAndPlan(accountID)
+	return acct.Suspended
 }

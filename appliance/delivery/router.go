@@ -96,7 +96,7 @@ func (rt *Router) NewCallback(r *message.Record) *message.Record {
 // message valid.
 //
 // Messages of a suspended account pass this validation and then wait in the store; see
-// AccountHoldReason.
+// IsAccountSuspended.
 func (rt *Router) ValidateMessage(r *message.Record) *message.Failure {
 	if r.IsCallback {
 		return nil

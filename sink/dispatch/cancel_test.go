@@ -77,15 +77,10 @@ func TestCancelAllCancelsMessageAboutToBeSent(t *testing.T) {
 			return nil
 		}}
 		var accountSuspended atomic.Bool
-		holdReason := func(string) string {
-			if accountSuspended.Load() {
-				return sink.HoldReasonSuspended
-			}
-			return ""
-		}
+		isSuspended := func(string) bool { return accountSuspended.Load() }
 		queue := newFakeStore().queueForNewProcess(1, 7)
 		serialChannels := map[string]dispatch.ChannelSettings{"email": {Channel: channel, MaxConcurrency: 1}}
-		h := startDispatcher(t, queue, dispatch.Config{Settings: dispatch.Settings{Channels: serialChannels}, Policy: fakePolicy{holdReason: holdReason}})
+		h := startDispatcher(t, queue, dispatch.Config{Settings: dispatch.Settings{Channels: serialChannels}, Policy: fakePolicy{isSuspended: isSuspended}})
 		defer h.stop()
 		queue.insert(true, newEmail("a", "a.example", 1), newEmail("a", "a.example", 2))
 		time.Sleep(requestDuration - time.Second)

@@ -323,11 +323,8 @@ func TestSuspendedAccountSendsNothing(t *testing.T) {
 		settings := webhookSettings(channel)
 		settings.Channels["webhook"] = dispatch.ChannelSettings{Channel: channel, MaxPerSecond: 100}
 		var suspended atomic.Bool
-		h := startDispatcher(t, queue, dispatch.Config{Settings: settings, Policy: fakePolicy{holdReason: func(account string) string {
-			if account == "a" && suspended.Load() {
-				return sink.HoldReasonSuspended
-			}
-			return ""
+		h := startDispatcher(t, queue, dispatch.Config{Settings: settings, Policy: fakePolicy{isSuspended: func(account string) bool {
+			return account == "a" && suspended.Load()
 		}}})
 		defer h.stop()
 		queue.insert(true, newWebhooks("a", "x", 5000)...)

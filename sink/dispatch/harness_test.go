@@ -203,7 +203,7 @@ func errorWithoutResponse(outcome sink.Outcome) *sink.DeliveryError {
 
 // fakePolicy is a dispatch.Policy. With the zero value, every message may be sent, in any order.
 type fakePolicy struct {
-	holdReason     func(account string) string
+	isSuspended    func(account string) bool
 	isOrdered      func(destination string) bool
 	resolveService func(destination string) (service string, exists bool)
 	isForgotten    bool
@@ -213,11 +213,8 @@ func (fakePolicy) AccountWeight(string) int                      { return 1 }
 func (fakePolicy) IsDestinationPaused(sink.Route) bool           { return false }
 func (p fakePolicy) IsDestinationForgotten(*message.Record) bool { return p.isForgotten }
 
-func (p fakePolicy) AccountHoldReason(account string) string {
-	if p.holdReason == nil {
-		return ""
-	}
-	return p.holdReason(account)
+func (p fakePolicy) IsAccountSuspended(account string) bool {
+	return p.isSuspended != nil && p.isSuspended(account)
 }
 
 func (p fakePolicy) IsDestinationOrdered(r sink.Route) bool {

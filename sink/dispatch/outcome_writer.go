@@ -41,7 +41,8 @@ type outcomeWriter struct {
 
 func newOutcomeWriter(store sink.Queue, logger *slog.Logger, jitter *retry.Jitter) *outcomeWriter {
 	pending := make(chan sink.DeliveryChange, maxOutcomesPerTransaction)
-	return &outcomeWriter{queueStore: store, logger: logger, jitter: jitter, pendingChanges: pending}
+	return &outcomeWriter{queueStore: store, logger: logger, jitter: jitter,
+		pendingChanges: pending}
 }
 
 // run writes the changes from the Go channel w.pendingChanges to the store, until w.pendingChanges

@@ -246,7 +246,7 @@ func (r *storeReader) finalizeExpiredDeliveriesLocked(
 			continue
 		}
 		if ok := d.reserveMessageLocked(delivery.Record.ID); ok {
-			batch = append(batch, newMessageExpiredChange(delivery, d.holdReasonLocked(delivery)))
+			batch = append(batch, d.changeForExpiryLocked(delivery))
 		}
 	}
 	if len(batch) == 0 {

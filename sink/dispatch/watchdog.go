@@ -116,7 +116,7 @@ func (d *Dispatcher) findNewlyOverdueMessages(
 		if entry != nil && entry.phase != entryPhaseWaiting {
 			continue // the message is making progress
 		}
-		if d.queueOwnership.Holds(&delivery.Record) {
+		if !d.canDispatchLocked(delivery) {
 			continue
 		}
 		stuckMessage := d.watchdog.overdueCandidates[delivery.Subqueue()]
@@ -149,9 +149,11 @@ func (d *Dispatcher) subqueueCursorsToCheckLocked(now time.Time) (cursors []sink
 			inFlight[entry.subqueue.cache()]++
 		}
 	}
-	hadCapacityByChannel := map[*channel]bool{}
-	for _, c := range d.channels {
-		hadCapacityByChannel[c] = d.hadSpareCapacityLocked(c, inFlight[c.cache])
+	// A busy channel may take long to reach a message. So check only the channels that have been
+	// idle, or have started no request, since the last check.
+	wasBusy := func(c *channel) bool {
+		since := d.watchdog.lastCheckAt
+		return c.lastRequestAt.After(since) && !c.lastIdleAt.After(since)
 	}
 	seenSubqueues := map[sink.Subqueue]bool{}
 	addSubqueueCursor := func(f sink.Subqueue) {
@@ -159,8 +161,12 @@ func (d *Dispatcher) subqueueCursorsToCheckLocked(now time.Time) (cursors []sink
 			return
 		}
 		seenSubqueues[f] = true
-		if hadCapacityByChannel[d.channelForDestinationLocked(f.Destination)] &&
-			d.isSubqueueUnblockedLocked(f, now) {
+		c := d.lookUpCandidateLocked(f, nil, now)
+		if c.channel == nil || wasBusy(c.channel) {
+			return
+		}
+		c.inFlight = inFlight[c.channel.cache]
+		if _, isHeld := c.mainHold(anyEffect); !isHeld {
 			cursors = append(cursors, sink.SubqueueCursor{Subqueue: f, Limit: 1})
 		}
 	}
@@ -176,7 +182,7 @@ func (d *Dispatcher) subqueueCursorsToCheckLocked(now time.Time) (cursors []sink
 		// Check a random sample of the cached subqueues. Go's map iteration order provides the
 		// randomness.
 		for f := range c.cache.subqueues {
-			if sampledSubqueueCount == subqueuesPerWatchdogCheck || !hadCapacityByChannel[c] {
+			if sampledSubqueueCount == subqueuesPerWatchdogCheck || wasBusy(c) {
 				break
 			}
 			sampledSubqueueCount++
@@ -184,38 +190,4 @@ func (d *Dispatcher) subqueueCursorsToCheckLocked(now time.Time) (cursors []sink
 		}
 	}
 	return cursors
-}
-
-// isSubqueueUnblockedLocked reports whether the messages of the delivery subqueue f may be sent
-// now.
-func (d *Dispatcher) isSubqueueUnblockedLocked(f sink.Subqueue, now time.Time) bool {
-	c := d.channelForDestinationLocked(f.Destination)
-	if !d.canDispatchSubqueueLocked(f) || c.timeUntilAvailable(now) > 0 {
-		return false
-	}
-	if cached := c.cache.subqueues[f]; cached != nil && cached.isWaitingForOrder() {
-		return false
-	}
-	dest := c.cache.destinations[destinationKey{f.Account, f.Destination}]
-	if dest != nil && dest.atConcurrencyLimit() || d.resources.isAccountAtShare(f.Account) {
-		return false
-	}
-	return d.holdReasonForSubqueueLocked(f, "", now).reason == ""
-}
-
-// hadSpareCapacityLocked reports whether the channel could have sent more messages in the period
-// since the watchdog's last check. This is true in two cases:
-//
-//   - The channel was idle at some point in the period.
-//   - The channel started no request in the period, although it has free slots.
-func (d *Dispatcher) hadSpareCapacityLocked(c *channel, inFlight int) bool {
-	if c.lastIdleAt.After(d.watchdog.lastCheckAt) {
-		return true
-	}
-	if c.lastRequestAt.After(d.watchdog.lastCheckAt) {
-		return false
-	}
-	s := &c.cache.scheduler
-	return (s.maxConcurrency == 0 || inFlight < s.maxConcurrency) && s.slots.free() > 0 &&
-		(s.providerLimit == nil || inFlight < s.providerLimit.Value())
 }

@@ -3,8 +3,8 @@
 //
 // The dispatcher has a Pacer for each channel, which combines:
 //
-//	limiter.go            two sets of token buckets: the rate limit, which 429 responses lower, and
-//	                      the retry budget, which other rejected retries lower
+//	limiter.go            two sets of token buckets: the rate limit, which 429 responses lower,
+//	                      and the retry budget, which other rejected retries lower
 //	throttle.go           the configured rate, and a provider's limits for all messages
 //	throttling_streak.go  detecting a provider that throttles everything
 //	history.go            whether a rejection is permanent or part of an outage; it delays nothing

@@ -77,8 +77,8 @@ type Request struct {
 	UsesRetryBudget bool
 	// OwnThrottle replaces the channel's throttle, on a route of the kind sink.RouteOwnAccount.
 	OwnThrottle *Throttle
-	// InFlight is how many requests that the throttle covers are in flight. For Observe, it includes
-	// this one.
+	// InFlight is how many requests that the throttle covers are in flight. For Observe, it
+	// includes this one.
 	InFlight int
 }
 
@@ -117,6 +117,8 @@ type Wait struct {
 	// Delay is the time until the limit allows the next request. It may be 0 or Indefinite.
 	Delay time.Duration
 
+	IsCooldown bool // LimitThrottle lets no request start, because the provider has throttled one
+
 	// The remaining fields are not set for LimitThrottle.
 
 	Scope             Scope // of the token bucket with the lowest rate
@@ -125,11 +127,13 @@ type Wait struct {
 }
 
 // Wait says how long a limit delays a request. It is up to the caller to exempt a request.
+// Wait charges nothing, but it starts a cooldown that has become due.
 func (p *Pacer) Wait(limit Limit, r *Request, now time.Time) Wait {
 	switch limit {
 	case LimitThrottle:
-		delay := p.throttleOf(r).waitTime(now, r.InFlight)
-		return Wait{IsLimited: delay > 0, Delay: delay}
+		t := p.throttleOf(r)
+		delay := t.waitTime(now, r.InFlight)
+		return Wait{IsLimited: delay > 0, Delay: delay, IsCooldown: t.cooldownUntil.After(now)}
 	case LimitRate:
 		return p.rateLimit.rateLimitForDestination(r.key(), now)
 	case LimitRecipient:

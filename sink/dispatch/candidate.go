@@ -1,0 +1,170 @@
+package dispatch
+
+import (
+	"iter"
+	"time"
+
+	"forebay/sink"
+	"forebay/sink/dispatch/pace"
+	"forebay/wal/message"
+)
+
+// candidate is what the gates are asked about: the node, a channel, a subqueue or a message. Each
+// of these has the fields of those before it. It is valid while Dispatcher.mu is held.
+type candidate struct {
+	dispatcher *Dispatcher
+	ownership  *sink.QueueOwnership
+	now        time.Time
+
+	channel  *channel // nil if the channel is not configured
+	inFlight int      // on the channel
+	service  string   // the name of the circuit breaker
+
+	sink.Subqueue
+	route       sink.Route
+	destination *destination      // nil if it is not in the cache
+	cached      *deliverySubqueue // nil if it is not in the cache
+	isFreeRetry bool              // of the message, or of the subqueue's next message
+
+	record *message.Record
+}
+
+// unknownQueue is the queue of a message that was looked up by its ID, on any node.
+const unknownQueue sink.QueueID = -1
+
+func (d *Dispatcher) nodeCandidateLocked(now time.Time) candidate {
+	return candidate{dispatcher: d, ownership: d.refreshQueueOwnershipLocked(), now: now}
+}
+
+func (c candidate) withChannel(ch *channel) candidate {
+	c.channel, c.inFlight, c.service = ch, ch.inFlight(), ch.name
+	return c
+}
+
+// withCached narrows a channel's candidate to one of its cached subqueues.
+func (c candidate) withCached(f *deliverySubqueue) candidate {
+	c.Subqueue, c.route, c.destination, c.cached = f.Subqueue, f.destination.route, f.destination, f
+	c.service, _ = c.dispatcher.cfg.Policy.ResolveBreakerService(c.route)
+	c.isFreeRetry = f.freeRetryCount() > 0
+	return c
+}
+
+// storedCandidateLocked returns a candidate for the keepInStore gates. r may be nil.
+func (d *Dispatcher) storedCandidateLocked(key sink.Subqueue, r *message.Record) candidate {
+	route := sink.ParseRoute(key.Destination)
+	return candidate{dispatcher: d, ownership: d.refreshQueueOwnershipLocked(),
+		channel: d.channelsByName[route.ChannelName()], Subqueue: key, route: route, record: r}
+}
+
+// lookUpCandidateLocked returns a candidate for all gates, cached or not. r may be nil.
+func (d *Dispatcher) lookUpCandidateLocked(
+	key sink.Subqueue, r *message.Record, now time.Time,
+) candidate {
+	c := d.storedCandidateLocked(key, r)
+	c.now = now
+	if c.channel == nil {
+		return c
+	}
+	c = c.withChannel(c.channel)
+	if c.channel.breakers.RemainingBlockTime(c.service) == 0 {
+		c.service, _ = d.cfg.Policy.ResolveBreakerService(c.route)
+	}
+	c.destination = c.channel.cache.destinations[destinationKey{key.Account, key.Destination}]
+	if c.destination != nil {
+		for _, f := range c.destination.subqueues {
+			if f.Priority == key.Priority && f.IsRetry == key.IsRetry &&
+				(f.Queue == key.Queue || key.Queue == unknownQueue) {
+				c.cached, c.isFreeRetry = f, f.freeRetryCount() > 0
+			}
+		}
+	}
+	if r != nil {
+		c.isFreeRetry = isFreeRetry(r)
+	}
+	return c
+}
+
+// hold is a closed gate. If its Delay is 0, the gate slows messages down but lets the next pass.
+type hold struct {
+	*gate
+	pace.Wait
+}
+
+// holds yields the closed gates that have one of the given effects, in order.
+func (c candidate) holds(effects effect) iter.Seq[hold] {
+	return func(yield func(hold) bool) {
+		for i := range gates {
+			if g := &gates[i]; g.effect&effects != 0 && !c.isExempt(g.passes) {
+				if wait := g.check(c); wait.IsLimited && !yield(hold{g, wait}) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// findDelay returns the first hold with one of the given effects that delays the next request.
+func (c candidate) findDelay(effects effect) (_ hold, isDelayed bool) {
+	for h := range c.holds(effects) {
+		if h.Delay > 0 {
+			return h, true
+		}
+	}
+	return hold{}, false
+}
+
+func (c candidate) isDelayed(effects effect) bool {
+	_, isDelayed := c.findDelay(effects)
+	return isDelayed
+}
+
+// mainHold returns the hold that best explains why the candidate waits, among those with one of the
+// given effects. ok is false if it only waits for its turn.
+func (c candidate) mainHold(effects effect) (main hold, ok bool) {
+	for h := range c.holds(effects) {
+		isStricter := main.RequestsPerSecond == 0 || h.RequestsPerSecond < main.RequestsPerSecond
+		if !ok || h.RequestsPerSecond > 0 && isStricter {
+			main, ok = h, true
+		}
+		if main.RequestsPerSecond == 0 && main.reason != sink.HoldReasonRetry {
+			break
+		}
+	}
+	return main, ok
+}
+
+func (c *candidate) isExempt(e exemption) bool {
+	switch e {
+	case criticalFirstAttempts:
+		return isCriticalFirstAttempt(c.Subqueue)
+	case criticalFirstRetries:
+		return c.isFreeRetry
+	case criticalWithinHeadroom:
+		return c.Priority == message.Critical &&
+			c.channel.cache.scheduler.hasCapacity(c.inFlight, criticalHeadroom)
+	case allCriticalMessages:
+		return c.Priority == message.Critical
+	}
+	return false
+}
+
+func (c *candidate) waitFor(limit pace.Limit) pace.Wait {
+	r := c.channel.requestTo(c.destination)
+	r.Account, r.Route = c.Account, c.route
+	if c.record != nil {
+		r.Recipient = c.record.To
+	}
+	return c.channel.pacer.Wait(limit, &r, c.now)
+}
+
+// noWait, closedFor and closedIf are the results of a gate's check.
+var noWait pace.Wait
+
+func closedFor(d time.Duration) pace.Wait { return pace.Wait{IsLimited: d > 0, Delay: d} }
+
+func closedIf(isClosed bool) pace.Wait {
+	if isClosed {
+		return closedFor(pace.Indefinite)
+	}
+	return noWait
+}
