@@ -14,8 +14,13 @@ import (
 //
 // Each provider has a share too. If a provider is down or slow, the messages of thousands of
 // accounts wait for it, and would fill the cache although no account holds much.
+//
+// Retries that wait for an exhausted budget may wait for hours. Together they get at most a quarter
+// of the bytes, and evict nothing. Those that find no room are read once their budget has refilled
+// a little.
 type cacheBudget struct {
 	maxBytes, usedBytes         int
+	overBudgetBytes             int // the part of usedBytes in subqueues with isOverBudget
 	maxSubqueues, subqueueCount int
 	largestFirst                fairshare.Queue[*accountUsage] // the accounts with cached bytes
 
@@ -40,8 +45,7 @@ const (
 // cacheCost weights a number of cached bytes by how unimportant f's deliveries are to f's account.
 // Each step down in priority counts four times as much, and so does an endpoint that is not known
 // to be fast. One of many subqueues on a channel counts 16 times as much, because together they
-// could keep the account's other channels out of the cache. Retries without budget may wait for
-// hours, and yield to everything else.
+// could keep the account's other channels out of the cache. Retries without budget come last.
 func (f *deliverySubqueue) cacheCost(bytes int) float64 {
 	exponent := 2 * int(f.Priority)
 	if f.destination.latencyClass != latencyFast {
@@ -70,6 +74,17 @@ func (b *cacheBudget) addToTotals(f *deliverySubqueue, n int) {
 	f.usage().cachedBytes += n
 	f.cache().cachedBytes += n
 	b.usedBytes += n
+	if f.isOverBudget {
+		f.usage().overBudgetBytes += n
+		b.overBudgetBytes += n
+	}
+}
+
+// setOverBudget sets f.isOverBudget. The caller must call refreshSubqueueState.
+func (b *cacheBudget) setOverBudget(f *deliverySubqueue, isOverBudget bool) {
+	b.addToTotals(f, -f.cachedBytes)
+	f.isOverBudget = isOverBudget
+	b.addToTotals(f, f.cachedBytes)
 }
 
 func (f *deliverySubqueue) updateEvictionOrder() {
@@ -140,6 +155,10 @@ func (b *cacheBudget) planEviction(
 		return ok && first.cacheCost(first.cachedBytes) > 2*f.cacheCost(f.cachedBytes+n)
 	}
 	a, c, free := f.usage(), f.cache(), b.maxBytes-b.usedBytes
+	if f.isOverBudget {
+		free = min(free, b.maxBytes/4-b.overBudgetBytes)
+		return nil, 0, fairshare.IsWithinShare(a.overBudgetBytes, n, free)
+	}
 	if c.exceedsProviderShare(c.cachedBytes, free, b.maxBytes) {
 		isEnough := c.cachedBytes-f.cachedBytes >= n
 		return &c.evictionOrder, n, isEnough && startsWithCostlier(&c.evictionOrder)

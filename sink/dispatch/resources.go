@@ -24,6 +24,7 @@ type accountUsage struct {
 	evictableSubqueues subqueueSet
 
 	cachedBytes       int // size of the waiting deliveries
+	overBudgetBytes   int // the part of cachedBytes in subqueues with isOverBudget
 	largestEntryBytes int // size of the largest recent delivery; decays gradually
 
 	position fairshare.Entry[*accountUsage] // in cacheBudget.largestFirst

@@ -3,6 +3,7 @@ package dispatch_test
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -33,30 +34,37 @@ func newRelayWithDeadAddresses(isDead func(*message.Record) bool) *fakeChannel {
 
 func isToDeadDomain(r *message.Record) bool { return strings.Contains(r.To, "@dead") }
 
-// The retries of a newsletter wait for the budget, one for each domain. They would fill the cache
-// many times over.
+// Retries wait for the budget, one for each destination. They would fill the cache many times over.
 func TestRetriesWithoutBudgetLeaveTheCacheToOtherMessages(t *testing.T) {
-	for _, newsletterBytes := range []int{100, 20_000} {
-		t.Run(fmt.Sprint(newsletterBytes), func(t *testing.T) {
+	for name, c := range map[string]struct {
+		accounts, destinations, retries, bytes int
+		prefix                                 string
+	}{
+		"small newsletter":         {1, 2000, 1, 100, "email/"},
+		"large newsletter":         {1, 2000, 1, 20_000, "email/"},
+		"many accounts' endpoints": {100, 100, 20, 20_000, "webhook:x.test:443/"},
+	} {
+		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				queue, relay := newFakeStore().queueForNewProcess(1, 7), newRelayWithDeadAddresses(isToDeadDomain)
-				body := strings.Repeat("x", newsletterBytes)
-				for i := range 2000 {
-					r := newRejectedEmail("a", fmt.Sprint("dead", i), i)
-					r.Body = body
+				body := strings.Repeat("x", c.bytes)
+				for i := range c.destinations * c.retries {
+					r := newRejectedEmail(fmt.Sprint("a", i%c.accounts), "dead", i)
+					r.Body, r.Destination = body, fmt.Sprint(c.prefix, i%c.destinations)
 					queue.insert(false, r)
 				}
 				settings := emailSettings(relay)
+				settings.Channels["webhook"] = dispatch.ChannelSettings{Channel: relay}
 				settings.CacheBytes = 2 << 20
 				h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
 				defer h.stop()
 				time.Sleep(time.Minute)
 
 				for i := range 30 {
-					invoice := newEmail([]string{"a", "b"}[i%2], fmt.Sprint("fine", i), i)
+					invoice := newEmail([]string{"a0", "bystander"}[i%2], fmt.Sprint("fine", i), i)
 					invoice.Body = strings.Repeat("x", 100_000)
 					queue.insert(true, invoice)
-					time.Sleep(51 * time.Millisecond)
+					time.Sleep(200 * time.Millisecond)
 					if n, _ := relay.countAcceptedAndDuplicated(); n != i+1 {
 						t.Fatalf("invoice %d was not sent at once", i)
 					}
@@ -67,25 +75,50 @@ func TestRetriesWithoutBudgetLeaveTheCacheToOtherMessages(t *testing.T) {
 	}
 }
 
-// The cache holds only the first few retries of a subqueue. They are due again before the budget
-// allows the next retry, and must not keep their place.
+// The cache holds only the first few retries of a subqueue, or none if they are large. They are due
+// again before the budget allows the next retry, and must not keep their place.
 func TestRetriesWithoutBudgetTakeTurns(t *testing.T) {
+	for _, bytes := range []int{100, 50_000, 300_000} {
+		t.Run(fmt.Sprint(bytes), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				const deadCount, turn = 100, 17 * time.Second // at the minimum rate, with jitter
+				queue, body := newFakeStore().queueForNewProcess(1, 7), strings.Repeat("x", bytes)
+				var last message.Record
+				for i := range deadCount + 1 {
+					last = newRejectedEmail("a", "example.org", i)
+					last.Body = body
+					queue.insert(false, last)
+				}
+				relay := newRelayWithDeadAddresses(func(r *message.Record) bool { return r.To != last.To })
+				settings := emailSettings(relay)
+				settings.MaxDelay, settings.CacheBytes = time.Second, 2<<20
+				h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
+				defer h.stop()
+				time.Sleep(deadCount * turn)
+				if n, _ := relay.countAcceptedAndDuplicated(); n != 1 {
+					t.Error("the last message of the subqueue has not had its turn")
+				}
+			})
+		})
+	}
+}
+
+// Unlike those without budget, a retry does not wait for the later ones in its subqueue.
+func TestRetryWithBudgetDoesNotWaitForBacklogOfRetries(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const deadCount, turn = 100, 17 * time.Second // at the minimum rate, with jitter
 		queue := newFakeStore().queueForNewProcess(1, 7)
-		for i := range deadCount {
-			queue.insert(false, newRejectedEmail("a", "example.org", i))
+		for i := range 2000 {
+			r := newRejectedEmail("a", "example.org", i)
+			r.Body = fmt.Sprint(i)
+			queue.insert(false, r)
 		}
-		good := newRejectedEmail("a", "example.org", deadCount)
-		queue.insert(false, good)
-		relay := newRelayWithDeadAddresses(func(r *message.Record) bool { return r.To != good.To })
-		settings := emailSettings(relay)
-		settings.MaxDelay = time.Second
+		relay := newRelayWithDeadAddresses(func(r *message.Record) bool { return r.Body == "0" && len(r.Attempts) == 1 })
+		settings := dispatch.Settings{Channels: map[string]dispatch.ChannelSettings{"email": {Channel: relay, MaxPerSecond: 10}}}
 		h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
 		defer h.stop()
-		time.Sleep(deadCount * turn)
-		if n, _ := relay.countAcceptedAndDuplicated(); n != 1 {
-			t.Error("the last message of the subqueue has not had its turn")
+		time.Sleep(10 * time.Second)
+		if !slices.Contains(relay.acceptedMessageBodies(), "0") {
+			t.Error("the first message has not been retried again")
 		}
 	})
 }
