@@ -115,7 +115,7 @@ func rowsWithPrefix(rows []appliancetest.Row, prefixes ...string) (matching []ap
 // deleting it. After the old data is moved back, the node must be able to run with that data again.
 func TestRestoreMovesExistingDataAside(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		n := appliancetest.Start(t)
+		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore)
 		messageID := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 		n.WaitForStatus(messageID, "stored")
 		file, key := filepath.Join(t.TempDir(), "backup.zip"), n.APIKey
@@ -250,7 +250,7 @@ func TestRestoreRejectsInvalidBackups(t *testing.T) {
 func TestRestoredStorePausesDelivery(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		r := appliancetest.NewWebhookReceiver(t)
-		n := appliancetest.Start(t, appliancetest.WithWebhooks)
+		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, appliancetest.WithWebhooks)
 		_, err := n.Admin.ForceBreaker(t.Context(), "webhook", "open")
 		must(t, "force the breaker open", err)
 		send := func() string {

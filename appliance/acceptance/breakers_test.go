@@ -107,7 +107,7 @@ func TestSwitchToEmbeddedStoreNeedsConfirmation(t *testing.T) {
 // on a node with the embedded store. Removing an earlier override is still allowed.
 func TestForcingDatabaseBreakerFailsWithEmbeddedStore(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		n := appliancetest.Start(t)
+		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore)
 		for _, action := range []string{"open", "close"} {
 			if b, err := n.Admin.ForceBreaker(t.Context(), "database", action); err == nil {
 				t.Errorf("%s: got %+v, want an error", action, b)

@@ -121,7 +121,8 @@ func TestInvalidConfigGivesSameErrorInCheckReloadAndStartup(t *testing.T) {
 						t.Errorf("the check returned %+v, but the start returned %v", problems, startErr)
 					}
 				}
-				runningConfigFile := appliancetest.NewConfigFile(t, "")
+				// A database URL in the environment would override the one in test.text.
+				runningConfigFile := appliancetest.NewConfigFile(t, "").WithEmbeddedStore()
 				n := appliancetest.StartFromFile(t, runningConfigFile, nil)
 				runningConfigFile.Write(test.text)
 				r := n.ReloadConfig()

@@ -35,7 +35,7 @@ func wantRestoreToAsk(t *testing.T, n *appliancetest.Node, opts recovery.Restore
 // restore.
 func TestRestoreAndReleaseSayHowManyMessagesAreAffected(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		n := appliancetest.Start(t, appliancetest.WithWebhooks)
+		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, appliancetest.WithWebhooks)
 		_, err := n.Admin.ForceBreaker(t.Context(), "webhook", "open")
 		must(t, "force the breaker open", err)
 		submit := func(count int) (ids []string) {

@@ -287,7 +287,7 @@ func drawSubmissions(rt *rapid.T, prefix string, minCount, maxCount, maxSize int
 // is an error.
 func TestVerifyFindsNothingMissingAfterSwitchToDatabase(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		n := appliancetest.Start(t)
+		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore)
 		wantUnknownNodeError := func() {
 			t.Helper()
 			a, err := admin.Call[recovery.VerificationResult](t.Context(), n.Admin.Client, "GET /verify?node=9", nil)

@@ -16,19 +16,36 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/tracking"
+	"forebay/sink"
 	"forebay/sink/embedded"
+	"forebay/sink/postgres"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
-// seedStore inserts messages into the embedded store of a stopped node, as if they had been
-// processed earlier.
-func seedStore(t *testing.T, dir string, batch ...message.Record) {
+// seedStore inserts messages into the store of a stopped node, as if they had been processed
+// earlier.
+func seedStore(t *testing.T, n *appliancetest.Node, batch ...message.Record) {
 	t.Helper()
-	store, err := embedded.Open(embedded.Config{Dir: filepath.Join(dir, "store"), Format: sinktest.NewestFormat()})
+	var store sink.Store
+	var err error
+	if c := n.StartupConfig().WithDerivedFields(); c.UsesEmbeddedStore() {
+		store, err = embedded.Open(embedded.Config{Dir: filepath.Join(c.DataDir, "store"), Settings: c.Database.Settings,
+			Format: sinktest.NewestFormat()})
+	} else {
+		store, err = postgres.New(postgres.Config{URL: c.Database.URL.Reveal(), Settings: c.Database.Settings,
+			Format: sinktest.NewestFormat(), Network: sinktest.Network(t)})
+	}
 	must(t, "open the store", err)
-	_, err = store.Insert(context.Background(), batch)
+	ctx, stop := context.WithTimeout(t.Context(), time.Minute)
+	defer stop()
+	runErr := make(chan error, 1)
+	go func() { runErr <- store.Run(ctx) }()
+	must(t, "wait for the store", sink.WaitUntilUp(ctx, store))
+	_, err = store.Insert(ctx, batch)
 	must(t, "insert", err)
+	stop()
+	must(t, "run the store", <-runErr)
 	must(t, "close the store", store.Close())
 }
 
@@ -61,8 +78,9 @@ func TestUsageCountsResendsAndStatusReports(t *testing.T) {
 			}
 			batch = append(batch, r)
 		}
-		seedStore(t, n.DataDir(), batch...)
+		seedStore(t, n, batch...)
 		n = n.Restart()
+		n.WaitForStore()
 
 		unknownID, err := message.ParseID("019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f")
 		must(t, "parse an ID", err)
@@ -129,6 +147,7 @@ func TestUsageCountsResendsAndStatusReports(t *testing.T) {
 			}
 			must(t, "stop", n.Stop())
 			n = n.Restart()
+			n.WaitForStore()
 		}
 	})
 }
@@ -148,8 +167,9 @@ func TestRepeatedDeliveryReportCausesOneCallback(t *testing.T) {
 		r := message.Record{ID: message.NewID(uint64(at.UnixMilli()), 0, 1, message.High, 1), Seq: 1,
 			Message: message.Message{Account: "acme", Channel: message.ChannelWhatsApp, To: "+4915112345678", Body: "b", CallbackURL: "https://callback.invalid/"},
 			State:   message.State{Status: message.Delivered, SentAt: at.UTC(), DeliveredAt: at.UTC(), ProviderID: sinktest.WhatsAppNumberID + " wamid.1"}}
-		seedStore(t, n.DataDir(), r)
+		seedStore(t, n, r)
 		n = n.Restart()
+		n.WaitForStore()
 		callbackCount := func() int {
 			_, text := n.Request("GET", "/v1/messages?channel=webhook", "")
 			return strings.Count(text, `"channel":"webhook"`)
@@ -265,9 +285,10 @@ func TestSentMessageWithoutReportBecomesFinal(t *testing.T) {
 		oldRecords, recentRecords := sentRecordsWithoutReport(message.MaxDeliveryReportWait+time.Minute, 4), sentRecordsWithoutReport(message.MaxDeliveryReportWait-10*time.Minute, 3)
 		// The oldest message has been final all along, because its provider has no app secret.
 		oldRecords[0].ReportExpectation = message.ReportNotExpected
-		seedStore(t, n.DataDir(), append(oldRecords, recentRecords...)...)
+		seedStore(t, n, append(oldRecords, recentRecords...)...)
 		alreadyFinal, oldRecords := oldRecords[0], oldRecords[1:]
 		n = n.Restart()
+		n.WaitForStore()
 		for _, r := range oldRecords {
 			appliancetest.Eventually(t, time.Minute, r.ID.String()+" is final", func() bool {
 				v := n.GetMessage(r.ID.String())

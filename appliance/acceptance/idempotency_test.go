@@ -59,12 +59,7 @@ func TestIdempotencyKeyCreatesOneMessage(t *testing.T) {
 		appliancetest.WaitUntilDrained(t, n.Admin)
 		appliancetest.CheckNoMessagesMissing(t, n.Admin)
 		must(t, "stop", n.Stop())
-		var rows []appliancetest.Row
-		if url := string(n.StartupConfig().Database.URL); url != "" {
-			rows = appliancetest.PostgresRows(t, url)
-		} else {
-			rows = appliancetest.ReadEmbeddedStoreRows(t, n.DataDir())
-		}
+		rows := n.StoredRows()
 		if len(rows) != 2+len(ids) {
 			t.Errorf("%d rows, want %d", len(rows), 2+len(ids))
 		}

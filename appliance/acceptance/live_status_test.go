@@ -190,6 +190,10 @@ func writeSelfSignedCert(t *testing.T, validity time.Duration) (cert, key string
 func TestStatusFeedAndHistoryAreReadable(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
+		wantStore := "postgres"
+		if n.StartupConfig().UsesEmbeddedStore() {
+			wantStore = "embedded"
+		}
 		resp, err := n.Client.Get(n.OpsURL + "/events")
 		must(t, "open the feed", err)
 		defer resp.Body.Close()
@@ -206,7 +210,7 @@ func TestStatusFeedAndHistoryAreReadable(t *testing.T) {
 				continue
 			}
 			var s monitor.Status
-			if err := json.Unmarshal([]byte(data), &s); err != nil || s.Node != 1 || s.Raft.Leader != 1 || s.Store.Kind != "embedded" {
+			if err := json.Unmarshal([]byte(data), &s); err != nil || s.Node != 1 || s.Raft.Leader != 1 || s.Store.Kind != wantStore {
 				t.Fatalf("event %s: %v", data, err)
 			}
 			if eventCount++; eventCount == 4 && s.Intake.AcceptedTotal != 1 {

@@ -151,7 +151,7 @@ func (a *outboxApp) awaitNoRows(condition string) {
 func (a *outboxApp) stopAndReadMessages() []appliancetest.Row {
 	appliancetest.WaitUntilDrained(a.t, a.node.Admin)
 	must(a.t, "stop", a.node.Stop())
-	rows := appliancetest.ReadEmbeddedStoreRows(a.t, a.node.DataDir())
+	rows := a.node.StoredRows()
 	slices.SortFunc(rows, func(x, y appliancetest.Row) int { return int(x.Seq) - int(y.Seq) })
 	return rows
 }

@@ -232,6 +232,9 @@ func checkFixture(t *testing.T, m *fixtureManifest, dir string, usesPostgres, fr
 		yaml += fmt.Sprintf("database: {url: %q, min_pool_size: 1, max_pool_size: 8}\n", pg.URL())
 	}
 	file := appliancetest.NewConfigFile(t, yaml)
+	if !usesPostgres {
+		file.WithEmbeddedStore()
+	}
 	if fromBackup {
 		cfg, _, err := file.Files().Load()
 		must(t, "load the configuration", err)

@@ -227,7 +227,7 @@ func TestRestoreDoesNotBringBackProviderSettings(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			runOnVirtualTime(t, func(t *testing.T) {
 				f := newTenantFixture(t)
-				options := []appliancetest.Option{f.configure}
+				options := []appliancetest.Option{f.configure, appliancetest.WithEmbeddedStore}
 				if isDiskLost {
 					options = append(options, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
 				}

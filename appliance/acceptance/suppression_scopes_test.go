@@ -171,7 +171,7 @@ c4711,unsubscribe,2026-11-23T13:20:00Z,all,
 
 func TestStartLiftsStopAfterRestore(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		f := startReplyFixture(t)
+		f := startReplyFixture(t, appliancetest.WithEmbeddedStore)
 		sms := map[string]any{"channel": "http", "provider": "twilio", "to": patient, "body": "x"}
 		f.WaitForStatus(f.MustSubmit(sms), "sent")
 		f.replyBySMS("twilio", "SM2", "STOP")

@@ -63,7 +63,7 @@ func TestVerificationDetectsLostMessages(t *testing.T) {
 // with PostgreSQL. In the PostgreSQL run, the storeFixture gives the test access to the server.
 func simulateWithEachStoreFixture(t *testing.T, test func(t *testing.T, w storeFixture, options ...appliancetest.Option)) {
 	t.Run("store=embedded", func(t *testing.T) {
-		runOnVirtualTime(t, func(t *testing.T) { test(t, storeFixture{}) })
+		runOnVirtualTime(t, func(t *testing.T) { test(t, storeFixture{}, appliancetest.WithEmbeddedStore) })
 	})
 	t.Run("store=postgres", func(t *testing.T) {
 		runOnVirtualTime(t, func(t *testing.T) {

@@ -44,6 +44,15 @@ func PostgresRows(tb testing.TB, url string) []Row {
 	return rows
 }
 
+// StoredRows reads all messages from the store of a stopped node.
+func (n *Node) StoredRows() []Row {
+	n.tb.Helper()
+	if n.config.UsesEmbeddedStore() {
+		return ReadEmbeddedStoreRows(n.tb, n.DataDir())
+	}
+	return PostgresRows(n.tb, n.config.Database.URL.Reveal())
+}
+
 // ReadEmbeddedStoreRows reads all messages from the embedded store in a data directory. The node
 // must be stopped.
 func ReadEmbeddedStoreRows(tb testing.TB, dataDir string) []Row {
