@@ -88,7 +88,7 @@ func wantEmailCount(t *testing.T, relay *sinktest.SMTPServer, want int) {
 func TestMoveToPostgresSurvivesKillInEveryStage(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		pg, relay, receiver := startPostgresWithTables(t), newRelay(t), appliancetest.NewWebhookReceiver(t)
-		n := appliancetest.Start(t, withSMTPRelay(relay), appliancetest.WithWebhooks)
+		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, withSMTPRelay(relay), appliancetest.WithWebhooks)
 		mustSuppress(t, n, "gone@example.org")
 		old, scheduled := n.MustSubmit(emailTo("ann@example.org")), n.MustSubmit(emailIn(40*time.Second))
 		n.WaitForStatus(old, "sent")
@@ -157,7 +157,7 @@ func TestMoveToPostgresSurvivesFailoverThatLosesTheCopy(t *testing.T) {
 		pg, relay := startPostgresWithTables(t), newRelay(t)
 		standby := pg.StartStandby()
 		pg.DetachStandby(standby)
-		n := appliancetest.Start(t, withSMTPRelay(relay))
+		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, withSMTPRelay(relay))
 		mustSuppress(t, n, "gone@example.org")
 		old := n.MustSubmit(emailTo("ann@example.org"))
 		n.WaitForStatus(old, "sent")
@@ -243,7 +243,7 @@ func TestSecondMoveToPostgresKeepsOneOfTheStores(t *testing.T) {
 
 func testSecondMove(t *testing.T, keepsDatabase bool) {
 	pg, relay := sinktest.StartPostgres(t), newRelay(t)
-	n := appliancetest.Start(t, withSMTPRelay(relay))
+	n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, withSMTPRelay(relay))
 	withoutDatabase := n.StartupConfig()
 	scheduled := n.MustSubmit(emailIn(8 * time.Second))
 	must(t, "stop", n.Stop())
@@ -289,7 +289,7 @@ func TestMoveToPostgresRequiresTheStore(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		pg := startPostgresWithTables(t)
 		holdMoveAt(pg, moveStageLiveData)
-		n := appliancetest.Start(t)
+		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore)
 		old := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 		c := n.StartupConfig()
 		appliancetest.WithPostgres(pg.URL())(&c)
@@ -311,7 +311,7 @@ func TestMoveToPostgresRequiresTheStore(t *testing.T) {
 
 func TestMoveToPostgresDoesNotReportExpiredMessagesAsMissing(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		n := appliancetest.Start(t, func(c *config.Config) { c.Database.Retention, c.Buffer.IdempotencyTTL = time.Hour, time.Hour })
+		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, func(c *config.Config) { c.Database.Retention, c.Buffer.IdempotencyTTL = time.Hour, time.Hour })
 		n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 		must(t, "stop", n.Stop())
 		time.Sleep(3 * time.Hour)
@@ -328,7 +328,7 @@ func TestMoveToPostgresDoesNotReportExpiredMessagesAsMissing(t *testing.T) {
 
 func TestStoreLeftByEarlierReleaseMovesOnlyOnRequest(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		n := appliancetest.Start(t, withSMTPRelay(newRelay(t)))
+		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, withSMTPRelay(newRelay(t)))
 		mustSuppress(t, n, "lifted@example.org")
 		old := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 		must(t, "stop", n.Stop())
