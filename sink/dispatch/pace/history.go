@@ -105,15 +105,13 @@ func newResponseHistory(now time.Time) *responseHistory {
 // scopeHistoriesFor yields the histories of the provider's responses for r's destination, for r's
 // domain, for r's account and for the provider as a whole. It skips any of the four that has had no
 // recent rejection.
-func (h *responseHistory) scopeHistoriesFor(
-	r accountAndDestination,
-) iter.Seq[*providerResponseHistory] {
+func (h *responseHistory) scopeHistoriesFor(r *Request) iter.Seq[*providerResponseHistory] {
 	return func(yield func(*providerResponseHistory) bool) {
 		if len(h.scopes) == 0 {
 			return
 		}
-		for kind := range numScopes {
-			s, ok := r.scopeOf(kind, "")
+		for kind := scopeDestination; kind < numScopes; kind++ {
+			s, ok := r.scopeOf(kind)
 			if history := h.scopes[s]; ok && history != nil && !yield(history) {
 				return
 			}
@@ -124,12 +122,12 @@ func (h *responseHistory) scopeHistoriesFor(
 // recordAccepted records that the provider accepted a message. priorAttempts are the message's
 // earlier attempts. isEvidence is false if the provider may well report this message as failed.
 func (h *responseHistory) recordAccepted(
-	r accountAndDestination, priorAttempts []message.Attempt, isEvidence bool, now time.Time,
+	r *Request, priorAttempts []message.Attempt, isEvidence bool, now time.Time,
 ) {
-	if h.lastAcceptedAccounts[0].account != r.account {
+	if h.lastAcceptedAccounts[0].account != r.Account {
 		h.lastAcceptedAccounts[1] = h.lastAcceptedAccounts[0]
 	}
-	h.lastAcceptedAccounts[0] = acceptedRequest{r.account, now}
+	h.lastAcceptedAccounts[0] = acceptedRequest{r.Account, now}
 	if isEvidence && sink.OutcomeUnclassifiedFailure.CountIn(priorAttempts) > 0 {
 		h.lastAcceptAfterRejectionAt = now
 	}
@@ -154,7 +152,7 @@ func (h *responseHistory) recordAccepted(
 // recordRejection records that the provider rejected a message. priorAttempts are the message's
 // earlier attempts. A recipient's opt-out does not count.
 func (h *responseHistory) recordRejection(
-	r accountAndDestination, priorAttempts []message.Attempt, err *sink.DeliveryError,
+	r *Request, priorAttempts []message.Attempt, err *sink.DeliveryError,
 	now time.Time,
 ) {
 	if err.Code == message.CodeOptedOut {
@@ -165,7 +163,7 @@ func (h *responseHistory) recordRejection(
 	// bad messages would look like an outage.
 	isFirstSinceStart := len(priorAttempts) == 0 ||
 		priorAttempts[len(priorAttempts)-1].At.Before(h.startedAt)
-	for kind := range numScopes {
+	for kind := scopeDestination; kind < numScopes; kind++ {
 		s := h.ensureScopeHistory(r, kind)
 		if s == nil {
 			continue
@@ -189,7 +187,7 @@ func (h *responseHistory) recordRejection(
 			s.updateMajorityRejectedSince(now)
 		}
 		if isFirstSinceStart && err.Outcome != sink.OutcomePermanentFailure {
-			s.extendRejectionStreak(r.account, now)
+			s.extendRejectionStreak(r.Account, now)
 		}
 	}
 }
@@ -198,10 +196,8 @@ func (h *responseHistory) recordRejection(
 // depending on kind. It creates the history if necessary. It returns nil if kind does not apply to
 // r. Once there are maxResponseHistoryEntries histories, it also returns nil instead of creating a
 // history for a destination or a domain.
-func (h *responseHistory) ensureScopeHistory(
-	r accountAndDestination, kind Scope,
-) *providerResponseHistory {
-	key, ok := r.scopeOf(kind, "")
+func (h *responseHistory) ensureScopeHistory(r *Request, kind Scope) *providerResponseHistory {
+	key, ok := r.scopeOf(kind)
 	if !ok {
 		return nil
 	}
@@ -253,11 +249,11 @@ func (s *providerResponseHistory) updateMajorityRejectedSince(now time.Time) {
 //   - all messages sent through the provider
 //
 // A streak of rejections is ignored if all of its messages belong to a single account other than
-// r.account.
-func (h *responseHistory) inOutage(r accountAndDestination) bool {
+// r.Account.
+func (h *responseHistory) inOutage(r *Request) bool {
 	for s := range h.scopeHistoriesFor(r) {
 		if s.rejectionStreak >= MinRejectionsForOutage &&
-			cmp.Or(s.soleRejectedAccount, r.account) == r.account {
+			cmp.Or(s.soleRejectedAccount, r.Account) == r.Account {
 			return true
 		}
 	}
@@ -275,14 +271,14 @@ func (h *responseHistory) inOutage(r accountAndDestination) bool {
 //   - No rejected message has succeeded on a retry within recentRetrySuccessWindow. This shows that
 //     the provider is not rejecting at random.
 func (h *responseHistory) isRejectionPermanent(
-	r accountAndDestination, priorAttempts []message.Attempt, now time.Time,
+	r *Request, priorAttempts []message.Attempt, now time.Time,
 ) bool {
 	if sink.OutcomeUnclassifiedFailure.CountIn(priorAttempts)+1 < minRejectionsToFailMessage ||
 		now.Sub(h.lastAcceptAfterRejectionAt) < recentRetrySuccessWindow {
 		return false
 	}
 	previous := priorAttempts[len(priorAttempts)-1]
-	s := h.scopes[limitScope{scopeDestination, r.account, r.Destination}]
+	s := h.scopes[limitScope{scopeDestination, r.Account, r.Route.Destination}]
 	since := previous.At.Add(previous.Duration)
 	return s != nil && s.lastAcceptedAt.After(since) && !s.lastRevokedAt.After(since)
 }
@@ -303,8 +299,8 @@ func (h *responseHistory) otherAccountSucceededWithin(
 }
 
 // resetDestination forgets the responses recorded for the pair of r's account and r's destination.
-func (h *responseHistory) resetDestination(r accountAndDestination) {
-	delete(h.scopes, limitScope{scopeDestination, r.account, r.Destination})
+func (h *responseHistory) resetDestination(r *Request) {
+	delete(h.scopes, limitScope{scopeDestination, r.Account, r.Route.Destination})
 }
 
 // dropExpiredScopes deletes the response history of each destination, recipient domain, account or

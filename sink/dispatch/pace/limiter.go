@@ -182,16 +182,14 @@ func newLimiter(p *limiterPolicy, jitter *retry.Jitter) *limiter {
 }
 
 // bucketsOf yields the existing buckets for a message's recipient, destination, account and
-// provider, in that order. recipient may be empty.
-func (l *limiter) bucketsOf(
-	r accountAndDestination, recipient string,
-) iter.Seq2[Scope, *tokenBucket] {
+// provider, in that order.
+func (l *limiter) bucketsOf(r *Request) iter.Seq2[Scope, *tokenBucket] {
 	return func(yield func(Scope, *tokenBucket) bool) {
 		if len(l.buckets) == 0 {
 			return
 		}
 		for kind := range numScopes {
-			s, ok := r.scopeOf(kind, recipient)
+			s, ok := r.scopeOf(kind)
 			if b := l.buckets[s]; ok && b != nil && !yield(kind, b) {
 				return
 			}
@@ -202,11 +200,9 @@ func (l *limiter) bucketsOf(
 // bucketApplies reports whether the token bucket b currently limits the messages from r's account
 // to r's destination. The provider-wide bucket applies only to accounts whose own messages are
 // being rejected. One account's rejections therefore do not slow down other accounts.
-func (l *limiter) bucketApplies(
-	kind Scope, b *tokenBucket, r accountAndDestination, now time.Time,
-) bool {
+func (l *limiter) bucketApplies(kind Scope, b *tokenBucket, r *Request, now time.Time) bool {
 	if kind == scopeProvider {
-		accountBucket := l.buckets[limitScope{kind: scopeAccount, account: r.account}]
+		accountBucket := l.buckets[limitScope{kind: scopeAccount, account: r.Account}]
 		if accountBucket == nil ||
 			accountBucket.consecutiveRejections < tokenDeficitToStartLimiting &&
 				now.Sub(accountBucket.lastLimitedAt) >= time.Minute {
@@ -218,11 +214,9 @@ func (l *limiter) bucketApplies(
 
 // rateLimitForDestination returns the rate limit for messages from r's account to r's destination.
 // It ignores the limits of individual recipients.
-func (l *limiter) rateLimitForDestination(
-	r accountAndDestination, now time.Time,
-) (result Wait) {
-	for kind, b := range l.bucketsOf(r, "") {
-		if l.bucketApplies(kind, b, r, now) {
+func (l *limiter) rateLimitForDestination(r *Request, now time.Time) (result Wait) {
+	for kind, b := range l.bucketsOf(r) {
+		if kind != scopeRecipient && l.bucketApplies(kind, b, r, now) {
 			result.applyBucketIfStricter(kind, b, now)
 		}
 	}
@@ -231,10 +225,8 @@ func (l *limiter) rateLimitForDestination(
 
 // recipientLimit returns the limit that the recipient's token bucket imposes, ignoring all other
 // buckets.
-func (l *limiter) recipientLimit(
-	r accountAndDestination, recipient string, now time.Time,
-) (result Wait) {
-	b := l.buckets[limitScope{scopeRecipient, r.account, recipient}]
+func (l *limiter) recipientLimit(r *Request, now time.Time) (result Wait) {
+	b := l.buckets[limitScope{scopeRecipient, r.Account, r.Recipient}]
 	if b != nil && b.isLimitingRate(now) {
 		result.applyBucketIfStricter(scopeRecipient, b, now)
 	}
@@ -250,8 +242,8 @@ func (w *Wait) applyBucketIfStricter(kind Scope, b *tokenBucket, now time.Time) 
 }
 
 // recordRequest records the start of a request in every token bucket that applies to the request.
-func (l *limiter) recordRequest(r accountAndDestination, recipient string, now time.Time) {
-	for kind, b := range l.bucketsOf(r, recipient) {
+func (l *limiter) recordRequest(r *Request, now time.Time) {
+	for kind, b := range l.bucketsOf(r) {
 		if l.bucketApplies(kind, b, r, now) {
 			// The time of the next request is computed from lastRequestAt. If this request started
 			// late because a timer fired late, all later requests would be delayed too, and the
@@ -267,8 +259,8 @@ func (l *limiter) recordRequest(r accountAndDestination, recipient string, now t
 
 // recordAcceptedRequest adds tokens to each bucket that applies to a request, after the receiver
 // has accepted the request.
-func (l *limiter) recordAcceptedRequest(r accountAndDestination, recipient string, now time.Time) {
-	for _, b := range l.bucketsOf(r, recipient) {
+func (l *limiter) recordAcceptedRequest(r *Request, now time.Time) {
+	for _, b := range l.bucketsOf(r) {
 		b.notBefore = time.Time{}
 		rampProgress := min(float64(b.consecutiveAccepted)/refillRampUpSuccessCount, 1)
 		refillFraction := l.initialRefillFraction + (1-l.initialRefillFraction)*rampProgress
@@ -281,31 +273,27 @@ func (l *limiter) recordAcceptedRequest(r accountAndDestination, recipient strin
 
 // recordRejectedRequest records that a message was rejected. It takes one token from each of four
 // buckets: those of the message's recipient, destination, account and provider.
-func (l *limiter) recordRejectedRequest(r accountAndDestination, recipient string, now time.Time) {
+func (l *limiter) recordRejectedRequest(r *Request, now time.Time) {
 	l.evictIdleBuckets(now)
 	l.rejectionCount++
 	for kind := range numScopes {
-		l.takeToken(kind, r, recipient, now)
+		l.takeToken(kind, r, now)
 	}
 }
 
 // recordRejectedRecipient records a rejection that concerns only the message's recipient. It takes
 // one token from the recipient's bucket, and none from the buckets that are shared with other
 // recipients.
-func (l *limiter) recordRejectedRecipient(
-	r accountAndDestination, recipient string, now time.Time,
-) {
+func (l *limiter) recordRejectedRecipient(r *Request, now time.Time) {
 	l.evictIdleBuckets(now)
 	l.rejectionCount++
-	l.takeToken(scopeRecipient, r, recipient, now)
+	l.takeToken(scopeRecipient, r, now)
 }
 
 // takeToken takes one token from a message's bucket of the given kind, and creates the bucket if
 // necessary. It does nothing if the limiter keeps no such bucket for the message.
-func (l *limiter) takeToken(
-	kind Scope, r accountAndDestination, recipient string, now time.Time,
-) {
-	s, ok := r.scopeOf(kind, recipient)
+func (l *limiter) takeToken(kind Scope, r *Request, now time.Time) {
+	s, ok := r.scopeOf(kind)
 	if !ok || l.bucketPolicyByScope[kind].maxTokens == 0 {
 		return
 	}
@@ -328,8 +316,8 @@ func (l *limiter) takeToken(
 
 // resetDestinationBucket refills a destination's token bucket by deleting it. A new bucket starts
 // full.
-func (l *limiter) resetDestinationBucket(r accountAndDestination) {
-	delete(l.buckets, limitScope{scopeDestination, r.account, r.Destination})
+func (l *limiter) resetDestinationBucket(r *Request) {
+	delete(l.buckets, limitScope{scopeDestination, r.Account, r.Route.Destination})
 }
 
 // evictIdleBuckets deletes token buckets that are full. It runs at most once a minute.

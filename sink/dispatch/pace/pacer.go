@@ -53,7 +53,7 @@ func (p *Pacer) Reset(maxPerSecond float64, isPerAccount bool, now time.Time) {
 
 // ResetDestination forgets the rejections of an account's messages to one destination.
 func (p *Pacer) ResetDestination(account string, route sink.Route) {
-	r := accountAndDestination{account, route}
+	r := &Request{Account: account, Route: route}
 	p.rateLimit.resetDestinationBucket(r)
 	p.retryBudget.resetDestinationBucket(r)
 	p.history.resetDestination(r)
@@ -81,8 +81,6 @@ type Request struct {
 	// includes this one.
 	InFlight int
 }
-
-func (r *Request) key() accountAndDestination { return accountAndDestination{r.Account, r.Route} }
 
 func (p *Pacer) throttleOf(r *Request) *Throttle {
 	if r.OwnThrottle == nil {
@@ -135,20 +133,20 @@ func (p *Pacer) Wait(limit Limit, r *Request, now time.Time) Wait {
 		delay := t.waitTime(now, r.InFlight)
 		return Wait{IsLimited: delay > 0, Delay: delay, IsCooldown: t.cooldownUntil.After(now)}
 	case LimitRate:
-		return p.rateLimit.rateLimitForDestination(r.key(), now)
+		return p.rateLimit.rateLimitForDestination(r, now)
 	case LimitRecipient:
-		return p.rateLimit.recipientLimit(r.key(), r.Recipient, now)
+		return p.rateLimit.recipientLimit(r, now)
 	default:
-		return p.retryBudget.rateLimitForDestination(r.key(), now)
+		return p.retryBudget.rateLimitForDestination(r, now)
 	}
 }
 
 // Start charges a request to the limits.
 func (p *Pacer) Start(r *Request, now time.Time) {
 	p.throttleOf(r).recordRequest(now, p.cfg.NodeCount())
-	p.rateLimit.recordRequest(r.key(), r.Recipient, now)
+	p.rateLimit.recordRequest(r, now)
 	if r.UsesRetryBudget {
-		p.retryBudget.recordRequest(r.key(), r.Recipient, now)
+		p.retryBudget.recordRequest(r, now)
 	}
 }
 
@@ -180,15 +178,15 @@ type Verdict struct {
 
 // Observe adapts the limits to the result of a request.
 func (p *Pacer) Observe(r *Request, res Result, now time.Time) Verdict {
-	v, key := Verdict{Err: res.Err}, r.key()
+	v := Verdict{Err: res.Err}
 	switch err := res.Err; {
 	case err == nil:
-		p.history.recordAccepted(key, res.PriorAttempts, !res.MayFailInReport, now)
+		p.history.recordAccepted(r, res.PriorAttempts, !res.MayFailInReport, now)
 		p.throttleOf(r).recordAccepted(now)
 		p.streak = throttlingStreak{}
-		p.rateLimit.recordAcceptedRequest(key, r.Recipient, now)
+		p.rateLimit.recordAcceptedRequest(r, now)
 		if !res.MayFailInReport {
-			p.retryBudget.recordAcceptedRequest(key, r.Recipient, now)
+			p.retryBudget.recordAcceptedRequest(r, now)
 		}
 	case err.Outcome == sink.OutcomeThrottled:
 		// A reported error may concern a message that the fallback has sent.
@@ -199,17 +197,17 @@ func (p *Pacer) Observe(r *Request, res Result, now time.Time) Verdict {
 	case err.AffectsRecipientOnly: // the message is retried with its own backoff
 	case err.Source == sink.NoResponse && err.Outcome != sink.OutcomeUnclassifiedFailure:
 	case err.Outcome == sink.OutcomePermanentFailure, err.Outcome == sink.OutcomeUnknown:
-		p.history.recordRejection(key, res.PriorAttempts, err, now)
+		p.history.recordRejection(r, res.PriorAttempts, err, now)
 	case err.Outcome == sink.OutcomeUnclassifiedFailure,
 		err.Outcome == sink.OutcomeTemporaryFailure && !err.IsProviderWide:
-		wasInOutage := p.history.inOutage(key)
-		p.history.recordRejection(key, res.PriorAttempts, err, now)
-		v.IsInOutage = p.history.inOutage(key)
+		wasInOutage := p.history.inOutage(r)
+		p.history.recordRejection(r, res.PriorAttempts, err, now)
+		v.IsInOutage = p.history.inOutage(r)
 		v.BeginsOutage = v.IsInOutage && !wasInOutage
 		v.IsPermanent = err.Outcome == sink.OutcomeUnclassifiedFailure && !v.IsInOutage &&
-			p.history.isRejectionPermanent(key, res.PriorAttempts, now)
+			p.history.isRejectionPermanent(r, res.PriorAttempts, now)
 		if r.UsesRetryBudget {
-			p.retryBudget.recordRejectedRequest(key, r.Recipient, now)
+			p.retryBudget.recordRejectedRequest(r, now)
 		}
 	}
 	return v
@@ -227,13 +225,13 @@ func (p *Pacer) observeThrottling(
 		// limits of the account and the provider. Otherwise, many critical messages to one
 		// recipient would slow down delivery to all other recipients.
 		if !r.IsCritical || p.Wait(LimitRecipient, r, now).Delay == 0 {
-			p.rateLimit.recordRejectedRequest(r.key(), r.Recipient, now)
+			p.rateLimit.recordRejectedRequest(r, now)
 		}
 		return p.Wait(LimitRate, r, now).IsLimited
 	// Without a limit for the recipient, every waiting message to it would be attempted again each
 	// time the Retry-After delay ends.
 	case err.Source != sink.NoResponse:
-		p.rateLimit.recordRejectedRecipient(r.key(), r.Recipient, now)
+		p.rateLimit.recordRejectedRecipient(r, now)
 	}
 	return false
 }

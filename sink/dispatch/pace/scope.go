@@ -37,31 +37,23 @@ type limitScope struct {
 	targetName string // the recipient, the destination or the domain
 }
 
-// accountAndDestination is the account and the destination of a message. Together they determine
-// which rate limits apply to the message.
-type accountAndDestination struct {
-	account string
-	sink.Route
-}
-
 // scopeOf identifies the set of messages whose rejections are counted together with those of r.
 // kind selects the grouping, such as by destination or by account. scopeOf returns false if that
-// grouping does not apply to r. recipient may be empty if the caller is not asking about a
-// particular message.
-func (r accountAndDestination) scopeOf(kind Scope, recipient string) (limitScope, bool) {
+// grouping does not apply to r.
+func (r *Request) scopeOf(kind Scope) (limitScope, bool) {
 	switch {
 	case kind == scopeDestination:
-		return limitScope{kind, r.account, r.Destination}, true
-	case kind == scopeRecipient && r.Kind != sink.RouteEndpoint:
-		return limitScope{kind, r.account, recipient}, recipient != ""
+		return limitScope{kind, r.Account, r.Route.Destination}, true
+	case kind == scopeRecipient && r.Route.Kind != sink.RouteEndpoint:
+		return limitScope{kind, r.Account, r.Recipient}, r.Recipient != ""
 	// An endpoint's rejections say nothing about other endpoints, nor do those of an account's own
 	// credentials about other accounts.
-	case r.Kind != sink.RouteSharedProvider:
+	case r.Route.Kind != sink.RouteSharedProvider:
 		return limitScope{}, false
 	case kind == scopeDomain:
-		return limitScope{kind: kind, targetName: r.Domain()}, r.Domain() != ""
+		return limitScope{kind: kind, targetName: r.Route.Domain()}, r.Route.Domain() != ""
 	case kind == scopeAccount:
-		return limitScope{kind: kind, account: r.account}, true
+		return limitScope{kind: kind, account: r.Account}, true
 	}
 	return limitScope{kind: scopeProvider}, true
 }

@@ -15,9 +15,10 @@ func TestRejectionTrackingUsesBoundedMemory(t *testing.T) {
 	rejection := &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure}}
 	for i := range maxResponseHistoryEntries {
 		now = now.Add(100 * time.Millisecond)
-		r := accountAndDestination{"a", sink.ParseRoute(fmt.Sprint("email/", i))}
+		r := &Request{Account: "a", Route: sink.ParseRoute(fmt.Sprint("email/", i))}
+		r.Recipient = fmt.Sprint(i)
 		history.recordRejection(r, nil, rejection, now)
-		limiter.recordRejectedRequest(r, fmt.Sprint(i), now)
+		limiter.recordRejectedRequest(r, now)
 	}
 	// The limiter keeps the token bucket of a recipient or a destination for at most 70 s. The loop
 	// above sends ten messages per second, so at most 700 recipient buckets and 700 destination
@@ -26,7 +27,7 @@ func TestRejectionTrackingUsesBoundedMemory(t *testing.T) {
 		t.Errorf("the history has %d scopes, and the limiter %d buckets", scopeCount, bucketCount)
 	}
 	for range MinRejectionsForOutage {
-		history.recordRejection(accountAndDestination{"b", sink.ParseRoute("email/new.example")}, nil, rejection, now)
+		history.recordRejection(&Request{Account: "b", Route: sink.ParseRoute("email/new.example")}, nil, rejection, now)
 	}
 	if report := history.rejectionSummaries("email", now); len(report) < 3 || report[2].ScopeName != "b" {
 		t.Errorf("a full history does not report another account: %+v", report)
@@ -35,8 +36,8 @@ func TestRejectionTrackingUsesBoundedMemory(t *testing.T) {
 		t.Errorf("rejections that have ended are still reported: %+v", report)
 	}
 	now = now.Add(rejectionHistoryTTL + time.Minute)
-	history.recordAccepted(accountAndDestination{"a", sink.ParseRoute("email/0")}, nil, true, now)
-	limiter.recordAcceptedRequest(accountAndDestination{"a", sink.ParseRoute("email/0")}, "0", now)
+	history.recordAccepted(&Request{Account: "a", Route: sink.ParseRoute("email/0")}, nil, true, now)
+	limiter.recordAcceptedRequest(&Request{Account: "a", Route: sink.ParseRoute("email/0"), Recipient: "0"}, now)
 	if scopeCount, bucketCount := len(history.scopes), len(limiter.buckets); scopeCount > 0 || bucketCount > 0 {
 		t.Errorf("%d scopes and %d buckets are left long after the last rejection", scopeCount, bucketCount)
 	}
