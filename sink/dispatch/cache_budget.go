@@ -42,74 +42,74 @@ const (
 	minProviderShareDivisor = 32
 )
 
-// cacheCost weights a number of cached bytes by how unimportant f's deliveries are to f's account.
+// cacheCost weights a number of cached bytes by how unimportant q's deliveries are to q's account.
 // Each step down in priority counts four times as much, and so does an endpoint that is not known
 // to be fast. One of many subqueues on a channel counts 16 times as much, because together they
 // could keep the account's other channels out of the cache. Retries without budget come last.
-func (f *deliverySubqueue) cacheCost(bytes int) float64 {
-	exponent := 2 * int(f.Priority)
-	if f.destination.latencyClass != latencyFast {
+func (q *deliverySubqueue) cacheCost(bytes int) float64 {
+	exponent := 2 * int(q.Priority)
+	if q.destination.latencyClass != latencyFast {
 		exponent += 2
 	}
-	if f.destination.account.subqueueCount > minSubqueuesPerChannel {
+	if q.destination.account.subqueueCount > minSubqueuesPerChannel {
 		exponent += 4
 	}
-	if f.isOverBudget {
+	if q.isOverBudget {
 		exponent += 32
 	}
 	return math.Ldexp(float64(bytes), exponent)
 }
 
-// addBytes adds n, which may be negative, to the size of f's waiting deliveries.
-func (b *cacheBudget) addBytes(f *deliverySubqueue, n int) {
-	f.cachedBytes += n
-	b.addToTotals(f, n)
-	a := f.usage()
+// addBytes adds n, which may be negative, to the size of q's waiting deliveries.
+func (b *cacheBudget) addBytes(q *deliverySubqueue, n int) {
+	q.cachedBytes += n
+	b.addToTotals(q, n)
+	a := q.usage()
 	place(&b.largestFirst, &a.position, a, a.cachedBytes > 0, -float64(a.cachedBytes))
-	f.updateEvictionOrder()
+	q.updateEvictionOrder()
 }
 
-// addToTotals adds n bytes to everything that f is a part of.
-func (b *cacheBudget) addToTotals(f *deliverySubqueue, n int) {
-	f.usage().cachedBytes += n
-	f.cache().cachedBytes += n
+// addToTotals adds n bytes to everything that q is a part of.
+func (b *cacheBudget) addToTotals(q *deliverySubqueue, n int) {
+	q.usage().cachedBytes += n
+	q.cache().cachedBytes += n
 	b.usedBytes += n
-	if f.isOverBudget {
-		f.usage().overBudgetBytes += n
+	if q.isOverBudget {
+		q.usage().overBudgetBytes += n
 		b.overBudgetBytes += n
 	}
 }
 
-// setOverBudget sets f.isOverBudget. The caller must call refreshSubqueueState.
-func (b *cacheBudget) setOverBudget(f *deliverySubqueue, isOverBudget bool) {
-	b.addToTotals(f, -f.cachedBytes)
-	f.isOverBudget = isOverBudget
-	b.addToTotals(f, f.cachedBytes)
+// setOverBudget sets q.isOverBudget. The caller must call refreshSubqueueState.
+func (b *cacheBudget) setOverBudget(q *deliverySubqueue, isOverBudget bool) {
+	b.addToTotals(q, -q.cachedBytes)
+	q.isOverBudget = isOverBudget
+	b.addToTotals(q, q.cachedBytes)
 }
 
-func (f *deliverySubqueue) updateEvictionOrder() {
-	hasEntries, rank := f.cachedBytes > 0, -f.cacheCost(f.cachedBytes)
-	place(&f.usage().evictionOrder, &f.evictionPositionInAccount, f, hasEntries, rank)
-	place(&f.cache().evictionOrder, &f.evictionPositionInChannel, f, hasEntries, rank)
+func (q *deliverySubqueue) updateEvictionOrder() {
+	hasEntries, rank := q.cachedBytes > 0, -q.cacheCost(q.cachedBytes)
+	place(&q.usage().evictionOrder, &q.evictionPositionInAccount, q, hasEntries, rank)
+	place(&q.cache().evictionOrder, &q.evictionPositionInChannel, q, hasEntries, rank)
 }
 
 // refreshSubqueue is the part of deliveryCache.refreshSubqueueState that concerns the budget.
-func (b *cacheBudget) refreshSubqueue(f *deliverySubqueue) {
-	a := f.usage()
-	f.updateEvictionOrder()
-	b.setNeedsRead(f, f.needsStoreRead())
-	b.subqueuesToTopUp.setMembership(f, f.canTopUp())
-	isEvictable := (f.state == subqueueBreakerOpen || f.isOverBudget) && f.inFlightCount == 0
+func (b *cacheBudget) refreshSubqueue(q *deliverySubqueue) {
+	a := q.usage()
+	q.updateEvictionOrder()
+	b.setNeedsRead(q, q.needsStoreRead())
+	b.subqueuesToTopUp.setMembership(q, q.canTopUp())
+	isEvictable := (q.state == subqueueBreakerOpen || q.isOverBudget) && q.inFlightCount == 0
 	if isEvictable && a.evictableSubqueues == nil {
 		a.evictableSubqueues = subqueueSet{}
 	}
-	a.evictableSubqueues.setMembership(f, isEvictable)
-	b.evictableSubqueues.setMembership(f, isEvictable)
+	a.evictableSubqueues.setMembership(q, isEvictable)
+	b.evictableSubqueues.setMembership(q, isEvictable)
 }
 
-func (b *cacheBudget) setNeedsRead(f *deliverySubqueue, needsRead bool) {
-	a := f.usage()
-	place(&a.readOrder, &f.readPosition, f, needsRead, f.cacheCost(f.cachedBytes+f.nextEntryBytes))
+func (b *cacheBudget) setNeedsRead(q *deliverySubqueue, needsRead bool) {
+	a := q.usage()
+	place(&a.readOrder, &q.readPosition, q, needsRead, q.cacheCost(q.cachedBytes+q.nextEntryBytes))
 	if _, ok := a.readOrder.Peek(); ok {
 		b.accountsToRead[a] = struct{}{}
 	} else {
@@ -138,33 +138,33 @@ func (c *deliveryCache) exceedsProviderShare(amount, free, size int) bool {
 		float64(free) < freeNeededToHold(amount, size)
 }
 
-// mayCache reports whether f may cache n more bytes, if necessary by evicting other deliveries.
-func (b *cacheBudget) mayCache(f *deliverySubqueue, n int) bool {
-	_, _, ok := b.planEviction(f, n)
+// mayCache reports whether q may cache n more bytes, if necessary by evicting other deliveries.
+func (b *cacheBudget) mayCache(q *deliverySubqueue, n int) bool {
+	_, _, ok := b.planEviction(q, n)
 	return ok
 }
 
-// planEviction decides whether f may cache n more bytes. If so, bytesToEvict must be evicted first,
+// planEviction decides whether q may cache n more bytes. If so, bytesToEvict must be evicted first,
 // from the subqueues in victims. The factors of two keep subqueues from evicting each other in
 // turns.
 func (b *cacheBudget) planEviction(
-	f *deliverySubqueue, n int,
+	q *deliverySubqueue, n int,
 ) (victims *fairshare.Queue[*deliverySubqueue], bytesToEvict int, ok bool) {
 	startsWithCostlier := func(order *fairshare.Queue[*deliverySubqueue]) bool {
 		first, ok := order.Peek()
-		return ok && first.cacheCost(first.cachedBytes) > 2*f.cacheCost(f.cachedBytes+n)
+		return ok && first.cacheCost(first.cachedBytes) > 2*q.cacheCost(q.cachedBytes+n)
 	}
-	a, c, free := f.usage(), f.cache(), b.maxBytes-b.usedBytes
-	if f.isOverBudget {
+	a, c, free := q.usage(), q.cache(), b.maxBytes-b.usedBytes
+	if q.isOverBudget {
 		free = min(free, b.maxBytes/4-b.overBudgetBytes)
 		return nil, 0, fairshare.IsWithinShare(a.overBudgetBytes, n, free)
 	}
 	if c.exceedsProviderShare(c.cachedBytes, free, b.maxBytes) {
-		isEnough := c.cachedBytes-f.cachedBytes >= n
+		isEnough := c.cachedBytes-q.cachedBytes >= n
 		return &c.evictionOrder, n, isEnough && startsWithCostlier(&c.evictionOrder)
 	}
 	reserve := 0
-	if f.cachedBytes > 0 {
+	if q.cachedBytes > 0 {
 		reserve = b.maxBytes / 8 // or small deliveries could keep a large one out forever
 	}
 	if fairshare.IsWithinShare(a.cachedBytes, n, free-reserve) || b.usedBytes == 0 {
@@ -174,18 +174,18 @@ func (b *cacheBudget) planEviction(
 	if largest, ok := b.largestFirst.Peek(); ok && largest.cachedBytes > 2*(a.cachedBytes+n) {
 		return &largest.evictionOrder, bytesToEvict, true
 	}
-	isEnough := a.cachedBytes-f.cachedBytes >= bytesToEvict
+	isEnough := a.cachedBytes-q.cachedBytes >= bytesToEvict
 	return &a.evictionOrder, bytesToEvict, isEnough && startsWithCostlier(&a.evictionOrder)
 }
 
-// makeRoom reports whether f may cache a delivery of the given size, and evicts other deliveries if
+// makeRoom reports whether q may cache a delivery of the given size, and evicts other deliveries if
 // that is necessary.
-func (b *cacheBudget) makeRoom(f *deliverySubqueue, size int) bool {
-	f.nextEntryBytes = size
-	victims, bytesToEvict, ok := b.planEviction(f, size)
+func (b *cacheBudget) makeRoom(q *deliverySubqueue, size int) bool {
+	q.nextEntryBytes = size
+	victims, bytesToEvict, ok := b.planEviction(q, size)
 	for ok && bytesToEvict > 0 {
 		victim, _ := victims.Peek()
-		if victim == f {
+		if victim == q {
 			return false
 		}
 		bytesToEvict -= victim.cachedBytes
@@ -260,11 +260,11 @@ func (r *resources) makeSubqueuesFree(n int) {
 // evictSubqueuesUntil evicts random candidates until hasRoom is true. A later scan of the store
 // finds them again.
 func (r *resources) evictSubqueuesUntil(candidates subqueueSet, hasRoom func() bool) {
-	for f := range candidates {
+	for q := range candidates {
 		if hasRoom() {
 			return
 		}
-		f.cache().evictSubqueue(f)
+		q.cache().evictSubqueue(q)
 		r.scan.recordEviction()
 	}
 }

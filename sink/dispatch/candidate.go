@@ -42,10 +42,10 @@ func (c candidate) withChannel(ch *channel) candidate {
 }
 
 // withCached narrows a channel's candidate to one of its cached subqueues.
-func (c candidate) withCached(f *deliverySubqueue) candidate {
-	c.Subqueue, c.route, c.destination, c.cached = f.Subqueue, f.destination.route, f.destination, f
+func (c candidate) withCached(q *deliverySubqueue) candidate {
+	c.Subqueue, c.route, c.destination, c.cached = q.Subqueue, q.destination.route, q.destination, q
 	c.service, _ = c.dispatcher.cfg.Policy.ResolveBreakerService(c.route)
-	c.isFreeRetry = f.freeRetryCount() > 0
+	c.isFreeRetry = q.freeRetryCount() > 0
 	return c
 }
 
@@ -71,10 +71,10 @@ func (d *Dispatcher) lookUpCandidateLocked(
 	}
 	c.destination = c.channel.cache.destinations[destinationKey{key.Account, key.Destination}]
 	if c.destination != nil {
-		for _, f := range c.destination.subqueues {
-			if f.Priority == key.Priority && f.IsRetry == key.IsRetry &&
-				(f.Queue == key.Queue || key.Queue == unknownQueue) {
-				c.cached, c.isFreeRetry = f, f.freeRetryCount() > 0
+		for _, q := range c.destination.subqueues {
+			if q.Priority == key.Priority && q.IsRetry == key.IsRetry &&
+				(q.Queue == key.Queue || key.Queue == unknownQueue) {
+				c.cached, c.isFreeRetry = q, q.freeRetryCount() > 0
 			}
 		}
 	}

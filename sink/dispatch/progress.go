@@ -92,9 +92,9 @@ func (c *channel) stall() (s Stall) {
 	} else if c.settings.IsPerAccount {
 		return s
 	}
-	for _, f := range c.cache.subqueues {
-		if !f.IsRetry && len(f.entries) > 0 {
-			s.add(f.Account, f.entries[0].cachedAt)
+	for _, q := range c.cache.subqueues {
+		if !q.IsRetry && len(q.entries) > 0 {
+			s.add(q.Account, q.entries[0].cachedAt)
 			s.LastError = c.progress.deferred.LastError
 		}
 	}

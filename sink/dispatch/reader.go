@@ -122,12 +122,12 @@ func (r *storeReader) waitForWork(ctx context.Context) {
 // lock again. The returned inFlightStoreOp lists the deliveries that changed in the meantime. For
 // those deliveries, the data that the function read from the store may be stale.
 func (r *storeReader) callStoreWithoutLock(call func()) *inFlightStoreOp {
-	v := r.dispatcher.beginStoreOpLocked()
+	op := r.dispatcher.beginStoreOpLocked()
 	r.dispatcher.mu.Unlock()
 	call()
 	r.dispatcher.mu.Lock()
-	delete(r.dispatcher.inFlightStoreOps, v)
-	return v
+	delete(r.dispatcher.inFlightStoreOps, op)
+	return op
 }
 
 // prefetchLocked reads more deliveries from the store. It reads them for each
@@ -141,7 +141,7 @@ func (r *storeReader) prefetchLocked(ctx context.Context) (didWork bool, err err
 	}
 	var deliveries []*sink.Delivery
 	var isCut bool
-	v := r.callStoreWithoutLock(func() {
+	op := r.callStoreWithoutLock(func() {
 		deliveries, isCut, err = d.cfg.Queue.ReadSubqueues(ctx, cursors, maxBytesPerRead)
 	})
 	// The deliveries slice is sorted by delivery subqueue, with the subqueues in the same order as
@@ -154,23 +154,23 @@ func (r *storeReader) prefetchLocked(ctx context.Context) (didWork bool, err err
 		found := deliveries[:n]
 		deliveries = deliveries[n:]
 		hasMore := err != nil || n >= cursor.Limit || isCut && len(deliveries) == 0
-		d.recheckSuspectedAnomalyLocked(v, cursor.Subqueue, found)
+		d.recheckSuspectedAnomalyLocked(op, cursor.Subqueue, found)
 		c := d.channelForDestinationLocked(cursor.Destination)
-		f := c.cache.subqueues[cursor.Subqueue]
-		if f != nil && n > 0 {
+		q := c.cache.subqueues[cursor.Subqueue]
+		if q != nil && n > 0 {
 			// If the read was cut here, the next plan must expect large deliveries.
-			f.usage().observeEntrySize(estimateEntrySize(&found[n-1].Record))
+			q.usage().observeEntrySize(estimateEntrySize(&found[n-1].Record))
 		}
-		if f != nil && f.isOrdered {
-			d.finishOrderedReadLocked(c, f, v, found, hasMore)
+		if q != nil && q.isOrdered {
+			d.finishOrderedReadLocked(c, q, op, found, hasMore)
 			continue
 		}
-		if f != nil && f.readCursor.IsZero() && !cursor.After.IsZero() {
-			// f was rewound during the read, and may have lost deliveries that should go first.
+		if q != nil && q.readCursor.IsZero() && !cursor.After.IsZero() {
+			// q was rewound during the read, and may have lost deliveries that should go first.
 			found, hasMore = nil, true
 		}
 		for _, delivery := range found {
-			if !d.cacheDeliveryLocked(v, delivery, true) {
+			if !d.cacheDeliveryLocked(op, delivery, true) {
 				hasMore = true
 				break
 			}
@@ -203,14 +203,14 @@ func (r *storeReader) loadDueDeliveriesLocked(ctx context.Context) (didWork bool
 	d.reconciler.expectsNoDueDeliveries = true
 	var readyDeliveries []*sink.Delivery
 	var nextDue time.Duration
-	v := r.callStoreWithoutLock(func() {
+	op := r.callStoreWithoutLock(func() {
 		readyDeliveries, nextDue, err = d.cfg.Queue.MarkDueDeliveriesReady(
 			ctx, maxDueDeliveriesPerBatch)
 	})
 	isUnexpectedlyDue := expectedNothingDue && d.reconciler.expectsNoDueDeliveries
 	for _, delivery := range readyDeliveries {
-		isUnknownDelivery := d.isNewDeliveryLocked(v, delivery)
-		d.cacheDeliveryLocked(v, delivery, false)
+		isUnknownDelivery := d.isNewDeliveryLocked(op, delivery)
+		d.cacheDeliveryLocked(op, delivery, false)
 		if isUnexpectedlyDue && isUnknownDelivery {
 			d.reconciler.recordUnexpectedDueDelivery(delivery)
 		}
@@ -237,12 +237,12 @@ func (r *storeReader) finalizeExpiredDeliveriesLocked(
 	}
 	r.nextExpiryCheckAt = now.Add(expiryCheckInterval)
 	var expiredDeliveries []*sink.Delivery
-	v := r.callStoreWithoutLock(func() {
+	op := r.callStoreWithoutLock(func() {
 		expiredDeliveries, err = d.cfg.Queue.ListExpired(ctx, expiryBatchSize)
 	})
 	var batch []sink.DeliveryChange
 	for _, delivery := range expiredDeliveries {
-		if v.changedDeliveryIDs[delivery.Record.ID] {
+		if op.changedDeliveryIDs[delivery.Record.ID] {
 			continue
 		}
 		if ok := d.reserveMessageLocked(delivery.Record.ID); ok {
@@ -271,7 +271,7 @@ func (r *storeReader) runNextScanQueryLocked(ctx context.Context) (didWork bool,
 		return false, nil
 	}
 	var foundSubqueues []sink.Subqueue
-	v := r.callStoreWithoutLock(func() {
+	op := r.callStoreWithoutLock(func() {
 		foundSubqueues, err = d.cfg.Queue.ScanSubqueues(ctx, span.startAfterSubqueue, limit)
 	})
 	if err != nil {
@@ -291,7 +291,7 @@ func (r *storeReader) runNextScanQueryLocked(ctx context.Context) (didWork bool,
 		cache.markSubqueuePartiallyCached(key)
 		d.watchdog.addScannedSubqueue(key)
 	}
-	scan.totalQueryDuration += time.Since(v.startedAt)
+	scan.totalQueryDuration += time.Since(op.startedAt)
 	scan.updateRemainingRanges(time.Now(), span, foundSubqueues, len(foundSubqueues) >= limit)
 	return true, nil
 }

@@ -57,9 +57,9 @@ func newReconciler(cfg *Config) reconciler {
 	}
 }
 
-func (r *reconciler) addSuspectedAnomaly(key sink.Subqueue, f suspectedAnomaly) {
+func (r *reconciler) addSuspectedAnomaly(key sink.Subqueue, a suspectedAnomaly) {
 	if len(r.suspectedAnomalies) < maxSuspectedAnomalies {
-		r.suspectedAnomalies[key] = f
+		r.suspectedAnomalies[key] = a
 	}
 }
 
@@ -87,8 +87,8 @@ func (r *reconciler) clearSuspectedAnomaly(key sink.Subqueue) { delete(r.suspect
 // discards the suspected anomalies about deliveries that became due without such a notification.
 // The missing notification may simply have been late, and may be the one that has just arrived.
 func (r *reconciler) clearSuspectedDueTimeAnomalies() {
-	maps.DeleteFunc(r.suspectedAnomalies, func(_ sink.Subqueue, f suspectedAnomaly) bool {
-		return f.reporter == r.dueScanReporter
+	maps.DeleteFunc(r.suspectedAnomalies, func(_ sink.Subqueue, a suspectedAnomaly) bool {
+		return a.reporter == r.dueScanReporter
 	})
 }
 
@@ -103,14 +103,14 @@ func (d *Dispatcher) suppressAnomalyReportsLocked() {
 }
 
 // isNewDeliveryLocked reports whether a delivery that the store has returned is new to the
-// dispatcher. v is the store operation that returned the delivery. The delivery is new if both of
+// dispatcher. op is the store operation that returned the delivery. The delivery is new if both of
 // the following hold:
 //
 //   - It is not in the dispatcher's cache.
-//   - It did not change while v was in flight.
-func (d *Dispatcher) isNewDeliveryLocked(v *inFlightStoreOp, delivery *sink.Delivery) bool {
+//   - It did not change while op was in flight.
+func (d *Dispatcher) isNewDeliveryLocked(op *inFlightStoreOp, delivery *sink.Delivery) bool {
 	id := delivery.Record.ID
-	return d.resources.entries[id] == nil && !v.changedDeliveryIDs[id]
+	return d.resources.entries[id] == nil && !op.changedDeliveryIDs[id]
 }
 
 // recheckSuspectedAnomalyLocked rechecks a suspected anomaly that a scan of the store recorded for
@@ -121,10 +121,10 @@ func (d *Dispatcher) isNewDeliveryLocked(v *inFlightStoreOp, delivery *sink.Deli
 // (see isNewDeliveryLocked). Otherwise it is dropped, because the scan may merely have seen
 // deliveries that were being sent at the time.
 func (d *Dispatcher) recheckSuspectedAnomalyLocked(
-	v *inFlightStoreOp, key sink.Subqueue, deliveries []*sink.Delivery,
+	op *inFlightStoreOp, key sink.Subqueue, deliveries []*sink.Delivery,
 ) {
-	f, hasFinding := d.reconciler.suspectedAnomalies[key]
-	if !hasFinding || !f.id.IsZero() {
+	a, hasFinding := d.reconciler.suspectedAnomalies[key]
+	if !hasFinding || !a.id.IsZero() {
 		return
 	}
 	delete(d.reconciler.suspectedAnomalies, key)
@@ -132,9 +132,9 @@ func (d *Dispatcher) recheckSuspectedAnomalyLocked(
 		return
 	}
 	for _, delivery := range deliveries {
-		if d.isNewDeliveryLocked(v, delivery) {
+		if d.isNewDeliveryLocked(op, delivery) {
 			d.reconciler.addSuspectedAnomaly(key,
-				suspectedAnomaly{reporter: f.reporter, id: delivery.Record.ID, foundAt: time.Now()})
+				suspectedAnomaly{reporter: a.reporter, id: delivery.Record.ID, foundAt: time.Now()})
 			return
 		}
 	}
@@ -144,12 +144,12 @@ func (d *Dispatcher) recheckSuspectedAnomalyLocked(
 // announce. The store is supposed to announce deliveries to the dispatcher by calling its hooks. A
 // delivery is reported only if it is still unannounced gracePeriod after it was found in the store.
 func (d *Dispatcher) reportMissedNotifications(gracePeriod time.Duration) {
-	for key, f := range d.takeUnexplainedAnomalies(gracePeriod) {
+	for key, a := range d.takeUnexplainedAnomalies(gracePeriod) {
 		cause := "a delivery was ready in the store, but was never handed off to the dispatcher"
-		if f.reporter == d.reconciler.dueScanReporter {
+		if a.reporter == d.reconciler.dueScanReporter {
 			cause = "a delivery was due in the store, but the dispatcher was not notified"
 		}
-		f.reporter.Report(cause, "id", f.id, "account", key.Account, "queue", key.Queue)
+		a.reporter.Report(cause, "id", a.id, "account", key.Account, "queue", key.Queue)
 	}
 }
 
@@ -158,15 +158,15 @@ func (d *Dispatcher) takeUnexplainedAnomalies(
 ) (unexplained map[sink.Subqueue]suspectedAnomaly) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	for key, f := range d.reconciler.suspectedAnomalies {
-		if f.id.IsZero() || time.Since(f.foundAt) < gracePeriod ||
-			d.hasStoreOpOlderThanLocked(f.foundAt) {
+	for key, a := range d.reconciler.suspectedAnomalies {
+		if a.id.IsZero() || time.Since(a.foundAt) < gracePeriod ||
+			d.hasStoreOpOlderThanLocked(a.foundAt) {
 			continue
 		}
 		if unexplained == nil {
 			unexplained = map[sink.Subqueue]suspectedAnomaly{}
 		}
-		unexplained[key] = f
+		unexplained[key] = a
 		delete(d.reconciler.suspectedAnomalies, key)
 	}
 	return unexplained
@@ -176,8 +176,8 @@ func (d *Dispatcher) takeUnexplainedAnomalies(
 // still in progress. Such an operation may yet pass its deliveries to the dispatcher; see
 // BeginDeliveryHandoff.
 func (d *Dispatcher) hasStoreOpOlderThanLocked(cutoff time.Time) bool {
-	for v := range d.inFlightStoreOps {
-		if !v.startedAt.After(cutoff) {
+	for op := range d.inFlightStoreOps {
+		if !op.startedAt.After(cutoff) {
 			return true
 		}
 	}

@@ -66,6 +66,6 @@ func (r *resources) isAccountAtShare(account string) bool {
 			return true
 		}
 	}
-	f, needsRead := a.readOrder.Peek()
-	return needsRead && !r.cacheBudget.mayCache(f, f.nextEntryBytes) || r.scan.hasOverflow(account)
+	q, needsRead := a.readOrder.Peek()
+	return needsRead && !r.cacheBudget.mayCache(q, q.nextEntryBytes) || r.scan.hasOverflow(account)
 }

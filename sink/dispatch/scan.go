@@ -60,15 +60,15 @@ func (k overflowKey) start() sink.Subqueue {
 		Destination: string(before) + destinationUpperBound}
 }
 
-func (k overflowKey) contains(f sink.Subqueue) bool {
-	return f.Account == k.account && strings.HasPrefix(f.Destination, k.cache.channelName)
+func (k overflowKey) contains(q sink.Subqueue) bool {
+	return q.Account == k.account && strings.HasPrefix(q.Destination, k.cache.channelName)
 }
 
-// recordOverflow records that f was left out of the cache c, because its account or its
+// recordOverflow records that q was left out of the cache c, because its account or its
 // provider has its share.
-func (s *subqueueScan) recordOverflow(c *deliveryCache, f sink.Subqueue) {
+func (s *subqueueScan) recordOverflow(c *deliveryCache, q sink.Subqueue) {
 	s.tolerateUncachedSubqueues()
-	key := overflowKey{c, f.Account, f.Queue, f.Priority}
+	key := overflowKey{c, q.Account, q.Queue, q.Priority}
 	if overflow := s.overflows[key]; overflow != nil {
 		overflow.mustRepeat = true
 		return
@@ -251,8 +251,8 @@ func (s *subqueueScan) updateRemainingRanges(
 	}
 }
 
-// contains reports whether the delivery subqueue f lies within the range s. The caller must ensure
-// that f sorts after s.startAfterSubqueue.
-func (s subqueueScanRange) contains(f sink.Subqueue) bool {
-	return !s.sameAccountOnly || f.Account == s.startAfterSubqueue.Account
+// contains reports whether the delivery subqueue q lies within the range s. The caller must ensure
+// that q sorts after s.startAfterSubqueue.
+func (s subqueueScanRange) contains(q sink.Subqueue) bool {
+	return !s.sameAccountOnly || q.Account == s.startAfterSubqueue.Account
 }

@@ -41,11 +41,11 @@ type overdueMessageWatchdog struct {
 	readFailure *sink.StuckMessage
 }
 
-// addScannedSubqueue adds f, a delivery subqueue found by a scan of the store, to the sample of
+// addScannedSubqueue adds q, a delivery subqueue found by a scan of the store, to the sample of
 // subqueues that the watchdog checks next. It does nothing if the sample is full.
-func (w *overdueMessageWatchdog) addScannedSubqueue(f sink.Subqueue) {
+func (w *overdueMessageWatchdog) addScannedSubqueue(q sink.Subqueue) {
 	if len(w.scannedSubqueues) < subqueuesPerWatchdogCheck {
-		w.scannedSubqueues = append(w.scannedSubqueues, f)
+		w.scannedSubqueues = append(w.scannedSubqueues, q)
 	}
 }
 
@@ -156,37 +156,37 @@ func (d *Dispatcher) subqueueCursorsToCheckLocked(now time.Time) (cursors []sink
 		return c.lastRequestAt.After(since) && !c.lastIdleAt.After(since)
 	}
 	seenSubqueues := map[sink.Subqueue]bool{}
-	addSubqueueCursor := func(f sink.Subqueue) {
-		if seenSubqueues[f] || len(cursors) == subqueuesPerWatchdogCheck {
+	addSubqueueCursor := func(q sink.Subqueue) {
+		if seenSubqueues[q] || len(cursors) == subqueuesPerWatchdogCheck {
 			return
 		}
-		seenSubqueues[f] = true
-		c := d.lookUpCandidateLocked(f, nil, now)
+		seenSubqueues[q] = true
+		c := d.lookUpCandidateLocked(q, nil, now)
 		if c.channel == nil || wasBusy(c.channel) {
 			return
 		}
 		c.inFlight = inFlight[c.channel.cache]
 		if _, isHeld := c.mainHold(anyEffect); !isHeld {
-			cursors = append(cursors, sink.SubqueueCursor{Subqueue: f, Limit: 1})
+			cursors = append(cursors, sink.SubqueueCursor{Subqueue: q, Limit: 1})
 		}
 	}
-	for f := range d.watchdog.overdueCandidates {
-		addSubqueueCursor(f)
+	for q := range d.watchdog.overdueCandidates {
+		addSubqueueCursor(q)
 	}
-	for _, f := range d.watchdog.scannedSubqueues {
-		addSubqueueCursor(f)
+	for _, q := range d.watchdog.scannedSubqueues {
+		addSubqueueCursor(q)
 	}
 	d.watchdog.scannedSubqueues = nil
 	for _, c := range d.channels {
 		sampledSubqueueCount := 0
 		// Check a random sample of the cached subqueues. Go's map iteration order provides the
 		// randomness.
-		for f := range c.cache.subqueues {
+		for q := range c.cache.subqueues {
 			if sampledSubqueueCount == subqueuesPerWatchdogCheck || wasBusy(c) {
 				break
 			}
 			sampledSubqueueCount++
-			addSubqueueCursor(f)
+			addSubqueueCursor(q)
 		}
 	}
 	return cursors
