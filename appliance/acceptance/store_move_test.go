@@ -218,6 +218,27 @@ func TestClusterAddIsRefusedUntilStoreHasMoved(t *testing.T) {
 	})
 }
 
+// The row stands for a move that node 2 began with release 0.3.0.
+func TestUpgradedNodeWaitsForMoveOfAnotherMember(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pg := sinktest.StartPostgres(t)
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()))
+		c.Nodes[1].WaitForStore()
+		c.Stop(1)
+		c.Stop(2)
+		pg.ExecSQL(fmt.Sprintf("INSERT INTO imports (node, stage) VALUES (2, %d)", moveStageHistory))
+		n := c.StartWithoutWaiting(1)
+		time.Sleep(time.Minute)
+		s, err := n.Admin.Status(t.Context())
+		must(t, "status", err)
+		if s.Store.Up || !strings.Contains(fmt.Sprint(s.Store), "unfinished on the nodes [2]") {
+			t.Fatalf("got the store %+v, want it to wait for node 2", s.Store)
+		}
+		pg.ExecSQL(fmt.Sprintf("UPDATE imports SET stage = %d", moveStageVerified))
+		n.WaitForStore()
+	})
+}
+
 func wantStartRefused(t *testing.T, c config.Config, text string) {
 	t.Helper()
 	a, err := appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(1))})

@@ -122,6 +122,12 @@ func (db *database) registerImport(ctx context.Context, conn *pgx.Conn) (importP
 	return db.readImport(ctx, conn)
 }
 
+// abandonImportSQL counts only an import that has begun. Release 0.3.0 wrote a row with
+// stageAwaited for every member that might have a store, and waits for that member to delete it.
+const abandonImportSQL = `/* abandon_import */
+	WITH awaited AS (DELETE FROM imports WHERE node = $1 AND stage = $2)
+	UPDATE imports SET stage = $4 WHERE node = $1 AND stage > $2 AND stage < $3`
+
 // detectImport makes this node's row in the table imports agree with its source. It is part of the
 // database's setup.
 func (db *database) detectImport(ctx context.Context, conn *pgx.Conn) error {
@@ -129,11 +135,32 @@ func (db *database) detectImport(ctx context.Context, conn *pgx.Conn) error {
 		_, err := db.registerImport(ctx, conn)
 		return err
 	}
-	tag, err := conn.Exec(ctx, "/* abandon_import */ UPDATE imports SET stage = $2 WHERE node = $1 AND stage < $3",
-		db.cfg.Node, stageAbandoned, stageVerified)
+	tag, err := conn.Exec(ctx, abandonImportSQL, db.cfg.Node, stageAwaited, stageVerified, stageAbandoned)
 	if tag.RowsAffected() > 0 {
 		db.logger.Error("The copy of this node's embedded store is unfinished, and the store is " +
 			"no longer available. `forebay verify` counts the missing messages.")
+	}
+	return err
+}
+
+var errClusterIsMoving = errors.New("the cluster's move to PostgreSQL is unfinished")
+
+// checkNoMemberIsImporting returns errClusterIsMoving if a cluster of several nodes has an
+// unfinished import, which only release 0.3.0 can begin. This release would treat the database as
+// complete. The rows of removed members stay forever, and do not count.
+func (db *database) checkNoMemberIsImporting(ctx context.Context, conn *pgx.Conn) error {
+	if db.cfg.Members == nil {
+		return nil
+	}
+	members := db.cfg.Members()
+	if len(members) < 2 {
+		return nil
+	}
+	var nodes []int32
+	err := conn.QueryRow(ctx, `/* unfinished_imports */ SELECT array_agg(node ORDER BY node)
+		FROM imports WHERE node = ANY($1::int4[]) AND stage < $2`, members, stageVerified).Scan(&nodes)
+	if len(nodes) > 0 {
+		return fmt.Errorf("%w on the nodes %v", errClusterIsMoving, nodes)
 	}
 	return err
 }
