@@ -36,26 +36,37 @@ func (i *dataDirInventory) checkStoreHasOneNode() error {
 	if !i.cfg.UsesEmbeddedStore() && !mustMove {
 		return nil
 	}
-	const onlySingleNode = "only a single node can move its embedded store to the database, but "
-	const advice = moveClusterAdvice + ". If this node needs none of the messages in its " +
-		"embedded store: `forebay restore --component store --empty`"
 	members, err := storage.ReadMembers(dataComponentDir(i.cfg, componentRaft), i.cfg.NodeID)
 	hasOthers := slices.ContainsFunc(members, func(node uint16) bool { return node != i.cfg.NodeID })
 	switch {
 	case err != nil:
 		return nil // opening the Raft state reports the error, and knows the remedy
 	case hasOthers && mustMove:
-		return fmt.Errorf(onlySingleNode+"this cluster has the nodes %v. Nothing was changed. %s",
-			members, advice)
+		return refuseMove(fmt.Sprintf("this cluster has the nodes %v", members), "")
 	case hasOthers:
 		return fmt.Errorf("a cluster needs PostgreSQL, but this node uses the embedded store and "+
 			"its cluster has the nodes %v. Nothing was changed. %s", members, moveClusterAdvice)
 	case len(members) == 0 && i.cfg.Cluster.ListenAddress != "":
-		return errors.New(onlySingleNode + "this node is about to form or join a cluster. " +
-			"Nothing was changed. To keep the store, remove the cluster section until the move " +
-			"is finished. " + advice)
+		return refuseMove("this node is about to form or join a cluster",
+			"To keep the store, remove the cluster section until the move is finished. ")
 	}
 	return nil
+}
+
+// CheckMoveHasOneNode returns the error of Open if a node with an unfinished move has other
+// members. It is for a data directory that is in use, whose Raft state cannot be read.
+func CheckMoveHasOneNode(c config.Config, members []uint16) error {
+	if exists, isMoving := findStoreBesideDatabase(c); exists && isMoving && len(members) > 1 {
+		return refuseMove(fmt.Sprintf("this cluster has the nodes %v", members), "")
+	}
+	return nil
+}
+
+func refuseMove(reason, advice string) error {
+	return fmt.Errorf("only a single node can move its embedded store to the database, but %s. "+
+		"Nothing was changed. %s%s. If no other node has a store left to move, and this node needs "+
+		"none of the messages in its embedded store: `forebay restore --component store --empty`",
+		reason, advice, moveClusterAdvice)
 }
 
 // RecoverCluster turns this node into a single-voter cluster after the other nodes have been

@@ -29,14 +29,19 @@ func (d *DataDir) recordStoreRemoval() error {
 	return d.saveWatermarks(map[string]positionWatermark{componentStore: {SkipChecks: true}})
 }
 
+// findStoreBesideDatabase reports whether a node with a database has an embedded store too.
+func findStoreBesideDatabase(c config.Config) (exists, isMoving bool) {
+	inventory, err := readInventory(c.DataDir) // Open deals with an unreadable inventory
+	return err == nil && !c.UsesEmbeddedStore() && componentHasData(c, componentStore),
+		!inventory.UsesPostgres || inventory.Components[componentStore].Seq == storeIsMoving
+}
+
 // CheckNoStoreLeftBehind returns an error if a node with a database still has an embedded store
 // that is not being moved. Releases up to 0.2.0 left the store behind. It is not copied unless the
 // operator asks for that, because nothing records which of its messages and suppressions were
 // erased since. CheckNoStoreLeftBehind writes nothing, and the directory may be in use.
 func CheckNoStoreLeftBehind(c config.Config) error {
-	inventory, err := readInventory(c.DataDir) // Open deals with an unreadable inventory
-	isMoving := !inventory.UsesPostgres || inventory.Components[componentStore].Seq == storeIsMoving
-	if err != nil || c.UsesEmbeddedStore() || isMoving || !componentHasData(c, componentStore) {
+	if exists, isMoving := findStoreBesideDatabase(c); !exists || isMoving {
 		return nil
 	}
 	return fmt.Errorf("the embedded store in %s was left behind when this node switched to "+

@@ -31,6 +31,8 @@ type app struct {
 
 	// dial connects to the admin API. If it is nil, the default dialer is used.
 	dial func(ctx context.Context, network, address string) (net.Conn, error)
+	// inspectService replaces the function of that name, unless it is nil.
+	inspectService func(ctx context.Context, configPath string) systemdService
 
 	// Global flags.
 

@@ -37,10 +37,10 @@ func configCheckCommand(a *app) *cobra.Command {
 		if len(args) > 0 {
 			file = args[0]
 		}
-		c, sources, err := config.Files{Path: file, Environ: a.environ}.Load()
+		files, service := a.serviceConfigFiles(cmd.Context(), file)
+		c, sources, err := files.Load()
 		unreadableCredentials, err := config.SplitProblems(config.JoinProblems(err, appliance.CheckConfig(c, sources)),
 			func(p config.Problem) bool { return p.IsUnreadableCredential })
-		service := inspectService(cmd.Context(), file)
 		unknowns, permissionErr := service.checkServiceCanRead(file, c, sources)
 		err = config.JoinProblems(err, permissionErr)
 		var problems config.Problems
@@ -64,7 +64,7 @@ func configCheckCommand(a *app) *cobra.Command {
 		for _, p := range unreadableCredentials {
 			warnings = append(warnings, "not checked: "+p.String())
 		}
-		for _, text := range unknowns {
+		for _, text := range append(unknowns, service.unknowns...) {
 			warnings = append(warnings, "not checked: "+text)
 		}
 		return a.print(configCheckResult{OK: true, Files: sources.Files, Warnings: warnings}, func(w io.Writer, result any) {

@@ -127,7 +127,7 @@ func (a *app) printReloadResult(result reload.Result) error {
 
 func configEditCommand(a *app) *cobra.Command {
 	return newCommand("edit [FILE]", func(cmd *cobra.Command, args []string) error {
-		files := a.configFiles()
+		files, _ := a.serviceConfigFiles(cmd.Context(), a.configFiles().Path)
 		path, err := files.PathOf(fileToEdit(files, args))
 		if err != nil {
 			return usageError{err}

@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -28,6 +29,17 @@ type systemdService struct {
 	environ []string
 	// unknowns says, for operators, which parts of the environment could not be read.
 	unknowns []string
+}
+
+// serviceConfigFiles returns the configuration at path as the service would load it, with the
+// command's own environment on top of the service's.
+func (a *app) serviceConfigFiles(ctx context.Context, path string) (config.Files, systemdService) {
+	inspect := a.inspectService
+	if inspect == nil {
+		inspect = inspectService
+	}
+	service := inspect(ctx, path)
+	return config.Files{Path: path, Environ: slices.Concat(service.environ, a.environ)}, service
 }
 
 // inspectService asks systemd about forebay.service, if configPath is the file that the packaged

@@ -1,6 +1,8 @@
 package main
 
 import (
+	"context"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -37,5 +39,35 @@ LoadState=loaded
 	}
 	if parseServiceProperties("MainPID=0\nLoadState=not-found\n").isStopped {
 		t.Error("a node without a unit counts as stopped")
+	}
+}
+
+func TestConfigCommandsSeeDatabaseInServiceEnvironment(t *testing.T) {
+	t.Chdir(t.TempDir())
+	const settings = "data_dir: data\ncluster: {listen: '127.0.0.1:7070'}\n"
+	for _, environ := range [][]string{nil, {"FOREBAY_DATABASE_URL=postgres://db.test/forebay"}} {
+		if err := writeSecretFile("forebay.yaml", settings); err != nil {
+			t.Fatal(err)
+		}
+		var out strings.Builder
+		run := func(command string) int {
+			a := &app{stdin: strings.NewReader(""), stdout: &out, stderr: &out,
+				environ: []string{"FOREBAY_CONFIG=forebay.yaml", "TMPDIR=.", "EDITOR=echo '# new' >>"},
+				inspectService: func(context.Context, string) systemdService {
+					return systemdService{environ: environ}
+				}}
+			return execute(t.Context(), a, []string{"config", command})
+		}
+		isValid := run("check") == exitOK
+		run("edit") // no node is running, so the edit is at most saved
+		text, err := os.ReadFile("forebay.yaml")
+		if err != nil {
+			t.Fatal(err)
+		}
+		want, isSaved := environ != nil, strings.Contains(string(text), "# new")
+		if isValid != want || isSaved != want ||
+			strings.Contains(out.String(), "a cluster needs PostgreSQL") == want {
+			t.Errorf("with %q: valid %v, saved %v; output: %s", environ, isValid, isSaved, &out)
+		}
 	}
 }

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -81,9 +80,9 @@ func upgradeCheckCommand(a *app) *cobra.Command {
 
 func (a *app) runUpgradeChecks(ctx context.Context) []upgradeCheck {
 	path := config.ResolveMainFilePath(a.configPath, a.environ)
-	service := inspectService(ctx, path)
+	files, service := a.serviceConfigFiles(ctx, path)
 	var configuration, data, database, cluster, members checkOutcome
-	if c, sources, err := config.Load(path, slices.Concat(service.environ, a.environ)); err != nil {
+	if c, sources, err := config.Load(path, files.Environ); err != nil {
 		configuration = checkFailed.withDetail("%v", err)
 		skipped := checkSkipped.withDetail("needs a valid configuration")
 		data, database, cluster, members = skipped, skipped, skipped, skipped
@@ -93,8 +92,9 @@ func (a *app) runUpgradeChecks(ctx context.Context) []upgradeCheck {
 		secretsErr := config.JoinProblems(c.ReadSecrets(sources), permissionErr)
 		unknowns = append(unknowns, service.unknowns...)
 		configuration = checkConfiguration(c, sources, secretsErr, unknowns)
-		data, database = checkDataDir(c), checkDatabase(ctx, c)
-		cluster, members = a.checkRunningNode(ctx, c, service)
+		var nodes []uint16
+		cluster, members, nodes = a.checkRunningNode(ctx, c, service)
+		data, database = checkDataDir(c, nodes), checkDatabase(ctx, c, nodes)
 	}
 	return []upgradeCheck{
 		{"configuration", configuration}, {"data", data}, {"database", database},
@@ -121,11 +121,12 @@ func checkConfiguration(
 	return checkOK.withDetail("%s", strings.Join(sources.Files, ", "))
 }
 
-func checkDataDir(c config.Config) checkOutcome {
+func checkDataDir(c config.Config, nodes []uint16) checkOutcome {
 	dir := c.DataDir
 	version, err := recovery.CheckFormat(dir)
 	if err == nil {
-		err = recovery.CheckNoStoreLeftBehind(c)
+		err = errors.Join(recovery.CheckNoStoreLeftBehind(c),
+			recovery.CheckMoveHasOneNode(c, nodes))
 	}
 	switch {
 	case errors.Is(err, fs.ErrPermission):
@@ -141,7 +142,7 @@ func checkDataDir(c config.Config) checkOutcome {
 	}
 }
 
-func checkDatabase(ctx context.Context, c config.Config) checkOutcome {
+func checkDatabase(ctx context.Context, c config.Config, nodes []uint16) checkOutcome {
 	if c.UsesEmbeddedStore() {
 		return checkOK.withDetail("none is configured; the node uses the embedded store")
 	}
@@ -152,6 +153,7 @@ func checkDatabase(ctx context.Context, c config.Config) checkOutcome {
 	ctx, cancel := context.WithTimeout(ctx, schemaCheckTimeout)
 	defer cancel()
 	cfg := postgres.Config{URL: url, Settings: c.Database.Settings}
+	cfg.Members = func() []uint16 { return nodes }
 	pending, err := postgres.CheckSchema(ctx, cfg)
 	if err != nil {
 		return checkFailed.withDetail("%v", err)
@@ -164,13 +166,15 @@ func checkDatabase(ctx context.Context, c config.Config) checkOutcome {
 	return outcome
 }
 
-// checkRunningNode makes the two checks that need the node's view of its cluster.
+// checkRunningNode makes the two checks that need the node's view of its cluster. nodes lists
+// the members, and is nil if they are unknown.
 func (a *app) checkRunningNode(
 	ctx context.Context, c config.Config, service systemdService,
-) (cluster, members checkOutcome) {
+) (cluster, members checkOutcome, nodes []uint16) {
 	both := checkSkipped.withDetail("the node is not running")
 	if service.isStopped {
-		return both, both // A connection to the admin socket would make systemd start the node.
+		// A connection to the admin socket would make systemd start the node.
+		return both, both, nil
 	}
 	client := admin.NewSocketClient(c.AdminSocket())
 	client.Dial = a.dial
@@ -188,9 +192,12 @@ func (a *app) checkRunningNode(
 	case status.FormatVersion == 0 || status.IsNonMember:
 		both = checkSkipped.withDetail("the node is not a member of a cluster")
 	default:
-		return checkClusterFormat(status.FormatVersion), checkOtherMembers(status, c.NodeID)
+		for _, m := range status.Members {
+			nodes = append(nodes, m.Node)
+		}
+		return checkClusterFormat(status.FormatVersion), checkOtherMembers(status, c.NodeID), nodes
 	}
-	return both, both
+	return both, both, nil
 }
 
 func checkClusterFormat(version compat.Version) checkOutcome {
