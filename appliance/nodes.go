@@ -25,8 +25,8 @@ var sentinelErrorsByCode = map[problem.Code]error{
 	problem.NotCancelable: httpapi.ErrNotCancelable,
 }
 
-func (a *Appliance) handleNodeRPC(ctx context.Context, from uint16, request []byte) ([]byte, error) {
-	response, err := a.nodeRPC.HandleCall(ctx, from, request)
+func (a *Appliance) handleNodeRPC(ctx context.Context, _ uint16, request []byte) ([]byte, error) {
+	response, err := a.nodeRPC.HandleCall(ctx, request)
 	if err == nil {
 		return response, nil
 	}

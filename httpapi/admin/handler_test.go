@@ -400,7 +400,7 @@ func TestAuditLogMergesAllNodes(t *testing.T) {
 // Other nodes cannot call an operation that has no HandleOnNode function.
 func TestNodesCannotCallOperatorOnlyOperations(t *testing.T) {
 	w := newFixture(t)
-	_, err := w.cfg.NodeRPC.HandleCall(t.Context(), 2, []byte(`{"route":"POST /drain"}`))
+	_, err := w.cfg.NodeRPC.HandleCall(t.Context(), []byte(`{"route":"POST /drain"}`))
 	if err == nil || w.drainRequested {
 		t.Errorf("got %v, drained %v", err, w.drainRequested)
 	}
@@ -411,7 +411,7 @@ func TestNodesCannotCallOperatorOnlyOperations(t *testing.T) {
 func TestOperatorsCannotCallInterNodeOperations(t *testing.T) {
 	w := newFixture(t, func(w *fixture) { w.cfg.NodeRPC = peerNodes{2: newFixture(t)}.newRPC() })
 	nodeReq := NodeRequest{Route: "NODE /echo", Account: "acme", Body: "hello"}
-	if got, err := CallNode[string](t.Context(), w.cfg.NodeRPC, 2, nodeReq); got != "7 acme hello" {
+	if got, err := CallNode[string](t.Context(), w.cfg.NodeRPC, 2, nodeReq); got != "acme hello" {
 		t.Errorf("call to a member: got %q, %v", got, err)
 	}
 	if _, err := CallNode[string](t.Context(), w.cfg.NodeRPC, 3, nodeReq); !errors.Is(err, message.ErrNotFound) {

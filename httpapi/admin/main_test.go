@@ -182,7 +182,7 @@ func (f *fixture) operations() []Operation {
 	}, {
 		Route: "NODE /echo", Summary: "echo the calling node, the account and the body",
 		HandleOnNode: NodeHandlerWithBody(func(_ context.Context, nodeReq NodeRequest, text string) (string, error) {
-			return fmt.Sprint(nodeReq.From, " ", nodeReq.Account, " ", text), nil
+			return fmt.Sprint(nodeReq.Account, " ", text), nil
 		}),
 	}, {
 		Route: "POST /drain", Summary: "stop the node", MinRole: RoleAdmin,
@@ -212,7 +212,7 @@ func (peers peerNodes) Call(ctx context.Context, node uint16, request []byte) ([
 	if peers[node] == nil {
 		return nil, fmt.Errorf("node %d is unreachable", node)
 	}
-	return peers[node].cfg.NodeRPC.HandleCall(ctx, 7, request)
+	return peers[node].cfg.NodeRPC.HandleCall(ctx, request)
 }
 
 var errWithSecret = errors.New("dial db.internal: password hunter2")

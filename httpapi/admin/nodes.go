@@ -64,7 +64,6 @@ type NodeRequest struct {
 	Params  map[string]string `json:"params,omitzero"` // path parameters by name
 	Query   url.Values        `json:"query,omitzero"`
 	Body    any               `json:"body,omitzero"` // decoded by NodeHandlerWithBody
-	From    uint16            `json:"-"`             // the calling node; set by HandleCall
 }
 
 // NewNodeRequest converts the operator's request into a request for other nodes. body may be nil.
@@ -126,10 +125,9 @@ func (n *NodeRPC) findNodeOperation(route string) (*Operation, error) {
 }
 
 // HandleCall serves a request that another node sent with Call, and returns the result as JSON.
-// from is the ID of the calling node.
-func (n *NodeRPC) HandleCall(ctx context.Context, from uint16, request []byte) ([]byte, error) {
+func (n *NodeRPC) HandleCall(ctx context.Context, request []byte) ([]byte, error) {
 	// The body stays raw JSON, because only the operation's HandleOnNode knows its type.
-	nodeReq := NodeRequest{From: from, Body: new(jsontext.Value)}
+	nodeReq := NodeRequest{Body: new(jsontext.Value)}
 	if err := json.Unmarshal(request, &nodeReq); err != nil {
 		return nil, fmt.Errorf("read request: %w", err)
 	}
