@@ -97,7 +97,7 @@ func (k *idempotencyReservations) find(key message.IdempotencyKey) *keyReservati
 //
 // It returns one receipt per key, or none if it has no answer. If a receipt has IsIdempotentReplay
 // or Err set, the message is not written, and the append returns that receipt.
-type RemoteIdempotencyLookup = func([]message.IdempotencyKey) []message.Receipt
+type RemoteIdempotencyLookup func([]message.IdempotencyKey) []message.Receipt
 
 // SetRemoteIdempotencyLookup makes the WAL call lookup once before it writes a batch, with all of
 // the batch's idempotency keys. It must be called before the first append.
