@@ -118,7 +118,7 @@ type Limits struct {
 // the methods return that error.
 //
 // If a message has an idempotency key, the key is also looked up on the other nodes. Concurrent
-// appends share a lookup, which takes up to 50 ms.
+// appends share a lookup, which has a short timeout.
 type WAL interface {
 	// CheckAccepting returns the error with which every append is currently rejected, or nil.
 	CheckAccepting() error

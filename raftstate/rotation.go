@@ -41,9 +41,9 @@ func (a *AccessControl) RotatePlatformSecret(
 	})
 }
 
-// rotateSecret decides on the proposing node, because the commands of format version 1 have neither
-// an idempotency key nor a condition. It sees every rotation that began on this node or has reached
-// the Raft log, but not one that another node is just about to propose.
+// rotateSecret decides on the proposing node, because the Raft commands have neither an idempotency
+// key nor a condition. It sees every rotation that began on this node or has reached the Raft log,
+// but not one that another node is just about to propose.
 func (a *AccessControl) rotateSecret(
 	ctx context.Context, r Rotation,
 	read func() (message.WebhookSecret, error), commit func(secret.Text) error,
