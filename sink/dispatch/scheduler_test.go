@@ -67,7 +67,8 @@ type weightPolicy struct {
 	weights map[string]int
 }
 
-func (p weightPolicy) AccountWeight(account string) int { return p.weights[account] }
+func (p weightPolicy) AccountWeight(account string) int   { return p.weights[account] }
+func (weightPolicy) IsDestinationOrdered(sink.Route) bool { return false }
 
 // newSimulation returns a simulation with 1,900 slots. See ChannelSettings.MaxConcurrency.
 func newSimulation(maxConcurrency int, destinations []*simDestination) *simulation {
