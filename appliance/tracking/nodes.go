@@ -2,7 +2,6 @@ package tracking
 
 import (
 	"context"
-	"sync"
 
 	"forebay/httpapi/admin"
 	"forebay/wal/message"
@@ -53,20 +52,4 @@ func adaptToNodeHandler[Req, Resp any](
 	return admin.NodeHandlerWithBody(func(ctx context.Context, q admin.NodeRequest, body Req) (Resp, error) {
 		return handle(ctx, string(q.Account), body)
 	})
-}
-
-// forEachConcurrently calls fn for all items at once, and passes each result to collect. Calls of
-// collect are serialized.
-func forEachConcurrently[T, R any](items []T, fn func(T) (R, error), collect func(R, error)) {
-	var mu sync.Mutex // held while collect runs
-	var wg sync.WaitGroup
-	for _, item := range items {
-		wg.Go(func() {
-			result, err := fn(item)
-			mu.Lock()
-			defer mu.Unlock()
-			collect(result, err)
-		})
-	}
-	wg.Wait()
 }
