@@ -298,11 +298,6 @@ func (h *responseHistory) otherAccountSucceededWithin(
 	return now.Sub(lastAcceptance.at) <= within
 }
 
-// resetDestination forgets the responses recorded for the pair of r's account and r's destination.
-func (h *responseHistory) resetDestination(r *Request) {
-	delete(h.scopes, limitScope{scopeDestination, r.Account, r.Route.Destination})
-}
-
 // dropExpiredScopes deletes the response history of each destination, recipient domain, account or
 // provider that has had no rejection for rejectionHistoryTTL. The cleanup runs at most once a
 // minute.

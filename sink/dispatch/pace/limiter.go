@@ -314,12 +314,6 @@ func (l *limiter) takeToken(kind Scope, r *Request, now time.Time) {
 	}
 }
 
-// resetDestinationBucket refills a destination's token bucket by deleting it. A new bucket starts
-// full.
-func (l *limiter) resetDestinationBucket(r *Request) {
-	delete(l.buckets, limitScope{scopeDestination, r.Account, r.Route.Destination})
-}
-
 // evictIdleBuckets deletes token buckets that are full. It runs at most once a minute.
 //
 // An account's bucket with a nonzero consecutiveRejections is an exception, and is kept for an hour

@@ -52,11 +52,11 @@ func (p *Pacer) Reset(maxPerSecond float64, isPerAccount bool, now time.Time) {
 }
 
 // ResetDestination forgets the rejections of an account's messages to one destination.
-func (p *Pacer) ResetDestination(account string, route sink.Route) {
-	r := &Request{Account: account, Route: route}
-	p.rateLimit.resetDestinationBucket(r)
-	p.retryBudget.resetDestinationBucket(r)
-	p.history.resetDestination(r)
+func (p *Pacer) ResetDestination(account, destination string) {
+	scope := limitScope{scopeDestination, account, destination}
+	delete(p.rateLimit.buckets, scope)
+	delete(p.retryBudget.buckets, scope)
+	delete(p.history.scopes, scope)
 }
 
 // EndLongCooldown ends a cooldown that has more than a minute left. Only a provider's Retry-After
