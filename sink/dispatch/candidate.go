@@ -84,20 +84,28 @@ func (d *Dispatcher) lookUpCandidateLocked(
 	return c
 }
 
-// hold is a closed gate. If its Delay is 0, the gate slows messages down but lets the next pass.
+// hold is a gate that applies to a candidate.
 type hold struct {
-	*gate
+	gate
 	pace.Wait
+	until time.Time                     // when the wait may end; set by explain, if known
+	limit *message.RateLimitHoldDetails // set by explain
 }
 
 // holds yields the closed gates that have one of the given effects, in order.
 func (c candidate) holds(effects effect) iter.Seq[hold] {
 	return func(yield func(hold) bool) {
 		for i := range gates {
-			if g := &gates[i]; g.effect&effects != 0 && !c.isExempt(g.passes) {
-				if wait := g.check(c); wait.IsLimited && !yield(hold{g, wait}) {
-					return
-				}
+			g, wait := &gates[i], pace.Wait{}
+			switch {
+			case g.effect&effects == 0 || c.isExempt(g.passes):
+			case g.check != nil:
+				wait = g.check(c)
+			case g.isClosed(c):
+				wait = closedFor(pace.Indefinite)
+			}
+			if wait.IsLimited && !yield(hold{gate: *g, Wait: wait}) {
+				return
 			}
 		}
 	}
@@ -157,14 +165,4 @@ func (c *candidate) waitFor(limit pace.Limit) pace.Wait {
 	return c.channel.pacer.Wait(limit, &r, c.now)
 }
 
-// noWait, closedFor and closedIf are the results of a gate's check.
-var noWait pace.Wait
-
 func closedFor(d time.Duration) pace.Wait { return pace.Wait{IsLimited: d > 0, Delay: d} }
-
-func closedIf(isClosed bool) pace.Wait {
-	if isClosed {
-		return closedFor(pace.Indefinite)
-	}
-	return noWait
-}

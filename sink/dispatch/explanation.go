@@ -11,30 +11,20 @@ import (
 	"forebay/wal/message"
 )
 
-// explanation says why a message waits.
-type explanation struct {
-	reason string    // one of the sink.HoldReason… constants
-	cause  string    // for operators
-	until  time.Time // when the wait may end; zero if unknown
-	limit  *message.RateLimitHoldDetails
-	wait   pace.Wait // the result of the gate's check
-}
-
-// explain describes h, which mainHold has returned.
-func (c candidate) explain(h hold) explanation {
-	if h.gate == nil {
-		return explanation{reason: sink.HoldReasonInQueue, cause: fmt.Sprintf(
-			"The message is waiting in the queue. %s has %d messages in flight and at least %d "+
-				"waiting.", c.channel.name, c.inFlight, c.channel.cache.waitingCount())}
-	}
-	e := explanation{reason: h.reason, cause: h.cause, wait: h.Wait}
+// explain returns the candidate's mainHold with its details.
+func (c candidate) explain(effects effect) hold {
+	h, isHeld := c.mainHold(effects)
 	if h.Delay > 0 && h.Delay != pace.Indefinite {
-		e.until = c.now.Add(h.Delay)
+		h.until = c.now.Add(h.Delay)
 	}
-	if h.describe != nil {
-		h.describe(c, &e)
+	if !isHeld {
+		h.reason, h.cause = sink.HoldReasonInQueue, fmt.Sprintf("The message is waiting in the "+
+			"queue. %s has %d messages in flight and at least %d waiting.",
+			c.channel.name, c.inFlight, c.channel.cache.waitingCount())
+	} else if h.describe != nil {
+		h.describe(c, &h)
 	}
-	return e
+	return h
 }
 
 // LiveMessageState returns the current state of a pending message, which may be newer than the
@@ -62,11 +52,10 @@ func (d *Dispatcher) LiveMessageState(r *message.Record) message.State {
 	if s.Status != message.Queued && s.Status != message.Scheduled {
 		return s
 	}
-	h, isHeld := c.mainHold(anyEffect)
-	e := c.explain(h)
-	s.HoldReason, s.HoldCause, s.Hold = e.reason, e.cause, e.limit
-	if !s.NextAttemptAt.After(now) || isHeld && h.effect&keepInStore != 0 {
-		s.NextAttemptAt = e.until
+	h := c.explain(anyEffect)
+	s.HoldReason, s.HoldCause, s.Hold = h.reason, h.cause, h.limit
+	if !s.NextAttemptAt.After(now) || h.effect&keepInStore != 0 {
+		s.NextAttemptAt = h.until
 	} else if cause := lastAttempt(&s).Cause; cause != "" {
 		s.HoldCause = strings.TrimSpace(s.HoldCause + " Last attempt: " + cause)
 	}
@@ -76,11 +65,11 @@ func (d *Dispatcher) LiveMessageState(r *message.Record) message.State {
 // changeForExpiryLocked returns the change for a message whose TTL has elapsed.
 func (d *Dispatcher) changeForExpiryLocked(delivery *sink.Delivery) sink.DeliveryChange {
 	c := d.lookUpCandidateLocked(delivery.Subqueue(), &delivery.Record, time.Now())
-	// An attempt that finds its message expired holds a slot, and may close such a gate itself.
-	if h, ok := c.mainHold(anyEffect &^ notDue); ok && h.reason != sink.HoldReasonInQueue {
-		return newMessageExpiredChange(delivery, c.explain(h).reason)
+	h, _ := c.mainHold(anyEffect &^ notDue)
+	if h.reason == sink.HoldReasonInQueue { // the message's own attempt may have closed the gate
+		h.reason = ""
 	}
-	return newMessageExpiredChange(delivery, "")
+	return newMessageExpiredChange(delivery, h.reason)
 }
 
 // formatUTC formats t for display, with an explicit time zone because readers may be in any zone.

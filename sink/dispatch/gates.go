@@ -19,10 +19,11 @@ type gate struct {
 	cause  string // for operators
 	effect effect
 	passes exemption
-	// check says whether the gate applies (IsLimited), and for how long it is closed (Delay).
-	check func(candidate) pace.Wait
-	// describe, if not nil, adds details to the explanation, which has the fields above.
-	describe func(candidate, *explanation)
+	// A gate that knows for how long it is closed has check instead of isClosed. check can also say
+	// that the gate slows messages down (IsLimited), but lets the next one pass (Delay is 0).
+	isClosed func(candidate) bool
+	check    func(candidate) pace.Wait
+	describe func(candidate, *hold) // adds details; may be nil
 }
 
 // effect says what a closed gate does to a message, and so at which point the gate is checked.
@@ -78,8 +79,8 @@ var gates = []gate{
 	{
 		reason: sink.HoldReasonScheduled, effect: notDue, passes: noMessages,
 		cause: "The message will be sent at its scheduled time.",
-		check: func(c candidate) pace.Wait {
-			return closedIf(c.record != nil && c.record.Status == message.Scheduled)
+		isClosed: func(c candidate) bool {
+			return c.record != nil && c.record.Status == message.Scheduled
 		},
 	},
 
@@ -87,35 +88,31 @@ var gates = []gate{
 	{
 		reason: sink.HoldReasonSuspended, effect: keepInStore, passes: noMessages,
 		cause: "No messages of this account are sent until an operator resumes it.",
-		check: func(c candidate) pace.Wait {
-			return closedIf(c.dispatcher.cfg.Policy.IsAccountSuspended(c.Account))
+		isClosed: func(c candidate) bool {
+			return c.dispatcher.cfg.Policy.IsAccountSuspended(c.Account)
 		},
 	},
 	{
 		reason: sink.HoldReasonChannelStopped, effect: keepInStore, passes: noMessages,
 		cause: "The endpoint is paused, because a restore may have undone changes to it. See " +
 			"`forebay conflict list`.",
-		check: func(c candidate) pace.Wait {
-			return closedIf(c.dispatcher.cfg.Policy.IsDestinationPaused(c.route))
+		isClosed: func(c candidate) bool {
+			return c.dispatcher.cfg.Policy.IsDestinationPaused(c.route)
 		},
 	},
 	{ // The gates below can rely on c.channel, except those that stop the node.
 		reason: sink.HoldReasonChannelDisabled, effect: keepInStore | pauseChannel,
-		passes: noMessages,
-		check: func(c candidate) pace.Wait {
-			return closedIf(c.channel == nil || !c.channel.isEnabled())
-		},
-		describe: func(c candidate, e *explanation) {
-			e.cause = c.route.Service + " is not configured or is disabled."
+		passes:   noMessages,
+		isClosed: func(c candidate) bool { return c.channel == nil || !c.channel.isEnabled() },
+		describe: func(c candidate, h *hold) {
+			h.cause = c.route.Service + " is not configured or is disabled."
 		},
 	},
 	{
 		reason: sink.HoldReasonChannelStopped, effect: keepInStore, passes: noMessages,
 		cause: "Delivery is paused because the store was restored from a backup, and some " +
 			"messages may already have been sent. Run `forebay message release` to resume.",
-		check: func(c candidate) pace.Wait {
-			return closedIf(c.record != nil && c.ownership.Holds(c.record))
-		},
+		isClosed: func(c candidate) bool { return c.record != nil && c.ownership.Holds(c.record) },
 	},
 
 	// The message's last turn has put it off, and has stored one of these reasons:
@@ -126,10 +123,10 @@ var gates = []gate{
 	//   - channel_disabled: the provider no longer takes accounts' own credentials
 	{
 		reason: sink.HoldReasonRetry, effect: notDue, passes: noMessages,
-		check: func(c candidate) pace.Wait {
-			return closedIf(c.record != nil && c.record.NextAttemptAt.After(c.now))
+		isClosed: func(c candidate) bool {
+			return c.record != nil && c.record.NextAttemptAt.After(c.now)
 		},
-		describe: func(c candidate, e *explanation) { e.reason = c.record.HoldReason },
+		describe: func(c candidate, h *hold) { h.reason = c.record.HoldReason },
 	},
 
 	// The circuit breaker of the provider or the host. A half-open breaker lets only its probe
@@ -140,13 +137,13 @@ var gates = []gate{
 		passes: noMessages,
 		check: func(c candidate) pace.Wait { // the provider has rejected the login, for example
 			if c.channel.breakers.FatalFailureReason(c.service) == "" {
-				return noWait
+				return pace.Wait{}
 			}
 			return closedFor(c.channel.breakers.RemainingBlockTime(c.service))
 		},
-		describe: func(c candidate, e *explanation) {
-			e.cause = c.channel.breakers.FatalFailureReason(c.service)
-			e.until = c.channel.breakers.Status(c.service).NextProbeAt
+		describe: func(c candidate, h *hold) {
+			h.cause = c.channel.breakers.FatalFailureReason(c.service)
+			h.until = c.channel.breakers.Status(c.service).NextProbeAt
 		},
 	},
 	{
@@ -155,9 +152,9 @@ var gates = []gate{
 		check: func(c candidate) pace.Wait { // the service is down, or an operator has forced it
 			return closedFor(c.channel.breakers.RemainingBlockTime(c.service))
 		},
-		describe: func(c candidate, e *explanation) {
+		describe: func(c candidate, h *hold) {
 			status := c.channel.breakers.Status(c.service)
-			e.cause, e.until = describeOpenBreaker(status), status.NextProbeAt
+			h.cause, h.until = describeOpenBreaker(status), status.NextProbeAt
 		},
 	},
 
@@ -166,25 +163,24 @@ var gates = []gate{
 		reason: sink.HoldReasonStoreDown, effect: stopNode, passes: noMessages,
 		cause: "The outcomes of earlier attempts cannot be written to the store.",
 		check: func(c candidate) pace.Wait {
-			wait := checkUnrecordedOutcomes(c) // attempts go on until there are too many
-			wait.IsLimited = c.dispatcher.outcomeWriter.lastWriteFailed.Load()
-			return wait
+			hasFailed := c.dispatcher.outcomeWriter.lastWriteFailed.Load()
+			return pace.Wait{IsLimited: hasFailed} // attempts go on until the last gate closes
 		},
 	},
 	{
 		reason: sink.HoldReasonStoreDown, effect: stopNode, passes: noMessages,
-		check: func(c candidate) pace.Wait { return closedIf(!c.ownership.HasLease(c.now)) },
-		describe: func(c candidate, e *explanation) {
-			e.cause = "This node's lease on its delivery queue expired at " +
+		isClosed: func(c candidate) bool { return !c.ownership.HasLease(c.now) },
+		describe: func(c candidate, h *hold) {
+			h.cause = "This node's lease on its delivery queue expired at " +
 				formatUTC(c.ownership.LeaseExpiry) + ", and the database has not renewed it."
 		},
 	},
 	{
 		reason: sink.HoldReasonStoreDown, effect: skipTurn, passes: noMessages,
 		cause: "Messages cannot be read from the store.",
-		check: func(c candidate) pace.Wait {
+		isClosed: func(c candidate) bool {
 			isCached := c.cached != nil && c.cached.state == subqueueFullyCached
-			return closedIf(!isCached && c.dispatcher.watchdog.readFailure != nil)
+			return !isCached && c.dispatcher.watchdog.readFailure != nil
 		},
 	},
 
@@ -194,11 +190,11 @@ var gates = []gate{
 		reason: sink.HoldReasonThrottled, effect: pauseChannel | pauseSubqueue,
 		passes: noMessages,
 		check:  func(c candidate) pace.Wait { return c.waitFor(pace.LimitThrottle) },
-		describe: func(c candidate, e *explanation) {
-			e.cause = "Messages for " + c.channel.name +
+		describe: func(c candidate, h *hold) {
+			h.cause = "Messages for " + c.channel.name +
 				" are being throttled to its rate or connection limit."
-			if !e.wait.IsCooldown { // the delay is only that of the next message in line
-				e.until = time.Time{}
+			if !h.IsCooldown { // the delay is only that of the next message in line
+				h.until = time.Time{}
 			}
 		},
 	},
@@ -207,7 +203,7 @@ var gates = []gate{
 		cause: "Many retries were rejected, so the retry budget for the message's ",
 		check: func(c candidate) pace.Wait {
 			if !c.IsRetry {
-				return noWait
+				return pace.Wait{}
 			}
 			return c.waitFor(pace.LimitRetryBudget)
 		},
@@ -230,20 +226,20 @@ var gates = []gate{
 	{
 		reason: sink.HoldReasonInQueue, effect: keepInStore, passes: noMessages,
 		cause: "Another node owns the message's delivery queue.",
-		check: func(c candidate) pace.Wait {
-			return closedIf(c.Queue != unknownQueue &&
-				!slices.Contains(c.ownership.Queues, c.Queue))
+		isClosed: func(c candidate) bool {
+			return c.Queue != unknownQueue &&
+				!slices.Contains(c.ownership.Queues, c.Queue)
 		},
 	},
 	{
 		reason: sink.HoldReasonInQueue, effect: keepInStore, passes: allCriticalMessages,
-		cause: "The node is shutting down.",
-		check: func(c candidate) pace.Wait { return closedIf(c.dispatcher.isStopping) },
+		cause:    "The node is shutting down.",
+		isClosed: func(c candidate) bool { return c.dispatcher.isStopping },
 	},
 	{
 		reason: sink.HoldReasonInQueue, effect: stopNode, passes: noMessages,
-		cause: "The node has not started to deliver yet, or has stopped.",
-		check: func(c candidate) pace.Wait { return closedIf(!c.dispatcher.isRunningLocked()) },
+		cause:    "The node has not started to deliver yet, or has stopped.",
+		isClosed: func(c candidate) bool { return !c.dispatcher.isRunningLocked() },
 	},
 	{
 		reason: sink.HoldReasonInQueue, effect: pauseChannel, passes: noMessages,
@@ -256,64 +252,58 @@ var gates = []gate{
 		reason: sink.HoldReasonInQueue, effect: skipTurn, passes: noMessages,
 		cause: "The endpoint is ordered, so the message waits for the messages accepted " +
 			"before it.",
-		check: func(c candidate) pace.Wait {
-			return closedIf(c.cached != nil && c.cached.isWaitingForOrder())
-		},
+		isClosed: func(c candidate) bool { return c.cached != nil && c.cached.isWaitingForOrder() },
 	},
 	{ // the limit that was learned for a webhook endpoint or an account's own credentials
 		reason: sink.HoldReasonInQueue, effect: skipTurn, passes: noMessages,
-		check: func(c candidate) pace.Wait {
-			return closedIf(c.destination != nil && c.destination.atConcurrencyLimit())
+		isClosed: func(c candidate) bool {
+			return c.destination != nil && c.destination.atConcurrencyLimit()
 		},
-		describe: func(c candidate, e *explanation) {
-			e.cause = fmt.Sprintf("The endpoint is at its current concurrency limit, with %d "+
+		describe: func(c candidate, h *hold) {
+			h.cause = fmt.Sprintf("The endpoint is at its current concurrency limit, with %d "+
 				"other messages in flight.", c.destination.inFlight)
 		},
 	},
 	{
 		reason: sink.HoldReasonInQueue, effect: skipTurn, passes: noMessages,
 		cause: "The account is using its whole share of this node's capacity for deliveries.",
-		check: func(c candidate) pace.Wait { // slots, cached bytes or subqueues; see resources
-			return closedIf(c.dispatcher.resources.isAccountAtShare(c.Account))
+		isClosed: func(c candidate) bool { // slots, cached bytes or subqueues; see resources
+			return c.dispatcher.resources.isAccountAtShare(c.Account)
 		},
 	},
 	{ // the limit that was learned or configured for a provider that all accounts share
 		reason: sink.HoldReasonInQueue, effect: skipTurn, passes: criticalWithinHeadroom,
-		check: func(c candidate) pace.Wait {
-			return closedIf(!c.channel.cache.scheduler.hasCapacity(c.inFlight, 0))
+		isClosed: func(c candidate) bool {
+			return !c.channel.cache.scheduler.hasCapacity(c.inFlight, 0)
 		},
-		describe: func(c candidate, e *explanation) {
-			e.cause = fmt.Sprintf("The provider is at its current concurrency limit, with %d "+
+		describe: func(c candidate, h *hold) {
+			h.cause = fmt.Sprintf("The provider is at its current concurrency limit, with %d "+
 				"other messages in flight.", c.inFlight)
 		},
 	},
 	{
 		reason: sink.HoldReasonInQueue, effect: stopNode, passes: noMessages,
-		cause: "This node has as many requests in flight as its memory and open files allow.",
-		check: func(c candidate) pace.Wait {
-			return closedIf(c.dispatcher.resources.slots.free() <= 0)
-		},
+		cause:    "This node has as many requests in flight as its memory and open files allow.",
+		isClosed: func(c candidate) bool { return c.dispatcher.resources.slots.free() <= 0 },
 	},
 	{
 		reason: sink.HoldReasonInQueue, effect: stopNode, passes: noMessages,
 		cause: "The outcomes of earlier attempts must be written to the store first.",
-		check: checkUnrecordedOutcomes,
+		isClosed: func(c candidate) bool {
+			return c.dispatcher.unrecordedOutcomeCount >= maxUnrecordedAttempts
+		},
 	},
-}
-
-func checkUnrecordedOutcomes(c candidate) pace.Wait {
-	return closedIf(c.dispatcher.unrecordedOutcomeCount >= maxUnrecordedAttempts)
 }
 
 const rateLimitCause = "The provider has asked for fewer requests, so the rate limit for the " +
 	"message's "
 
 // describeRate completes a cause that ends in "the message's ".
-func describeRate(_ candidate, e *explanation) {
-	perMinute := int(math.Round(60 * e.wait.RequestsPerSecond))
-	e.cause += fmt.Sprintf("%s allows %d per minute.", e.wait.Scope, perMinute)
-	e.limit = &message.RateLimitHoldDetails{
-		LimitScope: e.wait.Scope.String(), RequestsPerMinute: perMinute,
+func describeRate(_ candidate, h *hold) {
+	perMinute := int(math.Round(60 * h.RequestsPerSecond))
+	h.cause += fmt.Sprintf("%s allows %d per minute.", h.Scope, perMinute)
+	h.limit = &message.RateLimitHoldDetails{
+		LimitScope: h.Scope.String(), RequestsPerMinute: perMinute,
 	}
 }
 
