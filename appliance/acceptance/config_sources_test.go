@@ -96,7 +96,8 @@ func TestInvalidConfigGivesSameErrorInCheckReloadAndStartup(t *testing.T) {
 		"empty admin token":    {fmt.Sprintf("http:\n  admin_token_file: %q\n", writeFile("empty", "\n")), "forebay.yaml:4: http.admin_token_file: " + filepath.Join(dir, "empty") + " is empty"},
 		"missing secret":       {fmt.Sprintf("http:\n  admin_token_file: %q\n", filepath.Join(dir, "none")), "does not exist; create it"},
 		"missing database CA":  {"database:\n  url: postgres://u@h/d?sslmode=verify-full&sslrootcert=/none.pem\n", "forebay.yaml:4: database.url: "},
-		"invalid cluster CA":   {fmt.Sprintf("cluster:\n  listen: 127.0.0.1:0\n  tls_cert_file: %q\n  tls_key_file: %q\n  tls_ca_file: %q\n", cert, key, key), "forebay.yaml:5: cluster.tls_cert_file: load cluster CA file: " + key + " contains no certificate"},
+		"embedded cluster":     {"cluster:\n  listen: 127.0.0.1:0\n", "forebay.yaml:4: cluster.listen: a cluster needs PostgreSQL"},
+		"invalid cluster CA":   {fmt.Sprintf("cluster:\n  listen: 127.0.0.1:0\n  tls_cert_file: %q\n  tls_key_file: %q\n  tls_ca_file: %q\ndatabase: {url: 'postgres://db/forebay'}\n", cert, key, key), "forebay.yaml:5: cluster.tls_cert_file: load cluster CA file: " + key + " contains no certificate"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			runOnVirtualTime(t, func(t *testing.T) {
