@@ -110,6 +110,13 @@ func wantNodeAcceptsMessage(t *testing.T, n *appliancetest.Node) {
 func TestClusterMessageLookupWorksOnAnyNode(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
+		forceDatabaseBreaker := func(mode string) {
+			for _, n := range c.Nodes {
+				_, err := n.Admin.ForceBreaker(t.Context(), "database", mode)
+				must(t, "force the database's breaker", err)
+			}
+		}
+		forceDatabaseBreaker("open") // keeps the messages in the WALs
 		ids := map[uint16]string{}
 		for nodeID, n := range c.Nodes {
 			status, a := n.Submit(`{"channel":"archive","body":"from anywhere"}`)
@@ -131,7 +138,8 @@ func TestClusterMessageLookupWorksOnAnyNode(t *testing.T) {
 				}
 			}
 		}
-		wantEverywhere("immediately")
+		wantEverywhere("in the WAL")
+		forceDatabaseBreaker("auto")
 		for _, n := range c.Nodes {
 			appliancetest.WaitUntilDrained(t, n.Admin)
 		}
