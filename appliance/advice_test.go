@@ -83,6 +83,7 @@ var testsBySuggestedCommand = map[string]map[string]string{
 		"restore FILE --component store":    "TestSuggestedCommandsRepairCorruptDataDir",
 	},
 	"sink/postgres": {"database adopt": "TestDatabaseOfAnotherClusterIsUnusedUntilAdopted",
+		"cluster remove NODE":               "TestUpgradedNodeWaitsForMoveOfAnotherMember",
 		"restore --component store --empty": "TestSecondMoveToPostgresKeepsOneOfTheStores"},
 	"wal/compat": {"upgrade finalize": "TestReplayOfOldSnapshotAndFinalizeEntry"},
 	"wal":        {"restore FILE --component wal": "TestDataDirLossIsDetectedAndRecoverable", "wal salvage": "TestSuggestedCommandsRepairCorruptDataDir"},

@@ -220,6 +220,11 @@ func TestClusterAddIsRefusedUntilStoreHasMoved(t *testing.T) {
 
 // The row stands for a move that node 2 began with release 0.3.0.
 func TestUpgradedNodeWaitsForMoveOfAnotherMember(t *testing.T) {
+	t.Run("finished", func(t *testing.T) { testWaitForMoveOfAnotherMember(t, false) })
+	t.Run("lost", func(t *testing.T) { testWaitForMoveOfAnotherMember(t, true) })
+}
+
+func testWaitForMoveOfAnotherMember(t *testing.T, isLost bool) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()))
@@ -234,7 +239,12 @@ func TestUpgradedNodeWaitsForMoveOfAnotherMember(t *testing.T) {
 		if s.Store.Up || !strings.Contains(fmt.Sprint(s.Store), "unfinished on the nodes [2]") {
 			t.Fatalf("got the store %+v, want it to wait for node 2", s.Store)
 		}
-		pg.ExecSQL(fmt.Sprintf("UPDATE imports SET stage = %d", moveStageVerified))
+		if isLost {
+			_, err = n.Admin.RemoveMember(t.Context(), "2")
+			must(t, "remove the member", err)
+		} else {
+			pg.ExecSQL(fmt.Sprintf("UPDATE imports SET stage = %d", moveStageVerified))
+		}
 		n.WaitForStore()
 	})
 }

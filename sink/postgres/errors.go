@@ -176,8 +176,8 @@ func remedyFor(err error) string {
 		_, text := lookupSQLState(pgErr.Code)
 		return text
 	case errors.Is(err, errClusterIsMoving):
-		return "let release 0.3.0 finish the move on those nodes, or run `forebay cluster remove` " +
-			"for one that is lost"
+		return "let release 0.3.0 finish the move on those nodes, or run " +
+			"`forebay cluster remove NODE` for one that is lost"
 	case errors.Is(err, errIndexBuildInProgress):
 		return "wait: pg_stat_progress_create_index shows the progress"
 	case errors.Is(err, fence.ErrEpochUnconfirmed):
