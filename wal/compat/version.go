@@ -14,6 +14,7 @@ type Version int
 const (
 	V1 = 1 // release 0.1.0
 	V2 = 2 // release 0.3.0
+	V3 = 3 // release 0.4.0
 )
 
 // Supported returns the versions at which this binary can run.
