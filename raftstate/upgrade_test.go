@@ -378,16 +378,16 @@ func TestNextReleaseCompletesInterruptedFinalization(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		c.install(compat.Range{Oldest: 2, Newest: 2}, 1, 2, 3)
+		c.install(thirdRelease, 1, 2, 3)
 		if _, err := c.nodes[1].Database.Claim(t.Context(), fence.OwnershipClaim{
 			ConnectedDatabase: fence.ConnectedDatabase{ID: "db"}, LeaseMillis: 1}); err != nil {
 			t.Errorf("a command of version 2: %v", err)
 		}
-		if s := c.nodes[1].Status(); s.FormatVersion != 1 || s.FinalizableVersion != 2 {
+		if s := c.nodes[1].Status(); s.FormatVersion != 1 || s.FinalizableVersion != 3 {
 			t.Errorf("got %+v, want an upgrade that can be finalized", s)
 		}
 		c.mustFinalize(1)
-		c.wantFormat(2, 1, 2, 3)
+		c.wantFormat(3, 1, 2, 3)
 	})
 }
 

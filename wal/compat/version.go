@@ -18,7 +18,7 @@ const (
 )
 
 // Supported returns the versions at which this binary can run.
-func Supported() Range { return Range{Oldest: V2, Newest: V2} }
+func Supported() Range { return Range{Oldest: V2, Newest: V3} }
 
 // ErrIncompatible is wrapped by every error that reports intact data, or another node, whose format
 // version this binary does not support.
