@@ -26,7 +26,7 @@ import (
 	"forebay/httpapi/wire"
 	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
-	"forebay/wal/compat"
+	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -380,7 +380,7 @@ func (fakeProviders) Remove(context.Context, message.AccountID, string) error { 
 func testConfig(wal WAL) Config {
 	return Config{WAL: wal, Messages: &fakeMessageService{}, Keys: fakeKeyService{map[string]string{}}, Limiter: unlimitedLimiter{}, Registerer: prometheus.NewRegistry(), Logger: slog.New(slog.DiscardHandler),
 		Health:    fakeHealth{},
-		Format:    compat.NewTracker(compat.Supported()),
+		Format:    sinktest.NewestFormat(),
 		Audit:     func(AuditEntry) {},
 		Portal:    fakePortal{},
 		Streams:   NewStreamHub(),

@@ -50,7 +50,7 @@ func embeddedStoreOpener(t *testing.T) storeOpener {
 	return func(hooks sink.StoreHooks) sinktest.QueueStore {
 		if store == nil {
 			var err error
-			if store, err = embedded.Open(embedded.Config{Dir: t.TempDir(), Node: 7, Hooks: hooks, Settings: sink.Settings{IdempotencyTTL: time.Hour}}); err != nil {
+			if store, err = embedded.Open(embedded.Config{Dir: t.TempDir(), Node: 7, Hooks: hooks, Format: sinktest.NewestFormat(), Settings: sink.Settings{IdempotencyTTL: time.Hour}}); err != nil {
 				t.Fatal(err)
 			}
 			sinktest.StartStore(t, store)
@@ -64,7 +64,7 @@ func embeddedStoreOpener(t *testing.T) storeOpener {
 func postgresOpener(t *testing.T) storeOpener {
 	url := sinktest.StartPostgres(t).URL()
 	return func(hooks sink.StoreHooks) sinktest.QueueStore {
-		store, err := postgres.New(postgres.Config{URL: url, Node: 7, Hooks: hooks, Network: sinktest.Network(t), Settings: sink.Settings{MaxPoolSize: 8,
+		store, err := postgres.New(postgres.Config{URL: url, Node: 7, Hooks: hooks, Format: sinktest.NewestFormat(), Network: sinktest.Network(t), Settings: sink.Settings{MaxPoolSize: 8,
 			ConnectionTimeout: time.Minute, Retention: 90 * 24 * time.Hour, IdempotencyTTL: time.Hour, AttemptTimeout: time.Minute}})
 		if err != nil {
 			t.Fatal(err)

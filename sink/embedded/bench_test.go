@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -46,7 +47,7 @@ func BenchmarkInsert(b *testing.B) {
 		batches := makeBatches(50, 1000, body)
 		run := func(name string, insert func(*Store, []message.Record) error) {
 			b.Run(fmt.Sprintf("body=%d/by=%s", body, name), func(b *testing.B) {
-				s, err := Open(Config{Dir: b.TempDir()})
+				s, err := Open(Config{Dir: b.TempDir(), Format: sinktest.NewestFormat()})
 				if err != nil {
 					b.Fatal(err)
 				}

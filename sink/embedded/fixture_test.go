@@ -17,6 +17,7 @@ import (
 	"github.com/dgraph-io/badger/v4"
 
 	"forebay/sink"
+	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -60,6 +61,7 @@ func newFixture(t testing.TB, configure func(*Config)) *fixture {
 		return f.freeBytes, nil
 	}
 	f.cfg.MemTableSize = 2 << 20 // most of the cost of opening a store is allocating its memtable
+	f.cfg.Format = sinktest.NewestFormat()
 	if configure != nil {
 		configure(&f.cfg)
 	}

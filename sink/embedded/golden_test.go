@@ -21,6 +21,7 @@ func TestGoldenFormat(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		golden.Check(t, compat.V1, func(g *golden.File) {
 			f := newFixture(t, func(c *Config) {
+				c.Format = sinktest.UnfinalizedFormat()
 				c.Hooks.Router = sinktest.Router{DestinationOf: func(*message.Message) string { return "endpoint" }}
 			})
 			writeEveryKindOfKey(t, f)
@@ -36,7 +37,7 @@ func TestGoldenFormat(t *testing.T) {
 			}
 		})
 		golden.Check(t, compat.V2, func(g *golden.File) {
-			f := newFixture(t, func(c *Config) { c.Format = sinktest.NewestFormat() })
+			f := newFixture(t, func(c *Config) { c.Format = sinktest.UnfinalizedFormat() })
 			writeSMSAndStop(f)
 			f.updateBadgerDirectly(func(txn *badger.Txn) error { return describeEntries(g, txn) })
 		})

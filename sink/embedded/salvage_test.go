@@ -9,7 +9,6 @@ import (
 	"testing/synctest"
 
 	"forebay/appliance/testenv"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -61,7 +60,7 @@ func TestSalvageRecoversMostMessages(t *testing.T) {
 
 func TestStopAndStartWorkAfterSalvage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFixture(t, func(c *Config) { c.Format = sinktest.NewestFormat() })
+		f := newFixture(t, nil)
 		writeSMSAndStop(f)
 		salvaged := &fixture{t: t, cfg: f.cfg, log: f.log}
 		salvaged.cfg.Dir = filepath.Join(t.TempDir(), "store")

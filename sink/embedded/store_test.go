@@ -51,7 +51,8 @@ func TestStoreConformance(t *testing.T) {
 func TestQueueConformance(t *testing.T) {
 	t.Parallel()
 	sinktest.RunQueueSuite(t, func(t *testing.T, hooks sink.StoreHooks) sinktest.QueueStore {
-		s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{IdempotencyTTL: time.Minute}, Node: 7, Hooks: hooks})
+		s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{IdempotencyTTL: time.Minute}, Node: 7, Hooks: hooks,
+			Format: sinktest.NewestFormat()})
 		if err != nil {
 			t.Fatal(err)
 		}

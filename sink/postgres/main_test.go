@@ -64,7 +64,7 @@ type fixture struct {
 
 // testConfig returns a Config with a small pool.
 func testConfig(url string) Config {
-	return Config{URL: url, Settings: sink.Settings{MaxPoolSize: 8, MinPoolSize: 1, ConnectionTimeout: 30 * time.Second,
+	return Config{URL: url, Format: sinktest.NewestFormat(), Settings: sink.Settings{MaxPoolSize: 8, MinPoolSize: 1, ConnectionTimeout: 30 * time.Second,
 		SlowQueryThreshold: 200 * time.Millisecond, Retention: 90 * 24 * time.Hour, IdempotencyTTL: 24 * time.Hour, AttemptTimeout: time.Minute}}
 }
 

@@ -14,7 +14,6 @@ import (
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/sinktest"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -198,25 +197,21 @@ const expandEveryTableSQL = `DO $$ DECLARE t regclass; BEGIN
 // TestStoreWorksOnExpandedSchema checks that this release can run on the schema of the next one.
 func TestStoreWorksOnExpandedSchema(t *testing.T) {
 	pg := sinktest.StartPostgres(t, sinktest.WithSetting("autovacuum", "off"))
-	open := func(t *testing.T, hooks sink.StoreHooks, format *compat.Tracker) sinktest.QueueStore {
+	open := func(t *testing.T, hooks sink.StoreHooks) sinktest.QueueStore {
 		url := pg.ShareWithSimulation(t).NewDatabase()
 		next := newRelease(t, url, nextRelease, migrationText(thisVersion, expandEveryTableSQL))
 		mustSucceed(t, next.migrate(t.Context(), connect(t, url), len(next.schema)))
 		s := newStore(t, url, &logBuffer{}, func(c *Config) {
-			c.Node, c.Hooks, c.Format = 7, hooks, format
+			c.Node, c.Hooks = 7, hooks
 		})
 		s.searchTimeout = -1 // as in testStoreSuite
 		return s
 	}
 	t.Run("suite", func(t *testing.T) {
-		sinktest.RunStoreSuite(t, func(t *testing.T, hooks sink.StoreHooks) sinktest.QueueStore {
-			return open(t, hooks, sinktest.NewestFormat())
-		})
+		sinktest.RunStoreSuite(t, open)
 	})
 	t.Run("queue", func(t *testing.T) {
-		sinktest.RunQueueSuite(t, func(t *testing.T, hooks sink.StoreHooks) sinktest.QueueStore {
-			return open(t, hooks, nil)
-		}, func(s *message.State) { s.Error.Message = "nul \x00" })
+		sinktest.RunQueueSuite(t, open, func(s *message.State) { s.Error.Message = "nul \x00" })
 	})
 	// The connection has cached the descriptions of statements and the plans of the procedure.
 	t.Run("open connection", func(t *testing.T) {
