@@ -146,7 +146,8 @@ func TestReleaseFixturesAreUnchanged(t *testing.T) {
 	}
 }
 
-// The current source starts on the data directory and on the backup that each release wrote.
+// The current source starts on the data directory and on the backup that each release wrote. The
+// upgrade is finalized at the end or, in the case "finalized", while the messages still wait.
 //
 // The virtual clock, which PostgreSQL shares, starts a minute after the fixtures were written. The
 // result therefore does not depend on the machine's date, although messages and keys expire.
@@ -154,7 +155,7 @@ func TestReleaseFixturesAreReadAndDelivered(t *testing.T) {
 	t.Parallel()
 	for _, version := range fixtureReleases(t) {
 		for _, store := range fixtureStores {
-			for _, source := range []string{"data", "backup"} {
+			for _, source := range []string{"data", "finalized", "backup"} {
 				t.Run(version+"/"+store+"/"+source, func(t *testing.T) {
 					t.Parallel()
 					prefix := filepath.Join(releasesDir, version, store)
@@ -165,7 +166,7 @@ func TestReleaseFixturesAreReadAndDelivered(t *testing.T) {
 					dir := extractFixture(t, prefix+".tar.zst")
 					raiseFixtureFormat(t, dir)
 					sim.RunAt(t, m.WrittenAt.Add(time.Minute), func(t *testing.T) {
-						checkFixture(t, &m, dir, store == "postgres", source == "backup")
+						checkFixture(t, &m, dir, store == "postgres", source)
 					})
 				})
 			}
@@ -217,7 +218,8 @@ func raiseFixtureFormat(t *testing.T, dir string) {
 	must(t, "write the backup", errors.Join(z.Close(), os.WriteFile(backup, relabeled.Bytes(), 0o600)))
 }
 
-func checkFixture(t *testing.T, m *fixtureManifest, dir string, usesPostgres, fromBackup bool) {
+func checkFixture(t *testing.T, m *fixtureManifest, dir string, usesPostgres bool, source string) {
+	fromBackup := source == "backup"
 	webhooks := slices.DeleteFunc(m.Webhooks, func(w fixtureWebhook) bool {
 		return fromBackup && w.AfterBackup
 	})
@@ -246,6 +248,9 @@ func checkFixture(t *testing.T, m *fixtureManifest, dir string, usesPostgres, fr
 	}
 	n := appliancetest.StartFromFile(t, file, nil)
 	n.APIKey = m.APIKey
+	if source == "finalized" {
+		finalizeUpgrade(t, n)
+	}
 	appliancetest.WaitUntilDrained(t, n.Admin)
 
 	for _, r := range m.Requests {
@@ -273,7 +278,11 @@ func checkFixture(t *testing.T, m *fixtureManifest, dir string, usesPostgres, fr
 	n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "new"}), "stored")
 	appliancetest.WaitUntilDrained(t, n.Admin)
 	appliancetest.CheckNoMessagesMissing(t, n.Admin)
+	finalizeUpgrade(t, n)
+}
 
+func finalizeUpgrade(t *testing.T, n *appliancetest.Node) {
+	t.Helper()
 	result, err := admin.Call[cluster.FinalizeUpgradeResponse](t.Context(), n.Admin.Client,
 		"POST /upgrade/finalize?confirm=true", nil)
 	if want := compat.Supported().Newest; err != nil || result.FormatVersion != want {

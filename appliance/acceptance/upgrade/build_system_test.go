@@ -55,7 +55,7 @@ func lastRelease(t *testing.T) *build {
 	return describeBuild(t, "the last release", path)
 }
 
-// release030 is the release that bridges format versions 1 and 2.
+// release030 supports the format versions 1 and 2.
 func release030(t *testing.T) *build {
 	t.Helper()
 	path, err := outputOf("../../../packaging/scripts/build-last-release.sh", "binary", "0.3.0")

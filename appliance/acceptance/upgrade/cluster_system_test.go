@@ -196,6 +196,24 @@ func (c *cluster) start(nodes ...*node) {
 	})
 }
 
+func (c *cluster) stopAll() {
+	c.t.Helper()
+	for _, n := range c.nodes {
+		n.stop()
+	}
+}
+
+// replaceAll stops all nodes, and starts them with the build b.
+func (c *cluster) replaceAll(b *build) {
+	c.t.Helper()
+	c.stopAll()
+	for _, n := range c.nodes {
+		n.install(b)
+	}
+	c.start(c.nodes...)
+	c.waitForStore()
+}
+
 // kill sends SIGKILL to the given nodes at the same time.
 func (c *cluster) kill(nodes ...*node) {
 	for _, n := range nodes {

@@ -37,12 +37,7 @@ func TestNewFieldsNeedFinalization(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			c := startCluster(t, older, test.size)
-			for _, n := range c.nodes {
-				n.stop()
-				n.install(newer)
-			}
-			c.start(c.nodes...)
-			c.waitForStore()
+			c.replaceAll(newer)
 			c.checkRequestsNeedFinalization()
 
 			n := c.nodes[0]

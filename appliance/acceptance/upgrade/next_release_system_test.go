@@ -16,6 +16,7 @@ import (
 	"forebay/appliance/monitor"
 	"forebay/appliance/testenv"
 	"forebay/sink/sinktest"
+	"forebay/wal/compat"
 )
 
 // incompatible is part of every error about an unsupported format version.
@@ -110,41 +111,54 @@ func TestOnlyBackupsUndoFinalization(t *testing.T) {
 	t.Parallel()
 	older, newer := currentSource(t), nextRelease(t)
 	forEachDeployment(t, older, func(w *workload) {
-		restore := w.backUp()
-		nodes := w.shuffledNodes()
-		w.step("upgrade and finalize", func() {
-			for i, n := range nodes {
-				isLastMember := i == 2
-				if isLastMember {
-					nodes[0].checkCannotFinalize(n, "is too old")
-					n.checkCannotFinalize(n, "is too old")
-				}
-				n.stop()
-				if isLastMember {
-					nodes[0].checkCannotFinalize(n, "is unreachable")
-				}
-				n.install(newer)
-				w.start(n)
+		b := w.backUp()
+		w.checkFinalizationIsOneWay(newer, w.waitForNewFormats)
+		if w.pg != nil { // the schema is contracted, so the database must be restored first
+			for n, file := range b.files {
+				n.install(older)
+				n.mustFail(incompatible, "restore", "--yes", file)
 			}
-			w.waitForFormat(older.Formats.Newest)
-			w.change("upgrade", "finalize", "--yes")
-			w.waitForFormat(newer.Formats.Newest)
-			w.waitForStore()
-			w.exercise()
-		})
-		w.waitForNewFormats()
-
-		nodes[0].checkDataRejects(older)
-		if w.pg != nil {
-			w.checkClusterRejectsEmptyNode(nodes[0], nodes[1])
 		}
-		nodes[0].install(newer)
-		w.start(nodes[0])
-		w.waitForStore()
-		w.step("continue with "+newer.name, w.exercise)
-		w.stopAndAudit()
-		restore()
+		w.restore(b, older)
 	})
+}
+
+// checkFinalizationIsOneWay upgrades and finalizes, which must need every member. It then calls
+// useNewFormats, and checks that the older release is rejected. It leaves the nodes stopped.
+func (w *workload) checkFinalizationIsOneWay(newer *build, useNewFormats func()) {
+	w.t.Helper()
+	older, nodes := w.nodes[0].build, w.shuffledNodes()
+	w.step("upgrade and finalize", func() {
+		for i, n := range nodes {
+			isLastMember := i == 2
+			if isLastMember {
+				nodes[0].checkCannotFinalize(n, "is too old")
+				n.checkCannotFinalize(n, "is too old")
+			}
+			n.stop()
+			if isLastMember {
+				nodes[0].checkCannotFinalize(n, "is unreachable")
+			}
+			n.install(newer)
+			w.start(n)
+		}
+		w.waitForFormat(older.Formats.Newest)
+		w.change("upgrade", "finalize", "--yes")
+		w.waitForFormat(newer.Formats.Newest)
+		w.waitForStore()
+		w.exercise()
+	})
+	useNewFormats()
+
+	nodes[0].checkDataRejects(older)
+	if w.pg != nil {
+		w.checkClusterRejectsEmptyNode(nodes[0], nodes[1])
+	}
+	nodes[0].install(newer)
+	w.start(nodes[0])
+	w.waitForStore()
+	w.step("continue with "+newer.name, w.exercise)
+	w.stopAndAudit()
 }
 
 // checkCannotFinalize checks that n rejects a finalization and names the member that prevents it.
@@ -206,50 +220,60 @@ func (w *workload) checkClusterRejectsEmptyNode(joiner, member *node) {
 	must(w.t, "move the data directory back", os.Rename(kept, joiner.DataDir))
 }
 
-// backUp backs up all nodes and then the database. The returned function needs stopped nodes. It
-// reinstalls the build that made the backups, restores them, and checks that the cluster has the
-// accounts and the waiting deliveries from the time of the backups.
-func (w *workload) backUp() (restore func()) {
+// backup holds the backups of a cluster, and what the cluster had promised when they were made.
+type backup struct {
+	files    map[*node]string
+	database *sinktest.Postgres // nil with the embedded store
+	format   compat.Version
+
+	tenants       []tenant
+	waitingEvents []string
+	acknowledged  map[string]string
+}
+
+// backUp backs up all nodes and then the database.
+func (w *workload) backUp() backup {
 	w.t.Helper()
-	b, files := w.nodes[0].build, map[*node]string{}
+	b := backup{files: map[*node]string{}, format: w.nodes[0].formatOnDisk(),
+		tenants: slices.Clone(w.tenants), waitingEvents: slices.Clone(w.waitingEvents),
+		acknowledged: w.ledger.AckedRefsByID()}
 	for _, n := range w.nodes {
-		files[n] = filepath.Join(w.t.TempDir(), "backup")
-		n.mustRun("backup", files[n])
+		b.files[n] = filepath.Join(w.t.TempDir(), "backup")
+		n.mustRun("backup", b.files[n])
 	}
-	var database *sinktest.Postgres
 	if w.pg != nil {
-		database = w.pg.Backup()
+		b.database = w.pg.Backup()
 	}
-	tenants, waitingEvents := slices.Clone(w.tenants), slices.Clone(w.waitingEvents)
-	acknowledged := w.ledger.AckedRefsByID()
-	return func() {
-		w.t.Helper()
-		w.tenants, w.waitingEvents = tenants, waitingEvents
-		if database != nil {
-			database.Start()
+	return b
+}
+
+// restore needs stopped nodes. It installs a release and restores b with it. The cluster must then
+// have the format version, the accounts and the waiting deliveries from the time of the backups.
+func (w *workload) restore(b backup, release *build) {
+	w.t.Helper()
+	w.tenants, w.waitingEvents, w.pg = b.tenants, b.waitingEvents, b.database
+	if w.pg != nil {
+		w.pg.Start()
+	}
+	for _, n := range w.nodes {
+		n.install(release)
+		if w.pg != nil {
+			n.SetEnv("FOREBAY_DATABASE_URL=" + w.pg.URL())
 		}
+		n.mustRun("restore", "--yes", b.files[n])
+	}
+	w.start(w.nodes...)
+	w.waitForFormat(b.format)
+	w.waitForStore()
+	w.change("message", "release", "--yes")
+	w.step("continue with "+release.name, func() {
 		for _, n := range w.nodes {
-			n.install(b)
-			if database != nil {
-				n.mustFail(incompatible, "restore", "--yes", files[n]) // the schema is contracted
-				n.SetEnv("FOREBAY_DATABASE_URL=" + database.URL())
-			}
-			n.mustRun("restore", "--yes", files[n])
+			w.checkTenants(n)
 		}
-		w.pg = database
-		w.start(w.nodes...)
-		w.waitForFormat(b.Formats.Newest)
-		w.waitForStore()
-		w.change("message", "release", "--yes")
-		w.step("continue with "+b.name, func() {
-			for _, n := range w.nodes {
-				w.checkTenants(n)
-			}
-		})
-		w.deliverWaitingEvents()
-		must(w.t, "look up the messages from before the backups",
-			w.ledger.CheckMessageLookups(w.target(w.nodes[0], "live"), acknowledged, ""))
-	}
+	})
+	w.deliverWaitingEvents()
+	must(w.t, "look up the messages from before the backups",
+		w.ledger.CheckMessageLookups(w.target(w.nodes[0], "live"), b.acknowledged, ""))
 }
 
 // newEncodings holds a text from each encoding that the simulated release introduces: of a WAL

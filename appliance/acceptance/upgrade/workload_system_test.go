@@ -418,9 +418,7 @@ func (w *workload) stopAndAudit() {
 	for _, n := range w.nodes {
 		n.mustRun("verify")
 	}
-	for _, n := range w.nodes {
-		n.stop()
-	}
+	w.stopAll()
 	var rows []appliancetest.Row
 	if w.pg != nil {
 		rows = appliancetest.PostgresRows(w.t, w.pg.URL())
