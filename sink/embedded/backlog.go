@@ -35,9 +35,10 @@ func (s *Store) Backlog(ctx context.Context) (backlogs []sink.Backlog, sampled b
 			group.ReadyCount++
 			group.recordWaiting(idFromKey(item.Key()))
 		}
-		deferredPrefix := []byte{keyPrefixDeferredDelivery}
-		for key, subqueue := range s.scanVerifiedValues(ctx, snap.txn, deferredPrefix, nil) {
-			c.countDeferred(subqueueFromDeliveryKey(subqueue), idFromKey(key))
+		for _, kind := range []byte{keyPrefixDeferredByGroup, keyPrefixDeferredDelivery} {
+			for key, subqueue := range s.scanVerifiedValues(ctx, snap.txn, []byte{kind}, nil) {
+				c.countDeferred(subqueueFromDeliveryKey(subqueue), key)
+			}
 		}
 		for _, group := range c.groups {
 			group.Queue, group.OwnerNode, group.CreatorNode = localQueue, s.cfg.Node, s.cfg.Node
@@ -61,19 +62,26 @@ func (c *backlogCounter) groupFor(subqueue sink.Subqueue) *backlogGroup {
 	return group
 }
 
-// countDeferred counts a deferred delivery. A delivery without attempts is usually scheduled, but a
-// recipient's rate limit can also defer it briefly. Deferred deliveries are counted in order of due
-// time, so the ones beyond maxBacklogMessageReads are assumed to be scheduled.
-func (c *backlogCounter) countDeferred(subqueue sink.Subqueue, id message.ID) {
+func (c *backlogCounter) countDeferred(subqueue sink.Subqueue, key []byte) {
 	group := c.groupFor(subqueue)
 	group.DeferredCount++
-	if !subqueue.IsRetry {
-		if r, ok := c.readEnvelope(id); !ok || r.Status == message.Scheduled {
-			group.ScheduledCount++
-			return
-		}
+	if !subqueue.IsRetry && c.isScheduled(key) {
+		group.ScheduledCount++
+	} else {
+		group.recordWaiting(idFromKey(key))
 	}
-	group.recordWaiting(id)
+}
+
+// isScheduled takes the key of a deferred delivery without attempts. Such a delivery is usually
+// scheduled, but a recipient's rate limit can also defer it briefly. A key of format version 2 does
+// not tell which. Those keys are counted in order of due time, so the ones beyond
+// maxBacklogMessageReads are assumed to be scheduled.
+func (c *backlogCounter) isScheduled(key []byte) bool {
+	if key[0] == keyPrefixDeferredByGroup {
+		return key[len(key)-positionLen-1] == scheduledGroup
+	}
+	r, ok := c.readEnvelope(idFromKey(key))
+	return !ok || r.Status == message.Scheduled
 }
 
 func (c *backlogCounter) firstDueAt(id message.ID) time.Time {

@@ -44,11 +44,12 @@ type database struct {
 	// to a message that cannot be found.
 	tablesVerified atomic.Bool
 
-	// writeLock is held by the single writer, and guards checkpoint and highestID.
+	// writeLock is held by the single writer, and guards the fields up to expiry.
 	writeLock  chan struct{}
 	checkpoint Checkpoint // the checkpoint that the next transaction will write
 	// highestID holds, for each priority, an upper bound on the IDs of the inserted messages.
-	highestID [message.NumPriorities]message.ID
+	highestID        [message.NumPriorities]message.ID
+	deferred, expiry timeIndex
 
 	// committedBytes is the estimated size of all transactions since the store was opened.
 	committedBytes atomic.Int64

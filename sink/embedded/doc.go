@@ -14,6 +14,7 @@
 //	writer.go       the write lock, transactions, state changes and their side effects
 //	insert.go       inserts from the WAL, idempotency keys
 //	queue.go        the delivery queue
+//	time_index.go   finding the deliveries that are due or have expired
 //	backlog.go      counting the deliveries
 //	pending.go      reading the deliveries of one account or destination
 //	interruption.go which deliveries may have been sent without a record
@@ -40,8 +41,9 @@
 //	g resend_of hash(to) id         → empty; only for resends
 //	q subqueue id                   → empty; only for ready deliveries
 //	d subqueue id                   → empty; only for deferred deliveries
-//	t due id                        → q subqueue; only for deferred deliveries
-//	o expires id                    → empty; only for deliveries that expire
+//	T group due id                  → q subqueue; only for deferred deliveries
+//	O group expires id              → empty; only for deliveries that expire
+//	t due id, o expires id          → as T and O, if last written before format version 3
 //	w sent_at id                    → empty; only for messages that await a delivery report
 //	e channel hash(provider_id) at status
 //	                                → a report that arrived before its provider ID was recorded
@@ -59,7 +61,8 @@
 //	z number                        → expired padding that fills a memtable; see flushMemTable
 //
 // A delivery is the queue entry of a message that still has to be sent. A subqueue is a queue of
-// deliveries, encoded as: priority · account · 0 · destination · 0 · retry flag (1 byte).
+// deliveries, encoded as: priority · account · 0 · destination · 0 · retry flag (1 byte). A group is
+// encoded as: priority · account · 0 · kind (1 byte; see retryGroup).
 //
 // An ID is 16 bytes and sorts by time; last and first are the IDs that bound a block. In c, a, u,
 // s, h, F and R keys, the account is prefixed with its length. due and expires are
@@ -72,6 +75,7 @@
 //	mutable:  length of state (varint) · encoded state; and if the message has a delivery:
 //	          length of destination (varint) · destination
 //	          · due time, or 0 if ready (varint) · expiry time (varint)
+//	          · 1 if those times are indexed under T and O (varint), or nothing
 //
 // # Why messages are stored in blocks
 //
@@ -118,7 +122,7 @@
 // any moment. Large messages therefore need a memory limit of 512 MiB or more.
 //
 // Tombstones remain until a compaction removes them. After a million deliveries, up to about
-// 200,000 tombstones were left in one index, and ScanSubqueues and ListExpired took up to 0.3 s
-// to skip them on a busy machine. Both methods run twice a minute. MarkDueDeliveriesReady, which is
-// called whenever a delivery is due, avoids that cost by resuming where its previous call started.
+// 200,000 tombstones were left in one index, and ScanSubqueues took up to 0.3 s to skip them on a
+// busy machine. It runs twice a minute. MarkDueDeliveriesReady and ListExpired, which run far more
+// often, avoid that cost; see timeIndex.
 package embedded

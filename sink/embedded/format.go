@@ -49,6 +49,10 @@ const (
 
 	keyPrefixDeferredBySubqueue = 'd'
 
+	// From format version 3 on, the indexes 'T' and 'O' replace 't' and 'o'; see record.isGrouped.
+	keyPrefixDeferredByGroup = 'T'
+	keyPrefixExpiryByGroup   = 'O'
+
 	// The indexes 'h' and 'k' lack the data that was stored at format version 1.
 	keyPrefixSenderIndex = 'h'
 	keyPrefixStopIndex   = 'k'
@@ -198,7 +202,11 @@ func appendNameHash(key []byte, name string) []byte {
 }
 
 func timeIndexKey(kind byte, at message.NodeInstant, id message.ID) []byte {
-	return append(binary.BigEndian.AppendUint64([]byte{kind}, uint64(max(at, 0))), id[:]...)
+	return appendPosition([]byte{kind}, at, id)
+}
+
+func appendPosition(prefix []byte, at message.NodeInstant, id message.ID) []byte {
+	return append(binary.BigEndian.AppendUint64(prefix, uint64(max(at, 0))), id[:]...)
 }
 
 func idFromKey(key []byte) message.ID { return message.ID(key[len(key)-idLen:]) }
@@ -236,6 +244,9 @@ type record struct {
 	message.Record
 	dueAt     message.NodeInstant // when the next attempt is due; 0 if it can be made now
 	expiresAt message.NodeInstant // when the message expires if it is still unsent
+	// isGrouped means that dueAt and expiresAt are in the indexes of format version 3. A delivery
+	// from before the upgrade moves there at its next change.
+	isGrouped bool
 	// newDestination, if not empty, replaces Destination the next time that writer.setState is
 	// called for this record.
 	newDestination string
@@ -275,7 +286,11 @@ func appendMutableState(dst []byte, r *record) []byte {
 	}
 	dst = insertLength(append(dst, r.Destination...), len(dst))
 	dst = binary.AppendVarint(dst, int64(r.dueAt))
-	return binary.AppendVarint(dst, int64(r.expiresAt))
+	dst = binary.AppendVarint(dst, int64(r.expiresAt))
+	if r.isGrouped {
+		dst = binary.AppendVarint(dst, 1)
+	}
+	return dst
 }
 
 // decodeEnvelope decodes the output of appendRecord, except for the content. The record does not
@@ -320,6 +335,7 @@ func decodeMutableState(r *record, data []byte) (err error) {
 		r.dueAt = message.NodeInstant(dec.readVarint())
 		r.expiresAt = message.NodeInstant(dec.readVarint())
 	}
+	r.isGrouped = len(dec.unreadBytes) > 0 && dec.readVarint() == 1
 	if dec.truncated {
 		return errTruncated
 	}

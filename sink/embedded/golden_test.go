@@ -41,6 +41,14 @@ func TestGoldenFormat(t *testing.T) {
 			writeSMSAndStop(f)
 			f.updateBadgerDirectly(func(txn *badger.Txn) error { return describeEntries(g, txn) })
 		})
+		golden.Check(t, compat.V3, func(g *golden.File) {
+			f := newFixture(t, atFormat(compat.V3))
+			f.schedule("account", 1, time.Hour)
+			deliveries := f.schedule("account", 2, 0)
+			f.deferDelivery(deliveries[0], false, time.Minute)
+			f.deferDelivery(deliveries[1], true, time.Minute)
+			f.updateBadgerDirectly(func(txn *badger.Txn) error { return describeEntries(g, txn) })
+		})
 	})
 }
 

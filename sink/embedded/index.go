@@ -65,13 +65,48 @@ func indexEntries(r *record) (entries []indexEntry) {
 	if r.dueAt == 0 {
 		add(append(subqueue, r.ID[:]...), nil)
 	} else {
-		add(timeIndexKey(keyPrefixDeferredDelivery, r.dueAt, r.ID), subqueue)
+		add(deferredKey(r), subqueue)
 		add(slices.Concat([]byte{keyPrefixDeferredBySubqueue}, subqueue[1:], r.ID[:]), nil)
 	}
 	if r.expiresAt != message.MaxNodeInstant {
-		add(timeIndexKey(keyPrefixDeliveryExpiry, r.expiresAt, r.ID), nil)
+		add(expiryKey(r), nil)
 	}
 	return entries
+}
+
+// The last byte of a group's prefix in a timeIndex. Only the index of deferred deliveries has groups
+// of scheduled messages, which lets Backlog count them without reading them.
+const (
+	firstAttemptGroup = 0
+	retryGroup        = 1
+	scheduledGroup    = 2
+)
+
+func deferredKey(r *record) []byte {
+	if !r.isGrouped {
+		return timeIndexKey(keyPrefixDeferredDelivery, r.dueAt, r.ID)
+	}
+	prefix := groupKeyPrefix(keyPrefixDeferredByGroup, r)
+	if r.Status == message.Scheduled {
+		prefix[len(prefix)-1] = scheduledGroup
+	}
+	return appendPosition(prefix, r.dueAt, r.ID)
+}
+
+func expiryKey(r *record) []byte {
+	if !r.isGrouped {
+		return timeIndexKey(keyPrefixDeliveryExpiry, r.expiresAt, r.ID)
+	}
+	return appendPosition(groupKeyPrefix(keyPrefixExpiryByGroup, r), r.expiresAt, r.ID)
+}
+
+func groupKeyPrefix(kind byte, r *record) []byte {
+	key := accountDeliveriesKeyPrefix(r.Priority, r.Account, 1+positionLen)
+	key[0] = kind
+	if r.HasAttempts() {
+		return append(key, retryGroup)
+	}
+	return append(key, firstAttemptGroup)
 }
 
 // deliverySubqueueKeyPrefix returns the key prefix of the ready-to-send messages in the subqueue f.

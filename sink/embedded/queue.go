@@ -168,19 +168,12 @@ func (s *Store) MarkDueDeliveriesReady(
 	ctx context.Context, limit int,
 ) (readyDeliveries []*sink.Delivery, nextDueIn time.Duration, err error) {
 	err = s.update(ctx, "mark_ready", func(w *writer) error {
-		var dueIDs []message.ID
 		now := s.cfg.Now().Node
-		from := timeIndexKey(
-			keyPrefixDeferredDelivery, message.NodeInstant(s.earliestDueAt.Load()), message.ID{})
-		dueIDs, nextDueIn = listDueMessageIDs(ctx, w.snapshot.txn, from, now, limit)
 		budget := readBudget(sink.MaxBatchBytes)
 		readRecord := func(id message.ID) (record, error) {
 			return w.snapshot.readForSending(w.txn, id, &budget) // w.txn changes with each commit
 		}
-		err := s.forEachIndexedMessage(ctx, dueIDs, readRecord, func(r *record) error {
-			if len(readyDeliveries) == 0 {
-				s.earliestDueAt.Store(int64(r.dueAt))
-			}
+		markReady := func(r *record) error {
 			due := r.Record
 			due.HoldReason, due.NextAttemptAt = "", time.Time{}
 			if due.Status == message.Scheduled {
@@ -192,11 +185,8 @@ func (s *Store) MarkDueDeliveriesReady(
 			err := w.setState(ctx, r, due.State, 0)
 			readyDeliveries = append(readyDeliveries, s.newDelivery(r, now))
 			return err
-		})
-		isCut, err := wasCut(err)
-		if isCut {
-			nextDueIn = 0
 		}
+		nextDueIn, err = w.visitDue(ctx, &s.deferred, now, limit, readRecord, markReady)
 		return err
 	})
 	if err != nil {
@@ -210,19 +200,19 @@ func (s *Store) MarkDueDeliveriesReady(
 func (s *Store) ListExpired(
 	ctx context.Context, limit int,
 ) (deliveries []*sink.Delivery, err error) {
-	now := s.cfg.Now().Node
-	err = s.withSnapshot(ctx, "list_expired", func(snap *snapshot) error {
-		ids, _ := listDueMessageIDs(ctx, snap.txn, []byte{keyPrefixDeliveryExpiry}, now, limit)
-		budget := readBudget(sink.MaxBatchBytes)
-		return s.forEachIndexedMessage(ctx, ids, snap.readEnvelope, func(r *record) error {
+	// Nothing is written, but the index needs the write lock.
+	err = s.update(ctx, "list_expired", func(w *writer) error {
+		now, budget := s.cfg.Now().Node, readBudget(sink.MaxBatchBytes)
+		add := func(r *record) error {
 			err := budget.charge(r)
 			if err == nil {
 				deliveries = append(deliveries, s.newDelivery(r, now))
 			}
 			return err
-		})
+		}
+		_, err := w.visitDue(ctx, &s.expiry, now, limit, w.snapshot.readEnvelope, add)
+		return err
 	})
-	_, err = wasCut(err)
 	return deliveries, err
 }
 

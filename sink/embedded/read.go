@@ -288,20 +288,18 @@ func idsWithPrefix(ctx context.Context, txn *badger.Txn, prefix []byte) (ids []m
 	return ids
 }
 
-// listDueMessageIDs scans a time-ordered index, starting at the given key. It returns the IDs of up
-// to limit messages that are due by the given time. The result untilNextDue is the time until the
-// next entry in the index is due, and is negative if there is no further entry.
+// listDueMessageIDs returns the IDs of up to limit messages in the time-ordered index of the given
+// kind that are due by the given time.
 func listDueMessageIDs(
-	ctx context.Context, txn *badger.Txn, from []byte, now message.NodeInstant, limit int,
-) (ids []message.ID, untilNextDue time.Duration) {
-	for item := range scanPrefix(ctx, txn, from[:1], from) {
-		at := message.NodeInstant(binary.BigEndian.Uint64(item.Key()[1:]))
-		if at > now || len(ids) == limit {
-			return ids, max(at.Sub(now), 0)
+	ctx context.Context, txn *badger.Txn, kind byte, now message.NodeInstant, limit int,
+) (ids []message.ID) {
+	for item := range scanPrefix(ctx, txn, []byte{kind}, nil) {
+		if message.NodeInstant(binary.BigEndian.Uint64(item.Key()[1:])) > now || len(ids) == limit {
+			break
 		}
 		ids = append(ids, idFromKey(item.Key()))
 	}
-	return ids, -1
+	return ids
 }
 
 // Get implements sink.Store. If the message exists but cannot be read, the error wraps

@@ -164,8 +164,7 @@ func (s *Store) FinalizeUnreportedMessages(
 ) (finalized []message.Record, err error) {
 	err = s.update(ctx, "list_unreported", func(w *writer) error {
 		cutoff := message.NodeInstant(t.UnixMilli()) - 1
-		ids, _ := listDueMessageIDs(
-			ctx, w.snapshot.txn, []byte{keyPrefixAwaitingReport}, cutoff, limit)
+		ids := listDueMessageIDs(ctx, w.snapshot.txn, keyPrefixAwaitingReport, cutoff, limit)
 		budget := readBudget(sink.MaxBatchBytes)
 		err := s.forEachIndexedMessage(ctx, ids, w.readEnvelope, func(r *record) error {
 			if err := budget.charge(r); err != nil {

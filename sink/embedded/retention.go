@@ -145,7 +145,7 @@ func (s *Store) eraseExpiredContent(ctx context.Context) error {
 	var ids []message.ID
 	err := s.withSnapshot(ctx, "find_expired_texts", func(snap *snapshot) error {
 		now := message.NodeInstant(s.monotonicNow().UnixMilli())
-		ids, _ = listDueMessageIDs(ctx, snap.txn, []byte{keyPrefixContentExpiry}, now, math.MaxInt)
+		ids = listDueMessageIDs(ctx, snap.txn, keyPrefixContentExpiry, now, math.MaxInt)
 		ids = slices.DeleteFunc(ids, func(id message.ID) bool {
 			r, err := snap.readEnvelope(id)
 			return err == nil && s.hasPendingDeliveries(ctx, snap, &r)

@@ -29,10 +29,6 @@ type Store struct {
 	queueOwnership atomic.Pointer[sink.QueueOwnership]
 	// lastInterruption is nil until Badger is open.
 	lastInterruption atomic.Pointer[interruption]
-	// earliestDueAt is a message.NodeInstant before which no delivery is due.
-	// MarkDueDeliveriesReady starts its scan at that instant, so that the scan skips the Badger
-	// tombstones of earlier deliveries.
-	earliestDueAt atomic.Int64
 	// sequenceScanCursor is the position from which visitSequenceRange can resume scanning
 	// messages.
 	sequenceScanCursor atomic.Pointer[message.SeqPosition]
@@ -64,6 +60,9 @@ func Open(cfg Config) (*Store, error) {
 
 func newStore(cfg Config) *Store {
 	d := &database{cfg: cfg, logger: cfg.Logger, writeLock: make(chan struct{}, 1)}
+	d.deferred.groupedKind = keyPrefixDeferredByGroup
+	d.deferred.ungroupedKind = keyPrefixDeferredDelivery
+	d.expiry.groupedKind, d.expiry.ungroupedKind = keyPrefixExpiryByGroup, keyPrefixDeliveryExpiry
 	emptyPoolStats := func() sink.PoolStats { return sink.PoolStats{} }
 	d.metrics = sink.NewQueryMetrics(cfg.Registerer, cfg.Logger, emptyPoolStats)
 	d.fatalErrorCtx, d.cancelFatalErrorCtx = context.WithCancelCause(context.Background())

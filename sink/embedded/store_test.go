@@ -48,16 +48,29 @@ func TestStoreConformance(t *testing.T) {
 	}, sinktest.WithIdempotencyTTL(time.Minute), sinktest.WithUnstorableRecord(func(r *message.Record) { r.Body = strings.Repeat("é", MaxRecordBytes) }))
 }
 
-func TestQueueConformance(t *testing.T) {
-	t.Parallel()
-	sinktest.RunQueueSuite(t, func(t *testing.T, hooks sink.StoreHooks) sinktest.QueueStore {
+func storeOpenerAt(v compat.Version) func(*testing.T, sink.StoreHooks) sinktest.QueueStore {
+	return func(t *testing.T, hooks sink.StoreHooks) sinktest.QueueStore {
 		s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{IdempotencyTTL: time.Minute}, Node: 7, Hooks: hooks,
-			Format: sinktest.NewestFormat()})
+			Format: compat.NewTracker(compat.Range{Oldest: v, Newest: v})})
 		if err != nil {
 			t.Fatal(err)
 		}
 		return s
-	}, nil)
+	}
+}
+
+func TestQueueConformance(t *testing.T) {
+	for _, v := range []compat.Version{compat.V2, compat.V3} {
+		t.Run(fmt.Sprint("format=", v), func(t *testing.T) {
+			t.Parallel()
+			sinktest.RunQueueSuite(t, storeOpenerAt(v), nil)
+		})
+	}
+}
+
+func TestDueAndExpiredDeliveriesAreShared(t *testing.T) {
+	t.Parallel()
+	sinktest.RunFairnessSuite(t, storeOpenerAt(compat.V3))
 }
 
 // TestInsertsAreDurable checks that inserted messages, with their index entries and idempotency
