@@ -47,7 +47,8 @@ type indexBuild struct {
 }
 
 // nextIndexBuildSQL finds a partition of the table $1, or the table itself if it has no partitions,
-// that lacks a valid index for $2. A build that is in progress comes first.
+// that lacks a valid index for $2. A build that is in progress comes first. An empty table without
+// partitions is left to the final CREATE INDEX, which then takes no time and waits for no reader.
 const nextIndexBuildSQL = `/* next_index_build */ SELECT t.oid::regclass::text,
 		quote_ident(index_name), coalesce(i.indexrelid::regclass::text, ''),
 		EXISTS (SELECT FROM pg_stat_progress_create_index
@@ -59,6 +60,7 @@ const nextIndexBuildSQL = `/* next_index_build */ SELECT t.oid::regclass::text,
 	WHERE t.oid IN (SELECT $1::text::regclass
 			UNION SELECT relid FROM pg_partition_tree($1::regclass))
 		AND t.relkind = 'r' AND i.indisvalid IS NOT TRUE
+		AND (t.relispartition OR pg_relation_size(t.oid) > 0 OR i.indexrelid IS NOT NULL)
 	ORDER BY in_progress DESC, t.relname LIMIT 1`
 
 // nextBuild returns the next build that the index needs, or nil if all builds are complete.
@@ -109,7 +111,7 @@ func (db *database) advanceIndexMigration(ctx context.Context, conn *pgx.Conn, m
 		build, err := x.nextBuild(ctx, conn)
 		switch {
 		case err != nil:
-		case build == nil: // on a table without partitions, the index already exists
+		case build == nil: // on a table without partitions, the index may already exist
 			err = db.commitMigration(ctx, conn, m, fmt.Sprintf(
 				"CREATE INDEX IF NOT EXISTS %s ON %s %s", x.name, x.table, x.definition))
 		case build.InvalidIndex != "":

@@ -133,6 +133,8 @@ func TestIndexBuildResumesAndDoesNotBlockInserts(t *testing.T) {
 		t.Run(table, func(t *testing.T) {
 			pg := sinktest.StartPostgres(t)
 			previous := startThisRelease(t, pg.URL())
+			previous.gen.nodeNumber++
+			previous.insert(t, previous.gen.records(1)...) // an empty table needs no concurrent build
 			endReader := previous.holdTransaction(t, longReaderSQL)
 			pooledURL := pg.StartPgbouncer()(previous.url)
 			var next *fixture

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -47,7 +46,6 @@ type healthMonitor struct {
 	// from Forebay's database role.
 	transactionIDHistory   transactionIDHistory
 	lastTransactionCheckAt time.Time
-	appliedMigrationCount  atomic.Int64 // as of the last health check
 }
 
 // run connects to the database and sets it up. It then monitors and maintains the database until
@@ -176,6 +174,10 @@ func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error
 	err := checkVersionAndEncoding(ctx, conn)
 	// Reject an incompatible schema before anything is written. An empty database needs the first
 	// migration before it can have an owner.
+	var appliedBefore int
+	if err == nil {
+		appliedBefore, err = m.countAppliedMigrations(ctx, conn)
+	}
 	if err == nil {
 		err = m.migrate(ctx, conn, 1)
 	}
@@ -192,6 +194,9 @@ func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error
 	// A migration may have to wait, so it comes after the epoch, for which other nodes are waiting.
 	if err == nil {
 		err = m.migrate(ctx, conn, m.schema.countNeededBy(m.cfg.Format.Supported()))
+	}
+	if err == nil && appliedBefore == 0 { // the indexes of empty tables need no background work
+		err = m.migrate(ctx, conn, m.schema.countAllowedAt(m.cfg.Format.Supported().Oldest))
 	}
 	if err == nil {
 		err = m.runInTransaction(ctx, conn, pgx.ReadCommitted, txTimeout, m.createUpcomingPartitions)
@@ -406,7 +411,6 @@ func (m *healthMonitor) recheckSchema(ctx context.Context, conn *pgx.Conn) (bool
 	if err != nil {
 		return false, err
 	}
-	m.appliedMigrationCount.Store(int64(applied))
 	return applied < m.schema.countNeededBy(m.cfg.Format.Supported()), nil
 }
 
