@@ -24,6 +24,8 @@
 //	insert.go        inserts from the WAL
 //	idempotency.go   claims on idempotency keys
 //	queue.go         reading the delivery queue
+//	time_index.go    sharing the due and the expired deliveries among accounts
+//	expiry.go        the search for expired deliveries
 //	predecessor.go   finding an ordered endpoint's earlier deliveries in other queues
 //	pending.go       reading the deliveries of one account or destination
 //	record.go        recording the outcomes of delivery attempts

@@ -164,6 +164,16 @@ func (s *measuredStore) sharedOperations() []sinktest.StoreOperation {
 			}
 			return nil, errors.Join(err, markErr)
 		}),
+		operation("MarkDueDeliveriesReady", "more than a batch", func(ctx context.Context) (any, error) {
+			err := changeBatch(ctx, message.Queued, time.Millisecond)
+			time.Sleep(2 * time.Millisecond)
+			_, _, firstErr := s.MarkDueDeliveriesReady(ctx, 2)
+			_, _, restErr := s.MarkDueDeliveriesReady(ctx, 5)
+			return nil, errors.Join(err, firstErr, restErr)
+		}),
+		operation("ListExpired", "by group", func(ctx context.Context) (any, error) {
+			return queryInTx(ctx, s.database, "list_expired", pgx.RowToStructByPos[timeEntry], s.expiry.byGroupSQL, s.processID, 10, "")
+		}),
 		operation("ScanSubqueues", "", func(ctx context.Context) (any, error) {
 			return s.ScanSubqueues(ctx, sink.Subqueue{Queue: s.Ownership().Queues[0], Priority: message.Normal, Account: "account-m"}, 1)
 		}),

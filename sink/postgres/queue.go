@@ -97,15 +97,6 @@ func (s *Store) ReadSubqueues(
 	return deliveries, isCut, nil
 }
 
-// ListExpired implements sink.Queue.
-func (s *Store) ListExpired(ctx context.Context, limit int) ([]*sink.Delivery, error) {
-	expired, _, err := s.readDeliveries(ctx, "list_expired",
-		"/* list_expired */ SELECT "+deliveryColumns+` FROM unnest($1::int4[]) q
-		CROSS JOIN LATERAL (SELECT * FROM deliveries WHERE queue = q AND expires_at <= now() ORDER BY expires_at LIMIT $2) d
-		ORDER BY expires_at LIMIT $2`, s.Ownership().Queues, limit)
-	return expired, err
-}
-
 // FindDelivery implements sink.Queue.
 func (s *Store) FindDelivery(ctx context.Context, id message.ID) (*sink.Delivery, uint16, error) {
 	var node int32
@@ -250,18 +241,6 @@ func (s *Store) Backlog(ctx context.Context) (backlogs []sink.Backlog, sampled b
 	return backlogs, factors[0] > 1, err
 }
 
-// nextDueDeliveriesSQL finds the next deliveries to become due in the queues that this process
-// owns. It uses one index scan for each queue.
-const nextDueDeliveriesSQL = `/* list_due */ SELECT id, due_at - now() ` +
-	`FROM queues q CROSS JOIN LATERAL (
-		SELECT id, due_at FROM deliveries WHERE queue = q.queue AND due_at > '-infinity' ORDER BY due_at LIMIT $2) d
-	WHERE owner = $1 ORDER BY due_at LIMIT $2`
-
-type dueDelivery struct {
-	ID    message.ID
-	DueIn time.Duration // zero or negative if the delivery is already due
-}
-
 // lockScheduledMessagesSQL locks the scheduled messages among those that are due.
 // markDeliveriesReadySQL then marks the corresponding deliveries as ready, but only in queues that
 // this process still owns. The statements run in this order because every transaction must lock
@@ -285,28 +264,20 @@ const queueMessagesSQL = `/* queue_scheduled */ UPDATE messages
 const deferQuarantinedSQL = `/* defer_quarantined */ UPDATE deliveries SET due_at = now()
 	WHERE id = ANY($1) AND queue + 0 = 0`
 
-// MarkDueDeliveriesReady implements sink.Queue. It lists the deferred deliveries in order of due
-// time, and marks those that are due as ready.
+// MarkDueDeliveriesReady implements sink.Queue.
 //
-// Some listed deliveries may stay deferred. The result untilNextDue is the time until the first of
-// them is due, so no second query is needed. A delivery stays deferred in any of these cases:
+// The result untilNextDue is the time until the earliest delivery that stays deferred is due, so no
+// second query is needed. A delivery stays deferred in any of these cases:
 //   - It is not yet due.
 //   - The call has already reached its limit, or sink.MaxBatchBytes.
 //   - Another transaction has changed the delivery.
 func (s *Store) MarkDueDeliveriesReady(
 	ctx context.Context, limit int,
 ) (ready []*sink.Delivery, untilNextDue time.Duration, err error) {
-	upcomingDeliveries, err := queryInTx(ctx, s.database, "list_due",
-		pgx.RowToStructByPos[dueDelivery], nextDueDeliveriesSQL, s.processID, limit+1)
-	var ids []message.ID
-	for _, d := range upcomingDeliveries {
-		if d.DueIn <= 0 && len(ids) < limit {
-			ids = append(ids, d.ID)
-		}
-	}
+	batch, earliest, err := s.listDue(ctx, &s.deferred, limit)
 	promoted, remainingBytes := map[message.ID]bool{}, sink.MaxBatchBytes
-	if len(ids) > 0 {
-		err = bisectOnRejection(ids, func(subset []message.ID) error {
+	if len(batch) > 0 {
+		err = bisectOnRejection(idsOf(batch), func(subset []message.ID) error {
 			if remainingBytes <= 0 {
 				return nil
 			}
@@ -321,9 +292,14 @@ func (s *Store) MarkDueDeliveriesReady(
 			return err
 		}, func(id message.ID, reason error) error { return s.quarantineRejectedMessage(ctx, id, reason) })
 	}
+	for _, e := range batch {
+		if promoted[e.ID] {
+			s.deferred.lastServed = e.Group
+		}
+	}
 	untilNextDue = -1
-	if i := slices.IndexFunc(upcomingDeliveries, func(d dueDelivery) bool { return !promoted[d.ID] }); i >= 0 {
-		untilNextDue = max(upcomingDeliveries[i].DueIn, 0)
+	if i := slices.IndexFunc(earliest, func(e timeEntry) bool { return !promoted[e.ID] }); i >= 0 {
+		untilNextDue = max(earliest[i].DueIn, 0)
 	}
 	return ready, untilNextDue, err
 }

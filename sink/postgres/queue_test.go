@@ -24,6 +24,12 @@ func testQueueSuite(t *testing.T, pg *sinktest.Postgres) {
 	}, func(s *message.State) { s.Error.Message = "nul \x00"; s.Error.ChannelCode = "half \xc3" })
 }
 
+func testFairnessSuite(t *testing.T, pg *sinktest.Postgres) {
+	sinktest.RunFairnessSuite(t, func(t *testing.T, hooks sink.StoreHooks) sinktest.QueueStore {
+		return newStore(t, pg.ShareWithSimulation(t).NewDatabase(), &logBuffer{}, func(c *Config) { c.Node, c.Hooks = 7, hooks })
+	})
+}
+
 // testPendingDeliveryBlocksRetention checks that an expired partition is kept while one of its
 // messages still has to be sent.
 func testPendingDeliveryBlocksRetention(t *testing.T, pg *sinktest.Postgres) {

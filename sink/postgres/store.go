@@ -21,6 +21,8 @@ type Store struct {
 	monitor       *healthMonitor
 	searchTimeout time.Duration // defaultSearchTimeout, except in tests
 	createdAt     time.Time
+	deferred      timeIndex
+	expiry        expiryScan
 }
 
 var (
@@ -51,7 +53,11 @@ func New(cfg Config) (*Store, error) {
 	o := newQueueOwner(db)
 	m := &healthMonitor{database: db, queueOwner: o}
 	m.epochTracker = &epochTracker{ownershipManager: o}
-	return &Store{ownershipManager: o, monitor: m, searchTimeout: defaultSearchTimeout, createdAt: time.Now()}, nil
+	s := &Store{ownershipManager: o, monitor: m, searchTimeout: defaultSearchTimeout, createdAt: time.Now()}
+	s.deferred = newTimeIndex("list_due", "due_at", "due_at > '-infinity'", "deliveries_due_by_account")
+	s.expiry.timeIndex = newTimeIndex("list_expired", "expires_at",
+		"expires_at BETWEEN now() - $3::interval AND now()", "deliveries_expiry_by_account")
+	return s, nil
 }
 
 // Run implements sink.Store.

@@ -24,6 +24,7 @@ func TestStore(t *testing.T) {
 	pg := sinktest.StartPostgres(t, sinktest.WithSetting("autovacuum", "off"))
 	t.Run("suite", func(t *testing.T) { testStoreSuite(t, pg) })
 	t.Run("queue", func(t *testing.T) { testQueueSuite(t, pg) })
+	t.Run("fairness", func(t *testing.T) { testFairnessSuite(t, pg) })
 	for _, c := range []struct {
 		name string
 		test func(*testing.T, *sinktest.Postgres)
@@ -31,6 +32,8 @@ func TestStore(t *testing.T) {
 		{"queue takeover", testFrozenNodeQueueIsTakenOver},
 		{"due message after takeover", testDueMessageIsCheckedAfterTakeover},
 		{"due message cannot be checked", testDueMessageWaitsUntilItCanBeChecked},
+		{"batches are shared once indexes are built", testBatchesAreSharedOnceIndexesAreBuilt},
+		{"most searches for expired deliveries skip the past", testMostSearchesForExpiredDeliveriesSkipThePast},
 		{"frozen node loses its locks", testFrozenNodeLosesItsLocks},
 		{"released queue", testReleasedQueueIsTakenOverAtNextCheck},
 		{"restart reclaims queue", testRestartReclaimsQueue},
