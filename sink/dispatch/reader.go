@@ -2,6 +2,7 @@ package dispatch
 
 import (
 	"context"
+	"sync"
 	"time"
 
 	"forebay/sink"
@@ -13,53 +14,74 @@ const (
 	// Longest time between checks for deliveries that are due.
 	maxDueDeliveryPollInterval = 30 * time.Second
 	expiryBatchSize            = 500
-	expiryCheckInterval        = 30 * time.Second
+	expiryCheckInterval        = time.Second
 	idlePollInterval           = 5 * time.Second // how long to wait when there was nothing to read
 )
 
-// storeReader loads deliveries from the store into the cache, and finalizes the deliveries that
-// expire in the store. A dispatcher has one storeReader, which makes one store call at a time.
+// storeReader is a loop that makes one store call at a time. A dispatcher has three, so that a long
+// run of due or expired deliveries, or a slow commit, holds up only its own kind of work.
 type storeReader struct {
 	dispatcher          *Dispatcher
-	nextExpiryCheckAt   time.Time // when to call Queue.ListExpired next
-	consecutiveFailures int       // how many store operations have failed in a row
-	didWorkThisRound    bool      // true if any step of the current round did work
+	consecutiveFailures int  // how many store operations have failed in a row
+	didWorkThisRound    bool // true if any step of the current round did work
 }
 
-// run loops until ctx is done. Each iteration promotes due deliveries and finalizes expired
-// deliveries. It then prefetches deliveries and runs the next query of each kind of scan.
-func (r *storeReader) run(ctx context.Context) {
+// readStep does one piece of a storeReader's work. It is called with the dispatcher's lock held.
+type readStep func(*storeReader, context.Context) (didWork bool, err error)
+
+// runStoreReaders runs the dispatcher's readers until ctx is done.
+func (d *Dispatcher) runStoreReaders(ctx context.Context) {
+	var wg sync.WaitGroup
+	start := func(wake <-chan struct{}, maxWait func() time.Duration, steps ...readStep) {
+		wg.Go(func() { (&storeReader{dispatcher: d}).run(ctx, wake, maxWait, steps) })
+	}
+	start(d.wakeReader, func() time.Duration { return idlePollInterval },
+		(*storeReader).recordReportedFailuresLocked, (*storeReader).prefetchLocked,
+		(*storeReader).runNextScanQueryLocked, (*storeReader).scanOverflowLocked)
+	start(d.wakeDueReader, d.untilDueDeliveryCheck, (*storeReader).loadDueDeliveriesLocked)
+	start(nil, func() time.Duration { return expiryCheckInterval },
+		(*storeReader).finalizeExpiredDeliveriesLocked)
+	wg.Wait()
+}
+
+// run repeats the steps until ctx is done. After a round without work, it waits for a signal on
+// wake, or for maxWait.
+func (r *storeReader) run(
+	ctx context.Context, wake <-chan struct{}, maxWait func() time.Duration, steps []readStep,
+) {
 	for ctx.Err() == nil {
 		r.didWorkThisRound = false
-		r.runStepWithBackoff(ctx, func() (bool, error) { return r.loadDueDeliveriesLocked(ctx) })
-		r.runStepWithBackoff(ctx, func() (bool, error) {
-			return r.recordReportedFailuresLocked(ctx), nil
-		})
-		r.runStepWithBackoff(ctx, func() (bool, error) {
-			return r.finalizeExpiredDeliveriesLocked(ctx)
-		})
-		r.runStepWithBackoff(ctx, func() (bool, error) { return r.prefetchLocked(ctx) })
-		r.runStepWithBackoff(ctx, func() (bool, error) { return r.runNextScanQueryLocked(ctx) })
-		r.runStepWithBackoff(ctx, func() (bool, error) { return r.scanOverflowLocked(ctx) })
+		for _, step := range steps {
+			r.runStepWithBackoff(ctx, step)
+		}
 		r.dispatcher.reportMissedNotifications(suspectedAnomalyGracePeriod)
-		if !r.didWorkThisRound {
-			r.recordSuccess()
-			r.waitForWork(ctx)
+		if r.didWorkThisRound {
+			continue
+		}
+		r.recordSuccess()
+		select {
+		case <-ctx.Done():
+		case <-wake:
+		case <-time.After(maxWait()):
 		}
 	}
+}
+
+func (d *Dispatcher) untilDueDeliveryCheck() time.Duration {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return time.Until(d.nextDueDeliveryCheckAt)
 }
 
 // runStepWithBackoff calls step with the dispatcher's lock held. If step fails, the method sleeps
 // for a backoff delay. If step succeeds and returns didWork = true, the method starts delivery
 // attempts.
-func (r *storeReader) runStepWithBackoff(
-	ctx context.Context, step func() (didWork bool, err error),
-) {
+func (r *storeReader) runStepWithBackoff(ctx context.Context, step readStep) {
 	if ctx.Err() != nil {
 		return
 	}
 	r.dispatcher.mu.Lock()
-	didWork, err := step()
+	didWork, err := step(r, ctx)
 	r.dispatcher.mu.Unlock()
 	switch {
 	case err != nil:
@@ -76,11 +98,14 @@ func (r *storeReader) runStepWithBackoff(
 
 func (r *storeReader) recordFailure(ctx context.Context, err error) {
 	r.consecutiveFailures++
-	isFirstFailure := r.consecutiveFailures == 1 && ctx.Err() == nil
 	r.dispatcher.mu.Lock()
 	// The store operation returned an error, but it may have taken effect anyway. In that case, the
 	// store may now hold ready deliveries that the dispatcher was never told about.
 	r.dispatcher.suppressAnomalyReportsLocked()
+	if r.consecutiveFailures == 1 {
+		r.dispatcher.failingReaderCount++
+	}
+	isFirstFailure := r.dispatcher.watchdog.readFailure == nil && ctx.Err() == nil
 	if isFirstFailure {
 		r.dispatcher.watchdog.readFailure = &sink.StuckMessage{
 			Kind:  sink.StuckKindUnreadable,
@@ -102,20 +127,10 @@ func (r *storeReader) recordSuccess() {
 	}
 	r.consecutiveFailures = 0
 	r.dispatcher.mu.Lock()
-	r.dispatcher.watchdog.readFailure = nil
-	r.dispatcher.mu.Unlock()
-}
-
-// waitForWork waits until there may be something to read.
-func (r *storeReader) waitForWork(ctx context.Context) {
-	r.dispatcher.mu.Lock()
-	timeout := min(time.Until(r.dispatcher.nextDueDeliveryCheckAt), idlePollInterval)
-	r.dispatcher.mu.Unlock()
-	select {
-	case <-ctx.Done():
-	case <-r.dispatcher.wakeReader:
-	case <-time.After(timeout):
+	if r.dispatcher.failingReaderCount--; r.dispatcher.failingReaderCount == 0 {
+		r.dispatcher.watchdog.readFailure = nil
 	}
+	r.dispatcher.mu.Unlock()
 }
 
 // callStoreWithoutLock releases the dispatcher's lock, runs the function "call", and acquires the
@@ -215,6 +230,7 @@ func (r *storeReader) loadDueDeliveriesLocked(ctx context.Context) (didWork bool
 			d.reconciler.recordUnexpectedDueDelivery(delivery)
 		}
 	}
+	retry.TrySignal(d.wakeReader) // for the deliveries that were not cached
 	switch {
 	case err != nil:
 		d.scheduleDeliveryPollLocked(0)
@@ -230,12 +246,10 @@ func (r *storeReader) finalizeExpiredDeliveriesLocked(
 	ctx context.Context,
 ) (didWork bool, err error) {
 	d := r.dispatcher
-	now := time.Now()
 	ownership := d.refreshQueueOwnershipLocked()
-	if now.Before(r.nextExpiryCheckAt) || len(ownership.Queues) == 0 || ownership.DeliveryPaused {
+	if len(ownership.Queues) == 0 || ownership.DeliveryPaused {
 		return false, nil
 	}
-	r.nextExpiryCheckAt = now.Add(expiryCheckInterval)
 	var expiredDeliveries []*sink.Delivery
 	op := r.callStoreWithoutLock(func() {
 		expiredDeliveries, err = d.cfg.Queue.ListExpired(ctx, expiryBatchSize)
@@ -252,7 +266,6 @@ func (r *storeReader) finalizeExpiredDeliveriesLocked(
 	if len(batch) == 0 {
 		return false, err
 	}
-	r.nextExpiryCheckAt = now // more deliveries may have expired
 	r.callStoreWithoutLock(func() {
 		if d.outcomeWriter.writeBatch(ctx, batch) {
 			d.onChangesRecorded(batch)

@@ -83,7 +83,7 @@ func (c *channel) changeForReportedFailure(r retryRules, d *sink.Delivery) sink.
 }
 
 // recordReportedFailuresLocked writes the changes that handleReportedFailureLocked has collected.
-func (r *storeReader) recordReportedFailuresLocked(ctx context.Context) (didWork bool) {
+func (r *storeReader) recordReportedFailuresLocked(ctx context.Context) (didWork bool, _ error) {
 	d := r.dispatcher
 	batch := d.reportedFailures
 	d.reportedFailures = nil
@@ -94,5 +94,5 @@ func (r *storeReader) recordReportedFailuresLocked(ctx context.Context) (didWork
 			}
 		})
 	}
-	return len(batch) > 0
+	return len(batch) > 0, nil
 }
