@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strconv"
 	"sync"
 	"time"
 
@@ -50,6 +51,8 @@ type fakeQueue struct {
 	commitResponsesToDrop int           // how many RecordChanges calls will commit but return an error
 	latency               time.Duration // added to every call
 	ownershipCallCount    int
+
+	lastDueGroup, lastExpiredGroup string
 }
 
 func newFakeStore() *fakeStore {
@@ -264,19 +267,40 @@ func (q *fakeQueue) MarkDueDeliveriesReady(ctx context.Context, limit int) (read
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	untilNextDue = -1
+	var due []*deliveryRow
 	for row := range q.deferredRows {
 		untilDue := time.Until(row.dueAt)
 		switch {
 		case q.ownersByQueue[row.delivery.Queue] != q:
-		case untilDue <= 0 && len(ready) < limit:
-			row.delivery.Record.State = row.delivery.Record.State.AsOf(time.Now())
-			q.markRowReady(row)
-			ready = append(ready, q.copyDelivery(row))
+		case untilDue <= 0:
+			due = append(due, row)
 		case untilNextDue < 0 || untilDue < untilNextDue:
-			untilNextDue = max(untilDue, 0)
+			untilNextDue = untilDue
 		}
 	}
+	if len(due) > limit {
+		untilNextDue = 0
+	}
+	for _, row := range shareBatch(due, limit, &q.lastDueGroup) {
+		row.delivery.Record.State = row.delivery.Record.State.AsOf(time.Now())
+		q.markRowReady(row)
+		ready = append(ready, q.copyDelivery(row))
+	}
 	return ready, untilNextDue, nil
+}
+
+// shareBatch returns up to limit rows. Unlike a real store, it keeps no order within a group.
+func shareBatch(rows []*deliveryRow, limit int, lastServed *string) []*deliveryRow {
+	if len(rows) <= limit {
+		return rows
+	}
+	groupOf := func(row *deliveryRow) string {
+		r := &row.delivery.Record
+		return r.Priority.String() + strconv.FormatBool(r.HasAttempts()) + r.Account
+	}
+	rows = sink.RoundRobin(rows, groupOf, *lastServed)[:limit]
+	*lastServed = groupOf(rows[limit-1])
+	return rows
 }
 
 func (q *fakeQueue) ListExpired(ctx context.Context, limit int) (deliveries []*sink.Delivery, err error) {
@@ -285,10 +309,15 @@ func (q *fakeQueue) ListExpired(ctx context.Context, limit int) (deliveries []*s
 	}
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	var expired []*deliveryRow
+	now := time.Now()
 	for _, row := range q.rows {
-		if q.ownersByQueue[row.delivery.Queue] == q && !row.delivery.ExpiresAt.IsZero() && !time.Now().Before(row.delivery.ExpiresAt) && len(deliveries) < limit {
-			deliveries = append(deliveries, q.copyEnvelope(row))
+		if at := row.delivery.ExpiresAt; !at.IsZero() && !now.Before(at) && q.ownersByQueue[row.delivery.Queue] == q {
+			expired = append(expired, row)
 		}
+	}
+	for _, row := range shareBatch(expired, limit, &q.lastExpiredGroup) {
+		deliveries = append(deliveries, q.copyEnvelope(row))
 	}
 	return deliveries, nil
 }

@@ -102,9 +102,18 @@ func startDispatcher(t testing.TB, queue *fakeQueue, cfg dispatch.Config) *harne
 // through wrappedQueue, which lets a test intercept the calls.
 func startDispatcherWithWrappedQueue(t testing.TB, queue *fakeQueue, wrappedQueue sink.Queue, cfg dispatch.Config) *harness {
 	t.Helper()
+	return startDispatcherOn(t, wrappedQueue, cfg, func(h *harness) {
+		h.queue, queue.anomalyWatcher = queue, h.anomalies
+		queue.hooks = sinktest.Listener{Handoff: h.BeginDeliveryHandoff, Due: h.OnDeliveriesDue, Rescan: h.RequestRescan}
+	})
+}
+
+// startDispatcherOn runs a dispatcher on any queue. It first calls connect, which must pass the
+// queue's notifications on to the dispatcher.
+func startDispatcherOn(t testing.TB, queue sink.Queue, cfg dispatch.Config, connect func(*harness)) *harness {
+	t.Helper()
 	anomalies := anomalytest.NewLogWatcher(t)
-	queue.anomalyWatcher = anomalies
-	cfg.Queue, cfg.Logger, cfg.Settings = wrappedQueue, slog.New(anomalies.Handler()), withDefaults(cfg.Settings)
+	cfg.Queue, cfg.Logger, cfg.Settings = queue, slog.New(anomalies.Handler()), withDefaults(cfg.Settings)
 	if cfg.Policy == nil {
 		cfg.Policy = fakePolicy{}
 	}
@@ -116,16 +125,17 @@ func startDispatcherWithWrappedQueue(t testing.TB, queue *fakeQueue, wrappedQueu
 	}
 	cfg.Seed = testenv.Seed(t)
 	d := dispatch.New(cfg)
-	queue.hooks = sinktest.Listener{Handoff: d.BeginDeliveryHandoff, Due: d.OnDeliveriesDue, Rescan: d.RequestRescan}
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan struct{})
+	h := &harness{Dispatcher: d, anomalies: anomalies, stop: func() { cancel(); <-done }}
+	connect(h)
 	go func() {
 		defer close(done)
 		if err := d.Run(ctx); err != nil {
 			t.Error(err)
 		}
 	}()
-	return &harness{d, queue, anomalies, func() { cancel(); <-done }}
+	return h
 }
 
 // newBreakers returns the circuit breakers of a single-node cluster, with the default settings.

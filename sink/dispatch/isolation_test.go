@@ -5,14 +5,17 @@ import (
 	"fmt"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/dispatch"
+	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -33,6 +36,12 @@ type hostileLoad struct {
 	// HangAfter is the number of requests after which the account's receivers stop responding, and
 	// HangEvery makes every nth request hang. 0 means never.
 	HangAfter, HangEvery int
+	// Schedule makes all messages due in the same second, this long after they are inserted.
+	Schedule time.Duration
+	// RetryAfter makes every first attempt fail, and the retries due in the same second, this long
+	// after the account has started.
+	RetryAfter time.Duration
+	TTL        time.Duration
 }
 
 func (l *hostileLoad) destination(account string, n int) string {
@@ -52,11 +61,48 @@ type bystanderLoad struct {
 	PayloadBytes int
 }
 
-// slowReadingQueue makes reads take 1 ms, and another 10 ms for each MiB.
-type slowReadingQueue struct{ *fakeQueue }
+// slowQueue gives a queue's calls the time that they would take. A read takes 1 ms, and another
+// 10 ms for each MiB. A full batch of due or expired deliveries takes 200 ms. Those batches are
+// batchScale times smaller than the dispatcher asks for, so that hundreds of messages act like tens
+// of thousands.
+type slowQueue struct {
+	sink.Queue
+	onExpired func(*message.Record)
+}
 
-func (q slowReadingQueue) ReadSubqueues(ctx context.Context, cursors []sink.SubqueueCursor, maxBytes int) ([]*sink.Delivery, bool, error) {
-	found, isCut, err := q.fakeQueue.ReadSubqueues(ctx, cursors, maxBytes)
+const batchScale = 50
+
+func sleepForBatch(count, limit int) {
+	time.Sleep(200 * time.Millisecond * time.Duration(count*batchScale) / time.Duration(limit))
+}
+
+func (q slowQueue) MarkDueDeliveriesReady(ctx context.Context, limit int) ([]*sink.Delivery, time.Duration, error) {
+	ready, nextDue, err := q.Queue.MarkDueDeliveriesReady(ctx, limit/batchScale)
+	start := time.Now()
+	sleepForBatch(len(ready), limit)
+	if nextDue > 0 {
+		nextDue = max(nextDue-time.Since(start), 0)
+	}
+	return ready, nextDue, err
+}
+
+func (q slowQueue) ListExpired(ctx context.Context, limit int) ([]*sink.Delivery, error) {
+	expired, err := q.Queue.ListExpired(ctx, limit/batchScale)
+	sleepForBatch(len(expired), limit)
+	return expired, err
+}
+
+func (q slowQueue) RecordChanges(ctx context.Context, changes []sink.DeliveryChange) error {
+	for _, c := range changes {
+		if c.State.Status == message.Expired {
+			q.onExpired(&c.Record)
+		}
+	}
+	return q.Queue.RecordChanges(ctx, changes)
+}
+
+func (q slowQueue) ReadSubqueues(ctx context.Context, cursors []sink.SubqueueCursor, maxBytes int) ([]*sink.Delivery, bool, error) {
+	found, isCut, err := q.Queue.ReadSubqueues(ctx, cursors, maxBytes)
 	bytes := 0
 	for _, d := range found {
 		bytes += len(d.Record.Body)
@@ -65,9 +111,58 @@ func (q slowReadingQueue) ReadSubqueues(ctx context.Context, cursors []sink.Subq
 	return found, isCut, err
 }
 
+// testStore starts a dispatcher on an empty store, which the dispatcher accesses through queue. If
+// handOff is false, insert may leave the messages for a scan to find.
+type testStore func(t *testing.T, queue slowQueue, cfg dispatch.Config) (h *harness, insert func(handOff bool, records ...message.Record))
+
+func inMemory(t *testing.T, queue slowQueue, cfg dispatch.Config) (*harness, func(bool, ...message.Record)) {
+	fake := newFakeStore().queueForNewProcess(1, 1)
+	queue.Queue = fake
+	return startDispatcherWithWrappedQueue(t, fake, queue, cfg), fake.insert
+}
+
+var realStores = map[string]testStore{"embedded": onRealStore(embeddedStoreOpener), "postgres": onRealStore(postgresOpener)}
+
+func onRealStore(newOpener func(*testing.T) storeOpener) testStore {
+	return func(t *testing.T, queue slowQueue, cfg dispatch.Config) (*harness, func(bool, ...message.Record)) {
+		var running atomic.Pointer[harness]
+		store := newOpener(t)(sink.StoreHooks{Listener: sinktest.Listener{
+			Handoff: func() func([]*sink.Delivery) { return running.Load().BeginDeliveryHandoff() },
+			Due:     func(delay time.Duration) { running.Load().OnDeliveriesDue(delay) },
+			Rescan: func() {
+				if h := running.Load(); h != nil {
+					h.RequestRescan()
+				}
+			},
+		}})
+		queue.Queue = store
+		var lastSeq atomic.Uint64
+		return startDispatcherOn(t, queue, cfg, running.Store), func(_ bool, records ...message.Record) {
+			for i := range records {
+				r := &records[i]
+				r.Seq, r.Status = lastSeq.Add(1), message.Accepted
+				r.ID = message.NewID(uint64(time.Now().UnixMilli()), uint16(r.Seq&4095), 7, r.Priority, r.Seq)
+			}
+			if _, err := store.Insert(t.Context(), records); err != nil {
+				t.Error(err)
+			}
+		}
+	}
+}
+
+// The things that a bystander waits for.
+const (
+	firstAttempt     = "first attempt"
+	scheduledAttempt = "scheduled attempt"
+	secondAttempt    = "retry"
+	expiry           = "expiry"
+)
+
+var maxWaits = map[string]time.Duration{firstAttempt: time.Second, scheduledAttempt: 2 * time.Second, secondAttempt: 2 * time.Second, expiry: 3 * time.Second}
+
 // isolationResult is what runBesideHostileAccounts has observed.
 type isolationResult struct {
-	longestWait      time.Duration // of a bystander's message, until its first attempt
+	longestWaits     map[string]time.Duration // by the keys of maxWaits
 	maxInFlight      int
 	maxBytesInFlight int
 }
@@ -75,12 +170,22 @@ type isolationResult struct {
 // These are the limits of a node whose memory.limit is 716 MiB.
 const smallNodeSlots, smallNodeCacheBytes = 1900, 30 << 20
 
-func runBesideHostileAccounts(t *testing.T, bystander bystanderLoad, loads []hostileLoad) (result isolationResult) {
+// runBesideHostileAccounts sends the bystander's load. Every second, the bystander also schedules a
+// message, sends one that needs a retry, and sends one that expires.
+func runBesideHostileAccounts(t *testing.T, store testStore, bystander bystanderLoad, loads []hostileLoad) (result isolationResult) {
 	const warmUp, duration = 3 * time.Second, 25 * time.Second
 	payload := strings.Repeat("x", 900<<10)
-	synctest.Test(t, func(t *testing.T) {
+	result.longestWaits = map[string]time.Duration{}
+	sim.Run(t, func(t *testing.T) {
+		type event struct{ kind, clientRef string }
 		var mu sync.Mutex // guards the following variables and result
-		insertedAt, requestCounts, bytesInFlight := map[string]time.Time{}, map[string]int{}, 0
+		dueAt, retryAt, requestCounts, bytesInFlight := map[event]time.Time{}, map[string]time.Time{}, map[string]int{}, 0
+		observeLocked := func(e event) {
+			if at, ok := dueAt[e]; ok {
+				result.longestWaits[e.kind] = max(result.longestWaits[e.kind], time.Since(at))
+				delete(dueAt, e)
+			}
+		}
 		loadByAccount, channel := map[string]*hostileLoad{}, &fakeChannel{}
 		channel.handler = func(ctx context.Context, d *sink.Delivery) error {
 			r, responseTime := &d.Record, 150*time.Millisecond
@@ -91,9 +196,20 @@ func runBesideHostileAccounts(t *testing.T, bystander bystanderLoad, loads []hos
 				if l.HangAfter > 0 && n > l.HangAfter || l.HangEvery > 0 && n%l.HangEvery == 0 {
 					responseTime = time.Hour
 				}
-			} else if at, ok := insertedAt[r.ClientRef]; ok {
-				result.longestWait = max(result.longestWait, time.Since(at))
-				delete(insertedAt, r.ClientRef)
+			}
+			if at := retryAt[r.Account]; !r.HasAttempts() && at.After(time.Now()) {
+				mu.Unlock()
+				err := responseError(sink.OutcomeTemporaryFailure, "500")
+				err.RetryAfter = time.Until(at)
+				return err
+			}
+			if _, ok := dueAt[event{secondAttempt, r.ClientRef}]; ok && !r.HasAttempts() {
+				dueAt[event{secondAttempt, r.ClientRef}] = time.Now().Add(time.Second) // the longest first backoff
+				mu.Unlock()
+				return responseError(sink.OutcomeTemporaryFailure, "500")
+			}
+			for _, kind := range []string{firstAttempt, scheduledAttempt, secondAttempt} {
+				observeLocked(event{kind, r.ClientRef})
 			}
 			bytesInFlight += len(r.Body)
 			result.maxBytesInFlight = max(result.maxBytesInFlight, bytesInFlight)
@@ -106,7 +222,7 @@ func runBesideHostileAccounts(t *testing.T, bystander bystanderLoad, loads []hos
 		}
 		settings := settingsForTargets(channel)
 		settings.Slots, settings.CacheBytes, settings.ShutdownGrace = smallNodeSlots, smallNodeCacheBytes, time.Millisecond
-		queue := newFakeStore().queueForNewProcess(1, 1)
+		var insert func(handOff bool, records ...message.Record)
 		var attacks []func(*harness)
 		for group := range loads {
 			l := &loads[group]
@@ -125,34 +241,63 @@ func runBesideHostileAccounts(t *testing.T, bystander bystanderLoad, loads []hos
 				}
 				attacks = append(attacks, func(h *harness) {
 					time.Sleep(l.Start + time.Duration(n)*l.Stagger)
-					queue.insert(l.HandedOff, records...)
+					mu.Lock()
+					retryAt[account] = time.Now().Add(l.RetryAfter)
+					mu.Unlock()
+					for i := range records {
+						if records[i].TTL = l.TTL; l.Schedule > 0 {
+							records[i].SendAt = time.Now().Add(l.Schedule)
+						}
+					}
+					insert(l.HandedOff, records...)
 					if !l.HandedOff {
 						h.ReevaluateDeliveries()
 					}
 				})
 			}
 		}
-		h := startDispatcherWithWrappedQueue(t, queue, slowReadingQueue{queue}, dispatch.Config{Settings: settings,
-			Policy: fakePolicy{isOrdered: func(destination string) bool { return strings.HasSuffix(destination, "/ordered") }}})
+		onExpired := func(r *message.Record) {
+			mu.Lock()
+			defer mu.Unlock()
+			observeLocked(event{expiry, r.ClientRef})
+		}
+		h, insert := store(t, slowQueue{onExpired: onExpired}, dispatch.Config{Settings: settings, Policy: fakePolicy{
+			isOrdered:   func(destination string) bool { return strings.HasSuffix(destination, "/ordered") },
+			isSuspended: func(account string) bool { return account == "suspended" }, // its messages can only expire
+		}})
+		start := time.Now()
+		send := func(kind string, delay time.Duration, r message.Record) {
+			r.ClientRef = fmt.Sprint(kind, time.Since(start))
+			if time.Since(start) >= warmUp { // until then, the bystander's own limit is still growing
+				mu.Lock()
+				dueAt[event{kind, r.ClientRef}] = time.Now().Add(delay)
+				mu.Unlock()
+			}
+			insert(true, r)
+		}
 		var attackers sync.WaitGroup
 		for _, attack := range attacks {
 			attackers.Go(func() { time.Sleep(warmUp); attack(h) })
 		}
-		for start := time.Now(); time.Since(start) < duration; time.Sleep(bystander.Interval) {
-			r := newWebhook("bystander", "", 0)
-			r.Destination, r.Body, r.ClientRef = bystander.Destination, payload[:bystander.PayloadBytes], time.Since(start).String()
-			if time.Since(start) >= warmUp { // until then, the bystander's own limit is still growing
-				mu.Lock()
-				insertedAt[r.ClientRef] = time.Now()
-				mu.Unlock()
+		attackers.Go(func() {
+			for ; time.Since(start) < duration-4*time.Second; time.Sleep(time.Second) {
+				scheduled, expiring := newWebhook("bystander", "scheduled", 0), newWebhook("suspended", "x", 0)
+				scheduled.SendAt, expiring.TTL = time.Now().Add(time.Second), time.Second
+				send(scheduledAttempt, time.Second, scheduled)
+				send(secondAttempt, 0, newWebhook("bystander", "flaky", 0))
+				send(expiry, time.Second, expiring)
 			}
-			queue.insert(true, r)
+		})
+		for ; time.Since(start) < duration; time.Sleep(bystander.Interval) {
+			r := newWebhook("bystander", "", 0)
+			r.Destination, r.Body = bystander.Destination, payload[:bystander.PayloadBytes]
+			send(firstAttempt, 0, r)
 		}
 		attackers.Wait()
 		time.Sleep(time.Second)
 		h.stop()
-		for _, at := range insertedAt {
-			result.longestWait = max(result.longestWait, time.Since(at))
+		for e := range dueAt {
+			observeLocked(e)
 		}
 		result.maxInFlight = channel.takeMaxInFlight()
 	})
@@ -160,21 +305,22 @@ func runBesideHostileAccounts(t *testing.T, bystander bystanderLoad, loads []hos
 }
 
 func (r isolationResult) check(t interface{ Fatalf(string, ...any) }) {
-	if r.longestWait > time.Second {
-		t.Fatalf("a message of the bystander waited %v for its first attempt", r.longestWait)
+	for kind, wait := range r.longestWaits {
+		if wait > maxWaits[kind] {
+			t.Fatalf("the bystander's %s was late: %v", kind, r.longestWaits)
+		}
 	}
 	if r.maxInFlight > smallNodeSlots || r.maxBytesInFlight > smallNodeSlots*dispatch.BytesPerSlot {
 		t.Fatalf("%d requests and %d bytes were in flight, more than the slots allow", r.maxInFlight, r.maxBytesInFlight)
 	}
 }
 
-// TestHostileAccountsDoNotDelayBystander searches for traffic with which up to twelve accounts
-// delay the first attempt of another account's message by more than a second.
-func TestHostileAccountsDoNotDelayBystander(t *testing.T) {
+// hostileLoads generates loads whose sizes are among the given values.
+func hostileLoads(accounts, messages, payloadBytes []int) *rapid.Generator[hostileLoad] {
 	const ms, s = time.Millisecond, time.Second
-	hostile := rapid.Custom(func(t *rapid.T) hostileLoad {
+	return rapid.Custom(func(t *rapid.T) hostileLoad {
 		return hostileLoad{
-			Accounts:     rapid.SampledFrom([]int{4, 1}).Draw(t, "accounts"),
+			Accounts:     rapid.SampledFrom(accounts).Draw(t, "accounts"),
 			Start:        rapid.SampledFrom([]time.Duration{0, 4 * s, 8 * s}).Draw(t, "start"),
 			Stagger:      rapid.SampledFrom([]time.Duration{s, 0}).Draw(t, "stagger"),
 			UseProviders: rapid.Bool().Draw(t, "providers"),
@@ -182,19 +328,30 @@ func TestHostileAccountsDoNotDelayBystander(t *testing.T) {
 			Critical:     rapid.Bool().Draw(t, "critical"),
 			HandedOff:    rapid.Bool().Draw(t, "handed off"),
 			Destinations: rapid.SampledFrom([]int{100, 1, 4000}).Draw(t, "destinations"),
-			Messages:     rapid.SampledFrom([]int{4000, 300}).Draw(t, "messages"),
-			PayloadBytes: rapid.SampledFrom([]int{200 << 10, 100, 900 << 10, 20 << 10}).Draw(t, "payload"),
+			Messages:     rapid.SampledFrom(messages).Draw(t, "messages"),
+			PayloadBytes: rapid.SampledFrom(payloadBytes).Draw(t, "payload"),
 			ResponseTime: rapid.SampledFrom([]time.Duration{14 * s, 10 * ms, 900 * ms}).Draw(t, "response time"),
 			HangAfter:    rapid.SampledFrom([]int{0, 40, 1500}).Draw(t, "hang after"),
 			HangEvery:    rapid.SampledFrom([]int{0, 2, 20}).Draw(t, "hang every"),
+			Schedule:     rapid.SampledFrom([]time.Duration{0, 2 * s}).Draw(t, "schedule"),
+			RetryAfter:   rapid.SampledFrom([]time.Duration{0, 5 * s}).Draw(t, "retry after"),
+			TTL:          rapid.SampledFrom([]time.Duration{0, 3 * s, 8 * s}).Draw(t, "TTL"),
 		}
 	})
+}
+
+// TestHostileAccountsDoNotDelayBystander searches for traffic with which up to twelve accounts make
+// another account wait longer than maxWaits allows. The system tests run a smaller search on each of
+// the real stores.
+func TestHostileAccountsDoNotDelayBystander(t *testing.T) {
+	const ms, s = time.Millisecond, time.Second
+	hostile := hostileLoads([]int{4, 1}, []int{4000, 300}, []int{200 << 10, 100, 900 << 10, 20 << 10})
 	bystander := rapid.SampledFrom([]bystanderLoad{
 		{targets["endpoint"], 50 * ms, 1000}, {targets["provider"], 50 * ms, 1000}, {"webhook:x.test:443/ordered", s / 2, 1000},
 		{targets["endpoint"], 7 * s, 1000}, {targets["provider"], 7 * s, 1000}, {targets["endpoint"], 7 * s, 500 << 10},
 	})
 	rapid.Check(t, func(rt *rapid.T) {
-		runBesideHostileAccounts(t, bystander.Draw(rt, "bystander"), rapid.SliceOfN(hostile, 1, 3).Draw(rt, "hostile")).check(rt)
+		runBesideHostileAccounts(t, inMemory, bystander.Draw(rt, "bystander"), rapid.SliceOfN(hostile, 1, 3).Draw(rt, "hostile")).check(rt)
 	})
 }
 
@@ -213,7 +370,7 @@ func TestKnownAttacksDoNotDelayBystander(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			load.HandedOff, load.Critical = true, true
 			for _, bystander := range []bystanderLoad{{targets["endpoint"], 50 * ms, 1000}, {"webhook:x.test:443/ordered", s / 2, 1000}} {
-				result := runBesideHostileAccounts(t, bystander, []hostileLoad{load})
+				result := runBesideHostileAccounts(t, inMemory, bystander, []hostileLoad{load})
 				t.Logf("%+v", result)
 				result.check(t)
 			}
@@ -221,10 +378,24 @@ func TestKnownAttacksDoNotDelayBystander(t *testing.T) {
 	}
 }
 
+func TestCampaignsDoNotDelayBystander(t *testing.T) {
+	const s = time.Second
+	for name, store := range realStores {
+		t.Run("store="+name, func(t *testing.T) {
+			t.Parallel()
+			result := runBesideHostileAccounts(t, store, bystanderLoad{"webhook:x.test:443/ordered", s, 1000}, []hostileLoad{
+				{Accounts: 1, Destinations: 1, Messages: 400, ResponseTime: 14 * s, Schedule: 2 * s, TTL: 8 * s},
+			})
+			t.Logf("%+v", result)
+			result.check(t)
+		})
+	}
+}
+
 // Critical messages are read first. A few large ones must not fill the whole read.
 func TestLargeCriticalMessagesDoNotTakeWholeRead(t *testing.T) {
 	const ms, s = time.Millisecond, time.Second
-	runBesideHostileAccounts(t, bystanderLoad{"webhook:x.test:443/ordered", s / 2, 1000}, []hostileLoad{
+	runBesideHostileAccounts(t, inMemory, bystanderLoad{"webhook:x.test:443/ordered", s / 2, 1000}, []hostileLoad{
 		{Accounts: 4, Stagger: s, UseProviders: true, Destinations: 4000, Messages: 4000, PayloadBytes: 100, ResponseTime: 14 * s},
 		{Accounts: 4, Start: 4 * s, Critical: true, Destinations: 100, Messages: 300, PayloadBytes: 900 << 10, ResponseTime: 900 * ms, HangEvery: 2},
 		{Accounts: 1, Start: 4 * s, UseProviders: true, Critical: true, HandedOff: true, Destinations: 1, Messages: 4000, PayloadBytes: 100, ResponseTime: 10 * ms, HangEvery: 20},
