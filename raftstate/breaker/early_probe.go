@@ -23,7 +23,10 @@ const earlyProbePermissionTTL = time.Second
 type earlyProbeState struct {
 	// requestProbesUntil is set when a critical message is waiting. This node requests early probes
 	// until that time.
-	requestProbesUntil  time.Time
+	requestProbesUntil time.Time
+	mayLockAccount     bool // see RequestEarlyProbes
+	// awaitsReportUntil is until when the provider may report that an accepted probe has failed.
+	awaitsReportUntil   time.Time
 	lastVersionChangeAt time.Time // when this node last saw OpenBreaker.Version change
 	// versionAtProbeRequest is the OpenBreaker.Version at which this node asked the cluster for
 	// an early probe. It is reset to 0 when the version changes.
@@ -37,9 +40,9 @@ type earlyProbeState struct {
 // Settings.CriticalProbeInterval. The callback passed to Subscribe is called when a probe may
 // start.
 //
-// A service that has rejected Forebay's credentials gets no early probes, because repeated failed
-// logins can lock the provider account.
-func (reg *Registry) RequestEarlyProbes(name string) {
+// mayLockAccount means that repeated failed logins can lock the account at the service, as they do
+// at mail servers. Such a service gets no early probes after a fatal failure.
+func (reg *Registry) RequestEarlyProbes(name string, mayLockAccount bool) {
 	if reg == nil {
 		return
 	}
@@ -48,6 +51,7 @@ func (reg *Registry) RequestEarlyProbes(name string) {
 	now := time.Now()
 	if s := reg.getOrCreateBreakerLocked(name, now); s != nil {
 		s.earlyProbe.requestProbesUntil = now.Add(reg.settings.RecoveryTime)
+		s.earlyProbe.mayLockAccount = mayLockAccount
 		reg.breakersToProbeEarly[s] = struct{}{}
 	}
 }
@@ -60,10 +64,15 @@ func (req *Request) IsEarlyProbe() bool { return req != nil && !req.nextSchedule
 //
 //   - The breaker is open, and its backoff has not ended yet.
 //   - No probe is in flight.
-//   - The last failure was not fatal.
+//   - If the last failure was fatal, a probe cannot lock the account, and its response would show
+//     whether the service has recovered. See TripOnFatalFailure for a case in which it would not.
 func (s *serviceBreaker) isAwaitingRecovery(now time.Time) bool {
 	hadFatalFailure := s.LastFailureWasFatal || s.replicatedState.LastFailureWasFatal
-	return s.Phase == PhaseOpen && !s.ProbeInFlight && !hadFatalFailure && s.RemainingBlockTime(now) > 0
+	dependsOnReport := s.trippedByProviderReport || now.Before(s.earlyProbe.awaitsReportUntil)
+	if hadFatalFailure && (s.earlyProbe.mayLockAccount || dependsOnReport) {
+		return false
+	}
+	return s.Phase == PhaseOpen && !s.ProbeInFlight && s.RemainingBlockTime(now) > 0
 }
 
 // mayProbeEarly reports whether the cluster has allowed this node to probe now, before the backoff

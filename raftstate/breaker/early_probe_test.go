@@ -27,7 +27,7 @@ func withOpenBreaker(t *testing.T, nodes []uint16, outcome Outcome, test func(*t
 func (c *cluster) collectProbeTimes(d time.Duration, outcome Outcome, nodesWithCriticalMessages ...uint16) (probes []time.Time) {
 	for end := time.Now().Add(d); time.Now().Before(end); advanceTime(50 * time.Millisecond) {
 		for _, node := range nodesWithCriticalMessages {
-			c.registries[node].RequestEarlyProbes("email")
+			c.registries[node].RequestEarlyProbes("email", true)
 		}
 		for _, reg := range c.registries {
 			if req, ok := reg.Allow("email"); ok {
@@ -106,6 +106,36 @@ func TestConditionsThatPreventEarlyProbes(t *testing.T) {
 			})
 		})
 	}
+}
+
+// probeWithoutLockout is like collectProbeTimes, for a service that locks no accounts. Critical
+// messages are waiting on all nodes.
+func (c *cluster) probeWithoutLockout(d time.Duration, outcome Outcome) []time.Time {
+	for _, reg := range c.registries {
+		reg.RequestEarlyProbes("email", false)
+	}
+	return c.collectProbeTimes(d, outcome)
+}
+
+func TestRejectedCredentialsGetOneEarlyProbePerInterval(t *testing.T) {
+	for _, nodes := range [][]uint16{{1}, {1, 2, 3}} {
+		withOpenBreaker(t, nodes, OutcomeFatalFailure, func(t *testing.T, c *cluster) {
+			if n := len(c.probeWithoutLockout(55*time.Second, OutcomeFatalFailure)); n != 10 {
+				t.Errorf("%d nodes made %d early probes in 55 s, want 10", len(nodes), n)
+			}
+		})
+	}
+}
+
+func TestFailureInDeliveryReportPreventsEarlyProbes(t *testing.T) {
+	withOpenBreaker(t, []uint16{1}, OutcomeSuccess, func(t *testing.T, c *cluster) {
+		c.registries[1].TripOnFatalFailure("email", "no such number")
+		probes := c.probeWithoutLockout(50*time.Second, OutcomeSuccess)
+		probes = append(probes, c.probeWithoutLockout(9*time.Second+MaxDeliveryReportDelay, OutcomeSuccess)...)
+		if len(probes) != 1 {
+			t.Errorf("%d requests before the first probe's report was due, want only that probe", len(probes))
+		}
+	})
 }
 
 func TestOnlyOneNodeIsGrantedEachEarlyProbe(t *testing.T) {

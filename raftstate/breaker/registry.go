@@ -233,7 +233,11 @@ func (reg *Registry) finishRequestLocked(req *Request, outcome Outcome, reason s
 	// MaxDeliveryReportDelay.
 	if outcome == OutcomeSuccess && s.trippedByProviderReport && s.Phase == PhaseOpen {
 		s.trippedByProviderReport, s.ProbeInFlight, s.BlockedUntil = false, false, now.Add(MaxDeliveryReportDelay)
+		s.earlyProbe.awaitsReportUntil = s.BlockedUntil
 		return
+	}
+	if s.Phase != PhaseOpen { // another node or an operator may have closed it
+		s.trippedByProviderReport = false
 	}
 	previousPhase, previousFailedProbes := s.Phase, s.FailedProbes
 	var policy Policy
@@ -241,7 +245,7 @@ func (reg *Registry) finishRequestLocked(req *Request, outcome Outcome, reason s
 		policy = reg.policy()
 	}
 	transitioned := s.Breaker.Record(req.permit, outcome, reason, policy, now)
-	if req.IsEarlyProbe() && req.permit.generation == s.generation && outcome != OutcomeFatalFailure {
+	if req.IsEarlyProbe() && req.permit.generation == s.generation {
 		// An early probe is sent ahead of schedule because a critical message is waiting. Its
 		// failure must neither restart nor double the backoff, so restore the regular schedule.
 		//

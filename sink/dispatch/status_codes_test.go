@@ -96,3 +96,53 @@ func TestOneMessageStopsProviderAtMostOnce(t *testing.T) {
 		})
 	}
 }
+
+func TestStray401DelaysLoginCodesOnlyUntilEarlyProbe(t *testing.T) {
+	const duration, strayAt = 2 * time.Minute, 3 * time.Second
+	responses, _ := responsesToEveryStatus(t)
+	for _, c := range []struct {
+		channel     message.Channel
+		accounts    int
+		longestWait time.Duration // in whole seconds
+	}{
+		{message.ChannelHTTP, 1, 5 * time.Second},
+		{message.ChannelWhatsApp, 1, 5 * time.Second},
+		{message.ChannelHTTP, 2, time.Second}, // the breaker stays closed
+		{message.ChannelEmail, 1, time.Minute},
+	} {
+		var streams []messageStream
+		for account := range c.accounts {
+			streams = append(streams, messageStream{Account: account, Critical: true, Count: 20, Interval: time.Second})
+		}
+		isStray := func(m *trackedMessage) bool { return m.Account == 0 && m.arrivedAt == strayAt && m.requestCount == 1 }
+		traffic := trafficSimulation{channel: c.channel, duration: duration, messages: generateMessages(duration, streams),
+			provider: temporarilyRejectingProvider(0, duration, isStray, responses["401"])}
+		traffic.run(t)
+		var longestWait time.Duration
+		for _, m := range traffic.messages {
+			longestWait = max(longestWait, cmp.Or(m.acceptedAt, duration)-m.arrivedAt)
+		}
+		if longestWait.Truncate(time.Second) > c.longestWait || traffic.rejectedCount != 1 ||
+			c.channel == message.ChannelEmail && longestWait < c.longestWait {
+			t.Errorf("%+v: a code waited %v, after %d rejections", c, longestWait, traffic.rejectedCount)
+		}
+	}
+}
+
+func TestWrongCredentialsCauseFewRequestsAndLoseNoMessage(t *testing.T) {
+	const duration, fixedAt = 6 * time.Minute, 5 * time.Minute
+	responses, _ := responsesToEveryStatus(t)
+	traffic := trafficSimulation{channel: message.ChannelHTTP, duration: duration,
+		messages: generateMessages(duration, []messageStream{{Critical: true, Count: 300, Interval: time.Second}}),
+		provider: temporarilyRejectingProvider(0, fixedAt, matchAnyMessage, responses["401"])}
+	traffic.config.Settings.MaxAttempts = 1
+	traffic.run(t)
+	if limit := int(fixedAt / (5 * time.Second)); traffic.rejectedCount > limit {
+		t.Errorf("%d requests were rejected, want at most %d", traffic.rejectedCount, limit)
+	}
+	for _, m := range traffic.messages {
+		if m.acceptedAt == 0 || m.acceptedAt > fixedAt+7*time.Second {
+			t.Fatalf("the code that arrived at %v was accepted at %v", m.arrivedAt, m.acceptedAt)
+		}
+	}
+}
