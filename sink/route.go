@@ -73,6 +73,12 @@ func (r Route) ChannelName() string {
 	return r.Provider
 }
 
+// IsURL reports whether the route leads to a webhook URL that the message itself names. The route's
+// Service is then the URL's host.
+func (r Route) IsURL() bool {
+	return r.Kind == RouteEndpoint && !r.IsTest && r.Path != "" && strings.Contains(r.Target, ":")
+}
+
 // Domain returns the recipient's email domain, or on WhatsApp the recipient's country calling code.
 // It is meaningful only for a RouteSharedProvider, and empty for an HTTP provider.
 func (r Route) Domain() string {

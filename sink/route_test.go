@@ -44,3 +44,15 @@ func TestMessageKeepsItsPathAtAnotherProvider(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyWebhooksToURLHaveHost(t *testing.T) {
+	for destination, want := range map[string]bool{
+		"webhook:example.org:443/hash": true, "webhook:https:[::1]:80/hash": true, "webhook": false,
+		"webhook:ep_1/resend": false, "webhook:platform:shop*": false, "test:webhook:example.org:443/hash": false,
+		"whatsapp/+49/a:b": false,
+	} {
+		if got := sink.ParseRoute(destination).IsURL(); got != want {
+			t.Errorf("%s: got %v, want %v", destination, got, want)
+		}
+	}
+}

@@ -45,7 +45,8 @@ const (
 // cacheCost weights a number of cached bytes by how unimportant q's deliveries are to q's account.
 // Each step down in priority counts four times as much, and so does an endpoint that is not known
 // to be fast. One of many subqueues on a channel counts 16 times as much, because together they
-// could keep the account's other channels out of the cache. Retries without budget come last.
+// could keep the account's other channels out of the cache, and a URL in a host's backlog another
+// four times. Retries without budget come last.
 func (q *deliverySubqueue) cacheCost(bytes int) float64 {
 	exponent := 2 * int(q.Priority)
 	if q.destination.latencyClass != latencyFast {
@@ -53,6 +54,9 @@ func (q *deliverySubqueue) cacheCost(bytes int) float64 {
 	}
 	if q.destination.account.subqueueCount > minSubqueuesPerChannel {
 		exponent += 4
+	}
+	if h := q.destination.host; h != nil && h.hasBacklog() {
+		exponent += 2
 	}
 	if q.isOverBudget {
 		exponent += 32
@@ -202,11 +206,11 @@ func (a *accountUsage) observeEntrySize(size int) {
 func (b *cacheBudget) freeSubqueues() int { return b.maxSubqueues - b.subqueueCount }
 
 // channelMayAddSubqueues reports whether the cache c has room for n more of an account's subqueues,
-// disregarding the account's share. Critical messages and new accounts may take a provider to twice
-// its share.
-func (c *deliveryCache) channelMayAddSubqueues(account string, n int, isCritical bool) bool {
+// disregarding the account's share. With mayExceedShare, and for a new account, a provider may
+// reach twice its share.
+func (c *deliveryCache) channelMayAddSubqueues(account string, n int, mayExceedShare bool) bool {
 	budget, total := &c.resources.cacheBudget, len(c.subqueues)+n
-	if isCritical || c.accounts[account] == nil {
+	if mayExceedShare || c.accounts[account] == nil {
 		total /= 2
 	}
 	free := budget.freeSubqueues() - n
@@ -214,8 +218,8 @@ func (c *deliveryCache) channelMayAddSubqueues(account string, n int, isCritical
 }
 
 // accountMayAddSubqueues reports whether n more subqueues in the cache c are within an account's
-// share. Critical messages may take the account to twice its share.
-func (c *deliveryCache) accountMayAddSubqueues(account string, n int, isCritical bool) bool {
+// share. With mayExceedShare, the account may reach twice its share.
+func (c *deliveryCache) accountMayAddSubqueues(account string, n int, mayExceedShare bool) bool {
 	budget, total, onChannel := &c.resources.cacheBudget, n, n
 	if a := c.resources.accounts[account]; a != nil {
 		total += a.subqueueCount
@@ -228,7 +232,7 @@ func (c *deliveryCache) accountMayAddSubqueues(account string, n int, isCritical
 		onChannel <= minSubqueuesPerChannel && free > budget.maxSubqueues/4 {
 		return true
 	}
-	if isCritical {
+	if mayExceedShare {
 		total /= 2
 	}
 	return float64(free) >= freeNeededToHold(total, budget.maxSubqueues)
@@ -236,10 +240,10 @@ func (c *deliveryCache) accountMayAddSubqueues(account string, n int, isCritical
 
 // makeRoomForSubqueues reports whether an account may add n subqueues to the cache c. It evicts
 // blocked subqueues if necessary, but those of other accounts only if the channel has no room.
-func (c *deliveryCache) makeRoomForSubqueues(account string, n int, isCritical bool) bool {
+func (c *deliveryCache) makeRoomForSubqueues(account string, n int, mayExceedShare bool) bool {
 	r := c.resources
-	accountHasRoom := func() bool { return c.accountMayAddSubqueues(account, n, isCritical) }
-	channelHasRoom := func() bool { return c.channelMayAddSubqueues(account, n, isCritical) }
+	accountHasRoom := func() bool { return c.accountMayAddSubqueues(account, n, mayExceedShare) }
+	channelHasRoom := func() bool { return c.channelMayAddSubqueues(account, n, mayExceedShare) }
 	if a := r.accounts[account]; a != nil {
 		r.evictSubqueuesUntil(a.evictableSubqueues, accountHasRoom)
 	}

@@ -254,14 +254,19 @@ var gates = []gate{
 			"before it.",
 		isClosed: func(c candidate) bool { return c.cached != nil && c.cached.isWaitingForOrder() },
 	},
-	{ // the limit that was learned for a webhook endpoint or an account's own credentials
+	{ // the limit that was learned for a webhook endpoint, its host or an account's own credentials
 		reason: sink.HoldReasonInQueue, effect: skipTurn, passes: noMessages,
 		isClosed: func(c candidate) bool {
-			return c.destination != nil && c.destination.atConcurrencyLimit()
+			d := c.destination
+			return d != nil && (d.atConcurrencyLimit() || d.atHostLimit())
 		},
 		describe: func(c candidate, h *hold) {
-			h.cause = fmt.Sprintf("The endpoint is at its current concurrency limit, with %d "+
-				"other messages in flight.", c.destination.inFlight)
+			receiver, inFlight := "endpoint", c.destination.inFlight
+			if !c.destination.atConcurrencyLimit() {
+				receiver, inFlight = "host", c.destination.host.inFlight
+			}
+			h.cause = fmt.Sprintf("The %s is at its current concurrency limit, with %d "+
+				"other messages in flight.", receiver, inFlight)
 		},
 	},
 	{

@@ -49,9 +49,10 @@ func (l *hostileLoad) destination(account string, n int) string {
 	case l.UseProviders:
 		return fmt.Sprint(account, "-", n%min(l.Destinations, 40))
 	case l.Ordered:
-		return fmt.Sprintf("webhook:%s.test:443/%d/ordered", account, n%l.Destinations)
+		return fmt.Sprintf("webhook:%d.%s.test:443/ordered", n%l.Destinations, account)
 	}
-	return fmt.Sprintf("webhook:%s.test:443/%d", account, n%l.Destinations)
+	// On one host, the URLs would share a concurrency limit and use few slots.
+	return fmt.Sprintf("webhook:%d.%s.test:443/x", n%l.Destinations, account)
 }
 
 // bystanderLoad is the traffic of an account whose receiver responds after 150 ms.

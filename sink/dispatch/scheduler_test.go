@@ -11,7 +11,6 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -115,12 +114,12 @@ func (s *simulation) run(until time.Duration) {
 		e := heap.Pop(s).(simEvent)
 		s.now = e.at
 		if e.finishedEntry != nil {
-			breakerOutcome := breaker.OutcomeSuccess
+			signal := loadHandled
 			if e.destination.alwaysFails {
-				breakerOutcome = breaker.OutcomeFailure
+				signal = loadExcessive
 			}
 			s.requestTimeByAccount[e.destination.account] += e.destination.latency
-			s.finishRequest(e.finishedEntry, breakerOutcome, at(s.now))
+			s.finishRequest(e.finishedEntry, signal, at(s.now))
 			continue
 		}
 		d := &sink.Delivery{Record: message.Record{Message: message.Message{Account: e.destination.account, Priority: e.destination.priority}, Destination: "webhook:x/" + e.destination.name}}
@@ -268,5 +267,29 @@ func TestLowPrioritiesDoNotStarve(t *testing.T) {
 	sentCount := counts[0] + counts[1] + counts[2] + counts[3]
 	if counts[0] < sentCount*85/100 || slices.Min(counts) < sentCount*2/100 {
 		t.Errorf("sent by priority: %v; want about 90%% critical, and some of every other priority", counts)
+	}
+}
+
+// A paused URL gives its turn to one with a higher priority, whose queue the scheduler has passed.
+func TestPausedURLPassesItsTurnOn(t *testing.T) {
+	s := newSimulation(0, nil)
+	add := func(priority message.Priority) *cacheEntry {
+		d := &sink.Delivery{Record: message.Record{Destination: "webhook:x:443/" + priority.String()}}
+		d.Record.Priority = priority
+		q := s.getOrCreateSubqueue(d.Subqueue())
+		q.destination.latencyClass, q.entries = latencyFast, []*cacheEntry{{Delivery: d, subqueue: q}}
+		s.refreshSubqueueState(q)
+		return q.entries[0]
+	}
+	low, normal := add(message.Low), add(message.Normal)
+	low.subqueue.destination.group.requestCount = 9 // see priorityOrder
+	got := s.pickNextDelivery(s.startTime, func(q *deliverySubqueue) bool {
+		if q == low.subqueue {
+			s.pauseSubqueue(q, s.startTime.Add(time.Minute))
+		}
+		return q != low.subqueue
+	})
+	if got != normal || !low.subqueue.isPaused() {
+		t.Errorf("picked %v, want the message to the URL that is not paused", got)
 	}
 }

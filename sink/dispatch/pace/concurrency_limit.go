@@ -169,3 +169,14 @@ func (l *ConcurrencyLimit) RecordFailure(startedAt, now time.Time) {
 	l.limit, l.loweredAt = max(l.limit/2, min(l.limit, float64(l.initial))), now
 	l.window, l.responsesToSkip, l.trial = responseWindow{}, 0, limitTrial{}
 }
+
+// RecordRefusal records a response that says that the receiver is overloaded.
+func (l *ConcurrencyLimit) RecordRefusal() {
+	l.limit = max(LowerAfterRefusal(l.limit), min(l.limit, float64(l.initial)))
+	l.trial.limitBefore = LowerAfterRefusal(l.trial.limitBefore)
+}
+
+// LowerAfterRefusal returns what remains of a limit after one refused request. A small limit is
+// halved. A large one loses what eight successes add, so it keeps growing at a large receiver that
+// refuses a few percent of the requests regardless of its load.
+func LowerAfterRefusal(limit float64) float64 { return max(limit/2, limit-4) }

@@ -14,5 +14,5 @@
 // whole provider shows its rate, which the throttle then keeps to almost exactly.
 //
 // A ConcurrencyLimit learns from response times instead. The dispatcher's scheduler has one for
-// each provider and each endpoint.
+// each provider and each endpoint, and a HostLimit for the webhook URLs of each account and host.
 package pace

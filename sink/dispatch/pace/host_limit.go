@@ -1,0 +1,54 @@
+package pace
+
+import "time"
+
+// HostLimit is how many concurrent requests a server may get for all of its URLs together. It
+// keeps requests from queuing at the server until they time out.
+//
+// A ConcurrencyLimit cannot do that. It needs a baseline, but a host's URLs each take their own
+// time, and a host starts with so many requests that they may queue from the beginning.
+//
+// Instead, each response gives an estimate: the load at which it would have taken the target time,
+// if all of its time was due to the load. The limit moves to that estimate in about one round trip.
+// It thus does not overshoot at a server that queues, and grows quickly at one that does not.
+type HostLimit float64
+
+const (
+	// InitialHostLimit is the limit of a host that has not responded yet. A server that handles
+	// three requests a second finishes that many before the default timeout.
+	InitialHostLimit HostLimit = 32
+	minHostLimit     HostLimit = 4
+	// maxHostLimitStep lets the limit triple in a round trip.
+	maxHostLimitStep = 2
+)
+
+// HostResponse describes a successful request.
+type HostResponse struct {
+	Duration, Timeout time.Duration
+	// LoadAtStart and LoadAtEnd count the host's requests in flight, including this one.
+	LoadAtStart, LoadAtEnd int
+}
+
+// Value returns how many requests may be in flight.
+func (l HostLimit) Value() int { return int(l) }
+
+// RecordSuccess adapts the limit, if at least half of it is in use. fastest is the shortest
+// duration of similar requests, or 0 if there has been none. RecordSuccess updates it.
+func (l *HostLimit) RecordSuccess(r HostResponse, fastest *time.Duration) {
+	duration := max(r.Duration, time.Millisecond)
+	// If responses are slow even at the lowest limit, the load is not the cause.
+	if *fastest == 0 || duration < *fastest || *l == minHostLimit {
+		*fastest = duration
+	}
+	if 2*max(r.LoadAtStart, r.LoadAtEnd) < l.Value() {
+		return
+	}
+	target := *fastest + (r.Timeout-*fastest)/3
+	headroom := HostLimit(target) / HostLimit(duration)
+	if headroom < 1 {
+		*l = max(*l+headroom-1, minHostLimit)
+		return
+	}
+	estimate := HostLimit(r.LoadAtStart) * headroom
+	*l += min(max(estimate / *l - 1, 0), maxHostLimitStep)
+}
