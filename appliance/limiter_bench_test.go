@@ -132,7 +132,7 @@ func admitOneMessage(client *limiter.Client, name string, l limiter.Limits) erro
 	permit, decision := client.Admit(context.Background(), name, l)
 	if decision.Reason == limiter.ReasonNone {
 		var got int64
-		got, decision = permit.AcquireTokens(context.Background(), 1, message.Normal)
+		got, decision = permit.AcquireTokens(context.Background(), 1, 0)
 		permit.ChargeOrRefundTokens(got)
 		permit.Release()
 	}

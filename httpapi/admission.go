@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -212,6 +213,10 @@ func rateLimitProblem(decision limiter.Decision) *problem.Problem {
 		p.Detail = "The account's rate limits cannot be checked at the moment."
 		p.Cause = errQuotaUnavailable
 	}
+	if decision.LeavesHeadroom {
+		p.Detail = strings.TrimSuffix(p.Detail, ".") + " at the priority low. The rest, a tenth " +
+			"of the limit, is reserved for higher priorities."
+	}
 	return p
 }
 
@@ -242,16 +247,15 @@ func (req *apiRequest) acquireTokensAndStorage() error {
 	if req.rateLimitPermit == nil {
 		return nil
 	}
-	wantedTokens, priority := req.message.RecipientCount(), req.priorityForLimits(&req.message)
-	admitted, p := req.acquireTokens(wantedTokens, priority)
+	leave := req.headroomsFor(&req.message)
+	admitted, p := req.acquireTokens(req.message.RecipientCount(), leave)
 	if p != nil {
 		req.rateLimitPermit.ChargeOrRefundTokens(0)
 		p = req.scaleRetryAfterByRecipients(p, &req.message, admitted)
 		req.setQuotaHeaders(req.rateLimitPermit)
 		return p
 	}
-	decision := req.rateLimitPermit.AcquireStorage(context.Background(), storageUnits(&req.message))
-	if p := rateLimitProblem(decision); p != nil {
+	if p := req.acquireStorage(storageUnits(&req.message), leave); p != nil {
 		req.rateLimitPermit.ChargeOrRefundTokens(0)
 		req.setQuotaHeaders(req.rateLimitPermit)
 		return p
@@ -261,30 +265,19 @@ func (req *apiRequest) acquireTokensAndStorage() error {
 	return nil
 }
 
-// priorityForLimits returns message.Low if m must leave the plan's headroom unused, and
-// message.Normal otherwise. A low-priority message may use the headroom if the plan allows no
-// higher priority, or if the message has too many recipients to ever fit without it.
-func (req *apiRequest) priorityForLimits(m *message.Message) message.Priority {
-	plan := &req.principal.Plan
-	if m.Priority != message.Low || plan.HighestPriority == message.Low.String() {
-		return message.Normal
+// headroomsFor returns the limits whose headroom m must leave unused. Only a low-priority message
+// has any, and only if the plan allows a higher priority.
+func (req *apiRequest) headroomsFor(m *message.Message) limiter.HeadroomSet {
+	if m.Priority != message.Low || req.principal.Plan.HighestPriority == message.Low.String() {
+		return 0
 	}
-	limit := int64(min(plan.Burst, plan.RequestsPerMinute))
-	if m.RecipientCount() > limit-limiter.HeadroomOf(limit) {
-		return message.Normal
-	}
-	return message.Low
+	return req.rateLimitPermit.Limits().HeadroomsForLowPriority(m.RecipientCount(), storageUnits(m))
 }
 
 // acquireTokens acquires up to n rate limit tokens. The problem says why it acquired fewer.
-func (req *apiRequest) acquireTokens(n int64, priority message.Priority) (int64, *problem.Problem) {
-	acquired, decision := req.rateLimitPermit.AcquireTokens(context.Background(), n, priority)
-	p := rateLimitProblem(decision)
-	if r := decision.Reason; priority == message.Low &&
-		(r == limiter.ReasonRateLimit || r == limiter.ReasonBurstLimit) {
-		p.Detail += " Messages with the priority low may not use the last tenth of this limit."
-	}
-	return acquired, p
+func (req *apiRequest) acquireTokens(n int64, leave limiter.HeadroomSet) (int64, *problem.Problem) {
+	acquired, decision := req.rateLimitPermit.AcquireTokens(context.Background(), n, leave)
+	return acquired, rateLimitProblem(decision)
 }
 
 // scaleRetryAfterByRecipients lengthens the RetryAfter of the problem p for a message with several
@@ -302,7 +295,7 @@ func (req *apiRequest) scaleRetryAfterByRecipients(
 	burst := time.Duration(req.principal.Plan.Burst)
 	extraTokens := wantedTokens - availableTokens - 1
 	extendedProblem.RetryAfter += time.Duration(extraTokens) * q.BucketRefillDuration / burst
-	if req.priorityForLimits(m) == message.Low {
+	if req.headroomsFor(m).Has(limiter.ReasonRateLimit) {
 		q.WindowRemaining -= limiter.HeadroomOf(q.Limits.Rate)
 	}
 	if wantedTokens > q.WindowRemaining {

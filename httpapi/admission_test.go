@@ -211,7 +211,7 @@ func (l *tokenPool) Admit(context.Context, *Principal) (Permit, limiter.Decision
 	return l, limiter.Decision{}
 }
 
-func (l *tokenPool) AcquireTokens(_ context.Context, n int64, _ message.Priority) (int64, limiter.Decision) {
+func (l *tokenPool) AcquireTokens(_ context.Context, n int64, _ limiter.HeadroomSet) (int64, limiter.Decision) {
 	got := min(n, l.remainingTokens)
 	l.remainingTokens, l.acquiredTokens = l.remainingTokens-got, got
 	if got < n {
@@ -220,7 +220,7 @@ func (l *tokenPool) AcquireTokens(_ context.Context, n int64, _ message.Priority
 	return got, limiter.Decision{}
 }
 
-func (l *tokenPool) AcquireStorage(context.Context, int64) (decision limiter.Decision) {
+func (l *tokenPool) AcquireStorage(context.Context, int64, limiter.HeadroomSet) (decision limiter.Decision) {
 	return decision
 }
 func (l *tokenPool) ChargeOrRefundStorage(int64) {}
@@ -228,7 +228,9 @@ func (l *tokenPool) ChargeOrRefundStorage(int64) {}
 func (l *tokenPool) ChargeOrRefundTokens(chargedTokens int64) {
 	l.remainingTokens, l.acquiredTokens = l.remainingTokens+l.acquiredTokens-chargedTokens, 0
 }
-func (l *tokenPool) Release() { l.inFlight-- }
+func (l *tokenPool) Release()               { l.inFlight-- }
+func (l *tokenPool) Limits() limiter.Limits { return limiter.Limits{} }
+
 func (l *tokenPool) Quota() limiter.Quota {
 	return limiter.Quota{WindowRemaining: 1000, BurstRemaining: l.remainingTokens, ConcurrencyRemaining: 1000, BucketRefillDuration: 10 * time.Second}
 }

@@ -2,6 +2,7 @@ package httpapi
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -18,6 +19,7 @@ import (
 	"forebay/httpapi/payload"
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
+	"forebay/raftstate/limiter"
 	"forebay/wal/message"
 )
 
@@ -41,6 +43,8 @@ type batchEntry struct {
 	message message.Message
 	receipt message.Receipt
 	problem *problem.Problem
+	// headrooms is set by appendWithinQuota.
+	headrooms limiter.HeadroomSet
 	// reservation is the line's share of the memory budget. It is held until the line's result is
 	// in the response buffer.
 	reservation body.Reservation
@@ -387,51 +391,50 @@ func (b *batchRequest) appendWithinQuota(lines []*batchEntry) {
 		b.writeToWAL(lines)
 		return
 	}
-	priority, n := b.firstRunOfPriority(lines)
-	if n < len(lines) {
-		priority = message.Low // only mixed lines that all fit below the headroom share an append
-	}
+	// Mixed lines share an append only if they all fit below the headrooms of every line.
 	var wantedTokens int64
+	var leave limiter.HeadroomSet
 	for _, entry := range lines {
 		wantedTokens += entry.message.RecipientCount()
+		entry.headrooms = b.req.headroomsFor(&entry.message)
+		leave |= entry.headrooms
 	}
-	admitted, p := b.req.acquireTokens(wantedTokens, priority)
-	if p != nil && p.Code != problem.Unavailable && n < len(lines) {
-		b.req.rateLimitPermit.ChargeOrRefundTokens(0)
-		b.appendEachRunOfPriority(lines)
-		return
-	}
+	admitted, tokenProblem := b.req.acquireTokens(wantedTokens, leave)
 	// Defer chargeOrRefundLines so that it runs even if this function panics. After a panic, a line
 	// that has no result yet may already be in the WAL, so the account is charged for that line.
-	defer func() { b.chargeOrRefundLines(lines) }()
-	if p != nil {
-		n := countLinesCoveredByTokens(lines, admitted)
-		b.rejectOrReplayLines(lines[n:], p)
-		lines = lines[:n]
+	var linesToWrite []*batchEntry
+	defer func() { b.chargeOrRefundLines(linesToWrite) }()
+	withTokens := len(lines)
+	if tokenProblem != nil {
+		withTokens = countLinesCoveredByTokens(lines, admitted)
 	}
-	if n, p := b.acquireStorageQuota(lines); p != nil {
-		b.rejectOrReplayLines(lines[n:], p)
-		lines = lines[:n]
+	withStorage, storageProblem := b.acquireStorageQuota(lines[:withTokens], leave)
+	p := cmp.Or(storageProblem, tokenProblem)
+	if p != nil && p.Code != problem.Unavailable && firstRunLength(lines) < len(lines) {
+		b.chargeOrRefundLines(nil)
+		b.appendEachRun(lines)
+		return
 	}
-	b.writeToWAL(lines)
+	b.rejectOrReplayLines(lines[withTokens:], tokenProblem)
+	b.rejectOrReplayLines(lines[withStorage:withTokens], storageProblem)
+	linesToWrite = lines[:withStorage]
+	b.writeToWAL(linesToWrite)
 }
 
-// firstRunOfPriority returns the priorityForLimits of the first line, and the number of consecutive
-// lines that have it.
-func (b *batchRequest) firstRunOfPriority(lines []*batchEntry) (priority message.Priority, n int) {
-	priority = b.req.priorityForLimits(&lines[0].message)
-	for n < len(lines) && b.req.priorityForLimits(&lines[n].message) == priority {
+// firstRunLength returns the number of consecutive lines that have the first line's headrooms.
+func firstRunLength(lines []*batchEntry) (n int) {
+	for n < len(lines) && lines[n].headrooms == lines[0].headrooms {
 		n++
 	}
-	return priority, n
+	return n
 }
 
-// appendEachRunOfPriority applies the limits to each run of lines separately, so that only the
-// low-priority lines are kept out of the headroom. The lines after the one that halts an ordered
-// batch get no result.
-func (b *batchRequest) appendEachRunOfPriority(lines []*batchEntry) {
+// appendEachRun applies the limits to each run of lines separately, so that only the low-priority
+// lines are kept out of the headroom. The lines after the one that halts an ordered batch get no
+// result.
+func (b *batchRequest) appendEachRun(lines []*batchEntry) {
 	for len(lines) > 0 {
-		_, n := b.firstRunOfPriority(lines)
+		n := firstRunLength(lines)
 		b.appendWithinQuota(lines[:n])
 		if b.preserveOrder && slices.ContainsFunc(lines[:n], (*batchEntry).isRejectedTemporarily) {
 			return

@@ -55,7 +55,7 @@ type concurrencyPermit struct {
 	acquiredTokens int64
 }
 
-func (p *concurrencyPermit) AcquireTokens(_ context.Context, n int64, _ message.Priority) (int64, limiter.Decision) {
+func (p *concurrencyPermit) AcquireTokens(_ context.Context, n int64, _ limiter.HeadroomSet) (int64, limiter.Decision) {
 	p.limiter.mu.Lock()
 	defer p.limiter.mu.Unlock()
 	p.limiter.reservedTokens += n
@@ -63,7 +63,7 @@ func (p *concurrencyPermit) AcquireTokens(_ context.Context, n int64, _ message.
 	return n, limiter.Decision{}
 }
 
-func (p *concurrencyPermit) AcquireStorage(context.Context, int64) (decision limiter.Decision) {
+func (p *concurrencyPermit) AcquireStorage(context.Context, int64, limiter.HeadroomSet) (decision limiter.Decision) {
 	return decision
 }
 func (p *concurrencyPermit) ChargeOrRefundStorage(int64) {}
@@ -74,6 +74,8 @@ func (p *concurrencyPermit) ChargeOrRefundTokens(int64) {
 	p.limiter.reservedTokens -= p.acquiredTokens
 	p.acquiredTokens = 0
 }
+
+func (p *concurrencyPermit) Limits() limiter.Limits { return limiter.Limits{} }
 
 func (p *concurrencyPermit) Quota() limiter.Quota {
 	window := cmp.Or(p.limiter.window, time.Minute)

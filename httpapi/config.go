@@ -243,18 +243,20 @@ type Limiter interface {
 type Permit interface {
 	// AcquireTokens acquires up to n rate limit tokens and returns the number acquired. If that
 	// number is below n, the Decision gives the reason. The caller must call ChargeOrRefundTokens
-	// afterward. With message.Low, it leaves the plan's headroom unused (see limiter.HeadroomOf).
-	AcquireTokens(ctx context.Context, n int64, priority message.Priority) (int64, limiter.Decision)
+	// afterward. It leaves the headroom of the limits in leave unused, as AcquireStorage does.
+	AcquireTokens(ctx context.Context, n int64, leave limiter.HeadroomSet) (int64, limiter.Decision)
 	// ChargeOrRefundTokens ends the reservation of rate limit tokens that AcquireTokens made. It
 	// charges chargedTokens of them to the account and refunds the others.
 	ChargeOrRefundTokens(chargedTokens int64)
 	// AcquireStorage acquires storage quota in units of limiter.StorageUnitBytes. It acquires
 	// either all of the requested units or none. The caller must call ChargeOrRefundStorage
 	// afterwards.
-	AcquireStorage(ctx context.Context, units int64) limiter.Decision
+	AcquireStorage(ctx context.Context, units int64, leave limiter.HeadroomSet) limiter.Decision
 	// ChargeOrRefundStorage ends the reservation that AcquireStorage made. It charges the account
 	// for the given number of storage units and refunds the other reserved units.
 	ChargeOrRefundStorage(units int64)
+	// Limits returns the account's current limits.
+	Limits() limiter.Limits
 	// Quota returns the account's remaining quota.
 	Quota() limiter.Quota
 	// Release frees the request's concurrency slot.

@@ -6,7 +6,6 @@ import (
 
 	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
-	"forebay/wal/message"
 )
 
 // keyReserveDivisor sets the part of each limit that portal links cannot use: a quarter, rounded
@@ -48,9 +47,9 @@ type linkPermit struct{ Permit }
 
 // AcquireTokens implements Permit. The caller's ChargeOrRefundTokens refunds rejected tokens.
 func (p linkPermit) AcquireTokens(
-	ctx context.Context, n int64, priority message.Priority,
+	ctx context.Context, n int64, leave limiter.HeadroomSet,
 ) (int64, limiter.Decision) {
-	acquired, decision := p.Permit.AcquireTokens(ctx, n, priority)
+	acquired, decision := p.Permit.AcquireTokens(ctx, n, leave)
 	if decision.Reason != limiter.ReasonNone {
 		return acquired, decision
 	}
@@ -72,8 +71,10 @@ func (p linkPermit) AcquireTokens(
 }
 
 // AcquireStorage implements Permit.
-func (p linkPermit) AcquireStorage(ctx context.Context, units int64) limiter.Decision {
-	decision := p.Permit.AcquireStorage(ctx, units)
+func (p linkPermit) AcquireStorage(
+	ctx context.Context, units int64, leave limiter.HeadroomSet,
+) limiter.Decision {
+	decision := p.Permit.AcquireStorage(ctx, units, leave)
 	if decision.Reason != limiter.ReasonNone {
 		return decision
 	}

@@ -16,22 +16,26 @@ func bytesToStorageUnits(bytes int64) int64 {
 	return (bytes + limiter.StorageUnitBytes - 1) / limiter.StorageUnitBytes
 }
 
+// acquireStorage reserves all of the given storage units, or returns a problem and reserves none.
+func (req *apiRequest) acquireStorage(units int64, leave limiter.HeadroomSet) *problem.Problem {
+	return rateLimitProblem(req.rateLimitPermit.AcquireStorage(context.Background(), units, leave))
+}
+
 // acquireStorageQuota reserves storage quota for the given lines of a batch request. It takes the
 // lines in order and stops when the quota runs out. n is the number of lines that fit. If any lines
 // do not fit, p is the error to report for them.
-func (b *batchRequest) acquireStorageQuota(lines []*batchEntry) (n int, p *problem.Problem) {
+func (b *batchRequest) acquireStorageQuota(
+	lines []*batchEntry, leave limiter.HeadroomSet,
+) (n int, p *problem.Problem) {
 	totalUnits := int64(0)
 	for _, entry := range lines {
 		totalUnits += storageUnits(&entry.message)
 	}
-	p = rateLimitProblem(b.req.rateLimitPermit.AcquireStorage(context.Background(), totalUnits))
-	if p == nil {
+	if p = b.req.acquireStorage(totalUnits, leave); p == nil {
 		return len(lines), nil
 	}
 	for _, entry := range lines {
-		units := storageUnits(&entry.message)
-		decision := b.req.rateLimitPermit.AcquireStorage(context.Background(), units)
-		if p = rateLimitProblem(decision); p != nil {
+		if p = b.req.acquireStorage(storageUnits(&entry.message), leave); p != nil {
 			return n, p
 		}
 		n++
@@ -58,8 +62,7 @@ func (a *admissionController) withStorageQuota(
 		return store()
 	}
 	usedUnits := bytesToStorageUnits(int64(bytes))
-	decision := req.rateLimitPermit.AcquireStorage(context.Background(), usedUnits)
-	if p := rateLimitProblem(decision); p != nil {
+	if p := req.acquireStorage(usedUnits, 0); p != nil {
 		req.setQuotaHeaders(req.rateLimitPermit)
 		return p
 	}

@@ -165,17 +165,19 @@ func sendOverNetwork(t *testing.T, f *fixture, method, target, contentType, body
 // storagePermit is a fake Permit with a fixed storage quota and unlimited tokens.
 type storagePermit struct{ remainingUnits, reservedUnits int64 }
 
-func (p *storagePermit) AcquireTokens(_ context.Context, n int64, _ message.Priority) (got int64, decision limiter.Decision) {
+func (p *storagePermit) AcquireTokens(_ context.Context, n int64, _ limiter.HeadroomSet) (got int64, decision limiter.Decision) {
 	return n, decision
 }
 func (p *storagePermit) ChargeOrRefundTokens(int64) {}
 func (p *storagePermit) Release()                   {}
 
+func (p *storagePermit) Limits() limiter.Limits { return limiter.Limits{} }
+
 func (p *storagePermit) Quota() limiter.Quota {
 	return limiter.Quota{WindowRemaining: 1000, BurstRemaining: 1000, ConcurrencyRemaining: 1000, Window: time.Minute, BucketRefillDuration: time.Minute}
 }
 
-func (p *storagePermit) AcquireStorage(_ context.Context, n int64) (decision limiter.Decision) {
+func (p *storagePermit) AcquireStorage(_ context.Context, n int64, _ limiter.HeadroomSet) (decision limiter.Decision) {
 	if n > p.remainingUnits {
 		return limiter.Decision{Reason: limiter.ReasonStorageQuota, RetryAfter: time.Hour}
 	}

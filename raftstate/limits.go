@@ -47,6 +47,7 @@ func (l *Limits) handleLeaseRequest(ctx context.Context, from uint16, body []byt
 	if cmd.Node != from {
 		return nil, fmt.Errorf("node %d sent a lease request on behalf of node %d", from, cmd.Node)
 	}
+	cmd.ReachableNodes = slices.DeleteFunc(l.peers.server.members(), l.peers.isUnreachable)
 	m := l.state.fsm
 	m.mu.RLock()
 	cached, found := m.Limiter.CachedResponse(&cmd)
@@ -54,7 +55,6 @@ func (l *Limits) handleLeaseRequest(ctx context.Context, from uint16, body []byt
 	if found {
 		return json.Marshal(cached)
 	}
-	cmd.ReachableNodes = slices.DeleteFunc(l.peers.server.members(), l.peers.isUnreachable)
 	result, err := l.state.propose(ctx, "lease", cmd)
 	if err != nil {
 		return nil, err

@@ -68,6 +68,11 @@ func TestLowPriorityStopsAtHeadroom(t *testing.T) {
 		{"two messages", account.Plan{RequestsPerMinute: 2, Burst: 2}, 1, 1},
 		{"one message", account.Plan{RequestsPerMinute: 1, Burst: 1}, 1, 0},
 		{"only low", account.Plan{RequestsPerMinute: 20, Burst: 20, HighestPriority: "low"}, 20, 0},
+		{"day", account.Plan{RequestsPerMinute: 100, Burst: 100, MessagesPerDay: 9}, 8, 1},
+		{"month", account.Plan{RequestsPerMinute: 100, Burst: 100, MessagesPerMonth: 20}, 18, 2},
+		{"bytes", account.Plan{RequestsPerMinute: 100, Burst: 100, BytesPerDay: 20 << 10}, 18, 2},
+		{"quota of one", account.Plan{RequestsPerMinute: 100, Burst: 100, MessagesPerDay: 1}, 1, 0},
+		{"quota for only low", account.Plan{RequestsPerMinute: 100, Burst: 100, MessagesPerDay: 9, HighestPriority: "low"}, 9, 0},
 	} {
 		for _, eventLoop := range []bool{true, false} {
 			t.Run(fmt.Sprint(c.name, "/event_loop=", eventLoop), func(t *testing.T) {
@@ -84,8 +89,12 @@ func TestLowPriorityStopsAtHeadroom(t *testing.T) {
 							}
 						}
 					}
-					low, _ := sendAll("low")
-					critical, _ := sendAll("critical")
+					low, lowRejection := sendAll("low")
+					critical, criticalRejection := sendAll("critical")
+					if c.wantCritical > 0 && !strings.Contains(lowRejection.Detail, "is reserved") ||
+						strings.Contains(criticalRejection.Detail, "is reserved") {
+						t.Errorf("low got %q, and critical got %q", lowRejection.Detail, criticalRejection.Detail)
+					}
 					if low != c.wantLow || critical != c.wantCritical {
 						t.Errorf("accepted %d low and %d critical, want %d and %d", low, critical, c.wantLow, c.wantCritical)
 					}
@@ -105,18 +114,55 @@ func TestLowPriorityStopsAtHeadroom(t *testing.T) {
 }
 
 func TestOnlyLowLinesOfBatchStopAtHeadroom(t *testing.T) {
-	for query, want := range map[string]string{"": "araarr", "?ordered=true": "ar"} {
-		t.Run(query, func(t *testing.T) {
-			runOnVirtualTime(t, func(t *testing.T) {
-				n := appliancetest.Start(t, withSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 30, Burst: 30, MaxConcurrent: 4}))
-				key := ensureAccountOnSmallPlan(t, n)
-				if got := submitBatchOfPriorities(t, n, key, query, strings.Repeat("low normal low ", 9)); got != strings.Repeat("a", 27) {
-					t.Errorf("below the headroom: got %s", got)
-				}
-				if got := submitBatchOfPriorities(t, n, key, query, "critical low high normal low critical"); got != want {
-					t.Errorf("got %s, want %s", got, want)
-				}
+	for limit, plan := range map[string]account.Plan{
+		"rate":  {RequestsPerMinute: 30, Burst: 30, MaxConcurrent: 4},
+		"month": {RequestsPerMinute: 100, Burst: 100, MaxConcurrent: 4, MessagesPerMonth: 30},
+		"bytes": {RequestsPerMinute: 100, Burst: 100, MaxConcurrent: 4, BytesPerDay: 30 << 10},
+	} {
+		for query, want := range map[string]string{"": "araarr", "?ordered=true": "ar"} {
+			t.Run(limit+query, func(t *testing.T) {
+				runOnVirtualTime(t, func(t *testing.T) {
+					n := appliancetest.Start(t, withSmallPlan(time.Minute, plan))
+					key := ensureAccountOnSmallPlan(t, n)
+					if got := submitBatchOfPriorities(t, n, key, query, strings.Repeat("low normal low ", 9)); got != strings.Repeat("a", 27) {
+						t.Errorf("below the headroom: got %s", got)
+					}
+					if got := submitBatchOfPriorities(t, n, key, query, "critical low high normal low critical"); got != want {
+						t.Errorf("got %s, want %s", got, want)
+					}
+				})
 			})
-		})
+		}
 	}
+}
+
+// The newsletter follows Retry-After from node to node, until it is told to wait for the next month.
+func TestNewsletterGetsNineTenthsOfQuotaInCluster(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		plan := account.Plan{RequestsPerMinute: 6000, Burst: 1000, MaxConcurrent: 20, MessagesPerMonth: 100}
+		c := appliancetest.StartCluster(t, 3, withSmallPlan(time.Minute, plan))
+		key := ensureAccountOnSmallPlan(t, c.Nodes[1])
+		c.WaitForAPIKey(key)
+		sendAll := func(priority string) (accepted int, last rateLimitResponse) {
+			for i := 0; last.RetryAfter <= 1 && i < 200; i++ {
+				time.Sleep(time.Duration(last.RetryAfter) * time.Second)
+				n := c.Nodes[uint16(1+min(i, 1))] // the first node keeps what it has prefetched
+				last, _ = requestWithAPIKey(t, n, key, "/v1/messages", "application/json", archiveMessageWithPriority(priority))
+				if last.status == 202 {
+					accepted++
+				}
+			}
+			return accepted, last
+		}
+		low, rejection := sendAll("low")
+		now := time.Now().UTC()
+		untilNextMonth := time.Date(now.Year(), now.Month()+1, 1, 0, 0, 0, 0, time.UTC).Sub(now)
+		if late := time.Duration(rejection.RetryAfter)*time.Second - untilNextMonth; late < 0 || late > 2*time.Second ||
+			fmt.Sprint(rejection.ViolatedPolicies) != "[month]" {
+			t.Errorf("got %+v, want to wait %v", rejection, untilNextMonth)
+		}
+		if critical, _ := sendAll("critical"); low != 90 || critical != 10 {
+			t.Errorf("accepted %d low and %d critical, want 90 and 10", low, critical)
+		}
+	})
 }

@@ -47,6 +47,7 @@ type rateLimitResponse struct {
 	status           int
 	header           http.Header
 	Code             string   `json:"code"`
+	Detail           string   `json:"detail"`
 	ViolatedPolicies []string `json:"violated-policies"`
 	RetryAfter       int      `json:"retry_after_seconds"`
 }

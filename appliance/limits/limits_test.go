@@ -15,7 +15,6 @@ import (
 	"forebay/raftstate/account"
 	"forebay/raftstate/secret"
 	"forebay/sink/anomaly/anomalytest"
-	"forebay/wal/message"
 )
 
 // Messages beyond the burst are rejected with a retry delay, Quota reports the remaining allowance,
@@ -62,7 +61,7 @@ func TestLimiterEnforcesPlanUntilDisabled(t *testing.T) {
 					n++ // a nil permit means that rate limiting is disabled
 					continue
 				}
-				got, tokenDecision := permit.AcquireTokens(ctx, 1, message.Normal)
+				got, tokenDecision := permit.AcquireTokens(ctx, 1, 0)
 				if got == 0 && max(admitDecision.RetryAfter, tokenDecision.RetryAfter) <= 0 {
 					t.Error("got a rejection without RetryAfter")
 				}

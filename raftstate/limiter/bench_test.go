@@ -7,8 +7,6 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
-
-	"forebay/wal/message"
 )
 
 // generousLimits is a plan that no test exhausts.
@@ -35,7 +33,7 @@ func submitOneMessage(client *Client, account string) Decision {
 	if decision.Reason != ReasonNone {
 		return decision
 	}
-	got, decision := p.AcquireTokens(context.Background(), 1, message.Normal)
+	got, decision := p.AcquireTokens(context.Background(), 1, 0)
 	p.ChargeOrRefundTokens(got)
 	p.Release()
 	return decision

@@ -103,6 +103,8 @@ type Decision struct {
 	// RetryAfter is how long the client must wait before the same request can be admitted. The
 	// estimate assumes that the account sends nothing else in the meantime.
 	RetryAfter time.Duration
+	// LeavesHeadroom means that the message was rejected by a limit in its HeadroomSet.
+	LeavesHeadroom bool
 }
 
 // Admit checks a request against the account's concurrency limit. An admitted request holds a slot
@@ -148,7 +150,7 @@ func (c *Client) ReserveStorage(
 	}
 	acct.mu.Unlock()
 	p := Permit{client: c, rateLimitReservation: tokenReservation{account: acct}}
-	decision := p.AcquireStorage(ctx, units)
+	decision := p.AcquireStorage(ctx, units, 0)
 	return p, decision
 }
 
@@ -190,7 +192,8 @@ func (c *Client) awaitSlot(ctx context.Context, acct *accountState, now time.Dur
 // prefetchLeaseLocked queues a lease request for the account if one is needed, so that more tokens
 // arrive before the node runs out of tokens.
 func (c *Client) prefetchLeaseLocked(acct *accountState, now time.Duration) {
-	mayRequestLease := now >= acct.cachedRejection.cachedUntil || acct.lease.tokens.free > 0
+	rejectedUntil := max(acct.cachedRejection.cachedUntil, acct.cachedRejection.low.cachedUntil)
+	mayRequestLease := now >= rejectedUntil || acct.lease.tokens.free > 0
 	if acct.needsLeaseRequestLocked() && mayRequestLease {
 		c.queue.push(acct)
 	}
@@ -214,7 +217,9 @@ func (c *Client) awaitTokens(
 		}
 		if rejection.isUnexpired(now) || tokensRequested && rejection.reason != ReasonNone {
 			retryAfter := max(time.Millisecond, rejection.retryAt-now)
-			return acquired, Decision{Reason: rejection.reason, RetryAfter: retryAfter}
+			return acquired, Decision{
+				Reason: rejection.reason, RetryAfter: retryAfter, LeavesHeadroom: isLow,
+			}
 		}
 		c.queue.push(acct)
 		*neededTokens += n - acquired

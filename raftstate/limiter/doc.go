@@ -32,6 +32,7 @@
 //	wait.go           waiting for responses
 //	local.go          enforcement without the cluster
 //	period.go         daily and monthly quotas
+//	headroom.go       the part of each limit that low-priority messages leave unused
 //	import.go         moving the usage of quotas to another cluster
 //	quota.go          the remaining allowance that API clients see
 //	status.go         the usage and status that operators see
@@ -61,11 +62,15 @@
 //
 // # Headroom
 //
-// Low-priority messages may not use the last tenth of Rate and of Burst (HeadroomOf), so that an
-// account's bulk traffic does not lock out its urgent messages. The State grants neither tokens for
-// such messages nor prefetches of a node that has them from this headroom, and computes a separate
-// Retry-After for them. Leased tokens have no priority. A node that was granted tokens from the
-// headroom therefore withholds as many from low-priority messages. Quotas have no headroom.
+// Low-priority messages may not use the last tenth of Rate, of Burst and of each quota
+// (HeadroomOf), so that an account's bulk traffic does not lock out its urgent messages. The State
+// grants neither tokens for such messages nor prefetches of a node that has them from this
+// headroom, and computes a separate Retry-After for them. Leased tokens have no priority. A node
+// that was granted tokens from the headroom therefore withholds as many from low-priority messages.
+//
+// Once only the headroom is left, a node that still gets low-priority messages has no prefetched
+// tokens, and each of its urgent messages waits for a lease request. The node could otherwise hold
+// the tokens that an urgent message needs on another node.
 //
 // # Loss of quorum
 //

@@ -8,8 +8,6 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
-
-	"forebay/wal/message"
 )
 
 // alwaysOneNode is a LocalConfig.NodeCount function. With one node, a plan's limits are not
@@ -43,7 +41,7 @@ func TestUrgentRequestSkipsBatchDelay(t *testing.T) {
 		defer stop()
 		start := time.Now()
 		p, decision := client.Admit(t.Context(), "cold", l)
-		got, _ := p.AcquireTokens(t.Context(), 1, message.Normal)
+		got, _ := p.AcquireTokens(t.Context(), 1, 0)
 		if took := time.Since(start); got != 1 || took >= leaseRequestBatchDelay {
 			t.Fatalf("first request of an account: got %d tokens after %v (%+v), want 1 without delay", got, took, decision)
 		}
@@ -75,7 +73,7 @@ func TestUsageFarBelowLimitIsReportedOnlyOnLeaseRenewal(t *testing.T) {
 		defer stop()
 		server := client.cfg.LeaseServer.(*LocalServer)
 		p, _ := client.Admit(t.Context(), "calm", l)
-		got, _ := p.AcquireTokens(t.Context(), 3, message.Normal)
+		got, _ := p.AcquireTokens(t.Context(), 3, 0)
 		p.ChargeOrRefundTokens(got)
 		p.Release()
 		for _, test := range []struct {
@@ -121,7 +119,7 @@ func TestShutdownResendsUnacknowledgedUsageReport(t *testing.T) {
 			Plans: fakePlans{fixedWindow(time.Hour), func(string) (Limits, bool) { return l, true }}})}
 		client, stop := startClientWithServer(t, server)
 		p, _ := client.Admit(t.Context(), "a", l)
-		got, decision := p.AcquireTokens(t.Context(), 3, message.Normal)
+		got, decision := p.AcquireTokens(t.Context(), 3, 0)
 		server.unreachable.Store(true)
 		p.ChargeOrRefundTokens(got)
 		p.Release()
@@ -156,9 +154,9 @@ func TestRejectionReportsTheLimitWithLongestWait(t *testing.T) {
 				defer stop()
 				p, _ := client.Admit(t.Context(), "a", test.limits)
 				defer p.Release()
-				got, _ := p.AcquireTokens(t.Context(), 5, message.Normal)
+				got, _ := p.AcquireTokens(t.Context(), 5, 0)
 				p.ChargeOrRefundTokens(got)
-				if extraTokens, decision := p.AcquireTokens(t.Context(), 1, message.Normal); got != 5 || extraTokens != 0 || decision.Reason != test.want {
+				if extraTokens, decision := p.AcquireTokens(t.Context(), 1, 0); got != 5 || extraTokens != 0 || decision.Reason != test.want {
 					t.Errorf("acquired %d tokens, then %d with reason %v and retry after %v; want reason %v", got, extraTokens, decision.Reason, decision.RetryAfter, test.want)
 				}
 			})

@@ -33,15 +33,6 @@ func (l Limits) DividedBy(n int64) Limits {
 	return l
 }
 
-// headroom is the last part of a plan's Rate and Burst, which low-priority messages may not use.
-type headroom struct{ rate, burst int64 }
-
-// HeadroomOf returns the headroom of a rate or burst limit: a tenth, rounded up. At least one token
-// is left for low-priority messages.
-func HeadroomOf(limit int64) int64 { return min((limit+9)/10, limit-1) }
-
-func (l Limits) headroom() headroom { return headroom{HeadroomOf(l.Rate), HeadroomOf(l.Burst)} }
-
 // RejectionReason says which limit caused a rejection. The value ReasonNone means that there was no
 // rejection.
 type RejectionReason uint8

@@ -3,8 +3,6 @@ package limiter
 import (
 	"context"
 	"time"
-
-	"forebay/wal/message"
 )
 
 // Permit represents a request that the limiter has admitted and that is still in flight. The caller
@@ -19,6 +17,14 @@ type Permit struct {
 	storageReservations []tokenReservation
 	// Why the request would have been rejected without shadow mode.
 	shadowRejectionReason RejectionReason
+}
+
+// Limits returns the account's current limits.
+func (p *Permit) Limits() Limits {
+	acct := p.rateLimitReservation.account
+	acct.mu.Lock()
+	defer acct.mu.Unlock()
+	return acct.limits
 }
 
 // currentLimits returns the account's current limits and quota periods. They may have changed since
@@ -40,19 +46,19 @@ func (p *Permit) consumesTokens(l Limits) bool {
 
 // AcquireTokens reserves tokens for up to n messages, and returns the number of reserved tokens. If
 // that number is less than n, the Decision gives the reason. If the plan is in shadow mode (not
-// enforced), the Decision always allows all messages. Messages of the priority message.Low do not
-// get the plan's headroom.
+// enforced), the Decision always allows all messages. The messages do not get the headroom of the
+// limits in leave.
 //
 // AcquireTokens waits for the cluster only if this node has too few tokens. The caller must call
 // ChargeOrRefundTokens before calling AcquireTokens again.
 func (p *Permit) AcquireTokens(
-	ctx context.Context, n int64, priority message.Priority,
+	ctx context.Context, n int64, leave HeadroomSet,
 ) (acquired int64, decision Decision) {
 	l, periods := p.currentLimits()
 	stats := &p.client.stats
 	p.quotaReservations = p.quotaReservations[:0]
 	if p.consumesTokens(l) {
-		acquired, decision = p.reserveFromAllLimits(ctx, periods, n, priority == message.Low)
+		acquired, decision = p.reserveFromAllLimits(ctx, periods, n, leave)
 	}
 	if l.ShadowMode {
 		stats.countDecisions(ReasonNone, n)
@@ -68,7 +74,7 @@ func (p *Permit) AcquireTokens(
 // each message quota. That number is n if all of these limits have n tokens left. Otherwise it is
 // the lowest number that any of them has left.
 func (p *Permit) reserveFromAllLimits(
-	ctx context.Context, periods []QuotaPeriod, n int64, isLow bool,
+	ctx context.Context, periods []QuotaPeriod, n int64, leave HeadroomSet,
 ) (acquiredTokens int64, decision Decision) {
 	c := p.client
 	acquiredTokens = n
@@ -76,13 +82,13 @@ func (p *Permit) reserveFromAllLimits(
 		if period.RejectionReason == ReasonStorageQuota {
 			continue // The storage quota is reserved separately, by AcquireStorage.
 		}
-		quotaReservation, quotaDecision := c.reserveQuota(ctx, &period, acquiredTokens)
+		quotaReservation, quotaDecision := c.reserveQuota(ctx, &period, acquiredTokens, leave)
 		if quotaReservation.tokens < acquiredTokens {
 			acquiredTokens, decision = quotaReservation.tokens, quotaDecision
 		}
 		p.quotaReservations = append(p.quotaReservations, quotaReservation)
 	}
-	windowDecision := p.reserveRateLimitTokens(ctx, acquiredTokens, isLow)
+	windowDecision := p.reserveRateLimitTokens(ctx, acquiredTokens, leave.Has(ReasonRateLimit))
 	if p.rateLimitReservation.tokens < acquiredTokens {
 		acquiredTokens, decision = p.rateLimitReservation.tokens, windowDecision
 	}
@@ -104,12 +110,12 @@ func (p *Permit) reserveRateLimitTokens(ctx context.Context, n int64, isLow bool
 // reserveQuota reserves up to n tokens from a daily or monthly quota. If fewer than n are reserved,
 // the Decision gives the reason.
 func (c *Client) reserveQuota(
-	ctx context.Context, period *QuotaPeriod, n int64,
+	ctx context.Context, period *QuotaPeriod, n int64, leave HeadroomSet,
 ) (tokenReservation, Decision) {
 	acct := c.accounts.getOrCreateAndLock(period.QuotaKey, period.Limits)
 	defer acct.mu.Unlock()
 	res := tokenReservation{account: acct}
-	decision := res.acquireTokensLocked(ctx, c, n, false)
+	decision := res.acquireTokensLocked(ctx, c, n, leave.Has(period.RejectionReason))
 	if res.tokens < n && decision.Reason != ReasonUnavailable {
 		decision.Reason = period.RejectionReason
 		untilPeriodEnds := period.EndsAt.Sub(c.cfg.WallClock())
@@ -129,11 +135,13 @@ func (p *Permit) ChargeOrRefundTokens(acceptedCount int64) {
 
 // AcquireStorage reserves storage quota for data that the request is about to store. One unit is
 // StorageUnitBytes. The reservation is all or nothing. If it fails, the returned Decision gives the
-// reason.
+// reason. The data does not get the quota's headroom if the quota is in leave.
 //
 // The caller may call AcquireStorage several times. It must then call ChargeOrRefundStorage once,
 // which charges the units that were used and refunds the other reserved units.
-func (p *Permit) AcquireStorage(ctx context.Context, units int64) (decision Decision) {
+func (p *Permit) AcquireStorage(
+	ctx context.Context, units int64, leave HeadroomSet,
+) (decision Decision) {
 	c := p.client
 	l, quotaPeriods := p.currentLimits()
 	if !p.consumesTokens(l) {
@@ -143,7 +151,7 @@ func (p *Permit) AcquireStorage(ctx context.Context, units int64) (decision Deci
 		if period.RejectionReason != ReasonStorageQuota {
 			continue
 		}
-		quotaReservation, quotaDecision := c.reserveQuota(ctx, &period, units)
+		quotaReservation, quotaDecision := c.reserveQuota(ctx, &period, units, leave)
 		if quotaReservation.tokens == units {
 			p.storageReservations = append(p.storageReservations, quotaReservation)
 			continue
@@ -205,9 +213,7 @@ func (r *tokenReservation) acquireTokensLocked(
 		acct.demandEstimator.lowDemandUntil = now + leaseIdleTimeout
 	}
 	r.tokens, decision = c.awaitTokens(ctx, acct, n, isLow, now)
-	if !isLow || decision.Reason == ReasonNone { // otherwise there is nothing to prefetch
-		c.prefetchLeaseLocked(acct, now)
-	}
+	c.prefetchLeaseLocked(acct, now)
 	return decision
 }
 

@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"forebay/appliance/testenv"
-	"forebay/wal/message"
 )
 
 // Once a node has learned that a plan's limits were lowered, it must admit nothing beyond the new
@@ -63,7 +62,7 @@ func TestLoweringPlanLimitsRevokesLease(t *testing.T) {
 			acct.lease = localLease{tokens: tokenCounts{free: 20}, slots: concurrencySlotCounts{maxInFlight: 2}, expiresAt: time.Hour}
 			p, _ := client.Admit(t.Context(), "a", highLimits)
 			other, _ := client.Admit(t.Context(), "a", highLimits)
-			p.AcquireTokens(t.Context(), 5, message.Normal)
+			p.AcquireTokens(t.Context(), 5, 0)
 			client.UpdatePlans(func(string) (Limits, bool) { return l, true })
 			other.Release()
 			p.ChargeOrRefundTokens(2)

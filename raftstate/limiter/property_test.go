@@ -9,8 +9,6 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
-
-	"forebay/wal/message"
 )
 
 func drawLimits(t *rapid.T) Limits {
@@ -26,7 +24,7 @@ func acquireUntilRejected(client *Client, account string, l Limits) (n int64, de
 		if decision.Reason != ReasonNone {
 			return n, decision
 		}
-		got, decision := p.AcquireTokens(context.Background(), 1, message.Normal)
+		got, decision := p.AcquireTokens(context.Background(), 1, 0)
 		p.ChargeOrRefundTokens(got)
 		p.Release()
 		if decision.Reason != ReasonNone {

@@ -5,8 +5,6 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
-
-	"forebay/wal/message"
 )
 
 // A client exceeds each limit of a plan that is in shadow mode. No message is rejected. Each
@@ -15,7 +13,7 @@ func TestScenario27ShadowModeCountsButNeverRejects(t *testing.T) {
 	l := Limits{Rate: 20, Burst: 8, MaxConcurrent: 2, ShadowMode: true}
 	submit := func(client *Client, n int64) Permit {
 		p, _ := client.Admit(context.Background(), "a", l)
-		got, _ := p.AcquireTokens(context.Background(), n, message.Normal)
+		got, _ := p.AcquireTokens(context.Background(), n, 0)
 		p.ChargeOrRefundTokens(got)
 		return p
 	}
@@ -89,12 +87,12 @@ func TestShadowModeCanEndMidRequest(t *testing.T) {
 		client := startClient(t, l)
 		p, _ := client.Admit(t.Context(), "a", l)
 		defer p.Release()
-		if _, decision := p.AcquireTokens(t.Context(), 20, message.Normal); decision.Reason != ReasonNone {
+		if _, decision := p.AcquireTokens(t.Context(), 20, 0); decision.Reason != ReasonNone {
 			t.Fatalf("in shadow mode: got %+v, want allowed", decision)
 		}
 		l.ShadowMode = false
 		client.UpdatePlans(func(string) (Limits, bool) { return l, true })
-		if got, decision := p.AcquireTokens(t.Context(), 20, message.Normal); got > 8 || decision.Reason == ReasonNone {
+		if got, decision := p.AcquireTokens(t.Context(), 20, 0); got > 8 || decision.Reason == ReasonNone {
 			t.Errorf("after shadow mode ended: acquired %d of 20 tokens (%+v), want at most 8 and a rejection", got, decision)
 		}
 	})

@@ -90,6 +90,8 @@ type simulation struct {
 	storageUnitsByDate map[string]int64
 	faultCounts        map[string]int // how often each fault has had an effect
 
+	lowMessagesByDate, lowStorageUnitsByDate map[string]int64 // of accepted low-priority requests
+
 	// pendingDropsByKind maps "request" and "response" to the number of upcoming network messages
 	// of that kind to drop.
 	pendingDropsByKind map[string]int
@@ -131,6 +133,7 @@ func newSimulation(t testing.TB, seed uint64, nodes int, plans map[string]Limits
 		referenceState: NewState(),
 		plans:          make(map[string][]Limits, len(plans)), acceptancesByAccount: map[string][]acceptedMessage{}, requests: map[string][]*request{},
 		rejections: map[RejectionReason]int{}, storageUnitsByDate: map[string]int64{}, planChanges: map[string][]planChange{}, faultCounts: map[string]int{}, pendingDropsByKind: map[string]int{}}
+	sim.lowMessagesByDate, sim.lowStorageUnitsByDate = map[string]int64{}, map[string]int64{}
 	for a, l := range plans {
 		sim.plans[a] = []Limits{l}
 	}

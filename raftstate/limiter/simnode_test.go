@@ -5,8 +5,6 @@ import (
 	"errors"
 	"slices"
 	"time"
-
-	"forebay/wal/message"
 )
 
 // simNode is a simulated machine that runs one process with a real Client.
@@ -337,14 +335,14 @@ func (n *simNode) serve(r *request) {
 		sim.requests[r.account] = append(sim.requests[r.account], r)
 		n.inFlightRequests = append(n.inFlightRequests, r)
 		r.planVersion = n.newestPlanVersion[r.account]
-		priority := message.Normal
+		var leave HeadroomSet
 		if r.isLow {
-			priority = message.Low
+			leave = l.HeadroomsForLowPriority(1, r.storageUnits)
 		}
-		r.acquiredTokens, r.tokenDecision = p.AcquireTokens(context.Background(), r.messageCount, priority)
+		r.acquiredTokens, r.tokenDecision = p.AcquireTokens(context.Background(), r.messageCount, leave)
 		if r.acquiredTokens > 0 && r.storageUnits > 0 {
 			r.quotaDay = dateInBerlin(sim.now)
-			if decision := p.AcquireStorage(context.Background(), r.storageUnits); decision.Reason != ReasonNone {
+			if decision := p.AcquireStorage(context.Background(), r.storageUnits, leave); decision.Reason != ReasonNone {
 				p.ChargeOrRefundTokens(0)
 				r.acquiredTokens, r.tokenDecision = 0, decision
 			}
@@ -402,6 +400,10 @@ func (n *simNode) recordAccepted(r *request, messages int64) {
 	}
 	if messages > 0 {
 		n.sim.storageUnitsByDate[r.quotaDay] += r.storageUnits
+	}
+	if messages > 0 && r.isLow {
+		n.sim.lowMessagesByDate[dateInBerlin(r.acquiredAt)] += messages
+		n.sim.lowStorageUnitsByDate[r.quotaDay] += r.storageUnits
 	}
 	for range messages {
 		n.sim.acceptancesByAccount[r.account] = append(n.sim.acceptancesByAccount[r.account],

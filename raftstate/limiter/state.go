@@ -120,7 +120,7 @@ func (s *State) Apply(
 	s.reachableNodes = req.ReachableNodes
 	resp, accountsToReclaim = s.applyRequest(req, limitsOf)
 	slices.Sort(accountsToReclaim)
-	return resp, slices.Compact(accountsToReclaim)
+	return s.shortenQuotaWaits(req, resp), slices.Compact(accountsToReclaim)
 }
 
 // CachedResponse returns the response that was saved when req was applied. ok is false if req has
@@ -132,8 +132,10 @@ func (s *State) CachedResponse(req *Request) (resp Response, ok bool) {
 		return resp, false
 	case req.Seq == 0:
 		return Response{Session: sess.SessionNumber, Seq: sess.Nonce}, sess.Nonce == req.Nonce
+	case sess.LastResponse.Seq != req.Seq:
+		return resp, false
 	}
-	return sess.LastResponse, sess.LastResponse.Seq == req.Seq
+	return s.shortenQuotaWaits(req, sess.LastResponse), true
 }
 
 func (s *State) applyRequest(

@@ -1527,7 +1527,8 @@ export interface webhooks {
         put?: never;
         /**
          * The account has used 80% or 100% of a daily or monthly quota
-         * @description Forebay posts this callback to the callback URL of the account or its platform.
+         * @description Forebay posts this callback to the callback URL of the account or its platform. Messages with the priority `low`
+         *     are rejected from 90% on, which causes no callback.
          */
         post: operations["onQuota"];
         delete?: never;
@@ -2505,8 +2506,9 @@ export interface components {
          *     unless other clients of the account have used up the quota first. The rejected request does not count toward the
          *     limits.
          *
-         *     Messages with the priority `low` are rejected earlier: they may not use the last tenth of the rate limit and of
-         *     the burst limit. The `RateLimit` header still counts that tenth as remaining.
+         *     Messages with the priority `low` are rejected earlier: they may not use the last tenth of the rate limit, of
+         *     the burst limit and of each quota, and `detail` says that the rest is reserved. `Retry-After` then applies only
+         *     to that priority. The `RateLimit` header still counts that tenth as remaining.
          *
          *     If a daily or monthly quota is exhausted, `violated-policies` names that quota, and `Retry-After` is the time
          *     until the day or month ends in the account's time zone. The `bytes` quota limits the data that the account may
