@@ -28,6 +28,7 @@ import (
 	"forebay/appliance/outbox"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/problem"
+	"forebay/raftstate/account"
 	"forebay/sink/sinktest"
 )
 
@@ -250,6 +251,38 @@ func TestOutboxPollerHoldsNoTransactionBetweenRetries(t *testing.T) {
 		a.awaitNoRows("true")
 		if n := len(a.stopAndReadMessages()); n != 3 || int(requests.Load()) != len(responses) {
 			t.Errorf("%d messages and %d rejections, want 3 and %d", n, requests.Load(), len(responses))
+		}
+	})
+}
+
+func TestOutboxSubmitsUrgentRowsWhileLowRowsWait(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		plan := account.Plan{RequestsPerMinute: 100, Burst: 100, MaxConcurrent: 4, MessagesPerMonth: 10}
+		a := newOutboxApp(t, outbox.SchemaSQL, withSmallPlan(time.Minute, plan))
+		a.apiKey = ensureAccountOnSmallPlan(t, a.node)
+		var requests atomic.Int32
+		proxy := a.newProxy()
+		server := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			requests.Add(1)
+			proxy.ServeHTTP(w, r)
+		}))
+		const insertSQL = "INSERT INTO forebay_outbox (message) SELECT $1::json FROM generate_series(1, $2::int)"
+		a.exec(insertSQL, archiveMessageWithPriority("low"), 12)
+		a.runPoller(server.URL)
+		time.Sleep(5 * time.Second)
+		before := requests.Load()
+		a.exec(insertSQL, archiveMessageWithPriority("normal"), 1)
+		time.Sleep(1500 * time.Millisecond)
+		if n := a.countRows("forebay_outbox"); n != 3 {
+			t.Errorf("%d rows are left, want the 3 low ones", n)
+		}
+		time.Sleep(50 * time.Second)
+		if n := requests.Load() - before; n != 1 {
+			t.Errorf("got %d requests while the low rows had to wait, want 1", n)
+		}
+		time.Sleep(5 * time.Second)
+		if n := requests.Load() - before; n != 2 {
+			t.Errorf("got %d requests after a minute, want 2", n)
 		}
 	})
 }

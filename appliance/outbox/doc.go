@@ -12,8 +12,9 @@
 // In each round, every account with pending rows gets one batch. A batch is one short transaction
 // that locks some rows, posts them, and deletes those that were accepted. An account whose request
 // fails or is temporarily rejected is paused for a while, so the poller never waits inside a
-// transaction and one account's trouble does not delay the others. The poller keeps no cursor into
-// the table, because rows can commit in any order.
+// transaction and one account's trouble does not delay the others. The rejection of a low-priority
+// row pauses only the rows of that priority. The poller keeps no cursor into the table, because rows
+// can commit in any order.
 //
 // # Order and duplicates
 //

@@ -26,6 +26,9 @@ const (
 
 	// Pause before polling again if the last poll processed no rows.
 	idlePollDelay = 100 * time.Millisecond
+	// urgentPollDelay is the pause before an account whose low-priority rows have to wait is checked
+	// again for other rows. Each check costs a transaction, and the wait can last for weeks.
+	urgentPollDelay = time.Second
 	// delayAfterError is the pause before the next attempt if the database or Forebay could not be
 	// reached.
 	delayAfterError  = time.Second
@@ -75,9 +78,17 @@ type accountState struct {
 	processedRows int
 	pausedUntil   time.Time // the earliest time for the next batch
 	err           error     // why the batch failed, or nil
+	// lowPausedUntil is the earliest time for the next batch with low-priority rows. A limit rejects
+	// these rows while it still has room for the others.
+	lowPausedUntil time.Time
 	// lockedSince is when the poller first found the account locked by another poller. It is reset
 	// to zero as soon as an attempt finds the account unlocked.
 	lockedSince time.Time
+}
+
+func (a *accountState) pauseLowRows(d time.Duration) {
+	now := time.Now()
+	a.lowPausedUntil, a.pausedUntil = now.Add(d), now.Add(min(d, urgentPollDelay))
 }
 
 // ignoreBriefLockError takes the error of a batch, and returns the error to report. It is
@@ -217,7 +228,11 @@ func (p *Poller) processBatch(ctx context.Context, account *accountState) {
 		changes, submitErr = p.submitRows(ctx, account, rows)
 		return changes
 	}
-	err := account.ignoreBriefLockError(p.table.withLockedRows(ctx, account.name, submit))
+	lowest := message.Low
+	if time.Now().Before(account.lowPausedUntil) {
+		lowest = message.Normal
+	}
+	err := account.ignoreBriefLockError(p.table.withLockedRows(ctx, account.name, lowest, submit))
 	if err != nil {
 		changes = rowChanges{} // the transaction failed, so treat its row changes as rolled back
 	}
@@ -237,13 +252,17 @@ func (p *Poller) processBatch(ctx context.Context, account *accountState) {
 
 // submitRows submits an account's rows to Forebay, and returns the changes to make in the table.
 // The changes are valid even if the error is not nil. After a temporary rejection, submitRows
-// pauses the account.
+// pauses the account, or only its low-priority rows if the rejected row is one of them.
 func (p *Poller) submitRows(
 	ctx context.Context, account *accountState, rows []row,
 ) (rowChanges, error) {
 	changes := rowChanges{problemByID: map[string]string{}}
+	if len(rows) == 0 && time.Now().Before(account.lowPausedUntil) {
+		account.pauseLowRows(time.Until(account.lowPausedUntil))
+	}
 	_, isValidName := message.ParseAccountName(account.name)
 	var submissions []submission
+	var priorities []message.Priority // of the submissions
 	for _, r := range rows {
 		text, err := r.messageWithRemainingTTL()
 		switch {
@@ -256,6 +275,7 @@ func (p *Poller) submitRows(
 			changes.problemByID[r.ID] = "The account " + message.AccountNameRuleText + ". (invalid)"
 		default:
 			submissions = append(submissions, submission{idempotencyKey: r.ID, message: text})
+			priorities = append(priorities, r.Priority)
 		}
 	}
 	results, err := p.submitter.submit(ctx, account.name, submissions)
@@ -266,7 +286,11 @@ func (p *Poller) submitRows(
 		case isPermanentRejection(rejection):
 			changes.problemByID[id] = rejection.Error()
 		default:
-			account.pausedUntil = time.Now().Add(retryDelay(rejection))
+			if priorities[i] == message.Low {
+				account.pauseLowRows(retryDelay(rejection))
+			} else {
+				account.pausedUntil = time.Now().Add(retryDelay(rejection))
+			}
 			p.logger.Info("pausing an account's outbox rows after a temporary rejection",
 				"account", account.name, "code", rejection.Code,
 				"retry_after", retryDelay(rejection))

@@ -22,6 +22,7 @@ type row struct {
 	// age does not depend on the clock of the poller's machine. CreatedAt may be infinite, because
 	// PostgreSQL allows infinite timestamps.
 	CreatedAt, ReadAt float64
+	Priority          message.Priority
 }
 
 // messageWithRemainingTTL returns the row's message with the elapsed time, in whole seconds,

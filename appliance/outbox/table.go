@@ -16,6 +16,8 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
+
+	"forebay/wal/message"
 )
 
 // SchemaSQL is the SQL that creates the outbox table and its index.
@@ -184,14 +186,18 @@ var beginSQL = fmt.Sprintf(`BEGIN ISOLATION LEVEL READ COMMITTED;
 const lockAccountSQL = `SELECT
 	pg_try_advisory_xact_lock('forebay_outbox'::regclass::oid::int, $1::int)`
 
-// lockRowsSQL selects and locks one account's outbox rows. It skips rows that the application has
-// locked, because a poller that waited for those rows would delay the messages of other accounts.
-// The ORDER BY clause must match the index in schema.sql.
+// prioritySQL is a row's message.Priority. It must match the index in schema.sql.
+const prioritySQL = `CASE regexp_replace(message::text, '\\.', '', 'g')::json->>'priority'
+	WHEN 'critical' THEN 0 WHEN 'high' THEN 1 WHEN 'low' THEN 3 ELSE 2 END`
+
+// lockRowsSQL selects and locks one account's outbox rows, down to the priority $3. It skips rows
+// that the application has locked, because a poller that waited for those rows would delay the
+// messages of other accounts. The ORDER BY clause must match the index in schema.sql.
 const lockRowsSQL = `SELECT id, message::text,
-		date_part('epoch', created_at), date_part('epoch', clock_timestamp())
+		date_part('epoch', created_at), date_part('epoch', clock_timestamp()), ` + prioritySQL + `
 	FROM forebay_outbox WHERE problem IS NULL AND coalesce(account, '') = $1
-	ORDER BY CASE regexp_replace(message::text, '\\.', '', 'g')::json->>'priority'
-		WHEN 'critical' THEN 0 WHEN 'high' THEN 1 WHEN 'low' THEN 3 ELSE 2 END, created_at
+		AND ` + prioritySQL + ` <= $3::int
+	ORDER BY ` + prioritySQL + `, created_at
 	LIMIT $2 FOR UPDATE SKIP LOCKED`
 
 const (
@@ -209,11 +215,12 @@ func (c rowChanges) count() int { return len(c.acceptedIDs) + len(c.problemByID)
 
 var errAccountLocked = errors.New("another poller holds the account's advisory lock")
 
-// withLockedRows locks an account's next rows, passes them to process, and commits the changes that
-// process returns. withLockedRows returns errAccountLocked if another poller is processing the
-// account.
+// withLockedRows locks an account's next rows down to the priority lowest, passes them to process,
+// and commits the changes that process returns. withLockedRows returns errAccountLocked if another
+// poller is processing the account.
 func (t *table) withLockedRows(
-	ctx context.Context, account string, process func(context.Context, []row) rowChanges,
+	ctx context.Context, account string, lowest message.Priority,
+	process func(context.Context, []row) rowChanges,
 ) error {
 	ctx, cancel := context.WithTimeout(ctx, transactionTimeout)
 	defer cancel()
@@ -228,7 +235,7 @@ func (t *table) withLockedRows(
 			return errAccountLocked
 		}
 		// If Query fails, CollectRows below returns the error.
-		result, _ := tx.Query(ctx, lockRowsSQL, account, maxBatchRows)
+		result, _ := tx.Query(ctx, lockRowsSQL, account, maxBatchRows, int(lowest))
 		rows, err := pgx.CollectRows(result, pgx.RowToStructByPos[row])
 		if err != nil {
 			return err
