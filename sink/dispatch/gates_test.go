@@ -92,3 +92,26 @@ func TestAdmissionExplanationAndWatchdogAgree(t *testing.T) {
 		})
 	}
 }
+
+func TestHoldReasonIsStoreDownWhileStoreCannotBeRead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, relay := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}
+		h := startDispatcher(t, queue, dispatch.Config{Settings: emailSettings(relay)})
+		defer h.stop()
+		time.Sleep(time.Second)
+		m := newEmail("a", "example.org", 1)
+		queue.setDown(true)
+		queue.insert(false, m)
+		h.RequestRescan()
+		time.Sleep(time.Second)
+		if reason, _ := h.holdReason(&m); reason != sink.HoldReasonStoreDown {
+			t.Errorf("got the hold reason %q, want %q", reason, sink.HoldReasonStoreDown)
+		}
+		queue.setDown(false)
+		time.Sleep(time.Minute)
+		reason, _ := h.holdReason(&m)
+		if n, _ := relay.countAcceptedAndDuplicated(); n != 1 || reason != sink.HoldReasonInQueue {
+			t.Errorf("after the outage: %d sent, and the hold reason is %q", n, reason)
+		}
+	})
+}

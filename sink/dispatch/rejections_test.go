@@ -254,3 +254,34 @@ func TestManyDomainsDoNotSlowDelivery(t *testing.T) {
 		}
 	})
 }
+
+// reportingChannel classifies every error in a delivery report as a temporary failure.
+type reportingChannel struct{ fakeChannel }
+
+func (*reportingChannel) ClassifyReport(*message.Failure) sink.Classification {
+	return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, Code: "code", Text: "text"}
+}
+
+func TestReportedErrorCountsAsRejectionEvenWithoutCode(t *testing.T) {
+	for _, code := range []string{"30008", ""} {
+		synctest.Test(t, func(t *testing.T) {
+			const reports = 20
+			queue := newFakeStore().queueForNewProcess(1, 7)
+			settings := emailSettings(&reportingChannel{})
+			settings.BaseDelay = time.Hour
+			h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
+			defer h.stop()
+			time.Sleep(time.Second)
+			for i := range reports {
+				r := newEmail("a", "example.org", i)
+				r.Attempts = []message.Attempt{{Number: 1, Outcome: sink.OutcomeSent.String()}}
+				r.Error = &message.Failure{Code: "code", ChannelCode: code}
+				queue.insert(true, r)
+			}
+			time.Sleep(time.Second)
+			if got := h.Stats()[0].Rejections; len(got) == 0 || got[0].RejectedAttempts != reports {
+				t.Errorf("code %q: got %+v, want %d rejections", code, got, reports)
+			}
+		})
+	}
+}

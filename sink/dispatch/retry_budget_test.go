@@ -146,3 +146,44 @@ func TestAccountsShareTheProvidersRetryBudget(t *testing.T) {
 		}
 	})
 }
+
+func TestRetriesWithoutBudgetMoveToFallbackAtOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const retries = 200
+		queue, breakers := newFakeStore().queueForNewProcess(1, 7), newBreakers()
+		var last message.Record
+		for i := range retries {
+			last = newRejectedEmail("a", "dead", i)
+			queue.insert(false, last)
+		}
+		fallback, attempted := &fakeChannel{}, make(chan struct{})
+		relay := newRelayWithDeadAddresses(func(*message.Record) bool {
+			select {
+			case attempted <- struct{}{}:
+			default:
+			}
+			return true
+		})
+		h := startDispatcher(t, queue, dispatch.Config{Breakers: breakers, Settings: dispatch.Settings{
+			MaxDelay: time.Second,
+			Channels: map[string]dispatch.ChannelSettings{
+				"email":  {Channel: relay, Fallback: "second"},
+				"second": {Channel: fallback},
+			},
+		}})
+		defer h.stop()
+		time.Sleep(time.Minute)
+		<-attempted
+		time.Sleep(2 * time.Second) // the backoff has ended, but the budget allows a retry only every 15 s
+		reason, _ := h.holdReason(&last)
+		if n, _ := fallback.countAcceptedAndDuplicated(); n != 0 || reason != sink.HoldReasonRetryBudget {
+			t.Fatalf("while the provider is up: %d moved, and the hold reason is %q", n, reason)
+		}
+		forceBreakerOpen(breakers, "email", true)
+		time.Sleep(1500 * time.Millisecond) // the longest pause of a subqueue, and the batching of writes
+		synctest.Wait()
+		if n, _ := fallback.countAcceptedAndDuplicated(); n != retries {
+			t.Errorf("the fallback has sent %d of %d retries", n, retries)
+		}
+	})
+}
