@@ -2,6 +2,7 @@ package appliance_test
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net/http"
@@ -21,7 +22,9 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
+	"forebay/raftstate"
 	"forebay/raftstate/account"
+	"forebay/raftstate/peernet"
 )
 
 // This file tests the table of admin operations. Most tests iterate over the whole table, so a new
@@ -99,6 +102,30 @@ func (h *adminHarness) createToken(t *testing.T, role string) []string {
 		t.Fatalf("create a token: %d %s; log %s", got.Code, got.Body, h.log)
 	}
 	return []string{"Authorization", "Bearer " + createdToken.Secret}
+}
+
+func TestClusterErrorDoesNotHideWhatWasPartlyDone(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		var cause error
+		h := newAdminHarness(t, appliancetest.Start(t), func(c *admin.Config) {
+			i := slices.IndexFunc(c.Operations, func(op admin.Operation) bool { return op.Route == "POST /drain" })
+			c.Operations[i].Handle = func(*admin.Request) (any, error) {
+				return nil, admin.PartlyDone("3 were erased", cause)
+			}
+		})
+		for want, err := range map[string]error{
+			"the cluster has no leader": raftstate.ErrStateNotReady,
+			"node 2 is starting":        peernet.NewError(raftstate.CodeUnavailable, "node 2 is starting"),
+			"a component of the node":   errors.New("disk error"),
+		} {
+			cause = err
+			got := adminRequest(h.SocketHandler(), "POST /drain", "")
+			if got.Code != 503 || !strings.Contains(got.Body.String(), `"3 were erased: `+want) {
+				t.Errorf("%v: got %d %s", err, got.Code, got.Body)
+			}
+		}
+	})
 }
 
 // TestOperationResponsesAndAuditEntries checks the status, the response body and the audit log

@@ -331,10 +331,17 @@ func checkCrossOrigin(r *http.Request) error {
 // PartlyDone returns the error for an operation that failed with err after it may have made
 // changes. The response starts with effect, which says what was done and what remains to do.
 func PartlyDone(effect string, err error) error {
-	p := toProblem(err)
-	p.Detail = effect + ": " + p.Detail
-	return fmt.Errorf("%w: %w", p, err)
+	return &partlyDoneError{effect: effect, err: err}
 }
+
+// partlyDoneError is not a Problem itself, because Config.ToClientError has yet to translate err.
+type partlyDoneError struct {
+	effect string
+	err    error
+}
+
+func (e *partlyDoneError) Error() string { return e.effect + ": " + e.err.Error() }
+func (e *partlyDoneError) Unwrap() error { return e.err }
 
 // toProblem converts err into the error response for the client. The response is a generic 503 if
 // err is unrecognized or is a Problem with a Cause. Internal details therefore appear only in the
@@ -363,6 +370,9 @@ func toProblem(err error) *problem.Problem {
 			"cluster status`"
 	case errors.Is(err, message.ErrUnavailable):
 		p.Detail = "the store is currently unavailable"
+	}
+	if partlyDone, ok := errors.AsType[*partlyDoneError](err); ok {
+		p.Detail = partlyDone.effect + ": " + p.Detail
 	}
 	if p.Code.Status() == http.StatusServiceUnavailable {
 		p.RetryAfter = unavailableRetryAfter
