@@ -146,7 +146,7 @@ type StoreStatus struct {
 	Latency       Quantiles      `json:"latency"`         // time to insert one batch
 	Pool          sink.PoolStats `json:"pool"`            // zero for the embedded store
 	DownSince     *time.Time     `json:"down_since"`      // nil while the store is healthy
-	DownReason    string         `json:"detail,omitzero"` // the reason why the store is down
+	DownReason    string         `json:"detail,omitzero"` // why the store is down or slow
 	// WaitingForCluster means that Up is false only because this node is waiting for its cluster.
 	WaitingForCluster bool `json:"waiting_for_cluster,omitzero"`
 	// Importing means that an embedded store is being copied to the database.

@@ -36,6 +36,9 @@
 // then finds its claim in the state (State.LastConnectionID) and writes the epoch late, so the lease
 // does not expire.
 //
+// An epoch must not be visible in the database before it is durable. While commits take longer than
+// the lease, claims are therefore accepted only each time that the lease has expired.
+//
 // # Messages that may already have been sent
 //
 // A stale copy may list a message as pending although the message has been sent since. If an

@@ -4,7 +4,7 @@
 //	config.go        Config, URL validation and pool configuration
 //	database.go      the connection pool, transactions and retries
 //	search.go        finding a usable server among the hosts and addresses of the URL
-//	sockets.go       closing the connections to a server that does not respond
+//	sockets.go       closing the connections to a server that does not respond in time
 //	cancel.go        cancellation of running statements
 //	dialthrottle.go  backoff between connection attempts
 //	errors.go        error classification and remedies for operators
@@ -153,6 +153,31 @@
 // loss at its next heartbeat or write, and creates a new queue. Outcomes that it records late still
 // update the messages, and a final outcome still deletes the delivery, but the remaining deliveries
 // keep the schedule that the new owner has for them.
+//
+// # A slow database
+//
+// A durable commit can take longer than the lease on a queue: it waits for the sync in progress,
+// for its own, and for the synchronous standby. A health check therefore waits for none for long.
+//
+// A heartbeat commits asynchronously. That gives up two things, and each has a replacement:
+//
+//   - A crash or a failover can lose a heartbeat whose lease is still running. The other nodes
+//     start their counts over whenever a check fails or finds another server. Only a crash that a
+//     node does not notice at all can lead to an early takeover, with the same effect as attempts
+//     that are in flight.
+//   - A primary that a standby has replaced can still take heartbeats. A heartbeat is therefore
+//     asynchronous only if the cluster has just confirmed the database, and its lease counts from
+//     that confirmation. Any switch is later, and a takeover waits for longer than the lease. Without
+//     a confirmation, as on a node without a quorum, the heartbeat commits durably.
+//
+// Epochs and takeovers always commit durably. An epoch that is visible before it is durable would
+// be confirmed. After a crash, the current database would look like a stale copy. After a stall of
+// fence.MaxFailoverLag, so would a standby that has every acknowledged commit. The monitor leaves a
+// slow commit to the server (see awaitCommit), and a later check reads the result.
+//
+// The epoch thus shows whether the database still commits. While the epoch stands still, each check
+// searches for the primary again, because a name or a proxy may lead to its successor by now. After
+// txTimeout, the database counts as down, and the heartbeats stop.
 //
 // # Expiry
 //

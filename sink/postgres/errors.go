@@ -34,6 +34,9 @@ var errWaitingForCluster = errors.New("this node needs its cluster before it can
 const errFailoverPending fence.ClaimRejection = "this copy is about to replace the database " +
 	"that no longer responds"
 
+// errCommitsStalled means that the server responds, but that no transaction can succeed.
+var errCommitsStalled = fmt.Errorf("the server has completed no commit for %v", txTimeout)
+
 const codeDiskFull = "53100"
 
 const diskFullRemedy = "the disk of the database server is full: free up space or enlarge the disk"
@@ -178,6 +181,9 @@ func remedyFor(err error) string {
 	case errors.Is(err, errClusterIsMoving):
 		return "let release 0.3.0 finish the move on those nodes, or run " +
 			"`forebay cluster remove NODE` for one that is lost"
+	case errors.Is(err, errCommitsStalled):
+		return "check the server's disk and its synchronous standbys; if a standby has replaced " +
+			"the server, stop the server"
 	case errors.Is(err, errIndexBuildInProgress):
 		return "wait: pg_stat_progress_create_index shows the progress"
 	case errors.Is(err, fence.ErrEpochUnconfirmed):

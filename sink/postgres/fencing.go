@@ -50,6 +50,7 @@ func addConnectCheck(c *pgconn.Config, check pgconn.ValidateConnectFunc) {
 // apart from clones, restored backups and old primaries.
 type databaseInfo struct {
 	fence.ConnectedDatabase
+	fingerprint       string // see serverFingerprintSQL; empty if the database has no owner yet
 	isStandby         bool   // the server is in recovery, and therefore read-only
 	ownerClusterID    string // empty if the database has no tables yet
 	ownershipReleased bool   // the owning cluster shut down cleanly; see claimDatabaseOwnership
@@ -59,7 +60,7 @@ type databaseInfo struct {
 // epoch (see Fencer.Claim). The third column is false if PostgreSQL has restarted or a dump has
 // been restored since the epoch was written.
 const databaseOwnerSQL = "/* read_owner */ SELECT cluster_id, epoch, epoch_written_by = " +
-	serverFingerprintSQL + ", released FROM cluster_owner"
+	serverFingerprintSQL + ", released, " + serverFingerprintSQL + " FROM cluster_owner"
 
 // serverFingerprintSQL combines the server's start time with the OID of the messages table. The
 // value changes when the server restarts or a dump is restored.
@@ -76,8 +77,12 @@ const databaseIDSQL = `/* identify_database */ SELECT concat_ws('/', system_iden
 		(SELECT oid FROM pg_database WHERE datname = current_database()))
 	FROM pg_control_system() WHERE NOT pg_is_in_recovery()`
 
-const writeEpochSQL = "/* write_epoch */ UPDATE cluster_owner SET epoch = $1, epoch_written_by = " + serverFingerprintSQL +
-	" WHERE epoch < $1"
+// writeEpochSQL does nothing while an earlier epoch is still being committed. Otherwise abandoned
+// statements would pile up behind a slow commit.
+const writeEpochSQL = `/* write_epoch */ UPDATE cluster_owner
+	SET epoch = $1, epoch_written_by = ` + serverFingerprintSQL + `
+	WHERE singleton = (SELECT singleton FROM cluster_owner WHERE epoch < $1 FOR UPDATE SKIP LOCKED)
+		AND ` + durableCommitSQL
 
 func (db *database) inspectDatabase(ctx context.Context, conn *pgconn.PgConn) (info databaseInfo, err error) {
 	info.Address, info.SafeToDeliver = conn.Conn().RemoteAddr().String(), true
@@ -89,7 +94,7 @@ func (db *database) inspectDatabase(ctx context.Context, conn *pgconn.PgConn) (i
 		return info, result.Err
 	case len(result.Rows) > 0:
 		columnIsTrue := func(column int) bool { return string(result.Rows[0][column]) == "t" }
-		info.ownerClusterID = string(result.Rows[0][0])
+		info.ownerClusterID, info.fingerprint = string(result.Rows[0][0]), string(result.Rows[0][4])
 		info.SafeToDeliver, info.ownershipReleased = columnIsTrue(2), columnIsTrue(3)
 		if info.ownerClusterID == db.clusterID {
 			// Parsing cannot fail, because the column is an integer that is never negative.
@@ -138,6 +143,14 @@ type epochTracker struct {
 	*ownershipManager
 	// The last epoch that the cluster issued to this process, or 0.
 	epoch uint64
+	// The last check has found that the database is the current one, and that it lacks that epoch.
+	isEpochUnwritten bool
+	// The fingerprint of the server that passed the last check, or "" after a failure.
+	acceptedServer string
+	// The epoch that the last check read from the database, and since when the checks have read it.
+	// The time starts over unless the cluster confirms the database at each check.
+	storedEpoch      uint64
+	storedEpochSince time.Time
 	// The fence.OwnershipClaim.ConnectionID of the connection that was checked last; never 0.
 	connectionID uint64
 	// The value of fence.State.LastClaimMillis that this process last saw.
@@ -163,6 +176,16 @@ const (
 // database. When several nodes start at once on a new database, one node writes the first epoch,
 // and the others wait here until it has done so.
 func (t *epochTracker) checkNewConn(ctx context.Context, conn *pgconn.PgConn) error {
+	if t.acceptedServer != "" { // the monitor has closed a working connection
+		info, err := t.inspectDatabase(ctx, conn)
+		if err != nil {
+			return err
+		}
+		if info.fingerprint == t.acceptedServer {
+			return t.recheckConn(ctx, conn)
+		}
+		t.forgetServer()
+	}
 	// Forget the fencing epoch that the cluster issued to this process. The new connection may lead
 	// to a different copy of the database, such as a restored backup, and the epoch must not be
 	// written there.
@@ -174,6 +197,21 @@ func (t *epochTracker) checkNewConn(ctx context.Context, conn *pgconn.PgConn) er
 			return err
 		}
 	}
+}
+
+// forgetServer discards the results of earlier checks.
+func (t *epochTracker) forgetServer() {
+	t.acceptedServer = ""
+	t.confirmedAt.Store(nil)
+}
+
+// timeWithoutCommit returns how long the database has been failing to commit a newer epoch. On a
+// healthy database, that is at most about failover.HeartbeatInterval.
+func (t *epochTracker) timeWithoutCommit() time.Duration {
+	if _, isConfirmed := t.lastConfirmation(); !isConfirmed {
+		return 0 // no epochs are being issued
+	}
+	return time.Since(t.storedEpochSince)
 }
 
 // isClusterDatabase reports whether the connected database has the same ID and address as the
@@ -191,13 +229,16 @@ func (t *epochTracker) recheckConn(ctx context.Context, conn *pgconn.PgConn) err
 
 // checkEpoch verifies that conn reaches the cluster's current database, rather than a clone, a
 // restored backup or an old primary. If the cluster has issued a new fencing epoch (the number that
-// tells such copies apart), checkEpoch also writes that epoch to the database.
+// tells such copies apart), checkEpoch sets isEpochUnwritten. The caller must then call writeEpoch,
+// even if it has failed otherwise, because an epoch that is not written blocks all renewals.
 //
 // checkEpoch asks the cluster to approve the database (Fencer.Claim) in each of these cases:
 //
 //   - The connection is new.
 //   - According to this node's copy of the fencing state, the database is not the current one.
 //   - No other node has asked since the previous check. Normally, one node thus does all renewals.
+//   - The previous check is too long ago, or got no confirmation. Another node's claim may then be
+//     so old that its lease has expired.
 //
 // If Claim fails because the cluster has no leader, the node keeps using the database that it knows
 // to be current. The node also keeps using a database that lacks only the latest epoch, because
@@ -206,6 +247,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	if t.cfg.Fencer == nil {
 		return nil
 	}
+	t.isEpochUnwritten = false
 	// Read the state before the database. In the other order, a pause between the two reads would
 	// let other nodes confirm a later epoch, and the current database would look stale.
 	state := t.cfg.Fencer.State()
@@ -219,20 +261,19 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 		return err
 	}
 	now := time.Now()
+	_, wasConfirmed := t.lastConfirmation()
+	isConfirmed := true // unless this node has to ask
 	mayBeCurrent := state.MayBeCurrentDatabase(dbInfo.ConnectedDatabase)
 	switch {
 	case mayBeCurrent && dbInfo.ownerClusterID == t.clusterID &&
 		state.LastConnectionID == t.connectionID && dbInfo.Epoch < state.Epoch:
-		// The last claim timed out, but was accepted. No node can renew the lease until the database
+		// The last claim was accepted, even if it timed out. No node can renew the lease until the database
 		// has that claim's epoch.
-		t.epoch, dbInfo.Epoch = state.Epoch, state.Epoch
-		if err := t.writeEpoch(ctx, conn); err != nil {
-			return err
-		}
+		t.epoch = state.Epoch
 	case state.LastClaimMillis != t.lastSeenClaimTimeMillis:
 		t.lastSeenClaimTimeMillis, t.lastClaimSeenAt = state.LastClaimMillis, now
 	}
-	if isNewConn || !mayBeCurrent || now.Sub(t.lastClaimSeenAt) >= minRenewalAge {
+	if isNewConn || !mayBeCurrent || !wasConfirmed || now.Sub(t.lastClaimSeenAt) >= minRenewalAge {
 		dbInfo.SafeToDeliver = dbInfo.SafeToDeliver || ownedByOtherCluster && dbInfo.ownershipReleased
 		claim := fence.OwnershipClaim{
 			ConnectedDatabase:   dbInfo.ConnectedDatabase,
@@ -249,6 +290,8 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 			}
 		}
 		epoch, err := t.cfg.Fencer.Claim(ctx, claim)
+		// ErrEpochUnconfirmed also means that the lease is held, and not by a later copy.
+		isConfirmed = err == nil || errors.Is(err, fence.ErrEpochUnconfirmed)
 		switch {
 		case err == nil:
 			t.epoch, state = epoch, t.cfg.Fencer.State()
@@ -285,13 +328,17 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 		pool.Reset()
 	}
 	t.databaseID = state.DatabaseID
-	if dbInfo.ownerClusterID != t.clusterID || dbInfo.Epoch >= t.epoch {
-		return nil
+	t.acceptedServer = dbInfo.fingerprint
+	t.isEpochUnwritten = dbInfo.ownerClusterID == t.clusterID && dbInfo.Epoch < t.epoch
+	if !wasConfirmed || dbInfo.Epoch != t.storedEpoch {
+		t.storedEpoch, t.storedEpochSince = dbInfo.Epoch, now
 	}
-	// The claim may have used up the deadline, and an epoch that is not written blocks all renewals.
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), healthCheckTimeout)
-	defer cancel()
-	return t.writeEpoch(ctx, conn)
+	if isConfirmed {
+		t.confirmedAt.Store(&now)
+	} else {
+		t.confirmedAt.Store(nil)
+	}
+	return nil
 }
 
 // checkCurrentDatabaseIsGone rejects a claim on another copy of the database if the current
@@ -318,6 +365,7 @@ func (t *epochTracker) writeEpoch(ctx context.Context, conn *pgconn.PgConn) erro
 	if t.epoch == 0 {
 		return nil
 	}
+	t.isEpochUnwritten = false
 	epoch := strconv.AppendUint(nil, t.epoch, 10)
 	return conn.ExecParams(ctx, writeEpochSQL, [][]byte{epoch}, nil, nil, nil).Read().Err
 }

@@ -100,7 +100,10 @@ func (cluster *fakeCluster) loseNextClaimResponse() {
 
 // startMember starts a store as a member of the cluster. If the cluster is nil, the store has no
 // Fencer.
-func (cluster *fakeCluster) startMember(t *testing.T, pg *sinktest.Postgres, url string, node uint16) simulatedProcess {
+func (cluster *fakeCluster) startMember(
+	t *testing.T, pg *sinktest.Postgres, url string, node uint16,
+	configure ...func(*Config),
+) simulatedProcess {
 	f := newUnstartedFixture(t, pg, url, func(c *Config) {
 		c.Node, c.DataDirID = node, fmt.Sprint("home of ", node)
 		c.Network = sim.NetworkOf(t).Host(fmt.Sprint("node", node))
@@ -110,6 +113,9 @@ func (cluster *fakeCluster) startMember(t *testing.T, pg *sinktest.Postgres, url
 			c.Fencer = cluster
 		}
 		c.WaitForClusterID = func(context.Context) string { return "g" }
+		for _, change := range configure {
+			change(c)
+		}
 	})
 	f.gen.nodeNumber = node
 	return f.start(t)

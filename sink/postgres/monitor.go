@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -34,7 +35,7 @@ type healthMonitor struct {
 	queueOwner   *ownershipManager
 	epochTracker *epochTracker
 	// conn is reserved for health checks, so that a check never has to wait for a connection from
-	// the pool. It is nil after a failed check.
+	// the pool. It is nil after a failed check, and after a check that has met a slow commit.
 	conn *serverConn
 	// PostgreSQL's disk was full when the database was last marked as down.
 	wasDiskFull         bool
@@ -116,12 +117,19 @@ func (m *healthMonitor) setUpWithRetry(ctx context.Context) error {
 		if !m.connect(ctx, healthCheckTimeout, reportFailure) {
 			return nil
 		}
-		err := m.setUpDatabase(ctx, m.conn.Conn)
+		var err error
+		if m.epochTracker.isEpochUnwritten {
+			err = m.epochTracker.writeEpoch(ctx, m.conn.PgConn())
+		}
+		if err == nil {
+			err = m.setUpDatabase(ctx, m.conn.Conn)
+		}
 		if err == nil || isIncompatible(err) || ctx.Err() != nil {
 			return err
 		}
 		reportFailure(err)
 		m.disconnect(ctx) // another host may have become the primary
+		m.epochTracker.forgetServer()
 		if retry.Sleep(ctx, connectBackoff.Delay(n, m.jitter.Uint64())) != nil {
 			return nil
 		}
@@ -257,6 +265,7 @@ func (m *healthMonitor) runHealthChecks(ctx context.Context) error {
 	tick := time.NewTicker(healthCheckInterval)
 	defer tick.Stop()
 	var lastCheckDuration time.Duration
+	hasConnFailed := false
 	for {
 		select {
 		case <-ctx.Done():
@@ -269,6 +278,8 @@ func (m *healthMonitor) runHealthChecks(ctx context.Context) error {
 			// A server that has already let a check time out gets no second allowance for a stall.
 			patience := healthCheckTimeout - lastCheckDuration
 			onFailure := func(err error) {
+				hasConnFailed = true
+				m.epochTracker.forgetServer()
 				m.recordCheck(start, err)
 				start = time.Now()
 				m.maintainQueuesThroughPool(ctx)
@@ -277,7 +288,9 @@ func (m *healthMonitor) runHealthChecks(ctx context.Context) error {
 				return nil
 			}
 			// What ended the monitor's connection may also affect the pool, such as a revoked role.
-			m.pool.Load().Reset()
+			if hasConnFailed {
+				m.pool.Load().Reset()
+			}
 			start = time.Now()
 		}
 		err := m.checkOnce(ctx)
@@ -286,6 +299,10 @@ func (m *healthMonitor) runHealthChecks(ctx context.Context) error {
 		}
 		if isIncompatible(err) {
 			return err
+		}
+		if hasConnFailed = err != nil && !errors.Is(err, errCommitsStalled); hasConnFailed {
+			m.epochTracker.forgetServer()
+			m.queueOwner.forgetPeerHeartbeats()
 		}
 		lastCheckDuration = time.Since(start)
 		m.recordCheck(start, err)
@@ -309,13 +326,14 @@ func (m *healthMonitor) maintainQueuesThroughPool(ctx context.Context) {
 		if err := m.checkDatabaseNotStale(ctx, conn.PgConn()); err != nil {
 			return err
 		}
-		return m.queueOwner.maintainQueues(ctx, conn)
+		return m.queueOwner.maintainQueues(ctx, conn, nil)
 	})
 }
 
 // recordCheck handles the result of a health check, or of an attempt to connect for one.
 func (m *healthMonitor) recordCheck(start time.Time, err error) {
-	noResponse := err != nil && sqlState(err) == "" && !isFencingError(err)
+	noResponse := err != nil && sqlState(err) == "" && !isFencingError(err) &&
+		!errors.Is(err, errCommitsStalled)
 	if noResponse && m.lastSuccessUnixNano.Load() >= start.UnixNano() ||
 		isTooManyConnections(err) && m.isPoolWorking() {
 		return // other operations succeed, so the database is up
@@ -388,16 +406,29 @@ func (m *healthMonitor) checkOnce(ctx context.Context) error {
 	} else if err == nil {
 		m.ready.Store(true)
 	}
+	timeWithoutCommit := m.epochTracker.timeWithoutCommit()
+	if err == nil && timeWithoutCommit >= txTimeout {
+		err = errCommitsStalled
+	}
 	if err == nil && m.cfg.Node != 0 {
-		err = m.queueOwner.maintainQueues(ctx, conn)
+		err = m.queueOwner.maintainQueues(ctx, conn, m.conn.sockets)
+	}
+	if m.epochTracker.isEpochUnwritten && !conn.IsClosed() {
+		writeErr := m.conn.sockets.awaitCommit(func() error {
+			return m.epochTracker.writeEpoch(ctx, conn.PgConn())
+		})
+		err = cmp.Or(err, writeErr)
 	}
 	if err == nil {
 		m.checkOldestTransaction(ctx, conn)
 	}
-	if err != nil {
-		// The error may mean that the PostgreSQL primary has moved to another host. Close the
-		// connection, so that the next check reconnects.
+	// An error or a slow commit may mean that the PostgreSQL primary has moved to another host. Close
+	// the connection, so that the next check searches for the primary.
+	if err != nil || timeWithoutCommit >= healthCheckTimeout {
 		m.disconnect(ctx)
+	}
+	if errors.Is(err, errCommitPending) {
+		return nil
 	}
 	return err
 }
@@ -458,6 +489,7 @@ func (m *healthMonitor) queryHealth(ctx context.Context, conn *pgx.Conn) error {
 		// recent changes. Completed deliveries may then be pending again. Make the dispatcher
 		// rescan the queues to find them.
 		m.queueOwner.cfg.Hooks.RequestRescan()
+		m.queueOwner.forgetPeerHeartbeats()
 		m.transactionIDHistory = nil // another server may be at another transaction ID
 	}
 	return nil

@@ -370,7 +370,7 @@ func TestOnlyObservedSilenceCausesQueueTakeover(t *testing.T) {
 					f.peerQueues[queue] = peer
 				}
 				f.heartbeatMu.Lock()
-				err := f.takeOverStaleQueuesLocked(t.Context(), conn)
+				err := f.takeOverStaleQueuesLocked(t.Context(), conn, nil)
 				f.heartbeatMu.Unlock()
 				if err != nil {
 					t.Fatal(err)

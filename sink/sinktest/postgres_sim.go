@@ -41,6 +41,7 @@ func (p *Postgres) ShareWithSimulation(tb testing.TB) *Postgres {
 func (p *Postgres) joinSimulatedNetwork() {
 	socket := filepath.Join(p.dir, fmt.Sprint(".s.PGSQL.", p.port))
 	monitor := &lockWaitMonitor{url: p.socketURL(pgSuperuser, "postgres")}
+	p.waitMonitor = monitor
 	p.tb.Cleanup(monitor.close)
 	sim.NetworkOf(p.tb).AddBridge(p.Host(), socket, func() (net.Conn, error) {
 		conn, err := net.DialUnix("unix", nil, &net.UnixAddr{Net: "unix", Name: socket})
@@ -232,6 +233,9 @@ func (c *backendConn) parseBackendPID(received []byte) {
 // locks.
 type lockWaitMonitor struct {
 	url string
+	// includesCommits means that a commit's wait for the disk or a standby counts as a wait for a
+	// lock, because only the test ends it.
+	includesCommits atomic.Bool
 
 	mu   sync.Mutex
 	conn *pgconn.PgConn // nil until first use, and after an error
@@ -239,6 +243,15 @@ type lockWaitMonitor struct {
 
 // isWaiting reports whether a backend waits for a lock that another backend holds.
 func (m *lockWaitMonitor) isWaiting(pid uint32) bool {
+	sql := "SELECT WHERE pg_blocking_pids(" + strconv.Itoa(int(pid)) + ") <> '{}'"
+	if m.includesCommits.Load() {
+		sql += fmt.Sprintf(" OR (SELECT wait_event ~ '^WAL|Sync' FROM pg_stat_get_activity(%d))", pid)
+	}
+	return m.hasRow(sql)
+}
+
+// hasRow reports whether a query succeeds and returns a row.
+func (m *lockWaitMonitor) hasRow(sql string) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	ctx := context.Background()
@@ -246,11 +259,10 @@ func (m *lockWaitMonitor) isWaiting(pid uint32) bool {
 	if m.conn == nil {
 		if m.conn, err = pgconn.Connect(ctx, m.url); err != nil {
 			// The connection attempt failed because the server is stopping. A stopping server also
-			// closes the connection of backend pid, so that backend is not waiting for a lock.
+			// closes the connections of its backends, so none of them is waiting for a lock.
 			return false
 		}
 	}
-	sql := "SELECT WHERE pg_blocking_pids(" + strconv.Itoa(int(pid)) + ") <> '{}'"
 	results, err := m.conn.Exec(ctx, sql).ReadAll()
 	if err != nil {
 		_ = m.conn.Close(ctx)

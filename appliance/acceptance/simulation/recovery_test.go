@@ -66,8 +66,40 @@ func (h *runHistory) checkRecovery() (v violations) {
 	return v
 }
 
+// checkDeliveryWithSlowCommits makes the database slow for a while, under the running workload.
+func (c *testCluster) checkDeliveryWithSlowCommits() {
+	const syncTime, duration = 3 * time.Second, 30 * time.Second
+	// A message may wait for a drain worker, for a connection, and for its own commit. Each of the
+	// three takes up to two syncs.
+	const maxDelay = 3*2*syncTime + time.Second
+	start, endSlowness := time.Now(), c.postgres.SlowDownCommits(syncTime)
+	time.Sleep(duration)
+	if endSlowness() == 0 {
+		c.t.Error("no commit was slow")
+	}
+	c.recorder.update(func(h *runHistory) {
+		count := 0
+		for _, r := range h.requests {
+			if r.kind != kindCritical || !r.accepted() || r.dueAt().Before(start) ||
+				time.Since(r.dueAt()) < maxDelay {
+				continue
+			}
+			count++
+			arrivals := h.deliveryTimesByID[r.id]
+			if len(arrivals) == 0 || arrivals[0].Sub(r.dueAt()) > maxDelay {
+				c.t.Errorf("%v was due at %v and arrived at %v, want within %v",
+					r, r.dueAt(), arrivals, maxDelay)
+			}
+		}
+		if count == 0 {
+			c.t.Error("no critical message was due while the commits were slow")
+		}
+	})
+}
+
 // TestShortStallsCauseNoTakeover stalls the database and each node in turn, at different points
-// between two heartbeats. The control is a longer stall, which must cause a takeover.
+// between two heartbeats. It then makes every commit slower than the leases, during which messages
+// must keep arriving. The control is a longer stall, which must cause a takeover.
 func TestShortStallsCauseNoTakeover(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -95,6 +127,8 @@ func TestShortStallsCauseNoTakeover(t *testing.T) {
 			time.Sleep(failover.MaxStall)
 			c.postgres.Resume()
 		}
+		time.Sleep(failover.Target)
+		c.checkDeliveryWithSlowCommits()
 		time.Sleep(failover.Target)
 		stopWorkload()
 		if after := queueOwners(); after != before {

@@ -384,6 +384,8 @@ func formatStoreState(s *monitor.StoreStatus) string {
 	state := "up"
 	if s.Up && s.DownSince != nil {
 		state = "REJECTING WRITES since " + formatLocalTime(*s.DownSince) + ": " + s.DownReason
+	} else if s.Up && s.DownReason != "" && !s.ForwardsViaPeers {
+		state = "up, but SLOW: " + strings.TrimSuffix(s.DownReason, ".")
 	}
 	if s.WaitingForCluster {
 		state = "waiting for the cluster"

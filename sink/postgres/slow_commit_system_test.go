@@ -1,0 +1,14 @@
+//go:build system
+
+package postgres
+
+import (
+	"testing"
+
+	"forebay/sink/sinktest"
+)
+
+func TestStandbyReplacesPrimaryWhoseDiskHangs(t *testing.T) {
+	t.Parallel()
+	testFailoverFromStuckPrimary(t, (*sinktest.Postgres).StallDisk)
+}

@@ -1,0 +1,337 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/failover"
+	"forebay/raftstate/fence"
+	"forebay/sink"
+	"forebay/sink/sinktest"
+)
+
+// The tests in this file cover "A slow database" in the package comment.
+
+// watchInterval is how often these tests look at the nodes.
+const watchInterval = 50 * time.Millisecond
+
+// watch calls isDone repeatedly, and reports whether it has returned true within limit.
+func watch(limit time.Duration, isDone func() bool) bool {
+	for end := time.Now().Add(limit); !time.Now().After(end); time.Sleep(watchInterval) {
+		if isDone() {
+			return true
+		}
+	}
+	return false
+}
+
+// maySend reports whether the node may start attempts for the deliveries in a queue.
+func (f *fixture) maySend(queue sink.QueueID) bool {
+	o := f.Ownership()
+	return o.HasLease(time.Now()) && slices.Contains(o.Queues, queue)
+}
+
+// runWithControl runs a simulation twice. Its control lacks the protection that is being tested.
+func runWithControl(t *testing.T, test func(t *testing.T, isControl bool)) {
+	for name, isControl := range map[string]bool{"protected": false, "control": true} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			sim.Run(t, func(t *testing.T) { test(t, isControl) })
+		})
+	}
+}
+
+func TestSlowCommitsEndNoLeaseAndPreventNoTakeover(t *testing.T) {
+	t.Parallel()
+	for _, syncTime := range []time.Duration{3 * time.Second, 8 * time.Second} {
+		t.Run(syncTime.String(), func(t *testing.T) {
+			t.Parallel()
+			sim.Run(t, func(t *testing.T) {
+				pg, cluster := sinktest.StartPostgres(t), &fakeCluster{}
+				members := cluster.startMembers(t, pg, 3)
+				// Without the recorded address, a node cannot tell a new connection from one to a clone.
+				cluster.update(func() { cluster.state.DatabaseAddress = "" })
+				var queues []sink.QueueID
+				for _, m := range members {
+					queues = append(queues, m.Ownership().Queues[0])
+				}
+				checkMembers := func() bool {
+					for i, m := range members {
+						if !m.maySend(queues[i]) || !m.Health().Up {
+							t.Fatalf("node %d: ownership %+v, health %+v", i+1, m.Ownership(), m.Health())
+						}
+					}
+					return false
+				}
+				pg.SlowDownCommits(syncTime)
+				watch(txTimeout+failover.Target, checkMembers)
+
+				members[2].stop()
+				members = members[:2]
+				var newOwner simulatedProcess
+				if !watch(failover.QueueTakeover+2*failover.HeartbeatInterval+2*syncTime, func() bool {
+					for _, m := range members {
+						if m.maySend(queues[2]) {
+							newOwner = m
+						}
+					}
+					return checkMembers() || newOwner.fixture != nil
+				}) {
+					t.Fatal("the queue of the stopped node was not taken over")
+				}
+				if !newOwner.mayLackEarlierMessages(queues[2]) {
+					t.Error("ordered endpoints do not wait after the takeover")
+				}
+				watch(2*failover.QueueLease, checkMembers)
+				if newOwner.maySend(queues[2]) {
+					t.Error("the empty queue was not deleted")
+				}
+
+				// The control commits its heartbeats durably.
+				start := time.Now()
+				members[0].confirmedAt.Store(nil)
+				mustSucceed(t, members[0].heartbeat(t.Context(), connect(t, pg.URL())))
+				if elapsed := time.Since(start); elapsed < syncTime {
+					t.Errorf("control: a durable heartbeat took only %v", elapsed)
+				}
+			})
+		})
+	}
+}
+
+// A node sends one more heartbeat just before its queue would be taken over. The database loses that
+// heartbeat, and the node loses the database. The control trusts its earlier observations.
+func TestLostHeartbeatCausesNoEarlyTakeover(t *testing.T) {
+	t.Parallel()
+	for _, fault := range []string{"crash", "failover"} {
+		t.Run(fault, func(t *testing.T) {
+			t.Parallel()
+			runWithControl(t, func(t *testing.T, isControl bool) { testLostHeartbeat(t, fault, isControl) })
+		})
+	}
+}
+
+func testLostHeartbeat(t *testing.T, fault string, isControl bool) {
+	pg := sinktest.StartPostgres(t, sinktest.WithSetting("synchronous_commit", "off"))
+	var standby *sinktest.Postgres
+	if fault == "failover" {
+		standby = pg.StartStandby()
+	}
+	cluster := &fakeCluster{}
+	members := cluster.startMembers(t, pg, 2)
+	a, b, queue := members[0], members[1], members[0].Ownership().Queues[0]
+	pg.SuspendWALWriter()
+	a.setHeartbeatsStopped(true)
+	var observed map[sink.QueueID]peerOwnedQueue
+	watch(failover.Target, func() bool {
+		b.heartbeatMu.Lock()
+		defer b.heartbeatMu.Unlock()
+		observed = maps.Clone(b.peerQueues)
+		return observed[queue].heartbeatAge >= failover.QueueLease
+	})
+	const heartbeatSQL, epochSQL = "SELECT heartbeat FROM queues WHERE node = 1", "SELECT epoch FROM cluster_owner"
+	mustSucceed(t, a.heartbeat(t.Context(), connect(t, pg.URL())))
+	a.stop() // its lease keeps running
+	heartbeat, epoch := b.queryInt(t, heartbeatSQL), b.queryInt(t, epochSQL)
+	if standby != nil {
+		for (&fixture{url: standby.URL()}).queryInt(t, epochSQL) < epoch { // takes only real time
+		}
+		pg.FailOver(standby)
+	} else {
+		pg.Kill()
+		pg.Start()
+	}
+	if got := b.queryInt(t, heartbeatSQL); got != heartbeat-1 {
+		t.Fatalf("the heartbeat went from %d to %d, want the last one to be lost", heartbeat, got)
+	}
+	if got := b.queryInt(t, epochSQL); got != epoch {
+		t.Errorf("the epoch went from %d to %d, want none to be lost", epoch, got)
+	}
+	if isControl {
+		cluster.update(func() { cluster.state.LastClaimMillis = 0 })
+	}
+	if !watch(failover.Target, func() bool {
+		if isControl {
+			b.heartbeatMu.Lock()
+			b.peerQueues = observed
+			b.heartbeatMu.Unlock()
+		}
+		return b.maySend(queue)
+	}) {
+		t.Fatalf("no takeover within %v", failover.Target)
+	}
+	if a.maySend(queue) != isControl {
+		t.Errorf("taken over at %v; the lease ends at %v", time.Now(), a.Ownership().LeaseExpiry)
+	}
+}
+
+// partitionedFencer is a node's connection to its cluster, which can be cut.
+type partitionedFencer struct {
+	*fakeCluster
+	stateAtCut atomic.Pointer[fence.State]
+	// After the cut, Claim still confirms the database.
+	keepsConfirming bool
+}
+
+func (f *partitionedFencer) State() fence.State {
+	if state := f.stateAtCut.Load(); state != nil {
+		return *state
+	}
+	return f.fakeCluster.State()
+}
+
+func (f *partitionedFencer) Claim(ctx context.Context, c fence.OwnershipClaim) (uint64, error) {
+	switch {
+	case f.stateAtCut.Load() == nil:
+		return f.fakeCluster.Claim(ctx, c)
+	case f.keepsConfirming:
+		return 0, fence.ErrEpochUnconfirmed
+	}
+	return 0, errors.New("the cluster has no leader")
+}
+
+// proxy leads the connections for one server to another, from the time that target is set. Like
+// most proxies, it leaves open connections alone.
+type proxy struct {
+	sink.Network
+	from   *sinktest.Postgres
+	target atomic.Pointer[sinktest.Postgres]
+}
+
+func (p *proxy) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
+	if target := p.target.Load(); target != nil {
+		address = strings.Replace(address, p.from.Dir(), target.Dir(), 1)
+	}
+	return p.Network.DialContext(ctx, network, address)
+}
+
+func (p *proxy) configure(c *Config) { p.Network, c.Network = c.Network, p }
+
+// A partition leaves one node with a primary whose synchronous standby is then promoted. That primary
+// still takes asynchronous commits. The control does not notice that it has lost its cluster.
+func TestDeposedPrimaryRenewsNoLease(t *testing.T) {
+	t.Parallel()
+	runWithControl(t, func(t *testing.T, isControl bool) {
+		primary, cluster := sinktest.StartPostgres(t), &fakeCluster{}
+		standby := primary.StartStandby()
+		fencer := &partitionedFencer{fakeCluster: cluster, keepsConfirming: isControl}
+		a := cluster.startMember(t, primary, primary.URL(), 1, func(c *Config) { c.Fencer = fencer })
+		a.insertWhenStoreIsUp(t)
+		route := &proxy{from: primary}
+		b := cluster.startMember(t, primary, primary.URL(), 2, route.configure)
+		b.insertWhenStoreIsUp(t)
+		time.Sleep(5 * failover.HeartbeatInterval / 2)
+		queue := a.Ownership().Queues[0]
+
+		fencer.stateAtCut.Store(new(cluster.State()))
+		primary.StallCommits()
+		standby.Promote()
+		route.target.Store(standby)
+		sim.NetworkOf(t).Partition("node2", primary.Host())
+		// The node and the primary have failed together, so the two waits add up.
+		if !watch(2*failover.Target, func() bool { return b.maySend(queue) }) {
+			t.Fatal("the queue was not taken over")
+		}
+		if got := watch(failover.Target, func() bool { return a.maySend(queue) }); got != isControl {
+			t.Errorf("both nodes may send from the queue: %t, want %t", got, isControl)
+		}
+		const ownerSQL = "SELECT node FROM queues WHERE queue = $1 AND NOT pg_is_in_recovery()"
+		if node := a.queryInt(t, ownerSQL, queue); node != 1 {
+			t.Errorf("on the old primary, the queue belongs to node %d, want 1", node)
+		}
+	})
+}
+
+func TestStandbyReplacesPrimaryThatHasLostIt(t *testing.T) {
+	t.Parallel()
+	testFailoverFromStuckPrimary(t, (*sinktest.Postgres).StallCommits)
+}
+
+// testFailoverFromStuckPrimary keeps a primary from committing, while it still responds. The standby
+// then has every acknowledged commit, and must take its place however late it is promoted. In the
+// control, epochs become visible without being durable, and the standby looks stale.
+func testFailoverFromStuckPrimary(t *testing.T, stall func(*sinktest.Postgres)) {
+	for _, test := range []struct {
+		stuckFor  time.Duration
+		isControl bool
+	}{
+		{0, false},
+		{fence.MaxFailoverLag + failover.Target, false},
+		{fence.MaxFailoverLag + failover.Target, true},
+	} {
+		t.Run(fmt.Sprintf("stuck for %v, control %t", test.stuckFor, test.isControl), func(t *testing.T) {
+			t.Parallel()
+			sim.Run(t, func(t *testing.T) {
+				primary, cluster := sinktest.StartPostgres(t, sinktest.WithFsync()), &fakeCluster{}
+				standby := primary.StartStandby()
+				routes := []*proxy{{from: primary}, {from: primary}}
+				var members []simulatedProcess
+				for i, route := range routes {
+					m := cluster.startMember(t, primary, primary.URL(), uint16(i+1), route.configure)
+					m.insertWhenStoreIsUp(t)
+					members = append(members, m)
+				}
+				time.Sleep(5 * failover.HeartbeatInterval / 2)
+				primary.DetachStandby(standby)
+				stall(primary)
+				conn, epoch := connect(t, primary.URL()), members[0].queryInt(t, "SELECT epoch FROM cluster_owner")
+				if test.isControl {
+					for _, m := range members {
+						m.stop()
+					}
+					tracker := &epochTracker{ownershipManager: members[0].ownershipManager}
+					watch(test.stuckFor, func() bool {
+						mustSucceed(t, tracker.checkNewConn(t.Context(), conn.PgConn()))
+						_, err := conn.Exec(t.Context(), "UPDATE cluster_owner SET epoch = $1 WHERE "+asyncCommitSQL, tracker.epoch)
+						mustSucceed(t, err)
+						time.Sleep(failover.Target / 2)
+						return false
+					})
+					standby.Promote()
+					routes[0].target.Store(standby)
+					node := cluster.startMember(t, primary, primary.URL(), 3, routes[0].configure)
+					time.Sleep(failover.Target)
+					if h := node.Health(); h.Up || !strings.Contains(h.Detail, "this copy is behind by") {
+						t.Errorf("control: health %+v, want the standby to be rejected", h)
+					}
+					return
+				}
+
+				time.Sleep(test.stuckFor)
+				for _, m := range members {
+					h, hasLease := m.Health(), m.Ownership().HasLease(time.Now())
+					if test.stuckFor > 0 && (h.Up || hasLease || h.Detail != describeWithRemedy(errCommitsStalled)) {
+						t.Errorf("health %+v, lease %t; want down for lack of commits", h, hasLease)
+					}
+				}
+				standby.Promote()
+				promotedAt := time.Now()
+				for _, route := range routes {
+					route.target.Store(standby)
+				}
+				for _, m := range members {
+					m.insertWhenStoreIsUp(t)
+					watch(failover.Target, func() bool { return m.Ownership().HasLease(time.Now()) })
+				}
+				if elapsed := time.Since(promotedAt); elapsed > failover.Target || cluster.State().DeliveryPaused {
+					t.Errorf("recovered after %v, with the state %+v", elapsed, cluster.State())
+				}
+				if n := members[0].queryInt(t, "SELECT epoch FROM cluster_owner"); n != epoch {
+					t.Errorf("the epoch of the stuck primary went from %d to %d", epoch, n)
+				}
+				if n := (&fixture{url: standby.URL()}).queryInt(t, "SELECT count(*) FROM messages"); n != 4 {
+					t.Errorf("the standby has %d messages, want 4", n)
+				}
+			})
+		})
+	}
+}
