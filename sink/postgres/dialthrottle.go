@@ -41,6 +41,7 @@ func (e dialThrottledError) Unwrap() error { return e.error }
 // and not a stale copy of that database.
 func (db *database) configureQueryPool(p *pgxpool.Config) {
 	addConnectCheck(&p.ConnConfig.Config, db.checkDatabaseNotStale)
+	p.ConnConfig.ValidateConnect = db.countUnservedConns(p.ConnConfig.ValidateConnect)
 	beforeConnect, afterConnect := p.BeforeConnect, p.AfterConnect
 	p.BeforeConnect = func(ctx context.Context, c *pgx.ConnConfig) error {
 		if !db.Health().Up && db.ready.Load() {
@@ -54,6 +55,19 @@ func (db *database) configureQueryPool(p *pgxpool.Config) {
 	p.AfterConnect = func(ctx context.Context, c *pgx.Conn) error {
 		db.dialThrottle.recordSuccess()
 		return afterConnect(ctx, c)
+	}
+}
+
+// countUnservedConns wraps the check that runs a new connection's first queries, and maintains
+// unservedConnCount.
+func (db *database) countUnservedConns(check pgconn.ValidateConnectFunc) pgconn.ValidateConnectFunc {
+	return func(ctx context.Context, conn *pgconn.PgConn) error {
+		overdue := time.AfterFunc(healthCheckTimeout, func() { db.unservedConnCount.Add(1) })
+		err := check(ctx, conn)
+		if !overdue.Stop() {
+			db.unservedConnCount.Add(-1)
+		}
+		return err
 	}
 }
 

@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"cmp"
+	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -41,6 +42,10 @@ const codeDiskFull = "53100"
 
 const diskFullRemedy = "the disk of the database server is full: free up space or enlarge the disk"
 
+// poolerRemedy applies to every wait for a response. In session mode, which is its default, PgBouncer
+// accepts more clients than it has server connections, and lets the surplus wait.
+const poolerRemedy = "if you use PgBouncer, set pool_mode = transaction"
+
 type errorClass uint8 // the kind of a database error, which determines how it is handled
 
 const (
@@ -66,8 +71,8 @@ var errorInfoBySQLState = map[string]struct {
 }{
 	"08": {errorClassTransient, "check that the current primary can be reached, but never start " +
 		"a primary that a standby is replacing"},
-	"08P01": {errorClassNeedsOperator, "if you use a connection pooler, check which databases, " +
-		"users and startup parameters it accepts"},
+	"08P01": {errorClassNeedsOperator, poolerRemedy + ", and check which databases, " +
+		"users, startup parameters and how many clients it accepts"},
 	"0A000": {errorClassTransient, ""}, // a schema change invalidated a cached query plan
 	"22":    {errorClassRowRejected, ""},
 	"22023": {errorClassRowRejected, "the server rejects the value of a parameter in " +
@@ -207,6 +212,8 @@ func remedyFor(err error) string {
 			"to the certificate of its CA"
 	case errors.As(err, &dnsErr) && dnsErr.IsNotFound:
 		return "check the host name in database.url, and your DNS configuration"
+	case errors.Is(err, errNoResponse), errors.Is(err, context.DeadlineExceeded), pgconn.Timeout(err):
+		return errorInfoBySQLState["08"].remedy + "; " + poolerRemedy
 	}
 	return errorInfoBySQLState["08"].remedy
 }

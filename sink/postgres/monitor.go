@@ -209,16 +209,6 @@ func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error
 	if err == nil {
 		err = m.runInTransaction(ctx, conn, pgx.ReadCommitted, txTimeout, m.createUpcomingPartitions)
 	}
-	// Limit this node's connections. All nodes together may use 3/4 of the server's connections,
-	// and each node gets an equal share.
-	if err == nil {
-		var connectionShare int32
-		err = conn.QueryRow(ctx, `/* connection_limit */ SELECT ((current_setting('max_connections')::int
-			- current_setting('superuser_reserved_connections')::int) * 3 / 4
-			/ greatest(count(DISTINCT node), 1))::int FROM queues`).Scan(&connectionShare)
-		// Subtract 1 for the health monitor's own connection.
-		m.maxConns.Store(max(connectionShare-1, 1))
-	}
 	if err == nil && m.cfg.Node != 0 {
 		err = m.detectImport(ctx, conn)
 	}
@@ -253,6 +243,7 @@ const healthCheckSQL = `SELECT current_setting('transaction_read_only') = 'on', 
 	concat_ws(', ', CASE current_setting('fsync') WHEN 'off' THEN 'fsync = off' END,
 		CASE current_setting('full_page_writes') WHEN 'off' THEN 'full_page_writes = off' END),
 	concat(pg_postmaster_start_time(), ' ', 'messages'::regclass::oid),
+	current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int,
 	coalesce((SELECT concat_ws(' ', 'A statement is waiting for', coalesce(wait_event_type || ' ' || wait_event, 'CPU'),
 			'held by process ' || nullif(array_to_string(pg_blocking_pids(pid), ', '), '')) || '.'
 		FROM pg_stat_get_activity(NULL)
@@ -451,8 +442,8 @@ func (m *healthMonitor) checkFencing(ctx context.Context, conn *pgx.Conn) error 
 	return m.epochTracker.recheckConn(ctx, conn.PgConn())
 }
 
-// queryHealth queries the server and updates the health details. It returns an error if the
-// database cannot accept messages for one of these reasons:
+// queryHealth queries the server, and updates the health details and the pool's limit. It returns an
+// error if the database cannot accept messages for one of these reasons:
 //
 //   - The database is read-only.
 //   - The messages table is missing.
@@ -463,10 +454,11 @@ func (m *healthMonitor) queryHealth(ctx context.Context, conn *pgx.Conn) error {
 	defer cancel()
 	var readOnly, mayInsert, ownsDatabase bool
 	var serverTime time.Time
+	var serverConnLimit int
 	h, queriedAt := m.Health(), time.Now()
 	previousServer := h.ServerID
 	err := conn.QueryRow(ctx, healthCheckSQL, m.clusterID).Scan(&readOnly, &mayInsert, &serverTime,
-		&ownsDatabase, &h.UnsafeSettings, &h.ServerID, &m.slowQueryDetail)
+		&ownsDatabase, &h.UnsafeSettings, &h.ServerID, &serverConnLimit, &m.slowQueryDetail)
 	switch {
 	case err != nil:
 		return err
@@ -479,6 +471,9 @@ func (m *healthMonitor) queryHealth(ctx context.Context, conn *pgx.Conn) error {
 	}
 	h.ClockSkew = message.ClockSkew(serverTime, queriedAt, time.Now())
 	m.health.Store(&h)
+	if m.unservedConnCount.Load() > 0 {
+		m.slowQueryDetail = "New connections get no response: " + poolerRemedy + "."
+	}
 	serverChanged := previousServer != "" && h.ServerID != previousServer
 	reached := m.conn.server
 	if previous := m.lastGoodServer.Swap(&reached); serverChanged || previous != nil && *previous != reached {
@@ -492,5 +487,5 @@ func (m *healthMonitor) queryHealth(ctx context.Context, conn *pgx.Conn) error {
 		m.queueOwner.forgetPeerHeartbeats()
 		m.transactionIDHistory = nil // another server may be at another transaction ID
 	}
-	return nil
+	return m.shareConnections(serverConnLimit)
 }

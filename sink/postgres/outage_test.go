@@ -8,6 +8,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -234,6 +235,33 @@ func TestPoolLeavesConnectionsForOtherClients(t *testing.T) {
 		wg.Wait()
 		if p := f.PoolStats(); p.MaxConns != 14 || p.InUse+p.Idle > p.MaxConns {
 			t.Errorf("PoolStats() = %+v, want at most 14 of the server's 20 connections", p)
+		}
+	})
+}
+
+// Only one member runs, as at the start of a new cluster.
+func TestPoolShareFollowsMembers(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		var memberCount atomic.Int32
+		memberCount.Store(3)
+		f := newFixture(t, func(c *Config) {
+			c.Node, c.MaxPoolSize = 1, 50
+			c.Members = func() []uint16 { return []uint16{1, 2, 3, 4, 5}[:memberCount.Load()] }
+		}, sinktest.WithMaxConnections(100))
+		if got := f.PoolStats().MaxConns; got != 24 {
+			t.Errorf("at the start: a pool of %d, want 24", got)
+		}
+		for _, step := range []struct{ members, want int }{{5, 14}, {2, 36}, {1, 50}, {1, 50}} {
+			memberCount.Store(int32(step.members))
+			before, sizeBefore := f.pool.Load(), int(f.PoolStats().MaxConns)
+			time.Sleep(healthCheckInterval)
+			synctest.Wait()
+			f.insert(t, f.gen.records(1)...)
+			got, isReplaced := int(f.PoolStats().MaxConns), f.pool.Load() != before
+			if got != step.want || isReplaced != (got != sizeBefore) {
+				t.Errorf("%d members: a pool of %d, want %d; replaced: %t",
+					step.members, got, step.want, isReplaced)
+			}
 		}
 	})
 }

@@ -58,6 +58,39 @@ func TestStoreWorksBehindPgbouncer(t *testing.T) {
 	}
 }
 
+// In session mode, pgbouncer serves as many clients as it has server connections, and lets the others
+// wait. In statement mode, it rejects transactions.
+func TestHealthAsksForTransactionPooling(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct {
+		settings     []string
+		otherClients int
+	}{
+		"the pool waits":    {[]string{"pool_mode=session"}, 2},
+		"the monitor waits": {[]string{"pool_mode=session"}, 3},
+		"statement mode":    {[]string{"pool_mode=statement"}, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			pg := sinktest.StartPostgres(t)
+			url := pg.StartPgbouncer(test.settings...)(pg.URL())
+			for range test.otherClients {
+				mustSucceed(t, connect(t, url).Ping(t.Context()))
+			}
+			f := newUnstartedFixture(t, pg, url, func(c *Config) {
+				c.Fencer, c.WaitForClusterID = &fakeCluster{}, func(context.Context) string { return "g" }
+			})
+			runInBackground(t, f.Store)
+			eventually(t, "health", func() error {
+				if h := f.Health(); !strings.Contains(h.Detail, "set pool_mode = transaction") {
+					return fmt.Errorf("%+v", h)
+				}
+				return nil
+			})
+		})
+	}
+}
+
 // TestPostgresAbortsTransactionOfUnresponsiveNode simulates a node that stops responding while it
 // holds a lock on a whole table. PostgreSQL must abort that node's transaction.
 func TestPostgresAbortsTransactionOfUnresponsiveNode(t *testing.T) {
