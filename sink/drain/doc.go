@@ -14,7 +14,7 @@
 // A full batch is inserted immediately. So is a message that arrives after an idle period. In all
 // other cases the drain waits for the batch to fill, so that inserts start at least 8 ms apart and
 // the store is busy at most half of the time. However, no message waits longer than
-// Settings.BatchTimeout.
+// Settings.BatchTimeout, unless inserts take more than a second; see Drain.isTooSoonToRead.
 //
 // Higher load makes inserts slower, so more messages collect in each batch, until batches are full.
 // With a backlog, batches grow beyond Settings.BatchSize. If the store is slow, the maximum batch

@@ -158,6 +158,29 @@ func TestBatchSizeAdaptsToInsertLatency(t *testing.T) {
 	}
 }
 
+func TestSlowInsertsAreSpreadOverWorkers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const latency, workers = 6 * time.Second, 4
+		f := newFixture(t)
+		var lastStart atomic.Pointer[time.Time]
+		f.store.BeforeInsert = func(context.Context) error {
+			lastStart.Store(new(time.Now()))
+			time.Sleep(latency)
+			return nil
+		}
+		p := f.start(drain.Config{Workers: workers, Settings: drain.Settings{BatchSize: 1000}})
+		defer p.stop()
+		for start := time.Now(); time.Since(start) < 6*latency; {
+			f.appendMessageCopies(archiveMessage, 1)
+			time.Sleep(250 * time.Millisecond)
+			gap := time.Since(*lastStart.Load())
+			if time.Since(start) > 2*latency && gap > latency/workers+100*time.Millisecond {
+				t.Fatalf("after %v: no insert has started for %v", time.Since(start), gap)
+			}
+		}
+	})
+}
+
 // TestInsertIntervalAdaptsToLoad checks two things for various message rates and store latencies:
 // messages do not wait needlessly for a batch to fill, and the store never gets a rapid series of
 // tiny batches.
