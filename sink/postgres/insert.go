@@ -249,9 +249,9 @@ func (s *Store) ensurePartitions(ctx context.Context, entries []*messageToInsert
 		days[dayOf(e.ID)] = true
 	}
 	for d := range days {
-		if err := s.runTx(ctx, "create_partition", func(ctx context.Context, conn *pgx.Conn) error {
-			return s.ensurePartition(ctx, conn, d)
-		}); err != nil {
+		err := s.runTxWithTimeout(ctx, "create_partition", pgx.ReadCommitted, createTablesTimeout,
+			func(ctx context.Context, conn *pgx.Conn) error { return s.ensurePartition(ctx, conn, d) })
+		if err != nil {
 			s.logger.Warn("cannot create partition",
 				"day", d.start().Format(time.DateOnly), "error", err)
 		}

@@ -85,7 +85,8 @@ func (db *database) inMigrationTx(
 	ctx context.Context, conn *pgx.Conn, m migration, work func() error,
 ) error {
 	lockAndWork := func(ctx context.Context, conn *pgx.Conn) error {
-		if _, err := conn.Exec(ctx, fmt.Sprintf(beginMigrationSQL, migrationLockKey)); err != nil {
+		lockSQL := fmt.Sprintf(beginMigrationSQL, migrationLockKey) + limitWaitsSQL
+		if _, err := conn.Exec(ctx, lockSQL); err != nil {
 			return err
 		}
 		applied, err := db.countAppliedMigrations(ctx, conn)
@@ -99,7 +100,11 @@ func (db *database) inMigrationTx(
 		}
 		return work()
 	}
-	return db.runInTransaction(ctx, conn, pgx.ReadCommitted, txTimeout, lockAndWork)
+	timeout := txTimeout
+	if m.number == 1 {
+		timeout = createTablesTimeout
+	}
+	return db.runInTransaction(ctx, conn, pgx.ReadCommitted, timeout, lockAndWork)
 }
 
 // commitMigration records m as applied, runs sql and commits. The COMMIT is sent together with sql,

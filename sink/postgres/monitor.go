@@ -207,7 +207,7 @@ func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error
 		err = m.migrate(ctx, conn, m.schema.countAllowedAt(m.cfg.Format.Supported().Oldest))
 	}
 	if err == nil {
-		err = m.runInTransaction(ctx, conn, pgx.ReadCommitted, txTimeout, m.createUpcomingPartitions)
+		err = m.runInTransaction(ctx, conn, pgx.ReadCommitted, createTablesTimeout, m.createUpcomingPartitions)
 	}
 	if err == nil && m.cfg.Node != 0 {
 		err = m.detectImport(ctx, conn)

@@ -77,7 +77,8 @@ func (db *database) createUpcomingPartitions(ctx context.Context, conn *pgx.Conn
 // an operator has detached the partition, the existing table is attached again. An advisory lock
 // keeps nodes from running this method concurrently.
 func (db *database) ensurePartition(ctx context.Context, conn *pgx.Conn, d unixDay) error {
-	if _, err := conn.Exec(ctx, fmt.Sprintf("SELECT pg_advisory_xact_lock(%d)", partitionLockKey)); err != nil {
+	const lockSQL = "SET LOCAL lock_timeout = 0; SELECT pg_advisory_xact_lock(%d)"
+	if _, err := conn.Exec(ctx, fmt.Sprintf(lockSQL, partitionLockKey)+limitWaitsSQL); err != nil {
 		return err
 	}
 	existingPartitions, err := queryRows(ctx, db.logger, conn, scanPartition, listPartitionsSQL)

@@ -19,7 +19,9 @@ import (
 func (db *database) runMaintenance(ctx context.Context) {
 	ctx = ignoreImports(ctx)
 	_ = retry.RunPeriodically(ctx, 0, time.Minute, func() {
-		err := errors.Join(db.runTx(ctx, "create_partitions", db.createUpcomingPartitions), db.rollUpUsage(ctx))
+		err := db.runTxWithTimeout(ctx, "create_partitions", pgx.ReadCommitted, createTablesTimeout,
+			db.createUpcomingPartitions)
+		err = errors.Join(err, db.rollUpUsage(ctx))
 		now, errClock := db.clampToServerTime(ctx, time.Now())
 		if errClock == nil {
 			err = errors.Join(err, db.dropExpiredPartitions(ctx, now), db.deleteExpiredRows(ctx, now))

@@ -96,6 +96,11 @@ func TestSlowCommitsEndNoLeaseAndPreventNoTakeover(t *testing.T) {
 					t.Error("the empty queue was not deleted")
 				}
 
+				restarted := cluster.startMember(t, pg, pg.URL(), 3)
+				if !watch(12*syncTime, func() bool { return checkMembers() || restarted.Health().Up }) {
+					t.Errorf("the restarted node is not up: %+v", restarted.Health())
+				}
+
 				// The control commits its heartbeats durably.
 				start := time.Now()
 				members[0].confirmedAt.Store(nil)
@@ -106,6 +111,27 @@ func TestSlowCommitsEndNoLeaseAndPreventNoTakeover(t *testing.T) {
 			})
 		})
 	}
+}
+
+// On a slow disk, creating a table takes a sync for each index. Here, it waits for a lock instead.
+func TestCreatingTablesMayOutlastTransactionTimeout(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		pg := sinktest.StartPostgres(t)
+		f := newUnstartedFixture(t, pg, pg.URL(), nil)
+		f.exec(t, "SELECT pg_advisory_lock($1), pg_advisory_lock($2)", migrationLockKey, partitionLockKey)
+		p := f.start(t)
+		for _, key := range []int64{migrationLockKey, partitionLockKey} {
+			time.Sleep(txTimeout + 2*cancelTimeout)
+			f.exec(t, "SELECT pg_advisory_unlock($1)", key)
+		}
+		p.waitUntilUp(t)
+		f.exec(t, "SELECT pg_advisory_lock($1)", partitionLockKey)
+		time.Sleep(time.Minute + txTimeout + 2*cancelTimeout) // includes a run of the maintenance
+		if log := f.log.String(); strings.Contains(log, "level=WARN") || strings.Contains(log, "level=ERROR") {
+			t.Error("a transaction has failed")
+		}
+	})
 }
 
 // A node sends one more heartbeat just before its queue would be taken over. The database loses that
