@@ -267,8 +267,8 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	switch {
 	case mayBeCurrent && dbInfo.ownerClusterID == t.clusterID &&
 		state.LastConnectionID == t.connectionID && dbInfo.Epoch < state.Epoch:
-		// The last claim was accepted, even if it timed out. No node can renew the lease until the database
-		// has that claim's epoch.
+		// The last claim was accepted, even if it timed out. No node can renew the lease until
+		// the database has that claim's epoch.
 		t.epoch = state.Epoch
 	case state.LastClaimMillis != t.lastSeenClaimTimeMillis:
 		t.lastSeenClaimTimeMillis, t.lastClaimSeenAt = state.LastClaimMillis, now

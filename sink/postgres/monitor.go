@@ -207,7 +207,8 @@ func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error
 		err = m.migrate(ctx, conn, m.schema.countAllowedAt(m.cfg.Format.Supported().Oldest))
 	}
 	if err == nil {
-		err = m.runInTransaction(ctx, conn, pgx.ReadCommitted, createTablesTimeout, m.createUpcomingPartitions)
+		err = m.runInTransaction(ctx, conn, pgx.ReadCommitted, createTablesTimeout,
+			m.createUpcomingPartitions)
 	}
 	if err == nil && m.cfg.Node != 0 {
 		err = m.detectImport(ctx, conn)
@@ -406,7 +407,7 @@ func (m *healthMonitor) checkOnce(ctx context.Context) error {
 	}
 	if m.epochTracker.isEpochUnwritten && !conn.IsClosed() {
 		writeErr := m.conn.sockets.awaitCommit(func() error {
-			return m.epochTracker.writeEpoch(ctx, conn.PgConn())
+			return m.epochTracker.writeEpoch(context.WithoutCancel(ctx), conn.PgConn())
 		})
 		err = cmp.Or(err, writeErr)
 	}

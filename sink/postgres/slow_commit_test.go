@@ -57,9 +57,9 @@ func TestSlowCommitsEndNoLeaseAndPreventNoTakeover(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
 				pg, cluster := sinktest.StartPostgres(t), &fakeCluster{}
+				// As on some managed services, only the epoch identifies the database.
+				pg.ExecSQL("REVOKE EXECUTE ON FUNCTION pg_control_system FROM PUBLIC")
 				members := cluster.startMembers(t, pg, 3)
-				// Without the recorded address, a node cannot tell a new connection from one to a clone.
-				cluster.update(func() { cluster.state.DatabaseAddress = "" })
 				var queues []sink.QueueID
 				for _, m := range members {
 					queues = append(queues, m.Ownership().Queues[0])
@@ -147,10 +147,12 @@ func TestLostHeartbeatCausesNoEarlyTakeover(t *testing.T) {
 }
 
 func testLostHeartbeat(t *testing.T, fault string, isControl bool) {
-	pg := sinktest.StartPostgres(t, sinktest.WithSetting("synchronous_commit", "off"))
+	pg := sinktest.StartPostgres(t)
 	var standby *sinktest.Postgres
 	if fault == "failover" {
 		standby = pg.StartStandby()
+	} else { // the epochs must survive even so
+		pg.ExecSQL("ALTER ROLE forebay SET synchronous_commit = off")
 	}
 	cluster := &fakeCluster{}
 	members := cluster.startMembers(t, pg, 2)
@@ -169,8 +171,6 @@ func testLostHeartbeat(t *testing.T, fault string, isControl bool) {
 	a.stop() // its lease keeps running
 	heartbeat, epoch := b.queryInt(t, heartbeatSQL), b.queryInt(t, epochSQL)
 	if standby != nil {
-		for (&fixture{url: standby.URL()}).queryInt(t, epochSQL) < epoch { // takes only real time
-		}
 		pg.FailOver(standby)
 	} else {
 		pg.Kill()
@@ -291,6 +291,7 @@ func testFailoverFromStuckPrimary(t *testing.T, stall func(*sinktest.Postgres)) 
 		isControl bool
 	}{
 		{0, false},
+		{txTimeout / 2, false},
 		{fence.MaxFailoverLag + failover.Target, false},
 		{fence.MaxFailoverLag + failover.Target, true},
 	} {
@@ -335,7 +336,7 @@ func testFailoverFromStuckPrimary(t *testing.T, stall func(*sinktest.Postgres)) 
 				time.Sleep(test.stuckFor)
 				for _, m := range members {
 					h, hasLease := m.Health(), m.Ownership().HasLease(time.Now())
-					if test.stuckFor > 0 && (h.Up || hasLease || h.Detail != describeWithRemedy(errCommitsStalled)) {
+					if test.stuckFor > txTimeout && (h.Up || hasLease || h.Detail != describeWithRemedy(errCommitsStalled)) {
 						t.Errorf("health %+v, lease %t; want down for lack of commits", h, hasLease)
 					}
 				}
