@@ -289,7 +289,7 @@ func (q *fakeQueue) MarkDueDeliveriesReady(ctx context.Context, limit int) (read
 	return ready, untilNextDue, nil
 }
 
-// shareBatch returns up to limit rows. Unlike a real store, it keeps no order within a group.
+// shareBatch returns up to limit rows.
 func shareBatch(rows []*deliveryRow, limit int, lastServed *string) []*deliveryRow {
 	if len(rows) <= limit {
 		return rows
@@ -303,7 +303,7 @@ func shareBatch(rows []*deliveryRow, limit int, lastServed *string) []*deliveryR
 	return rows
 }
 
-func (q *fakeQueue) ListExpired(ctx context.Context, limit int) (deliveries []*sink.Delivery, err error) {
+func (q *fakeQueue) ListExpired(ctx context.Context, limit int, except ...message.ID) (deliveries []*sink.Delivery, err error) {
 	if err := q.simulateRoundTrip(ctx); err != nil {
 		return nil, err
 	}
@@ -312,10 +312,11 @@ func (q *fakeQueue) ListExpired(ctx context.Context, limit int) (deliveries []*s
 	var expired []*deliveryRow
 	now := time.Now()
 	for _, row := range q.rows {
-		if at := row.delivery.ExpiresAt; !at.IsZero() && !now.Before(at) && q.ownersByQueue[row.delivery.Queue] == q {
+		if at := row.delivery.ExpiresAt; !at.IsZero() && !now.Before(at) && q.ownersByQueue[row.delivery.Queue] == q && !slices.Contains(except, row.delivery.Record.ID) {
 			expired = append(expired, row)
 		}
 	}
+	slices.SortFunc(expired, func(a, b *deliveryRow) int { return a.delivery.ExpiresAt.Compare(b.delivery.ExpiresAt) })
 	for _, row := range shareBatch(expired, limit, &q.lastExpiredGroup) {
 		deliveries = append(deliveries, q.copyEnvelope(row))
 	}

@@ -87,8 +87,8 @@ func (q slowQueue) MarkDueDeliveriesReady(ctx context.Context, limit int) ([]*si
 	return ready, nextDue, err
 }
 
-func (q slowQueue) ListExpired(ctx context.Context, limit int) ([]*sink.Delivery, error) {
-	expired, err := q.Queue.ListExpired(ctx, limit/batchScale)
+func (q slowQueue) ListExpired(ctx context.Context, limit int, except ...message.ID) ([]*sink.Delivery, error) {
+	expired, err := q.Queue.ListExpired(ctx, limit/batchScale, except...)
 	sleepForBatch(len(expired), limit)
 	return expired, err
 }

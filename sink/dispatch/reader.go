@@ -2,11 +2,13 @@ package dispatch
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"time"
 
 	"forebay/sink"
 	"forebay/sink/retry"
+	"forebay/wal/message"
 )
 
 const (
@@ -18,7 +20,7 @@ const (
 	idlePollInterval           = 5 * time.Second // how long to wait when there was nothing to read
 )
 
-// storeReader is a loop that makes one store call at a time. A dispatcher has three, so that a long
+// storeReader is a loop that makes one store call at a time. A dispatcher has several, so that a long
 // run of due or expired deliveries, or a slow commit, holds up only its own kind of work.
 type storeReader struct {
 	dispatcher          *Dispatcher
@@ -35,9 +37,10 @@ func (d *Dispatcher) runStoreReaders(ctx context.Context) {
 	start := func(wake <-chan struct{}, maxWait func() time.Duration, steps ...readStep) {
 		wg.Go(func() { (&storeReader{dispatcher: d}).run(ctx, wake, maxWait, steps) })
 	}
-	start(d.wakeReader, func() time.Duration { return idlePollInterval },
-		(*storeReader).recordReportedFailuresLocked, (*storeReader).prefetchLocked,
+	whenIdle := func() time.Duration { return idlePollInterval }
+	start(d.wakeReader, whenIdle, (*storeReader).prefetchLocked,
 		(*storeReader).runNextScanQueryLocked, (*storeReader).scanOverflowLocked)
+	start(d.wakeRecorder, whenIdle, (*storeReader).recordReportedFailuresLocked)
 	start(d.wakeDueReader, d.untilDueDeliveryCheck, (*storeReader).loadDueDeliveriesLocked)
 	start(nil, func() time.Duration { return expiryCheckInterval },
 		(*storeReader).finalizeExpiredDeliveriesLocked)
@@ -250,21 +253,27 @@ func (r *storeReader) finalizeExpiredDeliveriesLocked(
 	if len(ownership.Queues) == 0 || ownership.DeliveryPaused {
 		return false, nil
 	}
+	d.expiredInFlight = slices.DeleteFunc(d.expiredInFlight, func(id message.ID) bool {
+		entry := d.resources.entries[id]
+		return entry == nil || entry.phase == entryPhaseWaiting
+	})
+	except := d.expiredInFlight
 	var expiredDeliveries []*sink.Delivery
 	op := r.callStoreWithoutLock(func() {
-		expiredDeliveries, err = d.cfg.Queue.ListExpired(ctx, expiryBatchSize)
+		expiredDeliveries, err = d.cfg.Queue.ListExpired(ctx, expiryBatchSize, except...)
 	})
 	var batch []sink.DeliveryChange
 	for _, delivery := range expiredDeliveries {
-		if op.changedDeliveryIDs[delivery.Record.ID] {
-			continue
-		}
-		if ok := d.reserveMessageLocked(delivery.Record.ID); ok {
+		switch id := delivery.Record.ID; {
+		case op.changedDeliveryIDs[id]:
+		case d.reserveMessageLocked(id):
 			batch = append(batch, d.changeForExpiryLocked(delivery))
+		default:
+			d.expiredInFlight = append(d.expiredInFlight, id)
 		}
 	}
 	if len(batch) == 0 {
-		return false, err
+		return len(d.expiredInFlight) > len(except), err
 	}
 	r.callStoreWithoutLock(func() {
 		if d.outcomeWriter.writeBatch(ctx, batch) {

@@ -186,7 +186,7 @@ func (s *Store) MarkDueDeliveriesReady(
 			readyDeliveries = append(readyDeliveries, s.newDelivery(r, now))
 			return err
 		}
-		nextDueIn, err = w.visitDue(ctx, &s.deferred, now, limit, readRecord, markReady)
+		nextDueIn, err = w.visitDue(ctx, &s.deferred, now, limit, nil, readRecord, markReady)
 		return err
 	})
 	if err != nil {
@@ -198,8 +198,12 @@ func (s *Store) MarkDueDeliveriesReady(
 
 // ListExpired implements sink.Queue.
 func (s *Store) ListExpired(
-	ctx context.Context, limit int,
+	ctx context.Context, limit int, except ...message.ID,
 ) (deliveries []*sink.Delivery, err error) {
+	isExcepted := map[message.ID]bool{}
+	for _, id := range except {
+		isExcepted[id] = true
+	}
 	// Nothing is written, but the index needs the write lock.
 	err = s.update(ctx, "list_expired", func(w *writer) error {
 		now, budget := s.cfg.Now().Node, readBudget(sink.MaxBatchBytes)
@@ -210,7 +214,7 @@ func (s *Store) ListExpired(
 			}
 			return err
 		}
-		_, err := w.visitDue(ctx, &s.expiry, now, limit, w.snapshot.readEnvelope, add)
+		_, err := w.visitDue(ctx, &s.expiry, now, limit, isExcepted, w.snapshot.readEnvelope, add)
 		return err
 	})
 	return deliveries, err

@@ -4,6 +4,7 @@ import (
 	"container/heap"
 	"context"
 	"encoding/binary"
+	"errors"
 	"slices"
 	"time"
 
@@ -17,8 +18,9 @@ import (
 // of a group's prefix and a position. The keys of format version 2 have only their kind as a
 // prefix, and so form a single group.
 //
-// The index keeps a lower bound of each group's positions in memory. It thus reads only the groups
-// in which something may be due, and never skips the same tombstone twice. The write lock guards it.
+// The index remembers how far it has read each group. It thus reads only the groups in which
+// something may be due, and does not skip the same tombstones on every call. The write lock guards
+// it.
 type timeIndex struct {
 	groupedKind, ungroupedKind byte // the first byte of the keys
 
@@ -28,9 +30,20 @@ type timeIndex struct {
 }
 
 type timeGroup struct {
-	prefix    string
-	head      position // the group has nothing to deliver before this position
+	prefix string
+	cursor position // where the scan of the group's keys resumes
+	// passed holds, in order, the keys before cursor that may still exist. A key that was found due
+	// stays if the caller's transaction fails, or if its attempt is in flight.
+	passed    []position
 	heapIndex int
+}
+
+// head returns a position before which the group has nothing to deliver.
+func (g *timeGroup) head() position {
+	if len(g.passed) > 0 {
+		return g.passed[0]
+	}
+	return g.cursor
 }
 
 // position is the end of a key in a timeIndex: a message.NodeInstant and a message ID.
@@ -52,17 +65,15 @@ func (x *timeIndex) observeKey(key []byte) {
 	prefix, p := key[:len(key)-positionLen], key[len(key)-positionLen:]
 	switch g := x.groups[string(prefix)]; {
 	case g == nil:
-		g = &timeGroup{prefix: string(prefix), head: position(p)}
+		g = &timeGroup{prefix: string(prefix), cursor: position(p)}
 		x.groups[g.prefix] = g
 		heap.Push(&x.byHead, g)
-	case position(p) < g.head:
-		x.moveHead(g, position(p))
+	case position(p) < g.cursor:
+		g.cursor = position(p)
+		n, _ := slices.BinarySearch(g.passed, g.cursor)
+		g.passed = g.passed[:n]
+		heap.Fix(&x.byHead, g.heapIndex)
 	}
-}
-
-func (x *timeIndex) moveHead(g *timeGroup, head position) {
-	g.head = head
-	heap.Fix(&x.byHead, g.heapIndex)
 }
 
 // loadGroups finds the groups with one seek each.
@@ -88,18 +99,18 @@ type timeEntry struct {
 // listDue returns up to limit entries whose time has passed, as sink.Queue shares them. No other
 // entry is due before nextAt, which is message.MaxNodeInstant if there is none.
 func (x *timeIndex) listDue(
-	txn *badger.Txn, now message.NodeInstant, limit int,
+	txn *badger.Txn, now message.NodeInstant, limit int, except map[message.ID]bool,
 ) (due []timeEntry, nextAt message.NodeInstant) {
 	if x.groups == nil {
 		x.loadGroups(txn)
 	}
 	var groups []*timeGroup
-	for len(x.byHead) > 0 && x.byHead[0].head.time() <= now {
+	for len(x.byHead) > 0 && x.byHead[0].head().time() <= now {
 		groups = append(groups, heap.Pop(&x.byHead).(*timeGroup))
 	}
 	nextAt = message.MaxNodeInstant
 	if len(x.byHead) > 0 {
-		nextAt = x.byHead[0].head.time()
+		nextAt = x.byHead[0].head().time()
 	}
 	slices.SortFunc(groups, func(a, b *timeGroup) int {
 		return sink.CompareTurns(a.prefix, b.prefix, x.lastServed)
@@ -108,8 +119,9 @@ func (x *timeIndex) listDue(
 		// What a group leaves of its part goes to the later ones. The group with the most entries
 		// was usually served last, and so gets what all the others leave.
 		unreadGroups := len(groups) - i
-		found, groupNextAt := g.read(txn, now, (limit-len(due)+unreadGroups-1)/unreadGroups)
-		if len(found) == 0 && groupNextAt == message.MaxNodeInstant {
+		part := (limit - len(due) + unreadGroups - 1) / unreadGroups
+		found, groupNextAt := g.read(txn, now, part, except)
+		if len(g.passed) == 0 && groupNextAt == message.MaxNodeInstant {
 			delete(x.groups, g.prefix)
 			continue
 		}
@@ -120,56 +132,69 @@ func (x *timeIndex) listDue(
 	return sink.RoundRobin(due, groupOf, x.lastServed), nextAt
 }
 
-// read is like timeIndex.listDue for one group. It moves the head past the leading tombstones, but
-// not past the entries that it returns, because the caller's transaction may fail.
+// read is like timeIndex.listDue for one group, which must not be in the heap.
 func (g *timeGroup) read(
-	txn *badger.Txn, now message.NodeInstant, limit int,
+	txn *badger.Txn, now message.NodeInstant, limit int, except map[message.ID]bool,
 ) (due []timeEntry, nextAt message.NodeInstant) {
 	if limit == 0 {
-		return nil, g.head.time()
+		return nil, g.head().time()
+	}
+	g.passed = slices.DeleteFunc(g.passed, func(p position) bool {
+		_, err := txn.Get([]byte(g.prefix + string(p)))
+		return errors.Is(err, badger.ErrKeyNotFound)
+	})
+	for _, p := range g.passed {
+		if len(due) == limit {
+			return due, p.time()
+		}
+		if !except[p.id()] {
+			due = append(due, timeEntry{g, p})
+		}
 	}
 	// Without AllVersions, Badger would search for a live key beyond now, and skip the tombstone of
 	// every message that was sent before its expiry time.
 	it := txn.NewIterator(badger.IteratorOptions{Prefix: []byte(g.prefix), AllVersions: true})
 	defer it.Close()
-	var p position
-	for it.Seek([]byte(g.prefix + string(g.head))); it.Valid(); it.Next() {
-		suffix := it.Item().Key()[len(g.prefix):]
-		if position(suffix) == p {
-			continue // an older version
-		}
-		if p = position(suffix); len(due) == 0 {
-			g.head = p
-		}
-		switch isLive := !it.Item().IsDeletedOrExpired(); {
+	for it.Seek([]byte(g.prefix + string(g.cursor))); it.Valid(); it.Next() {
+		p, isLive := position(it.Item().Key()[len(g.prefix):]), !it.Item().IsDeletedOrExpired()
+		switch {
+		case p < g.cursor: // an older version
+			continue
 		case p.time() > now, isLive && len(due) == limit:
+			g.cursor = p
 			return due, p.time()
 		case isLive:
-			due = append(due, timeEntry{g, p})
+			g.passed = append(g.passed, p)
+			if !except[p.id()] {
+				due = append(due, timeEntry{g, p})
+			}
 		}
+		g.cursor = p + "\x00"
 	}
 	return due, message.MaxNodeInstant
 }
 
-// visitDue reads up to limit deliveries whose time in x has passed, and calls visit for each. Either
-// function may return errBudgetSpent to stop early. untilNext is as for MarkDueDeliveriesReady.
+// visitDue reads up to limit deliveries whose time in x has passed, and calls visit for each.
+// Either function may return errBudgetSpent to stop early. untilNext is as for
+// MarkDueDeliveriesReady.
 func (w *writer) visitDue(
 	ctx context.Context, x *timeIndex, now message.NodeInstant, limit int,
-	read func(message.ID) (record, error), visit func(*record) error,
+	except map[message.ID]bool, read func(message.ID) (record, error), visit func(*record) error,
 ) (untilNext time.Duration, err error) {
-	entries, nextAt := x.listDue(w.snapshot.txn, now, limit)
-	hasReadable := map[*timeGroup]bool{}
+	entries, nextAt := x.listDue(w.snapshot.txn, now, limit, except)
 	for _, e := range entries {
-		err := w.store.forEachIndexedMessage(ctx, []message.ID{e.id()}, read, func(r *record) error {
-			hasReadable[e.group] = true
+		isReadable, ids := false, []message.ID{e.id()}
+		err := w.store.forEachIndexedMessage(ctx, ids, read, func(r *record) error {
+			isReadable = true
 			return visit(r)
 		})
 		if isCut, err := wasCut(err); isCut || err != nil {
 			return 0, err
 		}
 		x.lastServed = e.group.prefix
-		if !hasReadable[e.group] { // the key of a corrupt message stays, and must not block others
-			x.moveHead(e.group, e.position+"\x00")
+		if g := e.group; !isReadable { // the key of a corrupt message stays, but is not read again
+			g.passed = slices.DeleteFunc(g.passed, func(p position) bool { return p == e.position })
+			heap.Fix(&x.byHead, g.heapIndex)
 		}
 	}
 	if nextAt == message.MaxNodeInstant {
@@ -182,7 +207,7 @@ func (w *writer) visitDue(
 type timeGroupHeap []*timeGroup
 
 func (h timeGroupHeap) Len() int           { return len(h) }
-func (h timeGroupHeap) Less(i, j int) bool { return h[i].head < h[j].head }
+func (h timeGroupHeap) Less(i, j int) bool { return h[i].head() < h[j].head() }
 
 func (h timeGroupHeap) Swap(i, j int) {
 	h[i], h[j] = h[j], h[i]

@@ -143,7 +143,7 @@ func TestDeliveryStaysDueIfMarkingFails(t *testing.T) {
 }
 
 // The dispatcher looks for expired deliveries every second. Each message that was sent in time has
-// left a tombstone in the index.
+// left a tombstone in the index. One attempt, at the front of those, is still in flight.
 func TestSearchForExpiredDeliveriesSkipsEachTombstoneOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -152,6 +152,8 @@ func TestSearchForExpiredDeliveriesSkipsEachTombstoneOnce(t *testing.T) {
 		sent := f.schedule("account", 1, 0)
 		time.Sleep(time.Minute)
 		sent = append(sent, f.schedule("account", 2000, 0)...)
+		inFlight := sent[1].ID
+		sent = slices.Delete(sent, 1, 2)
 		for i := range sent {
 			sent[i].Status = message.Delivered
 		}
@@ -159,7 +161,7 @@ func TestSearchForExpiredDeliveriesSkipsEachTombstoneOnce(t *testing.T) {
 		s.Flush(t)
 		blocksRead := func() int {
 			return s.CountPages(t, func() {
-				if expired, err := s.ListExpired(t.Context(), 10); err != nil || len(expired) > 0 {
+				if expired, err := s.ListExpired(t.Context(), 10, inFlight); err != nil || len(expired) > 0 {
 					t.Errorf("got %d expired deliveries and the error %v", len(expired), err)
 				}
 			})
@@ -167,7 +169,7 @@ func TestSearchForExpiredDeliveriesSkipsEachTombstoneOnce(t *testing.T) {
 		time.Sleep(scheduleTTL - time.Minute)
 		first, idle := blocksRead(), blocksRead()
 		time.Sleep(time.Minute)
-		if all, again := blocksRead(), blocksRead(); first > all/4 || idle > 0 || again > 0 {
+		if all, again := blocksRead(), blocksRead(); first > all/4 || idle > 0 || again > all/4 {
 			t.Errorf("read %d and %d blocks after the first expiry time, and %d and %d after the others",
 				first, idle, all, again)
 		}

@@ -22,32 +22,33 @@ const (
 // millions of them, so most searches leave out the distant past.
 type expiryScan struct {
 	timeIndex
-	lookBack       time.Duration
+	from           time.Time // where the next search starts, on this process's clock
 	lastFullScanAt time.Time
 	rest           []message.ID // the part of the last batch that exceeded sink.MaxBatchBytes
 }
 
 // ListExpired implements sink.Queue.
-func (s *Store) ListExpired(ctx context.Context, limit int) ([]*sink.Delivery, error) {
+func (s *Store) ListExpired(
+	ctx context.Context, limit int, except ...message.ID,
+) ([]*sink.Delivery, error) {
 	x := &s.expiry
 	ids := x.rest
 	if len(ids) == 0 || len(ids) > limit {
-		lookBack, now := x.lookBack, time.Now()
-		isFullScan := now.Sub(x.lastFullScanAt) >= fullExpiryScanInterval
-		if isFullScan {
-			lookBack = math.MaxInt64
+		now := time.Now()
+		lookBack := now.Sub(x.from)
+		if now.Sub(x.lastFullScanAt) >= fullExpiryScanInterval {
+			lookBack, x.lastFullScanAt = math.MaxInt64, now
 		}
-		batch, earliest, err := s.listDue(ctx, &x.timeIndex, limit, lookBack)
+		batch, earliest, err := s.listDue(ctx, &x.timeIndex, limit, except, lookBack)
 		if err != nil {
 			return nil, err
 		}
-		if isFullScan {
-			x.lastFullScanAt = now
-		}
-		x.lookBack = expiryLookBack
+		from := now.Add(-expiryLookBack)
 		if len(batch) > 0 {
-			x.lookBack -= earliest[0].DueIn
-			x.lastServed = batch[len(batch)-1].Group
+			from, x.lastServed = from.Add(earliest[0].DueIn), batch[len(batch)-1].Group
+		}
+		if len(except) == 0 || from.Before(x.from) { // the excepted ones may be earlier
+			x.from = from
 		}
 		ids = idsOf(batch)
 	}

@@ -172,7 +172,7 @@ func (s *measuredStore) sharedOperations() []sinktest.StoreOperation {
 			return nil, errors.Join(err, firstErr, restErr)
 		}),
 		operation("ListExpired", "by group", func(ctx context.Context) (any, error) {
-			return queryInTx(ctx, s.database, "list_expired", pgx.RowToStructByPos[timeEntry], s.expiry.byGroupSQL, s.processID, 10, "")
+			return queryInTx(ctx, s.database, "list_expired", pgx.RowToStructByPos[timeEntry], s.expiry.byGroupSQL, s.processID, 10, []message.ID{}, "")
 		}),
 		operation("ScanSubqueues", "", func(ctx context.Context) (any, error) {
 			return s.ScanSubqueues(ctx, sink.Subqueue{Queue: s.Ownership().Queues[0], Priority: message.Normal, Account: "account-m"}, 1)

@@ -241,7 +241,7 @@ func (s *Store) Backlog(ctx context.Context) (backlogs []sink.Backlog, sampled b
 	return backlogs, factors[0] > 1, err
 }
 
-// lockScheduledMessagesSQL locks the scheduled messages among those that are due.
+// lockScheduledMessagesSQL locks the messages that are due, and returns the scheduled ones.
 // markDeliveriesReadySQL then marks the corresponding deliveries as ready, but only in queues that
 // this process still owns. The statements run in this order because every transaction must lock
 // message rows before delivery rows. A message stays scheduled unless its delivery has become
@@ -249,8 +249,9 @@ func (s *Store) Backlog(ctx context.Context) (backlogs []sink.Backlog, sampled b
 //
 // Both statements spell their conditions so that the planner cannot match them to the predicates of
 // the indexes messages_pending and deliveries_due_at. Only the primary keys remain.
-const lockScheduledMessagesSQL = `/* lock_scheduled */ SELECT id FROM messages
-	WHERE id = ANY($1) AND status = (SELECT 'scheduled') ORDER BY id FOR NO KEY UPDATE`
+const lockScheduledMessagesSQL = `/* lock_scheduled */ SELECT id FROM (
+		SELECT id, status FROM messages WHERE id = ANY($1) ORDER BY id OFFSET 0 FOR NO KEY UPDATE) due
+	WHERE status = 'scheduled'`
 
 var markDeliveriesReadySQL = `/* mark_ready */ UPDATE deliveries d SET due_at = '-infinity' ` +
 	`WHERE id = ANY($1) AND due_at <> '-infinity' AND due_at <= now()
@@ -274,7 +275,7 @@ const deferQuarantinedSQL = `/* defer_quarantined */ UPDATE deliveries SET due_a
 func (s *Store) MarkDueDeliveriesReady(
 	ctx context.Context, limit int,
 ) (ready []*sink.Delivery, untilNextDue time.Duration, err error) {
-	batch, earliest, err := s.listDue(ctx, &s.deferred, limit)
+	batch, earliest, err := s.listDue(ctx, &s.deferred, limit, nil)
 	promoted, remainingBytes := map[message.ID]bool{}, sink.MaxBatchBytes
 	if len(batch) > 0 {
 		err = bisectOnRejection(idsOf(batch), func(subset []message.ID) error {

@@ -34,6 +34,8 @@ func TestStore(t *testing.T) {
 		{"due message cannot be checked", testDueMessageWaitsUntilItCanBeChecked},
 		{"batches are shared once indexes are built", testBatchesAreSharedOnceIndexesAreBuilt},
 		{"most searches for expired deliveries skip the past", testMostSearchesForExpiredDeliveriesSkipThePast},
+		{"slow search by group takes half of the time", testSlowSearchByGroupTakesHalfOfTheTime},
+		{"promotion does not deadlock with expiry", testPromotionDoesNotDeadlockWithExpiry},
 		{"frozen node loses its locks", testFrozenNodeLosesItsLocks},
 		{"released queue", testReleasedQueueIsTakenOverAtNextCheck},
 		{"restart reclaims queue", testRestartReclaimsQueue},

@@ -21,7 +21,7 @@ func testBatchesAreSharedOnceIndexesAreBuilt(t *testing.T, pg *sinktest.Postgres
 		t.Helper()
 		eventually(t, "migrations", f.pendingMigrationsProbe(pendingMigrations))
 		for x, args := range map[*timeIndex][]any{&f.deferred: nil, &f.expiry.timeIndex: {time.Hour}} {
-			batch, _, err := f.listDue(t.Context(), x, 2, args...)
+			batch, _, err := f.listDue(t.Context(), x, 2, nil, args...)
 			if err != nil || len(batch) != 2 || (batch[0].Group != batch[1].Group) != want {
 				t.Errorf("%s: got %v and the error %v; want a full batch, shared: %v", x.op, batch, err, want)
 			}
@@ -50,4 +50,59 @@ func testMostSearchesForExpiredDeliveriesSkipThePast(t *testing.T, pg *sinktest.
 	wantExpired(2)
 	time.Sleep(time.Second)
 	wantExpired(2) // the search does not move past what is left
+}
+
+// A search by group that waits for a lock stands in for one that steps over many dead entries.
+func testSlowSearchByGroupTakesHalfOfTheTime(t *testing.T, pg *sinktest.Postgres) {
+	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
+	f.insert(t, f.gen.webhookRecords(6)...)
+	f.exec(t, "UPDATE deliveries SET due_at = now()")
+	f.deferred.byGroupSQL = "SELECT * FROM (" + f.deferred.byGroupSQL + ") q WHERE (SELECT pg_advisory_xact_lock(1)::text = '')"
+	conn := connect(t, f.url)
+	timeSearch := func() time.Duration {
+		_, err := conn.Exec(t.Context(), "SELECT pg_advisory_lock(1)")
+		mustSucceed(t, err)
+		start, took := time.Now(), make(chan time.Duration, 1)
+		go func() {
+			if batch, _, err := f.listDue(t.Context(), &f.deferred, 2, nil); err != nil || len(batch) != 2 {
+				t.Errorf("got %v and the error %v, want a full batch", batch, err)
+			}
+			took <- time.Since(start)
+		}()
+		time.Sleep(time.Second)
+		_, err = conn.Exec(t.Context(), "SELECT pg_advisory_unlock(1)")
+		mustSucceed(t, err)
+		return <-took
+	}
+	first, second := timeSearch(), timeSearch()
+	time.Sleep(first - time.Second)
+	if third := timeSearch(); first < time.Second || second != 0 || third < time.Second {
+		t.Errorf("the searches took %v, %v and %v, want only the second to do without the groups", first, second, third)
+	}
+}
+
+// After an outage, the same deliveries are due and expired. The transaction that expires them locks
+// a few messages and their deliveries at a time, in order of ID.
+func testPromotionDoesNotDeadlockWithExpiry(t *testing.T, pg *sinktest.Postgres) {
+	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
+	records := f.gen.webhookRecords(2)
+	f.insert(t, records...)
+	retried, scheduled := records[0].ID, records[1].ID
+	f.exec(t, "UPDATE deliveries SET due_at = now()")
+	f.exec(t, "UPDATE messages SET status = 'scheduled' WHERE id = $1", scheduled)
+	tx, err := connect(t, f.url).Begin(t.Context())
+	mustSucceed(t, err)
+	_, err = tx.Exec(t.Context(), "SELECT FROM messages JOIN deliveries USING (id) WHERE id = $1 FOR UPDATE", retried)
+	mustSucceed(t, err)
+	promotionErr := make(chan error)
+	go func() {
+		_, _, err := f.MarkDueDeliveriesReady(t.Context(), 10)
+		promotionErr <- err
+	}()
+	time.Sleep(100 * time.Millisecond)
+	if _, err := tx.Exec(t.Context(), "SELECT FROM messages WHERE id = $1 FOR UPDATE NOWAIT", scheduled); err != nil {
+		t.Errorf("the promotion holds the later message while it waits for the earlier one: %v", err)
+	}
+	mustSucceed(t, tx.Rollback(t.Context()))
+	mustSucceed(t, <-promotionErr)
 }

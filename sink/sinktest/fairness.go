@@ -16,6 +16,7 @@ import (
 type fairnessSuite struct {
 	queueSuite
 	isExpiry bool
+	inFlight []message.ID
 }
 
 // RunFairnessSuite checks that MarkDueDeliveriesReady and ListExpired share their batches as
@@ -34,6 +35,7 @@ func RunFairnessSuite(t *testing.T, openStore func(*testing.T, sink.StoreHooks) 
 				{kind + ": large messages", f.testLargeMessagesDoNotTakeEveryBatch},
 			})
 		}
+		runCases(t, []suiteCase{{"attempts in flight do not fill a batch", f.testAttemptsInFlightDoNotFillBatch}})
 	})
 }
 
@@ -63,7 +65,7 @@ func (f *fairnessSuite) takeBatches(t *testing.T, limit, want int) (batches [][]
 		var batch []*sink.Delivery
 		var err error
 		if f.isExpiry {
-			batch, err = f.queue.ListExpired(t.Context(), limit)
+			batch, err = f.queue.ListExpired(t.Context(), limit, f.inFlight...)
 		} else {
 			batch, _, err = f.queue.MarkDueDeliveriesReady(t.Context(), limit)
 		}
@@ -160,4 +162,19 @@ func (f *fairnessSuite) testLargeMessagesDoNotTakeEveryBatch(t *testing.T) {
 	if n := firstBatchWith(batches, small...); n > 2 || len(batches) < 3 {
 		t.Errorf("the small message is in batch %d of %d, want the first or second", n, len(batches))
 	}
+}
+
+func (f *fairnessSuite) testAttemptsInFlightDoNotFillBatch(t *testing.T) {
+	m := webhookMessage(f.newAccount(), "a")
+	inFlight := f.add(t, m, false, 5, time.Second)
+	f.add(t, m, false, 5, 2*time.Second)
+	time.Sleep(2 * time.Second)
+	f.inFlight = inFlight
+	if firstBatchWith(f.takeBatches(t, 2, 5), inFlight...) > 0 {
+		t.Error("a batch has a delivery that is in flight")
+	}
+	time.Sleep(65 * time.Second)
+	f.takeBatches(t, 2, 0)
+	f.inFlight = nil
+	f.takeBatches(t, 2, 5)
 }
