@@ -2,7 +2,6 @@ package httpapi
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -409,8 +408,7 @@ func (b *batchRequest) appendWithinQuota(lines []*batchEntry) {
 		withTokens = countLinesCoveredByTokens(lines, admitted)
 	}
 	withStorage, storageProblem := b.acquireStorageQuota(lines[:withTokens], leave)
-	p := cmp.Or(storageProblem, tokenProblem)
-	if p != nil && p.Code != problem.Unavailable && firstRunLength(lines) < len(lines) {
+	if withStorage < len(lines) && firstRunLength(lines) < len(lines) {
 		b.chargeOrRefundLines(nil)
 		b.appendEachRun(lines)
 		return

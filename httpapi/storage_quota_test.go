@@ -198,3 +198,41 @@ func (p fakeStorageQuotaLimiter) Admit(context.Context, *Principal) (Permit, lim
 func (p fakeStorageQuotaLimiter) Quota(*Principal) (limiter.Quota, bool) {
 	return p.storagePermit.Quota(), true
 }
+
+// headroomPermit has one token left below the headroom of the monthly quota, and cannot obtain
+// storage quota.
+type headroomPermit struct{ *storagePermit }
+
+type headroomLimiter struct{ fakeStorageQuotaLimiter }
+
+func (l headroomLimiter) Admit(context.Context, *Principal) (Permit, limiter.Decision) {
+	return headroomPermit{l.storagePermit}, limiter.Decision{}
+}
+
+func (headroomPermit) Limits() limiter.Limits { return limiter.Limits{QuotaLimits: [3]int64{100}} }
+
+func (headroomPermit) AcquireTokens(_ context.Context, n int64, leave limiter.HeadroomSet) (int64, limiter.Decision) {
+	if n > 1 && leave != 0 {
+		return 1, limiter.Decision{Reason: limiter.ReasonMonthlyQuota, RetryAfter: time.Hour, LeavesHeadroom: true}
+	}
+	return n, limiter.Decision{}
+}
+
+func (headroomPermit) AcquireStorage(context.Context, int64, limiter.HeadroomSet) limiter.Decision {
+	return limiter.Decision{Reason: limiter.ReasonUnavailable, RetryAfter: time.Second}
+}
+
+func TestUrgentLineOfBatchNeverGetsRejectionOfLowLine(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, func(c *Config) {
+		c.Limiter = headroomLimiter{fakeStorageQuotaLimiter{&storagePermit{}}}
+		c.Keys = fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, MaxConcurrent: 1000}}
+	})
+	line := func(priority string) string {
+		return `{"channel":"archive","body":"hello","priority":"` + priority + "\"}\n"
+	}
+	_, response := sendOverNetwork(t, f, http.MethodPost, "/v1/messages/batch", mediaTypeNDJSON, line("low")+line("critical"))
+	if strings.Count(response, `"code":"`+string(problem.Unavailable)+`"`) != 2 {
+		t.Errorf("got %s, want both lines rejected as unavailable", response)
+	}
+}
