@@ -214,8 +214,8 @@ func rateLimitProblem(decision limiter.Decision) *problem.Problem {
 		p.Cause = errQuotaUnavailable
 	}
 	if decision.LeavesHeadroom {
-		p.Detail = strings.TrimSuffix(p.Detail, ".") + " at the priority low. The rest, a tenth " +
-			"of the limit, is reserved for higher priorities."
+		p.Detail = strings.TrimSuffix(p.Detail, ".") + " at the priority low. The last tenth " +
+			"of the limit is reserved for higher priorities."
 	}
 	return p
 }

@@ -1742,8 +1742,8 @@ components:
         limits.
 
         Messages with the priority `low` are rejected earlier: they may not use the last tenth of the rate limit, of
-        the burst limit and of each quota, and `detail` says that the rest is reserved. `Retry-After` then applies only
-        to that priority. The `RateLimit` header still counts that tenth as remaining.
+        the burst limit and of each quota, and `detail` says that this tenth is reserved. Higher priorities are accepted
+        while any of it is left, and the `RateLimit` header counts that part as remaining.
 
         If a daily or monthly quota is exhausted, `violated-policies` names that quota, and `Retry-After` is the time
         until the day or month ends in the account's time zone. The `bytes` quota limits the data that the account may

@@ -91,7 +91,7 @@ func TestLowPriorityStopsAtHeadroom(t *testing.T) {
 					}
 					low, lowRejection := sendAll("low")
 					critical, criticalRejection := sendAll("critical")
-					if c.wantCritical > 0 && !strings.Contains(lowRejection.Detail, "is reserved") ||
+					if strings.Contains(lowRejection.Detail, "is reserved") != (c.wantCritical > 0) ||
 						strings.Contains(criticalRejection.Detail, "is reserved") {
 						t.Errorf("low got %q, and critical got %q", lowRejection.Detail, criticalRejection.Detail)
 					}

@@ -23,7 +23,7 @@ type accountState struct {
 	demandEstimator     tokenDemandEstimator // how fast the account uses tokens on this node
 	waiters             leaseWaiters         // callers waiting for the cluster's next response
 	pendingLeaseRequest pendingLeaseRequest  // what the lease request in flight asked for
-	cachedRejection     cachedLeaseRejection // the rejection in the cluster's last response
+	cachedRejection     cachedLeaseRejection // the cluster's recent rejections
 	// What was left of the plan's limits, according to the cluster's last response.
 	remainingClusterQuota clusterQuotaBalance
 
@@ -31,6 +31,10 @@ type accountState struct {
 	// shouldReturnUnusedLease makes the next lease request give all unused tokens and slots back to
 	// the cluster.
 	shouldReturnUnusedLease bool
+	// contendedUntil is leaseIdleTimeout after a node last ran short. Until then, only requests
+	// that store something prefetch a quota. Reads would otherwise take back the tokens that this
+	// node has returned before the rejected API client retries, for as long as the period lasts.
+	contendedUntil time.Duration
 	// Evictable marks an idle account for eviction. A lookup of the account clears the mark.
 	evictable bool
 }
@@ -188,7 +192,7 @@ const (
 	slotRejectionCacheTTL = 100 * time.Millisecond
 )
 
-// cachedLeaseRejection remembers that the cluster's last response granted too few tokens or
+// cachedLeaseRejection remembers that a recent response of the cluster granted too few tokens or
 // concurrency slots. The zero value means that the cluster granted everything that the node needed.
 type cachedLeaseRejection struct {
 	tokenRejection
@@ -200,11 +204,18 @@ type cachedLeaseRejection struct {
 
 // updateFromGrant updates r from the cluster's response g, noting whether g granted too few tokens
 // or too few slots. requestedSlots is the number of slots that the node had asked for.
+//
+// The node asks for no tokens of a priority while its rejection is cached, so a response without a
+// reason does not mean that there are any. Granted tokens do, but they may be from the headroom.
 func (r *cachedLeaseRejection) updateFromGrant(
 	g *LeaseGrant, requestedSlots int64, now time.Duration,
 ) {
-	r.update(g.Reason, g.RetryAfterMillis, now)
-	r.low.update(g.LowReason, g.LowRetryAfterMillis, now)
+	if g.Reason != ReasonNone || !r.isUnexpired(now) || g.Tokens > 0 {
+		r.update(g.Reason, g.RetryAfterMillis, now)
+	}
+	if g.LowReason != ReasonNone || !r.low.isUnexpired(now) {
+		r.low.update(g.LowReason, g.LowRetryAfterMillis, now)
+	}
 	r.nextSlotRequestAt = 0
 	if g.ConcurrencySlots < requestedSlots { // the cluster has no more slots for this account
 		r.nextSlotRequestAt = now + slotRejectionCacheTTL

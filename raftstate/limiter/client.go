@@ -103,7 +103,8 @@ type Decision struct {
 	// RetryAfter is how long the client must wait before the same request can be admitted. The
 	// estimate assumes that the account sends nothing else in the meantime.
 	RetryAfter time.Duration
-	// LeavesHeadroom means that the message was rejected by a limit in its HeadroomSet.
+	// LeavesHeadroom means that the message was rejected by a limit in its HeadroomSet. Other
+	// messages may already have used that limit's headroom.
 	LeavesHeadroom bool
 }
 
@@ -116,7 +117,9 @@ func (c *Client) Admit(ctx context.Context, account string, limits Limits) (Perm
 	// as the concurrency slot instead of needing another round trip.
 	for _, p := range c.CurrentQuotaPeriods(account, limits) {
 		acct := c.accounts.getOrCreateAndLock(p.QuotaKey, p.Limits)
-		c.prefetchLeaseLocked(acct, now)
+		if now >= acct.contendedUntil {
+			c.prefetchLeaseLocked(acct, now)
+		}
 		acct.mu.Unlock()
 	}
 	acct := c.accounts.getOrCreateAndLock(account, limits)
@@ -217,9 +220,7 @@ func (c *Client) awaitTokens(
 		}
 		if rejection.isUnexpired(now) || tokensRequested && rejection.reason != ReasonNone {
 			retryAfter := max(time.Millisecond, rejection.retryAt-now)
-			return acquired, Decision{
-				Reason: rejection.reason, RetryAfter: retryAfter, LeavesHeadroom: isLow,
-			}
+			return acquired, Decision{Reason: rejection.reason, RetryAfter: retryAfter}
 		}
 		c.queue.push(acct)
 		*neededTokens += n - acquired

@@ -70,7 +70,8 @@
 //
 // Once only the headroom is left, a node that still gets low-priority messages has no prefetched
 // tokens, and each of its urgent messages waits for a lease request. The node could otherwise hold
-// the tokens that an urgent message needs on another node.
+// the tokens that an urgent message needs on another node. Low-priority messages do not make the
+// other nodes return their tokens of a quota then.
 //
 // # Loss of quorum
 //

@@ -296,6 +296,7 @@ func (c *Client) ReturnUnusedLeases(accounts []string) {
 		if acct == nil {
 			continue
 		}
+		acct.contendedUntil = c.cfg.Now() + leaseIdleTimeout
 		lease := &acct.lease
 		hasUnused := lease.tokens.free > 0 || lease.slots.leased > lease.slots.inFlight
 		if hasUnused && acct.waiters.isEmpty() {

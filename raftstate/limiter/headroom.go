@@ -20,21 +20,25 @@ type HeadroomSet uint16
 func (s HeadroomSet) Has(limit RejectionReason) bool { return s&(1<<limit) != 0 }
 
 // HeadroomsForLowPriority returns the HeadroomSet of one low-priority message that needs the given
-// tokens and storage units. A limit is left out if the message could never fit below its headroom.
-// Rate and Burst are left out together, because one token counts toward both.
+// tokens and storage units. A limit is left out if it has no headroom, or if the message could
+// never fit below that. One token counts toward both Rate and Burst, so the message must fit both.
 func (l Limits) HeadroomsForLowPriority(tokens, storageUnits int64) (s HeadroomSet) {
 	fits := func(n, limit int64) bool { return n <= limit-HeadroomOf(limit) }
+	add := func(reason RejectionReason, n, limit int64) {
+		if HeadroomOf(limit) > 0 && fits(n, limit) {
+			s |= 1 << reason
+		}
+	}
 	if fits(tokens, min(l.Rate, l.Burst)) {
-		s |= 1<<ReasonRateLimit | 1<<ReasonBurstLimit
+		add(ReasonRateLimit, tokens, l.Rate)
+		add(ReasonBurstLimit, tokens, l.Burst)
 	}
 	for i, kind := range quotaPeriodKinds {
 		n := tokens
 		if kind.reason == ReasonStorageQuota {
 			n = storageUnits
 		}
-		if quota := l.QuotaLimits[i]; HeadroomOf(quota) > 0 && fits(n, quota) {
-			s |= 1 << kind.reason
-		}
+		add(kind.reason, n, l.QuotaLimits[i])
 	}
 	return s
 }
@@ -49,8 +53,13 @@ func (l Limits) HeadroomsForLowPriority(tokens, storageUnits int64) (s HeadroomS
 func (s *State) shortenQuotaWaits(req *Request, resp Response) Response {
 	isCopy := false
 	for i := range min(len(resp.Grants), len(req.Reports)) {
-		if resp.Grants[i].LowRetryAfterMillis <= unusedTokenReturnMillis ||
-			!s.othersHoldQuotaBelowHeadroom(req, &req.Reports[i]) {
+		if resp.Grants[i].LowRetryAfterMillis <= unusedTokenReturnMillis {
+			continue
+		}
+		report := &req.Reports[i]
+		u := s.UsageByAccount.Get(report.Account)
+		if u == nil || u.Limits.WindowMillis == 0 ||
+			!u.othersHoldQuotaBelowHeadroom(req.Node, report, s.Now, req.ReachableNodes) {
 			continue
 		}
 		if !isCopy {
@@ -61,19 +70,17 @@ func (s *State) shortenQuotaWaits(req *Request, resp Response) Response {
 	return resp
 }
 
-// othersHoldQuotaBelowHeadroom reports whether the report is about a quota, and whether the node
-// would get more of it for low-priority messages if the other nodes returned their tokens.
-func (s *State) othersHoldQuotaBelowHeadroom(req *Request, report *AccountLeaseReport) bool {
-	u := s.UsageByAccount.Get(report.Account)
-	if u == nil || u.Limits.WindowMillis == 0 {
-		return false
-	}
+// othersHoldQuotaBelowHeadroom reports whether the node would get more of the quota u for
+// low-priority messages if the other nodes returned their tokens.
+func (u *accountUsage) othersHoldQuotaBelowHeadroom(
+	node uint16, report *AccountLeaseReport, now int64, reachable []uint16,
+) bool {
 	used, returnable := u.TotalSpentTokens, int64(0)
 	for _, lease := range u.Leases {
 		switch {
-		case lease.Node == req.Node:
+		case lease.Node == node:
 			used += min(lease.Tokens, report.ReservedTokens)
-		case lease.isActive(s.Now) && slices.Contains(req.ReachableNodes, lease.Node):
+		case lease.isActive(now) && slices.Contains(reachable, lease.Node):
 			returnable += lease.Tokens
 		default:
 			used += lease.Tokens

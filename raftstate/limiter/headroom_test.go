@@ -93,6 +93,8 @@ func TestHeadroomIsWaivedOnlyForLimitsThatMessageCannotFit(t *testing.T) {
 		{l, 37, 900, "[bytes]"},
 		{l, 1, 901, "[burst rate day month]"},
 		{Limits{Rate: 100, Burst: 20, QuotaLimits: [3]int64{2, 1, 0}}, 1, 1, "[burst rate month]"},
+		{Limits{Rate: 100, Burst: 1}, 1, 1, "[rate]"},
+		{Limits{Rate: 1, Burst: 1}, 1, 1, "[]"},
 	} {
 		var got []RejectionReason
 		for r := range ReasonUnavailable {
@@ -266,5 +268,87 @@ func TestShortQuotaWaitIsSentButNotReplicated(t *testing.T) {
 	req.ReachableNodes = []uint16{2}
 	if resp, _ = s.CachedResponse(req); wait(resp) < 31*24*time.Hour {
 		t.Errorf("got %v although the node with the tokens is unreachable", wait(resp))
+	}
+}
+
+// Three units are left below the headroom. The other nodes serve only requests without messages,
+// for which Admit prefetches tokens.
+func TestLowPriorityGetsFinalAnswerWhileOtherNodesServeReads(t *testing.T) {
+	for units, want := range map[int64]int64{1: 3, 3: 1, 5: 0} {
+		for seed := range uint64(4) {
+			l := Limits{Rate: 1000, Burst: 1000, MaxConcurrent: 20, QuotaLimits: [3]int64{2: 1000}}
+			sim := newSimulation(t, seed, 3, map[string]Limits{"a": l}, fastNetwork, noBug)
+			send := func(units int64) *request {
+				n, r := sim.nodes[0], &request{account: "a", messageCount: 1, storageUnits: units, isLow: true}
+				sim.schedule(0, n, func() { n.serve(r) })
+				return sim.awaitRequest(r)
+			}
+			send(897)
+			sim.repeatAtRandomIntervals(50*time.Millisecond, func() {
+				n := sim.nodes[1+sim.rng.IntN(2)]
+				sim.schedule(0, n, func() {
+					n.startTask(func() {
+						p, _ := n.client.Admit(t.Context(), "a", l)
+						p.Release()
+					})
+				})
+			})
+			sim.runUntil(10 * time.Second)
+			var accepted int64
+			var last Decision
+			for i := 0; i < 6 && last.RetryAfter <= time.Minute; i++ {
+				sim.runUntil(sim.now + time.Second)
+				r := send(units)
+				accepted, last = accepted+r.acquiredTokens, r.decision()
+			}
+			if accepted != want || last.RetryAfter <= time.Minute {
+				t.Errorf("%d units, seed %d: accepted %d, want %d; then got %+v", units, seed, accepted, want, last)
+			}
+			sim.close()
+		}
+	}
+}
+
+// A newsletter on the first node ignores Retry-After, and every node gets urgent messages.
+func TestRejectedLowPriorityCostsOneLeaseRequestPerSecond(t *testing.T) {
+	for name, used := range map[string]int64{"headroom left": 90_000, "nothing left": 100_000} {
+		l := Limits{Rate: 1_000_000, Burst: 1_000_000, MaxConcurrent: 50, QuotaLimits: [3]int64{100_000}}
+		sim := newFaultFreeSimulation(t, l)
+		sim.awaitRequest(sim.send(sim.nodes[0], "a", used))
+		sim.generateLoad("a", sim.randomNode, 50*time.Millisecond)
+		sim.repeatAtRandomIntervals(10*time.Millisecond, func() { sim.send(sim.nodes[0], "a", 1).isLow = true })
+		sim.runUntil(10 * time.Second)
+		var lowRequests, urgentWaitsElsewhere int
+		sim.onApply = func(batch []proposal, _ []Response) {
+			for _, p := range batch {
+				for _, report := range p.request.Reports {
+					if report.NeededLowTokens > 0 {
+						lowRequests++
+					}
+					if report.Account != "a" && report.NeededTokens > 0 && p.request.Node != sim.nodes[0].id {
+						urgentWaitsElsewhere++
+					}
+				}
+			}
+		}
+		sim.runUntil(70 * time.Second)
+		if lowRequests > 60 || used < 100_000 && urgentWaitsElsewhere > 0 {
+			t.Errorf("%s: %d lease requests for low messages in a minute; other nodes ran out of tokens %d times",
+				name, lowRequests, urgentWaitsElsewhere)
+		}
+		sim.close()
+	}
+}
+
+func TestRejectionOfOnePriorityDoesNotClearThatOfAnother(t *testing.T) {
+	var r cachedLeaseRejection
+	r.updateFromGrant(&LeaseGrant{Reason: ReasonRateLimit, RetryAfterMillis: 5000}, 0, 0)
+	r.updateFromGrant(&LeaseGrant{LowReason: ReasonRateLimit, LowRetryAfterMillis: 5000}, 0, 0)
+	if !r.isUnexpired(0) {
+		t.Error("a response without tokens cleared the rejection")
+	}
+	r.updateFromGrant(&LeaseGrant{Tokens: 1}, 0, 0)
+	if r.isUnexpired(0) || !r.low.isUnexpired(0) {
+		t.Errorf("after a grant: got %+v, want only the low rejection", r)
 	}
 }

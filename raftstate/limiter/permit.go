@@ -88,7 +88,9 @@ func (p *Permit) reserveFromAllLimits(
 		}
 		p.quotaReservations = append(p.quotaReservations, quotaReservation)
 	}
-	windowDecision := p.reserveRateLimitTokens(ctx, acquiredTokens, leave.Has(ReasonRateLimit))
+	isLow := leave.Has(ReasonRateLimit) || leave.Has(ReasonBurstLimit)
+	windowDecision := p.reserveRateLimitTokens(ctx, acquiredTokens, isLow)
+	windowDecision.LeavesHeadroom = leave.Has(windowDecision.Reason)
 	if p.rateLimitReservation.tokens < acquiredTokens {
 		acquiredTokens, decision = p.rateLimitReservation.tokens, windowDecision
 	}
@@ -118,6 +120,7 @@ func (c *Client) reserveQuota(
 	decision := res.acquireTokensLocked(ctx, c, n, leave.Has(period.RejectionReason))
 	if res.tokens < n && decision.Reason != ReasonUnavailable {
 		decision.Reason = period.RejectionReason
+		decision.LeavesHeadroom = leave.Has(decision.Reason)
 		untilPeriodEnds := period.EndsAt.Sub(c.cfg.WallClock())
 		decision.RetryAfter = min(decision.RetryAfter, untilPeriodEnds+time.Second)
 	}

@@ -239,7 +239,7 @@ func (s *State) applyUsageReport(
 // nodes, and the node gets at most its share.
 //
 // The result "contended" is true if the node got less than it needs because other nodes hold the
-// remaining tokens or slots.
+// remaining tokens or slots. It is not replicated state.
 func (s *State) extendLease(
 	u *accountUsage, lease *Lease, report *AccountLeaseReport, l Limits, g *LeaseGrant,
 ) (contended bool) {
@@ -260,7 +260,11 @@ func (s *State) extendLease(
 		spareTokens = max(0, min(inWindow-room.rate, inBucket-room.burst)-immediateTokens)
 	}
 	lowTokens := min(report.NeededLowTokens, spareTokens)
-	isShort := immediateTokens < report.NeededTokens || lowTokens < report.NeededLowTokens
+	// A quota frees nothing before its period ends. Once only its headroom is left, the other nodes
+	// therefore keep their tokens for urgent messages.
+	isLowShort := lowTokens < report.NeededLowTokens && (l.WindowMillis == 0 ||
+		u.othersHoldQuotaBelowHeadroom(lease.Node, report, s.Now, s.reachableNodes))
+	isShort := immediateTokens < report.NeededTokens || isLowShort
 	contended = contended || isShort && u.unspentLeasedTokens(s.Now) > lease.Tokens
 	// Grant tokens only if the node is able to serve a request for the account. Without a
 	// concurrency slot, the tokens would sit unused while another node may need them.
