@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"forebay/raftstate/fairshare"
+	"forebay/sink"
 	"forebay/sink/dispatch/pace"
 	"forebay/wal/message"
 )
@@ -27,11 +28,12 @@ type host struct {
 type urlGroup struct {
 	urlGroupKey
 	urlCount, inFlight int
-	// ceiling limits the group's load. Below 1, the group waits until another request ends.
-	ceiling       float64
-	lastFailedURL string // the name of a destination
-	// fastest is shared by the groups with the same pattern; see pace.HostLimit.RecordSuccess.
-	fastest *time.Duration
+	// ceiling limits the group's load. Below 1, the group waits until another request ends, or for
+	// its groupProbe.
+	ceiling        float64
+	lastFailedURL  string // the name of a destination
+	isProbePlanned bool
+	baseline       *pace.Baseline // shared by the groups with the same pattern
 	// waiting holds the URLs that only the host keeps from sending, by priority and in order of
 	// arrival. Only the first is offered to the scheduler, which thus never steps over the others.
 	waiting      [message.NumPriorities]fairshare.Queue[*destination]
@@ -63,21 +65,26 @@ const (
 
 var urlPatternSeed = maphash.MakeSeed()
 
-// hashURLPattern hashes a URL without the parts that may be IDs: the segments that have a digit,
-// and the URL's end, which is its query or else its last segment. /jobs/17/done?try=2 and
+// hashURLPattern hashes a URL's path without the segments that may be IDs: those that have a digit,
+// and the last one unless it follows an ID or precedes a query. /jobs/17/done?try=2 and
 // /jobs/18/done?try=1 thus have the same pattern, and so do /hooks/ann and /hooks/bob.
 func hashURLPattern(url string) uint64 {
 	url, _, hasQuery := strings.Cut(url, "?")
+	_, url, _ = strings.Cut(url, "://")
+	_, path, _ := strings.Cut(url, "/")
 	var h maphash.Hash
 	h.SetSeed(urlPatternSeed)
-	for url != "" {
+	for followsID := false; path != ""; {
 		var segment string
-		switch segment, url, _ = strings.Cut(url, "/"); {
-		case strings.ContainsAny(segment, "0123456789"):
+		segment, path, _ = strings.Cut(path, "/")
+		isID := strings.ContainsAny(segment, "0123456789")
+		switch {
+		case isID:
 			segment = "#"
-		case url == "" && !hasQuery:
+		case path == "" && !hasQuery && !followsID:
 			segment = "*"
 		}
+		followsID = isID
 		_, _ = h.WriteString(segment)
 	}
 	return h.Sum64()
@@ -142,10 +149,10 @@ func (h *host) groupFor(d *destination) *urlGroup {
 	if i >= 0 {
 		return h.groups[i]
 	}
-	g := &urlGroup{urlGroupKey: key, ceiling: math.Inf(1), fastest: new(time.Duration)}
+	g := &urlGroup{urlGroupKey: key, ceiling: math.Inf(1), baseline: &pace.Baseline{}}
 	for _, other := range h.groups {
 		if other.pattern == key.pattern {
-			g.fastest = other.fastest
+			g.baseline = other.baseline
 		}
 	}
 	h.groups = append(h.groups, g)
@@ -275,12 +282,13 @@ func (h *host) recordResult(
 	entry *cacheEntry, signal loadSignal, timeout time.Duration, now time.Time,
 ) {
 	d, elapsed := entry.subqueue.destination, now.Sub(entry.requestStartedAt)
-	g, hasFailed := d.group, signal == loadRefused || signal == loadExcessive
+	g, hasFailed := d.group, signal.isOverload()
 	switch {
 	case signal == loadHandled:
 		load, _ := h.load(g)
-		h.limit.RecordSuccess(pace.HostResponse{Duration: elapsed, Timeout: timeout,
-			LoadAtStart: entry.hostLoad, LoadAtEnd: load}, g.fastest)
+		h.limit.RecordSuccess(pace.HostResponse{StartedAt: entry.requestStartedAt,
+			Duration: elapsed, Timeout: timeout, LoadAtStart: entry.hostLoad, LoadAtEnd: load,
+		}, g.baseline)
 		g.ceiling = max(g.ceiling, 1) + 0.5
 		d.hasSucceeded = true
 		if now.Sub(d.failedAt) >= failingURLDuration {
@@ -305,16 +313,62 @@ func (h *host) recordResult(
 	}
 }
 
-// isCrowdedOutByOtherHost reports whether a large part of an account's subqueues is the backlog of
-// hosts other than that of the given destination.
-func (c *deliveryCache) isCrowdedOutByOtherHost(account, destination string) bool {
-	a := c.accounts[account]
+// groupProbe lets a group that was refused try one more request at the given time. Otherwise the
+// group would wait for a request in flight to end, which may hang.
+type groupProbe struct {
+	host  *host
+	group *urlGroup
+	at    time.Time
+}
+
+const groupProbeDelay = time.Second
+
+func (c *deliveryCache) planProbe(h *host, g *urlGroup, now time.Time) {
+	if !g.isProbePlanned {
+		g.isProbePlanned = true
+		c.groupProbes = append(c.groupProbes, groupProbe{h, g, now.Add(groupProbeDelay)})
+	}
+}
+
+func (c *deliveryCache) timeUntilProbe(now time.Time) time.Duration {
+	if len(c.groupProbes) == 0 {
+		return pace.Indefinite
+	}
+	return c.groupProbes[0].at.Sub(now)
+}
+
+func (c *deliveryCache) startDueProbes(now time.Time) {
+	for c.timeUntilProbe(now) <= 0 {
+		h, g := c.groupProbes[0].host, c.groupProbes[0].group
+		c.groupProbes[0], c.groupProbes = groupProbe{}, c.groupProbes[1:]
+		_, load := h.load(g)
+		g.ceiling, g.isProbePlanned = max(g.ceiling, float64(load+1)), false
+		if d := g.next(); d != nil {
+			c.scheduler.enqueueDestination(d)
+		}
+	}
+}
+
+// isCrowdedOut reports whether a large part of an account's subqueues is a backlog of URLs, and the
+// URLs like that of a new subqueue are only a small part of it. Such a backlog may hardly move. If
+// url is empty, all URLs of the subqueue's host count as alike.
+func (c *deliveryCache) isCrowdedOut(key sink.Subqueue, url string) bool {
+	a := c.accounts[key.Account]
 	if a == nil || 4*a.backloggedURLCount <= a.subqueueCount {
 		return false
 	}
-	service, _, _ := strings.Cut(destination, "/")
-	h := c.hosts[destinationKey{account, service}]
-	return h == nil || !h.hasBacklog()
+	service, _, _ := strings.Cut(key.Destination, "/")
+	h := c.hosts[destinationKey{key.Account, service}]
+	if h == nil {
+		return true
+	}
+	alike, pattern := h.urlCount, hashURLPattern(url)
+	for _, g := range h.groups {
+		if url != "" && g.pattern != pattern && g.pattern != 0 {
+			alike -= g.urlCount
+		}
+	}
+	return alike <= max(pace.InitialHostLimit.Value(), a.backloggedURLCount/4)
 }
 
 // hasBacklog reports whether the host has so many URLs that they may wait for its limit.

@@ -383,3 +383,77 @@ func testBacklogForHost(t *testing.T, padding string) {
 		}
 	})
 }
+
+// A tenth of the requests take no time, which shows that the others do not wait in a queue.
+func TestHostWithMixedResponseTimesIsNotLimited(t *testing.T) {
+	newHandler := func() handlerFunc {
+		var count atomic.Int64
+		return func(ctx context.Context, d *sink.Delivery) error {
+			if count.Add(1)%10 == 0 {
+				return respondAfter(10*time.Millisecond)(ctx, d)
+			}
+			return respondAfter(10*time.Second)(ctx, d)
+		}
+	}
+	runHostTest(t, newHandler, func(t *testing.T, h *hostTest) {
+		h.send("a", "jobs/", 2000, 0)
+		if elapsed, peak := h.drain(), h.channel.takeMaxInFlight(); peak < 200 {
+			t.Errorf("took %v with at most %d requests in flight, want 200", elapsed, peak)
+		}
+	})
+}
+
+func TestHangingURLDoesNotProlongBriefOutageOfHost(t *testing.T) {
+	runHostTest(t, func() handlerFunc { return failWith("hang") }, func(t *testing.T, h *hostTest) {
+		h.send("a", "jobs/", 1, 0)
+		synctest.Wait()
+		h.channel.setHandler(failWith("503"))
+		h.send("a", "jobs/", 40, 0)
+		time.Sleep(100 * time.Millisecond)
+		h.channel.setHandler(respondAfter(10 * time.Millisecond))
+		time.Sleep(2 * time.Second)
+		if n := h.queue.pendingCount(); n != 1 {
+			t.Errorf("%d messages are pending, want only the one that hangs", n)
+		}
+	})
+}
+
+// The URLs that hang fill the account's share of the subqueues, and leave it at four a minute.
+func TestBacklogOfHangingURLsLeavesRoomForOtherURLs(t *testing.T) {
+	for name, healthy := range map[string]struct{ host, path string }{
+		"another action": {"x.test", "jobs/%d/export"}, "another prefix": {"x.test", "reports/%d"},
+		"another host": {"y.test", "jobs/%d/import"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			newHandler := func() handlerFunc {
+				return func(ctx context.Context, d *sink.Delivery) error {
+					if d.Record.ClientRef == "hangs" {
+						return failWith("hang")(ctx, d)
+					}
+					return respondAfter(100*time.Millisecond)(ctx, d)
+				}
+			}
+			runHostTest(t, newHandler, func(t *testing.T, h *hostTest) {
+				settings := settingsForTargets(h.channel)
+				settings.CacheBytes, settings.ShutdownGrace = 4<<20, time.Millisecond // about 400 subqueues for an account
+				h.Configure(settings)
+				send := func(host, path, clientRef string, n int) {
+					records := make([]message.Record, n)
+					for i := range records {
+						r, path := newWebhook("a", "", 0), fmt.Sprintf(path, i)
+						r.To, r.Destination, r.ClientRef = "https://"+host+"/"+path, "webhook:"+host+":443/"+path, clientRef
+						records[i] = r
+					}
+					h.queue.insert(true, records...)
+				}
+				send("x.test", "jobs/%d/import", "hangs", 2000)
+				time.Sleep(time.Minute + time.Second)
+				send(healthy.host, healthy.path, "", 80)
+				time.Sleep(time.Second)
+				if arrived, _ := h.channel.countAcceptedAndDuplicated(); arrived != 80 {
+					t.Errorf("%d of 80 messages arrived within a second", arrived)
+				}
+			})
+		})
+	}
+}

@@ -10,7 +10,9 @@ import "time"
 //
 // Instead, each response gives an estimate: the load at which it would have taken the target time,
 // if all of its time was due to the load. The limit moves to that estimate in about one round trip.
-// It thus does not overshoot at a server that queues, and grows quickly at one that does not.
+// It thus does not overshoot at a server that queues, and grows quickly at one that does not. As in
+// CoDel (RFC 8289), only a standing queue counts: a slow response lowers nothing if a later request
+// has met the target in the meantime.
 type HostLimit float64
 
 const (
@@ -24,29 +26,41 @@ const (
 
 // HostResponse describes a successful request.
 type HostResponse struct {
+	StartedAt         time.Time
 	Duration, Timeout time.Duration
 	// LoadAtStart and LoadAtEnd count the host's requests in flight, including this one.
 	LoadAtStart, LoadAtEnd int
 }
 
+// Baseline is what the responses to similar requests have shown. The zero value is ready to use.
+type Baseline struct {
+	fastest time.Duration
+	// onTargetSince is when the latest request started that has met the target time.
+	onTargetSince time.Time
+}
+
 // Value returns how many requests may be in flight.
 func (l HostLimit) Value() int { return int(l) }
 
-// RecordSuccess adapts the limit, if at least half of it is in use. fastest is the shortest
-// duration of similar requests, or 0 if there has been none. RecordSuccess updates it.
-func (l *HostLimit) RecordSuccess(r HostResponse, fastest *time.Duration) {
+// RecordSuccess updates b, and adapts the limit if at least half of it is in use.
+func (l *HostLimit) RecordSuccess(r HostResponse, b *Baseline) {
 	duration := max(r.Duration, time.Millisecond)
 	// If responses are slow even at the lowest limit, the load is not the cause.
-	if *fastest == 0 || duration < *fastest || *l == minHostLimit {
-		*fastest = duration
+	if b.fastest == 0 || duration < b.fastest || *l == minHostLimit {
+		b.fastest = duration
+	}
+	target := b.fastest + (r.Timeout-b.fastest)/3
+	headroom := HostLimit(target) / HostLimit(duration)
+	if headroom >= 1 && r.StartedAt.After(b.onTargetSince) {
+		b.onTargetSince = r.StartedAt
 	}
 	if 2*max(r.LoadAtStart, r.LoadAtEnd) < l.Value() {
 		return
 	}
-	target := *fastest + (r.Timeout-*fastest)/3
-	headroom := HostLimit(target) / HostLimit(duration)
 	if headroom < 1 {
-		*l = max(*l+headroom-1, minHostLimit)
+		if !b.onTargetSince.After(r.StartedAt) {
+			*l = max(*l+headroom-1, minHostLimit)
+		}
 		return
 	}
 	estimate := HostLimit(r.LoadAtStart) * headroom
