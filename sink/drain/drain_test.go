@@ -174,9 +174,35 @@ func TestSlowInsertsAreSpreadOverWorkers(t *testing.T) {
 			f.appendMessageCopies(archiveMessage, 1)
 			time.Sleep(250 * time.Millisecond)
 			gap := time.Since(*lastStart.Load())
-			if time.Since(start) > 2*latency && gap > latency/workers+100*time.Millisecond {
+			// A worker polls every 8 ms, and then waits 100 ms for its batch to fill.
+			if time.Since(start) > 2*latency && gap > latency/workers+108*time.Millisecond {
 				t.Fatalf("after %v: no insert has started for %v", time.Since(start), gap)
 			}
+		}
+	})
+}
+
+// Both workers wait for a lock, for 28 s and 3 s. The store is fast again afterward.
+func TestEarlierSlowInsertsDelayNoMessage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		unlockAt := time.Now().Add(28 * time.Second)
+		var insertCount atomic.Int32
+		f.store.BeforeInsert = func(context.Context) error {
+			insertCount.Add(1)
+			time.Sleep(time.Until(unlockAt))
+			return nil
+		}
+		p := f.start(drain.Config{Workers: 2, Settings: drain.Settings{BatchSize: 1000},
+			// Both inserts have ended before either worker reads again.
+			OnDrained: func([]message.Entry) { time.Sleep(time.Millisecond) }})
+		defer p.stop()
+		for _, pause := range []time.Duration{25 * time.Second, 3100 * time.Millisecond, 100 * time.Millisecond} {
+			f.appendMessageCopies(archiveMessage, 1)
+			time.Sleep(pause)
+		}
+		if n := insertCount.Load(); n != 3 {
+			t.Errorf("%d inserts have started, want 3", n)
 		}
 	})
 }

@@ -53,6 +53,12 @@ func (t *watermarkTracker) finishRead(read *walRead) {
 	t.publishLocked()
 }
 
+func (t *watermarkTracker) hasUnfinishedRead() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return len(t.reads) > 0
+}
+
 // hasEarlierRead reports whether an unfinished read precedes read. The result is false for nil.
 func (t *watermarkTracker) hasEarlierRead(read *walRead) bool {
 	t.mu.Lock()
