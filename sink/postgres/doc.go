@@ -170,6 +170,10 @@
 //     that confirmation. Any switch is later, and a takeover waits for longer than the lease. Without
 //     a confirmation, as on a node without a quorum, the heartbeat commits durably.
 //
+// While commits are slow, a durable heartbeat would outlast its own lease and hold up the checks. For
+// failover.Target after the last confirmation, which covers a Raft election, the heartbeats then
+// stay asynchronous. They keep other nodes from taking the queue, but do not extend the lease.
+//
 // Epochs and takeovers always commit durably. An epoch that is visible before it is durable would
 // be confirmed. After a crash, the current database would look like a stale copy. After a stall of
 // fence.MaxFailoverLag, so would a standby that has every acknowledged commit. The monitor leaves a
@@ -177,7 +181,8 @@
 //
 // The epoch thus shows whether the database still commits. While the epoch stands still, each check
 // searches for the primary again, because a name or a proxy may lead to its successor by now. After
-// txTimeout, the database counts as down, and the heartbeats stop.
+// txTimeout, the database counts as down, and the heartbeats stop. Only a new epoch or another server
+// ends that state.
 //
 // # Expiry
 //

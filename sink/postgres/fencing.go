@@ -147,10 +147,14 @@ type epochTracker struct {
 	isEpochUnwritten bool
 	// The fingerprint of the server that passed the last check, or "" after a failure.
 	acceptedServer string
-	// The epoch that the last check read from the database, and since when the checks have read it.
-	// The time starts over unless the cluster confirms the database at each check.
-	storedEpoch      uint64
-	storedEpochSince time.Time
+	// The epoch that the last check read, and the fingerprint of the server that had it.
+	storedEpoch uint64
+	storedOn    string
+	// How long that epoch has stood still between checks that the cluster confirmed. At other times,
+	// no epochs may have been issued. On a healthy database, it is at most about one interval.
+	timeWithoutCommit time.Duration
+	// When a confirmed check last found the epoch overdue.
+	slowCommitSeenAt time.Time
 	// The fence.OwnershipClaim.ConnectionID of the connection that was checked last; never 0.
 	connectionID uint64
 	// The value of fence.State.LastClaimMillis that this process last saw.
@@ -203,15 +207,39 @@ func (t *epochTracker) checkNewConn(ctx context.Context, conn *pgconn.PgConn) er
 func (t *epochTracker) forgetServer() {
 	t.acceptedServer = ""
 	t.confirmedAt.Store(nil)
+	t.confirmedWhileSlowAt.Store(nil)
 }
 
-// timeWithoutCommit returns how long the database has been failing to commit a newer epoch. On a
-// healthy database, that is at most about failover.HeartbeatInterval.
-func (t *epochTracker) timeWithoutCommit() time.Duration {
-	if _, isConfirmed := t.lastConfirmation(); !isConfirmed {
-		return 0 // no epochs are being issued
+// isEpochOverdue reports whether the cluster is issuing epochs that the database fails to commit in
+// time.
+func (t *epochTracker) isEpochOverdue() bool {
+	return t.confirmedAt.Load() != nil && t.timeWithoutCommit >= healthCheckTimeout
+}
+
+// recordProgress records the result of a successful check that began at now.
+func (t *epochTracker) recordProgress(info databaseInfo, now time.Time, isConfirmed bool) {
+	if previous := t.confirmedAt.Load(); previous != nil && isConfirmed {
+		t.timeWithoutCommit += min(now.Sub(*previous), healthCheckTimeout)
 	}
-	return time.Since(t.storedEpochSince)
+	if info.fingerprint != t.storedOn {
+		t.slowCommitSeenAt = time.Time{}
+	}
+	if info.Epoch != t.storedEpoch || info.fingerprint != t.storedOn {
+		t.storedEpoch, t.storedOn, t.timeWithoutCommit = info.Epoch, info.fingerprint, 0
+	}
+	if !isConfirmed {
+		t.confirmedAt.Store(nil)
+		return
+	}
+	t.confirmedAt.Store(&now)
+	if t.isEpochOverdue() {
+		t.slowCommitSeenAt = now
+	}
+	if now.Sub(t.slowCommitSeenAt) < failover.Target {
+		t.confirmedWhileSlowAt.Store(&now)
+	} else {
+		t.confirmedWhileSlowAt.Store(nil)
+	}
 }
 
 // isClusterDatabase reports whether the connected database has the same ID and address as the
@@ -224,6 +252,8 @@ func (info *databaseInfo) isClusterDatabase(state fence.State) bool {
 // recheckConn returns an error if the database behind an existing connection is no longer the
 // cluster's current database.
 func (t *epochTracker) recheckConn(ctx context.Context, conn *pgconn.PgConn) error {
+	ctx, cancel := context.WithTimeout(ctx, healthCheckTimeout)
+	defer cancel()
 	return t.checkEpoch(ctx, conn, false)
 }
 
@@ -330,14 +360,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	t.databaseID = state.DatabaseID
 	t.acceptedServer = dbInfo.fingerprint
 	t.isEpochUnwritten = dbInfo.ownerClusterID == t.clusterID && dbInfo.Epoch < t.epoch
-	if !wasConfirmed || dbInfo.Epoch != t.storedEpoch {
-		t.storedEpoch, t.storedEpochSince = dbInfo.Epoch, now
-	}
-	if isConfirmed {
-		t.confirmedAt.Store(&now)
-	} else {
-		t.confirmedAt.Store(nil)
-	}
+	t.recordProgress(dbInfo, now, isConfirmed)
 	return nil
 }
 

@@ -388,7 +388,7 @@ func (m *healthMonitor) checkOnce(ctx context.Context) error {
 		needsSetup, err = m.recheckSchema(ctx, conn)
 	}
 	if err == nil || needsSetup {
-		if err = m.checkFencing(ctx, conn); err == nil && needsSetup {
+		if err = m.epochTracker.recheckConn(ctx, conn.PgConn()); err == nil && needsSetup {
 			err = m.setUpDatabase(ctx, conn)
 		}
 	}
@@ -398,8 +398,7 @@ func (m *healthMonitor) checkOnce(ctx context.Context) error {
 	} else if err == nil {
 		m.ready.Store(true)
 	}
-	timeWithoutCommit := m.epochTracker.timeWithoutCommit()
-	if err == nil && timeWithoutCommit >= txTimeout {
+	if err == nil && m.epochTracker.timeWithoutCommit >= txTimeout {
 		err = errCommitsStalled
 	}
 	if err == nil && m.cfg.Node != 0 {
@@ -416,7 +415,7 @@ func (m *healthMonitor) checkOnce(ctx context.Context) error {
 	}
 	// An error or a slow commit may mean that the PostgreSQL primary has moved to another host. Close
 	// the connection, so that the next check searches for the primary.
-	if err != nil || timeWithoutCommit >= healthCheckTimeout {
+	if err != nil || m.epochTracker.isEpochOverdue() {
 		m.disconnect(ctx)
 	}
 	if errors.Is(err, errCommitPending) {
@@ -435,12 +434,6 @@ func (m *healthMonitor) recheckSchema(ctx context.Context, conn *pgx.Conn) (bool
 		return false, err
 	}
 	return applied < m.schema.countNeededBy(m.cfg.Format.Supported()), nil
-}
-
-func (m *healthMonitor) checkFencing(ctx context.Context, conn *pgx.Conn) error {
-	ctx, cancel := context.WithTimeout(ctx, healthCheckTimeout)
-	defer cancel()
-	return m.epochTracker.recheckConn(ctx, conn.PgConn())
 }
 
 // queryHealth queries the server, and updates the health details and the pool's limit. It returns an

@@ -16,6 +16,7 @@ import (
 	"forebay/raftstate/failover"
 	"forebay/raftstate/fence"
 	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/sink/sinktest"
 )
 
@@ -104,6 +105,7 @@ func TestSlowCommitsEndNoLeaseAndPreventNoTakeover(t *testing.T) {
 				// The control commits its heartbeats durably.
 				start := time.Now()
 				members[0].confirmedAt.Store(nil)
+				members[0].confirmedWhileSlowAt.Store(nil)
 				mustSucceed(t, members[0].heartbeat(t.Context(), connect(t, pg.URL())))
 				if elapsed := time.Since(start); elapsed < syncTime {
 					t.Errorf("control: a durable heartbeat took only %v", elapsed)
@@ -111,6 +113,131 @@ func TestSlowCommitsEndNoLeaseAndPreventNoTakeover(t *testing.T) {
 			})
 		})
 	}
+}
+
+// electingFencer is a cluster that can be without a leader for a while.
+type electingFencer struct {
+	*fakeCluster
+	leaderAt atomic.Int64 // in Unix ns
+	// Claim waits for the next leader, as on a node that has not yet noticed the loss.
+	waitsForLeader bool
+}
+
+func (f *electingFencer) configure(c *Config) { c.Fencer = f }
+
+func (f *electingFencer) loseLeaderFor(d time.Duration) {
+	f.leaderAt.Store(time.Now().Add(d).UnixNano())
+}
+
+func (f *electingFencer) Claim(ctx context.Context, c fence.OwnershipClaim) (uint64, error) {
+	wait := time.Until(time.Unix(0, f.leaderAt.Load()))
+	if wait > 0 && (!f.waitsForLeader || retry.Sleep(ctx, wait) != nil) {
+		return 0, errors.New("the cluster has no leader")
+	}
+	return f.fakeCluster.Claim(ctx, c)
+}
+
+// The node that fails is the Raft leader. An election takes up to 3 s, or 5 s after a split vote.
+func TestElectionDuringSlowCommitsDelaysNoTakeover(t *testing.T) {
+	t.Parallel()
+	const syncTime = 3 * time.Second
+	for _, test := range []struct {
+		election       time.Duration
+		waitsForLeader bool
+	}{{2 * time.Second, false}, {5 * time.Second, false}, {3 * time.Second, true}} {
+		t.Run(fmt.Sprint(test), func(t *testing.T) {
+			t.Parallel()
+			sim.Run(t, func(t *testing.T) {
+				pg, cluster := sinktest.StartPostgres(t), &fakeCluster{}
+				fencer := &electingFencer{fakeCluster: cluster, waitsForLeader: test.waitsForLeader}
+				var members []simulatedProcess
+				var queues []sink.QueueID
+				for node := range uint16(3) {
+					m := cluster.startMember(t, pg, pg.URL(), node+1, fencer.configure)
+					m.waitUntilUp(t)
+					members, queues = append(members, m), append(queues, m.Ownership().Queues[0])
+				}
+				pg.SlowDownCommits(syncTime)
+				time.Sleep(failover.Target + failover.HeartbeatInterval/2)
+				members[2].stop()
+				fencer.loseLeaderFor(test.election)
+				lostAt, isTakenOver := time.Now(), false
+				limit := failover.QueueTakeover + 2*failover.HeartbeatInterval + 2*syncTime
+				if test.waitsForLeader {
+					limit += test.election // the checks wait too, as they do on a fast database
+				}
+				watch(limit, func() bool {
+					// A lease runs from the last confirmation, which a long election can outlast.
+					elapsed := time.Since(lostAt)
+					mayLapse := elapsed >= failover.QueueLease-failover.HeartbeatInterval &&
+						elapsed <= test.election+failover.HeartbeatInterval
+					for i, m := range members[:2] {
+						if !m.maySend(queues[i]) && !mayLapse || !m.Health().Up {
+							t.Fatalf("after %v, node %d: ownership %+v, health %+v",
+								elapsed, i+1, m.Ownership(), m.Health())
+						}
+						if elapsed < test.election && m.Ownership().LeaseExpiry.After(lostAt.Add(failover.QueueLease)) {
+							t.Fatalf("after %v, node %d has renewed its lease without a leader", elapsed, i+1)
+						}
+						isTakenOver = isTakenOver || m.maySend(queues[2])
+					}
+					return false
+				})
+				if !isTakenOver {
+					t.Errorf("no takeover within %v", limit)
+				}
+			})
+		})
+	}
+}
+
+func TestElectionsDoNotChangeWhetherDatabaseCountsAsStuck(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		pg, cluster := sinktest.StartPostgres(t), &fakeCluster{}
+		fencer := &electingFencer{fakeCluster: cluster}
+		m := cluster.startMember(t, pg, pg.URL(), 1, fencer.configure)
+		m.waitUntilUp(t)
+		hasLease := func() bool { return m.Ownership().HasLease(time.Now()) }
+		fencer.loseLeaderFor(txTimeout + failover.Target)
+		if watch(txTimeout+2*failover.Target, func() bool { return !m.Health().Up || !hasLease() }) {
+			t.Fatalf("healthy database: health %+v, lease %t", m.Health(), hasLease())
+		}
+
+		end := pg.SlowDownCommits(time.Hour)
+		time.Sleep(txTimeout + failover.Target)
+		fencer.loseLeaderFor(2 * time.Second)
+		if watch(2*failover.Target, func() bool { return m.Health().Up || hasLease() }) {
+			t.Fatalf("stuck database: health %+v, lease %t", m.Health(), hasLease())
+		}
+
+		fencer.loseLeaderFor(time.Hour)
+		end()
+		if !watch(failover.Target, func() bool { return m.Health().Up && hasLease() }) {
+			t.Errorf("recovered database: health %+v, lease %t", m.Health(), hasLease())
+		}
+	})
+}
+
+// The server reports success for a commit that is canceled while it waits for a standby.
+func TestCanceledHeartbeatRenewsNoLease(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		pg := sinktest.StartPostgres(t)
+		m := (*fakeCluster)(nil).startMember(t, pg, pg.URL(), 1)
+		m.waitUntilUp(t)
+		m.stop()
+		pg.StallCommits()
+		time.Sleep(failover.QueueLease)
+		conn, err := connectOnce(t.Context(), m.newConnConfig())
+		mustSucceed(t, err)
+		defer conn.close(t.Context())
+		ctx, cancel := context.WithTimeout(t.Context(), healthCheckTimeout)
+		defer cancel()
+		if err := m.heartbeat(ctx, conn.Conn); err == nil || m.Ownership().HasLease(time.Now()) {
+			t.Errorf("error %v, ownership %+v", err, m.Ownership())
+		}
+	})
 }
 
 // On a slow disk, creating a table takes a sync for each index. Here, it waits for a lock instead.
