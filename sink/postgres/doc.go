@@ -182,7 +182,7 @@
 // The epoch thus shows whether the database still commits. While the epoch stands still, each check
 // searches for the primary again, because a name or a proxy may lead to its successor by now. After
 // txTimeout, the database counts as down, and the heartbeats stop. Only a new epoch or another server
-// ends that state.
+// ends that state. A starting node waits up to txTimeout for each commit, and then searches again.
 //
 // # Expiry
 //

@@ -119,7 +119,7 @@ func (m *healthMonitor) setUpWithRetry(ctx context.Context) error {
 		}
 		var err error
 		if m.epochTracker.isEpochUnwritten {
-			err = m.epochTracker.writeEpoch(ctx, m.conn.PgConn())
+			err = m.writeEpochDuringSetup(ctx)
 		}
 		if err == nil {
 			err = m.setUpDatabase(ctx, m.conn.Conn)
@@ -190,14 +190,16 @@ func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error
 		err = m.migrate(ctx, conn, 1)
 	}
 	if err == nil {
-		err = m.queueOwner.claimDatabaseOwnership(ctx, conn)
+		err = limitSetupStep(ctx, func(ctx context.Context) error {
+			return m.queueOwner.claimDatabaseOwnership(ctx, conn)
+		})
 	}
 	// queryHealth sets Health.ServerID, which must be known before the store is reported as up.
 	if err == nil {
 		err = m.queryHealth(ctx, conn)
 	}
 	if err == nil {
-		err = m.epochTracker.writeEpoch(ctx, conn.PgConn())
+		err = m.writeEpochDuringSetup(ctx)
 	}
 	// A migration may have to wait, so it comes after the epoch, for which other nodes are waiting.
 	if err == nil {
@@ -211,7 +213,7 @@ func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error
 			m.createUpcomingPartitions)
 	}
 	if err == nil && m.cfg.Node != 0 {
-		err = m.detectImport(ctx, conn)
+		err = limitSetupStep(ctx, func(ctx context.Context) error { return m.detectImport(ctx, conn) })
 	}
 	// This comes after detectImport, or two nodes without a store would wait for each other.
 	if err == nil {
@@ -221,6 +223,28 @@ func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error
 		err = m.queueOwner.reclaimQueues(ctx, conn)
 	}
 	return err
+}
+
+// writeEpochDuringSetup waits up to txTimeout for the commit, and never cancels it.
+func (m *healthMonitor) writeEpochDuringSetup(ctx context.Context) error {
+	defer context.AfterFunc(ctx, m.conn.sockets.close)()
+	err := m.conn.sockets.awaitCommit(txTimeout, func() error {
+		return m.epochTracker.writeEpoch(context.WithoutCancel(ctx), m.conn.PgConn())
+	})
+	if errors.Is(err, errCommitPending) {
+		return errCommitsStalled
+	}
+	return err
+}
+
+// limitSetupStep cancels step after txTimeout, so that the setup can search for another primary.
+// Abandoned steps would instead pile up behind the lock of a stuck commit. A canceled step has
+// failed, even if the server reports success; see classifyCommitError.
+func limitSetupStep(ctx context.Context, step func(context.Context) error) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, txTimeout, errCommitsStalled)
+	defer cancel()
+	err := step(ctx)
+	return cmp.Or(context.Cause(ctx), err)
 }
 
 // markDatabaseDown marks the database as down because of err. If the PostgreSQL server's disk was
@@ -405,7 +429,7 @@ func (m *healthMonitor) checkOnce(ctx context.Context) error {
 		err = m.queueOwner.maintainQueues(ctx, conn, m.conn.sockets)
 	}
 	if m.epochTracker.isEpochUnwritten && !conn.IsClosed() {
-		writeErr := m.conn.sockets.awaitCommit(func() error {
+		writeErr := m.conn.sockets.awaitCommit(healthCheckInterval, func() error {
 			return m.epochTracker.writeEpoch(context.WithoutCancel(ctx), conn.PgConn())
 		})
 		err = cmp.Or(err, writeErr)

@@ -240,6 +240,53 @@ func TestCanceledHeartbeatRenewsNoLease(t *testing.T) {
 	})
 }
 
+// The proxy keeps the node's first connection open, so only a time limit ends the node's wait.
+func TestNodeThatStartsDuringStallFindsPromotedStandby(t *testing.T) {
+	t.Parallel()
+	for _, waitsFor := range []string{"its epoch", "another epoch", "its queue"} {
+		t.Run(waitsFor, func(t *testing.T) {
+			t.Parallel()
+			sim.Run(t, func(t *testing.T) {
+				primary, cluster := sinktest.StartPostgres(t), &fakeCluster{}
+				standby := primary.StartStandby()
+				previous := cluster.startMember(t, primary, primary.URL(), 1)
+				previous.insertWhenStoreIsUp(t)
+				time.Sleep(5 * failover.HeartbeatInterval / 2)
+				primary.DetachStandby(standby)
+				primary.StallCommits()
+				const epochSQL = "SELECT epoch FROM cluster_owner"
+				epoch := previous.queryInt(t, epochSQL)
+				route, fencer := &proxy{from: primary}, &electingFencer{fakeCluster: cluster}
+				switch waitsFor {
+				case "another epoch":
+					time.Sleep(2 * failover.HeartbeatInterval)
+				case "its queue":
+					fencer.loseLeaderFor(failover.Target)
+				}
+				previous.stop()
+
+				m := cluster.startMember(t, primary, primary.URL(), 1, route.configure, fencer.configure)
+				time.Sleep(txTimeout + failover.Target/2)
+				if h := m.Health(); h.Up || h.FirstConnectPending || !strings.Contains(h.Detail, errCommitsStalled.Error()) {
+					t.Fatalf("health %+v, want down for lack of commits", h)
+				}
+				time.Sleep(2 * txTimeout)
+				if n := m.queryInt(t, "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"); n > 1 {
+					t.Errorf("%d statements have piled up", n)
+				}
+				standby.Promote()
+				route.target.Store(standby)
+				if !watch(txTimeout+failover.Target, func() bool { return m.Health().Up }) {
+					t.Errorf("health %+v after the promotion", m.Health())
+				}
+				if n := m.queryInt(t, epochSQL); n != epoch {
+					t.Errorf("the epoch of the stuck primary went from %d to %d", epoch, n)
+				}
+			})
+		})
+	}
+}
+
 // On a slow disk, creating a table takes a sync for each index. Here, it waits for a lock instead.
 func TestCreatingTablesMayOutlastTransactionTimeout(t *testing.T) {
 	t.Parallel()

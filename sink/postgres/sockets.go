@@ -52,14 +52,14 @@ func (g *socketGroup) include(c *pgconn.Config) {
 var errCommitPending = errors.New("the commit is still in progress")
 
 // awaitCommit calls exec, which runs a statement that commits on a connection in g. If that takes
-// until the next health check is due, awaitCommit closes the group, and the server finishes the
-// commit on its own. A cancel request would instead end the server's wait for its synchronous
-// standby, and make a change visible that a failover can lose. If g is nil, there is no time limit.
-func (g *socketGroup) awaitCommit(exec func() error) error {
+// longer than limit, awaitCommit closes the group, and the server finishes the commit on its own. A
+// cancel request would instead end the server's wait for its synchronous standby, and make a change
+// visible that a failover can lose. If g is nil, there is no time limit.
+func (g *socketGroup) awaitCommit(limit time.Duration, exec func() error) error {
 	if g == nil {
 		return exec()
 	}
-	timer := time.AfterFunc(healthCheckInterval, g.close)
+	timer := time.AfterFunc(limit, g.close)
 	err := exec()
 	if !timer.Stop() {
 		return errCommitPending
