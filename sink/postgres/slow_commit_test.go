@@ -287,21 +287,27 @@ func TestNodeThatStartsDuringStallFindsPromotedStandby(t *testing.T) {
 	}
 }
 
-// On a slow disk, creating a table takes a sync for each index. Here, it waits for a lock instead.
+// On a slow disk, creating a table takes a sync for each index.
 func TestCreatingTablesMayOutlastTransactionTimeout(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
+		// The server's time limit runs on real time, so the test reads the limit.
+		pg.ExecSQL(`CREATE FUNCTION check_timeout() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
+			IF current_setting('statement_timeout')::interval < '10 min' AND EXISTS (
+				SELECT FROM pg_event_trigger_ddl_commands() WHERE object_identity LIKE 'public.messages%')
+			THEN RAISE 'statement_timeout is %', current_setting('statement_timeout');
+			END IF; END $$`)
+		pg.ExecSQL(`CREATE EVENT TRIGGER check_timeout ON ddl_command_end WHEN TAG IN ('CREATE TABLE')
+			EXECUTE FUNCTION check_timeout()`)
 		f := newUnstartedFixture(t, pg, pg.URL(), nil)
-		f.exec(t, "SELECT pg_advisory_lock($1), pg_advisory_lock($2)", migrationLockKey, partitionLockKey)
-		p := f.start(t)
-		for _, key := range []int64{migrationLockKey, partitionLockKey} {
-			time.Sleep(txTimeout + 2*cancelTimeout)
-			f.exec(t, "SELECT pg_advisory_unlock($1)", key)
-		}
-		p.waitUntilUp(t)
+		f.start(t).waitUntilUp(t)
+		f.gen.baseTime = time.Now().AddDate(0, 0, -10) // has no partition yet
+		f.insert(t, f.gen.record("old"))
+
+		// The node's own time limit runs on virtual time. The maintenance waits for a lock here.
 		f.exec(t, "SELECT pg_advisory_lock($1)", partitionLockKey)
-		time.Sleep(time.Minute + txTimeout + 2*cancelTimeout) // includes a run of the maintenance
+		time.Sleep(time.Minute + txTimeout + 2*cancelTimeout)
 		if log := f.log.String(); strings.Contains(log, "level=WARN") || strings.Contains(log, "level=ERROR") {
 			t.Error("a transaction has failed")
 		}
