@@ -20,8 +20,8 @@ const (
 	idlePollInterval           = 5 * time.Second // how long to wait when there was nothing to read
 )
 
-// storeReader is a loop that makes one store call at a time. A dispatcher has several, so that a long
-// run of due or expired deliveries, or a slow commit, holds up only its own kind of work.
+// storeReader is a loop that makes one store call at a time. A dispatcher has several, so that a
+// long run of due or expired deliveries, or a slow commit, holds up only its own kind of work.
 type storeReader struct {
 	dispatcher          *Dispatcher
 	consecutiveFailures int  // how many store operations have failed in a row

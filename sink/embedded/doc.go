@@ -61,8 +61,8 @@
 //	z number                        → expired padding that fills a memtable; see flushMemTable
 //
 // A delivery is the queue entry of a message that still has to be sent. A subqueue is a queue of
-// deliveries, encoded as: priority · account · 0 · destination · 0 · retry flag (1 byte). A group is
-// encoded as: priority · account · 0 · kind (1 byte; see retryGroup).
+// deliveries, encoded as: priority · account · 0 · destination · 0 · retry flag (1 byte). A group
+// is encoded as: priority · account · 0 · kind (1 byte; see retryGroup).
 //
 // An ID is 16 bytes and sorts by time; last and first are the IDs that bound a block. In c, a, u,
 // s, h, F and R keys, the account is prefixed with its length. due and expires are

@@ -74,8 +74,8 @@ func indexEntries(r *record) (entries []indexEntry) {
 	return entries
 }
 
-// The last byte of a group's prefix in a timeIndex. Only the index of deferred deliveries has groups
-// of scheduled messages, which lets Backlog count them without reading them.
+// The last byte of a group's prefix in a timeIndex. Only the index of deferred deliveries has
+// groups of scheduled messages, which lets Backlog count them without reading them.
 const (
 	firstAttemptGroup = 0
 	retryGroup        = 1
