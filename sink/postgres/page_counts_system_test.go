@@ -33,7 +33,7 @@ func openMeasuredStore(t *testing.T) *measuredStore {
 	s.Store = newStore(t, url, &logBuffer{}, func(c *Config) { c.Node, c.Format = 7, sinktest.NewestFormat() })
 	s.searchTimeout = time.Hour // on a slow machine, a search would stop early and read fewer pages
 	// Set the store up without Run, so that no health checks and no maintenance are counted.
-	s.monitor.conn = &serverConn{Conn: connect(t, url)}
+	s.monitor.conn = &serverConn{Conn: connect(t, url), sockets: newSocketGroup()}
 	if err := errors.Join(s.monitor.setUpDatabase(t.Context(), s.monitor.conn.Conn), s.openPool()); err != nil {
 		t.Fatal(err)
 	}
