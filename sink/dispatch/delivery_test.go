@@ -523,3 +523,23 @@ func TestCriticalMessagesCatchUpBesideBacklogInSlowStore(t *testing.T) {
 		}
 	})
 }
+
+// A read begins while messages of the previous one are still waiting for a request. The reads must
+// grow all the same, because the receiver then finishes them long before the store responds.
+func TestReadsFromSlowStoreKeepGrowing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue := newFakeStore().queueForNewProcess(1, 7)
+		channel := &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
+			time.Sleep(10 * time.Millisecond)
+			return nil
+		}}
+		messages := newWebhooks("a", "x", 1000)
+		queue.insert(false, messages...)
+		h := startDispatcherWithWrappedQueue(t, queue, slowlyReadingQueue{queue}, dispatch.Config{Settings: webhookSettings(channel)})
+		defer h.stop()
+		time.Sleep(6 * time.Second) // nine reads, from 8 messages up to 512
+		if sent := len(channel.acceptedMessageBodies()); sent != len(messages) {
+			t.Errorf("%d of %d messages were sent", sent, len(messages))
+		}
+	})
+}

@@ -176,6 +176,7 @@ func (r *storeReader) prefetchLocked(ctx context.Context) (didWork bool, err err
 		c := d.channelForDestinationLocked(cursor.Destination)
 		q := c.cache.subqueues[cursor.Subqueue]
 		if q != nil && n > 0 {
+			q.lastReadAt = time.Now() // a slow read must not look like slow delivery
 			// If the read was cut here, the next plan must expect large deliveries.
 			q.usage().observeEntrySize(estimateEntrySize(&found[n-1].Record))
 		}
