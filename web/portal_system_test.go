@@ -8,7 +8,6 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
-	"net/http/httputil"
 	"net/url"
 	"slices"
 	"strings"
@@ -23,6 +22,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/proxytest"
 	"forebay/httpapi"
 	"forebay/raftstate/account"
 )
@@ -283,7 +283,7 @@ func TestPortalReportsConnectionAndSessionProblems(t *testing.T) {
 	var apiStallMu sync.RWMutex // API requests block while the write lock is held
 	var disconnected atomic.Bool
 	target, _ := url.Parse(c.node.URL)
-	reverseProxy := httputil.NewSingleHostReverseProxy(target)
+	reverseProxy := proxytest.NewReverseProxy(target)
 	reverseProxy.Transport = c.node.Client.Transport
 	proxy := httptest.NewServer(http.StripPrefix("/below", http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if strings.HasPrefix(r.URL.Path, "/v1/") {
@@ -341,7 +341,7 @@ func TestPortalRotatesSecretOnceWhenRequestIsRetried(t *testing.T) {
 	c := newPortalFixture(t, "desktop")
 	id, receiverSecret := c.node.AddEndpoint("https://api.example.com/webhooks")
 	target, _ := url.Parse(c.node.URL)
-	reverseProxy := httputil.NewSingleHostReverseProxy(target)
+	reverseProxy := proxytest.NewReverseProxy(target)
 	reverseProxy.Transport = c.node.Client.Transport
 	var rotationCount atomic.Int32
 	reverseProxy.ModifyResponse = func(r *http.Response) error {

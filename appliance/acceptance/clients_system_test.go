@@ -8,7 +8,6 @@ import (
 	"maps"
 	"net/http"
 	"net/http/httptest"
-	"net/http/httputil"
 	"net/url"
 	"os"
 	"slices"
@@ -76,7 +75,7 @@ func TestClients(t *testing.T) {
 			for name, check := range scenarios {
 				t.Run(name, func(t *testing.T) {
 					s := &clientScenario{t: t, project: project, node: n}
-					s.forward = httputil.NewSingleHostReverseProxy(nodeURL).ServeHTTP
+					s.forward = proxytest.NewReverseProxy(nodeURL).ServeHTTP
 					proxy := httptest.NewServer(s)
 					defer proxy.Close()
 					s.settings = clientCall{

@@ -26,6 +26,7 @@ import (
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
 	"forebay/appliance/outbox"
+	"forebay/appliance/testenv/proxytest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
@@ -184,7 +185,7 @@ func (a *outboxApp) stopAndCheckMessageOrder(prefix string, n int) {
 func (a *outboxApp) newProxy() *httputil.ReverseProxy {
 	target, err := url.Parse(a.node.URL)
 	must(a.t, "read the URL", err)
-	proxy := httputil.NewSingleHostReverseProxy(target)
+	proxy := proxytest.NewReverseProxy(target)
 	proxy.Transport = a.node.Client.Transport
 	proxy.ErrorHandler = func(w http.ResponseWriter, _ *http.Request, _ error) {
 		w.WriteHeader(http.StatusBadGateway)

@@ -5,7 +5,6 @@ package acceptance
 import (
 	"net/http"
 	"net/http/httptest"
-	"net/http/httputil"
 	"net/url"
 	"os"
 	"os/exec"
@@ -15,6 +14,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/proxytest"
 )
 
 // TestSendingExamples runs the curl commands in sending.md that submit a message. A proxy rejects
@@ -38,7 +38,7 @@ func TestSendingExamples(t *testing.T) {
 		proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			keys <- r.Header.Get("Idempotency-Key")
 			if len(keys) > len(rejections) {
-				httputil.NewSingleHostReverseProxy(node).ServeHTTP(w, r)
+				proxytest.NewReverseProxy(node).ServeHTTP(w, r)
 				return
 			}
 			w.Header().Set("Retry-After", "1")

@@ -1,4 +1,5 @@
-// Package proxytest runs HAProxy and nginx, usually with a configuration from the manual.
+// Package proxytest runs HAProxy and nginx, usually with a configuration from the manual, and a
+// reverse proxy inside the test.
 package proxytest
 
 import (
