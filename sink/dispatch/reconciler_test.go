@@ -41,6 +41,10 @@ func TestDeliveryInsertedWithoutNotificationIsSentAndLoggedAsAnomaly(t *testing.
 		}},
 		"due time never announced": {wantAnomalyCheck: anomaly.MissedDueDeliveryCheck, injectFault: func(h *harness, queue *fakeQueue) {
 			h.anomalies.AllowAnomalies(anomaly.MissedDueDeliveryCheck)
+			// Put the poll out of step with the scan. If both find the delivery in the same instant,
+			// the reconciler cannot tell which notification was missing, and reports nothing.
+			h.OnDeliveriesDue(0)
+			synctest.Wait()
 			queue.hooks.Due = nil
 			queue.hooks.Handoff = nil
 			queue.insert(true, newScheduledRecord())
