@@ -88,8 +88,9 @@
 //
 // TestCostDoesNotDependOnStatistics checks these rules, and TestCostDoesNotDependOnOtherAccounts
 // checks that an account's statements read no other account's rows. No plan can avoid the dead
-// entries within the range that a statement scans, such as the head of a subqueue. An alert
-// therefore names the old transaction (see oldestTransactionSQL).
+// entries within the range that a statement scans, such as the head of a subqueue. Frequent
+// searches therefore resume where they ended (see timeIndex), and an alert names the old
+// transaction (see oldestTransactionSQL).
 //
 // # Transaction cost
 //

@@ -404,6 +404,6 @@ func (o *ownershipManager) setDeliveryPaused(paused bool, pause sink.DeliveryPau
 	newOwnership.DeliveryPaused, newOwnership.Pause = paused, pause
 	o.queueOwnership.Store(&newOwnership)
 	if !paused {
-		o.cfg.Hooks.RequestRescan()
+		o.requestRescan()
 	}
 }

@@ -82,7 +82,7 @@ func (im *importer) step(ctx context.Context) (progressed bool, err error) {
 	blocked := p.blocksStore()
 	if im.wasBlocked && !blocked {
 		im.logger.Info("The live data is in the database. Messages are stored and sent again.")
-		im.cfg.Hooks.RequestRescan()
+		im.requestRescan()
 	}
 	im.wasBlocked = blocked
 	if p.isRefused() {

@@ -501,7 +501,7 @@ func (m *healthMonitor) queryHealth(ctx context.Context, conn *pgx.Conn) error {
 		// The server ID has changed, so PostgreSQL has restarted or failed over and may have lost
 		// recent changes. Completed deliveries may then be pending again. Make the dispatcher
 		// rescan the queues to find them.
-		m.queueOwner.cfg.Hooks.RequestRescan()
+		m.queueOwner.requestRescan()
 		m.queueOwner.forgetPeerHeartbeats()
 		m.transactionIDHistory = nil // another server may be at another transaction ID
 	}

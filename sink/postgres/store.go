@@ -56,7 +56,7 @@ func New(cfg Config) (*Store, error) {
 	s := &Store{ownershipManager: o, monitor: m, searchTimeout: defaultSearchTimeout, createdAt: time.Now()}
 	s.deferred = newTimeIndex("list_due", "due_at", "due_at > '-infinity'", "deliveries_due_by_account")
 	s.expiry.timeIndex = newTimeIndex("list_expired", "expires_at",
-		"expires_at BETWEEN now() - $4::interval AND now()", "deliveries_expiry_by_account")
+		"expires_at <= now()", "deliveries_expiry_by_account")
 	return s, nil
 }
 

@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"context"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -12,10 +13,25 @@ import (
 	"forebay/wal/message"
 )
 
+const (
+	// searchOverlap is how far a search starts before the point at which the previous one ended. A
+	// transaction writes no time that precedes its own start, and lasts at most txTimeout. So does
+	// the search.
+	searchOverlap = 2 * txTimeout
+	// A search starts at the head of the index at most this often, and for at most 1% of the time.
+	minFullSearchInterval = 30 * time.Second
+	pauseToFullSearchTime = 100
+)
+
 // timeIndex finds the deliveries whose due time or expiry time has passed, and shares them among
 // groups as sink.Queue describes. It uses two of the table's indexes. The one that is sorted by time
 // alone costs the least, and suffices while one batch holds everything that is due. The one that is
 // sorted by group costs a lookup for each group, whether or not anything is due in it.
+//
+// The head of an index has a dead entry for every past delivery, and an old transaction can
+// preserve millions of them. A search by time therefore resumes where the previous one ended. It
+// starts at the head after requestRescan, and occasionally in case the server's clock has jumped or
+// someone has edited the table.
 type timeIndex struct {
 	op                      string
 	earliestSQL, byGroupSQL string
@@ -24,6 +40,10 @@ type timeIndex struct {
 	// of its index, which takes long if an old transaction has preserved millions.
 	nextByGroupAt time.Time
 	lastServed    string // a group
+
+	resumeAt         time.Time // where the next search by time starts, on this process's clock
+	nextFullSearchAt time.Time
+	seenRescanCount  uint64 // database.rescanCount at the last search
 }
 
 // timeEntry is a delivery in a timeIndex.
@@ -36,10 +56,12 @@ type timeEntry struct {
 const groupSQL = `concat(priority, attempted, account) COLLATE "C"`
 
 // earliestEntriesSQL lists the first $2 deliveries in the queues of the process $1, except for the
-// IDs $3, with one index scan for each queue.
+// IDs $3, with one index scan for each queue. The scans start the interval $4 before now.
 const earliestEntriesSQL = `/* {op} */ SELECT id, ` + groupSQL + `, {time} - now()
 	FROM queues q CROSS JOIN LATERAL (SELECT * FROM deliveries
-		WHERE queue = q.queue AND {range} AND id <> ALL($3::uuid[]) ORDER BY {time} LIMIT $2) d
+		WHERE queue = q.queue AND {time} >= now() - $4::interval AND {range}
+			AND id <> ALL($3::uuid[])
+		ORDER BY {time} LIMIT $2) d
 	WHERE owner = $1 ORDER BY {time} LIMIT $2`
 
 // entriesByGroupSQL finds the first delivery of every group with a loose index scan. It then divides
@@ -67,8 +89,7 @@ const entriesByGroupSQL = `/* {op} */ WITH RECURSIVE head AS (
 		ORDER BY at LIMIT (SELECT ($2 + count(*) - 1) / count(*) FROM due)) part
 	ORDER BY part.at`
 
-// newTimeIndex returns the index of a column. timeRange limits the scan by time, and may use the
-// parameters from $4 on.
+// newTimeIndex returns the index of a column. timeRange further limits the search by time.
 func newTimeIndex(op, column, timeRange, byGroupIndex string) timeIndex {
 	r := strings.NewReplacer("{op}", op, "{time}", column, "{range}", timeRange,
 		"{key}", "nullif("+column+", '-infinity')")
@@ -79,12 +100,10 @@ func newTimeIndex(op, column, timeRange, byGroupIndex string) timeIndex {
 // listDue returns the next batch of up to limit entries, and the first limit+1 entries by time,
 // which need not be due. Until the index by group has been built, the batch is taken from those.
 func (s *Store) listDue(
-	ctx context.Context, x *timeIndex, limit int, except []message.ID, rangeArgs ...any,
+	ctx context.Context, x *timeIndex, limit int, except []message.ID,
 ) (batch, earliest []timeEntry, err error) {
 	except = append([]message.ID{}, except...) // nil would be NULL
-	earliest, err = queryInTx(ctx, s.database, x.op, pgx.RowToStructByPos[timeEntry], x.earliestSQL,
-		append([]any{s.processID, limit + 1, except}, rangeArgs...)...)
-	if err != nil {
+	if earliest, err = s.listEarliest(ctx, x, limit+1, except); err != nil {
 		return nil, nil, err
 	}
 	isOverfull, start := len(earliest) > limit && earliest[limit].DueIn <= 0, time.Now()
@@ -105,6 +124,44 @@ func (s *Store) listDue(
 	})
 	batch = sink.RoundRobin(batch, func(e timeEntry) string { return e.Group }, x.lastServed)
 	return batch[:min(len(batch), limit)], earliest, nil
+}
+
+// listEarliest returns the first limit entries by time, and moves x.resumeAt.
+func (s *Store) listEarliest(
+	ctx context.Context, x *timeIndex, limit int, except []message.ID,
+) ([]timeEntry, error) {
+	start, rescanCount := time.Now(), s.rescanCount.Load()
+	if rescanCount != x.seenRescanCount {
+		x.resumeAt, x.seenRescanCount = time.Time{}, rescanCount
+	}
+	lookBack := start.Sub(x.resumeAt)
+	if !start.Before(x.nextFullSearchAt) {
+		lookBack = math.MaxInt64
+	}
+	entries, err := queryInTx(ctx, s.database, x.op, pgx.RowToStructByPos[timeEntry], x.earliestSQL,
+		s.processID, limit, except, lookBack)
+	if lookBack == math.MaxInt64 { // also after a timeout, so that the next search can succeed
+		pause := max(minFullSearchInterval, pauseToFullSearchTime*time.Since(start))
+		x.nextFullSearchAt = start.Add(pause)
+	}
+	if err != nil {
+		return nil, err
+	}
+	resumeAt := start.Add(-searchOverlap)
+	if len(entries) > 0 {
+		resumeAt = resumeAt.Add(min(entries[0].DueIn, 0))
+	}
+	if len(except) == 0 || resumeAt.Before(x.resumeAt) { // the excepted ones may be earlier
+		x.resumeAt = resumeAt
+	}
+	return entries, nil
+}
+
+// requestRescan tells the dispatcher that this process's queues may hold deliveries that it has not
+// written itself, and whose times may be long past.
+func (db *database) requestRescan() {
+	db.rescanCount.Add(1)
+	db.cfg.Hooks.RequestRescan()
 }
 
 func idsOf(entries []timeEntry) []message.ID {

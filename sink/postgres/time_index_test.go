@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"sync"
 	"testing"
 	"time"
 
@@ -20,8 +21,8 @@ func testBatchesAreSharedOnceIndexesAreBuilt(t *testing.T, pg *sinktest.Postgres
 	wantShared := func(want bool, pendingMigrations int) {
 		t.Helper()
 		eventually(t, "migrations", f.pendingMigrationsProbe(pendingMigrations))
-		for x, args := range map[*timeIndex][]any{&f.deferred: nil, &f.expiry.timeIndex: {time.Hour}} {
-			batch, _, err := f.listDue(t.Context(), x, 2, nil, args...)
+		for _, x := range []*timeIndex{&f.deferred, &f.expiry.timeIndex} {
+			batch, _, err := f.listDue(t.Context(), x, 2, nil)
 			if err != nil || len(batch) != 2 || (batch[0].Group != batch[1].Group) != want {
 				t.Errorf("%s: got %v and the error %v; want a full batch, shared: %v", x.op, batch, err, want)
 			}
@@ -31,25 +32,71 @@ func testBatchesAreSharedOnceIndexesAreBuilt(t *testing.T, pg *sinktest.Postgres
 	wantShared(true, 0)
 }
 
-// A row that expired long before the previous search can appear with a restore or a late commit.
-func testMostSearchesForExpiredDeliveriesSkipThePast(t *testing.T, pg *sinktest.Postgres) {
+// wantPastEntries checks how many deliveries are found to be due, and to be expired.
+func (f *fixture) wantPastEntries(t *testing.T, want int) {
+	t.Helper()
+	for _, x := range []*timeIndex{&f.deferred, &f.expiry.timeIndex} {
+		if batch, _, err := f.listDue(t.Context(), x, 10, nil); err != nil || len(batch) != want {
+			t.Errorf("%s: got %d deliveries and the error %v, want %d", x.op, len(batch), err, want)
+		}
+	}
+}
+
+const backdateSQL = `UPDATE deliveries
+	SET due_at = now() - $2::interval, expires_at = now() - $2::interval WHERE id = $1`
+
+// The first row stands for a late commit, and the second for an edit by hand.
+func testMostSearchesByTimeSkipThePast(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
 	records := f.gen.webhookRecords(2)
 	f.insert(t, records...)
-	wantExpired := func(want int) {
-		t.Helper()
-		if expired, err := f.ListExpired(t.Context(), 10); err != nil || len(expired) != want {
-			t.Errorf("got %d expired deliveries and the error %v, want %d", len(expired), err, want)
+	f.wantPastEntries(t, 0)
+	f.exec(t, backdateSQL, records[0].ID, txTimeout)
+	f.exec(t, backdateSQL, records[1].ID, time.Hour)
+	f.wantPastEntries(t, 1)
+	time.Sleep(minFullSearchInterval)
+	f.wantPastEntries(t, 2)
+	time.Sleep(time.Second)
+	f.wantPastEntries(t, 2) // the search does not move past what is left
+}
+
+func testSearchByTimeFindsThePastAfterTakeover(t *testing.T, pg *sinktest.Postgres) {
+	url := pg.NewDatabase()
+	a, b := startNode(t, pg, url, 1), startNode(t, pg, url, 2)
+	records, lostQueue := a.gen.webhookRecords(1), a.Ownership().Queues[0]
+	a.insert(t, records...)
+	a.exec(t, backdateSQL, records[0].ID, time.Hour)
+	b.wantPastEntries(t, 0)
+	b.deferred.nextFullSearchAt = time.Now().Add(time.Hour)
+	b.expiry.nextFullSearchAt = time.Now().Add(time.Hour)
+	a.setHeartbeatsStopped(true)
+	b.waitForTakeover(t, lostQueue)
+	b.wantPastEntries(t, 1)
+}
+
+// A search that waits for a lock stands in for one that steps over many dead entries.
+func testSlowSearchFromTheHeadIsRare(t *testing.T, pg *sinktest.Postgres) {
+	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
+	f.deferred.earliestSQL = "SELECT * FROM (" + f.deferred.earliestSQL +
+		") q WHERE (SELECT pg_advisory_xact_lock(1)::text = '')"
+	records, conn := f.gen.webhookRecords(1), connect(t, f.url)
+	f.insert(t, records...)
+	_, err := conn.Exec(t.Context(), "SELECT pg_advisory_lock(1)")
+	mustSucceed(t, err)
+	wantDue := func(want int) {
+		if batch, _, err := f.listDue(t.Context(), &f.deferred, 10, nil); err != nil || len(batch) != want {
+			t.Errorf("got %d deliveries and the error %v, want %d", len(batch), err, want)
 		}
 	}
-	wantExpired(0)
-	f.exec(t, "UPDATE deliveries SET expires_at = now() - interval '20 s' WHERE id = $1", records[0].ID)
-	f.exec(t, "UPDATE deliveries SET expires_at = now() - interval '1 h' WHERE id = $1", records[1].ID)
-	wantExpired(1)
-	time.Sleep(fullExpiryScanInterval)
-	wantExpired(2)
+	var search sync.WaitGroup
+	search.Go(func() { wantDue(0) })
 	time.Sleep(time.Second)
-	wantExpired(2) // the search does not move past what is left
+	_, err = conn.Exec(t.Context(), "SELECT pg_advisory_unlock(1)")
+	mustSucceed(t, err)
+	search.Wait()
+	f.exec(t, backdateSQL, records[0].ID, time.Hour)
+	time.Sleep(pauseToFullSearchTime * time.Second / 2)
+	wantDue(0)
 }
 
 // A search by group that waits for a lock stands in for one that steps over many dead entries.
