@@ -14,6 +14,7 @@ import (
 	"forebay/appliance/testenv"
 	"forebay/sink"
 	"forebay/sink/dispatch"
+	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
@@ -304,5 +305,31 @@ func TestNewMessagesPassHeldOnesUnlessOrdered(t *testing.T) {
 		if len(got) != 104 || slices.Index(got, ordered.Body) < slices.Index(got, h.records[1].Body) {
 			t.Errorf("got %q, want 104 messages with the ordered ones in order", got)
 		}
+	})
+}
+
+// slowlyScanningQueue is a store in which an old transaction has preserved many dead rows.
+type slowlyScanningQueue struct{ *fakeQueue }
+
+func (q slowlyScanningQueue) ScanSubqueues(
+	ctx context.Context, after sink.Subqueue, limit int,
+) ([]sink.Subqueue, error) {
+	if err := retry.Sleep(ctx, 10*time.Second); err != nil {
+		return nil, err
+	}
+	return q.fakeQueue.ScanSubqueues(ctx, after, limit)
+}
+
+func TestSlowScanDoesNotDelayOrderedDestination(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h, queue := &orderedHarness{}, newFakeStore().queueForNewProcess(1, 1)
+		cfg := dispatch.Config{Settings: webhookSettings(&h.channel)}
+		cfg.Policy = fakePolicy{isOrdered: func(string) bool { return true }}
+		h.harness = startDispatcherWithWrappedQueue(t, queue, slowlyScanningQueue{queue}, cfg)
+		defer h.stop()
+		time.Sleep(time.Second)
+		record := newWebhook("a", "ordered", 0)
+		queue.insert(true, record)
+		h.expectAfter(t, 0, record)
 	})
 }

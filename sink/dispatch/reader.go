@@ -21,7 +21,8 @@ const (
 )
 
 // storeReader is a loop that makes one store call at a time. A dispatcher has several, so that a
-// long run of due or expired deliveries, or a slow commit, holds up only its own kind of work.
+// long run of due or expired deliveries, a slow scan or a slow commit holds up only its own kind of
+// work.
 type storeReader struct {
 	dispatcher          *Dispatcher
 	consecutiveFailures int  // how many store operations have failed in a row
@@ -38,7 +39,8 @@ func (d *Dispatcher) runStoreReaders(ctx context.Context) {
 		wg.Go(func() { (&storeReader{dispatcher: d}).run(ctx, wake, maxWait, steps) })
 	}
 	whenIdle := func() time.Duration { return idlePollInterval }
-	start(d.wakeReader, whenIdle, (*storeReader).prefetchLocked,
+	start(d.wakeReader, whenIdle, (*storeReader).prefetchLocked)
+	start(d.wakeScanner, whenIdle,
 		(*storeReader).runNextScanQueryLocked, (*storeReader).scanOverflowLocked)
 	start(d.wakeRecorder, whenIdle, (*storeReader).recordReportedFailuresLocked)
 	start(d.wakeDueReader, d.untilDueDeliveryCheck, (*storeReader).loadDueDeliveriesLocked)
@@ -153,6 +155,7 @@ func (r *storeReader) callStoreWithoutLock(call func()) *inFlightStoreOp {
 func (r *storeReader) prefetchLocked(ctx context.Context) (didWork bool, err error) {
 	d := r.dispatcher
 	d.refreshQueueOwnershipLocked()
+	retry.TrySignal(d.wakeScanner)
 	cursors := d.resources.cacheBudget.planStoreReads(time.Now())
 	if len(cursors) == 0 {
 		return false, nil
@@ -314,6 +317,7 @@ func (r *storeReader) runNextScanQueryLocked(ctx context.Context) (didWork bool,
 		cache.markSubqueuePartiallyCached(key)
 		d.watchdog.addScannedSubqueue(key)
 	}
+	retry.TrySignal(d.wakeReader)
 	scan.totalQueryDuration += time.Since(op.startedAt)
 	scan.updateRemainingRanges(time.Now(), span, foundSubqueues, len(foundSubqueues) >= limit)
 	return true, nil
@@ -339,6 +343,7 @@ func (r *storeReader) scanOverflowLocked(ctx context.Context) (didWork bool, err
 			overflow.cache.markSubqueuePartiallyCached(key)
 		}
 	}
+	retry.TrySignal(d.wakeReader)
 	scan.advanceOverflow(overflow, found, len(found) >= limit)
 	return true, nil
 }
