@@ -18,9 +18,9 @@ const (
 	// transaction writes no time that precedes its own start, and lasts at most txTimeout. So does
 	// the search.
 	searchOverlap = 2 * txTimeout
-	// A search starts at the head of the index at most this often, and for at most 1% of the time.
-	minFullSearchInterval = 30 * time.Second
-	pauseToFullSearchTime = 100
+	// Searches from the head of the index take 1% of the time, within these limits.
+	minFullSearchInterval, maxFullSearchInterval = 30 * time.Second, 10 * time.Minute
+	pauseToFullSearchTime                        = 100
 )
 
 // timeIndex finds the deliveries whose due time or expiry time has passed, and shares them among
@@ -55,18 +55,17 @@ type timeEntry struct {
 
 const groupSQL = `concat(priority, attempted, account) COLLATE "C"`
 
-// earliestEntriesSQL lists the first $2 deliveries in the queues of the process $1, except for the
-// IDs $3, with one index scan for each queue. The scans start the interval $4 before now.
+// earliestEntriesSQL lists the first $2 deliveries in the queues of the process $1, with one index
+// scan for each queue. The scans start the interval $3 before now.
 const earliestEntriesSQL = `/* {op} */ SELECT id, ` + groupSQL + `, {time} - now()
 	FROM queues q CROSS JOIN LATERAL (SELECT * FROM deliveries
-		WHERE queue = q.queue AND {time} >= now() - $4::interval AND {range}
-			AND id <> ALL($3::uuid[])
+		WHERE queue = q.queue AND {time} >= now() - $3::interval AND {range}
 		ORDER BY {time} LIMIT $2) d
 	WHERE owner = $1 ORDER BY {time} LIMIT $2`
 
 // entriesByGroupSQL finds the first delivery of every group with a loose index scan. It then divides
-// $2 deliveries among the groups in which something is due, starting after the group $4. $3 is
-// as above.
+// $2 deliveries among the groups in which something is due, starting after the group $4. It leaves
+// out the IDs $3.
 const entriesByGroupSQL = `/* {op} */ WITH RECURSIVE head AS (
 		SELECT first.* FROM queues q CROSS JOIN LATERAL (
 			SELECT queue, priority, account, attempted, {key} AS at FROM deliveries
@@ -97,15 +96,18 @@ func newTimeIndex(op, column, timeRange, byGroupIndex string) timeIndex {
 		earliestSQL: r.Replace(earliestEntriesSQL), byGroupSQL: r.Replace(entriesByGroupSQL)}
 }
 
-// listDue returns the next batch of up to limit entries, and the first limit+1 entries by time,
-// which need not be due. Until the index by group has been built, the batch is taken from those.
+// listDue returns the next batch of up to limit entries, and the first entries by time, of which
+// there are more than limit if possible. They need not be due. Until the index by group has been
+// built, the batch is taken from those.
 func (s *Store) listDue(
 	ctx context.Context, x *timeIndex, limit int, except []message.ID,
 ) (batch, earliest []timeEntry, err error) {
 	except = append([]message.ID{}, except...) // nil would be NULL
-	if earliest, err = s.listEarliest(ctx, x, limit+1, except); err != nil {
+	if earliest, err = s.listEarliest(ctx, x, limit+1+len(except)); err != nil {
 		return nil, nil, err
 	}
+	earliest = slices.DeleteFunc(earliest,
+		func(e timeEntry) bool { return slices.Contains(except, e.ID) })
 	isOverfull, start := len(earliest) > limit && earliest[limit].DueIn <= 0, time.Now()
 	if isOverfull && s.hasIndex(x.byGroupIndex) && !start.Before(x.nextByGroupAt) {
 		batch, err = queryInTx(ctx, s.database, x.op, pgx.RowToStructByPos[timeEntry], x.byGroupSQL,
@@ -127,9 +129,7 @@ func (s *Store) listDue(
 }
 
 // listEarliest returns the first limit entries by time, and moves x.resumeAt.
-func (s *Store) listEarliest(
-	ctx context.Context, x *timeIndex, limit int, except []message.ID,
-) ([]timeEntry, error) {
+func (s *Store) listEarliest(ctx context.Context, x *timeIndex, limit int) ([]timeEntry, error) {
 	start, rescanCount := time.Now(), s.rescanCount.Load()
 	if rescanCount != x.seenRescanCount {
 		x.resumeAt, x.seenRescanCount = time.Time{}, rescanCount
@@ -139,20 +139,17 @@ func (s *Store) listEarliest(
 		lookBack = math.MaxInt64
 	}
 	entries, err := queryInTx(ctx, s.database, x.op, pgx.RowToStructByPos[timeEntry], x.earliestSQL,
-		s.processID, limit, except, lookBack)
+		s.processID, limit, lookBack)
 	if lookBack == math.MaxInt64 { // also after a timeout, so that the next search can succeed
 		pause := max(minFullSearchInterval, pauseToFullSearchTime*time.Since(start))
-		x.nextFullSearchAt = start.Add(pause)
+		x.nextFullSearchAt = start.Add(min(pause, maxFullSearchInterval))
 	}
 	if err != nil {
 		return nil, err
 	}
-	resumeAt := start.Add(-searchOverlap)
+	x.resumeAt = start.Add(-searchOverlap)
 	if len(entries) > 0 {
-		resumeAt = resumeAt.Add(min(entries[0].DueIn, 0))
-	}
-	if len(except) == 0 || resumeAt.Before(x.resumeAt) { // the excepted ones may be earlier
-		x.resumeAt = resumeAt
+		x.resumeAt = x.resumeAt.Add(min(entries[0].DueIn, 0))
 	}
 	return entries, nil
 }
