@@ -9,6 +9,7 @@
 //	message.go, send.go, outbox.go message commands
 //	cluster.go, config.go, edit.go cluster and configuration commands
 //	recovery.go                    backup, restore and WAL repair
+//	backup_space.go                the disk space that a backup must leave free
 //	upgrade.go, upgrade_check.go   checking and finalizing an upgrade
 //	service.go                     the state and environment of the systemd service
 //	status.go, drain.go, bench.go  the commands with those names

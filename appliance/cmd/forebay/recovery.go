@@ -17,7 +17,6 @@ import (
 	"forebay/appliance/recovery"
 	"forebay/httpapi/admin"
 	"forebay/wal"
-	"forebay/wal/disk"
 )
 
 func walCommand(a *app) *cobra.Command {
@@ -121,12 +120,8 @@ func backupCommand(a *app) *cobra.Command {
 		if _, err := os.Lstat(file); err == nil && !force {
 			return fmt.Errorf("%s already exists; choose another name or add --force", file)
 		}
-		size := int64(0)
-		write := func(w io.Writer) (err error) {
-			size, err = c.Stream(ctx, routeFor("backup"), nil, w)
-			return err
-		}
-		if err := disk.ReplaceFile(file, disk.OwnerOnlyPermissions, write); err != nil {
+		size, err := a.writeBackupFile(ctx, c, file)
+		if err != nil {
 			return fmt.Errorf("write backup: %w", err)
 		}
 		result := map[string]any{"file": file, "bytes": size}

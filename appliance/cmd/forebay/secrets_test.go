@@ -9,7 +9,8 @@ import (
 
 func TestEncryptionCommands(t *testing.T) {
 	const status = `{"unencrypted_secrets":3,"keys_in_use":[{"key":"1a2b3c4d","secrets":7,"missing_on":[2]}],"nodes":[{"node":1,"keys":["1a2b3c4d"]}]}`
-	f := newFakeAdmin(t, map[string]string{"GET /encryption": status, "POST /encryption/reencrypt": status, "GET /backup": "zip"})
+	f := newFakeAdmin(t, map[string]string{"GET /encryption": status, "POST /encryption/reencrypt": status, "GET /backup": "zip",
+		"GET /config": "{}", "GET /status": "{}"})
 	for _, tc := range []struct{ args, wantRequest, want string }{
 		{"encryption status", "GET /encryption", "1a2b3c4d  7        2"},
 		{"encryption reencrypt", "POST /encryption/reencrypt", "unencrypted secrets  3"},
