@@ -30,6 +30,9 @@ contents: # file modes are explicit, because the modes in a checkout depend on t
   - {src: packaging/systemd/forebay-api.socket, dst: /lib/systemd/system/forebay-api.socket, file_info: *readable}
   - {src: packaging/systemd/forebay-ops.socket, dst: /lib/systemd/system/forebay-ops.socket, file_info: *readable}
   - {src: packaging/systemd/forebay-admin.socket, dst: /lib/systemd/system/forebay-admin.socket, file_info: *readable}
+  - {src: packaging/systemd/forebay-backup.service, dst: /lib/systemd/system/forebay-backup.service, file_info: *readable}
+  - {src: packaging/systemd/forebay-backup.timer, dst: /lib/systemd/system/forebay-backup.timer, file_info: *readable}
+  - {src: packaging/systemd/daily-backup, dst: /usr/libexec/forebay/daily-backup, file_info: {mode: 0755}}
   - {src: packaging/deb/sysctl.conf, dst: /usr/lib/sysctl.d/50-forebay.conf, file_info: *readable}
   - {src: packaging/systemd/forebay.sysusers, dst: /usr/lib/sysusers.d/forebay.conf, file_info: *readable}
   - {src: packaging/forebay.yaml, dst: /etc/forebay/forebay.yaml, type: config|noreplace, file_info: {mode: 0640}}

@@ -49,6 +49,7 @@ func TestPackageLifecycle(t *testing.T) {
 	step("recover from a hang", checkWatchdogRecovery)
 	step("recover from failed starts", checkFailedStarts)
 	step("start while the ops port is in use", checkOpsPortInUse)
+	step("make and restore daily backups", checkDailyBackup)
 	step("salvage a corrupt WAL", checkWALSalvage)
 	step("restore a backup with PostgreSQL", checkBackupRestore)
 	step("install a package that cannot use the data", checkIncompatiblePackage)
@@ -124,6 +125,7 @@ func checkUpgrade(m *machine) {
 	m.t.Log(m.follow("upgrading", "Check the new release"))
 	m.runUnderLoad(func() { m.follow("upgrading", "Install", "apt install", "apt install -y") })
 	m.checkRunningPackage("/root/forebay_VERSION_amd64.deb")
+	m.checkBackupTimerRuns()
 	if config := m.mustRun("forebay config show"); !strings.Contains(config, "1001") {
 		m.t.Errorf("the upgrade changed the configuration:\n%s", config)
 	}
@@ -172,6 +174,7 @@ func checkInstalledFiles(m *machine) {
 	m.mustRun("test $(stat -c %U:%a /var/lib/forebay) = forebay:700")
 	m.mustRun("test $(stat -c %U:%G:%a /run/forebay/admin.sock) = root:forebay:660")
 	m.mustRun("systemd-analyze --man=no verify forebay.service forebay-api.socket forebay-ops.socket forebay-admin.socket")
+	m.mustRun("systemd-analyze --man=no verify forebay-backup.service forebay-backup.timer")
 	m.mustRun("test -f /usr/share/man/man1/forebay.1.gz -a -f /usr/share/bash-completion/completions/forebay")
 	m.follow("security", "systemd hardening")
 }

@@ -83,6 +83,7 @@ func checkReleaseRollback(m *machine) {
 	m.follow("upgrading", "Roll back", "apt install", "apt install -y",
 		"forebay status", "forebay message show "+afterBackupID)
 	m.checkRunningPackage("/root/forebay_OLDER_amd64.deb")
+	m.mustFail("systemctl is-failed forebay-backup.timer")
 
 	m.follow("getting-started", "Install the package", "make package", ":",
 		"apt install", "apt install -y")
@@ -172,15 +173,20 @@ func (m *machine) sendAfterBackupCommand() string {
 // confirms that the data should be deleted. It also checks that the package can be reinstalled
 // afterward.
 func checkRemoveAndPurge(m *machine) {
+	m.mustRun("systemctl start forebay-backup") // with PostgreSQL, whose URL the unit cannot read
 	m.mustRun("apt remove -y forebay")
+	m.mustFail("systemctl is-active forebay-backup.timer")
 	m.mustFail("systemctl is-active forebay.service")
 	m.mustRun("test -d /var/lib/forebay/wal -a -f /etc/forebay/forebay.yaml")
 	reinstall := func() { m.mustRun("apt install -y /root/forebay_VERSION_amd64.deb"); m.waitForReady() }
 	reinstall()
+	m.checkBackupTimerRuns()
 	// "apt remove" kept the configuration files, so the reinstalled node uses the same database as
 	// before and must still find every message.
 	m.verifyNoneMissing()
 	m.purgeInteractively("no")
+	m.mustRun("ls " + backupDir + "/daily-*.zip")
+	m.mustFail("find /etc/systemd /var/lib/systemd -name '*forebay-backup*' | grep .")
 	m.mustRun("test -d /var/lib/forebay/wal -a ! -e /etc/forebay")
 	// Purging the package deleted database.url, but the data directory still belongs to the
 	// database that the URL pointed to.
@@ -199,6 +205,9 @@ func checkRemoveAndPurge(m *machine) {
 	m.waitForReady()
 	m.purgeInteractively("yes")
 	m.mustRun("test ! -e /var/lib/forebay")
+	if files := m.mustRun("ls -A " + backupDir); files != "mine.zip" {
+		m.t.Errorf("after the purge, %s has %q, want only the administrator's file", backupDir, files)
+	}
 }
 
 // checkCluster runs three nodes on one machine: the packaged service and two more processes. The
@@ -228,7 +237,9 @@ func checkCluster(m *machine) {
 		out, _ := m.tryRun("forebay cluster status")
 		return regexp.MustCompile(`leader +[123]`).MatchString(out)
 	})
+	m.checkBackupTimerRuns() // after a first installation
 	m.mustRun("systemctl stop node2 node3")
+	m.mustRun("systemctl start forebay-backup") // needs no quorum
 	m.follow("emergency", "The cluster has lost its quorum")
 	m.follow("emergency", "A lost node returns after recovery", "sudo systemctl stop 'forebay*'", "systemctl is-active node2 && exit 1",
 		"sudo forebay restore", "env FOREBAY_NODE=2 FOREBAY_DATA_DIR=/var/lib/node2 FOREBAY_HTTP_ADMIN_SOCKET=/var/lib/node2/admin.sock forebay restore",
