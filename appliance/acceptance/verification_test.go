@@ -59,6 +59,43 @@ func TestVerificationDetectsLostMessages(t *testing.T) {
 	})
 }
 
+// TestVerificationSkipsHistoryUntilDatabaseRestarts deletes a message that has been verified, in
+// order to see which verifications read it.
+func TestVerificationSkipsHistoryUntilDatabaseRestarts(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pg := sinktest.StartPostgres(t)
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
+		submit := func() {
+			n.MustSubmit(map[string]any{"channel": "archive", "body": "hello"})
+			appliancetest.WaitUntilDrained(t, n.Admin)
+		}
+		restart := func(whileStopped func()) (absent uint64) {
+			must(t, "stop", n.Stop())
+			whileStopped()
+			n = appliancetest.StartWithConfig(t, n.StartupConfig())
+			appliancetest.Eventually(t, time.Minute, "a verification has finished", func() bool {
+				s, err := n.Admin.Status(t.Context())
+				if err != nil {
+					return false
+				}
+				absent = s.WAL.MissingMessages + s.WAL.RecoverableMessages
+				return absent > 0 || !s.WAL.VerifiedAt.IsZero()
+			})
+			return absent
+		}
+		submit()
+		restart(func() { time.Sleep(time.Hour) })
+		submit()
+		restart(func() {})
+		if restart(func() { pg.ExecSQL("DELETE FROM messages WHERE seq = 1") }) != 0 {
+			t.Error("a restart of the node verified the history again")
+		}
+		if got := restart(func() { pg.Stop(sinktest.StopFast); pg.Start() }); got != 1 {
+			t.Errorf("after a restart of the database: got %d lost messages, want 1", got)
+		}
+	})
+}
+
 // simulateWithEachStoreFixture runs a test on virtual time, once with the embedded store and once
 // with PostgreSQL. In the PostgreSQL run, the storeFixture gives the test access to the server.
 func simulateWithEachStoreFixture(t *testing.T, test func(t *testing.T, w storeFixture, options ...appliancetest.Option)) {

@@ -58,6 +58,7 @@ func Open(c config.Config, logger *slog.Logger) (*DataDir, error) {
 		// Write the inventory file before the first component is created.
 		err = i.saveWatermarks(nil)
 	}
+	d.loadCheckpoint()
 	return d, err
 }
 

@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"syscall"
 
 	"forebay/appliance/config"
@@ -79,6 +80,8 @@ type dataDirInventory struct {
 	// embeddedStoreLastSeq is the last sequence number in an embedded store that was deleted instead
 	// of moved, or 0. The database never had those messages. Only releases up to 0.3.0 record it.
 	embeddedStoreLastSeq uint64
+	// checkpoint is nil unless a DataDir has set it. It may be accessed concurrently.
+	checkpoint atomic.Pointer[verificationCheckpoint]
 }
 
 // positionWatermark records how far a component of the data directory had advanced. For the WAL,
@@ -104,6 +107,8 @@ type inventoryContents struct {
 	Components   map[string]positionWatermark `json:"components"`
 
 	EmbeddedStoreLastSeq uint64 `json:"embedded_store_last_seq,omitzero"`
+
+	Checkpoint verificationCheckpoint `json:"verified,omitzero"`
 }
 
 const inventoryFile = "INVENTORY"
@@ -118,7 +123,7 @@ func (c inventoryContents) write(dataDir string) error {
 }
 
 func (i *dataDirInventory) contents() inventoryContents {
-	return inventoryContents{
+	contents := inventoryContents{
 		Node:         i.cfg.NodeID,
 		DirID:        i.dirID,
 		UsesPostgres: i.usesPostgres,
@@ -126,6 +131,10 @@ func (i *dataDirInventory) contents() inventoryContents {
 
 		EmbeddedStoreLastSeq: i.embeddedStoreLastSeq,
 	}
+	if checkpoint := i.checkpoint.Load(); checkpoint != nil && checkpoint.Seq > 0 {
+		contents.Checkpoint = *checkpoint
+	}
+	return contents
 }
 
 // openInventory locks the data directory, which must exist, checks its format version with

@@ -62,14 +62,16 @@ type VerificationResult struct {
 	// MissingSeqs lists the sequence numbers of up to maxListedMissingSeqs missing messages.
 	MissingSeqs []uint64 `json:"missing_seqs,omitzero"`
 
-	missingRanges []seqRange // all missing sequence numbers
+	missingRanges   []seqRange // all missing sequence numbers
+	firstPendingSeq uint64     // the first message that PendingCount counts, or 0
 }
 
 // SequenceVerifier checks that no accepted message is lost. Every accepted message has a sequence
 // number, and every issued number must be in the WAL or in the store.
 type SequenceVerifier struct {
-	node uint16
-	wal  *wal.Log
+	node    uint16
+	dataDir *DataDir // holds the verificationCheckpoint
+	wal     *wal.Log
 	// isSeqInWAL reports whether the WAL of the node being verified holds the message with the
 	// given sequence number. If the node being verified is a remote node, isSeqInWAL looks in the
 	// local replica of that node's WAL.
@@ -117,16 +119,17 @@ func (d *messageLossDetector) observeVerification(result *VerificationResult, se
 func (d *DataDir) NewVerifier(store sink.Store, drainer *drain.Drain, registerer prometheus.Registerer) *SequenceVerifier {
 	v := &SequenceVerifier{node: d.cfg.NodeID, wal: d.wal, isSeqInWAL: d.wal.ContainsSequence,
 		store: store, drain: drainer, embeddedStoreLastSeq: d.embeddedStoreLastSeq, logger: d.logger,
+		dataDir:            d,
 		acknowledgedLosses: acknowledgedLosses{path: filepath.Join(d.cfg.DataDir, acknowledgedLossesFileName)}}
 	v.lossDetector.anomalyReporter = anomaly.New(anomaly.MessageLossCheck, d.logger, registerer)
 	v.acknowledgedLosses.load(d.logger)
 	registerer.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "forebay_verification_missing_messages",
-		Help: "Accepted messages that the last full verification found in neither the WAL nor " +
+		Help: "Accepted messages that the last verification found in neither the WAL nor " +
 			"the store, excluding written-off messages. Must be 0.",
 	}, func() float64 { return float64(v.MissingCount()) }), prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "forebay_verification_last_success_timestamp_seconds",
-		Help: "Unix time of the last full verification that found every accepted message, or 0 " +
+		Help: "Unix time of the last verification that found every accepted message, or 0 " +
 			"if there has been none since startup.",
 	}, func() float64 { return float64(v.lastSuccess.Load()) }))
 	return v
@@ -140,8 +143,8 @@ func (v *SequenceVerifier) MissingCount() uint64 { return v.missingCount.Load() 
 // messages into the store.
 func (v *SequenceVerifier) RecoverableMessageCount() uint64 { return v.recoverableCount.Load() }
 
-// LastSuccess returns the time of the last full verification that found every message. It returns
-// the zero time if there has been no such verification since startup.
+// LastSuccess returns the time of the last automatic or full verification that found every message.
+// It returns the zero time if there has been no such verification since startup.
 func (v *SequenceVerifier) LastSuccess() time.Time {
 	if unixSeconds := v.lastSuccess.Load(); unixSeconds != 0 {
 		return time.Unix(unixSeconds, 0).UTC()
@@ -149,11 +152,13 @@ func (v *SequenceVerifier) LastSuccess() time.Time {
 	return time.Time{}
 }
 
-// Run verifies all messages at the following times, until ctx is canceled:
+// Run verifies messages at the following times, until ctx is canceled:
 //
 //   - after startup, once the store is up, because a crash may have lost messages;
 //   - after a database failover, because the new server may lack the most recent messages;
 //   - once a day.
+//
+// It skips the messages that it has verified before, where verifyFromCheckpoint allows that.
 func (v *SequenceVerifier) Run(ctx context.Context) error {
 	var (
 		serverID     string
@@ -173,6 +178,9 @@ func (v *SequenceVerifier) Run(ctx context.Context) error {
 		if !health.Up || health.Importing {
 			return
 		}
+		if v.isDeliveryPaused() { // something was restored
+			v.dataDir.discardCheckpoint()
+		}
 		if health.ServerID != serverID && !serverSeenAt.IsZero() {
 			v.repairSince(ctx, serverSeenAt.Add(-walBlockRetention))
 		}
@@ -182,9 +190,8 @@ func (v *SequenceVerifier) Run(ctx context.Context) error {
 		}
 		// While delivery is paused, store lost messages again immediately, so that the operator can
 		// review those messages before resuming delivery.
-		queue, hasQueue := v.store.(sink.Queue)
-		v.repairEnabled.Store(needsRepair || hasQueue && queue.Ownership().DeliveryPaused)
-		result, err := v.Verify(ctx, time.Time{})
+		v.repairEnabled.Store(needsRepair || v.isDeliveryPaused())
+		result, err := v.verifyFromCheckpoint(ctx, health.ServerID)
 		v.repairEnabled.Store(false)
 		needsRepair = result.RecoverableFromWAL > 0
 		lastVerificationClean = err == nil && !needsRepair
@@ -217,6 +224,11 @@ func (v *SequenceVerifier) Run(ctx context.Context) error {
 			"final", result.FinalStatusCount, "waiting", result.PendingCount, "in_wal", result.RecoverableFromWAL,
 			"missing", result.MissingCount, "missing_seqs", result.MissingSeqs)
 	})
+}
+
+func (v *SequenceVerifier) isDeliveryPaused() bool {
+	queue, hasQueue := v.store.(sink.Queue)
+	return hasQueue && queue.Ownership().DeliveryPaused
 }
 
 // repairSince reinserts the messages that were accepted since the given time and that the store has
@@ -298,6 +310,9 @@ func (v *SequenceVerifier) scanForMissingMessages(ctx context.Context, since tim
 	result.FromSeq = cmp.Or(result.FromSeq, firstSeq)
 	for from := firstSeq; from <= lastSeq && err == nil; from += seqsPerVerifyChunk {
 		_, err = v.verifySequenceRange(ctx, from, min(lastSeq, from+seqsPerVerifyChunk-1), true, &result)
+	}
+	if result.MissingCount+result.RecoverableFromWAL > 0 {
+		v.dataDir.discardCheckpoint()
 	}
 	return result, err
 }
@@ -405,7 +420,13 @@ func (v *SequenceVerifier) verifySequenceRange(
 	// the two checks. A message leaves the WAL only after it is in the store, so a second query to
 	// the store shows whether the message is really lost.
 	absentFromStore, err := v.store.MissingSequences(ctx, v.node, from, to, seqsPerVerifyChunk)
-	missing := slices.DeleteFunc(slices.Clone(absentFromStore), v.isSeqInWAL)
+	missing := slices.DeleteFunc(slices.Clone(absentFromStore), func(seq uint64) bool {
+		isPending := v.isSeqInWAL(seq)
+		if isPending && result.firstPendingSeq == 0 {
+			result.firstPendingSeq = seq
+		}
+		return isPending
+	})
 	result.PendingCount += uint64(len(absentFromStore) - len(missing))
 	if err == nil && len(missing) > 0 {
 		var stillMissingSeqs []uint64 // in ascending order, as the binary search below requires

@@ -62,7 +62,7 @@ func TestVerificationRunsAtStartupAfterFailoverAndDaily(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &verificationRecordingStore{}
 		ctx, cancel := context.WithCancel(t.Context())
-		verifier := &SequenceVerifier{node: 1, wal: log, isSeqInWAL: log.ContainsSequence, store: s, logger: slog.New(slog.DiscardHandler)}
+		verifier := &SequenceVerifier{node: 1, dataDir: &DataDir{dataDirInventory: &dataDirInventory{}}, wal: log, isSeqInWAL: log.ContainsSequence, store: s, logger: slog.New(slog.DiscardHandler)}
 		runErr := make(chan error, 1)
 		go func() { runErr <- verifier.Run(ctx) }()
 		checkAfter := func(what string, d time.Duration, want int, change func()) {
@@ -167,7 +167,7 @@ func TestVerificationIncludesSequenceNumbersOfPreviousWAL(t *testing.T) {
 		if err := log.AdvanceSequenceTo(t.Context(), message.SeqPosition{Seq: newWALFirstSeq}); err != nil {
 			t.Fatal(err)
 		}
-		verifier := &SequenceVerifier{node: 1, wal: log, isSeqInWAL: log.ContainsSequence, store: &storeWithGivenSeqs{seqs: []uint64{oldWALFirstSeq + 3, oldWALFirstSeq + 4, oldWALFirstSeq + 6, oldWALFirstSeq + 9}}, logger: slog.New(slog.DiscardHandler)}
+		verifier := &SequenceVerifier{node: 1, dataDir: &DataDir{dataDirInventory: &dataDirInventory{}}, wal: log, isSeqInWAL: log.ContainsSequence, store: &storeWithGivenSeqs{seqs: []uint64{oldWALFirstSeq + 3, oldWALFirstSeq + 4, oldWALFirstSeq + 6, oldWALFirstSeq + 9}}, logger: slog.New(slog.DiscardHandler)}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		got, err := verifier.Verify(ctx, time.Time{})
