@@ -1640,6 +1640,9 @@ components:
         and the same payload returns the original response and does not count toward the plan. Rejected requests are not
         recorded under the key. A retry may have a different `ttl_seconds`; the message keeps its original expiry time.
         The key must consist of printable ASCII characters. Surrounding quotation marks are ignored.
+
+        If you generate keys, let them begin with the time, as a UUIDv7 (RFC 9562) does. Random keys make the database
+        write much more.
       schema: {type: string, minLength: 1, maxLength: 513}
     EndpointIdempotencyKey:
       name: Idempotency-Key

@@ -35,6 +35,7 @@ func TestClients(t *testing.T) {
 	t.Parallel()
 	scenarios := map[string]func(*clientScenario){
 		"lost-response":    (*clientScenario).checkLostResponseCausesNoDuplicate,
+		"generated-keys":   (*clientScenario).checkGeneratedKeysAreUUIDv7,
 		"retry-after":      (*clientScenario).checkRetryAfterIsHonored,
 		"rejection":        (*clientScenario).checkRejectionIsNotRetried,
 		"outage":           (*clientScenario).checkAttemptsAreLimited,
@@ -221,6 +222,21 @@ func (s *clientScenario) checkLostResponseCausesNoDuplicate() {
 	s.expect("stored messages", s.storedIDs(nil), []string{first.ID, second.ID, third.ID})
 	m := mustCallClient[client.Message](s, "messages.get", nil, first.ID)
 	s.expect("client_ref", m.ClientRef, clientTestMessage["client_ref"])
+}
+
+func (s *clientScenario) checkGeneratedKeysAreUUIDv7() {
+	requests := make(chan []byte, 2)
+	record := func(w http.ResponseWriter, r *http.Request) {
+		dump, _ := httputil.DumpRequest(r, true) // without a dump, no key is found below
+		requests <- dump
+		s.forward(w, r)
+	}
+	for method, arg := range map[string]any{"send": clientTestMessage, "send_batch": clientTestBatch(1)} {
+		start := time.Now()
+		s.inject(record)
+		mustCallClient[any](s, method, nil, arg)
+		checkHasUUIDv7(s.t, string(<-requests), start, time.Now())
+	}
 }
 
 func (s *clientScenario) checkRetryAfterIsHonored() {

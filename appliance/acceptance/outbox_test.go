@@ -12,6 +12,7 @@ import (
 	"net/http/httptest"
 	"net/http/httputil"
 	"net/url"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -156,6 +157,20 @@ func (a *outboxApp) stopAndReadMessages() []appliancetest.Row {
 	rows := a.node.StoredRows()
 	slices.SortFunc(rows, func(x, y appliancetest.Row) int { return int(x.Seq) - int(y.Seq) })
 	return rows
+}
+
+// checkHasUUIDv7 checks that text contains a UUIDv7 with a time between start and end.
+func checkHasUUIDv7(t *testing.T, text string, start, end time.Time) {
+	t.Helper()
+	const pattern = `([0-9a-f]{8})-([0-9a-f]{4})-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}`
+	match := regexp.MustCompile(pattern).FindStringSubmatch(text)
+	if match == nil {
+		t.Fatalf("no UUIDv7 in %q", text)
+	}
+	first, last := fmt.Sprintf("%012x", start.UnixMilli()), fmt.Sprintf("%012x", end.UnixMilli())
+	if millis := match[1] + match[2]; millis < first || millis > last {
+		t.Errorf("%s does not begin with a time between %s and %s", match[0], first, last)
+	}
 }
 
 // readProblemColumn returns the problem column of a row.
@@ -774,5 +789,17 @@ func TestOutboxKeepsRowsUntilMessagesAreReplicatedOrStored(t *testing.T) {
 		if rows := appliancetest.PostgresRows(t, store.URL()); len(rows) != 6 {
 			t.Errorf("got %d stored messages, want 6", len(rows))
 		}
+	})
+}
+
+func TestOutboxGeneratesUUIDv7(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		a := &outboxApp{t: t}
+		a.useDatabase(sinktest.StartPostgres(t).URL(), outbox.SchemaSQL)
+		var id string
+		var start, end time.Time
+		must(t, "insert a row", a.db.QueryRow(t.Context(), `INSERT INTO forebay_outbox (message)
+			VALUES ('{}') RETURNING id, statement_timestamp(), clock_timestamp()`).Scan(&id, &start, &end))
+		checkHasUUIDv7(t, id, start, end)
 	})
 }

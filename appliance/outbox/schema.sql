@@ -1,8 +1,10 @@
 -- The transactional outbox table. `forebay outbox` polls it and submits each row to Forebay.
 -- It requires PostgreSQL 13 or newer.
 CREATE TABLE forebay_outbox (
-    -- The message's idempotency key: 1 to 255 printable ASCII characters.
-    id         text        PRIMARY KEY DEFAULT gen_random_uuid(),
+    -- The message's idempotency key: 1 to 255 printable ASCII characters. The default is a UUIDv7.
+    id         text        PRIMARY KEY DEFAULT (
+        lpad(to_hex(floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint), 12, '0')
+        || '7' || substr(gen_random_uuid()::text, 16))::uuid,
     -- The account that the message belongs to. Required only if the poller uses a platform key.
     account    text,
     -- The request body for POST /v1/messages. Unlike jsonb, json preserves a payload byte for byte.

@@ -12,7 +12,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"crypto/rand"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -131,7 +130,7 @@ func (c *Client) WithPlan(plan string) *Client {
 func (c *Client) Do(ctx context.Context, method, path string, body, result any) error {
 	r := request{method: method, path: path, header: http.Header{}}
 	if method != http.MethodGet {
-		r.setIdempotencyKey(rand.Text())
+		r.setIdempotencyKey(NewIdempotencyKey())
 	}
 	if body != nil {
 		var err error

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"crypto/rand"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -50,9 +49,9 @@ type SendResult struct {
 }
 
 // Send submits a message, and returns when the message is durable. Set m.IdempotencyKey to make the
-// call safe to repeat. The default is a random key, which covers only this call's own retries.
+// call safe to repeat. The default is a new UUIDv7, which covers only this call's own retries.
 func (c *Client) Send(ctx context.Context, m Submission) (SendResult, error) {
-	key := cmp.Or(m.IdempotencyKey, rand.Text())
+	key := cmp.Or(m.IdempotencyKey, NewIdempotencyKey())
 	m.IdempotencyKey = "" // a single message has its key in a header
 	body, err := encodeLine(m)
 	if err != nil {
@@ -101,7 +100,7 @@ func isMessageID(id string) bool { return len(id) == 36 && strings.Count(id, "-"
 func (c *Client) SendBatch(ctx context.Context, messages []Submission) ([]BatchLine, error) {
 	lines := make([][]byte, len(messages))
 	for i, m := range messages {
-		m.IdempotencyKey = cmp.Or(m.IdempotencyKey, rand.Text())
+		m.IdempotencyKey = cmp.Or(m.IdempotencyKey, NewIdempotencyKey())
 		var err error
 		if lines[i], err = encodeLine(m); err != nil {
 			return nil, fmt.Errorf("message %d: %w", i, err)

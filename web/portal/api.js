@@ -66,7 +66,8 @@ function idempotencyKeyFor(request) {
     Date.now() - unconfirmedChange.startedAt < retryWindowMs;
   if (!isRetry) {
     // crypto.randomUUID is not available on a page that is served over plain HTTP.
-    const key = "portal-" + crypto.getRandomValues(new Uint32Array(4)).join("-");
+    const random = crypto.getRandomValues(new Uint32Array(4)).join("-");
+    const key = `${Date.now()}-portal-${random}`; // the time makes the key cheap to index
     unconfirmedChange = { request, key, startedAt: Date.now() };
   }
   return unconfirmedChange.key;

@@ -394,6 +394,11 @@ func TestSendSubmitsMessageAndReportsErrors(t *testing.T) {
 	}
 	mu.Unlock()
 	checkJSONOutput(t, runCommand(t, t.TempDir(), env("good"), "send", "x", "-o", "json"))
+	mu.Lock()
+	if key := got.Get("Idempotency-Key"); len(key) != 38 || key[14:16] != "-7" {
+		t.Errorf("generated the key %s, want a UUIDv7", key)
+	}
+	mu.Unlock()
 	// The CLI must send --ttl 0 instead of omitting it, so that the server can reject the value.
 	runCommand(t, t.TempDir(), env("good"), "send", "x", "--ttl", "0", "--priority", "")
 	mu.Lock()

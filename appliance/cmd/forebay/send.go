@@ -3,7 +3,6 @@ package main
 import (
 	"bytes"
 	"cmp"
-	"crypto/rand"
 	"crypto/tls"
 	"encoding/pem"
 	"errors"
@@ -157,7 +156,8 @@ func sendCommand(a *app) *cobra.Command {
 			return usagef("%w", err)
 		}
 		wait := time.Duration(waitSeconds) * time.Second
-		result, err := c.SendJSON(cmd.Context(), body, cmp.Or(idempotencyKey, rand.Text()), wait)
+		idempotencyKey = cmp.Or(idempotencyKey, client.NewIdempotencyKey())
+		result, err := c.SendJSON(cmd.Context(), body, idempotencyKey, wait)
 		if err != nil {
 			return explainSendError(err)
 		}

@@ -2574,6 +2574,9 @@ export interface components {
          *     and the same payload returns the original response and does not count toward the plan. Rejected requests are not
          *     recorded under the key. A retry may have a different `ttl_seconds`; the message keeps its original expiry time.
          *     The key must consist of printable ASCII characters. Surrounding quotation marks are ignored.
+         *
+         *     If you generate keys, let them begin with the time, as a UUIDv7 (RFC 9562) does. Random keys make the database
+         *     write much more.
          */
         IdempotencyKey: string;
         /**
@@ -2823,6 +2826,9 @@ export interface operations {
                  *     and the same payload returns the original response and does not count toward the plan. Rejected requests are not
                  *     recorded under the key. A retry may have a different `ttl_seconds`; the message keeps its original expiry time.
                  *     The key must consist of printable ASCII characters. Surrounding quotation marks are ignored.
+                 *
+                 *     If you generate keys, let them begin with the time, as a UUIDv7 (RFC 9562) does. Random keys make the database
+                 *     write much more.
                  */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
                 /**
@@ -2933,6 +2939,9 @@ export interface operations {
                  *     and the same payload returns the original response and does not count toward the plan. Rejected requests are not
                  *     recorded under the key. A retry may have a different `ttl_seconds`; the message keeps its original expiry time.
                  *     The key must consist of printable ASCII characters. Surrounding quotation marks are ignored.
+                 *
+                 *     If you generate keys, let them begin with the time, as a UUIDv7 (RFC 9562) does. Random keys make the database
+                 *     write much more.
                  */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
                 /** @description With `respond-async` (RFC 7240), the response starts immediately instead of after the request body has ended. */
@@ -3189,6 +3198,9 @@ export interface operations {
                  *     and the same payload returns the original response and does not count toward the plan. Rejected requests are not
                  *     recorded under the key. A retry may have a different `ttl_seconds`; the message keeps its original expiry time.
                  *     The key must consist of printable ASCII characters. Surrounding quotation marks are ignored.
+                 *
+                 *     If you generate keys, let them begin with the time, as a UUIDv7 (RFC 9562) does. Random keys make the database
+                 *     write much more.
                  */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
                 /**

@@ -22,6 +22,7 @@ from ._transport import (
     Transport,
     encode,
     format_time,
+    new_uuid7,
     problem_error,
     with_query,
 )
@@ -93,7 +94,7 @@ class Forebay:
     ) -> JSONObject:
         """Submit a message, and return its receipt when the message is durable.
 
-        `idempotency_key` makes the call safe to repeat. The default is a random key, which covers
+        `idempotency_key` makes the call safe to repeat. The default is a new UUIDv7, which covers
         only this call's own retries.
         """
         body = encode_attachments(message)
@@ -114,7 +115,7 @@ class Forebay:
         batch cannot be completed, the ForebayError has the `results` so far.
         """
         lines = [
-            encode({**m, "idempotency_key": str(m.get("idempotency_key") or uuid.uuid4())}) + b"\n"
+            encode({**m, "idempotency_key": str(m.get("idempotency_key") or new_uuid7())}) + b"\n"
             for m in map(encode_attachments, messages)
         ]
         results: list[JSONObject] = []

@@ -78,6 +78,12 @@ def format_value(value: object) -> str:
     raise TypeError(f"cannot encode a value of type {type(value).__name__}")
 
 
+def new_uuid7() -> uuid.UUID:
+    """Return a UUIDv7 (RFC 9562), which the server's database indexes more cheaply than a UUIDv4."""
+    millis = time.time_ns() // 1_000_000
+    return uuid.UUID(f"{millis:012x}7{uuid.uuid4().hex[13:]}")
+
+
 def encode(value: JSONObject) -> bytes:
     return json.dumps(
         value, separators=(",", ":"), ensure_ascii=False, allow_nan=False, default=format_value
@@ -141,7 +147,7 @@ class Transport:
         headers, data = {}, None
         if method != "GET":
             # The key is quoted, because a bare header value cannot carry every character.
-            headers["Idempotency-Key"] = json.dumps(str(idempotency_key or uuid.uuid4()))
+            headers["Idempotency-Key"] = json.dumps(str(idempotency_key or new_uuid7()))
         if body is not None:
             headers["Content-Type"], data = "application/json", encode(body)
         failures = 0

@@ -20,7 +20,7 @@ export interface CallOptions {
     signal?: AbortSignal;
 }
 export interface SendOptions extends CallOptions {
-    /** Makes the call safe to repeat. Defaults to a random key, which covers only its own retries. */
+    /** Makes the call safe to repeat. Defaults to a new UUIDv7, which covers only its own retries. */
     idempotencyKey?: string;
 }
 export interface Attachment extends Omit<api.Attachment, "content"> {

@@ -79,7 +79,7 @@ export class Forebay {
     async sendBatch(messages, { signal, ...others } = {}) {
         rejectOptions(others);
         const lines = Array.from(messages, (message) => {
-            const idempotency_key = message.idempotency_key || crypto.randomUUID();
+            const idempotency_key = message.idempotency_key || newUUIDv7();
             return JSON.stringify({ ...encodeAttachments(message), idempotency_key }) + "\n";
         });
         const results = [];
@@ -379,12 +379,17 @@ function rejectOptions(unknown) {
             throw new TypeError(`${name} is not an option of this method`);
     }
 }
+/** The server's database indexes a key that begins with the time more cheaply than a random one. */
+function newUUIDv7() {
+    const millis = Date.now().toString(16).padStart(12, "0");
+    return `${millis.slice(0, 8)}-${millis.slice(8)}-7${crypto.randomUUID().slice(15)}`;
+}
 function jsonRequest(method, body, { idempotencyKey, signal, ...others } = {}) {
     rejectOptions(others);
     const headers = {};
     if (method !== "GET") {
         // The key is quoted, because a bare header value cannot carry every character.
-        headers["Idempotency-Key"] = JSON.stringify(idempotencyKey || crypto.randomUUID());
+        headers["Idempotency-Key"] = JSON.stringify(idempotencyKey || newUUIDv7());
     }
     if (body)
         headers["Content-Type"] = "application/json";

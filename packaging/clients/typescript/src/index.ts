@@ -38,7 +38,7 @@ export interface CallOptions {
 }
 
 export interface SendOptions extends CallOptions {
-  /** Makes the call safe to repeat. Defaults to a random key, which covers only its own retries. */
+  /** Makes the call safe to repeat. Defaults to a new UUIDv7, which covers only its own retries. */
   idempotencyKey?: string;
 }
 
@@ -167,7 +167,7 @@ export class Forebay {
   ): Promise<api.BatchLine[]> {
     rejectOptions(others);
     const lines = Array.from(messages, (message) => {
-      const idempotency_key = message.idempotency_key || crypto.randomUUID();
+      const idempotency_key = message.idempotency_key || newUUIDv7();
       return JSON.stringify({ ...encodeAttachments(message), idempotency_key }) + "\n";
     });
     const results: api.BatchLine[] = [];
@@ -513,6 +513,12 @@ function rejectOptions(unknown: object) {
   }
 }
 
+/** The server's database indexes a key that begins with the time more cheaply than a random one. */
+function newUUIDv7() {
+  const millis = Date.now().toString(16).padStart(12, "0");
+  return `${millis.slice(0, 8)}-${millis.slice(8)}-7${crypto.randomUUID().slice(15)}`;
+}
+
 function jsonRequest(
   method: string,
   body?: object,
@@ -522,7 +528,7 @@ function jsonRequest(
   const headers: Record<string, string> = {};
   if (method !== "GET") {
     // The key is quoted, because a bare header value cannot carry every character.
-    headers["Idempotency-Key"] = JSON.stringify(idempotencyKey || crypto.randomUUID());
+    headers["Idempotency-Key"] = JSON.stringify(idempotencyKey || newUUIDv7());
   }
   if (body) headers["Content-Type"] = "application/json";
   return { method, headers, body: body && JSON.stringify(body), signal };
