@@ -80,7 +80,7 @@ func (v *SequenceVerifier) verifyFromCheckpoint(
 	return result, err
 }
 
-// advanceCheckpoint replaces old with next, extended to the messages that result found in the store.
+// advanceCheckpoint replaces old with next, extended to the stored messages in result.
 // It reports false if old has been discarded, as it is when any verification finds a loss.
 func (v *SequenceVerifier) advanceCheckpoint(
 	old *verificationCheckpoint, next verificationCheckpoint, result *VerificationResult,
@@ -92,10 +92,10 @@ func (v *SequenceVerifier) advanceCheckpoint(
 	return v.dataDir.checkpoint.CompareAndSwap(old, &next)
 }
 
-// lastSampleTimeThrough returns the acceptance time of the WAL's last sampled message whose sequence
-// number is at most seq, or the zero time if there is none. A verification from that time includes
-// the newest messages that were verified before. It therefore notices a store that has gone back in
-// time although its server ID is the same, as after a data-only restore.
+// lastSampleTimeThrough returns the acceptance time of the WAL's last sampled message at or before
+// seq, or the zero time if there is none. A verification from that time includes the newest
+// messages that were verified before. It therefore notices a store that has gone back in time
+// although its server ID is the same, as after a data-only restore.
 func (v *SequenceVerifier) lastSampleTimeThrough(seq uint64) (last time.Time) {
 	for sampleSeq, acceptedAt := range v.wal.SampleAcceptanceTimes() {
 		if sampleSeq <= seq && acceptedAt.After(last) {

@@ -33,16 +33,18 @@ type checkpointFixture struct {
 
 func newCheckpointFixture(t *testing.T) *checkpointFixture {
 	f := &checkpointFixture{
-		t: t, cfg: config.Config{NodeID: 1, DataDir: t.TempDir()}, acceptedAt: map[uint64]time.Time{},
+		t: t, cfg: config.Config{NodeID: 1, DataDir: t.TempDir()},
+		acceptedAt: map[uint64]time.Time{},
 	}
 	f.health = sink.Health{Up: true, ServerID: "a"}
+	walConfig := testWALConfig(t)
 	for range 3 {
 		if f.wal != nil {
 			requireNoError(t, f.wal.Close()) // an open WAL makes virtual time slow
 		}
 		time.Sleep(time.Hour)
 		var err error
-		f.wal, err = wal.Open(wal.Config{Dir: f.cfg.DataDir + "-wal", Node: 1, MemTableSize: 1 << 20})
+		f.wal, err = wal.Open(walConfig)
 		requireNoError(t, err)
 		f.store(f.accept())
 		f.store(f.accept())
@@ -198,7 +200,8 @@ func TestAutomaticVerificationSkipsOnlyWhatIsKnownToBeStored(t *testing.T) {
 			f.crash(func() {})
 			f.expectVerification(1, 1)
 			f.expectVerification(1, 1)
-			_, err := f.verifier.AcknowledgeLostMessages(f.t.Context(), func(string) error { return nil })
+			confirm := func(string) error { return nil }
+			_, err := f.verifier.AcknowledgeLostMessages(f.t.Context(), confirm)
 			requireNoError(f.t, err)
 			f.expectVerification(1, 0)
 			f.expectVerification(5, 0)
