@@ -231,7 +231,8 @@ func (s *clientScenario) checkGeneratedKeysAreUUIDv7() {
 		requests <- dump
 		s.forward(w, r)
 	}
-	for method, arg := range map[string]any{"send": clientTestMessage, "send_batch": clientTestBatch(1)} {
+	args := map[string]any{"send": clientTestMessage, "send_batch": clientTestBatch(1)}
+	for method, arg := range args {
 		start := time.Now()
 		s.inject(record)
 		mustCallClient[any](s, method, nil, arg)

@@ -798,8 +798,9 @@ func TestOutboxGeneratesUUIDv7(t *testing.T) {
 		a.useDatabase(sinktest.StartPostgres(t).URL(), outbox.SchemaSQL)
 		var id string
 		var start, end time.Time
-		must(t, "insert a row", a.db.QueryRow(t.Context(), `INSERT INTO forebay_outbox (message)
-			VALUES ('{}') RETURNING id, statement_timestamp(), clock_timestamp()`).Scan(&id, &start, &end))
+		row := a.db.QueryRow(t.Context(), `INSERT INTO forebay_outbox (message) VALUES ('{}')
+			RETURNING id, statement_timestamp(), clock_timestamp()`)
+		must(t, "insert a row", row.Scan(&id, &start, &end))
 		checkHasUUIDv7(t, id, start, end)
 	})
 }

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// NewIdempotencyKey returns a new UUIDv7 (RFC 9562 §5.7). Keys that begin with the time are cheaper
-// for the server's database to index than random ones.
+// NewIdempotencyKey returns a new UUIDv7 (RFC 9562 §5.7). Keys that begin with the time are
+// cheaper for the server's database to index than random ones.
 func NewIdempotencyKey() string {
 	var random [10]byte
 	_, _ = rand.Read(random[:])       // never fails

@@ -79,7 +79,7 @@ def format_value(value: object) -> str:
 
 
 def new_uuid7() -> uuid.UUID:
-    """Return a UUIDv7 (RFC 9562), which the server's database indexes more cheaply than a UUIDv4."""
+    """Return a UUIDv7 (RFC 9562), which is cheaper for the server to index than a UUIDv4."""
     millis = time.time_ns() // 1_000_000
     return uuid.UUID(f"{millis:012x}7{uuid.uuid4().hex[13:]}")
 
