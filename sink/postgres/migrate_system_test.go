@@ -228,7 +228,7 @@ func TestStoreWorksOnExpandedSchema(t *testing.T) {
 					}
 				}
 				mustSucceed(t, f.rollUpUsage(t.Context()))
-				mustSucceed(t, f.deleteExpiredRows(t.Context(), time.Now()))
+				mustSucceed(t, f.deleteExpiredRows(t.Context(), time.Now(), new(retentionScans)))
 			}
 			for range 6 { // PostgreSQL switches to a generic plan after five executions
 				runOperations()

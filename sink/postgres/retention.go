@@ -18,13 +18,15 @@ import (
 // ctx is done. A step that fails is retried in the next run.
 func (db *database) runMaintenance(ctx context.Context) {
 	ctx = ignoreImports(ctx)
+	var scans retentionScans
 	_ = retry.RunPeriodically(ctx, 0, time.Minute, func() {
 		err := db.runTxWithTimeout(ctx, "create_partitions", pgx.ReadCommitted, createTablesTimeout,
 			db.createUpcomingPartitions)
 		err = errors.Join(err, db.rollUpUsage(ctx))
 		now, errClock := db.clampToServerTime(ctx, time.Now())
 		if errClock == nil {
-			err = errors.Join(err, db.dropExpiredPartitions(ctx, now), db.deleteExpiredRows(ctx, now))
+			err = errors.Join(err, db.dropExpiredPartitions(ctx, now),
+				db.deleteExpiredRows(ctx, now, &scans))
 		}
 		if err = errors.Join(err, errClock); err != nil && ctx.Err() == nil {
 			db.logger.Warn("database maintenance failed", "error", err)
@@ -147,21 +149,28 @@ func (db *database) dropPartition(
 	return nil, err
 }
 
+// sameEventSQL is true if the delivery d belongs to the message m or to its event. The IDs of an
+// event and its deliveries differ only in the last four hex digits (see
+// message.Record.EndpointDeliveries).
+const sameEventSQL = `d.id BETWEEN (left(m.id::text, 32) || '0000')::uuid
+	AND (left(m.id::text, 32) || 'ffff')::uuid`
+
 // eraseExpiredContentSQL erases the expired content of messages that are no longer pending. It is
 // needed because some plans keep a message's content for a shorter time than the message's row.
 //
-// The content of an event is kept as long as any of the event's deliveries is pending. The SQL
-// finds those deliveries by an ID range: their IDs differ from the event's ID only in the last four
-// hex digits (see message.Record.EndpointDeliveries).
-var eraseExpiredContentSQL = "/* expire_texts */ UPDATE messages SET text_expires_at = NULL, " + strings.Join(contentColumns, " = NULL, ") + ` = NULL,
+// The content of an event is kept as long as any of the event's deliveries is pending.
+var eraseExpiredContentSQL = `/* expire_texts */ WITH batch AS (
+	SELECT id, text_expires_at FROM messages m WHERE text_expires_at BETWEEN $1 AND $2
+		AND status NOT IN ('accepted', 'scheduled', 'queued', 'sending')
+		AND (status <> 'stored' OR NOT EXISTS (SELECT FROM deliveries d WHERE ` + sameEventSQL + `))
+	ORDER BY text_expires_at LIMIT 1000),
+	erased AS (UPDATE messages SET text_expires_at = NULL,
+	` + strings.Join(contentColumns, " = NULL, ") + ` = NULL,
 	attempts = (SELECT json_agg(a::jsonb - 'response' ORDER BY n) FROM json_array_elements(attempts) WITH ORDINALITY AS l(a, n)),
 	recipient_states = (SELECT json_agg((r::jsonb - 'address') #- '{error,message}' ORDER BY n)
 		FROM json_array_elements(recipient_states) WITH ORDINALITY AS l(r, n))
-	WHERE id = ANY(ARRAY(SELECT id FROM messages m
-		WHERE text_expires_at <= $1 AND status NOT IN ('accepted', 'scheduled', 'queued', 'sending')
-			AND (status <> 'stored' OR NOT EXISTS (SELECT FROM deliveries d
-				WHERE d.id BETWEEN (left(m.id::text, 32) || '0000')::uuid AND (left(m.id::text, 32) || 'ffff')::uuid))
-		ORDER BY text_expires_at LIMIT 1000))`
+	WHERE id = ANY(ARRAY(SELECT id FROM batch)) RETURNING 1)
+	SELECT max(text_expires_at) FROM batch WHERE EXISTS (SELECT FROM erased)`
 
 // eraseMessagesSQL is the SQL equivalent of message.Record.Tombstone. It sets every column to NULL
 // except for the event ID and the NOT NULL columns. It also clears the account and sets the status
@@ -190,26 +199,56 @@ func (db *database) EraseMessages(ctx context.Context, ids []message.ID) error {
 	})
 }
 
+// fullRetentionScanInterval is the time between the scans of deleteExpiredRows that start at the
+// head of their indexes. Only those find a row that was drained late, or the expired content of a
+// message that was pending during an earlier scan.
+const fullRetentionScanInterval = 10 * time.Minute
+
+// retentionScans is the state of deleteExpiredRows. The head of each index has a dead entry for
+// every row that has expired. An old transaction can preserve millions of them, so most scans
+// resume where the previous one ended.
+type retentionScans struct {
+	from           map[string]time.Time // where the next scan of each table starts
+	lastFullScanAt time.Time
+}
+
 // deleteExpiredRows erases expired message content and deletes the expired rows of the
 // unpartitioned tables. Each statement handles about 1,000 rows, so that no statement holds many
-// locks or runs for long.
-func (db *database) deleteExpiredRows(ctx context.Context, now time.Time) (err error) {
+// locks or runs for long. It takes a range of times, and returns the latest that it has handled.
+func (db *database) deleteExpiredRows(
+	ctx context.Context, now time.Time, scans *retentionScans,
+) (err error) {
+	if now.Sub(scans.lastFullScanAt).Abs() >= fullRetentionScanInterval {
+		*scans = retentionScans{from: map[string]time.Time{}, lastFullScanAt: now}
+	}
 	deleteSQL := func(table, column string) string {
-		return fmt.Sprintf(`/* expire_%[1]s */ DELETE FROM %[1]s WHERE %[2]s <= $1
-			AND %[2]s <= (SELECT max(%[2]s) FROM (SELECT %[2]s FROM %[1]s ORDER BY %[2]s LIMIT 1000) oldest)`, table, column)
+		return fmt.Sprintf(`/* expire_%[1]s */ WITH deleted AS (DELETE FROM %[1]s
+			WHERE %[2]s BETWEEN $1 AND (SELECT max(%[2]s) FROM (SELECT %[2]s FROM %[1]s
+				WHERE %[2]s BETWEEN $1 AND $2 ORDER BY %[2]s LIMIT 1000) oldest) RETURNING %[2]s)
+			SELECT max(%[2]s) FROM deleted`, table, column)
 	}
 	for _, table := range []struct {
 		name, sql    string
 		expiryCutoff time.Time
-	}{{"claims", deleteSQL("claims", "expires_at"), now}, {"reports", deleteSQL("reports", "received_at"), now.Add(-sink.UnmatchedReportRetention)},
-		{"usage", deleteSQL("usage", "day"), now.Add(-sink.UsageRetention - db.Settings().Retention)}, {"texts", eraseExpiredContentSQL, now}} {
-		for deletedCount := int64(1); deletedCount > 0; {
-			deletedCount = 0
-			err = errors.Join(err, db.runTx(ctx, "expire_"+table.name, func(ctx context.Context, conn *pgx.Conn) error {
-				tag, err := conn.Exec(ctx, table.sql, table.expiryCutoff)
-				deletedCount = tag.RowsAffected()
-				return err
-			}))
+	}{
+		{"claims", deleteSQL("claims", "expires_at"), now},
+		{"reports", deleteSQL("reports", "received_at"), now.Add(-sink.UnmatchedReportRetention)},
+		{"usage", deleteSQL("usage", "day"), now.Add(-sink.UsageRetention - db.Settings().Retention)},
+		{"texts", eraseExpiredContentSQL, now},
+	} {
+		for {
+			var latest *time.Time
+			args := []any{scans.from[table.name], table.expiryCutoff}
+			batchErr := db.queryRowInTx(ctx, "expire_"+table.name, table.sql, args, &latest)
+			if batchErr != nil {
+				err = errors.Join(err, batchErr)
+				break
+			}
+			if latest == nil {
+				scans.from[table.name] = table.expiryCutoff
+				break
+			}
+			scans.from[table.name] = *latest
 		}
 	}
 	return err

@@ -265,15 +265,47 @@ func testExpiredIdempotencyClaimsAreDeleted(t *testing.T, pg *sinktest.Postgres)
 	}
 	f.insert(t, batch...)
 	at := time.Now()
+	var scans retentionScans
 	for _, c := range []struct {
 		elapsed time.Duration
 		want    int
 	}{{0, 2500}, {59 * time.Minute, 2500}, {61 * time.Minute, 0}} {
-		if err := f.deleteExpiredRows(context.Background(), at.Add(c.elapsed)); err != nil {
+		if err := f.deleteExpiredRows(t.Context(), at.Add(c.elapsed), &scans); err != nil {
 			t.Fatalf("after %v: %v", c.elapsed, err)
 		}
 		if n := f.queryInt(t, "SELECT count(*) FROM claims"); n != c.want {
 			t.Errorf("after %v: %d claims, want %d", c.elapsed, n, c.want)
+		}
+	}
+}
+
+// testRetentionScansResume writes a row into each table both behind and ahead of the point where
+// the previous scan ended.
+func testRetentionScansResume(t *testing.T, pg *sinktest.Postgres) {
+	f := newFixtureOnServer(t, pg, nil)
+	start := time.Now()
+	var scans retentionScans
+	mustSucceed(t, f.deleteExpiredRows(t.Context(), start, &scans))
+	for _, offset := range []time.Duration{-2 * oneDay, time.Second} {
+		at := start.Add(offset)
+		r := f.gen.record("body")
+		r.ContentExpiresAt, r.IdempotencyKey = at, r.ID.String()
+		f.insert(t, r)
+		f.exec(t, "UPDATE claims SET expires_at = $1 WHERE key = $2", at, r.IdempotencyKey)
+		f.exec(t, "INSERT INTO reports (received_at, channel, status) VALUES ($1, 'sms', 'sent')",
+			at.Add(-sink.UnmatchedReportRetention))
+		f.exec(t, "INSERT INTO usage VALUES ('old', $1, 'sms', 'sent', 1)",
+			at.Add(-sink.UsageRetention-f.Settings().Retention))
+	}
+	for _, c := range []struct {
+		elapsed time.Duration
+		want    int
+	}{{time.Minute, 1}, {fullRetentionScanInterval, 0}} {
+		mustSucceed(t, f.deleteExpiredRows(t.Context(), start.Add(c.elapsed), &scans))
+		for _, rows := range []string{"claims", "reports", "usage", "messages WHERE body <> ''"} {
+			if n := f.queryInt(t, "SELECT count(*) FROM "+rows); n != c.want {
+				t.Errorf("after %v: %d rows in %s, want %d", c.elapsed, n, rows, c.want)
+			}
 		}
 	}
 }
@@ -341,7 +373,7 @@ func testExpiredContentIsErasedButRowIsKept(t *testing.T, pg *sinktest.Postgres)
 		all[i].Attempts = []message.Attempt{{Number: 1, At: now, Outcome: "temporary_failure", Response: "hello"}, {Number: 2, At: now, Outcome: "sent"}}
 	}
 	f.insert(t, all...)
-	if err := f.deleteExpiredRows(t.Context(), now); err != nil {
+	if err := f.deleteExpiredRows(t.Context(), now, new(retentionScans)); err != nil {
 		t.Fatal(err)
 	}
 	for i, want := range []string{"", "", "hello", "hello"} {
@@ -373,7 +405,7 @@ func testEventContentIsRetainedUntilLastDeliveryEnds(t *testing.T, pg *sinktest.
 	}
 	wantBodyAfterExpiry := func(want string) {
 		t.Helper()
-		if err := f.deleteExpiredRows(t.Context(), now); err != nil {
+		if err := f.deleteExpiredRows(t.Context(), now, new(retentionScans)); err != nil {
 			t.Fatal(err)
 		}
 		if r, err := f.Get(t.Context(), "", event.ID); err != nil || r.Body != want {

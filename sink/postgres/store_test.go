@@ -74,6 +74,7 @@ func TestStore(t *testing.T) {
 		{"retention uses earlier clock", testRetentionUsesEarlierOfNodeAndDatabaseClocks},
 		{"heartbeat publishes attempt timeout", testHeartbeatPublishesAttemptTimeout},
 		{"expired claims are deleted", testExpiredIdempotencyClaimsAreDeleted},
+		{"retention scans resume", testRetentionScansResume},
 		{"old removals leave the access journal", testOldRemovalsLeaveAccessJournal},
 		{"usage roll-up", testUsageRollUp},
 		{"database belongs to one cluster", testDatabaseBelongsToOneCluster},
