@@ -87,7 +87,7 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 }
 
 // findPurgedMessagesSQL returns those of the given messages that were stored earlier and then
-// deleted along with an expired partition. It recognizes them by node and sequence number.
+// deleted from or with an expired partition. It recognizes them by node and sequence number.
 const findPurgedMessagesSQL = `/* find_dropped */ SELECT id FROM
 	(SELECT unnest($1::uuid[]) AS id, unnest($2::int4[]) AS node, unnest($3::int8[]) AS seq) wanted
 	WHERE seq <= (SELECT last_seq FROM dropped_seq_ranges d WHERE d.node = wanted.node AND id_upper_bound > id AND first_seq <= seq
@@ -209,6 +209,9 @@ func (e *messageToInsert) convertToFailedPlaceholder(reason error) {
 // half as much as INSERT. If COPY fails, typically because a row already exists, insertEntries
 // falls back to INSERT.
 func (s *Store) insertEntries(ctx context.Context, entries []*messageToInsert) (err error) {
+	if len(entries) == 0 { // retention has deleted the whole batch
+		return nil
+	}
 	write := copyRows
 	for range 3 {
 		err = s.updateMessages(ctx, "insert", func(ctx context.Context, tx *transaction) error {
