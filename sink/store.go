@@ -175,6 +175,14 @@ func RetentionCutoff(retention time.Duration) time.Time {
 	return time.Now().Add(min(retention/10, time.Hour) - retention)
 }
 
+// SendAtCutoff returns the latest send_at with which a message can have expired at now. A scheduled
+// message that was not canceled is kept for the retention period after its send_at, but for at most
+// message.MaxScheduleAhead. With that limit, scheduled messages never outlast a long retention
+// period, such as the default, and do not keep PostgreSQL from dropping whole partitions.
+func SendAtCutoff(now time.Time, retention time.Duration) time.Time {
+	return now.Add(-min(retention, message.MaxScheduleAhead))
+}
+
 // InsertResult says what Store.Insert did with one record.
 type InsertResult struct {
 	Outcome InsertOutcome `json:"outcome"`

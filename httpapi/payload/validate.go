@@ -25,7 +25,6 @@ const (
 	maxMetadataKeyLength   = 64
 	maxMetadataValueLength = 512
 	maxSubjectBytes        = 2000
-	maxScheduleAhead       = 35 * 24 * time.Hour
 	MaxMessageTTL          = 2_592_000 * time.Second // the maximum ttl_seconds: 30 days
 )
 
@@ -242,7 +241,7 @@ func (v *validator) checkSchedule(m *message.Message, submitted *submission, now
 		switch {
 		case !ok:
 			v.addError("#/send_at", "must be an RFC 3339 time, such as 2026-11-23T13:20:00Z")
-		case m.SendAt.After(now.Add(maxScheduleAhead)):
+		case m.SendAt.After(now.Add(message.MaxScheduleAhead)):
 			v.addError("#/send_at", "must be at most 35 days in the future")
 		}
 		m.SendAt = m.SendAt.UTC().Truncate(time.Millisecond)

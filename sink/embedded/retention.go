@@ -23,11 +23,15 @@ func (s *Store) monotonicNow() time.Time { return s.openedAt.Add(time.Since(s.op
 // deleteExpiredMessages deletes the messages that are past the retention period. Their space is
 // freed later; see reclaimDiskSpace.
 func (s *Store) deleteExpiredMessages(ctx context.Context) error {
+	return s.deleteMessagesExpiredAt(ctx, s.monotonicNow())
+}
+
+func (s *Store) deleteMessagesExpiredAt(ctx context.Context, now time.Time) error {
 	retention := s.Settings().Retention
 	if retention == 0 {
 		return nil
 	}
-	cutoffBucket := timeBucketOf(message.MinIDAt(s.monotonicNow().Add(-retention)))
+	cutoffBucket := timeBucketOf(message.MinIDAt(now.Add(-retention)))
 	// Each batch of deletions starts where the previous batch ended, to avoid scanning the Badger
 	// tombstones that earlier batches left.
 	var resumeFromID message.ID
@@ -43,7 +47,7 @@ func (s *Store) deleteExpiredMessages(ctx context.Context) error {
 				}
 				err := b.err
 				if err == nil {
-					err = s.deleteBlock(ctx, w, b)
+					err = s.deleteFromBlock(ctx, w, b, sink.SendAtCutoff(now, retention))
 				}
 				if isCorrupt(err) {
 					s.logger.Error("Expired messages are unreadable and were not deleted. An "+
@@ -66,15 +70,41 @@ func (s *Store) deleteExpiredMessages(ctx context.Context) error {
 	return nil
 }
 
-// deleteBlock deletes a block and all Badger keys that belong to the block's messages. It deletes
-// nothing if the block contains an unreadable message, a message that still has to be sent, or an
-// event with pending deliveries.
-func (s *Store) deleteBlock(ctx context.Context, w *writer, b parsedBlock) error {
+// deleteFromBlock deletes the messages of an expired block, with all their Badger keys. The block is
+// rewritten if some have to stay: a message that still has to be sent, all deliveries of an event
+// while one is pending and the event itself, and a message scheduled for after sendAtCutoff.
+// Nothing is deleted if the block contains an unreadable message.
+func (s *Store) deleteFromBlock(
+	ctx context.Context, w *writer, b parsedBlock, sendAtCutoff time.Time,
+) error {
 	keys := [][]byte{append([]byte{keyPrefixMessage}, b.idRange[:]...)}
+	var kept []encodedRecord
+	var keptBytes int
+	isEventPending := map[message.ID]bool{}
 	for _, item := range b.items {
-		r, err := decodeBlockEntry(w.snapshot.txn, item)
-		if err != nil || r.needsDelivery() || s.hasPendingDeliveries(ctx, w.snapshot, &r) {
+		inserted, err := decodeEnvelope(item.id, item.recordData)
+		if err != nil {
 			return err
+		}
+		r, err := withCurrentState(w.snapshot.txn, inserted)
+		if err != nil {
+			return err
+		}
+		event := r.EventID
+		if r.IsEvent() {
+			event = r.ID
+		}
+		if _, isKnown := isEventPending[event]; !isKnown && !event.IsZero() {
+			isEventPending[event] = s.hasPendingDeliveries(ctx, w.snapshot, event)
+		}
+		if r.needsDelivery() || isEventPending[event] ||
+			r.SendAt.After(sendAtCutoff) && r.Status != message.Canceled {
+			kept = append(kept, encodedRecord{&inserted, item.recordData})
+			keptBytes += len(item.recordData)
+			// The key contains the block's range of IDs, which may shrink.
+			keys = append(keys,
+				append(accountIndexKeyPrefix(prefixAccountIndex, r.Account), b.idRange[:]...))
+			continue
 		}
 		messageKeys, err := s.badgerKeysOfMessage(w, b.idRange, &r)
 		if err != nil {
@@ -82,10 +112,16 @@ func (s *Store) deleteBlock(ctx context.Context, w *writer, b parsedBlock) error
 		}
 		keys = append(keys, messageKeys...)
 	}
-	if err := w.ensureTxnCapacity(ctx, 0); err != nil {
+	if len(kept) == len(b.items) {
+		return nil
+	}
+	if err := w.ensureTxnCapacity(ctx, keptBytes); err != nil {
 		return err
 	}
 	w.delete(keys...)
+	if len(kept) > 0 {
+		w.writeBlock(kept)
+	}
 	w.store.checkpoint.DeletedBytes += b.storedBytes
 	for _, key := range keys {
 		// Both the deleted entry and its tombstone take up space.
@@ -94,13 +130,10 @@ func (s *Store) deleteBlock(ctx context.Context, w *writer, b parsedBlock) error
 	return nil
 }
 
-// hasPendingDeliveries reports whether a message is an event that still has to be sent to at least
-// one of its endpoints.
-func (s *Store) hasPendingDeliveries(ctx context.Context, snap *snapshot, event *record) bool {
-	if !event.IsEvent() {
-		return false
-	}
-	q := message.Query{Event: event.ID}
+// hasPendingDeliveries reports whether an event still has to be sent to at least one of its
+// endpoints.
+func (s *Store) hasPendingDeliveries(ctx context.Context, snap *snapshot, event message.ID) bool {
+	q := message.Query{Event: event}
 	first, endID := q.IDRange()
 	for item := range s.scanNewestFirst(ctx, snap, []byte{keyPrefixMessage}, first, endID) {
 		r, err := snap.readEnvelope(item.id)
@@ -148,7 +181,7 @@ func (s *Store) eraseExpiredContent(ctx context.Context) error {
 		ids = listDueMessageIDs(ctx, snap.txn, keyPrefixContentExpiry, now, math.MaxInt)
 		ids = slices.DeleteFunc(ids, func(id message.ID) bool {
 			r, err := snap.readEnvelope(id)
-			return err == nil && s.hasPendingDeliveries(ctx, snap, &r)
+			return err == nil && r.IsEvent() && s.hasPendingDeliveries(ctx, snap, id)
 		})
 		return nil
 	})

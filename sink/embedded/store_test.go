@@ -73,6 +73,18 @@ func TestDueAndExpiredDeliveriesAreShared(t *testing.T) {
 	sinktest.RunFairnessSuite(t, storeOpenerAt(compat.V3))
 }
 
+func TestRetentionConformance(t *testing.T) {
+	t.Parallel()
+	sinktest.RunRetentionSuite(t, func(t *testing.T, hooks sink.StoreHooks) sinktest.ExpiringStore {
+		s, err := Open(Config{Dir: t.TempDir(), Node: 7, Hooks: hooks, Format: sinktest.NewestFormat(),
+			Settings: sink.Settings{IdempotencyTTL: time.Minute, Retention: sinktest.Retention}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return sinktest.ExpiringStore{QueueStore: s, DeleteExpired: s.deleteMessagesExpiredAt}
+	})
+}
+
 // TestInsertsAreDurable checks that inserted messages, with their index entries and idempotency
 // keys, survive both a clean restart and a crash.
 func TestInsertsAreDurable(t *testing.T) {

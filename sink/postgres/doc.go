@@ -36,6 +36,7 @@
 //	verify.go        sequence number queries for verification
 //	partition.go     creation of partitions
 //	retention.go     periodic maintenance, retention and erasure
+//	sweeper.go       deleting the messages in expired partitions
 //	import.go        copying and verifying an embedded store
 //	import_state.go  the progress of the import, and which operations must wait for it
 //	import_reads.go  lookups, which may need messages that are not imported yet
@@ -191,10 +192,20 @@
 // sink.Settings.IdempotencyTTL apart, no matter when they reach the database. A claim therefore
 // expires one TTL after the message was accepted or the claim was inserted, whichever is later.
 //
-// A partition is dropped once its last day ended more than sink.Settings.Retention ago and none of
-// its rows was stored within the retention period. A backlog that is drained late is thus kept as
-// long as other messages. The sequence numbers of dropped messages are kept permanently, so that a
-// node that comes back with an old WAL or WAL replica cannot insert those messages again.
+// A partition expires once its last day ended more than sink.Settings.Retention ago. It is then
+// dropped, unless one of these messages pins it:
+//
+//   - a pending message, together with its event and that event's other deliveries
+//   - a scheduled message whose send_at is after sink.SendAtCutoff
+//   - a message that was stored within the retention period, so that a backlog that is drained late
+//     is kept as long as other messages
+//
+// The other rows of a pinned partition are deleted in batches, by a sweep that is repeated daily.
+// Their space returns to the file system only when the partition is dropped.
+//
+// A sweep first saves all of the partition's sequence numbers. They are kept permanently, so that a
+// node that comes back with an old WAL or WAL replica cannot insert deleted messages again, and so
+// that verification starts after the partition.
 //
 // # Importing an embedded store
 //

@@ -19,13 +19,14 @@ import (
 func (db *database) runMaintenance(ctx context.Context) {
 	ctx = ignoreImports(ctx)
 	var scans retentionScans
+	sweeper := newSweeper(db)
 	_ = retry.RunPeriodically(ctx, 0, time.Minute, func() {
 		err := db.runTxWithTimeout(ctx, "create_partitions", pgx.ReadCommitted, createTablesTimeout,
 			db.createUpcomingPartitions)
 		err = errors.Join(err, db.rollUpUsage(ctx))
 		now, errClock := db.clampToServerTime(ctx, time.Now())
 		if errClock == nil {
-			err = errors.Join(err, db.dropExpiredPartitions(ctx, now),
+			err = errors.Join(err, sweeper.deleteExpiredMessages(ctx, now),
 				db.deleteExpiredRows(ctx, now, &scans))
 		}
 		if err = errors.Join(err, errClock); err != nil && ctx.Err() == nil {
@@ -43,9 +44,9 @@ func (db *database) clampToServerTime(ctx context.Context, now time.Time) (earli
 }
 
 // RetentionCutoff implements sink.Store. The cutoff is normally derived from the retention period,
-// but it is never earlier than the end of the newest dropped partition. This lower bound matters
+// but it is never earlier than the end of the newest swept partition. This lower bound matters
 // after the retention period has been increased: the longer period may reach back into partitions
-// that were already dropped. Nor is it earlier than the cutoff of an imported store.
+// that were already swept. Nor is it earlier than the cutoff of an imported store.
 func (db *database) RetentionCutoff(ctx context.Context) (time.Time, error) {
 	var droppedUpperBound message.ID
 	var importCutoff time.Time
@@ -57,96 +58,6 @@ func (db *database) RetentionCutoff(ctx context.Context) (time.Time, error) {
 		cutoff = importCutoff
 	}
 	return cutoff, err
-}
-
-// dropExpiredPartitions drops the partitions that are past the retention period. A failure to drop
-// one partition does not prevent dropping the others.
-func (db *database) dropExpiredPartitions(ctx context.Context, now time.Time) error {
-	// An import would write the rows again, and queue those that were pending.
-	if db.HasImportSource() {
-		return nil
-	}
-	cutoff := now.Add(-db.Settings().Retention)
-	partitions, err := queryInTx(ctx, db, "list_partitions", scanPartition, listPartitionsSQL)
-	for _, p := range partitions {
-		if !p.isCreatedByForebay() || p.to.start().After(cutoff) {
-			continue
-		}
-		for cursor := new(seqCursor); cursor != nil; {
-			var nextCursor *seqCursor
-			dropErr := db.runTx(ctx, "drop_partition", func(ctx context.Context, conn *pgx.Conn) (err error) {
-				nextCursor, err = db.dropPartition(ctx, conn, p, cutoff, *cursor)
-				return err
-			})
-			if dropErr != nil {
-				err = errors.Join(err, fmt.Errorf("%s: %w", p.table, dropErr))
-				break
-			}
-			cursor = nextCursor
-		}
-	}
-	return err
-}
-
-// saveDroppedSeqRangesSQL saves the sequence numbers of the messages in a partition that is about
-// to be dropped. It writes them to the table dropped_seq_ranges as contiguous ranges.
-//
-// The statement works in chunks of up to 250,000 rows, in (node, seq) order. Each execution starts
-// after the position ($1, $2), and returns the last (node, seq) that it saved.
-const saveDroppedSeqRangesSQL = `/* record_dropped_ranges */ WITH chunk AS (SELECT node, seq FROM %s
-		WHERE seq > 0 AND (node, seq) > ($1, $2) ORDER BY node, seq LIMIT 250000),
-	ranges AS (INSERT INTO dropped_seq_ranges AS d (node, id_upper_bound, first_seq, last_seq)
-		SELECT node, '%s', min(seq), max(seq) FROM (
-			SELECT node, seq, seq - dense_rank() OVER (PARTITION BY node ORDER BY seq) AS range_key FROM chunk) numbered
-		GROUP BY node, range_key ON CONFLICT (node, id_upper_bound, first_seq) DO UPDATE SET last_seq = greatest(d.last_seq, excluded.last_seq))
-	SELECT node, seq FROM chunk ORDER BY node DESC, seq DESC LIMIT 1`
-
-// A seqCursor is a position in the list of messages sorted by node ID and sequence number.
-type seqCursor struct {
-	Node int32
-	Seq  int64
-}
-
-// dropPartition drops a partition, unless the partition holds a pending message or a row that was
-// stored after cutoff. The second exception gives rows that were stored late their full retention
-// period.
-//
-// Before the drop, dropPartition saves the partition's sequence numbers in the table
-// dropped_seq_ranges. One call may not be enough to save them all. If the returned cursor is not
-// nil, call dropPartition again with that cursor as the argument after.
-//
-// dropPartition locks the partition, which blocks inserts into the partition until the transaction
-// ends. The lock timeout is short, because inserts would queue behind the waiting lock request.
-// Only the final statements lock the parent table. They are sent together with the COMMIT, so the
-// server never holds the parent table's lock while waiting for this process.
-func (db *database) dropPartition(
-	ctx context.Context, conn *pgx.Conn, p partition, cutoff time.Time, after seqCursor,
-) (*seqCursor, error) {
-	_, err := conn.Exec(ctx, `SET LOCAL lock_timeout = '1s'; SET LOCAL enable_bitmapscan = on;
-		LOCK TABLE `+p.table+" IN SHARE MODE")
-	if sqlState(err) == "42P01" { // undefined_table: another node has already dropped the partition
-		return nil, nil
-	}
-	partitionStillNeeded := true
-	if err == nil {
-		err = conn.QueryRow(ctx, "/* check_late_rows */ SELECT EXISTS (SELECT FROM "+p.table+` WHERE stored_at > $1)
-			OR EXISTS (SELECT FROM deliveries WHERE id >= $2 AND id < $3 AND queue > 0)`,
-			cutoff, p.from.firstID(), p.to.firstID()).Scan(&partitionStillNeeded)
-	}
-	if err != nil || partitionStillNeeded {
-		return nil, err
-	}
-	sql := fmt.Sprintf(saveDroppedSeqRangesSQL, p.table, p.to.firstID())
-	nextCursors, err := queryRows(ctx, db.logger, conn, pgx.RowToAddrOfStructByPos[seqCursor], sql, after.Node, after.Seq)
-	if err != nil || len(nextCursors) > 0 {
-		return append(nextCursors, nil)[0], err
-	}
-	_, err = conn.Exec(ctx, fmt.Sprintf("DELETE FROM deliveries WHERE id >= '%s' AND id < '%s'; DROP TABLE %s; COMMIT",
-		p.from.firstID(), p.to.firstID(), p.table))
-	if err == nil {
-		db.logger.Info("partition dropped", "table", p.table, "retention", db.Settings().Retention)
-	}
-	return nil, err
 }
 
 // sameEventSQL is true if the delivery d belongs to the message m or to its event. The IDs of an

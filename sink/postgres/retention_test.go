@@ -132,6 +132,9 @@ func testOnlyFullyExpiredPartitionsAreDropped(t *testing.T, pg *sinktest.Postgre
 			t.Errorf("outcomes %+v, want %s for the second and already stored for the others", r, want)
 		}
 	}
+	if r := f.insert(t, records[13]); r[0].Outcome != sink.InsertAlreadyStored {
+		t.Errorf("a batch with only a deleted message has the outcome %s", r[0].Outcome)
+	}
 	// A new message may reuse the sequence number of a message that retention has dropped. This
 	// happens after another cluster has adopted the database. The new message must still be
 	// inserted.
@@ -156,7 +159,7 @@ func testOnlyFullyExpiredPartitionsAreDropped(t *testing.T, pg *sinktest.Postgre
 		t.Fatalf("read: %v", err)
 	}
 	var unavailable *sink.UnavailableError
-	if err := f.dropExpiredPartitions(context.Background(), now); !errors.As(err, &unavailable) {
+	if err := newSweeper(f.database).deleteExpiredMessages(t.Context(), now); !errors.As(err, &unavailable) {
 		t.Errorf("drop a partition that is being read: got error %v, want UnavailableError", err)
 	}
 	f.gen.baseTime = now
@@ -357,7 +360,7 @@ func TestPartitionsCoverEachDayOnce(t *testing.T) {
 // mustDropExpiredPartitions drops the expired partitions, and fails the test on an error.
 func (f *fixture) mustDropExpiredPartitions(t *testing.T, now time.Time) {
 	t.Helper()
-	if err := f.dropExpiredPartitions(t.Context(), now); err != nil {
+	if err := newSweeper(f.database).deleteExpiredMessages(t.Context(), now); err != nil {
 		t.Fatalf("drop partitions: %v", err)
 	}
 }

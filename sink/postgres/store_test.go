@@ -25,6 +25,7 @@ func TestStore(t *testing.T) {
 	t.Run("suite", func(t *testing.T) { testStoreSuite(t, pg) })
 	t.Run("queue", func(t *testing.T) { testQueueSuite(t, pg) })
 	t.Run("fairness", func(t *testing.T) { testFairnessSuite(t, pg) })
+	t.Run("retention suite", func(t *testing.T) { testRetentionSuite(t, pg) })
 	for _, c := range []struct {
 		name string
 		test func(*testing.T, *sinktest.Postgres)
@@ -68,6 +69,10 @@ func TestStore(t *testing.T) {
 		{"locked table", testInsertIntoLockedTableTimesOut},
 		{"partitions on demand", testInsertCreatesMissingPartitions},
 		{"retention", testOnlyFullyExpiredPartitionsAreDropped},
+		{"sweep is bounded", testSweepOfPinnedPartitionIsBounded},
+		{"sweep keeps unseen rows", testSweepKeepsRowsThatItHasNotSeen},
+		{"no write waits during a dump", testMaintenanceDoesNotBlockWritesDuringDump},
+		{"partition is dropped under load", testPartitionIsDroppedUnderSteadyLoad},
 		{"content expires before row", testExpiredContentIsErasedButRowIsKept},
 		{"event content outlives deliveries", testEventContentIsRetainedUntilLastDeliveryEnds},
 		{"dropped messages are not missing", testDroppedMessagesAreNotReportedAsMissing},

@@ -8,6 +8,7 @@
 //	                   scheduled_suppressions.go
 //	sink.Queue suite   queue.go, queue_model.go, queue_record.go, events.go, suppressions.go,
 //	                   bulk.go, envelopes.go
+//	retention          retention.go
 //	cost per account   isolation.go
 //	memory             memory.go
 //	suite helpers      generators.go, hook_recorder.go

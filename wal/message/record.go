@@ -53,6 +53,9 @@ func (r *Record) AcceptedAt() time.Time {
 	return r.AcceptanceTime.Time()
 }
 
+// MaxScheduleAhead is the longest time between a message's acceptance and its SendAt.
+const MaxScheduleAhead = 35 * 24 * time.Hour
+
 // scheduledDelay returns the time between the message's acceptance and its earliest send time.
 func (r *Record) scheduledDelay() time.Duration {
 	if r.SendAt.IsZero() {
