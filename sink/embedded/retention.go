@@ -70,9 +70,9 @@ func (s *Store) deleteMessagesExpiredAt(ctx context.Context, now time.Time) erro
 	return nil
 }
 
-// deleteFromBlock deletes the messages of an expired block, with all their Badger keys. The block is
-// rewritten if some have to stay: a message that still has to be sent, all deliveries of an event
-// while one is pending and the event itself, and a message scheduled for after sendAtCutoff.
+// deleteFromBlock deletes the messages of an expired block, with all their Badger keys. The block
+// is rewritten if some have to stay: a message that still has to be sent, an event and all of its
+// deliveries while one is pending, and a message that was scheduled for after sendAtCutoff.
 // Nothing is deleted if the block contains an unreadable message.
 func (s *Store) deleteFromBlock(
 	ctx context.Context, w *writer, b parsedBlock, sendAtCutoff time.Time,

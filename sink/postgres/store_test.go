@@ -72,7 +72,7 @@ func TestStore(t *testing.T) {
 		{"sweep is bounded", testSweepOfPinnedPartitionIsBounded},
 		{"sweep keeps unseen rows", testSweepKeepsRowsThatItHasNotSeen},
 		{"no write waits during a dump", testMaintenanceDoesNotBlockWritesDuringDump},
-		{"partition is dropped under load", testPartitionIsDroppedUnderSteadyLoad},
+		{"load does not postpone a drop", testSteadyLoadDoesNotPostponeDrop},
 		{"content expires before row", testExpiredContentIsErasedButRowIsKept},
 		{"event content outlives deliveries", testEventContentIsRetainedUntilLastDeliveryEnds},
 		{"dropped messages are not missing", testDroppedMessagesAreNotReportedAsMissing},

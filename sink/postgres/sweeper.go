@@ -24,8 +24,8 @@ const (
 	dropLockTimeout = time.Second
 )
 
-// sweeper deletes the messages in expired partitions; see "Expiry" in the package comment. Each node
-// has its own, and starts over after a restart. It is not safe for concurrent use.
+// sweeper deletes the messages in expired partitions; see "Expiry" in the package comment. Each
+// node has its own, and starts over after a restart. It is not safe for concurrent use.
 type sweeper struct {
 	db *database
 	// timeLimit ends a run, except that each phase of each sweep gets one batch.
@@ -158,7 +158,7 @@ func (w *sweeper) queryRow(ctx context.Context, op, sql string, args []any, dest
 }
 
 // saveSeqsSQL writes the sequence numbers of up to 250,000 rows to the table dropped_seq_ranges, as
-// contiguous ranges. It starts after the (node, seq) in $1 and $2, and returns the last of its rows.
+// contiguous ranges. It starts after the (node, seq) in $1 and $2, and returns the last one read.
 //
 // It skips the numbers that an earlier sweep has saved. A range within another range would hide the
 // rest of that range from findPurgedMessagesSQL.
