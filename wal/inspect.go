@@ -164,7 +164,8 @@ func (insp *inspectionResult) addFinding(location, format string, args ...any) {
 }
 
 // scanDatabase reads the database files in two passes. The first loads the checkpoint, the
-// completion bitmaps and the message states. The second loads the blocks of messages.
+// completion bitmaps and the message states. The second loads the blocks of messages. Neither
+// decodes the idempotency keys, which can be most of the WAL; CheckDir has verified their checksums.
 func (insp *inspectionResult) scanDatabase(dir string) error {
 	latestByKey := map[string]badgerfile.KeyVersion{} // the latest version of each key
 	visit := func(e badgerfile.KeyVersion) {
@@ -191,8 +192,9 @@ func (insp *inspectionResult) scanDatabase(dir string) error {
 			"bitmaps count %d: some bitmaps are missing",
 			insp.checkpoint.CompletedCount, insp.completions.completedMessageCount)
 	}
-	err = badgerfile.ScanFiles(dir, nil, insp.isSalvaging, func(e badgerfile.KeyVersion) {
-		if e.Key[0] == keyPrefixBlock && !e.Deleted {
+	from, to := []byte{keyPrefixBlock}, []byte{keyPrefixBlock + 1}
+	err = badgerfile.ScanRange(dir, from, to, insp.isSalvaging, func(e badgerfile.KeyVersion) {
+		if !e.Deleted {
 			insp.loadBlock(e.Key, e.Value, completionChunkLost)
 		}
 	})

@@ -36,6 +36,11 @@ type KeyVersion struct {
 // If salvage is true, ScanFiles calls fn for everything that is still readable. That includes
 // entries in corrupt files, in tables missing from the manifest, and in incomplete transactions.
 func ScanFiles(dir string, from []byte, salvage bool, fn func(KeyVersion)) error {
+	return ScanRange(dir, from, nil, salvage, fn)
+}
+
+// ScanRange is like ScanFiles, but also skips the keys from "to" on, unless "to" is nil.
+func ScanRange(dir string, from, to []byte, salvage bool, fn func(KeyVersion)) error {
 	tables, err := readManifestTables(dir)
 	if err != nil && !salvage && !errors.Is(err, fs.ErrNotExist) {
 		return err
@@ -46,7 +51,7 @@ func ScanFiles(dir string, from []byte, salvage bool, fn func(KeyVersion)) error
 	}
 	visit := func(e KeyVersion) {
 		isInternal := len(e.Key) == 0 || e.Key[0] == '!'
-		if !isInternal && bytes.Compare(e.Key, from) >= 0 {
+		if !isInternal && bytes.Compare(e.Key, from) >= 0 && isBefore(e.Key, to) {
 			fn(e)
 		}
 	}
@@ -61,7 +66,7 @@ func ScanFiles(dir string, from []byte, salvage bool, fn func(KeyVersion)) error
 		}
 		err := withMappedFile(filepath.Join(dir, f.Name()), func(data []byte) error {
 			if isTable {
-				return readTable(data, from, visit)
+				return readTableRange(data, from, to, visit)
 			}
 			return readMemTableFile(data, salvage, visit)
 		})
@@ -127,6 +132,14 @@ func checkTable(data []byte) error {
 // readTable calls fn for each entry in a table. It skips a block if all of the block's keys sort
 // before startKey. It also skips unreadable blocks, and returns the errors for those blocks.
 func readTable(data, startKey []byte, fn func(KeyVersion)) error {
+	return readTableRange(data, startKey, nil, fn)
+}
+
+// isBefore reports whether key sorts before end. A nil end sorts after all keys.
+func isBefore(key, end []byte) bool { return end == nil || bytes.Compare(key, end) < 0 }
+
+// readTableRange is like readTable, but also skips the blocks that do not start before endKey.
+func readTableRange(data, startKey, endKey []byte, fn func(KeyVersion)) error {
 	t, err := openTable(data)
 	if err != nil {
 		return err
@@ -134,6 +147,9 @@ func readTable(data, startKey []byte, fn func(KeyVersion)) error {
 	// Read each block separately, so that a corrupt block does not hide the blocks after it.
 	blockStartKeys := t.KeySplits(1<<30, nil)
 	for i, start := range blockStartKeys {
+		if !isBefore(y.ParseKey([]byte(start)), endKey) {
+			break
+		}
 		nextStartKey := ""
 		if i+1 < len(blockStartKeys) {
 			nextStartKey = blockStartKeys[i+1]
