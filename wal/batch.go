@@ -15,6 +15,7 @@ type batch struct {
 	now            message.ClockReading
 	ops            []*op
 	sizeBytes      int64
+	keyBytes       int64 // the part of sizeBytes that is for idempotency keys
 	txnEntryCount  int64
 	// The completion bitmaps (by chunk number) that this batch must write.
 	dirtyCompletionChunks map[uint64]bool

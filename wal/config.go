@@ -3,6 +3,7 @@ package wal
 import (
 	"cmp"
 	"log/slog"
+	"math"
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
@@ -66,8 +67,8 @@ type Config struct {
 type Limits struct {
 	// PrefetchCapacity is the maximum number of messages kept in memory for NextBatch.
 	PrefetchCapacity int `yaml:"capacity" default:"auto" range:"1 10000000" change:"live"`
-	// MaxDiskBytes limits the WAL's size on disk. Once the WAL reaches this size, appends are
-	// rejected.
+	// MaxDiskBytes limits the WAL's size on disk, not counting idempotency keys. Once the WAL
+	// reaches this size, appends are rejected.
 	MaxDiskBytes message.Size `yaml:"max_disk_bytes" default:"10GiB" range:"128MiB" change:"live"`
 	// MinFreeDiskBytes is how much space must stay free on the file system. With less free space,
 	// appends are rejected. If Badger needs more free space than this for flushes and compactions,
@@ -79,6 +80,10 @@ type Limits struct {
 
 	// Maximum total size of the messages that are prefetched into memory.
 	PrefetchBytes int64 `yaml:"-"`
+	// MaxExemptKeyBytes is the size of the idempotency keys for whose tables the process has file
+	// descriptors and memory mappings to spare. Keys beyond it count toward MaxDiskBytes, because
+	// Badger loses a table that it cannot open. The default is no limit.
+	MaxExemptKeyBytes int64 `yaml:"-"`
 }
 
 // withDefaults fills in unset fields, for callers that do not load a configuration file.
@@ -86,6 +91,7 @@ func (c Config) withDefaults() Config {
 	c.PrefetchCapacity = cmp.Or(c.PrefetchCapacity, 50_000)
 	c.PrefetchBytes = cmp.Or(c.PrefetchBytes, 64<<20)
 	c.MaxDiskBytes = cmp.Or(c.MaxDiskBytes, 10<<30)
+	c.MaxExemptKeyBytes = cmp.Or(c.MaxExemptKeyBytes, math.MaxInt64)
 	c.MemTableSize = cmp.Or(c.MemTableSize, defaultMemTableSize)
 	c.IdempotencyTTL = cmp.Or(c.IdempotencyTTL, 24*time.Hour)
 	c.CommitTimeout = cmp.Or(c.CommitTimeout, 4*time.Second)

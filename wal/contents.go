@@ -98,20 +98,23 @@ type DiskUsage struct {
 	PendingBytes  int64 `json:"waiting"`  // blocks with messages that are not yet in the store
 	RetainedBytes int64 `json:"retained"` // drained messages, kept in case the store loses them
 	ReplicaBytes  int64 `json:"replicas"` // replicas of other nodes' blocks
-	// ReclaimableBytes is the part of the WAL's size that the three fields above do not cover. It
+	// IdempotencyKeyBytes includes expired keys that await compaction.
+	IdempotencyKeyBytes int64 `json:"idempotency_keys"`
+	// ReclaimableBytes is the part of the WAL's size that the four fields above do not cover. It
 	// is mostly deleted data that awaits compaction.
 	ReclaimableBytes int64 `json:"deleted"`
 }
 
-// diskUsage splits bytesOnDisk, the WAL's total size in bytes, into the categories of DiskUsage. It
-// returns the zero value until the initial scan of block sizes has finished.
-func (c *contentSummary) diskUsage(bytesOnDisk int64) (u DiskUsage) {
+// diskUsage splits the WAL's size into the categories of DiskUsage. It returns the zero value until
+// the initial scan of block sizes has finished.
+func (c *contentSummary) diskUsage(size dirSize) (u DiskUsage) {
 	select {
 	case <-c.initialScanDone:
 		u.RetainedBytes = max(c.retainedBytes.Load(), 0)
 		u.ReplicaBytes = max(c.replicaBytes.Load(), 0)
 		u.PendingBytes = max(c.blockBytes.Load()-u.RetainedBytes-u.ReplicaBytes, 0)
-		u.ReclaimableBytes = max(bytesOnDisk-u.PendingBytes-u.RetainedBytes-u.ReplicaBytes, 0)
+		u.IdempotencyKeyBytes = size.keys
+		u.ReclaimableBytes = max(size.total-size.keys-u.PendingBytes-u.RetainedBytes-u.ReplicaBytes, 0)
 	default:
 	}
 	return u

@@ -40,15 +40,15 @@ const (
 
 func (c Config) diskReserveBytes() int64 { return diskReserveInMemTables * c.MemTableSize }
 
-// allocatedBytes returns the disk space allocated to the files under dir. It counts file system
-// blocks, because Badger's files are sparse and their lengths overstate the space used. Files of
-// length zero are not counted, because their blocks only reserve space and hold no data.
-func allocatedBytes(dir string) (total int64, err error) {
-	err = filepath.WalkDir(dir, func(_ string, d fs.DirEntry, err error) error {
+// walkAllocatedFiles calls visit with the disk space allocated to each file under dir. It counts
+// file system blocks, because Badger's files are sparse and their lengths overstate the space used.
+// Files of length zero are skipped, because their blocks only reserve space and hold no data.
+func walkAllocatedFiles(dir string, visit func(file fs.DirEntry, size int64)) error {
+	return filepath.WalkDir(dir, func(_ string, d fs.DirEntry, err error) error {
 		if err == nil && !d.IsDir() {
 			var info fs.FileInfo
 			if info, err = d.Info(); err == nil && info.Size() > 0 {
-				total += info.Sys().(*syscall.Stat_t).Blocks * 512
+				visit(d, info.Sys().(*syscall.Stat_t).Blocks*512)
 			}
 		}
 		if errors.Is(err, fs.ErrNotExist) {
@@ -56,11 +56,17 @@ func allocatedBytes(dir string) (total int64, err error) {
 		}
 		return err
 	})
-	return total, err
+}
+
+// dirSize is one measurement of the WAL's directory, in bytes.
+type dirSize struct {
+	total   int64
+	keys    int64 // the part of total that holds idempotency keys
+	counted int64 // the part of total that counts toward Limits.MaxDiskBytes
 }
 
 // isWALFull reports whether appends must be rejected. wasFull means that appends are already being
-// rejected.
+// rejected. usedBytes is the part of the WAL that counts toward MaxDiskBytes.
 //
 // To prevent flapping, a full WAL accepts appends again only with a margin of 5%: usedBytes must be
 // 5% below MaxDiskBytes, and freeBytes must be 5% above MinFreeDiskBytes.
@@ -81,11 +87,28 @@ type diskSpaceMonitor struct {
 	// commitBlocked is set while the writer cannot create the files that its next commit needs. The
 	// measurements do not show every cause of that, such as a disk quota.
 	commitBlocked atomic.Bool
-	outOfInodes   atomic.Bool  // see badgerfile.OutOfInodes
-	hasMeasured   atomic.Bool  // set once disk usage has been measured for the first time
-	usedBytes     atomic.Int64 // size of the WAL at the last measurement
-	freeBytes     atomic.Int64 // free space on the file system at the last measurement
-	writtenBytes  atomic.Int64 // bytes committed since the last measurement
+	outOfInodes   atomic.Bool // see badgerfile.OutOfInodes
+
+	keyTables keyTables
+	size      atomic.Pointer[dirSize] // at the last measurement; nil before the first
+	freeBytes atomic.Int64            // free space on the file system at the last measurement
+	// The bytes committed since the last measurement, in all and without idempotency keys.
+	writtenBytes, writtenCountedBytes atomic.Int64
+}
+
+func newDiskSpaceMonitor(l *Log) *diskSpaceMonitor {
+	return &diskSpaceMonitor{
+		log:       l,
+		keyTables: keyTables{dir: dbDir(l.cfg.Dir), byID: map[uint64]badgerfile.PrefixUsage{}},
+	}
+}
+
+// lastSize returns the last measurement of the WAL's directory, or zero if there has been none.
+func (s *diskSpaceMonitor) lastSize() dirSize {
+	if size := s.size.Load(); size != nil {
+		return *size
+	}
+	return dirSize{}
 }
 
 // IsFull reports whether appends are being rejected for lack of disk space or inodes.
@@ -109,7 +132,7 @@ func (s *diskSpaceMonitor) prepareCommit() bool {
 // measureDiskUsage samples disk usage and updates whether appends are rejected. wasFull is the
 // result of the previous measurement.
 func (s *diskSpaceMonitor) measureDiskUsage(wasFull bool) (full bool, err error) {
-	usedBytes, err := allocatedBytes(dbDir(s.log.cfg.Dir))
+	totalBytes, keyBytes, err := s.keyTables.measureDir()
 	if err != nil {
 		return wasFull, fmt.Errorf("measure WAL size: %w", err)
 	}
@@ -117,13 +140,15 @@ func (s *diskSpaceMonitor) measureDiskUsage(wasFull bool) (full bool, err error)
 	if err != nil {
 		return wasFull, err
 	}
-	s.usedBytes.Store(usedBytes)
+	limits := s.log.limits.Load()
+	countedBytes := totalBytes - min(keyBytes, limits.MaxExemptKeyBytes)
 	s.freeBytes.Store(free)
-	s.hasMeasured.Store(true)
+	s.size.Store(&dirSize{total: totalBytes, keys: keyBytes, counted: countedBytes})
 	s.outOfInodes.Store(badgerfile.OutOfInodes(s.log.cfg.Dir))
-	full = s.outOfInodes.Load() || s.log.limits.Load().isWALFull(wasFull, usedBytes, free)
+	full = s.outOfInodes.Load() || limits.isWALFull(wasFull, countedBytes, free)
 	s.setFull(full)
 	s.writtenBytes.Store(0)
+	s.writtenCountedBytes.Store(0)
 	return full, nil
 }
 
@@ -131,9 +156,9 @@ func (s *diskSpaceMonitor) setFull(full bool) {
 	if s.walFull.Swap(full) == full {
 		return
 	}
-	limits := s.log.limits.Load()
-	attrs := []any{"used_bytes", s.usedBytes.Load(), "free_bytes", s.freeBytes.Load(),
-		"max_disk_bytes", int64(limits.MaxDiskBytes),
+	limits, size := s.log.limits.Load(), s.lastSize()
+	attrs := []any{"used_bytes", size.total, "idempotency_key_bytes", size.keys,
+		"free_bytes", s.freeBytes.Load(), "max_disk_bytes", int64(limits.MaxDiskBytes),
 		"min_free_disk_bytes", int64(limits.MinFreeDiskBytes)}
 	if s.outOfInodes.Load() {
 		attrs = append(attrs, "cause", badgerfile.OutOfInodesText)
@@ -146,17 +171,17 @@ func (s *diskSpaceMonitor) setFull(full bool) {
 	}
 }
 
-// recordWrite adds n to the number of bytes written since disk usage was last measured. It marks
-// the WAL as full if the estimated disk usage reaches a limit. The estimate counts each written
-// byte three times, because the byte can temporarily exist in a memtable's log file, in a table,
-// and in a compaction's output.
-func (s *diskSpaceMonitor) recordWrite(n int64) {
-	estimatedBytes := 3 * s.writtenBytes.Add(n)
-	if s.walFull.Load() || !s.hasMeasured.Load() {
+// recordWrite adds n bytes, of which keyBytes are idempotency keys, to the bytes written since disk
+// usage was last measured. It marks the WAL as full if the estimated disk usage reaches a limit.
+// The estimate counts each written byte three times, because the byte can temporarily exist in a
+// memtable's log file, in a table, and in a compaction's output.
+func (s *diskSpaceMonitor) recordWrite(n, keyBytes int64) {
+	written, counted := 3*s.writtenBytes.Add(n), 3*s.writtenCountedBytes.Add(n-keyBytes)
+	size := s.size.Load()
+	if s.walFull.Load() || size == nil {
 		return
 	}
-	usedBytes, freeBytes := s.usedBytes.Load()+estimatedBytes, s.freeBytes.Load()-estimatedBytes
-	if s.log.limits.Load().isWALFull(false, usedBytes, freeBytes) {
+	if s.log.limits.Load().isWALFull(false, size.counted+counted, s.freeBytes.Load()-written) {
 		s.setFull(true)
 		s.log.triggerMaintenance()
 	}
@@ -164,9 +189,12 @@ func (s *diskSpaceMonitor) recordWrite(n int64) {
 
 // isLowOnSpace reports whether the WAL is at or near one of its disk limits.
 func (s *diskSpaceMonitor) isLowOnSpace() bool {
-	limits := s.log.limits.Load()
-	nearMaxUsed := float64(s.usedBytes.Load()) >= lowSpaceUsageRatio*float64(limits.MaxDiskBytes)
-	nearMinFreeSpace := lowSpaceUsageRatio*float64(s.freeBytes.Load()) <=
-		float64(limits.MinFreeDiskBytes)
-	return s.walFull.Load() || nearMaxUsed || nearMinFreeSpace
+	maxUsed := s.log.limits.Load().MaxDiskBytes
+	nearMaxUsed := float64(s.lastSize().counted) >= lowSpaceUsageRatio*float64(maxUsed)
+	return s.walFull.Load() || nearMaxUsed || s.isLowOnFreeSpace()
+}
+
+func (s *diskSpaceMonitor) isLowOnFreeSpace() bool {
+	minFree := s.log.limits.Load().MinFreeDiskBytes
+	return lowSpaceUsageRatio*float64(s.freeBytes.Load()) <= float64(minFree)
 }

@@ -164,7 +164,7 @@ func TestSpaceIsReclaimedForMessagesCompletedBetweenFlushAndCompaction(t *testin
 				t.Fatal(err)
 			}
 		}
-		for i := 0; messageTableBytes(l.db) < 17<<20; i++ {
+		for i := 0; l.messageTableBytes() < 17<<20; i++ {
 			if _, err := l.Append(t.Context(), bigMessage(i, 50_000)); errors.Is(err, message.ErrWALFull) {
 				measureSpace()
 			} else if err != nil {
@@ -201,7 +201,7 @@ func TestSpaceIsReclaimedForMessagesCompletedBetweenFlushAndCompaction(t *testin
 			measureSpace()
 		}
 		if l.spaceMonitor.isLowOnSpace() {
-			t.Errorf("the empty WAL still uses %d KiB", l.spaceMonitor.usedBytes.Load()>>10)
+			t.Errorf("the empty WAL still uses %d KiB", l.Stats().DiskBytes>>10)
 		}
 	})
 }
@@ -215,7 +215,7 @@ func TestShouldCompact(t *testing.T) {
 		{500 * mib, 0, false, true}, {490 * mib, 0, false, false}, {2000 * mib, 500 * mib, false, false}, {2500 * mib, 500 * mib, false, true},
 		{100 * mib, 60 * mib, true, true}, {100 * mib, 90 * mib, true, false}, {30 * mib, 0, true, false},
 	} {
-		if got := shouldCompact(Config{MemTableSize: 16 * mib}, c.tableBytes, c.liveBytes, c.lowSpace); got != c.want {
+		if got := shouldCompact(Config{MemTableSize: 16 * mib}, c.tableBytes, c.liveBytes, 0, c.lowSpace); got != c.want {
 			t.Errorf("%+v: %v", c, got)
 		}
 	}

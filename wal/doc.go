@@ -25,6 +25,12 @@
 // Each value starts with its length and a CRC-32C. The checksum covers the key as well, so a value
 // under the wrong key is detected as corrupt.
 //
+// # Disk space
+//
+// Idempotency keys grow with the rate of messages times their TTL, whatever the backlog is. They
+// therefore count only toward Limits.MinFreeDiskBytes. Everything else also counts toward
+// Limits.MaxDiskBytes. Badger's own compactions free most space; maintenance.go frees the rest.
+//
 // # Group commit
 //
 // A single writer goroutine owns all database writes, the sequence numbers and the completion set.
@@ -87,6 +93,7 @@
 //	                counts of undrained messages by channel and by account
 //	replicas.go     replicas of other nodes' blocks, and retained blocks
 //	diskspace.go    diskSpaceMonitor: rejects appends when the disk limit is reached
+//	key_tables.go   keyTables: the disk space of idempotency keys
 //	stall.go        stallDetector: rejects appends when the disk hangs
 //	maintenance.go  maintenanceRunner: periodic tasks and space reclamation
 //	timeline.go     monotonicTimeline: a monotonic clock that survives restarts

@@ -58,9 +58,6 @@ func completionChunkKey(chunk uint64) []byte {
 
 // memtablePaddingKey returns the key of the i-th padding value written by fillMemtable.
 func memtablePaddingKey(i uint64) []byte {
-	if i == 0 {
-		return []byte{keyPrefixIdempotency}
-	}
 	return binary.BigEndian.AppendUint64([]byte{keyPrefixMeta, 'p'}, i)
 }
 

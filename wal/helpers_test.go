@@ -128,6 +128,12 @@ func newTestMaintenanceRunner(l *Log) *maintenanceRunner {
 	return &maintenanceRunner{log: l}
 }
 
+// allocatedBytes returns the disk space allocated to the files under dir.
+func allocatedBytes(dir string) (total int64, err error) {
+	err = walkAllocatedFiles(dir, func(_ fs.DirEntry, size int64) { total += size })
+	return total, err
+}
+
 func mustClose(t testing.TB, l *Log) {
 	t.Helper()
 	if err := l.Close(); err != nil {

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -232,70 +231,6 @@ func TestIdempotencyKeysDoNotCollide(t *testing.T) {
 			t.Fatalf("a key of 3,000 bytes: %v", err)
 		}
 		mustClose(t, l)
-	})
-}
-
-// TestDiskSpaceOfExpiredIdempotencyKeysIsReclaimed checks that the space of expired idempotency
-// keys is reclaimed even if the WAL is otherwise empty and idle.
-func TestDiskSpaceOfExpiredIdempotencyKeysIsReclaimed(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		cfg := tinyMemTableConfig(t)
-		// The long memoryReclaimInterval disables background reclaiming; the test calls
-		// reclaimDiskSpace itself.
-		cfg.MaxDiskBytes, cfg.IdempotencyTTL, cfg.expiredKeyRetention, cfg.spaceReclaimInterval = 16<<20, time.Minute, time.Nanosecond, time.Hour
-		l := mustOpen(t, cfg)
-		defer mustClose(t, l)
-		compactAndMeasure := func() (usedBytes int64) {
-			r := newTestMaintenanceRunner(l)
-			r.runsSinceCompaction = maxReclaimRunsWithoutCompaction
-			for range 2 { // the first round flushes the memtable, the second compacts
-				_, err := l.spaceMonitor.measureDiskUsage(false)
-				if err == nil {
-					err = r.reclaimDiskSpace(t.Context())
-				}
-				if err != nil {
-					t.Fatal(err)
-				}
-				synctest.Wait() // let Badger flush the memtable
-			}
-			usedBytes, err := allocatedBytes(cfg.Dir)
-			if err != nil {
-				t.Fatal(err)
-			}
-			return usedBytes
-		}
-		first, longKeyPart := time.Now(), strings.Repeat("k", 1000)
-		for i := 0; i < 8000; {
-			batch, out := make([]*message.Message, 500), make([]message.Receipt, 500)
-			for j := range batch {
-				batch[j] = messageWithIdempotencyKey(i + j)
-				batch[j].IdempotencyKey += longKeyPart
-			}
-			_ = l.AppendBatch(t.Context(), batch, out)
-			if err := l.Complete(t.Context(), dequeueAll(t, l)); err != nil {
-				t.Fatal(err)
-			}
-			if out[0].Err == nil {
-				i += len(batch)
-			} else if !errors.Is(out[0].Err, message.ErrWALFull) || time.Since(first) > cfg.IdempotencyTTL {
-				t.Fatal(out[0].Err)
-			} else {
-				// The WAL is full. Compact it to free the space of completed messages, and then
-				// retry the batch.
-				compactAndMeasure()
-			}
-		}
-		if usedBytes := compactAndMeasure(); usedBytes < 10<<20 {
-			t.Fatalf("the unexpired keys use only %d KiB; the test needs at least 10 MiB", usedBytes>>10)
-		}
-		time.Sleep(cfg.IdempotencyTTL + time.Second) // Badger's TTLs have a resolution of one second
-		limits := l.Limits()
-		limits.MaxDiskBytes = 1 << 20 // make the WAL behave as if it were low on disk space
-		l.Configure(limits)
-		if usedBytes := compactAndMeasure(); usedBytes > 5<<20 {
-			t.Errorf("the WAL still uses %d KiB after all keys have expired", usedBytes>>10)
-		}
 	})
 }
 

@@ -55,7 +55,7 @@ func (l *Log) start(insp *inspectionResult) {
 	l.contentSummary = newContentSummary(l, insp)
 	l.clientRefs = insp.clientRefs
 	l.prefetch = newPrefetchBuffer(l, insp, ctx.Done())
-	l.spaceMonitor = &diskSpaceMonitor{log: l}
+	l.spaceMonitor = newDiskSpaceMonitor(l)
 	l.stallDetector = newStallDetector(l.cfg)
 	l.writer = newWriter(l, insp.checkpoint.ID)
 

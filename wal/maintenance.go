@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/dgraph-io/badger/v4"
+
 	"forebay/wal/badgerfile"
 	"forebay/wal/message"
 )
@@ -16,8 +18,6 @@ type maintenanceRunner struct {
 
 	highWaterSeq uint64 // sequence number last written to the HIGHWATER file
 
-	// runsSinceCompaction counts the calls to reclaimDiskSpace since the last compaction.
-	runsSinceCompaction int
 	// deletesFlushed means that reclaimDiskSpace has forced a memtable flush, which moves Badger's
 	// tombstones into a table. A compaction sees only tombstones that are in tables, so
 	// reclaimDiskSpace flushes in one call and compacts in a later call.
@@ -26,10 +26,11 @@ type maintenanceRunner struct {
 
 const (
 	defaultSpaceReclaimInterval = 10 * time.Second
-	// maxReclaimRunsWithoutCompaction applies only while disk space is low. If reclaimDiskSpace has
-	// run this many times without a compaction, it forces a compaction to purge expired idempotency
-	// keys.
-	maxReclaimRunsWithoutCompaction = 360
+
+	// The tables of expired idempotency keys that one call to purgeExpiredKeys rewrites have a size
+	// between these multiples of the memtable size. The minimum makes up for the level 0 compaction
+	// that each call causes. The maximum keeps the output within the disk reserve.
+	minPurgeInMemTables, maxPurgeInMemTables = 4, 16
 
 	// maxDiskToLiveDataRatio determines when Badger's tables are compacted. As long as disk space
 	// is not low, compaction starts when the total size of the tables reaches:
@@ -40,7 +41,7 @@ const (
 	// the size of the live data would therefore trigger compactions constantly.
 	maxDiskToLiveDataRatio = 4
 	// Disk space counts as low once either of these ratios reaches lowSpaceUsageRatio:
-	//   - used bytes / MaxDiskBytes
+	//   - counted bytes / MaxDiskBytes
 	//   - MinFreeDiskBytes / free bytes
 	//
 	// The threshold is well below the point at which appends are rejected. Otherwise, deleted data
@@ -63,23 +64,68 @@ func (m *maintenanceRunner) reclaimDiskSpaceLoop(ctx context.Context) {
 		}
 		m.log.db.PauseCompactorsIfIdle()
 		if m.log.fatalErr.Load() == nil {
+			m.logTaskError(ctx, "purge expired idempotency keys", m.purgeExpiredKeys())
 			m.logTaskError(ctx, "reclaim disk space", m.reclaimDiskSpace(ctx))
 		}
 	}
 }
 
+// purgeExpiredKeys rewrites the tables of the last level that hold mostly expired idempotency keys.
+// Badger drops expired keys only where it merges new ones, so it can keep those of an inactive
+// account, and those that begin with the time. The other levels need no purge, because Badger keeps
+// them at a tenth of the size of the last.
+func (m *maintenanceRunner) purgeExpiredKeys() error {
+	l := m.log
+	if err := l.db.Acquire(); err != nil {
+		return err
+	}
+	defer l.db.Release()
+	lastLevel, now := l.db.Opts().MaxLevels-1, uint64(time.Now().Unix()) // Badger's clock
+	var expired []badger.TableInfo
+	var size int64
+	for _, t := range l.db.Tables() {
+		if t.Level != lastLevel || t.Left[0] != keyPrefixIdempotency {
+			continue
+		}
+		if u, ok := l.spaceMonitor.keyTables.usage(t.ID); ok && u.ExpiresAt <= now {
+			expired = append(expired, t)
+			size += int64(t.OnDiskSize)
+		}
+		if size >= maxPurgeInMemTables*l.cfg.MemTableSize {
+			break
+		}
+	}
+	if size < minPurgeInMemTables*l.cfg.MemTableSize {
+		return nil
+	}
+	return l.db.RewriteTables(expired)
+}
+
+// keyRewriteCost returns how many bytes a full compaction must free to be worth rewriting the
+// idempotency keys as well. The result is at most a fifth of the disk limit that applies, so that
+// deleted messages alone never bring the WAL near that limit.
+func (m *maintenanceRunner) keyRewriteCost() int64 {
+	s, limits := m.log.spaceMonitor, m.log.limits.Load()
+	limit := limits.MaxDiskBytes
+	if s.isLowOnFreeSpace() {
+		limit = min(limit, limits.MinFreeDiskBytes)
+	}
+	return min(s.lastSize().keys, int64(limit)) / tableToReclaimableSizeRatio
+}
+
 // shouldCompact reports whether a full compaction would free enough space to be worthwhile.
-func shouldCompact(cfg Config, tableBytes, liveBytes int64, lowSpace bool) bool {
+// tableBytes and liveBytes do not include idempotency keys; see keyRewriteCost for keyCost.
+func shouldCompact(cfg Config, tableBytes, liveBytes, keyCost int64, lowSpace bool) bool {
 	deadBytes := tableBytes - liveBytes
 	if lowSpace {
 		minReclaimedBytes := max(tableBytes/tableToReclaimableSizeRatio,
-			minMemTablesFreedToCompact*cfg.MemTableSize)
+			minMemTablesFreedToCompact*cfg.MemTableSize, keyCost)
 		return deadBytes >= minReclaimedBytes
 	}
-	return deadBytes >= (maxDiskToLiveDataRatio-1)*liveBytes+cfg.diskReserveBytes()
+	return deadBytes >= (maxDiskToLiveDataRatio-1)*liveBytes+cfg.diskReserveBytes()+keyCost
 }
 
-// reclaimDiskSpace runs a full compaction when most of the data in Badger's tables has been
+// reclaimDiskSpace runs a full compaction when most of the messages in Badger's tables are
 // deleted. This is needed because Badger itself rarely compacts the levels that hold the deleted
 // data.
 //
@@ -92,11 +138,9 @@ func (m *maintenanceRunner) reclaimDiskSpace(ctx context.Context) error {
 		return err
 	}
 	defer l.db.Release()
-	m.runsSinceCompaction++
-	lowSpace := l.spaceMonitor.isLowOnSpace()
-	purgeExpiredKeys := lowSpace && m.runsSinceCompaction >= maxReclaimRunsWithoutCompaction
-	if !purgeExpiredKeys && !shouldCompact(l.cfg, messageTableBytes(l.db),
-		l.contentSummary.totalBlockBytes(), lowSpace) {
+	keyCost := m.keyRewriteCost()
+	if !shouldCompact(l.cfg, l.messageTableBytes(), l.contentSummary.totalBlockBytes(), keyCost,
+		l.spaceMonitor.isLowOnSpace()) {
 		return nil
 	}
 	if !m.deletesFlushed {
@@ -104,8 +148,13 @@ func (m *maintenanceRunner) reclaimDiskSpace(ctx context.Context) error {
 		return m.fillMemtable(ctx)
 	}
 	m.deletesFlushed = false
-	m.runsSinceCompaction = 0
-	if err := l.db.Flatten(); err != nil {
+	// A full compaction ends when all tables are in one level. If a pass over the idempotency keys
+	// takes longer than filling a memtable, that never happens, so stop once little is left to free.
+	shouldStop := func() bool {
+		deadBytes := max(l.messageTableBytes()-l.contentSummary.totalBlockBytes(), 0)
+		return ctx.Err() != nil || deadBytes < keyCost/2
+	}
+	if _, err := l.db.FlattenUntil(shouldStop); err != nil {
 		return fmt.Errorf("compact WAL: %w", err)
 	}
 	return nil
@@ -113,10 +162,6 @@ func (m *maintenanceRunner) reclaimDiskSpace(ctx context.Context) error {
 
 // fillMemtable forces a flush by filling the memtable with padding entries. Badger's own flush
 // function is not used, because it blocks all writes.
-//
-// The first padding key sorts before all idempotency keys. As a result, the flushed table's key
-// range overlaps the tables that hold expired idempotency keys. Without that overlap, the
-// compaction after the flush would skip those tables.
 func (m *maintenanceRunner) fillMemtable(ctx context.Context) error {
 	padding := make([]byte, min(256<<10, badgerfile.MaxTransactionSize(m.log.cfg.MemTableSize)/2))
 	ops := make([]op, m.log.cfg.MemTableSize/int64(len(padding))+1)
@@ -126,13 +171,14 @@ func (m *maintenanceRunner) fillMemtable(ctx context.Context) error {
 	return m.log.queue.commitOps(ctx, ops...)
 }
 
-// messageTableBytes returns the total size of the Badger tables that contain message blocks. The
-// keys of message blocks sort before all other keys, so it is enough to check each table's first
-// key.
-func messageTableBytes(db *badgerfile.DB) (n int64) {
-	for _, t := range db.Tables() {
+// messageTableBytes returns the total size of the Badger tables that contain message blocks, less
+// the idempotency keys in those tables. The keys of message blocks sort before all other keys, so
+// it is enough to check each table's first key.
+func (l *Log) messageTableBytes() (n int64) {
+	for _, t := range l.db.Tables() {
 		if t.Left[0] == keyPrefixBlock {
-			n += int64(t.OnDiskSize)
+			keys, _ := l.spaceMonitor.keyTables.usage(t.ID)
+			n += int64((1 - keys.Share) * float64(t.OnDiskSize))
 		}
 	}
 	return n

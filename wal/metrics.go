@@ -28,7 +28,7 @@ func newMetrics(l *Log) metrics {
 	gauge("oldest_age_seconds", "Age of the oldest message that is not yet in the store.", nil,
 		func() float64 { return l.Stats().OldestBacklogAge.Seconds() })
 	gauge("disk_bytes", "Disk space allocated to the WAL.", nil,
-		func() float64 { return float64(l.spaceMonitor.usedBytes.Load()) })
+		func() float64 { return float64(l.spaceMonitor.lastSize().total) })
 	gauge("disk_free_bytes", "Free space on the WAL's file system.", nil,
 		func() float64 { return float64(l.spaceMonitor.freeBytes.Load()) })
 	for kind, bytesOf := range map[string]func(DiskUsage) int64{
@@ -36,11 +36,13 @@ func newMetrics(l *Log) metrics {
 		"retained": func(u DiskUsage) int64 { return u.RetainedBytes },
 		"replicas": func(u DiskUsage) int64 { return u.ReplicaBytes },
 		"deleted":  func(u DiskUsage) int64 { return u.ReclaimableBytes },
+
+		"idempotency_keys": func(u DiskUsage) int64 { return u.IdempotencyKeyBytes },
 	} {
 		gauge("used_bytes", "Disk space used by the WAL, by kind of data.",
 			prometheus.Labels{"kind": kind},
 			func() float64 {
-				return float64(bytesOf(l.contentSummary.diskUsage(l.spaceMonitor.usedBytes.Load())))
+				return float64(bytesOf(l.contentSummary.diskUsage(l.spaceMonitor.lastSize())))
 			})
 	}
 	return metrics{
@@ -70,6 +72,7 @@ type Stats struct {
 	Backlog          [message.NumPriorities]int // messages not yet in the store, per priority
 	OldestBacklogAge time.Duration              // age of the oldest message in the backlog, or 0
 	DiskBytes        int64                      // disk space allocated to the WAL
+	CountedBytes     int64                      // the part that counts toward Limits.MaxDiskBytes
 	DiskUsage        DiskUsage                  // breakdown of DiskBytes
 	FreeBytes        int64                      // free space on the file system
 	DiskFull         bool                       // appends are rejected for lack of disk space
@@ -80,14 +83,16 @@ type Stats struct {
 // its running time is proportional to the number of messages being drained.
 func (l *Log) Stats() Stats {
 	backlog, oldestAcceptedAt := l.prefetch.backlog()
+	size := l.spaceMonitor.lastSize()
 	s := Stats{
-		Backlog:   backlog,
-		DiskBytes: l.spaceMonitor.usedBytes.Load(),
-		FreeBytes: l.spaceMonitor.freeBytes.Load(),
-		DiskFull:  l.IsFull(),
-		LastSeq:   l.LastIssuedPosition().Seq,
+		Backlog:      backlog,
+		DiskBytes:    size.total,
+		CountedBytes: size.counted,
+		DiskUsage:    l.contentSummary.diskUsage(size),
+		FreeBytes:    l.spaceMonitor.freeBytes.Load(),
+		DiskFull:     l.IsFull(),
+		LastSeq:      l.LastIssuedPosition().Seq,
 	}
-	s.DiskUsage = l.contentSummary.diskUsage(s.DiskBytes)
 	if oldestAcceptedAt != message.MaxNodeInstant {
 		s.OldestBacklogAge = max(l.Now().Node.Sub(oldestAcceptedAt), 0)
 	}

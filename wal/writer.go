@@ -153,11 +153,14 @@ const (
 	reservedTxnBytes = 2 * (completionBitmapBytes + badgerEntryOverheadBytes)
 )
 
+// maxKeyEntryBytes returns an upper bound for the size of an idempotency key with its record.
+func maxKeyEntryBytes(key []byte) int64 { return int64(len(key)) + 2*badgerEntryOverheadBytes }
+
 // maxAddedBytesAndEntries returns an upper bound on the bytes and entries that o adds to the batch.
 func (w *writer) maxAddedBytesAndEntries(b *batch, o *op) (size, count int64) {
 	size, count = int64(recordHeaderSize+len(o.payload)+badgerEntryOverheadBytes), 1
 	if o.badgerKey != nil {
-		size += int64(len(o.badgerKey)) + 2*badgerEntryOverheadBytes
+		size += maxKeyEntryBytes(o.badgerKey)
 		count++
 	}
 	hasStoredStates := w.contentSummary.writtenMessageStateCount.Load() > 0
@@ -261,6 +264,7 @@ func (w *writer) applyAppend(b *batch, o *op) {
 		}
 		b.setWithTTL(b.idempotencyTTL+w.log.cfg.expiredKeyRetention,
 			o.badgerKey, rec.encode(o.badgerKey))
+		b.keyBytes += maxKeyEntryBytes(o.badgerKey)
 	}
 	b.appendCount++
 }
@@ -441,6 +445,6 @@ func (w *writer) publishCommit(b *batch) {
 		w.log.clientRefs.add(blk.block)
 		w.freeBuffers = append(w.freeBuffers, blk.records[:0], blk.encodedValue[:0])
 	}
-	w.log.spaceMonitor.recordWrite(b.sizeBytes)
+	w.log.spaceMonitor.recordWrite(b.sizeBytes, b.keyBytes)
 	w.log.triggerMaintenance()
 }

@@ -19,6 +19,7 @@
 //     reclaims no space under a queue workload. All values are therefore stored in the LSM tree.
 //   - Badger's compactors poll for work even when idle; see DB.PauseCompactorsIfIdle.
 //   - Badger's Flatten cannot be canceled; see DB.FlattenUntil.
+//   - Badger keeps expired entries forever if no new keys fall between them; see DB.RewriteTables.
 //   - Badger has minimum requirements for processors, memory and memory mappings; see limits.go.
 //
 // In this package, "log file" means the write-ahead log that Badger keeps for each memtable

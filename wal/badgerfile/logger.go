@@ -50,7 +50,8 @@ func (l *logger) Errorf(format string, args ...any) {
 // Warningf logs a warning from Badger. Badger reports a failed compaction only as a warning, but
 // Warningf treats that report as an error, because the compaction may have lost tables.
 func (l *logger) Warningf(format string, args ...any) {
-	if strings.Contains(format, "doCompact") {
+	if strings.Contains(format, "doCompact") || strings.HasPrefix(format, "While running compact") ||
+		strings.Contains(format, "Compact FAILED") {
 		l.Errorf(format, args...)
 		return
 	}
