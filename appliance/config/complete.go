@@ -2,6 +2,7 @@ package config
 
 import (
 	"forebay/httpapi/payload"
+	"forebay/wal"
 	"forebay/wal/message"
 )
 
@@ -25,6 +26,9 @@ func (c Config) WithDerivedFields() Config {
 	c.HTTP.ExtraEmailHeaders = c.Channels.EmailHeaders
 
 	c.Buffer.PrefetchBytes = int64(budget.WALPrefetch)
+	// Subtract an eighth because not every table is full. The value 0 would mean no limit.
+	keyBytes := int64(files.KeyTables) * wal.TableFileSize(int64(budget.MemTable))
+	c.Buffer.MaxExemptKeyBytes = max(keyBytes-keyBytes/8, 1)
 	c.Buffer.MaxBatchBytes = int(budget.MaxInsertBatchBytes)
 
 	c.Database.IdempotencyTTL = c.Buffer.IdempotencyTTL

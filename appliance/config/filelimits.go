@@ -23,6 +23,9 @@ const (
 	// reservedForDeliveries is the part of reservedFileDescriptors that deliveries may use. They
 	// also get a fifth of the descriptors that nothing else needs.
 	reservedForDeliveries = 512
+	// Idempotency keys get a twentieth of the remaining descriptors, but at most an eighth of the
+	// remaining mappings. Without the embedded store, they also get what connections leave over.
+	keyTableFileDivisor, keyTableMappingDivisor = 20, 8
 )
 
 // FileBudget is the result of Config.FileDescriptorBudget.
@@ -30,10 +33,11 @@ type FileBudget struct {
 	ClientConnections   int
 	DeliveryConnections int // connections to webhook receivers and providers
 	BadgerTables        int // the embedded store's table files
+	KeyTables           int // the WAL's table files for idempotency keys
 }
 
 // FileDescriptorBudget divides the process's limits on open files and memory mappings between
-// connections and the embedded store's table files. It returns the maximum number of each.
+// connections and table files. It returns the maximum number of each.
 // The setting memory.limit may lower the number of connections further. FileDescriptorBudget
 // returns an error if the process's limits are too low for a full WAL and a few clients.
 func (c Config) FileDescriptorBudget() (b FileBudget, err error) {
@@ -62,11 +66,15 @@ func (c Config) FileDescriptorBudget() (b FileBudget, err error) {
 	spareFiles, memory := fileLimit-neededFiles, c.MemoryBudget()
 	b.DeliveryConnections = min(reservedForDeliveries+spareFiles/5, memory.DeliveryConnections)
 	spareFiles -= max(b.DeliveryConnections-reservedForDeliveries, 0)
+	spareMappings := badgerfile.MaxMapCount() - neededMappings
+	b.KeyTables = min(spareFiles/keyTableFileDivisor, spareMappings/keyTableMappingDivisor)
+	spareFiles, spareMappings = spareFiles-b.KeyTables, spareMappings-b.KeyTables
 	b.ClientConnections = min(spareFiles, memory.MaxConnections)
-	maxTables := descriptorsForBadgerTables + min(
-		spareFiles-min(b.ClientConnections, c.HTTP.MaxConnections),
-		badgerfile.MaxMapCount()-neededMappings,
-	)
+	leftOver := min(spareFiles-min(b.ClientConnections, c.HTTP.MaxConnections), spareMappings)
+	if !c.UsesEmbeddedStore() {
+		b.KeyTables += leftOver
+	}
+	maxTables := descriptorsForBadgerTables + leftOver
 	// Lower the limit by an eighth to leave room for compactions, which create new Badger tables
 	// before they delete the old ones.
 	b.BadgerTables = max(maxTables-maxTables/8, descriptorsForBadgerTables)

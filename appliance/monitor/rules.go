@@ -185,7 +185,15 @@ func (e *alertRuleEvaluator) checkPressureSignals() {
 		seenAlertNames[name] = true
 		resource := map[string]string{"wal": "The WAL's size", "disk": "Disk usage"}[s.Name]
 		percent := fmt.Sprintf("%.0f %%", 100*s.Value)
-		e.raiseAlert(name, "resource", resource, "percent", percent, "detail", formatDetailSuffix(s.Detail),
+		usage := e.WAL.DiskUsage
+		keyBytes := usage.IdempotencyKeyBytes
+		if s.Name == "wal" {
+			keyBytes -= int64(e.WAL.ExemptBytes)
+		}
+		// If the keys outweigh the messages, the database is not the first thing to check.
+		mostlyKeys := keyBytes > usage.PendingBytes+usage.RetainedBytes+usage.ReplicaBytes
+		id := templateIDWithVariant(name, name == "disk" && mostlyKeys, "keys")
+		e.raiseAlert(id, "resource", resource, "percent", percent, "detail", formatDetailSuffix(s.Detail),
 			"impact", consequence).Severity = severity
 	}
 }
@@ -276,14 +284,15 @@ func describeTimeUntilFull(s *Status) string {
 	for _, n := range s.WAL.Backlog {
 		backlog += n
 	}
-	if backlog < 1000 || s.Intake.AcceptedRate < 1 || s.WAL.DiskLimitBytes <= s.WAL.DiskBytes {
+	countedBytes := s.WAL.DiskBytes - s.WAL.ExemptBytes
+	if backlog < 1000 || s.Intake.AcceptedRate < 1 || s.WAL.DiskLimitBytes <= countedBytes {
 		return ""
 	}
-	freeBytes := float64(s.WAL.DiskLimitBytes - s.WAL.DiskBytes)
+	freeBytes := float64(s.WAL.DiskLimitBytes - countedBytes)
 	if s.WAL.FreeBytes > s.WAL.MinFreeBytes {
 		freeBytes = min(freeBytes, float64(s.WAL.FreeBytes-s.WAL.MinFreeBytes))
 	}
-	bytesPerMessage := float64(s.WAL.DiskBytes) / float64(backlog)
+	bytesPerMessage := float64(countedBytes) / float64(backlog)
 	return ", which will be full in about " + formatSeconds(freeBytes/bytesPerMessage/s.Intake.AcceptedRate) +
 		" at the current rate"
 }

@@ -66,6 +66,10 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 		{"time until the WAL is full", func(s *Status) {
 			s.Store.Up, s.WAL.Backlog["normal"], s.WAL.DiskBytes = false, 1<<20, 1<<30
 		}, "database_down", "critical", "", "about 26 hours at the current rate"},
+		{"time until the WAL is full, with idempotency keys", func(s *Status) {
+			s.Store.Up, s.WAL.Backlog["normal"] = false, 1<<20
+			s.WAL.DiskBytes, s.WAL.ExemptBytes = 21<<30, 20<<30
+		}, "database_down", "critical", "", "about 26 hours at the current rate"},
 		{"breaker open, one node", func(s *Status) {
 			s.Breakers = []breaker.Status{{Name: "email", State: "open", Reason: "channel_unavailable: It says 421."}}
 		}, "breaker_open", "warning", "email", "The SMTP relay is unreachable, so its circuit breaker is open and its messages stay queued: channel_unavailable: It says 421. Check"},
@@ -158,6 +162,14 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 		{"disk full", func(s *Status) {
 			s.WAL.Full, s.Pressure = true, newPressureStatus("critical", PressureSignal{Name: "disk", Level: "critical", Value: 1.1}, PressureSignal{Name: "wal", Level: "elevated"})
 		}, "disk", "critical", "", "storage_full"},
+		{"disk filling with idempotency keys", func(s *Status) {
+			s.WAL.DiskUsage.IdempotencyKeyBytes, s.WAL.ExemptBytes = 1<<19, 1<<19
+			s.Pressure = newPressureStatus("elevated", PressureSignal{Name: "disk", Level: "elevated"})
+		}, "disk", "warning", "", "more idempotency keys than messages"},
+		{"WAL filling beside idempotency keys", func(s *Status) {
+			s.WAL.DiskUsage.IdempotencyKeyBytes, s.WAL.ExemptBytes = 1<<19, 1<<19
+			s.Pressure = newPressureStatus("elevated", PressureSignal{Name: "wal", Level: "elevated"})
+		}, "disk", "warning", "", "Check the database first"},
 		{"disk filling", func(s *Status) {
 			s.Pressure = newPressureStatus("elevated", PressureSignal{Name: "wal", Level: "elevated", Value: .8, Detail: "8GiB of 10GiB"}, PressureSignal{Name: "backlog", Level: "elevated", Value: 3})
 		}, "disk", "warning", "", "at 80 % of its limit: 8GiB of 10GiB. No requests are being rejected yet."},

@@ -108,6 +108,9 @@ type WALStatus struct {
 	// DiskBytes is the disk space allocated to the WAL.
 	DiskBytes      uint64 `json:"disk_bytes"`
 	DiskLimitBytes uint64 `json:"disk_limit_bytes,omitzero"` // the setting buffer.max_disk_bytes
+	// ExemptBytes is the part of DiskBytes that does not count toward DiskLimitBytes, because it
+	// holds idempotency keys.
+	ExemptBytes uint64 `json:"exempt_bytes,omitzero"`
 	// FreeBytes is the free space on the WAL's file system.
 	FreeBytes uint64 `json:"free_bytes,omitzero"`
 	// MinFreeBytes is the value of the setting buffer.min_free_disk_bytes.

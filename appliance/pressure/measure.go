@@ -39,14 +39,16 @@ func MeasureSignals(
 	setReading(SignalBacklog, float64(backlogCount), float64(bufferConfig.PrefetchCapacity),
 		"%d messages waiting, buffer.capacity is %d", backlogCount, bufferConfig.PrefetchCapacity)
 	r[SignalBacklog].Thresholds.Elevated = float64(bufferConfig.BackpressureThreshold) / float64(bufferConfig.PrefetchCapacity)
-	setReading(SignalWALSize, float64(stats.DiskBytes), float64(bufferConfig.MaxDiskBytes),
-		"%s of %s (buffer.max_disk_bytes)", truncateToMiB(stats.DiskBytes), bufferConfig.MaxDiskBytes)
+	countedKeys, allKeys := describeKeys(stats)
+	setReading(SignalWALSize, float64(stats.CountedBytes), float64(bufferConfig.MaxDiskBytes),
+		"%s of %s (buffer.max_disk_bytes)%s",
+		truncateToMiB(stats.CountedBytes), bufferConfig.MaxDiskBytes, countedKeys)
 	// Use the minimum free disk space that the WAL enforces, which may exceed the configured
 	// minimum.
 	minFree := int64(l.Limits().MinFreeDiskBytes)
 	setReading(SignalFreeDisk, float64(minFree), float64(max(stats.FreeBytes, minFree)),
-		"%s free, %s reserved (buffer.min_free_disk_bytes)",
-		truncateToMiB(stats.FreeBytes), truncateToMiB(minFree))
+		"%s free, %s reserved (buffer.min_free_disk_bytes)%s",
+		truncateToMiB(stats.FreeBytes), truncateToMiB(minFree), allKeys)
 	usedMemory, limit := RuntimeMemory(), uint64(c.Memory.Limit)
 	setReading(SignalMemory, float64(usedMemory), float64(limit),
 		"%s of %s (memory.limit)", truncateToMiB(usedMemory), truncateToMiB(limit))
@@ -68,6 +70,20 @@ func MeasureSignals(
 	setReading(SignalConnections, float64(busyConns), float64(maxConnections),
 		"%d of %d connections have a request in progress", busyConns, maxConnections)
 	return r
+}
+
+// describeKeys returns a clause about the idempotency keys that count toward the WAL's size, and
+// one about all keys. Each is empty for less than 1 MiB.
+func describeKeys(stats wal.Stats) (counted, all string) {
+	keyBytes, exemptBytes := stats.DiskUsage.IdempotencyKeyBytes, stats.DiskBytes-stats.CountedBytes
+	if size := truncateToMiB(keyBytes - exemptBytes); size > 0 {
+		counted = fmt.Sprintf(", including %s of idempotency keys, which count because the limit "+
+			"on open files (ulimit -n) or memory mappings (vm.max_map_count) is too low", size)
+	}
+	if size := truncateToMiB(keyBytes); size > 0 {
+		all = fmt.Sprintf("; idempotency keys take %s (buffer.idempotency_ttl)", size)
+	}
+	return counted, all
 }
 
 func truncateToMiB[N int64 | uint64](bytes N) message.Size {

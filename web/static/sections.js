@@ -192,13 +192,15 @@ export function renderBacklog(status) {
       setText(row.children[2], formatCount(count));
     },
   );
+  const countedBytes = status.wal.disk_bytes - (status.wal.exempt_bytes ?? 0);
+  const keyBytes = status.wal.disk_usage?.idempotency_keys;
   syncDescriptionList($("wal-details"), [
     ["Age of oldest message", total ? formatDuration(status.wal.oldest_age_seconds) : "–"],
     [
-      "WAL size",
+      status.wal.exempt_bytes ? "WAL size without keys" : "WAL size",
       status.wal.disk_limit_bytes
-        ? `${formatBytes(status.wal.disk_bytes)} of ${formatBytes(status.wal.disk_limit_bytes)}`
-        : formatBytes(status.wal.disk_bytes),
+        ? `${formatBytes(countedBytes)} of ${formatBytes(status.wal.disk_limit_bytes)}`
+        : formatBytes(countedBytes),
     ],
     [
       "Waiting to be stored",
@@ -216,6 +218,7 @@ export function renderBacklog(status) {
       "Deleted, not yet reclaimed",
       status.wal.disk_usage ? formatBytes(status.wal.disk_usage.deleted) : "",
     ],
+    ["Idempotency keys", keyBytes ? formatBytes(keyBytes) : ""],
     ["Free disk space", status.wal.free_bytes ? formatBytes(status.wal.free_bytes) : ""],
     ["Last verified", status.wal.verified_at ? formatDateTime(status.wal.verified_at) : ""],
     [

@@ -24,7 +24,7 @@ const (
 	keyJSON     = `{"id":"k1","account":"acme","label":"ci","test":true,"created_at":"2026-11-23T13:20:00Z","revoked_at":"2026-11-24T13:20:00Z"}`
 	messageJSON = `{"id":"019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f","account":"acme","channel":"archive","status":"stored","priority":"normal","client_ref":"r1","accepted_at":"2026-11-23T13:20:00.123Z","metadata":{"a":"b"}}`
 	statusJSON  = `{"node":1,"version":"v1","uptime_seconds":3661.5,"intake":{"rate":10,"accepted_total":12,"rejected":{"overloaded":3},"latency":{"p50":0.001,"p90":0.002,"p99":0.003}},` +
-		`"wal":{"backlog":{"critical":1,"high":2,"normal":3,"low":4},"oldest_age_seconds":2,"disk_bytes":10485760,"disk_usage":{"waiting":1048576,"retained":3145728,"replicas":0,"deleted":6291456},"verified_at":"2026-11-23T13:20:00Z","append_latency":{"p50":0,"p90":0,"p99":0}},` +
+		`"wal":{"backlog":{"critical":1,"high":2,"normal":3,"low":4},"oldest_age_seconds":2,"disk_bytes":10485760,"disk_usage":{"waiting":1048576,"retained":3145728,"replicas":0,"idempotency_keys":2097152,"deleted":4194304},"verified_at":"2026-11-23T13:20:00Z","append_latency":{"p50":0,"p90":0,"p99":0}},` +
 		`"store":{"kind":"postgres","up":false,"rate":0,"batch_size":0,"latency":{"p50":0,"p90":0,"p99":0},"down_since":"2026-11-23T13:20:00Z","detail":"connection refused"},` +
 		`"raft":{"role":"leader","term":2,"leader":1,"members":[{"node":1,"address":"local","role":"leader"}]},"config":{"version":1,"loaded_at":"2026-11-23T13:20:00Z"}}`
 	breakerJSON      = `{"name":"webhook:a.example:443","state":"open","forced":"closed","forced_by":"olga","open_on":[2,3],"failures":5}`
@@ -73,7 +73,7 @@ func TestAdminCommands(t *testing.T) {
 			`POST /messages/resend {"ids":["019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"],"priority":"low","dry_run":true}`, "matched         3"},
 		{"usage acme --month 2026-11", "GET /usage/acme?month=2026-11", "2026-11-23  email    failed  42"},
 		{"status", "GET /status", "critical 1, high 2, normal 3, low 4; oldest 2s; 10 MiB on disk"},
-		{"status", "GET /status", "on disk: 1.0 MiB not yet stored, 3.0 MiB retained after storing, 0 B replicas of other nodes, 6.0 MiB deleted but not yet reclaimed"},
+		{"status", "GET /status", "on disk: 1.0 MiB not yet stored, 3.0 MiB retained after storing, 0 B replicas of other nodes, 2.0 MiB idempotency keys, 4.0 MiB deleted but not yet reclaimed"},
 		{"status", "GET /status", "no messages missing as of 2026-11-23 13:20:00"},
 		{"verify", "GET /verify", "missing   0"},
 		{"verify --node 2", "GET /verify?node=2", "missing   0"},

@@ -178,8 +178,9 @@ func printStatus(w io.Writer, s monitor.Status) {
 	if u := s.WAL.DiskUsage; u != (wal.DiskUsage{}) {
 		size := func(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
 		printRowf("", "on disk: %s not yet stored, %s retained after storing, %s replicas of "+
-			"other nodes, %s deleted but not yet reclaimed",
-			size(u.PendingBytes), size(u.RetainedBytes), size(u.ReplicaBytes), size(u.ReclaimableBytes))
+			"other nodes, %s idempotency keys, %s deleted but not yet reclaimed",
+			size(u.PendingBytes), size(u.RetainedBytes), size(u.ReplicaBytes),
+			size(u.IdempotencyKeyBytes), size(u.ReclaimableBytes))
 	}
 	printRow(w, "verified", formatLastVerification(&s.WAL))
 	printRowf("store", "%s, %s; %.0f rows/s; last batch %.0f rows, batch latency %s",
