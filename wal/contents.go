@@ -114,7 +114,8 @@ func (c *contentSummary) diskUsage(size dirSize) (u DiskUsage) {
 		u.ReplicaBytes = max(c.replicaBytes.Load(), 0)
 		u.PendingBytes = max(c.blockBytes.Load()-u.RetainedBytes-u.ReplicaBytes, 0)
 		u.IdempotencyKeyBytes = size.keys
-		u.ReclaimableBytes = max(size.total-size.keys-u.PendingBytes-u.RetainedBytes-u.ReplicaBytes, 0)
+		blockBytes := u.PendingBytes + u.RetainedBytes + u.ReplicaBytes
+		u.ReclaimableBytes = max(size.total-size.keys-blockBytes, 0)
 	default:
 	}
 	return u

@@ -165,7 +165,7 @@ func (insp *inspectionResult) addFinding(location, format string, args ...any) {
 
 // scanDatabase reads the database files in two passes. The first loads the checkpoint, the
 // completion bitmaps and the message states. The second loads the blocks of messages. Neither
-// decodes the idempotency keys, which can be most of the WAL; CheckDir has verified their checksums.
+// decodes the idempotency keys, which can be most of the WAL; CheckDir verifies their checksums.
 func (insp *inspectionResult) scanDatabase(dir string) error {
 	latestByKey := map[string]badgerfile.KeyVersion{} // the latest version of each key
 	visit := func(e badgerfile.KeyVersion) {

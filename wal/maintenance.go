@@ -149,7 +149,7 @@ func (m *maintenanceRunner) reclaimDiskSpace(ctx context.Context) error {
 	}
 	m.deletesFlushed = false
 	// A full compaction ends when all tables are in one level. If a pass over the idempotency keys
-	// takes longer than filling a memtable, that never happens, so stop once little is left to free.
+	// takes longer than filling a memtable, that never happens, so stop once little is left.
 	shouldStop := func() bool {
 		deadBytes := max(l.messageTableBytes()-l.contentSummary.totalBlockBytes(), 0)
 		return ctx.Err() != nil || deadBytes < keyCost/2

@@ -193,8 +193,8 @@ func (e *alertRuleEvaluator) checkPressureSignals() {
 		// If the keys outweigh the messages, the database is not the first thing to check.
 		mostlyKeys := keyBytes > usage.PendingBytes+usage.RetainedBytes+usage.ReplicaBytes
 		id := templateIDWithVariant(name, name == "disk" && mostlyKeys, "keys")
-		e.raiseAlert(id, "resource", resource, "percent", percent, "detail", formatDetailSuffix(s.Detail),
-			"impact", consequence).Severity = severity
+		e.raiseAlert(id, "resource", resource, "percent", percent,
+			"detail", formatDetailSuffix(s.Detail), "impact", consequence).Severity = severity
 	}
 }
 

@@ -164,11 +164,13 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 		}, "disk", "critical", "", "storage_full"},
 		{"disk filling with idempotency keys", func(s *Status) {
 			s.WAL.DiskUsage.IdempotencyKeyBytes, s.WAL.ExemptBytes = 1<<19, 1<<19
-			s.Pressure = newPressureStatus("elevated", PressureSignal{Name: "disk", Level: "elevated"})
+			s.Pressure = newPressureStatus("elevated",
+				PressureSignal{Name: "disk", Level: "elevated"})
 		}, "disk", "warning", "", "more idempotency keys than messages"},
 		{"WAL filling beside idempotency keys", func(s *Status) {
 			s.WAL.DiskUsage.IdempotencyKeyBytes, s.WAL.ExemptBytes = 1<<19, 1<<19
-			s.Pressure = newPressureStatus("elevated", PressureSignal{Name: "wal", Level: "elevated"})
+			s.Pressure = newPressureStatus("elevated",
+				PressureSignal{Name: "wal", Level: "elevated"})
 		}, "disk", "warning", "", "Check the database first"},
 		{"disk filling", func(s *Status) {
 			s.Pressure = newPressureStatus("elevated", PressureSignal{Name: "wal", Level: "elevated", Value: .8, Detail: "8GiB of 10GiB"}, PressureSignal{Name: "backlog", Level: "elevated", Value: 3})
