@@ -27,8 +27,9 @@ type Config struct {
 	MemTableSize int64
 
 	// Node is the node ID, or 0 in command-line tools. It also decides when the store's files are
-	// checked. If Node is not 0, Run finishes the check in the background. If Node is 0, Open
-	// finishes the check before it returns, because command-line tools never call Run.
+	// checked. If Node is not 0, each table is checked at its first use, and Run checks the rest in
+	// the background. If Node is 0, Open checks everything before it returns, because command-line
+	// tools never call Run.
 	Node  uint16
 	Hooks sink.StoreHooks
 	// OnCommit is called when a transaction has become durable. Its argument is the new value of

@@ -7,14 +7,12 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"slices"
 	"sync/atomic"
 	"syscall"
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
 	"github.com/dgraph-io/badger/v4/options"
-	"github.com/dgraph-io/badger/v4/table"
 
 	"forebay/sink"
 	"forebay/wal/badgerfile"
@@ -62,14 +60,22 @@ type database struct {
 // The check must come first, because on opening a corrupt file, Badger would silently drop
 // everything after the corrupt spot. Badger's directory lock is held during the check to keep other
 // processes out. A file that another process is still writing would look corrupt.
-func (d *database) checkFilesAndOpen(ctx context.Context) (db *badgerfile.DB, err error) {
+//
+// If lazy is true, the blocks of each table are instead checked when the table is first used.
+func (d *database) checkFilesAndOpen(
+	ctx context.Context, lazy bool,
+) (db *badgerfile.DB, err error) {
+	checkDir, open := badgerfile.CheckDir, badgerfile.Open
+	if lazy {
+		checkDir, open = badgerfile.CheckDirExceptBlocks, badgerfile.OpenWithLazyCheck
+	}
 	unlock, err := badgerfile.LockDir(d.cfg.Dir)
 	if err != nil {
 		return nil, err
 	}
 	var firstErr error
 	if err = badgerfile.RemoveEmptyLogFiles(d.cfg.Dir); err == nil {
-		err = badgerfile.CheckDir(ctx, d.cfg.Dir, func(path string, problem error) {
+		err = checkDir(ctx, d.cfg.Dir, func(path string, problem error) {
 			firstErr = cmp.Or(firstErr, withRecoveryAdvice(fmt.Errorf("%s: %w", path, problem)))
 		})
 	}
@@ -78,9 +84,9 @@ func (d *database) checkFilesAndOpen(ctx context.Context) (db *badgerfile.DB, er
 		return nil, err
 	}
 	memTableSize := max(d.cfg.MemTableSize, badgerfile.MemTableSizeAtCrash(d.cfg.Dir))
-	db, err = badgerfile.Open(
-		badgerOptions(d.cfg.Dir, memTableSize), d.logger, d.cancelFatalErrorCtx)
-	if err != nil && !errors.Is(err, badgerfile.ErrInUse) && !errors.As(err, new(syscall.Errno)) {
+	db, err = open(badgerOptions(d.cfg.Dir, memTableSize), d.logger, d.cancelFatalErrorCtx)
+	if err != nil && !errors.Is(err, badgerfile.ErrInUse) &&
+		!errors.Is(err, badgerfile.ErrUnflushedOnClose) && !errors.As(err, new(syscall.Errno)) {
 		err = withRecoveryAdvice(err)
 	}
 	return db, err
@@ -220,25 +226,16 @@ func (d *database) checkTables(ctx context.Context) error {
 		return err
 	}
 	defer db.Release()
-	for _, file := range db.Tables() {
-		if ctx.Err() != nil {
-			return context.Cause(ctx)
-		}
-		path := table.NewFilename(file.ID, d.cfg.Dir)
-		err := badgerfile.CheckFile(path)
-		sameTable := func(info badger.TableInfo) bool { return info.ID == file.ID }
-		switch {
-		case err == nil:
-		// Ignore the error if a compaction has deleted the table in the meantime.
-		case !slices.ContainsFunc(db.Tables(), sameTable):
-		case errors.Is(err, badgerfile.ErrCorrupt):
-			d.cancelFatalErrorCtx(fmt.Errorf("%s: %w", path, err))
-			return d.unavailableError()
-		default:
-			return err
-		}
+	return d.unlessCorrupt(db, db.CheckTables(ctx))
+}
+
+// unlessCorrupt returns err, which is the result of an operation that has read from db. But if a
+// table is corrupt, the operation may have missed data, and so it fails whatever its result was.
+func (d *database) unlessCorrupt(db *badgerfile.DB, err error) error {
+	if db.CorruptionErr() != nil {
+		return d.unavailableError()
 	}
-	return nil
+	return err
 }
 
 // Backup writes a consistent copy of the running store to w. The output has no checksum, so the

@@ -110,11 +110,16 @@
 // Package badgerfile documents the Badger failure modes that need guarding against. After Badger's
 // first error, nothing more is written, and Run returns an error. While the disk has less than
 // MinFreeBytes free, inserts fail with a *sink.UnavailableError, and a closed store is not opened.
-// All files are checked before Badger opens them. The tables are checked again once a day, and when
-// an index refers to a missing message. Values carry their own checksums, because Badger has been
-// observed to return an empty value without an error after a single flipped bit. A corrupt value is
-// reported and never deleted. A compaction that runs out of file descriptors can still lose a
-// table, so the daily verification reads the messages themselves.
+// Values carry their own checksums, because Badger has been observed to return an empty value
+// without an error after a single flipped bit. A corrupt value is reported and never deleted. A
+// compaction that runs out of file descriptors can still lose a table, so the daily verification
+// reads the messages themselves.
+//
+// Before Badger opens, a node checks the manifest, the log files, and the index and last block of
+// each table, after a crash as after a clean shutdown. The rest of a table is checked before a read
+// or a compaction first uses it. All tables are checked a minute after the start, once a day, and
+// when an index refers to a missing message. Once a table has failed a check, every read, write and
+// compaction fails, including those in progress, and the store does not open with that table again.
 //
 // Badger builds each table in a buffer that never shrinks, and keeps up to eight for reuse. A
 // buffer normally grows to four memtables, but to 256 MiB when the newest tables are merged. Most

@@ -60,7 +60,7 @@ func (e *Export) Summary() sink.ImportSummary { return e.summary }
 
 // Open implements sink.ImportSource.
 func (e *Export) Open(ctx context.Context) error {
-	db, err := e.checkFilesAndOpen(ctx)
+	db, err := e.checkFilesAndOpen(ctx, false)
 	if err != nil {
 		return fmt.Errorf("open embedded store in %s: %w", e.cfg.Dir, err)
 	}

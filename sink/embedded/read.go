@@ -37,7 +37,7 @@ func (d *database) withSnapshot(ctx context.Context, op string, read func(*snaps
 	if errors.Is(err, message.ErrDiskStalled) {
 		err = cmp.Or(context.Cause(ctx), error(&sink.UnavailableError{Err: err}))
 	}
-	return err
+	return d.unlessCorrupt(db, err)
 }
 
 // snapshot is a consistent, read-only view of the messages. It is not safe for concurrent use.

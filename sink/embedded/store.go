@@ -77,13 +77,16 @@ func (s *Store) open(ctx context.Context) error {
 	if !s.checkDiskCapacity() {
 		return nil // Too little disk space is free. Run will call open again later.
 	}
-	db, err := s.checkFilesAndOpen(ctx)
+	db, err := s.checkFilesAndOpen(ctx, s.cfg.Node != 0)
 	if err != nil {
 		return fmt.Errorf("open embedded store in %s: %w", s.cfg.Dir, err)
 	}
-	cp, deliveryPaused, err := loadOrInitCheckpoint(db.DB)
+	cp, deliveryPaused, err := loadOrInitCheckpoint(db)
 	if err == nil {
 		err = s.loadLastInterruption(db, cp, deliveryPaused)
+	}
+	if db.CorruptionErr() != nil {
+		err = withRecoveryAdvice(db.CorruptionErr())
 	}
 	if err != nil {
 		err = fmt.Errorf("open embedded store in %s: %w", s.cfg.Dir, err)
@@ -105,9 +108,10 @@ func (s *Store) Run(ctx context.Context) error {
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()
 	var lastRetentionRunAt time.Time
-	// Opening the store checks all of Badger's files, so the first periodic check of the tables can
-	// wait for a full interval.
-	lastTableCheck := time.Now()
+	// The first check of all tables waits a minute, so that it does not compete for the disk with
+	// the deliveries that have waited during the restart.
+	const tableCheckInterval = 24 * time.Hour
+	lastTableCheck := time.Now().Add(time.Minute - tableCheckInterval)
 	lastReclaimAt, committedAtLastReclaim := time.Now(), int64(0)
 	reclaimIfIdle := func(ctx context.Context) error {
 		defer func() { committedAtLastReclaim = s.committedBytes.Load() }()
@@ -125,7 +129,7 @@ func (s *Store) Run(ctx context.Context) error {
 			db.PauseCompactorsIfIdle()
 			s.runIfDue(ctx, &lastRetentionRunAt, time.Minute, "apply retention", s.enforceRetention)
 			s.runIfDue(ctx, &lastReclaimAt, time.Minute, "reclaim disk space", reclaimIfIdle)
-			s.runIfDue(ctx, &lastTableCheck, 24*time.Hour, "check its files", s.checkTables)
+			s.runIfDue(ctx, &lastTableCheck, tableCheckInterval, "check its files", s.checkTables)
 		}
 		select {
 		case <-ctx.Done():
@@ -204,9 +208,14 @@ func IsPaused(dir string) (paused bool, err error) {
 	return paused, err
 }
 
+// updater is a *badger.DB or a *badgerfile.DB.
+type updater interface {
+	Update(func(*badger.Txn) error) error
+}
+
 // loadOrInitCheckpoint returns the checkpoint of an open store, and whether delivery is paused. For
 // a new store, it writes the initial checkpoint.
-func loadOrInitCheckpoint(db *badger.DB) (cp Checkpoint, deliveryPaused bool, err error) {
+func loadOrInitCheckpoint(db updater) (cp Checkpoint, deliveryPaused bool, err error) {
 	err = db.Update(func(txn *badger.Txn) error {
 		data, err := getVerifiedValue(txn, checkpointKey)
 		if errors.Is(err, sink.ErrNotFound) {

@@ -51,7 +51,7 @@ func (d *DB) Backup(ctx context.Context, w io.Writer) error {
 			return err
 		}
 	}
-	return nil
+	return d.CorruptionErr()
 }
 
 func readBackupChunk(it *badger.Iterator) (*pb.KVList, error) {

@@ -14,6 +14,7 @@ import (
 	"slices"
 
 	"github.com/dgraph-io/badger/v4"
+	"github.com/dgraph-io/badger/v4/options"
 	"github.com/dgraph-io/badger/v4/table"
 )
 
@@ -28,6 +29,33 @@ import (
 //     from which the table was built.
 func CheckDir(
 	ctx context.Context, dir string, reportProblem func(path string, problem error),
+) error {
+	return checkDir(ctx, dir, checkFileData, reportProblem)
+}
+
+// CheckDirExceptBlocks is like CheckDir, but of each table it checks only what Badger reads to open
+// it: the index and the last block. The database must then be opened with OpenWithLazyCheck. A
+// table that has failed a check before is checked in full.
+func CheckDirExceptBlocks(
+	ctx context.Context, dir string, reportProblem func(path string, problem error),
+) error {
+	check := func(path string, data []byte) error {
+		_, err := os.Stat(path + corruptMarkerSuffix)
+		if hasMarker := err == nil; hasMarker || filepath.Ext(path) != ".sst" {
+			return checkFileData(path, data)
+		}
+		_, err = table.OpenInMemoryTable(data, 1, &table.Options{ChkMode: options.OnBlockRead})
+		if err != nil {
+			return fmt.Errorf("%w: cannot read the table's index or last block", ErrCorrupt)
+		}
+		return nil
+	}
+	return checkDir(ctx, dir, check, reportProblem)
+}
+
+func checkDir(
+	ctx context.Context, dir string, check func(path string, data []byte) error,
+	reportProblem func(path string, problem error),
 ) error {
 	manifest := filepath.Join(dir, badger.ManifestFilename)
 	tables, err := readManifestTables(dir)
@@ -63,7 +91,7 @@ func CheckDir(
 			return context.Cause(ctx)
 		}
 		path := filepath.Join(dir, e.Name())
-		err := withMappedFile(path, func(data []byte) error { return checkFileData(path, data) })
+		err := withMappedFile(path, func(data []byte) error { return check(path, data) })
 		if errors.Is(err, ErrCorrupt) {
 			reportProblem(path, err)
 		} else if err != nil {

@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"os"
 	"sync"
+	"sync/atomic"
 	"time"
 	_ "unsafe" // for go:linkname
 
@@ -28,6 +29,12 @@ type DB struct {
 	compactorMu      sync.Mutex // guards the fields below
 	lastCommitAt     time.Time  // start time of the most recent commit
 	compactorsPaused bool       // see PauseCompactorsIfIdle
+
+	// firstCheckByTableID has the tables that OpenWithLazyCheck found. The map never changes.
+	firstCheckByTableID map[uint64]*sync.Once
+	failOnce            sync.Once // sets the fields below; see failOnBadTable
+	withheldManifest    *os.File
+	corruptionErr       atomic.Pointer[error]
 }
 
 // Open opens the database. It waits briefly for the directory lock (see LockDir), and blocks while
@@ -74,6 +81,7 @@ func openWithDirLock(
 
 func (d *DB) closeAndUnlock() error {
 	defer d.unlock()
+	d.returnManifestFile()
 	return d.DB.Close()
 }
 
@@ -120,7 +128,8 @@ func (d *DB) Read(cancel <-chan struct{}, read func(*badger.Txn) error) error {
 	}
 }
 
-var errUnflushedOnClose = errors.New("disk is full or failing: unflushed data remains in " +
+// ErrUnflushedOnClose means that Close has given up waiting for the disk. No data is lost.
+var ErrUnflushedOnClose = errors.New("disk is full or failing: unflushed data remains in " +
 	"Badger's log file and will be recovered at the next start")
 
 // closeTimeout is how long Close waits while the disk is full or failing.
@@ -151,7 +160,7 @@ func (d *DB) Close() error {
 			if !WaitingForDiskSpace() && d.Err() == nil {
 				lastHealthyAt = time.Now()
 			} else if time.Since(lastHealthyAt) > closeTimeout {
-				return errUnflushedOnClose
+				return ErrUnflushedOnClose
 			}
 		}
 	}

@@ -8,7 +8,8 @@
 //     second sync proves nothing; only reopening the database shows what is on disk.
 //   - After a single flipped bit, Badger silently drops the rest of a log file or table. It also
 //     deletes tables that are missing from its manifest. All files are therefore checked before
-//     Badger opens them (check.go and read.go, which parse its file formats).
+//     Badger opens them (check.go and read.go, which parse its file formats). In a large
+//     database, a table's blocks can instead be checked at the table's first use (tables.go).
 //   - Badger writes through memory mappings. Writing to a sparse mapped file on a full disk kills
 //     the process with SIGBUS. Files are therefore preallocated before they are mapped (mmap.go),
 //     and no commit starts until the next log file exists (journal.go). This requires a file system

@@ -40,7 +40,10 @@ func (l *logger) Errorf(format string, args ...any) {
 		l.Warningf("%s", text)
 		return
 	}
-	err := errors.New(text)
+	l.fail(errors.New(text))
+}
+
+func (l *logger) fail(err error) {
 	if l.firstErr.CompareAndSwap(nil, &err) {
 		l.log.Error("Badger reported an error", "dir", l.dir, "err", err)
 		l.onError(err)
