@@ -148,6 +148,9 @@ func (s *Store) ReadSubqueues(
 		}
 		return nil
 	})
+	if errors.As(err, new(*sink.UnavailableError)) {
+		return nil, false, err // a corrupt table may have hidden that a delivery is finished
+	}
 	isCut, err = wasCut(err)
 	return deliveries, isCut, err
 }

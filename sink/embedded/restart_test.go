@@ -36,6 +36,9 @@ func newRestartFixture(t *testing.T, newTables int) *restartFixture {
 		}
 		f.oldMessages = append(f.oldMessages, f.insert(batch...)...)
 	}
+	queued := f.newRecord(message.Message{To: "https://example.com/"})
+	queued.Channel, queued.Destination = message.ChannelWebhook, "webhook"
+	f.insert(queued)
 	f.close()
 	// A start looks up the checkpoint in each table that has one. Remove it from the old table, as
 	// a compaction would have done.
@@ -105,6 +108,16 @@ func TestCorruptOldTableNeverAppearsAsAbsence(t *testing.T) {
 		},
 		"scan": func(ctx context.Context, f *restartFixture) error {
 			_, err := f.MissingSequences(ctx, 1, 1, f.seq, int(f.seq))
+			return err
+		},
+		// The dispatcher sends whatever a read returns, even with an error.
+		"read of the queue": func(ctx context.Context, f *restartFixture) error {
+			q := sink.Subqueue{Queue: localQueue, Priority: f.oldMessages[0].Priority,
+				Account: "account", Destination: "webhook"}
+			found, _, err := f.ReadSubqueues(ctx, []sink.SubqueueCursor{{Subqueue: q, Limit: 1}}, 1<<20)
+			if len(found) > 0 {
+				return nil
+			}
 			return err
 		},
 		"backup": func(ctx context.Context, f *restartFixture) error {

@@ -7,12 +7,14 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
 
 	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/wal/badgerfile"
 	"forebay/wal/message"
 )
@@ -105,13 +107,21 @@ func (s *Store) open(ctx context.Context) error {
 // disk space, deletes messages whose retention period has ended, reclaims their space, and checks
 // Badger's tables for corruption. If Badger fails, the returned error wraps ErrFailed.
 func (s *Store) Run(ctx context.Context) error {
+	var tableChecks sync.WaitGroup
+	defer tableChecks.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	// A check takes minutes in a large store. The first one waits, so that it does not compete for
+	// the disk with the deliveries that have waited during the restart.
+	tableChecks.Go(func() {
+		_ = retry.RunPeriodically(ctx, time.Minute, 24*time.Hour, func() {
+			s.runTask(ctx, "check its files", s.checkTables)
+		})
+	})
+
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()
 	var lastRetentionRunAt time.Time
-	// The first check of all tables waits a minute, so that it does not compete for the disk with
-	// the deliveries that have waited during the restart.
-	const tableCheckInterval = 24 * time.Hour
-	lastTableCheck := time.Now().Add(time.Minute - tableCheckInterval)
 	lastReclaimAt, committedAtLastReclaim := time.Now(), int64(0)
 	reclaimIfIdle := func(ctx context.Context) error {
 		defer func() { committedAtLastReclaim = s.committedBytes.Load() }()
@@ -129,7 +139,6 @@ func (s *Store) Run(ctx context.Context) error {
 			db.PauseCompactorsIfIdle()
 			s.runIfDue(ctx, &lastRetentionRunAt, time.Minute, "apply retention", s.enforceRetention)
 			s.runIfDue(ctx, &lastReclaimAt, time.Minute, "reclaim disk space", reclaimIfIdle)
-			s.runIfDue(ctx, &lastTableCheck, tableCheckInterval, "check its files", s.checkTables)
 		}
 		select {
 		case <-ctx.Done():
@@ -145,8 +154,7 @@ func (s *Store) enforceRetention(ctx context.Context) error {
 	return errors.Join(s.deleteExpiredMessages(ctx), s.eraseExpiredContent(ctx))
 }
 
-// runIfDue runs task if at least interval has passed since lastRun. It logs the task's error only
-// if the store is up and ctx is not done.
+// runIfDue runs task if at least interval has passed since lastRun.
 func (s *Store) runIfDue(
 	ctx context.Context, lastRun *time.Time, interval time.Duration, taskName string,
 	task func(context.Context) error,
@@ -155,6 +163,11 @@ func (s *Store) runIfDue(
 		return
 	}
 	*lastRun = time.Now()
+	s.runTask(ctx, taskName, task)
+}
+
+// runTask logs the task's error only if the store is up and ctx is not done.
+func (s *Store) runTask(ctx context.Context, taskName string, task func(context.Context) error) {
 	err := task(ctx)
 	if err != nil && ctx.Err() == nil && !errors.As(err, new(*sink.UnavailableError)) {
 		s.logger.Error("The store cannot "+taskName+".", "err", err)

@@ -13,6 +13,8 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
+	"time"
 
 	"github.com/dgraph-io/badger/v4"
 	"github.com/dgraph-io/badger/v4/table"
@@ -74,7 +76,12 @@ func (d *DB) checkTableOnFirstUse(id uint64) {
 	firstCheck.Do(func() {
 		// The file cannot disappear, because Badger is using it.
 		path := table.NewFilename(id, d.log.dir)
-		if err := withMappedFile(path, checkTable); err != nil {
+		err := withMappedFile(path, checkTable)
+		for errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) {
+			time.Sleep(10 * time.Millisecond) // until a connection closes
+			err = withMappedFile(path, checkTable)
+		}
+		if err != nil {
 			d.failOnBadTable(path, err)
 		}
 	})
