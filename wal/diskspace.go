@@ -98,8 +98,9 @@ type diskSpaceMonitor struct {
 
 func newDiskSpaceMonitor(l *Log) *diskSpaceMonitor {
 	return &diskSpaceMonitor{
-		log:       l,
-		keyTables: keyTables{dir: dbDir(l.cfg.Dir), byID: map[uint64]badgerfile.PrefixUsage{}},
+		log: l,
+		keyTables: keyTables{dir: dbDir(l.cfg.Dir), fullTableBytes: TableFileSize(l.cfg.MemTableSize),
+			byID: map[uint64]badgerfile.PrefixUsage{}},
 	}
 }
 
@@ -132,7 +133,8 @@ func (s *diskSpaceMonitor) prepareCommit() bool {
 // measureDiskUsage samples disk usage and updates whether appends are rejected. wasFull is the
 // result of the previous measurement.
 func (s *diskSpaceMonitor) measureDiskUsage(wasFull bool) (full bool, err error) {
-	totalBytes, keyBytes, err := s.keyTables.measureDir()
+	limits := s.log.limits.Load()
+	size, err := s.keyTables.measureDir(limits.MaxExemptKeyBytes)
 	if err != nil {
 		return wasFull, fmt.Errorf("measure WAL size: %w", err)
 	}
@@ -140,12 +142,10 @@ func (s *diskSpaceMonitor) measureDiskUsage(wasFull bool) (full bool, err error)
 	if err != nil {
 		return wasFull, err
 	}
-	limits := s.log.limits.Load()
-	countedBytes := totalBytes - min(keyBytes, limits.MaxExemptKeyBytes)
 	s.freeBytes.Store(free)
-	s.size.Store(&dirSize{total: totalBytes, keys: keyBytes, counted: countedBytes})
+	s.size.Store(&size)
 	s.outOfInodes.Store(badgerfile.OutOfInodes(s.log.cfg.Dir))
-	full = s.outOfInodes.Load() || limits.isWALFull(wasFull, countedBytes, free)
+	full = s.outOfInodes.Load() || limits.isWALFull(wasFull, size.counted, free)
 	s.setFull(full)
 	s.writtenBytes.Store(0)
 	s.writtenCountedBytes.Store(0)

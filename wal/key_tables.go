@@ -14,7 +14,8 @@ import (
 // alone, so it stays right across restarts, expiry and compactions. Tables are immutable, so each
 // is measured once.
 type keyTables struct {
-	dir string
+	dir            string
+	fullTableBytes int64
 
 	mu   sync.Mutex // guards byID
 	byID map[uint64]badgerfile.PrefixUsage
@@ -42,18 +43,23 @@ func (k *keyTables) usage(id uint64) (u badgerfile.PrefixUsage, ok bool) {
 // measureDir returns the disk space allocated to the database, and the part of it that holds
 // idempotency keys. That part includes expired keys, and the copies that a running compaction has
 // made. It does not include the keys in the memtables, whose log files have a fixed size.
-func (k *keyTables) measureDir() (totalBytes, keyBytes int64, err error) {
+//
+// maxExemptBytes stands for a number of files, so a small table uses up as much of it as a full one.
+func (k *keyTables) measureDir(maxExemptBytes int64) (s dirSize, err error) {
+	var chargedBytes int64
 	exists := map[uint64]bool{}
 	err = walkAllocatedFiles(k.dir, func(file fs.DirEntry, size int64) {
-		totalBytes += size
+		s.total += size
 		if id, isTable := table.ParseFileID(file.Name()); isTable {
 			exists[id] = true
 			u, _ := k.usage(id)
-			keyBytes += int64(u.Share * float64(size))
+			s.keys += int64(u.Share * float64(size))
+			chargedBytes += int64(u.Share * float64(max(size, k.fullTableBytes)))
 		}
 	})
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	maps.DeleteFunc(k.byID, func(id uint64, _ badgerfile.PrefixUsage) bool { return !exists[id] })
-	return totalBytes, keyBytes, err
+	s.counted = s.total - s.keys + min(s.keys, max(chargedBytes-maxExemptBytes, 0))
+	return s, err
 }

@@ -143,6 +143,32 @@ func TestDiskUsageLevelsOffWithExpiringKeys(t *testing.T) {
 	}
 }
 
+// With a low limit on open files, keys can fill the WAL. It must then free even a few expired keys,
+// although nothing is written any more.
+func TestFullWALFreesExpiredKeys(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cfg := tinyMemTableConfig(t)
+		cfg.IdempotencyTTL, cfg.expiredKeyRetention = time.Minute, time.Second
+		cfg.spaceReclaimInterval = time.Second
+		l := mustOpen(t, cfg)
+		defer mustClose(t, l)
+		traffic := keyedTraffic{t: t}
+		traffic.send(l, 2, time.Second)
+		limits := l.Limits()
+		limits.MaxExemptKeyBytes, limits.MaxDiskBytes = 1, 1
+		l.Configure(limits)
+		time.Sleep(cfg.IdempotencyTTL / 2)
+		if got := l.Stats().DiskUsage.IdempotencyKeyBytes; got < 2*250*longKeyBytes {
+			t.Fatalf("the unexpired keys take only %d KiB", got>>10)
+		}
+		time.Sleep(cfg.IdempotencyTTL)
+		if got := l.Stats().DiskUsage.IdempotencyKeyBytes; got > tinyMemTableSize/4 {
+			t.Errorf("expired keys still take %d KiB", got>>10)
+		}
+	})
+}
+
 // TestIdempotencyKeysDoNotCauseFullCompactions checks a WAL that is low on space. The keys in the
 // tables of level 0 must not be mistaken for deleted messages.
 func TestIdempotencyKeysDoNotCauseFullCompactions(t *testing.T) {
@@ -153,7 +179,10 @@ func TestIdempotencyKeysDoNotCauseFullCompactions(t *testing.T) {
 		l := mustOpen(t, cfg)
 		defer mustClose(t, l)
 		traffic := keyedTraffic{t: t}
-		traffic.send(l, 3, time.Second)
+		for i := range 1500 { // not drained, so that nothing is deleted
+			mustAppend(t, l, traffic.message(i))
+		}
+		synctest.Wait()
 		l.spaceMonitor.setFull(true)
 		r := newTestMaintenanceRunner(l)
 		if err := r.reclaimDiskSpace(t.Context()); err != nil || r.deletesFlushed {
@@ -167,19 +196,21 @@ func TestFullCompactionMustBeWorthRewritingKeys(t *testing.T) {
 	for _, c := range []struct {
 		keyBytes, deadBytes, freeBytes int64
 		lowSpace, want                 bool
+		countedBytes                   int64
 	}{
-		{0, 200 * mib, 50 * gib, false, true},
-		{5 * gib, 1100 * mib, 50 * gib, false, false},
-		{5 * gib, 1200 * mib, 50 * gib, false, true},
-		{5 * gib, 1000 * mib, 50 * gib, true, false},
-		{40 * gib, 2 * gib, 50 * gib, true, true}, // a fifth of MaxDiskBytes
-		{5 * gib, 200 * mib, gib, true, false},
-		{5 * gib, 210 * mib, gib, true, true}, // a fifth of MinFreeDiskBytes
+		{0, 200 * mib, 50 * gib, false, true, 0},
+		{5 * gib, 1100 * mib, 50 * gib, false, false, 0},
+		{5 * gib, 1200 * mib, 50 * gib, false, true, 0},
+		{5 * gib, 1000 * mib, 50 * gib, true, false, 0},
+		{40 * gib, 2 * gib, 50 * gib, true, true, 0}, // a fifth of MaxDiskBytes
+		{5 * gib, 200 * mib, gib, true, false, 0},
+		{5 * gib, 210 * mib, gib, true, true, 0},            // a fifth of MinFreeDiskBytes
+		{9 * gib, 300 * mib, 50 * gib, true, true, 9 * gib}, // a fifth of what the keys leave
 	} {
 		l := &Log{cfg: Config{MemTableSize: 4 * mib}}
 		l.limits.Store(&Limits{MaxDiskBytes: 10 * gib, MinFreeDiskBytes: gib})
 		l.spaceMonitor = newDiskSpaceMonitor(l)
-		l.spaceMonitor.size.Store(&dirSize{keys: c.keyBytes})
+		l.spaceMonitor.size.Store(&dirSize{total: c.keyBytes, keys: c.keyBytes, counted: c.countedBytes})
 		l.spaceMonitor.freeBytes.Store(c.freeBytes)
 		keyCost := newTestMaintenanceRunner(l).keyRewriteCost()
 		if got := shouldCompact(l.cfg, c.deadBytes, 0, keyCost, c.lowSpace); got != c.want {

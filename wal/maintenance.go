@@ -95,7 +95,8 @@ func (m *maintenanceRunner) purgeExpiredKeys() error {
 			break
 		}
 	}
-	if size < minPurgeInMemTables*l.cfg.MemTableSize {
+	isWorthwhile := size >= minPurgeInMemTables*l.cfg.MemTableSize || size > 0 && l.IsFull()
+	if !isWorthwhile {
 		return nil
 	}
 	return l.db.RewriteTables(expired)
@@ -106,11 +107,13 @@ func (m *maintenanceRunner) purgeExpiredKeys() error {
 // deleted messages alone never bring the WAL near that limit.
 func (m *maintenanceRunner) keyRewriteCost() int64 {
 	s, limits := m.log.spaceMonitor, m.log.limits.Load()
-	limit := limits.MaxDiskBytes
+	size := s.lastSize()
+	countedKeyBytes := size.keys - (size.total - size.counted)
+	limit := max(int64(limits.MaxDiskBytes)-countedKeyBytes, 0)
 	if s.isLowOnFreeSpace() {
-		limit = min(limit, limits.MinFreeDiskBytes)
+		limit = min(limit, int64(limits.MinFreeDiskBytes))
 	}
-	return min(s.lastSize().keys, int64(limit)) / tableToReclaimableSizeRatio
+	return min(size.keys, limit) / tableToReclaimableSizeRatio
 }
 
 // shouldCompact reports whether a full compaction would free enough space to be worthwhile.

@@ -117,8 +117,9 @@ func dropPrefixes(levelsController unsafe.Pointer, prefixes [][]byte) error
 
 // RewriteTables compacts the given tables of the last level in place, which drops their expired
 // entries. It also compacts level 0. The first entry of each table must have expired, because
-// it is dropped in any case. RewriteTables does nothing while Badger has other levels to compact.
-// It must not be called concurrently with Flatten or PauseCompactorsIfIdle.
+// it is dropped in any case. RewriteTables does nothing while Badger has other levels to compact,
+// or while the disk is full. It must not be called concurrently with Flatten or
+// PauseCompactorsIfIdle.
 //
 // Badger rewrites a table of the last level only to merge new keys into its range. Flatten does no
 // more than that, and DropPrefix blocks all writes. RewriteTables therefore calls the part of
@@ -128,6 +129,9 @@ func (d *DB) RewriteTables(tables []badger.TableInfo) error {
 	// Stopping the compactors waits for the running compaction, during which nothing would empty
 	// level 0. Only a compaction of a level that is over its target can take that long.
 	levels := d.Levels()
+	if levels[0].NumTables >= d.Opts().NumLevelZeroTables || !d.log.hasFreeSpace() {
+		return nil
+	}
 	for _, level := range levels[1 : len(levels)-1] {
 		if level.Size >= level.TargetSize {
 			return nil
