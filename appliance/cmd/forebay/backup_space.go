@@ -80,7 +80,7 @@ func (a *app) chooseReserve(ctx context.Context, c *admin.Client, dir string) (s
 func reserveForWAL(w monitor.WALStatus, free int64) int64 {
 	// The node alerts and sheds load some way above its minimum of free space.
 	floor := 2 * int64(w.MinFreeBytes)
-	growth := max(0, int64(w.DiskLimitBytes)-int64(w.DiskBytes))
+	growth := max(0, int64(w.DiskLimitBytes)-int64(w.DiskBytes-w.ExemptBytes))
 	// Many small disks never had room for a full WAL. A backup that takes a hundredth of their free
 	// space changes little, and may be the only copy of the accounts.
 	return max(floor, min(floor+growth, free-free/100))
