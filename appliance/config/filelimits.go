@@ -26,6 +26,9 @@ const (
 	// Idempotency keys get a twentieth of the remaining descriptors, but at most an eighth of the
 	// remaining mappings. Without the embedded store, they also get what connections leave over.
 	keyTableFileDivisor, keyTableMappingDivisor = 20, 8
+	// connectionsBeforeKeys is the number of remaining descriptors that keys never take from
+	// clients, so that a modest limit still allows 10,000 concurrent requests.
+	connectionsBeforeKeys = 12_000
 )
 
 // FileBudget is the result of Config.FileDescriptorBudget.
@@ -45,7 +48,10 @@ func (c Config) FileDescriptorBudget() (b FileBudget, err error) {
 	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &rlimit); err != nil {
 		return b, fmt.Errorf("read open file limit: %w", err)
 	}
-	fileLimit := int(min(rlimit.Max, math.MaxInt32))
+	return c.divideFileLimit(int(min(rlimit.Max, math.MaxInt32)))
+}
+
+func (c Config) divideFileLimit(fileLimit int) (b FileBudget, err error) {
 	walTables := int(int64(c.Buffer.MaxDiskBytes) / wal.TableFileSize(int64(c.MemoryBudget().MemTable)))
 	neededFiles := reservedFileDescriptors + c.Database.MaxPoolSize + walTables
 	// Allow for 12.5% more WAL tables than computed above, because not every table is full.
@@ -67,7 +73,8 @@ func (c Config) FileDescriptorBudget() (b FileBudget, err error) {
 	b.DeliveryConnections = min(reservedForDeliveries+spareFiles/5, memory.DeliveryConnections)
 	spareFiles -= max(b.DeliveryConnections-reservedForDeliveries, 0)
 	spareMappings := badgerfile.MaxMapCount() - neededMappings
-	b.KeyTables = min(spareFiles/keyTableFileDivisor, spareMappings/keyTableMappingDivisor)
+	b.KeyTables = min(spareFiles/keyTableFileDivisor, spareMappings/keyTableMappingDivisor,
+		max(spareFiles-connectionsBeforeKeys, 0))
 	spareFiles, spareMappings = spareFiles-b.KeyTables, spareMappings-b.KeyTables
 	b.ClientConnections = min(spareFiles, memory.MaxConnections)
 	leftOver := min(spareFiles-min(b.ClientConnections, c.HTTP.MaxConnections), spareMappings)

@@ -3,36 +3,31 @@ package config
 import (
 	"testing"
 
-	"golang.org/x/sys/unix"
-
 	"forebay/wal"
 	"forebay/wal/message"
 )
 
 // TestIdempotencyKeysStayWithinOpenFileLimit checks that the keys which do not count toward
-// buffer.max_disk_bytes have file descriptors of their own.
+// buffer.max_disk_bytes have file descriptors of their own, unless clients need them.
 func TestIdempotencyKeysStayWithinOpenFileLimit(t *testing.T) {
-	var limit unix.Rlimit
-	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &limit); err != nil {
-		t.Fatal(err)
-	}
 	for _, url := range []message.Secret{"", "postgres://localhost/forebay"} {
-		c := mustLoadText(t, "")
-		c.Database.URL = url
-		files, err := c.FileDescriptorBudget()
-		if err != nil {
-			t.Fatal(err)
-		}
-		buffer := c.WithDerivedFields().Buffer
-		tableSize := wal.TableFileSize(int64(c.MemoryBudget().MemTable))
-		used := int((int64(buffer.MaxDiskBytes)+buffer.MaxExemptKeyBytes)/tableSize) +
-			min(files.ClientConnections, c.HTTP.MaxConnections) + files.DeliveryConnections
-		if c.UsesEmbeddedStore() {
-			used += files.BadgerTables
-		}
-		if buffer.MaxExemptKeyBytes < tableSize || uint64(used) > limit.Max {
-			t.Errorf("database %q: %d bytes of keys, %d of %d files",
-				url, buffer.MaxExemptKeyBytes, used, limit.Max)
+		for limit, wantKeyTables := range map[int]bool{20_000: false, 524_288: true} {
+			c := mustLoadText(t, "memory: {limit: 8GiB}")
+			c.Database.URL = url
+			files, err := c.divideFileLimit(limit)
+			if err != nil {
+				t.Fatal(err)
+			}
+			tableSize := wal.TableFileSize(int64(c.MemoryBudget().MemTable))
+			used := int(int64(c.Buffer.MaxDiskBytes)/tableSize) + files.KeyTables +
+				min(files.ClientConnections, c.HTTP.MaxConnections) + files.DeliveryConnections
+			if c.UsesEmbeddedStore() {
+				used += files.BadgerTables
+			}
+			if (files.KeyTables > 0) != wantKeyTables || files.ClientConnections < 10_000 ||
+				used > limit {
+				t.Errorf("database %q: got %+v, which uses %d of %d files", url, files, used, limit)
+			}
 		}
 	}
 }
