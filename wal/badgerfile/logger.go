@@ -53,8 +53,8 @@ func (l *logger) fail(err error) {
 // Warningf logs a warning from Badger. Badger reports a failed compaction only as a warning, but
 // Warningf treats that report as an error, because the compaction may have lost tables.
 func (l *logger) Warningf(format string, args ...any) {
-	if strings.Contains(format, "doCompact") || strings.HasPrefix(format, "While running compact") ||
-		strings.Contains(format, "Compact FAILED") {
+	if strings.Contains(format, "doCompact") || strings.Contains(format, "Compact FAILED") ||
+		strings.HasPrefix(format, "While running compact") {
 		l.Errorf(format, args...)
 		return
 	}
