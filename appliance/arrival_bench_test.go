@@ -27,8 +27,8 @@ import (
 	"forebay/raftstate/account"
 )
 
-// durationEnvVar names the environment variable that sets how long each run of BenchmarkArrival
-// sends messages.
+// durationEnvVar names the environment variable that sets how long each run of BenchmarkArrival or
+// BenchmarkEndurance sends messages.
 const durationEnvVar = "FOREBAY_BENCH_DURATION"
 
 const (
@@ -221,7 +221,7 @@ func (s arrivalScenario) run(b *testing.B, name string) (r *arrivalResult) {
 }
 
 func (s arrivalScenario) measure(b *testing.B) *arrivalResult {
-	duration, ca := readArrivalDuration(b), newCertificateAuthority(b)
+	duration, ca := readDuration(b, defaultArrivalDuration), newCertificateAuthority(b)
 	var runs []*streamRun
 	providers := map[string]any{}
 	for _, stream := range s.streams {
@@ -262,8 +262,8 @@ func (s arrivalScenario) measure(b *testing.B) *arrivalResult {
 	return result
 }
 
-func readArrivalDuration(b *testing.B) time.Duration {
-	text := cmp.Or(os.Getenv(durationEnvVar), defaultArrivalDuration.String())
+func readDuration(b *testing.B, defaultDuration time.Duration) time.Duration {
+	text := cmp.Or(os.Getenv(durationEnvVar), defaultDuration.String())
 	duration, err := time.ParseDuration(text)
 	if err != nil || duration < time.Second {
 		b.Fatalf("%s is %q, want a duration of at least 1s", durationEnvVar, text)
@@ -411,11 +411,15 @@ func (r *streamRun) send(b *testing.B, urls []string) error {
 	return err
 }
 
-func (r *streamRun) recordArrival(body []byte) {
-	now := time.Now()
+func parseMessageNumber(body []byte) (int, error) {
 	_, rest, _ := bytes.Cut(body, []byte(numberStartMark))
 	digits, _, _ := bytes.Cut(rest, []byte(numberEndMark))
-	i, err := strconv.Atoi(string(digits))
+	return strconv.Atoi(string(digits))
+}
+
+func (r *streamRun) recordArrival(body []byte) {
+	now := time.Now()
+	i, err := parseMessageNumber(body)
 	if err != nil {
 		return
 	}

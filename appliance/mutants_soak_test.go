@@ -3,7 +3,6 @@
 package appliance_test
 
 import (
-	"encoding/json"
 	"maps"
 	"os"
 	"os/exec"
@@ -78,14 +77,7 @@ func checkMutants(t *testing.T, mutants []mutant, tests []string, testLocationsB
 func mutantEnv(t *testing.T, m mutant) []string {
 	text, err := m.apply()
 	must(t, "apply the mutant", err)
-	dir := t.TempDir()
-	editedPath, overlayPath := filepath.Join(dir, filepath.Base(m.file)), filepath.Join(dir, "overlay.json")
-	must(t, "write the edited file", os.WriteFile(editedPath, []byte(text), 0o600))
-	originalPath, err := filepath.Abs(filepath.Join("..", m.file))
-	must(t, "find the file", err)
-	replacements, err := json.Marshal(map[string]any{"Replace": map[string]string{originalPath: editedPath}})
-	must(t, "encode the overlay", err)
-	must(t, "write the overlay", os.WriteFile(overlayPath, replacements, 0o600))
+	overlayPath := writeOverlay(t, map[string]string{m.file: text})
 	return append(os.Environ(), "FOREBAYTEST_BINARY=", "GOFLAGS="+os.Getenv("GOFLAGS")+" -overlay="+overlayPath,
 		// Keep the rapid library from shrinking each failing input and saving it beside the
 		// sources.

@@ -85,6 +85,7 @@ type remoteService struct {
 	connections  atomic.Int64 // opened so far
 	// isUnauthorized selects the HTTP requests that get 401. It may be nil.
 	isUnauthorized func(*http.Request) bool
+	errorRate      float64 // the fraction of HTTP requests that get 500, chosen at random
 }
 
 // respondLater reports the arrival of body, and then waits for the response time or until ctx is
@@ -102,11 +103,14 @@ func (s *remoteService) respondLater(ctx context.Context, body io.Reader) error 
 	return nil
 }
 
-// ServeHTTP accepts any authorized message. WhatsApp's response also satisfies other channels.
+// ServeHTTP accepts any authorized message, except for s.errorRate. WhatsApp's response also
+// satisfies other channels.
 func (s *remoteService) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if s.isUnauthorized != nil && s.isUnauthorized(r) {
 		time.Sleep(s.roundTrip)
 		w.WriteHeader(http.StatusUnauthorized)
+	} else if rand.Float64() < s.errorRate {
+		w.WriteHeader(http.StatusInternalServerError)
 	} else if s.respondLater(r.Context(), r.Body) == nil {
 		w.Header().Set("Content-Type", "application/json")
 		fmt.Fprintf(w, `{"messages":[{"id":"wamid.%016x"}]}`, rand.Uint64())
