@@ -99,8 +99,11 @@ type diskSpaceMonitor struct {
 func newDiskSpaceMonitor(l *Log) *diskSpaceMonitor {
 	return &diskSpaceMonitor{
 		log: l,
-		keyTables: keyTables{dir: dbDir(l.cfg.Dir), fullTableBytes: TableFileSize(l.cfg.MemTableSize),
-			byID: map[uint64]badgerfile.PrefixUsage{}},
+		keyTables: keyTables{
+			dir:            dbDir(l.cfg.Dir),
+			fullTableBytes: TableFileSize(l.cfg.MemTableSize),
+			byID:           map[uint64]badgerfile.PrefixUsage{},
+		},
 	}
 }
 

@@ -44,7 +44,7 @@ func (k *keyTables) usage(id uint64) (u badgerfile.PrefixUsage, ok bool) {
 // idempotency keys. That part includes expired keys, and the copies that a running compaction has
 // made. It does not include the keys in the memtables, whose log files have a fixed size.
 //
-// maxExemptBytes stands for a number of files, so a small table uses up as much of it as a full one.
+// maxExemptBytes stands for a number of files, so a small table uses up as much as a full one.
 func (k *keyTables) measureDir(maxExemptBytes int64) (s dirSize, err error) {
 	var chargedBytes int64
 	exists := map[uint64]bool{}
