@@ -22,26 +22,14 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// enduranceScenario is one sub-benchmark of BenchmarkEndurance. Most of its bytes are in a few
-// large messages, which cause flushes and compactions at little cost in CPU time.
-type enduranceScenario struct {
-	name            string
-	cluster         bool
-	messageInterval time.Duration // for each of the 30 short-lived accounts that send at a time
-	attachmentBytes int           // before Base64; one message in ten has an attachment
-}
-
-// Both scenarios send about 600 KB a second. The embedded store gets more and smaller messages,
-// because Badger may not free deleted messages until their tombstones fill a table.
-var enduranceScenarios = []enduranceScenario{
-	{name: "embedded", messageInterval: time.Second / 5, attachmentBytes: 25_000},
-	{name: "cluster", cluster: true, messageInterval: 2 * time.Second / 3, attachmentBytes: 75_000},
-}
-
+// The load is about 50 messages a second. Most of its bytes are in a few large messages, which
+// cause flushes and compactions at little cost in CPU time.
 const (
 	newAccountInterval     = 2 * time.Second
 	accountSendingTime     = time.Minute
+	accountMessageInterval = 2 * time.Second / 3
 	orderedMessageInterval = time.Second / 5
+	attachmentBytes        = 75_000 // before Base64; one message in ten has an attachment
 	maxScheduleDelay       = time.Minute
 	receiverErrorRate      = 0.02
 	// enduranceArrivalTimeout is how long after an account's last request a message may arrive.
@@ -62,22 +50,21 @@ func BenchmarkEndurance(b *testing.B) {
 	if output, err := build.CombinedOutput(); err != nil {
 		b.Fatalf("build forebay with endurancePatches: %v\n%s", err, output)
 	}
-	for _, s := range enduranceScenarios {
-		b.Run(s.name, func(b *testing.B) {
-			r := &enduranceRun{b: b, scenario: s, ca: newCertificateAuthority(b),
+	for _, name := range []string{"embedded", "cluster"} {
+		b.Run(name, func(b *testing.B) {
+			r := &enduranceRun{b: b, ca: newCertificateAuthority(b),
 				events: ladderStep{events: true}.generateBodies()}
-			r.startNodes(binary)
-			r.measure(duration).addResultRows("endurance, " + s.name)
-			addResultRow("endurance, "+s.name+": failures", fmt.Sprintf("%d (%d messages accepted)",
+			r.startNodes(binary, name == "cluster")
+			r.measure(duration).addResultRows("endurance, " + name)
+			addResultRow("endurance, "+name+": failures", fmt.Sprintf("%d (%d messages accepted)",
 				r.failures.Load(), r.accepted.Load()), "0")
 		})
 	}
 }
 
-// enduranceRun holds the servers and counters of a running scenario.
+// enduranceRun is one sub-benchmark of BenchmarkEndurance.
 type enduranceRun struct {
 	b        *testing.B
-	scenario enduranceScenario
 	ca       *certificateAuthority
 	events   []string // request bodies
 	nodes    []*appliancetest.Process
@@ -86,11 +73,11 @@ type enduranceRun struct {
 	accepted, failures atomic.Int64
 }
 
-func (r *enduranceRun) startNodes(binary string) {
+func (r *enduranceRun) startNodes(binary string, cluster bool) {
 	settings := []string{"SSL_CERT_FILE=" + r.ca.file,
 		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]",
 		"FOREBAY_DATABASE_RETENTION=4m", "FOREBAY_BUFFER_IDEMPOTENCY_TTL=2m"}
-	if r.scenario.cluster {
+	if cluster {
 		r.postgres = startProductionPostgres(r.b)
 		url := r.postgres.TCPURL(r.postgres.Password())
 		r.nodes = newThreeNodes(r.b, append(settings, "FOREBAY_DATABASE_URL="+url)...)
@@ -131,7 +118,7 @@ func (r *enduranceRun) measure(duration time.Duration) *resourceHistory {
 			clients.Go(func() {
 				ctx, cancel := context.WithTimeout(ctx, accountSendingTime)
 				defer cancel()
-				account.run(ctx, r.scenario.messageInterval)
+				account.run(ctx, accountMessageInterval)
 			})
 		}
 	}
@@ -275,7 +262,7 @@ func (a *enduranceAccount) generateMessage(n int) string {
 	routing, content := eventType, fmt.Sprintf(`"%s%d%s"`, numberStartMark, n, numberEndMark)
 	switch rand.N(10) {
 	case 0:
-		attachment := make([]byte, a.benchmark.scenario.attachmentBytes)
+		attachment := make([]byte, attachmentBytes)
 		cryptorand.Read(attachment)
 		content += `,"pdf":"` + base64.StdEncoding.EncodeToString(attachment) + `"`
 	case 1:
