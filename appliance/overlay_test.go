@@ -40,6 +40,9 @@ var endurancePatches = []struct{ file, oldText, newText string }{
 		"millisPerDay = 24 * 60 * 60 * 1000",
 		"millisPerDay = 2 * 60 * 1000"},
 	{"sink/postgres/partition.go", `"messages_2006_01_02"`, `"messages_2006_01_02_1504"`},
+	// These must stay no longer than a partition, and shorter than the retention period.
+	{"sink/postgres/sweeper.go", "sweepInterval = 24 * time.Hour", "sweepInterval = 2 * time.Minute"},
+	{"sink/postgres/sweeper.go", "maxStoreDelay = 30 * time.Minute", "maxStoreDelay = time.Minute"},
 	{"raftstate/config.go", "SnapshotThreshold, 4096", "SnapshotThreshold, 512"},
 	{"raftstate/endpoint/history.go",
 		"tombstoneRetention = 70 * 24 * time.Hour",
