@@ -96,8 +96,12 @@ func (r *Reloader) clusterSettingsStep(fileConfig config.Config, actor string) A
 }
 
 // driftedConfigKeys returns the keys whose values in this node's configuration files differ from
-// the values in effect. The comparison includes the cluster-wide settings.
+// the values in effect. The comparison includes the cluster-wide settings, so there is no result
+// until the Raft state is loaded.
 func (r *Reloader) driftedConfigKeys(s *reloaderState) []string {
+	if _, ready := r.cfg.Cluster.Settings(); !ready {
+		return []string{}
+	}
 	return summarizeChangedKeys(config.Diff(r.withClusterSettings(s.runningConfig), s.fileConfig))
 }
 

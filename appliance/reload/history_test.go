@@ -1,6 +1,7 @@
 package reload
 
 import (
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -128,6 +129,31 @@ func TestClusterSettingsChangeGetsSeparateHistoryVersion(t *testing.T) {
 		if v.Source != want.source || !slices.Equal(changedConfigKeys(v.Changes), []string{want.key}) {
 			t.Errorf("version %d is %+v, want %+v", v.Version, v, want)
 		}
+	}
+}
+
+// clusterWithoutLeader is the Cluster of a restarted node. Its own Raft log has a plan that was
+// created through the API, but it has yet to hear from a leader.
+type clusterWithoutLeader struct{ *fixedRateWindowCluster }
+
+func (c clusterWithoutLeader) Settings() (s raftstate.Settings, ready bool) {
+	return c.fileConfig.ClusterSettings(), false
+}
+
+func (c clusterWithoutLeader) PreviewPlans(
+	raftstate.Settings,
+) (map[string]account.Plan, map[string]string) {
+	plans := maps.Clone(c.fileConfig.RateLimiting.Plans)
+	plans["gold"] = plans["basic"]
+	return plans, nil
+}
+
+func TestPlanFromAPIIsNoDriftWhileNodeWaitsForLeader(t *testing.T) {
+	c := newWatchedFile(t, nil).reloader.cfg
+	c.Cluster = clusterWithoutLeader{&fixedRateWindowCluster{fileConfig: c.StartupConfig}}
+	c.Registerer = nil
+	if keys := Open(c).Status().KeysDifferingFromFiles; len(keys) > 0 {
+		t.Errorf("got drift in %q, want none", keys)
 	}
 }
 
