@@ -372,8 +372,8 @@ func databaseDownStatus() jsonObject {
 	s["store"] = jsonObject{"kind": "postgres", "up": false, "rate": 0, "batch_size": 214, "down_since": timeAgo(6 * time.Minute), "detail": "connection refused", "latency": jsonObject{"p50": 0, "p90": 0, "p99": 0}, "pool": jsonObject{"acquired": 0, "idle": 0, "opening": 1, "max": 200}}
 	s["pressure"] = jsonObject{"level": "elevated", "since": timeAgo(5 * time.Minute), "signals": []jsonObject{pressureSignal("backlog", "elevated", 10.15), pressureSignal("memory", "normal", .44), pressureSignal("wal", "normal", .2), pressureSignal("connections", "normal", .02)}}
 	s["alerts"] = []jsonObject{
-		alert("database_down", "", "critical", "The database is not responding: connection refused.", "Bring the database back (`forebay config show` prints its address). Forebay reconnects automatically. Until then, messages are buffered in the WAL, which will be full in about 26 minutes at this rate.", 6*time.Minute),
-		alert("backlog_age", "", "warning", "The oldest message has been waiting in the WAL for 7 minutes (threshold 60 s). Delivery is delayed, but nothing is lost.", "The database is down: bring it back. The WAL then drains automatically.", 5*time.Minute)}
+		alert("messages_waiting", "database", "critical", "The database is not responding: connection refused.", "Bring the database back (`forebay config show` prints its address). Forebay reconnects automatically. Until then, messages are buffered in the WAL, which will be full in about 26 minutes at this rate.", 6*time.Minute),
+		alert("disk", "node 1", "warning", "The WAL's size is at 72 % of its limit: 7GiB of 10GiB (buffer.max_disk_bytes). No requests are being rejected yet.", "Check the database first, because the WAL drains only as fast as the database stores messages.", 5*time.Minute)}
 	return s
 }
 
@@ -385,9 +385,9 @@ func memberUnreachableStatus() jsonObject {
 	s["breakers"].([]jsonObject)[3] = jsonObject{"name": "webhook:hooks.example.com", "state": "open", "open_on": []int{1}, "since": timeAgo(80 * time.Second), "failures": 5, "generation": 10, "reason": "timeout after 15 s", "next_probe": time.Now().Add(20 * time.Second)}
 	s["channels"].([]jsonObject)[1]["breaker"], s["channels"].([]jsonObject)[1]["deferred"] = "open", 840
 	s["alerts"] = []jsonObject{
-		alert("raft_member_unreachable", "node 2", "warning", "Node 2 (10.0.0.2:7000) is unreachable.", "Start the node or repair the network; it catches up automatically. If the node is permanently lost, run `forebay cluster remove 2`.", 2*time.Minute),
-		alert("breaker_open", "email", "warning", "The SMTP relay is unreachable from node 1, so its circuit breaker is open and its messages stay queued: dial tcp 10.0.0.25:587: connect: connection refused.", "Check that the service is up, then check the proxy, the firewall and the credentials. Forebay probes the service automatically. To retry immediately, run `forebay breaker auto email`.", 80*time.Second),
-		alert("breaker_open", "whatsapp", "warning", "WhatsApp is unreachable from node 1, so its circuit breaker is open and its messages stay queued: lookup graph.facebook.com: no such host.", "Check that the service is up, then check the proxy, the firewall and the credentials. Forebay probes the service automatically. To retry immediately, run `forebay breaker auto whatsapp`.", 70*time.Second)}
+		alert("cluster_degraded", "node 2", "warning", "Node 2 (10.0.0.2:7000) is unreachable.", "Start the node or repair the network; it catches up automatically. If the node is permanently lost, run `forebay cluster remove 2`.", 2*time.Minute),
+		alert("channel_stopped", "email", "warning", "The SMTP relay is unreachable from node 1, so its circuit breaker is open and its messages stay queued: dial tcp 10.0.0.25:587: connect: connection refused.", "Check that the service is up, then check the proxy, the firewall and the credentials. Forebay probes the service automatically. To retry immediately, run `forebay breaker auto email`.", 80*time.Second),
+		alert("channel_stopped", "whatsapp", "warning", "WhatsApp is unreachable from node 1, so its circuit breaker is open and its messages stay queued: lookup graph.facebook.com: no such host.", "Check that the service is up, then check the proxy, the firewall and the credentials. Forebay probes the service automatically. To retry immediately, run `forebay breaker auto whatsapp`.", 70*time.Second)}
 	return s
 }
 
@@ -405,7 +405,7 @@ func statusWithGrowingBacklog() jsonObject {
 	s["alerts"] = []jsonObject{
 		alert("memory", "", "warning", "Memory usage is at 88% of its limit: 1802MiB of 2048MiB (memory.limit). Low-priority submissions and requests for message lists are being rejected.", "Lower buffer.capacity, or raise memory.limit.", time.Minute),
 		alert("error_rate", "", "critical", "2.1% of submissions are failing with a 5xx response (threshold 1.0%).", "Run `forebay status` and see which problem code is increasing under “rejected”. For overloaded or storage_full, follow the other active alerts. For unavailable, check the logs (`journalctl -u forebay -p warning`).", 50*time.Second),
-		alert("backlog_age", "", "warning", "The oldest message has been waiting in the WAL for 71 s (threshold 60 s). Delivery is delayed, but nothing is lost.", "Messages are arriving faster than the database stores them. Check the store's batch latency in `forebay status`, then raise buffer.batch_size or give the database more resources.", 20*time.Second)}
+		alert("messages_waiting", "database", "warning", "The oldest message has been waiting in the WAL for 71 s (threshold 60 s). Delivery is delayed, but nothing is lost.", "Messages are arriving faster than the database stores them. Check the store's batch latency in `forebay status`, then raise buffer.batch_size or give the database more resources.", 20*time.Second)}
 	return s
 }
 

@@ -31,6 +31,7 @@ func statusWithCustomers(healthy, stopped, failing int) jsonObject {
 		breaker := jsonObject{"name": name, "state": "closed"}
 		if i < stopped {
 			provider["stop_reason"], breaker["state"] = "The access token has expired.", "open"
+			breaker["fatal"] = true
 			alerts = append(alerts, alert("channel_stopped", name, "critical",
 				"Provider "+name+" has stopped sending.", "Replace the token.", time.Hour))
 		}

@@ -72,7 +72,7 @@ func TestChannelsShowWhyTheyAreNotSending(t *testing.T) {
 	channels[0]["stop_reason"] = "channel_auth"
 	channels[2]["throttled_until"] = time.Now().Add(20 * time.Minute).UTC()
 	status["breakers"].([]jsonObject)[1]["state"] = "open"
-	status["alerts"] = []jsonObject{alert("breaker_open", "email", "warning", "The SMTP relay is unreachable, so its circuit breaker is open and its messages stay queued: connection refused.", "Check it.", time.Minute)}
+	status["alerts"] = []jsonObject{alert("channel_stopped", "email", "warning", "The SMTP relay is unreachable, so its circuit breaker is open and its messages stay queued: connection refused.", "Check it.", time.Minute)}
 	s.setStatus(status, true)
 	runActions(t, ctx, emulateScreen(390, 844, "light"), chromedp.Navigate(s.URL+"/"))
 	waitFor(t, ctx, `/^whatsapp healthy throttled until .*\d\d:\d\d.*,email stopped channel_auth,webhook healthy$/.test([...document.querySelectorAll("#channels tr")].map((row) => row.firstElementChild.innerText.replace(/\s+/g, " ").trim()).join())`)

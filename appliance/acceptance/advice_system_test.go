@@ -157,7 +157,7 @@ func TestSuggestedCommandsRecoverCluster(t *testing.T) {
 	// then with an empty disk.
 	thirdNode.Kill()
 	firstNode.runSuggestedCommand(firstNode.waitForSuggestedCommand("status", "cluster remove 3"))
-	firstNode.waitForAlertResolved("raft_member_unreachable")
+	firstNode.waitForAlertResolved("cluster_degraded")
 	thirdNode.Spawn()
 	firstNode.runSuggestedCommand(thirdNode.waitForSuggestedCommand("status", "cluster add 3"), "ADDRESS", addresses[3])
 	wantHealthy(thirdNode)

@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -16,6 +17,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/monitor"
 	"forebay/appliance/recovery"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
@@ -36,6 +38,18 @@ func wantNotFiring(t *testing.T, c appliancetest.AdminAPI, names ...string) {
 		if isAlertFiring(c, name) {
 			t.Errorf("alert %s is firing, want it inactive", name)
 		}
+	}
+}
+
+// wantAlertSummary checks that the named alert is firing, and that its summary contains text.
+func wantAlertSummary(t *testing.T, c appliancetest.AdminAPI, name, text string) {
+	t.Helper()
+	s, err := c.Status(t.Context())
+	must(t, "get the status", err)
+	if !slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
+		return a.Name == name && strings.Contains(a.Summary, text)
+	}) {
+		t.Errorf("got the alerts %+v, want %s with %q", s.Alerts, name, text)
 	}
 }
 
@@ -88,7 +102,7 @@ func TestAlertsFireOnCertExpiryConfigDriftAndQuorumLoss(t *testing.T) {
 		_, err = peernet.GenerateCertificates(certs, certs, []uint16{2})
 		must(t, "renew a certificate", err)
 		awaitAlertResolved(t, c.Nodes[2].Admin, r, "certificate_expiring")
-		wantNotFiring(t, inSyncNode.Admin, "config_drift", "raft_member_unreachable", "raft_no_leader")
+		wantNotFiring(t, inSyncNode.Admin, "config_drift", "cluster_degraded", "raft_no_leader")
 		checkQuorumLossAlerts(t, c, inSyncNode, r)
 	})
 }
@@ -129,7 +143,7 @@ func waitForConfigDrift(t *testing.T, c *appliancetest.Cluster) (inSyncNode, dri
 }
 
 // checkQuorumLossAlerts stops all nodes except survivor, one by one. First the alert
-// raft_member_unreachable must fire, and then the alert raft_no_leader. The stopped nodes are then
+// cluster_degraded must fire, and then the alert raft_no_leader. The stopped nodes are then
 // restarted with the survivor's settings, and both alerts must resolve.
 func checkQuorumLossAlerts(t *testing.T, c *appliancetest.Cluster, survivor *appliancetest.Node, r *alertReceiver) {
 	t.Helper()
@@ -140,7 +154,7 @@ func checkQuorumLossAlerts(t *testing.T, c *appliancetest.Cluster, survivor *app
 		}
 	}
 	c.Stop(stoppedNodeIDs[0])
-	awaitAlertFiring(t, survivor.Admin, r, "raft_member_unreachable")
+	awaitAlertFiring(t, survivor.Admin, r, "cluster_degraded")
 	c.Stop(stoppedNodeIDs[1])
 	awaitAlertFiring(t, survivor.Admin, r, "raft_no_leader")
 	// Give the stopped nodes the surviving node's rate limit and circuit breaker settings.
@@ -150,7 +164,7 @@ func checkQuorumLossAlerts(t *testing.T, c *appliancetest.Cluster, survivor *app
 		})
 	}
 	c.Start(stoppedNodeIDs...)
-	for _, name := range []string{"raft_no_leader", "raft_member_unreachable"} {
+	for _, name := range []string{"raft_no_leader", "cluster_degraded"} {
 		awaitAlertResolved(t, survivor.Admin, r, name)
 	}
 	for nodeID, n := range c.Nodes {
@@ -193,13 +207,16 @@ channels:
 `, r.URL, whatsApp.URL(), sinktest.WhatsAppNumberID, tokenFile)
 		f := appliancetest.NewConfigFile(t, text+"delivery: {base_delay: 20ms, max_delay: 100ms, max_attempts: 100}\n")
 		n := appliancetest.StartFromFile(t, f, nil)
-		wantNotFiring(t, n.Admin, "channel_stopped", "breaker_open")
+		wantNotFiring(t, n.Admin, "channel_stopped")
 
 		whatsAppID := n.MustSubmit(map[string]any{"channel": "whatsapp", "to": "+4915112345678", "body": "text"})
 		webhookID := n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://" + host + "/down", "body": "x"})
 		awaitAlertFiring(t, n.Admin, r, "channel_stopped")
 		appliancetest.Eventually(t, time.Minute, "the host's breaker opens", func() bool { return mustBreakerStatus(t, n, "webhook:"+host).State == "open" })
-		wantNotFiring(t, n.Admin, "breaker_open")
+		s, err := n.Admin.Status(t.Context())
+		if err != nil || len(s.Alerts) != 1 || s.Alerts[0].Subject != "whatsapp" {
+			t.Errorf("got the alerts %+v and %v, want only that for whatsapp", s.Alerts, err)
+		}
 
 		must(t, "write the good token", os.WriteFile(tokenFile, []byte(sinktest.WhatsAppToken), 0o600))
 		f.Write(text + "delivery: {base_delay: 20ms, max_delay: 100ms, max_attempts: 99}\n")
@@ -225,17 +242,18 @@ func TestConfigAndMemoryProblemsRaiseAlerts(t *testing.T) {
 		const highThresholds, lowThresholds = "memory: {limit: 8GiB, elevated: 0.9, high: 0.95, critical: 0.99}\n", "memory: {limit: 8GiB, elevated: 0.001, high: 0.002, critical: 0.99}\n"
 		f := appliancetest.NewConfigFile(t, text+highThresholds)
 		n := appliancetest.StartFromFile(t, f, nil)
-		wantNotFiring(t, n.Admin, "config_reload_failed", "config_drift", "memory")
+		wantNotFiring(t, n.Admin, "config_drift", "memory")
 
 		f.Write(text + highThresholds + "bufer: {}\n")
 		n.ReloadConfig()
-		awaitAlertFiring(t, n.Admin, r, "config_reload_failed")
+		awaitAlertFiring(t, n.Admin, r, "config_drift")
+		wantAlertSummary(t, n.Admin, "config_drift", "bufer")
 		f.Write(text + lowThresholds + "node: 7\n")
 		n.ReloadConfig()
 		for _, name := range []string{"memory", "config_drift"} {
 			awaitAlertFiring(t, n.Admin, r, name)
 		}
-		awaitAlertResolved(t, n.Admin, r, "config_reload_failed")
+		wantAlertSummary(t, n.Admin, "config_drift", "in these keys: node")
 		f.Write(text + highThresholds)
 		n.ReloadConfig()
 		for _, name := range []string{"memory", "config_drift"} {

@@ -210,7 +210,7 @@ func TestAllOutboundHTTPUsesProxy(t *testing.T) {
 		_, err := n.Admin.ForceBreaker(t.Context(), "email", "open") // forcing the breaker open raises an alert
 		must(t, "force a breaker open", err)
 		for _, host := range []string{"127.0.0.1:9", "graph.example.org:443", "alerts.example.org:443"} {
-			appliancetest.Eventually(t, time.Minute, "the proxy receives a CONNECT for "+host, func() bool {
+			appliancetest.EventuallyWithSlowPolling(t, 2*time.Minute, "the proxy receives a CONNECT for "+host, func() bool {
 				_, ok := proxiedRequests.Load("CONNECT " + host)
 				return ok
 			})

@@ -133,7 +133,7 @@ func TestNodesShareBreakerState(t *testing.T) {
 			s, err := c.Nodes[n].Admin.Status(t.Context())
 			must(t, "get the status", err)
 			for _, a := range s.Alerts {
-				if a.Name == "breaker_open" && a.Subject == "whatsapp" {
+				if a.Name == "channel_stopped" && a.Subject == "whatsapp" {
 					return a.Summary
 				}
 			}

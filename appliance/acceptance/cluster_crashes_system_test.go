@@ -220,7 +220,7 @@ func TestClusterStatusSuggestsRecoveryStepsForFailedNode(t *testing.T) {
 	}
 	appliancetest.Eventually(t, time.Minute, "no alert about the cluster is left", func() bool {
 		status, err := admin.Status(t.Context())
-		return err == nil && !slices.ContainsFunc(status.Alerts, func(a monitor.Alert) bool { return strings.HasPrefix(a.Name, "raft") })
+		return err == nil && !slices.ContainsFunc(status.Alerts, func(a monitor.Alert) bool { return a.Name == "raft_no_leader" || a.Name == "cluster_degraded" })
 	})
 }
 

@@ -56,7 +56,7 @@ func TestAlertReportsFullDatabaseDisk(t *testing.T) {
 				must(t, "get the status", err)
 				return strings.Contains(s.Store.DownReason, "the disk of the database server is full") &&
 					slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
-						return a.Name == "database_down" && strings.Contains(a.Summary, symptom) && strings.Contains(a.Summary, s.Store.DownReason)
+						return a.Name == "messages_waiting" && strings.Contains(a.Summary, symptom) && strings.Contains(a.Summary, s.Store.DownReason)
 					})
 			})
 		}

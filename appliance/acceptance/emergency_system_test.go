@@ -184,7 +184,7 @@ func TestDatabaseOutageProcedure(t *testing.T) {
 	appliancetest.WaitUntilDrained(t, operator)
 
 	pg.Stop(sinktest.StopFast)
-	p.waitForOutput("status", "database_down")
+	p.waitForOutput("status", "messages_waiting database")
 	p.submitMessages("meanwhile-", 40)
 	ready := func() (status int, text string) {
 		resp, err := p.Client.Get(p.URL + "/readyz")

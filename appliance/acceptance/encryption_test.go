@@ -200,7 +200,7 @@ func TestMissingKeyPausesDeliveriesWithoutFailing(t *testing.T) {
 			if bytes.Contains(text, []byte(`open"`)) || status.Webhooks.FailingEndpoints > 0 {
 				t.Errorf("a breaker is open or an endpoint is failing: %s", text)
 			}
-			return bytes.Contains(text, []byte("encryption_key_missing"))
+			return bytes.Contains(text, []byte("This node lacks encryption key"))
 		}
 
 		restartWithKeys()

@@ -66,9 +66,9 @@ func TestAcknowledgedMessagesSurvivePowerCut(t *testing.T) {
 // message is lost.
 func TestNodeSurvivesFullDiskWithoutLoss(t *testing.T) {
 	t.Parallel()
-	disk, r := appliancetest.NewDiskImage(t, 2048), newAlertReceiver(t)
+	disk := appliancetest.NewDiskImage(t, 2048)
 	dir := filepath.Join(disk.Path, "data")
-	p := appliancetest.StartProcess(t, dir, "FOREBAY_BUFFER_MAX_DISK_BYTES=512MiB", "FOREBAY_BUFFER_CAPACITY=200", "FOREBAY_ALERTS_WEBHOOK_URL="+r.URL)
+	p := appliancetest.StartProcess(t, dir, "FOREBAY_BUFFER_MAX_DISK_BYTES=512MiB", "FOREBAY_BUFFER_CAPACITY=200")
 	c := p.Admin()
 	defer c.Close()
 	ledger := appliancetest.NewSubmissionLedger()
@@ -94,13 +94,15 @@ func TestNodeSurvivesFullDiskWithoutLoss(t *testing.T) {
 		})
 		appliancetest.Eventually(t, time.Minute, "/readyz is unready for the disk", isUnreadyForDisk)
 		must(t, "look up on the full disk", ledger.CheckMessageLookups(p.Target(), ledger.AckedRefsByID(), ""))
-		awaitAlertFiring(t, c, r, "disk")
-		awaitAlertFiring(t, c, r, "error_rate")
+		for _, name := range []string{"disk", "error_rate"} {
+			appliancetest.Eventually(t, time.Minute, name+" fires", func() bool { return isAlertFiring(c, name) })
+		}
 		disk.RemoveFillerFile()
 		acceptedBefore := ledger.Count("202")
 		appliancetest.Eventually(t, time.Minute, "messages are accepted again", func() bool { return ledger.Count("202") > acceptedBefore+300 })
-		awaitAlertResolved(t, c, r, "error_rate")
-		awaitAlertResolved(t, c, r, "disk")
+		for _, name := range []string{"disk", "error_rate"} {
+			appliancetest.Eventually(t, 2*time.Minute, name+" resolves", func() bool { return !isAlertFiring(c, name) })
+		}
 	})
 	// "503 overloaded" is expected too, because the node starts rejecting non-critical messages
 	// shortly before the disk is full.

@@ -22,7 +22,8 @@ func wantWaitingForCluster(t *testing.T, n *appliancetest.Node, alert, reason st
 	s, err := n.Admin.Status(t.Context())
 	must(t, "get the status", err)
 	if !isAlertFiring(n.Admin, alert) || !strings.Contains(s.Reason, reason) ||
-		!s.Store.WaitingForCluster || strings.Contains(fmt.Sprint(s.Alerts), "database_") {
+		!s.Store.WaitingForCluster || isAlertFiring(n.Admin, "messages_waiting") ||
+		strings.Contains(fmt.Sprint(s.Alerts), "database_") {
 		t.Errorf("want %s and %q, got %q, %+v and %+v", alert, reason, s.Reason, s.Alerts, s.Store)
 	}
 }
@@ -53,10 +54,10 @@ func TestEmptyNodeReportsClusterInsteadOfDatabase(t *testing.T) {
 		c := appliancetest.NewCluster(t, 2,
 			appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
 		n := c.StartWithoutWaiting(2)
-		wantWaitingForCluster(t, n, "raft_no_leader", "node 1 is unreachable")
+		wantWaitingForCluster(t, n, "cluster_degraded", "node 1 is unreachable")
 		startNextRelease(t, c, 1)
-		wantWaitingForCluster(t, n, "node_incompatible", "install a newer release")
-		wantNotFiring(t, n.Admin, "raft_no_leader")
+		wantWaitingForCluster(t, n, "cluster_degraded", "install a newer release")
+		wantAlertSummary(t, n.Admin, "cluster_degraded", "install a newer release")
 	})
 }
 
@@ -72,7 +73,7 @@ func TestNodeThatMissedFinalizeDoesNotUseDatabase(t *testing.T) {
 		_, _, err := upgraded.FinalizeUpgrade(t.Context(),
 			func(_, _ compat.Version) error { return nil })
 		must(t, "finalize", err)
-		wantWaitingForCluster(t, c.StartWithoutWaiting(2), "node_incompatible",
+		wantWaitingForCluster(t, c.StartWithoutWaiting(2), "cluster_degraded",
 			"install a newer release")
 	})
 }

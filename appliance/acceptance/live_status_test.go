@@ -56,6 +56,15 @@ func newAlertReceiver(t *testing.T) *alertReceiver {
 	return r
 }
 
+// take returns the notifications that have arrived since the last call.
+func (r *alertReceiver) take() []string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	notifications := r.notifications
+	r.notifications = nil
+	return notifications
+}
+
 func (r *alertReceiver) hasReceived(notification string) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -71,17 +80,17 @@ func isAlertFiring(c appliancetest.AdminAPI, name string) bool {
 func awaitAlertFiring(t *testing.T, c appliancetest.AdminAPI, r *alertReceiver, name string) {
 	t.Helper()
 	appliancetest.Eventually(t, time.Minute, "the alert "+name+" fires", func() bool { return isAlertFiring(c, name) })
-	appliancetest.Eventually(t, time.Minute, "the receiver is notified of "+name, func() bool { return r.hasReceived("alert.firing " + name) })
+	appliancetest.EventuallyWithSlowPolling(t, 2*time.Minute, "the receiver is notified of "+name, func() bool { return r.hasReceived("alert.firing " + name) })
 }
 
 func awaitAlertResolved(t *testing.T, c appliancetest.AdminAPI, r *alertReceiver, name string) {
 	t.Helper()
 	appliancetest.Eventually(t, 2*time.Minute, "the alert "+name+" resolves", func() bool { return !isAlertFiring(c, name) })
-	appliancetest.Eventually(t, time.Minute, "the receiver is notified that "+name+" has resolved", func() bool { return r.hasReceived("alert.resolved " + name) })
+	appliancetest.EventuallyWithSlowPolling(t, 2*time.Minute, "the receiver is notified that "+name+" has resolved", func() bool { return r.hasReceived("alert.resolved " + name) })
 }
 
-// TestDatabaseOutageAlertsFireAndResolve stops PostgreSQL. The alerts database_down, backlog_age
-// and acceptance_latency must fire, reach the alert webhook, and resolve without operator action.
+// TestDatabaseOutageAlertsFireAndResolve stops PostgreSQL. The alerts messages_waiting and
+// acceptance_latency must fire, reach the alert webhook, and resolve without operator action.
 // To make acceptance_latency fire, the test sets a latency threshold that the node cannot meet.
 func TestDatabaseOutageAlertsFireAndResolve(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
@@ -92,19 +101,18 @@ func TestDatabaseOutageAlertsFireAndResolve(t *testing.T) {
 		if status, resp := n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, resp)
 		}
-		wantNotFiring(t, n.Admin, "database_down", "backlog_age")
+		wantNotFiring(t, n.Admin, "messages_waiting")
 		pg.Stop(sinktest.StopFast)
-		appliancetest.Eventually(t, time.Minute, "the alert acceptance_latency fires", func() bool {
+		appliancetest.EventuallyWithSlowPolling(t, 2*time.Minute, "acceptance_latency is sent", func() bool {
 			n.Submit(`{"channel":"archive","body":"b"}`)
-			return isAlertFiring(n.Admin, "acceptance_latency")
+			return r.hasReceived("alert.firing acceptance_latency")
 		})
-		awaitAlertFiring(t, n.Admin, r, "database_down")
-		awaitAlertFiring(t, n.Admin, r, "backlog_age")
-		if got := n.Metric(`forebay_alerts_firing{name="database_down"}`); got != 1 {
+		awaitAlertFiring(t, n.Admin, r, "messages_waiting")
+		if got := n.Metric(`forebay_alerts_firing{name="messages_waiting"}`); got != 1 {
 			t.Errorf("forebay_alerts_firing = %v, want 1", got)
 		}
 		pg.Start()
-		for _, name := range []string{"database_down", "backlog_age", "acceptance_latency"} {
+		for _, name := range []string{"messages_waiting", "acceptance_latency"} {
 			awaitAlertResolved(t, n.Admin, r, name)
 		}
 	})

@@ -91,7 +91,7 @@ func TestCallbacksAndAlertsMatchOpenAPI(t *testing.T) {
 			n.MustSubmit(m)
 		}
 		for _, eventType := range []string{"message.stored", "message.queued", "message.expired", "message.scheduled", "alert.firing"} {
-			appliancetest.Eventually(t, time.Minute, eventType+" is posted", func() bool { return p.hasReceived(eventType) })
+			appliancetest.EventuallyWithSlowPolling(t, 2*time.Minute, eventType+" is posted", func() bool { return p.hasReceived(eventType) })
 		}
 		appliancetest.Eventually(t, time.Minute, "most of the quota is used", func() bool {
 			n.Request(http.MethodPost, "/v1/messages", archiveMessageJSON)

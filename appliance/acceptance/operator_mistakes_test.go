@@ -104,7 +104,7 @@ func TestAlertFiresWhileMessagesWaitForRemovedProvider(t *testing.T) {
 			s, err := n.Admin.Status(t.Context())
 			must(t, "get the status", err)
 			return slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
-				return a.Name == "channel_disabled" && a.Subject == "sms"
+				return a.Name == "component_unavailable" && a.Subject == "sms"
 			})
 		}
 		file.Write("")

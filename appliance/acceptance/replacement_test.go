@@ -48,7 +48,7 @@ func TestDatabaseOfAnotherClusterIsUnusedUntilAdopted(t *testing.T) {
 			appliancetest.EventuallyWithSlowPolling(t, time.Minute, "an alert reports the ownership conflict and the command that resolves it", func() bool {
 				s, err := n.Admin.Status(t.Context())
 				return err == nil && s.Health == admin.StatusDegraded && slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
-					return a.Name == "database_down" && strings.Contains(a.Summary, "belongs to another cluster") && strings.Contains(a.Summary, "forebay database adopt")
+					return a.Name == "messages_waiting" && strings.Contains(a.Summary, "belongs to another cluster") && strings.Contains(a.Summary, "forebay database adopt")
 				})
 			})
 		}

@@ -113,7 +113,10 @@ func TestRestoreDoesNotBringBackEndpointsOrCredentials(t *testing.T) {
 		if got := listConflicts(); !slices.Equal(got, want) {
 			t.Fatalf("got the conflicts %q, want %q", got, want)
 		}
-		appliancetest.Eventually(t, time.Minute, "the alert fires", func() bool { return isAlertFiring(n.Admin, "restore_conflicts") })
+		appliancetest.Eventually(t, time.Minute, "the alert fires", func() bool {
+			s, err := n.Admin.Status(t.Context())
+			return err == nil && strings.Contains(fmt.Sprint(s.Alerts), "A restore has undone")
+		})
 
 		setURL(movedID, "/moved")
 		checkArrivals("before the resolution", map[string]int{"/moved": 1, "/untouched": 2})

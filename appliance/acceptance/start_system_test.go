@@ -62,9 +62,9 @@ func TestNodeStartsDegradedWithoutOptionalComponents(t *testing.T) {
 		"status page certificate": {configText: "http: {ops_tls_cert_file: %[1]s/cert.pem, ops_tls_key_file: %[1]s/key.pem}\n",
 			missingFile: "cert.pem", wantAlertName: "component_unavailable", wantSummary: "http.ops_tls_cert_file"},
 		"misspelled setting": {configText: "buffer: {batch_size: 7}\n", invalidConfig: "buffer: {batch_sise: 8}\n",
-			wantAlertName: "config_reload_failed", wantSummary: "did you mean buffer.batch_size?"},
+			wantAlertName: "config_drift", wantSummary: "did you mean buffer.batch_size?"},
 		"invalid YAML": {configText: "buffer: {batch_size: 7}\n", invalidConfig: "buffer: {batch_size: 8\nlog: {level: info}\n",
-			wantAlertName: "config_reload_failed", wantSummary: "invalid YAML"},
+			wantAlertName: "config_drift", wantSummary: "invalid YAML"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -23,15 +23,11 @@ type Alerts struct {
 // AlertNames lists the name of every alert that package monitor raises. The names must not change,
 // because alerts are routed and silenced by name. Move the name of a removed alert to removedAlerts.
 var AlertNames = []string{
-	"acceptance_latency", "backlog", "backlog_age", "breaker_forced", "breaker_open",
-	"certificate_expiring", "channel_disabled", "channel_stopped", "clock_skew", "cluster_full",
-	"component_unavailable", "config_drift", "config_reload_failed", "connections",
-	"database_down", "database_lost_messages", "database_old_transaction", "database_slow",
-	"database_unreachable", "database_unsafe", "delivery_paused", "disk", "encryption_key_missing",
-	"error_rate", "mailbox_unreadable", "memory", "messages_missing", "messages_rejected",
-	"messages_stuck", "node_incompatible", "raft_member_incompatible", "raft_member_lagging",
-	"raft_member_unreachable", "raft_no_leader", "reports_failing", "restore_conflicts",
-	"wal_unreplicated", "webhooks_failing",
+	"acceptance_latency", "breaker_forced", "certificate_expiring", "channel_stopped", "clock_skew",
+	"cluster_degraded", "cluster_full", "component_unavailable", "config_drift", "connections",
+	"database_old_transaction", "database_unsafe", "delivery_paused", "disk", "error_rate",
+	"memory", "messages_missing", "messages_rejected", "messages_waiting", "raft_no_leader",
+	"reports_failing", "webhooks_failing",
 }
 
 // IsSilenced reports whether alerts.silenced lists the alert.

@@ -22,7 +22,26 @@ var removedSettings = map[string]removal{
 }
 
 // removedAlerts holds the names that have left AlertNames, which alerts.silenced may still list.
-var removedAlerts = map[string]removal{}
+var removedAlerts = map[string]removal{
+	"backlog":                  {"0.4.0", "messages_waiting replaces it"},
+	"backlog_age":              {"0.4.0", "messages_waiting replaces it"},
+	"breaker_open":             {"0.4.0", "channel_stopped replaces it"},
+	"channel_disabled":         {"0.4.0", "component_unavailable replaces it"},
+	"config_reload_failed":     {"0.4.0", "config_drift replaces it"},
+	"database_down":            {"0.4.0", "messages_waiting replaces it"},
+	"database_lost_messages":   {release: "0.4.0"},
+	"database_slow":            {"0.4.0", "messages_waiting replaces it"},
+	"database_unreachable":     {"0.4.0", "cluster_degraded replaces it"},
+	"encryption_key_missing":   {"0.4.0", "component_unavailable replaces it"},
+	"mailbox_unreadable":       {"0.4.0", "reports_failing replaces it"},
+	"messages_stuck":           {"0.4.0", "messages_waiting replaces it"},
+	"node_incompatible":        {"0.4.0", "cluster_degraded replaces it"},
+	"raft_member_incompatible": {"0.4.0", "cluster_degraded replaces it"},
+	"raft_member_lagging":      {"0.4.0", "cluster_degraded replaces it"},
+	"raft_member_unreachable":  {"0.4.0", "cluster_degraded replaces it"},
+	"restore_conflicts":        {"0.4.0", "delivery_paused replaces it"},
+	"wal_unreplicated":         {"0.4.0", "cluster_degraded replaces it"},
+}
 
 func (r removal) warning(subject string) string {
 	text := subject + " was removed in " + r.release + " and is ignored"

@@ -10,6 +10,8 @@ const alertFiringDelay = 3 * time.Second // how long a problem must persist befo
 
 type alertKey struct{ name, subject string }
 
+func (a *Alert) key() alertKey { return alertKey{a.Name, a.Subject} }
+
 type trackedAlert struct {
 	Alert
 	firing     bool
@@ -17,9 +19,7 @@ type trackedAlert struct {
 }
 
 // isDue reports whether the problem has lasted long enough for the alert to fire.
-func (a *trackedAlert) isDue() bool {
-	return a.lastSeenAt.Sub(a.Since) >= cmp.Or(a.firingDelay, alertFiringDelay)
-}
+func (a *trackedAlert) isDue() bool { return a.lastSeenAt.Sub(a.Since) >= alertFiringDelay }
 
 // alertTracker turns problems into alerts. The problems come from the alert rules, which run every
 // second. An alert fires once its problem has lasted for alertFiringDelay, and resolves once the
@@ -28,37 +28,6 @@ type alertTracker struct {
 	byKey        map[alertKey]*trackedAlert
 	resolveDelay time.Duration // see Config.AlertResolveDelay
 	silenced     []string      // the names of the alerts that are tracked, but never fire
-}
-
-const (
-	eventTypeFiring   = "alert.firing"
-	eventTypeResolved = "alert.resolved"
-)
-
-// Notification is the JSON body posted to alerts.webhook_url when an alert fires or resolves. An
-// alert that becomes more severe fires again.
-type Notification struct {
-	Type      string    `json:"type"` // alert.firing or alert.resolved
-	Timestamp time.Time `json:"timestamp"`
-	Node      uint16    `json:"node"`
-	Version   string    `json:"version"`
-	Alert     Alert     `json:"alert"`
-	// Silenced means that the alert was resolved by alerts.silenced, so its problem may persist.
-	Silenced bool `json:"silenced,omitzero"`
-}
-
-// silence replaces the names of the silenced alerts. Those that are firing resolve at once, so that
-// no incident stays open at the receiver of the notifications.
-func (t *alertTracker) silence(now time.Time, names []string) (resolved []Notification) {
-	t.silenced = names
-	for _, a := range t.byKey {
-		if a.firing && slices.Contains(names, a.Name) {
-			a.firing = false
-			resolved = append(resolved,
-				Notification{Type: eventTypeResolved, Timestamp: now.UTC(), Alert: a.Alert, Silenced: true})
-		}
-	}
-	return resolved
 }
 
 // silencedAlerts returns the alerts that would fire if they were not silenced, most severe first.
@@ -72,39 +41,31 @@ func (t *alertTracker) silencedAlerts() (list []Alert) {
 	return list
 }
 
-// update records the problems observed at now and returns a notification for each alert that fired,
+// update records the problems observed at now. It returns an event for each alert that fired,
 // escalated or resolved, most severe first.
-func (t *alertTracker) update(now time.Time, activeAlerts []Alert) (notifications []Notification) {
-	for _, p := range activeAlerts {
-		key := alertKey{p.Name, p.Subject}
-		a := t.byKey[key]
-		if a == nil {
-			a = &trackedAlert{Alert: Alert{Since: now.UTC()}}
-			t.byKey[key] = a
-		}
-		p.Since = a.Since
-		escalated := a.firing && severityRank(p) < severityRank(a.Alert)
+func (t *alertTracker) update(now time.Time, problems []Alert) (events []Notification) {
+	for _, p := range problems {
+		a := cmp.Or(t.byKey[p.key()], &trackedAlert{Alert: Alert{Since: now.UTC()}})
+		t.byKey[p.key()], p.Since = a, a.Since
+		escalated := a.firing && severityLevel(p.Severity) > severityLevel(a.Severity)
 		a.Alert, a.lastSeenAt = p, now
-		if slices.Contains(t.silenced, p.Name) {
-			continue
-		}
-		if escalated || !a.firing && a.isDue() {
+		if !slices.Contains(t.silenced, p.Name) && (escalated || !a.firing && a.isDue()) {
 			a.firing = true
-			notifications = append(notifications, Notification{Type: eventTypeFiring, Timestamp: now.UTC(), Alert: p})
+			events = append(events, newNotification(eventTypeFiring, now, p))
 		}
 	}
 	for key, a := range t.byKey {
-		switch {
-		case a.lastSeenAt.Equal(now):
-		case !a.firing: // the problem cleared before the alert fired
+		absentFor := now.Sub(a.lastSeenAt)
+		if a.firing && (absentFor > t.resolveDelay || slices.Contains(t.silenced, a.Name)) {
+			a.firing = false
+			events = append(events, newNotification(eventTypeResolved, now, a.Alert))
+		}
+		if !a.firing && absentFor > 0 {
 			delete(t.byKey, key)
-		case now.Sub(a.lastSeenAt) > t.resolveDelay:
-			delete(t.byKey, key)
-			notifications = append(notifications, Notification{Type: eventTypeResolved, Timestamp: now.UTC(), Alert: a.Alert})
 		}
 	}
-	slices.SortFunc(notifications, func(a, b Notification) int { return compareBySeverity(a.Alert, b.Alert) })
-	return notifications
+	sortNotifications(events)
+	return events
 }
 
 // firingAlerts returns the firing alerts, most severe first.
@@ -129,11 +90,12 @@ func (t *alertTracker) firingAlerts() []Alert {
 	return list
 }
 
-func severityRank(a Alert) int {
-	return slices.Index([]string{SeverityCritical, SeverityWarning, SeverityNotice}, a.Severity)
+// severityLevel is higher for more severe alerts, and 0 for "".
+func severityLevel(severity string) int {
+	return 1 + slices.Index([]string{SeverityWarning, SeverityCritical}, severity)
 }
 
 func compareBySeverity(a, b Alert) int {
-	name := func(a Alert) string { return a.Name + " " + a.Subject }
-	return cmp.Or(cmp.Compare(severityRank(a), severityRank(b)), a.Since.Compare(b.Since), cmp.Compare(name(a), name(b)))
+	return cmp.Or(cmp.Compare(severityLevel(b.Severity), severityLevel(a.Severity)),
+		a.Since.Compare(b.Since), cmp.Compare(a.Name, b.Name), cmp.Compare(a.Subject, b.Subject))
 }

@@ -106,11 +106,11 @@ func TestNotificationsAlternateBetweenFiringAndResolved(t *testing.T) {
 
 // TestAlertNotificationFormats checks each payload against the format that its vendor documents.
 func TestAlertNotificationFormats(t *testing.T) {
-	n := Notification{Type: eventTypeFiring, Node: 2, Alert: Alert{Name: "breaker_open", Subject: "email", Severity: SeverityNotice, Summary: "a < b", Remediation: "Wait."}}
+	n := Notification{Type: eventTypeFiring, Node: 2, Alert: Alert{Name: "channel_stopped", Subject: "email", Severity: SeverityWarning, Summary: "a < b", Remediation: "Wait."}}
 	for format, want := range map[string]string{
 		"slack":     `{"text":"*Forebay, node 2: a &lt; b*\nWait."}`,
 		"teams":     `"contentType":"application/vnd.microsoft.card.adaptive"`,
-		"pagerduty": `{"dedup_key":"forebay 2 breaker_open email","event_action":"trigger","payload":{"custom_details":{"remediation":"Wait."},"severity":"info","source":"forebay node 2","summary":"Forebay, node 2: a < b"},"routing_key":"R1"}`,
+		"pagerduty": `{"dedup_key":"forebay channel_stopped email","event_action":"trigger","payload":{"custom_details":{"remediation":"Wait."},"severity":"warning","source":"forebay node 2","summary":"Forebay, node 2: a < b"},"routing_key":"R1"}`,
 		"forebay":   `{"type":"alert.firing"`,
 	} {
 		got, err := json.Marshal(n.payloadFor(format, "https://events.example/v2/enqueue?routing_key=R1"), json.Deterministic(true))

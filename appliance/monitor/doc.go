@@ -16,6 +16,8 @@
 //	rules.go     the conditions that raise alerts
 //	alerts.txt   the summary and remediation text of each alert
 //	alerts.go    when alerts fire and resolve, unless they are silenced
+//	incidents.go when operators are notified of an alert, and by which node
+//	restarts.go  recognizing a peer's crash loop
 //	notifier.go  sending notifications by webhook and email
 //
 // No state is persisted. After a restart, an alert whose condition still holds fires again with a

@@ -50,14 +50,15 @@ type Sender interface {
 
 // Monitor samples the node's status and raises alerts. Its methods are safe for concurrent use.
 type Monitor struct {
-	// TopAlert is the most severe firing alert. It is nil if no warning or critical alert is
-	// firing.
+	// TopAlert is the most severe firing alert. It is nil if no alert is firing.
 	TopAlert atomic.Pointer[Alert]
 
 	cfg                 Config
 	firingAlertsGauge   *prometheus.GaugeVec
 	criticalAlertsGauge *prometheus.GaugeVec
 	alerts              alertTracker   // owned by Run's goroutine
+	incidents           incidentTable  // owned by Run's goroutine
+	restarts            restartLog     // owned by Run's goroutine
 	webhookNotifier     *alertNotifier // sends to alerts.webhook_url
 	emailNotifier       *alertNotifier // sends to alerts.email
 	latestFeedUpdate    atomic.Pointer[statusFeedUpdate]
@@ -69,7 +70,8 @@ type Monitor struct {
 
 // New returns a Monitor and registers its metrics. Call Run to start sampling.
 func New(cfg Config) *Monitor {
-	m := &Monitor{cfg: cfg,
+	m := &Monitor{cfg: cfg, incidents: incidentTable{byKey: map[alertKey]*incident{}},
+		restarts: restartLog{},
 		alerts: alertTracker{byKey: map[alertKey]*trackedAlert{},
 			resolveDelay: cmp.Or(cfg.AlertResolveDelay, 10*time.Second)},
 		firingAlertsGauge: promauto.With(cfg.Registerer).NewGaugeVec(
@@ -123,22 +125,28 @@ func (m *Monitor) collectStatus(now time.Time) Status {
 func (m *Monitor) runTick(now time.Time, tickNumber int) {
 	s := m.collectStatus(now)
 	settings := m.settings()
-	activeAlerts := (&alertRuleEvaluator{Status: &s, thresholds: settings, now: now}).evaluate()
-	changes := append(m.alerts.silence(now, settings.Silenced), m.alerts.update(now, activeAlerts)...)
+	m.restarts.observe(now, s.Raft.Members)
+	rules := alertRuleEvaluator{Status: &s, thresholds: settings, restarts: m.restarts, now: now}
+	activeAlerts := rules.evaluate()
+	m.alerts.silenced = settings.Silenced
+	m.logAlertEvents(m.alerts.update(now, activeAlerts))
+	m.incidents.observe(now, activeAlerts)
+	m.notify(&s, settings.Silenced)
 	s.Alerts, s.SilencedAlerts = m.alerts.firingAlerts(), m.alerts.silencedAlerts()
 	var topAlert *Alert
-	if len(s.Alerts) > 0 && s.Alerts[0].Severity != SeverityNotice {
+	if len(s.Alerts) > 0 {
 		topAlert = &s.Alerts[0]
 	}
 	m.TopAlert.Store(topAlert)
 	var newPoint historyPoint
 	m.mu.Lock()
 	m.window.Alerts, m.window.SilencedAlerts = s.Alerts, s.SilencedAlerts
+	m.window.Incidents = m.incidents.report()
 	if tickNumber%historyPointIntervalSeconds == 0 {
 		newPoint = m.history.add(&s)
 	}
 	m.mu.Unlock()
-	m.notify(&s, changes)
+	m.updateFiringAlertsGauge(s.Alerts)
 
 	underPressure := s.Pressure != nil && (s.Pressure.Level == "high" || s.Pressure.Level == "critical")
 	if underPressure && tickNumber%overloadFeedIntervalTicks != 0 {
@@ -157,8 +165,8 @@ func (m *Monitor) runTick(now time.Time, tickNumber int) {
 	close(m.latestFeedUpdate.Swap(next).superseded)
 }
 
-func (m *Monitor) notify(s *Status, changes []Notification) {
-	for _, c := range changes {
+func (m *Monitor) logAlertEvents(events []Notification) {
+	for _, c := range events {
 		level := slog.LevelWarn
 		if c.Type == eventTypeResolved {
 			level = slog.LevelInfo
@@ -166,11 +174,27 @@ func (m *Monitor) notify(s *Status, changes []Notification) {
 		a := c.Alert
 		m.cfg.Logger.Log(context.Background(), level, c.Type, "alert", a.Name, "subject", a.Subject, "severity", a.Severity,
 			"since", a.Since, "summary", a.Summary, "remediation", a.Remediation)
-		c.Node, c.Version = s.Node, s.Version
-		m.webhookNotifier.enqueue(c)
-		m.emailNotifier.enqueue(c)
 	}
-	m.updateFiringAlertsGauge(s.Alerts) // an alert can become less severe without a notification
+}
+
+func (m *Monitor) notify(s *Status, silenced []string) {
+	peers := summarizePeerAlerts(s.Node, s.Raft.Members)
+	for _, n := range m.incidents.takeDue(silenced, peers, m.isSent) {
+		n.Node, n.Version = s.Node, s.Version
+		m.webhookNotifier.enqueue(n)
+		m.emailNotifier.enqueue(n)
+	}
+}
+
+// isSent reports whether operators have this node's notifications about an alert. The webhook
+// decides if there is one, because the alert may be about the mail relay. A node without receivers
+// has told nobody, and so must not keep its peers from sending.
+func (m *Monitor) isSent(key alertKey) bool {
+	settings := m.settings()
+	if settings.WebhookURL != "" {
+		return !m.webhookNotifier.isPending(key)
+	}
+	return settings.Email != "" && !m.emailNotifier.isPending(key)
 }
 
 func (m *Monitor) updateFiringAlertsGauge(firing []Alert) {

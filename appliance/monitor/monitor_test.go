@@ -126,12 +126,12 @@ func TestOutageAppearsInAlertsHistoryAndFeed(t *testing.T) {
 		})
 		node.updateStatus(func(s *Status) { s.Store.Up = false })
 		time.Sleep(30 * time.Second)
-		if s := m.Status(); len(s.Alerts) != 1 || s.Alerts[0].Name != "database_down" || testutil.ToFloat64(m.firingAlertsGauge.WithLabelValues("database_down")) != 1 {
-			t.Errorf("during the outage: got alerts %+v, want database_down", s.Alerts)
+		if s := m.Status(); len(s.Alerts) != 1 || s.Alerts[0].Name != "messages_waiting" || testutil.ToFloat64(m.firingAlertsGauge.WithLabelValues("messages_waiting")) != 1 {
+			t.Errorf("during the outage: got alerts %+v, want messages_waiting", s.Alerts)
 		}
 		node.updateStatus(func(s *Status) { s.Store.Up = true })
 		time.Sleep(30 * time.Second)
-		if s := m.Status(); len(s.Alerts) != 0 || testutil.ToFloat64(m.firingAlertsGauge.WithLabelValues("database_down")) != 0 {
+		if s := m.Status(); len(s.Alerts) != 0 || testutil.ToFloat64(m.firingAlertsGauge.WithLabelValues("messages_waiting")) != 0 {
 			t.Errorf("after the outage: got alerts %+v, want none", s.Alerts)
 		}
 		cancel()
@@ -194,11 +194,11 @@ func TestWebhookNotificationsArriveInOrder(t *testing.T) {
 		done := make(chan struct{})
 		go func() { m.webhookNotifier.run(ctx); close(done) }()
 		now := time.Now()
-		node.updateStatus(func(s *Status) { s.Store.Up = false })
-		m.runTick(now, 0)
-		m.runTick(now.Add(alertFiringDelay), 1)
-		node.updateStatus(func(s *Status) { s.Store.Up = true })
-		m.runTick(now.Add(time.Minute), 2)
+		for tick := range 130 {
+			node.updateStatus(func(s *Status) { s.Store.Up = tick > 60 })
+			m.runTick(now.Add(time.Duration(tick)*tickInterval), tick)
+			synctest.Wait()
+		}
 		// Wait for the retry. After one failed send, the backoff is at most
 		// initialNotificationBackoff.
 		time.Sleep(initialNotificationBackoff)
@@ -206,7 +206,7 @@ func TestWebhookNotificationsArriveInOrder(t *testing.T) {
 		for _, want := range []string{"alert.firing", "alert.resolved"} {
 			select {
 			case n := <-arrived:
-				if n.Type != want || n.Node != 1 || n.Alert.Name != "database_down" || n.Alert.Remediation == "" {
+				if n.Type != want || n.Node != 1 || n.Alert.Name != "messages_waiting" || n.Alert.Remediation == "" {
 					t.Errorf("got %+v, want %s", n, want)
 				}
 			default:
@@ -242,7 +242,7 @@ func TestNotificationsAreCoalescedWhileReceiverIsDown(t *testing.T) {
 			}
 			synctest.Wait()
 		}
-		m.webhookNotifier.enqueue(Notification{Type: eventTypeFiring, Alert: Alert{Name: "database_down"}})
+		m.webhookNotifier.enqueue(Notification{Type: eventTypeFiring, Alert: Alert{Name: "messages_waiting"}})
 		time.Sleep(7 * time.Hour)
 		cancel()
 		<-done
@@ -252,7 +252,7 @@ func TestNotificationsAreCoalescedWhileReceiverIsDown(t *testing.T) {
 		}
 		// "disk firing" arrives twice, because the first notification was already being sent when
 		// the later ones were queued. A notification that is being sent is not replaced.
-		if want := []string{"disk firing", "disk firing", "disk resolved", "database_down firing"}; !slices.Equal(transport.receivedNotifications, want) {
+		if want := []string{"disk firing", "disk firing", "disk resolved", "messages_waiting firing"}; !slices.Equal(transport.receivedNotifications, want) {
 			t.Errorf("received %q, want %q", transport.receivedNotifications, want)
 		}
 	})
@@ -336,7 +336,7 @@ func TestSilencingResolvesAlertUntilItIsLifted(t *testing.T) {
 		m.cfg.Settings = fixedAlerts(settings)
 		node.logs.Reset()
 		got := ""
-		for tick := range 30 {
+		for tick := range 90 {
 			now = now.Add(tickInterval)
 			m.runTick(now, tick)
 			if n, ok := m.webhookNotifier.dequeue(); ok {

@@ -41,8 +41,9 @@ type alertNotifier struct {
 	send                      func(ctx context.Context, target string, n Notification) error
 	wake                      chan struct{} // signals that the queue is not empty; capacity 1
 
-	mu    sync.Mutex     // guards queue
-	queue []Notification // at most one firing and one resolved notification per alert
+	mu      sync.Mutex     // guards the fields below
+	queue   []Notification // at most one firing and one resolved notification per alert
+	sending alertKey       // of the notification that has left the queue and is being sent
 }
 
 func newNotifier(cfg Config, transport http.RoundTripper, targetURL, alertFormat func() string) *alertNotifier {
@@ -68,7 +69,7 @@ func (nf *alertNotifier) enqueue(n Notification) {
 	defer nf.mu.Unlock()
 	if n.Type == eventTypeFiring {
 		nf.queue = slices.DeleteFunc(nf.queue, func(queued Notification) bool {
-			return queued.Alert.Name == n.Alert.Name && queued.Alert.Subject == n.Alert.Subject
+			return queued.Alert.key() == n.Alert.key()
 		})
 	}
 	nf.queue = append(nf.queue, n)
@@ -82,10 +83,20 @@ func (nf *alertNotifier) dequeue() (n Notification, ok bool) {
 	nf.mu.Lock()
 	defer nf.mu.Unlock()
 	if len(nf.queue) == 0 {
+		nf.sending = alertKey{}
 		return n, false
 	}
 	n, nf.queue = nf.queue[0], nf.queue[1:]
+	nf.sending = n.Alert.key()
 	return n, true
+}
+
+// isPending reports whether a notification about the alert has yet to reach the receiver.
+func (nf *alertNotifier) isPending(key alertKey) bool {
+	nf.mu.Lock()
+	defer nf.mu.Unlock()
+	return nf.sending == key ||
+		slices.ContainsFunc(nf.queue, func(n Notification) bool { return n.Alert.key() == key })
 }
 
 func (nf *alertNotifier) run(ctx context.Context) {
@@ -209,9 +220,10 @@ func (n Notification) payloadFor(format, webhookURL string) any {
 		return jsonObject{"routing_key": key,
 			"event_action": map[string]string{
 				eventTypeFiring: "trigger", eventTypeResolved: "resolve"}[n.Type],
-			"dedup_key": fmt.Sprintf("forebay %d %s %s", n.Node, n.Alert.Name, n.Alert.Subject),
+			// Without the node, so that a second node's notification joins the same incident.
+			"dedup_key": fmt.Sprintf("forebay %s %s", n.Alert.Name, n.Alert.Subject),
 			"payload": jsonObject{"summary": title[:min(len(title), 1024)], "source": fmt.Sprintf("forebay node %d", n.Node),
-				"severity": strings.Replace(n.Alert.Severity, "notice", "info", 1), "custom_details": jsonObject{"remediation": remediation}}}
+				"severity": n.Alert.Severity, "custom_details": jsonObject{"remediation": remediation}}}
 	}
 	return n
 }

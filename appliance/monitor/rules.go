@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"forebay/appliance/config"
+	"forebay/raftstate/roster"
 	"forebay/sink"
 	"forebay/sink/dispatch/pace"
 )
@@ -39,13 +40,15 @@ var alertTemplates = func() map[string]Alert {
 type alertRuleEvaluator struct {
 	*Status
 	thresholds config.Alerts
+	restarts   restartLog
 	now        time.Time
 	alerts     []Alert
 }
 
 func (e *alertRuleEvaluator) evaluate() []Alert {
 	for _, check := range []func(){
-		e.checkSubmissionHealth, e.checkPressureSignals, e.checkDatabase, e.checkConfig,
+		e.checkSubmissionHealth, e.checkPressureSignals, e.checkWaitingMessages, e.checkStuckMessages,
+		e.checkStoredData, e.checkConfig,
 		e.checkBreakers, e.checkChannels, e.checkProviderRejections, e.checkArrivals,
 		e.checkWebhooks, e.checkDeliveryReportFailures, e.checkCluster, e.checkStateSize,
 		e.checkClocks, e.checkOldestTransaction} {
@@ -95,30 +98,6 @@ func (e *alertRuleEvaluator) checkSubmissionHealth() {
 		e.raiseAlert("error_rate", "rate", percent(errorRate), "threshold", percent(threshold),
 			"rollback_hint", e.rollbackHint())
 	}
-	if age, threshold := e.WAL.OldestAgeSeconds, e.thresholds.BacklogAgeThreshold.Seconds(); age > threshold {
-		id := templateIDWithVariant("backlog_age", !e.Store.Up, "down")
-		if e.Store.WaitingForCluster {
-			id = "backlog_age/cluster"
-		}
-		e.raiseAlert(id, "age", formatSeconds(age), "threshold", formatSeconds(threshold))
-	}
-	if e.WAL.MissingMessages > 0 {
-		e.raiseAlert("messages_missing", "count", fmt.Sprint(e.WAL.MissingMessages))
-	}
-	if e.WAL.RecoverableMessages > 0 {
-		e.raiseAlert("database_lost_messages", "count", fmt.Sprint(e.WAL.RecoverableMessages))
-	}
-	if e.WAL.LacksReplica {
-		e.raiseAlert("wal_unreplicated")
-	}
-	for _, m := range e.StuckMessages {
-		id := "messages_stuck"
-		if m.Kind != sink.StuckKindNotSent {
-			id += "/" + m.Kind
-		}
-		e.raiseAlert(id, "subject", m.Kind, "id", m.ID.String(), "since", m.Since.UTC().Format("15:04:05 UTC"),
-			"cause", formatDetailSuffix(m.Cause))
-	}
 }
 
 // recentConfigChangeWindow is how long a configuration change remains a suspected cause of alerts.
@@ -141,35 +120,34 @@ func (e *alertRuleEvaluator) rollbackHint() string {
 	return ""
 }
 
+// nodeSubject is the subject of the alerts that concern one node, whichever node raises them.
+func nodeSubject(node uint16) string { return fmt.Sprint("node ", node) }
+
 // alertNameBySignal maps each pressure signal (see package pressure) to the alert that it raises.
-var alertNameBySignal = map[string]string{"memory": "memory", "wal": "disk", "disk": "disk", "store": "database_slow", "backlog": "backlog",
-	"connections": "connections"}
+// The other signals are causes for checkWaitingMessages.
+var alertNameBySignal = map[string]string{
+	"memory": "memory", "wal": "disk", "disk": "disk", "connections": "connections"}
 
 // checkPressureSignals raises an alert for each resource that is running out. The alert states
-// which requests are being rejected as a result. The alerts "backlog", "disk" and "database_slow"
-// fire early, before any request is rejected. The others fire only once requests are being
-// rejected.
+// which requests are being rejected as a result. The alert "disk" fires early, before any request
+// is rejected. The others fire only once requests are being rejected.
 func (e *alertRuleEvaluator) checkPressureSignals() {
+	subject := nodeSubject(e.Node)
+	seenAlertNames := map[string]bool{"disk": e.WAL.OutOfInodes || e.WAL.Stalled}
+	if e.WAL.OutOfInodes {
+		e.raiseAlert("disk/inodes", "subject", subject)
+	} else if e.WAL.Stalled {
+		e.raiseAlert("disk/stalled", "subject", subject)
+	}
 	if e.Pressure == nil {
 		return
 	}
-	seenAlertNames := map[string]bool{}
-	if e.WAL.OutOfInodes {
-		e.raiseAlert("disk/inodes")
-		seenAlertNames["disk"] = true
-	}
 	for _, s := range e.Pressure.Signals { // the signals are sorted with the most severe first
 		name, hasAlertName := alertNameBySignal[s.Name]
-		alertsWhenElevated := name == "backlog" || name == "disk" || name == "database_slow"
-		// Skip the "backlog" alert if another alert already names the cause of the backlog: a
-		// resource is running out, or the store is down.
-		causeAlreadyAlerted := name == "backlog" &&
-			(slices.ContainsFunc(slices.Collect(maps.Keys(seenAlertNames)), e.notifies) ||
-				!e.Store.Up && e.notifies("database_down"))
 		severity, consequence := SeverityCritical, "No requests are being rejected yet."
 		switch {
-		case !hasAlertName, seenAlertNames[name], causeAlreadyAlerted, s.Level == "normal",
-			s.Level == "elevated" && !alertsWhenElevated:
+		case !hasAlertName, seenAlertNames[name], s.Level == "normal",
+			s.Level == "elevated" && name != "disk":
 			continue
 		case name == "disk" && e.WAL.Full:
 			consequence = "Submissions are rejected with storage_full until space is available. " +
@@ -193,7 +171,7 @@ func (e *alertRuleEvaluator) checkPressureSignals() {
 		// If the keys outweigh the messages, the database is not the first thing to check.
 		mostlyKeys := keyBytes > usage.PendingBytes+usage.RetainedBytes+usage.ReplicaBytes
 		id := templateIDWithVariant(name, name == "disk" && mostlyKeys, "keys")
-		e.raiseAlert(id, "resource", resource, "percent", percent,
+		e.raiseAlert(id, "subject", subject, "resource", resource, "percent", percent,
 			"detail", formatDetailSuffix(s.Detail), "impact", consequence).Severity = severity
 	}
 }
@@ -234,31 +212,103 @@ func formatSeconds(s float64) string {
 	return fmt.Sprintf("%.0f days", s/86400)
 }
 
-func (e *alertRuleEvaluator) checkDatabase() {
+// elevatedSignal returns the details of a pressure signal, and whether it is above its normal level.
+func (e *alertRuleEvaluator) elevatedSignal(name string) (detail string, isElevated bool) {
+	if e.Pressure != nil {
+		for _, s := range e.Pressure.Signals {
+			if s.Name == name {
+				return s.Detail, s.Level != "normal"
+			}
+		}
+	}
+	return "", false
+}
+
+func (e *alertRuleEvaluator) stuckMessage(kind string) *sink.StuckMessage {
+	for _, m := range e.StuckMessages {
+		if m.Kind == kind {
+			return &m
+		}
+	}
+	return nil
+}
+
+// checkWaitingMessages raises one alert if messages wait for the store, and names the first cause
+// that applies.
+func (e *alertRuleEvaluator) checkWaitingMessages() {
+	raise := func(cause, detail string) *Alert {
+		return e.raiseAlert("messages_waiting/"+cause, "subject", "database",
+			"detail", formatDetailSuffix(detail), "time_until_full", describeTimeUntilFull(e.Status))
+	}
+	store, age := &e.Store, e.WAL.OldestAgeSeconds
+	// A message that the store rejects stays in the WAL, and checkStuckMessages reports it.
+	if e.stuckMessage(sink.StuckKindStoreRejected) != nil {
+		age = 0
+	}
+	isOld := age > e.thresholds.BacklogAgeThreshold.Seconds()
+	isStopped := age >= sampleWindowSeconds && store.RowsPerSecond == 0
+	ageDetail := "the oldest has been waiting for " + formatSeconds(age)
+	slowDetail, isSlow := e.elevatedSignal("store")
+	backlogDetail, isLarge := e.elevatedSignal("backlog")
+	unreadable := e.stuckMessage(sink.StuckKindUnreadable)
+	// Otherwise checkCluster reports why the node cannot use the store.
+	usesStore := !store.WaitingForCluster && !store.ForwardsViaPeers && !e.Raft.IsNonMember
+	isForced := e.isForcedOpen("database")
+	isFailing := !store.Up || store.DownSince != nil && !isForced
+	switch {
+	case store.WaitingForCluster && isStopped:
+		raise("cluster", ageDetail)
+	case usesStore && store.Importing && !store.Up && isOld:
+		raise("importing", store.DownReason).Severity = SeverityCritical
+	case usesStore && store.Importing && !store.Up:
+		raise("importing", store.DownReason)
+	case usesStore && store.Kind == "embedded" && isFailing:
+		raise("embedded", store.DownReason)
+	case usesStore && !store.Up:
+		raise("down", store.DownReason)
+	case usesStore && isFailing:
+		raise("rejects_writes", store.DownReason)
+	case store.WaitingForCluster, isForced && e.notifies("breaker_forced"):
+	case usesStore && unreadable != nil:
+		raise("unreadable", unreadable.Cause).priorDuration = e.now.Sub(unreadable.Since)
+	case usesStore && store.DeliveryBlockedReason != "":
+		raise("blocked", store.DeliveryBlockedReason+" "+store.DownReason)
+	case isSlow && (isOld || isStopped):
+		raise("slow", slowDetail).Severity = SeverityCritical
+	case isSlow:
+		raise("slow", slowDetail)
+	case isStopped:
+		raise("stopped", ageDetail)
+	case isOld:
+		raise("backlog", ageDetail)
+	case isLarge:
+		raise("backlog", backlogDetail)
+	}
+}
+
+// checkStuckMessages reports the messages that wait because of a fault in Forebay or in their data.
+func (e *alertRuleEvaluator) checkStuckMessages() {
+	for _, kind := range []string{sink.StuckKindNotSent, sink.StuckKindStoreRejected} {
+		if m := e.stuckMessage(kind); m != nil {
+			e.raiseAlert("messages_waiting/"+kind, "subject", kind, "id", m.ID.String(),
+				"since", m.Since.UTC().Format("15:04:05 UTC")).priorDuration = e.now.Sub(m.Since)
+		}
+	}
+}
+
+func (e *alertRuleEvaluator) checkStoredData() {
+	if e.WAL.MissingMessages > 0 {
+		e.raiseAlert("messages_missing", "count", fmt.Sprint(e.WAL.MissingMessages))
+	}
 	if e.Store.DeliveryPaused {
 		e.raiseAlert("delivery_paused")
 	}
 	if e.RestoreConflicts > 0 {
-		e.raiseAlert("restore_conflicts", "count", fmt.Sprint(e.RestoreConflicts))
+		e.raiseAlert("delivery_paused/conflicts",
+			"subject", "endpoints", "count", fmt.Sprint(e.RestoreConflicts))
 	}
 	if e.Store.UnsafeSettings != "" {
 		e.raiseAlert("database_unsafe", "settings", e.Store.UnsafeSettings)
-	}
-	id := templateIDWithVariant("database_down", e.Store.Up, "rejects_writes")
-	if e.Store.Kind == "embedded" {
-		id = "database_down/embedded"
-	} else if e.Store.Importing && !e.Store.Up {
-		id = "database_down/importing"
-	}
-	switch {
-	case e.Store.WaitingForCluster: // checkCluster reports the cause
-	case e.Store.ForwardsViaPeers:
-		e.raiseAlert("database_unreachable", "detail", formatDetailSuffix(e.Store.DownReason))
-	// If an operator has forced the database's breaker open, the alert is breaker_forced rather
-	// than database_down.
-	case !e.Store.Up || e.Store.DownSince != nil && !e.isForcedOpen("database"):
-		e.raiseAlert(id,
-			"detail", formatDetailSuffix(e.Store.DownReason), "time_until_full", describeTimeUntilFull(e.Status))
 	}
 }
 
@@ -307,25 +357,27 @@ const (
 	caExpiryCriticalThreshold = 21 * 24 * time.Hour
 )
 
+func blocksDelivery(p config.Problem) bool {
+	section, _, _ := strings.Cut(p.Key, ".")
+	return slices.Contains([]string{"channels", "providers", "database"}, section)
+}
+
 func (e *alertRuleEvaluator) checkConfig() {
-	if driftedKeys := e.Config.KeysDifferingFromFiles; len(driftedKeys) > 0 {
+	if e.Config.LastError != "" {
+		e.raiseAlert("config_drift/invalid", "error", formatDetailSuffix(e.Config.LastError))
+	} else if driftedKeys := e.Config.KeysDifferingFromFiles; len(driftedKeys) > 0 {
 		e.raiseAlert("config_drift", "keys", JoinFirstNames(driftedKeys))
 	}
 	for _, p := range e.Config.DisabledComponents {
-		section, _, _ := strings.Cut(p.Key, ".")
-		blocksDelivery := slices.Contains([]string{"channels", "providers", "database"}, section)
 		locationSuffix := ""
 		if p.Location != "" {
 			locationSuffix = " (" + p.Location + ")"
 		}
-		e.raiseAlert(templateIDWithVariant("component_unavailable", blocksDelivery, "delivery"), "subject", p.Key,
+		e.raiseAlert(templateIDWithVariant("component_unavailable", blocksDelivery(p), "delivery"), "subject", p.Key,
 			"problem", p.Key+locationSuffix+formatDetailSuffix(p.Message))
 	}
 	for _, id := range e.MissingEncryptionKeys {
-		e.raiseAlert("encryption_key_missing", "subject", id)
-	}
-	if e.Config.LastError != "" {
-		e.raiseAlert("config_reload_failed", "error", formatDetailSuffix(e.Config.LastError))
+		e.raiseAlert("component_unavailable/encryption_key", "subject", "encryption key "+id)
 	}
 	e.checkCertificate("certificate_expiring", "", e.Raft.CertExpiresAt,
 		certExpiryWarningThreshold, certExpiryCriticalThreshold)
@@ -356,24 +408,34 @@ func (e *alertRuleEvaluator) checkBreakers() {
 		// If an operator has forced the breaker of the whole channel or provider open, that breaker
 		// has its own alert. Raise no additional alert for each host or account.
 		case b.ForcedState == "open" && concernsAccounts && e.isForcedOpen(parent):
-		case b.ForcedState != "":
-			e.raiseAlert(templateIDWithVariant("breaker_forced", b.ForcedState == "open", "open"),
-				"subject", b.Name, "state", string(b.ForcedState), "actor", cmp.Or(b.ForcedBy, "an operator"))
-		// Also skip closed breakers, and breakers opened by a fatal failure such as bad
-		// credentials. A fatal failure raises the channel_stopped alert instead.
-		case concernsAccounts, b.State == "closed", b.LastFailureWasFatal:
-		// Skip the database's breaker during a database outage, because checkDatabase already
-		// reports the outage.
-		case b.Name == "database" && (!e.Store.Up || e.Store.DownSince != nil):
+		case b.ForcedState == "open":
+			e.raiseAlert("breaker_forced", "subject", b.Name, "actor", cmp.Or(b.ForcedBy, "an operator"))
+		// checkChannels reports a fatal failure, such as bad credentials, and checkWaitingMessages
+		// reports the database.
+		case concernsAccounts, b.State == "closed", b.LastFailureWasFatal, b.Name == "database":
 		default:
 			nodesSuffix := ""
 			if len(b.OpenOnNodes) > 0 {
 				nodesSuffix = " from node " + strings.Trim(strings.ReplaceAll(fmt.Sprint(b.OpenOnNodes), " ", ", "), "[]")
 			}
-			displayNames := map[string]string{"email": "The SMTP relay", "whatsapp": "WhatsApp", "database": "The database"}
-			e.raiseAlert("breaker_open",
-				"subject", b.Name, "service", cmp.Or(displayNames[b.Name], b.Name),
-				"from_nodes", nodesSuffix, "reason", formatDetailSuffix(b.Reason))
+			displayNames := map[string]string{"email": "The SMTP relay", "whatsapp": "WhatsApp"}
+			e.raiseChannelStopped("channel_stopped/unreachable", b.Name, b.Reason,
+				"service", cmp.Or(displayNames[b.Name], b.Name), "from_nodes", nodesSuffix)
+		}
+	}
+}
+
+// raiseChannelStopped raises a variant of channel_stopped. It is critical while messages are queued
+// for the provider and no fallback takes them.
+func (e *alertRuleEvaluator) raiseChannelStopped(id, provider, reason string, pairs ...string) {
+	a := e.raiseAlert(id, append(pairs, "subject", provider, "reason", formatDetailSuffix(reason))...)
+	for _, c := range e.Channels {
+		switch {
+		case c.Name != provider:
+		case c.Fallback != "":
+			a.Summary += " Provider " + c.Fallback + " takes over as its fallback."
+		case c.QueuedCount+c.DeferredCount > 0:
+			a.Severity = SeverityCritical
 		}
 	}
 }
@@ -381,19 +443,19 @@ func (e *alertRuleEvaluator) checkBreakers() {
 func (e *alertRuleEvaluator) checkChannels() {
 	for _, c := range e.Channels {
 		if c.MailboxError != "" {
-			e.raiseAlert("mailbox_unreadable", "subject", c.Name, "reason", formatDetailSuffix(c.MailboxError))
+			e.raiseAlert("reports_failing/mailbox", "subject", "mailbox of "+c.Name, "provider", c.Name,
+				"reason", formatDetailSuffix(c.MailboxError))
 		}
 		if c.StopReason != "" {
-			e.raiseAlert("channel_stopped", "subject", c.Name, "reason", formatDetailSuffix(c.StopReason))
+			e.raiseChannelStopped("channel_stopped", c.Name, c.StopReason)
 		}
 	}
-	if len(e.Config.DisabledComponents) > 0 && e.notifies("component_unavailable") {
-		// Skip the channel_disabled alerts. The alert component_unavailable already explains why a
-		// channel is disabled.
-		return
+	if slices.ContainsFunc(e.Config.DisabledComponents, blocksDelivery) {
+		return // checkConfig says why a channel is disabled
 	}
 	for _, name := range slices.Sorted(maps.Keys(e.DisabledChannelBacklog)) {
-		e.raiseAlert("channel_disabled", "subject", name, "count", fmt.Sprint(e.DisabledChannelBacklog[name]))
+		e.raiseAlert("component_unavailable/removed", "subject", name,
+			"count", fmt.Sprint(e.DisabledChannelBacklog[name]))
 	}
 }
 
@@ -446,7 +508,7 @@ func (e *alertRuleEvaluator) checkArrivals() {
 			// The failures of a batch can be known before its successes, hence the delay.
 			e.raiseAlert("messages_rejected/failing", "subject", c.Name, "failed", fmt.Sprint(sum.Failed),
 				"total", fmt.Sprint(sum.Failed+sum.Arrived), "minutes", fmt.Sprint(minutes),
-				"error", formatDetailSuffix(arrivals.lastError())).firingDelay = rejectionAlertDelay
+				"error", formatDetailSuffix(arrivals.lastError()))
 			continue
 		}
 		stalledFor := min(e.now.Sub(c.Stall.Since).Seconds(), c.OldestSeconds)
@@ -468,8 +530,8 @@ func (e *alertRuleEvaluator) hasAlertForCause(provider string) bool {
 		switch a.Name {
 		case "messages_rejected", "channel_stopped":
 			return a.Subject == provider && e.notifies(a.Name)
-		case "database_down":
-			return e.notifies(a.Name)
+		case "messages_waiting":
+			return a.Subject == "database" && a.Severity == SeverityCritical && e.notifies(a.Name)
 		}
 		return false
 	})
@@ -519,38 +581,56 @@ func (e *alertRuleEvaluator) checkDeliveryReportFailures() {
 	}
 }
 
+// checkCluster reports a cluster without a leader, and each node that is out or has no replica.
+// A node and its peers raise the same alert about it, so operators hear of it once.
 func (e *alertRuleEvaluator) checkCluster() {
 	waitReason := ""
 	if e.Raft.WaitingFor != "" {
 		waitReason = "This node is waiting: " + e.Raft.WaitingFor + ". "
 	}
+	raise := func(cause string, m roster.Member, detail string, pairs ...string) *Alert {
+		return e.raiseAlert("cluster_degraded/"+cause, append(pairs, "subject", nodeSubject(m.Node),
+			"node", fmt.Sprint(m.Node), "address", m.Address, "wait_reason", waitReason,
+			"detail", formatDetailSuffix(detail))...)
+	}
+	self := roster.Member{Node: e.Node}
+	hasLeader := e.Raft.HasLeader()
+	peerHasLeader := slices.ContainsFunc(e.Raft.Members, func(m roster.Member) bool {
+		return m.Node != e.Node && m.Reachable && m.Summary != nil && m.Summary.HasLeader
+	})
 	switch {
 	case e.Raft.Incompatibility != "":
-		e.raiseAlert("node_incompatible", "reason", formatDetailSuffix(e.Raft.Incompatibility))
+		raise("this_incompatible", self, e.Raft.Incompatibility)
 		return // the members reject this node's pings, so their status is unknown
 	case e.Raft.Role == "empty":
-		e.raiseAlert("raft_no_leader/empty", "wait_reason", waitReason)
+		raise("empty", self, "")
 	case e.Raft.IsNonMember:
-		e.raiseAlert("raft_no_leader/not_member", "node", fmt.Sprint(e.Node))
-	case e.Raft.Leader != 0 && waitReason == "":
-	case len(e.Raft.Members) <= 1:
-		e.raiseAlert("raft_no_leader/single_node", "wait_reason", waitReason)
-	default:
-		e.raiseAlert("raft_no_leader", "wait_reason", waitReason)
+		raise("not_member", self, "")
+	case !hasLeader && peerHasLeader:
+		raise("cut_off", self, "")
+	case !hasLeader:
+		isSingle := len(e.Raft.Members) <= 1
+		e.raiseAlert(templateIDWithVariant("raft_no_leader", isSingle, "single_node"),
+			"wait_reason", waitReason)
+	case e.Store.ForwardsViaPeers:
+		raise("no_database", self, e.Store.DownReason)
+	case e.WAL.LacksReplica:
+		raise("no_replica", self, "")
 	}
 	for _, m := range e.Raft.Members {
-		switch node := fmt.Sprint(m.Node); {
+		switch {
+		case m.Node == e.Node:
 		case m.Incompatibility != "":
-			e.raiseAlert("raft_member_incompatible", "subject", "node "+node, "node", node,
-				"address", m.Address, "reason", formatDetailSuffix(m.Incompatibility))
+			raise("incompatible", m, m.Incompatibility)
 		case !m.LaggingSince.IsZero() && e.Raft.Leader == e.Node:
-			e.raiseAlert("raft_member_lagging", "subject", "node "+node, "node", node,
-				"address", m.Address, "cause", formatDetailSuffix(m.LagCause),
-				"duration", formatSeconds(e.now.Sub(m.LaggingSince).Seconds()))
-		case !m.Reachable && m.Node != e.Node:
-			e.raiseAlert("raft_member_unreachable", "subject", "node "+node, "node", node, "address", m.Address,
+			lag := e.now.Sub(m.LaggingSince)
+			raise("lagging", m, m.LagCause, "duration", formatSeconds(lag.Seconds())).priorDuration = lag
+		case !m.Reachable:
+			raise("unreachable", m, "",
 				"pending_messages", strings.TrimRight(" "+m.DescribePendingMessages(), " "),
-				"recovery_steps", strings.Join(m.RecoverySteps(e.Raft.Leader != 0), " "))
+				"recovery_steps", strings.Join(m.RecoverySteps(hasLeader), " "))
+		case e.restarts.count(m.Node) >= crashLoopRestarts:
+			raise("crash_loop", m, "", "count", fmt.Sprint(e.restarts.count(m.Node)))
 		}
 	}
 }
@@ -572,7 +652,7 @@ func (e *alertRuleEvaluator) checkClocks() {
 	}
 	for _, m := range e.Raft.Members {
 		if m.Reachable {
-			name := fmt.Sprintf("node %d", m.Node)
+			name := nodeSubject(m.Node)
 			checkSkew(name, name, m.ClockAheadSeconds)
 		}
 	}

@@ -131,6 +131,8 @@ type WALStatus struct {
 	VerifiedAt time.Time `json:"verified_at,omitzero"`
 	// Full reports that a disk limit has been reached, so all submissions are rejected.
 	Full bool `json:"full"`
+	// Stalled reports that a write to the disk hangs, so all submissions are rejected.
+	Stalled bool `json:"stalled,omitzero"`
 	// LacksReplica is true if the WAL currently needs a replica on another node but has none.
 	LacksReplica bool `json:"unreplicated,omitzero"`
 	// LastSeq is the sequence number of the most recent message, or 0 before the first message.
@@ -154,6 +156,8 @@ type StoreStatus struct {
 	WaitingForCluster bool `json:"waiting_for_cluster,omitzero"`
 	// Importing means that an embedded store is being copied to the database.
 	Importing bool `json:"importing,omitzero"`
+	// DeliveryBlockedReason says how the store keeps this node from delivering, even if it is up.
+	DeliveryBlockedReason string `json:"delivery_blocked,omitzero"`
 	// DeliveryPaused reports that delivery is paused because the store was restored from a backup.
 	// Nothing is sent until an operator runs `forebay message release`.
 	DeliveryPaused bool `json:"delivery_paused,omitzero"`
@@ -200,23 +204,22 @@ type MemoryStatus struct {
 // Alert is a problem that needs an operator's attention. The wording of each alert comes from
 // alerts.txt.
 type Alert struct {
-	Name string `json:"name"` // stable identifier, such as database_down; see config.AlertNames
+	Name string `json:"name"` // stable identifier, such as messages_waiting; see config.AlertNames
 	// Subject distinguishes alerts with the same name. It names, for example, the affected breaker
 	// or node. Subject is empty if the alert cannot have several instances at a time.
 	Subject     string    `json:"subject,omitzero"`
-	Severity    string    `json:"severity"`    // critical, warning or notice
+	Severity    string    `json:"severity"`    // critical or warning
 	Since       time.Time `json:"since"`       // when the alert's condition was first met
 	Summary     string    `json:"summary"`     // what is wrong and what the impact is
 	Remediation string    `json:"remediation"` // what to do, including the commands to run
 
-	firingDelay time.Duration // replaces alertFiringDelay if set
+	priorDuration time.Duration // how long the problem had lasted before its rule could tell
 }
 
 // Values of Alert.Severity, most severe first.
 const (
-	SeverityCritical = "critical" // messages are rejected or not progressing: act now
-	// SeverityWarning means that nothing is lost, but the problem will not clear by itself and
-	// needs attention today.
+	// SeverityCritical means that messages are harmed or at risk now, and a person must act.
+	SeverityCritical = "critical"
+	// SeverityWarning means that a person should act today.
 	SeverityWarning = "warning"
-	SeverityNotice  = "notice" // informational
 )

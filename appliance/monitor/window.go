@@ -6,6 +6,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	dto "github.com/prometheus/client_model/go"
+
+	"forebay/raftstate/roster"
 )
 
 const sampleWindowSeconds = 10
@@ -15,6 +17,7 @@ const sampleWindowSeconds = 10
 type SampleWindow struct {
 	Alerts         []Alert // the alerts that were firing at the monitor's last tick
 	SilencedAlerts []Alert // those that would have been firing, but for alerts.silenced
+	Incidents      []roster.Incident
 
 	samples       []counterSample // one per second, oldest first
 	currentSample counterSample

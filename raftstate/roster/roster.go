@@ -41,6 +41,9 @@ type Status struct {
 	Incompatibility string `json:"incompatible,omitzero"`
 }
 
+// HasLeader reports whether this node has a leader that responds.
+func (s *Status) HasLeader() bool { return s.Leader != 0 && s.WaitingFor == "" }
+
 // UpgradeTarget returns the newest format version that a compatible member supports, or 0 if the
 // cluster already has that version.
 func (s *Status) UpgradeTarget() (target compat.Version) {
@@ -108,12 +111,23 @@ type NodeSummary struct {
 	// The node that holds this node's WAL replica, or 0.
 	ReplicaNode uint16 `json:"replicated_to,omitzero"`
 	UnsentCount uint64 `json:"unsent"` // pending deliveries, due now or later
-	AlertCount  int    `json:"alerts"` // active alerts above notice level
+	AlertCount  int    `json:"alerts"` // firing alerts
+	// Incidents lets the nodes agree on which of them notifies operators.
+	Incidents []Incident `json:"incidents,omitempty"`
+	HasLeader bool       `json:"has_leader,omitzero"` // see Status.HasLeader
 	// StoreHealthy reports whether the node can use its store, which is PostgreSQL or the embedded
 	// store.
 	StoreHealthy bool `json:"store_up"`
 	// Deliveries is exchanged between nodes. Operators see only the sum for the cluster.
 	Deliveries DeliveryReport `json:"deliveries,omitzero"`
+}
+
+// Incident identifies an alert whose problem a node has, or has just had.
+type Incident struct {
+	Name    string `json:"name"`
+	Subject string `json:"subject,omitzero"`
+	// SentSeverity is the severity with which the node has notified operators, or "" if it has not.
+	SentSeverity string `json:"sent,omitzero"`
 }
 
 // DeliveryQueue describes one of a member's delivery queues.

@@ -33,6 +33,9 @@ type ChannelStats struct {
 	// StopReason is the provider's response that caused the channel to stop sending, such as a
 	// rejected login.
 	StopReason string `json:"stop_reason,omitzero"`
+	// Fallback is the provider that sends this provider's messages if it is down, or "" if none is
+	// available.
+	Fallback string `json:"-"`
 	// MailboxError says why the mailbox that receives bounces cannot be read.
 	MailboxError string `json:"mailbox_error,omitzero"`
 	// ThrottledUntil is when the provider's cooldown ends; zero if there is no cooldown.
@@ -62,6 +65,7 @@ func (d *Dispatcher) Stats() []ChannelStats {
 			SentCount:     c.messages.sent,
 			FailedCount:   c.messages.failed,
 			StopReason:    c.breakers.FatalFailureReason(c.name),
+			Fallback:      d.firstAvailableFallbackLocked(c, time.Now()),
 
 			SentCallbacks:   c.callbacks.sent,
 			FailedCallbacks: c.callbacks.failed,
@@ -73,6 +77,24 @@ func (d *Dispatcher) Stats() []ChannelStats {
 		stats = append(stats, s)
 	}
 	return stats
+}
+
+// StoreHoldCause says how the store holds up all deliveries of this node. It returns "" if the
+// store does not.
+func (d *Dispatcher) StoreHoldCause() string {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	c := d.nodeCandidateLocked(time.Now())
+	for h := range c.holds(stopNode) {
+		if h.reason != sink.HoldReasonStoreDown {
+			continue
+		}
+		if h.describe != nil {
+			h.describe(c, &h)
+		}
+		return h.cause
+	}
+	return ""
 }
 
 // UnrecordedOutcomeCount returns the number of finished attempts whose outcomes are not in the

@@ -252,7 +252,6 @@ export class AdminClient {
   /** bindAlertButton makes a button run an alert's remediation, or hides it if the page cannot. */
   bindAlertButton(button, alert) {
     const label = {
-      breaker_open: "Retry now",
       channel_stopped: "Retry now",
       breaker_forced: "Set to automatic",
     }[alert?.name];

@@ -29,51 +29,48 @@ const loadSheddingHeadline = (status, alert) =>
     ? "Only critical messages are being accepted."
     : "Low-priority messages are being rejected.";
 
+const isStoreFailing = ({ store }, alert) =>
+  alert.name === "messages_waiting" &&
+  alert.subject === "database" &&
+  !store.waiting_for_cluster &&
+  !store.importing &&
+  (!store.up || store.down_since);
+
 // The headline for each alert name in appliance/monitor/alerts.txt.
 const headlines = {
   acceptance_latency: () => "Submissions are slow.",
   error_rate: () => "Submissions are failing.",
-  backlog: () => "The WAL backlog is large.",
-  backlog_age: () => "Messages are waiting too long.",
-  database_down: (status) =>
-    status.store.kind === "embedded"
-      ? "The store is rejecting writes."
-      : status.store.up
-        ? "The database is rejecting writes."
-        : "The database is down.",
-  database_unreachable: () => "This node cannot reach the database.",
-  database_slow: () => "The database is slow.",
+  messages_waiting: (status, alert) =>
+    !isStoreFailing(status, alert)
+      ? "Messages are waiting too long."
+      : status.store.kind === "embedded"
+        ? "The store is rejecting writes."
+        : status.store.up
+          ? "The database is rejecting writes."
+          : "The database is down.",
   database_unsafe: () => "The database's settings risk data loss.",
   database_old_transaction: () => "An old transaction is slowing the database down.",
   delivery_paused: () => "Messages are paused after a restore.",
-  restore_conflicts: () => "A restore has undone changes to endpoints or keys.",
-  breaker_open: (status, alert) =>
-    (({ email: "The SMTP relay", whatsapp: "WhatsApp", database: "The database" })[alert.subject] ??
-      alert.subject) + " is unreachable.",
-  breaker_forced: (status, alert) =>
-    `The ${alert.subject} circuit breaker is forced ${status.breakers?.find((breaker) => breaker.name === alert.subject)?.forced === "closed" ? "closed" : "open"}.`,
-  channel_stopped: (status, alert) => "Provider " + alert.subject + " has stopped.",
-  channel_disabled: (status, alert) =>
-    "Messages are queued for " + alert.subject + ", which is not configured.",
-  mailbox_unreadable: (status, alert) =>
-    "The bounce mailbox of " + alert.subject + " is unreadable.",
+  breaker_forced: (status, alert) => `The ${alert.subject} circuit breaker is forced open.`,
+  channel_stopped: (status, { subject }) =>
+    status.breakers?.find((breaker) => breaker.name === subject)?.fatal
+      ? "Provider " + subject + " has stopped."
+      : ({ email: "The SMTP relay", whatsapp: "WhatsApp" }[subject] ?? subject) + " is unreachable.",
   reports_failing: (status, alert) =>
     "Delivery reports are not being recorded (" + alert.subject + ").",
   messages_rejected: (status, alert) => "Messages are not arriving (" + alert.subject + ").",
   webhooks_failing: () => "Most webhook deliveries are failing.",
-  disk: (status) => (status.wal.full ? "The disk is full." : "Disk space is low."),
+  disk: ({ wal }) =>
+    wal.stalled ? "The disk does not respond." : wal.full ? "The disk is full." : "Disk space is low.",
   memory: loadSheddingHeadline,
   connections: loadSheddingHeadline,
-  raft_no_leader: (status) =>
-    status.raft.not_member ? "This node is not in the cluster." : "The cluster has no leader.",
-  raft_member_unreachable: (status, alert) => alert.subject.replace(/^n/, "N") + " is unreachable.",
-  raft_member_lagging: (status, alert) => alert.subject.replace(/^n/, "N") + " is not catching up.",
-  raft_member_incompatible: (status, alert) =>
-    alert.subject.replace(/^n/, "N") + " is incompatible with the cluster.",
-  node_incompatible: () => "This node is incompatible with the cluster.",
-  config_drift: () => "The configuration has drifted.",
-  encryption_key_missing: () => "An encryption key is missing.",
-  config_reload_failed: () => "The configuration reload failed.",
+  raft_no_leader: () => "The cluster has no leader.",
+  cluster_degraded: (status, { subject }) => {
+    const member = status.raft.members?.find(({ node }) => "node " + node === subject),
+      isUnreachable = member && !member.reachable && !member.incompatible;
+    return subject.replace(/^n/, "N") + (isUnreachable ? " is unreachable." : " needs attention.");
+  },
+  config_drift: () => "The running configuration differs from the files.",
   component_unavailable: (status, alert) => "A component is unavailable: " + alert.subject + ".",
   cluster_full: () => "The cluster is running out of space for endpoints.",
   certificate_expiring: () => "A certificate is about to expire.",
@@ -82,9 +79,6 @@ const headlines = {
     (alert.subject === "database" ? "the database" : alert.subject) +
     " differs from this node's.",
   messages_missing: () => "Messages are missing.",
-  database_lost_messages: () => "The database has lost messages.",
-  messages_stuck: () => "Messages are stuck.",
-  wal_unreplicated: () => "The WAL is not being replicated.",
 };
 
 /** alertTitle returns an alert's headline without the final period. */
@@ -93,12 +87,10 @@ export const alertTitle = (status, alert) =>
 
 /**
  * headlineAlert returns the alert that the headline describes, or undefined. That is the most
- * severe alert, unless it is only a notice. An unready node's headline shows status.reason instead.
+ * severe alert. An unready node's headline shows status.reason instead.
  */
 export const headlineAlert = (status) =>
-  (status.health === "unready" ? [] : (status.alerts ?? []))
-    .slice(0, 1)
-    .find((alert) => alert.severity !== "notice");
+  status.health === "unready" ? undefined : status.alerts?.[0];
 
 /**
  * summarizeHealth returns {state, title, detail, technical, remediationTitle, remediation, alert}.
@@ -160,7 +152,7 @@ export function summarizeHealth(status, connectionState) {
       title: headlines[alert.name]?.(status, alert) ?? alertTitle(status, alert) + ".",
       detail: [
         stripRepeatedTitle(alertTitle(status, alert), summary.plain),
-        alert.name === "database_down" ? describeBufferedMessages(status) : "",
+        isStoreFailing(status, alert) ? describeBufferedMessages(status) : "",
         otherAlertCount > 0
           ? pluralize(otherAlertCount, "more alert", "more alerts") + " below."
           : "",

@@ -29,7 +29,7 @@ import { alertTitle, headlineAlert } from "./health.js";
 import { syncShortList } from "./shortlist.js";
 
 const priorities = ["critical", "high", "normal", "low"];
-const severityClass = { critical: "bad", warning: "warn", notice: "" };
+const severityClass = { critical: "bad", warning: "warn" };
 
 /** renderAlerts lists all alerts except the headline alert, grouped by alert name. */
 export function renderAlerts(status, admin) {

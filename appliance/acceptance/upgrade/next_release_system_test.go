@@ -200,8 +200,8 @@ func (w *workload) checkClusterRejectsEmptyNode(joiner, member *node) {
 	kept := joiner.DataDir + ".kept"
 	must(w.t, "move the data directory", os.Rename(joiner.DataDir, kept))
 	joiner.Spawn()
-	alerts := map[*node]string{joiner: "node_incompatible", member: "raft_member_incompatible"}
-	for n, name := range alerts {
+	const name = "cluster_degraded"
+	for _, n := range []*node{joiner, member} {
 		description := fmt.Sprintf("node %d raises %s", n.id, name)
 		appliancetest.Eventually(w.t, timeout, description, func() bool {
 			status, _ := n.admin.Status(w.t.Context())

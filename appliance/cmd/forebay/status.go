@@ -375,6 +375,10 @@ func formatLastHour(hour monitor.OutcomeSummary) string {
 }
 
 func formatLastVerification(l *monitor.WALStatus) string {
+	if l.RecoverableMessages > 0 {
+		return fmt.Sprintf("the database has lost %d messages, which are being stored again from "+
+			"the WAL", l.RecoverableMessages)
+	}
 	if l.VerifiedAt.IsZero() {
 		return "no successful verification since startup"
 	}
