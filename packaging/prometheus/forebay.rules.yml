@@ -22,26 +22,36 @@ groups:
   - name: forebay.alerts
     rules:
       - alert: ForebayDown
-        expr: up{job=~".*forebay.*"} == 0
-        for: 30s
+        expr: up{job=~".*forebay.*"} == 0 unless on (job) up == 1
+        for: 1m
         labels: {severity: critical}
-        annotations:
+        annotations: &down
           summary: "Forebay on {{ $labels.instance }} is not responding to scrapes."
           remediation: "On that machine, run `systemctl status forebay`, then `journalctl -u forebay -n 50`. Accepted messages are safe on its disk."
 
+      # The remaining nodes take over, and raise raft_no_leader if they have no quorum.
+      - alert: ForebayDown
+        expr: up{job=~".*forebay.*"} == 0 and on (job) up == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations: *down
+
+      # Like Forebay's own notifications: after a minute, and once for the cluster.
       - alert: ForebayAlert
-        expr: forebay_alerts_critical > 0
+        expr: max by (job, name) (forebay_alerts_critical) > 0
+        for: 1m
         labels: {severity: critical}
         annotations:
-          summary: 'Forebay on {{ $labels.instance }} is firing the alert {{ $labels.name }}.{{ if eq $labels.name "database_down" }} Nothing is delivered, and messages can expire.{{ end }}'
-          remediation: "See the node's status page, or run `forebay status --output json`, for the remediation steps."
+          summary: "{{ $labels.job }} is firing the alert {{ $labels.name }}."
+          remediation: "See the status page, or run `forebay status`, for the cause and the remediation steps. The metric forebay_alerts_firing shows on which nodes the alert is firing."
 
       - alert: ForebayAlert
-        expr: forebay_alerts_firing > 0 unless forebay_alerts_critical > 0
+        expr: max by (job, name) (forebay_alerts_firing) > 0 unless max by (job, name) (forebay_alerts_critical) > 0
+        for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Forebay on {{ $labels.instance }} is firing the alert {{ $labels.name }}."
-          remediation: "See the node's status page, or run `forebay status --output json`, for the remediation steps."
+          summary: "{{ $labels.job }} is firing the alert {{ $labels.name }}."
+          remediation: "See the status page, or run `forebay status`, for the cause and the remediation steps. The metric forebay_alerts_firing shows on which nodes the alert is firing."
 
       - alert: ForebayDiskFillingUp
         expr: predict_linear(forebay_wal_disk_free_bytes[30m], 4 * 3600) < 0 and deriv(forebay_wal_disk_bytes[30m]) > 0

@@ -5,38 +5,42 @@
 rule_files: [forebay.rules.yml]
 evaluation_interval: 5s
 tests:
-  - name: ForebayDown fires after a node has been unreachable for 30 seconds
+  - name: ForebayDown fires after a minute, and is critical only if no other node is up
     interval: 15s
-    input_series: # node a is down from 2m15s
+    input_series: # node a and the single node are down from 2m15s
       - {series: 'up{job="forebay",instance="a:9090"}', values: '1x8 0x12 1x4'}
       - {series: 'up{job="forebay",instance="b:9090"}', values: '1x25'}
+      - {series: 'up{job="forebay-single",instance="a:9090"}', values: '1x8 0x12 1x4'}
       - {series: 'up{job="node",instance="a:9100"}', values: '0x25'}
     alert_rule_test:
-      - {alertname: ForebayDown, eval_time: 2m40s, exp_alerts: []}
+      - {alertname: ForebayDown, eval_time: 3m10s, exp_alerts: []}
       - alertname: ForebayDown
-        eval_time: 2m45s
+        eval_time: 3m15s
         exp_alerts:
-          - exp_labels: {severity: critical, job: forebay, instance: "a:9090"}
-            exp_annotations:
+          - exp_labels: {severity: warning, job: forebay, instance: "a:9090"}
+            exp_annotations: &down
               summary: "Forebay on a:9090 is not responding to scrapes."
               remediation: "On that machine, run `systemctl status forebay`, then `journalctl -u forebay -n 50`. Accepted messages are safe on its disk."
+          - exp_labels: {severity: critical, job: forebay-single, instance: "a:9090"}
+            exp_annotations: *down
       - {alertname: ForebayDown, eval_time: 5m30s, exp_alerts: []}
 
-  - name: ForebayAlert forwards a node's own alerts, with their names, while they fire
+  - name: ForebayAlert forwards the nodes' own alerts that last for a minute, with their names
     interval: 15s
     input_series:
-      - {series: 'forebay_alerts_firing{job="forebay",instance="a",name="disk"}', values: '0x3 1x3 0x4'}
-      - {series: 'forebay_alerts_firing{job="forebay",instance="a",name="memory"}', values: '0x11'}
+      - {series: 'forebay_alerts_firing{job="forebay",instance="a",name="disk"}', values: '0x3 1x7 0x4'}
+      - {series: 'forebay_alerts_firing{job="forebay",instance="a",name="raft_no_leader"}', values: '0x6 1x2 0x6'}
+      - {series: 'forebay_alerts_firing{job="forebay",instance="a",name="memory"}', values: '0x16'}
     alert_rule_test:
-      - {alertname: ForebayAlert, eval_time: 55s, exp_alerts: []}
+      - {alertname: ForebayAlert, eval_time: 1m55s, exp_alerts: []}
       - alertname: ForebayAlert
-        eval_time: 1m
+        eval_time: 2m
         exp_alerts:
-          - exp_labels: {severity: warning, job: forebay, instance: a, name: disk}
+          - exp_labels: {severity: warning, job: forebay, name: disk}
             exp_annotations:
-              summary: "Forebay on a is firing the alert disk."
-              remediation: "See the node's status page, or run `forebay status --output json`, for the remediation steps."
-      - {alertname: ForebayAlert, eval_time: 2m, exp_alerts: []}
+              summary: "forebay is firing the alert disk."
+              remediation: "See the status page, or run `forebay status`, for the cause and the remediation steps. The metric forebay_alerts_firing shows on which nodes the alert is firing."
+      - {alertname: ForebayAlert, eval_time: 3m, exp_alerts: []}
 
   - name: ForebayDiskFillingUp fires if the WAL fills the disk in four hours, but not in five or if other files fill it
     interval: 1m
@@ -104,36 +108,23 @@ tests:
               summary: "2 nodes of forebay claim to be the Raft leader. Either they belong to separate clusters, or one of them is partitioned from the others."
               remediation: "Run `forebay cluster status` on each node and compare the output."
 
-  - name: a node's critical alert is forwarded once, with severity critical
+  - name: an alert is forwarded once for the cluster, with the highest severity on any node
     interval: 15s
     input_series:
-      - {series: 'forebay_alerts_firing{job="forebay",instance="a",name="database_down"}', values: '1x11'}
-      - {series: 'forebay_alerts_critical{job="forebay",instance="a",name="database_down"}', values: '1x11'}
-      - {series: 'forebay_store_up{job="forebay",instance="a"}', values: '0x11'}
-    alert_rule_test:
-      - alertname: ForebayAlert
-        eval_time: 2m
-        exp_alerts:
-          - exp_labels: {severity: critical, job: forebay, instance: a, name: database_down}
-            exp_annotations:
-              summary: "Forebay on a is firing the alert database_down. Nothing is delivered, and messages can expire."
-              remediation: "See the node's status page, or run `forebay status --output json`, for the remediation steps."
-
-  - name: an alert with several severities is forwarded with the one that it has on the node
-    interval: 15s
-    input_series:
-      - {series: 'forebay_alerts_firing{job="forebay",instance="a",name="messages_rejected"}', values: '1x11'}
-      - {series: 'forebay_alerts_critical{job="forebay",instance="a",name="messages_rejected"}', values: '0x5 1x5'}
+      - {series: 'forebay_alerts_firing{job="forebay",instance="a",name="messages_waiting"}', values: '1x12'}
+      - {series: 'forebay_alerts_firing{job="forebay",instance="b",name="messages_waiting"}', values: '1x12'}
+      - {series: 'forebay_alerts_critical{job="forebay",instance="a",name="messages_waiting"}', values: '0x12'}
+      - {series: 'forebay_alerts_critical{job="forebay",instance="b",name="messages_waiting"}', values: '0x5 1x6'}
     alert_rule_test:
       - alertname: ForebayAlert
         eval_time: 1m
         exp_alerts:
-          - exp_labels: {severity: warning, job: forebay, instance: a, name: messages_rejected}
-            exp_annotations: &rejected
-              summary: "Forebay on a is firing the alert messages_rejected."
-              remediation: "See the node's status page, or run `forebay status --output json`, for the remediation steps."
+          - exp_labels: {severity: warning, job: forebay, name: messages_waiting}
+            exp_annotations: &waiting
+              summary: "forebay is firing the alert messages_waiting."
+              remediation: "See the status page, or run `forebay status`, for the cause and the remediation steps. The metric forebay_alerts_firing shows on which nodes the alert is firing."
       - alertname: ForebayAlert
-        eval_time: 2m
+        eval_time: 3m
         exp_alerts:
-          - exp_labels: {severity: critical, job: forebay, instance: a, name: messages_rejected}
-            exp_annotations: *rejected
+          - exp_labels: {severity: critical, job: forebay, name: messages_waiting}
+            exp_annotations: *waiting
