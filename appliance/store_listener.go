@@ -22,7 +22,7 @@ type storeListener struct {
 
 	stored   *tracking.StoredNotifier
 	streams  *httpapi.StreamHub
-	outcomes *monitor.OutcomeCounter // delivered and failed messages, for the status page
+	outcomes *monitor.OutcomeCounter // sent and failed messages, for the status page
 	arrivals *monitor.ArrivalCounter // the same by provider, for alerts
 	finals   *prometheus.CounterVec
 	limiter  *limits.Limiter

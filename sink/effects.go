@@ -45,7 +45,7 @@ type OutcomeChange struct {
 type DeliveryOutcome struct {
 	Status message.Status
 	At     time.Time
-	// Duration is the time from the message's acceptance, or from its send_at, to its delivery.
+	// Duration is the time from the message's acceptance, or from its send_at, until it was sent.
 	Duration time.Duration
 }
 

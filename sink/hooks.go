@@ -63,7 +63,7 @@ type StoreListener interface {
 	// OnMessageFinal is called once for each message. The call happens either when the message gets
 	// a final status, or when the store stops expecting delivery reports for the message.
 	OnMessageFinal(*message.Record)
-	// OnDeliveryOutcomes receives the messages that were delivered or have failed, and those for
+	// OnDeliveryOutcomes receives the messages that were sent or have failed, and those for
 	// which that is no longer true. It must neither modify nor retain the records.
 	OnDeliveryOutcomes([]OutcomeChange)
 }

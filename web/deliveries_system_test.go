@@ -20,9 +20,9 @@ func sampleDeliveries() jsonObject {
 	channel := func(name string, perMinute, failed, waiting int, p50 float64) monitor.ChannelDeliveries {
 		times := monitor.Quantiles{P50: p50, P99: 6 * p50}
 		return monitor.ChannelDeliveries{Name: name,
-			LastMinute: monitor.OutcomeSummary{Delivered: perMinute, Failed: failed},
+			LastMinute: monitor.OutcomeSummary{Sent: perMinute, Failed: failed},
 			LastHour: monitor.OutcomeSummary{
-				Delivered: 59 * perMinute, Failed: 57 * failed, TimeToDelivery: times,
+				Sent: 59 * perMinute, Failed: 57 * failed, TimeToSend: times,
 				TopFailure: "failed"},
 			Waiting: roster.Waiting{Count: waiting, OldestSeconds: float64(waiting) / 100}}
 	}
@@ -42,7 +42,7 @@ func deliveryHistory(status jsonObject, x float64) []float64 {
 	}
 	values := []float64{.181 * wave(0), 1.1 * wave(1)}
 	for i, c := range status["deliveries"].(jsonObject)["channels"].([]monitor.ChannelDeliveries) {
-		for j, count := range []int{c.LastMinute.Delivered, c.LastMinute.Failed, c.Waiting.Count} {
+		for j, count := range []int{c.LastMinute.Sent, c.LastMinute.Failed, c.Waiting.Count} {
 			values = append(values, math.Round(float64(count)*wave(float64(i-j))))
 		}
 	}
@@ -124,7 +124,7 @@ func TestCallbacksHaveTheirOwnRow(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
 	status := healthyStatus()
 	status["deliveries"].(jsonObject)["callbacks"] = monitor.ChannelDeliveries{
-		LastHour: monitor.OutcomeSummary{Delivered: 40, Failed: 3, TopFailure: "expired"}}
+		LastHour: monitor.OutcomeSummary{Sent: 40, Failed: 3, TopFailure: "expired"}}
 	s.setStatus(status, true)
 	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(s.URL+"/"))
 	waitForText(t, ctx, "#deliveries tr:last-child", "callbacks", "40", "not in the totals")

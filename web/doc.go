@@ -16,7 +16,7 @@
 //	static/feed.js        live status over server-sent events
 //	static/admin.js       login and admin API client
 //	static/health.js      health headline and alert titles
-//	static/deliveries.js  delivered, failed and waiting messages by channel
+//	static/deliveries.js  sent, failed and waiting messages by channel
 //	static/accounts.js    usage and problems of each account
 //	static/sections.js    alerts, pipeline, cluster nodes and component panels
 //	static/chart.js       time series charts

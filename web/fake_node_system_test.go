@@ -62,8 +62,8 @@ var sourceVersion = func() string {
 
 var historyColumns = []string{"accepted_rate", "rejected_rate", "p50", "p99", "backlog_critical", "backlog_high", "backlog_normal", "backlog_low",
 	"stored_rate", "store_p99", "append_p99", "pressure", "memory", "oldest_age", "delivery_p50", "delivery_p99",
-	"delivered_email", "failed_email", "waiting_email", "delivered_webhook", "failed_webhook",
-	"waiting_webhook", "delivered_whatsapp", "failed_whatsapp", "waiting_whatsapp"}
+	"sent_email", "failed_email", "waiting_email", "sent_webhook", "failed_webhook",
+	"waiting_webhook", "sent_whatsapp", "failed_whatsapp", "waiting_whatsapp"}
 
 func newFakeNode(t *testing.T) *fakeNode {
 	s := &fakeNode{token: "the-admin-token", role: admin.RoleAdmin, disconnect: make(chan struct{}), statusChanged: make(chan struct{})}

@@ -61,7 +61,7 @@ func TestStatusPageExplainsAnIncidentOnARealNode(t *testing.T) {
 
 	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(n.OpsURL+"/"))
 	waitForText(t, ctx, "#total-waiting .metric", "13")
-	waitForText(t, ctx, "#total-delivered .metric", "1")
+	waitForText(t, ctx, "#total-sent .metric", "1")
 	waitForText(t, ctx, "#endpoints-summary", "1 healthy, 1 failing")
 	list, err := n.Admin.Endpoints(t.Context(), "")
 	if err != nil || len(list) != 1 || list[0].State != endpoint.StateFailing {

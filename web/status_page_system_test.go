@@ -159,7 +159,7 @@ func TestStatusPageWorksByKeyboard(t *testing.T) {
 	runActions(t, ctx, chromedp.KeyEvent(tabsToChart))
 	checkFocus("plot")
 	runActions(t, ctx, chromedp.KeyEvent(kb.ArrowLeft), chromedp.KeyEvent(kb.ArrowLeft))
-	if label := evaluateJS[string](t, ctx, `document.activeElement.getAttribute("aria-label")`); !strings.HasPrefix(label, "Delivered per minute, at ") {
+	if label := evaluateJS[string](t, ctx, `document.activeElement.getAttribute("aria-label")`); !strings.HasPrefix(label, "Sent per minute, at ") {
 		t.Errorf("chart aria-label = %q, want it to describe the selected point", label)
 	}
 	// Log in, first with a wrong token.

@@ -72,9 +72,9 @@ func TestStatusCountsLoginCodesStuckBehindADeadProvider(t *testing.T) {
 			func() bool { return relay.TotalAccepted() >= 3 })
 		time.Sleep(15 * time.Second)
 		email := fetchDeliveries(t, c.Nodes[2]).Channel("email")
-		if hour := email.LastHour; hour.Delivered != 3 || hour.Failed != 3 ||
-			hour.TimeToDelivery.P50 < 70 || email.Waiting.Count != 0 || email.Stalled {
-			t.Errorf("after the outage: got %+v, want 3 delivered late and 3 expired", email)
+		if hour := email.LastHour; hour.Sent != 3 || hour.Failed != 3 ||
+			hour.TimeToSend.P50 < 70 || email.Waiting.Count != 0 || email.Stalled {
+			t.Errorf("after the outage: got %+v, want 3 sent late and 3 expired", email)
 		}
 
 		if c.Nodes[3] == c.Nodes[1] {
@@ -113,8 +113,8 @@ func TestStatusCountsTheWALWhileTheDatabaseIsDown(t *testing.T) {
 		pg.Start()
 		time.Sleep(time.Minute)
 		d = fetchDeliveries(t, n)
-		if d.Total.Waiting.Count != 0 || d.Total.LastHour.Delivered != 2 || d.Uncounted != nil {
-			t.Errorf("after the outage: got %+v, want 2 delivered and none waiting", d)
+		if d.Total.Waiting.Count != 0 || d.Total.LastHour.Sent != 2 || d.Uncounted != nil {
+			t.Errorf("after the outage: got %+v, want 2 sent and none waiting", d)
 		}
 	})
 }
@@ -138,8 +138,8 @@ func TestFailedMessagesAndTheirCallbacksAreNotCountedAsDelivered(t *testing.T) {
 			n.MustSubmit(m)
 		}
 		time.Sleep(5 * time.Second)
-		if hour := fetchDeliveries(t, n).Total.LastHour; hour.Delivered != 10 || hour.Failed != 10 {
-			t.Errorf("before the reports: got %+v, want 10 delivered and 10 failed", hour)
+		if hour := fetchDeliveries(t, n).Total.LastHour; hour.Sent != 10 || hour.Failed != 10 {
+			t.Errorf("before the reports: got %+v, want 10 sent and 10 failed", hour)
 		}
 		provider.PostPendingUpdates(10)
 		time.Sleep(10 * time.Second)
@@ -153,12 +153,12 @@ func TestFailedMessagesAndTheirCallbacksAreNotCountedAsDelivered(t *testing.T) {
 			must(t, "get the status", err)
 			d := s.Deliveries
 			for _, period := range []monitor.OutcomeSummary{d.Total.LastMinute, d.Total.LastHour} {
-				if period.Delivered != 0 || period.Failed != 20 || period.TimeToDelivery.P99 != 0 {
+				if period.Sent != 0 || period.Failed != 20 || period.TimeToSend.P99 != 0 {
 					t.Errorf("node %d: got %+v, want only 20 failed", id, period)
 				}
 			}
 			// Each message was queued and has failed, and half of them were sent in between.
-			if got := d.Callbacks.LastHour.Delivered; got != 50 || callbackCount.Load() != 50 {
+			if got := d.Callbacks.LastHour.Sent; got != 50 || callbackCount.Load() != 50 {
 				t.Errorf("node %d counts %d callbacks, and %d arrived; want 50", id, got, callbackCount.Load())
 			}
 			for _, channel := range s.Channels {

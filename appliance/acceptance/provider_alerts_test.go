@@ -262,8 +262,8 @@ func testOneAccountsTroublePagesNobody(t *testing.T, nodes uint16, duration time
 			t.Fatalf("got the alerts %+v, want none", s.Alerts)
 		}
 	}
-	if d := fetchDeliveries(t, careful).Total; d.LastHour.Failed != 24 || d.LastHour.Delivered != 1 || d.Waiting.Count != 14 {
-		t.Errorf("control: got %+v, want 1 delivered, 24 failed and 14 waiting", d)
+	if d := fetchDeliveries(t, careful).Total; d.LastHour.Failed != 24 || d.LastHour.Sent != 1 || d.Waiting.Count != 14 {
+		t.Errorf("control: got %+v, want 1 sent, 24 failed and 14 waiting", d)
 	}
 
 	rules.WithProbability(1, sinktest.WhatsAppErrorFault(400, 131026, 0))

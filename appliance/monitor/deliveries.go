@@ -50,7 +50,7 @@ type ChannelDeliveries struct {
 	LastHour   OutcomeSummary `json:"last_hour"`
 	Waiting    roster.Waiting `json:"waiting"`
 	// Stalled means that a message has been waiting for 30 seconds or more, and that nothing has
-	// been delivered in the last minute.
+	// been sent in the last minute.
 	Stalled bool `json:"stalled,omitzero"`
 }
 
@@ -89,7 +89,7 @@ func SumDeliveries(local roster.DeliveryReport, others []roster.Member) Deliveri
 	for _, name := range names {
 		channel := sumChannels(reports, waiting, name)
 		channel.Name = name
-		if name == message.ChannelWebhook.String() && d.Callbacks.LastMinute.Delivered > 0 {
+		if name == message.ChannelWebhook.String() && d.Callbacks.LastMinute.Sent > 0 {
 			channel.Stalled = false // the waiting webhooks may be callbacks
 		}
 		d.Channels = append(d.Channels, channel)
@@ -109,7 +109,7 @@ func sumChannels(
 		}
 	}
 	sum.LastMinute, sum.LastHour = summarizeOutcomes(lastMinute), summarizeOutcomes(lastHour)
-	sum.Stalled = isDelayed(sum.Waiting) && sum.LastMinute.Delivered == 0
+	sum.Stalled = isDelayed(sum.Waiting) && sum.LastMinute.Sent == 0
 	return sum
 }
 

@@ -42,9 +42,9 @@ func TestOutcomesLeaveTheirWindows(t *testing.T) {
 // Each change is applied as a store applies it, and reaches another node than the previous one.
 func TestMessageCountsOnceByItsLatestOutcome(t *testing.T) {
 	for _, c := range []struct {
-		statuses          []message.Status
-		pause             time.Duration
-		delivered, failed int
+		statuses     []message.Status
+		pause        time.Duration
+		sent, failed int
 	}{
 		{[]message.Status{message.Sent, message.Delivered, message.Read}, time.Minute, 1, 0},
 		{[]message.Status{message.Sent, message.Undelivered}, time.Minute, 0, 1},
@@ -77,8 +77,8 @@ func TestMessageCountsOnceByItsLatestOutcome(t *testing.T) {
 				_, hour := node.Totals()
 				sum.Add(hour["whatsapp"])
 			}
-			if got := summarizeOutcomes(sum); got.Delivered != c.delivered || got.Failed != c.failed ||
-				(got.TimeToDelivery.P50 > 0) != (c.delivered > 0) {
+			if got := summarizeOutcomes(sum); got.Sent != c.sent || got.Failed != c.failed ||
+				(got.TimeToSend.P50 > 0) != (c.sent > 0) {
 				t.Errorf("%+v: got %+v", c, got)
 			}
 		})

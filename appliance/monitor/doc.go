@@ -3,12 +3,12 @@
 //
 //	monitor.go   the sampling loop and the live feed
 //	status.go    the Status type
-//	outcomes.go  this node's delivered and failed messages, and their time to delivery
+//	outcomes.go  this node's sent and failed messages, and their time to send
 //	arrivals.go  whether most of a provider's messages arrive
 //	sliding_window.go
 //	             counts by the time to which they belong
 //	deliveries.go
-//	             delivered, failed and waiting messages of the whole cluster
+//	             sent, failed and waiting messages of the whole cluster
 //	accounts.go  the accounts view of the status page
 //	breakers.go  which circuit breakers a Status lists; failing accounts
 //	window.go    rates and quantiles over the last ten seconds

@@ -21,23 +21,23 @@ type historyColumn struct {
 
 var historyColumns = slices.Concat(nodeColumns, deliveryColumns())
 
-// deliveryColumns returns the columns that describe the whole cluster. The time to delivery and the
-// numbers of delivered and failed messages cover the minute before each point.
+// deliveryColumns returns the columns that describe the whole cluster. The time to send and the
+// numbers of sent and failed messages cover the minute before each point.
 func deliveryColumns() []historyColumn {
-	times := func(s *Status) Quantiles { return s.Deliveries.Total.LastMinute.TimeToDelivery }
+	times := func(s *Status) Quantiles { return s.Deliveries.Total.LastMinute.TimeToSend }
 	columns := []historyColumn{
 		{"delivery_p50", func(s *Status) float64 { return times(s).P50 }},
 		{"delivery_p99", func(s *Status) float64 { return times(s).P99 }},
 	}
 	addForEachChannel := func(prefix string, count func(ChannelDeliveries) int) {
-		isDelivered := func(c message.Channel) bool { return c != message.ChannelArchive }
-		for _, name := range message.ChannelNames(isDelivered) {
+		isSent := func(c message.Channel) bool { return c != message.ChannelArchive }
+		for _, name := range message.ChannelNames(isSent) {
 			columns = append(columns, historyColumn{prefix + name, func(s *Status) float64 {
 				return float64(count(s.Deliveries.Channel(name)))
 			}})
 		}
 	}
-	addForEachChannel("delivered_", func(c ChannelDeliveries) int { return c.LastMinute.Delivered })
+	addForEachChannel("sent_", func(c ChannelDeliveries) int { return c.LastMinute.Sent })
 	addForEachChannel("failed_", func(c ChannelDeliveries) int { return c.LastMinute.Failed })
 	addForEachChannel("waiting_", func(c ChannelDeliveries) int { return c.Waiting.Count })
 	return columns

@@ -73,7 +73,7 @@ func (c *OutcomeCounter) add(name string, d sink.DeliveryOutcome, delta int, now
 			outcomes.Failed[d.Status.String()] += delta
 			continue
 		}
-		outcomes.Delivered += delta
+		outcomes.Sent += delta
 		millis := float64(max(1, d.Duration.Milliseconds()))
 		outcomes.Durations[int(math.Round(bucketsPerDoubling*math.Log2(millis)))] += delta
 	}
@@ -98,9 +98,10 @@ func sumOutcomes(w *slidingWindow[*roster.Outcomes]) map[string]roster.Outcomes 
 
 // OutcomeSummary describes the deliveries that have ended in a period; see sink.DeliveryOutcome.
 type OutcomeSummary struct {
-	Delivered      int       `json:"delivered"`
-	Failed         int       `json:"failed"`
-	TimeToDelivery Quantiles `json:"time_to_delivery"`
+	// Sent counts the messages that a provider or receiver has accepted. They may not have arrived.
+	Sent       int       `json:"sent"`
+	Failed     int       `json:"failed"`
+	TimeToSend Quantiles `json:"time_to_send"`
 	// TopFailure is the most common status of the failed messages, such as "expired".
 	TopFailure string `json:"top_failure,omitzero"`
 }
@@ -111,15 +112,15 @@ func summarizeOutcomes(o roster.Outcomes) OutcomeSummary {
 		count := 0
 		for _, bucket := range buckets {
 			count += o.Durations[bucket]
-			if count > 0 && float64(count) >= q*float64(o.Delivered) {
+			if count > 0 && float64(count) >= q*float64(o.Sent) {
 				return math.Round(math.Exp2(float64(bucket)/bucketsPerDoubling)) / 1000
 			}
 		}
 		return 0
 	}
 	// A sum is negative if it lacks the node that counted an outcome before it was revised.
-	summary := OutcomeSummary{Delivered: max(0, o.Delivered),
-		TimeToDelivery: Quantiles{P50: quantile(0.5), P90: quantile(0.9), P99: quantile(0.99)}}
+	summary := OutcomeSummary{Sent: max(0, o.Sent),
+		TimeToSend: Quantiles{P50: quantile(0.5), P90: quantile(0.9), P99: quantile(0.99)}}
 	for _, status := range slices.Sorted(maps.Keys(o.Failed)) {
 		summary.Failed += max(0, o.Failed[status])
 		if o.Failed[status] > o.Failed[summary.TopFailure] {

@@ -41,16 +41,16 @@ func (a Arrivals) Plus(other Arrivals) Arrivals {
 
 // Outcomes counts the deliveries that have ended in a period.
 type Outcomes struct {
-	Delivered int            `json:"delivered,omitzero"`
-	Failed    map[string]int `json:"failed,omitempty"` // by message status
-	// Durations is a histogram of the time to delivery. The key N counts the deliveries that took
+	Sent   int            `json:"delivered,omitzero"` // the name on the wire is frozen
+	Failed map[string]int `json:"failed,omitempty"`   // by message status
+	// Durations is a histogram of the time to send. The key N counts the deliveries that took
 	// about 2^(N/4) milliseconds.
 	Durations map[int]int `json:"durations,omitempty"`
 }
 
 // Add adds other to o. Afterward, o shares no memory with other.
 func (o *Outcomes) Add(other Outcomes) {
-	o.Delivered += other.Delivered
+	o.Sent += other.Sent
 	if o.Durations == nil {
 		o.Durations = map[int]int{}
 	}

@@ -57,11 +57,11 @@ const createChannelChart = (title, columnPrefix) =>
   });
 const waitingChart = createChannelChart("Waiting", "waiting_");
 const deliveryCharts = [
-  createChannelChart("Delivered per minute", "delivered_"),
+  createChannelChart("Sent per minute", "sent_"),
   waitingChart,
   createChannelChart("Failed per minute", "failed_"),
   new Chart({
-    title: "Time to delivery",
+    title: "Time to send",
     format: formatLatency,
     minYRange: 0.1,
     series: [

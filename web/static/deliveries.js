@@ -1,5 +1,5 @@
-// The deliveries section of the status view: delivered, failed and waiting messages of the whole
-// cluster, and the time to delivery. The data is status.deliveries (monitor.Deliveries in Go).
+// The deliveries section of the status view: sent, failed and waiting messages of the whole
+// cluster, and the time to send. The data is status.deliveries (monitor.Deliveries in Go).
 import { $, el, setAttr, setText, setVisible, syncList } from "./dom.js";
 import { formatCompact, formatCount, formatDuration, formatPercent } from "./format.js";
 
@@ -45,14 +45,14 @@ export function setCountCell(cell, text, note, query) {
   setText(small, note);
 }
 
-const formatMedian = ({ time_to_delivery: times }) => (times.p50 ? formatDuration(times.p50) : "–");
-const describeP99 = ({ time_to_delivery: times }) =>
+const formatMedian = ({ time_to_send: times }) => (times.p50 ? formatDuration(times.p50) : "–");
+const describeP99 = ({ time_to_send: times }) =>
   times.p99 ? "99 % within " + formatDuration(times.p99) : "";
-const describeFailureRate = ({ delivered, failed, top_failure: status }) =>
+const describeFailureRate = ({ sent, failed, top_failure: status }) =>
   failed
-    ? formatPercent(failed / (delivered + failed)) + (status === "failed" ? "" : ", mostly " + status)
+    ? formatPercent(failed / (sent + failed)) + (status === "failed" ? "" : ", mostly " + status)
     : "";
-const isMostlyFailing = (channel) => channel.last_minute.failed > channel.last_minute.delivered;
+const isMostlyFailing = (channel) => channel.last_minute.failed > channel.last_minute.sent;
 
 export function renderDeliveries(status) {
   const { deliveries } = status,
@@ -71,7 +71,7 @@ export function renderDeliveries(status) {
     tile.classList.toggle("down", isProblem);
   };
   const inLastMinute = (count) => formatCount(count) + " in the last minute";
-  setMetric("delivered", formatCompact(hour.delivered), inLastMinute(minute.delivered));
+  setMetric("sent", formatCompact(hour.sent), inLastMinute(minute.sent));
   setMetric(
     "failed",
     formatCompact(hour.failed),
@@ -84,7 +84,7 @@ export function renderDeliveries(status) {
     describeWaiting(waiting),
     deliveries.channels.some((channel) => channel.stalled),
   );
-  setMetric("time", formatMedian(hour), hour.delivered ? "median; " + describeP99(hour) : "");
+  setMetric("time", formatMedian(hour), hour.sent ? "median; " + describeP99(hour) : "");
   setText($("deliveries-accuracy"), describeAccuracy(deliveries));
   const rows = deliveries.channels.concat(
     deliveries.callbacks ? { ...deliveries.callbacks, name: "callbacks" } : [],
@@ -99,14 +99,14 @@ export function renderDeliveries(status) {
         "tr",
         {},
         el("th", { scope: "row" }, channel.name, " ", el("span", { class: "tag bad" })),
-        ...["Delivered", "Failed", "Waiting now", "Time to delivery"].map(createCountCell),
+        ...["Sent", "Failed", "Waiting now", "Time to send"].map(createCountCell),
       ),
     (row, channel) => renderChannelRow(row, channel, deliveries),
   );
 }
 
 function renderChannelRow(row, channel, accuracy) {
-  const [name, delivered, failed, waiting, time] = row.children,
+  const [name, sent, failed, waiting, time] = row.children,
     hour = channel.last_hour,
     isCallbacks = channel.name === "callbacks",
     channelName = isCallbacks ? "webhook" : channel.name,
@@ -120,10 +120,10 @@ function renderChannelRow(row, channel, accuracy) {
     channel.stalled ? "stalled" : isMostlyFailing(channel) ? "failing" : "",
   );
   setCountCell(
-    delivered,
-    formatCount(hour.delivered),
+    sent,
+    formatCount(hour.sent),
     [
-      hour.delivered && formatCount(channel.last_minute.delivered) + "/min",
+      hour.sent && formatCount(channel.last_minute.sent) + "/min",
       isCallbacks && "not in the totals",
     ]
       .filter(Boolean)

@@ -189,7 +189,7 @@ export function summarizeHealth(status, connectionState) {
     return {
       state: "warn",
       title: `The ${stalled.name} channel is stalled.`,
-      detail: `${pluralize(stalled.waiting.count, "message has", "messages have")} been waiting for up to ${formatDuration(stalled.waiting.oldest_seconds)}, and none was delivered in the last minute.`,
+      detail: `${pluralize(stalled.waiting.count, "message has", "messages have")} been waiting for up to ${formatDuration(stalled.waiting.oldest_seconds)}, and none was sent in the last minute.`,
       remediation: "Open the channel’s waiting messages below. Each one shows what it waits for.",
     };
   }
@@ -244,6 +244,6 @@ function describeTraffic({ deliveries }) {
     { 0: "No deliveries are waiting.", unknown: "The number of waiting deliveries is unknown." }[
       countText
     ] ?? `${countText} ${count === 1 ? "delivery is" : "deliveries are"} waiting.`;
-  const { delivered } = deliveries.total.last_minute;
-  return `${pluralize(delivered, "message", "messages")} delivered in the last minute. ${waiting}`;
+  const { sent } = deliveries.total.last_minute;
+  return `${pluralize(sent, "message", "messages")} sent in the last minute. ${waiting}`;
 }

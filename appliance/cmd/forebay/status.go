@@ -336,7 +336,7 @@ func printDeliveries(w io.Writer, d monitor.Deliveries) {
 	for _, c := range d.Channels {
 		printRow(w, "", c.Name+": "+formatDeliveries(c, d.Accuracy))
 	}
-	if hour := d.Callbacks.LastHour; hour.Delivered+hour.Failed > 0 {
+	if hour := d.Callbacks.LastHour; hour.Sent+hour.Failed > 0 {
 		printRow(w, "callbacks", formatLastHour(hour))
 	}
 	if len(d.Uncounted) > 0 {
@@ -367,8 +367,8 @@ func formatDeliveries(c monitor.ChannelDeliveries, accuracy monitor.Accuracy) st
 }
 
 func formatLastHour(hour monitor.OutcomeSummary) string {
-	text := fmt.Sprintf("last hour: %d delivered", hour.Delivered)
-	if times := hour.TimeToDelivery; times.P99 > 0 {
+	text := fmt.Sprintf("last hour: %d sent", hour.Sent)
+	if times := hour.TimeToSend; times.P99 > 0 {
 		text += fmt.Sprintf(" (p50 %s, p99 %s)", formatSeconds(times.P50), formatSeconds(times.P99))
 	}
 	return text + fmt.Sprintf(", %d failed", hour.Failed)

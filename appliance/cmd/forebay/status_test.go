@@ -126,3 +126,13 @@ func TestProviderRateIsRoundedAndHasUnit(t *testing.T) {
 		t.Errorf("want %q in:\n%s", want, &out)
 	}
 }
+
+// A provider also accepts a message for a phone that is off.
+func TestStatusDoesNotCallAcceptedMessagesDelivered(t *testing.T) {
+	var s monitor.Status
+	s.Deliveries.Total.LastHour.Sent = 3
+	var out strings.Builder
+	if printStatus(&out, s); !strings.Contains(out.String(), "last hour: 3 sent, 0 failed") {
+		t.Errorf("want 3 sent messages in:\n%s", &out)
+	}
+}
