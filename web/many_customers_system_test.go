@@ -139,35 +139,26 @@ func TestCollapsedListsShowTheWorstAndKeepTheRestReachable(t *testing.T) {
 	page.failOnRecordedProblems(t)
 }
 
-func stalledHTTPChannel(waiting int) monitor.ChannelDeliveries {
-	c := monitor.ChannelDeliveries{Name: "http", Stalled: true}
-	c.Waiting.Count, c.Waiting.OldestSeconds = waiting, 60
-	return c
-}
-
-func TestStallIsReportedUnlessAccountsOwnCredentialsExplainIt(t *testing.T) {
+func TestStallIsReportedAlthoughAccountsAreFailing(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
-	show := func(channel monitor.ChannelDeliveries, own monitor.AccountBacklog, want string) {
+	for want, isStalled := range map[string]bool{
+		"The http channel is stalled.": true, "900 accounts that cannot send.": false,
+	} {
 		status := statusWithCustomers(20, 0, 900)
-		status["deliveries"].(jsonObject)["channels"].([]monitor.ChannelDeliveries)[0] = channel
+		status["deliveries"].(jsonObject)["channels"].([]monitor.ChannelDeliveries)[0] =
+			monitor.ChannelDeliveries{Name: "http", Stalled: isStalled}
 		accounts := status["failing_accounts"].(monitor.FailingAccounts)
-		accounts.OwnCredentials = own
+		accounts.OwnCredentials.Count = 1
 		status["failing_accounts"] = accounts
 		s.setStatus(status, true)
 		runActions(t, ctx, chromedp.Navigate(s.URL+"/"))
 		waitForText(t, ctx, ".health", want)
 	}
-	one := monitor.AccountBacklog{Count: 1, MessagesByChannel: map[string]int{"http": 1}}
-	show(stalledHTTPChannel(900), one, "The http channel is stalled.")
-	show(stalledHTTPChannel(900), monitor.AccountBacklog{}, "The http channel is stalled.")
-	show(monitor.ChannelDeliveries{Name: "http"}, one, "900 accounts that cannot send.")
 }
 
 func TestFailingAccountsDoNotAffectHealth(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
 	status := statusWithCustomers(20, 0, 900)
-	status["deliveries"].(jsonObject)["channels"].([]monitor.ChannelDeliveries)[0] =
-		stalledHTTPChannel(900)
 	s.setStatus(status, true)
 	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(s.URL+"/"))
 	waitForText(t, ctx, ".health", "Forebay is healthy, but some messages are delayed.",

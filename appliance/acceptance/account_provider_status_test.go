@@ -8,10 +8,10 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/delivery"
 	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
 )
 
-// The status page compares a failing account's messages with the channel's waiting ones, so
-// neither count may include scheduled messages.
+// Neither a failing account's messages nor the channel's waiting ones include scheduled messages.
 func TestStatusDescribesAccountsOwnProvider(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		f := newTenantFixture(t)
@@ -34,5 +34,50 @@ func TestStatusDescribesAccountsOwnProvider(t *testing.T) {
 		if p.From != "each account's own" {
 			t.Errorf("got the sender %q, error %v", p.From, err)
 		}
+	})
+}
+
+// Nothing is sent in this test, so only the cause of a wait decides whether a channel is stalled.
+func TestCustomersOwnTroubleStallsNoChannel(t *testing.T) {
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		f := newTenantFixture(t)
+		c := startNodes(t, 3, append(options, f.configure)...)
+		n := c.Nodes[1]
+		sendFromFailingNumber := func(name string, status int) tenantClient {
+			tenant := f.addTenant(n, name, "sms")
+			_, err := n.Admin.PatchAccount(t.Context(), name, account.FieldChanges{CallbackURL: new("")})
+			must(t, "turn off callbacks", err)
+			tenant.set("sms", name)
+			f.vendor.setStatus("TOKEN-"+name, status)
+			tenant.send("sms", 2)
+			return tenant
+		}
+		check := func(cause string, wantWaiting int, wantStalled bool) {
+			t.Helper()
+			time.Sleep(45 * time.Second)
+			for id, n := range c.Nodes {
+				d := fetchDeliveries(t, n)
+				sms, webhook := d.Channel("http"), d.Channel("webhook")
+				if sms.Waiting.Count != wantWaiting || sms.Stalled != wantStalled ||
+					d.Total.Stalled != wantStalled || webhook.Stalled ||
+					webhook.Waiting.OldestSeconds < 30 {
+					t.Errorf("%s, node %d: got %+v, want %d waiting SMS and stalled = %v",
+						cause, id, d, wantWaiting, wantStalled)
+				}
+			}
+		}
+		deadURL := f.receiver.URL + "/dead"
+		f.receiver.FailNext("/dead", 1000)
+		for _, name := range []string{"ann", "bob"} {
+			sendFromFailingNumber(name, http.StatusUnauthorized).MustSubmit(
+				map[string]any{"channel": "webhook", "to": deadURL, "body": "{}"})
+		}
+		sendFromFailingNumber("cem", http.StatusServiceUnavailable)
+		check("dead receivers, rejected tokens and one dead number", 6, false)
+		sendFromFailingNumber("dan", http.StatusServiceUnavailable)
+		check("the provider fails for several accounts", 8, true)
+		_, err := n.Admin.PatchAccount(t.Context(), "dan", account.FieldChanges{Suspended: new(true)})
+		must(t, "suspend an account", err)
+		check("one of them is suspended", 8, false)
 	})
 }

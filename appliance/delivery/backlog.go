@@ -33,6 +33,7 @@ const (
 type backlogCounts struct {
 	byService            []sink.Backlog            // summed over all accounts
 	byChannel, byAccount map[string]roster.Waiting // without test messages
+	sharedWaitSeconds    map[string]float64        // see Service.SharedWaitSeconds
 	total                int
 	countedAt            time.Time
 	isSampled            bool
@@ -70,7 +71,8 @@ func (s *Service) NotifyBacklogChanged() { s.backlogChanged.Store(true) }
 
 func (s *Service) groupBacklogs(backlogs []sink.Backlog, sampled bool) backlogCounts {
 	counts := backlogCounts{countedAt: time.Now(), isSampled: sampled, isValid: true,
-		byChannel: map[string]roster.Waiting{}, byAccount: map[string]roster.Waiting{}}
+		byChannel: map[string]roster.Waiting{}, byAccount: map[string]roster.Waiting{},
+		sharedWaitSeconds: s.findSharedWaits(backlogs)}
 	serviceIndexes := map[sink.Backlog]int{}
 	for _, b := range backlogs {
 		key := sink.Backlog{OwnerNode: b.OwnerNode, CreatorNode: b.CreatorNode, Service: b.Service}
@@ -96,6 +98,44 @@ func (s *Service) groupBacklogs(backlogs []sink.Backlog, sampled bool) backlogCo
 		counts.byAccount[b.Account] = counts.byAccount[b.Account].Plus(waiting)
 	}
 	return counts
+}
+
+// SharedWaitSeconds returns, by channel, the longest wait in the store's queues that is not one
+// customer's own trouble. The caller must not modify the map. These waits do not count:
+//
+//   - Those for webhook receivers, some of which are always failing.
+//   - Those of a suspended account, or of an account whose own credentials are rejected.
+//   - Those for an account's own number, unless another account waits as long at that provider.
+func (s *Service) SharedWaitSeconds() map[string]float64 {
+	return s.latestBacklogCounts.Load().sharedWaitSeconds
+}
+
+func (s *Service) findSharedWaits(backlogs []sink.Backlog) map[string]float64 {
+	waits := map[string]float64{}
+	longestByProvider := map[string]sink.Backlog{} // among the accounts' own numbers
+	for _, b := range backlogs {
+		route, wait := sink.ParseRoute(b.Service), b.OldestAge
+		if route.Kind == sink.RouteEndpoint || s.cfg.Router.IsAccountSuspended(b.Account) {
+			continue
+		}
+		if route.Kind == sink.RouteOwnAccount {
+			isRejected := s.cfg.Cluster.Breakers.Status(b.Service).LastFailureWasFatal
+			if isRejected && !s.SharesToken(route.Provider) {
+				continue
+			}
+			longest := longestByProvider[route.Provider]
+			if b.OldestAge > longest.OldestAge {
+				longestByProvider[route.Provider] = b
+			}
+			if b.Account == longest.Account {
+				continue
+			}
+			wait = min(wait, longest.OldestAge)
+		}
+		channel := s.ChannelOf(route.Provider)
+		waits[channel] = max(waits[channel], wait.Seconds())
+	}
+	return waits
 }
 
 // ChannelOf returns the name of a provider's channel. The providers that are no longer configured

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"forebay/raftstate/roster"
-	"forebay/wal/message"
 )
 
 // delayThreshold is how long a message may wait before the status page calls it delayed.
@@ -50,12 +49,16 @@ type ChannelDeliveries struct {
 	LastHour   OutcomeSummary `json:"last_hour"`
 	Waiting    roster.Waiting `json:"waiting"`
 	// Stalled means that a message has been waiting for 30 seconds or more, and that nothing has
-	// been sent in the last minute.
+	// been sent in the last minute. Messages that wait because of one customer's own trouble, such
+	// as a dead endpoint, do not count.
 	Stalled bool `json:"stalled,omitzero"`
 }
 
 // SumDeliveries combines the local node's report with the reports of the other members.
-func SumDeliveries(local roster.DeliveryReport, others []roster.Member) Deliveries {
+// sharedWaitSeconds has each channel's longest wait in the store that can make the channel stalled.
+func SumDeliveries(
+	local roster.DeliveryReport, others []roster.Member, sharedWaitSeconds map[string]float64,
+) Deliveries {
 	reports := []roster.DeliveryReport{local}
 	backlogs := []roster.Backlog{local.Backlog}
 	var uncountedNodes []string
@@ -89,9 +92,13 @@ func SumDeliveries(local roster.DeliveryReport, others []roster.Member) Deliveri
 	for _, name := range names {
 		channel := sumChannels(reports, waiting, name)
 		channel.Name = name
-		if name == message.ChannelWebhook.String() && d.Callbacks.LastMinute.Sent > 0 {
-			channel.Stalled = false // the waiting webhooks may be callbacks
+		// sharedWaitSeconds is out of date if only other nodes can count the store.
+		wait := min(sharedWaitSeconds[name], channel.Waiting.OldestSeconds)
+		for _, b := range backlogs {
+			wait = max(wait, b.WAL[name].OldestSeconds)
 		}
+		channel.Stalled = wait >= delayThreshold.Seconds() && channel.LastMinute.Sent == 0
+		d.Total.Stalled = d.Total.Stalled || channel.Stalled && d.Total.LastMinute.Sent == 0
 		d.Channels = append(d.Channels, channel)
 	}
 	return d
@@ -109,7 +116,6 @@ func sumChannels(
 		}
 	}
 	sum.LastMinute, sum.LastHour = summarizeOutcomes(lastMinute), summarizeOutcomes(lastHour)
-	sum.Stalled = isDelayed(sum.Waiting) && sum.LastMinute.Sent == 0
 	return sum
 }
 

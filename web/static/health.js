@@ -179,11 +179,9 @@ export function summarizeHealth(status, connectionState) {
   const webhookBacklog = status.webhooks?.backlog,
     failingAccounts = status.failing_accounts,
     ownCredentials = failingAccounts?.own_credentials;
-  const waitsForCustomers = ({ name, waiting }) =>
-    name === "webhook" ? webhookBacklog : ownCredentials?.messages?.[name] >= waiting.count;
   // No alert may be firing yet, for example while a provider defers every message.
   const stalled = status.deliveries.channels.find(
-    (channel) => channel.stalled && isChannelName(channel.name) && !waitsForCustomers(channel),
+    (channel) => channel.stalled && isChannelName(channel.name),
   );
   if (stalled) {
     return {
