@@ -38,9 +38,12 @@ func newStoreListener(
 	// Create one time series now, so that the metric is exported before any message has reached a
 	// final status.
 	finals.WithLabelValues(message.ChannelArchive.String(), message.Stored.String())
-	return &storeListener{stored: tracking.NewStoredNotifier(), streams: streams, finals: finals,
-		outcomes: monitor.NewOutcomeCounter(), arrivals: monitor.NewArrivalCounter(),
-		limiter: limiter}
+	l := &storeListener{stored: tracking.NewStoredNotifier(), streams: streams, finals: finals,
+		arrivals: monitor.NewArrivalCounter(), limiter: limiter}
+	l.outcomes = monitor.NewOutcomeCounter(func(r *message.Record) string {
+		return l.delivery.ProviderOf(r)
+	})
+	return l
 }
 
 func (l *storeListener) OnStored(records []*message.Record) {

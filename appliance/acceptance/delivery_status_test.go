@@ -143,7 +143,6 @@ func TestFailedMessagesAndTheirCallbacksAreNotCountedAsDelivered(t *testing.T) {
 		}
 		provider.PostPendingUpdates(10)
 		time.Sleep(10 * time.Second)
-		var sentCount, sentCallbacks uint64
 		var finalCount float64
 		for id, n := range c.Nodes {
 			if n.StartupConfig().NodeID != id {
@@ -161,14 +160,21 @@ func TestFailedMessagesAndTheirCallbacksAreNotCountedAsDelivered(t *testing.T) {
 			if got := d.Callbacks.LastHour.Sent; got != 50 || callbackCount.Load() != 50 {
 				t.Errorf("node %d counts %d callbacks, and %d arrived; want 50", id, got, callbackCount.Load())
 			}
+			providers, err := n.Admin.Providers(t.Context())
+			must(t, "list the providers", err)
+			if p := providers[0]; p.Name != "whatsapp" || p.SentCount != 0 || p.FailedCount != 20 {
+				t.Errorf("node %d lists %+v, want only 20 failed", id, p)
+			}
 			for _, channel := range s.Channels {
-				sentCount, sentCallbacks = sentCount+channel.SentCount, sentCallbacks+channel.SentCallbacks
+				if hour := d.Channel(channel.Name).LastHour; channel.SentCount != hour.Sent ||
+					channel.FailedCount != hour.Failed {
+					t.Errorf("node %d: got %+v, want the counts of %+v", id, channel, hour)
+				}
 			}
 			finalCount += n.Metric("forebay_messages_final_total")
 		}
-		if sentCount != 10 || sentCallbacks != 50 || finalCount != 20 {
-			t.Errorf("the channels sent %d messages and %d callbacks, and %v messages are final; want 10, 50 and 20",
-				sentCount, sentCallbacks, finalCount)
+		if finalCount != 20 {
+			t.Errorf("%v messages are final, want 20", finalCount)
 		}
 	})
 }

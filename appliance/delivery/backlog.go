@@ -148,6 +148,14 @@ func (s *Service) ChannelOf(provider string) string {
 	return cmp.Or(channel, "removed providers")
 }
 
+// ProviderOf returns the name of the provider that sends r, or of r's channel if that has none.
+func (s *Service) ProviderOf(r *message.Record) string {
+	if !r.Channel.HasProviders() {
+		return r.Channel.String()
+	}
+	return cmp.Or(r.CurrentProvider, s.cfg.Router.providerFor(&r.Message))
+}
+
 // SharesToken reports whether all accounts use the operator's token at a provider.
 func (s *Service) SharesToken(provider string) bool {
 	p := s.cfg.Router.ActiveChannels.Load().providers[provider]
@@ -250,7 +258,7 @@ func (s *Service) ChannelStatuses(counterRate func(name string, count uint64) fl
 		backlog := s.channelBacklog(c.Name)
 		c.QueuedCount, c.DeferredCount = max(c.QueuedCount, backlog.ReadyCount), backlog.DeferredCount
 		c.OldestSeconds = backlog.OldestAge.Seconds()
-		c.SendRate = counterRate("sent by "+c.Name, c.SentCount+c.SentCallbacks)
+		c.SendRate = counterRate("sent by "+c.Name, c.AcceptedCount)
 		c.BreakerState = string(worstBreakers[c.Name].State)
 		c.ThrottledUntil = c.ThrottledUntil.UTC()
 	}

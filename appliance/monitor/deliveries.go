@@ -22,6 +22,16 @@ type Deliveries struct {
 	Accuracy  `json:",embed"`
 
 	arrivalsByProvider map[string]clusterArrivals // for the alert rules
+	reports            []roster.DeliveryReport
+}
+
+// LastHourOf returns the named provider's part of its channel's LastHour, without the time to send.
+func (d Deliveries) LastHourOf(provider string) OutcomeSummary {
+	var sum roster.Outcomes
+	for _, r := range d.reports {
+		sum.Add(r.LastHourByProvider[provider])
+	}
+	return summarizeOutcomes(sum)
 }
 
 // Channel returns the entry for the named channel, or the zero value if there is none.
@@ -82,7 +92,7 @@ func SumDeliveries(
 	slices.Sort(names)
 	names = slices.DeleteFunc(slices.Compact(names), func(n string) bool { return n == callbacksName })
 	d := Deliveries{Total: sumChannels(reports, waiting, names...), Accuracy: accuracy,
-		Callbacks: sumChannels(reports, nil, callbacksName)}
+		Callbacks: sumChannels(reports, nil, callbacksName), reports: reports}
 	d.arrivalsByProvider = map[string]clusterArrivals{}
 	for _, r := range reports {
 		for provider, arrivals := range r.Providers {

@@ -15,9 +15,13 @@ import (
 	"forebay/wal/message"
 )
 
+func newOutcomeCounter() *OutcomeCounter {
+	return NewOutcomeCounter(func(*message.Record) string { return "provider" })
+}
+
 func TestOutcomesLeaveTheirWindows(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, email := NewOutcomeCounter(), &message.Record{Message: message.Message{Channel: message.ChannelEmail}}
+		c, email := newOutcomeCounter(), &message.Record{Message: message.Message{Channel: message.ChannelEmail}}
 		for _, outcome := range []sink.DeliveryOutcome{
 			{Status: message.Sent, At: time.Now(), Duration: 128 * time.Millisecond},
 			{Status: message.Sent, At: time.Now(), Duration: 4096 * time.Millisecond},
@@ -30,7 +34,8 @@ func TestOutcomesLeaveTheirWindows(t *testing.T) {
 			minute, hour OutcomeSummary
 		}{{59 * time.Second, all, all}, {time.Second, none, all}, {59 * time.Minute, none, none}} {
 			time.Sleep(step.sleep)
-			minute, hour := c.Totals()
+			report := c.Totals()
+			minute, hour := report.LastMinute, report.LastHour
 			if summarizeOutcomes(minute["email"]) != step.minute ||
 				summarizeOutcomes(hour["email"]) != step.hour {
 				t.Errorf("got %v and %v, want %+v", minute, hour, step)
@@ -55,7 +60,7 @@ func TestMessageCountsOnceByItsLatestOutcome(t *testing.T) {
 		{[]message.Status{message.Sent, message.Undelivered, message.Read}, time.Minute, 1, 0},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			nodes := []*OutcomeCounter{NewOutcomeCounter(), NewOutcomeCounter()}
+			nodes := []*OutcomeCounter{newOutcomeCounter(), newOutcomeCounter()}
 			r := message.Record{Message: message.Message{Channel: message.ChannelWhatsApp}}
 			r.Status = message.Queued
 			for i, status := range c.statuses {
@@ -72,12 +77,12 @@ func TestMessageCountsOnceByItsLatestOutcome(t *testing.T) {
 				effects.CollectFromChange(&r, &previous, 1)
 				effects.CallHooks(nil)
 			}
-			var sum roster.Outcomes
-			for _, node := range nodes {
-				_, hour := node.Totals()
-				sum.Add(hour["whatsapp"])
+			d := SumDeliveries(nodes[0].Totals(), []roster.Member{{Reachable: true,
+				Summary: &roster.NodeSummary{Deliveries: nodes[1].Totals()}}}, nil)
+			if got := d.LastHourOf("provider"); got.Sent != c.sent || got.Failed != c.failed {
+				t.Errorf("%+v: got %+v for the provider", c, got)
 			}
-			if got := summarizeOutcomes(sum); got.Sent != c.sent || got.Failed != c.failed ||
+			if got := d.Channel("whatsapp").LastHour; got.Sent != c.sent || got.Failed != c.failed ||
 				(got.TimeToSend.P50 > 0) != (c.sent > 0) {
 				t.Errorf("%+v: got %+v", c, got)
 			}

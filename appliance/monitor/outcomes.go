@@ -4,11 +4,13 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
 	"forebay/raftstate/roster"
 	"forebay/sink"
+	"forebay/wal/message"
 )
 
 const (
@@ -26,64 +28,74 @@ const (
 // counted. A report can arrive at another node than the one that sent the message, so only the sum
 // over all nodes is meaningful.
 type OutcomeCounter struct {
-	startedAt time.Time
+	startedAt  time.Time
+	providerOf func(*message.Record) string
 
-	mu           sync.Mutex
-	minute, hour slidingWindow[*roster.Outcomes] // by channel
+	mu             sync.Mutex
+	minute, hour   slidingWindow[*roster.Outcomes] // by channel
+	hourByProvider slidingWindow[*roster.Outcomes]
 }
 
-// NewOutcomeCounter returns a counter that starts now.
-func NewOutcomeCounter() *OutcomeCounter {
-	c := &OutcomeCounter{startedAt: time.Now().Truncate(time.Millisecond)}
-	c.minute.length, c.hour.length = time.Minute, time.Hour
+// NewOutcomeCounter returns a counter that starts now. providerOf names a message's provider.
+func NewOutcomeCounter(providerOf func(*message.Record) string) *OutcomeCounter {
+	c := &OutcomeCounter{startedAt: time.Now().Truncate(time.Millisecond), providerOf: providerOf}
+	c.minute.length, c.hour.length, c.hourByProvider.length = time.Minute, time.Hour, time.Hour
 	return c
 }
 
 // Record implements sink.StoreListener.OnDeliveryOutcomes.
 func (c *OutcomeCounter) Record(changes []sink.OutcomeChange) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	now := time.Now()
 	for _, change := range changes {
-		name := change.Record.Channel.String()
-		if change.Record.IsCallback {
-			name = callbacksName
+		channel, provider := callbacksName, ""
+		if r := change.Record; !r.IsCallback {
+			channel, provider = r.Channel.String(), c.providerOf(r)
 		}
+		c.mu.Lock()
 		if !change.Before.At.Before(c.startedAt) { // earlier counts were lost with the process
-			c.add(name, change.Before, -1, now)
+			c.addLocked(channel, provider, change.Before, -1)
 		}
 		if change.After.Status.Valid() {
-			c.add(name, change.After, 1, now)
+			c.addLocked(channel, provider, change.After, 1)
 		}
+		c.mu.Unlock()
 	}
 }
 
-func (c *OutcomeCounter) add(name string, d sink.DeliveryOutcome, delta int, now time.Time) {
-	for _, w := range []*slidingWindow[*roster.Outcomes]{&c.minute, &c.hour} {
+func (c *OutcomeCounter) addLocked(channel, provider string, d sink.DeliveryOutcome, delta int) {
+	now := time.Now()
+	add := func(w *slidingWindow[*roster.Outcomes], name string, hasDurations bool) {
 		slot := w.slotAt(d.At, now)
 		if slot == nil {
-			continue
+			return
 		}
 		outcomes := slot[name]
 		if outcomes == nil {
 			outcomes = &roster.Outcomes{Failed: map[string]int{}, Durations: map[int]int{}}
-			slot[name] = outcomes
+			slot[strings.Clone(name)] = outcomes // name can share memory with a message
 		}
 		if !d.Status.IsSuccessful() {
 			outcomes.Failed[d.Status.String()] += delta
-			continue
+			return
 		}
 		outcomes.Sent += delta
-		millis := float64(max(1, d.Duration.Milliseconds()))
-		outcomes.Durations[int(math.Round(bucketsPerDoubling*math.Log2(millis)))] += delta
+		if hasDurations {
+			millis := float64(max(1, d.Duration.Milliseconds()))
+			outcomes.Durations[int(math.Round(bucketsPerDoubling*math.Log2(millis)))] += delta
+		}
+	}
+	add(&c.minute, channel, true)
+	add(&c.hour, channel, true)
+	if provider != "" {
+		add(&c.hourByProvider, provider, false)
 	}
 }
 
-// Totals returns the outcomes by channel name.
-func (c *OutcomeCounter) Totals() (lastMinute, lastHour map[string]roster.Outcomes) {
+// Totals returns a report that has only the outcomes.
+func (c *OutcomeCounter) Totals() roster.DeliveryReport {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return sumOutcomes(&c.minute), sumOutcomes(&c.hour)
+	return roster.DeliveryReport{LastMinute: sumOutcomes(&c.minute), LastHour: sumOutcomes(&c.hour),
+		LastHourByProvider: sumOutcomes(&c.hourByProvider)}
 }
 
 func sumOutcomes(w *slidingWindow[*roster.Outcomes]) map[string]roster.Outcomes {

@@ -31,7 +31,8 @@ type Status struct {
 	WAL      WALStatus               `json:"wal"`
 	Store    StoreStatus             `json:"store"`
 	Channels []dispatch.ChannelStats `json:"channels"` // sorted by name
-	// Deliveries covers the whole cluster, unlike the other statistics.
+	// Deliveries covers the whole cluster, and so do the sent and failed messages in Channels. The
+	// other statistics describe this node.
 	Deliveries Deliveries `json:"deliveries"`
 	// DisabledChannelBacklog counts, by name, the messages queued for channels and providers that
 	// are disabled or no longer configured.

@@ -8,7 +8,9 @@ type DeliveryReport struct {
 	// another node counted.
 	LastMinute map[string]Outcomes `json:"last_minute,omitempty"`
 	LastHour   map[string]Outcomes `json:"last_hour,omitempty"`
-	Backlog    Backlog             `json:"backlog"`
+	// LastHourByProvider divides LastHour, without callbacks and durations, by provider name.
+	LastHourByProvider map[string]Outcomes `since:"3" json:"last_hour_by_provider,omitzero"`
+	Backlog            Backlog             `json:"backlog"`
 	// Providers holds the arrivals of the last hour by provider name.
 	Providers map[string]ProviderArrivals `json:"providers,omitempty"`
 }

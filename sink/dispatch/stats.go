@@ -11,7 +11,8 @@ import (
 // ChannelStats holds a channel's statistics for the node's status report. The dispatcher fills in
 // most fields, and its caller must complete the rest:
 //
-//   - The caller sets SendRate, BreakerState, DeferredCount, OldestSeconds and MailboxError.
+//   - The caller sets SendRate, BreakerState, DeferredCount, SentCount, FailedCount,
+//     OldestSeconds and MailboxError.
 //   - QueuedCount initially counts only cached deliveries. The caller adds the deliveries that are
 //     only in the store.
 type ChannelStats struct {
@@ -23,13 +24,12 @@ type ChannelStats struct {
 	QueuedCount   int    `json:"queued"` // ready to be sent now
 	InFlightCount int    `json:"in_flight"`
 	DeferredCount int    `json:"deferred"` // scheduled, or waiting for a retry
-	SentCount     uint64 `json:"sent"`     // messages sent since the process started
-	// FailedCount counts the messages that have failed since the process started. A failed attempt
-	// that is retried does not count.
-	FailedCount uint64 `json:"failed"`
-	// Callbacks are not part of SentCount and FailedCount.
-	SentCallbacks   uint64 `json:"sent_callbacks,omitzero"`
-	FailedCallbacks uint64 `json:"failed_callbacks,omitzero"`
+	// SentCount and FailedCount are this provider's part of the cluster's sent and failed messages
+	// of the last hour. They come from the store's outcomes, and so include reports and expiry.
+	SentCount   int `json:"sent"`
+	FailedCount int `json:"failed"`
+	// AcceptedCount counts the messages and callbacks that this process has sent, for SendRate.
+	AcceptedCount uint64 `json:"-"`
 	// StopReason is the provider's response that caused the channel to stop sending, such as a
 	// rejected login.
 	StopReason string `json:"stop_reason,omitzero"`
@@ -62,13 +62,9 @@ func (d *Dispatcher) Stats() []ChannelStats {
 			Name:          c.name,
 			InFlightCount: c.inFlight(),
 			QueuedCount:   c.cache.waitingCount(),
-			SentCount:     c.messages.sent,
-			FailedCount:   c.messages.failed,
+			AcceptedCount: c.acceptedCount,
 			StopReason:    c.breakers.FatalFailureReason(c.name),
 			Fallback:      d.firstAvailableFallbackLocked(c, time.Now()),
-
-			SentCallbacks:   c.callbacks.sent,
-			FailedCallbacks: c.callbacks.failed,
 
 			Rejections:     c.pacer.Rejections(c.name, time.Now()),
 			Stall:          c.stall(),

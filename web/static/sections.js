@@ -386,6 +386,8 @@ export function renderProviders(status) {
       tag.className = "tag " + provider.tag[0];
       setText(tag, provider.tag[1]);
       setText(note, provider.note);
+      const topFailure = status.deliveries.channels.find(({ name }) => name === provider.name)
+        ?.last_hour.top_failure;
       [
         formatRate(provider.rate),
         formatCount(provider.queued + provider.in_flight),
@@ -393,7 +395,7 @@ export function renderProviders(status) {
         formatCount(provider.failed),
       ].forEach((text, i) => {
         const link = row.children[i + 1].firstElementChild,
-          messageStatus = link.dataset.status;
+          messageStatus = (link.dataset.status === "failed" && topFailure) || link.dataset.status;
         setText(link, text);
         // Messages can be searched by channel, but not by provider.
         setAttr(

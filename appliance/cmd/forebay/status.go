@@ -314,12 +314,8 @@ func ownBreaker(provider string, s *monitor.Status) breaker.Status {
 
 func printProvider(w io.Writer, c *dispatch.ChannelStats, s *monitor.Status) {
 	printRow(w, c.Name, fmt.Sprintf("%.0f/s, %s; %d queued, %d in flight, %d deferred; "+
-		"%d sent, %d failed", c.SendRate, formatProviderState(c, s),
+		"last hour: %d sent, %d failed", c.SendRate, formatProviderState(c, s),
 		c.QueuedCount, c.InFlightCount, c.DeferredCount, c.SentCount, c.FailedCount))
-	if c.SentCallbacks+c.FailedCallbacks > 0 {
-		printRow(w, "",
-			fmt.Sprintf("callbacks: %d sent, %d failed", c.SentCallbacks, c.FailedCallbacks))
-	}
 	for _, r := range c.Rejections[:min(len(c.Rejections), maxPrintedProblems)] {
 		printRow(w, "", fmt.Sprintf("%s %s: %d of the last %d first attempts rejected, since %s: %s",
 			r.Scope, r.ScopeName, r.RejectedAttempts, r.Attempts, formatLocalTime(r.Since),
