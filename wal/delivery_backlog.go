@@ -1,6 +1,7 @@
 package wal
 
 import (
+	"slices"
 	"strings"
 	"time"
 
@@ -19,7 +20,8 @@ type DeliveryBacklog struct {
 
 // deliveryCounters is the in-memory source of every DeliveryBacklog. Open rebuilds the counters.
 type deliveryCounters struct {
-	byChannel, byAccount backlogCounters
+	byChannel [message.NumPriorities]backlogCounters
+	byAccount backlogCounters
 }
 
 // backlogCounters has an entry for each name whose count is above zero.
@@ -32,15 +34,20 @@ type backlogCounter struct {
 
 // add counts the message with the given payload. delta is 1 for a new message, and -1 for a drained
 // message.
-func (c *deliveryCounters) add(payload []byte, acceptedAt message.NodeInstant, delta int) {
+func (c *deliveryCounters) add(
+	payload []byte, priority message.Priority, acceptedAt message.NodeInstant, delta int,
+) {
 	m := message.PeekLeadingFields(payload)
 	if m.Channel == message.ChannelArchive || m.Test {
 		return
 	}
-	if c.byChannel == nil {
-		c.byChannel, c.byAccount = backlogCounters{}, backlogCounters{}
+	if c.byAccount == nil {
+		c.byAccount = backlogCounters{}
+		for i := range c.byChannel {
+			c.byChannel[i] = backlogCounters{}
+		}
 	}
-	c.byChannel.add(m.Channel.String(), acceptedAt, delta)
+	c.byChannel[priority].add(m.Channel.String(), acceptedAt, delta)
 	c.byAccount.add(m.Account, acceptedAt, delta)
 }
 
@@ -57,17 +64,20 @@ func (c backlogCounters) add(name string, acceptedAt message.NodeInstant, delta 
 	}
 }
 
-// DeliveryBacklogByChannel returns the non-empty backlogs, by channel name.
-func (l *Log) DeliveryBacklogByChannel() map[string]DeliveryBacklog {
-	return l.readBacklogCounters(&l.prefetch.deliveries.byChannel)
+// DeliveryBacklogByChannel returns the non-empty backlogs of one priority, by channel name.
+func (l *Log) DeliveryBacklogByChannel(priority message.Priority) map[string]DeliveryBacklog {
+	return l.readBacklogCounters(&l.prefetch.deliveries.byChannel[priority], priority, priority)
 }
 
 // DeliveryBacklogByAccount returns the non-empty backlogs, by account ID.
 func (l *Log) DeliveryBacklogByAccount() map[string]DeliveryBacklog {
-	return l.readBacklogCounters(&l.prefetch.deliveries.byAccount)
+	return l.readBacklogCounters(&l.prefetch.deliveries.byAccount, message.Critical, message.Low)
 }
 
-func (l *Log) readBacklogCounters(counters *backlogCounters) map[string]DeliveryBacklog {
+// readBacklogCounters reads counters that cover the priorities from first to last.
+func (l *Log) readBacklogCounters(
+	counters *backlogCounters, first, last message.Priority,
+) map[string]DeliveryBacklog {
 	type namedCounter struct {
 		name string
 		backlogCounter
@@ -79,8 +89,12 @@ func (l *Log) readBacklogCounters(counters *backlogCounters) map[string]Delivery
 		copies = append(copies, namedCounter{name, *counter})
 	}
 	l.prefetch.mu.Unlock()
+	if len(copies) == 0 {
+		return nil
+	}
 
-	_, oldestAcceptedAt := l.prefetch.backlog()
+	_, oldestByPriority := l.prefetch.backlog()
+	oldestAcceptedAt := slices.Min(oldestByPriority[first : last+1])
 	now := l.Now().Node
 	backlogs := make(map[string]DeliveryBacklog, len(copies))
 	for _, c := range copies {

@@ -292,7 +292,7 @@ func (insp *inspectionResult) countUndrainedMessage(rec encodedRecord) {
 	insp.undrainedMessageCount++
 	insp.largestRecordSize = max(insp.largestRecordSize, len(rec))
 	queue, acceptedAt := &insp.queues[rec.id().Priority()], rec.acceptedAt()
-	insp.deliveries.add(rec.entry().Payload, acceptedAt.Node, 1)
+	insp.deliveries.add(rec.entry().Payload, rec.id().Priority(), acceptedAt.Node, 1)
 	if queue.diskOnlyMessageCount == 0 || acceptedAt.Node < queue.oldestOnDiskAcceptedAt {
 		queue.oldestOnDiskAcceptedAt = acceptedAt.Node
 	}

@@ -1,6 +1,7 @@
 package wal
 
 import (
+	"slices"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -93,8 +94,8 @@ func (l *Log) Stats() Stats {
 		DiskFull:     l.IsFull(),
 		LastSeq:      l.LastIssuedPosition().Seq,
 	}
-	if oldestAcceptedAt != message.MaxNodeInstant {
-		s.OldestBacklogAge = max(l.Now().Node.Sub(oldestAcceptedAt), 0)
+	if oldest := slices.Min(oldestAcceptedAt[:]); oldest != message.MaxNodeInstant {
+		s.OldestBacklogAge = max(l.Now().Node.Sub(oldest), 0)
 	}
 	return s
 }

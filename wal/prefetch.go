@@ -150,7 +150,7 @@ func (b *prefetchBuffer) onCommit(committed *batch) {
 		// subtracted twice.
 		if m, ok := b.inFlight[o.id]; ok {
 			b.payloadBytes -= int64(len(m.payload))
-			b.deliveries.add(m.payload, m.acceptedAt, -1)
+			b.deliveries.add(m.payload, o.priority, m.acceptedAt, -1)
 			delete(b.inFlight, o.id)
 		}
 	}
@@ -164,7 +164,7 @@ func (b *prefetchBuffer) addBlock(blk *blockBuilder) {
 	firstOp, size := blk.ops[0], int64(0)
 	for _, o := range blk.ops {
 		size += int64(len(o.payload))
-		b.deliveries.add(o.payload, o.acceptedAt.Node, 1)
+		b.deliveries.add(o.payload, firstOp.priority, o.acceptedAt.Node, 1)
 	}
 	q := &b.queues[firstOp.priority]
 	q.lastDurableID = blk.lastID
@@ -197,21 +197,20 @@ func (l *Log) QueuedCount() (n int) {
 }
 
 // backlog returns, for each priority, the number of messages that have not yet been drained to the
-// store. It also returns the time when the oldest of those messages was accepted, or
-// message.MaxNodeInstant if there are none.
+// store, and the time when the oldest of them was accepted, or message.MaxNodeInstant if there are
+// none.
 func (b *prefetchBuffer) backlog() (
-	counts [message.NumPriorities]int, oldestAcceptedAt message.NodeInstant,
+	counts [message.NumPriorities]int, oldestAcceptedAt [message.NumPriorities]message.NodeInstant,
 ) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	oldestAcceptedAt = message.MaxNodeInstant
 	for i := range b.queues {
 		counts[i] = b.queues[i].len()
-		oldestAcceptedAt = min(oldestAcceptedAt, b.queues[i].oldestAcceptedAt())
+		oldestAcceptedAt[i] = b.queues[i].oldestAcceptedAt()
 	}
 	for id, t := range b.inFlight {
 		counts[id.Priority()]++
-		oldestAcceptedAt = min(oldestAcceptedAt, t.acceptedAt)
+		oldestAcceptedAt[id.Priority()] = min(oldestAcceptedAt[id.Priority()], t.acceptedAt)
 	}
 	return counts, oldestAcceptedAt
 }

@@ -31,13 +31,15 @@ const (
 
 // backlogCounts is the result of counting the store's queues. It is immutable.
 type backlogCounts struct {
-	byService            []sink.Backlog            // summed over all accounts
+	byService            []sink.Backlog            // summed over all accounts and priorities
 	byChannel, byAccount map[string]roster.Waiting // without test messages
 	sharedWaitSeconds    map[string]float64        // see Service.SharedWaitSeconds
-	total                int
-	countedAt            time.Time
-	isSampled            bool
-	isValid              bool // false before the first count, and if a later count has failed
+	// oldestSeconds divides the ages in byChannel by priority.
+	oldestSeconds [message.NumPriorities]map[string]float64
+	total         int
+	countedAt     time.Time
+	isSampled     bool
+	isValid       bool // false before the first count, and if a later count has failed
 }
 
 // PollBacklog periodically counts the deliveries waiting in the store's queues and caches the
@@ -73,6 +75,9 @@ func (s *Service) groupBacklogs(backlogs []sink.Backlog, sampled bool) backlogCo
 	counts := backlogCounts{countedAt: time.Now(), isSampled: sampled, isValid: true,
 		byChannel: map[string]roster.Waiting{}, byAccount: map[string]roster.Waiting{},
 		sharedWaitSeconds: s.findSharedWaits(backlogs)}
+	for priority := range counts.oldestSeconds {
+		counts.oldestSeconds[priority] = map[string]float64{}
+	}
 	serviceIndexes := map[sink.Backlog]int{}
 	for _, b := range backlogs {
 		key := sink.Backlog{OwnerNode: b.OwnerNode, CreatorNode: b.CreatorNode, Service: b.Service}
@@ -96,8 +101,15 @@ func (s *Service) groupBacklogs(backlogs []sink.Backlog, sampled bool) backlogCo
 		channel := s.ChannelOf(route.Provider)
 		counts.byChannel[channel] = counts.byChannel[channel].Plus(waiting)
 		counts.byAccount[b.Account] = counts.byAccount[b.Account].Plus(waiting)
+		oldest := counts.oldestSeconds[b.Priority]
+		oldest[channel] = max(oldest[channel], waiting.OldestSeconds)
 	}
 	return counts
+}
+
+// OldestSeconds returns the longest wait in the store's queues for a channel and priority.
+func (s *Service) OldestSeconds(channel string, priority message.Priority) float64 {
+	return s.latestBacklogCounts.Load().oldestSeconds[priority][channel]
 }
 
 // SharedWaitSeconds returns, by channel, the longest wait in the store's queues that is not one

@@ -19,7 +19,10 @@ type backlogCounter struct {
 	groups    map[backlogKey]*backlogGroup
 }
 
-type backlogKey struct{ account, service string }
+type backlogKey struct {
+	account, service string
+	priority         message.Priority
+}
 
 type backlogGroup struct {
 	sink.Backlog
@@ -53,10 +56,12 @@ func (s *Store) Backlog(ctx context.Context) (backlogs []sink.Backlog, sampled b
 }
 
 func (c *backlogCounter) groupFor(subqueue sink.Subqueue) *backlogGroup {
-	key := backlogKey{subqueue.Account, sink.ParseRoute(subqueue.Destination).Service}
+	key := backlogKey{subqueue.Account, sink.ParseRoute(subqueue.Destination).Service,
+		subqueue.Priority}
 	group := c.groups[key]
 	if group == nil {
-		group = &backlogGroup{Backlog: sink.Backlog{Account: key.account, Service: key.service}}
+		group = &backlogGroup{Backlog: sink.Backlog{
+			Account: key.account, Service: key.service, Priority: key.priority}}
 		c.groups[key] = group
 	}
 	return group

@@ -211,17 +211,17 @@ type deliveryRow struct {
 // backlogSQL counts the waiting deliveries. It reads at most about 1,000 pages of the deliveries
 // table, or about 90,000 rows. If the table is larger, the counts are extrapolated from a sample of
 // that size.
-const backlogSQL = `/* count_backlog */ SELECT queue, node, created_by, account, provider,
+const backlogSQL = `/* count_backlog */ SELECT queue, node, created_by, account, provider, priority,
 		(ready * $1::float8)::int8, (deferred * $1)::int8, (scheduled * $1)::int8,
 		greatest(now() - first_due_at, '0') FROM (
-		SELECT queue, account, split_part(destination, '/', 1) AS provider,
+		SELECT queue, account, split_part(destination, '/', 1) AS provider, priority,
 			count(*) FILTER (WHERE due_at = '-infinity') AS ready,
 			count(*) FILTER (WHERE due_at > '-infinity') AS deferred,
 			count(*) FILTER (WHERE due_at > now() AND eligible_at > now() AND NOT attempted)
 				AS scheduled,
 			min(eligible_at) FILTER (WHERE isfinite(eligible_at)) AS first_due_at
 		FROM deliveries TABLESAMPLE SYSTEM (100 / $1::float8) REPEATABLE (1)
-		GROUP BY 1, 2, 3) waiting
+		GROUP BY 1, 2, 3, 4) waiting
 	JOIN queues USING (queue)`
 
 // backlogFactorSQL returns the ratio of the table's size to the sample's size, which is $1 in

@@ -466,12 +466,15 @@ func (q *queueSuite) testCallbacksHaveNoSequenceNumber(t *testing.T) {
 	}
 }
 
-// testBacklog checks that Backlog counts deliveries by service, with ready and deferred deliveries
-// counted separately.
+// testBacklog checks that Backlog counts deliveries by service and priority, with ready and
+// deferred deliveries counted separately.
 func (q *queueSuite) testBacklog(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	deliveries := append(q.enqueue(t, n, webhookMessage(account, "a"), "webhook:backlog.example:443/a", 3), q.enqueue(t, n, webhookMessage(account, "a"), "webhook:backlog.example:443/b", 2)...)
 	q.recordChanges(t, sink.DeliveryChange{Delivery: deliveries[4], State: withAttempt(deliveries[4].Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Hour})
+	low := webhookMessage(account, "a")
+	low.Priority = message.Low
+	q.enqueue(t, n, low, "webhook:backlog.example:443/a", 1)
 	// Poll, because a store may cache the backlog counts for a few seconds.
 	for deadline := time.Now().Add(waitTimeout); ; time.Sleep(50 * time.Millisecond) {
 		backlogs, _, err := q.queue.Backlog(context.Background())
@@ -479,9 +482,10 @@ func (q *queueSuite) testBacklog(t *testing.T) {
 			t.Fatalf("backlog: %v", err)
 		}
 		for _, b := range backlogs {
-			if b.Service == "webhook:backlog.example:443" {
+			if b.Service == "webhook:backlog.example:443" && b.Priority != message.Low {
 				want := sink.Backlog{Queue: q.queue.Ownership().Queues[0], OwnerNode: b.OwnerNode, CreatorNode: b.OwnerNode,
-					Account: account, Service: b.Service, ReadyCount: 4, DeferredCount: 1, OldestAge: b.OldestAge}
+					Account: account, Service: b.Service, Priority: deliveries[0].Record.Priority,
+					ReadyCount: 4, DeferredCount: 1, OldestAge: b.OldestAge}
 				checkEqual(t, "backlog", b, want)
 				return
 			}
