@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net/http"
+	"slices"
 
 	"forebay/appliance/config"
 	"forebay/appliance/monitor"
@@ -15,6 +16,7 @@ import (
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/limiter"
 	"forebay/raftstate/rejection"
+	"forebay/raftstate/roster"
 	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
@@ -101,6 +103,20 @@ func (k apiKeyService) EnsureAccount(
 		return nil
 	}
 	return err
+}
+
+// waitingSource implements monitor.WaitingSource.
+type waitingSource struct{ node *Appliance }
+
+func (s waitingSource) CountWaiting() monitor.Deliveries {
+	isSelf := func(m roster.Member) bool { return m.Node == s.node.cfg.NodeID }
+	return monitor.SumDeliveries(roster.DeliveryReport{Backlog: s.node.backlogByChannel()},
+		slices.DeleteFunc(s.node.cluster.Members.List(), isSelf), nil)
+}
+
+func (s waitingSource) OldestSeconds(channel string, priority message.Priority) float64 {
+	return max(s.node.delivery.OldestSeconds(channel, priority),
+		s.node.wal.DeliveryBacklogByChannel(priority)[channel].OldestAge.Seconds())
 }
 
 // accountSource implements monitor.AccountSource.

@@ -24,6 +24,7 @@ type storeListener struct {
 	streams  *httpapi.StreamHub
 	outcomes *monitor.OutcomeCounter // sent and failed messages, for the status page
 	arrivals *monitor.ArrivalCounter // the same by provider, for alerts
+	metrics  *monitor.OutcomeMetrics // the same for Prometheus
 	finals   *prometheus.CounterVec
 	limiter  *limits.Limiter
 }
@@ -32,14 +33,16 @@ func newStoreListener(
 	streams *httpapi.StreamHub, limiter *limits.Limiter, registerer prometheus.Registerer,
 ) *storeListener {
 	finals := prometheus.NewCounterVec(prometheus.CounterOpts{Name: "forebay_messages_final_total",
-		Help: "Messages that reached a final status, by channel and status."},
+		Help: "Messages that reached a final status, by channel and status. For bounces and " +
+			"other later failures, see forebay_messages_failed_total."},
 		[]string{"channel", "status"})
 	registerer.MustRegister(finals)
 	// Create one time series now, so that the metric is exported before any message has reached a
 	// final status.
 	finals.WithLabelValues(message.ChannelArchive.String(), message.Stored.String())
 	l := &storeListener{stored: tracking.NewStoredNotifier(), streams: streams, finals: finals,
-		arrivals: monitor.NewArrivalCounter(), limiter: limiter}
+		arrivals: monitor.NewArrivalCounter(), limiter: limiter,
+		metrics: monitor.NewOutcomeMetrics(registerer)}
 	l.outcomes = monitor.NewOutcomeCounter(func(r *message.Record) string {
 		return l.delivery.ProviderOf(r)
 	})
@@ -73,6 +76,7 @@ func (l *storeListener) OnMessageFinal(r *message.Record) {
 
 func (l *storeListener) OnDeliveryOutcomes(changes []sink.OutcomeChange) {
 	l.outcomes.Record(changes)
+	l.metrics.Record(changes)
 	for _, change := range changes {
 		if provider, ok := l.delivery.ResponsibleProvider(change.Record); ok {
 			l.arrivals.Record(provider, change)

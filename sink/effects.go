@@ -3,6 +3,7 @@ package sink
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"time"
 
 	"forebay/wal/compat"
@@ -49,6 +50,10 @@ type DeliveryOutcome struct {
 	Duration time.Duration
 }
 
+// FailureStatuses lists the statuses of the outcomes that are failures.
+var FailureStatuses = []message.Status{
+	message.Failed, message.Undelivered, message.Rejected, message.Expired, message.Suppressed}
+
 // deliveryOutcomeOf returns the outcome that r has in the state s.
 func deliveryOutcomeOf(r *message.Record, s *message.State) DeliveryOutcome {
 	switch s.Status {
@@ -56,7 +61,8 @@ func deliveryOutcomeOf(r *message.Record, s *message.State) DeliveryOutcome {
 		sentAt := cmp.Or(s.SentAt, time.Now())
 		return DeliveryOutcome{Status: s.Status, At: sentAt,
 			Duration: min(sentAt.Sub(r.AcceptedAt()), sentAt.Sub(r.SendAt))}
-	case message.Failed, message.Undelivered, message.Rejected, message.Expired, message.Suppressed:
+	}
+	if slices.Contains(FailureStatuses, s.Status) {
 		return DeliveryOutcome{Status: s.Status, At: cmp.Or(s.FailedAt, time.Now())}
 	}
 	return DeliveryOutcome{}

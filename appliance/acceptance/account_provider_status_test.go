@@ -45,7 +45,8 @@ func TestCustomersOwnTroubleStallsNoChannel(t *testing.T) {
 		n := c.Nodes[1]
 		sendFromFailingNumber := func(name string, status int) tenantClient {
 			tenant := f.addTenant(n, name, "sms")
-			_, err := n.Admin.PatchAccount(t.Context(), name, account.FieldChanges{CallbackURL: new("")})
+			_, err := n.Admin.PatchAccount(t.Context(), name,
+				account.FieldChanges{CallbackURL: new("")})
 			must(t, "turn off callbacks", err)
 			tenant.set("sms", name)
 			f.vendor.setStatus("TOKEN-"+name, status)
@@ -76,7 +77,8 @@ func TestCustomersOwnTroubleStallsNoChannel(t *testing.T) {
 		check("dead receivers, rejected tokens and one dead number", 6, false)
 		sendFromFailingNumber("dan", http.StatusServiceUnavailable)
 		check("the provider fails for several accounts", 8, true)
-		_, err := n.Admin.PatchAccount(t.Context(), "dan", account.FieldChanges{Suspended: new(true)})
+		_, err := n.Admin.PatchAccount(t.Context(), "dan",
+			account.FieldChanges{Suspended: new(true)})
 		must(t, "suspend an account", err)
 		check("one of them is suspended", 8, false)
 	})

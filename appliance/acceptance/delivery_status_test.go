@@ -6,6 +6,7 @@ import (
 	"math"
 	"net/http"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -25,6 +26,16 @@ func fetchDeliveries(t *testing.T, n *appliancetest.Node) monitor.Deliveries {
 	return s.Deliveries
 }
 
+// sumMetric adds up the series with the given prefix over all nodes.
+func sumMetric(c *appliancetest.Cluster, seriesPrefix string) (sum float64) {
+	for id, n := range c.Nodes {
+		if n.StartupConfig().NodeID == id { // the only node is counted once
+			sum += n.Metric(seriesPrefix)
+		}
+	}
+	return sum
+}
+
 func fetchAccountActivity(t *testing.T, n *appliancetest.Node, query string) monitor.AccountActivityList {
 	t.Helper()
 	list, err := admin.Call[monitor.AccountActivityList](t.Context(), n.Admin.Client,
@@ -42,7 +53,9 @@ func TestStatusCountsLoginCodesStuckBehindADeadProvider(t *testing.T) {
 		c := startNodes(t, 3, append(options, withSMTPRelay(relay))...)
 		for _, n := range c.Nodes {
 			mail := emailTo("ann@example.org")
+			mail["priority"] = "critical"
 			n.MustSubmit(mail)
+			mail["priority"] = "high"
 			mail["ttl_seconds"] = 70
 			n.MustSubmit(mail)
 			mail["send_at"] = time.Now().Add(24 * time.Hour)
@@ -60,6 +73,12 @@ func TestStatusCountsLoginCodesStuckBehindADeadProvider(t *testing.T) {
 				!email.Stalled || d.Uncounted != nil || d.Estimated {
 				t.Errorf("node %d: got %+v, want exactly 6 stalled and 3 scheduled emails", id, d)
 			}
+			const age = `forebay_waiting_oldest_age_seconds{channel="email",priority=`
+			if n.Metric(`forebay_waiting_messages{channel="email"}`) != 6 ||
+				n.Metric(age+`"critical"}`) < 30 || n.Metric(age+`"normal"}`) != 0 ||
+				n.Metric("forebay_waiting_count_exact") != 1 {
+				t.Errorf("node %d: the metrics differ from %+v:\n%s", id, d, n.ScrapeMetrics())
+			}
 			if a := fetchAccountActivity(t, n, "").Data[0]; a.Waiting.Count != 6 || !a.Delayed ||
 				a.Usage.Quotas[0].Used > 1<<20 {
 				t.Errorf("node %d: got %+v, want 6 delayed messages and little storage", id, a)
@@ -75,6 +94,16 @@ func TestStatusCountsLoginCodesStuckBehindADeadProvider(t *testing.T) {
 		if hour := email.LastHour; hour.Sent != 3 || hour.Failed != 3 ||
 			hour.TimeToSend.P50 < 70 || email.Waiting.Count != 0 || email.Stalled {
 			t.Errorf("after the outage: got %+v, want 3 sent late and 3 expired", email)
+		}
+		for series, want := range map[string]float64{
+			`messages_sent_total{channel="email"}`:                                     3,
+			`messages_failed_total{channel="email",status="expired",was_sent="false"}`: 3,
+			`time_to_send_seconds_count{channel="email",priority="critical"}`:          3,
+			`time_to_send_seconds_bucket{channel="email",priority="critical",le="60"}`: 0,
+		} {
+			if got := sumMetric(c, "forebay_"+series); got != want {
+				t.Errorf("got %s %v, want %v", series, got, want)
+			}
 		}
 
 		if c.Nodes[3] == c.Nodes[1] {
@@ -106,6 +135,12 @@ func TestStatusCountsTheWALWhileTheDatabaseIsDown(t *testing.T) {
 		if email := d.Channel("email"); d.Total.Waiting.Count != 2 || email.Waiting.InWAL != 2 ||
 			!email.Stalled || !slices.Equal(d.Uncounted, []string{"the database"}) {
 			t.Errorf("got %+v, want 2 emails in the WAL and an uncounted database", d)
+		}
+		const age = `forebay_waiting_oldest_age_seconds{channel="email",priority=`
+		if text := n.ScrapeMetrics(); n.Metric(`forebay_waiting_messages{channel="email"}`) != 2 ||
+			n.Metric(age+`"normal"}`) < 40 || strings.Contains(text, age+`"critical"}`) ||
+			!strings.Contains(text, "\nforebay_waiting_count_exact 0\n") {
+			t.Errorf("want 2 old emails, and no 0 for what is unknown, in:\n%s", text)
 		}
 		if a := fetchAccountActivity(t, n, "").Data[0]; a.Waiting.InWAL != 2 {
 			t.Errorf("got %+v, want 2 messages in the WAL", a)
@@ -143,7 +178,6 @@ func TestFailedMessagesAndTheirCallbacksAreNotCountedAsDelivered(t *testing.T) {
 		}
 		provider.PostPendingUpdates(10)
 		time.Sleep(10 * time.Second)
-		var finalCount float64
 		for id, n := range c.Nodes {
 			if n.StartupConfig().NodeID != id {
 				continue // the only node is counted once
@@ -171,10 +205,14 @@ func TestFailedMessagesAndTheirCallbacksAreNotCountedAsDelivered(t *testing.T) {
 					t.Errorf("node %d: got %+v, want the counts of %+v", id, channel, hour)
 				}
 			}
-			finalCount += n.Metric("forebay_messages_final_total")
 		}
-		if finalCount != 20 {
-			t.Errorf("%v messages are final, want 20", finalCount)
+		for series, want := range map[string]float64{
+			"final_total": 20, "sent_total": 10, "failed_total": 20,
+			`failed_total{channel="whatsapp",status="undelivered",was_sent="true"}`: 10,
+		} {
+			if got := sumMetric(c, "forebay_messages_"+series); got != want {
+				t.Errorf("got %s %v, want %v", series, got, want)
+			}
 		}
 	})
 }

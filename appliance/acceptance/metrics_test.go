@@ -25,6 +25,9 @@ import (
 var expectedLabelsByMetric = map[string]string{
 	"http_requests_total": "code,route", "http_request_duration_seconds": "route", "messages_accepted_total": "channel,priority",
 	"submissions_rejected_total": "code", "messages_final_total": "channel,status",
+	"messages_sent_total": "channel", "messages_failed_total": "channel,status,was_sent",
+	"time_to_send_seconds": "channel,priority", "waiting_messages": "channel",
+	"waiting_oldest_age_seconds": "channel,priority", "waiting_count_exact": "",
 	"wal_append_duration_seconds": "", "wal_batch_messages": "", "wal_backlog_messages": "priority", "wal_oldest_age_seconds": "", "wal_disk_bytes": "", "wal_used_bytes": "kind", "verification_last_success_timestamp_seconds": "", "wal_unreplicated": "",
 	"pressure_level": "", "pressure_signal": "signal", "store_batch_duration_seconds": "", "store_rows_total": "outcome",
 	"store_query_duration_seconds": "query", "store_slow_queries_total": "query", "store_up": "", "store_pool_connections": "state",
@@ -72,11 +75,13 @@ func parseMetricLabels(text string) map[string]string {
 func TestMetricsHaveExpectedNamesAndLabels(t *testing.T) {
 	t.Parallel()
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		n := appliancetest.Start(t, options...)
+		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
 		if status, resp := n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, resp)
 		}
 		n.Submit(`{"channel":"archive"}`)
+		appliancetest.Eventually(t, time.Minute, "the queues have been counted",
+			func() bool { return n.Metric("forebay_waiting_count_exact") == 1 })
 		labelsByMetric := parseMetricLabels(n.ScrapeMetrics())
 		for name, labels := range expectedLabelsByMetric {
 			switch got, ok := labelsByMetric[name]; {

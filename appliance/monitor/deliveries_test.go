@@ -21,7 +21,8 @@ func newOutcomeCounter() *OutcomeCounter {
 
 func TestOutcomesLeaveTheirWindows(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, email := newOutcomeCounter(), &message.Record{Message: message.Message{Channel: message.ChannelEmail}}
+		c := newOutcomeCounter()
+		email := &message.Record{Message: message.Message{Channel: message.ChannelEmail}}
 		for _, outcome := range []sink.DeliveryOutcome{
 			{Status: message.Sent, At: time.Now(), Duration: 128 * time.Millisecond},
 			{Status: message.Sent, At: time.Now(), Duration: 4096 * time.Millisecond},

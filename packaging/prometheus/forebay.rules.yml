@@ -53,6 +53,20 @@ groups:
           summary: "{{ $labels.job }} is firing the alert {{ $labels.name }}."
           remediation: "See the status page, or run `forebay status`, for the cause and the remediation steps. The metric forebay_alerts_firing shows on which nodes the alert is firing."
 
+      # A sample: adjust the 30 seconds to what your users expect. The histogram has only messages
+      # that were sent, so the first half covers those that still wait. Webhooks are left out,
+      # because one customer's receiver can delay them.
+      - alert: ForebayCriticalMessagesSlow
+        expr: >-
+          max by (job, channel) (forebay_waiting_oldest_age_seconds{priority="critical",channel!="webhook"}) > 30
+          or histogram_quantile(0.9, sum by (job, channel, le)
+          (rate(forebay_time_to_send_seconds_bucket{priority="critical",channel!="webhook"}[5m]))) > 30
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Critical {{ $labels.channel }} messages of {{ $labels.job }} take more than 30 seconds to be sent."
+          remediation: "Run `forebay status`. On the status page, open a waiting message to see what it waits for."
+
       - alert: ForebayDiskFillingUp
         expr: predict_linear(forebay_wal_disk_free_bytes[30m], 4 * 3600) < 0 and deriv(forebay_wal_disk_bytes[30m]) > 0
         for: 5m

@@ -42,6 +42,42 @@ tests:
               remediation: "See the status page, or run `forebay status`, for the cause and the remediation steps. The metric forebay_alerts_firing shows on which nodes the alert is firing."
       - {alertname: ForebayAlert, eval_time: 3m, exp_alerts: []}
 
+  - name: ForebayCriticalMessagesSlow fires once for a cluster if critical messages wait and none is sent
+    interval: 15s
+    input_series: # the wait exceeds 30 seconds from 45s to 3m
+      - {series: 'forebay_waiting_oldest_age_seconds{job="forebay",instance="a",channel="email",priority="critical"}', values: '0+15x12 0x4'}
+      - {series: 'forebay_waiting_oldest_age_seconds{job="forebay",instance="b",channel="email",priority="critical"}', values: '0+15x12 0x4'}
+      - {series: 'forebay_waiting_oldest_age_seconds{job="forebay",instance="a",channel="http",priority="low"}', values: '0+15x17'}
+      - {series: 'forebay_waiting_oldest_age_seconds{job="forebay",instance="a",channel="webhook",priority="critical"}', values: '0+15x17'}
+    alert_rule_test:
+      - {alertname: ForebayCriticalMessagesSlow, eval_time: 1m40s, exp_alerts: []}
+      - alertname: ForebayCriticalMessagesSlow
+        eval_time: 1m45s
+        exp_alerts: &slowEmail
+          - exp_labels: {severity: warning, job: forebay, channel: email}
+            exp_annotations:
+              summary: "Critical email messages of forebay take more than 30 seconds to be sent."
+              remediation: "Run `forebay status`. On the status page, open a waiting message to see what it waits for."
+      - {alertname: ForebayCriticalMessagesSlow, eval_time: 3m15s, exp_alerts: []}
+
+  - name: ForebayCriticalMessagesSlow fires if 11 % of the critical messages were slow, but not for 9 %
+    interval: 15s
+    input_series:
+      - {series: 'forebay_time_to_send_seconds_bucket{job="forebay",instance="a",channel="email",priority="critical",le="30"}', values: '0+89x20'}
+      - {series: 'forebay_time_to_send_seconds_bucket{job="forebay",instance="a",channel="email",priority="critical",le="60"}', values: '0+100x20'}
+      - {series: 'forebay_time_to_send_seconds_bucket{job="forebay",instance="a",channel="email",priority="critical",le="+Inf"}', values: '0+100x20'}
+      - {series: 'forebay_time_to_send_seconds_bucket{job="forebay",instance="a",channel="whatsapp",priority="critical",le="30"}', values: '0+91x20'}
+      - {series: 'forebay_time_to_send_seconds_bucket{job="forebay",instance="a",channel="whatsapp",priority="critical",le="60"}', values: '0+100x20'}
+      - {series: 'forebay_time_to_send_seconds_bucket{job="forebay",instance="a",channel="whatsapp",priority="critical",le="+Inf"}', values: '0+100x20'}
+      - {series: 'forebay_time_to_send_seconds_bucket{job="forebay",instance="a",channel="http",priority="low",le="30"}', values: '0+0x20'}
+      - {series: 'forebay_time_to_send_seconds_bucket{job="forebay",instance="a",channel="http",priority="low",le="60"}', values: '0+100x20'}
+      - {series: 'forebay_time_to_send_seconds_bucket{job="forebay",instance="a",channel="http",priority="low",le="+Inf"}', values: '0+100x20'}
+      - {series: 'forebay_time_to_send_seconds_bucket{job="forebay",instance="a",channel="webhook",priority="critical",le="30"}', values: '0+0x20'}
+      - {series: 'forebay_time_to_send_seconds_bucket{job="forebay",instance="a",channel="webhook",priority="critical",le="60"}', values: '0+100x20'}
+      - {series: 'forebay_time_to_send_seconds_bucket{job="forebay",instance="a",channel="webhook",priority="critical",le="+Inf"}', values: '0+100x20'}
+    alert_rule_test:
+      - {alertname: ForebayCriticalMessagesSlow, eval_time: 3m, exp_alerts: *slowEmail}
+
   - name: ForebayDiskFillingUp fires if the WAL fills the disk in four hours, but not in five or if other files fill it
     interval: 1m
     input_series: # 1 MB per second, which is 14,400 MB in four hours
