@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net/http"
 	"slices"
+	"time"
 
 	"forebay/appliance/config"
 	"forebay/appliance/monitor"
@@ -111,12 +112,12 @@ type waitingSource struct{ node *Appliance }
 func (s waitingSource) CountWaiting() monitor.Deliveries {
 	isSelf := func(m roster.Member) bool { return m.Node == s.node.cfg.NodeID }
 	return monitor.SumDeliveries(roster.DeliveryReport{Backlog: s.node.backlogByChannel()},
-		slices.DeleteFunc(s.node.cluster.Members.List(), isSelf), nil)
+		slices.DeleteFunc(s.node.cluster.Members.List(), isSelf), s.node.delivery.SharedWait)
 }
 
-func (s waitingSource) OldestSeconds(channel string, priority message.Priority) float64 {
-	return max(s.node.delivery.OldestSeconds(channel, priority),
-		s.node.wal.DeliveryBacklogByChannel(priority)[channel].OldestAge.Seconds())
+func (s waitingSource) SharedWait(channel string, priority message.Priority) time.Duration {
+	return max(s.node.delivery.SharedWait(channel, priority),
+		s.node.wal.DeliveryBacklogByChannel(priority)[channel].OldestAge)
 }
 
 // accountSource implements monitor.AccountSource.

@@ -65,6 +65,9 @@ func TestCustomersOwnTroubleStallsNoChannel(t *testing.T) {
 					t.Errorf("%s, node %d: got %+v, want %d waiting SMS and stalled = %v",
 						cause, id, d, wantWaiting, wantStalled)
 				}
+				if age := n.Metric("forebay_waiting_shared_age_seconds"); age > 0 != wantStalled {
+					t.Errorf("%s, node %d: got a shared wait of %v s", cause, id, age)
+				}
 			}
 		}
 		deadURL := f.receiver.URL + "/dead"
@@ -81,5 +84,22 @@ func TestCustomersOwnTroubleStallsNoChannel(t *testing.T) {
 			account.FieldChanges{Suspended: new(true)})
 		must(t, "suspend an account", err)
 		check("one of them is suspended", 8, false)
+	})
+}
+
+func TestWebhooksAreStalledIfHealthyReceiversGetNothing(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t, appliancetest.WithWebhooks)
+		receiver := appliancetest.NewWebhookReceiver(t)
+		_, err := n.Admin.ForceBreaker(t.Context(), "webhook", "open")
+		must(t, "force the breaker open", err)
+		for _, name := range []string{"ann", "bob"} {
+			n.APIKey = appliancetest.EnsureAccount(t, n.Admin, name, "premium")
+			n.MustSubmit(map[string]any{"channel": "webhook", "to": receiver.URL, "body": "{}"})
+		}
+		time.Sleep(45 * time.Second)
+		if d := fetchDeliveries(t, n); !d.Channel("webhook").Stalled || !d.Total.Stalled {
+			t.Errorf("got %+v, want stalled webhooks", d)
+		}
 	})
 }

@@ -73,9 +73,10 @@ func TestStatusCountsLoginCodesStuckBehindADeadProvider(t *testing.T) {
 				!email.Stalled || d.Uncounted != nil || d.Estimated {
 				t.Errorf("node %d: got %+v, want exactly 6 stalled and 3 scheduled emails", id, d)
 			}
-			const age = `forebay_waiting_oldest_age_seconds{channel="email",priority=`
+			const age = `forebay_waiting_shared_age_seconds{channel="email",priority=`
 			if n.Metric(`forebay_waiting_messages{channel="email"}`) != 6 ||
 				n.Metric(age+`"critical"}`) < 30 || n.Metric(age+`"normal"}`) != 0 ||
+				n.Metric(`forebay_waiting_oldest_age_seconds{channel="email"}`) < 30 ||
 				n.Metric("forebay_waiting_count_exact") != 1 {
 				t.Errorf("node %d: the metrics differ from %+v:\n%s", id, d, n.ScrapeMetrics())
 			}
@@ -136,7 +137,7 @@ func TestStatusCountsTheWALWhileTheDatabaseIsDown(t *testing.T) {
 			!email.Stalled || !slices.Equal(d.Uncounted, []string{"the database"}) {
 			t.Errorf("got %+v, want 2 emails in the WAL and an uncounted database", d)
 		}
-		const age = `forebay_waiting_oldest_age_seconds{channel="email",priority=`
+		const age = `forebay_waiting_shared_age_seconds{channel="email",priority=`
 		if text := n.ScrapeMetrics(); n.Metric(`forebay_waiting_messages{channel="email"}`) != 2 ||
 			n.Metric(age+`"normal"}`) < 40 || strings.Contains(text, age+`"critical"}`) ||
 			!strings.Contains(text, "\nforebay_waiting_count_exact 0\n") {

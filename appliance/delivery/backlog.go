@@ -31,15 +31,13 @@ const (
 
 // backlogCounts is the result of counting the store's queues. It is immutable.
 type backlogCounts struct {
-	byService            []sink.Backlog            // summed over all accounts and priorities
-	byChannel, byAccount map[string]roster.Waiting // without test messages
-	sharedWaitSeconds    map[string]float64        // see Service.SharedWaitSeconds
-	// oldestSeconds divides the ages in byChannel by priority.
-	oldestSeconds [message.NumPriorities]map[string]float64
-	total         int
-	countedAt     time.Time
-	isSampled     bool
-	isValid       bool // false before the first count, and if a later count has failed
+	byService            []sink.Backlog                       // summed over all accounts
+	byChannel, byAccount map[string]roster.Waiting            // without test messages
+	sharedWaits          map[channelAndPriority]time.Duration // see Service.SharedWait
+	total                int
+	countedAt            time.Time
+	isSampled            bool
+	isValid              bool // false before the first count, and if a later count has failed
 }
 
 // PollBacklog periodically counts the deliveries waiting in the store's queues and caches the
@@ -74,10 +72,7 @@ func (s *Service) NotifyBacklogChanged() { s.backlogChanged.Store(true) }
 func (s *Service) groupBacklogs(backlogs []sink.Backlog, sampled bool) backlogCounts {
 	counts := backlogCounts{countedAt: time.Now(), isSampled: sampled, isValid: true,
 		byChannel: map[string]roster.Waiting{}, byAccount: map[string]roster.Waiting{},
-		sharedWaitSeconds: s.findSharedWaits(backlogs)}
-	for priority := range counts.oldestSeconds {
-		counts.oldestSeconds[priority] = map[string]float64{}
-	}
+		sharedWaits: s.findSharedWaits(backlogs)}
 	serviceIndexes := map[sink.Backlog]int{}
 	for _, b := range backlogs {
 		key := sink.Backlog{OwnerNode: b.OwnerNode, CreatorNode: b.CreatorNode, Service: b.Service}
@@ -101,53 +96,8 @@ func (s *Service) groupBacklogs(backlogs []sink.Backlog, sampled bool) backlogCo
 		channel := s.ChannelOf(route.Provider)
 		counts.byChannel[channel] = counts.byChannel[channel].Plus(waiting)
 		counts.byAccount[b.Account] = counts.byAccount[b.Account].Plus(waiting)
-		oldest := counts.oldestSeconds[b.Priority]
-		oldest[channel] = max(oldest[channel], waiting.OldestSeconds)
 	}
 	return counts
-}
-
-// OldestSeconds returns the longest wait in the store's queues for a channel and priority.
-func (s *Service) OldestSeconds(channel string, priority message.Priority) float64 {
-	return s.latestBacklogCounts.Load().oldestSeconds[priority][channel]
-}
-
-// SharedWaitSeconds returns, by channel, the longest wait in the store's queues that is not one
-// customer's own trouble. The caller must not modify the map. These waits do not count:
-//
-//   - Those for webhook receivers, some of which are always failing.
-//   - Those of a suspended account, or of an account whose own credentials are rejected.
-//   - Those for an account's own number, unless another account waits as long at that provider.
-func (s *Service) SharedWaitSeconds() map[string]float64 {
-	return s.latestBacklogCounts.Load().sharedWaitSeconds
-}
-
-func (s *Service) findSharedWaits(backlogs []sink.Backlog) map[string]float64 {
-	waits := map[string]float64{}
-	longestByProvider := map[string]sink.Backlog{} // among the accounts' own numbers
-	for _, b := range backlogs {
-		route, wait := sink.ParseRoute(b.Service), b.OldestAge
-		if route.Kind == sink.RouteEndpoint || s.cfg.Router.IsAccountSuspended(b.Account) {
-			continue
-		}
-		if route.Kind == sink.RouteOwnAccount {
-			isRejected := s.cfg.Cluster.Breakers.Status(b.Service).LastFailureWasFatal
-			if isRejected && !s.SharesToken(route.Provider) {
-				continue
-			}
-			longest := longestByProvider[route.Provider]
-			if b.OldestAge > longest.OldestAge {
-				longestByProvider[route.Provider] = b
-			}
-			if b.Account == longest.Account {
-				continue
-			}
-			wait = min(wait, longest.OldestAge)
-		}
-		channel := s.ChannelOf(route.Provider)
-		waits[channel] = max(waits[channel], wait.Seconds())
-	}
-	return waits
 }
 
 // ChannelOf returns the name of a provider's channel. The providers that are no longer configured
@@ -160,7 +110,8 @@ func (s *Service) ChannelOf(provider string) string {
 	return cmp.Or(channel, "removed providers")
 }
 
-// ProviderOf returns the name of the provider that sends r, or of r's channel if that has none.
+// ProviderOf returns the name of the provider that sends r, or of r's channel if that has none. If
+// r does not record its provider, that is the account's current default.
 func (s *Service) ProviderOf(r *message.Record) string {
 	if !r.Channel.HasProviders() {
 		return r.Channel.String()
@@ -174,10 +125,14 @@ func (s *Service) SharesToken(provider string) bool {
 	return p.SharesToken()
 }
 
+func (s *Service) isCurrent(counts *backlogCounts) bool {
+	return counts.isValid && s.cfg.Store.Health().Up
+}
+
 func (s *Service) newStoreBacklog(
 	counts *backlogCounts, waiting map[string]roster.Waiting,
 ) roster.Backlog {
-	isCounted := counts.isValid && s.cfg.Store.Health().Up
+	isCounted := s.isCurrent(counts)
 	isOld := time.Since(counts.countedAt) > maxExactBacklogAge
 	return roster.Backlog{Store: waiting, StoreCounted: isCounted,
 		StoreEstimated: isCounted && (counts.isSampled || isOld)}

@@ -24,6 +24,7 @@
 //	destination_changes.go  re-evaluating waiting messages after their destination has changed
 //	receivers.go            listing and retrying failing webhook receivers
 //	backlog.go              queue depth for the status page
+//	shared_wait.go          the waits that are not a customer's own trouble
 //	breakers.go             listing circuit breakers
 package delivery
 

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"forebay/raftstate/roster"
+	"forebay/wal/message"
 )
 
 // delayThreshold is how long a message may wait before the status page calls it delayed.
@@ -65,9 +66,10 @@ type ChannelDeliveries struct {
 }
 
 // SumDeliveries combines the local node's report with the reports of the other members.
-// sharedWaitSeconds has each channel's longest wait in the store that can make the channel stalled.
+// sharedWait returns the longest wait in the store that is not a customer's own trouble.
 func SumDeliveries(
-	local roster.DeliveryReport, others []roster.Member, sharedWaitSeconds map[string]float64,
+	local roster.DeliveryReport, others []roster.Member,
+	sharedWait func(channel string, priority message.Priority) time.Duration,
 ) Deliveries {
 	reports := []roster.DeliveryReport{local}
 	backlogs := []roster.Backlog{local.Backlog}
@@ -102,8 +104,10 @@ func SumDeliveries(
 	for _, name := range names {
 		channel := sumChannels(reports, waiting, name)
 		channel.Name = name
-		// sharedWaitSeconds is out of date if only other nodes can count the store.
-		wait := min(sharedWaitSeconds[name], channel.Waiting.OldestSeconds)
+		wait := 0.0
+		for priority := range message.Priority(message.NumPriorities) {
+			wait = max(wait, sharedWait(name, priority).Seconds())
+		}
 		for _, b := range backlogs {
 			wait = max(wait, b.WAL[name].OldestSeconds)
 		}

@@ -2,6 +2,7 @@ package monitor
 
 import (
 	"strconv"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
@@ -76,8 +77,9 @@ func (m *OutcomeMetrics) Record(changes []sink.OutcomeChange) {
 type WaitingSource interface {
 	// CountWaiting returns the cluster's deliveries. Only Waiting and Accuracy have to be set.
 	CountWaiting() Deliveries
-	// OldestSeconds returns the longest wait in the store and in this node's WAL.
-	OldestSeconds(channel string, priority message.Priority) float64
+	// SharedWait returns the longest wait in the store and in this node's WAL that is not a
+	// customer's own trouble.
+	SharedWait(channel string, priority message.Priority) time.Duration
 }
 
 // WaitingCollector exports the waiting messages that the status page shows. Where the page says
@@ -90,8 +92,12 @@ var (
 			"while the count is not exact. Each node reports the whole cluster: use max, not sum.",
 		[]string{"channel"}, nil)
 	oldestWaitingDesc = prometheus.NewDesc("forebay_waiting_oldest_age_seconds",
-		"How long the oldest message in the store's queues or this node's WAL has been waiting. "+
-			"Absent instead of 0 while the count is not exact. In a cluster, use max.",
+		"How long the oldest message has been waiting. Absent instead of 0 while the count is "+
+			"not exact. Each node reports the whole cluster: use max.",
+		[]string{"channel"}, nil)
+	sharedWaitDesc = prometheus.NewDesc("forebay_waiting_shared_age_seconds",
+		"Like forebay_waiting_oldest_age_seconds, but without the messages that wait because of "+
+			"a customer's own trouble, or in other nodes' WALs. In a cluster, use max.",
 		[]string{"channel", "priority"}, nil)
 	waitingExactDesc = prometheus.NewDesc("forebay_waiting_count_exact",
 		"1 if the count of waiting messages is exact. 0 if it is an estimate, or if a node or "+
@@ -102,6 +108,7 @@ var (
 func (WaitingCollector) Describe(descs chan<- *prometheus.Desc) {
 	descs <- waitingDesc
 	descs <- oldestWaitingDesc
+	descs <- sharedWaitDesc
 	descs <- waitingExactDesc
 }
 
@@ -119,10 +126,10 @@ func (c WaitingCollector) Collect(metrics chan<- prometheus.Metric) {
 	}
 	for _, channel := range d.Channels {
 		exportIfKnown(waitingDesc, float64(channel.Waiting.Count), channel.Name)
+		exportIfKnown(oldestWaitingDesc, channel.Waiting.OldestSeconds, channel.Name)
 		for priority := range message.Priority(message.NumPriorities) {
-			// This node's ages are out of date if only other nodes can count the store.
-			age := min(c.Source.OldestSeconds(channel.Name, priority), channel.Waiting.OldestSeconds)
-			exportIfKnown(oldestWaitingDesc, age, channel.Name, priority.String())
+			wait := c.Source.SharedWait(channel.Name, priority)
+			exportIfKnown(sharedWaitDesc, wait.Seconds(), channel.Name, priority.String())
 		}
 	}
 }

@@ -54,11 +54,11 @@ groups:
           remediation: "See the status page, or run `forebay status`, for the cause and the remediation steps. The metric forebay_alerts_firing shows on which nodes the alert is firing."
 
       # A sample: adjust the 30 seconds to what your users expect. The histogram has only messages
-      # that were sent, so the first half covers those that still wait. Webhooks are left out,
-      # because one customer's receiver can delay them.
+      # that were sent, so the first half covers those that still wait. The second half leaves
+      # out webhooks, because one customer's receiver can delay them.
       - alert: ForebayCriticalMessagesSlow
         expr: >-
-          max by (job, channel) (forebay_waiting_oldest_age_seconds{priority="critical",channel!="webhook"}) > 30
+          max by (job, channel) (forebay_waiting_shared_age_seconds{priority="critical"}) > 30
           or histogram_quantile(0.9, sum by (job, channel, le)
           (rate(forebay_time_to_send_seconds_bucket{priority="critical",channel!="webhook"}[5m]))) > 30
         for: 1m

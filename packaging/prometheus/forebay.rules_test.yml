@@ -45,10 +45,9 @@ tests:
   - name: ForebayCriticalMessagesSlow fires once for a cluster if critical messages wait and none is sent
     interval: 15s
     input_series: # the wait exceeds 30 seconds from 45s to 3m
-      - {series: 'forebay_waiting_oldest_age_seconds{job="forebay",instance="a",channel="email",priority="critical"}', values: '0+15x12 0x4'}
-      - {series: 'forebay_waiting_oldest_age_seconds{job="forebay",instance="b",channel="email",priority="critical"}', values: '0+15x12 0x4'}
-      - {series: 'forebay_waiting_oldest_age_seconds{job="forebay",instance="a",channel="http",priority="low"}', values: '0+15x17'}
-      - {series: 'forebay_waiting_oldest_age_seconds{job="forebay",instance="a",channel="webhook",priority="critical"}', values: '0+15x17'}
+      - {series: 'forebay_waiting_shared_age_seconds{job="forebay",instance="a",channel="email",priority="critical"}', values: '0+15x12 0x4'}
+      - {series: 'forebay_waiting_shared_age_seconds{job="forebay",instance="b",channel="email",priority="critical"}', values: '0+15x12 0x4'}
+      - {series: 'forebay_waiting_shared_age_seconds{job="forebay",instance="a",channel="http",priority="low"}', values: '0+15x17'}
     alert_rule_test:
       - {alertname: ForebayCriticalMessagesSlow, eval_time: 1m40s, exp_alerts: []}
       - alertname: ForebayCriticalMessagesSlow

@@ -314,7 +314,7 @@ func ownBreaker(provider string, s *monitor.Status) breaker.Status {
 
 func printProvider(w io.Writer, c *dispatch.ChannelStats, s *monitor.Status) {
 	printRow(w, c.Name, fmt.Sprintf("%.0f/s, %s; %d queued, %d in flight, %d deferred; "+
-		"last hour: %d sent, %d failed", c.SendRate, formatProviderState(c, s),
+		"all nodes, last hour: %d sent, %d failed", c.SendRate, formatProviderState(c, s),
 		c.QueuedCount, c.InFlightCount, c.DeferredCount, c.SentCount, c.FailedCount))
 	for _, r := range c.Rejections[:min(len(c.Rejections), maxPrintedProblems)] {
 		printRow(w, "", fmt.Sprintf("%s %s: %d of the last %d first attempts rejected, since %s: %s",
