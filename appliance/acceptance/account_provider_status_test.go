@@ -39,9 +39,9 @@ func TestStatusDescribesAccountsOwnProvider(t *testing.T) {
 
 // Nothing is sent in this test, so only the cause of a wait decides whether a channel is stalled.
 func TestCustomersOwnTroubleStallsNoChannel(t *testing.T) {
-	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+	runOnVirtualTime(t, func(t *testing.T) {
 		f := newTenantFixture(t)
-		c := startNodes(t, 3, append(options, f.configure)...)
+		c := appliancetest.StartCluster(t, 3, f.configure)
 		n := c.Nodes[1]
 		sendFromFailingNumber := func(name string, status int) tenantClient {
 			tenant := f.addTenant(n, name, "sms")

@@ -79,7 +79,7 @@ func (s *Service) findCustomersAtFault(backlogs []sink.Backlog) map[string]bool 
 	for _, b := range backlogs {
 		_, isKnown := isAtFault[b.Service]
 		switch route := sink.ParseRoute(b.Service); {
-		case route.Kind == sink.RouteEndpoint && b.DeferredCount > b.ScheduledCount: // retries
+		case route.Kind == sink.RouteEndpoint && b.HasRetries:
 			isAtFault[b.Service] = true
 		case isKnown, route.IsTest:
 		case route.Kind == sink.RouteEndpoint:

@@ -64,6 +64,7 @@ func (c *backlogCounter) groupFor(subqueue sink.Subqueue) *backlogGroup {
 			Account: key.account, Service: key.service, Priority: key.priority}}
 		c.groups[key] = group
 	}
+	group.HasRetries = group.HasRetries || subqueue.IsRetry
 	return group
 }
 

@@ -213,13 +213,14 @@ type deliveryRow struct {
 // that size.
 const backlogSQL = `/* count_backlog */ SELECT queue, node, created_by, account, provider, priority,
 		(ready * $1::float8)::int8, (deferred * $1)::int8, (scheduled * $1)::int8,
-		greatest(now() - first_due_at, '0') FROM (
+		greatest(now() - first_due_at, '0'), has_retries FROM (
 		SELECT queue, account, split_part(destination, '/', 1) AS provider, priority,
 			count(*) FILTER (WHERE due_at = '-infinity') AS ready,
 			count(*) FILTER (WHERE due_at > '-infinity') AS deferred,
 			count(*) FILTER (WHERE due_at > now() AND eligible_at > now() AND NOT attempted)
 				AS scheduled,
-			min(eligible_at) FILTER (WHERE isfinite(eligible_at)) AS first_due_at
+			min(eligible_at) FILTER (WHERE isfinite(eligible_at)) AS first_due_at,
+			bool_or(attempted) AS has_retries
 		FROM deliveries TABLESAMPLE SYSTEM (100 / $1::float8) REPEATABLE (1)
 		GROUP BY 1, 2, 3, 4) waiting
 	JOIN queues USING (queue)`

@@ -485,7 +485,7 @@ func (q *queueSuite) testBacklog(t *testing.T) {
 			if b.Service == "webhook:backlog.example:443" && b.Priority != message.Low {
 				want := sink.Backlog{Queue: q.queue.Ownership().Queues[0], OwnerNode: b.OwnerNode, CreatorNode: b.OwnerNode,
 					Account: account, Service: b.Service, Priority: deliveries[0].Record.Priority,
-					ReadyCount: 4, DeferredCount: 1, OldestAge: b.OldestAge}
+					ReadyCount: 4, DeferredCount: 1, OldestAge: b.OldestAge, HasRetries: true}
 				checkEqual(t, "backlog", b, want)
 				return
 			}
