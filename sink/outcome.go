@@ -91,7 +91,7 @@ var categoryByCode = map[string]string{
 	"recipient_rate_limited": "throttle", "channel_rate_limited": "throttle", "channel_unavailable": "channel",
 	"channel_timeout": "channel", "outcome_unknown": "channel", "internal": "channel", "channel_auth": "account",
 	"channel_restricted": "account", "channel_billing": "account", "expired": "lifecycle",
-	"provider_removed": "account",
+	"provider_removed": "account", "delivery_failed": "channel",
 }
 
 // ResponseRule is one row of a channel's table of response classifications. The manual lists the

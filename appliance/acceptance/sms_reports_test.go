@@ -179,7 +179,7 @@ func TestSMSGetsReportedStatusInAnyOrderOnAnyNode(t *testing.T) {
 		for _, final := range []string{"delivered", "undelivered 30034"} {
 			for _, order := range [][]string{{"sent", final, final}, {final, "sent", final}, {final, final, "sent"}} {
 				for early := range 8 {
-					want := strings.Replace(final+" final", "30034 final", "final recipient_unreachable 30034", 1)
+					want := strings.Replace(final+" final", "30034 final", "final channel_restricted 30034", 1)
 					plans[phoneNumber(len(plans))] = &plan{want: want, early: order[:early/2], late: order[early/2:]}
 				}
 			}
@@ -345,10 +345,10 @@ func TestSMSFailureReportIsFinalAndSuppressesOnlyByRule(t *testing.T) {
 			"preset: twilio, reports: {rules: [{pointer: /ErrorCode, values: [30005], outcome: suppress}]}")
 		n := v.start(append(options, appliancetest.WithWebhooks)...)
 		for i, c := range []struct{ code, wantError string }{
-			{"30034", "recipient_unreachable 30034"},
+			{"30034", "channel_restricted 30034"},
 			{"21610", "opted_out 21610"},
 			{"30005", "opted_out 30005"},
-			{"Your code is 4711.", "recipient_unreachable"}, // text is not stored
+			{"Your code is 4711.", "delivery_failed"}, // text is not stored
 		} {
 			id, r := v.send(n, "sms", phoneNumber(i))
 			wantSMS(t, n, id, "sent")
@@ -577,7 +577,7 @@ func TestUndeliveredSMSRaiseAlertForProviderThatSentThem(t *testing.T) {
 			r.report(n, "undelivered 30034")
 		}
 		time.Sleep(30 * time.Second)
-		wantRejectionAlert(t, n, "undelivered (recipient_unreachable 30034)")
+		wantRejectionAlert(t, n, "channel_restricted 30034")
 		for provider, want := range map[string]bool{"spare": true, "sms": false, "silent": false} {
 			alerts := fmt.Sprintf("%+v", alertsAbout(t, n, provider))
 			if strings.Contains(alerts, "messages_rejected") != want {

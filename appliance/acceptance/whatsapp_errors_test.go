@@ -24,7 +24,7 @@ type whatsAppErrorCase struct {
 
 // Meta's error codes, grouped by their effect on a message.
 var (
-	permanentWhatsAppErrors = []whatsAppErrorCase{{130403, "blocked"}, {130472, "recipient_unreachable"}, {130497, "blocked"}, {131008, "invalid_content"},
+	permanentWhatsAppErrors = []whatsAppErrorCase{{130403, "blocked"}, {130472, "recipient_unreachable"}, {130497, "channel_restricted"}, {131008, "invalid_content"},
 		{131009, "invalid_content"}, {131021, "recipient_unreachable"}, {131026, "recipient_unreachable"}, {131047, "window_closed"}, {131049, "recipient_unreachable"},
 		{131050, "opted_out"}, {131051, "invalid_content"}, {131052, "invalid_content"}, {131053, "invalid_content"}, {131062, "invalid_content"}, {131063, "template_error"}, {132000, "template_error"},
 		{132001, "template_error"}, {132005, "template_error"}, {132007, "template_error"}, {132012, "template_error"}, {132016, "template_error"},

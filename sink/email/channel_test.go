@@ -42,6 +42,8 @@ func TestRelayReplyClassification(t *testing.T) {
 	}{
 		{"", "", "sent", "", false, 1, 1},
 		{"", "rcpt 550 5.1.1", "permanent_failure", "invalid_recipient", true, 0, 1},
+		{"", "rcpt 553 5.1.8", "unclassified_failure", "channel_auth", true, 0, 1},
+		{"", "rcpt 450 4.1.8", "temporary_failure", "channel_auth", true, 0, 1},
 		{"", "rcpt 550 5.1.2", "permanent_failure", "invalid_recipient", true, 0, 1},
 		{"", "rcpt 501 5.1.3", "permanent_failure", "invalid_recipient", true, 0, 1},
 		{"", "rcpt 551 5.1.6", "permanent_failure", "invalid_recipient", true, 0, 1},

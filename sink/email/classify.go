@@ -126,6 +126,9 @@ var replyRules = []replyRule{
 		"The mail relay rejected the message content.")},
 	{stageMailFrom, "5xx", nil, unclassifiedFailure.WithReason(codeAuthFailed,
 		"The mail relay rejected the sender address.")},
+	// Postfix checks the sender only once it has a recipient. RFC 3463, section 3.2, has the codes.
+	{"", "5.1.7 5.1.8", nil, unclassifiedFailure.WithReason(codeAuthFailed,
+		"The mail relay rejected the sender address.")},
 	ruleMailboxGone,
 	{"", "5.2.1", nil, permanentFailure.WithReason(codeRecipientUnreachable,
 		"The recipient's mailbox is not accepting mail.")},
@@ -146,6 +149,8 @@ var replyRules = []replyRule{
 	{"", "5xx", nil, unclassifiedFailure.WithReason("invalid_content",
 		"The mail relay rejected the message.")},
 
+	{"", "4.1.7 4.1.8", nil, temporaryFailure.WithReason(codeAuthFailed,
+		"The mail relay temporarily rejected the sender address.")},
 	{"", "4.1.x", nil, temporaryFailure.WithReason(codeRecipientUnreachable,
 		"The recipient's domain temporarily cannot accept mail.")},
 	{"", "4.2.0", nil, greylistingFailure},

@@ -159,6 +159,21 @@ func (d bounceDiagnosis) provesMailboxIsGone() bool {
 		strings.Contains(d.normalizedText, "recipient address rejected access denied")
 }
 
+// category returns the category of a bounce's error, by the subject of its enhanced status code
+// (RFC 3463, section 3).
+func (d bounceDiagnosis) category() string {
+	_, code, _ := strings.Cut(d.enhancedCode, ".")
+	switch subject, _, _ := strings.Cut(code, "."); {
+	case code == "1.7", code == "1.8": // the sender's address
+		return "account"
+	case subject == "6", subject == "7", code == "2.3", code == "3.4":
+		return "content"
+	case subject == "1", subject == "2", d.provesMailboxIsGone():
+		return "recipient"
+	}
+	return "channel"
+}
+
 // bounceFailure returns the error for a message that bounced with this diagnosis. The error is
 // permanent only if the diagnosis proves that the mailbox is gone. Any other error is marked as
 // retryable, which keeps the recipient's address off the suppression list.
@@ -166,7 +181,7 @@ func (d bounceDiagnosis) provesMailboxIsGone() bool {
 // Callers pass false for isConclusive if other details of the bounce cast doubt on the diagnosis.
 // The error is then always retryable.
 func (d bounceDiagnosis) bounceFailure(isConclusive bool) *message.Failure {
-	failure := &message.Failure{Code: message.ReasonBounce, Category: "recipient",
+	failure := &message.Failure{Code: message.ReasonBounce, Category: d.category(),
 		ChannelCode: cmp.Or(d.enhancedCode, d.replyCode), Retryable: true, Message: "The email bounced."}
 	switch {
 	case isConclusive && d.provesMailboxIsGone():

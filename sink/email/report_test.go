@@ -131,7 +131,11 @@ func TestParseReports(t *testing.T) {
 	}
 	const bouncedAddress = "louisl@larry.slip.umd.edu"
 	bounce := func(address, code string, retryable bool, reason string) []Report {
-		return []Report{{ID: reportedMessageID, Address: address, Failure: &message.Failure{Code: "bounce", Category: "recipient",
+		category := "recipient"
+		if other, ok := map[string]string{"4.0.0": "channel", "5.0.0": "channel", "5.1.8": "account"}[code]; ok && retryable {
+			category = other
+		}
+		return []Report{{ID: reportedMessageID, Address: address, Failure: &message.Failure{Code: "bounce", Category: category,
 			ChannelCode: code, Retryable: retryable, Message: "The email bounced. " + reason}}}
 	}
 	const retriesExhaustedText, gone, rejected = "The mail server gave up after repeated temporary failures.", "The recipient's mailbox does not exist or was closed.", "The mail relay rejected the message."
@@ -150,7 +154,7 @@ func TestParseReports(t *testing.T) {
 		"generic status, no evidence":   {rejection("5.0.0", "550 go away"), bounce(bouncedAddress, "5.0.0", true, rejected)},
 		"unknown user after the data":   {replace(rejection("5.0.0", "550 Unknown user"), "(unrecoverable error)", "(in reply to end of\r\n DATA command)"), bounce(bouncedAddress, "5.0.0", true, rejected)},
 		"mailbox full":                  {rejection("5.2.2", "552 full"), bounce(bouncedAddress, "5.2.2", true, "The recipient's mailbox is full.")},
-		"bad sender address":            {rejection("5.1.8", "553 no"), bounce(bouncedAddress, "5.1.8", true, rejected)},
+		"bad sender address":            {rejection("5.1.8", "553 no"), bounce(bouncedAddress, "5.1.8", true, "The mail relay rejected the sender address.")},
 		"delayed":                       {replace(timeoutBounce, "Action: failed\r\nStatus", "Action: delayed\r\nStatus"), nil},
 		"foreign Message-ID":            {replace(timeoutBounce, reportedMessageID.String(), "x"), []Report{{ProviderIDs: []string{"x", "x@example.org"}, Address: bouncedAddress, Failure: timedOut[0].Failure}}},
 		"a member of an alias":          {replace(unknownUser, "Final-Recipient: rfc822;louisl", "Final-Recipient: rfc822;bob"), bounce(bouncedAddress, "5.1.1", true, rejected)},

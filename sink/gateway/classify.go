@@ -26,6 +26,12 @@ var (
 	permanentFailure     = sink.Classification{Outcome: sink.OutcomePermanentFailure}
 	recipientUnreachable = permanentFailure.WithReason("recipient_unreachable",
 		"The provider cannot deliver this message to this recipient.")
+	senderRejected = permanentFailure.WithReason("channel_restricted",
+		"The provider does not allow the sending number or account to send this message.")
+	contentRejected = permanentFailure.WithReason("invalid_content",
+		"The provider cannot deliver this message because of its content.")
+	deliveryFailed = permanentFailure.WithReason("delivery_failed",
+		"The provider could not deliver the message.")
 	recipientOptedOut = permanentFailure.WithReason(message.CodeOptedOut,
 		"The recipient has opted out at the provider.")
 	// The store adds the recipient to the account's suppression list; see
@@ -80,6 +86,8 @@ func ResponseRules() (rules []sink.ResponseRule) {
 		})
 	}
 	return append(rules, []sink.ResponseRule{
+		{Response: "a report matches a rule with `failed` that does not check its `code_pointer`",
+			Classification: deliveryFailed},
 		{Response: "2xx, and the field that a `sent` rule checks has a value that matches no rule",
 			Classification: unclassifiedFailure},
 		{Response: "2xx, and the field that a `sent` rule checks is missing",

@@ -253,3 +253,38 @@ func TestGeneratedPresetsPage(t *testing.T) {
 	}
 	testenv.CheckGenerated(t, path, want)
 }
+
+// The codes are from the sources that the presets cite.
+func TestPresetsBlameTheRecipientOnlyIfTheCodeDoes(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		for _, c := range []struct{ preset, response, report, category string }{
+			{"twilio", `{"code":21211}`, `{"MessageStatus":"undelivered","ErrorCode":"30005"}`, "recipient"},
+			{"twilio", `{"code":21408}`, `{"MessageStatus":"undelivered","ErrorCode":"30034"}`, "account"},
+			{"twilio", `{"code":21617}`, `{"MessageStatus":"undelivered","ErrorCode":"30007"}`, "content"},
+			{"twilio", "", `{"MessageStatus":"undelivered","ErrorCode":"30008"}`, "channel"},
+			{"twilio", "", `{"MessageStatus":"failed"}`, "channel"},
+			{"vonage", `{"messages":[{"status":"33"}]}`, `{"status":"failed","err-code":"3"}`, "recipient"},
+			{"vonage", `{"messages":[{"status":"29"}]}`, "", "account"},
+			{"vonage", `{"messages":[{"status":"12"}]}`, `{"status":"rejected","err-code":"6"}`, "content"},
+			{"vonage", "", `{"status":"failed","err-code":"11"}`, "channel"},
+			{"vonage", "", `{"status":"accepted","err-code":"7"}`, ""}, // Vonage keeps trying
+			{"slack", `{"ok":false,"error":"restricted_action"}`, "", "account"},
+			{"slack", `{"ok":false,"error":"msg_too_long"}`, "", "content"},
+			{"telegram", `{"description":"Bad Request: text is too long"}`, "", "content"},
+		} {
+			settings := newPresetChannel(t, c.preset, http.NotFound).settings
+			got := settings.classify(response{status: 400, body: []byte(c.response)})
+			if c.response != "" && (got.Category() != c.category || got.Outcome != sink.OutcomePermanentFailure) {
+				t.Errorf("%s: %s: got %+v, want the category %s", c.preset, c.response, got, c.category)
+			}
+			report, ok := settings.Reports.Classify([]byte(c.report))
+			category := ""
+			if report.Failure != nil {
+				category = report.Failure.Category
+			}
+			if c.report != "" && (!ok || category != c.category) {
+				t.Errorf("%s: %s: got the category %q, want %q", c.preset, c.report, category, c.category)
+			}
+		}
+	})
+}

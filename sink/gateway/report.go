@@ -33,7 +33,8 @@ const (
 
 // reportOutcomes lists the outcomes of a rule for reports. None of them causes a retry, because the
 // provider has already charged for the message.
-var reportOutcomes = []string{outcomeSent, outcomeDelivered, "failed", "opted_out", "suppress"}
+var reportOutcomes = []string{outcomeSent, outcomeDelivered, "failed", "failed_sender",
+	"failed_content", "opted_out", "suppress"}
 
 // WantsReports reports whether the settings ask for delivery reports.
 func (s *Settings) WantsReports() bool {
@@ -107,6 +108,10 @@ func (s *ReportSettings) Classify(fields []byte) (report message.Report, ok bool
 	default:
 		failure := sink.DeliveryError{Source: sink.InReport, ChannelCode: identifierAt(s.CodePointer)}
 		failure.Classification, _ = rule.classification() // Validate has checked the outcome
+		// A status such as "undelivered" does not say whose fault that is.
+		if failure.Classification == recipientUnreachable && rule.Pointer != s.CodePointer {
+			failure.Classification = deliveryFailed
+		}
 		failure.AddToReport(&report)
 	}
 	return report, true

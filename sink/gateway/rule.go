@@ -39,6 +39,8 @@ const outcomeSent = "sent"
 var ruleOutcomes = []ruleOutcome{
 	{outcomeSent, messageAccepted},
 	{"failed", recipientUnreachable},
+	{"failed_sender", senderRejected},
+	{"failed_content", contentRejected},
 	{"opted_out", recipientOptedOut},
 	{"suppress", recipientToSuppress},
 	{"retry", providerProcessingFailure},

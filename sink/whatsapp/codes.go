@@ -75,7 +75,7 @@ var graphCodeRules = []sink.ResponseRule{
 	newRule("130429", throttled.WithReason(codeRateLimited, "The sending number has reached its throughput limit.")),
 	newRule("130472", permanentFailure.WithReason(codeRecipientUnreachable,
 		"The recipient is part of a WhatsApp experiment and does not receive such messages.")),
-	newRule("130497", permanentFailure.WithReason("blocked",
+	newRule("130497", permanentFailure.WithReason(codeChannelRestricted,
 		"The WhatsApp Business account is not allowed to send to the recipient's country.")),
 	newRule("131000", temporaryFailure.WithReason(codeUnavailable, "WhatsApp reported an unknown error.")),
 	newRule("131005", unclassifiedFailure.WithReason(codeAuthFailed, "The WhatsApp account lacks a required permission.")),

@@ -195,7 +195,7 @@ func DeliveryErrorFromReport(r *message.Report) *sink.DeliveryError {
 func classifyReportedCode(channelCode string) sink.Classification {
 	code, err := strconv.Atoi(channelCode)
 	if err != nil {
-		return permanentFailure.WithReason(codeRecipientUnreachable,
+		return permanentFailure.WithReason("delivery_failed",
 			"WhatsApp could not deliver the message and gave no reason.")
 	}
 	return classifyError(200, code, 0, false)

@@ -109,7 +109,7 @@ func TestParseReports(t *testing.T) {
 		})},
 		"failed without a reason": {status("status", "failed"), editedReports(func(r *message.Report) {
 			r.Status = message.Undelivered
-			r.Failure = &message.Failure{Code: "recipient_unreachable", Category: "recipient", Message: "WhatsApp could not deliver the message and gave no reason."}
+			r.Failure = &message.Failure{Code: "delivery_failed", Category: "channel", Message: "WhatsApp could not deliver the message and gave no reason."}
 		})},
 	} {
 		updates, err := ParseUpdates(sinktest.WhatsAppStatusBody(test.status), fakeSignMessageID)

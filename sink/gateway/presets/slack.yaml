@@ -29,13 +29,16 @@ rules:
     values:
       - channel_not_found
       - is_archived
-      - msg_too_long
-      - no_text
       - not_in_channel
-      - restricted_action
       - restricted_action_read_only_channel
       - restricted_action_thread_only_channel
     outcome: failed
+  - pointer: /error
+    values: [restricted_action] # a preference of the workspace keeps the bot from posting
+    outcome: failed_sender
+  - pointer: /error
+    values: [msg_too_long, no_text]
+    outcome: failed_content
   - pointer: /error
     values:
       - account_inactive

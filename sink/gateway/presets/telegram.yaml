@@ -28,10 +28,14 @@ rules:
     values:
       - "Bad Request: chat not found"
       - "Bad Request: group chat was upgraded to a supergroup chat"
+    outcome: failed
+  - status: 400
+    pointer: /description
+    values:
       - "Bad Request: message is too long"
       - "Bad Request: message text is empty"
       - "Bad Request: text is too long"
-    outcome: failed
+    outcome: failed_content
   # Telegram accepts about one message per second for each chat.
   - status: 429
     outcome: throttled_recipient

@@ -27,13 +27,21 @@ rules:
     pointer: /code
     values:
       - 21211 # the number is invalid
-      - 21408 # the Twilio account may not send to the number's region
-      - 21602 # the text is empty
-      - 21608 # the number is not verified for the Twilio account
       - 21612 # the number cannot be reached by SMS
       - 21614 # the number is not a mobile number
-      - 21617 # the text has more than 1,600 characters
     outcome: failed
+  - status: 4xx
+    pointer: /code
+    values:
+      - 21408 # the Twilio account may not send to the number's region
+      - 21608 # the Twilio account is a trial account, and may send only to verified numbers
+    outcome: failed_sender
+  - status: 4xx
+    pointer: /code
+    values:
+      - 21602 # the text is empty
+      - 21617 # the text has more than 1,600 characters
+    outcome: failed_content
   - status: 4xx
     pointer: /code
     values: [21611] # the sending number's queue at Twilio is full
@@ -52,8 +60,24 @@ reports:
     # With a Messaging Service, only the report says that the recipient has replied STOP.
     - {pointer: /ErrorCode, values: [21610], outcome: opted_out}
     - {pointer: /MessageStatus, values: [delivered, read], outcome: delivered}
-    - {pointer: /MessageStatus, values: [undelivered, failed, canceled], outcome: failed}
     - {pointer: /MessageStatus, values: [accepted, scheduled, queued, sending, sent], outcome: sent}
+    - pointer: /ErrorCode
+      values:
+        - 21211 # the number is invalid
+        - 21614 # the number is not a mobile number
+        - 30003 # the phone is switched off or out of reach
+        - 30005 # the number is unknown
+        - 30006 # the number is a landline, or its carrier cannot be reached
+      outcome: failed
+    - pointer: /ErrorCode
+      values:
+        - 21408 # the Twilio account may not send to the number's region
+        - 30002 # the Twilio account is suspended
+        - 30032 # the sending toll-free number is not verified
+        - 30034 # the sending number is not registered for A2P 10DLC
+      outcome: failed_sender
+    - {pointer: /ErrorCode, values: [30007], outcome: failed_content} # filtered as spam
+    - {pointer: /MessageStatus, values: [undelivered, failed, canceled], outcome: failed}
 # The fields: https://www.twilio.com/docs/messaging/guides/webhook-request
 # The keywords are those on which Twilio itself acts; see its support article 223134027.
 replies:

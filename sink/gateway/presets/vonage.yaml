@@ -28,10 +28,14 @@ rules:
     values:
       - 6 # the message cannot be processed, for example because of an unknown number prefix
       - 7 # the number is barred
-      - 12 # the text is too long
-      - 29 # the Vonage account is in demo mode, and the number is not one of its test numbers
       - 33 # the number is deactivated
     outcome: failed
+  - pointer: /messages/*/status
+    values: [29] # the Vonage account is in demo mode, and may send only to its test numbers
+    outcome: failed_sender
+  - pointer: /messages/*/status
+    values: [12] # the text is too long
+    outcome: failed_content
   - pointer: /messages/*/status
     values:
       - 1 # too many messages per second
@@ -54,8 +58,26 @@ reports:
   max_url_length: 100
   rules:
     - {pointer: /status, values: [delivered], outcome: delivered}
-    - {pointer: /status, values: [expired, failed, rejected], outcome: failed}
     - {pointer: /status, values: [accepted, buffered, unknown], outcome: sent}
+    - pointer: /err-code
+      values:
+        - 2 # the phone is unavailable
+        - 3 # the number is no longer active
+        - 4 # the recipient has barred messages
+        - 5 # the number was ported incorrectly
+        - 7 # the phone is busy
+        - 9 # the recipient does not want messages from this service
+        - 12 # the number cannot be reached
+        - 13 # the recipient is too young
+        - 14 # the recipient's plan has no SMS
+        - 15 # the recipient has no credit
+      outcome: failed
+    - pointer: /err-code
+      values:
+        - 6 # a spam filter has blocked the message
+        - 10 # a parameter of the message is wrong
+      outcome: failed_content
+    - {pointer: /status, values: [expired, failed, rejected], outcome: failed}
 # The fields: https://developer.vonage.com/messaging/sms/guides/inbound-sms
 replies:
   id_pointer: /messageId
