@@ -589,3 +589,29 @@ func TestUndeliveredSMSRaiseAlertForProviderThatSentThem(t *testing.T) {
 		}
 	})
 }
+
+func TestProviderTestWaitsForTheReportThatItRequests(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		v := newSMSVendors(t, "sms", "preset: twilio", "silent", "preset: twilio, reports: {enabled: false}")
+		n := v.start()
+		for i, c := range []struct {
+			provider, report, want string
+			duration               time.Duration
+		}{
+			{"sms", "delivered", "delivered", 3 * time.Second},
+			{"sms", "undelivered 30034", "then reported error 30034", 3 * time.Second},
+			{"sms", "sent", "sent", 20 * time.Second},
+			{"silent", "", "sent", 0},
+		} {
+			if c.report != "" {
+				time.AfterFunc(3*time.Second, func() { v.requestsFor(phoneNumber(i))[0].report(n, c.report) })
+			}
+			start := time.Now()
+			result, err := n.Admin.TestProvider(t.Context(), c.provider, phoneNumber(i))
+			isWanted := result.Status == c.want || err != nil && c.want != "sent" && strings.Contains(err.Error(), c.want)
+			if elapsed := time.Since(start).Truncate(time.Second); !isWanted || elapsed != c.duration {
+				t.Errorf("%+v: got %+v and %v after %v", c, result, err, elapsed)
+			}
+		}
+	})
+}

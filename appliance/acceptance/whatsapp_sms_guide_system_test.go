@@ -47,6 +47,12 @@ func TestWhatsAppAndSMSGuide(t *testing.T) {
 		sent := vendor.requestsWith(replySecret)[0]
 		postToNumber(node.Load(), replySecret, sent.from, "statuses", sent.whatsAppStatus("delivered", 0))
 	})
+	routes.HandleFunc("POST /sms", func(w http.ResponseWriter, r *http.Request) {
+		vendor.ServeHTTP(w, r)
+		if sent := vendor.requestsWith(replySecret); len(sent) == 2 { // the second provider test
+			postForm(node.Load(), sent[1].reference, map[string][]string{"MessageStatus": {"delivered"}})
+		}
+	})
 	server, receiver := httptest.NewServer(routes), appliancetest.NewWebhookReceiver(t)
 	defer server.Close()
 
@@ -79,7 +85,7 @@ func TestWhatsAppAndSMSGuide(t *testing.T) {
 	printed, err := cmd.CombinedOutput()
 	output, platformKey, _ := strings.Cut(string(printed), "\nkey=")
 	must(t, "run the commands:\n"+output, err)
-	if !regexp.MustCompile(`(?s)status +delivered\n.*status +sent\n`).MatchString(output) {
+	if !regexp.MustCompile(`(?s)status +delivered\n.*status +delivered\n`).MatchString(output) {
 		t.Errorf("the provider tests do not print their statuses:\n%s", output)
 	}
 

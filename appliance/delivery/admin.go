@@ -283,10 +283,11 @@ type ProviderTestResponse struct {
 	Status string `json:"status"`
 }
 
-// TestProvider sends a test message directly through a provider, bypassing the queue. It returns a
-// problem.Invalid error if the message is not sent or, on WhatsApp, not reported as delivered. A
-// circuit breaker that failures have opened does not stop the test, whose purpose is to diagnose
-// such failures. A breaker that an operator has forced open does stop the test.
+// TestProvider sends a test message directly through a provider, bypassing the queue, and waits for
+// the report if it has requested one. It returns a problem.Invalid error if the message is not
+// sent, is reported as failed or, on WhatsApp, is not reported as delivered. A circuit breaker that
+// failures have opened does not stop the test, whose purpose is to diagnose such failures. A
+// breaker that an operator has forced open does stop the test.
 func (a Admin) TestProvider(
 	req *admin.Request, name, to string,
 ) (resp ProviderTestResponse, err error) {
@@ -315,7 +316,7 @@ func (a Admin) TestProvider(
 	if f := channel.Validate(&delivery.Record.Message); f != nil {
 		return resp, problem.New(problem.Invalid, f.Message)
 	}
-	id, awaitsReport := delivery.Record.ID, delivery.Record.Channel == message.ChannelWhatsApp
+	id, awaitsReport := delivery.Record.ID, a.Router.ActiveChannels.Load().hasDeliveryReports(name)
 	if awaitsReport {
 		a.pollTestReports(req, id) // start watching, because a report can precede the response
 	}
@@ -326,12 +327,15 @@ func (a Admin) TestProvider(
 	if err != nil {
 		return resp, problem.New(problem.Invalid, "the message was not sent: "+err.Error())
 	}
-	status := message.Sent
+	var reports testReports
 	if awaitsReport {
-		if err := a.awaitWhatsAppDelivery(req, name, id); err != nil {
+		if reports, err = a.awaitTestReports(req, id); err != nil {
 			return resp, err
 		}
-		status = message.Delivered
+	}
+	status, err := reports.status(delivery.Record.Channel, awaitsReport)
+	if err != nil {
+		return resp, err
 	}
 	return ProviderTestResponse{Provider: name, ProviderID: message.UnprefixedProviderID(sendResult.ProviderID),
 		ChannelCode: sendResult.ChannelCode, Status: status.String()}, nil

@@ -99,37 +99,46 @@ func (a Admin) pollTestReports(req *admin.Request, id message.ID) testReports {
 	return reports
 }
 
-// awaitWhatsAppDelivery returns nil if WhatsApp reports that it has delivered a test message.
+// awaitTestReports returns once the provider has reported a delivery or a failure, or after
+// testReportTimeout.
+func (a Admin) awaitTestReports(req *admin.Request, id message.ID) (testReports, error) {
+	for start := time.Now(); ; {
+		reports := a.pollTestReports(req, id)
+		if reports.Delivered || reports.Failure != "" || time.Since(start) >= testReportTimeout {
+			return reports, nil
+		}
+		if err := retry.Sleep(req.Context(), testReportPollInterval); err != nil {
+			return reports, err
+		}
+	}
+}
+
+// status returns the status of a test message that the provider has accepted, or an error if the
+// test has failed. Many SMS networks never report, so silence fails only a test of WhatsApp.
 //
 // WhatsApp accepts free text for anyone, and reports only later that the 24-hour window is closed.
 // Its sample template hello_world is no alternative, because only Meta's test numbers may send it.
-func (a Admin) awaitWhatsAppDelivery(req *admin.Request, provider string, id message.ID) error {
-	notDelivered := func(format string, args ...any) error {
-		return problem.New(problem.Invalid, "WhatsApp accepted the access token and the request, "+
-			"but "+fmt.Sprintf(format, args...))
+func (r *testReports) status(channel message.Channel, wereAwaited bool) (message.Status, error) {
+	notDelivered := func(format string, args ...any) (message.Status, error) {
+		return 0, problem.New(problem.Invalid, "the provider accepted the access token and the "+
+			"request, but "+fmt.Sprintf(format, args...))
 	}
 	const windowHint = "the test is free text, which arrives only if the recipient has messaged " +
 		"this number in the last 24 hours"
-	if !a.Router.ActiveChannels.Load().hasDeliveryReports(provider) {
+	switch {
+	case r.Delivered:
+		return message.Delivered, nil
+	case r.Failure != "":
+		return notDelivered("then reported %s", r.Failure)
+	case channel != message.ChannelWhatsApp:
+		return message.Sent, nil
+	case !wereAwaited:
 		return notDelivered("delivery is unconfirmed, because its reports need app_secret_file; %s",
 			windowHint)
+	case r.Sent:
+		return notDelivered("reported no delivery within %v; the phone may be offline",
+			testReportTimeout)
 	}
-	for start := time.Now(); ; {
-		switch reports := a.pollTestReports(req, id); {
-		case reports.Delivered:
-			return nil
-		case reports.Failure != "":
-			return notDelivered("then reported %s", reports.Failure)
-		case time.Since(start) < testReportTimeout:
-		case reports.Sent:
-			return notDelivered("reported no delivery within %v; the phone may be offline",
-				testReportTimeout)
-		default:
-			return notDelivered("no report arrived within %v; check that your Meta app posts to "+
-				"/hooks/whatsapp, and note that %s", testReportTimeout, windowHint)
-		}
-		if err := retry.Sleep(req.Context(), testReportPollInterval); err != nil {
-			return err
-		}
-	}
+	return notDelivered("no report arrived within %v; check that your Meta app posts to "+
+		"/hooks/whatsapp, and note that %s", testReportTimeout, windowHint)
 }

@@ -187,6 +187,7 @@ func (h *Handler) receiveHTTPReport(ctx context.Context, req httpHook) error {
 		return err
 	}
 	report.ID = id
+	h.cfg.Channels.ObserveReports([]message.Report{report})
 	account, err := h.applyHTTPReport(ctx, req, report)
 	if err == nil && req.provider.IsPerAccount() { // no account knows the URLs of other providers
 		h.messageHookCounts.add(hook, account)
