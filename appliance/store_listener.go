@@ -23,7 +23,6 @@ type storeListener struct {
 	stored   *tracking.StoredNotifier
 	streams  *httpapi.StreamHub
 	outcomes *monitor.OutcomeCounter // sent and failed messages, for the status page
-	arrivals *monitor.ArrivalCounter // the same by provider, for alerts
 	metrics  *monitor.OutcomeMetrics // the same for Prometheus
 	finals   *prometheus.CounterVec
 	limiter  *limits.Limiter
@@ -41,8 +40,7 @@ func newStoreListener(
 	// final status.
 	finals.WithLabelValues(message.ChannelArchive.String(), message.Stored.String())
 	l := &storeListener{stored: tracking.NewStoredNotifier(), streams: streams, finals: finals,
-		arrivals: monitor.NewArrivalCounter(), limiter: limiter,
-		metrics: monitor.NewOutcomeMetrics(registerer)}
+		limiter: limiter, metrics: monitor.NewOutcomeMetrics(registerer)}
 	l.outcomes = monitor.NewOutcomeCounter(func(r *message.Record) string {
 		return l.delivery.ProviderOf(r)
 	})
@@ -77,9 +75,8 @@ func (l *storeListener) OnMessageFinal(r *message.Record) {
 func (l *storeListener) OnDeliveryOutcomes(changes []sink.OutcomeChange) {
 	l.outcomes.Record(changes)
 	l.metrics.Record(changes)
-	for _, change := range changes {
-		if provider, ok := l.delivery.ResponsibleProvider(change.Record); ok {
-			l.arrivals.Record(provider, change)
-		}
-	}
+}
+
+func (l *storeListener) OnArrivalChanges(changes []sink.ArrivalChange) {
+	l.delivery.Health.Record(changes)
 }

@@ -1526,11 +1526,13 @@ webhooks:
     post:
       operationId: onProvider
       security: []
-      summary: The account's own number or credentials at a provider are failing
+      summary: The account's own number at a provider is failing, or has recovered
       description: |
-        The account's messages for the provider wait or are retried. New settings apply to them at once. Forebay posts
-        this callback to the callback URL of the account or its platform, at most once a day for the same settings and
-        error code.
+        `provider.failing` means that the provider's `state` has become `failing`. New settings apply at once to the
+        messages that wait. It is repeated only if the error becomes `channel_auth`. `provider.recovered` follows once
+        messages arrive again, or the account has replaced its settings, but not if it removes them. A provider that fails
+        within ten minutes of its recovery stays `failing` for at least ten minutes. Forebay posts these callbacks to the
+        callback URL of the account or its platform.
       requestBody:
         required: true
         content:
@@ -1907,7 +1909,7 @@ components:
         phone_number_id: {type: string}
         updated_at: {$ref: "#/components/schemas/Time"}
         reply_url: {type: string, description: "The URL to enter at an SMS provider for incoming messages. Keep it secret. To revoke it, remove the settings and set them again."}
-        state: {type: string, enum: [unset, healthy, failing], description: "`failing` means that the account's circuit breaker for the provider is open, so its messages wait."}
+        state: {type: string, enum: [unset, healthy, failing], description: "`failing` means that the account's messages do not arrive, or wait because its circuit breaker for the provider is open."}
         since: {$ref: "#/components/schemas/Time"}
         error: {$ref: "#/components/schemas/ProviderError"}
     ProviderError:
@@ -1916,7 +1918,7 @@ components:
       additionalProperties: false
       required: [code, message]
       properties:
-        code: {type: string, description: "`channel_auth` if the provider rejects the number or the credentials, or `channel_unavailable`. A callback can also have `messages_rejected`: the provider has rejected five messages in a row, which opens no circuit breaker."}
+        code: {type: string, description: "`channel_auth` if the provider rejects the number or the credentials, `channel_unavailable`, or `messages_rejected` if most messages fail although no circuit breaker is open."}
         message: {type: string}
     ProviderList:
       type: object
@@ -2607,7 +2609,7 @@ components:
       additionalProperties: false
       required: [type, timestamp, account, data]
       properties:
-        type: {type: string, enum: [provider.failing]}
+        type: {type: string, enum: [provider.failing, provider.recovered]}
         timestamp: {$ref: "#/components/schemas/Time"}
         account: {type: string}
         data: {$ref: "#/components/schemas/Provider"}

@@ -27,7 +27,7 @@ type ProviderService interface {
 const (
 	ProviderStateUnset   = "unset"
 	ProviderStateHealthy = "healthy"
-	ProviderStateFailing = "failing" // the account's circuit breaker is open
+	ProviderStateFailing = "failing" // the account's messages do not arrive
 )
 
 // ProviderView is the JSON representation of a provider as one account sees it; see Provider in

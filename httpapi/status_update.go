@@ -42,8 +42,10 @@ const (
 	UpdateTypeEndpointFailing = "endpoint.failing"
 	// Messages to the endpoint now fail immediately.
 	UpdateTypeEndpointDisabled = "endpoint.disabled"
-	// The account's own credentials at a provider do not work. The data is a ProviderView.
-	UpdateTypeProviderFailing = "provider.failing"
+	// The messages from the account's own number do not arrive, or do again. The data is a
+	// ProviderView.
+	UpdateTypeProviderFailing   = "provider.failing"
+	UpdateTypeProviderRecovered = "provider.recovered"
 	// The account has used 80 % or 100 % of a quota.
 	UpdateTypeQuotaReached = "quota.reached"
 	// A person has sent something to a provider's number. The data is a ReplyView.

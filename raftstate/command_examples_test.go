@@ -73,6 +73,14 @@ var commandExamples = map[string]commandExample{
 			Settings: account.ProviderSettings{Revision: id, PhoneNumberID: id, UpdatedAt: exampleTime,
 				Token: secret.Text(strings.Repeat("t", 500))}}
 	}},
+	"set_provider_health": {mayBeRejectedWhenFull: true, build: func(d *commandDriver, n int) any {
+		id := fmt.Sprint(n + 1)
+		d.apply("put_provider_settings", account.PutProviderSettings{Account: tenant, Provider: "provider" + id,
+			Settings: account.ProviderSettings{Revision: id, UpdatedAt: exampleTime}})
+		return account.SetProviderHealth{Account: tenant, Provider: "provider" + id, Revision: id,
+			Health: account.ProviderHealth{ChangedAt: exampleTime, ErrorCode: "code",
+				ErrorMessage: strings.Repeat("m", account.MaxProviderErrorLength)}}
+	}},
 	"put_plan": {operatorOnly: true, uncharged: true, build: func(_ *commandDriver, n int) any {
 		return account.PutPlan{Plan: examplePlan(fmt.Sprint("plan", n))}
 	}},

@@ -24,7 +24,7 @@ var fieldsWithoutSecrets = strings.Fields(`
 	Endpoints EventTypes Format HighestPriority ID IDs IfVersion Kind Label LastResponse
 	MemberAddresses Mode Name Object Operator Period Plan PortalHeaderNames ProviderNames Providers Reason
 	Role Scope Service SettingsChangedBy TimeZone UsageRecords
-	FirstRevision From IfRevision PhoneNumberID Provider Revision Username`)
+	ErrorCode ErrorMessage FirstRevision From IfRevision PhoneNumberID Provider Revision Username`)
 
 // A new text field must either have a type from package secret, or be declared harmless.
 func TestEveryTextFieldIsSecretOrDeclaredHarmless(t *testing.T) {

@@ -38,10 +38,14 @@ func TestGoldenFormat(t *testing.T) {
 		g.Shape("command put_provider_settings", account.PutProviderSettings{})
 		g.Value("scopes", account.ScopeProviders)
 	})
+	golden.Check(t, compat.V3, func(g *golden.File) {
+		g.Shape("snapshot.accounts.accounts{string}.provider_settings{string}", account.ProviderSettings{})
+		g.Shape("command set_provider_health", account.SetProviderHealth{})
+	})
 }
 
 func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
-	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 236, compat.V2: 12}, state{})
+	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 236, compat.V2: 12, compat.V3: 5}, state{})
 	commands := map[compat.Version][]any{}
 	for _, kind := range commandKinds {
 		cmd, _ := kind.decode([]byte("null"))
@@ -50,7 +54,8 @@ func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
 	}
 	// The outer key is the version of the kinds. Their original fields count as V1.
 	want := map[compat.Version]golden.FieldCounts{
-		compat.V1: {compat.V1: 390, compat.V2: 13}, compat.V2: {compat.V1: 12}}
+		compat.V1: {compat.V1: 390, compat.V2: 13, compat.V3: 5},
+		compat.V2: {compat.V1: 12, compat.V3: 5}, compat.V3: {compat.V1: 8}}
 	for version := range commands {
 		golden.CheckFieldCounts(t, want[version], commands[version]...)
 	}

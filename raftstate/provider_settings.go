@@ -18,6 +18,14 @@ func (a *AccessControl) PutProviderSettings(
 	return a.state.executeCommand(ctx, "put_provider_settings", cmd)
 }
 
+// SetProviderHealth executes the command. It fails with compat.ErrNotFinalized before format
+// version 3.
+func (a *AccessControl) SetProviderHealth(
+	ctx context.Context, cmd account.SetProviderHealth,
+) error {
+	return a.state.executeCommand(ctx, "set_provider_health", cmd)
+}
+
 // AllProviderSettings returns an account's values by provider name. The caller must not modify them.
 func (a *AccessControl) AllProviderSettings(
 	id message.AccountID,

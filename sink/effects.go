@@ -31,6 +31,7 @@ type SideEffects struct {
 	statusChangedRecords []*message.Record
 	finalizedRecords     []*message.Record
 	outcomeChanges       []OutcomeChange
+	arrivalChanges       []ArrivalChange
 }
 
 // OutcomeChange describes a message that has got an outcome, or whose outcome has been revised. For
@@ -123,6 +124,7 @@ func (e *SideEffects) CollectFromChange(r *message.Record, previousState *messag
 		e.finalizedRecords = append(e.finalizedRecords, r)
 	}
 	e.collectOutcomeChange(r, previousState)
+	e.collectArrivalChange(r, previousState)
 	derived := e.Hooks.BuildCallbacksAndDeliveries(r, previousState, node)
 	e.checkFields(r, r, previousState)
 	for i := range derived {
@@ -184,6 +186,9 @@ func (e *SideEffects) CallHooks(finishHandoff func([]*Delivery)) {
 	}
 	if len(e.outcomeChanges) > 0 {
 		h.OnDeliveryOutcomes(e.outcomeChanges)
+	}
+	if len(e.arrivalChanges) > 0 {
+		h.OnArrivalChanges(e.arrivalChanges)
 	}
 	ready := make([]*Delivery, 0, len(e.Deliveries))
 	nextDue := time.Duration(-1)

@@ -66,6 +66,8 @@ type StoreListener interface {
 	// OnDeliveryOutcomes receives the messages that were sent or have failed, and those for
 	// which that is no longer true. It must neither modify nor retain the records.
 	OnDeliveryOutcomes([]OutcomeChange)
+	// OnArrivalChanges must neither modify nor retain the records.
+	OnArrivalChanges([]ArrivalChange)
 }
 
 // RequestRescan calls DeliveryListener.RequestRescan, if there is a listener.

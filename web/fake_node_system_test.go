@@ -310,7 +310,7 @@ func healthyStatus() jsonObject {
 	return jsonObject{
 		"node": 1, "version": sourceVersion, "at": time.Now().UTC(), "uptime_seconds": 270000, "health": "ready", "_pressure": .2, "api_url": "http://:8080",
 		"deliveries": sampleDeliveries(),
-		"webhooks":   jsonObject{"endpoints": 3412, "failing": 9, "disabled": 3, "newly_failing": 3, "attempted_urls": 412, "successful_urls": 410},
+		"webhooks":   jsonObject{"endpoints": 3412, "failing": 9, "disabled": 3, "newly_failing": 3},
 		"pressure":   jsonObject{"level": "normal", "since": timeAgo(70 * time.Hour), "signals": []jsonObject{pressureSignal("memory", "normal", .31), pressureSignal("backlog", "normal", .04), pressureSignal("disk", "normal", .03), pressureSignal("connections", "normal", .02)}},
 		"intake": jsonObject{"rate": 1284.6, "accepted_total": 341_928_113, "rejected": jsonObject{"rate_limited": 18213, "invalid": 412, "unauthenticated": 37}, "rejected_rate": 0.02, "error_rate": 0.0,
 			"latency": jsonObject{"p50": .0016, "p90": .0031, "p99": .0068}},

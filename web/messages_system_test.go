@@ -140,7 +140,7 @@ func TestFailingEndpointsDoNotAffectHealth(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
 	monitor := monitorPage(t, ctx, s.URL)
 	status := healthyStatus()
-	status["webhooks"] = jsonObject{"endpoints": 5000, "failing": 188, "disabled": 12, "newly_failing": 7, "attempted_urls": 900, "successful_urls": 880}
+	status["webhooks"] = jsonObject{"endpoints": 5000, "failing": 188, "disabled": 12, "newly_failing": 7}
 	status["channels"].([]jsonObject)[1]["breaker"] = "open"
 	breakers := []jsonObject{{"name": "webhook", "state": "closed"}}
 	for n := range 200 {

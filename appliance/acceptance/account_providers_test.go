@@ -328,6 +328,11 @@ func TestRevokedTokenHoldsOnlyItsAccountsMessages(t *testing.T) {
 		if got := f.vendor.requestsWith("TOKEN-3"); len(got) != 20 || got[0].from != "3" {
 			t.Errorf("the new settings were used for %+v", got)
 		}
+		if notices = ann.callbacks("provider.recovered"); len(notices) != 1 {
+			t.Fatalf("got %q, want one callback about the recovery", notices)
+		}
+		must(t, "decode the callback", json.Unmarshal([]byte(notices[0]), &event))
+		must(t, "validate the callback", doc.Components.Schemas["ProviderEvent"].Value.VisitJSON(event))
 	})
 }
 
@@ -422,7 +427,7 @@ func TestOperatorIsAlertedIfProviderFailsForAllAccounts(t *testing.T) {
 					f.vendor.setStatus(replySecret, status)
 					c.send(provider, 5)
 				}
-				time.Sleep(12 * time.Minute)
+				time.Sleep(55 * time.Second)
 				s, err := n.Admin.Status(t.Context())
 				must(t, "read the status", err)
 				if got := fmt.Sprintf("%+v", s.Alerts); !strings.Contains(got, "messages_rejected") {
@@ -568,16 +573,91 @@ func TestAccountIsNotifiedIfAllItsMessagesAreRejected(t *testing.T) {
 		ann := f.addTenant(n, "ann", provider)
 		ann.set(provider, "1")
 		f.vendor.setStatus("TOKEN-1", http.StatusForbidden)
-		ann.send(provider, 4)
+		ann.send(provider, 9)
+		time.Sleep(40 * time.Second)
 		if got := ann.callbacks("provider.failing"); len(got) > 0 {
-			t.Errorf("four rejections caused %q", got)
+			t.Errorf("nine rejections caused %q", got)
 		}
-		ann.send(provider, 4)
-		time.Sleep(12 * time.Minute)
+		ann.send(provider, 1)
+		time.Sleep(2 * time.Minute)
 		if got := ann.callbacks("provider.failing"); len(got) != 1 || !strings.Contains(got[0], "messages_rejected") {
 			t.Errorf("got %q, want one callback", got)
 		}
 		ann.wantNoAlerts()
+	})
+}
+
+// One node sends, another gets the reports, and the third is idle. Two numbers are unregistered.
+func TestAccountIsToldOnceThatItsNumberFailsAndOnceThatItHasRecovered(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := newTenantFixture(t)
+		c := appliancetest.StartCluster(t, 3, f.configure, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		ann, bob, eve := f.addTenant(c.Nodes[1], "ann", "sms"), f.addTenant(c.Nodes[1], "bob", "sms"),
+			f.addTenant(c.Nodes[1], "eve", "sms")
+		ann.set("sms", "1")
+		bob.set("sms", "2")
+		eve.set("sms", "3")
+		// send submits count messages, and reports that the given number of them have failed.
+		send := func(tenant tenantClient, token string, count, failures int) {
+			before := len(f.vendor.requestsWith(token))
+			for _, id := range tenant.send("sms", count) {
+				tenant.WaitForStatus(id, "sent")
+			}
+			for _, r := range f.vendor.requestsWith(token)[before:][:failures] {
+				postForm(c.Nodes[2], r.reference, url.Values{"MessageStatus": {"undelivered"}, "ErrorCode": {"30034"}})
+			}
+		}
+		check := func(tenant tenantClient, state string, failing, recovered int) {
+			t.Helper()
+			got := [2]int{len(tenant.callbacks("provider.failing")), len(tenant.callbacks("provider.recovered"))}
+			for _, n := range c.Nodes {
+				v := tenant.through(n).call("GET", "sms", "", 200)
+				if v.State != state || got != [2]int{failing, recovered} ||
+					state == "failing" && !strings.Contains(v.Error.Message, "30034") {
+					t.Fatalf("%s: got %+v and %v callbacks, want %s, %d and %d", tenant.name, v, got, state, failing, recovered)
+				}
+				tenant.through(n).wantNoAlerts()
+			}
+		}
+		send(ann, "TOKEN-1", 10, 10)
+		send(eve, "TOKEN-3", 10, 10)
+		send(bob, "TOKEN-2", 21, 10) // the second node sees only failures
+		time.Sleep(35 * time.Second)
+		check(ann, "failing", 1, 0)
+		check(bob, "healthy", 0, 0)
+		send(ann, "TOKEN-1", 11, 0)
+		time.Sleep(35 * time.Second)
+		check(ann, "healthy", 1, 1)
+		check(eve, "failing", 1, 0)
+		send(ann, "TOKEN-1", 22, 22)
+		time.Sleep(35 * time.Second)
+		check(ann, "failing", 2, 1)
+		send(ann, "TOKEN-1", 33, 0) // too soon for another recovery
+		time.Sleep(35 * time.Second)
+		check(ann, "failing", 2, 1)
+	})
+}
+
+func TestAccountIsToldIfItsMessagesExpireAndTheStateSurvivesARestart(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := newTenantFixture(t)
+		n := appliancetest.Start(t, f.configure)
+		ann := f.addTenant(n, "ann", "slow")
+		ann.set("slow", "1")
+		for range 30 {
+			ann.MustSubmit(map[string]any{"channel": "http", "to": patient, "body": "Hello", "ttl_seconds": 1})
+		}
+		time.Sleep(50 * time.Second)
+		must(t, "stop", n.Stop())
+		ann = ann.through(appliancetest.StartWithConfig(t, n.StartupConfig()))
+		if v := ann.call("GET", "slow", "", 200); v.State != "failing" || !strings.Contains(v.Error.Message, "expired") {
+			t.Errorf("got %+v with %+v", v, v.Error)
+		}
+		ann.send("slow", 1)
+		time.Sleep(35 * time.Second)
+		if failing, recovered := ann.callbacks("provider.failing"), ann.callbacks("provider.recovered"); len(failing) != 1 || len(recovered) != 1 {
+			t.Errorf("got %q and %q, want one of each", failing, recovered)
+		}
 	})
 }
 

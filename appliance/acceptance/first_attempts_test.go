@@ -50,7 +50,7 @@ func TestInvalidPhoneNumbersDoNotDelayLoginCodes(t *testing.T) {
 		if v := n.GetMessage(lastInvalidID); v.HoldReason != "retry_budget" {
 			t.Errorf("code for an invalid number: got hold reason %q, want retry_budget", v.HoldReason)
 		}
-		wantRejectionAlert(t, n, "first attempts for account acme")
+		wantRejectionAlert(t, n, "invalid_content 100")
 	})
 }
 
@@ -61,11 +61,11 @@ func TestAlertWhenTheOnlyRecipientIsRejected(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		rules := sinktest.NewFaultRules(t, 1).ForRecipient(phoneNumber(0), sinktest.WhatsAppErrorFault(400, 100, 0))
 		n := appliancetest.Start(t, withWhatsApp(t, newUnlimitedWhatsAppServer(t, 1, rules)))
-		for range 5 {
+		for range 10 {
 			n.MustSubmit(whatsAppSubmission(phoneNumber(0)))
 		}
 		time.Sleep(40 * time.Second)
-		wantRejectionAlert(t, n, "Accounts affected: acme.")
+		wantRejectionAlert(t, n, "10 recent messages have failed")
 	})
 }
 

@@ -155,11 +155,11 @@ func TestNoLastingFailureOfAProviderStaysSilent(t *testing.T) {
 					t.Fatalf("the provider works, but got %+v", alerts)
 				}
 				p.fail()
-				submit(12)
+				submit(15)
 				// The alert must last, so it has to be firing three times in a row.
 				for tick, firingTicks := 1, 0; firingTicks < 3; tick++ {
-					if tick > 12*4 {
-						t.Fatalf("no alert after 12 minutes of %q from %s: %d accounts, priority %s, TTL %d s, "+
+					if tick > 3*4 {
+						t.Fatalf("no alert after 3 minutes of %q from %s: %d accounts, priority %s, TTL %d s, "+
 							"a message every %d ticks, reports every %d", p.failure, p.name, len(senders), priority, ttl,
 							interval, ticksPerReport)
 					}
@@ -179,30 +179,24 @@ func TestNoLastingFailureOfAProviderStaysSilent(t *testing.T) {
 	}
 }
 
-// A message arrives every five seconds.
+// A message is submitted every five seconds. The notification follows the alert after a minute.
 func TestAlertWhenMessagesDoNotArrive(t *testing.T) {
 	for _, c := range []struct {
 		name    string
 		fault   sinktest.Fault
-		ttl     int
-		within  time.Duration
 		summary string
 	}{
-		{"reported as failed", sinktest.WhatsAppAsyncFailure(131026), 86400, 70 * time.Second,
-			"did not arrive: the latest is undelivered (recipient_unreachable 131026)."},
-		{"throttled until they expire", sinktest.WhatsAppErrorFault(429, 130429, 0), 60, 3 * time.Minute,
-			"did not arrive: the latest is expired"},
-		{"each recipient is throttled", sinktest.WhatsAppErrorFault(400, 131056, 0), 86400, 620 * time.Second,
-			"accepted none for 10 minutes: channel_rate_limited 131056."},
+		{"reported as failed", sinktest.WhatsAppAsyncFailure(131026), "recipient_unreachable 131026"},
+		{"reported for a retry", sinktest.WhatsAppAsyncFailure(131000), "channel_unavailable 131000"},
+		{"throttled", sinktest.WhatsAppErrorFault(429, 130429, 0), "channel_rate_limited 130429"},
+		{"each recipient is throttled", sinktest.WhatsAppErrorFault(400, 131056, 0), "131056"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			runOnVirtualTime(t, func(t *testing.T) {
 				p := startBreakableWhatsApp(t, c.fault)
 				p.fail()
-				for i := range int(c.within / (5 * time.Second)) {
-					m := newLoginCodeMessage(phoneNumber(i))
-					m["ttl_seconds"] = c.ttl
-					p.MustSubmit(m)
+				for i := range 12 {
+					p.MustSubmit(newLoginCodeMessage(phoneNumber(i)))
 					time.Sleep(5 * time.Second)
 					p.postReports()
 				}
@@ -258,8 +252,8 @@ func testOneAccountsTroublePagesNobody(t *testing.T, nodes uint16, duration time
 		time.Sleep(10 * time.Second)
 		s, err := careless.Admin.Status(t.Context())
 		must(t, "read the status", err)
-		if len(s.Alerts) > 0 {
-			t.Fatalf("got the alerts %+v, want none", s.Alerts)
+		if len(s.Alerts) != 1 || s.Alerts[0].Subject != "whatsapp/acme" || s.Alerts[0].Severity != "warning" {
+			t.Fatalf("got the alerts %+v, want only a warning about the account", s.Alerts)
 		}
 	}
 	if d := fetchDeliveries(t, careful).Total; d.LastHour.Failed != 24 || d.LastHour.Sent != 1 || d.Waiting.Count != 14 {
@@ -271,7 +265,56 @@ func testOneAccountsTroublePagesNobody(t *testing.T, nodes uint16, duration time
 		careful.MustSubmit(whatsAppSubmission(phoneNumber(200 + i)))
 	}
 	time.Sleep(40 * time.Second)
-	if alerts := alertsAbout(t, careless, "whatsapp"); len(alerts) != 1 || !strings.Contains(alerts[0].Summary, "did not arrive") {
+	if alerts := alertsAbout(t, careful, "whatsapp"); len(alerts) != 1 || !strings.Contains(alerts[0].Summary, "not arriving") {
 		t.Errorf("once both accounts' messages fail: got %+v", alerts)
 	}
+}
+
+// The provider's queue is full, so the first response stops all other messages.
+func TestAlertWhenProviderThrottlesAllMessages(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		v := newSMSVendors(t, "sms", "preset: twilio")
+		n := v.start()
+		v.onRequest(func(w http.ResponseWriter, _ smsRequest) bool {
+			w.Header().Set("Retry-After", "3600")
+			respondJSON(w, 400, `{"code": 21611}`)
+			return true
+		})
+		for i := range 12 {
+			n.MustSubmit(smsSubmission("sms", phoneNumber(i)))
+			time.Sleep(5 * time.Second)
+		}
+		wantRejectionAlert(t, n, "channel_rate_limited")
+		if got := v.requestsFor(phoneNumber(1)); len(got) > 0 {
+			t.Errorf("control: the second message got the attempts %+v", got)
+		}
+	})
+}
+
+// Five numbers are mistyped. Then the provider throttles everything, and its fallback sends.
+func TestMistypedNumbersAndWorkingFallbackRaiseNoAlert(t *testing.T) {
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		v := newSMSVendors(t, "sms", "preset: twilio, fallback: spare", "spare", "preset: twilio")
+		n := v.start(options...)
+		v.onRequest(func(w http.ResponseWriter, r smsRequest) bool {
+			if r.provider == "sms" && r.to < phoneNumber(5) {
+				respondJSON(w, 400, `{"code": 21211}`)
+			} else if r.provider == "sms" {
+				respondJSON(w, 429, `{}`)
+			}
+			return r.provider == "sms"
+		})
+		for _, batch := range [][2]int{{0, 5}, {5, 25}} {
+			for i := batch[0]; i < batch[1]; i++ {
+				n.MustSubmit(smsSubmission("sms", phoneNumber(i)))
+			}
+			time.Sleep(45 * time.Second)
+			if isAlertFiring(n.Admin, "messages_rejected") {
+				t.Errorf("the messages %v have raised an alert", batch)
+			}
+		}
+		if got := v.requestsFor(phoneNumber(24)); got[len(got)-1].provider != "spare" {
+			t.Errorf("control: the last message got the attempts %+v", got)
+		}
+	})
 }

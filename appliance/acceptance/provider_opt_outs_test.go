@@ -94,7 +94,7 @@ func TestProviderEnforcesItsOwnOptOuts(t *testing.T) {
 				if p.postReports != nil {
 					p.postReports()
 				}
-				time.Sleep(time.Minute) // longer than the delay of messages_rejected
+				time.Sleep(time.Minute)
 				for _, id := range ids {
 					if v := p.GetMessage(id); !v.Final || v.Error.Code != "opted_out" || len(v.Attempts) != 1 {
 						t.Fatalf("got %+v, want the error opted_out after one attempt", v)

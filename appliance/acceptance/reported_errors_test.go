@@ -170,8 +170,8 @@ func TestReportedErrorsOfOneAccountStayItsOwn(t *testing.T) {
 			}
 			time.Sleep(9 * time.Second)
 		}
-		if !isAlertFiring(n.Admin, "messages_rejected") {
-			t.Error("no alert fires")
+		if alerts := alertsAbout(t, n, "whatsapp"); len(alerts) > 0 {
+			t.Errorf("one account's messages have raised %+v", alerts)
 		}
 		requests := 0
 		for _, id := range campaign {

@@ -176,10 +176,10 @@ func TestSMSGetsReportedStatusInAnyOrderOnAnyNode(t *testing.T) {
 			early, late []string
 		}
 		plans := map[string]*plan{}
-		for _, final := range []string{"delivered", "undelivered 30034"} {
+		for _, final := range []string{"delivered", "undelivered 30008"} {
 			for _, order := range [][]string{{"sent", final, final}, {final, "sent", final}, {final, final, "sent"}} {
 				for early := range 8 {
-					want := strings.Replace(final+" final", "30034 final", "final channel_restricted 30034", 1)
+					want := strings.Replace(final+" final", "30008 final", "final delivery_failed 30008", 1)
 					plans[phoneNumber(len(plans))] = &plan{want: want, early: order[:early/2], late: order[early/2:]}
 				}
 			}

@@ -191,21 +191,12 @@ func testUnclassifiedErrorsAreRetriedAndRaiseAlert(t *testing.T) {
 		n.WaitForStatus(n.MustSubmit(whatsAppSubmission(phoneNumber(100+i))), "sent") // other messages are unaffected
 	}
 	var ids []string
-	for i := range 8 {
-		ids = append(ids, submitFailing(200+i, unclassifiedWhatsAppErrors[i]))
+	for i := range 12 {
+		ids = append(ids, submitFailing(200+i, unclassifiedWhatsAppErrors[i%8]))
 	}
 	appliancetest.Eventually(t, time.Minute, "the retries wait for the retry budget", func() bool { return n.GetMessage(ids[7]).HoldReason == "retry_budget" })
 	appliancetest.EventuallyWithSlowPolling(t, 2*time.Minute, "the alert fires", func() bool { return isAlertFiring(n.Admin, "messages_rejected") })
-	s, err := n.Admin.Status(t.Context())
-	must(t, "read the status", err)
-	for _, c := range s.Channels {
-		if c.Name == "whatsapp" && (len(c.Rejections) == 0 || c.Rejections[0].Scope != "provider" || !strings.Contains(c.Rejections[0].LastResponse, "WhatsApp responded")) {
-			t.Errorf("the status has the rejections %+v", c.Rejections)
-		}
-	}
-	// Send 10 messages successfully. The alert resolves once 10 of the account's last 20 first
-	// attempts have succeeded.
-	for i := range 10 {
+	for i := range 15 {
 		n.WaitForStatus(n.MustSubmit(whatsAppSubmission(phoneNumber(300+i))), "sent")
 	}
 	appliancetest.EventuallyWithSlowPolling(t, time.Minute, "the alert resolves", func() bool { return !isAlertFiring(n.Admin, "messages_rejected") })

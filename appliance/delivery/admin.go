@@ -86,6 +86,12 @@ func (a Admin) providerOperations() []admin.Operation {
 	}, {
 		Route: routePollTestReports, Summary: "return the reports about a provider test",
 		HandleOnNode: admin.NodeHandlerWithBody(a.pollLocalTestReports),
+	}, {
+		Route: routeReadArrivals, Summary: "count the messages that have arrived or failed",
+		HandleOnNode: admin.NodeHandlerWithBody(
+			func(_ context.Context, _ admin.NodeRequest, keys []arrivalKey) ([]arrivals, error) {
+				return a.Service.Health.read(keys), nil
+			}),
 	}}
 }
 

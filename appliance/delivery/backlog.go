@@ -36,6 +36,7 @@ type backlogCounts struct {
 	sharedWaits          map[channelAndPriority]time.Duration // see Service.SharedWait
 	total                int
 	countedAt            time.Time
+	readyBySender        map[dispatch.Sender]int // in this node's queues, for ProviderHealth
 	isSampled            bool
 	isValid              bool // false before the first count, and if a later count has failed
 }
@@ -72,7 +73,7 @@ func (s *Service) NotifyBacklogChanged() { s.backlogChanged.Store(true) }
 func (s *Service) groupBacklogs(backlogs []sink.Backlog, sampled bool) backlogCounts {
 	counts := backlogCounts{countedAt: time.Now(), isSampled: sampled, isValid: true,
 		byChannel: map[string]roster.Waiting{}, byAccount: map[string]roster.Waiting{},
-		sharedWaits: s.findSharedWaits(backlogs)}
+		readyBySender: map[dispatch.Sender]int{}, sharedWaits: s.findSharedWaits(backlogs)}
 	serviceIndexes := map[sink.Backlog]int{}
 	for _, b := range backlogs {
 		key := sink.Backlog{OwnerNode: b.OwnerNode, CreatorNode: b.CreatorNode, Service: b.Service}
@@ -90,6 +91,10 @@ func (s *Service) groupBacklogs(backlogs []sink.Backlog, sampled bool) backlogCo
 		route := sink.ParseRoute(b.Service)
 		if route.IsTest {
 			continue
+		}
+		if b.OwnerNode == s.cfg.Node && route.Kind != sink.RouteEndpoint {
+			sender := dispatch.Sender{Provider: route.Provider, Account: b.Account}
+			counts.readyBySender[sender] += b.ReadyCount
 		}
 		waiting := roster.Waiting{Count: b.ReadyCount + b.DeferredCount - b.ScheduledCount,
 			Scheduled: b.ScheduledCount, OldestSeconds: b.OldestAge.Seconds()}
@@ -173,13 +178,12 @@ func (s *Service) QueuedByService() map[string]int {
 	return counts
 }
 
-// channelBacklog returns the counts and the oldest age of this node's deliveries for a channel.
+// channelBacklog returns the counts of this node's deliveries for a channel.
 func (s *Service) channelBacklog(name string) (sum sink.Backlog) {
 	for _, backlog := range s.latestBacklogCounts.Load().byService {
 		if sink.ParseRoute(backlog.Service).Provider == name && backlog.OwnerNode == s.cfg.Node {
 			sum.ReadyCount += backlog.ReadyCount
 			sum.DeferredCount += backlog.DeferredCount
-			sum.OldestAge = max(sum.OldestAge, backlog.OldestAge)
 		}
 	}
 	return sum
@@ -224,7 +228,7 @@ func (s *Service) ChannelStatuses(counterRate func(name string, count uint64) fl
 		c := &channelStats[i]
 		backlog := s.channelBacklog(c.Name)
 		c.QueuedCount, c.DeferredCount = max(c.QueuedCount, backlog.ReadyCount), backlog.DeferredCount
-		c.OldestSeconds = backlog.OldestAge.Seconds()
+		c.Failure = s.Health.failureOf(c.Name)
 		c.SendRate = counterRate("sent by "+c.Name, c.AcceptedCount)
 		c.BreakerState = string(worstBreakers[c.Name].State)
 		c.ThrottledUntil = c.ThrottledUntil.UTC()

@@ -25,6 +25,8 @@ import (
 	"forebay/wal/message"
 )
 
+const codeChannelAuth = "channel_auth"
+
 // The results of an attempt for which an account's settings cannot be read.
 var (
 	settingsRemoved = sink.Classification{Outcome: sink.OutcomePermanentFailure}.WithReason(
@@ -169,7 +171,8 @@ func (a AccountProviders) namesFor(id message.AccountID) (names []string) {
 func (a AccountProviders) List(id message.AccountID) (views []httpapi.ProviderView) {
 	for _, name := range a.namesFor(id) {
 		status := a.router.cfg.Cluster.Breakers.Status(account.ProviderService(name, id))
-		views = append(views, a.newView(id, name, status))
+		own := a.router.cfg.Cluster.Access.ProviderSettings(id, name)
+		views = append(views, a.newView(name, own, status))
 	}
 	return views
 }
@@ -186,12 +189,11 @@ func (a AccountProviders) Get(id message.AccountID, name string) (httpapi.Provid
 }
 
 func (a AccountProviders) newView(
-	id message.AccountID, name string, status breaker.Status,
+	name string, own account.ProviderSettings, status breaker.Status,
 ) httpapi.ProviderView {
 	p := a.router.ActiveChannels.Load().providers[name]
 	v := httpapi.ProviderView{Name: name, Channel: p.Channel, AccountSettings: p.AccountSettings,
 		NeedsPlatformKey: p.SharesToken(), State: httpapi.ProviderStateUnset}
-	own := a.router.cfg.Cluster.Access.ProviderSettings(id, name)
 	if !own.IsSet() {
 		return v
 	}
@@ -201,24 +203,32 @@ func (a AccountProviders) newView(
 	v.Channel = cmp.Or(v.Channel, message.ChannelHTTP.String())
 	v.Username, v.From, v.PhoneNumberID = own.Username, own.From, own.PhoneNumberID
 	v.State, v.UpdatedAt.Time = httpapi.ProviderStateHealthy, own.UpdatedAt
-	if status.State == breaker.StateClosed && len(status.OpenOnNodes) == 0 {
+	if h := own.Health; h.IsFailing() {
+		v.State, v.FailingSince.Time = httpapi.ProviderStateFailing, h.ChangedAt
+		v.Error = &httpapi.ProviderError{Code: h.ErrorCode, Message: h.ErrorMessage}
+	}
+	if !isOpenOnAnyNode(&status) {
 		return v
 	}
 	v.State = httpapi.ProviderStateFailing
 	if status.State != breaker.StateClosed {
-		v.FailingSince.Time = cmp.Or(status.ForcedAt, status.Since)
+		v.FailingSince.Time = cmp.Or(v.FailingSince.Time, status.ForcedAt, status.Since)
 	}
 	// Other reasons can have details of the operator's network, or account with the provider.
 	v.Error = &httpapi.ProviderError{Code: "channel_unavailable",
 		Message: "The provider is unavailable. Messages wait until it recovers."}
 	if status.LastFailureWasFatal {
-		v.Error = &httpapi.ProviderError{Code: "channel_auth",
+		v.Error = &httpapi.ProviderError{Code: codeChannelAuth,
 			Message: "The provider rejects the number or the credentials."}
 		if p.IsPerAccount() && !p.SharesToken() {
 			v.Error.Message += " " + status.Reason
 		}
 	}
 	return v
+}
+
+func isOpenOnAnyNode(status *breaker.Status) bool {
+	return status.State != breaker.StateClosed || len(status.OpenOnNodes) > 0
 }
 
 // Put implements httpapi.ProviderService.
@@ -246,8 +256,14 @@ func (a AccountProviders) Put(
 			return err
 		}
 	}
-	return rt.cfg.Cluster.Access.PutProviderSettings(ctx,
+	access := rt.cfg.Cluster.Access
+	wasFailing := access.ProviderSettings(id, name).Health.IsFailing()
+	err := access.PutProviderSettings(ctx,
 		account.PutProviderSettings{Account: id, Provider: name, Settings: own})
+	if err == nil && wasFailing { // new values start out healthy
+		a.notify(id, name, access.ProviderSettings(id, name), "")
+	}
+	return err
 }
 
 // claimNumber keeps an account from claiming another's number, and with it that number's replies.
@@ -316,32 +332,21 @@ func (a AccountProviders) Remove(ctx context.Context, id message.AccountID, name
 		Account: id, Provider: name, Settings: account.ProviderSettings{IsRemoved: true}})
 }
 
-// notifyBreakerOpen tells an account that its circuit breaker for a provider has opened.
-func (a AccountProviders) notifyBreakerOpen(status breaker.Status) { a.notifyFailing(status, nil) }
-
-// notifyRejections tells an account that a provider keeps rejecting its messages. That opens no
-// breaker, because the cause may be in the messages.
-func (a AccountProviders) notifyRejections(service string, last *message.Failure) {
-	a.notifyFailing(breaker.Status{Name: service, State: breaker.StateOpen, Since: time.Now()},
-		&httpapi.ProviderError{Code: "messages_rejected", Message: "The provider has rejected " +
-			"several messages in a row, the last with " + last.ChannelCode + ". " + last.Message})
-}
-
-// notifyFailing sends the callback provider.failing. cause is nil if the breaker's status has the
-// cause. notifyFailing does not block. The account gets one callback a day for each set of values
-// and each error code, however many nodes notice the failure, and however often.
-func (a AccountProviders) notifyFailing(status breaker.Status, cause *httpapi.ProviderError) {
-	route := sink.ParseRoute(status.Name)
-	name, id, n := route.Provider, message.AccountID(route.Target), a.router.cfg.Notifier
+// notify sends an account a callback with the provider's state. Nodes that send it with the same
+// episode send it once. It does not block.
+func (a AccountProviders) notify(
+	id message.AccountID, name string, own account.ProviderSettings, episode string,
+) {
+	updateType := httpapi.UpdateTypeProviderRecovered
+	// The state must match the type, whatever has become of the circuit breaker since.
+	v := a.newView(name, own, breaker.Status{State: breaker.StateClosed})
+	if v.Error != nil {
+		updateType = httpapi.UpdateTypeProviderFailing
+	}
+	update := httpapi.NewStatusUpdate(updateType, string(id), time.Now(), v)
+	n := a.router.cfg.Notifier
 	n.backgroundTasks.Go(func() {
-		v, now := a.newView(id, name, status), time.Now()
-		if v.Error == nil { // the account has removed its settings
-			return
-		}
-		v.Error = cmp.Or(cause, v.Error)
-		update := httpapi.NewStatusUpdate(httpapi.UpdateTypeProviderFailing, route.Target, now, v)
-		n.notifyAccount(context.Background(), route.Target, update, strings.Join([]string{"provider",
-			name, n.Access.ProviderSettings(id, name).Revision, v.Error.Code,
-			now.UTC().Format(time.DateOnly)}, " "))
+		n.notifyAccount(context.Background(), string(id), update,
+			strings.Join([]string{"provider", name, own.Revision, own.Health.ErrorCode, episode}, " "))
 	})
 }

@@ -95,15 +95,11 @@ func (s *destinationsToReevaluate) finish(d accountDestination) {
 // canceled. If an endpoint's URL changes, its waiting messages are sent to the new URL. If an
 // endpoint is deleted, its waiting messages are canceled. Should the process die before handling a
 // change, the change still takes effect for each message at that message's next attempt.
-//
-// It also notifies the accounts whose own credentials fail.
 func (s *Service) WatchDestinations(ctx context.Context) error {
 	s.cfg.Cluster.Endpoints.OnURLOrStateChange(s.reevaluateEndpoint)
 	s.cfg.Cluster.Access.OnProviderSettingsChange(func(id message.AccountID, provider string) {
 		s.changedDestinations.add(string(id), account.ProviderService(provider, id))
 	})
-	s.cfg.Cluster.Breakers.OnAccountServiceTrip(s.cfg.Router.AccountProviders().notifyBreakerOpen)
-	defer s.cfg.Cluster.Breakers.OnAccountServiceTrip(nil)
 	s.changedDestinations.run(ctx, s.Dispatcher.DestinationChanged)
 	return nil
 }

@@ -26,6 +26,8 @@
 //	backlog.go              queue depth for the status page
 //	shared_wait.go          the waits that are not a customer's own trouble
 //	breakers.go             listing circuit breakers
+//	arrivals.go             the rule that says whether a provider's messages arrive
+//	provider_health.go      applying that rule to the cluster's messages, and telling accounts
 package delivery
 
 import (
@@ -62,6 +64,7 @@ type Config struct {
 // what waits for delivery.
 type Service struct {
 	Dispatcher *dispatch.Dispatcher
+	Health     *ProviderHealth
 
 	cfg                 Config
 	changedDestinations *destinationsToReevaluate
@@ -77,8 +80,8 @@ func New(cfg Config) *Service {
 	settings.Channels = cfg.Router.ActiveChannels.Load().dispatchSettings()
 	s.Dispatcher = dispatch.New(dispatch.Config{Queue: cfg.Store, Settings: settings,
 		Breakers: cfg.Cluster.Breakers, NodeCount: cfg.NodeCount, Policy: cfg.Router,
-		Drained: cfg.Drained, Logger: cfg.Logger, Registerer: cfg.Registerer, Seed: cfg.Seed,
-		OnAccountOutage: cfg.Router.AccountProviders().notifyRejections})
+		Drained: cfg.Drained, Logger: cfg.Logger, Registerer: cfg.Registerer, Seed: cfg.Seed})
+	s.Health = &ProviderHealth{service: s, byKey: map[arrivalKey]*trackedArrivals{}}
 	cfg.Cluster.Access.OnSuspensionChange(s.Dispatcher.ReevaluateDeliveries)
 	return s
 }

@@ -22,8 +22,7 @@ type Deliveries struct {
 	Callbacks ChannelDeliveries `json:"callbacks,omitzero"`
 	Accuracy  `json:",embed"`
 
-	arrivalsByProvider map[string]clusterArrivals // for the alert rules
-	reports            []roster.DeliveryReport
+	reports []roster.DeliveryReport
 }
 
 // LastHourOf returns the named provider's part of its channel's LastHour, without the time to send.
@@ -95,12 +94,6 @@ func SumDeliveries(
 	names = slices.DeleteFunc(slices.Compact(names), func(n string) bool { return n == callbacksName })
 	d := Deliveries{Total: sumChannels(reports, waiting, names...), Accuracy: accuracy,
 		Callbacks: sumChannels(reports, nil, callbacksName), reports: reports}
-	d.arrivalsByProvider = map[string]clusterArrivals{}
-	for _, r := range reports {
-		for provider, arrivals := range r.Providers {
-			d.arrivalsByProvider[provider] = append(d.arrivalsByProvider[provider], arrivals)
-		}
-	}
 	for _, name := range names {
 		channel := sumChannels(reports, waiting, name)
 		channel.Name = name

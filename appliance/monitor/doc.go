@@ -4,7 +4,7 @@
 //	monitor.go   the sampling loop and the live feed
 //	status.go    the Status type
 //	outcomes.go  this node's sent and failed messages, and their time to send
-//	arrivals.go  whether most of a provider's messages arrive
+//	arrivals.go  the alerts about providers and webhook receivers
 //	sliding_window.go
 //	             counts by the time to which they belong
 //	deliveries.go

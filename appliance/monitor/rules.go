@@ -13,7 +13,6 @@ import (
 	"forebay/appliance/config"
 	"forebay/raftstate/roster"
 	"forebay/sink"
-	"forebay/sink/dispatch/pace"
 )
 
 // alertTexts defines every alert in three lines: "== NAME: SEVERITY", the summary, and the
@@ -49,7 +48,7 @@ func (e *alertRuleEvaluator) evaluate() []Alert {
 	for _, check := range []func(){
 		e.checkSubmissionHealth, e.checkPressureSignals, e.checkWaitingMessages, e.checkStuckMessages,
 		e.checkStoredData, e.checkConfig,
-		e.checkBreakers, e.checkChannels, e.checkProviderRejections, e.checkArrivals,
+		e.checkBreakers, e.checkChannels, e.checkArrivals,
 		e.checkWebhooks, e.checkDeliveryReportFailures, e.checkCluster, e.checkStateSize,
 		e.checkClocks, e.checkOldestTransaction} {
 		check()
@@ -456,115 +455,6 @@ func (e *alertRuleEvaluator) checkChannels() {
 	for _, name := range slices.Sorted(maps.Keys(e.DisabledChannelBacklog)) {
 		e.raiseAlert("component_unavailable/removed", "subject", name,
 			"count", fmt.Sprint(e.DisabledChannelBacklog[name]))
-	}
-}
-
-// How long a provider must keep rejecting messages before an alert is raised. Temporary rejections
-// get more time, because many relays defer the first emails to a domain (greylisting).
-const (
-	rejectionAlertDelay          = 30 * time.Second
-	temporaryRejectionAlertDelay = 10 * time.Minute
-)
-
-// checkProviderRejections raises an alert if a provider rejects all messages to one domain, or the
-// first attempts of most of one account's messages. If a provider rejects everything, a single
-// alert is raised for the provider, and that alert lists the affected accounts.
-func (e *alertRuleEvaluator) checkProviderRejections() {
-	for _, c := range e.Channels {
-		// An entry for the provider as a whole, if any, comes first.
-		for _, r := range c.Rejections {
-			delay := rejectionAlertDelay
-			if r.IsLastFailureTemporary {
-				delay = temporaryRejectionAlertDelay
-			}
-			if e.now.Sub(r.Since) < delay {
-				continue
-			}
-			id, subject := "messages_rejected", c.Name
-			if r.Scope != "provider" {
-				id, subject = id+"/"+r.Scope, subject+"/"+r.ScopeName
-			}
-			e.raiseAlert(id, "subject", subject, "provider", c.Name,
-				"name", r.ScopeName, "affected_accounts", describeRejectedAccounts(c.Rejections),
-				"rejected", fmt.Sprint(r.RejectedAttempts), "attempts", fmt.Sprint(r.Attempts),
-				"response", formatDetailSuffix(r.LastResponse))
-			if r.Scope == "provider" {
-				break
-			}
-		}
-	}
-}
-
-// checkArrivals raises an alert if a provider's messages do not arrive, whatever the cause: most of
-// them fail, or they wait and none goes out.
-func (e *alertRuleEvaluator) checkArrivals() {
-	for _, c := range e.Channels {
-		if e.hasAlertForCause(c.Name) {
-			continue
-		}
-		arrivals := e.Deliveries.arrivalsByProvider[c.Name]
-		if minutes := arrivals.failingPeriod(); minutes > 0 {
-			sum := arrivals.sum(minutes, "")
-			// The failures of a batch can be known before its successes, hence the delay.
-			e.raiseAlert("messages_rejected/failing", "subject", c.Name, "failed", fmt.Sprint(sum.Failed),
-				"total", fmt.Sprint(sum.Failed+sum.Arrived), "minutes", fmt.Sprint(minutes),
-				"error", formatDetailSuffix(arrivals.lastError()))
-			continue
-		}
-		stalledFor := min(e.now.Sub(c.Stall.Since).Seconds(), c.OldestSeconds)
-		// The stall is this node's, but other accounts' messages may arrive through any node.
-		concernsOneAccount := c.Stall.Account != "" &&
-			arrivals.sum(quarterHour, c.Stall.Account).Arrived > 0
-		if !c.Stall.Since.IsZero() && stalledFor >= temporaryRejectionAlertDelay.Seconds() &&
-			!concernsOneAccount {
-			e.raiseAlert("messages_rejected/stalled", "subject", c.Name,
-				"duration", formatSeconds(stalledFor), "error", formatDetailSuffix(c.Stall.LastError))
-		}
-	}
-}
-
-// hasAlertForCause reports whether a critical alert already says why a provider's messages do not
-// arrive, or whether an operator has stopped them.
-func (e *alertRuleEvaluator) hasAlertForCause(provider string) bool {
-	return e.isForcedOpen(provider) || slices.ContainsFunc(e.alerts, func(a Alert) bool {
-		switch a.Name {
-		case "messages_rejected", "channel_stopped":
-			return a.Subject == provider && e.notifies(a.Name)
-		case "messages_waiting":
-			return a.Subject == "database" && a.Severity == SeverityCritical && e.notifies(a.Name)
-		}
-		return false
-	})
-}
-
-// describeRejectedAccounts returns a sentence that names up to five of the accounts whose messages
-// are being rejected. It returns "" if none of the summaries is about an account.
-func describeRejectedAccounts(summaries []pace.RejectionSummary) string {
-	var names []string
-	for _, r := range summaries {
-		if r.Scope == "account" {
-			names = append(names, r.ScopeName)
-		}
-	}
-	if len(names) == 0 {
-		return ""
-	}
-	if len(names) > 5 {
-		names = append(names[:5], "and others")
-	}
-	return " Accounts affected: " + strings.Join(names, ", ") + "."
-}
-
-// A high webhook failure rate is blamed on this node only if the node has sent to at least
-// minWebhookSampleSize distinct URLs.
-const minWebhookSampleSize = 10
-
-// checkWebhooks raises an alert if most webhook URLs are failing. A few failing URLs are normal and
-// raise no alert, because they concern only the accounts that own them.
-func (e *alertRuleEvaluator) checkWebhooks() {
-	if w := e.Webhooks; w.AttemptedURLs >= minWebhookSampleSize && 2*w.SuccessfulURLs < w.AttemptedURLs {
-		e.raiseAlert("webhooks_failing",
-			"succeeded", fmt.Sprint(w.SuccessfulURLs), "attempted", fmt.Sprint(w.AttemptedURLs))
 	}
 }
 

@@ -13,7 +13,7 @@ import (
 	"forebay/raftstate/roster"
 	"forebay/sink"
 	"forebay/sink/dispatch"
-	"forebay/sink/dispatch/pace"
+	"forebay/sink/webhook"
 	"forebay/wal/message"
 )
 
@@ -137,8 +137,8 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 			s.Breakers = []breaker.Status{{Name: "sms", State: "open"}}
 		}, "channel_stopped", "warning", "sms", "Provider backup takes over"},
 		{"most webhook URLs fail", func(s *Status) {
-			s.Webhooks = WebhookStatus{EndpointCount: 3400, FailingEndpoints: 180, AttemptedURLs: 200, SuccessfulURLs: 20}
-		}, "webhooks_failing", "critical", "", "only 20 of the 200 URLs attempted in the last two minutes accepted a message."},
+			s.Webhooks = WebhookStatus{EndpointCount: 3400, FailingEndpoints: 180, Receivers: webhook.ReceiverCounts{Attempted: 200, Failed: 180}}
+		}, "webhooks_failing", "critical", "", "180 of the 200 domains attempted in the last two minutes"},
 		{"channel stopped", func(s *Status) {
 			s.Channels = []dispatch.ChannelStats{{Name: "whatsapp", StopReason: "bad credentials", QueuedCount: 1}}
 		}, "channel_stopped", "critical", "whatsapp", "Provider whatsapp has stopped sending: bad credentials"},
@@ -151,39 +151,15 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 		{"Mailgun's reports are rejected, and a few of the relay's", func(s *Status) {
 			s.ReportFailures = []sink.ReportFailureStreak{{Source: "mailgun", Count: 5, LastCause: "wrong key"}, {Source: "relay", Count: 4}}
 		}, "reports_failing", "warning", "mailgun", "The last 5 reports from the source mailgun were rejected or unreadable: wrong key."},
-		{"a provider that rejects all messages", func(s *Status) {
-			s.Channels = []dispatch.ChannelStats{{Name: "email", Rejections: []pace.RejectionSummary{
-				{Scope: "provider", ScopeName: "email", LastResponse: "550 go away"},
-				{Scope: "account", ScopeName: "acme"}, {Scope: "account", ScopeName: "shop"}, {Scope: "domain", ScopeName: "a.example"},
-			}}}
-		}, "messages_rejected", "critical", "email", "all recent messages: 550 go away. Accounts affected: acme, shop."},
-		{"a provider that rejects most first attempts of an account", func(s *Status) {
-			s.Channels = []dispatch.ChannelStats{{Name: "sms", Rejections: []pace.RejectionSummary{
-				{Scope: "account", ScopeName: "shop", RejectedAttempts: 18, Attempts: 20, LastResponse: "400 invalid number"},
-			}}}
-		}, "messages_rejected", "warning", "sms/shop", "18 of the last 20 first attempts for account shop: 400 invalid number."},
-		{"a domain that rejects all messages, while another has only just started deferring them", func(s *Status) {
-			s.Channels = []dispatch.ChannelStats{{Name: "email", Rejections: []pace.RejectionSummary{
-				{Scope: "domain", ScopeName: "a.example", IsLastFailureTemporary: true, Since: testNow.Add(-9 * time.Minute)},
-				{Scope: "domain", ScopeName: "b.example", Since: testNow.Add(-time.Minute)},
-			}}}
-		}, "messages_rejected", "warning", "email/b.example", "all recent messages to b.example."},
-		{"a provider whose messages expire", func(s *Status) {
-			s.Channels = []dispatch.ChannelStats{{Name: "sms"}}
-			counts := roster.ArrivalsByAccount{"shop": {Arrived: 2, Failed: 9, NewFailures: 9}}
-			s.Deliveries.arrivalsByProvider = map[string]clusterArrivals{"sms": {{
-				ByMinutes: map[int]roster.ArrivalsByAccount{quarterHour: counts}, LastError: "the latest is expired"}}}
-		}, "messages_rejected", "critical", "sms", "9 of the 11 messages for provider sms in the last 15 minutes did not arrive: the latest is expired."},
-		{"a provider that accepts nothing, beside one that has only just stopped and one whose fallback sends", func(s *Status) {
-			stall := dispatch.Stall{Since: testNow.Add(-10 * time.Minute), LastError: "channel_rate_limited 429"}
-			s.Channels = []dispatch.ChannelStats{{Name: "sms", Stall: stall, OldestSeconds: 600},
-				{Name: "email", Stall: dispatch.Stall{Since: testNow.Add(-9 * time.Minute)}, OldestSeconds: 9000},
-				{Name: "primary", Stall: stall, OldestSeconds: 1}}
-		}, "messages_rejected", "critical", "sms", "accepted none for 10 minutes: channel_rate_limited 429."},
+		{"a provider whose messages do not arrive", func(s *Status) {
+			s.Channels = []dispatch.ChannelStats{{Name: "email"}, {Name: "sms", Failure: dispatch.ProviderFailure{Text: "12 have failed"}}}
+		}, "messages_rejected", "critical", "sms", "provider sms are not arriving: 12 have failed."},
+		{"one account's messages do not arrive", func(s *Status) {
+			s.Channels = []dispatch.ChannelStats{{Name: "sms", Failure: dispatch.ProviderFailure{Text: "12 have failed", Account: "shop"}}}
+		}, "messages_rejected", "warning", "sms/shop", "only those of account shop: 12 have failed."},
 		{"a stopped channel that accepts nothing", func(s *Status) {
-			s.Channels = []dispatch.ChannelStats{{Name: "sms", StopReason: "bad credentials",
-				Stall: dispatch.Stall{Since: testNow.Add(-time.Hour)}, OldestSeconds: 3600}}
-		}, "channel_stopped", "warning", "sms", "bad credentials"},
+			s.Channels = []dispatch.ChannelStats{{Name: "sms", StopReason: "bad credentials", QueuedCount: 1, Failure: dispatch.ProviderFailure{Text: "12 have failed"}}}
+		}, "channel_stopped", "critical", "sms", "bad credentials"},
 		{"disk stalled", func(s *Status) { s.WAL.Stalled = true }, "disk", "critical", "node 1", "dmesg"},
 		{"no inodes", func(s *Status) { s.WAL.OutOfInodes = true }, "disk", "critical", "node 1", "df -i"},
 		{"disk full", func(s *Status) {
@@ -325,7 +301,7 @@ func TestManualListsEveryAlert(t *testing.T) {
 // URLs work.
 func TestSomeFailingWebhooksRaiseNoAlert(t *testing.T) {
 	s := healthyStatus()
-	s.Webhooks = WebhookStatus{EndpointCount: 5000, FailingEndpoints: 200, DisabledEndpoints: 40, NewlyFailingEndpoints: 12, AttemptedURLs: 1000, SuccessfulURLs: 900}
+	s.Webhooks = WebhookStatus{EndpointCount: 5000, FailingEndpoints: 200, DisabledEndpoints: 40, NewlyFailingEndpoints: 12, Receivers: webhook.ReceiverCounts{Attempted: 1000, Failed: 100}}
 	for i := range 200 {
 		s.Breakers = append(s.Breakers, breaker.Status{Name: fmt.Sprintf("webhook:h%d:443", i), State: "open", Reason: "connection refused"})
 	}

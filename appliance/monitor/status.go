@@ -185,10 +185,8 @@ type WebhookStatus struct {
 	// NewlyFailingEndpoints counts the endpoints that started failing or were disabled in the last
 	// 24 hours.
 	NewlyFailingEndpoints int `json:"newly_failing"`
-	// AttemptedURLs is the estimated number of distinct URLs to which this node sent a request in
-	// the last two minutes.
-	AttemptedURLs  int `json:"attempted_urls"`
-	SuccessfulURLs int `json:"successful_urls"` // how many of the attempted URLs accepted a message
+	// Receivers covers all webhook URLs, whether or not they are registered as endpoints.
+	Receivers webhook.ReceiverCounts `json:"receivers"`
 
 	// FailingReceiverBacklog describes the messages that stay queued because delivery to their
 	// webhook receivers is currently blocked.

@@ -14,15 +14,20 @@ import (
 
 // exemptFields says why no toStored method sets a field of a stored type.
 var exemptFields = map[string]string{
-	"StoredAccount.Keys":         "the keys are imported one by one",
-	"ProviderSettings.IsRemoved": "removed settings are not exported",
-	"Account.ActiveKeys":         "computed on read",
-	"Account.Version":            "an ETag is valid only in one cluster",
-	"Key.Version":                "an ETag is valid only in one cluster",
-	"Plan.Version":               "an ETag is valid only in one cluster",
-	"Health.FailingSince":        "each cluster observes failures itself",
-	"Health.LastResponse":        "each cluster observes failures itself",
-	"Health.DisableWarningSent":  "each cluster observes failures itself",
+	"StoredAccount.Keys":          "the keys are imported one by one",
+	"ProviderSettings.IsRemoved":  "removed settings are not exported",
+	"Account.ActiveKeys":          "computed on read",
+	"Account.Version":             "an ETag is valid only in one cluster",
+	"Key.Version":                 "an ETag is valid only in one cluster",
+	"Plan.Version":                "an ETag is valid only in one cluster",
+	"ProviderSettings.Health":     "each cluster observes failures itself",
+	"ProviderHealth.ChangedAt":    "each cluster observes failures itself",
+	"ProviderHealth.ErrorCode":    "each cluster observes failures itself",
+	"ProviderHealth.ErrorMessage": "each cluster observes failures itself",
+	"ProviderHealth.IsFlapping":   "each cluster observes failures itself",
+	"Health.FailingSince":         "each cluster observes failures itself",
+	"Health.LastResponse":         "each cluster observes failures itself",
+	"Health.DisableWarningSent":   "each cluster observes failures itself",
 }
 
 func readExample(t *testing.T, version int) []byte {

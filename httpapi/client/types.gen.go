@@ -171,7 +171,8 @@ const (
 
 // Defines values for ProviderEventType.
 const (
-	ProviderEventTypeProviderFailing ProviderEventType = "provider.failing"
+	ProviderEventTypeProviderFailing   ProviderEventType = "provider.failing"
+	ProviderEventTypeProviderRecovered ProviderEventType = "provider.recovered"
 )
 
 // Defines values for QuotaEventDataPercent.
@@ -1062,7 +1063,7 @@ type Provider struct {
 	// Since An RFC 3339 timestamp in UTC with millisecond precision.
 	Since Time `json:"since,omitempty,omitzero"`
 
-	// State `failing` means that the account's circuit breaker for the provider is open, so its messages wait.
+	// State `failing` means that the account's messages do not arrive, or wait because its circuit breaker for the provider is open.
 	State ProviderState `json:"state"`
 
 	// UpdatedAt An RFC 3339 timestamp in UTC with millisecond precision.
@@ -1070,12 +1071,12 @@ type Provider struct {
 	Username  string `json:"username,omitempty,omitzero"`
 }
 
-// ProviderState `failing` means that the account's circuit breaker for the provider is open, so its messages wait.
+// ProviderState `failing` means that the account's messages do not arrive, or wait because its circuit breaker for the provider is open.
 type ProviderState string
 
 // ProviderError Why the provider is failing.
 type ProviderError struct {
-	// Code `channel_auth` if the provider rejects the number or the credentials, or `channel_unavailable`. A callback can also have `messages_rejected`: the provider has rejected five messages in a row, which opens no circuit breaker.
+	// Code `channel_auth` if the provider rejects the number or the credentials, `channel_unavailable`, or `messages_rejected` if most messages fail although no circuit breaker is open.
 	Code    string `json:"code"`
 	Message string `json:"message"`
 }

@@ -25,7 +25,22 @@ type ProviderSettings struct {
 	// IsRemoved marks a tombstone, which has no values. It tells settings that the account has
 	// removed from those that have not been replicated to a node yet.
 	IsRemoved bool `json:"removed,omitzero"`
+
+	Health ProviderHealth `since:"3" json:"health,omitzero"`
 }
+
+// ProviderHealth is what the account was last told about its messages with one set of values.
+type ProviderHealth struct {
+	ChangedAt time.Time `json:"changed_at"`
+	// ErrorCode and ErrorMessage are empty unless the provider is failing for the account.
+	ErrorCode    string `json:"code,omitzero"`
+	ErrorMessage string `json:"message,omitzero"`
+	// IsFlapping means that the previous change was recent.
+	IsFlapping bool `json:"flapping,omitzero"`
+}
+
+// IsFailing reports whether h has an error.
+func (h ProviderHealth) IsFailing() bool { return h.ErrorCode != "" }
 
 // IsSet reports whether p has values. The zero ProviderSettings has none.
 func (p ProviderSettings) IsSet() bool { return p.Revision != "" && !p.IsRemoved }
@@ -90,6 +105,38 @@ func (s *State) PutProviderSettings(c PutProviderSettings) Result {
 	}
 	s.reindexNumbers(old, r)
 	return Result{}
+}
+
+// SetProviderHealth is the command that marks an account's values as failing or recovered. It does
+// nothing if they have another revision, or have that error code already.
+type SetProviderHealth struct {
+	Account  message.AccountID `json:"account"`
+	Provider string            `json:"provider"`
+	Revision string            `json:"revision"`
+	Health   ProviderHealth    `json:"health"`
+}
+
+// MaxProviderErrorLength limits each text in a ProviderHealth.
+const MaxProviderErrorLength = 400
+
+// Validate bounds the command's size.
+func (c SetProviderHealth) Validate() error {
+	var errs fieldErrors
+	if max(len(c.Health.ErrorCode), len(c.Health.ErrorMessage)) > MaxProviderErrorLength {
+		errs.add("health", "must have texts of at most %d bytes", MaxProviderErrorLength)
+	}
+	return errs.toError("the provider's health")
+}
+
+// SetProviderHealth applies the command. It changes no permission, so the account's version stays.
+func (s *State) SetProviderHealth(c SetProviderHealth) Result {
+	p := s.ProviderSettingsOf(c.Account, c.Provider)
+	if !p.IsSet() || p.Revision != c.Revision || p.Health.ErrorCode == c.Health.ErrorCode {
+		return Result{}
+	}
+	p.Health = c.Health
+	r := s.AccountsByID.Get(c.Account).withProviderSettings(c.Provider, p)
+	return Result{Err: s.AccountsByID.PutWithReserve(c.Account, r)}
 }
 
 func (s *State) checkNumberIsFree(id message.AccountID, phoneNumberID string) *rejection.Error {

@@ -114,3 +114,18 @@ func TestOlderJournalDoesNotUndoProviderSettings(t *testing.T) {
 	s.ApplyPermissions(journal)
 	checkOwners(t, s, map[string]message.AccountID{"1": "a"})
 }
+
+func TestProviderHealthChangesOnlyForItsSettings(t *testing.T) {
+	s := NewState()
+	s.putUnchecked(&StoredAccount{Account: Account{ID: "ann"}})
+	s.PutProviderSettings(PutProviderSettings{Account: "ann", Provider: "sms", Settings: ProviderSettings{Revision: "2"}})
+	for _, c := range []struct{ revision, code, want string }{
+		{"1", "stale", ""}, {"2", "first", "first"}, {"2", "second", "second"}, {"2", "", ""},
+	} {
+		s.SetProviderHealth(SetProviderHealth{Account: "ann", Provider: "sms", Revision: c.revision,
+			Health: ProviderHealth{ErrorCode: c.code}})
+		if got := s.ProviderSettingsOf("ann", "sms").Health.ErrorCode; got != c.want {
+			t.Errorf("%+v: got %q", c, got)
+		}
+	}
+}

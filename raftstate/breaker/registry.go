@@ -46,8 +46,7 @@ type Registry struct {
 	// reservedByAccount counts the breakers in services by their reservedFor field.
 	reservedByAccount map[string]int
 	// accountServiceCount counts the breakers in services for which IsAccountService is true.
-	accountServiceCount  int
-	onAccountServiceTrip func(Status) // see OnAccountServiceTrip
+	accountServiceCount int
 }
 
 // Accounts choose webhook hosts, so the number of hosts that have a breaker on a node is limited.
@@ -283,9 +282,6 @@ func (reg *Registry) announceTransitionLocked(s *serviceBreaker) {
 	case IsAccountService(s.name):
 		reg.cfg.Logger.Info("An account's requests to a provider are failing; its circuit "+
 			"breaker is open.", "service", s.name, "reason", s.Reason, "next_probe", s.BlockedUntil)
-		if reg.onAccountServiceTrip != nil {
-			reg.onAccountServiceTrip(reg.statusOf(s, nil))
-		}
 	case s.LastFailureWasFatal:
 		reg.cfg.Logger.Error("A service is rejecting all requests from Forebay. Its messages are "+
 			"deferred until an operator fixes the cause.",
@@ -356,14 +352,6 @@ func (reg *Registry) Reset(name string) {
 		reg.metrics.recordTransition(s)
 		reg.notifySubscriberLocked(s)
 	}
-}
-
-// OnAccountServiceTrip registers f to be called when this node opens the breaker of a service for
-// which IsAccountService is true. f must not block or call the Registry. nil ends the calls.
-func (reg *Registry) OnAccountServiceTrip(f func(Status)) {
-	reg.mu.Lock()
-	defer reg.mu.Unlock()
-	reg.onAccountServiceTrip = f
 }
 
 // AddHealthCheck registers isHealthy as a way to check a service's health without sending a probe.

@@ -11,34 +11,16 @@ type DeliveryReport struct {
 	// LastHourByProvider divides LastHour, without callbacks and durations, by provider name.
 	LastHourByProvider map[string]Outcomes `since:"3" json:"last_hour_by_provider,omitzero"`
 	Backlog            Backlog             `json:"backlog"`
-	// Providers holds the arrivals of the last hour by provider name.
-	Providers map[string]ProviderArrivals `json:"providers,omitempty"`
-}
-
-// ProviderArrivals says how many of the messages for one provider have arrived.
-type ProviderArrivals struct {
-	// ByMinutes has an entry for each period that ends now, by its length in minutes.
-	ByMinutes map[int]ArrivalsByAccount `json:"by_minutes"`
-	LastError string                    `json:"last_error,omitzero"` // describes the latest failure
-}
-
-// ArrivalsByAccount has entries for the IDs of the busiest accounts. The key "" covers all others.
-type ArrivalsByAccount map[string]Arrivals
-
-// Arrivals counts the messages of a period.
-type Arrivals struct {
-	// A message that its provider accepts and later reports as failed moves from Arrived to Failed
-	// in the period in which it was sent. Arrived is negative if another node sent it.
-	Arrived int `json:"arrived,omitzero"`
-	Failed  int `json:"failed,omitzero"`
-	// NewFailures counts the failures that became known in the period.
-	NewFailures int `json:"new_failures,omitzero"`
-}
-
-// Plus returns the sum of a and other.
-func (a Arrivals) Plus(other Arrivals) Arrivals {
-	return Arrivals{
-		a.Arrived + other.Arrived, a.Failed + other.Failed, a.NewFailures + other.NewFailures}
+	// Providers is part of format versions 1 and 2, in which it is optional. Only 0.3.0 and earlier
+	// releases set or read it.
+	Providers map[string]struct {
+		ByMinutes map[int]map[string]struct {
+			Arrived     int `json:"arrived,omitzero"`
+			Failed      int `json:"failed,omitzero"`
+			NewFailures int `json:"new_failures,omitzero"`
+		} `json:"by_minutes"`
+		LastError string `json:"last_error,omitzero"`
+	} `json:"providers,omitempty"`
 }
 
 // Outcomes counts the deliveries that have ended in a period.

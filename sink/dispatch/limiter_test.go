@@ -17,7 +17,6 @@ import (
 	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/dispatch"
-	"forebay/sink/dispatch/pace"
 	"forebay/wal/message"
 )
 
@@ -272,14 +271,14 @@ func TestLimitsAppearInHoldReasonAndMetrics(t *testing.T) {
 }
 
 // A response such as 500 leaves the outcome unknown, but does not open the circuit breaker. The
-// retry budget must limit the retries, and the response must be reported to operators.
-func TestServerErrorsUseRetryBudgetAndAreReported(t *testing.T) {
+// retry budget must limit the retries.
+func TestServerErrorsUseRetryBudget(t *testing.T) {
 	for _, policy := range []dispatch.UnknownOutcomePolicy{dispatch.RetryOnUnknownOutcome, dispatch.FailOnUnknownOutcome} {
-		t.Run(string(policy), func(t *testing.T) { checkServerErrorsUseRetryBudgetAndAreReported(t, policy) })
+		t.Run(string(policy), func(t *testing.T) { checkServerErrorsUseRetryBudget(t, policy) })
 	}
 }
 
-func checkServerErrorsUseRetryBudgetAndAreReported(t *testing.T, policy dispatch.UnknownOutcomePolicy) {
+func checkServerErrorsUseRetryBudget(t *testing.T, policy dispatch.UnknownOutcomePolicy) {
 	const duration, messageCount = 5 * time.Minute, 200
 	traffic := trafficSimulation{
 		channel:  message.ChannelHTTP,
@@ -288,18 +287,9 @@ func checkServerErrorsUseRetryBudgetAndAreReported(t *testing.T, policy dispatch
 		messages: generateMessages(duration, []messageStream{{Count: messageCount}}),
 	}
 	traffic.config.Settings.UnknownOutcomePolicy = policy
-	var summaries []pace.RejectionSummary
-	traffic.inspectAtEnd = func(h *harness) {
-		for _, channel := range h.Stats() {
-			summaries = append(summaries, channel.Rejections...)
-		}
-	}
 	traffic.run(t)
 	if traffic.rejectedRetryCount > messageCount/2 {
 		t.Errorf("got %d retries, want at most %d", traffic.rejectedRetryCount, messageCount/2)
-	}
-	if len(summaries) == 0 || summaries[0].Scope != "provider" || summaries[0].LastResponse != "500" {
-		t.Errorf("got the summaries %+v, want one for the provider with the response 500", summaries)
 	}
 }
 

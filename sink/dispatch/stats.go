@@ -11,8 +11,8 @@ import (
 // ChannelStats holds a channel's statistics for the node's status report. The dispatcher fills in
 // most fields, and its caller must complete the rest:
 //
-//   - The caller sets SendRate, BreakerState, DeferredCount, SentCount, FailedCount,
-//     OldestSeconds and MailboxError.
+//   - The caller sets SendRate, BreakerState, DeferredCount, SentCount, FailedCount, Failure and
+//     MailboxError.
 //   - QueuedCount initially counts only cached deliveries. The caller adds the deliveries that are
 //     only in the store.
 type ChannelStats struct {
@@ -40,13 +40,14 @@ type ChannelStats struct {
 	MailboxError string `json:"mailbox_error,omitzero"`
 	// ThrottledUntil is when the provider's cooldown ends; zero if there is no cooldown.
 	ThrottledUntil time.Time `json:"throttled_until,omitzero"`
-	// Rejections lists up to 50 accounts and domains whose messages are mostly being rejected by
-	// the provider.
-	Rejections []pace.RejectionSummary `json:"rejections,omitzero"`
-	// Stall is brief in normal operation, so only the alert rules use it.
-	Stall Stall `json:"-"`
-	// OldestSeconds is how long ago the oldest message in this node's queues was first due.
-	OldestSeconds float64 `json:"-"`
+	// Failure is set while the provider's messages do not arrive.
+	Failure ProviderFailure `json:"-"`
+}
+
+// ProviderFailure describes the latest failures of a provider.
+type ProviderFailure struct {
+	Text    string
+	Account string // the account's name, if the failures are those of one account among several
 }
 
 // Stats returns the current statistics of the enabled channels, excluding sink.TestChannelName.
@@ -66,8 +67,6 @@ func (d *Dispatcher) Stats() []ChannelStats {
 			StopReason:    c.breakers.FatalFailureReason(c.name),
 			Fallback:      d.firstAvailableFallbackLocked(c, time.Now()),
 
-			Rejections:     c.pacer.Rejections(c.name, time.Now()),
-			Stall:          c.stall(),
 			ThrottledUntil: c.pacer.Health("", time.Now()).CooldownUntil,
 		}
 		stats = append(stats, s)
@@ -91,6 +90,34 @@ func (d *Dispatcher) StoreHoldCause() string {
 		return h.cause
 	}
 	return ""
+}
+
+// Sender is an account at a provider.
+type Sender struct{ Provider, Account string }
+
+// ThrottledSenders returns the senders with messages that wait for their first attempt, because the
+// provider has throttled others.
+func (d *Dispatcher) ThrottledSenders() map[Sender]bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	senders, now := map[Sender]bool{}, time.Now()
+	for _, c := range d.channels {
+		if c.name == sink.TestChannelName || c.name == message.ChannelWebhook.String() {
+			continue
+		}
+		for _, q := range c.cache.subqueues {
+			if q.IsRetry || len(q.entries) == 0 {
+				continue
+			}
+			r := c.requestTo(q.destination)
+			r.Account = q.Account
+			if c.pacer.Wait(pace.LimitThrottle, &r, now).IsCooldown ||
+				c.pacer.Wait(pace.LimitRate, &r, now).IsLimited {
+				senders[Sender{c.name, q.Account}] = true
+			}
+		}
+	}
+	return senders
 }
 
 // UnrecordedOutcomeCount returns the number of finished attempts whose outcomes are not in the

@@ -20,9 +20,8 @@ import (
 	"forebay/wal/message"
 )
 
-// newPresetChannel loads a provider that has only a preset and credentials, and returns a channel
-// that sends the provider's requests to handler instead of the vendor's host.
-func newPresetChannel(t *testing.T, preset string, handler http.HandlerFunc) *gateway.Channel {
+// loadPreset loads a provider that has only a preset and credentials.
+func loadPreset(t *testing.T, preset string) gateway.Settings {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "forebay.yaml")
 	text := "providers: {a: {preset: " + preset + ", username: user, token_file: /token, from: '+14155552345'}}"
@@ -33,9 +32,16 @@ func newPresetChannel(t *testing.T, preset string, handler http.HandlerFunc) *ga
 	if err != nil {
 		t.Fatal(err)
 	}
+	return cfg.Providers["a"].HTTP
+}
+
+// newPresetChannel returns a channel that sends a preset's requests to handler instead of the
+// vendor's host.
+func newPresetChannel(t *testing.T, preset string, handler http.HandlerFunc) *gateway.Channel {
+	t.Helper()
 	server := sim.NewServer(t, handler)
 	t.Cleanup(server.Close)
-	settings := cfg.Providers["a"].HTTP
+	settings := loadPreset(t, preset)
 	settings.URL = message.Secret(strings.Replace(settings.URL.Reveal(), settings.Origin(), server.URL, 1))
 	settings.Token = "secret"
 	channel, err := gateway.New(settings, outbound.Dialer{Resolver: sinktest.Resolver(t)}, nil)
@@ -272,8 +278,11 @@ func TestPresetsBlameTheRecipientOnlyIfTheCodeDoes(t *testing.T) {
 			{"slack", `{"ok":false,"error":"msg_too_long"}`, "", "content"},
 			{"telegram", `{"description":"Bad Request: text is too long"}`, "", "content"},
 		} {
-			settings := newPresetChannel(t, c.preset, http.NotFound).settings
-			got := settings.classify(response{status: 400, body: []byte(c.response)})
+			_, err := sendText(t, newPresetChannel(t, c.preset, func(w http.ResponseWriter, _ *http.Request) {
+				w.WriteHeader(http.StatusBadRequest)
+				_, _ = io.WriteString(w, c.response)
+			}), "+14155550100", "Hello")
+			settings, got := loadPreset(t, c.preset), sink.AsDeliveryError(err)
 			if c.response != "" && (got.Category() != c.category || got.Outcome != sink.OutcomePermanentFailure) {
 				t.Errorf("%s: %s: got %+v, want the category %s", c.preset, c.response, got, c.category)
 			}

@@ -77,3 +77,6 @@ func (l Listener) OnMessageFinal(r *message.Record) {
 
 // OnDeliveryOutcomes implements sink.StoreListener.
 func (Listener) OnDeliveryOutcomes([]sink.OutcomeChange) {}
+
+// OnArrivalChanges implements sink.StoreListener.
+func (Listener) OnArrivalChanges([]sink.ArrivalChange) {}

@@ -6,10 +6,14 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"log/slog"
+	"net"
 	"net/http"
 	"net/url"
+	"strings"
 	"sync"
 	"time"
+
+	"golang.org/x/net/publicsuffix"
 
 	"forebay/raftstate/endpoint"
 	"forebay/sink"
@@ -27,8 +31,8 @@ const (
 	healthPublishInterval = 10 * time.Minute
 	// How long a delivery attempt waits for ReportHealth, and for WarnEndpointOwner.
 	publishHealthTimeout = 5 * time.Second
-	// maxTrackedURLs bounds memory use. The bound is needed because a client may use a new URL for
-	// every message, for example a URL that contains an order number.
+	// maxTrackedURLs bounds memory use. The bound is needed because a client may use a new
+	// domain for every message.
 	maxTrackedURLs    = 50_000
 	urlTrackingWindow = 2 * time.Minute
 )
@@ -41,7 +45,7 @@ const (
 //
 // If publishing a health change to the cluster fails, the monitor tries again after a later
 // delivery attempt. For URLs that are not registered as endpoints, the monitor only keeps counts
-// (see CountRecentlyRequestedURLs).
+// (see CountRecentReceivers).
 type HealthMonitor struct {
 	Endpoints Endpoints
 	// MaxFailureDuration is how long an endpoint may keep failing before it is disabled. Messages
@@ -56,7 +60,7 @@ type HealthMonitor struct {
 	mu                 sync.Mutex                       // guards the following fields
 	failuresByEndpoint map[string]*endpointFailureState // keyed by endpoint ID
 	markedFailingAt    map[string]time.Time             // by endpoint ID; see healthPublishInterval
-	lastResultByURL    map[string]requestResult         // the key is the result of hashURL
+	lastResultByDomain map[string]requestResult         // see receiverDomain
 }
 
 // endpointFailureState is the node-local, unreplicated state of a failing endpoint.
@@ -73,6 +77,7 @@ type endpointFailureState struct {
 // endpointGone (a 410 response) is set, the request failed in some other way.
 type requestResult struct {
 	at               time.Time
+	account          string
 	ok, endpointGone bool
 	responseCode     string // becomes endpoint.Health.LastResponse
 }
@@ -85,24 +90,27 @@ func NewHealthMonitor(logger *slog.Logger) *HealthMonitor {
 		Logger:             logger,
 		failuresByEndpoint: map[string]*endpointFailureState{},
 		markedFailingAt:    map[string]time.Time{},
-		lastResultByURL:    map[string]requestResult{},
+		lastResultByDomain: map[string]requestResult{},
 	}
 }
 
-func (h *HealthMonitor) observeAttempt(ctx context.Context, target deliveryTarget, status int, err error) {
+func (h *HealthMonitor) observeAttempt(
+	ctx context.Context, account string, target deliveryTarget, status int, err error,
+) {
 	// A 429 means that the receiver is busy, not that it is failing.
 	if h == nil || ctx.Err() == context.Canceled || status == http.StatusTooManyRequests {
 		return
 	}
 	result := requestResult{
 		at:           time.Now().UTC().Truncate(time.Millisecond),
+		account:      strings.Clone(account),
 		ok:           err == nil,
 		endpointGone: status == http.StatusGone,
 	}
 	if deliveryErr := sink.AsDeliveryError(err); deliveryErr != nil {
 		result.responseCode = cmp.Or(deliveryErr.ChannelCode, deliveryErr.Code)
 	}
-	h.recordURLResult(hashURL(target.url), result)
+	h.recordDomainResult(receiverDomain(target.url), result)
 	if target.endpoint != nil {
 		h.recordEndpointResult(ctx, target.endpoint, result)
 	}
@@ -115,11 +123,21 @@ func hashURL(u *url.URL) string {
 	return hex.EncodeToString(sum[:8])
 }
 
-func (h *HealthMonitor) recordURLResult(urlHash string, result requestResult) {
+// receiverDomain identifies the operator of a URL, who may have any number of paths, ports and
+// subdomains. The result is the registered domain, or an IP address.
+func receiverDomain(u *url.URL) string {
+	host := strings.ToLower(strings.TrimSuffix(u.Hostname(), "."))
+	if domain, err := publicsuffix.EffectiveTLDPlusOne(host); err == nil && net.ParseIP(host) == nil {
+		host = domain
+	}
+	return strings.Clone(host)
+}
+
+func (h *HealthMonitor) recordDomainResult(domain string, result requestResult) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	evictIfFull(h.lastResultByURL, maxTrackedURLs)
-	h.lastResultByURL[urlHash] = result
+	evictIfFull(h.lastResultByDomain, maxTrackedURLs)
+	h.lastResultByDomain[domain] = result
 }
 
 // evictIfFull removes arbitrary entries from m until m has fewer than maxSize entries.
@@ -132,23 +150,37 @@ func evictIfFull[K comparable, V any](m map[K]V, maxSize int) {
 	}
 }
 
-// CountRecentlyRequestedURLs counts the distinct URLs that this node has sent requests to in the
-// last two minutes. It returns the total, which is capped at maxTrackedURLs, and the number of
-// those URLs whose last request succeeded.
-func (h *HealthMonitor) CountRecentlyRequestedURLs() (requestedCount, succeeded int) {
+// ReceiverCounts counts the domains to which this node has sent requests in the last two minutes.
+type ReceiverCounts struct {
+	Attempted int `json:"attempted"` // at most maxTrackedURLs
+	Failed    int `json:"failed"`    // the last request failed
+	// WorksForOthers means that there are other accounts than the one with the most failed domains,
+	// and that at most half of their domains have failed.
+	WorksForOthers bool `json:"works_for_others,omitzero"`
+}
+
+// CountRecentReceivers returns the current counts.
+func (h *HealthMonitor) CountRecentReceivers() (all ReceiverCounts) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	for urlHash, result := range h.lastResultByURL {
-		switch {
-		case time.Since(result.at) >= urlTrackingWindow:
-			delete(h.lastResultByURL, urlHash)
+	byAccount, worst := map[string]ReceiverCounts{}, ""
+	for domain, result := range h.lastResultByDomain {
+		if time.Since(result.at) >= urlTrackingWindow {
+			delete(h.lastResultByDomain, domain)
 			continue
-		case result.ok:
-			succeeded++
 		}
-		requestedCount++
+		own := byAccount[result.account]
+		all.Attempted, own.Attempted = all.Attempted+1, own.Attempted+1
+		if !result.ok {
+			all.Failed, own.Failed = all.Failed+1, own.Failed+1
+		}
+		if byAccount[result.account] = own; own.Failed > byAccount[worst].Failed {
+			worst = result.account
+		}
 	}
-	return requestedCount, succeeded
+	others := all.Attempted - byAccount[worst].Attempted
+	all.WorksForOthers = others > 0 && 2*(all.Failed-byAccount[worst].Failed) <= others
+	return all
 }
 
 // recordEndpointResult updates an endpoint's health with the result of a request. If the health has

@@ -294,32 +294,35 @@ func TestSendUsesCurrentEndpointSettings(t *testing.T) {
 	})
 }
 
-// CountRecentlyRequestedURLs counts the distinct URLs requested in the last two minutes, including
-// URLs that are not registered as endpoints.
-func TestDistinctURLsRequestedInLastTwoMinutesAreCounted(t *testing.T) {
+func TestReceiversAreCountedByDomainAndAccount(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newHealthFixture(newFakeCluster(t)).HealthMonitor
-		for path, status := range map[string]int{"a": 200, "a?x=1": 200, "b": 500} {
-			to := deliveryTarget{}
-			to.url, _ = message.ParseWebhookURL("https://h.example/"+path, false)
-			h.observeAttempt(t.Context(), to, status, map[bool]error{true: errors.New(http.StatusText(status))}[status != 200])
+		observe := func(account, pattern string, count, status int, want ReceiverCounts) {
+			t.Helper()
+			for i := range count {
+				to := deliveryTarget{}
+				to.url, _ = message.ParseWebhookURL(fmt.Sprintf(pattern, i), false)
+				h.observeAttempt(t.Context(), account, to, status, map[bool]error{true: errors.New(http.StatusText(status))}[status != 200])
+			}
+			if got := h.CountRecentReceivers(); got != want {
+				t.Errorf("after %s: got %+v, want %+v", pattern, got, want)
+			}
 		}
-		if requestedURLs, succeededURLs := h.CountRecentlyRequestedURLs(); requestedURLs != 2 || succeededURLs != 1 {
-			t.Errorf("got %d requested and %d succeeded, want 2 and 1", requestedURLs, succeededURLs)
-		}
+		observe("ann", "https://job%[1]d.shop.co.uk/jobs/%[1]d", 50, 500, ReceiverCounts{1, 1, false})
+		observe("ann", "https://customer%d.co.uk", 19, 500, ReceiverCounts{20, 20, false})
+		observe("bob", "https://192.0.%d.1", 2, 200, ReceiverCounts{22, 20, true})
+		observe("bob", "https://192.0.%d.1", 2, 500, ReceiverCounts{22, 22, false})
 		time.Sleep(urlTrackingWindow)
-		if requestedURLs, _ := h.CountRecentlyRequestedURLs(); requestedURLs != 0 {
-			t.Errorf("two minutes later: got %d requested, want 0", requestedURLs)
-		}
+		observe("bob", "two minutes", 0, 0, ReceiverCounts{})
 	})
 }
 
 func TestTrackedURLsAreBounded(t *testing.T) {
 	h := newHealthFixture(newFakeCluster(t)).HealthMonitor
 	for n := range maxTrackedURLs + 10 {
-		h.recordURLResult(fmt.Sprint(n), requestResult{})
+		h.recordDomainResult(fmt.Sprint(n), requestResult{})
 	}
-	if n := len(h.lastResultByURL); n > maxTrackedURLs {
+	if n := len(h.lastResultByDomain); n > maxTrackedURLs {
 		t.Errorf("%d URLs are tracked, want at most maxTrackedURLs", n)
 	}
 }

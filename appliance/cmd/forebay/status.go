@@ -268,7 +268,7 @@ func printProviders(w io.Writer, s *monitor.Status) {
 		switch {
 		case providerCount <= maxPrintedProviders, isChannel(c):
 			printProvider(w, &c, s)
-		case len(c.Rejections) > 0 || !c.ThrottledUntil.IsZero() || isProviderFailing(&c, s):
+		case !c.ThrottledUntil.IsZero() || isProviderFailing(&c, s):
 			urgent = append(urgent, c)
 		default:
 			healthy = append(healthy, c)
@@ -316,14 +316,6 @@ func printProvider(w io.Writer, c *dispatch.ChannelStats, s *monitor.Status) {
 	printRow(w, c.Name, fmt.Sprintf("%.0f/s, %s; %d queued, %d in flight, %d deferred; "+
 		"all nodes, last hour: %d sent, %d failed", c.SendRate, formatProviderState(c, s),
 		c.QueuedCount, c.InFlightCount, c.DeferredCount, c.SentCount, c.FailedCount))
-	for _, r := range c.Rejections[:min(len(c.Rejections), maxPrintedProblems)] {
-		printRow(w, "", fmt.Sprintf("%s %s: %d of the last %d first attempts rejected, since %s: %s",
-			r.Scope, r.ScopeName, r.RejectedAttempts, r.Attempts, formatLocalTime(r.Since),
-			r.LastResponse))
-	}
-	if omitted := len(c.Rejections) - maxPrintedProblems; omitted > 0 {
-		printRow(w, "", fmt.Sprintf("and %d more; see `forebay provider show %s`", omitted, c.Name))
-	}
 }
 
 // printDeliveries prints the cluster's deliveries: the total, and then each channel.

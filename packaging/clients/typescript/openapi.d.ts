@@ -1487,10 +1487,12 @@ export interface webhooks {
         get?: never;
         put?: never;
         /**
-         * The account's own number or credentials at a provider are failing
-         * @description The account's messages for the provider wait or are retried. New settings apply to them at once. Forebay posts
-         *     this callback to the callback URL of the account or its platform, at most once a day for the same settings and
-         *     error code.
+         * The account's own number at a provider is failing, or has recovered
+         * @description `provider.failing` means that the provider's `state` has become `failing`. New settings apply at once to the
+         *     messages that wait. It is repeated only if the error becomes `channel_auth`. `provider.recovered` follows once
+         *     messages arrive again, or the account has replaced its settings, but not if it removes them. A provider that fails
+         *     within ten minutes of its recovery stays `failing` for at least ten minutes. Forebay posts these callbacks to the
+         *     callback URL of the account or its platform.
          */
         post: operations["onProvider"];
         delete?: never;
@@ -1746,7 +1748,7 @@ export interface components {
             /** @description The URL to enter at an SMS provider for incoming messages. Keep it secret. To revoke it, remove the settings and set them again. */
             reply_url?: string;
             /**
-             * @description `failing` means that the account's circuit breaker for the provider is open, so its messages wait.
+             * @description `failing` means that the account's messages do not arrive, or wait because its circuit breaker for the provider is open.
              * @enum {string}
              */
             state: "unset" | "healthy" | "failing";
@@ -1755,7 +1757,7 @@ export interface components {
         };
         /** @description Why the provider is failing. */
         ProviderError: {
-            /** @description `channel_auth` if the provider rejects the number or the credentials, or `channel_unavailable`. A callback can also have `messages_rejected`: the provider has rejected five messages in a row, which opens no circuit breaker. */
+            /** @description `channel_auth` if the provider rejects the number or the credentials, `channel_unavailable`, or `messages_rejected` if most messages fail although no circuit breaker is open. */
             code: string;
             message: string;
         };
@@ -2395,7 +2397,7 @@ export interface components {
         };
         ProviderEvent: {
             /** @enum {string} */
-            type: "provider.failing";
+            type: "provider.failing" | "provider.recovered";
             timestamp: components["schemas"]["Time"];
             account: string;
             data: components["schemas"]["Provider"];

@@ -3,8 +3,6 @@ package pace
 import (
 	"cmp"
 	"iter"
-	"math/bits"
-	"slices"
 	"time"
 
 	"forebay/sink"
@@ -12,10 +10,8 @@ import (
 )
 
 const (
-	// MinRejectionsForOutage is how many consecutive rejected messages count as an outage.
-	MinRejectionsForOutage = 5
-	// Number of recent first attempts from which the ratio of rejected attempts is computed.
-	rejectionRatioSampleSize = 20
+	// minRejectionsForOutage is how many consecutive rejected messages count as an outage.
+	minRejectionsForOutage = 5
 
 	// When a provider rejects a message for an unknown cause, the message fails permanently only
 	// after at least minRejectionsToFailMessage such rejections. The other conditions in
@@ -29,10 +25,6 @@ const (
 	// one entry for each destination, domain and account. Once the limit is reached, entries are
 	// added only for new accounts.
 	maxResponseHistoryEntries = 20_000
-	maxRejectionSummaries     = 50 // maximum number of entries that rejectionSummaries returns
-	// rejectionSummaryTTL is how long a destination, domain, account or provider stays in the
-	// result of rejectionSummaries. The time counts from the last rejection of one of its messages.
-	rejectionSummaryTTL = 15 * time.Minute
 
 	// After the provider has accepted a message, the provider is assumed to be working for
 	// providerAssumedHealthyDuration.
@@ -40,11 +32,10 @@ const (
 )
 
 // responseHistory records which of a channel's recent messages the provider accepted or rejected.
-// The history never delays a message. It is used only to answer three questions:
+// The history never delays a message. It is used only to answer two questions:
 //
 //   - Is a rejection part of an outage?
 //   - Is an unclassified rejection permanent?
-//   - Which rejections should raise an alert for operators?
 //
 // Each process has its own history, which is empty at startup.
 type responseHistory struct {
@@ -71,28 +62,16 @@ type acceptedRequest struct {
 // scope. A scope covers the messages of one destination, one domain, one account or the whole
 // provider. The history is created when the provider first rejects a message in the scope.
 type providerResponseHistory struct {
-	lastAcceptedAt            time.Time
-	lastRejectedAt            time.Time
-	lastRejectionText         string // text of the last rejection, shown to operators
-	lastRejectionWasTemporary bool   // the last rejection was a temporary failure
+	lastAcceptedAt time.Time
+	lastRejectedAt time.Time
 	// lastRevokedAt is when a delivery report last turned an accepted first attempt into a failure.
 	lastRevokedAt time.Time
 
 	// rejectionStreak counts the messages rejected since lastAcceptedAt, excluding permanent
 	// rejections. If all counted messages belong to one account, soleRejectedAccount names that
 	// account; otherwise soleRejectedAccount is empty.
-	rejectionStreak      int
-	rejectionStreakStart time.Time
-	soleRejectedAccount  string
-
-	// recentRejectionBitmap has one bit for each of the last rejectionRatioSampleSize first
-	// attempts, with the newest in the lowest bit. A set bit means that the attempt was rejected.
-	recentRejectionBitmap uint32
-	recentAttemptCount    int // how many bits of recentRejectionBitmap are in use
-	// majorityRejectedSince is when rejections became the majority of the attempts in
-	// recentRejectionBitmap. It is set only while the rejections are the majority and number at
-	// least MinRejectionsForOutage. Otherwise it is zero.
-	majorityRejectedSince time.Time
+	rejectionStreak     int
+	soleRejectedAccount string
 }
 
 func newResponseHistory(now time.Time) *responseHistory {
@@ -136,15 +115,6 @@ func (h *responseHistory) recordAccepted(
 		if isEvidence {
 			s.lastAcceptedAt = now
 		}
-		if len(priorAttempts) == 0 {
-			s.recordFirstAttemptResult(false)
-		} else {
-			// The provider accepted a retry, so forget one of the recent rejections. Greylisting
-			// rejects a first attempt and then accepts the retry. If those rejections kept
-			// counting, greylisting would raise an alert.
-			s.recentRejectionBitmap &= s.recentRejectionBitmap - 1
-		}
-		s.updateMajorityRejectedSince(now)
 	}
 	h.dropExpiredScopes(now)
 }
@@ -169,25 +139,11 @@ func (h *responseHistory) recordRejection(
 			continue
 		}
 		s.lastRejectedAt = now
-		s.lastRejectionWasTemporary = err.Outcome == sink.OutcomeTemporaryFailure
-		s.lastRejectionText = err.ChannelCode
-		if err.Cause != nil {
-			s.lastRejectionText = err.Cause.Error()
-		}
 		if err.Source == sink.InReport && len(priorAttempts) == 0 {
 			s.lastRevokedAt = now
 		}
-		switch {
-		case err.Source == sink.InReport && s.rejectedCount() < s.recentAttemptCount:
-			// The attempt was counted as accepted. Set the newest bit that is clear.
-			s.recentRejectionBitmap |= s.recentRejectionBitmap + 1
-			s.updateMajorityRejectedSince(now)
-		case isFirstSinceStart:
-			s.recordFirstAttemptResult(true)
-			s.updateMajorityRejectedSince(now)
-		}
 		if isFirstSinceStart && err.Outcome != sink.OutcomePermanentFailure {
-			s.extendRejectionStreak(r.Account, now)
+			s.extendRejectionStreak(r.Account)
 		}
 	}
 }
@@ -209,35 +165,13 @@ func (h *responseHistory) ensureScopeHistory(r *Request, kind Scope) *providerRe
 	return s
 }
 
-func (s *providerResponseHistory) extendRejectionStreak(account string, now time.Time) {
+func (s *providerResponseHistory) extendRejectionStreak(account string) {
 	if s.rejectionStreak == 0 {
-		s.rejectionStreakStart, s.soleRejectedAccount = now, account
+		s.soleRejectedAccount = account
 	} else if s.soleRejectedAccount != account {
 		s.soleRejectedAccount = ""
 	}
 	s.rejectionStreak++
-}
-
-func (s *providerResponseHistory) recordFirstAttemptResult(rejected bool) {
-	s.recentRejectionBitmap = s.recentRejectionBitmap << 1 & (1<<rejectionRatioSampleSize - 1)
-	if rejected {
-		s.recentRejectionBitmap |= 1
-	}
-	s.recentAttemptCount = min(s.recentAttemptCount+1, rejectionRatioSampleSize)
-}
-
-func (s *providerResponseHistory) rejectedCount() int {
-	return bits.OnesCount32(s.recentRejectionBitmap)
-}
-
-func (s *providerResponseHistory) updateMajorityRejectedSince(now time.Time) {
-	switch {
-	case s.rejectedCount() < MinRejectionsForOutage ||
-		2*s.rejectedCount() <= s.recentAttemptCount:
-		s.majorityRejectedSince = time.Time{}
-	case s.majorityRejectedSince.IsZero():
-		s.majorityRejectedSince = now
-	}
 }
 
 // inOutage reports whether the provider has been rejecting every message in a group that r belongs
@@ -252,7 +186,7 @@ func (s *providerResponseHistory) updateMajorityRejectedSince(now time.Time) {
 // r.Account.
 func (h *responseHistory) inOutage(r *Request) bool {
 	for s := range h.scopeHistoriesFor(r) {
-		if s.rejectionStreak >= MinRejectionsForOutage &&
+		if s.rejectionStreak >= minRejectionsForOutage &&
 			cmp.Or(s.soleRejectedAccount, r.Account) == r.Account {
 			return true
 		}
@@ -311,74 +245,4 @@ func (h *responseHistory) dropExpiredScopes(now time.Time) {
 			delete(h.scopes, key)
 		}
 	}
-}
-
-// RejectionSummary describes a group of messages whose first attempts are mostly being rejected by
-// a provider. Messages to webhook endpoints are never summarized.
-type RejectionSummary struct {
-	// Scope says which messages the provider is rejecting:
-	//
-	//   - "account": most of one account's first attempts
-	//   - "domain": the last five or more messages to one recipient domain
-	//   - "provider": the last five or more messages, regardless of account and domain
-	Scope     string `json:"scope"`
-	ScopeName string `json:"name"` // the name of the account, the domain or the provider
-	// Attempts is the number of recent first attempts that the summary covers. RejectedAttempts is
-	// how many of them the provider rejected. A rejection does not count if a retry of the message
-	// was later accepted.
-	RejectedAttempts int       `json:"rejected"`
-	Attempts         int       `json:"attempts"`
-	Since            time.Time `json:"since"`
-	// LastResponse is the text of the last rejection, with the recipient removed.
-	LastResponse string `json:"response"`
-	// IsLastFailureTemporary is true if the last rejection was a temporary failure.
-	IsLastFailureTemporary bool `json:"temporary,omitzero"`
-}
-
-// rejectionSummaries returns a summary for each account and each recipient domain whose messages
-// the provider often rejects. If the provider often rejects messages overall, there is also a
-// summary for the provider. That summary comes first, then accounts, then domains. Within each
-// kind, the longest-running problem comes first. At most maxRejectionSummaries summaries are
-// returned.
-func (h *responseHistory) rejectionSummaries(
-	provider string, now time.Time,
-) (summaries []RejectionSummary) {
-	for key, s := range h.scopes {
-		if now.Sub(s.lastRejectedAt) > rejectionSummaryTTL {
-			continue
-		}
-		summary := RejectionSummary{
-			Scope:                  key.kind.String(),
-			RejectedAttempts:       s.rejectedCount(),
-			Attempts:               s.recentAttemptCount,
-			LastResponse:           s.lastRejectionText,
-			IsLastFailureTemporary: s.lastRejectionWasTemporary,
-		}
-		// A streak of rejections normally counts as one account's problem if all the rejected
-		// messages belong to that account. However, there must be evidence that the provider works
-		// for others. If the provider has accepted no other account's message within
-		// rejectionHistoryTTL, the streak counts as an outage for all accounts.
-		affectsAllAccounts := s.soleRejectedAccount == "" ||
-			!h.otherAccountSucceededWithin(s.soleRejectedAccount, rejectionHistoryTTL, now)
-		switch isOutage := s.rejectionStreak >= MinRejectionsForOutage && affectsAllAccounts; {
-		case key.kind == scopeAccount && !s.majorityRejectedSince.IsZero():
-			summary.ScopeName = message.AccountID(key.account).Name().String()
-			summary.Since = s.majorityRejectedSince.UTC()
-		case key.kind == scopeDomain && isOutage:
-			summary.ScopeName, summary.Since = key.targetName, s.rejectionStreakStart.UTC()
-		case key.kind == scopeProvider && isOutage:
-			summary.ScopeName, summary.Since = provider, s.rejectionStreakStart.UTC()
-		default:
-			continue
-		}
-		summaries = append(summaries, summary)
-	}
-	scopeOrder := []string{
-		scopeProvider.String(), scopeAccount.String(), scopeDomain.String(),
-	}
-	slices.SortFunc(summaries, func(a, b RejectionSummary) int {
-		byScope := cmp.Compare(slices.Index(scopeOrder, a.Scope), slices.Index(scopeOrder, b.Scope))
-		return cmp.Or(byScope, a.Since.Compare(b.Since), cmp.Compare(a.ScopeName, b.ScopeName))
-	})
-	return summaries[:min(len(summaries), maxRejectionSummaries)]
 }

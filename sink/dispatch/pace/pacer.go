@@ -165,9 +165,8 @@ type Verdict struct {
 	Err *sink.DeliveryError
 	// IsPermanent means that a rejection of unknown cause is to be treated as permanent.
 	IsPermanent bool
-	// IsInOutage means that the provider is rejecting all similar messages, and BeginsOutage that
-	// this rejection is the first to show it.
-	IsInOutage, BeginsOutage bool
+	// IsInOutage means that the provider is rejecting all similar messages.
+	IsInOutage bool
 	// IsRateLimited means that LimitRate already slows down the messages on the route, so that this
 	// one needs no long backoff of its own.
 	IsRateLimited bool
@@ -200,10 +199,8 @@ func (p *Pacer) Observe(r *Request, res Result, now time.Time) Verdict {
 		p.history.recordRejection(r, res.PriorAttempts, err, now)
 	case err.Outcome == sink.OutcomeUnclassifiedFailure,
 		err.Outcome == sink.OutcomeTemporaryFailure && !err.IsProviderWide:
-		wasInOutage := p.history.inOutage(r)
 		p.history.recordRejection(r, res.PriorAttempts, err, now)
 		v.IsInOutage = p.history.inOutage(r)
-		v.BeginsOutage = v.IsInOutage && !wasInOutage
 		v.IsPermanent = err.Outcome == sink.OutcomeUnclassifiedFailure && !v.IsInOutage &&
 			p.history.isRejectionPermanent(r, res.PriorAttempts, now)
 		if r.UsesRetryBudget {
@@ -258,11 +255,6 @@ func (p *Pacer) Health(account string, now time.Time) Health {
 		h.CooldownUntil = p.throttle.cooldownUntil
 	}
 	return h
-}
-
-// Rejections returns up to 50 groups of messages that the named provider is mostly rejecting.
-func (p *Pacer) Rejections(provider string, now time.Time) []RejectionSummary {
-	return p.history.rejectionSummaries(provider, now)
 }
 
 // LimiterStats returns the statistics of the rate limit and of the retry budget.

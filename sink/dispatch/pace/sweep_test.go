@@ -26,14 +26,13 @@ func TestRejectionTrackingUsesBoundedMemory(t *testing.T) {
 	if scopeCount, bucketCount := len(history.scopes), len(limiter.buckets); scopeCount > maxResponseHistoryEntries+2 || bucketCount > 2*700+2 {
 		t.Errorf("the history has %d scopes, and the limiter %d buckets", scopeCount, bucketCount)
 	}
-	for range MinRejectionsForOutage {
-		history.recordRejection(&Request{Account: "b", Route: sink.ParseRoute("email/new.example")}, nil, rejection, now)
+	other := &Request{Account: "b", Route: sink.ParseRoute("email/new.example")}
+	history.recordAccepted(other, nil, true, now)
+	for range minRejectionsForOutage {
+		history.recordRejection(other, nil, rejection, now)
 	}
-	if report := history.rejectionSummaries("email", now); len(report) < 3 || report[2].ScopeName != "b" {
-		t.Errorf("a full history does not report another account: %+v", report)
-	}
-	if report := history.rejectionSummaries("email", now.Add(rejectionSummaryTTL+time.Second)); len(report) > 0 {
-		t.Errorf("rejections that have ended are still reported: %+v", report)
+	if s := history.scopes[limitScope{kind: scopeAccount, account: "b"}]; s == nil || !history.inOutage(other) {
+		t.Error("a full history does not notice another account's outage")
 	}
 	now = now.Add(rejectionHistoryTTL + time.Minute)
 	history.recordAccepted(&Request{Account: "a", Route: sink.ParseRoute("email/0")}, nil, true, now)

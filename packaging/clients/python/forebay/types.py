@@ -186,7 +186,7 @@ ProviderEvent = TypedDict("ProviderEvent", {
     "account": str,
     "data": Provider,
     "timestamp": str,
-    "type": Literal["provider.failing"],
+    "type": Literal["provider.failing", "provider.recovered"],
 })
 
 _QuotaEventDataRequired = TypedDict("_QuotaEventDataRequired", {

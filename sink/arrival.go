@@ -1,0 +1,56 @@
+package sink
+
+import (
+	"time"
+
+	"forebay/wal/message"
+)
+
+// Arrival is what a message's state says about its provider. If neither HasArrived nor HasFailed is
+// set, it says nothing: the message has had no attempt, was canceled, or its recipient opted out.
+type Arrival struct {
+	// HasArrived means that the provider has accepted the message, and has reported no failure.
+	// HasFailed means that it has rejected or deferred the message or reported a failure, or that
+	// the message has expired. A retry or a report can turn either into the other.
+	HasArrived, HasFailed bool
+
+	SentAt   time.Time
+	Error    *message.Failure
+	Provider string // see message.State.CurrentProvider
+}
+
+// ArrivalChange describes a change of a message that has a provider, and is not a test message.
+type ArrivalChange struct {
+	Record        *message.Record
+	Before, After Arrival
+}
+
+// ArrivalOf returns the Arrival of a message with the state s.
+func ArrivalOf(s *message.State) Arrival {
+	a := Arrival{SentAt: s.SentAt, Error: s.Error, Provider: s.CurrentProvider}
+	hasSeveralRecipients := len(s.RecipientStates) > 0
+	switch {
+	case s.Error.IsOptOut():
+	// A provider can accept each attempt and then ask for another, for as long as the message
+	// lives. After the first such report, only a report of the delivery counts.
+	case s.Status == message.Sent && !hasSeveralRecipients && OutcomeSent.CountIn(s.Attempts) > 1:
+		a.HasFailed = true
+	case s.Status.IsSuccessful(),
+		s.Status.IsPending() && hasSeveralRecipients && !s.SentAt.IsZero():
+		a.HasArrived = true
+	case s.Status == message.Failed, s.Status == message.Undelivered, s.Status == message.Expired,
+		s.Status.IsPending() && s.Error != nil:
+		a.HasFailed = true
+	}
+	return a
+}
+
+func (e *SideEffects) collectArrivalChange(r *message.Record, previous *message.State) {
+	if r.Test || !r.Channel.HasProviders() || r.Status == message.Stored {
+		return
+	}
+	before, after := ArrivalOf(previous), ArrivalOf(&r.State)
+	if before.HasFailed || after.HasFailed || before.HasArrived != after.HasArrived {
+		e.arrivalChanges = append(e.arrivalChanges, ArrivalChange{r, before, after})
+	}
+}
