@@ -107,7 +107,9 @@ func (a *arrivals) record(before, after sink.Arrival, at time.Time) {
 		count(-1, before)
 		count(1, after)
 	}
-	if err := after.Error; after.HasFailed && err != nil {
+	// A channel can repeat the provider's error without asking it again, and so without its code.
+	if err := after.Error; after.HasFailed && err != nil &&
+		(err.ChannelCode != "" || !strings.HasPrefix(a.LastError, err.Code+" ")) {
 		text := strings.TrimSpace(err.Code+" "+err.ChannelCode) + ": " + err.Message
 		a.LastError = strings.ToValidUTF8(text[:min(len(text), maxErrorBytes)], "")
 	}
