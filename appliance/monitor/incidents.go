@@ -77,7 +77,7 @@ type incident struct {
 //
 // An unreachable peer counts as having sent nothing. So does one that has restarted, or whose own
 // problem is over. Another node that has the problem then sends the alert again, in its own words,
-// and takes over the duty to resolve it.
+// and takes over the duty to resolve it. If its own problem ends first, it only resolves the alert.
 type incidentTable struct {
 	byKey                map[alertKey]*incident
 	startedAt, updatedAt time.Time
@@ -85,8 +85,12 @@ type incidentTable struct {
 
 // peerAlert is what the reachable peers report about one alert.
 type peerAlert struct {
+	// These fields cover the peers whose incident has not ended.
+	isOpen       bool
 	sentLevel    int // see severityLevel
-	lowerIDCount int // how many of the peers that have the alert have a lower ID than this node
+	lowerIDCount int // how many have a lower ID than this node
+
+	hasSender bool // a peer has sent the alert, and has yet to resolve it
 }
 
 func summarizePeerAlerts(self uint16, members []roster.Member) map[alertKey]peerAlert {
@@ -98,9 +102,12 @@ func summarizePeerAlerts(self uint16, members []roster.Member) map[alertKey]peer
 		for _, a := range m.Summary.Incidents {
 			key := alertKey{a.Name, a.Subject}
 			p := byKey[key]
-			p.sentLevel = max(p.sentLevel, severityLevel(a.SentSeverity))
-			if m.Node < self {
-				p.lowerIDCount++
+			p.hasSender = p.hasSender || a.SentSeverity != ""
+			if !a.HasEnded {
+				p.isOpen, p.sentLevel = true, max(p.sentLevel, severityLevel(a.SentSeverity))
+				if m.Node < self {
+					p.lowerIDCount++
+				}
 			}
 			byKey[key] = p
 		}
@@ -148,8 +155,10 @@ func (t *incidentTable) takeDue(
 		if in.present == 0 && !in.lastSeenAt.Equal(now) {
 			in.endedAt = cmp.Or(in.endedAt, now)
 		}
-		peer, isOpenOnPeer := peers[key]
-		isSilenced := slices.Contains(silenced, key.name)
+		peer, isSilenced := peers[key], slices.Contains(silenced, key.name)
+		if !in.endedAt.IsZero() && !in.sentByPeerAt.IsZero() && !peer.hasSender {
+			in.queuedSeverity = cmp.Or(in.queuedSeverity, in.alert.Severity) // the sender is gone
+		}
 		switch {
 		case in.endedAt.IsZero() && !isSilenced:
 			if in.takeTurn(now, peer) {
@@ -157,7 +166,7 @@ func (t *incidentTable) takeDue(
 			}
 		case in.queuedSeverity == "":
 			delete(t.byKey, key)
-		case !isOpenOnPeer || isSilenced:
+		case !peer.isOpen || isSilenced:
 			delete(t.byKey, key)
 			n := newNotification(eventTypeResolved, now, in.alert)
 			n.Silenced = isSilenced
@@ -198,10 +207,8 @@ func (in *incident) takeTurn(now time.Time, peer peerAlert) bool {
 // report returns what this node tells its peers.
 func (t *incidentTable) report() (list []roster.Incident) {
 	for key, in := range t.byKey {
-		if in.endedAt.IsZero() {
-			list = append(list,
-				roster.Incident{Name: key.name, Subject: key.subject, SentSeverity: in.sentSeverity})
-		}
+		list = append(list, roster.Incident{Name: key.name, Subject: key.subject,
+			SentSeverity: in.sentSeverity, HasEnded: !in.endedAt.IsZero()})
 	}
 	return list
 }

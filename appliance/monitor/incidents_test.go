@@ -170,6 +170,11 @@ func TestWhichNodeNotifiesAndWhen(t *testing.T) {
 			c.run(100)
 		}, []string{"60 s: node 1 firing critical", "114 s: node 2 firing critical",
 			"261 s: node 2 resolved critical"}},
+		"the sender restarts just as the problem ends": {func(c *alertCluster) {
+			c.setSeverity(critical, 1, 2)
+			c.run(100)
+			c.restart(1)
+		}, []string{"60 s: node 1 firing critical", "160 s: node 2 resolved critical"}},
 		"the problem outlasts that of the sender": {func(c *alertCluster) {
 			c.setSeverity(critical, 1, 3)
 			c.run(100)

@@ -128,6 +128,8 @@ type Incident struct {
 	Subject string `json:"subject,omitzero"`
 	// SentSeverity is the severity with which the node has notified operators, or "" if it has not.
 	SentSeverity string `json:"sent,omitzero"`
+	// HasEnded means that the node only waits for its peers before it resolves the alert.
+	HasEnded bool `json:"ended,omitzero"`
 }
 
 // DeliveryQueue describes one of a member's delivery queues.
