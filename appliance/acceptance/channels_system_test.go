@@ -133,7 +133,8 @@ func TestEmailIsDeliveredOnceThroughExim(t *testing.T) {
 	p.WaitUntilReady(time.Minute)
 	_, err = p.Admin().ForceBreaker(t.Context(), "webhook", "open")
 	must(t, "force a breaker open", err)
-	appliancetest.EventuallyWithSlowPolling(t, 2*time.Minute, "an alert arrives by email", func() bool {
+	time.Sleep(time.Minute) // an alert is sent only once it has lasted for that long
+	appliancetest.Eventually(t, time.Minute, "an alert arrives by email", func() bool {
 		return slices.ContainsFunc(server.WaitForEmails(t, len(ids)+1), func(text string) bool {
 			return strings.Contains(text, "To: <ops@example.org>") && strings.Contains(strings.ReplaceAll(text, "=\n", ""), "Forebay, node 1: The circuit breaker for webhook was forced open by ")
 		})

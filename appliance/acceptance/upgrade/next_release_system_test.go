@@ -200,11 +200,15 @@ func (w *workload) checkClusterRejectsEmptyNode(joiner, member *node) {
 	kept := joiner.DataDir + ".kept"
 	must(w.t, "move the data directory", os.Rename(joiner.DataDir, kept))
 	joiner.Spawn()
-	const name = "cluster_degraded"
-	for _, n := range []*node{joiner, member} {
-		description := fmt.Sprintf("node %d raises %s", n.id, name)
+	namesIn030 := map[*node]string{joiner: "node_incompatible", member: "raft_member_incompatible"}
+	for n, oldName := range namesIn030 {
+		description := fmt.Sprintf("node %d raises an alert", n.id)
 		appliancetest.Eventually(w.t, timeout, description, func() bool {
 			status, _ := n.admin.Status(w.t.Context())
+			name := "cluster_degraded"
+			if status.Version == "0.3.0" {
+				name = oldName
+			}
 			return slices.ContainsFunc(status.Alerts, func(a monitor.Alert) bool {
 				return a.Name == name && strings.Contains(a.Summary, incompatible)
 			})
