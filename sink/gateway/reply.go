@@ -4,6 +4,7 @@ import (
 	"errors"
 	"slices"
 	"strings"
+	"unicode"
 
 	"github.com/go-json-experiment/json/jsontext"
 
@@ -60,14 +61,34 @@ func (s *Settings) ParseReply(fields []byte) (sink.Reply, error) {
 	return r, r.Validate()
 }
 
-// MatchKeyword reports whether a reply opts its sender out of SMS, or back in. The keyword must be
-// the whole text, apart from white space and case.
+// optOutTypePointer locates the result of Twilio's Advanced Opt-Out, which also knows the keywords
+// that its customer has added (https://support.twilio.com/hc/en-us/articles/31560110671259).
+const optOutTypePointer = "/OptOutType"
+
+// MatchKeyword reports whether a reply opts its sender out of SMS, or back in. If the provider has
+// classified the reply, that decides. Otherwise the keyword must be the whole text, apart from
+// white space and case. Only a stop word may have punctuation and symbols around it: "Yes?" is no
+// consent.
 func (s *Settings) MatchKeyword(r *sink.Reply) (isStop, isStart bool) {
 	if checkPhoneNumber(r.From) != "" {
 		return false, false
 	}
-	text := strings.TrimSpace(r.Text)
-	isText := func(keyword string) bool { return text != "" && strings.EqualFold(keyword, text) }
-	isStop = slices.ContainsFunc(s.Replies.Stop, isText)
-	return isStop, !isStop && slices.ContainsFunc(s.Replies.Start, isText)
+	switch optOutType := jsonValueAt(r.Original, optOutTypePointer); optOutType {
+	case "STOP", "START", "HELP":
+		return optOutType == "STOP", optOutType == "START"
+	}
+	isDecoration := func(c rune) bool {
+		return unicode.Is(unicode.Variation_Selector, c) || // a mark, but part of an emoji
+			!unicode.In(c, unicode.Letter, unicode.Mark, unicode.Number)
+	}
+	isStop = hasKeyword(s.Replies.Stop, r.Text) ||
+		hasKeyword(s.Replies.Stop, strings.TrimFunc(r.Text, isDecoration))
+	return isStop, !isStop && hasKeyword(s.Replies.Start, r.Text)
+}
+
+func hasKeyword(keywords []string, text string) bool {
+	words := strings.Fields(text)
+	return len(words) > 0 && slices.ContainsFunc(keywords, func(keyword string) bool {
+		return slices.EqualFunc(strings.Fields(keyword), words, strings.EqualFold)
+	})
 }

@@ -79,10 +79,11 @@ reports:
     - {pointer: /ErrorCode, values: [30007], outcome: failed_content} # filtered as spam
     - {pointer: /MessageStatus, values: [undelivered, failed, canceled], outcome: failed}
 # The fields: https://www.twilio.com/docs/messaging/guides/webhook-request
-# The keywords are those on which Twilio itself acts; see its support article 223134027.
+# The keywords include those on which Twilio itself acts; see its support article 223134027.
 replies:
   id_pointer: /MessageSid
   from_pointer: /From
   text_pointer: /Body
-  stop: [STOP, STOPALL, UNSUBSCRIBE, CANCEL, END, QUIT, REVOKE, OPTOUT]
+  # All presets have this list. Its first seven words are those of the FCC, 47 CFR 64.1200(a)(10).
+  stop: [STOP, QUIT, END, REVOKE, OPT OUT, CANCEL, UNSUBSCRIBE, STOPALL, OPTOUT, OPT-OUT]
   start: [START, UNSTOP, "YES"]
