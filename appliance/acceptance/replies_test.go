@@ -41,6 +41,7 @@ type replyFixture struct {
 	graphAPI       *fakeGraphAPI
 	receiver       *appliancetest.WebhookReceiver
 	isTwilioDown   atomic.Bool
+	isVendorSlow   atomic.Bool            // an SMS gets its response after three seconds
 	reportPath     atomic.Pointer[string] // of the latest SMS
 	providerConfig map[string]*config.Provider
 }
@@ -53,6 +54,9 @@ func newReplyFixture(t *testing.T) *replyFixture {
 		}
 		if u, err := url.Parse(r.FormValue("StatusCallback")); err == nil {
 			f.reportPath.Store(&u.Path)
+		}
+		if f.isVendorSlow.Load() {
+			time.Sleep(3 * time.Second)
 		}
 		_, _ = io.WriteString(w, `{"sid":"SM1","messages":[{"status":"0","message-id":"1"}]}`)
 	}))
@@ -505,6 +509,21 @@ func TestStopBlocksSMSOfThoseWhoHaveSentUntilStart(t *testing.T) {
 		f.sendSMS(f.bob, "twilio", "sent")
 		f.sendSMS(f.Node, "twilio", "suppressed")
 		f.checkReplies("acme", "Please stop by", " Stop\n", "START")
+	})
+}
+
+func TestStopCountsBeforeTheFirstSMSHasAnOutcome(t *testing.T) {
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		f := startReplyFixture(t, options...)
+		f.isVendorSlow.Store(true)
+		f.bob.MustSubmit(
+			map[string]any{"channel": "http", "provider": "twilio", "to": patient, "body": "Hello"})
+		appliancetest.Eventually(t, time.Minute, "Twilio has the SMS",
+			func() bool { return f.reportPath.Load() != nil })
+		f.replyBySMS("twilio", "SM1", "STOP")
+		f.sendSMS(f.bob, "twilio", "suppressed")
+		f.sendSMS(f.Node, "twilio", "sent")
 	})
 }
 

@@ -131,27 +131,41 @@ func (h *Handler) applyKeyword(ctx context.Context, sender keywordSender, isStop
 	return nil
 }
 
-// findSenders returns the accounts that have sent to a phone number through a provider. After an
-// error, it returns those that it has found.
+// findSenders returns the accounts that may have sent to a phone number through a provider. After
+// an error, it returns those that it has found.
 //
-// A stored message of format version 1 does not name its provider, and no index finds it. One page
-// of the newest messages is searched for such messages, and each counts if its account can use the
-// provider.
+// No index finds a message that does not name its provider. One page of the newest messages is
+// searched for such messages, and each counts if its account can use the provider. That search comes
+// first, so that a message whose outcome is recorded meanwhile is found by one of the two.
 func (h *Handler) findSenders(ctx context.Context, sender keywordSender) ([]string, error) {
 	provider, phoneNumber := sender.provider, sender.phoneNumber
-	accounts, err := h.cfg.Store.ListSenders(ctx, provider, phoneNumber)
-	if err != nil || sender.owner != "" {
-		return slices.DeleteFunc(accounts, func(a string) bool { return a != sender.owner }), err
-	}
-	newest, err := h.cfg.Store.List(ctx, message.Query{To: phoneNumber,
+	newest, listErr := h.cfg.Store.List(ctx, message.Query{Account: sender.owner, To: phoneNumber,
 		Channel: message.ChannelHTTP, Mode: message.LiveOnly, OmitContent: true, Limit: 1000})
+	accounts, err := h.cfg.Store.ListSenders(ctx, provider, phoneNumber)
+	if sender.owner != "" {
+		accounts = slices.DeleteFunc(accounts, func(a string) bool { return a != sender.owner })
+	}
 	for i := range newest.Records {
 		r := &newest.Records[i]
-		if r.CurrentProvider == "" && (!r.SentAt.IsZero() || r.MaybeSent) &&
+		if r.CurrentProvider == "" && mayHaveArrived(&r.State) &&
 			h.cfg.Channels.CanSendThrough(r.Account, provider) {
 			accounts = append(accounts, r.Account)
 		}
 	}
 	slices.Sort(accounts)
-	return slices.Compact(accounts), err
+	return slices.Compact(accounts), errors.Join(listErr, err)
+}
+
+// mayHaveArrived reports whether a person may have received a message that names no provider.
+// Either it was sent at format version 1, or its outcome was not recorded. After a crash, such a
+// message can expire or be canceled without another attempt. A canceled reminder does not count,
+// because nearly all are canceled before they are due.
+func mayHaveArrived(s *message.State) bool {
+	switch {
+	case !s.SentAt.IsZero(), s.MaybeSent, s.Status == message.Expired:
+		return true
+	case s.Status == message.Canceled:
+		return s.ScheduledAt.IsZero()
+	}
+	return s.Status.IsPending() && s.StatusAt(time.Now()) != message.Scheduled
 }

@@ -53,6 +53,13 @@ func TestStopBlocksTheAccountsThatSentThroughTheProvider(t *testing.T) {
 		insert("ab3", false, message.State{Status: message.Failed})
 		insert("ab4", true, sentThrough(""))
 		insert("a5", false, sentThrough("")) // before the upgrade was finalized
+		// These have no recorded outcome, but the last two were scheduled.
+		insert("c6", false, message.State{Status: message.Queued})
+		insert("c7", false, message.State{Status: message.Expired})
+		insert("c8", false, message.State{Status: message.Canceled})
+		insert("c0", false, message.State{Status: message.Canceled, ScheduledAt: time.Now()})
+		insert("c9", false,
+			message.State{Status: message.Scheduled, ScheduledAt: time.Now().Add(time.Hour)})
 
 		h := Handler{cfg: Config{Store: store, Channels: fakeAccounts{}}}
 		for _, step := range []struct {
@@ -66,6 +73,7 @@ func TestStopBlocksTheAccountsThatSentThroughTheProvider(t *testing.T) {
 			{"b", true, "[ab1:a ab1:b ab2:b a5:a]"},
 			{"a", false, "[ab1:b ab2:b]"},
 			{"b", false, "[]"},
+			{"c", true, "[c6:c c7:c c8:c]"},
 		} {
 			if err := h.applyKeyword(t.Context(), keywordSender{step.provider, phone, ""}, step.isStop); err != nil {
 				t.Fatal(err)
