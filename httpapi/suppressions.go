@@ -273,6 +273,9 @@ func (a *API) parseSuppression(
 		detail := fmt.Sprintf("Nothing was changed. Entry %d %s.", number, violation)
 		return entry, problem.New(problem.Invalid, detail)
 	}
+	if entry.Provider != "" && entry.CreatedAt.After(req.startedAt) {
+		entry.CreatedAt = req.startedAt // START lifts only earlier STOPs
+	}
 	// The store checks this too, but only after an import has written its earlier batches.
 	return entry, a.cfg.Format.CheckFields(&entry)
 }

@@ -47,3 +47,16 @@ func (r *Reply) Validate() error {
 	}
 	return nil
 }
+
+// OptIn is the SMS reply START. It takes back the suppression entries of PhoneNumber that name
+// Provider, and whose CreatedAt is not after ReceivedAt.
+type OptIn struct {
+	Provider, PhoneNumber string
+	Account               string // empty for the lists of all accounts
+	ReceivedAt            time.Time
+
+	// Key identifies the reply, and has no personal data. From format version 3 on, a store ignores
+	// further opt-ins with this key for at least KeyTTL, even if the first had nothing to remove.
+	Key    string
+	KeyTTL time.Duration
+}

@@ -79,10 +79,9 @@ type Store interface {
 	// their suppression list. Deleting an account does not delete its list.
 	ListSuppressionAccounts(ctx context.Context) ([]string, error)
 
-	// LiftStop removes the entries of a phone number whose Provider is provider, from one account's
-	// suppression list, or from all lists if account is "". It reads nothing but such entries and
-	// the other entries of their addresses.
-	LiftStop(ctx context.Context, provider, phoneNumber, account string) error
+	// LiftStop removes the entries of the suppression lists that optIn takes back, unless it is a
+	// repeat. Of the lists, it reads only the entries of that phone number.
+	LiftStop(ctx context.Context, optIn OptIn) error
 
 	// ListSenders returns, in any order, the accounts that have a stored message to a phone number
 	// whose message.State.CurrentProvider is provider. A store may ignore all but an account's newest

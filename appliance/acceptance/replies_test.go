@@ -554,6 +554,55 @@ func TestKeywordAppliesAfterDatabaseOutageWithoutARepeat(t *testing.T) {
 	})
 }
 
+// No account gets Vonage's replies, so no callback shows that one is a repeat.
+func TestRepeatedStartDoesNotLiftALaterStop(t *testing.T) {
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		f := startReplyFixture(t, options...)
+		f.sendSMS(f.Node, "vonage", "sent")
+		f.replyBySMS("vonage", "1", "START")
+		f.replyBySMS("vonage", "2", "HALT")
+		must(t, "stop", f.Stop())
+		f.Node = f.Restart()
+		f.WaitForStore()
+		f.replyBySMS("vonage", "1", "START")
+		f.sendSMS(f.Node, "vonage", "suppressed")
+		f.replyBySMS("vonage", "3", "START")
+		f.sendSMS(f.Node, "vonage", "sent")
+		f.replyBySMS("vonage", "2", "HALT") // a STOP always applies
+		f.sendSMS(f.Node, "vonage", "suppressed")
+	})
+}
+
+func TestStartFromAnOutageDoesNotLiftALaterStop(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f, pg := newReplyFixture(t), sinktest.StartPostgres(t)
+		c := appliancetest.StartCluster(t, 3, f.configure, appliancetest.WithPostgres(pg.URL()))
+		f.useNode(c.Nodes[1])
+		f.sendSMS(f.bob, "twilio", "sent")
+		path := f.replyPath("twilio")
+		reply := func(node uint16, id, text string, want int) {
+			f.Node = c.Nodes[node]
+			if status, _ := f.postTwilio(path, id, text); status != want {
+				t.Fatalf("%s at node %d: got %d, want %d", text, node, status, want)
+			}
+			time.Sleep(2 * time.Second)
+		}
+		reply(1, "SM1", "STOP", 200)
+		pg.Stop(sinktest.StopImmediate)
+		reply(1, "SM2", "START", 503)
+		reply(2, "SM3", "STOP", 503)
+		reply(1, "SM2", "START", 503)
+		pg.Start()
+		for _, n := range c.Nodes {
+			n.WaitForStore()
+		}
+		time.Sleep(2 * time.Second)
+		reply(3, "SM2", "START", 200)
+		f.sendSMS(f.bob, "twilio", "suppressed")
+	})
+}
+
 func TestReplyFindsQuotedMessageOfAnotherNode(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		f := newReplyFixture(t)

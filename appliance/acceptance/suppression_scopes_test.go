@@ -8,6 +8,7 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/go-json-experiment/json"
 
@@ -166,6 +167,17 @@ c4711,unsubscribe,2026-11-23T13:20:00Z,all,
 		checkSuppressions(t, n.Node,
 			"+4915100000001,sms", "+4915100000002", "+4915100000002,sms", "c4711")
 		n.WaitForStatus(n.submitTo("+4915100000001"), "suppressed")
+	})
+}
+
+func TestStartLiftsImportedStopWhoseTimeIsInTheFuture(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := startReplyFixture(t)
+		later := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
+		changeSuppressions(t, f.Node, 204, "PUT", "", patient+",unsubscribe,"+later+",sms,twilio")
+		f.sendSMS(f.Node, "twilio", "suppressed")
+		f.replyBySMS("twilio", "SM1", "START")
+		f.sendSMS(f.Node, "twilio", "sent")
 	})
 }
 

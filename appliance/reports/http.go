@@ -80,18 +80,28 @@ func (h *Handler) receiveHTTPReply(ctx context.Context, req httpHook) error {
 		return h.rejectUnreadableHook(req, err)
 	}
 	h.recordHookSuccess(req, 1)
-	// The reply comes first, because the WAL takes it even while the store is down.
-	err = h.acceptHTTPReply(ctx, req, incomingReply{reply, replyReceiver{provider: req.Provider,
+	return h.applyHTTPReply(ctx, req, incomingReply{reply, replyReceiver{provider: req.Provider,
 		channel: message.ChannelHTTP, owner: message.AccountID(owner), section: provider.Section,
 		account: provider.HTTP.ReplyAccount}})
-	isStop, isStart := provider.HTTP.MatchKeyword(&reply)
+}
+
+func (h *Handler) applyHTTPReply(ctx context.Context, req httpHook, reply incomingReply) error {
+	owner, receivedAt := string(reply.owner), time.Now()
+	// The reply comes first, because the WAL takes it even while the store is down.
+	err := h.acceptHTTPReply(ctx, req, reply)
+	isStop, isStart := req.provider.HTTP.MatchKeyword(&reply.Reply)
 	if !isStop && !isStart {
 		return err
 	}
 	if isRateLimited(err) {
-		err = nil // repeats, for the rest of the day, could undo the person's next keyword
+		err = nil // repeats of a STOP, for the rest of the day, could undo the person's next START
 	}
-	return cmp.Or(h.receiveKeyword(ctx, keywordSender{req.Provider, reply.From, owner}, isStop), err)
+	k := keyword{sender: keywordSender{req.Provider, reply.From, owner}, isStop: isStop,
+		receivedAt: receivedAt, key: hashText(reply.key() + owner)}
+	if isStart {
+		k.keyTTL = h.reserveOptInKey(ctx, owner)
+	}
+	return cmp.Or(h.receiveKeyword(ctx, k), err)
 }
 
 func (h *Handler) acceptHTTPReply(ctx context.Context, req httpHook, reply incomingReply) error {

@@ -9,19 +9,21 @@ import (
 	"sync"
 	"time"
 
+	"forebay/raftstate/limiter"
+	"forebay/sink"
 	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
-// keywordRetries holds the latest keyword of each person for whom the store has failed. Twilio
-// repeats a reply for only 15 seconds, which is less than most database failovers take. The zero
-// value is ready to use.
-type keywordRetries struct {
-	mu      sync.Mutex
-	pending map[keywordSender]*bool // whether it is STOP; each keyword has its own pointer
-	// countByOwner counts the entries of pending. An account can send keywords to its own URL, and
-	// must not take the room of others.
-	countByOwner map[string]int
+// keyword is the SMS reply STOP or START. Providers repeat their requests, and nodes apply them
+// late after an outage. In doubt, the person stays opted out: every STOP applies, but a START
+// applies only once, and only to the STOPs that were received before it.
+type keyword struct {
+	sender     keywordSender
+	isStop     bool
+	receivedAt time.Time
+	key        string        // the same for each repeat
+	keyTTL     time.Duration // of a START; see sink.OptIn
 }
 
 // keywordSender is a person who writes to a provider. If owner is set, the person writes to that
@@ -35,57 +37,111 @@ const (
 	// maxConcurrentOwnKeywords limits the keywords at accounts' own numbers that use the store at
 	// the same time. An account can invent keywords, but no rate limit may reject one.
 	maxConcurrentOwnKeywords = 4
+
+	// Vonage repeats a request for 24 hours, and Twilio for 15 seconds.
+	optInKeyTTL, overQuotaOptInKeyTTL = 48 * time.Hour, time.Minute
+	optInKeyBytes                     = 250 // in PostgreSQL
 )
 
-// receiveKeyword is like applyKeyword, but this node keeps trying after an error.
-func (h *Handler) receiveKeyword(ctx context.Context, sender keywordSender, isStop bool) error {
-	err := h.applyKeywordInTurn(ctx, sender, isStop)
-	r := &h.keywordRetries
+// reserveOptInKey returns for how long the store may keep the key of a START. The owner of a number
+// can invent any number of them, so they count toward its storage quota.
+func (h *Handler) reserveOptInKey(ctx context.Context, owner string) (ttl time.Duration) {
+	if owner != "" {
+		settle, decision := h.cfg.Limiter.ReserveReplyStorage(ctx, owner, optInKeyBytes)
+		if decision.Reason == limiter.ReasonStorageQuota {
+			return overQuotaOptInKeyTTL
+		}
+		settle(true)
+	}
+	return optInKeyTTL
+}
+
+// keywordRetries holds the keywords for which the store has failed, because most database failovers
+// take longer than Twilio's retries. The zero value is ready to use.
+type keywordRetries struct {
+	mu       sync.Mutex
+	bySender map[keywordSender][]keyword // oldest first, and never empty
+	count    int
+	// An account can send keywords to its own URL, and must not take the room of others.
+	countByOwner map[string]int
+}
+
+func (r *keywordRetries) has(sender keywordSender) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	hasRoom := len(r.pending) < maxKeywordRetries &&
-		(sender.owner == "" || r.countByOwner[sender.owner] < maxKeywordRetriesPerOwner)
-	switch {
-	// An earlier keyword may be being retried, so this one is applied again after it.
-	case r.pending[sender] != nil:
-		r.pending[sender] = &isStop
-	case err != nil && hasRoom:
-		if len(r.pending) == 0 {
-			r.pending, r.countByOwner = map[keywordSender]*bool{}, map[string]int{}
-		}
-		r.pending[sender] = &isStop
-		r.countByOwner[sender.owner]++
+	return r.bySender[sender] != nil
+}
+
+// add does nothing for a repeat, or if there is no room. There is always room for the STOP that
+// follows a waiting START.
+func (r *keywordRetries) add(k keyword) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	owner, earlier := k.sender.owner, r.bySender[k.sender]
+	revokesStart := k.isStop && len(earlier) > 0 && !earlier[len(earlier)-1].isStop
+	hasRoom := r.count < maxKeywordRetries &&
+		(owner == "" || r.countByOwner[owner] < maxKeywordRetriesPerOwner)
+	isSame := func(other keyword) bool { return other.key == k.key && other.isStop == k.isStop }
+	if !hasRoom && !revokesStart || slices.ContainsFunc(earlier, isSame) {
+		return
+	}
+	if r.count == 0 {
+		r.bySender, r.countByOwner = map[keywordSender][]keyword{}, map[string]int{}
+	}
+	r.bySender[k.sender] = append(earlier, k)
+	r.count++
+	r.countByOwner[owner]++
+}
+
+// list returns all keywords, with those of each sender in order.
+func (r *keywordRetries) list() []keyword {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Concat(slices.Collect(maps.Values(r.bySender))...)
+}
+
+func (r *keywordRetries) removeOldest(sender keywordSender) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.bySender[sender] = r.bySender[sender][1:]
+	if len(r.bySender[sender]) == 0 {
+		delete(r.bySender, sender)
+	}
+	r.count--
+	r.countByOwner[sender.owner]--
+}
+
+// receiveKeyword is like applyKeyword, but this node keeps trying after an error.
+func (h *Handler) receiveKeyword(ctx context.Context, k keyword) (err error) {
+	if h.keywordRetries.has(k.sender) {
+		err = fmt.Errorf("apply the person's earlier keywords: %w", message.ErrUnavailable)
+	} else {
+		err = h.applyKeywordInTurn(ctx, k)
+	}
+	if err != nil {
+		h.keywordRetries.add(k)
 	}
 	return err
 }
 
-func (h *Handler) applyKeywordInTurn(ctx context.Context, sender keywordSender, isStop bool) error {
-	if sender.owner != "" {
-		if err := h.keywordSlots.Acquire(ctx, sender.owner, 1); err != nil {
+func (h *Handler) applyKeywordInTurn(ctx context.Context, k keyword) error {
+	if owner := k.sender.owner; owner != "" {
+		if err := h.keywordSlots.Acquire(ctx, owner, 1); err != nil {
 			return fmt.Errorf("wait for keyword slot: %w", err)
 		}
-		defer h.keywordSlots.Release(sender.owner, 1)
+		defer h.keywordSlots.Release(owner, 1)
 	}
-	return h.applyKeyword(ctx, sender, isStop)
+	return h.applyKeyword(ctx, k)
 }
 
 // RetryKeywords applies the keywords for which the store has failed, until ctx is canceled.
 func (h *Handler) RetryKeywords(ctx context.Context) error {
-	r := &h.keywordRetries
 	return retry.RunPeriodically(ctx, 0, keywordRetryInterval, func() {
-		r.mu.Lock()
-		pending := maps.Clone(r.pending)
-		r.mu.Unlock()
-		for sender, isStop := range pending {
-			if h.applyKeyword(ctx, sender, *isStop) != nil {
+		for _, k := range h.keywordRetries.list() {
+			if h.applyKeyword(ctx, k) != nil {
 				return
 			}
-			r.mu.Lock()
-			if r.pending[sender] == isStop {
-				delete(r.pending, sender)
-				r.countByOwner[sender.owner]--
-			}
-			r.mu.Unlock()
+			h.keywordRetries.removeOldest(k.sender)
 		}
 	})
 }
@@ -94,10 +150,13 @@ func (h *Handler) RetryKeywords(ctx context.Context) error {
 // blocks the SMS of the number's owner, or else of every account that has sent to the person through
 // that provider. START removes the entries that STOP has added. The number is in E.164 format.
 // After an error, repeating the call completes the change.
-func (h *Handler) applyKeyword(ctx context.Context, sender keywordSender, isStop bool) error {
+func (h *Handler) applyKeyword(ctx context.Context, k keyword) error {
+	sender := k.sender
 	provider, phoneNumber := sender.provider, sender.phoneNumber
-	if !isStop {
-		if err := h.cfg.Store.LiftStop(ctx, provider, phoneNumber, sender.owner); err != nil {
+	if !k.isStop {
+		err := h.cfg.Store.LiftStop(ctx, sink.OptIn{Provider: provider, PhoneNumber: phoneNumber,
+			Account: sender.owner, ReceivedAt: k.receivedAt, Key: k.key, KeyTTL: k.keyTTL})
+		if err != nil {
 			return fmt.Errorf("apply START: %w", err)
 		}
 		return nil
@@ -105,7 +164,7 @@ func (h *Handler) applyKeyword(ctx context.Context, sender keywordSender, isStop
 	stop := func(account string, maxEntries int) error {
 		return h.cfg.Store.UpdateSuppressions(ctx, []message.Suppression{{
 			Account: account, Address: phoneNumber, Scope: message.ScopeSMS, Provider: provider,
-			Reason: message.ReasonUnsubscribe, CreatedAt: time.Now()}}, maxEntries)
+			Reason: message.ReasonUnsubscribe, CreatedAt: k.receivedAt}}, maxEntries)
 	}
 	// The owner can invent replies, so beyond its plan's limit it must have sent to the person.
 	if sender.owner != "" {

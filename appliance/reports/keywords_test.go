@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/raftstate/limiter"
 	"forebay/sink"
 	"forebay/sink/embedded"
 	"forebay/sink/sinktest"
@@ -62,7 +63,7 @@ func TestStopBlocksTheAccountsThatSentThroughTheProvider(t *testing.T) {
 			message.State{Status: message.Scheduled, ScheduledAt: time.Now().Add(time.Hour)})
 
 		h := Handler{cfg: Config{Store: store, Channels: fakeAccounts{}}}
-		for _, step := range []struct {
+		for i, step := range []struct {
 			provider string
 			isStop   bool
 			want     string
@@ -75,7 +76,9 @@ func TestStopBlocksTheAccountsThatSentThroughTheProvider(t *testing.T) {
 			{"b", false, "[]"},
 			{"c", true, "[c6:c c7:c c8:c]"},
 		} {
-			if err := h.applyKeyword(t.Context(), keywordSender{step.provider, phone, ""}, step.isStop); err != nil {
+			k := keyword{sender: keywordSender{step.provider, phone, ""}, isStop: step.isStop,
+				receivedAt: time.Now(), key: fmt.Sprint(i), keyTTL: time.Hour}
+			if err := h.applyKeyword(t.Context(), k); err != nil {
 				t.Fatal(err)
 			}
 			var got []string
@@ -98,7 +101,7 @@ func TestStopBlocksTheAccountsThatSentThroughTheProvider(t *testing.T) {
 // slowStore is a store in which START takes a second.
 type slowStore struct{ sink.Store }
 
-func (slowStore) LiftStop(context.Context, string, string, string) error {
+func (slowStore) LiftStop(context.Context, sink.OptIn) error {
 	time.Sleep(time.Second)
 	return nil
 }
@@ -109,7 +112,7 @@ func TestInventedKeywordsUseTwoQueriesAtATimeAndDelayNobodyElse(t *testing.T) {
 		h.keywordSlots.SetSize(maxConcurrentOwnKeywords)
 		start := time.Now()
 		receive := func(owner string) {
-			err := h.receiveKeyword(t.Context(), keywordSender{owner: owner}, false)
+			err := h.receiveKeyword(t.Context(), keyword{sender: keywordSender{owner: owner}})
 			if err != nil {
 				t.Error(err)
 			}
@@ -128,4 +131,52 @@ func TestInventedKeywordsUseTwoQueriesAtATimeAndDelayNobodyElse(t *testing.T) {
 			t.Errorf("100 keywords took %v, want 50s", got)
 		}
 	})
+}
+
+func TestInventedKeywordsLeaveRoomForTheRetriesOfOthers(t *testing.T) {
+	var r keywordRetries
+	eve, ann := keywordSender{owner: "eve"}, keywordSender{owner: "ann"}
+	for i := range maxKeywordRetries {
+		r.add(keyword{sender: eve, key: fmt.Sprint(i)})
+	}
+	r.add(keyword{sender: ann})
+	if got := len(r.list()); got != maxKeywordRetriesPerOwner+1 || !r.has(ann) {
+		t.Errorf("%d keywords wait, and has(ann) = %v", got, r.has(ann))
+	}
+	r.add(keyword{sender: eve, key: "first", isStop: true})
+	r.add(keyword{sender: eve, key: "second", isStop: true})
+	if extra := r.bySender[eve][maxKeywordRetriesPerOwner:]; len(extra) != 1 {
+		t.Errorf("beyond the limit: got %+v, want the STOP that revokes the last START", extra)
+	}
+}
+
+// storageQuota is a Limiter with one storage quota for all accounts.
+type storageQuota struct {
+	Limiter
+	bytesLeft int64
+}
+
+func (q *storageQuota) ReserveReplyStorage(
+	_ context.Context, _ string, bytes int64,
+) (func(bool), limiter.Decision) {
+	if bytes > q.bytesLeft {
+		return nil, limiter.Decision{Reason: limiter.ReasonStorageQuota}
+	}
+	return func(isStored bool) {
+		if isStored {
+			q.bytesLeft -= bytes
+		}
+	}, limiter.Decision{}
+}
+
+func TestInventedStartsAreKeptOnlyBrieflyBeyondTheStorageQuota(t *testing.T) {
+	h := Handler{cfg: Config{Limiter: &storageQuota{bytesLeft: optInKeyBytes}}}
+	var got []time.Duration
+	for _, owner := range []string{"eve", "eve", ""} {
+		got = append(got, h.reserveOptInKey(t.Context(), owner))
+	}
+	want := []time.Duration{optInKeyTTL, overQuotaOptInKeyTTL, optInKeyTTL}
+	if !slices.Equal(got, want) {
+		t.Errorf("got %v, want %v", got, want)
+	}
 }

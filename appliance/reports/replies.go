@@ -43,6 +43,17 @@ type incomingReply struct {
 	replyReceiver
 }
 
+// key identifies the reply among those of its account. It is a hash, because WhatsApp's IDs contain
+// the sender's number.
+func (r *incomingReply) key() string {
+	return hashText(r.provider + " " + r.From + " " + cmp.Or(r.ProviderID, string(r.Original)))
+}
+
+func hashText(text string) string {
+	hash := sha256.Sum256([]byte(text))
+	return hex.EncodeToString(hash[:16])
+}
+
 // acceptReplies returns nil once every reply that has an account to go to is durable. After an
 // error, the provider must send the replies again; those that were accepted make no second callback.
 func (h *Handler) acceptReplies(ctx context.Context, replies []incomingReply) (err error) {
@@ -150,14 +161,11 @@ func (h *Handler) newReplyCallback(
 	// Marshal cannot fail, because the provider's object has been parsed with the same options.
 	body, _ := json.Marshal(update, json.Deterministic(true), jsontext.AllowDuplicateNames(true),
 		jsontext.AllowInvalidUTF8(true))
-	// The key has a hash, because WhatsApp's IDs contain the sender's number.
-	hash := sha256.Sum256([]byte(reply.provider + " " + reply.From + " " +
-		cmp.Or(reply.ProviderID, string(reply.Original))))
 	m := &message.Message{Account: string(accountID), Channel: message.ChannelWebhook,
 		Priority: message.High, IsCallback: true, Type: update.Type, To: to, Body: string(body),
 		ClientRef:      message.ReplyClientRef(person),
 		TTL:            h.cfg.Settings.RunningConfig().Channels.Webhook.DefaultTTL,
-		IdempotencyKey: "\x01reply " + hex.EncodeToString(hash[:16]),
+		IdempotencyKey: "\x01reply " + reply.key(),
 		Fingerprint:    message.Fingerprint{1}} // a repeat's body can have another timestamp
 	if plan.MessageTextRetention > 0 {
 		m.ContentExpiresAt = now.Add(time.Duration(plan.MessageTextRetention))

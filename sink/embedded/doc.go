@@ -53,6 +53,7 @@
 //	                                  without an address, the number of entries on the list
 //	s account address 0             → the address's entries that have a scope; see scopedEntry
 //	k provider 0 address 0 account  → empty; only for entries that a STOP has added
+//	K key                           → only a checksum; for a recent START (sink.OptIn)
 //	h hash(provider, to) account id → empty; only for http messages with a CurrentProvider
 //	b hash(account, to) id          → empty; for each recipient of a suppressible delivery
 //	x "head"                        → the Checkpoint

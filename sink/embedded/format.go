@@ -56,6 +56,8 @@ const (
 	// The indexes 'h' and 'k' lack the data that was stored at format version 1.
 	keyPrefixSenderIndex = 'h'
 	keyPrefixStopIndex   = 'k'
+
+	keyPrefixOptIn = 'K' // from format version 3 on
 )
 
 // formatVersion is the format version that introduced the store's newest encoding of keys and

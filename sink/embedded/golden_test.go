@@ -47,6 +47,9 @@ func TestGoldenFormat(t *testing.T) {
 			deliveries := f.schedule("account", 2, 0)
 			f.deferDelivery(deliveries[0], false, time.Minute)
 			f.deferDelivery(deliveries[1], true, time.Minute)
+			if err := f.LiftStop(t.Context(), sink.OptIn{Key: "key", KeyTTL: time.Hour}); err != nil {
+				t.Fatal(err)
+			}
 			f.updateBadgerDirectly(func(txn *badger.Txn) error { return describeEntries(g, txn) })
 		})
 	})

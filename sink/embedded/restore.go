@@ -40,7 +40,7 @@ func Salvage(ctx context.Context, corruptDir, dir string) error {
 	return badgerfile.CreateDirAtomically(dir, func(tmpDir string) error {
 		// Keys with any other prefix are derived from the keys with these prefixes.
 		primaryPrefixes := []byte{
-			keyPrefixMessage, keyPrefixMessageState, keyPrefixIdempotencyKey,
+			keyPrefixMessage, keyPrefixMessageState, keyPrefixIdempotencyKey, keyPrefixOptIn,
 			keyPrefixUnmatchedReport, keyPrefixUsage, keyPrefixSuppression, checkpointKey[0],
 		}
 		shouldKeep := func(e badgerfile.KeyVersion) bool {

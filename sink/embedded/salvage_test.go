@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 
 	"forebay/appliance/testenv"
+	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -77,7 +78,7 @@ func TestStopAndStartWorkAfterSalvage(t *testing.T) {
 			if err != nil || len(list) != want {
 				t.Errorf("got %v, %v; want %d entries", list, err, want)
 			}
-			if err := salvaged.LiftStop(t.Context(), "sms", "+491", ""); err != nil {
+			if err := salvaged.LiftStop(t.Context(), sinktest.NewOptIn("sms", "+491", "")); err != nil {
 				t.Fatal(err)
 			}
 		}

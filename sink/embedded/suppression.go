@@ -15,6 +15,7 @@ import (
 	"github.com/go-json-experiment/json"
 
 	"forebay/sink"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -120,8 +121,9 @@ func (w *writer) addSuppression(entry message.Suppression, maxEntries int) error
 	}
 	entries, err := w.store.readSuppressions(w.txn, key)
 	i, exists := slices.BinarySearchFunc(entries, entry, compareSuppressions)
+	isLaterStop := exists && entry.Provider != "" && entry.CreatedAt.After(entries[i].CreatedAt)
 	switch {
-	case err != nil, exists && entry.Reason == message.ReasonUnsubscribe:
+	case err != nil, exists && entry.Reason == message.ReasonUnsubscribe && !isLaterStop:
 		return err
 	case exists:
 		entries[i] = entry
@@ -293,22 +295,32 @@ func (s *Store) ListSuppressionAccounts(ctx context.Context) (accounts []string,
 }
 
 // LiftStop implements sink.Store.
-func (s *Store) LiftStop(ctx context.Context, provider, phoneNumber, account string) error {
-	prefix := stopKey(provider, phoneNumber, "")
-	isStop := func(entry message.Suppression) bool { return entry.Provider == provider }
+func (s *Store) LiftStop(ctx context.Context, optIn sink.OptIn) error {
+	prefix := stopKey(optIn.Provider, optIn.PhoneNumber, "")
+	optInKey := append([]byte{keyPrefixOptIn}, optIn.Key...)
+	isLifted := func(entry message.Suppression) bool {
+		return entry.Provider == optIn.Provider && !entry.CreatedAt.After(optIn.ReceivedAt)
+	}
 	return s.update(ctx, "lift_stop", func(w *writer) error {
+		_, err := getVerifiedValue(w.txn, optInKey)
+		if !errors.Is(s.treatCorruptAsNotFound(err), sink.ErrNotFound) {
+			return err // nil for a repeat
+		}
 		for item := range scanPrefix(ctx, w.snapshot.txn, prefix, nil) {
 			owner := string(item.Key()[len(prefix):])
-			if account != "" && owner != account {
+			if optIn.Account != "" && owner != optIn.Account {
 				continue
 			}
-			key := scopedSuppressionsKey(owner, phoneNumber)
-			if err := w.removeSuppressions(key, isStop); err != nil {
+			key := scopedSuppressionsKey(owner, optIn.PhoneNumber)
+			if err := w.removeSuppressions(key, isLifted); err != nil {
 				return err
 			}
 			if err := w.ensureTxnCapacity(ctx, 0); err != nil {
 				return err
 			}
+		}
+		if s.cfg.Format.Current() >= compat.V3 {
+			w.setWithTTL(optIn.KeyTTL, optInKey, []byte{})
 		}
 		return nil
 	})

@@ -273,7 +273,7 @@ func (f *fixture) frequentOperations(t *testing.T) []rowLimitedOperation {
 		{"unsuppress", 20, func() error {
 			return f.UpdateSuppressions(ctx, []message.Suppression{{Account: "big", Address: "+4915177"}}, 0)
 		}},
-		{"lift STOP", 10, func() error { return f.LiftStop(ctx, "sms", "+493077", "") }},
+		{"lift STOP", 10, func() error { return f.LiftStop(ctx, sinktest.NewOptIn("sms", "+493077", "")) }},
 		{"list senders", 20, func() error { _, err := f.ListSenders(ctx, "sms", "+491511"); return err }},
 		{"suppressions", 30, func() error { _, err := f.ListSuppressions(ctx, "big", "+49305", 20); return err }},
 		{"usage", 5000, func() error {

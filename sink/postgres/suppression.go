@@ -9,6 +9,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"forebay/sink"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -86,6 +87,7 @@ const updateSuppressionsSQL = `/* suppress */ WITH new AS (
 			ON CONFLICT (account, address, scope, provider)
 			DO UPDATE SET reason = excluded.reason, created_at = excluded.created_at
 				WHERE excluded.reason <> 'unsubscribe'
+					OR excluded.provider <> '' AND excluded.created_at > scoped_suppressions.created_at
 			RETURNING account, xmax = 0 AS added),
 		changes (account, n) AS (SELECT account, 1 FROM upserted WHERE added
 			UNION ALL SELECT account, -1 FROM removed
@@ -279,13 +281,26 @@ func (s *Store) ListSuppressionAccounts(ctx context.Context) ([]string, error) {
 // liftStopSQL must use the expression and the predicate of the index scoped_suppressions_stop.
 const liftStopSQL = `/* lift_stop */ WITH changes (account, n) AS (DELETE FROM scoped_suppressions
 		WHERE provider <> '' AND provider || ' ' || address = $1 AND $2::text IN ('', account)
+			AND created_at <= $3
 		RETURNING account, -1)
 	` + updateSuppressionCountsSQL
 
+// claimOptInSQL stores the key of an opt-in as an idempotency key without an account or a message.
+const claimOptInSQL = `/* claim_opt_in */ INSERT INTO claims (account, key, id, accepted_at, expires_at)
+	VALUES ('', $1, '00000000-0000-0000-0000-000000000000', $2, greatest($2, now()) + $3::interval)
+	ON CONFLICT (account, key) DO NOTHING`
+
 // LiftStop implements sink.Store.
-func (s *Store) LiftStop(ctx context.Context, provider, phoneNumber, account string) error {
+func (s *Store) LiftStop(ctx context.Context, optIn sink.OptIn) error {
 	return s.runTx(ctx, "lift_stop", func(ctx context.Context, conn *pgx.Conn) error {
-		_, err := conn.Exec(ctx, liftStopSQL, provider+" "+phoneNumber, account)
+		if s.cfg.Format.Current() >= compat.V3 {
+			tag, err := conn.Exec(ctx, claimOptInSQL, optIn.Key, optIn.ReceivedAt, optIn.KeyTTL)
+			if isRepeat := tag.RowsAffected() == 0; err != nil || isRepeat {
+				return err
+			}
+		}
+		_, err := conn.Exec(ctx, liftStopSQL, optIn.Provider+" "+optIn.PhoneNumber, optIn.Account,
+			optIn.ReceivedAt)
 		return err
 	})
 }

@@ -372,12 +372,12 @@ func (w *TenantWorkload) Operations() []StoreOperation {
 		{"UpdateSuppressions", "add the neighbors' recipient", suppress(tenantAccount+"2", sharedRecipient, message.ReasonBounce)},
 		{"UpdateSuppressions", "remove", suppress(tenantAccount, sharedRecipient, "")},
 		{"LiftStop", "nothing to lift", func(ctx context.Context) error {
-			return s.LiftStop(ctx, "sms", "+4930123456", "")
+			return s.LiftStop(ctx, NewOptIn("sms", "+4930123456", ""))
 		}},
 		{"LiftStop", "after a STOP", func(ctx context.Context) error {
 			stop := []message.Suppression{newStop(tenantAccount, "+4930123456", "sms")}
 			return errors.Join(s.UpdateSuppressions(ctx, stop, 0),
-				s.LiftStop(ctx, "sms", "+4930123456", ""))
+				s.LiftStop(ctx, NewOptIn("sms", "+4930123456", "")))
 		}},
 	}...)
 	return operations

@@ -317,7 +317,7 @@ func (w *memoryWorkload) operations(whileQueued []StoreOperation) (operations []
 			return keep(s.ListSuppressionAccounts(ctx))
 		},
 		"LiftStop": func(ctx context.Context, r *message.Record) error {
-			return s.LiftStop(ctx, "whatsapp", r.To, "")
+			return s.LiftStop(ctx, NewOptIn("whatsapp", r.To, ""))
 		},
 		"CountInSequenceRange": func(ctx context.Context, _ *message.Record) error {
 			return keep(s.CountInSequenceRange(ctx, w.node.id, 1, w.node.seq))

@@ -119,6 +119,7 @@ func RunStoreSuite(t *testing.T, open func(*testing.T, sink.StoreHooks) QueueSto
 			{"find by provider ID", s.testFindByProviderID},
 			{"suppression scopes", s.testSuppressionScopes},
 			{"entries of one address", s.testEntriesOfOneAddress},
+			{"START never lifts a later STOP", s.testStartNeverLiftsLaterStop},
 			{"list senders", s.testListSenders},
 			{"usage", s.testUsage},
 			{"lifecycle model", s.testLifecycleModel},

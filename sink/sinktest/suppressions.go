@@ -2,6 +2,7 @@ package sinktest
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"slices"
 	"strings"
@@ -272,6 +273,12 @@ func newStop(account, phoneNumber, provider string) message.Suppression {
 		Provider: provider, Reason: message.ReasonUnsubscribe, CreatedAt: recentTimePlusMillis(1)}
 }
 
+// NewOptIn returns a START that has just been received, and is not a repeat.
+func NewOptIn(provider, phoneNumber, account string) sink.OptIn {
+	return sink.OptIn{Provider: provider, PhoneNumber: phoneNumber, Account: account,
+		ReceivedAt: time.Now(), Key: rand.Text(), KeyTTL: time.Hour}
+}
+
 func (s *storeSuite) updateSuppressions(t *testing.T, entries ...message.Suppression) {
 	t.Helper()
 	if err := s.store.UpdateSuppressions(t.Context(), entries, 0); err != nil {
@@ -357,7 +364,7 @@ func (s *storeSuite) testEntriesOfOneAddress(t *testing.T) {
 	}
 	lift := func(provider string) {
 		t.Helper()
-		if err := s.store.LiftStop(ctx, provider, phone, ""); err != nil {
+		if err := s.store.LiftStop(ctx, NewOptIn(provider, phone, "")); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -376,7 +383,7 @@ func (s *storeSuite) testEntriesOfOneAddress(t *testing.T) {
 		t.Errorf("accounts with a list: got %v, %v", accounts, err)
 	}
 
-	if err := s.store.LiftStop(ctx, "a", phone, account); err != nil {
+	if err := s.store.LiftStop(ctx, NewOptIn("a", phone, account)); err != nil {
 		t.Fatal(err)
 	}
 	check(account, phone+" unsubscribe", phone+",sms manual", phone+",sms,b unsubscribe",
@@ -405,6 +412,35 @@ func (s *storeSuite) testEntriesOfOneAddress(t *testing.T) {
 	lift("b")
 	check(account, longerPhone+",sms,a unsubscribe")
 	check(neighbor, phone+",sms,ab unsubscribe")
+}
+
+func (s *storeSuite) testStartNeverLiftsLaterStop(t *testing.T) {
+	const phone = "+4915100000003"
+	account, origin := s.newAccount(), time.Now().Add(-time.Hour)
+	stop := func(minute time.Duration) {
+		entry := newStop(account, phone, "a")
+		entry.CreatedAt = origin.Add(minute * time.Minute)
+		s.updateSuppressions(t, entry)
+	}
+	start := func(key string, minute time.Duration, wantEntries int) {
+		t.Helper()
+		optIn := NewOptIn("a", phone, "")
+		optIn.Key, optIn.ReceivedAt = account+key, origin.Add(minute*time.Minute)
+		liftErr := s.store.LiftStop(t.Context(), optIn)
+		list, err := s.store.ListSuppressions(t.Context(), account, "", 10)
+		if err = errors.Join(liftErr, err); err != nil || len(list) != wantEntries {
+			t.Fatalf("after the %s START: got %v, %v; want %d entries", key, list, err, wantEntries)
+		}
+	}
+	start("repeated", 1, 0)
+	stop(2)
+	start("repeated", 3, 1)
+	// After an outage, nodes apply the keywords that they have received in any order.
+	stop(6)
+	stop(4)
+	start("overtaken", 5, 1)
+	start("overtaken", 7, 1)
+	start("latest", 8, 0)
 }
 
 // testListSenders checks that an account is found behind many newer messages of its own and of

@@ -19,7 +19,8 @@ type Suppression struct {
 	CreatedAt time.Time        `json:"created_at"` // when the entry was added, in whole seconds
 	Scope     SuppressionScope `json:"scope" since:"2"`
 	// Provider is the HTTP provider through which the recipient replied STOP, and through which
-	// START removes the entry. It is empty for all other entries, and requires ScopeSMS.
+	// START removes the entry. It is empty for all other entries, and requires ScopeSMS. A further
+	// STOP advances CreatedAt, so that a START which came between the two cannot remove the entry.
 	Provider string `json:"provider,omitzero" since:"2"`
 	// OnlyScope limits a removal to the entries whose scope is Scope, whatever their Provider.
 	OnlyScope bool `json:"-" db:"-"`
