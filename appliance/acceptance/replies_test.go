@@ -24,6 +24,7 @@ import (
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
+	"forebay/sink/gateway"
 	"forebay/sink/sinktest"
 )
 
@@ -646,6 +647,50 @@ func TestReplyURLPassesVonagesCheck(t *testing.T) {
 		for path, want := range map[string]int{path: 200, path + "x": 403, path + "?status=delivered": 400} {
 			if status, text := f.RequestWithoutDefaultHeaders(http.MethodGet, path, ""); status != want {
 				t.Errorf("GET %s: got %d %s, want %d", path, status, text, want)
+			}
+		}
+	})
+}
+
+// The replies have the form of
+// https://infobip.com/docs/api/channels/sms/inbound-sms/receive-inbound-sms-messages.
+func TestEveryElementOfAnArrayIsAppliedOrTheRequestFails(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := newReplyFixture(t)
+		s := &f.providerConfig["twilio"].HTTP
+		s.Replies.IDPointer, s.Replies.FromPointer, s.Replies.TextPointer =
+			"/results/*/messageId", "/results/*/from", "/results/*/text"
+		s.Reports.MessageIDPointer, s.Reports.Rules = "", []gateway.Rule{
+			{Pointer: "/results/*/status", Values: []string{"DELIVERED"}, Outcome: "delivered"}}
+		f.useNode(appliancetest.Start(t, f.configure))
+		post := func(path string, want int, results ...string) {
+			t.Helper()
+			status, text := f.RequestWithoutDefaultHeaders(http.MethodPost, path,
+				`{"results": [`+strings.Join(results, ", ")+`]}`, "Content-Type", "application/json")
+			if status != want {
+				t.Fatalf("got %d %s, want %d", status, text, want)
+			}
+		}
+		id := f.MustSubmit(
+			map[string]any{"channel": "http", "provider": "twilio", "to": patient, "body": "Hello"})
+		f.WaitForStatus(id, "sent")
+		post(*f.reportPath.Load(), 200, `{"status":"PENDING"}`, `{"status":"DELIVERED"}`)
+		f.WaitForStatus(id, "delivered")
+
+		reply := func(id, from, text string) string {
+			return fmt.Sprintf(`{"messageId":%q,"from":%q,"text":%q}`, id, from[1:], text)
+		}
+		path := f.replyPath("twilio")
+		post(path, 200, reply("1", "+14155551000", "Thanks"), reply("2", patient, "STOP"))
+		f.sendSMS(f.Node, "twilio", "suppressed")
+		post(path, 400, `{"messageId":"3"}`, reply("4", patient, "START"))
+		f.sendSMS(f.Node, "twilio", "sent")
+		f.checkCount(`forebay_reports_total{outcome="unreadable",source="http_reply"}`, 1)
+		f.checkReplies("acme", "Thanks", "STOP", "START")
+		// An erasure would miss a person's reply within the callback about another person's.
+		for _, body := range f.replyBodies("acme") {
+			if strings.Count(body, `"messageId"`) != 1 {
+				t.Errorf("want one element in the callback %s", body)
 			}
 		}
 	})

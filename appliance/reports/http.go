@@ -52,8 +52,8 @@ func (h *Handler) routeHTTPHook(ctx context.Context, req httpapi.HTTPHookRequest
 	return h.receiveHTTPReport(ctx, httpHook{req, &provider, reportSourceHTTP})
 }
 
-// receiveHTTPReply handles a reply. A keyword takes effect even if the reply has nowhere to go, or
-// exceeds a limit.
+// receiveHTTPReply handles a request with one or more replies. It applies all that it can, and
+// succeeds only if that is all of them.
 func (h *Handler) receiveHTTPReply(ctx context.Context, req httpHook) error {
 	provider, owner := req.provider, gateway.AccountInToken(req.Token)
 	validToken, err := h.cfg.Channels.ReplyToken(req.Provider, message.AccountID(owner))
@@ -75,16 +75,23 @@ func (h *Handler) receiveHTTPReply(ctx context.Context, req httpHook) error {
 	if string(fields) == "{}" {
 		return nil // Vonage checks a number's webhook with an empty request before it saves the URL
 	}
-	reply, err := provider.HTTP.ParseReply(fields)
-	if err != nil {
-		return h.rejectUnreadableHook(req, err)
+	replies, unreadableErr := provider.HTTP.ParseReplies(fields)
+	if unreadableErr != nil {
+		unreadableErr = h.rejectUnreadableHook(req, unreadableErr)
+	} else {
+		h.recordHookSuccess(req, len(replies))
 	}
-	h.recordHookSuccess(req, 1)
-	return h.applyHTTPReply(ctx, req, incomingReply{reply, replyReceiver{provider: req.Provider,
-		channel: message.ChannelHTTP, owner: message.AccountID(owner), section: provider.Section,
-		account: provider.HTTP.ReplyAccount}})
+	receiver := replyReceiver{provider: req.Provider, channel: message.ChannelHTTP,
+		owner: message.AccountID(owner), section: provider.Section,
+		account: provider.HTTP.ReplyAccount}
+	for _, reply := range replies {
+		err = cmp.Or(err, h.applyHTTPReply(ctx, req, incomingReply{reply, receiver}))
+	}
+	return cmp.Or(err, unreadableErr) // a provider may not retry after a 400
 }
 
+// applyHTTPReply passes a reply on. A keyword takes effect even if the reply has nowhere to go, or
+// exceeds a limit.
 func (h *Handler) applyHTTPReply(ctx context.Context, req httpHook, reply incomingReply) error {
 	owner, receivedAt := string(reply.owner), time.Now()
 	// The reply comes first, because the WAL takes it even while the store is down.
@@ -186,6 +193,21 @@ func (h *Handler) receiveHTTPReport(ctx context.Context, req httpHook) error {
 	if err != nil {
 		return err
 	}
+	reports, err := req.provider.HTTP.Reports.Split(fields)
+	if err != nil {
+		return h.rejectUnreadableHook(req, err)
+	}
+	for _, report := range reports {
+		if err := h.acceptHTTPReport(ctx, req, id, report); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (h *Handler) acceptHTTPReport(
+	ctx context.Context, req httpHook, id message.ID, fields []byte,
+) error {
 	// The rules still apply to earlier messages after reports have been turned off.
 	report, hasRule := req.provider.HTTP.Reports.Classify(fields)
 	if !hasRule {

@@ -227,7 +227,6 @@ func jsonValuesAt(body []byte, pointer string) (values []string) {
 	}
 	segments := strings.Split(pointer, "/")
 	depth := len(segments) - 1
-	segmentMatches := func(want, got string) bool { return want == "*" || want == got }
 	d := jsontext.NewDecoder(bytes.NewReader(body),
 		jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true))
 	for len(values) == 0 || slices.Contains(segments, "*") {
@@ -241,10 +240,15 @@ func jsonValuesAt(body []byte, pointer string) (values []string) {
 		container, tokenCount := d.StackIndex(depth)
 		isMemberName := container == '{' && tokenCount%2 == 1
 		value := token.String()
-		position := strings.Split(string(d.StackPointer()), "/")
-		if !isMemberName && slices.EqualFunc(segments, position, segmentMatches) {
+		if !isMemberName && isAtPointer(d, segments) {
 			values = append(values, value)
 		}
 	}
 	return values
+}
+
+// isAtPointer reports whether the segments of a pointer match the token that d has just read.
+func isAtPointer(d *jsontext.Decoder, segments []string) bool {
+	return slices.EqualFunc(segments, strings.Split(string(d.StackPointer()), "/"),
+		func(want, got string) bool { return want == "*" || want == got })
 }

@@ -6,6 +6,7 @@ import (
 	"io"
 	"mime"
 	"net/url"
+	"slices"
 	"strings"
 
 	"github.com/go-json-experiment/json"
@@ -16,6 +17,8 @@ import (
 const (
 	maxFieldTokens = 2000 // names, values and brackets
 	maxFieldDepth  = 32
+	// maxSplitBytes limits the result of splitBatch, which repeats the fields around the array.
+	maxSplitBytes = 256 << 10
 )
 
 // The errors of FieldsAsJSON are logged, so they quote nothing from the request.
@@ -98,4 +101,55 @@ func cleanJSONObject(body []byte) ([]byte, error) {
 
 func cleanText(text string) string {
 	return strings.ReplaceAll(strings.ToValidUTF8(text, "\uFFFD"), "\x00", "\uFFFD")
+}
+
+// splitBatch returns the requests that a provider would have sent if it had put only one element
+// in each array on the way to pointer. The segment for such an array is * or 0. The result has at
+// least one request, and may share memory with fields.
+func splitBatch(fields []byte, pointer string) ([][]byte, error) {
+	requests, segments := [][]byte{fields}, strings.Split(pointer, "/")
+	for i, segment := range segments {
+		if segment != "*" && segment != "0" {
+			continue
+		}
+		var split [][]byte
+		size := 0
+		for _, request := range requests {
+			before, elements, after := cutArray(request, segments[:i])
+			if len(elements) == 0 {
+				split = append(split, request)
+			}
+			for _, element := range elements {
+				size += len(before) + len(element) + len(after)
+				if size > maxSplitBytes {
+					return nil, errTooManyFields
+				}
+				split = append(split, slices.Concat(before, element, after))
+			}
+		}
+		requests = split
+	}
+	return requests, nil
+}
+
+// cutArray returns the elements of the array at a pointer, if there is one, and the text around
+// them.
+func cutArray(fields []byte, segments []string) (before []byte, elements [][]byte, after []byte) {
+	d := jsontext.NewDecoder(bytes.NewReader(fields))
+	for isFound := false; !isFound; {
+		token, err := d.ReadToken()
+		if err != nil {
+			return nil, nil, nil
+		}
+		isFound = token.Kind() == '[' && d.StackDepth() == len(segments) && isAtPointer(d, segments)
+	}
+	before = fields[:d.InputOffset()]
+	for d.PeekKind() != ']' {
+		element, err := d.ReadValue()
+		if err != nil {
+			return nil, nil, nil
+		}
+		elements = append(elements, element.Clone())
+	}
+	return before, elements, fields[d.InputOffset():]
 }

@@ -1,6 +1,7 @@
 package gateway
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 	"strings"
@@ -45,14 +46,33 @@ func (s *Settings) validateReplies() (errs []ConfigError) {
 	return errs
 }
 
-// ParseReply reads a reply from the result of FieldsAsJSON. The error has no personal data.
-func (s *Settings) ParseReply(fields []byte) (sink.Reply, error) {
-	r := sink.Reply{ProviderID: jsonValueAt(fields, s.Replies.IDPointer), Type: "text",
+// ParseReplies reads the replies in the result of FieldsAsJSON, which has several if the pointer to
+// the ID leads through an array. If some cannot be read, it returns the others and an error, which
+// has no personal data.
+func (s *Settings) ParseReplies(fields []byte) (replies []sink.Reply, _ error) {
+	requests, err := splitBatch(fields, s.Replies.IDPointer)
+	for _, request := range requests {
+		reply, parseErr := s.parseReply(request)
+		if parseErr == nil {
+			replies = append(replies, reply)
+		}
+		err = cmp.Or(err, parseErr)
+	}
+	return replies, err
+}
+
+func (s *Settings) parseReply(fields []byte) (sink.Reply, error) {
+	ids := jsonValuesAt(fields, s.Replies.IDPointer)
+	r := sink.Reply{ProviderID: cmp.Or(ids...), Type: "text",
 		From: strings.TrimSpace(jsonValueAt(fields, s.Replies.FromPointer)), Original: fields}
 	// The text can be empty, as in an MMS. If it is missing, the request is probably a report.
 	texts := jsonValuesAt(fields, s.Replies.TextPointer)
 	if r.ProviderID == "" || len(texts) == 0 {
 		return r, errors.New("the reply has nothing at replies.id_pointer or replies.text_pointer")
+	}
+	if len(ids) > 1 || len(texts) > 1 {
+		return r, errors.New("the request has several replies, but replies.id_pointer does not " +
+			"lead through an array of them")
 	}
 	r.Text = texts[0]
 	if s.Kind != recipientKindID && checkPhoneNumber("+"+r.From) == "" {

@@ -51,3 +51,12 @@ func TestTwiliosClassificationWins(t *testing.T) {
 	checkKeyword(t, s, `{"OptOutType":"HELP"}`, "", "CANCEL", "YES")
 	checkKeyword(t, s, `{"OptOutType":"a new value"}`, "stop", "STOP")
 }
+
+func TestSeveralRepliesUnderOneIDAreAnError(t *testing.T) {
+	s := gateway.Settings{Replies: gateway.ReplySettings{
+		IDPointer: "/batch", FromPointer: "/a/*/from", TextPointer: "/a/*/text"}}
+	const fields = `{"batch":1,"a":[{"from":"1","text":"Hi"},{"from":"2","text":"STOP"}]}`
+	if replies, err := s.ParseReplies([]byte(fields)); err == nil {
+		t.Errorf("got %+v, want an error", replies)
+	}
+}

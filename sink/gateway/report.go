@@ -1,6 +1,7 @@
 package gateway
 
 import (
+	"cmp"
 	"fmt"
 	"regexp"
 	"slices"
@@ -87,7 +88,16 @@ func (s *Settings) validateReports() (errs []ConfigError) {
 // free text, which could quote the message and would outlive its content.
 var identifierPattern = regexp.MustCompile(`^[\w.:/+=@-]{1,128}$`)
 
-// Classify converts the fields of a report (see FieldsAsJSON). The caller must add the message's ID
+// Split returns the fields of each report in the result of FieldsAsJSON. There are several if the
+// pointer to the ID, or else that of the first rule, leads through an array.
+func (s *ReportSettings) Split(fields []byte) ([][]byte, error) {
+	if len(s.Rules) == 0 {
+		return [][]byte{fields}, nil
+	}
+	return splitBatch(fields, cmp.Or(s.MessageIDPointer, s.Rules[0].Pointer))
+}
+
+// Classify converts the fields of one report (see Split). The caller must add the message's ID
 // and the time. ok is false if no rule matches.
 func (s *ReportSettings) Classify(fields []byte) (report message.Report, ok bool) {
 	i := slices.IndexFunc(s.Rules, func(r Rule) bool { return r.matches(response{body: fields}) })
