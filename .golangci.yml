@@ -46,7 +46,7 @@ linters:
           sink/(email|gateway|webhook|whatsapp)/|appliance/delivery/channels\\.go|\
           sink/postgres/|raftstate/peernet/|appliance/monitor/notifier\\.go|\
           appliance/(cmd|loadtest|outbox)/|httpapi/client/|httpapi/admin/(client|listen)\\.go|\
-          appliance/(appliancetest|testenv)/|sink/sinktest/)"
+          appliance/(appliancetest|testenv)/)"
       - linters: [forbidigo]
         text: bypasses the plan
         path: ^sink/dispatch/attempt\.go$

@@ -102,7 +102,7 @@ func TestPolicyAdvisedCommandsAreSafe(t *testing.T) {
 	walkSourceFiles(t, func(path string, text []byte) {
 		dir := filepath.Dir(path)
 		if strings.HasSuffix(path, "_test.go") || slices.Contains([]string{".md", ".yaml", ".yml"}, filepath.Ext(path)) ||
-			slices.Contains([]string{"appliancetest", "sinktest"}, filepath.Base(dir)) || filepath.Base(path) == "help.txt" {
+			slices.Contains([]string{"appliancetest", "fakes", "pgtest", "sinktest"}, filepath.Base(dir)) || filepath.Base(path) == "help.txt" {
 			return
 		}
 		if !bytes.Contains(text, []byte("`forebay")) { // skip most files without running the slow regular expressions

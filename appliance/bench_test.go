@@ -25,7 +25,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/loadtest"
 	"forebay/appliance/recovery"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/wal"
 	"forebay/wal/message"
 )
@@ -159,7 +159,7 @@ func requireAllConnections(b *testing.B, r loadtest.Result) {
 // BenchmarkInsertPerRequest compares Forebay's acceptance of messages with a plain HTTP handler
 // that runs one INSERT per request through a connection pool.
 func BenchmarkInsertPerRequest(b *testing.B) {
-	pg := sinktest.StartPostgres(b, sinktest.WithFsync())
+	pg := pgtest.StartPostgres(b, pgtest.WithFsync())
 	var forebayThroughput, baselineThroughput []float64
 	for range measurementRounds {
 		baselineURL, _ := startBaselineServer(b, "insert", pg.URL())
@@ -192,7 +192,7 @@ func BenchmarkClientToRow(b *testing.B) {
 		{"batches of 500", "", sendBatches},
 	} {
 		b.Run(strings.ReplaceAll(mode.name, " ", "_"), func(b *testing.B) {
-			pg := sinktest.StartPostgres(b, sinktest.WithFsync())
+			pg := pgtest.StartPostgres(b, pgtest.WithFsync())
 			p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), "FOREBAY_DATABASE_URL="+pg.URL())
 			mode.send(b, p, 2*time.Second)
 			waitUntilDrained(b, p)
@@ -370,7 +370,7 @@ func BenchmarkDrain(b *testing.B) {
 	fillWAL(b, dir, rows)
 	var drainRates, postgresCopyRates []float64
 	for range measurementRounds {
-		pg := sinktest.StartPostgres(b, sinktest.WithFsync())
+		pg := pgtest.StartPostgres(b, pgtest.WithFsync())
 		dataDirCopy := filepath.Join(b.TempDir(), "data")
 		if out, err := exec.Command("cp", "-r", "--sparse=always", dir, dataDirCopy).CombinedOutput(); err != nil {
 			b.Fatalf("%v: %s", err, out)
@@ -388,7 +388,7 @@ func BenchmarkDrain(b *testing.B) {
 }
 
 // waitForFirstRow waits until the messages table has a row and returns the current time.
-func waitForFirstRow(b *testing.B, pg *sinktest.Postgres) time.Time {
+func waitForFirstRow(b *testing.B, pg *pgtest.Postgres) time.Time {
 	b.Helper()
 	pool, err := pgxpool.New(context.Background(), pg.URL())
 	if err != nil {
@@ -405,7 +405,7 @@ func waitForFirstRow(b *testing.B, pg *sinktest.Postgres) time.Time {
 
 // measurePostgresCopyRate exports the rows that the drain wrote, truncates the table, and returns
 // how many rows per second COPY loads back into it.
-func measurePostgresCopyRate(b *testing.B, pg *sinktest.Postgres) float64 {
+func measurePostgresCopyRate(b *testing.B, pg *pgtest.Postgres) float64 {
 	b.Helper()
 	ctx := context.Background()
 	pool, err := pgxpool.New(ctx, pg.URL())
@@ -445,7 +445,7 @@ func measurePostgresCopyRate(b *testing.B, pg *sinktest.Postgres) float64 {
 // BenchmarkDrainMemory measures memory use while draining five million messages.
 func BenchmarkDrainMemory(b *testing.B) {
 	const backlog = 5_000_000
-	pg := sinktest.StartPostgres(b, sinktest.WithFsync())
+	pg := pgtest.StartPostgres(b, pgtest.WithFsync())
 	dir := filepath.Join(b.TempDir(), "data")
 	fillWAL(b, dir, backlog)
 	p := appliancetest.StartProcess(b, dir, "FOREBAY_DATABASE_URL="+pg.URL())

@@ -15,8 +15,8 @@ import (
 	"testing"
 
 	"forebay/appliance/testenv"
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/freeport"
+	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // benchmarkBackend is a message broker or database that Forebay is compared with. A small HTTP
@@ -232,12 +232,12 @@ server { listen %s; location / { return %s; } } }`
 // memory use is not measured. PostgreSQL consists of many processes that share memory, so adding up
 // their memory use would count the shared part repeatedly.
 func postgresBackend(b *testing.B, _ string) benchmarkBackend {
-	var pg *sinktest.Postgres
+	var pg *pgtest.Postgres
 	var killed atomic.Bool
 	var url string
 	return benchmarkBackend{kill: func() { killed.Store(true); pg.Kill() }, start: func(restart bool) (string, []int) {
 		if pg == nil {
-			pg = sinktest.StartPostgres(b, sinktest.WithFsync())
+			pg = pgtest.StartPostgres(b, pgtest.WithFsync())
 		} else if killed.CompareAndSwap(true, false) {
 			pg.Start()
 		}

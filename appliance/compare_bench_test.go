@@ -15,7 +15,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/loadtest"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // compareToolsDirEnvVar is an environment variable that points to the programs built by `make
@@ -211,7 +211,7 @@ func forebayClusterUnderTest(b *testing.B) comparedSystem {
 	var nodes []*appliancetest.Process
 	return comparedSystem{name: "forebay, two replicas",
 		start: func() (string, string, []int) {
-			nodes = startThreeNodes(b, "FOREBAY_DATABASE_URL="+sinktest.StartPostgres(b, sinktest.WithFsync()).URL(), "FOREBAY_BUFFER_REPLICAS=2")
+			nodes = startThreeNodes(b, "FOREBAY_DATABASE_URL="+pgtest.StartPostgres(b, pgtest.WithFsync()).URL(), "FOREBAY_BUFFER_REPLICAS=2")
 			return nodes[0].URL, nodes[0].APIKey, []int{nodes[0].PID(), nodes[1].PID(), nodes[2].PID()}
 		},
 		kill: func() {

@@ -22,8 +22,8 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/recovery"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest"
 	"forebay/wal"
 )
 
@@ -247,7 +247,7 @@ func newAppliance(t *testing.T, c config.Config) (*appliance.Appliance, error) {
 func TestSequenceNumbersInDatabaseAreNeverReused(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		c := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
 		appliancetest.WithPostgres(pg.URL())(&c)
 		send := func(n *appliancetest.Node) {
@@ -267,7 +267,7 @@ func TestSequenceNumbersInDatabaseAreNeverReused(t *testing.T) {
 		}
 		runWithNewDataDir(send)
 		runWithNewDataDir(send)
-		pg.Stop(sinktest.StopFast)
+		pg.Stop(pgtest.StopFast)
 		// The database is down now, so this node starts without knowing the last sequence number in
 		// the database.
 		runWithNewDataDir(func(n *appliancetest.Node) {

@@ -20,11 +20,12 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/httpapi"
 	"forebay/raftstate/account"
 	"forebay/sink"
 	"forebay/sink/email"
-	"forebay/sink/sinktest"
 	"forebay/sink/webhook"
 	"forebay/wal/message"
 )
@@ -51,7 +52,7 @@ type deliveryFixture struct {
 
 // usePostgres makes the fixture's nodes store their messages in PostgreSQL.
 func (f *deliveryFixture) usePostgres(b *testing.B) {
-	channel, url := f.nodeOption, sinktest.StartPostgres(b).URL()
+	channel, url := f.nodeOption, pgtest.StartPostgres(b).URL()
 	f.nodeOption = func(to *config.Config) { channel(to); appliancetest.WithPostgres(url)(to) }
 }
 
@@ -147,7 +148,7 @@ func BenchmarkCallbacks(b *testing.B) {
 	if testing.Short() {
 		total /= 10
 	}
-	callbacks := sinktest.NewWebhookReceiver(b, false, nil, benchSecret)
+	callbacks := fakes.NewWebhookReceiver(b, false, nil, benchSecret)
 	fixture := newEmailFixture(b)
 	fixture.setLatency(providerLatency)
 	fixture.addSecret = callbacks.AddSecret
@@ -310,7 +311,7 @@ func ownCPUTime() time.Duration {
 }
 
 func newWebhookFixture(b *testing.B) deliveryFixture {
-	receiver := sinktest.NewWebhookReceiver(b, false, nil, benchSecret)
+	receiver := fakes.NewWebhookReceiver(b, false, nil, benchSecret)
 	receiver.SetWorkers(benchWorkers) // or the node would be served more at once than the baseline loop
 	client := webhook.New(webhook.Config{Settings: webhook.Settings{Timeout: 15 * time.Second, AllowHTTP: true, AllowCIDRs: []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}},
 		Accounts: fixedAccounts{}})
@@ -320,7 +321,7 @@ func newWebhookFixture(b *testing.B) deliveryFixture {
 }
 
 func newEmailFixture(b *testing.B) deliveryFixture {
-	relay := sinktest.NewSMTPServer(b, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+	relay := fakes.NewSMTPServer(b, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 	client, err := email.New(email.Config{Settings: email.Settings{Host: relay.Host(), Port: relay.Port(), TLS: email.TLSNone, From: "forebay@example.org"}})
 	mustSucceed(b, err)
 	b.Cleanup(func() { mustSucceed(b, client.Close()) })

@@ -12,10 +12,10 @@ import (
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
 	"forebay/appliance/monitor"
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
-	"forebay/sink/sinktest"
 )
 
 // TestFailingEndpointsAreReported checks that a webhook endpoint is disabled when it responds with
@@ -34,8 +34,8 @@ func TestFailingEndpointsAreReported(t *testing.T) {
 		callbackURL := callbackReceiver.URL + "/account"
 		_, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{CallbackURL: &callbackURL})
 		must(t, "set the callback URL", err)
-		rules := sinktest.NewFaultRules(t, 3).ForRecipient("/gone", "410").ForRecipient("/ill", "503")
-		r := sinktest.NewWebhookReceiver(t, false, rules)
+		rules := fakes.NewFaultRules(t, 3).ForRecipient("/gone", "410").ForRecipient("/ill", "503")
+		r := fakes.NewWebhookReceiver(t, false, rules)
 		goneEndpointID, secret := n.AddEndpoint(r.URL() + "/gone")
 		r.AddSecret(secret)
 		unhealthyEndpointID, secret := n.AddEndpoint(r.URL() + "/ill")
@@ -137,8 +137,8 @@ func TestPlatformIsWarnedOnceAboutFailingEndpoint(t *testing.T) {
 		_, err := n.Admin.CreateKey(t.Context(), "",
 			cluster.CreateKeyRequest{IsPlatformKey: true, CallbackURL: platform.URL + "/platform"})
 		must(t, "create the platform", err)
-		rules := sinktest.NewFaultRules(t, 3).ForRecipient("/down", "503")
-		customer := sinktest.NewWebhookReceiver(t, false, rules)
+		rules := fakes.NewFaultRules(t, 3).ForRecipient("/down", "503")
+		customer := fakes.NewWebhookReceiver(t, false, rules)
 		id, secret := n.AddEndpoint(customer.URL() + "/down")
 		customer.AddSecret(secret)
 		health := endpoint.Health{FailingSince: time.Now().Add(-72 * time.Hour)}

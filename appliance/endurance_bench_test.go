@@ -19,7 +19,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // The load is about 50 messages a second. Most of its bytes are in a few large messages, which
@@ -68,7 +68,7 @@ type enduranceRun struct {
 	ca       *certificateAuthority
 	events   []string // request bodies
 	nodes    []*appliancetest.Process
-	postgres *sinktest.Postgres // nil with the embedded store
+	postgres *pgtest.Postgres // nil with the embedded store
 
 	accepted, failures atomic.Int64
 }

@@ -13,8 +13,8 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/freeport"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/freeport"
 )
 
 // createAccountAndClient creates an account with an API key and returns an APITarget for submitting
@@ -30,9 +30,9 @@ func createAccountAndClient(b *testing.B, n *appliancetest.Node, name string) ap
 
 // startReceiverForAccount starts a webhook receiver that accepts the account's signatures and
 // responds with a realistic latency.
-func startReceiverForAccount(b *testing.B, n *appliancetest.Node, account string, rules *sinktest.FaultRules) *sinktest.WebhookReceiver {
+func startReceiverForAccount(b *testing.B, n *appliancetest.Node, account string, rules *fakes.FaultRules) *fakes.WebhookReceiver {
 	b.Helper()
-	r := sinktest.NewWebhookReceiver(b, false, rules)
+	r := fakes.NewWebhookReceiver(b, false, rules)
 	secret, err := n.Admin.WebhookSecret(context.Background(), account)
 	mustSucceed(b, err)
 	r.AddSecret(secret.Secret)
@@ -72,7 +72,7 @@ func measureHealthyHostThroughput(b *testing.B, perHost int, failureMode string)
 	b.Helper()
 	n := appliancetest.Start(b, appliancetest.WithWebhooks, func(c *config.Config) { c.RateLimiting.Enabled = false })
 	const accounts, hosts = 10, 10
-	var receivers []*sinktest.WebhookReceiver
+	var receivers []*fakes.WebhookReceiver
 	var resumeFuncs []func()
 	messageCount := 0
 	for a := range accounts {
@@ -85,7 +85,7 @@ func measureHealthyHostThroughput(b *testing.B, perHost int, failureMode string)
 				urls = append(urls, "http://"+freeport.Address(b))
 				continue
 			case a == 0 && h == 0 && failureMode != "":
-				urls = append(urls, startReceiverForAccount(b, n, name, sinktest.NewFaultRules(b, 1).ForEveryNthRequest(1, sinktest.FaultHang)).URL())
+				urls = append(urls, startReceiverForAccount(b, n, name, fakes.NewFaultRules(b, 1).ForEveryNthRequest(1, fakes.FaultHang)).URL())
 				continue
 			}
 			r := startReceiverForAccount(b, n, name, nil)
@@ -130,7 +130,7 @@ func BenchmarkBurst(b *testing.B) {
 	}
 	for range b.N {
 		n := appliancetest.Start(b, appliancetest.WithWebhooks, func(c *config.Config) { c.RateLimiting.Enabled = false })
-		busyReceiver, quietReceiver := startReceiverForAccount(b, n, "acme", nil), (*sinktest.WebhookReceiver)(nil)
+		busyReceiver, quietReceiver := startReceiverForAccount(b, n, "acme", nil), (*fakes.WebhookReceiver)(nil)
 		otherAccountTarget := createAccountAndClient(b, n, "other")
 		quietReceiver = startReceiverForAccount(b, n, "other", nil)
 		const latencySamples = 15
@@ -152,7 +152,7 @@ func BenchmarkBurst(b *testing.B) {
 
 // medianDeliveryLatency sends n messages one at a time and returns the median time until each
 // reaches the receiver.
-func medianDeliveryLatency(b *testing.B, target appliancetest.APITarget, receiver *sinktest.WebhookReceiver, n int) time.Duration {
+func medianDeliveryLatency(b *testing.B, target appliancetest.APITarget, receiver *fakes.WebhookReceiver, n int) time.Duration {
 	b.Helper()
 	var latencies []time.Duration
 	for range n {

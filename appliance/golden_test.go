@@ -8,9 +8,9 @@ import (
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/testenv/golden"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
-	"forebay/sink/sinktest"
 	"forebay/wal/compat"
 )
 
@@ -18,7 +18,7 @@ func TestGoldenFormat(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		golden.Check(t, compat.V1, func(g *golden.File) {
 			// The package that registers an RPC records its request and response.
-			n := appliancetest.Start(t, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+			n := appliancetest.Start(t, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
 			for _, path := range n.RPCPaths() {
 				g.Value("RPC", path)
 			}

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/sink"
 	"forebay/sink/embedded"
 	"forebay/sink/postgres"
@@ -66,7 +67,7 @@ func compareMedianMicroseconds(b *testing.B, first, second sinktest.StoreOperati
 }
 
 func preparePostgresOperations(b *testing.B, neighborItems int) []sinktest.StoreOperation {
-	pg := sinktest.StartPostgres(b, sinktest.WithSetting("shared_buffers", "256MB"), sinktest.WithSetting("max_wal_size", "4GB"))
+	pg := pgtest.StartPostgres(b, pgtest.WithSetting("shared_buffers", "256MB"), pgtest.WithSetting("max_wal_size", "4GB"))
 	store, err := postgres.New(postgres.Config{URL: pg.URL(), Node: 1, Settings: sink.Settings{MaxPoolSize: 2,
 		ConnectionTimeout: time.Minute, Retention: 30 * 24 * time.Hour, IdempotencyTTL: 24 * time.Hour, AttemptTimeout: time.Minute},
 		Format: sinktest.NewestFormat()})

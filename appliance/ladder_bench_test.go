@@ -20,9 +20,9 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/loadtest"
+	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/proxytest"
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/freeport"
 )
 
 const (
@@ -225,9 +225,9 @@ func (s ladderStep) generateBodies() []string {
 // ladderDeployment holds the running servers of one round.
 type ladderDeployment struct {
 	nodes           []*appliancetest.Process
-	postgres        *sinktest.Postgres // nil with the embedded store
-	apiKeys         []string           // one for each account
-	completedMetric string             // the series that counts completed messages
+	postgres        *pgtest.Postgres // nil with the embedded store
+	apiKeys         []string         // one for each account
+	completedMetric string           // the series that counts completed messages
 }
 
 // deploy starts the step's servers, and creates its accounts and endpoints.
@@ -287,10 +287,10 @@ func startManualNginx(b *testing.B, nodeURL, certDir string) string {
 	return "https://" + tlsAddress
 }
 
-func startProductionPostgres(b *testing.B) *sinktest.Postgres {
-	return sinktest.StartPostgres(b, sinktest.WithFsync(), sinktest.WithTCP(),
-		sinktest.WithMaxConnections(300), sinktest.WithSetting("shared_buffers", "1GB"),
-		sinktest.WithSetting("max_wal_size", "8GB"))
+func startProductionPostgres(b *testing.B) *pgtest.Postgres {
+	return pgtest.StartPostgres(b, pgtest.WithFsync(), pgtest.WithTCP(),
+		pgtest.WithMaxConnections(300), pgtest.WithSetting("shared_buffers", "1GB"),
+		pgtest.WithSetting("max_wal_size", "8GB"))
 }
 
 // createAccounts creates n accounts, named prefix followed by a number from 0, and returns their
@@ -329,8 +329,8 @@ func (d ladderDeployment) readCosts(b *testing.B) map[string]float64 {
 	return costs
 }
 
-func readPostgresWALPosition(b *testing.B, pg *sinktest.Postgres) (bytes float64) {
-	conn, err := sinktest.Connect(b.Context(), b, pg.AdminURL())
+func readPostgresWALPosition(b *testing.B, pg *pgtest.Postgres) (bytes float64) {
+	conn, err := pgtest.Connect(b.Context(), b, pg.AdminURL())
 	mustSucceed(b, err)
 	defer conn.Close(b.Context())
 	const query = "SELECT pg_current_wal_insert_lsn() - '0/0'"

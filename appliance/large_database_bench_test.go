@@ -23,10 +23,10 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/erasure"
+	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/freeport"
 )
 
 // scaleEnvVar names the environment variable that scales BenchmarkLargeDatabase. The default is 1.
@@ -109,11 +109,11 @@ func startLargeDatabase(b *testing.B) *largeDatabase {
 		d.deliveredCount.Add(1)
 	}))
 	b.Cleanup(receiver.Close)
-	pg := sinktest.StartPostgres(b, sinktest.WithFsync(),
-		sinktest.WithSetting("shared_preload_libraries", "pg_stat_statements"),
-		sinktest.WithSetting("shared_buffers", "1GB"), sinktest.WithSetting("max_wal_size", "8GB"),
+	pg := pgtest.StartPostgres(b, pgtest.WithFsync(),
+		pgtest.WithSetting("shared_preload_libraries", "pg_stat_statements"),
+		pgtest.WithSetting("shared_buffers", "1GB"), pgtest.WithSetting("max_wal_size", "8GB"),
 		// At this level, filling a table in the transaction that created it bypasses the WAL.
-		sinktest.WithSetting("wal_level", "minimal"), sinktest.WithSetting("max_wal_senders", "0"))
+		pgtest.WithSetting("wal_level", "minimal"), pgtest.WithSetting("max_wal_senders", "0"))
 	d.receiverURL, d.databaseURL = receiver.URL, pg.AdminURL()
 	d.conn = d.connect()
 	d.node = appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"),

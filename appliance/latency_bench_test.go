@@ -21,7 +21,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"forebay/appliance/appliancetest"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/wal/message"
 )
 
@@ -33,7 +33,7 @@ import (
 // messages sooner means smaller batches, and therefore more transactions for the same number of
 // messages.
 func BenchmarkLatency(b *testing.B) {
-	pg := sinktest.StartPostgres(b, sinktest.WithFsync())
+	pg := pgtest.StartPostgres(b, pgtest.WithFsync())
 	p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"),
 		"FOREBAY_DATABASE_URL="+pg.URL(),
 		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=true",
@@ -85,7 +85,7 @@ func BenchmarkLatency(b *testing.B) {
 // startBaselineOutboxServer starts a minimal webhook server as a baseline, and returns the server's
 // URL. For each webhook, the server inserts a row, posts the webhook, and deletes the row. It uses
 // two prepared statements and a table with one index.
-func startBaselineOutboxServer(b *testing.B, pg *sinktest.Postgres) string {
+func startBaselineOutboxServer(b *testing.B, pg *pgtest.Postgres) string {
 	pool, err := pgxpool.New(b.Context(), pg.NewDatabase()+"&pool_max_conns=16&pool_min_conns=16")
 	mustSucceed(b, err)
 	b.Cleanup(pool.Close)
@@ -122,7 +122,7 @@ func startBaselineOutboxServer(b *testing.B, pg *sinktest.Postgres) string {
 }
 
 // addOldPartitions gives the messages table as many partitions as it would have after three months.
-func addOldPartitions(b *testing.B, pg *sinktest.Postgres) {
+func addOldPartitions(b *testing.B, pg *pgtest.Postgres) {
 	conn, err := pgx.Connect(b.Context(), pg.URL())
 	mustSucceed(b, err)
 	defer conn.Close(b.Context())

@@ -17,12 +17,12 @@ import (
 	"golang.org/x/sys/unix"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv/freeport"
 	"forebay/raftstate"
 	"forebay/raftstate/account"
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/limiter"
 	"forebay/raftstate/secret"
-	"forebay/sink/sinktest/freeport"
 	"forebay/wal/message"
 )
 

@@ -16,9 +16,9 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/loadtest"
+	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/raftstate/limiter"
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/freeport"
 )
 
 // rateLimitedAccountCount is the number of accounts in the benchmarks of rate limiting.
@@ -38,7 +38,7 @@ func startRateLimitedCluster(b *testing.B, accounts int) *rateLimitedCluster {
 	// The nodes need the database only to get their initial sequence numbers. Afterward,
 	// createAccounts forces the database's circuit breaker open, which blocks all inserts of
 	// messages.
-	pg := sinktest.StartPostgres(b)
+	pg := pgtest.StartPostgres(b)
 	addresses, peersYAML := []string{}, "{"
 	for n := range 3 {
 		addresses = append(addresses, freeport.Address(b))

@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"forebay/appliance/config"
-	"forebay/sink/sinktest/freeport"
+	"forebay/appliance/testenv/freeport"
 )
 
 // TestAPIPortStaysClosedUntilServing checks that connections to the API port are refused until

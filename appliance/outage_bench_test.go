@@ -10,7 +10,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/loadtest"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // BenchmarkShedding sends messages to a node at twice the rate that the node can handle, during a
@@ -20,7 +20,7 @@ func BenchmarkShedding(b *testing.B) {
 	for _, o := range outages {
 		b.Run("database="+o.name, func(b *testing.B) {
 			const memoryLimit = 512 << 20
-			pg := sinktest.StartPostgres(b, sinktest.WithFsync())
+			pg := pgtest.StartPostgres(b, pgtest.WithFsync())
 			p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), "FOREBAY_DATABASE_URL="+pg.URL(), "FOREBAY_MEMORY_LIMIT=512MiB")
 			maxThroughput := runLoad(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 256, Duration: 5 * time.Second}).Throughput
 			waitUntilDrained(b, p)

@@ -13,19 +13,19 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/loadtest"
 	"forebay/appliance/recovery"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/wal/message"
 )
 
 // outageScenario is one way for the database to go down and come back.
 type outageScenario struct {
 	name        string
-	stop, start func(*sinktest.Postgres)
+	stop, start func(*pgtest.Postgres)
 }
 
 var outages = []outageScenario{
-	{"hangs", func(pg *sinktest.Postgres) { pg.Pause() }, (*sinktest.Postgres).Resume},
-	{"is shut down", func(pg *sinktest.Postgres) { pg.Stop(sinktest.StopFast) }, (*sinktest.Postgres).Start},
+	{"hangs", func(pg *pgtest.Postgres) { pg.Pause() }, (*pgtest.Postgres).Resume},
+	{"is shut down", func(pg *pgtest.Postgres) { pg.Stop(pgtest.StopFast) }, (*pgtest.Postgres).Start},
 }
 
 // outageLoadResult is the result of a load test that runs while the database is down.
@@ -39,7 +39,7 @@ type outageLoadResult struct {
 // bulk load has messages of every priority except critical. The other load has critical messages at
 // a steady rate. runUnderLoad then restarts the database and checks that every accepted message is
 // stored.
-func (o outageScenario) runUnderLoad(tb testing.TB, p *appliancetest.Process, pg *sinktest.Postgres, bulkLoad loadtest.Config) (s outageLoadResult) {
+func (o outageScenario) runUnderLoad(tb testing.TB, p *appliancetest.Process, pg *pgtest.Postgres, bulkLoad loadtest.Config) (s outageLoadResult) {
 	tb.Helper()
 	c := p.Admin()
 	defer c.Close()
@@ -115,7 +115,7 @@ func TestOverloadDuringOutageNeverShedsCriticalMessages(t *testing.T) {
 		t.Run("database="+o.name, func(t *testing.T) {
 			t.Parallel()
 			const limit = 256 << 20
-			pg := sinktest.StartPostgres(t)
+			pg := pgtest.StartPostgres(t)
 			p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "FOREBAY_DATABASE_URL="+pg.URL(), "FOREBAY_MEMORY_LIMIT=256MiB", "FOREBAY_BUFFER_CAPACITY=500")
 			s := o.runUnderLoad(t, p, pg, loadtest.Config{Connections: 256, Duration: time.Second, BodySizes: []int{4096}})
 			t.Logf("bulk: %d accepted, %v %v; critical: %d accepted, p99 %.0f ms; backlog %d; peak %d MiB of %d",

@@ -23,7 +23,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/outbox"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // BenchmarkOutbox measures how fast the outbox poller submits the backlog of one account. It runs
@@ -37,7 +37,7 @@ func BenchmarkOutbox(b *testing.B) {
 		baselineRows int
 	}{{0, 1000}, {20 * time.Millisecond, 100}} {
 		b.Run(fmt.Sprint("roundtrip=", c.roundTrip), func(b *testing.B) {
-			pg := sinktest.StartPostgres(b, sinktest.WithFsync())
+			pg := pgtest.StartPostgres(b, pgtest.WithFsync())
 			pg.ExecSQL("SET ROLE forebay;" + outbox.SchemaSQL)
 			db, err := pgxpool.New(b.Context(), pg.URL())
 			mustSucceed(b, err)

@@ -25,10 +25,10 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/reload"
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/sink/dispatch"
-	"forebay/sink/sinktest"
 )
 
 // fakeGraphAPI is a fake WhatsApp Graph API that records its requests.
@@ -253,7 +253,7 @@ func (w *channelsHarness) acceptsWhatsAppReply() bool {
 	_, err := w.Node.Admin.PatchAccount(w.t.Context(), "acme", account.FieldChanges{CallbackURL: new("https://example.org/")})
 	body := `{"object":"whatsapp_business_account","entry":[{"changes":[{"value":{
 		"metadata":{"phone_number_id":"111"},"messages":[{"id":"1","from":"4915112345678"}]}}]}]}`
-	w.Node.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", body, "X-Hub-Signature-256", sinktest.HubSignature("app", []byte(body)))
+	w.Node.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", body, "X-Hub-Signature-256", fakes.HubSignature("app", []byte(body)))
 	_, resetErr := w.Node.Admin.PatchAccount(w.t.Context(), "acme", account.FieldChanges{CallbackURL: new("")})
 	return err == nil && resetErr == nil && w.Node.Metric(`forebay_replies_total{outcome="accepted"}`) > 0
 }
@@ -303,7 +303,7 @@ func (w *channelsHarness) newSignedReportCheck(sign func(time.Time, string) []st
 }
 
 func (w *channelsHarness) newMailgunKeyCheck(key string) func() bool {
-	body := sinktest.MailgunReportBody(key, time.Now(), "a8ce0edb2dd8", `{"event":"opened"}`)
+	body := fakes.MailgunReportBody(key, time.Now(), "a8ce0edb2dd8", `{"event":"opened"}`)
 	return func() bool {
 		status, _ := w.Node.RequestWithoutDefaultHeaders("POST", "/hooks/email", body, "Content-Type", "application/json")
 		return status == http.StatusOK
@@ -406,10 +406,10 @@ func TestReloadAppliesEveryChannelConfigKey(t *testing.T) {
 			"email.connections":            {"1", nil, w.usesOneConnection},
 			"email.imap_address":           {"127.0.0.1:1", nil, w.mailboxPolledCondition("127.0.0.1:1")},
 			"bounces.mailgun_key_file":     {w.secretFile("mailgun"), nil, w.newMailgunKeyCheck("mailgun")},
-			"bounces.resend_secret_file": {w.secretFile(sinktest.ResendSecret), nil,
-				w.newSignedReportCheck(sinktest.ResendHeaders)},
-			"bounces.sendgrid_key_file": {w.secretFile(sinktest.SendGridKey()), nil,
-				w.newSignedReportCheck(sinktest.SendGridHeaders)},
+			"bounces.resend_secret_file": {w.secretFile(fakes.ResendSecret), nil,
+				w.newSignedReportCheck(fakes.ResendHeaders)},
+			"bounces.sendgrid_key_file": {w.secretFile(fakes.SendGridKey()), nil,
+				w.newSignedReportCheck(fakes.SendGridHeaders)},
 			"bounces.secret_file":       {w.secretFile("another-bounce"), nil, w.bounceSecretAcceptedCondition("another-bounce")},
 			"email.messages_per_second": {"77", nil, isApplied("email.messages_per_second", "77")},
 		}

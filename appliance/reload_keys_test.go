@@ -17,8 +17,8 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/reload"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -147,11 +147,11 @@ func TestEveryConfigKeyAppliesLiveOrNeedsRestartAsTagged(t *testing.T) {
 	})
 	t.Run("store=postgres", func(t *testing.T) {
 		t.Parallel()
-		sim.Run(t, func(t *testing.T) { checkEveryConfigKeyIsReloaded(t, sinktest.StartPostgres(t)) })
+		sim.Run(t, func(t *testing.T) { checkEveryConfigKeyIsReloaded(t, pgtest.StartPostgres(t)) })
 	})
 }
 
-func checkEveryConfigKeyIsReloaded(t *testing.T, pg *sinktest.Postgres) {
+func checkEveryConfigKeyIsReloaded(t *testing.T, pg *pgtest.Postgres) {
 	databaseYAMLPrefix, initialYAML := "", ""
 	if pg != nil {
 		databaseYAMLPrefix = fmt.Sprintf("database: {url: %q", pg.URL())

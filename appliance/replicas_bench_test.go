@@ -14,8 +14,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/loadtest"
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/freeport"
+	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // BenchmarkReplicas measures how much WAL replication slows clients down, relative to no
@@ -48,7 +48,7 @@ func BenchmarkReplicas(b *testing.B) {
 		})
 	}
 	b.Run("database", func(b *testing.B) {
-		busy100Conns, busy1000Conns, _ := compareWithSingleReplica(b, false, func() string { return "FOREBAY_DATABASE_URL=" + sinktest.StartPostgres(b, sinktest.WithFsync()).URL() })
+		busy100Conns, busy1000Conns, _ := compareWithSingleReplica(b, false, func() string { return "FOREBAY_DATABASE_URL=" + pgtest.StartPostgres(b, pgtest.WithFsync()).URL() })
 		addResultRow("two replicas (database), 100 connections: throughput ÷ one replica", busy100Conns.String(), "")
 		addResultRow("two replicas (database), 1000 connections: throughput ÷ one replica", busy1000Conns.String(), "")
 	})

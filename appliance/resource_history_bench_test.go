@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // resourceColumns names the resources, in the order in which they are printed. A server's CPU time
@@ -57,7 +57,7 @@ type sampledServer struct {
 
 // newResourceHistory prints the header of the table of samples. pg may be nil.
 func newResourceHistory(
-	b *testing.B, nodes []*appliancetest.Process, pg *sinktest.Postgres, duration time.Duration,
+	b *testing.B, nodes []*appliancetest.Process, pg *pgtest.Postgres, duration time.Duration,
 ) *resourceHistory {
 	h := &resourceHistory{b: b, start: time.Now(),
 		interval: min(maxSampleInterval, duration/minSampleCount)}
@@ -196,8 +196,8 @@ func measureDirectoryMB(b *testing.B, dir string) float64 {
 }
 
 // measureDatabaseMB returns the size of the tables and indexes, without PostgreSQL's own WAL.
-func measureDatabaseMB(b *testing.B, pg *sinktest.Postgres) float64 {
-	conn, err := sinktest.Connect(b.Context(), b, pg.AdminURL())
+func measureDatabaseMB(b *testing.B, pg *pgtest.Postgres) float64 {
+	conn, err := pgtest.Connect(b.Context(), b, pg.AdminURL())
 	mustSucceed(b, err)
 	defer conn.Close(b.Context())
 	var bytes int64

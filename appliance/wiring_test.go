@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest"
 )
 
 // TestScheduledMessageIsSentOnTime checks that the store's OnDeliveriesDue hook reaches the
@@ -21,7 +21,7 @@ func TestScheduledMessageIsSentOnTime(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {
 				options := []appliancetest.Option{appliancetest.WithWebhooks}
 				if store == "postgres" {
-					options = append(options, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+					options = append(options, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
 				}
 				n := appliancetest.Start(t, options...)
 				arrivals := make(chan time.Time, 1)

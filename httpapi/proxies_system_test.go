@@ -12,8 +12,8 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"forebay/appliance/testenv/freeport"
 	"forebay/appliance/testenv/proxytest"
-	"forebay/sink/sinktest/freeport"
 )
 
 // With every proxy configuration that Forebay ships, small submissions stay on the fast path,

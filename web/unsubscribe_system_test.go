@@ -10,12 +10,12 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/fakes"
 )
 
 func TestRecipientUnsubscribesOnAPhone(t *testing.T) {
 	ctx := newBrowserTab(t)
-	relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+	relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 	n := appliancetest.Start(t, func(c *config.Config) {
 		e := &c.Channels.Email
 		e.Enabled, e.Host, e.Port, e.TLS = true, relay.Host(), relay.Port(), "none"

@@ -21,10 +21,11 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi"
 	"forebay/raftstate/account"
-	"forebay/sink/sinktest"
 )
 
 // tenantVendor stands in for Meta and Twilio, at which each tenant has its own token. The token
@@ -258,7 +259,7 @@ func postToNumber(n *appliancetest.Node, appSecret, number, field, update string
 	body := fmt.Sprintf(`{"object":"whatsapp_business_account","entry":[{"changes":[{"field":"messages",
 		"value":{"metadata":{"phone_number_id":%q},%q:[%s]}}]}]}`, number, field, update)
 	status, _ = n.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", body,
-		"X-Hub-Signature-256", sinktest.HubSignature(appSecret, []byte(body)))
+		"X-Hub-Signature-256", fakes.HubSignature(appSecret, []byte(body)))
 	return status
 }
 
@@ -591,7 +592,7 @@ func TestAccountIsNotifiedIfAllItsMessagesAreRejected(t *testing.T) {
 func TestAccountIsToldOnceThatItsNumberFailsAndOnceThatItHasRecovered(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		f := newTenantFixture(t)
-		c := appliancetest.StartCluster(t, 3, f.configure, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		c := appliancetest.StartCluster(t, 3, f.configure, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
 		ann, bob, eve := f.addTenant(c.Nodes[1], "ann", "sms"), f.addTenant(c.Nodes[1], "bob", "sms"),
 			f.addTenant(c.Nodes[1], "eve", "sms")
 		ann.set("sms", "1")
@@ -698,7 +699,7 @@ func TestWaitingMessagesWhenOperatorChangesWhoseCredentialsApply(t *testing.T) {
 // Eve has her own number and credentials, and sees everything that her own vendor account shows.
 func TestHostileTenantGetsNothingOfAnothersNumber(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		f, pg := newTenantFixture(t), sinktest.StartPostgres(t)
+		f, pg := newTenantFixture(t), pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, f.configure, appliancetest.WithPostgres(pg.URL()))
 		ann := f.addTenant(c.Nodes[1], "ann", "wa", "sms")
 		eve := f.addTenant(c.Nodes[2], "eve", "wa", "sms", "shared")
@@ -809,7 +810,7 @@ func TestHostileTenantGetsNothingOfAnothersNumber(t *testing.T) {
 func TestNewTokenResumesMessagesOnEveryNode(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		f := newTenantFixture(t)
-		c := appliancetest.StartCluster(t, 3, f.configure, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		c := appliancetest.StartCluster(t, 3, f.configure, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
 		ann := f.addTenant(c.Nodes[1], "ann", "sms")
 		ann.set("sms", "1")
 		f.vendor.setStatus("TOKEN-1", http.StatusUnauthorized)

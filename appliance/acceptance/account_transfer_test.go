@@ -20,11 +20,12 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/appliance/transfer"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
-	"forebay/sink/sinktest"
 )
 
 // cell is a node with helpers for moving accounts.
@@ -288,7 +289,7 @@ func TestMovedAccountKeepsKeySignatureAndUsedQuota(t *testing.T) {
 				verifiedCount.Add(1)
 			}
 		}))
-		first := startCell(t, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		first := startCell(t, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
 		second := startCell(t, func(c *config.Config) { c.NodeID = 2 })
 		key := appliancetest.EnsureAccount(t, first.Admin, "mover", "premium")
 		first.call("PATCH /accounts/mover/overrides", map[string]any{"per_month": 3})
@@ -387,7 +388,7 @@ func TestMovedAccountKeepsItsProviderSettings(t *testing.T) {
 func TestImportIntoEmptiedRaftStateDeliversWhatWaits(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		r := appliancetest.NewWebhookReceiver(t)
-		c := startCell(t, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		c := startCell(t, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
 		appliancetest.EnsureAccount(t, c.Admin, "shop", "premium")
 		c.call("DELETE /accounts/shop", nil)
 		key := appliancetest.EnsureAccount(t, c.Admin, "shop", "premium") // the second generation
@@ -437,7 +438,7 @@ func TestPendingWebhooksWaitForTheImport(t *testing.T) {
 	for _, stopsDatabase := range []bool{false, true} {
 		t.Run(fmt.Sprint("database stopped=", stopsDatabase), func(t *testing.T) {
 			runOnVirtualTime(t, func(t *testing.T) {
-				pg, r := sinktest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
+				pg, r := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
 				c := startCell(t, appliancetest.WithPostgres(pg.URL()))
 				c.APIKey = appliancetest.EnsureAccount(t, c.Admin, "shop", "premium")
 				c.AddEndpoint(r.URL + "/x")
@@ -451,7 +452,7 @@ func TestPendingWebhooksWaitForTheImport(t *testing.T) {
 					recovery.RestoreOptions{Component: "raft", Reinitialize: true, AllowAccountLoss: true})
 				must(t, "empty the Raft state", err)
 				if stopsDatabase {
-					pg.Stop(sinktest.StopFast)
+					pg.Stop(pgtest.StopFast)
 				}
 				c.Node = appliancetest.StartWithConfig(t, c.StartupConfig())
 				time.Sleep(10 * time.Second)
@@ -470,8 +471,8 @@ func TestPendingWebhooksWaitForTheImport(t *testing.T) {
 // The test follows the manual's procedure for rebuilding a node with the embedded store.
 func TestRebuiltNodeAppliesAccountSettingsToPendingEmail(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		options := sinktest.SMTPOptions{NoTLS: true, NoAuth: true}
-		relay := sinktest.NewSMTPServer(t, options, nil, nil)
+		options := fakes.SMTPOptions{NoTLS: true, NoAuth: true}
+		relay := fakes.NewSMTPServer(t, options, nil, nil)
 		c := cell{appliancetest.Start(t, withSMTPRelay(relay)), t}
 		submitAs := func(name string) (id string) {
 			c.APIKey = appliancetest.EnsureAccount(t, c.Admin, name, "premium")
@@ -507,7 +508,7 @@ func TestRebuiltNodeAppliesAccountSettingsToPendingEmail(t *testing.T) {
 // A restore that undoes an import must cause conflicts, and importing again must end them.
 func TestImportEndsTheConflictsOfLostEndpoints(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		c := startCell(t, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		c := startCell(t, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
 		backup, example := filepath.Join(t.TempDir(), "backup.zip"), exampleExport(t, 1, `"outdated": true,`, "")
 		c.BackUp(backup)
 		c.mustImport("", example)

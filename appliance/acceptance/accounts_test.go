@@ -19,13 +19,13 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/erasure"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
 	"forebay/sink/email"
-	"forebay/sink/sinktest"
 )
 
 // TestAccountSuspensionCancellationAndDeletion follows an account through its lifecycle:
@@ -287,7 +287,7 @@ func checkExportAndErasure(t *testing.T, webhooks *appliancetest.WebhookReceiver
 // documented routes.
 func TestPlatformHandlesPlanChangesSupportRequestsAndErasure(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()), func(c *config.Config) {
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()), func(c *config.Config) {
 			c.Channels.Email = email.Settings{Enabled: true, Host: "127.0.0.1", Port: 1, TLS: "starttls", From: "a@example.org", Connections: 1}
 		})
 		n, webhooks := c.Nodes[1], appliancetest.NewWebhookReceiver(t)

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/sink/sinktest/freeport"
+	"forebay/appliance/testenv/freeport"
 )
 
 // The tests in this file run the commands that Forebay suggests in its errors and alerts, exactly

@@ -17,15 +17,15 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/httpapi/admin"
-	"forebay/sink/sinktest"
 )
 
 // TestHealthAgreesAcrossReadyzCLIAndPage checks that /readyz, `forebay status` and the status page
 // report the same health status and the same reason in each failure situation.
 func TestHealthAgreesAcrossReadyzCLIAndPage(t *testing.T) {
 	t.Parallel()
-	pg := sinktest.StartPostgres(t, sinktest.WithFsync())
+	pg := pgtest.StartPostgres(t, pgtest.WithFsync())
 	c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
 		c.Buffer.Replicas, c.Buffer.PrefetchCapacity, c.Buffer.BackpressureThreshold = 2, 20, 15
 		// Disable the latency and backlog age alerts, which depend on the speed of the machine.

@@ -19,10 +19,11 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/monitor"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/raftstate/peernet"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -194,8 +195,8 @@ func TestAlertFiresForRejectedTokenButNotForUnreachableWebhookHost(t *testing.T)
 	runOnVirtualTime(t, func(t *testing.T) {
 		r := newAlertReceiver(t)
 		const host = "127.0.0.1:8000" // refuses connections until the test listens there
-		rules := sinktest.NewFaultRules(t, 4)
-		whatsApp := sinktest.NewWhatsAppServer(t, 4, rules)
+		rules := fakes.NewFaultRules(t, 4)
+		whatsApp := fakes.NewWhatsAppServer(t, 4, rules)
 		whatsApp.OpenAllServiceWindows() // WhatsApp accepts free-form text only within an open customer service window.
 		tokenFile := filepath.Join(t.TempDir(), "token")
 		must(t, "write a bad token", os.WriteFile(tokenFile, []byte("revoked"), 0o600))
@@ -204,7 +205,7 @@ circuit_breaker: {failure_threshold: 2, recovery_time: 1s}
 channels:
   webhook: {allow_cidrs: [127.0.0.0/8], allow_http: true}
   whatsapp: {enabled: true, base_url: %q, phone_number_id: %q, access_token_file: %q}
-`, r.URL, whatsApp.URL(), sinktest.WhatsAppNumberID, tokenFile)
+`, r.URL, whatsApp.URL(), fakes.WhatsAppNumberID, tokenFile)
 		f := appliancetest.NewConfigFile(t, text+"delivery: {base_delay: 20ms, max_delay: 100ms, max_attempts: 100}\n")
 		n := appliancetest.StartFromFile(t, f, nil)
 		wantNotFiring(t, n.Admin, "channel_stopped")
@@ -218,7 +219,7 @@ channels:
 			t.Errorf("got the alerts %+v and %v, want only that for whatsapp", s.Alerts, err)
 		}
 
-		must(t, "write the good token", os.WriteFile(tokenFile, []byte(sinktest.WhatsAppToken), 0o600))
+		must(t, "write the good token", os.WriteFile(tokenFile, []byte(fakes.WhatsAppToken), 0o600))
 		f.Write(text + "delivery: {base_delay: 20ms, max_delay: 100ms, max_attempts: 99}\n")
 		n.ReloadConfig()
 		l, err := sim.NetworkOf(t).Host(sim.ServerHost).Listen("tcp", host)
@@ -266,7 +267,7 @@ func TestConfigAndMemoryProblemsRaiseAlerts(t *testing.T) {
 // Verification reports the message as missing, and the alert resolves once the row is back.
 func TestAlertFiresUntilMissingMessageIsRestored(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg, r := sinktest.StartPostgres(t), newAlertReceiver(t)
+		pg, r := pgtest.StartPostgres(t), newAlertReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) { c.Alerts.WebhookURL = message.Secret(r.URL) })
 		for range 3 {
 			n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30")

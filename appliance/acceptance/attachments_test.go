@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest"
 )
 
 // TestSlowAttachmentsDoNotDelayOtherAccounts has ten accounts send emails whose attachments must be
@@ -30,7 +30,7 @@ func TestSlowAttachmentsDoNotDelayOtherAccounts(t *testing.T) {
 			_, _ = w.Write([]byte("an invoice"))
 		}))
 		defer close(done)
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, withSMTPRelay(relay))
 		emailWithAttachment := func(path string) map[string]any {
 			m := emailTo("ann@example.org")

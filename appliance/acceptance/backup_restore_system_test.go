@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"forebay/appliance/appliancetest"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/wal/message"
 )
 
@@ -21,7 +21,7 @@ import (
 // case.
 func TestRestoredWALContinuesAfterLastStoredSequenceNumber(t *testing.T) {
 	t.Parallel()
-	pg := sinktest.StartPostgres(t)
+	pg := pgtest.StartPostgres(t)
 	urlFile := filepath.Join(t.TempDir(), "database_url")
 	must(t, "write the database URL", os.WriteFile(urlFile, []byte(pg.URL()+"\n"), 0o600))
 	dir := filepath.Join(t.TempDir(), "data")

@@ -12,8 +12,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/raftstate/breaker"
-	"forebay/sink/sinktest"
 )
 
 // TestLockedTableOpensBreaker blocks an insert with a table lock. The insert must count as failed
@@ -24,7 +24,7 @@ import (
 // clock cannot advance while another goroutine is waiting for that mutex.
 func TestLockedTableOpensBreaker(t *testing.T) {
 	t.Parallel()
-	pg := sinktest.StartPostgres(t)
+	pg := pgtest.StartPostgres(t)
 	n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
 		c.CircuitBreaker = breaker.Settings{FailureThreshold: 1, Timeout: time.Second, RecoveryTime: time.Second}
 	})

@@ -12,10 +12,11 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/breaker"
-	"forebay/sink/sinktest"
 )
 
 // mustBreakerStatus returns the status of the named breaker on a node. The breaker must exist.
@@ -38,7 +39,7 @@ func mustBreakerStatus(t *testing.T, n *appliancetest.Node, name string) breaker
 // time.
 func TestDatabaseBreakerOpensAndRecovers(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
 			c.CircuitBreaker = breaker.Settings{FailureThreshold: 3, Timeout: 10 * time.Second, RecoveryTime: time.Hour}
 		})
@@ -123,7 +124,7 @@ func TestForcingDatabaseBreakerFailsWithEmbeddedStore(t *testing.T) {
 // restart.
 func TestForcedDatabaseBreakerSurvivesRestart(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
 		_, err := n.Admin.ForceBreaker(t.Context(), "database", "open")
 		must(t, "force the breaker open", err)
@@ -284,8 +285,8 @@ func getBreakerReadiness(t *testing.T, n *appliancetest.Node) map[string]struct{
 // Operators name providers after their customers.
 func TestReadinessNamesProvidersOnlyToOperators(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		relay := sinktest.NewSMTPServer(t,
-			sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		relay := fakes.NewSMTPServer(t,
+			fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, withSMTPRelay(relay), func(c *config.Config) {
 			c.Providers["globex"] = &config.Provider{Channel: "email", Email: c.Channels.Email}
 			c.HTTP.MetricsToken = "right"

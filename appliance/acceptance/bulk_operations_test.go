@@ -10,8 +10,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/erasure"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/httpapi/admin"
-	"forebay/sink/sinktest"
 )
 
 // submitCopies submits count copies of a message, and waits until all of them are stored.
@@ -71,11 +71,11 @@ func TestAccountErasureWorksInBatches(t *testing.T) {
 func TestInterruptedBulkOperationCanBeRepeated(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		const count, firstBatchSize = 600, 500
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks,
 			appliancetest.WithPostgres(pg.URL()))
 		submitCopies(t, n, count, scheduledWebhookJSON(""))
-		conn, err := sinktest.Connect(t.Context(), t, pg.URL())
+		conn, err := pgtest.Connect(t.Context(), t, pg.URL())
 		must(t, "connect", err)
 		defer conn.Close(t.Context())
 		_, err = conn.Exec(t.Context(),

@@ -14,9 +14,9 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/failover"
-	"forebay/sink/sinktest"
 )
 
 // TestEitherCancelOrAttemptWinsRace cancels messages just as they are about to be sent. Either the
@@ -209,7 +209,7 @@ func checkWebhookUsage(t *testing.T, n *appliancetest.Node, want map[string]int)
 // database can be canceled once the database is back.
 func TestCancelByReferenceWorksWhileDatabaseIsDown(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
 			c.Database.ConnectionTimeout = 2 * time.Second
 		})
@@ -217,7 +217,7 @@ func TestCancelByReferenceWorksWhileDatabaseIsDown(t *testing.T) {
 		sendAt := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
 		scheduledID := n.MustSubmit(map[string]any{"channel": "webhook", "to": webhooks.URL + "/x", "body": "b", "client_ref": "r", "send_at": sendAt})
 		n.WaitForStatus(scheduledID, "scheduled")
-		pg.Stop(sinktest.StopFast)
+		pg.Stop(pgtest.StopFast)
 		ids := []string{scheduledID, n.MustSubmit(map[string]any{"channel": "archive", "body": "b", "client_ref": "r"}),
 			n.MustSubmit(map[string]any{"channel": "webhook", "to": webhooks.URL + "/x", "body": "b", "client_ref": "r", "send_at": sendAt})}
 		otherRefMessageID := n.MustSubmit(map[string]any{"channel": "archive", "body": "client_ref r", "client_ref": "rr"})

@@ -14,9 +14,9 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/freeport"
 	"forebay/appliance/testenv/proxytest"
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/freeport"
 )
 
 // TestAccountMovesToAnotherCluster follows the manual's procedure for changing cells (independent
@@ -33,7 +33,7 @@ func TestAccountMovesToAnotherCluster(t *testing.T) {
 		must(t, "read the secret", err)
 		secrets = append(secrets, secret.Secret)
 	}
-	webhooks := sinktest.NewWebhookReceiver(t, false, nil, secrets...)
+	webhooks := fakes.NewWebhookReceiver(t, false, nil, secrets...)
 	cellMapFile, address := filepath.Join(t.TempDir(), "cells.map"), freeport.Address(t)
 	must(t, "write the map", os.WriteFile(cellMapFile, []byte(strings.Split(cells[1].APIKey, "_")[2]+" cell2\n"), 0o644))
 	replacements := slices.Concat([]string{"/etc/haproxy/cells.map", cellMapFile, "bind :80", "bind " + address},

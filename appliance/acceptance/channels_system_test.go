@@ -13,8 +13,8 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv/fakes"
 	"forebay/sink/dispatch"
-	"forebay/sink/sinktest"
 )
 
 // TestEmailIsDeliveredOnceThroughExim sends email to a real Exim server, with STARTTLS and
@@ -27,16 +27,16 @@ import (
 //   - A rejected password stops the channel, and does not count as a delivery attempt.
 func TestEmailIsDeliveredOnceThroughExim(t *testing.T) {
 	t.Parallel()
-	server := sinktest.StartExim(t)
+	server := fakes.StartExim(t)
 	certificate, err := tls.LoadX509KeyPair(server.CertFile, strings.Replace(server.CertFile, "cert.pem", "key.pem", 1))
 	must(t, "read the certificate", err)
-	mailbox := sinktest.NewIMAPServer(t, certificate)
+	mailbox := fakes.NewIMAPServer(t, certificate)
 	passwordFile := filepath.Join(t.TempDir(), "password")
 	writePassword := func(text string) { must(t, "write the password", os.WriteFile(passwordFile, []byte(text+"\n"), 0o600)) }
 	writePassword("wrong")
 	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "SSL_CERT_FILE="+server.CertFile, "FOREBAY_RATE_LIMITING_ENABLED=false",
 		"FOREBAY_CHANNELS_EMAIL_ENABLED=true", "FOREBAY_CHANNELS_EMAIL_HOST=127.0.0.1", fmt.Sprint("FOREBAY_CHANNELS_EMAIL_PORT=", server.Port),
-		"FOREBAY_CHANNELS_EMAIL_USERNAME="+sinktest.SMTPUser, "FOREBAY_CHANNELS_EMAIL_PASSWORD_FILE="+passwordFile, "FOREBAY_CHANNELS_EMAIL_FROM=Forebay <noreply@mail.example.org>",
+		"FOREBAY_CHANNELS_EMAIL_USERNAME="+fakes.SMTPUser, "FOREBAY_CHANNELS_EMAIL_PASSWORD_FILE="+passwordFile, "FOREBAY_CHANNELS_EMAIL_FROM=Forebay <noreply@mail.example.org>",
 		"FOREBAY_CHANNELS_EMAIL_IMAP_ADDRESS="+mailbox.Address, "FOREBAY_CHANNELS_EMAIL_CONNECTIONS=2", "FOREBAY_DELIVERY_BASE_DELAY=50ms", "FOREBAY_DELIVERY_MAX_DELAY=200ms")
 	n := p.AsNode()
 	sendEmail := func(to string, extraFields map[string]any) string {
@@ -55,7 +55,7 @@ func TestEmailIsDeliveredOnceThroughExim(t *testing.T) {
 		s, err := p.Admin().Status(t.Context())
 		return err == nil && slices.ContainsFunc(s.Channels, func(c dispatch.ChannelStats) bool { return c.Name == "email" && c.MailboxError != "" })
 	})
-	writePassword(sinktest.SMTPPassword)
+	writePassword(fakes.SMTPPassword)
 	p.Kill()
 	p.Spawn()
 	p.WaitUntilReady(time.Minute)

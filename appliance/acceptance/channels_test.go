@@ -14,9 +14,9 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink/email"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -25,14 +25,14 @@ import (
 func TestEmailAndWhatsAppDeliverDespiteFaults(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		const messages = 40
-		emailRules := sinktest.NewFaultRules(t, 7).WithProbability(0.1, "rcpt 451 4.3.0").WithProbability(0.1, sinktest.FaultDropAfterData).WithProbability(0.05, sinktest.FaultDropInBody)
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, emailRules, nil)
-		whatsAppRules := sinktest.NewFaultRules(t, 8).WithProbability(0.1, sinktest.WhatsAppErrorFault(500, 131000, 0)).WithProbability(0.1, sinktest.FaultDropAfterAccept)
-		whatsApp := sinktest.NewWhatsAppServer(t, 8, whatsAppRules)
+		emailRules := fakes.NewFaultRules(t, 7).WithProbability(0.1, "rcpt 451 4.3.0").WithProbability(0.1, fakes.FaultDropAfterData).WithProbability(0.05, fakes.FaultDropInBody)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, emailRules, nil)
+		whatsAppRules := fakes.NewFaultRules(t, 8).WithProbability(0.1, fakes.WhatsAppErrorFault(500, 131000, 0)).WithProbability(0.1, fakes.FaultDropAfterAccept)
+		whatsApp := fakes.NewWhatsAppServer(t, 8, whatsAppRules)
 		whatsApp.OpenAllServiceWindows()
 		whatsApp.SetRateLimit(time.Second/10_000, 10_000)
 		tokenFile := filepath.Join(t.TempDir(), "token")
-		must(t, "write the token", os.WriteFile(tokenFile, []byte(sinktest.WhatsAppToken), 0o600))
+		must(t, "write the token", os.WriteFile(tokenFile, []byte(fakes.WhatsAppToken), 0o600))
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
 			// Each injected fault is meant to affect only one message. An open circuit breaker
 			// would block the other messages too, so raise the breaker's failure threshold.
@@ -40,7 +40,7 @@ func TestEmailAndWhatsAppDeliverDespiteFaults(t *testing.T) {
 			e := &c.Channels.Email
 			e.Enabled, e.Host, e.Port, e.TLS, e.From = true, relay.Host(), relay.Port(), "none", "Forebay <noreply@example.org>"
 			w := &c.Channels.WhatsApp
-			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, whatsApp.URL(), sinktest.WhatsAppNumberID, tokenFile, 10_000
+			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, whatsApp.URL(), fakes.WhatsAppNumberID, tokenFile, 10_000
 		})
 		var ids []string
 		for i := range messages {
@@ -67,11 +67,11 @@ func TestEmailAndWhatsAppDeliverDespiteFaults(t *testing.T) {
 				t.Errorf("%s is marked sent, but no provider accepted it", id)
 			}
 		}
-		lostResponses := emailRules.InjectionCount(sinktest.FaultDropAfterData) + whatsAppRules.InjectionCount(sinktest.FaultDropAfterAccept)
+		lostResponses := emailRules.InjectionCount(fakes.FaultDropAfterData) + whatsAppRules.InjectionCount(fakes.FaultDropAfterAccept)
 		// There may be more unknown outcomes than lost responses. The relay also drops connections
 		// in the middle of an email. The test's emails are so short that the client may already
 		// have sent all of the data by then, which makes the outcome unknown too.
-		if duplicates := relay.TotalAccepted() + whatsApp.TotalAccepted() - len(ids); duplicates > lostResponses || duplicates > unknownOutcomeCount || unknownOutcomeCount > lostResponses+emailRules.InjectionCount(sinktest.FaultDropInBody) || lostResponses == 0 {
+		if duplicates := relay.TotalAccepted() + whatsApp.TotalAccepted() - len(ids); duplicates > lostResponses || duplicates > unknownOutcomeCount || unknownOutcomeCount > lostResponses+emailRules.InjectionCount(fakes.FaultDropInBody) || lostResponses == 0 {
 			t.Errorf("%d duplicates, %d attempts with an unknown outcome, %d lost responses", duplicates, unknownOutcomeCount, lostResponses)
 		}
 		if violations := append(relay.Violations(), whatsApp.Violations()...); len(violations) > 0 {
@@ -86,8 +86,8 @@ func TestEmailAndWhatsAppDeliverDespiteFaults(t *testing.T) {
 // whose setting is "retry" must send its message again.
 func TestUnknownOutcomeSettingIsPerChannel(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, sinktest.NewFaultRules(t, 1).ForFirstRequests(1, sinktest.FaultDropAfterData), nil)
-		whatsApp := newUnlimitedWhatsAppServer(t, 1, sinktest.NewFaultRules(t, 1).ForFirstRequests(1, sinktest.FaultDropAfterAccept))
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, fakes.NewFaultRules(t, 1).ForFirstRequests(1, fakes.FaultDropAfterData), nil)
+		whatsApp := newUnlimitedWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1).ForFirstRequests(1, fakes.FaultDropAfterAccept))
 		n := appliancetest.Start(t, withWhatsApp(t, whatsApp), func(c *config.Config) {
 			// The email channel keeps the global setting delivery.unknown_outcome, whose value is
 			// "retry".
@@ -126,9 +126,9 @@ func TestWebhooksToUnregisteredURLsAreSignedWithOldAndNewSecret(t *testing.T) {
 		if !strings.HasPrefix(oldSecret.Secret, "whsec_") || newSecret.Previous != oldSecret.Secret || newSecret.Secret == oldSecret.Secret {
 			t.Fatalf("got %+v, then %+v", oldSecret, newSecret)
 		}
-		rules := sinktest.NewFaultRules(t, 1).ForRecipient("/gone", "410")
+		rules := fakes.NewFaultRules(t, 1).ForRecipient("/gone", "410")
 		for _, secret := range []string{oldSecret.Secret, newSecret.Secret} {
-			r := sinktest.NewWebhookReceiver(t, false, rules, secret)
+			r := fakes.NewWebhookReceiver(t, false, rules, secret)
 			n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL() + "/a", "body": "{}"}), "delivered")
 			for range 2 {
 				v := n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL() + "/gone", "body": "{}"}), "failed")
@@ -199,11 +199,11 @@ func TestAllOutboundHTTPUsesProxy(t *testing.T) {
 			w.WriteHeader(http.StatusBadGateway)
 		}))
 		tokenFile := filepath.Join(t.TempDir(), "token")
-		must(t, "write the token", os.WriteFile(tokenFile, []byte(sinktest.WhatsAppToken), 0o600))
+		must(t, "write the token", os.WriteFile(tokenFile, []byte(fakes.WhatsAppToken), 0o600))
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
 			c.Channels.ProxyURL, c.Alerts.WebhookURL = message.Secret(proxy.URL), "https://alerts.example.org/"
 			w := &c.Channels.WhatsApp
-			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile = true, "https://graph.example.org", sinktest.WhatsAppNumberID, tokenFile
+			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile = true, "https://graph.example.org", fakes.WhatsAppNumberID, tokenFile
 		})
 		n.MustSubmit(map[string]any{"channel": "webhook", "to": "https://127.0.0.1:9/", "body": "text"})
 		n.MustSubmit(map[string]any{"channel": "whatsapp", "to": "+4915112345678", "body": "text"})

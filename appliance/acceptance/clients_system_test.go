@@ -25,9 +25,9 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/freeport"
 	"forebay/appliance/testenv/proxytest"
 	"forebay/httpapi/client"
-	"forebay/sink/sinktest/freeport"
 )
 
 // TestClients installs each client as the manual describes, and runs the same scenarios with each

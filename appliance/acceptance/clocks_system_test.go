@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/freeport"
+	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // TestWallClockStepsDoNotAffectTimers makes the wall clock of a real process jump forward and
@@ -89,7 +89,7 @@ func TestWallClockStepsDoNotAffectTimers(t *testing.T) {
 // nodes and the database.
 func TestWrongClockRaisesSkewAlerts(t *testing.T) {
 	t.Parallel()
-	pg := storeFixture{sinktest.StartPostgres(t)}
+	pg := storeFixture{pgtest.StartPostgres(t)}
 	addresses := [...]any{freeport.Address(t), freeport.Address(t), freeport.Address(t)}
 	var nodes [len(addresses)]*appliancetest.Process
 	for i := range nodes {

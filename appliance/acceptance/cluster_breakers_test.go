@@ -17,9 +17,9 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/breaker"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -98,7 +98,7 @@ func TestNodesShareBreakerState(t *testing.T) {
 		must(t, "write the token", os.WriteFile(tokenFile, []byte("token"), 0o600))
 		c := appliancetest.StartCluster(t, 3, func(c *config.Config) {
 			w := &c.Channels.WhatsApp
-			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, providerServer.URL, sinktest.WhatsAppNumberID, tokenFile, 10_000
+			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, providerServer.URL, fakes.WhatsAppNumberID, tokenFile, 10_000
 			c.CircuitBreaker = breaker.Settings{FailureThreshold: 3, Timeout: 5 * time.Second, RecoveryTime: 2 * time.Second}
 			// Keep the retry backoff short. A message that serves as the breaker's probe may fail
 			// many times, and must still be retried soon.
@@ -198,7 +198,7 @@ func TestClusterBreakerStaysOpenAfterRestart(t *testing.T) {
 		must(t, "write the token", os.WriteFile(tokenFile, []byte("token"), 0o600))
 		c := appliancetest.StartCluster(t, 3, func(c *config.Config) {
 			w := &c.Channels.WhatsApp
-			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, provider.URL, sinktest.WhatsAppNumberID, tokenFile, 10_000
+			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, provider.URL, fakes.WhatsAppNumberID, tokenFile, 10_000
 		})
 		var ids []string
 		for i := range 60 {

@@ -19,8 +19,8 @@ import (
 	"forebay/appliance/monitor"
 	"forebay/appliance/recovery"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/raftstate/roster"
-	"forebay/sink/sinktest"
 )
 
 // TestClusterLosesNoMessagesUnderRandomFaults puts three nodes and their database under load and
@@ -33,7 +33,7 @@ func TestClusterLosesNoMessagesUnderRandomFaults(t *testing.T) {
 	seed := testenv.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
 	s := newFakeChannelServers(t, seed)
-	pg := sinktest.StartPostgres(t)
+	pg := pgtest.StartPostgres(t)
 	f := &clusterFaultInjector{pg: pg, r: r}
 	var urls [3]string
 	sockets, err := filepath.Glob(filepath.Join(pg.Dir(), ".s.PGSQL.*[0-9]"))
@@ -100,7 +100,7 @@ func (l *lowRateLoad) run(p *appliancetest.Process, s *fakeChannelServers, clien
 type clusterFaultInjector struct {
 	nodes   []*appliancetest.Process
 	proxies [3]*appliancetest.SocketProxy // between each node and the database
-	pg      *sinktest.Postgres
+	pg      *pgtest.Postgres
 	r       *rand.Rand
 }
 
@@ -182,7 +182,7 @@ func (f *clusterFaultInjector) allFaults() []clusterFault {
 // after a node's machine is lost permanently.
 func TestClusterStatusSuggestsRecoveryStepsForFailedNode(t *testing.T) {
 	t.Parallel()
-	url := sinktest.StartPostgres(t).URL()
+	url := pgtest.StartPostgres(t).URL()
 	// Shorten the circuit breaker's timeout to speed up the test. That timeout is part of the delay
 	// before another node takes over the lost node's delivery queue.
 	nodes := startThreeProcessCluster(t, [3]string{url, url, url}, "FOREBAY_CIRCUIT_BREAKER_TIMEOUT=5s")
@@ -229,10 +229,10 @@ func TestClusterStatusSuggestsRecoveryStepsForFailedNode(t *testing.T) {
 // that replica, and `forebay verify` must find the messages.
 func TestDrainAndVerifyIncludeReplicaOfLostNode(t *testing.T) {
 	t.Parallel()
-	pg := sinktest.StartPostgres(t)
+	pg := pgtest.StartPostgres(t)
 	nodes := startThreeProcessCluster(t, [3]string{pg.URL(), pg.URL(), pg.URL()})
 	lostNode, survivors := nodes[0], nodes[1:]
-	pg.Stop(sinktest.StopFast)
+	pg.Stop(pgtest.StopFast)
 	appliancetest.Eventually(t, time.Minute, "a message is on two nodes", func() bool {
 		response := lostNode.Target().Send("", map[string]any{"channel": "archive", "body": "b"}, nil)
 		return response.StatusCode == http.StatusAccepted && !response.Unreplicated

@@ -19,8 +19,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/limits"
+	"forebay/appliance/testenv/freeport"
 	"forebay/raftstate/limiter"
-	"forebay/sink/sinktest/freeport"
 )
 
 // checkCommandFails runs a command and checks that it exits with the given code. The command must

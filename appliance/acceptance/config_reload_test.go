@@ -19,8 +19,8 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/monitor"
 	"forebay/appliance/reload"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/raftstate/account"
-	"forebay/sink/sinktest"
 )
 
 // submitBodyOfSize sends a message whose body has size bytes, and returns the response status.
@@ -301,7 +301,7 @@ func TestReloadHistoryOutlivesRestart(t *testing.T) {
 // only after a restart.
 func TestReloadWorksWithDatabaseURLFile(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg, urlFile := sinktest.StartPostgres(t), filepath.Join(t.TempDir(), "database_url")
+		pg, urlFile := pgtest.StartPostgres(t), filepath.Join(t.TempDir(), "database_url")
 		must(t, "write the database URL", os.WriteFile(urlFile, []byte(pg.URL()+"\n"), 0o600))
 		const text = "database: {url_file: %q, min_pool_size: 1, max_pool_size: 4}\nbuffer: {batch_size: %d}\n"
 		f := appliancetest.NewConfigFile(t, fmt.Sprintf(text, urlFile, 400))

@@ -11,8 +11,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/httpapi/problem"
-	"forebay/sink/sinktest"
 )
 
 // wantRestoreToAsk runs a restore whose confirmation is declined, and checks that the question
@@ -71,9 +71,9 @@ func TestRestoreAndReleaseSayHowManyMessagesAreAffected(t *testing.T) {
 
 func TestReplacingWALSaysHowManyMessagesAreLost(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
-		pg.Stop(sinktest.StopFast)
+		pg.Stop(pgtest.StopFast)
 		for range 3 {
 			n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 		}

@@ -13,7 +13,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/testenv"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/fakes"
 )
 
 // TestCrashLosesNothing sends SIGKILL to a real process at random moments: while the process
@@ -106,15 +106,15 @@ func waitForStartupProgress(t *testing.T, p *appliancetest.Process, minOpenFiles
 // fakeChannelServers holds a fake server for each channel that a process delivers to.
 type fakeChannelServers struct {
 	webhooks      *appliancetest.WebhookReceiver
-	relay         *sinktest.SMTPServer
-	whatsApp      *sinktest.WhatsAppServer
-	emailRules    *sinktest.FaultRules
-	whatsAppRules *sinktest.FaultRules
+	relay         *fakes.SMTPServer
+	whatsApp      *fakes.WhatsAppServer
+	emailRules    *fakes.FaultRules
+	whatsAppRules *fakes.FaultRules
 }
 
 func newFakeChannelServers(t *testing.T, seed uint64) *fakeChannelServers {
-	s := &fakeChannelServers{webhooks: appliancetest.NewWebhookReceiver(t), emailRules: sinktest.NewFaultRules(t, seed).WithProbability(0.1, sinktest.FaultDropAfterData), whatsAppRules: sinktest.NewFaultRules(t, seed+1).WithProbability(0.1, sinktest.FaultDropAfterAccept)}
-	s.relay = sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, s.emailRules, nil)
+	s := &fakeChannelServers{webhooks: appliancetest.NewWebhookReceiver(t), emailRules: fakes.NewFaultRules(t, seed).WithProbability(0.1, fakes.FaultDropAfterData), whatsAppRules: fakes.NewFaultRules(t, seed+1).WithProbability(0.1, fakes.FaultDropAfterAccept)}
+	s.relay = fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, s.emailRules, nil)
 	s.whatsApp = newUnlimitedWhatsAppServer(t, seed, s.whatsAppRules)
 	return s
 }
@@ -122,11 +122,11 @@ func newFakeChannelServers(t *testing.T, seed uint64) *fakeChannelServers {
 // envVars returns the environment variables that make a process deliver to the fake servers.
 func (s *fakeChannelServers) envVars(t *testing.T, policy string) []string {
 	tokenFile := filepath.Join(t.TempDir(), "token")
-	must(t, "write the token", os.WriteFile(tokenFile, []byte(sinktest.WhatsAppToken), 0o600))
+	must(t, "write the token", os.WriteFile(tokenFile, []byte(fakes.WhatsAppToken), 0o600))
 	return []string{"FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]", "FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=true",
 		"FOREBAY_CHANNELS_EMAIL_ENABLED=true", "FOREBAY_CHANNELS_EMAIL_HOST=" + s.relay.Host(), fmt.Sprint("FOREBAY_CHANNELS_EMAIL_PORT=", s.relay.Port()),
 		"FOREBAY_CHANNELS_EMAIL_TLS=none", "FOREBAY_CHANNELS_EMAIL_FROM=noreply@example.org",
-		"FOREBAY_CHANNELS_WHATSAPP_ENABLED=true", "FOREBAY_CHANNELS_WHATSAPP_BASE_URL=" + s.whatsApp.URL(), "FOREBAY_CHANNELS_WHATSAPP_PHONE_NUMBER_ID=" + sinktest.WhatsAppNumberID,
+		"FOREBAY_CHANNELS_WHATSAPP_ENABLED=true", "FOREBAY_CHANNELS_WHATSAPP_BASE_URL=" + s.whatsApp.URL(), "FOREBAY_CHANNELS_WHATSAPP_PHONE_NUMBER_ID=" + fakes.WhatsAppNumberID,
 		"FOREBAY_CHANNELS_WHATSAPP_ACCESS_TOKEN_FILE=" + tokenFile, "FOREBAY_CHANNELS_WHATSAPP_MESSAGES_PER_SECOND=10000",
 		"FOREBAY_CIRCUIT_BREAKER_FAILURE_THRESHOLD=1000", "FOREBAY_RATE_LIMITING_ENABLED=false", "FOREBAY_DELIVERY_UNKNOWN_OUTCOME=" + policy,
 		"FOREBAY_DELIVERY_BASE_DELAY=20ms", "FOREBAY_DELIVERY_MAX_DELAY=200ms", "FOREBAY_DELIVERY_MAX_ATTEMPTS=20"}
@@ -151,7 +151,7 @@ func (s *fakeChannelServers) deliveryCount(id string) int {
 
 // lostResponseCount returns the number of messages that a provider accepted without responding.
 func (s *fakeChannelServers) lostResponseCount() int {
-	return s.emailRules.InjectionCount(sinktest.FaultDropAfterData) + s.whatsAppRules.InjectionCount(sinktest.FaultDropAfterAccept)
+	return s.emailRules.InjectionCount(fakes.FaultDropAfterData) + s.whatsAppRules.InjectionCount(fakes.FaultDropAfterAccept)
 }
 
 // awaitOutcomesAndCheckDuplicates waits until every acknowledged message has been delivered or has
@@ -213,7 +213,7 @@ func (s *fakeChannelServers) checkDuplicates(t *testing.T, ackedMessages map[str
 		duplicates[channel] += max(s.deliveryCount(id)-1, 0)
 	}
 	t.Logf("%d acknowledged, none lost; duplicates %v; %d failed with an unknown outcome; %d lost responses", len(ackedMessages), duplicates, failed, s.lostResponseCount())
-	maxDuplicates := map[string]int{"webhook": inFlight, "email": inFlight + s.emailRules.InjectionCount(sinktest.FaultDropAfterData), "whatsapp": inFlight + s.whatsAppRules.InjectionCount(sinktest.FaultDropAfterAccept)}
+	maxDuplicates := map[string]int{"webhook": inFlight, "email": inFlight + s.emailRules.InjectionCount(fakes.FaultDropAfterData), "whatsapp": inFlight + s.whatsAppRules.InjectionCount(fakes.FaultDropAfterAccept)}
 	if policy == "fail" {
 		maxDuplicates["email"], maxDuplicates["whatsapp"] = 0, 0
 		if failed == 0 || failed > s.lostResponseCount()+2*inFlight {

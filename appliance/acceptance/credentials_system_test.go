@@ -9,10 +9,10 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
+	"forebay/appliance/testenv/freeport"
 	"forebay/appliance/testenv/proxytest"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
-	"forebay/sink/sinktest/freeport"
 )
 
 // TestStatusPageBehindProxyRequiresToken puts a reverse proxy on the same machine as the node. The

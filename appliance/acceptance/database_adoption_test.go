@@ -9,10 +9,10 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
-	"forebay/sink/sinktest"
 )
 
 // awaitProblem repeats an admin API request until it fails with the given code and a detail that
@@ -56,7 +56,7 @@ func listPossibleRepeats(t *testing.T, n *appliancetest.Node) (ids []string) {
 // which messages are lost and which may be sent twice.
 func TestStaleDatabaseIsAdoptedOnlyKnowingly(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg, receiver := sinktest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
+		pg, receiver := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
 		submit := func(count int) (ids []string) {
 			for i := range count {
@@ -104,7 +104,7 @@ func TestStaleDatabaseIsAdoptedOnlyKnowingly(t *testing.T) {
 			awaitProblem(t, c.Nodes[node], confirmedAdopt, problem.InUse, evidence)
 		}
 
-		pg.Stop(sinktest.StopFast)
+		pg.Stop(pgtest.StopFast)
 		neverStored, n := submit(2), c.Nodes[1]
 		awaitProblem(t, n, adopt, problem.ConfirmationRequired, "lacks 9 accepted messages: the "+
 			"nodes can store 5 of them from their WALs, and 4 are lost. It lists 8 messages as pending")
@@ -142,7 +142,7 @@ func TestStaleDatabaseIsAdoptedOnlyKnowingly(t *testing.T) {
 // running, and must never switch to an empty database without an operator's confirmation.
 func TestClusterDoesNotLeaveItsDatabaseByItself(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg, other := sinktest.StartPostgres(t), sinktest.StartPostgres(t)
+		pg, other := pgtest.StartPostgres(t), pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()))
 		submit := func() { c.Nodes[1].MustSubmit(map[string]any{"channel": "archive", "body": "b"}) }
 		switchTo := func(url string) {
@@ -166,7 +166,7 @@ func TestClusterDoesNotLeaveItsDatabaseByItself(t *testing.T) {
 		}
 
 		switchTo(other.URL())
-		pg.Stop(sinktest.StopFast)
+		pg.Stop(pgtest.StopFast)
 		time.Sleep(30 * time.Second)
 		awaitProblem(t, c.Nodes[1], "POST /database/adopt", problem.ConfirmationRequired,
 			"lacks 3 accepted messages")
@@ -179,7 +179,7 @@ func TestClusterDoesNotLeaveItsDatabaseByItself(t *testing.T) {
 // unrelated cluster has other messages with the same node and sequence numbers.
 func TestAdoptionAfterRebuildCountsStoredMessages(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		unrelatedURL, ownURL := pg.NewDatabase(), pg.NewDatabase()
 		var n *appliancetest.Node
 		for _, url := range []string{unrelatedURL, ownURL} {

@@ -19,10 +19,10 @@ import (
 	"forebay/appliance/monitor"
 	"forebay/appliance/recovery"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -37,7 +37,7 @@ func getReadiness(t *testing.T, n *appliancetest.Node) (status int, r admin.Read
 }
 
 // rejectInserts makes the database fail every insert into messages with the given SQLSTATE.
-func rejectInserts(pg *sinktest.Postgres, code string) {
+func rejectInserts(pg *pgtest.Postgres, code string) {
 	pg.ExecSQL(`CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS
 		$$ BEGIN RAISE 'could not extend file: No space left on device' USING ERRCODE = '` + code + `'; END $$`)
 	pg.ExecSQL("CREATE TRIGGER refuse BEFORE INSERT ON messages FOR EACH ROW EXECUTE FUNCTION refuse()")
@@ -47,7 +47,7 @@ func rejectInserts(pg *sinktest.Postgres, code string) {
 // cause of the outage, even after the full disk has crashed the database server.
 func TestAlertReportsFullDatabaseDisk(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
 		waitForAlert := func(symptom string) {
 			t.Helper()
@@ -66,7 +66,7 @@ func TestAlertReportsFullDatabaseDisk(t *testing.T) {
 		pg.Kill()
 		waitForAlert("is not responding")
 		pg.Start()
-		pg.ExecSQL(sinktest.DropTriggerSQL("refuse"))
+		pg.ExecSQL(pgtest.DropTriggerSQL("refuse"))
 		n.WaitForStatus(messageID, "stored")
 		must(t, "stop", n.Stop())
 	})
@@ -77,7 +77,7 @@ func TestAlertReportsFullDatabaseDisk(t *testing.T) {
 // recovered.
 func TestDatabaseFaultsLoseNoMessages(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withBufferCapacity(200))
 		ledger := appliancetest.NewSubmissionLedger()
 		storeStatusIs := func(status string) func() bool {
@@ -97,7 +97,7 @@ func TestDatabaseFaultsLoseNoMessages(t *testing.T) {
 			{"paused", func() { pg.Pause() }, pg.Resume},
 			{"out of connections", func() { exhaustConnections(pg) }, func() { pg.ExecSQL("ALTER ROLE forebay CONNECTION LIMIT -1") }},
 			{"read-only, as after a failover", func() { alterSystemAndReload(pg, "SET default_transaction_read_only = on") }, func() { alterSystemAndReload(pg, "RESET default_transaction_read_only") }},
-			{"its disk is full", func() { rejectInserts(pg, "53100") }, func() { pg.ExecSQL(sinktest.DropTriggerSQL("refuse")) }},
+			{"its disk is full", func() { rejectInserts(pg, "53100") }, func() { pg.ExecSQL(pgtest.DropTriggerSQL("refuse")) }},
 			{"table renamed by its operator", tableRenamer("messages", "elsewhere"), tableRenamer("elsewhere", "messages")},
 		} {
 			t.Logf("fault: %s", fault.name)
@@ -123,14 +123,14 @@ func TestDatabaseFaultsLoseNoMessages(t *testing.T) {
 
 // exhaustConnections terminates the node's database connections and makes the server reject new
 // ones with "too many connections" (SQLSTATE 53300).
-func exhaustConnections(pg *sinktest.Postgres) {
+func exhaustConnections(pg *pgtest.Postgres) {
 	pg.ExecSQL("ALTER ROLE forebay CONNECTION LIMIT 0")
 	pg.ExecSQL("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'forebay'")
 }
 
 // alterSystemAndReload runs ALTER SYSTEM with the given setting. Depending on the setting,
 // PostgreSQL becomes either read-only, as after a failover, or writable again.
-func alterSystemAndReload(pg *sinktest.Postgres, setting string) {
+func alterSystemAndReload(pg *pgtest.Postgres, setting string) {
 	pg.ExecSQL("ALTER SYSTEM " + setting)
 	pg.ExecSQL("SELECT pg_reload_conf()")
 }
@@ -161,7 +161,7 @@ func submitWhileDatabaseIsDown(t *testing.T, n *appliancetest.Node, ledger *appl
 // unaffected, and the client must see why its message failed.
 func TestRejectedRowIsQuarantined(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
 		if status, a := n.Submit(`{"channel":"archive","body":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, a)
@@ -208,7 +208,7 @@ func TestRejectedRowIsQuarantined(t *testing.T) {
 // fail.
 func TestProperty09_RequestsWaitForFreeConnection(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		rapid.Check(sim.TB(t), func(rt *rapid.T) {
 			poolSize := rapid.IntRange(1, 3).Draw(rt, "connections")
 			callers := rapid.IntRange(10, 60).Draw(rt, "callers")
@@ -244,7 +244,7 @@ func TestProperty09_RequestsWaitForFreeConnection(t *testing.T) {
 // unresponsive. The node must acknowledge them before the database recovers.
 func TestProperty16_ResponseDoesNotWaitForTheDatabase(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withBufferCapacity(100))
 		if status, a := n.Submit(`{"channel":"archive","body":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, a)
@@ -301,7 +301,7 @@ func TestVerifyFindsNothingMissingAfterSwitchToDatabase(t *testing.T) {
 		}
 		must(t, "stop", n.Stop())
 		c := n.StartupConfig()
-		appliancetest.WithPostgres(sinktest.StartPostgres(t).URL())(&c)
+		appliancetest.WithPostgres(pgtest.StartPostgres(t).URL())(&c)
 		n = appliancetest.StartWithConfig(t, c)
 		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored")
 		verification, err := n.Admin.Verify(t.Context(), time.Time{})

@@ -10,7 +10,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/testenv"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // TestDatabaseFailsOver kills the PostgreSQL primary under load and promotes the standby. Forebay
@@ -20,7 +20,7 @@ func TestDatabaseFailsOver(t *testing.T) {
 	t.Parallel()
 	const maxDuplicates, clientCount, unknownOutcomePolicy = 8, 6, "retry"
 	s := newFakeChannelServers(t, testenv.Seed(t))
-	primary := sinktest.StartPostgres(t)
+	primary := pgtest.StartPostgres(t)
 	standby := primary.StartStandby()
 	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), append(s.envVars(t, unknownOutcomePolicy), "FOREBAY_DATABASE_URL="+primary.MultiHostURL(standby))...)
 	var mu sync.Mutex

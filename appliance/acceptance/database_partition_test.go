@@ -10,8 +10,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest"
 )
 
 // TestNodeCutOffFromDatabaseIsUnreadyButStillServes silently partitions one of three nodes from the
@@ -25,7 +25,7 @@ import (
 //   - If no node can reach the database, all nodes report that they are ready.
 func TestNodeCutOffFromDatabaseIsUnreadyButStillServes(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg, webhooks := sinktest.StartPostgres(t), newFlakyServer(t)
+		pg, webhooks := pgtest.StartPostgres(t), newFlakyServer(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
 			// This setting is also the timeout of a delivery attempt. Other nodes wait that long
 			// for attempts to end before they take over a node's delivery queue, so a short timeout

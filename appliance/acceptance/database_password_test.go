@@ -10,12 +10,12 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/outbox"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/raftstate/failover"
-	"forebay/sink/sinktest"
 )
 
 // setDatabasePassword makes the server ask role for the given password, and ends role's sessions.
-func setDatabasePassword(t *testing.T, pg *sinktest.Postgres, role, password string) {
+func setDatabasePassword(t *testing.T, pg *pgtest.Postgres, role, password string) {
 	rules := fmt.Appendf(nil, "local all %s scram-sha-256\nlocal all all trust\n", role)
 	must(t, "write pg_hba.conf", os.WriteFile(filepath.Join(pg.Dir(), "data", "pg_hba.conf"), rules, 0o600))
 	pg.ExecSQL("SELECT pg_reload_conf()")
@@ -26,7 +26,7 @@ func setDatabasePassword(t *testing.T, pg *sinktest.Postgres, role, password str
 // The node starts with a wrong password, which is then corrected, and later rotated.
 func TestRotatedDatabasePasswordNeedsNoRestart(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg, urlFile := sinktest.StartPostgres(t), filepath.Join(t.TempDir(), "database_url")
+		pg, urlFile := pgtest.StartPostgres(t), filepath.Join(t.TempDir(), "database_url")
 		writeURL := func(password string) {
 			must(t, "write the database URL", os.WriteFile(urlFile, []byte(pg.URL()+"&password="+password+"\n"), 0o600))
 		}

@@ -8,7 +8,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/recovery"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // TestRestoredDatabasePausesDelivery restores both a node and its database from backups. Some
@@ -20,7 +20,7 @@ func TestRestoredDatabasePausesDelivery(t *testing.T) {
 	for name, restoreDatabase := range map[string]bool{"node and database": true, "node only": false} {
 		t.Run(name, func(t *testing.T) {
 			runOnVirtualTime(t, func(t *testing.T) {
-				pg, r := sinktest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
+				pg, r := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
 				database := appliancetest.WithPostgres(pg.URL())
 				n := appliancetest.Start(t, database, appliancetest.WithWebhooks)
 				webhookFields := map[string]any{"channel": "webhook", "to": r.URL + "/hook", "body": "b"}
@@ -31,7 +31,7 @@ func TestRestoredDatabasePausesDelivery(t *testing.T) {
 				appliancetest.WaitUntilDrained(t, n.Admin)
 				file, key := filepath.Join(t.TempDir(), "backup.zip"), n.APIKey
 				n.BackUp(file)
-				var backup *sinktest.Postgres
+				var backup *pgtest.Postgres
 				if restoreDatabase {
 					backup = pg.Backup()
 				}
@@ -43,7 +43,7 @@ func TestRestoredDatabasePausesDelivery(t *testing.T) {
 				must(t, "stop", n.Stop())
 
 				if restoreDatabase {
-					pg.Stop(sinktest.StopFast)
+					pg.Stop(pgtest.StopFast)
 					backup.Start()
 					pg = backup
 				}
@@ -99,7 +99,7 @@ func TestRestoredDatabasePausesDelivery(t *testing.T) {
 
 func TestRestoredDatabaseHoldsOnlyMessagesThatMayHaveBeenSent(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg, r := sinktest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
+		pg, r := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
 		n.AddEndpoint(r.URL + "/events")
 		send := func(body string, delay time.Duration) string {
@@ -120,7 +120,7 @@ func TestRestoredDatabaseHoldsOnlyMessagesThatMayHaveBeenSent(t *testing.T) {
 		send("wal", 0)
 		n.MustSubmit(map[string]any{"channel": "webhook", "type": "t", "payload": "p"})
 		time.Sleep(time.Second)
-		pg.Stop(sinktest.StopFast)
+		pg.Stop(pgtest.StopFast)
 		time.Sleep(time.Minute)
 		send("outage", 0)
 

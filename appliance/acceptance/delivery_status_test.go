@@ -13,10 +13,11 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/monitor"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
-	"forebay/sink/sinktest"
 )
 
 func fetchDeliveries(t *testing.T, n *appliancetest.Node) monitor.Deliveries {
@@ -48,8 +49,8 @@ func fetchAccountActivity(t *testing.T, n *appliancetest.Node, query string) mon
 // waiting exactly once.
 func TestStatusCountsLoginCodesStuckBehindADeadProvider(t *testing.T) {
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		rules := sinktest.NewFaultRules(t, 1).ForFirstRequests(math.MaxInt32, "rcpt 421 4.3.2")
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, rules, nil)
+		rules := fakes.NewFaultRules(t, 1).ForFirstRequests(math.MaxInt32, "rcpt 421 4.3.2")
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, rules, nil)
 		c := startNodes(t, 3, append(options, withSMTPRelay(relay))...)
 		for _, n := range c.Nodes {
 			mail := emailTo("ann@example.org")
@@ -123,8 +124,8 @@ func TestStatusCountsLoginCodesStuckBehindADeadProvider(t *testing.T) {
 
 func TestStatusCountsTheWALWhileTheDatabaseIsDown(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		pg := pgtest.StartPostgres(t)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withSMTPRelay(relay))
 		pg.Kill()
 		n.MustSubmit(emailTo("ann@example.org"))
@@ -159,7 +160,7 @@ func TestStatusCountsTheWALWhileTheDatabaseIsDown(t *testing.T) {
 // acceptance nor the callbacks about them may count as a delivery.
 func TestFailedMessagesAndTheirCallbacksAreNotCountedAsDelivered(t *testing.T) {
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		rules := sinktest.NewFaultRules(t, 1).ForEveryNthRequest(2, sinktest.WhatsAppErrorFault(400, 131026, 0))
+		rules := fakes.NewFaultRules(t, 1).ForEveryNthRequest(2, fakes.WhatsAppErrorFault(400, 131026, 0))
 		provider := newUnlimitedWhatsAppServer(t, 1, rules)
 		provider.SetAsyncFailureRate(1)
 		provider.PauseUpdates()

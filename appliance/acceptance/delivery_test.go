@@ -17,7 +17,8 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/reload"
 	"forebay/appliance/testenv"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/wal/message"
 )
 
@@ -167,11 +168,11 @@ func TestEveryStatusChangeReachesStreamAndCallback(t *testing.T) {
 // message must have the hold reason store_down until it is stored.
 func TestHoldReasonIsStoreDownWhileDatabaseIsDown(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
 			c.Database.ConnectionTimeout = 2 * time.Second
 		})
-		pg.Stop(sinktest.StopFast)
+		pg.Stop(pgtest.StopFast)
 		id := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 		appliancetest.Eventually(t, time.Minute, "the hold reason is store_down", func() bool {
 			v := n.GetMessage(id)
@@ -189,7 +190,7 @@ func TestHoldReasonIsStoreDownWhileDatabaseIsDown(t *testing.T) {
 // simulated outcome. With a live key, these recipients have no special meaning.
 func TestAPIKeysInTestModeSimulateDelivery(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		whatsApp := newUnlimitedWhatsAppServer(t, 1, nil)
 		webhooks := appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, withWhatsApp(t, whatsApp), func(c *config.Config) {

@@ -15,9 +15,10 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/outbox"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
-	"forebay/sink/sinktest"
 )
 
 var customMessageID = map[string]string{"Message-ID": "<ticket-7@example.org>"}
@@ -38,7 +39,7 @@ func inlinePDF() []map[string]any {
 
 func TestFromMustBeAllowedOnProviderAndFallbackUntilDelivery(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		providers := func(allowedFrom string) string {
 			settings := fmt.Sprintf("host: %s, port: %d, tls: none, from: noreply@example.org, "+
 				"allowed_from: [%s]", relay.Host(), relay.Port(), allowedFrom)
@@ -95,7 +96,7 @@ func TestFromMustBeAllowedOnProviderAndFallbackUntilDelivery(t *testing.T) {
 
 func TestProviderReplyToAppliesOnlyToItsOwnAddress(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, withSMTPRelay(relay), func(c *config.Config) {
 			c.Channels.Email.ReplyTo = "help@example.org"
 			c.Channels.Email.AllowedFrom = []string{"shop.example"}
@@ -125,7 +126,7 @@ func TestCaptureModeAcceptsAnyFrom(t *testing.T) {
 
 func TestEmailFieldsReachRelayAndBounceSuppressesOnlyItsRecipient(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, withSMTPRelay(relay), withBounceSecrets(t),
 			func(c *config.Config) { c.Channels.Email.AllowedFrom = []string{"shop.example"} })
 		send := func(fields map[string]any, wantHeaders map[string]string) (id string) {
@@ -175,8 +176,8 @@ func TestEmailFieldsReachRelayAndBounceSuppressesOnlyItsRecipient(t *testing.T) 
 // from the outbox. The node is cut off from its database, so it replicates and forwards each email.
 func TestInlinePDFPassesEveryPath(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
-		pg := sinktest.StartPostgres(t)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		pg := pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()), withSMTPRelay(relay))
 		n := c.Nodes[1]
 		n.WaitForStatus(n.MustSubmit(emailTo("ann@example.org")), "sent")

@@ -10,24 +10,24 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/fakes"
 )
 
 // Real relays reply 452 to the recipients beyond their limit.
 func TestRealRelayWithRecipientLimitGetsEveryRecipientOnce(t *testing.T) {
 	t.Parallel()
-	for name, start := range map[string]func(*testing.T, sinktest.ForwardingRelay) (port int){
-		"Exim": func(t *testing.T, r sinktest.ForwardingRelay) int { return r.StartExim(t, "") },
-		"Postfix": func(t *testing.T, r sinktest.ForwardingRelay) int {
+	for name, start := range map[string]func(*testing.T, fakes.ForwardingRelay) (port int){
+		"Exim": func(t *testing.T, r fakes.ForwardingRelay) int { return r.StartExim(t, "") },
+		"Postfix": func(t *testing.T, r fakes.ForwardingRelay) int {
 			return r.StartPostfix(t, "../../bin/postfix")
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			aliases := filepath.Join(sinktest.NewWorldReadableDir(t), "aliases")
+			aliases := filepath.Join(fakes.NewWorldReadableDir(t), "aliases")
 			must(t, "write the aliases", os.WriteFile(aliases, nil, 0o644))
-			nextHop := sinktest.NewSMTPServer(t,
-				sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
-			port := start(t, sinktest.ForwardingRelay{LocalDomain: "sender.test",
+			nextHop := fakes.NewSMTPServer(t,
+				fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+			port := start(t, fakes.ForwardingRelay{LocalDomain: "sender.test",
 				AliasesFile: aliases, NextHopPort: nextHop.Port(), RecipientLimit: 2})
 			n := appliancetest.Start(t, withSMTPRelay(nextHop),
 				func(c *config.Config) { c.Channels.Email.Port = port })

@@ -10,9 +10,9 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
-	"forebay/sink/sinktest"
 )
 
 // recipientsFixture is a node with a relay. Its methods take and return the local parts of
@@ -20,16 +20,16 @@ import (
 type recipientsFixture struct {
 	*appliancetest.Node
 	t     *testing.T
-	relay *sinktest.SMTPServer
+	relay *fakes.SMTPServer
 }
 
 func newRecipientsFixture(t *testing.T, options ...appliancetest.Option) recipientsFixture {
-	rules := sinktest.NewFaultRules(t, 1).
+	rules := fakes.NewFaultRules(t, 1).
 		ForRecipient("gone@example.org", "rcpt 550 5.1.1").
 		ForRecipient("unknown@example.org", "rcpt 550").
 		ForRecipient("full@example.org", "rcpt 452 4.2.2").
 		ForFirstRequestsTo("grey@example.org", 1, "rcpt 450 4.2.0")
-	relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, rules, nil)
+	relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, rules, nil)
 	options = append([]appliancetest.Option{withSMTPRelay(relay), withBounceSecrets(t)}, options...)
 	return recipientsFixture{appliancetest.Start(t, options...), t, relay}
 }
@@ -163,7 +163,7 @@ func TestRelayWithRecipientLimitGetsEveryRecipient(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		f := newRecipientsFixture(t, func(c *config.Config) { c.Delivery.MaxAttempts = 2 })
 		for i, name := range strings.Fields("a b c d e f") {
-			fault := []sinktest.Fault{"rcpt 452", "rcpt 452 4.5.3", "rcpt 552"}[i%3]
+			fault := []fakes.Fault{"rcpt 452", "rcpt 452 4.5.3", "rcpt 552"}[i%3]
 			f.relay.FaultRules.ForFirstRequestsTo(name+"@example.org", i, fault)
 		}
 		f.check(f.send("a b c d e f", nil), 8*time.Second, "sent | a b c d e f |")
@@ -219,9 +219,9 @@ func TestBounceConcernsOnlyItsRecipient(t *testing.T) {
 
 func TestFallbackGetsOnlyTheRemainingRecipients(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true},
-			sinktest.NewFaultRules(t, 1).ForRecipient("bob@example.org", "rcpt 450 4.2.0"), nil)
-		spare := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true},
+			fakes.NewFaultRules(t, 1).ForRecipient("bob@example.org", "rcpt 450 4.2.0"), nil)
+		spare := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		const settings = "host: %s, port: %d, tls: none, from: noreply@example.org}}\n"
 		n, _ := appliancetest.StartWithoutFileWatch(t, fmt.Sprintf(
 			"channels: {email: {enabled: true, fallback: spare, "+settings+

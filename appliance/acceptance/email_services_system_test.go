@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"forebay/appliance/testenv"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/fakes"
 )
 
 // Forebay must accept a request exactly if the vendor's own package does. Neither package can sign,
@@ -20,14 +20,14 @@ func TestEmailSignaturesAgreeWithVendorsSDKs(t *testing.T) {
 	const prelude = `const [, key, payload, ...pairs] = process.argv;
 		const header = name => pairs[pairs.indexOf(name) + 1];`
 	for source, vendor := range map[string]struct{ key, script string }{
-		"resend": {sinktest.ResendSecret, `const {Resend} = require("resend");
+		"resend": {fakes.ResendSecret, `const {Resend} = require("resend");
 			const headers = {id: header("svix-id"), timestamp: header("svix-timestamp"),
 				signature: header("svix-signature")};
 			try {
 				new Resend("re_1").webhooks.verify({payload, headers, webhookSecret: key});
 				console.log("valid");
 			} catch (err) { console.log(err.message); }`},
-		"sendgrid": {sinktest.SendGridKey(), `const sdk = require("@sendgrid/eventwebhook");
+		"sendgrid": {fakes.SendGridKey(), `const sdk = require("@sendgrid/eventwebhook");
 			const hook = new sdk.EventWebhook(), names = sdk.EventWebhookHeader;
 			console.log(hook.verifySignature(hook.convertPublicKeyToECDSA(key), payload,
 				header(names.SIGNATURE()), header(names.TIMESTAMP())) ? "valid" : "invalid");`},

@@ -15,7 +15,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/fakes"
 )
 
 func withEmailServiceKeys(t *testing.T) appliancetest.Option {
@@ -24,7 +24,7 @@ func withEmailServiceKeys(t *testing.T) appliancetest.Option {
 		must(t, "write a key", os.WriteFile(file, []byte(text+"\n"), 0o600))
 		return file
 	}
-	resend, sendGrid := write(sinktest.ResendSecret), write(sinktest.SendGridKey())
+	resend, sendGrid := write(fakes.ResendSecret), write(fakes.SendGridKey())
 	return func(c *config.Config) {
 		c.Channels.Bounces.ResendSecretFile, c.Channels.Bounces.SendGridKeyFile = resend, sendGrid
 	}
@@ -33,11 +33,11 @@ func withEmailServiceKeys(t *testing.T) appliancetest.Option {
 type emailServiceFixture struct {
 	*appliancetest.Node
 	t     *testing.T
-	relay *sinktest.SMTPServer
+	relay *fakes.SMTPServer
 }
 
 func startEmailServiceFixture(t *testing.T, options ...appliancetest.Option) emailServiceFixture {
-	relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+	relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 	options = append(options, withSMTPRelay(relay), withBounceSecrets(t), withEmailServiceKeys(t))
 	return emailServiceFixture{appliancetest.Start(t, options...), t, relay}
 }
@@ -72,8 +72,8 @@ func basicAuthHeaders(password string) []string {
 
 var emailServiceHeaders = map[string]func(at time.Time, body string) []string{
 	"postmark": func(time.Time, string) []string { return basicAuthHeaders(bounceSecret) },
-	"resend":   sinktest.ResendHeaders,
-	"sendgrid": sinktest.SendGridHeaders,
+	"resend":   fakes.ResendHeaders,
+	"sendgrid": fakes.SendGridHeaders,
 }
 
 // postmarkEvent follows the types in models/webhooks/payload of the npm package postmark.
@@ -184,7 +184,7 @@ func TestEmailServiceEventWithoutAuthenticationChangesNothing(t *testing.T) {
 				t.Errorf("%s: counted %v rejections, status %s", source, count, status)
 			}
 		}
-		body := sinktest.MailgunReportBody(bounceSecret, time.Now(), "a", `{"event":"opened"}`)
+		body := fakes.MailgunReportBody(bounceSecret, time.Now(), "a", `{"event":"opened"}`)
 		if code := f.post(body, basicAuthHeaders("for a proxy")); code != 200 {
 			t.Errorf("Mailgun got %d with a Basic password", code)
 		}
@@ -195,10 +195,10 @@ func TestEmailServiceWithoutKeyIsRejected(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		f := emailServiceFixture{Node: appliancetest.Start(t)}
 		signer, _ := standardwebhooks.NewWebhook("")
-		resend := sinktest.ResendHeaders(time.Now(), "{}")
+		resend := fakes.ResendHeaders(time.Now(), "{}")
 		resend[len(resend)-1], _ = signer.Sign("msg_1", time.Now(), []byte("{}"))
 		got := []int{f.post("{}", basicAuthHeaders("")), f.post("{}", resend),
-			f.post("[]", sinktest.SendGridHeaders(time.Now(), "[]"))}
+			f.post("[]", fakes.SendGridHeaders(time.Now(), "[]"))}
 		if !slices.Equal(got, []int{401, 403, 403}) {
 			t.Errorf("got %v", got)
 		}
@@ -216,7 +216,7 @@ func TestEmailServiceBatchIsAppliedDespiteUnreadableEvents(t *testing.T) {
 		body := `[7,{"event":"a","event":"b"},` + firstEvents + "," + strings.Repeat(foreign, 250) +
 			`{"event":"bounce","email":"ann@example.org","sg_message_id":""},` + lastEvent + "]"
 		start := time.Now()
-		code := f.post(body, sinktest.SendGridHeaders(start, body))
+		code := f.post(body, fakes.SendGridHeaders(start, body))
 		got := fmt.Sprintln(code, time.Since(start).Truncate(time.Second),
 			f.count("sendgrid", "unreadable"), f.GetMessage(first).Status,
 			f.GetMessage(last).Status)

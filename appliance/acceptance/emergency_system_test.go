@@ -18,8 +18,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/recovery"
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/freeport"
+	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/wal/message"
 )
 
@@ -176,14 +176,14 @@ func TestLostQuorumProcedure(t *testing.T) {
 // operator acknowledges their loss (a write-off).
 func TestDatabaseOutageProcedure(t *testing.T) {
 	t.Parallel()
-	pg := sinktest.StartPostgres(t)
+	pg := pgtest.StartPostgres(t)
 	p := operatorCLI{t, appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), storeFixture{pg}.processEnv()...)}
 	operator := p.Admin()
 	defer operator.Close()
 	p.submitMessages("before-", 40)
 	appliancetest.WaitUntilDrained(t, operator)
 
-	pg.Stop(sinktest.StopFast)
+	pg.Stop(pgtest.StopFast)
 	p.waitForOutput("status", "messages_waiting database")
 	p.submitMessages("meanwhile-", 40)
 	ready := func() (status int, text string) {

@@ -19,10 +19,10 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -176,9 +176,9 @@ func TestMissingKeyPausesDeliveriesWithoutFailing(t *testing.T) {
 				w.WriteHeader(http.StatusGone)
 			}
 		}))
-		whatsApp := sinktest.NewWhatsAppServer(t, 1, sinktest.NewFaultRules(t, 1))
+		whatsApp := fakes.NewWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1))
 		whatsApp.OpenAllServiceWindows()
-		keyFile, relay := newKeyFile(t), sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		keyFile, relay := newKeyFile(t), fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, withWhatsApp(t, whatsApp), withSMTPRelay(relay), func(c *config.Config) {
 			c.Encryption.KeyFiles, c.HTTP.PublicURL = []string{keyFile}, "https://mail.example.org"
 			c.Delivery.MaxAttempts, c.Delivery.BaseDelay, c.Delivery.MaxDelay = 1, time.Second, time.Minute

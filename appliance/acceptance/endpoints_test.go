@@ -11,10 +11,10 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/endpoint"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -24,8 +24,8 @@ import (
 func TestWebhooksUseEndpointSecretAndHeaders(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
-		rules := sinktest.NewFaultRules(t, 1).ForRecipient("/gone", "410")
-		receiverOne, receiverTwo := sinktest.NewWebhookReceiver(t, false, rules, "whsec_"), sinktest.NewWebhookReceiver(t, false, rules, "whsec_")
+		rules := fakes.NewFaultRules(t, 1).ForRecipient("/gone", "410")
+		receiverOne, receiverTwo := fakes.NewWebhookReceiver(t, false, rules, "whsec_"), fakes.NewWebhookReceiver(t, false, rules, "whsec_")
 		firstEndpointID, secretOne := n.AddEndpoint(receiverOne.URL() + "/one?key=1")
 		secondEndpointID, secondEndpointSecret := n.AddEndpoint(receiverTwo.URL() + "/two")
 		receiverOne.AddSecret(secretOne)
@@ -108,7 +108,7 @@ func TestPendingMessagesAreRetriedOnURLChangeAndCanceledOnEndpointDeletion(t *te
 	t.Parallel()
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks, withLongBackoff)...)
-		r := sinktest.NewWebhookReceiver(t, false, nil)
+		r := fakes.NewWebhookReceiver(t, false, nil)
 		movedEndpointID, secret := n.AddEndpoint("http://127.0.0.1:1/moves")
 		r.AddSecret(secret)
 		deletedEndpointID, _ := n.AddEndpoint("http://127.0.0.1:1/ends")
@@ -140,7 +140,7 @@ func withLongBackoff(c *config.Config) {
 func TestRetriedSecretRotationAppliesOnceAcrossNodesAndRestarts(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
-		r := sinktest.NewWebhookReceiver(t, false, nil)
+		r := fakes.NewWebhookReceiver(t, false, nil)
 		id, secret := c.Nodes[1].AddEndpoint(r.URL())
 		r.AddSecret(secret)
 		responses := map[string]bool{}

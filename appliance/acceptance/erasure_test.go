@@ -14,8 +14,8 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/erasure"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest"
 )
 
 // erasureFixture is a cluster with a receiver that fails the test if a request contains a name
@@ -23,7 +23,7 @@ import (
 type erasureFixture struct {
 	*appliancetest.Cluster
 	t           *testing.T
-	postgres    *sinktest.Postgres // nil with the embedded store
+	postgres    *pgtest.Postgres // nil with the embedded store
 	receiverURL string
 
 	mu     sync.Mutex // guards erased
@@ -36,7 +36,7 @@ func startErasureFixture(t *testing.T, nodeCount int, usePostgres bool) *erasure
 		appliancetest.WithEmbeddedStore, appliancetest.WithWebhooks, withoutBreakers,
 	}
 	if usePostgres {
-		f.postgres = sinktest.StartPostgres(t)
+		f.postgres = pgtest.StartPostgres(t)
 		options = append(options, appliancetest.WithPostgres(f.postgres.URL()), func(c *config.Config) {
 			c.Buffer.Replicas = min(nodeCount, 2)
 		})

@@ -15,6 +15,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/tracking"
 	"forebay/sink"
 	"forebay/sink/embedded"
@@ -34,7 +35,7 @@ func seedStore(t *testing.T, n *appliancetest.Node, batch ...message.Record) {
 			Format: sinktest.NewestFormat()})
 	} else {
 		store, err = postgres.New(postgres.Config{URL: c.Database.URL.Reveal(), Settings: c.Database.Settings,
-			Format: sinktest.NewestFormat(), Network: sinktest.Network(t)})
+			Format: sinktest.NewestFormat(), Network: fakes.Network(t)})
 	}
 	must(t, "open the store", err)
 	ctx, stop := context.WithTimeout(t.Context(), time.Minute)
@@ -60,7 +61,7 @@ func TestUsageCountsResendsAndStatusReports(t *testing.T) {
 		}
 		n := appliancetest.Start(t, func(c *config.Config) {
 			c.Channels.WhatsApp.AppSecretFile, c.Channels.WhatsApp.VerifyTokenFile = filepath.Join(secretsDir, "app"), filepath.Join(secretsDir, "verify")
-			c.Channels.WhatsApp.PhoneNumberID = sinktest.WhatsAppNumberID
+			c.Channels.WhatsApp.PhoneNumberID = fakes.WhatsAppNumberID
 		})
 		must(t, "stop", n.Stop())
 		var batch []message.Record
@@ -71,7 +72,7 @@ func TestUsageCountsResendsAndStatusReports(t *testing.T) {
 				State:   message.State{Status: message.Failed, FailedAt: at.UTC().Truncate(time.Millisecond), Error: &message.Failure{Code: "store_refused", Category: "store"}}}
 			if i == 4 {
 				r.Channel, r.To, r.State = message.ChannelWhatsApp, "+4915112345678",
-					message.State{Status: message.Sent, SentAt: at.UTC().Truncate(time.Millisecond), ProviderID: sinktest.WhatsAppNumberID + " wamid.4", Attempts: []message.Attempt{{Number: 1, At: at, Outcome: "sent"}}}
+					message.State{Status: message.Sent, SentAt: at.UTC().Truncate(time.Millisecond), ProviderID: fakes.WhatsAppNumberID + " wamid.4", Attempts: []message.Attempt{{Number: 1, At: at, Outcome: "sent"}}}
 			}
 			if i == 5 { // a callback, which does not count as one of the account's messages
 				r.Channel, r.To, r.IsCallback = message.ChannelWebhook, "https://callback.invalid/", true
@@ -109,7 +110,7 @@ func TestUsageCountsResendsAndStatusReports(t *testing.T) {
 			}
 		}
 
-		body := sinktest.WhatsAppStatusBody(map[string]any{"id": "wamid.4", "status": "read", "timestamp": fmt.Sprint(time.Now().Unix())},
+		body := fakes.WhatsAppStatusBody(map[string]any{"id": "wamid.4", "status": "read", "timestamp": fmt.Sprint(time.Now().Unix())},
 			map[string]any{"id": "wamid.4", "status": "delivered", "timestamp": fmt.Sprint(time.Now().Unix() - 1)},
 			map[string]any{"id": "wamid.unheard", "status": "delivered", "timestamp": fmt.Sprint(time.Now().Unix())})
 		sum := hmac.New(sha256.New, []byte("app secret"))
@@ -160,13 +161,13 @@ func TestRepeatedDeliveryReportCausesOneCallback(t *testing.T) {
 		secret := filepath.Join(t.TempDir(), "app")
 		must(t, "write a secret", os.WriteFile(secret, []byte("app secret"), 0o600))
 		n := appliancetest.Start(t, func(c *config.Config) {
-			c.Channels.WhatsApp.AppSecretFile, c.Channels.WhatsApp.PhoneNumberID = secret, sinktest.WhatsAppNumberID
+			c.Channels.WhatsApp.AppSecretFile, c.Channels.WhatsApp.PhoneNumberID = secret, fakes.WhatsAppNumberID
 		})
 		must(t, "stop", n.Stop())
 		at := time.Now().Add(-time.Minute)
 		r := message.Record{ID: message.NewID(uint64(at.UnixMilli()), 0, 1, message.High, 1), Seq: 1,
 			Message: message.Message{Account: "acme", Channel: message.ChannelWhatsApp, To: "+4915112345678", Body: "b", CallbackURL: "https://callback.invalid/"},
-			State:   message.State{Status: message.Delivered, SentAt: at.UTC(), DeliveredAt: at.UTC(), ProviderID: sinktest.WhatsAppNumberID + " wamid.1"}}
+			State:   message.State{Status: message.Delivered, SentAt: at.UTC(), DeliveredAt: at.UTC(), ProviderID: fakes.WhatsAppNumberID + " wamid.1"}}
 		seedStore(t, n, r)
 		n = n.Restart()
 		n.WaitForStore()
@@ -178,7 +179,7 @@ func TestRepeatedDeliveryReportCausesOneCallback(t *testing.T) {
 			t.Helper()
 			// The node cannot use biz_opaque_callback_data to identify the message, because the
 			// value here has no signature. The node uses Meta's message ID instead.
-			body := sinktest.WhatsAppStatusBody(map[string]any{"id": "wamid.1", "status": status, "timestamp": fmt.Sprint(at.Unix()), "biz_opaque_callback_data": r.ID.String()})
+			body := fakes.WhatsAppStatusBody(map[string]any{"id": "wamid.1", "status": status, "timestamp": fmt.Sprint(at.Unix()), "biz_opaque_callback_data": r.ID.String()})
 			mac := hmac.New(sha256.New, []byte("app secret"))
 			mac.Write(body)
 			if code, text := n.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", "sha256="+hex.EncodeToString(mac.Sum(nil))); code != 200 {
@@ -234,8 +235,8 @@ func TestClusterCountsFinalStatusOnce(t *testing.T) {
 			if status == "failed" {
 				update["errors"] = []any{map[string]any{"code": 131026, "title": "Message undeliverable"}}
 			}
-			body := sinktest.WhatsAppStatusBody(update)
-			if code, text := c.Nodes[node].RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(sinktest.WhatsAppAppSecret, body)); code != 200 {
+			body := fakes.WhatsAppStatusBody(update)
+			if code, text := c.Nodes[node].RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", fakes.HubSignature(fakes.WhatsAppAppSecret, body)); code != 200 {
 				t.Fatalf("report: %d %s", code, text)
 			}
 		}
@@ -269,7 +270,7 @@ func sentRecordsWithoutReport(age time.Duration, n int) (batch []message.Record)
 	for i := range n {
 		batch = append(batch, message.Record{ID: message.NewID(uint64(at.UnixMilli()), uint16(i), 1, message.High, 1), Seq: uint64(at.UnixMilli()) + uint64(i),
 			Message: message.Message{Account: "acme", Channel: message.ChannelWhatsApp, To: "+4915112345678", Body: "b", CallbackURL: "https://callback.invalid/"},
-			State:   message.State{Status: message.Sent, SentAt: at.UTC(), ProviderID: sinktest.WhatsAppNumberID + " wamid." + age.String() + string(rune('0'+i))}})
+			State:   message.State{Status: message.Sent, SentAt: at.UTC(), ProviderID: fakes.WhatsAppNumberID + " wamid." + age.String() + string(rune('0'+i))}})
 	}
 	return batch
 }
@@ -301,8 +302,8 @@ func TestSentMessageWithoutReportBecomesFinal(t *testing.T) {
 				t.Errorf("%s was finalized too early: %+v", r.ID, v)
 			}
 		}
-		body := sinktest.WhatsAppStatusBody(map[string]any{"id": message.UnprefixedProviderID(oldRecords[0].ProviderID), "status": "delivered", "timestamp": strconv.FormatInt(time.Now().Unix(), 10)})
-		status, text := n.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(sinktest.WhatsAppAppSecret, body))
+		body := fakes.WhatsAppStatusBody(map[string]any{"id": message.UnprefixedProviderID(oldRecords[0].ProviderID), "status": "delivered", "timestamp": strconv.FormatInt(time.Now().Unix(), 10)})
+		status, text := n.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", fakes.HubSignature(fakes.WhatsAppAppSecret, body))
 		if v := n.GetMessage(oldRecords[0].ID.String()); status != 200 || v.Status != "sent" || !v.Final {
 			t.Errorf("after a late report (%d %s): got %+v, want final and sent", status, text, v)
 		}

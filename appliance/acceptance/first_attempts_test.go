@@ -17,8 +17,8 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/monitor"
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest"
 )
 
 func newLoginCodeMessage(to string) map[string]any {
@@ -32,11 +32,11 @@ func newLoginCodeMessage(to string) map[string]any {
 // the operator must be alerted to the failures.
 func TestInvalidPhoneNumbersDoNotDelayLoginCodes(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		rules := sinktest.NewFaultRules(t, 1)
+		rules := fakes.NewFaultRules(t, 1)
 		n := appliancetest.Start(t, withWhatsApp(t, newUnlimitedWhatsAppServer(t, 1, rules)))
 		var lastInvalidID string
 		for i := range 80 { // the retry budget is spent on second retries, which wait for a minute
-			rules.ForRecipient(phoneNumber(i), sinktest.WhatsAppErrorFault(400, 100, 0))
+			rules.ForRecipient(phoneNumber(i), fakes.WhatsAppErrorFault(400, 100, 0))
 			lastInvalidID = n.MustSubmit(newLoginCodeMessage(phoneNumber(i)))
 			validMessageID := ""
 			if i%5 == 4 {
@@ -59,7 +59,7 @@ func TestInvalidPhoneNumbersDoNotDelayLoginCodes(t *testing.T) {
 // are posted to a single chat and the chat's token has been revoked.
 func TestAlertWhenTheOnlyRecipientIsRejected(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		rules := sinktest.NewFaultRules(t, 1).ForRecipient(phoneNumber(0), sinktest.WhatsAppErrorFault(400, 100, 0))
+		rules := fakes.NewFaultRules(t, 1).ForRecipient(phoneNumber(0), fakes.WhatsAppErrorFault(400, 100, 0))
 		n := appliancetest.Start(t, withWhatsApp(t, newUnlimitedWhatsAppServer(t, 1, rules)))
 		for range 10 {
 			n.MustSubmit(whatsAppSubmission(phoneNumber(0)))
@@ -90,7 +90,7 @@ func TestCriticalMessagesProbeAnOpenBreakerEarly(t *testing.T) {
 		must(t, "write the token", os.WriteFile(tokenFile, []byte("token"), 0o600))
 		c := appliancetest.StartCluster(t, 3, func(c *config.Config) {
 			w := &c.Channels.WhatsApp
-			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile = true, provider.URL, sinktest.WhatsAppNumberID, tokenFile
+			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile = true, provider.URL, fakes.WhatsAppNumberID, tokenFile
 		})
 		nodes := []uint16{1, 2, 3}
 		provider.failRequestsFromNodes(nodes...)

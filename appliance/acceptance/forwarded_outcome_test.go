@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest"
 )
 
 // A node that is cut off from the database forwards the outcomes of its delivery attempts to
@@ -17,7 +17,7 @@ import (
 // attempts itself.
 func TestRetryAfterAnotherNodeRecordedTheFailure(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
 		node := c.Nodes[1]
 		var attempts atomic.Int32

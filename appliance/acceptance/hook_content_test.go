@@ -13,8 +13,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
 	"forebay/httpapi"
-	"forebay/sink/sinktest"
 )
 
 // hookSample is an authentic request to a hook.
@@ -109,7 +109,7 @@ func emailHookSamples(n *appliancetest.Node) []hookSample {
 	})
 	fromMailgun := sendEmailFor(n, func(content string) requestInputs {
 		return requestInputs{headers: map[string]string{"Content-Type": "application/json"},
-			body: sinktest.MailgunReportBody(bounceSecret, time.Now(), rand.Text(), content)}
+			body: fakes.MailgunReportBody(bounceSecret, time.Now(), rand.Text(), content)}
 	})
 	report := func(mediaType, fields string) string {
 		return "From: «mailer-daemon@example.org»\n" +
@@ -142,7 +142,7 @@ func whatsAppHookSamples(f *replyFixture) (samples []hookSample) {
 		return id, func(content string) requestInputs {
 			body := strings.ReplaceAll(content, "$TAG", tag)
 			return requestInputs{body: body, headers: map[string]string{
-				"X-Hub-Signature-256": sinktest.HubSignature(replySecret, []byte(body))}}
+				"X-Hub-Signature-256": fakes.HubSignature(replySecret, []byte(body))}}
 		}
 	}
 	for _, updates := range []string{
@@ -195,7 +195,7 @@ func smsHookSamples(f *replyFixture) []hookSample {
 	}
 }
 
-func unsubscribeSample(n *appliancetest.Node, relay *sinktest.SMTPServer) hookSample {
+func unsubscribeSample(n *appliancetest.Node, relay *fakes.SMTPServer) hookSample {
 	return hookSample{"POST /unsubscribe/{token}", "«$MESSAGE».«$MAC» «List-Unsubscribe=One-Click»",
 		url.PathEscape, func() (string, func(string) requestInputs) {
 			newsletter := emailTo(strings.ToLower(rand.Text()) + "@example.org")
@@ -220,7 +220,7 @@ func TestEveryHookToleratesInvalidValues(t *testing.T) {
 }
 
 func attackHooks(t *testing.T, store storeFixture, options ...appliancetest.Option) {
-	relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+	relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 	f := startReplyFixture(t, append(options, withSMTPRelay(relay), withBounceSecrets(t),
 		func(c *config.Config) { c.RateLimiting.Enabled = false })...)
 	samples := slices.Concat(emailHookSamples(f.Node), whatsAppHookSamples(f), smsHookSamples(f),

@@ -13,8 +13,9 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/raftstate/account"
-	"forebay/sink/sinktest"
 )
 
 // On the plan "small" with 10 messages a minute, an account gets a burst of 4 replies and one of 20
@@ -199,7 +200,7 @@ func TestAccountOverItsLimitHoldsUpNoOtherUpdateInMetasRequest(t *testing.T) {
 			f.vendor.requestsWith("TOKEN-1")[0].whatsAppStatus("delivered", 0))
 		for _, want := range []struct{ status, replies int }{{429, replyBurst}, {200, len(flood)}} {
 			status, _ := n.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", body,
-				"X-Hub-Signature-256", sinktest.HubSignature(replySecret, []byte(body)))
+				"X-Hub-Signature-256", fakes.HubSignature(replySecret, []byte(body)))
 			if status != want.status {
 				t.Errorf("Meta got %d, want %d", status, want.status)
 			}
@@ -271,8 +272,8 @@ func TestRepeatedReportsCountAgainstThePlan(t *testing.T) {
 func TestRepeatedUnsubscribeRequestsCountAgainstThePlan(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		f := newTenantFixture(t)
-		relay := sinktest.NewSMTPServer(t,
-			sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		relay := fakes.NewSMTPServer(t,
+			fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, f.configure, withTenMessagesAMinute, withSMTPRelay(relay))
 		eve := f.addSmallTenant(n, "eve")
 		newsletter := emailTo("ann@example.org")
@@ -300,7 +301,7 @@ func TestRepeatedUnsubscribeRequestsCountAgainstThePlan(t *testing.T) {
 // Eve sends from her number without Forebay, and Meta reports on those messages too.
 func TestReportsAboutForeignMessagesCountAgainstThePlan(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		f, pg := newTenantFixture(t), sinktest.StartPostgres(t)
+		f, pg := newTenantFixture(t), pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, f.configure, withTenMessagesAMinute,
 			appliancetest.WithPostgres(pg.URL()))
 		eve := f.addSmallTenant(n, "eve")

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // TestIdempotencyKeyCreatesOneMessage checks that requests with the same idempotency key create
@@ -106,7 +106,7 @@ func submitConcurrently(ledger *appliancetest.SubmissionLedger, prefix string, k
 // The repeated request gets the original response: after a short delay if the database hangs.
 func TestIdempotencyKeyIsHonoredAcrossNodes(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		nodes := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL())).Nodes
 		node1, node2 := nodes[1], nodes[2]
 		const body, otherBody = `{"channel":"archive","body":"once"}`, `{"channel":"archive","body":"other"}`
@@ -154,14 +154,14 @@ func TestIdempotencyKeyIsHonoredAcrossNodes(t *testing.T) {
 // down, the response is 202 and arrives once the requested wait time has passed.
 func TestPreferWaitRespondsWhenStoredOrTimedOut(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
 		ledger := appliancetest.NewSubmissionLedger()
 		up := ledger.Submit(n.Target(), appliancetest.Submission{ClientRef: "up", Body: "b", WaitSeconds: 30})
 		if up.StatusCode != http.StatusCreated || up.MessageStatus != "stored" || up.PreferenceApplied != "wait=30" {
 			t.Fatalf("with the database up: %+v", up)
 		}
-		pg.Stop(sinktest.StopFast)
+		pg.Stop(pgtest.StopFast)
 		resultWhileDown := ledger.Submit(n.Target(), appliancetest.Submission{ClientRef: "down", Body: "b", WaitSeconds: 1})
 		if resultWhileDown.StatusCode != http.StatusAccepted || resultWhileDown.MessageStatus != "accepted" || resultWhileDown.Latency != time.Second {
 			t.Fatalf("with the database down: %+v", resultWhileDown)
@@ -222,7 +222,7 @@ func TestStandaloneNodeLooksUpKeysThatItsWALLacks(t *testing.T) {
 			runOnVirtualTime(t, func(t *testing.T) {
 				const body = `{"channel":"archive","body":"once"}`
 				const queries = `forebay_store_query_duration_seconds_count{query="find_claims"}`
-				pg := sinktest.StartPostgres(t)
+				pg := pgtest.StartPostgres(t)
 				n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
 				if usedBeforeCopy {
 					before := n.Metric(queries)

@@ -9,9 +9,9 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate"
-	"forebay/sink/sinktest"
 	"forebay/wal/compat"
 )
 
@@ -52,7 +52,7 @@ func startNextRelease(t *testing.T, c *appliancetest.Cluster, node uint16) *raft
 func TestEmptyNodeReportsClusterInsteadOfDatabase(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.NewCluster(t, 2,
-			appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+			appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
 		n := c.StartWithoutWaiting(2)
 		wantWaitingForCluster(t, n, "cluster_degraded", "node 1 is unreachable")
 		startNextRelease(t, c, 1)
@@ -63,7 +63,7 @@ func TestEmptyNodeReportsClusterInsteadOfDatabase(t *testing.T) {
 
 func TestNodeThatMissedFinalizeDoesNotUseDatabase(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 2, appliancetest.WithPostgres(pg.URL()))
 		c.Stop(1)
 		upgraded := startNextRelease(t, c, 1)
@@ -81,12 +81,12 @@ func TestNodeThatMissedFinalizeDoesNotUseDatabase(t *testing.T) {
 // Only a leader can approve a database that the cluster has not used before.
 func TestNodeWithoutLeaderDoesNotReportNewDatabaseAsDown(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		first, second := sinktest.StartPostgres(t), sinktest.StartPostgres(t)
+		first, second := pgtest.StartPostgres(t), pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 2, appliancetest.WithPostgres(first.URL()))
 		time.Sleep(10 * time.Second) // lets the cluster claim the first database
 		c.Stop(1)
 		c.Stop(2)
-		first.Stop(sinktest.StopFast)
+		first.Stop(pgtest.StopFast)
 		c.Configure(1, appliancetest.WithPostgres(second.URL()))
 		wantWaitingForCluster(t, c.StartWithoutWaiting(1), "raft_no_leader", "leader")
 	})

@@ -13,10 +13,10 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
-	"forebay/sink/sinktest"
 )
 
 // fetchMessageJSONByID reads all pages of GET /v1/messages and returns each message's raw JSON by
@@ -153,7 +153,7 @@ func TestListShowsCurrentStatus(t *testing.T) {
 // With a shared database, every node lists the current status of every other node's messages.
 func TestEveryNodeListsCurrentStatusOfOtherNodesMessages(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, withLongTimeouts, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, withLongTimeouts, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
 		blockingReceiver, _ := startBlockingReceiver(t)
 		r := appliancetest.NewWebhookReceiver(t)
 		r.FailNext("/x", 1000)

@@ -29,8 +29,8 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/monitor"
 	"forebay/appliance/reload"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -94,7 +94,7 @@ func awaitAlertResolved(t *testing.T, c appliancetest.AdminAPI, r *alertReceiver
 // To make acceptance_latency fire, the test sets a latency threshold that the node cannot meet.
 func TestDatabaseOutageAlertsFireAndResolve(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg, r := sinktest.StartPostgres(t), newAlertReceiver(t)
+		pg, r := pgtest.StartPostgres(t), newAlertReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
 			c.Alerts.WebhookURL, c.Alerts.BacklogAgeThreshold, c.Alerts.P99LatencyThreshold = message.Secret(r.URL), 2*time.Second, time.Microsecond
 		})
@@ -102,7 +102,7 @@ func TestDatabaseOutageAlertsFireAndResolve(t *testing.T) {
 			t.Fatalf("%d %+v", status, resp)
 		}
 		wantNotFiring(t, n.Admin, "messages_waiting")
-		pg.Stop(sinktest.StopFast)
+		pg.Stop(pgtest.StopFast)
 		appliancetest.EventuallyWithSlowPolling(t, 2*time.Minute, "acceptance_latency is sent", func() bool {
 			n.Submit(`{"channel":"archive","body":"b"}`)
 			return r.hasReceived("alert.firing acceptance_latency")
@@ -122,11 +122,11 @@ func TestDatabaseOutageAlertsFireAndResolve(t *testing.T) {
 // resolve when the session ends.
 func TestOldTransactionAlertNamesSession(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg, r := sinktest.StartPostgres(t), newAlertReceiver(t)
+		pg, r := pgtest.StartPostgres(t), newAlertReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
 			c.Alerts.WebhookURL, c.Alerts.TransactionAge = message.Secret(r.URL), time.Minute
 		})
-		conn, err := sinktest.Connect(t.Context(), t, pg.AdminURL()+"&application_name=report")
+		conn, err := pgtest.Connect(t.Context(), t, pg.AdminURL()+"&application_name=report")
 		if err != nil {
 			t.Fatal(err)
 		}

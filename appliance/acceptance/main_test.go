@@ -20,15 +20,15 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/recovery"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
 // storeFixture is the store that a test's nodes use. It lets the test read the stored messages
 // directly.
 type storeFixture struct {
-	pg *sinktest.Postgres // nil if the test uses the embedded store
+	pg *pgtest.Postgres // nil if the test uses the embedded store
 }
 
 // forEachStore runs a test in real time, once with the embedded store and once with PostgreSQL.
@@ -39,7 +39,7 @@ func forEachStore(t *testing.T, test func(t *testing.T, w storeFixture)) {
 	})
 	t.Run("store=postgres", func(t *testing.T) {
 		t.Parallel()
-		test(t, storeFixture{sinktest.StartPostgres(t)})
+		test(t, storeFixture{pgtest.StartPostgres(t)})
 	})
 }
 
@@ -134,7 +134,7 @@ func simulateWithEachStore(t *testing.T, test func(t *testing.T, options ...appl
 	})
 	t.Run("store=postgres", func(t *testing.T) {
 		runOnVirtualTime(t, func(t *testing.T) {
-			test(t, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+			test(t, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
 		})
 	})
 }

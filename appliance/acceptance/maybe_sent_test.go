@@ -11,9 +11,9 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -185,7 +185,7 @@ func TestCancelSaysMaybeSentAfterTimeout(t *testing.T) {
 func TestCancelSaysMaybeSentAfterTakeover(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, withoutBreakers,
-			appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+			appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
 		checkEveryWayToCancel(t, c.Nodes[1], func() *appliancetest.Node {
 			c.Kill(1)
 			time.Sleep(2 * time.Minute)
@@ -199,7 +199,7 @@ func TestCancelSaysMaybeSentAfterTakeover(t *testing.T) {
 // keeps running.
 func TestCancelSaysMaybeSentAfterFailover(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()))
 		r := appliancetest.NewWebhookReceiver(t)
 		id := submitWebhook(n, r.URL+"/", map[string]any{"send_at": time.Now().Add(2 * time.Second)})
@@ -260,11 +260,11 @@ func TestExpiredMessageSaysMaybeSentAfterKill(t *testing.T) {
 // its WAL, and the database is down.
 func TestCancelInWALFailsAfterFollowerSentTheMessage(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg, r := sinktest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
+		pg, r := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()),
 			func(c *config.Config) { c.Buffer.Replicas = 2 })
 		n, network := c.Nodes[1], sim.NetworkOf(t)
-		pg.Stop(sinktest.StopFast)
+		pg.Stop(pgtest.StopFast)
 		time.Sleep(10 * time.Second)
 		id := submitWebhook(n, r.URL+"/", nil)
 		network.Isolate(appliancetest.HostName(1))
@@ -273,7 +273,7 @@ func TestCancelInWALFailsAfterFollowerSentTheMessage(t *testing.T) {
 			return r.DeliveryCount(id) > 0
 		})
 		time.Sleep(time.Second)
-		pg.Stop(sinktest.StopFast)
+		pg.Stop(pgtest.StopFast)
 		network.Heal()
 		time.Sleep(time.Minute)
 		if status, text := n.Request("POST", "/v1/messages/"+id+"/cancel", ""); status != http.StatusServiceUnavailable {

@@ -15,12 +15,12 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/erasure"
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
-	"forebay/sink/sinktest"
 )
 
-func lastEmail(relay *sinktest.SMTPServer) sinktest.Email {
+func lastEmail(relay *fakes.SMTPServer) fakes.Email {
 	emails := relay.RecentEmails()
 	return emails[len(emails)-1]
 }
@@ -30,7 +30,7 @@ func lastEmail(relay *sinktest.SMTPServer) sinktest.Email {
 // must use the bare address.
 func TestDisplayNamesAppearOnlyInHeaders(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, withSMTPRelay(relay))
 		const ann = "Ann Example <ann@example.org>"
 		fields := emailTo(ann)
@@ -106,7 +106,7 @@ func TestOversizedAttachmentNeedsURL(t *testing.T) {
 			_, _ = w.Write(large)
 		}))
 		defer fileServer.Close()
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, withSMTPRelay(relay))
 		emailWithInvoice := func(field string, value any) map[string]any {
 			fields := emailTo("ann@example.org")

@@ -17,7 +17,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // expectedLabelsByMetric lists the metrics that operators can rely on. Each key is a metric name
@@ -259,7 +259,7 @@ func missingJSONPaths(body []byte, paths []string) (missing []string) {
 // feed sends the same JSON document.
 func TestStatusJSONHasRequiredFields(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()))
 		n := c.Nodes[c.WaitForLeader()]
 		fetchBody := func(url string) []byte {
@@ -279,7 +279,7 @@ func TestStatusJSONHasRequiredFields(t *testing.T) {
 		if got := missingJSONPaths(fetchBody(n.OpsURL+"/status.json"), requiredStatusJSONPaths); len(got) == 0 {
 			t.Error("control: no path is missing, although no alert fires and the database is up")
 		}
-		pg.Stop(sinktest.StopFast)
+		pg.Stop(pgtest.StopFast)
 		var missing []string
 		for deadline := time.Now().Add(time.Minute); ; {
 			if missing = missingJSONPaths(fetchBody(n.OpsURL+"/status.json"), requiredStatusJSONPaths); len(missing) == 0 {

@@ -7,9 +7,9 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/erasure"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
-	"forebay/sink/sinktest"
 )
 
 func submitForTomorrow(n *appliancetest.Node) string {
@@ -21,12 +21,12 @@ func submitForTomorrow(n *appliancetest.Node) string {
 // are canceled, however long their takeover takes.
 func TestAccountCancellationCoversMessagesOfDeadNode(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()))
 		n := c.Nodes[2]
 		ids := []string{submitForTomorrow(n), submitForTomorrow(c.Nodes[3])}
 		n.WaitForStatus(ids[1], "scheduled")
-		pg.Stop(sinktest.StopFast)
+		pg.Stop(pgtest.StopFast)
 		ids = append(ids, submitForTomorrow(c.Nodes[3]))
 		c.Kill(3)
 		pg.Start()

@@ -7,7 +7,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/wal/message"
 )
 
@@ -30,7 +30,7 @@ func wantNotifications(t *testing.T, r *alertReceiver, situation string, want ..
 
 func TestClusterNotifiesOnceAndOnlyOfLastingFaults(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg, r := sinktest.StartPostgres(t), newAlertReceiver(t)
+		pg, r := pgtest.StartPostgres(t), newAlertReceiver(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()),
 			withAlertReceiver(r))
 		for _, node := range []uint16{1, 2, 3} {
@@ -64,7 +64,7 @@ func TestClusterNotifiesOnceAndOnlyOfLastingFaults(t *testing.T) {
 // The health check and the inserts succeed, so only the dispatcher knows that delivery has stopped.
 func TestOperatorIsNotifiedIfOutcomesCannotBeStored(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg, r := sinktest.StartPostgres(t), newAlertReceiver(t)
+		pg, r := pgtest.StartPostgres(t), newAlertReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()),
 			appliancetest.WithWebhooks, withAlertReceiver(r))
 		webhook := map[string]any{

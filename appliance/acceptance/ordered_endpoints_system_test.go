@@ -12,8 +12,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
+	"forebay/appliance/testenv/freeport"
 	"forebay/appliance/testenv/proxytest"
-	"forebay/sink/sinktest/freeport"
 	"forebay/wal/message"
 )
 

@@ -15,9 +15,9 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi"
-	"forebay/sink/sinktest"
 	"forebay/sink/webhook"
 )
 
@@ -94,7 +94,7 @@ type orderFixture struct {
 	*appliancetest.Cluster
 	t                *testing.T
 	random           *rand.Rand
-	pg               *sinktest.Postgres // nil for the embedded store
+	pg               *pgtest.Postgres // nil for the embedded store
 	ordered, control *orderReceiver
 	acceptingNode    uint16
 	eventCount       int
@@ -223,7 +223,7 @@ var orderFaultsOfPostgres = []orderFault{
 		f.pg.Start()
 	}},
 	{"kill in a database outage", func(f *orderFixture) {
-		f.pg.Stop(sinktest.StopFast)
+		f.pg.Stop(pgtest.StopFast)
 		f.submitDuringFault()
 		f.Kill(1)
 		time.Sleep(time.Second)
@@ -251,7 +251,7 @@ var orderFaultsOfCluster = []orderFault{
 		f.submitBatch(10)
 		time.Sleep(150 * time.Millisecond)
 		sim.NetworkOf(f.t).Partition(appliancetest.HostName(1), f.pg.Host())
-		f.pg.ExecSQL(sinktest.DropTriggerSQL("refuse"))
+		f.pg.ExecSQL(pgtest.DropTriggerSQL("refuse"))
 		f.awaitFirstAttempts()
 		sim.NetworkOf(f.t).Heal()
 	}},
@@ -315,7 +315,7 @@ func TestOrderedEndpointGetsFirstAttemptsInOrderDespiteFaults(t *testing.T) {
 	} {
 		t.Run(fmt.Sprint("store=postgres,nodes=", nodeCount), func(t *testing.T) {
 			runOnVirtualTime(t, func(t *testing.T) {
-				pg := sinktest.StartPostgres(t)
+				pg := pgtest.StartPostgres(t)
 				f := newOrderFixture(t, nodeCount, appliancetest.WithPostgres(pg.URL()))
 				f.pg = pg
 				f.run(slices.Concat(faults, orderFaultsOfPostgres))

@@ -26,9 +26,9 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/proxytest"
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/freeport"
 )
 
 // newMultiProcessOutboxApp sets up a test application whose outbox table `forebay outbox` can poll.
@@ -236,7 +236,7 @@ func TestOutboxSplitsBatchesThatProxyRejects(t *testing.T) {
 // the poller exit.
 func TestOutboxKeepsRunningWhileNonTLSDatabaseRejectsConnections(t *testing.T) {
 	t.Parallel()
-	a := &outboxApp{t: t, pg: sinktest.StartPostgres(t, sinktest.WithTCP()), apiKey: "unused"}
+	a := &outboxApp{t: t, pg: pgtest.StartPostgres(t, pgtest.WithTCP()), apiKey: "unused"}
 	a.pg.ExecSQL("ALTER ROLE forebay CONNECTION LIMIT 0")
 	tcpURL := a.pg.TCPURL(a.pg.Password())
 	a.databaseURL = strings.Replace(tcpURL, "sslmode=disable", "sslmode=require", 1)

@@ -27,11 +27,11 @@ import (
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
 	"forebay/appliance/outbox"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/proxytest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
-	"forebay/sink/sinktest"
 )
 
 // outboxApp simulates a client application that has an outbox table in its own database. The struct
@@ -39,7 +39,7 @@ import (
 type outboxApp struct {
 	t    *testing.T
 	node *appliancetest.Node
-	pg   *sinktest.Postgres
+	pg   *pgtest.Postgres
 	db   *pgxpool.Pool
 
 	databaseURL, apiKey string        // the database URL and API key that the outbox pollers use
@@ -51,7 +51,7 @@ type outboxApp struct {
 }
 
 func newOutboxApp(t *testing.T, schema string, options ...appliancetest.Option) *outboxApp {
-	a := &outboxApp{t: t, pg: sinktest.StartPostgres(t)}
+	a := &outboxApp{t: t, pg: pgtest.StartPostgres(t)}
 	a.node = appliancetest.Start(t, options...)
 	a.apiKey = a.node.APIKey
 	a.useDatabase(a.pg.URL(), schema)
@@ -259,7 +259,7 @@ func TestOutboxPollerHoldsNoTransactionBetweenRetries(t *testing.T) {
 		}
 		stop()
 
-		a.pg.Stop(sinktest.StopFast)
+		a.pg.Stop(pgtest.StopFast)
 		a.runPoller(a.node.URL)
 		time.Sleep(time.Second / 2) // long enough for the first poll to fail
 		a.pg.Start()
@@ -660,7 +660,7 @@ func TestOutboxReplacesReadOnlyConnection(t *testing.T) {
 		})
 		stop()
 		a.pg.ExecSQL("ALTER SYSTEM RESET default_transaction_read_only")
-		a.pg.Stop(sinktest.StopFast)
+		a.pg.Stop(pgtest.StopFast)
 		a.pg.Start()
 		a.db.Reset()
 
@@ -764,9 +764,9 @@ func TestOutboxExitsOnlyIfAPIURLIsPermanentlyUnusable(t *testing.T) {
 // WAL follower does not hold up the outbox as long as that node's database stores the messages.
 func TestOutboxKeepsRowsUntilMessagesAreReplicatedOrStored(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		store := sinktest.StartPostgres(t)
+		store := pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(store.URL()))
-		a := &outboxApp{t: t, pg: sinktest.StartPostgres(t), node: c.Nodes[1], apiKey: c.Nodes[1].APIKey}
+		a := &outboxApp{t: t, pg: pgtest.StartPostgres(t), node: c.Nodes[1], apiKey: c.Nodes[1].APIKey}
 		a.useDatabase(a.pg.URL(), outbox.SchemaSQL)
 		a.runPoller(a.node.URL)
 		a.insertMessages("", "replicated", 1)
@@ -774,7 +774,7 @@ func TestOutboxKeepsRowsUntilMessagesAreReplicatedOrStored(t *testing.T) {
 		appliancetest.WaitUntilDrained(t, a.node.Admin)
 		c.Stop(2)
 		c.Stop(3)
-		store.Stop(sinktest.StopFast)
+		store.Stop(pgtest.StopFast)
 		time.Sleep(5 * time.Second)
 
 		for _, step := range []struct {
@@ -798,7 +798,7 @@ func TestOutboxKeepsRowsUntilMessagesAreReplicatedOrStored(t *testing.T) {
 func TestOutboxGeneratesUUIDv7(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		a := &outboxApp{t: t}
-		a.useDatabase(sinktest.StartPostgres(t).URL(), outbox.SchemaSQL)
+		a.useDatabase(pgtest.StartPostgres(t).URL(), outbox.SchemaSQL)
 		var id string
 		var start, end time.Time
 		row := a.db.QueryRow(t.Context(), `INSERT INTO forebay_outbox (message) VALUES ('{}')

@@ -9,12 +9,12 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/appliance/tracking"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
-	"forebay/sink/sinktest"
 	"forebay/sink/webhook"
 	"forebay/wal/message"
 )
@@ -187,7 +187,7 @@ func TestForcedBreakerStopsDownloadsAndProviderTests(t *testing.T) {
 		var downloads atomic.Int32
 		files := sim.NewServer(t, http.HandlerFunc(func(http.ResponseWriter, *http.Request) { downloads.Add(1) }))
 		redirector := sim.NewServer(t, http.RedirectHandler(files.URL, http.StatusFound))
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, withSMTPRelay(relay))
 		force := func(breaker, action string) {
 			_, err := n.Admin.ForceBreaker(t.Context(), breaker, action)

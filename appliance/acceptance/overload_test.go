@@ -20,8 +20,8 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/monitor"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -126,7 +126,7 @@ func pressureSignalValue(t *testing.T, c appliancetest.AdminAPI, signal string) 
 // the pressure must return to normal, and every callback must arrive.
 func TestPressureLevelRisesWithWALUsage(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg, receiver := sinktest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
+		pg, receiver := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) { c.Buffer.MaxDiskBytes = 128 * config.MiB })
 		_, err := n.Admin.ForceBreaker(t.Context(), "database", "open")
 		must(t, "force the database breaker open", err)
@@ -239,7 +239,7 @@ func testPressureLevelTracksBusyConnections(t *testing.T) {
 // during a store outage.
 func TestBacklogAgeRaisesPressureWithoutRejecting(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) { c.Alerts.BacklogAgeThreshold = 200 * time.Millisecond })
 		awaitPressure(t, n.Target(), n.Admin, normalPressureBehavior, "")
 		_, err := n.Admin.ForceBreaker(t.Context(), "database", "open")
@@ -257,7 +257,7 @@ func TestBacklogAgeRaisesPressureWithoutRejecting(t *testing.T) {
 // several seconds.
 func TestPressureLevelRisesWithStoreLatency(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
 		awaitPressure(t, n.Target(), n.Admin, normalPressureBehavior, "")
 		appliancetest.WaitUntilDrained(t, n.Admin)
@@ -267,7 +267,7 @@ func TestPressureLevelRisesWithStoreLatency(t *testing.T) {
 		defer release()
 		awaitPressure(t, n.Target(), n.Admin, elevatedPressureBehavior, "store")
 		release()
-		pg.ExecSQL(sinktest.DropTriggerSQL("dawdle"))
+		pg.ExecSQL(pgtest.DropTriggerSQL("dawdle"))
 		appliancetest.WaitUntilDrained(t, n.Admin)
 		awaitPressure(t, n.Target(), n.Admin, normalPressureBehavior, "")
 	})
@@ -277,9 +277,9 @@ func TestPressureLevelRisesWithStoreLatency(t *testing.T) {
 // the lock for the duration d each time, and lets the waiting statements run in between. pg_sleep
 // would delay statements in real time, whereas this lock is held for a span of the simulation's
 // virtual time.
-func holdLockRepeatedly(t *testing.T, pg *sinktest.Postgres, d time.Duration) (release func()) {
+func holdLockRepeatedly(t *testing.T, pg *pgtest.Postgres, d time.Duration) (release func()) {
 	t.Helper()
-	conn, err := sinktest.Connect(t.Context(), t, pg.URL())
+	conn, err := pgtest.Connect(t.Context(), t, pg.URL())
 	must(t, "connect", err)
 	_, err = conn.Exec(t.Context(), "SELECT pg_advisory_lock(1)")
 	must(t, "acquire the lock", err)
@@ -326,7 +326,7 @@ func TestProperty05_BackpressureIsVisible(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		seed := testenv.Seed(t)
 		r := rand.New(rand.NewPCG(seed, 5))
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withBufferCapacity(100))
 		ledger := appliancetest.NewSubmissionLedger()
 		sentCount := 0

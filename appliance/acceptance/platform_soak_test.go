@@ -6,13 +6,13 @@ import (
 	"testing"
 
 	"forebay/appliance/appliancetest"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // TestEventsReachExactlyTheSubscribedEndpointsOnPostgres repeats
 // TestEventsReachExactlyTheSubscribedEndpoints with PostgreSQL as the store.
 func TestEventsReachExactlyTheSubscribedEndpointsOnPostgres(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		testPlatformEventFanOut(t, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		testPlatformEventFanOut(t, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
 	})
 }

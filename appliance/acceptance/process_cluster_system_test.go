@@ -11,15 +11,15 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/raftstate/roster"
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/freeport"
 )
 
 // startSharedDatabase starts PostgreSQL, and returns the environment variables that make the
 // processes of a cluster use it.
 func startSharedDatabase(t *testing.T) (env []string) {
-	return storeFixture{sinktest.StartPostgres(t, sinktest.WithFsync())}.processEnv()
+	return storeFixture{pgtest.StartPostgres(t, pgtest.WithFsync())}.processEnv()
 }
 
 // startThreeProcessCluster starts a cluster of three processes that share one database. urls[i] is

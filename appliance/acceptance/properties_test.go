@@ -16,9 +16,9 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/appliance/tracking"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -46,7 +46,7 @@ func TestProperty01_SimultaneousRequestsAreAccepted(t *testing.T) {
 // accepted messages unchanged, and none of the rejected messages.
 func TestProperty02_FullBufferRejectsOnlyOversizedMessages(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withBufferCapacity(100), func(c *config.Config) { c.HTTP.MaxBodyBytes = 8 * config.KiB })
 		if status, resp := n.Submit(`{"channel":"archive","body":"first","client_ref":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, resp)
@@ -231,7 +231,7 @@ func TestMetricsPassPromlint(t *testing.T) {
 // priority must be stored no later than those with a lower priority.
 func TestProperty21_HigherPriorityIsStoredFirst(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withBufferCapacity(100), func(c *config.Config) { c.Buffer.BatchSize = smallBatchSize })
 		if status, result := n.Submit(`{"channel":"archive","body":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, result)
@@ -242,7 +242,7 @@ func TestProperty21_HigherPriorityIsStoredFirst(t *testing.T) {
 			// Stop the database, and send a first set of messages just to make the drain detect the
 			// outage. The drain picks up some messages before it detects the outage, and may store
 			// those ahead of later messages that have a higher priority.
-			pg.Stop(sinktest.StopFast)
+			pg.Stop(pgtest.StopFast)
 			blockingResults := sendAll(ledger, n.Target(), makeSubmissions(fmt.Sprintf("p21-%d-first-", round), 1, slices.Repeat([]int{1}, 40), 0), 1)
 			appliancetest.Eventually(t, time.Minute, "the drain detects the outage", func() bool {
 				s, err := n.Admin.Status(context.Background())
@@ -286,9 +286,9 @@ func TestProperty21_HigherPriorityIsStoredFirst(t *testing.T) {
 // transaction that wrote the message. The transaction IDs give the order of the inserts. The column
 // stored_at cannot give that order: the virtual clock does not advance during an insert, so
 // consecutive inserts can have the same timestamp.
-func queryInsertTransactionIDs(t *testing.T, pg *sinktest.Postgres) map[string]int64 {
+func queryInsertTransactionIDs(t *testing.T, pg *pgtest.Postgres) map[string]int64 {
 	t.Helper()
-	conn, err := sinktest.Connect(t.Context(), t, pg.URL())
+	conn, err := pgtest.Connect(t.Context(), t, pg.URL())
 	must(t, "connect", err)
 	defer conn.Close(t.Context())
 	var transactions map[string]int64

@@ -17,9 +17,9 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/monitor"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
-	"forebay/sink/sinktest"
 )
 
 // alertsAbout returns the firing alerts about a provider as a whole.
@@ -75,8 +75,8 @@ func startBreakableHTTPProvider(t *testing.T, status int, retryAfter string) bre
 		fail: func() { isBroken.Store(true) }}
 }
 
-func startBreakableWhatsApp(t *testing.T, fault sinktest.Fault) breakableProvider {
-	rules := sinktest.NewFaultRules(t, 1)
+func startBreakableWhatsApp(t *testing.T, fault fakes.Fault) breakableProvider {
+	rules := fakes.NewFaultRules(t, 1)
 	server := newUnlimitedWhatsAppServer(t, 1, rules)
 	n := appliancetest.Start(t, withWhatsApp(t, server), func(c *config.Config) {
 		defaults := appliancetest.DefaultConfig(c.DataDir)
@@ -90,9 +90,9 @@ func startBreakableWhatsApp(t *testing.T, fault sinktest.Fault) breakableProvide
 		postReports: func() { server.PostPendingUpdates(100) }}
 }
 
-func startBreakableRelay(t *testing.T, fault sinktest.Fault) breakableProvider {
-	rules := sinktest.NewFaultRules(t, 1)
-	relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, rules, nil)
+func startBreakableRelay(t *testing.T, fault fakes.Fault) breakableProvider {
+	rules := fakes.NewFaultRules(t, 1)
+	relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, rules, nil)
 	return breakableProvider{Node: appliancetest.Start(t, withSMTPRelay(relay)), name: "email", failure: string(fault),
 		message: func(i int) map[string]any { return emailTo(fmt.Sprintf("user%d@host%d.example.org", i, i%7)) },
 		fail:    func() { rules.WithProbability(1, fault) }}
@@ -110,13 +110,13 @@ func startRandomBreakableProvider(t *testing.T, rng *rand.Rand) breakableProvide
 		status := pickOne(rng, 0, 302, 400, 401, 403, 429, 429, 503, 400+rng.IntN(200))
 		return startBreakableHTTPProvider(t, status, pickOne(rng, "", "5", "3600"))
 	case 1:
-		return startBreakableWhatsApp(t, sinktest.WhatsAppErrorFault(pickOne(rng, 400, 429, 500), whatsAppCode, 0))
+		return startBreakableWhatsApp(t, fakes.WhatsAppErrorFault(pickOne(rng, 400, 429, 500), whatsAppCode, 0))
 	case 2:
-		return startBreakableWhatsApp(t, sinktest.WhatsAppAsyncFailure(whatsAppCode))
+		return startBreakableWhatsApp(t, fakes.WhatsAppAsyncFailure(whatsAppCode))
 	}
 	reply := pickOne(rng, "421 4.7.0", "450 4.2.1", "451 4.3.0", "452 4.2.2", "454 4.7.0", "550 5.1.1",
 		"550 5.7.1", "552 5.2.2", "554 5.0.0")
-	return startBreakableRelay(t, sinktest.Fault("rcpt "+reply))
+	return startBreakableRelay(t, fakes.Fault("rcpt "+reply))
 }
 
 // The search breaks a working provider in a random way, under random traffic. It accepts any alert
@@ -183,13 +183,13 @@ func TestNoLastingFailureOfAProviderStaysSilent(t *testing.T) {
 func TestAlertWhenMessagesDoNotArrive(t *testing.T) {
 	for _, c := range []struct {
 		name    string
-		fault   sinktest.Fault
+		fault   fakes.Fault
 		summary string
 	}{
-		{"reported as failed", sinktest.WhatsAppAsyncFailure(131026), "recipient_unreachable 131026"},
-		{"reported for a retry", sinktest.WhatsAppAsyncFailure(131000), "channel_unavailable 131000"},
-		{"throttled", sinktest.WhatsAppErrorFault(429, 130429, 0), "channel_rate_limited 130429"},
-		{"each recipient is throttled", sinktest.WhatsAppErrorFault(400, 131056, 0), "131056"},
+		{"reported as failed", fakes.WhatsAppAsyncFailure(131026), "recipient_unreachable 131026"},
+		{"reported for a retry", fakes.WhatsAppAsyncFailure(131000), "channel_unavailable 131000"},
+		{"throttled", fakes.WhatsAppErrorFault(429, 130429, 0), "channel_rate_limited 130429"},
+		{"each recipient is throttled", fakes.WhatsAppErrorFault(400, 131056, 0), "131056"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			runOnVirtualTime(t, func(t *testing.T) {
@@ -225,9 +225,9 @@ func TestOneAccountsTroublePagesNobody(t *testing.T) {
 
 func testOneAccountsTroublePagesNobody(t *testing.T, nodes uint16, duration time.Duration) {
 	invalid, throttled := phoneNumber(1), phoneNumber(2)
-	rules := sinktest.NewFaultRules(t, 1).
-		ForRecipient(invalid, sinktest.WhatsAppAsyncFailure(131026)).
-		ForRecipient(throttled, sinktest.WhatsAppErrorFault(400, 131056, 0))
+	rules := fakes.NewFaultRules(t, 1).
+		ForRecipient(invalid, fakes.WhatsAppAsyncFailure(131026)).
+		ForRecipient(throttled, fakes.WhatsAppErrorFault(400, 131056, 0))
 	provider := newUnlimitedWhatsAppServer(t, 1, rules)
 	provider.SetRecipientRateLimit(time.Millisecond, 1000)
 	provider.PauseUpdates()
@@ -260,7 +260,7 @@ func testOneAccountsTroublePagesNobody(t *testing.T, nodes uint16, duration time
 		t.Errorf("control: got %+v, want 1 sent, 24 failed and 14 waiting", d)
 	}
 
-	rules.WithProbability(1, sinktest.WhatsAppErrorFault(400, 131026, 0))
+	rules.WithProbability(1, fakes.WhatsAppErrorFault(400, 131026, 0))
 	for i := range 8 {
 		careful.MustSubmit(whatsAppSubmission(phoneNumber(200 + i)))
 	}

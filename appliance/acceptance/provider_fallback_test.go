@@ -9,9 +9,9 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
 	"forebay/raftstate/account"
 	"forebay/sink/email"
-	"forebay/sink/sinktest"
 )
 
 // This test checks three things:
@@ -22,8 +22,8 @@ import (
 //   - An account can use only the providers that are assigned to it.
 func TestProvidersFallBackAndServeOnlyAssignedAccounts(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		firstRelay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true}, nil, nil)
-		secondRelay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		firstRelay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true}, nil, nil)
+		secondRelay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		smtpProvider := func(port int, change func(*config.Provider)) *config.Provider {
 			s := &config.Provider{Channel: "email", Email: email.Settings{Host: "127.0.0.1", Port: port, TLS: "none", From: "a@example.org", ReplyTo: "b@example.org", Connections: 4}}
 			change(s)

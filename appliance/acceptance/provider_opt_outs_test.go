@@ -11,9 +11,9 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
-	"forebay/sink/sinktest"
 )
 
 // optOutProvider is a node with a provider at which all recipients have opted out.
@@ -54,8 +54,8 @@ func startOptOutHTTPProvider(t *testing.T, preset string, status int, body strin
 	return optOutProvider{breakableProvider{Node: n, message: message}, func() { hasOptedIn.Store(true) }}
 }
 
-func startOptOutWhatsApp(t *testing.T, fault sinktest.Fault) optOutProvider {
-	rules := sinktest.NewFaultRules(t, 1).WithProbability(1, fault)
+func startOptOutWhatsApp(t *testing.T, fault fakes.Fault) optOutProvider {
+	rules := fakes.NewFaultRules(t, 1).WithProbability(1, fault)
 	server := newUnlimitedWhatsAppServer(t, 1, rules)
 	n := appliancetest.Start(t, withWhatsApp(t, server))
 	server.PauseUpdates()
@@ -77,10 +77,10 @@ func TestProviderEnforcesItsOwnOptOuts(t *testing.T) {
 				`{"ok":false,"error_code":403,"description":"Forbidden: bot was blocked by the user"}`)
 		},
 		"whatsapp response": func(t *testing.T) optOutProvider {
-			return startOptOutWhatsApp(t, sinktest.WhatsAppErrorFault(400, 131050, 0))
+			return startOptOutWhatsApp(t, fakes.WhatsAppErrorFault(400, 131050, 0))
 		},
 		"whatsapp report": func(t *testing.T) optOutProvider {
-			return startOptOutWhatsApp(t, sinktest.WhatsAppAsyncFailure(131050))
+			return startOptOutWhatsApp(t, fakes.WhatsAppAsyncFailure(131050))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

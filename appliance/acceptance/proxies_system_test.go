@@ -18,16 +18,16 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/proxytest"
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/freeport"
 )
 
 const proxiedMessage = `{"channel":"archive","body":"x"}`
 
 // proxiedCluster is three processes behind each proxy configuration that Forebay ships.
 type proxiedCluster struct {
-	postgres *sinktest.Postgres
+	postgres *pgtest.Postgres
 	nodes    []*appliancetest.Process
 	urls     map[string]string // by the name of the configuration
 }
@@ -35,7 +35,7 @@ type proxiedCluster struct {
 func startProxiedCluster(t *testing.T) proxiedCluster {
 	testenv.RequireProgram(t, "haproxy")
 	testenv.RequireProgram(t, "nginx")
-	c := proxiedCluster{postgres: sinktest.StartPostgres(t), urls: map[string]string{}}
+	c := proxiedCluster{postgres: pgtest.StartPostgres(t), urls: map[string]string{}}
 	url := c.postgres.URL()
 	c.nodes = startThreeProcessCluster(t, [3]string{url, url, url}, "FOREBAY_HTTP_SHUTDOWN_DELAY=auto")
 	replacements := proxytest.ReplaceHost("10.0.2.1", c.nodes[0].URL, c.nodes[0].OpsURL)
@@ -145,7 +145,7 @@ func TestProxiesRecoverFromFrozenNode(t *testing.T) {
 func TestProxiesLetSlowRequestsFinishDuringShutdown(t *testing.T) {
 	t.Parallel()
 	c := startProxiedCluster(t)
-	c.postgres.Stop(sinktest.StopFast)
+	c.postgres.Stop(pgtest.StopFast)
 	var clients sync.WaitGroup
 	for name, url := range c.urls {
 		for range 4 * len(c.nodes) {

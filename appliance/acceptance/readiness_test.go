@@ -8,10 +8,10 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/freeport"
 	"forebay/wal/badgerfile"
 	"forebay/wal/message"
 )
@@ -58,8 +58,8 @@ func TestNodeIsUnreadyWheneverItRejectsSubmissions(t *testing.T) {
 			return c.Nodes[1]
 		}},
 		"a new WAL waits for the database": {"api", func(t *testing.T) *appliancetest.Node {
-			pg := sinktest.StartPostgres(t)
-			pg.Stop(sinktest.StopFast)
+			pg := pgtest.StartPostgres(t)
+			pg.Stop(pgtest.StopFast)
 			return appliancetest.NewCluster(t, 1, listenOnFixedPort(t), appliancetest.WithPostgres(pg.URL())).StartWithoutWaiting(1)
 		}},
 	} {

@@ -15,8 +15,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
 	"forebay/httpapi"
-	"forebay/sink/sinktest"
 )
 
 // summarizeRecipientCallbacks validates the recipient.* callbacks in bodies, and sorts its result.
@@ -45,8 +45,8 @@ func summarizeRecipientCallbacks(
 
 func TestEachBounceComplaintAndUnsubscribeCausesOneCallback(t *testing.T) {
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		relay := sinktest.NewSMTPServer(t,
-			sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		relay := fakes.NewSMTPServer(t,
+			fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		receiver := appliancetest.NewWebhookReceiver(t)
 		c := startNodes(t, 3, append(options, withSMTPRelay(relay), withBounceSecrets(t),
 			appliancetest.WithWebhooks,

@@ -26,8 +26,9 @@ import (
 	"github.com/klauspost/compress/zstd"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest"
 	"forebay/wal"
 )
 
@@ -92,8 +93,8 @@ type fixtureWriter struct {
 	manifest fixtureManifest
 
 	process      *appliancetest.Process
-	pg           *sinktest.Postgres // nil with the embedded store
-	relay        *sinktest.SMTPServer
+	pg           *pgtest.Postgres // nil with the embedded store
+	relay        *fakes.SMTPServer
 	receiverDown atomic.Bool
 	unsubscribed atomic.Bool      // the callback recipient.unsubscribed has arrived
 	reportURLs   chan string      // the StatusCallback of each SMS
@@ -103,9 +104,9 @@ type fixtureWriter struct {
 func newFixtureWriter(t *testing.T, store string) *fixtureWriter {
 	w := &fixtureWriter{t: t, dir: t.TempDir(), reportURLs: make(chan string, 1)}
 	if store == "postgres" {
-		w.pg = sinktest.StartPostgres(t)
+		w.pg = pgtest.StartPostgres(t)
 	}
-	w.relay = sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+	w.relay = fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 	receiver := sim.NewServer(t, http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
 		switch {
 		case w.receiverDown.Load():
@@ -296,7 +297,7 @@ func (w *fixtureWriter) writeUnsubscribeCallback() {
 		"callback_url": "http://" + w.manifest.ReceiverAddress + "/callbacks"})
 	n.WaitForStatus(id, "sent")
 	emails := w.relay.RecentEmails()
-	i := slices.IndexFunc(emails, func(e sinktest.Email) bool { return strings.Contains(e.Text, id) })
+	i := slices.IndexFunc(emails, func(e fakes.Email) bool { return strings.Contains(e.Text, id) })
 	w.record(w.call(200, "POST "+fixtureUnsubscribePath.FindString(emails[i].Text),
 		"List-Unsubscribe=One-Click", "Content-Type", "application/x-www-form-urlencoded"))
 	appliancetest.Eventually(w.t, time.Minute, "the callback has arrived", w.unsubscribed.Load)
@@ -356,7 +357,7 @@ func (w *fixtureWriter) expectEvent(id string, afterBackup bool) {
 func (w *fixtureWriter) stopWithUndrainedWAL() {
 	backup := "backup " + filepath.Join(w.dir, "backup.zip")
 	if w.pg != nil {
-		w.pg.Stop(sinktest.StopFast)
+		w.pg.Stop(pgtest.StopFast)
 		w.expectEvent(w.submit("undrained", fixtureEvent), false)
 		w.run(backup)
 		w.stop()

@@ -26,9 +26,10 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
-	"forebay/sink/sinktest"
 	"forebay/wal/compat"
 )
 
@@ -91,7 +92,7 @@ func (r fixtureRequest) send(n *appliancetest.Node) (status int, response any) {
 }
 
 // configYAML returns the release's configuration, plus the settings that differ between runs.
-func (m *fixtureManifest) configYAML(t *testing.T, relay *sinktest.SMTPServer) string {
+func (m *fixtureManifest) configYAML(t *testing.T, relay *fakes.SMTPServer) string {
 	keyFile := filepath.Join(t.TempDir(), "key")
 	must(t, "write the encryption key", os.WriteFile(keyFile, []byte(m.EncryptionKey), 0o600))
 	return strings.NewReplacer("KEY_FILE", keyFile, "SMTP_PORT", fmt.Sprint(relay.Port())).
@@ -224,12 +225,12 @@ func checkFixture(t *testing.T, m *fixtureManifest, dir string, usesPostgres boo
 		return fromBackup && w.AfterBackup
 	})
 	undeliveredCount := expectWebhooks(t, m.ReceiverAddress, webhooks)
-	relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+	relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 	yaml := m.configYAML(t, relay)
 	if usesPostgres {
 		dump, err := os.ReadFile(filepath.Join(dir, "database.sql"))
 		must(t, "read the dump", err)
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		pg.LoadDump(string(dump))
 		yaml += fmt.Sprintf("database: {url: %q, min_pool_size: 1, max_pool_size: 8}\n", pg.URL())
 	}
@@ -269,7 +270,7 @@ func checkFixture(t *testing.T, m *fixtureManifest, dir string, usesPostgres boo
 	for _, want := range m.Emails {
 		n.WaitForStatus(want.ID, "sent")
 		for _, text := range want.Contains {
-			hasText := func(e sinktest.Email) bool { return strings.Contains(e.Text, text) }
+			hasText := func(e fakes.Email) bool { return strings.Contains(e.Text, text) }
 			if !slices.ContainsFunc(relay.RecentEmails(), hasText) {
 				t.Errorf("email %s lacks %q", want.ID, text)
 			}

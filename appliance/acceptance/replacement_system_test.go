@@ -8,14 +8,14 @@ import (
 	"testing"
 
 	"forebay/appliance/appliancetest"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/wal/message"
 )
 
 // `forebay drain --wait` fails as long as the data directory has messages that the database lacks.
 func TestDrainWaitReportsRemainingMessages(t *testing.T) {
 	t.Parallel()
-	pg := sinktest.StartPostgres(t)
+	pg := pgtest.StartPostgres(t)
 	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), storeFixture{pg}.processEnv("FOREBAY_HTTP_SHUTDOWN_TIMEOUT=10s")...)
 	runDrainCommand := func(wantFailure bool, want string) {
 		t.Helper()
@@ -23,7 +23,7 @@ func TestDrainWaitReportsRemainingMessages(t *testing.T) {
 			t.Errorf("drain --wait: %v, want %q:\n%s", err, want, out)
 		}
 	}
-	pg.Stop(sinktest.StopFast)
+	pg.Stop(pgtest.StopFast)
 	sendAll(appliancetest.NewSubmissionLedger(), p.Target(), makeSubmissions("left-", 1, make([]int, 20), message.NumPriorities), 4)
 	runDrainCommand(true, "20 accepted messages remain in the WAL")
 	pg.Start()

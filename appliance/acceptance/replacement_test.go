@@ -10,8 +10,8 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/monitor"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/httpapi/admin"
-	"forebay/sink/sinktest"
 )
 
 // While under load, a node is stopped gracefully and replaced, several times in a row. Each
@@ -19,7 +19,7 @@ import (
 // every accepted message.
 func TestPlannedNodeReplacementLosesNothing(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg, ledger := sinktest.StartPostgres(t), appliancetest.NewSubmissionLedger()
+		pg, ledger := pgtest.StartPostgres(t), appliancetest.NewSubmissionLedger()
 		for machine := range 3 {
 			n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
 			before := ledger.Count("202")
@@ -38,7 +38,7 @@ func TestPlannedNodeReplacementLosesNothing(t *testing.T) {
 // locked out.
 func TestDatabaseOfAnotherClusterIsUnusedUntilAdopted(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		ownerNode := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
 		scheduledID := ownerNode.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "send_at": time.Now().Add(time.Hour)})
 		ownerNode.WaitForStatus(scheduledID, "scheduled")

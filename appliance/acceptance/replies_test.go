@@ -21,11 +21,12 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/delivery"
 	"forebay/appliance/erasure"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
 	"forebay/sink/gateway"
-	"forebay/sink/sinktest"
 )
 
 const (
@@ -110,7 +111,7 @@ func postWhatsAppUpdates(n *appliancetest.Node, field string, updates ...string)
 	body := fmt.Sprintf(`{"object":"whatsapp_business_account","entry":[{"changes":[{"field":%q,
 		"value":{"metadata":{"phone_number_id":"7"},%[1]q:[%s]}}]}]}`, field, strings.Join(updates, ","))
 	status, _ = n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/whatsapp", body,
-		"X-Hub-Signature-256", sinktest.HubSignature(replySecret, []byte(body)))
+		"X-Hub-Signature-256", fakes.HubSignature(replySecret, []byte(body)))
 	return status
 }
 
@@ -414,12 +415,12 @@ func TestTextRetentionAppliesToReplies(t *testing.T) {
 // repeats the reply to another node.
 func TestAcknowledgedReplySurvivesItsNodeAndArrivesOnce(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		f, pg := newReplyFixture(t), sinktest.StartPostgres(t)
+		f, pg := newReplyFixture(t), pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, f.configure, appliancetest.WithPostgres(pg.URL()))
 		followers := c.Followers()
 		f.useNode(c.Nodes[followers[0]])
 		_, wamid := f.sendWhatsApp(f.Node, patient)
-		pg.Stop(sinktest.StopImmediate)
+		pg.Stop(pgtest.StopImmediate)
 		// Without the database, nobody can say whose message is quoted.
 		f.postWhatsApp(503, whatsAppText("in.0", "Quoting", wamid))
 		f.postWhatsApp(200, whatsAppText("in.2", "Repeated", ""))
@@ -552,12 +553,12 @@ func TestReportCountsAlthoughAStopSuppressedTheSMSInFlight(t *testing.T) {
 
 func TestKeywordAppliesAfterDatabaseOutageWithoutARepeat(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		f := startReplyFixture(t, appliancetest.WithPostgres(pg.URL()))
 		f.sendSMS(f.bob, "twilio", "sent")
 		path, count := f.replyPath("twilio"), 0
 		replyDuringOutage := func(texts ...string) {
-			pg.Stop(sinktest.StopImmediate)
+			pg.Stop(pgtest.StopImmediate)
 			for _, text := range texts {
 				count++
 				if status, _ := f.postTwilio(path, fmt.Sprint("SM", count), text); status != 503 {
@@ -599,7 +600,7 @@ func TestRepeatedStartDoesNotLiftALaterStop(t *testing.T) {
 
 func TestStartFromAnOutageDoesNotLiftALaterStop(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		f, pg := newReplyFixture(t), sinktest.StartPostgres(t)
+		f, pg := newReplyFixture(t), pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, f.configure, appliancetest.WithPostgres(pg.URL()))
 		f.useNode(c.Nodes[1])
 		f.sendSMS(f.bob, "twilio", "sent")
@@ -612,7 +613,7 @@ func TestStartFromAnOutageDoesNotLiftALaterStop(t *testing.T) {
 			time.Sleep(2 * time.Second)
 		}
 		reply(1, "SM1", "STOP", 200)
-		pg.Stop(sinktest.StopImmediate)
+		pg.Stop(pgtest.StopImmediate)
 		reply(1, "SM2", "START", 503)
 		reply(2, "SM3", "STOP", 503)
 		reply(1, "SM2", "START", 503)

@@ -30,8 +30,9 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/testenv"
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/freeport"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // A real SMTP relay forwards each email to a real Exim server, which rejects the email. The relay
@@ -50,18 +51,18 @@ func TestDocumentedRelaySetupPipesBouncesToHook(t *testing.T) {
 	}
 	alias, script := extractFromManual("`(noreply: .*?)`"), extractFromManual("(?s)(#!/bin/sh\n.*?)```")
 	eximMacros := extractFromManual("(?s)(SYSTEM_ALIASES_.*?)```")
-	for name, start := range map[string]func(*testing.T, sinktest.ForwardingRelay) (port int){
-		"Exim":    func(t *testing.T, r sinktest.ForwardingRelay) int { return r.StartExim(t, eximMacros) },
-		"Postfix": func(t *testing.T, r sinktest.ForwardingRelay) int { return r.StartPostfix(t, "../../bin/postfix") },
+	for name, start := range map[string]func(*testing.T, fakes.ForwardingRelay) (port int){
+		"Exim":    func(t *testing.T, r fakes.ForwardingRelay) int { return r.StartExim(t, eximMacros) },
+		"Postfix": func(t *testing.T, r fakes.ForwardingRelay) int { return r.StartPostfix(t, "../../bin/postfix") },
 	} {
 		t.Run(name, func(t *testing.T) {
-			dir, apiAddress := sinktest.NewWorldReadableDir(t), freeport.Address(t)
+			dir, apiAddress := fakes.NewWorldReadableDir(t), freeport.Address(t)
 			localize := strings.NewReplacer("https://HOST", "http://"+apiAddress, "/etc/mail", dir, "/usr/local/bin", dir)
 			for name, text := range map[string]string{"aliases": alias, "forebay-bounce": script, "forebay-secret": bounceSecret} {
 				must(t, "write "+name, os.WriteFile(filepath.Join(dir, name), []byte(localize.Replace(text)), 0o755))
 			}
-			port := start(t, sinktest.ForwardingRelay{LocalDomain: "sender.test", AliasesFile: filepath.Join(dir, "aliases"),
-				NextHopPort: sinktest.StartExim(t).Port})
+			port := start(t, fakes.ForwardingRelay{LocalDomain: "sender.test", AliasesFile: filepath.Join(dir, "aliases"),
+				NextHopPort: fakes.StartExim(t).Port})
 			n := appliancetest.Start(t, withBounceSecrets(t), func(c *config.Config) {
 				e := &c.Channels.Email
 				e.Enabled, e.Host, e.Port, e.TLS, e.From = true, "127.0.0.1", port, "none", "noreply@sender.test"
@@ -176,7 +177,7 @@ const sesTopic = "arn:aws:sns:eu-west-1:123456789012:mail"
 
 func startProcessWithSES(t *testing.T, settings ...string) (*fakeSNS, *appliancetest.Process) {
 	sns := startFakeSNS(t)
-	relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+	relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 	settings = append(settings, "SSL_CERT_FILE="+sns.certFile,
 		"FOREBAY_CHANNELS_PROXY_URL="+sns.proxyURL,
 		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[0.0.0.0/0]",
@@ -191,7 +192,7 @@ func startProcessWithSES(t *testing.T, settings ...string) (*fakeSNS, *appliance
 func TestSESNotificationsWithInvalidValuesAreNotRetried(t *testing.T) {
 	t.Parallel()
 	sns, p := startProcessWithSES(t, "FOREBAY_RATE_LIMITING_ENABLED=false",
-		"FOREBAY_DATABASE_URL="+sinktest.StartPostgres(t).URL())
+		"FOREBAY_DATABASE_URL="+pgtest.StartPostgres(t).URL())
 	p.WaitForStore()
 	send := sendEmailFor(p.AsNode(), func(content string) requestInputs {
 		content = strings.ToValidUTF8(content, `\ud800`) // an SNS message is valid UTF-8

@@ -12,8 +12,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest"
 )
 
 const bounceSecret = "bounce secret"
@@ -34,7 +34,7 @@ func isSuppressed(n *appliancetest.Node, address string) bool {
 // Mailgun's user manual.
 func TestMailgunFailuresSuppressOnlyMissingMailboxes(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, withSMTPRelay(relay), withBounceSecrets(t))
 		for address, fields := range map[string]string{
 			"gone@example.org": `"reason":"bounce","delivery-status":{"code":550,"message":"5.1.1 The email account that you tried to reach does not exist."}`,
@@ -42,7 +42,7 @@ func TestMailgunFailuresSuppressOnlyMissingMailboxes(t *testing.T) {
 		} {
 			id := n.MustSubmit(emailTo(address))
 			n.WaitForStatus(id, "sent")
-			body := sinktest.MailgunReportBody(bounceSecret, time.Now(), id, fmt.Sprintf(
+			body := fakes.MailgunReportBody(bounceSecret, time.Now(), id, fmt.Sprintf(
 				`{"event":"failed","severity":"permanent","recipient":%q,"message":{"headers":{"message-id":"%s@example.org"}},%s}`, address, id, fields))
 			if status, text := n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/email", body, "Content-Type", "application/json"); status != 200 {
 				t.Fatalf("%s: got %d %s", address, status, text)
@@ -59,7 +59,7 @@ func TestMailgunFailuresSuppressOnlyMissingMailboxes(t *testing.T) {
 // recipient.
 func TestComplaintNamingNoRecipientSuppressesOnlyIfEmailHadOneRecipient(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, withSMTPRelay(relay), withBounceSecrets(t))
 		for address, cc := range map[string][]string{"ann@example.org": {}, "bob@example.org": {"carl@example.org"}} {
 			submission := emailTo(address)
@@ -80,8 +80,8 @@ func TestComplaintNamingNoRecipientSuppressesOnlyIfEmailHadOneRecipient(t *testi
 // Mallory has a copy of each email, and so knows all that a report about another recipient quotes.
 func TestForgeableReportSuppressesNoOtherRecipient(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		relay := sinktest.NewSMTPServer(t,
-			sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		relay := fakes.NewSMTPServer(t,
+			fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, withSMTPRelay(relay), withBounceSecrets(t))
 		const mailgun = `{"recipient":"VICTIM","message":{"headers":{"message-id":"UUID@x"}},`
 		const rejection = mailgun + `"event":"failed","severity":"permanent",` +
@@ -111,7 +111,7 @@ func TestForgeableReportSuppressesNoOtherRecipient(t *testing.T) {
 				body := strings.NewReplacer("VICTIM", victim, "UUID", id).Replace(c.report)
 				header := []string{"Authorization", "Bearer " + bounceSecret}
 				if strings.HasPrefix(c.report, mailgun) {
-					body = sinktest.MailgunReportBody(bounceSecret, time.Now(), victim, body)
+					body = fakes.MailgunReportBody(bounceSecret, time.Now(), victim, body)
 					header = []string{"Content-Type", "application/json"}
 				}
 				status, _ := n.RequestWithoutDefaultHeaders("POST", "/hooks/email", body, header...)
@@ -134,22 +134,22 @@ func TestConsecutiveInvalidDeliveryReportsRaiseAlert(t *testing.T) {
 		header     []string
 	}
 	mailgun := func(key, token, event string) request {
-		return request{"/hooks/email", sinktest.MailgunReportBody(key, time.Now(), token, event), []string{"Content-Type", "application/json"}}
+		return request{"/hooks/email", fakes.MailgunReportBody(key, time.Now(), token, event), []string{"Content-Type", "application/json"}}
 	}
 	newRelayReportRequest := func(secret, body string) request {
 		return request{"/hooks/email", body, []string{"Authorization", "Bearer " + secret}}
 	}
 	whatsApp := func(body string) request {
-		return request{"/hooks/whatsapp", body, []string{"X-Hub-Signature-256", sinktest.HubSignature(sinktest.WhatsAppAppSecret, []byte(body))}}
+		return request{"/hooks/whatsapp", body, []string{"X-Hub-Signature-256", fakes.HubSignature(fakes.WhatsAppAppSecret, []byte(body))}}
 	}
 	runOnVirtualTime(t, func(t *testing.T) {
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, withSMTPRelay(relay), withBounceSecrets(t), withWhatsApp(t, newUnlimitedWhatsAppServer(t, 1, nil)))
 		const event = `{"event":"delivered","message":{"headers":{"message-id":"other@example.org"}}}`
 		id := n.MustSubmit(emailTo("ann@example.org"))
 		n.WaitForStatus(id, "sent")
 		bounce := formatBounce("Message-ID: <"+id+"@example.org>\n", "ann@example.org", "5.1.1")
-		preference := string(sinktest.WhatsAppMarketingPreferenceBody("4915112345678", "stop"))
+		preference := string(fakes.WhatsAppMarketingPreferenceBody("4915112345678", "stop"))
 		for _, c := range []struct {
 			source, outcome string
 			wantStatus      int
@@ -189,7 +189,7 @@ func TestConsecutiveInvalidDeliveryReportsRaiseAlert(t *testing.T) {
 // the alert about failing delivery reports.
 func TestUnrelatedEmailDoesNotAffectReportFailureAlert(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, withSMTPRelay(relay), withBounceSecrets(t))
 		id := n.MustSubmit(emailTo("ann@example.org"))
 		n.WaitForStatus(id, "sent")

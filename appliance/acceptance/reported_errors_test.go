@@ -9,8 +9,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
 	"forebay/httpapi/admin"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -42,7 +42,7 @@ func getExplainedMessage(t *testing.T, n *appliancetest.Node, id string) (m expl
 func TestErrorIsHandledAlikeInResponseAndReport(t *testing.T) {
 	t.Parallel()
 	simulateWithEachStoreFixture(t, func(t *testing.T, w storeFixture, _ ...appliancetest.Option) {
-		rules := sinktest.NewFaultRules(t, 1)
+		rules := fakes.NewFaultRules(t, 1)
 		meta := newUnlimitedWhatsAppServer(t, 1, rules)
 		n := startWhatsAppReportCluster(t, w, meta, func(c *config.Config) {
 			c.Delivery.BaseDelay, c.Delivery.MaxDelay = 10*time.Second, 4*time.Hour
@@ -60,10 +60,10 @@ func TestErrorIsHandledAlikeInResponseAndReport(t *testing.T) {
 			{130429, 5 * time.Second, 10 * time.Second},
 		} {
 			// An accepted message keeps the errors from counting as an outage.
-			rules.ForFirstRequestsTo(phoneNumber(100+i), 1, sinktest.FaultNoStatusUpdates)
+			rules.ForFirstRequestsTo(phoneNumber(100+i), 1, fakes.FaultNoStatusUpdates)
 			n.WaitForStatus(n.MustSubmit(whatsAppSubmission(phoneNumber(100+i))), "sent")
 			var views [2]explainedMessage
-			for j, fault := range []sinktest.Fault{sinktest.WhatsAppErrorFault(400, c.code, 0), sinktest.WhatsAppAsyncFailure(c.code)} {
+			for j, fault := range []fakes.Fault{fakes.WhatsAppErrorFault(400, c.code, 0), fakes.WhatsAppAsyncFailure(c.code)} {
 				rules.ForFirstRequestsTo(phoneNumber(2*i+j), 1, fault)
 				id := n.MustSubmit(whatsAppSubmission(phoneNumber(2*i + j)))
 				time.Sleep(time.Second)
@@ -95,7 +95,7 @@ func TestErrorIsHandledAlikeInResponseAndReport(t *testing.T) {
 
 func TestLoginCodeIsRetriedAfterReportedError(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		rules := sinktest.NewFaultRules(t, 1)
+		rules := fakes.NewFaultRules(t, 1)
 		meta := newUnlimitedWhatsAppServer(t, 1, rules)
 		n := appliancetest.Start(t, withWhatsApp(t, meta), withDefaultBackoff, func(c *config.Config) { c.Delivery.MaxAttempts = 2 })
 		meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")
@@ -107,7 +107,7 @@ func TestLoginCodeIsRetriedAfterReportedError(t *testing.T) {
 			{131000, 9, 2, true},
 			{130429, 3, 4, false}, // throttling uses no attempts
 		} {
-			rules.ForFirstRequestsTo(phoneNumber(i), c.failures, sinktest.WhatsAppAsyncFailure(c.code))
+			rules.ForFirstRequestsTo(phoneNumber(i), c.failures, fakes.WhatsAppAsyncFailure(c.code))
 			code := whatsAppSubmission(phoneNumber(i))
 			code["priority"], code["ttl_seconds"] = "critical", 60
 			id := n.MustSubmit(code)
@@ -122,9 +122,9 @@ func TestLoginCodeIsRetriedAfterReportedError(t *testing.T) {
 // The first provider recovers before the report arrives. It must not be charged with the error.
 func TestErrorThatFallbackReportsIsHandledByFallback(t *testing.T) {
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		first := newUnlimitedWhatsAppServer(t, 1, sinktest.NewFaultRules(t, 1))
+		first := newUnlimitedWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1))
 		spare := newUnlimitedWhatsAppServer(t, 1,
-			sinktest.NewFaultRules(t, 1).ForFirstRequests(1, sinktest.WhatsAppAsyncFailure(130429)))
+			fakes.NewFaultRules(t, 1).ForFirstRequests(1, fakes.WhatsAppAsyncFailure(130429)))
 		n := appliancetest.Start(t, append(options, withWhatsApp(t, first), func(c *config.Config) {
 			settings := c.Channels.WhatsApp
 			settings.BaseURL, c.Channels.WhatsApp.Fallback = spare.URL(), "spare"
@@ -150,7 +150,7 @@ func TestErrorThatFallbackReportsIsHandledByFallback(t *testing.T) {
 func TestReportedErrorsOfOneAccountStayItsOwn(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		const campaignSize = 100
-		rules := sinktest.NewFaultRules(t, 1)
+		rules := fakes.NewFaultRules(t, 1)
 		meta := newUnlimitedWhatsAppServer(t, 1, rules)
 		n := appliancetest.Start(t, withWhatsApp(t, meta), withDefaultBackoff)
 		meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")
@@ -158,7 +158,7 @@ func TestReportedErrorsOfOneAccountStayItsOwn(t *testing.T) {
 		other.APIKey = appliancetest.EnsureAccount(t, n.Admin, "other", "premium")
 		var campaign []string
 		for i := range campaignSize {
-			rules.ForFirstRequestsTo(phoneNumber(i), 99, sinktest.WhatsAppAsyncFailure(131048))
+			rules.ForFirstRequestsTo(phoneNumber(i), 99, fakes.WhatsAppAsyncFailure(131048))
 			campaign = append(campaign, n.MustSubmit(whatsAppSubmission(phoneNumber(i))))
 			time.Sleep(100 * time.Millisecond)
 		}
@@ -190,7 +190,7 @@ func TestReportedErrorsOfOneAccountStayItsOwn(t *testing.T) {
 
 func TestReportedFatalErrorStopsChannelWithoutUsingAnAttempt(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		meta := newUnlimitedWhatsAppServer(t, 1, sinktest.NewFaultRules(t, 1).ForFirstRequests(1, sinktest.WhatsAppAsyncFailure(131045)))
+		meta := newUnlimitedWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1).ForFirstRequests(1, fakes.WhatsAppAsyncFailure(131045)))
 		n := appliancetest.Start(t, withWhatsApp(t, meta), func(c *config.Config) { c.Delivery.MaxAttempts = 1 })
 		meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")
 		id := n.MustSubmit(whatsAppSubmission(phoneNumber(0)))
@@ -207,7 +207,7 @@ func TestReportedFatalErrorStopsChannelWithoutUsingAnAttempt(t *testing.T) {
 
 func TestReportedErrorOfUnknownCauseIsPermanentWhileOthersArrive(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		rules := sinktest.NewFaultRules(t, 1).ForFirstRequestsTo(phoneNumber(0), 99, sinktest.WhatsAppAsyncFailure(135000))
+		rules := fakes.NewFaultRules(t, 1).ForFirstRequestsTo(phoneNumber(0), 99, fakes.WhatsAppAsyncFailure(135000))
 		meta := newUnlimitedWhatsAppServer(t, 1, rules)
 		n := appliancetest.Start(t, withWhatsApp(t, meta), withDefaultBackoff)
 		meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")

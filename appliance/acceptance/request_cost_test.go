@@ -24,10 +24,11 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi"
 	"forebay/httpapi/access"
-	"forebay/sink/sinktest"
 )
 
 // TestEveryRequestHasBoundedCost puts deep, wide and invalid values into every input of every route
@@ -39,9 +40,9 @@ func TestEveryRequestHasBoundedCost(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		const token = "correct-horse"
 		n := appliancetest.Start(t, appliancetest.WithWebhooks,
-			appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()), func(c *config.Config) {
+			appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()), func(c *config.Config) {
 				c.HTTP.AdminToken, c.Channels.Bounces.MailgunKey = token, "key"
-				c.Channels.WhatsApp.AppSecret = sinktest.WhatsAppAppSecret
+				c.Channels.WhatsApp.AppSecret = fakes.WhatsAppAppSecret
 				c.Channels.WhatsApp.PhoneNumberID = "1"
 			})
 		doc, err := openapi3.NewLoader().LoadFromData([]byte(n.MustGet("/openapi.yaml")))
@@ -333,7 +334,7 @@ func (r *attackedRoute) send(t *testing.T, in requestInputs) requestCost {
 	})
 	headers := map[string]string{"Host": "localhost", "Content-Length": fmt.Sprint(len(in.body))}
 	if r.name == "POST /hooks/whatsapp" {
-		headers["X-Hub-Signature-256"] = sinktest.HubSignature(sinktest.WhatsAppAppSecret, []byte(in.body))
+		headers["X-Hub-Signature-256"] = fakes.HubSignature(fakes.WhatsAppAppSecret, []byte(in.body))
 	}
 	maps.Copy(headers, r.headers)
 	maps.Copy(headers, in.headers)

@@ -19,8 +19,8 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/freeport"
 	"forebay/appliance/testenv/proxytest"
-	"forebay/sink/sinktest/freeport"
 )
 
 // On SIGTERM under load, the process exits with status 0 and loses no message. A second SIGTERM

@@ -14,11 +14,11 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/tracking"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/endpoint"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -28,7 +28,7 @@ import (
 // then follows the runbook, after which the successor of the deleted endpoint has every event.
 func TestRestoreDoesNotBringBackEndpointsOrCredentials(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg, r := sinktest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
+		pg, r := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
 		mustCall := func(request string, body any) map[string]any {
 			t.Helper()
@@ -151,11 +151,11 @@ func TestRestoreDoesNotBringBackEndpointsOrCredentials(t *testing.T) {
 // has removed.
 func TestDeletionMissingFromJournalIsNoConflict(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg, r := sinktest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
+		pg, r := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
 		id, _ := n.AddEndpoint(r.URL)
 		time.Sleep(5 * time.Second)
-		pg.Stop(sinktest.StopFast)
+		pg.Stop(pgtest.StopFast)
 		for range endpoint.MaxTombstonesPerAccount + 1 {
 			appliancetest.MustCallEndpointsAPI[any](n, "DELETE", "/"+id, nil)
 			time.Sleep(time.Second)
@@ -178,7 +178,7 @@ func TestRestoreDoesNotBringBackPermissions(t *testing.T) {
 			runOnVirtualTime(t, func(t *testing.T) {
 				var options []appliancetest.Option
 				if isDiskLost {
-					options = append(options, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+					options = append(options, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
 				}
 				c, r := startCell(t, options...), appliancetest.NewWebhookReceiver(t)
 				c.call("PATCH /accounts/acme", map[string]any{"allowed_from": []string{"email:a.org"}})
@@ -232,7 +232,7 @@ func TestRestoreDoesNotBringBackProviderSettings(t *testing.T) {
 				f := newTenantFixture(t)
 				options := []appliancetest.Option{f.configure, appliancetest.WithEmbeddedStore}
 				if isDiskLost {
-					options = append(options, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+					options = append(options, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
 				}
 				n := startCell(t, options...).Node
 				schedule := func(name, number string) (tenantClient, string) {

@@ -11,7 +11,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/testenv"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/fakes"
 )
 
 // TestSchedulingExamples runs the commands in scheduling.md, and then reuses the canceled message's
@@ -25,7 +25,7 @@ func TestSchedulingExamples(t *testing.T) {
 	if len(blocks) != 2 {
 		t.Fatalf("the page has %d examples, want 2", len(blocks))
 	}
-	relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+	relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 	n := appliancetest.Start(t, withSMTPRelay(relay))
 	run := func(script, want string) string {
 		t.Helper()

@@ -8,21 +8,21 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest"
 )
 
 // retryFixture is a cluster with PostgreSQL to which a client repeats scheduled webhooks.
 type retryFixture struct {
 	*appliancetest.Cluster
 	t        *testing.T
-	pg       *sinktest.Postgres
+	pg       *pgtest.Postgres
 	receiver *appliancetest.WebhookReceiver
 	sendAt   time.Time
 }
 
 func newRetryFixture(t *testing.T) *retryFixture {
-	f := &retryFixture{t: t, pg: sinktest.StartPostgres(t), receiver: appliancetest.NewWebhookReceiver(t)}
+	f := &retryFixture{t: t, pg: pgtest.StartPostgres(t), receiver: appliancetest.NewWebhookReceiver(t)}
 	f.Cluster = appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, appliancetest.WithPostgres(f.pg.URL()))
 	f.waitUntilDrained()
 	f.sendAt = time.Now().Add(90 * time.Second)
@@ -74,7 +74,7 @@ func TestSecondIDStandsForItsMessage(t *testing.T) {
 		for _, key := range []string{"canceled", "ref", "operator", "event", "sent", "mismatch"} {
 			first[key] = f.submit(1, key, "wait=30").ID
 		}
-		f.pg.Stop(sinktest.StopFast)
+		f.pg.Stop(pgtest.StopFast)
 		network.Partition(appliancetest.HostName(1), appliancetest.HostName(2))
 		time.Sleep(5 * time.Second)
 		first["unstored"] = f.submit(1, "unstored").ID
@@ -126,7 +126,7 @@ func TestSecondIDStandsForItsMessage(t *testing.T) {
 func TestRetryAndCancelBehindBacklog(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		f, network := newRetryFixture(t), sim.NetworkOf(t)
-		conn, err := sinktest.Connect(t.Context(), t, f.pg.URL())
+		conn, err := pgtest.Connect(t.Context(), t, f.pg.URL())
 		must(t, "connect", err)
 		defer conn.Close(t.Context())
 		_, err = conn.Exec(t.Context(), `CREATE FUNCTION block() RETURNS trigger LANGUAGE plpgsql AS
@@ -177,7 +177,7 @@ func TestPeersAnswerForKeysWhileDatabaseIsDown(t *testing.T) {
 				t.Errorf("retry with Prefer: wait on node %d: got %+v, want 201", node, r)
 			}
 		}
-		f.pg.Stop(sinktest.StopFast)
+		f.pg.Stop(pgtest.StopFast)
 		time.Sleep(5 * time.Second)
 		first["unstored"] = f.submit(1, "unstored").ID
 		expectReplay := func(key string, wantDelay time.Duration) {

@@ -14,8 +14,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/proxytest"
-	"forebay/sink/sinktest"
 )
 
 // TestSendingExamples runs the curl commands in sending.md, webhooks.md and email.md that submit a
@@ -29,7 +29,7 @@ func TestSendingExamples(t *testing.T) {
 	if len(blocks) < 4 {
 		t.Fatalf("the pages have %d examples, want at least 4", len(blocks))
 	}
-	relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+	relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 	receiver := appliancetest.NewWebhookReceiver(t)
 	n := appliancetest.Start(t, appliancetest.WithWebhooks, withSMTPRelay(relay))
 	node, err := url.Parse(n.URL)

@@ -11,9 +11,9 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
-	"forebay/sink/sinktest"
 )
 
 func withCapture(c *config.Config) { c.Channels.CaptureOnly = true }
@@ -40,7 +40,7 @@ func outcomeOfSubmission(n *appliancetest.Node, fields string) string {
 }
 
 func startWithProviderForEachChannel(t *testing.T) *appliancetest.Node {
-	relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+	relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 	sms := sim.NewServer(t, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
 	n, _ := appliancetest.StartWithoutFileWatch(t, fmt.Sprintf(`
 channels:

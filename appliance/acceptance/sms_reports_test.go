@@ -16,10 +16,11 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/erasure"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
-	"forebay/sink/sinktest"
 )
 
 const smsPublicURL = "https://forebay.example.org"
@@ -317,11 +318,11 @@ func TestSMSReportsSurviveCrash(t *testing.T) {
 
 func TestSMSReportGets503WhileStoreIsUnavailable(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		v := newSMSVendors(t, "sms", "preset: twilio")
 		n := v.start(appliancetest.WithPostgres(pg.URL()))
 		id, r := v.send(n, "sms", phoneNumber(0))
-		pg.Stop(sinktest.StopFast)
+		pg.Stop(pgtest.StopFast)
 		for range 2 { // before and after the node has noticed
 			if status := r.report(n, "delivered"); status != 503 {
 				t.Errorf("got status %d without the store, want 503", status)
@@ -480,7 +481,7 @@ func TestSentIsFinalIfNoReportIsRequested(t *testing.T) {
 
 func TestWhatsAppWithoutAppSecretExpectsNoReport(t *testing.T) {
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		rules := sinktest.NewFaultRules(t, 1).ForFirstRequests(1, sinktest.FaultDropAfterAccept)
+		rules := fakes.NewFaultRules(t, 1).ForFirstRequests(1, fakes.FaultDropAfterAccept)
 		meta := newUnlimitedWhatsAppServer(t, 1, rules)
 		n := appliancetest.Start(t, append(options, withWhatsApp(t, meta),
 			func(c *config.Config) { c.Channels.WhatsApp.AppSecretFile = "" })...)

@@ -15,8 +15,9 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/monitor"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/httpapi/admin"
-	"forebay/sink/sinktest"
 )
 
 // brokenDependency is a file, port or setting that works when a node stops and is broken when the
@@ -42,13 +43,13 @@ type brokenDependency struct {
 // it recovers without a restart.
 func TestNodeStartsDegradedWithoutOptionalComponents(t *testing.T) {
 	t.Parallel()
-	whatsApp := sinktest.NewWhatsAppServer(t, 5, sinktest.NewFaultRules(t, 5))
+	whatsApp := fakes.NewWhatsAppServer(t, 5, fakes.NewFaultRules(t, 5))
 	whatsApp.OpenAllServiceWindows()
-	pg := sinktest.StartPostgres(t)
+	pg := pgtest.StartPostgres(t)
 	for name, c := range map[string]brokenDependency{
 		"WhatsApp token": {
 			configText: fmt.Sprintf("channels: {whatsapp: {enabled: true, base_url: %q, phone_number_id: %q, access_token_file: %%[1]s/secret}}\n",
-				whatsApp.URL(), sinktest.WhatsAppNumberID),
+				whatsApp.URL(), fakes.WhatsAppNumberID),
 			wantAlertName: "component_unavailable", wantSummary: "channels.whatsapp.access_token_file (",
 			missingFile: "secret", unsendableMessageJSON: `{"channel":"whatsapp","to":"+4915112345678","body":"text"}`},
 		"SMTP password": {
@@ -68,7 +69,7 @@ func TestNodeStartsDegradedWithoutOptionalComponents(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			secret := sinktest.WhatsAppToken
+			secret := fakes.WhatsAppToken
 			if strings.HasPrefix(c.configText, "database") {
 				secret = pg.URL()
 			}

@@ -23,7 +23,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/reload"
 	"forebay/appliance/testenv"
-	"forebay/sink/sinktest/freeport"
+	"forebay/appliance/testenv/freeport"
 )
 
 // browserPage is a node's status page, open in headless Chromium.

@@ -19,11 +19,13 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/erasure"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/problem"
 	"forebay/sink/postgres"
 	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/freeport"
 	"forebay/wal/disk"
 )
 
@@ -36,9 +38,9 @@ const (
 )
 
 // startPostgresWithTables starts a database in which holdMoveAt works before any node connects.
-func startPostgresWithTables(t *testing.T) *sinktest.Postgres {
-	pg := sinktest.StartPostgres(t)
-	store, err := postgres.New(postgres.Config{URL: pg.URL(), Network: sinktest.Network(t),
+func startPostgresWithTables(t *testing.T) *pgtest.Postgres {
+	pg := pgtest.StartPostgres(t)
+	store, err := postgres.New(postgres.Config{URL: pg.URL(), Network: fakes.Network(t),
 		Settings: appliancetest.DefaultConfig(t.TempDir()).WithDerivedFields().Database.Settings})
 	must(t, "create store", err)
 	sinktest.StartStore(t, store)
@@ -46,7 +48,7 @@ func startPostgresWithTables(t *testing.T) *sinktest.Postgres {
 }
 
 // holdMoveAt makes the last batch of a stage fail.
-func holdMoveAt(pg *sinktest.Postgres, stage int) {
+func holdMoveAt(pg *pgtest.Postgres, stage int) {
 	pg.ExecSQL(fmt.Sprintf("ALTER TABLE imports DROP CONSTRAINT IF EXISTS hold, ADD CONSTRAINT hold CHECK (stage <= %d)", stage))
 }
 
@@ -68,8 +70,8 @@ func mustSuppress(t *testing.T, n *appliancetest.Node, address string) {
 	}
 }
 
-func newRelay(t *testing.T) *sinktest.SMTPServer {
-	return sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, sinktest.NewFaultRules(t, 1), nil)
+func newRelay(t *testing.T) *fakes.SMTPServer {
+	return fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, fakes.NewFaultRules(t, 1), nil)
 }
 
 func emailIn(delay time.Duration) map[string]any {
@@ -78,7 +80,7 @@ func emailIn(delay time.Duration) map[string]any {
 	return m
 }
 
-func wantEmailCount(t *testing.T, relay *sinktest.SMTPServer, want int) {
+func wantEmailCount(t *testing.T, relay *fakes.SMTPServer, want int) {
 	t.Helper()
 	if got := relay.TotalAccepted(); got != want {
 		t.Errorf("the relay accepted %d emails, want %d", got, want)
@@ -162,7 +164,7 @@ func TestMoveToPostgresSurvivesFailoverThatLosesTheCopy(t *testing.T) {
 		old := n.MustSubmit(emailTo("ann@example.org"))
 		n.WaitForStatus(old, "sent")
 		must(t, "stop", n.Stop())
-		pg.Stop(sinktest.StopFast)
+		pg.Stop(pgtest.StopFast)
 		n = startWithStore(t, n, appliancetest.WithPostgres(pg.URL()))
 		first := n.MustSubmit(emailTo("gone@example.org"))
 		pg.Start()
@@ -226,7 +228,7 @@ func TestUpgradedNodeWaitsForMoveOfAnotherMember(t *testing.T) {
 
 func testWaitForMoveOfAnotherMember(t *testing.T, isLost bool) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()))
 		c.Nodes[1].WaitForStore()
 		c.Stop(1)
@@ -273,7 +275,7 @@ func TestSecondMoveToPostgresKeepsOneOfTheStores(t *testing.T) {
 }
 
 func testSecondMove(t *testing.T, keepsDatabase bool) {
-	pg, relay := sinktest.StartPostgres(t), newRelay(t)
+	pg, relay := pgtest.StartPostgres(t), newRelay(t)
 	n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, withSMTPRelay(relay))
 	withoutDatabase := n.StartupConfig()
 	scheduled := n.MustSubmit(emailIn(8 * time.Second))
@@ -349,7 +351,7 @@ func TestMoveToPostgresDoesNotReportExpiredMessagesAsMissing(t *testing.T) {
 		n = appliancetest.StartWithConfig(t, n.StartupConfig())
 		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored")
 		must(t, "stop", n.Stop())
-		n = startWithStore(t, n, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		n = startWithStore(t, n, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
 		time.Sleep(2 * time.Second)
 		if v, err := n.Admin.Verify(t.Context(), time.Time{}); v.StoredCount != 1 || v.MissingCount > 0 {
 			t.Errorf("verify: got %+v, %v; want one message and none missing", v, err)
@@ -371,7 +373,7 @@ func TestStoreLeftByEarlierReleaseMovesOnlyOnRequest(t *testing.T) {
 		must(t, "write inventory", disk.WriteChecksummedJSON(path, inventory))
 
 		c := n.StartupConfig()
-		appliancetest.WithPostgres(sinktest.StartPostgres(t).URL())(&c)
+		appliancetest.WithPostgres(pgtest.StartPostgres(t).URL())(&c)
 		dir, aside := filepath.Join(n.DataDir(), "store"), filepath.Join(t.TempDir(), "store")
 		wantStartRefused(t, c, dir+" was left behind")
 

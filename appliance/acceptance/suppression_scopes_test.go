@@ -16,9 +16,9 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/erasure"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -207,7 +207,7 @@ func TestStartLiftsStopAfterRestore(t *testing.T) {
 
 func TestErasureReachesSuppressionListOfDeletedAccount(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		url := sinktest.StartPostgres(t).URL()
+		url := pgtest.StartPostgres(t).URL()
 		n := appliancetest.Start(t, appliancetest.WithPostgres(url))
 		changeSuppressions(t, n, 204, "PUT", "", "ann@example.org\nann@example.org,,,bulk_email")
 		_, err := admin.Call[any](t.Context(), n.Admin.Client, "DELETE /accounts/acme", nil)

@@ -17,7 +17,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/testenv"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/fakes"
 )
 
 // TestDeliveryExamplesInManual submits the example messages and runs the example commands from
@@ -35,7 +35,7 @@ func TestDeliveryExamplesInManual(t *testing.T) {
 	must(t, "write the secret", os.WriteFile(secretFile, []byte("bounce secret\n"), 0o600))
 	files := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "an invoice") }))
 	defer files.Close()
-	relay, whatsAppServer := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil), newUnlimitedWhatsAppServer(t, 1, nil)
+	relay, whatsAppServer := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil), newUnlimitedWhatsAppServer(t, 1, nil)
 	n := appliancetest.Start(t, appliancetest.WithWebhooks, withSMTPRelay(relay), withWhatsApp(t, whatsAppServer), func(c *config.Config) { c.Channels.Bounces.SecretFile = secretFile })
 	firstID := n.MustSubmit(emailTo("carl@example.org"))
 	n.WaitForStatus(firstID, "sent")

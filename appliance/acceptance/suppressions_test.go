@@ -9,11 +9,11 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/fakes"
 )
 
 // withSMTPRelay enables the email channel with the given relay.
-func withSMTPRelay(relay *sinktest.SMTPServer) appliancetest.Option {
+func withSMTPRelay(relay *fakes.SMTPServer) appliancetest.Option {
 	return func(c *config.Config) {
 		e := &c.Channels.Email
 		e.Enabled, e.Host, e.Port, e.TLS, e.From = true, relay.Host(), relay.Port(), "none", "Forebay <noreply@example.org>"
@@ -29,7 +29,7 @@ func emailTo(address string) map[string]any {
 // from the list, it gets email again.
 func TestSuppressionListBlocksEmail(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, sinktest.NewFaultRules(t, 1).ForFirstRequests(1, "rcpt 550 5.1.1"), nil)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, fakes.NewFaultRules(t, 1).ForFirstRequests(1, "rcpt 550 5.1.1"), nil)
 		n := appliancetest.Start(t, withSMTPRelay(relay))
 		n.WaitForStatus(n.MustSubmit(emailTo("nobody@example.org")), "failed")
 		if v := n.WaitForStatus(n.MustSubmit(emailTo("Nobody@example.org")), "suppressed"); !v.Final || v.Error.Code != "suppressed" || len(v.Attempts) > 0 {
@@ -61,7 +61,7 @@ func TestSuppressionListBlocksEmail(t *testing.T) {
 
 // bounceForMessage returns a bounce (an RFC 3464 delivery status notification) for an email that
 // the relay has received. id is the email's message ID.
-func bounceForMessage(relay *sinktest.SMTPServer, id, address, status string) string {
+func bounceForMessage(relay *fakes.SMTPServer, id, address, status string) string {
 	sentEmailText := ""
 	for _, m := range relay.RecentEmails() {
 		if strings.Contains(m.Text, id) {
@@ -107,7 +107,7 @@ MAIL
 // only email without an unsubscribe link.
 func TestBouncesAndUnsubscribesSuppressRecipient(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, withSMTPRelay(relay), withBounceSecrets(t), func(c *config.Config) {
 			c.HTTP.PublicURL = "https://mail.example.org/"
 		})
@@ -171,7 +171,7 @@ func TestBouncesAndUnsubscribesSuppressRecipient(t *testing.T) {
 		id = n.MustSubmit(emailTo("dora@example.org"))
 		n.WaitForStatus(id, "sent")
 		for _, event := range []string{"delivered", "complained"} {
-			body := sinktest.MailgunReportBody("bounce secret", time.Now(), "a8ce"+event, `{"event":"`+event+`","recipient":"dora@example.org","message":{"headers":{"message-id":"`+id+`@example.org"}}}`)
+			body := fakes.MailgunReportBody("bounce secret", time.Now(), "a8ce"+event, `{"event":"`+event+`","recipient":"dora@example.org","message":{"headers":{"message-id":"`+id+`@example.org"}}}`)
 			if status, text := n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/email", body, "Content-Type", "application/json"); status != 200 {
 				t.Errorf("post to the hook: got %d %s", status, text)
 			}

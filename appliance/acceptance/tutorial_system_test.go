@@ -20,8 +20,8 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/testenv"
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/freeport"
+	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // TestTutorialBuildsExampleApplication does what a reader of tutorial.md does: it enters each sh
@@ -32,7 +32,7 @@ func TestTutorialBuildsExampleApplication(t *testing.T) {
 	for _, program := range []string{"curl", "make", "node", "npm", "psql"} {
 		testenv.RequireProgram(t, program)
 	}
-	db := sinktest.StartPostgres(t, sinktest.WithTCP())
+	db := pgtest.StartPostgres(t, pgtest.WithTCP())
 	apiAddress := freeport.Address(t)
 	_, appPort, _ := net.SplitHostPort(freeport.Address(t))
 	_, customerPort, _ := net.SplitHostPort(freeport.Address(t))

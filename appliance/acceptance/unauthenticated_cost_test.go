@@ -19,9 +19,9 @@ import (
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
-	"forebay/sink/sinktest"
 )
 
 // hostileRequest holds the parts that an attacker adds to a request without credentials.
@@ -46,8 +46,8 @@ func hostileRequests() map[string]hostileRequest {
 		return r
 	}
 	return map[string]hostileRequest{
-		"Resend":         wronglySigned(sinktest.ResendHeaders),
-		"SendGrid":       wronglySigned(sinktest.SendGridHeaders),
+		"Resend":         wronglySigned(fakes.ResendHeaders),
+		"SendGrid":       wronglySigned(fakes.SendGridHeaders),
 		"ranges":         header("Range", "bytes="+fill("0-0,")+"0-0"),
 		"entity tags":    header("If-None-Match", fill(`"a",`)),
 		"preconditions":  header("If-Match", fill(`"a",`)),

@@ -7,8 +7,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/raftstate/failover"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -27,7 +27,7 @@ func TestVerificationDetectsLostMessages(t *testing.T) {
 		if w.pg != nil {
 			time.Sleep(2 * failover.HeartbeatInterval) // until the verifier knows the first server
 			w.pg.ExecSQL("DELETE FROM messages WHERE seq <= 20")
-			w.pg.Stop(sinktest.StopFast)
+			w.pg.Stop(pgtest.StopFast)
 			w.pg.Start()
 			allStored := func() bool { return len(appliancetest.PostgresRows(t, w.pg.URL())) == messages }
 			appliancetest.EventuallyWithSlowPolling(t, failover.Target, "the messages are stored again at once", allStored)
@@ -63,7 +63,7 @@ func TestVerificationDetectsLostMessages(t *testing.T) {
 // order to see which verifications read it.
 func TestVerificationSkipsHistoryUntilDatabaseRestarts(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
 		submit := func() {
 			n.MustSubmit(map[string]any{"channel": "archive", "body": "hello"})
@@ -90,7 +90,7 @@ func TestVerificationSkipsHistoryUntilDatabaseRestarts(t *testing.T) {
 		if restart(func() { pg.ExecSQL("DELETE FROM messages WHERE seq = 1") }) != 0 {
 			t.Error("a restart of the node verified the history again")
 		}
-		if got := restart(func() { pg.Stop(sinktest.StopFast); pg.Start() }); got != 1 {
+		if got := restart(func() { pg.Stop(pgtest.StopFast); pg.Start() }); got != 1 {
 			t.Errorf("after a restart of the database: got %d lost messages, want 1", got)
 		}
 	})
@@ -104,7 +104,7 @@ func simulateWithEachStoreFixture(t *testing.T, test func(t *testing.T, w storeF
 	})
 	t.Run("store=postgres", func(t *testing.T) {
 		runOnVirtualTime(t, func(t *testing.T) {
-			pg := sinktest.StartPostgres(t)
+			pg := pgtest.StartPostgres(t)
 			test(t, storeFixture{pg}, appliancetest.WithPostgres(pg.URL()))
 		})
 	})

@@ -10,8 +10,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/raftstate/failover"
-	"forebay/sink/sinktest"
 )
 
 // TestWALReplicaSurvivesLossOfNode destroys a node and its disk while the database is down. With
@@ -26,11 +26,11 @@ func TestWALReplicaSurvivesLossOfNode(t *testing.T) {
 	for replicas, wantSurvival := range map[int]bool{2: true, 1: false} {
 		t.Run(fmt.Sprint("replicas=", replicas), func(t *testing.T) {
 			runOnVirtualTime(t, func(t *testing.T) {
-				pg := sinktest.StartPostgres(t)
+				pg := pgtest.StartPostgres(t)
 				url := pg.URL()
 				c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(url), func(c *config.Config) { c.Buffer.Replicas = replicas })
 				lostNode := c.Nodes[1]
-				pg.Stop(sinktest.StopFast)
+				pg.Stop(pgtest.StopFast)
 				var ids []string
 				for range 50 {
 					a := lostNode.Target().Send("", map[string]any{"channel": "archive", "body": "b"}, nil)
@@ -91,7 +91,7 @@ func TestWALReplicaSurvivesLossOfNode(t *testing.T) {
 // messages that the standby lacks must be stored again from the WAL.
 func TestWALRestoresMessagesLostInFailover(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		primary := sinktest.StartPostgres(t)
+		primary := pgtest.StartPostgres(t)
 		standby := primary.StartStandby()
 		n := appliancetest.Start(t, appliancetest.WithPostgres(primary.MultiHostURL(standby)))
 		send := func() string {

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/fakes"
 	"forebay/wal/message"
 )
 
@@ -83,7 +83,7 @@ func checkAllErrorCodesCovered(t *testing.T) {
 // testPerMessageWhatsAppErrors covers the errors that affect only a single message. It triggers all
 // of them concurrently.
 func testPerMessageWhatsAppErrors(t *testing.T) {
-	rules := sinktest.NewFaultRules(t, 1)
+	rules := fakes.NewFaultRules(t, 1)
 	whatsAppServer := newUnlimitedWhatsAppServer(t, 1, rules)
 	n := appliancetest.Start(t, withWhatsApp(t, whatsAppServer))
 	whatsAppServer.PostUpdatesTo(n.URL + "/hooks/whatsapp")
@@ -95,22 +95,22 @@ func testPerMessageWhatsAppErrors(t *testing.T) {
 		wantAttempts          string
 	}
 	var expectations []expectedOutcome
-	submitWithFault := func(c whatsAppErrorCase, faultCount int, fault sinktest.Fault, status, wantAttempts string) {
+	submitWithFault := func(c whatsAppErrorCase, faultCount int, fault fakes.Fault, status, wantAttempts string) {
 		to := phoneNumber(nextPhoneIndex)
 		nextPhoneIndex++
 		rules.ForFirstRequestsTo(to, faultCount, fault)
 		expectations = append(expectations, expectedOutcome{c.whatsAppCode, n.MustSubmit(whatsAppSubmission(to)), status, c.messageErrorCode, wantAttempts})
 	}
 	for i, c := range permanentWhatsAppErrors {
-		submitWithFault(c, 99, sinktest.WhatsAppErrorFault([]int{400, 403, 500}[i%3], c.whatsAppCode, 0), "failed", "permanent_failure")
+		submitWithFault(c, 99, fakes.WhatsAppErrorFault([]int{400, 403, 500}[i%3], c.whatsAppCode, 0), "failed", "permanent_failure")
 	}
 	for _, c := range []whatsAppErrorCase{{131026, "recipient_unreachable"}, {131047, "window_closed"}, {131049, "recipient_unreachable"}, {131050, "opted_out"}} {
-		submitWithFault(c, 99, sinktest.WhatsAppAsyncFailure(c.whatsAppCode), "undelivered", "sent")
+		submitWithFault(c, 99, fakes.WhatsAppAsyncFailure(c.whatsAppCode), "undelivered", "sent")
 	}
 	// WhatsApp accepts this message and reports the failure later, which leads to a retry.
-	submitWithFault(whatsAppErrorCase{132015, "template_error"}, 99, sinktest.FaultFailQualityAssessment, "queued", "sent temporary_failure")
+	submitWithFault(whatsAppErrorCase{132015, "template_error"}, 99, fakes.FaultFailQualityAssessment, "queued", "sent temporary_failure")
 	for i, c := range transientWhatsAppErrors {
-		submitWithFault(c, 2, sinktest.WhatsAppErrorFault([]int{400, 500, 503}[i%3], c.whatsAppCode, 0), "sent or later", "temporary_failure temporary_failure sent")
+		submitWithFault(c, 2, fakes.WhatsAppErrorFault([]int{400, 500, 503}[i%3], c.whatsAppCode, 0), "sent or later", "temporary_failure temporary_failure sent")
 	}
 	var healthyIDs []string
 	submitHealthy := func() {
@@ -150,12 +150,12 @@ func testPerMessageWhatsAppErrors(t *testing.T) {
 // triggers no other kinds of error, because those could lengthen the retry delay that the test
 // measures.
 func testLongRetryDelayErrors(t *testing.T) {
-	rules := sinktest.NewFaultRules(t, 1)
+	rules := fakes.NewFaultRules(t, 1)
 	n := appliancetest.Start(t, withWhatsApp(t, newUnlimitedWhatsAppServer(t, 1, rules)))
 	start := time.Now()
 	for i, c := range whatsAppLongBackoffErrors {
 		to := phoneNumber(i)
-		rules.ForFirstRequestsTo(to, 1, sinktest.WhatsAppErrorFault(400, c.whatsAppCode, 0))
+		rules.ForFirstRequestsTo(to, 1, fakes.WhatsAppErrorFault(400, c.whatsAppCode, 0))
 		id := n.MustSubmit(whatsAppSubmission(to))
 		var v appliancetest.MessageView
 		appliancetest.Eventually(t, time.Minute, fmt.Sprintf("code %d has been returned", c.whatsAppCode), func() bool {
@@ -174,11 +174,11 @@ func testLongRetryDelayErrors(t *testing.T) {
 // testUnclassifiedErrorsAreRetriedAndRaiseAlert checks that a message is retried after an
 // unclassified error, and that an alert fires when all messages get such errors.
 func testUnclassifiedErrorsAreRetriedAndRaiseAlert(t *testing.T) {
-	rules := sinktest.NewFaultRules(t, 1)
+	rules := fakes.NewFaultRules(t, 1)
 	whatsAppServer := newUnlimitedWhatsAppServer(t, 1, rules)
 	n := appliancetest.Start(t, withWhatsApp(t, whatsAppServer))
 	submitFailing := func(i int, c whatsAppErrorCase) string {
-		rules.ForFirstRequestsTo(phoneNumber(i), 99, sinktest.WhatsAppErrorFault([]int{400, 403}[i%2], c.whatsAppCode, 0))
+		rules.ForFirstRequestsTo(phoneNumber(i), 99, fakes.WhatsAppErrorFault([]int{400, 403}[i%2], c.whatsAppCode, 0))
 		return n.MustSubmit(whatsAppSubmission(phoneNumber(i)))
 	}
 	for i, c := range append([]whatsAppErrorCase{{200, "channel_auth"}, {299, "channel_auth"}}, unclassifiedWhatsAppErrors...) {
@@ -205,10 +205,10 @@ func testUnclassifiedErrorsAreRetriedAndRaiseAlert(t *testing.T) {
 // testWhatsAppThrottlingErrors covers WhatsApp's rate limits per phone number, per recipient and
 // per account.
 func testWhatsAppThrottlingErrors(t *testing.T) {
-	rules := sinktest.NewFaultRules(t, 1)
+	rules := fakes.NewFaultRules(t, 1)
 	whatsAppServer := newUnlimitedWhatsAppServer(t, 1, rules)
 	n := appliancetest.Start(t, withWhatsApp(t, whatsAppServer))
-	submitThrottled := func(to string, fault sinktest.Fault, code string) (id string, v appliancetest.MessageView) {
+	submitThrottled := func(to string, fault fakes.Fault, code string) (id string, v appliancetest.MessageView) {
 		t.Helper()
 		rules.ForFirstRequestsTo(to, 1, fault)
 		id = n.MustSubmit(whatsAppSubmission(to))
@@ -232,7 +232,7 @@ func testWhatsAppThrottlingErrors(t *testing.T) {
 		}
 	}
 	// WhatsApp's per-recipient ("pair") rate limit delays only the messages to that recipient.
-	id, _ := submitThrottled(phoneNumber(1), sinktest.WhatsAppErrorWithRetryAfter(429, 131056, retryAfterSeconds), "recipient_rate_limited")
+	id, _ := submitThrottled(phoneNumber(1), fakes.WhatsAppErrorWithRetryAfter(429, 131056, retryAfterSeconds), "recipient_rate_limited")
 	otherRecipientID := n.MustSubmit(whatsAppSubmission(phoneNumber(2)))
 	awaitSentOnce(otherRecipientID)
 	if whatsAppServer.TimesAccepted(id) != 0 {
@@ -243,7 +243,7 @@ func testWhatsAppThrottlingErrors(t *testing.T) {
 	awaitSentOnce(secondID)
 	// Error 130429 means that the sending phone number has exceeded its rate limit. A single
 	// message with this error must not delay other messages.
-	id, _ = submitThrottled(phoneNumber(3), sinktest.WhatsAppErrorWithRetryAfter(400, 130429, retryAfterSeconds), "channel_rate_limited")
+	id, _ = submitThrottled(phoneNumber(3), fakes.WhatsAppErrorWithRetryAfter(400, 130429, retryAfterSeconds), "channel_rate_limited")
 	awaitSentOnce(n.MustSubmit(whatsAppSubmission(phoneNumber(4))))
 	if whatsAppServer.TimesAccepted(id) != 0 {
 		t.Error("the message did not wait as long as WhatsApp asked")
@@ -253,7 +253,7 @@ func testWhatsAppThrottlingErrors(t *testing.T) {
 	// tested above.
 	for i, c := range whatsAppRateLimitErrors[1:] {
 		to := phoneNumber(10 + i)
-		rules.ForFirstRequestsTo(to, 1, sinktest.WhatsAppErrorFault([]int{400, 429}[i%2], c.whatsAppCode, 0))
+		rules.ForFirstRequestsTo(to, 1, fakes.WhatsAppErrorFault([]int{400, 429}[i%2], c.whatsAppCode, 0))
 		awaitSentOnce(n.MustSubmit(whatsAppSubmission(to)))
 	}
 }
@@ -264,18 +264,18 @@ const retryAfterSeconds = 4
 // testFatalErrorStopsChannelUntilReload checks that a fatal error stops the channel without using
 // up one of the message's attempts, and that a configuration reload resumes delivery.
 func testFatalErrorStopsChannelUntilReload(t *testing.T) {
-	rules := sinktest.NewFaultRules(t, 1)
+	rules := fakes.NewFaultRules(t, 1)
 	whatsAppServer := newUnlimitedWhatsAppServer(t, 1, rules)
 	tokenFile := filepath.Join(t.TempDir(), "token")
-	must(t, "write the token", os.WriteFile(tokenFile, []byte(sinktest.WhatsAppToken), 0o600))
+	must(t, "write the token", os.WriteFile(tokenFile, []byte(fakes.WhatsAppToken), 0o600))
 	n := appliancetest.StartFromFile(t, appliancetest.NewConfigFile(t, fmt.Sprintf("channels: {whatsapp: {enabled: true, base_url: %q, phone_number_id: %q, access_token_file: %q}}\n"+
-		"circuit_breaker: {failure_threshold: 1}\n", whatsAppServer.URL(), sinktest.WhatsAppNumberID, tokenFile)), nil)
+		"circuit_breaker: {failure_threshold: 1}\n", whatsAppServer.URL(), fakes.WhatsAppNumberID, tokenFile)), nil)
 	errorCases := append([]whatsAppErrorCase{{-100, ""}}, fatalWhatsAppErrors...)
 	var ids []string
 	for i, c := range errorCases {
-		to, fault := phoneNumber(2*i), sinktest.WhatsAppErrorFault([]int{400, 401, 403}[i%3], c.whatsAppCode, 0)
+		to, fault := phoneNumber(2*i), fakes.WhatsAppErrorFault([]int{400, 401, 403}[i%3], c.whatsAppCode, 0)
 		if c.whatsAppCode == -100 {
-			fault = sinktest.WhatsAppErrorFault(400, 100, 33) // invalid phone number ID
+			fault = fakes.WhatsAppErrorFault(400, 100, 33) // invalid phone number ID
 		}
 		rules.ForFirstRequestsTo(to, 1, fault)
 		id := n.MustSubmit(whatsAppSubmission(to))

@@ -8,12 +8,12 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/fakes"
 )
 
 // postStatusOfLastMessage posts, after 5 s, a report about the last message that meta accepted.
 // The fields are from Meta's reference for status webhooks.
-func postStatusOfLastMessage(t *testing.T, meta *sinktest.WhatsAppServer, n *appliancetest.Node, status string) {
+func postStatusOfLastMessage(t *testing.T, meta *fakes.WhatsAppServer, n *appliancetest.Node, status string) {
 	time.Sleep(5 * time.Second)
 	_, data, _ := strings.Cut(string(meta.LastBody()), `"biz_opaque_callback_data":"`)
 	data, _, _ = strings.Cut(data, `"`)
@@ -22,9 +22,9 @@ func postStatusOfLastMessage(t *testing.T, meta *sinktest.WhatsAppServer, n *app
 	if status == "failed" {
 		update["errors"] = []any{map[string]any{"code": 131047, "message": "Re-engagement message"}}
 	}
-	body := sinktest.WhatsAppStatusBody(update)
+	body := fakes.WhatsAppStatusBody(update)
 	code, text := n.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body),
-		"X-Hub-Signature-256", sinktest.HubSignature(sinktest.WhatsAppAppSecret, body))
+		"X-Hub-Signature-256", fakes.HubSignature(fakes.WhatsAppAppSecret, body))
 	if code != 200 {
 		t.Errorf("post the status %s: %d %s", status, code, text)
 	}
@@ -33,7 +33,7 @@ func postStatusOfLastMessage(t *testing.T, meta *sinktest.WhatsAppServer, n *app
 // Meta responds with 200 to every test here. The operator talks to node 1, and Meta to node 2.
 func TestProviderTestSucceedsOnlyIfWhatsAppReportsDelivery(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		meta := newUnlimitedWhatsAppServer(t, 1, sinktest.NewFaultRules(t, 1))
+		meta := newUnlimitedWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1))
 		c := appliancetest.StartCluster(t, 2, withWhatsApp(t, meta))
 		for _, test := range []struct {
 			statuses, wantErr string
@@ -66,7 +66,7 @@ func TestProviderTestSucceedsOnlyIfWhatsAppReportsDelivery(t *testing.T) {
 
 func TestProviderTestSeesReportThatPrecedesResponse(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		rules := sinktest.NewFaultRules(t, 1).ForRecipient(phoneNumber(0), sinktest.FaultStatusUpdatesBeforeResponse)
+		rules := fakes.NewFaultRules(t, 1).ForRecipient(phoneNumber(0), fakes.FaultStatusUpdatesBeforeResponse)
 		meta := newUnlimitedWhatsAppServer(t, 1, rules)
 		meta.SetAsyncFailureRate(1)
 		n := appliancetest.Start(t, withWhatsApp(t, meta))
@@ -80,7 +80,7 @@ func TestProviderTestSeesReportThatPrecedesResponse(t *testing.T) {
 
 func TestProviderTestSaysIfWhatsAppReportsCannotBeVerified(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		meta := newUnlimitedWhatsAppServer(t, 1, sinktest.NewFaultRules(t, 1))
+		meta := newUnlimitedWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1))
 		n := appliancetest.Start(t, withWhatsApp(t, meta),
 			func(c *config.Config) { c.Channels.WhatsApp.AppSecretFile = "" })
 		_, err := n.Admin.TestProvider(t.Context(), "whatsapp", phoneNumber(0))
@@ -92,7 +92,7 @@ func TestProviderTestSaysIfWhatsAppReportsCannotBeVerified(t *testing.T) {
 
 func TestProviderTestWaitsForReportThatAnotherProviderVerifies(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		meta := newUnlimitedWhatsAppServer(t, 1, sinktest.NewFaultRules(t, 1))
+		meta := newUnlimitedWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1))
 		n := appliancetest.Start(t, withWhatsApp(t, meta), func(c *config.Config) {
 			second := config.Provider{Channel: "whatsapp", WhatsApp: c.Channels.WhatsApp,
 				UnknownOutcomePolicy: "retry"}

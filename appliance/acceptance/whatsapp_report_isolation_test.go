@@ -15,9 +15,9 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
-	"forebay/sink/sinktest"
 	"forebay/sink/whatsapp"
 )
 
@@ -75,7 +75,7 @@ func TestStatusReportsAffectOnlyTheirOwnProvider(t *testing.T) {
 		postReport := func(signer, number, value string) {
 			t.Helper()
 			body := fmt.Appendf(nil, `{"object":"whatsapp_business_account","entry":[{"changes":[{"value":{"metadata":{"phone_number_id":%q},%s}}]}]}`, number, value)
-			if status, text := n.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(signer+"-secret", body)); status != 200 {
+			if status, text := n.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", fakes.HubSignature(signer+"-secret", body)); status != 200 {
 				t.Fatalf("%s posts %s for number %s: got %d %s, want 200", signer, value, number, status, text)
 			}
 		}

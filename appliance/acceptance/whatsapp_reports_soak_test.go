@@ -6,13 +6,13 @@ import (
 	"testing"
 
 	"forebay/appliance/appliancetest"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // TestReportsInAnyOrderYieldCorrectStatusOnPostgres repeats TestReportsInAnyOrderYieldCorrectStatus
 // with PostgreSQL as the store.
 func TestReportsInAnyOrderYieldCorrectStatusOnPostgres(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		testReportsInAnyOrderYieldCorrectStatus(t, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		testReportsInAnyOrderYieldCorrectStatus(t, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
 	})
 }

@@ -13,21 +13,22 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/raftstate/roster"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
 // withWhatsApp configures a node to send to the fake WhatsApp server and to accept its status
 // reports.
-func withWhatsApp(t *testing.T, whatsAppServer *sinktest.WhatsAppServer) appliancetest.Option {
+func withWhatsApp(t *testing.T, whatsAppServer *fakes.WhatsAppServer) appliancetest.Option {
 	dir := t.TempDir()
-	for name, text := range map[string]string{"token": sinktest.WhatsAppToken, "app": sinktest.WhatsAppAppSecret} {
+	for name, text := range map[string]string{"token": fakes.WhatsAppToken, "app": fakes.WhatsAppAppSecret} {
 		must(t, "write a secret", os.WriteFile(filepath.Join(dir, name), []byte(text+"\n"), 0o600))
 	}
 	return func(c *config.Config) {
 		w := &c.Channels.WhatsApp
-		w.Enabled, w.BaseURL, w.PhoneNumberID, w.MessagesPerSecond = true, whatsAppServer.URL(), sinktest.WhatsAppNumberID, 10_000
+		w.Enabled, w.BaseURL, w.PhoneNumberID, w.MessagesPerSecond = true, whatsAppServer.URL(), fakes.WhatsAppNumberID, 10_000
 		w.AccessTokenFile, w.AppSecretFile = filepath.Join(dir, "token"), filepath.Join(dir, "app")
 		// Set a high failure threshold to keep the circuit breaker closed. The injected faults are
 		// meant to affect only individual messages.
@@ -38,8 +39,8 @@ func withWhatsApp(t *testing.T, whatsAppServer *sinktest.WhatsAppServer) applian
 
 // newUnlimitedWhatsAppServer returns a fake WhatsApp server with all customer service windows open
 // and a rate limit that tests do not reach.
-func newUnlimitedWhatsAppServer(t *testing.T, seed uint64, rules *sinktest.FaultRules) *sinktest.WhatsAppServer {
-	whatsApp := sinktest.NewWhatsAppServer(t, seed, rules)
+func newUnlimitedWhatsAppServer(t *testing.T, seed uint64, rules *fakes.FaultRules) *fakes.WhatsAppServer {
+	whatsApp := fakes.NewWhatsAppServer(t, seed, rules)
 	whatsApp.OpenAllServiceWindows()
 	whatsApp.SetRateLimit(time.Second/10_000, 10_000)
 	return whatsApp
@@ -61,16 +62,16 @@ func TestReportsInAnyOrderYieldCorrectStatus(t *testing.T) {
 func testReportsInAnyOrderYieldCorrectStatus(t *testing.T, options ...appliancetest.Option) {
 	messages := testenv.IterationCount(40, 120)
 	seed := testenv.Seed(t)
-	rules := sinktest.NewFaultRules(t, seed)
+	rules := fakes.NewFaultRules(t, seed)
 	for i := range messages {
 		// For every tenth recipient, drop the provider's response to the first request. Dropping
 		// more responses would slow the test, because Forebay waits 30 s for a status report after
 		// each dropped response.
 		if i%10 == 0 {
-			rules.ForFirstRequestsTo(phoneNumber(i), 1, sinktest.FaultDropAfterAccept)
+			rules.ForFirstRequestsTo(phoneNumber(i), 1, fakes.FaultDropAfterAccept)
 		}
 	}
-	rules.WithProbability(0.3, sinktest.FaultStatusUpdatesBeforeResponse).WithProbability(0.1, sinktest.FaultNoMessageID)
+	rules.WithProbability(0.3, fakes.FaultStatusUpdatesBeforeResponse).WithProbability(0.1, fakes.FaultNoMessageID)
 	whatsAppServer := newUnlimitedWhatsAppServer(t, seed, rules)
 	whatsAppServer.PauseUpdates()
 	whatsAppServer.SetAsyncFailureRate(0.2)
@@ -89,13 +90,13 @@ func testReportsInAnyOrderYieldCorrectStatus(t *testing.T, options ...appliancet
 	}
 	checkForgedReportsRejected(t, n, whatsAppServer, ids)
 	lateReportCount := whatsAppServer.PostPendingUpdates(40)
-	if earlyReportCount := rules.InjectionCount(sinktest.FaultStatusUpdatesBeforeResponse); earlyReportCount == 0 || lateReportCount == 0 || rules.InjectionCount(sinktest.FaultDropAfterAccept) == 0 {
-		t.Fatalf("control: got %d early reports, %d late reports and %d dropped responses, want some of each", earlyReportCount, lateReportCount, rules.InjectionCount(sinktest.FaultDropAfterAccept))
+	if earlyReportCount := rules.InjectionCount(fakes.FaultStatusUpdatesBeforeResponse); earlyReportCount == 0 || lateReportCount == 0 || rules.InjectionCount(fakes.FaultDropAfterAccept) == 0 {
+		t.Fatalf("control: got %d early reports, %d late reports and %d dropped responses, want some of each", earlyReportCount, lateReportCount, rules.InjectionCount(fakes.FaultDropAfterAccept))
 	}
 	for _, id := range ids {
 		appliancetest.Eventually(t, time.Minute, id+" is "+strings.Join(whatsAppServer.FinalStatuses(id), " or "), func() bool { return hasReportedStatus(t, n, whatsAppServer, id) })
 	}
-	checkWhatsAppReceivedMessages(t, whatsAppServer, ids, rules.InjectionCount(sinktest.FaultDropAfterAccept))
+	checkWhatsAppReceivedMessages(t, whatsAppServer, ids, rules.InjectionCount(fakes.FaultDropAfterAccept))
 	appliancetest.WaitUntilDrained(t, n.Admin)
 	finalCount := 0
 	for _, id := range ids {
@@ -106,7 +107,7 @@ func testReportsInAnyOrderYieldCorrectStatus(t *testing.T, options ...appliancet
 	if got := n.Metric(`forebay_messages_final_total{channel="whatsapp"`); got != float64(finalCount) || finalCount == 0 {
 		t.Errorf("the metric counts %v final statuses, want %d", got, finalCount)
 	}
-	t.Logf("%d updates late, %d messages early", lateReportCount, rules.InjectionCount(sinktest.FaultStatusUpdatesBeforeResponse))
+	t.Logf("%d updates late, %d messages early", lateReportCount, rules.InjectionCount(fakes.FaultStatusUpdatesBeforeResponse))
 	for _, id := range ids {
 		wantOrderedUpdates(t, stream, id, n.GetMessage(id).Status)
 	}
@@ -129,7 +130,7 @@ func testReportsInAnyOrderYieldCorrectStatus(t *testing.T, options ...appliancet
 
 // hasReportedStatus reports whether a message has the final status that the provider reported. If
 // the message was sent twice, the status reported for either send is accepted.
-func hasReportedStatus(t *testing.T, n *appliancetest.Node, meta *sinktest.WhatsAppServer, id string) bool {
+func hasReportedStatus(t *testing.T, n *appliancetest.Node, meta *fakes.WhatsAppServer, id string) bool {
 	status := n.GetMessage(id).Status
 	for _, reported := range meta.FinalStatuses(id) {
 		if status == reported {
@@ -141,7 +142,7 @@ func hasReportedStatus(t *testing.T, n *appliancetest.Node, meta *sinktest.Whats
 
 // checkWhatsAppReceivedMessages checks that the provider received exactly the messages in ids and
 // saw no protocol violation. Each dropped response may cause at most one duplicate.
-func checkWhatsAppReceivedMessages(t *testing.T, whatsApp *sinktest.WhatsAppServer, ids []string, droppedResponses int) {
+func checkWhatsAppReceivedMessages(t *testing.T, whatsApp *fakes.WhatsAppServer, ids []string, droppedResponses int) {
 	t.Helper()
 	for _, id := range ids {
 		if whatsApp.TimesAccepted(id) == 0 {
@@ -158,7 +159,7 @@ func checkWhatsAppReceivedMessages(t *testing.T, whatsApp *sinktest.WhatsAppServ
 
 // checkForgedReportsRejected posts status reports with invalid signatures. Each must be rejected
 // and leave the message unchanged.
-func checkForgedReportsRejected(t *testing.T, n *appliancetest.Node, whatsAppServer *sinktest.WhatsAppServer, ids []string) {
+func checkForgedReportsRejected(t *testing.T, n *appliancetest.Node, whatsAppServer *fakes.WhatsAppServer, ids []string) {
 	t.Helper()
 	id := ""
 	for _, candidate := range ids {
@@ -169,9 +170,9 @@ func checkForgedReportsRejected(t *testing.T, n *appliancetest.Node, whatsAppSer
 	if id == "" {
 		t.Fatal("control: no message is waiting for a status report")
 	}
-	body := sinktest.WhatsAppStatusBody(map[string]any{"id": "wamid.forged", "status": "read", "timestamp": strconv.FormatInt(time.Now().Unix(), 10), "biz_opaque_callback_data": whatsAppServer.CallbackData(id)})
-	validSignature := sinktest.HubSignature(sinktest.WhatsAppAppSecret, body)
-	for what, signature := range map[string]string{"of another secret": sinktest.HubSignature("another", body), "of another body": sinktest.HubSignature(sinktest.WhatsAppAppSecret, body[1:]),
+	body := fakes.WhatsAppStatusBody(map[string]any{"id": "wamid.forged", "status": "read", "timestamp": strconv.FormatInt(time.Now().Unix(), 10), "biz_opaque_callback_data": whatsAppServer.CallbackData(id)})
+	validSignature := fakes.HubSignature(fakes.WhatsAppAppSecret, body)
+	for what, signature := range map[string]string{"of another secret": fakes.HubSignature("another", body), "of another body": fakes.HubSignature(fakes.WhatsAppAppSecret, body[1:]),
 		"that is truncated": validSignature[:len(validSignature)-2], "without its prefix": strings.TrimPrefix(validSignature, "sha256="), "that is empty": ""} {
 		if status, text := n.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", signature); status != 403 {
 			t.Errorf("a signature %s: %d %s, want 403", what, status, text)
@@ -184,7 +185,7 @@ func checkForgedReportsRejected(t *testing.T, n *appliancetest.Node, whatsAppSer
 
 // startWhatsAppReportCluster starts two nodes that send to the fake WhatsApp server. The server
 // posts its status reports to node 2.
-func startWhatsAppReportCluster(t *testing.T, w storeFixture, whatsAppServer *sinktest.WhatsAppServer, option appliancetest.Option) *appliancetest.Cluster {
+func startWhatsAppReportCluster(t *testing.T, w storeFixture, whatsAppServer *fakes.WhatsAppServer, option appliancetest.Option) *appliancetest.Cluster {
 	options := []appliancetest.Option{
 		appliancetest.WithEmbeddedStore, withWhatsApp(t, whatsAppServer), option,
 	}
@@ -206,9 +207,9 @@ func TestDeliveryReportReceivedByAnyNodePreventsDuplicateSend(t *testing.T) {
 	simulateWithEachStoreFixture(t, func(t *testing.T, w storeFixture, _ ...appliancetest.Option) {
 		const messages = 30
 		seed := testenv.Seed(t)
-		rules := sinktest.NewFaultRules(t, seed)
+		rules := fakes.NewFaultRules(t, seed)
 		for i := range messages {
-			rules.ForFirstRequestsTo(phoneNumber(i), 1, []sinktest.Fault{sinktest.FaultStatusUpdatesThenDisconnect, sinktest.FaultDropAfterAccept}[i%2])
+			rules.ForFirstRequestsTo(phoneNumber(i), 1, []fakes.Fault{fakes.FaultStatusUpdatesThenDisconnect, fakes.FaultDropAfterAccept}[i%2])
 		}
 		whatsAppServer := newUnlimitedWhatsAppServer(t, seed, rules)
 		whatsAppServer.PauseUpdates()
@@ -223,7 +224,7 @@ func TestDeliveryReportReceivedByAnyNodePreventsDuplicateSend(t *testing.T) {
 			}
 			appliancetest.Eventually(t, time.Minute, id+" is sent again", func() bool { return whatsAppServer.TimesAccepted(id) == 2 })
 		}
-		if droppedAfterReport, droppedWithoutReport := rules.InjectionCount(sinktest.FaultStatusUpdatesThenDisconnect), rules.InjectionCount(sinktest.FaultDropAfterAccept); droppedAfterReport != messages/2 || droppedWithoutReport != messages/2 {
+		if droppedAfterReport, droppedWithoutReport := rules.InjectionCount(fakes.FaultStatusUpdatesThenDisconnect), rules.InjectionCount(fakes.FaultDropAfterAccept); droppedAfterReport != messages/2 || droppedWithoutReport != messages/2 {
 			t.Fatalf("control: %d responses were dropped after a report and %d without one, want half of the messages each", droppedAfterReport, droppedWithoutReport)
 		}
 		if whatsAppServer.PostPendingUpdates(40) == 0 || whatsAppServer.UnackedUpdateCount() > 0 {
@@ -250,10 +251,10 @@ func TestDeliveryReportPreventsDuplicateSendWhileSendingNodeIsDown(t *testing.T)
 		// never responds.
 		const messages = 5
 		seed := testenv.Seed(t)
-		rules := sinktest.NewFaultRules(t, seed).ForFirstRequests(messages, sinktest.FaultDropAfterAccept)
+		rules := fakes.NewFaultRules(t, seed).ForFirstRequests(messages, fakes.FaultDropAfterAccept)
 		whatsApp := newUnlimitedWhatsAppServer(t, seed, rules)
 		whatsApp.PauseUpdates()
-		c := startWhatsAppReportCluster(t, storeFixture{sinktest.StartPostgres(t)}, whatsApp, func(c *config.Config) {
+		c := startWhatsAppReportCluster(t, storeFixture{pgtest.StartPostgres(t)}, whatsApp, func(c *config.Config) {
 			// Use a long backoff, so that the first retry is not due until after the node has
 			// restarted.
 			c.Delivery.BaseDelay, c.Delivery.MaxDelay = 5*time.Minute, 5*time.Minute
@@ -262,7 +263,7 @@ func TestDeliveryReportPreventsDuplicateSendWhileSendingNodeIsDown(t *testing.T)
 		for i := range messages {
 			ids = append(ids, c.Nodes[1].MustSubmit(whatsAppSubmission(phoneNumber(i))))
 		}
-		appliancetest.Eventually(t, time.Minute, "all responses are dropped", func() bool { return rules.InjectionCount(sinktest.FaultDropAfterAccept) == messages })
+		appliancetest.Eventually(t, time.Minute, "all responses are dropped", func() bool { return rules.InjectionCount(fakes.FaultDropAfterAccept) == messages })
 		c.Stop(1)
 		var awaitingRetry []string
 		for _, id := range ids {

@@ -9,7 +9,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/erasure"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/fakes"
 )
 
 const (
@@ -34,7 +34,7 @@ func textToWhatsApp(to string) string {
 func TestWhatsAppUserIDIsSentListedSuppressedAndErased(t *testing.T) {
 	t.Parallel()
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		rules := sinktest.NewFaultRules(t, 1).ForRecipient(whatsAppUserID, sinktest.WhatsAppAsyncFailure(131026))
+		rules := fakes.NewFaultRules(t, 1).ForRecipient(whatsAppUserID, fakes.WhatsAppAsyncFailure(131026))
 		meta := newUnlimitedWhatsAppServer(t, 1, rules)
 		n := appliancetest.Start(t, append(options, withWhatsApp(t, meta))...)
 		meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")
@@ -78,7 +78,7 @@ func TestWhatsAppUserIDIsSentListedSuppressedAndErased(t *testing.T) {
 
 func TestWhatsAppUserIDMustBeWellFormedAndInAllowedCountry(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
-		n := appliancetest.Start(t, withWhatsApp(t, newUnlimitedWhatsAppServer(t, 1, sinktest.NewFaultRules(t, 1))),
+		n := appliancetest.Start(t, withWhatsApp(t, newUnlimitedWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1))),
 			func(c *config.Config) { c.Channels.WhatsApp.AllowedCountries = []string{"BR"} })
 		n.WaitForStatus(n.MustSubmit(whatsAppSubmission(whatsAppUserID)), "sent")
 		for to, want := range map[string]string{

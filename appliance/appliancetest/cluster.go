@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/raftstate/roster"
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/freeport"
 )
 
 // Cluster is a cluster of nodes that all run in the test process. After StartCluster, the account
@@ -23,7 +23,7 @@ type Cluster struct {
 
 	tb       testing.TB
 	configs  map[uint16]config.Config
-	postgres *sinktest.Postgres // nil if the options of every node choose its store
+	postgres *pgtest.Postgres // nil if the options of every node choose its store
 }
 
 // StartCluster starts n nodes, numbered from 1, and waits until all are ready. The options are
@@ -86,7 +86,7 @@ func (c *Cluster) AddNodeConfig(node uint16, address string, peers map[uint16]st
 	if cfg.Database.URL == notChosen {
 		if c.postgres == nil {
 			// Without fsync, the nodes would raise an alert and report that they are degraded.
-			c.postgres = sinktest.StartPostgres(c.tb, sinktest.WithFsync())
+			c.postgres = pgtest.StartPostgres(c.tb, pgtest.WithFsync())
 		}
 		WithPostgres(c.postgres.URL())(&cfg)
 	}

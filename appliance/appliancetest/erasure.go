@@ -9,7 +9,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"forebay/appliance/erasure"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // Erase erases the messages of a recipient or an account.
@@ -56,7 +56,7 @@ func (c Admin) MessageWithContent(ctx context.Context, id string) (string, error
 func SearchPostgres(tb testing.TB, url, text string) (found []string) {
 	tb.Helper()
 	ctx := context.Background()
-	conn, err := sinktest.Connect(ctx, tb, url)
+	conn, err := pgtest.Connect(ctx, tb, url)
 	if err != nil {
 		tb.Fatalf("connect to the database: %v", err)
 	}

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/fakes"
 )
 
 // NoisyNeighbor is a test scenario in which one client uses as much of a shared resource as the
@@ -111,19 +111,19 @@ func rejectedRecipient(n int) string { return fmt.Sprintf("nobody-%d@example.org
 // process, so that none of the three waits for another's Go scheduler or garbage collector.
 type NoisyNeighborHarness struct {
 	*Process
-	receiver *sinktest.WebhookReceiver
-	relay    *sinktest.SMTPServer
+	receiver *fakes.WebhookReceiver
+	relay    *fakes.SMTPServer
 }
 
 // NewNoisyNeighborHarness starts a node, an SMTP server and the victim's webhook receiver.
 func NewNoisyNeighborHarness(tb testing.TB) *NoisyNeighborHarness {
 	tb.Helper()
-	rules := sinktest.NewFaultRules(tb, 1)
+	rules := fakes.NewFaultRules(tb, 1)
 	for n := range numRejectedRecipients {
 		rules.ForRecipient(rejectedRecipient(n), "rcpt 550 5.1.1")
 	}
-	relay := sinktest.NewSMTPServer(tb, sinktest.SMTPOptions{NoTLS: true, NoAuth: true},
-		rules, sinktest.NewFaultRules(tb, 1))
+	relay := fakes.NewSMTPServer(tb, fakes.SMTPOptions{NoTLS: true, NoAuth: true},
+		rules, fakes.NewFaultRules(tb, 1))
 	node := StartProcess(tb, filepath.Join(tb.TempDir(), "data"),
 		fmt.Sprint("FOREBAY_HTTP_MAX_CONNECTIONS=", noisyNeighborTestMaxConns),
 		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]",
@@ -140,7 +140,7 @@ func NewNoisyNeighborHarness(tb testing.TB) *NoisyNeighborHarness {
 	if err != nil {
 		tb.Fatalf("read the webhook secret: %v", err)
 	}
-	receiver := sinktest.NewWebhookReceiver(tb, false, nil, secret.Secret)
+	receiver := fakes.NewWebhookReceiver(tb, false, nil, secret.Secret)
 	return &NoisyNeighborHarness{Process: node, receiver: receiver, relay: relay}
 }
 

@@ -17,8 +17,8 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv/freeport"
 	"forebay/sink/anomaly/anomalytest"
-	"forebay/sink/sinktest/freeport"
 )
 
 // Process is a node that runs the real forebay binary in a separate process.

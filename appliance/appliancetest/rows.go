@@ -7,8 +7,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/sink/embedded"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -24,7 +24,7 @@ type Row struct {
 func PostgresRows(tb testing.TB, url string) []Row {
 	tb.Helper()
 	ctx := context.Background()
-	conn, err := sinktest.Connect(ctx, tb, url)
+	conn, err := pgtest.Connect(ctx, tb, url)
 	if err != nil {
 		tb.Fatalf("connect to the database: %v", err)
 	}

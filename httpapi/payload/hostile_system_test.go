@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/sink/sinktest/hostile"
+	"forebay/appliance/testenv/hostile"
 	"forebay/wal/message"
 )
 

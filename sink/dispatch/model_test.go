@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/breaker"
 	"forebay/sink"
@@ -62,9 +64,9 @@ func embeddedStoreOpener(t *testing.T) storeOpener {
 // postgresOpener gives every simulated process its own postgres.Store on one shared database. Each
 // new process takes over the queue of the previous one.
 func postgresOpener(t *testing.T) storeOpener {
-	url := sinktest.StartPostgres(t).URL()
+	url := pgtest.StartPostgres(t).URL()
 	return func(hooks sink.StoreHooks) sinktest.QueueStore {
-		store, err := postgres.New(postgres.Config{URL: url, Node: 7, Hooks: hooks, Format: sinktest.NewestFormat(), Network: sinktest.Network(t), Settings: sink.Settings{MaxPoolSize: 8,
+		store, err := postgres.New(postgres.Config{URL: url, Node: 7, Hooks: hooks, Format: sinktest.NewestFormat(), Network: fakes.Network(t), Settings: sink.Settings{MaxPoolSize: 8,
 			ConnectionTimeout: time.Minute, Retention: 90 * 24 * time.Hour, IdempotencyTTL: time.Hour, AttemptTimeout: time.Minute}})
 		if err != nil {
 			t.Fatal(err)

@@ -11,11 +11,11 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/gateway"
 	"forebay/sink/outbound"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -34,7 +34,7 @@ func responsesToEveryStatus(t *testing.T) (aboutProvider, others map[string]*sin
 		}))
 		defer server.Close()
 		settings := gateway.Settings{URL: message.Secret(server.URL + "/?to={{urlquery .To}}"), Method: http.MethodGet}
-		channel, err := gateway.New(settings, outbound.Dialer{Resolver: sinktest.Resolver(t)}, nil)
+		channel, err := gateway.New(settings, outbound.Dialer{Resolver: fakes.Resolver(t)}, nil)
 		if err != nil {
 			t.Fatal(err)
 		}

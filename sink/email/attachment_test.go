@@ -10,8 +10,8 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"forebay/appliance/testenv/fakes"
 	"forebay/sink"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -138,8 +138,8 @@ func TestIrregularLocalPartsAreQuoted(t *testing.T) {
 // If the relay rejects one recipient of an email without RecipientStates, no recipient gets the
 // email. The retry then delivers the email exactly once to every recipient.
 func TestRejectedRecipientAbortsWholeEmail(t *testing.T) {
-	rules := sinktest.NewFaultRules(t, 1)
-	s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{}, rules, nil)
+	rules := fakes.NewFaultRules(t, 1)
+	s := fakes.NewSMTPServer(t, fakes.SMTPOptions{}, rules, nil)
 	c := newTestChannel(t, configFor(s))
 	d := newDelivery(1, "a@example.org")
 	d.Record.Parts = &message.ChannelFields{CC: []string{"b@example.org"}}

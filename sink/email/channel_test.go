@@ -9,10 +9,10 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/breaker"
 	"forebay/sink"
-	"forebay/sink/sinktest"
 )
 
 // outcomeOf classifies an error from Send. It returns the name of the attempt's outcome, and the
@@ -32,7 +32,7 @@ func outcomeOf(t *testing.T, err error) (string, sink.DeliveryError) {
 func TestRelayReplyClassification(t *testing.T) {
 	const to = "someone@example.org"
 	for _, test := range []struct {
-		connectionFault, mailFault sinktest.Fault
+		connectionFault, mailFault fakes.Fault
 		want, code                 string
 		isBreakerNeutral           bool
 		wantAccepted               int
@@ -71,11 +71,11 @@ func TestRelayReplyClassification(t *testing.T) {
 		{"", "data 554", "unclassified_failure", "invalid_content", true, 0, 1},
 		{"", "data 552 5.3.4", "permanent_failure", "too_large", true, 0, 1},
 		{"", "data 554 5.6.0", "permanent_failure", "invalid_content", true, 0, 1},
-		{"", sinktest.FaultDropAtRcpt, "temporary_failure", "channel_unavailable", false, 0, 2},
-		{"", sinktest.FaultDropInBody, "temporary_failure", "channel_unavailable", false, 0, 2},
-		{"", sinktest.FaultDropAfterData, "unknown", "channel_unavailable", false, 1, 2},
-		{"", sinktest.FaultHangAfterData, "unknown", "channel_timeout", false, 1, 2},
-		{"", sinktest.FaultDropAfterReply, "sent", "", false, 1, 2},
+		{"", fakes.FaultDropAtRcpt, "temporary_failure", "channel_unavailable", false, 0, 2},
+		{"", fakes.FaultDropInBody, "temporary_failure", "channel_unavailable", false, 0, 2},
+		{"", fakes.FaultDropAfterData, "unknown", "channel_unavailable", false, 1, 2},
+		{"", fakes.FaultHangAfterData, "unknown", "channel_timeout", false, 1, 2},
+		{"", fakes.FaultDropAfterReply, "sent", "", false, 1, 2},
 		{"greet 421", "", "temporary_failure", "channel_unavailable", false, 0, 2},
 		{"greet 554", "", "channel_stopped", "channel_auth", true, 0, 2},
 		{"auth 535 5.7.8", "", "channel_stopped", "channel_auth", true, 0, 2},
@@ -83,22 +83,22 @@ func TestRelayReplyClassification(t *testing.T) {
 		{"mail 550 5.1.8", "", "unclassified_failure", "channel_auth", true, 0, 2},
 		{"mail 550 5.7.1", "", "unclassified_failure", "channel_auth", true, 0, 2},
 		{"mail 452 4.3.1", "", "temporary_failure", "channel_unavailable", true, 0, 2},
-		{sinktest.FaultHangAtHelo, "", "temporary_failure", "channel_timeout", false, 0, 2},
+		{fakes.FaultHangAtHelo, "", "temporary_failure", "channel_timeout", false, 0, 2},
 	} {
 		t.Run(fmt.Sprint(test.connectionFault, test.mailFault), func(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
-				rules, connectionFaults := sinktest.NewFaultRules(t, 1), sinktest.NewFaultRules(t, 1)
+				rules, connectionFaults := fakes.NewFaultRules(t, 1), fakes.NewFaultRules(t, 1)
 				if test.mailFault != "" {
 					rules.ForFirstRequests(1, test.mailFault)
 				}
 				if test.connectionFault != "" {
 					connectionFaults.ForFirstRequests(1, test.connectionFault)
 				}
-				s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{}, rules, connectionFaults)
+				s := fakes.NewSMTPServer(t, fakes.SMTPOptions{}, rules, connectionFaults)
 				c := newTestChannel(t, configFor(s))
 				d := newDelivery(1, to)
-				if test.mailFault == sinktest.FaultDropInBody {
+				if test.mailFault == fakes.FaultDropInBody {
 					d.Record.Body = strings.Repeat("much text ", 1_600_000) // larger than the socket buffers can hold
 				}
 				const timeout = time.Minute
@@ -142,24 +142,24 @@ func TestRelayReplyClassification(t *testing.T) {
 
 func TestTLSAndAuthModes(t *testing.T) {
 	for name, test := range map[string]struct {
-		relay  sinktest.SMTPOptions
+		relay  fakes.SMTPOptions
 		config func(*Config)
 		want   string
 	}{
-		"starttls":                      {sinktest.SMTPOptions{}, func(c *Config) {}, "sent"},
-		"implicit":                      {sinktest.SMTPOptions{ImplicitTLS: true}, func(c *Config) { c.TLS = TLSImplicit }, "sent"},
-		"none on loopback":              {sinktest.SMTPOptions{NoTLS: true}, func(c *Config) { c.TLS = TLSNone }, "sent"},
-		"no login":                      {sinktest.SMTPOptions{NoAuth: true}, func(c *Config) { c.Username = "" }, "sent"},
-		"starttls not offered":          {sinktest.SMTPOptions{NoTLS: true}, func(c *Config) {}, "channel_stopped"},
-		"unknown certificate":           {sinktest.SMTPOptions{}, func(c *Config) { c.TLSConfig = nil }, "channel_stopped"},
-		"unknown certificate, implicit": {sinktest.SMTPOptions{ImplicitTLS: true}, func(c *Config) { c.TLS, c.TLSConfig = TLSImplicit, nil }, "channel_stopped"},
-		"wrong password":                {sinktest.SMTPOptions{}, func(c *Config) { c.Password = "wrong" }, "channel_stopped"},
-		"connection refused":            {sinktest.SMTPOptions{}, func(c *Config) { c.Port = 1 }, "temporary_failure"},
+		"starttls":                      {fakes.SMTPOptions{}, func(c *Config) {}, "sent"},
+		"implicit":                      {fakes.SMTPOptions{ImplicitTLS: true}, func(c *Config) { c.TLS = TLSImplicit }, "sent"},
+		"none on loopback":              {fakes.SMTPOptions{NoTLS: true}, func(c *Config) { c.TLS = TLSNone }, "sent"},
+		"no login":                      {fakes.SMTPOptions{NoAuth: true}, func(c *Config) { c.Username = "" }, "sent"},
+		"starttls not offered":          {fakes.SMTPOptions{NoTLS: true}, func(c *Config) {}, "channel_stopped"},
+		"unknown certificate":           {fakes.SMTPOptions{}, func(c *Config) { c.TLSConfig = nil }, "channel_stopped"},
+		"unknown certificate, implicit": {fakes.SMTPOptions{ImplicitTLS: true}, func(c *Config) { c.TLS, c.TLSConfig = TLSImplicit, nil }, "channel_stopped"},
+		"wrong password":                {fakes.SMTPOptions{}, func(c *Config) { c.Password = "wrong" }, "channel_stopped"},
+		"connection refused":            {fakes.SMTPOptions{}, func(c *Config) { c.Port = 1 }, "temporary_failure"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
-				s := sinktest.NewSMTPServer(t, test.relay, nil, nil)
+				s := fakes.NewSMTPServer(t, test.relay, nil, nil)
 				config := configFor(s)
 				test.config(&config)
 				_, err := newTestChannel(t, config).Send(t.Context(), newDelivery(1, "a@example.org"))
@@ -193,7 +193,7 @@ func TestHeloNameIsFullyQualified(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		for host, want := range map[string]string{"mail.example.org": "mail.example.org", "3f2a9c": "3f2a9c.sender.example", "localhost": "localhost.sender.example",
 			"localhost.localdomain": "localhost.sender.example", "": "localhost.sender.example"} {
-			if got := qualifyHostname(t.Context(), sinktest.Resolver(t), host, "sender.example"); got != want {
+			if got := qualifyHostname(t.Context(), fakes.Resolver(t), host, "sender.example"); got != want {
 				t.Errorf("%q: got %q, want %q", host, got, want)
 			}
 		}
@@ -204,7 +204,7 @@ func TestHeloNameIsFullyQualified(t *testing.T) {
 // email exactly once.
 func TestConnectionsAreReused(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{}, nil, nil)
+		s := fakes.NewSMTPServer(t, fakes.SMTPOptions{}, nil, nil)
 		c := newTestChannel(t, configFor(s))
 		var wg sync.WaitGroup
 		for workerIndex := range 2 {
@@ -232,7 +232,7 @@ func TestConnectionsAreReused(t *testing.T) {
 // If the relay has closed an idle connection, Send reconnects within the same attempt.
 func TestClosedIdleConnectionDoesNotFailAttempt(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{}, nil, nil)
+		s := fakes.NewSMTPServer(t, fakes.SMTPOptions{}, nil, nil)
 		s.MaxEmailsPerConn = 1
 		config := configFor(s)
 		c := newTestChannel(t, config)

@@ -5,11 +5,11 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/fakes/step"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/breaker"
 	"forebay/sink"
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/step"
 )
 
 // The test covers each of the SMTP steps in RFC 5321 §4.5.3.2. If the relay is slow at a step but
@@ -78,7 +78,7 @@ func TestEachSMTPStepHasItsOwnTimeout(t *testing.T) {
 func sendWithStepFault(t *testing.T, stepFault step.Fault, want string) (sink.DeliveryError, time.Duration) {
 	t.Helper()
 	noTLS, needsLogin := stepFault.At != "STARTTLS", stepFault.At == "AUTH"
-	s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: noTLS, NoAuth: !needsLogin, StepFault: stepFault}, nil, nil)
+	s := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: noTLS, NoAuth: !needsLogin, StepFault: stepFault}, nil, nil)
 	config := configFor(s)
 	if noTLS {
 		config.TLS = TLSNone
@@ -114,7 +114,7 @@ func TestSMTPQuitFailureIsHarmless(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
 				const connectionCount = 8
-				s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true, StepFault: stepFault}, nil, nil)
+				s := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true, StepFault: stepFault}, nil, nil)
 				config := configFor(s)
 				config.TLS, config.Username = TLSNone, ""
 				c := newTestChannel(t, config)

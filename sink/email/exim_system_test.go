@@ -8,16 +8,16 @@ import (
 	"sync"
 	"testing"
 
+	"forebay/appliance/testenv/fakes"
 	"forebay/sink"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
 // This test sends emails to a real Exim server with STARTTLS and authentication. Every email that
 // Exim accepts must be on Exim's disk exactly once.
 func TestEximStoresEachAcceptedEmailOnce(t *testing.T) {
-	server := sinktest.StartExim(t)
-	config := Config{Settings: Settings{Host: "127.0.0.1", Port: server.Port, Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword, From: fromAddress, TLS: TLSStartTLS},
+	server := fakes.StartExim(t)
+	config := Config{Settings: Settings{Host: "127.0.0.1", Port: server.Port, Username: fakes.SMTPUser, Password: fakes.SMTPPassword, From: fromAddress, TLS: TLSStartTLS},
 		TLSConfig: server.ClientTLSConfig()}
 	c := newTestChannel(t, config)
 	const emailCount = 30
@@ -68,10 +68,10 @@ func TestEximStoresEachAcceptedEmailOnce(t *testing.T) {
 // If Exim rejects one recipient of an email without RecipientStates, nobody gets the email. An email
 // with only Bcc recipients reaches each of them without revealing any.
 func TestEximDeliversToAllRecipientsOrNone(t *testing.T) {
-	server := sinktest.StartExim(t)
+	server := fakes.StartExim(t)
 	c := newTestChannel(t, Config{TLSConfig: server.ClientTLSConfig(), Settings: Settings{
 		Host: "127.0.0.1", Port: server.Port, TLS: TLSStartTLS, From: fromAddress,
-		Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword}})
+		Username: fakes.SMTPUser, Password: fakes.SMTPPassword}})
 	const ann, bob = "ann@hidden.example", "bob@hidden.example"
 	d := newDelivery(1, ann)
 	d.Record.Parts = &message.ChannelFields{To: []string{ann, "nobody@example.org", bob}}
@@ -92,10 +92,10 @@ func TestEximDeliversToAllRecipientsOrNone(t *testing.T) {
 
 // Exim rejects one recipient and defers another. The retry goes only to the deferred one.
 func TestEximDeliversOnceToEachRecipientThatItAccepts(t *testing.T) {
-	server := sinktest.StartExim(t)
+	server := fakes.StartExim(t)
 	c := newTestChannel(t, Config{TLSConfig: server.ClientTLSConfig(), Settings: Settings{
 		Host: "127.0.0.1", Port: server.Port, TLS: TLSStartTLS, From: fromAddress,
-		Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword}})
+		Username: fakes.SMTPUser, Password: fakes.SMTPPassword}})
 	d := newDelivery(1, "nobody@example.org")
 	d.Record.Parts = &message.ChannelFields{CC: []string{"ann@example.org", "later@example.org"}}
 	d.Record.TrackRecipients()

@@ -8,8 +8,8 @@ import (
 
 	"github.com/go-json-experiment/json"
 
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/hostile"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/hostile"
 )
 
 // Parsing an untrusted email or report must take time linear in its size.
@@ -36,7 +36,7 @@ func TestReportParsingTakesLinearTime(t *testing.T) {
 				t.Fatal(err)
 			}
 			event := `{"event":"failed","severity":"permanent","recipient":` + string(quoted) + `,"delivery-status":{"message":` + string(quoted) + `}}`
-			return []byte(sinktest.MailgunReportBody("key", time.Now(), text[:9], event))
+			return []byte(fakes.MailgunReportBody("key", time.Now(), text[:9], event))
 		}, parse)
 	})
 }

@@ -16,8 +16,8 @@ import (
 
 	"github.com/emersion/go-imap/v2"
 
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -27,8 +27,8 @@ func ignoreParseResult([]Report, error) {}
 // Ordinary emails stay in the mailbox, and so does a report that could not be handled yet.
 func TestReadMailbox(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		mailbox := sinktest.NewIMAPServer(t)
-		c := newTestChannel(t, Config{Settings: Settings{From: fromAddress, IMAPAddress: mailbox.Address, Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword},
+		mailbox := fakes.NewIMAPServer(t)
+		c := newTestChannel(t, Config{Settings: Settings{From: fromAddress, IMAPAddress: mailbox.Address, Username: fakes.SMTPUser, Password: fakes.SMTPPassword},
 			TLSConfig: mailbox.ClientTLSConfig()})
 		var got []string
 		readMailbox := func(handlerErr error) error {
@@ -76,8 +76,8 @@ func TestReadMailbox(t *testing.T) {
 // email, that email must be read again.
 func TestReadMailboxContinuesAfterErrorOrCrash(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		mailbox := sinktest.NewIMAPServer(t)
-		c := newTestChannel(t, Config{Settings: Settings{From: fromAddress, IMAPAddress: mailbox.Address, Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword},
+		mailbox := fakes.NewIMAPServer(t)
+		c := newTestChannel(t, Config{Settings: Settings{From: fromAddress, IMAPAddress: mailbox.Address, Username: fakes.SMTPUser, Password: fakes.SMTPPassword},
 			TLSConfig: mailbox.ClientTLSConfig()})
 		mailbox.Deliver(t, timeoutBounce)
 		mailbox.Deliver(t, abuseReport)
@@ -122,8 +122,8 @@ func TestReadMailboxContinuesAfterErrorOrCrash(t *testing.T) {
 // in the mailbox for an operator.
 func TestReadMailboxPassesUnreadableBounceToCallbackOnce(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		mailbox := sinktest.NewIMAPServer(t)
-		c := newTestChannel(t, Config{Settings: Settings{From: fromAddress, IMAPAddress: mailbox.Address, Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword},
+		mailbox := fakes.NewIMAPServer(t)
+		c := newTestChannel(t, Config{Settings: Settings{From: fromAddress, IMAPAddress: mailbox.Address, Username: fakes.SMTPUser, Password: fakes.SMTPPassword},
 			TLSConfig: mailbox.ClientTLSConfig()})
 		mailbox.Deliver(t, plainTextBounce)
 		var parseErrs []error
@@ -174,14 +174,14 @@ func TestReadMailboxStopsOnEndlessResponse(t *testing.T) {
 // Microsoft 365 requires OAuth (XOAUTH2) for IMAP.
 func TestReadMailboxWithOAuth(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		mailbox, issuedTokenCount := sinktest.NewIMAPServer(t), 0
+		mailbox, issuedTokenCount := fakes.NewIMAPServer(t), 0
 		mailbox.OAuthToken.Store(new("token-2"))
 		tokenEndpoint := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			issuedTokenCount++
 			_, _ = io.WriteString(w, fmt.Sprintf(`{"access_token":"token-%d","expires_in":1}`, issuedTokenCount))
 		}))
 		defer tokenEndpoint.Close()
-		c := newTestChannel(t, Config{Settings: Settings{From: fromAddress, IMAPAddress: mailbox.Address, Username: sinktest.SMTPUser, OAuth: OAuth{TokenURL: tokenEndpoint.URL, ClientID: "client"}},
+		c := newTestChannel(t, Config{Settings: Settings{From: fromAddress, IMAPAddress: mailbox.Address, Username: fakes.SMTPUser, OAuth: OAuth{TokenURL: tokenEndpoint.URL, ClientID: "client"}},
 			TLSConfig: mailbox.ClientTLSConfig(), OAuthTokenTransport: &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: true}})
 		mailbox.Deliver(t, abuseReport)
 		for _, wantSuccess := range []bool{false, true} {

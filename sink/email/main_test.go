@@ -5,8 +5,8 @@ import (
 
 	"go.uber.org/goleak"
 
+	"forebay/appliance/testenv/fakes"
 	"forebay/sink"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -14,14 +14,14 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const fromAddress = "Größe & Co <noreply@mail.example.org>"
 
-func configFor(s *sinktest.SMTPServer) Config {
-	return Config{Settings: Settings{Host: s.Host(), Port: s.Port(), Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword, From: fromAddress, TLS: TLSStartTLS},
+func configFor(s *fakes.SMTPServer) Config {
+	return Config{Settings: Settings{Host: s.Host(), Port: s.Port(), Username: fakes.SMTPUser, Password: fakes.SMTPPassword, From: fromAddress, TLS: TLSStartTLS},
 		TLSConfig: s.ClientTLSConfig()}
 }
 
 func newTestChannel(t *testing.T, c Config) *Channel {
 	t.Helper()
-	c.Resolver = sinktest.Resolver(t)
+	c.Resolver = fakes.Resolver(t)
 	ch, err := New(c)
 	if err != nil {
 		t.Fatal(err)

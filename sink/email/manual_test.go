@@ -3,10 +3,10 @@ package email
 import (
 	"testing"
 
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/manualtest"
 )
 
 // The response table in the manual must match ResponseRules.
 func TestGeneratedResponseRulesTable(t *testing.T) {
-	sinktest.CheckRulesAreDocumented(t, "email.md", "email", ResponseRules())
+	manualtest.CheckRulesAreDocumented(t, "email.md", "email", ResponseRules())
 }

@@ -8,9 +8,9 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -63,7 +63,7 @@ func TestOAuthTokenIsCachedAndRefreshed(t *testing.T) {
 				p := &fakeTokenEndpoint{lifetimeSeconds: 3600}
 				endpoint := sim.NewServer(t, p)
 				defer endpoint.Close()
-				relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{ValidateToken: p.isValid}, nil, nil)
+				relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{ValidateToken: p.isValid}, nil, nil)
 				config := configFor(relay)
 				o.TokenURL, o.ClientID, o.ClientSecret = endpoint.URL, "client", "secret"
 				config.Password, config.OAuth = "", o

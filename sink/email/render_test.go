@@ -13,15 +13,15 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
 
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/fakes"
 	"forebay/wal/message"
 )
 
 // sendAndRead sends a message to a fake SMTP server and returns the email that arrived, both parsed
 // and raw.
-func sendAndRead(t *testing.T, r message.Record) (*mail.Message, sinktest.Email) {
+func sendAndRead(t *testing.T, r message.Record) (*mail.Message, fakes.Email) {
 	t.Helper()
-	s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{}, nil, nil)
+	s := fakes.NewSMTPServer(t, fakes.SMTPOptions{}, nil, nil)
 	d := newDelivery(1, r.To)
 	d.Record = r
 	if _, err := newTestChannel(t, configFor(s)).Send(t.Context(), d); err != nil {
@@ -108,7 +108,7 @@ func TestTextOrHTMLOnlyEmailHasSinglePart(t *testing.T) {
 }
 
 func TestRelayWithoutSMTPUTF8GetsEmailForOtherRecipients(t *testing.T) {
-	s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoUTF8: true}, nil, nil)
+	s := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoUTF8: true}, nil, nil)
 	d := newDelivery(1, "ä@example.org")
 	d.Record.Parts = &message.ChannelFields{CC: []string{"ö@example.org", "bob@example.org"}}
 	d.Record.TrackRecipients()
@@ -129,7 +129,7 @@ func TestRelayWithoutSMTPUTF8GetsEmailForOtherRecipients(t *testing.T) {
 }
 
 func TestRelayWithoutSMTPUTF8FailsOnlyNonASCIILocalParts(t *testing.T) {
-	s := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoUTF8: true}, nil, nil)
+	s := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoUTF8: true}, nil, nil)
 	c := newTestChannel(t, configFor(s))
 	_, err := c.Send(t.Context(), newDelivery(1, "ä@example.org"))
 	if got, deliveryErr := outcomeOf(t, err); got != "permanent_failure" || deliveryErr.ChannelCode != "5.6.7" ||

@@ -24,7 +24,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/fakes"
 	"forebay/wal/message"
 )
 
@@ -232,7 +232,7 @@ func TestParseMailgun(t *testing.T) {
 	} {
 		var parser MailgunParser
 		now, reportSignedAt := time.Now(), func(at time.Time) []byte {
-			return []byte(sinktest.MailgunReportBody(key, at, "a8ce0edb2dd8301d", c.event))
+			return []byte(fakes.MailgunReportBody(key, at, "a8ce0edb2dd8301d", c.event))
 		}
 		body := reportSignedAt(now)
 		for range 2 { // Mailgun retries a webhook that got no response
@@ -249,7 +249,7 @@ func TestParseMailgun(t *testing.T) {
 			}
 		}
 		otherTimestamp := fmt.Sprintf(`"timestamp":"%d"`, now.Add(time.Minute).Unix())
-		for forgeryName, forgedBody := range map[string][]byte{"not signed": []byte(sinktest.MailgunReportBody("another", now, "a8ce0edb2dd8301d", c.event)),
+		for forgeryName, forgedBody := range map[string][]byte{"not signed": []byte(fakes.MailgunReportBody("another", now, "a8ce0edb2dd8301d", c.event)),
 			"another time": regexp.MustCompile(`"timestamp":"\d+"`).ReplaceAll(body, []byte(otherTimestamp)), "": nil,
 			"yesterday's": reportSignedAt(now.AddDate(0, 0, -1)), "tomorrow's": reportSignedAt(now.AddDate(0, 0, 1)),
 			"another report with the same token": bytes.Replace(body, []byte(reportedMessageID.String()), []byte("another"), 1)} {
@@ -258,7 +258,7 @@ func TestParseMailgun(t *testing.T) {
 			}
 		}
 	}
-	if _, err := new(MailgunParser).Parse([]byte(sinktest.MailgunReportBody("", time.Now(), "a", `{}`)), ""); !errors.Is(err, ErrUnauthenticatedReport) {
+	if _, err := new(MailgunParser).Parse([]byte(fakes.MailgunReportBody("", time.Now(), "a", `{}`)), ""); !errors.Is(err, ErrUnauthenticatedReport) {
 		t.Errorf("without a key: %v", err)
 	}
 }

@@ -15,10 +15,11 @@ import (
 
 	"go.uber.org/goleak"
 
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/manualtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/outbound"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -26,7 +27,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // The response table in the manual must match ResponseRules.
 func TestGeneratedResponseRulesTable(t *testing.T) {
-	sinktest.CheckRulesAreDocumented(t, "providers.md", "http", ResponseRules())
+	manualtest.CheckRulesAreDocumented(t, "providers.md", "http", ResponseRules())
 }
 
 const token = "12345:se/cr+et"
@@ -43,7 +44,7 @@ func newTestChannel(t *testing.T, s Settings, handler http.HandlerFunc) *Channel
 		s.Body = cmp.Or(s.Body, `{"to": {{json .To}}, "text": {{json .Body}}}`)
 	}
 	s.TokenFile, s.Token = "file", token
-	c, err := New(s, outbound.Dialer{Resolver: sinktest.Resolver(t)}, nil)
+	c, err := New(s, outbound.Dialer{Resolver: fakes.Resolver(t)}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -175,7 +176,7 @@ func TestIncompleteResponseOutcomeDependsOnWhetherRequestWasSent(t *testing.T) {
 			sink.OutcomeTemporaryFailure: nil,
 			sink.OutcomeChannelStopped:   func(netip.AddrPort, netip.Addr) error { return io.EOF },
 		} {
-			c, err := New(closedPort, outbound.Dialer{Resolver: sinktest.Resolver(t), CheckAddr: check}, nil)
+			c, err := New(closedPort, outbound.Dialer{Resolver: fakes.Resolver(t), CheckAddr: check}, nil)
 			if err != nil {
 				t.Fatal(err)
 			}

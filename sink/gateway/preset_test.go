@@ -12,11 +12,11 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/gateway"
 	"forebay/sink/outbound"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -44,7 +44,7 @@ func newPresetChannel(t *testing.T, preset string, handler http.HandlerFunc) *ga
 	settings := loadPreset(t, preset)
 	settings.URL = message.Secret(strings.Replace(settings.URL.Reveal(), settings.Origin(), server.URL, 1))
 	settings.Token = "secret"
-	channel, err := gateway.New(settings, outbound.Dialer{Resolver: sinktest.Resolver(t)}, nil)
+	channel, err := gateway.New(settings, outbound.Dialer{Resolver: fakes.Resolver(t)}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}

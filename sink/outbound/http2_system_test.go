@@ -18,7 +18,7 @@ import (
 	"time"
 
 	"forebay/appliance/testenv"
-	"forebay/sink/sinktest/freeport"
+	"forebay/appliance/testenv/freeport"
 )
 
 // nginx sends GOAWAY after a number of requests, while further requests are on their way.

@@ -17,7 +17,7 @@ import (
 	"testing"
 
 	"forebay/appliance/testenv"
-	"forebay/sink/sinktest/freeport"
+	"forebay/appliance/testenv/freeport"
 )
 
 // TestClientAllowsTLSRenegotiation makes an OpenSSL server ask for a TLS renegotiation, as

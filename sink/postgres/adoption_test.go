@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/sink"
-	"forebay/sink/sinktest"
 )
 
 // simulatedProcess simulates one Forebay process. It consists of a Store that runs between the
@@ -20,7 +20,7 @@ type simulatedProcess struct {
 
 // startProcess starts node 1 of the given cluster, with a data directory that is specific to the
 // cluster.
-func startProcess(t *testing.T, pg *sinktest.Postgres, url, clusterID string) simulatedProcess {
+func startProcess(t *testing.T, pg *pgtest.Postgres, url, clusterID string) simulatedProcess {
 	f := newUnstartedFixture(t, pg, url, func(c *Config) {
 		c.Node, c.DataDirID, c.WaitForClusterID = 1, "home of "+clusterID, func(context.Context) string { return clusterID }
 	})
@@ -74,7 +74,7 @@ func (p simulatedProcess) wantForeignClusterRejection(t *testing.T) {
 // cluster owns, even if the owning cluster has a node with the same ID. The node may take the
 // database over only after Adopt has been called, or if the owning cluster shut down cleanly before
 // the node started.
-func testDatabaseBelongsToOneCluster(t *testing.T, pg *sinktest.Postgres) {
+func testDatabaseBelongsToOneCluster(t *testing.T, pg *pgtest.Postgres) {
 	url := pg.NewDatabase()
 	a := startProcess(t, pg, url, "a")
 	a.waitUntilUp(t)

@@ -14,8 +14,8 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/sink"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -23,7 +23,7 @@ import (
 // fsync enabled as in production. Insert and COPY alternate, so that noise affects both equally.
 // Only the ratio between the two is meaningful.
 func BenchmarkInsert(b *testing.B) {
-	pg := sinktest.StartPostgres(b, sinktest.WithFsync(), sinktest.WithSetting("shared_buffers", "256MB"), sinktest.WithSetting("max_wal_size", "8GB"))
+	pg := pgtest.StartPostgres(b, pgtest.WithFsync(), pgtest.WithSetting("shared_buffers", "256MB"), pgtest.WithSetting("max_wal_size", "8GB"))
 	for _, keyed := range []bool{false, true} {
 		for _, rowCount := range []int{1000, 5000} {
 			for _, connCount := range []int{1, 4} {
@@ -38,7 +38,7 @@ func BenchmarkInsert(b *testing.B) {
 	}
 }
 
-func benchmarkInsert(b *testing.B, pg *sinktest.Postgres, withIdempotencyKeys bool, rows, connCount int) {
+func benchmarkInsert(b *testing.B, pg *pgtest.Postgres, withIdempotencyKeys bool, rows, connCount int) {
 	s := startBenchStore(b, pg.NewDatabase(), func(*Config) {})
 	ctx := context.Background()
 	generators := make([]*recordGenerator, connCount)
@@ -148,7 +148,7 @@ func startBenchStore(b *testing.B, url string, configure func(*Config)) *Store {
 // The PostgreSQL server's CPU time is the most reliable result, because other load on the machine
 // hardly affects it.
 func BenchmarkDeliver(b *testing.B) {
-	pg := sinktest.StartPostgres(b, sinktest.WithFsync(), sinktest.WithSetting("shared_buffers", "256MB"), sinktest.WithSetting("max_wal_size", "8GB"))
+	pg := pgtest.StartPostgres(b, pgtest.WithFsync(), pgtest.WithSetting("shared_buffers", "256MB"), pgtest.WithSetting("max_wal_size", "8GB"))
 	s := startBenchStore(b, pg.NewDatabase(), func(c *Config) { c.Node = 1 })
 	ctx := context.Background()
 	n := &recordGenerator{nodeNumber: 1, baseTime: time.Now()}

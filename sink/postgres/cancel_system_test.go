@@ -9,7 +9,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // TestPgbouncerSurvivesCanceledStatements cancels running statements behind a real pgbouncer.
@@ -17,7 +17,7 @@ import (
 // client hangs up first is a race, so the test cancels several statements.
 func TestPgbouncerSurvivesCanceledStatements(t *testing.T) {
 	t.Parallel()
-	pg := sinktest.StartPostgres(t)
+	pg := pgtest.StartPostgres(t)
 	cfg := testConfig(pg.StartPgbouncer()(pg.URL()))
 	poolCfg, err := cfg.poolConfig()
 	if err != nil {

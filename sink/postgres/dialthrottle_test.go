@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink/retry"
 	"forebay/sink/sinktest"
@@ -15,8 +17,8 @@ import (
 // is down, regardless of the number of callers, and that the store recovers afterwards.
 func TestDialsAreThrottledDuringOutage(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
-		network := &faultyNetwork{Network: sinktest.Network(t)}
+		pg := pgtest.StartPostgres(t)
+		network := &faultyNetwork{Network: fakes.Network(t)}
 		f := newUnstartedFixture(t, pg, pg.URL(), func(c *Config) { c.MaxPoolSize, c.MinPoolSize, c.Network = 100, 10, network })
 		sinktest.StartStore(t, f.Store)
 		ctx, stop := context.WithCancel(t.Context())
@@ -39,8 +41,8 @@ func TestDialsAreThrottledDuringOutage(t *testing.T) {
 			name       string
 			begin, end func()
 		}{
-			{"connection refused", func() { pg.Stop(sinktest.StopImmediate) }, pg.Start},
-			{"server hangs", func() { network.shouldHang.Store(true); pg.Stop(sinktest.StopImmediate) }, func() { pg.Start(); network.shouldHang.Store(false) }},
+			{"connection refused", func() { pg.Stop(pgtest.StopImmediate) }, pg.Start},
+			{"server hangs", func() { network.shouldHang.Store(true); pg.Stop(pgtest.StopImmediate) }, func() { pg.Start(); network.shouldHang.Store(false) }},
 		} {
 			dialsAtStart := network.dialCount.Load()
 			outage.begin()

@@ -12,12 +12,12 @@ import (
 
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/failover"
 	"forebay/raftstate/fence"
 	"forebay/sink"
 	"forebay/sink/retry"
-	"forebay/sink/sinktest"
 )
 
 // fakeCluster is an in-memory Fencer that all nodes of a test cluster share.
@@ -101,7 +101,7 @@ func (cluster *fakeCluster) loseNextClaimResponse() {
 // startMember starts a store as a member of the cluster. If the cluster is nil, the store has no
 // Fencer.
 func (cluster *fakeCluster) startMember(
-	t *testing.T, pg *sinktest.Postgres, url string, node uint16,
+	t *testing.T, pg *pgtest.Postgres, url string, node uint16,
 	configure ...func(*Config),
 ) simulatedProcess {
 	f := newUnstartedFixture(t, pg, url, func(c *Config) {
@@ -137,7 +137,7 @@ func (p simulatedProcess) insertWhenStoreIsUp(t *testing.T) {
 func TestDatabaseCloneIsRejectedWhileOriginalRuns(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		db := sinktest.StartPostgres(t)
+		db := pgtest.StartPostgres(t)
 		cluster := &fakeCluster{}
 		a := cluster.startMember(t, db, db.URL(), 1)
 		a.insertWhenStoreIsUp(t)
@@ -173,7 +173,7 @@ func TestDatabaseCloneIsRejectedWhileOriginalRuns(t *testing.T) {
 func TestProbeFailsUntilStoreHasStarted(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		db := sinktest.StartPostgres(t)
+		db := pgtest.StartPostgres(t)
 		cluster := &fakeCluster{}
 		started := cluster.startMember(t, db, db.URL(), 1)
 		started.insertWhenStoreIsUp(t)
@@ -195,9 +195,9 @@ func TestProbeFailsUntilStoreHasStarted(t *testing.T) {
 func TestOldPrimaryIsFencedAfterFailover(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		oldPrimary := sinktest.StartPostgres(t)
+		oldPrimary := pgtest.StartPostgres(t)
 		newPrimary := oldPrimary.StartStandby()
-		count := func(pg *sinktest.Postgres) int {
+		count := func(pg *pgtest.Postgres) int {
 			return (&fixture{url: pg.URL()}).queryInt(t, "SELECT count(*) FROM messages")
 		}
 		cluster := &fakeCluster{}
@@ -304,7 +304,7 @@ func (p simulatedProcess) wantNoDatabaseCloneWarning(t *testing.T) {
 func TestNodeStartsWhenLatestEpochWasNeverWritten(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		db := sinktest.StartPostgres(t)
+		db := pgtest.StartPostgres(t)
 		cluster := &fakeCluster{}
 		runningMember := cluster.startMember(t, db, db.URL(), 1)
 		runningMember.insertWhenStoreIsUp(t)
@@ -335,7 +335,7 @@ func TestNodeStartsWhenLatestEpochWasNeverWritten(t *testing.T) {
 func TestNodesWaitForLeaseIfFirstEpochIsNeverWritten(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		db := sinktest.StartPostgres(t)
+		db := pgtest.StartPostgres(t)
 		cluster := &fakeCluster{dropNextClaimResponse: true}
 		p := cluster.startMember(t, db, db.URL(), 1)
 		time.Sleep(failover.DatabaseLease - epochPollInterval)
@@ -351,7 +351,7 @@ func TestNodesWaitForLeaseIfFirstEpochIsNeverWritten(t *testing.T) {
 }
 
 // startMembers starts n stores whose health checks are out of phase, and waits for a steady state.
-func (cluster *fakeCluster) startMembers(t *testing.T, db *sinktest.Postgres, n uint16) (members []simulatedProcess) {
+func (cluster *fakeCluster) startMembers(t *testing.T, db *pgtest.Postgres, n uint16) (members []simulatedProcess) {
 	for node := range n {
 		members = append(members, cluster.startMember(t, db, db.URL(), node+1))
 		members[node].insertWhenStoreIsUp(t)
@@ -366,7 +366,7 @@ func TestLeaseIsRenewedOncePerHeartbeatInterval(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		cluster := &fakeCluster{}
-		members := cluster.startMembers(t, sinktest.StartPostgres(t), 3)
+		members := cluster.startMembers(t, pgtest.StartPostgres(t), 3)
 		for running := len(members); running > 0; running-- {
 			count, gap := cluster.observeClaims(10 * failover.HeartbeatInterval)
 			if count != 10 || gap != failover.HeartbeatInterval {
@@ -388,7 +388,7 @@ func TestStalledClaimDoesNotLetLeaseExpire(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
 				cluster := &fakeCluster{}
-				cluster.startMembers(t, sinktest.StartPostgres(t), nodes)
+				cluster.startMembers(t, pgtest.StartPostgres(t), nodes)
 				// The response arrives at the deadline, or just after it.
 				for _, stall := range []time.Duration{failover.MaxStall, failover.MaxStall + time.Nanosecond} {
 					cluster.update(func() { cluster.nextClaimDelay = stall })
@@ -406,7 +406,7 @@ func TestPausedNodeDoesNotMistakeDatabaseForStaleCopy(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		cluster := &fakeCluster{}
-		p := cluster.startMembers(t, sinktest.StartPostgres(t), 2)[0]
+		p := cluster.startMembers(t, pgtest.StartPostgres(t), 2)[0]
 		conn, err := pgconn.ConnectConfig(t.Context(), &p.connConfig.Load().Config)
 		mustSucceed(t, err)
 		defer conn.Close(t.Context())
@@ -422,7 +422,7 @@ func TestPausedNodeDoesNotMistakeDatabaseForStaleCopy(t *testing.T) {
 func TestAdviceDuringFailoverIsToWait(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		oldPrimary := sinktest.StartPostgres(t)
+		oldPrimary := pgtest.StartPostgres(t)
 		newPrimary := oldPrimary.StartStandby()
 		p := (&fakeCluster{}).startMember(t, oldPrimary, oldPrimary.MultiHostURL(newPrimary), 1)
 		p.insertWhenStoreIsUp(t)

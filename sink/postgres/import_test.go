@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/sink"
 	"forebay/sink/embedded"
 	"forebay/sink/sinktest"
@@ -20,7 +21,7 @@ import (
 
 // importFixture is an embedded store with every kind of data, and a database to move it to.
 type importFixture struct {
-	pg  *sinktest.Postgres
+	pg  *pgtest.Postgres
 	cfg embedded.Config
 	gen recordGenerator
 
@@ -28,7 +29,7 @@ type importFixture struct {
 }
 
 func newImportFixture(t *testing.T, historySize int) *importFixture {
-	x := &importFixture{pg: sinktest.StartPostgres(t), cfg: embedded.Config{
+	x := &importFixture{pg: pgtest.StartPostgres(t), cfg: embedded.Config{
 		Dir: filepath.Join(t.TempDir(), "store"), Settings: testConfig("").Settings,
 		Hooks: new(sinktest.HookRecorder).Hooks(), Format: sinktest.NewestFormat()}}
 	now := time.Now().UTC().Truncate(time.Millisecond)
@@ -380,7 +381,7 @@ func TestDatabaseTakesOneCopyFromEachNode(t *testing.T) {
 
 // Release 0.3.0 wrote the rows of this test when it moved a cluster.
 func TestStoreIsDownWhileAnotherMemberImports(t *testing.T) {
-	x := &importFixture{pg: sinktest.StartPostgres(t), cfg: embedded.Config{
+	x := &importFixture{pg: pgtest.StartPostgres(t), cfg: embedded.Config{
 		Hooks: new(sinktest.HookRecorder).Hooks(), Format: sinktest.NewestFormat()}}
 	x.withoutSource(t, func(admin *fixture) {
 		admin.exec(t, "INSERT INTO imports (node, stage) VALUES (2, 0), (3, 0), (4, 4), (5, 5), (9, 1)")
@@ -418,7 +419,7 @@ func TestStoreIsDownWhileAnotherMemberImports(t *testing.T) {
 
 // Release 0.3.0 awaited every member, whether or not it had a store.
 func TestAwaitedNodeWithoutStoreAbandonsNothing(t *testing.T) {
-	x := &importFixture{pg: sinktest.StartPostgres(t), cfg: embedded.Config{
+	x := &importFixture{pg: pgtest.StartPostgres(t), cfg: embedded.Config{
 		Hooks: new(sinktest.HookRecorder).Hooks(), Format: sinktest.NewestFormat()}}
 	x.withoutSource(t, func(f *fixture) { f.exec(t, "INSERT INTO imports (node) VALUES (1)") })
 	x.withoutSource(t, func(f *fixture) {

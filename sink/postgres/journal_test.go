@@ -6,12 +6,12 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/fence"
-	"forebay/sink/sinktest"
 )
 
-func testOldRemovalsLeaveAccessJournal(t *testing.T, pg *sinktest.Postgres) {
+func testOldRemovalsLeaveAccessJournal(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, nil)
 	longAgo := time.Now().Add(-removalRetention - time.Hour)
 	err := f.RecordAccessChanges(t.Context(), []fence.AccessChange{

@@ -9,6 +9,8 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -63,8 +65,8 @@ func (c *faultyConn) Read(p []byte) (int, error) {
 
 // testLostCommitResponses drops the response to a commit. The caller must get an error with
 // OutcomeUnknown set, and its retry must not apply anything twice.
-func testLostCommitResponses(t *testing.T, pg *sinktest.Postgres) {
-	network := &faultyNetwork{Network: sinktest.Network(t)}
+func testLostCommitResponses(t *testing.T, pg *pgtest.Postgres) {
+	network := &faultyNetwork{Network: fakes.Network(t)}
 	var rescanCount atomic.Int32 // how often the store has asked the dispatcher to rescan the queues
 	f := newUnstartedFixture(t, pg, pg.NewDatabase(), func(c *Config) {
 		c.Node, c.MaxPoolSize, c.Network = 7, 1, network

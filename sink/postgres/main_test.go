@@ -16,6 +16,8 @@ import (
 	"go.uber.org/goleak"
 
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -55,7 +57,7 @@ func (b *logBuffer) String() string {
 // log output.
 type fixture struct {
 	*Store
-	pg   *sinktest.Postgres
+	pg   *pgtest.Postgres
 	url  string // the URL of the store's database
 	log  *logBuffer
 	gen  recordGenerator
@@ -69,16 +71,16 @@ func testConfig(url string) Config {
 }
 
 // newFixture starts a PostgreSQL server and a store, and waits until the store is up.
-func newFixture(t *testing.T, configure func(*Config), options ...sinktest.PostgresOption) *fixture {
+func newFixture(t *testing.T, configure func(*Config), options ...pgtest.PostgresOption) *fixture {
 	t.Helper()
-	pg := sinktest.StartPostgres(t, options...)
+	pg := pgtest.StartPostgres(t, options...)
 	f := newUnstartedFixture(t, pg, pg.URL(), configure)
 	sinktest.StartStore(t, f.Store)
 	return f
 }
 
 // newFixtureOnServer is like newFixture, but creates a new database on a shared server.
-func newFixtureOnServer(t *testing.T, pg *sinktest.Postgres, configure func(*Config)) *fixture {
+func newFixtureOnServer(t *testing.T, pg *pgtest.Postgres, configure func(*Config)) *fixture {
 	t.Helper()
 	f := newUnstartedFixture(t, pg, pg.NewDatabase(), configure)
 	sinktest.StartStore(t, f.Store)
@@ -86,7 +88,7 @@ func newFixtureOnServer(t *testing.T, pg *sinktest.Postgres, configure func(*Con
 }
 
 // newUnstartedFixture returns a fixture whose store is not running yet.
-func newUnstartedFixture(t *testing.T, pg *sinktest.Postgres, url string, configure func(*Config)) *fixture {
+func newUnstartedFixture(t *testing.T, pg *pgtest.Postgres, url string, configure func(*Config)) *fixture {
 	t.Helper()
 	f := &fixture{pg: pg, url: url, log: &logBuffer{}, gen: recordGenerator{nodeNumber: 7, baseTime: time.Now()}}
 	f.Store = newStore(t, url, f.log, configure)
@@ -96,7 +98,7 @@ func newUnstartedFixture(t *testing.T, pg *sinktest.Postgres, url string, config
 func newStore(t *testing.T, url string, log *logBuffer, configure func(*Config)) *Store {
 	t.Helper()
 	cfg := testConfig(url)
-	cfg.Network, cfg.Seed = sinktest.Network(t), testenv.Seed(t)
+	cfg.Network, cfg.Seed = fakes.Network(t), testenv.Seed(t)
 	cfg.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	if configure != nil {
 		configure(&cfg)
@@ -189,7 +191,7 @@ func (f *fixture) queryInt(t *testing.T, sql string, args ...any) (n int) {
 	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
 	// A superuser can connect even when the server has reached its connection limit.
-	conn, err := sinktest.Connect(ctx, t, strings.Replace(f.url, "//forebay@", "//postgres@", 1))
+	conn, err := pgtest.Connect(ctx, t, strings.Replace(f.url, "//forebay@", "//postgres@", 1))
 	if err == nil {
 		defer conn.Close(ctx)
 		err = conn.QueryRow(ctx, sql, args...).Scan(&n)
@@ -214,7 +216,7 @@ func (f *fixture) exec(t *testing.T, sql string, args ...any) {
 // reloadConfig makes PostgreSQL reload its configuration, and returns once every backend has been
 // signaled. The empty SELECT provides the wait. It runs on a new connection, and the postmaster
 // accepts new connections only after it has signaled the backends.
-func reloadConfig(pg *sinktest.Postgres) {
+func reloadConfig(pg *pgtest.Postgres) {
 	pg.ExecSQL("SELECT pg_reload_conf()")
 	pg.ExecSQL("SELECT")
 }
@@ -222,7 +224,7 @@ func reloadConfig(pg *sinktest.Postgres) {
 // connect opens a connection that is closed when the test ends.
 func connect(t *testing.T, url string) *pgx.Conn {
 	t.Helper()
-	conn, err := sinktest.Connect(context.Background(), t, url)
+	conn, err := pgtest.Connect(context.Background(), t, url)
 	if err != nil {
 		t.Fatalf("connect: %v", err)
 	}

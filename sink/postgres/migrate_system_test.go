@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/sinktest"
@@ -67,7 +68,7 @@ const (
 )
 
 func TestMigrationBehindLongReaderDoesNotBlockInserts(t *testing.T) {
-	previous := startThisRelease(t, sinktest.StartPostgres(t).URL())
+	previous := startThisRelease(t, pgtest.StartPostgres(t).URL())
 	endReader := previous.holdTransaction(t, longReaderSQL)
 	stopInserts := previous.insertContinuously(t)
 
@@ -108,8 +109,8 @@ func TestMigrationBehindLongReaderDoesNotBlockInserts(t *testing.T) {
 }
 
 func TestMigrationInterruptsAutovacuum(t *testing.T) {
-	pg := sinktest.StartPostgres(t, sinktest.WithSetting("autovacuum", "on"),
-		sinktest.WithSetting("autovacuum_naptime", "1"))
+	pg := pgtest.StartPostgres(t, pgtest.WithSetting("autovacuum", "on"),
+		pgtest.WithSetting("autovacuum_naptime", "1"))
 	f := startThisRelease(t, pg.URL())
 	// With these settings, vacuuming the table takes several minutes.
 	f.exec(t, `ALTER TABLE claims SET (fillfactor = 10, autovacuum_vacuum_cost_delay = 100,
@@ -131,7 +132,7 @@ func TestIndexBuildResumesAndDoesNotBlockInserts(t *testing.T) {
 			"CREATE INDEX CONCURRENTLY added_index ON usage_changes (day);"),
 	} {
 		t.Run(table, func(t *testing.T) {
-			pg := sinktest.StartPostgres(t)
+			pg := pgtest.StartPostgres(t)
 			previous := startThisRelease(t, pg.URL())
 			previous.gen.nodeNumber++
 			previous.insert(t, previous.gen.records(1)...) // an empty table needs no concurrent build
@@ -159,7 +160,7 @@ func TestIndexBuildResumesAndDoesNotBlockInserts(t *testing.T) {
 
 // TestSimultaneousIndexBuildsConverge starts the same build on three nodes without any jitter.
 func TestSimultaneousIndexBuildsConverge(t *testing.T) {
-	previous := startThisRelease(t, sinktest.StartPostgres(t).URL())
+	previous := startThisRelease(t, pgtest.StartPostgres(t).URL())
 	unlock := previous.holdTransaction(t, "LOCK TABLE messages IN SHARE UPDATE EXCLUSIVE MODE")
 	var next *fixture
 	for range 3 {
@@ -198,7 +199,7 @@ const expandEveryTableSQL = `DO $$ DECLARE t regclass; BEGIN
 
 // TestStoreWorksOnExpandedSchema checks that this release can run on the schema of the next one.
 func TestStoreWorksOnExpandedSchema(t *testing.T) {
-	pg := sinktest.StartPostgres(t, sinktest.WithSetting("autovacuum", "off"))
+	pg := pgtest.StartPostgres(t, pgtest.WithSetting("autovacuum", "off"))
 	open := func(t *testing.T, hooks sink.StoreHooks) sinktest.QueueStore {
 		url := pg.ShareWithSimulation(t).NewDatabase()
 		next := newRelease(t, url, nextRelease, migrationText(thisVersion, expandEveryTableSQL))

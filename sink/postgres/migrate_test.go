@@ -14,6 +14,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink/sinktest"
 	"forebay/wal/compat"
@@ -96,7 +98,7 @@ func (f *fixture) insertIntoNewPartition(t *testing.T) {
 
 // testConcurrentMigration checks that each migration is applied exactly once when several nodes
 // start on an empty database.
-func testConcurrentMigration(t *testing.T, pg *sinktest.Postgres) {
+func testConcurrentMigration(t *testing.T, pg *pgtest.Postgres) {
 	url := pg.NewDatabase()
 	migrations := []string{
 		migrationText(thisVersion, "CREATE TABLE one (n int); SELECT pg_sleep(0.05)"),
@@ -128,10 +130,10 @@ func testConcurrentMigration(t *testing.T, pg *sinktest.Postgres) {
 
 // testUpgradeExpandsAndContracts follows a database through an upgrade. The previous release works
 // until the upgrade is finalized, and then rejects the database.
-func testUpgradeExpandsAndContracts(t *testing.T, pg *sinktest.Postgres) {
+func testUpgradeExpandsAndContracts(t *testing.T, pg *pgtest.Postgres) {
 	url := pg.NewDatabase()
 	checkSchema := func() ([]string, error) {
-		return CheckSchema(t.Context(), Config{URL: url, Network: sinktest.Network(t)})
+		return CheckSchema(t.Context(), Config{URL: url, Network: fakes.Network(t)})
 	}
 	runErrs := make(chan error, 2)
 	startPreviousRelease := func() *fixture {
@@ -181,13 +183,13 @@ func testUpgradeExpandsAndContracts(t *testing.T, pg *sinktest.Postgres) {
 	sinktest.StartStore(t, newRelease(t, url, nextRelease, addColumn, addIndex, dropIndex).Store)
 }
 
-func testNextReleaseAppliesContractMigration(t *testing.T, pg *sinktest.Postgres) {
+func testNextReleaseAppliesContractMigration(t *testing.T, pg *pgtest.Postgres) {
 	f := newRelease(t, pg.NewDatabase(), releaseAfterNext, addColumn, addIndex, dropIndex)
 	sinktest.StartStore(t, f.Store)
 	mustSucceed(t, f.pendingMigrationsProbe(0)())
 }
 
-func testOnlyOwnerMigrates(t *testing.T, pg *sinktest.Postgres) {
+func testOnlyOwnerMigrates(t *testing.T, pg *pgtest.Postgres) {
 	owner := startThisRelease(t, pg.NewDatabase())
 	owner.exec(t, "INSERT INTO cluster_owner (cluster_id, host) VALUES ('a', 'host')")
 	other := newRelease(t, owner.url, nextRelease, addColumn)
@@ -206,7 +208,7 @@ func testOnlyOwnerMigrates(t *testing.T, pg *sinktest.Postgres) {
 
 // testRestoredDatabaseIsMigrated undoes a migration under a running store, as a restore or a
 // failover to a lagging standby does.
-func testRestoredDatabaseIsMigrated(t *testing.T, pg *sinktest.Postgres) {
+func testRestoredDatabaseIsMigrated(t *testing.T, pg *pgtest.Postgres) {
 	f := newRelease(t, pg.NewDatabase(), nextRelease, addColumn)
 	sinktest.StartStore(t, f.Store)
 	f.exec(t, `ALTER TABLE messages DROP COLUMN added;
@@ -216,7 +218,7 @@ func testRestoredDatabaseIsMigrated(t *testing.T, pg *sinktest.Postgres) {
 
 // testRunFailsOnIncompatibleDatabase covers databases that Forebay cannot use. Retrying would not
 // help with such a database, so Run must return an error that tells the operator what to do.
-func testRunFailsOnIncompatibleDatabase(t *testing.T, pg *sinktest.Postgres) {
+func testRunFailsOnIncompatibleDatabase(t *testing.T, pg *pgtest.Postgres) {
 	pg.ExecSQL("CREATE DATABASE latin OWNER forebay ENCODING 'LATIN1' LC_COLLATE 'C' LC_CTYPE 'C' TEMPLATE template0")
 	newAlteredDatabase := func(sql string) string {
 		f := newRelease(t, pg.NewDatabase(), compat.Supported())
@@ -251,7 +253,7 @@ func testRunFailsOnIncompatibleDatabase(t *testing.T, pg *sinktest.Postgres) {
 // without revealing the password, and comes up once the server accepts the password.
 func TestWrongPasswordIsReportedButNotRevealed(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t, sinktest.WithTCP())
+		pg := pgtest.StartPostgres(t, pgtest.WithTCP())
 		const password = "hunter2-hunter2"
 		// Connect over TCP, because the server asks for a password only on TCP connections.
 		config, err := pgx.ParseConfig(pg.TCPURL(password))

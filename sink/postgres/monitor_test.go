@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/testutil"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/sinktest"
@@ -97,7 +98,7 @@ func TestOperationsFailWithoutServer(t *testing.T) {
 // testServerIDIsSetWhenUp checks that Health.ServerID is set as soon as the store is up, before the
 // first periodic health check. Otherwise a caller that compares server IDs could detect a false
 // failover or miss a real failover.
-func testServerIDIsSetWhenUp(t *testing.T, pg *sinktest.Postgres) {
+func testServerIDIsSetWhenUp(t *testing.T, pg *pgtest.Postgres) {
 	f := newUnstartedFixture(t, pg, pg.NewDatabase(), nil)
 	sinktest.StartStore(t, f.Store)
 	if h := f.Health(); h.ServerID == "" {
@@ -105,7 +106,7 @@ func testServerIDIsSetWhenUp(t *testing.T, pg *sinktest.Postgres) {
 	}
 }
 
-func testMetricsCoverQueriesAndPool(t *testing.T, pg *sinktest.Postgres) {
+func testMetricsCoverQueriesAndPool(t *testing.T, pg *pgtest.Postgres) {
 	registry := prometheus.NewPedanticRegistry()
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Registerer = registry })
 	batch := f.gen.records(10)

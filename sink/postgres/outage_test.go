@@ -15,6 +15,7 @@ import (
 	"pgregory.net/rapid"
 
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/sinktest"
@@ -25,7 +26,7 @@ import (
 // writers insert. The writers retry failed inserts, and every message must be stored exactly once.
 func TestInsertsSurviveOutages(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		f := newFixture(t, nil, sinktest.WithFsync())
+		f := newFixture(t, nil, pgtest.WithFsync())
 		ctx, cancel := context.WithCancel(t.Context())
 		var wg sync.WaitGroup
 		defer wg.Wait()
@@ -76,7 +77,7 @@ func TestInsertsSurviveOutages(t *testing.T) {
 			name string
 			do   func()
 		}{
-			{"fast stop", func() { f.pg.Stop(sinktest.StopFast) }},
+			{"fast stop", func() { f.pg.Stop(pgtest.StopFast) }},
 			{"kill", f.pg.Kill},
 		} {
 			outage.do()
@@ -85,7 +86,7 @@ func TestInsertsSurviveOutages(t *testing.T) {
 			eventually(t, "health after "+outage.name, f.healthProbe(true))
 			waitForInserts(outage.name)
 		}
-		f.pg.Stop(sinktest.StopImmediate) // this outage is too short for the periodic health check to detect
+		f.pg.Stop(pgtest.StopImmediate) // this outage is too short for the periodic health check to detect
 		f.pg.Start()
 		waitForInserts("short outage")
 		f.pg.Pause()
@@ -114,7 +115,7 @@ func TestInsertsSurviveOutages(t *testing.T) {
 // connection instead of failing.
 func TestProperty09_OperationsWaitForAConnection(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		stores := make(map[int]*Store)
 		for size := 1; size <= 3; size++ {
 			stores[size] = newStore(t, pg.URL(), &logBuffer{}, func(c *Config) { c.MaxPoolSize = size })
@@ -220,7 +221,7 @@ func (f *fixture) awaitBackendCount(t *testing.T, n int) {
 // server's max_connections leaves some connections for other clients.
 func TestPoolLeavesConnectionsForOtherClients(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		f := newFixture(t, func(c *Config) { c.MaxPoolSize = 200 }, sinktest.WithMaxConnections(20))
+		f := newFixture(t, func(c *Config) { c.MaxPoolSize = 200 }, pgtest.WithMaxConnections(20))
 		var wg sync.WaitGroup
 		for range 40 {
 			wg.Go(func() {
@@ -247,7 +248,7 @@ func TestPoolShareFollowsMembers(t *testing.T) {
 		f := newFixture(t, func(c *Config) {
 			c.Node, c.MaxPoolSize = 1, 50
 			c.Members = func() []uint16 { return []uint16{1, 2, 3, 4, 5}[:memberCount.Load()] }
-		}, sinktest.WithMaxConnections(100))
+		}, pgtest.WithMaxConnections(100))
 		if got := f.PoolStats().MaxConns; got != 24 {
 			t.Errorf("at the start: a pool of %d, want 24", got)
 		}
@@ -271,7 +272,7 @@ func TestPoolShareFollowsMembers(t *testing.T) {
 // existing connections.
 func TestOperationsWaitWhenServerHasNoFreeConnections(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		f := newFixture(t, func(c *Config) { c.MaxPoolSize, c.MinPoolSize = 40, 0 }, sinktest.WithMaxConnections(8))
+		f := newFixture(t, func(c *Config) { c.MaxPoolSize, c.MinPoolSize = 40, 0 }, pgtest.WithMaxConnections(8))
 		openExternalConnections(t, f.pg.AdminURL(), 5)
 		var wg sync.WaitGroup
 		for range 30 {
@@ -297,7 +298,7 @@ func TestOperationsWaitWhenServerHasNoFreeConnections(t *testing.T) {
 func TestStoreStartsOnceServerHasFreeConnections(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		const slots = 4
-		pg := sinktest.StartPostgres(t, sinktest.WithMaxConnections(slots))
+		pg := pgtest.StartPostgres(t, pgtest.WithMaxConnections(slots))
 		ctx := context.Background()
 		f := newUnstartedFixture(t, pg, pg.URL(), nil)
 		f.awaitBackendCount(t, 0)
@@ -377,7 +378,7 @@ func TestStoreIsDownWhileServerIsReadOnly(t *testing.T) {
 // testInsertIntoLockedTableTimesOut inserts while another session holds a lock on the table. The
 // insert must time out, nothing may be quarantined, and the same batch must succeed after the lock
 // is released.
-func testInsertIntoLockedTableTimesOut(t *testing.T, pg *sinktest.Postgres) {
+func testInsertIntoLockedTableTimesOut(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, nil)
 	ctx := context.Background()
 	tx, err := connect(t, f.url).Begin(ctx)

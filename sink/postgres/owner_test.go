@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/failover"
 	"forebay/sink"
@@ -22,7 +23,7 @@ import (
 )
 
 // startNode starts a store that has a node number, and therefore its own delivery queue.
-func startNode(t *testing.T, pg *sinktest.Postgres, url string, number uint16) *fixture {
+func startNode(t *testing.T, pg *pgtest.Postgres, url string, number uint16) *fixture {
 	t.Helper()
 	f := newUnstartedFixture(t, pg, url, func(c *Config) { c.Node, c.Format = number, sinktest.NewestFormat() })
 	f.gen.nodeNumber = number
@@ -89,7 +90,7 @@ func (f *fixture) markDelivered(t *testing.T, deliveries []*sink.Delivery) {
 // must take over the frozen node's delivery queue, but only once the frozen node's lease
 // has expired. When the frozen node resumes, it must continue with a new queue.
 // Recording the outcomes of its earlier attempts must not reschedule deliveries in the old queue.
-func testFrozenNodeQueueIsTakenOver(t *testing.T, pg *sinktest.Postgres) {
+func testFrozenNodeQueueIsTakenOver(t *testing.T, pg *pgtest.Postgres) {
 	url := pg.NewDatabase()
 	a, b := startNode(t, pg, url, 1), startNode(t, pg, url, 2)
 	batch := a.gen.webhookRecords(20)
@@ -170,7 +171,7 @@ func (f *fixture) freezeInInsert(t *testing.T) {
 
 // testFrozenNodeLosesItsLocks checks that a node's open transaction delays neither the takeover of
 // its queue nor the node's next process. The transactions of other nodes must continue.
-func testFrozenNodeLosesItsLocks(t *testing.T, pg *sinktest.Postgres) {
+func testFrozenNodeLosesItsLocks(t *testing.T, pg *pgtest.Postgres) {
 	const countLocksSQL = `SELECT count(*) FROM pg_locks WHERE relation = 'claims'::regclass
 		AND database = (SELECT oid FROM pg_database WHERE datname = current_database())`
 	url := pg.NewDatabase()
@@ -200,7 +201,7 @@ func testFrozenNodeLosesItsLocks(t *testing.T, pg *sinktest.Postgres) {
 	}
 }
 
-func testReleasedQueueIsTakenOverAtNextCheck(t *testing.T, pg *sinktest.Postgres) {
+func testReleasedQueueIsTakenOverAtNextCheck(t *testing.T, pg *pgtest.Postgres) {
 	url := pg.NewDatabase()
 	a, b := startNode(t, pg, url, 1), startNode(t, pg, url, 2)
 	if err := a.ReleaseQueues(t.Context()); err != nil {
@@ -216,7 +217,7 @@ func testReleasedQueueIsTakenOverAtNextCheck(t *testing.T, pg *sinktest.Postgres
 // testRestartReclaimsQueue checks that a restarted node takes back its own delivery queue. It also
 // starts several processes concurrently, and checks that each delivery ends up with exactly one
 // owner.
-func testRestartReclaimsQueue(t *testing.T, pg *sinktest.Postgres) {
+func testRestartReclaimsQueue(t *testing.T, pg *pgtest.Postgres) {
 	url := pg.NewDatabase()
 	firstProcess := startNode(t, pg, url, 1)
 	batch := firstProcess.gen.webhookRecords(10)
@@ -249,7 +250,7 @@ func testRestartReclaimsQueue(t *testing.T, pg *sinktest.Postgres) {
 
 // testInsertDuringTakeover repeatedly takes over a node's delivery queue while the node is
 // inserting messages. Once a queue has been taken over, no new delivery may enter that queue.
-func testInsertDuringTakeover(t *testing.T, pg *sinktest.Postgres) {
+func testInsertDuringTakeover(t *testing.T, pg *pgtest.Postgres) {
 	url := pg.NewDatabase()
 	a, b := startNode(t, pg, url, 1), startNode(t, pg, url, 2)
 	countAtTakeover := make(map[sink.QueueID]int) // the number of deliveries in each queue at its takeover
@@ -300,7 +301,7 @@ func testInsertDuringTakeover(t *testing.T, pg *sinktest.Postgres) {
 // testInsertFailsWhileNodeKeepsLosingQueueOwnership simulates a node that loses ownership of each
 // new delivery queue immediately. For as long as that continues, the node's inserts must fail with
 // an error that says the store is unavailable.
-func testInsertFailsWhileNodeKeepsLosingQueueOwnership(t *testing.T, pg *sinktest.Postgres) {
+func testInsertFailsWhileNodeKeepsLosingQueueOwnership(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
 	f.exec(t, `CREATE FUNCTION lose() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NEW.queue := NULL; RETURN NEW; END $$;
 		CREATE TRIGGER lose BEFORE INSERT ON deliveries FOR EACH ROW EXECUTE FUNCTION lose()`)
@@ -314,7 +315,7 @@ func testInsertFailsWhileNodeKeepsLosingQueueOwnership(t *testing.T, pg *sinktes
 
 // testHeartbeatPublishesAttemptTimeout checks that a heartbeat writes Settings.AttemptTimeout to
 // the queues table. Other nodes use that value to decide when they may take over the queue.
-func testHeartbeatPublishesAttemptTimeout(t *testing.T, pg *sinktest.Postgres) {
+func testHeartbeatPublishesAttemptTimeout(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
 	settings := f.Store.Settings()
 	settings.AttemptTimeout = 5 * time.Minute
@@ -335,7 +336,7 @@ func TestOnlyObservedSilenceCausesQueueTakeover(t *testing.T) {
 	const s, heartbeat = time.Second, -1
 	repeat := func(count int) []time.Duration { return slices.Repeat([]time.Duration{s}, count) }
 	sim.Run(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		for _, test := range []struct {
 			name                                      string
 			gaps                                      []time.Duration
@@ -386,7 +387,7 @@ func TestOnlyObservedSilenceCausesQueueTakeover(t *testing.T) {
 // testStoreWithoutNodeIDCreatesNoDeliveryQueue opens a store without a node number, as command-line
 // tools do. The store must create no delivery queue, and must refuse to insert messages that need
 // delivery.
-func testStoreWithoutNodeIDCreatesNoDeliveryQueue(t *testing.T, pg *sinktest.Postgres) {
+func testStoreWithoutNodeIDCreatesNoDeliveryQueue(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, nil)
 	var unavailable *sink.UnavailableError
 	if _, err := f.Insert(context.Background(), f.gen.webhookRecords(1)); err == nil || errors.As(err, &unavailable) {

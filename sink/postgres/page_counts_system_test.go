@@ -11,6 +11,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -25,8 +26,8 @@ type measuredStore struct {
 // openMeasuredStore starts a store under the worst conditions that must not affect its plans. The
 // store is behind pgbouncer in transaction mode, and an open transaction preserves every dead row.
 func openMeasuredStore(t *testing.T) *measuredStore {
-	pg := sinktest.StartPostgres(t, sinktest.WithSetting("shared_preload_libraries", "pg_stat_statements"),
-		sinktest.WithSetting("autovacuum", "off"), sinktest.WithSetting("shared_buffers", "128MB"))
+	pg := pgtest.StartPostgres(t, pgtest.WithSetting("shared_preload_libraries", "pg_stat_statements"),
+		pgtest.WithSetting("autovacuum", "off"), pgtest.WithSetting("shared_buffers", "128MB"))
 	pg.ExecSQL("CREATE EXTENSION pg_stat_statements")
 	s := &measuredStore{admin: connect(t, pg.AdminURL())}
 	url := pg.StartPgbouncer()(pg.URL())

@@ -5,16 +5,16 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/failover"
 	"forebay/sink"
-	"forebay/sink/sinktest"
 )
 
 func TestOrderedReadFindsPredecessorsInOtherQueues(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		a, b := startNode(t, pg, pg.URL(), 1), startNode(t, pg, pg.URL(), 2)
 		acceptedByB := b.gen.webhookRecords(maxPredecessorsPerQueue)
 		b.gen.nodeNumber = 1 // one generator, so that the following IDs are higher
@@ -46,7 +46,7 @@ func TestOrderedReadFindsPredecessorsInOtherQueues(t *testing.T) {
 func TestOrderSurvivesQuickRestartThatMovesAccount(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		a, b := startNode(t, pg, pg.URL(), 1), startNode(t, pg, pg.URL(), 2)
 		accept := func(f *fixture, count int) {
 			a.gen.nodeNumber = f.cfg.Node // one generator, so that the IDs increase
@@ -65,7 +65,7 @@ func TestOrderSurvivesQuickRestartThatMovesAccount(t *testing.T) {
 func TestOrderedReadWaitsAfterTakeoverFromSilentNode(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		a, b := startNode(t, pg, pg.URL(), 1), startNode(t, pg, pg.URL(), 2)
 		a.insert(t, a.gen.webhookRecords(1)...)
 		key := a.readyDeliveries(t)[0].Subqueue()

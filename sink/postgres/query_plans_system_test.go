@@ -19,6 +19,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/sinktest"
@@ -116,10 +117,10 @@ func countRowsRead(log string, pid int) (n int, seqScans []string) {
 func TestQueryPlansAtScale(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		options := []sinktest.PostgresOption{sinktest.WithSetting("session_preload_libraries", "auto_explain"), sinktest.WithSetting("auto_explain.log_min_duration", "0"),
-			sinktest.WithSetting("auto_explain.log_analyze", "on"), sinktest.WithSetting("auto_explain.log_timing", "off"), sinktest.WithSetting("autovacuum", "off"),
-			sinktest.WithSetting("auto_explain.log_nested_statements", "on"), // includes the statements in procedures
-			sinktest.WithSetting("shared_buffers", "256MB"), sinktest.WithSetting("max_wal_size", "8GB")}
+		options := []pgtest.PostgresOption{pgtest.WithSetting("session_preload_libraries", "auto_explain"), pgtest.WithSetting("auto_explain.log_min_duration", "0"),
+			pgtest.WithSetting("auto_explain.log_analyze", "on"), pgtest.WithSetting("auto_explain.log_timing", "off"), pgtest.WithSetting("autovacuum", "off"),
+			pgtest.WithSetting("auto_explain.log_nested_statements", "on"), // includes the statements in procedures
+			pgtest.WithSetting("shared_buffers", "256MB"), pgtest.WithSetting("max_wal_size", "8GB")}
 		f := newFixture(t, func(op *Config) { op.Node, op.MaxPoolSize = 7, 1 }, options...)
 		operations := f.frequentOperations(t)
 		// First run each operation six times on empty tables. If the store used prepared

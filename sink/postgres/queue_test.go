@@ -12,19 +12,20 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
 // testQueueSuite runs the conformance suite for sink.Queue.
-func testQueueSuite(t *testing.T, pg *sinktest.Postgres) {
+func testQueueSuite(t *testing.T, pg *pgtest.Postgres) {
 	sinktest.RunQueueSuite(t, func(t *testing.T, hooks sink.StoreHooks) sinktest.QueueStore {
 		return newStore(t, pg.ShareWithSimulation(t).NewDatabase(), &logBuffer{}, func(c *Config) { c.Node, c.Hooks = 7, hooks })
 	}, func(s *message.State) { s.Error.Message = "nul \x00"; s.Error.ChannelCode = "half \xc3" })
 }
 
-func testFairnessSuite(t *testing.T, pg *sinktest.Postgres) {
+func testFairnessSuite(t *testing.T, pg *pgtest.Postgres) {
 	sinktest.RunFairnessSuite(t, func(t *testing.T, hooks sink.StoreHooks) sinktest.QueueStore {
 		return newStore(t, pg.ShareWithSimulation(t).NewDatabase(), &logBuffer{}, func(c *Config) { c.Node, c.Hooks = 7, hooks })
 	})
@@ -32,7 +33,7 @@ func testFairnessSuite(t *testing.T, pg *sinktest.Postgres) {
 
 // testPendingDeliveryBlocksRetention checks that an expired partition is kept while one of its
 // messages still has to be sent.
-func testPendingDeliveryBlocksRetention(t *testing.T, pg *sinktest.Postgres) {
+func testPendingDeliveryBlocksRetention(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node, c.Retention = 7, 10*oneDay })
 	now := time.Now()
 	f.gen.baseTime = now.Add(-12 * oneDay)
@@ -56,7 +57,7 @@ func testPendingDeliveryBlocksRetention(t *testing.T, pg *sinktest.Postgres) {
 
 // testLookupIdempotencyKeys checks that any node can find the message that holds an idempotency
 // key, until the key expires.
-func testLookupIdempotencyKeys(t *testing.T, pg *sinktest.Postgres) {
+func testLookupIdempotencyKeys(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.IdempotencyTTL = time.Hour })
 	expiredRecord, r := f.gen.record("old"), f.gen.record("body")
 	expiredRecord.ID = message.NewID(uint64(time.Now().Add(-2*time.Hour).UnixMilli()), 1, 7, message.Normal, 1)
@@ -77,7 +78,7 @@ func testLookupIdempotencyKeys(t *testing.T, pg *sinktest.Postgres) {
 
 // testQuarantinedMessageGetsCallback checks that if the database rejects a message's content, a
 // callback reports the status "failed" for that message.
-func testQuarantinedMessageGetsCallback(t *testing.T, pg *sinktest.Postgres) {
+func testQuarantinedMessageGetsCallback(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) {
 		c.Node = 7
 		c.Hooks.Router = sinktest.Router{CallbackOf: func(r *message.Record) *message.Record {
@@ -99,7 +100,7 @@ func testQuarantinedMessageGetsCallback(t *testing.T, pg *sinktest.Postgres) {
 // testCallbackGoesToNewQueueAfterTakeover records a delivery outcome after another node has taken
 // over this node's queue. The outcome must be recorded in full, and its status callback must go
 // into a new queue.
-func testCallbackGoesToNewQueueAfterTakeover(t *testing.T, pg *sinktest.Postgres) {
+func testCallbackGoesToNewQueueAfterTakeover(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) {
 		c.Node = 7
 		c.Hooks.Router = sinktest.Router{CallbackOf: func(r *message.Record) *message.Record {
@@ -130,7 +131,7 @@ func testCallbackGoesToNewQueueAfterTakeover(t *testing.T, pg *sinktest.Postgres
 
 // testLargeBatchOfOutcomes records more outcomes than fit into one statement. Each message and each
 // delivery must get its own values.
-func testLargeBatchOfOutcomes(t *testing.T, pg *sinktest.Postgres) {
+func testLargeBatchOfOutcomes(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
 	batch := f.gen.webhookRecords(2*maxChangesPerStatement + 2)
 	var changes []sink.DeliveryChange
@@ -172,7 +173,7 @@ func (c *messageReadCounter) TraceQueryEnd(
 	}
 }
 
-func testReadLoadsNoMessagesBeyondByteLimit(t *testing.T, pg *sinktest.Postgres) {
+func testReadLoadsNoMessagesBeyondByteLimit(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
 	small, large := f.gen.webhookRecords(1000), f.gen.webhookRecords(50)
 	for i := range large {

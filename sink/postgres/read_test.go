@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"forebay/appliance/testenv/heaptest"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/sinktest"
@@ -14,7 +15,7 @@ func TestReadsHoldBoundedMemory(t *testing.T) {
 	t.Parallel()
 	heaptest.Run(t, func(t *testing.T, meter heaptest.Meter) {
 		sim.Run(t, func(t *testing.T) {
-			pg := sinktest.StartPostgres(t, sinktest.WithSetting("autovacuum", "off"))
+			pg := pgtest.StartPostgres(t, pgtest.WithSetting("autovacuum", "off"))
 			open := func(hooks sink.StoreHooks) (sinktest.QueueStore, []sinktest.StoreOperation) {
 				return newStore(t, pg.URL(), &logBuffer{}, func(c *Config) {
 					c.Node, c.Hooks, c.Format = 7, hooks, sinktest.NewestFormat()

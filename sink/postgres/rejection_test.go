@@ -10,6 +10,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -19,13 +20,13 @@ import (
 // rows. The messages in those rows must be quarantined, that is, stored as failed and without their
 // content. No other message may be quarantined. The log output must give the cause, whereas the
 // client gets a generic error.
-func testRejectedRowsAreQuarantined(t *testing.T, pg *sinktest.Postgres) {
+func testRejectedRowsAreQuarantined(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, nil)
 	for name, rule := range map[string]struct{ createSQL, dropSQL string }{
 		"check": {"ALTER TABLE messages ADD CONSTRAINT no_secrets CHECK (body NOT LIKE 'bad%')", "ALTER TABLE messages DROP CONSTRAINT no_secrets"},
 		"trigger": {`CREATE OR REPLACE FUNCTION complain() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'no_secrets'; END $$;
 			CREATE TRIGGER complain BEFORE INSERT ON messages FOR EACH ROW WHEN (NEW.body LIKE 'bad%') EXECUTE FUNCTION complain()`,
-			sinktest.DropTriggerSQL("complain")},
+			pgtest.DropTriggerSQL("complain")},
 		"unique": {"CREATE UNIQUE INDEX no_secrets ON messages (id, left(body, 3)) WHERE body LIKE 'bad%'; " +
 			"ALTER TABLE messages ADD CONSTRAINT no_secrets CHECK (body NOT LIKE 'bad%')", "DROP INDEX no_secrets; ALTER TABLE messages DROP CONSTRAINT no_secrets"},
 	} {
@@ -107,7 +108,7 @@ func checkRejectedRowIsQuarantined(t *testing.T, f *fixture, account, createRule
 // testOutcomeIsStoredWithoutTextThatDatabaseRejects adds a constraint that rejects text from a
 // provider's response. The result of the delivery attempt that got this response must be recorded
 // without the text. The other results in the batch must be recorded in full.
-func testOutcomeIsStoredWithoutTextThatDatabaseRejects(t *testing.T, pg *sinktest.Postgres) {
+func testOutcomeIsStoredWithoutTextThatDatabaseRejects(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
 	f.exec(t, "ALTER TABLE messages ADD CONSTRAINT no_secrets CHECK (error::text NOT LIKE '%private%' AND attempts::text NOT LIKE '%private%')")
 	batch := f.gen.webhookRecords(5)
@@ -138,7 +139,7 @@ func testOutcomeIsStoredWithoutTextThatDatabaseRejects(t *testing.T, pg *sinktes
 // protected against updates. Each such message must be logged and taken out of the delivery queue,
 // without blocking the others. Messages whose rows are repaired must be queued again after the next
 // start.
-func testBadRowsAreQuarantined(t *testing.T, pg *sinktest.Postgres) {
+func testBadRowsAreQuarantined(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
 	corruptRows := func(batch []message.Record) {
 		f.exec(t, "DELETE FROM messages WHERE id = $1", [16]byte(batch[0].ID))
@@ -190,7 +191,7 @@ func testBadRowsAreQuarantined(t *testing.T, pg *sinktest.Postgres) {
 	}
 	f.exec(t, "INSERT INTO reports (channel, provider_id, status, reported_at) VALUES ('webhook', 'provider 1', 'odd', now())")
 	rejectUpdates := func(id message.ID) {
-		f.exec(t, sinktest.DropTriggerSQL("reject_update"))
+		f.exec(t, pgtest.DropTriggerSQL("reject_update"))
 		f.exec(t, fmt.Sprintf("CREATE TRIGGER reject_update BEFORE UPDATE ON messages FOR EACH ROW WHEN (OLD.id = '%s') EXECUTE FUNCTION reject_update()", id))
 	}
 	rejectUpdates(sent[3].ID)
@@ -216,7 +217,7 @@ func testBadRowsAreQuarantined(t *testing.T, pg *sinktest.Postgres) {
 		}
 	}
 
-	f.exec(t, sinktest.DropTriggerSQL("reject_update"))
+	f.exec(t, pgtest.DropTriggerSQL("reject_update"))
 	f.exec(t, "UPDATE messages SET status = 'queued' WHERE status = 'odd'")
 	f.markDelivered(t, f.readyDeliveries(t))
 	restartedFixture := newUnstartedFixture(t, pg, f.url, func(c *Config) { c.Node = 7 })
@@ -237,7 +238,7 @@ func testBadRowsAreQuarantined(t *testing.T, pg *sinktest.Postgres) {
 //
 // The affected messages must be rejected, so that they stay in the WAL. The other messages must be
 // stored. If the table accepts no rows at all, the whole batch must fail.
-func testUnstorableRowsAreRejected(t *testing.T, pg *sinktest.Postgres) {
+func testUnstorableRowsAreRejected(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, nil)
 	f.exec(t, `CREATE FUNCTION swallow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN NULL; END $$;
 		CREATE TRIGGER swallow BEFORE INSERT ON messages FOR EACH ROW WHEN (NEW.seq % 10 = 0) EXECUTE FUNCTION swallow();
@@ -268,7 +269,7 @@ func testUnstorableRowsAreRejected(t *testing.T, pg *sinktest.Postgres) {
 // testRejectedAccountDoesNotBlockOthers adds a table constraint that rejects every row of one
 // account. Nearly all messages belong to that account. The store must not conclude that the table
 // rejects every row, and must still store the messages of other accounts.
-func testRejectedAccountDoesNotBlockOthers(t *testing.T, pg *sinktest.Postgres) {
+func testRejectedAccountDoesNotBlockOthers(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, nil)
 	earlierRecords, now := f.gen.records(20), uint64(time.Now().UnixMilli())
 	for i := range earlierRecords {
@@ -287,7 +288,7 @@ func testRejectedAccountDoesNotBlockOthers(t *testing.T, pg *sinktest.Postgres) 
 // testInvalidTextIsSanitized puts bytes that PostgreSQL cannot store as text into every field that
 // a client or provider controls. The store must replace those bytes. Package httpapi rejects such
 // input, but the store must not depend on that.
-func testInvalidTextIsSanitized(t *testing.T, pg *sinktest.Postgres) {
+func testInvalidTextIsSanitized(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, nil)
 	for _, invalid := range []string{"nul \x00", "half \xc3", "surrogate \xed\xa0\x80"} {
 		for field, setField := range map[string]func(*message.Record){

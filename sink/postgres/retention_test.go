@@ -12,6 +12,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -39,7 +40,7 @@ func (f *fixture) partitionOf(t *testing.T, id message.ID) string {
 // testInsertCreatesMissingPartitions checks that an insert creates the partition for a message's
 // day if the partition is missing. It covers three cases: the message is weeks old, the node's
 // clock is ahead, and an operator has dropped the partition.
-func testInsertCreatesMissingPartitions(t *testing.T, pg *sinktest.Postgres) {
+func testInsertCreatesMissingPartitions(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, nil)
 	today := dayAt(time.Now())
 	if partitions := f.partitions(t); partitions[0].from > today-1 || partitions[len(partitions)-1].to <= today+3 || len(partitions) > 3 {
@@ -80,7 +81,7 @@ func testInsertCreatesMissingPartitions(t *testing.T, pg *sinktest.Postgres) {
 
 // testRetentionUsesEarlierOfNodeAndDatabaseClocks checks that retention uses the earlier of the
 // node's clock and the database's clock.
-func testRetentionUsesEarlierOfNodeAndDatabaseClocks(t *testing.T, pg *sinktest.Postgres) {
+func testRetentionUsesEarlierOfNodeAndDatabaseClocks(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, nil)
 	for clockOffset, want := range map[time.Duration]time.Duration{365 * 24 * time.Hour: 0, -24 * time.Hour: -24 * time.Hour} {
 		got, err := f.clampToServerTime(t.Context(), time.Now().Add(clockOffset))
@@ -93,7 +94,7 @@ func testRetentionUsesEarlierOfNodeAndDatabaseClocks(t *testing.T, pg *sinktest.
 // testOnlyFullyExpiredPartitionsAreDropped checks the two conditions for dropping a partition. The
 // partition's date range must be older than the retention period, and so must the stored_at time of
 // each of its rows.
-func testOnlyFullyExpiredPartitionsAreDropped(t *testing.T, pg *sinktest.Postgres) {
+func testOnlyFullyExpiredPartitionsAreDropped(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Retention = 10 * oneDay })
 	now := time.Now()
 	records := make(map[int]message.Record)
@@ -173,7 +174,7 @@ func testOnlyFullyExpiredPartitionsAreDropped(t *testing.T, pg *sinktest.Postgre
 // testDroppedMessagesAreNotReportedAsMissing makes retention drop some partitions but keep an older
 // one, which holds a pending message. The check for missing sequence numbers must start after the
 // dropped partitions, even if the retention period is extended afterward.
-func testDroppedMessagesAreNotReportedAsMissing(t *testing.T, pg *sinktest.Postgres) {
+func testDroppedMessagesAreNotReportedAsMissing(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node, c.Retention = 7, 10*oneDay })
 	now := time.Now()
 	setAgeInDays := func(age int) { f.gen.baseTime = now.Add(-time.Duration(age) * oneDay) }
@@ -217,7 +218,7 @@ func testDroppedMessagesAreNotReportedAsMissing(t *testing.T, pg *sinktest.Postg
 // testUsageRollUp checks that Usage returns the same result before, during and after the
 // aggregation of usage counts. It also checks that concurrent transactions can record usage without
 // blocking each other.
-func testUsageRollUp(t *testing.T, pg *sinktest.Postgres) {
+func testUsageRollUp(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
 	usage := func() []message.UsageCount {
 		list, err := f.Usage(t.Context(), message.UsageQuery{Account: "account", From: f.gen.baseTime.Add(-2 * oneDay), To: f.gen.baseTime.Add(2 * oneDay)})
@@ -260,7 +261,7 @@ func testUsageRollUp(t *testing.T, pg *sinktest.Postgres) {
 
 // testExpiredIdempotencyClaimsAreDeleted checks that expired idempotency keys are deleted from the
 // claims table, in as many batches as necessary, and that unexpired keys are kept.
-func testExpiredIdempotencyClaimsAreDeleted(t *testing.T, pg *sinktest.Postgres) {
+func testExpiredIdempotencyClaimsAreDeleted(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.IdempotencyTTL = time.Hour })
 	batch := f.gen.records(2500)
 	for i := range batch {
@@ -284,7 +285,7 @@ func testExpiredIdempotencyClaimsAreDeleted(t *testing.T, pg *sinktest.Postgres)
 
 // testRetentionScansResume writes a row into each table both behind and ahead of the point where
 // the previous scan ended.
-func testRetentionScansResume(t *testing.T, pg *sinktest.Postgres) {
+func testRetentionScansResume(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, nil)
 	start := time.Now()
 	var scans retentionScans
@@ -367,7 +368,7 @@ func (f *fixture) mustDropExpiredPartitions(t *testing.T, now time.Time) {
 
 // testExpiredContentIsErasedButRowIsKept checks that a message's expired content is erased while
 // its row is kept. The content of a pending message must not be erased.
-func testExpiredContentIsErasedButRowIsKept(t *testing.T, pg *sinktest.Postgres) {
+func testExpiredContentIsErasedButRowIsKept(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
 	now := time.Now().UTC().Truncate(time.Millisecond)
 	all := append(f.gen.records(3), f.gen.webhookRecords(1)...)
@@ -389,7 +390,7 @@ func testExpiredContentIsErasedButRowIsKept(t *testing.T, pg *sinktest.Postgres)
 
 // testEventContentIsRetainedUntilLastDeliveryEnds checks that the content of an event is stored
 // once for all endpoints, and is kept until the last delivery has finished.
-func testEventContentIsRetainedUntilLastDeliveryEnds(t *testing.T, pg *sinktest.Postgres) {
+func testEventContentIsRetainedUntilLastDeliveryEnds(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) {
 		c.Node, c.Hooks.Router = 7, sinktest.Router{DestinationOf: func(*message.Message) string { return "webhook" }}
 	})

@@ -4,8 +4,8 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/sink"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -40,7 +40,7 @@ func (f *fixture) wantSuppressedWhenPromoted(t *testing.T, id message.ID) {
 
 // testDueMessageIsCheckedAfterTakeover lets a node promote a message that it listed before it lost
 // its queue.
-func testDueMessageIsCheckedAfterTakeover(t *testing.T, pg *sinktest.Postgres) {
+func testDueMessageIsCheckedAfterTakeover(t *testing.T, pg *pgtest.Postgres) {
 	url := pg.NewDatabase()
 	a := startNode(t, pg, url, 1)
 	id, lostQueue := a.insertDueMessageToListedNumber(t), a.Ownership().Queues[0]
@@ -57,7 +57,7 @@ func testDueMessageIsCheckedAfterTakeover(t *testing.T, pg *sinktest.Postgres) {
 
 // testDueMessageWaitsUntilItCanBeChecked makes first the suppression list unreadable, and then the
 // message.
-func testDueMessageWaitsUntilItCanBeChecked(t *testing.T, pg *sinktest.Postgres) {
+func testDueMessageWaitsUntilItCanBeChecked(t *testing.T, pg *pgtest.Postgres) {
 	f := startNode(t, pg, pg.NewDatabase(), 1)
 	id := f.insertDueMessageToListedNumber(t)
 	f.exec(t, "ALTER TABLE suppressions RENAME reason TO hidden")

@@ -15,11 +15,12 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/failover"
 	"forebay/sink"
 	"forebay/sink/retry"
-	"forebay/sink/sinktest"
 )
 
 // maxRecovery is how long a store may take to be usable again. It leaves time for the drain's
@@ -31,7 +32,7 @@ const maxRecovery = failover.Target - 3*time.Second
 func TestNodesRecoverWhenPrimaryDiesSilently(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		oldPrimary := sinktest.StartPostgres(t)
+		oldPrimary := pgtest.StartPostgres(t)
 		newPrimary := oldPrimary.StartStandby()
 		cluster, url := &fakeCluster{}, oldPrimary.MultiHostURL(newPrimary)
 		var nodes []simulatedProcess
@@ -114,8 +115,8 @@ func TestOperationsFailSoonOnSilentServer(t *testing.T) {
 func TestStallsAbortNothing(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
-		network := &faultyNetwork{Network: sinktest.Network(t)}
+		pg := pgtest.StartPostgres(t)
+		network := &faultyNetwork{Network: fakes.Network(t)}
 		p := newUnstartedFixture(t, pg, pg.URL(), func(c *Config) {
 			c.Node, c.MaxPoolSize, c.Network = 7, 1, network
 		}).start(t)
@@ -145,7 +146,7 @@ type searchFixture struct {
 }
 
 func newSearchFixture(t *testing.T, parameters string, ips ...string) *searchFixture {
-	pg := sinktest.StartPostgres(t)
+	pg := pgtest.StartPostgres(t)
 	real, err := pgconn.ParseConfig(pg.URL())
 	if err != nil {
 		t.Fatal(err)
@@ -165,7 +166,7 @@ func newSearchFixture(t *testing.T, parameters string, ips ...string) *searchFix
 			return nil, err
 		}
 		network, socket := pgconn.NetworkAddress(real.Host, real.Port)
-		return sinktest.Network(t).DialContext(ctx, network, socket)
+		return fakes.Network(t).DialContext(ctx, network, socket)
 	}
 	return f
 }
@@ -230,7 +231,7 @@ func TestSearchWaitsForSlowServerUntilConnectTimeout(t *testing.T) {
 func TestStandbyIsSkippedWithoutTargetSessionAttrs(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		primary := sinktest.StartPostgres(t)
+		primary := pgtest.StartPostgres(t)
 		url := strings.TrimSuffix(primary.StartStandby().MultiHostURL(primary), "&target_session_attrs=read-write")
 		(&fakeCluster{}).startMember(t, primary, url, 1).insertWhenStoreIsUp(t)
 	})

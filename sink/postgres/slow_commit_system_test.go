@@ -5,10 +5,10 @@ package postgres
 import (
 	"testing"
 
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 )
 
 func TestStandbyReplacesPrimaryWhoseDiskHangs(t *testing.T) {
 	t.Parallel()
-	testFailoverFromStuckPrimary(t, (*sinktest.Postgres).StallDisk)
+	testFailoverFromStuckPrimary(t, (*pgtest.Postgres).StallDisk)
 }

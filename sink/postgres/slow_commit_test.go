@@ -12,12 +12,12 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/failover"
 	"forebay/raftstate/fence"
 	"forebay/sink"
 	"forebay/sink/retry"
-	"forebay/sink/sinktest"
 )
 
 // The tests in this file cover "A slow database" in the package comment.
@@ -57,7 +57,7 @@ func TestSlowCommitsEndNoLeaseAndPreventNoTakeover(t *testing.T) {
 		t.Run(syncTime.String(), func(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
-				pg, cluster := sinktest.StartPostgres(t), &fakeCluster{}
+				pg, cluster := pgtest.StartPostgres(t), &fakeCluster{}
 				// As on some managed services, only the epoch identifies the database.
 				pg.ExecSQL("REVOKE EXECUTE ON FUNCTION pg_control_system FROM PUBLIC")
 				members := cluster.startMembers(t, pg, 3)
@@ -148,7 +148,7 @@ func TestElectionDuringSlowCommitsDelaysNoTakeover(t *testing.T) {
 		t.Run(fmt.Sprint(test), func(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
-				pg, cluster := sinktest.StartPostgres(t), &fakeCluster{}
+				pg, cluster := pgtest.StartPostgres(t), &fakeCluster{}
 				fencer := &electingFencer{fakeCluster: cluster, waitsForLeader: test.waitsForLeader}
 				var members []simulatedProcess
 				var queues []sink.QueueID
@@ -194,7 +194,7 @@ func TestElectionDuringSlowCommitsDelaysNoTakeover(t *testing.T) {
 func TestElectionsDoNotChangeWhetherDatabaseCountsAsStuck(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		pg, cluster := sinktest.StartPostgres(t), &fakeCluster{}
+		pg, cluster := pgtest.StartPostgres(t), &fakeCluster{}
 		fencer := &electingFencer{fakeCluster: cluster}
 		m := cluster.startMember(t, pg, pg.URL(), 1, fencer.configure)
 		m.waitUntilUp(t)
@@ -223,7 +223,7 @@ func TestElectionsDoNotChangeWhetherDatabaseCountsAsStuck(t *testing.T) {
 func TestCanceledHeartbeatRenewsNoLease(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		m := (*fakeCluster)(nil).startMember(t, pg, pg.URL(), 1)
 		m.waitUntilUp(t)
 		m.stop()
@@ -247,7 +247,7 @@ func TestNodeThatStartsDuringStallFindsPromotedStandby(t *testing.T) {
 		t.Run(waitsFor, func(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
-				primary, cluster := sinktest.StartPostgres(t), &fakeCluster{}
+				primary, cluster := pgtest.StartPostgres(t), &fakeCluster{}
 				standby := primary.StartStandby()
 				previous := cluster.startMember(t, primary, primary.URL(), 1)
 				previous.insertWhenStoreIsUp(t)
@@ -291,7 +291,7 @@ func TestNodeThatStartsDuringStallFindsPromotedStandby(t *testing.T) {
 func TestCreatingTablesMayOutlastTransactionTimeout(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		pg := sinktest.StartPostgres(t)
+		pg := pgtest.StartPostgres(t)
 		// The server's time limit runs on real time, so the test reads the limit.
 		pg.ExecSQL(`CREATE FUNCTION check_timeout() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
 			IF current_setting('statement_timeout')::interval < '10 min' AND EXISTS (
@@ -327,8 +327,8 @@ func TestLostHeartbeatCausesNoEarlyTakeover(t *testing.T) {
 }
 
 func testLostHeartbeat(t *testing.T, fault string, isControl bool) {
-	pg := sinktest.StartPostgres(t)
-	var standby *sinktest.Postgres
+	pg := pgtest.StartPostgres(t)
+	var standby *pgtest.Postgres
 	if fault == "failover" {
 		standby = pg.StartStandby()
 	} else { // the epochs must survive even so
@@ -409,8 +409,8 @@ func (f *partitionedFencer) Claim(ctx context.Context, c fence.OwnershipClaim) (
 // most proxies, it leaves open connections alone.
 type proxy struct {
 	sink.Network
-	from   *sinktest.Postgres
-	target atomic.Pointer[sinktest.Postgres]
+	from   *pgtest.Postgres
+	target atomic.Pointer[pgtest.Postgres]
 }
 
 func (p *proxy) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
@@ -427,7 +427,7 @@ func (p *proxy) configure(c *Config) { p.Network, c.Network = c.Network, p }
 func TestDeposedPrimaryRenewsNoLease(t *testing.T) {
 	t.Parallel()
 	runWithControl(t, func(t *testing.T, isControl bool) {
-		primary, cluster := sinktest.StartPostgres(t), &fakeCluster{}
+		primary, cluster := pgtest.StartPostgres(t), &fakeCluster{}
 		standby := primary.StartStandby()
 		fencer := &partitionedFencer{fakeCluster: cluster, keepsConfirming: isControl}
 		a := cluster.startMember(t, primary, primary.URL(), 1, func(c *Config) { c.Fencer = fencer })
@@ -459,13 +459,13 @@ func TestDeposedPrimaryRenewsNoLease(t *testing.T) {
 
 func TestStandbyReplacesPrimaryThatHasLostIt(t *testing.T) {
 	t.Parallel()
-	testFailoverFromStuckPrimary(t, (*sinktest.Postgres).StallCommits)
+	testFailoverFromStuckPrimary(t, (*pgtest.Postgres).StallCommits)
 }
 
 // testFailoverFromStuckPrimary keeps a primary from committing, while it still responds. The standby
 // then has every acknowledged commit, and must take its place however late it is promoted. In the
 // control, epochs become visible without being durable, and the standby looks stale.
-func testFailoverFromStuckPrimary(t *testing.T, stall func(*sinktest.Postgres)) {
+func testFailoverFromStuckPrimary(t *testing.T, stall func(*pgtest.Postgres)) {
 	for _, test := range []struct {
 		stuckFor  time.Duration
 		isControl bool
@@ -478,7 +478,7 @@ func testFailoverFromStuckPrimary(t *testing.T, stall func(*sinktest.Postgres)) 
 		t.Run(fmt.Sprintf("stuck for %v, control %t", test.stuckFor, test.isControl), func(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
-				primary, cluster := sinktest.StartPostgres(t, sinktest.WithFsync()), &fakeCluster{}
+				primary, cluster := pgtest.StartPostgres(t, pgtest.WithFsync()), &fakeCluster{}
 				standby := primary.StartStandby()
 				routes := []*proxy{{from: primary}, {from: primary}}
 				var members []simulatedProcess

@@ -12,6 +12,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -24,7 +25,7 @@ import (
 // mode with default settings. pgbouncer may then use a different server connection for each
 // transaction, and rejects unknown startup parameters.
 func TestStoreWorksBehindPgbouncer(t *testing.T) {
-	pg := sinktest.StartPostgres(t)
+	pg := pgtest.StartPostgres(t)
 	f := newUnstartedFixture(t, pg, pg.StartPgbouncer()(pg.NewDatabase()), func(c *Config) { c.Node = 7 })
 	sinktest.StartStore(t, f.Store)
 	var wg sync.WaitGroup
@@ -72,7 +73,7 @@ func TestHealthAsksForTransactionPooling(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			pg := sinktest.StartPostgres(t)
+			pg := pgtest.StartPostgres(t)
 			url := pg.StartPgbouncer(test.settings...)(pg.URL())
 			for range test.otherClients {
 				mustSucceed(t, connect(t, url).Ping(t.Context()))

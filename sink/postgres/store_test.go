@@ -11,6 +11,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/sinktest"
@@ -21,14 +22,14 @@ import (
 func TestStore(t *testing.T) {
 	// Turn autovacuum off. It runs on the real clock, so it would take locks at unpredictable
 	// points in the tests.
-	pg := sinktest.StartPostgres(t, sinktest.WithSetting("autovacuum", "off"))
+	pg := pgtest.StartPostgres(t, pgtest.WithSetting("autovacuum", "off"))
 	t.Run("suite", func(t *testing.T) { testStoreSuite(t, pg) })
 	t.Run("queue", func(t *testing.T) { testQueueSuite(t, pg) })
 	t.Run("fairness", func(t *testing.T) { testFairnessSuite(t, pg) })
 	t.Run("retention suite", func(t *testing.T) { testRetentionSuite(t, pg) })
 	for _, c := range []struct {
 		name string
-		test func(*testing.T, *sinktest.Postgres)
+		test func(*testing.T, *pgtest.Postgres)
 	}{
 		{"queue takeover", testFrozenNodeQueueIsTakenOver},
 		{"due message after takeover", testDueMessageIsCheckedAfterTakeover},
@@ -144,7 +145,7 @@ func (n *statementCounter) TraceCopyFromStart(ctx context.Context, _ *pgx.Conn, 
 func (n *statementCounter) TraceCopyFromEnd(context.Context, *pgx.Conn, pgx.TraceCopyFromEndData) {}
 
 // testStoreSuite runs the conformance suite for sink.Store.
-func testStoreSuite(t *testing.T, pg *sinktest.Postgres) {
+func testStoreSuite(t *testing.T, pg *pgtest.Postgres) {
 	sinktest.RunStoreSuite(t, func(t *testing.T, hooks sink.StoreHooks) sinktest.QueueStore {
 		s := newStore(t, pg.ShareWithSimulation(t).NewDatabase(), &logBuffer{}, func(c *Config) {
 			c.Node, c.IdempotencyTTL, c.Hooks, c.Format = 7, time.Minute, hooks, sinktest.NewestFormat()
@@ -166,7 +167,7 @@ func incompressibleText(n int) string {
 
 // testRecreatedDatabaseIsMigrated checks that a running store sets up its tables again after the
 // database is dropped and recreated.
-func testRecreatedDatabaseIsMigrated(t *testing.T, pg *sinktest.Postgres) {
+func testRecreatedDatabaseIsMigrated(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
 	f.insert(t, f.gen.webhookRecords(1)...)
 	config, err := pgx.ParseConfig(f.url)
@@ -190,7 +191,7 @@ func testRecreatedDatabaseIsMigrated(t *testing.T, pg *sinktest.Postgres) {
 // testSynchronousCommitOffIsOverridden checks that transactions change synchronous_commit from
 // "off" to "local", because with "off" a crash could lose commits. Any other value of
 // synchronous_commit must be left unchanged.
-func testSynchronousCommitOffIsOverridden(t *testing.T, pg *sinktest.Postgres) {
+func testSynchronousCommitOffIsOverridden(t *testing.T, pg *pgtest.Postgres) {
 	url := pg.NewDatabase()
 	for setting, want := range map[string]string{"off": "local", "local": "local", "on": "on", "remote_apply": "remote_apply"} {
 		f := newUnstartedFixture(t, pg, url+"&synchronous_commit="+setting, nil)
@@ -205,7 +206,7 @@ func testSynchronousCommitOffIsOverridden(t *testing.T, pg *sinktest.Postgres) {
 // testInsertWaitsForSynchronousStandby checks that a message counts as stored only once the
 // configured synchronous standby has it. Otherwise Forebay's WAL would discard the message too
 // early, and a database failover would lose the message.
-func testInsertWaitsForSynchronousStandby(t *testing.T, pg *sinktest.Postgres) {
+func testInsertWaitsForSynchronousStandby(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, nil)
 	setStandbyNames := func(standbyNames string) {
 		pg.ExecSQL("ALTER SYSTEM SET synchronous_standby_names = '" + standbyNames + "'")

@@ -7,11 +7,12 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 )
 
-func testRetentionSuite(t *testing.T, pg *sinktest.Postgres) {
+func testRetentionSuite(t *testing.T, pg *pgtest.Postgres) {
 	sinktest.RunRetentionSuite(t, func(t *testing.T, hooks sink.StoreHooks) sinktest.ExpiringStore {
 		s := newStore(t, pg.ShareWithSimulation(t).NewDatabase(), &logBuffer{}, func(c *Config) {
 			c.Node, c.Hooks, c.Retention = 7, hooks, sinktest.Retention
@@ -23,7 +24,7 @@ func testRetentionSuite(t *testing.T, pg *sinktest.Postgres) {
 }
 
 // testSweepOfPinnedPartitionIsBounded also checks that deleted messages never come back.
-func testSweepOfPinnedPartitionIsBounded(t *testing.T, pg *sinktest.Postgres) {
+func testSweepOfPinnedPartitionIsBounded(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node, c.Retention = 7, 7*oneDay })
 	now := time.Now()
 	f.gen.baseTime = now.Add(-20 * oneDay)
@@ -74,7 +75,7 @@ func testSweepOfPinnedPartitionIsBounded(t *testing.T, pg *sinktest.Postgres) {
 }
 
 // testSweepKeepsRowsThatItHasNotSeen lets a sweep last for longer than the retention period.
-func testSweepKeepsRowsThatItHasNotSeen(t *testing.T, pg *sinktest.Postgres) {
+func testSweepKeepsRowsThatItHasNotSeen(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node, c.Retention = 7, time.Hour })
 	f.gen.baseTime = time.Now().Add(-20 * oneDay)
 	f.insert(t, f.gen.webhookRecords(1)...)
@@ -96,7 +97,7 @@ func testSweepKeepsRowsThatItHasNotSeen(t *testing.T, pg *sinktest.Postgres) {
 
 // testMaintenanceDoesNotBlockWritesDuringDump holds the locks that pg_dump takes. Time passes only
 // while something waits, so an insert that waits for a lock takes time.
-func testMaintenanceDoesNotBlockWritesDuringDump(t *testing.T, pg *sinktest.Postgres) {
+func testMaintenanceDoesNotBlockWritesDuringDump(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Retention = 7 * oneDay })
 	now := time.Now()
 	f.gen.baseTime = now.Add(-20 * oneDay)
@@ -126,7 +127,7 @@ func testMaintenanceDoesNotBlockWritesDuringDump(t *testing.T, pg *sinktest.Post
 
 // testSteadyLoadDoesNotPostponeDrop overlaps transactions, so that the table is never free. It
 // leaves out the drop itself, whose lock timeout runs on the server's real clock.
-func testSteadyLoadDoesNotPostponeDrop(t *testing.T, pg *sinktest.Postgres) {
+func testSteadyLoadDoesNotPostponeDrop(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, nil)
 	p := f.partitions(t)[0]
 	var writers sync.WaitGroup

@@ -5,12 +5,12 @@ import (
 	"testing"
 	"time"
 
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // After an upgrade, the indexes by account are built in the background. Until then, a search by
 // account would read the whole table for each account.
-func testBatchesAreSharedOnceIndexesAreBuilt(t *testing.T, pg *sinktest.Postgres) {
+func testBatchesAreSharedOnceIndexesAreBuilt(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
 	mustSucceed(t, f.pendingMigrationsProbe(0)()) // a new database needs no background work
 	f.insert(t, f.gen.webhookRecords(6)...)
@@ -46,7 +46,7 @@ const backdateSQL = `UPDATE deliveries
 	SET due_at = now() - $2::interval, expires_at = now() - $2::interval WHERE id = $1`
 
 // The first row stands for a late commit, and the second for an edit by hand.
-func testMostSearchesByTimeSkipThePast(t *testing.T, pg *sinktest.Postgres) {
+func testMostSearchesByTimeSkipThePast(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
 	records := f.gen.webhookRecords(2)
 	f.insert(t, records...)
@@ -60,7 +60,7 @@ func testMostSearchesByTimeSkipThePast(t *testing.T, pg *sinktest.Postgres) {
 	f.wantPastEntries(t, 2) // the search does not move past what is left
 }
 
-func testSearchByTimeFindsThePastAfterTakeover(t *testing.T, pg *sinktest.Postgres) {
+func testSearchByTimeFindsThePastAfterTakeover(t *testing.T, pg *pgtest.Postgres) {
 	url := pg.NewDatabase()
 	a, b := startNode(t, pg, url, 1), startNode(t, pg, url, 2)
 	records, lostQueue := a.gen.webhookRecords(1), a.Ownership().Queues[0]
@@ -75,7 +75,7 @@ func testSearchByTimeFindsThePastAfterTakeover(t *testing.T, pg *sinktest.Postgr
 }
 
 // A search that waits for a lock stands in for one that steps over many dead entries.
-func testSlowSearchFromTheHeadIsRare(t *testing.T, pg *sinktest.Postgres) {
+func testSlowSearchFromTheHeadIsRare(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
 	f.deferred.earliestSQL = "SELECT * FROM (" + f.deferred.earliestSQL +
 		") q WHERE (SELECT pg_advisory_xact_lock(1)::text = '')"
@@ -100,7 +100,7 @@ func testSlowSearchFromTheHeadIsRare(t *testing.T, pg *sinktest.Postgres) {
 }
 
 // A search by group that waits for a lock stands in for one that steps over many dead entries.
-func testSlowSearchByGroupTakesHalfOfTheTime(t *testing.T, pg *sinktest.Postgres) {
+func testSlowSearchByGroupTakesHalfOfTheTime(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
 	f.insert(t, f.gen.webhookRecords(6)...)
 	f.exec(t, "UPDATE deliveries SET due_at = now()")
@@ -130,7 +130,7 @@ func testSlowSearchByGroupTakesHalfOfTheTime(t *testing.T, pg *sinktest.Postgres
 
 // After an outage, the same deliveries are due and expired. The transaction that expires them locks
 // a few messages and their deliveries at a time, in order of ID.
-func testPromotionDoesNotDeadlockWithExpiry(t *testing.T, pg *sinktest.Postgres) {
+func testPromotionDoesNotDeadlockWithExpiry(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
 	records := f.gen.webhookRecords(2)
 	f.insert(t, records...)

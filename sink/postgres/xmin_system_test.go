@@ -10,17 +10,17 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"forebay/appliance/testenv/pgtest"
 	"forebay/sink"
-	"forebay/sink/sinktest"
 )
 
 // TestOldestTransactionIsNamed holds back the xmin horizon in each way that PostgreSQL offers. The
 // store's role has no privileges, and the transactions belong to another role unless noted.
 func TestOldestTransactionIsNamed(t *testing.T) {
 	t.Parallel()
-	pg := sinktest.StartPostgres(t, sinktest.WithSetting("max_prepared_transactions", "1"),
-		sinktest.WithSetting("hot_standby_feedback", "on"), sinktest.WithSetting("wal_receiver_status_interval", "1"),
-		sinktest.WithSetting("wal_retrieve_retry_interval", "100"))
+	pg := pgtest.StartPostgres(t, pgtest.WithSetting("max_prepared_transactions", "1"),
+		pgtest.WithSetting("hot_standby_feedback", "on"), pgtest.WithSetting("wal_receiver_status_interval", "1"),
+		pgtest.WithSetting("wal_retrieve_retry_interval", "100"))
 	s, monitorConn := newStore(t, pg.URL(), &logBuffer{}, nil), connect(t, pg.StartPgbouncer()(pg.URL()))
 	begin := func(url, application, sql string) (*pgx.Conn, int) {
 		conn := connect(t, url)

@@ -1,6 +1,5 @@
-// Package sinktest provides shared test support for the sink packages: the conformance suites for
-// sink.Store and sink.Queue, real PostgreSQL, pgbouncer and Exim servers, and fake SMTP, IMAP,
-// WhatsApp and webhook servers with fault injection.
+// Package sinktest is the conformance suite for sink.Store and sink.Queue, which both stores must
+// pass.
 //
 // The files of this package are:
 //
@@ -12,10 +11,6 @@
 //	cost per account   isolation.go
 //	memory             memory.go
 //	suite helpers      generators.go, hook_recorder.go
-//	real servers       postgres*.go, pgbouncer.go, exim.go
-//	fake servers       smtp.go, imap.go, webhook.go, whatsapp*.go
-//	fault injection    faults.go, delayer.go, delivery_log.go
-//	channel helpers    network.go, manual.go
 package sinktest
 
 import (

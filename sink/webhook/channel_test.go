@@ -14,13 +14,13 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/secret"
 	"forebay/sink"
 	"forebay/sink/outbound"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -41,7 +41,7 @@ func TestSendSetsExpectedHeadersAndBody(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {
-				r := sinktest.NewWebhookReceiver(t, true, nil, oldSecret)
+				r := fakes.NewWebhookReceiver(t, true, nil, oldSecret)
 				c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes},
 					TLS: r.ClientTLSConfig(), Accounts: staticSecret{Secret: newSecret, Previous: oldSecret, PreviousExpiresAt: time.Now().Add(time.Hour)}})
 				d := newDelivery(r.URL()+"/hook?x=1", test.body)
@@ -67,7 +67,7 @@ func TestSendSetsExpectedHeadersAndBody(t *testing.T) {
 
 func TestSvixHeadersRepeatTheSignatureHeadersOnlyIfEnabled(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		r := sinktest.NewWebhookReceiver(t, false, nil, newSecret)
+		r := fakes.NewWebhookReceiver(t, false, nil, newSecret)
 		for i, enabled := range []bool{false, true} {
 			settings := Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}
 			settings.SvixHeaders = enabled
@@ -130,7 +130,7 @@ func TestSignatureHeadersAreLowercaseOnTheWire(t *testing.T) {
 // reachable, so the host's circuit breaker must record a success in every case.
 func TestWebhookResponseClassification(t *testing.T) {
 	for _, test := range []struct {
-		fault      sinktest.Fault
+		fault      fakes.Fault
 		want       string
 		code       string
 		retryAfter time.Duration
@@ -138,7 +138,7 @@ func TestWebhookResponseClassification(t *testing.T) {
 		{"", "sent", "", 0},
 		{"200", "sent", "", 0},
 		{"302", "temporary_failure", "recipient_refused", time.Hour},
-		{sinktest.FaultRedirect, "temporary_failure", "recipient_refused", time.Hour},
+		{fakes.FaultRedirect, "temporary_failure", "recipient_refused", time.Hour},
 		{"400", "temporary_failure", "recipient_refused", 0},
 		{"401", "temporary_failure", "recipient_refused", 0},
 		{"404", "temporary_failure", "recipient_refused", 0},
@@ -152,31 +152,31 @@ func TestWebhookResponseClassification(t *testing.T) {
 		{"503 9", "temporary_failure", "channel_unavailable", 9 * time.Second},
 		{"503 99999999", "temporary_failure", "channel_unavailable", maxRetryAfter},
 		{"504 Fri, 31 Dec 1999 23:59:59 GMT", "temporary_failure", "channel_unavailable", 0},
-		{sinktest.FaultDropAfterAccept, "unknown", "channel_unavailable", 0},
-		{sinktest.FaultDropBeforeRead, "unknown", "channel_unavailable", 0},
-		{sinktest.FaultNonHTTPResponse, "unknown", "channel_unavailable", 0},
+		{fakes.FaultDropAfterAccept, "unknown", "channel_unavailable", 0},
+		{fakes.FaultDropBeforeRead, "unknown", "channel_unavailable", 0},
+		{fakes.FaultNonHTTPResponse, "unknown", "channel_unavailable", 0},
 		// The message counts as sent, because the status line arrives before the headers exceed the
 		// size limit.
-		{sinktest.FaultHugeHeader, "sent", "", 0},
-		{sinktest.FaultHang, "unknown", "channel_timeout", 0},
-		{sinktest.FaultHugeBody, "sent", "", 0},
-		{sinktest.FaultTrickleResponse, "sent", "", 0},
+		{fakes.FaultHugeHeader, "sent", "", 0},
+		{fakes.FaultHang, "unknown", "channel_timeout", 0},
+		{fakes.FaultHugeBody, "sent", "", 0},
+		{fakes.FaultTrickleResponse, "sent", "", 0},
 	} {
 		t.Run(string(test.fault), func(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
-				rules := sinktest.NewFaultRules(t, 1)
+				rules := fakes.NewFaultRules(t, 1)
 				if test.fault != "" {
 					rules.ForEveryNthRequest(1, test.fault)
 				}
-				r := sinktest.NewWebhookReceiver(t, false, rules, oldSecret)
+				r := fakes.NewWebhookReceiver(t, false, rules, oldSecret)
 				c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}}, oldSecret)
 				start := time.Now()
 				_, err := c.Send(t.Context(), newDelivery(r.URL()+"/hook", "{}"))
 				if got := outcomeName(err); got != test.want {
 					t.Fatalf("got %s (%v), want %s", got, err, test.want)
 				}
-				wantElapsed := map[sinktest.Fault]time.Duration{sinktest.FaultHang: c.config.Timeout, sinktest.FaultTrickleResponse: bodyDrainTimeout}[test.fault]
+				wantElapsed := map[fakes.Fault]time.Duration{fakes.FaultHang: c.config.Timeout, fakes.FaultTrickleResponse: bodyDrainTimeout}[test.fault]
 				if elapsed := time.Since(start); elapsed != wantElapsed {
 					t.Errorf("the attempt took %v, want %v", elapsed, wantElapsed)
 				}
@@ -206,9 +206,9 @@ func TestWebhookResponseClassification(t *testing.T) {
 // redirect makes the message fail, even if other responses came between the two redirects.
 func TestSecondRedirectFailsPermanently(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		rules := sinktest.NewFaultRules(t, 1)
+		rules := fakes.NewFaultRules(t, 1)
 		rules.ForEveryNthRequest(1, "303")
-		r := sinktest.NewWebhookReceiver(t, false, rules, oldSecret)
+		r := fakes.NewWebhookReceiver(t, false, rules, oldSecret)
 		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}}, oldSecret)
 		for codes, want := range map[string]string{"": "temporary_failure", "503": "temporary_failure", "302": "permanent_failure", "302 503": "permanent_failure"} {
 			d := newDelivery(r.URL()+"/hook", "{}")
@@ -243,7 +243,7 @@ func TestErrorInBodyOverridesStatus200OnlyForTeamsHosts(t *testing.T) {
 		defer r.Close()
 		c := newTestChannel(t, Config{
 			Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true},
-			Resolver: &outbound.Resolver{Network: loopbackNetwork{sinktest.Network(t)}},
+			Resolver: &outbound.Resolver{Network: loopbackNetwork{fakes.Network(t)}},
 		}, oldSecret)
 		for _, test := range []struct{ host, response, want string }{
 			{"acme.webhook.office.com", "1", "sent"},
@@ -268,7 +268,7 @@ func TestErrorInBodyOverridesStatus200OnlyForTeamsHosts(t *testing.T) {
 // so a resent message must keep both values.
 func TestResendKeepsWebhookIDAndEventTime(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		r := sinktest.NewWebhookReceiver(t, false, nil, oldSecret)
+		r := fakes.NewWebhookReceiver(t, false, nil, oldSecret)
 		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}}, oldSecret)
 		d := newDelivery(r.URL(), "{}")
 		want := d.Record.ID.String() + " 2027-01-15T08:00:00.000Z"
@@ -289,7 +289,7 @@ func TestResendKeepsWebhookIDAndEventTime(t *testing.T) {
 // The receiver in this test verifies the signature, which covers the webhook-id.
 func TestSignedWebhookIDOfTestEventHasTestPrefix(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		r := sinktest.NewWebhookReceiver(t, false, nil, oldSecret)
+		r := fakes.NewWebhookReceiver(t, false, nil, oldSecret)
 		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}}, oldSecret)
 		d := newDelivery(r.URL(), "{}")
 		d.Record.IsTestEvent = true
@@ -306,7 +306,7 @@ func TestSignedWebhookIDOfTestEventHasTestPrefix(t *testing.T) {
 // the same for all endpoints. A JSON body is labeled as JSON even if the body is a bare string.
 func TestEventRequestCarriesEventIDAndType(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		r := sinktest.NewWebhookReceiver(t, true, nil, oldSecret)
+		r := fakes.NewWebhookReceiver(t, true, nil, oldSecret)
 		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes},
 			TLS: r.ClientTLSConfig()}, oldSecret)
 		d := newDelivery(r.URL(), `"4711"`)
@@ -393,7 +393,7 @@ func TestParseRetryAfter(t *testing.T) {
 // The channel must read only a small part of a 10 MB response.
 func TestHugeResponseIsNotReadToTheEnd(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		r := sinktest.NewWebhookReceiver(t, false, sinktest.NewFaultRules(t, 1).ForEveryNthRequest(1, sinktest.FaultHugeBody), oldSecret)
+		r := fakes.NewWebhookReceiver(t, false, fakes.NewFaultRules(t, 1).ForEveryNthRequest(1, fakes.FaultHugeBody), oldSecret)
 		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}}, oldSecret)
 		if _, err := c.Send(t.Context(), newDelivery(r.URL()+"/", "{}")); err != nil {
 			t.Fatal(err)
@@ -408,7 +408,7 @@ func TestHugeResponseIsNotReadToTheEnd(t *testing.T) {
 
 func TestLoopbackIsBlocked(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		r := sinktest.NewWebhookReceiver(t, false, nil, oldSecret)
+		r := fakes.NewWebhookReceiver(t, false, nil, oldSecret)
 		c := newTestChannel(t, Config{Settings: Settings{AllowHTTP: true}}, oldSecret)
 		// A loopback IP address in the URL causes a permanent failure. A host name causes only a
 		// temporary failure, because the name may resolve to another address later.
@@ -433,7 +433,7 @@ func TestLoopbackIsBlocked(t *testing.T) {
 // cause.
 func TestConnectFailureCountsAgainstBreaker(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		r := sinktest.NewWebhookReceiver(t, true, nil, oldSecret)
+		r := fakes.NewWebhookReceiver(t, true, nil, oldSecret)
 		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}}, oldSecret)
 		for to, cause := range map[string]string{
 			"http://127.0.0.1:1/":         "connection refused",
@@ -450,8 +450,8 @@ func TestConnectFailureCountsAgainstBreaker(t *testing.T) {
 
 func TestCanceledRequestDoesNotAffectBreaker(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		rules := sinktest.NewFaultRules(t, 1).ForEveryNthRequest(1, sinktest.FaultHang)
-		r := sinktest.NewWebhookReceiver(t, false, rules, oldSecret)
+		rules := fakes.NewFaultRules(t, 1).ForEveryNthRequest(1, fakes.FaultHang)
+		r := fakes.NewWebhookReceiver(t, false, rules, oldSecret)
 		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}}, oldSecret)
 		ctx, cancel := context.WithCancel(t.Context())
 		time.AfterFunc(time.Second, cancel) // by then the receiver has read the request and is hanging
@@ -464,7 +464,7 @@ func TestCanceledRequestDoesNotAffectBreaker(t *testing.T) {
 
 func TestConnectionsAreReused(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		r := sinktest.NewWebhookReceiver(t, false, nil, oldSecret)
+		r := fakes.NewWebhookReceiver(t, false, nil, oldSecret)
 		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}}, oldSecret)
 		var wg sync.WaitGroup
 		errs := make([]error, 200)

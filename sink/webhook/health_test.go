@@ -10,10 +10,10 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/secret"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -249,8 +249,8 @@ func TestRarelyUsedEndpointGetsWarningBeforeBeingDisabled(t *testing.T) {
 // endpoint.
 func TestSendUsesCurrentEndpointSettings(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		rules := sinktest.NewFaultRules(t, 1).ForRecipient("/gone", "410")
-		r := sinktest.NewWebhookReceiver(t, false, rules, newSecret)
+		rules := fakes.NewFaultRules(t, 1).ForRecipient("/gone", "410")
+		r := fakes.NewWebhookReceiver(t, false, rules, newSecret)
 		cluster := newFakeCluster(t, r.URL()+"/a?key=1", r.URL()+"/gone")
 		cluster.Update(endpoint.Update{ID: endpointID(0), Headers: map[string]*secret.Text{"Authorization": new(secret.Text("Bearer 4711")), "User-Agent": new(secret.Text("x"))}})
 		fixture := newHealthFixture(cluster)

@@ -7,9 +7,9 @@ import (
 
 	"go.uber.org/goleak"
 
+	"forebay/appliance/testenv/fakes"
 	"forebay/raftstate/account"
 	"forebay/sink"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -37,7 +37,7 @@ func newTestChannel(t *testing.T, config Config, secrets ...string) *Channel {
 		secrets = append(secrets, "", "")
 		config.Accounts = staticSecret{Secret: secrets[0], Previous: secrets[1], PreviousExpiresAt: time.Now().Add(time.Hour)}
 	}
-	config.Resolver = cmp.Or(config.Resolver, sinktest.Resolver(t))
+	config.Resolver = cmp.Or(config.Resolver, fakes.Resolver(t))
 	c := New(config)
 	t.Cleanup(func() {
 		if err := c.Close(); err != nil {

@@ -3,10 +3,10 @@ package webhook
 import (
 	"testing"
 
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/manualtest"
 )
 
 // The response table in the manual must match ResponseRules.
 func TestGeneratedResponseRulesTable(t *testing.T) {
-	sinktest.CheckRulesAreDocumented(t, "webhooks.md", "webhook", ResponseRules())
+	manualtest.CheckRulesAreDocumented(t, "webhooks.md", "webhook", ResponseRules())
 }

@@ -13,11 +13,11 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"go.uber.org/goleak"
 
+	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/outbound"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -25,18 +25,18 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 type fixture struct {
 	*Channel
-	server *sinktest.WhatsAppServer
-	rules  *sinktest.FaultRules
+	server *fakes.WhatsAppServer
+	rules  *fakes.FaultRules
 }
 
 func newFixture(t *testing.T) *fixture {
 	t.Helper()
-	rules := sinktest.NewFaultRules(t, 1)
-	w := &fixture{server: sinktest.NewWhatsAppServer(t, 1, rules), rules: rules}
+	rules := fakes.NewFaultRules(t, 1)
+	w := &fixture{server: fakes.NewWhatsAppServer(t, 1, rules), rules: rules}
 	w.server.OpenAllServiceWindows()
 	var err error
-	w.Channel, err = New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: w.server.URL(), PhoneNumberID: sinktest.WhatsAppNumberID, AccessToken: sinktest.WhatsAppToken},
-		SignMessageID: fakeSignMessageID, Dialer: &outbound.Dialer{Resolver: sinktest.Resolver(t)}})
+	w.Channel, err = New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: w.server.URL(), PhoneNumberID: fakes.WhatsAppNumberID, AccessToken: fakes.WhatsAppToken},
+		SignMessageID: fakeSignMessageID, Dialer: &outbound.Dialer{Resolver: fakes.Resolver(t)}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -83,10 +83,10 @@ func TestTextMessageIsSentAsGraphAPIRequest(t *testing.T) {
 		d := newTextDelivery(testRecipient, `ä "quoted" 😀`)
 		d.Record.TraceParent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 		sendResult, err := w.Send(t.Context(), d)
-		if err != nil || !strings.HasPrefix(sendResult.ProviderID, sinktest.WhatsAppNumberID+" wamid.") || sendResult.Delivered {
+		if err != nil || !strings.HasPrefix(sendResult.ProviderID, fakes.WhatsAppNumberID+" wamid.") || sendResult.Delivered {
 			t.Fatalf("got %+v, %v; server reports violations %q", sendResult, err, w.server.Violations())
 		}
-		want := `{"biz_opaque_callback_data":"` + SignMessageIDFunc(fakeSignMessageID).callbackData(sinktest.WhatsAppNumberID, d.Record.ID) + `","messaging_product":"whatsapp","recipient_type":"individual",` +
+		want := `{"biz_opaque_callback_data":"` + SignMessageIDFunc(fakeSignMessageID).callbackData(fakes.WhatsAppNumberID, d.Record.ID) + `","messaging_product":"whatsapp","recipient_type":"individual",` +
 			`"text":{"body":"ä \"quoted\" 😀"},"to":"+4915112345678","type":"text"}`
 		if diff := cmp.Diff(want, string(w.server.LastBody())); diff != "" {
 			t.Errorf("body (-want +got):\n%s", diff)
@@ -160,7 +160,7 @@ func TestErrorCodeDecidesOutcomeRegardlessOfStatus(t *testing.T) {
 			for _, status := range []int{400, 401, 429, 500, 503} {
 				w := newFixture(t)
 				code, _ := strconv.Atoi(row.Response)
-				w.rules.ForEveryNthRequest(1, sinktest.WhatsAppErrorFault(status, code, 0))
+				w.rules.ForEveryNthRequest(1, fakes.WhatsAppErrorFault(status, code, 0))
 				_, err := w.Send(t.Context(), newTextDelivery(testRecipient, "x"))
 				want := errorSummary{row.Outcome.String(), row.BreakerResult == breaker.OutcomeNeutral, row.RetryAfter, row.AffectsRecipientOnly}
 				got, failure := outcomeOf(t, err)
@@ -182,30 +182,30 @@ func TestErrorCodeDecidesOutcomeRegardlessOfStatus(t *testing.T) {
 
 func TestResponsesWithoutKnownErrorCode(t *testing.T) {
 	for _, test := range []struct {
-		fault        sinktest.Fault
+		fault        fakes.Fault
 		attempt      int
 		want         errorSummary
 		wantAccepted int
 	}{
-		{sinktest.WhatsAppErrorFault(400, 100, 33), 1, errorSummary{Name: "channel_stopped", BreakerNeutral: true}, 0},
-		{sinktest.WhatsAppErrorFault(400, 999999, 0), 1, errorSummary{Name: "unclassified_failure", BreakerNeutral: true}, 0},
-		{sinktest.WhatsAppErrorFault(429, 999999, 0), 1, errorSummary{Name: "throttled", BreakerNeutral: true}, 0},
-		{sinktest.WhatsAppErrorFault(500, 999999, 0), 1, errorSummary{Name: "unknown", BreakerNeutral: true}, 0},
-		{sinktest.WhatsAppErrorFault(401, 999999, 0), 1, errorSummary{Name: "channel_stopped", BreakerNeutral: true}, 0},
-		{sinktest.FaultProxyErrorPage, 1, errorSummary{Name: "unknown"}, 0},
-		{sinktest.FaultEmptyBody, 1, errorSummary{Name: "sent"}, 1}, // accepted, but no message ID is returned
-		{sinktest.FaultNoMessageID, 1, errorSummary{Name: "sent"}, 1},
-		{sinktest.FaultFailQualityAssessment, 1, errorSummary{Name: "sent"}, 1},
-		{sinktest.FaultHugeBody, 1, errorSummary{Name: "sent"}, 1},
+		{fakes.WhatsAppErrorFault(400, 100, 33), 1, errorSummary{Name: "channel_stopped", BreakerNeutral: true}, 0},
+		{fakes.WhatsAppErrorFault(400, 999999, 0), 1, errorSummary{Name: "unclassified_failure", BreakerNeutral: true}, 0},
+		{fakes.WhatsAppErrorFault(429, 999999, 0), 1, errorSummary{Name: "throttled", BreakerNeutral: true}, 0},
+		{fakes.WhatsAppErrorFault(500, 999999, 0), 1, errorSummary{Name: "unknown", BreakerNeutral: true}, 0},
+		{fakes.WhatsAppErrorFault(401, 999999, 0), 1, errorSummary{Name: "channel_stopped", BreakerNeutral: true}, 0},
+		{fakes.FaultProxyErrorPage, 1, errorSummary{Name: "unknown"}, 0},
+		{fakes.FaultEmptyBody, 1, errorSummary{Name: "sent"}, 1}, // accepted, but no message ID is returned
+		{fakes.FaultNoMessageID, 1, errorSummary{Name: "sent"}, 1},
+		{fakes.FaultFailQualityAssessment, 1, errorSummary{Name: "sent"}, 1},
+		{fakes.FaultHugeBody, 1, errorSummary{Name: "sent"}, 1},
 		// FaultTrickleResponse responds with 200 and a body that never ends. The message counts as
 		// sent, because the response's status line and headers arrived in full.
-		{sinktest.FaultTrickleResponse, 1, errorSummary{Name: "sent"}, 1},
-		{sinktest.FaultRedirect, 1, errorSummary{Name: "unknown"}, 0},
-		{sinktest.WhatsAppErrorWithRetryAfter(429, 130429, 7), 1, errorSummary{Name: "throttled", BreakerNeutral: true, RetryAfter: 7 * time.Second}, 0},
-		{sinktest.WhatsAppErrorWithRetryAfter(503, 2, 7), 1, errorSummary{Name: "temporary_failure", BreakerNeutral: true, RetryAfter: 7 * time.Second}, 0},
-		{sinktest.FaultDropAfterAccept, 1, errorSummary{Name: "unknown"}, 1},
-		{sinktest.FaultHang, 1, errorSummary{Name: "unknown"}, 1},
-		{sinktest.FaultDropBeforeRead, 1, errorSummary{Name: "unknown"}, 0},
+		{fakes.FaultTrickleResponse, 1, errorSummary{Name: "sent"}, 1},
+		{fakes.FaultRedirect, 1, errorSummary{Name: "unknown"}, 0},
+		{fakes.WhatsAppErrorWithRetryAfter(429, 130429, 7), 1, errorSummary{Name: "throttled", BreakerNeutral: true, RetryAfter: 7 * time.Second}, 0},
+		{fakes.WhatsAppErrorWithRetryAfter(503, 2, 7), 1, errorSummary{Name: "temporary_failure", BreakerNeutral: true, RetryAfter: 7 * time.Second}, 0},
+		{fakes.FaultDropAfterAccept, 1, errorSummary{Name: "unknown"}, 1},
+		{fakes.FaultHang, 1, errorSummary{Name: "unknown"}, 1},
+		{fakes.FaultDropBeforeRead, 1, errorSummary{Name: "unknown"}, 0},
 	} {
 		t.Run(fmt.Sprint(test.fault, " at ", test.attempt), func(t *testing.T) {
 			t.Parallel()
@@ -223,7 +223,7 @@ func TestResponsesWithoutKnownErrorCode(t *testing.T) {
 					t.Errorf("got %+v (%v), want %+v", got, err, test.want)
 				}
 				var wantElapsed time.Duration
-				if test.fault == sinktest.FaultHang || test.fault == sinktest.FaultTrickleResponse {
+				if test.fault == fakes.FaultHang || test.fault == fakes.FaultTrickleResponse {
 					wantElapsed = timeout // The server never finishes responding, so Send must time out.
 				}
 				if elapsed := time.Since(start); elapsed != wantElapsed {
@@ -242,12 +242,12 @@ func TestResponsesWithoutKnownErrorCode(t *testing.T) {
 // each resulting rejection correctly.
 func TestServiceWindowAndRateLimitRejectionsAreClassified(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		rules := sinktest.NewFaultRules(t, 1)
+		rules := fakes.NewFaultRules(t, 1)
 		w := newFixture(t)
-		w.server = sinktest.NewWhatsAppServer(t, 1, rules)
+		w.server = fakes.NewWhatsAppServer(t, 1, rules)
 		var err error
-		if w.Channel, err = New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: w.server.URL(), PhoneNumberID: sinktest.WhatsAppNumberID, AccessToken: sinktest.WhatsAppToken},
-			SignMessageID: fakeSignMessageID, Dialer: &outbound.Dialer{Resolver: sinktest.Resolver(t)}}); err != nil {
+		if w.Channel, err = New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: w.server.URL(), PhoneNumberID: fakes.WhatsAppNumberID, AccessToken: fakes.WhatsAppToken},
+			SignMessageID: fakeSignMessageID, Dialer: &outbound.Dialer{Resolver: fakes.Resolver(t)}}); err != nil {
 			t.Fatal(err)
 		}
 		send := func(to string) (errorSummary, message.Failure) {
@@ -300,8 +300,8 @@ func TestServiceWindowAndRateLimitRejectionsAreClassified(t *testing.T) {
 
 func TestConnectFailureIsTemporary(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		channel, err := New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: "http://127.0.0.1:1", PhoneNumberID: "1", AccessToken: sinktest.WhatsAppToken},
-			SignMessageID: fakeSignMessageID, Dialer: &outbound.Dialer{Resolver: sinktest.Resolver(t)}})
+		channel, err := New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: "http://127.0.0.1:1", PhoneNumberID: "1", AccessToken: fakes.WhatsAppToken},
+			SignMessageID: fakeSignMessageID, Dialer: &outbound.Dialer{Resolver: fakes.Resolver(t)}})
 		if err != nil {
 			t.Fatal(err)
 		}

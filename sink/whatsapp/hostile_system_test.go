@@ -5,7 +5,7 @@ package whatsapp
 import (
 	"testing"
 
-	"forebay/sink/sinktest/hostile"
+	"forebay/appliance/testenv/hostile"
 )
 
 // Parsing an untrusted webhook body must take time linear in its size.

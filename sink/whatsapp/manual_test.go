@@ -3,10 +3,10 @@ package whatsapp
 import (
 	"testing"
 
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/manualtest"
 )
 
 // The response table in the manual must match ResponseRules.
 func TestGeneratedResponseRulesTable(t *testing.T) {
-	sinktest.CheckRulesAreDocumented(t, "whatsapp.md", "whatsapp", ResponseRules())
+	manualtest.CheckRulesAreDocumented(t, "whatsapp.md", "whatsapp", ResponseRules())
 }

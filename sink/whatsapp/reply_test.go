@@ -8,8 +8,8 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"forebay/appliance/testenv/fakes"
 	"forebay/sink"
-	"forebay/sink/sinktest"
 )
 
 func parseMessages(t *testing.T, messages ...string) Updates {
@@ -57,12 +57,12 @@ func TestSenderWithoutPhoneNumberIsNamedByUserID(t *testing.T) {
 }
 
 func TestMarketingPreferenceIsAReply(t *testing.T) {
-	updates, err := ParseUpdates(sinktest.WhatsAppMarketingPreferenceBody("16505551234", "stop"), fakeSignMessageID)
+	updates, err := ParseUpdates(fakes.WhatsAppMarketingPreferenceBody("16505551234", "stop"), fakeSignMessageID)
 	if err != nil || len(updates.Replies) != 1 || len(updates.Reports) > 0 {
 		t.Fatalf("got %+v, %v", updates, err)
 	}
 	if r := updates.Replies[0]; r.From != "+16505551234" || r.Type != "user_preferences" || r.At.Unix() != 1731705721 ||
-		r.PhoneNumberID != sinktest.WhatsAppNumberID || !strings.Contains(string(r.Original), `"value": "stop"`) {
+		r.PhoneNumberID != fakes.WhatsAppNumberID || !strings.Contains(string(r.Original), `"value": "stop"`) {
 		t.Errorf("got %+v", r)
 	}
 }

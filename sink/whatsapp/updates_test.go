@@ -8,8 +8,8 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"forebay/appliance/testenv/fakes"
 	"forebay/sink"
-	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
 
@@ -26,7 +26,7 @@ func TestOnlyValidlySignedReportsAreAccepted(t *testing.T) {
 		"truncated":    {"app-secret", validSignature[:len(validSignature)-2], string(body), false},
 		"no prefix":    {"app-secret", validSignature[7:], string(body), false},
 		"none":         {"app-secret", "", string(body), false},
-		"no secret":    {"", sinktest.HubSignature("", body), string(body), false},
+		"no secret":    {"", fakes.HubSignature("", body), string(body), false},
 	} {
 		if got := sink.VerifySignature(test.secret, test.header, "sha256=", []byte(test.body)); got != test.want {
 			t.Errorf("%s: got %v", name, got)
@@ -59,14 +59,14 @@ func TestParseReports(t *testing.T) {
 	id := message.NewID(1_800_000_000_000, 1, 1, message.Normal, 7)
 	status := func(overrides ...any) map[string]any {
 		m := map[string]any{"id": "wamid.1", "status": "delivered", "timestamp": "1795432800", "recipient_id": "967771234567",
-			"biz_opaque_callback_data": SignMessageIDFunc(fakeSignMessageID).callbackData(sinktest.WhatsAppNumberID, id), "pricing": map[string]any{"billable": true}}
+			"biz_opaque_callback_data": SignMessageIDFunc(fakeSignMessageID).callbackData(fakes.WhatsAppNumberID, id), "pricing": map[string]any{"billable": true}}
 		for i := 0; i < len(overrides); i += 2 {
 			m[overrides[i].(string)] = overrides[i+1]
 		}
 		return m
 	}
 	at := time.Unix(1795432800, 0).UTC()
-	want := message.Report{Channel: message.ChannelWhatsApp, ProviderID: sinktest.WhatsAppNumberID + " wamid.1", ID: id, Status: message.Delivered, At: at, PhoneNumberID: sinktest.WhatsAppNumberID}
+	want := message.Report{Channel: message.ChannelWhatsApp, ProviderID: fakes.WhatsAppNumberID + " wamid.1", ID: id, Status: message.Delivered, At: at, PhoneNumberID: fakes.WhatsAppNumberID}
 	editedReports := func(f func(*message.Report)) []message.Report {
 		r := want
 		f(&r)
@@ -112,7 +112,7 @@ func TestParseReports(t *testing.T) {
 			r.Failure = &message.Failure{Code: "delivery_failed", Category: "channel", Message: "WhatsApp could not deliver the message and gave no reason."}
 		})},
 	} {
-		updates, err := ParseUpdates(sinktest.WhatsAppStatusBody(test.status), fakeSignMessageID)
+		updates, err := ParseUpdates(fakes.WhatsAppStatusBody(test.status), fakeSignMessageID)
 		got := updates.Reports
 		if err != nil {
 			t.Errorf("%s: %v", name, err)
@@ -156,7 +156,7 @@ func TestParseReportsSkipsMalformedUpdate(t *testing.T) {
 // FuzzParseReports checks that no body makes the parser panic and that every returned report is
 // valid.
 func FuzzParseReports(f *testing.F) {
-	f.Add(sinktest.WhatsAppStatusBody(map[string]any{"id": "wamid.1", "status": "failed", "timestamp": "1795432800", "errors": []any{map[string]any{"code": 1}}}))
+	f.Add(fakes.WhatsAppStatusBody(map[string]any{"id": "wamid.1", "status": "failed", "timestamp": "1795432800", "errors": []any{map[string]any{"code": 1}}}))
 	f.Fuzz(func(t *testing.T, body []byte) {
 		updates, err := ParseUpdates(body, fakeSignMessageID)
 		for _, r := range updates.Reports {

@@ -19,11 +19,12 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/monitor"
+	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/limiter"
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/roster"
-	"forebay/sink/sinktest"
 )
 
 var allNodes = []uint16{1, 2, 3}
@@ -49,7 +50,7 @@ type testCluster struct {
 	seed     uint64
 	random   *rand.Rand
 	network  *sim.Network
-	postgres *sinktest.Postgres
+	postgres *pgtest.Postgres
 	certsDir string
 	configs  map[uint16]config.Config
 	apiKeys  map[string]string // API key by account
@@ -61,7 +62,7 @@ type testCluster struct {
 func startCluster(t *testing.T, seed uint64, replicas int) *testCluster {
 	c := &testCluster{
 		t: t, seed: seed, random: rand.New(rand.NewPCG(seed, 0)), network: sim.NetworkOf(t),
-		postgres: sinktest.StartPostgres(t), certsDir: t.TempDir(),
+		postgres: pgtest.StartPostgres(t), certsDir: t.TempDir(),
 		configs: map[uint16]config.Config{}, apiKeys: map[string]string{},
 		recorder: newHistoryRecorder(), accounts: newAccountModel(seed),
 	}
@@ -84,7 +85,7 @@ func startCluster(t *testing.T, seed uint64, replicas int) *testCluster {
 		webhook, whatsApp := &cfg.Channels.Webhook, &cfg.Channels.WhatsApp
 		webhook.AllowHTTP, webhook.AllowCIDRs = true, []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}
 		whatsApp.Enabled, whatsApp.BaseURL, whatsApp.AccessTokenFile = true, c.receiver.providerURL, tokenFile
-		whatsApp.PhoneNumberID, whatsApp.UnknownOutcomePolicy = sinktest.WhatsAppNumberID, "fail"
+		whatsApp.PhoneNumberID, whatsApp.UnknownOutcomePolicy = fakes.WhatsAppNumberID, "fail"
 		c.configs[cfg.NodeID] = *cfg
 	})
 	for _, a := range [][2]string{{withinLimitAccount, "premium"}, {failingReceiverAccount, "premium"}, {overLimitAccount, "basic"}} {
@@ -214,7 +215,7 @@ func (c *testCluster) awaitDeliveries(kinds ...messageKind) {
 }
 
 // readRows returns the messages in a database by their ID.
-func (c *testCluster) readRows(database *sinktest.Postgres) map[string]appliancetest.Row {
+func (c *testCluster) readRows(database *pgtest.Postgres) map[string]appliancetest.Row {
 	rows := map[string]appliancetest.Row{}
 	for _, row := range appliancetest.PostgresRows(c.t, database.URL()) {
 		rows[row.ID] = row

@@ -14,8 +14,8 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/monitor"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/raftstate/peernet"
-	"forebay/sink/sinktest"
 	"forebay/wal"
 )
 
@@ -210,7 +210,7 @@ func (c *testCluster) crashDatabaseWithAsyncCommit(n uint16) {
 
 // failOver promotes a standby that lacks the last few seconds of commits. It returns the old
 // primary, which is stopped.
-func (c *testCluster) failOver() (oldPrimary *sinktest.Postgres) {
+func (c *testCluster) failOver() (oldPrimary *pgtest.Postgres) {
 	// The failover will lose the commits made from now on. A delivery's outcome is committed
 	// shortly after the delivery, so the outcome of a delivery that has just happened can be lost
 	// too. The recorded failover period therefore starts one second in the past.
@@ -243,7 +243,7 @@ func (c *testCluster) bringOldPrimaryBack(firstNode uint16) {
 	if rowCountAfter := len(c.readRows(oldPrimary)); rowCountAfter != rowCountBefore {
 		c.t.Errorf("seed %d: the old primary had %d messages, and now has %d", c.seed, rowCountBefore, rowCountAfter)
 	}
-	oldPrimary.Stop(sinktest.StopFast)
+	oldPrimary.Stop(pgtest.StopFast)
 }
 
 // restartAfterReplicaIsDrained kills the given node and waits until another node has drained the
@@ -251,7 +251,7 @@ func (c *testCluster) bringOldPrimaryBack(firstNode uint16) {
 // WAL.
 func (c *testCluster) restartAfterReplicaIsDrained(n uint16) {
 	endOutage := c.expectOutage()
-	c.postgres.Stop(sinktest.StopFast)
+	c.postgres.Stop(pgtest.StopFast)
 	c.awaitDatabaseDown()
 	c.Kill(n)
 	c.postgres.Start()

@@ -6,8 +6,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/monitor"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/raftstate/failover"
-	"forebay/sink/sinktest"
 )
 
 // fault is an infrastructure failure or an operator action. When inject returns, the fault has
@@ -171,7 +171,7 @@ func (c *testCluster) killAndEraseDisk(n uint16) {
 // starts a replacement node. These last two steps run in random order.
 func (c *testCluster) loseNodeDuringDatabaseOutage(n uint16, loseNode func()) {
 	endOutage := c.expectOutage()
-	c.postgres.Stop(sinktest.StopFast)
+	c.postgres.Stop(pgtest.StopFast)
 	c.awaitStatus("the WALs have a backlog", allNodes, func(s monitor.Status) bool {
 		return s.WAL.OldestAgeSeconds > 2
 	})

@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/failover"
-	"forebay/sink/sinktest"
 )
 
 const (
@@ -105,7 +105,7 @@ func TestShortStallsCauseNoTakeover(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		c := startCluster(t, 1, defaultReplicas(t))
 		queueOwners := func() (owners string) {
-			conn, err := sinktest.Connect(t.Context(), t, c.postgres.URL())
+			conn, err := pgtest.Connect(t.Context(), t, c.postgres.URL())
 			c.must("connect to the database", err)
 			defer conn.Close(t.Context())
 			c.must("read the queues", conn.QueryRow(t.Context(),

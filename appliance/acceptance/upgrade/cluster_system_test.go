@@ -17,8 +17,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/testenv"
-	"forebay/sink/sinktest"
-	"forebay/sink/sinktest/freeport"
+	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/wal/compat"
 )
 
@@ -112,8 +112,8 @@ type cluster struct {
 	t         *testing.T
 	random    *rand.Rand
 	nodes     []*node
-	pg        *sinktest.Postgres // nil with the embedded store
-	configDir string             // holds each node's main file, and a conf.d that they share
+	pg        *pgtest.Postgres // nil with the embedded store
+	configDir string           // holds each node's main file, and a conf.d that they share
 	killCount int
 }
 
@@ -130,7 +130,7 @@ func startCluster(t *testing.T, b *build, size int) *cluster {
 		peers = append(peers, fmt.Sprintf("%d: %q", i+1, addresses[i]))
 	}
 	if size > 1 {
-		c.pg = sinktest.StartPostgres(t)
+		c.pg = pgtest.StartPostgres(t)
 	}
 	for i, address := range addresses {
 		configFile := filepath.Join(c.configDir, fmt.Sprintf("node%d.yaml", i+1))

@@ -15,7 +15,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/monitor"
 	"forebay/appliance/testenv"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/wal/compat"
 )
 
@@ -50,7 +50,7 @@ func TestFinalizationSurvivesKill(t *testing.T) {
 	for round := range testenv.IterationCount(2, 20) {
 		t.Run(fmt.Sprint("round=", round), func(t *testing.T) {
 			w := newWorkload(startCluster(t, older, 3))
-			w.pg.Stop(sinktest.StopFast)
+			w.pg.Stop(pgtest.StopFast)
 			w.step("finalize and kill", func() {
 				w.kill(w.nodes...)
 				for _, n := range w.nodes {
@@ -227,7 +227,7 @@ func (w *workload) checkClusterRejectsEmptyNode(joiner, member *node) {
 // backup holds the backups of a cluster, and what the cluster had promised when they were made.
 type backup struct {
 	files    map[*node]string
-	database *sinktest.Postgres // nil with the embedded store
+	database *pgtest.Postgres // nil with the embedded store
 	format   compat.Version
 
 	tenants       []tenant
@@ -316,7 +316,7 @@ func (c *cluster) waitForSchema(condition string) {
 		return
 	}
 	ctx := c.t.Context()
-	conn, err := sinktest.Connect(ctx, c.t, c.pg.URL())
+	conn, err := pgtest.Connect(ctx, c.t, c.pg.URL())
 	must(c.t, "connect to the database", err)
 	defer conn.Close(ctx)
 	appliancetest.Eventually(c.t, timeout, condition, func() (holds bool) {

@@ -19,8 +19,8 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv/fakes"
 	"forebay/raftstate/account"
-	"forebay/sink/sinktest"
 )
 
 const (
@@ -91,7 +91,7 @@ func (v *vendor) requestsFor(text string) []vendorRequest {
 type providerWorkload struct {
 	*workload
 	vendor    *vendor
-	relay     *sinktest.SMTPServer
+	relay     *fakes.SMTPServer
 	callbacks *appliancetest.WebhookReceiver
 	// placeholders expands the configuration files that configure writes.
 	placeholders *strings.Replacer
@@ -115,10 +115,10 @@ type entry struct {
 func newProviderWorkload(w *workload) *providerWorkload {
 	t := w.t
 	t.Helper()
-	rules := sinktest.NewFaultRules(t, 1).ForRecipient(unknownAddress, "rcpt 550")
+	rules := fakes.NewFaultRules(t, 1).ForRecipient(unknownAddress, "rcpt 550")
 	p := &providerWorkload{workload: w, vendor: &vendor{requests: map[string][]vendorRequest{}},
 		callbacks: appliancetest.NewWebhookReceiver(t)}
-	p.relay = sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, rules, nil)
+	p.relay = fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, rules, nil)
 	server := httptest.NewServer(p.vendor)
 	t.Cleanup(server.Close)
 	secretFile := filepath.Join(w.configDir, "secret")
@@ -340,7 +340,7 @@ func (p *providerWorkload) postAsMeta(number, field, update string) {
 	body := fmt.Sprintf(`{"object":"whatsapp_business_account","entry":[{"changes":[{"field":
 		"messages","value":{"metadata":{"phone_number_id":%q},%q:[%s]}}]}]}`, number, field, update)
 	p.post("/hooks/whatsapp", body,
-		"X-Hub-Signature-256", sinktest.HubSignature(operatorSecret, []byte(body)))
+		"X-Hub-Signature-256", fakes.HubSignature(operatorSecret, []byte(body)))
 }
 
 // report posts a delivery report about the latest attempt. Only WhatsApp takes an error code.

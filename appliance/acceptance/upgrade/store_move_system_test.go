@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/sink/postgres"
 	"forebay/sink/sinktest"
 	"forebay/wal/disk"
@@ -34,8 +35,8 @@ func TestMoveToPostgresCanBeRolledBack(t *testing.T) {
 		n.install(b)
 		c.start(n)
 	}
-	pg := sinktest.StartPostgres(t)
-	pg.Stop(sinktest.StopFast)
+	pg := pgtest.StartPostgres(t)
+	pg.Stop(pgtest.StopFast)
 	n.SetEnv("FOREBAY_DATABASE_URL=" + pg.URL())
 	restart(newer)
 	restart(older)
@@ -63,7 +64,7 @@ func TestMoveBegunByRelease030Continues(t *testing.T) {
 	n.stop()
 
 	// Create the tables first, so that a constraint can hold the move at a stage.
-	c.pg = sinktest.StartPostgres(t)
+	c.pg = pgtest.StartPostgres(t)
 	store, err := postgres.New(postgres.Config{URL: c.pg.URL(),
 		Settings: appliancetest.DefaultConfig(t.TempDir()).WithDerivedFields().Database.Settings})
 	must(t, "create the store", err)
@@ -98,7 +99,7 @@ func TestStoreLeftBehindIsRefused(t *testing.T) {
 	must(t, "read the inventory", disk.ReadExtensibleJSON(path, &inventory))
 	inventory["uses_postgres"] = true
 	must(t, "write the inventory", disk.WriteChecksummedJSON(path, inventory))
-	c.pg = sinktest.StartPostgres(t)
+	c.pg = pgtest.StartPostgres(t)
 	n.SetEnv("FOREBAY_DATABASE_URL=" + c.pg.URL())
 	c.start(n)
 	c.waitForStore()

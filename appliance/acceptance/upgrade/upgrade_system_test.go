@@ -11,7 +11,7 @@ import (
 	"testing"
 
 	"forebay/appliance/appliancetest"
-	"forebay/sink/sinktest"
+	"forebay/appliance/testenv/pgtest"
 )
 
 // TestUpgradeFromLastRelease upgrades under load, rolls back, upgrades again, finalizes, and uses
@@ -62,7 +62,7 @@ func (w *workload) rollOut(b *build) {
 		n.waitForUpgradeCheck()
 		duringOutage := i == 1
 		if duringOutage {
-			w.pg.Stop(sinktest.StopFast)
+			w.pg.Stop(pgtest.StopFast)
 		}
 		w.step(fmt.Sprintf("install %s on node %d", b.name, n.id), func() {
 			n.stop()

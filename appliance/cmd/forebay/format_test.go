@@ -18,8 +18,8 @@ import (
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest"
 	"forebay/wal/compat"
 	"forebay/wal/disk"
 )
@@ -150,7 +150,7 @@ func TestRestoreOverNewerFormatAsksFirstAndReportsLostMessages(t *testing.T) {
 
 func TestRestoreMovesNothingIfDatabaseHasNewerFormat(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		pg, file := sinktest.StartPostgres(t), filepath.Join(t.TempDir(), "backup")
+		pg, file := pgtest.StartPostgres(t), filepath.Join(t.TempDir(), "backup")
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
 		n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
 		n.BackUp(file)
@@ -169,7 +169,7 @@ func TestRestoreMovesNothingIfDatabaseHasNewerFormat(t *testing.T) {
 
 func TestClusterRestoreOverNewerFormatKeepsNoRaftState(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		database := appliancetest.WithPostgres(sinktest.StartPostgres(t).URL())
+		database := appliancetest.WithPostgres(pgtest.StartPostgres(t).URL())
 		nodes, backups := appliancetest.StartCluster(t, 3, database), map[uint16]string{}
 		for id, n := range nodes.Nodes {
 			backups[id] = filepath.Join(t.TempDir(), "backup")

@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"forebay/appliance/testenv"
-	"forebay/sink/sinktest/freeport"
+	"forebay/appliance/testenv/freeport"
 )
 
 // getStatusCode sends a GET request with an optional bearer token and returns the status code.

@@ -15,8 +15,8 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv/freeport"
 	"forebay/httpapi/admin"
-	"forebay/sink/sinktest/freeport"
 )
 
 // devServer is a running `forebay serve --dev`.

@@ -14,8 +14,8 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest"
 	"forebay/wal/compat"
 )
 
@@ -82,13 +82,13 @@ func TestUpgradeCheckReportsConfigurationAndDatabase(t *testing.T) {
 		"skipped skipped skipped skipped skipped", "database.url_file is a systemd credential")
 	wantUpgradeCheck(t, base+"database: {url: 'postgres://u:hunter2@127.0.0.1:1/db'}",
 		"ok skipped failed skipped skipped", "refused")
-	wantUpgradeCheck(t, base+"database: {url: '"+sinktest.StartPostgres(t).URL()+"'}",
+	wantUpgradeCheck(t, base+"database: {url: '"+pgtest.StartPostgres(t).URL()+"'}",
 		"ok skipped ok skipped skipped", "pending migrations: 0001_")
 }
 
 // The fake admin API stands for release 0.3.0, which could move a cluster to PostgreSQL.
 func TestUpgradeCheckFailsIfMemberOfClusterHasStoreToMove(t *testing.T) {
-	dataDir, url := filepath.Join(t.TempDir(), "data"), sinktest.StartPostgres(t).URL()
+	dataDir, url := filepath.Join(t.TempDir(), "data"), pgtest.StartPostgres(t).URL()
 	sim.Run(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore)
 		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored")

@@ -1,4 +1,6 @@
-package sinktest
+// Package pgtest runs real PostgreSQL and pgbouncer servers for tests, on the real network or in a
+// simulation. A test can stop, pause and replicate a server.
+package pgtest
 
 import (
 	"bytes"
@@ -16,8 +18,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"forebay/appliance/testenv/freeport"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest/freeport"
 )
 
 // startTimeout is how long a starting server may take until it accepts connections. The timeout is

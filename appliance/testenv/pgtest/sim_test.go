@@ -1,4 +1,4 @@
-package sinktest
+package pgtest
 
 import (
 	"context"
@@ -24,7 +24,7 @@ func TestVirtualTimeAdvancesWhileCopyFromIsBlocked(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			config.DialFunc = Network(t).DialContext
+			config.DialFunc = sim.NetworkOf(t).Host("node").DialContext
 			conn, err := pgx.ConnectConfig(t.Context(), config)
 			if err != nil {
 				t.Fatal(err)

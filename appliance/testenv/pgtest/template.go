@@ -1,4 +1,4 @@
-package sinktest
+package pgtest
 
 import (
 	"fmt"
@@ -36,7 +36,7 @@ func (p *Postgres) ensureTemplateDataDir() (string, error) {
 	if p.processCredential != nil {
 		uid = int(p.processCredential.Uid)
 	}
-	name := fmt.Sprintf("forebay-sinktest-%d-%d-%s", dataDirTemplateVersion, uid, words[2])
+	name := fmt.Sprintf("forebay-pgtest-%d-%d-%s", dataDirTemplateVersion, uid, words[2])
 	path := filepath.Join(os.TempDir(), name)
 	if info, err := os.Lstat(path); err == nil {
 		// The temporary directory is world-writable, so trust the template only if it is owned by

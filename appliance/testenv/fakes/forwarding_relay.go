@@ -1,4 +1,4 @@
-package sinktest
+package fakes
 
 import (
 	"cmp"
@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"forebay/appliance/testenv"
-	"forebay/sink/sinktest/freeport"
+	"forebay/appliance/testenv/freeport"
 )
 
 // ForwardingRelay configures a real mail server that accepts every email without a login, forwards

@@ -1,4 +1,4 @@
-package sinktest
+package fakes
 
 import (
 	"bytes"
@@ -102,7 +102,7 @@ func (w *WhatsAppServer) generateUpdatesLocked(id string, msg *whatsAppRequest, 
 	if text, ok := strings.CutPrefix(string(fault), "async "); ok {
 		fails = true
 		if _, err := fmt.Sscan(text, &code); err != nil {
-			panic("sinktest: unknown fault: " + string(fault))
+			panic("fakes: unknown fault: " + string(fault))
 		}
 	}
 	// The real WhatsApp API may skip the status "delivered".

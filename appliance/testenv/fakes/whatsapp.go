@@ -1,4 +1,4 @@
-package sinktest
+package fakes
 
 import (
 	"bytes"
@@ -347,7 +347,7 @@ func (w *WhatsAppServer) respond(
 	if rest, ok := strings.CutPrefix(string(fault), "graph "); ok {
 		var status, code, subcode, retryAfter int
 		if _, err := fmt.Sscan(rest, &status, &code, &subcode, &retryAfter); err != nil {
-			panic("sinktest: unknown fault: " + string(fault))
+			panic("fakes: unknown fault: " + string(fault))
 		}
 		if retryAfter > 0 {
 			rw.Header().Set("Retry-After", strconv.Itoa(retryAfter))

@@ -1,4 +1,4 @@
-package sinktest
+package fakes
 
 import (
 	"bytes"
@@ -222,7 +222,7 @@ func (r *WebhookReceiver) respond(w http.ResponseWriter, req *http.Request, faul
 		text, retryAfter, _ := strings.Cut(string(fault), " ")
 		status, err := strconv.Atoi(text)
 		if err != nil {
-			panic("sinktest: unknown fault: " + string(fault))
+			panic("fakes: unknown fault: " + string(fault))
 		}
 		if retryAfter != "" {
 			w.Header().Set("Retry-After", retryAfter)

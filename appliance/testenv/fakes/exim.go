@@ -1,4 +1,4 @@
-package sinktest
+package fakes
 
 import (
 	"bytes"
@@ -22,7 +22,7 @@ import (
 	"time"
 
 	"forebay/appliance/testenv"
-	"forebay/sink/sinktest/freeport"
+	"forebay/appliance/testenv/freeport"
 )
 
 // Exim is a real mail server (Debian's exim4) that runs for one test. It listens on a loopback

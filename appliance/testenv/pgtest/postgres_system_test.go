@@ -1,6 +1,6 @@
 //go:build system
 
-package sinktest
+package pgtest
 
 import (
 	"context"

@@ -1,4 +1,4 @@
-package sinktest
+package fakes
 
 import (
 	"crypto/tls"
@@ -17,8 +17,8 @@ import (
 	"github.com/emersion/go-sasl"
 	"github.com/emersion/go-smtp"
 
+	"forebay/appliance/testenv/fakes/step"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/sinktest/step"
 )
 
 // The credentials that the test SMTP and IMAP servers accept.
@@ -214,7 +214,7 @@ func smtpErrorForFault(fault Fault, stage string) *smtp.SMTPError {
 		"by the test"}
 	if enhanced != "" {
 		if _, err := fmt.Sscanf(enhanced, "%d.%d.%d", &e.EnhancedCode[0], &e.EnhancedCode[1], &e.EnhancedCode[2]); err != nil {
-			panic("sinktest: unknown fault: " + string(fault))
+			panic("fakes: unknown fault: " + string(fault))
 		}
 	}
 	return e

@@ -1,4 +1,5 @@
-package sinktest
+// Package manualtest keeps the manual's tables of response rules equal to the channels' rules.
+package manualtest
 
 import (
 	"fmt"
