@@ -120,7 +120,7 @@ postgres: test-tools ## run the store's tests on the oldest and newest supported
 BENCH_FLAGS := $(if $(findstring Endurance,$(RUN)),-timeout 300m,-timeout 120m -skip Endurance)
 bench: build ## run the benchmarks and report each result next to its baseline (takes over an hour on two cores)
 	@$(INSTALL) $(POSTGRES)
-	@$(GO) test -tags system,bench -run '^$$' -bench '$(or $(RUN),.)' -benchtime 1x $(BENCH_FLAGS) ./appliance
+	@$(GO) test -tags system,bench -run '^$$' -bench '$(or $(RUN),.)' -benchtime 1x $(BENCH_FLAGS) ./appliance/benchmark
 	@$(GO) test -tags bench -run '^$$' -bench '$(or $(RUN),CostBesideNeighbor)' -benchtime 1x ./raftstate
 	@$(GO) test -tags bench -run '^$$' -bench '$(or $(RUN),ManyIdempotencyKeys)' -benchtime 1x -timeout 60m ./wal
 
@@ -130,7 +130,7 @@ compare: ## benchmark against Redis Streams, NATS JetStream, RabbitMQ, PostgreSQ
 	@mkdir -p bin
 	@$(GO) -C packaging build -o ../bin/compare ./compare
 	@$(GO) -C packaging build -o ../bin/nats-server github.com/nats-io/nats-server/v2
-	@FOREBAY_COMPARE=$(CURDIR)/bin $(GO) test -tags system,bench -run '^$$' -bench '$(or $(RUN),Compare)' -benchtime 1x -timeout 60m ./appliance
+	@FOREBAY_COMPARE=$(CURDIR)/bin $(GO) test -tags system,bench -run '^$$' -bench '$(or $(RUN),Compare)' -benchtime 1x -timeout 60m ./appliance/benchmark
 
 lint: $(LINT) ## run golangci-lint, and check that forebay also compiles for macOS
 	@$(LINT) run ./...

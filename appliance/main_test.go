@@ -15,15 +15,9 @@ import (
 	"forebay/raftstate/peernet"
 )
 
-// beforeTests and afterTests do nothing by default. The benchmark files, which are compiled only
-// with their own build tag, replace both functions.
-var beforeTests, afterTests = func() {}, func() {}
-
-// This package holds the benchmarks, and those tests that need unexported parts of package
-// appliance. Black-box tests are in package acceptance.
+// This package holds the tests that need unexported parts of package appliance. Black-box tests are
+// in package acceptance.
 func TestMain(m *testing.M) {
-	appliancetest.RunNoisyNeighborIfRequested()
-	beforeTests()
 	// Each rapid check needs a running node, so the default of 100 checks would take minutes. The
 	// command line is parsed later, so an explicit -rapid.checks flag overrides the value set here.
 	if err := flag.Set("rapid.checks", strconv.Itoa(testenv.IterationCount(3, 50))); err != nil {
@@ -31,7 +25,6 @@ func TestMain(m *testing.M) {
 	}
 	goleak.VerifyTestMain(m, goleak.Cleanup(func(code int) {
 		appliancetest.RemoveBuiltBinary()
-		afterTests()
 		os.Exit(code)
 	}),
 		// Badger leaks these two goroutines when it fails to open a corrupt directory. The leak is

@@ -11,6 +11,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"forebay/appliance/testenv"
 )
 
 // TestMutants checks that the tests of each acceptance criterion detect bugs. It applies one mutant
@@ -77,7 +79,7 @@ func checkMutants(t *testing.T, mutants []mutant, tests []string, testLocationsB
 func mutantEnv(t *testing.T, m mutant) []string {
 	text, err := m.apply()
 	must(t, "apply the mutant", err)
-	overlayPath := writeOverlay(t, map[string]string{m.file: text})
+	overlayPath := testenv.WriteOverlay(t, "..", map[string]string{m.file: text})
 	return append(os.Environ(), "FOREBAYTEST_BINARY=", "GOFLAGS="+os.Getenv("GOFLAGS")+" -overlay="+overlayPath,
 		// Keep the rapid library from shrinking each failing input and saving it beside the
 		// sources.

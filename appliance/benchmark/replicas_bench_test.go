@@ -1,6 +1,6 @@
 //go:build bench
 
-package appliance_test
+package benchmark
 
 import (
 	"fmt"

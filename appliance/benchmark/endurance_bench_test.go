@@ -1,6 +1,6 @@
 //go:build bench
 
-package appliance_test
+package benchmark
 
 import (
 	"context"
@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 )
 
@@ -45,7 +46,8 @@ const (
 // receiver that is up.
 func BenchmarkEndurance(b *testing.B) {
 	duration, binary := readDuration(b, time.Hour), filepath.Join(b.TempDir(), "forebay")
-	build := exec.Command("go", "build", "-overlay", writeOverlay(b, applyEndurancePatches(b)),
+	overlay := testenv.WriteOverlay(b, repositoryRoot, applyEndurancePatches(b))
+	build := exec.Command("go", "build", "-overlay", overlay,
 		"-ldflags=-s -w", "-o", binary, "forebay/appliance/cmd/forebay")
 	if output, err := build.CombinedOutput(); err != nil {
 		b.Fatalf("build forebay with endurancePatches: %v\n%s", err, output)

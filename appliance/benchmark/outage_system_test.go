@@ -1,6 +1,6 @@
 //go:build system
 
-package appliance_test
+package benchmark
 
 import (
 	"context"

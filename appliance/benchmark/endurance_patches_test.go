@@ -1,31 +1,13 @@
-package appliance_test
+package benchmark
 
 import (
-	"encoding/json"
-	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 )
 
-// writeOverlay returns the path of a file for the go command's flag -overlay. The keys of
-// textByFile are relative to the root of the repository.
-func writeOverlay(tb testing.TB, textByFile map[string]string) string {
-	dir, replacements := tb.TempDir(), map[string]string{}
-	for file, text := range textByFile {
-		originalPath, err := filepath.Abs(filepath.Join("..", file))
-		must(tb, "find the file", err)
-		editedPath := filepath.Join(dir, fmt.Sprint(len(replacements), "-", filepath.Base(file)))
-		must(tb, "write the edited file", os.WriteFile(editedPath, []byte(text), 0o600))
-		replacements[originalPath] = editedPath
-	}
-	overlay, err := json.Marshal(map[string]any{"Replace": replacements})
-	must(tb, "encode the overlay", err)
-	overlayPath := filepath.Join(dir, "overlay.json")
-	must(tb, "write the overlay", os.WriteFile(overlayPath, overlay, 0o600))
-	return overlayPath
-}
+const repositoryRoot = "../.."
 
 // endurancePatches shorten the periods that no setting can shorten enough, so that everything
 // expires many times during BenchmarkEndurance. Each replaces all occurrences of oldText.
@@ -61,13 +43,15 @@ func applyEndurancePatches(tb testing.TB) (textByFile map[string]string) {
 	for _, p := range endurancePatches {
 		text, isPatched := textByFile[p.file]
 		if !isPatched {
-			original, err := os.ReadFile(filepath.Join("..", p.file))
-			must(tb, "read a file of endurancePatches", err)
+			original, err := os.ReadFile(filepath.Join(repositoryRoot, p.file))
+			if err != nil {
+				tb.Fatal(err)
+			}
 			text = string(original)
 		}
 		if !strings.Contains(text, p.oldText) {
 			tb.Fatalf("%s no longer contains this text:\n\t%s\nBenchmarkEndurance replaces it "+
-				"with:\n\t%s\nUpdate endurancePatches in appliance/overlay_test.go.",
+				"with:\n\t%s\nUpdate endurancePatches in endurance_patches_test.go.",
 				p.file, p.oldText, p.newText)
 		}
 		textByFile[p.file] = strings.ReplaceAll(text, p.oldText, p.newText)
