@@ -34,6 +34,9 @@ linters:
       # A struct tag cannot be wrapped.
       - linters: [lll]
         source: ' `\w+:".*"`$'
+      # S2 is part of the stored formats, and earlier releases cannot read its successor.
+      - linters: [staticcheck]
+        text: compress/s2\.Encode is deprecated
       # The build tools print their results.
       - linters: [forbidigo]
         path: ^packaging/

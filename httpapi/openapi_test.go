@@ -137,6 +137,9 @@ func checkMatchesOpenAPI(t *testing.T, doc *openapi3.T, api *API, r *http.Reques
 		t.Fatalf("path %s is not in openapi.yaml", path)
 	}
 	r.Body = io.NopCloser(strings.NewReader(body))
+	if body == "" { // the body is omitted, but with a type the validator would try to decode it
+		r.Header.Del("Content-Type")
+	}
 	requestInput := &openapi3filter.RequestValidationInput{Request: r, PathParams: pathParams, QueryParams: r.URL.Query(),
 		Route: &routers.Route{Spec: doc, Path: path, PathItem: item, Method: method, Operation: item.GetOperation(method)},
 		Options: &openapi3filter.Options{IncludeResponseStatus: true, MultiError: true,

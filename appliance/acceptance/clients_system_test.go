@@ -685,8 +685,12 @@ func (s *clientScenario) checkOnlyGenuineCallbackIsAccepted() {
 		return signedRequest{genuine.body, header}
 	}
 	signedWith := func(secret string, offset time.Duration) signedRequest {
-		signer, err := standardwebhooks.NewWebhook(secret)
-		must(s.t, "parse the secret", err)
+		var err error
+		signer := new(standardwebhooks.Webhook) // has the empty secret, which NewWebhook rejects
+		if secret != "" {
+			signer, err = standardwebhooks.NewWebhook(secret)
+			must(s.t, "parse the secret", err)
+		}
 		at := time.Now().Add(offset)
 		r := withHeader("Webhook-Timestamp", fmt.Sprint(at.Unix()))
 		r.header["Webhook-Signature"], err = signer.Sign(r.header["Webhook-Id"], at, []byte(r.body))

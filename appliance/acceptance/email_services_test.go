@@ -194,7 +194,7 @@ func TestEmailServiceEventWithoutAuthenticationChangesNothing(t *testing.T) {
 func TestEmailServiceWithoutKeyIsRejected(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		f := emailServiceFixture{Node: appliancetest.Start(t)}
-		signer, _ := standardwebhooks.NewWebhook("")
+		var signer standardwebhooks.Webhook // has the empty secret
 		resend := fakes.ResendHeaders(time.Now(), "{}")
 		resend[len(resend)-1], _ = signer.Sign("msg_1", time.Now(), []byte("{}"))
 		got := []int{f.post("{}", basicAuthHeaders("")), f.post("{}", resend),

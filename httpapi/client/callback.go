@@ -19,8 +19,7 @@ var ErrInvalidSignature = errors.New("invalid callback signature")
 // An event of a kind that this client does not know is returned as a *json.RawMessage.
 func (c *Client) VerifyCallback(body []byte, header http.Header) (event any, err error) {
 	verifier, err := standardwebhooks.NewWebhook(c.cfg.Secret)
-	// The library accepts an empty secret, with which anyone could sign.
-	if err != nil || strings.TrimPrefix(c.cfg.Secret, "whsec_") == "" {
+	if err != nil {
 		return nil, errors.New("set Config.Secret or FOREBAY_SECRET to the signing secret " +
 			"(whsec_…) to verify callbacks")
 	}

@@ -4,4 +4,4 @@ module forebay/httpapi/client
 
 go 1.24
 
-require github.com/standard-webhooks/standard-webhooks/libraries v0.0.1
+require github.com/standard-webhooks/standard-webhooks/libraries v1.4.2

@@ -30,8 +30,7 @@ type resendEvent struct {
 // the signature or timestamp is wrong, and ErrUnreadableReport if the event is malformed.
 func ParseResendEvent(header http.Header, body []byte, secret string) ([]Report, error) {
 	verifier, err := standardwebhooks.NewWebhook(secret)
-	// The library accepts an empty secret, with which anyone could sign.
-	if err != nil || strings.TrimPrefix(secret, "whsec_") == "" {
+	if err != nil {
 		return nil, unauthenticatedError("channels.bounces.resend_secret_file is not set, or " +
 			"does not contain the webhook's signing secret (whsec_…)")
 	}
