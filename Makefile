@@ -155,7 +155,7 @@ export SOURCE_DATE_EPOCH ?= $(shell git log -1 --format=%ct 2>/dev/null || echo 
 DEB_VERSION ?= $(VERSION:-dev=~dev$(shell date -u -d @$(SOURCE_DATE_EPOCH) +%Y%m%d%H%M%S))
 DEB_ARCH    := $(shell $(GO) env GOARCH)
 
-# Collects the licenses of everything in the binary, starting with Forebay's own if there is one.
+# Collects the licenses of all Go modules in the binary, starting with Forebay's own if there is one.
 licenses: build
 	@mkdir -p dist
 	@GOOS= GOARCH= $(GO) -C packaging build -o ../dist/make-release ./release

@@ -152,6 +152,8 @@ var accessRules = map[string]access.Rule{
 	"GET /unsubscribe/{token}":  {Callers: access.Anonymous},
 	"POST /unsubscribe/{token}": {Callers: access.Anonymous},
 	"GET /openapi.yaml":         {Callers: access.Anonymous},
+	"GET /docs":                 {Callers: access.Anonymous},
+	"GET /docs/{file}":          {Callers: access.Anonymous},
 	"GET /problems/{code}":      {Callers: access.Anonymous},
 	"GET /portal/{file}":        {Callers: access.Anonymous},
 	"GET /healthz":              {Callers: access.Anonymous},

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net/http"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -38,6 +39,9 @@ type Config struct {
 	Router    MessageRouter
 	Health    Health
 	Format    *compat.Tracker
+
+	// Docs serves the API reference at /docs and below. If it is nil, those paths get 404.
+	Docs http.Handler
 
 	// Audit writes an entry to the audit log. It is called on the request's goroutine.
 	Audit func(AuditEntry)

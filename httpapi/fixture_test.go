@@ -383,6 +383,7 @@ func testConfig(wal WAL) Config {
 		Format:    sinktest.NewestFormat(),
 		Audit:     func(AuditEntry) {},
 		Portal:    fakePortal{},
+		Docs:      fakePortal{},
 		Streams:   NewStreamHub(),
 		Router:    fakeRouter{},
 		Providers: fakeProviders{},

@@ -53,7 +53,15 @@ paths:
           application/json:
             schema: {$ref: "#/components/schemas/Submission"}
             examples:
-              shortest: {value: {channel: archive, body: Hello}}
+              event:
+                summary: An event, for the endpoints that subscribe to its type
+                value: {channel: webhook, type: demo.hello, payload: {order: 1042}}
+              email:
+                summary: An email
+                value: {channel: email, to: ann@example.org, subject: Shipped, body: Your order has been shipped.}
+              sms:
+                summary: A login code by SMS
+                value: {channel: sms, to: "+12025550123", body: Your code is 481516., priority: critical, ttl_seconds: 300}
       responses:
         "201":
           description: |
@@ -187,6 +195,9 @@ paths:
         content:
           application/x-ndjson:
             schema: {type: string, description: Newline-delimited JSON with one `Submission` object per line.}
+            example: |
+              {"channel":"webhook","type":"demo.hello","payload":{"order":1042}}
+              {"channel":"webhook","type":"demo.hello","payload":{"order":1043}}
       responses:
         "200":
           description: One result for each submitted message, in the order of the request.
@@ -338,6 +349,7 @@ paths:
         content:
           application/json:
             schema: {$ref: "#/components/schemas/ResendRequest"}
+            example: {}
       responses:
         "201":
           description: |
@@ -695,6 +707,7 @@ paths:
         content:
           application/json:
             schema: {$ref: "#/components/schemas/BulkResendRequest"}
+            example: {since: "2026-11-23T00:00:00Z"}
       responses:
         "200":
           description: |
@@ -1388,6 +1401,35 @@ paths:
           description: This OpenAPI document.
           headers: *requestIdHeader
           content: {application/yaml: {schema: {type: string}}}
+
+  /docs:
+    parameters: [{$ref: "#/components/parameters/RequestId"}]
+    get:
+      tags: [server]
+      operationId: docsPage
+      summary: Get this document as a page, in development mode only
+      security: []
+      responses:
+        "200":
+          description: A page on which requests can be tried.
+          headers: *requestIdHeader
+        "404": {$ref: "#/components/responses/Problem"}
+
+  /docs/{file}:
+    parameters: [{$ref: "#/components/parameters/RequestId"}]
+    get:
+      tags: [server]
+      operationId: docsFile
+      summary: Get a static file of that page
+      security: []
+      parameters:
+        - {name: file, in: path, required: true, schema: {type: string}}
+      responses:
+        "200":
+          description: The file.
+          headers: *requestIdHeader
+        "304": {description: The browser's cached copy is still current.}
+        "404": {description: The file was not found.}
 
   /portal/{file}:
     parameters: [{$ref: "#/components/parameters/RequestId"}]

@@ -84,10 +84,12 @@ func exampleData(eventTypes []EventType, eventType string) jsontext.Value {
 
 // servePortal serves the portal's static files. They are the same for all accounts and require no
 // API key.
-func (a *API) servePortal(req *apiRequest) error {
+func (a *API) servePortal(req *apiRequest) error { return req.servePage(a.cfg.Portal) }
+
+func (req *apiRequest) servePage(page http.Handler) error {
 	req.discardBody()
 	req.status = http.StatusOK
-	a.cfg.Portal.ServeHTTP(statusRecorder{req.w, &req.status}, req.r)
+	page.ServeHTTP(statusRecorder{req.w, &req.status}, req.r)
 	return nil
 }
 

@@ -1,4 +1,4 @@
-// Package web serves Forebay's two web pages: the status page for operators, and the portal in
+// Package web serves Forebay's own two pages: the status page for operators, and the portal in
 // which a platform's customers manage their webhook endpoints. Both are embedded static files. They
 // have no build step and load nothing from other sites.
 //
@@ -50,4 +50,9 @@
 //	portal/catalog.js     event catalog
 //	portal/resend.js      resending missed events
 //	portal/signing.js     signing secret and sample verification code
+//
+// # API reference
+//
+// In development mode, the public listener also serves the OpenAPI document as a page, at /docs.
+// The viewer comes from a Go module; see docs.go.
 package web
