@@ -40,6 +40,12 @@ type browserPage struct {
 // shared browser, one test's login would replace another test's session cookie.
 func openPage(t *testing.T, url string) *browserPage {
 	t.Helper()
+	return openPageAt(t, url, "/")
+}
+
+// openPageAt is like openPage, for any page of the origin url.
+func openPageAt(t *testing.T, url, path string) *browserPage {
+	t.Helper()
 	options := append(chromedp.DefaultExecAllocatorOptions[:], chromedp.ExecPath(testenv.RequireProgram(t, "chromium")), chromedp.NoSandbox,
 		chromedp.Flag("disable-background-networking", true), chromedp.Flag("disable-component-update", true),
 		chromedp.Flag("disable-dev-shm-usage", true))
@@ -63,7 +69,7 @@ func openPage(t *testing.T, url string) *browserPage {
 			}
 		}
 	}))
-	p.do("open the page", chromedp.EmulateViewport(1440, 900), chromedp.Navigate(url+"/"))
+	p.do("open the page", chromedp.EmulateViewport(1440, 900), chromedp.Navigate(url+path))
 	return p
 }
 

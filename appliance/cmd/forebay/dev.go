@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"net"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -19,6 +18,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/recovery"
 	"forebay/httpapi/admin"
+	"forebay/httpapi/client"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
 	"forebay/wal/disk"
@@ -127,44 +127,84 @@ func prepareDevConfig(path string, environ []string) (config.Files, error) {
 // printDevWelcome sets up the development account once the node is ready, and prints example
 // commands that use the account.
 func printDevWelcome(ctx context.Context, out io.Writer, c config.Config) error {
-	client := admin.NewSocketClient(c.AdminSocket())
-	defer client.Close()
-	key, err := ensureDevAPIKey(ctx, client, c.DevKeyFile())
+	socket := admin.NewSocketClient(c.AdminSocket())
+	defer socket.Close()
+	key, err := ensureDevAPIKey(ctx, socket, c.DevKeyFile())
 	if err != nil {
 		return fmt.Errorf("set up development account: %w", err)
 	}
-	receiverURL, err := startWebhookReceiver(out)
-	if err != nil {
-		return fmt.Errorf("start webhook receiver: %w", err)
-	}
-	page, err := statusPageURL(ctx, c)
+	statusURL, err := statusPageURL(ctx, c)
 	if err != nil {
 		return fmt.Errorf("create status page link: %w", err)
 	}
-	fmt.Fprint(out, devWelcomeText(c, c.HTTP.LocalURL(), key, receiverURL, page))
-	return nil
-}
-
-func devWelcomeText(c config.Config, baseURL, key, receiver, statusURL string) string {
 	var b strings.Builder
-	writeCurlExample := func(message string) {
-		fmt.Fprintf(&b, "  curl -sS -w '\\n' %s/v1/messages -H 'Authorization: Bearer %s' "+
-			"-H 'Content-Type: application/json' -d '%s'\n\n", baseURL, key, message)
+	portalURL, err := prepareDevExamples(ctx, out, c, key)
+	if ctx.Err() != nil {
+		return ctx.Err()
 	}
-	fmt.Fprintf(&b, "\nforebay is ready. From another terminal, send a message, or a webhook "+
-		"that will be printed here:\n\n")
-	writeCurlExample(`{"channel":"archive","body":"Hello, Forebay"}`)
-	writeCurlExample(`{"channel":"webhook","to":"` + receiver + `","body":"Hello, webhook"}`)
-	if statusURL != "" {
-		fmt.Fprintf(&b, "View the messages on the status page:\n\n  %s\n\n", statusURL)
+	if err != nil {
+		// The node is useful without the examples, which the developer's settings may rule out.
+		fmt.Fprintf(&b, "\nforebay is ready, but its examples are not: %v\n\n"+
+			"The API is at %s, and the API key is %s\n\n", err, c.HTTP.LocalURL(), key)
+	} else {
+		b.WriteString(describeDevExamples(c.HTTP.LocalURL(), key))
 	}
+	b.WriteString("Open in a browser:\n\n")
+	for _, link := range []struct{ title, url string }{
+		{"Status page", statusURL},
+		{"Customer portal", portalURL},
+		{"API reference", c.HTTP.LocalURL() + "/docs#" + key},
+	} {
+		if link.url != "" {
+			fmt.Fprintf(&b, "  %-16s %s\n", link.title, link.url)
+		}
+	}
+	b.WriteString("\n")
 	b.WriteString(describeChannels(c))
 	dir, err := filepath.Abs(c.DataDir)
 	if err != nil {
 		dir = c.DataDir
 	}
 	fmt.Fprintf(&b, "Data is stored in %s. Press Ctrl-C to stop.\n\n", dir)
-	return b.String()
+	fmt.Fprint(out, b.String())
+	return nil
+}
+
+// prepareDevExamples starts the built-in receiver, and returns a link to its account's portal.
+func prepareDevExamples(
+	ctx context.Context, out io.Writer, c config.Config, key string,
+) (portalURL string, err error) {
+	transport := &http.Transport{DisableKeepAlives: true}
+	if c.HTTP.TLSCertFile != "" {
+		if transport.TLSClientConfig, err = pinnedTLSConfig(c.HTTP.TLSCertFile); err != nil {
+			return "", fmt.Errorf("read server certificate: %w", err)
+		}
+	}
+	api, err := client.New(client.Config{
+		URL: c.HTTP.LocalURL(), Key: key, Transport: transport, MaxAttempts: 2,
+	})
+	if err != nil {
+		return "", err
+	}
+	if err := startDevReceiver(ctx, out, api); err != nil {
+		return "", fmt.Errorf("add the built-in receiver as an endpoint: %w", err)
+	}
+	link, err := api.PortalLink(ctx, client.NewPortalLink{TTLSeconds: 24 * 60 * 60}) // the maximum
+	if err != nil {
+		return "", fmt.Errorf("create portal link: %w", err)
+	}
+	return link.URL, nil
+}
+
+func describeDevExamples(baseURL, key string) string {
+	curl := func(eventType string) string {
+		event := `{"channel":"webhook","type":"` + eventType + `","payload":{"order":1042}}`
+		return fmt.Sprintf("  curl -sS -w '\\n' %s/v1/messages -H 'Authorization: Bearer %s' "+
+			"-H 'Content-Type: application/json' -d '%s'\n\n", baseURL, key, event)
+	}
+	return "\nforebay is ready. From another terminal, send an event. A built-in receiver " +
+		"prints its webhook here:\n\n" + curl(helloEventType) +
+		"Then send one that the receiver fails once, and watch the retry:\n\n" + curl(retryEventType)
 }
 
 // ensureDevAPIKey returns the API key saved in the given file, if that key is still active.
@@ -199,19 +239,4 @@ func writeSecretFile(file, text string) error {
 		_, err := fmt.Fprintln(w, text)
 		return err
 	})
-}
-
-// startWebhookReceiver starts an HTTP server that prints every webhook it receives, and returns the
-// server's URL. The server runs until the process exits.
-func startWebhookReceiver(out io.Writer) (string, error) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		return "", err
-	}
-	server := &http.Server{ReadTimeout: time.Minute, Handler: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-		body, _ := io.ReadAll(io.LimitReader(r.Body, 64<<10))
-		fmt.Fprintf(out, "webhook received: %q\n", body)
-	})}
-	go func() { _ = server.Serve(l) }()
-	return "http://" + l.Addr().String() + "/", nil
 }

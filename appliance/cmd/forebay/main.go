@@ -3,7 +3,7 @@
 //
 // The files are:
 //
-//	serve.go, dev.go, logging.go   running the server
+//	serve.go, dev*.go, logging.go  running the server
 //	operation.go                   commands generated from admin operations (appliance.Operations)
 //	options.go                     the flags and output formats of generated commands
 //	message.go, send.go, outbox.go message commands

@@ -158,13 +158,13 @@ func sendCommand(a *app) *cobra.Command {
 	return op.Command
 }
 
-const maxStdinBytes = 4 << 20 // larger than any message that the API accepts
+const maxMessageBytes = 4 << 20 // larger than any message that the API accepts
 
 func readMessageText(arg string, stdin io.Reader) (string, error) {
 	if arg != "-" {
 		return arg, nil
 	}
-	content, err := io.ReadAll(io.LimitReader(stdin, maxStdinBytes))
+	content, err := io.ReadAll(io.LimitReader(stdin, maxMessageBytes))
 	if err != nil {
 		return "", fmt.Errorf("read standard input: %w", err)
 	}

@@ -16,6 +16,7 @@ import (
 
 	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/freeport"
+	"forebay/httpapi/client"
 )
 
 // getStatusCode sends a GET request with an optional bearer token and returns the status code.
@@ -42,14 +43,15 @@ func (s *devServer) checkStatusPageLogin(t *testing.T, tokenFile string) {
 	t.Helper()
 	jar, _ := cookiejar.New(nil)
 	client := &http.Client{Jar: jar, Transport: &http.Transport{DisableKeepAlives: true}}
-	baseURL, _, _ := strings.Cut(s.statusPageURL, "login")
-	for _, path := range []string{s.statusPageURL, baseURL + "admin/v1/status"} {
+	link := s.links["Status page"]
+	baseURL, _, _ := strings.Cut(link, "login")
+	for _, path := range []string{link, baseURL + "admin/v1/status"} {
 		resp, err := client.Get(path)
 		if err != nil {
 			t.Fatal(err)
 		}
 		resp.Body.Close()
-		if resp.StatusCode != http.StatusOK || path == s.statusPageURL && resp.Request.URL.String() != baseURL {
+		if resp.StatusCode != http.StatusOK || path == link && resp.Request.URL.String() != baseURL {
 			t.Errorf("%s: %d at %s", path, resp.StatusCode, resp.Request.URL)
 		}
 	}
@@ -58,6 +60,43 @@ func (s *devServer) checkStatusPageLogin(t *testing.T, tokenFile string) {
 	}
 	if info, err := os.Stat(tokenFile); err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("token file: got %v, %v; want mode 0600", info, err)
+	}
+}
+
+// wantWebhooks waits until the built-in receiver has verified a webhook for each of the results.
+func (s *devServer) wantWebhooks(t *testing.T, results ...string) {
+	t.Helper()
+	for _, want := range results {
+		select {
+		case got := <-s.webhooks:
+			if !strings.HasPrefix(got, "signature verified, "+want) {
+				t.Errorf("got %q, want a verified signature and %q", got, want)
+			}
+		case <-time.After(5 * time.Minute):
+			t.Fatal("no webhook was received")
+		}
+	}
+}
+
+// checkAndSpoilEndpoint checks that the portal link shows the built-in receiver once. It then
+// changes the endpoint as a curious user might, which the next start must undo.
+func (s *devServer) checkAndSpoilEndpoint(t *testing.T) {
+	t.Helper()
+	url, key, _ := strings.Cut(s.links["Customer portal"], "/portal/#")
+	portal, err := client.New(client.Config{URL: url, Key: key, Transport: &http.Transport{DisableKeepAlives: true}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	endpoints, err := portal.Endpoints(t.Context())
+	if err != nil || len(endpoints) != 1 || fmt.Sprint(endpoints[0].Types) != "[demo.hello demo.retry]" {
+		t.Fatalf("got %+v, %v, want one endpoint for the examples' types", endpoints, err)
+	}
+	changes := client.EndpointChanges{Types: &client.EndpointTypes{"invoice.paid"}}
+	if _, err := portal.UpdateEndpoint(t.Context(), endpoints[0].ID, changes); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := portal.DisableEndpoint(t.Context(), endpoints[0].ID); err != nil {
+		t.Fatal(err)
 	}
 }
 
@@ -72,6 +111,10 @@ func TestServeDev(t *testing.T) {
 	var key, id string
 	for start := range 2 {
 		s := startDevServer(t, dir, env)
+		results := [][]string{{"responded 200"}, {"responded 500", "responded 200 to the retry"}}
+		if len(s.curlCommands) != len(results) {
+			t.Fatalf("want two commands:\n%s", s.welcomeText)
+		}
 		for n, curl := range s.curlCommands {
 			out, err := exec.CommandContext(t.Context(), "sh", "-c", curl).CombinedOutput()
 			match := idPattern.FindSubmatch(out)
@@ -81,16 +124,10 @@ func TestServeDev(t *testing.T) {
 			if start == 0 && n == 0 {
 				id = string(match[1])
 			}
+			s.wantWebhooks(t, results[n]...)
 		}
-		select {
-		case line := <-s.webhooks:
-			if len(s.curlCommands) != 2 || !strings.Contains(line, "Hello, webhook") {
-				t.Errorf("got %d curl commands and the output %s, want 2 and the webhook's body", len(s.curlCommands), line)
-			}
-		case <-time.After(5 * time.Minute):
-			t.Error("no webhook was received")
-		}
-		if o := runCommand(t, dir, env, "message", "show", id, "-o", "json"); o.exitCode != 0 || !strings.Contains(o.stdout, id) || !strings.Contains(o.stdout, "Hello, Forebay") && !strings.Contains(o.stdout, `"account": "dev"`) {
+		s.checkAndSpoilEndpoint(t)
+		if o := runCommand(t, dir, env, "message", "show", id, "-o", "json"); o.exitCode != 0 || !strings.Contains(o.stdout, id) || !strings.Contains(o.stdout, `"account": "dev"`) {
 			t.Errorf("start %d: message show: %+v", start, o)
 		}
 		content, err := os.ReadFile(filepath.Join(dir, "data", "dev.key"))

@@ -21,13 +21,13 @@ import (
 
 // devServer is a running `forebay serve --dev`.
 type devServer struct {
-	cmd           *exec.Cmd
-	curlCommands  []string // the example commands in the welcome text
-	welcomeText   string   // the complete welcome text
-	webhooks      chan string
-	statusPageURL string
-	stderr        bytes.Buffer
-	stdoutDone    chan error // receives the error that ended the reading of the server's stdout
+	cmd          *exec.Cmd
+	curlCommands []string          // the example commands in the welcome text
+	welcomeText  string            // the complete welcome text
+	webhooks     chan string       // what the built-in receiver did with each request
+	links        map[string]string // the URLs in the welcome text, by title
+	stderr       bytes.Buffer
+	stdoutDone   chan error // receives the error that ended the reading of the server's stdout
 }
 
 func startDevServer(t *testing.T, dir string, env []string, flags ...string) *devServer {
@@ -39,6 +39,7 @@ func startDevServer(t *testing.T, dir string, env []string, flags ...string) *de
 		cmd:        newForebayCmd(ctx, dir, env, append([]string{"serve", "--dev"}, flags...)...),
 		stdoutDone: make(chan error, 1),
 		webhooks:   make(chan string, 9),
+		links:      map[string]string{},
 	}
 	s.cmd.Stderr = &s.stderr
 	stdout, err := s.cmd.StdoutPipe()
@@ -58,9 +59,8 @@ func startDevServer(t *testing.T, dir string, env []string, flags ...string) *de
 		s.welcomeText += line
 		if strings.HasPrefix(line, "  curl ") {
 			s.curlCommands = append(s.curlCommands, strings.TrimSpace(line))
-		}
-		if strings.HasPrefix(line, "  http://") {
-			s.statusPageURL = strings.TrimSpace(line)
+		} else if title, url, ok := strings.Cut(strings.TrimSpace(line), "  http"); ok {
+			s.links[strings.TrimSpace(title)] = "http" + url
 		}
 		if strings.HasSuffix(line, " Press Ctrl-C to stop.\n") {
 			break
@@ -69,8 +69,8 @@ func startDevServer(t *testing.T, dir string, env []string, flags ...string) *de
 	go func() {
 		for {
 			line, err := lines.ReadString('\n')
-			if strings.HasPrefix(line, "webhook received: ") {
-				s.webhooks <- line
+			if strings.Contains(line, "  signature ") {
+				s.webhooks <- strings.TrimSpace(line)
 			}
 			if err != nil {
 				s.stdoutDone <- err
@@ -134,6 +134,20 @@ func TestServeDevAppliesAndReloadsConfigurationFile(t *testing.T) {
 		if log := s.stderr.String(); strings.Contains(log, unwanted) {
 			t.Errorf("the log contains %q:\n%s", unwanted, log)
 		}
+	}
+}
+
+func TestServeDevRunsIfSettingsRuleOutItsExamples(t *testing.T) {
+	t.Parallel()
+	s := startDevServer(t, t.TempDir(), []string{"FOREBAY_HTTP_LISTEN=" + freeport.Address(t),
+		"FOREBAY_HTTP_OPS_LISTEN=", "FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=false"})
+	for _, want := range []string{"its examples are not", "https", "the API key is fb_"} {
+		if !strings.Contains(s.welcomeText, want) {
+			t.Errorf("the welcome text does not contain %q:\n%s", want, s.welcomeText)
+		}
+	}
+	if code := s.stop(t); code != 0 || len(s.curlCommands) > 0 {
+		t.Errorf("got exit code %d and the commands %q, want 0 and none", code, s.curlCommands)
 	}
 }
 
