@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"image"
 	"image/png"
+	"maps"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -18,6 +19,8 @@ import (
 
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
+
+	"forebay/appliance/monitor"
 )
 
 // messageID returns the ID of sample message n. A larger n gives an older message.
@@ -176,7 +179,7 @@ func TestQuickstartTracksFirstMessage(t *testing.T) {
 	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(s.URL+"/"))
 	waitFor(t, ctx, `document.getElementById("quickstart-title").textContent === "Send your first message"`)
 	waitFor(t, ctx, `document.getElementById("quickstart-code").textContent !== ""`)
-	want := `curl -sS -w '\n' http://127.0.0.1:8080/v1/messages -H "Authorization: Bearer fb_live_dev" -H 'Content-Type: application/json' -d '{"channel":"archive","body":"Hello, Forebay"}'`
+	want := `curl -sS -w '\n' http://127.0.0.1:8080/v1/messages -H "Authorization: Bearer fb_live_dev" -H 'Content-Type: application/json' -d '{"channel":"webhook","type":"demo.hello","payload":{"order":1042}}'`
 	if got := evaluateJS[string](t, ctx, `document.getElementById("quickstart-code").textContent`); got != want {
 		t.Errorf("command = %s, want %s", got, want)
 	}
@@ -187,6 +190,10 @@ func TestQuickstartTracksFirstMessage(t *testing.T) {
 	status["wal"].(jsonObject)["last_seq"] = 1
 	s.setStatus(status, false)
 	waitFor(t, ctx, `document.getElementById("quickstart-title").textContent === "Your message was stored" && document.querySelectorAll("#quickstart-steps .done").length === 2`)
+	status = maps.Clone(status)
+	status["deliveries"] = jsonObject{"total": monitor.ChannelDeliveries{LastHour: monitor.OutcomeSummary{Sent: 1}}, "channels": []any{}}
+	s.setStatus(status, false)
+	waitFor(t, ctx, `document.getElementById("quickstart-title").textContent === "Your message was sent" && document.querySelectorAll("#quickstart-steps .done").length === 3`)
 	checkScreenshot(t, ctx, "first-message-wide-light")
 	// A restarted node that has accepted messages before does not show the quickstart.
 	status = newNodeStatus()
@@ -194,6 +201,16 @@ func TestQuickstartTracksFirstMessage(t *testing.T) {
 	s.setStatus(status, false)
 	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is healthy." && document.getElementById("quickstart-section").hidden`)
 	browserMonitor.failOnRecordedProblems(t)
+}
+
+// Other nodes may have accepted any number of messages, and lost their counters since.
+func TestClusterNodeWithUnusedWALDoesNotAskForFirstMessage(t *testing.T) {
+	s, ctx := newFakeNode(t), newBrowserTab(t)
+	status := newNodeStatus()
+	status["raft"] = healthyStatus()["raft"]
+	s.setStatus(status, false)
+	runActions(t, ctx, chromedp.Navigate(s.URL+"/"))
+	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is healthy." && document.getElementById("quickstart-section").hidden`)
 }
 
 // TestEventTimelineListsDeliveries checks that an event's timeline shows its delivery to each

@@ -191,7 +191,7 @@ export function summarizeHealth(status, connectionState) {
       remediation: "Open the channel’s waiting messages below. Each one shows what it waits for.",
     };
   }
-  if (status.wal.last_seq === 0 && status.deliveries.total.waiting.count === 0) {
+  if (hasAcceptedFewerThan(status, 1) && status.deliveries.total.waiting.count === 0) {
     return { state: "ok", title: "Ready for the first message.", detail: "", remediation: "" };
   }
   // Some receivers and credentials are always failing, and only their owners can fix them, so the
@@ -245,3 +245,10 @@ function describeTraffic({ deliveries }) {
   const { sent } = deliveries.total.last_minute;
   return `${pluralize(sent, "message", "messages")} sent in the last minute. ${waiting}`;
 }
+
+/**
+ * hasAcceptedFewerThan reports whether the installation is known to have accepted fewer than count
+ * messages in its lifetime. A node counts only its own WAL, so in a cluster it cannot know.
+ */
+export const hasAcceptedFewerThan = (status, count) =>
+  (status.raft.members ?? []).length <= 1 && status.wal.last_seq < count;
