@@ -37,7 +37,7 @@ import (
 func newMultiProcessOutboxApp(t *testing.T) *multiProcessOutboxApp {
 	schema, err := exec.Command(appliancetest.BinaryPath(t), "outbox", "--print-schema").Output()
 	must(t, "print the schema", err)
-	a := &multiProcessOutboxApp{outboxApp: newOutboxApp(t, string(schema)), secretsDir: t.TempDir()}
+	a := &multiProcessOutboxApp{outboxApp: newOutboxApp(t, string(schema), withCapture), secretsDir: t.TempDir()}
 	a.writeSecret("database.url", a.databaseURL)
 	a.writeSecret("api.key", a.apiKey)
 	return a

@@ -176,8 +176,9 @@ func (s *runClusterSession) followInstructions() {
 	id := regexp.MustCompile(`"id":"[^"]+"`).FindString(enter(send))
 	enter(printed(`kill .*`))
 	awaitOutput("Node 3 has stopped")
-	appliancetest.EventuallyWithSlowPolling(t, time.Minute, "node 1 lists the message", func() bool {
-		return id != "" && strings.Contains(enter(printed(`curl .*Bearer \w+'`)), id)
+	appliancetest.EventuallyWithSlowPolling(t, time.Minute, "node 1 lists the message as sent", func() bool {
+		list := enter(printed(`curl .*Bearer \w+'`))
+		return id != "" && strings.Contains(list, id) && strings.Contains(list, `"status":"sent"`)
 	})
 	stopWatching := start(s.command("sh", "-c", "exec"+printed(`.* --watch`)))
 	awaitOutput("unreachable")

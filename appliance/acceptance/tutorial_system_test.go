@@ -112,6 +112,30 @@ func TestSettingsThatTheTutorialSaysToCopyAreValid(t *testing.T) {
 	must(t, "load the settings", err)
 }
 
+// TestReadmeExampleWorks enters the README's commands as they are written. Only the port differs.
+func TestReadmeExampleWorks(t *testing.T) {
+	t.Parallel()
+	testenv.RequireProgram(t, "curl")
+	testenv.RequireProgram(t, "make")
+	page, err := os.ReadFile("../../README.md")
+	must(t, "read the README", err)
+	blocks := regexp.MustCompile("(?s)```\\w*\n(.*?)```").FindAllStringSubmatch(string(page), -1)
+	if len(blocks) != 3 || !regexp.MustCompile(`^make run .*\nmake test .*\n$`).MatchString(blocks[0][1]) {
+		t.Fatalf("got the blocks %q, want make run and make test, a request and its output", blocks)
+	}
+	address := freeport.Address(t)
+	request, output := strings.ReplaceAll(blocks[1][1], "127.0.0.1:8080", address), blocks[2][1]
+	s := newTutorialSession(t, "FOREBAY_HTTP_LISTEN="+address, "FOREBAY_HTTP_OPS_LISTEN="+freeport.Address(t))
+	for range 2 { // the second start follows a kill -9
+		s.enter("# Terminal 1\nmake --assume-old=build run")
+		s.awaitOutput("Press Ctrl-C to stop.")
+		s.enter(request)
+		s.awaitOutput(output)
+	}
+	s.enter(strings.ReplaceAll(request, "demo.hello", "demo.retry"))
+	s.awaitOutput("responded 500\nresponded 200 to the retry")
+}
+
 func TestTestingGuideWorks(t *testing.T) {
 	t.Parallel()
 	page, err := os.ReadFile("../../packaging/doc/testing.md")

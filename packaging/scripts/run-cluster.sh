@@ -148,9 +148,9 @@ print_instructions() {
 	done
 	cat <<-END
 
-		From another terminal, send a message to node 3:
+		From another terminal, send an email through node 3. With no mail server here, its delivery is simulated:
 
-		  curl -sS -w '\n' http://127.0.0.1:$(api_port 3)/v1/messages -H 'Authorization: Bearer $key' -H 'Content-Type: application/json' -d '{"channel":"archive","body":"Hello, cluster"}'
+		  curl -sS -w '\n' http://127.0.0.1:$(api_port 3)/v1/messages -H 'Authorization: Bearer $key' -H 'Content-Type: application/json' -d '{"channel":"email","to":"ann@example.org","subject":"Hello","body":"Hello, cluster"}'
 
 		Kill node 3:
 

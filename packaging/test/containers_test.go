@@ -29,13 +29,14 @@ func TestContainerInstructionsWork(t *testing.T) {
 	m.mustRun("cd; " + fakeImagesScript)
 
 	m.follow("containers", "Quick start", "serve --dev", "serve --dev > dev.log 2>&1 & timeout 60 sh -c 'until grep -q Ctrl-C dev.log; do sleep 0.2; done'")
-	m.mustRun(`cd; grep '^  curl' dev.log > commands; test $(. ./commands | grep -c accepted) = 2; timeout 30 sh -c 'until grep "webhook received" dev.log; do sleep 0.2; done'; docker stop $(docker ps -q)`)
+	m.mustRun(`cd; grep '^  curl' dev.log > commands; test $(. ./commands | grep -c accepted) = 2; timeout 30 sh -c 'until grep "responded 200 to the retry" dev.log; do sleep 0.2; done'; docker stop $(docker ps -q)`)
 
 	m.follow("containers", "Running a single node")
 	m.mustRun("docker rm --force forebay")
 
-	m.follow("containers", "Docker Compose with PostgreSQL", "docker compose down", "")
-	m.waitForStatusCounts("stored|1")
+	const exampleURL, receiverURL = "https://hooks.example.org/", "http://receiver:3000/"
+	m.follow("containers", "Docker Compose with PostgreSQL", "docker compose down", "", exampleURL, receiverURL)
+	m.waitForStatusCounts("delivered|1")
 	compose := func(command string) string {
 		return m.mustRun("cd /root/packaging; docker compose --profile cluster " + command)
 	}
@@ -56,11 +57,11 @@ func TestContainerInstructionsWork(t *testing.T) {
 		post(`{"channel":"archive","body":"after a restore"}`)
 	}
 	restore("forebay")
-	m.waitForStatusCounts("stored|2")
+	m.waitForStatusCounts("delivered|1", "stored|1")
 	compose("down --volumes")
 
-	m.follow("containers", "Docker Compose with three nodes")
-	post(`{"channel":"webhook","to":"http://receiver:3000/","body":"Hello"}`)
+	m.follow("containers", "Docker Compose with three nodes", exampleURL, receiverURL)
+	post(`{"channel":"archive","body":"with three"}`)
 	m.waitForStatusCounts("delivered|1", "stored|1")
 	m.mustRun("docker kill packaging-forebay-2-1")
 	// When HAProxy marks the node as down, it closes the connection of a request that waits for that
@@ -123,13 +124,13 @@ cat > packaging/compose.override.yaml <<'END'
 x-webhooks: &webhooks
   environment: {FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP: "true", FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS: "[172.16.0.0/12]"}
 services:
+  forebay: *webhooks
   forebay-1: *webhooks
   forebay-2: *webhooks
   forebay-3: *webhooks
   proxy: {depends_on: [receiver]}
   receiver:
     image: haproxy:3.0
-    profiles: [cluster]
     entrypoint: [sh, -c, 'printf "defaults\n mode http\n timeout client 9s\nfrontend f\n bind :3000\n http-request return status 200\n" > /tmp/f && exec haproxy -db -f /tmp/f']
 END
 `

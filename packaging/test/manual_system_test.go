@@ -33,7 +33,6 @@ type codeBlock struct {
 var testedElsewhere = map[string]string{
 	"make run":         "TestServeDev, except for the build",
 	"make run-cluster": "TestRunClusterDoesWhatItPrints",
-	"make test":        "CI",
 	// The following commands need failing webhook receivers or more nodes, so tests in the main Go
 	// module cover them.
 	"forebay endpoint enable":                         "TestWebhooksUseEndpointSecretAndHeaders",
@@ -195,6 +194,7 @@ func (m *manual) findUntested(history string) (untested []string) {
 		case b.page == "scheduling": // covered by TestSchedulingExamples in appliance/acceptance
 		case b.page == "clients": // covered by TestClients in appliance/acceptance
 		case b.page == "tutorial": // covered by TestTutorialBuildsExampleApplication
+		case b.page == "README" && b.section == "Try it": // covered by TestReadmeExampleWorks and by CI
 		case b.page == "testing": // covered by TestTestingGuideWorks
 		case b.page == "outbox": // covered by TestOutboxSendsOnlyCommittedRows in appliance/acceptance
 		case b.page == "containers": // covered by TestContainerInstructionsWork
