@@ -16,14 +16,52 @@ all_packages='./... forebay/httpapi/client'
 # that packaging/doc/criteria.md lists for the guarantees. The acceptance tier runs all the others.
 default_acceptance_tests='^(TestProperty.*|TestCrashLosesNothing|TestNodeWithoutQuorumEnforcesItsShareOfPlan|TestWALReplicaSurvivesLossOfNode)$'
 
-# The packages with the most concurrency. The system tier also runs their tests with -race.
-race_packages=(./wal ./httpapi ./httpapi/wire/... ./raftstate ./raftstate/breaker ./raftstate/limiter
-	./raftstate/peernet ./sink/drain ./sink/dispatch ./sink/embedded ./appliance/replication)
+# The packages with the most concurrency, slowest first. The system tier also runs their tests with -race.
+race_packages=(./sink/dispatch ./wal ./httpapi ./sink/embedded ./raftstate ./raftstate/limiter
+	./raftstate/breaker ./httpapi/wire/... ./raftstate/peernet ./sink/drain ./appliance/replication)
 
 # These tests change a cluster member's address. hashicorp/raft 1.7.3 then reads the member's
 # unchanged ID without holding its lock (https://github.com/hashicorp/raft/issues/681), and Go's race
 # detector cannot ignore a dependency. These tests therefore never run with -race.
 raft_address_tests='^(TestClusterRestartIsSafeForAnyDiskLossAndStartOrder|TestRestoredNodesFormOneClusterWithNewestState|TestNodeAddressChangeIsReplicated|TestConfiguredPeersAreNotAddedAutomatically)$'
+
+# These tests simulate long loads, or measure memory and disk space. The race detector makes them
+# several times slower, so only the soak tier races them. The default tier runs them all.
+load_tests=(
+	# sink/dispatch
+	'Test.*DoNotDelayBystander'
+	TestAccountsShareTheProvidersRetryBudget
+	TestBacklogDrainsAtCapacityOfSmallReceiver
+	TestBrokenURLsDoNotDelayOtherURLsOfHost
+	TestBulkEmailToInvalidAddressesDoesNotDelayOtherEmail
+	TestConcurrencyFollowsDemand
+	TestEndpointKeepsItsLimitWhileIdleAndRaisesItOnlyWhileUsed
+	TestFallbackTakesOverProviderThatThrottlesEverything
+	TestNoMessageFailsPermanentlyWhileRelayRejectsAllMessages
+	TestRejectionsDoNotDelayOtherMessages
+	TestRetriesWithoutBudgetLeaveTheCacheToOtherMessages
+	TestScatteredRefusalsDoNotLimitLargeHost
+	TestThrottleAdaptsToRelayLimit
+	TestURLsOfSmallServerShareOneLimit
+	# wal and sink/embedded
+	TestCostDoesNotDependOnOtherAccounts
+	TestDiskUsageLevelsOffWithExpiringKeys
+	TestIdempotencyKeysDoNotCountTowardDiskLimit
+	TestMemoryIsBoundedAtAnyBacklog
+	TestReadsHoldBoundedMemory
+	# httpapi
+	TestProperty19_BatchMemoryIsConstant
+	# raftstate/limiter, whose simulation runs one task at a time
+	'TestScenario([01].|20).*'
+	TestCheckerDetectsInjectedBugs
+	TestPrefetchedTokensLastThroughLeaderElection
+	TestProperty13_SlidingWindowUnderFaults
+	# raftstate
+	TestChargeIsCloseAboveMeasuredHeapForWorstShapes
+	TestCreatingAndDeletingEndpointsLeavesBoundedHistory
+	TestEveryCommandIsChargedForTheHeapThatItKeeps
+	TestNoCommandOfAnAccountGrowsTheStateBeyondItsLimits
+)
 
 failed=0
 
@@ -35,8 +73,32 @@ go_test() {
 # go_test_untagged is go_test for the tiers that need no build tag. With -o, go keeps the test
 # binaries, and links only those whose code has changed. -o also makes go write debug information,
 # which -w turns off again. GOGC trades memory for CPU time in the compiler, the linker and the tests.
+# One more package than there are CPUs uses the time in which tests wait for PostgreSQL. Do not do
+# that in the system tier: its nodes run on real time, and an overloaded machine makes them fail.
 go_test_untagged() {
-	GOGC=${GOGC:-300} go_test -o bin/tests/ -ldflags=-w -timeout 20m "$@"
+	GOGC=${GOGC:-300} go_test -p $(($(getconf _NPROCESSORS_ONLN) + 1)) -o bin/tests/ -ldflags=-w -timeout 20m "$@"
+}
+
+# go_test_race SKIP runs the tests of race_packages with -race, except those that match SKIP.
+# With several processors, testing/synctest can crash the race detector itself
+# (https://github.com/golang/go/issues/78156). The detector does not need real parallelism.
+go_test_race() {
+	CGO_ENABLED=1 GOGC=${GOGC:-300} go_test -timeout 40m -race -cpu 1 -run "${RUN:-}" -skip "$1" "${race_packages[@]}"
+}
+
+# concurrently FUNCTION... runs functions that call go_test. Their output goes through files, because
+# long lines would get mixed in a pipe. A pipeline starts them, because a script's background jobs
+# ignore SIGINT, and so would the processes that their tests interrupt.
+concurrently() {
+	(($# > 0)) || return 0
+	{
+		"$1" >"$TMPDIR/$1.json" || failed=1
+		exit $failed
+	} | {
+		concurrently "${@:2}" </dev/null
+		exit $failed
+	} || failed=1
+	cat "$TMPDIR/$1.json" || failed=1
 }
 
 # tests_in SUFFIX prints a pattern for go test -run that matches the tests in all files whose names
@@ -71,15 +133,15 @@ tier_acceptance() {
 }
 
 tier_system() {
-	go_test -timeout 40m -tags system -run "${RUN:-$(tests_in _system_test.go)}" \
-		${PKG:-$(packages_with _system_test.go)}
-	[[ -z ${PKG:-} ]] || return 0
-	(cd packaging && go_test -timeout 40m -tags system -run "${RUN:-}" ./test ./clients && exit $failed) ||
-		failed=1
-	# With several processors, testing/synctest can crash the race detector itself
-	# (https://github.com/golang/go/issues/78156). The detector does not need real parallelism.
-	CGO_ENABLED=1 go_test -timeout 40m -race -cpu 1 -run "${RUN:-}" -skip "$raft_address_tests" "${race_packages[@]}"
+	system_tests ${PKG:-$(packages_with _system_test.go | grep -vx ./web)}
+	# The browser and the package's test machine mostly wait, and the race detector only computes.
+	[[ -n ${PKG:-} ]] || concurrently race_tests browser_tests packaging_tests
 }
+
+system_tests() { go_test -timeout 40m -tags system -run "${RUN:-$(tests_in _system_test.go)}" "$@"; }
+browser_tests() { system_tests ./web; }
+packaging_tests() { cd packaging && go_test -timeout 40m -tags system -run "${RUN:-}" ./test ./clients; }
+race_tests() { go_test_race "$raft_address_tests$(printf '|^%s$' "${load_tests[@]}")"; }
 
 # The soak build tag raises the number of iterations of every randomized test.
 tier_soak() {
@@ -88,6 +150,7 @@ tier_soak() {
 	if "${GO:-go}" list ${PKG:-$all_packages} | grep -x forebay/appliance/acceptance >/dev/null; then
 		FOREBAYTEST_DEFAULT_POSTGRES=1 go_test -timeout 1h -run "${RUN:-}" ./appliance/acceptance
 	fi
+	[[ -n ${PKG:-} ]] || go_test_race "$raft_address_tests"
 	[[ -z ${PKG:-}${RUN:-} ]] || return 0
 	tier_fuzz
 	tier_mutants

@@ -5,6 +5,7 @@ import (
 	"flag"
 	"fmt"
 	"math/rand/v2"
+	"runtime/debug"
 	"strconv"
 	"strings"
 	"testing"
@@ -25,6 +26,7 @@ func TestMain(m *testing.M) {
 	if err := flag.Set("rapid.checks", strconv.Itoa(testenv.IterationCount(10, 300))); err != nil {
 		panic(err)
 	}
+	debug.SetGCPercent(300) // trades memory for CPU time, also in the tiers that do not set GOGC
 	goleak.VerifyTestMain(m)
 }
 

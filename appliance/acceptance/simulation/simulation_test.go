@@ -19,6 +19,7 @@ package simulation
 import (
 	"fmt"
 	"maps"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"testing"
@@ -27,6 +28,11 @@ import (
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/failover"
 )
+
+func TestMain(m *testing.M) {
+	debug.SetGCPercent(300) // trades memory for CPU time, also in the tiers that do not set GOGC
+	m.Run()
+}
 
 // TestClusterSimulation runs the simulation with a few fixed seeds. Together, these runs inject
 // each of the common faults once. The build tag "system" adds the rare faults, and the build tag
