@@ -12,6 +12,7 @@ import (
 	"testing/synctest"
 
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/freeport"
 )
 
 // A change of level or format also applies to loggers that were derived before the change.
@@ -107,7 +108,7 @@ func TestServeSurvivesClosedLogPipe(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	env := []string{"FOREBAY_HTTP_LISTEN=127.0.0.1:0", "FOREBAY_HTTP_OPS_LISTEN=",
+	env := []string{"FOREBAY_HTTP_LISTEN=127.0.0.1:0", "FOREBAY_HTTP_OPS_LISTEN=" + freeport.Address(t),
 		"FOREBAY_HTTP_ACCESS_LOG=true", "FOREBAY_LOG_LEVEL=info"}
 	cmd := newForebayCmd(t.Context(), t.TempDir(), env, "serve", "--dev")
 	cmd.Stderr = w

@@ -140,7 +140,7 @@ func TestServeDevAppliesAndReloadsConfigurationFile(t *testing.T) {
 func TestServeDevRunsIfSettingsRuleOutItsExamples(t *testing.T) {
 	t.Parallel()
 	s := startDevServer(t, t.TempDir(), []string{"FOREBAY_HTTP_LISTEN=" + freeport.Address(t),
-		"FOREBAY_HTTP_OPS_LISTEN=", "FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=false"})
+		"FOREBAY_HTTP_OPS_LISTEN=" + freeport.Address(t), "FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=false"})
 	for _, want := range []string{"its examples are not", "https", "the API key is fb_"} {
 		if !strings.Contains(s.welcomeText, want) {
 			t.Errorf("the welcome text does not contain %q:\n%s", want, s.welcomeText)
@@ -177,7 +177,7 @@ func TestServeExplainsPortInUse(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer l.Close()
-	o := runCommand(t, t.TempDir(), []string{"FOREBAY_HTTP_LISTEN=" + l.Addr().String(), "FOREBAY_HTTP_OPS_LISTEN="}, "serve", "--dev")
+	o := runCommand(t, t.TempDir(), []string{"FOREBAY_HTTP_LISTEN=" + l.Addr().String(), "FOREBAY_HTTP_OPS_LISTEN=" + freeport.Address(t)}, "serve", "--dev")
 	lines := strings.Split(strings.TrimSpace(o.stderr), "\n")
 	if last := lines[len(lines)-1]; o.exitCode != 1 || !strings.HasPrefix(last, "forebay: ") || !strings.Contains(last, "address already in use: stop the program that is using the port, or choose another port") {
 		t.Errorf("got %+v", o)
@@ -188,7 +188,7 @@ func TestServeExplainsPortInUse(t *testing.T) {
 // that was only captured, or email a real person by accident.
 func TestDevModeBannerSaysWhichChannelsReallySend(t *testing.T) {
 	t.Parallel()
-	env := []string{"FOREBAY_HTTP_LISTEN=127.0.0.1:0", "FOREBAY_HTTP_OPS_LISTEN=",
+	env := []string{"FOREBAY_HTTP_LISTEN=127.0.0.1:0", "FOREBAY_HTTP_OPS_LISTEN=" + freeport.Address(t),
 		"FOREBAY_CHANNELS_EMAIL_ENABLED=true", "FOREBAY_CHANNELS_EMAIL_HOST=127.0.0.1",
 		"FOREBAY_CHANNELS_EMAIL_FROM=a@example.org"}
 	for wantEmailNotice, env := range map[string][]string{"NOT sent": env[:2], "really sent": env} {
