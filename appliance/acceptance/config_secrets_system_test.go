@@ -19,6 +19,7 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/config"
 	"forebay/appliance/reload"
 	"forebay/httpapi/admin"
 )
@@ -62,8 +63,12 @@ func TestPasswordsAppearOnlyInHistoryFile(t *testing.T) {
 		}
 	}
 
+	// Without the lock, the node may reload by itself, and leave the command no change to print.
+	unlock, err := config.Files{Path: file}.Lock()
+	must(t, "lock the configuration", err)
 	write(strings.ReplaceAll(configWithPasswords, "hush", "hush2"))
 	run("config reload", "database.url")
+	unlock()
 	for _, typo := range [][2]string{{`1/none"`, `1/none`}, {"webhook_url", "webhook_uri"}, {"proxy_url: ", "proxy_url:"}} {
 		write(strings.Replace(configWithPasswords, typo[0], typo[1], 1))
 		run("config reload", "rejected")
