@@ -58,6 +58,8 @@ type arrivalScenario struct {
 	streams           []arrivalStream
 	cluster           bool // three nodes share the load
 	databaseRoundTrip time.Duration
+	embedded          bool     // the embedded store replaces PostgreSQL
+	certDir           string   // from generateServerCert; if set, the public API uses TLS
 	instant           bool     // receivers and providers are local, and respond without delay
 	relay             bool     // newRelay replaces Forebay
 	settings          []string // environment variables for the nodes
@@ -197,6 +199,7 @@ type streamResult struct {
 	// The latencies are in milliseconds. They are infinite if too few messages arrived.
 	p50, p99    float64
 	notAccepted uint64 // messages that were rejected, got no response, or were never sent
+	missing     int    // messages that were due, but have not arrived
 	repeated    int    // arrivals of messages that had already arrived
 }
 
@@ -248,7 +251,7 @@ func (s arrivalScenario) measure(b *testing.B) *arrivalResult {
 	start := time.Now()
 	var clients errgroup.Group
 	for _, run := range runs {
-		clients.Go(func() error { return run.send(b, urls) })
+		clients.Go(func() error { return run.send(b, run.loadConfig(urls)) })
 	}
 	mustSucceed(b, clients.Wait())
 	for _, pid := range pids {
@@ -257,7 +260,7 @@ func (s arrivalScenario) measure(b *testing.B) *arrivalResult {
 	result := &arrivalResult{cores: cpuTime.Seconds() / time.Since(start).Seconds()}
 	time.Sleep(arrivalGracePeriod)
 	for _, run := range runs {
-		result.streams = append(result.streams, run.summarize())
+		result.streams = append(result.streams, run.summarizeFrom(duration/2))
 		result.connections += run.service.connections.Load()
 	}
 	for _, pid := range pids {
@@ -298,22 +301,18 @@ func (s arrivalScenario) startServers(
 	return urls, pids
 }
 
-// startNodes starts PostgreSQL and the nodes. providers is the configuration section of that name.
+// startNodes starts the nodes and their store. providers is the configuration section of that name.
 func (s arrivalScenario) startNodes(
 	b *testing.B, ca *certificateAuthority, providers map[string]any,
 ) (nodes []*appliancetest.Process) {
-	pg := startProductionPostgres(b)
-	databaseURL, err := url.Parse(pg.TCPURL(pg.Password()))
-	mustSucceed(b, err)
-	if s.databaseRoundTrip > 0 {
-		databaseURL.Host = startDelayingProxy(b, databaseURL.Host, s.databaseRoundTrip/2)
-	}
 	providersJSON, err := json.Marshal(providers)
 	mustSucceed(b, err)
 	settings := append([]string{"SSL_CERT_FILE=" + ca.file,
-		"FOREBAY_DATABASE_URL=" + databaseURL.String(),
 		"FOREBAY_PROVIDERS=" + string(providersJSON),
 		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]"}, s.settings...)
+	if !s.embedded {
+		settings = append(settings, "FOREBAY_DATABASE_URL="+s.startDatabase(b))
+	}
 	if s.cluster {
 		nodes = newThreeNodes(b, settings...)
 	} else {
@@ -321,6 +320,9 @@ func (s arrivalScenario) startNodes(
 		nodes = append(nodes, appliancetest.NewProcess(b, dir, settings...))
 	}
 	for _, p := range nodes {
+		if s.certDir != "" {
+			enableTLS(p, s.certDir)
+		}
 		p.Spawn()
 	}
 	for _, p := range nodes {
@@ -330,6 +332,17 @@ func (s arrivalScenario) startNodes(
 	return nodes
 }
 
+// startDatabase starts PostgreSQL, and returns the URL at which the nodes reach it.
+func (s arrivalScenario) startDatabase(b *testing.B) string {
+	pg := startProductionPostgres(b)
+	databaseURL, err := url.Parse(pg.TCPURL(pg.Password()))
+	mustSucceed(b, err)
+	if s.databaseRoundTrip > 0 {
+		databaseURL.Host = startDelayingProxy(b, databaseURL.Host, s.databaseRoundTrip/2)
+	}
+	return databaseURL.String()
+}
+
 // streamRun sends the messages of one stream, and records when they arrive.
 type streamRun struct {
 	stream       arrivalStream
@@ -337,6 +350,7 @@ type streamRun struct {
 	service      remoteService
 	endpointURLs map[string]string // by account; empty if the accounts have providers
 	apiKeys      []string
+	critical     bool // the messages have that priority
 	notAccepted  uint64
 
 	mu        sync.Mutex  // guards the fields below
@@ -391,15 +405,20 @@ func (r *streamRun) createAccounts(b *testing.B, p *appliancetest.Process) {
 		if r.stream.channel == "webhook" {
 			return target.AddEndpoint(r.endpointURLs[name])
 		}
-		changes := account.FieldChanges{Providers: &[]string{name}}
-		_, err := admin.PatchAccount(b.Context(), name, changes)
-		return err
+		return assignProvider(b, admin, name, name)
 	}
 	r.apiKeys = createAccounts(b, p, r.stream.name, r.stream.accounts, setUp)
 }
 
-// send offers the stream's messages to the nodes at urls, each message from a random account.
-func (r *streamRun) send(b *testing.B, urls []string) error {
+func assignProvider(b *testing.B, admin appliancetest.Admin, accountName, provider string) error {
+	changes := account.FieldChanges{Providers: &[]string{provider}}
+	_, err := admin.PatchAccount(b.Context(), accountName, changes)
+	return err
+}
+
+// loadConfig returns the load that offers the stream's messages to the nodes at urls, each message
+// from a random account.
+func (r *streamRun) loadConfig(urls []string) loadtest.Config {
 	step := ladderStep{events: true, idempotency: true}
 	events := step.generateBodies()
 	load := step.loadConfig(urls, r.apiKeys, r.duration)
@@ -419,6 +438,9 @@ func (r *streamRun) send(b *testing.B, urls []string) error {
 			body = fmt.Sprintf(`{"channel":%q,"to":"+491511%07d","body":%q}`,
 				r.stream.channel, i, mark)
 		}
+		if r.critical {
+			body = `{"priority":"critical",` + body[1:]
+		}
 		return step.appendRequest(dst, r.apiKeys[rand.N(len(r.apiKeys))], body)
 	}
 	load.OnStart = func() {
@@ -426,6 +448,11 @@ func (r *streamRun) send(b *testing.B, urls []string) error {
 		defer r.mu.Unlock()
 		r.start = time.Now()
 	}
+	return load
+}
+
+// send runs a load from r.loadConfig.
+func (r *streamRun) send(b *testing.B, load loadtest.Config) error {
 	result, err := loadtest.Run(b.Context(), load)
 	r.notAccepted = load.MessageCount - result.OK
 	if r.notAccepted > 0 {
@@ -459,28 +486,29 @@ func (r *streamRun) recordArrival(body []byte) {
 	}
 }
 
-// summarize returns the result for the second half of the run.
-func (r *streamRun) summarize() streamResult {
+// summarizeFrom returns the result for the part of the run that follows offset.
+func (r *streamRun) summarizeFrom(offset time.Duration) streamResult {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	middle, end := r.start.Add(r.duration/2), r.start.Add(r.duration)
-	arrivalCount := 0
+	from, end := r.start.Add(offset), r.start.Add(r.duration)
+	arrivalCount, missing := 0, 0
 	var latencies []float64
 	for i, arrivedAt := range r.arrivedAt {
-		if arrivedAt.After(middle) && arrivedAt.Before(end) {
+		if arrivedAt.After(from) && arrivedAt.Before(end) {
 			arrivalCount++
 		}
 		dueAt := r.start.Add(time.Duration(i) * time.Second / time.Duration(r.stream.rate))
 		switch {
-		case dueAt.Before(middle):
+		case dueAt.Before(from):
 		case arrivedAt.IsZero():
 			latencies = append(latencies, math.Inf(1))
+			missing++
 		default:
 			latencies = append(latencies, arrivedAt.Sub(dueAt).Seconds()*1000)
 		}
 	}
 	slices.Sort(latencies)
-	return streamResult{rate: float64(arrivalCount) / end.Sub(middle).Seconds(),
+	return streamResult{rate: float64(arrivalCount) / end.Sub(from).Seconds(),
 		p50: latencies[len(latencies)/2], p99: latencies[len(latencies)*99/100],
-		notAccepted: r.notAccepted, repeated: r.repeated}
+		notAccepted: r.notAccepted, missing: missing, repeated: r.repeated}
 }

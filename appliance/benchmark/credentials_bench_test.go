@@ -5,7 +5,6 @@ package benchmark
 import (
 	"errors"
 	"fmt"
-	"math"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -17,7 +16,6 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
-	"forebay/raftstate/account"
 )
 
 const (
@@ -114,8 +112,7 @@ func (v *smsVendor) deploy(b *testing.B, accounts int, ownCredentials bool) *sms
 	admin := d.node.Admin()
 	defer admin.Close()
 	setUp := func(name string, target appliancetest.APITarget) error {
-		changes := account.FieldChanges{Providers: &[]string{"sms"}}
-		if _, err := admin.PatchAccount(b.Context(), name, changes); err != nil || !ownCredentials {
+		if err := assignProvider(b, admin, name, "sms"); err != nil || !ownCredentials {
 			return err
 		}
 		client := d.node.AsNode()
@@ -140,31 +137,14 @@ func (v *smsVendor) measure(b *testing.B, d *smsDeployment, apiKeys []string) (c
 	v.currentRun.Store(run)
 	const sent = `forebay_messages_final_total{channel="http",status="sent"}`
 	sentBefore, cpuBefore := d.node.AsNode().Metric(sent), processCPUTime(b, d.node.PID())
-	mustSucceed(b, run.send(b, []string{d.node.URL}))
+	mustSucceed(b, run.send(b, run.loadConfig([]string{d.node.URL})))
 	accepted := float64(len(run.arrivedAt)) - float64(run.notAccepted)
 	appliancetest.Eventually(b, 3*time.Minute, "all messages are sent", func() bool {
 		time.Sleep(2 * time.Second) // poll slowly, because scrapes use the node's CPU
 		return d.node.AsNode().Metric(sent) >= sentBefore+accepted
 	})
 	cpuTime := processCPUTime(b, d.node.PID()) - cpuBefore
-	return float64(cpuTime.Microseconds()) / accepted, run.overallP99()
-}
-
-// overallP99 is like streamResult.p99, but covers both halves of the run.
-func (r *streamRun) overallP99() float64 {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	var latencies []float64
-	for i, arrivedAt := range r.arrivedAt {
-		dueAt := r.start.Add(time.Duration(i) * time.Second / time.Duration(r.stream.rate))
-		latency := math.Inf(1)
-		if !arrivedAt.IsZero() {
-			latency = arrivedAt.Sub(dueAt).Seconds() * 1000
-		}
-		latencies = append(latencies, latency)
-	}
-	slices.Sort(latencies)
-	return latencies[len(latencies)*99/100]
+	return float64(cpuTime.Microseconds()) / accepted, run.summarizeFrom(0).p99
 }
 
 // measureRevocation gives each account with a revoked token two messages, and then measures the
