@@ -28,8 +28,8 @@ import (
 	"forebay/raftstate/account"
 )
 
-// durationEnvVar names the environment variable that sets how long each run of BenchmarkArrival or
-// BenchmarkEndurance sends messages.
+// durationEnvVar names the environment variable that sets how long each run of BenchmarkArrival,
+// BenchmarkSurge or BenchmarkEndurance sends messages.
 const durationEnvVar = "FOREBAY_BENCH_DURATION"
 
 const (

@@ -8,6 +8,7 @@ import (
 	"context"
 	"crypto/hmac"
 	"crypto/sha256"
+	"crypto/tls"
 	"encoding/hex"
 	"fmt"
 	"io"
@@ -132,6 +133,14 @@ func generateServerCert(b *testing.B) (dir string) {
 func serverCertFiles(dir string) (certFile, keyFile string) {
 	certFile, keyFile = peernet.NodeCertFileNames(1)
 	return filepath.Join(dir, certFile), filepath.Join(dir, keyFile)
+}
+
+// enableTLS makes the public API of p use the certificate in certDir. p must not have started yet.
+func enableTLS(p *appliancetest.Process, certDir string) {
+	certFile, keyFile := serverCertFiles(certDir)
+	p.SetEnv("FOREBAY_HTTP_TLS_CERT_FILE="+certFile, "FOREBAY_HTTP_TLS_KEY_FILE="+keyFile)
+	p.URL = strings.Replace(p.URL, "http:", "https:", 1)
+	p.Client.Transport.(*http.Transport).TLSClientConfig = &tls.Config{InsecureSkipVerify: true}
 }
 
 type submission struct {

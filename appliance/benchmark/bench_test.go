@@ -39,6 +39,12 @@ func init() {
 		if baselineSpec := os.Getenv(baselineEnvVar); baselineSpec != "" {
 			runBaselineServer(baselineSpec)
 		}
+		if loadJSON := os.Getenv(surgeLoadEnvVar); loadJSON != "" {
+			if err := runSurgeClients(loadJSON); err != nil {
+				panic(err)
+			}
+			os.Exit(0)
+		}
 	}
 	afterTests = printResultTable
 }
@@ -102,7 +108,7 @@ const moderateLoadRate = 10_000
 // BenchmarkAccept compares Forebay's durable acceptance of messages with a bare handler. The bare
 // handler decodes the same JSON and issues an ID, but stores nothing. The benchmark reports the p99
 // latency under two loads. In one, every connection always has a request in flight. In the other,
-// requests arrive at moderateLoadRate. See also BenchmarkManyConnections.
+// requests arrive at moderateLoadRate. See also BenchmarkSurge.
 func BenchmarkAccept(b *testing.B) {
 	for _, connectionCount := range []int{1000, 10000} {
 		b.Run(fmt.Sprintf("connections=%d", connectionCount), func(b *testing.B) {

@@ -29,8 +29,8 @@ import (
 	"github.com/emersion/go-smtp"
 )
 
-// This file has the servers that BenchmarkArrival delivers to. They listen on loopback addresses,
-// and behave as if they were far away.
+// This file has the servers that BenchmarkArrival and BenchmarkSurge deliver to. They listen on
+// loopback addresses, and behave as if they were far away.
 
 // responseTime is a log-normal distribution. The zero value is an instant response.
 type responseTime struct {
@@ -83,24 +83,26 @@ type remoteService struct {
 	responseTime responseTime
 	onArrival    func(body []byte)
 	connections  atomic.Int64 // opened so far
+	// onAccepted gets the body of an HTTP request, and the message ID in its response. It may be nil.
+	onAccepted func(body []byte, id string)
 	// isUnauthorized selects the HTTP requests that get 401. It may be nil.
 	isUnauthorized func(*http.Request) bool
 	errorRate      float64 // the fraction of HTTP requests that get 500, chosen at random
 }
 
 // respondLater reports the arrival of body, and then waits for the response time or until ctx is
-// canceled.
-func (s *remoteService) respondLater(ctx context.Context, body io.Reader) error {
+// canceled. It returns the content of body.
+func (s *remoteService) respondLater(ctx context.Context, body io.Reader) ([]byte, error) {
 	text, err := io.ReadAll(body)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	s.onArrival(text)
 	select {
 	case <-time.After(s.responseTime.draw()):
 	case <-ctx.Done():
 	}
-	return nil
+	return text, nil
 }
 
 // ServeHTTP accepts any authorized message, except for s.errorRate. WhatsApp's response also
@@ -111,9 +113,13 @@ func (s *remoteService) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		w.WriteHeader(http.StatusUnauthorized)
 	} else if rand.Float64() < s.errorRate {
 		w.WriteHeader(http.StatusInternalServerError)
-	} else if s.respondLater(r.Context(), r.Body) == nil {
+	} else if body, err := s.respondLater(r.Context(), r.Body); err == nil {
+		id := fmt.Sprintf("wamid.%016x", rand.Uint64())
 		w.Header().Set("Content-Type", "application/json")
-		fmt.Fprintf(w, `{"messages":[{"id":"wamid.%016x"}]}`, rand.Uint64())
+		fmt.Fprintf(w, `{"messages":[{"id":%q}]}`, id)
+		if s.onAccepted != nil {
+			s.onAccepted(body, id)
+		}
 	}
 }
 
@@ -157,7 +163,10 @@ type relaySession struct {
 	service *remoteService
 }
 
-func (s relaySession) Data(r io.Reader) error { return s.service.respondLater(s.ctx, r) }
+func (s relaySession) Data(r io.Reader) error {
+	_, err := s.service.respondLater(s.ctx, r)
+	return err
+}
 
 func (relaySession) Mail(string, *smtp.MailOptions) error { return nil }
 func (relaySession) Rcpt(string, *smtp.RcptOptions) error { return nil }
