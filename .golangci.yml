@@ -159,6 +159,7 @@ linters:
             - {pkg: forebay/sink/, desc: "stores and channels do not import each other"}
           allow:
             - forebay/sink/anomaly
+            - forebay/sink/coalesce
             - forebay/sink/dispatch/pace
             - forebay/sink/outbound
             - forebay/sink/retry

@@ -16,6 +16,7 @@
 //	when an attempt is retried                 dispatch/outcome.go; backoff: retry/
 //	side effects of a status change            effects.go, hooks.go
 //	the network that stores and channels use   network.go
+//	sharing a call to a store                  coalesce/
 //	quoting a response, and Retry-After        response.go
 //	content that a response quotes             quotes.go
 //	outbound connections: HTTP, DNS and TLS    outbound/

@@ -279,8 +279,8 @@ func TestAttemptsOfOneAccountDoNotTakeAllStoreConnections(t *testing.T) {
 		}
 		queue.waitForPending(0)
 		h.stop()
-		if counter.maxCalls > 32+1 {
-			t.Errorf("got %d concurrent store calls, want at most 32 for attempts and 1 for outcomes", counter.maxCalls)
+		if counter.maxCalls > 8+1 {
+			t.Errorf("got %d concurrent store calls, want at most 8 for attempts and 1 for outcomes", counter.maxCalls)
 		}
 	})
 }

@@ -71,7 +71,7 @@ const (
 //
 // If none does, the message waits for its turn at what accounts share: room in the cache
 // (cacheBudget), a scan and a read of the store (subqueueScan, readPlan), a request (scheduler),
-// and a store call before that request (Dispatcher.storeCallSlots).
+// and a store call before that request (attemptStore).
 //
 // A message that the dispatcher cannot see gets its hold_reason from package appliance/tracking: it
 // is still in a WAL, or its node is unreachable.

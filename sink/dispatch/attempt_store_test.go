@@ -1,0 +1,101 @@
+package dispatch_test
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/sink"
+	"forebay/sink/dispatch"
+	"forebay/wal/message"
+)
+
+// rereadObserver calls afterRead between a read of deliveries by ID and its response.
+type rereadObserver struct {
+	sink.Queue
+	afterRead func(ids ...message.ID)
+}
+
+func (q rereadObserver) FindDelivery(ctx context.Context, id message.ID) (*sink.Delivery, uint16, error) {
+	defer q.afterRead(id)
+	return q.Queue.FindDelivery(ctx, id)
+}
+
+func (q rereadObserver) FindOwnedDeliveries(ctx context.Context, ids []message.ID) ([]*sink.Delivery, []message.ID, error) {
+	defer q.afterRead(ids...)
+	return q.Queue.FindOwnedDeliveries(ctx, ids)
+}
+
+func TestBacklogIsRereadInBatchesWithoutBunchingRequests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const perSecond = 20
+		wasReread := map[message.ID]bool{}
+		var mu sync.Mutex
+		var sentAt []time.Time
+		channel := &fakeChannel{handler: func(_ context.Context, d *sink.Delivery) error {
+			mu.Lock()
+			defer mu.Unlock()
+			if wasReread[d.Record.ID] {
+				sentAt = append(sentAt, time.Now())
+			}
+			return nil
+		}}
+		reads := 0
+		queue := newFakeStore().queueForNewProcess(1, 7)
+		observer := rereadObserver{queue, func(ids ...message.ID) {
+			time.Sleep(346 * time.Millisecond)
+			mu.Lock()
+			defer mu.Unlock()
+			reads++
+			for _, id := range ids {
+				wasReread[id] = true
+			}
+		}}
+		channels := map[string]dispatch.ChannelSettings{"email": {Channel: channel, MaxPerSecond: perSecond}}
+		h := startDispatcherWithWrappedQueue(t, queue, observer, dispatch.Config{Settings: dispatch.Settings{Channels: channels}})
+		synctest.Wait() // until the first scan has ended, the cache takes no handoffs
+		for i := range 10 * perSecond {
+			queue.insert(true, newEmail("a", "a.example", i))
+		}
+		queue.waitForPending(0)
+		h.stop()
+		if len(sentAt) < 2*perSecond || reads > len(sentAt)/2 {
+			t.Errorf("reread %d messages in %d calls, want at least 40, and 2 per call", len(sentAt), reads)
+		}
+		for i := 1; i < len(sentAt); i++ {
+			if gap := sentAt[i].Sub(sentAt[i-1]); gap < time.Second/perSecond {
+				t.Fatalf("request %d came %v after the one before, want at least 50ms", i, gap)
+			}
+		}
+	})
+}
+
+func TestMessageSuppressedByThisNodeAfterRereadIsNotSent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var requests atomic.Int32
+		channel := &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
+			requests.Add(1)
+			time.Sleep(10 * time.Second)
+			return nil
+		}}
+		queue, reread := newFakeStore().queueForNewProcess(1, 7), make(chan []message.ID)
+		observer := rereadObserver{queue, func(ids ...message.ID) {
+			reread <- ids
+			time.Sleep(time.Millisecond)
+		}}
+		channels := map[string]dispatch.ChannelSettings{"email": {Channel: channel, MaxConcurrency: 1}}
+		h := startDispatcherWithWrappedQueue(t, queue, observer, dispatch.Config{Settings: dispatch.Settings{Channels: channels}})
+		defer h.stop()
+		queue.insert(true, newEmail("a", "a.example", 1), newEmail("a", "a.example", 2))
+		ids := <-reread
+		markSuppressed(t, queue, ids[0])
+		h.EvictFromCache(ids)
+		time.Sleep(time.Minute)
+		if n := queue.countByStatus(); requests.Load() != 1 || n[message.Suppressed] != 1 {
+			t.Errorf("got %v after %d requests, want only the first message sent", n, requests.Load())
+		}
+	})
+}
