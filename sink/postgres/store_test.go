@@ -40,6 +40,7 @@ func TestStore(t *testing.T) {
 		{"slow search from the head is rare", testSlowSearchFromTheHeadIsRare},
 		{"slow search by group takes half of the time", testSlowSearchByGroupTakesHalfOfTheTime},
 		{"promotion does not deadlock with expiry", testPromotionDoesNotDeadlockWithExpiry},
+		{"outcomes do not deadlock with reports", testOutcomesDoNotDeadlockWithReports},
 		{"frozen node loses its locks", testFrozenNodeLosesItsLocks},
 		{"released queue", testReleasedQueueIsTakenOverAtNextCheck},
 		{"restart reclaims queue", testRestartReclaimsQueue},
