@@ -49,14 +49,14 @@ func idsOfRecords(records []message.Record) []message.ID {
 
 // Get implements sink.Store.
 func (s *Store) Get(ctx context.Context, account string, id message.ID) (message.Record, error) {
-	return s.getOrImport(ctx, account, id, s.lookUpWholeMessage)
+	return s.getOrImport(ctx, account, id, s.getWholeMessage)
 }
 
 // GetEnvelope implements sink.Store.
 func (s *Store) GetEnvelope(
 	ctx context.Context, account string, id message.ID,
 ) (message.Record, error) {
-	return s.getOrImport(ctx, account, id, lookUpEnvelope)
+	return s.getOrImport(ctx, account, id, s.getEnvelope)
 }
 
 func (s *Store) getOrImport(
@@ -126,7 +126,15 @@ func (s *Store) FindByProviderID(ctx context.Context, c message.Channel, provide
 	if err != nil {
 		return nil, err
 	}
-	return s.findByProviderID(ctx, c, providerIDs)
+	lookup := &providerIDLookup{channel: c,
+		providerIDs: slices.Compact(slices.Sorted(slices.Values(providerIDs)))}
+	if err := s.providerIDLookups.Do(ctx, c.String(), lookup); err != nil {
+		return nil, err
+	}
+	if lookup.mustRunAlone {
+		err = s.findByProviderIDs(ctx, []*providerIDLookup{lookup})
+	}
+	return lookup.found, err
 }
 
 // importReportedMessages lets reports, which may suppress a recipient, take effect at once.

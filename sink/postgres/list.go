@@ -16,34 +16,25 @@ import (
 	"forebay/wal/message"
 )
 
-// messageLookup reads one message, or returns pgx.ErrNoRows.
-type messageLookup func(context.Context, *pgx.Conn, message.ID) (message.Record, error)
+// messageLookup reads one message, or returns sink.ErrNotFound.
+type messageLookup func(context.Context, message.ID) (message.Record, error)
 
-func (s *Store) lookUpWholeMessage(
-	ctx context.Context, conn *pgx.Conn, id message.ID,
-) (message.Record, error) {
+func (s *Store) getWholeMessage(ctx context.Context, id message.ID) (message.Record, error) {
 	wanted := newWantedMessages(id)
-	_, err := s.loadContent(ctx, conn, wanted, asStored, sink.MaxBatchBytes)
-	if !wanted[0].isLoaded {
-		err = cmp.Or(err, wanted[0].err, pgx.ErrNoRows)
-	}
+	err := s.runTx(ctx, "get", func(ctx context.Context, conn *pgx.Conn) error {
+		_, err := s.loadContent(ctx, conn, wanted, asStored, sink.MaxBatchBytes)
+		if !wanted[0].isLoaded {
+			err = cmp.Or(err, wanted[0].err, pgx.ErrNoRows)
+		}
+		return err
+	})
 	return *wanted[0].record, err
-}
-
-func lookUpEnvelope(ctx context.Context, conn *pgx.Conn, id message.ID) (message.Record, error) {
-	rows, _ := conn.Query(ctx,
-		"/* get */ SELECT "+envelopeSelectList+" FROM messages WHERE id = $1", id)
-	r, err := pgx.CollectOneRow(rows, newRecordScanner(envelopeColumns))
-	return r.Envelope(), err
 }
 
 func (s *Store) get(
 	ctx context.Context, account string, id message.ID, lookUp messageLookup,
-) (found message.Record, err error) {
-	err = s.runTx(ctx, "get", func(ctx context.Context, conn *pgx.Conn) (err error) {
-		found, err = lookUp(ctx, conn, id)
-		return err
-	})
+) (message.Record, error) {
+	found, err := lookUp(ctx, id)
 	if err == nil && account != "" && found.Account != account {
 		err = sink.ErrNotFound
 	}

@@ -55,18 +55,19 @@ func (s *Store) AddUniqueCallbacks(ctx context.Context, callbacks []sink.UniqueC
 		return err
 	}
 	add := func(ctx context.Context, tx *transaction, records []message.Record) error {
+		var batch pgx.Batch
 		for i := range records {
-			existing, err := queryRows(ctx, s.logger, tx.Conn, pgx.RowTo[message.ID],
-				`/* find_callbacks */ SELECT id FROM messages
+			batch.Queue(`/* find_callbacks */ SELECT id FROM messages
 				WHERE client_ref = $1 AND account = ANY(ARRAY[$2]) LIMIT $3`,
-				records[i].ID.String(), records[i].Account, sink.MaxCallbackSearch)
-			if err != nil {
+				records[i].ID.String(), records[i].Account, sink.MaxCallbackSearch,
+			).Query(func(rows pgx.Rows) error {
+				existing, err := pgx.CollectRows(rows, pgx.RowTo[message.ID])
+				tx.addDerivedRecords(
+					tx.NewUniqueCallbacks(callbacks, &records[i], existing, s.cfg.Node))
 				return err
-			}
-			tx.addDerivedRecords(
-				tx.NewUniqueCallbacks(callbacks, &records[i], existing, s.cfg.Node))
+			})
 		}
-		return nil
+		return tx.SendBatch(ctx, &batch).Close()
 	}
 	return s.updateMessages(ctx, "add_callbacks", func(ctx context.Context, tx *transaction) error {
 		return tx.changeMessages(ctx, ids, 0, add)
@@ -241,18 +242,6 @@ func (s *Store) findReports(
 		return cmp.Or(a.At.Compare(b.At), cmp.Compare(rank(a.Status), rank(b.Status)))
 	})
 	return stored, err
-}
-
-func (s *Store) findByProviderID(
-	ctx context.Context, c message.Channel, providerIDs []string,
-) ([]message.Record, error) {
-	// OFFSET 0 keeps the planner from scanning the primary key, which has the wanted order.
-	return s.queryEnvelopesInTx(ctx, "find_by_provider_id",
-		"/* find_by_provider_id */ SELECT "+envelopeSelectList+` FROM (
-		SELECT * FROM messages WHERE provider_id IS NOT NULL AND channel = $1
-		AND provider_id = ANY($2)
-		AND left(provider_id, 200) = ANY(ARRAY(SELECT left(p, 200) FROM unnest($2::text[]) p))
-		OFFSET 0) found ORDER BY id DESC`, c.String(), providerIDs)
 }
 
 // findMessageIDsForReports returns the IDs of the messages that the reports may refer to.

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"forebay/sink"
+	"forebay/sink/coalesce"
 	"forebay/sink/retry"
 	"forebay/wal/compat"
 )
@@ -23,6 +24,9 @@ type Store struct {
 	createdAt     time.Time
 	deferred      timeIndex
 	expiry        expiryScan
+
+	envelopeLookups   *coalesce.Batcher[*wantedMessage]
+	providerIDLookups *coalesce.Batcher[*providerIDLookup] // the tenant is the channel
 }
 
 var (
@@ -57,6 +61,8 @@ func New(cfg Config) (*Store, error) {
 	s.deferred = newTimeIndex("list_due", "due_at", "due_at > '-infinity'", "deliveries_due_by_account")
 	s.expiry.timeIndex = newTimeIndex("list_expired", "expires_at",
 		"expires_at <= now()", "deliveries_expiry_by_account")
+	s.envelopeLookups = coalesce.New(s.loadEnvelopes, coalesce.Options{})
+	s.providerIDLookups = coalesce.New(s.findByProviderIDs, coalesce.Options{PerTenant: true})
 	return s, nil
 }
 

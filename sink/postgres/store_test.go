@@ -52,6 +52,7 @@ func TestStore(t *testing.T) {
 		{"lost commit responses", testLostCommitResponses},
 		{"pending delivery blocks retention", testPendingDeliveryBlocksRetention},
 		{"look up idempotency keys", testLookupIdempotencyKeys},
+		{"concurrent lookups share queries", testConcurrentLookupsShareQueries},
 		{"callback after queue loss", testCallbackGoesToNewQueueAfterTakeover},
 		{"quarantined message gets callback", testQuarantinedMessageGetsCallback},
 		{"concurrent migration", testConcurrentMigration},
