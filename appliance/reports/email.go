@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/go-json-experiment/json"
@@ -139,7 +140,7 @@ const providerIDWaitTimeout = time.Second
 // without an address needs an ID that is too long to be reused.
 func (h *Handler) findMessageForReport(ctx context.Context, report email.Report) (message.Record, error) {
 	if len(report.ProviderIDs) == 0 {
-		return h.cfg.Tracker.Get(ctx, "", report.ID)
+		return h.findReportedMessage(ctx, report.ID)
 	}
 	matches, err := h.cfg.Store.FindByProviderID(ctx, message.ChannelEmail, report.ProviderIDs...)
 	for _, r := range matches {
@@ -149,6 +150,32 @@ func (h *Handler) findMessageForReport(ctx context.Context, report email.Report)
 		}
 	}
 	return message.Record{}, cmp.Or(err, message.ErrNotFound)
+}
+
+// maxConcurrentEmailLookups limits the goroutines of findMessagesForReports, among all requests.
+const maxConcurrentEmailLookups = 2 * emailReportBatchSize
+
+// findMessagesForReports looks up the reports concurrently, so that the store batches its queries.
+func (h *Handler) findMessagesForReports(
+	ctx context.Context, source string, reports []email.Report,
+) (_ []message.Record, _ []error, hasUnknownProviderID bool) {
+	records, errs := make([]message.Record, len(reports)), make([]error, len(reports))
+	var lookups sync.WaitGroup
+	for i, report := range reports {
+		if errs[i] = h.emailLookupSlots.Acquire(ctx, source, 1); errs[i] == nil {
+			lookups.Go(func() {
+				defer h.emailLookupSlots.Release(source, 1)
+				records[i], errs[i] = h.findMessageForReport(ctx, report)
+			})
+		}
+	}
+	lookups.Wait()
+	for i, err := range errs {
+		if errors.Is(err, message.ErrNotFound) && len(reports[i].ProviderIDs) > 0 {
+			return records, errs, true
+		}
+	}
+	return records, errs, false
 }
 
 // emailReportBatchSize is how many reports share their transactions. A request can have thousands.
@@ -165,14 +192,15 @@ func (h *Handler) applyEmailReports(
 	isTrustedFor func(account string) bool, maxWait time.Duration,
 ) (firstErr error) {
 	for batch := range slices.Chunk(reports, emailReportBatchSize) {
+		records, errs, hasUnknownProviderID := h.findMessagesForReports(ctx, source, batch)
+		if hasUnknownProviderID && maxWait > 0 {
+			_ = retry.Sleep(ctx, maxWait) // if ctx is done, the lookups fail too
+			maxWait = 0
+			records, errs, _ = h.findMessagesForReports(ctx, source, batch)
+		}
 		var effects emailEffects
-		for _, report := range batch {
-			r, err := h.findMessageForReport(ctx, report)
-			if errors.Is(err, message.ErrNotFound) && len(report.ProviderIDs) > 0 && maxWait > 0 {
-				_ = retry.Sleep(ctx, maxWait) // if ctx is done, the lookup fails too
-				maxWait = 0
-				r, err = h.findMessageForReport(ctx, report)
-			}
+		for i, report := range batch {
+			r, err := records[i], errs[i]
 			isAboutRecipient := report.Address == "" ||
 				slices.Contains(r.NormalizedRecipients(), report.Address)
 			switch {

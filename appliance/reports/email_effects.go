@@ -17,6 +17,7 @@ import (
 // emailEffects collects what reports and unsubscribes change. Each part is idempotent, so the
 // repeat of a request completes what a crash has left undone.
 type emailEffects struct {
+	tenant       string // the account of the first email, toward whose share of a batch all count
 	reports      []message.Report
 	suppressions []message.Suppression
 	callbacks    []sink.UniqueCallback
@@ -24,19 +25,24 @@ type emailEffects struct {
 
 // storeEffects adds the callbacks last, so that their receiver finds the other effects.
 func (h *Handler) storeEffects(ctx context.Context, e *emailEffects) error {
-	err := h.cfg.Tracker.ApplyReports(ctx, e.reports)
-	for entries := range slices.Chunk(e.suppressions, 1) { // each may be of another account
-		err = errors.Join(err, h.cfg.Tracker.UpdateSuppressions(ctx, entries, 0))
+	err := h.writes.reports.Do(ctx, e.tenant, e.reports...)
+	byAccount := map[string][]message.Suppression{}
+	for _, entry := range e.suppressions {
+		byAccount[entry.Account] = append(byAccount[entry.Account], entry)
 	}
-	if err != nil || len(e.callbacks) == 0 {
+	for account, entries := range byAccount {
+		err = errors.Join(err, h.writes.suppressions.Do(ctx, account, entries...))
+	}
+	if err != nil {
 		return err
 	}
-	return h.cfg.Store.AddUniqueCallbacks(ctx, e.callbacks)
+	return h.writes.callbacks.Do(ctx, e.tenant, e.callbacks...)
 }
 
 // addReportEffects adds the effects of a report about the email r. A complaint suppresses the
 // recipient, even though the email was delivered. A forgeable report suppresses nobody.
 func (h *Handler) addReportEffects(e *emailEffects, r message.Record, report email.Report) {
+	e.tenant = cmp.Or(e.tenant, r.Account)
 	if report.Failure != nil {
 		h.addFailureCallback(e, &r, report)
 	}

@@ -97,8 +97,8 @@ func TestBounceIsAppliedEvenIfItArrivesBeforeProviderIDIsStored(t *testing.T) {
 			var settings config.Config
 			settings.Channels.Bounces.Secret = "hush"
 			cfg := Config{Store: store, Tracker: store, Settings: fixedSettings(settings),
-				Channels: noCallbackURL{}}
-			h := Handler{cfg: cfg, stats: newReportTracker(slog.New(slog.DiscardHandler), nil)}
+				Channels: noCallbackURL{}, Logger: slog.New(slog.DiscardHandler)}
+			h := newUnconfiguredHandler(cfg)
 			header := http.Header{"Authorization": {"Bearer hush"}}
 			body := strings.ReplaceAll(bounceWithProviderID, "\n", "\r\n")
 			err := h.ReceiveReport(t.Context(), "email", header, []byte(body))

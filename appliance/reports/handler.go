@@ -16,6 +16,7 @@
 //	replies.go        passing replies on to their accounts
 //	unsubscribe.go    unsubscribe links
 //	keywords.go       the effect of the SMS replies STOP and START
+//	store_writes.go   sharing transactions among requests
 //	stats.go          counting and logging the reports that cannot be used
 package reports
 
@@ -109,6 +110,7 @@ type Tracker interface {
 // implements httpapi.ProviderWebhookHandler.
 type Handler struct {
 	cfg               Config
+	writes            storeWrites
 	providers         atomic.Pointer[providerSet]
 	stats             *reportStatsTracker
 	replyStats        *replyStats
@@ -116,7 +118,8 @@ type Handler struct {
 	mailgunParser     email.MailgunParser
 	snsCertificates   *email.SNSCertificateCache
 	unsubscribeSlots  fairshare.Pool // limits the store queries for unsubscribe links
-	accountHookSlots  fairshare.Pool // see maxConcurrentAccountHooks
+	accountReplySlots fairshare.Pool // see maxConcurrentAccountReplies
+	emailLookupSlots  fairshare.Pool // see maxConcurrentEmailLookups
 	keywordSlots      fairshare.Pool // see maxConcurrentOwnKeywords
 	messageHookCounts messageHookCounts
 	// mailboxErrors maps a provider's name to the error from the last poll of the provider's bounce
@@ -133,13 +136,20 @@ type providerSet struct {
 
 // New returns a Handler for the current configuration.
 func New(cfg Config) *Handler {
+	h := newUnconfiguredHandler(cfg)
+	h.Configure(cfg.Settings.RunningConfig())
+	return h
+}
+
+func newUnconfiguredHandler(cfg Config) *Handler {
 	h := &Handler{cfg: cfg, stats: newReportTracker(cfg.Logger, cfg.Registerer),
 		replyStats:      newReplyStats(cfg.Logger, cfg.Registerer),
 		snsCertificates: email.NewSNSCertificateCache()}
+	h.writes = newStoreWrites(&h.cfg)
 	h.unsubscribeSlots.SetSize(maxConcurrentUnsubscribes)
-	h.accountHookSlots.SetSize(maxConcurrentAccountHooks)
+	h.accountReplySlots.SetSize(maxConcurrentAccountReplies)
+	h.emailLookupSlots.SetSize(maxConcurrentEmailLookups)
 	h.keywordSlots.SetSize(maxConcurrentOwnKeywords)
-	h.Configure(cfg.Settings.RunningConfig())
 	return h
 }
 
@@ -248,7 +258,11 @@ func (h *Handler) applyWhatsAppReports(
 		owner := string(access.OwnerOfNumber(r.PhoneNumberID))
 		return h.isSuspended(owner) || h.cfg.Limiter.AdmitHookRequest(owner) > 0
 	})
-	if err := h.cfg.Tracker.ApplyReports(ctx, reports); err != nil {
+	if len(reports) == 0 {
+		return nil
+	}
+	// A report names no account, so the request counts toward the share of its first number.
+	if err := h.writes.reports.Do(ctx, reports[0].PhoneNumberID, reports...); err != nil {
 		return err
 	}
 	for i := range reports {
@@ -258,6 +272,15 @@ func (h *Handler) applyWhatsAppReports(
 		}
 	}
 	return nil
+}
+
+// findReportedMessage returns a message's envelope. It prefers the store, because Tracker.Get takes
+// further round trips to learn why a pending message waits.
+func (h *Handler) findReportedMessage(ctx context.Context, id message.ID) (message.Record, error) {
+	if r, err := h.cfg.Store.GetEnvelope(ctx, "", id); err == nil && !r.IsSecondID() {
+		return r, nil
+	}
+	return h.cfg.Tracker.Get(ctx, "", id)
 }
 
 func (h *Handler) isSuspended(accountID string) bool {

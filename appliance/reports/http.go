@@ -16,10 +16,9 @@ import (
 	"forebay/wal/message"
 )
 
-// maxConcurrentAccountHooks limits the reports and replies in progress for the providers at which
-// each account has its own credentials. An account can read those URLs at its vendor and call them
-// itself.
-const maxConcurrentAccountHooks = 64
+// maxConcurrentAccountReplies limits the replies in progress for the providers at which each account
+// has its own credentials. An account can read those URLs at its vendor and call them itself.
+const maxConcurrentAccountReplies = 64
 
 // httpHook is a request from one of the configured HTTP providers, or one that claims to be.
 type httpHook struct {
@@ -117,25 +116,13 @@ func (h *Handler) applyHTTPReply(ctx context.Context, req httpHook, reply incomi
 }
 
 func (h *Handler) acceptHTTPReply(ctx context.Context, req httpHook, reply incomingReply) error {
-	release, err := h.acquireHookSlot(ctx, req, string(reply.owner))
-	if err != nil {
-		return err
+	if req.provider.IsPerAccount() {
+		if err := h.accountReplySlots.Acquire(ctx, string(reply.owner), 1); err != nil {
+			return fmt.Errorf("wait for slot: %w", err)
+		}
+		defer h.accountReplySlots.Release(string(reply.owner), 1)
 	}
-	defer release()
 	return h.acceptReplies(ctx, []incomingReply{reply})
-}
-
-// acquireHookSlot waits for the tenant's turn, if the provider takes account settings.
-func (h *Handler) acquireHookSlot(
-	ctx context.Context, req httpHook, tenant string,
-) (release func(), _ error) {
-	if !req.provider.IsPerAccount() {
-		return func() {}, nil
-	}
-	if err := h.accountHookSlots.Acquire(ctx, tenant, 1); err != nil {
-		return nil, fmt.Errorf("wait for slot: %w", err)
-	}
-	return func() { h.accountHookSlots.Release(tenant, 1) }, nil
 }
 
 // recordHookSuccess counts a request that contained reportCount reports or replies.
@@ -236,12 +223,7 @@ func (h *Handler) acceptHTTPReport(
 func (h *Handler) applyHTTPReport(
 	ctx context.Context, req httpHook, report message.Report,
 ) (account string, _ error) {
-	release, err := h.acquireHookSlot(ctx, req, report.ID.String()) // the account is not known yet
-	if err != nil {
-		return "", err
-	}
-	r, err := h.cfg.Tracker.Get(ctx, "", report.ID)
-	release()
+	r, err := h.findReportedMessage(ctx, report.ID)
 	switch {
 	// The message was deleted or erased, or `forebay provider test` sent it.
 	case errors.Is(err, message.ErrNotFound), err == nil && r.Status == message.Stored:
@@ -255,12 +237,8 @@ func (h *Handler) applyHTTPReport(
 		h.recordHookSuccess(req, 0)
 		return r.Account, nil
 	}
-	if release, err = h.acquireHookSlot(ctx, req, r.Account); err != nil {
-		return "", err
-	}
-	defer release()
 	report.Channel, report.At = r.Channel, time.Now()
-	if err := h.cfg.Tracker.ApplyReports(ctx, []message.Report{report}); err != nil {
+	if err := h.writes.reports.Do(ctx, r.Account, report); err != nil {
 		return "", fmt.Errorf("apply report: %w", err)
 	}
 	h.recordHookSuccess(req, 1)

@@ -163,9 +163,13 @@ func (h *Handler) applyKeyword(ctx context.Context, k keyword) error {
 		return nil
 	}
 	stop := func(account string, maxEntries int) error {
-		return h.cfg.Store.UpdateSuppressions(ctx, []message.Suppression{{
+		entries := []message.Suppression{{
 			Account: account, Address: phoneNumber, Scope: message.ScopeSMS, Provider: provider,
-			Reason: message.ReasonUnsubscribe, CreatedAt: k.receivedAt}}, maxEntries)
+			Reason: message.ReasonUnsubscribe, CreatedAt: k.receivedAt}}
+		if maxEntries == 0 {
+			return h.writes.stops.Do(ctx, account, entries...)
+		}
+		return h.cfg.Store.UpdateSuppressions(ctx, entries, maxEntries)
 	}
 	// The owner can invent replies, so beyond its plan's limit it must have sent to the person.
 	if sender.owner != "" {

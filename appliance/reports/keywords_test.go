@@ -62,7 +62,7 @@ func TestStopBlocksTheAccountsThatSentThroughTheProvider(t *testing.T) {
 		insert("c9", false,
 			message.State{Status: message.Scheduled, ScheduledAt: time.Now().Add(time.Hour)})
 
-		h := Handler{cfg: Config{Store: store, Channels: fakeAccounts{}}}
+		h := newUnconfiguredHandler(Config{Store: store, Channels: fakeAccounts{}})
 		for i, step := range []struct {
 			provider string
 			isStop   bool

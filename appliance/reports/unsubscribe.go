@@ -63,7 +63,7 @@ func (h *Handler) unsubscribeRecipient(
 func (h *Handler) suppressBulkEmail(ctx context.Context, r *message.Record) error {
 	entry := message.Suppression{Account: r.Account, Address: message.NormalizeAddress(r.To),
 		Scope: message.ScopeBulkEmail, Reason: message.ReasonUnsubscribe, CreatedAt: time.Now()}
-	effects := emailEffects{suppressions: []message.Suppression{entry}}
+	effects := emailEffects{tenant: r.Account, suppressions: []message.Suppression{entry}}
 	h.addRecipientCallback(&effects, r, httpapi.UpdateTypeRecipientUnsubscribed,
 		httpapi.RecipientReportView{Address: entry.Address})
 	return h.storeEffects(ctx, &effects)

@@ -28,8 +28,7 @@ func (namelessChannels) SenderName(*message.Message) string { return "" }
 
 func TestOneUnsubscribeLinkRunsOneQueryAtATime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		h := Handler{cfg: Config{Tracker: slowTracker{}, Channels: namelessChannels{}}}
-		h.unsubscribeSlots.SetSize(maxConcurrentUnsubscribes)
+		h := newUnconfiguredHandler(Config{Tracker: slowTracker{}, Channels: namelessChannels{}})
 		unsubscribe := func(id message.ID) {
 			if _, err := h.unsubscribeRecipient(t.Context(), id, true); err != nil {
 				t.Error(err)

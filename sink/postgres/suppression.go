@@ -67,7 +67,8 @@ func markSuppressedMessages(ctx context.Context, conn *pgx.Conn, n int, recordAt
 // had come first.
 const updateSuppressionsSQL = `/* suppress */ WITH new AS (
 			SELECT DISTINCT ON (account, address, scope, provider) * FROM ` + suppressionArraysSQL + `
-			ORDER BY account, address, scope, provider, reason = 'unsubscribe', reason = 'bounce'),
+			ORDER BY account, address, scope, provider, reason = 'unsubscribe', reason = 'bounce',
+				created_at DESC),
 		removed AS (DELETE FROM suppressions WHERE ctid = ANY(ARRAY(SELECT (SELECT ctid FROM suppressions s
 			WHERE s.account = new.account AND s.address = new.address)
 			FROM new WHERE reason = '' AND coalesce(scope, '') = '')) RETURNING account),

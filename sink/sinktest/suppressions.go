@@ -423,10 +423,13 @@ func (s *storeSuite) testEntriesOfOneAddress(t *testing.T) {
 func (s *storeSuite) testStartNeverLiftsLaterStop(t *testing.T) {
 	const phone = "+4915100000003"
 	account, origin := s.newAccount(), time.Now().Add(-time.Hour)
-	stop := func(minute time.Duration) {
-		entry := newStop(account, phone, "a")
-		entry.CreatedAt = origin.Add(minute * time.Minute)
-		s.updateSuppressions(t, entry)
+	stop := func(minutes ...time.Duration) {
+		entries := make([]message.Suppression, len(minutes))
+		for i, minute := range minutes {
+			entries[i] = newStop(account, phone, "a")
+			entries[i].CreatedAt = origin.Add(minute * time.Minute)
+		}
+		s.updateSuppressions(t, entries...)
 	}
 	start := func(key string, minute time.Duration, wantEntries int) {
 		t.Helper()
@@ -447,6 +450,9 @@ func (s *storeSuite) testStartNeverLiftsLaterStop(t *testing.T) {
 	start("overtaken", 5, 1)
 	start("overtaken", 7, 1)
 	start("latest", 8, 0)
+	stop(9, 12, 10)
+	start("mid-batch", 11, 1)
+	start("final", 13, 0)
 }
 
 // testListSenders checks that an account is found behind many newer messages of its own and of
