@@ -181,7 +181,7 @@ func (s *Store) registerHandlers() {
 			d := &sink.Delivery{Record: c.Record}
 			changes[i] = sink.DeliveryChange{Delivery: d, State: c.State, RetryDelay: time.Duration(c.RetryDelayNanos)}
 		}
-		return none, s.Database.RecordChanges(ctx, changes)
+		return none, s.Database.RecordChanges(sink.WithReservedConnections(ctx), changes)
 	})
 	registerHandler(s, rpcGet, func(ctx context.Context, req getMessageRequest) (message.Record, error) {
 		return s.Database.Get(ctx, req.Account, req.ID)

@@ -99,3 +99,34 @@ func TestMessageSuppressedByThisNodeAfterRereadIsNotSent(t *testing.T) {
 		}
 	})
 }
+
+// reservationChecker requires reserved connections for reads and writes.
+type reservationChecker struct {
+	sink.Queue
+	t *testing.T
+}
+
+func (q reservationChecker) ScanSubqueues(ctx context.Context, after sink.Subqueue, limit int) ([]sink.Subqueue, error) {
+	if !sink.HasReservedConnections(ctx) {
+		q.t.Error("a scan has no reserved connection")
+	}
+	return q.Queue.ScanSubqueues(ctx, after, limit)
+}
+
+func (q reservationChecker) RecordChanges(ctx context.Context, changes []sink.DeliveryChange) error {
+	if !sink.HasReservedConnections(ctx) {
+		q.t.Errorf("the status %s has no reserved connection", changes[0].State.Status)
+	}
+	return q.Queue.RecordChanges(ctx, changes)
+}
+
+func TestDispatcherUsesReservedConnections(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, settings := newFakeStore().queueForNewProcess(1, 1), webhookSettings(&fakeChannel{})
+		settings.UnknownOutcomePolicy = dispatch.FailOnUnknownOutcome
+		h := startDispatcherWithWrappedQueue(t, queue, reservationChecker{queue, t}, dispatch.Config{Settings: settings})
+		defer h.stop()
+		queue.insert(true, newWebhook("a", "x", 0))
+		queue.waitForPending(0)
+	})
+}

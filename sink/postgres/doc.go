@@ -62,6 +62,12 @@
 // as the message is pending: accepted, scheduled, queued or sending. Both rows always change
 // together, and a transaction locks the message's row before the delivery's row.
 //
+// # Connections
+//
+// Inserts and the dispatcher may use the whole pool (see sink.WithReservedConnections). All other
+// transactions share half of it, rounded up. Their operations' names are the tenants of a
+// fairshare.Pool, so a flood of one operation leaves room for the others too.
+//
 // # Memory
 //
 // Messages are read by two functions. loadContent takes a byte limit, and is the only one that

@@ -34,6 +34,7 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 	if err := sink.CheckInsertable(batch); err != nil {
 		return nil, err
 	}
+	ctx = sink.WithReservedConnections(ctx)
 	now := time.Now().UTC().Truncate(time.Millisecond)
 	entries, byID := make([]*messageToInsert, 0, len(batch)), make(map[message.ID]*messageToInsert, len(batch))
 	for i := range batch {

@@ -70,6 +70,7 @@ func TestStore(t *testing.T) {
 		{"rejected account does not block others", testRejectedAccountDoesNotBlockOthers},
 		{"invalid text is sanitized", testInvalidTextIsSanitized},
 		{"locked table", testInsertIntoLockedTableTimesOut},
+		{"flood leaves connections for delivery", testFloodLeavesConnectionsForDelivery},
 		{"partitions on demand", testInsertCreatesMissingPartitions},
 		{"retention", testOnlyFullyExpiredPartitionsAreDropped},
 		{"sweep is bounded", testSweepOfPinnedPartitionIsBounded},
