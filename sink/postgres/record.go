@@ -5,6 +5,8 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/jackc/pgx/v5"
+
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -56,10 +58,7 @@ func withoutProviderText(s message.State) message.State {
 // message's row, and merges the change into the stored state.
 func (s *Store) recordChangesTx(ctx context.Context, changes []sink.DeliveryChange) error {
 	return s.updateMessages(ctx, "record_outcomes", func(ctx context.Context, tx *transaction) error {
-		if err := tx.lockBeforeReports(ctx, changes); err != nil {
-			return err
-		}
-		conflictingChanges, err := tx.applyStateChanges(ctx, changes)
+		conflictingChanges, err := tx.applyStateChangesAfter(ctx, lockBeforeReports(changes), changes)
 		if err != nil || len(conflictingChanges) == 0 {
 			return err
 		}
@@ -88,22 +87,22 @@ func (s *Store) recordChangesTx(ctx context.Context, changes []sink.DeliveryChan
 	})
 }
 
-// lockBeforeReports locks the messages that can get delivery reports, in ascending order. Otherwise
-// recordChangesTx would lock those with an unexpected status last, and deadlock with a batch of
-// reports that holds one of them and waits for a later message.
-func (tx *transaction) lockBeforeReports(ctx context.Context, changes []sink.DeliveryChange) error {
+// lockBeforeReports returns a batch that locks the messages that can get delivery reports, in
+// ascending order. Otherwise recordChangesTx would lock those with an unexpected status last, and
+// deadlock with a batch of reports that holds one of them and waits for a later message.
+func lockBeforeReports(changes []sink.DeliveryChange) *pgx.Batch {
 	var ids []message.ID
 	for i := range changes {
 		if r := &changes[i].Record; r.Channel.HasProviders() {
 			ids = append(ids, r.ID)
 		}
 	}
-	if len(ids) < 2 {
-		return nil
+	batch := &pgx.Batch{}
+	if len(ids) > 1 {
+		batch.Queue(`/* lock_outcomes */ SELECT FROM messages WHERE id = ANY($1)
+			ORDER BY id FOR NO KEY UPDATE`, ids)
 	}
-	_, err := tx.Exec(ctx, `/* lock_outcomes */ SELECT FROM messages WHERE id = ANY($1)
-		ORDER BY id FOR NO KEY UPDATE`, ids)
-	return err
+	return batch
 }
 
 // RecordChanges implements sink.Queue.
