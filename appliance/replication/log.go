@@ -249,6 +249,7 @@ func (l *ReplicatedWAL) lookupIdempotencyKeys(keys []message.IdempotencyKey) []p
 		}
 		queryCtx, cancel := context.WithTimeout(context.Background(), idempotencyQueryTimeout)
 		defer cancel()
+		queryCtx = sink.WithReservedConnections(queryCtx) // a late answer is of no use
 		claims, err := l.store.LookupIdempotencyKeys(queryCtx, accounts, keyTexts)
 		if err != nil {
 			claims = nil

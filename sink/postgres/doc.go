@@ -64,9 +64,10 @@
 //
 // # Connections
 //
-// Inserts and the dispatcher may use the whole pool (see sink.WithReservedConnections). All other
-// transactions share half of it, rounded up. Their operations' names are the tenants of a
-// fairshare.Pool, so a flood of one operation leaves room for the others too.
+// Inserts, the dispatcher, lookups of idempotency keys and maintenance may use the whole pool (see
+// sink.WithReservedConnections). All other transactions share half of it, rounded up. Their
+// operations' names are the tenants of a fairshare.Pool, so a flood of one operation leaves room for
+// the others too.
 //
 // # Memory
 //

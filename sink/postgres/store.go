@@ -67,7 +67,10 @@ func New(cfg Config) (*Store, error) {
 }
 
 // Run implements sink.Store.
-func (s *Store) Run(ctx context.Context) error { return s.monitor.run(ctx) }
+func (s *Store) Run(ctx context.Context) error {
+	// Maintenance can hold its connection for minutes, which a small shared half cannot spare.
+	return s.monitor.run(sink.WithReservedConnections(ctx))
+}
 
 // Adopt makes this node's cluster the owner of the database, even if another cluster owns it. Adopt
 // blocks until the store is up or ctx is done.
