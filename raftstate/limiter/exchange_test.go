@@ -63,6 +63,25 @@ func TestUrgentRequestSkipsBatchDelay(t *testing.T) {
 	})
 }
 
+func TestStartOfBurstNeedsNoLeaseRequest(t *testing.T) {
+	l := Limits{Rate: 100_000, Burst: 10_000, MaxConcurrent: 1000}
+	synctest.Test(t, func(t *testing.T) {
+		client, stop := startSingleNodeClient(t, l)
+		defer stop()
+		p, _ := client.Admit(t.Context(), "a", l)
+		p.Release()
+		before := client.stats.succeededLeaseRequests.Load()
+		for range l.MaxConcurrent / minPrefetchRateDivisor {
+			if _, decision := client.Admit(t.Context(), "a", l); decision.Reason != ReasonNone {
+				t.Fatalf("got %+v", decision)
+			}
+		}
+		if n := client.stats.succeededLeaseRequests.Load() - before; n != 0 {
+			t.Errorf("the requests waited for %d lease requests", n)
+		}
+	})
+}
+
 // When an account is far from its limit, accepting a few messages does not make the node send a
 // usage report. The node reports that usage only when it renews its lease (its share of the
 // account's limit). Until then, the other nodes do not know about the usage.

@@ -104,9 +104,11 @@ type concurrencySlotCounts struct {
 //   - The number of requests that are now in flight or waiting.
 //   - The recent peak number of requests in flight.
 //
-// It then adds a quarter of that peak as headroom.
+// It then adds a quarter of that peak as headroom. A node holds at least a small part of the plan's
+// slots, as it does of its tokens, so that the start of a burst does not wait for the cluster.
 func (s *concurrencySlotCounts) slotsToRequest(waitingRequests, maxConcurrent int64) int64 {
 	n := max(s.inFlight+waitingRequests, s.peakInFlight) + max(1, s.peakInFlight/4)
+	n = max(n, maxConcurrent/minPrefetchRateDivisor)
 	return min(n, max(maxConcurrent, s.inFlight))
 }
 

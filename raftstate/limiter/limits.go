@@ -88,7 +88,8 @@ const (
 	reportThresholdRateDivisor      = 256
 
 	maxPrefetchRateDivisor = 10 // a node prefetches at most Rate/10 tokens
-	// A node prefetches at least Rate/32 tokens, to keep lease requests rare.
+	// A node prefetches at least Rate/32 tokens and MaxConcurrent/32 slots, to keep lease requests
+	// rare.
 	minPrefetchRateDivisor = 32
 )
 
