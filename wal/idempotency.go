@@ -22,8 +22,9 @@ type idempotencyReservations struct {
 
 	remoteLookup RemoteIdempotencyLookup // may be nil
 	// remoteLookupSlots is a semaphore that limits how many batches use remoteLookup at once. A
-	// batch holds a slot from the start of its lookup until the batch has been committed.
-	remoteLookupSlots chan struct{}
+	// batch holds a slot from the start of its lookup until the batch has been committed. Critical
+	// batches use criticalLookupSlots instead, so that they do not wait behind a backlog.
+	remoteLookupSlots, criticalLookupSlots chan struct{}
 }
 
 type accountAndKey struct{ account, key string }
@@ -107,6 +108,7 @@ func (l *Log) SetRemoteIdempotencyLookup(lookup RemoteIdempotencyLookup) {
 	maxConcurrent := runtime.GOMAXPROCS(0) + 2
 	l.queue.idempotencyReservations.remoteLookup = lookup
 	l.queue.idempotencyReservations.remoteLookupSlots = make(chan struct{}, maxConcurrent)
+	l.queue.idempotencyReservations.criticalLookupSlots = make(chan struct{}, maxConcurrent)
 }
 
 // needsRemoteLookup reports whether o's idempotency key must go to remoteLookup before o is

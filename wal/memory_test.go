@@ -19,7 +19,7 @@ var methodsWithoutMessages = strings.Fields(`
 	SetStoreChangeCounter CheckIdempotencyKeyConflicts LookupIdempotencyKey
 	SetRemoteIdempotencyLookup CheckAccepting CheckWriterAlive Close Configure Err Limits
 	MemTableSize Now CommitDurationMetric ContainsSequence
-	DeliveryBacklogByAccount DeliveryBacklogByChannel
+	DeliveryBacklogByAccount DeliveryBacklogByChannel IsAbsorbingBurst
 	FirstSequenceSince IsFull IsOutOfInodes IsStalled LastAcceptedID LastIssuedPosition QueuedCount
 	SampleAcceptanceTimes Stats StopWaitingForFullBatch StoreChangeCounter TakeCompletedBlockIDs`)
 
@@ -97,6 +97,11 @@ func checkMemoryOfReads(t *testing.T, meter heaptest.Meter) {
 		{"NextBatch", func() (_ any, err error) {
 			completed, err = l.NextBatch(ctx, messageCount, 0)
 			return completed, err
+		}},
+		{"NextCriticalBatch", func() (any, error) {
+			entries, err := l.NextCriticalBatch(ctx, messageCount)
+			completed = append(completed, entries...)
+			return entries, err
 		}},
 		{"Complete", func() (any, error) {
 			err := l.Complete(ctx, completed)

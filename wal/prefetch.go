@@ -3,6 +3,7 @@ package wal
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -196,6 +197,15 @@ func (l *Log) QueuedCount() (n int) {
 	return n
 }
 
+// hasQueuedSince reports whether a message that was accepted at or before t is still queued.
+func (b *prefetchBuffer) hasQueuedSince(t message.NodeInstant) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return slices.ContainsFunc(b.queues[:], func(q priorityQueue) bool {
+		return q.oldestAcceptedAt() <= t
+	})
+}
+
 // backlog returns, for each priority, the number of messages that have not yet been drained to the
 // store, and the time when the oldest of them was accepted, or message.MaxNodeInstant if there are
 // none.
@@ -229,20 +239,16 @@ func (l *Log) NextBatch(
 	ctx context.Context, max int, linger time.Duration,
 ) ([]message.Entry, error) {
 	b := l.prefetch
-	select { // only one NextBatch call at a time may collect a batch
-	case b.consumerSemaphore <- struct{}{}:
-		defer func() { <-b.consumerSemaphore }()
-	case <-ctx.Done():
-		return nil, context.Cause(ctx)
-	case <-b.closed:
-		return nil, message.ErrClosed
+	if err := b.acquireConsumerSemaphore(ctx); err != nil {
+		return nil, err
 	}
+	defer func() { <-b.consumerSemaphore }()
 	timer := time.NewTimer(linger)
 	defer timer.Stop()
 	for {
 		n := l.QueuedCount()
 		if n >= max || n > 0 && linger <= 0 {
-			return b.collectBatch(max)
+			return b.collectBatch(max, message.Low)
 		}
 		var skipWait <-chan struct{}
 		if !b.hasMessagesInFlight() {
@@ -262,6 +268,28 @@ func (l *Log) NextBatch(
 	}
 }
 
+// NextCriticalBatch is like NextBatch, but returns only critical messages, and does not wait for
+// any to arrive. The result may be empty.
+func (l *Log) NextCriticalBatch(ctx context.Context, max int) ([]message.Entry, error) {
+	b := l.prefetch
+	if err := b.acquireConsumerSemaphore(ctx); err != nil {
+		return nil, err
+	}
+	defer func() { <-b.consumerSemaphore }()
+	return b.collectBatch(max, message.Critical)
+}
+
+func (b *prefetchBuffer) acquireConsumerSemaphore(ctx context.Context) error {
+	select {
+	case b.consumerSemaphore <- struct{}{}:
+		return nil
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	case <-b.closed:
+		return message.ErrClosed
+	}
+}
+
 // StopWaitingForFullBatch makes NextBatch stop waiting for a full batch. It affects the call in
 // progress or, if there is none, the next call.
 //
@@ -276,9 +304,12 @@ func (b *prefetchBuffer) hasMessagesInFlight() bool {
 	return len(b.inFlight) > 0
 }
 
-// collectBatch dequeues up to max messages. The caller must hold consumerSemaphore.
-func (b *prefetchBuffer) collectBatch(max int) (out []message.Entry, err error) {
-	counts, totalCount, totalBytes := b.splitBatchAmongPriorities(max, b.log.Now().Node)
+// collectBatch dequeues up to max messages, of the priorities down to lowest. The caller must hold
+// consumerSemaphore.
+func (b *prefetchBuffer) collectBatch(
+	max int, lowest message.Priority,
+) (out []message.Entry, err error) {
+	counts, totalCount, totalBytes := b.splitBatchAmongPriorities(max, lowest, b.log.Now().Node)
 	out = make([]message.Entry, 0, totalCount)
 	for i, n := range counts {
 		if n == 0 {
@@ -310,12 +341,12 @@ func (b *prefetchBuffer) collectBatch(max int) (out []message.Entry, err error) 
 // It returns the number of messages per priority, the sum of those numbers, and the batch's
 // approximate size limit in bytes.
 func (b *prefetchBuffer) splitBatchAmongPriorities(
-	maxMessages int, now message.NodeInstant,
+	maxMessages int, lowest message.Priority, now message.NodeInstant,
 ) (counts [message.NumPriorities]int, total int, bytes int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	remainingCount := maxMessages
-	for i := range b.queues {
+	for i := range lowest + 1 {
 		q := &b.queues[i]
 		if i > 0 && q.oldestAcceptedAt() < now.Add(-starvationThreshold) {
 			counts[i] = min(q.len(),
@@ -324,7 +355,7 @@ func (b *prefetchBuffer) splitBatchAmongPriorities(
 			remainingCount -= counts[i]
 		}
 	}
-	for i := range b.queues {
+	for i := range lowest + 1 {
 		n := min(b.queues[i].len()-counts[i], remainingCount)
 		counts[i] += n
 		remainingCount -= n

@@ -20,6 +20,7 @@ type writeRequest struct {
 	needsIdempotencyLookup bool // run the RemoteIdempotencyLookup before queuing
 	hasCriticalPriority    bool // the messages have critical priority; see promoteCriticalRequest
 	payloadBytes           int  // total payload size of a batch of appends
+	callCount              int  // the calls whose appends are in the batch
 }
 
 // wait blocks until the writer has finished the request, and returns the request's error. It
@@ -71,6 +72,7 @@ var requestPool = sync.Pool{New: func() any { return new(writeRequest) }}
 // turn to run the RemoteIdempotencyLookup.
 type requestQueue struct {
 	idempotencyReservations idempotencyReservations
+	burst                   burstDetector
 	wake                    chan struct{}  // wakes the writer; buffered with capacity 1
 	callbackGoroutines      sync.WaitGroup // the goroutines that run each batch's callbacks
 
@@ -159,6 +161,8 @@ func (q *requestQueue) addToPendingBatch(diskStalled <-chan struct{}, ops ...op)
 	req := q.unsealedBatches[i]
 	req.ops = append(req.ops, ops...)
 	req.payloadBytes += payloadBytes
+	req.callCount++
+	q.burst.add(1)
 	if req.isFull() {
 		q.unsealedBatches = slices.Delete(q.unsealedBatches, i, i+1)
 	}
@@ -186,17 +190,22 @@ func (q *requestQueue) openBatchLocked(needsKeyLookup, isCritical bool, stalled 
 func (q *requestQueue) runCallbacks(req *writeRequest, stalled <-chan struct{}) {
 	var err error
 	if req.needsIdempotencyLookup {
-		q.idempotencyReservations.remoteLookupSlots <- struct{}{}
+		slots := q.idempotencyReservations.remoteLookupSlots
+		if req.hasCriticalPriority {
+			slots = q.idempotencyReservations.criticalLookupSlots
+		}
+		slots <- struct{}{}
 		q.sealBatch(req)
 		err = q.submit(context.Background(), req, stalled)
 		// Hold the lookup slot until the commit has finished. This keeps the idempotency key
 		// lookups from running ahead of the disk writes.
-		<-q.idempotencyReservations.remoteLookupSlots
+		<-slots
 	} else {
 		err = req.wait(context.Background(), stalled)
 		// Normally the writer has already closed the batch. It has not done so if the disk hangs.
 		q.sealBatch(req)
 	}
+	defer q.burst.add(-req.callCount)
 	// Do not recycle req after an error, because the writer may still be using req.ops.
 	if err != nil {
 		for i := range req.ops {

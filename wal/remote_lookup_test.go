@@ -63,6 +63,26 @@ func TestWaitingMessagesShareOneRemoteIdempotencyLookup(t *testing.T) {
 	})
 }
 
+func TestCriticalMessageDoesNotWaitForLookupSlotOfBacklog(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := mustOpen(t, testConfig(t))
+		lookups, _ := blockRemoteLookups(t, l)
+		slots := cap(l.queue.idempotencyReservations.remoteLookupSlots)
+		for i := range slots + 2 {
+			m := messageWithIdempotencyKey(i)
+			if m.Priority = message.Normal; i > slots {
+				m.Priority = message.Critical
+			}
+			submitAsync(l, m)
+			synctest.Wait()
+		}
+		if len(lookups) != slots+1 {
+			t.Errorf("%d lookups have started, want %d and that of the critical message", len(lookups), slots)
+		}
+	})
+}
+
 // Callers of all append methods share one lookup, but not their failures: an ordered call that
 // halts and a caller that gives up leave the other messages of the batch alone.
 func TestAllAppendMethodsShareOneRemoteIdempotencyLookup(t *testing.T) {
