@@ -14,11 +14,22 @@
 // A full batch is inserted immediately. So is a message that arrives after an idle period. In all
 // other cases the drain waits for the batch to fill, so that inserts start at least 8 ms apart and
 // the store is busy at most half of the time. However, no message waits longer than
-// Settings.BatchTimeout, unless inserts take more than a second; see Drain.isTooSoonToRead.
+// Settings.BatchTimeout, except in a burst or if inserts take more than a second; see
+// Drain.isTooSoonToRead.
 //
 // Higher load makes inserts slower, so more messages collect in each batch, until batches are full.
 // With a backlog, batches grow beyond Settings.BatchSize. If the store is slow, the maximum batch
 // size shrinks.
+//
+// # Critical messages and bursts
+//
+// Inserting a backlog's batch can take a second. Critical messages therefore get an insert of their
+// own if they were read with a full batch, and further workers insert them while all others are
+// busy. Smaller batches for all messages would instead cost a distant store its throughput.
+//
+// While the WAL absorbs a burst of requests, only critical messages are inserted. Inserts and
+// deliveries would otherwise take the CPU time that the waiting requests need. That delays
+// the other messages by at most a second.
 //
 // # Order
 //

@@ -158,6 +158,51 @@ func TestBatchSizeAdaptsToInsertLatency(t *testing.T) {
 	}
 }
 
+// The first critical message is read with a full batch, and the second arrives while all workers
+// are busy.
+func TestCriticalMessagesDoNotWaitForBulkInserts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, code := newFixture(t), archiveMessage
+		f.timePerRecord, code.Priority = time.Millisecond, message.Critical
+		f.appendMessageCopies(archiveMessage, 3000)
+		id := f.appendMessageCopies(code, 1)[0]
+		var watermark atomic.Pointer[sink.DrainWatermark]
+		p := f.start(drain.Config{Settings: drain.Settings{BatchSize: 100},
+			OnWatermark: func(w sink.DrainWatermark) { watermark.Store(&w) }})
+		defer p.stop()
+		for want := 1; want <= 2; want++ {
+			time.Sleep(10 * time.Millisecond)
+			if n := f.store.count(); n != want {
+				t.Errorf("%d messages are stored, want the %d critical ones", n, want)
+			}
+			if !watermark.Load().IsAbove(id) {
+				t.Errorf("an ordered endpoint would not get critical message %d yet", want)
+			}
+			id = f.appendMessageCopies(code, 1)[0]
+		}
+	})
+}
+
+func TestOnlyCriticalMessagesAreInsertedDuringBurst(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, code := newFixture(t), archiveMessage
+		f.burstEndsAt, code.Priority = time.Now().Add(time.Second/2), message.Critical
+		f.appendMessageCopies(archiveMessage, 1000)
+		f.appendMessageCopies(code, 1)
+		p := f.start(drain.Config{})
+		defer p.stop()
+		for _, c := range []struct {
+			sleep time.Duration
+			want  int
+		}{{10 * time.Millisecond, 1}, {489 * time.Millisecond, 1}, {10 * time.Millisecond, 1001}} {
+			time.Sleep(c.sleep)
+			if n := f.store.count(); n != c.want {
+				t.Errorf("%v before the end: %d messages are stored, want %d", time.Until(f.burstEndsAt), n, c.want)
+			}
+		}
+	})
+}
+
 func TestSlowInsertsAreSpreadOverWorkers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const latency, workers = 6 * time.Second, 4

@@ -23,8 +23,10 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // fixture is a fake WAL and a fake store, which both outlive the simulated processes that use them.
 type fixture struct {
-	t     *testing.T
-	store *fakeStore
+	t             *testing.T
+	store         *fakeStore
+	timePerRecord time.Duration // how long an insert takes for each record
+	burstEndsAt   time.Time
 
 	mu               sync.Mutex // guards the fields below
 	seq              uint64
@@ -147,13 +149,7 @@ func (p *simulatedProcess) NextBatch(ctx context.Context, maxCount int, linger t
 		}
 		n, wake := len(p.queuedEntries), p.entryAdded
 		if n >= maxCount || n > 0 && hasLingered {
-			n = min(n, maxCount)
-			out := slices.Clone(p.queuedEntries[:n])
-			p.queuedEntries = slices.Delete(p.queuedEntries, 0, n)
-			for i := range out {
-				out[i].EncodedState = p.encodedStateByID[out[i].ID]
-				p.inFlight[out[i].ID] = out[i]
-			}
+			out := p.takeLocked(maxCount, message.Low)
 			p.mu.Unlock()
 			return out, nil
 		}
@@ -167,6 +163,33 @@ func (p *simulatedProcess) NextBatch(ctx context.Context, maxCount int, linger t
 		}
 	}
 }
+
+// NextCriticalBatch implements drain.Log.
+func (p *simulatedProcess) NextCriticalBatch(_ context.Context, maxCount int) ([]message.Entry, error) {
+	if err := p.lockIfAlive(); err != nil {
+		return nil, err
+	}
+	defer p.mu.Unlock()
+	return p.takeLocked(maxCount, message.Critical), nil
+}
+
+// takeLocked dequeues up to maxCount entries, by priority down to lowest.
+func (f *fixture) takeLocked(maxCount int, lowest message.Priority) (out []message.Entry) {
+	for priority := range lowest + 1 {
+		f.queuedEntries = slices.DeleteFunc(f.queuedEntries, func(e message.Entry) bool {
+			isTaken := len(out) < maxCount && e.ID.Priority() == priority
+			if isTaken {
+				e.EncodedState = f.encodedStateByID[e.ID]
+				out, f.inFlight[e.ID] = append(out, e), e
+			}
+			return isTaken
+		})
+	}
+	return out
+}
+
+// IsAbsorbingBurst implements drain.Log.
+func (p *simulatedProcess) IsAbsorbingBurst() bool { return time.Now().Before(p.burstEndsAt) }
 
 // Complete implements drain.Log. It fails the test if any of the entries is missing from the store.
 func (p *simulatedProcess) Complete(_ context.Context, done []message.Entry) error {
@@ -243,6 +266,7 @@ func (s simulatedProcessStore) Insert(ctx context.Context, batch []message.Recor
 	}
 	s.inserts = append(s.inserts, insertCall{time.Now(), len(batch)})
 	s.mu.Unlock()
+	time.Sleep(time.Duration(len(batch)) * s.timePerRecord)
 	return s.store.Insert(ctx, batch)
 }
 

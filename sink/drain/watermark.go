@@ -25,6 +25,9 @@ type watermarkTracker struct {
 type walRead struct {
 	entries  []message.Entry
 	firstIDs sink.DrainWatermark
+	// expeditedCount is the number of critical entries, at the start of entries, that get an insert
+	// of their own.
+	expeditedCount int
 }
 
 // beginRead must be called with each result of Log.NextBatch, before the next call of NextBatch.
@@ -53,10 +56,18 @@ func (t *watermarkTracker) finishRead(read *walRead) {
 	t.publishLocked()
 }
 
-func (t *watermarkTracker) hasUnfinishedRead() bool {
+// finishCriticalEntries is like finishRead, for the critical entries of read.
+func (t *watermarkTracker) finishCriticalEntries(read *walRead) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return len(t.reads) > 0
+	read.firstIDs[message.Critical] = sink.MaxDrainWatermark()[message.Critical]
+	t.publishLocked()
+}
+
+func (t *watermarkTracker) unfinishedReadCount() int {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return len(t.reads)
 }
 
 // hasEarlierRead reports whether an unfinished read precedes read. The result is false for nil.
