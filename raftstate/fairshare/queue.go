@@ -34,6 +34,9 @@ func (q *Queue[T]) Peek() (tenant T, ok bool) {
 	return q.entries[0].tenant, true
 }
 
+// Len returns the number of tenants in the queue.
+func (q *Queue[T]) Len() int { return len(q.entries) }
+
 // IsQueued reports whether the entry is in a queue.
 func (e *Entry[T]) IsQueued() bool { return e.queue != nil }
 

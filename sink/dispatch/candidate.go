@@ -41,6 +41,11 @@ func (c candidate) withChannel(ch *channel) candidate {
 	return c
 }
 
+func (c candidate) withPriority(p message.Priority) candidate {
+	c.Priority = p
+	return c
+}
+
 // withCached narrows a channel's candidate to one of its cached subqueues.
 func (c candidate) withCached(q *deliverySubqueue) candidate {
 	c.Subqueue, c.route, c.destination, c.cached = q.Subqueue, q.destination.route, q.destination, q
@@ -150,6 +155,8 @@ func (c *candidate) isExempt(e exemption) bool {
 	case criticalWithinHeadroom:
 		return c.Priority == message.Critical &&
 			c.channel.cache.scheduler.hasCapacity(c.inFlight, criticalHeadroom)
+	case criticalIfExpedited:
+		return c.Priority == message.Critical && c.dispatcher.expeditedCount < maxExpeditedAttempts
 	case allCriticalMessages:
 		return c.Priority == message.Critical
 	}

@@ -185,7 +185,7 @@ func TestShareOfSlotsIsUpperBound(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				receiver := newSimulatedReceiver(t, unlimitedWorkers, 100*time.Millisecond, 0)
 				settings := settingsForTargets(receiver)
-				settings.Slots = 100
+				settings.Slots = 106 // 6 are only for critical messages
 				h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 1), dispatch.Config{Settings: settings})
 				defer h.stop()
 				h.queue.insert(true, newMessagesTo(destination, 1000)...)

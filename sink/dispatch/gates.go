@@ -37,7 +37,7 @@ const (
 	keepInStore effect = 1 << iota
 	// notDue means that the message is deferred in the store.
 	notDue
-	// stopNode lets no attempt start, on any channel.
+	// stopNode lets no attempt start, on any channel, unless a critical message passes.
 	stopNode
 	// pauseChannel lets no attempt start on the channel. If the provider is down or throttles
 	// everything, its cached messages move to its fallback instead.
@@ -63,6 +63,7 @@ const (
 	criticalFirstAttempts
 	criticalFirstRetries   // see isFreeRetry
 	criticalWithinHeadroom // up to criticalHeadroom requests beyond a learned limit
+	criticalIfExpedited    // up to maxExpeditedAttempts
 	allCriticalMessages
 )
 
@@ -269,6 +270,11 @@ var gates = []gate{
 				"other messages in flight.", receiver, inFlight)
 		},
 	},
+	{ // critical messages go on while slotClassCritical has room
+		reason: sink.HoldReasonInQueue, effect: skipTurn, passes: noMessages,
+		cause:    "This node has as many requests in flight as its memory and open files allow.",
+		isClosed: func(c candidate) bool { return c.dispatcher.resources.slots.free() <= 0 },
+	},
 	{
 		reason: sink.HoldReasonInQueue, effect: skipTurn, passes: noMessages,
 		cause: "The account is using its whole share of this node's capacity for deliveries.",
@@ -287,12 +293,14 @@ var gates = []gate{
 		},
 	},
 	{
-		reason: sink.HoldReasonInQueue, effect: stopNode, passes: noMessages,
-		cause:    "This node has as many requests in flight as its memory and open files allow.",
-		isClosed: func(c candidate) bool { return c.dispatcher.resources.slots.free() <= 0 },
+		reason: sink.HoldReasonInQueue, effect: stopNode, passes: criticalIfExpedited,
+		cause: "This node's CPUs are busy with earlier attempts.",
+		isClosed: func(c candidate) bool {
+			return c.dispatcher.startingCount >= maxStartingAttempts
+		},
 	},
 	{
-		reason: sink.HoldReasonInQueue, effect: stopNode, passes: noMessages,
+		reason: sink.HoldReasonInQueue, effect: stopNode, passes: criticalIfExpedited,
 		cause: "The outcomes of earlier attempts must be written to the store first.",
 		isClosed: func(c candidate) bool {
 			return c.dispatcher.unrecordedOutcomeCount >= maxUnrecordedAttempts

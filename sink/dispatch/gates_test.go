@@ -115,3 +115,31 @@ func TestHoldReasonIsStoreDownWhileStoreCannotBeRead(t *testing.T) {
 		}
 	})
 }
+
+// The store records nothing, so a crash would repeat every message that was sent.
+func TestCriticalMessagesPassUnrecordedOutcomesWithinLimit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		relay := &fakeChannel{}
+		h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 7), dispatch.Config{Settings: emailSettings(relay)})
+		defer h.stop()
+		time.Sleep(time.Second)
+		h.queue.setDown(true)
+		for _, c := range []struct {
+			account  string
+			priority message.Priority
+			want     int
+		}{{"a", message.Normal, 256}, {"b", message.Critical, 256 + 128}} {
+			for i := range 300 {
+				m := newEmail(c.account, "example.org", i)
+				m.Priority = c.priority
+				h.queue.insert(true, m)
+				synctest.Wait()
+			}
+			if n, _ := relay.countAcceptedAndDuplicated(); n != c.want {
+				t.Errorf("%d messages were sent after those of %v priority, want %d", n, c.priority, c.want)
+			}
+		}
+		h.queue.setDown(false)
+		h.queue.waitForPending(0)
+	})
+}

@@ -68,7 +68,8 @@ type bystanderLoad struct {
 // of thousands.
 type slowQueue struct {
 	sink.Queue
-	onExpired func(*message.Record)
+	onExpired      func(*message.Record)
+	timePerOutcome time.Duration
 }
 
 const batchScale = 50
@@ -99,6 +100,7 @@ func (q slowQueue) RecordChanges(ctx context.Context, changes []sink.DeliveryCha
 			q.onExpired(&c.Record)
 		}
 	}
+	time.Sleep(time.Duration(len(changes)) * q.timePerOutcome)
 	return q.Queue.RecordChanges(ctx, changes)
 }
 
@@ -164,6 +166,7 @@ var maxWaits = map[string]time.Duration{firstAttempt: time.Second, scheduledAtte
 // isolationResult is what runBesideHostileAccounts has observed.
 type isolationResult struct {
 	longestWaits     map[string]time.Duration // by the keys of maxWaits
+	sentCount        int
 	maxInFlight      int
 	maxBytesInFlight int
 }
@@ -173,7 +176,15 @@ const smallNodeSlots, smallNodeCacheBytes = 1900, 30 << 20
 
 // runBesideHostileAccounts sends the bystander's load. Every second, the bystander also schedules a
 // message, sends one that needs a retry, and sends one that expires.
-func runBesideHostileAccounts(t *testing.T, store testStore, bystander bystanderLoad, loads []hostileLoad) (result isolationResult) {
+func runBesideHostileAccounts(t *testing.T, store testStore, bystander bystanderLoad, loads []hostileLoad) isolationResult {
+	return runOnNode(t, store, 0, message.Normal, bystander, loads)
+}
+
+// runOnNode is runBesideHostileAccounts on a node that takes timePerOutcome to record an outcome.
+// priority is that of the bystander's load.
+func runOnNode(
+	t *testing.T, store testStore, timePerOutcome time.Duration, priority message.Priority, bystander bystanderLoad, loads []hostileLoad,
+) (result isolationResult) {
 	const warmUp, duration = 3 * time.Second, 25 * time.Second
 	payload := strings.Repeat("x", 900<<10)
 	result.longestWaits = map[string]time.Duration{}
@@ -223,6 +234,8 @@ func runBesideHostileAccounts(t *testing.T, store testStore, bystander bystander
 		}
 		settings := settingsForTargets(channel)
 		settings.Slots, settings.CacheBytes, settings.ShutdownGrace = smallNodeSlots, smallNodeCacheBytes, time.Millisecond
+		settings.Channels["paced"] = dispatch.ChannelSettings{Channel: channel, MaxPerSecond: 80}
+		settings.Channels["own"] = dispatch.ChannelSettings{Channel: channel, MaxPerSecond: 80, IsPerAccount: true}
 		var insert func(handOff bool, records ...message.Record)
 		var attacks []func(*harness)
 		for group := range loads {
@@ -262,7 +275,7 @@ func runBesideHostileAccounts(t *testing.T, store testStore, bystander bystander
 			defer mu.Unlock()
 			observeLocked(event{expiry, r.ClientRef})
 		}
-		h, insert := store(t, slowQueue{onExpired: onExpired}, dispatch.Config{Settings: settings, Policy: fakePolicy{
+		h, insert := store(t, slowQueue{onExpired: onExpired, timePerOutcome: timePerOutcome}, dispatch.Config{Settings: settings, Policy: fakePolicy{
 			isOrdered:   func(destination string) bool { return strings.HasSuffix(destination, "/ordered") },
 			isSuspended: func(account string) bool { return account == "suspended" }, // its messages can only expire
 		}})
@@ -291,15 +304,18 @@ func runBesideHostileAccounts(t *testing.T, store testStore, bystander bystander
 		})
 		for ; time.Since(start) < duration; time.Sleep(bystander.Interval) {
 			r := newWebhook("bystander", "", 0)
-			r.Destination, r.Body = bystander.Destination, payload[:bystander.PayloadBytes]
+			r.Destination, r.Priority, r.Body = bystander.Destination, priority, payload[:bystander.PayloadBytes]
 			send(firstAttempt, 0, r)
 		}
 		attackers.Wait()
 		time.Sleep(time.Second)
-		h.stop()
+		mu.Lock()
 		for e := range dueAt {
 			observeLocked(e)
 		}
+		mu.Unlock()
+		h.stop()
+		result.sentCount, _ = channel.countAcceptedAndDuplicated()
 		result.maxInFlight = channel.takeMaxInFlight()
 	})
 	return result
@@ -351,9 +367,61 @@ func TestHostileAccountsDoNotDelayBystander(t *testing.T) {
 		{targets["endpoint"], 50 * ms, 1000}, {targets["provider"], 50 * ms, 1000}, {"webhook:x.test:443/ordered", s / 2, 1000},
 		{targets["endpoint"], 7 * s, 1000}, {targets["provider"], 7 * s, 1000}, {targets["endpoint"], 7 * s, 500 << 10},
 	})
-	rapid.Check(t, func(rt *rapid.T) {
-		runBesideHostileAccounts(t, inMemory, bystander.Draw(rt, "bystander"), rapid.SliceOfN(hostile, 1, 3).Draw(rt, "hostile")).check(rt)
+	t.Run("idle node", func(t *testing.T) {
+		rapid.Check(t, func(rt *rapid.T) {
+			runBesideHostileAccounts(t, inMemory, bystander.Draw(rt, "bystander"), rapid.SliceOfN(hostile, 1, 3).Draw(rt, "hostile")).check(rt)
+		})
 	})
+	t.Run("saturated node", testBystanderOnSaturatedNode)
+}
+
+// On 21 channels, 200 accounts have more to send than the node can record. The bystander's messages
+// include those of normal priority to an untried and to a failing endpoint.
+func testBystanderOnSaturatedNode(t *testing.T) {
+	const ms, s = time.Millisecond, time.Second
+	const backlog = 200 * 150
+	crowd := []hostileLoad{
+		{Accounts: 180, HandedOff: true, Destinations: 1, Messages: backlog / 200, ResponseTime: 150 * ms},
+		{Accounts: 20, HandedOff: true, Destinations: 1, Messages: backlog / 200, ResponseTime: 150 * ms, UseProviders: true},
+	}
+	flood := hostileLoad{Accounts: 2, Critical: true, HandedOff: true, Destinations: 4, Messages: 10_000, ResponseTime: 150 * ms}
+	providerFlood, hanging := flood, flood
+	providerFlood.UseProviders = true
+	hanging.Accounts, hanging.Stagger, hanging.Messages, hanging.UseProviders, hanging.HangEvery = 4, s, 500, true, 1
+	for name, c := range map[string]struct {
+		destination string
+		interval    time.Duration
+		hostile     hostileLoad
+	}{
+		"codes to a provider":         {"paced", 50 * ms, hostileLoad{}},
+		"codes with own credentials":  {"own:bystander", 50 * ms, hostileLoad{}},
+		"rare codes":                  {"own:bystander", 7 * s, hostileLoad{}},
+		"critical flood of webhooks":  {"paced", s / 2, flood},
+		"critical flood of providers": {"paced", s / 2, providerFlood},
+		"critical messages that hang": {"paced", 50 * ms, hanging},
+	} {
+		t.Run(name, func(t *testing.T) {
+			result := runOnNode(t, inMemory, ms, message.Critical, bystanderLoad{c.destination, c.interval, 100}, append(crowd, c.hostile))
+			t.Logf("%+v", result)
+			if result.sentCount >= backlog || result.sentCount < backlog*3/5 {
+				t.Errorf("%d of %d messages were sent, so the node was not saturated throughout", result.sentCount, backlog)
+			}
+			for kind, wait := range result.longestWaits {
+				// The node takes 2 s to record what its slots hold. A message may wait for that twice,
+				// and so may a code if other accounts abuse its priority.
+				limit := 4 * s
+				switch {
+				case kind == secondAttempt:
+					limit += 2 * s // the first attempt must be recorded too
+				case kind == firstAttempt && c.hostile.Accounts == 0:
+					limit = 2 * s
+				}
+				if wait > limit {
+					t.Errorf("the bystander's %s waited %v", kind, wait)
+				}
+			}
+		})
+	}
 }
 
 // Each of these attacks aims at one resource. The search above finds them only by chance.
@@ -475,4 +543,30 @@ func TestStalledProviderDoesNotDelayOtherChannels(t *testing.T) {
 			})
 		})
 	}
+}
+
+// Other accounts' requests hold all of the ordinary slots.
+func TestCriticalMessagesHaveSlotsOfTheirOwn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		webhooks, provider := &fakeChannel{handler: respondAfter(10 * time.Second)}, &fakeChannel{handler: respondAfter(time.Second)}
+		settings := webhookSettings(webhooks)
+		settings.Channels["sms"], settings.Slots = dispatch.ChannelSettings{Channel: provider}, 640
+		h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 1), dispatch.Config{Settings: settings})
+		defer h.stop()
+		for i := range settings.Slots {
+			r := newWebhook(fmt.Sprint(i), "x", 0)
+			r.Priority = message.Critical // to untried endpoints, which must not take those slots
+			h.queue.insert(true, r)
+		}
+		synctest.Wait()
+		codes := newMessagesTo("sms", 10)
+		for i := range codes {
+			codes[i].Priority = message.Critical
+		}
+		h.queue.insert(true, codes...)
+		synctest.Wait()
+		if others, n := webhooks.takeMaxInFlight(), provider.takeMaxInFlight(); others != 600 || n != len(codes) {
+			t.Errorf("%d webhooks and %d codes are in flight, want 600 and %d", others, n, len(codes))
+		}
+	})
 }

@@ -19,7 +19,7 @@ const (
 	// transaction that inserts one message.
 	outcomeFlushInterval = 200 * time.Millisecond
 	// outcomeFlushThreshold is the batch size that triggers a write before outcomeFlushInterval
-	// has passed. It must be well below maxUnrecordedAttempts, because no new attempt can start
+	// has passed. It must be well below maxUnrecordedAttempts, because new attempts wait
 	// while maxUnrecordedAttempts outcomes are waiting to be written.
 	outcomeFlushThreshold     = maxUnrecordedAttempts / 4
 	maxOutcomesPerTransaction = 500

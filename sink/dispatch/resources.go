@@ -11,6 +11,7 @@ type resources struct {
 	entries       map[message.ID]*cacheEntry
 	accounts      map[string]*accountUsage // the accounts that have subqueues in a cache
 	slots         slotPool
+	criticalSlots slotPool // see slotClassCritical
 	cacheBudget   cacheBudget
 	idleEndpoints idleEndpoints
 	scan          subqueueScan
@@ -47,8 +48,18 @@ func newResources() *resources {
 	}
 }
 
+func (r *resources) newAccountUsage() *accountUsage {
+	a := &accountUsage{}
+	for class := range a.slotShares {
+		a.slotShares[class].pool = &r.slots
+	}
+	a.slotShares[slotClassCritical].pool = &r.criticalSlots
+	return a
+}
+
 func (r *resources) configure(s *Settings) {
-	r.slots.size = s.Slots
+	r.criticalSlots.size = s.Slots / criticalSlotsDivisor
+	r.slots.size = s.Slots - r.criticalSlots.size
 	r.cacheBudget.maxBytes = s.CacheBytes / 2
 	r.cacheBudget.maxSubqueues = max(s.CacheBytes*3/8/subqueueOverheadBytes, 1)
 	r.idleEndpoints.capacity = s.CacheBytes / 8 / idleEndpointBytes

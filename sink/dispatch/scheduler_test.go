@@ -293,3 +293,77 @@ func TestPausedURLPassesItsTurnOn(t *testing.T) {
 		t.Errorf("picked %v, want the message to the URL that is not paused", got)
 	}
 }
+
+// Accounts that always have a backlog compete for one start at a time, as on a saturated node.
+func TestEveryAccountGetsHalfOfItsEqualShare(t *testing.T) {
+	s := newSimulation(0, []*simDestination{{account: "critical", weight: 1}, {account: "low", weight: 1}, {account: "late", weight: 1}})
+	add := func(account string, priority message.Priority, class latencyClass) {
+		s.addBacklog(sink.Subqueue{Account: account, Priority: priority}, class)
+	}
+	add("critical", message.Critical, latencyFast)
+	add("low", message.Low, latencyFast)
+	add("slow", message.Normal, latencySlow)
+	add("untried", message.Normal, latencyUnknown)
+	s.sendOneByOne(1000)
+	add("late", message.Low, latencyFast) // must not have to wait until "low" has had as much as "critical"
+	counts := s.sendOneByOne(1000)
+	for account, want := range map[string]int{"critical": 550, "low": 99, "late": 99, "slow": 99, "untried": 99} {
+		if counts[account] < want {
+			t.Errorf("%s got fewer than %d of the requests: %v", account, want, counts)
+		}
+	}
+}
+
+// An account that gets only every second turn must still reach its retries and lower priorities,
+// whether those turns have even or odd numbers.
+func TestRetriesDoNotStarveBesideCriticalBacklog(t *testing.T) {
+	for slowRequests := range 2 {
+		s := newSimulation(0, []*simDestination{{account: "a", weight: 1}, {account: "b", weight: 1}})
+		s.scheduler.slowRequests = slowRequests
+		s.addBacklog(sink.Subqueue{Account: "a", Priority: message.Critical}, latencyFast)
+		s.addBacklog(sink.Subqueue{Account: "b", Priority: message.Normal}, latencyFast)
+		retries := s.addBacklog(sink.Subqueue{Account: "b", Priority: message.Normal, IsRetry: true}, latencyFast)
+		low := s.addBacklog(sink.Subqueue{Account: "b", Priority: message.Low}, latencyFast)
+		s.sendOneByOne(1000)
+		if r, l := backlogSize-len(retries.entries), backlogSize-len(low.entries); r < 50 || l < 10 {
+			t.Errorf("%d retries and %d messages of low priority were sent", r, l)
+		}
+	}
+}
+
+func TestCriticalMessagesPassBlockedBacklogOfTheirDestination(t *testing.T) {
+	s := newSimulation(0, []*simDestination{{account: "a", weight: 1}})
+	s.resources.slots.inUse = s.resources.slots.size
+	s.addBacklog(sink.Subqueue{Account: "a", Priority: message.Low}, latencyFast)
+	s.addBacklog(sink.Subqueue{Account: "a", Priority: message.Critical}, latencyFast)
+	if n := s.sendOneByOne(100)["a"]; n != 100 {
+		t.Errorf("sending stopped after %d critical messages", n)
+	}
+}
+
+const backlogSize = 2000
+
+// addBacklog fills a subqueue of the account's only endpoint.
+func (s *simulation) addBacklog(key sink.Subqueue, class latencyClass) *deliverySubqueue {
+	key.Destination = "webhook:" + key.Account
+	q := s.getOrCreateSubqueue(key)
+	q.destination.latencyClass = class
+	for range backlogSize {
+		q.entries = append(q.entries, &cacheEntry{Delivery: &sink.Delivery{}, subqueue: q})
+	}
+	s.refreshSubqueueState(q)
+	return q
+}
+
+// sendOneByOne makes up to n requests that leave the latency classes alone, and counts them by account.
+func (s *simulation) sendOneByOne(n int) map[string]int {
+	counts := map[string]int{}
+	for range n {
+		if entry := s.pickNextDelivery(s.startTime, admitAll); entry != nil {
+			counts[entry.subqueue.Account]++
+			s.scheduler.releaseSlot(entry, 0.1)
+			s.scheduler.enqueueDestination(entry.subqueue.destination)
+		}
+	}
+	return counts
+}

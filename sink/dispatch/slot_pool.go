@@ -25,11 +25,19 @@ const (
 	slotClassFastEndpoints slotClass = iota
 	slotClassSlowEndpoints           // includes the endpoints that have not been tried
 	slotClassProviders
+	// slotClassCritical takes the critical messages for which their ordinary class has no room. It
+	// has a small pool of its own. A larger share of the common pool would let accounts take slots
+	// from everybody else, by sending critical messages to receivers that hang.
+	slotClassCritical
 	numSlotClasses
 )
 
+// The pool of slotClassCritical has 1/criticalSlotsDivisor of the slots.
+const criticalSlotsDivisor = 16
+
 // slotShare counts the slots that one account holds in one slotClass.
 type slotShare struct {
+	pool  *slotPool
 	inUse int
 	// blockedAccounts holds the account's state in each scheduler that has set the account aside
 	// until the share can grow by blockedSlots.
@@ -54,37 +62,35 @@ func freeNeededToHold(amount, size int) float64 {
 
 func (p *slotPool) free() int { return p.size - p.inUse }
 
-// freeNeeded returns how many slots must be free for share to take n more. A share that holds
+// freeNeeded returns how many slots must be free for the share to take n more. A share that holds
 // nothing may take even the last slot, but a large request must leave most of them to others.
-func (p *slotPool) freeNeeded(share *slotShare, n int) float64 {
-	if share.inUse == 0 {
-		return float64(min(1+8*(n-1), p.size))
+func (s *slotShare) freeNeeded(n int) float64 {
+	if s.inUse == 0 {
+		return float64(max(min(1+8*(n-1), s.pool.size), 1))
 	}
-	return freeNeededToHold(share.inUse+n, p.size)
+	return freeNeededToHold(s.inUse+n, s.pool.size)
 }
 
-func (p *slotPool) canAcquire(share *slotShare, n int) bool {
-	return float64(p.free()) >= p.freeNeeded(share, n)
-}
+func (s *slotShare) canAcquire(n int) bool { return float64(s.pool.free()) >= s.freeNeeded(n) }
 
-// add adds n slots, which may be negative, to share.
-func (p *slotPool) add(share *slotShare, n int) {
-	p.inUse += n
-	share.inUse += n
-	if share.position.IsQueued() {
-		share.position.SetUsage(p.freeNeeded(share, share.blockedSlots))
+// add adds n slots, which may be negative, to the share.
+func (s *slotShare) add(n int) {
+	s.pool.inUse += n
+	s.inUse += n
+	if s.position.IsQueued() {
+		s.position.SetUsage(s.freeNeeded(s.blockedSlots))
 	}
 }
 
-// block makes unblockNext requeue the account a once share can take n more slots.
-func (p *slotPool) block(share *slotShare, n int, a *accountSchedulingState) {
-	if !share.position.IsQueued() {
-		share.blockedAccounts, share.blockedSlots = map[*accountSchedulingState]struct{}{}, n
-		p.blockedShares.Push(&share.position, share, 0)
+// block makes unblockNext requeue the account a once the share can take n more slots.
+func (s *slotShare) block(n int, a *accountSchedulingState) {
+	if !s.position.IsQueued() {
+		s.blockedAccounts, s.blockedSlots = map[*accountSchedulingState]struct{}{}, n
+		s.pool.blockedShares.Push(&s.position, s, 0)
 	}
-	share.blockedAccounts[a] = struct{}{}
-	share.blockedSlots = min(share.blockedSlots, n)
-	share.position.SetUsage(p.freeNeeded(share, share.blockedSlots))
+	s.blockedAccounts[a] = struct{}{}
+	s.blockedSlots = min(s.blockedSlots, n)
+	s.position.SetUsage(s.freeNeeded(s.blockedSlots))
 }
 
 // unblockNext unblocks the share that needs the fewest free slots, and reports whether that many
@@ -92,7 +98,7 @@ func (p *slotPool) block(share *slotShare, n int, a *accountSchedulingState) {
 // all but one would be blocked again.
 func (p *slotPool) unblockNext() bool {
 	share, ok := p.blockedShares.Peek()
-	if !ok || !p.canAcquire(share, share.blockedSlots) {
+	if !ok || !share.canAcquire(share.blockedSlots) {
 		return false
 	}
 	share.position.Remove()

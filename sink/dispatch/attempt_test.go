@@ -1,0 +1,33 @@
+package dispatch
+
+import (
+	"fmt"
+	"log/slog"
+	"testing"
+
+	"forebay/sink"
+	"forebay/wal/message"
+)
+
+type ownedQueue struct{ sink.Queue }
+
+func (ownedQueue) Ownership() *sink.QueueOwnership { return &sink.QueueOwnership{} }
+
+func (weightPolicy) ResolveBreakerService(r sink.Route) (string, bool) { return r.Service, true }
+
+// The picked attempts never run, as if there were no CPU for them.
+func TestAttemptsArePickedOnlyAsFastAsTheyRun(t *testing.T) {
+	settings := Settings{Slots: 4096, CacheBytes: 64 << 20,
+		Channels: map[string]ChannelSettings{"webhook": {Channel: struct{ sink.Channel }{}}}}
+	d := New(Config{Queue: ownedQueue{}, Settings: settings, Policy: weightPolicy{},
+		Logger: slog.New(slog.DiscardHandler), NodeCount: func() int { return 1 }})
+	d.attempts = &attemptGroup{}
+	for i := range 2 * maxStartingAttempts {
+		r := message.Record{ID: message.NewID(1, uint16(i), 1, message.Normal, 0), Destination: fmt.Sprint("webhook:", i)}
+		r.Priority = message.Normal
+		d.channelsByName["webhook"].cache.addDelivery(&sink.Delivery{Record: r}, false)
+	}
+	if picked := len(d.pickDeliveries()); picked != maxStartingAttempts {
+		t.Errorf("%d attempts were picked, want %d", picked, maxStartingAttempts)
+	}
+}
