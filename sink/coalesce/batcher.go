@@ -8,7 +8,7 @@
 //   - A batch that fails is split until the error reaches only the caller that has caused it, unless
 //     the store is unavailable.
 //   - A batch is canceled only when all of its callers are.
-//   - A batch that is slow, for example because it waits for a lock, is overtaken by the next ones.
+//   - A shared batch that is slow, for example because of a lock, is overtaken by the next ones.
 package coalesce
 
 import (
@@ -18,7 +18,6 @@ import (
 	"time"
 
 	"forebay/raftstate/fairshare"
-	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
@@ -34,12 +33,9 @@ const (
 
 // Options configures a Batcher.
 type Options struct {
-	// PerTenant gives each tenant its own batches.
+	// PerTenant gives each tenant its own batches, one at a time, so that a tenant whose batches are
+	// slow holds a single connection.
 	PerTenant bool
-	// KeepSpacing makes callers return as far apart as they have arrived, and not all at once. One
-	// that arrives 10 ms after the start of a batch returns 10 ms after the end of the next. To
-	// shorten that wait, the next batch starts when the one before is about half done.
-	KeepSpacing bool
 }
 
 // Batcher combines the items of concurrent callers. It is safe for concurrent use.
@@ -48,9 +44,8 @@ type Batcher[T any] struct {
 	options Options
 	room    fairshare.Pool
 
-	mu           sync.Mutex          // guards the fields below, and the batches' calls and waiters
-	lanes        map[string]*lane[T] // those with a batch under way; the key is "" unless PerTenant
-	lastDuration time.Duration
+	mu    sync.Mutex          // guards the fields below, and the batches' calls and waiters
+	lanes map[string]*lane[T] // those with a batch under way; the key is "" unless PerTenant
 }
 
 // lane is a sequence of batches.
@@ -62,11 +57,10 @@ type lane[T any] struct {
 }
 
 type batch[T any] struct {
-	calls     []*call[T]
-	waiters   int
-	startedAt time.Time
-	cancel    context.CancelFunc // nil until the batch starts
-	done      chan struct{}
+	calls   []*call[T]
+	waiters int
+	cancel  context.CancelFunc // nil until the batch starts
+	done    chan struct{}
 }
 
 type call[T any] struct {
@@ -96,21 +90,18 @@ func (b *Batcher[T]) Do(ctx context.Context, tenant string, items ...T) error {
 	if err := b.room.Acquire(ctx, tenant, c.weight()); err != nil {
 		return err
 	}
-	joined, offset := b.join(c)
+	joined := b.join(c)
 	select {
 	case <-joined.done:
+		return c.err
 	case <-ctx.Done():
 		b.leave(joined)
 		return context.Cause(ctx)
 	}
-	if b.options.KeepSpacing && offset > 0 && c.err == nil {
-		return retry.Sleep(ctx, offset)
-	}
-	return c.err
 }
 
-// join adds c to the next batch. offset is the age of the batch that it has to wait for.
-func (b *Batcher[T]) join(c *call[T]) (joined *batch[T], offset time.Duration) {
+// join adds c to the next batch.
+func (b *Batcher[T]) join(c *call[T]) *batch[T] {
 	key := ""
 	if b.options.PerTenant {
 		key = c.tenant
@@ -125,14 +116,11 @@ func (b *Batcher[T]) join(c *call[T]) (joined *batch[T], offset time.Duration) {
 	if l.next == nil {
 		l.next = &batch[T]{done: make(chan struct{})}
 	}
-	if l.blocker != nil {
-		offset = min(time.Since(l.blocker.startedAt), overtakeAfter)
-	}
-	joined = l.next
+	joined := l.next
 	joined.calls = append(joined.calls, c)
 	joined.waiters++
 	b.startNextLocked(l)
-	return joined, offset
+	return joined
 }
 
 // leave gives up on a batch. Its last caller stops it and joins its goroutine.
@@ -148,24 +136,19 @@ func (b *Batcher[T]) leave(joined *batch[T]) {
 }
 
 func (b *Batcher[T]) startNextLocked(l *lane[T]) {
-	if l.next == nil || l.blocker != nil || l.running == maxRunning {
+	isAtLimit := l.running == maxRunning || b.options.PerTenant && l.running > 0
+	if l.next == nil || l.blocker != nil || isAtLimit {
 		return
 	}
 	started := l.next
 	ctx, cancel := context.WithCancel(context.Background())
-	started.startedAt, started.cancel = time.Now(), cancel
+	started.cancel = cancel
 	l.next, l.blocker = nil, started
 	l.running++
-	blockFor := overtakeAfter
-	if b.options.KeepSpacing {
-		blockFor = min(blockFor, b.lastDuration/2)
-	}
-	go b.run(ctx, l, started, blockFor)
+	go b.run(ctx, l, started)
 }
 
-func (b *Batcher[T]) run(
-	ctx context.Context, l *lane[T], started *batch[T], blockFor time.Duration,
-) {
+func (b *Batcher[T]) run(ctx context.Context, l *lane[T], started *batch[T]) {
 	defer close(started.done)
 	defer started.cancel()
 	unblockLocked := func() {
@@ -174,7 +157,7 @@ func (b *Batcher[T]) run(
 		}
 		b.startNextLocked(l)
 	}
-	defer time.AfterFunc(blockFor, func() {
+	defer time.AfterFunc(overtakeAfter, func() {
 		b.mu.Lock()
 		defer b.mu.Unlock()
 		unblockLocked()
@@ -187,7 +170,6 @@ func (b *Batcher[T]) run(
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	l.running--
-	b.lastDuration = time.Since(started.startedAt)
 	if unblockLocked(); l.running == 0 {
 		delete(b.lanes, l.key)
 	}

@@ -140,5 +140,6 @@ func TestBatchesPerTenantDoNotWaitForEachOther(t *testing.T) {
 	runFixture(t, Options{PerTenant: true}, func(ctx context.Context, f *fixture) {
 		f.call(ctx, "a", "stuck", time.Minute, nil)
 		f.call(ctx, "b", "bystander", latency, nil)
+		f.call(ctx, "a", "does not overtake", time.Minute+latency, nil)
 	})
 }

@@ -9,7 +9,7 @@ import (
 )
 
 // attemptStore batches the store calls that the attempts of one attemptGroup make before their
-// requests. The pacer has already spaced those attempts, so they leave a batch with that spacing.
+// requests.
 //
 // The group's context cancels a whole batch, and no attempt leaves before its batch has ended. The
 // status "sending" could otherwise be written after the attempt's outcome.
@@ -39,7 +39,7 @@ func newAttemptStore(ctx context.Context, queue sink.Queue) attemptStore {
 	write := func(_ context.Context, changes []sink.DeliveryChange) error {
 		return queue.RecordChanges(ctx, changes)
 	}
-	options := coalesce.Options{KeepSpacing: true}
+	var options coalesce.Options
 	return attemptStore{coalesce.New(read, options), coalesce.New(write, options)}
 }
 

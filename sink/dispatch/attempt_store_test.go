@@ -29,24 +29,23 @@ func (q rereadObserver) FindOwnedDeliveries(ctx context.Context, ids []message.I
 	return q.Queue.FindOwnedDeliveries(ctx, ids)
 }
 
-func TestBacklogIsRereadInBatchesWithoutBunchingRequests(t *testing.T) {
+func TestBacklogIsRereadInBatchesWithinProvidersRate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const perSecond = 20
+		const readPeriod = 700 * time.Millisecond // all reads of a period end together
 		wasReread := map[message.ID]bool{}
 		var mu sync.Mutex
 		var sentAt []time.Time
 		channel := &fakeChannel{handler: func(_ context.Context, d *sink.Delivery) error {
 			mu.Lock()
 			defer mu.Unlock()
-			if wasReread[d.Record.ID] {
-				sentAt = append(sentAt, time.Now())
-			}
+			sentAt = append(sentAt, time.Now())
 			return nil
 		}}
 		reads := 0
 		queue := newFakeStore().queueForNewProcess(1, 7)
 		observer := rereadObserver{queue, func(ids ...message.ID) {
-			time.Sleep(346 * time.Millisecond)
+			time.Sleep(time.Until(time.Now().Truncate(readPeriod).Add(readPeriod)))
 			mu.Lock()
 			defer mu.Unlock()
 			reads++
@@ -62,12 +61,13 @@ func TestBacklogIsRereadInBatchesWithoutBunchingRequests(t *testing.T) {
 		}
 		queue.waitForPending(0)
 		h.stop()
-		if len(sentAt) < 2*perSecond || reads > len(sentAt)/2 {
-			t.Errorf("reread %d messages in %d calls, want at least 40, and 2 per call", len(sentAt), reads)
+		if n := len(wasReread); n < 2*perSecond || reads > n/2 {
+			t.Errorf("reread %d messages in %d calls, want at least 40, and 2 per call", n, reads)
 		}
-		for i := 1; i < len(sentAt); i++ {
-			if gap := sentAt[i].Sub(sentAt[i-1]); gap < time.Second/perSecond {
-				t.Fatalf("request %d came %v after the one before, want at least 50ms", i, gap)
+		const limit = perSecond + 1 // see pace.TimerSlack
+		for i := limit; i < len(sentAt); i++ {
+			if span := sentAt[i].Sub(sentAt[i-limit]); span < time.Second {
+				t.Fatalf("%d requests were sent within %v", limit+1, span)
 			}
 		}
 	})

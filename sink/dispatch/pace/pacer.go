@@ -72,6 +72,8 @@ type Request struct {
 	Account   string
 	Route     sink.Route
 	Recipient string // empty if no particular message is meant
+	// ReadyAt is since when the message has been waiting for its turn. Only Start uses it.
+	ReadyAt time.Time
 	// IsCritical means that this is the first attempt of a critical message.
 	IsCritical      bool
 	UsesRetryBudget bool
@@ -143,11 +145,28 @@ func (p *Pacer) Wait(limit Limit, r *Request, now time.Time) Wait {
 
 // Start charges a request to the limits.
 func (p *Pacer) Start(r *Request, now time.Time) {
-	p.throttleOf(r).recordRequest(now, p.cfg.NodeCount())
+	p.throttleOf(r).recordRequest(r.ReadyAt, now, p.cfg.NodeCount())
 	p.rateLimit.recordRequest(r, now)
 	if r.UsesRetryBudget {
 		p.retryBudget.recordRequest(r, now)
 	}
+}
+
+// maxSendDelay limits the result of ReserveSend, because the message can expire meanwhile.
+const maxSendDelay = time.Second
+
+// ReserveSend returns how long a request that has started must still wait before it is sent. That
+// is 0 unless requests have bunched up since Start, while they waited for the store or for a CPU.
+func (p *Pacer) ReserveSend(r *Request, now time.Time) time.Duration {
+	t := p.throttleOf(r)
+	delay := t.sends.delay(now)
+	if delay > maxSendDelay {
+		return maxSendDelay
+	}
+	// A second can hold this many starts. Sends thus gain on the starts, and a delay does not last.
+	rate := t.allowedRateAt(now, p.cfg.NodeCount()) * (time.Second + TimerSlack).Seconds()
+	t.sends.recordRequest(rate, time.Time{}, now.Add(delay))
+	return delay
 }
 
 // Result is the result of a request, or the error in a delivery report.

@@ -4,8 +4,6 @@ import (
 	"math"
 	"time"
 
-	"golang.org/x/time/rate"
-
 	"forebay/sink"
 )
 
@@ -28,10 +26,9 @@ import (
 //
 // The zero value is ready for use.
 type Throttle struct {
-	configuredRate float64 // requests per second; 0 means no limit
-	// bucket is a token bucket with a burst of 1, which spaces requests evenly. If bucket is nil,
-	// the next request is not delayed.
-	bucket *rate.Limiter
+	configuredRate float64  // requests per second; 0 means no limit
+	starts         schedule // a request may start TimerSlack before it is due
+	sends          schedule // see Pacer.ReserveSend
 
 	// reducedRate is the send rate, in requests per second, that resulted from the last rate
 	// reduction. It is 0 if the rate was never reduced.
@@ -103,7 +100,7 @@ func (t *Throttle) waitTime(now time.Time, inFlight int) time.Duration {
 			t.cooldownUntil = until
 		}
 	}
-	return max(t.cooldownUntil.Sub(now), t.tokenBucketDelay(now))
+	return max(t.cooldownUntil.Sub(now), t.starts.delay(now.Add(TimerSlack)))
 }
 
 // cooldownAt returns the length of a cooldown that starts now.
@@ -114,29 +111,17 @@ func (t *Throttle) cooldownAt(now time.Time) time.Duration {
 	return min(max(now.Sub(t.throttledSince)/8, minThrottleCooldown), maxThrottleCooldown)
 }
 
-// tokenBucketDelay returns how long the next request must wait for a token from the token bucket.
-// The result is shortened by TimerSlack to compensate for timers that fire late. Otherwise, late
-// timers would push the request rate below the bucket's rate.
-func (t *Throttle) tokenBucketDelay(now time.Time) time.Duration {
-	if t.bucket == nil {
-		return 0
-	}
-	seconds := (1 - t.bucket.TokensAt(now)) / float64(t.bucket.Limit())
-	return max(time.Duration(math.Round(seconds*float64(time.Second)))-TimerSlack, 0)
-}
-
 // atConcurrencyLimit reports whether inFlight has reached the provider's learned concurrency limit.
 func (t *Throttle) atConcurrencyLimit(inFlight int) bool {
 	return t.concurrencyLimit > 0 && inFlight >= int(t.concurrencyLimit)
 }
 
-func (t *Throttle) recordRequest(now time.Time, nodeCount int) {
-	limit := min(rate.Limit(t.allowedRateAt(now, nodeCount)), rate.Inf)
-	if t.bucket == nil {
-		t.bucket = rate.NewLimiter(limit, 1)
+func (t *Throttle) recordRequest(readyAt, now time.Time, nodeCount int) {
+	// A provider that has throttled requests may not tolerate several at once.
+	if t.reducedRate > 0 || t.throttledConsecutively {
+		readyAt = now
 	}
-	t.bucket.SetLimitAt(now, limit)
-	t.bucket.ReserveN(now, 1)
+	t.starts.recordRequest(t.allowedRateAt(now, nodeCount), readyAt, now)
 }
 
 func (t *Throttle) recordAccepted(now time.Time) {
@@ -150,7 +135,7 @@ func (t *Throttle) recordAccepted(now time.Time) {
 	}
 	if t.throttledConsecutively {
 		t.throttledConsecutively = false
-		t.bucket = nil
+		t.starts, t.sends = schedule{}, schedule{}
 	}
 	if t.concurrencyLimit > 0 {
 		// Additive increase: with a concurrency limit of n, the limit grows by one after about
