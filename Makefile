@@ -19,7 +19,12 @@ VULNCHECK_VERSION := v1.11.0
 VULNCHECK         := bin/govulncheck-$(VULNCHECK_VERSION)
 VULN_DB           ?= https://vuln.go.dev
 
-TEST    := GO=$(GO) packaging/scripts/test.sh
+# Every command that compiles Forebay starts with $(PATCHED), and its target needs patched-badger.
+# The overlay names go.mod by its path, so go must not see this directory through a symbolic link.
+PATCHED    := GOFLAGS="$$GOFLAGS \"-overlay=$$PWD/bin/badger/overlay.json\""
+export PWD := $(CURDIR)
+
+TEST    := $(PATCHED) GO=$(GO) packaging/scripts/test.sh
 INSTALL := packaging/scripts/install-test-programs.sh
 # Benchmarks need an installed PostgreSQL. If there is none, this argument makes $(INSTALL) add it.
 POSTGRES := $(if $(wildcard /usr/lib/postgresql/*/bin/initdb),,initdb=postgresql)
@@ -33,16 +38,20 @@ GO_BUILD_GC := GOGC=$${GOGC:-300}
 .DEFAULT_GOAL := help
 .PHONY: help build run run-cluster test test-acceptance test-system soak fuzz mutants postgres bench compare lint vulncheck
 .PHONY: fixtures generate licenses package image containers release screenshots clean test-tools system-programs
+.PHONY: patched-badger
 
 help: ## show this help
 	@echo 'Usage: make TARGET'
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-build: ## build bin/forebay
+patched-badger:
 	@$(GO) list -m >/dev/null 2>&1 || { echo "Building Forebay needs Go 1.26 or newer (https://go.dev/dl). Found: $$($(GO) version 2>&1)" >&2; exit 1; }
+	@GO=$(GO) packaging/scripts/patch-badger.sh
+
+build: patched-badger ## build bin/forebay
 	@packaging/scripts/warn-about-old-go.sh "$$($(GO) env GOVERSION)"
 	@test -e $(BIN) || echo 'Building $(BIN). The first build takes a few minutes.'
-	@$(GO_BUILD_GC) $(GO) build -ldflags '-s -w -X main.version=$(VERSION) -X main.commit=$(COMMIT)' -o $(BIN) ./appliance/cmd/forebay
+	@$(PATCHED) $(GO_BUILD_GC) $(GO) build -ldflags '-s -w -X main.version=$(VERSION) -X main.commit=$(COMMIT)' -o $(BIN) ./appliance/cmd/forebay
 
 # To add settings to the development defaults: make run CONFIG=packaging/example/forebay.yaml
 run: build ## run Forebay in development mode, with an account ready to use and its data in ./data
@@ -89,9 +98,9 @@ system-programs:
 # Tests write the manual's tables and the golden files; see testenv.CheckGenerated. They run one
 # package at a time, because several packages write to the same page.
 GENERATORS := Test(Generated|Golden)
-generate: bin/clients/package.json ## regenerate all generated files: clients, the manual's tables and golden files (needs npm)
+generate: patched-badger bin/clients/package.json ## regenerate all generated files: clients, the manual's tables and golden files (needs npm)
 	@GO=$(GO) packaging/clients/generate.sh
-	@FOREBAYTEST_GENERATE=1 $(GO) test -p 1 -vet=off -count=1 -run '^$(GENERATORS)' \
+	@$(PATCHED) FOREBAYTEST_GENERATE=1 $(GO) test -p 1 -vet=off -count=1 -run '^$(GENERATORS)' \
 		$$(grep -rlE --include='*_test.go' --exclude-dir=bin --exclude-dir=packaging '^func $(GENERATORS)' . | xargs dirname | sort -u)
 
 # Installs the npm packages that generate and compile the TypeScript client, and the vendors'
@@ -120,28 +129,29 @@ postgres: test-tools ## run the store's tests on the oldest and newest supported
 BENCH_FLAGS := $(if $(findstring Endurance,$(RUN)),-timeout 300m,-timeout 120m -skip Endurance)
 bench: build ## run the benchmarks and report each result next to its baseline (takes over an hour on two cores)
 	@$(INSTALL) $(POSTGRES)
-	@$(GO) test -tags system,bench -run '^$$' -bench '$(or $(RUN),.)' -benchtime 1x $(BENCH_FLAGS) ./appliance/benchmark
-	@$(GO) test -tags bench -run '^$$' -bench '$(or $(RUN),CostBesideNeighbor)' -benchtime 1x ./raftstate
-	@$(GO) test -tags bench -run '^$$' -bench '$(or $(RUN),ManyIdempotencyKeys)' -benchtime 1x -timeout 60m ./wal
+	@$(PATCHED) $(GO) test -tags system,bench -run '^$$' -bench '$(or $(RUN),.)' -benchtime 1x $(BENCH_FLAGS) ./appliance/benchmark
+	@$(PATCHED) $(GO) test -tags bench -run '^$$' -bench '$(or $(RUN),CostBesideNeighbor)' -benchtime 1x ./raftstate
+	@$(PATCHED) $(GO) test -tags bench -run '^$$' -bench '$(or $(RUN),ManyIdempotencyKeys)' -benchtime 1x -timeout 60m ./wal
 
 # To run only one scenario: make compare RUN='Compare/connections=100$$', Compare/killed, Compare/cluster or Compare/receiver
-compare: ## benchmark against Redis Streams, NATS JetStream, RabbitMQ, PostgreSQL COPY and nginx (takes 6 minutes)
+compare: patched-badger ## benchmark against Redis Streams, NATS JetStream, RabbitMQ, PostgreSQL COPY and nginx (takes 6 minutes)
 	@$(INSTALL) $(POSTGRES) redis-server=redis-server /usr/lib/rabbitmq/bin/rabbitmq-server=rabbitmq-server
 	@mkdir -p bin
 	@$(GO) -C packaging build -o ../bin/compare ./compare
 	@$(GO) -C packaging build -o ../bin/nats-server github.com/nats-io/nats-server/v2
-	@FOREBAY_COMPARE=$(CURDIR)/bin $(GO) test -tags system,bench -run '^$$' -bench '$(or $(RUN),Compare)' -benchtime 1x -timeout 60m ./appliance/benchmark
+	@$(PATCHED) FOREBAY_COMPARE=$(CURDIR)/bin $(GO) test -tags system,bench -run '^$$' -bench '$(or $(RUN),Compare)' -benchtime 1x -timeout 60m ./appliance/benchmark
 
-lint: $(LINT) ## run golangci-lint, and check that forebay also compiles for macOS
-	@$(LINT) run ./...
+lint: patched-badger $(LINT) ## run golangci-lint, and check that forebay also compiles for macOS
+	@$(PATCHED) $(LINT) run ./...
 	@cd httpapi/client && $(CURDIR)/$(LINT) run ./...
-	@GOOS=darwin $(GO) vet ./appliance/cmd/forebay
+	@$(PATCHED) GOOS=darwin $(GO) vet ./appliance/cmd/forebay
 
 $(LINT):
 	@GOBIN=$(CURDIR)/bin $(GO) install github.com/golangci/golangci-lint/v2/cmd/golangci-lint@$(LINT_VERSION)
 	@mv bin/golangci-lint $@
 
-# govulncheck runs the first go in PATH, and does not follow GOTOOLCHAIN in every call.
+# govulncheck runs the first go in PATH, and does not follow GOTOOLCHAIN in every call. It gets
+# the unpatched Badger, because it finds no advisories for a module that a directory replaces.
 vulncheck: $(VULNCHECK) ## check that forebay calls no code with a known vulnerability, in a module or in Go itself
 	@PATH="$$($(GO) env GOROOT)/bin:$$PATH" $(VULNCHECK) -db $(VULN_DB) ./appliance/cmd/forebay
 
@@ -193,6 +203,9 @@ SBOM_FLAGS       := -json -std -noserial -notimestamp -short-purls -version $(VE
 DROP_TOOL_HASHES := /"tools": \[/,/"externalReferences"/{/"hashes": \[/,/\]/d}
 # The binary records the Go client's module by its directory, which makes no valid package URL.
 NAME_CLIENT      := s,\./httpapi/client,forebay/httpapi/client,; s,(devel),$(VERSION),
+# The same goes for the patched Badger, which scanners must find under its own name and version.
+BADGER_VERSION    = $(shell sed -n 's/^Version: //p' packaging/badger/compaction.patch)
+NAME_BADGER       = /"name": "\.\/bin\/badger"/N; /\.\/bin\/badger/s,(devel),$(BADGER_VERSION),; s,\./bin/badger,github.com/dgraph-io/badger/v4,
 
 release: vulncheck build $(SBOM) ## build a release in dist/release: packages and images for Linux, archives for Linux and macOS, SBOMs and checksums
 	@$(INSTALL) qemu-aarch64-static=qemu-user-static
@@ -205,7 +218,7 @@ release: vulncheck build $(SBOM) ## build a release in dist/release: packages an
 	@set -e; umask 022; for platform in linux_amd64 linux_arm64 darwin_amd64 darwin_arm64; do \
 		$(MAKE) --no-print-directory BIN=dist/$$platform/forebay GOOS=$${platform%_*} GOARCH=$${platform#*_} licenses; \
 		$(SBOM) bin $(SBOM_FLAGS) -output $(RELEASE)_$$platform.cdx.json dist/$$platform/forebay; \
-		sed -i -e '$(DROP_TOOL_HASHES)' -e '$(NAME_CLIENT)' $(RELEASE)_$$platform.cdx.json; \
+		sed -i -e '$(DROP_TOOL_HASHES)' -e '$(NAME_BADGER)' -e '$(NAME_CLIENT)' $(RELEASE)_$$platform.cdx.json; \
 		cp dist/LICENSES packaging/forebay.yaml dist/$$platform; \
 		tar --sort=name --mtime=@$(SOURCE_DATE_EPOCH) --owner=0 --group=0 --numeric-owner --mode=a+rX,u+w,go-w \
 			--transform="s,^$$platform,forebay," -C dist -c $$platform | gzip -9n > $(RELEASE)_$$platform.tar.gz; \
@@ -213,8 +226,8 @@ release: vulncheck build $(SBOM) ## build a release in dist/release: packages an
 	@cd dist/release && sha256sum * > SHA256SUMS && ls -sh
 
 # Install the Inter font first (Debian: fonts-inter), or the pages fall back to the system font.
-screenshots: system-programs ## regenerate the README's screenshots in packaging/doc/images
-	@FOREBAY_TEST_SCREENSHOTS=$(CURDIR)/packaging/doc/images \
+screenshots: patched-badger system-programs ## regenerate the README's screenshots in packaging/doc/images
+	@$(PATCHED) FOREBAY_TEST_SCREENSHOTS=$(CURDIR)/packaging/doc/images \
 		$(GO) test -vet=off -count=1 -tags system -run '^TestReadmeImages$$' ./web
 
 clean: ## remove bin and dist, but not ./data

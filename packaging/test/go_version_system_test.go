@@ -38,7 +38,8 @@ func TestBuildWarnsBelowTheGoReleasesInTheReadme(t *testing.T) {
 		if err := os.WriteFile(fakeGo, []byte(script), 0o700); err != nil {
 			t.Fatal(err)
 		}
-		output, err := exec.Command("make", "-C", "../..", "build", "GO="+fakeGo).CombinedOutput()
+		output, err := exec.Command("make", "-C", "../..", "--assume-old=patched-badger",
+			"build", "GO="+fakeGo).CombinedOutput()
 		if got := strings.Contains(string(output), "known vulnerabilities"); err != nil || got != want {
 			t.Errorf("%s: got error %v and output %q, want a warning: %v", version, err, output, want)
 		}

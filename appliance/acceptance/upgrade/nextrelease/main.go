@@ -19,6 +19,7 @@ import (
 	"path/filepath"
 	"strings"
 
+	"forebay/appliance/testenv"
 	"forebay/wal/compat"
 )
 
@@ -121,24 +122,14 @@ func changedFiles() (map[string]string, error) {
 	return files, nil
 }
 
-// readInheritedOverlay returns the content of each file that an overlay in GOFLAGS replaces. That
-// is how a mutant is applied, and the go command uses only one overlay.
+// readInheritedOverlay returns the content of each file that an overlay in GOFLAGS replaces.
 func readInheritedOverlay() (map[string]string, error) {
 	files := map[string]string{}
-	_, flags, hasOverlay := strings.Cut(os.Getenv("GOFLAGS"), "-overlay=")
-	if !hasOverlay {
-		return files, nil
-	}
-	overlayPath, _, _ := strings.Cut(flags, " ")
-	text, err := os.ReadFile(overlayPath)
+	replacements, err := testenv.InheritedOverlay()
 	if err != nil {
 		return nil, err
 	}
-	var overlay struct{ Replace map[string]string }
-	if err := json.Unmarshal(text, &overlay); err != nil {
-		return nil, err
-	}
-	for path, replacement := range overlay.Replace {
+	for path, replacement := range replacements {
 		text, err := os.ReadFile(replacement)
 		if err != nil {
 			return nil, err
