@@ -41,6 +41,9 @@ type DB struct {
 // the disk is full. onError is called at most once, with the first error that Badger logs.
 func Open(opts badger.Options, log *slog.Logger, onError func(error)) (*DB, error) {
 	d := &DB{log: &logger{log: log, dir: opts.Dir, onError: onError}}
+	d.log.onUnreadableTable = func(path string, problem error) {
+		d.failOnce.Do(func() { d.markCorrupt(path, problem) })
+	}
 	defer d.log.warnIfWaitingForSpace()()
 	var err error
 	if d.DB, d.unlock, err = openWithDirLock(opts.WithLogger(d.log), badger.Open); err != nil {

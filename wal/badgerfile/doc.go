@@ -2,6 +2,9 @@
 // need. It depends on Badger's internals, and its tests are meant to fail with any other version.
 // It works around the following behavior:
 //
+//   - A compaction deletes its input even if it could not write a table or read a block. make
+//     builds with a patch that fixes this (packaging/badger). A plain go build lacks the patch (see
+//     IsPatched), so the safeguards below do not rely on it.
 //   - Badger reports some failed syncs, unreadable values and lost tables only to its logger. The
 //     first logged error is therefore treated as a failed write (DB.Err), and the process must
 //     restart. The kernel reports a lost write only once and then marks the pages clean, so a

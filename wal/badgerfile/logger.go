@@ -4,6 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"path/filepath"
+	"regexp"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -20,6 +22,8 @@ type logger struct {
 	dir      string
 	onError  func(error) // called with the first error that Badger logs
 	firstErr atomic.Pointer[error]
+	// onUnreadableTable, if set, is called when a compaction has failed to read a table.
+	onUnreadableTable func(path string, problem error)
 	// shouldStopFlatten is set while DB.FlattenUntil runs.
 	shouldStopFlatten atomic.Pointer[func() bool]
 }
@@ -31,14 +35,24 @@ func (l *logger) err() error {
 	return nil
 }
 
+// unreadableTablePattern matches the error that the patch adds to Badger.
+var unreadableTablePattern = regexp.MustCompile(`unreadable table (\d+\.sst)`)
+
 func (l *logger) Errorf(format string, args ...any) {
 	text := strings.TrimSpace(fmt.Sprintf(format, args...))
-	noSpace := strings.Contains(text, unix.ENOSPC.Error())
+	noSpace := strings.Contains(text, unix.ENOSPC.Error()) ||
+		strings.Contains(text, unix.EDQUOT.Error())
 	if noSpace && strings.Contains(text, "while creating table") {
-		// The disk has no space for the directory entry of a new Badger table. Badger will try
-		// again to create the table, so log only a warning.
+		// The disk has no space for a new Badger table. Badger will try again to create the table,
+		// so log only a warning. Without the pause, a compaction would try 20 times a second.
 		l.Warningf("%s", text)
+		time.Sleep(time.Second / 2)
 		return
+	}
+	m := unreadableTablePattern.FindStringSubmatch(text)
+	if m != nil && l.onUnreadableTable != nil {
+		l.onUnreadableTable(filepath.Join(l.dir, m[1]),
+			fmt.Errorf("%w: a compaction cannot read the index or a block", ErrCorrupt))
 	}
 	l.fail(errors.New(text))
 }
@@ -51,7 +65,7 @@ func (l *logger) fail(err error) {
 }
 
 // Warningf logs a warning from Badger. Badger reports a failed compaction only as a warning, but
-// Warningf treats that report as an error, because the compaction may have lost tables.
+// Warningf treats that report as an error, because the disk has failed a read or a write.
 func (l *logger) Warningf(format string, args ...any) {
 	if strings.Contains(format, "doCompact") || strings.Contains(format, "Compact FAILED") ||
 		strings.HasPrefix(format, "While running compact") {
@@ -77,7 +91,7 @@ const compactionPause = 20 * time.Millisecond
 // Debugf throttles compactions. Badger logs a debug message each time a compaction has written a
 // table, and that log call is the only place where Forebay can delay a compaction. After a fixed
 // pause, Debugf also waits until the disk has free space. On a full disk, Badger would fail to
-// create the next table's file and would silently drop that table.
+// create the next table's file and, unless patched, would silently drop that table.
 func (l *logger) Debugf(format string, _ ...any) {
 	if !strings.Contains(format, "LOG Compact. Added") {
 		return

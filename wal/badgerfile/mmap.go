@@ -36,8 +36,8 @@ var unixMmapRegistry *unixMmapperLayout
 // point, the write kills the process with SIGBUS instead of returning an error. Checking free space
 // beforehand does not help, because another program can use it up in between. The hook therefore
 // allocates the file's space before mapping it, and waits until that succeeds. It must not return
-// an error: a compaction that cannot create a table continues without it (subcompact in Badger's
-// levels.go), and the messages in that table are lost.
+// an error: an unpatched compaction that cannot create a table continues without it (subcompact in
+// Badger's levels.go), and the messages in that table are lost.
 //
 // The hook also maps log files with small pages, so that a sync writes only the pages that changed.
 //

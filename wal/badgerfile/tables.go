@@ -21,8 +21,8 @@ import (
 )
 
 // Badger treats a block that fails its checksum as the end of its table, and tells nobody. A lookup
-// then returns an older version or nothing, a scan skips keys, and a compaction deletes them. This
-// file checks the tables of an open database, and limits the damage of a corrupt one.
+// then returns an older version or nothing, a scan skips keys, and an unpatched compaction deletes
+// them. This file checks the tables of an open database, and limits the damage of a corrupt one.
 //
 // Badger has no extension points for this, so the code sets some of its private fields. When you
 // upgrade Badger, check that:
@@ -142,18 +142,23 @@ const corruptMarkerSuffix = ".corrupt"
 // process, but changes no table, and the marker file makes the next start report the corruption.
 func (d *DB) failOnBadTable(path string, problem error) {
 	d.failOnce.Do(func() {
-		// If the marker is lost, the corruption is found again at the table's next use.
-		_ = os.WriteFile(path+corruptMarkerSuffix, nil, 0o600)
 		d.withheldManifest = d.swapManifestFile(nil)
-		err := fmt.Errorf("%s: %w", path, problem)
-		d.log.fail(err)
-		d.corruptionErr.Store(&err)
+		d.markCorrupt(path, problem)
 	})
+}
+
+// markCorrupt writes a table's marker file, and then sets Err and CorruptionErr.
+func (d *DB) markCorrupt(path string, problem error) {
+	// If the marker is lost, the corruption is found again at the table's next use.
+	_ = os.WriteFile(path+corruptMarkerSuffix, nil, 0o600)
+	err := fmt.Errorf("%s: %w", path, problem)
+	d.log.fail(err)
+	d.corruptionErr.Store(&err)
 }
 
 // returnManifestFile lets Badger flush its memtables and close after failOnBadTable.
 func (d *DB) returnManifestFile() {
-	if d.CorruptionErr() != nil {
+	if d.CorruptionErr() != nil && d.withheldManifest != nil {
 		stopCompactions(d.DB)
 		d.swapManifestFile(d.withheldManifest)
 	}

@@ -24,6 +24,7 @@ import (
 	"forebay/appliance/reload"
 	"forebay/sink/outbound"
 	"forebay/sink/retry"
+	"forebay/wal/badgerfile"
 	"forebay/wal/compat"
 )
 
@@ -59,6 +60,10 @@ func loadAndServe(ctx context.Context, a *app, log *logQueue, dev bool) error {
 	stdlog.SetOutput(outbound.FilterHTTP2Log(stdlog.Writer()))
 	for _, text := range config.Warnings(c, startup.Sources) {
 		logger.Warn("configuration", "warning", text)
+	}
+	if !badgerfile.IsPatched() {
+		logger.Warn("this binary lacks Forebay's patch for Badger, so one disk error can " +
+			"silently lose accepted messages; build it with `make build` instead of `go build`")
 	}
 	pressure.TuneRuntime(c, a.getenv)
 	o := appliance.Options{

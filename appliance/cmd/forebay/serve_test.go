@@ -17,6 +17,7 @@ import (
 
 	"forebay/appliance/testenv/freeport"
 	"forebay/httpapi/admin"
+	"forebay/wal/badgerfile"
 )
 
 // devServer is a running `forebay serve --dev`.
@@ -168,6 +169,18 @@ func TestRevokedOrExpiredDevKeyIsReplaced(t *testing.T) {
 		if key, err := ensureDevAPIKey(t.Context(), c, file); key != want || err != nil {
 			t.Errorf("with a key that has %q: got %q, %v, want %q", extraFields, key, err, want)
 		}
+	}
+}
+
+// make builds both the test and the binary with the patch, and a plain go test builds neither so.
+func TestServeWarnsOnlyIfBadgerIsUnpatched(t *testing.T) {
+	t.Parallel()
+	s := startDevServer(t, t.TempDir(), []string{"FOREBAY_HTTP_LISTEN=" + freeport.Address(t),
+		"FOREBAY_HTTP_OPS_LISTEN=" + freeport.Address(t)})
+	s.stop(t)
+	log := s.stderr.String()
+	if strings.Contains(log, "patch for Badger") == badgerfile.IsPatched() {
+		t.Errorf("IsPatched is %v, but the log is:\n%s", badgerfile.IsPatched(), log)
 	}
 }
 
