@@ -361,6 +361,9 @@ func (p *Process) Wait() error {
 	return err
 }
 
+// HasExited reports whether Wait would return at once.
+func (p *Process) HasExited() bool { return len(p.done) > 0 }
+
 // IsExiting reports whether the process has exited or is exiting. It returns true if none of the
 // process's threads is running (state R) or in interruptible sleep (state S); see stat in proc(5).
 // Some threads, including the main thread, may then still be blocked in the kernel.
