@@ -96,7 +96,7 @@ func (e *Eraser) isNothingPending(ctx context.Context, q message.Query, unreacha
 	q.Limit, q.OmitContent = 1, true
 	for _, q.Status = range []message.Status{message.Scheduled, message.Queued, message.Sending} {
 		for hasMorePages := true; hasMorePages; hasMorePages = !q.Cursor.IsZero() {
-			page, err := e.cfg.Store.List(ctx, q)
+			page, err := e.cfg.Store.List(sink.WithDurableReads(ctx), q)
 			if err != nil || len(page.Records) > 0 {
 				return false
 			}
@@ -192,6 +192,7 @@ func (e *Eraser) hasLocalPendingMessages(ctx context.Context, accountID string) 
 		return true, nil
 	}
 	filter := sink.PendingFilter{Account: accountID}
+	ctx = sink.WithDurableReads(ctx)
 	err = e.cfg.Store.VisitPending(ctx, filter, func(deliveries []*sink.Delivery) error {
 		if slices.ContainsFunc(deliveries, func(d *sink.Delivery) bool { return !d.Record.IsCallback }) {
 			return errFoundPendingMessage
@@ -232,7 +233,7 @@ func (e *Eraser) cancelLocalAccountMessages(
 		err = e.cancelInWAL(ctx, ids, addCanceled)
 	}
 	if err == nil {
-		err = e.cfg.Dispatcher.CancelAll(ctx, accountID, addCanceled)
+		err = e.cfg.Dispatcher.CancelAll(sink.WithDurableReads(ctx), accountID, addCanceled)
 	}
 	return total, err
 }

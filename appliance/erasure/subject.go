@@ -236,7 +236,8 @@ func (e *Eraser) eraseLocalMessagePage(
 	if err := e.cancelInWAL(ctx, ids, func(message.CancelCounts) {}); err != nil {
 		return erasedBatch{}, err
 	}
-	page, err := e.waitForStoreThenList(ctx, ids, q)
+	// A message may be absent from the list because of an erasure whose commit has failed.
+	page, err := e.waitForStoreThenList(sink.WithDurableReads(ctx), ids, q)
 	if err != nil {
 		return erasedBatch{}, err
 	}

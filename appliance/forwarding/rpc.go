@@ -39,6 +39,7 @@ type forwardedStateChange struct {
 type getMessageRequest struct {
 	Account string     `json:"account"`
 	ID      message.ID `json:"id"`
+	Durable bool       `json:"durable,omitzero"` // see sink.WithDurableReads
 }
 
 // Insert implements sink.Store.
@@ -96,7 +97,8 @@ func (s *Store) Get(ctx context.Context, account string, id message.ID) (
 	if node == 0 {
 		return s.Database.Get(ctx, account, id)
 	}
-	err = s.forwardOperation(ctx, node, rpcGet, getMessageRequest{account, id}, &r)
+	req := getMessageRequest{account, id, sink.NeedsDurableReads(ctx)}
+	err = s.forwardOperation(ctx, node, rpcGet, req, &r)
 	return r, err
 }
 
@@ -111,10 +113,10 @@ func (s *Store) GetEnvelope(
 	return r.Envelope(), err
 }
 
-// List implements sink.Store.
+// List implements sink.Store. Durable reads need the direct connection.
 func (s *Store) List(ctx context.Context, q message.Query) (page message.Page, err error) {
 	node := s.PickForwarderNode()
-	if node == 0 {
+	if node == 0 || sink.NeedsDurableReads(ctx) {
 		return s.Database.List(ctx, q)
 	}
 	err = s.forwardOperation(ctx, node, rpcList, q, &page)
@@ -184,6 +186,9 @@ func (s *Store) registerHandlers() {
 		return none, s.Database.RecordChanges(sink.WithReservedConnections(ctx), changes)
 	})
 	registerHandler(s, rpcGet, func(ctx context.Context, req getMessageRequest) (message.Record, error) {
+		if req.Durable {
+			ctx = sink.WithDurableReads(ctx)
+		}
 		return s.Database.Get(ctx, req.Account, req.ID)
 	})
 }

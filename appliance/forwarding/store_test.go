@@ -26,6 +26,7 @@ type testCluster struct {
 	nodes         map[uint16]*testNode
 	storedRecords map[message.ID]message.Record
 	dropResponses bool // RPCs take effect, but their responses are lost
+	commitsFail   bool // affects only durable reads
 }
 
 // testNode is a simulated node. It implements Net, and also Database, whose behavior depends on the
@@ -157,13 +158,15 @@ func (n *testNode) RecordChanges(ctx context.Context, changes []sink.DeliveryCha
 	return nil
 }
 
-func (n *testNode) Get(_ context.Context, account string, id message.ID) (message.Record, error) {
+func (n *testNode) Get(ctx context.Context, account string, id message.ID) (message.Record, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	r, known := n.storedRecords[id]
 	switch {
 	case n.databaseLink != linkUp:
 		return r, &sink.UnavailableError{Err: errors.New("connection refused")}
+	case n.commitsFail && sink.NeedsDurableReads(ctx):
+		return r, &sink.UnavailableError{Err: errors.New("the standby is gone")}
 	case !known || r.Account != account:
 		return r, sink.ErrNotFound
 	}
@@ -331,6 +334,26 @@ func TestNodeWithoutDatabaseWithdrawsFromLoadBalancerOnlyIfMajorityIsHealthy(t *
 		for range 60 {
 			expectWithdrawn("during a database outage")
 			time.Sleep(time.Second)
+		}
+	})
+}
+
+func TestForwardingKeepsReadsDurable(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, id := newTestCluster(t), message.RandomID(time.Now(), 1, message.Normal)
+		cluster.storedRecords[id], cluster.commitsFail = message.Record{ID: id}, true
+		cluster.setDatabaseLinks(linkDown)
+		time.Sleep(2 * forwardingCheckInterval)
+		store, durably := cluster.nodes[1].store, sink.WithDurableReads(t.Context())
+		if _, err := store.GetEnvelope(t.Context(), "ann", id); !errors.Is(err, sink.ErrNotFound) {
+			t.Errorf("ordinary read: got %v, want ErrNotFound", err)
+		}
+		_, getErr := store.GetEnvelope(durably, "ann", id)
+		_, listErr := store.List(durably, message.Query{Account: "ann"})
+		for _, err := range []error{getErr, listErr} {
+			if !errors.As(err, new(*sink.UnavailableError)) {
+				t.Errorf("durable read: got %v, want an UnavailableError", err)
+			}
 		}
 	})
 }

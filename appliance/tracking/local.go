@@ -321,7 +321,7 @@ func (t *Tracker) cancelLocalMessage(
 			return r, err
 		}
 		if !r.Status.IsPending() && (r.Status != message.Canceled || !r.StoredAt.IsZero()) {
-			return cancelResultIfNotPending(r)
+			return t.confirmEarlierCancellation(ctx, r)
 		}
 		r, err = t.cancelUndrained(ctx, &r)
 		r = r.Envelope()
@@ -340,6 +340,24 @@ func (t *Tracker) cancelLocalMessage(
 		}
 		return cancelResultIfNotPending(r)
 	}
+}
+
+// confirmEarlierCancellation is like cancelResultIfNotPending, for a message that this request has
+// not changed. The request that canceled it may have failed before its commit was durable.
+func (t *Tracker) confirmEarlierCancellation(
+	ctx context.Context, r message.Record,
+) (message.Record, error) {
+	if r.Status != message.Canceled {
+		return r, httpapi.ErrNotCancelable
+	}
+	stored, err := t.cfg.Store.GetEnvelope(sink.WithDurableReads(ctx), "", r.ID)
+	if errors.Is(err, sink.ErrNotFound) || err == nil && stored.Status.IsPending() {
+		return r, fmt.Errorf("%w: the store does not have the cancellation", message.ErrUnavailable)
+	}
+	if err != nil {
+		return r, err
+	}
+	return cancelResultIfNotPending(stored)
 }
 
 // cancelResultIfNotPending returns the result of a request to cancel a message that is no longer

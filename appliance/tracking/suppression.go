@@ -9,6 +9,7 @@ import (
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
+	"forebay/sink"
 	"forebay/wal/message"
 )
 
@@ -78,7 +79,7 @@ func (t *Tracker) deleteSuppression(req *admin.Request) (any, error) {
 	if p != nil {
 		return nil, p
 	}
-	entries, err := t.findSuppressions(req.Context(), account, address)
+	entries, err := t.findSuppressions(sink.WithDurableReads(req.Context()), account, address)
 	if err != nil {
 		return nil, err
 	}

@@ -32,7 +32,7 @@ func (d *Drain) Cancel(ctx context.Context, id message.ID) (message.Record, erro
 		r.AgeSinceAcceptance = d.cfg.Log.Now().Node.Sub(r.AcceptanceTime.Node)
 		wasLookedUp := d.mayHaveBeenStored(id)
 		if wasLookedUp {
-			stored, err := d.cfg.Store.Get(ctx, "", id)
+			stored, err := d.cfg.Store.Get(sink.WithDurableReads(ctx), "", id)
 			if !errors.Is(err, sink.ErrNotFound) {
 				return cancelResultFromStoreLookup(stored, err)
 			}

@@ -37,7 +37,23 @@ func (d *database) withSnapshot(ctx context.Context, op string, read func(*snaps
 	if errors.Is(err, message.ErrDiskStalled) {
 		err = cmp.Or(context.Cause(ctx), error(&sink.UnavailableError{Err: err}))
 	}
+	if err == nil && sink.NeedsDurableReads(ctx) {
+		err = d.awaitSync(ctx)
+	}
 	return d.unlessCorrupt(db, err)
+}
+
+// awaitSync waits for the current writer, whose commit is visible before it is synced.
+func (d *database) awaitSync(ctx context.Context) error {
+	w, err := d.beginWrite(ctx)
+	if err != nil {
+		return err
+	}
+	defer w.close()
+	if d.fatalErrorCtx.Err() != nil {
+		return d.unavailableError()
+	}
+	return nil
 }
 
 // snapshot is a consistent, read-only view of the messages. It is not safe for concurrent use.

@@ -58,6 +58,10 @@
 // taken effect either completely or not at all. The caller retries the operation and gets the same
 // result.
 //
+// A commit that is canceled or terminated while it waits for a synchronous standby becomes visible
+// without that standby. A retry that finds its change already made must therefore write or lock a
+// row, or use sink.WithDurableReads, so that its own commit waits.
+//
 // A delivery is a message's row in the deliveries table (the send queue). It exists exactly as long
 // as the message is pending: accepted, scheduled, queued or sending. Both rows always change
 // together, and a transaction locks the message's row before the delivery's row.

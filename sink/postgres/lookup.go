@@ -11,11 +11,17 @@ import (
 	"forebay/wal/message"
 )
 
-// getEnvelope shares its query with concurrent calls. The account is not known yet, so the message
-// is the tenant.
+// getEnvelope shares its query with concurrent calls, unless it has to wait for a commit. The
+// account is not known yet, so the message is the tenant.
 func (s *Store) getEnvelope(ctx context.Context, id message.ID) (message.Record, error) {
 	w := &wantedMessage{record: &message.Record{ID: id}, err: sink.ErrNotFound}
-	if err := s.envelopeLookups.Do(ctx, id.String(), w); err != nil {
+	var err error
+	if sink.NeedsDurableReads(ctx) {
+		err = s.loadEnvelopes(ctx, []*wantedMessage{w})
+	} else {
+		err = s.envelopeLookups.Do(ctx, id.String(), w)
+	}
+	if err != nil {
 		return message.Record{}, err
 	}
 	return *w.record, w.err

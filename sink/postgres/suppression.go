@@ -238,6 +238,7 @@ func (s *Store) UpdateSuppressions(ctx context.Context, suppressions []message.S
 	if err := s.cfg.Format.CheckFields(suppressions); err != nil {
 		return err
 	}
+	ctx = sink.WithDurableReads(ctx) // a repeated removal writes nothing
 	return s.updateMessages(ctx, "suppress", func(ctx context.Context, tx *transaction) error {
 		tx.Suppressions = suppressions
 		err := tx.applySuppressions(ctx)
@@ -295,6 +296,7 @@ const claimOptInSQL = `/* claim_opt_in */ INSERT INTO claims (account, key, id, 
 
 // LiftStop implements sink.Store.
 func (s *Store) LiftStop(ctx context.Context, optIn sink.OptIn) error {
+	ctx = sink.WithDurableReads(ctx) // a repeat writes nothing
 	return s.runTx(ctx, "lift_stop", func(ctx context.Context, conn *pgx.Conn) error {
 		if s.cfg.Format.Current() >= compat.V3 {
 			tag, err := conn.Exec(ctx, claimOptInSQL, optIn.Key, optIn.ReceivedAt, optIn.KeyTTL)
