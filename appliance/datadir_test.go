@@ -265,8 +265,17 @@ func TestSequenceNumbersInDatabaseAreNeverReused(t *testing.T) {
 			appliancetest.CheckNoMessagesMissing(t, n.Admin)
 			must(t, "stop", n.Stop())
 		}
+		adopt := func(n *appliancetest.Node) {
+			t.Helper()
+			appliancetest.Eventually(t, time.Minute, "the database is rejected", func() bool {
+				s, err := n.Admin.Status(t.Context())
+				return err == nil && strings.Contains(s.Store.DownReason, "another cluster")
+			})
+			must(t, "adopt the database", n.Admin.TakeDatabaseOwnership(t.Context()))
+		}
+		adoptAndSend := func(n *appliancetest.Node) { adopt(n); send(n) }
 		runWithNewDataDir(send)
-		runWithNewDataDir(send)
+		runWithNewDataDir(adoptAndSend)
 		pg.Stop(pgtest.StopFast)
 		// The database is down now, so this node starts without knowing the last sequence number in
 		// the database.
@@ -275,9 +284,10 @@ func TestSequenceNumbersInDatabaseAreNeverReused(t *testing.T) {
 				n.Submit(`{"channel":"archive","body":"b"}`)
 			}
 			pg.Start()
+			adopt(n)
 			appliancetest.WaitUntilDrained(t, n.Admin)
 		})
-		runWithNewDataDir(send)
+		runWithNewDataDir(adoptAndSend)
 
 		must(t, "remove the WAL", os.RemoveAll(c.WALDir()))
 		if _, err := newAppliance(t, c); err == nil || !strings.Contains(err.Error(), "`forebay restore --component wal --empty`") {

@@ -433,7 +433,7 @@ func TestImportIntoEmptiedRaftStateDeliversWhatWaits(t *testing.T) {
 	})
 }
 
-// After a clean stop, the new cluster takes over the database without an operator.
+// A running database is adopted before the import, so its deliveries have no endpoints yet.
 func TestPendingWebhooksWaitForTheImport(t *testing.T) {
 	for _, stopsDatabase := range []bool{false, true} {
 		t.Run(fmt.Sprint("database stopped=", stopsDatabase), func(t *testing.T) {
@@ -455,12 +455,16 @@ func TestPendingWebhooksWaitForTheImport(t *testing.T) {
 					pg.Stop(pgtest.StopFast)
 				}
 				c.Node = appliancetest.StartWithConfig(t, c.StartupConfig())
+				if !stopsDatabase {
+					adoptDatabase(t, c.Node)
+				}
 				time.Sleep(10 * time.Second)
 				if got := c.mustImport("?confirm=true", f).Warnings; (len(got) > 0) != stopsDatabase {
 					t.Errorf("got the warnings %q", got)
 				}
 				if stopsDatabase {
 					pg.Start()
+					adoptDatabase(t, c.Node)
 				}
 				appliancetest.Eventually(t, time.Minute, "the event arrives", func() bool { return len(r.AcceptedBodies("/x")) == 1 })
 			})

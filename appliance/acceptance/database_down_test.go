@@ -212,7 +212,8 @@ func TestProperty09_RequestsWaitForFreeConnection(t *testing.T) {
 		rapid.Check(sim.TB(t), func(rt *rapid.T) {
 			poolSize := rapid.IntRange(1, 3).Draw(rt, "connections")
 			callers := rapid.IntRange(10, 60).Draw(rt, "callers")
-			n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) { c.Database.MinPoolSize, c.Database.MaxPoolSize = 1, poolSize })
+			n := appliancetest.Start(t, appliancetest.WithPostgres(pg.NewDatabase()),
+				func(c *config.Config) { c.Database.MinPoolSize, c.Database.MaxPoolSize = 1, poolSize })
 			defer n.Stop()
 			var callersDone sync.WaitGroup
 			failures := make(chan string, 3*callers)

@@ -12,16 +12,20 @@ import (
 	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/httpapi/admin"
+	"forebay/httpapi/problem"
 )
 
 // While under load, a node is stopped gracefully and replaced, several times in a row. Each
-// replacement has the same node ID and an empty data directory. In the end, the database must have
-// every accepted message.
+// replacement has the same node ID and an empty data directory, and adopts the database. In the
+// end, the database must have every accepted message.
 func TestPlannedNodeReplacementLosesNothing(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		pg, ledger := pgtest.StartPostgres(t), appliancetest.NewSubmissionLedger()
 		for machine := range 3 {
 			n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
+			if machine > 0 {
+				adoptDatabase(t, n)
+			}
 			before := ledger.Count("202")
 			runLoadDuring(ledger, n.Target(), 20, fmt.Sprintf("m%d-", machine), uint64(machine), func() {
 				appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool { return ledger.Count("202") > before+testenv.IterationCount(100, 300) })
@@ -64,4 +68,54 @@ func TestDatabaseOfAnotherClusterIsUnusedUntilAdopted(t *testing.T) {
 		must(t, "stop", foreignNode.Stop())
 		awaitOwnershipAlert(ownerNode)
 	})
+}
+
+// adoptDatabase makes n take over a database that belongs to another cluster.
+func adoptDatabase(t *testing.T, n *appliancetest.Node) {
+	t.Helper()
+	awaitProblem(t, n, "POST /database/adopt", problem.ConfirmationRequired, "another cluster")
+	must(t, "adopt the database", n.Admin.TakeDatabaseOwnership(t.Context()))
+}
+
+// The database restarts before the adoption. Only the owner's clean shutdown then shows that it has
+// every outcome, so that delivery need not pause.
+func TestNodeThatHasLostItsVolumeSaysSo(t *testing.T) {
+	t.Parallel()
+	for name, hasCrashed := range map[string]bool{"clean stop": false, "crash": true} {
+		t.Run(name, func(t *testing.T) {
+			runOnVirtualTime(t, func(t *testing.T) {
+				pg := pgtest.StartPostgres(t)
+				replaceWithEmptyNode := func(old *appliancetest.Node) *appliancetest.Node {
+					old.WaitForStore()
+					if hasCrashed {
+						old.Kill()
+					} else {
+						must(t, "stop", old.Stop())
+					}
+					n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
+					time.Sleep(10 * time.Second)
+					s, err := n.Admin.Status(t.Context())
+					if err != nil || s.Health != admin.StatusDegraded ||
+						!strings.Contains(s.Store.DownReason, "lost its data directory") {
+						t.Fatalf("the empty node is %s, with the store %+v (%v)",
+							s.Health, s.Store, err)
+					}
+					return n
+				}
+				owner := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
+				must(t, "stop", replaceWithEmptyNode(owner).Stop())
+
+				// With its volume, the node needs no adoption.
+				n := replaceWithEmptyNode(appliancetest.StartWithConfig(t, owner.StartupConfig()))
+				pg.Stop(pgtest.StopFast)
+				pg.Start()
+				adoptDatabase(t, n)
+				time.Sleep(5 * time.Second)
+				s, err := n.Admin.Status(t.Context())
+				if err != nil || s.Store.DeliveryPaused != hasCrashed {
+					t.Errorf("got %+v (%v), want a pause only after a crash", s.Store, err)
+				}
+			})
+		})
+	}
 }

@@ -52,8 +52,11 @@ type deliveryFixture struct {
 
 // usePostgres makes the fixture's nodes store their messages in PostgreSQL.
 func (f *deliveryFixture) usePostgres(b *testing.B) {
-	channel, url := f.nodeOption, pgtest.StartPostgres(b).URL()
-	f.nodeOption = func(to *config.Config) { channel(to); appliancetest.WithPostgres(url)(to) }
+	channel, pg := f.nodeOption, pgtest.StartPostgres(b)
+	f.nodeOption = func(to *config.Config) {
+		channel(to)
+		appliancetest.WithPostgres(pg.NewDatabase())(to) // each node is a cluster of its own
+	}
 }
 
 // BenchmarkDelivery compares two ways of sending messages. The first is delivery through a node,

@@ -72,8 +72,7 @@ func (p simulatedProcess) wantForeignClusterRejection(t *testing.T) {
 
 // testDatabaseBelongsToOneCluster checks that a node does not modify a database that another
 // cluster owns, even if the owning cluster has a node with the same ID. The node may take the
-// database over only after Adopt has been called, or if the owning cluster shut down cleanly before
-// the node started.
+// database over only after Adopt has been called, even if the owning cluster shut down cleanly.
 func testDatabaseBelongsToOneCluster(t *testing.T, pg *pgtest.Postgres) {
 	url := pg.NewDatabase()
 	a := startProcess(t, pg, url, "a")
@@ -110,10 +109,11 @@ func testDatabaseBelongsToOneCluster(t *testing.T, pg *pgtest.Postgres) {
 	a.stop()
 	// The owning cluster has now released its queues and stopped. earlyStarter was rejected while
 	// that cluster was running, and must still be rejected, because the cluster may only be
-	// restarting. In contrast, a process that starts after the release may take over the database.
+	// restarting. So must a process that starts after the release.
 	wantClaimRejected()
 	successor := startProcess(t, pg, url, "d")
-	successor.waitUntilUp(t)
+	successor.wantForeignClusterRejection(t)
+	mustSucceed(t, successor.Adopt(t.Context()))
 
 	a = startProcess(t, pg, url, "a")
 	a.wantForeignClusterRejection(t)

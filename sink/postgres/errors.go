@@ -198,7 +198,9 @@ func remedyFor(err error) string {
 			"primaries at once. If this copy has replaced that database for good, run " +
 			"`forebay database adopt`, which first shows how many messages that would lose or repeat"
 	case errors.Is(err, errOwnedByOtherCluster):
-		return "specify another database in database.url; or, if this cluster replaces the other " +
+		return "if this node has lost its data directory, which holds the accounts and API keys, " +
+			"mount that volume again or restore a backup. Otherwise, " +
+			"specify another database in database.url; or, if this cluster replaces the other " +
 			"cluster, shut the other cluster down permanently and run `forebay database adopt`"
 	case isTooManyConnections(err):
 		return errorInfoBySQLState["53300"].remedy

@@ -53,7 +53,7 @@ type databaseInfo struct {
 	fingerprint       string // see serverFingerprintSQL; empty if the database has no owner yet
 	isStandby         bool   // the server is in recovery, and therefore read-only
 	ownerClusterID    string // empty if the database has no tables yet
-	ownershipReleased bool   // the owning cluster shut down cleanly; see claimDatabaseOwnership
+	ownershipReleased bool   // the owning cluster shut down cleanly; see ReleaseQueues
 }
 
 // databaseOwnerSQL reads the ID of the cluster that owns the database, and the database's fencing
@@ -284,10 +284,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	dbInfo, err := t.inspectDatabase(ctx, conn)
 	ownedByOtherCluster := dbInfo.ownerClusterID != "" && dbInfo.ownerClusterID != t.clusterID
 	forceAdoption := t.forceDatabaseTakeover.Load()
-	// A process whose claim was rejected earlier must not treat the database as released. See
-	// claimDatabaseOwnership for the reason.
-	ownershipReleased := dbInfo.ownershipReleased && !t.ownershipClaimWasRejected
-	if err != nil || dbInfo.isStandby || ownedByOtherCluster && !forceAdoption && !ownershipReleased {
+	if err != nil || dbInfo.isStandby || ownedByOtherCluster && !forceAdoption {
 		return err
 	}
 	now := time.Now()
