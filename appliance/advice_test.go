@@ -16,6 +16,8 @@ import (
 var testsBySuggestedCommand = map[string]map[string]string{
 	"appliance/config": {"token create NAME": "TestTokenFileAuthenticatesToRemoteServer"},
 	"appliance/cmd/forebay": {
+		"restore --component store --as-is": "TestUnqueuedMessagesAreReportedAndRecovered",
+
 		"verify --write-off":  "TestDatabaseOutageProcedure",
 		"cluster remove NODE": "TestLostQuorumProcedure",
 		"drain --wait":        "TestLostQuorumProcedure",
@@ -47,6 +49,8 @@ var testsBySuggestedCommand = map[string]map[string]string{
 		"key revoke KEYID": "TestImportReportsKeyThatIsRevokedOnlyInTheFile",
 	},
 	"appliance/monitor": {
+		"restore --component store --as-is": "TestUnqueuedMessagesAreReportedAndRecovered",
+
 		"verify --write-off":            "TestDatabaseOutageProcedure",
 		"breaker auto %":                "TestEmergencyProcedures",
 		"cluster add % ADDRESS":         "TestSuggestedCommandsRecoverCluster",

@@ -334,6 +334,9 @@ func CheckNoMessagesMissing(tb testing.TB, c AdminAPI) {
 	if err != nil {
 		tb.Fatalf("verify: %v", err)
 	}
+	if result.UnqueuedCount != 0 {
+		tb.Fatalf("verification found unqueued messages: %+v", result)
+	}
 	if result.MissingCount != 0 || result.PendingCount != 0 || result.AcceptedCount != result.StoredCount || result.FinalStatusCount != result.StoredCount {
 		tb.Fatalf("verification found missing, pending or unfinished messages: %+v", result)
 	}

@@ -296,7 +296,9 @@ func (e *alertRuleEvaluator) checkStuckMessages() {
 }
 
 func (e *alertRuleEvaluator) checkStoredData() {
-	if e.WAL.MissingMessages > 0 {
+	if e.WAL.UnqueuedMessages > 0 { // these can still be saved
+		e.raiseAlert("messages_missing/unqueued", "count", fmt.Sprint(e.WAL.UnqueuedMessages))
+	} else if e.WAL.MissingMessages > 0 {
 		e.raiseAlert("messages_missing", "count", fmt.Sprint(e.WAL.MissingMessages))
 	}
 	if e.Store.DeliveryPaused {

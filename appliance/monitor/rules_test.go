@@ -239,6 +239,8 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 		{"node clock skew", func(s *Status) {
 			s.Raft.Members = append(s.Raft.Members, roster.Member{Node: 2, Reachable: true, ClockAheadSeconds: -2}, roster.Member{Node: 3, Reachable: true, ClockAheadSeconds: .9})
 		}, "clock_skew", "warning", "node 2", "2.0 s behind"},
+		{"verification finds unqueued messages", func(s *Status) { s.WAL.UnqueuedMessages = 3 },
+			"messages_missing", "critical", "", "--as-is"},
 		{"verification finds missing messages", func(s *Status) { s.WAL.MissingMessages = 3 }, "messages_missing", "critical", "", "forebay verify"},
 		{"ready message is not sent", func(s *Status) {
 			s.StuckMessages = []sink.StuckMessage{{Kind: sink.StuckKindNotSent, ID: message.ID{1}, Since: testNow}}

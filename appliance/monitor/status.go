@@ -128,6 +128,8 @@ type WALStatus struct {
 	// RecoverableMessages counts the messages that the last verification found in the WAL although
 	// they had gone missing from the store. These messages are stored again automatically.
 	RecoverableMessages uint64 `json:"missing_in_wal,omitzero"`
+	// UnqueuedMessages is the number of pending messages that the embedded store's queue has lost.
+	UnqueuedMessages uint64 `json:"unqueued_messages,omitzero"`
 	// VerifiedAt is the time of the last verification that found no message missing.
 	VerifiedAt time.Time `json:"verified_at,omitzero"`
 	// Full reports that a disk limit has been reached, so all submissions are rejected.

@@ -248,9 +248,12 @@ func (i *dataDirInventory) keepReadableData(ctx context.Context, component strin
 	// made. To avoid sending those messages twice, pause delivery until an operator resumes it.
 	case componentStore:
 		var store *embedded.Store
+		var unqueuedCount uint64
 		if store, err = openEmbeddedStore(i.cfg); err == nil {
-			err = errors.Join(store.PauseDelivery(ctx), store.Close())
-		} else if errors.Is(err, badgerfile.ErrCorrupt) {
+			unqueuedCount, err = store.CountUnqueued(ctx, time.Time{})
+			err = errors.Join(err, store.PauseDelivery(ctx), store.Close())
+		}
+		if err == nil && unqueuedCount > 0 || errors.Is(err, badgerfile.ErrCorrupt) {
 			corruptCopyPath, err = i.salvageStore(ctx)
 		}
 	}

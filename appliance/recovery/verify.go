@@ -18,6 +18,7 @@ import (
 	"forebay/sink"
 	"forebay/sink/anomaly"
 	"forebay/sink/drain"
+	"forebay/sink/embedded"
 	"forebay/sink/retry"
 	"forebay/wal"
 	"forebay/wal/message"
@@ -61,9 +62,16 @@ type VerificationResult struct {
 	MissingCount uint64 `json:"missing"`
 	// MissingSeqs lists the sequence numbers of up to maxListedMissingSeqs missing messages.
 	MissingSeqs []uint64 `json:"missing_seqs,omitzero"`
+	// UnqueuedCount counts the pending messages that the embedded store's queue has lost.
+	UnqueuedCount uint64 `json:"unqueued,omitzero"`
 
 	missingRanges   []seqRange // all missing sequence numbers
 	firstPendingSeq uint64     // the first message that PendingCount counts, or 0
+}
+
+// isIntact reports whether the store has lost nothing.
+func (r *VerificationResult) isIntact() bool {
+	return r.MissingCount+r.RecoverableFromWAL+r.UnqueuedCount == 0
 }
 
 // SequenceVerifier checks that no accepted message is lost. Every accepted message has a sequence
@@ -89,6 +97,7 @@ type SequenceVerifier struct {
 	// Number of messages that the last full verification found missing.
 	missingCount       atomic.Uint64
 	recoverableCount   atomic.Uint64 // see RecoverableMessageCount
+	unqueuedCount      atomic.Uint64 // see UnqueuedCount
 	lastSuccess        atomic.Int64  // see LastSuccess; Unix seconds
 	acknowledgedLosses acknowledgedLosses
 }
@@ -142,6 +151,9 @@ func (v *SequenceVerifier) MissingCount() uint64 { return v.missingCount.Load() 
 // from the store but still retained in the WAL. The next periodic verification reinserts those
 // messages into the store.
 func (v *SequenceVerifier) RecoverableMessageCount() uint64 { return v.recoverableCount.Load() }
+
+// UnqueuedCount returns the VerificationResult.UnqueuedCount of the last full verification.
+func (v *SequenceVerifier) UnqueuedCount() uint64 { return v.unqueuedCount.Load() }
 
 // LastSuccess returns the time of the last automatic or full verification that found every message.
 // It returns the zero time if there has been no such verification since startup.
@@ -213,7 +225,7 @@ func (v *SequenceVerifier) Run(ctx context.Context) error {
 		}
 		v.lossDetector.observeVerification(&result, v.store.Health().ServerID)
 		level := slog.LevelInfo
-		if result.MissingCount > 0 {
+		if result.MissingCount+result.UnqueuedCount > 0 {
 			level = slog.LevelError
 		} else if result.RecoverableFromWAL > 0 {
 			level = slog.LevelWarn
@@ -222,7 +234,8 @@ func (v *SequenceVerifier) Run(ctx context.Context) error {
 			"from", result.FromSeq, "to", result.ToSeq,
 			"accepted", result.AcceptedCount, "stored", result.StoredCount,
 			"final", result.FinalStatusCount, "waiting", result.PendingCount, "in_wal", result.RecoverableFromWAL,
-			"missing", result.MissingCount, "missing_seqs", result.MissingSeqs)
+			"missing", result.MissingCount, "missing_seqs", result.MissingSeqs,
+			"unqueued", result.UnqueuedCount)
 	})
 }
 
@@ -255,7 +268,8 @@ func (v *SequenceVerifier) Verify(ctx context.Context, since time.Time) (Verific
 	if err == nil && since.IsZero() {
 		v.missingCount.Store(result.MissingCount)
 		v.recoverableCount.Store(result.RecoverableFromWAL)
-		if result.MissingCount+result.RecoverableFromWAL == 0 {
+		v.unqueuedCount.Store(result.UnqueuedCount)
+		if result.isIntact() {
 			v.lastSuccess.Store(time.Now().Unix())
 		}
 	}
@@ -285,7 +299,13 @@ func (v *SequenceVerifier) AcknowledgeLostMessages(
 }
 
 func (v *SequenceVerifier) scanForMissingMessages(ctx context.Context, since time.Time) (VerificationResult, error) {
+	// Pending messages outlast the retention period, so its cutoff does not apply to this count.
+	unqueuedCount, err := v.countUnqueued(ctx, since)
+	if err != nil {
+		return VerificationResult{}, fmt.Errorf("check delivery queue: %w", err)
+	}
 	lastSeq := v.wal.Stats().LastSeq
+	result := VerificationResult{Node: v.node, ToSeq: lastSeq, UnqueuedCount: unqueuedCount}
 	retentionCutoff, err := v.store.RetentionCutoff(ctx)
 	if err != nil {
 		return VerificationResult{}, fmt.Errorf("read retention cutoff: %w", err)
@@ -298,7 +318,6 @@ func (v *SequenceVerifier) scanForMissingMessages(ctx context.Context, since tim
 	if err != nil {
 		return VerificationResult{}, fmt.Errorf("find first stored message: %w", err)
 	}
-	result := VerificationResult{Node: v.node, ToSeq: lastSeq}
 	// If the store has sequence numbers below this WAL's first sequence number, an earlier WAL of
 	// this node issued them. Verify that range separately.
 	if firstSeqInWAL := v.wal.FirstSequenceSince(time.Time{}); firstStored > 0 && firstStored < firstSeqInWAL {
@@ -311,10 +330,17 @@ func (v *SequenceVerifier) scanForMissingMessages(ctx context.Context, since tim
 	for from := firstSeq; from <= lastSeq && err == nil; from += seqsPerVerifyChunk {
 		_, err = v.verifySequenceRange(ctx, from, min(lastSeq, from+seqsPerVerifyChunk-1), true, &result)
 	}
-	if result.MissingCount+result.RecoverableFromWAL > 0 {
+	if !result.isIntact() {
 		v.dataDir.discardCheckpoint()
 	}
 	return result, err
+}
+
+func (v *SequenceVerifier) countUnqueued(ctx context.Context, since time.Time) (uint64, error) {
+	if store, ok := v.store.(*embedded.Store); ok {
+		return store.CountUnqueued(ctx, since)
+	}
+	return 0, nil
 }
 
 // recoverFromWAL searches the WAL for messages that are missing from the store. The WAL may still

@@ -20,7 +20,7 @@
 //	interruption.go which deliveries may have been sent without a record
 //	reports.go      delivery reports from providers
 //	suppression.go  suppression lists
-//	verify.go       sequence number queries for verification
+//	verify.go       sequence number queries and the check of the queue, for verification
 //	retention.go    retention and erasure
 //	compaction.go   giving the space of deleted messages back to the file system
 //	restore.go      restoring a backup and salvaging a corrupt store

@@ -17,7 +17,7 @@ import (
 
 // This file implements the delivery queue, an index of the messages that still have to be sent.
 // Like the store's other indexes, the queue is derived from the message states (see indexEntries),
-// so it always agrees with those states.
+// so it agrees with those states unless Badger loses keys; see CountUnqueued.
 
 // Ownership implements sink.Queue. The store has a single queue, and its lease never expires.
 func (s *Store) Ownership() *sink.QueueOwnership { return s.queueOwnership.Load() }

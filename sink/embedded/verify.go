@@ -3,6 +3,7 @@ package embedded
 import (
 	"context"
 	"encoding/binary"
+	"errors"
 	"iter"
 	"math"
 	"time"
@@ -149,4 +150,44 @@ func (s *Store) MissingSequences(
 		}
 	}
 	return missing, err
+}
+
+// CountUnqueued counts the pending messages, accepted at or after since, whose keys in the delivery
+// queue Badger has lost. It includes callbacks and event deliveries. Salvage queues them again.
+//
+// A running store must not do that by itself, because a message that was sent looks the same once
+// Badger has lost its state.
+func (s *Store) CountUnqueued(ctx context.Context, since time.Time) (count uint64, err error) {
+	from := message.MinIDAt(since)
+	err = s.withSnapshot(ctx, "count_unqueued", func(snap *snapshot) error {
+		for b := range scanBlocks(ctx, snap.txn, from) {
+			for _, item := range b.items {
+				r, err := decodeBlockEntry(snap.txn, item)
+				if err == nil && r.needsDelivery() && r.ID.Compare(from) >= 0 {
+					err = snap.checkQueueKeys(&r)
+				}
+				if errors.Is(err, sink.ErrNotFound) {
+					count++
+				} else if err != nil && !isCorrupt(err) {
+					return err
+				}
+			}
+		}
+		return nil
+	})
+	return count, err
+}
+
+// checkQueueKeys returns sink.ErrNotFound if the delivery queue lacks a key of a pending message.
+func (snap *snapshot) checkQueueKeys(r *record) error {
+	for _, entry := range indexEntries(r) {
+		switch entry.key[0] {
+		case keyPrefixReadyDelivery, keyPrefixDeferredBySubqueue,
+			keyPrefixDeferredByGroup, keyPrefixDeferredDelivery:
+			if _, err := getVerifiedValue(snap.txn, entry.key); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }

@@ -125,6 +125,14 @@ func TestVerifyFailsIfMessagesAreMissing(t *testing.T) {
 	}
 }
 
+func TestVerifyFailsIfMessagesAreUnqueued(t *testing.T) {
+	f := newFakeAdmin(t, map[string]string{"GET /verify": `{"node":1,"missing":0,"unqueued":2}`})
+	o := runCommand(t, f.dir, nil, "verify")
+	if o.exitCode != 1 || !strings.Contains(o.stderr, "restore --component store --as-is") {
+		t.Errorf("got %+v", o)
+	}
+}
+
 func TestTokenFileAuthenticatesToRemoteServer(t *testing.T) {
 	f := &fakeAdmin{dir: t.TempDir(), responses: map[string]string{"GET /accounts": `{"data":[]}`}}
 	l, err := net.Listen("tcp", "127.0.0.1:0")

@@ -312,6 +312,12 @@ func withResultCheck[T any](check func(T) error) commandOption {
 }
 
 func checkNoMessagesMissing(result recovery.VerificationResult) error {
+	if result.UnqueuedCount > 0 {
+		return fmt.Errorf("%d pending messages are missing from the embedded store's queue, and "+
+			"may never be sent. To rebuild the queue, stop the node, run "+
+			"`forebay restore --component store --as-is`, start the node, and run "+
+			"`forebay message release`", result.UnqueuedCount)
+	}
 	if result.MissingCount == 0 {
 		return nil
 	}
