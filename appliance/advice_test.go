@@ -52,6 +52,8 @@ var testsBySuggestedCommand = map[string]map[string]string{
 		"restore --component store --as-is": "TestUnqueuedMessagesAreReportedAndRecovered",
 
 		"verify --write-off":            "TestDatabaseOutageProcedure",
+		"account suspend ACCOUNT":       "TestAdviceOfDiskAlertFindsAccountAndFreesSpace",
+		"erase --account ACCOUNT":       "TestAdviceOfDiskAlertFindsAccountAndFreesSpace",
 		"breaker auto %":                "TestEmergencyProcedures",
 		"cluster add % ADDRESS":         "TestSuggestedCommandsRecoverCluster",
 		"cluster certs":                 "TestCertificatesAreReloaded",
