@@ -10,8 +10,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"forebay/raftstate/fairshare"
 )
 
 const (
@@ -59,7 +57,7 @@ type ConnectionPool struct {
 	totalLingering     int            // see connectionsPerLingering
 	lingeringByAccount usageByAccount // counts connections
 
-	largeHandshakes fairshare.Pool // has its own lock; see maxLargeHandshakes
+	handshakeTurns handshakeTurns // has its own locks
 }
 
 // origin identifies the requests that may share connections and a TLS session.

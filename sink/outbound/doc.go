@@ -7,7 +7,8 @@
 //
 //	topic                                where to find it
 //	connecting, proxies and DNS          dialer.go, resolver.go, nat64.go
-//	TLS                                  tls.go, handshake.go, session_store.go
+//	TLS                                  tls.go, handshake.go, handshake_turns.go,
+//	                                     session_store.go
 //	reuse of HTTP connections            transport.go, connection_pool.go, http2.go
 //	memory that a remote party can take  memory_charge.go
 //

@@ -35,13 +35,6 @@ const (
 	bytesPerTrimmedCertificate = 2 << 10
 	bytesPerListItem           = 24
 
-	// crypto/tls parses certificates before anything can look at them, which takes up to 80 times
-	// their size for a moment. Only maxLargeHandshakes of a pool's handshakes may therefore compute
-	// at once after they have received largeHandshakeBytes. None holds its turn while it waits for
-	// the server.
-	largeHandshakeBytes = 8 << 10
-	maxLargeHandshakes  = 2
-
 	// RecordTypeHandshake is the first byte of a TLS record with a handshake message, unless
 	// TLS 1.3 has encrypted it (RFC 8446 §5.1).
 	RecordTypeHandshake = 22
@@ -52,20 +45,26 @@ var errHandshakeTooLarge = fmt.Errorf("the server's TLS handshake exceeds %d KiB
 
 // HandshakeTLS performs a client's TLS handshake on raw. If the handshake fails, it closes raw. ctx
 // must derive from the context of a call to Transport.Connect. config.VerifyConnection is ignored.
+// Waiting for a turn is not the server's fault, and does not count toward timeout.
 func HandshakeTLS(
 	ctx context.Context, raw net.Conn, config *tls.Config, timeout time.Duration,
 ) (*tls.Conn, error) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	timer := time.AfterFunc(timeout, func() { cancel(context.DeadlineExceeded) })
+	defer timer.Stop()
 	pooled := openingConn(ctx)
 	pooled.origin.transport.Pool.setSocket(pooled, raw)
 	metered := &meteredConn{Conn: raw, pooled: pooled, handshakeCtx: ctx,
-		bytesPerByte: bytesPerHandshakeByte}
+		timer: timer, deadline: time.Now().Add(timeout), bytesPerByte: bytesPerHandshakeByte}
 	config = config.Clone()
 	config.VerifyConnection = metered.keepCertificates
 	conn := tls.Client(metered, config)
 	err := conn.HandshakeContext(ctx)
 	metered.endHandshake()
+	if errors.Is(err, context.Canceled) && errors.Is(context.Cause(ctx), context.DeadlineExceeded) {
+		err = context.DeadlineExceeded
+	}
 	if err == nil {
 		err = cmp.Or(pooled.sessionCharge.set(0), metered.updateCharge())
 	}
@@ -132,7 +131,9 @@ type meteredConn struct {
 	net.Conn
 	pooled       *pooledConn
 	handshakeCtx context.Context // nil after the first handshake
-	hasTurn      bool            // see maxLargeHandshakes
+	timer        *time.Timer     // cancels handshakeCtx at deadline
+	deadline     time.Time
+	releaseTurn  func() // nil without a turn; see handshakeTurns
 
 	// received counts the bytes since crypto/tls last finished a handshake or yielded data.
 	received, mostReceived int
@@ -151,7 +152,7 @@ func (c *meteredConn) Read(p []byte) (int, error) {
 	if err := c.updateCharge(); err != nil {
 		return 0, err
 	}
-	if c.handshakeCtx != nil && c.received > largeHandshakeBytes {
+	if c.handshakeCtx != nil && n > 0 {
 		if err := c.awaitTurn(); err != nil {
 			return 0, err
 		}
@@ -174,7 +175,7 @@ func (c *meteredConn) recordProgress() { c.received = 0 }
 func (c *meteredConn) endHandshake() {
 	c.endTurn()
 	c.recordProgress()
-	c.handshakeCtx, c.bytesPerByte = nil, bytesPerRecordByte
+	c.handshakeCtx, c.timer, c.bytesPerByte = nil, nil, bytesPerRecordByte
 }
 
 func (c *meteredConn) updateCharge() error {
@@ -199,17 +200,19 @@ func (c *meteredConn) keepCertificates(state tls.ConnectionState) error {
 	return c.updateCharge()
 }
 
-func (c *meteredConn) awaitTurn() error {
-	pool := c.pooled.origin.transport.Pool
-	pool.largeHandshakes.SetSize(maxLargeHandshakes) // a ConnectionPool has no constructor
-	err := pool.largeHandshakes.Acquire(c.handshakeCtx, c.pooled.owner.account, 1)
-	c.hasTurn = err == nil
+func (c *meteredConn) awaitTurn() (err error) {
+	c.timer.Stop()
+	remaining := time.Until(c.deadline)
+	turns := &c.pooled.origin.transport.Pool.handshakeTurns
+	c.releaseTurn, err = turns.acquire(c.handshakeCtx, c.pooled.owner.account, c.received)
+	c.deadline = time.Now().Add(remaining)
+	c.timer.Reset(remaining)
 	return err
 }
 
 func (c *meteredConn) endTurn() {
-	if c.hasTurn {
-		c.hasTurn = false
-		c.pooled.origin.transport.Pool.largeHandshakes.Release(c.pooled.owner.account, 1)
+	if c.releaseTurn != nil {
+		c.releaseTurn()
+		c.releaseTurn = nil
 	}
 }

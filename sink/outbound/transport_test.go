@@ -410,11 +410,11 @@ func TestOversizedHandshakeIsRejected(t *testing.T) {
 	})
 }
 
-func TestOnlyLargeHandshakesWaitForATurn(t *testing.T) {
+func TestOnlyLargeHandshakesWaitForOtherLargeOnes(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		f := newFixture(t, nil)
 		f.transport.DisableKeepAlives = true
-		turns := &f.transport.Pool.largeHandshakes
+		turns := &f.transport.Pool.handshakeTurns.large
 		turns.SetSize(maxLargeHandshakes)
 		for i := range maxLargeHandshakes {
 			turns.TryAcquire(fmt.Sprint(i), 1)
