@@ -10,6 +10,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"forebay/raftstate/fairshare"
 )
 
 const (
@@ -57,6 +59,8 @@ type ConnectionPool struct {
 	totalLingering     int            // see connectionsPerLingering
 	lingeringByAccount usageByAccount // counts connections
 
+	flushing fairshare.Pool // counts the bytes of closed sockets; see tcpSocket
+
 	handshakeTurns handshakeTurns // has its own locks
 }
 
@@ -91,6 +95,7 @@ type pooledConn struct {
 	rootCAs         *x509.CertPool // the trusted CAs at the time of the handshake
 	settingsAcked   chan struct{}  // nil for HTTP/1.1; see awaitSettings
 	tls             *meteredConn   // nil without TLS
+	tcp             *tcpSocket     // nil on a simulated network
 	// resumptionBytes is the memory that the certificates take when a session is resumed. It is nil
 	// if they are too large for a session.
 	resumptionBytes *int
@@ -257,7 +262,8 @@ func (p *ConnectionPool) retire(conn *pooledConn) {
 // release ends a request's use of a connection. After the last request, the connection becomes
 // idle, or is closed if it cannot be used again.
 func (p *ConnectionPool) release(conn *pooledConn) {
-	isReusable := conn.client.Available() > 0
+	// An idle connection is not charged for a request that the server has left unread.
+	isReusable := conn.client.Available() > 0 && (conn.tcp == nil || !conn.tcp.hasBacklog())
 	p.mu.Lock()
 	conn.requests--
 	if conn.requests > 0 {

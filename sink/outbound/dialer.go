@@ -88,7 +88,8 @@ func (d *Dialer) DialContext(ctx context.Context, _, address string) (net.Conn, 
 	case d.Proxy != nil:
 		return d.dialThroughProxy(ctx, addrs[0].String())
 	}
-	return d.dialParallel(ctx, addrs)
+	conn, err := d.dialParallel(ctx, addrs)
+	return watchSendQueue(ctx, conn), err
 }
 
 // resolveAllowedAddrs resolves address and returns the IP addresses that CheckAddr allows. If there

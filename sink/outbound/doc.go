@@ -10,7 +10,7 @@
 //	TLS                                  tls.go, handshake.go, handshake_turns.go,
 //	                                     session_store.go
 //	reuse of HTTP connections            transport.go, connection_pool.go, http2.go
-//	memory that a remote party can take  memory_charge.go
+//	memory that a remote party can take  memory_charge.go, tcp_socket.go
 //
 // Webhooks use HTTP/2, and providers do not. With 1,300 webhooks a second to 200 hosts that take
 // 150 ms, HTTP/2 needs 200 connections instead of 2,000, a quarter less memory, and the same CPU
