@@ -86,6 +86,12 @@ func newRouteSample(t *testing.T, rt *route) *routeSample {
 
 // send sends the request with additional headers, given as alternating names and values.
 func (s *routeSample) send(header ...string) *httptest.ResponseRecorder {
+	rec := httptest.NewRecorder()
+	s.sendTo(duplexRecorder{rec}, header...)
+	return rec
+}
+
+func (s *routeSample) sendTo(w http.ResponseWriter, header ...string) {
 	messageID := s.wal.allRecords()[0].ID.String()
 	path := strings.NewReplacer("endpoints/:id", "endpoints/"+sampleEndpointID, ":id", messageID,
 		":message", messageID, "*address", "ann@example.org", ":code", "invalid", "*file", "",
@@ -98,9 +104,7 @@ func (s *routeSample) send(header ...string) *httptest.ResponseRecorder {
 	r := newRequest(s.route.method, path+"?"+s.query, s.body, header...)
 	ctx, cancel := context.WithTimeout(r.Context(), time.Minute) // ends a stream
 	defer cancel()
-	rec := httptest.NewRecorder()
-	s.Handler().ServeHTTP(duplexRecorder{rec}, r.WithContext(ctx))
-	return rec
+	s.Handler().ServeHTTP(w, r.WithContext(ctx))
 }
 
 // duplexRecorder has the methods of a connection that the streaming routes need.

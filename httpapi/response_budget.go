@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	// maxUnchargedResponseBytes is the size above which a JSON response is charged to its account.
+	// maxUnchargedResponseBytes is the size above which a response is charged to its account.
 	maxUnchargedResponseBytes = 32 << 10
 	// responseMemoryTimeout is how long reserveInAdvance waits.
 	responseMemoryTimeout = 10 * time.Second

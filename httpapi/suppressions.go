@@ -44,38 +44,58 @@ func (a *API) listSuppressions(req *apiRequest) error {
 		return InvalidParameter("limit", violation)
 	}
 	if asCSV {
-		q.Limit = suppressionBatchSize
+		return a.exportSuppressions(req, values.Get("cursor"))
 	}
-	for cursor, hasMore := values.Get("cursor"), true; hasMore; {
+	list, err := a.cfg.Messages.ListSuppressions(
+		req.r.Context(), req.principal.Account, values.Get("cursor"), q.Limit+1)
+	if err != nil {
+		return fmt.Errorf("read suppression list: %w", err)
+	}
+	page := Page[message.Suppression]{Data: list, HasMore: len(list) > q.Limit}
+	if page.HasMore {
+		page.Data, page.NextCursor = list[:q.Limit], list[q.Limit].Cursor()
+	}
+	return req.writeJSON(page)
+}
+
+// exportChunkBytes is how much of an export is in memory while the client reads it. It holds
+// suppressionBatchSize ordinary entries.
+const exportChunkBytes = 128 << 10
+
+// exportSuppressions responds with the list from cursor on, as CSV. It reserves its memory before
+// the response starts, so that a lack of memory never cuts an export short.
+func (a *API) exportSuppressions(req *apiRequest, cursor string) error {
+	text := []byte("address,reason,created_at,scope,provider\n")
+	for limit, hasMore := suppressionBatchSize, true; hasMore; text = text[:0] {
 		list, err := a.cfg.Messages.ListSuppressions(
-			req.r.Context(), req.principal.Account, cursor, q.Limit+1)
+			req.r.Context(), req.principal.Account, cursor, limit+1)
 		if err != nil {
 			return fmt.Errorf("read suppression list: %w", err)
 		}
-		cursor = ""
-		hasMore = len(list) > q.Limit
-		if hasMore {
-			cursor = list[q.Limit].Cursor()
-			list = list[:q.Limit]
-		}
-		if !asCSV {
-			page := Page[message.Suppression]{Data: list, HasMore: hasMore, NextCursor: cursor}
-			return req.writeJSON(page)
-		}
-		text := []byte(nil)
-		if req.status == 0 {
-			req.setCSVHeaders("suppressions")
-			req.status = http.StatusOK
-			text = []byte("address,reason,created_at,scope,provider\n")
-		}
 		// Addresses and the names of providers contain no commas or quotes, so they need no CSV
 		// escaping.
-		for _, entry := range list {
+		count := 0
+		for ; count < min(len(list), limit) && len(text) < exportChunkBytes; count++ {
+			entry := &list[count]
 			createdAt := entry.CreatedAt.Format(time.RFC3339)
 			text = fmt.Appendf(text, "%s,%s,%s,%s,%s\n",
 				entry.Address, entry.Reason, createdAt, entry.Scope, entry.Provider)
 		}
-		_, _ = req.w.Write(text) // fails only if the client has disconnected
+		size := len(text)
+		if hasMore = count < len(list); hasMore {
+			cursor, size = list[count].Cursor(), exportChunkBytes
+			limit = min(2*count, suppressionBatchSize) // what does not fit has to be read again
+		}
+		if req.status == 0 {
+			if err := req.responseBudget.reserve(req, int64(size)); err != nil {
+				return err
+			}
+			req.setCSVHeaders("suppressions")
+			req.status = http.StatusOK
+		}
+		if _, err := req.w.Write(text); err != nil {
+			return errClientGone
+		}
 	}
 	return nil
 }

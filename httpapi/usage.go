@@ -78,8 +78,12 @@ func (a *API) getUsage(req *apiRequest) error {
 	if !asCSV {
 		return req.writeJSON(u)
 	}
+	text := u.CSV()
+	if err := req.responseBudget.reserve(req, int64(len(text))); err != nil {
+		return err
+	}
 	req.setCSVHeaders("usage-" + u.Month)
-	req.writeResponse(http.StatusOK, u.CSV())
+	req.writeResponse(http.StatusOK, text)
 	return nil
 }
 
