@@ -15,6 +15,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/pgtest"
+	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
 )
 
@@ -149,6 +150,45 @@ func TestStopAppliesBeyondEveryLimitWithoutACallback(t *testing.T) {
 			t.Errorf("%d people are on the suppression list, want 60", got)
 		}
 		eve.wantReplyCount(replyBurst)
+	})
+}
+
+func TestWaitingHooksAreLimitedAndEveryStopStillCounts(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		const count = 200
+		f, pg := newTenantFixture(t), pgtest.StartPostgres(t)
+		n := appliancetest.Start(t, f.configure, withTenMessagesAMinute,
+			appliancetest.WithPostgres(pg.URL()),
+			func(c *config.Config) { c.Memory.Limit = 256 * config.MiB })
+		eve, ann := f.addSmallTenant(n, "eve"), f.addSmallTenant(n, "ann")
+		eveURL, annURL := eve.set("sms", "6").ReplyURL, ann.set("sms", "1").ReplyURL
+		eve.WaitForStatus(eve.send("sms", 1)[0], "sent")
+		reportURL := f.vendor.requestsWith("TOKEN-6")[0].reference
+		var floods sync.WaitGroup
+		flood := func(name, target string) {
+			got := countStatuses(count, func(i int) int {
+				return postForm(n, target, url.Values{"MessageSid": {fmt.Sprint(i)},
+					"From": {phoneNumber(i)}, "Body": {"STOP"}, "MessageStatus": {"delivered"},
+					"Padding": {strings.Repeat("\x01", 2500)}})
+			})
+			if got[200] == 0 || got[503] == 0 || got[200]+got[503] != count {
+				t.Errorf("%s: got the statuses %v, want both 200 and 503", name, got)
+			}
+		}
+		sim.NetworkOf(t).Isolate(pg.Host())
+		time.AfterFunc(time.Second, sim.NetworkOf(t).Heal)
+		floods.Go(func() { flood("STOPs", eveURL) })
+		floods.Go(func() { flood("reports", reportURL) })
+		time.Sleep(time.Second / 2)
+		stop := func(i int) int { return postSMSFrom(n, annURL, i, "STOP") }
+		wantStatuses(t, "a neighbor's STOPs", countStatuses(50, stop), map[int]int{200: 50})
+		floods.Wait()
+		time.Sleep(2 * time.Second)
+		if got := strings.Count(eve.MustGet("/v1/suppressions?format=csv"), "\n+49"); got != count {
+			t.Errorf("%d people are on the suppression list, want %d", got, count)
+		}
+		pg.ExecSQL(`DO $$ BEGIN ASSERT (SELECT count(DISTINCT xmin::text) <= 2
+			FROM scoped_suppressions WHERE account LIKE 'ann%'), 'STOPs were not batched'; END $$`)
 	})
 }
 

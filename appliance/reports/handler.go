@@ -4,7 +4,7 @@
 //
 // An account can call some hooks itself, and strangers can write to its number. Both count against
 // the account's plan, apart from its messages. A request over a limit gets a status after which its
-// provider retries. An opt-out takes effect whatever the limits, even during a suspension.
+// provider retries. An opt-out takes effect whatever the plan's limits, even in a suspension.
 //
 //	handler.go        the Handler; WhatsApp reports; giving up on reports that never arrive
 //	whatsapp_apps.go  finding the Meta app that signed a report
@@ -43,6 +43,7 @@ import (
 	"forebay/raftstate/fairshare"
 	"forebay/raftstate/limiter"
 	"forebay/sink"
+	"forebay/sink/coalesce"
 	"forebay/sink/dispatch"
 	"forebay/sink/email"
 	"forebay/sink/retry"
@@ -111,6 +112,7 @@ type Tracker interface {
 type Handler struct {
 	cfg               Config
 	writes            storeWrites
+	ownStops          *coalesce.Batcher[*ownStop]
 	providers         atomic.Pointer[providerSet]
 	stats             *reportStatsTracker
 	replyStats        *replyStats
@@ -121,6 +123,7 @@ type Handler struct {
 	accountReplySlots fairshare.Pool // see maxConcurrentAccountReplies
 	emailLookupSlots  fairshare.Pool // see maxConcurrentEmailLookups
 	keywordSlots      fairshare.Pool // see maxConcurrentOwnKeywords
+	accountHookMemory fairshare.Pool // in bytes; see reserveHookMemory
 	messageHookCounts messageHookCounts
 	// mailboxErrors maps a provider's name to the error from the last poll of the provider's bounce
 	// mailbox. The error is nil if that poll succeeded.
@@ -146,6 +149,7 @@ func newUnconfiguredHandler(cfg Config) *Handler {
 		replyStats:      newReplyStats(cfg.Logger, cfg.Registerer),
 		snsCertificates: email.NewSNSCertificateCache()}
 	h.writes = newStoreWrites(&h.cfg)
+	h.ownStops = coalesce.New(h.storeOwnStops, coalesce.Options{PerTenant: true})
 	h.unsubscribeSlots.SetSize(maxConcurrentUnsubscribes)
 	h.accountReplySlots.SetSize(maxConcurrentAccountReplies)
 	h.emailLookupSlots.SetSize(maxConcurrentEmailLookups)
@@ -155,6 +159,7 @@ func newUnconfiguredHandler(cfg Config) *Handler {
 
 // Configure applies a new configuration, which Config.Channels must already use.
 func (h *Handler) Configure(c config.Config) {
+	h.accountHookMemory.SetSize(int64(c.MemoryBudget().ConnectionMemory / accountHookMemoryDivisor))
 	// Reports for channels.whatsapp are accepted even if that channel is currently disabled.
 	byName := map[string]config.Provider{
 		"whatsapp": {Section: "channels.whatsapp", WhatsApp: c.Channels.WhatsApp}}

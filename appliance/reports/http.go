@@ -12,6 +12,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/httpapi"
 	"forebay/httpapi/problem"
+	"forebay/httpapi/wire"
 	"forebay/sink/gateway"
 	"forebay/wal/message"
 )
@@ -19,6 +20,15 @@ import (
 // maxConcurrentAccountReplies limits the replies in progress for the providers at which each account
 // has its own credentials. An account can read those URLs at its vendor and call them itself.
 const maxConcurrentAccountReplies = 64
+
+const (
+	// The requests to those URLs may take a quarter of the memory for client connections.
+	accountHookMemoryDivisor = 4
+	// hookFieldCopies covers a request's fields, the replies parsed from them, and a callback.
+	hookFieldCopies = 4
+	// maxUnchargedReportBytes is several times the size of a vendor's delivery report.
+	maxUnchargedReportBytes = 4 << 10
+)
 
 // httpHook is a request from one of the configured HTTP providers, or one that claims to be.
 type httpHook struct {
@@ -88,10 +98,37 @@ func (h *Handler) receiveHTTPReply(ctx context.Context, req httpHook) error {
 	receiver := replyReceiver{provider: req.Provider, channel: provider.ParsedChannel(),
 		owner: message.AccountID(owner), section: provider.Section,
 		account: provider.HTTP.ReplyAccount}
+	release, err := h.reserveHookMemory(req, owner, fields)
+	if err != nil {
+		// Twilio's few retries may all come too soon, so the node also tries a STOP again itself.
+		for _, reply := range replies {
+			if isStop, _ := provider.HTTP.MatchKeyword(&reply); isStop {
+				h.keywordRetries.add(newKeyword(&incomingReply{reply, receiver}, true, time.Now()))
+			}
+		}
+		return err
+	}
+	defer release()
 	for _, reply := range replies {
 		err = cmp.Or(err, h.applyHTTPReply(ctx, req, incomingReply{reply, receiver}))
 	}
 	return cmp.Or(err, unreadableErr) // a provider may not retry after a 400
+}
+
+// reserveHookMemory charges a request that an account may have invented, for as long as it waits.
+// The charge includes the connection, which no other client can have meanwhile. Beyond the tenant's
+// share, the error is a problem.RateLimited.
+func (h *Handler) reserveHookMemory(
+	req httpHook, tenant string, fields []byte,
+) (release func(), _ error) {
+	if !req.provider.IsPerAccount() {
+		return func() {}, nil
+	}
+	size := int64(wire.MinConnBytes + hookFieldCopies*len(fields))
+	if !h.accountHookMemory.TryAcquire(tenant, size) {
+		return nil, rateLimitProblem("Too many replies or reports are waiting.", time.Second)
+	}
+	return func() { h.accountHookMemory.Release(tenant, size) }, nil
 }
 
 // applyHTTPReply passes a reply on. A keyword takes effect even if the reply has nowhere to go, or
@@ -107,8 +144,7 @@ func (h *Handler) applyHTTPReply(ctx context.Context, req httpHook, reply incomi
 	if isRateLimited(err) {
 		err = nil // repeats of a STOP, for the rest of the day, could undo the person's next START
 	}
-	k := keyword{sender: keywordSender{req.Provider, reply.From, owner}, isStop: isStop,
-		receivedAt: receivedAt, key: hashText(reply.key() + owner)}
+	k := newKeyword(&reply, isStop, receivedAt)
 	if isStart {
 		k.keyTTL = h.reserveOptInKey(ctx, owner)
 	}
@@ -184,6 +220,13 @@ func (h *Handler) receiveHTTPReport(ctx context.Context, req httpHook) error {
 	fields, err := h.readHTTPFields(req)
 	if err != nil {
 		return err
+	}
+	if len(fields) > maxUnchargedReportBytes {
+		release, err := h.reserveHookMemory(req, "", fields) // only the store knows the account
+		if err != nil {
+			return err
+		}
+		defer release()
 	}
 	reports, err := req.provider.HTTP.Reports.Split(fields)
 	if err != nil {

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -25,6 +26,21 @@ type keyword struct {
 	receivedAt time.Time
 	key        string        // the same for each repeat
 	keyTTL     time.Duration // of a START; see sink.OptIn
+}
+
+// newKeyword returns a keyword that shares no memory with its request, which it may outlive.
+func newKeyword(reply *incomingReply, isStop bool, receivedAt time.Time) keyword {
+	owner := strings.Clone(string(reply.owner))
+	sender := keywordSender{strings.Clone(reply.provider), strings.Clone(reply.From), owner}
+	return keyword{sender: sender, isStop: isStop, receivedAt: receivedAt,
+		key: hashText(reply.key() + owner)}
+}
+
+// suppression returns the entry that a STOP adds to an account's list.
+func (k keyword) suppression(account string) message.Suppression {
+	return message.Suppression{Account: account, Address: k.sender.phoneNumber,
+		Scope: message.ScopeSMS, Provider: k.sender.provider, Reason: message.ReasonUnsubscribe,
+		CreatedAt: k.receivedAt}
 }
 
 // keywordSender is a person who writes to a provider. If owner is set, the person writes to that
@@ -58,7 +74,8 @@ func (h *Handler) reserveOptInKey(ctx context.Context, owner string) (ttl time.D
 }
 
 // keywordRetries holds the keywords for which the store has failed, because most database failovers
-// take longer than Twilio's retries. The zero value is ready to use.
+// take longer than Twilio's retries. It also holds the STOPs whose requests found no room to wait.
+// The zero value is ready to use.
 type keywordRetries struct {
 	mu       sync.Mutex
 	bySender map[keywordSender][]keyword // oldest first, and never empty
@@ -127,12 +144,50 @@ func (h *Handler) receiveKeyword(ctx context.Context, k keyword) (err error) {
 
 func (h *Handler) applyKeywordInTurn(ctx context.Context, k keyword) error {
 	if owner := k.sender.owner; owner != "" {
+		if k.isStop {
+			stop := &ownStop{entry: k.suppression(owner)}
+			if err := h.ownStops.Do(ctx, owner, stop); err != nil || stop.isStored {
+				return err
+			}
+		}
 		if err := h.keywordSlots.Acquire(ctx, owner, 1); err != nil {
 			return fmt.Errorf("wait for keyword slot: %w", err)
 		}
 		defer h.keywordSlots.Release(owner, 1)
 	}
 	return h.applyKeyword(ctx, k)
+}
+
+// ownStop is a STOP at an account's own number.
+type ownStop struct {
+	entry    message.Suppression
+	isStored bool
+}
+
+// storeOwnStops stores one account's STOPs in one transaction, so that those of a campaign do not
+// pile up. If they do not all fit in the account's list, it leaves them to applyKeyword.
+func (h *Handler) storeOwnStops(ctx context.Context, stops []*ownStop) error {
+	owner := stops[0].entry.Account
+	if err := h.keywordSlots.Acquire(ctx, owner, 1); err != nil {
+		return fmt.Errorf("wait for keyword slot: %w", err)
+	}
+	defer h.keywordSlots.Release(owner, 1)
+	_, plan := h.cfg.Cluster.Access.AccountAndPlan(owner)
+	if plan == nil { // the account has been deleted
+		return nil
+	}
+	entries := make([]message.Suppression, len(stops))
+	for i, stop := range stops {
+		entries[i] = stop.entry
+	}
+	err := h.cfg.Store.UpdateSuppressions(ctx, entries, plan.MaxSuppressions())
+	if err != nil && !errors.Is(err, message.ErrSuppressionListFull) {
+		return fmt.Errorf("apply STOP: %w", err)
+	}
+	for _, stop := range stops {
+		stop.isStored = err == nil
+	}
+	return nil
 }
 
 // RetryKeywords applies the keywords for which the store has failed, until ctx is canceled.
@@ -163,9 +218,7 @@ func (h *Handler) applyKeyword(ctx context.Context, k keyword) error {
 		return nil
 	}
 	stop := func(account string, maxEntries int) error {
-		entries := []message.Suppression{{
-			Account: account, Address: phoneNumber, Scope: message.ScopeSMS, Provider: provider,
-			Reason: message.ReasonUnsubscribe, CreatedAt: k.receivedAt}}
+		entries := []message.Suppression{k.suppression(account)}
 		if maxEntries == 0 {
 			return h.writes.stops.Do(ctx, account, entries...)
 		}
