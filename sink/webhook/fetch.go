@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/url"
+	"strings"
 
 	"forebay/sink"
 	"forebay/wal/message"
@@ -79,5 +81,18 @@ func fetchError(outcome sink.Outcome, reason string, cause error) error {
 		Outcome: outcome,
 		Code:    "attachment_unavailable",
 		Text:    "Could not download a file: " + reason + ".",
-	}.ToErrorWithoutResponse(cause)
+	}.ToErrorWithoutResponse(withoutURL(cause))
+}
+
+// withoutURL removes the URLs that net/http and net/url quote in their errors. A URL may be signed,
+// and the cause of a failure reaches people who may not read the message.
+func withoutURL(err error) error {
+	urlErr, ok := errors.AsType[*url.Error](err)
+	switch {
+	case !ok:
+		return err
+	case strings.HasPrefix(urlErr.Err.Error(), "failed to parse Location header"): // has no type
+		return errors.New("redirected to an invalid URL")
+	}
+	return urlErr.Err
 }

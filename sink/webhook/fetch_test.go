@@ -44,3 +44,32 @@ func TestFetchFollowsRedirectsAndClassifiesFailures(t *testing.T) {
 		}
 	})
 }
+
+func TestFailedFetchDoesNotQuoteTheURL(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		const query = "?signature=SECRET"
+		redirects := map[string]string{"/loop": "/loop", "/moved": "/abort", "/invalid": "/%zz",
+			"/ftp": "ftp://a.example/", "/private": "http://10.0.0.1/"}
+		server := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			switch r.URL.Path {
+			case "/abort":
+				panic(http.ErrAbortHandler)
+			case "/silent":
+				<-r.Context().Done()
+			default:
+				w.Header().Set("Location", redirects[r.URL.Path]+query)
+				w.WriteHeader(http.StatusFound)
+			}
+		}))
+		defer server.Close()
+		settings := Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}
+		c := newTestChannel(t, Config{Settings: settings})
+		for _, path := range strings.Fields("abort silent %zz loop moved invalid ftp private") {
+			_, err := c.Fetch(t.Context(), server.URL+"/"+path+query, 7)
+			cause := sink.AsDeliveryError(err).Cause
+			if cause == nil || strings.Contains(err.Error()+cause.Error(), "SECRET") {
+				t.Errorf("%s: got %v, want a cause without the URL", path, cause)
+			}
+		}
+	})
+}
