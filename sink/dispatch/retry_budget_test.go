@@ -156,6 +156,7 @@ func TestRetriesWithoutBudgetMoveToFallbackAtOnce(t *testing.T) {
 			last = newRejectedEmail("a", "dead", i)
 			queue.insert(false, last)
 		}
+		forceBreakerOpen(breakers, "second", true) // or each refused retry would move
 		fallback, attempted := &fakeChannel{}, make(chan struct{})
 		relay := newRelayWithDeadAddresses(func(*message.Record) bool {
 			select {
@@ -179,6 +180,7 @@ func TestRetriesWithoutBudgetMoveToFallbackAtOnce(t *testing.T) {
 		if n, _ := fallback.countAcceptedAndDuplicated(); n != 0 || reason != sink.HoldReasonRetryBudget {
 			t.Fatalf("while the provider is up: %d moved, and the hold reason is %q", n, reason)
 		}
+		forceBreakerOpen(breakers, "second", false)
 		forceBreakerOpen(breakers, "email", true)
 		time.Sleep(1500 * time.Millisecond) // the longest pause of a subqueue, and the batching of writes
 		synctest.Wait()

@@ -20,6 +20,7 @@ type Pacer struct {
 
 	streak                   throttlingStreak
 	throttlesEverythingUntil time.Time
+	refused                  recipientSet // since the provider last accepted a message
 }
 
 // Config configures a Pacer.
@@ -48,7 +49,7 @@ func (p *Pacer) Reset(maxPerSecond float64, isPerAccount bool, now time.Time) {
 	clear(p.rateLimit.buckets)
 	clear(p.retryBudget.buckets)
 	p.history = newResponseHistory(now)
-	p.streak, p.throttlesEverythingUntil = throttlingStreak{}, time.Time{}
+	p.streak, p.refused, p.throttlesEverythingUntil = throttlingStreak{}, nil, time.Time{}
 }
 
 // ResetDestination forgets the rejections of an account's messages to one destination.
@@ -176,6 +177,8 @@ type Result struct {
 	// MayFailInReport means that the provider may well report the accepted message as failed, so
 	// that its acceptance is no sign of recovery.
 	MayFailInReport bool
+	// CanLeave means that a fallback would take the message, and that it has not moved before.
+	CanLeave bool
 }
 
 // Verdict is what a Pacer concludes about a message from its Result and from those of others.
@@ -190,7 +193,7 @@ type Verdict struct {
 	// one needs no long backoff of its own.
 	IsRateLimited bool
 	// PrefersFallback means that the message should move to an available fallback at once, instead
-	// of waiting for a provider that throttles everything.
+	// of waiting for a provider that throttles or refuses everything.
 	PrefersFallback bool
 }
 
@@ -201,7 +204,7 @@ func (p *Pacer) Observe(r *Request, res Result, now time.Time) Verdict {
 	case err == nil:
 		p.history.recordAccepted(r, res.PriorAttempts, !res.MayFailInReport, now)
 		p.throttleOf(r).recordAccepted(now)
-		p.streak = throttlingStreak{}
+		p.streak, p.refused = throttlingStreak{}, nil
 		p.rateLimit.recordAcceptedRequest(r, now)
 		if !res.MayFailInReport {
 			p.retryBudget.recordAcceptedRequest(r, now)
@@ -213,6 +216,7 @@ func (p *Pacer) Observe(r *Request, res Result, now time.Time) Verdict {
 		}
 		v.IsRateLimited = p.observeThrottling(r, v.Err, now)
 	case err.AffectsRecipientOnly: // the message is retried with its own backoff
+		v.PrefersFallback = p.observeRefusal(r, err)
 	case err.Source == sink.NoResponse && err.Outcome != sink.OutcomeUnclassifiedFailure:
 	case err.Outcome == sink.OutcomePermanentFailure, err.Outcome == sink.OutcomeUnknown:
 		p.history.recordRejection(r, res.PriorAttempts, err, now)
@@ -222,11 +226,25 @@ func (p *Pacer) Observe(r *Request, res Result, now time.Time) Verdict {
 		v.IsInOutage = p.history.inOutage(r)
 		v.IsPermanent = err.Outcome == sink.OutcomeUnclassifiedFailure && !v.IsInOutage &&
 			p.history.isRejectionPermanent(r, res.PriorAttempts, now)
-		if r.UsesRetryBudget {
+		v.PrefersFallback = p.observeRefusal(r, err)
+		if v.PrefersFallback && res.CanLeave { // the budget must not keep a backlog here
+			p.retryBudget.recordAcceptedRequest(r, now)
+		} else if r.UsesRetryBudget {
 			p.retryBudget.recordRejectedRequest(r, now)
 		}
 	}
 	return v
+}
+
+// observeRefusal is for a failure that is not permanent, and returns Verdict.PrefersFallback.
+func (p *Pacer) observeRefusal(r *Request, err *sink.DeliveryError) (prefersFallback bool) {
+	if err.Source != sink.InResponse || r.Route.Kind != sink.RouteSharedProvider {
+		return false
+	}
+	// An outage leaves out the responses that blame the recipient, as 5.2.2 seems to when it means
+	// the sender's quota. It also leaves out retries, which may be all that a fallback gets.
+	p.refused.add(r.Recipient)
+	return p.history.inOutage(r) || p.refused.hasMany()
 }
 
 func (p *Pacer) observeThrottling(

@@ -17,29 +17,35 @@ const (
 	// minTotalThrottlingDuration is how long a provider must throttle and accept nothing to count
 	// as throttling everything. A limit per second lets a request through in that time.
 	minTotalThrottlingDuration = 2 * time.Second
-	// minRecipientsForTotalThrottling is how many recipients a provider must throttle in a row
-	// before its limits "for this recipient" are taken for a limit on all of them.
-	minRecipientsForTotalThrottling = 5
 )
 
 // throttlingStreak describes the throttling responses since a provider last accepted a message.
 type throttlingStreak struct {
 	startedAt  time.Time // zero if there were none
-	recipients []string  // distinct, and at most minRecipientsForTotalThrottling
+	recipients recipientSet
 }
 
 func (s *throttlingStreak) extend(recipient string, now time.Time) {
 	if s.startedAt.IsZero() {
 		s.startedAt = now
 	}
-	if !s.hasManyRecipients() && !slices.Contains(s.recipients, recipient) {
-		s.recipients = append(s.recipients, strings.Clone(recipient))
+	s.recipients.add(recipient)
+}
+
+// manyRecipients is how many recipients a provider must throttle or refuse in a row before its
+// responses "for this recipient" are taken to apply to all of them.
+const manyRecipients = 5
+
+// recipientSet holds up to manyRecipients distinct recipients.
+type recipientSet []string
+
+func (s *recipientSet) add(recipient string) {
+	if !s.hasMany() && !slices.Contains(*s, recipient) {
+		*s = append(*s, strings.Clone(recipient))
 	}
 }
 
-func (s *throttlingStreak) hasManyRecipients() bool {
-	return len(s.recipients) >= minRecipientsForTotalThrottling
-}
+func (s *recipientSet) hasMany() bool { return len(*s) >= manyRecipients }
 
 // detectTotalThrottling looks for a provider that throttles everything, as during a ban or after a
 // daily limit. It is called for each of a provider's throttling responses, and may change v.
@@ -56,7 +62,7 @@ func (p *Pacer) detectTotalThrottling(
 	streak.extend(r.Recipient, now)
 	acceptsNothing := now.Sub(p.history.lastAcceptedAt()) >= minTotalThrottlingDuration
 	if v.Err.AffectsRecipientOnly {
-		if !acceptsNothing || !streak.hasManyRecipients() {
+		if !acceptsNothing || !streak.recipients.hasMany() {
 			return
 		}
 		v.Err = new(*v.Err)
