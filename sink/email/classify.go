@@ -52,6 +52,9 @@ var (
 	concurrencyKeywords = keywordList{"concurrent", "sender thread limit"}
 	rateLimitKeywords   = keywordList{" rate", "ratelimit", "overlimit", "throttl", "too many", "too much", "too fast", "too frequent",
 		"too quickly", "limit", "exceed", "volume", "slow down", "server busy", "quota"}
+	// Resend reports its rate limit with 550. Most of rateLimitKeywords would also match the 5xx
+	// replies about a size limit or a full mailbox.
+	requestRateKeywords = keywordList{"too many requests", "per second"}
 )
 
 const (
@@ -119,11 +122,13 @@ var replyRules = []replyRule{
 	{stageConnect, "4xx", rateLimitKeywords, relayRateLimited},
 	{stageConnect, "4xx", nil, relayUnavailable.WithReason(codeUnavailable,
 		"The mail relay is unavailable.")},
+	{stageConnect, "5xx", requestRateKeywords, relayRateLimited},
 	{stageConnect, "5xx", nil, channelStopFailure.WithReason(codeAuthFailed,
 		"The mail relay rejected the connection or the credentials.")},
 
 	{"", "5.6.x", nil, permanentFailure.WithReason("invalid_content",
 		"The mail relay rejected the message content.")},
+	{"", "5xx", requestRateKeywords, relayRateLimited},
 	{stageMailFrom, "5xx", nil, unclassifiedFailure.WithReason(codeAuthFailed,
 		"The mail relay rejected the sender address.")},
 	// Postfix checks the sender only once it has a recipient. RFC 3463, section 3.2, has the codes.

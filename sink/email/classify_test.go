@@ -19,6 +19,11 @@ func TestThrottlingRepliesAreRecognized(t *testing.T) {
 	}{
 		{stageData, 454, "Throttling failure: Maximum sending rate exceeded.", "rate"}, // Amazon SES
 		{stageData, 454, "Throttling failure: Daily message quota exceeded.", "rate"},
+		{stageData, 550, "Too many requests", "rate"}, // Resend
+		{stageMailFrom, 550, "Too many requests", "rate"},
+		{stageConnect, 550, "Too many requests", "rate"},
+		{stageData, 550, "5.7.0 Too many emails per second", "rate"},
+		{stageData, 552, "Message size limit exceeded", "unclassified_failure"},
 		// Replies from Microsoft 365.
 		{stageMailFrom, 432, "4.3.2 Concurrent connections limit exceeded. Visit https://aka.ms/concurrent_sending", "connections"},
 		{stageData, 432, "4.3.2 STOREDRV.ClientSubmit; sender thread limit exceeded", "connections"},
