@@ -28,12 +28,11 @@ type host struct {
 type urlGroup struct {
 	urlGroupKey
 	urlCount, inFlight int
-	// ceiling limits the group's load. Below 1, the group waits until another request ends, or for
-	// its groupProbe.
-	ceiling        float64
-	lastFailedURL  string // the name of a destination
-	isProbePlanned bool
-	baseline       *pace.Baseline // shared by the groups with the same pattern
+	// ceiling limits the group's load. It never falls below pace.InitialHostLimit, because a large
+	// host with some broken URLs refuses requests at any load.
+	ceiling       float64
+	lastFailedURL string         // the name of a destination
+	baseline      *pace.Baseline // shared by the groups with the same pattern
 	// waiting holds the URLs that only the host keeps from sending, by priority and in order of
 	// arrival. Only the first is offered to the scheduler, which thus never steps over the others.
 	waiting      [message.NumPriorities]fairshare.Queue[*destination]
@@ -208,8 +207,7 @@ func (h *host) load(g *urlGroup) (ofHost, ofGroup int) {
 func (h *host) hasRoom(g *urlGroup) bool {
 	ofHost, ofGroup := h.load(g)
 	limit := h.limit.Value()
-	return ofHost == 0 ||
-		float64(ofGroup+1) <= g.ceiling && (ofHost < limit || ofGroup*len(h.groups) < limit)
+	return float64(ofGroup+1) <= g.ceiling && (ofHost < limit || ofGroup*len(h.groups) < limit)
 }
 
 // next returns the URL whose turn it is, or nil if none is waiting.
@@ -289,7 +287,7 @@ func (h *host) recordResult(
 		h.limit.RecordSuccess(pace.HostResponse{StartedAt: entry.requestStartedAt,
 			Duration: elapsed, Timeout: timeout, LoadAtStart: entry.hostLoad, LoadAtEnd: load,
 		}, g.baseline)
-		g.ceiling = max(g.ceiling, 1) + 0.5
+		g.ceiling += 0.5
 		d.hasSucceeded = true
 		if now.Sub(d.failedAt) >= failingURLDuration {
 			d.failedAt = time.Time{}
@@ -297,55 +295,14 @@ func (h *host) recordResult(
 	case hasFailed:
 		// The failures of a single URL say nothing about the others.
 		if g.lastFailedURL != "" && g.lastFailedURL != d.route.Destination {
-			g.ceiling = pace.LowerAfterRefusal(min(g.ceiling, float64(h.limit)))
+			lowered := pace.LowerAfterRefusal(min(g.ceiling, float64(h.limit)))
+			g.ceiling = max(lowered, float64(pace.InitialHostLimit))
 		}
 		g.lastFailedURL, d.failedAt = d.route.Destination, now
 	}
 	d.setGroup(h.groupFor(d))
 	if hasFailed { // or the retries would overload the host again
 		d.group.ceiling = min(d.group.ceiling, g.ceiling)
-	}
-	// Unlike a quick refusal, this request has made room at the server.
-	if !hasFailed || elapsed >= slowRequestThreshold {
-		for _, other := range h.groups {
-			other.ceiling = max(other.ceiling, 1)
-		}
-	}
-}
-
-// groupProbe lets a group that was refused try one more request at the given time. Otherwise the
-// group would wait for a request in flight to end, which may hang.
-type groupProbe struct {
-	host  *host
-	group *urlGroup
-	at    time.Time
-}
-
-const groupProbeDelay = time.Second
-
-func (c *deliveryCache) planProbe(h *host, g *urlGroup, now time.Time) {
-	if !g.isProbePlanned {
-		g.isProbePlanned = true
-		c.groupProbes = append(c.groupProbes, groupProbe{h, g, now.Add(groupProbeDelay)})
-	}
-}
-
-func (c *deliveryCache) timeUntilProbe(now time.Time) time.Duration {
-	if len(c.groupProbes) == 0 {
-		return pace.Indefinite
-	}
-	return c.groupProbes[0].at.Sub(now)
-}
-
-func (c *deliveryCache) startDueProbes(now time.Time) {
-	for c.timeUntilProbe(now) <= 0 {
-		h, g := c.groupProbes[0].host, c.groupProbes[0].group
-		c.groupProbes[0], c.groupProbes = groupProbe{}, c.groupProbes[1:]
-		_, load := h.load(g)
-		g.ceiling, g.isProbePlanned = max(g.ceiling, float64(load+1)), false
-		if d := g.next(); d != nil {
-			c.scheduler.enqueueDestination(d)
-		}
 	}
 }
 

@@ -162,7 +162,7 @@ func TestURLsOfSmallServerShareOneLimit(t *testing.T) {
 		"queues, 1 worker":  {1, messages / 4, queuingServer(1, duration)},
 	}
 	for _, status := range []string{"429", "502", "503", "504", "508"} {
-		servers[status] = server{4, 2 * messages, refusingServer(4, duration, status)}
+		servers[status] = server{4, 6 * messages, refusingServer(4, duration, status)}
 	}
 	for name, s := range servers {
 		for _, c := range []struct {
@@ -176,8 +176,13 @@ func TestURLsOfSmallServerShareOneLimit(t *testing.T) {
 					elapsed, ideal := time.Since(h.start), messages*duration/time.Duration(s.workers)
 					h.drain()
 					t.Logf("%v, %d failures, %d in flight", elapsed, h.failures, h.channel.takeMaxInFlight())
-					if elapsed > ideal*3/2 || h.failures > s.maxFailures {
-						t.Errorf("took %v with %d failures, want at most %v and %d", elapsed, h.failures, ideal*3/2, s.maxFailures)
+					maxElapsed := ideal * 3 / 2
+					if s.maxFailures > messages { // the workers idle during backoffs
+						maxElapsed = 4 * ideal
+					}
+					if elapsed > maxElapsed || h.failures > s.maxFailures {
+						t.Errorf("took %v with %d failures, want at most %v and %d",
+							elapsed, h.failures, maxElapsed, s.maxFailures)
 					}
 				})
 			})
@@ -312,6 +317,26 @@ func TestScatteredRefusalsDoNotLimitLargeHost(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestScatteredBrokenURLsDoNotSlowLargeHost(t *testing.T) {
+	const urls, broken = 1500, 300
+	newHandler := func() handlerFunc {
+		return func(ctx context.Context, d *sink.Delivery) error {
+			time.Sleep(300 * time.Millisecond)
+			if strings.HasSuffix(d.Record.To, "0") || strings.HasSuffix(d.Record.To, "5") {
+				return failWith("502")(ctx, d)
+			}
+			return nil
+		}
+	}
+	runHostTest(t, newHandler, func(t *testing.T, h *hostTest) {
+		h.send("a", "hooks/", urls, 0)
+		h.queue.waitForPending(broken)
+		if elapsed := time.Since(h.start); elapsed > 20*time.Second {
+			t.Errorf("the healthy URLs took %v, want at most 20s", elapsed)
+		}
+	})
 }
 
 func TestHangingURLTakesOneSlotOfHost(t *testing.T) {
