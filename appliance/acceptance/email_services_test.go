@@ -16,6 +16,8 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/testenv/fakes"
+	"forebay/httpapi"
+	"forebay/httpapi/admin"
 )
 
 func withEmailServiceKeys(t *testing.T) appliancetest.Option {
@@ -222,6 +224,74 @@ func TestEmailServiceBatchIsAppliedDespiteUnreadableEvents(t *testing.T) {
 			f.GetMessage(last).Status)
 		if want := "200 1s 3 undelivered undelivered\n"; got != want {
 			t.Errorf("got %q, want %q", got, want)
+		}
+	})
+}
+
+// checkBounceIsExplained checks what the account and an operator see in the first attempt.
+func (f emailServiceFixture) checkBounceIsExplained(id, response, cause string) {
+	f.t.Helper()
+	got := f.MustGet("/v1/messages/" + id)
+	if !strings.Contains(got, `"response":"`+response+`"`) || strings.Contains(got, `"cause"`) {
+		f.t.Errorf("got %s, want the response %q", got, response)
+	}
+	v, err := admin.Call[httpapi.MessageView](f.t.Context(), f.Admin.Client,
+		"GET /messages/"+id, nil)
+	must(f.t, "get the message", err)
+	if got := v.Attempts[0].Cause; got != "the email bounced: "+cause {
+		f.t.Errorf("got the cause %q, want %q", got, cause)
+	}
+}
+
+func TestBounceIsExplainedInItsAttempt(t *testing.T) {
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		f := startEmailServiceFixture(t, options...)
+		const why = `"$to refuses 'Hello' as spam"`
+		const resend = `{"data":{"to":["$to"],"message_id":"${Message-ID}",`
+		const sendGrid = `[{"email":"$to","smtp-id":"${Message-ID}","reason":` + why
+		for i, c := range []struct{ source, event string }{
+			{"postmark", strings.Replace(postmarkEvent("Bounce", "Blocked"),
+				`"smtp;550 5.1.1 No such user"`, why, 1)},
+			{"resend", resend + `"failed":{"reason":` + why + `}},"type":"email.failed"}`},
+			{"resend", resend + `"suppressed":{"message":` + why + `}},"type":"email.suppressed"}`},
+			{"resend", resend + `"bounce":{"message":` + why + `}},"type":"email.bounced"}`},
+			{"sendgrid", sendGrid + `,"event":"dropped"}]`},
+			{"sendgrid", sendGrid + `,"event":"bounce"}]`},
+		} {
+			for _, cc := range [][]string{nil, {"cc@example.org"}} {
+				to := fmt.Sprint(i, "@example.org")
+				id, body := f.send(c.event, to, cc...)
+				f.post(body, emailServiceHeaders[c.source](time.Now(), body))
+				f.checkBounceIsExplained(id, to+" refuses 'Hello' as spam", "… refuses '…' as spam")
+			}
+		}
+	})
+}
+
+// postPostmarkEvent posts an event about an email, which need not have been sent.
+func (f emailServiceFixture) postPostmarkEvent(id, to, recordType, bounceType string) {
+	f.t.Helper()
+	body := strings.NewReplacer("$to", to, "${X-PM-Metadata-forebay-id}", id).
+		Replace(postmarkEvent(recordType, bounceType))
+	if code := f.post(body, basicAuthHeaders(bounceSecret)); code != 200 {
+		f.t.Errorf("%s: got %d, want 200", recordType, code)
+	}
+}
+
+func TestEarlyAndLateBouncesAreExplained(t *testing.T) {
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		f := startEmailServiceFixture(t, options...)
+		const to, why = "ann@example.org", "smtp;550 5.1.1 No such user"
+		id := f.MustSubmit(emailTo(to))
+		f.postPostmarkEvent(id, to, "Bounce", "SoftBounce") // before the attempt is recorded
+		f.checkBounceIsExplained(id, why, why)
+
+		id, _ = f.send("", to)
+		f.postPostmarkEvent(id, to, "Delivery", "")
+		f.postPostmarkEvent(id, to, "Bounce", "SoftBounce")
+		f.checkBounceIsExplained(id, why, why)
+		if v := f.GetMessage(id); v.Status != "delivered" || !v.Final || v.Error.Code != "" {
+			t.Errorf("the bounce has changed the delivered email to %+v", v)
 		}
 	})
 }

@@ -156,9 +156,10 @@ func (h *Handler) findMessageForReport(ctx context.Context, report email.Report)
 const maxConcurrentEmailLookups = 2 * emailReportBatchSize
 
 // findMessagesForReports looks up the reports concurrently, so that the store batches its queries.
+// mayBeEarly means that a report needs an attempt that the store does not have, or not yet.
 func (h *Handler) findMessagesForReports(
 	ctx context.Context, source string, reports []email.Report,
-) (_ []message.Record, _ []error, hasUnknownProviderID bool) {
+) (_ []message.Record, _ []error, mayBeEarly bool) {
 	records, errs := make([]message.Record, len(reports)), make([]error, len(reports))
 	var lookups sync.WaitGroup
 	for i, report := range reports {
@@ -171,7 +172,9 @@ func (h *Handler) findMessagesForReports(
 	}
 	lookups.Wait()
 	for i, err := range errs {
-		if errors.Is(err, message.ErrNotFound) && len(reports[i].ProviderIDs) > 0 {
+		isUnknownID := errors.Is(err, message.ErrNotFound) && len(reports[i].ProviderIDs) > 0
+		isEarlyFailure := err == nil && reports[i].Failure != nil && records[i].SentAt.IsZero()
+		if isUnknownID || isEarlyFailure {
 			return records, errs, true
 		}
 	}
@@ -185,15 +188,15 @@ const emailReportBatchSize = 200
 // an email, isTrustedFor returns true for the account, and any reported address is a recipient. An
 // email reaches other addresses through an alias or by being forwarded.
 //
-// Reports with an unknown provider ID wait for up to maxWait in total. If the provider already
-// knows that an address is invalid, its bounce can arrive before the attempt's outcome is recorded.
+// Reports wait for their attempts for up to maxWait in total. If the provider already knows that an
+// address is invalid, its bounce can arrive before the attempt's outcome is recorded.
 func (h *Handler) applyEmailReports(
 	ctx context.Context, source string, reports []email.Report,
 	isTrustedFor func(account string) bool, maxWait time.Duration,
 ) (firstErr error) {
 	for batch := range slices.Chunk(reports, emailReportBatchSize) {
-		records, errs, hasUnknownProviderID := h.findMessagesForReports(ctx, source, batch)
-		if hasUnknownProviderID && maxWait > 0 {
+		records, errs, mayBeEarly := h.findMessagesForReports(ctx, source, batch)
+		if mayBeEarly && maxWait > 0 {
 			_ = retry.Sleep(ctx, maxWait) // if ctx is done, the lookups fail too
 			maxWait = 0
 			records, errs, _ = h.findMessagesForReports(ctx, source, batch)

@@ -98,6 +98,8 @@ func reportsForStore(r *message.Record, report email.Report) (reports []message.
 		Status: message.Undelivered, At: time.Now(), Failure: report.Failure}
 	if report.Failure == nil {
 		converted.Status = message.Delivered
+	} else if report.Failure.Code == message.ReasonBounce {
+		converted.Response = cmp.Or(sink.SanitizedExcerpt(report.Explanation), "no reason given")
 	}
 	addresses := r.NormalizedRecipients()
 	if len(r.RecipientStates) == 0 {

@@ -37,7 +37,8 @@ func (s *storeWithDelayedProviderID) FindByProviderID(context.Context, message.C
 		return nil, nil
 	}
 	mail := message.Message{Account: "acme", Channel: message.ChannelEmail, To: "ann@example.org"}
-	return []message.Record{{Message: mail, State: message.State{ProviderID: sesID}}}, nil
+	sent := message.State{ProviderID: sesID, SentAt: s.availableAt}
+	return []message.Record{{Message: mail, State: sent}}, nil
 }
 
 func (s *storeWithDelayedProviderID) ApplyReports(_ context.Context, list []message.Report) error {

@@ -97,6 +97,7 @@ func (t *Tracker) runActionOnRequestedMessage(
 	v.NoEndpointMatched = isFannedOut(&r) && len(r.Deliveries) == 0
 	t.addEndpointURLs(req, &v, true)
 	t.addProvider(&v, &r)
+	t.explainBounces(req.Context(), &v, &r)
 	v.Title = t.findTitles(req.Context(), r)[r.ID]
 	return v.WithRequestedID(id), nil
 }

@@ -315,6 +315,7 @@ type Attempt struct {
 	Outcome string `json:"outcome"`
 
 	// Response The first kilobyte of the response from the webhook receiver, the SMTP relay or WhatsApp, as plain text.
+	// If an email bounces, even after its delivery was reported, the bounce's explanation replaces the response.
 	// A message keeps the most recent responses that fit in 1.5 KiB. Omitted in callbacks.
 	Response string `json:"response,omitempty,omitzero"`
 }

@@ -137,6 +137,7 @@ func (e *mailgunEvent) toReports() ([]Report, error) {
 		report.Failure = complaintFailure
 	case e.Event == "failed" && isFinal:
 		report.Failure = e.bounceFailure()
+		report.Explanation = cmp.Or(e.Status.Message, e.Status.Description, e.Reason)
 		report.IsFirsthand = !e.Flags.IsDelayedBounce && report.Address != ""
 	default:
 		return nil, nil

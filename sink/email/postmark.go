@@ -1,6 +1,7 @@
 package email
 
 import (
+	"cmp"
 	"crypto/subtle"
 	"net/http"
 
@@ -10,9 +11,10 @@ import (
 // postmarkEvent holds the fields that this package uses of BounceWebhook, DeliveryWebhook and
 // SpamComplaintWebhook in Postmark's npm package.
 type postmarkEvent struct {
-	RecordType, Type, MessageID, Details string
-	Email, Recipient                     string // the latter is for deliveries
-	Metadata                             struct {
+	RecordType, Type, MessageID string
+	Details, Description        string
+	Email, Recipient            string // the latter is for deliveries
+	Metadata                    struct {
 		ID string `json:"forebay-id"` // see postmarkIDHeader
 	}
 }
@@ -38,6 +40,7 @@ func ParsePostmarkEvent(header http.Header, body []byte, secret string) ([]Repor
 		report.Failure = complaintFailure
 	case e.RecordType == "Bounce" && isPostmarkFailure(e.Type):
 		report.Failure = newDiagnosis("", e.Details).bounceFailure(e.Type == "HardBounce")
+		report.Explanation = cmp.Or(e.Details, e.Description, e.Type)
 	default:
 		return nil, nil
 	}

@@ -32,6 +32,9 @@ type Report struct {
 	// Failure has the code message.ReasonBounce or message.ReasonComplaint. It is nil if the email
 	// was delivered.
 	Failure *message.Failure
+	// Explanation is what the provider or the mail server says about a bounce. It is unsanitized,
+	// and may quote the email.
+	Explanation string
 	// IsFirsthand means that the provider saw the failure in its own SMTP session. Any other
 	// failure may have been reported by an email, whose author is unknown. Only Mailgun says which
 	// of its bounces are firsthand.
@@ -255,7 +258,8 @@ func (p *reportParser) addDeliveryStatus(h textproto.MIMEHeader) {
 	isAlias := address == "" || address != parseRecipientField(cmp.Or(finalField, originalField))
 	d := newDiagnosis(h.Get("Status"), h.Get("Diagnostic-Code"))
 	d.rejectedAfterSMTPData = p.rejectedAfterSMTPData
-	p.reports = append(p.reports, Report{Address: address, Failure: d.bounceFailure(!isAlias)})
+	p.reports = append(p.reports, Report{Address: address, Failure: d.bounceFailure(!isAlias),
+		Explanation: cmp.Or(h.Get("Diagnostic-Code"), h.Get("Status"))})
 }
 
 // addFeedback adds a report if h describes a complaint. h holds the fields of a feedback report

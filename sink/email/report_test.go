@@ -173,6 +173,13 @@ func TestParseReports(t *testing.T) {
 		"nested within the limit": {nestInMultipart(maxMIMEDepth-1, timeoutBounce), timedOut},
 	} {
 		got, err := ParseReports([]byte(c.mail))
+		for i, r := range got {
+			field := "Diagnostic-Code: " + r.Explanation + "\r\n"
+			if r.Failure != complaintFailure && !strings.Contains(c.mail, field) {
+				t.Errorf("%s: got the explanation %q", name, r.Explanation)
+			}
+			got[i].Explanation = ""
+		}
 		if diff := cmp.Diff(c.want, got); diff != "" || err != nil {
 			t.Errorf("%s: error %v (-want +got):\n%s", name, err, diff)
 		}

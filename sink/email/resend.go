@@ -1,6 +1,7 @@
 package email
 
 import (
+	"cmp"
 	"errors"
 	"net/http"
 	"strings"
@@ -19,9 +20,11 @@ type resendEvent struct {
 		To        []string // the recipients that the event concerns
 		Headers   []sesHeader
 		Bounce    struct {
-			Type, SubType  string
-			DiagnosticCode []string // for each of To
+			Type, SubType, Message string
+			DiagnosticCode         []string // for each of To
 		}
+		Failed     struct{ Reason string }
+		Suppressed struct{ Message string }
 	}
 }
 
@@ -72,11 +75,11 @@ func (e *resendEvent) toSES() *sesNotification {
 		n.Delivery.Recipients = n.Mail.Destination
 	case "email.bounced":
 		n.Bounce.BounceType, n.Bounce.BounceSubType = data.Bounce.Type, data.Bounce.SubType
-		n.Bounce.BouncedRecipients = recipients
+		n.Bounce.BouncedRecipients, n.Bounce.explanation = recipients, data.Bounce.Message
 	case "email.complained":
 		n.Complaint.ComplainedRecipients = recipients
 	case "email.failed", "email.suppressed":
-		n.Reject = &struct{}{}
+		n.Reject = &sesReject{cmp.Or(data.Failed.Reason, data.Suppressed.Message)}
 	}
 	return n
 }

@@ -99,8 +99,9 @@ func parseSendGridEvent(text []byte) ([]Report, error) {
 	case "bounce":
 		isHard := e.Type == "bounce" || e.Type == "" // as opposed to "blocked" or "expired"
 		report.Failure = newDiagnosis(e.Status, e.Reason).bounceFailure(isHard)
+		report.Explanation = e.Reason
 	case "dropped":
-		report = newUnsentEmailReport(e.Email)
+		report = newUnsentEmailReport(e.Email, e.Reason)
 	default:
 		return nil, nil
 	}

@@ -86,19 +86,22 @@ type sesNotification struct {
 	Bounce struct {
 		BounceType, BounceSubType string
 		BouncedRecipients         []sesRecipient
+		explanation               string // only Resend has one
 	}
 	Complaint struct {
 		ComplaintFeedbackType, ComplaintSubType string
 		ComplainedRecipients                    []sesRecipient
 	}
 	Delivery struct{ Recipients []string }
-	Reject   *struct{} // set if SES accepted the email, and then found a virus in it
+	Reject   *sesReject // set if SES accepted the email, and then found a virus in it
 	Mail     struct {
 		MessageID   string // the ID that SES assigned to the email
 		Destination []string
 		Headers     []sesHeader
 	}
 }
+
+type sesReject struct{ Reason string }
 
 type sesHeader struct{ Name, Value string }
 
@@ -152,13 +155,15 @@ func (n *sesNotification) bounceReports() (reports []Report) {
 			r == sesRecipient{EmailAddress: r.EmailAddress}
 		if !isAutoReply && r.Action != "delayed" {
 			failure := newDiagnosis(r.Status, r.DiagnosticCode).bounceFailure(isConclusive)
-			reports = append(reports,
-				Report{Address: normalizeRecipient(r.EmailAddress), Failure: failure})
+			reports = append(reports, Report{
+				Address: normalizeRecipient(r.EmailAddress), Failure: failure,
+				Explanation: cmp.Or(r.DiagnosticCode, bounce.explanation, bounce.BounceSubType),
+			})
 		}
 	}
 	if n.Reject != nil {
 		for _, address := range n.Mail.Destination {
-			reports = append(reports, newUnsentEmailReport(address))
+			reports = append(reports, newUnsentEmailReport(address, n.Reject.Reason))
 		}
 	}
 	return reports
@@ -172,7 +177,7 @@ func (n *sesNotification) complaintReports() (reports []Report) {
 	for _, r := range complaint.ComplainedRecipients {
 		switch {
 		case complaint.ComplaintSubType == sesOnSuppressionList:
-			reports = append(reports, newUnsentEmailReport(r.EmailAddress))
+			reports = append(reports, newUnsentEmailReport(r.EmailAddress, sesOnSuppressionList))
 		// If the mailbox provider does not say who complained, SES lists every recipient who might
 		// have complained.
 		case isSpamReport && len(complaint.ComplainedRecipients) > 1:
@@ -187,8 +192,9 @@ func (n *sesNotification) complaintReports() (reports []Report) {
 
 // newUnsentEmailReport returns the report for an email that a provider accepted but did not try to
 // deliver.
-func newUnsentEmailReport(address string) Report {
-	return Report{Address: normalizeRecipient(address), Failure: bounceDiagnosis{}.bounceFailure(false)}
+func newUnsentEmailReport(address, explanation string) Report {
+	return Report{Address: normalizeRecipient(address), Explanation: explanation,
+		Failure: bounceDiagnosis{}.bounceFailure(false)}
 }
 
 // isValidSNSCertificate reports whether c is issued for Amazon SNS and is currently valid. The

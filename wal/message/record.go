@@ -198,14 +198,36 @@ func (r *Record) MergeReport(report State, now time.Time) State {
 	if s.Status != r.Status && r.IsImmutable(now) && !mayHaveBeenInFlight {
 		return r.State
 	}
-	// A response is deleted with the content, so none may be added afterward.
-	if len(explanations) > 0 && r.HasContent() && report.ProviderID == r.ProviderID &&
-		r.LastAttemptWasAccepted() {
+	if i := r.reportedAttempt(report.ProviderID); i >= 0 && len(explanations) > 0 {
 		s.Attempts = slices.Clone(s.Attempts)
-		s.Attempts[len(s.Attempts)-1].Response = explanations[0].Response
+		if r.Channel == ChannelEmail {
+			s.Attempts[i].Cause = CauseBounced
+		}
+		if r.HasContent() { // a response is deleted with the content
+			s.Attempts[i].Response = explanations[0].Response
+		}
 		DropOldAttemptText(s.Attempts)
 	}
 	return s
+}
+
+// CauseBounced is the stored Cause of an attempt whose Response is the explanation of a bounce. The
+// redacted explanation is added when the message is shown, because redacting needs the content.
+const CauseBounced = "the email bounced"
+
+// reportedAttempt returns the index of the attempt that a report is about, or -1.
+func (r *Record) reportedAttempt(providerID string) int {
+	if r.Channel == ChannelEmail {
+		// Retries for other recipients may have followed.
+		for i, a := range slices.Backward(r.Attempts) {
+			if a.mayHaveReachedProvider() {
+				return i
+			}
+		}
+	} else if providerID == r.ProviderID && r.LastAttemptWasAccepted() {
+		return len(r.Attempts) - 1
+	}
+	return -1
 }
 
 // Tombstone returns the placeholder that replaces an erased record. The placeholder belongs to no

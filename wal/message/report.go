@@ -32,9 +32,10 @@ func (r *Report) MustWaitUntilSent(s State) bool {
 }
 
 // MustBeMergedAgain reports whether the store must keep the report after merging it into s, because
-// the attempt that gets the report's Response has not been recorded yet.
+// the attempt that gets the report's Response has not been recorded yet. A bounce is never kept,
+// because any recipient can write any number of them. Its handler waits for the attempt instead.
 func (r *Report) MustBeMergedAgain(s State) bool {
-	return r.Response != "" && !s.LastAttemptWasAccepted()
+	return r.Response != "" && r.Channel != ChannelEmail && !s.LastAttemptWasAccepted()
 }
 
 // Valid reports whether the delivery report is usable. It must have a known channel and a status

@@ -1036,8 +1036,8 @@ export interface paths {
         /**
          * Add an address to the suppression list
          * @description Pending messages to this address get the status `suppressed`, unless they have other recipients or are outside the
-         *     scope. If the address is already listed with this scope for another reason, the reason `unsubscribe` does not
-         *     replace that reason, and neither does `bounce`. The address's other entries stay as they are.
+         *     scope. If the address is already listed with this scope, the reasons `unsubscribe` and `bounce` replace only
+         *     a `bounce`. The address's other entries stay as they are.
          */
         put: operations["suppress"];
         post?: never;
@@ -2392,6 +2392,7 @@ export interface components {
             duration_ms: number;
             /**
              * @description The first kilobyte of the response from the webhook receiver, the SMTP relay or WhatsApp, as plain text.
+             *     If an email bounces, even after its delivery was reported, the bounce's explanation replaces the response.
              *     A message keeps the most recent responses that fit in 1.5 KiB. Omitted in callbacks.
              */
             response?: string;
