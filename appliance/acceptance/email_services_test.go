@@ -221,8 +221,8 @@ func TestEmailServiceBatchIsAppliedDespiteUnreadableEvents(t *testing.T) {
 		code := f.post(body, fakes.SendGridHeaders(start, body))
 		got := fmt.Sprintln(code, time.Since(start).Truncate(time.Second),
 			f.count("sendgrid", "unreadable"), f.GetMessage(first).Status,
-			f.GetMessage(last).Status)
-		if want := "200 1s 3 undelivered undelivered\n"; got != want {
+			f.GetMessage(last).Status, f.count("sendgrid", "unmatched"))
+		if want := "200 1s 3 undelivered undelivered 250\n"; got != want {
 			t.Errorf("got %q, want %q", got, want)
 		}
 	})

@@ -208,11 +208,14 @@ func (h *Handler) applyEmailReports(
 				slices.Contains(r.NormalizedRecipients(), report.Address)
 			switch {
 			case errors.Is(err, message.ErrNotFound):
+				h.stats.recordUnmatched(source)
 			case err != nil:
 				firstErr = cmp.Or(firstErr, err)
 			case r.Channel == message.ChannelEmail && isAboutRecipient && isTrustedFor(r.Account):
 				h.stats.recordMessageMatch(source)
 				h.addReportEffects(&effects, r, report)
+			default:
+				h.stats.recordUnmatched(source)
 			}
 		}
 		firstErr = cmp.Or(firstErr, h.storeEffects(ctx, &effects))

@@ -44,6 +44,9 @@ const (
 	// The report failed authentication or could not be read in full.
 	reportRejected   reportOutcome = "rejected"
 	reportUnreadable reportOutcome = "unreadable"
+	// reportUnmatched counts each report within an accepted request or email that concerns no known
+	// email or recipient.
+	reportUnmatched reportOutcome = "unmatched"
 )
 
 const (
@@ -90,7 +93,8 @@ func newReportTracker(logger *slog.Logger, registerer prometheus.Registerer) *re
 		consecutiveFailuresBySource: map[string]sink.ReportFailureStreak{},
 		lastMatchTimeBySource:       map[string]time.Time{},
 	}
-	outcomes := []reportOutcome{reportAccepted, reportIgnored, reportRejected, reportUnreadable}
+	outcomes := []reportOutcome{reportAccepted, reportIgnored, reportRejected, reportUnreadable,
+		reportUnmatched}
 	for _, source := range reportSources {
 		for _, outcome := range outcomes {
 			// Create the series now, so that it is exported with the value 0.
@@ -127,6 +131,10 @@ func (t *reportStatsTracker) recordMessageMatch(source string) {
 	defer t.mu.Unlock()
 	delete(t.consecutiveFailuresBySource, source)
 	t.lastMatchTimeBySource[source] = time.Now()
+}
+
+func (t *reportStatsTracker) recordUnmatched(source string) {
+	t.counter.WithLabelValues(source, string(reportUnmatched)).Inc()
 }
 
 // recordFailure records a report whose outcome is reportRejected or reportUnreadable.

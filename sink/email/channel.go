@@ -301,6 +301,14 @@ func (c *Channel) sendOnConn(
 var okWithQueueIDPattern = regexp.MustCompile(
 	`(?i)^(?:2\.\d+\.\d+ )?(?:ok:? +)?<?([\w.@+/-]{16,})>?$`)
 
+// queueIDMarkers match what precedes a queue ID, in order of preference. The InternalId of
+// Microsoft Exchange is none.
+var queueIDMarkers = []*regexp.Regexp{
+	regexp.MustCompile(`(?i)queued as `),
+	regexp.MustCompile(`id=|(?i)\bid=`),
+	regexp.MustCompile(`(?i)message accepted for delivery `),
+}
+
 // parseQueueID extracts the relay's queue ID from the relay's final reply, such as "queued as X",
 // "id=X" or "Ok X". It returns "" if the reply has no queue ID. Delivery reports may identify the
 // email by this ID; see providerIDCandidates.
@@ -308,9 +316,9 @@ func parseQueueID(response string) string {
 	if match := okWithQueueIDPattern.FindStringSubmatch(response); match != nil {
 		response = "id=" + match[1]
 	}
-	for _, marker := range []string{"queued as ", "id=", "Message accepted for delivery "} {
-		if _, rest, ok := strings.Cut(response, marker); ok {
-			id, _, _ := strings.Cut(strings.TrimSpace(rest), " ")
+	for _, marker := range queueIDMarkers {
+		if match := marker.FindStringIndex(response); match != nil {
+			id, _, _ := strings.Cut(strings.TrimSpace(response[match[1]:]), " ")
 			if id = strings.Trim(id, ".,;<>"); id != "" && len(id) <= 128 && isASCII(id) {
 				return strings.Clone(id) // without the rest of the reply
 			}
