@@ -295,3 +295,18 @@ func TestEarlyAndLateBouncesAreExplained(t *testing.T) {
 		}
 	})
 }
+
+func TestComplaintAboutNewsletterBlocksOnlyNewsletters(t *testing.T) {
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		f := startEmailServiceFixture(t, options...)
+		const to = "ann@example.org"
+		newsletter := emailTo(to)
+		newsletter["headers"] = map[string]string{"List-Unsubscribe": "<https://example.org/u>"}
+		for _, submission := range []map[string]any{newsletter, emailTo(to)} {
+			id := f.MustSubmit(submission)
+			f.WaitForStatus(id, "sent")
+			f.postPostmarkEvent(id, to, "SpamComplaint", "SpamComplaint")
+			f.WaitForStatus(f.MustSubmit(submission), "suppressed")
+		}
+	})
+}

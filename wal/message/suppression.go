@@ -211,9 +211,12 @@ func (r *Record) SuppressionForFailure() Suppression {
 		return Suppression{}
 	}
 	if r.Status == Undelivered || r.Status == Failed && r.RecipientCount() == 1 {
-		reason := suppressionReasonByCode[f.Code]
-		return Suppression{Account: r.Account, Address: NormalizeRecipient(r.To), Reason: reason,
-			CreatedAt: time.Now()}
+		entry := Suppression{Account: r.Account, Address: NormalizeRecipient(r.To),
+			Reason: suppressionReasonByCode[f.Code], CreatedAt: time.Now()}
+		if entry.Reason == ReasonComplaint && r.SuppressionScope() == ScopeBulkEmail {
+			entry.Scope = ScopeBulkEmail // as if the recipient had used the unsubscribe link
+		}
+		return entry
 	}
 	return Suppression{}
 }
