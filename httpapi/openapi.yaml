@@ -1124,8 +1124,8 @@ paths:
       summary: Add an address to the suppression list
       description: |
         Pending messages to this address get the status `suppressed`, unless they have other recipients or are outside the
-        scope. If the address is already listed with this scope for another reason, the reason `unsubscribe` does not
-        replace that reason, and neither does `bounce`. The address's other entries stay as they are.
+        scope. If the address is already listed with this scope, the reasons `unsubscribe` and `bounce` replace only
+        a `bounce`. The address's other entries stay as they are.
       requestBody:
         required: false
         content:

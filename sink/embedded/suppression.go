@@ -122,10 +122,12 @@ func (w *writer) addSuppression(entry message.Suppression, maxEntries int) error
 	entries, err := w.store.readSuppressions(w.txn, key)
 	i, exists := slices.BinarySearchFunc(entries, entry, compareSuppressions)
 	isLaterStop := exists && entry.Provider != "" && entry.CreatedAt.After(entries[i].CreatedAt)
+	replacesOnlyBounce := entry.Reason == message.ReasonBounce ||
+		entry.Reason == message.ReasonUnsubscribe && !isLaterStop
 	switch {
-	case err != nil, exists && entry.Reason == message.ReasonUnsubscribe && !isLaterStop:
+	case err != nil:
 		return err
-	case exists && entry.Reason == message.ReasonBounce && entries[i].Reason != entry.Reason:
+	case exists && replacesOnlyBounce && entries[i].Reason != message.ReasonBounce:
 		return nil
 	case exists:
 		entries[i] = entry

@@ -67,7 +67,7 @@ func markSuppressedMessages(ctx context.Context, conn *pgx.Conn, n int, recordAt
 // had come first.
 const updateSuppressionsSQL = `/* suppress */ WITH new AS (
 			SELECT DISTINCT ON (account, address, scope, provider) * FROM ` + suppressionArraysSQL + `
-			ORDER BY account, address, scope, provider, reason = 'unsubscribe', reason = 'bounce',
+			ORDER BY account, address, scope, provider, reason = 'bounce', reason = 'unsubscribe',
 				created_at DESC),
 		removed AS (DELETE FROM suppressions WHERE ctid = ANY(ARRAY(SELECT (SELECT ctid FROM suppressions s
 			WHERE s.account = new.account AND s.address = new.address)
@@ -75,8 +75,9 @@ const updateSuppressionsSQL = `/* suppress */ WITH new AS (
 		upserted AS (INSERT INTO suppressions (account, address, reason, created_at)
 			SELECT account, address, reason, created_at FROM new WHERE reason <> '' AND scope = ''
 			ON CONFLICT (account, address)
-			DO UPDATE SET reason = excluded.reason, created_at = excluded.created_at WHERE excluded.reason <> 'unsubscribe'
-				AND (excluded.reason <> 'bounce' OR suppressions.reason = 'bounce')
+			DO UPDATE SET reason = excluded.reason, created_at = excluded.created_at
+				WHERE excluded.reason NOT IN ('bounce', 'unsubscribe')
+					OR suppressions.reason = 'bounce'
 			RETURNING account, xmax = 0 AS added),
 		removed_scoped AS (DELETE FROM scoped_suppressions WHERE ctid = ANY(ARRAY(
 			SELECT location FROM new CROSS JOIN LATERAL (SELECT ctid AS location FROM scoped_suppressions s
@@ -88,8 +89,8 @@ const updateSuppressionsSQL = `/* suppress */ WITH new AS (
 			SELECT * FROM new WHERE reason <> '' AND scope <> ''
 			ON CONFLICT (account, address, scope, provider)
 			DO UPDATE SET reason = excluded.reason, created_at = excluded.created_at
-				WHERE excluded.reason <> 'unsubscribe'
-					AND (excluded.reason <> 'bounce' OR scoped_suppressions.reason = 'bounce')
+				WHERE excluded.reason NOT IN ('bounce', 'unsubscribe')
+					OR scoped_suppressions.reason = 'bounce'
 					OR excluded.provider <> '' AND excluded.created_at > scoped_suppressions.created_at
 			RETURNING account, xmax = 0 AS added),
 		changes (account, n) AS (SELECT account, 1 FROM upserted WHERE added

@@ -87,6 +87,12 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 	// This address is already suppressed, and must keep its original reason.
 	suppress("ann@example.org", message.ReasonUnsubscribe)
 	checkEqual(t, "suppression list", listReasons(), []string{"ann@example.org manual"})
+	suppress("ann@example.org", "")
+	suppress("ann@example.org", message.ReasonBounce)
+	suppress("ann@example.org", message.ReasonUnsubscribe)
+	checkEqual(t, "list after an unsubscribe that follows a bounce", listReasons(),
+		[]string{"ann@example.org unsubscribe"})
+	suppress("ann@example.org", message.ReasonManual)
 
 	// An address is added to the suppression list if the provider rejects the recipient or the
 	// email bounces permanently, but not if the mailbox is full. The message rejectedEarlier has

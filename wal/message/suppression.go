@@ -94,8 +94,8 @@ const (
 	ReasonBounce    = "bounce"
 	ReasonComplaint = "complaint"
 	// ReasonUnsubscribe marks a recipient who has unsubscribed. A suppression list entry with this
-	// reason and ScopeAll does not block messages with critical priority. Unsubscribing never
-	// replaces an existing entry.
+	// reason and ScopeAll does not block messages with critical priority. Unsubscribing
+	// replaces only a bounce, so that it is not lifted with the bounce.
 	ReasonUnsubscribe = "unsubscribe"
 	ReasonManual      = "manual"
 )
