@@ -31,6 +31,9 @@ const (
 	TLSNone     = "none" // only for a relay on this machine or a private network
 )
 
+// implicitTLSPort is where a relay sends no greeting before the TLS handshake (RFC 8314 §3.3).
+const implicitTLSPort = 465
+
 // Config configures a Channel. The caller must have validated the Settings, except for From, which
 // New validates.
 type Config struct {
@@ -85,6 +88,9 @@ func New(cfg Config) (*Channel, error) {
 	}
 	if err != nil || from.Address == "" {
 		return nil, errors.New("email: the from address is not a valid email address")
+	}
+	if cfg.Port == implicitTLSPort && cfg.TLS == TLSStartTLS {
+		cfg.TLS = TLSImplicit
 	}
 	cfg.Resolver = cmp.Or(cfg.Resolver, &outbound.Resolver{})
 	channel := &Channel{config: cfg, from: from, fetcher: newAttachmentFetcher(cfg.FetchAttachment), timeouts: defaultTimeouts,

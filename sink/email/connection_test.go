@@ -153,3 +153,12 @@ func TestErrorForUsualPortNamesAlternatives(t *testing.T) {
 		}
 	})
 }
+
+func TestPort465ImpliesImplicitTLS(t *testing.T) {
+	for setting, want := range map[string]string{TLSStartTLS: TLSImplicit, TLSNone: TLSNone} {
+		settings := Settings{Host: "127.0.0.1", Port: 465, From: fromAddress, TLS: setting}
+		if got := newTestChannel(t, Config{Settings: settings}).config.TLS; got != want {
+			t.Errorf("%s: got %s, want %s", setting, got, want)
+		}
+	}
+}
