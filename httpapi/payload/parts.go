@@ -66,7 +66,7 @@ func (v *validator) checkChannelFields(m *message.Message, parts *message.Channe
 
 func (v *validator) checkUnsubscribePlaceholders(pointer, text string) {
 	const placeholder, limit = message.UnsubscribePlaceholder, message.MaxUnsubscribePlaceholders
-	if strings.Count(text, placeholder) > limit {
+	if n := len(message.SplitAtUnsubscribePlaceholders(text, limit+1)) - 1; n > limit {
 		v.addErrorf(pointer, "must contain %s at most %d times", placeholder, limit)
 	}
 }

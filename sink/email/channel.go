@@ -225,9 +225,11 @@ func (c *Channel) addUnsubscribeLink(r *message.Record) error {
 	r.Parts.Headers = maps.Collect(maps.All(r.Parts.Headers))
 	r.Parts.Headers["List-Unsubscribe"] = "<" + link + ">"
 	r.Parts.Headers["List-Unsubscribe-Post"] = "List-Unsubscribe=One-Click"
-	const placeholder, limit = message.UnsubscribePlaceholder, message.MaxUnsubscribePlaceholders
-	r.Body = strings.Replace(r.Body, placeholder, link, limit)
-	r.HTML = strings.Replace(r.HTML, placeholder, html.EscapeString(link), limit)
+	fillIn := func(text, link string) string {
+		parts := message.SplitAtUnsubscribePlaceholders(text, message.MaxUnsubscribePlaceholders)
+		return strings.Join(parts, link)
+	}
+	r.Body, r.HTML = fillIn(r.Body, link), fillIn(r.HTML, html.EscapeString(link))
 	return nil
 }
 

@@ -41,15 +41,6 @@ type ChannelFields struct {
 	BodyIsJSON bool `json:"payload,omitempty"`
 }
 
-const (
-	// UnsubscribePlaceholder stands for the link in the text and the HTML of an email that has
-	// AddUnsubscribeLink set. It is replaced when the email is sent, since format version 3.
-	UnsubscribePlaceholder = "{{unsubscribe_url}}"
-	// MaxUnsubscribePlaceholders applies to the text and to the HTML. A link is several times as
-	// long as the placeholder, and memory and quotas are charged for the message as it is stored.
-	MaxUnsubscribePlaceholders = 20
-)
-
 // PayloadJSONOptions makes a JSON decoder accept the whole grammar of RFC 8259 in the body of a
 // webhook, which Forebay passes on without interpreting it. By default, the decoder rejects a name
 // that occurs twice in an object (§4) and an escaped, unpaired surrogate such as "\ud83d" (§8.2).
