@@ -94,6 +94,14 @@ var categoryByCode = map[string]string{
 	"provider_removed": "account", "delivery_failed": "channel",
 }
 
+// These texts distinguish errors that share their code with others.
+const (
+	// NoRouteText blames the sender, but a mistyped country code causes the error too.
+	NoRouteText = "The sending number or account cannot send to the recipient's country or carrier."
+	// ExpiredText is the whole text if no provider or receiver has held the message up.
+	ExpiredText = "the message was not sent within its time to live"
+)
+
 // ResponseRule is one row of a channel's table of response classifications. The manual lists the
 // rules, and tests exercise each of them.
 type ResponseRule struct {

@@ -28,6 +28,7 @@ var (
 		"The provider cannot deliver this message to this recipient.")
 	senderRejected = permanentFailure.WithReason("channel_restricted",
 		"The provider does not allow the sending number or account to send this message.")
+	routeRejected   = permanentFailure.WithReason(senderRejected.Code, sink.NoRouteText)
 	contentRejected = permanentFailure.WithReason("invalid_content",
 		"The provider cannot deliver this message because of its content.")
 	deliveryFailed = permanentFailure.WithReason("delivery_failed",

@@ -266,6 +266,7 @@ func TestPresetsBlameTheRecipientOnlyIfTheCodeDoes(t *testing.T) {
 		for _, c := range []struct{ preset, response, report, category string }{
 			{"twilio", `{"code":21211}`, `{"MessageStatus":"undelivered","ErrorCode":"30005"}`, "recipient"},
 			{"twilio", `{"code":21408}`, `{"MessageStatus":"undelivered","ErrorCode":"30034"}`, "account"},
+			{"twilio", `{"code":21612}`, `{"ErrorCode":"21612"}`, "account"},
 			{"twilio", `{"code":21617}`, `{"MessageStatus":"undelivered","ErrorCode":"30007"}`, "content"},
 			{"twilio", "", `{"MessageStatus":"undelivered","ErrorCode":"30008"}`, "channel"},
 			{"twilio", "", `{"MessageStatus":"failed"}`, "channel"},

@@ -40,6 +40,7 @@ var ruleOutcomes = []ruleOutcome{
 	{outcomeSent, messageAccepted},
 	{"failed", recipientUnreachable},
 	{"failed_sender", senderRejected},
+	{"failed_route", routeRejected},
 	{"failed_content", contentRejected},
 	{"opted_out", recipientOptedOut},
 	{"suppress", recipientToSuppress},

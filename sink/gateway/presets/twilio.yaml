@@ -28,14 +28,17 @@ rules:
     pointer: /code
     values:
       - 21211 # the number is invalid
-      - 21612 # the number cannot be reached by SMS
       - 21614 # the number is not a mobile number
     outcome: failed
   - status: 4xx
     pointer: /code
     values:
       - 21408 # the Twilio account may not send to the number's region
-      - 21608 # the Twilio account is a trial account, and may send only to verified numbers
+      - 21612 # the sender cannot reach the number's country or carrier
+    outcome: failed_route
+  - status: 4xx
+    pointer: /code
+    values: [21608] # the Twilio account is a trial account, and may send only to verified numbers
     outcome: failed_sender
   - status: 4xx
     pointer: /code
@@ -72,11 +75,11 @@ reports:
       outcome: failed
     - pointer: /ErrorCode
       values:
-        - 21408 # the Twilio account may not send to the number's region
         - 30002 # the Twilio account is suspended
         - 30032 # the sending toll-free number is not verified
         - 30034 # the sending number is not registered for A2P 10DLC
       outcome: failed_sender
+    - {pointer: /ErrorCode, values: [21408, 21612], outcome: failed_route}
     - {pointer: /ErrorCode, values: [30007], outcome: failed_content} # filtered as spam
     - {pointer: /MessageStatus, values: [undelivered, failed, canceled], outcome: failed}
 # The fields: https://www.twilio.com/docs/messaging/guides/webhook-request
