@@ -41,18 +41,39 @@ func sortNotifications(list []Notification) {
 	slices.SortFunc(list, func(a, b Notification) int { return compareBySeverity(a.Alert, b.Alert) })
 }
 
-// debouncer counts up while a condition holds and down while it does not, between 0 and
-// notificationDelay. Unlike a plain delay, it also fills up if the condition has gaps.
-type debouncer time.Duration
+// A debouncer empties this many times slower than it fills. It therefore catches a critical problem
+// that is present for more than a tenth of the time, and any other for more than a third.
+const criticalDrainFactor, warningDrainFactor = 9, 2
 
-func (d *debouncer) advance(elapsed time.Duration, holds bool) {
-	if !holds {
-		elapsed = -elapsed
-	}
-	*d = debouncer(min(max(time.Duration(*d)+elapsed, 0), notificationDelay))
+// debouncer counts up while a condition holds and slowly down while it does not, between 0 and
+// notificationDelay. Unlike a plain delay, it also fills up if the condition keeps returning.
+type debouncer struct {
+	level time.Duration
+	// gap is how long the condition has been absent. longestGap covers the earlier gaps since level
+	// was 0.
+	gap, longestGap time.Duration
 }
 
-func (d debouncer) isFull() bool { return time.Duration(d) == notificationDelay }
+func (d *debouncer) advance(elapsed time.Duration, holds bool, drainFactor int) {
+	if d.level == 0 {
+		*d = debouncer{}
+	}
+	if holds {
+		if d.level >= notificationDelay/3 { // an earlier hiccup is no reason to expect a return
+			d.longestGap = max(d.longestGap, d.gap)
+		}
+		d.level, d.gap = min(d.level+elapsed, notificationDelay), 0
+		return
+	}
+	d.level, d.gap = max(0, d.level-elapsed/time.Duration(drainFactor)), d.gap+elapsed
+}
+
+func (d *debouncer) isFull() bool { return d.level == notificationDelay }
+
+// hasEnded reports whether the condition has been absent for too long to be expected back.
+func (d *debouncer) hasEnded() bool {
+	return d.level == 0 || d.gap >= max(notificationDelay, 2*d.longestGap)
+}
 
 // incident follows a problem from its first observation until nothing is left to tell operators.
 type incident struct {
@@ -64,7 +85,7 @@ type incident struct {
 	queuedSeverity, sentSeverity string
 	sentByPeerAt                 time.Time // when a peer last reported having sent the alert
 	dueAt                        time.Time // since when a node should send it; zero if none should
-	endedAt                      time.Time // when present ran out; zero until then
+	endedAt                      time.Time // when present ended; zero until then
 }
 
 // incidentTable decides which notifications this node sends, so that operators normally get each
@@ -73,7 +94,7 @@ type incident struct {
 //
 //   - A node sends an alert whose debouncer is full, unless a peer has sent it.
 //   - It first gives peerNotificationTime to each peer with a lower ID that has the same incident.
-//   - The sender resolves the alert once the debouncers of all nodes have run out.
+//   - The sender resolves the alert once the debouncers of all nodes have ended.
 //
 // An unreachable peer counts as having sent nothing. So does one that has restarted, or whose own
 // problem is over. Another node that has the problem then sends the alert again, in its own words,
@@ -122,8 +143,10 @@ func (t *incidentTable) observe(now time.Time, problems []Alert) {
 	elapsed := min(now.Sub(cmp.Or(t.updatedAt, now)), 5*tickInterval)
 	for _, in := range t.byKey {
 		wasPresent := in.lastSeenAt.Equal(t.updatedAt)
-		in.present.advance(elapsed, wasPresent)
-		in.critical.advance(elapsed, wasPresent && in.alert.Severity == SeverityCritical)
+		in.critical.advance(elapsed, wasPresent && in.alert.Severity == SeverityCritical,
+			criticalDrainFactor)
+		in.present.advance(elapsed, wasPresent, warningDrainFactor)
+		in.present.level = max(in.present.level, in.critical.level)
 	}
 	t.updatedAt = now
 	for _, p := range problems {
@@ -131,10 +154,10 @@ func (t *incidentTable) observe(now time.Time, problems []Alert) {
 		t.byKey[p.key()], p.Since = in, in.alert.Since
 		in.alert, in.lastSeenAt, in.endedAt = p, now, time.Time{}
 		// The time before the start does not count, so that a start notifies nobody.
-		prior := debouncer(min(p.priorDuration, now.Sub(t.startedAt), notificationDelay))
-		in.present = max(in.present, prior)
+		prior := min(p.priorDuration, now.Sub(t.startedAt), notificationDelay)
+		in.present.level = max(in.present.level, prior)
 		if p.Severity == SeverityCritical {
-			in.critical = max(in.critical, prior)
+			in.critical.level = max(in.critical.level, prior)
 		}
 	}
 }
@@ -146,13 +169,13 @@ func (t *incidentTable) takeDue(
 ) (due []Notification) {
 	now := t.updatedAt
 	for key, in := range t.byKey {
-		if in.critical == 0 && in.queuedSeverity == SeverityCritical {
+		if in.critical.hasEnded() && in.queuedSeverity == SeverityCritical {
 			in.queuedSeverity = SeverityWarning // so that the next escalation is sent
 		}
 		if isSent(key) {
 			in.sentSeverity = in.queuedSeverity
 		}
-		if in.present == 0 && !in.lastSeenAt.Equal(now) {
+		if in.present.hasEnded() && !in.lastSeenAt.Equal(now) {
 			in.endedAt = cmp.Or(in.endedAt, now)
 		}
 		peer, isSilenced := peers[key], slices.Contains(silenced, key.name)
@@ -165,19 +188,30 @@ func (t *incidentTable) takeDue(
 				due = append(due, newNotification(eventTypeFiring, now, in.alert))
 			}
 		case in.queuedSeverity == "":
-			delete(t.byKey, key)
+			t.closeIncident(key)
 		case !peer.isOpen || isSilenced:
-			delete(t.byKey, key)
+			t.closeIncident(key)
 			n := newNotification(eventTypeResolved, now, in.alert)
 			n.Silenced = isSilenced
 			due = append(due, n)
 		// The wait keeps two senders from leaving the resolution to each other.
 		case peer.sentLevel > 0 && isSent(key) && now.Sub(in.endedAt) >= peerNotificationTime:
-			delete(t.byKey, key)
+			t.closeIncident(key)
 		}
 	}
 	sortNotifications(due)
 	return due
+}
+
+// closeIncident forgets an incident. If its problem has ended, the debouncers remain until they are
+// empty, because the problem may return.
+func (t *incidentTable) closeIncident(key alertKey) {
+	in := t.byKey[key]
+	if in.endedAt.IsZero() || in.present.level == 0 {
+		delete(t.byKey, key)
+		return
+	}
+	*in = incident{alert: in.alert, present: in.present, critical: in.critical, endedAt: in.endedAt}
 }
 
 // takeTurn reports whether this node must send the alert now, and if so notes that it does.

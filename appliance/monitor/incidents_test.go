@@ -121,8 +121,15 @@ func TestWhichNodeNotifiesAndWhen(t *testing.T) {
 		}, []string{"75 s: node 2 firing critical", "261 s: node 2 resolved critical"}},
 		"a problem that is present most of the time": {func(c *alertCluster) {
 			c.flap(50, 15)
-		}, []string{"90 s: node 1 firing critical", "371 s: node 1 resolved critical"}},
+		}, []string{"77 s: node 1 firing critical", "371 s: node 1 resolved critical"}},
 		"a problem that is absent most of the time": {func(c *alertCluster) { c.flap(15, 50) }, nil},
+		"an outage of 40 seconds in every 90": {func(c *alertCluster) { c.flap(40, 50) },
+			[]string{"116 s: node 1 firing critical", "501 s: node 1 resolved critical"}},
+		"an outage of 40 seconds in every 240": {func(c *alertCluster) {
+			c.flap(40, 200)
+			c.run(100)
+		}, []string{"505 s: node 1 firing critical", "1401 s: node 1 resolved critical"}},
+		"a failover every ten minutes": {func(c *alertCluster) { c.flap(55, 545) }, nil},
 		"a warning that is critical for a moment, and later for good": {func(c *alertCluster) {
 			for _, severity := range []string{warning, critical, warning} {
 				c.setSeverity(severity, 1, 2, 3)
@@ -130,14 +137,14 @@ func TestWhichNodeNotifiesAndWhen(t *testing.T) {
 			}
 			c.setSeverity(critical, 1, 2, 3)
 			c.run(100)
-		}, []string{"100 s: node 1 firing warning", "210 s: node 1 firing critical",
+		}, []string{"100 s: node 1 firing warning", "166 s: node 1 firing critical",
 			"311 s: node 1 resolved critical"}},
 		"a second outage during the warning that follows the first": {func(c *alertCluster) {
 			for _, severity := range []string{critical, warning, critical} {
 				c.setSeverity(severity, 1, 2, 3)
 				c.run(100)
 			}
-		}, []string{"60 s: node 1 firing critical", "260 s: node 1 firing critical",
+		}, []string{"60 s: node 1 firing critical", "212 s: node 1 firing critical",
 			"361 s: node 1 resolved critical"}},
 		"the first node cannot reach the receiver": {func(c *alertCluster) {
 			c.nodes[0].receiverDown = true
@@ -217,7 +224,7 @@ func TestReceiverEndsUpWithTheTruth(t *testing.T) {
 			rt.Fatalf("two minutes into a critical problem, got %q", c.sent)
 		}
 		c.setSeverity("", 1, 2, 3)
-		c.run(70)
+		c.run(70 + 480) // a problem that has returned is expected back for up to nine minutes
 		if last("resolved") <= last("firing") {
 			rt.Fatalf("after the recovery, got %q", c.sent)
 		}

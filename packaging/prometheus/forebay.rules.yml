@@ -36,9 +36,13 @@ groups:
         labels: {severity: warning}
         annotations: *down
 
-      # Like Forebay's own notifications: after a minute, and once for the cluster.
+      # Like Forebay's own notifications: after a minute, and once for the cluster. An alert
+      # that keeps returning counts if it is critical for a tenth of the time, or fires for a third.
       - alert: ForebayAlert
-        expr: max by (job, name) (forebay_alerts_critical) > 0
+        expr: >-
+          max by (job, name) (forebay_alerts_critical > 0
+          or resets(sgn(forebay_alerts_critical)[10m:15s]) > 1
+          and avg_over_time(sgn(forebay_alerts_critical)[10m:15s]) > 1/10)
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -46,7 +50,13 @@ groups:
           remediation: "See the status page, or run `forebay status`, for the cause and the remediation steps. The metric forebay_alerts_firing shows on which nodes the alert is firing."
 
       - alert: ForebayAlert
-        expr: max by (job, name) (forebay_alerts_firing) > 0 unless max by (job, name) (forebay_alerts_critical) > 0
+        expr: >-
+          max by (job, name) (forebay_alerts_firing > 0
+          or resets(sgn(forebay_alerts_firing)[10m:15s]) > 1
+          and avg_over_time(sgn(forebay_alerts_firing)[10m:15s]) > 1/3)
+          unless on (job, name) (forebay_alerts_critical > 0
+          or resets(sgn(forebay_alerts_critical)[10m:15s]) > 1
+          and avg_over_time(sgn(forebay_alerts_critical)[10m:15s]) > 1/10)
         for: 1m
         labels: {severity: warning}
         annotations:

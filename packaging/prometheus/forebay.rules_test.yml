@@ -163,3 +163,21 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: forebay, name: messages_waiting}
             exp_annotations: *waiting
+
+  - name: ForebayAlert fires for an outage that keeps returning, but not for a rolling restart
+    interval: 15s
+    input_series:
+      - series: 'forebay_alerts_critical{job="forebay",instance="a",name="messages_waiting"}'
+        values: &recurring '0x39 1x2 0x2 1x2 0x2 1x2 0x2 1x2 0x2 1x2 0x50'
+      - series: 'forebay_alerts_firing{job="forebay",instance="a",name="messages_waiting"}'
+        values: *recurring
+      - series: 'forebay_alerts_firing{job="forebay",instance="a",name="cluster_degraded"}'
+        values: '0x39 1x2 0x2 1x2 0x60'
+    alert_rule_test:
+      - {alertname: ForebayAlert, eval_time: 12m, exp_alerts: []}
+      - alertname: ForebayAlert
+        eval_time: 18m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: forebay, name: messages_waiting}
+            exp_annotations: *waiting
+      - {alertname: ForebayAlert, eval_time: 26m, exp_alerts: []}
