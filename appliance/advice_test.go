@@ -51,6 +51,7 @@ var testsBySuggestedCommand = map[string]map[string]string{
 	"appliance/monitor": {
 		"restore --component store --as-is": "TestUnqueuedMessagesAreReportedAndRecovered",
 
+		"alert test":                    "TestAlertTestShowsEachResponse",
 		"verify --write-off":            "TestDatabaseOutageProcedure",
 		"account suspend ACCOUNT":       "TestAdviceOfDiskAlertFindsAccountAndFreesSpace",
 		"erase --account ACCOUNT":       "TestAdviceOfDiskAlertFindsAccountAndFreesSpace",

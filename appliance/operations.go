@@ -52,6 +52,7 @@ func (a *Appliance) operations() []admin.Operation {
 		a.deliveryAPI().Operations(),
 		a.limiter.Operations(a.api.RateLimitStats),
 		monitor.Accounts{Source: accountSource{a}}.Operations(),
+		a.monitor.Operations(),
 		a.reloader.Operations(),
 		recovery.Operations(a.dataDir, a.verifier, a.options.Version),
 		admin.BuiltinOperations(a.auditLog),

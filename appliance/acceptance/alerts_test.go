@@ -6,6 +6,8 @@ import (
 	"crypto/x509"
 	"encoding/pem"
 	"fmt"
+	"io"
+	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -22,6 +24,7 @@ import (
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
+	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
 	"forebay/raftstate/peernet"
 	"forebay/wal/message"
@@ -302,5 +305,44 @@ func TestAlertFiresUntilMissingMessageIsRestored(t *testing.T) {
 		pg.ExecSQL("INSERT INTO messages SELECT * FROM kept")
 		wantMissing(0)
 		awaitAlertResolved(t, n.Admin, r, "messages_missing")
+	})
+}
+
+// The webhook's receiver rejects the alert with a page that quotes the URL.
+func TestAlertTestShowsEachResponse(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pager := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if body, _ := io.ReadAll(r.Body); !strings.Contains(string(body), "TEST") {
+				t.Errorf("%s is not marked as a test", body)
+			} else if strings.Contains(string(body), "alert.firing") {
+				http.Error(w, "Cannot POST "+r.RequestURI, http.StatusNotFound)
+			}
+		}))
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true},
+			fakes.NewFaultRules(t, 1), nil)
+		n := appliancetest.Start(t, withSMTPRelay(relay))
+		send := func() (monitor.AlertTestResponse, error) {
+			const route = "POST /alerts/test"
+			return admin.Call[monitor.AlertTestResponse](t.Context(), n.Admin.Client, route, nil)
+		}
+		if _, err := send(); err == nil || !strings.Contains(err.Error(), "alerts.webhook_url") {
+			t.Errorf("without a receiver: got %v", err)
+		}
+		must(t, "stop", n.Stop())
+		c := n.StartupConfig()
+		c.Alerts.WebhookURL = message.Secret(pager.URL + "/hunter2?key=hunter3")
+		c.Alerts.Email = "ops@example.org"
+		n = appliancetest.StartWithConfig(t, c)
+		resp, err := send()
+		must(t, "send the test alert", err)
+		for _, want := range []string{
+			"alerts.webhook_url alert.firing 404 Not Found Cannot POST /…?key=… send notification",
+			"alerts.webhook_url alert.resolved 200 OK }",
+			"alerts.email alert.firing 250", "alerts.email alert.resolved 250",
+		} {
+			if !strings.Contains(fmt.Sprint(resp), want) {
+				t.Errorf("got %v, want %q", resp, want)
+			}
+		}
 	})
 }

@@ -20,6 +20,7 @@
 //	incidents.go when operators are notified of an alert, and by which node
 //	restarts.go  recognizing a peer's crash loop
 //	notifier.go  sending notifications by webhook and email
+//	admin.go     sending a test notification
 //
 // No state is persisted. After a restart, an alert whose condition still holds fires again with a
 // new Alert.Since.

@@ -45,7 +45,7 @@ type Config struct {
 // Sender sends notifications without the delivery queue.
 type Sender interface {
 	AlertTransport() http.RoundTripper // for webhooks
-	SendAlertEmail(ctx context.Context, to, subject, text string) error
+	SendAlertEmail(ctx context.Context, to, subject, text string) (response string, _ error)
 }
 
 // Monitor samples the node's status and raises alerts. Its methods are safe for concurrent use.
@@ -85,7 +85,7 @@ func New(cfg Config) *Monitor {
 	m.webhookNotifier = newNotifier(cfg, cfg.Sender.AlertTransport(),
 		func() string { return m.settings().WebhookURL.Reveal() }, func() string { return m.settings().Format })
 	m.emailNotifier = newNotifier(cfg, nil, func() string { return m.settings().Email }, nil)
-	m.emailNotifier.send = func(ctx context.Context, to string, n Notification) error {
+	m.emailNotifier.send = func(ctx context.Context, to string, n Notification) (string, error) {
 		title, remediation := n.titleAndRemediation()
 		return cfg.Sender.SendAlertEmail(ctx, to, title, title+"\n\n"+remediation+"\n")
 	}

@@ -38,8 +38,9 @@ type alertNotifier struct {
 	// currentNotificationTarget returns the URL or email address to notify. If it returns "",
 	// nothing is sent.
 	currentNotificationTarget func() string
-	send                      func(ctx context.Context, target string, n Notification) error
-	wake                      chan struct{} // signals that the queue is not empty; capacity 1
+	// send returns what the receiver has responded, for operators to read.
+	send func(ctx context.Context, target string, n Notification) (response string, _ error)
+	wake chan struct{} // signals that the queue is not empty; capacity 1
 
 	mu      sync.Mutex     // guards the fields below
 	queue   []Notification // at most one firing and one resolved notification per alert
@@ -128,7 +129,7 @@ func (nf *alertNotifier) deliver(ctx context.Context, n Notification) {
 		if target == "" {
 			return
 		}
-		err := nf.send(ctx, target, n)
+		_, err := nf.send(ctx, target, n)
 		if err == nil || ctx.Err() != nil {
 			return
 		}
@@ -149,17 +150,17 @@ func (nf *alertNotifier) deliver(ctx context.Context, n Notification) {
 	}
 }
 
-func (nf *alertNotifier) post(ctx context.Context, target string, n Notification) error {
+func (nf *alertNotifier) post(ctx context.Context, target string, n Notification) (string, error) {
 	body, err := json.Marshal(n.payloadFor(nf.alertFormat(), target))
 	if err != nil {
-		return fmt.Errorf("encode notification: %w", err)
+		return "", fmt.Errorf("encode notification: %w", err)
 	}
 	ctx, cancel := context.WithTimeout(ctx, notificationSendTimeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, target, bytes.NewReader(body))
 	if err != nil {
 		// Do not wrap err: it quotes the URL, which may contain a secret.
-		return errors.New("create request: invalid URL")
+		return "", errors.New("create request: invalid URL")
 	}
 	req.Header.Set("Content-Type", "application/json")
 	req.Header.Set("User-Agent", "forebay/"+n.Version)
@@ -168,19 +169,33 @@ func (nf *alertNotifier) post(ctx context.Context, target string, n Notification
 		if urlErr, ok := errors.AsType[*url.Error](err); ok {
 			err = urlErr.Err // strip the URL, which may contain a secret
 		}
-		return fmt.Errorf("send notification: %w", err)
+		return "", fmt.Errorf("send notification: %w", err)
 	}
 	defer resp.Body.Close()
+	response := summarizeResponse(resp, req.URL)
 	switch resp.StatusCode {
 	case http.StatusBadRequest, http.StatusRequestEntityTooLarge, http.StatusUnprocessableEntity:
-		return fmt.Errorf("send notification: %w with status %d", errNotificationRejected, resp.StatusCode)
+		return response, fmt.Errorf("send notification: %w with status %d",
+			errNotificationRejected, resp.StatusCode)
 	}
 	if resp.StatusCode < 200 || resp.StatusCode > 299 {
-		return fmt.Errorf("send notification: receiver responded with status %d", resp.StatusCode)
+		return response, fmt.Errorf("send notification: receiver responded with status %d",
+			resp.StatusCode)
 	}
-	// Drain the body so that the connection can be reused.
-	_, _ = io.CopyN(io.Discard, resp.Body, 4096)
-	return nil
+	return response, nil
+}
+
+// summarizeResponse returns the status and the start of the body. An error page may quote the URL,
+// so the parts of u that are long enough to be secrets are redacted.
+func summarizeResponse(resp *http.Response, u *url.URL) string {
+	const minSecretBytes = 6
+	body, _ := io.ReadAll(io.LimitReader(resp.Body, 4096)) // the status decides
+	password, _ := u.User.Password()
+	query, _ := url.QueryUnescape(u.RawQuery)
+	parts := strings.FieldsFunc(u.RequestURI()+u.Path+"?"+query,
+		func(r rune) bool { return strings.ContainsRune("/?&=", r) })
+	parts = slices.DeleteFunc(parts, func(part string) bool { return len(part) < minSecretBytes })
+	return sink.SummarizeResponse(resp.Status+" "+string(body), append(parts, password)...)
 }
 
 func (n *Notification) titleAndRemediation() (title, remediation string) {

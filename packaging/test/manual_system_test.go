@@ -45,6 +45,7 @@ var testedElsewhere = map[string]string{
 	"forebay plan set":                                "TestAccountSuspensionCancellationAndDeletion",
 	"forebay plan delete":                             "TestPlansCanBeChangedByCommandAndByFile",
 	"forebay outbox":                                  "TestOutboxSendsOnlyCommittedRows",
+	"forebay alert test":                              "TestAlertTestShowsEachResponse",
 	"forebay provider list":                           "TestProvidersFallBackAndServeOnlyAssignedAccounts",
 	"forebay provider test":                           "TestProvidersFallBackAndServeOnlyAssignedAccounts",
 	"forebay provider test sms":                       "TestProviderExamplesInManual",

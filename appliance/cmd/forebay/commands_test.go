@@ -510,3 +510,14 @@ func TestServerFlagIsUsedByAllButLocalCommands(t *testing.T) {
 		}
 	}
 }
+
+func TestAlertTestFailsIfAReceiverDoes(t *testing.T) {
+	for exitCode, fields := range []string{``, `,"error":"rejected"`} {
+		f := newFakeAdmin(t, map[string]string{"POST /alerts/test": `{"data":[
+			{"receiver":"alerts.email","type":"alert.firing","response":"words"` + fields + `}]}`})
+		o := runCommand(t, f.dir, nil, "alert", "test")
+		if o.exitCode != exitCode || !strings.Contains(o.stdout, "words") {
+			t.Errorf("got %+v, want the response and the exit code %d", o, exitCode)
+		}
+	}
+}

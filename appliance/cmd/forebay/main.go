@@ -160,7 +160,7 @@ var tasks = []struct{ title, commands string }{
 	{"Send and find messages:", "message outbox send"},
 	{"Manage customers:", "account endpoint key limits plan platform usage"},
 	{"Configure and control delivery:", "breaker config provider"},
-	{"Operate nodes:", "bench cluster database drain"},
+	{"Operate nodes:", "alert bench cluster database drain"},
 	{"Protect access and personal data:", "audit-log encryption erase export token"},
 	{"Back up and recover:", "backup conflict restore verify wal"},
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 
 	"forebay/appliance/config"
+	"forebay/appliance/monitor"
 	"forebay/appliance/recovery"
 	"forebay/raftstate/account"
 )
@@ -91,6 +92,9 @@ func commandOptions() map[string][]commandOption {
 			"sent", "failed", "stop_reason"))},
 		"provider show": {withResultPrinter(printProviderFields)},
 		"provider test": {requiredStringFlag("to")},
+
+		"alert test": {withResultPrinter(tablePrinter("receiver", "type", "response", "error")),
+			withResultCheck(checkTestAlertWasSent)},
 
 		"breaker list":  {breakerView},
 		"breaker open":  {breakerView},
@@ -309,6 +313,15 @@ func withResultCheck[T any](check func(T) error) commandOption {
 	return func(o *operationCommand) {
 		o.checkResult = func(result any) error { return check(convertViaJSON[T](result)) }
 	}
+}
+
+func checkTestAlertWasSent(resp monitor.AlertTestResponse) error {
+	for _, r := range resp.Data {
+		if r.Error != "" {
+			return fmt.Errorf("the test failed; check %s and its receiver: %s", r.Receiver, r.Error)
+		}
+	}
+	return nil
 }
 
 func checkNoMessagesMissing(result recovery.VerificationResult) error {
