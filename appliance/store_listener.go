@@ -75,6 +75,7 @@ func (l *storeListener) OnMessageFinal(r *message.Record) {
 func (l *storeListener) OnDeliveryOutcomes(changes []sink.OutcomeChange) {
 	l.outcomes.Record(changes)
 	l.metrics.Record(changes)
+	l.delivery.RecordExpiredWebhooks(changes)
 }
 
 func (l *storeListener) OnArrivalChanges(changes []sink.ArrivalChange) {

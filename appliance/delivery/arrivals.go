@@ -16,7 +16,7 @@ const (
 	// of a few messages often occurs by chance.
 	minExcessFailures = 10
 	arrivalHistory    = 24 * 60 * 60
-	// A provider is no longer failing if nothing has failed for maxSilence.
+	// After maxSilence without a failure, one arrival is enough for a recovery.
 	maxSilence = 60 * 60
 
 	// The latest messages are those of the last minute, and older ones up to a minimum number.
@@ -46,6 +46,16 @@ type arrivals struct {
 	// arrivals the most, which they do by WorstExcess.
 	Worst       string `json:"worst,omitzero"`
 	WorstExcess int    `json:"worst_excess,omitzero"`
+
+	// These are the Unix milliseconds of the last acceptance, the last failed attempt, report or
+	// expiry, and the last acceptance by a fallback. Slots are too wide to show their order.
+	AcceptedAt int64 `json:"accepted_at,omitzero"`
+	FailedAt   int64 `json:"failed_at,omitzero"`
+	DivertedAt int64 `json:"diverted_at,omitzero"`
+	// Streak is kept only for all of a provider's messages. It may begin before the last arrival.
+	Streak failureStreak `json:"streak,omitempty"`
+	// hasBacklog means that this node has messages waiting for a failing provider.
+	hasBacklog bool
 }
 
 // arrivalSlot holds the counts from the Unix time Start until the next slot.
@@ -107,6 +117,12 @@ func (a *arrivals) record(before, after sink.Arrival, at time.Time) {
 		count(-1, before)
 		count(1, after)
 	}
+	if before.HasArrived || after.HasArrived {
+		a.AcceptedAt = max(a.AcceptedAt, cmp.Or(after.SentAt, before.SentAt, at).UnixMilli())
+	}
+	if after.HasFailed {
+		a.FailedAt = at.UnixMilli()
+	}
 	// A channel can repeat the provider's error without asking it again, and so without its code.
 	if err := after.Error; after.HasFailed && err != nil &&
 		(err.ChannelCode != "" || !strings.HasPrefix(a.LastError, err.Code+" ")) {
@@ -116,8 +132,12 @@ func (a *arrivals) record(before, after sink.Arrival, at time.Time) {
 }
 
 // plus returns the sum of a and of b multiplied by sign. It shares no memory with either.
+// Only the counts can be subtracted.
 func (a arrivals) plus(sign int, b arrivals, now int64) arrivals {
 	sum := arrivals{Waiting: a.Waiting + sign*b.Waiting, LastError: cmp.Or(a.LastError, b.LastError)}
+	sum.AcceptedAt, sum.FailedAt = max(a.AcceptedAt, b.AcceptedAt), max(a.FailedAt, b.FailedAt)
+	sum.DivertedAt, sum.hasBacklog = max(a.DivertedAt, b.DivertedAt), a.hasBacklog || b.hasBacklog
+	sum.Streak = slices.Clone(a.Streak).with(b.Streak...)
 	sum.nominate(a.Worst, a.WorstExcess)
 	sum.nominate(b.Worst, b.WorstExcess)
 	for _, s := range a.Slots {
@@ -162,6 +182,35 @@ func (s arrivalSlot) hasAcceptance() bool { return s.Accepted > 0 }
 func (a arrivals) hasFailedWithin(period, now int64) bool {
 	return a.Waiting > 0 ||
 		a.hasSlot(period, now, func(s arrivalSlot) bool { return s.Failed > 0 || s.Reported > 0 })
+}
+
+// hasArrivedSince reports whether a message may have arrived since the Unix millisecond t.
+func (a arrivals) hasArrivedSince(t, now int64) bool {
+	period := now - slotStart(t/1000, now)
+	if a.DivertedAt >= t || a.AcceptedAt >= t && period >= arrivalHistory {
+		return true
+	}
+	return a.hasSlot(period, now, func(s arrivalSlot) bool {
+		// If Revoked is greater, then acceptances are missing. Release 0.4.0 sends no AcceptedAt.
+		return s.Accepted != s.Revoked && max(a.AcceptedAt, 1000*s.Start) >= t
+	})
+}
+
+// sinceFailure returns the seconds since FailedAt.
+func (a arrivals) sinceFailure(now int64) int64 { return now - a.FailedAt/1000 }
+
+// currentStreak returns the messages that have begun to fail since the last arrival.
+func (a arrivals) currentStreak(now int64) failureStreak {
+	return slices.DeleteFunc(slices.Clone(a.Streak), func(m failedMessage) bool {
+		return a.sinceFailure(now) >= arrivalHistory || a.hasArrivedSince(m.Since, now)
+	})
+}
+
+// isUnresolved reports whether nothing has arrived lately or since the last failure, and messages
+// are waiting or have failed in the last day.
+func (a arrivals) isUnresolved(now int64) bool {
+	return (a.hasBacklog || a.sinceFailure(now) < arrivalHistory) &&
+		!a.hasArrivedSince(min(a.FailedAt, 1000*(now-latestPeriod)), now)
 }
 
 // stalled returns the waiting messages, which count as failed unless the provider is accepting.
@@ -227,6 +276,9 @@ type providerArrivals struct{ all, worst arrivals }
 // say nothing about the provider, so a failure is general only if the messages of the other
 // accounts are failing too, or if mayBeOneAccount and there are no others.
 //
+// A quiet site would take too long to meet the rule, so a streak of failures is enough too. Either
+// way, the verdict stands until a message arrives.
+//
 // A provider may reject only one node, so the rule also applies to the local node's messages for as
 // long as they keep failing.
 func (p providerArrivals) judge(
@@ -235,7 +287,12 @@ func (p providerArrivals) judge(
 	others := p.all.plus(-1, p.worst, now)
 	isOneAccount := mayBeOneAccount && others.Waiting == 0 &&
 		!others.hasSlot(activePeriod, now, arrivalSlot.hasAcceptance)
-	if !p.all.isFailing(wasFailing, now) {
+	hasStreak, spansAccounts := p.all.currentStreak(now).judge()
+	persists := wasFailing && p.all.isUnresolved(now)
+	if spansAccounts || persists && wasGeneral {
+		return true, true
+	}
+	if !hasStreak && !persists && !p.all.isFailing(wasFailing, now) {
 		all := local.all.withoutReports()
 		if !all.hasFailedWithin(reportDelay, now) || !all.isFailing(false, now) {
 			return false, false
@@ -249,7 +306,7 @@ func (p providerArrivals) judge(
 // describe returns a sentence about the latest failures.
 func (a arrivals) describe(now int64) string {
 	text := fmt.Sprintf("%d recent messages have failed or are held up",
-		max(a.latest(minLatestMessages, true, now).failed, 1))
+		max(a.latest(minLatestMessages, true, now).failed, len(a.currentStreak(now)), 1))
 	if a.LastError != "" {
 		return text + ". The last error was " + a.LastError
 	}

@@ -252,6 +252,32 @@ func TestFailureIsNoticedWithOneMessageAnHour(t *testing.T) {
 	}
 }
 
+func TestFailureEndsWithAnArrivalOrAfterADay(t *testing.T) {
+	for name, end := range map[string]func(*simulatedProvider){
+		"an arrival": func(p *simulatedProvider) { p.send("shop", arrives) },
+		"a day": func(p *simulatedProvider) {
+			p.now, p.nodes[0].all.hasBacklog = p.now.Add(time.Hour), true
+			if p.run(simulatedTick, func(int) {}); !p.isGeneral {
+				t.Error("the failure has ended although messages are waiting")
+			}
+			p.nodes[0].all.hasBacklog = false
+		},
+	} {
+		p := newSimulatedProvider(3)
+		p.run(time.Hour, func(int) { p.send("shop", arrives) })
+		p.run(2*time.Minute, func(int) { p.send("shop", reportedAfter(simulatedTick)) })
+		p.run(simulatedTick, func(int) {})
+		p.now = p.now.Add(23 * time.Hour)
+		if p.run(time.Minute, func(int) {}); !p.isGeneral {
+			t.Error("silence has ended the failure")
+		}
+		end(p)
+		if p.run(simulatedTick, func(int) {}); p.isFailing {
+			t.Errorf("%s has not ended the failure", name)
+		}
+	}
+}
+
 func TestCountsHaveABoundedSize(t *testing.T) {
 	var a arrivals
 	for now := int64(1_800_000_000); now < 1_800_000_000+2*arrivalHistory; now += 3 {

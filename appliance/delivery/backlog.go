@@ -187,6 +187,7 @@ func (s *Service) channelBacklog(name string) (sum sink.Backlog) {
 		if sink.ParseRoute(backlog.Service).Provider == name && backlog.OwnerNode == s.cfg.Node {
 			sum.ReadyCount += backlog.ReadyCount
 			sum.DeferredCount += backlog.DeferredCount
+			sum.ScheduledCount += backlog.ScheduledCount
 		}
 	}
 	return sum

@@ -37,8 +37,8 @@ const (
 // each account's own number, for its state and its callbacks.
 //
 // Each node counts the changes that it writes to the store, with at most maxSlots counts for each
-// provider, and for each account that has used it in the last day. When most of a node's latest
-// messages have failed, it asks the other nodes for their counts, and judges the sum. A node that
+// provider, and for each account that has used it in the last day. When a node sees enough
+// failures, it asks the other nodes for their counts, and judges the sum. A node that
 // does not respond, or runs 0.3.0, counts as having no messages.
 //
 // The state of an account's number is replicated. Every node that counts its messages sends a
@@ -131,7 +131,24 @@ func (h *ProviderHealth) Record(changes []sink.ArrivalChange) {
 				h.recordLocked(key, sink.Arrival{}, change.After, now)
 			}
 		}
+		current := arrivalKey{Provider: cmp.Or(change.After.Provider, provider)}
+		if change.After.HasArrived {
+			h.recordDiversionLocked(provider, current.Provider, now)
+		} else if m, counts := newFailedMessage(r, change.Before.HasFailed); counts &&
+			slices.Contains(newKeys, current) {
+			t := h.trackLocked(current)
+			t.Streak = t.Streak.with(m)
+		}
 		h.mu.Unlock()
+	}
+}
+
+// recordDiversionLocked notes an arrival for the providers that have passed the message on.
+func (h *ProviderHealth) recordDiversionLocked(from, to string, now time.Time) {
+	providers := h.service.cfg.Router.ActiveChannels.Load().providers
+	for i := 0; i < len(providers) && from != to && from != ""; i++ { // fallbacks can form a cycle
+		h.trackLocked(arrivalKey{Provider: from}).DivertedAt = now.UnixMilli()
+		from = providers[from].Fallback
 	}
 }
 
@@ -245,12 +262,16 @@ func (h *ProviderHealth) findSuspects(
 		t.Waiting, t.Worst = count, ""
 		latest := t.latest(minLatestMessages, false, now)
 		isFresh := t.hasFailedWithin(latestPeriod, now)
-		isSuspect := !t.failingSince.IsZero() || isFresh && latest.haveMostlyFailed()
+		isSuspect := !t.failingSince.IsZero() || isFresh && latest.haveMostlyFailed() ||
+			len(t.Streak) > 0 && t.sinceFailure(now) <= latestPeriod
 		switch {
-		case !isHeld && !t.hasSlot(arrivalHistory, now, func(arrivalSlot) bool { return true }):
-			delete(h.byKey, key)
 		case key.Account == "" && isSuspect:
+			b := h.service.channelBacklog(key.Provider)
+			t.hasBacklog = b.ReadyCount+b.DeferredCount > b.ScheduledCount
 			providers = append(providers, key)
+		case !isHeld && now-max(t.FailedAt, t.DivertedAt)/1000 >= arrivalHistory &&
+			!t.hasSlot(arrivalHistory, now, func(arrivalSlot) bool { return true }):
+			delete(h.byKey, key)
 		case key.IsOwnNumber:
 			own := h.settingsOf(key)
 			h.announce(key, t, own)

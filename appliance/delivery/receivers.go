@@ -8,6 +8,7 @@ import (
 	"forebay/raftstate/endpoint"
 	"forebay/sink"
 	"forebay/sink/webhook"
+	"forebay/wal/message"
 )
 
 const (
@@ -50,6 +51,15 @@ func (s *Service) FailingReceiverBacklog() (blocked webhook.FailingReceiverBackl
 	})
 	blocked.TopReceivers = blocked.TopReceivers[:min(len(blocked.TopReceivers), maxShownFailingReceivers)]
 	return blocked
+}
+
+// RecordExpiredWebhooks counts the expired webhooks among changes toward webhooks_failing.
+func (s *Service) RecordExpiredWebhooks(changes []sink.OutcomeChange) {
+	for _, c := range changes {
+		if c.After.Status == message.Expired && c.Record.Channel == message.ChannelWebhook {
+			s.cfg.Router.EndpointHealth.ObserveExpiry(c.Record)
+		}
+	}
 }
 
 // fillReceiverDetails sets r.Host. If the receiver is a registered endpoint, it also sets

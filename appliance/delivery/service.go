@@ -27,6 +27,7 @@
 //	shared_wait.go          the waits that are not a customer's own trouble
 //	breakers.go             listing circuit breakers
 //	arrivals.go             the rule that says whether a provider's messages arrive
+//	failure_streak.go       the failures in a row that suffice for that rule
 //	provider_health.go      applying that rule to the cluster's messages, and telling accounts
 package delivery
 

@@ -21,23 +21,25 @@ func (e *alertRuleEvaluator) checkArrivals() {
 }
 
 // hasAlertForCause reports whether a critical alert already says why a provider's messages do not
-// arrive, or whether an operator has stopped them.
+// arrive, or whether an operator has stopped them. No alert replaces one that has been sent,
+// because operators would be told of a resolution.
 func (e *alertRuleEvaluator) hasAlertForCause(provider string) bool {
-	return e.isForcedOpen(provider) || slices.ContainsFunc(e.alerts, func(a Alert) bool {
+	if e.isForcedOpen(provider) {
+		return true
+	}
+	in := e.incidents[alertKey{"messages_rejected", provider}]
+	isSent := in != nil && in.queuedSeverity != ""
+	return !isSent && slices.ContainsFunc(e.alerts, func(a Alert) bool {
 		isCause := a.Name == "channel_stopped" && a.Subject == provider ||
 			a.Name == "messages_waiting" && a.Subject == "database"
 		return isCause && a.Severity == SeverityCritical && e.notifies(a.Name)
 	})
 }
 
-// minWebhookReceivers is how many receivers it takes to blame their failures on this node.
-const minWebhookReceivers = 10
-
 // checkWebhooks raises an alert if most webhook receivers are failing. A few always are, and they
 // concern only the accounts that send to them.
 func (e *alertRuleEvaluator) checkWebhooks() {
-	r := e.Webhooks.Receivers
-	if r.Attempted >= minWebhookReceivers && 2*r.Failed > r.Attempted && !r.WorksForOthers {
+	if r := e.Webhooks.Receivers; r.IsOutage {
 		e.raiseAlert("webhooks_failing",
 			"failed", fmt.Sprint(r.Failed), "attempted", fmt.Sprint(r.Attempted))
 	}

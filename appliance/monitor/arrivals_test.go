@@ -1,20 +1,21 @@
 package monitor
 
 import (
+	"slices"
 	"testing"
 
-	"forebay/sink/webhook"
+	"forebay/sink/dispatch"
 )
 
-func TestOneCustomersReceiversRaiseNoAlert(t *testing.T) {
-	for _, counts := range []webhook.ReceiverCounts{
-		{Attempted: 9, Failed: 9},
-		{Attempted: 200, Failed: 100},
-		{Attempted: 200, Failed: 199, WorksForOthers: true},
-	} {
-		e := alertRuleEvaluator{Status: &Status{Webhooks: WebhookStatus{Receivers: counts}}}
-		if e.checkWebhooks(); len(e.alerts) > 0 {
-			t.Errorf("%+v: got %+v", counts, e.alerts)
-		}
+func TestDatabaseOutageDoesNotResolveRejections(t *testing.T) {
+	c := newAlertCluster(t)
+	c.nodes[0].status.Channels = []dispatch.ChannelStats{
+		{Name: "sms", Failure: dispatch.ProviderFailure{Text: "3 have failed"}}}
+	c.run(100)
+	c.setSeverity(SeverityCritical, 1)
+	c.run(200)
+	want := []string{"60 s: node 1 firing critical", "160 s: node 1 firing critical"}
+	if !slices.Equal(c.sent, want) {
+		t.Errorf("got %q, want %q", c.sent, want)
 	}
 }

@@ -126,7 +126,8 @@ func (m *Monitor) runTick(now time.Time, tickNumber int) {
 	s := m.collectStatus(now)
 	settings := m.settings()
 	m.restarts.observe(now, s.Raft.Members)
-	rules := alertRuleEvaluator{Status: &s, thresholds: settings, restarts: m.restarts, now: now}
+	rules := alertRuleEvaluator{Status: &s, thresholds: settings, restarts: m.restarts,
+		incidents: m.incidents.byKey, now: now}
 	activeAlerts := rules.evaluate()
 	m.alerts.silenced = settings.Silenced
 	m.logAlertEvents(m.alerts.update(now, activeAlerts))

@@ -40,6 +40,7 @@ type alertRuleEvaluator struct {
 	*Status
 	thresholds config.Alerts
 	restarts   restartLog
+	incidents  map[alertKey]*incident
 	now        time.Time
 	alerts     []Alert
 }

@@ -137,8 +137,9 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 			s.Breakers = []breaker.Status{{Name: "sms", State: "open"}}
 		}, "channel_stopped", "warning", "sms", "Provider backup takes over"},
 		{"most webhook URLs fail", func(s *Status) {
-			s.Webhooks = WebhookStatus{EndpointCount: 3400, FailingEndpoints: 180, Receivers: webhook.ReceiverCounts{Attempted: 200, Failed: 180}}
-		}, "webhooks_failing", "critical", "", "180 of the 200 domains attempted in the last two minutes"},
+			s.Webhooks = WebhookStatus{EndpointCount: 3400, FailingEndpoints: 180,
+				Receivers: webhook.ReceiverCounts{Attempted: 200, Failed: 180, IsOutage: true}}
+		}, "webhooks_failing", "critical", "", "180 of the 200 domains attempted recently"},
 		{"channel stopped", func(s *Status) {
 			s.Channels = []dispatch.ChannelStats{{Name: "whatsapp", StopReason: "bad credentials", QueuedCount: 1}}
 		}, "channel_stopped", "critical", "whatsapp", "Provider whatsapp has stopped sending: bad credentials"},

@@ -17,6 +17,7 @@ import (
 
 	"forebay/raftstate/endpoint"
 	"forebay/sink"
+	"forebay/wal/message"
 )
 
 const (
@@ -34,7 +35,10 @@ const (
 	// maxTrackedURLs bounds memory use. The bound is needed because a client may use a new
 	// domain for every message.
 	maxTrackedURLs    = 50_000
-	urlTrackingWindow = 2 * time.Minute
+	urlTrackingWindow = 2 * time.Minute // how long a result counts as recent
+	domainHistory     = 24 * time.Hour
+	// It takes minDomains to blame their failures on this node, or minDomainsOfSeveralAccounts.
+	minDomains, minDomainsOfSeveralAccounts = 10, 3
 )
 
 // HealthMonitor decides the state of endpoints, which the APIs, the status page, the portal and the
@@ -61,6 +65,8 @@ type HealthMonitor struct {
 	failuresByEndpoint map[string]*endpointFailureState // keyed by endpoint ID
 	markedFailingAt    map[string]time.Time             // by endpoint ID; see healthPublishInterval
 	lastResultByDomain map[string]requestResult         // see receiverDomain
+
+	succeededAt, failedAt time.Time // of the last such result for any domain
 }
 
 // endpointFailureState is the node-local, unreplicated state of a failing endpoint.
@@ -79,7 +85,8 @@ type requestResult struct {
 	at               time.Time
 	account          string
 	ok, endpointGone bool
-	responseCode     string // becomes endpoint.Health.LastResponse
+	failingSince     time.Time // of the domain; set by recordDomainResult
+	responseCode     string    // becomes endpoint.Health.LastResponse
 }
 
 // NewHealthMonitor returns a HealthMonitor with the default MaxFailureDuration. Before using the
@@ -136,8 +143,39 @@ func receiverDomain(u *url.URL) string {
 func (h *HealthMonitor) recordDomainResult(domain string, result requestResult) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	if result.ok {
+		h.succeededAt = result.at
+	} else {
+		h.failedAt = result.at
+		result.failingSince = cmp.Or(h.lastResultByDomain[domain].failingSince, result.at)
+	}
 	evictIfFull(h.lastResultByDomain, maxTrackedURLs)
 	h.lastResultByDomain[domain] = result
+}
+
+// ObserveExpiry counts an expired webhook as a failure of its domain, unless the last request to
+// that domain has succeeded, or the message was only waiting for its turn.
+func (h *HealthMonitor) ObserveExpiry(r *message.Record) {
+	if err := r.Error; err == nil || err.Category == "throttle" ||
+		err.Code == "expired" && !strings.HasSuffix(err.Message, sink.HoldReasonBreakerOpen) {
+		return
+	}
+	address := r.To
+	if e, _ := h.Endpoints.Get(r.To); e != nil {
+		address = e.URL.Origin()
+	}
+	u, err := url.Parse(address)
+	if err != nil || u.Host == "" {
+		return
+	}
+	domain := receiverDomain(u)
+	h.mu.Lock()
+	works := h.lastResultByDomain[domain].ok
+	h.mu.Unlock()
+	if !works {
+		h.recordDomainResult(domain, requestResult{
+			at: time.Now().Truncate(time.Millisecond), account: strings.Clone(r.Account)})
+	}
 }
 
 // evictIfFull removes arbitrary entries from m until m has fewer than maxSize entries.
@@ -150,37 +188,78 @@ func evictIfFull[K comparable, V any](m map[K]V, maxSize int) {
 	}
 }
 
-// ReceiverCounts counts the domains to which this node has sent requests in the last two minutes.
+// ReceiverCounts counts the domains to which this node has sent requests in the last two minutes,
+// or since its last successful request.
 type ReceiverCounts struct {
 	Attempted int `json:"attempted"` // at most maxTrackedURLs
 	Failed    int `json:"failed"`    // the last request failed
-	// WorksForOthers means that there are other accounts than the one with the most failed domains,
-	// and that at most half of their domains have failed.
-	WorksForOthers bool `json:"works_for_others,omitzero"`
+	// IsOutage means that so many are failing that the cause is probably on this node's side.
+	IsOutage bool `json:"outage,omitzero"`
 }
 
-// CountRecentReceivers returns the current counts.
-func (h *HealthMonitor) CountRecentReceivers() (all ReceiverCounts) {
+// domainTally counts domains, in total and for each account.
+type domainTally struct {
+	ReceiverCounts
+	byAccount map[string]ReceiverCounts
+	worst     string // the account with the most failed domains
+}
+
+func newDomainTally() *domainTally { return &domainTally{byAccount: map[string]ReceiverCounts{}} }
+
+func (t *domainTally) add(result requestResult) {
+	own := t.byAccount[result.account]
+	t.Attempted, own.Attempted = t.Attempted+1, own.Attempted+1
+	if !result.ok {
+		t.Failed, own.Failed = t.Failed+1, own.Failed+1
+	}
+	if t.byAccount[result.account] = own; own.Failed > t.byAccount[t.worst].Failed {
+		t.worst = result.account
+	}
+}
+
+// isFailing reports whether there are enough domains and most of them have failed, with and without
+// those of the worst account.
+func (t *domainTally) isFailing() bool {
+	worst := t.byAccount[t.worst]
+	others, othersFailed := t.Attempted-worst.Attempted, t.Failed-worst.Failed
+	isEnough := t.Attempted >= minDomains || others > 0 && t.Failed >= minDomainsOfSeveralAccounts
+	return isEnough && 2*t.Failed > t.Attempted && (others == 0 || 2*othersFailed > others)
+}
+
+// CountRecentReceivers returns the current counts. hasBacklog says whether messages are waiting
+// for failing receivers. Without a success, failures count until none has occurred for a day and
+// nothing is waiting.
+//
+// A few receivers are always broken, and on a quiet site their retries are the only requests most
+// of the time. They must therefore outnumber the domains that have worked in the last day, unless
+// they have all begun to fail since the last success.
+func (h *HealthMonitor) CountRecentReceivers(hasBacklog bool) ReceiverCounts {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	byAccount, worst := map[string]ReceiverCounts{}, ""
+	recent, current, streak := newDomainTally(), newDomainTally(), newDomainTally()
+	now, working := time.Now(), 0
+	isOngoing := hasBacklog || now.Sub(h.failedAt) < domainHistory
 	for domain, result := range h.lastResultByDomain {
-		if time.Since(result.at) >= urlTrackingWindow {
+		switch age := now.Sub(result.at); {
+		case age < urlTrackingWindow:
+			recent.add(result)
+			current.add(result)
+		case isOngoing && !result.ok && result.at.After(h.succeededAt):
+			current.add(result)
+		case age >= domainHistory:
 			delete(h.lastResultByDomain, domain)
 			continue
 		}
-		own := byAccount[result.account]
-		all.Attempted, own.Attempted = all.Attempted+1, own.Attempted+1
-		if !result.ok {
-			all.Failed, own.Failed = all.Failed+1, own.Failed+1
-		}
-		if byAccount[result.account] = own; own.Failed > byAccount[worst].Failed {
-			worst = result.account
+		if result.ok {
+			working++
+		} else if result.failingSince.After(h.succeededAt) {
+			streak.add(result)
 		}
 	}
-	others := all.Attempted - byAccount[worst].Attempted
-	all.WorksForOthers = others > 0 && 2*(all.Failed-byAccount[worst].Failed) <= others
-	return all
+	counts := current.ReceiverCounts
+	counts.IsOutage = recent.Attempted >= minDomains && recent.isFailing() ||
+		current.isFailing() && (current.Failed > working || streak.isFailing())
+	return counts
 }
 
 // recordEndpointResult updates an endpoint's health with the result of a request. If the health has

@@ -294,27 +294,57 @@ func TestSendUsesCurrentEndpointSettings(t *testing.T) {
 	})
 }
 
-func TestReceiversAreCountedByDomainAndAccount(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		h := newHealthFixture(newFakeCluster(t)).HealthMonitor
-		observe := func(account, pattern string, count, status int, want ReceiverCounts) {
-			t.Helper()
-			for i := range count {
-				to := deliveryTarget{}
-				to.url, _ = message.ParseWebhookURL(fmt.Sprintf(pattern, i), false)
-				h.observeAttempt(t.Context(), account, to, status, map[bool]error{true: errors.New(http.StatusText(status))}[status != 200])
+func TestWhichFailingDomainsAreAnOutage(t *testing.T) {
+	// A step sends to count URLs, waits, and checks the verdict. The status 0 stands for expiry.
+	type step struct {
+		account, pattern string
+		count, status    int
+		wait             time.Duration
+		isOutage         bool
+	}
+	const ann, bob, others = "https://ann%d.co.uk", "https://192.0.%d.1", "https://other%d.org"
+	const second, hour = time.Second, time.Hour
+	for name, steps := range map[string][]step{
+		"one domain":  {{"ann", "https://job%[1]d.shop.co.uk/jobs/%[1]d", 50, 500, second, false}},
+		"one account": {{"ann", ann, 9, 500, second, false}, {"ann", ann, 10, 500, hour, true}},
+		"one account among several": {{"bob", bob, 1, 200, second, false},
+			{"ann", ann, 199, 500, second, false}, {"bob", bob, 1, 500, second, true}},
+		"half": {{"ann", others, 100, 200, second, false}, {"ann", ann, 100, 500, second, false}},
+		"three in a row, and their retries after a success": {{"cat", others, 20, 200, hour, false},
+			{"ann", ann, 2, 500, hour, false}, {"bob", bob, 1, 500, 2 * hour, true},
+			{"cat", others, 20, 200, hour, false},
+			{"ann", ann, 2, 500, second, false}, {"bob", bob, 1, 500, hour, false}},
+		"three of four": {{"ann", ann, 1, 500, 0, false}, {"bob", bob, 2, 500, 0, true},
+			{"bob", others, 1, 200, second, true}},
+		"expiry, and a day of silence": {{"ann", ann, 2, 0, hour, false},
+			{"bob", bob, 1, 0, 24*hour - second, true}, {wait: second}},
+		"expiry at working domains": {{"ann", ann, 10, 200, hour, false},
+			{"ann", ann, 10, 0, second, false}},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			h := newHealthFixture(newFakeCluster(t)).HealthMonitor
+			for n, s := range steps {
+				for i := range s.count {
+					r, to := &message.Record{}, deliveryTarget{}
+					r.Account, r.To = s.account, fmt.Sprintf(s.pattern, i)
+					if r.Error = new(message.Failure); s.status == 0 {
+						h.ObserveExpiry(r)
+						continue
+					}
+					to.url, _ = message.ParseWebhookURL(r.To, false)
+					err := map[int]error{500: errors.New(http.StatusText(500))}[s.status]
+					h.observeAttempt(t.Context(), s.account, to, s.status, err)
+				}
+				time.Sleep(s.wait)
+				if s.count == 0 && !h.CountRecentReceivers(true).IsOutage {
+					t.Errorf("%s: the outage has ended although messages are waiting", name)
+				}
+				if got := h.CountRecentReceivers(false); got.IsOutage != s.isOutage {
+					t.Errorf("%s, step %d: got %+v", name, n, got)
+				}
 			}
-			if got := h.CountRecentReceivers(); got != want {
-				t.Errorf("after %s: got %+v, want %+v", pattern, got, want)
-			}
-		}
-		observe("ann", "https://job%[1]d.shop.co.uk/jobs/%[1]d", 50, 500, ReceiverCounts{1, 1, false})
-		observe("ann", "https://customer%d.co.uk", 19, 500, ReceiverCounts{20, 20, false})
-		observe("bob", "https://192.0.%d.1", 2, 200, ReceiverCounts{22, 20, true})
-		observe("bob", "https://192.0.%d.1", 2, 500, ReceiverCounts{22, 22, false})
-		time.Sleep(urlTrackingWindow)
-		observe("bob", "two minutes", 0, 0, ReceiverCounts{})
-	})
+		})
+	}
 }
 
 func TestTrackedURLsAreBounded(t *testing.T) {
