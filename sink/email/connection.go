@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"net/netip"
 	"net/textproto"
+	"net/url"
 	"os"
 	"strconv"
 	"strings"
@@ -302,6 +303,9 @@ func (t jsonTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 // The result never wraps the *oauth2.RetrieveError. The text of a RetrieveError can quote the whole
 // response body, including any secret that the endpoint echoes.
 func sanitizeTokenError(err error) error {
+	if urlErr, ok := errors.AsType[*url.Error](err); ok { // the URL's query may hold a key
+		return &url.Error{Op: urlErr.Op, URL: "oauth.token_url", Err: urlErr.Err}
+	}
 	retrieveErr, ok := errors.AsType[*oauth2.RetrieveError](err)
 	if !ok {
 		return err

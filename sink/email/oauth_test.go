@@ -122,3 +122,19 @@ func TestOAuthTokenErrorsOmitSecrets(t *testing.T) {
 		})
 	}
 }
+
+func TestUnreachableTokenEndpointIsNotQuoted(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		endpoint := sim.NewServer(t, http.NotFoundHandler())
+		endpoint.Close()
+		source := tokenSource{
+			OAuth:     OAuth{TokenURL: endpoint.URL + "/token?key=hunter2"},
+			transport: &http.Transport{DialContext: sim.Dialer(t)},
+			lock:      make(chan struct{}, 1),
+		}
+		_, err := source.token(t.Context())
+		if err == nil || strings.Contains(err.Error(), "hunter") {
+			t.Errorf("got %v, want an error without the URL", err)
+		}
+	})
+}
