@@ -85,3 +85,26 @@ func TestUnqueuedMessagesAreReportedAndRecovered(t *testing.T) {
 		check(0, 4)
 	})
 }
+
+func TestSentMessageWithLostStateIsListedBeforeItRepeats(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		r := appliancetest.NewWebhookReceiver(t)
+		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, appliancetest.WithWebhooks)
+		id := submitWebhook(n, r.URL+"/", nil)
+		n.WaitForStatus(id, "delivered")
+		must(t, "stop", n.Stop())
+		deleteStoreKeys(t, n.DataDir(), "n")
+
+		_, err := recovery.Restore(t.Context(), n.StartupConfig(),
+			recovery.RestoreOptions{Component: "store", AcceptExistingData: true})
+		must(t, "rebuild the queue", err)
+		n = appliancetest.StartWithConfig(t, n.StartupConfig())
+		time.Sleep(time.Minute)
+		if got := listPossibleRepeats(t, n); len(got) != 1 || got[0] != id {
+			t.Errorf("possible repeats are %v, want %s", got, id)
+		}
+		if sent := len(r.AcceptedBodies("/")); sent != 1 {
+			t.Errorf("the message was sent %d times before its release, want once", sent)
+		}
+	})
+}

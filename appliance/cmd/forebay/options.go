@@ -328,7 +328,9 @@ func checkNoMessagesMissing(result recovery.VerificationResult) error {
 	if result.UnqueuedCount > 0 {
 		return fmt.Errorf("%d pending messages are missing from the embedded store's queue, and "+
 			"may never be sent. To rebuild the queue, stop the node, run "+
-			"`forebay restore --component store --as-is`, start the node, and run "+
+			"`forebay restore --component store --as-is`, and start the node. The store may also "+
+			"have forgotten that some were sent or canceled, so review "+
+			"`forebay message list --may-repeat` and the scheduled messages before you run "+
 			"`forebay message release`", result.UnqueuedCount)
 	}
 	if result.MissingCount == 0 {
