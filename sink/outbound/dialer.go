@@ -52,11 +52,11 @@ const (
 	tlsHandshakeTimeout   = 5 * time.Second
 )
 
-// NewTransport returns a Transport that connects through d. If pool is nil, the Transport gets a
-// pool of its own.
+// NewTransport returns a Transport that connects through d to hosts that the operator has chosen.
+// If pool is nil, the Transport gets a pool of its own.
 func (d *Dialer) NewTransport(pool *ConnectionPool) *Transport {
 	pool = cmp.Or(pool, &ConnectionPool{})
-	return &Transport{Pool: pool, Resolver: d.Resolver, Connect: d.Connect}
+	return &Transport{Pool: pool, Resolver: d.Resolver, Connect: d.Connect, hasOperatorHosts: true}
 }
 
 // Connect connects to address like DialContext. If tlsConfig is not nil, it also performs a TLS

@@ -203,8 +203,12 @@ func (c *meteredConn) keepCertificates(state tls.ConnectionState) error {
 func (c *meteredConn) awaitTurn() (err error) {
 	c.timer.Stop()
 	remaining := time.Until(c.deadline)
-	turns := &c.pooled.origin.transport.Pool.handshakeTurns
-	c.releaseTurn, err = turns.acquire(c.handshakeCtx, c.pooled.owner.account, c.received)
+	transport, account := c.pooled.origin.transport, c.pooled.owner.account
+	if transport.hasOperatorHosts {
+		// A timeout behind the account's costly handshakes would count against a shared provider.
+		account = ""
+	}
+	c.releaseTurn, err = transport.Pool.handshakeTurns.acquire(c.handshakeCtx, account, c.received)
 	c.deadline = time.Now().Add(remaining)
 	c.timer.Reset(remaining)
 	return err

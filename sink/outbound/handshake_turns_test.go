@@ -29,6 +29,7 @@ func compute(t *testing.T, turns *handshakeTurns, account string, duration time.
 func TestAccountComputesOneHandshakeForEachCPU(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		f, start := newFixture(t, nil), time.Now()
+		f.transport.hasOperatorHosts = false
 		for range runtime.GOMAXPROCS(0) {
 			go compute(t, &f.transport.Pool.handshakeTurns, "eve", time.Second)
 		}
@@ -52,6 +53,7 @@ func TestWaitForATurnDoesNotCountTowardTheHandshakeTimeout(t *testing.T) {
 				return nil
 			}
 		})
+		f.transport.hasOperatorHosts = false
 		for range runtime.GOMAXPROCS(0) {
 			go compute(t, &f.transport.Pool.handshakeTurns, "ann", wait)
 		}
@@ -111,5 +113,21 @@ func TestSilentServerHoldsNoTurn(t *testing.T) {
 		if fmt.Sprint(held) != "[0 0]" {
 			t.Errorf("units held during the server's pauses: got %v, want [0 0]", held)
 		}
+	})
+}
+
+func TestProviderHandshakeDoesNotWaitBehindItsAccount(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		f, start := newFixture(t, nil), time.Now()
+		var flood sync.WaitGroup
+		for range 10 * runtime.GOMAXPROCS(0) {
+			flood.Go(func() { compute(t, &f.transport.Pool.handshakeTurns, "eve", time.Second/10) })
+		}
+		synctest.Wait()
+		f.post("eve", testURL)
+		if got := time.Since(start); got != 0 {
+			t.Errorf("waited %v, want 0s", got)
+		}
+		flood.Wait()
 	})
 }

@@ -57,7 +57,8 @@ type Transport struct {
 	DisableCompression bool
 	DisableKeepAlives  bool
 
-	isClosed bool // guarded by Pool.mu
+	hasOperatorHosts bool // no account can choose a host
+	isClosed         bool // guarded by Pool.mu
 }
 
 type accountKey struct{}
