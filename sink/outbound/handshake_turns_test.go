@@ -87,7 +87,7 @@ func TestCheapHandshakePassesAccountsWithCostlyOnes(t *testing.T) {
 		}
 		flood.Wait()
 		time.Sleep(turnHistory + time.Second)
-		if got := turns.cpu.TotalInUse(); got != 0 {
+		if got := turns.small.TotalInUse(); got != 0 {
 			t.Errorf("%d units have leaked", got)
 		}
 	})
@@ -99,7 +99,7 @@ func TestSilentServerHoldsNoTurn(t *testing.T) {
 		var held []int64
 		pause := func() {
 			time.Sleep(time.Second)
-			held = append(held, f.transport.Pool.handshakeTurns.cpu.TotalInUse())
+			held = append(held, f.transport.Pool.handshakeTurns.small.TotalInUse())
 		}
 		f = newFixture(t, func(s *httptest.Server) {
 			s.TLS.MaxVersion = tls.VersionTLS12 // the client waits for two flights
@@ -125,6 +125,31 @@ func TestProviderHandshakeDoesNotWaitBehindItsAccount(t *testing.T) {
 		}
 		synctest.Wait()
 		f.post("eve", testURL)
+		if got := time.Since(start); got != 0 {
+			t.Errorf("waited %v, want 0s", got)
+		}
+		flood.Wait()
+	})
+}
+
+func TestLargeHandshakeDoesNotWaitForTheBacklogsOfOthers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var turns handshakeTurns
+		var flood sync.WaitGroup
+		computeLarge := func(account string) {
+			release, _ := turns.acquire(t.Context(), account, largeHandshakeBytes+1)
+			release()
+		}
+		for i := range maxLargeHandshakes {
+			for range 10 * runtime.GOMAXPROCS(0) {
+				flood.Go(func() { compute(t, &turns, fmt.Sprint(i), time.Second) })
+			}
+			synctest.Wait()
+			flood.Go(func() { computeLarge(fmt.Sprint(i)) })
+		}
+		synctest.Wait()
+		start := time.Now()
+		computeLarge("ann")
 		if got := time.Since(start); got != 0 {
 			t.Errorf("waited %v, want 0s", got)
 		}

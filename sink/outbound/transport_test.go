@@ -415,11 +415,11 @@ func TestOnlyLargeHandshakesWaitForOtherLargeOnes(t *testing.T) {
 		f := newFixture(t, nil)
 		f.transport.DisableKeepAlives = true
 		turns := &f.transport.Pool.handshakeTurns.large
-		turns.SetSize(maxLargeHandshakes)
+		turns.SetSize(maxLargeHandshakes * unitsPerTurn)
 		for i := range maxLargeHandshakes {
-			turns.TryAcquire(fmt.Sprint(i), 1)
+			turns.TryAcquire(fmt.Sprint(i), unitsPerTurn)
 		}
-		time.AfterFunc(time.Second, func() { turns.Release("0", 1) })
+		time.AfterFunc(time.Second, func() { turns.Release("0", unitsPerTurn) })
 		start := time.Now()
 		f.post("a", testURL)
 		small := time.Since(start)
@@ -428,7 +428,7 @@ func TestOnlyLargeHandshakesWaitForOtherLargeOnes(t *testing.T) {
 		if large := time.Since(start); small != 0 || large != time.Second {
 			t.Errorf("the small handshake took %v and the large one %v, want 0s and 1s", small, large)
 		}
-		if got := turns.TotalInUse(); got != maxLargeHandshakes-1 {
+		if got := turns.TotalInUse() / unitsPerTurn; got != maxLargeHandshakes-1 {
 			t.Errorf("%d turns are taken, want %d", got, maxLargeHandshakes-1)
 		}
 	})
