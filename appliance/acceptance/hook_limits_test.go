@@ -192,6 +192,39 @@ func TestWaitingHooksAreLimitedAndEveryStopStillCounts(t *testing.T) {
 	})
 }
 
+func TestWaitingReportsAreLimitedForEachMessage(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		const count = 200
+		f, pg := newTenantFixture(t), pgtest.StartPostgres(t)
+		n := appliancetest.Start(t, f.configure, withTenMessagesAMinute,
+			appliancetest.WithPostgres(pg.URL()),
+			func(c *config.Config) { c.Memory.Limit = 256 * config.MiB })
+		for name, number := range map[string]string{"eve": "6", "ann": "1"} {
+			tenant := f.addSmallTenant(n, name)
+			tenant.set("sms", number)
+			tenant.WaitForStatus(tenant.send("sms", 1)[0], "sent")
+		}
+		report := func(token string, count int) map[int]int {
+			target := f.vendor.requestsWith(token)[0].reference
+			return countStatuses(count, func(i int) int {
+				return postForm(n, target, url.Values{"MessageStatus": {"delivered"},
+					"Padding": {strings.Repeat("\x01", min(i%8, 1)*2500)}})
+			})
+		}
+		sim.NetworkOf(t).Isolate(pg.Host())
+		time.AfterFunc(time.Second, sim.NetworkOf(t).Heal)
+		var flood sync.WaitGroup
+		flood.Go(func() {
+			wantStatuses(t, "invented reports", report("TOKEN-6", count),
+				map[int]int{200: freeRequestsPerMessage, 503: count - freeRequestsPerMessage})
+		})
+		time.Sleep(time.Second / 2)
+		wantStatuses(t, "a neighbor's reports", report("TOKEN-1", 2), map[int]int{200: 2})
+		flood.Wait()
+		wantStatuses(t, "a later report", report("TOKEN-6", 1), map[int]int{200: 1})
+	})
+}
+
 func TestSuspendedAccountGetsOptOutsButNoReplies(t *testing.T) {
 	t.Parallel()
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {

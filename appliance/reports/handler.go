@@ -125,6 +125,7 @@ type Handler struct {
 	keywordSlots      fairshare.Pool // see maxConcurrentOwnKeywords
 	accountHookMemory fairshare.Pool // in bytes; see reserveHookMemory
 	messageHookCounts messageHookCounts
+	waitingReports    waitingReports
 	// mailboxErrors maps a provider's name to the error from the last poll of the provider's bounce
 	// mailbox. The error is nil if that poll succeeded.
 	mailboxErrors sync.Map

@@ -6,6 +6,7 @@ import (
 	"crypto/hmac"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -13,6 +14,7 @@ import (
 	"forebay/httpapi"
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
+	"forebay/sink"
 	"forebay/sink/gateway"
 	"forebay/wal/message"
 )
@@ -26,8 +28,6 @@ const (
 	accountHookMemoryDivisor = 4
 	// hookFieldCopies covers a request's fields, the replies parsed from them, and a callback.
 	hookFieldCopies = 4
-	// maxUnchargedReportBytes is several times the size of a vendor's delivery report.
-	maxUnchargedReportBytes = 4 << 10
 )
 
 // httpHook is a request from one of the configured HTTP providers, or one that claims to be.
@@ -98,7 +98,7 @@ func (h *Handler) receiveHTTPReply(ctx context.Context, req httpHook) error {
 	receiver := replyReceiver{provider: req.Provider, channel: provider.ParsedChannel(),
 		owner: message.AccountID(owner), section: provider.Section,
 		account: provider.HTTP.ReplyAccount}
-	release, err := h.reserveHookMemory(req, owner, fields)
+	release, err := h.reserveHookMemory(req, owner, fields, replies)
 	if err != nil {
 		// Twilio's few retries may all come too soon, so the node also tries a STOP again itself.
 		for _, reply := range replies {
@@ -119,14 +119,18 @@ func (h *Handler) receiveHTTPReply(ctx context.Context, req httpHook) error {
 // The charge includes the connection, which no other client can have meanwhile. Beyond the tenant's
 // share, the error is a problem.RateLimited.
 func (h *Handler) reserveHookMemory(
-	req httpHook, tenant string, fields []byte,
+	req httpHook, tenant string, fields []byte, replies []sink.Reply,
 ) (release func(), _ error) {
 	if !req.provider.IsPerAccount() {
 		return func() {}, nil
 	}
-	size := int64(wire.MinConnBytes + hookFieldCopies*len(fields))
+	splitBytes := 0 // each reply of a batch repeats the fields around it
+	for i := range replies {
+		splitBytes += len(replies[i].Original)
+	}
+	size := int64(wire.MinConnBytes + hookFieldCopies*max(len(fields), splitBytes))
 	if !h.accountHookMemory.TryAcquire(tenant, size) {
-		return nil, rateLimitProblem("Too many replies or reports are waiting.", time.Second)
+		return nil, rateLimitProblem("Too many replies are waiting.", time.Second)
 	}
 	return func() { h.accountHookMemory.Release(tenant, size) }, nil
 }
@@ -221,16 +225,15 @@ func (h *Handler) receiveHTTPReport(ctx context.Context, req httpHook) error {
 	if err != nil {
 		return err
 	}
-	if len(fields) > maxUnchargedReportBytes {
-		release, err := h.reserveHookMemory(req, "", fields) // only the store knows the account
-		if err != nil {
-			return err
-		}
-		defer release()
-	}
-	reports, err := req.provider.HTTP.Reports.Split(fields)
+	reports, err := h.parseHTTPReports(req, fields)
 	if err != nil {
-		return h.rejectUnreadableHook(req, err)
+		return err
+	}
+	if req.provider.IsPerAccount() {
+		if !h.waitingReports.tryAdd(id) {
+			return rateLimitProblem("Too many reports about this message are waiting.", time.Second)
+		}
+		defer h.waitingReports.remove(id)
 	}
 	for _, report := range reports {
 		if err := h.acceptHTTPReport(ctx, req, id, report); err != nil {
@@ -240,15 +243,32 @@ func (h *Handler) receiveHTTPReport(ctx context.Context, req httpHook) error {
 	return nil
 }
 
-func (h *Handler) acceptHTTPReport(
-	ctx context.Context, req httpHook, id message.ID, fields []byte,
-) error {
-	// The rules still apply to earlier messages after reports have been turned off.
-	report, hasRule := req.provider.HTTP.Reports.Classify(fields)
-	if !hasRule {
-		h.recordHookSuccess(req, 0)
-		return nil
+// parseHTTPReports returns the reports that match a rule. Only the store knows which account to
+// charge, so a request must wait for it with little memory: the result shares none with fields,
+// and the rest of a long batch that an account may have invented adds only new statuses.
+func (h *Handler) parseHTTPReports(req httpHook, fields []byte) ([]message.Report, error) {
+	parts, err := req.provider.HTTP.Reports.Split(fields)
+	if err != nil {
+		return nil, h.rejectUnreadableHook(req, err)
 	}
+	var reports []message.Report
+	for _, part := range parts {
+		// The rules still apply to earlier messages after reports have been turned off.
+		report, hasRule := req.provider.HTTP.Reports.Classify(part)
+		isFull := req.provider.IsPerAccount() && len(reports) >= freeRequestsPerMessage
+		hasSameStatus := func(other message.Report) bool { return other.Status == report.Status }
+		if !hasRule || isFull && slices.ContainsFunc(reports, hasSameStatus) {
+			h.recordHookSuccess(req, 0)
+			continue
+		}
+		reports = append(reports, report)
+	}
+	return reports, nil
+}
+
+func (h *Handler) acceptHTTPReport(
+	ctx context.Context, req httpHook, id message.ID, report message.Report,
+) error {
 	hook := messageHook{id, hookReport}
 	if err := h.admitMessageHook(hook); err != nil {
 		return err

@@ -74,6 +74,34 @@ func (c *messageHookCounts) add(hook messageHook, account string) {
 	c.newer[hook] = hookCount{strings.Clone(account), count}
 }
 
+// waitingReports limits the requests in progress at each message's report URL, which
+// messageHookCounts has not counted yet. The zero value is ready to use.
+type waitingReports struct {
+	mu     sync.Mutex
+	counts map[message.ID]int
+}
+
+func (w *waitingReports) tryAdd(id message.ID) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.counts[id] == freeRequestsPerMessage {
+		return false
+	}
+	if w.counts == nil {
+		w.counts = map[message.ID]int{}
+	}
+	w.counts[id]++
+	return true
+}
+
+func (w *waitingReports) remove(id message.ID) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.counts[id]--; w.counts[id] == 0 {
+		delete(w.counts, id)
+	}
+}
+
 // admitMessageHook decides whether a request may use the store. It returns a problem.RateLimited
 // error if not. The requests about all unknown messages share one limit, which is the lowest.
 func (h *Handler) admitMessageHook(hook messageHook) error {
