@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -77,9 +76,10 @@ func (h *Handler) reserveOptInKey(ctx context.Context, owner string) (ttl time.D
 // take longer than Twilio's retries. It also holds the STOPs whose requests found no room to wait.
 // The zero value is ready to use.
 type keywordRetries struct {
-	mu       sync.Mutex
-	bySender map[keywordSender][]keyword // oldest first, and never empty
-	count    int
+	mu sync.Mutex
+	// byOwner has each sender's keywords, oldest first. No map or slice in it is empty.
+	byOwner map[string]map[keywordSender][]keyword
+	count   int
 	// An account can send keywords to its own URL, and must not take the room of others.
 	countByOwner map[string]int
 }
@@ -87,7 +87,7 @@ type keywordRetries struct {
 func (r *keywordRetries) has(sender keywordSender) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.bySender[sender] != nil
+	return r.byOwner[sender.owner][sender] != nil
 }
 
 // add does nothing for a repeat, or if there is no room. There is always room for the STOP that
@@ -95,7 +95,7 @@ func (r *keywordRetries) has(sender keywordSender) bool {
 func (r *keywordRetries) add(k keyword) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	owner, earlier := k.sender.owner, r.bySender[k.sender]
+	owner, earlier := k.sender.owner, r.byOwner[k.sender.owner][k.sender]
 	revokesStart := k.isStop && len(earlier) > 0 && !earlier[len(earlier)-1].isStop
 	hasRoom := r.count < maxKeywordRetries &&
 		(owner == "" || r.countByOwner[owner] < maxKeywordRetriesPerOwner)
@@ -104,26 +104,39 @@ func (r *keywordRetries) add(k keyword) {
 		return
 	}
 	if r.count == 0 {
-		r.bySender, r.countByOwner = map[keywordSender][]keyword{}, map[string]int{}
+		r.byOwner, r.countByOwner = map[string]map[keywordSender][]keyword{}, map[string]int{}
 	}
-	r.bySender[k.sender] = append(earlier, k)
+	if r.byOwner[owner] == nil {
+		r.byOwner[owner] = map[keywordSender][]keyword{}
+	}
+	r.byOwner[owner][k.sender] = append(earlier, k)
 	r.count++
 	r.countByOwner[owner]++
 }
 
-// list returns all keywords, with those of each sender in order.
-func (r *keywordRetries) list() []keyword {
+// nextRound returns one keyword for each owner: the oldest of any of its senders.
+func (r *keywordRetries) nextRound() (round []keyword) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return slices.Concat(slices.Collect(maps.Values(r.bySender))...)
+	for _, bySender := range r.byOwner {
+		for _, keywords := range bySender {
+			round = append(round, keywords[0])
+			break
+		}
+	}
+	return round
 }
 
 func (r *keywordRetries) removeOldest(sender keywordSender) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.bySender[sender] = r.bySender[sender][1:]
-	if len(r.bySender[sender]) == 0 {
-		delete(r.bySender, sender)
+	bySender := r.byOwner[sender.owner]
+	bySender[sender] = bySender[sender][1:]
+	if len(bySender[sender]) == 0 {
+		delete(bySender, sender)
+	}
+	if len(bySender) == 0 {
+		delete(r.byOwner, sender.owner)
 	}
 	r.count--
 	r.countByOwner[sender.owner]--
@@ -191,13 +204,19 @@ func (h *Handler) storeOwnStops(ctx context.Context, stops []*ownStop) error {
 }
 
 // RetryKeywords applies the keywords for which the store has failed, until ctx is canceled.
+// Owners take turns, because each can invent a backlog.
 func (h *Handler) RetryKeywords(ctx context.Context) error {
 	return retry.RunPeriodically(ctx, 0, keywordRetryInterval, func() {
-		for _, k := range h.keywordRetries.list() {
-			if h.applyKeyword(ctx, k) != nil {
-				return
+		for hasProgressed := true; hasProgressed; {
+			hasProgressed = false
+			for _, k := range h.keywordRetries.nextRound() {
+				if err := h.applyKeyword(ctx, k); err == nil {
+					h.keywordRetries.removeOldest(k.sender)
+					hasProgressed = true
+				} else if errors.Is(err, message.ErrUnavailable) || ctx.Err() != nil {
+					return
+				}
 			}
-			h.keywordRetries.removeOldest(k.sender)
 		}
 	})
 }

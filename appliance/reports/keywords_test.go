@@ -140,14 +140,35 @@ func TestInventedKeywordsLeaveRoomForTheRetriesOfOthers(t *testing.T) {
 		r.add(keyword{sender: eve, key: fmt.Sprint(i)})
 	}
 	r.add(keyword{sender: ann})
-	if got := len(r.list()); got != maxKeywordRetriesPerOwner+1 || !r.has(ann) {
+	if got := r.count; got != maxKeywordRetriesPerOwner+1 || !r.has(ann) {
 		t.Errorf("%d keywords wait, and has(ann) = %v", got, r.has(ann))
 	}
 	r.add(keyword{sender: eve, key: "first", isStop: true})
 	r.add(keyword{sender: eve, key: "second", isStop: true})
-	if extra := r.bySender[eve][maxKeywordRetriesPerOwner:]; len(extra) != 1 {
+	if extra := r.byOwner["eve"][eve][maxKeywordRetriesPerOwner:]; len(extra) != 1 {
 		t.Errorf("beyond the limit: got %+v, want the STOP that revokes the last START", extra)
 	}
+}
+
+func TestRetriedKeywordDoesNotWaitForAnotherOwnersBacklog(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := Handler{cfg: Config{Store: slowStore{}}}
+		for i := range maxKeywordRetriesPerOwner {
+			h.keywordRetries.add(keyword{sender: keywordSender{"sms", fmt.Sprint(i), "eve"}})
+		}
+		go func() { _ = h.RetryKeywords(t.Context()) }()
+		time.Sleep(10*time.Second + time.Second/2)
+		ann := keywordSender{owner: "ann"}
+		h.keywordRetries.add(keyword{sender: ann})
+		time.Sleep(3 * time.Second)
+		if h.keywordRetries.has(ann) {
+			t.Error("ann's keyword still waits after the next round")
+		}
+		time.Sleep(maxKeywordRetriesPerOwner * time.Second)
+		if left := h.keywordRetries.nextRound(); len(left) > 0 {
+			t.Errorf("%+v still waits", left)
+		}
+	})
 }
 
 // storageQuota is a Limiter with one storage quota for all accounts.
