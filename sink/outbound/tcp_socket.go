@@ -62,12 +62,14 @@ func (s *tcpSocket) Close() error {
 		return err
 	}
 	queued := sendQueueBytes(fd)
-	// Shutdown fails if the server has reset the connection, which frees the queue.
-	if err != nil || queued <= maxUnchargedSendQueue || unix.Shutdown(fd, unix.SHUT_RDWR) != nil {
+	// Shutdown fails if the server has reset the connection, which frees the queue. After SHUT_RD,
+	// any input would reset it, such as a WINDOW_UPDATE from a server that is still reading.
+	if err != nil || queued <= maxUnchargedSendQueue || unix.Shutdown(fd, unix.SHUT_WR) != nil {
 		_ = unix.Close(fd)
 		return err
 	}
-	if charge := queued + BytesPerConnection; s.pool.startFlush(s.account, charge) {
+	charge := queued + pinReceiveBuffer(fd) + BytesPerConnection
+	if s.pool.startFlush(s.account, charge) {
 		s.pollFlush(fd, charge, time.Now().Add(flushTimeout))
 	} else {
 		closeOrReset(fd)
@@ -76,12 +78,28 @@ func (s *tcpSocket) Close() error {
 }
 
 func (s *tcpSocket) pollFlush(fd, charge int, deadline time.Time) {
-	if sendQueueBytes(fd) > maxUnchargedSendQueue && time.Now().Before(deadline) {
+	if sendQueueBytes(fd) > 0 && time.Now().Before(deadline) {
 		time.AfterFunc(flushPollInterval, func() { s.pollFlush(fd, charge, deadline) })
 		return
 	}
+	discardInput(fd, charge)
 	closeOrReset(fd)
 	s.pool.endFlush(s.account, charge)
+}
+
+// pinReceiveBuffer keeps the kernel from growing a socket's receive buffer, and returns its size.
+func pinReceiveBuffer(fd int) int {
+	size, _ := unix.GetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_RCVBUF)
+	_ = unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_RCVBUF, size/2) // Linux doubles it
+	return size
+}
+
+// discardInput reads up to about limit bytes without blocking. Unread input makes a close a reset.
+func discardInput(fd, limit int) {
+	var buf [16 << 10]byte
+	for n := 1; n > 0 && limit > 0; limit -= n {
+		n, _ = unix.Read(fd, buf[:])
+	}
 }
 
 func closeOrReset(fd int) {

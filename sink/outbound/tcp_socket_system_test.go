@@ -50,7 +50,7 @@ func TestUnreadRequestStaysChargedAndIsThenReset(t *testing.T) {
 		transport := (&Dialer{Resolver: &Resolver{}}).NewTransport(nil)
 		defer transport.Close()
 		pool := transport.Pool
-		pool.SetLimit(9 * size / 4 / flushBytesPerConnection) // an account's share is one request
+		pool.SetLimit(3 * size / flushBytesPerConnection) // an account's share is one request
 		wantEnd := func(name string, server net.Conn, size int64, want error) {
 			t.Helper()
 			n, err := io.Copy(io.Discard, server)
@@ -68,8 +68,13 @@ func TestUnreadRequestStaysChargedAndIsThenReset(t *testing.T) {
 		transport.Close()
 		wantEnd("ordinary", ordinary, 100, nil)
 		time.Sleep(flushTimeout - time.Millisecond)
+		_, _ = io.WriteString(slow, "WINDOW_UPDATE")
 		wantEnd("slow", slow, size, nil)
+		_, _ = io.WriteString(slow, "WINDOW_UPDATE") // a delayed ACK would take real time
 		time.Sleep(2 * time.Millisecond)
+		if _, err := slow.Write(nil); err != nil {
+			t.Errorf("the slow server's connection was reset: %v", err)
+		}
 		wantEnd("stalled", stalled, size, syscall.ECONNRESET)
 		if leaked := pool.ChargedBytes() + int(pool.flushing.TotalInUse()); leaked != 0 {
 			t.Errorf("%d bytes are still charged", leaked)
