@@ -310,3 +310,14 @@ func TestComplaintAboutNewsletterBlocksOnlyNewsletters(t *testing.T) {
 		}
 	})
 }
+
+func TestCauseOfBounceHidesForwardingTarget(t *testing.T) {
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		f := startEmailServiceFixture(t, options...)
+		const why = "550 ann.private@example.net over quota, see /help?u=ann%40example.net"
+		id, body := f.send(strings.Replace(postmarkEvent("Bounce", "SoftBounce"),
+			"smtp;550 5.1.1 No such user", why, 1), "ann@example.org")
+		f.post(body, basicAuthHeaders(bounceSecret))
+		f.checkBounceIsExplained(id, why, "550 … over quota, see …")
+	})
+}

@@ -3,11 +3,16 @@ package tracking
 import (
 	"context"
 	"errors"
+	"regexp"
 
 	"forebay/httpapi"
 	"forebay/sink"
 	"forebay/wal/message"
 )
+
+// addressPattern matches any email address, also in a URL. A bounce can name one that the message
+// does not have, such as the target of a forwarding rule.
+var addressPattern = regexp.MustCompile(`("[^"]*"|[^\s<>]+)(@|%40)[^\s<>]*`)
 
 // explainBounces completes each message.CauseBounced in v with the attempt's redacted response, for
 // the roles that may not read responses.
@@ -20,9 +25,8 @@ func (t *Tracker) explainBounces(ctx context.Context, v *httpapi.MessageView, r 
 		if err != nil || !whole.HasContent() {
 			return // the view is useful without the explanation
 		}
-		addresses := append(whole.NormalizedRecipients(), whole.Recipients()...)
 		bounce := sink.DeliveryError{Source: sink.InReport,
-			Cause: errors.New(sink.SanitizedExcerpt(a.Response, addresses...))}
+			Cause: errors.New(addressPattern.ReplaceAllString(a.Response, "…"))}
 		redacted := bounce.WithoutQuotedContent(&whole.Message).Cause
 		v.Attempts[i].Cause += ": " + sink.SummarizeResponse(redacted.Error())
 	}
