@@ -55,6 +55,8 @@ var (
 	// Resend reports its rate limit with 550. Most of rateLimitKeywords would also match the 5xx
 	// replies about a size limit or a full mailbox.
 	requestRateKeywords = keywordList{"too many requests", "per second"}
+	// Resend and Microsoft 365 do not use the code 5.4.5 for the sender's quota.
+	sendingQuotaKeywords = keywordList{"sending quota", "submission quota"}
 )
 
 const (
@@ -81,6 +83,8 @@ var (
 	connectionLimitFailure = sink.Classification{
 		Outcome: sink.OutcomeThrottled, IsConcurrencyLimit: true,
 	}.WithReason(codeRateLimited, "The mail relay is limiting concurrent connections.")
+	sendingQuotaFailure = unclassifiedFailure.WithReason("channel_restricted",
+		"The sending quota at the mail relay is exhausted.")
 	mailboxFullClassification = temporaryRecipientFailure.WithReason(codeRecipientUnreachable,
 		"The recipient's mailbox temporarily cannot accept mail.")
 	// greylistingFailure classifies a greylisting reply, and delays the retry by at least a minute.
@@ -129,6 +133,7 @@ var replyRules = []replyRule{
 	{"", "5.6.x", nil, permanentFailure.WithReason("invalid_content",
 		"The mail relay rejected the message content.")},
 	{"", "5xx", requestRateKeywords, relayRateLimited},
+	{"", "5xx", sendingQuotaKeywords, sendingQuotaFailure},
 	{stageMailFrom, "5xx", nil, unclassifiedFailure.WithReason(codeAuthFailed,
 		"The mail relay rejected the sender address.")},
 	// Postfix checks the sender only once it has a recipient. RFC 3463, section 3.2, has the codes.
@@ -141,8 +146,7 @@ var replyRules = []replyRule{
 		"The message is too large for the mail relay or the recipient.")},
 	{"", "53x", nil, unclassifiedFailure.WithReason(codeAuthFailed,
 		"The mail relay requires different authentication or encryption.")},
-	{"", "5.4.5", nil, unclassifiedFailure.WithReason("channel_restricted",
-		"The sending quota at the mail relay is exhausted.")},
+	{"", "5.4.5", nil, sendingQuotaFailure},
 
 	{"", "5.2.2", nil, temporaryRecipientFailure.WithReason(codeRecipientUnreachable, "The recipient's mailbox is full.")},
 	{"", "5.3.1 5.3.2 5.5.3", nil, temporaryFailure.WithReason(codeUnavailable,
@@ -219,6 +223,10 @@ func (r *replyRule) matches(stage, code, enhancedCode, text string) bool {
 // could put any keyword into an address.
 var addressOrHostPattern = regexp.MustCompile(`<[^>]*>|"[^"]*"@\S*|\S*@\S*|\S*\w\.[a-z-]{2,}\S*`)
 
+// submissionQuotaPattern matches Microsoft 365's names for the sender's daily limit and for the
+// sender's full mailbox. They look like domains, so normalizeReply turns them into a keyword.
+var submissionQuotaPattern = regexp.MustCompile(`storedrv\.submission\.exception:\w*quotaexceeded`)
+
 // normalizeReply returns an SMTP reply's text in lowercase. It removes the given recipient
 // addresses, and anything else that looks like an email address.
 func normalizeReply(text string, to []string) string {
@@ -226,6 +234,7 @@ func normalizeReply(text string, to []string) string {
 	for _, name := range to {
 		text = strings.ReplaceAll(text, strings.ToLower(name), "")
 	}
+	text = submissionQuotaPattern.ReplaceAllString(text, "submission quota ")
 	return " " + addressOrHostPattern.ReplaceAllString(text, "")
 }
 

@@ -109,3 +109,28 @@ func TestUnexpectedFinalReplyIsUnknownOutcome(t *testing.T) {
 		}
 	}
 }
+
+// For Microsoft 365, see the page that is named at concurrencyKeywords.
+func TestSendingQuotaIsNotBlamedOnRecipient(t *testing.T) {
+	const submission, full = "STOREDRV.Submission.Exception:", "5.2.2 mailbox full; "
+	for _, c := range []struct {
+		code      int
+		text      string
+		isSenders bool
+	}{
+		{554, full + submission + "SubmissionQuotaExceededException", true},
+		{554, "5.2.0 " + submission + "SubmissionQuotaExceededException", true},
+		{554, full + submission + "QuotaExceededException.MapiExceptionShutoffQuotaExceeded", true},
+		{550, "5.4.5 Daily user sending quota exceeded. - gsmtp", true},
+		{550, "You have reached your daily email sending quota.", true}, // Resend
+		{554, full + "STOREDRV.Deliver.Exception:QuotaExceededException", false},
+		{554, full + `"` + submission + `QuotaExceeded"@example.org`, false},
+	} {
+		reply := &textproto.Error{Code: c.code, Msg: c.text}
+		f := sink.AsDeliveryError(replyError(stageData, reply))
+		if (f.Code == "channel_restricted") != c.isSenders ||
+			f.AffectsRecipientOnly == c.isSenders {
+			t.Errorf("%d %s: got %+v", c.code, c.text, f.Classification)
+		}
+	}
+}
