@@ -20,7 +20,7 @@ type Pacer struct {
 
 	streak                   throttlingStreak
 	throttlesEverythingUntil time.Time
-	refused                  recipientSet // since the provider last accepted a message
+	refused                  refusalStreak
 }
 
 // Config configures a Pacer.
@@ -49,7 +49,8 @@ func (p *Pacer) Reset(maxPerSecond float64, isPerAccount bool, now time.Time) {
 	clear(p.rateLimit.buckets)
 	clear(p.retryBudget.buckets)
 	p.history = newResponseHistory(now)
-	p.streak, p.refused, p.throttlesEverythingUntil = throttlingStreak{}, nil, time.Time{}
+	p.streak, p.throttlesEverythingUntil = throttlingStreak{}, time.Time{}
+	p.refused = refusalStreak{}
 }
 
 // ResetDestination forgets the rejections of an account's messages to one destination.
@@ -179,6 +180,9 @@ type Result struct {
 	MayFailInReport bool
 	// CanLeave means that a fallback would take the message, and that it has not moved before.
 	CanLeave bool
+	// MayHaveJustMoved means that all of PriorAttempts may be another provider's. Attempts do not
+	// name their provider.
+	MayHaveJustMoved bool
 }
 
 // Verdict is what a Pacer concludes about a message from its Result and from those of others.
@@ -204,7 +208,7 @@ func (p *Pacer) Observe(r *Request, res Result, now time.Time) Verdict {
 	case err == nil:
 		p.history.recordAccepted(r, res.PriorAttempts, !res.MayFailInReport, now)
 		p.throttleOf(r).recordAccepted(now)
-		p.streak, p.refused = throttlingStreak{}, nil
+		p.streak, p.refused = throttlingStreak{}, refusalStreak{}
 		p.rateLimit.recordAcceptedRequest(r, now)
 		if !res.MayFailInReport {
 			p.retryBudget.recordAcceptedRequest(r, now)
@@ -216,7 +220,7 @@ func (p *Pacer) Observe(r *Request, res Result, now time.Time) Verdict {
 		}
 		v.IsRateLimited = p.observeThrottling(r, v.Err, now)
 	case err.AffectsRecipientOnly: // the message is retried with its own backoff
-		v.PrefersFallback = p.observeRefusal(r, err)
+		v.PrefersFallback = p.observeRefusal(r, res)
 	case err.Source == sink.NoResponse && err.Outcome != sink.OutcomeUnclassifiedFailure:
 	case err.Outcome == sink.OutcomePermanentFailure, err.Outcome == sink.OutcomeUnknown:
 		p.history.recordRejection(r, res.PriorAttempts, err, now)
@@ -226,7 +230,7 @@ func (p *Pacer) Observe(r *Request, res Result, now time.Time) Verdict {
 		v.IsInOutage = p.history.inOutage(r)
 		v.IsPermanent = err.Outcome == sink.OutcomeUnclassifiedFailure && !v.IsInOutage &&
 			p.history.isRejectionPermanent(r, res.PriorAttempts, now)
-		v.PrefersFallback = p.observeRefusal(r, err)
+		v.PrefersFallback = p.observeRefusal(r, res)
 		if v.PrefersFallback && res.CanLeave { // the budget must not keep a backlog here
 			p.retryBudget.recordAcceptedRequest(r, now)
 		} else if r.UsesRetryBudget {
@@ -237,14 +241,15 @@ func (p *Pacer) Observe(r *Request, res Result, now time.Time) Verdict {
 }
 
 // observeRefusal is for a failure that is not permanent, and returns Verdict.PrefersFallback.
-func (p *Pacer) observeRefusal(r *Request, err *sink.DeliveryError) (prefersFallback bool) {
-	if err.Source != sink.InResponse || r.Route.Kind != sink.RouteSharedProvider {
+func (p *Pacer) observeRefusal(r *Request, res Result) (prefersFallback bool) {
+	if res.Err.Source != sink.InResponse || r.Route.Kind != sink.RouteSharedProvider {
 		return false
 	}
-	// An outage leaves out the responses that blame the recipient, as 5.2.2 seems to when it means
-	// the sender's quota. It also leaves out retries, which may be all that a fallback gets.
-	p.refused.add(r.Recipient)
-	return p.history.inOutage(r) || p.refused.hasMany()
+	wasOfOtherAccount := p.refused.isOfOtherAccount(r.Account)
+	if len(res.PriorAttempts) == 0 || res.MayHaveJustMoved {
+		p.refused.extend(r)
+	}
+	return p.history.inOutage(r) || p.refused.recipients.hasMany() && !wasOfOtherAccount
 }
 
 func (p *Pacer) observeThrottling(
