@@ -220,7 +220,7 @@ func (p *Pacer) Observe(r *Request, res Result, now time.Time) Verdict {
 		}
 		v.IsRateLimited = p.observeThrottling(r, v.Err, now)
 	case err.AffectsRecipientOnly: // the message is retried with its own backoff
-		v.PrefersFallback = p.observeRefusal(r, res)
+		v.PrefersFallback = p.observeRefusal(r, res, now)
 	case err.Source == sink.NoResponse && err.Outcome != sink.OutcomeUnclassifiedFailure:
 	case err.Outcome == sink.OutcomePermanentFailure, err.Outcome == sink.OutcomeUnknown:
 		p.history.recordRejection(r, res.PriorAttempts, err, now)
@@ -230,7 +230,7 @@ func (p *Pacer) Observe(r *Request, res Result, now time.Time) Verdict {
 		v.IsInOutage = p.history.inOutage(r)
 		v.IsPermanent = err.Outcome == sink.OutcomeUnclassifiedFailure && !v.IsInOutage &&
 			p.history.isRejectionPermanent(r, res.PriorAttempts, now)
-		v.PrefersFallback = p.observeRefusal(r, res)
+		v.PrefersFallback = p.observeRefusal(r, res, now)
 		if v.PrefersFallback && res.CanLeave { // the budget must not keep a backlog here
 			p.retryBudget.recordAcceptedRequest(r, now)
 		} else if r.UsesRetryBudget {
@@ -241,13 +241,13 @@ func (p *Pacer) Observe(r *Request, res Result, now time.Time) Verdict {
 }
 
 // observeRefusal is for a failure that is not permanent, and returns Verdict.PrefersFallback.
-func (p *Pacer) observeRefusal(r *Request, res Result) (prefersFallback bool) {
+func (p *Pacer) observeRefusal(r *Request, res Result, now time.Time) (prefersFallback bool) {
 	if res.Err.Source != sink.InResponse || r.Route.Kind != sink.RouteSharedProvider {
 		return false
 	}
 	wasOfOtherAccount := p.refused.isOfOtherAccount(r.Account)
 	if len(res.PriorAttempts) == 0 || res.MayHaveJustMoved {
-		p.refused.extend(r)
+		p.refused.extend(r, now)
 	}
 	return p.history.inOutage(r) || p.refused.recipients.hasMany() && !wasOfOtherAccount
 }
@@ -283,6 +283,8 @@ type Health struct {
 	// ThrottlesEverything means that messages should go to the fallback, if that is available.
 	ThrottlesEverything bool
 	CooldownUntil       time.Time // zero if the channel's throttle is not in a cooldown
+	// RefusesEverything means that the account's messages should not move to this provider.
+	RefusesEverything bool
 }
 
 // Health returns the provider's health, as an account sees it.
@@ -292,6 +294,8 @@ func (p *Pacer) Health(account string, now time.Time) Health {
 		AcceptsOthers: p.history.otherAccountSucceededWithin(
 			account, providerAssumedHealthyDuration, now),
 		ThrottlesEverything: now.Before(p.throttlesEverythingUntil),
+		RefusesEverything: p.refused.recipients.hasMany() && !p.refused.isOfOtherAccount(account) &&
+			now.Sub(p.refused.lastAt) < refusingFallbackPause,
 	}
 	if p.throttle.cooldownUntil.After(now) {
 		h.CooldownUntil = p.throttle.cooldownUntil

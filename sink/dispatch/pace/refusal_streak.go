@@ -1,20 +1,28 @@
 package pace
 
+import "time"
+
+// refusingFallbackPause is how long a fallback that refuses everything is passed over. It is short,
+// because only another message can show that the fallback works.
+const refusingFallbackPause = 30 * time.Second
+
 // refusalStreak describes the messages that a provider has refused at their first attempt there,
 // since it last accepted one. Unlike an outage, it includes the responses that blame the recipient,
 // and the messages that other providers have passed on.
 type refusalStreak struct {
 	recipients  recipientSet
 	soleAccount string // empty if the messages belong to several accounts
+	lastAt      time.Time
 }
 
-func (s *refusalStreak) extend(r *Request) {
+func (s *refusalStreak) extend(r *Request, now time.Time) {
 	if len(s.recipients) == 0 {
 		s.soleAccount = r.Account
 	} else if s.soleAccount != r.Account {
 		s.soleAccount = ""
 	}
 	s.recipients.add(r.Recipient)
+	s.lastAt = now
 }
 
 // isOfOtherAccount reports whether all of the messages belong to a single other account.
