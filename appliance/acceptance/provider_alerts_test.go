@@ -292,7 +292,7 @@ func TestAlertWhenProviderThrottlesAllMessages(t *testing.T) {
 }
 
 // Five numbers are mistyped. Then the provider throttles everything, and its fallback sends.
-func TestMistypedNumbersAndWorkingFallbackRaiseNoAlert(t *testing.T) {
+func TestMistypedNumbersAndWorkingFallbackAreNotRejections(t *testing.T) {
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		v := newSMSVendors(t, "sms", "preset: twilio, fallback: spare", "spare", "preset: twilio")
 		n := v.start(options...)
@@ -312,6 +312,9 @@ func TestMistypedNumbersAndWorkingFallbackRaiseNoAlert(t *testing.T) {
 			if isAlertFiring(n.Admin, "messages_rejected") {
 				t.Errorf("the messages %v have raised an alert", batch)
 			}
+		}
+		if !isAlertFiring(n.Admin, "channel_stopped") {
+			t.Error("no warning says that the fallback has taken over")
 		}
 		if got := v.requestsFor(phoneNumber(24)); got[len(got)-1].provider != "spare" {
 			t.Errorf("control: the last message got the attempts %+v", got)

@@ -31,7 +31,7 @@ type ChannelStats struct {
 	// AcceptedCount counts the messages and callbacks that this process has sent, for SendRate.
 	AcceptedCount uint64 `json:"-"`
 	// StopReason is the provider's response that caused the channel to stop sending, such as a
-	// rejected login.
+	// rejected login, or to give way to its fallback.
 	StopReason string `json:"stop_reason,omitzero"`
 	// Fallback is the provider that sends this provider's messages if it is down, or "" if none is
 	// available.
@@ -64,7 +64,7 @@ func (d *Dispatcher) Stats() []ChannelStats {
 			InFlightCount: c.inFlight(),
 			QueuedCount:   c.cache.waitingCount(),
 			AcceptedCount: c.acceptedCount,
-			StopReason:    c.breakers.FatalFailureReason(c.name),
+			StopReason:    d.stopReasonLocked(c, time.Now()),
 			Fallback:      d.firstAvailableFallbackLocked(c, time.Now()),
 
 			ThrottledUntil: c.pacer.Health("", time.Now()).CooldownUntil,
@@ -72,6 +72,21 @@ func (d *Dispatcher) Stats() []ChannelStats {
 		stats = append(stats, s)
 	}
 	return stats
+}
+
+// stopReasonLocked returns ChannelStats.StopReason. Refusals count only once a fallback sends
+// instead. Otherwise the messages may be at fault, and they show in ChannelStats.Failure.
+func (d *Dispatcher) stopReasonLocked(c *channel, now time.Time) string {
+	health := c.pacer.Health("", now)
+	hasTakenOver := func(f *channel) bool {
+		return f.isAvailable(now) &&
+			f.pacer.Health("", now).LastAcceptedAt.After(health.RefusingSince)
+	}
+	if health.Refusal != nil && d.findFallbackLocked(c, hasTakenOver) != "" &&
+		(c.breakers == nil || c.breakers.Status(c.name).State == "closed") {
+		return health.Refusal.Error()
+	}
+	return c.breakers.FatalFailureReason(c.name)
 }
 
 // StoreHoldCause says how the store holds up all deliveries of this node. It returns "" if the

@@ -247,7 +247,7 @@ func (p *Pacer) observeRefusal(r *Request, res Result, now time.Time) (prefersFa
 	}
 	wasOfOtherAccount := p.refused.isOfOtherAccount(r.Account)
 	if len(res.PriorAttempts) == 0 || res.MayHaveJustMoved {
-		p.refused.extend(r, now)
+		p.refused.extend(r, res.Err, now)
 	}
 	return p.history.inOutage(r) || p.refused.recipients.hasMany() && !wasOfOtherAccount
 }
@@ -285,6 +285,10 @@ type Health struct {
 	CooldownUntil       time.Time // zero if the channel's throttle is not in a cooldown
 	// RefusesEverything means that the account's messages should not move to this provider.
 	RefusesEverything bool
+	// Refusal is set if the provider has refused or throttled every message since RefusingSince. It
+	// outlasts the gaps between the messages of a quiet site.
+	Refusal       error
+	RefusingSince time.Time
 }
 
 // Health returns the provider's health, as an account sees it.
@@ -299,6 +303,13 @@ func (p *Pacer) Health(account string, now time.Time) Health {
 	}
 	if p.throttle.cooldownUntil.After(now) {
 		h.CooldownUntil = p.throttle.cooldownUntil
+	}
+	switch until := p.throttlesEverythingUntil; {
+	case p.refused.recipients.hasMany() && now.Sub(p.refused.lastAt) < refusalTTL:
+		h.Refusal, h.RefusingSince = p.refused.lastErr, p.refused.startedAt
+	case p.streak.recipients.hasMany() && until.After(p.streak.startedAt) &&
+		now.Sub(until) < refusalTTL:
+		h.Refusal, h.RefusingSince = errThrottlesEverything, p.streak.startedAt
 	}
 	return h
 }

@@ -1,10 +1,18 @@
 package pace
 
-import "time"
+import (
+	"errors"
+	"time"
+)
 
 // refusingFallbackPause is how long a fallback that refuses everything is passed over. It is short,
 // because only another message can show that the fallback works.
 const refusingFallbackPause = 30 * time.Second
+
+// refusalTTL is how long Health.Refusal lasts if the provider gets no more messages.
+const refusalTTL = 24 * time.Hour
+
+var errThrottlesEverything = errors.New("it is rate limiting every request")
 
 // refusalStreak describes the messages that a provider has refused at their first attempt there,
 // since it last accepted one. Unlike an outage, it includes the responses that blame the recipient,
@@ -13,16 +21,18 @@ type refusalStreak struct {
 	recipients  recipientSet
 	soleAccount string // empty if the messages belong to several accounts
 	lastAt      time.Time
+	startedAt   time.Time
+	lastErr     error
 }
 
-func (s *refusalStreak) extend(r *Request, now time.Time) {
+func (s *refusalStreak) extend(r *Request, err error, now time.Time) {
 	if len(s.recipients) == 0 {
-		s.soleAccount = r.Account
+		s.soleAccount, s.startedAt = r.Account, now
 	} else if s.soleAccount != r.Account {
 		s.soleAccount = ""
 	}
 	s.recipients.add(r.Recipient)
-	s.lastAt = now
+	s.lastErr, s.lastAt = err, now
 }
 
 // isOfOtherAccount reports whether all of the messages belong to a single other account.
