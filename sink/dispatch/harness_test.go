@@ -231,6 +231,8 @@ func (p fakePolicy) IsDestinationOrdered(r sink.Route) bool {
 	return p.isOrdered != nil && p.isOrdered(r.Destination)
 }
 
+func (fakePolicy) Destination(m *message.Message) string { return m.Channel.String() }
+
 func (p fakePolicy) ResolveBreakerService(r sink.Route) (string, bool) {
 	if p.resolveService == nil {
 		return r.Service, true

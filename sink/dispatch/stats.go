@@ -79,8 +79,7 @@ func (d *Dispatcher) Stats() []ChannelStats {
 func (d *Dispatcher) stopReasonLocked(c *channel, now time.Time) string {
 	health := c.pacer.Health("", now)
 	hasTakenOver := func(f *channel) bool {
-		return f.isAvailable(now) &&
-			f.pacer.Health("", now).LastAcceptedAt.After(health.RefusingSince)
+		return f.isAvailable(now) && f.lastAcceptedAt().After(health.RefusingSince)
 	}
 	if health.Refusal != nil && d.findFallbackLocked(c, hasTakenOver) != "" &&
 		(c.breakers == nil || c.breakers.Status(c.name).State == "closed") {

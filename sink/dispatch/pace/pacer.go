@@ -178,11 +178,12 @@ type Result struct {
 	// MayFailInReport means that the provider may well report the accepted message as failed, so
 	// that its acceptance is no sign of recovery.
 	MayFailInReport bool
-	// CanLeave means that a fallback would take the message, and that it has not moved before.
+	// CanLeave means that another provider would take the message, and either the message has not
+	// moved before or that provider has accepted one more recently. In a cycle of fallbacks, one
+	// retry budget thus still applies.
 	CanLeave bool
-	// MayHaveJustMoved means that all of PriorAttempts may be another provider's. Attempts do not
-	// name their provider.
-	MayHaveJustMoved bool
+	// HasMoved means that the message has come from another provider. One refusal moves it on.
+	HasMoved bool
 }
 
 // Verdict is what a Pacer concludes about a message from its Result and from those of others.
@@ -245,8 +246,11 @@ func (p *Pacer) observeRefusal(r *Request, res Result, now time.Time) (prefersFa
 	if res.Err.Source != sink.InResponse || r.Route.Kind != sink.RouteSharedProvider {
 		return false
 	}
+	if res.HasMoved {
+		return true
+	}
 	wasOfOtherAccount := p.refused.isOfOtherAccount(r.Account)
-	if len(res.PriorAttempts) == 0 || res.MayHaveJustMoved {
+	if len(res.PriorAttempts) == 0 {
 		p.refused.extend(r, res.Err, now)
 	}
 	return p.history.inOutage(r) || p.refused.recipients.hasMany() && !wasOfOtherAccount
@@ -283,8 +287,6 @@ type Health struct {
 	// ThrottlesEverything means that messages should go to the fallback, if that is available.
 	ThrottlesEverything bool
 	CooldownUntil       time.Time // zero if the channel's throttle is not in a cooldown
-	// RefusesEverything means that the account's messages should not move to this provider.
-	RefusesEverything bool
 	// Refusal is set if the provider has refused or throttled every message since RefusingSince. It
 	// outlasts the gaps between the messages of a quiet site.
 	Refusal       error
@@ -298,8 +300,6 @@ func (p *Pacer) Health(account string, now time.Time) Health {
 		AcceptsOthers: p.history.otherAccountSucceededWithin(
 			account, providerAssumedHealthyDuration, now),
 		ThrottlesEverything: now.Before(p.throttlesEverythingUntil),
-		RefusesEverything: p.refused.recipients.hasMany() && !p.refused.isOfOtherAccount(account) &&
-			now.Sub(p.refused.lastAt) < refusingFallbackPause,
 	}
 	if p.throttle.cooldownUntil.After(now) {
 		h.CooldownUntil = p.throttle.cooldownUntil

@@ -5,18 +5,13 @@ import (
 	"time"
 )
 
-// refusingFallbackPause is how long a fallback that refuses everything is passed over. It is short,
-// because only another message can show that the fallback works.
-const refusingFallbackPause = 30 * time.Second
-
 // refusalTTL is how long Health.Refusal lasts if the provider gets no more messages.
 const refusalTTL = 24 * time.Hour
 
 var errThrottlesEverything = errors.New("it is rate limiting every request")
 
-// refusalStreak describes the messages that a provider has refused at their first attempt there,
-// since it last accepted one. Unlike an outage, it includes the responses that blame the recipient,
-// and the messages that other providers have passed on.
+// refusalStreak describes the first attempts that a provider has refused since it last accepted a
+// message. Unlike an outage, it includes the responses that blame the recipient.
 type refusalStreak struct {
 	recipients  recipientSet
 	soleAccount string // empty if the messages belong to several accounts
