@@ -39,6 +39,9 @@ const (
 	domainHistory     = 24 * time.Hour
 	// It takes minDomains to blame their failures on this node, or minDomainsOfSeveralAccounts.
 	minDomains, minDomainsOfSeveralAccounts = 10, 3
+	// restartGrace is how long a node waits for its first success before it counts the failures
+	// that began before it started.
+	restartGrace = 15 * time.Minute
 )
 
 // HealthMonitor decides the state of endpoints, which the APIs, the status page, the portal and the
@@ -66,6 +69,7 @@ type HealthMonitor struct {
 	markedFailingAt    map[string]time.Time             // by endpoint ID; see healthPublishInterval
 	lastResultByDomain map[string]requestResult         // see receiverDomain
 
+	startedAt             time.Time
 	succeededAt, failedAt time.Time // of the last such result for any domain
 }
 
@@ -85,8 +89,9 @@ type requestResult struct {
 	at               time.Time
 	account          string
 	ok, endpointGone bool
-	failingSince     time.Time // of the domain; set by recordDomainResult
-	responseCode     string    // becomes endpoint.Health.LastResponse
+	responseCode     string // becomes endpoint.Health.LastResponse
+
+	succeededAt, failingSince time.Time // of the domain; set by recordDomainResult
 }
 
 // NewHealthMonitor returns a HealthMonitor with the default MaxFailureDuration. Before using the
@@ -95,6 +100,7 @@ func NewHealthMonitor(logger *slog.Logger) *HealthMonitor {
 	return &HealthMonitor{
 		MaxFailureDuration: defaultMaxFailureDuration,
 		Logger:             logger,
+		startedAt:          time.Now().Truncate(time.Millisecond),
 		failuresByEndpoint: map[string]*endpointFailureState{},
 		markedFailingAt:    map[string]time.Time{},
 		lastResultByDomain: map[string]requestResult{},
@@ -102,7 +108,7 @@ func NewHealthMonitor(logger *slog.Logger) *HealthMonitor {
 }
 
 func (h *HealthMonitor) observeAttempt(
-	ctx context.Context, account string, target deliveryTarget, status int, err error,
+	ctx context.Context, r *message.Record, target deliveryTarget, status int, err error,
 ) {
 	// A 429 means that the receiver is busy, not that it is failing.
 	if h == nil || ctx.Err() == context.Canceled || status == http.StatusTooManyRequests {
@@ -110,14 +116,15 @@ func (h *HealthMonitor) observeAttempt(
 	}
 	result := requestResult{
 		at:           time.Now().UTC().Truncate(time.Millisecond),
-		account:      strings.Clone(account),
+		account:      strings.Clone(r.Account),
 		ok:           err == nil,
 		endpointGone: status == http.StatusGone,
 	}
 	if deliveryErr := sink.AsDeliveryError(err); deliveryErr != nil {
 		result.responseCode = cmp.Or(deliveryErr.ChannelCode, deliveryErr.Code)
 	}
-	h.recordDomainResult(receiverDomain(target.url), result)
+	h.recordDomainResult(receiverDomain(target.url), result,
+		firstFailure(r, target.endpoint))
 	if target.endpoint != nil {
 		h.recordEndpointResult(ctx, target.endpoint, result)
 	}
@@ -140,14 +147,31 @@ func receiverDomain(u *url.URL) string {
 	return strings.Clone(host)
 }
 
-func (h *HealthMonitor) recordDomainResult(domain string, result requestResult) {
+// firstFailure returns when an endpoint, which may be nil, or else a message began to fail. Both
+// times survive a restart. It returns zero if neither has failed before.
+func firstFailure(r *message.Record, e *endpoint.Endpoint) time.Time {
+	switch {
+	case e != nil && !e.FailingSince.IsZero():
+		return e.FailingSince
+	case len(r.Attempts) > 0:
+		return r.Attempts[0].At
+	}
+	return time.Time{}
+}
+
+// recordDomainResult records a result. For since, see firstFailure.
+func (h *HealthMonitor) recordDomainResult(domain string, result requestResult, since time.Time) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if result.ok {
-		h.succeededAt = result.at
+		h.succeededAt, result.succeededAt = result.at, result.at
 	} else {
+		last := h.lastResultByDomain[domain]
+		if since = cmp.Or(since, result.at); since.Before(last.succeededAt) {
+			since = time.Time{} // one broken URL of a domain that works
+		}
 		h.failedAt = result.at
-		result.failingSince = cmp.Or(h.lastResultByDomain[domain].failingSince, result.at)
+		result.succeededAt, result.failingSince = last.succeededAt, cmp.Or(last.failingSince, since)
 	}
 	evictIfFull(h.lastResultByDomain, maxTrackedURLs)
 	h.lastResultByDomain[domain] = result
@@ -161,7 +185,8 @@ func (h *HealthMonitor) ObserveExpiry(r *message.Record) {
 		return
 	}
 	address := r.To
-	if e, _ := h.Endpoints.Get(r.To); e != nil {
+	e, _ := h.Endpoints.Get(r.To)
+	if e != nil {
 		address = e.URL.Origin()
 	}
 	u, err := url.Parse(address)
@@ -174,7 +199,8 @@ func (h *HealthMonitor) ObserveExpiry(r *message.Record) {
 	h.mu.Unlock()
 	if !works {
 		h.recordDomainResult(domain, requestResult{
-			at: time.Now().Truncate(time.Millisecond), account: strings.Clone(r.Account)})
+			at: time.Now().Truncate(time.Millisecond), account: strings.Clone(r.Account),
+		}, firstFailure(r, e))
 	}
 }
 
@@ -231,14 +257,15 @@ func (t *domainTally) isFailing() bool {
 // nothing is waiting.
 //
 // A few receivers are always broken, and on a quiet site their retries are the only requests most
-// of the time. They must therefore outnumber the domains that have worked in the last day, unless
-// they have all begun to fail since the last success.
+// of the time. The domains that have begun to fail since the last success must therefore be enough
+// by themselves, or outnumber those that have worked in the last day.
 func (h *HealthMonitor) CountRecentReceivers(hasBacklog bool) ReceiverCounts {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	recent, current, streak := newDomainTally(), newDomainTally(), newDomainTally()
 	now, working := time.Now(), 0
 	isOngoing := hasBacklog || now.Sub(h.failedAt) < domainHistory
+	isStarting := now.Sub(h.startedAt) < restartGrace
 	for domain, result := range h.lastResultByDomain {
 		switch age := now.Sub(result.at); {
 		case age < urlTrackingWindow:
@@ -250,15 +277,17 @@ func (h *HealthMonitor) CountRecentReceivers(hasBacklog bool) ReceiverCounts {
 			delete(h.lastResultByDomain, domain)
 			continue
 		}
-		if result.ok {
+		switch since := result.failingSince; {
+		case since.IsZero():
 			working++
-		} else if result.failingSince.After(h.succeededAt) {
+		case isStarting && since.Before(h.startedAt):
+		case since.After(h.succeededAt):
 			streak.add(result)
 		}
 	}
 	counts := current.ReceiverCounts
 	counts.IsOutage = recent.Attempted >= minDomains && recent.isFailing() ||
-		current.isFailing() && (current.Failed > working || streak.isFailing())
+		current.isFailing() && (streak.Failed > working || streak.isFailing())
 	return counts
 }
 

@@ -314,8 +314,11 @@ func TestWhichFailingDomainsAreAnOutage(t *testing.T) {
 			{"ann", ann, 2, 500, hour, false}, {"bob", bob, 1, 500, 2 * hour, true},
 			{"cat", others, 20, 200, hour, false},
 			{"ann", ann, 2, 500, second, false}, {"bob", bob, 1, 500, hour, false}},
-		"three of four": {{"ann", ann, 1, 500, 0, false}, {"bob", bob, 2, 500, 0, true},
-			{"bob", others, 1, 200, second, true}},
+		"three dead domains, and then the fourth": {
+			{"ann", ann, 1, 500, 0, false}, {"bob", bob, 2, 500, 0, true},
+			{"bob", others, 1, 200, hour, false},
+			{"ann", ann, 1, 500, 0, false}, {"bob", bob, 2, 500, hour, false},
+			{"bob", others, 1, 500, second, true}},
 		"expiry, and a day of silence": {{"ann", ann, 2, 0, hour, false},
 			{"bob", bob, 1, 0, 24*hour - second, true}, {wait: second}},
 		"expiry at working domains": {{"ann", ann, 10, 200, hour, false},
@@ -333,7 +336,7 @@ func TestWhichFailingDomainsAreAnOutage(t *testing.T) {
 					}
 					to.url, _ = message.ParseWebhookURL(r.To, false)
 					err := map[int]error{500: errors.New(http.StatusText(500))}[s.status]
-					h.observeAttempt(t.Context(), s.account, to, s.status, err)
+					h.observeAttempt(t.Context(), r, to, s.status, err)
 				}
 				time.Sleep(s.wait)
 				if s.count == 0 && !h.CountRecentReceivers(true).IsOutage {
@@ -350,9 +353,44 @@ func TestWhichFailingDomainsAreAnOutage(t *testing.T) {
 func TestTrackedURLsAreBounded(t *testing.T) {
 	h := newHealthFixture(newFakeCluster(t)).HealthMonitor
 	for n := range maxTrackedURLs + 10 {
-		h.recordDomainResult(fmt.Sprint(n), requestResult{})
+		h.recordDomainResult(fmt.Sprint(n), requestResult{}, time.Time{})
 	}
 	if n := len(h.lastResultByDomain); n > maxTrackedURLs {
 		t.Errorf("%d URLs are tracked, want at most maxTrackedURLs", n)
+	}
+}
+
+func TestOldFailuresAreAnOutageAfterARestartOnlyIfNothingSucceeds(t *testing.T) {
+	urls := []string{"https://a.org/dead", "https://b.org/dead", "https://c.org/dead"}
+	for _, areEndpoints := range []bool{false, true} {
+		for _, working := range []string{"", "https://d.org/", "https://a.org/"} {
+			synctest.Test(t, func(t *testing.T) {
+				h, since := newHealthFixture(newFakeCluster(t, urls...)), time.Now().Add(-time.Hour)
+				var to deliveryTarget
+				if working != "" {
+					to.url, _ = message.ParseWebhookURL(working, false)
+					h.observeAttempt(t.Context(), &message.Record{}, to, 200, nil)
+				}
+				time.Sleep(time.Second)
+				for i, url := range urls {
+					r := &message.Record{}
+					if r.Account = fmt.Sprint(i); areEndpoints {
+						h.recordFailure(t, i, since)
+						to.endpoint, _ = h.cluster.Get(endpointID(i))
+					} else {
+						r.Attempts = []message.Attempt{{At: since}}
+					}
+					to.url, _ = message.ParseWebhookURL(url, false)
+					h.observeAttempt(t.Context(), r, to, 500, errors.New("refused"))
+				}
+				time.Sleep(15*time.Minute - 2*time.Second)
+				early := h.CountRecentReceivers(true).IsOutage
+				time.Sleep(time.Second)
+				if late := h.CountRecentReceivers(true).IsOutage; early || late != (working == "") {
+					t.Errorf("endpoints: %v, working: %q: got %v, and then %v",
+						areEndpoints, working, early, late)
+				}
+			})
+		}
 	}
 }
