@@ -23,7 +23,7 @@ type failedMessage struct {
 	Since     int64  `json:"since"`
 	ID        uint32 `json:"id"`
 	Account   uint32 `json:"account"`
-	Recipient uint32 `json:"recipient,omitzero"` // zero if the error blames the content
+	Recipient uint32 `json:"recipient,omitzero"` // zero if the message is probably at fault
 }
 
 // newFailedMessage describes a message that has failed. It returns false if the failure does not
@@ -39,16 +39,23 @@ func newFailedMessage(r *message.Record, hadFailed bool) (_ failedMessage, count
 	if len(attempts) > 0 && attempts[0].Number <= 1 { // old attempts are dropped
 		m.Since = attempts[0].At.UnixMilli()
 	}
+	last := attempts[max(0, len(attempts)-1):]
+	isUnclassified := sink.OutcomeUnclassifiedFailure.CountIn(last) > 0
 	switch err := r.Error; {
 	case err == nil, err.Message == sink.NoRouteText, err.Message == sink.ExpiredText,
 		err.Code == "recipient_rate_limited", err.Code == "from_not_allowed",
 		err.Code == settingsRemoved.Code:
 		return m, false
-	case sink.OutcomeUnclassifiedFailure.CountIn(attempts[max(0, len(attempts)-1):]) > 0:
-		return m, true // the category is only a guess
-	case err.Category == "content":
+	// A mistyped domain and an address on the provider's suppression list bounce in this way.
+	case err.Code == message.ReasonBounce && err.Category == "channel":
+		return m, false
+	// A plain 550 in reply to RCPT is usually about the address.
+	case isUnclassified && r.Channel == message.ChannelEmail && err.Category == "recipient",
+		!isUnclassified && err.Category == "content":
 		m.Recipient = 0
 		return m, hadFailed
+	case isUnclassified:
+		return m, true // the category is only a guess
 	default:
 		return m, slices.Contains(providerCategories, err.Category)
 	}
