@@ -136,6 +136,29 @@ func (s *smsSite) checkRecurringFault() {
 	s.want("a recurring fault", 10*time.Minute, rejectionsFiring, rejectionsResolved)
 }
 
+func TestLastingHarmDoesNotEndBeforeSlowReportsAreDue(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		s := startSMSSite(t, time.Minute)
+		fail := func(count int) {
+			s.burst(count)
+			time.Sleep(2 * time.Minute)
+			for i := range count {
+				requests := s.vendors.requestsFor(phoneNumber(s.count - i))
+				requests[0].report(s.Node, "undelivered 30034")
+			}
+		}
+		s.send(1, 0)
+		time.Sleep(time.Minute)
+		fail(3)
+		s.want("three reports", 20*time.Minute, rejectionsFiring)
+		fail(1)
+		fail(1)
+		s.want("acceptances that fail later", 2*time.Minute)
+		s.send(7, 0)
+		s.want("acceptances that stand", 0, rejectionsResolved)
+	})
+}
+
 // The nodes take turns, so neither sees three failed recipients.
 func TestThreeReportedFailuresInAClusterRaiseAlert(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {

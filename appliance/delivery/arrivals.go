@@ -27,6 +27,8 @@ const (
 	activePeriod = 15 * 60
 	// reportDelay is how long after accepting a message a provider normally reports its failure.
 	reportDelay = 30
+	// maxReportWait limits how long slower reports can postpone a recovery.
+	maxReportWait = 15 * 60
 
 	// The older a slot is, the wider it is, so that a day takes about 80.
 	minSlotWidth, maxSlotWidth = 4, 4096
@@ -56,6 +58,8 @@ type arrivals struct {
 	Streak failureStreak `json:"streak,omitempty"`
 	// hasBacklog means that this node has messages waiting for a failing provider.
 	hasBacklog bool
+	// reportLag is how many seconds after its acceptance this node's last failure was reported.
+	reportLag int64
 }
 
 // arrivalSlot holds the counts from the Unix time Start until the next slot.
@@ -121,7 +125,10 @@ func (a *arrivals) record(before, after sink.Arrival, at time.Time) {
 		a.AcceptedAt = max(a.AcceptedAt, cmp.Or(after.SentAt, before.SentAt, at).UnixMilli())
 	}
 	if after.HasFailed {
-		a.FailedAt = at.UnixMilli()
+		a.FailedAt, a.reportLag = at.UnixMilli(), 0
+		if before.HasArrived {
+			a.reportLag = now - cmp.Or(before.SentAt, at).Unix()
+		}
 	}
 	// A channel can repeat the provider's error without asking it again, and so without its code.
 	if err := after.Error; after.HasFailed && err != nil &&
@@ -137,6 +144,7 @@ func (a arrivals) plus(sign int, b arrivals, now int64) arrivals {
 	sum := arrivals{Waiting: a.Waiting + sign*b.Waiting, LastError: cmp.Or(a.LastError, b.LastError)}
 	sum.AcceptedAt, sum.FailedAt = max(a.AcceptedAt, b.AcceptedAt), max(a.FailedAt, b.FailedAt)
 	sum.DivertedAt, sum.hasBacklog = max(a.DivertedAt, b.DivertedAt), a.hasBacklog || b.hasBacklog
+	sum.reportLag = max(a.reportLag, b.reportLag)
 	sum.Streak = slices.Clone(a.Streak).with(b.Streak...)
 	sum.nominate(a.Worst, a.WorstExcess)
 	sum.nominate(b.Worst, b.WorstExcess)
@@ -160,6 +168,21 @@ func (a arrivals) withoutReports() arrivals {
 	a.Slots = slices.Clone(a.Slots)
 	for i := range a.Slots {
 		a.Slots[i].Reported, a.Slots[i].Revoked = 0, 0
+	}
+	return a
+}
+
+// withoutUnconfirmed leaves out the acceptances whose failure may yet be reported, unless there are
+// so many that isFailing can judge them.
+func (a arrivals) withoutUnconfirmed(now int64) arrivals {
+	slots, count := slices.Clone(a.Slots), 0
+	for i, s := range slots {
+		if now-s.Start < min(2*a.reportLag, maxReportWait) && s.Accepted > s.Revoked {
+			slots[i].Accepted, count = s.Revoked, count+s.Accepted-s.Revoked
+		}
+	}
+	if count > 0 && count < minLatestMessages {
+		a.Slots, a.AcceptedAt = slots, 0
 	}
 	return a
 }
@@ -288,7 +311,7 @@ func (p providerArrivals) judge(
 	isOneAccount := mayBeOneAccount && others.Waiting == 0 &&
 		!others.hasSlot(activePeriod, now, arrivalSlot.hasAcceptance)
 	hasStreak, spansAccounts := p.all.currentStreak(now).judge()
-	persists := wasFailing && p.all.isUnresolved(now)
+	persists := wasFailing && p.all.withoutUnconfirmed(now).isUnresolved(now)
 	if spansAccounts || persists && wasGeneral {
 		return true, true
 	}

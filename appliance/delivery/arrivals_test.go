@@ -254,7 +254,10 @@ func TestFailureIsNoticedWithOneMessageAnHour(t *testing.T) {
 
 func TestFailureEndsWithAnArrivalOrAfterADay(t *testing.T) {
 	for name, end := range map[string]func(*simulatedProvider){
-		"an arrival": func(p *simulatedProvider) { p.send("shop", arrives) },
+		"an arrival": func(p *simulatedProvider) {
+			p.send("shop", arrives)
+			p.run(simulatedTick, func(int) {}) // its failure would have been reported by then
+		},
 		"a day": func(p *simulatedProvider) {
 			p.now, p.nodes[0].all.hasBacklog = p.now.Add(time.Hour), true
 			if p.run(simulatedTick, func(int) {}); !p.isGeneral {
