@@ -7,7 +7,8 @@ import (
 
 const (
 	// burstThreshold is how many callers must wait for their receipts at once to make a burst.
-	burstThreshold = 256
+	// Steady load on a nearly saturated node reaches several hundred again and again.
+	burstThreshold = 1024
 	// burstGap is how long a burst lasts after the number has last been that high. It bridges the
 	// dip after each commit.
 	burstGap = 50 * time.Millisecond
