@@ -159,7 +159,7 @@ func TestWaitingHooksAreLimitedAndEveryStopStillCounts(t *testing.T) {
 		f, pg := newTenantFixture(t), pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, f.configure, withTenMessagesAMinute,
 			appliancetest.WithPostgres(pg.URL()),
-			func(c *config.Config) { c.Memory.Limit = 256 * config.MiB })
+			func(c *config.Config) { c.HTTP.MaxConnections = 3200 })
 		eve, ann := f.addSmallTenant(n, "eve"), f.addSmallTenant(n, "ann")
 		eveURL, annURL := eve.set("sms", "6").ReplyURL, ann.set("sms", "1").ReplyURL
 		eve.WaitForStatus(eve.send("sms", 1)[0], "sent")
@@ -197,8 +197,7 @@ func TestWaitingReportsAreLimitedForEachMessage(t *testing.T) {
 		const count = 200
 		f, pg := newTenantFixture(t), pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, f.configure, withTenMessagesAMinute,
-			appliancetest.WithPostgres(pg.URL()),
-			func(c *config.Config) { c.Memory.Limit = 256 * config.MiB })
+			appliancetest.WithPostgres(pg.URL()))
 		for name, number := range map[string]string{"eve": "6", "ann": "1"} {
 			tenant := f.addSmallTenant(n, name)
 			tenant.set("sms", number)

@@ -39,6 +39,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/httpapi"
 	"forebay/httpapi/problem"
+	"forebay/httpapi/wire"
 	"forebay/raftstate"
 	"forebay/raftstate/fairshare"
 	"forebay/raftstate/limiter"
@@ -160,7 +161,8 @@ func newUnconfiguredHandler(cfg Config) *Handler {
 
 // Configure applies a new configuration, which Config.Channels must already use.
 func (h *Handler) Configure(c config.Config) {
-	h.accountHookMemory.SetSize(int64(c.MemoryBudget().ConnectionMemory / accountHookMemoryDivisor))
+	connections := min(c.HTTP.MaxConnections, c.WithDerivedFields().HTTP.ConnectionCapacity)
+	h.accountHookMemory.SetSize(int64(connections) * wire.MinConnBytes / accountHookMemoryDivisor)
 	// Reports for channels.whatsapp are accepted even if that channel is currently disabled.
 	byName := map[string]config.Provider{
 		"whatsapp": {Section: "channels.whatsapp", WhatsApp: c.Channels.WhatsApp}}

@@ -24,7 +24,7 @@ import (
 const maxConcurrentAccountReplies = 64
 
 const (
-	// The requests to those URLs may take a quarter of the memory for client connections.
+	// The requests to those URLs may take a quarter of the client connections and their memory.
 	accountHookMemoryDivisor = 4
 	// hookFieldCopies covers a request's fields, the replies parsed from them, and a callback.
 	hookFieldCopies = 4
