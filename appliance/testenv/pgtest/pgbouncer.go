@@ -31,7 +31,7 @@ func (p *Postgres) StartPgbouncer(settings ...string) (rewriteURL func(url strin
 		}
 	}
 	cmd := p.command(pgbouncer, "-q", config)
-	exited, err := startProcess(cmd)
+	exited, err := testenv.StartServer(cmd, syscall.SIGQUIT)
 	if err != nil {
 		p.tb.Fatalf("start pgbouncer: %v", err)
 	}

@@ -10,7 +10,6 @@ import (
 	"os/exec"
 	"os/user"
 	"path/filepath"
-	"runtime"
 	"strconv"
 	"syscall"
 	"testing"
@@ -18,6 +17,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/freeport"
 	"forebay/appliance/testenv/sim"
 )
@@ -232,33 +232,11 @@ func (p *Postgres) launchPostmaster() error {
 	}
 	defer log.Close()
 	cmd.Stdout, cmd.Stderr = log, log
-	exited, err := startProcess(cmd)
+	exited, err := testenv.StartServer(cmd, syscall.SIGQUIT)
 	if err == nil {
 		p.process, p.exited = cmd.Process, exited
 	}
 	return err
-}
-
-// startProcess starts the server command cmd and returns a channel that is closed when the process
-// exits. After stopping the server, the caller must wait for that channel.
-//
-// Pdeathsig stops the server if the test binary dies without cleaning up. The kernel sends that
-// signal when the thread that started the server exits. The goroutine that starts the server
-// therefore stays locked to its thread for as long as the server runs.
-func startProcess(cmd *exec.Cmd) (exited chan struct{}, err error) {
-	cmd.SysProcAttr.Pdeathsig = syscall.SIGQUIT
-	startErrCh, exited := make(chan error), make(chan struct{})
-	go func() {
-		runtime.LockOSThread()
-		defer runtime.UnlockOSThread()
-		err := cmd.Start()
-		startErrCh <- err
-		if err == nil {
-			cmd.Wait() // the error is ignored, because it only shows how the server was stopped
-		}
-		close(exited)
-	}()
-	return exited, <-startErrCh
 }
 
 // prepareDataDir creates the server's directory and copies the template data directory into it.

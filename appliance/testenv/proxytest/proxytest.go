@@ -97,12 +97,12 @@ func start(tb testing.TB, address, config, program string, args ...string) strin
 		tb.Fatal(err)
 	}
 	cmd := exec.Command(testenv.RequireProgram(tb, program), append(args, file)...)
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	cmd.Stdout, cmd.Stderr = tb.Output(), tb.Output()
-	if err := cmd.Start(); err != nil {
+	exited, err := testenv.StartServer(cmd, syscall.SIGKILL)
+	if err != nil {
 		tb.Fatal(err)
 	}
-	tb.Cleanup(func() { _ = cmd.Process.Kill(); _ = cmd.Wait() })
+	tb.Cleanup(func() { _ = cmd.Process.Kill(); <-exited })
 	url := "http://" + address
 	for deadline := time.Now().Add(time.Minute); !isReady(url); time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(deadline) {
