@@ -114,6 +114,7 @@ func checkUnreadResponses(t *testing.T, s *routeSample, accept string) {
 		w := steppedWriter{duplexRecorder{httptest.NewRecorder()}, step}
 		requests.Go(func() { s.sendTo(w, headerAccept, accept) })
 		time.Sleep(time.Second)
+		synctest.Wait() // the fixture applies commands without Raft, so they must not overlap
 	}
 	for writes := range 2 {
 		charged := s.responseBudget.pool.TotalInUse()
