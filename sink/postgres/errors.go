@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -38,7 +39,10 @@ const errFailoverPending fence.ClaimRejection = "this copy is about to replace t
 // errCommitsStalled means that the server responds, but that no transaction can succeed.
 var errCommitsStalled = fmt.Errorf("the server has completed no commit for %v", txTimeout)
 
-const codeDiskFull = "53100"
+const (
+	codeDiskFull           = "53100"
+	codeTooManyConnections = "53300"
+)
 
 const diskFullRemedy = "the disk of the database server is full: free up space or enlarge the disk"
 
@@ -72,7 +76,7 @@ var errorInfoBySQLState = map[string]struct {
 	"08": {errorClassTransient, "check that the current primary can be reached, but never start " +
 		"a primary that a standby is replacing"},
 	"08P01": {errorClassNeedsOperator, poolerRemedy + ", and check which databases, " +
-		"users, startup parameters and how many clients it accepts"},
+		"users and startup parameters it accepts"},
 	"0A000": {errorClassTransient, ""}, // a schema change invalidated a cached query plan
 	"22":    {errorClassRowRejected, ""},
 	"22023": {errorClassRowRejected, "the server rejects the value of a parameter in " +
@@ -115,8 +119,8 @@ var errorInfoBySQLState = map[string]struct {
 	"44":         {errorClassRowRejected, ""},
 	"53":         {errorClassTransient, "give the server more disk space or memory"},
 	codeDiskFull: {errorClassTransient, diskFullRemedy},
-	"53300": {errorClassTransient, "raise max_connections on the server, or lower " +
-		"database.max_pool_size"},
+	codeTooManyConnections: {errorClassTransient, "raise max_connections on the server or the " +
+		"pooler's limit on clients, or lower database.max_pool_size"},
 	// Class 54 means that a limit of PostgreSQL was exceeded, for example by a value that is too
 	// large for an index.
 	"54": {errorClassRowRejected, ""},
@@ -132,13 +136,24 @@ var errorInfoBySQLState = map[string]struct {
 	"P0004": {errorClassRowRejected, ""},
 }
 
-// sqlState returns the SQLSTATE code of err, or "" if err did not come from the server.
+// fullPoolerPattern matches the messages with which a connection pooler refuses a surplus client.
+// PgBouncer names the setting, such as max_client_conn or max_db_client_connections. Supavisor says
+// "Max client connections reached" (github.com/supabase/supavisor/pull/144) or "max clients
+// reached". Their codes, 08P01 and XX000, also stand for a wrong password or a dead server.
+var fullPoolerPattern = regexp.MustCompile(`(?i)max[ _](\w+_)?client`)
+
+// sqlState returns the SQLSTATE code of err, or "" if err did not come from the server. A full
+// pooler gets the code of a full server.
 func sqlState(err error) string {
-	var pgErr *pgconn.PgError
-	if errors.As(err, &pgErr) {
-		return pgErr.Code
+	pgErr, ok := errors.AsType[*pgconn.PgError](err)
+	if !ok {
+		return ""
 	}
-	return ""
+	isGeneric := pgErr.Code == "08P01" || pgErr.Code == "XX000"
+	if isGeneric && fullPoolerPattern.MatchString(pgErr.Message) {
+		return codeTooManyConnections
+	}
+	return pgErr.Code
 }
 
 func lookupSQLState(code string) (class errorClass, remedy string) {
@@ -161,7 +176,7 @@ func classify(err error) errorClass {
 		// violated. Without a constraint name, the code means that no partition accepts the row.
 		return errorClassNoPartition
 	}
-	class, _ := lookupSQLState(pgErr.Code)
+	class, _ := lookupSQLState(sqlState(err))
 	return class
 }
 
@@ -169,7 +184,7 @@ func classify(err error) errorClass {
 // server normally reports SQLSTATE 53300. EAGAIN counts too: it occurs when many clients connect at
 // once and fill the socket's listen backlog.
 func isTooManyConnections(err error) bool {
-	return sqlState(err) == "53300" || errors.Is(err, syscall.EAGAIN)
+	return sqlState(err) == codeTooManyConnections || errors.Is(err, syscall.EAGAIN)
 }
 
 func remedyFor(err error) string {
@@ -181,7 +196,7 @@ func remedyFor(err error) string {
 		return "wait, and do not start the old primary: the cluster switches within seconds, " +
 			"unless another node still uses that server"
 	case errors.As(err, &pgErr):
-		_, text := lookupSQLState(pgErr.Code)
+		_, text := lookupSQLState(sqlState(err))
 		return text
 	case errors.Is(err, errClusterIsMoving):
 		return "let release 0.3.0 finish the move on those nodes, or run " +
@@ -203,7 +218,7 @@ func remedyFor(err error) string {
 			"specify another database in database.url; or, if this cluster replaces the other " +
 			"cluster, shut the other cluster down permanently and run `forebay database adopt`"
 	case isTooManyConnections(err):
-		return errorInfoBySQLState["53300"].remedy
+		return errorInfoBySQLState[codeTooManyConnections].remedy
 	case strings.Contains(err.Error(), "require_auth"): // pgx has no error type for this case
 		return "the server requests a plaintext password, but the connection does not use TLS: " +
 			"give the server a certificate and add sslmode=verify-full to database.url, " +

@@ -113,3 +113,22 @@ func TestCommitIsUnconfirmedUnlessServerReportsRollback(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyAPoolersLimitOnClientsCountsAsTooManyConnections(t *testing.T) {
+	for text, want := range map[string]bool{
+		"08P01 no more connections allowed (max_client_conn)":                       true,
+		"08P01 client connections exceeded (max_db_client_connections)":             true,
+		"XX000 Max client connections reached":                                      true,
+		"XX000 max clients reached in session mode":                                 true,
+		"08P01 server login has been failing, try again later (server_login_retry)": false,
+		"08P01 SASL authentication failed":                                          false,
+		"XX000 Tenant or user not found":                                            false,
+		`42704 unrecognized configuration parameter "max_client_conn"`:              false,
+	} {
+		code, text, _ := strings.Cut(text, " ")
+		err := &pgconn.PgError{Code: code, Message: text}
+		if isTooManyConnections(err) != want || (classify(err) == errorClassTransient) != want {
+			t.Errorf("%v has class %d; want too many connections: %v", err, classify(err), want)
+		}
+	}
+}

@@ -59,6 +59,37 @@ func TestStoreWorksBehindPgbouncer(t *testing.T) {
 	}
 }
 
+func TestFullPoolerIsAnOutageOnlyIfItAdmitsNobody(t *testing.T) {
+	const maxClients = 4
+	pg := pgtest.StartPostgres(t)
+	url := pg.StartPgbouncer(fmt.Sprint("max_client_conn=", maxClients))(pg.NewDatabase())
+	f := newUnstartedFixture(t, pg, url, func(c *Config) { c.MaxPoolSize, c.MinPoolSize = 40, 0 })
+	otherConns := openExternalConnections(t, url, maxClients)
+	runInBackground(t, f.Store)
+	eventually(t, "health", func() error {
+		if h := f.Health(); h.Up || !strings.Contains(h.Detail, "lower database.max_pool_size") {
+			return fmt.Errorf("health %+v", h)
+		}
+		return nil
+	})
+
+	for _, conn := range otherConns {
+		conn.Close(t.Context())
+	}
+	eventually(t, "health", f.healthProbe(true))
+	f.insert(t, f.gen.records(1)...)
+	var wg sync.WaitGroup
+	for range 30 {
+		records := f.gen.records(20)
+		wg.Go(func() {
+			if _, err := f.Insert(t.Context(), records); err != nil {
+				t.Errorf("insert: %v", err)
+			}
+		})
+	}
+	wg.Wait()
+}
+
 // In session mode, pgbouncer serves as many clients as it has server connections, and lets the others
 // wait. In statement mode, it rejects transactions.
 func TestHealthAsksForTransactionPooling(t *testing.T) {
