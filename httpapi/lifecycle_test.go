@@ -525,3 +525,16 @@ func TestSuppressionListRoundTrips(t *testing.T) {
 		}
 	})
 }
+
+func TestSuppressionImportCountsTheSkippedRows(t *testing.T) {
+	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
+		f, _ := newLifecycleFixture(t)
+		for typos, want := range map[string]string{"": "", "bob@example\nbob@example..com\n": "2"} {
+			file, rec := "email\nann@example.org\n"+typos, httptest.NewRecorder()
+			f.roundTrip(rec, newRequest("PUT", "/v1/suppressions", file, "Content-Type", mediaTypeCSV))
+			if got := rec.Header().Get("Forebay-Skipped-Rows"); rec.Code != 204 || got != want {
+				t.Errorf("%q: got %d with %q skipped rows, want 204 with %q", file, rec.Code, got, want)
+			}
+		}
+	})
+}

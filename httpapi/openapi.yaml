@@ -1126,7 +1126,9 @@ paths:
 
         Any other file needs a header line with exactly one column named `address`, `email`, `email address`, `recipient`,
         `to`, `phone` or `phone number`. Only that column is read. By default, its entries block login codes too. A header
-        that starts with `address,reason` always means the format of the exported list.
+        that starts with `address,reason` always means the format of the exported list. Beside an email column, the columns
+        `address`, `phone` and `phone number` are ignored. In such a file, a row with a missing or malformed address is
+        skipped. A phone number without `+` is still an error, and so is a file in which every row would be skipped.
 
         The list can hold 1,000 entries for each message per minute that your plan allows. An import that exceeds this
         limit is rejected with 422, but some of its earlier addresses may already have been added.
@@ -1140,7 +1142,13 @@ paths:
       responses:
         "204":
           description: The addresses are on the suppression list.
-          headers: *limitHeaders
+          headers:
+            Forebay-Skipped-Rows:
+              description: How many rows of another provider's file were skipped. Absent if none was.
+              schema: {type: string, pattern: "^[0-9]+$"}
+            RateLimit: {$ref: "#/components/headers/RateLimit"}
+            RateLimit-Policy: {$ref: "#/components/headers/RateLimitPolicy"}
+            X-Request-Id: {$ref: "#/components/headers/RequestId"}
         "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}

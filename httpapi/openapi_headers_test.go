@@ -113,6 +113,9 @@ func provokeResponses(t *testing.T, rt *route) (responses []*httptest.ResponseRe
 	if rule.Query.CallersOf("format") != 0 {
 		situations["CSV"] = func(s *routeSample) { s.query = "format=csv" }
 	}
+	if rt.hasCSVBody {
+		situations["typo"] = func(s *routeSample) { s.body = "email\nann@example.org\nbob@example" }
+	}
 	if rule.Headers.CallersOf(headerIdempotencyKey) != 0 {
 		situations["concurrent retry"] = func(s *routeSample) {
 			s.wal.appendErr = func(*message.Message) error {

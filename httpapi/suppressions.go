@@ -197,15 +197,22 @@ func (a *API) importSuppressions(req *apiRequest) error {
 	}
 	err := req.withRequestBody(func(text []byte) error {
 		text = bytes.TrimPrefix(text, payload.ByteOrderMark)
+		if bytes.HasPrefix(text, []byte("\xff\xfe")) || bytes.HasPrefix(text, []byte("\xfe\xff")) {
+			return problem.New(problem.Invalid,
+				"Nothing was changed. The file is in UTF-16. Save it as UTF-8, with commas.")
+		}
 		discard := func(*apiRequest, []message.Suppression) error { return nil }
 		// A file that is valid in Forebay's own format has that meaning, whatever its header says.
-		err := a.parseSuppressionCSV(req, text, options, discard)
-		if p, ok := errors.AsType[*problem.Problem](err); ok && p.Code == problem.Invalid {
+		_, err := a.parseSuppressionCSV(req, text, options, discard)
+		if p, ok := errors.AsType[*problem.Problem](err); ok {
 			header := readForeignHeader(text)
 			options.addressColumn, options.isForeign = findAddressColumn(header)
-			if options.isForeign {
-				err = a.parseSuppressionCSV(req, text, options, discard)
-			} else if header != nil {
+			switch {
+			case options.isForeign && p.Code == problem.Invalid:
+				_, err = a.parseSuppressionCSV(req, text, options, discard)
+			case otherSeparatorPattern.Match(text[:min(len(text), maxCSVRecordBytes)]):
+				p.Detail += " Separate the columns with commas, not with semicolons or tabs."
+			case header != nil && p.Code == problem.Invalid:
 				p.Detail += " If the first line is a header, exactly one column must be named " +
 					"address, email, email address, recipient, to, phone or phone number."
 			}
@@ -213,7 +220,11 @@ func (a *API) importSuppressions(req *apiRequest) error {
 		if err != nil {
 			return err
 		}
-		return a.parseSuppressionCSV(req, text, options, a.storeSuppressions)
+		skipped, err := a.parseSuppressionCSV(req, text, options, a.storeSuppressions)
+		if err == nil && skipped > 0 {
+			req.setHeader("Forebay-Skipped-Rows", strconv.Itoa(skipped))
+		}
+		return err
 	})
 	if err != nil {
 		return err
@@ -237,15 +248,44 @@ func readForeignHeader(text []byte) []string {
 	return header
 }
 
-var addressColumnPattern = regexp.MustCompile(
-	`(?i)^\s*(address|e-?mail([ _-]?address)?|recipient|to|phone([ _-]?number)?)\s*$`)
+var (
+	otherSeparatorPattern = regexp.MustCompile(`^[^,\n]*[;\t]`)
+
+	emailColumnPattern     = regexp.MustCompile(`(?i)^\s*e-?mail([ _-]?address)?\s*$`)
+	recipientColumnPattern = regexp.MustCompile(`(?i)^\s*(recipient|to)\s*$`)
+	// Beside an email column, these are a contact's postal address and phone number.
+	contactColumnPattern = regexp.MustCompile(`(?i)^\s*(address|phone([ _-]?number)?)\s*$`)
+)
 
 // findAddressColumn goes by the column's name. A column that merely contains addresses could be
 // that of the senders.
 func findAddressColumn(header []string) (column int, isUnique bool) {
-	isAddress := addressColumnPattern.MatchString
+	pattern := contactColumnPattern
+	if slices.ContainsFunc(header, emailColumnPattern.MatchString) {
+		pattern = emailColumnPattern
+	}
+	isAddress := func(name string) bool {
+		return pattern.MatchString(name) || recipientColumnPattern.MatchString(name)
+	}
 	column = slices.IndexFunc(header, isAddress)
 	return column, column >= 0 && !slices.ContainsFunc(header[column+1:], isAddress)
+}
+
+// phoneLikePattern matches a phone number in any notation, including a spreadsheet's 4.9E+12.
+var phoneLikePattern = regexp.MustCompile(`^[^\pL@]*\d[^\pL@]*([Ee]\+\d+)?$`)
+
+// namesNobody reports whether a foreign row's address is missing or mistyped, so that no message
+// can be sent to it. A phone number in another notation names somebody, who would get messages if
+// the row were skipped.
+func (a *API) namesNobody(account, address string) bool {
+	recipient := message.TrimAddress(message.StripDisplayName(address))
+	return !a.isRecipient(account, recipient) && !phoneLikePattern.MatchString(recipient)
+}
+
+// isRecipient reports whether text is an address, or a valid recipient ID for one of the account's
+// providers. Anything else is probably a mistyped address, and would suppress nothing.
+func (a *API) isRecipient(account, text string) bool {
+	return message.NormalizeAddress(text) != "" || a.cfg.Router.IsRecipientID(account, text)
 }
 
 // normalizeSuppressedAddress is like message.NormalizeRecipient, but also removes a national prefix
@@ -280,14 +320,16 @@ func (a *API) storeSuppressions(req *apiRequest, list []message.Suppression) err
 const maxCSVRecordBytes = 8 << 10
 
 // parseSuppressionCSV passes the entries in text to handle, suppressionBatchSize at a time.
+// skipped counts the rows of a foreign file that name nobody.
 func (a *API) parseSuppressionCSV(
 	req *apiRequest, text []byte, options suppressionOptions,
 	handle func(*apiRequest, []message.Suppression) error,
-) error {
+) (skipped int, _ error) {
 	source := &io.LimitedReader{R: bytes.NewReader(text)}
 	reader := csv.NewReader(source)
 	reader.FieldsPerRecord, reader.ReuseRecord = -1, true
 	var batch []message.Suppression
+	hasEntries := false
 	columnCount := suppressionColumnCount // how many columns are read
 	for number := 1; ; number++ {
 		source.N = maxCSVRecordBytes
@@ -295,17 +337,24 @@ func (a *API) parseSuppressionCSV(
 		switch {
 		case source.N == 0:
 			const format = "Nothing was changed. Entry %d is too long, or has an unclosed quote."
-			return problem.New(problem.Malformed, fmt.Sprintf(format, number))
+			return 0, problem.New(problem.Malformed, fmt.Sprintf(format, number))
 		case errors.Is(err, io.EOF) && len(batch) > 0:
-			return handle(req, batch)
+			return skipped, handle(req, batch)
+		case errors.Is(err, io.EOF) && skipped > 0 && !hasEntries:
+			const format = "Nothing was changed. No row has a valid address in column %d."
+			return 0, problem.New(problem.Invalid, fmt.Sprintf(format, options.addressColumn+1))
 		case errors.Is(err, io.EOF):
-			return nil
+			return skipped, nil
 		case err != nil:
-			return problem.New(problem.Malformed, "The body is not valid CSV (RFC 4180).")
+			return 0, problem.New(problem.Malformed, "The body is not valid CSV (RFC 4180).")
 		case options.isForeign && number == 1:
 			continue
 		case options.isForeign:
 			record, columnCount = record[min(len(record), options.addressColumn):], 1
+			if len(record) == 0 || a.namesNobody(req.principal.Account, record[0]) {
+				skipped++
+				continue
+			}
 		case number == 1 && record[0] == "address":
 			if len(record) < 4 || record[3] != "scope" {
 				columnCount = 3 // the export of another service may have other data after that
@@ -315,12 +364,12 @@ func (a *API) parseSuppressionCSV(
 		record = record[:min(len(record), columnCount)]
 		entry, err := a.parseSuppression(req, number, record, options)
 		if err != nil {
-			return err
+			return 0, err
 		}
-		batch = append(batch, entry)
+		batch, hasEntries = append(batch, entry), true
 		if len(batch) == suppressionBatchSize {
 			if err := handle(req, batch); err != nil {
-				return err
+				return 0, err
 			}
 			batch = nil
 		}
@@ -343,12 +392,9 @@ func (a *API) parseSuppression(
 		Reason:    cmp.Or(columns[1], options.reason, message.ReasonManual),
 		CreatedAt: req.startedAt,
 	}
-	// A recipient that is not an address is accepted only if it is a valid recipient ID for one of
-	// the account's providers. Anything else is probably a mistyped address, and would suppress
-	// nothing. A line with a time and a scope is from an export, and may outlive its provider.
+	// A line with a time and a scope is from an export, and may outlive its provider.
 	isExported := columns[2] != "" && columns[3] != "" && entry.Address != ""
-	ok := message.NormalizeAddress(recipient) != "" || isExported ||
-		a.cfg.Router.IsRecipientID(entry.Account, recipient)
+	ok := isExported || a.isRecipient(entry.Account, recipient)
 	ok = ok && message.IsValidText(recipient)
 	ok = ok && slices.Contains(message.SuppressionReasons, entry.Reason)
 	if columns[2] != "" && ok {

@@ -28,7 +28,11 @@ var otherProvidersLists = []string{
 	// From a spreadsheet
 	"\ufeffSender email,\"E-Mail Address\"\r\nshop@example.org,Ann@example.org\r\n",
 	"email\nann@example.org",
+	"Email Address,Address,Phone Number\nann@example.org,1 Main St,(202) 555-0123",
+	listWithFourTypos,
 }
+
+const listWithFourTypos = "id,email\n1,bob@example\n2,\n3\n4,ann@example.org\n5,bob2.example.org"
 
 const mailgunListTime = `"Mon, 02 Nov 2026 10:00:00 UTC"`
 
@@ -57,8 +61,14 @@ func TestSuppressionImportReadsOtherProvidersLists(t *testing.T) {
 			"email,recipient\nshop@example.org," + ann:             "exactly one column",
 			"address,to\nshop@example.org," + ann:                  "exactly one column",
 			"bob@example.org,email\nbob@example.org," + ann:        "Entry 1 ",
-			"id,email\n1," + ann + "\n2":                           "Entry 3 ",
-			"address,code\n" + ann + ",550\nbob@,550":              "Entry 3 ",
+			"id,email\n1,bob@example\n2":                           "No row has a valid address in column 2",
+			"phone\n+12025550123\n12025550124":                     "Entry 3 ",
+			"phone\n+12025550123\n(202) 555-0124":                  "Entry 3 ",
+			"phone\n+12025550123\n1.2E+10":                         "Entry 3 ",
+			ann + "\nbob@example":                                  "Entry 2 ",
+			"id;email\n1;" + ann:                                   "with commas",
+			`"id";"email"` + "\n1;" + ann:                          "with commas",
+			"\xff\xfet\x00o\x00":                                   "Save it as UTF-8",
 			"address,reason,created_at,scope\n" + ann + ",,,bulk":  "must have the scope",
 			"address,reason\n" + ann + ",unsubscribe\nb@b.org,spm": "Entry 3 ",
 		} {
@@ -66,6 +76,7 @@ func TestSuppressionImportReadsOtherProvidersLists(t *testing.T) {
 		}
 		check("?reason=unsubscribe&scope=bulk_email", ann+",bounce,,all", ann+",bounce,all")
 		check("?scope=bulk_email", ann, ann+",manual,bulk_email")
+		check("?scope=sms", listWithFourTypos, "requires a phone number")
 		check("?scope=", ann, `"parameter":"scope"`)
 		check("?reason=whim", ann, `"parameter":"reason"`)
 	})
