@@ -75,6 +75,10 @@ func (s *Settings) parseReply(fields []byte) (sink.Reply, error) {
 			"lead through an array of them")
 	}
 	r.Text = texts[0]
+	// Twilio may deliver an SMS over RCS, and then marks the number from which the reply comes.
+	if s.Kind != recipientKindID {
+		r.From = strings.TrimPrefix(r.From, "rcs:")
+	}
 	if s.Kind != recipientKindID && checkPhoneNumber("+"+r.From) == "" {
 		r.From = "+" + r.From // Vonage omits the plus sign
 	}

@@ -60,3 +60,14 @@ func TestSeveralRepliesUnderOneIDAreAnError(t *testing.T) {
 		t.Errorf("got %+v, want an error", replies)
 	}
 }
+
+func TestStopOverRCSCountsForThePhoneNumber(t *testing.T) {
+	s := loadPreset(t, "twilio")
+	replies, err := s.ParseReplies([]byte(`{"MessageSid":"SM1","From":"rcs:+12025550123","Body":"STOP"}`))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if isStop, _ := s.MatchKeyword(&replies[0]); !isStop || replies[0].From != "+12025550123" {
+		t.Errorf("got a reply from %s, with isStop = %v", replies[0].From, isStop)
+	}
+}
