@@ -271,7 +271,7 @@ func TestOutboxExitsOnConfigurationError(t *testing.T) {
 		{a.pg.URL(), readOnlyKey.Secret, "not allowed to send"},
 		{a.pg.URL(), "fb_live_secret", "the API key is unknown"},
 		{a.pg.NewDatabase(), a.node.APIKey, "--print-schema"},
-		{"postgres://shop:secret@db:port/shop", a.node.APIKey, "invalid database URL"},
+		{"postgres://shop:secret@db:port/shop", a.node.APIKey, "database URL cannot be parsed"},
 		{a.pg.URL() + "&no_such_setting=1", a.node.APIKey, "correct the database URL"},
 		{pgbouncerURL + "&no_such_setting=1", a.node.APIKey, "correct the database URL"},
 		{strings.Replace(pgbouncerURL, "//forebay@", "//nobody:secret@", 1), a.node.APIKey, "correct the database URL"},

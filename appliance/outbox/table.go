@@ -17,6 +17,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
 
+	"forebay/sink/postgres"
 	"forebay/wal/message"
 )
 
@@ -39,10 +40,9 @@ type table struct {
 }
 
 func openTable(cfg Config) (*table, error) {
-	c, err := pgxpool.ParseConfig(cfg.DatabaseURL)
-	if err != nil { // do not wrap err: it may quote part of the password
-		return nil, errors.New("invalid database URL: it should look like " +
-			"postgres://USER:PASSWORD@HOST:5432/DATABASE")
+	c, err := postgres.ParseURL(cfg.DatabaseURL)
+	if err != nil {
+		return nil, err
 	}
 	if cfg.Dial != nil {
 		c.ConnConfig.DialFunc = cfg.Dial
@@ -50,8 +50,8 @@ func openTable(cfg Config) (*table, error) {
 	if cfg.RereadDatabaseURL != nil {
 		c.BeforeConnect = func(_ context.Context, connCfg *pgx.ConnConfig) error {
 			url := cfg.RereadDatabaseURL()
-			if latest, err := pgconn.ParseConfig(url); err == nil && url != "" {
-				connCfg.User, connCfg.Password = latest.User, latest.Password
+			if latest, err := postgres.ParseURL(url); err == nil && url != "" {
+				connCfg.User, connCfg.Password = latest.ConnConfig.User, latest.ConnConfig.Password
 			}
 			return nil
 		}

@@ -19,6 +19,7 @@ import (
 	"forebay/raftstate/roster"
 	"forebay/sink/postgres"
 	"forebay/wal/compat"
+	"forebay/wal/disk"
 )
 
 const schemaCheckTimeout = 30 * time.Second
@@ -157,7 +158,9 @@ func checkDatabase(ctx context.Context, c config.Config, nodes []uint16) checkOu
 	cfg := postgres.Config{URL: url, Settings: c.Database.Settings}
 	cfg.Members = func() []uint16 { return nodes }
 	pending, err := postgres.CheckSchema(ctx, cfg)
-	if err != nil {
+	if errors.Is(err, disk.ErrUnsetVariable) {
+		return checkSkipped.withDetail("the URL needs a variable that is not set for this command")
+	} else if err != nil {
 		return checkFailed.withDetail("%v", err)
 	}
 	if len(pending) == 0 {

@@ -10,9 +10,11 @@ import (
 func TestFlagsReadSecretsFromVariables(t *testing.T) {
 	t.Setenv("VALUE", "hunter2")
 	t.Setenv("BLANK", " ")
+	t.Setenv("URL", "postgres://db.example/shop?sslrootcert=env:VALUE")
 	// Each error shows that the command has read the variable.
 	for _, c := range []struct{ command, source, want string }{
-		{"outbox --key-file env:VALUE --database-file", "env:VALUE", "invalid database URL"},
+		{"outbox --key-file env:VALUE --database-file", "env:VALUE", "database URL cannot be parsed"},
+		{"outbox --key-file env:VALUE --database-file", "env:URL", "a variable without a certificate"},
 		{"send x --key-file", "env:BLANK", "contains no API key"},
 		{"account import x --key-file", "env:VALUE", "64 hexadecimal digits"},
 		{"account list --server x --token-file", "env:VALUE", "want a URL"},

@@ -1,0 +1,92 @@
+package postgres
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"forebay/wal/disk"
+)
+
+// errUnparsableURL replaces pgx's errors, which may quote part of the password.
+var errUnparsableURL = errors.New("database URL cannot be parsed: use the form " +
+	"postgres://USER:PASSWORD@HOST:5432/DATABASE, percent-encode special characters in " +
+	"the password, and refer only to files that exist")
+
+// tlsVariablePattern captures the parameter and the variable in sslrootcert=env:NAME and its like.
+var tlsVariablePattern = regexp.MustCompile(
+	`(?:^|[?&\s])(sslrootcert|sslcert|sslkey)\s*=\s*'?env(?::|%3[Aa])(\w*)`)
+
+// ParseURL is like pgxpool.ParseConfig, but sslrootcert, or both sslcert and sslkey, may be
+// env:NAME instead of a path. The error never quotes url. It wraps disk.ErrUnsetVariable if such a
+// variable is not set.
+func ParseURL(url string) (*pgxpool.Config, error) {
+	pemByParam := map[string][]byte{}
+	for _, match := range tlsVariablePattern.FindAllStringSubmatch(url, -1) {
+		param, variable := match[1], match[2]
+		pem, err := disk.ReadSecret(disk.EnvPrefix + variable)
+		if err != nil {
+			return nil, fmt.Errorf("%s in the database URL %w", param, err)
+		}
+		pemByParam[param], url = pem, overrideParam(url, param, "") // pgx reads only files
+	}
+	c, err := pgxpool.ParseConfig(url)
+	if err == nil && pemByParam["sslrootcert"] != nil && isSSLModeRequire(&c.ConnConfig.Config) {
+		// With a root certificate, require means verify-ca (PostgreSQL manual, "SSL Support").
+		c, err = pgxpool.ParseConfig(overrideParam(url, "sslmode", "verify-ca"))
+	}
+	if err != nil {
+		return nil, errUnparsableURL
+	}
+	for _, target := range targetsOf(&c.ConnConfig.Config) {
+		if target.TLSConfig == nil {
+			continue
+		}
+		if err := setCertificates(target.TLSConfig, pemByParam); err != nil {
+			return nil, err
+		}
+	}
+	return c, nil
+}
+
+// overrideParam appends a parameter to a connection string that already has some. The last one wins.
+func overrideParam(url, name, value string) string {
+	if strings.HasPrefix(url, "postgres://") || strings.HasPrefix(url, "postgresql://") {
+		return url + "&" + name + "=" + value
+	}
+	return url + " " + name + "='" + value + "'"
+}
+
+// isSSLModeRequire reports whether c insists on TLS, but does not check the host name. That is
+// also true of verify-ca.
+func isSSLModeRequire(c *pgconn.Config) bool {
+	return !slices.ContainsFunc(targetsOf(c), func(target *pgconn.FallbackConfig) bool {
+		network, _ := pgconn.NetworkAddress(target.Host, target.Port)
+		return network == "tcp" && (target.TLSConfig == nil || !target.TLSConfig.InsecureSkipVerify)
+	})
+}
+
+func setCertificates(c *tls.Config, pemByParam map[string][]byte) error {
+	if pem := pemByParam["sslrootcert"]; pem != nil {
+		c.RootCAs = x509.NewCertPool()
+		if !c.RootCAs.AppendCertsFromPEM(pem) {
+			return errors.New("sslrootcert in the database URL names a variable without a " +
+				"certificate; set it to the PEM text, with its line breaks")
+		}
+	}
+	if cert, key := pemByParam["sslcert"], pemByParam["sslkey"]; cert != nil || key != nil {
+		pair, err := tls.X509KeyPair(cert, key)
+		if err != nil {
+			return fmt.Errorf("read sslcert and sslkey of the database URL: %w", err)
+		}
+		c.Certificates = []tls.Certificate{pair}
+	}
+	return nil
+}
