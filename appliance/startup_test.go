@@ -94,7 +94,7 @@ func TestOnlyUnsafeConfigErrorsAreFatal(t *testing.T) {
 // recordAppliedConfig makes the file at path the last applied configuration of its node.
 func recordAppliedConfig(t *testing.T, path string) {
 	t.Helper()
-	c, _, err := config.Load(path, nil)
+	c, _, err := config.Files{Path: path}.LoadWithoutSecrets()
 	must(t, "load", err)
 	history := []reload.Version{{Version: 1, Outcome: reload.OutcomeApplied, YAML: c.YAML()}}
 	must(t, "write the history", disk.WriteChecksummedJSON(reload.HistoryFile(c.DataDir), history))

@@ -12,7 +12,7 @@ RUN make image && mkdir /rootfs && \
 
 FROM scratch
 COPY --from=build /rootfs /
-ENV PATH=/ FOREBAY_DATA_DIR=/data ZONEINFO=/zoneinfo.zip
+ENV PATH=/ FOREBAY_DATA_DIR=/data ZONEINFO=/zoneinfo.zip FOREBAY_CONFIG=/etc/forebay/forebay.yaml
 USER 65532:65532
 WORKDIR /data
 VOLUME /data

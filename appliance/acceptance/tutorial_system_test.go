@@ -100,7 +100,7 @@ func TestSettingsThatTheTutorialSaysToCopyAreValid(t *testing.T) {
 	if line := regexp.MustCompile("leave out the line `(.+?)`").FindSubmatch(page); line != nil {
 		settings = strings.Replace(settings, string(line[1]), "", 1)
 	}
-	_, _, err = config.Load(appliancetest.NewConfigFile(t, settings).Path, nil)
+	_, _, err = config.Files{Path: appliancetest.NewConfigFile(t, settings).Path}.LoadWithoutSecrets()
 	must(t, "load the settings", err)
 }
 

@@ -40,7 +40,7 @@ func (f Files) WithRestoredContents(contentsByFile map[string]string, historyFil
 	}
 	for name, text := range contentsByFile {
 		edits[name] = &text
-		current, err := os.ReadFile(filepath.Join(filepath.Dir(f.Path), name))
+		current, err := f.readFile(filepath.Join(filepath.Dir(f.Path), name))
 		if err == nil && string(current) == text {
 			delete(edits, name)
 		}

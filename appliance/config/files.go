@@ -32,16 +32,24 @@ type Files struct {
 	// DevDataDir is set by `forebay serve --dev`. If it is not empty, the sources are applied on top
 	// of the development defaults, and DevDataDir is the default data directory.
 	DevDataDir string
+	// LacksDefaultFile means that no main file was named, and that FindFiles found none. If a
+	// variable sets the data directory, the missing file then counts as empty.
+	LacksDefaultFile bool
 
 	// historyFile is set during a rollback. It is the path of the configuration history file from
 	// which Edits was read; see WithRestoredContents.
 	historyFile string
 }
 
-// ResolveMainFilePath returns the path of the main configuration file: flagPath (from --config) if
-// set, otherwise FOREBAY_CONFIG, otherwise DefaultPath.
-func ResolveMainFilePath(flagPath string, environ []string) string {
-	return cmp.Or(flagPath, LookupEnv(environ, "FOREBAY_CONFIG"), DefaultPath)
+// FindFiles returns the sources of a process's configuration. The main file is flagPath (from
+// --config) if set, otherwise FOREBAY_CONFIG, otherwise DefaultPath.
+func FindFiles(flagPath string, environ []string) Files {
+	if named := cmp.Or(flagPath, LookupEnv(environ, "FOREBAY_CONFIG")); named != "" {
+		return Files{Path: named, Environ: environ}
+	}
+	_, err := os.Lstat(DefaultPath)
+	isMissing := errors.Is(err, fs.ErrNotExist)
+	return Files{Path: DefaultPath, Environ: environ, LacksDefaultFile: isMissing}
 }
 
 // defaults returns the configuration on top of which the sources are applied.
@@ -151,7 +159,13 @@ func (f Files) readFile(path string) ([]byte, error) {
 	text, edited := f.Edits[f.RelativeName(path)]
 	switch {
 	case !edited:
-		return os.ReadFile(path)
+		content, err := os.ReadFile(path)
+		isOptional := path == f.Path && f.LacksDefaultFile &&
+			LookupEnv(f.Environ, EnvVarName("data_dir")) != ""
+		if isOptional && errors.Is(err, fs.ErrNotExist) {
+			return nil, nil
+		}
+		return content, err
 	case text == nil:
 		return nil, &fs.PathError{Op: "open", Path: path, Err: fs.ErrNotExist}
 	}

@@ -43,27 +43,26 @@ type ValueSources struct {
 // returns "" if the key has its default value.
 func (s ValueSources) Location(key string) string { return s.keyLocations[key] }
 
-// Load builds and validates a configuration. It reads the file at path, the drop-in files, the
-// overlay file for the configured environment (forebay.ENV.yaml) and the variables in environ.
-// environ has the format of os.Environ. Load does not read secret files; see ReadSecrets.
+// LoadWithoutSecrets builds and validates a configuration. It reads the main file, the drop-in
+// files, the overlay file for the configured environment (forebay.ENV.yaml) and the variables. It
+// does not read secret files; see ReadSecrets.
 //
-// On error, Load still returns the values that it could parse. A server keeps running when its
+// On error, it still returns the values that it could parse. A server keeps running when its
 // configuration files become invalid, and CLI commands need those values to find the server's admin
 // socket.
-func Load(path string, environ []string) (Config, ValueSources, error) {
-	return load(defaultConfig(), Files{Path: path, Environ: environ}, AvailableMemory())
+func (f Files) LoadWithoutSecrets() (Config, ValueSources, error) {
+	return load(f.defaults(), f, AvailableMemory())
 }
 
-// LoadDev is like Load, but for `forebay serve --dev` without a configuration file. All data is
-// kept under dir.
+// LoadDev is like LoadWithoutSecrets, but for `forebay serve --dev` without a configuration file.
+// All data is kept under dir.
 func LoadDev(dir string, environ []string) (Config, ValueSources, error) {
 	return load(devDefaults(dir), Files{Environ: environ, DevDataDir: dir}, AvailableMemory())
 }
 
-// Load is like the package-level Load, but it honors all fields of f and also reads the secret
-// files.
+// Load is like LoadWithoutSecrets, but it also reads the secret files.
 func (f Files) Load() (Config, ValueSources, error) {
-	c, sources, err := load(f.defaults(), f, AvailableMemory())
+	c, sources, err := f.LoadWithoutSecrets()
 	return c, sources, JoinProblems(err, c.ReadSecrets(sources))
 }
 
@@ -162,7 +161,7 @@ func (l *loader) loadFile(name string) error {
 	content, err := l.readFile(name)
 	if name == l.Path && errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("read configuration: %w; create that file, or name another with --config. "+
-			"It may be empty if variables configure the node", err)
+			"To configure the node with variables alone, name no file and set FOREBAY_DATA_DIR", err)
 	} else if err != nil {
 		return fmt.Errorf("read configuration: %w", err)
 	}

@@ -25,8 +25,9 @@ func TestLaterConfigSourcesOverrideEarlierOnes(t *testing.T) {
 		"forebay.test.yaml":    "buffer: {batch_timeout: 4ms}\n",
 	})
 	path := filepath.Join(dir, "forebay.yaml")
-	c, sources, err := Load(path, []string{"FOREBAY_BUFFER_BATCH_SIZE=9", "FOREBAY_BUFFER_BATCH_SIZE=5", "FOREBAY_NODE=",
+	c, sources, err := loadPath(path, []string{"FOREBAY_BUFFER_BATCH_SIZE=9", "FOREBAY_BUFFER_BATCH_SIZE=5", "FOREBAY_NODE=",
 		"FOREBAY_ENVIRONMENT=test", "FOREBAY_PORT=tcp://10.0.0.1:80", "FOREBAY_SERVICE_HOST=10.0.0.1", "FOREBAY_CONFIG=/x"})
+
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -96,12 +97,12 @@ func TestMissingEnvironmentFileIsErrorOnlyIfAnotherEnvironmentHasOne(t *testing.
 
 func TestResolvePath(t *testing.T) {
 	env := []string{"FOREBAY_CONFIG=/b.yaml"}
-	for want, got := range map[string]string{"/a.yaml": ResolveMainFilePath("/a.yaml", env), "/b.yaml": ResolveMainFilePath("", env), DefaultPath: ResolveMainFilePath("", nil)} {
+	for want, got := range map[string]string{"/a.yaml": FindFiles("/a.yaml", env).Path, "/b.yaml": FindFiles("", env).Path, DefaultPath: FindFiles("", nil).Path} {
 		if got != want {
 			t.Errorf("got %s, want %s", got, want)
 		}
 	}
-	if _, _, err := Load(filepath.Join(t.TempDir(), "none.yaml"), nil); !errors.Is(err, fs.ErrNotExist) {
+	if _, _, err := loadPath(filepath.Join(t.TempDir(), "none.yaml"), nil); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("missing file: %v", err)
 	}
 }
@@ -294,4 +295,25 @@ func TestDailyStorageQuotaMustAllowLargestMessage(t *testing.T) {
 			t.Errorf("%s: got %v, want %s", text, err, want)
 		}
 	}
+}
+
+func TestMainFileIsOptionalOnlyIfUnnamedAndAVariableSetsTheDataDirectory(t *testing.T) {
+	path, environ := filepath.Join(t.TempDir(), "forebay.yaml"), []string{"FOREBAY_DATA_DIR=/data"}
+	c, _, err := Files{Path: path, Environ: environ, LacksDefaultFile: true}.Load()
+	if err != nil || c.DataDir != "/data" || c.Environment != "production" {
+		t.Errorf("got %q in the environment %q, and error %v", c.DataDir, c.Environment, err)
+	}
+	for name, files := range map[string]Files{
+		"no data directory":   {Path: path, LacksDefaultFile: true},
+		"named by the flag":   FindFiles(path, environ),
+		"named by a variable": FindFiles("", append(environ, "FOREBAY_CONFIG="+path)),
+	} {
+		if _, _, err := files.Load(); !errors.Is(err, fs.ErrNotExist) {
+			t.Errorf("%s: got %v, want a missing file", name, err)
+		}
+	}
+}
+
+func loadPath(path string, environ []string) (Config, ValueSources, error) {
+	return Files{Path: path, Environ: environ}.LoadWithoutSecrets()
 }

@@ -23,7 +23,7 @@ func loadProvider(t *testing.T, providerYAML string) (Config, ValueSources, erro
 	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	return Load(path, nil)
+	return loadPath(path, nil)
 }
 
 // A provider whose only setting is "channel" must fail validation, because every channel requires
@@ -145,7 +145,7 @@ func TestAccountSettingsExcludeFallback(t *testing.T) {
 			if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
 				t.Fatal(err)
 			}
-			_, _, err := Load(path, nil)
+			_, _, err := loadPath(path, nil)
 			isRejected := strings.Contains(fmt.Sprint(err), "providers.a.fallback: cannot be combined with account_settings")
 			if fallback == "" && err != nil || fallback != "" && !isRejected {
 				t.Errorf("%s: got %v", text, err)
@@ -174,7 +174,7 @@ func TestFallbackMustAllowSameCountries(t *testing.T) {
 		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		_, _, err := Load(path, nil)
+		_, _, err := loadPath(path, nil)
 		if (err == nil) != c.isValid || err != nil && !strings.Contains(err.Error(), "different allowed_countries") {
 			t.Errorf("%s with a fallback for %s: %v", c.provider, c.fallback, err)
 		}
@@ -215,7 +215,7 @@ func TestPrintedProviderConfigOmitsOtherChannelsSettings(t *testing.T) {
 		if err := os.WriteFile(path, []byte(annotatedYAML), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if _, _, err := Load(path, nil); err != nil {
+		if _, _, err := loadPath(path, nil); err != nil {
 			t.Errorf("the output cannot be loaded again: %v", err)
 		}
 	}
@@ -277,7 +277,7 @@ func TestSettingsOverridePreset(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, sources, _ := loadProvider(t, providerYAML)
-		c, sources, err := Load(sources.Files[0], []string{"FOREBAY_PROVIDERS_A_PRESET=" + preset})
+		c, sources, err := loadPath(sources.Files[0], []string{"FOREBAY_PROVIDERS_A_PRESET=" + preset})
 		if err != nil {
 			t.Fatal(err)
 		}

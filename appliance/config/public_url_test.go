@@ -33,7 +33,7 @@ func TestDevelopmentModeSetsPublicURL(t *testing.T) {
 			t.Errorf("%s: got %q, %v; want %q", variable, c.HTTP.PublicURL, err, want)
 		}
 	}
-	if c, _, _ := Load("", nil); c.HTTP.PublicURL != "" {
+	if c, _, _ := loadPath("", nil); c.HTTP.PublicURL != "" {
 		t.Errorf("outside development mode: got %q", c.HTTP.PublicURL)
 	}
 }

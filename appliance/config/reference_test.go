@@ -100,6 +100,7 @@ is an error if it resembles a setting, and otherwise a warning. Lists and maps a
 provider or plan only if a file, FOREBAY_PROVIDERS or FOREBAY_RATE_LIMITING_PLANS defines it.
 
 Wherever a key or a flag names the file of a secret or a certificate, ` + "`env:NAME`" + ` reads the variable NAME instead.
+If FOREBAY_DATA_DIR is set, the default configuration file need not exist.
 [Containers](containers.md#configuring-a-node-with-only-variables) has an example.
 
 The defaults shown for ` + "`rate_limiting.plans.PLAN`" + ` are those of the basic plan. A plan that you add has the

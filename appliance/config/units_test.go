@@ -110,7 +110,7 @@ func TestMisplacedSecretIsOmittedFromError(t *testing.T) {
 		if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		c, s, err := Load(name, nil)
+		c, s, err := loadPath(name, nil)
 		if err == nil {
 			err = c.ReadSecrets(s)
 		}

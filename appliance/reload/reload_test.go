@@ -169,7 +169,7 @@ func TestRollbackRestoresAllFiles(t *testing.T) {
 	if result.Outcome != OutcomeApplied || result.Detail != "" || w.reloader.detailedStatus().YAML != initialStatus.YAML {
 		t.Errorf("got %+v", result)
 	}
-	_, sources, err := config.Load(w.path, nil)
+	_, sources, err := config.Files{Path: w.path}.LoadWithoutSecrets()
 	mustSucceed(t, err)
 	if !maps.Equal(sources.Contents, map[string]string{"forebay.yaml": mainYAML, "conf.d/10.yaml": dropInYAML}) {
 		t.Errorf("the next start would read %q", sources.Contents)

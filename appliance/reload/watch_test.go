@@ -405,7 +405,7 @@ func TestConfigHistorySurvivesRestart(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "history")
 	openAndListHistory := func(size int) []Version {
 		t.Helper()
-		startupConfig, _, err := config.Load("", nil)
+		startupConfig, _, err := config.Files{Path: ""}.LoadWithoutSecrets()
 		mustSucceed(t, err)
 		startupConfig.Buffer.BatchSize = size
 		r := Open(Config{StartupConfig: startupConfig, HistoryFile: file, Cluster: emptyCluster{}, Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})

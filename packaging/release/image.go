@@ -46,7 +46,11 @@ func writeImage(binary, arch, filesDir, version, outPath string) error {
 	config.OS, config.Architecture, config.Created = "linux", arch, v1.Time{Time: commitTime()}
 	config.Config = v1.Config{
 		Entrypoint: []string{"/forebay"}, Cmd: []string{"serve"}, User: fmt.Sprintf("%d:%d", imageUID, imageUID), WorkingDir: "/data",
-		Env:          []string{"PATH=/", "FOREBAY_DATA_DIR=/data", "ZONEINFO=/zoneinfo.zip"},
+		Env: []string{
+			"PATH=/", "FOREBAY_DATA_DIR=/data", "ZONEINFO=/zoneinfo.zip",
+			// Naming the file makes it an error if a mount hides it.
+			"FOREBAY_CONFIG=/etc/forebay/forebay.yaml",
+		},
 		ExposedPorts: map[string]struct{}{"8080/tcp": {}, "9090/tcp": {}}, Volumes: map[string]struct{}{"/data": {}},
 		Labels:     map[string]string{"org.opencontainers.image.title": "forebay", "org.opencontainers.image.version": version},
 		StopSignal: "SIGTERM",

@@ -44,6 +44,14 @@ docker() {
 }
 `
 
+// removeConfigFile precedes the example. The image names its file, and so insists on it. Without
+// that variable, the node is like one outside the image, which needs no file.
+const removeConfigFile = `
+rm -r "$IMAGE_ROOT/etc/forebay"
+docker run localhost/forebay config check 2>&1 | grep 'create that file'
+IMAGE_ENV+=' FOREBAY_CONFIG='
+`
+
 // probeSecrets follows the example. An account names a variable as its own token, and then an
 // administrator saves everything that might show a secret.
 const probeSecrets = `
@@ -70,7 +78,7 @@ func followVariablesExample(t *testing.T, root string, image v1.Config) {
 		io.WriteString(w, `{"ok":true,"ts":"1.2"}`) // see sink/gateway/presets for the sources
 	}))
 	defer slack.Close()
-	script := chrootDocker
+	script := chrootDocker + removeConfigFile
 	for _, b := range readManual(t).blocks {
 		if b.page == "containers" && b.section == "Configuring a node with only variables" {
 			script += b.text

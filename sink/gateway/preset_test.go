@@ -31,7 +31,7 @@ func loadPreset(t *testing.T, preset string) gateway.Settings {
 	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	cfg, _, err := config.Load(path, nil)
+	cfg, _, err := config.Files{Path: path}.LoadWithoutSecrets()
 	if err != nil {
 		t.Fatal(err)
 	}

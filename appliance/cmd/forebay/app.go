@@ -105,15 +105,18 @@ func requireSubcommand(cmd *cobra.Command, args []string) error {
 
 // loadConfig loads the configuration without reading secret files, because the current user may not
 // have access to them. If no configuration file was specified, loadConfig uses the default file. If
-// the default file does not exist, loadConfig returns the configuration of `forebay serve --dev`.
+// the default file does not exist, loadConfig returns the configuration of `forebay serve --dev`,
+// unless a variable names a data directory that development mode has not used.
 func (a *app) loadConfig() (config.Config, config.ValueSources, error) {
-	path := config.ResolveMainFilePath(a.configPath, a.environ)
-	if path == config.DefaultPath && a.configPath == "" {
-		if _, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) {
-			return config.LoadDev(devDataDir, a.environ)
+	files := a.configFiles()
+	if files.LacksDefaultFile {
+		c, sources, err := config.LoadDev(devDataDir, a.environ)
+		_, keyErr := os.Stat(c.DevKeyFile())
+		if keyErr == nil || sources.Location("data_dir") == "" {
+			return c, sources, err
 		}
 	}
-	return config.Load(path, a.environ)
+	return files.LoadWithoutSecrets()
 }
 
 // invokingUser returns the login name of the person who ran this command through sudo or su, or ""

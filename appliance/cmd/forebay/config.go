@@ -36,11 +36,11 @@ type configProblem struct {
 
 func configCheckCommand(a *app) *cobra.Command {
 	return newCommand("check [FILE]", func(cmd *cobra.Command, args []string) error {
-		file := config.ResolveMainFilePath(a.configPath, a.environ)
+		files := a.configFiles()
 		if len(args) > 0 {
-			file = args[0]
+			files = config.FindFiles(args[0], a.environ)
 		}
-		files, service := a.serviceConfigFiles(cmd.Context(), file)
+		files, service := a.serviceConfigFiles(cmd.Context(), files)
 		c, sources, err := files.Load()
 		unreadableCredentials, err := config.SplitProblems(config.JoinProblems(err, appliance.CheckConfig(c, sources)),
 			func(p config.Problem) bool { return p.IsUnreadableCredential })
@@ -48,7 +48,7 @@ func configCheckCommand(a *app) *cobra.Command {
 		if service.exists { // otherwise, the command's environment stands for the server's
 			unsetVariables, err = splitUnsetVariables(err)
 		}
-		unknowns, permissionErr := service.checkServiceCanRead(file, c, sources)
+		unknowns, permissionErr := service.checkServiceCanRead(files.Path, c, sources)
 		err = config.JoinProblems(err, permissionErr)
 		err = config.JoinProblems(err, sources.CheckProviderEnvVars())
 		var problems config.Problems
@@ -60,7 +60,7 @@ func configCheckCommand(a *app) *cobra.Command {
 			if err := a.print(result, nil); err != nil {
 				return err
 			}
-			return fmt.Errorf("%s has %d problems", file, len(problems))
+			return fmt.Errorf("%s has %d problems", files.Path, len(problems))
 		}
 		if err != nil {
 			return err

@@ -25,7 +25,7 @@ import (
 // the invoking user's privileges, because the service has no write access to them.
 
 func (a *app) configFiles() config.Files {
-	return config.Files{Path: config.ResolveMainFilePath(a.configPath, a.environ), Environ: a.environ}
+	return config.FindFiles(a.configPath, a.environ)
 }
 
 func configRollbackCommand(a *app) *cobra.Command {
@@ -127,7 +127,7 @@ func (a *app) printReloadResult(result reload.Result) error {
 
 func configEditCommand(a *app) *cobra.Command {
 	return newCommand("edit [FILE]", func(cmd *cobra.Command, args []string) error {
-		files, _ := a.serviceConfigFiles(cmd.Context(), a.configFiles().Path)
+		files, _ := a.serviceConfigFiles(cmd.Context(), a.configFiles())
 		path, err := files.PathOf(fileToEdit(files, args))
 		if err != nil {
 			return usageError{err}

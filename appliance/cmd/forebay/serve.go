@@ -42,7 +42,7 @@ func serveCommand(a *app) *cobra.Command {
 }
 
 func loadAndServe(ctx context.Context, a *app, log *logQueue, dev bool) error {
-	files := config.Files{Path: config.ResolveMainFilePath(a.configPath, a.environ), Environ: a.environ}
+	files := a.configFiles()
 	if dev {
 		var err error
 		if files, err = prepareDevConfig(a.configPath, a.environ); err != nil {

@@ -32,15 +32,18 @@ type systemdService struct {
 	unknowns []string
 }
 
-// serviceConfigFiles returns the configuration at path as the service would load it, with the
+// serviceConfigFiles returns the configuration in files as the service would load it, with the
 // command's own environment on top of the service's.
-func (a *app) serviceConfigFiles(ctx context.Context, path string) (config.Files, systemdService) {
+func (a *app) serviceConfigFiles(
+	ctx context.Context, files config.Files,
+) (config.Files, systemdService) {
 	inspect := a.inspectService
 	if inspect == nil {
 		inspect = inspectService
 	}
-	service := inspect(ctx, path)
-	return config.Files{Path: path, Environ: slices.Concat(service.environ, a.environ)}, service
+	service := inspect(ctx, files.Path)
+	files.Environ = slices.Concat(service.environ, files.Environ)
+	return files, service
 }
 
 // splitUnsetVariables removes from err the problems with secrets in variables that this command

@@ -24,8 +24,9 @@ func TestAccountExportAndImportCommands(t *testing.T) {
 		return path
 	}
 	keyFile := write("source.key", strings.Repeat("a", 64))
-	loaded, _, err := config.Load(write("providers.yaml",
-		"providers: {sms: {preset: twilio, account_settings: [username, token, from]}}"), nil)
+	loaded, _, err := config.Files{Path: write("providers.yaml",
+		"providers: {sms: {preset: twilio, account_settings: [username, token, from]}}")}.LoadWithoutSecrets()
+
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -80,15 +80,14 @@ func upgradeCheckCommand(a *app) *cobra.Command {
 }
 
 func (a *app) runUpgradeChecks(ctx context.Context) []upgradeCheck {
-	path := config.ResolveMainFilePath(a.configPath, a.environ)
-	files, service := a.serviceConfigFiles(ctx, path)
+	files, service := a.serviceConfigFiles(ctx, a.configFiles())
 	var configuration, data, database, cluster, members checkOutcome
-	if c, sources, err := config.Load(path, files.Environ); err != nil {
+	if c, sources, err := files.LoadWithoutSecrets(); err != nil {
 		configuration = checkFailed.withDetail("%v", err)
 		skipped := checkSkipped.withDetail("needs a valid configuration")
 		data, database, cluster, members = skipped, skipped, skipped, skipped
 	} else {
-		unknowns, permissionErr := service.checkServiceCanRead(path, c, sources)
+		unknowns, permissionErr := service.checkServiceCanRead(files.Path, c, sources)
 		c.UseCredentialSources(packageCredentialsDir)
 		secretsErr := config.JoinProblems(c.ReadSecrets(sources), permissionErr)
 		unknowns = append(unknowns, service.unknowns...)
