@@ -54,17 +54,76 @@ type limitTrial struct {
 	meanBefore, lowestMean time.Duration
 }
 
+// How the limit grows. A round trip has about as many successes as the limit allows requests.
 const (
 	// smallLimit is a limit that cuts do not go below, and that is reached by doubling.
 	smallLimit = 8
+	// growthPerSuccess raises the limit by half in each round trip. Doubling would be too fast,
+	// because overload shows only a round trip later.
+	growthPerSuccess = 0.5
+	// slowGrowthPerSuccess applies for slowGrowthWindowCount windows after cuts have helped, so
+	// that the limit stays near the receiver's capacity for most of the time.
+	slowGrowthPerSuccess  = 0.1
+	slowGrowthWindowCount = 12
+	// minUsedShare is how much of the limit must be in use for a success to say anything about it.
+	minUsedShare = 0.5
+)
+
+// How the limit shrinks.
+const (
+	// shareAfterFailure is what remains of the limit after a failure, as in TCP (RFC 5681).
+	shareAfterFailure = 0.5
+	// maxLossPerRefusal is what eight successes add; see LowerAfterRefusal.
+	maxLossPerRefusal = 8 * growthPerSuccess
+	// shareAfterCut is what a cut leaves of the requests in flight. If they were queuing, the
+	// response time falls to about the same share, which is well below clearSpeedup.
+	shareAfterCut = 0.6
 	// maxLimitCuts is more than one, because a single cut shows little if other nodes or other
 	// endpoints load the same receiver.
-	maxLimitCuts  = 2
+	maxLimitCuts = 2
+	// Cuts have helped if the response time has fallen below this share of what it was.
+	// slightSpeedup is enough if responses are then fast enough.
+	clearSpeedup, slightSpeedup = 0.75, 0.875
+)
+
+// How response times are measured.
+const (
+	// minWindowSize keeps a few slow responses from deciding about a small limit.
 	minWindowSize = 24
+	// baselineSampleShare is how much of the initial limit's first round trip makes the baseline.
+	// The later responses may already have queued.
+	baselineSampleShare = 0.5
+	// The receiver has become faster if a window's mean is below fasterBaselineShare of the
+	// baseline. The new baseline has a margin above that mean, because the window may be lucky.
+	fasterBaselineShare, newBaselineMargin = 0.5, 1.5
+)
+
+// Which response times are tolerated.
+const (
+	// toleratedSlowdown, a multiple of the baseline, allows as much time in a queue as in service.
+	toleratedSlowdown = 2
 	// toleratedDelay keeps the node's own scheduling delays from limiting a receiver that responds
 	// within a millisecond.
 	toleratedDelay = 100 * time.Millisecond
+	// maxHeadroomShare is how much of the time between the baseline and the timeout may be used.
+	maxHeadroomShare = 0.5
+	// maxRaisedTimeoutShare caps raisedTolerance. Several senders to one receiver can mistake each
+	// other's load for a slower receiver, and outbid each other. The cap ends that well before
+	// requests time out.
+	maxRaisedTimeoutShare = 1.0 / 3
+	// suddenSlowdown is a multiple of the tolerated time that the limit's own growth cannot
+	// explain, so that it needs no trial.
+	suddenSlowdown = 3
+	// These multiples of a window's mean become raisedTolerance, and leave room for variation. The
+	// more likely the mean is to include queuing, the smaller is the margin.
+	marginAfterHelpfulCuts, marginAfterSuddenSlowdown, marginAfterUselessCuts = 1.6, 1.5, 1.3
+	// recoveredShare is the share of raisedTolerance below which the slow period counts as over.
+	recoveredShare = 0.25
 )
+
+func scale(d time.Duration, factor float64) time.Duration {
+	return time.Duration(float64(d) * factor)
+}
 
 // NewConcurrencyLimit returns a limit that starts at initial.
 func NewConcurrencyLimit(initial int) ConcurrencyLimit {
@@ -76,10 +135,9 @@ func (l *ConcurrencyLimit) Value() int { return int(l.limit) }
 
 // toleratedDuration returns the longest response time that does not indicate overload.
 func (l *ConcurrencyLimit) toleratedDuration(timeout time.Duration) time.Duration {
-	// Several senders to one receiver can mistake each other's load for a slower receiver, and
-	// outbid each other. The cap on raisedTolerance ends that well before requests time out.
-	tolerated := max(2*l.baseline+toleratedDelay, min(l.raisedTolerance, timeout/3))
-	return min(tolerated, (l.baseline+timeout)/2)
+	raised := min(l.raisedTolerance, scale(timeout, maxRaisedTimeoutShare))
+	tolerated := max(toleratedSlowdown*l.baseline+toleratedDelay, raised)
+	return min(tolerated, l.baseline+scale(timeout-l.baseline, maxHeadroomShare))
 }
 
 // RecordSuccess records a successful request. inFlight includes that request, and timeout is the
@@ -87,7 +145,7 @@ func (l *ConcurrencyLimit) toleratedDuration(timeout time.Duration) time.Duratio
 func (l *ConcurrencyLimit) RecordSuccess(
 	duration time.Duration, inFlight int, timeout time.Duration,
 ) {
-	if l.baselineSamples < max(smallLimit, l.initial/2) {
+	if l.baselineSamples < max(smallLimit, int(baselineSampleShare*float64(l.initial))) {
 		l.baselineSamples++
 		l.baseline += (duration - l.baseline) / time.Duration(l.baselineSamples)
 	}
@@ -101,16 +159,14 @@ func (l *ConcurrencyLimit) RecordSuccess(
 	w.totalInFlight += inFlight
 	w.hasReachedLimit = w.hasReachedLimit || inFlight >= l.Value()
 
-	// A round trip has about l.limit responses, so adding 0.5 for each raises the limit by half.
-	// Doubling would be too fast, because overload shows only a round trip later.
-	switch isUsed := float64(2*inFlight) >= l.limit; {
+	switch isUsed := float64(inFlight) >= minUsedShare*l.limit; {
 	case !isUsed || l.trial.cuts > 0 || duration > l.toleratedDuration(timeout):
 	case l.limit < smallLimit:
 		l.limit++
 	case l.slowGrowthWindows > 0:
-		l.limit += 0.1
+		l.limit += slowGrowthPerSuccess
 	default:
-		l.limit += 0.5
+		l.limit += growthPerSuccess
 	}
 	if w.count >= max(l.Value(), minWindowSize) {
 		l.evaluateWindow(inFlight, timeout)
@@ -122,34 +178,35 @@ func (l *ConcurrencyLimit) evaluateWindow(inFlight int, timeout time.Duration) {
 	w := &l.window
 	mean := w.totalDuration / time.Duration(w.count)
 	l.slowGrowthWindows = max(l.slowGrowthWindows-1, 0)
-	if mean < l.baseline/2 { // the receiver has become faster
-		l.baseline = mean * 3 / 2
+	if mean < scale(l.baseline, fasterBaselineShare) {
+		l.baseline = scale(mean, newBaselineMargin)
 	}
-	if mean < l.raisedTolerance/4 {
+	if mean < scale(l.raisedTolerance, recoveredShare) {
 		l.raisedTolerance = 0
 	}
-	// Less evidence is enough if the cuts have also made responses fast enough.
-	haveCutsHelped := mean < l.trial.meanBefore*3/4 ||
-		mean < l.trial.meanBefore*7/8 && mean <= l.toleratedDuration(timeout)
+	haveCutsHelped := mean < scale(l.trial.meanBefore, clearSpeedup) ||
+		mean < scale(l.trial.meanBefore, slightSpeedup) && mean <= l.toleratedDuration(timeout)
 	if haveCutsHelped {
-		l.trial, l.slowGrowthWindows = limitTrial{}, 12
-		l.raisedTolerance = min(l.raisedTolerance, mean*8/5)
+		l.trial, l.slowGrowthWindows = limitTrial{}, slowGrowthWindowCount
+		l.raisedTolerance = min(l.raisedTolerance, scale(mean, marginAfterHelpfulCuts))
 	}
 	switch tolerated := l.toleratedDuration(timeout); {
 	case mean <= tolerated, l.trial.cuts == 0 && !haveCutsHelped && !w.hasReachedLimit:
 		l.endTrialAndTolerate(l.raisedTolerance)
-	case mean > 3*tolerated: // more than the limit's own growth can explain
-		l.endTrialAndTolerate(mean * 3 / 2)
+	case mean > suddenSlowdown*tolerated:
+		l.endTrialAndTolerate(scale(mean, marginAfterSuddenSlowdown))
 		l.slowGrowthWindows = 0
 	case l.trial.cuts == maxLimitCuts || l.limit <= smallLimit:
-		l.endTrialAndTolerate(min(mean, cmp.Or(l.trial.lowestMean, mean)) * 13 / 10)
+		lowestMean := min(mean, cmp.Or(l.trial.lowestMean, mean))
+		l.endTrialAndTolerate(scale(lowestMean, marginAfterUselessCuts))
 	default:
 		if l.trial.cuts == 0 {
 			l.trial = limitTrial{limitBefore: l.limit, meanBefore: mean, lowestMean: mean}
 		}
 		l.trial.cuts++
 		l.trial.lowestMean = min(l.trial.lowestMean, mean)
-		l.limit = max(0.6*min(float64(w.totalInFlight)/float64(w.count), l.limit), smallLimit)
+		meanInFlight := float64(w.totalInFlight) / float64(w.count)
+		l.limit = max(shareAfterCut*min(meanInFlight, l.limit), smallLimit)
 		l.responsesToSkip = inFlight
 	}
 }
@@ -166,7 +223,7 @@ func (l *ConcurrencyLimit) RecordFailure(startedAt, now time.Time) {
 	if startedAt.Before(l.loweredAt) {
 		return
 	}
-	l.limit, l.loweredAt = max(l.limit/2, min(l.limit, float64(l.initial))), now
+	l.limit, l.loweredAt = max(shareAfterFailure*l.limit, min(l.limit, float64(l.initial))), now
 	l.window, l.responsesToSkip, l.trial = responseWindow{}, 0, limitTrial{}
 }
 
@@ -179,4 +236,6 @@ func (l *ConcurrencyLimit) RecordRefusal() {
 // LowerAfterRefusal returns what remains of a limit after one refused request. A small limit is
 // halved. A large one loses what eight successes add, so it keeps growing at a large receiver that
 // refuses a few percent of the requests regardless of its load.
-func LowerAfterRefusal(limit float64) float64 { return max(limit/2, limit-4) }
+func LowerAfterRefusal(limit float64) float64 {
+	return max(shareAfterFailure*limit, limit-maxLossPerRefusal)
+}
