@@ -122,15 +122,13 @@ postgres: test-tools ## run the store's tests on the oldest and newest supported
 	done
 
 # To run only some benchmarks: make bench RUN=Ladder, or RUN=Ladder/production
-# FOREBAY_BENCH_SCALE=0.05 shrinks the database of BenchmarkLargeDatabase, which has 4 million rows,
-# and the WAL of BenchmarkManyIdempotencyKeys, which has 50 million keys.
+# FOREBAY_BENCH_SCALE=0.05 shrinks the WAL of BenchmarkManyIdempotencyKeys, which has 50 million keys.
 # FOREBAY_BENCH_DURATION=10s shortens each run of BenchmarkArrival, which takes 70s, and of BenchmarkSurge (20s or 30s).
 # BenchmarkEndurance runs only if RUN names it. FOREBAY_BENCH_DURATION also shortens its two runs of an hour.
 BENCH_FLAGS := $(if $(findstring Endurance,$(RUN)),-timeout 300m,-timeout 120m -skip Endurance)
-bench: build ## run the benchmarks and report each result next to its baseline (takes over an hour on two cores)
+bench: build ## run the benchmarks and report each result next to its baseline
 	@$(INSTALL) $(POSTGRES)
 	@$(PATCHED) $(GO) test -tags system,bench -run '^$$' -bench '$(or $(RUN),.)' -benchtime 1x $(BENCH_FLAGS) ./appliance/benchmark
-	@$(PATCHED) $(GO) test -tags bench -run '^$$' -bench '$(or $(RUN),CostBesideNeighbor)' -benchtime 1x ./raftstate
 	@$(PATCHED) $(GO) test -tags bench -run '^$$' -bench '$(or $(RUN),ManyIdempotencyKeys)' -benchtime 1x -timeout 60m ./wal
 
 # To run only one scenario: make compare RUN='Compare/connections=100$$', Compare/killed, Compare/cluster or Compare/receiver

@@ -233,38 +233,6 @@ func TestReadsSucceedDuringConcurrentChanges(t *testing.T) {
 	})
 }
 
-// BenchmarkAuthenticate measures authentication with a known and an unknown API key. As a baseline,
-// it also measures hashing the secret alone. The time above that baseline is the cost of looking up
-// the key.
-func BenchmarkAuthenticate(b *testing.B) {
-	node := startNode(b, b.TempDir()).waitUntilReady(b)
-	apiKeys := node.createAccountsWithKeys(b, 100)
-	_, secret, _, _ := account.ParseKey(apiKeys[0])
-	b.Run("key=known", func(b *testing.B) {
-		b.ReportAllocs()
-		for i := 0; b.Loop(); i++ {
-			if _, err := node.Authenticate(apiKeys[i%len(apiKeys)], noAccountName); err != nil {
-				b.Fatal(err)
-			}
-		}
-	})
-	b.Run("key=unknown", func(b *testing.B) {
-		b.ReportAllocs()
-		unknownKey := "fb_live_aaaaaaaaaaaa_" + secret
-		for b.Loop() {
-			if _, err := node.Authenticate(unknownKey, noAccountName); err == nil {
-				b.Fatal("an unknown key was accepted")
-			}
-		}
-	})
-	b.Run("key=hash_only", func(b *testing.B) {
-		b.ReportAllocs()
-		for b.Loop() {
-			account.HashSecret(secret)
-		}
-	})
-}
-
 func TestAuthenticateDoesNotAllocate(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		node := startNode(t, t.TempDir()).waitUntilReady(t)

@@ -18,8 +18,8 @@ import (
 	"forebay/wal/message"
 )
 
-// commandExample shows the tests in isolation_test.go, and BenchmarkCostBesideNeighbor, how to use
-// one kind of command. The zero value of each flag selects the strictest checks.
+// commandExample shows the tests in isolation_test.go how to use one kind of command.
+// The zero value of each flag selects the strictest checks.
 type commandExample struct {
 	// build returns the nth command, which must succeed unless a limit is reached. The command
 	// should store as much new data as it can. build may first apply other commands through d.

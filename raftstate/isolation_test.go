@@ -234,7 +234,6 @@ func TestCreatingAndDeletingEndpointsLeavesBoundedHistory(t *testing.T) {
 }
 
 // This test counts scans and allocated bytes, which do not depend on the machine.
-// BenchmarkCostBesideNeighbor measures the durations.
 func TestNoCommandOfAnAccountVisitsOtherAccounts(t *testing.T) {
 	measure := func(d *commandDriver, kind string, example commandExample, n int) (allocated, scans uint64) {
 		d.onSuspensionChange.Store(new(func() { scans++ })) // makes the dispatcher visit all accounts

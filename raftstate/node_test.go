@@ -69,7 +69,7 @@ func startNode(t testing.TB, dir string, options ...func(*Config)) *testNode {
 	for _, o := range options {
 		o(&cfg)
 	}
-	if sim.NetworkOf(t) != nil { // Benchmarks have no simulated network, so they use the real one.
+	if sim.NetworkOf(t) != nil {
 		cfg.Network = hostOf(t, cfg.NodeID)
 	}
 	node, err := Open(cfg)

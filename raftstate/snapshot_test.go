@@ -78,8 +78,7 @@ func TestSnapshotIsIsolatedFromLaterChanges(t *testing.T) {
 
 // Raft applies no commands while the FSM's Snapshot method runs. Snapshot must therefore return
 // quickly and leave the encoding of the state for later. The test measures allocations instead of
-// durations, because allocations do not depend on the machine. BenchmarkSnapshot measures the
-// durations.
+// durations, because allocations do not depend on the machine.
 func TestCommandsDoNotWaitForSnapshots(t *testing.T) {
 	m := newPopulatedFSM(t, 3000)
 	var before, after runtime.MemStats
@@ -94,25 +93,6 @@ func TestCommandsDoNotWaitForSnapshots(t *testing.T) {
 	if allocatedBytes > size/2 {
 		t.Error("taking a snapshot allocates more than half of its encoded size")
 	}
-}
-
-// BenchmarkSnapshot measures how long it takes to capture a snapshot of the FSM. All Raft commands
-// are blocked during that time. For comparison, the benchmark also measures how long it takes to
-// encode the snapshot.
-func BenchmarkSnapshot(b *testing.B) {
-	m := newPopulatedFSM(b, 100_000)
-	b.Run("taken", func(b *testing.B) {
-		for b.Loop() {
-			if _, err := m.Snapshot(); err != nil {
-				b.Fatal(err)
-			}
-		}
-	})
-	b.Run("encoded", func(b *testing.B) {
-		for b.Loop() {
-			b.ReportMetric(float64(len(snapshotJSON(b, m)))/1e6, "MB")
-		}
-	})
 }
 
 // Snapshot forces Raft to write a snapshot now. It exists only in tests.

@@ -3,7 +3,6 @@ package wal
 import (
 	"context"
 	"errors"
-	"fmt"
 	"strings"
 	"sync"
 	"testing"
@@ -77,37 +76,6 @@ func TestOnlyIncompleteMessagesRemainAfterReopen(t *testing.T) {
 			t.Fatal(err)
 		}
 	})
-}
-
-func BenchmarkAppend(b *testing.B) {
-	for _, n := range []int{1, 64, 1000, 10000} {
-		b.Run(fmt.Sprintf("appenders=%d", n), func(b *testing.B) {
-			cfg := testConfig(b)
-			cfg.MemTableSize = 16 << 20
-			l := mustOpen(b, cfg)
-			m := testMessage(1)
-			m.Body = string(make([]byte, 512))
-			var wg sync.WaitGroup
-			start := time.Now()
-			for w := range n {
-				k := b.N / n
-				if w < b.N%n {
-					k++
-				}
-				wg.Go(func() {
-					for range k {
-						if _, err := l.Append(context.Background(), m); err != nil {
-							b.Error(err)
-						}
-					}
-				})
-			}
-			wg.Wait()
-			b.ReportMetric(float64(b.N)/time.Since(start).Seconds(), "msg/s")
-			b.StopTimer()
-			l.Close()
-		})
-	}
 }
 
 // TestLargeBacklogIsRecoveredAfterCrash reopens a crashed WAL, and logs how long the

@@ -167,7 +167,7 @@ func TestProperty17_IDsAscendOverRestartsWithTheClockSetBack(t *testing.T) {
 }
 
 // TestProperty03_ConcurrentAppendsNeedFewCommits checks that up to 10,000 concurrent appends finish
-// within 25 commits, which is half a second on a disk that takes 20 ms per commit. BenchmarkAccept
+// within 25 commits, which is half a second on a disk that takes 20 ms per commit. BenchmarkSurge
 // measures real commit times.
 func TestProperty03_ConcurrentAppendsNeedFewCommits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -13,7 +13,7 @@ import (
 // TestResponsesDoNotWaitForDatabase sends concurrent requests while the database is down.
 // Computation and disk I/O take no virtual time, so any delay means that a request waited for
 // something. A request may wait only for the rate limiter's next exchange with the cluster.
-// BenchmarkAccept measures the real processing time.
+// BenchmarkSurge measures the real processing time.
 func TestResponsesDoNotWaitForDatabase(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		const clients = 100

@@ -10,7 +10,7 @@ import (
 )
 
 // For each shared resource, one tenant uses the resource as heavily as it is allowed to. Another
-// tenant's messages must still arrive within seconds. `make bench` measures the exact latencies.
+// tenant's messages must still arrive within seconds.
 func TestNoisyNeighborsDoNotDelayOtherTenants(t *testing.T) {
 	h := appliancetest.NewNoisyNeighborHarness(t)
 	for _, n := range appliancetest.NoisyNeighbors {

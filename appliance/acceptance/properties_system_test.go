@@ -14,7 +14,7 @@ import (
 )
 
 // Up to 10,000 clients submit a message at the same moment. Each client must get a 202 with a
-// message ID before its request times out. Latency is not checked here. BenchmarkAccept compares
+// message ID before its request times out. Latency is not checked here. BenchmarkSurge compares
 // Forebay's latency with the latency of a bare HTTP handler.
 func TestProperty01_ConcurrentRequestsAreAccepted(t *testing.T) {
 	// This test does not call t.Parallel, because its many clients need all the CPUs.

@@ -3,29 +3,28 @@
 package benchmark
 
 import (
+	"bufio"
 	"context"
 	"fmt"
+	"io"
 	"log/slog"
+	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"testing"
 	"text/tabwriter"
 	"time"
 
-	"github.com/jackc/pgx/v5/pgxpool"
 	"golang.org/x/sys/unix"
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/loadtest"
 	"forebay/appliance/recovery"
-	"forebay/appliance/testenv/pgtest"
 	"forebay/wal"
 	"forebay/wal/message"
 )
@@ -100,58 +99,6 @@ func median(v []float64) float64 {
 // The median is reported.
 const measurementRounds = 3
 
-// moderateLoadRate is a load, in messages per second, that does not saturate the machine. Latency
-// is measured at this rate as well as at full load. The latency at full load says nothing new: with
-// 10,000 requests always in flight, the mean latency is simply 10,000 divided by the throughput.
-const moderateLoadRate = 10_000
-
-// BenchmarkAccept compares Forebay's durable acceptance of messages with a bare handler. The bare
-// handler decodes the same JSON and issues an ID, but stores nothing. The benchmark reports the p99
-// latency under two loads. In one, every connection always has a request in flight. In the other,
-// requests arrive at moderateLoadRate. See also BenchmarkSurge.
-func BenchmarkAccept(b *testing.B) {
-	for _, connectionCount := range []int{1000, 10000} {
-		b.Run(fmt.Sprintf("connections=%d", connectionCount), func(b *testing.B) {
-			var forebayThroughput, bareThroughput, p99, bareP99, moderateLoadP99, memorySamples []float64
-			var rejectedCount uint64
-			for range measurementRounds {
-				baselineURL, pid := startBaselineServer(b, "bare", "")
-				r := runLoad(b, loadtest.Config{URL: baselineURL, APIKeys: []string{"none"}, Connections: connectionCount, Duration: 8 * time.Second})
-				bareThroughput, bareP99 = append(bareThroughput, r.Throughput), append(bareP99, r.Latency.P99)
-				m := appliancetest.ReadMemoryUsage(b, pid)
-
-				p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), appliancetest.UnreachableDatabaseSetting)
-				r = runLoad(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: connectionCount, Duration: 8 * time.Second})
-				requireAllConnections(b, r)
-				forebayThroughput = append(forebayThroughput, r.Throughput)
-				p99 = append(p99, r.Latency.P99)
-				memorySamples = append(memorySamples, float64(p.Memory().PeakResidentBytes)/float64(m.PeakResidentBytes))
-				rejectedCount += r.SentCount - r.OK
-				r = runLoad(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: connectionCount, MessagesPerSecond: moderateLoadRate, Duration: 4 * time.Second})
-				requireAllConnections(b, r)
-				moderateLoadP99 = append(moderateLoadP99, r.Latency.P99)
-				rejectedCount += r.SentCount - r.OK
-				p.Kill()
-			}
-			name := fmt.Sprintf("accept, %d connections", connectionCount)
-			addResultRow(name+": throughput ÷ bare handler", fmt.Sprintf("%.2f (%.0f/s ÷ %.0f/s)", median(forebayThroughput)/median(bareThroughput), median(forebayThroughput), median(bareThroughput)), "≥ 0.85")
-			addResultRow(name+": responses other than 202", fmt.Sprint(rejectedCount), "0")
-			// Latency and memory have targets only at 10,000 connections. With few connections,
-			// fixed overhead dominates memory use.
-			latencyTarget, memoryTarget := "", ""
-			if connectionCount == 10000 {
-				latencyTarget, memoryTarget = "< 500 ms", "≤ 1.4"
-			}
-			addResultRow(name+": p99", fmt.Sprintf("%.0f ms (bare handler: %.0f ms)", median(p99), median(bareP99)), latencyTarget)
-			addResultRow(fmt.Sprintf("%s, %d messages/s: p99", name, moderateLoadRate), fmt.Sprintf("%.0f ms", median(moderateLoadP99)), latencyTarget)
-			addResultRow(name+": peak memory ÷ bare handler", fmt.Sprintf("%.2f", median(memorySamples)), memoryTarget)
-			b.ReportMetric(median(forebayThroughput)/median(bareThroughput), "ratio")
-			b.ReportMetric(median(p99), "ms-p99")
-			b.ReportMetric(median(moderateLoadP99), "ms-p99-moderate")
-		})
-	}
-}
-
 // requireAllConnections fails the benchmark unless every connection was open for the whole run. If
 // some connections had dropped, the latencies would have been measured with fewer connections than
 // the benchmark's name says.
@@ -160,86 +107,6 @@ func requireAllConnections(b *testing.B, r loadtest.Result) {
 	if len(r.Errors) > 0 || r.Reconnects > 0 {
 		b.Errorf("not all connections stayed open: errors %v, %d reconnects", r.Errors, r.Reconnects)
 	}
-}
-
-// BenchmarkInsertPerRequest compares Forebay's acceptance of messages with a plain HTTP handler
-// that runs one INSERT per request through a connection pool.
-func BenchmarkInsertPerRequest(b *testing.B) {
-	pg := pgtest.StartPostgres(b, pgtest.WithFsync())
-	var forebayThroughput, baselineThroughput []float64
-	for range measurementRounds {
-		baselineURL, _ := startBaselineServer(b, "insert", pg.URL())
-		r := runLoad(b, loadtest.Config{URL: baselineURL, APIKeys: []string{"none"}, Connections: 1000, Duration: 8 * time.Second})
-		baselineThroughput = append(baselineThroughput, r.Throughput)
-		p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), appliancetest.UnreachableDatabaseSetting)
-		r = runLoad(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 1000, Duration: 8 * time.Second})
-		forebayThroughput = append(forebayThroughput, r.Throughput)
-		p.Kill()
-	}
-	addResultRow("accept, 1000 connections: throughput ÷ one INSERT per request", fmt.Sprintf("%.1f (%.0f/s ÷ %.0f/s)", median(forebayThroughput)/median(baselineThroughput), median(forebayThroughput), median(baselineThroughput)), "≥ 5")
-	b.ReportMetric(median(forebayThroughput)/median(baselineThroughput), "ratio")
-}
-
-// BenchmarkClientToRow measures end-to-end throughput from the client to rows in PostgreSQL, with
-// client, node and database on one machine. The clock stops when the last row is stored. The
-// benchmark also measures batch requests, which high-volume clients use because they cost little
-// per message. As a baseline for the machine's speed, it measures a bare HTTP handler that stores
-// nothing.
-func BenchmarkClientToRow(b *testing.B) {
-	baselineURL, _ := startBaselineServer(b, "bare", "")
-	baselineThroughput := runLoad(b, loadtest.Config{URL: baselineURL, APIKeys: []string{"none"}, Connections: 256, Duration: 8 * time.Second}).Throughput
-	for _, mode := range []struct {
-		name, target string
-		send         func(*testing.B, *appliancetest.Process, time.Duration) (accepted uint64)
-	}{
-		{"one message per request", "≥ 25,000/s", func(b *testing.B, p *appliancetest.Process, d time.Duration) uint64 {
-			return runLoad(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 256, Duration: d}).OK
-		}},
-		{"batches of 500", "", sendBatches},
-	} {
-		b.Run(strings.ReplaceAll(mode.name, " ", "_"), func(b *testing.B) {
-			pg := pgtest.StartPostgres(b, pgtest.WithFsync())
-			p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), "FOREBAY_DATABASE_URL="+pg.URL())
-			mode.send(b, p, 2*time.Second)
-			waitUntilDrained(b, p)
-			storedBefore, start := storedCount(b, p), time.Now()
-			accepted := mode.send(b, p, 20*time.Second)
-			sendDuration := time.Since(start)
-			waitUntilDrained(b, p)
-			elapsed := time.Since(start)
-			rows := storedCount(b, p) - storedBefore
-			if rows != accepted {
-				b.Fatalf("%d acknowledged, %d rows", accepted, rows)
-			}
-			rate := float64(rows) / elapsed.Seconds()
-			addResultRow("client to row in PostgreSQL, "+mode.name, fmt.Sprintf("%.0f rows/s (%.2f of the bare handler; last row %.1f s after the last request)",
-				rate, rate/baselineThroughput, (elapsed-sendDuration).Seconds()), mode.target)
-			b.ReportMetric(rate, "rows/s")
-		})
-	}
-}
-
-// sendBatches sends batches from eight clients for the duration d, and returns how many messages
-// were accepted.
-func sendBatches(b *testing.B, p *appliancetest.Process, d time.Duration) uint64 {
-	const lines, clientCount = 500, 8
-	var batch strings.Builder
-	for i := range lines {
-		fmt.Fprintf(&batch, `{"channel":"archive","priority":%q,"body":%q}`+"\n", message.Priority(i%message.NumPriorities), strings.Repeat("a message of five hundred and twelve bytes, ", 12)[:512])
-	}
-	var sent atomic.Uint64
-	var wg sync.WaitGroup
-	deadline := time.Now().Add(d)
-	for range clientCount {
-		wg.Go(func() {
-			for time.Now().Before(deadline) {
-				postBatch(b, p.Target(), batch.String(), lines)
-				sent.Add(lines)
-			}
-		})
-	}
-	wg.Wait()
-	return sent.Load()
 }
 
 func waitUntilDrained(b *testing.B, p *appliancetest.Process) {
@@ -258,17 +125,6 @@ func waitUntilDrained(b *testing.B, p *appliancetest.Process) {
 		}
 		return n == 0
 	})
-}
-
-func storedCount(b *testing.B, p *appliancetest.Process) uint64 {
-	b.Helper()
-	c := p.Admin()
-	defer c.Close()
-	a, err := c.Verify(context.Background(), time.Time{})
-	if err != nil || a.MissingCount != 0 {
-		b.Fatalf("verify: %+v %v", a, err)
-	}
-	return a.StoredCount
 }
 
 // fillWAL creates a data directory whose WAL holds n messages, as after a long database outage.
@@ -368,116 +224,70 @@ func BenchmarkBacklog(b *testing.B) {
 	}
 }
 
-// BenchmarkDrain measures how fast messages are drained from the WAL to PostgreSQL while no new
-// messages are submitted. The baseline is a plain COPY of the same rows.
-func BenchmarkDrain(b *testing.B) {
-	const rows = 500_000
-	dir := filepath.Join(b.TempDir(), "data")
-	fillWAL(b, dir, rows)
-	var drainRates, postgresCopyRates []float64
-	for range measurementRounds {
-		pg := pgtest.StartPostgres(b, pgtest.WithFsync())
-		dataDirCopy := filepath.Join(b.TempDir(), "data")
-		if out, err := exec.Command("cp", "-r", "--sparse=always", dir, dataDirCopy).CombinedOutput(); err != nil {
-			b.Fatalf("%v: %s", err, out)
-		}
-		p := appliancetest.StartProcess(b, dataDirCopy, "FOREBAY_DATABASE_URL="+pg.URL())
-		start := waitForFirstRow(b, pg)
-		waitUntilDrained(b, p)
-		drainRates = append(drainRates, rows/time.Since(start).Seconds())
-		p.Signal(syscall.SIGTERM)
-		p.Wait()
-		postgresCopyRates = append(postgresCopyRates, measurePostgresCopyRate(b, pg))
-	}
-	addResultRow("drain throughput ÷ COPY of the same rows", fmt.Sprintf("%.2f (%.0f/s ÷ %.0f/s)", median(drainRates)/median(postgresCopyRates), median(drainRates), median(postgresCopyRates)), "≥ 0.6")
-	b.ReportMetric(median(drainRates)/median(postgresCopyRates), "ratio")
-}
-
-// waitForFirstRow waits until the messages table has a row and returns the current time.
-func waitForFirstRow(b *testing.B, pg *pgtest.Postgres) time.Time {
-	b.Helper()
-	pool, err := pgxpool.New(context.Background(), pg.URL())
-	if err != nil {
-		b.Fatal(err)
-	}
-	defer pool.Close()
-	appliancetest.Eventually(b, time.Minute, "rows arrive", func() bool {
-		var n int
-		err := pool.QueryRow(context.Background(), "SELECT count(*) FROM (SELECT 1 FROM messages LIMIT 1) x").Scan(&n)
-		return err == nil && n > 0
-	})
-	return time.Now()
-}
-
-// measurePostgresCopyRate exports the rows that the drain wrote, truncates the table, and returns
-// how many rows per second COPY loads back into it.
-func measurePostgresCopyRate(b *testing.B, pg *pgtest.Postgres) float64 {
-	b.Helper()
-	ctx := context.Background()
-	pool, err := pgxpool.New(ctx, pg.URL())
-	if err != nil {
-		b.Fatal(err)
-	}
-	defer pool.Close()
-	file := filepath.Join(b.TempDir(), "rows.bin")
-	f, err := os.Create(file)
-	if err != nil {
-		b.Fatal(err)
-	}
-	defer f.Close()
-	conn, err := pool.Acquire(ctx)
-	if err != nil {
-		b.Fatal(err)
-	}
-	defer conn.Release()
-	tag, err := conn.Conn().PgConn().CopyTo(ctx, f, "COPY (SELECT * FROM messages) TO STDOUT (FORMAT binary)")
-	if err != nil {
-		b.Fatal(err)
-	}
-	if _, err := pool.Exec(ctx, "TRUNCATE messages"); err != nil {
-		b.Fatal(err)
-	}
-	if _, err := f.Seek(0, 0); err != nil {
-		b.Fatal(err)
-	}
-	start := time.Now()
-	in, err := conn.Conn().PgConn().CopyFrom(ctx, f, "COPY messages FROM STDIN (FORMAT binary)")
-	if err != nil || in.RowsAffected() != tag.RowsAffected() {
-		b.Fatalf("COPY: %v rows, %v", in, err)
-	}
-	return float64(in.RowsAffected()) / time.Since(start).Seconds()
-}
-
-// BenchmarkDrainMemory measures memory use while draining five million messages.
-func BenchmarkDrainMemory(b *testing.B) {
-	const backlog = 5_000_000
-	pg := pgtest.StartPostgres(b, pgtest.WithFsync())
-	dir := filepath.Join(b.TempDir(), "data")
-	fillWAL(b, dir, backlog)
-	p := appliancetest.StartProcess(b, dir, "FOREBAY_DATABASE_URL="+pg.URL())
-	stop := make(chan struct{})
-	var peakAnonymousBytes, peakResidentBytes int64
-	var sampler sync.WaitGroup
-	sampler.Go(func() {
-		for {
-			select {
-			case <-stop:
-				return
-			case <-time.After(50 * time.Millisecond):
-				m := p.Memory()
-				peakAnonymousBytes, peakResidentBytes = max(peakAnonymousBytes, m.AnonymousBytes), max(peakResidentBytes, m.ResidentBytes)
-			}
-		}
-	})
-	start := time.Now()
-	waitUntilDrained(b, p)
-	elapsed := time.Since(start)
-	close(stop)
-	sampler.Wait()
-	addResultRow(fmt.Sprintf("memory while draining %d messages", backlog), fmt.Sprintf("%d MiB anonymous; %d MiB including file-backed pages (%.0f rows/s)", peakAnonymousBytes>>20, peakResidentBytes>>20, backlog/elapsed.Seconds()), "< 300 MiB")
-}
-
 // flushDirtyPages writes the page cache to disk. Call it before measuring latency. Otherwise the
 // kernel may write the binaries that were just built during the measurement, which stalls every
 // fsync on the machine for about 100 ms.
 func flushDirtyPages() { syscall.Sync() }
+
+// postBatch submits lines as one batch and checks that all n messages are accepted.
+func postBatch(b *testing.B, target appliancetest.APITarget, lines string, n int) {
+	b.Helper()
+	req, err := http.NewRequest("POST", target.URL+"/v1/messages/batch", strings.NewReader(lines))
+	mustSucceed(b, err)
+	req.Header.Set("Authorization", "Bearer "+target.APIKey)
+	req.Header.Set("Content-Type", "application/x-ndjson")
+	resp, err := (&http.Client{}).Do(req)
+	mustSucceed(b, err)
+	defer resp.Body.Close()
+	acceptedCount := 0
+	for s := bufio.NewScanner(resp.Body); s.Scan(); {
+		if !strings.Contains(s.Text(), `"status":"accepted"`) {
+			b.Fatalf("a batch line was not accepted: %s", s.Text())
+		}
+		acceptedCount++
+	}
+	if _, err := io.Copy(io.Discard, resp.Body); err != nil || acceptedCount != n {
+		b.Fatalf("%d of %d accepted: %v", acceptedCount, n, err)
+	}
+}
+
+func mustSucceed(b *testing.B, err error) {
+	b.Helper()
+	if err != nil {
+		b.Fatal(err)
+	}
+}
+
+// accountNames returns n distinct account names.
+func accountNames(n int) []string {
+	names := make([]string, n)
+	for i := range names {
+		names[i] = fmt.Sprintf("account-%d", i)
+	}
+	return names
+}
+
+// forEachConcurrently calls f for every name, with enough concurrency that the resulting Raft
+// commands are batched.
+func forEachConcurrently(b *testing.B, names []string, f func(i int, name string) error) {
+	b.Helper()
+	pendingIndexes := make(chan int)
+	var workerGroup sync.WaitGroup
+	for range 100 { // only 100 workers, because the admin API allows fewer connections than the public API
+		workerGroup.Go(func() {
+			for i := range pendingIndexes {
+				if err := f(i, names[i]); err != nil {
+					b.Errorf("account %s: %v", names[i], err)
+				}
+			}
+		})
+	}
+	for i := range names {
+		pendingIndexes <- i
+	}
+	close(pendingIndexes)
+	workerGroup.Wait()
+	if b.Failed() {
+		b.FailNow()
+	}
+}

@@ -1,13 +1,10 @@
 package monitor
 
 import (
-	"fmt"
 	"testing"
 	"testing/synctest"
 	"time"
 
-	"forebay/raftstate/endpoint"
-	"forebay/raftstate/limiter"
 	"forebay/raftstate/roster"
 	"forebay/sink"
 	"forebay/sink/sinktest"
@@ -109,25 +106,3 @@ func TestSharedStoreIsCountedByANodeThatReachesIt(t *testing.T) {
 		t.Errorf("got %v with accuracy %+v, want an estimate of 43", sums, accuracy)
 	}
 }
-
-func BenchmarkRank100000Accounts(b *testing.B) {
-	var ids []message.AccountID
-	backlog := roster.Backlog{Store: map[string]roster.Waiting{}}
-	for i := range 100_000 {
-		id := fmt.Sprint("customer-", i*7919%100_000)
-		ids = append(ids, message.AccountID(id))
-		backlog.Store[id] = roster.Waiting{Count: i % 100, OldestSeconds: 60}
-	}
-	a := Accounts{Source: idleAccounts{}}
-	b.ReportAllocs()
-	for b.Loop() {
-		a.rank(ids, "", []NodeAccountCounts{{Backlog: backlog}})
-	}
-}
-
-// idleAccounts is an AccountSource in which all accounts exist, without traffic or endpoints.
-type idleAccounts struct{ AccountSource }
-
-func (idleAccounts) Exists(message.AccountID) bool                { return true }
-func (idleAccounts) ListBusiest() []limiter.AccountTraffic        { return nil }
-func (idleAccounts) ListUnhealthyEndpoints() []*endpoint.Endpoint { return nil }

@@ -124,11 +124,3 @@ func TestAppendJSONEncodesEveryMemberWithoutAllocating(t *testing.T) {
 		t.Errorf("got %v allocations, want none", n)
 	}
 }
-
-func BenchmarkAppendJSON(b *testing.B) {
-	p := New(BurstLimited, "The account has sent as many messages in one burst as its plan allows.")
-	var buf []byte
-	for b.Loop() {
-		buf = p.AppendJSON(buf[:0], "0123456789abcdef")
-	}
-}

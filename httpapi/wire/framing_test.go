@@ -152,17 +152,3 @@ func TestFramingAgreesWithNetHTTP(t *testing.T) {
 		checkAgreesWithNetHTTP(t, []byte(in.String()))
 	})
 }
-
-func BenchmarkFraming(b *testing.B) {
-	body := `{"channel":"archive","body":"` + strings.Repeat("x", 400) + `"}`
-	in := fmt.Appendf(nil, "POST /v1/messages HTTP/1.1\r\nHost: 127.0.0.1:8080\r\nUser-Agent: Go-http-client/1.1\r\nContent-Length: %d\r\n"+
-		"Authorization: Bearer fb_0123456789abcdef0123456789abcdef\r\nContent-Type: application/json\r\nAccept-Encoding: gzip\r\n\r\n%s", len(body), body)
-	var f framingScanner
-	b.SetBytes(int64(len(in)))
-	b.ReportAllocs()
-	for b.Loop() {
-		if f.scan(in) != len(in) {
-			b.Fatal("the scanner rejected a valid request")
-		}
-	}
-}

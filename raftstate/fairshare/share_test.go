@@ -128,14 +128,3 @@ func TestTenantKeyForAddrGroupsIPv6ByPrefix(t *testing.T) {
 		}
 	}
 }
-
-func BenchmarkPool(b *testing.B) {
-	var p Pool
-	p.SetSize(1 << 30)
-	b.RunParallel(func(pb *testing.PB) {
-		for pb.Next() {
-			p.TryAcquire("account", 300)
-			p.Release("account", 300)
-		}
-	})
-}

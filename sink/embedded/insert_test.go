@@ -1,7 +1,12 @@
 package embedded
 
 import (
+	"fmt"
+	"forebay/wal/message"
+	"math/rand/v2"
+	"strings"
 	"testing"
+	"time"
 
 	"forebay/sink/sinktest"
 )
@@ -26,4 +31,30 @@ func TestInsertAllocatesLittlePerMessage(t *testing.T) {
 	if perMessage := allocations / batchSize; perMessage >= 4 {
 		t.Errorf("got %.2f allocations per message, want fewer than 4", perMessage)
 	}
+}
+
+// realisticText returns n bytes of text that compresses about as well as real messages.
+func realisticText(rng *rand.Rand, n int) string {
+	vocabulary := []string{"your", "order", "has", "been", "shipped", "and", "will", "arrive", "tomorrow", "between", "code", "is", "please", "reply"}
+	var b strings.Builder
+	for b.Len() < n {
+		fmt.Fprintf(&b, "%s %d ", vocabulary[rng.IntN(len(vocabulary))], rng.IntN(1000))
+	}
+	return b.String()[:n]
+}
+
+// makeBatches returns n batches of the given size, whose records have bodies of the given length.
+func makeBatches(n, size, body int) [][]message.Record {
+	rng := rand.New(rand.NewPCG(1, 2))
+	ms, seq := uint64(time.Now().UnixMilli()), uint64(0)
+	out := make([][]message.Record, n)
+	for i := range out {
+		for range size {
+			seq++
+			m := message.Message{Account: fmt.Sprint("account-", rng.IntN(100)), Channel: message.ChannelArchive, Priority: message.Normal, Body: realisticText(rng, body)}
+			out[i] = append(out[i], message.Record{ID: message.NewID(ms+seq/4000, uint16(seq%4000), 1, m.Priority, rng.Uint64()), Seq: seq,
+				Message: m, State: message.State{Status: message.Accepted}})
+		}
+	}
+	return out
 }

@@ -8,6 +8,7 @@ import (
 	"net"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/pgtest"
@@ -137,3 +138,9 @@ func testLostCommitResponses(t *testing.T, pg *pgtest.Postgres) {
 }
 
 func ptr[T any](v T) *T { return &v }
+
+func deliveredState(s message.State) message.State {
+	s.Status, s.SentAt, s.DeliveredAt = message.Delivered, s.StoredAt, s.StoredAt
+	s.Attempts = []message.Attempt{{Number: 1, At: s.StoredAt, Outcome: "sent", ChannelCode: "200", Duration: time.Millisecond}}
+	return s
+}

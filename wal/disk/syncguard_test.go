@@ -41,20 +41,3 @@ func TestSyncGuardPassesOnHealthyFileSystem(t *testing.T) {
 		t.Error("OpenSyncGuard succeeded for a missing file")
 	}
 }
-
-func BenchmarkCheck(b *testing.B) {
-	path := filepath.Join(b.TempDir(), "log")
-	if err := os.WriteFile(path, nil, 0o600); err != nil {
-		b.Fatal(err)
-	}
-	guard, err := disk.OpenSyncGuard(path)
-	if err != nil {
-		b.Fatal(err)
-	}
-	defer guard.Close()
-	for b.Loop() {
-		if err := guard.CheckWritable(); err != nil {
-			b.Fatal(err)
-		}
-	}
-}

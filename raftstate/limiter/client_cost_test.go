@@ -39,36 +39,6 @@ func submitOneMessage(client *Client, account string) Decision {
 	return decision
 }
 
-// BenchmarkDecision measures a complete rate limit decision for an account that has a lease: Admit,
-// AcquireTokens, ChargeOrRefundTokens and Release. Admit and AcquireTokens each read the clock, so
-// the baseline sub-benchmark shows the cost of one clock read for comparison.
-func BenchmarkDecision(b *testing.B) {
-	b.Run("of=baseline", func(b *testing.B) {
-		start := time.Now()
-		for b.Loop() {
-			_ = time.Since(start)
-		}
-	})
-	for _, accountCount := range []int{1, 10_000} {
-		b.Run(fmt.Sprintf("accounts=%d", accountCount), func(b *testing.B) {
-			client := startClient(b, generousLimits)
-			accountNames := make([]string, accountCount)
-			for i := range accountNames {
-				accountNames[i] = fmt.Sprintf("account-%d", i)
-				submitOneMessage(client, accountNames[i])
-			}
-			b.ReportAllocs()
-			i := 0
-			for b.Loop() {
-				if decision := submitOneMessage(client, accountNames[i%accountCount]); decision.Reason != ReasonNone {
-					b.Fatal(decision)
-				}
-				i++
-			}
-		})
-	}
-}
-
 func TestRateLimitCheckWithLeaseDoesNotAllocate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		client := startClient(t, generousLimits)
