@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -12,6 +13,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/google/go-cmp/cmp"
 
@@ -292,4 +295,67 @@ func checkSalvage(t *testing.T, corruptDir string, checksumsBefore map[string]st
 	}
 	mustClose(t, l)
 	t.Logf("%d recovered, %d missing, %d reported as lost", recoveredCount, missingCount, lostCount)
+}
+
+// The bit flips in a message's idempotency key, or in its state, of which another table has an older version.
+func TestCorruptionWhileOpenFailsWALAndLosesNoOtherData(t *testing.T) {
+	if !badgerfile.IsPatched() {
+		t.Skip("Badger is not patched; run the test with make")
+	}
+	for name, test := range map[string]struct {
+		corruptText string
+		use         func(*Log, message.ID) error
+	}{
+		"retry": {"key 1", func(l *Log, _ message.ID) error {
+			_, err := l.Append(backgroundCtx(), messageWithIdempotencyKey(1))
+			return err
+		}},
+		"lookup": {"newer state", func(l *Log, id message.ID) error {
+			_, err := l.LookupMessage(id)
+			return err
+		}},
+		"drain": {"newer state", func(l *Log, _ message.ID) error {
+			_, err := l.NextBatch(backgroundCtx(), 1, 0)
+			return err
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				cfg := tinyMemTableConfig(t)
+				l := mustOpen(t, cfg)
+				id := mustAppend(t, l, messageWithIdempotencyKey(1)).ID
+				for _, state := range []string{"older state", "newer state"} {
+					if err := l.UpdateState(t.Context(), id, []byte(state)); err != nil {
+						t.Fatal(err)
+					}
+					mustClose(t, l) // writes a table
+					l = mustOpen(t, cfg)
+				}
+				synctest.Wait()
+				tables, _ := filepath.Glob(filepath.Join(dbDir(cfg.Dir), "*.sst"))
+				for _, path := range tables {
+					if offset := bytes.LastIndex(readFile(t, path), []byte(test.corruptText)); offset >= 0 {
+						flipBit(t, path, int64(offset), 0)
+					}
+				}
+				if err := test.use(l, id); !errors.Is(err, errCorrupt) {
+					t.Errorf("got %v, want corruption", err)
+				}
+				time.Sleep(maintenanceInterval)
+				synctest.Wait()
+				if err := l.Close(); !errors.Is(err, ErrFailed) {
+					t.Errorf("close: got %v, want ErrFailed", err)
+				}
+				if _, err := Open(cfg); !errors.As(err, new(*CorruptError)) {
+					t.Fatalf("open: got %v, want a CorruptError", err)
+				}
+				if _, err := Salvage(cfg.Dir); err != nil {
+					t.Fatal(err)
+				}
+				if got := dequeueAll(t, mustOpen(t, cfg)); len(got) != 1 || got[0].ID != id {
+					t.Errorf("got %d messages after the salvage, want only %s", len(got), id)
+				}
+			})
+		})
+	}
 }

@@ -359,6 +359,12 @@ func (b *prefetchBuffer) finishBatch(out []message.Entry, err error) ([]message.
 	if err == nil {
 		err = b.log.loadStates(out)
 	}
+	// A corrupt table may have hidden an earlier message, or that one is canceled. The messages
+	// stay on disk for the next start.
+	if err := b.log.db.CorruptionErr(); err != nil {
+		b.log.enterFailedState(err)
+		return nil, b.log.Err()
+	}
 	// If some messages were collected before the error, return them and only log the error. Those
 	// messages are already dequeued, so no later call would return them.
 	if err != nil && len(out) > 0 {

@@ -397,6 +397,7 @@ func (w *writer) finalizeAndCommit(b *batch) error {
 		}
 	}
 	w.writeCheckpoint(b)
+	b.recordError(w.log.db.CorruptionErr()) // the batch may have missed an idempotency key
 	if b.err != nil {
 		b.txn.Discard()
 		return b.err

@@ -11,6 +11,7 @@ import (
 	"forebay/sink"
 	"forebay/sink/dispatch"
 	"forebay/sink/retry"
+	"forebay/wal/badgerfile"
 	"forebay/wal/message"
 )
 
@@ -68,7 +69,8 @@ func withQuerySlot[T any](
 func (t *Tracker) getLocalMessage(
 	ctx context.Context, accountID string, id message.ID, form recordForm,
 ) (r message.Record, err error) {
-	walRecord, inWAL := t.getFromWAL(id)
+	walRecord, walErr := t.getFromWAL(id)
+	inWAL := walErr == nil
 	walRecord = form.of(walRecord)
 	isStored := false
 	// Query the store. The query is skipped only if the message was found in the WAL and the store
@@ -85,6 +87,9 @@ func (t *Tracker) getLocalMessage(
 	if inWAL && !isStored {
 		r, err = walRecord, nil
 	}
+	if errors.Is(err, message.ErrNotFound) && errors.Is(walErr, badgerfile.ErrCorrupt) {
+		err = &sink.UnavailableError{Err: walErr}
+	}
 	if err == nil && accountID != "" && r.Account != accountID {
 		return message.Record{}, message.ErrNotFound
 	}
@@ -100,16 +105,16 @@ func (t *Tracker) getLocalMessage(
 
 // getFromWAL returns a message that is in this node's WAL and has not been drained to the store
 // yet. It also finds replicas of messages that other nodes accepted.
-func (t *Tracker) getFromWAL(id message.ID) (message.Record, bool) {
+func (t *Tracker) getFromWAL(id message.ID) (message.Record, error) {
 	entry, err := t.cfg.WAL.LookupMessage(id)
 	if err != nil {
-		return message.Record{}, false
+		return message.Record{}, err
 	}
 	r, err := entry.Record()
 	if err == nil && (r.Status == message.Accepted || r.Status == message.Queued) {
 		r.HoldReason, r.HoldCause = t.reasonStillInWAL(id)
 	}
-	return r, err == nil
+	return r, err
 }
 
 // reasonStillInWAL explains why a message is still in the WAL and not in the store. reason is the

@@ -12,6 +12,7 @@ import (
 
 	"forebay/sink"
 	"forebay/sink/dispatch"
+	"forebay/wal/badgerfile"
 	"forebay/wal/message"
 )
 
@@ -64,6 +65,22 @@ func (s *slowStore) GetEnvelope(context.Context, string, message.ID) (message.Re
 	s.queryCount.Add(1)
 	time.Sleep(time.Second)
 	return message.Record{}, sink.ErrNotFound
+}
+
+type corruptWAL struct{ WAL }
+
+func (corruptWAL) LookupMessage(message.ID) (message.Entry, error) {
+	return message.Entry{}, badgerfile.ErrCorrupt
+}
+
+func TestMessageInCorruptWALIsUnavailableRatherThanUnknown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		tracker := New(Config{Node: 1, Store: &slowStore{}, WAL: corruptWAL{}})
+		_, err := tracker.Get(t.Context(), "", message.RandomID(time.Now(), 1, message.Normal))
+		if !errors.Is(err, message.ErrUnavailable) {
+			t.Errorf("got %v, want ErrUnavailable", err)
+		}
+	})
 }
 
 // Retries with Prefer: wait poll the store for messages that are in another node's WAL. They must

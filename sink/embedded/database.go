@@ -120,9 +120,12 @@ func badgerOptions(dir string, memTableSize int64) badger.Options {
 		// With the default block size of 4 KiB and messages larger than that, building a table used
 		// three times as much memory as the table's size.
 		WithBlockSize(64 << 10).
-		// Verify checksums on every read. Otherwise Badger may interpret corrupt bytes as keys.
-		WithChecksumVerificationMode(options.OnBlockRead).
 		WithMetricsEnabled(false)
+	// Verify checksums on every read. Otherwise Badger may interpret corrupt bytes as keys. The
+	// patch does so in any case, and this option would make it verify a block twice.
+	if !badgerfile.IsPatched() {
+		opts.ChecksumVerificationMode = options.OnBlockRead
+	}
 	// Do not let tables grow larger on deeper levels of the LSM tree. Badger builds several tables
 	// concurrently and keeps each one in memory while it does so.
 	opts.TableSizeMultiplier = 1

@@ -119,8 +119,9 @@
 // Before Badger opens, a node checks the manifest, the log files, and the index and last block of
 // each table, after a crash as after a clean shutdown. The rest of a table is checked before a read
 // or a compaction first uses it. All tables are checked a minute after the start, once a day, and
-// when an index refers to a missing message. Once a table has failed a check, every read, write and
-// compaction fails, including those in progress, and the store does not open with that table again.
+// when an index refers to a missing message. With the patch for Badger, every read also checks the
+// blocks that it uses. Once a table has failed a check, every read and write fails, including those
+// in progress. No compaction replaces that table, and the store does not open with it again.
 //
 // Badger builds each table in a buffer that never shrinks, and keeps up to eight for reuse. A
 // buffer normally grows to four memtables, but to 256 MiB when the newest tables are merged. Most

@@ -116,7 +116,7 @@ func (e *Export) ReadHistory(ctx context.Context, cursor []byte) (sink.ImportBat
 	allBlocks := exportSection{[]byte{keyPrefixMessage}, (*exportBatch).addBlock}
 	batch, err := e.readSections(ctx, cursor, []exportSection{allBlocks})
 	if err == nil && batch.Next == nil {
-		err = e.checkTables(ctx) // Badger silently skips the corrupt parts of a table
+		err = e.checkTables(ctx) // an unpatched Badger silently skips a table's corrupt parts
 	}
 	return batch, err
 }

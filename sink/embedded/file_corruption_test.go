@@ -261,6 +261,40 @@ func TestCorruptTableFailsList(t *testing.T) {
 	})
 }
 
+func TestCorruptCachedBlockDoesNotLiftSuppression(t *testing.T) {
+	if !badgerfile.IsPatched() {
+		t.Skip("Badger is not patched; run the test with make")
+	}
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const address = "ann@example.org"
+		f := newFixture(t, nil)
+		list := []message.Suppression{{Account: "account", Address: address, Reason: "manual"}}
+		if err := f.UpdateSuppressions(t.Context(), list, 0); err != nil {
+			t.Fatal(err)
+		}
+		f.reopen() // flushes the memtable to a table
+		if got, err := f.ListSuppressions(t.Context(), "account", "", 10); err != nil || len(got) != 1 {
+			t.Fatal(got, err)
+		}
+		synctest.Wait() // for the block cache
+		path := largestFile(t, f.cfg.Dir, "*.sst")
+		data, err := os.ReadFile(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		flipBit(t, path, int64(strings.Index(string(data), address)), 0)
+		email := f.newRecord(message.Message{To: address})
+		email.Channel, email.Destination = message.ChannelEmail, "email"
+		if _, err := f.Insert(t.Context(), []message.Record{email}); err == nil {
+			t.Fatal("the store has queued a message without its suppression list")
+		}
+		if err := f.Run(t.Context()); !errors.Is(err, ErrFailed) || !strings.Contains(err.Error(), path) {
+			t.Errorf("run: got error %v, want ErrFailed naming %s", err, path)
+		}
+	})
+}
+
 // TestMissingManifestPreventsOpen checks that Open fails if Badger's manifest is missing or empty.
 // Without this check, Badger would delete all tables and start with an empty database.
 func TestMissingManifestPreventsOpen(t *testing.T) {

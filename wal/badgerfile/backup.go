@@ -40,7 +40,7 @@ func (d *DB) Backup(ctx context.Context, w io.Writer) error {
 	var encoded []byte
 	for it.Rewind(); it.Valid(); {
 		list, err := readBackupChunk(it)
-		if err = cmp.Or(context.Cause(ctx), err); err != nil {
+		if err = cmp.Or(context.Cause(ctx), d.CorruptionErr(), err); err != nil {
 			return err
 		}
 		encoded = binary.LittleEndian.AppendUint64(encoded[:0], uint64(proto.Size(list)))

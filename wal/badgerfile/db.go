@@ -1,6 +1,7 @@
 package badgerfile
 
 import (
+	"cmp"
 	"errors"
 	"log/slog"
 	"os"
@@ -111,6 +112,7 @@ func (d *DB) Release() { d.activeOperations.Done() }
 // Read calls read with a read-only transaction that sees all earlier commits. Badger opens a
 // transaction only after the commit in progress has finished, and that commit may never finish if
 // the disk hangs. If cancel is closed during that wait, Read returns message.ErrDiskStalled.
+// CorruptionErr takes precedence over the result of read.
 func (d *DB) Read(cancel <-chan struct{}, read func(*badger.Txn) error) error {
 	if err := d.Acquire(); err != nil {
 		return err
@@ -121,7 +123,8 @@ func (d *DB) Read(cancel <-chan struct{}, read func(*badger.Txn) error) error {
 	case txn := <-openedTxn:
 		defer d.Release()
 		defer txn.Discard()
-		return read(txn)
+		err := read(txn)
+		return cmp.Or(d.CorruptionErr(), err)
 	case <-cancel:
 		go func() {
 			(<-openedTxn).Discard()

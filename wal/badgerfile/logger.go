@@ -22,7 +22,8 @@ type logger struct {
 	dir      string
 	onError  func(error) // called with the first error that Badger logs
 	firstErr atomic.Pointer[error]
-	// onUnreadableTable, if set, is called when a compaction has failed to read a table.
+	// onUnreadableTable, if set, is called when Badger has failed to read a table, before the read
+	// or the compaction returns.
 	onUnreadableTable func(path string, problem error)
 	// shouldStopFlatten is set while DB.FlattenUntil runs.
 	shouldStopFlatten atomic.Pointer[func() bool]
@@ -52,7 +53,7 @@ func (l *logger) Errorf(format string, args ...any) {
 	m := unreadableTablePattern.FindStringSubmatch(text)
 	if m != nil && l.onUnreadableTable != nil {
 		l.onUnreadableTable(filepath.Join(l.dir, m[1]),
-			fmt.Errorf("%w: a compaction cannot read the index or a block", ErrCorrupt))
+			fmt.Errorf("%w: cannot read the index or a block", ErrCorrupt))
 	}
 	l.fail(errors.New(text))
 }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"os"
 	"slices"
@@ -125,6 +126,59 @@ func TestCompactionThatCannotReadTableKeepsAndMarksIt(t *testing.T) {
 	}
 }
 
+func TestReadOfCorruptBlockFailsAndMarksTable(t *testing.T) {
+	const key = "key0051" // in the second block of the table in level 0
+	get := func(d *DB) error {
+		return d.Read(nil, func(txn *badger.Txn) error {
+			_, err := txn.Get([]byte(key))
+			return err
+		})
+	}
+	scan := func(from string, reverse bool) func(*DB) error {
+		return func(d *DB) error {
+			return d.Read(nil, func(txn *badger.Txn) error {
+				it := txn.NewIterator(badger.IteratorOptions{Reverse: reverse})
+				defer it.Close()
+				for it.Seek([]byte(from)); it.Valid(); {
+					it.Next()
+				}
+				return nil
+			})
+		}
+	}
+	inValue := func(_ []byte, end int) int { return end + 100 }
+	for name, test := range map[string]struct {
+		read   func(*DB) error
+		locate func(file []byte, blockEnd int) int
+		cached bool
+	}{
+		"get":          {get, inValue, false},
+		"cached get":   {get, inValue, true},
+		"scan":         {scan("", false), inValue, false},
+		"reverse scan": {scan("", true), inValue, false},
+		"seek":         {scan(key, false), inValue, false},
+		"reverse seek": {scan(key, true), inValue, false},
+		"backup":       {func(d *DB) error { return d.Backup(t.Context(), io.Discard) }, inValue, false},
+		"entry count":  {scan("", false), func(b []byte, end int) int { return end - 8 - int(b[end-1]) }, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				d := openBeforeCompaction(t, options.NoVerification)
+				if test.cached {
+					must(t, test.read(d))
+					synctest.Wait()
+				}
+				path := table.NewFilename(d.Tables()[0].ID, d.log.dir)
+				corruptTable(t, path, test.locate)
+				if err := test.read(d); !errors.Is(err, ErrCorrupt) || d.Err() == nil {
+					t.Errorf("got %v and Err %v, want ErrCorrupt", err, d.Err())
+				}
+				checkNextStartReports(t, d, path)
+			})
+		})
+	}
+}
+
 // corruptTable flips a bit at the offset that locate derives from the end of the first block.
 func corruptTable(t *testing.T, path string, locate func([]byte, int) int) (repair func()) {
 	data, err := os.ReadFile(path)
@@ -152,6 +206,12 @@ func checkCompactionMarksTable(t *testing.T, d *DB, path string) {
 	if d.Flatten() == nil || d.CorruptionErr() == nil || !strings.Contains(d.Err().Error(), path) {
 		t.Fatalf("got %v, want a failed compaction that names %s", d.Err(), path)
 	}
+	checkNextStartReports(t, d, path)
+}
+
+// checkNextStartReports closes d.
+func checkNextStartReports(t *testing.T, d *DB, path string) {
+	t.Helper()
 	must(t, d.Close())
 	var reported []string
 	must(t, CheckDirExceptBlocks(t.Context(), d.log.dir, func(path string, _ error) {

@@ -20,9 +20,10 @@ import (
 	"github.com/dgraph-io/badger/v4/table"
 )
 
-// Badger treats a block that fails its checksum as the end of its table, and tells nobody. A lookup
-// then returns an older version or nothing, a scan skips keys, and an unpatched compaction deletes
-// them. This file checks the tables of an open database, and limits the damage of a corrupt one.
+// Badger treats a block that fails its checksum as the end of its table. A lookup then returns an
+// older version or nothing, and a scan skips keys. Without the patch, Badger tells nobody, and a
+// compaction deletes those keys. This file checks the tables of an open database, and limits the
+// damage of a corrupt one.
 //
 // Badger has no extension points for this, so the code sets some of its private fields. When you
 // upgrade Badger, check that:
@@ -113,8 +114,8 @@ func (d *DB) CheckTables(ctx context.Context) error {
 	return d.CorruptionErr()
 }
 
-// CorruptionErr returns an error once a table has failed its check. Any read that ends after that
-// may have skipped data, so its result must be discarded.
+// CorruptionErr returns an error once a table has failed a check or a read. Any read that ends
+// after that may have skipped data, so its result must be discarded.
 func (d *DB) CorruptionErr() error {
 	if err := d.corruptionErr.Load(); err != nil {
 		return *err
@@ -138,8 +139,9 @@ const corruptMarkerSuffix = ".corrupt"
 // failOnBadTable marks the database as failed. Badger may go on to read the table, so this method
 // also makes every compaction fail from now on, by taking the manifest file away from Badger.
 //
-// A few kinds of damage make Badger panic before it compares a block's checksum. That ends the
-// process, but changes no table, and the marker file makes the next start report the corruption.
+// A few kinds of damage make an unpatched Badger panic before it compares a block's checksum. That
+// ends the process, but changes no table, and the marker file makes the next start report the
+// corruption.
 func (d *DB) failOnBadTable(path string, problem error) {
 	d.failOnce.Do(func() {
 		d.withheldManifest = d.swapManifestFile(nil)
