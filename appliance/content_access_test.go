@@ -84,19 +84,3 @@ func TestOnlyAdminRoleReadsContent(t *testing.T) {
 		}
 	})
 }
-
-func TestStatusOmitsDevelopmentKeyOnceAnotherRoleExists(t *testing.T) {
-	t.Parallel()
-	sim.Run(t, func(t *testing.T) {
-		h := newAdminHarness(t, appliancetest.Start(t, withCapture))
-		c := h.node.StartupConfig()
-		must(t, "write the key", os.WriteFile(c.DevKeyFile(), []byte(h.node.APIKey), 0o600))
-		for _, role := range []string{admin.RoleAdmin, admin.RoleViewer} {
-			got := adminRequest(h.OpsHandler(false), "GET /status", "", h.createToken(t, role)...)
-			hasKey := strings.Contains(got.Body.String(), h.node.APIKey)
-			if hasKey != (role == admin.RoleAdmin) {
-				t.Errorf("%s sees the key: %v", role, hasKey)
-			}
-		}
-	})
-}

@@ -57,7 +57,7 @@ const accessibilityChecks = `(() => {
 // color schemes. It then introduces two violations to verify that the checks detect them.
 func TestStatusPagePassesAccessibilityChecks(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
-	firstMessage := newNodeStatus() // has every element of the quickstart
+	firstMessage := newNodeStatus()
 	firstMessage["wal"].(jsonObject)["last_seq"], firstMessage["deliveries"] = 1, sampleDeliveries()
 	for name, status := range map[string]jsonObject{"healthy": healthyStatus(), "database down": databaseDownStatus(), "member unreachable": memberUnreachableStatus(), "backlog growing": statusWithGrowingBacklog(), "new": firstMessage} {
 		for _, scheme := range []string{"light", "dark"} {

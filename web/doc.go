@@ -26,7 +26,6 @@
 //	static/chart.js       time series charts
 //	static/endpoints.js   failing webhook receivers, endpoints and accounts
 //	static/shortlist.js   lists that show the worst few items and count the others
-//	static/quickstart.js  instructions for the first message
 //	static/messages.js    message search and details
 //	static/table.js       tables of messages, in which an event stands for its deliveries
 //	static/outcome.js     whether a message arrived, why not, and what happens next

@@ -351,7 +351,7 @@ func newNodeStatus() jsonObject {
 	s["store"] = jsonObject{"kind": "embedded", "up": true, "rate": 0, "batch_size": 0, "latency": jsonObject{"p50": 0, "p90": 0, "p99": 0}}
 	s["raft"] = jsonObject{"role": "leader", "term": 2, "leader": 1, "members": []jsonObject{{"node": 1, "address": "", "role": "leader"}}}
 	s["config"] = jsonObject{"version": 1, "loaded_at": timeAgo(12 * time.Second)}
-	s["dev_key"], s["webhooks"] = "fb_live_dev", jsonObject{"endpoints": 0, "failing": 0, "disabled": 0, "newly_failing": 0}
+	s["webhooks"] = jsonObject{"endpoints": 0, "failing": 0, "disabled": 0, "newly_failing": 0}
 	for _, section := range []string{"channels", "breakers", "limiter", "pressure"} {
 		delete(s, section)
 	}

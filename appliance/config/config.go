@@ -199,10 +199,6 @@ func (c *Config) AdminSocket() string {
 	return filepath.Join(c.DataDir, "admin.sock")
 }
 
-// DevKeyFile returns the file in which `forebay serve --dev` saves the development account's API
-// key.
-func (c *Config) DevKeyFile() string { return filepath.Join(c.DataDir, "dev.key") }
-
 // WALDir returns the WAL's directory inside the data directory.
 func (c *Config) WALDir() string { return filepath.Join(c.DataDir, "wal") }
 

@@ -60,8 +60,6 @@ type Status struct {
 	MissingEncryptionKeys []string `json:"missing_encryption_keys,omitempty"`
 	// APIURL is the URL of the public API. It has no host if the API listens on all addresses.
 	APIURL string `json:"api_url"`
-	// DevKey is the API key of the account that `forebay serve --dev` creates.
-	DevKey string `json:"dev_key,omitzero"`
 }
 
 // Quantiles holds latency percentiles in seconds, over the last ten seconds unless stated

@@ -7,7 +7,6 @@ import { AdminClient, reloadPage } from "./admin.js";
 import { alertClassOf, iconPathsFor, summarizeHealth } from "./health.js";
 import { formatCompact, formatPercent, formatDuration } from "./format.js";
 import { EndpointsPanel } from "./endpoints.js";
-import { renderQuickstart } from "./quickstart.js";
 import { MessagesView } from "./messages.js";
 import { showAccount } from "./account.js";
 import { AccountsView } from "./accounts.js";
@@ -229,7 +228,6 @@ function render() {
   );
   // api_url has no host if the API listens on all addresses.
   admin.publicAPIURL = (status.api_url ?? "").replace("://:", `://${location.hostname}:`);
-  renderQuickstart(status, admin.publicAPIURL);
   renderDeliveries(status, (channel) => alertClassOf(status, channel));
   const { uncounted, estimated } = status.deliveries;
   setText(

@@ -187,7 +187,7 @@ export function summarizeHealth(status, connectionState) {
         : "If this persists, run `forebay status`, then `journalctl -u forebay -n 50`.",
     };
   }
-  if (hasAcceptedFewerThan(status, 1) && status.deliveries.total.waiting.count === 0) {
+  if (isUnused(status) && status.deliveries.total.waiting.count === 0) {
     return { state: "ok", title: "Ready for the first message.", detail: "", remediation: "" };
   }
   return {
@@ -221,8 +221,7 @@ function describeTraffic({ deliveries }) {
 }
 
 /**
- * hasAcceptedFewerThan reports whether the installation is known to have accepted fewer than count
- * messages in its lifetime. A node counts only its own WAL, so in a cluster it cannot know.
+ * isUnused reports whether the installation is known to have accepted no message in its lifetime.
+ * A node counts only its own WAL, so in a cluster it cannot know.
  */
-export const hasAcceptedFewerThan = (status, count) =>
-  (status.raft.members ?? []).length <= 1 && status.wal.last_seq < count;
+const isUnused = (status) => (status.raft.members ?? []).length <= 1 && status.wal.last_seq === 0;

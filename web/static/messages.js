@@ -568,8 +568,8 @@ export class MessagesView {
 }
 
 /** curlCommand returns a shell command that submits body as a message. */
-export function curlCommand(apiURL, body, apiKey = "$FOREBAY_KEY") {
-  return `curl -sS -w '\\n' ${apiURL}/v1/messages -H "Authorization: Bearer ${apiKey}" -H 'Content-Type: application/json' -d '${JSON.stringify(body).replaceAll("'", "'\\''")}'`;
+function curlCommand(apiURL, body) {
+  return `curl -sS -w '\\n' ${apiURL}/v1/messages -H "Authorization: Bearer $FOREBAY_KEY" -H 'Content-Type: application/json' -d '${JSON.stringify(body).replaceAll("'", "'\\''")}'`;
 }
 
 /** toDatetimeLocal formats a Date as the value of an <input type="datetime-local">. */

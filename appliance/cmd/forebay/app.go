@@ -111,7 +111,7 @@ func (a *app) loadConfig() (config.Config, config.ValueSources, error) {
 	files := a.configFiles()
 	if files.LacksDefaultFile {
 		c, sources, err := config.LoadDev(devDataDir, a.environ)
-		_, keyErr := os.Stat(c.DevKeyFile())
+		_, keyErr := os.Stat(devKeyFile(c))
 		if keyErr == nil || sources.Location("data_dir") == "" {
 			return c, sources, err
 		}

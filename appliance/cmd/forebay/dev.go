@@ -90,6 +90,8 @@ func describeChannel(c config.Config, channel message.Channel) string {
 
 const devDataDir = "data" // default data directory of `forebay serve --dev`
 
+func devKeyFile(c config.Config) string { return filepath.Join(c.DataDir, "dev.key") }
+
 const (
 	devAccount = "dev"
 	devPlan    = "development"
@@ -129,7 +131,7 @@ func prepareDevConfig(path string, environ []string) (config.Files, error) {
 func printDevWelcome(ctx context.Context, out io.Writer, c config.Config) error {
 	socket := admin.NewSocketClient(c.AdminSocket())
 	defer socket.Close()
-	key, err := ensureDevAPIKey(ctx, socket, c.DevKeyFile())
+	key, err := ensureDevAPIKey(ctx, socket, devKeyFile(c))
 	if err != nil {
 		return fmt.Errorf("set up development account: %w", err)
 	}
