@@ -126,6 +126,8 @@ func TestReadmeExampleWorks(t *testing.T) {
 	}
 	s.enter(strings.ReplaceAll(request, "demo.hello", "demo.retry"))
 	s.awaitOutput("responded 500\nresponded 200 to the retry")
+	s.enter(strings.ReplaceAll(request, "demo.hello", "invoice.paid"))
+	s.awaitOutput("webhook received: invoice.paid")
 }
 
 func TestTestingGuideWorks(t *testing.T) {

@@ -204,8 +204,8 @@ func describeDevExamples(baseURL, key string) string {
 		return fmt.Sprintf("  curl -sS -w '\\n' %s/v1/messages -H 'Authorization: Bearer %s' "+
 			"-H 'Content-Type: application/json' -d '%s'\n\n", baseURL, key, event)
 	}
-	return "\nforebay is ready. From another terminal, send an event. A built-in receiver " +
-		"prints its webhook here:\n\n" + curl(helloEventType) +
+	return "\nforebay is ready. From another terminal, send an event of any type. A built-in " +
+		"receiver prints its webhook here:\n\n" + curl(helloEventType) +
 		"Then send one that the receiver fails once, and watch the retry:\n\n" + curl(retryEventType)
 }
 

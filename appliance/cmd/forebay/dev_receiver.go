@@ -17,8 +17,7 @@ import (
 	"forebay/httpapi/client"
 )
 
-// The event types of the examples. The built-in receiver subscribes to no others, so that it stays
-// out of the events of the application under development.
+// The event types of the examples.
 const (
 	helloEventType = "demo.hello"
 	retryEventType = "demo.retry" // the receiver fails the first attempt
@@ -60,14 +59,14 @@ func startDevReceiver(ctx context.Context, out io.Writer, api *client.Client) er
 	return nil
 }
 
-// ensureDevEndpoint returns the ID of an enabled endpoint for the examples at url. The port changes
+// ensureDevEndpoint returns the ID of an enabled endpoint for all events at url. The port changes
 // with each start. An earlier start's endpoint is reused, with its history and pending messages.
 func ensureDevEndpoint(ctx context.Context, api *client.Client, url string) (string, error) {
 	endpoints, err := api.Endpoints(ctx)
 	if err != nil {
 		return "", err
 	}
-	types := client.EndpointTypes{helloEventType, retryEventType}
+	types := client.EndpointTypes{"*"}
 	i := slices.IndexFunc(endpoints, func(e client.Endpoint) bool {
 		return strings.HasSuffix(e.URL, devReceiverPath)
 	})

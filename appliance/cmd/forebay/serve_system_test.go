@@ -88,8 +88,8 @@ func (s *devServer) checkAndSpoilEndpoint(t *testing.T) {
 		t.Fatal(err)
 	}
 	endpoints, err := portal.Endpoints(t.Context())
-	if err != nil || len(endpoints) != 1 || fmt.Sprint(endpoints[0].Types) != "[demo.hello demo.retry]" {
-		t.Fatalf("got %+v, %v, want one endpoint for the examples' types", endpoints, err)
+	if err != nil || len(endpoints) != 1 || fmt.Sprint(endpoints[0].Types) != "[*]" {
+		t.Fatalf("got %+v, %v, want one endpoint for all types", endpoints, err)
 	}
 	changes := client.EndpointChanges{Types: &client.EndpointTypes{"invoice.paid"}}
 	if _, err := portal.UpdateEndpoint(t.Context(), endpoints[0].ID, changes); err != nil {
