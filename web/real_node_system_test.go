@@ -84,7 +84,7 @@ func TestStatusPageExplainsAnIncidentOnARealNode(t *testing.T) {
 	checkEveryLayout(t, ctx, "real-status")
 	runActions(t, ctx, chromedp.Click(`nav a[href="accounts"]`))
 	waitForText(t, ctx, `#accounts [data-key="acme"]`, "13", "1 failing")
-	waitForText(t, ctx, "#accounts", " of 100", "limit: burst")
+	waitForText(t, ctx, "#accounts", " of 100", "limit: burst", "Data today", "B/day")
 	checkEveryLayout(t, ctx, "real-accounts")
 	runActions(t, ctx, chromedp.Click(`#accounts [data-key="acme"] th a`))
 	waitForText(t, ctx, "#account-endpoints li", "Failing", "503 Service Unavailable")

@@ -15,11 +15,11 @@ import { syncShortList } from "./shortlist.js";
 
 const route = "GET /account-activity";
 const refreshIntervalMs = 10_000;
-// The label and the number format of each quota period.
+// The label, the number format and the unit of each quota period.
 const quotaKinds = {
   day: ["Today", formatCompact],
-  month: ["Month", formatCompact],
-  bytes: ["Storage", formatBytes],
+  month: ["This month", formatCompact],
+  bytes: ["Data today", formatBytes, "/day"],
 };
 
 /** AccountsView lists the accounts, and refreshes the list while the view is visible. */
@@ -108,7 +108,10 @@ function renderRow(row, activity, accuracy) {
   setText(name.querySelector(".tag"), activity.usage.suspended ? "suspended" : "");
   setText(name.querySelector("small"), activity.usage.plan);
   renderUsage(usage, activity.usage);
-  const exceeded = activity.exceeded_limits?.filter(Boolean).join(", ");
+  const exceeded = activity.exceeded_limits
+    ?.filter(Boolean)
+    .map((limit) => (limit === "bytes" ? "data per day" : limit))
+    .join(", ");
   setCountCell(rateLimited, formatCount(activity.rate_limited), exceeded && "limit: " + exceeded);
   rateLimited.classList.toggle("trouble", activity.rate_limited > 0);
   setCountCell(
@@ -131,8 +134,8 @@ export function renderUsage(cell, usage) {
   const limits = [
     { label: "Rate", unit: "/min", used: usage.rate_used, limit: usage.rate_limit },
     ...(usage.quotas ?? []).map(({ period, used, limit }) => {
-      const [label, format] = quotaKinds[period] ?? [period, formatCompact];
-      return { label, format, used, limit };
+      const [label, format, unit] = quotaKinds[period] ?? [period, formatCompact];
+      return { label, format, unit, used, limit };
     }),
   ];
   syncList(
