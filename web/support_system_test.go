@@ -50,7 +50,8 @@ func TestSupportAnswersWhetherACustomerGotTheirMessage(t *testing.T) {
 	token := createToken(t, n, admin.RoleSupport)
 	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(n.OpsURL+"/messages"))
 	enterToken(t, ctx, token)
-	waitForText(t, ctx, "#results", "appointment_reminder", "Your appointment", "Critical message")
+	waitForText(t, ctx, "#results", "appointment_reminder", "Your appointment",
+		"customer199@example.org\nEmail · critical")
 	checkPage("list")
 	runActions(t, ctx, emulateScreen(390, 844, "light"))
 	for _, number := range []string{"+49 151 12345670", "0151 12345670"} {

@@ -13,9 +13,11 @@ export function describeChannel(message) {
 
 /** titleOf names a message. The server withholds the title of one that may hold a login code. */
 export const titleOf = (message) =>
-  message.title ??
-  message.type ??
-  (message.priority === "critical" ? "Critical message" : describeChannel(message) + " message");
+  message.title ?? message.type ?? describeChannel(message) + " message";
+
+/** rowTitleOf returns what best tells a message from others, of the fields that the role gets. */
+const rowTitleOf = (message) =>
+  message.title ?? message.type ?? message.client_ref ?? (recipientOf(message) || message.id);
 
 /** soleDelivery returns the delivery of an event that has just one, and any other message itself. */
 const soleDelivery = (message) =>
@@ -45,7 +47,7 @@ export function renderMessages(id, messages) {
     createRow,
     (row, message) => {
       const outcome = outcomeOf(message);
-      setText(row.querySelector("a"), titleOf(message));
+      setText(row.querySelector("a"), rowTitleOf(message));
       setText(row.querySelector(".recipient"), recipientOf(message));
       renderTag(row.querySelector(".tag"), outcome);
       setText(row.querySelector(".response"), outcome.response);
@@ -60,9 +62,10 @@ function createRow(message) {
     fallback = message.fallback_message,
     notes = [
       describeChannel(message) + (fallback ? ", else " + channelNoun(fallback) : ""),
+      message.priority === "critical" && "critical",
       message.fallback_of && "fallback",
       message.resend_of && "resent",
-      message.client_ref,
+      message.client_ref !== rowTitleOf(message) && message.client_ref,
     ],
     onclick = ({ target }) => !target.closest("a") && getSelection().isCollapsed && link.click();
   const cells = [
