@@ -156,6 +156,7 @@ var accessRules = map[string]access.Rule{
 	"GET /unsubscribe/{token}":  {Callers: access.Anonymous},
 	"POST /unsubscribe/{token}": {Callers: access.Anonymous},
 	"GET /openapi.yaml":         {Callers: access.Anonymous},
+	"GET /":                     {Callers: access.Anonymous},
 	"GET /docs":                 {Callers: access.Anonymous},
 	"GET /docs/{file}":          {Callers: access.Anonymous},
 	"GET /problems/{code}":      {Callers: access.Anonymous},

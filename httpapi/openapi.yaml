@@ -2,10 +2,14 @@ openapi: 3.1.0
 info:
   title: Forebay
   version: "1"
-  summary: Accepts one-way messages and responds as soon as they are durable on disk.
+  summary: Send webhooks, email, SMS, WhatsApp messages and push notifications, and find out whether they arrived.
   description: |
-    Forebay responds to a submission as soon as the message is durable on disk. Afterward, Forebay validates the
-    recipient, stores the message in the database and delivers it. The message's `status` shows its progress.
+    Submit a message with `POST /v1/messages`. Forebay responds as soon as it is durable on disk, then delivers it, and
+    retries if that fails. `GET /v1/messages/{id}` shows its `status`.
+
+    Send your API key as a bearer token. In development mode, it is in `data/dev.key`.
+
+    <details><summary>Keys, validation and errors</summary>
 
     An API key belongs to one account and gives access to that account's messages. A key can be restricted by scope. The
     `security` entry of each operation names the required scope: `send`, `read`, `endpoints`, or `any`, which means
@@ -23,16 +27,23 @@ info:
 
     Errors are returned as problem details (RFC 9457). The `code` of a problem is stable, and its `type` links to a page
     that explains the code.
+
+    </details>
 servers:
   - url: /
 security:
   - key: []
 tags:
   - name: messages
+    description: Send messages and events, follow them, cancel and resend them
   - name: account
+    description: See limits, rotate keys, and manage the suppression list
   - name: endpoints
+    description: Register the URLs that receive an account's events
   - name: providers
+    description: Send with the account's own provider credentials
   - name: server
+    description: Health checks, pages, and hooks for providers' reports
 
 paths:
   /v1/messages:
@@ -1450,6 +1461,21 @@ paths:
           description: This OpenAPI document.
           headers: *requestIdHeader
           content: {application/yaml: {schema: {type: string}}}
+
+  /:
+    parameters: [{$ref: "#/components/parameters/RequestId"}]
+    get:
+      tags: [server]
+      operationId: redirectToDocs
+      summary: Go to /docs, in development mode only
+      security: []
+      responses:
+        "302":
+          description: A redirect to `/docs`.
+          headers:
+            Location: {schema: {type: string}}
+            X-Request-Id: {$ref: "#/components/headers/RequestId"}
+        "404": {$ref: "#/components/responses/Problem"}
 
   /docs:
     parameters: [{$ref: "#/components/parameters/RequestId"}]

@@ -128,7 +128,7 @@ func provokeResponses(t *testing.T, rt *route) (responses []*httptest.ResponseRe
 		arrange(s)
 		header := []string{headerIdempotencyKey, "key", headerPrefer, "wait=1, respond-async"}
 		first, repeated := s.send(header...), s.send(header...)
-		if name == "normal" && first.Code >= 300 {
+		if name == "normal" && first.Code >= 400 {
 			t.Errorf("%s: got %d %s; see sampleInputs", routeName(rt), first.Code, first.Body)
 		}
 		responses = append(responses, first, repeated)

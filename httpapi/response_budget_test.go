@@ -103,7 +103,7 @@ func TestEveryRouteIsChargedForWhatItsClientsLeaveUnread(t *testing.T) {
 
 func checkUnreadResponses(t *testing.T, s *routeSample, accept string) {
 	const clients, unchargedBytes = 8, 2 * maxUnchargedResponseBytes
-	if status := s.send(headerAccept, accept).Code; status >= 300 {
+	if status := s.send(headerAccept, accept).Code; status >= 400 {
 		t.Fatalf("%s: a client that reads gets %d", accept, status)
 	}
 	before, step := liveHeapBytes(), make(chan struct{})

@@ -17,12 +17,13 @@ func TestRequestFromAPIReferenceIsDelivered(t *testing.T) {
 	s := newTutorialSession(t, "FOREBAY_HTTP_LISTEN="+freeport.Address(t), "FOREBAY_HTTP_OPS_LISTEN="+freeport.Address(t))
 	s.enter("# Terminal 1\nbin/forebay serve --dev")
 	s.awaitOutput("Press Ctrl-C to stop.")
-	link := regexp.MustCompile(`API reference +(\S+)(/docs\S+)`).FindStringSubmatch(s.output())
+	link := regexp.MustCompile(`API reference +(\S+)/docs(#\S+)`).FindStringSubmatch(s.output())
 	if link == nil {
 		t.Fatal("the greeting has no link to the API reference")
 	}
-	p := openPageAt(t, link[1], link[2])
+	p := openPageAt(t, link[1], "/"+link[2]) // the redirect to /docs keeps the fragment
 	p.awaitCondition(`document.querySelector(".authorize.locked") !== null`)
+	p.awaitCondition(`location.pathname === "/docs" && !document.body.innerText.includes("surrogate")`)
 	p.click("#operations-messages-submitMessage .opblock-summary-control")
 	p.awaitCondition(`document.querySelector(".body-param__text")?.value.includes("demo.hello") === true`)
 	p.click(".execute")
@@ -36,7 +37,7 @@ func TestAPIReferenceNeedsDevelopmentMode(t *testing.T) {
 	t.Parallel()
 	n := appliancetest.Start(t)
 	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
-	for _, path := range []string{"/docs", "/docs/", "/docs/swagger-ui-bundle.js"} {
+	for _, path := range []string{"/", "/docs", "/docs/", "/docs/swagger-ui-bundle.js"} {
 		resp, err := client.Get(n.URL + path)
 		must(t, "get "+path, err)
 		resp.Body.Close()
