@@ -608,3 +608,13 @@ func TestPortalShowsWhenADeliveryIsScheduled(t *testing.T) {
 	c.waitForText("#request-body", "hidden until the scheduled time")
 	c.checkLayout("scheduled")
 }
+
+func TestPortalNamesADeliveryWithoutTypeByItsID(t *testing.T) {
+	c := newPortalFixture(t, "desktop")
+	endpoint := appliancetest.MustCallEndpointsAPI[httpapi.EndpointView](c.node, http.MethodPost, "",
+		map[string]any{"url": "https://api.example.com/webhooks"})
+	id := c.node.MustSubmit(map[string]any{"channel": "webhook", "to": endpoint.ID, "body": "{}"})
+	c.runActions(chromedp.Navigate(c.createLink("")))
+	c.click("#endpoints a")
+	c.waitForText("#deliveries button", "Webhook …"+id[len(id)-8:])
+}

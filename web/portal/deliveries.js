@@ -101,7 +101,8 @@ function renderPage() {
   );
 }
 
-const eventName = (delivery) => delivery.type ?? "Webhook";
+/** eventName returns a delivery's event type, or else the end of its webhook-id. */
+const eventName = ({ type, resend_of, id }) => type ?? "Webhook …" + (resend_of ?? id).slice(-8);
 
 const createRow = (delivery) =>
   el(
