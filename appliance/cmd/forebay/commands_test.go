@@ -69,7 +69,7 @@ func TestAdminCommands(t *testing.T) {
 		{"key revoke k1", "DELETE /keys/k1", "REVOKED AT"},
 		{"message show x", "GET /messages?account=acme&channel=webhook&client_ref=019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f", "accepted at  2026-11-23 13:20:00 ("},
 		{"message list --account acme --status stored --limit 5 --type a.b --host a.example", "GET /messages?account=acme&callbacks=false&host=a.example&limit=5&status=stored&type=a.b", "For more results, add --cursor c2"},
-		{"message list --callbacks", "GET /messages?callbacks=true", "STATUS"},
+		{"message list --callbacks", "GET /messages?callbacks=true", "TYPE"},
 		{"message list --may-repeat", "GET /messages/may-repeat", ""},
 		{"message cancel x", "POST /messages/x/cancel", "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"},
 		{"message resend --status failed --since 2026-11-01T00:00:00Z --until 2026-11-02T00:00:00Z --channel email --dry-run",

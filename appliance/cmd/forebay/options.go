@@ -118,7 +118,7 @@ func commandOptions() map[string][]commandOption {
 			nonEmptyStringFlags("account", "status", "channel", "to", "client-ref", "type", "host"),
 			stringFlags("cursor"), callbacksFlag,
 			withResultPrinter(tablePrinter("id", "accepted_at", "status", "channel", "priority", "account", "to",
-				"client_ref", "scheduled_at", "title"))},
+				"client_ref", "scheduled_at", "type", "title"))},
 		"message release": {withSuccessText("released")},
 
 		"usage": {withResultPrinter(printUsageCounts), withParsedFlag("month", "month", parseMonth), stringFlags("deleted")},
