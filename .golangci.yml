@@ -49,7 +49,7 @@ linters:
           sink/(email|gateway|webhook|whatsapp)/|appliance/delivery/channels\\.go|\
           sink/postgres/|raftstate/peernet/|appliance/monitor/notifier\\.go|\
           appliance/(cmd|loadtest|outbox)/|httpapi/client/|httpapi/admin/(client|listen)\\.go|\
-          appliance/(appliancetest|testenv)/)"
+          appliance/(acceptance|appliancetest|testenv)/)"
       - linters: [forbidigo]
         text: bypasses the plan
         path: ^sink/dispatch/attempt\.go$

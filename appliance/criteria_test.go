@@ -44,7 +44,13 @@ func TestPolicyMakeTestRunsPropertiesAndFaultTests(t *testing.T) {
 	var testsRun []string
 	for name, locations := range declaredTests(t) {
 		if slices.ContainsFunc(locations, func(l testLocation) bool {
-			return l.buildTag == "" && (l.dir != "appliance/acceptance" || selection.MatchString(name))
+			switch strings.TrimPrefix(l.dir, "appliance/acceptance/") {
+			case "api", "channels", "operations":
+				return false
+			case "guarantees":
+				return l.buildTag == "" && selection.MatchString(name)
+			}
+			return l.buildTag == ""
 		}) {
 			testsRun = append(testsRun, name)
 		}

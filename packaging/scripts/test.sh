@@ -12,7 +12,9 @@ set -euo pipefail
 # The Go client is a separate module, which ./... does not match.
 all_packages='./... forebay/httpapi/client'
 
-# The tests in appliance/acceptance that the default tier runs: the properties, and the fault tests
+acceptance_packages=(./appliance/acceptance/{channels,guarantees,operations,api})
+
+# The tests in acceptance/guarantees that the default tier runs: the properties, and the fault tests
 # that packaging/doc/criteria.md lists for the guarantees. The acceptance tier runs all the others.
 default_acceptance_tests='^(TestProperty.*|TestCrashLosesNothing|TestNodeWithoutQuorumEnforcesItsShareOfPlan|TestWALReplicaSurvivesLossOfNode)$'
 
@@ -113,22 +115,28 @@ packages_with() {
 	find . -name "*$1" -not -path './packaging/*' -not -path './bin/*' -printf '%h\n' | sort -u
 }
 
+import_paths() { "${GO:-go}" list "$@"; }
+
 # One function per test tier follows. PKG and the package lists are unquoted on purpose, so that the
 # shell splits them into words.
 # shellcheck disable=SC2086,SC2046
 
 tier_default() {
+	if [[ -n ${PKG:-}${RUN:-} ]]; then # they select from all tests without a build tag
+		go_test_untagged ${RUN:+-run "$RUN"} ${PKG:-$all_packages}
+		return
+	fi
 	# go test has one -run for all packages, so the acceptance tests get theirs from a variable.
-	# PKG and RUN select from all tests without a build tag.
-	[[ -n ${PKG:-}${RUN:-} ]] || export FOREBAYTEST_ACCEPTANCE_RUN=$default_acceptance_tests
-	go_test_untagged ${RUN:+-run "$RUN"} ${PKG:-$all_packages}
+	export FOREBAYTEST_ACCEPTANCE_RUN=$default_acceptance_tests
+	go_test_untagged ./appliance/acceptance/guarantees \
+		$(import_paths $all_packages | grep -vxF "$(import_paths "${acceptance_packages[@]}")")
 }
 
 tier_acceptance() {
 	if [[ -n ${RUN:-} ]]; then
-		go_test_untagged -run "$RUN" ./appliance/acceptance
+		go_test_untagged -run "$RUN" "${acceptance_packages[@]}"
 	else
-		go_test_untagged -skip "$default_acceptance_tests" ./appliance/acceptance
+		go_test_untagged -skip "$default_acceptance_tests" "${acceptance_packages[@]}"
 	fi
 }
 
@@ -147,8 +155,9 @@ race_tests() { go_test_race "$raft_address_tests$(printf '|^%s$' "${load_tests[@
 tier_soak() {
 	RAPID_CHECKS=1000 go_test -timeout 6h -tags system,soak -run "${RUN:-}" -skip '^TestMutants$' ${PKG:-$all_packages}
 	# Repeat the acceptance tests with PostgreSQL for the nodes whose test chooses no store.
-	if "${GO:-go}" list ${PKG:-$all_packages} | grep -x forebay/appliance/acceptance >/dev/null; then
-		FOREBAYTEST_DEFAULT_POSTGRES=1 go_test -timeout 1h -run "${RUN:-}" ./appliance/acceptance
+	local selected
+	if selected=$(import_paths ${PKG:-$all_packages} | grep -xF "$(import_paths "${acceptance_packages[@]}")"); then
+		FOREBAYTEST_DEFAULT_POSTGRES=1 go_test -timeout 1h -run "${RUN:-}" $selected
 	fi
 	[[ -n ${PKG:-} ]] || go_test_race "$raft_address_tests"
 	[[ -z ${PKG:-}${RUN:-} ]] || return 0
@@ -171,8 +180,8 @@ tier_mutants() {
 
 # Not a tier of tests: writes the fixtures of a release, and then checks them.
 tier_fixtures() {
-	go_test -tags fixtures -run '^TestWriteFixtures$' ./appliance/acceptance
-	((failed)) || go_test -tags fixtures -run '^TestReleaseFixtures' ./appliance/acceptance
+	go_test -tags fixtures -run '^TestWriteFixtures$' ./appliance/acceptance/operations
+	((failed)) || go_test -tags fixtures -run '^TestReleaseFixtures' ./appliance/acceptance/operations
 }
 
 tier_containers() {

@@ -50,15 +50,14 @@ func ConfigFromCompose(tb testing.TB) string {
 
 func readPackagingFile(tb testing.TB, name string) []byte {
 	tb.Helper()
-	// The test's directory is one or two levels below the root of the repository.
-	content, err := os.ReadFile("../packaging/" + name)
-	if err != nil {
-		content, err = os.ReadFile("../../packaging/" + name)
+	// The test's directory is up to three levels below the root of the repository.
+	for _, root := range []string{"..", "../..", "../../.."} {
+		if content, err := os.ReadFile(root + "/packaging/" + name); err == nil {
+			return content
+		}
 	}
-	if err != nil {
-		tb.Fatal(err)
-	}
-	return content
+	tb.Fatalf("cannot read packaging/%s", name)
+	return nil
 }
 
 // ReplaceHost returns the replacements that put a node in the place of a host in an example.
