@@ -29,11 +29,12 @@ INSTALL := packaging/scripts/install-test-programs.sh
 # Benchmarks need an installed PostgreSQL. If there is none, this argument makes $(INSTALL) add it.
 POSTGRES := $(if $(wildcard /usr/lib/postgresql/*/bin/initdb),,initdb=postgresql)
 
-# Tests and the binary use the same compiler flags, so that they share the build cache.
+# Tests and the binary use the same compiler flags, so that they share the build cache. Both are
+# linked without debug information, so the compiler need not produce it.
 export CGO_ENABLED := 0
-export GOFLAGS     := $(shell $(GO) env GOFLAGS 2>/dev/null) -trimpath
+export GOFLAGS     := $(shell $(GO) env GOFLAGS 2>/dev/null) -trimpath -gcflags=all=-dwarf=false
 # Trades memory for CPU time in the compiler and the linker.
-GO_BUILD_GC := GOGC=$${GOGC:-300}
+GO_BUILD_GC := GOGC=$${GOGC:-800} GOMEMLIMIT=1GiB
 
 .DEFAULT_GOAL := help
 .PHONY: help build run run-cluster test test-acceptance test-system soak fuzz mutants postgres bench compare lint vulncheck
@@ -66,7 +67,7 @@ run-cluster: build ## run three nodes and a throwaway PostgreSQL until Ctrl-C, a
 test: test-tools ## run the packages' tests, the properties and the guarantees' fault tests, as any user
 	@$(TEST) default
 
-test-acceptance: test-tools ## run the other tests of whole nodes and clusters, as any user
+test-acceptance: test-tools ## run the other tests of whole nodes and clusters, and those of long loads and of memory, as any user
 	@$(TEST) acceptance
 
 test-system: test-tools system-programs bin/clients/package.json ## run the tests that need root, other programs or real time, and the race detector

@@ -27,8 +27,9 @@ race_packages=(./sink/dispatch ./wal ./httpapi ./sink/embedded ./raftstate ./raf
 # detector cannot ignore a dependency. These tests therefore never run with -race.
 raft_address_tests='^(TestClusterRestartIsSafeForAnyDiskLossAndStartOrder|TestRestoredNodesFormOneClusterWithNewestState|TestNodeAddressChangeIsReplicated|TestConfiguredPeersAreNotAddedAutomatically)$'
 
-# These tests simulate long loads, or measure memory and disk space. The race detector makes them
-# several times slower, so only the soak tier races them. The default tier runs them all.
+# These tests simulate long loads, or measure memory and disk space. They run in the acceptance tier
+# instead of the default one. The race detector makes them several times slower, so only the soak
+# tier races them.
 load_tests=(
 	# sink/dispatch
 	'Test.*DoNotDelayBystander'
@@ -45,25 +46,39 @@ load_tests=(
 	TestScatteredRefusalsDoNotLimitLargeHost
 	TestThrottleAdaptsToRelayLimit
 	TestURLsOfSmallServerShareOneLimit
-	# wal and sink/embedded
+	# wal and the stores
 	TestCostDoesNotDependOnOtherAccounts
 	TestDiskUsageLevelsOffWithExpiringKeys
 	TestIdempotencyKeysDoNotCountTowardDiskLimit
 	TestMemoryIsBoundedAtAnyBacklog
 	TestReadsHoldBoundedMemory
+	TestIdleStoreGivesDiskSpaceBack
+	TestRetentionFreesDiskSpace
+	TestElectionDuringSlowCommitsDelaysNoTakeover
+	TestSlowCommitsEndNoLeaseAndPreventNoTakeover
+	# sink/outbound
+	TestManyHostsStayWithinLimitAndSpareBystander
+	TestRemotePartiesCannotExceedTheirCharge
 	# httpapi
-	TestProperty19_BatchMemoryIsConstant
+	TestEveryRouteIsChargedForWhatItsClientsLeaveUnread
+	# appliance and its simulations
+	TestSampleIsNoWorseThanRecorded
+	TestSequenceNumbersInDatabaseAreNeverReused
+	TestShortStallsCauseNoTakeover
 	# raftstate/limiter, whose simulation runs one task at a time
 	'TestScenario([01].|20).*'
 	TestCheckerDetectsInjectedBugs
 	TestPrefetchedTokensLastThroughLeaderElection
-	TestProperty13_SlidingWindowUnderFaults
 	# raftstate
 	TestChargeIsCloseAboveMeasuredHeapForWorstShapes
 	TestCreatingAndDeletingEndpointsLeavesBoundedHistory
 	TestEveryCommandIsChargedForTheHeapThatItKeeps
 	TestNoCommandOfAnAccountGrowsTheStateBeyondItsLimits
 )
+load_pattern="^($(IFS='|' && echo "${load_tests[*]}"))\$"
+
+# These are as slow with the race detector, but the default tier runs all properties.
+slow_properties='^(TestProperty13_SlidingWindowUnderFaults|TestProperty19_BatchMemoryIsConstant)$'
 
 failed=0
 
@@ -78,7 +93,8 @@ go_test() {
 # One more package than there are CPUs uses the time in which tests wait for PostgreSQL. Do not do
 # that in the system tier: its nodes run on real time, and an overloaded machine makes them fail.
 go_test_untagged() {
-	GOGC=${GOGC:-300} go_test -p $(($(getconf _NPROCESSORS_ONLN) + 1)) -o bin/tests/ -ldflags=-w -timeout 20m "$@"
+	GOGC=${GOGC:-800} GOMEMLIMIT=1GiB go_test -exec "env -u GOMEMLIMIT GOGC=${GOGC:-300}" \
+		-p $(($(getconf _NPROCESSORS_ONLN) + 1)) -o bin/tests/ -ldflags=-w -timeout 20m "$@"
 }
 
 # go_test_race SKIP runs the tests of race_packages with -race, except those that match SKIP.
@@ -115,6 +131,12 @@ packages_with() {
 	find . -name "*$1" -not -path './packaging/*' -not -path './bin/*' -printf '%h\n' | sort -u
 }
 
+# load_packages prints the packages that have one of load_tests.
+load_packages() {
+	printf '^func %s[(]\n' "${load_tests[@]}" |
+		grep -rlE --include='*_test.go' -f - --exclude-dir=bin . | xargs dirname | sort -u
+}
+
 import_paths() { "${GO:-go}" list "$@"; }
 
 # One function per test tier follows. PKG and the package lists are unquoted on purpose, so that the
@@ -128,15 +150,18 @@ tier_default() {
 	fi
 	# go test has one -run for all packages, so the acceptance tests get theirs from a variable.
 	export FOREBAYTEST_ACCEPTANCE_RUN=$default_acceptance_tests
-	go_test_untagged ./appliance/acceptance/guarantees \
+	# sink/postgres takes longest, so it starts first.
+	go_test_untagged -skip "$load_pattern" ./sink/postgres ./appliance/acceptance/guarantees \
 		$(import_paths $all_packages | grep -vxF "$(import_paths "${acceptance_packages[@]}")")
 }
 
 tier_acceptance() {
 	if [[ -n ${RUN:-} ]]; then
-		go_test_untagged -run "$RUN" "${acceptance_packages[@]}"
+		go_test_untagged -run "$RUN" "${acceptance_packages[@]}" $(load_packages)
 	else
 		go_test_untagged -skip "$default_acceptance_tests" "${acceptance_packages[@]}"
+		# sink/dispatch takes as long as all the others, so it starts first.
+		go_test_untagged -run "$load_pattern" ./sink/dispatch $(load_packages)
 	fi
 }
 
@@ -149,7 +174,7 @@ tier_system() {
 system_tests() { go_test -timeout 40m -tags system -run "${RUN:-$(tests_in _system_test.go)}" "$@"; }
 browser_tests() { system_tests ./web; }
 packaging_tests() { cd packaging && go_test -timeout 40m -tags system -run "${RUN:-}" ./test ./clients; }
-race_tests() { go_test_race "$raft_address_tests$(printf '|^%s$' "${load_tests[@]}")"; }
+race_tests() { go_test_race "$raft_address_tests|$load_pattern|$slow_properties"; }
 
 # The soak build tag raises the number of iterations of every randomized test.
 tier_soak() {
