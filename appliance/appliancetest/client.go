@@ -51,6 +51,7 @@ type ResponseBody struct {
 type MessageView struct {
 	Status        string
 	Final         bool
+	Fallback      string
 	HoldReason    string    `json:"hold_reason"`
 	NextAttemptAt time.Time `json:"next_attempt_at"`
 	AcceptedAt    time.Time `json:"accepted_at"`

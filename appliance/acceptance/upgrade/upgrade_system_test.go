@@ -30,7 +30,13 @@ func TestUpgradeFromLastRelease(t *testing.T) {
 		w.rollOut(newer)
 		w.rollOut(older)
 		w.rollOut(newer)
-		w.finalize(f.use)
+		f.checkFallbackNeedsFinalization()
+		var failFirstMessage func()
+		w.finalize(func() {
+			f.use()
+			failFirstMessage = f.sendWithFallback()
+		})
+		failFirstMessage()
 		f.useOwnNumbers() // again, after the restarts
 		f.settleScheduledEmails()
 		w.providers.audit()
