@@ -73,6 +73,7 @@ func TestWriteFixtures(t *testing.T) {
 		w.writeFinishedMessages()
 		w.writeOwnNumber()
 		w.writeUnsubscribeCallback()
+		w.writeWaitingFallback()
 		w.writeWaitingMessages()
 		w.stopWithUndrainedWAL()
 		w.manifest.WrittenAt = time.Now().UTC()
@@ -188,7 +189,7 @@ func (w *fixtureWriter) writeAccounts() {
 
 	w.run("encryption reencrypt") // ends with a snapshot
 
-	w.run("plan set silver --requests-per-minute 600 --burst 60 --concurrent 20")
+	w.run("plan set silver --requests-per-minute 600 --burst 60 --concurrent 20 --channels http")
 	w.run("account create blog --plan silver")
 	readOnly := bearerHeader(w.run("key create blog --scopes read"))
 	w.run("key revoke " + revoked.member("id"))
@@ -230,6 +231,7 @@ func (w *fixtureWriter) submit(key, body string) (id string) {
 func (w *fixtureWriter) writeFinishedMessages() {
 	w.call(204, "PUT /v1/suppressions/bob@example.org", `{"reason":"complaint"}`)
 	w.call(204, "PUT /v1/suppressions/dora@example.org", `{"scope":"bulk_email"}`)
+	w.call(204, "PUT /v1/suppressions/fred@example.org", `{"reason":"bounce"}`)
 	w.record(w.call(200, "GET /v1/suppressions", ""))
 	const email = `{"channel":"email","to":%q,"subject":"News","body":"text","unsubscribe":true}`
 	const webhook = `{"channel":"webhook","to":"http://%s/done","payload":{"n":1}}`
@@ -311,6 +313,19 @@ func (w *fixtureWriter) hookRoute(hookURL string) string {
 	u, err := url.Parse(hookURL)
 	must(w.t, "parse "+hookURL, err)
 	return "POST " + u.RequestURI()
+}
+
+// writeWaitingFallback schedules an email to an address that has bounced. A later release must send
+// its fallback message as soon as the email fails, long before the email's time to live has ended.
+func (w *fixtureWriter) writeWaitingFallback() {
+	id := w.submit("fallback", fmt.Sprintf(`{"channel":"email","to":"fred@example.org",`+
+		`"subject":"First choice","body":"text","send_at":%q,"ttl_seconds":3600,"fallback":`+
+		`{"channel":"email","to":"fred@example.net","subject":"Second choice","body":"text"}}`,
+		time.Now().Add(2*time.Minute).UTC().Format(time.RFC3339)))
+	fallbackID := w.process.AsNode().WaitForStatus(id, "scheduled").Fallback
+	w.record(w.call(200, "GET /v1/messages/"+fallbackID, ""), "fallback_of", "to")
+	w.manifest.Emails = append(w.manifest.Emails,
+		fixtureEmail{ID: fallbackID, Contains: []string{"Second choice"}})
 }
 
 func (w *fixtureWriter) writeWaitingMessages() {
