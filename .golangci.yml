@@ -9,7 +9,10 @@ issues:
   max-same-issues: 0
 
 formatters:
-  enable: [gofmt]
+  enable: [gofmt, golines]
+  settings:
+    # The limit for tests. Product code keeps to 100 columns; see lll.
+    golines: {max-len: 120, tab-len: 4, reformat-tags: false}
 
 linters:
   default: none

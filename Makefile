@@ -143,6 +143,7 @@ compare: patched-badger ## benchmark against Redis Streams, NATS JetStream, Rabb
 lint: patched-badger $(LINT) ## run golangci-lint, and check that forebay also compiles for macOS
 	@$(PATCHED) $(LINT) run ./...
 	@cd httpapi/client && $(CURDIR)/$(LINT) run ./...
+	@cd packaging && $(CURDIR)/$(LINT) fmt --diff
 	@$(PATCHED) GOOS=darwin $(GO) vet ./appliance/cmd/forebay
 
 $(LINT):

@@ -112,7 +112,8 @@ func checkRuleIsEnforced(
 			isUnknown := unknownInputPattern.MatchString(response)
 			if isForbidden == wantAllowed || isUnknown != (wantAllowed && p.isUnknown) ||
 				strings.Contains(response, `"code":"unauthenticated"`) {
-				t.Errorf("%s with %s, as %s: allowed is %v, but got %.300s", route, p.name, c.name, wantAllowed, response)
+				t.Errorf("%s with %s, as %s: allowed is %v, but got %.300s",
+					route, p.name, c.name, wantAllowed, response)
 			}
 		}
 	}
@@ -226,7 +227,8 @@ func checkAdminRules(t *testing.T) {
 		checkRuleIsEnforced(t, op.Route, op.AccessRule(), credentials, sendTo(h.OpsHandler(false)))
 		checkRuleIsEnforced(t, op.Route, op.AccessRule(), socketCaller, sendTo(h.SocketHandler()))
 		for _, field := range op.Body.Names() {
-			got := adminRequest(withRealHandlers.SocketHandler(), request, fmt.Sprintf(`{%q:%s}`, field, invalidJSONValue))
+			got := adminRequest(withRealHandlers.SocketHandler(), request,
+				fmt.Sprintf(`{%q:%s}`, field, invalidJSONValue))
 			if unknownInputPattern.Match(got.Body.Bytes()) {
 				t.Errorf("%s declares the field %s, which its handler does not know", op.Route, field)
 			}

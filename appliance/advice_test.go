@@ -37,7 +37,8 @@ var testsBySuggestedCommand = map[string]map[string]string{
 		"restore --component store %":       "TestSuggestedCommandsRepairCorruptDataDir",
 		"restore FILE --component %":        "TestDataDirLossIsDetectedAndRecoverable",
 	},
-	"appliance/outbox": {"outbox": "TestOutboxSendsOnlyCommittedRows", "outbox --print-schema": "TestOutboxSendsOnlyCommittedRows"},
+	"appliance/outbox": {"outbox": "TestOutboxSendsOnlyCommittedRows",
+		"outbox --print-schema": "TestOutboxSendsOnlyCommittedRows"},
 	"appliance/reload": {"config reload": "TestConfigReloadsOnFileChangeSIGHUPAndCLICommand",
 		"config rollback %": "TestRollbackCommandWritesConfigFilesThatServerCannotWrite"},
 	"appliance/erasure": {"account delete ID --waiting cancel": "TestAccountSuspensionCancellationAndDeletion"},
@@ -81,7 +82,8 @@ var testsBySuggestedCommand = map[string]map[string]string{
 		"platform set NAME": "TestPlatformIsChangedOnlyExplicitly",
 		"account set ID":    "TestAdminCommands", "token revoke NAME": "TestTokenGrantsOnlyPermissionsOfItsRole"},
 	"raftstate/peernet": {"upgrade finalize": "TestEmptyNodeThatIsAheadJoinsAfterFinalize",
-		"cluster certs": "TestOnlyAuthenticatedClusterMembersAreAccepted", "restore --component raft --empty": "TestStateMayBeDiscardedOnlyIfClusterHasAllAccountsAndKeys"},
+		"cluster certs":                    "TestOnlyAuthenticatedClusterMembersAreAccepted",
+		"restore --component raft --empty": "TestStateMayBeDiscardedOnlyIfClusterHasAllAccountsAndKeys"},
 	"raftstate/roster":  {"cluster remove %": "TestSuggestedCommandsRecoverCluster"},
 	"raftstate/storage": {"restore FILE --component raft": "TestDataDirLossIsDetectedAndRecoverable"},
 	"sink/dispatch":     {"message release": "TestRestoredStorePausesDelivery"},
@@ -93,11 +95,13 @@ var testsBySuggestedCommand = map[string]map[string]string{
 		"cluster remove NODE":               "TestUpgradedNodeWaitsForMoveOfAnotherMember",
 		"restore --component store --empty": "TestSecondMoveToPostgresKeepsOneOfTheStores"},
 	"wal/compat": {"upgrade finalize": "TestReplayOfOldSnapshotAndFinalizeEntry"},
-	"wal":        {"restore FILE --component wal": "TestDataDirLossIsDetectedAndRecoverable", "wal salvage": "TestSuggestedCommandsRepairCorruptDataDir"},
+	"wal": {"restore FILE --component wal": "TestDataDirLossIsDetectedAndRecoverable",
+		"wal salvage": "TestSuggestedCommandsRepairCorruptDataDir"},
 }
 
 // readOnlyCommandPattern matches the commands that change nothing.
-var readOnlyCommandPattern = regexp.MustCompile(`^(status|verify|serve|\w+ (list|show|status|verify|check|history|diff))\b`)
+var readOnlyCommandPattern = regexp.MustCompile(
+	`^(status|verify|serve|\w+ (list|show|status|verify|check|history|diff))\b`)
 
 // TestPolicyAdvisedCommandsAreSafe checks that following Forebay's advice is safe: every
 // recommended command is either read-only or exercised by a test in testsBySuggestedCommand.
@@ -105,11 +109,14 @@ func TestPolicyAdvisedCommandsAreSafe(t *testing.T) {
 	t.Parallel()
 	testLocations, found := declaredTests(t), map[string]map[string]bool{}
 	commentPattern, concatenationPattern := regexp.MustCompile(`(?m)(^|\s)//.*$`), regexp.MustCompile(`"\s*\+\s*"`)
-	commandPattern, placeholderPattern := regexp.MustCompile("`forebay ([^`]+)`"), regexp.MustCompile(`[%{](\[\d\])?\w+}?`)
+	commandPattern, placeholderPattern := regexp.MustCompile("`forebay ([^`]+)`"),
+		regexp.MustCompile(`[%{](\[\d\])?\w+}?`)
 	walkSourceFiles(t, func(path string, text []byte) {
 		dir := filepath.Dir(path)
-		if strings.HasSuffix(path, "_test.go") || slices.Contains([]string{".md", ".yaml", ".yml"}, filepath.Ext(path)) ||
-			slices.Contains([]string{"appliancetest", "fakes", "pgtest", "sinktest"}, filepath.Base(dir)) || filepath.Base(path) == "help.txt" {
+		if strings.HasSuffix(path, "_test.go") ||
+			slices.Contains([]string{".md", ".yaml", ".yml"}, filepath.Ext(path)) ||
+			slices.Contains([]string{"appliancetest", "fakes", "pgtest", "sinktest"}, filepath.Base(dir)) ||
+			filepath.Base(path) == "help.txt" {
 			return
 		}
 		if !bytes.Contains(text, []byte("`forebay")) { // skip most files without running the slow regular expressions
@@ -122,7 +129,8 @@ func TestPolicyAdvisedCommandsAreSafe(t *testing.T) {
 				found[dir] = map[string]bool{}
 			}
 			found[dir][command] = true
-			if test := testsBySuggestedCommand[dir][command]; !readOnlyCommandPattern.MatchString(command) && testLocations[test] == nil {
+			if test := testsBySuggestedCommand[dir][command]; !readOnlyCommandPattern.MatchString(command) &&
+				testLocations[test] == nil {
 				t.Errorf("%s recommends `forebay %s`: add a test that follows this advice in each situation where it "+
 					"is printed, and list the test in appliance/advice_test.go", path, command)
 			}

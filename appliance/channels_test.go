@@ -44,7 +44,8 @@ func TestChannelListsAreComplete(t *testing.T) {
 		}
 	}
 
-	checkChannelList(t, "breaker.BuiltinNames", strings.Join(breaker.BuiltinServiceNames, " "), message.Channel.HasConfigSection)
+	checkChannelList(t, "breaker.BuiltinNames", strings.Join(breaker.BuiltinServiceNames, " "),
+		message.Channel.HasConfigSection)
 	var sections []string
 	for f := range reflect.TypeFor[config.Channels]().Fields() {
 		sections = append(sections, f.Tag.Get("yaml"))

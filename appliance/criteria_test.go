@@ -26,7 +26,8 @@ func TestPolicyCriteria(t *testing.T) {
 			t.Errorf("criterion %s has no mutant: add one in appliance/mutants_test.go", criterion)
 		}
 	}
-	if propertyTests := regexp.MustCompile(`TestProperty(\d\d)_`).FindAllString(testNames, -1); len(slices.Compact(slices.Sorted(slices.Values(propertyTests)))) != 22 {
+	if propertyTests := regexp.MustCompile(`TestProperty(\d\d)_`).FindAllString(testNames,
+		-1); len(slices.Compact(slices.Sorted(slices.Values(propertyTests)))) != 22 {
 		t.Errorf("got property tests %q in the table of criteria, want 22 distinct properties", propertyTests)
 	}
 }

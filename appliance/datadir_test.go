@@ -63,7 +63,8 @@ func makeDataDirs(t *testing.T, root string) (d dataDirFixture) {
 	must(t, "stop", n.Stop())
 	appliancetest.CopyDir(t, d.currentDir, d.olderDir)
 	n = appliancetest.StartWithConfig(t, c)
-	_, err = n.Admin.CreateAccount(context.Background(), cluster.CreateAccountRequest{ID: "newcomer", Plan: "development"})
+	_, err = n.Admin.CreateAccount(context.Background(),
+		cluster.CreateAccountRequest{ID: "newcomer", Plan: "development"})
 	must(t, "create an account", err)
 	storeMessages(n, 4)
 	must(t, "stop", n.Stop())
@@ -110,8 +111,12 @@ func TestDataDirLossIsDetectedAndRecoverable(t *testing.T) {
 			}
 			return errors.Join(os.RemoveAll(path), os.Mkdir(path, 0o700))
 		},
-		"from another node":  func(path, rel string) error { return replaceDirWithCopy(path, filepath.Join(d.otherNodeDir, rel)) },
-		"from an older copy": func(path, rel string) error { return replaceDirWithCopy(path, filepath.Join(d.olderDir, rel)) },
+		"from another node": func(path, rel string) error {
+			return replaceDirWithCopy(path, filepath.Join(d.otherNodeDir, rel))
+		},
+		"from an older copy": func(path, rel string) error {
+			return replaceDirWithCopy(path, filepath.Join(d.olderDir, rel))
+		},
 	}
 	type corruptPath struct{ rel, corruption string }
 	var cases, badgerCases []corruptPath
@@ -174,7 +179,8 @@ func replaceDirWithCopy(path, sourcePath string) error {
 	return errors.Join(os.RemoveAll(path), os.Rename(path+".other", path))
 }
 
-var restoreAdvicePattern = regexp.MustCompile("`forebay restore (FILE )?--component (raft|wal|store)( --empty| --as-is)?( --yes-lose-accounts)?`")
+var restoreAdvicePattern = regexp.MustCompile(
+	"`forebay restore (FILE )?--component (raft|wal|store)( --empty| --as-is)?( --yes-lose-accounts)?`")
 
 func (d dataDirFixture) checkNodeStartsOrRecovers(t *testing.T, c config.Config) {
 	t.Helper()
@@ -200,7 +206,10 @@ func (d dataDirFixture) checkNodeStartsOrRecovers(t *testing.T, c config.Config)
 		d.checkLastSeqNotDecreased(t, c, "salvage")
 	}
 	for i, a := range advice {
-		r := recovery.RestoreOptions{Component: a[2], Reinitialize: a[3] == " --empty", AcceptExistingData: a[3] == " --as-is", AllowAccountLoss: a[4] != ""}
+		r := recovery.RestoreOptions{
+			Component: a[2], Reinitialize: a[3] == " --empty", AcceptExistingData: a[3] == " --as-is",
+			AllowAccountLoss: a[4] != "",
+		}
 		if a[1] != "" {
 			r.BackupFile = d.backupPath
 		}
@@ -220,11 +229,14 @@ func (d dataDirFixture) checkLastSeqNotDecreased(t *testing.T, c config.Config, 
 	if err != nil {
 		t.Errorf("after %s: %v", precedingStep, err)
 	} else if got.LastSeq < d.wantState.LastSeq {
-		t.Errorf("after %s: got last sequence number %d, want at least %d", precedingStep, got.LastSeq, d.wantState.LastSeq)
+		t.Errorf("after %s: got last sequence number %d, want at least %d",
+			precedingStep, got.LastSeq, d.wantState.LastSeq)
 	}
 }
 
-func (d dataDirFixture) startAndReadRecoveredState(t *testing.T, c config.Config, accounts int) (h appliance.RecoveredState, err error) {
+func (d dataDirFixture) startAndReadRecoveredState(
+	t *testing.T, c config.Config, accounts int,
+) (h appliance.RecoveredState, err error) {
 	c.HTTP.AdminSocket = filepath.Join(c.DataDir, "a.sock")
 	a, err := newAppliance(t, c)
 	if err != nil {
@@ -238,7 +250,9 @@ func (d dataDirFixture) startAndReadRecoveredState(t *testing.T, c config.Config
 
 // newAppliance creates a node in t's simulation without running it.
 func newAppliance(t *testing.T, c config.Config) (*appliance.Appliance, error) {
-	return appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(c.NodeID)), DisableFileWatch: true})
+	return appliance.New(appliance.Options{
+		Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(c.NodeID)), DisableFileWatch: true,
+	})
 }
 
 // TestSequenceNumbersInDatabaseAreNeverReused checks that a node never reuses a sequence number
@@ -290,7 +304,8 @@ func TestSequenceNumbersInDatabaseAreNeverReused(t *testing.T) {
 		runWithNewDataDir(adoptAndSend)
 
 		must(t, "remove the WAL", os.RemoveAll(c.WALDir()))
-		if _, err := newAppliance(t, c); err == nil || !strings.Contains(err.Error(), "`forebay restore --component wal --empty`") {
+		if _, err := newAppliance(t, c); err == nil ||
+			!strings.Contains(err.Error(), "`forebay restore --component wal --empty`") {
 			t.Errorf("without its WAL: got %v, want advice to reinitialize it", err)
 		}
 		_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{Component: "wal", Reinitialize: true})
@@ -302,13 +317,15 @@ func TestSequenceNumbersInDatabaseAreNeverReused(t *testing.T) {
 		for i := range 2 { // each iteration switches to the embedded store and back to PostgreSQL
 			configWithoutDatabase := c
 			configWithoutDatabase.Database.URL = ""
-			_, err := recovery.Restore(t.Context(), configWithoutDatabase, recovery.RestoreOptions{Component: "store", Reinitialize: i == 0, AcceptExistingData: i > 0})
+			_, err := recovery.Restore(t.Context(), configWithoutDatabase,
+				recovery.RestoreOptions{Component: "store", Reinitialize: i == 0, AcceptExistingData: i > 0})
 			must(t, "continue without the database", err)
 			n = appliancetest.StartWithConfig(t, configWithoutDatabase)
 			send(n)
 			must(t, "stop", n.Stop())
 			if i > 0 { // The database takes no second copy.
-				_, err = recovery.Restore(t.Context(), c, recovery.RestoreOptions{Component: "store", Reinitialize: true})
+				_, err = recovery.Restore(t.Context(), c,
+					recovery.RestoreOptions{Component: "store", Reinitialize: true})
 				must(t, "discard the embedded store", err)
 			}
 			n = appliancetest.StartWithConfig(t, c)

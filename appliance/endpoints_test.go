@@ -44,38 +44,44 @@ func TestFailingEndpointsAreReported(t *testing.T) {
 		waitForNotification := func(kind, id string) {
 			t.Helper()
 			appliancetest.Eventually(t, time.Minute, kind+" is reported for "+id, func() bool {
-				return strings.Contains(stream.FirstEventData(kind), id) && slices.ContainsFunc(callbackReceiver.AcceptedBodies("/account"), func(body string) bool {
-					return strings.Contains(body, kind) && strings.Contains(body, id)
-				})
+				return strings.Contains(stream.FirstEventData(kind), id) &&
+					slices.ContainsFunc(callbackReceiver.AcceptedBodies("/account"), func(body string) bool {
+						return strings.Contains(body, kind) && strings.Contains(body, id)
+					})
 			})
 		}
 		waitForCounts := func(failingCount, disabledCount int) {
 			t.Helper()
 			var s monitor.Status
-			appliancetest.Eventually(t, time.Minute, fmt.Sprintf("%d endpoints are failing and %d are disabled", failingCount, disabledCount), func() bool {
-				s, err = n.Admin.Status(t.Context())
-				must(t, "status", err)
-				return s.Webhooks.FailingEndpoints == failingCount && s.Webhooks.DisabledEndpoints == disabledCount
-			})
+			appliancetest.Eventually(t, time.Minute,
+				fmt.Sprintf("%d endpoints are failing and %d are disabled", failingCount, disabledCount), func() bool {
+					s, err = n.Admin.Status(t.Context())
+					must(t, "status", err)
+					return s.Webhooks.FailingEndpoints == failingCount && s.Webhooks.DisabledEndpoints == disabledCount
+				})
 			if len(s.Alerts) > 0 {
 				t.Errorf("an account's endpoint raised an alert: %+v", s.Alerts)
 			}
 		}
 		waitForCounts(0, 0)
 
-		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": goneEndpointID, "body": "{}"}), "failed")
+		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": goneEndpointID, "body": "{}"}),
+			"failed")
 		waitForNotification("endpoint.disabled", goneEndpointID)
 		waitForCounts(0, 1)
 
 		// An endpoint is disabled only after five days of failures. Make this endpoint look as if
 		// it has been failing for three days, and then let it fail again.
-		must(t, "backdate the first failure", n.SetEndpointHealth(t.Context(), unhealthyEndpointID, endpoint.Health{FailingSince: time.Now().Add(-72 * time.Hour)}))
+		must(t, "backdate the first failure",
+			n.SetEndpointHealth(t.Context(), unhealthyEndpointID,
+				endpoint.Health{FailingSince: time.Now().Add(-72 * time.Hour)}))
 		retriedID := n.MustSubmit(map[string]any{"channel": "webhook", "to": unhealthyEndpointID, "body": "{}"})
 		waitForNotification("endpoint.failing", unhealthyEndpointID)
 		waitForCounts(1, 1)
 		list, err := n.Admin.Endpoints(t.Context(), "")
 		must(t, "list the endpoints", err)
-		if len(list) != 2 || list[0].ID != goneEndpointID || list[0].DisabledReason != endpoint.DisabledAfterHTTP410 || list[0].URL != "" || list[1].ID != unhealthyEndpointID ||
+		if len(list) != 2 || list[0].ID != goneEndpointID || list[0].DisabledReason != endpoint.DisabledAfterHTTP410 ||
+			list[0].URL != "" || list[1].ID != unhealthyEndpointID ||
 			list[1].State != endpoint.StateFailing || list[1].LastResponse != "503" || list[1].Account != "acme" {
 			t.Fatalf("got unhealthy endpoints %+v", list)
 		}
@@ -91,7 +97,9 @@ func TestFailingEndpointsAreReported(t *testing.T) {
 		waitForCounts(0, 0)
 
 		rules.ForRecipient("/ill", "503")
-		must(t, "backdate the first failure", n.SetEndpointHealth(t.Context(), unhealthyEndpointID, endpoint.Health{FailingSince: time.Now().Add(-121 * time.Hour), DisableWarningSent: true}))
+		must(t, "backdate the first failure",
+			n.SetEndpointHealth(t.Context(), unhealthyEndpointID,
+				endpoint.Health{FailingSince: time.Now().Add(-121 * time.Hour), DisableWarningSent: true}))
 		n.MustSubmit(map[string]any{"channel": "webhook", "to": unhealthyEndpointID, "body": "{}"})
 		waitForCounts(0, 1)
 	})
@@ -110,9 +118,11 @@ func TestAccountCallbackURLObeysAllowHTTP(t *testing.T) {
 			}
 			n := appliancetest.Start(t, options...)
 			_, patchErr := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{CallbackURL: &httpURL})
-			_, createErr := n.Admin.CreateAccount(t.Context(), cluster.CreateAccountRequest{ID: "other", Plan: "development", CallbackURL: httpURL})
+			_, createErr := n.Admin.CreateAccount(t.Context(),
+				cluster.CreateAccountRequest{ID: "other", Plan: "development", CallbackURL: httpURL})
 			for action, err := range map[string]error{"change": patchErr, "create": createErr} {
-				if allowed != (err == nil) || !allowed && !strings.Contains(err.Error(), "channels.webhook.allow_http") {
+				if allowed != (err == nil) ||
+					!allowed && !strings.Contains(err.Error(), "channels.webhook.allow_http") {
 					t.Errorf("allow_http %v: %s an account with %s: %v", allowed, action, httpURL, err)
 				}
 			}
@@ -121,7 +131,8 @@ func TestAccountCallbackURLObeysAllowHTTP(t *testing.T) {
 			if got := a.CallbackURL == httpURL; got != allowed {
 				t.Errorf("allow_http %v: got the account's callback URL %q", allowed, a.CallbackURL)
 			}
-			status, text := n.Request(http.MethodPost, "/v1/messages", `{"channel":"archive","body":"b","callback_url":"`+httpURL+`"}`)
+			status, text := n.Request(http.MethodPost, "/v1/messages",
+				`{"channel":"archive","body":"b","callback_url":"`+httpURL+`"}`)
 			if (status == http.StatusAccepted) != allowed {
 				t.Errorf("allow_http %v: message with the same callback URL: got %d %s", allowed, status, text)
 			}

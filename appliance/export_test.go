@@ -35,7 +35,8 @@ func (a *Appliance) SetEndpointHealth(ctx context.Context, id string, state endp
 	if e == nil {
 		return fmt.Errorf("no such endpoint: %s", id)
 	}
-	_, err := a.cluster.Endpoints.ReportHealth(ctx, endpoint.ReportHealth{ID: id, EndpointVersion: e.Version, Health: state})
+	_, err := a.cluster.Endpoints.ReportHealth(ctx,
+		endpoint.ReportHealth{ID: id, EndpointVersion: e.Version, Health: state})
 	return err
 }
 
@@ -91,7 +92,8 @@ func (values appliedConfigValues) add(key string, newValues ...any) {
 func (a *Appliance) addAppliedBufferSettings(values appliedConfigValues) {
 	limits, drain := a.wal.Limits(), a.drain.Settings()
 	values.add("buffer.capacity", limits.PrefetchCapacity)
-	values.add("buffer.backpressure_threshold", math.Round(a.measurePressure()[pressure.SignalBacklog].Thresholds.Elevated*float64(limits.PrefetchCapacity)))
+	values.add("buffer.backpressure_threshold",
+		math.Round(a.measurePressure()[pressure.SignalBacklog].Thresholds.Elevated*float64(limits.PrefetchCapacity)))
 	values.add("buffer.max_disk_bytes", int64(limits.MaxDiskBytes))
 	values.add("buffer.min_free_disk_bytes", int64(limits.MinFreeDiskBytes))
 	values.add("buffer.idempotency_ttl", limits.IdempotencyTTL)
@@ -106,9 +108,10 @@ func (a *Appliance) addAppliedBufferSettings(values appliedConfigValues) {
 func (a *Appliance) addMemoryBudgetMismatches(applied appliedConfigValues, c config.Config) {
 	want, drain := c.MemoryBudget(), a.drain.Settings()
 	for component, sizes := range map[string][2]int64{
-		"bodies": {int64(want.RequestBodyMemory), a.api.Limits().MaxBufferedBytes}, "prefetch": {int64(want.WALPrefetch), a.wal.Limits().PrefetchBytes},
-		"batch": {int64(want.MaxInsertBatchBytes), int64(drain.MaxBatchBytes)},
-		"queue": {int64(want.DeliveryCache), int64(a.delivery.Dispatcher.Settings().CacheBytes)},
+		"bodies":   {int64(want.RequestBodyMemory), a.api.Limits().MaxBufferedBytes},
+		"prefetch": {int64(want.WALPrefetch), a.wal.Limits().PrefetchBytes},
+		"batch":    {int64(want.MaxInsertBatchBytes), int64(drain.MaxBatchBytes)},
+		"queue":    {int64(want.DeliveryCache), int64(a.delivery.Dispatcher.Settings().CacheBytes)},
 	} {
 		if sizes[0] != sizes[1] {
 			applied.add("memory.limit", fmt.Sprintf("%s: %d instead of %d", component, sizes[1], sizes[0]))
@@ -156,7 +159,8 @@ func (a *Appliance) collectRateLimitSettings(values appliedConfigValues) {
 	values.add("rate_limiting.window", a.cluster.Limits.RateLimitWindow())
 	values.add("rate_limiting.distributed", !a.cluster.Limits.IsEnforcedPerNode())
 	values.add("rate_limiting.enabled", a.limiter.Enabled.Load())
-	values.add("rate_limiting.without_quorum", map[bool]string{true: "reject", false: "share"}[a.limiter.RejectWithoutQuorum.Load()])
+	values.add("rate_limiting.without_quorum",
+		map[bool]string{true: "reject", false: "share"}[a.limiter.RejectWithoutQuorum.Load()])
 	b := settings.CircuitBreaker
 	values.add("circuit_breaker.failure_threshold", b.FailureThreshold)
 	values.add("circuit_breaker.timeout", b.Timeout, a.delivery.Dispatcher.Settings().AttemptTimeout)
@@ -237,14 +241,16 @@ func (a *Appliance) WaitForRecoveredState(ctx context.Context, accountCount int)
 	runErr := make(chan error, 1)
 	go func() { defer stop(); runErr <- a.store.Run(runCtx) }()
 	defer func() { stop(); err = errors.Join(err, <-runErr) }()
-	for state.AccountCount = len(a.cluster.Access.Accounts()); state.AccountCount < accountCount && ctx.Err() == nil; state.AccountCount = len(a.cluster.Access.Accounts()) {
+	for state.AccountCount = len(a.cluster.Access.Accounts()); state.AccountCount < accountCount &&
+		ctx.Err() == nil; state.AccountCount = len(a.cluster.Access.Accounts()) {
 		time.Sleep(10 * time.Millisecond)
 	}
 	result, err := a.verifier.Verify(context.WithoutCancel(ctx), time.Time{})
 	for ; err != nil && runCtx.Err() == nil; result, err = a.verifier.Verify(context.WithoutCancel(ctx), time.Time{}) {
 		time.Sleep(10 * time.Millisecond)
 	}
-	state.LastSeq, state.FoundMessageCount, state.MissingMessageCount = a.wal.LastIssuedPosition().Seq, result.AcceptedCount-result.MissingCount, result.MissingCount
+	state.LastSeq, state.FoundMessageCount, state.MissingMessageCount = a.wal.LastIssuedPosition().Seq,
+		result.AcceptedCount-result.MissingCount, result.MissingCount
 	return state, err
 }
 

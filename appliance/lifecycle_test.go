@@ -31,7 +31,8 @@ func TestPhaseStopWaitsOnlyForAwaitedComponents(t *testing.T) {
 		lc.monitoringComponents.startComponent("slow", componentWithStopDelay(time.Hour))
 		cancel() // Request a graceful shutdown. The request alone must not cancel any phase.
 		synctest.Wait()
-		if err := errors.Join(lc.storeAndRaftComponents.ctx.Err(), lc.drainComponents.ctx.Err(), lc.monitoringComponents.ctx.Err()); err != nil {
+		if err := errors.Join(lc.storeAndRaftComponents.ctx.Err(), lc.drainComponents.ctx.Err(),
+			lc.monitoringComponents.ctx.Err()); err != nil {
 			t.Fatalf("canceling Run's context canceled a phase: %v", err)
 		}
 
@@ -42,8 +43,11 @@ func TestPhaseStopWaitsOnlyForAwaitedComponents(t *testing.T) {
 		if elapsed := time.Since(start); elapsed != time.Second {
 			t.Errorf("the phase stopped after %v, want 1s, the time that the awaited component needs", elapsed)
 		}
-		if !errors.Is(context.Cause(lc.drainComponents.ctx), errStopping) || lc.storeAndRaftComponents.ctx.Err() != nil || lc.monitoringComponents.ctx.Err() != nil {
-			t.Errorf("after stopping the drain phase: drain %v, base %v, monitoring %v", context.Cause(lc.drainComponents.ctx), lc.storeAndRaftComponents.ctx.Err(), lc.monitoringComponents.ctx.Err())
+		if !errors.Is(context.Cause(lc.drainComponents.ctx), errStopping) ||
+			lc.storeAndRaftComponents.ctx.Err() != nil || lc.monitoringComponents.ctx.Err() != nil {
+			t.Errorf("after stopping the drain phase: drain %v, base %v, monitoring %v",
+				context.Cause(lc.drainComponents.ctx), lc.storeAndRaftComponents.ctx.Err(),
+				lc.monitoringComponents.ctx.Err())
 		}
 		lc.monitoringComponents.stop(deadlineCtx, nil)
 		if elapsed := time.Since(start); elapsed != 10*time.Second {
@@ -66,7 +70,8 @@ func TestFailureCancelsAllLifecyclePhasesImmediately(t *testing.T) {
 		lc.storeAndRaftComponents.startComponent("hangs", func(context.Context) error { <-unblock; return nil })
 		err := lc.abort(<-lc.fatalErr)
 		if !errors.Is(err, errBroken) || !errors.Is(context.Cause(lc.monitoringComponents.ctx), errBroken) {
-			t.Errorf("got error %v and cancellation cause %v, want the component's error for both", err, context.Cause(lc.monitoringComponents.ctx))
+			t.Errorf("got error %v and cancellation cause %v, want the component's error for both",
+				err, context.Cause(lc.monitoringComponents.ctx))
 		}
 		start := time.Now()
 		lc.waitForGoroutines(err)

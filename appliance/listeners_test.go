@@ -69,7 +69,8 @@ func TestAdminListenerFailuresAreNotFatal(t *testing.T) {
 		t.Fatalf("open: %v", err)
 	}
 	defer l.close()
-	if problems := l.opsListener.problems(); len(problems) != 1 || problems[0].Key != "http.ops_listen" || l.opsListener.addr() != nil {
+	if problems := l.opsListener.problems(); len(problems) != 1 || problems[0].Key != "http.ops_listen" ||
+		l.opsListener.addr() != nil {
 		t.Errorf("ops listener on the API's port: got problems %+v, want one for http.ops_listen", problems)
 	}
 	if problems := l.adminSocket.problems(); len(problems) != 1 || problems[0].Key != "http.admin_socket" {

@@ -55,7 +55,9 @@ func checkMutants(t *testing.T, mutants []mutant, tests []string, testLocationsB
 			// useful only for tests that have yet to prove that they can fail. Skip the tests that
 			// have already detected some mutant.
 			if len(failedTests) > 0 {
-				packageTests.testNames = slices.DeleteFunc(packageTests.testNames, func(name string) bool { return !slices.Contains(testsNeverFailed, name) })
+				packageTests.testNames = slices.DeleteFunc(packageTests.testNames, func(name string) bool {
+					return !slices.Contains(testsNeverFailed, name)
+				})
 			}
 			if len(packageTests.testNames) > 0 {
 				failedTests = append(failedTests, packageTests.run(t, m, env)...)
@@ -65,7 +67,9 @@ func checkMutants(t *testing.T, mutants []mutant, tests []string, testLocationsB
 		if len(failedTests) == 0 {
 			t.Errorf("mutant %q survived: it fails none of %s", m.description, strings.Join(tests, ", "))
 		}
-		testsNeverFailed = slices.DeleteFunc(testsNeverFailed, func(name string) bool { return slices.Contains(failedTests, name) })
+		testsNeverFailed = slices.DeleteFunc(testsNeverFailed, func(name string) bool {
+			return slices.Contains(failedTests, name)
+		})
 	}
 	if len(testsNeverFailed) > 0 {
 		t.Errorf("no mutant fails %s: fix the test, add a mutant for it, or remove it from packaging/doc/criteria.md",
@@ -125,7 +129,8 @@ var testResultPattern = regexp.MustCompile(`(?m)^--- (PASS|FAIL|SKIP): (\w+) `)
 func (s packageTests) run(t *testing.T, m mutant, env []string) (failedTests []string) {
 	dir, binary := filepath.Join("..", s.dir), filepath.Join(t.TempDir(), "mutant.test")
 	defer os.Remove(binary)
-	build := exec.Command("go", "test", "-c", "-vet=off", "-ldflags=-s -w", "-tags="+strings.Join(s.tags, ","), "-o", binary)
+	build := exec.Command("go", "test", "-c", "-vet=off", "-ldflags=-s -w", "-tags="+strings.Join(s.tags, ","),
+		"-o", binary)
 	build.Dir, build.Env = dir, env
 	if output, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%s: compile %s: %v\n%s", m.description, s.dir, err, output)

@@ -78,7 +78,8 @@ var mutants = []mutant{
 		""},
 	{"3.2", "acquiring a connection times out after a millisecond", "sink/postgres/database.go",
 		"conn, err := pool.Acquire(ctx)",
-		"shortCtx, cancel := context.WithTimeout(ctx, time.Millisecond)\n\t\tconn, err := pool.Acquire(shortCtx)\n\t\tcancel()"},
+		"shortCtx, cancel := context.WithTimeout(ctx, time.Millisecond)\n\t\tconn, err := pool.Acquire(shortCtx)\n" +
+			"\t\tcancel()"},
 	{"3.3", "backoff delays do not grow", "sink/retry/retry.go",
 		"return b.Base << doublings",
 		"return b.Base"},
@@ -90,7 +91,8 @@ var mutants = []mutant{
 		"case m.contraryCheckStreak < 2, err == nil:"},
 	{"3.5", "each message is inserted separately", "sink/postgres/insert.go",
 		"return write(ctx, tx, ",
-		"for _, e := range entries[1:] {\n\t\t\t\tif err := write(ctx, tx, []*messageToInsert{e}); err != nil {\n\t\t\t\t\treturn err\n\t\t\t\t}\n\t\t\t}\n\t\t\tentries := entries[:1]\n\t\t\treturn write(ctx, tx, "},
+		"for _, e := range entries[1:] {\n\t\t\t\tif err := write(ctx, tx, []*messageToInsert{e}); err != nil {\n" +
+			"\t\t\t\t\treturn err\n\t\t\t\t}\n\t\t\t}\n\t\t\tentries := entries[:1]\n\t\t\treturn write(ctx, tx, "},
 	{"4.1", "all accounts have the same rate limit", "raftstate/limiter/state.go",
 		"l, ok := limitsOf.limitsForAccountOrQuota(report.Account)",
 		"l, ok := limitsOf.limitsForAccountOrQuota(report.Account)\n\t\tl.Rate, l.Burst = 50, 50"},
@@ -116,7 +118,8 @@ var mutants = []mutant{
 		"d.cfg.Breakers.Allow(",
 		"(*breaker.Registry)(nil).Allow("},
 	{"5.2", "failures do not open a circuit breaker", "raftstate/breaker/breaker.go",
-		"if b.Phase == PhaseClosed && b.ConsecutiveFailures < policy.FailureThreshold && outcome != OutcomeFatalFailure {",
+		"if b.Phase == PhaseClosed && b.ConsecutiveFailures < policy.FailureThreshold && outcome != " +
+			"OutcomeFatalFailure {",
 		"if b.Phase == PhaseClosed {"},
 	{"5.3", "messages blocked by an open circuit breaker are never resumed", "sink/dispatch/channel.go",
 		"c.cache.pauseSubqueueForBreaker(q, now.Add(min(h.Delay, maxBreakerRecheckDelay)))",
@@ -232,13 +235,15 @@ var mutants = []mutant{
 	{"10.5", "the environment's overlay file is not read", "appliance/config/load.go",
 		"err = l.loadFile(overlayPath)",
 		"err = nil"},
-	{"TestClusterSimulation", "a takeover or a restart after a crash marks no message as maybe sent", "sink/postgres/owner.go",
+	{"TestClusterSimulation", "a takeover or a restart after a crash marks no message as maybe sent",
+		"sink/postgres/owner.go",
 		`recordInterruptionSQL("timeout_ms = 0")`,
 		`recordInterruptionSQL("true")`},
 	{"TestClusterSimulation", "an erasure misses the callbacks that are still in a WAL", "appliance/erasure/copies.go",
 		`q.To == "" || len(records) == 0`,
 		"true"},
-	{"TestScheduledMessageIsSentOnTime", "the store does not notify the dispatcher when a delivery is due", "sink/effects.go",
+	{"TestScheduledMessageIsSentOnTime", "the store does not notify the dispatcher when a delivery is due",
+		"sink/effects.go",
 		"h.OnDeliveriesDue(nextDue)",
 		""},
 
@@ -304,7 +309,8 @@ func (m *mutant) apply() (string, error) {
 		err = fmt.Errorf("%s contains this text %d times, want exactly once:\n\t%s\n"+
 			"`make mutants` replaces it to inject a bug (%s) and checks that the tests of criterion %s fail. "+
 			"Update the mutant in appliance/mutants_test.go to inject the same bug into the current code, "+
-			"and check it with: make mutants RUN=%s", m.file, n, m.oldText, m.description, m.violatedCriterion, m.violatedCriterion)
+			"and check it with: make mutants RUN=%s", m.file, n, m.oldText, m.description, m.violatedCriterion,
+			m.violatedCriterion)
 	}
 	return strings.Replace(string(text), m.oldText, m.newText, 1), err
 }

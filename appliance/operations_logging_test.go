@@ -98,7 +98,8 @@ func findDecodableRequestBody(t *testing.T, handler http.Handler, request string
 	t.Helper()
 	candidateValues := func(name string) []any {
 		m := uniqueMarker(name)
-		return []any{m, []string{m}, []string{message.NewID(1, 1, 7, message.High, 42).String()}, map[string]string{m: m}, 1, true}
+		return []any{m, []string{m}, []string{message.NewID(1, 1, 7, message.High, 42).String()},
+			map[string]string{m: m}, 1, true}
 	}
 	body, candidateIndexByField := map[string]any{}, map[string]int{}
 	for _, name := range fieldNames {
@@ -121,7 +122,8 @@ func findDecodableRequestBody(t *testing.T, handler http.Handler, request string
 			return body
 		}
 		name, _, _ := strings.Cut(strings.TrimPrefix(rejection.Errors[0].Pointer, "#/"), "/")
-		if candidateIndexByField[name]++; rejection.Errors[0].Detail == "is not a known field" || candidateIndexByField[name] == len(candidateValues(name)) {
+		if candidateIndexByField[name]++; rejection.Errors[0].Detail == "is not a known field" ||
+			candidateIndexByField[name] == len(candidateValues(name)) {
 			delete(body, name)
 		} else {
 			body[name] = candidateValues(name)[candidateIndexByField[name]]

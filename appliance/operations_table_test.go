@@ -98,7 +98,8 @@ func checkSummaries(t *testing.T, operations []admin.Operation) {
 func TestGeneratedOperationsTable(t *testing.T) {
 	t.Parallel()
 	operations := appliance.Operations()
-	const tableHeader = "| operation | request | command | role | in audit log | calls other nodes |\n|---|---|---|---|---|---|\n"
+	const tableHeader = "| operation | request | command | role | in audit log | calls other nodes |\n" +
+		"|---|---|---|---|---|---|\n"
 	upperCaseParams := func(text string) string {
 		return routeParameterPattern.ReplaceAllStringFunc(text, func(p string) string {
 			return strings.ToUpper(p[1:])
@@ -125,7 +126,8 @@ func TestGeneratedOperationsTable(t *testing.T) {
 			commands = append(commands, "`"+line+"` ")
 		}
 		want += fmt.Sprintf("| %s | `%s` | %s| %s | %s| %s|\n", upperCaseParams(op.Summary),
-			upperCaseParams(op.Route), strings.Join(commands, "or "), role, yesOrBlank[isAuditLogged], yesOrBlank[op.HandleOnNode != nil])
+			upperCaseParams(op.Route), strings.Join(commands, "or "), role, yesOrBlank[isAuditLogged],
+			yesOrBlank[op.HandleOnNode != nil])
 	}
 	want += nodeOnlyList
 	testenv.CheckGenerated(t, operationsDocPath, want)
@@ -148,7 +150,8 @@ func checkOpenAPI(t *testing.T) {
 				declaredRoutes = append(declaredRoutes, routeParameterPattern.ReplaceAllString(op.Route, "{$1}"))
 			}
 			if role == admin.RoleBilling && op.AllowBillingRole && !slices.Contains(routesWithSchema, op.Route) {
-				t.Errorf("%s is available to the billing role, so its response must be described in shapes.yaml", op.Route)
+				t.Errorf("%s is available to the billing role, so its response must be described in shapes.yaml",
+					op.Route)
 			}
 		}
 		for path, item := range doc.Paths.Map() {

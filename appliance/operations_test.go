@@ -346,7 +346,8 @@ func TestTokenGrantsOnlyPermissionsOfItsRole(t *testing.T) {
 			t.Errorf("revoked token: got %d, want 401", got.Code)
 		}
 
-		if got := adminRequest(ops, "PUT /plans/basic", `{"providers":["sms"]}`, tokens[admin.RoleBilling]...); got.Code != 403 {
+		if got := adminRequest(ops, "PUT /plans/basic", `{"providers":["sms"]}`,
+			tokens[admin.RoleBilling]...); got.Code != 403 {
 			t.Errorf("billing sets the providers of a plan: got %d %s", got.Code, got.Body)
 		}
 		// A move to a plan with other providers would reroute the account's messages too.
@@ -354,7 +355,8 @@ func TestTokenGrantsOnlyPermissionsOfItsRole(t *testing.T) {
 			role, request, body string
 			want                int
 		}{
-			{admin.RoleAdmin, "PUT /plans/relayed", `{"requests_per_minute":60,"burst":10,"concurrent":1,"providers":["email"]}`, 200},
+			{admin.RoleAdmin, "PUT /plans/relayed",
+				`{"requests_per_minute":60,"burst":10,"concurrent":1,"providers":["email"]}`, 200},
 			{admin.RoleAdmin, "PUT /plans/relayed", `{"providers":["email","unknown"]}`, 422},
 			{admin.RoleBilling, "PUT /plans/relayed", `{"burst":20}`, 200}, // keeps the providers
 			{admin.RoleBilling, "PUT /accounts/mover", `{"plan":"relayed"}`, 201},
@@ -380,7 +382,8 @@ func TestTokenGrantsOnlyPermissionsOfItsRole(t *testing.T) {
 				t.Errorf("billing sets callback_url with %s: got %d %s", request, got.Code, got.Body)
 			}
 			// Nor may the role choose a provider, which receives the account's messages.
-			if got := adminRequest(ops, request, body+`,"providers":["sms"]}`, tokens[admin.RoleBilling]...); got.Code != 403 && request != "POST /accounts" {
+			if got := adminRequest(ops, request, body+`,"providers":["sms"]}`,
+				tokens[admin.RoleBilling]...); got.Code != 403 && request != "POST /accounts" {
 				t.Errorf("billing sets providers with %s: got %d %s", request, got.Code, got.Body)
 			}
 			if got := adminRequest(ops, request, body+"}", tokens[admin.RoleBilling]...); got.Code >= 300 {
@@ -397,7 +400,9 @@ func TestOperationsEnforceTheirRole(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		// Each role includes the permissions of the lower ones. Billing and support are outside this
 		// hierarchy.
-		rankByRole := map[string]int{admin.RoleMetrics: 1, admin.RoleViewer: 2, admin.RoleOperator: 3, admin.RoleAdmin: 4}
+		rankByRole := map[string]int{
+			admin.RoleMetrics: 1, admin.RoleViewer: 2, admin.RoleOperator: 3, admin.RoleAdmin: 4,
+		}
 		var operators []account.Operator
 		for _, role := range []string{"metrics", "viewer", "operator", "admin", "billing", "support", "root", ""} {
 			operators = append(operators, account.Operator{Role: role, TokenHash: admin.HashToken("of-" + role)})
@@ -426,7 +431,8 @@ func TestOperationsEnforceTheirRole(t *testing.T) {
 					}
 				}
 				for _, o := range operators {
-					allowed := rankByRole[o.Role] >= rankByRole[op.MinRole] || o.Role == admin.RoleBilling && op.AllowBillingRole ||
+					allowed := rankByRole[o.Role] >= rankByRole[op.MinRole] ||
+						o.Role == admin.RoleBilling && op.AllowBillingRole ||
 						o.Role == admin.RoleSupport && op.AllowSupportRole
 					got := adminRequest(ops, request, "", "Authorization", "Bearer of-"+o.Role).Code
 					if allowed && got >= 300 || !allowed && got != 403 {

@@ -28,7 +28,9 @@ const (
 // API with its WAL, the cluster state that authenticates API keys, the limiter and the listener.
 func (a *Appliance) readiness() admin.Readiness {
 	breakers, anyBreakerOpen := a.delivery.BreakerReadinessByName()
-	r := admin.Readiness{Status: admin.StatusReady, Checks: map[string]admin.ComponentCheck{"breakers": {Breakers: breakers}}}
+	r := admin.Readiness{
+		Status: admin.StatusReady, Checks: map[string]admin.ComponentCheck{"breakers": {Breakers: breakers}},
+	}
 	if anyBreakerOpen {
 		r.Status, r.Reason = admin.StatusDegraded, "a circuit breaker is open: a provider is "+
 			"unreachable, or its breaker was forced open"
@@ -36,7 +38,8 @@ func (a *Appliance) readiness() admin.Readiness {
 	for _, name := range []string{"api", "wal", "disk", "memory", "store", "raft", "config"} {
 		r.Checks[name] = admin.ComponentCheck{Status: componentStatusOK}
 	}
-	raftStatus, storeHealth, memoryPressure := a.cluster.Status(), a.store.Health(), a.pressure.SignalLevel(pressure.SignalMemory)
+	raftStatus, storeHealth, memoryPressure := a.cluster.Status(), a.store.Health(),
+		a.pressure.SignalLevel(pressure.SignalMemory)
 	drainStats := a.drain.Stats()
 	rejection := a.api.CheckAccepting()
 	rejectionCheck, rejectionDetail := a.explainRejection(rejection)

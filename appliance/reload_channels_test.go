@@ -199,13 +199,17 @@ type channelsHarness struct {
 }
 
 func newChannelsHarness(t *testing.T) *channelsHarness {
-	w := &channelsHarness{t: t, graphAPIs: [2]*fakeGraphAPI{newFakeGraphAPI(t), newFakeGraphAPI(t)}, relay: newFakeRelay(t, "127.0.0.1:0"), relayOnOtherPort: newFakeRelay(t, "127.0.0.1:0")}
+	w := &channelsHarness{t: t, graphAPIs: [2]*fakeGraphAPI{newFakeGraphAPI(t), newFakeGraphAPI(t)},
+		relay: newFakeRelay(t, "127.0.0.1:0"), relayOnOtherPort: newFakeRelay(t, "127.0.0.1:0")}
 	w.relayOnOtherHost = newFakeRelay(t, net.JoinHostPort("127.0.0.25", strconv.Itoa(w.relay.port())))
 	w.Node, w.file = appliancetest.StartWithoutFileWatch(t, "")
 	w.baseConfig = map[string]string{
-		"webhook.enabled": "true", "whatsapp.enabled": "true", "whatsapp.base_url": w.graphAPIs[0].URL, "whatsapp.phone_number_id": `"111"`, "whatsapp.messages_per_second": "10000",
-		"whatsapp.access_token_file": w.secretFile("token"), "whatsapp.app_secret_file": w.secretFile("app"), "whatsapp.verify_token_file": w.secretFile("verify"),
-		"email.enabled": "true", "email.host": "127.0.0.1", "email.port": strconv.Itoa(w.relay.port()), "email.tls": "none", "email.from": "first@example.org",
+		"webhook.enabled": "true", "whatsapp.enabled": "true", "whatsapp.base_url": w.graphAPIs[0].URL,
+		"whatsapp.phone_number_id": `"111"`, "whatsapp.messages_per_second": "10000",
+		"whatsapp.access_token_file": w.secretFile("token"), "whatsapp.app_secret_file": w.secretFile("app"),
+		"whatsapp.verify_token_file": w.secretFile("verify"),
+		"email.enabled":              "true", "email.host": "127.0.0.1", "email.port": strconv.Itoa(w.relay.port()),
+		"email.tls": "none", "email.from": "first@example.org",
 		"email.username": "first", "email.password_file": w.secretFile("password"),
 	}
 	return w
@@ -240,7 +244,10 @@ func (w *channelsHarness) reloadWith(key, value string) reload.Result {
 
 func (w *channelsHarness) submitEmail() {
 	w.t.Helper()
-	w.submittedIDs = append(w.submittedIDs, w.Node.MustSubmit(map[string]any{"channel": "email", "to": fmt.Sprintf("a%d@example.org", len(w.submittedIDs)), "subject": "s", "body": "b"}))
+	w.submittedIDs = append(w.submittedIDs,
+		w.Node.MustSubmit(map[string]any{
+			"channel": "email", "to": fmt.Sprintf("a%d@example.org", len(w.submittedIDs)), "subject": "s", "body": "b",
+		}))
 }
 
 func (w *channelsHarness) acceptsEmailFromShop() bool {
@@ -250,10 +257,12 @@ func (w *channelsHarness) acceptsEmailFromShop() bool {
 }
 
 func (w *channelsHarness) acceptsWhatsAppReply() bool {
-	_, err := w.Node.Admin.PatchAccount(w.t.Context(), "acme", account.FieldChanges{CallbackURL: new("https://example.org/")})
+	_, err := w.Node.Admin.PatchAccount(w.t.Context(), "acme",
+		account.FieldChanges{CallbackURL: new("https://example.org/")})
 	body := `{"object":"whatsapp_business_account","entry":[{"changes":[{"value":{
 		"metadata":{"phone_number_id":"111"},"messages":[{"id":"1","from":"4915112345678"}]}}]}]}`
-	w.Node.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", body, "X-Hub-Signature-256", fakes.HubSignature("app", []byte(body)))
+	w.Node.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", body, "X-Hub-Signature-256",
+		fakes.HubSignature("app", []byte(body)))
 	_, resetErr := w.Node.Admin.PatchAccount(w.t.Context(), "acme", account.FieldChanges{CallbackURL: new("")})
 	return err == nil && resetErr == nil && w.Node.Metric(`forebay_replies_total{outcome="accepted"}`) > 0
 }
@@ -265,7 +274,10 @@ func (w *channelsHarness) rejectsWhatsAppToFrance() bool {
 
 func (w *channelsHarness) submitWhatsApp() {
 	w.t.Helper()
-	w.submittedIDs = append(w.submittedIDs, w.Node.MustSubmit(map[string]any{"channel": "whatsapp", "to": fmt.Sprintf("+4915112345%03d", len(w.submittedIDs)), "body": "b"}))
+	w.submittedIDs = append(w.submittedIDs,
+		w.Node.MustSubmit(map[string]any{
+			"channel": "whatsapp", "to": fmt.Sprintf("+4915112345%03d", len(w.submittedIDs)), "body": "b",
+		}))
 }
 
 // channelDisabledCondition returns a function that submits the given body. The function reports
@@ -282,14 +294,16 @@ func (w *channelsHarness) whatsAppSecretAcceptedCondition(secret string) func() 
 		const body = `{"object":"whatsapp_business_account","entry":[]}`
 		mac := hmac.New(sha256.New, []byte(secret))
 		mac.Write([]byte(body))
-		status, _ := w.Node.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", body, "X-Hub-Signature-256", "sha256="+hex.EncodeToString(mac.Sum(nil)))
+		status, _ := w.Node.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", body, "X-Hub-Signature-256",
+			"sha256="+hex.EncodeToString(mac.Sum(nil)))
 		return status == http.StatusOK
 	}
 }
 
 func (w *channelsHarness) bounceSecretAcceptedCondition(secret string) func() bool {
 	return func() bool {
-		status, _ := w.Node.RequestWithoutDefaultHeaders("POST", "/hooks/email", "nothing", "Authorization", "Bearer "+secret, "Content-Type", "message/rfc822")
+		status, _ := w.Node.RequestWithoutDefaultHeaders("POST", "/hooks/email", "nothing", "Authorization",
+			"Bearer "+secret, "Content-Type", "message/rfc822")
 		return status == http.StatusOK
 	}
 }
@@ -305,7 +319,8 @@ func (w *channelsHarness) newSignedReportCheck(sign func(time.Time, string) []st
 func (w *channelsHarness) newMailgunKeyCheck(key string) func() bool {
 	body := fakes.MailgunReportBody(key, time.Now(), "a8ce0edb2dd8", `{"event":"opened"}`)
 	return func() bool {
-		status, _ := w.Node.RequestWithoutDefaultHeaders("POST", "/hooks/email", body, "Content-Type", "application/json")
+		status, _ := w.Node.RequestWithoutDefaultHeaders("POST", "/hooks/email", body, "Content-Type",
+			"application/json")
 		return status == http.StatusOK
 	}
 }
@@ -316,7 +331,9 @@ func (w *channelsHarness) mailboxPolledCondition(address string) func() bool {
 	return func() bool {
 		time.Sleep(4 * time.Second) // the interval at which mailboxes are polled
 		s, err := w.Admin.Status(w.t.Context())
-		return err == nil && slices.ContainsFunc(s.Channels, func(c dispatch.ChannelStats) bool { return strings.Contains(c.MailboxError, address) })
+		return err == nil && slices.ContainsFunc(s.Channels, func(c dispatch.ChannelStats) bool {
+			return strings.Contains(c.MailboxError, address)
+		})
 	}
 }
 
@@ -327,14 +344,17 @@ func (w *channelsHarness) stopEmailChannel() {
 	w.submitEmail()
 	appliancetest.Eventually(w.t, time.Minute, "the channel has stopped", func() bool {
 		s, err := w.Admin.Status(w.t.Context())
-		return err == nil && slices.ContainsFunc(s.Channels, func(c dispatch.ChannelStats) bool { return strings.Contains(c.StopReason, "535") })
+		return err == nil && slices.ContainsFunc(s.Channels, func(c dispatch.ChannelStats) bool {
+			return strings.Contains(c.StopReason, "535")
+		})
 	})
 	time.Sleep(time.Second) // Wait, so that the channel's rate limit does not delay the next attempt.
 }
 
 func (w *channelsHarness) whatsAppTokenAcceptedCondition(token string) func() bool {
 	return func() bool {
-		status, _ := w.Node.RequestWithoutDefaultHeaders("GET", "/hooks/whatsapp?hub.mode=subscribe&hub.challenge=word&hub.verify_token="+token, "")
+		status, _ := w.Node.RequestWithoutDefaultHeaders("GET",
+			"/hooks/whatsapp?hub.mode=subscribe&hub.challenge=word&hub.verify_token="+token, "")
 		return status == http.StatusOK
 	}
 }
@@ -343,7 +363,10 @@ func (w *channelsHarness) whatsAppTokenAcceptedCondition(token string) func() bo
 // time. To find out, it submits three emails while the relay is blocked.
 func (w *channelsHarness) usesOneConnection() bool {
 	for _, id := range w.submittedIDs {
-		appliancetest.Eventually(w.t, time.Minute, id+" is sent or final", func() bool { v := w.Node.GetMessage(id); return v.Final || v.Status == "sent" })
+		appliancetest.Eventually(w.t, time.Minute, id+" is sent or final", func() bool {
+			v := w.Node.GetMessage(id)
+			return v.Final || v.Status == "sent"
+		})
 	}
 	appliancetest.Eventually(w.t, time.Minute, "earlier connections are closed", func() bool {
 		w.relay.mu.Lock()
@@ -357,7 +380,10 @@ func (w *channelsHarness) usesOneConnection() bool {
 	}
 	time.Sleep(time.Second) // give the node time to open all the connections that it is allowed to open
 	close(unblockAccept)
-	appliancetest.Eventually(w.t, time.Minute, "all emails have arrived", func() bool { emails, _ := w.relay.usageStats(); return emails == 3 })
+	appliancetest.Eventually(w.t, time.Minute, "all emails have arrived", func() bool {
+		emails, _ := w.relay.usageStats()
+		return emails == 3
+	})
 	_, peakConns := w.relay.usageStats()
 	return peakConns == 1
 }
@@ -381,41 +407,58 @@ func TestReloadAppliesEveryChannelConfigKey(t *testing.T) {
 			}
 		}
 		cases := map[string]keyChange{
-			"webhook.enabled":              {"false", nil, w.channelDisabledCondition(`{"channel":"webhook","to":"https://example.org/","body":"b"}`)},
-			"whatsapp.enabled":             {"false", nil, w.channelDisabledCondition(`{"channel":"whatsapp","to":"+4915112345678","body":"b"}`)},
-			"whatsapp.base_url":            {w.graphAPIs[1].URL, w.submitWhatsApp, w.graphAPIs[1].requestReceivedCondition("/111/messages")},
-			"whatsapp.api_version":         {"v99.0", w.submitWhatsApp, w.graphAPIs[0].requestReceivedCondition("/v99.0/")},
-			"whatsapp.phone_number_id":     {`"222"`, w.submitWhatsApp, w.graphAPIs[0].requestReceivedCondition("/222/messages")},
-			"whatsapp.access_token_file":   {w.secretFile("another-token"), w.submitWhatsApp, w.graphAPIs[0].requestReceivedCondition("Bearer another-token")},
-			"whatsapp.app_secret_file":     {w.secretFile("another-app"), nil, w.whatsAppSecretAcceptedCondition("another-app")},
-			"whatsapp.verify_token_file":   {w.secretFile("another-verify"), nil, w.whatsAppTokenAcceptedCondition("another-verify")},
+			"webhook.enabled": {"false", nil,
+				w.channelDisabledCondition(`{"channel":"webhook","to":"https://example.org/","body":"b"}`)},
+			"whatsapp.enabled": {"false", nil,
+				w.channelDisabledCondition(`{"channel":"whatsapp","to":"+4915112345678","body":"b"}`)},
+			"whatsapp.base_url": {w.graphAPIs[1].URL, w.submitWhatsApp,
+				w.graphAPIs[1].requestReceivedCondition("/111/messages")},
+			"whatsapp.api_version": {"v99.0", w.submitWhatsApp,
+				w.graphAPIs[0].requestReceivedCondition("/v99.0/")},
+			"whatsapp.phone_number_id": {`"222"`, w.submitWhatsApp,
+				w.graphAPIs[0].requestReceivedCondition("/222/messages")},
+			"whatsapp.access_token_file": {w.secretFile("another-token"), w.submitWhatsApp,
+				w.graphAPIs[0].requestReceivedCondition("Bearer another-token")},
+			"whatsapp.app_secret_file": {w.secretFile("another-app"), nil,
+				w.whatsAppSecretAcceptedCondition("another-app")},
+			"whatsapp.verify_token_file": {w.secretFile("another-verify"), nil,
+				w.whatsAppTokenAcceptedCondition("another-verify")},
 			"whatsapp.reply_account":       {"acme", nil, w.acceptsWhatsAppReply},
 			"whatsapp.allowed_countries":   {"[DE]", nil, w.rejectsWhatsAppToFrance},
 			"whatsapp.messages_per_second": {"77", nil, isApplied("whatsapp.messages_per_second", "77")},
 			"whatsapp.unknown_outcome":     {"fail", nil, isApplied("whatsapp.unknown_outcome", "fail")},
 			"email.unknown_outcome":        {"fail", nil, isApplied("email.unknown_outcome", "fail")},
-			"email.enabled":                {"false", nil, w.channelDisabledCondition(`{"channel":"email","to":"a@example.org","subject":"s","body":"b"}`)},
-			"email.host":                   {"127.0.0.25", w.submitEmail, w.relayOnOtherHost.transcriptContainsFunc("MAIL FROM")},
-			"email.port":                   {strconv.Itoa(w.relayOnOtherPort.port()), w.submitEmail, w.relayOnOtherPort.transcriptContainsFunc("MAIL FROM")},
-			"email.tls":                    {"starttls", w.submitEmail, w.relay.transcriptContainsFunc("STARTTLS")},
-			"email.username":               {"another", w.submitEmail, w.relay.transcriptContainsFunc("login /another/password")},
-			"email.password_file":          {w.secretFile("another-password"), w.submitEmail, w.relay.transcriptContainsFunc("login /first/another-password")},
-			"email.from":                   {"another@example.org", w.submitEmail, w.relay.transcriptContainsFunc("another@example.org")},
-			"email.allowed_from":           {"[shop.example]", nil, w.acceptsEmailFromShop},
-			"email.helo_name":              {"mail.example.org", w.submitEmail, w.relay.transcriptContainsFunc("EHLO mail.example.org")},
-			"email.connections":            {"1", nil, w.usesOneConnection},
-			"email.imap_address":           {"127.0.0.1:1", nil, w.mailboxPolledCondition("127.0.0.1:1")},
-			"bounces.mailgun_key_file":     {w.secretFile("mailgun"), nil, w.newMailgunKeyCheck("mailgun")},
+			"email.enabled": {"false", nil,
+				w.channelDisabledCondition(`{"channel":"email","to":"a@example.org","subject":"s","body":"b"}`)},
+			"email.host": {"127.0.0.25", w.submitEmail,
+				w.relayOnOtherHost.transcriptContainsFunc("MAIL FROM")},
+			"email.port": {strconv.Itoa(w.relayOnOtherPort.port()), w.submitEmail,
+				w.relayOnOtherPort.transcriptContainsFunc("MAIL FROM")},
+			"email.tls": {"starttls", w.submitEmail, w.relay.transcriptContainsFunc("STARTTLS")},
+			"email.username": {"another", w.submitEmail,
+				w.relay.transcriptContainsFunc("login /another/password")},
+			"email.password_file": {w.secretFile("another-password"), w.submitEmail,
+				w.relay.transcriptContainsFunc("login /first/another-password")},
+			"email.from": {"another@example.org", w.submitEmail,
+				w.relay.transcriptContainsFunc("another@example.org")},
+			"email.allowed_from": {"[shop.example]", nil, w.acceptsEmailFromShop},
+			"email.helo_name": {"mail.example.org", w.submitEmail,
+				w.relay.transcriptContainsFunc("EHLO mail.example.org")},
+			"email.connections":        {"1", nil, w.usesOneConnection},
+			"email.imap_address":       {"127.0.0.1:1", nil, w.mailboxPolledCondition("127.0.0.1:1")},
+			"bounces.mailgun_key_file": {w.secretFile("mailgun"), nil, w.newMailgunKeyCheck("mailgun")},
 			"bounces.resend_secret_file": {w.secretFile(fakes.ResendSecret), nil,
 				w.newSignedReportCheck(fakes.ResendHeaders)},
 			"bounces.sendgrid_key_file": {w.secretFile(fakes.SendGridKey()), nil,
 				w.newSignedReportCheck(fakes.SendGridHeaders)},
-			"bounces.secret_file":       {w.secretFile("another-bounce"), nil, w.bounceSecretAcceptedCondition("another-bounce")},
+			"bounces.secret_file": {w.secretFile("another-bounce"), nil,
+				w.bounceSecretAcceptedCondition("another-bounce")},
 			"email.messages_per_second": {"77", nil, isApplied("email.messages_per_second", "77")},
 		}
 		for _, l := range config.Config.LeafSettings(config.Config{}) {
 			key, isChannelKey := strings.CutPrefix(l.Key, "channels.")
-			if _, hasAppliedValue := w.AppliedConfigValue(l.Key); !isChannelKey || hasAppliedValue && cases[key].tookEffect == nil || strings.HasPrefix(key, "email.oauth.") || key == "email.reply_to" {
+			if _, hasAppliedValue := w.AppliedConfigValue(l.Key); !isChannelKey || hasAppliedValue &&
+				cases[key].tookEffect == nil || strings.HasPrefix(key, "email.oauth.") || key == "email.reply_to" {
 				// Skip the keys that other tests cover, such as TestOAuthTokenIsCachedAndRefreshed
 				// and TestProvidersFallBackAndServeOnlyAssignedAccounts.
 				continue
@@ -437,7 +480,8 @@ func TestReloadAppliesEveryChannelConfigKey(t *testing.T) {
 			if key != "email.connections" && c.tookEffect() {
 				t.Errorf("%s: the expected effect is already visible before the change", l.Key)
 			}
-			if r := w.reloadWith(key, c.value); r.Outcome != reload.OutcomeApplied || !slices.Contains(appliancetest.ChangedKeys(r.AppliedChanges), l.Key) {
+			if r := w.reloadWith(key, c.value); r.Outcome != reload.OutcomeApplied ||
+				!slices.Contains(appliancetest.ChangedKeys(r.AppliedChanges), l.Key) {
 				t.Errorf("%s to %s: %+v", l.Key, c.value, r)
 				continue
 			}

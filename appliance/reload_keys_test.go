@@ -25,24 +25,39 @@ import (
 // alternativeValuesByConfigKey maps configuration keys to valid, non-default values. A key is
 // listed only if the function differentValidValue cannot compute a value for it.
 var alternativeValuesByConfigKey = map[string]string{
-	"node": "2", "http.max_connections": "9000", "environment": "staging", "data_dir": "/elsewhere", "http.listen": "127.0.0.1:9999", "http.ops_listen": "127.0.0.1:9998",
-	"http.admin_socket": "/elsewhere.sock", "http.trusted_proxies": "[10.0.0.0/8]", "rate_limiting.without_quorum": "reject", "delivery.unknown_outcome": "fail",
+	"node": "2", "http.max_connections": "9000", "environment": "staging", "data_dir": "/elsewhere",
+	"http.listen": "127.0.0.1:9999", "http.ops_listen": "127.0.0.1:9998",
+	"http.admin_socket": "/elsewhere.sock", "http.trusted_proxies": "[10.0.0.0/8]",
+	"rate_limiting.without_quorum": "reject", "delivery.unknown_outcome": "fail",
 	"channels.whatsapp.unknown_outcome": "fail", "channels.email.unknown_outcome": "fail",
-	"channels.whatsapp.phone_number_id": "12345", "channels.whatsapp.base_url": "https://graph.example.org", "channels.email.tls": "implicit", "channels.email.from": "a@example.org", "channels.email.reply_to": "a@example.org", "channels.email.helo_name": "mail.example.org",
-	"http.public_url": "https://mail.example.org", "alerts.webhook_url": "https://alerts.example.org/", "alerts.format": "slack", "alerts.silenced": "[disk]", "alerts.email": "ops@example.org", "log.level": "error", "log.format": "text",
-	"channels.proxy_url": "http://127.0.0.1:3128", "channels.webhook.allow_legacy_tls": "[old.example.org]", "channels.email_headers": "[X-Campaign]", "channels.webhook.allow_cidrs": "[10.0.0.0/8]", "channels.webhook.deny_cidrs": "[198.51.100.0/24]", "memory.elevated": "0.5", "memory.high": "0.8", "memory.critical": "0.9", "alerts.error_rate": "0.5",
+	"channels.whatsapp.phone_number_id": "12345", "channels.whatsapp.base_url": "https://graph.example.org",
+	"channels.email.tls": "implicit", "channels.email.from": "a@example.org",
+	"channels.email.reply_to": "a@example.org", "channels.email.helo_name": "mail.example.org",
+	"http.public_url": "https://mail.example.org", "alerts.webhook_url": "https://alerts.example.org/",
+	"alerts.format": "slack", "alerts.silenced": "[disk]", "alerts.email": "ops@example.org", "log.level": "error",
+	"log.format":         "text",
+	"channels.proxy_url": "http://127.0.0.1:3128", "channels.webhook.allow_legacy_tls": "[old.example.org]",
+	"channels.email_headers": "[X-Campaign]", "channels.webhook.allow_cidrs": "[10.0.0.0/8]",
+	"channels.webhook.deny_cidrs": "[198.51.100.0/24]", "memory.elevated": "0.5", "memory.high": "0.8",
+	"memory.critical": "0.9", "alerts.error_rate": "0.5",
 	"channels.webhook.signature_headers": "{X-Id: '{{.ID}}'}",
 
-	"portal.color": `"#635bff"`, "portal.frame_ancestors": "[app.example.org]", "portal.event_types": "[{name: a, example: {b: 1}}]",
-	"channels.email.allowed_from": "[shop.example]", "channels.whatsapp.allowed_countries": "[DE]", "http.max_body_bytes": "512KiB",
-	"buffer.replicas": "1", "buffer.capacity": "30000", "buffer.backpressure_threshold": "20000", "database.min_pool_size": "3", "memory.limit": "256MiB",
+	"portal.color": `"#635bff"`, "portal.frame_ancestors": "[app.example.org]",
+	"portal.event_types":          "[{name: a, example: {b: 1}}]",
+	"channels.email.allowed_from": "[shop.example]", "channels.whatsapp.allowed_countries": "[DE]",
+	"http.max_body_bytes": "512KiB",
+	"buffer.replicas":     "1", "buffer.capacity": "30000", "buffer.backpressure_threshold": "20000",
+	"database.min_pool_size": "3", "memory.limit": "256MiB",
 }
 
 // interdependentConfigKeys lists the keys that can only be changed together with other keys. Other
 // tests cover them.
-var interdependentConfigKeys = []string{"encryption.key_files", "portal.logo_file", "database.url", "database.url_file", "http.tls_cert_file", "http.tls_key_file", "http.ops_tls_cert_file", "http.ops_tls_key_file", "http.admin_token_file", "http.metrics_token_file", "cluster.listen",
+var interdependentConfigKeys = []string{"encryption.key_files", "portal.logo_file", "database.url", "database.url_file",
+	"http.tls_cert_file", "http.tls_key_file", "http.ops_tls_cert_file", "http.ops_tls_key_file",
+	"http.admin_token_file", "http.metrics_token_file", "cluster.listen",
 	"cluster.advertise", "cluster.peers", "cluster.tls_cert_file", "cluster.tls_key_file", "cluster.tls_ca_file",
-	"channels.whatsapp.enabled", "channels.email.enabled", "channels.email.username", "channels.email.password_file", "channels.email.oauth.token_url", "channels.bounces.secret_file", "channels.bounces.mailgun_key_file",
+	"channels.whatsapp.enabled", "channels.email.enabled", "channels.email.username", "channels.email.password_file",
+	"channels.email.oauth.token_url", "channels.bounces.secret_file", "channels.bounces.mailgun_key_file",
 	"channels.bounces.resend_secret_file", "channels.bounces.sendgrid_key_file"}
 
 // testNameByConfigKey lists the configuration keys and sections that
@@ -50,13 +65,19 @@ var interdependentConfigKeys = []string{"encryption.key_files", "portal.logo_fil
 // map value names the test that covers the key or section instead, by changing it on a running
 // node.
 var testNameByConfigKey = map[string]string{
-	"http.tls_cert_file": "TestReloadCertificate", "http.tls_key_file": "TestReloadCertificate", "http.admin_token_file": "TestReloadAdminToken",
-	"http.ops_tls_cert_file": "TestOperationsPortOverTLS", "http.ops_tls_key_file": "TestOperationsPortOverTLS", "http.metrics_token_file": "TestOperationsPortOverTLS",
-	"http.access_log": "TestAccessLog", "http.trusted_proxies": "TestAccessLog",
-	"encryption.key_files":     "TestReencryptRemovesOldValuesFromAllNodes",
-	"portal":                   "TestPortalSettingsApplyOnReload",
-	"http.shutdown_delay":      "TestRestartBehindLoadBalancerDropsNoRequests",
-	"channels.webhook.enabled": "TestReloadAppliesEveryChannelConfigKey", "channels.whatsapp": "TestReloadAppliesEveryChannelConfigKey", "channels.email": "TestReloadAppliesEveryChannelConfigKey", "channels.bounces.secret_file": "TestReloadAppliesEveryChannelConfigKey", "channels.bounces.mailgun_key_file": "TestReloadAppliesEveryChannelConfigKey", "log": "TestReloadLogLevelAndFormat",
+	"http.tls_cert_file": "TestReloadCertificate", "http.tls_key_file": "TestReloadCertificate",
+	"http.admin_token_file":  "TestReloadAdminToken",
+	"http.ops_tls_cert_file": "TestOperationsPortOverTLS", "http.ops_tls_key_file": "TestOperationsPortOverTLS",
+	"http.metrics_token_file": "TestOperationsPortOverTLS",
+	"http.access_log":         "TestAccessLog", "http.trusted_proxies": "TestAccessLog",
+	"encryption.key_files":              "TestReencryptRemovesOldValuesFromAllNodes",
+	"portal":                            "TestPortalSettingsApplyOnReload",
+	"http.shutdown_delay":               "TestRestartBehindLoadBalancerDropsNoRequests",
+	"channels.webhook.enabled":          "TestReloadAppliesEveryChannelConfigKey",
+	"channels.whatsapp":                 "TestReloadAppliesEveryChannelConfigKey",
+	"channels.email":                    "TestReloadAppliesEveryChannelConfigKey",
+	"channels.bounces.secret_file":      "TestReloadAppliesEveryChannelConfigKey",
+	"channels.bounces.mailgun_key_file": "TestReloadAppliesEveryChannelConfigKey", "log": "TestReloadLogLevelAndFormat",
 
 	"channels.bounces.resend_secret_file": "TestReloadAppliesEveryChannelConfigKey",
 	"channels.bounces.sendgrid_key_file":  "TestReloadAppliesEveryChannelConfigKey",
@@ -84,7 +105,9 @@ func TestPolicyReloadTableNamesExistingTestsAndKeys(t *testing.T) {
 		if testsByName[test] == nil {
 			t.Errorf("%s: %s does not exist", key, test)
 		}
-		if !slices.ContainsFunc(leaves, func(l config.SettingKeyValue) bool { return l.Key == key || strings.HasPrefix(l.Key, key+".") }) {
+		if !slices.ContainsFunc(leaves, func(l config.SettingKeyValue) bool {
+			return l.Key == key || strings.HasPrefix(l.Key, key+".")
+		}) {
 			t.Errorf("no such key: %s", key)
 		}
 	}
@@ -164,16 +187,23 @@ func checkEveryConfigKeyIsReloaded(t *testing.T, pg *pgtest.Postgres) {
 	loadedConfig, _, err := f.Files().Load()
 	must(t, "load", err)
 	for _, l := range loadedConfig.LeafSettings() {
-		if _, ok := n.AppliedConfigValue(l.Key); l.ChangeMode != "restart" && !ok && nameOfTestCoveringConfigKey(l.Key) == "" && !(pg == nil && slices.Contains(postgresOnlyConfigKeys, l.Key)) {
-			t.Errorf("%s [%s]: nothing checks that a change takes effect: add the key to AppliedValue or to reloadTestsByKey", l.Key, l.ChangeMode)
+		if _, ok := n.AppliedConfigValue(l.Key); l.ChangeMode != "restart" && !ok &&
+			nameOfTestCoveringConfigKey(l.Key) == "" && !(pg == nil && slices.Contains(postgresOnlyConfigKeys, l.Key)) {
+			t.Errorf("%s [%s]: nothing checks that a change takes effect: add the key to AppliedValue or to "+
+				"reloadTestsByKey", l.Key, l.ChangeMode)
 		}
-		if slices.Contains(interdependentConfigKeys, l.Key) || strings.HasSuffix(l.Key, ".providers") || strings.HasPrefix(l.Key, "rate_limiting.plans.development.") || slices.Contains([]string{"http.listen", "http.ops_listen", "http.shutdown_delay", "buffer.min_free_disk_bytes"}, l.Key) {
+		if slices.Contains(interdependentConfigKeys, l.Key) || strings.HasSuffix(l.Key, ".providers") ||
+			strings.HasPrefix(l.Key, "rate_limiting.plans.development.") ||
+			slices.Contains([]string{
+				"http.listen", "http.ops_listen", "http.shutdown_delay", "buffer.min_free_disk_bytes",
+			}, l.Key) {
 			// Skip the keys that this test cannot change by editing one value in the file. For
 			// example, environment variables override http.listen, http.ops_listen,
 			// http.shutdown_delay and buffer.min_free_disk_bytes.
 			continue
 		}
-		if section, _, _ := strings.Cut(l.Key, "."); pg != nil && section != "database" && section != "buffer" && section != "memory" {
+		if section, _, _ := strings.Cut(l.Key, "."); pg != nil && section != "database" && section != "buffer" &&
+			section != "memory" {
 			continue // This key does not affect the store, so there is no need to test it again with PostgreSQL.
 		}
 		value := differentValidValue(l)
@@ -195,7 +225,9 @@ func checkEveryConfigKeyIsReloaded(t *testing.T, pg *pgtest.Postgres) {
 		if needsRestart {
 			changesWithKey, otherChanges = otherChanges, changesWithKey
 		}
-		if r.Outcome == reload.OutcomeRejected || len(changesWithKey) == 0 || !slices.Contains(appliancetest.ChangedKeys(changesWithKey), l.Key) || slices.Contains(appliancetest.ChangedKeys(otherChanges), l.Key) {
+		if r.Outcome == reload.OutcomeRejected || len(changesWithKey) == 0 ||
+			!slices.Contains(appliancetest.ChangedKeys(changesWithKey), l.Key) ||
+			slices.Contains(appliancetest.ChangedKeys(otherChanges), l.Key) {
 			t.Errorf("%s [%s] to %s: %+v", l.Key, l.ChangeMode, value, r)
 			continue
 		}
@@ -267,7 +299,8 @@ func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 				return rapid.Map(rapid.IntRange(low, high), strconv.Itoa)
 			}
 			durationGenerator := func(low, high time.Duration) *rapid.Generator[string] {
-				return rapid.Map(rapid.Int64Range(int64(low/time.Millisecond), int64(high/time.Millisecond)), func(ms int64) string { return strconv.FormatInt(ms, 10) + "ms" })
+				return rapid.Map(rapid.Int64Range(int64(low/time.Millisecond), int64(high/time.Millisecond)),
+					func(ms int64) string { return strconv.FormatInt(ms, 10) + "ms" })
 			}
 			add("buffer.capacity", intGenerator(1000, 100_000))
 			add("buffer.batch_size", intGenerator(1, 10_000))
@@ -282,8 +315,10 @@ func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 			add("rate_limiting.plans.basic.burst", intGenerator(1, 1000))
 			return settings
 		}
-		invalidSettings := []setting{{"buffer.capacity", "0"}, {"buffer.batch_size", "many"}, {"http.read_timeout", "5"}, {"http.max_body_bytes", "3MiB"},
-			{"buffer.no_such_key", "1"}, {"database.min_pool_size", "100000"}, {"memory.high", "0.1"}, {"log.level", "loud"}, {"channels.email.enabled", "true"}}
+		invalidSettings := []setting{{"buffer.capacity", "0"}, {"buffer.batch_size", "many"},
+			{"http.read_timeout", "5"}, {"http.max_body_bytes", "3MiB"},
+			{"buffer.no_such_key", "1"}, {"database.min_pool_size", "100000"}, {"memory.high", "0.1"},
+			{"log.level", "loud"}, {"channels.email.enabled", "true"}}
 		var mu sync.Mutex // guards counts
 		counts := map[string]int{}
 		check := func(rt *rapid.T, invalidSetting *setting) {
@@ -313,7 +348,8 @@ func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 			counts[r.Outcome]++
 			mu.Unlock()
 			if invalidSetting != nil {
-				if r.Outcome != reload.OutcomeRejected || now.Version != oldConfig.Version || now.YAML != oldConfig.YAML {
+				if r.Outcome != reload.OutcomeRejected || now.Version != oldConfig.Version ||
+					now.YAML != oldConfig.YAML {
 					rt.Fatalf("%+v with %+v invalid: %+v", settings, *invalidSetting, r)
 				}
 				for _, s := range settings {
@@ -358,13 +394,17 @@ func reloadUnderLoad(t *testing.T, reloads int) {
 	n, f := appliancetest.StartWithoutFileWatch(t, "")
 	for i := range reloads {
 		k := i % 10
-		f.Write(fmt.Sprintf("http: {max_body_bytes: %dKiB, read_timeout: %ds, idle_timeout: %ds, max_connections: %d}\nbuffer: {capacity: %d, batch_size: %d, batch_timeout: %dms}\nrate_limiting: {plans: {basic: {burst: %d}}}\n",
-			4+k, 5+k, 60+k, 5000+k, 1000+k, 100+k, 10+k, 20+k))
+		f.Write(
+			fmt.Sprintf("http: {max_body_bytes: %dKiB, read_timeout: %ds, idle_timeout: %ds, max_connections: %d}\n"+
+				"buffer: {capacity: %d, batch_size: %d, batch_timeout: %dms}\n"+
+				"rate_limiting: {plans: {basic: {burst: %d}}}\n",
+				4+k, 5+k, 60+k, 5000+k, 1000+k, 100+k, 10+k, 20+k))
 		var requests sync.WaitGroup
 		for client := range 5 {
 			requests.Go(func() {
 				for j := range 4 {
-					status, err := trySubmit(n, fmt.Sprintf(`{"channel":"archive","body":"message %d.%d.%d"}`, i, client, j))
+					status, err := trySubmit(n,
+						fmt.Sprintf(`{"channel":"archive","body":"message %d.%d.%d"}`, i, client, j))
 					if err != nil || status != http.StatusAccepted {
 						t.Errorf("submission during reload %d: status %d, error %v", i, status, err)
 					}

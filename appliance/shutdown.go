@@ -80,7 +80,8 @@ func (a *Appliance) shutdown(server *wire.Server) error {
 
 	// Step 7: Close the WAL. This step is last because every earlier step may write to the WAL.
 	err := a.close(time.Until(deadline))
-	a.logger.Info("stopped", "duration", time.Since(start).Round(time.Millisecond).String(), "left_in_wal", report.MessagesInWAL)
+	a.logger.Info("stopped", "duration", time.Since(start).Round(time.Millisecond).String(), "left_in_wal",
+		report.MessagesInWAL)
 	select {
 	case fatalErr := <-a.lifecycle.fatalErr:
 		return errors.Join(fatalErr, err)
@@ -123,7 +124,10 @@ func (l *lifecycle) waitForDrainReport(ctx context.Context) (DrainReport, error)
 // both the WAL drain and message delivery have stopped. If this node holds replicas of other nodes'
 // messages, finishDrain first tries until drainDeadline to write those messages to the store.
 func (a *Appliance) finishDrain(ctx context.Context, drainDeadline time.Time) DrainReport {
-	report := DrainReport{UnrecordedOutcomes: a.delivery.Dispatcher.UnrecordedOutcomeCount(), UsesEmbeddedStore: a.cfg.UsesEmbeddedStore()}
+	report := DrainReport{
+		UnrecordedOutcomes: a.delivery.Dispatcher.UnrecordedOutcomeCount(),
+		UsesEmbeddedStore:  a.cfg.UsesEmbeddedStore(),
+	}
 	for _, n := range a.wal.Stats().Backlog {
 		report.MessagesInWAL += n
 	}

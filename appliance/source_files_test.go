@@ -34,7 +34,10 @@ func walkSourceFiles(t *testing.T, visit func(path string, text []byte)) {
 			}
 			return nil
 		}
-		if !d.Type().IsRegular() || !slices.Contains([]string{".go", ".md", ".sql", ".yaml", ".yml", ".mod", ".html", ".css", ".js", ".txt", ""}, filepath.Ext(path)) {
+		if !d.Type().IsRegular() ||
+			!slices.Contains([]string{
+				".go", ".md", ".sql", ".yaml", ".yml", ".mod", ".html", ".css", ".js", ".txt", "",
+			}, filepath.Ext(path)) {
 			return nil
 		}
 		text, err := os.ReadFile(path)

@@ -39,26 +39,36 @@ func TestOnlyUnsafeConfigErrorsAreFatal(t *testing.T) {
 		"a wrong variable": {file: validConfig, envVar: "FOREBAY_BUFFER_CAPACITY=many"},
 		"a missing token":  {file: validConfig + "http: {admin_token_file: /none}\n", firstStart: true},
 
-		"a first configuration with a typo": {file: validConfig + "bufer: {}\n", firstStart: true, wantErr: "did you mean buffer?"},
-		"no file":                           {wantErr: "no such file"},
-		"the API certificate never existed": {firstStart: true, wantErr: "http.tls_cert_file", file: validConfig + missingTLSFilesYAML},
-		"the API certificate is gone":       {previousConfig: validConfig + missingTLSFilesYAML, wantErr: "http.tls_cert_file", file: validConfig + missingTLSFilesYAML},
+		"a first configuration with a typo": {file: validConfig + "bufer: {}\n", firstStart: true,
+			wantErr: "did you mean buffer?"},
+		"no file": {wantErr: "no such file"},
+		"the API certificate never existed": {firstStart: true, wantErr: "http.tls_cert_file",
+			file: validConfig + missingTLSFilesYAML},
+		"the API certificate is gone": {previousConfig: validConfig + missingTLSFilesYAML,
+			wantErr: "http.tls_cert_file", file: validConfig + missingTLSFilesYAML},
 		"a certificate that was never applied": {wantErr: "http.tls_cert_file",
 			file: validConfig + missingTLSFilesYAML},
 		"an unreadable drop-in": {file: validConfig, hasUnreadableDropIn: true, wantErr: "10.yaml"},
 		"the cluster's certificate is gone": {firstStart: true, wantErr: "cluster.tls_cert_file",
-			file: validConfig + "cluster: {listen: '10.0.0.1:7000', tls_cert_file: /none, tls_key_file: /none, tls_ca_file: /none}\n"},
+			file: validConfig +
+				"cluster: {listen: '10.0.0.1:7000', tls_cert_file: /none, tls_key_file: /none, tls_ca_file: /none}\n"},
 
 		// If the configuration files are invalid, a node may fall back to its last applied
 		// configuration. The fallback is allowed only if the invalid files clearly have the same
 		// node ID and environment as that configuration. In the following cases they do not, so
 		// startup must fail.
-		"a drop-in that may set the node ID":   {file: strings.Replace(validConfig, "node: 2\n", "", 1), hasUnreadableDropIn: true, wantErr: "10.yaml"},
-		"a typo, and another node's directory": {file: strings.Replace(validConfig, "node: 2", "node: 3", 1) + "bufer: {}\n", wantErr: "bufer"},
-		"a typo, and another environment":      {file: validConfig + "bufer: {}\n", envVar: "FOREBAY_ENVIRONMENT=test", wantErr: "bufer"},
-		"the node ID is unreadable":            {file: strings.Replace(validConfig, "node: 2", "node 2", 1), wantErr: "invalid YAML"},
-		"the key node has a typo":              {file: strings.Replace(validConfig, "node: 2", "nod: 2", 1), wantErr: "did you mean node?"},
-		"the key data_dir has a typo":          {file: strings.Replace(validConfig, "data_dir", "datadir", 1), wantErr: "did you mean data_dir?"},
+		"a drop-in that may set the node ID": {file: strings.Replace(validConfig, "node: 2\n", "", 1),
+			hasUnreadableDropIn: true, wantErr: "10.yaml"},
+		"a typo, and another node's directory": {file: strings.Replace(validConfig, "node: 2", "node: 3", 1) +
+			"bufer: {}\n", wantErr: "bufer"},
+		"a typo, and another environment": {file: validConfig + "bufer: {}\n", envVar: "FOREBAY_ENVIRONMENT=test",
+			wantErr: "bufer"},
+		"the node ID is unreadable": {file: strings.Replace(validConfig, "node: 2", "node 2", 1),
+			wantErr: "invalid YAML"},
+		"the key node has a typo": {file: strings.Replace(validConfig, "node: 2", "nod: 2", 1),
+			wantErr: "did you mean node?"},
+		"the key data_dir has a typo": {file: strings.Replace(validConfig, "data_dir", "datadir", 1),
+			wantErr: "did you mean data_dir?"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -76,15 +86,19 @@ func TestOnlyUnsafeConfigErrorsAreFatal(t *testing.T) {
 				write(c.file)
 			}
 			if c.hasUnreadableDropIn {
-				must(t, "create a directory in place of a file", os.MkdirAll(filepath.Join(dir, "conf.d", "10.yaml"), 0o700))
+				must(t, "create a directory in place of a file",
+					os.MkdirAll(filepath.Join(dir, "conf.d", "10.yaml"), 0o700))
 			}
 			startup, err := reload.LoadStartupConfig(files.Load, appliance.CheckConfig)
 			switch {
 			case c.wantErr != "" && (err == nil || !strings.Contains(err.Error(), c.wantErr)):
 				t.Errorf("got %v, want an error containing %q", err, c.wantErr)
-			case c.wantErr == "" && (err != nil || startup.Config.NodeID != 2 || startup.Config.Buffer.BatchSize != 7 || startup.Config.DataDir != dir):
-				t.Errorf("got error %v, node %d and batch size %d, want the values in the good configuration", err, startup.Config.NodeID, startup.Config.Buffer.BatchSize)
-			case c.wantErr == "" && (startup.ConfigFilesErr != nil) != (c.file != validConfig && !c.firstStart || c.envVar != ""):
+			case c.wantErr == "" && (err != nil || startup.Config.NodeID != 2 || startup.Config.Buffer.BatchSize != 7 ||
+				startup.Config.DataDir != dir):
+				t.Errorf("got error %v, node %d and batch size %d, want the values in the good configuration",
+					err, startup.Config.NodeID, startup.Config.Buffer.BatchSize)
+			case c.wantErr == "" &&
+				(startup.ConfigFilesErr != nil) != (c.file != validConfig && !c.firstStart || c.envVar != ""):
 				t.Errorf("got unexpected FilesErr %v", startup.ConfigFilesErr)
 			}
 		})

@@ -40,7 +40,8 @@ func (a *Appliance) notifyReady(ctx context.Context) error {
 	if a.lifecycle.draining.Load() {
 		return nil
 	}
-	a.logger.Info("ready", "version", a.options.Version, "node", a.cfg.NodeID, "api", a.Addr().String(), "data_dir", a.cfg.DataDir,
+	a.logger.Info("ready", "version", a.options.Version, "node", a.cfg.NodeID, "api", a.Addr().String(), "data_dir",
+		a.cfg.DataDir,
 		"waiting", a.wal.QueuedCount(), "started_in", time.Since(a.startedAt).Round(time.Millisecond).String())
 	sdNotify(daemon.SdNotifyReady)
 	if a.options.OnReady != nil {

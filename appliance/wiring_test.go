@@ -25,7 +25,8 @@ func TestScheduledMessageIsSentOnTime(t *testing.T) {
 				}
 				n := appliancetest.Start(t, options...)
 				arrivals := make(chan time.Time, 1)
-				receiver := sim.NewServer(t, http.HandlerFunc(func(http.ResponseWriter, *http.Request) { arrivals <- time.Now() }))
+				receiver := sim.NewServer(t,
+					http.HandlerFunc(func(http.ResponseWriter, *http.Request) { arrivals <- time.Now() }))
 
 				// Schedule two messages, one after the other. If scheduled messages were found only
 				// by periodic polling, one message could be on time by chance, but not both.
@@ -34,7 +35,10 @@ func TestScheduledMessageIsSentOnTime(t *testing.T) {
 					// part that PostgreSQL could change by rounding to microseconds.
 					time.Sleep(time.Until(time.Now().Truncate(time.Second).Add(time.Second)))
 					sendAt := time.Now().Add(3 * time.Second)
-					n.MustSubmit(map[string]any{"channel": "webhook", "to": receiver.URL, "body": "{}", "send_at": sendAt.UTC().Format(time.RFC3339Nano)})
+					n.MustSubmit(map[string]any{
+						"channel": "webhook", "to": receiver.URL, "body": "{}",
+						"send_at": sendAt.UTC().Format(time.RFC3339Nano),
+					})
 					select {
 					case arrivedAt := <-arrivals:
 						if !arrivedAt.Equal(sendAt) {

@@ -22,9 +22,13 @@ func TestOnlyAllowlistedValuesAreLogged(t *testing.T) {
 		for method, operation := range item.Operations() {
 			for _, key := range []string{validAPIKey, "secret-key"} {
 				f := newFixture(t, func(c *Config) {
-					c.AccessLogSampleRate, c.Messages.(*fakeMessageService).fakeMessageOperations, c.Endpoints, c.Hooks = 1, &fakeMessageOperations{}, fakeEndpoints{endpoint.NewState()}, &fakeHookHandler{}
+					c.AccessLogSampleRate = 1
+					c.Messages.(*fakeMessageService).fakeMessageOperations = &fakeMessageOperations{}
+					c.Endpoints = fakeEndpoints{endpoint.NewState()}
+					c.Hooks = &fakeHookHandler{}
 				})
-				target, query, header := path, "?any=query-any", []string{"Authorization", "Bearer " + key, "User-Agent", "head-User-Agent"}
+				target, query, header := path, "?any=query-any",
+					[]string{"Authorization", "Bearer " + key, "User-Agent", "head-User-Agent"}
 				for _, p := range slices.Concat(item.Parameters, operation.Parameters) {
 					switch name := p.Value.Name; p.Value.In {
 					case "path":
@@ -56,7 +60,8 @@ func TestOnlyAllowlistedValuesAreLogged(t *testing.T) {
 				}
 				for _, text := range []string{"path-", "query-", "head-", "body-", "secret-key"} {
 					if _, followingText, leaked := strings.Cut(output, text); leaked {
-						t.Errorf("%s %s: %s%.20s is in the log or the metrics: %s", method, path, text, followingText, output)
+						t.Errorf("%s %s: %s%.20s is in the log or the metrics: %s",
+							method, path, text, followingText, output)
 					}
 				}
 				if strings.Count(output, `"msg":"request"`) != 3 {
@@ -79,7 +84,8 @@ func sampleWithTraceableStrings(s *openapi3.Schema, name string, depth int) any 
 			object[member] = sampleWithTraceableStrings(schema.Value, name+"-"+member, depth+1)
 		}
 		if s.AdditionalProperties.Schema != nil {
-			object[name+"-name"] = sampleWithTraceableStrings(s.AdditionalProperties.Schema.Value, name+"-value", depth+1)
+			object[name+"-name"] = sampleWithTraceableStrings(s.AdditionalProperties.Schema.Value,
+				name+"-value", depth+1)
 		}
 		return object
 	case s.Type.Is("array"):

@@ -24,7 +24,8 @@ func TestAccessRulesMatchOpenAPI(t *testing.T) {
 			rule := unvisitedRules[name]
 			delete(unvisitedRules, name)
 			if rule.Callers == 0 || (rule.Callers != access.Anonymous) != requiresAPIKey(doc, operation) {
-				t.Errorf("%s has no access rule, or the rule and openapi.yaml disagree on whether a key is needed", name)
+				t.Errorf("%s has no access rule, or the rule and openapi.yaml disagree on whether a key is needed",
+					name)
 			}
 			if rule.Callers == access.Anonymous {
 				continue
@@ -42,12 +43,15 @@ func TestAccessRulesMatchOpenAPI(t *testing.T) {
 			case name == "POST /v1/messages", name == "POST /v1/messages/batch":
 				documented["body"] = payload.FieldNames()
 			case body != nil && body.Value.Content[mediaTypeJSON] != nil:
-				documented["body"] = slices.Collect(maps.Keys(body.Value.Content[mediaTypeJSON].Schema.Value.Properties))
+				documented["body"] = slices.Collect(
+					maps.Keys(body.Value.Content[mediaTypeJSON].Schema.Value.Properties))
 			}
 			for kind, names := range documented {
 				documented[kind] = slices.Compact(slices.Sorted(slices.Values(names)))
 			}
-			declared := map[string][]string{"body": rule.Body.Names(), "query": rule.Query.Names(), "header": rule.Headers.Names()}
+			declared := map[string][]string{
+				"body": rule.Body.Names(), "query": rule.Query.Names(), "header": rule.Headers.Names(),
+			}
 			if diff := cmp.Diff(documented, declared); diff != "" {
 				t.Errorf("%s: documented (-) and declared (+) inputs differ:\n%s", name, diff)
 			}
@@ -60,7 +64,8 @@ func TestAccessRulesMatchOpenAPI(t *testing.T) {
 
 func TestRouteWithoutAccessRuleAdmitsNobody(t *testing.T) {
 	f := newFixture(t)
-	mux := newRouter([]*route{{method: http.MethodGet, path: "/v1/new", handle: staticHandler("text/plain", nil)}}, f.routeHandler)
+	mux := newRouter([]*route{{method: http.MethodGet, path: "/v1/new", handle: staticHandler("text/plain", nil)}},
+		f.routeHandler)
 	for key, want := range map[string]int{"": 401, validAPIKey: 403, testModeAPIKey: 403, portalKey: 403} {
 		rec := httptest.NewRecorder()
 		mux.ServeHTTP(rec, newRequest(http.MethodGet, "/v1/new", "", "Authorization", "Bearer "+key))
@@ -101,7 +106,8 @@ func TestAccessRuleAppliesToMessageFields(t *testing.T) {
 func TestUndeclaredHeaderIsRemoved(t *testing.T) {
 	r := newRequest(http.MethodPost, "/", "", headerIdempotencyKey, "k", headerPrefer, "wait=1")
 	rule := access.Rule{Callers: liveKeys, Headers: access.Inputs{headerPrefer: liveKeys}}
-	if p := rule.CheckRequest(access.LiveKey, r); p != nil || r.Header[headerIdempotencyKey] != nil || r.Header[headerPrefer] == nil {
+	if p := rule.CheckRequest(access.LiveKey, r); p != nil || r.Header[headerIdempotencyKey] != nil ||
+		r.Header[headerPrefer] == nil {
 		t.Errorf("got %v and the headers %v", p, r.Header)
 	}
 }

@@ -33,7 +33,8 @@ func TestRateLimitHeaderReflectsRefunds(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		l := &tokenPool{remainingTokens: 10}
 		f := newFixture(t, func(c *Config) {
-			c.Limiter, c.Keys = tokenPoolLimiter{l}, fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 10, MaxConcurrent: 1000}}
+			c.Limiter, c.Keys = tokenPoolLimiter{l},
+				fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 10, MaxConcurrent: 1000}}
 		})
 		const otherBody = `{"channel":"archive","body":"other"}`
 		for _, step := range []struct {
@@ -47,8 +48,10 @@ func TestRateLimitHeaderReflectsRefunds(t *testing.T) {
 			{"different key", "l", otherBody, 202, "8"},
 		} {
 			rec := f.do("POST", "/v1/messages", step.body, "Idempotency-Key", step.key)
-			if want := `"burst";r=` + step.remaining + `;t=1`; rec.Code != step.status || canonicalHeaders(rec).Get("RateLimit") != want {
-				t.Errorf("%s: got %d and %s, want %d and %s", step.name, rec.Code, canonicalHeaders(rec).Get("RateLimit"), step.status, want)
+			if want := `"burst";r=` + step.remaining + `;t=1`; rec.Code != step.status ||
+				canonicalHeaders(rec).Get("RateLimit") != want {
+				t.Errorf("%s: got %d and %s, want %d and %s",
+					step.name, rec.Code, canonicalHeaders(rec).Get("RateLimit"), step.status, want)
 			}
 		}
 	})
@@ -60,10 +63,12 @@ func TestEachRecipientCostsOneToken(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		l := &tokenPool{remainingTokens: 5}
 		f := newFixture(t, func(c *Config) {
-			c.Limiter, c.Keys = tokenPoolLimiter{l}, fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 5, MaxConcurrent: 1000}}
+			c.Limiter, c.Keys = tokenPoolLimiter{l},
+				fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 5, MaxConcurrent: 1000}}
 		})
 		emailWithCC := func(ccCount int) string {
-			return `{"channel":"email","to":"a@b.example","subject":"s","body":"b","cc":["c@b.example"` + strings.Repeat(`,"c@b.example"`, ccCount-1) + `]}`
+			return `{"channel":"email","to":"a@b.example","subject":"s","body":"b","cc":["c@b.example"` +
+				strings.Repeat(`,"c@b.example"`, ccCount-1) + `]}`
 		}
 		if rec := f.do("POST", "/v1/messages", emailWithCC(5)); rec.Code != 422 {
 			t.Errorf("more recipients than the plan's burst: got %d %s", rec.Code, rec.Body)
@@ -75,13 +80,18 @@ func TestEachRecipientCostsOneToken(t *testing.T) {
 			// for each further token.
 			retryAfter string
 		}{{2, 202, 2, ""}, {2, 429, 2, "1"}, {4, 429, 2, "5"}, {1, 202, 0, ""}} {
-			if rec := f.do("POST", "/v1/messages", emailWithCC(step.ccCount)); rec.Code != step.status || l.remainingTokens != int64(step.remaining) || rec.Header().Get("Retry-After") != step.retryAfter {
-				t.Errorf("%d cc recipients: got %d %v %s and %d tokens left, want %+v", step.ccCount, rec.Code, rec.Header(), rec.Body, l.remainingTokens, step)
+			if rec := f.do("POST", "/v1/messages", emailWithCC(step.ccCount)); rec.Code != step.status ||
+				l.remainingTokens != int64(step.remaining) || rec.Header().Get("Retry-After") != step.retryAfter {
+				t.Errorf("%d cc recipients: got %d %v %s and %d tokens left, want %+v",
+					step.ccCount, rec.Code, rec.Header(), rec.Body, l.remainingTokens, step)
 			}
 		}
 		l.remainingTokens = 4
-		got := readBatchResults(t, sendBatch(t, f.serve(t), strings.NewReader(emailWithCC(2)+"\n"+emailWithCC(1)+"\n"+emailWithCC(1)+"\n")).Body)
-		if len(got) != 3 || got[0].Error != nil || got[1].Error == nil || got[2].Error == nil || l.remainingTokens != 1 {
+		got := readBatchResults(t,
+			sendBatch(t, f.serve(t),
+				strings.NewReader(emailWithCC(2)+"\n"+emailWithCC(1)+"\n"+emailWithCC(1)+"\n")).Body)
+		if len(got) != 3 || got[0].Error != nil || got[1].Error == nil || got[2].Error == nil ||
+			l.remainingTokens != 1 {
 			t.Errorf("a batch for 7 recipients: got %+v and %d left", got, l.remainingTokens)
 		}
 	})
@@ -93,7 +103,8 @@ func TestIdempotentRetrySucceedsAtRateLimit(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		l := &tokenPool{remainingTokens: 3}
 		f := newFixture(t, func(c *Config) {
-			c.Limiter, c.Keys = tokenPoolLimiter{l}, fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 3, MaxConcurrent: 1000}}
+			c.Limiter, c.Keys = tokenPoolLimiter{l},
+				fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 3, MaxConcurrent: 1000}}
 		})
 		addr := f.serve(t)
 		submit := func(key, body string) (status int, replayedHeader string) {
@@ -120,18 +131,23 @@ func TestIdempotentRetrySucceedsAtRateLimit(t *testing.T) {
 			key, body      string
 			status         int
 			replayedHeader string
-		}{{"k", validMessage, 202, "true"}, {"k", `{"channel":"archive","body":"other"}`, 422, ""}, {"new", validMessage, 429, ""}, {"", validMessage, 429, ""}} {
-			if status, replayedHeader := submit(step.key, step.body); status != step.status || replayedHeader != step.replayedHeader {
+		}{{"k", validMessage, 202, "true"}, {"k", `{"channel":"archive","body":"other"}`, 422, ""},
+			{"new", validMessage, 429, ""}, {"", validMessage, 429, ""}} {
+			if status, replayedHeader := submit(step.key, step.body); status != step.status ||
+				replayedHeader != step.replayedHeader {
 				t.Errorf("%+v: got %d, replayed: %q", step, status, replayedHeader)
 			}
 		}
-		retryResults := readBatchResults(t, sendBatch(t, addr, strings.NewReader(batch+validMessage), "Idempotency-Key", "b").Body)
-		if len(firstResults) != 2 || len(retryResults) != 3 || retryResults[0].ID != firstResults[0].ID || retryResults[1].ID != firstResults[1].ID || !retryResults[1].Replayed ||
+		retryResults := readBatchResults(t,
+			sendBatch(t, addr, strings.NewReader(batch+validMessage), "Idempotency-Key", "b").Body)
+		if len(firstResults) != 2 || len(retryResults) != 3 || retryResults[0].ID != firstResults[0].ID ||
+			retryResults[1].ID != firstResults[1].ID || !retryResults[1].Replayed ||
 			retryResults[2].Error == nil || retryResults[2].Error.Code != string(problem.BurstLimited) {
 			t.Errorf("retried batch: got %+v, originally %+v", retryResults, firstResults)
 		}
 		if n := len(f.wal.allRecords()); n != 3 || l.remainingTokens != 0 || l.inFlight != 0 {
-			t.Errorf("got %d messages in the WAL, %d tokens left and %d requests in flight; want 3, 0 and 0", n, l.remainingTokens, l.inFlight)
+			t.Errorf("got %d messages in the WAL, %d tokens left and %d requests in flight; want 3, 0 and 0",
+				n, l.remainingTokens, l.inFlight)
 		}
 	})
 }
@@ -140,7 +156,8 @@ func TestIdempotentRetrySucceedsAtRateLimit(t *testing.T) {
 func TestHeaderNamesKeepSpecifiedSpelling(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		addr := newFixture(t, func(c *Config) {
-			c.Limiter, c.Keys = tokenPoolLimiter{&tokenPool{remainingTokens: 10}}, fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 10, MaxConcurrent: 1000}}
+			c.Limiter, c.Keys = tokenPoolLimiter{&tokenPool{remainingTokens: 10}},
+				fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 10, MaxConcurrent: 1000}}
 		}).serve(t)
 		for _, test := range []struct {
 			request string
@@ -179,10 +196,14 @@ func (l *rejectingLimiter) Quota(*Principal) (limiter.Quota, bool) { return limi
 func TestRateLimitResponsesMatchOpenAPI(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		doc := openAPIDoc(t)
-		for code, reason := range map[problem.Code]limiter.RejectionReason{problem.RateLimited: limiter.ReasonRateLimit, problem.BurstLimited: limiter.ReasonBurstLimit, problem.TooManyConcurrent: limiter.ReasonConcurrencyLimit} {
+		for code, reason := range map[problem.Code]limiter.RejectionReason{
+			problem.RateLimited: limiter.ReasonRateLimit, problem.BurstLimited: limiter.ReasonBurstLimit,
+			problem.TooManyConcurrent: limiter.ReasonConcurrencyLimit,
+		} {
 			policy := strings.Replace(reason.String(), "rate", "minute", 1)
 			f := newFixture(t, func(c *Config) {
-				c.Limiter, c.Keys = &rejectingLimiter{reason: reason}, fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1, Burst: 1, MaxConcurrent: 1}}
+				c.Limiter, c.Keys = &rejectingLimiter{reason: reason},
+					fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1, Burst: 1, MaxConcurrent: 1}}
 			})
 			r := newRequest("POST", "/v1/messages", validMessage)
 			rec := httptest.NewRecorder()
@@ -196,7 +217,8 @@ func TestRateLimitResponsesMatchOpenAPI(t *testing.T) {
 			if err := json.Unmarshal(rec.Body.Bytes(), &p); err != nil {
 				t.Fatal(err)
 			}
-			if rec.Code != 429 || len(p.Violated) != 1 || p.Violated[0] != policy || p.RetryAfterSeconds != 2 || rec.Header().Get("Retry-After") != "2" {
+			if rec.Code != 429 || len(p.Violated) != 1 || p.Violated[0] != policy || p.RetryAfterSeconds != 2 ||
+				rec.Header().Get("Retry-After") != "2" {
 				t.Errorf("%s: got %d %v %s", code, rec.Code, rec.Header(), rec.Body)
 			}
 		}
@@ -232,7 +254,8 @@ func (l *tokenPool) Release()               { l.inFlight-- }
 func (l *tokenPool) Limits() limiter.Limits { return limiter.Limits{} }
 
 func (l *tokenPool) Quota() limiter.Quota {
-	return limiter.Quota{WindowRemaining: 1000, BurstRemaining: l.remainingTokens, ConcurrencyRemaining: 1000, BucketRefillDuration: 10 * time.Second}
+	return limiter.Quota{WindowRemaining: 1000, BurstRemaining: l.remainingTokens, ConcurrencyRemaining: 1000,
+		BucketRefillDuration: 10 * time.Second}
 }
 func (l *tokenPool) accountQuota(*Principal) (limiter.Quota, bool) { return l.Quota(), true }
 

@@ -47,7 +47,8 @@ func TestBatchAcceptsLastCompleteLineOfTruncatedBody(t *testing.T) {
 				}
 				defer resp.Body.Close()
 				lines := readBatchResults(t, resp.Body)
-				if len(lines) != 2 || lines[0].Status != "accepted" || lines[1].Error == nil || lines[1].Error.Code != string(problem.Malformed) {
+				if len(lines) != 2 || lines[0].Status != "accepted" || lines[1].Error == nil ||
+					lines[1].Error.Code != string(problem.Malformed) {
 					t.Errorf("got %+v", lines)
 				}
 				if n := len(f.wal.allRecords()); n != 1 {
@@ -67,11 +68,14 @@ func TestBatchEnforcesLineSizeLimit(t *testing.T) {
 		return prefix + strings.Repeat("x", n-len(prefix)-len(suffix)) + suffix
 	}
 	for name, test := range map[string]struct{ body, want string }{
-		"LF":                     {line(limit) + "\n" + line(limit+1) + "\n" + validMessage, "accepted too_large accepted"},
-		"CRLF":                   {line(limit) + "\r\n" + line(limit+1) + "\r\n" + validMessage + "\r\n", "accepted too_large accepted"},
+		"LF": {line(limit) + "\n" + line(limit+1) + "\n" + validMessage,
+			"accepted too_large accepted"},
+		"CRLF": {line(limit) + "\r\n" + line(limit+1) + "\r\n" + validMessage + "\r\n",
+			"accepted too_large accepted"},
 		"unterminated":           {validMessage + "\n" + line(limit), "accepted accepted"},
 		"unterminated, too long": {validMessage + "\n" + line(limit+1), "accepted too_large"},
-		"far too long":           {line(20*limit) + "\n" + validMessage + "\n" + line(20*limit), "too_large accepted too_large"},
+		"far too long": {line(20*limit) + "\n" + validMessage + "\n" + line(20*limit),
+			"too_large accepted too_large"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
@@ -141,11 +145,15 @@ func TestBatchLinesAndSingleMessagesShareIdempotencyKeys(t *testing.T) {
 		const single = `{"channel":"archive","body":"b"}`
 		f.do("POST", "/v1/messages", single, "Idempotency-Key", "alone")
 		for _, step := range []struct{ name, headerKey, batch, want string }{
-			{"new and known keys", "", line(`"a"`, "b") + line(`"alone"`, "b") + line(`"\"q\""`, "b"), "accepted replayed accepted"},
-			{"another position and a header", "h", line(`"c"`, "b") + line(`"a"`, "b") + line("null", "b"), "accepted replayed accepted"},
+			{"new and known keys", "", line(`"a"`, "b") + line(`"alone"`, "b") + line(`"\"q\""`, "b"),
+				"accepted replayed accepted"},
+			{"another position and a header", "h", line(`"c"`, "b") + line(`"a"`, "b") + line("null", "b"),
+				"accepted replayed accepted"},
 			{"a line without a key uses the header", "h", "\n\n" + single, "replayed"},
-			{"a key twice", "", line(`"d"`, "b") + line(`"d"`, "b") + line(`"d"`, "other"), "accepted replayed idempotency_mismatch"},
-			{"invalid keys", "", line(`""`, "b") + line(`"h\u001f2"`, "b") + line(`"é"`, "b") + line(`"`+strings.Repeat("k", 256)+`"`, "b") + line("7", "b"),
+			{"a key twice", "", line(`"d"`, "b") + line(`"d"`, "b") + line(`"d"`, "other"),
+				"accepted replayed idempotency_mismatch"},
+			{"invalid keys", "", line(`""`, "b") + line(`"h\u001f2"`, "b") + line(`"é"`, "b") +
+				line(`"`+strings.Repeat("k", 256)+`"`, "b") + line("7", "b"),
 				"invalid invalid invalid invalid malformed"},
 		} {
 			var header []string
@@ -158,7 +166,8 @@ func TestBatchLinesAndSingleMessagesShareIdempotencyKeys(t *testing.T) {
 			}
 		}
 		for _, key := range []string{"a", `"\"q\""`} {
-			if rec := f.do("POST", "/v1/messages", single, "Idempotency-Key", key); rec.Header().Get("Idempotent-Replayed") != "true" {
+			if rec := f.do("POST", "/v1/messages", single, "Idempotency-Key",
+				key); rec.Header().Get("Idempotent-Replayed") != "true" {
 				t.Errorf("a single message with the key %s: got %d %s, want a replay", key, rec.Code, rec.Body)
 			}
 		}
@@ -169,7 +178,8 @@ func TestBatchLinesAndSingleMessagesShareIdempotencyKeys(t *testing.T) {
 // An ordered batch continues after an invalid line, but ends at a temporarily rejected line. It
 // ends there even if the later lines could have been accepted.
 func TestOrderedBatchHaltsAtTemporaryRejection(t *testing.T) {
-	const manyRecipients = `{"channel":"email","to":"a@b.example","subject":"s","body":"b","cc":["c@b.example","d@b.example"]}`
+	const manyRecipients = `{"channel":"email","to":"a@b.example","subject":"s","body":"b","cc":["c@b.example",` +
+		`"d@b.example"]}`
 	for code, rejectedLine := range map[string]string{
 		"burst_limited": manyRecipients,
 		"overloaded":    `{"channel":"archive","body":"b","priority":"low"}`,
@@ -179,7 +189,8 @@ func TestOrderedBatchHaltsAtTemporaryRejection(t *testing.T) {
 			runOnNetHTTP(t, func(t *testing.T) {
 				tokens := &tokenPool{remainingTokens: 3}
 				f := newFixture(t, func(c *Config) {
-					c.Limiter, c.Keys = tokenPoolLimiter{tokens}, fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 3, MaxConcurrent: 1000}}
+					c.Limiter, c.Keys = tokenPoolLimiter{tokens},
+						fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 3, MaxConcurrent: 1000}}
 					c.Health = fakeHealth{pressure: func() PressureLevel { return PressureHigh }}
 				})
 				// Delay the first append, so that the next lines wait and are then processed
@@ -192,7 +203,8 @@ func TestOrderedBatchHaltsAtTemporaryRejection(t *testing.T) {
 					return nil
 				}
 				body := validMessage + "\n{\n" + rejectedLine + strings.Repeat("\n"+validMessage, 100)
-				req, err := http.NewRequest("POST", "http://"+f.serve(t)+"/v1/messages/batch?ordered=true", strings.NewReader(body))
+				req, err := http.NewRequest("POST", "http://"+f.serve(t)+"/v1/messages/batch?ordered=true",
+					strings.NewReader(body))
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -202,13 +214,16 @@ func TestOrderedBatchHaltsAtTemporaryRejection(t *testing.T) {
 					t.Fatal(err)
 				}
 				defer resp.Body.Close()
-				if got, want := summarizeResults(readBatchResults(t, resp.Body)), "accepted malformed "+code; got != want {
+				if got, want := summarizeResults(readBatchResults(t, resp.Body)),
+					"accepted malformed "+code; got != want {
 					t.Errorf("got %s, want %s", got, want)
 				}
 				if n := len(f.wal.allRecords()); n != 1 || tokens.remainingTokens != 2 {
 					t.Errorf("got %d messages in the WAL and %d tokens left, want 1 and 2", n, tokens.remainingTokens)
 				}
-				eventually(t, "all reserved memory is released", func() bool { return f.intake.bodyBudget.BytesInUse() == 0 })
+				eventually(t, "all reserved memory is released", func() bool {
+					return f.intake.bodyBudget.BytesInUse() == 0
+				})
 			})
 		})
 	}
@@ -218,7 +233,8 @@ func TestBatchRejectsInvalidQuery(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		f := newFixture(t)
 		for query, code := range map[string]string{"ordered=yes": "invalid", "orderd=true": "malformed"} {
-			checkProblem(t, f.do("POST", "/v1/messages/batch?"+query, validMessage, "Content-Type", mediaTypeNDJSON), code)
+			checkProblem(t, f.do("POST", "/v1/messages/batch?"+query, validMessage, "Content-Type", mediaTypeNDJSON),
+				code)
 		}
 	})
 }

@@ -47,7 +47,8 @@ func TestBatchResponseStartsEarlyIfClientPrefersAsyncOrPausesUpload(t *testing.T
 					t.Fatal(err)
 				}
 				checkElapsed(t, start, test.delay)
-				if appliedPreference := resp.Header.Get("Preference-Applied"); (appliedPreference == "respond-async") != (test.header != "") {
+				if appliedPreference := resp.Header.Get(
+					"Preference-Applied"); (appliedPreference == "respond-async") != (test.header != "") {
 					t.Errorf("Preference-Applied: %q", appliedPreference)
 				}
 				lines := bufio.NewScanner(resp.Body)

@@ -78,8 +78,10 @@ func TestBatchReturnsResultPerLine(t *testing.T) {
 			return nil
 		}
 		addr := f.serve(t)
-		body := validMessage + "\n\n" + `{"channel":"archive"}` + "\r\n" + "  \t\n" + validMessage + "\r\n" + "{" + "\n" +
-			`{"channel":"archive","body":"` + strings.Repeat("x", 100<<10) + `"}` + "\n" + `{"channel":"archive","body":"full"}` + "\n" + validMessage
+		body := validMessage + "\n\n" + `{"channel":"archive"}` + "\r\n" + "  \t\n" + validMessage + "\r\n" +
+			"{" + "\n" +
+			`{"channel":"archive","body":"` + strings.Repeat("x", 100<<10) + `"}` + "\n" +
+			`{"channel":"archive","body":"full"}` + "\n" + validMessage
 		resp := sendBatch(t, addr, strings.NewReader(body), "Idempotency-Key", "b")
 		if resp.StatusCode != 200 || resp.Header.Get("Content-Type") != mediaTypeNDJSON {
 			t.Fatalf("got %d %v", resp.StatusCode, resp.Header)
@@ -101,7 +103,8 @@ func TestBatchReturnsResultPerLine(t *testing.T) {
 		}
 		// Send the same batch again with the same idempotency key. Every line must get its original
 		// result.
-		for _, l := range readBatchResults(t, sendBatch(t, addr, strings.NewReader(body), "Idempotency-Key", `"b"`).Body) {
+		for _, l := range readBatchResults(t,
+			sendBatch(t, addr, strings.NewReader(body), "Idempotency-Key", `"b"`).Body) {
 			if (l.Error == nil) != l.Replayed {
 				t.Errorf("retried batch: got %+v, want accepted lines to be replayed", l)
 			}
@@ -122,11 +125,13 @@ func TestBatchResultsMatchOpenAPI(t *testing.T) {
 		f := newFixture(t)
 		f.wal.unreplicated = true
 		addr := f.serve(t)
-		r := bufio.NewScanner(sendBatch(t, addr, strings.NewReader(validMessage+"\n{\n"+validMessage+"x"), "Idempotency-Key", "k").Body)
+		r := bufio.NewScanner(sendBatch(t, addr, strings.NewReader(validMessage+"\n{\n"+validMessage+"x"),
+			"Idempotency-Key", "k").Body)
 		n := 0
 		for ; r.Scan(); n++ {
 			if unreplicated := strings.Contains(r.Text(), `"replicas":1`); unreplicated != (n == 0) {
-				t.Errorf("line %s: reports a single replica: %v, want that only for the accepted line", r.Text(), unreplicated)
+				t.Errorf("line %s: reports a single replica: %v, want that only for the accepted line",
+					r.Text(), unreplicated)
 			}
 			var v any
 			if err := json.Unmarshal(r.Bytes(), &v); err != nil {
@@ -190,7 +195,9 @@ func TestBatchKeepsConnectionAlive(t *testing.T) {
 		conn := dial(t, f.serve(t))
 		r := bufio.NewReader(conn)
 		for range 3 {
-			fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nContent-Length: %d\r\n\r\n%s",
+			fmt.Fprintf(conn,
+				"POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\n"+
+					"Content-Length: %d\r\n\r\n%s",
 				validAPIKey, mediaTypeNDJSON, len(validMessage), validMessage)
 			resp, err := http.ReadResponse(r, nil)
 			if err != nil {
@@ -208,7 +215,9 @@ func TestBatchHonorsExpect100Continue(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		f := newFixture(t)
 		conn := dial(t, f.serve(t))
-		fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nContent-Length: %d\r\nExpect: 100-continue\r\n\r\n",
+		fmt.Fprintf(conn,
+			"POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\n"+
+				"Content-Length: %d\r\nExpect: 100-continue\r\n\r\n",
 			validAPIKey, mediaTypeNDJSON, len(validMessage))
 		r := bufio.NewReader(conn)
 		if line, err := r.ReadString('\n'); err != nil || line != "HTTP/1.1 100 Continue\r\n" {
@@ -231,7 +240,9 @@ func TestBatchHonorsExpect100Continue(t *testing.T) {
 func openBatch(t *testing.T, addr string, header ...string) (net.Conn, *bufio.Reader) {
 	t.Helper()
 	conn := dial(t, addr)
-	fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nTransfer-Encoding: chunked\r\n%s\r\n", validAPIKey, mediaTypeNDJSON, strings.Join(header, ""))
+	fmt.Fprintf(conn,
+		"POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\n"+
+			"Transfer-Encoding: chunked\r\n%s\r\n", validAPIKey, mediaTypeNDJSON, strings.Join(header, ""))
 	return conn, bufio.NewReader(conn)
 }
 
@@ -264,7 +275,8 @@ func TestBatchEndsAfterDrainGracePeriod(t *testing.T) {
 		f.Drain(0)
 		// The response ends although the request body is still open.
 		lines := readBatchResults(t, io.MultiReader(strings.NewReader(firstLines), body))
-		if len(lines) != 3 || lines[0].Status != "accepted" || lines[1].Error.Code != "draining" || lines[2].Error.Code != "draining" {
+		if len(lines) != 3 || lines[0].Status != "accepted" || lines[1].Error.Code != "draining" ||
+			lines[2].Error.Code != "draining" {
 			t.Errorf("got %+v", lines)
 		}
 		if _, err := r.ReadByte(); err != io.EOF {
@@ -321,7 +333,9 @@ func TestEndlessBatchDoesNotBlockShutdown(t *testing.T) {
 		f := newFixture(t)
 		server, connect := f.startServer(t)
 		conn := connect()
-		fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nTransfer-Encoding: chunked\r\n\r\n", validAPIKey, mediaTypeNDJSON)
+		fmt.Fprintf(conn,
+			"POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\n"+
+				"Transfer-Encoding: chunked\r\n\r\n", validAPIKey, mediaTypeNDJSON)
 		var senderGoroutine sync.WaitGroup
 		senderGoroutine.Go(func() {
 			for sendChunk(conn, validMessage+"\n") == nil {
@@ -418,7 +432,8 @@ func TestBatchDisconnectsClientThatNeverReads(t *testing.T) {
 			_ = sendChunk(conn, "{\n")
 			time.Sleep(time.Second)
 		}
-		if _, rejectedByCode, _ := f.SubmissionTotals(); rejectedByCode["malformed"] > uint64(sentLineCount) || rejectedByCode["malformed"] == 0 {
+		if _, rejectedByCode, _ := f.SubmissionTotals(); rejectedByCode["malformed"] > uint64(sentLineCount) ||
+			rejectedByCode["malformed"] == 0 {
 			t.Errorf("sent %d lines, but %d were rejected as malformed", sentLineCount, rejectedByCode["malformed"])
 		}
 		eventually(t, "the request has ended", func() bool {
@@ -488,7 +503,10 @@ func TestProperty19_BatchMemoryIsConstant(t *testing.T) {
 	runOnNetHTTP(t, func(t *testing.T) {
 		peakLiveHeap := func(lines, size int) uint64 {
 			var appendedCount, peakMemory atomic.Int64
-			f := newFixture(t, func(c *Config) { c.WAL = countingWAL{&appendedCount}; c.Logger = slog.New(slog.DiscardHandler) })
+			f := newFixture(t, func(c *Config) {
+				c.WAL = countingWAL{&appendedCount}
+				c.Logger = slog.New(slog.DiscardHandler)
+			})
 			addr := f.serve(t)
 			line := `{"channel":"archive","body":"` + strings.Repeat("x", size) + `"}` + "\n"
 			bodyReader, bodyWriter := io.Pipe()
@@ -528,9 +546,11 @@ func TestProperty19_BatchMemoryIsConstant(t *testing.T) {
 		const maxHeapGrowthBytes = 12 << 20
 		for size, lines := range map[int]int{30: 400_000, 2000: 20_000} {
 			shortBatchHeap, longBatchHeap := peakLiveHeap(1000, size), peakLiveHeap(lines, size)
-			t.Logf("bodies of %d bytes: %d KiB live in a batch of 1,000, %d KiB in a long one", size, shortBatchHeap>>10, longBatchHeap>>10)
+			t.Logf("bodies of %d bytes: %d KiB live in a batch of 1,000, %d KiB in a long one",
+				size, shortBatchHeap>>10, longBatchHeap>>10)
 			if longBatchHeap > shortBatchHeap+maxHeapGrowthBytes {
-				t.Errorf("bodies of %d bytes: %d bytes live in a long batch, %d in a short one", size, longBatchHeap, shortBatchHeap)
+				t.Errorf("bodies of %d bytes: %d bytes live in a long batch, %d in a short one",
+					size, longBatchHeap, shortBatchHeap)
 			}
 		}
 	})
@@ -541,7 +561,9 @@ type countingWAL struct{ count *atomic.Int64 }
 
 func (l countingWAL) Append(context.Context, *message.Message) (message.Receipt, error) {
 	n := l.count.Add(1)
-	return message.Receipt{ID: message.NewID(uint64(time.Now().UnixMilli()), uint16(n), 7, message.Normal, uint64(n))}, nil
+	return message.Receipt{
+		ID: message.NewID(uint64(time.Now().UnixMilli()), uint16(n), 7, message.Normal, uint64(n)),
+	}, nil
 }
 
 func (l countingWAL) Submit(m *message.Message, done func(message.Receipt)) {

@@ -15,7 +15,9 @@ func TestCheckAcceptingAgreesWithSubmissions(t *testing.T) {
 	for _, walErr := range walErrors {
 		for level := range PressureLevel(len(pressurePolicies)) {
 			for _, draining := range []bool{false, true} {
-				f := newFixture(t, func(c *Config) { c.Health = fakeHealth{pressure: func() PressureLevel { return level }} })
+				f := newFixture(t, func(c *Config) {
+					c.Health = fakeHealth{pressure: func() PressureLevel { return level }}
+				})
 				f.wal.appendErr = func(*message.Message) error { return walErr }
 				if draining {
 					f.API.Drain(0)
@@ -23,7 +25,8 @@ func TestCheckAcceptingAgreesWithSubmissions(t *testing.T) {
 				err := f.API.CheckAccepting()
 				status := f.callHandler("POST", "/v1/messages", `{"channel":"archive","body":"b"}`).Code
 				if (err == nil) != (status == http.StatusAccepted) {
-					t.Errorf("WAL error %v, pressure level %d, draining %v: got status %d, but CheckAccepting returned %v",
+					t.Errorf(
+						"WAL error %v, pressure level %d, draining %v: got status %d, but CheckAccepting returned %v",
 						walErr, level, draining, status, err)
 				}
 			}

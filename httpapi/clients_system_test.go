@@ -41,11 +41,13 @@ func startNginx(t *testing.T, addr string) (bufferingAddr, streamingAddr string)
 		ports[i] = l.Addr().String()
 		l.Close()
 	}
-	config := strings.NewReplacer("DIR", dir, "ADDR", addr, "BUFFERED", ports[0], "STREAMED", ports[1]).Replace(nginxConfig)
+	config := strings.NewReplacer("DIR", dir, "ADDR", addr, "BUFFERED", ports[0], "STREAMED", ports[1]).
+		Replace(nginxConfig)
 	if err := os.WriteFile(filepath.Join(dir, "conf"), []byte(config), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	cmd := exec.Command(testenv.RequireProgram(t, "nginx"), "-c", filepath.Join(dir, "conf"), "-e", filepath.Join(dir, "errors"))
+	cmd := exec.Command(testenv.RequireProgram(t, "nginx"), "-c", filepath.Join(dir, "conf"), "-e",
+		filepath.Join(dir, "errors"))
 	var stderr bytes.Buffer
 	cmd.Stderr = &stderr
 	if err := cmd.Start(); err != nil {
@@ -105,8 +107,9 @@ sys.stdout.buffer.write(r.content)`
 	}{
 		"requests":              {addr, []string{"python3", "-c", pythonScript, "URL", file, validAPIKey}},
 		"requests behind nginx": {bufferingProxy, []string{"python3", "-c", pythonScript, "URL", file, validAPIKey}},
-		"curl behind nginx without buffering": {streamingProxy, []string{"curl", "-sS", "--fail", "-T", file, "-X", "POST",
-			"-H", "Authorization: Bearer " + validAPIKey, "-H", "Content-Type: application/x-ndjson", "URL"}},
+		"curl behind nginx without buffering": {streamingProxy,
+			[]string{"curl", "-sS", "--fail", "-T", file, "-X", "POST",
+				"-H", "Authorization: Bearer " + validAPIKey, "-H", "Content-Type: application/x-ndjson", "URL"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
@@ -119,7 +122,8 @@ sys.stdout.buffer.write(r.content)`
 			cmd.Stderr = &stderr
 			out, err := cmd.Output()
 			lastResultPrefix := fmt.Sprintf(`{"index":%d,"id":`, lines-1)
-			if got := bytes.Count(out, []byte("\n")); err != nil || got != lines || !bytes.Contains(out, []byte(lastResultPrefix)) {
+			if got := bytes.Count(out, []byte("\n")); err != nil || got != lines ||
+				!bytes.Contains(out, []byte(lastResultPrefix)) {
 				t.Errorf("got %d results for %d lines, error %v: %s", got, lines, err, &stderr)
 			}
 		})

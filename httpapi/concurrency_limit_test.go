@@ -34,7 +34,9 @@ func (l *concurrencyLimiter) Admit(context.Context, *Principal) (Permit, limiter
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.inFlight == l.limit {
-		return &concurrencyPermit{limiter: l}, limiter.Decision{Reason: limiter.ReasonConcurrencyLimit, RetryAfter: time.Second}
+		return &concurrencyPermit{limiter: l}, limiter.Decision{
+			Reason: limiter.ReasonConcurrencyLimit, RetryAfter: time.Second,
+		}
 	}
 	l.inFlight++
 	l.admittedCount++
@@ -98,7 +100,9 @@ func TestBatchAlwaysReleasesConcurrencySlot(t *testing.T) {
 		return conn
 	}
 	for name, endBatch := range map[string]func(t *testing.T, f *fixture, addr string){
-		"client disconnects between lines": func(t *testing.T, f *fixture, addr string) { startBatch(t, f, addr).Close() },
+		"client disconnects between lines": func(t *testing.T, f *fixture, addr string) {
+			startBatch(t, f, addr).Close()
+		},
 		"client resets the connection": func(t *testing.T, f *fixture, addr string) {
 			conn := startBatch(t, f, addr)
 			if usesVirtualTime(t) {
@@ -113,7 +117,10 @@ func TestBatchAlwaysReleasesConcurrencySlot(t *testing.T) {
 			f.wal.beforeAppend = func([]*message.Message) { <-disconnected }
 			conn, _ := openBatch(t, addr)
 			_ = sendChunk(conn, validMessage+"\n")
-			eventually(t, "the line is being written", func() bool { _, _, unsettledTokens := f.concurrencyLimiter().usageCounts(); return unsettledTokens > 0 })
+			eventually(t, "the line is being written", func() bool {
+				_, _, unsettledTokens := f.concurrencyLimiter().usageCounts()
+				return unsettledTokens > 0
+			})
 			conn.Close()
 			close(disconnected)
 		},
@@ -150,11 +157,13 @@ func TestBatchAlwaysReleasesConcurrencySlot(t *testing.T) {
 				endBatch(t, f, addr)
 				eventually(t, "the slot is released and all tokens are settled", func() bool {
 					inFlight, admittedCount, unsettledTokens := f.concurrencyLimiter().usageCounts()
-					return inFlight == 0 && unsettledTokens == 0 && (admittedCount == 1 || strings.HasPrefix(name, "rejected"))
+					return inFlight == 0 && unsettledTokens == 0 &&
+						(admittedCount == 1 || strings.HasPrefix(name, "rejected"))
 				})
 				f.wal.beforeAppend = nil
 				resp := sendBatch(t, addr, strings.NewReader(validMessage))
-				if lines := readBatchResults(t, resp.Body); resp.StatusCode != http.StatusOK || len(lines) != 1 || lines[0].Status != "accepted" {
+				if lines := readBatchResults(t, resp.Body); resp.StatusCode != http.StatusOK || len(lines) != 1 ||
+					lines[0].Status != "accepted" {
 					t.Errorf("next batch: got %d %+v, want 200 and one accepted line", resp.StatusCode, lines)
 				}
 			})
@@ -165,7 +174,8 @@ func TestBatchAlwaysReleasesConcurrencySlot(t *testing.T) {
 			f := newFixture(t, func(c *Config) { c.Limiter = &concurrencyLimiter{limit: 1} })
 			addr := f.serve(t)
 			startBatch(t, f, addr)
-			if resp := sendBatch(t, addr, strings.NewReader(validMessage)); resp.StatusCode != http.StatusTooManyRequests {
+			if resp := sendBatch(t, addr,
+				strings.NewReader(validMessage)); resp.StatusCode != http.StatusTooManyRequests {
 				t.Errorf("a second batch: got %d, want 429", resp.StatusCode)
 			}
 		})
@@ -196,8 +206,10 @@ func TestPanicReleasesConcurrencySlot(t *testing.T) {
 				}
 				rec := f.do("POST", "/v1/messages", validMessage)
 				inFlight, _, unsettledTokens := fakeLimiter.usageCounts()
-				if inFlight != 0 || unsettledTokens != 0 || !reachedWAL || (rec.Code == http.StatusServiceUnavailable) != panics {
-					t.Errorf("got status %d, %d requests in flight and %d unsettled tokens, want none of either; WAL reached: %v", rec.Code, inFlight, unsettledTokens, reachedWAL)
+				if inFlight != 0 || unsettledTokens != 0 || !reachedWAL ||
+					(rec.Code == http.StatusServiceUnavailable) != panics {
+					t.Errorf("got status %d, %d requests in flight and %d unsettled tokens, want none of either; "+
+						"WAL reached: %v", rec.Code, inFlight, unsettledTokens, reachedWAL)
 				}
 			})
 		})

@@ -92,12 +92,16 @@ func (f *fixture) waitForInFlightRequests(t *testing.T, n int) {
 // new one. It never closes a connection with a request in flight.
 func TestLongestIdleConnectionIsEvicted(t *testing.T) {
 	t.Parallel()
-	for name, request := range map[string]string{"fast path": rawPost(validMessage), "not eligible for the fast path": rawPost(validMessage, "Te: trailers\r\n")} {
+	for name, request := range map[string]string{
+		"fast path": rawPost(validMessage), "not eligible for the fast path": rawPost(validMessage, "Te: trailers\r\n"),
+	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 				const limit = 4
-				f := newFixture(t, func(c *Config) { c.MaxConnections, c.Limiter = limit, &concurrencyLimiter{limit: 100} })
+				f := newFixture(t, func(c *Config) {
+					c.MaxConnections, c.Limiter = limit, &concurrencyLimiter{limit: 100}
+				})
 				addr := f.serve(t)
 				inFlightCount := 0
 				startRequest := func(c keepAliveConn) {
@@ -113,7 +117,9 @@ func TestLongestIdleConnectionIsEvicted(t *testing.T) {
 					f.waitForInFlightRequests(t, inFlightCount)
 				}
 				waitForConnsAtLimit := func() {
-					eventually(t, "closed connections are no longer counted", func() bool { return f.Server().OpenConns() == limit })
+					eventually(t, "closed connections are no longer counted", func() bool {
+						return f.Server().OpenConns() == limit
+					})
 				}
 				busyConn := f.dialKeepAlive(t, addr) // the oldest connection, with a request in flight
 				startRequest(busyConn)
@@ -146,7 +152,9 @@ func TestLongestIdleConnectionIsEvicted(t *testing.T) {
 				// The connection whose request has just finished is idle now, so the server can
 				// evict it to accept a new connection.
 				completeRequest(f.dialKeepAlive(t, addr))
-				eventually(t, "four evictions are counted", func() bool { return testutil.ToFloat64(f.responder.metrics.evictedConns) == 4 })
+				eventually(t, "four evictions are counted", func() bool {
+					return testutil.ToFloat64(f.responder.metrics.evictedConns) == 4
+				})
 			})
 		})
 	}
@@ -178,15 +186,20 @@ func TestUnauthenticatedConnectionsAreEvictedFirst(t *testing.T) {
 		for n := range 40 {
 			incompleteRequestConn := f.dialFrom(t, attackerIP, addr)
 			_, _ = io.WriteString(incompleteRequestConn.Conn, []string{"GET /healthz HTTP/1.1\r\nHo",
-				"POST /hooks/whatsapp HTTP/1.1\r\nHost: x\r\nX-Hub-Signature-256: sha256=00\r\nContent-Length: 9\r\n\r\nx"}[n%2])
+				"POST /hooks/whatsapp HTTP/1.1\r\nHost: x\r\nX-Hub-Signature-256: sha256=00\r\n" +
+					"Content-Length: 9\r\n\r\nx"}[n%2])
 			// The server cannot close a connection to make room while the event loop is passing
 			// that connection to net/http, so wait until net/http has it. Every second request in
 			// this loop is a POST to /hooks/whatsapp. Once that route's handler has been called,
 			// net/http has the request's connection.
-			eventually(t, "the hook's handler runs", func() bool { return netHTTPRequestCount.Load()-handledBefore == int64(n+1)/2 })
+			eventually(t, "the hook's handler runs", func() bool {
+				return netHTTPRequestCount.Load()-handledBefore == int64(n+1)/2
+			})
 			advanceClock(t)
 		}
-		eventually(t, "incomplete requests do not count as busy", func() bool { return f.Server().BusyConnCount() == 0 })
+		eventually(t, "incomplete requests do not count as busy", func() bool {
+			return f.Server().BusyConnCount() == 0
+		})
 		newConn := f.dialKeepAlive(t, addr)
 		if got := newConn.send(t, rawPost(validMessage)); got != 202 {
 			t.Errorf("new connection: got %d, want 202", got)
@@ -245,7 +258,8 @@ func TestExemptRoutesAreServedAtConnectionLimit(t *testing.T) {
 			f.dialFrom(t, "127.0.0.2", addr)
 		}
 		advanceClock(t)
-		for request, want := range map[string]int{rawPost(validMessage): 503, rawHealthzRequest(""): 200, "GET /readyz HTTP/1.1\r\nHost: x\r\n\r\n": 200,
+		for request, want := range map[string]int{rawPost(validMessage): 503, rawHealthzRequest(""): 200,
+			"GET /readyz HTTP/1.1\r\nHost: x\r\n\r\n":                               200,
 			"POST /hooks/whatsapp HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n": 403} {
 			if got := f.dialKeepAlive(t, addr).send(t, request); got != want {
 				t.Errorf("%.30q: got %d, want %d", request, got, want)
@@ -281,7 +295,9 @@ func TestRejectionKeepsConnectionAlive(t *testing.T) {
 	t.Parallel()
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		_, connect := newFixture(t).startServer(t)
-		const headers, fixedLength, chunked = "POST /v1/messages HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n", "Content-Length: 2\r\n\r\n{}", "Transfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\n\r\n"
+		const headers, fixedLength, chunked = "POST /v1/messages HTTP/1.1\r\nHost: x\r\n" +
+			"Content-Type: application/json\r\n", "Content-Length: 2\r\n\r\n{}",
+			"Transfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\n\r\n"
 		for _, body := range []string{fixedLength, chunked} {
 			conn := connect()
 			reader := bufio.NewReader(conn)

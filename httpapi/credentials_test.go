@@ -25,7 +25,9 @@ func documentedOperations(t *testing.T) (all []documentedOperation) {
 	paths := doc.Paths.Map()
 	for _, path := range slices.Sorted(maps.Keys(paths)) {
 		for method, operation := range paths[path].Operations() {
-			all = append(all, documentedOperation{method: method, path: fillPathParams(path), needsAPIKey: requiresAPIKey(doc, operation)})
+			all = append(all, documentedOperation{
+				method: method, path: fillPathParams(path), needsAPIKey: requiresAPIKey(doc, operation),
+			})
 		}
 	}
 	return all
@@ -94,7 +96,8 @@ func TestSendOnlyKeyNeverSeesRecipients(t *testing.T) {
 	t.Parallel()
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		f, _ := newLifecycleFixture(t)
-		const privateMessageJSON = `{"channel":"email","to":"zoe@private.example","subject":"s","body":"b","client_ref":"x","metadata":{"a":"private too"}}`
+		const privateMessageJSON = `{"channel":"email","to":"zoe@private.example","subject":"s","body":"b",` +
+			`"client_ref":"x","metadata":{"a":"private too"}}`
 		id := f.mustSubmit(t, privateMessageJSON)
 		for _, op := range documentedOperations(t) {
 			path := strings.Replace(op.path, "/x/cancel", "/"+id.String()+"/cancel", 1)

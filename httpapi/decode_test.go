@@ -73,12 +73,18 @@ func TestNullEqualsOmittedField(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		f := newFixture(t)
 		addr := f.serve(t)
-		nullFields := strings.ReplaceAll("to subject body html template media in_reply_to reply_to cc bcc headers attachments priority send_at ttl_seconds client_ref metadata callback_url", " ", `":null,"`)
+		nullFields := strings.ReplaceAll(
+			"to subject body html template media in_reply_to reply_to cc bcc headers attachments priority send_at "+
+				"ttl_seconds client_ref metadata callback_url", " ", `":null,"`)
 		for body, want := range map[string]int{
-			`{"channel":"archive","body":"x","metadata":{"a":null,"b":"c"}}`:                                         202,
-			`{"channel":"archive","` + strings.Replace(nullFields, `"body":null`, `"body":"x"`, 1) + `":null}`:       202,
-			`{"channel":"whatsapp","to":"+4915112345678","template":{"name":"n","language":"de","parameters":null}}`: 202,
-			`{"channel":"whatsapp","to":"+4915112345678","template":{"name":null,"language":"de"}}`:                  422,
+			`{"channel":"archive","body":"x",` +
+				`"metadata":{"a":null,"b":"c"}}`: 202,
+			`{"channel":"archive","` + strings.Replace(nullFields, `"body":null`, `"body":"x"`, 1) +
+				`":null}`: 202,
+			`{"channel":"whatsapp","to":"+4915112345678","template":{"name":"n","language":"de",` +
+				`"parameters":null}}`: 202,
+			`{"channel":"whatsapp","to":"+4915112345678","template":{"name":null,` +
+				`"language":"de"}}`: 422,
 			`{"channel":null,"body":"x"}`:                         422,
 			`{"channel":"archive","body":null}`:                   422,
 			`{"channel":"archive","body":"x","to":null,"to":"y"}`: 400,
@@ -103,8 +109,10 @@ func TestNullEqualsOmittedField(t *testing.T) {
 }
 
 func TestParseIdempotencyKey(t *testing.T) {
-	for header, want := range map[string]string{"abc": "abc", `"abc"`: "abc", `"a\"b\\c"`: `a"b\c`, `a"b`: `a"b`, "a b": "a b",
-		`"`: "!", `""`: "!", `"a"b"`: "!", `"a\b"`: "!", `"abc";x=1`: "!", "ä": "!", strings.Repeat("k", 255): strings.Repeat("k", 255)} {
+	for header, want := range map[string]string{"abc": "abc", `"abc"`: "abc", `"a\"b\\c"`: `a"b\c`, `a"b`: `a"b`,
+		"a b": "a b",
+		`"`:   "!", `""`: "!", `"a"b"`: "!", `"a\b"`: "!", `"abc";x=1`: "!", "ä": "!",
+		strings.Repeat("k", 255): strings.Repeat("k", 255)} {
 		got, p := ParseIdempotencyKey(map[string][]string{headerIdempotencyKey: {header}})
 		if p != nil {
 			got = "!"
@@ -117,7 +125,8 @@ func TestParseIdempotencyKey(t *testing.T) {
 
 func TestParseTraceParent(t *testing.T) {
 	const validHeader = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
-	for header, want := range map[string]string{validHeader: validHeader, "cc" + validHeader[2:] + "-more": "", validHeader + "-more": "", "ff" + validHeader[2:]: "",
+	for header, want := range map[string]string{validHeader: validHeader, "cc" + validHeader[2:] + "-more": "",
+		validHeader + "-more": "", "ff" + validHeader[2:]: "",
 		strings.ToUpper(validHeader): "", validHeader[:54]: "", "": ""} {
 		if got := parseTraceParent(map[string][]string{headerTraceParent: {header}}); got != want {
 			t.Errorf("%s: got %q, want %q", header, got, want)
@@ -127,7 +136,8 @@ func TestParseTraceParent(t *testing.T) {
 
 func TestInvalidRequestIDIsReplaced(t *testing.T) {
 	for _, header := range []string{"", "a b", "ä", strings.Repeat("x", 129)} {
-		if got := problem.RequestID(map[string][]string{problem.HeaderRequestID: {header}}); got == header || len(got) != 16 {
+		if got := problem.RequestID(map[string][]string{problem.HeaderRequestID: {header}}); got == header ||
+			len(got) != 16 {
 			t.Errorf("%q: got %q", header, got)
 		}
 	}

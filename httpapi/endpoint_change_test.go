@@ -43,7 +43,9 @@ func TestEndpointChangesRejectUnknownFieldsAndAreIdempotent(t *testing.T) {
 				c.Keys = fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 1000}}
 			})
 			// send reports whether the request changed the endpoint state.
-			send := func(method, path, body, key string, wantStatus int) (rec *httptest.ResponseRecorder, changed bool) {
+			send := func(
+				method, path, body, key string, wantStatus int,
+			) (rec *httptest.ResponseRecorder, changed bool) {
 				t.Helper()
 				before, _ := json.Marshal(endpoints.State, json.Deterministic(true))
 				r := newRequest(method, strings.Replace(path, ":id", "ep_one", 1), body,
@@ -51,7 +53,8 @@ func TestEndpointChangesRejectUnknownFieldsAndAreIdempotent(t *testing.T) {
 				rec = httptest.NewRecorder()
 				f.roundTrip(rec, r)
 				if rec.Code != wantStatus && (wantStatus != 200 || rec.Code/100 != 2) {
-					t.Errorf("%s: %s %s %s: got %d %s, want %d", name, method, path, body, rec.Code, rec.Body, wantStatus)
+					t.Errorf("%s: %s %s %s: got %d %s, want %d",
+						name, method, path, body, rec.Code, rec.Body, wantStatus)
 				}
 				checkMatchesOpenAPI(t, openAPIDoc(t), f.API, r, body, rec)
 				after, _ := json.Marshal(endpoints.State, json.Deterministic(true))
@@ -72,7 +75,8 @@ func TestEndpointChangesRejectUnknownFieldsAndAreIdempotent(t *testing.T) {
 			}
 			quota.remainingUnits = 0
 			retry, changed := send(rt.method, rt.path, " "+cmp.Or(validBodies[name], "{}"), "key", first.Code)
-			if changed || retry.Header().Get("Idempotent-Replayed") != "true" || retry.Body.String() != first.Body.String() {
+			if changed || retry.Header().Get("Idempotent-Replayed") != "true" ||
+				retry.Body.String() != first.Body.String() {
 				t.Errorf("%s: the retry returned %v %s, and changed is %v; want a replay of %s",
 					name, retry.Header(), retry.Body, changed, first.Body)
 			}

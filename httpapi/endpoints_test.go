@@ -22,8 +22,9 @@ func newFakeEndpoints(t *testing.T) fakeEndpoints {
 	s := fakeEndpoints{endpoint.NewState()}
 	for name, owner := range map[string]string{"one": testAccount, "other": "other"} {
 		_, err := unpackResult(s.State.Create(endpoint.Endpoint{CreatedAt: fixedNow(), ID: "ep_" + name, Account: owner,
-			URL: secret.URL("https://" + name + ".example/"), EventTypes: []string{"invoice.*"}, Headers: map[string]secret.Text{"X-Key": "hush"},
-			Secret: secret.Signing{Secret: "whsec_first"}}, 1))
+			URL: secret.URL("https://" + name + ".example/"), EventTypes: []string{"invoice.*"},
+			Headers: map[string]secret.Text{"X-Key": "hush"},
+			Secret:  secret.Signing{Secret: "whsec_first"}}, 1))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -64,25 +65,32 @@ func fixedNow() time.Time { return time.Date(2026, 11, 23, 13, 20, 0, 0, time.UT
 func TestAccountManagesOnlyItsOwnEndpoints(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		doc := openAPIDoc(t)
-		const urlFields, createdAtField = `"url":"https://one.example/","host":"one.example"`, `"created_at":"2026-11-23T13:20:00.000Z",`
+		const urlFields, createdAtField = `"url":"https://one.example/","host":"one.example"`,
+			`"created_at":"2026-11-23T13:20:00.000Z",`
 		for _, c := range []struct {
 			method, path, requestBody string
 			status                    int
 			body                      string // expected substring of the response
 		}{
-			{"GET", "", "", 200, `{"data":[{"id":"ep_one",` + urlFields + `,"types":["invoice.*"],"headers":["X-Key"],"headers_locked":true,"state":"healthy",` + createdAtField},
-			{"POST", "", `{"url":"https://new.example/a?b=1"}`, 201, `"host":"new.example","types":["*"],"state":"healthy"`},
-			{"POST", "", `{"url":"https://new.example/","types":[],"description":"x","headers":{"A":"b"},"secret":"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"}`,
+			{"GET", "", "", 200, `{"data":[{"id":"ep_one",` + urlFields +
+				`,"types":["invoice.*"],"headers":["X-Key"],"headers_locked":true,"state":"healthy",` + createdAtField},
+			{"POST", "", `{"url":"https://new.example/a?b=1"}`, 201,
+				`"host":"new.example","types":["*"],"state":"healthy"`},
+			{"POST", "",
+				`{"url":"https://new.example/","types":[],"description":"x","headers":{"A":"b"},` +
+					`"secret":"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"}`,
 				201, `"description":"x","types":[],"headers":["A"]`},
 			{"POST", "", `{"url":"https://one.example/"}`, 422, "ep_one"},
 			{"POST", "", `{"types":["*"]}`, 422, "#/url"},
 			{"POST", "", `{"address":"https://new.example/"}`, 400, "#/address"},
 			{"GET", "/ep_one", "", 200, urlFields},
-			{"PATCH", "/ep_one", `{"url":"https://two.example/","headers":{"X-Key":null}}`, 200, `"host":"two.example","types":["invoice.*"],"state"`},
+			{"PATCH", "/ep_one", `{"url":"https://two.example/","headers":{"X-Key":null}}`, 200,
+				`"host":"two.example","types":["invoice.*"],"state"`},
 			{"PATCH", "/ep_one", `{"secret":"x"}`, 400, "#/secret"},
 			{"GET", "/ep_one/secret", "", 200, `{"secret":"whsec_first","rotated_at":`},
 			{"POST", "/ep_one/secret/rotate", "", 200, `{"secret":"whsec_second","previous":"whsec_first",`},
-			{"POST", "/ep_one/disable", "", 200, `"state":"disabled","disabled_at":"2026-11-23T13:20:00.000Z","reason":"account"`},
+			{"POST", "/ep_one/disable", "", 200,
+				`"state":"disabled","disabled_at":"2026-11-23T13:20:00.000Z","reason":"account"`},
 			{"POST", "/ep_one/enable", "", 200, `"state":"healthy"`},
 			{"POST", "/ep_one/test", `{"type":"invoice *"}`, 422, "#/type"},
 			{"DELETE", "/ep_one", "", 204, ""},

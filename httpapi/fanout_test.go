@@ -11,7 +11,9 @@ import (
 
 // platformKeyHeaders are the request headers with which a platform key acts for the account "shop".
 // That account's plan includes webhooks.
-var platformKeyHeaders = []string{"Authorization", "Bearer " + multiAccountAPIKey, "Forebay-Account", "shop", "Forebay-Plan", "premium"}
+var platformKeyHeaders = []string{
+	"Authorization", "Bearer " + multiAccountAPIKey, "Forebay-Account", "shop", "Forebay-Plan", "premium",
+}
 
 // A webhook event that is submitted alone or in a batch gets the IDs of the endpoints that
 // subscribe to its type. These IDs are not part of the idempotency fingerprint. A retried
@@ -44,15 +46,19 @@ func TestEventGetsIDsOfSubscribedEndpoints(t *testing.T) {
 func TestEventViewListsDeliveries(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		f := newFixture(t)
-		f.do("POST", "/v1/messages", `{"channel":"webhook","type":"invoice.paid","payload":{"a":1}}`, platformKeyHeaders...)
+		f.do("POST", "/v1/messages", `{"channel":"webhook","type":"invoice.paid","payload":{"a":1}}`,
+			platformKeyHeaders...)
 		event := f.wal.allRecords()[0]
 		event.Deliveries = event.EndpointDeliveries()
-		event.Deliveries[0].State = message.State{Status: message.Failed, Error: &message.Failure{Code: "endpoint_disabled"}}
+		event.Deliveries[0].State = message.State{
+			Status: message.Failed, Error: &message.Failure{Code: "endpoint_disabled"},
+		}
 		v := NewMessageView(&event)
 		if len(v.Deliveries) != 1 {
 			t.Fatalf("got %d deliveries, want 1", len(v.Deliveries))
 		}
-		got := fmt.Sprint(v.Deliveries[0].Endpoint, v.Deliveries[0].Status, v.Deliveries[0].Final, v.Deliveries[0].Error.Code)
+		got := fmt.Sprint(v.Deliveries[0].Endpoint, v.Deliveries[0].Status, v.Deliveries[0].Final,
+			v.Deliveries[0].Error.Code)
 		if got != "ep_of invoice.paidfailedtrueendpoint_disabled" || v.Type != "invoice.paid" {
 			t.Errorf("got view %+v", v)
 		}
@@ -64,9 +70,11 @@ func TestEventViewListsDeliveries(t *testing.T) {
 func TestKeyWithEndpointsScopeListsOnlyMessagesToEndpoints(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		f := newFixture(t)
-		for query, want := range map[string]int{"": 403, "?to=a@b.example": 403, "?channel=webhook": 403, "?endpoint=x": 422,
+		for query, want := range map[string]int{"": 403, "?to=a@b.example": 403, "?channel=webhook": 403,
+			"?endpoint=x":                   422,
 			"?endpoint=ep_abcdefgh23456777": 200} {
-			if rec := f.do("GET", "/v1/messages"+query, "", "Authorization", "Bearer "+endpointsScopeAPIKey); rec.Code != want {
+			if rec := f.do("GET", "/v1/messages"+query, "", "Authorization",
+				"Bearer "+endpointsScopeAPIKey); rec.Code != want {
 				t.Errorf("%q: got %d %s, want %d", query, rec.Code, rec.Body, want)
 			}
 		}

@@ -106,29 +106,44 @@ func testFastPathRespondsLikeNetHTTP(t *testing.T) {
 	addresses := [2]string{fastPath.serve(t), netHTTPFixture.serve(t)}
 
 	header := rapid.SampledFrom([]string{
-		"Connection: keep-alive\r\n", "connection: Keep-Alive\r\n", connectionCloseHeader, "Connection: upgrade\r\n", "User-Agent: x\r\n", "User-Agent:\r\n",
-		"Accept: */*\r\n", "Accept: text/html\r\n", "accept:application/json;q=0\r\n", "Content-Type: text/plain\r\n", "Content-Length: 5\r\n",
-		"Content-Length: +5\r\n", "Transfer-Encoding: chunked\r\n", "Expect: 100-continue\r\n", "Expect: nonsense\r\n", "Idempotency-Key: \"a\"\r\n",
-		"Idempotency-Key: \r\n", "X-Request-Id: mine\r\n", "X-Request-Id: not mine\r\n", "Host: again\r\n", " folded: yes\r\n", "no colon\r\n", "b@d: x\r\n",
-		"Bad: \x01\r\n", "Fine: \xff\t.\r\n", "LF: only\n", "Prefer: wait=0\r\n", "Prefer: respond-async\r\n", "Upgrade: h2c\r\n", "Te: trailers\r\n",
-		"Authorization: Bearer fb_bad\r\n", "Content-Type: application/json\r\n", "Idempotency-Key: b\r\n", "Expect: 100-continue, beer\r\n", "Content-Encoding: gzip\r\n", "X-Long: " + strings.Repeat("x", 9000) + "\r\n", "Traceparent: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01\r\n",
+		"Connection: keep-alive\r\n", "connection: Keep-Alive\r\n", connectionCloseHeader, "Connection: upgrade\r\n",
+		"User-Agent: x\r\n", "User-Agent:\r\n",
+		"Accept: */*\r\n", "Accept: text/html\r\n", "accept:application/json;q=0\r\n", "Content-Type: text/plain\r\n",
+		"Content-Length: 5\r\n",
+		"Content-Length: +5\r\n", "Transfer-Encoding: chunked\r\n", "Expect: 100-continue\r\n", "Expect: nonsense\r\n",
+		"Idempotency-Key: \"a\"\r\n",
+		"Idempotency-Key: \r\n", "X-Request-Id: mine\r\n", "X-Request-Id: not mine\r\n", "Host: again\r\n",
+		" folded: yes\r\n", "no colon\r\n", "b@d: x\r\n",
+		"Bad: \x01\r\n", "Fine: \xff\t.\r\n", "LF: only\n", "Prefer: wait=0\r\n", "Prefer: respond-async\r\n",
+		"Upgrade: h2c\r\n", "Te: trailers\r\n",
+		"Authorization: Bearer fb_bad\r\n", "Content-Type: application/json\r\n", "Idempotency-Key: b\r\n",
+		"Expect: 100-continue, beer\r\n", "Content-Encoding: gzip\r\n", "X-Long: " + strings.Repeat("x", 9000) + "\r\n",
+		"Traceparent: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01\r\n",
 	})
 	line := rapid.OneOf(rapid.Just("POST /v1/messages HTTP/1.1"), rapid.SampledFrom([]string{
-		"GET /v1/messages/019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f HTTP/1.1", "GET /v1/messages/019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7F HTTP/1.1",
-		"GET /v1/messages/------------------------------------ HTTP/1.1", "GET /healthz HTTP/1.1", "POST /v1/messages HTTP/1.0", "POST /v1/messages HTTP/1.2",
-		"POST /v1/messages? HTTP/1.1", "POST  /v1/messages HTTP/1.1", "post /v1/messages HTTP/1.1", "POST /v1/messages/ HTTP/1.1", "PUT /v1/messages HTTP/1.1",
+		"GET /v1/messages/019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f HTTP/1.1",
+		"GET /v1/messages/019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7F HTTP/1.1",
+		"GET /v1/messages/------------------------------------ HTTP/1.1", "GET /healthz HTTP/1.1",
+		"POST /v1/messages HTTP/1.0", "POST /v1/messages HTTP/1.2",
+		"POST /v1/messages? HTTP/1.1", "POST  /v1/messages HTTP/1.1", "post /v1/messages HTTP/1.1",
+		"POST /v1/messages/ HTTP/1.1", "PUT /v1/messages HTTP/1.1",
 		"POST http://x/v1/messages HTTP/1.1", "POST /v1/messages HTTP/1.1 ", "GET /v1/limits HTTP/1.1", "",
 	}))
-	body := rapid.SampledFrom([]string{validMessage, validMessage, `{"channel":"archive"}`, `{"channel":"archive","body":"x","priority":"low","client_ref":"r"}`, `{`, ``, `{"x":1}`,
-		`{"channel":"archive","body":"` + strings.Repeat("long ", 1500) + `"}`, `{"channel":"archive","body":"` + strings.Repeat("longer ", 3000) + `"}`})
-	host := rapid.SampledFrom([]string{"Host: x\r\n", "Host: x\r\n", "Host: x\r\n", "host: x.example:8080\r\n", "Host: a b\r\n", "Host:\r\n", ""})
+	body := rapid.SampledFrom([]string{validMessage, validMessage, `{"channel":"archive"}`,
+		`{"channel":"archive","body":"x","priority":"low","client_ref":"r"}`, `{`, ``, `{"x":1}`,
+		`{"channel":"archive","body":"` + strings.Repeat("long ", 1500) + `"}`,
+		`{"channel":"archive","body":"` + strings.Repeat("longer ", 3000) + `"}`})
+	host := rapid.SampledFrom([]string{
+		"Host: x\r\n", "Host: x\r\n", "Host: x\r\n", "host: x.example:8080\r\n", "Host: a b\r\n", "Host:\r\n", "",
+	})
 	rapid.Check(t, func(t *rapid.T) {
 		var text strings.Builder
 		requests := rapid.IntRange(1, 4).Draw(t, "requests")
 		var splitOffsets []int
 		for range requests {
 			content := body.Draw(t, "body")
-			fmt.Fprintf(&text, "%s\r\n%sAuthorization: Bearer %s\r\n%s", line.Draw(t, "line"), host.Draw(t, "host"), validAPIKey,
+			fmt.Fprintf(&text, "%s\r\n%sAuthorization: Bearer %s\r\n%s",
+				line.Draw(t, "line"), host.Draw(t, "host"), validAPIKey,
 				strings.Join(rapid.SliceOfN(header, 0, 2).Draw(t, "headers"), ""))
 			if rapid.IntRange(0, 9).Draw(t, "typed") > 0 {
 				text.WriteString("Content-Type: application/json\r\n")
@@ -141,7 +156,8 @@ func testFastPathRespondsLikeNetHTTP(t *testing.T) {
 			splitOffsets = append(splitOffsets, text.Len())
 		}
 		allRequests := text.String()
-		splitOffsets = append(splitOffsets, rapid.SliceOfN(rapid.IntRange(0, len(allRequests)), 0, 3).Draw(t, "cuts")...)
+		splitOffsets = append(splitOffsets,
+			rapid.SliceOfN(rapid.IntRange(0, len(allRequests)), 0, 3).Draw(t, "cuts")...)
 		slices.Sort(splitOffsets)
 		var segments []string
 		segmentStart := 0
@@ -155,7 +171,8 @@ func testFastPathRespondsLikeNetHTTP(t *testing.T) {
 		}
 		clients.Wait()
 		if !slices.Equal(got[0].responses, got[1].responses) || got[0].closed != got[1].closed {
-			t.Fatalf("sent %.3000q\nfast:     %q, closed %v\nnet/http: %q, closed %v", segments, got[0].responses, got[0].closed, got[1].responses, got[1].closed)
+			t.Fatalf("sent %.3000q\nfast:     %q, closed %v\nnet/http: %q, closed %v",
+				segments, got[0].responses, got[0].closed, got[1].responses, got[1].closed)
 		}
 	})
 }
@@ -183,7 +200,8 @@ func TestPipelinedRequestAfterFullBufferIsServed(t *testing.T) {
 			request = rawPost(`{"channel":"archive","body":"` + strings.Repeat("x", 2*size-len(request)) + `"}`)
 			got := exchangeRaw(t, addr, []string{request + rawPost(validMessage)}, 2)
 			if len(request) != size || len(got.responses) != 2 || !strings.HasPrefix(got.responses[1], "HTTP/1.1 202") {
-				t.Errorf("first request has %d bytes, want %d; got responses %q, want two, the second with 202", len(request), size, got.responses)
+				t.Errorf("first request has %d bytes, want %d; got responses %q, want two, the second with 202",
+					len(request), size, got.responses)
 			}
 		}
 	})
@@ -233,7 +251,8 @@ func TestConcurrentSubmissionsGetTheirOwnResults(t *testing.T) {
 		var wg sync.WaitGroup
 		for i := range clients {
 			wg.Go(func() {
-				got := exchangeRaw(t, addr, []string{rawPost(fmt.Sprintf(`{"channel":"archive","body":"x","client_ref":"%d"}`, i))}, 1)
+				got := exchangeRaw(t, addr,
+					[]string{rawPost(fmt.Sprintf(`{"channel":"archive","body":"x","client_ref":"%d"}`, i))}, 1)
 				want := "HTTP/1.1 202"
 				if i == 7 {
 					want = "HTTP/1.1 503"
@@ -244,7 +263,8 @@ func TestConcurrentSubmissionsGetTheirOwnResults(t *testing.T) {
 			})
 		}
 		eventually(t, "all requests are waiting for the WAL", func() bool {
-			return f.intake.bodyBudget.BytesInUse() >= clients*body.InMemoryCopiesPerMessage*int64(len(`{"channel":"archive","body":"x","client_ref":""}`))
+			return f.intake.bodyBudget.BytesInUse() >= clients*body.InMemoryCopiesPerMessage*int64(
+				len(`{"channel":"archive","body":"x","client_ref":""}`))
 		})
 		close(release)
 		wg.Wait()
@@ -293,7 +313,8 @@ func TestProperty18_ConcurrentClientsShareNoBuffers(t *testing.T) {
 		url := "http://" + f.serve(t) + "/v1/messages"
 		transport := newHTTPClient(t).Transport
 		rapid.Check(sim.TB(t), func(t *rapid.T) {
-			lengths := rapid.SliceOfN(rapid.SliceOfN(rapid.IntRange(0, 4000), 1, 5), 2, 20).Draw(t, "lengths, by client")
+			lengths := rapid.SliceOfN(rapid.SliceOfN(rapid.IntRange(0, 4000), 1, 5), 2, 20).Draw(t,
+				"lengths, by client")
 			var (
 				clients    sync.WaitGroup
 				mu         sync.Mutex // guards sent
@@ -303,7 +324,8 @@ func TestProperty18_ConcurrentClientsShareNoBuffers(t *testing.T) {
 				clients.Go(func() {
 					for j, bodyLength := range messages {
 						text := strings.Repeat(string(rune('a'+i)), bodyLength) + fmt.Sprint(i, " ", j)
-						r, _ := http.NewRequest("POST", url, strings.NewReader(fmt.Sprintf(`{"channel":"archive","body":%q}`, text)))
+						r, _ := http.NewRequest("POST", url,
+							strings.NewReader(fmt.Sprintf(`{"channel":"archive","body":%q}`, text)))
 						r.Header.Set("Authorization", "Bearer "+validAPIKey)
 						r.Header.Set("Content-Type", mediaTypeJSON)
 						var responseBody struct{ ID string }

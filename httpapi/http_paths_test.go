@@ -66,8 +66,10 @@ func TestSuiteCoversEventLoopAndNetHTTP(t *testing.T) {
 		run(t, func(t *testing.T) {
 			f := newFixture(t)
 			netHTTPRequestCount := f.countNetHTTPRequests()
-			if rec := f.do("POST", "/v1/messages", validMessage); rec.Code != http.StatusAccepted || netHTTPRequestCount.Load() != int64(want) {
-				t.Errorf("got %d, and net/http served %d requests; want 202 and %d", rec.Code, netHTTPRequestCount.Load(), want)
+			if rec := f.do("POST", "/v1/messages", validMessage); rec.Code != http.StatusAccepted ||
+				netHTTPRequestCount.Load() != int64(want) {
+				t.Errorf("got %d, and net/http served %d requests; want 202 and %d",
+					rec.Code, netHTTPRequestCount.Load(), want)
 			}
 		})
 	}
@@ -244,7 +246,9 @@ func (f *fixture) serve(t testing.TB) string {
 	if f.listener != nil {
 		return f.listener.Addr().String()
 	}
-	f.listener = &pausableListener{Listener: sim.Listen(t), acceptSemaphore: make(chan struct{}, 1), sourceIPs: map[string]net.IP{}}
+	f.listener = &pausableListener{
+		Listener: sim.Listen(t), acceptSemaphore: make(chan struct{}, 1), sourceIPs: map[string]net.IP{},
+	}
 	server := f.Server()
 	if f.middleware != nil {
 		server.Handler = f.middleware(server.Handler)

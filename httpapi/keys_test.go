@@ -27,23 +27,27 @@ func TestPlatformKeyActsForNamedAccount(t *testing.T) {
 			{"another account", "user-2", "basic", 202, ""},
 		} {
 			recordCountBefore := len(f.wal.allRecords())
-			rec := f.do("POST", "/v1/messages", validMessage, "Authorization", "Bearer "+multiAccountAPIKey, "Forebay-Account", step.account, "Forebay-Plan", step.plan)
+			rec := f.do("POST", "/v1/messages", validMessage, "Authorization", "Bearer "+multiAccountAPIKey,
+				"Forebay-Account", step.account, "Forebay-Plan", step.plan)
 			if rec.Code != step.status || !strings.Contains(rec.Body.String(), step.wantText) {
 				t.Errorf("%s: got %d %s, want %d with %q", step.name, rec.Code, rec.Body, step.status, step.wantText)
 			}
-			if sentRecords := f.wal.allRecords()[recordCountBefore:]; rec.Code == 202 && (len(sentRecords) != 1 || sentRecords[0].Account != step.account) {
+			if sentRecords := f.wal.allRecords()[recordCountBefore:]; rec.Code == 202 &&
+				(len(sentRecords) != 1 || sentRecords[0].Account != step.account) {
 				t.Errorf("%s: got %+v", step.name, sentRecords)
 			}
 		}
 		var messageTallies []string
 		for _, name := range []string{"user-1", "user-2", testAccount} {
-			rec := f.do("GET", "/v1/messages", "", "Authorization", "Bearer "+multiAccountAPIKey, "Forebay-Account", name, "Forebay-Plan", "basic")
+			rec := f.do("GET", "/v1/messages", "", "Authorization", "Bearer "+multiAccountAPIKey, "Forebay-Account",
+				name, "Forebay-Plan", "basic")
 			messageTallies = append(messageTallies, strings.Repeat("x", strings.Count(rec.Body.String(), `"id"`)))
 		}
 		if got := strings.Join(messageTallies, " "); got != "xxx x " {
 			t.Errorf("got message lists %q (one x per message), want 3, 1 and 0 messages", got)
 		}
-		if rec := f.do("POST", "/v1/messages", validMessage, "Forebay-Plan", "premium"); rec.Code != http.StatusForbidden {
+		if rec := f.do("POST", "/v1/messages", validMessage, "Forebay-Plan",
+			"premium"); rec.Code != http.StatusForbidden {
 			t.Errorf("Forebay-Plan with an account's own key: got %d %s, want 403", rec.Code, rec.Body)
 		}
 	})
@@ -74,7 +78,10 @@ func TestKeyScopesRestrictRoutes(t *testing.T) {
 			{"GET", "/v1/limits", "", 200, 200, 403},
 			{"POST", "/v1/keys", "", 201, 201, 403},
 		} {
-			for key, want := range map[string]int{sendScopeAPIKey: step.sendKeyStatus, readScopeAPIKey: step.readKeyStatus, endpointsScopeAPIKey: step.endpointsKeyStatus} {
+			for key, want := range map[string]int{
+				sendScopeAPIKey: step.sendKeyStatus, readScopeAPIKey: step.readKeyStatus,
+				endpointsScopeAPIKey: step.endpointsKeyStatus,
+			} {
 				if rec := f.do(step.method, step.path, step.body, "Authorization", "Bearer "+key); rec.Code != want {
 					t.Errorf("%s %s with %s: got %d %s, want %d", step.method, step.path, key, rec.Code, rec.Body, want)
 				}

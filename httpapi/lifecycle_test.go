@@ -65,7 +65,9 @@ func (l *fakeMessageOperations) CountByClientRef(
 
 func (*fakeMessageOperations) BeginResend() (end func()) { return func() {} }
 
-func (l *fakeMessageOperations) GetRecordForResend(ctx context.Context, account string, id message.ID) (message.Record, error) {
+func (l *fakeMessageOperations) GetRecordForResend(
+	ctx context.Context, account string, id message.ID,
+) (message.Record, error) {
 	if l.resendableRecord != nil {
 		return *l.resendableRecord, nil
 	}
@@ -79,7 +81,9 @@ func (l *fakeMessageOperations) GetRecordForResend(ctx context.Context, account 
 // ResendHistories builds each message's resend history from the resent copies only, and omits the
 // original message. Every message in a fakeWAL stays pending, and a pending original in the history
 // would prevent any resend.
-func (l *fakeMessageOperations) ResendHistories(_ context.Context, _ string, records []message.Record) ([]message.ResendHistory, error) {
+func (l *fakeMessageOperations) ResendHistories(
+	_ context.Context, _ string, records []message.Record,
+) ([]message.ResendHistory, error) {
 	histories := make([]message.ResendHistory, len(records))
 	for i := range records {
 		for _, r := range l.fixture.wal.allRecords() {
@@ -91,7 +95,9 @@ func (l *fakeMessageOperations) ResendHistories(_ context.Context, _ string, rec
 	return histories, nil
 }
 
-func (l *fakeMessageOperations) FindPendingByClientRef(_ context.Context, account, ref string, _ message.Mode, limit int) (ids []message.ID, err error) {
+func (l *fakeMessageOperations) FindPendingByClientRef(
+	_ context.Context, account, ref string, _ message.Mode, limit int,
+) (ids []message.ID, err error) {
 	for _, r := range l.pendingRecords {
 		if r.Account == account && r.ClientRef == ref && len(ids) < limit {
 			ids = append(ids, r.ID)
@@ -117,7 +123,9 @@ func (l *fakeMessageOperations) UpdateSuppressions(_ context.Context, list []mes
 	return nil
 }
 
-func (l *fakeMessageOperations) ListSuppressions(_ context.Context, account, from string, limit int) (list []message.Suppression, err error) {
+func (l *fakeMessageOperations) ListSuppressions(
+	_ context.Context, account, from string, limit int,
+) (list []message.Suppression, err error) {
 	for _, s := range l.suppressions {
 		if s.Account == account && s.Address >= from && len(list) < limit {
 			list = append(list, s)
@@ -134,7 +142,8 @@ func (l *fakeMessageOperations) Usage(_ context.Context, q message.UsageQuery) (
 
 func newLifecycleFixture(t testingT, options ...func(*Config)) (*fixture, *fakeMessageOperations) {
 	lifecycle := &fakeMessageOperations{inFlightIDs: map[message.ID]bool{}, canceledIDs: map[message.ID]bool{}}
-	f := newFixture(t, append(options, func(c *Config) { c.Messages.(*fakeMessageService).fakeMessageOperations = lifecycle })...)
+	f := newFixture(t,
+		append(options, func(c *Config) { c.Messages.(*fakeMessageService).fakeMessageOperations = lifecycle })...)
 	lifecycle.fixture = f
 	return f, lifecycle
 }
@@ -166,8 +175,10 @@ func TestCancelByIDAndByClientRef(t *testing.T) {
 			{"/v1/messages/" + inFlightID.String() + "/cancel", nil, 409, "not_cancelable"},
 			{"/v1/messages/" + cancelableID.String()[:24] + "000000000000/cancel", nil, 404, "not_found"},
 			{"/v1/messages/nonsense/cancel", nil, 404, "not_found"},
-			{"/v1/messages/" + cancelableID.String() + "/cancel", []string{"Authorization", ""}, 401, "unauthenticated"},
-			{"/v1/messages/" + cancelableID.String() + "/cancel", []string{"Authorization", "Bearer " + suspendedAPIKey}, 403, "suspended"},
+			{"/v1/messages/" + cancelableID.String() + "/cancel", []string{"Authorization", ""}, 401,
+				"unauthenticated"},
+			{"/v1/messages/" + cancelableID.String() + "/cancel",
+				[]string{"Authorization", "Bearer " + suspendedAPIKey}, 403, "suspended"},
 			{"/v1/messages/" + cancelableID.String() + "/destroy", nil, 404, "not_found"},
 			{"/v1/messages/" + cancelableID.String(), nil, 405, "method_not_allowed"},
 			{"/v1/messages/cancel?client_ref=r", nil, 200, `"canceled":1`},
@@ -184,10 +195,12 @@ func TestCancelByIDAndByClientRef(t *testing.T) {
 		lifecycle.err = errors.New("secret internal detail")
 		rec := f.do("POST", "/v1/messages/"+cancelableID.String()+"/cancel", "")
 		if rec.Code != 503 || strings.Contains(rec.Body.String(), "secret") || rec.Header().Get("Retry-After") == "" {
-			t.Errorf("internal error: got %d %s, want 503 with Retry-After and without the error text", rec.Code, rec.Body)
+			t.Errorf("internal error: got %d %s, want 503 with Retry-After and without the error text",
+				rec.Code, rec.Body)
 		}
 		f.Drain(0)
-		if rec := f.do("POST", "/v1/messages/"+cancelableID.String()+"/cancel", ""); rec.Code != 503 || !strings.Contains(rec.Body.String(), "draining") {
+		if rec := f.do("POST", "/v1/messages/"+cancelableID.String()+"/cancel", ""); rec.Code != 503 ||
+			!strings.Contains(rec.Body.String(), "draining") {
 			t.Errorf("while draining: %d %s, want 503 draining", rec.Code, rec.Body)
 		}
 	})
@@ -229,7 +242,8 @@ func TestUsageIsServedAsJSONOrCSV(t *testing.T) {
 		} {
 			rec := f.do("GET", c.target, "", "Accept", c.accept)
 			if rec.Code != c.status || !strings.Contains(rec.Body.String(), c.body) {
-				t.Errorf("GET %s as %q: %d %s, want %d with %s", c.target, c.accept, rec.Code, rec.Body, c.status, c.body)
+				t.Errorf("GET %s as %q: %d %s, want %d with %s",
+					c.target, c.accept, rec.Code, rec.Body, c.status, c.body)
 			}
 		}
 	})
@@ -259,7 +273,8 @@ func (h *fakeHookHandler) Unsubscribe(_ context.Context, token string, confirmed
 }
 
 func (h *fakeHookHandler) ReceiveReport(_ context.Context, channel string, header http.Header, body []byte) error {
-	if channel == "email" && header.Get(headerAuthorization) != "Bearer secret" || channel == "whatsapp" && header.Get(headerHubSignature) != fmt.Sprint("sha256=", len(body)) {
+	if channel == "email" && header.Get(headerAuthorization) != "Bearer secret" ||
+		channel == "whatsapp" && header.Get(headerHubSignature) != fmt.Sprint("sha256=", len(body)) {
 		return problem.New(problem.Forbidden, "")
 	}
 	if h.err == nil {
@@ -291,8 +306,10 @@ func TestProviderWebhookRoutesVerifyAndProcessRequests(t *testing.T) {
 			status                          int
 			wantText                        string
 		}{
-			{"GET", path + "?hub.mode=subscribe&hub.verify_token=token&hub.challenge=1158201444", "", "", nil, 200, "1158201444"},
-			{"GET", path + "?hub.mode=subscribe&hub.verify_token=other&hub.challenge=1158201444", "", "", nil, 403, "forbidden"},
+			{"GET", path + "?hub.mode=subscribe&hub.verify_token=token&hub.challenge=1158201444", "", "", nil, 200,
+				"1158201444"},
+			{"GET", path + "?hub.mode=subscribe&hub.verify_token=other&hub.challenge=1158201444", "", "", nil, 403,
+				"forbidden"},
 			{"POST", path, "{}", "sha256=2", nil, 200, "ok"},
 			{"POST", path, "{ }", "sha256=2", nil, 403, "forbidden"},
 			{"POST", path, "{}", "", nil, 403, "forbidden"},
@@ -320,7 +337,8 @@ func TestProviderWebhookRoutesVerifyAndProcessRequests(t *testing.T) {
 			}
 			rec := f.do(c.method, c.target, c.body, header...)
 			if rec.Code != c.status || !strings.Contains(rec.Body.String(), c.wantText) {
-				t.Errorf("%s %.60s %.10s: %d %.200s, want %d with %s", c.method, c.target, c.body, rec.Code, rec.Body, c.status, c.wantText)
+				t.Errorf("%s %.60s %.10s: %d %.200s, want %d with %s",
+					c.method, c.target, c.body, rec.Code, rec.Body, c.status, c.wantText)
 			}
 		}
 		if len(hook.processedInputs) != 2 || hook.processedInputs[0] != "{}" {
@@ -373,7 +391,8 @@ func TestCancelByClientRefReportsUnreachableNode(t *testing.T) {
 			lifecycle.findErr = test.findErr
 			rec := f.do("POST", "/v1/messages/cancel?client_ref="+test.ref, "")
 			if rec.Code != test.status || !strings.Contains(rec.Body.String(), test.wantText) {
-				t.Errorf("%s, lookup error %v: got %d %s, want %d with %s", test.ref, test.findErr, rec.Code, rec.Body, test.status, test.wantText)
+				t.Errorf("%s, lookup error %v: got %d %s, want %d with %s",
+					test.ref, test.findErr, rec.Code, rec.Body, test.status, test.wantText)
 			}
 			if test.findErr == nil && strings.Contains(rec.Body.String(), "incomplete") {
 				t.Errorf("%s: got %s, want no incomplete flag because all nodes responded", test.ref, rec.Body)
@@ -410,7 +429,8 @@ func TestPlusInQueryMatchesPlusOrSpace(t *testing.T) {
 		for _, body := range []string{
 			`{"channel":"email","to":"jane+news@example.org","subject":"s","body":"b","client_ref":"order+1"}`,
 			`{"channel":"archive","body":"b","to":"Team A","client_ref":"order 2"}`,
-			`{"channel":"archive","body":"b","client_ref":"both+3"}`, `{"channel":"archive","body":"b","client_ref":"both 3"}`,
+			`{"channel":"archive","body":"b","client_ref":"both+3"}`,
+			`{"channel":"archive","body":"b","client_ref":"both 3"}`,
 			`{"channel":"archive","body":"b","client_ref":"late+4"}`,
 		} {
 			id := f.mustSubmit(t, body)
@@ -435,10 +455,12 @@ func TestPlusInQueryMatchesPlusOrSpace(t *testing.T) {
 			}
 		}
 		for query, want := range map[string]string{
-			"to=jane+news@example.org": "order+1", "to=jane%2Bnews@example.org": "order+1", "to=jane%20news@example.org": "",
-			"to=Team+A": "order 2", "to=Team%20A": "order 2", "to=Team%2BA": "",
-			"client_ref=order+1": "order+1", "client_ref=order+2": "order 2", "client_ref=order+1&accepted_after=2026-01-01T00:00:00+01:00": "order+1",
-			"client_ref=none&accepted_after=2026-01-01T00:00:00+01:00": "",
+			"to=jane+news@example.org": "order+1", "to=jane%2Bnews@example.org": "order+1",
+			"to=jane%20news@example.org": "",
+			"to=Team+A":                  "order 2", "to=Team%20A": "order 2", "to=Team%2BA": "",
+			"client_ref=order+1": "order+1", "client_ref=order+2": "order 2",
+			"client_ref=order+1&accepted_after=2026-01-01T00:00:00+01:00": "order+1",
+			"client_ref=none&accepted_after=2026-01-01T00:00:00+01:00":    "",
 			"client_ref=both+3": "both+3", "client_ref=both%203": "both 3", "client_ref=both%2B3": "both+3",
 		} {
 			if got := listClientRefs(query); got != want {
@@ -450,10 +472,12 @@ func TestPlusInQueryMatchesPlusOrSpace(t *testing.T) {
 			want     int
 			wantText string
 		}{
-			{"cancel?client_ref=both%2B3", 409, ""}, {"cancel?client_ref=both+3", 409, ""}, {"cancel?client_ref=order+9", 404, ""},
+			{"cancel?client_ref=both%2B3", 409, ""}, {"cancel?client_ref=both+3", 409, ""},
+			{"cancel?client_ref=order+9", 404, ""},
 			{"cancel?client_ref=order+1", 200, `"canceled":1`}, {"cancel?client_ref=order+2", 200, `"canceled":1`},
 		} {
-			if rec := f.do("POST", "/v1/messages/"+test.path, ""); rec.Code != test.want || !strings.Contains(rec.Body.String(), test.wantText) {
+			if rec := f.do("POST", "/v1/messages/"+test.path, ""); rec.Code != test.want ||
+				!strings.Contains(rec.Body.String(), test.wantText) {
 				t.Errorf("%s: got %d %s, want %d with %s", test.path, rec.Code, rec.Body, test.want, test.wantText)
 			}
 		}
@@ -486,10 +510,12 @@ func TestSuppressionListRoundTrips(t *testing.T) {
 		do("PUT", path+"/ann@", "", 422)
 		do("PUT", path+"/ann@example.org", `{"reason":"whim"}`, 422)
 		do("PUT", path+"/ann@example.org", `{"why":"whim"}`, 400)
-		const lines = "address,reason,created_at\r\nbob@example.org,bounce,2026-11-23T13:20:00Z\r\ncarl@example.org,,\r\n"
+		const lines = "address,reason,created_at\r\nbob@example.org,bounce,2026-11-23T13:20:00Z\r\n" +
+			"carl@example.org,,\r\n"
 		do("PUT", path, lines, 204, "Content-Type", mediaTypeCSV)
 		do("PUT", path, lines, 415, "Content-Type", mediaTypeJSON)
-		if text := do("PUT", path, "dora@example.org\nemil", 422, "Content-Type", mediaTypeCSV); !strings.Contains(text, "Entry 2 ") {
+		if text := do("PUT", path, "dora@example.org\nemil", 422, "Content-Type", mediaTypeCSV); !strings.Contains(text,
+			"Entry 2 ") {
 			t.Errorf("invalid second line: got %s, want a reference to entry 2", text)
 		}
 		do("DELETE", path+"/CARL@example.org", "", 204)
@@ -502,22 +528,28 @@ func TestSuppressionListRoundTrips(t *testing.T) {
 		var listedAddresses []string
 		for cursor, hasMore := "", true; hasMore; {
 			var page Page[message.Suppression]
-			if err := json.Unmarshal([]byte(do("GET", path+"?limit=1&cursor="+cursor, "", 200)), &page); err != nil || len(page.Data) != 1 || len(listedAddresses) > 3 {
+			if err := json.Unmarshal([]byte(do("GET", path+"?limit=1&cursor="+cursor, "", 200)), &page); err != nil ||
+				len(page.Data) != 1 || len(listedAddresses) > 3 {
 				t.Fatalf("page %+v after %v: %v", page, listedAddresses, err)
 			}
-			listedAddresses, cursor, hasMore = append(listedAddresses, page.Data[0].Address+" "+page.Data[0].Reason), page.NextCursor, page.HasMore
+			listedAddresses, cursor, hasMore = append(listedAddresses, page.Data[0].Address+" "+page.Data[0].Reason),
+				page.NextCursor, page.HasMore
 		}
-		if diff := cmp.Diff([]string{"+4915112345678 manual", "ann@xn--bcher-kva.example unsubscribe", "bob@example.org bounce"}, listedAddresses); diff != "" {
+		if diff := cmp.Diff([]string{
+			"+4915112345678 manual", "ann@xn--bcher-kva.example unsubscribe", "bob@example.org bounce",
+		}, listedAddresses); diff != "" {
 			t.Error(diff)
 		}
 		list := do("GET", path, "", 200, "Accept", mediaTypeCSV)
-		if !strings.HasPrefix(list, "address,reason,created_at,scope,provider\n+4915112345678,manual,") || !strings.HasSuffix(list, "\nbob@example.org,bounce,2026-11-23T13:20:00Z,all,\n") {
+		if !strings.HasPrefix(list, "address,reason,created_at,scope,provider\n+4915112345678,manual,") ||
+			!strings.HasSuffix(list, "\nbob@example.org,bounce,2026-11-23T13:20:00Z,all,\n") {
 			t.Errorf("as CSV: %s", list)
 		}
 		suppressionsBefore := slices.Clone(lifecycle.suppressions)
 		lifecycle.suppressions = nil
 		do("PUT", path, list, 204, "Content-Type", mediaTypeCSV)
-		if len(lifecycle.suppressions) != len(suppressionsBefore) || !lifecycle.suppressions[2].CreatedAt.Equal(suppressionsBefore[2].CreatedAt) {
+		if len(lifecycle.suppressions) != len(suppressionsBefore) ||
+			!lifecycle.suppressions[2].CreatedAt.Equal(suppressionsBefore[2].CreatedAt) {
 			t.Errorf("after importing the export: got %+v, want %+v", lifecycle.suppressions, suppressionsBefore)
 		}
 		for query, status := range map[string]int{"limit=0": 422, "limit=x": 422, "format=xml": 422, "adress=x": 400} {

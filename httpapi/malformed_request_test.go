@@ -55,7 +55,8 @@ func readResponses(t *testing.T, conn net.Conn) (responses []*http.Response, bod
 }
 
 func rawPost(body string, headers ...string) string {
-	return "POST /v1/messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer " + validAPIKey + "\r\nContent-Type: application/json\r\n" +
+	return "POST /v1/messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer " + validAPIKey +
+		"\r\nContent-Type: application/json\r\n" +
 		strings.Join(append(headers, fmt.Sprintf("Content-Length: %d\r\n\r\n", len(body))), "") + body
 }
 
@@ -68,33 +69,56 @@ func rawHealthzRequest(headers string) string {
 func TestMalformedAndHostileRequestsGetExpectedStatuses(t *testing.T) {
 	smuggledRequest := rawPost(`{"channel":"archive","body":"smuggled"}`, connectionCloseHeader)
 	chunkedMessage := fmt.Sprintf("%x\r\n%s\r\n0\r\n\r\n", len(validMessage), validMessage)
-	headers := "POST /v1/messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer " + validAPIKey + "\r\nContent-Type: application/json\r\n"
+	headers := "POST /v1/messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer " + validAPIKey +
+		"\r\nContent-Type: application/json\r\n"
 	tests := []struct {
 		name      string
 		rawWrites []string
 		status    []int
 	}{
-		{"Content-Length and Transfer-Encoding", []string{headers + "Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n" + chunkedMessage + smuggledRequest}, []int{400}},
-		{"Content-Length and Transfer-Encoding, split across writes", []string{headers + "Content-Length: 5\r\nTransfer-Enc", "oding: chu", "nked\r\n\r\n" + chunkedMessage + smuggledRequest}, []int{400}},
-		{"Content-Length and Transfer-Encoding after a valid request", []string{rawPost(validMessage) + headers + "Transfer-Encoding: chunked\r\nContent-Length: 5\r\n\r\n" + chunkedMessage + smuggledRequest}, []int{202, 400}},
-		{"two Content-Length headers", []string{headers + "Content-Length: 5\r\nContent-Length: 6\r\n\r\n" + validMessage + smuggledRequest}, []int{400}},
-		{"Transfer-Encoding in HTTP 1.0", []string{strings.Replace(headers, "1.1", "1.0", 1) + "Transfer-Encoding: chunked\r\n\r\n" + chunkedMessage}, []int{400}},
+		{"Content-Length and Transfer-Encoding", []string{
+			headers + "Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n" + chunkedMessage + smuggledRequest,
+		}, []int{400}},
+		{"Content-Length and Transfer-Encoding, split across writes", []string{
+			headers + "Content-Length: 5\r\nTransfer-Enc", "oding: chu",
+			"nked\r\n\r\n" + chunkedMessage + smuggledRequest,
+		}, []int{400}},
+		{"Content-Length and Transfer-Encoding after a valid request", []string{
+			rawPost(validMessage) + headers + "Transfer-Encoding: chunked\r\nContent-Length: 5\r\n\r\n" +
+				chunkedMessage + smuggledRequest,
+		}, []int{202, 400}},
+		{"two Content-Length headers", []string{
+			headers + "Content-Length: 5\r\nContent-Length: 6\r\n\r\n" + validMessage + smuggledRequest,
+		}, []int{400}},
+		{"Transfer-Encoding in HTTP 1.0", []string{
+			strings.Replace(headers, "1.1", "1.0", 1) + "Transfer-Encoding: chunked\r\n\r\n" + chunkedMessage,
+		}, []int{400}},
 		{"unknown encoding", []string{headers + "Transfer-Encoding: gzip\r\n\r\n" + validMessage}, []int{400}},
 		{"bare LF", []string{strings.ReplaceAll(rawPost(validMessage), "\r\n", "\n")}, []int{400}},
 		{"folded header", []string{"GET /healthz HTTP/1.1\r\nHost: x\r\nX: a\r\n b\r\n\r\n"}, []int{400}},
-		{"space before the colon", []string{headers + "Content-Length : 5\r\n\r\n" + validMessage + smuggledRequest}, []int{400}},
-		{"header bomb", []string{"GET /healthz HTTP/1.1\r\nHost: x\r\n" + strings.Repeat("X: "+strings.Repeat("y", 1000)+"\r\n", 40) + "\r\n"}, []int{431}},
+		{"space before the colon", []string{headers + "Content-Length : 5\r\n\r\n" + validMessage + smuggledRequest},
+			[]int{400}},
+		{"header bomb", []string{
+			"GET /healthz HTTP/1.1\r\nHost: x\r\n" + strings.Repeat("X: "+strings.Repeat("y", 1000)+"\r\n",
+				40) + "\r\n",
+		}, []int{431}},
 		{"long line", []string{"GET /" + strings.Repeat("y", 40<<10) + " HTTP/1.1\r\nHost: x\r\n\r\n"}, []int{431}},
 		{"garbage", []string{"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\r\n\r\n"}, []int{400}},
 		{"garbage word", []string{"SSH-2.0-OpenSSH_9.2\r\n\r\n"}, []int{400}},
 		{"no host", []string{"GET /healthz HTTP/1.1\r\n\r\n"}, []int{400}},
 		{"two hosts", []string{"GET /healthz HTTP/1.1\r\nHost: x\r\nHost: y\r\n\r\n"}, []int{400}},
-		{"two hosts, the first empty", []string{strings.Replace(rawPost(validMessage), "Host: x", "Host:\r\nHost: x", 1)}, []int{400}},
+		{"two hosts, the first empty",
+			[]string{strings.Replace(rawPost(validMessage), "Host: x", "Host:\r\nHost: x", 1)}, []int{400}},
 		{"NUL in a header", []string{"GET /healthz HTTP/1.1\r\nHost: x\r\nX: a\x00\r\n\r\n"}, []int{400}},
-		{"NUL in the path", []string{"GET /v1/messages/%00 HTTP/1.1\r\nHost: x\r\nConnection: close\r\nAuthorization: Bearer " + validAPIKey + "\r\n\r\n"}, []int{404}},
+		{"NUL in the path", []string{
+			"GET /v1/messages/%00 HTTP/1.1\r\nHost: x\r\nConnection: close\r\nAuthorization: Bearer " +
+				validAPIKey + "\r\n\r\n",
+		}, []int{404}},
 		{"raw NUL in the path", []string{"GET /\x00 HTTP/1.1\r\nHost: x\r\n\r\n"}, []int{400}},
-		{"dots in the path", []string{"GET /v1/../healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"}, []int{404}},
-		{"absolute form", []string{"GET http://evil.example/healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"}, []int{200}},
+		{"dots in the path", []string{"GET /v1/../healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"},
+			[]int{404}},
+		{"absolute form", []string{"GET http://evil.example/healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"},
+			[]int{200}},
 		{"asterisk", []string{"OPTIONS * HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"}, []int{204}},
 		{"connect", []string{"CONNECT evil.example:443 HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"}, []int{404}},
 		{"trace", []string{"TRACE /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"}, []int{405}},
@@ -102,26 +126,58 @@ func TestMalformedAndHostileRequestsGetExpectedStatuses(t *testing.T) {
 		{"HTTP/0.9", []string{"GET /healthz\r\n\r\n"}, []int{400}},
 		{"HTTP/2 with prior knowledge", []string{"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"}, []int{400}},
 		{"HTTP/3", []string{"GET / HTTP/3.0\r\nHost: x\r\n\r\n"}, []int{400}},
-		{"pipelined", []string{rawPost(validMessage) + rawPost(validMessage) + rawPost(validMessage, connectionCloseHeader)}, []int{202, 202, 202}},
-		{"chunked, then another", []string{headers + "Transfer-Encoding: chunked\r\n\r\n" + chunkedMessage + rawPost(validMessage, connectionCloseHeader)}, []int{202, 202}},
-		{"malformed chunks", []string{headers + "Transfer-Encoding: chunked\r\n\r\nfff\n" + smuggledRequest}, []int{400}},
+		{"pipelined", []string{
+			rawPost(validMessage) + rawPost(validMessage) + rawPost(validMessage, connectionCloseHeader),
+		}, []int{202, 202, 202}},
+		{"chunked, then another", []string{
+			headers + "Transfer-Encoding: chunked\r\n\r\n" + chunkedMessage +
+				rawPost(validMessage, connectionCloseHeader),
+		}, []int{202, 202}},
+		{"malformed chunks", []string{headers + "Transfer-Encoding: chunked\r\n\r\nfff\n" + smuggledRequest},
+			[]int{400}},
 		{"Content-Length too large", []string{headers + "Content-Length: 99999999\r\n\r\n"}, []int{413}},
-		{"chunked and too large", []string{headers + "Transfer-Encoding: chunked\r\n\r\n4000\r\n" + strings.Repeat("x", 0x4000)}, []int{413}},
-		{"Expect 100-continue with an empty body", []string{rawPost("", "Expect: 100-continue\r\n", "X: y\r\n", connectionCloseHeader)}, []int{400}},
+		{"chunked and too large",
+			[]string{headers + "Transfer-Encoding: chunked\r\n\r\n4000\r\n" + strings.Repeat("x", 0x4000)}, []int{413}},
+		{"Expect 100-continue with an empty body",
+			[]string{rawPost("", "Expect: 100-continue\r\n", "X: y\r\n", connectionCloseHeader)}, []int{400}},
 		{"unknown Expect value", []string{rawPost(validMessage, "Expect: beer\r\n")}, []int{400}},
-		{"two Expect headers", []string{rawPost(validMessage, "Expect: 100-continue\r\n", "Expect: beer\r\n")}, []int{400}},
-		{"two Authorization headers", []string{rawPost(validMessage, "Authorization: Bearer "+testModeAPIKey+"\r\n", connectionCloseHeader)}, []int{400}},
-		{"two Content-Type headers", []string{rawPost(validMessage, "content-type: application/json\r\n", connectionCloseHeader)}, []int{400}},
-		{"two idempotency keys", []string{rawPost(validMessage, "Idempotency-Key: a\r\nIdempotency-Key: a\r\n", connectionCloseHeader)}, []int{400}},
-		{"gzip in a second Content-Encoding header", []string{rawPost(validMessage, "Content-Encoding: identity\r\nContent-Encoding: gzip\r\n", connectionCloseHeader)}, []int{415}},
+		{"two Expect headers", []string{rawPost(validMessage, "Expect: 100-continue\r\n", "Expect: beer\r\n")},
+			[]int{400}},
+		{"two Authorization headers", []string{
+			rawPost(validMessage, "Authorization: Bearer "+testModeAPIKey+"\r\n", connectionCloseHeader),
+		}, []int{400}},
+		{"two Content-Type headers",
+			[]string{rawPost(validMessage, "content-type: application/json\r\n", connectionCloseHeader)}, []int{400}},
+		{"two idempotency keys", []string{
+			rawPost(validMessage, "Idempotency-Key: a\r\nIdempotency-Key: a\r\n", connectionCloseHeader),
+		}, []int{400}},
+		{"gzip in a second Content-Encoding header", []string{
+			rawPost(validMessage, "Content-Encoding: identity\r\nContent-Encoding: gzip\r\n", connectionCloseHeader),
+		}, []int{415}},
 		{"empty host", []string{"GET /healthz HTTP/1.1\r\nHost:\r\n" + connectionCloseHeader + "\r\n"}, []int{400}},
-		{"empty host with a message", []string{strings.Replace(rawPost(validMessage, connectionCloseHeader), "Host: x", "Host: ", 1)}, []int{400}},
-		{"chunk extensions", []string{headers + connectionCloseHeader + "Transfer-Encoding: chunked\r\n\r\n" + strings.Replace(chunkedMessage, "\r", ";a; b=c ;d = \"\\\"e\"\r", 1)}, []int{202}},
-		{"a chunk extension without a name", []string{headers + "Transfer-Encoding: chunked\r\n\r\n" + strings.Replace(chunkedMessage, "\r", ";\r", 1)}, []int{400}},
-		{"a chunk extension that is not a token", []string{headers + "Transfer-Encoding: chunked\r\n\r\n" + strings.Replace(chunkedMessage, "\r", ";a[=b\r", 1) + smuggledRequest}, []int{400}},
-		{"an empty line before each request", []string{"\r\n" + rawPost(validMessage), "\r\n" + rawPost(validMessage, connectionCloseHeader)}, []int{202, 202}},
-		{"an empty line after a GET", []string{rawHealthzRequest("") + "\r\n" + rawHealthzRequest("") + "\r\n\r\n" + rawHealthzRequest(connectionCloseHeader)}, []int{200, 200, 200}},
-		{"an empty line after a GET, split across writes", []string{rawHealthzRequest(""), "\r", "\n" + rawHealthzRequest(connectionCloseHeader)}, []int{200, 200}},
+		{"empty host with a message", []string{
+			strings.Replace(rawPost(validMessage, connectionCloseHeader), "Host: x", "Host: ", 1),
+		}, []int{400}},
+		{"chunk extensions", []string{
+			headers + connectionCloseHeader + "Transfer-Encoding: chunked\r\n\r\n" +
+				strings.Replace(chunkedMessage, "\r", ";a; b=c ;d = \"\\\"e\"\r", 1),
+		}, []int{202}},
+		{"a chunk extension without a name", []string{
+			headers + "Transfer-Encoding: chunked\r\n\r\n" + strings.Replace(chunkedMessage, "\r", ";\r", 1),
+		}, []int{400}},
+		{"a chunk extension that is not a token", []string{
+			headers + "Transfer-Encoding: chunked\r\n\r\n" + strings.Replace(chunkedMessage, "\r", ";a[=b\r", 1) +
+				smuggledRequest,
+		}, []int{400}},
+		{"an empty line before each request", []string{
+			"\r\n" + rawPost(validMessage), "\r\n" + rawPost(validMessage, connectionCloseHeader),
+		}, []int{202, 202}},
+		{"an empty line after a GET", []string{
+			rawHealthzRequest("") + "\r\n" + rawHealthzRequest("") + "\r\n\r\n" +
+				rawHealthzRequest(connectionCloseHeader),
+		}, []int{200, 200, 200}},
+		{"an empty line after a GET, split across writes",
+			[]string{rawHealthzRequest(""), "\r", "\n" + rawHealthzRequest(connectionCloseHeader)}, []int{200, 200}},
 		{"an empty line before a GET", []string{"\r\n" + rawHealthzRequest(connectionCloseHeader)}, []int{200}},
 	}
 	for _, tt := range tests {
@@ -135,8 +191,10 @@ func TestMalformedAndHostileRequestsGetExpectedStatuses(t *testing.T) {
 					got = append(got, resp.StatusCode)
 					if resp.StatusCode >= 400 && resp.StatusCode != 417 {
 						var p struct{ Code string }
-						if err := json.Unmarshal([]byte(bodies[i]), &p); err != nil || resp.Header.Get("Content-Type") != problem.ContentType || p.Code == "" {
-							t.Errorf("response %d is not a problem document: %v %s", resp.StatusCode, resp.Header, bodies[i])
+						if err := json.Unmarshal([]byte(bodies[i]), &p); err != nil ||
+							resp.Header.Get("Content-Type") != problem.ContentType || p.Code == "" {
+							t.Errorf("response %d is not a problem document: %v %s",
+								resp.StatusCode, resp.Header, bodies[i])
 						}
 					}
 				}
@@ -180,10 +238,12 @@ func testSlowRequestsTimeOut(t *testing.T, runOnPath func(*testing.T, func(*test
 				responses, bodies, connClosed := readResponses(t, f.dialAndSend(t, test.rawRequest))
 				checkElapsed(t, start, timeout)
 				if len(responses) != test.responses || !connClosed {
-					t.Fatalf("got %q, closed %v; want %d responses and a closed connection", bodies, connClosed, test.responses)
+					t.Fatalf("got %q, closed %v; want %d responses and a closed connection",
+						bodies, connClosed, test.responses)
 				}
 				for i, resp := range responses {
-					if resp.StatusCode != http.StatusRequestTimeout || resp.Header.Get("Content-Type") != problem.ContentType ||
+					if resp.StatusCode != http.StatusRequestTimeout ||
+						resp.Header.Get("Content-Type") != problem.ContentType ||
 						!strings.Contains(bodies[i], `"code":"request_timeout"`) {
 						t.Errorf("got %s %v %s, want the problem request_timeout", resp.Status, resp.Header, bodies[i])
 					}
@@ -196,13 +256,18 @@ func testSlowRequestsTimeOut(t *testing.T, runOnPath func(*testing.T, func(*test
 // If a request is rejected for a reason that does not depend on its body, the response is sent
 // without waiting for the body. Body bytes that arrive later are never parsed as a new request.
 func TestRejectionDoesNotWaitForBody(t *testing.T) {
-	for path, want := range map[string]string{"/v1/messages": "401", "/v1/messages/batch": "401", "/healthz": "405", "/v1/messages/cancel": "401"} {
-		for name, framing := range map[string]string{"length": "Content-Length: 500\r\n\r\n", "chunked": "Transfer-Encoding: chunked\r\n\r\n1f4\r\n"} {
+	for path, want := range map[string]string{
+		"/v1/messages": "401", "/v1/messages/batch": "401", "/healthz": "405", "/v1/messages/cancel": "401",
+	} {
+		for name, framing := range map[string]string{
+			"length": "Content-Length: 500\r\n\r\n", "chunked": "Transfer-Encoding: chunked\r\n\r\n1f4\r\n",
+		} {
 			t.Run(name+strings.ReplaceAll(path, "/", " "), func(t *testing.T) {
 				t.Parallel()
 				runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 					start := time.Now()
-					conn := newFixture(t).dialAndSend(t, "POST "+path+" HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer bad\r\n"+framing)
+					conn := newFixture(t).dialAndSend(t,
+						"POST "+path+" HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer bad\r\n"+framing)
 					r := bufio.NewReader(conn)
 					resp, err := http.ReadResponse(r, nil)
 					if err != nil || !strings.HasPrefix(resp.Status, want) || !resp.Close {
@@ -231,7 +296,9 @@ func testRejectionReachesClientThatSendsWholeBody(t *testing.T) {
 	for path, want := range map[string]int{"/v1/messages": 413, "/v1/messages/batch": 415} {
 		const size = 20 << 20 // more than the kernel's socket buffers hold
 		conn := dial(t, addr)
-		fmt.Fprintf(conn, "POST %s HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n", path, validAPIKey, size)
+		fmt.Fprintf(conn,
+			"POST %s HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: application/json\r\n"+
+				"Content-Length: %d\r\n\r\n", path, validAPIKey, size)
 		if _, err := conn.Write(make([]byte, size)); err != nil {
 			t.Errorf("%s: write body: %v", path, err)
 		}
@@ -247,7 +314,8 @@ func TestBodyResemblingResponseIsNotRewritten(t *testing.T) {
 	t.Parallel()
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		f := newFixture(t)
-		text := "HTTP/1.1 417 Expectation Failed\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\r\n"
+		text := "HTTP/1.1 417 Expectation Failed\r\nContent-Type: text/plain; charset=utf-8\r\n" +
+			"Connection: close\r\n\r\n"
 		f.middleware = func(http.Handler) http.Handler {
 			return http.HandlerFunc(func(rw http.ResponseWriter, _ *http.Request) {
 				rw.Header().Set("Content-Length", fmt.Sprint(len(text)))
@@ -270,7 +338,8 @@ func testTrickledRequestTimesOut(t *testing.T) {
 	const trickledByteCount = 500
 	timeout, start := timeoutExpectedToExpire(t), time.Now()
 	text := rawPost(`{"channel":"archive","body":"` + strings.Repeat("x", trickledByteCount) + `"}`)
-	conn := newFixture(t, func(c *Config) { c.ReadTimeout = timeout }).dialAndSend(t, text[:len(text)-trickledByteCount])
+	conn := newFixture(t, func(c *Config) { c.ReadTimeout = timeout }).dialAndSend(t,
+		text[:len(text)-trickledByteCount])
 	var senderGroup sync.WaitGroup
 	senderGroup.Go(func() {
 		for offset := len(text) - trickledByteCount; offset < len(text); offset++ {
@@ -377,14 +446,16 @@ func TestRejectionBeforeRoutingHasFullProblemDetails(t *testing.T) {
 			request string
 			code    problem.Code
 		}{
-			"framing":       {rawPost(validMessage, "Transfer-Encoding: chunked\r\n"), problem.Malformed},
-			"not HTTP":      {"hello\r\n\r\n", problem.Malformed},
-			"expectation":   {rawPost(validMessage, "Expect: 200-ok\r\n"), problem.Malformed},
-			"large headers": {"GET / HTTP/1.1\r\nHost: x\r\nX: " + strings.Repeat("x", 64<<10) + "\r\n\r\n", problem.HeadersTooLarge},
+			"framing":     {rawPost(validMessage, "Transfer-Encoding: chunked\r\n"), problem.Malformed},
+			"not HTTP":    {"hello\r\n\r\n", problem.Malformed},
+			"expectation": {rawPost(validMessage, "Expect: 200-ok\r\n"), problem.Malformed},
+			"large headers": {"GET / HTTP/1.1\r\nHost: x\r\nX: " + strings.Repeat("x", 64<<10) + "\r\n\r\n",
+				problem.HeadersTooLarge},
 		} {
 			responses, bodies, closed := sendRaw(t, addr, test.request)
 			if len(responses) != 1 || !closed {
-				t.Errorf("%s: got %d responses, closed %v; want 1 and a closed connection", name, len(responses), closed)
+				t.Errorf("%s: got %d responses, closed %v; want 1 and a closed connection",
+					name, len(responses), closed)
 				continue
 			}
 			var p struct{ Type, Title, Detail, Instance, Code string }
@@ -392,7 +463,8 @@ func TestRejectionBeforeRoutingHasFullProblemDetails(t *testing.T) {
 				t.Errorf("%s: %v in %s", name, err, bodies[0])
 			}
 			h := responses[0].Header
-			if p.Code != string(test.code) || p.Type != "/problems/"+p.Code || p.Title == "" || p.Detail == "" || p.Instance == "" || h.Get("X-Request-Id") != p.Instance {
+			if p.Code != string(test.code) || p.Type != "/problems/"+p.Code || p.Title == "" || p.Detail == "" ||
+				p.Instance == "" || h.Get("X-Request-Id") != p.Instance {
 				t.Errorf("%s: got %s with %v", name, bodies[0], h)
 			}
 			if _, err := http.ParseTime(h.Get("Date")); err != nil {

@@ -92,7 +92,8 @@ func TestOpenAPIMatchesStatusTransitions(t *testing.T) {
 	}
 	for from := range nextStatuses {
 		documentedReachable := map[message.Status]bool{}
-		for statusesToVisit := slices.Clone(nextStatuses[from]); len(statusesToVisit) > 0; statusesToVisit = statusesToVisit[1:] {
+		for statusesToVisit := slices.Clone(nextStatuses[from]); len(
+			statusesToVisit) > 0; statusesToVisit = statusesToVisit[1:] {
 			if !documentedReachable[statusesToVisit[0]] {
 				documentedReachable[statusesToVisit[0]] = true
 				statusesToVisit = append(statusesToVisit, nextStatuses[statusesToVisit[0]]...)
@@ -102,7 +103,8 @@ func TestOpenAPIMatchesStatusTransitions(t *testing.T) {
 			// The table in openapi.yaml has one transition that CanEventuallyBecome lacks: a sent
 			// message is queued again if WhatsApp reports a temporary failure.
 			returnedToQueue := from == message.Sent && (to == message.Queued || message.Queued.CanEventuallyBecome(to))
-			if got, want := documentedReachable[to], from.CanEventuallyBecome(to) || returnedToQueue; got != want && from != to {
+			if got, want := documentedReachable[to], from.CanEventuallyBecome(to) ||
+				returnedToQueue; got != want && from != to {
 				t.Errorf("%v can reach %v: the table says %v, want %v", from, to, got, want)
 			}
 		}
@@ -111,7 +113,9 @@ func TestOpenAPIMatchesStatusTransitions(t *testing.T) {
 
 // checkMatchesOpenAPI validates a recorded request and its response against openapi.yaml. The
 // response is always validated. The request is validated only if it succeeded.
-func checkMatchesOpenAPI(t *testing.T, doc *openapi3.T, api *API, r *http.Request, body string, rec *httptest.ResponseRecorder) {
+func checkMatchesOpenAPI(
+	t *testing.T, doc *openapi3.T, api *API, r *http.Request, body string, rec *httptest.ResponseRecorder,
+) {
 	t.Helper()
 	mux := newRouter(api.routes(), api.routeHandler)
 	handle, params, _ := mux.primary.Lookup(r.Method, r.URL.Path)
@@ -140,8 +144,11 @@ func checkMatchesOpenAPI(t *testing.T, doc *openapi3.T, api *API, r *http.Reques
 	if body == "" { // the body is omitted, but with a type the validator would try to decode it
 		r.Header.Del("Content-Type")
 	}
-	requestInput := &openapi3filter.RequestValidationInput{Request: r, PathParams: pathParams, QueryParams: r.URL.Query(),
-		Route: &routers.Route{Spec: doc, Path: path, PathItem: item, Method: method, Operation: item.GetOperation(method)},
+	requestInput := &openapi3filter.RequestValidationInput{Request: r, PathParams: pathParams,
+		QueryParams: r.URL.Query(),
+		Route: &routers.Route{
+			Spec: doc, Path: path, PathItem: item, Method: method, Operation: item.GetOperation(method),
+		},
 		Options: &openapi3filter.Options{IncludeResponseStatus: true, MultiError: true,
 			AuthenticationFunc: openapi3filter.NoopAuthenticationFunc}}
 	if rec.Code < 300 {
@@ -175,14 +182,19 @@ func canonicalHeaders(rec *httptest.ResponseRecorder) http.Header {
 func TestStatusUpdatesMatchOpenAPI(t *testing.T) {
 	doc, at := openAPIDoc(t), time.Now()
 	r := message.Record{ID: message.NewID(1, 2, 3, message.High, 4), Message: message.Message{Account: "acme",
-		Channel: message.ChannelWhatsApp, To: "+4915112345678", ClientRef: "r", TTL: time.Hour, ResendOf: message.NewID(1, 2, 3, message.High, 5),
+		Channel: message.ChannelWhatsApp, To: "+4915112345678", ClientRef: "r", TTL: time.Hour,
+		ResendOf: message.NewID(1, 2, 3, message.High, 5),
 		Metadata: []message.MetadataPair{{Key: "k", Value: "v"}}},
 		State: message.State{StoredAt: at, SentAt: at, FailedAt: at, ProviderID: "number wamid", HoldReason: "retry",
-			Error:    &message.Failure{Code: "c", Category: "recipient", ChannelCode: "1", Message: "m"},
-			Attempts: []message.Attempt{{Number: 1, At: at, Outcome: "temporary_failure", ChannelCode: "1", Response: "a"}}}}
+			Error: &message.Failure{Code: "c", Category: "recipient", ChannelCode: "1", Message: "m"},
+			Attempts: []message.Attempt{
+				{Number: 1, At: at, Outcome: "temporary_failure", ChannelCode: "1", Response: "a"},
+			}}}
 	updates := map[string][]StatusUpdate{
-		"quota":    {NewStatusUpdate(UpdateTypeQuotaReached, "acme", at, map[string]any{"period": "2026-11", "percent": 80})},
-		"endpoint": {NewStatusUpdate(UpdateTypeEndpointFailing, "acme", at, NewEndpointView(newFakeEndpoints(t).ByID.Get("ep_one")))},
+		"quota": {NewStatusUpdate(UpdateTypeQuotaReached, "acme", at,
+			map[string]any{"period": "2026-11", "percent": 80})},
+		"endpoint": {NewStatusUpdate(UpdateTypeEndpointFailing, "acme", at,
+			NewEndpointView(newFakeEndpoints(t).ByID.Get("ep_one")))},
 	}
 	for s := message.Queued; s.Valid(); s++ {
 		r.Status = s

@@ -25,7 +25,9 @@ func TestPortalRoutes(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		const endpointID = "ep_abcdefghijklmnop"
 		doc, endpoints := openAPIDoc(t), newFakeEndpoints(t)
-		endpoints.State.Create(endpoint.Endpoint{CreatedAt: fixedNow(), ID: endpointID, Account: testAccount, URL: "https://a.example/"}, 2)
+		endpoints.State.Create(endpoint.Endpoint{
+			CreatedAt: fixedNow(), ID: endpointID, Account: testAccount, URL: "https://a.example/",
+		}, 2)
 		f := newFixture(t, func(c *Config) {
 			c.Endpoints, c.Messages.(*fakeMessageService).fakeMessageOperations = endpoints, &fakeMessageOperations{}
 		})
@@ -36,7 +38,9 @@ func TestPortalRoutes(t *testing.T) {
 		}
 		event := appendMessage(message.Message{Type: "a.b", Body: "of the event"})
 		deliveryID := appendMessage(message.Message{Type: "a.b", EventID: event, To: endpointID}).String()
-		withMetadata := appendMessage(message.Message{To: endpointID, Body: "x", ClientRef: "hush", Metadata: []message.MetadataPair{{Key: "k", Value: "hush"}}}).String()
+		withMetadata := appendMessage(message.Message{
+			To: endpointID, Body: "x", ClientRef: "hush", Metadata: []message.MetadataPair{{Key: "k", Value: "hush"}},
+		}).String()
 		scheme := "http"
 		if usesTLS(t) {
 			scheme = "https"
@@ -46,28 +50,34 @@ func TestPortalRoutes(t *testing.T) {
 			status                         int
 			body                           string // expected substring of the response
 		}{
-			{endpointsScopeAPIKey, "POST", "/v1/portal", "", 200, `{"url":"` + scheme + `://example.com/portal/#fb_link_acme","expires_at":`},
+			{endpointsScopeAPIKey, "POST", "/v1/portal", "", 200,
+				`{"url":"` + scheme + `://example.com/portal/#fb_link_acme","expires_at":`},
 			{validAPIKey, "POST", "/v1/portal", `{"ttl_seconds":86400}`, 200, "fb_link_acme"},
 			{validAPIKey, "POST", "/v1/portal", `{"ttl_seconds":86401}`, 422, "#/ttl_seconds"},
 			{validAPIKey, "POST", "/v1/portal", `{"ttl_seconds":0}`, 422, "#/ttl_seconds"},
 			{sendScopeAPIKey, "POST", "/v1/portal", "", 403, ""},
 			{portalKey, "POST", "/v1/portal", "", 403, "portal link may not"},
 			{portalKey, "GET", "/v1/event-types", "", 200, `[{"name":"a.b","example":{"total":12.50}},{"name":"c"}]`},
-			{portalKey, "GET", "/v1/endpoints/" + endpointID + "/deliveries/" + deliveryID, "", 200, `"webhook_id":"` + event.String() + `","body":"of the event"`},
+			{portalKey, "GET", "/v1/endpoints/" + endpointID + "/deliveries/" + deliveryID, "", 200,
+				`"webhook_id":"` + event.String() + `","body":"of the event"`},
 			{portalKey, "GET", "/v1/endpoints/" + endpointID + "/deliveries/" + withMetadata, "", 200, `"body":"x"`},
 			{portalKey, "GET", "/v1/endpoints/" + endpointID + "/deliveries/" + event.String(), "", 404, ""},
 			{portalKey, "GET", "/v1/endpoints/ep_one/deliveries/" + deliveryID, "", 404, ""},
 			{portalKey, "GET", "/v1/messages?endpoint=" + endpointID, "", 200, withMetadata},
 			{endpointsScopeAPIKey, "GET", "/v1/messages?endpoint=" + endpointID, "", 200, `"client_ref":"hush"`},
-			{portalKey, "POST", "/v1/endpoints", `{"url":"https://b.example/","headers":{"A":"b"}}`, 201, `"headers":["A"]`},
+			{portalKey, "POST", "/v1/endpoints", `{"url":"https://b.example/","headers":{"A":"b"}}`, 201,
+				`"headers":["A"]`},
 			{portalKey, "POST", "/v1/endpoints", `{"url":"https://b.example/","secret":"whsec_x"}`, 403, "secret"},
 			{portalKey, "PATCH", "/v1/endpoints/ep_one", `{"headers":{"X-Key":null}}`, 403, "headers"},
 		} {
-			r, rec := newRequest(c.method, c.path, c.requestBody, "Authorization", "Bearer "+c.key, "Content-Type", mediaTypeJSON), httptest.NewRecorder()
+			r, rec := newRequest(c.method, c.path, c.requestBody, "Authorization", "Bearer "+c.key, "Content-Type",
+				mediaTypeJSON), httptest.NewRecorder()
 			f.roundTrip(rec, r)
 			got := rec.Body.String()
-			if rec.Code != c.status || !strings.Contains(got, c.body) || c.key == portalKey && strings.Contains(got, "hush") {
-				t.Errorf("%s %s %s with %s: %d %s, want %d %s", c.method, c.path, c.requestBody, c.key, rec.Code, got, c.status, c.body)
+			if rec.Code != c.status || !strings.Contains(got, c.body) ||
+				c.key == portalKey && strings.Contains(got, "hush") {
+				t.Errorf("%s %s %s with %s: %d %s, want %d %s",
+					c.method, c.path, c.requestBody, c.key, rec.Code, got, c.status, c.body)
 			}
 			checkMatchesOpenAPI(t, doc, f.API, r, c.requestBody, rec)
 		}
@@ -91,7 +101,8 @@ func TestURLSetByPortalUserMayReachOnlyPublicHosts(t *testing.T) {
 			{portalKey, "PATCH", "/ep_new", `{"description":"mine"}`, false},
 			{portalKey, "PATCH", "/ep_new", `{"url":"https://b.example/?other"}`, true},
 		} {
-			rec := f.do(step.method, "/v1/endpoints"+step.id, step.requestBody, "Authorization", "Bearer "+step.key, "Content-Type", mediaTypeJSON)
+			rec := f.do(step.method, "/v1/endpoints"+step.id, step.requestBody, "Authorization", "Bearer "+step.key,
+				"Content-Type", mediaTypeJSON)
 			if rec.Code >= 300 || endpoints.ByID.Get("ep_new").PublicAddressesOnly != step.wantPublicOnly {
 				t.Fatalf("%+v: %d %s, %+v", step, rec.Code, rec.Body, endpoints.ByID.Get("ep_new"))
 			}

@@ -104,7 +104,9 @@ func (b failOnReadBody) Read([]byte) (int, error) {
 // At PressureFull, the server rejects a submission without reading the request body, so that the
 // body takes up no memory.
 func TestHighestPressureLevelRejectsSubmissionWithoutReadingBody(t *testing.T) {
-	f := newFixture(t, func(c *Config) { c.Health = fakeHealth{pressure: func() PressureLevel { return PressureFull }} })
+	f := newFixture(t, func(c *Config) {
+		c.Health = fakeHealth{pressure: func() PressureLevel { return PressureFull }}
+	})
 	r := newRequest(http.MethodPost, "/v1/messages", "")
 	r.Body = io.NopCloser(failOnReadBody{t})
 	rec := httptest.NewRecorder()

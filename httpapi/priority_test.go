@@ -14,7 +14,9 @@ import (
 func TestPriorityAbovePlanMaximumIsRejected(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		for maxPriority, want := range map[message.Priority]map[string]int{
-			message.Critical: {"critical": 202, "low": 202, "": 202}, message.High: {"critical": 403, "high": 202, "": 202}, message.Low: {"normal": 403, "low": 202, "": 202}} {
+			message.Critical: {"critical": 202, "low": 202, "": 202},
+			message.High:     {"critical": 403, "high": 202, "": 202},
+			message.Low:      {"normal": 403, "low": 202, "": 202}} {
 			f := newFixture(t, func(c *Config) { c.Keys = priorityCappedKeyService{maxPriority: maxPriority} })
 			for priority, status := range want {
 				text := `{"channel":"archive","body":"x","priority":"` + priority + `"}`
@@ -27,7 +29,8 @@ func TestPriorityAbovePlanMaximumIsRejected(t *testing.T) {
 				}
 				if status == http.StatusForbidden {
 					checkProblem(t, rec, string(problem.Forbidden))
-					if want := `"pointer":"#/priority","detail":"must be ` + maxPriority.String() + ` or lower"`; !strings.Contains(rec.Body.String(), want) {
+					if want := `"pointer":"#/priority","detail":"must be ` + maxPriority.String() +
+						` or lower"`; !strings.Contains(rec.Body.String(), want) {
 						t.Errorf("got %s, want %s", rec.Body, want)
 					}
 				}

@@ -40,12 +40,15 @@ func (blockingMessageService) WaitUntilStored(ctx context.Context, _ string, _ m
 // be delayed, but only for as long as the header asks.
 func TestProperty16_ResponseWaitsOnlyForWAL(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		body := fmt.Sprintf(`{"channel":"archive","body":%q,"priority":%q}`, rapid.StringMatching(`[a-z]{1,20}`).Draw(rt, "body"),
+		body := fmt.Sprintf(`{"channel":"archive","body":%q,"priority":%q}`,
+			rapid.StringMatching(`[a-z]{1,20}`).Draw(rt, "body"),
 			rapid.SampledFrom([]string{"critical", "high", "normal", "low"}).Draw(rt, "priority"))
 		appendTime := time.Duration(rapid.IntRange(0, 5000).Draw(rt, "append")) * time.Millisecond
 		wait := rapid.IntRange(0, 40).Draw(rt, "wait")
 		rapid.SyncTest(rt, func(rt *rapid.T) {
-			wal := &fakeWAL{indexByIdempotencyKey: map[string]int{}, beforeAppend: func([]*message.Message) { time.Sleep(appendTime) }}
+			wal := &fakeWAL{indexByIdempotencyKey: map[string]int{}, beforeAppend: func([]*message.Message) {
+				time.Sleep(appendTime)
+			}}
 			cfg := testConfig(wal)
 			cfg.Messages, cfg.MaxBufferedBytes = blockingMessageService{}, 1<<20
 			api, err := New(cfg)
@@ -54,10 +57,12 @@ func TestProperty16_ResponseWaitsOnlyForWAL(t *testing.T) {
 			}
 			start := time.Now()
 			rec := httptest.NewRecorder()
-			api.Handler().ServeHTTP(rec, newRequest("POST", "/v1/messages", body, "Prefer", fmt.Sprintf("wait=%d", wait)))
+			api.Handler().ServeHTTP(rec,
+				newRequest("POST", "/v1/messages", body, "Prefer", fmt.Sprintf("wait=%d", wait)))
 			want := max(appendTime, time.Duration(min(wait, 30))*time.Second)
 			if elapsed := time.Since(start); rec.Code != 202 || elapsed != want {
-				rt.Fatalf("append takes %s, wait=%d: got %d after %s, want 202 after %s", appendTime, wait, rec.Code, elapsed, want)
+				rt.Fatalf("append takes %s, wait=%d: got %d after %s, want 202 after %s",
+					appendTime, wait, rec.Code, elapsed, want)
 			}
 		})
 	})
@@ -88,7 +93,8 @@ func TestProperty17_EveryAcceptedMessageHasItsID(t *testing.T) {
 				t.Fatalf("submission %d: id %q: %v, seen before: %v", i, text, err, seenIDs[text])
 			}
 			seenIDs[text] = true
-			if rec := f.callHandler("GET", "/v1/messages/"+text, ""); rec.Code != 200 || !strings.Contains(rec.Body.String(), text) {
+			if rec := f.callHandler("GET", "/v1/messages/"+text, ""); rec.Code != 200 ||
+				!strings.Contains(rec.Body.String(), text) {
 				t.Fatalf("get %s: %d %s", text, rec.Code, rec.Body)
 			}
 		}

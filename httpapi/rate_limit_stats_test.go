@@ -34,7 +34,8 @@ func TestLimitsRouteReportsRecentRejections(t *testing.T) {
 		if err := json.Unmarshal(rec.Body.Bytes(), &v); err != nil {
 			t.Fatal(err)
 		}
-		if len(v.RecentRejections) != 2 || v.RecentRejections[0].LimitName != "concurrent" || v.RecentRejections[0].Count != 2 || v.RecentRejections[1].LimitName != "minute" ||
+		if len(v.RecentRejections) != 2 || v.RecentRejections[0].LimitName != "concurrent" ||
+			v.RecentRejections[0].Count != 2 || v.RecentRejections[1].LimitName != "minute" ||
 			v.RecentRejections[1].Count != 3 || time.Since(v.RecentRejections[1].FirstRejectedAt.Time) > time.Hour {
 			t.Errorf("got %+v", v.RecentRejections)
 		}
@@ -51,7 +52,8 @@ func TestRateLimitStatsExpireAndAreBounded(t *testing.T) {
 			time.Sleep(wait)
 			recordRejection("a")
 		}
-		if got := stats.forAccount("a"); len(got) != 1 || got[0].Count != 3 || got[0].LastRejectedAt.Sub(got[0].FirstRejectedAt.Time) != 100*time.Minute {
+		if got := stats.forAccount("a"); len(got) != 1 || got[0].Count != 3 ||
+			got[0].LastRejectedAt.Sub(got[0].FirstRejectedAt.Time) != 100*time.Minute {
 			t.Errorf("got %+v, want 3 in 100 minutes", got)
 		}
 		time.Sleep(61 * time.Minute)

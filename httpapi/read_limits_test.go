@@ -19,17 +19,23 @@ func TestPlanLimitsApplyToNonSubmissionRoutes(t *testing.T) {
 	runOnNetHTTP(t, func(t *testing.T) {
 		plan := Plan{RequestsPerMinute: 1, Burst: 1, MaxConcurrent: 1}
 		f := newFixture(t, func(c *Config) {
-			c.Limiter, c.Keys, c.Messages.(*fakeMessageService).fakeMessageOperations, c.Endpoints = &concurrencyLimiter{limit: 1}, fixedPlanKeyService{plan: plan}, &fakeMessageOperations{}, fakeEndpoints{endpoint.NewState()}
+			c.Limiter = &concurrencyLimiter{limit: 1}
+			c.Keys = fixedPlanKeyService{plan: plan}
+			c.Messages.(*fakeMessageService).fakeMessageOperations = &fakeMessageOperations{}
+			c.Endpoints = fakeEndpoints{endpoint.NewState()}
 		})
 		sentCount := 0
 		for _, rt := range f.routes() {
-			if accessRules[rt.method+" "+openAPIPath(rt.path)].Callers == access.Anonymous || rt.submitsMessages || rt.skipRateLimit || rt.mediaType == mediaTypeEventStream {
+			if accessRules[rt.method+" "+openAPIPath(rt.path)].Callers == access.Anonymous || rt.submitsMessages ||
+				rt.skipRateLimit || rt.mediaType == mediaTypeEventStream {
 				continue
 			}
 			f.do(rt.method, rt.path, "")
 			sentCount++
-			if inFlight, admittedCount, _ := f.concurrencyLimiter().usageCounts(); inFlight != 0 || admittedCount != sentCount {
-				t.Errorf("%s: got %d admitted requests and %d in flight, want one per route and none", rt.path, admittedCount, inFlight)
+			if inFlight, admittedCount, _ := f.concurrencyLimiter().usageCounts(); inFlight != 0 ||
+				admittedCount != sentCount {
+				t.Errorf("%s: got %d admitted requests and %d in flight, want one per route and none",
+					rt.path, admittedCount, inFlight)
 			}
 		}
 		permit, _ := f.concurrencyLimiter().Admit(t.Context(), nil)

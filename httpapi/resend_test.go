@@ -16,7 +16,9 @@ import (
 func TestResendSubmitsCopyUnderNewID(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		f, lifecycle := newLifecycleFixture(t)
-		originalID := f.mustSubmit(t, `{"channel":"email","to":"a@b.example","subject":"s","body":"x","client_ref":"r","priority":"high","ttl_seconds":60,"metadata":{"k":"v"},"send_at":"`+time.Now().Add(time.Hour).Format(time.RFC3339)+`"}`)
+		originalID := f.mustSubmit(t,
+			`{"channel":"email","to":"a@b.example","subject":"s","body":"x","client_ref":"r","priority":"high",`+
+				`"ttl_seconds":60,"metadata":{"k":"v"},"send_at":"`+time.Now().Add(time.Hour).Format(time.RFC3339)+`"}`)
 		pendingID := f.mustSubmit(t, `{"channel":"archive","body":"y"}`)
 		lifecycle.inFlightIDs[pendingID] = true
 		resend := func(id message.ID, body string, header ...string) (int, string) {
@@ -29,17 +31,22 @@ func TestResendSubmitsCopyUnderNewID(t *testing.T) {
 			if lastID == pendingID {
 				lastID = originalID
 			}
-			if status, text := resend(lastID, ""); status != http.StatusAccepted || strings.Contains(text, lastID.String()) {
+			if status, text := resend(lastID, ""); status != http.StatusAccepted ||
+				strings.Contains(text, lastID.String()) {
 				t.Fatalf("resend: got %d %s, want 202 with a new ID", status, text)
 			}
 			walRecords = f.wal.allRecords()
 			r := walRecords[len(walRecords)-1]
-			if r.ID == lastID || r.WebhookID() != originalID || r.ResendOf != originalID || r.Body != "x" || r.To != "a@b.example" ||
-				r.Priority != message.High || r.ClientRef != "r" || len(r.Metadata) != 1 || !r.SendAt.IsZero() || r.TTL.Seconds() != 60 {
+			if r.ID == lastID || r.WebhookID() != originalID || r.ResendOf != originalID || r.Body != "x" ||
+				r.To != "a@b.example" ||
+				r.Priority != message.High || r.ClientRef != "r" || len(r.Metadata) != 1 || !r.SendAt.IsZero() ||
+				r.TTL.Seconds() != 60 {
 				t.Errorf("got resent message %+v", r)
 			}
 		}
-		endpointMessage := &message.Message{Account: testAccount, Channel: message.ChannelWebhook, To: "ep_abcdefghijklmnop", Body: "x"}
+		endpointMessage := &message.Message{
+			Account: testAccount, Channel: message.ChannelWebhook, To: "ep_abcdefghijklmnop", Body: "x",
+		}
 		f.wal.AppendBatch(t.Context(), []*message.Message{endpointMessage}, make([]message.Receipt, 1))
 		walRecords := f.wal.allRecords()
 		deliveryID := walRecords[len(walRecords)-1].ID
@@ -70,9 +77,11 @@ func TestResendSubmitsCopyUnderNewID(t *testing.T) {
 			// An API key that is restricted to webhook endpoints may resend a message that was sent
 			// to an endpoint. This resend fails only because the account's plan does not include
 			// webhooks.
-			{deliveryID, "", []string{"Authorization", "Bearer " + endpointsScopeAPIKey}, 403, "does not include the channel webhook"},
+			{deliveryID, "", []string{"Authorization", "Bearer " + endpointsScopeAPIKey}, 403,
+				"does not include the channel webhook"},
 		} {
-			if status, text := resend(c.id, c.body, c.header...); status != c.status || !strings.Contains(text, c.code) {
+			if status, text := resend(c.id, c.body, c.header...); status != c.status ||
+				!strings.Contains(text, c.code) {
 				t.Errorf("%v %s: %d %s, want %d with %s", c.id, c.body, status, text, c.status, c.code)
 			}
 		}
@@ -84,16 +93,20 @@ func TestResendSubmitsCopyUnderNewID(t *testing.T) {
 func TestBulkResendResendsEachMessageOnce(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		f, _ := newLifecycleFixture(t, func(c *Config) {
-			c.Endpoints, c.Keys = newFakeEndpoints(t), fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, MaxConcurrent: 1000}}
+			c.Endpoints, c.Keys = newFakeEndpoints(t),
+				fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, MaxConcurrent: 1000}}
 		})
 		for _, to := range []string{"ep_one", "ep_other", "ep_one"} {
-			m := &message.Message{Account: testAccount, Channel: message.ChannelWebhook, Priority: message.High, To: to, Body: "x"}
+			m := &message.Message{
+				Account: testAccount, Channel: message.ChannelWebhook, Priority: message.High, To: to, Body: "x",
+			}
 			f.wal.AppendBatch(t.Context(), []*message.Message{m}, make([]message.Receipt, 1))
 		}
 		newestID := f.wal.allRecords()[2].ID
 		resend := func(id, body string, status int, want string) {
 			t.Helper()
-			if rec := f.do("POST", "/v1/endpoints/"+id+"/resend", body); rec.Code != status || !strings.Contains(rec.Body.String(), want) {
+			if rec := f.do("POST", "/v1/endpoints/"+id+"/resend", body); rec.Code != status ||
+				!strings.Contains(rec.Body.String(), want) {
 				t.Errorf("%s: %d %s, want %d with %s", body, rec.Code, rec.Body, status, want)
 			}
 		}
@@ -111,8 +124,10 @@ func TestBulkResendResendsEachMessageOnce(t *testing.T) {
 		// ep_other belongs to another account.
 		resend("ep_other", `{"since":"2020-01-01T00:00:00Z","status":"all"}`, 404, "not_found")
 		walRecords := f.wal.allRecords()
-		if lastRecord := walRecords[len(walRecords)-1]; len(walRecords) != 5 || lastRecord.ResendOf != newestID || lastRecord.Priority != message.Low || lastRecord.To != "ep_one" {
-			t.Errorf("got %d messages, the last being %+v; want 5, the last a low-priority resend of the newest", len(walRecords), lastRecord)
+		if lastRecord := walRecords[len(walRecords)-1]; len(walRecords) != 5 || lastRecord.ResendOf != newestID ||
+			lastRecord.Priority != message.Low || lastRecord.To != "ep_one" {
+			t.Errorf("got %d messages, the last being %+v; want 5, the last a low-priority resend of the newest",
+				len(walRecords), lastRecord)
 		}
 	})
 }

@@ -16,7 +16,8 @@ func TestAllowHeaderListsSupportedMethods(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		f := newFixture(t)
 		const id = "01a22756-6129-7000-8000-68e15f35627a"
-		methods := []string{http.MethodGet, http.MethodHead, http.MethodPost, http.MethodPut, http.MethodPatch, http.MethodDelete, "PURGE"}
+		methods := []string{http.MethodGet, http.MethodHead, http.MethodPost, http.MethodPut, http.MethodPatch,
+			http.MethodDelete, "PURGE"}
 		for path, want := range map[string]string{
 			"/v1/messages": "GET, HEAD, OPTIONS, POST",
 			// The next three paths differ only in their last segment, but allow different methods
@@ -45,11 +46,13 @@ func TestAllowHeaderListsSupportedMethods(t *testing.T) {
 						t.Errorf("%s %s: got %d and %q, want 404", method, path, got.Code, got.Header().Get("Allow"))
 					}
 				case allowed != (got.Code != 405), !allowed && got.Header().Get("Allow") != want:
-					t.Errorf("%s %s: got %d and %q, want 405 %v and %q", method, path, got.Code, got.Header().Get("Allow"), !allowed, want)
+					t.Errorf("%s %s: got %d and %q, want 405 %v and %q",
+						method, path, got.Code, got.Header().Get("Allow"), !allowed, want)
 				}
 			}
 		}
-		if got := f.do(http.MethodOptions, "*", "").Header().Get("Allow"); got != "DELETE, GET, HEAD, OPTIONS, PATCH, POST, PUT" {
+		if got := f.do(http.MethodOptions, "*", "").Header().
+			Get("Allow"); got != "DELETE, GET, HEAD, OPTIONS, PATCH, POST, PUT" {
 			t.Errorf("OPTIONS *: got %q", got)
 		}
 	})
@@ -62,7 +65,8 @@ func TestEventLoopAndNetHTTPRouteIdentically(t *testing.T) {
 	fastPathFixture, netHTTPFixture := newFixture(t), newFixture(t, func(c *Config) { c.NoEventLoop = true })
 	addresses := [2]string{fastPathFixture.serve(t), netHTTPFixture.serve(t)}
 	const id = "01a22756-6129-7000-8000-68e15f35627a"
-	paths := []string{"/", "*", "/v1", "//v1/messages", "/V1/messages", "/v1/messages/batch/cancel", "/v1/messages/" + strings.ToUpper(id)}
+	paths := []string{"/", "*", "/v1", "//v1/messages", "/V1/messages", "/v1/messages/batch/cancel",
+		"/v1/messages/" + strings.ToUpper(id)}
 	for _, rt := range fastPathFixture.routes() {
 		path := strings.ReplaceAll(openAPIPath(rt.path), "{id}", id)
 		paths = append(paths, path, path+"/", path+"?", path+"?x=1", strings.ReplaceAll(path, "s", "%73"))
@@ -108,7 +112,8 @@ func sendOnNewConn(t *testing.T, address, method, path string) string {
 	}
 	// Use the API key of a suspended account. The API rejects that account's requests, so no
 	// request can block or have side effects.
-	_, _ = fmt.Fprintf(conn, "%s %s HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\n%s\r\n", method, path, suspendedAPIKey, lengthHeader)
+	_, _ = fmt.Fprintf(conn, "%s %s HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\n%s\r\n",
+		method, path, suspendedAPIKey, lengthHeader)
 	resp, err := http.ReadResponse(bufio.NewReader(conn), &http.Request{Method: method})
 	if err != nil {
 		t.Fatalf("%s %s: %v", method, path, err)

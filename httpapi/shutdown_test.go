@@ -40,7 +40,10 @@ func testPartlyReceivedRequestGetsResponseDuringShutdown(t *testing.T) {
 	timeout, start := timeoutExpectedToExpire(t), time.Now()
 	f := newFixture(t, func(c *Config) { c.ReadTimeout, c.Limiter = timeout, &concurrencyLimiter{limit: 1} })
 	conn := f.dialAndSend(t, strings.TrimSuffix(rawPost(validMessage), "}"))
-	eventually(t, "the request is admitted", func() bool { _, admittedCount, _ := f.concurrencyLimiter().usageCounts(); return admittedCount == 1 })
+	eventually(t, "the request is admitted", func() bool {
+		_, admittedCount, _ := f.concurrencyLimiter().usageCounts()
+		return admittedCount == 1
+	})
 	shutdownErr := make(chan error, 1)
 	go func() { shutdownErr <- f.Server().Shutdown(t.Context()) }()
 	if response, err := io.ReadAll(conn); err != nil || !strings.HasPrefix(string(response), "HTTP/1.1 408") {
@@ -61,14 +64,17 @@ func TestClientThatDoesNotReadCannotBlockShutdown(t *testing.T) {
 		f := newFixture(t, func(c *Config) { c.MaxBodyBytes = 8 << 20 })
 		server, connect := f.startServer(t)
 		id := message.NewID(1, 1, 7, message.Normal, 1)
-		f.wal.records = append(f.wal.records, message.Record{ID: id, Message: message.Message{Account: testAccount, ClientRef: strings.Repeat("x", size)}})
+		f.wal.records = append(f.wal.records, message.Record{
+			ID: id, Message: message.Message{Account: testAccount, ClientRef: strings.Repeat("x", size)},
+		})
 		conn := connect()
 		if tcpConn, ok := withoutTLS(conn).(*net.TCPConn); ok {
 			if err := tcpConn.SetReadBuffer(4 << 10); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if _, err := io.WriteString(conn, "GET /v1/messages/"+id.String()+" HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer "+validAPIKey+"\r\n\r\n"); err != nil {
+		if _, err := io.WriteString(conn, "GET /v1/messages/"+id.String()+
+			" HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer "+validAPIKey+"\r\n\r\n"); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := io.ReadFull(conn, make([]byte, 100)); err != nil {
@@ -104,7 +110,9 @@ func TestCloseCancelsHandlers(t *testing.T) {
 		}
 		server, connect := f.startServer(t)
 		conn := connect()
-		if _, err := io.WriteString(conn, "GET /v1/messages/019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer "+validAPIKey+"\r\n\r\n"); err != nil {
+		if _, err := io.WriteString(conn,
+			"GET /v1/messages/019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer "+
+				validAPIKey+"\r\n\r\n"); err != nil {
 			t.Fatal(err)
 		}
 		<-getCalled
@@ -127,7 +135,8 @@ func TestWALPanicAffectsOnlyOneMessage(t *testing.T) {
 		}
 		addr := f.serve(t)
 		for ref, want := range map[string]string{"bad": "HTTP/1.1 503", "good": "HTTP/1.1 202"} {
-			got := exchangeRaw(t, addr, []string{rawPost(`{"channel":"archive","body":"x","client_ref":"` + ref + `"}`)}, 1)
+			got := exchangeRaw(t, addr,
+				[]string{rawPost(`{"channel":"archive","body":"x","client_ref":"` + ref + `"}`)}, 1)
 			if len(got.responses) != 1 || !strings.HasPrefix(got.responses[0], want) {
 				t.Errorf("%s: got %q, want %s", ref, got.responses, want)
 			}
@@ -183,23 +192,28 @@ func TestSubmissionAlwaysReleasesResources(t *testing.T) {
 			usedTokens    int64
 			status        int
 		}{
-			"accepted":        {body: lowPriority, initialTokens: 5, usedTokens: 1, status: 202},
-			"not JSON":        {body: lowPriority[:9], initialTokens: 5, status: 400},
-			"not valid":       {body: `{"channel":"archive"}`, initialTokens: 5, status: 422},
-			"no tokens":       {body: lowPriority, status: 429},
-			"WAL full":        {body: lowPriority, injectFault: failWith(message.ErrWALFull), initialTokens: 5, status: 503},
-			"unknown outcome": {body: lowPriority, injectFault: failWith(io.ErrUnexpectedEOF), initialTokens: 5, usedTokens: 1, status: 503},
+			"accepted":  {body: lowPriority, initialTokens: 5, usedTokens: 1, status: 202},
+			"not JSON":  {body: lowPriority[:9], initialTokens: 5, status: 400},
+			"not valid": {body: `{"channel":"archive"}`, initialTokens: 5, status: 422},
+			"no tokens": {body: lowPriority, status: 429},
+			"WAL full": {body: lowPriority, injectFault: failWith(message.ErrWALFull), initialTokens: 5,
+				status: 503},
+			"unknown outcome": {body: lowPriority, injectFault: failWith(io.ErrUnexpectedEOF), initialTokens: 5,
+				usedTokens: 1, status: 503},
 			"panic in the WAL": {body: lowPriority, injectFault: func(_ *Config, l *fakeWAL) {
 				l.submitsSynchronously, l.beforeAppend = true, func([]*message.Message) { panic("on purpose") }
 			}, initialTokens: 5, usedTokens: 1, status: 503},
-			"panic while decoding": {body: lowPriority, injectFault: func(c *Config, _ *fakeWAL) { c.Router = fakeRouter{panics: true} }, initialTokens: 5, status: 503},
+			"panic while decoding": {body: lowPriority, injectFault: func(c *Config, _ *fakeWAL) {
+				c.Router = fakeRouter{panics: true}
+			}, initialTokens: 5, status: 503},
 			"pressure while reading": {body: lowPriority, injectFault: func(c *Config, _ *fakeWAL) {
 				c.Health = fakeHealth{pressure: func() PressureLevel { return PressureHigh }}
 			}, initialTokens: 5, status: 503},
 		} {
 			l := &tokenPool{remainingTokens: test.initialTokens}
 			f := newFixture(t, func(c *Config) {
-				c.Limiter, c.Keys = tokenPoolLimiter{l}, fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 5, MaxConcurrent: 1000}}
+				c.Limiter, c.Keys = tokenPoolLimiter{l},
+					fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 5, MaxConcurrent: 1000}}
 				if test.injectFault != nil {
 					test.injectFault(c, c.WAL.(*fakeWAL))
 				}
@@ -224,7 +238,9 @@ func TestSubmissionAlwaysReleasesResources(t *testing.T) {
 				if status := submit(); status != test.status {
 					t.Errorf("%s, %s: got %d, want %d", name, mode, status, test.status)
 				}
-				eventually(t, name+", "+mode+": all resources are released", func() bool { return l.inFlight == 0 && f.intake.bodyBudget.BytesInUse() == 0 })
+				eventually(t, name+", "+mode+": all resources are released", func() bool {
+					return l.inFlight == 0 && f.intake.bodyBudget.BytesInUse() == 0
+				})
 				if usedTokens := test.initialTokens - l.remainingTokens; usedTokens != test.usedTokens {
 					t.Errorf("%s, %s: got %d tokens charged, want %d", name, mode, usedTokens, test.usedTokens)
 				}

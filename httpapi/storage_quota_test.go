@@ -43,24 +43,33 @@ func TestEveryWriteRequiresStorageQuota(t *testing.T) {
 		for path, item := range openAPIDoc(t).Paths.Map() {
 			for method := range item.Operations() {
 				operation := method + " " + path
-				if !strings.HasPrefix(path, "/v1/") || method == http.MethodGet || slices.Contains(storageQuotaExemptOperations, operation) {
+				if !strings.HasPrefix(path, "/v1/") || method == http.MethodGet ||
+					slices.Contains(storageQuotaExemptOperations, operation) {
 					continue
 				}
 				for _, exhausted := range []bool{true, false} {
-					sentRecord := &message.Record{ID: message.ID{1}, Message: message.Message{Channel: message.ChannelArchive, Body: "hello"}}
-					lifecycle, endpoints, quota := &fakeMessageOperations{resendableRecord: sentRecord}, newFakeEndpoints(t), &storagePermit{remainingUnits: 1000}
+					sentRecord := &message.Record{
+						ID: message.ID{1}, Message: message.Message{Channel: message.ChannelArchive, Body: "hello"},
+					}
+					lifecycle, endpoints, quota := &fakeMessageOperations{resendableRecord: sentRecord},
+						newFakeEndpoints(t), &storagePermit{remainingUnits: 1000}
 					if exhausted {
 						quota.remainingUnits = 0
 					}
 					f := newFixture(t, func(c *Config) {
-						c.Messages.(*fakeMessageService).fakeMessageOperations, c.Endpoints, c.Limiter = lifecycle, endpoints, fakeStorageQuotaLimiter{quota}
-						c.Keys = fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, MaxConcurrent: 1000}}
+						c.Messages.(*fakeMessageService).fakeMessageOperations, c.Endpoints, c.Limiter = lifecycle,
+							endpoints, fakeStorageQuotaLimiter{quota}
+						c.Keys = fixedPlanKeyService{
+							plan: Plan{RequestsPerMinute: 1000, Burst: 1000, MaxConcurrent: 1000},
+						}
 					})
 					lifecycle.fixture = f
 					if strings.HasSuffix(path, "/test") { // let the test event end at once
 						f.messages.storedState = &message.State{Status: message.Canceled}
 					}
-					delivery := &message.Message{Account: testAccount, Channel: message.ChannelWebhook, To: "ep_one", Body: "sent before"}
+					delivery := &message.Message{
+						Account: testAccount, Channel: message.ChannelWebhook, To: "ep_one", Body: "sent before",
+					}
 					f.wal.AppendBatch(t.Context(), []*message.Message{delivery}, make([]message.Receipt, 1))
 					id := "ep_one"
 					if strings.HasPrefix(path, "/v1/messages") {
@@ -68,7 +77,8 @@ func TestEveryWriteRequiresStorageQuota(t *testing.T) {
 					}
 					target := strings.NewReplacer("{address}", "ann@example.org", "{id}", id).Replace(path)
 					code, response := sendOverNetwork(t, f, method, target, bodies[operation][0], bodies[operation][1])
-					isQuotaRejection := strings.Contains(response, `"violated-policies":["bytes"]`) && strings.Contains(response, "retry_after_seconds")
+					isQuotaRejection := strings.Contains(response, `"violated-policies":["bytes"]`) &&
+						strings.Contains(response, "retry_after_seconds")
 					if isQuotaRejection != exhausted || !exhausted && code >= 300 {
 						t.Errorf("%s, quota exhausted %v: got %d %s", operation, exhausted, code, response)
 					}
@@ -77,7 +87,8 @@ func TestEveryWriteRequiresStorageQuota(t *testing.T) {
 						t.Errorf("%s was rejected but stored data", operation)
 					}
 					if quota.reservedUnits != 0 || !exhausted && quota.remainingUnits == 1000 {
-						t.Errorf("%s, quota exhausted %v: got %d units left and %d unsettled", operation, exhausted, quota.remainingUnits, quota.reservedUnits)
+						t.Errorf("%s, quota exhausted %v: got %d units left and %d unsettled",
+							operation, exhausted, quota.remainingUnits, quota.reservedUnits)
 					}
 				}
 			}
@@ -91,7 +102,8 @@ func TestRejectedWriteRefundsStorageQuota(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		quota := &storagePermit{remainingUnits: 1000}
 		f := newFixture(t, func(c *Config) {
-			c.Limiter, c.Messages.(*fakeMessageService).fakeMessageOperations = fakeStorageQuotaLimiter{quota}, &fakeMessageOperations{err: message.ErrSuppressionListFull}
+			c.Limiter, c.Messages.(*fakeMessageService).fakeMessageOperations = fakeStorageQuotaLimiter{quota},
+				&fakeMessageOperations{err: message.ErrSuppressionListFull}
 			c.Keys = fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, MaxConcurrent: 1000}}
 		})
 		f.wal.appendErr = func(*message.Message) error { return message.ErrWALFull }
@@ -108,7 +120,8 @@ func TestStorageQuotaResponseMatchesOpenAPI(t *testing.T) {
 	t.Parallel()
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		f := newFixture(t, func(c *Config) {
-			c.Limiter, c.Keys = fakeStorageQuotaLimiter{&storagePermit{}}, fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1, Burst: 1, MaxConcurrent: 1}}
+			c.Limiter, c.Keys = fakeStorageQuotaLimiter{&storagePermit{}},
+				fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1, Burst: 1, MaxConcurrent: 1}}
 		})
 		r, rec := newRequest(http.MethodPost, "/v1/messages", validMessage), httptest.NewRecorder()
 		f.roundTrip(rec, r)
@@ -130,8 +143,10 @@ func TestBatchAcceptsLinesUpToStorageQuota(t *testing.T) {
 			c.Limiter = fakeStorageQuotaLimiter{permit}
 			c.Keys = fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, MaxConcurrent: 1000}}
 		})
-		_, response := sendOverNetwork(t, f, http.MethodPost, "/v1/messages/batch", mediaTypeNDJSON, strings.Repeat(validMessage+"\n", 5))
-		if n := len(f.wal.allRecords()); n != 3 || strings.Count(response, `"accepted"`) != 3 || strings.Count(response, `["bytes"]`) != 2 {
+		_, response := sendOverNetwork(t, f, http.MethodPost, "/v1/messages/batch", mediaTypeNDJSON,
+			strings.Repeat(validMessage+"\n", 5))
+		if n := len(f.wal.allRecords()); n != 3 || strings.Count(response, `"accepted"`) != 3 ||
+			strings.Count(response, `["bytes"]`) != 2 {
 			t.Errorf("got %d messages in the WAL and the response %s; want 3 accepted and 2 rejected", n, response)
 		}
 		if permit.remainingUnits != 0 || permit.reservedUnits != 0 {
@@ -165,7 +180,9 @@ func sendOverNetwork(t *testing.T, f *fixture, method, target, contentType, body
 // storagePermit is a fake Permit with a fixed storage quota and unlimited tokens.
 type storagePermit struct{ remainingUnits, reservedUnits int64 }
 
-func (p *storagePermit) AcquireTokens(_ context.Context, n int64, _ limiter.HeadroomSet) (got int64, decision limiter.Decision) {
+func (p *storagePermit) AcquireTokens(
+	_ context.Context, n int64, _ limiter.HeadroomSet,
+) (got int64, decision limiter.Decision) {
 	return n, decision
 }
 func (p *storagePermit) ChargeOrRefundTokens(int64) {}
@@ -174,7 +191,8 @@ func (p *storagePermit) Release()                   {}
 func (p *storagePermit) Limits() limiter.Limits { return limiter.Limits{} }
 
 func (p *storagePermit) Quota() limiter.Quota {
-	return limiter.Quota{WindowRemaining: 1000, BurstRemaining: 1000, ConcurrencyRemaining: 1000, Window: time.Minute, BucketRefillDuration: time.Minute}
+	return limiter.Quota{WindowRemaining: 1000, BurstRemaining: 1000, ConcurrencyRemaining: 1000, Window: time.Minute,
+		BucketRefillDuration: time.Minute}
 }
 
 func (p *storagePermit) AcquireStorage(_ context.Context, n int64, _ limiter.HeadroomSet) (decision limiter.Decision) {
@@ -231,7 +249,8 @@ func TestUrgentLineOfBatchNeverGetsRejectionOfLowLine(t *testing.T) {
 	line := func(priority string) string {
 		return `{"channel":"archive","body":"hello","priority":"` + priority + "\"}\n"
 	}
-	_, response := sendOverNetwork(t, f, http.MethodPost, "/v1/messages/batch", mediaTypeNDJSON, line("low")+line("critical"))
+	_, response := sendOverNetwork(t, f, http.MethodPost, "/v1/messages/batch", mediaTypeNDJSON,
+		line("low")+line("critical"))
 	if strings.Count(response, `"code":"`+string(problem.Unavailable)+`"`) != 2 {
 		t.Errorf("got %s, want both lines rejected as unavailable", response)
 	}

@@ -18,7 +18,10 @@ import (
 // recordWithStatus returns a message record with the given status.
 func recordWithStatus(account string, idCounter uint16, status message.Status) *message.Record {
 	id := message.NewID(uint64(time.Now().UnixMilli()), idCounter, 7, message.Normal, 1)
-	return &message.Record{ID: id, Message: message.Message{Account: account, Channel: message.ChannelEmail, Body: "secret"}, State: message.State{Status: status}}
+	return &message.Record{
+		ID: id, Message: message.Message{Account: account, Channel: message.ChannelEmail, Body: "secret"},
+		State: message.State{Status: status},
+	}
 }
 
 // openStream connects to GET /v1/stream and returns two functions. The function next reads one
@@ -73,9 +76,13 @@ func TestStreamDeliversAndResumesStatusUpdates(t *testing.T) {
 		nextEvent, disconnect := openStream(t, address, "")
 		callback := recordWithStatus(testAccount, 6, message.Delivered)
 		callback.IsCallback = true
-		f.cfg.Streams.Publish([]*message.Record{callback, recordWithStatus("other", 2, message.Queued), recordWithStatus(testAccount, 3, message.Sent), recordWithStatus(testAccount, 4, message.Delivered)})
+		f.cfg.Streams.Publish([]*message.Record{
+			callback, recordWithStatus("other", 2, message.Queued), recordWithStatus(testAccount, 3, message.Sent),
+			recordWithStatus(testAccount, 4, message.Delivered),
+		})
 		firstID, event, data := nextEvent()
-		if event != "message.sent" || !strings.Contains(data, `"type":"message.sent"`) || !strings.Contains(data, `"status":"sent"`) || strings.Contains(data, "secret") {
+		if event != "message.sent" || !strings.Contains(data, `"type":"message.sent"`) ||
+			!strings.Contains(data, `"status":"sent"`) || strings.Contains(data, "secret") {
 			t.Errorf("first event %s %s, want the message that was sent, without its body", event, data)
 		}
 		if _, event, _ := nextEvent(); event != "message.delivered" {
@@ -129,7 +136,8 @@ func TestStreamHubIsBounded(t *testing.T) {
 		hub.PublishUpdate("a", NewMessageStatusUpdate(r, time.Now()))
 	}
 	if len(hub.evictionOrder) > maxBufferedUpdates || hub.bufferedBytes > maxBufferedUpdateBytes {
-		t.Errorf("%d updates and %d bytes are buffered, which exceeds the limits", len(hub.evictionOrder), hub.bufferedBytes)
+		t.Errorf("%d updates and %d bytes are buffered, which exceeds the limits",
+			len(hub.evictionOrder), hub.bufferedBytes)
 	}
 	if _, wakeup := hub.nextUpdates(slowReader); wakeup != nil {
 		t.Error("a reader that missed updates was not disconnected")
@@ -140,7 +148,8 @@ func TestStreamHubIsBounded(t *testing.T) {
 	hub.unsubscribe(slowReader)
 	resumedReader, resumedWithoutGap := hub.subscribe("a", fmt.Sprintf("%s-%d", hub.eventIDPrefix, hub.lastSeq-10))
 	frames, _ := hub.nextUpdates(resumedReader)
-	if n := strings.Count(string(frames), "event: "); n != 10 || !resumedWithoutGap || !strings.HasSuffix(string(frames), "\n\n") {
+	if n := strings.Count(string(frames), "event: "); n != 10 || !resumedWithoutGap ||
+		!strings.HasSuffix(string(frames), "\n\n") {
 		t.Errorf("after resuming: got %d updates, noGap %v; want 10 and true", n, resumedWithoutGap)
 	}
 	hub.unsubscribe(resumedReader)

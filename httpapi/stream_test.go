@@ -109,7 +109,8 @@ func TestProviderHookBodiesUseSeparateMemoryBudget(t *testing.T) {
 		body := strings.Repeat("x", sentBytes)
 		sendHookHeaders := func() net.Conn {
 			conn := dial(t, addr)
-			fmt.Fprintf(conn, "POST /hooks/whatsapp HTTP/1.1\r\nHost: x\r\n%s: sha256=00\r\nContent-Length: %d\r\n\r\n", headerHubSignature, maxProviderReportBytes)
+			fmt.Fprintf(conn, "POST /hooks/whatsapp HTTP/1.1\r\nHost: x\r\n%s: sha256=00\r\nContent-Length: %d\r\n\r\n",
+				headerHubSignature, maxProviderReportBytes)
 			return conn
 		}
 		for range 50 { // Start 50 requests that send their headers but no body.
@@ -142,8 +143,10 @@ func TestProviderHookBodiesUseSeparateMemoryBudget(t *testing.T) {
 				t.Errorf("concurrent submission: got %d %s, want 202", rec.Code, rec.Body)
 			}
 		}
-		if budgetBytes := int64(2 * maxProviderReportBytes); rejectedCount == 0 || f.reportBodyBudget.BytesInUse() > budgetBytes {
-			t.Errorf("got %d of 3 rejected and %d bytes reserved; want a rejection and at most %d bytes", rejectedCount, f.reportBodyBudget.BytesInUse(), budgetBytes)
+		if budgetBytes := int64(2 * maxProviderReportBytes); rejectedCount == 0 ||
+			f.reportBodyBudget.BytesInUse() > budgetBytes {
+			t.Errorf("got %d of 3 rejected and %d bytes reserved; want a rejection and at most %d bytes",
+				rejectedCount, f.reportBodyBudget.BytesInUse(), budgetBytes)
 		}
 	})
 }
@@ -154,16 +157,20 @@ func TestRepeatedCancelByClientRefTerminates(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		f, lifecycle := newLifecycleFixture(t)
 		for range minPartialSearchResult + 1 {
-			receipt, err := f.wal.Append(t.Context(), &message.Message{Account: testAccount, Channel: message.ChannelArchive, Body: "x", ClientRef: "r"})
+			receipt, err := f.wal.Append(t.Context(),
+				&message.Message{Account: testAccount, Channel: message.ChannelArchive, Body: "x", ClientRef: "r"})
 			if err != nil {
 				t.Fatal(err)
 			}
-			lifecycle.pendingRecords = append(lifecycle.pendingRecords, message.Record{ID: receipt.ID, Message: message.Message{Account: "acme", ClientRef: "r"}})
+			lifecycle.pendingRecords = append(lifecycle.pendingRecords,
+				message.Record{ID: receipt.ID, Message: message.Message{Account: "acme", ClientRef: "r"}})
 		}
 		for _, hasMore := range []bool{true, false} {
 			rec := f.do("POST", "/v1/messages/cancel?client_ref=r", "")
-			if want := fmt.Sprintf(`"has_more":%v`, hasMore); rec.Code != 200 || !strings.Contains(rec.Body.String(), want) {
-				t.Errorf("with %d pending messages: got %d %.100s …, want %s", len(lifecycle.pendingRecords), rec.Code, rec.Body, want)
+			if want := fmt.Sprintf(`"has_more":%v`, hasMore); rec.Code != 200 ||
+				!strings.Contains(rec.Body.String(), want) {
+				t.Errorf("with %d pending messages: got %d %.100s …, want %s",
+					len(lifecycle.pendingRecords), rec.Code, rec.Body, want)
 			}
 			lifecycle.pendingRecords = nil // from now on, no message is pending
 		}

@@ -25,14 +25,16 @@ func TestAcceptedResponseFormat(t *testing.T) {
 		f := newFixture(t)
 		rec := f.do("POST", "/v1/messages", validMessage)
 		record := f.wal.allRecords()[0]
-		want := fmt.Sprintf(`{"id":"%s","status":"accepted","accepted_at":"%s"}`, record.ID, record.ID.Time().Format("2006-01-02T15:04:05.000Z"))
+		want := fmt.Sprintf(`{"id":"%s","status":"accepted","accepted_at":"%s"}`,
+			record.ID, record.ID.Time().Format("2006-01-02T15:04:05.000Z"))
 		if got := rec.Body.String(); got != want {
 			t.Errorf("got  %s\nwant %s", got, want)
 		}
 		if got, want := rec.Header().Get("Location"), "/v1/messages/"+record.ID.String(); got != want {
 			t.Errorf("got Location %q, want %q", got, want)
 		}
-		if id := rec.Header().Get("X-Request-Id"); !regexp.MustCompile(`^[0-9a-f]{16}$`).MatchString(id) || record.RequestID != id {
+		if id := rec.Header().Get("X-Request-Id"); !regexp.MustCompile(`^[0-9a-f]{16}$`).MatchString(id) ||
+			record.RequestID != id {
 			t.Errorf("got request id %q, in the message %q", id, record.RequestID)
 		}
 	})
@@ -43,17 +45,23 @@ func TestWALReceivesAllSubmittedFields(t *testing.T) {
 		f := newFixture(t)
 		sendAt := time.Now().Add(time.Hour).UTC().Truncate(time.Millisecond)
 		const trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
-		rec := f.do("POST", "/v1/messages", `{"channel":"email","to":"a@b.example","subject":"s\u00e4","body":"b","html":"<p>","priority":"critical","send_at":"`+
-			sendAt.Format(time.RFC3339Nano)+`","ttl_seconds":60,"client_ref":"r","metadata":{"b":"2","a":"1"},"callback_url":"https://x.example/"}`,
+		rec := f.do("POST", "/v1/messages",
+			`{"channel":"email","to":"a@b.example","subject":"s\u00e4","body":"b","html":"<p>",`+
+				`"priority":"critical","send_at":"`+
+				sendAt.Format(time.RFC3339Nano)+
+				`","ttl_seconds":60,"client_ref":"r","metadata":{"b":"2","a":"1"},"callback_url":"https://x.example/"}`,
 			"Authorization", "bearer "+testModeAPIKey, "Traceparent", trace, "Idempotency-Key", `"k\"1"`)
 		if rec.Code != 202 {
 			t.Fatalf("got %d %s", rec.Code, rec.Body)
 		}
 		got := f.wal.allRecords()[0].Message
-		want := message.Message{Account: testAccount, Channel: message.ChannelEmail, Priority: message.Critical, Test: true,
+		want := message.Message{Account: testAccount, Channel: message.ChannelEmail,
+			Priority: message.Critical, Test: true,
 			To: "a@b.example", Subject: "sä", Body: "b", HTML: "<p>", SendAt: sendAt, TTL: time.Minute, ClientRef: "r",
-			Metadata: []message.MetadataPair{{Key: "a", Value: "1"}, {Key: "b", Value: "2"}}, CallbackURL: "https://x.example/",
-			IdempotencyKey: account.TestNamespace + `k"1`, TraceParent: trace, RequestID: rec.Header().Get("X-Request-Id")}
+			Metadata:       []message.MetadataPair{{Key: "a", Value: "1"}, {Key: "b", Value: "2"}},
+			CallbackURL:    "https://x.example/",
+			IdempotencyKey: account.TestNamespace + `k"1`, TraceParent: trace,
+			RequestID: rec.Header().Get("X-Request-Id")}
 		want.Fingerprint = want.PayloadFingerprint()
 		if diff := cmp.Diff(want, got); diff != "" {
 			t.Errorf("message (-want +got):\n%s", diff)
@@ -97,10 +105,15 @@ func TestTraceParentFieldOverridesHeaderAndIsNotFingerprinted(t *testing.T) {
 func TestDefaultsAreAppliedButNotFingerprinted(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		f := newFixture(t, func(c *Config) { c.DefaultTTL = time.Hour })
-		f.do("POST", "/v1/messages", `{"channel":"email","to":"a@b.example","subject":"s","body":"b","send_at":"2020-01-01T00:00:00Z"}`, "Idempotency-Key", "k")
-		f.do("POST", "/v1/messages", validMessage, "Traceparent", "00-00000000000000000000000000000000-b7ad6b7169203331-01")
+		f.do("POST", "/v1/messages",
+			`{"channel":"email","to":"a@b.example","subject":"s","body":"b","send_at":"2020-01-01T00:00:00Z"}`,
+			"Idempotency-Key", "k")
+		f.do("POST", "/v1/messages", validMessage, "Traceparent",
+			"00-00000000000000000000000000000000-b7ad6b7169203331-01")
 		records := f.wal.allRecords()
-		if m := records[0]; m.TTL != time.Hour || m.Priority != message.Normal || !m.SendAt.IsZero() || m.CallbackURL != "https://acme.example/status" || m.ContentExpiresAt.Sub(time.Now().Add(time.Hour)).Abs() > time.Minute {
+		if m := records[0]; m.TTL != time.Hour || m.Priority != message.Normal || !m.SendAt.IsZero() ||
+			m.CallbackURL != "https://acme.example/status" ||
+			m.ContentExpiresAt.Sub(time.Now().Add(time.Hour)).Abs() > time.Minute {
 			t.Errorf("got %+v", m)
 		}
 		if m := records[1]; m.TTL != 0 || m.TraceParent != "" || m.Fingerprint != (message.Fingerprint{}) {
@@ -109,8 +122,11 @@ func TestDefaultsAreAppliedButNotFingerprinted(t *testing.T) {
 		// Defaults are not part of the idempotency fingerprint, so a retry is still recognized
 		// after a default has changed.
 		f.cfg.DefaultTTL = 2 * time.Hour
-		rec := f.do("POST", "/v1/messages", `{"channel":"email","to":"a@b.example","subject":"s","body":"b","send_at":"2020-01-01T00:00:00Z"}`, "Idempotency-Key", `"k"`)
-		if rec.Code != 202 || rec.Header().Get("Idempotent-Replayed") != "true" || !strings.Contains(rec.Body.String(), records[0].ID.String()) {
+		rec := f.do("POST", "/v1/messages",
+			`{"channel":"email","to":"a@b.example","subject":"s","body":"b","send_at":"2020-01-01T00:00:00Z"}`,
+			"Idempotency-Key", `"k"`)
+		if rec.Code != 202 || rec.Header().Get("Idempotent-Replayed") != "true" ||
+			!strings.Contains(rec.Body.String(), records[0].ID.String()) {
 			t.Errorf("got %d %v %s", rec.Code, rec.Header(), rec.Body)
 		}
 		if rec := f.do("POST", "/v1/messages", validMessage, "Idempotency-Key", "k"); rec.Code != 422 {
@@ -128,7 +144,8 @@ func TestDisabledChannelIsRejected(t *testing.T) {
 			t.Errorf("got %d %s", rec.Code, rec.Body)
 		}
 		rec = f.do("POST", "/v1/messages", `{"channel":"email","to":"x"}`)
-		if got := errorLocations(t, rec.Body.Bytes()); !cmp.Equal(got, []string{"#/channel", "#/to", "#/body", "#/subject"}) {
+		if got := errorLocations(t, rec.Body.Bytes()); !cmp.Equal(got,
+			[]string{"#/channel", "#/to", "#/body", "#/subject"}) {
 			t.Errorf("message with several invalid fields: got errors for %v", got)
 		}
 		if rec := f.do("POST", "/v1/messages", email, "Authorization", "Bearer "+testModeAPIKey); rec.Code != 202 {
@@ -166,7 +183,8 @@ func TestPreferWaitReturns201OnceStored(t *testing.T) {
 			f.messages.waitUntilStored = tt.wait
 			rec := f.do("POST", "/v1/messages", validMessage, "Prefer", tt.prefer)
 			if rec.Code != tt.status || rec.Header().Get("Preference-Applied") != tt.wantPreferenceApplied {
-				t.Errorf("Prefer %q: got %d, applied %q; want %d, %q", tt.prefer, rec.Code, rec.Header().Get("Preference-Applied"), tt.status, tt.wantPreferenceApplied)
+				t.Errorf("Prefer %q: got %d, applied %q; want %d, %q",
+					tt.prefer, rec.Code, rec.Header().Get("Preference-Applied"), tt.status, tt.wantPreferenceApplied)
 			}
 			if strings.Contains(rec.Body.String(), `"stored"`) != (tt.status == 201) {
 				t.Errorf("Prefer %q: got %s", tt.prefer, rec.Body)
@@ -210,7 +228,8 @@ func TestReadyzReportsReadiness(t *testing.T) {
 		for status, want := range map[string]int{"ready": 200, "degraded": 200, "unready": 503} {
 			f := newFixture(t, func(c *Config) { c.Health = fakeHealth{status: status} })
 			rec := f.do("GET", "/readyz", "")
-			if body := `{"checks":{"wal":{"status":"ok"}},"status":"` + status + `"}`; rec.Code != want || !sameJSON(rec.Body.String(), body) {
+			if body := `{"checks":{"wal":{"status":"ok"}},"status":"` + status + `"}`; rec.Code != want ||
+				!sameJSON(rec.Body.String(), body) {
 				t.Errorf("%s: got %d %s", status, rec.Code, rec.Body)
 			}
 		}
@@ -290,14 +309,17 @@ func TestGetAndListReturnAcceptedMessages(t *testing.T) {
 		f := newFixture(t)
 		doc := openAPIDoc(t)
 		for i := range 5 {
-			f.do("POST", "/v1/messages", fmt.Sprintf(`{"channel":"archive","to":"t","body":"b","client_ref":"r%d","metadata":{"k":"v"}}`, i%2))
+			f.do("POST", "/v1/messages",
+				fmt.Sprintf(`{"channel":"archive","to":"t","body":"b","client_ref":"r%d","metadata":{"k":"v"}}`, i%2))
 		}
 		records := f.wal.allRecords()
 		r := newRequest("GET", "/v1/messages/"+records[0].ID.String(), "")
 		rec := httptest.NewRecorder()
 		f.roundTrip(rec, r)
 		at := records[0].ID.Time().Format("2006-01-02T15:04:05.000Z")
-		want := `{"id":"` + records[0].ID.String() + `","channel":"archive","to":"t","status":"accepted","final":false,"priority":"normal","client_ref":"r0","metadata":{"k":"v"},"accepted_at":"` + at + `"}`
+		want := `{"id":"` + records[0].ID.String() +
+			`","channel":"archive","to":"t","status":"accepted","final":false,"priority":"normal","client_ref":"r0",` +
+			`"metadata":{"k":"v"},"accepted_at":"` + at + `"}`
 		if rec.Code != 200 || rec.Body.String() != want {
 			t.Errorf("got %d %s\nwant %s", rec.Code, rec.Body, want)
 		}
@@ -352,7 +374,9 @@ func TestListHidesCallbacksByDefault(t *testing.T) {
 		f := newFixture(t)
 		for range 3 {
 			f.do("POST", "/v1/messages", `{"channel":"archive","to":"+4915112345678","body":"b"}`)
-			if _, err := f.wal.Append(t.Context(), &message.Message{Account: testAccount, Channel: message.ChannelWebhook, To: "https://x.example/", IsCallback: true}); err != nil {
+			if _, err := f.wal.Append(t.Context(), &message.Message{
+				Account: testAccount, Channel: message.ChannelWebhook, To: "https://x.example/", IsCallback: true,
+			}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -375,10 +399,19 @@ func TestMessageViewHasEveryDocumentedField(t *testing.T) {
 	at := time.Date(2026, 11, 23, 13, 20, 0, 5e6, time.UTC)
 	id := message.NewID(uint64(at.UnixMilli()), 1, 2, message.High, 3)
 	record := message.Record{ID: id,
-		Message: message.Message{Channel: message.ChannelEmail, Test: true, Type: "a.b", IsTestEvent: true, EventID: id, Priority: message.High, To: "t", ClientRef: "r", ResendOf: id, TTL: time.Hour, Metadata: []message.MetadataPair{{Key: "k", Value: "v"}}},
-		State: message.State{Status: message.Failed, MaybeSent: true, StoredAt: at, ScheduledAt: at, SentAt: at, DeliveredAt: at, ReadAt: at, FailedAt: at, NextAttemptAt: at,
-			HoldReason: "retry", Hold: &message.RateLimitHoldDetails{LimitScope: "provider", RequestsPerMinute: 16}, ProviderID: "p", DuplicateOf: id, Error: &message.Failure{Code: "c", Category: "provider", ChannelCode: "1", Message: "m"},
-			Attempts: []message.Attempt{{Number: 1, At: at, Outcome: "failed", ChannelCode: "1", Duration: time.Second}}}}
+		Message: message.Message{
+			Channel: message.ChannelEmail, Test: true, Type: "a.b", IsTestEvent: true, EventID: id,
+			Priority: message.High, To: "t", ClientRef: "r", ResendOf: id, TTL: time.Hour,
+			Metadata: []message.MetadataPair{{Key: "k", Value: "v"}},
+		},
+		State: message.State{Status: message.Failed, MaybeSent: true, StoredAt: at, ScheduledAt: at, SentAt: at,
+			DeliveredAt: at, ReadAt: at, FailedAt: at, NextAttemptAt: at,
+			HoldReason: "retry", Hold: &message.RateLimitHoldDetails{LimitScope: "provider", RequestsPerMinute: 16},
+			ProviderID: "p", DuplicateOf: id,
+			Error: &message.Failure{Code: "c", Category: "provider", ChannelCode: "1", Message: "m"},
+			Attempts: []message.Attempt{
+				{Number: 1, At: at, Outcome: "failed", ChannelCode: "1", Duration: time.Second},
+			}}}
 	record.RecipientStates = []message.RecipientState{{Address: "t", Status: message.Failed, Error: record.Error}}
 	record.Pricing = &message.Pricing{}
 	record.HasFallback, record.IsFallback = true, true

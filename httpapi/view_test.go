@@ -39,16 +39,22 @@ func TestMessageViewTimestampsAreInOrder(t *testing.T) {
 	wholeSecond, sentAt := acceptedAt.Truncate(time.Second), acceptedAt.Add(70*time.Millisecond)
 	r := message.Record{ID: message.NewID(uint64(acceptedAt.UnixMilli()), 0, 1, message.Normal, 1)}
 	for name, c := range map[string]struct{ state, want message.State }{
-		"delivered":              {message.State{SentAt: sentAt, DeliveredAt: wholeSecond}, message.State{SentAt: sentAt, DeliveredAt: sentAt}},
-		"read":                   {message.State{SentAt: wholeSecond, ReadAt: wholeSecond}, message.State{SentAt: acceptedAt, ReadAt: acceptedAt}},
-		"undelivered":            {message.State{SentAt: sentAt, FailedAt: wholeSecond}, message.State{SentAt: sentAt, FailedAt: sentAt}},
-		"later":                  {message.State{SentAt: sentAt, DeliveredAt: sentAt.Add(time.Hour)}, message.State{SentAt: sentAt, DeliveredAt: sentAt.Add(time.Hour)}},
-		"failed":                 {message.State{FailedAt: sentAt}, message.State{FailedAt: sentAt}},
-		"failure after delivery": {message.State{Status: message.Read, ReadAt: sentAt, FailedAt: sentAt}, message.State{ReadAt: sentAt}},
+		"delivered": {message.State{SentAt: sentAt, DeliveredAt: wholeSecond},
+			message.State{SentAt: sentAt, DeliveredAt: sentAt}},
+		"read": {message.State{SentAt: wholeSecond, ReadAt: wholeSecond},
+			message.State{SentAt: acceptedAt, ReadAt: acceptedAt}},
+		"undelivered": {message.State{SentAt: sentAt, FailedAt: wholeSecond},
+			message.State{SentAt: sentAt, FailedAt: sentAt}},
+		"later": {message.State{SentAt: sentAt, DeliveredAt: sentAt.Add(time.Hour)},
+			message.State{SentAt: sentAt, DeliveredAt: sentAt.Add(time.Hour)}},
+		"failed": {message.State{FailedAt: sentAt}, message.State{FailedAt: sentAt}},
+		"failure after delivery": {message.State{Status: message.Read, ReadAt: sentAt, FailedAt: sentAt},
+			message.State{ReadAt: sentAt}},
 	} {
 		r.State = c.state
 		got := NewMessageView(&r)
-		if !got.SentAt.Equal(c.want.SentAt) || !got.DeliveredAt.Equal(c.want.DeliveredAt) || !got.ReadAt.Equal(c.want.ReadAt) || !got.FailedAt.Equal(c.want.FailedAt) {
+		if !got.SentAt.Equal(c.want.SentAt) || !got.DeliveredAt.Equal(c.want.DeliveredAt) ||
+			!got.ReadAt.Equal(c.want.ReadAt) || !got.FailedAt.Equal(c.want.FailedAt) {
 			t.Errorf("%s: %v", name, got)
 		}
 	}

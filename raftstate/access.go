@@ -170,8 +170,10 @@ func (a *AccessControl) createKeyWithCommand(
 	ctx context.Context, template account.Key, kind string, buildCommand func(account.Key) any,
 ) (key account.Key, apiKey string, err error) {
 	id, hash, apiKey := account.GenerateKey(template)
-	template.ID, template.Secrets = id, []account.HashedSecret{{Hash: hash, PortalLinkPublicKey: account.LinkPublicKeyOf(apiKey)}}
-	template.CreatedAt, template.ExpiresAt, template.RevokedAt, template.LastUsedAt = wallClock(), time.Time{}, time.Time{}, time.Time{}
+	template.ID, template.Secrets = id,
+		[]account.HashedSecret{{Hash: hash, PortalLinkPublicKey: account.LinkPublicKeyOf(apiKey)}}
+	template.CreatedAt, template.ExpiresAt, template.RevokedAt, template.LastUsedAt = wallClock(), time.Time{},
+		time.Time{}, time.Time{}
 	template.CreatedBy = account.ActorFrom(ctx)
 	result, err := executeWithResult[account.Result](ctx, a.state, kind, buildCommand(template))
 	if secrets := result.Key.Secrets; err != nil || len(secrets) == 0 || secrets[0].Hash != hash {

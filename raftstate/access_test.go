@@ -42,17 +42,22 @@ func TestAccountAndKeyLifecycle(t *testing.T) {
 		var notifications atomic.Int32
 		node.OnSuspensionChange(func() { notifications.Add(1) })
 		plan, url, suspended := "premium", "https://example.org/hook", true
-		updatedAccount, err := node.UpdateAccount(ctx, account.UpdateAccount{ID: "acct-1", FieldChanges: account.FieldChanges{Plan: &plan, CallbackURL: &url, Suspended: &suspended}})
+		updatedAccount, err := node.UpdateAccount(ctx, account.UpdateAccount{
+			ID: "acct-1", FieldChanges: account.FieldChanges{Plan: &plan, CallbackURL: &url, Suspended: &suspended},
+		})
 		if err != nil || updatedAccount.ActiveKeys != 1 || updatedAccount.Plan != plan {
 			t.Errorf("update: got %+v, %v", updatedAccount, err)
 		}
-		if p, err = node.Authenticate(apiKey, noAccountName); err != nil || p.Plan.Name != plan || !p.Suspended || p.CallbackURL != url ||
+		if p, err = node.Authenticate(apiKey, noAccountName); err != nil || p.Plan.Name != plan || !p.Suspended ||
+			p.CallbackURL != url ||
 			notifications.Load() != 1 {
 			t.Errorf("after the update: got %+v, %v and %d suspension callbacks, want 1", p, err, notifications.Load())
 		}
 
 		changedSettings := settingsWithPlans("basic")
-		changedSettings.RateLimiting.Plans["premium"] = account.Plan{RequestsPerMinute: 100, Burst: 77, MaxConcurrent: 10}
+		changedSettings.RateLimiting.Plans["premium"] = account.Plan{
+			RequestsPerMinute: 100, Burst: 77, MaxConcurrent: 10,
+		}
 		if err := node.Plans.ReplaceClusterSettings(ctx, changedSettings, ""); err != nil {
 			t.Errorf("set plans: %v", err)
 		}
@@ -60,7 +65,8 @@ func TestAccountAndKeyLifecycle(t *testing.T) {
 			t.Errorf("after reconfiguring the plans: got burst %d, want 77", p.Plan.Burst)
 		}
 
-		if _, err := node.RevokeKey(ctx, account.RevokeKey{Account: "acct-0", ID: p.KeyID}); rejectionKindOf(err) != rejection.NotFound {
+		if _, err := node.RevokeKey(ctx,
+			account.RevokeKey{Account: "acct-0", ID: p.KeyID}); rejectionKindOf(err) != rejection.NotFound {
 			t.Errorf("revoke as another account: got %v, want NotFound", err)
 		}
 		key, err := node.RevokeKey(ctx, account.RevokeKey{ID: p.KeyID})
@@ -113,21 +119,42 @@ func TestRejectedCommandsReturnMatchingRejectionKind(t *testing.T) {
 				_, err := node.CreateAccount(ctx, accountToCreate{ID: "acct-0", Plan: "basic"})
 				return err
 			}, rejection.AlreadyExists},
-			"unknown plan": {func() error { _, err := node.CreateAccount(ctx, accountToCreate{ID: "b", Plan: "gold"}); return err },
+			"unknown plan": {func() error {
+				_, err := node.CreateAccount(ctx, accountToCreate{ID: "b", Plan: "gold"})
+				return err
+			},
 				rejection.UnknownPlan},
-			"invalid": {func() error { _, err := node.CreateAccount(ctx, accountToCreate{ID: "-b", Plan: "gold"}); return err },
+			"invalid": {func() error {
+				_, err := node.CreateAccount(ctx, accountToCreate{ID: "-b", Plan: "gold"})
+				return err
+			},
 				rejection.Invalid},
-			"update missing account": {func() error { _, err := node.UpdateAccount(ctx, account.UpdateAccount{ID: "none"}); return err },
+			"update missing account": {func() error {
+				_, err := node.UpdateAccount(ctx, account.UpdateAccount{ID: "none"})
+				return err
+			},
 				rejection.NotFound},
 			"update to unknown plan": {func() error {
-				_, err := node.UpdateAccount(ctx, account.UpdateAccount{ID: "acct-0", FieldChanges: account.FieldChanges{Plan: &goldPlan}})
+				_, err := node.UpdateAccount(ctx,
+					account.UpdateAccount{ID: "acct-0", FieldChanges: account.FieldChanges{Plan: &goldPlan}})
 				return err
 			}, rejection.UnknownPlan},
-			"delete missing account": {func() error { return node.DeleteAccount(ctx, account.DeleteAccount{ID: "none"}) }, rejection.NotFound},
-			"create key for missing account": {func() error { _, _, err := node.CreateKey(ctx, account.Key{Account: "none"}); return err },
+			"delete missing account": {func() error {
+				return node.DeleteAccount(ctx, account.DeleteAccount{ID: "none"})
+			}, rejection.NotFound},
+			"create key for missing account": {func() error {
+				_, _, err := node.CreateKey(ctx, account.Key{Account: "none"})
+				return err
+			},
 				rejection.NotFound},
-			"get missing account":          {func() error { _, err := node.Account("none"); return err }, rejection.NotFound},
-			"list keys of missing account": {func() error { _, err := node.Keys("none"); return err }, rejection.NotFound},
+			"get missing account": {func() error {
+				_, err := node.Account("none")
+				return err
+			}, rejection.NotFound},
+			"list keys of missing account": {func() error {
+				_, err := node.Keys("none")
+				return err
+			}, rejection.NotFound},
 		} {
 			if got := rejectionKindOf(test.do()); got != test.want {
 				t.Errorf("%s: got kind %q, want %q", name, got, test.want)
@@ -249,7 +276,10 @@ func TestAuthenticateDoesNotAllocate(t *testing.T) {
 type accountToCreate struct{ ID, Plan string }
 
 func (a accountToCreate) command() account.UpdateAccount {
-	return account.UpdateAccount{ID: message.AccountID(a.ID), FieldChanges: account.FieldChanges{Plan: &a.Plan}, IfVersion: "0", WebhookSecret: secret.GenerateSigningSecret()}
+	return account.UpdateAccount{
+		ID: message.AccountID(a.ID), FieldChanges: account.FieldChanges{Plan: &a.Plan}, IfVersion: "0",
+		WebhookSecret: secret.GenerateSigningSecret(),
+	}
 }
 
 func (access *AccessControl) CreateAccount(ctx context.Context, a accountToCreate) (account.Account, error) {

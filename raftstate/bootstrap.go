@@ -130,7 +130,8 @@ func (b *bootstrapper) writeInitialSnapshot(s state, term uint64, members map[ui
 	servers := []raft.Server{{ID: serverID(b.cfg.NodeID), Address: localAddress}}
 	for node, address := range members {
 		if node != b.cfg.NodeID {
-			servers = append(servers, raft.Server{Suffrage: raft.Nonvoter, ID: serverID(node), Address: raft.ServerAddress(address)})
+			servers = append(servers,
+				raft.Server{Suffrage: raft.Nonvoter, ID: serverID(node), Address: raft.ServerAddress(address)})
 		}
 	}
 	if s.LinkSigningSecret == "" {
@@ -165,7 +166,9 @@ func (b *bootstrapper) discardBackup() error {
 // tryJoinCluster finds a peer that knows the leader, and asks that peer to admit this node to the
 // cluster. It returns either the cluster's incarnation ID or the reason why this node has to keep
 // waiting.
-func (b *bootstrapper) tryJoinCluster(ctx context.Context, otherNodes []uint16) (incarnationID string, waitingFor string) {
+func (b *bootstrapper) tryJoinCluster(
+	ctx context.Context, otherNodes []uint16,
+) (incarnationID string, waitingFor string) {
 	if err := b.peers.checkSelfCompatible(); err != nil {
 		return "", err.Error()
 	}
@@ -203,7 +206,8 @@ func (b *bootstrapper) tryJoinCluster(ctx context.Context, otherNodes []uint16) 
 		return "", fmt.Sprintf("node %s has the accounts, but its cluster has no leader: %s. "+
 			"Start the nodes that had Raft state; only if they are permanently lost, run "+
 			"`forebay cluster recover` on node %d",
-			strings.ReplaceAll(strings.Trim(fmt.Sprint(peersWithState), "[]"), " ", " and "), missingNodesText, peersWithState[0])
+			strings.ReplaceAll(strings.Trim(fmt.Sprint(peersWithState), "[]"), " ", " and "), missingNodesText,
+			peersWithState[0])
 	case anyUnreachable:
 		return "", "the cluster is bootstrapped once all nodes in cluster.peers are reachable: " + missingNodesText
 	}

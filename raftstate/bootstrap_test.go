@@ -113,7 +113,9 @@ func (p stoppedCluster) restart(t *testing.T, scenario restartScenario) {
 	c.start(scenario.order[0])
 	c.start(scenario.order[1])
 	firstTwoNodes := scenario.order[:2]
-	if keptDisk := func(n uint16) bool { return slices.Contains(scenario.nodesWithIntactDisk, n) }; keptDisk(firstTwoNodes[0]) && keptDisk(firstTwoNodes[1]) {
+	if keptDisk := func(n uint16) bool {
+		return slices.Contains(scenario.nodesWithIntactDisk, n)
+	}; keptDisk(firstTwoNodes[0]) && keptDisk(firstTwoNodes[1]) {
 		c.nodes[firstTwoNodes[0]].waitUntilReady(t)
 		c.nodes[firstTwoNodes[1]].waitUntilReady(t)
 	} else {
@@ -137,7 +139,9 @@ func (c *cluster) checkNotReadyReason(t *testing.T, reason string, nodes ...uint
 	t.Helper()
 	for _, n := range nodes {
 		node := c.nodes[n]
-		eventually(t, fmt.Sprintf("node %d reports %q", n, reason), func() bool { return strings.Contains(node.Status().WaitingFor, reason) })
+		eventually(t, fmt.Sprintf("node %d reports %q", n, reason), func() bool {
+			return strings.Contains(node.Status().WaitingFor, reason)
+		})
 		if _, err := node.Authenticate("x", noAccountName); !errors.Is(err, ErrStateNotReady) || node.Leader() != 0 {
 			t.Errorf("node %d: got %v and leader %d, want ErrNotReady and no leader", n, err, node.Leader())
 		}
@@ -182,7 +186,9 @@ func (p stoppedCluster) checkAccountsAndKeys(t *testing.T, c *cluster, nodesWith
 		if !slices.Equal(got, accounts) {
 			t.Errorf("node %d: got accounts %v, want %v", n, got, accounts)
 		}
-		for apiKey, want := range map[string]error{p.revokedAPIKey: wantRevokedKeyErr, p.apiKeyOfNewerAccount: wantNewerKeyErr} {
+		for apiKey, want := range map[string]error{
+			p.revokedAPIKey: wantRevokedKeyErr, p.apiKeyOfNewerAccount: wantNewerKeyErr,
+		} {
 			if _, err := node.Authenticate(apiKey, noAccountName); !errors.Is(err, want) {
 				t.Errorf("node %d: authenticate: got %v, want %v", n, err, want)
 			}
@@ -244,7 +250,8 @@ func TestRestoredNodesFormOneClusterWithNewestState(t *testing.T) {
 					// With two of the three nodes started, the first node must keep waiting and
 					// must report the third as unreachable.
 					if i == 1 && len(tc.restoredNodes) > 1 {
-						c.checkNotReadyReason(t, fmt.Sprintf("node %d is unreachable", tc.startOrder[2]), tc.startOrder[0])
+						c.checkNotReadyReason(t, fmt.Sprintf("node %d is unreachable", tc.startOrder[2]),
+							tc.startOrder[0])
 					}
 				}
 				for _, node := range c.nodes {
@@ -308,18 +315,21 @@ func TestNodesOfDifferentClustersRejectEachOther(t *testing.T) {
 			other := 3 - n
 			eventually(t, "the node logs that its peer belongs to a different cluster", func() bool {
 				return strings.Contains(node.logOutput(),
-					fmt.Sprintf("node %d belongs to a different cluster (%s)", other, c.nodes[other].raftStorage.IncarnationID))
+					fmt.Sprintf("node %d belongs to a different cluster (%s)",
+						other, c.nodes[other].raftStorage.IncarnationID))
 			})
 			if err := node.AddMember(t.Context(), other, c.peers[other]); err != nil {
 				t.Fatal(err)
 			}
-			if _, err := node.Net.Call(t.Context(), other, rpcMembershipChange, nil); !errors.Is(err, peernet.ErrUnreachable) {
+			if _, err := node.Net.Call(t.Context(), other, rpcMembershipChange, nil); !errors.Is(err,
+				peernet.ErrUnreachable) {
 				t.Errorf("RPC from node %d: got %v, want peernet.ErrUnreachable", n, err)
 			}
 		}
 		for n, node := range c.nodes {
 			if got := node.Accounts(); len(got) != 1 || len(node.voters()) != 1 {
-				t.Errorf("node %d: got accounts %v and members %v, want one account and one voter", n, got, node.servers())
+				t.Errorf("node %d: got accounts %v and members %v, want one account and one voter",
+					n, got, node.servers())
 			}
 		}
 	})
@@ -385,7 +395,8 @@ func TestRemovedNodeCanBeAddedAgain(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
 			defer cancel()
 			eventually(t, "the re-added node is ready", func() bool { return c.nodes[removed].Status().Ready })
-			if _, err := c.nodes[removed].CreateAccount(ctx, accountToCreate{ID: fmt.Sprintf("after-%v", withEmptyDisk), Plan: "basic"}); err != nil {
+			if _, err := c.nodes[removed].CreateAccount(ctx,
+				accountToCreate{ID: fmt.Sprintf("after-%v", withEmptyDisk), Plan: "basic"}); err != nil {
 				t.Error(err)
 			}
 		}
@@ -450,8 +461,9 @@ func TestLogThrottleSuppressesUnchangedMessageForOneMinute(t *testing.T) {
 func TestReplacedBootstrapNodeDoesNotElectItself(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		node, err := Open(Config{NodeID: 1, Dir: t.TempDir(), Settings: settingsWithPlans("basic"), OnFatal: func(error) {},
-			Logger: slog.New(slog.DiscardHandler), Network: hostOf(t, 1),
+		node, err := Open(Config{NodeID: 1, Dir: t.TempDir(), Settings: settingsWithPlans("basic"),
+			OnFatal: func(error) {},
+			Logger:  slog.New(slog.DiscardHandler), Network: hostOf(t, 1),
 			Cluster: ClusterConfig{ListenAddress: newAddress(),
 				Peers: map[uint16]string{1: newAddress(), 2: newAddress()}}})
 		if err != nil {
@@ -468,6 +480,8 @@ func TestReplacedBootstrapNodeDoesNotElectItself(t *testing.T) {
 		case <-time.After(4 * heartbeatTimeout):
 		}
 		node.readiness.becomeReady()
-		eventually(t, "the node becomes leader after catching up", func() bool { return node.server.raft.State() == raft.Leader })
+		eventually(t, "the node becomes leader after catching up", func() bool {
+			return node.server.raft.State() == raft.Leader
+		})
 	})
 }

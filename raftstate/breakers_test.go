@@ -77,7 +77,9 @@ func TestRestartedNodeUpdatesBreakersAfterCatchingUp(t *testing.T) {
 			}
 		}
 		force("email", breaker.ForcedOpen)
-		eventually(t, "the follower has applied the override", func() bool { return isForcedOpen(c.nodes[stoppedNodeID], "email") })
+		eventually(t, "the follower has applied the override", func() bool {
+			return isForcedOpen(c.nodes[stoppedNodeID], "email")
+		})
 		c.stop(stoppedNodeID)
 		force("email", breaker.NoOverride)
 		force("whatsapp", breaker.ForcedOpen)
@@ -98,8 +100,10 @@ func TestRestartedNodeUpdatesBreakersAfterCatchingUp(t *testing.T) {
 		})()
 		want := func(when string, wantEmailOpen, wantWhatsAppOpen bool) {
 			t.Helper()
-			if e, w := isForcedOpen(restartedNode, "email"), isForcedOpen(restartedNode, "whatsapp"); e != wantEmailOpen || w != wantWhatsAppOpen {
-				t.Errorf("%s: got forced open email=%v whatsapp=%v, want %v and %v", when, e, w, wantEmailOpen, wantWhatsAppOpen)
+			if e, w := isForcedOpen(restartedNode, "email"),
+				isForcedOpen(restartedNode, "whatsapp"); e != wantEmailOpen || w != wantWhatsAppOpen {
+				t.Errorf("%s: got forced open email=%v whatsapp=%v, want %v and %v",
+					when, e, w, wantEmailOpen, wantWhatsAppOpen)
 			}
 		}
 		want("without a quorum", true, false)

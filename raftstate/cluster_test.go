@@ -37,7 +37,8 @@ func newAddress() string { return fmt.Sprint("127.0.0.1:", 20_000+allocatedAddre
 
 // newCluster assigns addresses and directories to nodes 1 to n, but does not start them.
 func newCluster(t testing.TB, n int, options ...func(*Config)) *cluster {
-	c := &cluster{TB: t, peers: map[uint16]string{}, dirs: map[uint16]string{}, nodes: map[uint16]*testNode{}, options: options}
+	c := &cluster{TB: t, peers: map[uint16]string{}, dirs: map[uint16]string{}, nodes: map[uint16]*testNode{},
+		options: options}
 	for node := range uint16(n) {
 		c.peers[node+1], c.dirs[node+1] = newAddress(), t.TempDir()
 	}
@@ -224,7 +225,8 @@ func TestLaggingNodeCatchesUpFromSnapshot(t *testing.T) {
 		}
 		firstIndex, err := leader.raftStorage.Log.FirstIndex()
 		if err != nil || firstIndex < 40 {
-			t.Fatalf("the leader's Raft log starts at %d (%v), want it truncated so that a snapshot is needed", firstIndex, err)
+			t.Fatalf("the leader's Raft log starts at %d (%v), want it truncated so that a snapshot is needed",
+				firstIndex, err)
 		}
 		node := c.start(stoppedNodeID).waitUntilReady(t)
 		if got := len(node.Accounts()); got != 60 {
@@ -292,7 +294,8 @@ func TestNodeAddressChangeIsReplicated(t *testing.T) {
 		mustCreateAccount(t, c.nodes[c.leader()], "while-it-moves")
 		address := newAddress()
 		c.start(movedNode, func(cfg *Config) {
-			cfg.Cluster.ListenAddress, cfg.Cluster.Peers[movedNode], cfg.Cluster.AdvertiseAddress = address, address, address
+			cfg.Cluster.ListenAddress, cfg.Cluster.Peers[movedNode], cfg.Cluster.AdvertiseAddress = address,
+				address, address
 		}).waitUntilReady(t)
 		mustCreateAccount(t, c.nodes[movedNode], "after")
 		c.waitForSameState()
@@ -375,7 +378,8 @@ func TestNewAPIKeyWorksOnAllNodesImmediately(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
-		if _, err := c.nodes[c.leader()].CreateAccount(t.Context(), accountToCreate{ID: "acme", Plan: "basic"}); err != nil {
+		if _, err := c.nodes[c.leader()].CreateAccount(t.Context(),
+			accountToCreate{ID: "acme", Plan: "basic"}); err != nil {
 			t.Fatal(err)
 		}
 		countRejections := func(rounds int) (n int) {

@@ -124,7 +124,9 @@ var commandExamples = map[string]commandExample{
 		return withNewIdempotencyKey(endpoint.Change{SetDisabled: &change}, n)
 	}},
 	"change_endpoint/RotateSecret": {build: func(d *commandDriver, n int) any {
-		rotation := endpoint.RotateSecret{ID: d.createEndpoint(n), Account: tenant, Secret: secret.GenerateSigningSecret()}
+		rotation := endpoint.RotateSecret{
+			ID: d.createEndpoint(n), Account: tenant, Secret: secret.GenerateSigningSecret(),
+		}
 		return withNewIdempotencyKey(endpoint.Change{RotateSecret: &rotation}, n)
 	}},
 	"observe_endpoint": {build: func(d *commandDriver, n int) any {
@@ -133,7 +135,9 @@ var commandExamples = map[string]commandExample{
 	}},
 	"delete_expired": {build: func(d *commandDriver, n int) any {
 		d.apply("change_endpoint", endpoint.Change{Delete: &endpoint.Delete{ID: d.createEndpoint(n), At: exampleTime}})
-		return deleteExpired{Histories: []message.AccountID{tenant}, UsageRecords: []string{tenant}, At: exampleTime.AddDate(1, 0, 0)}
+		return deleteExpired{
+			Histories: []message.AccountID{tenant}, UsageRecords: []string{tenant}, At: exampleTime.AddDate(1, 0, 0),
+		}
 	}},
 
 	"import_objects": {operatorOnly: true, mayBeRejectedWhenFull: true, build: func(_ *commandDriver, n int) any {
@@ -173,7 +177,9 @@ var commandExamples = map[string]commandExample{
 	}},
 
 	"claim_database": {operatorOnly: true, build: func(d *commandDriver, _ int) any {
-		return fence.OwnershipClaim{ConnectedDatabase: fence.ConnectedDatabase{ID: "db", Epoch: d.DatabaseFencing.Epoch}}
+		return fence.OwnershipClaim{
+			ConnectedDatabase: fence.ConnectedDatabase{ID: "db", Epoch: d.DatabaseFencing.Epoch},
+		}
 	}},
 	"finalize_upgrade": {operatorOnly: true, build: func(*commandDriver, int) any {
 		return finalizeUpgrade{Version: 1}
@@ -239,11 +245,13 @@ func newAccountCommand(id string) account.UpdateAccount {
 }
 
 func exampleKey(n int) account.Key {
-	return account.Key{ID: fmt.Sprintf("key%09d", n), Account: tenant, Secrets: []account.HashedSecret{{}}, CreatedAt: exampleTime}
+	return account.Key{ID: fmt.Sprintf("key%09d", n), Account: tenant, Secrets: []account.HashedSecret{{}},
+		CreatedAt: exampleTime}
 }
 
 func exampleEndpoint(n int) *endpoint.Endpoint {
-	return &endpoint.Endpoint{ID: fmt.Sprintf("ep_%016d", n), Account: tenant, URL: secret.URL(fmt.Sprint("https://example.org/", n)),
+	return &endpoint.Endpoint{ID: fmt.Sprintf("ep_%016d", n), Account: tenant,
+		URL:        secret.URL(fmt.Sprint("https://example.org/", n)),
 		EventTypes: []string{endpoint.Wildcard}, Secret: secret.Signing{Secret: secret.GenerateSigningSecret()},
 		CreatedAt: exampleTime}
 }
@@ -320,14 +328,16 @@ func (d *commandDriver) createEndpoint(n int) string {
 // undoneEndpointChange creates the nth example endpoint, and returns a journal entry for a later
 // version of that endpoint.
 func (d *commandDriver) undoneEndpointChange(n int) fence.AccessChange {
-	return fence.AccessChange{Kind: fence.KindEndpoint, Object: d.createEndpoint(n), Account: tenant, Version: 2, At: exampleTime}
+	return fence.AccessChange{Kind: fence.KindEndpoint, Object: d.createEndpoint(n), Account: tenant, Version: 2,
+		At: exampleTime}
 }
 
 func (d *commandDriver) nextLeaseRequest(accounts ...string) limiter.Request {
 	d.leaseSeq++
 	req := limiter.Request{Node: 1, Session: 1, Seq: d.leaseSeq}
 	for _, name := range accounts {
-		req.Reports = append(req.Reports, limiter.AccountLeaseReport{Account: name, SpentTokens: 1, NeededTokens: 1, WantedSlots: 1})
+		req.Reports = append(req.Reports,
+			limiter.AccountLeaseReport{Account: name, SpentTokens: 1, NeededTokens: 1, WantedSlots: 1})
 	}
 	return req
 }
@@ -342,7 +352,9 @@ var neighborData = map[string]func(d *commandDriver, n int){
 	},
 	"endpoints": func(d *commandDriver, n int) {
 		for i := range n {
-			e := endpoint.Endpoint{ID: fmt.Sprint("ep_n", i), Account: fmt.Sprint("neighbor", i/10), URL: secret.URL(fmt.Sprint(i))}
+			e := endpoint.Endpoint{
+				ID: fmt.Sprint("ep_n", i), Account: fmt.Sprint("neighbor", i/10), URL: secret.URL(fmt.Sprint(i)),
+			}
 			d.Endpoints.Create(e, n)
 			d.Endpoints.SetDisabled(endpoint.SetDisabled{ID: e.ID, Disabled: i%2 == 0, At: exampleTime})
 		}
@@ -353,7 +365,9 @@ var neighborData = map[string]func(d *commandDriver, n int){
 			d.Endpoints.Create(endpoint.Endpoint{ID: id, Account: owner}, n)
 			longAgo := exampleTime.AddDate(-1, 0, 0)
 			deletion := endpoint.Change{Delete: &endpoint.Delete{ID: id, At: longAgo}}
-			deletion.Key = &endpoint.IdempotencyKey{Owner: message.AccountID(owner), Hash: [16]byte{byte(i)}, UsedAt: longAgo}
+			deletion.Key = &endpoint.IdempotencyKey{
+				Owner: message.AccountID(owner), Hash: [16]byte{byte(i)}, UsedAt: longAgo,
+			}
 			d.Endpoints.Apply(deletion, n)
 		}
 	},
@@ -361,7 +375,9 @@ var neighborData = map[string]func(d *commandDriver, n int){
 		limits := limiter.Limits{Rate: 10, Burst: 10, MaxConcurrent: 10, QuotaLimits: [3]int64{10}}
 		for i := range n {
 			name := fmt.Sprint("neighbor", i)
-			d.Limiter.Apply(0, new(d.nextLeaseRequest(name)), func(string) (limiter.Limits, bool) { return limits, true })
+			d.Limiter.Apply(0, new(d.nextLeaseRequest(name)), func(string) (limiter.Limits, bool) {
+				return limits, true
+			})
 			d.limiterClient.Load().CurrentQuotaPeriods(name, limits)
 		}
 	},

@@ -29,7 +29,9 @@ func newPopulatedRaftDir(t *testing.T, withSnapshot bool) string {
 }
 
 func openAndClose(dir string, node uint16) error {
-	openedNode, err := Open(Config{NodeID: node, Dir: dir, Settings: settingsWithPlans("basic", "premium"), OnFatal: func(error) {}})
+	openedNode, err := Open(Config{
+		NodeID: node, Dir: dir, Settings: settingsWithPlans("basic", "premium"), OnFatal: func(error) {},
+	})
 	if err != nil {
 		return err
 	}
@@ -93,7 +95,8 @@ func TestOpenReportsCorruptFile(t *testing.T) {
 				if err := os.WriteFile(path, corruptedContent, 0o600); err != nil {
 					t.Fatal(err)
 				}
-				if err := openAndClose(dir, 1); !errors.As(err, new(*storage.CorruptError)) || !strings.Contains(err.Error(), path) {
+				if err := openAndClose(dir, 1); !errors.As(err, new(*storage.CorruptError)) ||
+					!strings.Contains(err.Error(), path) {
 					t.Fatalf("byte %d: got %v, want an error that names %s", offset, err, path)
 				}
 			}
@@ -184,8 +187,10 @@ func TestCrashDuringBootstrapLeavesNoRaftState(t *testing.T) {
 		restartedNode := startNode(t, dir).waitUntilReady(t) // This would hang if the node did not bootstrap again.
 		restartedNode.createAccountsWithKeys(t, 1)
 		restartedNode.stop()
-		if restartedNode = startNode(t, dir).waitUntilReady(t); len(restartedNode.Accounts()) != 1 || restartedNode.raftStorage.IncarnationID == abandonedID {
-			t.Errorf("after another restart: got %d accounts and incarnation %s, want 1 account and a new incarnation", len(restartedNode.Accounts()), restartedNode.raftStorage.IncarnationID)
+		if restartedNode = startNode(t, dir).waitUntilReady(t); len(restartedNode.Accounts()) != 1 ||
+			restartedNode.raftStorage.IncarnationID == abandonedID {
+			t.Errorf("after another restart: got %d accounts and incarnation %s, want 1 account and a new incarnation",
+				len(restartedNode.Accounts()), restartedNode.raftStorage.IncarnationID)
 		}
 	})
 }

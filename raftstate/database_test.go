@@ -20,7 +20,9 @@ func TestAllNodesUseDatabaseOnceOwnershipClaimIsAccepted(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
 		leader, follower := c.nodes[c.leader()].Database, c.nodes[c.follower()].Database
-		db := fence.OwnershipClaim{ConnectedDatabase: fence.ConnectedDatabase{ID: "db1", Address: "db1:5432", SafeToDeliver: true}}
+		db := fence.OwnershipClaim{
+			ConnectedDatabase: fence.ConnectedDatabase{ID: "db1", Address: "db1:5432", SafeToDeliver: true},
+		}
 		var err error
 		if db.Epoch, err = follower.Claim(t.Context(), db); err != nil {
 			t.Fatal(err)
@@ -35,7 +37,9 @@ func TestAllNodesUseDatabaseOnceOwnershipClaimIsAccepted(t *testing.T) {
 		if _, err := follower.Claim(t.Context(), databaseWithoutEpoch); !errors.Is(err, fence.ErrEpochUnconfirmed) {
 			t.Errorf("before the epoch is written: got %v, want ErrEpochUnconfirmed", err)
 		}
-		otherDatabaseClaim := fence.OwnershipClaim{ConnectedDatabase: fence.ConnectedDatabase{ID: "db2", Address: "db2:5432", Epoch: db.Epoch}}
+		otherDatabaseClaim := fence.OwnershipClaim{
+			ConnectedDatabase: fence.ConnectedDatabase{ID: "db2", Address: "db2:5432", Epoch: db.Epoch},
+		}
 		for _, d := range []*DatabaseFencer{leader, follower} {
 			if _, err := d.Claim(t.Context(), otherDatabaseClaim); !errors.As(err, new(fence.ClaimRejection)) {
 				t.Errorf("another copy: got %v, want a fence.Rejection", err)
@@ -48,7 +52,9 @@ func TestAllNodesUseDatabaseOnceOwnershipClaimIsAccepted(t *testing.T) {
 		if _, err := leader.Claim(t.Context(), otherDatabaseClaim); err != nil {
 			t.Errorf("forced claim: %v", err)
 		}
-		eventually(t, "the follower has applied the forced claim", func() bool { return follower.State().DatabaseID == "db2" })
+		eventually(t, "the follower has applied the forced claim", func() bool {
+			return follower.State().DatabaseID == "db2"
+		})
 	})
 }
 
@@ -99,8 +105,10 @@ func TestRestoredClusterPausesDelivery(t *testing.T) {
 			}
 			r := startNode(t, dir).waitUntilReady(t)
 			db.SafeToDeliver = notFromBackup
-			if _, err := r.Database.Claim(t.Context(), db); err != nil || r.Database.State().DeliveryPaused == notFromBackup {
-				t.Errorf("SafeToDeliver is %v: got %+v, %v, want Paused to be the opposite", notFromBackup, r.Database.State(), err)
+			if _, err := r.Database.Claim(t.Context(), db); err != nil ||
+				r.Database.State().DeliveryPaused == notFromBackup {
+				t.Errorf("SafeToDeliver is %v: got %+v, %v, want Paused to be the opposite",
+					notFromBackup, r.Database.State(), err)
 			}
 			if err := r.Database.ResumeDeliveries(t.Context()); err != nil || r.Database.State().DeliveryPaused {
 				t.Errorf("after ResumeDeliveries: got %+v, %v, want delivery not paused", r.Database.State(), err)

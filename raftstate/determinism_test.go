@@ -41,11 +41,14 @@ func drawCommand(t *rapid.T, sessions lastLeaseRequestByNode) (kind string, body
 	switch component := rapid.SampledFrom([]string{"account", "account", "lease", "lease", "lease", "lease", "limits",
 		"force", "breaker_report", "breaker_report"}).Draw(t, "component"); component {
 	case "account":
-		kind = rapid.SampledFrom([]string{"settings", "update_account", "delete_account", "create_key", "revoke_key"}).Draw(t,
-			"account command")
+		kind = rapid.SampledFrom([]string{"settings", "update_account", "delete_account", "create_key", "revoke_key"}).
+			Draw(t,
+				"account command")
 		cmd = map[string]any{
-			"settings":       replaceSettingsCommand{Settings: settingsWithPlans("basic", "premium")},
-			"update_account": accountToCreate{ID: id, Plan: rapid.SampledFrom([]string{"basic", "premium"}).Draw(t, "plan")}.command(),
+			"settings": replaceSettingsCommand{Settings: settingsWithPlans("basic", "premium")},
+			"update_account": accountToCreate{
+				ID: id, Plan: rapid.SampledFrom([]string{"basic", "premium"}).Draw(t, "plan"),
+			}.command(),
 			"delete_account": account.DeleteAccount{ID: message.AccountID(id)},
 			"create_key":     account.Key{ID: "keyaaaaaaaaa", Account: id},
 			"revoke_key":     account.RevokeKey{ID: "keyaaaaaaaaa"},
@@ -54,9 +57,11 @@ func drawCommand(t *rapid.T, sessions lastLeaseRequestByNode) (kind string, body
 		kind, cmd = "lease", drawLeaseRequest(t, node, id, sessions)
 	case "limits":
 		s := settingsWithPlans("basic", "premium")
-		s.RateLimiting.Window = account.Duration(rapid.SampledFrom([]time.Duration{time.Second, time.Minute}).Draw(t, "window"))
+		s.RateLimiting.Window = account.Duration(rapid.SampledFrom([]time.Duration{time.Second, time.Minute}).
+			Draw(t, "window"))
 		s.RateLimiting.EnforceClusterWide = rapid.Bool().Draw(t, "distributed")
-		s.CircuitBreaker = breaker.Settings{FailureThreshold: rapid.IntRange(1, 5).Draw(t, "threshold"), Timeout: time.Second,
+		s.CircuitBreaker = breaker.Settings{FailureThreshold: rapid.IntRange(1, 5).Draw(t, "threshold"),
+			Timeout:      time.Second,
 			RecoveryTime: time.Second}
 		kind, cmd = "settings", replaceSettingsCommand{Settings: s}
 	case "breaker_report":
@@ -64,7 +69,8 @@ func drawCommand(t *rapid.T, sessions lastLeaseRequestByNode) (kind string, body
 			Open: rapid.Bool().Draw(t, "open")}}}
 	case "force":
 		kind, cmd = "breaker_force", breaker.Override{Service: "email", Operator: "olga",
-			Mode: rapid.SampledFrom([]breaker.OverrideMode{breaker.ForcedOpen, breaker.NoOverride, breaker.NoOverride}).Draw(t, "mode")}
+			Mode: rapid.SampledFrom([]breaker.OverrideMode{breaker.ForcedOpen, breaker.NoOverride, breaker.NoOverride}).
+				Draw(t, "mode")}
 	}
 	return kind, mustMarshal(t, cmd)
 }
@@ -88,8 +94,10 @@ func drawLeaseRequest(t *rapid.T, node uint16, id string, sessions lastLeaseRequ
 	} else {
 		req.Seq++
 		drawCount := func(label string) int64 { return rapid.Int64Range(0, 30).Draw(t, label) }
-		req.Reports = []limiter.AccountLeaseReport{{Account: id, SpentTokens: drawCount("spent"), UnspentTokens: drawCount("leased"), NeededTokens: drawCount("needed"), PrefetchTokens: drawCount("prefetch"),
-			WantedSlots: drawCount("slots")}}
+		req.Reports = []limiter.AccountLeaseReport{{Account: id, SpentTokens: drawCount("spent"),
+			UnspentTokens: drawCount("leased"), NeededTokens: drawCount("needed"),
+			PrefetchTokens: drawCount("prefetch"),
+			WantedSlots:    drawCount("slots")}}
 	}
 	sessions[node] = req
 	req.ReachableNodes = []uint16{1, 2, 3}
@@ -107,7 +115,8 @@ func randomRaftLogs() *rapid.Generator[[]*raft.Log] {
 			c := command{kind: kind, id: requestID{byte(i), 2}, clusterTimeMillis: clusterTimeMillis, body: body}
 			logs = append(logs, &raft.Log{Index: uint64(i + 1), Type: raft.LogCommand, Data: c.encode()})
 		}
-		appendCommand("settings", mustMarshal(t, replaceSettingsCommand{Settings: settingsWithPlans("basic", "premium")}))
+		appendCommand("settings",
+			mustMarshal(t, replaceSettingsCommand{Settings: settingsWithPlans("basic", "premium")}))
 		for range rapid.IntRange(1, 80).Draw(t, "length") {
 			clusterTimeMillis += rapid.SampledFrom([]uint64{0, 1, 300, 1100, 61_000}).Draw(t, "wait")
 			if rapid.IntRange(0, 6).Draw(t, "repeat") == 0 {
@@ -137,7 +146,8 @@ func TestFSMIsDeterministic(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		logs := randomRaftLogs().Draw(t, "log")
 		cut := rapid.IntRange(0, len(logs)).Draw(t, "cut")
-		fsmWithWaiters, fsmWithoutWaiters, beforeSnapshot, resumedFSM := newFSMWithBreakers(t), newFSMWithBreakers(t), newFSMWithBreakers(t), newFSMWithBreakers(t)
+		fsmWithWaiters, fsmWithoutWaiters, beforeSnapshot, resumedFSM := newFSMWithBreakers(t), newFSMWithBreakers(t),
+			newFSMWithBreakers(t), newFSMWithBreakers(t)
 		applyAndReportResults(fsmWithWaiters, logs, func(any) {})
 		applyAll(fsmWithoutWaiters, logs...)
 		applyAll(beforeSnapshot, logs[:cut]...)
@@ -181,7 +191,9 @@ func TestRandomRaftLogsCoverEveryComponent(t *testing.T) {
 	outcomeCounts := map[string]int{}
 	for seed := range 100 {
 		m := newFSMWithBreakers(t)
-		applyAndReportResults(m, randomRaftLogs().Example(seed), func(result any) { countCommandOutcomes(outcomeCounts, result, m) })
+		applyAndReportResults(m, randomRaftLogs().Example(seed), func(result any) {
+			countCommandOutcomes(outcomeCounts, result, m)
+		})
 	}
 	for _, outcome := range []string{"tokens", "rejections", "forced breakers", "open breakers", "accounts"} {
 		if outcomeCounts[outcome] == 0 {

@@ -34,7 +34,8 @@ func TestEveryTextFieldIsSecretOrDeclaredHarmless(t *testing.T) {
 		switch kind := typ.Kind(); {
 		case typ == reflect.TypeFor[string](), typ == reflect.TypeFor[[]byte](), kind == reflect.Interface:
 			if !slices.Contains(fieldsWithoutSecrets, field) {
-				t.Errorf("%s.%s would be stored in clear text: use secret.Text, or add it to fieldsWithoutSecrets", owner, field)
+				t.Errorf("%s.%s would be stored in clear text: use secret.Text, or add it to fieldsWithoutSecrets",
+					owner, field)
 			}
 		case isTable(typ):
 			get, _ := typ.MethodByName("Get")

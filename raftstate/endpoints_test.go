@@ -12,14 +12,18 @@ func TestEndpointsAreLimitedByPlanAndDeletedWithAccount(t *testing.T) {
 	m := newTestFSM(nil)
 	m.Accounts.PutPlan(account.PutPlan{Plan: account.Plan{Name: "small", MaxEndpoints: 1}})
 	create := func(id, owner string) error {
-		r := m.applyEndpointChange(endpoint.Change{Create: &endpoint.Endpoint{ID: id, Account: owner, URL: secret.URL("https://" + id)}})
+		r := m.applyEndpointChange(endpoint.Change{
+			Create: &endpoint.Endpoint{ID: id, Account: owner, URL: secret.URL("https://" + id)},
+		})
 		err, _ := r.(error)
 		return err
 	}
 	if create("one", "a") == nil {
 		t.Error("an endpoint was created for an account that does not exist")
 	}
-	m.Accounts.UpdateAccount(account.UpdateAccount{ID: "a", FieldChanges: account.FieldChanges{Plan: new("small")}, WebhookSecret: "s"})
+	m.Accounts.UpdateAccount(account.UpdateAccount{
+		ID: "a", FieldChanges: account.FieldChanges{Plan: new("small")}, WebhookSecret: "s",
+	})
 	if err := create("one", "a"); err != nil {
 		t.Error(err)
 	}

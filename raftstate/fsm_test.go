@@ -57,8 +57,9 @@ func TestInvalidRaftCommandIsSkipped(t *testing.T) {
 		"unknown kind":   {kind: "later", body: []byte("{}")},
 		"unknown field":  {kind: "delete_account", body: []byte(`{"id":"a","soft":true}`)},
 		"truncated body": {kind: "create_key", body: []byte("{")},
-		"no rate":        {kind: "settings", body: []byte(`{"settings":{"rate_limiting":{"window":"1s","plans":{"basic":{}}}}}`)},
-		"no window":      {kind: "settings", body: []byte(`{"settings":{}}`)},
+		"no rate": {kind: "settings",
+			body: []byte(`{"settings":{"rate_limiting":{"window":"1s","plans":{"basic":{}}}}}`)},
+		"no window": {kind: "settings", body: []byte(`{"settings":{}}`)},
 	}
 	for name, c := range entries {
 		if c.validate(compat.V1) == nil {
@@ -80,8 +81,11 @@ func TestInvalidRaftCommandIsSkipped(t *testing.T) {
 	for name, c := range entries {
 		m := newFSMWithBreakers(t)
 		validCommand := command{kind: "update_account", body: []byte(`{"id":"good","plan":"basic","secret":"s"}`)}
-		settingsCommand := command{kind: "settings", body: mustMarshal(t, replaceSettingsCommand{Settings: settingsWithPlans("basic")})}
-		applyAll(m, commandEntry(6, settingsCommand), commandEntry(7, c), &raft.Log{Index: 8, Type: raft.LogCommand, Data: withCommandVersion(overlongKind, compat.V1)},
+		settingsCommand := command{
+			kind: "settings", body: mustMarshal(t, replaceSettingsCommand{Settings: settingsWithPlans("basic")}),
+		}
+		applyAll(m, commandEntry(6, settingsCommand), commandEntry(7, c),
+			&raft.Log{Index: 8, Type: raft.LogCommand, Data: withCommandVersion(overlongKind, compat.V1)},
 			commandEntry(9, settingsCommand), commandEntry(10, validCommand))
 		if _, err := m.Accounts.Account("good", time.Now()); err != nil || m.AppliedIndex != 10 {
 			t.Errorf("%s: later commands were not applied", name)
@@ -164,7 +168,8 @@ func TestTimedOutChangeReturnsErrUnknownOutcome(t *testing.T) {
 		node.watchdog.LogStore = slowStore{node.watchdog.LogStore, time.Second}
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 		defer cancel()
-		_, err := executeWithResult[account.Result](ctx, node.replicatedState, "update_account", accountToCreate{ID: "a", Plan: "basic"}.command())
+		_, err := executeWithResult[account.Result](ctx, node.replicatedState, "update_account",
+			accountToCreate{ID: "a", Plan: "basic"}.command())
 		if !errors.Is(err, ErrUnknownOutcome) {
 			t.Errorf("got %v, want ErrUnknownOutcome", err)
 		}

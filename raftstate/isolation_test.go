@@ -97,12 +97,15 @@ func TestChargeIsCloseAboveMeasuredHeapForWorstShapes(t *testing.T) {
 		return &list
 	}
 	for shape, store := range map[string]func(*commandDriver, int){
-		"smallest endpoint":   update(endpoint.Update{}),
-		"one header":          update(endpoint.Update{Headers: shortHeaders(1, new(secret.Text("v")))}),
-		"half-empty map":      update(endpoint.Update{Headers: shortHeaders(449, new(secret.Text("vv")))}),
-		"most headers":        update(endpoint.Update{Headers: shortHeaders(1024, new(secret.Text("v")))}),
-		"deleted headers":     update(endpoint.Update{Headers: shortHeaders(500, new(secret.Text("v")))}, endpoint.Update{Headers: shortHeaders(499, nil)}),
-		"worst size class":    update(endpoint.Update{Headers: shortHeaders(1, new(secret.Text(strings.Repeat("v", 3457))))}),
+		"smallest endpoint": update(endpoint.Update{}),
+		"one header":        update(endpoint.Update{Headers: shortHeaders(1, new(secret.Text("v")))}),
+		"half-empty map":    update(endpoint.Update{Headers: shortHeaders(449, new(secret.Text("vv")))}),
+		"most headers":      update(endpoint.Update{Headers: shortHeaders(1024, new(secret.Text("v")))}),
+		"deleted headers": update(endpoint.Update{Headers: shortHeaders(500, new(secret.Text("v")))},
+			endpoint.Update{Headers: shortHeaders(499, nil)}),
+		"worst size class": update(endpoint.Update{
+			Headers: shortHeaders(1, new(secret.Text(strings.Repeat("v", 3457)))),
+		}),
 		"short event types":   update(endpoint.Update{EventTypes: eventTypes(72, 2)}),
 		"longest event types": update(endpoint.Update{EventTypes: eventTypes(100, 97)}),
 		"account with a key": func(d *commandDriver, n int) {
@@ -135,7 +138,9 @@ func TestChargeIsCloseAboveMeasuredHeapForWorstShapes(t *testing.T) {
 // amounts, one node could apply a command that another node rejects.
 func TestChargesDoNotChangeBetweenReleases(t *testing.T) {
 	d := newCommandDriver(t)
-	for n, name := range []string{"replace_secret", "change_endpoint/Create", "change_endpoint/Delete", "lease", "delete_account"} {
+	for n, name := range []string{
+		"replace_secret", "change_endpoint/Create", "change_endpoint/Delete", "lease", "delete_account",
+	} {
 		kind, _, _ := strings.Cut(name, "/")
 		d.mustApply(kind, commandExamples[name].build(d, n))
 	}
@@ -177,7 +182,8 @@ func TestNoCommandOfAnAccountGrowsTheStateBeyondItsLimits(t *testing.T) {
 				d.apply(kind, example.build(d, n))
 			}
 			if got := c.charged(d); got > limitWithReserve {
-				t.Errorf("%s, account limit %v: got %d bytes, want at most %d", name, c.accountLimit, got, limitWithReserve)
+				t.Errorf("%s, account limit %v: got %d bytes, want at most %d",
+					name, c.accountLimit, got, limitWithReserve)
 			}
 		}
 	})
@@ -205,7 +211,8 @@ func TestEndpointsLeaveTheReserveToNewAccountsAndKeyRotations(t *testing.T) {
 			t.Fatalf("got %v, want %s", err, want)
 		}
 		restored := &commandDriver{fsm: restoreFromSnapshot(t, d.fsm), tb: t}
-		if err := restored.apply("change_endpoint", endpoint.Change{Create: exampleEndpoint(0)}); !errors.Is(err, want) {
+		if err := restored.apply("change_endpoint",
+			endpoint.Change{Create: exampleEndpoint(0)}); !errors.Is(err, want) {
 			t.Errorf("after loading a snapshot: got %v, want %s", err, want)
 		}
 		for n := range 4 {
@@ -225,7 +232,8 @@ func TestCreatingAndDeletingEndpointsLeavesBoundedHistory(t *testing.T) {
 		return d.ledger.TotalBytes()
 	}
 	first, second := churn(0), churn(5000)
-	if smallestAutoLimit := (&account.Plan{StateBytes: message.AutoSize}).StateLimit(); second != first || first > smallestAutoLimit {
+	if smallestAutoLimit := (&account.Plan{StateBytes: message.AutoSize}).StateLimit(); second != first ||
+		first > smallestAutoLimit {
 		t.Errorf("got %d and then %d bytes, want equal sizes below %d", first, second, smallestAutoLimit)
 	}
 	if got := len(d.Endpoints.DeletedAtByID); got != endpoint.MaxTombstonesPerAccount {
@@ -267,7 +275,8 @@ func TestNoCommandOfAnAccountVisitsOtherAccounts(t *testing.T) {
 		const poolRefillBytes = 16 << 10
 		if slices.Min(largeBytes) > 2*slices.Min(smallBytes) ||
 			slices.Max(largeBytes) > 2*slices.Max(smallBytes)+poolRefillBytes {
-			t.Errorf("%s allocates %d bytes beside a large neighbor, and %d beside a small one", name, largeBytes, smallBytes)
+			t.Errorf("%s allocates %d bytes beside a large neighbor, and %d beside a small one",
+				name, largeBytes, smallBytes)
 		}
 	})
 	takeSnapshot := func(d *commandDriver) uint64 { return allocatedBytes(func() { d.Snapshot() }) }
@@ -289,9 +298,12 @@ func TestLeaderDeletesExpiredData(t *testing.T) {
 		bytesOfAccount := node.stateSize().Bytes
 		e, longAgo := exampleEndpoint(0), wallClock().AddDate(0, 0, -71)
 		propose("change_endpoint", endpoint.Change{Create: e})
-		propose("change_endpoint", endpoint.Change{Delete: &endpoint.Delete{ID: e.ID, At: longAgo}}.WithIdempotencyKey(tenant, "key", longAgo))
+		propose("change_endpoint",
+			endpoint.Change{Delete: &endpoint.Delete{ID: e.ID, At: longAgo}}.WithIdempotencyKey(tenant, "key", longAgo))
 		propose("lease", limiter.Request{Node: 1, Session: 1})
-		propose("lease", limiter.Request{Node: 1, Session: 1, Seq: 1, Reports: []limiter.AccountLeaseReport{{Account: tenant, SpentTokens: 1}}})
+		propose("lease", limiter.Request{
+			Node: 1, Session: 1, Seq: 1, Reports: []limiter.AccountLeaseReport{{Account: tenant, SpentTokens: 1}},
+		})
 
 		time.Sleep(expiryInterval + time.Second)
 		if _, deleted := node.Endpoints.Get(e.ID); deleted || node.Limits.Usage(tenant, limiter.Limits{}).Now == 0 {

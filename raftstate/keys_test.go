@@ -35,14 +35,16 @@ func TestRotatedSecretsInheritAPIKeyScopeExpiryAndRevocation(t *testing.T) {
 			apiKeys = append(apiKeys, apiKey)
 		}
 		for i, apiKey := range apiKeys {
-			if p, err := node.Authenticate(apiKey, noAccountName); err != nil || p.KeyID != createdKey.ID || p.Scope != template.Scope {
+			if p, err := node.Authenticate(apiKey, noAccountName); err != nil || p.KeyID != createdKey.ID ||
+				p.Scope != template.Scope {
 				t.Errorf("secret %d: got principal %+v, %v, want the original key's ID and scope", i, p, err)
 			}
 		}
 		eventually(t, "the key's LastUsedAt is updated", func() bool {
 			keys, _ := node.Keys("acct-0")
 			return slices.ContainsFunc(keys, func(k account.Key) bool {
-				return k.ID == createdKey.ID && time.Since(k.LastUsedAt) < time.Minute && k.ExpiresAt.Equal(createdKey.ExpiresAt)
+				return k.ID == createdKey.ID && time.Since(k.LastUsedAt) < time.Minute &&
+					k.ExpiresAt.Equal(createdKey.ExpiresAt)
 			})
 		})
 		if _, err := node.RevokeKey(t.Context(), account.RevokeKey{ID: createdKey.ID}); err != nil {
@@ -70,13 +72,15 @@ func TestAPIKeyCreationIsIdempotent(t *testing.T) {
 		first, apiKey, err := node.CreateKey(t.Context(), template)
 		secondKey, replayedKey, errAgain := node.CreateKey(t.Context(), template)
 		if err != nil || errAgain != nil || !reflect.DeepEqual(secondKey, first) || apiKey == "" || replayedKey != "" {
-			t.Errorf("got %+v, %v, then %+v, %q, %v; want the same key, the second time without plaintext", first, err, secondKey, replayedKey, errAgain)
+			t.Errorf("got %+v, %v, then %+v, %q, %v; want the same key, the second time without plaintext",
+				first, err, secondKey, replayedKey, errAgain)
 		}
 		if _, err := node.Authenticate(apiKey, noAccountName); err != nil {
 			t.Errorf("authenticate with the first plaintext: %v", err)
 		}
 		template.Label = "y"
-		if _, replayedKey, err := node.CreateKey(t.Context(), template); rejectionKindOf(err) != rejection.IdempotencyMismatch || replayedKey != "" {
+		if _, replayedKey, err := node.CreateKey(t.Context(),
+			template); rejectionKindOf(err) != rejection.IdempotencyMismatch || replayedKey != "" {
 			t.Errorf("same idempotency key with another label: got %q, %v, want IdempotencyMismatch", replayedKey, err)
 		}
 		template.Account = "acct-1"

@@ -27,7 +27,10 @@ func TestRetryAfterLastsUntilUnreachableNodeLeaseExpires(t *testing.T) {
 		for _, node := range []uint16{leader, slotHolder} {
 			exchange(limiter.Request{Node: node, Session: 1, Nonce: 1})
 		}
-		exchange(limiter.Request{Node: slotHolder, Session: 1, Seq: 1, Reports: []limiter.AccountLeaseReport{{Account: "a", WantedSlots: 10}}})
+		exchange(limiter.Request{
+			Node: slotHolder, Session: 1, Seq: 1,
+			Reports: []limiter.AccountLeaseReport{{Account: "a", WantedSlots: 10}},
+		})
 		seq := uint64(0)
 		requestSlot := func() limiter.LeaseGrant {
 			seq++
@@ -35,12 +38,14 @@ func TestRetryAfterLastsUntilUnreachableNodeLeaseExpires(t *testing.T) {
 				Reports: []limiter.AccountLeaseReport{{Account: "a", NeededTokens: 1, WantedSlots: 1}}}).Grants[0]
 		}
 		if g := requestSlot(); g.ConcurrencySlots != 0 || g.RetryAfterMillis != 0 {
-			t.Fatalf("while the holder is reachable: got %+v, want no slot and no delay, because a slot will be returned soon", g)
+			t.Fatalf("while the holder is reachable: got %+v, want no slot and no delay, "+
+				"because a slot will be returned soon", g)
 		}
 		c.stop(slotHolder)
 		eventually(t, "the retry delay covers the stopped node's lease", func() bool {
 			g := requestSlot()
-			return g.Reason == limiter.ReasonConcurrencyLimit && g.RetryAfterMillis > limiter.LeaseDuration.Milliseconds()
+			return g.Reason == limiter.ReasonConcurrencyLimit &&
+				g.RetryAfterMillis > limiter.LeaseDuration.Milliseconds()
 		})
 	})
 }
@@ -54,15 +59,18 @@ func TestRetriedLeaseRequestIsAppliedOnce(t *testing.T) {
 		node := startNode(t, t.TempDir()).waitUntilReady(t)
 		mustCreateAccount(t, node, "a")
 		for _, req := range []limiter.Request{{Node: 1, Session: 1, Nonce: 1},
-			{Node: 1, Session: 1, Seq: 1, Reports: []limiter.AccountLeaseReport{{Account: "a", NeededTokens: 1, WantedSlots: 1}}}} {
+			{Node: 1, Session: 1, Seq: 1,
+				Reports: []limiter.AccountLeaseReport{{Account: "a", NeededTokens: 1, WantedSlots: 1}}}} {
 			first, err := node.Limits.Exchange(t.Context(), &req)
 			if err != nil {
 				t.Fatal(err)
 			}
 			appliedIndex := node.Status().AppliedIndex
 			retryResponse, err := node.Limits.Exchange(t.Context(), &req)
-			if diff := gocmp.Diff(first, retryResponse); err != nil || diff != "" || node.Status().AppliedIndex != appliedIndex {
-				t.Errorf("retry of sequence %d: %v, applied index %d, was %d (-first +retry):\n%s", req.Seq, err, node.Status().AppliedIndex,
+			if diff := gocmp.Diff(first, retryResponse); err != nil || diff != "" ||
+				node.Status().AppliedIndex != appliedIndex {
+				t.Errorf("retry of sequence %d: %v, applied index %d, was %d (-first +retry):\n%s",
+					req.Seq, err, node.Status().AppliedIndex,
 					appliedIndex, diff)
 			}
 		}

@@ -40,7 +40,8 @@ func TestPortalLinkGrantsNoMoreAccessThanKeyThatSignedIt(t *testing.T) {
 		wantAccepted := func(description, link string) account.Principal {
 			t.Helper()
 			p, err := node.Authenticate(link, noAccountName)
-			if err != nil || !p.ViaPortalLink || p.IsPlatformKey || p.Scope != account.ScopeEndpoints || p.Account != "acct-0" {
+			if err != nil || !p.ViaPortalLink || p.IsPlatformKey || p.Scope != account.ScopeEndpoints ||
+				p.Account != "acct-0" {
 				t.Fatalf("link %s: got %+v, %v, want a link principal for acct-0", description, p, err)
 			}
 			return p
@@ -62,7 +63,8 @@ func TestPortalLinkGrantsNoMoreAccessThanKeyThatSignedIt(t *testing.T) {
 		wantRejected("for an account outside the prefix", signPortalLink(platformKey, "acct-1", inOneHour))
 		wantRejected("for a missing account", signPortalLink(platformKey, "acct-00", inOneHour))
 		wantRejected("signed by a key without the endpoints scope", signPortalLink(readKey, "acct-0", inOneHour))
-		wantRejected("that names another key", account.PortalLink{KeyID: id, AccountID: "acct-0", ExpiresAt: inOneHour}.Sign(readKey))
+		wantRejected("that names another key",
+			account.PortalLink{KeyID: id, AccountID: "acct-0", ExpiresAt: inOneHour}.Sign(readKey))
 		for i := range link {
 			wantRejected("with one character changed", link[:i]+string(link[i]^1)+link[i+1:])
 			wantRejected("that is truncated", link[:i])
@@ -82,7 +84,8 @@ func TestPortalLinkGrantsNoMoreAccessThanKeyThatSignedIt(t *testing.T) {
 		wantAccepted("signed by the new secret", signPortalLink(rotatedKey, "acct-0", inOneHour))
 
 		suspend := func(on bool) {
-			must(node.UpdateAccount(t.Context(), account.UpdateAccount{ID: "acct-0", FieldChanges: account.FieldChanges{Suspended: &on}}))
+			must(node.UpdateAccount(t.Context(),
+				account.UpdateAccount{ID: "acct-0", FieldChanges: account.FieldChanges{Suspended: &on}}))
 		}
 		suspend(true)
 		if !wantAccepted("for a suspended account", link).Suspended {
@@ -98,7 +101,10 @@ func TestPortalLinkGrantsNoMoreAccessThanKeyThatSignedIt(t *testing.T) {
 		link = account.PortalLink{KeyID: platformKey[8:20], AccountID: "acct-0", ExpiresAt: inOneHour}.Sign(platformKey)
 		plan := node.Accounts()[0].Plan
 		must(nil, node.DeleteAccount(t.Context(), account.DeleteAccount{ID: "acct-0"}))
-		must(node.UpdateAccount(t.Context(), account.UpdateAccount{ID: "acct-0", FieldChanges: account.FieldChanges{Plan: &plan}, WebhookSecret: secret.GenerateSigningSecret()}))
+		must(node.UpdateAccount(t.Context(), account.UpdateAccount{
+			ID: "acct-0", FieldChanges: account.FieldChanges{Plan: &plan},
+			WebhookSecret: secret.GenerateSigningSecret(),
+		}))
 		wantRejected("for a deleted account whose name was reused", link)
 	})
 }

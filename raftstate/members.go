@@ -74,7 +74,8 @@ func (m *Members) List() (list []roster.Member) {
 		}
 		member := roster.Member{Node: node, Address: string(server.Address),
 			Role:      strings.ToLower(server.Suffrage.String()),
-			Reachable: isSelf || m.peers.respondedRecently(node), ClockAheadSeconds: info.clockOffset.Seconds(), Summary: info.Summary}
+			Reachable: isSelf || m.peers.respondedRecently(node), ClockAheadSeconds: info.clockOffset.Seconds(),
+			Summary: info.Summary}
 		member.Release, member.FormatVersions = info.Versions.Release, info.Versions.Supported
 		if err := m.peers.checkPeerCompatible(node); err != nil {
 			member.Reachable, member.Incompatibility = false, err.Error()
@@ -310,7 +311,9 @@ func (m *Members) transferLeadershipTo(ctx context.Context, to uint16) error {
 	}
 	m.leadershipTransfersInFlight.Add(1)
 	defer m.leadershipTransfersInFlight.Add(-1)
-	return m.awaitFuture(ctx, func() error { return m.raft.LeadershipTransferToServer(server.ID, server.Address).Error() })
+	return m.awaitFuture(ctx, func() error {
+		return m.raft.LeadershipTransferToServer(server.ID, server.Address).Error()
+	})
 }
 
 // mostUpToDateVoter returns the reachable voter, other than this node, with the highest last Raft
@@ -391,7 +394,8 @@ func (m *Members) handleJoin(ctx context.Context, from uint16, body []byte) ([]b
 	}
 	switch {
 	case m.Leader() != 0:
-		if err := m.requestMembershipChange(ctx, membershipChange{Op: "admit", Node: from, Address: p.Address}); err != nil {
+		if err := m.requestMembershipChange(ctx,
+			membershipChange{Op: "admit", Node: from, Address: p.Address}); err != nil {
 			return nil, err
 		}
 	case !m.isOnlyNodeWithRaftState():

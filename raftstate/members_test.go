@@ -135,7 +135,9 @@ func TestLeadershipTransferToUnreachableNodeIsRejected(t *testing.T) {
 		leaderID := c.leader()
 		leader := c.nodes[leaderID]
 		c.stop(stopped)
-		eventually(t, "the leader marks the node unreachable", func() bool { return leader.peers.isUnreachable(stopped) })
+		eventually(t, "the leader marks the node unreachable", func() bool {
+			return leader.peers.isUnreachable(stopped)
+		})
 		for i := range 3 {
 			mustCreateAccount(t, leader, fmt.Sprintf("before-%d", i)) // makes the stopped node fall behind
 			if err := leader.TransferLeadership(t.Context(), stopped); !hasCode(err, CodeUnavailable) {
@@ -184,7 +186,8 @@ func TestRecoveryRequiresOtherNodesToBeUnreachable(t *testing.T) {
 		c.leader() // wait until there is a leader; node 3 may have been the previous one
 		cfg := Config{NodeID: 3, Dir: c.dirs[3], Settings: settingsWithPlans("basic"), OnFatal: func(error) {},
 			Network: hostOf(t, 3), Cluster: ClusterConfig{ListenAddress: c.peers[3], Peers: c.peers}}
-		if _, err := RecoverCluster(t.Context(), cfg, nil); err == nil || !strings.Contains(err.Error(), "is the leader, so the cluster is not lost") {
+		if _, err := RecoverCluster(t.Context(), cfg, nil); err == nil ||
+			!strings.Contains(err.Error(), "is the leader, so the cluster is not lost") {
 			t.Fatalf("with a reachable leader: got %v, want a rejection", err)
 		}
 		c.stop(2)
@@ -278,8 +281,9 @@ func TestClusterWorksOverTLSAcrossCertificateRenewal(t *testing.T) {
 		renew()
 		c := newCluster(t, 3, func(cfg *Config) {
 			cert, key := peernet.NodeCertFileNames(cfg.NodeID)
-			cfg.Cluster.TLSFiles = peernet.TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key),
-				CAFile: filepath.Join(dir, peernet.CAFile)}
+			cfg.Cluster.TLSFiles = peernet.TLSFiles{CertFile: filepath.Join(dir, cert),
+				KeyFile: filepath.Join(dir, key),
+				CAFile:  filepath.Join(dir, peernet.CAFile)}
 		}).startAll(1, 2, 3)
 		mustCreateAccount(t, c.nodes[c.follower()], "over-tls")
 		renew()

@@ -23,8 +23,11 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		applyDuration: factory.NewHistogram(prometheus.HistogramOpts{Name: "forebay_raft_apply_duration_seconds",
 			Help: "Time from proposing a command on this node until the " +
 				"command is applied.",
-			Buckets:                     []float64{.0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10},
-			NativeHistogramBucketFactor: 1.1, NativeHistogramMaxBucketNumber: 160, NativeHistogramMinResetDuration: time.Hour}),
+			Buckets: []float64{
+				.0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10,
+			},
+			NativeHistogramBucketFactor: 1.1, NativeHistogramMaxBucketNumber: 160,
+			NativeHistogramMinResetDuration: time.Hour}),
 		isLeader: factory.NewGauge(prometheus.GaugeOpts{Name: "forebay_raft_leader",
 			Help: "1 if this node is the Raft leader, otherwise 0."}),
 	}

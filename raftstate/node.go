@@ -126,7 +126,9 @@ func (n *Node) startRaft() error {
 	// A standalone node is the only possible leader, so it starts the election immediately instead
 	// of waiting for the heartbeat timeout.
 	if n.cfg.Cluster.isStandalone() {
-		timeoutNowRequest := &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}}
+		timeoutNowRequest := &raft.TimeoutNowRequest{
+			RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax},
+		}
 		t.incoming <- raft.RPC{Command: timeoutNowRequest, RespChan: make(chan raft.RPCResponse, 1)}
 	}
 	registerRaftRPC[raft.AppendEntriesRequest](t)
@@ -328,7 +330,8 @@ func (n *Node) ForceBreaker(
 	provider, accountID, _ := strings.Cut(service, ":")
 	hasSettings := n.Access.ProviderSettings(message.AccountID(accountID), provider).Revision != ""
 	if !hasSettings && !n.Breakers.HasService(service) {
-		return rejection.New(rejection.NotFound, "there is no breaker "+service+"; `forebay breaker list` lists the breakers")
+		return rejection.New(rejection.NotFound,
+			"there is no breaker "+service+"; `forebay breaker list` lists the breakers")
 	}
 	return n.executeCommand(ctx, "breaker_force", breaker.Override{
 		Service: service, Mode: mode, Operator: operator, At: wallClock(),

@@ -64,7 +64,8 @@ func startNode(t testing.TB, dir string, options ...func(*Config)) *testNode {
 	cfg := Config{
 		NodeID: 1, Dir: dir, Settings: settingsWithPlans("basic", "premium"),
 		OnFatal: func(err error) { t.Errorf("fatal: %v", err) },
-		Logger:  slog.New(slog.NewTextHandler(lockedWriter{tn.logMu, tn.logs}, &slog.HandlerOptions{Level: slog.LevelDebug - 4})),
+		Logger: slog.New(slog.NewTextHandler(lockedWriter{tn.logMu, tn.logs},
+			&slog.HandlerOptions{Level: slog.LevelDebug - 4})),
 	}
 	for _, o := range options {
 		o(&cfg)
@@ -162,7 +163,9 @@ func rejectionKindOf(err error) rejection.Kind {
 func TestNodeIsNotReadyBeforeRunIsCalled(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		node, err := Open(Config{NodeID: 1, Dir: t.TempDir(), Settings: settingsWithPlans("basic"), OnFatal: func(error) {}})
+		node, err := Open(Config{
+			NodeID: 1, Dir: t.TempDir(), Settings: settingsWithPlans("basic"), OnFatal: func(error) {},
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -192,7 +195,8 @@ func TestStatusOfStandaloneNode(t *testing.T) {
 		want := roster.Status{Ready: true, Role: "leader", Term: got.Term, Leader: 1, AppliedIndex: got.AppliedIndex,
 			StateSize:     roster.StateSize{Bytes: newState().ledger.TotalBytes()},
 			FormatVersion: compat.Supported().Newest,
-			Members: []roster.Member{{Node: 1, Address: "node-1", Role: "leader", Reachable: true, RaftLogLag: new(uint64),
+			Members: []roster.Member{{Node: 1, Address: "node-1", Role: "leader", Reachable: true,
+				RaftLogLag:     new(uint64),
 				FormatVersions: compat.Supported()}}}
 		if diff := gocmp.Diff(want, got); diff != "" || got.Term == 0 || got.AppliedIndex == 0 {
 			t.Errorf("status (-want +got):\n%s", diff)

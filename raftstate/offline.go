@@ -88,7 +88,8 @@ func openOfflineNode(cfg Config, raftStorage *storage.Storage, diskState *fsm) (
 		activeAPIKeyIDs: map[message.AccountID][]string{},
 	}
 	if diskState != nil {
-		o.lastIndex, o.activeAPIKeyIDs = max(o.lastIndex, diskState.AppliedIndex), diskState.Accounts.ActiveKeyIDs(time.Now())
+		o.lastIndex, o.activeAPIKeyIDs = max(o.lastIndex, diskState.AppliedIndex),
+			diskState.Accounts.ActiveKeyIDs(time.Now())
 	}
 	return o, o.openPeerNet(peernet.BackupInfo{})
 }

@@ -123,7 +123,8 @@ func TestStateMayBeDiscardedIfPeerHasNewerBackup(t *testing.T) {
 		}
 		c.start(1)
 		c.start(2)
-		if _, err := RecoverCluster(t.Context(), c.offlineConfig(3), nil); err == nil || !strings.Contains(err.Error(), "node 2 has newer accounts from a backup") {
+		if _, err := RecoverCluster(t.Context(), c.offlineConfig(3), nil); err == nil ||
+			!strings.Contains(err.Error(), "node 2 has newer accounts from a backup") {
 			t.Errorf("recover: got %v, want a rejection", err)
 		}
 		if sourceNode := c.mustFindRestoreSource(t, 3); sourceNode != 2 {
@@ -158,7 +159,8 @@ func TestStateMayBeDiscardedOnlyIfClusterHasAllAccountsAndKeys(t *testing.T) {
 		}
 		mustCreateAccount(t, c.start(1).waitUntilReady(t), "only-here")
 		c.stop(1)
-		c.wantNoRestoreSource(t, 1, "the cluster of node 2 is missing 1 of this node's accounts, or some of their keys: only-here")
+		c.wantNoRestoreSource(t, 1,
+			"the cluster of node 2 is missing 1 of this node's accounts, or some of their keys: only-here")
 		mustCreateAccount(t, c.nodes[2], "only-here")
 		c.mustFindRestoreSource(t, 1)
 		node := c.start(1).waitUntilReady(t)
@@ -167,7 +169,8 @@ func TestStateMayBeDiscardedOnlyIfClusterHasAllAccountsAndKeys(t *testing.T) {
 		}
 		c.stop(1)
 		c.wantNoRestoreSource(t, 1, "some of their keys: only-here")
-		if _, err := RecoverCluster(t.Context(), c.offlineConfig(1), nil); err == nil || !strings.Contains(err.Error(), "the other nodes are running without this node") {
+		if _, err := RecoverCluster(t.Context(), c.offlineConfig(1), nil); err == nil ||
+			!strings.Contains(err.Error(), "the other nodes are running without this node") {
 			t.Errorf("recover: got %v, want a rejection", err)
 		}
 	})
@@ -182,19 +185,26 @@ func TestRecoverFailsOnTLSMismatch(t *testing.T) {
 		ourCertDir, otherCertDir := t.TempDir(), t.TempDir()
 		tlsFilesFor := func(dir string, node uint16) peernet.TLSFiles {
 			cert, key := peernet.NodeCertFileNames(node)
-			return peernet.TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, peernet.CAFile)}
+			return peernet.TLSFiles{
+				CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key),
+				CAFile: filepath.Join(dir, peernet.CAFile),
+			}
 		}
 		for _, dir := range []string{ourCertDir, otherCertDir} {
 			if _, err := peernet.GenerateCertificates(dir, dir, []uint16{1, 2}); err != nil {
 				t.Fatal(err)
 			}
 		}
-		c := newCluster(t, 2, func(cfg *Config) { cfg.Cluster.TLSFiles = tlsFilesFor(ourCertDir, cfg.NodeID) }).startAll(1, 2)
+		c := newCluster(t, 2, func(cfg *Config) { cfg.Cluster.TLSFiles = tlsFilesFor(ourCertDir, cfg.NodeID) }).
+			startAll(1, 2)
 		c.stop(1)
-		for name, tls := range map[string]peernet.TLSFiles{"other certificates": tlsFilesFor(otherCertDir, 1), "no certificates": {}} {
+		for name, tls := range map[string]peernet.TLSFiles{
+			"other certificates": tlsFilesFor(otherCertDir, 1), "no certificates": {},
+		} {
 			cfg := c.offlineConfig(1)
 			cfg.Cluster.TLSFiles = tls
-			if _, err := RecoverCluster(t.Context(), cfg, nil); err == nil || !strings.Contains(err.Error(), "node 2 may not be lost") {
+			if _, err := RecoverCluster(t.Context(), cfg, nil); err == nil ||
+				!strings.Contains(err.Error(), "node 2 may not be lost") {
 				t.Errorf("%s: got %v, want a rejection", name, err)
 			}
 		}

@@ -89,7 +89,8 @@ func (r *raftServer) start(machine raft.FSM, t raft.Transport) error {
 func raftConfig(cfg Config) *raft.Config {
 	conf := raft.DefaultConfig()
 	conf.LocalID = serverID(cfg.NodeID)
-	conf.HeartbeatTimeout, conf.ElectionTimeout, conf.LeaderLeaseTimeout = heartbeatTimeout, heartbeatTimeout, heartbeatTimeout/2
+	conf.HeartbeatTimeout, conf.ElectionTimeout, conf.LeaderLeaseTimeout = heartbeatTimeout, heartbeatTimeout,
+		heartbeatTimeout/2
 	// Disable pre-vote on a standalone node, which has no peers to ask. With pre-vote enabled, the
 	// election could time out while the node is still writing its own vote to a slow disk.
 	conf.PreVoteDisabled = cfg.Cluster.isStandalone()
@@ -236,7 +237,8 @@ type raftLogSink struct{ logger *slog.Logger }
 // noisyRaftMessages are errors that Raft logs many times per second while a peer is unreachable or
 // is receiving a snapshot. They are logged at debug level, because peerSet.recordReachability
 // already logs the outage once.
-var noisyRaftMessages = []string{"failed to get log", "failed to appendEntries to", "failed to heartbeat to", "failed to contact",
+var noisyRaftMessages = []string{"failed to get log", "failed to appendEntries to", "failed to heartbeat to",
+	"failed to contact",
 	"failed to make requestVote RPC"}
 
 func (s raftLogSink) Accept(_ string, level hclog.Level, msg string, args ...any) {

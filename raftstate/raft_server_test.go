@@ -27,7 +27,9 @@ func (s fullDiskStore) SetUint64(key []byte, val uint64) error {
 func TestFullDiskAtStartupIsNotReportedAsCorruption(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		cfg := Config{NodeID: 1, Dir: newPopulatedRaftDir(t, false), Settings: settingsWithPlans("basic")}.withDefaults()
+		cfg := Config{
+			NodeID: 1, Dir: newPopulatedRaftDir(t, false), Settings: settingsWithPlans("basic"),
+		}.withDefaults()
 		raftStorage, _, err := openStorage(&cfg)
 		if err != nil {
 			t.Fatal(err)

@@ -28,11 +28,17 @@ func TestNodeBecomesReadyUnderContinuousLoad(t *testing.T) {
 		// The node is removed from the cluster, and then added again.
 		{false, 500, 300, false}, {true, 500, 300, false}, {true, 600, 500, true},
 	} {
-		r.peers.byNode[2] = peerInfo{pingResponse: pingResponse{IsActiveLeader: true, PingSenderIsMember: step.isMember, LastAppliedCommandIndex: step.leaderIndex, PingSentAt: time.Now()}, lastResponseAt: time.Now()}
+		r.peers.byNode[2] = peerInfo{
+			pingResponse: pingResponse{
+				IsActiveLeader: true, PingSenderIsMember: step.isMember, LastAppliedCommandIndex: step.leaderIndex,
+				PingSentAt: time.Now(),
+			}, lastResponseAt: time.Now(),
+		}
 		s.fsm.lockFreeCommandIndex.Store(step.localIndex)
 		r.reevaluateReadiness()
 		if s.ready.Load() != step.want {
-			t.Errorf("local index %d, leader index %d, member %v: got ready %v, want %v", step.localIndex, step.leaderIndex, step.isMember, !step.want, step.want)
+			t.Errorf("local index %d, leader index %d, member %v: got ready %v, want %v",
+				step.localIndex, step.leaderIndex, step.isMember, !step.want, step.want)
 		}
 	}
 	// The last ping response precedes this removal, so that response must not undo the removal.
@@ -50,7 +56,8 @@ func TestNodeBecomesReadyUnderContinuousLoad(t *testing.T) {
 func TestPingResponseFromPreviousVersionIsDecoded(t *testing.T) {
 	t.Parallel()
 	var p pingResponse
-	if err := json.Unmarshal([]byte(`{"node":2,"leader":2,"active_leader":true,"member":true,"note":"e30="}`), &p); err != nil || !p.IsActiveLeader {
+	if err := json.Unmarshal([]byte(`{"node":2,"leader":2,"active_leader":true,"member":true,"note":"e30="}`),
+		&p); err != nil || !p.IsActiveLeader {
 		t.Errorf("got %+v, %v, want an active leader", p, err)
 	}
 }

@@ -297,7 +297,8 @@ func (s *replicatedState) applyAsLeader(ctx context.Context, c command) error {
 		// applied.
 		return r.raft.Apply(c.encode(), leaderRequestTimeout/2).Error()
 	})
-	for _, notAppliedErr := range []error{raft.ErrNotLeader, raft.ErrLeadershipTransferInProgress, raft.ErrEnqueueTimeout,
+	for _, notAppliedErr := range []error{raft.ErrNotLeader, raft.ErrLeadershipTransferInProgress,
+		raft.ErrEnqueueTimeout,
 		raft.ErrRaftShutdown, ErrClosed} {
 		if errors.Is(err, notAppliedErr) {
 			return fmt.Errorf("%w: %w", errCommandNotApplied, err)

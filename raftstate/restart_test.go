@@ -50,11 +50,13 @@ func TestStateSurvivesRestart(t *testing.T) {
 				node.stop()
 
 				restartedNode := startNode(t, dir).waitUntilReady(t)
-				if diff := gocmp.Diff(stateBefore, volatileFields.ReplaceAllString(restartedNode.backupJSON(t), "")); diff != "" {
+				if diff := gocmp.Diff(stateBefore,
+					volatileFields.ReplaceAllString(restartedNode.backupJSON(t), "")); diff != "" {
 					t.Errorf("state after restart (-before +after):\n%s", diff)
 				}
 				for i, apiKey := range apiKeys {
-					if p, err := restartedNode.Authenticate(apiKey, noAccountName); err != nil || p.Account != fmt.Sprintf("acct-%d", i) {
+					if p, err := restartedNode.Authenticate(apiKey, noAccountName); err != nil ||
+						p.Account != fmt.Sprintf("acct-%d", i) {
 						t.Errorf("key %d after restart: got %+v, %v", i, p, err)
 					}
 				}
@@ -183,7 +185,8 @@ func TestSnapshotOfAnotherVersionIsNotReportedAsCorrupt(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		content = bytes.Replace(content[:len(content)-crc32.Size], []byte(`"cluster_time"`), []byte(`"color":1,"cluster_time"`), 1)
+		content = bytes.Replace(content[:len(content)-crc32.Size], []byte(`"cluster_time"`),
+			[]byte(`"color":1,"cluster_time"`), 1)
 		if err := os.WriteFile(path, binary.BigEndian.AppendUint32(content, checksum(content)), 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -198,13 +201,17 @@ func TestSnapshotOfAnotherVersionIsNotReportedAsCorrupt(t *testing.T) {
 func TestNewLeaderIsNotActiveBeforeInitialization(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		node, err := Open(Config{NodeID: 1, Dir: newPopulatedRaftDir(t, false), Settings: settingsWithPlans("basic"), OnFatal: func(error) {}})
+		node, err := Open(Config{
+			NodeID: 1, Dir: newPopulatedRaftDir(t, false), Settings: settingsWithPlans("basic"),
+			OnFatal: func(error) {},
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer node.Close()
 		eventually(t, "Raft has elected the node", node.server.isLeader)
-		if text, err := node.handlePing(t.Context(), 2, []byte("{}")); err != nil || !strings.Contains(string(text), `"active_leader":false`) {
+		if text, err := node.handlePing(t.Context(), 2, []byte("{}")); err != nil ||
+			!strings.Contains(string(text), `"active_leader":false`) {
 			t.Errorf("the node reports itself as the active leader before Run has initialized it: %s, %v", text, err)
 		}
 	})

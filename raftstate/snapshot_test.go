@@ -23,22 +23,29 @@ import (
 func newPopulatedFSM(tb testing.TB, endpointCount int) *fsm {
 	tb.Helper()
 	m := newTestFSM(nil)
-	m.Accounts.PutPlan(account.PutPlan{Plan: account.Plan{Name: "basic", RequestsPerMinute: 1000, Burst: 100, MaxConcurrent: 10}})
+	m.Accounts.PutPlan(account.PutPlan{
+		Plan: account.Plan{Name: "basic", RequestsPerMinute: 1000, Burst: 100, MaxConcurrent: 10},
+	})
 	m.Limiter.Apply(0, &limiter.Request{Node: 1, Session: 1}, m.accountLimits)
 	at := time.Date(2026, 12, 1, 0, 0, 0, 0, time.UTC)
 	for n := range endpointCount {
 		name := message.AccountID(fmt.Sprintf("customer-%d", n/3))
 		if n%3 == 0 {
-			m.Accounts.UpdateAccount(account.UpdateAccount{ID: name, FieldChanges: account.FieldChanges{Plan: new("basic")}, WebhookSecret: "whsec_", At: at})
+			m.Accounts.UpdateAccount(account.UpdateAccount{
+				ID: name, FieldChanges: account.FieldChanges{Plan: new("basic")}, WebhookSecret: "whsec_", At: at,
+			})
 			m.Accounts.CreateKey(account.Key{ID: fmt.Sprintf("key%09d", n), Account: string(name), CreatedAt: at,
 				Secrets: []account.HashedSecret{{}}})
 			m.Limiter.Apply(int64(n), &limiter.Request{Node: 1, Session: 1, Seq: uint64(n + 1),
 				Reports: []limiter.AccountLeaseReport{{Account: string(name), NeededTokens: 3}}}, m.accountLimits)
 		}
 		r := m.Endpoints.Create(endpoint.Endpoint{CreatedAt: at, ID: fmt.Sprintf("ep_%016d", n),
-			Account: string(name), URL: secret.URL(fmt.Sprintf("https://hooks.customer-%d.example.org/forebay/events?token=%d", n/3, n)),
-			EventTypes: []string{"invoice.*", "user.created"}, Headers: map[string]secret.Text{"Authorization": secret.Text(strings.Repeat("x", 40))},
-			Secret: secret.Signing{Secret: secret.GenerateSigningSecret()}}, 3)
+			Account: string(name),
+			URL: secret.URL(fmt.Sprintf("https://hooks.customer-%d.example.org/forebay/events?token=%d",
+				n/3, n)),
+			EventTypes: []string{"invoice.*", "user.created"},
+			Headers:    map[string]secret.Text{"Authorization": secret.Text(strings.Repeat("x", 40))},
+			Secret:     secret.Signing{Secret: secret.GenerateSigningSecret()}}, 3)
 		if r.Err != nil {
 			tb.Fatal(r.Err)
 		}
@@ -57,15 +64,21 @@ func TestSnapshotIsIsolatedFromLaterChanges(t *testing.T) {
 	}
 	at := time.Date(2026, 12, 2, 0, 0, 0, 0, time.UTC)
 	for n := range 10 {
-		id, key, endpointID := message.AccountID(fmt.Sprintf("customer-%d", n)), fmt.Sprintf("key%09d", 3*n), fmt.Sprintf("ep_%016d", 3*n)
-		m.Accounts.UpdateAccount(account.UpdateAccount{ID: id, FieldChanges: account.FieldChanges{Name: new("changed")}, At: at})
+		id, key, endpointID := message.AccountID(fmt.Sprintf("customer-%d", n)), fmt.Sprintf("key%09d", 3*n),
+			fmt.Sprintf("ep_%016d", 3*n)
+		m.Accounts.UpdateAccount(account.UpdateAccount{
+			ID: id, FieldChanges: account.FieldChanges{Name: new("changed")}, At: at,
+		})
 		m.Accounts.MarkKeysUsed(account.MarkKeysUsed{IDs: []string{key}, At: at})
 		m.Accounts.RevokeKey(account.RevokeKey{ID: key, At: at})
 		m.Accounts.RotateWebhookSecret(account.RotateWebhookSecret{Account: id, Secret: "whsec_new", At: at})
-		m.Endpoints.Update(endpoint.Update{ID: endpointID, Headers: map[string]*secret.Text{"Authorization": nil}, At: at})
+		m.Endpoints.Update(endpoint.Update{
+			ID: endpointID, Headers: map[string]*secret.Text{"Authorization": nil}, At: at,
+		})
 		m.Endpoints.Delete(endpoint.Delete{ID: fmt.Sprintf("ep_%016d", 3*n+1), At: at})
 		m.Limiter.Apply(100_000, &limiter.Request{Node: 1, Session: 1, Seq: uint64(1000 + n),
-			Reports: []limiter.AccountLeaseReport{{Account: string(id), SpentTokens: 1, NeededTokens: 5}}}, m.accountLimits)
+			Reports: []limiter.AccountLeaseReport{{Account: string(id), SpentTokens: 1, NeededTokens: 5}}},
+			m.accountLimits)
 	}
 	m.Accounts.DeleteAccount(account.DeleteAccount{ID: "customer-1"})
 	if got := encodeState(t, snapshot.(state)); got != snapshotBefore {

@@ -46,14 +46,16 @@ func TestLeaderStopsSendingToUnreachableNode(t *testing.T) {
 			return failedHeartbeatsNow >= failedHeartbeats+quietHeartbeats
 		})
 		if failedEntrySends-failedSendsAtStart > failuresBeforeLongBackoff {
-			t.Errorf("%d sends failed before the pause, enough for Raft's own backoff to explain it", failedEntrySends-failedSendsAtStart)
+			t.Errorf("%d sends failed before the pause, enough for Raft's own backoff to explain it",
+				failedEntrySends-failedSendsAtStart)
 		}
 		if !leader.peers.isUnreachable(stoppedNodeID) {
 			t.Error("the leader has not marked the stopped node unreachable")
 		}
 		start := time.Now()
 		c.start(stoppedNodeID).waitUntilReady(t)
-		t.Logf("%d failed sends while the node was down; ready %v after its restart", failedEntrySends, time.Since(start).Round(time.Millisecond))
+		t.Logf("%d failed sends while the node was down; ready %v after its restart",
+			failedEntrySends, time.Since(start).Round(time.Millisecond))
 		c.waitForSameState()
 	})
 }
@@ -66,17 +68,24 @@ func TestBlockedRaftRPCReturnsOnReconnectTermChangeOrPeerRemoval(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
 		stoppedNode := c.follower()
 		leader := c.nodes[c.leader()]
-		eventually(t, "the leader records a successful heartbeat", func() bool { return leader.peers.infoFor(stoppedNode).heartbeatOK })
+		eventually(t, "the leader records a successful heartbeat", func() bool {
+			return leader.peers.infoFor(stoppedNode).heartbeatOK
+		})
 		sendCount := 0
 		send := func(term uint64) error {
-			return (&transport{peers: leader.peers}).sendWhenReachable(stoppedNode, term, func() error { sendCount++; return nil })
+			return (&transport{peers: leader.peers}).sendWhenReachable(stoppedNode, term, func() error {
+				sendCount++
+				return nil
+			})
 		}
 		term := leader.raft.CurrentTerm()
 		if err := send(term); err != nil || sendCount != 1 {
 			t.Fatalf("reachable node: got %d sends, %v, want 1 send", sendCount, err)
 		}
 		c.stop(stoppedNode)
-		eventually(t, "the leader marks the node unreachable", func() bool { return leader.peers.isUnreachable(stoppedNode) })
+		eventually(t, "the leader marks the node unreachable", func() bool {
+			return leader.peers.isUnreachable(stoppedNode)
+		})
 		if err := send(term - 1); !errors.Is(err, errReplicationAbandoned) {
 			t.Errorf("past term: got %v, want errReplicationAbandoned", err)
 		}
@@ -87,7 +96,9 @@ func TestBlockedRaftRPCReturnsOnReconnectTermChangeOrPeerRemoval(t *testing.T) {
 			t.Errorf("restarted node: got %d sends, %v, want 2 sends", sendCount, err)
 		}
 		c.stop(stoppedNode)
-		eventually(t, "the leader marks the node unreachable again", func() bool { return leader.peers.isUnreachable(stoppedNode) })
+		eventually(t, "the leader marks the node unreachable again", func() bool {
+			return leader.peers.isUnreachable(stoppedNode)
+		})
 		go func() { result <- send(term) }()
 		if err := leader.RemoveMember(t.Context(), stoppedNode); err != nil {
 			t.Fatalf("remove: %v", err)
@@ -106,7 +117,8 @@ func TestNodeThatRespondsToHeartbeatsIsReachable(t *testing.T) {
 	for _, heartbeatOK := range []bool{false, true, false} {
 		p.recordHeartbeat(2, heartbeatOK)
 		if unreachable := p.isUnreachable(2); unreachable == heartbeatOK {
-			t.Errorf("pings fail and heartbeatOK is %v: got unreachable %v, want the opposite", heartbeatOK, unreachable)
+			t.Errorf("pings fail and heartbeatOK is %v: got unreachable %v, want the opposite",
+				heartbeatOK, unreachable)
 		}
 	}
 }

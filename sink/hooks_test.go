@@ -17,21 +17,29 @@ func TestStatusChangesCreateCallbacks(t *testing.T) {
 	var callbackStatuses []message.Status
 	h := StoreHooks{Router: callbackRouter(func(r *message.Record) *message.Record {
 		callbackStatuses = append(callbackStatuses, r.Status)
-		return &message.Record{Message: message.Message{Account: r.Account, Priority: message.High}, Destination: "webhook:example.com:443/a"}
+		return &message.Record{
+			Message:     message.Message{Account: r.Account, Priority: message.High},
+			Destination: "webhook:example.com:443/a",
+		}
 	})}
 	sentState := message.State{Status: message.Sent}
 	for _, c := range []struct {
 		before, after message.State
 		want          []message.Status
 	}{
-		{message.State{Status: message.Accepted}, message.State{Status: message.Queued}, []message.Status{message.Queued}},
-		{message.State{Status: message.Accepted}, message.State{Status: message.Rejected}, []message.Status{message.Rejected}},
-		{message.State{Status: message.Scheduled}, message.State{Status: message.Queued}, []message.Status{message.Queued}},
+		{message.State{Status: message.Accepted}, message.State{Status: message.Queued},
+			[]message.Status{message.Queued}},
+		{message.State{Status: message.Accepted}, message.State{Status: message.Rejected},
+			[]message.Status{message.Rejected}},
+		{message.State{Status: message.Scheduled}, message.State{Status: message.Queued},
+			[]message.Status{message.Queued}},
 		{message.State{Status: message.Queued}, message.State{Status: message.Queued}, nil},
 		{message.State{Status: message.Queued}, message.State{Status: message.Sending}, nil},
 		{message.State{Status: message.Sending}, message.State{Status: message.Queued}, nil},
-		{message.State{Status: message.Queued}, message.State{Status: message.Delivered}, []message.Status{message.Sent, message.Delivered}},
-		{message.State{Status: message.Sending}, message.State{Status: message.Failed}, []message.Status{message.Failed}},
+		{message.State{Status: message.Queued}, message.State{Status: message.Delivered},
+			[]message.Status{message.Sent, message.Delivered}},
+		{message.State{Status: message.Sending}, message.State{Status: message.Failed},
+			[]message.Status{message.Failed}},
 		{sentState, message.State{Status: message.Delivered}, []message.Status{message.Delivered}},
 		{sentState, sentState.WithReportTimeoutError(), []message.Status{message.Sent}},
 		{sentState.WithReportTimeoutError(), sentState.WithReportTimeoutError(), nil},
@@ -39,14 +47,19 @@ func TestStatusChangesCreateCallbacks(t *testing.T) {
 		callbackStatuses = nil
 		derivedRecords := h.BuildCallbacksAndDeliveries(&message.Record{State: c.after}, &c.before, 3)
 		if !slices.Equal(callbackStatuses, c.want) || len(derivedRecords) != len(c.want) {
-			t.Errorf("%v to %v: got callbacks for %v, want %v", c.before.Status, c.after.Status, callbackStatuses, c.want)
+			t.Errorf("%v to %v: got callbacks for %v, want %v",
+				c.before.Status, c.after.Status, callbackStatuses, c.want)
 		}
 		for _, r := range derivedRecords {
-			if !r.IsCallback || r.Seq != 0 || r.ID.Node() != 3 || r.ID.Priority() != message.High || r.Status != message.Queued {
-				t.Errorf("got callback %+v, want a queued high-priority callback of node 3 without a sequence number", r)
+			if !r.IsCallback || r.Seq != 0 || r.ID.Node() != 3 || r.ID.Priority() != message.High ||
+				r.Status != message.Queued {
+				t.Errorf("got callback %+v, want a queued high-priority callback of node 3 without a sequence number",
+					r)
 			}
 		}
-		if derivedRecords := h.BuildCallbacksAndDeliveries(&message.Record{State: c.after, Message: message.Message{IsCallback: true}}, &c.before, 3); derivedRecords != nil {
+		if derivedRecords := h.BuildCallbacksAndDeliveries(&message.Record{
+			State: c.after, Message: message.Message{IsCallback: true},
+		}, &c.before, 3); derivedRecords != nil {
 			t.Error("a callback has its own callbacks, want none")
 		}
 	}

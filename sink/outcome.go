@@ -42,7 +42,10 @@ const (
 	OutcomeNotAttempted
 )
 
-var outcomeNames = [...]string{"", "sent", "permanent_failure", "unclassified_failure", "temporary_failure", "throttled", "channel_stopped", "unknown", "not_attempted"}
+var outcomeNames = [...]string{
+	"", "sent", "permanent_failure", "unclassified_failure", "temporary_failure", "throttled", "channel_stopped",
+	"unknown", "not_attempted",
+}
 
 func (o Outcome) String() string { return outcomeNames[o] }
 
@@ -114,7 +117,9 @@ func (c Classification) Category() string { return categoryByCode[c.Code] }
 
 // ToClientVisibleFailure returns the error that is shown to the client that submitted the message.
 func (c Classification) ToClientVisibleFailure() *message.Failure {
-	return &message.Failure{Code: c.Code, Category: c.Category(), Message: c.Text, Retryable: c.Outcome != OutcomePermanentFailure}
+	return &message.Failure{
+		Code: c.Code, Category: c.Category(), Message: c.Text, Retryable: c.Outcome != OutcomePermanentFailure,
+	}
 }
 
 // WithReason returns a copy of c with the given Code and Text.

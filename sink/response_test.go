@@ -41,8 +41,11 @@ func TestExcerptSanitizesAndTruncates(t *testing.T) {
 			t.Errorf("%q became %q, want %q", in, got, want)
 		}
 	}
-	for _, long := range []string{strings.Repeat("x", 5000), strings.Repeat("ü", 5000), "x" + strings.Repeat("ü", 5000)} {
-		if got := sink.SanitizedExcerpt(long); len(got) > sink.MaxExcerptBytes || len(got) < sink.MaxExcerptBytes-1 || !utf8.ValidString(got) {
+	for _, long := range []string{
+		strings.Repeat("x", 5000), strings.Repeat("ü", 5000), "x" + strings.Repeat("ü", 5000),
+	} {
+		if got := sink.SanitizedExcerpt(long); len(got) > sink.MaxExcerptBytes || len(got) < sink.MaxExcerptBytes-1 ||
+			!utf8.ValidString(got) {
 			t.Errorf("%.10s… became %d bytes", long, len(got))
 		}
 	}

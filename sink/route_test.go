@@ -20,7 +20,8 @@ func TestParseRoute(t *testing.T) {
 		{"sms:acme", own, "sms", "sms:acme", "sms", "acme", ""},
 		{"webhook", endpoint, "webhook", "webhook", "webhook", "", ""},
 		{"webhook:ep_1/resend", endpoint, "webhook", "webhook:ep_1", "webhook", "ep_1", "resend"},
-		{"webhook:https:[::1]:80/hash/test", endpoint, "webhook", "webhook:https:[::1]:80", "webhook", "https:[::1]:80", "hash/test"},
+		{"webhook:https:[::1]:80/hash/test", endpoint, "webhook", "webhook:https:[::1]:80", "webhook", "https:[::1]:80",
+			"hash/test"},
 		{"test:email/example.org", endpoint, "test", "test:email", "email", "", "example.org"},
 		{"test:sms:acme", endpoint, "test", "test:sms:acme", "sms", "acme", ""},
 	} {

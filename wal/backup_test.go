@@ -206,7 +206,9 @@ func TestAdvancingSequenceSkipsNumbersWithoutReuse(t *testing.T) {
 		backup, before, _ := backupUnderLoad(t, 400)
 		futureID := message.NewID(uint64(time.Now().Add(time.Hour).UnixMilli()), 0, 7, message.Normal, 1)
 		lastSeq := uint64(0)
-		for _, to := range []uint64{0, 1, seqsPerChunk - 1, seqsPerChunk, seqsPerChunk + 1, 3 * seqsPerChunk, 3*seqsPerChunk + 5, 1 << 40} {
+		for _, to := range []uint64{
+			0, 1, seqsPerChunk - 1, seqsPerChunk, seqsPerChunk + 1, 3 * seqsPerChunk, 3*seqsPerChunk + 5, 1 << 40,
+		} {
 			cfg := tinyMemTableConfig(t)
 			cfg.Dir = filepath.Join(tempDir(t), "log")
 			restoredSummary, err := Restore(bytes.NewReader(backup), cfg.Dir)
@@ -228,7 +230,8 @@ func TestAdvancingSequenceSkipsNumbersWithoutReuse(t *testing.T) {
 					}
 				}
 				if r := mustAppend(t, l, testMessage(1)); r.Seq != want+1+round || r.ID.Compare(futureID) <= 0 {
-					t.Errorf("AdvanceTo %d: next message has sequence number %d and ID %s, want %d and an ID after %s", to, r.Seq, r.ID, want+1+round, futureID)
+					t.Errorf("AdvanceTo %d: next message has sequence number %d and ID %s, want %d and an ID after %s",
+						to, r.Seq, r.ID, want+1+round, futureID)
 				}
 				for id := range before {
 					if _, err := l.LookupMessage(id); err != nil {
@@ -237,8 +240,10 @@ func TestAdvancingSequenceSkipsNumbersWithoutReuse(t *testing.T) {
 				}
 				mustClose(t, l)
 			}
-			if s, err := Verify(cfg.Dir); err != nil || len(s.Findings) != 0 || s.PendingCount != restoredSummary.PendingCount+3 || s.LastSeq != want+3 {
-				t.Errorf("AdvanceTo %d: Verify returned %+v, %v; summary after Restore was %+v", to, s, err, restoredSummary)
+			if s, err := Verify(cfg.Dir); err != nil || len(s.Findings) != 0 ||
+				s.PendingCount != restoredSummary.PendingCount+3 || s.LastSeq != want+3 {
+				t.Errorf("AdvanceTo %d: Verify returned %+v, %v; summary after Restore was %+v",
+					to, s, err, restoredSummary)
 			}
 		}
 	})

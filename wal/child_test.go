@@ -151,7 +151,10 @@ type childProcessEventLog struct {
 }
 
 func newChildEventLog() *childProcessEventLog {
-	return &childProcessEventLog{submittedMessageNumbers: map[uint64]bool{}, messageNumberByAcceptedID: map[message.ID]uint64{}, completionConfirmedByID: map[message.ID]bool{}, idsWithUpdatedState: map[message.ID]bool{}}
+	return &childProcessEventLog{
+		submittedMessageNumbers: map[uint64]bool{}, messageNumberByAcceptedID: map[message.ID]uint64{},
+		completionConfirmedByID: map[message.ID]bool{}, idsWithUpdatedState: map[message.ID]bool{},
+	}
 }
 
 // readEvents reads a child process's events from r and records them, until r is closed. It closes

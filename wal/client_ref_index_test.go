@@ -79,12 +79,14 @@ func TestFullClientRefIndexDiscardsLongestList(t *testing.T) {
 		smallID := appendWithClientRef(t, l, "small", "order-1", message.Normal)
 		want = append(want, appendWithClientRef(t, l, "large", "order-1", message.Normal))
 		if got, _ := x.listBlocks("small"); x.listedCount != 1 || !slices.Equal(got, []message.ID{smallID}) {
-			t.Fatalf("the index lists %d blocks, and %v for the small account; want only %v", x.listedCount, got, smallID)
+			t.Fatalf("the index lists %d blocks, and %v for the small account; want only %v",
+				x.listedCount, got, smallID)
 		}
 		for range maxListedBlocks - 1 {
 			x.remove(filler)
 		}
-		if got, _, err := l.FindByClientRef(t.Context(), "large", "order-1", 0); err != nil || !slices.Equal(got, want) {
+		if got, _, err := l.FindByClientRef(t.Context(), "large", "order-1", 0); err != nil ||
+			!slices.Equal(got, want) {
 			t.Errorf("FindByClientRef = %v, %v; want %v", got, err, want)
 		}
 		if err := l.Complete(t.Context(), dequeueAll(t, l)); err != nil {
@@ -132,16 +134,20 @@ func TestLookupsReadNoBlocksOfOtherAccounts(t *testing.T) {
 		time.Sleep(time.Minute)
 		neighborID := appendWithClientRef(t, l, "neighbor", "order-1", message.Normal)
 		ownID := appendWithClientRef(t, l, "acme", "order-1", message.Normal)
-		if err := l.db.Update(func(txn *badger.Txn) error { return txn.Set(blockKey(neighborID), []byte("garbage")) }); err != nil {
+		if err := l.db.Update(func(txn *badger.Txn) error {
+			return txn.Set(blockKey(neighborID), []byte("garbage"))
+		}); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := l.LookupMessage(neighborID); !errors.Is(err, errCorrupt) {
 			t.Fatalf("the neighbor's block is not corrupt: %v", err)
 		}
-		if got, _, err := l.FindByClientRef(t.Context(), "acme", "order-1", 0); err != nil || !slices.Equal(got, []message.ID{ownID}) {
+		if got, _, err := l.FindByClientRef(t.Context(), "acme", "order-1", 0); err != nil ||
+			!slices.Equal(got, []message.ID{ownID}) {
 			t.Errorf("FindByClientRef = %v, %v; want %v", got, err, ownID)
 		}
-		if got, _, err := l.FindByClientRef(t.Context(), "acme", "order-1", message.TestOnly); err != nil || len(got) > 0 {
+		if got, _, err := l.FindByClientRef(t.Context(), "acme", "order-1", message.TestOnly); err != nil ||
+			len(got) > 0 {
 			t.Errorf("FindByClientRef for test messages = %v, %v; want no live message", got, err)
 		}
 		if _, err := l.LookupMessage(drainedID); !errors.Is(err, message.ErrNotFound) {

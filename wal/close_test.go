@@ -41,7 +41,8 @@ func TestCloseDuringConcurrentCallsOfAllMethods(t *testing.T) {
 						if errors.Is(err, message.ErrClosed) {
 							return
 						}
-						if err != nil && !errors.Is(err, message.ErrIdempotencyInProgress) && !errors.Is(err, message.ErrNotFound) {
+						if err != nil && !errors.Is(err, message.ErrIdempotencyInProgress) &&
+							!errors.Is(err, message.ErrNotFound) {
 							t.Errorf("%s: %v", name, err)
 							return
 						}
@@ -59,7 +60,10 @@ func TestCloseDuringConcurrentCallsOfAllMethods(t *testing.T) {
 			}
 			return err
 		})
-		callRepeatedly("keyed", func(i int) error { _, err := l.Append(ctx, messageWithIdempotencyKey(i%50)); return err })
+		callRepeatedly("keyed", func(i int) error {
+			_, err := l.Append(ctx, messageWithIdempotencyKey(i%50))
+			return err
+		})
 		callRepeatedly("batch", func(i int) error {
 			msgs := []*message.Message{testMessage(i), testMessage(i + 1)}
 			return l.AppendBatch(ctx, msgs, make([]message.Receipt, 2))
@@ -264,8 +268,10 @@ func TestBatchSpanningTransactionsKeepsOrder(t *testing.T) {
 		if err := l.UpdateState(t.Context(), got[20].ID, []byte("late")); !errors.Is(err, message.ErrNotFound) {
 			t.Fatalf("UpdateState on a complete message: got %v, want ErrNotFound", err)
 		}
-		if l.writer.completions.completedMessageCount != 1000 || l.contentSummary.totalBlockBytes() != 0 || l.QueuedCount() != 0 {
-			t.Fatalf("got %d complete, %d block bytes, %d queued; want 1000, 0, 0", l.writer.completions.completedMessageCount, l.contentSummary.totalBlockBytes(), l.QueuedCount())
+		if l.writer.completions.completedMessageCount != 1000 || l.contentSummary.totalBlockBytes() != 0 ||
+			l.QueuedCount() != 0 {
+			t.Fatalf("got %d complete, %d block bytes, %d queued; want 1000, 0, 0",
+				l.writer.completions.completedMessageCount, l.contentSummary.totalBlockBytes(), l.QueuedCount())
 		}
 		mustClose(t, l)
 	})

@@ -106,7 +106,9 @@ func openInChild(t *testing.T, dir string) subprocessOpenResult {
 //
 // The copy's HIGHWATER file holds the very last sequence number. In a real WAL, that file lags by
 // up to a second.
-func newCrashedWALDir(t *testing.T) (dir string, intactOpenResult subprocessOpenResult, idsBySequence map[uint64]message.ID) {
+func newCrashedWALDir(
+	t *testing.T,
+) (dir string, intactOpenResult subprocessOpenResult, idsBySequence map[uint64]message.ID) {
 	t.Helper()
 	// Use real time, because the child process that later opens this WAL also uses real time. The
 	// virtual clock is years behind the real one, so idempotency keys written on virtual time would
@@ -153,7 +155,8 @@ func newCrashedWALDir(t *testing.T) (dir string, intactOpenResult subprocessOpen
 	setHighWaterMark(t, dir, uint64(len(idsBySequence)))
 	mustClose(t, l)
 	copyDir := copyDirSimulatingCrash(t, dir)
-	if intactOpenResult = openInChild(t, copyDir); intactOpenResult.Err != "" || len(intactOpenResult.PayloadHashByID) != 1460+fixtureIdempotencyKeyCount-300 {
+	if intactOpenResult = openInChild(t, copyDir); intactOpenResult.Err != "" ||
+		len(intactOpenResult.PayloadHashByID) != 1460+fixtureIdempotencyKeyCount-300 {
 		t.Fatalf("%s; %d waiting", intactOpenResult.Err, len(intactOpenResult.PayloadHashByID))
 	}
 	return dir, intactOpenResult, idsBySequence
@@ -224,7 +227,9 @@ func TestBitFlipInAnyFileIsDetectedOrHarmless(t *testing.T) {
 // If Open succeeds, the contents must equal those of the intact WAL. If Open fails, Verify must
 // report the corruption without modifying the WAL. Salvage must then either recover each message or
 // report it as lost.
-func checkCorruptionDetectedOrHarmless(t *testing.T, corruptDir, name string, intact subprocessOpenResult, idsBySequence map[uint64]message.ID) string {
+func checkCorruptionDetectedOrHarmless(
+	t *testing.T, corruptDir, name string, intact subprocessOpenResult, idsBySequence map[uint64]message.ID,
+) string {
 	t.Helper()
 	got := openInChild(t, copyDirSimulatingCrash(t, corruptDir))
 	if got.Err == "" {
@@ -233,7 +238,8 @@ func checkCorruptionDetectedOrHarmless(t *testing.T, corruptDir, name string, in
 		}
 		return ""
 	}
-	if !strings.Contains(got.Err, name) && !strings.Contains(got.Err, "number") && !strings.Contains(got.Err, " id ") && !strings.Contains(got.Err, "key") {
+	if !strings.Contains(got.Err, name) && !strings.Contains(got.Err, "number") && !strings.Contains(got.Err, " id ") &&
+		!strings.Contains(got.Err, "key") {
 		t.Errorf("the error names neither the file nor a key: %s", got.Err)
 	}
 	checksumsBefore := fileChecksums(t, corruptDir)
@@ -253,7 +259,10 @@ func checkCorruptionDetectedOrHarmless(t *testing.T, corruptDir, name string, in
 
 // checkSalvage runs Salvage on a corrupt WAL, and checks that Salvage reports every message that it
 // could not recover.
-func checkSalvage(t *testing.T, corruptDir string, checksumsBefore map[string]string, intactResult subprocessOpenResult, idsBySequence map[uint64]message.ID) {
+func checkSalvage(
+	t *testing.T, corruptDir string, checksumsBefore map[string]string, intactResult subprocessOpenResult,
+	idsBySequence map[uint64]message.ID,
+) {
 	t.Helper()
 	lostCount := 0
 	tailLost := false
@@ -261,8 +270,11 @@ func checkSalvage(t *testing.T, corruptDir string, checksumsBefore map[string]st
 	for _, f := range s.Findings {
 		if f.FirstSeq != 0 {
 			lostCount += int(f.LastSeq - f.FirstSeq + 1)
-			if firstLostID, lastLostID := idsBySequence[f.FirstSeq], idsBySequence[f.LastSeq]; f.PrecedingID.Compare(firstLostID) >= 0 || !f.FollowingID.IsZero() && f.FollowingID.Compare(lastLostID) <= 0 {
-				t.Errorf("lost messages %s to %s are not between the reported IDs %s and %s", firstLostID, lastLostID, f.PrecedingID, f.FollowingID)
+			if firstLostID, lastLostID := idsBySequence[f.FirstSeq],
+				idsBySequence[f.LastSeq]; f.PrecedingID.Compare(firstLostID) >= 0 ||
+				!f.FollowingID.IsZero() && f.FollowingID.Compare(lastLostID) <= 0 {
+				t.Errorf("lost messages %s to %s are not between the reported IDs %s and %s",
+					firstLostID, lastLostID, f.PrecedingID, f.FollowingID)
 			}
 		}
 		tailLost = tailLost || strings.Contains(f.Description, "the WAL ends at")

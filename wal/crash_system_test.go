@@ -77,7 +77,8 @@ func (d *loopDisk) simulatePowerFailure(t *testing.T) {
 	}
 	defer f.Close()
 	shutdownFlag := noLogFlush
-	if _, _, errno := unix.Syscall(unix.SYS_IOCTL, f.Fd(), ext4ShutdownIoctl, uintptr(unsafe.Pointer(&shutdownFlag))); errno != 0 {
+	if _, _, errno := unix.Syscall(unix.SYS_IOCTL, f.Fd(), ext4ShutdownIoctl,
+		uintptr(unsafe.Pointer(&shutdownFlag))); errno != 0 {
 		t.Fatalf("shut the file system down: %v", errno)
 	}
 }
@@ -91,7 +92,9 @@ func runCommand(t *testing.T, name string, args ...string) {
 
 // writeUntilPowerFailure lets a child process write the given number of messages to the disk d. It
 // then simulates a power failure, kills the child, and remounts d.
-func writeUntilPowerFailure(t *testing.T, d *loopDisk, events *childProcessEventLog, messages int, env ...string) Config {
+func writeUntilPowerFailure(
+	t *testing.T, d *loopDisk, events *childProcessEventLog, messages int, env ...string,
+) Config {
 	t.Helper()
 	cfg := realTimeConfig(filepath.Join(d.mountPoint, "wal"), 1<<20)
 	cmd := childCommand(t, "write", append(env, "DIR="+cfg.Dir, fmt.Sprint("FROM=", events.nextMessageNumber()))...)
@@ -167,7 +170,8 @@ func TestNothingIsAcknowledgedAfterFailedSync(t *testing.T) {
 		cfg := realTimeConfig(filepath.Join(t.TempDir(), "wal"), 1<<20)
 		events := newChildEventLog()
 		childCmd := childCommand(t, "write", "DIR="+cfg.Dir, "FROM=0", "KEEP=1")
-		cmd := exec.Command(strace, "-f", "-qq", "-e", "trace=fdatasync", "-e", fmt.Sprintf("inject=fdatasync:error=EIO:when=%d+", n), "-o", "/dev/null", childCmd.Path)
+		cmd := exec.Command(strace, "-f", "-qq", "-e", "trace=fdatasync", "-e",
+			fmt.Sprintf("inject=fdatasync:error=EIO:when=%d+", n), "-o", "/dev/null", childCmd.Path)
 		cmd.Env = childCmd.Env
 		cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 		events.runChildUntil(t, cmd, 100_000, func() {

@@ -16,11 +16,13 @@ func TestWALDiskLimitHasHysteresis(t *testing.T) {
 		usedBytes, freeBytes int64
 		full                 bool
 	}{
-		{0, 1000 * mib, false}, {99 * mib, 201 * mib, false}, {100 * mib, 1000 * mib, true}, {96 * mib, 1000 * mib, true},
+		{0, 1000 * mib, false}, {99 * mib, 201 * mib, false}, {100 * mib, 1000 * mib, true},
+		{96 * mib, 1000 * mib, true},
 		{94 * mib, 1000 * mib, false}, {0, 199 * mib, true}, {0, 205 * mib, true}, {0, 210 * mib, false},
 	} {
 		if full = c.isWALFull(full, step.usedBytes, step.freeBytes); full != step.full {
-			t.Errorf("step %d: used %d MiB, free %d MiB: got full = %v", i, step.usedBytes/mib, step.freeBytes/mib, full)
+			t.Errorf("step %d: used %d MiB, free %d MiB: got full = %v",
+				i, step.usedBytes/mib, step.freeBytes/mib, full)
 		}
 	}
 }
@@ -85,7 +87,8 @@ func TestDrainedBacklogFreesDiskSpace(t *testing.T) {
 		maxBytesAfterDrain := cfg.withDefaults().diskReserveBytes() + 4*cfg.MemTableSize
 		backlogBytes, err := allocatedBytes(cfg.Dir)
 		if err != nil || backlogBytes < 2*maxBytesAfterDrain {
-			t.Fatalf("the backlog uses %d MiB (error %v); the test needs at least %d", backlogBytes>>20, err, 2*maxBytesAfterDrain>>20)
+			t.Fatalf("the backlog uses %d MiB (error %v); the test needs at least %d",
+				backlogBytes>>20, err, 2*maxBytesAfterDrain>>20)
 		}
 		for l.QueuedCount() > 0 {
 			got, err := l.NextBatch(t.Context(), 500, 0)
@@ -99,7 +102,8 @@ func TestDrainedBacklogFreesDiskSpace(t *testing.T) {
 		time.Sleep(spaceReclaimDuration)
 		usedBytes, err := allocatedBytes(cfg.Dir)
 		if err != nil || usedBytes >= maxBytesAfterDrain {
-			t.Errorf("%d KiB on disk after %v, want less than %d KiB: %v", usedBytes>>10, spaceReclaimDuration, maxBytesAfterDrain>>10, err)
+			t.Errorf("%d KiB on disk after %v, want less than %d KiB: %v",
+				usedBytes>>10, spaceReclaimDuration, maxBytesAfterDrain>>10, err)
 		}
 		t.Logf("%d MiB with the backlog, %d MiB after", backlogBytes>>20, usedBytes>>20)
 		mustClose(t, l)
@@ -117,7 +121,8 @@ func TestFullWALResumesOnceDrained(t *testing.T) {
 		cfg.MaxDiskBytes = 12 << 20
 		l := mustOpen(t, cfg)
 		for i := 0; !l.IsFull(); i++ {
-			if _, err := l.Append(t.Context(), bigMessage(i, 50_000)); err != nil && !errors.Is(err, message.ErrWALFull) {
+			if _, err := l.Append(t.Context(), bigMessage(i, 50_000)); err != nil &&
+				!errors.Is(err, message.ErrWALFull) {
 				t.Fatal(err)
 			}
 			// At this point IsFull is based on an estimate. Wait until the WAL has measured its
@@ -212,10 +217,12 @@ func TestShouldCompact(t *testing.T) {
 		tableBytes, liveBytes int64
 		lowSpace, want        bool
 	}{
-		{500 * mib, 0, false, true}, {490 * mib, 0, false, false}, {2000 * mib, 500 * mib, false, false}, {2500 * mib, 500 * mib, false, true},
+		{500 * mib, 0, false, true}, {490 * mib, 0, false, false}, {2000 * mib, 500 * mib, false, false},
+		{2500 * mib, 500 * mib, false, true},
 		{100 * mib, 60 * mib, true, true}, {100 * mib, 90 * mib, true, false}, {30 * mib, 0, true, false},
 	} {
-		if got := shouldCompact(Config{MemTableSize: 16 * mib}, c.tableBytes, c.liveBytes, 0, c.lowSpace); got != c.want {
+		if got := shouldCompact(Config{MemTableSize: 16 * mib}, c.tableBytes, c.liveBytes, 0,
+			c.lowSpace); got != c.want {
 			t.Errorf("%+v: %v", c, got)
 		}
 	}
@@ -240,7 +247,8 @@ func TestMemoryIsBoundedAtAnyBacklog(t *testing.T) {
 			}
 		}
 		if l.prefetch.queuedMessageCount > cfg.PrefetchCapacity || l.QueuedCount() != n {
-			t.Errorf("%d of %d queued messages are in memory; want %d queued", l.prefetch.queuedMessageCount, l.QueuedCount(), n)
+			t.Errorf("%d of %d queued messages are in memory; want %d queued",
+				l.prefetch.queuedMessageCount, l.QueuedCount(), n)
 		}
 		// Wait until Badger's flushes and compactions have finished, because the heap is twice as
 		// large while they run.

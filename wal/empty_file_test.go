@@ -16,7 +16,8 @@ func TestEmptyBadgerFilesAreTolerated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
 		l := mustOpen(t, cfg)
-		if _, err := l.Append(context.Background(), &message.Message{Account: "a", Channel: message.ChannelArchive, Body: "b"}); err != nil {
+		if _, err := l.Append(context.Background(),
+			&message.Message{Account: "a", Channel: message.ChannelArchive, Body: "b"}); err != nil {
 			t.Fatal(err)
 		}
 		for _, name := range []string{"000099.vlog", "00099.mem"} {

@@ -75,7 +75,8 @@ func runWithFailingCommit(t *testing.T, failureMode string, n int64) (commitReac
 		if _, err := l.Append(backgroundCtx(), testMessage(0)); !errors.Is(err, ErrFailed) {
 			t.Fatalf("append after the failure: %v", err)
 		}
-		if err := l.Complete(backgroundCtx(), []message.Entry{{ID: message.NewID(1, 1, 7, 0, 0), Seq: 1}}); !errors.Is(err, ErrFailed) {
+		if err := l.Complete(backgroundCtx(),
+			[]message.Entry{{ID: message.NewID(1, 1, 7, 0, 0), Seq: 1}}); !errors.Is(err, ErrFailed) {
 			t.Fatalf("complete after the failure: %v", err)
 		}
 		if got := commits.Load(); got != n {

@@ -26,7 +26,8 @@ func TestWALWithOtherFormatVersionIsRejectedAndLeftUnchanged(t *testing.T) {
 			// Delete the empty log files that only reserve disk space. Open deletes such files
 			// anyway, and the test would mistake that for a change to the WAL.
 			removeAll(t, cfg.Dir, "db/*.mem")
-			if err := disk.WriteChecksummedJSON(filepath.Join(cfg.Dir, highWaterMarkFileName), highWaterMark{FormatVersion: format, Node: 7, Seq: 1}); err != nil {
+			if err := disk.WriteChecksummedJSON(filepath.Join(cfg.Dir, highWaterMarkFileName),
+				highWaterMark{FormatVersion: format, Node: 7, Seq: 1}); err != nil {
 				t.Fatal(err)
 			}
 			entriesBefore, err := os.ReadDir(dbDir(cfg.Dir))

@@ -90,9 +90,13 @@ func TestProcessSurvivesFullDisk(t *testing.T) {
 			for range 3 {
 				acceptedCount, rejectedBefore := events.acceptedCount.Load(), events.rejectedCount.Load()
 				// Wait until the child has written more than one memtable's worth of messages.
-				eventually(t, "messages are accepted", func() bool { return events.acceptedCount.Load() > acceptedCount+1500 })
+				eventually(t, "messages are accepted", func() bool {
+					return events.acceptedCount.Load() > acceptedCount+1500
+				})
 				filler := startDiskFiller(t, d.mountPoint)
-				eventually(t, "messages are rejected for lack of space", func() bool { return events.rejectedCount.Load() > rejectedBefore+1500 })
+				eventually(t, "messages are rejected for lack of space", func() bool {
+					return events.rejectedCount.Load() > rejectedBefore+1500
+				})
 				filler.stopAndFreeSpace(t)
 			}
 			_ = cmd.Process.Kill()
@@ -126,9 +130,13 @@ func TestFullDiskCausesSIGBUSWithoutFallocate(t *testing.T) {
 	go func() { defer close(exited); events.readEvents(stdout, 0, make(chan struct{})) }()
 	for round := 0; round < 30 && !isClosed(exited); round++ {
 		acceptedCount, rejected := events.acceptedCount.Load(), events.rejectedCount.Load()
-		eventually(t, "messages are accepted", func() bool { return isClosed(exited) || events.acceptedCount.Load() > acceptedCount+100 })
+		eventually(t, "messages are accepted", func() bool {
+			return isClosed(exited) || events.acceptedCount.Load() > acceptedCount+100
+		})
 		filler := startDiskFiller(t, d.mountPoint)
-		eventually(t, "the child dies or rejects messages", func() bool { return isClosed(exited) || events.rejectedCount.Load() > rejected+1500 })
+		eventually(t, "the child dies or rejects messages", func() bool {
+			return isClosed(exited) || events.rejectedCount.Load() > rejected+1500
+		})
 		filler.stopAndFreeSpace(t)
 	}
 	_ = cmd.Process.Kill()
@@ -156,7 +164,8 @@ func fillFileSystem(t *testing.T, dir string, bytesToLeave int64) (free func()) 
 	// Halve allocationBytes whenever fallocate fails. Not all free space can be allocated at once,
 	// because the file's extent tree needs blocks too.
 	for allocationBytes := freeBytes; allocationBytes >= 4096; {
-		if allocationBytes = min(allocationBytes, freeBytes-bytesToLeave-allocatedBytes); allocationBytes <= 0 || unix.Fallocate(int(f.Fd()), 0, allocatedBytes, allocationBytes) != nil {
+		if allocationBytes = min(allocationBytes, freeBytes-bytesToLeave-allocatedBytes); allocationBytes <= 0 ||
+			unix.Fallocate(int(f.Fd()), 0, allocatedBytes, allocationBytes) != nil {
 			allocationBytes /= 2
 			continue
 		}

@@ -14,9 +14,12 @@ import (
 func FuzzRecord(f *testing.F) {
 	id := message.NewID(1, 2, 7, message.Low, 3)
 	f.Add([]byte{}, id[:])
-	f.Add(encodeTestBlock(blockKey(id), message.Entry{ID: id, Seq: 8}, message.Entry{ID: id, Seq: 9, AcceptedAt: message.ClockReading{Wall: 5, Node: 6}, Payload: []byte("payload")}), blockKey(id))
+	f.Add(encodeTestBlock(blockKey(id), message.Entry{ID: id, Seq: 8}, message.Entry{
+		ID: id, Seq: 9, AcceptedAt: message.ClockReading{Wall: 5, Node: 6}, Payload: []byte("payload"),
+	}), blockKey(id))
 	f.Add(encodeValue([]byte("kacme\x00key"), idempotencyRecord{ID: id, ExpiresAt: 7}), []byte("kacme\x00key"))
-	f.Add(encodeValue(checkpointKey, checkpoint{Seq: 1, ID: id, Time: message.ClockReading{Wall: 5, Node: 6}}), checkpointKey)
+	f.Add(encodeValue(checkpointKey, checkpoint{Seq: 1, ID: id, Time: message.ClockReading{Wall: 5, Node: 6}}),
+		checkpointKey)
 	f.Add(encodeValue(completionChunkKey(3), new(seqBitmap)[:]), completionChunkKey(3))
 	f.Fuzz(func(t *testing.T, value, key []byte) {
 		// Also try the input with a valid checksum, or the fuzzer would never get past that check.
@@ -27,7 +30,8 @@ func FuzzRecord(f *testing.F) {
 					entries = append(entries, r.entry())
 				}
 				originalKey := blockKey(entries[len(entries)-1].ID) // differs from a replica's key
-				if decoded, err := decodeBlock(nil, key, encodeTestBlock(originalKey, entries...)); err != nil || !reflect.DeepEqual(decoded, block) {
+				if decoded, err := decodeBlock(nil, key, encodeTestBlock(originalKey, entries...)); err != nil ||
+					!reflect.DeepEqual(decoded, block) {
 					t.Errorf("%+v re-encoded and decoded: %+v, %v", block, decoded, err)
 				}
 			}

@@ -142,7 +142,8 @@ func mustClose(t testing.TB, l *Log) {
 }
 
 func testMessage(i int) *message.Message {
-	return &message.Message{Account: "acme", Channel: message.ChannelArchive, Priority: message.Priority(i % 4), Body: fmt.Sprintf("message %d", i)}
+	return &message.Message{Account: "acme", Channel: message.ChannelArchive, Priority: message.Priority(i % 4),
+		Body: fmt.Sprintf("message %d", i)}
 }
 
 // bigMessage returns a message with a body of about n pseudorandom bytes.

@@ -37,7 +37,11 @@ func TestIdempotencyKeyLifeCycle(t *testing.T) {
 			m         *message.Message
 			wantFound bool
 			err       error
-		}{{messageWithIdempotencyKey(1), true, nil}, {mismatchedMessage, true, message.ErrIdempotencyMismatch}, {messageWithIdempotencyKey(2), false, nil}, {otherAccount, false, nil}, {&message.Message{Account: "a"}, false, nil}} {
+		}{
+			{messageWithIdempotencyKey(1), true, nil}, {mismatchedMessage, true, message.ErrIdempotencyMismatch},
+			{messageWithIdempotencyKey(2), false, nil}, {otherAccount, false, nil},
+			{&message.Message{Account: "a"}, false, nil},
+		} {
 			r, found := l.LookupIdempotencyKey(test.m.ScopedIdempotencyKey())
 			err := r.Err
 			if found != test.wantFound || !errors.Is(err, test.err) ||
@@ -95,7 +99,8 @@ func TestIdempotencyKeysHaveBadgerTTL(t *testing.T) {
 		err := l.db.View(func(txn *badger.Txn) error {
 			item, err := txn.Get(idempotencyRecordKey(messageWithIdempotencyKey(1).ScopedIdempotencyKey()))
 			if err == nil {
-				if ttl := time.Until(time.Unix(int64(item.ExpiresAt()), 0)); ttl != 24*time.Hour+defaultIdempotencyKeyGracePeriod {
+				if ttl := time.Until(time.Unix(int64(item.ExpiresAt()), 0)); ttl != 24*time.Hour+
+					defaultIdempotencyKeyGracePeriod {
 					t.Errorf("got a Badger TTL of %v", ttl)
 				}
 			}
@@ -162,11 +167,15 @@ func TestCanceledAppendKeepsIdempotencyKeyReserved(t *testing.T) {
 		if err := <-firstErr; !errors.Is(err, context.Canceled) {
 			t.Fatal(err)
 		}
-		if _, err := l.Append(t.Context(), messageWithIdempotencyKey(1)); !errors.Is(err, message.ErrIdempotencyInProgress) {
+		if _, err := l.Append(t.Context(), messageWithIdempotencyKey(1)); !errors.Is(err,
+			message.ErrIdempotencyInProgress) {
 			t.Fatalf("while the first is being written: %v", err)
 		}
 		out := make([]message.Receipt, 2)
-		if err := l.AppendBatch(t.Context(), []*message.Message{messageWithIdempotencyKey(1), messageWithIdempotencyKey(1)}, out); err != out[0].Err || !errors.Is(out[0].Err, message.ErrIdempotencyInProgress) || !errors.Is(out[1].Err, message.ErrIdempotencyInProgress) {
+		if err := l.AppendBatch(t.Context(), []*message.Message{
+			messageWithIdempotencyKey(1), messageWithIdempotencyKey(1),
+		}, out); err != out[0].Err || !errors.Is(out[0].Err, message.ErrIdempotencyInProgress) ||
+			!errors.Is(out[1].Err, message.ErrIdempotencyInProgress) {
 			t.Fatalf("in a batch: %v, %+v", err, out)
 		}
 		close(unblock)

@@ -39,7 +39,11 @@ type model struct {
 }
 
 func newModel(t testing.TB, cfg Config) *model {
-	m := &model{t: t, cfg: cfg, expectedMessages: expectedMessages{}, inFlight: map[message.ID]message.Entry{}, stateByID: map[message.ID]string{}, idByIdempotencyKey: map[string]message.ID{}, acceptedAt: map[message.ID]time.Time{}}
+	m := &model{
+		t: t, cfg: cfg, expectedMessages: expectedMessages{}, inFlight: map[message.ID]message.Entry{},
+		stateByID: map[message.ID]string{}, idByIdempotencyKey: map[string]message.ID{},
+		acceptedAt: map[message.ID]time.Time{},
+	}
 	m.open(nil)
 	return m
 }
@@ -81,7 +85,8 @@ func (m *model) drawMessage(t *rapid.T) *message.Message {
 }
 
 func (m *model) recordAccepted(t testingT, msg *message.Message, r message.Receipt) {
-	if r.Seq != m.lastSeq+1 || r.ID.Compare(m.lastID) <= 0 || !r.ID.Valid() || r.ID.Priority() != msg.Priority || r.ID.Node() != m.cfg.Node {
+	if r.Seq != m.lastSeq+1 || r.ID.Compare(m.lastID) <= 0 || !r.ID.Valid() || r.ID.Priority() != msg.Priority ||
+		r.ID.Node() != m.cfg.Node {
 		m.fail(t, "got receipt %+v after sequence number %d, ID %s", r, m.lastSeq, m.lastID)
 	}
 	m.lastSeq, m.lastID = r.Seq, r.ID
@@ -160,7 +165,8 @@ func (m *model) NextBatch(t *rapid.T) {
 	}
 	for i, e := range got {
 		if e.ID != want[i] {
-			t.Fatalf("message %d is %s with priority %s, want %s with priority %s", i, e.ID, e.ID.Priority(), want[i], want[i].Priority())
+			t.Fatalf("message %d is %s with priority %s, want %s with priority %s",
+				i, e.ID, e.ID.Priority(), want[i], want[i].Priority())
 		}
 		m.markInFlight(t, e)
 	}
@@ -267,7 +273,8 @@ func (m *model) Complete(t *rapid.T) {
 // on disk, in flight, or already passed to Complete.
 func (m *model) UpdateState(t *rapid.T) {
 	if len(m.completedIDs) > 0 && rapid.IntRange(0, 9).Draw(t, "complete") == 0 {
-		if err := m.log.UpdateState(backgroundCtx(), rapid.SampledFrom(m.completedIDs).Draw(t, "done"), nil); !errors.Is(err, message.ErrNotFound) {
+		if err := m.log.UpdateState(backgroundCtx(), rapid.SampledFrom(m.completedIDs).Draw(t, "done"),
+			nil); !errors.Is(err, message.ErrNotFound) {
 			t.Fatalf("UpdateState on a complete message: got %v, want ErrNotFound", err)
 		}
 	}
@@ -318,7 +325,8 @@ func (m *model) requeueInFlight() {
 func (m *model) Check(t *rapid.T) {
 	for id := range m.expectedMessages {
 		e, err := m.log.LookupMessage(id)
-		if err != nil || string(e.Payload) != string(m.expectedMessages[id]) || string(e.EncodedState) != m.stateByID[id] {
+		if err != nil || string(e.Payload) != string(m.expectedMessages[id]) ||
+			string(e.EncodedState) != m.stateByID[id] {
 			t.Fatalf("look up %s: %v, got state %q, want %q", id, err, e.EncodedState, m.stateByID[id])
 		}
 	}
@@ -328,8 +336,10 @@ func (m *model) Check(t *rapid.T) {
 		}
 	}
 	lastSeq, inFlightCount, queuedCount := m.log.Stats().LastSeq, len(m.log.prefetch.inFlight), m.log.QueuedCount()
-	if lastSeq != m.lastSeq || inFlightCount != len(m.inFlight) || queuedCount+inFlightCount != len(m.expectedMessages) {
-		t.Fatalf("got last sequence number %d, %d in flight, %d queued; want %d, %d, and %d in total", lastSeq, inFlightCount, queuedCount, m.lastSeq, len(m.inFlight), len(m.expectedMessages))
+	if lastSeq != m.lastSeq || inFlightCount != len(m.inFlight) ||
+		queuedCount+inFlightCount != len(m.expectedMessages) {
+		t.Fatalf("got last sequence number %d, %d in flight, %d queued; want %d, %d, and %d in total",
+			lastSeq, inFlightCount, queuedCount, m.lastSeq, len(m.inFlight), len(m.expectedMessages))
 	}
 	if n := m.log.prefetch.queuedMessageCount; n > m.cfg.PrefetchCapacity+minPrefetchMessages {
 		t.Fatalf("%d records in memory", n)
@@ -377,7 +387,8 @@ func TestProperty08_RandomOperationsAndCrashesLoseNoMessage(t *testing.T) {
 			m := newModel(t, cfg)
 			defer func() { _ = m.log.Close() }()
 			r.Repeat(map[string]func(*rapid.T){
-				"append": m.Append, "batch": m.AppendBatch, "replay": m.ReuseIdempotencyKey, "next": m.NextBatch, "complete": m.Complete, "update state": m.UpdateState, "reopen": m.Reopen, "crash": m.Crash,
+				"append": m.Append, "batch": m.AppendBatch, "replay": m.ReuseIdempotencyKey, "next": m.NextBatch,
+				"complete": m.Complete, "update state": m.UpdateState, "reopen": m.Reopen, "crash": m.Crash,
 				"express": m.NextExpressBatch, "sleep": m.Sleep, "": m.Check,
 			})
 			m.drainThenCheckAndClose(r)

@@ -21,7 +21,8 @@ func TestProperty07_BatchesAreFullOrTimedOut(t *testing.T) {
 		l := mustOpen(t, testConfig(t))
 		generatedCount := 0
 		rapid.Check(sim.TB(t), func(rt *rapid.T) {
-			size, linger := rapid.IntRange(1, 200).Draw(rt, "size"), time.Duration(rapid.IntRange(1, 30).Draw(rt, "linger"))*time.Millisecond
+			size, linger := rapid.IntRange(1, 200).Draw(rt, "size"),
+				time.Duration(rapid.IntRange(1, 30).Draw(rt, "linger"))*time.Millisecond
 			waitingCount := rapid.IntRange(1, 500).Draw(rt, "waiting")
 			msgs := make([]*message.Message, waitingCount)
 			for i := range msgs {
@@ -42,7 +43,8 @@ func TestProperty07_BatchesAreFullOrTimedOut(t *testing.T) {
 					wait = linger
 				}
 				if elapsed := time.Since(start); len(batch) != min(size, waitingCount) || elapsed != wait {
-					rt.Fatalf("got a batch of %d after %v with %d queued; requested %d with linger %v", len(batch), elapsed, waitingCount, size, linger)
+					rt.Fatalf("got a batch of %d after %v with %d queued; requested %d with linger %v",
+						len(batch), elapsed, waitingCount, size, linger)
 				}
 				waitingCount -= len(batch)
 				if err := l.Complete(backgroundCtx(), batch); err != nil {

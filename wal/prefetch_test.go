@@ -25,7 +25,8 @@ func TestPrefetchCountersReturnToZero(t *testing.T) {
 		l.prefetch.mu.Lock()
 		defer l.prefetch.mu.Unlock()
 		if l.prefetch.queuedMessageCount != 0 || l.prefetch.payloadBytes != 0 {
-			t.Errorf("%d messages and %d bytes are left in an empty buffer", l.prefetch.queuedMessageCount, l.prefetch.payloadBytes)
+			t.Errorf("%d messages and %d bytes are left in an empty buffer",
+				l.prefetch.queuedMessageCount, l.prefetch.payloadBytes)
 		}
 	})
 }

@@ -98,7 +98,8 @@ func TestProperty06_AppendIsDurableOrRejectedWhenFull(t *testing.T) {
 					r.Fatal(err)
 				}
 				if message.Size(len(want)*size) > 2*cfg.MaxDiskBytes {
-					r.Fatalf("accepted %d messages of %d bytes despite a limit of %d", len(want), size, cfg.MaxDiskBytes)
+					r.Fatalf("accepted %d messages of %d bytes despite a limit of %d",
+						len(want), size, cfg.MaxDiskBytes)
 				}
 			}
 			if len(want) == 0 {
@@ -125,7 +126,8 @@ func TestProperty17_IDsAreUniqueValidAndAscending(t *testing.T) {
 			for i := range rapid.SampledFrom([]int{1, 3, 5000}).Draw(r, "count") {
 				previousID, priority := w.lastID, message.Priority(i%message.NumPriorities)
 				id := w.nextID(now, priority)
-				if id.Compare(previousID) <= 0 || !id.Valid() || id.Node() != w.log.cfg.Node || id.Priority() != priority {
+				if id.Compare(previousID) <= 0 || !id.Valid() || id.Node() != w.log.cfg.Node ||
+					id.Priority() != priority {
 					r.Fatalf("%s (node %d, priority %s) after %s", id, id.Node(), id.Priority(), previousID)
 				}
 				if parsed, err := message.ParseID(id.String()); err != nil || parsed != id {
@@ -206,7 +208,8 @@ func TestProperty03_ConcurrentAppendsNeedFewCommits(t *testing.T) {
 			start := time.Now()
 			close(release)
 			appends.Wait()
-			if n, elapsed := commits.Load(), time.Since(start); n > 25 || elapsed != time.Duration(n+1)*20*time.Millisecond {
+			if n, elapsed := commits.Load(), time.Since(start); n > 25 ||
+				elapsed != time.Duration(n+1)*20*time.Millisecond {
 				r.Fatalf("got %d commits after the blocked commit, taking %v in total", n, elapsed)
 			}
 		})
@@ -234,7 +237,8 @@ func TestProperty21_HigherPrioritiesFirstThenOrderOfAcceptance(t *testing.T) {
 						r.Fatal(err)
 					}
 					for i, receipt := range out {
-						waitingIDsByPriority[msgs[i].Priority] = append(waitingIDsByPriority[msgs[i].Priority], receipt.ID)
+						waitingIDsByPriority[msgs[i].Priority] = append(waitingIDsByPriority[msgs[i].Priority],
+							receipt.ID)
 					}
 				},
 				"next": func(r *rapid.T) {
@@ -253,7 +257,8 @@ func TestProperty21_HigherPrioritiesFirstThenOrderOfAcceptance(t *testing.T) {
 							}
 						}
 						if waitingIDsByPriority[priority][0] != e.ID {
-							r.Fatalf("priority %s: %s was returned before %s", priority, e.ID, waitingIDsByPriority[priority][0])
+							r.Fatalf("priority %s: %s was returned before %s",
+								priority, e.ID, waitingIDsByPriority[priority][0])
 						}
 						waitingIDsByPriority[priority] = waitingIDsByPriority[priority][1:]
 					}
@@ -363,19 +368,22 @@ func TestRecordAndStateSizeLimits(t *testing.T) {
 			m := testMessage(2)
 			m.IdempotencyKey = string(bytes.Repeat([]byte("k"), 1900))
 			m.Body = ""
-			m.Body = string(bytes.Repeat([]byte("b"), MaxRecordSize(memTableSize)-recordHeaderSize-len(m.AppendEncoded(nil))-4))
+			m.Body = string(bytes.Repeat([]byte("b"),
+				MaxRecordSize(memTableSize)-recordHeaderSize-len(m.AppendEncoded(nil))-4))
 			r := mustAppend(t, l, m)
 			m.IdempotencyKey, m.Body = "", m.Body+string(make([]byte, 2000))
 			if _, err := l.Append(t.Context(), m); !errors.Is(err, message.ErrTooLarge) {
 				t.Fatalf("a message above the limit: %v", err)
 			}
-			if err := l.UpdateState(t.Context(), r.ID, make([]byte, MaxMessageStateSize+1)); !errors.Is(err, message.ErrTooLarge) {
+			if err := l.UpdateState(t.Context(), r.ID, make([]byte, MaxMessageStateSize+1)); !errors.Is(err,
+				message.ErrTooLarge) {
 				t.Fatalf("a state above the limit: %v", err)
 			}
 			if err := l.UpdateState(t.Context(), r.ID, make([]byte, MaxMessageStateSize)); err != nil {
 				t.Fatalf("record and state at their limits: %v", err)
 			}
-			if e, err := l.LookupMessage(r.ID); err != nil || len(e.EncodedState) != MaxMessageStateSize || len(e.Payload) < len(m.Body)-2000 {
+			if e, err := l.LookupMessage(r.ID); err != nil || len(e.EncodedState) != MaxMessageStateSize ||
+				len(e.Payload) < len(m.Body)-2000 {
 				t.Fatal(len(e.EncodedState), len(e.Payload), err)
 			}
 			mustClose(t, l)

@@ -33,7 +33,8 @@ func TestFindByPayloadSkipsDrainedMessages(t *testing.T) {
 		if err != nil || len(inFlight) != 40 {
 			t.Fatalf("NextBatch returned %d messages, want 40: %v", len(inFlight), err)
 		}
-		if err := errors.Join(l.Complete(backgroundCtx(), inFlight[:10]), l.UpdateState(backgroundCtx(), inFlight[10].ID, []byte("state"))); err != nil {
+		if err := errors.Join(l.Complete(backgroundCtx(), inFlight[:10]),
+			l.UpdateState(backgroundCtx(), inFlight[10].ID, []byte("state"))); err != nil {
 			t.Fatal(err)
 		}
 		want = slices.DeleteFunc(want, func(id message.ID) bool {

@@ -143,13 +143,20 @@ func TestMessageIsNotWrittenIfRemoteIdempotencyLookupConflictsOrPanics(t *testin
 	synctest.Test(t, func(t *testing.T) {
 		l := mustOpen(t, testConfig(t))
 		at := time.UnixMilli(1e12).UTC()
-		knownReceipt := message.Receipt{ID: message.RandomID(at, 9, message.Low), AcceptedAt: at, IsIdempotentReplay: true}
+		knownReceipt := message.Receipt{
+			ID: message.RandomID(at, 9, message.Low), AcceptedAt: at, IsIdempotentReplay: true,
+		}
 		mismatchReceipt := message.Receipt{Err: message.ErrIdempotencyMismatch}
 		lookupReceipts := []message.Receipt{knownReceipt, {}, mismatchReceipt}
-		l.SetRemoteIdempotencyLookup(func(keys []message.IdempotencyKey) []message.Receipt { return lookupReceipts[:len(keys)] })
+		l.SetRemoteIdempotencyLookup(func(keys []message.IdempotencyKey) []message.Receipt {
+			return lookupReceipts[:len(keys)]
+		})
 		out := make([]message.Receipt, 4)
-		_ = l.AppendBatch(t.Context(), []*message.Message{testMessage(0), messageWithIdempotencyKey(1), messageWithIdempotencyKey(2), messageWithIdempotencyKey(3)}, out)
-		if out[0].Seq != 1 || out[1] != knownReceipt || out[2].Seq != 2 || out[3] != mismatchReceipt || l.QueuedCount() != 2 {
+		_ = l.AppendBatch(t.Context(), []*message.Message{
+			testMessage(0), messageWithIdempotencyKey(1), messageWithIdempotencyKey(2), messageWithIdempotencyKey(3),
+		}, out)
+		if out[0].Seq != 1 || out[1] != knownReceipt || out[2].Seq != 2 || out[3] != mismatchReceipt ||
+			l.QueuedCount() != 2 {
 			t.Errorf("got %+v, and %d queued messages", out, l.QueuedCount())
 		}
 		lookupReceipts = nil
@@ -172,12 +179,16 @@ func TestAppendInProgressReservesIdempotencyKey(t *testing.T) {
 		lookupStarted, release := blockRemoteLookups(t, l)
 		pending := submitAsync(l, messageWithIdempotencyKey(1))
 		<-lookupStarted
-		if r := l.CheckIdempotencyKeyConflicts([]message.IdempotencyKey{messageWithIdempotencyKey(1).ScopedIdempotencyKey()})[0]; !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
+		if r := l.CheckIdempotencyKeyConflicts([]message.IdempotencyKey{
+			messageWithIdempotencyKey(1).ScopedIdempotencyKey(),
+		})[0]; !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
 			t.Errorf("before the commit: got %+v, want ErrIdempotencyInProgress", r)
 		}
 		release()
 		receipt := <-pending
-		if r := l.CheckIdempotencyKeyConflicts([]message.IdempotencyKey{messageWithIdempotencyKey(1).ScopedIdempotencyKey()})[0]; !r.IsIdempotentReplay || r.ID != receipt.ID {
+		if r := l.CheckIdempotencyKeyConflicts([]message.IdempotencyKey{
+			messageWithIdempotencyKey(1).ScopedIdempotencyKey(),
+		})[0]; !r.IsIdempotentReplay || r.ID != receipt.ID {
 			t.Errorf("after the commit: got %+v, want a replay of %+v", r, receipt)
 		}
 	})
@@ -232,7 +243,8 @@ func TestIdempotentReplayWaitsForDiskSync(t *testing.T) {
 		if r, found := l.LookupIdempotencyKey(key); !found || !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
 			t.Errorf("LookupIdempotencyKey: got %+v, %v; want ErrIdempotencyInProgress", r, found)
 		}
-		if r := l.CheckIdempotencyKeyConflicts([]message.IdempotencyKey{key})[0]; !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
+		if r := l.CheckIdempotencyKeyConflicts([]message.IdempotencyKey{key})[0]; !errors.Is(r.Err,
+			message.ErrIdempotencyInProgress) {
 			t.Errorf("CheckKeyConflicts: got %+v, want ErrIdempotencyInProgress", r)
 		}
 		close(unblock)
@@ -252,7 +264,10 @@ func TestAppendOrderedStopsAtTemporaryError(t *testing.T) {
 		t.Run(keyHolder, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				l := mustOpen(t, testConfig(t))
-				messages := []*message.Message{messageWithIdempotencyKey(0), messageWithIdempotencyKey(1), messageWithIdempotencyKey(2), messageWithIdempotencyKey(3), testMessage(4)}
+				messages := []*message.Message{
+					messageWithIdempotencyKey(0), messageWithIdempotencyKey(1), messageWithIdempotencyKey(2),
+					messageWithIdempotencyKey(3), testMessage(4),
+				}
 				errorsByKey := map[string]error{messages[0].IdempotencyKey: message.ErrIdempotencyMismatch}
 				if keyHolder == "another node" {
 					errorsByKey[messages[2].IdempotencyKey] = message.ErrIdempotencyInProgress

@@ -90,14 +90,17 @@ func TestFollowerStoresAndDeletesReplicas(t *testing.T) {
 		checkReplicaCount := func(want int) {
 			t.Helper()
 			replicas := c.replicas()
-			if len(replicas) != want || !slices.ContainsFunc(replicas, func(e message.Entry) bool { return e.ID == canceledID && string(e.EncodedState) == "canceled" }) {
+			if len(replicas) != want || !slices.ContainsFunc(replicas, func(e message.Entry) bool {
+				return e.ID == canceledID && string(e.EncodedState) == "canceled"
+			}) {
 				t.Fatalf("the follower has %d replicas, want %d including one with a state", len(replicas), want)
 			}
 			if e, err := c.follower.LookupMessage(canceledID); err != nil || string(e.EncodedState) != "canceled" {
 				t.Fatalf("look up a replica: %+v %v", e, err)
 			}
 			if replicas[0].AcceptedAt.Node != ownerEntries[0].AcceptedAt.Node.Add(followerClockOffset) {
-				t.Fatalf("accepted at %v, want %v later than %v", replicas[0].AcceptedAt, followerClockOffset, ownerEntries[0].AcceptedAt)
+				t.Fatalf("accepted at %v, want %v later than %v",
+					replicas[0].AcceptedAt, followerClockOffset, ownerEntries[0].AcceptedAt)
 			}
 		}
 		checkReplicaCount(40)
@@ -116,8 +119,10 @@ func TestFollowerStoresAndDeletesReplicas(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.replicate()
-		if remainingReplicas := c.replicas(); len(remainingReplicas) > 0 || c.follower.contentSummary.writtenMessageStateCount.Load() > 0 {
-			t.Errorf("%d replicas and %d states remain after completion", len(remainingReplicas), c.follower.contentSummary.writtenMessageStateCount.Load())
+		if remainingReplicas := c.replicas(); len(remainingReplicas) > 0 ||
+			c.follower.contentSummary.writtenMessageStateCount.Load() > 0 {
+			t.Errorf("%d replicas and %d states remain after completion",
+				len(remainingReplicas), c.follower.contentSummary.writtenMessageStateCount.Load())
 		}
 		checkDiskUsage(t, c.follower, "waiting")
 	})
@@ -139,7 +144,8 @@ func checkDiskUsage(t *testing.T, l *Log, want string) {
 			got = append(got, use.name)
 		}
 	}
-	if text := strings.Join(got, " "); text != want || u.PendingBytes+u.RetainedBytes+u.ReplicaBytes != totalBlockBytes {
+	if text := strings.Join(got, " "); text != want ||
+		u.PendingBytes+u.RetainedBytes+u.ReplicaBytes != totalBlockBytes {
 		t.Errorf("got disk usage %+v for %d block bytes, want kinds %q", u, totalBlockBytes, want)
 	}
 }
@@ -174,7 +180,8 @@ func TestRetainedBlocksStayUntilDeleted(t *testing.T) {
 			t.Fatalf("after a restart: got %d queued messages and %d blocks, want 1 and 40", len(got), count())
 		}
 		checkDiskUsage(t, l, "waiting retained")
-		if err := l.DeleteBlocks(t.Context(), l.TakeCompletedBlockIDs()); err != nil || count() != 1 || !l.ContainsSequence(lastEntry.Seq) {
+		if err := l.DeleteBlocks(t.Context(), l.TakeCompletedBlockIDs()); err != nil || count() != 1 ||
+			!l.ContainsSequence(lastEntry.Seq) {
 			t.Fatalf("DeleteBlocks returned %v and left %d blocks, want only the incomplete block", err, count())
 		}
 		checkDiskUsage(t, l, "waiting")
@@ -182,8 +189,10 @@ func TestRetainedBlocksStayUntilDeleted(t *testing.T) {
 			t.Fatal(err)
 		}
 		checkDiskUsage(t, l, "retained")
-		if err := l.DeleteBlocks(t.Context(), l.TakeCompletedBlockIDs()); err != nil || count() != 0 || l.contentSummary.totalBlockBytes() != 0 {
-			t.Errorf("DeleteBlocks returned %v and left %d blocks, %d bytes; want none", err, count(), l.contentSummary.totalBlockBytes())
+		if err := l.DeleteBlocks(t.Context(), l.TakeCompletedBlockIDs()); err != nil || count() != 0 ||
+			l.contentSummary.totalBlockBytes() != 0 {
+			t.Errorf("DeleteBlocks returned %v and left %d blocks, %d bytes; want none",
+				err, count(), l.contentSummary.totalBlockBytes())
 		}
 	})
 }

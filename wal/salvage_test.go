@@ -59,15 +59,20 @@ func TestMissingAndTruncatedFilesAreReported(t *testing.T) {
 		{"table removed", func(t *testing.T, dir string) { removeAll(t, dir, "db/"+tableFileName) }, tableFileName},
 		{"table truncated", truncateFile("db/"+tableFileName, halveSize), tableFileName},
 		{"table empty", truncateFile("db/"+tableFileName, func(int64) int64 { return 0 }), tableFileName},
-		{"log file removed", func(t *testing.T, dir string) { removeAll(t, dir, "db/*.mem") }, "A Badger log file (db/*.mem) is missing"},
+		{"log file removed", func(t *testing.T, dir string) {
+			removeAll(t, dir, "db/*.mem")
+		}, "A Badger log file (db/*.mem) is missing"},
 		{"manifest removed", func(t *testing.T, dir string) { removeAll(t, dir, "db/MANIFEST") }, "MANIFEST"},
 		{"manifest truncated", truncateFile("db/MANIFEST", halveSize), ""},
 		{"manifest empty", truncateFile("db/MANIFEST", func(int64) int64 { return 0 }), "MANIFEST"},
 		{"key registry removed", func(t *testing.T, dir string) { removeAll(t, dir, "db/KEYREGISTRY") }, ""},
 		{"value log removed", func(t *testing.T, dir string) { removeAll(t, dir, "db/*.vlog") }, ""},
-		{"high-water mark removed", func(t *testing.T, dir string) { removeAll(t, dir, highWaterMarkFileName) }, highWaterMarkFileName},
+		{"high-water mark removed", func(t *testing.T, dir string) {
+			removeAll(t, dir, highWaterMarkFileName)
+		}, highWaterMarkFileName},
 		{"high-water mark truncated", truncateFile(highWaterMarkFileName, halveSize), highWaterMarkFileName},
-		{"high-water mark empty", truncateFile(highWaterMarkFileName, func(int64) int64 { return 0 }), highWaterMarkFileName},
+		{"high-water mark empty", truncateFile(highWaterMarkFileName, func(int64) int64 { return 0 }),
+			highWaterMarkFileName},
 		{"high-water mark ahead", func(t *testing.T, dir string) {
 			setHighWaterMark(t, dir, 5000)
 		}, "high-water mark is 5000"},
@@ -81,7 +86,8 @@ func TestMissingAndTruncatedFilesAreReported(t *testing.T) {
 		t.Run(fileLoss.name, func(t *testing.T) {
 			corruptDir := copyDirSimulatingCrash(t, dir)
 			fileLoss.do(t, corruptDir)
-			if got := checkCorruptionDetectedOrHarmless(t, corruptDir, "", intactResult, idsBySequence); !strings.Contains(got, fileLoss.wantErr) {
+			if got := checkCorruptionDetectedOrHarmless(t, corruptDir, "", intactResult,
+				idsBySequence); !strings.Contains(got, fileLoss.wantErr) {
 				t.Errorf("got error %q, want it to contain %q", got, fileLoss.wantErr)
 			}
 		})
@@ -119,11 +125,13 @@ func TestInvalidBlocksAreReported(t *testing.T) {
 		key []byte
 		seq uint64 // sequence number of the block's only message; if 0, the block is stored with an empty value
 	}{
-		"short key":                    {[]byte("a\x01short"), 0},
-		"wrong priority":               {append(appendBlockKeyPrefix(nil, timeBucketOf(id), 2), id[:]...), 1},
-		"invalid priority":             {append(appendBlockKeyPrefix(nil, timeBucketOf(id), message.NumPriorities), id[:]...), 1},
-		"wrong time bucket":            {append(appendBlockKeyPrefix(nil, timeBucketOf(id)+1, 1), id[:]...), 1},
-		"invalid ID":                   {append(appendBlockKeyPrefix(nil, 1<<63, 2), bytes.Repeat([]byte{0xff}, 16)...), 0},
+		"short key":      {[]byte("a\x01short"), 0},
+		"wrong priority": {append(appendBlockKeyPrefix(nil, timeBucketOf(id), 2), id[:]...), 1},
+		"invalid priority": {append(appendBlockKeyPrefix(nil, timeBucketOf(id), message.NumPriorities),
+			id[:]...), 1},
+		"wrong time bucket": {append(appendBlockKeyPrefix(nil, timeBucketOf(id)+1, 1), id[:]...), 1},
+		"invalid ID": {append(appendBlockKeyPrefix(nil, 1<<63, 2), bytes.Repeat([]byte{0xff}, 16)...),
+			0},
 		"sequence number never issued": {blockKey(id), 99},
 		"empty value":                  {blockKey(id), 0},
 	} {
@@ -275,7 +283,8 @@ func TestCompletionSetStaysSmallAfterBillionsOfMessages(t *testing.T) {
 	for i := range bit {
 		lastChunkBits.set(i)
 	}
-	completions, chunkLost := loadCompletionSet(checkpoint{Seq: lastSeq, CompletedCount: lastSeq - 2}, map[uint64]*seqBitmap{0: oldChunkBitmap, chunk: lastChunkBits})
+	completions, chunkLost := loadCompletionSet(checkpoint{Seq: lastSeq, CompletedCount: lastSeq - 2},
+		map[uint64]*seqBitmap{0: oldChunkBitmap, chunk: lastChunkBits})
 	if chunkLost {
 		t.Fatal("chunkLost is true for a correct total")
 	}
@@ -286,10 +295,12 @@ func TestCompletionSetStaysSmallAfterBillionsOfMessages(t *testing.T) {
 	if missingRanges := completions.findMissingSeqs(lastSeq, nil); !slices.Equal(missingRanges, want) {
 		t.Errorf("with no messages present: got missing ranges %v", missingRanges)
 	}
-	if completions.isDrained(7) || !completions.isDrained(8) || !completions.isDrained(9_000_000_000) || completions.isDrained(lastSeq) || len(completions.chunksWithUndrainedMessages) != 2 {
+	if completions.isDrained(7) || !completions.isDrained(8) || !completions.isDrained(9_000_000_000) ||
+		completions.isDrained(lastSeq) || len(completions.chunksWithUndrainedMessages) != 2 {
 		t.Fatalf("%d chunks open", len(completions.chunksWithUndrainedMessages))
 	}
-	if _, chunkLost := loadCompletionSet(checkpoint{Seq: lastSeq, CompletedCount: lastSeq - 3}, map[uint64]*seqBitmap{0: oldChunkBitmap, chunk: lastChunkBits}); !chunkLost {
+	if _, chunkLost := loadCompletionSet(checkpoint{Seq: lastSeq, CompletedCount: lastSeq - 3},
+		map[uint64]*seqBitmap{0: oldChunkBitmap, chunk: lastChunkBits}); !chunkLost {
 		t.Fatal("chunkLost is false for a wrong total")
 	}
 	if n := completions.issueNextSeq(); n != lastSeq+1 || completions.isDrained(n) {
@@ -324,7 +335,8 @@ func TestSalvageLosesOnlyTheCorruptBlock(t *testing.T) {
 		}
 		mustClose(t, l) // makes Badger flush its memtable to a table file
 		path := filepath.Join(dbDir(cfg.Dir), tableNameFromManifest(t, cfg.Dir))
-		blockToCorrupt := encodeTestBlock(blockKey(inFlight[2*messagesPerBlock-1].ID), inFlight[messagesPerBlock:2*messagesPerBlock]...)
+		blockToCorrupt := encodeTestBlock(blockKey(inFlight[2*messagesPerBlock-1].ID),
+			inFlight[messagesPerBlock:2*messagesPerBlock]...)
 		flipBit(t, path, int64(bytes.Index(readFile(t, path), blockToCorrupt)+len(blockToCorrupt)/2), 0)
 		var corrupt *CorruptError
 		if _, err := Open(cfg); !errors.As(err, &corrupt) {
@@ -335,19 +347,24 @@ func TestSalvageLosesOnlyTheCorruptBlock(t *testing.T) {
 		for _, f := range s.Findings {
 			if f.FirstSeq > 0 {
 				lostRanges = append(lostRanges, IntegrityProblem{FirstSeq: f.FirstSeq, LastSeq: f.LastSeq})
-				if f.PrecedingID != inFlight[messagesPerBlock-1].ID && !f.PrecedingID.IsZero() || f.FollowingID != inFlight[2*messagesPerBlock].ID {
+				if f.PrecedingID != inFlight[messagesPerBlock-1].ID && !f.PrecedingID.IsZero() ||
+					f.FollowingID != inFlight[2*messagesPerBlock].ID {
 					t.Errorf("%+v does not name the nearest readable messages", f)
 				}
 			}
 		}
-		if err != nil || s.LostMessageCount != messagesPerBlock-1 || s.PendingCount != messagesPerBlock || s.CompletedCount != blockCount*messagesPerBlock-messagesPerBlock {
+		if err != nil || s.LostMessageCount != messagesPerBlock-1 || s.PendingCount != messagesPerBlock ||
+			s.CompletedCount != blockCount*messagesPerBlock-messagesPerBlock {
 			t.Fatalf("%+v, %v", s, err)
 		}
-		if want := []IntegrityProblem{{FirstSeq: inFlight[messagesPerBlock+1].Seq, LastSeq: inFlight[messagesPerBlock+3].Seq}}; !slices.Equal(lostRanges, want) {
+		if want := []IntegrityProblem{
+			{FirstSeq: inFlight[messagesPerBlock+1].Seq, LastSeq: inFlight[messagesPerBlock+3].Seq},
+		}; !slices.Equal(lostRanges, want) {
 			t.Errorf("got lost ranges %v, want %v", lostRanges, want)
 		}
 		l = mustOpen(t, cfg)
-		if recovered := dequeueAll(t, l); len(recovered) != messagesPerBlock || recovered[0].ID != inFlight[2*messagesPerBlock].ID {
+		if recovered := dequeueAll(t, l); len(recovered) != messagesPerBlock ||
+			recovered[0].ID != inFlight[2*messagesPerBlock].ID {
 			t.Errorf("dequeued %d messages, want %d", len(recovered), messagesPerBlock)
 		}
 		mustClose(t, l)

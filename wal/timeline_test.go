@@ -53,7 +53,8 @@ func TestMonotonicClockAdvancesByElapsedTimeOnly(t *testing.T) {
 		start, elapsed := tl.now().Node, time.Duration(0)
 		for range rapid.IntRange(1, 30).Draw(r, "events") {
 			d := time.Duration(rapid.Int64Range(0, 1e9).Draw(r, "ms")) * time.Millisecond
-			switch rapid.SampledFrom([]string{"passes", "set", "restart", "restart with the clock set back"}).Draw(r, "event") {
+			switch rapid.SampledFrom([]string{"passes", "set", "restart", "restart with the clock set back"}).
+				Draw(r, "event") {
 			case "passes":
 				c.advance(d)
 				elapsed += d
@@ -112,7 +113,8 @@ func TestTimeIndexSurvivesRestartAndStaysBounded(t *testing.T) {
 		for i := range int64(10_000) {
 			w.addTimeIndexEntry(seqTimestamp{uint64(i + 1), i * timeIndexInterval.Milliseconds()})
 		}
-		if n := len(w.timeIndex); n > maxSeqTimestamps || n < maxSeqTimestamps/2 || w.timeIndex[0].Seq != 1 || w.timeIndex[n-1].Seq != 10_000 {
+		if n := len(w.timeIndex); n > maxSeqTimestamps || n < maxSeqTimestamps/2 || w.timeIndex[0].Seq != 1 ||
+			w.timeIndex[n-1].Seq != 10_000 {
 			t.Errorf("got %d index entries from %+v to %+v", n, w.timeIndex[0], w.timeIndex[n-1])
 		}
 	})

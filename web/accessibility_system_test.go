@@ -59,7 +59,11 @@ func TestStatusPagePassesAccessibilityChecks(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
 	firstMessage := newNodeStatus()
 	firstMessage["wal"].(jsonObject)["last_seq"], firstMessage["deliveries"] = 1, sampleDeliveries()
-	for name, status := range map[string]jsonObject{"healthy": healthyStatus(), "database down": databaseDownStatus(), "member unreachable": memberUnreachableStatus(), "backlog growing": statusWithGrowingBacklog(), "new": firstMessage} {
+	for name, status := range map[string]jsonObject{
+		"healthy": healthyStatus(), "database down": databaseDownStatus(),
+		"member unreachable": memberUnreachableStatus(), "backlog growing": statusWithGrowingBacklog(),
+		"new": firstMessage,
+	} {
 		for _, scheme := range []string{"light", "dark"} {
 			if (name == "new" || name == "healthy") && scheme == "light" {
 				// The "new" and "healthy" pages need no check in the light color scheme. The
@@ -68,10 +72,13 @@ func TestStatusPagePassesAccessibilityChecks(t *testing.T) {
 			}
 			s.setStatus(status, name != "new")
 			runActions(t, ctx, emulateScreen(1280, 900, scheme), chromedp.Navigate(s.URL+"/"))
-			waitFor(t, ctx, `document.documentElement.dataset.connection === "live" && document.querySelector(".plot").childElementCount > 3`)
+			waitFor(t, ctx,
+				`document.documentElement.dataset.connection === "live" && `+
+					`document.querySelector(".plot").childElementCount > 3`)
 			if name == "member unreachable" {
 				if scheme == "light" { // log in only once; the session is still valid for the second color scheme
-					runActions(t, ctx, chromedp.Click("#login"), chromedp.SendKeys("#token", s.token), chromedp.Click("#login-form .primary"))
+					runActions(t, ctx, chromedp.Click("#login"), chromedp.SendKeys("#token", s.token),
+						chromedp.Click("#login-form .primary"))
 				}
 				waitFor(t, ctx, `document.getElementById("login").textContent === "Log out"`)
 			}
@@ -86,7 +93,12 @@ func TestStatusPagePassesAccessibilityChecks(t *testing.T) {
 			}
 		}
 	}
-	violations := evaluateJS[[]string](t, ctx, `(() => { document.getElementById("health-title").style.color = getComputedStyle(document.body).backgroundColor; document.getElementById("health-title").style.color = getComputedStyle(document.documentElement).backgroundColor; document.getElementById("login").textContent = ""; return `+accessibilityChecks+`; })()`)
+	violations := evaluateJS[[]string](t, ctx,
+		`(() => { document.getElementById("health-title").style.color = `+
+			`getComputedStyle(document.body).backgroundColor; `+
+			`document.getElementById("health-title").style.color = `+
+			`getComputedStyle(document.documentElement).backgroundColor; `+
+			`document.getElementById("login").textContent = ""; return `+accessibilityChecks+`; })()`)
 	if len(violations) < 2 {
 		t.Errorf("accessibility checks found %v, want at least the 2 injected violations", violations)
 	}

@@ -32,7 +32,10 @@ func loadAxeSource(t *testing.T) string {
 		return string(source)
 	}
 	temp := t.TempDir()
-	for _, step := range [][]string{{"npm", "pack", "--silent", "axe-core@" + axeVersion}, {"tar", "-xzf", "axe-core-" + axeVersion + ".tgz", "package/axe.min.js"}} {
+	for _, step := range [][]string{
+		{"npm", "pack", "--silent", "axe-core@" + axeVersion},
+		{"tar", "-xzf", "axe-core-" + axeVersion + ".tgz", "package/axe.min.js"},
+	} {
 		cmd := exec.Command(testenv.RequireProgram(t, step[0]), step[1:]...)
 		cmd.Dir = temp
 		if out, err := cmd.CombinedOutput(); err != nil {
@@ -52,7 +55,10 @@ func loadAxeSource(t *testing.T) string {
 func findAxeViolations(t *testing.T, ctx context.Context) []string {
 	t.Helper()
 	evaluateJS[bool](t, ctx, loadAxeSource(t)+"\n;true")
-	evaluateJS[bool](t, ctx, `(window.axeViolations = null, axe.run(document, { resultTypes: ["violations"] }).then((r) => { window.axeViolations = r.violations.map((v) => v.id + ": " + v.help + ": " + v.nodes.slice(0, 3).map((n) => n.target.join(" ")).join(", ")); }), true)`)
+	evaluateJS[bool](t, ctx,
+		`(window.axeViolations = null, axe.run(document, `+
+			`{ resultTypes: ["violations"] }).then((r) => { window.axeViolations = r.violations.map((v) => v.id + ": `+
+			`" + v.help + ": " + v.nodes.slice(0, 3).map((n) => n.target.join(" ")).join(", ")); }), true)`)
 	waitFor(t, ctx, `window.axeViolations !== null`)
 	return evaluateJS[[]string](t, ctx, `window.axeViolations`)
 }
@@ -93,7 +99,9 @@ func TestAxeFindsNoViolations(t *testing.T) {
 	runActions(t, ctx, emulateScreen(390, 844, "light"), chromedp.Click("#results a"))
 	waitFor(t, ctx, `!document.getElementById("message").hidden`)
 	check(ctx, "message details")
-	evaluateJS[bool](t, ctx, `(document.getElementById("message-back").textContent = "", document.documentElement.removeAttribute("lang"), true)`)
+	evaluateJS[bool](t, ctx,
+		`(document.getElementById("message-back").textContent = "", `+
+			`document.documentElement.removeAttribute("lang"), true)`)
 	if violations := findAxeViolations(t, ctx); len(violations) < 2 {
 		t.Errorf("axe-core found %v, want at least the 2 injected violations", violations)
 	}

@@ -173,11 +173,13 @@ func evaluateJS[T any](t *testing.T, ctx context.Context, expression string) T {
 
 // emulateScreen sets the viewport size and the preferred color scheme, and turns off animations.
 func emulateScreen(width, height int64, scheme string) browserAction {
-	return chromedp.Steps(chromedp.EmulateViewport(width, height), chromedp.Func(func(ctx context.Context, target *chromedp.Target) error {
-		_, err := cdp.Call(ctx, target, emulation.SetEmulatedMedia, emulation.SetEmulatedMediaParams{Features: []*emulation.MediaFeature{
-			{Name: "prefers-color-scheme", Value: scheme}, {Name: "prefers-reduced-motion", Value: "reduce"}}})
-		return err
-	}))
+	return chromedp.Steps(chromedp.EmulateViewport(width, height),
+		chromedp.Func(func(ctx context.Context, target *chromedp.Target) error {
+			_, err := cdp.Call(ctx, target, emulation.SetEmulatedMedia,
+				emulation.SetEmulatedMediaParams{Features: []*emulation.MediaFeature{
+					{Name: "prefers-color-scheme", Value: scheme}, {Name: "prefers-reduced-motion", Value: "reduce"}}})
+			return err
+		}))
 }
 
 // waitFor polls until a JavaScript expression is true. On timeout, it fails the test and reports
@@ -187,7 +189,8 @@ func waitFor(t *testing.T, ctx context.Context, expression string) {
 	deadline := time.Now().Add(45 * time.Second)
 	for !evaluateJS[bool](t, ctx, expression) {
 		if time.Now().After(deadline) {
-			t.Fatalf("timed out waiting for %s\npage text: %s", expression, evaluateJS[string](t, ctx, `document.body.innerText.slice(0, 600)`))
+			t.Fatalf("timed out waiting for %s\npage text: %s",
+				expression, evaluateJS[string](t, ctx, `document.body.innerText.slice(0, 600)`))
 		}
 		time.Sleep(30 * time.Millisecond)
 	}
@@ -235,7 +238,8 @@ func saveScreenshot(t *testing.T, ctx context.Context, capture chromedp.Action[[
 func waitForText(t *testing.T, ctx context.Context, selector string, texts ...string) {
 	t.Helper()
 	for _, text := range texts {
-		const containsText = `(e => Boolean(e?.checkVisibility() && e.innerText.includes(%q)))(document.querySelector(%q))`
+		const containsText = `(e => Boolean(e?.checkVisibility() && ` +
+			`e.innerText.includes(%q)))(document.querySelector(%q))`
 		waitFor(t, ctx, fmt.Sprintf(containsText, text, selector))
 	}
 }
@@ -256,7 +260,11 @@ func checkDesktopAndPhoneLayout(t *testing.T, ctx context.Context, name string) 
 // checkNoOverflow fails the test if any element is wider than the viewport or scrolls horizontally.
 func checkNoOverflow(t *testing.T, ctx context.Context) {
 	t.Helper()
-	if overflowingElements := evaluateJS[string](t, ctx, `[...document.querySelectorAll("main *")].filter((e) => e.checkVisibility() && !e.closest("svg, .sr-only")).filter((e) => e.getBoundingClientRect().right > innerWidth || e.matches(".scroll") && e.scrollWidth > e.clientWidth).map((e) => e.id || e.className || e.tagName).join()`); overflowingElements != "" {
+	if overflowingElements := evaluateJS[string](t, ctx,
+		`[...document.querySelectorAll("main *")].filter((e) => e.checkVisibility() && !e.closest("svg, `+
+			`.sr-only")).filter((e) => e.getBoundingClientRect().right > innerWidth || e.matches(".scroll") && `+
+			`e.scrollWidth > e.clientWidth).map((e) => e.id || e.className || `+
+			`e.tagName).join()`); overflowingElements != "" {
 		t.Errorf("elements overflow horizontally: %s", overflowingElements)
 	}
 }

@@ -19,13 +19,16 @@ func TestEveryBrandColorIsReadable(t *testing.T) {
 		}
 		for _, background := range []color{lightBackground, darkBackground} {
 			text := c.adjustedForContrast(background)
-			if contrastRatio(text, background) < minContrastRatio || contrastRatio(c, background) >= minContrastRatio && text != c {
-				t.Errorf("%v.readableOn(%v) = %v, want a readable color, unchanged if it already was readable", c, background, text)
+			if contrastRatio(text, background) < minContrastRatio ||
+				contrastRatio(c, background) >= minContrastRatio && text != c {
+				t.Errorf("%v.readableOn(%v) = %v, want a readable color, unchanged if it already was readable",
+					c, background, text)
 			}
 		}
 	}
 	css := string(mustLoadAsset(portalFiles, "portal/portal.css").body)
-	if !strings.Contains(css, "--inset: "+lightBackground.String()) || !strings.Contains(css, "--inset: "+darkBackground.String()) {
+	if !strings.Contains(css, "--inset: "+lightBackground.String()) ||
+		!strings.Contains(css, "--inset: "+darkBackground.String()) {
 		t.Error("--inset in portal.css does not match lightBackground and darkBackground")
 	}
 }

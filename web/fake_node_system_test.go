@@ -60,14 +60,16 @@ var sourceVersion = func() string {
 	return string(regexp.MustCompile(`var version = "([\d.]+)`).FindSubmatch(source)[1])
 }()
 
-var historyColumns = []string{"accepted_rate", "rejected_rate", "p50", "p99", "backlog_critical", "backlog_high", "backlog_normal", "backlog_low",
+var historyColumns = []string{"accepted_rate", "rejected_rate", "p50", "p99", "backlog_critical", "backlog_high",
+	"backlog_normal", "backlog_low",
 	"stored_rate", "store_p99", "append_p99", "pressure", "memory", "oldest_age",
 	"delivery_p99_critical", "delivery_p99_normal",
 	"sent_email", "failed_email", "waiting_email", "sent_webhook", "failed_webhook",
 	"waiting_webhook", "sent_whatsapp", "failed_whatsapp", "waiting_whatsapp"}
 
 func newFakeNode(t *testing.T) *fakeNode {
-	s := &fakeNode{token: "the-admin-token", role: admin.RoleAdmin, disconnect: make(chan struct{}), statusChanged: make(chan struct{})}
+	s := &fakeNode{token: "the-admin-token", role: admin.RoleAdmin, disconnect: make(chan struct{}),
+		statusChanged: make(chan struct{})}
 	s.messageContent = jsonObject{"subject": "Your order", "body": "It's on its way."}
 	s.setStatus(healthyStatus(), true)
 	mux := http.NewServeMux()
@@ -76,7 +78,8 @@ func newFakeNode(t *testing.T) *fakeNode {
 	mux.HandleFunc("/history.json", func(w http.ResponseWriter, r *http.Request) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		json.NewEncoder(w).Encode(jsonObject{"node": 1, "step_seconds": 5, "columns": historyColumns, "points": s.history})
+		json.NewEncoder(w).
+			Encode(jsonObject{"node": 1, "step_seconds": 5, "columns": historyColumns, "points": s.history})
 	})
 	mux.HandleFunc("/admin/v1/", s.handleAdmin)
 	mux.HandleFunc("/login", s.handleLogin)
@@ -226,7 +229,9 @@ func (s *fakeNode) searchMessages(q url.Values) jsonObject {
 	if len(matchingMessages) <= limit {
 		return jsonObject{"data": matchingMessages, "has_more": false}
 	}
-	return jsonObject{"data": matchingMessages[:limit], "has_more": true, "next_cursor": matchingMessages[limit-1]["id"]}
+	return jsonObject{
+		"data": matchingMessages[:limit], "has_more": true, "next_cursor": matchingMessages[limit-1]["id"],
+	}
 }
 
 // setStatus changes the status that the feed sends. If withHistory is set, it also generates a
@@ -257,8 +262,12 @@ func (s *fakeNode) setStatus(status jsonObject, withHistory bool) {
 		backlogFor := func(priority string) float64 {
 			return math.Round(toFloat(wal["backlog"].(jsonObject)[priority]) * backlogFraction)
 		}
-		s.history = append(s.history, []float64{t, acceptedRate, toFloat(intake["rejected_rate"]) * backlogFraction, .0016 * rateFactor, .0065 * rateFactor * (1 + .6*math.Max(0, math.Sin(x/13))),
-			backlogFor("critical"), backlogFor("high"), backlogFor("normal"), backlogFor("low"), storedRate, .012, .004, .1 + .6*backlogFraction*toFloat(status["_pressure"]), .31 + .03*math.Sin(x/80), 1})
+		s.history = append(s.history,
+			[]float64{t, acceptedRate, toFloat(intake["rejected_rate"]) * backlogFraction, .0016 * rateFactor,
+				.0065 * rateFactor * (1 + .6*math.Max(0, math.Sin(x/13))),
+				backlogFor("critical"), backlogFor("high"), backlogFor("normal"), backlogFor("low"),
+				storedRate, .012, .004,
+				.1 + .6*backlogFraction*toFloat(status["_pressure"]), .31 + .03*math.Sin(x/80), 1})
 		s.history[i] = append(s.history[i], deliveryHistory(status, x)...)
 	}
 }
@@ -311,45 +320,84 @@ func timeAgo(d time.Duration) time.Time { return time.Now().Add(-d).UTC() }
 // for the charts.
 func healthyStatus() jsonObject {
 	return jsonObject{
-		"node": 1, "version": sourceVersion, "at": time.Now().UTC(), "uptime_seconds": 270000, "health": "ready", "_pressure": .2, "api_url": "http://:8080",
+		"node": 1, "version": sourceVersion, "at": time.Now().UTC(), "uptime_seconds": 270000, "health": "ready",
+		"_pressure": .2, "api_url": "http://:8080",
 		"deliveries": sampleDeliveries(),
 		"webhooks":   jsonObject{"endpoints": 3412, "failing": 9, "disabled": 3, "newly_failing": 3},
-		"pressure":   jsonObject{"level": "normal", "since": timeAgo(70 * time.Hour), "signals": []jsonObject{pressureSignal("memory", "normal", .31), pressureSignal("backlog", "normal", .04), pressureSignal("disk", "normal", .03), pressureSignal("connections", "normal", .02)}},
-		"intake": jsonObject{"rate": 1284.6, "accepted_total": 341_928_113, "rejected": jsonObject{"rate_limited": 18213, "invalid": 412, "unauthenticated": 37}, "rejected_rate": 0.02, "error_rate": 0.0,
+		"pressure": jsonObject{
+			"level": "normal", "since": timeAgo(70 * time.Hour),
+			"signals": []jsonObject{
+				pressureSignal("memory", "normal", .31), pressureSignal("backlog", "normal", .04),
+				pressureSignal("disk", "normal", .03), pressureSignal("connections", "normal", .02),
+			},
+		},
+		"intake": jsonObject{"rate": 1284.6, "accepted_total": 341_928_113, "rejected": jsonObject{
+			"rate_limited": 18213, "invalid": 412, "unauthenticated": 37,
+		}, "rejected_rate": 0.02, "error_rate": 0.0,
 			"latency": jsonObject{"p50": .0016, "p90": .0031, "p99": .0068}},
-		"wal": jsonObject{"last_seq": 341_928_113, "backlog": jsonObject{"critical": 2, "high": 61, "normal": 204, "low": 18}, "oldest_age_seconds": .2, "disk_bytes": 48 << 20, "disk_limit_bytes": 10 << 30,
-			"free_bytes": 212 << 30, "min_free_bytes": 1 << 30, "capacity": 50000, "backpressure": false, "full": false, "append_latency": jsonObject{"p50": .0009, "p90": .002, "p99": .0041}},
-		"store": jsonObject{"kind": "postgres", "up": true, "rate": 1281.2, "batch_size": 214, "latency": jsonObject{"p50": .0058, "p90": .009, "p99": .014}, "pool": jsonObject{"acquired": 3, "idle": 9, "opening": 0, "max": 200}},
+		"wal": jsonObject{"last_seq": 341_928_113, "backlog": jsonObject{
+			"critical": 2, "high": 61, "normal": 204, "low": 18,
+		}, "oldest_age_seconds": .2, "disk_bytes": 48 << 20, "disk_limit_bytes": 10 << 30,
+			"free_bytes": 212 << 30, "min_free_bytes": 1 << 30, "capacity": 50000, "backpressure": false, "full": false,
+			"append_latency": jsonObject{"p50": .0009, "p90": .002, "p99": .0041}},
+		"store": jsonObject{
+			"kind": "postgres", "up": true, "rate": 1281.2, "batch_size": 214,
+			"latency": jsonObject{"p50": .0058, "p90": .009, "p99": .014},
+			"pool":    jsonObject{"acquired": 3, "idle": 9, "opening": 0, "max": 200},
+		},
 		"channels": []jsonObject{
-			{"name": "email", "rate": 241.0, "breaker": "closed", "queued": 3, "in_flight": 2, "deferred": 0, "sent": 812_344, "failed": 112},
-			{"name": "webhook", "rate": 888.0, "breaker": "closed", "queued": 11, "in_flight": 8, "deferred": 12, "sent": 2_112_002, "failed": 4031},
-			{"name": "whatsapp", "rate": 153.0, "breaker": "closed", "queued": 6, "in_flight": 6, "deferred": 0, "sent": 5_403_117, "failed": 960}},
-		"breakers": []jsonObject{{"name": "webhook", "state": "closed"}, {"name": "email", "state": "closed", "failures": 0, "generation": 4}, {"name": "whatsapp", "state": "closed", "failures": 0, "generation": 2}, {"name": "webhook:hooks.example.com", "state": "closed", "failures": 1, "generation": 9}},
-		"limiter": jsonObject{"mode": "distributed", "leases": 214, "commands_per_second": 11.2, "limited": 18213, "top_accounts": []jsonObject{
-			{"account": "northwind", "plan": "enterprise", "rate": 7420, "limit": 10000}, {"account": "acme", "plan": "premium", "rate": 934, "limit": 1000}, {"account": "initech", "plan": "basic", "rate": 61, "limit": 100}}},
+			{"name": "email", "rate": 241.0, "breaker": "closed", "queued": 3, "in_flight": 2, "deferred": 0,
+				"sent": 812_344, "failed": 112},
+			{"name": "webhook", "rate": 888.0, "breaker": "closed", "queued": 11, "in_flight": 8, "deferred": 12,
+				"sent": 2_112_002, "failed": 4031},
+			{"name": "whatsapp", "rate": 153.0, "breaker": "closed", "queued": 6, "in_flight": 6, "deferred": 0,
+				"sent": 5_403_117, "failed": 960}},
+		"breakers": []jsonObject{
+			{"name": "webhook", "state": "closed"},
+			{"name": "email", "state": "closed", "failures": 0, "generation": 4},
+			{"name": "whatsapp", "state": "closed", "failures": 0, "generation": 2},
+			{"name": "webhook:hooks.example.com", "state": "closed", "failures": 1, "generation": 9},
+		},
+		"limiter": jsonObject{"mode": "distributed", "leases": 214, "commands_per_second": 11.2, "limited": 18213,
+			"top_accounts": []jsonObject{
+				{"account": "northwind", "plan": "enterprise", "rate": 7420, "limit": 10000},
+				{"account": "acme", "plan": "premium", "rate": 934, "limit": 1000},
+				{"account": "initech", "plan": "basic", "rate": 61, "limit": 100}}},
 		"raft": jsonObject{"role": "leader", "term": 14, "leader": 1, "members": []jsonObject{
-			raftMember(1, "leader", 1284.6, 285, 48), raftMember(2, "voter", 1301.2, 301, 61), raftMember(3, "voter", 1266.9, 254, 44)}},
+			raftMember(1, "leader", 1284.6, 285, 48), raftMember(2, "voter", 1301.2, 301, 61),
+			raftMember(3, "voter", 1266.9, 254, 44)}},
 		"memory": jsonObject{"used_bytes": 612 << 20, "limit_bytes": 2 << 30},
 		"config": jsonObject{"version": 12, "loaded_at": timeAgo(26 * time.Hour), "history": []jsonObject{
-			{"version": 12, "at": timeAgo(26 * time.Hour), "actor": "uid=0(root)", "source": "reload", "outcome": "applied", "changed": []string{"buffer.batch_size"}},
-			{"version": 11, "at": timeAgo(75 * time.Hour), "actor": "uid=0(root)", "source": "start", "outcome": "applied", "changed": []string{"rate_limiting.plans.premium.burst"}}}},
+			{"version": 12, "at": timeAgo(26 * time.Hour), "actor": "uid=0(root)", "source": "reload",
+				"outcome": "applied", "changed": []string{"buffer.batch_size"}},
+			{"version": 11, "at": timeAgo(75 * time.Hour), "actor": "uid=0(root)", "source": "start",
+				"outcome": "applied", "changed": []string{"rate_limiting.plans.premium.burst"}}}},
 	}
 }
 
 func raftMember(node int, role string, rate float64, backlog, unsent int) jsonObject {
-	return jsonObject{"node": node, "address": fmt.Sprintf("10.0.0.%d:7000", node), "role": role, "reachable": true, "lag": 0,
-		"summary": jsonObject{"version": sourceVersion, "uptime_seconds": 270000, "health": "ready", "rate": rate, "backlog": backlog, "unsent": unsent, "alerts": 0}}
+	return jsonObject{"node": node, "address": fmt.Sprintf("10.0.0.%d:7000", node), "role": role,
+		"reachable": true, "lag": 0,
+		"summary": jsonObject{"version": sourceVersion, "uptime_seconds": 270000, "health": "ready", "rate": rate,
+			"backlog": backlog, "unsent": unsent, "alerts": 0}}
 }
 
 func newNodeStatus() jsonObject {
 	s := healthyStatus()
 	s["uptime_seconds"] = 12
 	s["deliveries"] = jsonObject{"total": monitor.ChannelDeliveries{}, "channels": []any{}}
-	s["intake"] = jsonObject{"rate": 0, "accepted_total": 0, "rejected": jsonObject{}, "rejected_rate": 0, "error_rate": 0, "latency": jsonObject{"p50": 0, "p90": 0, "p99": 0}}
-	s["wal"].(jsonObject)["backlog"], s["wal"].(jsonObject)["oldest_age_seconds"] = jsonObject{"critical": 0, "high": 0, "normal": 0, "low": 0}, 0
+	s["intake"] = jsonObject{"rate": 0, "accepted_total": 0, "rejected": jsonObject{}, "rejected_rate": 0,
+		"error_rate": 0, "latency": jsonObject{"p50": 0, "p90": 0, "p99": 0}}
+	s["wal"].(jsonObject)["backlog"], s["wal"].(jsonObject)["oldest_age_seconds"] = jsonObject{
+		"critical": 0, "high": 0, "normal": 0, "low": 0,
+	}, 0
 	s["wal"].(jsonObject)["last_seq"] = 0
-	s["store"] = jsonObject{"kind": "embedded", "up": true, "rate": 0, "batch_size": 0, "latency": jsonObject{"p50": 0, "p90": 0, "p99": 0}}
-	s["raft"] = jsonObject{"role": "leader", "term": 2, "leader": 1, "members": []jsonObject{{"node": 1, "address": "", "role": "leader"}}}
+	s["store"] = jsonObject{
+		"kind": "embedded", "up": true, "rate": 0, "batch_size": 0, "latency": jsonObject{"p50": 0, "p90": 0, "p99": 0},
+	}
+	s["raft"] = jsonObject{
+		"role": "leader", "term": 2, "leader": 1, "members": []jsonObject{{"node": 1, "address": "", "role": "leader"}},
+	}
 	s["config"] = jsonObject{"version": 1, "loaded_at": timeAgo(12 * time.Second)}
 	s["webhooks"] = jsonObject{"endpoints": 0, "failing": 0, "disabled": 0, "newly_failing": 0}
 	for _, section := range []string{"channels", "breakers", "limiter", "pressure"} {
@@ -363,7 +411,8 @@ func pressureSignal(name, level string, value float64) jsonObject {
 }
 
 func alert(name, subject, severity, summary, remediation string, since time.Duration) jsonObject {
-	return jsonObject{"name": name, "subject": subject, "severity": severity, "since": timeAgo(since), "summary": summary, "remediation": remediation}
+	return jsonObject{"name": name, "subject": subject, "severity": severity, "since": timeAgo(since),
+		"summary": summary, "remediation": remediation}
 }
 
 func databaseDownStatus() jsonObject {
@@ -372,11 +421,28 @@ func databaseDownStatus() jsonObject {
 	s["deliveries"].(jsonObject)["uncounted"] = []string{"the database"}
 	s["wal"].(jsonObject)["backlog"] = jsonObject{"critical": 1204, "high": 96_310, "normal": 1_310_882, "low": 99_104}
 	s["wal"].(jsonObject)["oldest_age_seconds"], s["wal"].(jsonObject)["backpressure"], s["wal"].(jsonObject)["disk_bytes"] = 395.0, true, 2<<30
-	s["store"] = jsonObject{"kind": "postgres", "up": false, "rate": 0, "batch_size": 214, "down_since": timeAgo(6 * time.Minute), "detail": "connection refused", "latency": jsonObject{"p50": 0, "p90": 0, "p99": 0}, "pool": jsonObject{"acquired": 0, "idle": 0, "opening": 1, "max": 200}}
-	s["pressure"] = jsonObject{"level": "elevated", "since": timeAgo(5 * time.Minute), "signals": []jsonObject{pressureSignal("backlog", "elevated", 10.15), pressureSignal("memory", "normal", .44), pressureSignal("wal", "normal", .2), pressureSignal("connections", "normal", .02)}}
+	s["store"] = jsonObject{
+		"kind": "postgres", "up": false, "rate": 0, "batch_size": 214, "down_since": timeAgo(6 * time.Minute),
+		"detail": "connection refused", "latency": jsonObject{"p50": 0, "p90": 0, "p99": 0},
+		"pool": jsonObject{"acquired": 0, "idle": 0, "opening": 1, "max": 200},
+	}
+	s["pressure"] = jsonObject{
+		"level": "elevated", "since": timeAgo(5 * time.Minute),
+		"signals": []jsonObject{
+			pressureSignal("backlog", "elevated", 10.15), pressureSignal("memory", "normal", .44),
+			pressureSignal("wal", "normal", .2), pressureSignal("connections", "normal", .02),
+		},
+	}
 	s["alerts"] = []jsonObject{
-		alert("messages_waiting", "database", "critical", "The database is not responding: connection refused.", "Bring the database back (`forebay config show` prints its address). Forebay reconnects automatically. Until then, messages are buffered in the WAL, which will be full in about 26 minutes at this rate.", 6*time.Minute),
-		alert("disk", "node 1", "warning", "The WAL's size is at 72 % of its limit: 7GiB of 10GiB (buffer.max_disk_bytes). No requests are being rejected yet.", "Check the database first, because the WAL drains only as fast as the database stores messages.", 5*time.Minute)}
+		alert("messages_waiting", "database", "critical", "The database is not responding: connection refused.",
+			"Bring the database back (`forebay config show` prints its address). Forebay reconnects automatically. "+
+				"Until then, messages are buffered in the WAL, which will be full in about 26 minutes at this rate.",
+			6*time.Minute),
+		alert("disk", "node 1", "warning",
+			"The WAL's size is at 72 % of its limit: 7GiB of 10GiB (buffer.max_disk_bytes). "+
+				"No requests are being rejected yet.",
+			"Check the database first, because the WAL drains only as fast as the database stores messages.",
+			5*time.Minute)}
 	return s
 }
 
@@ -385,12 +451,26 @@ func memberUnreachableStatus() jsonObject {
 	s["health"] = "degraded"
 	s["raft"].(jsonObject)["members"].([]jsonObject)[1]["reachable"] = false
 	s["raft"].(jsonObject)["members"].([]jsonObject)[1]["queues"] = []jsonObject{{"owner": 3, "waiting": 413}}
-	s["breakers"].([]jsonObject)[3] = jsonObject{"name": "webhook:hooks.example.com", "state": "open", "open_on": []int{1}, "since": timeAgo(80 * time.Second), "failures": 5, "generation": 10, "reason": "timeout after 15 s", "next_probe": time.Now().Add(20 * time.Second)}
+	s["breakers"].([]jsonObject)[3] = jsonObject{
+		"name": "webhook:hooks.example.com", "state": "open", "open_on": []int{1}, "since": timeAgo(80 * time.Second),
+		"failures": 5, "generation": 10, "reason": "timeout after 15 s", "next_probe": time.Now().Add(20 * time.Second),
+	}
 	s["channels"].([]jsonObject)[1]["breaker"], s["channels"].([]jsonObject)[1]["deferred"] = "open", 840
 	s["alerts"] = []jsonObject{
-		alert("cluster_degraded", "node 2", "warning", "Node 2 (10.0.0.2:7000) is unreachable.", "Start the node or repair the network; it catches up automatically. If the node is permanently lost, run `forebay cluster remove 2`.", 2*time.Minute),
-		alert("channel_stopped", "email", "warning", "The SMTP relay is unreachable from node 1, so its circuit breaker is open and its messages stay queued: dial tcp 10.0.0.25:587: connect: connection refused.", "Check that the service is up, then check the proxy, the firewall and the credentials. Forebay probes the service automatically. To retry immediately, run `forebay breaker auto email`.", 80*time.Second),
-		alert("channel_stopped", "whatsapp", "warning", "WhatsApp is unreachable from node 1, so its circuit breaker is open and its messages stay queued: lookup graph.facebook.com: no such host.", "Check that the service is up, then check the proxy, the firewall and the credentials. Forebay probes the service automatically. To retry immediately, run `forebay breaker auto whatsapp`.", 70*time.Second)}
+		alert("cluster_degraded", "node 2", "warning", "Node 2 (10.0.0.2:7000) is unreachable.",
+			"Start the node or repair the network; it catches up automatically. If the node is permanently lost, "+
+				"run `forebay cluster remove 2`.", 2*time.Minute),
+		alert("channel_stopped", "email", "warning",
+			"The SMTP relay is unreachable from node 1, "+
+				"so its circuit breaker is open and its messages stay queued: dial tcp 10.0.0.25:587: connect: "+
+				"connection refused.",
+			"Check that the service is up, then check the proxy, the firewall and the credentials. Forebay probes the "+
+				"service automatically. To retry immediately, run `forebay breaker auto email`.", 80*time.Second),
+		alert("channel_stopped", "whatsapp", "warning",
+			"WhatsApp is unreachable from node 1, "+
+				"so its circuit breaker is open and its messages stay queued: lookup graph.facebook.com: no such host.",
+			"Check that the service is up, then check the proxy, the firewall and the credentials. Forebay probes the "+
+				"service automatically. To retry immediately, run `forebay breaker auto whatsapp`.", 70*time.Second)}
 	return s
 }
 
@@ -400,15 +480,32 @@ func statusWithGrowingBacklog() jsonObject {
 	s["memory"].(jsonObject)["used_bytes"] = 1700 << 20
 	s["intake"].(jsonObject)["rate"], s["intake"].(jsonObject)["rejected_rate"] = 10480.0, 212.0
 	s["intake"].(jsonObject)["rejected"].(jsonObject)["overloaded"] = 91233
-	s["store"].(jsonObject)["rate"], s["store"].(jsonObject)["latency"] = 4120.0, jsonObject{"p50": .42, "p90": .7, "p99": 1.3}
+	s["store"].(jsonObject)["rate"], s["store"].(jsonObject)["latency"] = 4120.0,
+		jsonObject{"p50": .42, "p90": .7, "p99": 1.3}
 	s["wal"].(jsonObject)["backlog"] = jsonObject{"critical": 12, "high": 2410, "normal": 48_201, "low": 31_770}
 	s["wal"].(jsonObject)["oldest_age_seconds"], s["wal"].(jsonObject)["backpressure"] = 71.0, true
-	s["pressure"] = jsonObject{"level": "high", "since": timeAgo(time.Minute), "signals": []jsonObject{pressureSignal("memory", "high", .88), pressureSignal("backlog", "elevated", 1.65), pressureSignal("store", "elevated", .91), pressureSignal("disk", "normal", .2)}}
+	s["pressure"] = jsonObject{
+		"level": "high", "since": timeAgo(time.Minute),
+		"signals": []jsonObject{
+			pressureSignal("memory", "high", .88), pressureSignal("backlog", "elevated", 1.65),
+			pressureSignal("store", "elevated", .91), pressureSignal("disk", "normal", .2),
+		},
+	}
 	s["intake"].(jsonObject)["error_rate"] = .021
 	s["alerts"] = []jsonObject{
-		alert("memory", "", "warning", "Memory usage is at 88% of its limit: 1802MiB of 2048MiB (memory.limit). Low-priority submissions and requests for message lists are being rejected.", "Lower buffer.capacity, or raise memory.limit.", time.Minute),
-		alert("error_rate", "", "critical", "2.1% of submissions are failing with a 5xx response (threshold 1.0%).", "Run `forebay status` and see which problem code is increasing under “rejected”. For overloaded or storage_full, follow the other active alerts. For unavailable, check the logs (`journalctl -u forebay -p warning`).", 50*time.Second),
-		alert("messages_waiting", "database", "warning", "The oldest message has been waiting in the WAL for 71 s (threshold 60 s). Delivery is delayed, but nothing is lost.", "Messages are arriving faster than the database stores them. Check the store's batch latency in `forebay status`, then raise buffer.batch_size or give the database more resources.", 20*time.Second)}
+		alert("memory", "", "warning",
+			"Memory usage is at 88% of its limit: 1802MiB of 2048MiB (memory.limit). "+
+				"Low-priority submissions and requests for message lists are being rejected.",
+			"Lower buffer.capacity, or raise memory.limit.", time.Minute),
+		alert("error_rate", "", "critical", "2.1% of submissions are failing with a 5xx response (threshold 1.0%).",
+			"Run `forebay status` and see which problem code is increasing under “rejected”. "+
+				"For overloaded or storage_full, follow the other active alerts. For unavailable, "+
+				"check the logs (`journalctl -u forebay -p warning`).", 50*time.Second),
+		alert("messages_waiting", "database", "warning",
+			"The oldest message has been waiting in the WAL for 71 s (threshold 60 s). Delivery is delayed, "+
+				"but nothing is lost.",
+			"Messages are arriving faster than the database stores them. Check the store's batch latency in `forebay "+
+				"status`, then raise buffer.batch_size or give the database more resources.", 20*time.Second)}
 	return s
 }
 
@@ -425,7 +522,8 @@ func openAndLogIn(t *testing.T, ctx context.Context, s *fakeNode, path string) {
 func clickAndConfirm(t *testing.T, ctx context.Context, s *fakeNode, button, wantRequest string) {
 	t.Helper()
 	evaluateJS[bool](t, ctx, `(document.getElementById("toast").textContent = "", true)`)
-	runActions(t, ctx, chromedp.Click(chromedp.CSS(button)), chromedp.WaitVisible("#confirm-yes"), chromedp.Click("#confirm-yes"))
+	runActions(t, ctx, chromedp.Click(chromedp.CSS(button)), chromedp.WaitVisible("#confirm-yes"),
+		chromedp.Click("#confirm-yes"))
 	waitFor(t, ctx, `document.getElementById("toast").textContent !== ""`)
 	if requests := s.recordedRequests(); !slices.Contains(requests, wantRequest) {
 		t.Errorf("got admin requests %v, want %s", requests, wantRequest)

@@ -28,20 +28,39 @@ func messageID(n int) string { return fmt.Sprintf("019ab3c4-5d6e-7f80-8001-%012x
 func sampleMessages() []jsonObject {
 	at := func(d time.Duration) time.Time { return timeAgo(2*time.Hour - d) }
 	messages := []jsonObject{{
-		"id": messageID(0), "account": "acme", "node": 2, "seq": 41, "channel": "email", "to": "mia+orders@example.com", "status": "failed", "final": true, "priority": "high", "client_ref": "order-4711",
-		"metadata": jsonObject{"tenant": "north"}, "accepted_at": at(0), "stored_at": at(40 * time.Millisecond), "failed_at": at(22 * time.Minute), "expires_at": at(24 * time.Hour),
-		"error": jsonObject{"code": "invalid_recipient", "category": "recipient", "retryable": false, "channel_code": "550 5.1.1", "message": "The mailbox does not exist."},
-		"attempts": []jsonObject{{"n": 1, "at": at(time.Second), "outcome": "temporary_failure", "channel_code": "450 4.2.0", "duration_ms": 112, "cause": "450 4.2.0 greylisted, try again in 300 seconds"},
-			{"n": 2, "at": at(6 * time.Minute), "outcome": "temporary_failure", "channel_code": "450 4.2.0", "duration_ms": 96}, {"n": 3, "at": at(22 * time.Minute), "outcome": "permanent_failure", "channel_code": "550 5.1.1", "duration_ms": 210}},
+		"id": messageID(0), "account": "acme", "node": 2, "seq": 41, "channel": "email", "to": "mia+orders@example.com",
+		"status": "failed", "final": true, "priority": "high", "client_ref": "order-4711",
+		"metadata": jsonObject{"tenant": "north"}, "accepted_at": at(0), "stored_at": at(40 * time.Millisecond),
+		"failed_at": at(22 * time.Minute), "expires_at": at(24 * time.Hour),
+		"error": jsonObject{
+			"code": "invalid_recipient", "category": "recipient", "retryable": false, "channel_code": "550 5.1.1",
+			"message": "The mailbox does not exist.",
+		},
+		"attempts": []jsonObject{{"n": 1, "at": at(time.Second), "outcome": "temporary_failure",
+			"channel_code": "450 4.2.0", "duration_ms": 112, "cause": "450 4.2.0 greylisted, try again in 300 seconds"},
+			{"n": 2, "at": at(6 * time.Minute), "outcome": "temporary_failure", "channel_code": "450 4.2.0",
+				"duration_ms": 96}, {"n": 3, "at": at(22 * time.Minute), "outcome": "permanent_failure",
+				"channel_code": "550 5.1.1", "duration_ms": 210}},
 	}, {
-		"id": messageID(1), "account": "acme", "node": 2, "callback": true, "type": "message.failed", "channel": "webhook", "to": "https://acme.example.com/forebay", "status": "delivered", "final": true, "priority": "high", "client_ref": messageID(0),
-		"accepted_at": at(22*time.Minute + time.Second), "attempts": []jsonObject{{"n": 1, "at": at(22*time.Minute + 2*time.Second), "outcome": "sent", "channel_code": "200", "duration_ms": 31}},
+		"id": messageID(1), "account": "acme", "node": 2, "callback": true, "type": "message.failed",
+		"channel": "webhook", "to": "https://acme.example.com/forebay", "status": "delivered", "final": true,
+		"priority": "high", "client_ref": messageID(0),
+		"accepted_at": at(22*time.Minute + time.Second),
+		"attempts": []jsonObject{
+			{"n": 1, "at": at(22*time.Minute + 2*time.Second), "outcome": "sent", "channel_code": "200",
+				"duration_ms": 31},
+		},
 	}, {
-		"id": messageID(2), "account": "northwind", "node": 1, "channel": "webhook", "to": "https://hooks.example.com/in", "status": "queued", "final": false, "priority": "normal",
-		"accepted_at": at(time.Minute), "hold_reason": "breaker_open", "next_attempt_at": time.Now().Add(20 * time.Second).UTC(),
+		"id": messageID(2), "account": "northwind", "node": 1, "channel": "webhook",
+		"to": "https://hooks.example.com/in", "status": "queued", "final": false, "priority": "normal",
+		"accepted_at": at(time.Minute), "hold_reason": "breaker_open",
+		"next_attempt_at": time.Now().Add(20 * time.Second).UTC(),
 	}}
 	for n := range 40 {
-		messages = append(messages, jsonObject{"id": messageID(3 + n), "account": "initech", "node": 1, "channel": "archive", "status": "stored", "final": true, "priority": "normal", "accepted_at": at(-time.Duration(n) * time.Second)})
+		messages = append(messages, jsonObject{
+			"id": messageID(3 + n), "account": "initech", "node": 1, "channel": "archive", "status": "stored",
+			"final": true, "priority": "normal", "accepted_at": at(-time.Duration(n) * time.Second),
+		})
 	}
 	return messages
 }
@@ -56,12 +75,14 @@ func TestOperatorFindsAndResendsMessage(t *testing.T) {
 	s.messages = sampleMessages()
 	s.mu.Unlock()
 	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(s.URL+"/messages"))
-	waitFor(t, ctx, `!document.getElementById("messages-login-hint").hidden && document.getElementById("search-section").hidden`)
+	waitFor(t, ctx,
+		`!document.getElementById("messages-login-hint").hidden && document.getElementById("search-section").hidden`)
 	runActions(t, ctx, chromedp.Click("#login-messages"), chromedp.SendKeys("#token", s.token+kb.Enter))
 	waitFor(t, ctx, `document.querySelectorAll("#results tr").length === 25`)
 	checkScreenshot(t, ctx, "messages-wide-light")
 	runActions(t, ctx, chromedp.Click("#results-more"))
-	waitFor(t, ctx, `document.querySelectorAll("#results tr").length === 42 && document.getElementById("results-more").hidden`)
+	waitFor(t, ctx,
+		`document.querySelectorAll("#results tr").length === 42 && document.getElementById("results-more").hidden`)
 	waitForText(t, ctx, "#results-note", "Automatic refresh is off")
 
 	const listedIDs = `[...document.querySelectorAll("#results tr")].map((r) => r.dataset.id).join()`
@@ -81,10 +102,14 @@ func TestOperatorFindsAndResendsMessage(t *testing.T) {
 	runActions(t, ctx, chromedp.KeyEvent(kb.Enter))
 	waitFor(t, ctx, `!document.getElementById("message").hidden && document.title.startsWith("Message ")`)
 	want := []string{"Created", "Stored", "Deferred with 450 4.2.0", "Refused with 550 5.1.1", "Failed"}
-	if got := evaluateJS[[]string](t, ctx, `[...document.querySelectorAll("#timeline li > span")].map((e) => (e.querySelector("a") ?? e.firstChild).textContent)`); fmt.Sprint(got) != fmt.Sprint(want) {
+	if got := evaluateJS[[]string](t, ctx,
+		`[...document.querySelectorAll("#timeline li > span")].map((e) => (e.querySelector("a") ?? `+
+			`e.firstChild).textContent)`); fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Errorf("timeline = %q, want %q", got, want)
 	}
-	if text := evaluateJS[string](t, ctx, `document.getElementById("message").innerText`); !strings.Contains(text, "550 5.1.1. The mailbox does not exist.") || !strings.Contains(text, "greylisted, try again") || strings.Contains(text, "on its way") {
+	if text := evaluateJS[string](t, ctx, `document.getElementById("message").innerText`); !strings.Contains(text,
+		"550 5.1.1. The mailbox does not exist.") || !strings.Contains(text, "greylisted, try again") ||
+		strings.Contains(text, "on its way") {
 		t.Errorf("message details = %q, want the error and the attempt's cause, but not the content", text)
 	}
 	waitForText(t, ctx, "#callbacks", "message.failed", "Delivered", "acme.example.com")
@@ -108,7 +133,8 @@ func TestOperatorFindsAndResendsMessage(t *testing.T) {
 	runActions(t, ctx, chromedp.Click("#confirm-yes"))
 	waitFor(t, ctx, `document.getElementById("toast").textContent.startsWith("Resent as a new message")`)
 	waitFor(t, ctx, `!document.getElementById("message").hidden`)
-	if requests := s.recordedRequests(); len(requests) != 2 || requests[1] != "POST /messages/"+messageID(0)+"/resend null" {
+	if requests := s.recordedRequests(); len(requests) != 2 ||
+		requests[1] != "POST /messages/"+messageID(0)+"/resend null" {
 		t.Errorf("got admin requests %v, want one for the content and one resend", requests)
 	}
 	runActions(t, ctx, emulateScreen(390, 844, "dark"))
@@ -121,17 +147,23 @@ func TestOperatorFindsAndResendsMessage(t *testing.T) {
 	runActions(t, ctx, emulateScreen(1280, 900, "dark"), chromedp.Navigate(s.URL+"/messages?id="+messageID(2)))
 	// A link that contains a message ID must open that message. The operator must still be logged
 	// in after the page has loaded.
-	waitFor(t, ctx, `document.getElementById("message-status").textContent.includes("waiting for the server to be reachable")`)
+	waitFor(t, ctx,
+		`document.getElementById("message-status").textContent.includes("waiting for the server to be reachable")`)
 	monitor.failOnRecordedProblems(t)
 	s.goDown() // simulate a restart of the node
 	waitFor(t, ctx, `document.getElementById("message-note").textContent.startsWith("Could not load the message")`)
 	s.comeBackOnline()
-	waitFor(t, ctx, `document.getElementById("message-note").textContent === "" && document.getElementById("message-status").textContent.includes("not been sent yet")`)
+	waitFor(t, ctx,
+		`document.getElementById("message-note").textContent === "" && `+
+			`document.getElementById("message-status").textContent.includes("not been sent yet")`)
 	monitor.discardErrors()
 	runActions(t, ctx, chromedp.Click("#message-back"), chromedp.SendKeys("#filter-text", messageID(0)))
-	waitFor(t, ctx, `location.search === "?id=`+messageID(0)+`" && document.getElementById("message-status").textContent.includes("did not arrive")`)
+	waitFor(t, ctx, `location.search === "?id=`+messageID(0)+
+		`" && document.getElementById("message-status").textContent.includes("did not arrive")`)
 	runActions(t, ctx, chromedp.Click(`nav a[href="./"]`))
-	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is healthy." && document.getElementById("messages-view").hidden && document.title.startsWith("Forebay is healthy")`)
+	waitFor(t, ctx, healthHeadlineJS+
+		` === "Forebay is healthy." && document.getElementById("messages-view").hidden && `+
+		`document.title.startsWith("Forebay is healthy")`)
 	monitor.failOnRecordedProblems(t)
 }
 
@@ -148,22 +180,31 @@ func TestFailingEndpointsDoNotAffectHealth(t *testing.T) {
 	for n := range 200 {
 		host := fmt.Sprintf("h%d.example.invalid:443", n)
 		breakers = append(breakers, jsonObject{"name": "webhook:" + host, "state": "open"})
-		s.endpoints = append(s.endpoints, jsonObject{"account": fmt.Sprintf("customer-%d", n), "id": fmt.Sprintf("ep_%016x", n), "host": host, "state": "failing", "since": timeAgo(time.Hour),
-			"last_response": "503"})
+		s.endpoints = append(s.endpoints,
+			jsonObject{"account": fmt.Sprintf("customer-%d", n), "id": fmt.Sprintf("ep_%016x", n), "host": host,
+				"state": "failing", "since": timeAgo(time.Hour),
+				"last_response": "503"})
 	}
 	status["breakers"] = breakers
 	s.setStatus(status, true)
 	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(s.URL+"/"))
-	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is healthy." && document.getElementById("endpoints-summary").textContent === "5,000 endpoints: 4,800 healthy, 188 failing, 12 disabled. 7 became failing or disabled in the last 24 hours."`)
-	if got := evaluateJS[string](t, ctx, `document.getElementById("alerts-section").hidden + document.getElementById("delivery-note").textContent + document.querySelectorAll("#breakers li").length`); got != "trueemail, webhook, whatsapp1" {
+	waitFor(t, ctx, healthHeadlineJS+
+		` === "Forebay is healthy." && document.getElementById("endpoints-summary").textContent === "5,000 endpoints: `+
+		`4,800 healthy, 188 failing, 12 disabled. 7 became failing or disabled in the last 24 hours."`)
+	if got := evaluateJS[string](t, ctx,
+		`document.getElementById("alerts-section").hidden + document.getElementById("delivery-note").textContent + `+
+			`document.querySelectorAll("#breakers li").length`); got != "trueemail, webhook, whatsapp1" {
 		t.Errorf("got %s, want no alerts, no blocked channel and one circuit breaker", got)
 	}
 	runActions(t, ctx, chromedp.Click("#login"), chromedp.SendKeys("#token", s.token+kb.Enter))
 	waitFor(t, ctx, `document.getElementById("login").textContent === "Log out"`)
 	runActions(t, ctx, chromedp.Click("#endpoints-details summary"))
-	waitFor(t, ctx, `document.querySelectorAll("#endpoints li").length === 200 && /^h0.example.invalid:443customer-0.*down or overloaded.*503/.test(document.querySelector("#endpoints li").textContent)`)
+	waitFor(t, ctx,
+		`document.querySelectorAll("#endpoints li").length === 200 && /^h0.example.invalid:443customer-0.*down or `+
+			`overloaded.*503/.test(document.querySelector("#endpoints li").textContent)`)
 	waitFor(t, ctx, `document.querySelector("#endpoints .actions a").search === "?endpoint=ep_0000000000000000"`)
-	clickAndConfirm(t, ctx, s, "#endpoints li:first-child button", "POST /receivers/webhook:ep_0000000000000000/retry null")
+	clickAndConfirm(t, ctx, s, "#endpoints li:first-child button",
+		"POST /receivers/webhook:ep_0000000000000000/retry null")
 	monitor.failOnRecordedProblems(t)
 }
 
@@ -195,8 +236,10 @@ func TestEventPageListsDeliveries(t *testing.T) {
 	monitor := monitorPage(t, ctx, s.URL)
 	at := time.Now().Add(-time.Minute).UTC()
 	s.mu.Lock()
-	s.messages = []jsonObject{{"id": "01a2a21c-3802-7000-8000-6048d919f8eb", "account": "acme", "node": 1, "channel": "webhook", "type": "invoice.paid",
-		"status": "stored", "final": true, "priority": "normal", "accepted_at": at, "stored_at": at, "deliveries": []jsonObject{
+	s.messages = []jsonObject{{"id": "01a2a21c-3802-7000-8000-6048d919f8eb", "account": "acme", "node": 1,
+		"channel": "webhook", "type": "invoice.paid",
+		"status": "stored", "final": true, "priority": "normal", "accepted_at": at, "stored_at": at,
+		"deliveries": []jsonObject{
 			{"id": "01a2a21c-3802-7000-8000-6048d919f8ec", "endpoint": "ep_one", "status": "delivered", "final": true},
 			{"id": "01a2a21c-3802-7000-8000-6048d919f8ed", "endpoint": "ep_two", "status": "queued", "final": false}}}}
 	s.mu.Unlock()
@@ -278,8 +321,9 @@ func TestEmailPreviewIsSandboxed(t *testing.T) {
 		t.Fatal(err)
 	}
 	s, ctx := newFakeNode(t), newBrowserTab(t)
-	s.messageContent = jsonObject{"subject": "Your invoice", "names": jsonObject{"mia+orders@example.com": "Mia Example"},
-		"from": "Shop <shop@example.org>", "to": []string{"mia+orders@example.com", "bob@example.com"},
+	s.messageContent = jsonObject{"subject": "Your invoice",
+		"names": jsonObject{"mia+orders@example.com": "Mia Example"},
+		"from":  "Shop <shop@example.org>", "to": []string{"mia+orders@example.com", "bob@example.com"},
 		"html": strings.ReplaceAll(`<link rel="preconnect" href="SPY"><meta http-equiv="refresh" content="0;SPY">
 			<style>@import "SPY/css"; body { font-family: sans-serif; background: url(SPY/paper) }</style>
 			<script>parent.document.title = "owned"</script><iframe src="SPY/frame"></iframe>
@@ -294,7 +338,8 @@ func TestEmailPreviewIsSandboxed(t *testing.T) {
 	openAndLogIn(t, ctx, s, "/messages?id="+messageID(0))
 	waitForText(t, ctx, "#timeline", "defers unknown senders", "450 4.2.0 greylisted")
 	runActions(t, ctx, chromedp.Click("#content-toggle"))
-	waitForText(t, ctx, "#message-content", "Mia Example", "invoice.pdf\napplication/pdf · 8 B", "Fetched from https://files")
+	waitForText(t, ctx, "#message-content", "Mia Example", "invoice.pdf\napplication/pdf · 8 B",
+		"Fetched from https://files")
 	waitForText(t, ctx, "#message-content", "Shop <shop@example.org>", ">, bob@example.com")
 	const previewDocument = `document.querySelector("iframe").contentDocument`
 	waitFor(t, ctx, previewDocument+`?.getElementById("logo")?.naturalWidth === 48`)

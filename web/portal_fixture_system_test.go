@@ -52,12 +52,15 @@ type receivedRequest struct {
 	body   string
 }
 
-const logoSVG = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 32 32"><rect width="32" height="32" rx="8" fill="#635bff"/>` +
-	`<path d="M9 22l7-13 7 13" fill="none" stroke="#fff" stroke-width="3.5" stroke-linecap="round" stroke-linejoin="round"/></svg>`
+const logoSVG = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 32 32"><rect width="32" height="32" rx="8" ` +
+	`fill="#635bff"/>` +
+	`<path d="M9 22l7-13 7 13" fill="none" stroke="#fff" stroke-width="3.5" stroke-linecap="round" ` +
+	`stroke-linejoin="round"/></svg>`
 
 var eventCatalog = []web.EventType{
 	{Name: "invoice.created", Description: "An invoice was issued."},
-	{Name: "invoice.paid", Description: "An invoice was paid in full.", Example: `{"invoice":"in_4711","total":12.5,"currency":"EUR"}`},
+	{Name: "invoice.paid", Description: "An invoice was paid in full.",
+		Example: `{"invoice":"in_4711","total":12.5,"currency":"EUR"}`},
 	{Name: "invoice.overdue", Description: "An invoice is past its due date."},
 	{Name: "customer.created", Description: "A customer was added.", Example: `{"id":"cu_7"}`},
 	{Name: "customer.deleted", Description: "A customer was deleted."},
@@ -75,7 +78,8 @@ func newPortalFixture(t *testing.T, viewport string, options ...appliancetest.Op
 	}
 	receiver := httptest.NewTLSServer(c) // the httptest certificate is valid for *.example.com
 	t.Cleanup(receiver.Close)
-	t.Setenv("SSL_CERT_FILE", writeFile("ca.pem", pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: receiver.Certificate().Raw})))
+	t.Setenv("SSL_CERT_FILE",
+		writeFile("ca.pem", pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: receiver.Certificate().Raw})))
 	proxy := httptest.NewServer(newTunnelProxy(receiver.Listener.Addr().String()))
 	t.Cleanup(proxy.Close)
 	defaultResolver := net.DefaultResolver
@@ -86,7 +90,10 @@ func newPortalFixture(t *testing.T, viewport string, options ...appliancetest.Op
 		cfg.Channels.ProxyURL = message.Secret(proxy.URL)
 		// Set the retry delay to an hour, so that no automatic retry happens during the test.
 		cfg.Delivery.BaseDelay, cfg.Delivery.MaxDelay = time.Hour, time.Hour
-		cfg.Portal = web.PortalSettings{Name: "Northwind", Color: "#635bff", LogoFile: writeFile("logo.svg", []byte(logoSVG)), EventTypes: eventCatalog}
+		cfg.Portal = web.PortalSettings{
+			Name: "Northwind", Color: "#635bff", LogoFile: writeFile("logo.svg", []byte(logoSVG)),
+			EventTypes: eventCatalog,
+		}
 	}}, options...)...)
 	c.ctx = newBrowserTab(t)
 	c.setColorScheme("light")
@@ -161,7 +168,10 @@ func dialFakeDNS(context.Context, string, string) (net.Conn, error) {
 		}
 		m.Response, m.Authoritative = true, true
 		if q.Type == dnsmessage.TypeA {
-			m.Answers = []dnsmessage.Resource{{Header: dnsmessage.ResourceHeader{Name: q.Name, Class: q.Class}, Body: &dnsmessage.AResource{A: address}}}
+			m.Answers = []dnsmessage.Resource{
+				{Header: dnsmessage.ResourceHeader{Name: q.Name, Class: q.Class},
+					Body: &dnsmessage.AResource{A: address}},
+			}
 		}
 		response, _ := m.Pack()
 		server.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(response))), response...))
@@ -174,7 +184,8 @@ func dialFakeDNS(context.Context, string, string) (net.Conn, error) {
 func (c *portalFixture) createLink(body string) string {
 	c.t.Helper()
 	var link httpapi.PortalLink
-	if status, text := c.node.Request(http.MethodPost, "/v1/portal", body); status != http.StatusOK || json.Unmarshal([]byte(text), &link) != nil {
+	if status, text := c.node.Request(http.MethodPost, "/v1/portal", body); status != http.StatusOK ||
+		json.Unmarshal([]byte(text), &link) != nil {
 		c.t.Fatalf("create portal link: %d %s", status, text)
 	}
 	return link.URL
@@ -214,7 +225,8 @@ func (c *portalFixture) click(selector string) {
 	c.waitFor(fmt.Sprintf(`((e) => !!e?.checkVisibility() && !e.hasAttribute("aria-busy") &&
 		(!document.querySelector(":modal") || !!e.closest(":modal")))(document.querySelector(%q))`, selector))
 	// Scroll the element to the center, because a toast may cover the bottom of the viewport.
-	evaluateJS[bool](c.t, c.ctx, fmt.Sprintf(`(document.querySelector(%q).scrollIntoView({block: "center"}), true)`, selector))
+	evaluateJS[bool](c.t, c.ctx,
+		fmt.Sprintf(`(document.querySelector(%q).scrollIntoView({block: "center"}), true)`, selector))
 	c.runActions(chromedp.Click(chromedp.CSS(selector)))
 }
 
@@ -222,7 +234,9 @@ func (c *portalFixture) click(selector string) {
 func (c *portalFixture) waitForText(selector string, texts ...string) {
 	c.t.Helper()
 	textsJSON, _ := json.Marshal(append([]string{""}, texts...))
-	c.waitFor(fmt.Sprintf(`((e) => !!e?.checkVisibility() && %s.every((t) => e.innerText.includes(t)))(document.querySelector(%q))`, textsJSON, selector))
+	c.waitFor(
+		fmt.Sprintf(`((e) => !!e?.checkVisibility() && %s.every((t) => `+
+			`e.innerText.includes(t)))(document.querySelector(%q))`, textsJSON, selector))
 }
 
 // triggerRefresh makes the portal refresh immediately instead of at its next poll.
@@ -238,7 +252,9 @@ func (c *portalFixture) checkLayout(name string) {
 	evaluateJS[bool](c.t, c.ctx, `(scrollTo(0, 0), true)`)
 	for _, scheme := range []string{"dark", "light"} {
 		c.setColorScheme(scheme)
-		violations := evaluateJS[[]string](c.t, c.ctx, accessibilityChecks+`.concat([document.documentElement, ...document.querySelectorAll("dialog[open], dialog[open] div, .card")]
+		violations := evaluateJS[[]string](c.t, c.ctx,
+			accessibilityChecks+
+				`.concat([document.documentElement, ...document.querySelectorAll("dialog[open], dialog[open] div, .card")]
 			.filter((e) => e.scrollWidth > e.clientWidth + 1).map((e) => e.tagName + "." + e.className + " overflows horizontally"))`)
 		for _, violation := range violations {
 			// accessibilityChecks reports "only N text elements were checked" for a page with

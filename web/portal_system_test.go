@@ -36,7 +36,8 @@ func TestPortalEndpointLifecycle(t *testing.T) {
 			monitor := monitorPage(t, c.ctx, c.node.URL)
 			c.runActions(chromedp.Navigate(c.createLink("")))
 			c.waitForText("#empty-state", "Receive your first event")
-			c.waitFor(`location.hash === "" && document.title === "Endpoints · Webhooks · Northwind" && document.querySelector(".top-bar img").naturalWidth > 0`)
+			c.waitFor(`location.hash === "" && document.title === "Endpoints · Webhooks · Northwind" && ` +
+				`document.querySelector(".top-bar img").naturalWidth > 0`)
 			c.checkLayout("01-empty")
 			monitor.failOnRecordedProblems(t)
 			c.addEndpoint()
@@ -81,7 +82,8 @@ func (c *portalFixture) addEndpoint() {
 	c.checkLayout("03-form")
 	c.click("#save")
 	c.waitForText("#endpoint", "https://api.example.com/webhooks", "Bookkeeping", "Healthy", "No events yet")
-	c.waitFor(`document.getElementById("types").innerText === "invoice.*\ncustomer.created" && document.activeElement.id === "endpoint-url"`)
+	c.waitFor(`document.getElementById("types").innerText === "invoice.*\ncustomer.created" && ` +
+		`document.activeElement.id === "endpoint-url"`)
 	c.checkLayout("04-new")
 }
 
@@ -104,7 +106,8 @@ func (c *portalFixture) sendTestEventAndRotateSecret() {
 		strings.HasSuffix(testEvent.body, `Z","data":`+eventCatalog[1].Example+"}")
 	verifier, err := standardwebhooks.NewWebhook(secret)
 	if err != nil || verifier.Verify([]byte(testEvent.body), testEvent.header) != nil || !hasEventShape {
-		c.t.Errorf("got test event %+v, want the catalog's example signed with the copied secret (error: %v)", testEvent, err)
+		c.t.Errorf("got test event %+v, want the catalog's example signed with the copied secret (error: %v)",
+			testEvent, err)
 	}
 	c.click("#secret-show")
 	c.waitForText("#secret", secret)
@@ -114,7 +117,9 @@ func (c *portalFixture) sendTestEventAndRotateSecret() {
 	c.click("#confirm-yes")
 	c.waitForText("#secret-note", "The previous secret remains valid")
 	c.waitFor(fmt.Sprintf(`!document.body.textContent.includes(%q)`, secret))
-	for language, installCommand := range map[string]string{"Node.js": "npm install", "Python": "pip install", "Go": "go get", "Ruby": "gem install"} {
+	for language, installCommand := range map[string]string{
+		"Node.js": "npm install", "Python": "pip install", "Go": "go get", "Ruby": "gem install",
+	} {
 		c.click(`[value="` + language + `"]`)
 		c.click("#code-copy")
 		c.waitFor(`/event(\.|\[")type/i.test(copied)`)
@@ -137,7 +142,8 @@ func (c *portalFixture) failDeliveryThenResend() {
 	c.waitForText("#deliveries tr", "invoice.paid", "Retrying", "Next attempt in")
 	c.checkLayout("08-failing")
 	c.click("#deliveries button")
-	c.waitForText("#delivery-dialog", "503 Service Unavailable", "Next attempt", "webhook-id: "+pendingID, `"total": 12.50`, "<b>Tea</b>, green")
+	c.waitForText("#delivery-dialog", "503 Service Unavailable", "Next attempt", "webhook-id: "+pendingID,
+		`"total": 12.50`, "<b>Tea</b>, green")
 	c.checkLayout("09-delivery")
 	c.click("#delivery-dialog [data-close]")
 	c.click("#test")
@@ -201,16 +207,23 @@ func TestPortalIsUsableByKeyboardWithManyDeliveries(t *testing.T) {
 		defer time.Sleep(time.Millisecond)
 		return appliancetest.MustCallEndpointsAPI[httpapi.EndpointView](c.node, "POST", "", fields).ID
 	}
-	longEndpointID := addEndpoint(map[string]any{"url": "https://integrations-gateway-eu-central.example.com/v2/tenants/" + strings.Repeat("8f14e45fceea167a", 9) + "?token=abc",
-		"description": strings.Repeat("Feeds the warehouse. ", 9), "types": []string{"order.*", "a." + strings.Repeat("very_long", 9), "b.c", "d.e", "f.g"}})
-	addEndpoint(map[string]any{"url": "https://crm.example.com/hooks", "description": "Sales", "types": []string{"customer.created", "customer.deleted"}})
+	longEndpointID := addEndpoint(
+		map[string]any{"url": "https://integrations-gateway-eu-central.example.com/v2/tenants/" +
+			strings.Repeat("8f14e45fceea167a", 9) + "?token=abc",
+			"description": strings.Repeat("Feeds the warehouse. ", 9),
+			"types":       []string{"order.*", "a." + strings.Repeat("very_long", 9), "b.c", "d.e", "f.g"}})
+	addEndpoint(map[string]any{
+		"url": "https://crm.example.com/hooks", "description": "Sales",
+		"types": []string{"customer.created", "customer.deleted"},
+	})
 	appliancetest.MustCallEndpointsAPI[any](c.node, "POST", "/"+longEndpointID+"/disable", nil)
 	c.submitEvent("customer.created")
 	var batch strings.Builder
 	for i := range 5000 {
 		fmt.Fprintf(&batch, `{"channel":"webhook","type":"order.n%d","payload":{}}`+"\n", i)
 	}
-	if status, text := c.node.Request("POST", "/v1/messages/batch", batch.String(), "Content-Type", "application/x-ndjson", "Accept", "*/*"); status >= 300 {
+	if status, text := c.node.Request("POST", "/v1/messages/batch", batch.String(), "Content-Type",
+		"application/x-ndjson", "Accept", "*/*"); status >= 300 {
 		t.Fatalf("submit events: %d %s", status, text)
 	}
 	appliancetest.WaitUntilDrained(t, c.node.Admin)
@@ -285,26 +298,29 @@ func TestPortalReportsConnectionAndSessionProblems(t *testing.T) {
 	target, _ := url.Parse(c.node.URL)
 	reverseProxy := proxytest.NewReverseProxy(target)
 	reverseProxy.Transport = c.node.Client.Transport
-	proxy := httptest.NewServer(http.StripPrefix("/below", http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if strings.HasPrefix(r.URL.Path, "/v1/") {
-			apiStallMu.RLock()
-			defer apiStallMu.RUnlock()
-		}
-		if disconnected.Load() {
-			panic(http.ErrAbortHandler)
-		}
-		reverseProxy.ServeHTTP(w, r)
-	})))
+	proxy := httptest.NewServer(http.StripPrefix("/below",
+		http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if strings.HasPrefix(r.URL.Path, "/v1/") {
+				apiStallMu.RLock()
+				defer apiStallMu.RUnlock()
+			}
+			if disconnected.Load() {
+				panic(http.ErrAbortHandler)
+			}
+			reverseProxy.ServeHTTP(w, r)
+		})))
 	t.Cleanup(proxy.Close)
 	openNewLink := func(body string) {
-		evaluateJS[bool](t, c.ctx, fmt.Sprintf(`(location.href = %q, true)`, strings.Replace(c.createLink(body), c.node.URL, proxy.URL+"/below", 1)))
+		evaluateJS[bool](t, c.ctx, fmt.Sprintf(`(location.href = %q, true)`,
+			strings.Replace(c.createLink(body), c.node.URL, proxy.URL+"/below", 1)))
 	}
 	c.runActions(chromedp.Navigate(proxy.URL + "/below/portal/"))
 	c.waitForText("#session-ended", "An access link is required", "Northwind")
 	func() {
 		apiStallMu.Lock()
 		defer apiStallMu.Unlock()
-		c.runActions(chromedp.Navigate("about:blank"), chromedp.Navigate(strings.Replace(c.createLink(""), c.node.URL, proxy.URL+"/below", 1)))
+		c.runActions(chromedp.Navigate("about:blank"),
+			chromedp.Navigate(strings.Replace(c.createLink(""), c.node.URL, proxy.URL+"/below", 1)))
 		c.waitForText("#loading")
 		c.checkLayout("16-slow")
 	}()
@@ -327,7 +343,8 @@ func TestPortalReportsConnectionAndSessionProblems(t *testing.T) {
 	c.checkLayout("18-expired")
 	c.runActions(chromedp.Navigate("about:blank"), chromedp.Navigate(c.createLink("")))
 	c.waitForText("#endpoints")
-	if _, err := c.node.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Suspended: new(true)}); err != nil {
+	if _, err := c.node.Admin.PatchAccount(t.Context(), "acme",
+		account.FieldChanges{Suspended: new(true)}); err != nil {
 		t.Fatal(err)
 	}
 	c.triggerRefresh()
@@ -357,9 +374,12 @@ func TestPortalRotatesSecretOnceWhenRequestIsRetried(t *testing.T) {
 	for i, wantReceiverSecret := range []bool{true, true, false} {
 		c.click("#secret-rotate")
 		c.click("#confirm-yes")
-		appliancetest.Eventually(t, time.Minute, "the rotation is requested", func() bool { return int(rotationCount.Load()) > i })
+		appliancetest.Eventually(t, time.Minute, "the rotation is requested", func() bool {
+			return int(rotationCount.Load()) > i
+		})
 		c.waitFor(`!document.getElementById("secret-rotate").hasAttribute("aria-busy")`)
-		if text := c.node.MustGet("/v1/endpoints/" + id + "/secret"); strings.Contains(text, receiverSecret) != wantReceiverSecret {
+		if text := c.node.MustGet("/v1/endpoints/" + id + "/secret"); strings.Contains(text,
+			receiverSecret) != wantReceiverSecret {
 			t.Errorf("after %d clicks: got %s; the first secret is %s", i+1, text, receiverSecret)
 		}
 	}
@@ -426,7 +446,8 @@ func TestPortalResendsOnlyEventsInChosenTimeRange(t *testing.T) {
 func TestOnlyAllowedSitesCanEmbedPortal(t *testing.T) {
 	startEmbeddingSite := func() string {
 		s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			io.WriteString(w, `<!doctype html><iframe onload="document.title = 'loaded'" src="`+r.URL.Query().Get("link")+`"></iframe>`)
+			io.WriteString(w, `<!doctype html><iframe onload="document.title = 'loaded'" src="`+
+				r.URL.Query().Get("link")+`"></iframe>`)
 		}))
 		t.Cleanup(s.Close)
 		return s.URL
@@ -440,7 +461,9 @@ func TestOnlyAllowedSitesCanEmbedPortal(t *testing.T) {
 		t.Error("the portal loaded its assets in a site that is not in portal.frame_ancestors")
 	}
 	c.runActions(chromedp.Navigate(allowedSite + "?link=" + url.QueryEscape(c.createLink(""))))
-	appliancetest.Eventually(t, time.Minute, "the portal requests the endpoints", func() bool { return c.node.Metric(listRequestsMetric) > 0 })
+	appliancetest.Eventually(t, time.Minute, "the portal requests the endpoints", func() bool {
+		return c.node.Metric(listRequestsMetric) > 0
+	})
 }
 
 func TestPortalFiltersAndFindsDeliveries(t *testing.T) {

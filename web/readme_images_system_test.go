@@ -35,7 +35,9 @@ func TestReadmeImages(t *testing.T) {
 			"description": "Syncs invoices to our accounting system",
 			"types":       []string{"invoice.*", "customer.created"},
 		}).ID
-		eventTypes := []string{"customer.created", "invoice.created", "invoice.paid", "invoice.created", "invoice.overdue", "invoice.paid"}
+		eventTypes := []string{
+			"customer.created", "invoice.created", "invoice.paid", "invoice.created", "invoice.overdue", "invoice.paid",
+		}
 		for i, eventType := range eventTypes {
 			c.submitEvent(eventType)
 			c.waitForRequests(i + 1)
@@ -54,7 +56,8 @@ func TestReadmeImages(t *testing.T) {
 func screenshotDownToElement(t *testing.T, ctx context.Context, selector, name string) {
 	t.Helper()
 	const marginPixels = 14
-	bottom := evaluateJS[int64](t, ctx, fmt.Sprintf(`(scrollTo(0, 0), Math.ceil(document.querySelector(%q).getBoundingClientRect().bottom))`, selector))
+	bottom := evaluateJS[int64](t, ctx,
+		fmt.Sprintf(`(scrollTo(0, 0), Math.ceil(document.querySelector(%q).getBoundingClientRect().bottom))`, selector))
 	runActions(t, ctx, emulateScreen(readmeImageWidth, bottom+marginPixels, "light"))
 	waitFor(t, ctx, fmt.Sprint("innerHeight === ", bottom+marginPixels))
 	saveScreenshot(t, ctx, chromedp.CaptureScreenshot(), name)

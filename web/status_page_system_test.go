@@ -47,12 +47,21 @@ func TestStatusPageRendersEveryStateCleanly(t *testing.T) {
 						continue
 					}
 					runActions(t, ctx, emulateScreen(size.width, size.height, scheme))
-					waitFor(t, ctx, `innerWidth === `+fmt.Sprint(size.width)+` && document.getElementById("health-title").textContent === "`+tc.title+`" && document.querySelectorAll(".plot").length === 8 && document.querySelector(".plot").childElementCount > 3`)
+					waitFor(t, ctx, `innerWidth === `+fmt.Sprint(size.width)+
+						` && document.getElementById("health-title").textContent === "`+tc.title+
+						`" && document.querySelectorAll(".plot").length === 8 && `+
+						`document.querySelector(".plot").childElementCount > 3`)
 					state := evaluateJS[string](t, ctx, `document.documentElement.dataset.state`)
-					hasHorizontalOverflow := evaluateJS[bool](t, ctx, `document.documentElement.scrollWidth > innerWidth || [...document.querySelectorAll("#status-view .scroll")].some((e) => e.scrollWidth > e.clientWidth)`)
-					wrongScheme := evaluateJS[bool](t, ctx, `(getComputedStyle(document.documentElement).backgroundColor === "rgb(15, 17, 21)") !== `+fmt.Sprint(scheme == "dark"))
+					hasHorizontalOverflow := evaluateJS[bool](t, ctx,
+						`document.documentElement.scrollWidth > innerWidth || `+
+							`[...document.querySelectorAll("#status-view .scroll")].some((e) => e.scrollWidth > `+
+							`e.clientWidth)`)
+					wrongScheme := evaluateJS[bool](t, ctx,
+						`(getComputedStyle(document.documentElement).backgroundColor === "rgb(15, 17, 21)") !== `+
+							fmt.Sprint(scheme == "dark"))
 					if state != tc.state || hasHorizontalOverflow || wrongScheme {
-						t.Errorf("%s %s: state = %q, want %q; overflow = %v; wrong color scheme = %v", size.name, scheme, state, tc.state, hasHorizontalOverflow, wrongScheme)
+						t.Errorf("%s %s: state = %q, want %q; overflow = %v; wrong color scheme = %v",
+							size.name, scheme, state, tc.state, hasHorizontalOverflow, wrongScheme)
 					}
 					checkScreenshot(t, ctx, tc.name+"-"+size.name+"-"+scheme)
 					openView(t, ctx, "node")
@@ -75,22 +84,36 @@ func TestChannelsShowWhyTheyAreNotSending(t *testing.T) {
 	channels[0]["stop_reason"] = "channel_auth"
 	channels[2]["throttled_until"] = time.Now().Add(20 * time.Minute).UTC()
 	status["breakers"].([]jsonObject)[1]["state"] = "open"
-	status["alerts"] = []jsonObject{alert("channel_stopped", "email", "warning", "The SMTP relay is unreachable, so its circuit breaker is open and its messages stay queued: connection refused.", "Check it.", time.Minute)}
+	status["alerts"] = []jsonObject{
+		alert("channel_stopped", "email", "warning",
+			"The SMTP relay is unreachable, so its circuit breaker is open and its messages stay queued: "+
+				"connection refused.", "Check it.", time.Minute),
+	}
 	s.setStatus(status, true)
 	runActions(t, ctx, emulateScreen(390, 844, "light"), chromedp.Navigate(s.URL+"/node"))
-	waitFor(t, ctx, `/^whatsapp healthy throttled until .*\d\d:\d\d.*,email stopped channel_auth,webhook healthy$/.test([...document.querySelectorAll("#channels tr")].map((row) => row.firstElementChild.innerText.replace(/\s+/g, " ").trim()).join())`)
+	waitFor(t, ctx,
+		`/^whatsapp healthy throttled until .*\d\d:\d\d.*,email stopped channel_auth,webhook `+
+			`healthy$/.test([...document.querySelectorAll("#channels tr")].map((row) => `+
+			`row.firstElementChild.innerText.replace(/\s+/g, " ").trim()).join())`)
 	// Check three things: the detail text does not repeat the headline, each message count links to
 	// a list of those messages, and the page offers to retry the open circuit breaker.
-	waitFor(t, ctx, `document.getElementById("health-detail").textContent === "Its circuit breaker is open and its messages stay queued. Nothing is listening at that address." && document.getElementById("delivery-note").textContent === "3 messages waiting for email"
-		&& document.querySelector('#channels a[href="messages?channel=email&status=failed"]').textContent === "112" && document.querySelectorAll("#channels a[href]").length === 6 && !document.querySelector('#breakers [aria-label="Retry now: circuit breaker for email"]').disabled`)
+	waitFor(
+		t,
+		ctx,
+		`document.getElementById("health-detail").textContent === "Its circuit breaker is open and its messages stay queued. Nothing is listening at that address." && document.getElementById("delivery-note").textContent === "3 messages waiting for email"
+		&& document.querySelector('#channels a[href="messages?channel=email&status=failed"]').textContent === "112" && document.querySelectorAll("#channels a[href]").length === 6 && !document.querySelector('#breakers [aria-label="Retry now: circuit breaker for email"]').disabled`,
+	)
 	// A channel's name and its state must be separated by a space, or screen readers would read
 	// them as one word.
 	for _, wantPhrase := range []string{"email stopped", "webhook healthy"} {
-		if row := evaluateJS[string](t, ctx, `document.getElementById("channels").textContent`); !strings.Contains(row, wantPhrase) {
+		if row := evaluateJS[string](t, ctx, `document.getElementById("channels").textContent`); !strings.Contains(row,
+			wantPhrase) {
 			t.Errorf("%q not found in %q", wantPhrase, row)
 		}
 	}
-	if evaluateJS[bool](t, ctx, `document.documentElement.scrollWidth > innerWidth || document.querySelector("#panel-channels .scroll").scrollWidth > document.querySelector("#panel-channels .scroll").clientWidth`) {
+	if evaluateJS[bool](t, ctx,
+		`document.documentElement.scrollWidth > innerWidth || document.querySelector("#panel-channels `+
+			`.scroll").scrollWidth > document.querySelector("#panel-channels .scroll").clientWidth`) {
 		t.Error("the page or the channels table overflows horizontally")
 	}
 	checkScreenshot(t, ctx, "channel-throttled-phone-light")
@@ -108,20 +131,31 @@ func TestStatusPageUpdatesLiveAndReconnects(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
 	monitor := monitorPage(t, ctx, s.URL)
 	runActions(t, ctx, emulateScreen(1440, 900, "light"), chromedp.Navigate(s.URL+"/"))
-	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is healthy." && document.getElementById("connection-text").textContent === "Live"`)
+	waitFor(t, ctx, healthHeadlineJS+
+		` === "Forebay is healthy." && document.getElementById("connection-text").textContent === "Live"`)
 	s.setStatus(databaseDownStatus(), true)
-	waitFor(t, ctx, healthHeadlineJS+` === "The database is down." && document.title.startsWith("The database is down")`)
+	waitFor(t, ctx,
+		healthHeadlineJS+` === "The database is down." && document.title.startsWith("The database is down")`)
 	silenced := healthyStatus()
-	silenced["silenced_alerts"] = []jsonObject{alert("database_unsafe", "", "critical", "fsync is off.", "Turn it on.", time.Hour)}
+	silenced["silenced_alerts"] = []jsonObject{
+		alert("database_unsafe", "", "critical", "fsync is off.", "Turn it on.", time.Hour),
+	}
 	s.setStatus(silenced, true)
-	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is healthy." && document.querySelector("#alerts .tag")?.textContent === "silenced"`)
+	waitFor(t, ctx, healthHeadlineJS+
+		` === "Forebay is healthy." && document.querySelector("#alerts .tag")?.textContent === "silenced"`)
 	s.setStatus(healthyStatus(), true)
 	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is healthy."`)
 	monitor.failOnRecordedProblems(t)
 	s.goDown()
-	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is unreachable." && document.getElementById("connection-text").textContent.startsWith("No response for")`)
-	waitFor(t, ctx, `getComputedStyle(document.querySelector(".pipeline").parentElement).filter === "grayscale(1)" && document.getElementById("intake-rate").textContent === "1,285"`)
-	if announcement := evaluateJS[string](t, ctx, `document.getElementById("announcement").textContent`); !strings.HasPrefix(announcement, "Forebay is unreachable. What to do: On the server, run systemctl status forebay") {
+	waitFor(t, ctx, healthHeadlineJS+
+		` === "Forebay is unreachable." && document.getElementById("connection-text").textContent.startsWith("No `+
+		`response for")`)
+	waitFor(t, ctx,
+		`getComputedStyle(document.querySelector(".pipeline").parentElement).filter === "grayscale(1)" && `+
+			`document.getElementById("intake-rate").textContent === "1,285"`)
+	if announcement := evaluateJS[string](t, ctx,
+		`document.getElementById("announcement").textContent`); !strings.HasPrefix(announcement,
+		"Forebay is unreachable. What to do: On the server, run systemctl status forebay") {
 		t.Errorf("screen reader announcement = %q, want the headline and the remediation", announcement)
 	}
 	checkScreenshot(t, ctx, "unreachable-wide-light")
@@ -129,7 +163,8 @@ func TestStatusPageUpdatesLiveAndReconnects(t *testing.T) {
 	checkScreenshot(t, ctx, "unreachable-phone-dark")
 	monitor.discardErrors() // Console errors are expected here, because the browser logs each failed connection.
 	s.comeBackOnline()
-	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is healthy." && document.getElementById("connection-text").textContent === "Live"`)
+	waitFor(t, ctx, healthHeadlineJS+
+		` === "Forebay is healthy." && document.getElementById("connection-text").textContent === "Live"`)
 	monitor.discardErrors()
 	waitFor(t, ctx, `document.querySelectorAll(".trace").length > 3`)
 	monitor.failOnRecordedProblems(t)
@@ -144,14 +179,17 @@ func TestStatusPageWorksByKeyboard(t *testing.T) {
 	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is healthy."`)
 	checkFocus := func(want string) {
 		t.Helper()
-		if got := evaluateJS[string](t, ctx, `document.activeElement.id || document.activeElement.className.baseVal || document.activeElement.className`); got != want {
+		if got := evaluateJS[string](t, ctx,
+			`document.activeElement.id || document.activeElement.className.baseVal || `+
+				`document.activeElement.className`); got != want {
 			t.Fatalf("focused element = %q, want %q", got, want)
 		}
 	}
 	waitFor(t, ctx, `document.querySelectorAll(".trace").length > 3`)
 	runActions(t, ctx, chromedp.KeyEvent(kb.Tab))
 	checkFocus("skip-link")
-	if outline := evaluateJS[string](t, ctx, `getComputedStyle(document.activeElement).outlineStyle`); outline != "solid" {
+	if outline := evaluateJS[string](t, ctx,
+		`getComputedStyle(document.activeElement).outlineStyle`); outline != "solid" {
 		t.Errorf("focus outline style = %s, want solid", outline)
 	}
 	// Move the focus past the four navigation links.
@@ -162,7 +200,8 @@ func TestStatusPageWorksByKeyboard(t *testing.T) {
 	runActions(t, ctx, chromedp.KeyEvent(tabsToChart))
 	checkFocus("plot")
 	runActions(t, ctx, chromedp.KeyEvent(kb.ArrowLeft), chromedp.KeyEvent(kb.ArrowLeft))
-	if label := evaluateJS[string](t, ctx, `document.activeElement.getAttribute("aria-label")`); !strings.HasPrefix(label, "Sent per minute, at ") {
+	if label := evaluateJS[string](t, ctx,
+		`document.activeElement.getAttribute("aria-label")`); !strings.HasPrefix(label, "Sent per minute, at ") {
 		t.Errorf("chart aria-label = %q, want it to describe the selected point", label)
 	}
 	// Log in, first with a wrong token.
@@ -174,14 +213,17 @@ func TestStatusPageWorksByKeyboard(t *testing.T) {
 	waitFor(t, ctx, `document.getElementById("login-error").textContent === "Invalid token."`)
 	monitor.discardErrors() // A console error is expected here, because the browser logs the 401 response.
 	runActions(t, ctx, chromedp.KeyEvent(s.token), chromedp.KeyEvent(kb.Enter))
-	waitFor(t, ctx, `!document.getElementById("login-dialog").open && document.getElementById("login").textContent === "Log out"`)
+	waitFor(t, ctx,
+		`!document.getElementById("login-dialog").open && document.getElementById("login").textContent === "Log out"`)
 	monitor.failOnRecordedProblems(t)
 	waitFor(t, ctx, `document.activeElement.id === "login"`)
 	runActions(t, ctx, chromedp.KeyEvent(kb.Tab, chromedp.KeyModifiers(chromedp.ModifierShift)),
 		chromedp.KeyEvent(kb.Enter)) // opens the node view
 	// Press the breaker's button. Cancel the confirmation dialog the first time, and confirm the
 	// second time.
-	waitFor(t, ctx, `(document.querySelector('#breakers [aria-label="Force open: circuit breaker for whatsapp"]')?.focus(), document.activeElement.dataset.action === "open")`)
+	waitFor(t, ctx,
+		`(document.querySelector('#breakers [aria-label="Force open: circuit breaker for whatsapp"]')?.focus(), `+
+			`document.activeElement.dataset.action === "open")`)
 	runActions(t, ctx, chromedp.KeyEvent(kb.Enter))
 	waitFor(t, ctx, `document.getElementById("confirm-dialog").open`)
 	checkScreenshot(t, ctx, "confirm-wide-light")
@@ -237,7 +279,11 @@ func TestStatusPageEscapesUntrustedValues(t *testing.T) {
 	status["limiter"].(jsonObject)["top_accounts"].([]jsonObject)[0]["account"] = attack
 	s.setStatus(status, true)
 	s.mu.Lock()
-	s.messages = []jsonObject{{"id": "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f", "account": attack, "channel": "email", "to": attack, "client_ref": attack, "status": "failed", "accepted_at": timeAgo(0), "error": jsonObject{"code": "x", "message": attack}}}
+	s.messages = []jsonObject{
+		{"id": "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f", "account": attack, "channel": "email", "to": attack,
+			"client_ref": attack, "status": "failed", "accepted_at": timeAgo(0),
+			"error": jsonObject{"code": "x", "message": attack}},
+	}
 	s.mu.Unlock()
 	runActions(t, ctx, emulateScreen(1440, 900, "dark"), chromedp.Navigate(s.URL+"/"))
 	waitFor(t, ctx, healthHeadlineJS+` === "Node 2 is unreachable."`)
@@ -282,19 +328,21 @@ func TestDelayedWebhooksAreShownWithTheirReceivers(t *testing.T) {
 	waitForText(t, ctx, "#health-detail", "1,187 deliveries are waiting.")
 
 	status := statusWithEmptyWAL()
-	status["webhooks"].(jsonObject)["backlog"] = jsonObject{"messages": 430, "receivers": 2, "top_receivers": []jsonObject{
-		{"name": "webhook:ep_abcdefgh23456777", "endpoint": "ep_abcdefgh23456777", "account": "acme",
-			"host": "billing.acme.example", "messages": 400, "since": timeAgo(time.Hour),
-			"cause": "the receiver responded with 503 Service Unavailable"},
-		{"name": "webhook:hooks.example.com:443", "host": "hooks.example.com", "messages": 30,
-			"since": timeAgo(time.Minute), "cause": "connect: connection refused"}}}
+	status["webhooks"].(jsonObject)["backlog"] = jsonObject{"messages": 430, "receivers": 2,
+		"top_receivers": []jsonObject{
+			{"name": "webhook:ep_abcdefgh23456777", "endpoint": "ep_abcdefgh23456777", "account": "acme",
+				"host": "billing.acme.example", "messages": 400, "since": timeAgo(time.Hour),
+				"cause": "the receiver responded with 503 Service Unavailable"},
+			{"name": "webhook:hooks.example.com:443", "host": "hooks.example.com", "messages": 30,
+				"since": timeAgo(time.Minute), "cause": "connect: connection refused"}}}
 	s.setStatus(status, true)
 	waitForText(t, ctx, "#health-title", "Forebay is healthy.")
 	waitForText(t, ctx, "#failing-receivers", "billing.acme.example\nacme", "400 queued messages",
 		"The server is down or overloaded.\nthe receiver responded with 503",
 		"Nothing is listening at that address.\nconnect: connection refused")
 	checkDesktopAndPhoneLayout(t, ctx, "webhooks-delayed")
-	clickAndConfirm(t, ctx, s, "#failing-receivers li:last-child button", "POST /receivers/webhook:hooks.example.com:443/retry null")
+	clickAndConfirm(t, ctx, s, "#failing-receivers li:last-child button",
+		"POST /receivers/webhook:hooks.example.com:443/retry null")
 	runActions(t, ctx, chromedp.Click(chromedp.CSS("#failing-receivers li:last-child a")))
 	waitFor(t, ctx, resultIDsJS+` === "`+messageID(2)+`"`)
 	monitor.failOnRecordedProblems(t)
@@ -317,7 +365,8 @@ func TestBreakerAlertsOfferRetryButton(t *testing.T) {
 	waitForText(t, ctx, "#health-technical", "dial tcp 10.0.0.25:587: connect: connection refused")
 	waitForText(t, ctx, "#alerts", "The host name was not found in DNS.")
 	openView(t, ctx, "node")
-	waitForText(t, ctx, "#breakers", "open\nemail", "closed\nwebhook", "Nothing is listening at that address.\ndial tcp")
+	waitForText(t, ctx, "#breakers", "open\nemail", "closed\nwebhook",
+		"Nothing is listening at that address.\ndial tcp")
 	channelsText := evaluateJS[string](t, ctx, `document.getElementById("channels").innerText`)
 	if strings.Contains(channelsText, "closed") || !strings.Contains(channelsText, "healthy") {
 		t.Errorf("a channel with a closed breaker is not labeled healthy: %s", channelsText)

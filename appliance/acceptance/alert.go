@@ -25,7 +25,8 @@ func NewAlertReceiver(t *testing.T) *AlertReceiver {
 	r := &AlertReceiver{}
 	r.Server = sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		var n monitor.Notification
-		if err := json.NewDecoder(req.Body).Decode(&n); err != nil || n.Alert.Remediation == "" || n.Alert.Since.IsZero() || n.Alert.Severity == "" {
+		if err := json.NewDecoder(req.Body).Decode(&n); err != nil || n.Alert.Remediation == "" ||
+			n.Alert.Since.IsZero() || n.Alert.Severity == "" {
 			t.Errorf("notification %+v: %v", n, err)
 		}
 		r.mu.Lock()

@@ -40,7 +40,8 @@ func OpenPage(t *testing.T, url string) *BrowserPage {
 // OpenPageAt is like OpenPage, for any page of the origin url.
 func OpenPageAt(t *testing.T, url, path string) *BrowserPage {
 	t.Helper()
-	options := append(chromedp.DefaultExecAllocatorOptions[:], chromedp.ExecPath(testenv.RequireProgram(t, "chromium")), chromedp.NoSandbox,
+	options := append(chromedp.DefaultExecAllocatorOptions[:], chromedp.ExecPath(testenv.RequireProgram(t, "chromium")),
+		chromedp.NoSandbox,
 		chromedp.Flag("disable-background-networking", true), chromedp.Flag("disable-component-update", true),
 		chromedp.Flag("disable-dev-shm-usage", true))
 	ctx, cancel := chromedp.NewContext(context.Background(), chromedp.WithAllocatorOptions(options...))
@@ -94,7 +95,9 @@ func (p *BrowserPage) AwaitCondition(expression string) {
 			return
 		}
 		if time.Now().After(deadline) {
-			text, _ := chromedp.Run(p.Ctx, chromedp.Evaluate[string](`document.getElementById("toast").textContent + " | " + document.body.innerText`))
+			text, _ := chromedp.Run(p.Ctx,
+				chromedp.Evaluate[string](
+					`document.getElementById("toast").textContent + " | " + document.body.innerText`))
 			p.t.Fatalf("timed out waiting for %s; page text: %s", expression, text)
 		}
 		time.Sleep(50 * time.Millisecond)

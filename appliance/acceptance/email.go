@@ -33,7 +33,8 @@ func WithCapture(c *config.Config) { c.Channels.CaptureOnly = true }
 func WithSMTPRelay(relay *fakes.SMTPServer) appliancetest.Option {
 	return func(c *config.Config) {
 		e := &c.Channels.Email
-		e.Enabled, e.Host, e.Port, e.TLS, e.From = true, relay.Host(), relay.Port(), "none", "Forebay <noreply@example.org>"
+		e.Enabled, e.Host, e.Port, e.TLS, e.From = true, relay.Host(), relay.Port(), "none",
+			"Forebay <noreply@example.org>"
 	}
 }
 

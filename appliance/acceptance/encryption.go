@@ -47,17 +47,18 @@ func FindOnDisk(t *testing.T, n *appliancetest.Node, texts ...string) (found []s
 			found = append(found, name)
 		}
 	}
-	must(t, "search the data directory", filepath.WalkDir(n.DataDir(), func(path string, d fs.DirEntry, err error) error {
-		if err != nil || !d.Type().IsRegular() {
-			return err
-		}
-		if info, err := d.Info(); err != nil || info.Size() > 8<<20 && !strings.Contains(path, "/raft/") {
-			return nil // Badger's preallocated files
-		}
-		content, _ := os.ReadFile(path)
-		search(d.Name(), content)
-		return nil
-	}))
+	must(t, "search the data directory",
+		filepath.WalkDir(n.DataDir(), func(path string, d fs.DirEntry, err error) error {
+			if err != nil || !d.Type().IsRegular() {
+				return err
+			}
+			if info, err := d.Info(); err != nil || info.Size() > 8<<20 && !strings.Contains(path, "/raft/") {
+				return nil // Badger's preallocated files
+			}
+			content, _ := os.ReadFile(path)
+			search(d.Name(), content)
+			return nil
+		}))
 	search("backup", BackUpRaftState(t, n))
 	return found
 }

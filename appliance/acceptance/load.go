@@ -21,14 +21,19 @@ func MakeSubmissions(prefix string, seed uint64, sizes []int, priority int) []ap
 		if priority >= message.NumPriorities {
 			p = message.Priority(r.IntN(message.NumPriorities))
 		}
-		out[i] = appliancetest.Submission{ClientRef: fmt.Sprint(prefix, i), Priority: p, Body: appliancetest.RandomText(r, size)}
+		out[i] = appliancetest.Submission{
+			ClientRef: fmt.Sprint(prefix, i), Priority: p, Body: appliancetest.RandomText(r, size),
+		}
 	}
 	return out
 }
 
 // SendAll submits the messages over the given number of concurrent connections, and returns the
 // results in the order of the submissions.
-func SendAll(ledger *appliancetest.SubmissionLedger, target appliancetest.APITarget, submissions []appliancetest.Submission, connectionCount int) []appliancetest.SubmitResult {
+func SendAll(
+	ledger *appliancetest.SubmissionLedger, target appliancetest.APITarget, submissions []appliancetest.Submission,
+	connectionCount int,
+) []appliancetest.SubmitResult {
 	results := make([]appliancetest.SubmitResult, len(submissions))
 	pendingIndexes := make(chan int)
 	var clients sync.WaitGroup
@@ -49,14 +54,19 @@ func SendAll(ledger *appliancetest.SubmissionLedger, target appliancetest.APITar
 
 // SendCriticalMessages submits short critical messages one at a time until stop is closed, and
 // records the results in the ledger.
-func SendCriticalMessages(ledger *appliancetest.SubmissionLedger, target appliancetest.APITarget, clientRefPrefix string, stop <-chan struct{}) {
+func SendCriticalMessages(
+	ledger *appliancetest.SubmissionLedger, target appliancetest.APITarget, clientRefPrefix string,
+	stop <-chan struct{},
+) {
 	for i := 0; ; i++ {
 		select {
 		case <-stop:
 			return
 		case <-time.After(5 * time.Millisecond):
 		}
-		ledger.Submit(target, appliancetest.Submission{ClientRef: fmt.Sprint(clientRefPrefix, i), Priority: message.Critical, Body: "the house is on fire"})
+		ledger.Submit(target, appliancetest.Submission{
+			ClientRef: fmt.Sprint(clientRefPrefix, i), Priority: message.Critical, Body: "the house is on fire",
+		})
 	}
 }
 
@@ -80,12 +90,16 @@ func CheckOutcomes(ledger *appliancetest.SubmissionLedger, allowed ...string) er
 const LoadSubmissionInterval = 40 * time.Millisecond
 
 // RunLoadDuring submits messages while action runs, and returns after the last response.
-func RunLoadDuring(ledger *appliancetest.SubmissionLedger, target appliancetest.APITarget, connections int, prefix string, seed uint64, action func()) {
+func RunLoadDuring(
+	ledger *appliancetest.SubmissionLedger, target appliancetest.APITarget, connections int, prefix string, seed uint64,
+	action func(),
+) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		ledger.RunLoad(ctx, target, connections, LoadSubmissionInterval, seed, appliancetest.MixedSubmissions(prefix, 2000))
+		ledger.RunLoad(ctx, target, connections, LoadSubmissionInterval, seed,
+			appliancetest.MixedSubmissions(prefix, 2000))
 	}()
 	action()
 	cancel()

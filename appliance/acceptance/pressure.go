@@ -62,7 +62,8 @@ func probeLoadSheddingBehavior(t *testing.T, target appliancetest.APITarget) (be
 	// Submit a low-priority message to find out which error code rejections have. Low is the first
 	// priority to be rejected under pressure.
 	if len(behavior.AcceptedPriorities) < message.NumPriorities {
-		result := appliancetest.NewSubmissionLedger().Submit(target, appliancetest.Submission{ClientRef: "rejected", Priority: message.Low, Body: "b"})
+		result := appliancetest.NewSubmissionLedger().Submit(target,
+			appliancetest.Submission{ClientRef: "rejected", Priority: message.Low, Body: "b"})
 		behavior.RejectionCode = result.ProblemCode
 	}
 	behavior.ListsServed = request(http.MethodGet, "/v1/messages?limit=1", "").StatusCode == http.StatusOK
@@ -73,7 +74,10 @@ func probeLoadSheddingBehavior(t *testing.T, target appliancetest.APITarget) (be
 // empty, AwaitPressure also waits until the pressure signal with that name is the node's highest
 // signal. Before each round of requests, AwaitPressure calls the sustainPressure functions to keep
 // the node under pressure.
-func AwaitPressure(t *testing.T, target appliancetest.APITarget, c appliancetest.AdminAPI, want BehaviorAtPressureLevel, signal string, sustainPressure ...func()) {
+func AwaitPressure(
+	t *testing.T, target appliancetest.APITarget, c appliancetest.AdminAPI, want BehaviorAtPressureLevel, signal string,
+	sustainPressure ...func(),
+) {
 	t.Helper()
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(20 * time.Millisecond) {
 		for _, f := range sustainPressure {
@@ -84,7 +88,8 @@ func AwaitPressure(t *testing.T, target appliancetest.APITarget, c appliancetest
 			return
 		}
 		if time.Now().After(deadline) {
-			t.Fatalf("pressure from signal %s (-want +got):\n%shighest signal: %s", signal, cmp.Diff(want, got), topSignal)
+			t.Fatalf("pressure from signal %s (-want +got):\n%shighest signal: %s",
+				signal, cmp.Diff(want, got), topSignal)
 		}
 	}
 }

@@ -25,7 +25,8 @@ func StartThreeProcessCluster(t *testing.T, urls [3]string, settings ...string) 
 		peers = append(peers, fmt.Sprintf("%d: %q", n+1, addresses[n]))
 	}
 	for n, address := range addresses {
-		p := appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), fmt.Sprint("FOREBAY_NODE=", n+1), "FOREBAY_DATABASE_URL="+urls[n],
+		p := appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), fmt.Sprint("FOREBAY_NODE=", n+1),
+			"FOREBAY_DATABASE_URL="+urls[n],
 			"FOREBAY_CLUSTER_LISTEN="+address, "FOREBAY_CLUSTER_PEERS={"+strings.Join(peers, ", ")+"}")
 		p.SetEnv(settings...)
 		p.Spawn()

@@ -35,7 +35,8 @@ func ForEachStore(t *testing.T, test func(t *testing.T, w StoreFixture)) {
 // fixture's store.
 func (w StoreFixture) ProcessEnv(env ...string) []string {
 	if w.PG != nil {
-		env = append(env, "FOREBAY_DATABASE_URL="+w.PG.URL(), "FOREBAY_DATABASE_MIN_POOL_SIZE=1", "FOREBAY_DATABASE_MAX_POOL_SIZE=8")
+		env = append(env, "FOREBAY_DATABASE_URL="+w.PG.URL(), "FOREBAY_DATABASE_MIN_POOL_SIZE=1",
+			"FOREBAY_DATABASE_MAX_POOL_SIZE=8")
 	}
 	return env
 }
@@ -58,7 +59,8 @@ func RunVerifyCommand(t *testing.T, p *appliancetest.Process) {
 	if err == nil {
 		err = json.Unmarshal(out, &result)
 	}
-	if err != nil || result.MissingCount != 0 || result.PendingCount != 0 || result.AcceptedCount != result.StoredCount {
+	if err != nil || result.MissingCount != 0 || result.PendingCount != 0 ||
+		result.AcceptedCount != result.StoredCount {
 		t.Fatalf("forebay verify: %v\n%s\n%s", err, out, p.LogTail())
 	}
 }
@@ -112,7 +114,9 @@ func AdoptDatabase(t *testing.T, n *appliancetest.Node) {
 
 // SimulateWithEachStoreFixture runs a test on virtual time, once with the embedded store and once
 // with PostgreSQL. In the PostgreSQL run, the StoreFixture gives the test access to the server.
-func SimulateWithEachStoreFixture(t *testing.T, test func(t *testing.T, w StoreFixture, options ...appliancetest.Option)) {
+func SimulateWithEachStoreFixture(
+	t *testing.T, test func(t *testing.T, w StoreFixture, options ...appliancetest.Option),
+) {
 	t.Run("store=embedded", func(t *testing.T) {
 		RunOnVirtualTime(t, func(t *testing.T) { test(t, StoreFixture{}, appliancetest.WithEmbeddedStore) })
 	})

@@ -107,7 +107,8 @@ func NewTenantFixture(t *testing.T) *TenantFixture {
 	secretFile := filepath.Join(t.TempDir(), "secret")
 	must(t, "write a secret", os.WriteFile(secretFile, []byte(ReplySecret), 0o600))
 	c, _, err := appliancetest.NewConfigFile(t, strings.NewReplacer("SECRET", secretFile,
-		"TWILIO", "preset: twilio, allow_cidrs: [127.0.0.0/8]", "URL", sim.NewServer(t, f.Vendor).URL).Replace(`providers:
+		"TWILIO", "preset: twilio, allow_cidrs: [127.0.0.0/8]", "URL", sim.NewServer(t, f.Vendor).URL).
+		Replace(`providers:
   wa: {channel: whatsapp, base_url: "URL", app_secret_file: "SECRET", account_settings: [phone_number_id, access_token]}
   ours: {channel: whatsapp, base_url: "URL", app_secret_file: "SECRET", access_token_file: "SECRET", phone_number_id: "9"}
   sms: {TWILIO, url: "URL/sms", account_settings: [username, token, from]}
@@ -155,7 +156,8 @@ func (c TenantClient) Call(method, provider, body string, wantStatus int, header
 	c.Fixture.t.Helper()
 	status, text := c.Request(method, "/v1/providers/"+provider, body, header...)
 	if status != wantStatus || strings.Contains(text, "TOKEN-") {
-		c.Fixture.t.Fatalf("%s %s %s: got %d %s, want %d and no token", method, provider, body, status, text, wantStatus)
+		c.Fixture.t.Fatalf("%s %s %s: got %d %s, want %d and no token",
+			method, provider, body, status, text, wantStatus)
 	}
 	if status == http.StatusOK {
 		must(c.Fixture.t, "decode "+text, json.Unmarshal([]byte(text), &v))
@@ -245,7 +247,8 @@ func PostForm(n *appliancetest.Node, hookURL string, form url.Values) (status in
 }
 
 func (r TenantRequest) WhatsAppStatus(status string, errorCode int) string {
-	return fmt.Sprintf(`{"id":%q,"status":%q,"timestamp":"1770000000","biz_opaque_callback_data":%q,"errors":[{"code":%d}]}`,
+	return fmt.Sprintf(
+		`{"id":%q,"status":%q,"timestamp":"1770000000","biz_opaque_callback_data":%q,"errors":[{"code":%d}]}`,
 		r.ProviderID, status, r.Reference, errorCode)
 }
 

@@ -21,7 +21,8 @@ func WithWhatsApp(t *testing.T, whatsAppServer *fakes.WhatsAppServer) appliancet
 	}
 	return func(c *config.Config) {
 		w := &c.Channels.WhatsApp
-		w.Enabled, w.BaseURL, w.PhoneNumberID, w.MessagesPerSecond = true, whatsAppServer.URL(), fakes.WhatsAppNumberID, 10_000
+		w.Enabled, w.BaseURL, w.PhoneNumberID, w.MessagesPerSecond = true, whatsAppServer.URL(),
+			fakes.WhatsAppNumberID, 10_000
 		w.AccessTokenFile, w.AppSecretFile = filepath.Join(dir, "token"), filepath.Join(dir, "app")
 		// Set a high failure threshold to keep the circuit breaker closed. The injected faults are
 		// meant to affect only individual messages.

@@ -130,7 +130,9 @@ func (l *AcceptanceLog) CheckRateLimit(window time.Duration, rate, burst int) er
 	l.mu.Lock()
 	accepted := slices.Clone(l.accepted)
 	l.mu.Unlock()
-	slices.SortFunc(accepted, func(a, b AcceptedMessage) int { return cmp.Compare(a.RespondedAt.UnixNano(), b.RespondedAt.UnixNano()) })
+	slices.SortFunc(accepted, func(a, b AcceptedMessage) int {
+		return cmp.Compare(a.RespondedAt.UnixNano(), b.RespondedAt.UnixNano())
+	})
 	for _, first := range accepted {
 		n := 0
 		for _, a := range accepted {

@@ -163,8 +163,10 @@ func (c Admin) ListMessages(ctx context.Context, q MessageQuery) (httpapi.Page[j
 	if q.Limit != 0 {
 		limit = strconv.Itoa(q.Limit)
 	}
-	return adminGet[httpapi.Page[jsontext.Value]](ctx, c, "/messages"+queryString("account", q.Account, "status", q.Status, "channel", q.Channel, "to", q.To,
-		"client_ref", q.ClientRef, "accepted_after", formatTime(q.AcceptedAfter), "accepted_before", formatTime(q.AcceptedBefore), "limit", limit, "cursor", q.Cursor))
+	return adminGet[httpapi.Page[jsontext.Value]](ctx, c,
+		"/messages"+queryString("account", q.Account, "status", q.Status, "channel", q.Channel, "to", q.To,
+			"client_ref", q.ClientRef, "accepted_after", formatTime(q.AcceptedAfter), "accepted_before",
+			formatTime(q.AcceptedBefore), "limit", limit, "cursor", q.Cursor))
 }
 
 // Message returns the message with the given ID as raw JSON.
@@ -238,7 +240,8 @@ func (c Admin) ConfigHistory(ctx context.Context) ([]reload.Version, error) {
 
 // DiffConfig returns the differences between two versions of the configuration.
 func (c Admin) DiffConfig(ctx context.Context, from, to uint64) (reload.VersionDiff, error) {
-	return adminGet[reload.VersionDiff](ctx, c, "/config/diff"+queryString("from", strconv.FormatUint(from, 10), "to", strconv.FormatUint(to, 10)))
+	return adminGet[reload.VersionDiff](ctx, c,
+		"/config/diff"+queryString("from", strconv.FormatUint(from, 10), "to", strconv.FormatUint(to, 10)))
 }
 
 // Verify checks that no message accepted since the given time is missing. A zero time checks all
@@ -306,5 +309,6 @@ func (c Admin) Providers(ctx context.Context) ([]delivery.ProviderStatus, error)
 
 // TestProvider sends a test message through the named provider to the recipient to.
 func (c Admin) TestProvider(ctx context.Context, name, to string) (delivery.ProviderTestResponse, error) {
-	return adminPost[delivery.ProviderTestResponse](ctx, c, joinPath("/providers", name, "test"), delivery.ProviderTestRequest{To: to})
+	return adminPost[delivery.ProviderTestResponse](ctx, c, joinPath("/providers", name, "test"),
+		delivery.ProviderTestRequest{To: to})
 }

@@ -31,7 +31,10 @@ func NewCgroup(tb testing.TB, memoryLimit int64) *Cgroup {
 	tb.Helper()
 	testenv.RequireRoot(tb)
 	const root = "/sys/fs/cgroup"
-	g := &Cgroup{tb: tb, path: filepath.Join(root, "memory", fmt.Sprintf("forebay-test-%d-%d", os.Getpid(), time.Now().UnixNano()))}
+	g := &Cgroup{
+		tb:   tb,
+		path: filepath.Join(root, "memory", fmt.Sprintf("forebay-test-%d-%d", os.Getpid(), time.Now().UnixNano())),
+	}
 	g.memoryLimitFile, g.oomEventsFile = "memory.limit_in_bytes", "memory.oom_control"
 	if _, err := os.Stat(filepath.Join(root, "memory")); err != nil {
 		g.path = filepath.Join(root, filepath.Base(g.path))
@@ -55,7 +58,8 @@ func (g *Cgroup) createWithMemoryLimit(bytes int64) {
 	tb.Helper()
 	// This is cgroup v2, where the parent cgroup must enable the memory controller.
 	if g.memoryLimitFile == "memory.max" {
-		if err := os.WriteFile(filepath.Join(filepath.Dir(g.path), "cgroup.subtree_control"), []byte("+memory"), 0o644); err != nil {
+		if err := os.WriteFile(filepath.Join(filepath.Dir(g.path), "cgroup.subtree_control"), []byte("+memory"),
+			0o644); err != nil {
 			tb.Fatalf("enable the memory controller: %v", err)
 		}
 	}
@@ -68,7 +72,8 @@ func (g *Cgroup) createWithMemoryLimit(bytes int64) {
 	if bytes == 0 {
 		return
 	}
-	if err := os.WriteFile(filepath.Join(g.path, g.memoryLimitFile), strconv.AppendInt(nil, bytes, 10), 0o644); err != nil {
+	if err := os.WriteFile(filepath.Join(g.path, g.memoryLimitFile), strconv.AppendInt(nil, bytes, 10),
+		0o644); err != nil {
 		tb.Fatalf("set memory limit of control group: %v", err)
 	}
 }

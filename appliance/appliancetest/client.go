@@ -338,7 +338,8 @@ func CheckNoMessagesMissing(tb testing.TB, c AdminAPI) {
 	if result.UnqueuedCount != 0 {
 		tb.Fatalf("verification found unqueued messages: %+v", result)
 	}
-	if result.MissingCount != 0 || result.PendingCount != 0 || result.AcceptedCount != result.StoredCount || result.FinalStatusCount != result.StoredCount {
+	if result.MissingCount != 0 || result.PendingCount != 0 || result.AcceptedCount != result.StoredCount ||
+		result.FinalStatusCount != result.StoredCount {
 		tb.Fatalf("verification found missing, pending or unfinished messages: %+v", result)
 	}
 }

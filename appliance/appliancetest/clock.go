@@ -58,7 +58,8 @@ func (c *Clock) Shift(delta time.Duration) {
 	c.tb.Helper()
 	c.offsetSeconds += int64(delta / time.Second)
 	if c.pid != 0 {
-		err := writeProcessMemory(c.pid, c.offsetMemoryAddress, binary.LittleEndian.AppendUint64(nil, uint64(c.offsetSeconds)))
+		err := writeProcessMemory(c.pid, c.offsetMemoryAddress,
+			binary.LittleEndian.AppendUint64(nil, uint64(c.offsetSeconds)))
 		// ErrNotExist means that the node's process has exited. That is harmless, because the
 		// process is given the new clock offset when it is restarted.
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -83,7 +84,8 @@ func (c *Clock) startProcess(start func(*syscall.SysProcAttr) (pid int, err erro
 		return fmt.Errorf("wait for the process to stop: %w", err)
 	}
 	if c.offsetMemoryAddress, err = findClockGettime(pid); err == nil {
-		err = writeProcessMemory(pid, c.offsetMemoryAddress, binary.LittleEndian.AppendUint64(bytes.Clone(clockGettimePatch), uint64(c.offsetSeconds)))
+		err = writeProcessMemory(pid, c.offsetMemoryAddress,
+			binary.LittleEndian.AppendUint64(bytes.Clone(clockGettimePatch), uint64(c.offsetSeconds)))
 	}
 	c.pid, c.offsetMemoryAddress = pid, c.offsetMemoryAddress+int64(len(clockGettimePatch))
 	if detachErr := syscall.PtraceDetach(pid); err == nil {

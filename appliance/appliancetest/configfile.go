@@ -81,8 +81,9 @@ func (f *ConfigFile) Files() config.Files {
 	if f.defaultDatabaseURL != "" {
 		environ = append([]string{"FOREBAY_DATABASE_URL=" + f.defaultDatabaseURL}, environ...)
 	}
-	return config.Files{Path: f.Path, Environ: append([]string{"FOREBAY_HTTP_LISTEN=127.0.0.1:0", "FOREBAY_HTTP_OPS_LISTEN=127.0.0.1:0",
-		"FOREBAY_BUFFER_MIN_FREE_DISK_BYTES=256MiB", "FOREBAY_HTTP_SHUTDOWN_DELAY=0s"}, environ...)}
+	return config.Files{Path: f.Path,
+		Environ: append([]string{"FOREBAY_HTTP_LISTEN=127.0.0.1:0", "FOREBAY_HTTP_OPS_LISTEN=127.0.0.1:0",
+			"FOREBAY_BUFFER_MIN_FREE_DISK_BYTES=256MiB", "FOREBAY_HTTP_SHUTDOWN_DELAY=0s"}, environ...)}
 }
 
 // StartClusterFromFiles starts a cluster of n nodes. Each node has its own configuration file,

@@ -107,7 +107,8 @@ func (d *DiskImage) CutPower() {
 		d.tb.Fatal(err)
 	}
 	defer f.Close()
-	if _, _, errno := unix.Syscall(unix.SYS_IOCTL, f.Fd(), ext4ShutdownIoctl, uintptr(unsafe.Pointer(&flags))); errno != 0 {
+	if _, _, errno := unix.Syscall(unix.SYS_IOCTL, f.Fd(), ext4ShutdownIoctl,
+		uintptr(unsafe.Pointer(&flags))); errno != 0 {
 		d.tb.Fatalf("cut the power of the disk: %v", errno)
 	}
 }
@@ -143,7 +144,8 @@ func (d *DiskImage) Fill(freeBytes int64) {
 		size = max(size-shortfall, 0)
 		err = f.Truncate(size)
 	}
-	for excessFreeBytes := d.freeBytes() - freeBytes; excessFreeBytes > 0 && err == nil; excessFreeBytes = d.freeBytes() - freeBytes {
+	for excessFreeBytes := d.freeBytes() - freeBytes; excessFreeBytes > 0 &&
+		err == nil; excessFreeBytes = d.freeBytes() - freeBytes {
 		if err = unix.Fallocate(int(f.Fd()), 0, size, max(excessFreeBytes, 1<<12)); err == nil {
 			size += max(excessFreeBytes, 1<<12)
 		}

@@ -64,7 +64,11 @@ type messageFingerprint struct {
 
 // NewSubmissionLedger returns an empty ledger.
 func NewSubmissionLedger() *SubmissionLedger {
-	return &SubmissionLedger{fingerprintsByClientRef: map[string]messageFingerprint{}, ackedClientRefsByID: map[string]string{}, unresolvedSubmissionsByClientRef: map[string]Submission{}, rejectedClientRefs: map[string]bool{}, outcomeCounts: map[string]int{}}
+	return &SubmissionLedger{
+		fingerprintsByClientRef: map[string]messageFingerprint{}, ackedClientRefsByID: map[string]string{},
+		unresolvedSubmissionsByClientRef: map[string]Submission{}, rejectedClientRefs: map[string]bool{},
+		outcomeCounts: map[string]int{},
+	}
 }
 
 // Submit sends one message and records the result.
@@ -92,10 +96,12 @@ func (l *SubmissionLedger) recordSubmission(s Submission, result SubmitResult) {
 			s.ClientRef, result.Err))
 	case result.StatusCode == http.StatusAccepted || result.StatusCode == http.StatusCreated:
 		if _, err := message.ParseID(result.ID); err != nil {
-			l.contractViolations = append(l.contractViolations, fmt.Sprintf("%s: accepted as %q: %v", s.ClientRef, result.ID, err))
+			l.contractViolations = append(l.contractViolations,
+				fmt.Sprintf("%s: accepted as %q: %v", s.ClientRef, result.ID, err))
 		}
 		if otherRef, ok := l.ackedClientRefsByID[result.ID]; ok && otherRef != s.ClientRef {
-			l.contractViolations = append(l.contractViolations, fmt.Sprintf("%s and %s are both accepted as %s", s.ClientRef, otherRef, result.ID))
+			l.contractViolations = append(l.contractViolations,
+				fmt.Sprintf("%s and %s are both accepted as %s", s.ClientRef, otherRef, result.ID))
 		}
 		l.ackedClientRefsByID[result.ID] = s.ClientRef
 		delete(l.rejectedClientRefs, s.ClientRef)
@@ -135,7 +141,9 @@ func postSubmission(t APITarget, s Submission) (result SubmitResult) {
 	if s.WaitSeconds > 0 {
 		header.Set("Prefer", "wait="+strconv.Itoa(s.WaitSeconds))
 	}
-	return t.Send("", map[string]any{"channel": "archive", "priority": s.Priority.String(), "client_ref": s.ClientRef, "body": s.Body}, header)
+	return t.Send("", map[string]any{
+		"channel": "archive", "priority": s.Priority.String(), "client_ref": s.ClientRef, "body": s.Body,
+	}, header)
 }
 
 // Send posts fields as JSON to the URL path "/v1/messages" + path.
@@ -164,10 +172,14 @@ func (t APITarget) Send(path string, fields map[string]any, header http.Header) 
 		err = json.Unmarshal(text, &parsed)
 	}
 	if err != nil {
-		return SubmitResult{StatusCode: resp.StatusCode, BodyTruncated: true, Err: fmt.Errorf("%d %q: %w", resp.StatusCode, text, err)}
+		return SubmitResult{
+			StatusCode: resp.StatusCode, BodyTruncated: true, Err: fmt.Errorf("%d %q: %w", resp.StatusCode, text, err),
+		}
 	}
-	result = SubmitResult{StatusCode: resp.StatusCode, RetryAfter: resp.Header.Get("Retry-After"), PreferenceApplied: resp.Header.Get("Preference-Applied"),
-		Replayed: resp.Header.Get("Idempotent-Replayed") == "true", Unreplicated: resp.Header.Get("Forebay-Replicas") == "1"}
+	result = SubmitResult{StatusCode: resp.StatusCode, RetryAfter: resp.Header.Get("Retry-After"),
+		PreferenceApplied: resp.Header.Get("Preference-Applied"),
+		Replayed:          resp.Header.Get("Idempotent-Replayed") == "true",
+		Unreplicated:      resp.Header.Get("Forebay-Replicas") == "1"}
 	result.ID, _ = parsed.ID.(string)
 	result.MessageStatus, _ = parsed.Status.(string)
 	result.ProblemCode, _ = parsed.Code.(string)
@@ -188,7 +200,8 @@ func (l *SubmissionLedger) RunLoad(
 			r := rand.New(rand.NewPCG(seed, uint64(w)))
 			for n := w; ctx.Err() == nil; n += connections {
 				wait := pause
-				if result := l.Submit(t, nextSubmission(n, r)); result.StatusCode == 0 || result.StatusCode == http.StatusServiceUnavailable {
+				if result := l.Submit(t, nextSubmission(n, r)); result.StatusCode == 0 ||
+					result.StatusCode == http.StatusServiceUnavailable {
 					wait = max(wait, 3*time.Millisecond) // the node is down or full, so back off
 				}
 				select {
@@ -206,7 +219,8 @@ func (l *SubmissionLedger) RunLoad(
 // prefix.
 func MixedSubmissions(prefix string, maxSize int) func(n int, r *rand.Rand) Submission {
 	return func(n int, r *rand.Rand) Submission {
-		s := Submission{ClientRef: prefix + strconv.Itoa(n), Priority: message.Priority(r.IntN(message.NumPriorities)), Body: RandomText(r, 1+r.IntN(1+r.IntN(maxSize)))}
+		s := Submission{ClientRef: prefix + strconv.Itoa(n), Priority: message.Priority(r.IntN(message.NumPriorities)),
+			Body: RandomText(r, 1+r.IntN(1+r.IntN(maxSize)))}
 		if n%3 == 0 {
 			s.IdempotencyKey = "key-" + s.ClientRef
 		}
@@ -258,7 +272,8 @@ func (l *SubmissionLedger) Summary() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return fmt.Sprintf("%d sent, %d acknowledged; responses %v; max latency %v",
-		len(l.fingerprintsByClientRef), len(l.ackedClientRefsByID), l.outcomeCounts, l.maxLatency.Round(time.Millisecond))
+		len(l.fingerprintsByClientRef), len(l.ackedClientRefsByID), l.outcomeCounts,
+		l.maxLatency.Round(time.Millisecond))
 }
 
 // Count returns the number of submissions with the given outcome, such as "202", "503 draining",

@@ -49,7 +49,8 @@ func NewNetwork(tb testing.TB, hostCount int) *Network {
 		host := i + 1
 		n.runCommand("ip", "netns", "add", namespace)
 		n.runCommand("ip", "-n", namespace, "link", "set", "lo", "up")
-		n.runCommand("ip", "-n", n.hubNamespace(), "link", "add", fmt.Sprintf("p%d", host), "type", "veth", "peer", "name", "eth0", "netns", namespace)
+		n.runCommand("ip", "-n", n.hubNamespace(), "link", "add", fmt.Sprintf("p%d", host), "type", "veth", "peer",
+			"name", "eth0", "netns", namespace)
 		n.runCommand("ip", "-n", n.hubNamespace(), "link", "set", fmt.Sprintf("p%d", host), "master", "br0", "up")
 		n.runCommand("ip", "-n", namespace, "addr", "add", n.Address(host)+"/24", "dev", "eth0")
 		n.runCommand("ip", "-n", namespace, "link", "set", "eth0", "address", macAddress(host), "up")
@@ -110,7 +111,8 @@ func (n *Network) Heal() {
 // setARPEntry sets a static ARP entry on one host (from) for the IP address of another (to).
 func (n *Network) setARPEntry(from, to int, mac string) {
 	n.tb.Helper()
-	n.runCommand("ip", "-n", n.Namespace(from), "neigh", "replace", n.Address(to), "lladdr", mac, "dev", "eth0", "nud", "permanent")
+	n.runCommand("ip", "-n", n.Namespace(from), "neigh", "replace", n.Address(to), "lladdr", mac, "dev", "eth0", "nud",
+		"permanent")
 }
 
 // Isolate cuts a host off from all others, in both directions.
@@ -128,9 +130,10 @@ func (n *Network) Isolate(host int) {
 func (n *Network) DropPackets(percent int) {
 	n.tb.Helper()
 	for _, namespace := range n.namespaces() {
-		n.runCommand("ip", "netns", "exec", namespace, "/usr/sbin/nft", fmt.Sprintf("add table inet loss; add counter inet loss lost; "+
-			"add chain inet loss in { type filter hook input priority 0; }; "+
-			"add rule inet loss in iifname eth0 numgen random mod 100 < %d counter name lost drop", percent))
+		n.runCommand("ip", "netns", "exec", namespace, "/usr/sbin/nft",
+			fmt.Sprintf("add table inet loss; add counter inet loss lost; "+
+				"add chain inet loss in { type filter hook input priority 0; }; "+
+				"add rule inet loss in iifname eth0 numgen random mod 100 < %d counter name lost drop", percent))
 	}
 	n.dropsPackets = true
 }
@@ -139,7 +142,8 @@ func (n *Network) DropPackets(percent int) {
 func (n *Network) DroppedPackets() (packets int) {
 	n.tb.Helper()
 	for _, namespace := range n.namespaces() {
-		out, err := exec.Command("ip", "netns", "exec", namespace, "/usr/sbin/nft", "list", "counter", "inet", "loss", "lost").Output()
+		out, err := exec.Command("ip", "netns", "exec", namespace, "/usr/sbin/nft", "list", "counter", "inet", "loss",
+			"lost").Output()
 		if err != nil {
 			n.tb.Fatalf("count dropped packets: %v", err)
 		}

@@ -72,7 +72,8 @@ func BinaryPath(tb testing.TB) string {
 			return
 		}
 		cachedBinaryBuild.path = filepath.Join(dir, "forebay")
-		if out, err := exec.Command("go", "build", "-ldflags=-s -w", "-o", cachedBinaryBuild.path, "forebay/appliance/cmd/forebay").CombinedOutput(); err != nil {
+		if out, err := exec.Command("go", "build", "-ldflags=-s -w", "-o", cachedBinaryBuild.path,
+			"forebay/appliance/cmd/forebay").CombinedOutput(); err != nil {
 			cachedBinaryBuild.err = fmt.Errorf("%w: %s", err, out)
 		}
 	})
@@ -122,8 +123,10 @@ func NewProcess(tb testing.TB, dir string, settings ...string) *Process {
 	if err := os.WriteFile(configPath, []byte("node: 1\nlog: {level: warn}\n"), 0o600); err != nil {
 		tb.Fatal(err)
 	}
-	p.env = append(os.Environ(), "FOREBAY_CONFIG="+configPath, "FOREBAY_DATA_DIR="+dir, "FOREBAY_HTTP_LISTEN="+apiAddress,
-		"FOREBAY_HTTP_OPS_LISTEN="+opsAddress, "FOREBAY_BUFFER_MIN_FREE_DISK_BYTES=256MiB", "FOREBAY_HTTP_SHUTDOWN_DELAY=0s",
+	p.env = append(os.Environ(), "FOREBAY_CONFIG="+configPath, "FOREBAY_DATA_DIR="+dir,
+		"FOREBAY_HTTP_LISTEN="+apiAddress,
+		"FOREBAY_HTTP_OPS_LISTEN="+opsAddress, "FOREBAY_BUFFER_MIN_FREE_DISK_BYTES=256MiB",
+		"FOREBAY_HTTP_SHUTDOWN_DELAY=0s",
 		// The limits are high enough not to affect tests that are not about rate limiting.
 		"FOREBAY_RATE_LIMITING_PLANS={test: {requests_per_minute: 100000000, "+
 			"burst: 1000000, concurrent: 100000, highest_priority: critical}}")
@@ -180,7 +183,8 @@ func (p *Process) Spawn() {
 	p.tb.Helper()
 	p.cmd = p.Command("serve")
 	if p.fileLimit > 0 {
-		p.cmd = exec.Command("prlimit", append([]string{fmt.Sprintf("--nofile=%d:%d", p.fileLimit, p.fileLimit)}, p.cmd.Args...)...)
+		p.cmd = exec.Command("prlimit",
+			append([]string{fmt.Sprintf("--nofile=%d:%d", p.fileLimit, p.fileLimit)}, p.cmd.Args...)...)
 		p.cmd.Env = p.env
 	}
 	if p.cgroup != nil {
@@ -259,14 +263,16 @@ func (p *Process) captureLog(r io.Reader) {
 	var fullLog io.Writer = io.Discard
 	// For debugging, FOREBAYTEST_LOGS names a directory that receives the complete log output.
 	if dir := os.Getenv("FOREBAYTEST_LOGS"); dir != "" {
-		fullLog, _ = os.OpenFile(filepath.Join(dir, strings.ReplaceAll(p.DataDir, "/", "_")), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
+		fullLog, _ = os.OpenFile(filepath.Join(dir, strings.ReplaceAll(p.DataDir, "/", "_")),
+			os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	}
 	for lines.Scan() {
 		text := lines.Text()
 		fmt.Fprintln(fullLog, text)
 		fmt.Fprintln(p.Anomalies, text)
 		p.mu.Lock()
-		if crashLineCount > 0 || strings.HasPrefix(text, "panic: ") || strings.HasPrefix(text, "fatal error: ") || strings.HasPrefix(text, "unexpected fault ") {
+		if crashLineCount > 0 || strings.HasPrefix(text, "panic: ") || strings.HasPrefix(text, "fatal error: ") ||
+			strings.HasPrefix(text, "unexpected fault ") {
 			crashLineCount++
 		}
 		if crashLineCount <= maxCrashLines {

@@ -29,7 +29,8 @@ func PostgresRows(tb testing.TB, url string) []Row {
 		tb.Fatalf("connect to the database: %v", err)
 	}
 	defer conn.Close(ctx)
-	result, err := conn.Query(ctx, `SELECT id::text, coalesce(client_ref, ''), priority, status, coalesce(body, ''), seq,
+	result, err := conn.Query(ctx,
+		`SELECT id::text, coalesce(client_ref, ''), priority, status, coalesce(body, ''), seq,
 		(extract(epoch FROM stored_at) * 1000000)::bigint FROM messages ORDER BY seq`)
 	if err != nil {
 		tb.Fatalf("read the rows: %v", err)
@@ -75,8 +76,9 @@ func ReadEmbeddedStoreRows(tb testing.TB, dataDir string) []Row {
 		}
 		for i := range page.Records {
 			r := &page.Records[i]
-			rows = append(rows, Row{ID: r.ID.String(), ClientRef: r.ClientRef, Priority: r.Priority.String(), Status: r.Status.String(),
-				Body: r.Body, Seq: r.Seq, StoredAt: r.StoredAt.UnixMicro()})
+			rows = append(rows,
+				Row{ID: r.ID.String(), ClientRef: r.ClientRef, Priority: r.Priority.String(), Status: r.Status.String(),
+					Body: r.Body, Seq: r.Seq, StoredAt: r.StoredAt.UnixMicro()})
 		}
 		if page.Next.IsZero() {
 			return rows

@@ -31,7 +31,9 @@ type WebhookReceiver struct {
 
 // NewWebhookReceiver starts a receiver that runs until the test ends.
 func NewWebhookReceiver(tb testing.TB) *WebhookReceiver {
-	r := &WebhookReceiver{bodiesByPath: map[string][]string{}, countByID: map[string]int{}, failuresLeft: map[string]int{}}
+	r := &WebhookReceiver{
+		bodiesByPath: map[string][]string{}, countByID: map[string]int{}, failuresLeft: map[string]int{},
+	}
 	r.Server = sim.NewServer(tb, r)
 	return r
 }
@@ -85,7 +87,8 @@ func (r *WebhookReceiver) DeliveryCount(id string) int {
 // WithWebhooks is an Option that allows webhooks to plain HTTP receivers on loopback and shortens
 // the retry backoff.
 func WithWebhooks(c *config.Config) {
-	c.Channels.Webhook.AllowCIDRs, c.Channels.Webhook.AllowHTTP = []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}, true
+	c.Channels.Webhook.AllowCIDRs, c.Channels.Webhook.AllowHTTP = []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")},
+		true
 	c.Delivery.BaseDelay, c.Delivery.MaxDelay = 20*time.Millisecond, 200*time.Millisecond
 }
 

@@ -56,11 +56,14 @@ func runBaselineServer(serverSpec string) {
 		if err != nil {
 			panic(err)
 		}
-		if _, err := pool.Exec(context.Background(), "CREATE TABLE IF NOT EXISTS baseline (id uuid PRIMARY KEY, channel text, priority text, body text, client_ref text, accepted_at timestamptz)"); err != nil {
+		if _, err := pool.Exec(context.Background(),
+			"CREATE TABLE IF NOT EXISTS baseline (id uuid PRIMARY KEY, channel text, priority text, body text, "+
+				"client_ref text, accepted_at timestamptz)"); err != nil {
 			panic(err)
 		}
 		insert = func(ctx context.Context, id message.ID, s *submission) error {
-			_, err := pool.Exec(ctx, "INSERT INTO baseline VALUES ($1, $2, $3, $4, $5, now())", [16]byte(id), s.Channel, s.Priority, s.Body, s.ClientRef)
+			_, err := pool.Exec(ctx, "INSERT INTO baseline VALUES ($1, $2, $3, $4, $5, now())", [16]byte(id), s.Channel,
+				s.Priority, s.Body, s.ClientRef)
 			return err
 		}
 	}
@@ -68,7 +71,8 @@ func runBaselineServer(serverSpec string) {
 	counter := uint16(0)
 	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		var s submission
-		if err := json.UnmarshalRead(http.MaxBytesReader(w, r.Body, 256<<10), &s, json.RejectUnknownMembers(true)); err != nil {
+		if err := json.UnmarshalRead(http.MaxBytesReader(w, r.Body, 256<<10), &s,
+			json.RejectUnknownMembers(true)); err != nil {
 			http.Error(w, err.Error(), http.StatusBadRequest)
 			return
 		}

@@ -86,7 +86,10 @@ func runLoad(b *testing.B, c loadtest.Config) loadtest.Result {
 // use.
 func runMixedLoad(c loadtest.Config) (loadtest.Result, error) {
 	c.BodySizes = []int{512}
-	c.Priorities = []message.Priority{message.Critical, message.Normal, message.High, message.Normal, message.Low, message.Normal, message.High, message.Normal, message.Low, message.Normal}
+	c.Priorities = []message.Priority{
+		message.Critical, message.Normal, message.High, message.Normal, message.Low, message.Normal, message.High,
+		message.Normal, message.Low, message.Normal,
+	}
 	return loadtest.Run(context.Background(), c)
 }
 
@@ -143,7 +146,10 @@ func fillWAL(b *testing.B, dir string, n int) {
 	const batchSize = 2000
 	ms, out := make([]*message.Message, batchSize), make([]message.Receipt, batchSize)
 	for i := range ms {
-		ms[i] = &message.Message{Account: "acme", Channel: message.ChannelArchive, Priority: message.Priority(i % message.NumPriorities), Body: strings.Repeat("a message of five hundred and twelve bytes, ", 12)[:512], ClientRef: "backlog"}
+		ms[i] = &message.Message{
+			Account: "acme", Channel: message.ChannelArchive, Priority: message.Priority(i % message.NumPriorities),
+			Body: strings.Repeat("a message of five hundred and twelve bytes, ", 12)[:512], ClientRef: "backlog",
+		}
 	}
 	for done := 0; done < n; done += batchSize {
 		if err := l.AppendBatch(context.Background(), ms, out); err != nil {
@@ -199,7 +205,10 @@ func BenchmarkBacklog(b *testing.B) {
 	for range 5 {
 		for i, p := range nodes {
 			waitUntilIdle(b, nodes...)
-			r := runLoad(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 256, MessagesPerSecond: 5000, Duration: 15 * time.Second})
+			r := runLoad(b, loadtest.Config{
+				URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 256, MessagesPerSecond: 5000,
+				Duration: 15 * time.Second,
+			})
 			p99[i] = append(p99[i], r.Latency.P99)
 		}
 	}
@@ -207,7 +216,8 @@ func BenchmarkBacklog(b *testing.B) {
 		b.Logf("p99 with a backlog of %d, in ms: %.1f", n, p99[i])
 		if n > 0 {
 			addResultRow(fmt.Sprintf("p99 of acceptance with a backlog of %d ÷ with no backlog", n),
-				fmt.Sprintf("%.2f (%.2f ms ÷ %.2f ms)", median(p99[i])/median(p99[0]), median(p99[i]), median(p99[0])), "≤ 1.2")
+				fmt.Sprintf("%.2f (%.2f ms ÷ %.2f ms)", median(p99[i])/median(p99[0]), median(p99[i]), median(p99[0])),
+				"≤ 1.2")
 		}
 	}
 	for i, p := range nodes {
@@ -219,7 +229,8 @@ func BenchmarkBacklog(b *testing.B) {
 		if backlogSizes[i] == 1_000_000 {
 			targetText = "≤ 2 s"
 		}
-		addResultRow(fmt.Sprintf("ready after kill -9 with a backlog of %d", backlogSizes[i]), fmt.Sprintf("%.2f s", time.Since(start).Seconds()), targetText)
+		addResultRow(fmt.Sprintf("ready after kill -9 with a backlog of %d", backlogSizes[i]),
+			fmt.Sprintf("%.2f s", time.Since(start).Seconds()), targetText)
 		p.Kill()
 	}
 }

@@ -30,11 +30,14 @@ type benchmarkBackend struct {
 // newBackendSystem returns a system to compare Forebay with. The system consists of an HTTP front
 // end and the backend that newBackend creates. The front end is the program named "compare". The
 // argument toolsDir is the directory that contains this program.
-func newBackendSystem(b *testing.B, toolsDir, kind string, newBackend func(b *testing.B, toolsDir string) benchmarkBackend) comparedSystem {
+func newBackendSystem(
+	b *testing.B, toolsDir, kind string, newBackend func(b *testing.B, toolsDir string) benchmarkBackend,
+) comparedSystem {
 	store := newBackend(b, toolsDir)
 	var servers []*exec.Cmd // the HTTP front end and, once started, the process that delivers messages
 	var location string
-	displayNames := map[string]string{"file": "plain file with group commit", "redis": "Redis Streams, appendfsync always", "nats": "NATS JetStream, atomic batches, sync_interval always",
+	displayNames := map[string]string{"file": "plain file with group commit",
+		"redis": "Redis Streams, appendfsync always", "nats": "NATS JetStream, atomic batches, sync_interval always",
 		"copy": "batched COPY into PostgreSQL", "rabbitmq": "RabbitMQ, quorum queues"}
 	return comparedSystem{name: displayNames[kind],
 		start: func() (string, string, []int) {
@@ -121,7 +124,8 @@ func singleProcessBackend(b *testing.B, startProcess func(address, dir string) *
 func redisBackend(b *testing.B, _ string) benchmarkBackend {
 	return singleProcessBackend(b, func(address, dir string) *exec.Cmd {
 		_, port, _ := strings.Cut(address, ":")
-		return spawnServer(b, address, "redis-server", "--bind", "127.0.0.1", "--port", port, "--dir", dir, "--appendonly", "yes", "--appendfsync", "always", "--save", "", "--loglevel", "warning")
+		return spawnServer(b, address, "redis-server", "--bind", "127.0.0.1", "--port", port, "--dir", dir,
+			"--appendonly", "yes", "--appendfsync", "always", "--save", "", "--loglevel", "warning")
 	}, "")
 }
 
@@ -133,13 +137,18 @@ func natsBackend(b *testing.B, toolsDir string) benchmarkBackend {
 
 func startNATS(b *testing.B, toolsDir, address, dir, extraConfig string) *exec.Cmd {
 	config := filepath.Join(dir, "nats.conf")
-	mustSucceed(b, os.WriteFile(config, fmt.Appendf(nil, "listen: %q\njetstream { store_dir: %q, sync_interval: always }\n%s", address, dir, extraConfig), 0o600))
-	return spawnServer(b, address, filepath.Join(toolsDir, "nats-server"), "-c", config, "-l", filepath.Join(dir, "log"))
+	mustSucceed(b, os.WriteFile(config,
+		fmt.Appendf(nil, "listen: %q\njetstream { store_dir: %q, sync_interval: always }\n%s",
+			address, dir, extraConfig), 0o600))
+	return spawnServer(b, address, filepath.Join(toolsDir, "nats-server"), "-c", config, "-l",
+		filepath.Join(dir, "log"))
 }
 
 // newThreeServerBackend returns a backend that consists of three servers. The backend cannot be
 // restarted.
-func newThreeServerBackend(b *testing.B, url string, start func(dirs, clientAddrs []string) []*exec.Cmd) benchmarkBackend {
+func newThreeServerBackend(
+	b *testing.B, url string, start func(dirs, clientAddrs []string) []*exec.Cmd,
+) benchmarkBackend {
 	var cmds []*exec.Cmd
 	return benchmarkBackend{start: func(bool) (string, []int) {
 		var dirs, clientAddrs, urls []string
@@ -165,8 +174,9 @@ func natsClusterBackend(b *testing.B, toolsDir string) benchmarkBackend {
 	return newThreeServerBackend(b, "nats://", func(dirs, clientAddresses []string) (cmds []*exec.Cmd) {
 		routes := []string{freeport.Address(b), freeport.Address(b), freeport.Address(b)}
 		for i := range clientAddresses {
-			cmds = append(cmds, startNATS(b, toolsDir, clientAddresses[i], dirs[i], fmt.Sprintf("server_name: n%d\ncluster { name: compare, listen: %q, routes: [%q, %q, %q] }\n",
-				i, routes[i], "nats://"+routes[0], "nats://"+routes[1], "nats://"+routes[2])))
+			cmds = append(cmds, startNATS(b, toolsDir, clientAddresses[i], dirs[i],
+				fmt.Sprintf("server_name: n%d\ncluster { name: compare, listen: %q, routes: [%q, %q, %q] }\n",
+					i, routes[i], "nats://"+routes[0], "nats://"+routes[1], "nats://"+routes[2])))
 		}
 		return cmds
 	})
@@ -183,14 +193,20 @@ func rabbitClusterBackend(b *testing.B, _ string) benchmarkBackend {
 		spawnServer(b, "127.0.0.1:"+port, "sh", "-c", "exec epmd -address 127.0.0.1 -port "+port+" 2>/dev/null")
 		for i, dir := range dirs {
 			mustSucceed(b, os.WriteFile(filepath.Join(dir, ".erlang.cookie"), []byte("compare"), 0o400))
-			mustSucceed(b, os.WriteFile(filepath.Join(dir, "rabbitmq.conf"), fmt.Appendf(nil, "listeners.tcp.1 = %s\ncluster_formation.peer_discovery_backend = classic_config\n"+
-				"cluster_formation.classic_config.nodes.1 = r0@localhost\ncluster_formation.classic_config.nodes.2 = r1@localhost\ncluster_formation.classic_config.nodes.3 = r2@localhost\n", clientAddresses[i]), 0o600))
+			mustSucceed(b, os.WriteFile(filepath.Join(dir, "rabbitmq.conf"),
+				fmt.Appendf(nil, "listeners.tcp.1 = %s\ncluster_formation.peer_discovery_backend = classic_config\n"+
+					"cluster_formation.classic_config.nodes.1 = r0@localhost\n"+
+					"cluster_formation.classic_config.nodes.2 = r1@localhost\n"+
+					"cluster_formation.classic_config.nodes.3 = r2@localhost\n", clientAddresses[i]), 0o600))
 			cmd := exec.Command("/usr/lib/rabbitmq/bin/rabbitmq-server")
-			cmd.Env = append(os.Environ(), "HOME="+dir, "ERL_EPMD_ADDRESS=127.0.0.1", "ERL_EPMD_PORT="+port, "RABBITMQ_NODENAME=r"+strconv.Itoa(i)+"@localhost",
-				"RABBITMQ_DIST_PORT="+strconv.Itoa(freeport.Port(b)), "RABBITMQ_MNESIA_BASE="+dir, "RABBITMQ_LOG_BASE="+dir, "RABBITMQ_ENABLED_PLUGINS_FILE="+filepath.Join(dir, "plugins"),
+			cmd.Env = append(os.Environ(), "HOME="+dir, "ERL_EPMD_ADDRESS=127.0.0.1", "ERL_EPMD_PORT="+port,
+				"RABBITMQ_NODENAME=r"+strconv.Itoa(i)+"@localhost",
+				"RABBITMQ_DIST_PORT="+strconv.Itoa(freeport.Port(b)), "RABBITMQ_MNESIA_BASE="+dir,
+				"RABBITMQ_LOG_BASE="+dir, "RABBITMQ_ENABLED_PLUGINS_FILE="+filepath.Join(dir, "plugins"),
 				// RUNNING_UNDER_SYSTEMD makes RabbitMQ's start script exec the server instead of
 				// running the server as a child process.
-				"RABBITMQ_CONFIG_FILE="+filepath.Join(dir, "rabbitmq.conf"), "RABBITMQ_CONF_ENV_FILE=/dev/null", "RUNNING_UNDER_SYSTEMD=1",
+				"RABBITMQ_CONFIG_FILE="+filepath.Join(dir, "rabbitmq.conf"), "RABBITMQ_CONF_ENV_FILE=/dev/null",
+				"RUNNING_UNDER_SYSTEMD=1",
 				"RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS=-kernel inet_dist_use_interface {127,0,0,1}")
 			mustSucceed(b, cmd.Start())
 			b.Cleanup(func() { killProcess(cmd) })

@@ -70,13 +70,20 @@ func BenchmarkCompare(b *testing.B) {
 		})
 	}
 	b.Run("killed", func(b *testing.B) {
-		for _, c := range []comparedSystem{forebayNodeUnderTest(b), newBackendSystem(b, toolsDir, "file", plainFileBackend), newBackendSystem(b, toolsDir, "redis", redisBackend), newBackendSystem(b, toolsDir, "nats", natsBackend), newBackendSystem(b, toolsDir, "copy", postgresBackend)} {
+		for _, c := range []comparedSystem{
+			forebayNodeUnderTest(b), newBackendSystem(b, toolsDir, "file", plainFileBackend),
+			newBackendSystem(b, toolsDir, "redis", redisBackend), newBackendSystem(b, toolsDir, "nats", natsBackend),
+			newBackendSystem(b, toolsDir, "copy", postgresBackend),
+		} {
 			lostCount, ackedCount := killAndCountLosses(b, &c)
 			addResultRow(c.name+": lost by kill -9 under load", fmt.Sprintf("%d of %d", lostCount, ackedCount), "0")
 		}
 	})
 	b.Run("cluster", func(b *testing.B) {
-		for _, c := range []comparedSystem{forebayClusterUnderTest(b), newBackendSystem(b, toolsDir, "nats", natsClusterBackend), newBackendSystem(b, toolsDir, "rabbitmq", rabbitClusterBackend)} {
+		for _, c := range []comparedSystem{
+			forebayClusterUnderTest(b), newBackendSystem(b, toolsDir, "nats", natsClusterBackend),
+			newBackendSystem(b, toolsDir, "rabbitmq", rabbitClusterBackend),
+		} {
 			url, key, pids := c.start()
 			var f benchmarkSamples
 			for range measurementRounds {
@@ -87,9 +94,13 @@ func BenchmarkCompare(b *testing.B) {
 		}
 	})
 	b.Run("receiver", func(b *testing.B) {
-		for _, c := range []comparedSystem{forebayNodeUnderTest(b), forebayNodeUnderTest(b, "FOREBAY_BUFFER_BATCH_TIMEOUT=1ms"), newBackendSystem(b, toolsDir, "redis", redisBackend), newBackendSystem(b, toolsDir, "nats", natsBackend)} {
+		for _, c := range []comparedSystem{
+			forebayNodeUnderTest(b), forebayNodeUnderTest(b, "FOREBAY_BUFFER_BATCH_TIMEOUT=1ms"),
+			newBackendSystem(b, toolsDir, "redis", redisBackend), newBackendSystem(b, toolsDir, "nats", natsBackend),
+		} {
 			p50, p99 := measureEndToEndLatency(b, c)
-			addResultRow(fmt.Sprintf("%s: latency from request to receiver, %d/s", c.name, deliveriesPerSecond), fmt.Sprintf("p50 %.1f ms, p99 %.1f ms", p50, p99), "")
+			addResultRow(fmt.Sprintf("%s: latency from request to receiver, %d/s", c.name, deliveriesPerSecond),
+				fmt.Sprintf("p50 %.1f ms, p99 %.1f ms", p50, p99), "")
 		}
 	})
 }
@@ -100,7 +111,8 @@ type benchmarkSamples [4][]float64
 
 func (f *benchmarkSamples) addLoadTestSample(b *testing.B, connections int, url, key string, pids []int) {
 	b.Helper()
-	r := runLoad(b, loadtest.Config{URL: url, APIKeys: []string{key}, Connections: connections, Duration: 3 * time.Second})
+	r := runLoad(b,
+		loadtest.Config{URL: url, APIKeys: []string{key}, Connections: connections, Duration: 3 * time.Second})
 	if r.OK != r.SentCount {
 		b.Errorf("%d of %d were not accepted: %v %v", r.SentCount-r.OK, r.SentCount, r.StatusCodes, r.Errors)
 	}
@@ -114,7 +126,9 @@ func (f *benchmarkSamples) addLoadTestSample(b *testing.B, connections int, url,
 }
 
 func (f *benchmarkSamples) addToResultTable(name string, connections int) {
-	addResultRow(fmt.Sprintf("%s, %d connections", name, connections), fmt.Sprintf("%.0f/s, p50 %.1f ms, p99 %.1f ms, %.0f MiB", median(f[0]), median(f[1]), median(f[2]), median(f[3])), "")
+	addResultRow(fmt.Sprintf("%s, %d connections", name, connections),
+		fmt.Sprintf("%.0f/s, p50 %.1f ms, p99 %.1f ms, %.0f MiB",
+			median(f[0]), median(f[1]), median(f[2]), median(f[3])), "")
 }
 
 const deliveriesPerSecond = 1000 // a rate too low to saturate any of the compared systems
@@ -139,7 +153,9 @@ func killAndCountLosses(b *testing.B, c *comparedSystem) (lost, acked int) {
 	var lines bytes.Buffer
 	killTimer := time.AfterFunc(2*time.Second, c.kill)
 	defer killTimer.Stop()
-	if _, err := runMixedLoad(loadtest.Config{URL: url, APIKeys: []string{key}, Connections: 100, Duration: 3 * time.Second, AckLog: &lines}); err != nil {
+	if _, err := runMixedLoad(loadtest.Config{
+		URL: url, APIKeys: []string{key}, Connections: 100, Duration: 3 * time.Second, AckLog: &lines,
+	}); err != nil {
 		b.Fatal(err)
 	}
 	ids := map[string]string{} // message IDs by client_ref
@@ -160,7 +176,8 @@ func killAndCountLosses(b *testing.B, c *comparedSystem) (lost, acked int) {
 // variables.
 func forebayNodeUnderTest(b *testing.B, settings ...string) comparedSystem {
 	var p *appliancetest.Process
-	settings = append(settings, "FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=true", "FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]")
+	settings = append(settings, "FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=true",
+		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]")
 	return comparedSystem{name: strings.Join(append([]string{"forebay"}, settings[:len(settings)-2]...), ", "),
 		start: func() (string, string, []int) {
 			p = appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), settings...)
@@ -211,7 +228,8 @@ func forebayClusterUnderTest(b *testing.B) comparedSystem {
 	var nodes []*appliancetest.Process
 	return comparedSystem{name: "forebay, two replicas",
 		start: func() (string, string, []int) {
-			nodes = startThreeNodes(b, "FOREBAY_DATABASE_URL="+pgtest.StartPostgres(b, pgtest.WithFsync()).URL(), "FOREBAY_BUFFER_REPLICAS=2")
+			nodes = startThreeNodes(b, "FOREBAY_DATABASE_URL="+pgtest.StartPostgres(b, pgtest.WithFsync()).URL(),
+				"FOREBAY_BUFFER_REPLICAS=2")
 			return nodes[0].URL, nodes[0].APIKey, []int{nodes[0].PID(), nodes[1].PID(), nodes[2].PID()}
 		},
 		kill: func() {

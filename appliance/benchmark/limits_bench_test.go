@@ -40,7 +40,9 @@ func startRateLimitedCluster(b *testing.B, accounts int) *rateLimitedCluster {
 		peersYAML += fmt.Sprintf("%d: '%s', ", n+1, addresses[n])
 	}
 	for n, address := range addresses {
-		p := appliancetest.NewProcess(b, filepath.Join(b.TempDir(), "data"), "FOREBAY_DATABASE_URL="+pg.URL(), "FOREBAY_DATABASE_MAX_POOL_SIZE=8", "FOREBAY_DATABASE_MIN_POOL_SIZE=1", "FOREBAY_CONFIG="+c.configFile, fmt.Sprint("FOREBAY_NODE=", n+1),
+		p := appliancetest.NewProcess(b, filepath.Join(b.TempDir(), "data"), "FOREBAY_DATABASE_URL="+pg.URL(),
+			"FOREBAY_DATABASE_MAX_POOL_SIZE=8", "FOREBAY_DATABASE_MIN_POOL_SIZE=1", "FOREBAY_CONFIG="+c.configFile,
+			fmt.Sprint("FOREBAY_NODE=", n+1),
 			"FOREBAY_CLUSTER_LISTEN="+address, "FOREBAY_CLUSTER_PEERS="+peersYAML+"}",
 			"FOREBAY_RATE_LIMITING_PLANS={premium: {requests_per_minute: 1000, burst: 200, concurrent: 100}}")
 		p.Spawn()
@@ -55,7 +57,8 @@ func startRateLimitedCluster(b *testing.B, accounts int) *rateLimitedCluster {
 
 // writeConfig writes the configuration file, with rate limiting enabled or disabled.
 func (c *rateLimitedCluster) writeConfig(rateLimiting bool) {
-	mustSucceed(c.B, os.WriteFile(c.configFile, fmt.Appendf(nil, "rate_limiting: {enabled: %v}\n", rateLimiting), 0o600))
+	mustSucceed(c.B,
+		os.WriteFile(c.configFile, fmt.Appendf(nil, "rate_limiting: {enabled: %v}\n", rateLimiting), 0o600))
 }
 
 // createAccounts creates the given number of accounts, each with one API key. It also forces the
@@ -68,7 +71,8 @@ func (c *rateLimitedCluster) createAccounts(accounts int) {
 	mustSucceed(c.B, err)
 	c.apiKeys = make([]string, accounts)
 	forEachConcurrently(c.B, accountNames(accounts), func(i int, name string) error {
-		if _, err := adminClient.CreateAccount(context.Background(), cluster.CreateAccountRequest{ID: name, Plan: "premium"}); err != nil {
+		if _, err := adminClient.CreateAccount(context.Background(),
+			cluster.CreateAccountRequest{ID: name, Plan: "premium"}); err != nil {
 			return err
 		}
 		key, err := adminClient.CreateKey(context.Background(), name, cluster.CreateKeyRequest{Label: "bench"})
@@ -99,7 +103,8 @@ func BenchmarkLimitElection(b *testing.B) {
 		for i := range results {
 			survivor := (leader + 1 + i%2) % len(c.nodes)
 			clientGroup.Go(func() {
-				results[i] = appliancetest.NewAcceptanceLog().Submit(c.submissionTarget(survivor, round*accountsPerElection+i), survivor)
+				results[i] = appliancetest.NewAcceptanceLog().
+					Submit(c.submissionTarget(survivor, round*accountsPerElection+i), survivor)
 			})
 			time.Sleep(30 * time.Millisecond)
 		}
@@ -116,7 +121,8 @@ func BenchmarkLimitElection(b *testing.B) {
 	slices.Sort(latencies)
 	p99 := latencies[len(latencies)*99/100]
 	addResultRow(fmt.Sprintf("first message of an account while a leader is elected, %d elections: p99", elections),
-		fmt.Sprintf("%.1f s (median %.0f ms; %d of %d rejected)", p99, 1000*median(latencies), rejected, len(latencies)), "< 3 s")
+		fmt.Sprintf("%.1f s (median %.0f ms; %d of %d rejected)",
+			p99, 1000*median(latencies), rejected, len(latencies)), "< 3 s")
 	b.ReportMetric(p99, "s,p99")
 }
 

@@ -39,7 +39,9 @@ type outageLoadResult struct {
 // bulk load has messages of every priority except critical. The other load has critical messages at
 // a steady rate. runUnderLoad then restarts the database and checks that every accepted message is
 // stored.
-func (o outageScenario) runUnderLoad(tb testing.TB, p *appliancetest.Process, pg *pgtest.Postgres, bulkLoad loadtest.Config) (s outageLoadResult) {
+func (o outageScenario) runUnderLoad(
+	tb testing.TB, p *appliancetest.Process, pg *pgtest.Postgres, bulkLoad loadtest.Config,
+) (s outageLoadResult) {
 	tb.Helper()
 	c := p.Admin()
 	defer c.Close()
@@ -52,12 +54,17 @@ func (o outageScenario) runUnderLoad(tb testing.TB, p *appliancetest.Process, pg
 	o.stop(pg)
 	memory := p.WatchMemory()
 	bulkLoad.URL, bulkLoad.APIKeys, bulkLoad.Timeout = p.URL, []string{p.APIKey}, time.Minute
-	bulkLoad.Priorities = []message.Priority{message.High, message.Normal, message.Normal, message.Low, message.Normal, message.High, message.Normal, message.Normal, message.Low}
+	bulkLoad.Priorities = []message.Priority{
+		message.High, message.Normal, message.Normal, message.Low, message.Normal, message.High, message.Normal,
+		message.Normal, message.Low,
+	}
 	// The node closes a connection that has been idle for 10 s. Use few enough connections that
 	// each one sends a request at least every 5 s.
 	const maxConnIdleTime = 5 * time.Second
-	criticalLoad := loadtest.Config{URL: p.URL, APIKeys: bulkLoad.APIKeys, Timeout: time.Minute, Connections: 50 * int(min(bulkLoad.Duration, maxConnIdleTime)/time.Second), MessagesPerSecond: 50, MessageCount: uint64(50 * bulkLoad.Duration.Seconds()),
-		Priorities: []message.Priority{message.Critical}}
+	criticalLoad := loadtest.Config{URL: p.URL, APIKeys: bulkLoad.APIKeys, Timeout: time.Minute,
+		Connections: 50 * int(min(bulkLoad.Duration, maxConnIdleTime)/time.Second), MessagesPerSecond: 50,
+		MessageCount: uint64(50 * bulkLoad.Duration.Seconds()),
+		Priorities:   []message.Priority{message.Critical}}
 	var loadTestsWG sync.WaitGroup
 	send := func(c loadtest.Config, resultDst *loadtest.Result) {
 		loadTestsWG.Go(func() {
@@ -86,7 +93,8 @@ func (o outageScenario) runUnderLoad(tb testing.TB, p *appliancetest.Process, pg
 		a, err := c.Verify(context.Background(), time.Time{})
 		return err == nil && a.PendingCount == 0 && a.StoredCount >= want
 	})
-	if a, err := c.Verify(context.Background(), time.Time{}); err != nil || a.MissingCount != 0 || a.StoredCount != want {
+	if a, err := c.Verify(context.Background(), time.Time{}); err != nil || a.MissingCount != 0 ||
+		a.StoredCount != want {
 		tb.Errorf("verify: got %+v %v, want %d stored and none missing", a, err, want)
 	}
 	return s
@@ -116,18 +124,23 @@ func TestOverloadDuringOutageNeverShedsCriticalMessages(t *testing.T) {
 			t.Parallel()
 			const limit = 256 << 20
 			pg := pgtest.StartPostgres(t)
-			p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "FOREBAY_DATABASE_URL="+pg.URL(), "FOREBAY_MEMORY_LIMIT=256MiB", "FOREBAY_BUFFER_CAPACITY=500")
-			s := o.runUnderLoad(t, p, pg, loadtest.Config{Connections: 256, Duration: time.Second, BodySizes: []int{4096}})
+			p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "FOREBAY_DATABASE_URL="+pg.URL(),
+				"FOREBAY_MEMORY_LIMIT=256MiB", "FOREBAY_BUFFER_CAPACITY=500")
+			s := o.runUnderLoad(t, p, pg,
+				loadtest.Config{Connections: 256, Duration: time.Second, BodySizes: []int{4096}})
 			t.Logf("bulk: %d accepted, %v %v; critical: %d accepted, p99 %.0f ms; backlog %d; peak %d MiB of %d",
-				s.bulkResult.OK, s.bulkResult.StatusCodes, s.bulkResult.Errors, s.criticalResult.OK, s.criticalResult.Latency.P99, s.backlogMessages, s.peakMemoryBytes>>20, limit>>20)
+				s.bulkResult.OK, s.bulkResult.StatusCodes, s.bulkResult.Errors, s.criticalResult.OK,
+				s.criticalResult.Latency.P99, s.backlogMessages, s.peakMemoryBytes>>20, limit>>20)
 			if n := s.criticalMessageFailures(); n > 0 || s.criticalResult.OK == 0 {
-				t.Errorf("%d critical messages were rejected or got no response, and %d were accepted: %v %v", n, s.criticalResult.OK, s.criticalResult.StatusCodes, s.criticalResult.Errors)
+				t.Errorf("%d critical messages were rejected or got no response, and %d were accepted: %v %v",
+					n, s.criticalResult.OK, s.criticalResult.StatusCodes, s.criticalResult.Errors)
 			}
 			if s.peakMemoryBytes >= limit {
 				t.Errorf("got %d bytes of anonymous memory, want less than the limit of %d", s.peakMemoryBytes, limit)
 			}
 			if accepted := s.bulkResult.OK + s.criticalResult.OK; uint64(s.backlogMessages) < accepted/2 {
-				t.Errorf("the backlog was only %d messages at the end, so the database was not really down", s.backlogMessages)
+				t.Errorf("the backlog was only %d messages at the end, so the database was not really down",
+					s.backlogMessages)
 			}
 		})
 	}

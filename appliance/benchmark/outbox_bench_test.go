@@ -82,7 +82,8 @@ func BenchmarkOutbox(b *testing.B) {
 				b.Fatalf("%d rows became %d messages", insertedCount, len(messages))
 			}
 			rate, baselineRate := median(pollerRates), median(baselineRates)
-			addResultRow(fmt.Sprintf("outbox of one account, in order, round trip %v: throughput ÷ one request per row", c.roundTrip),
+			addResultRow(fmt.Sprintf("outbox of one account, in order, round trip %v: throughput ÷ one request per row",
+				c.roundTrip),
 				fmt.Sprintf("%.1f (%.0f/s ÷ %.0f/s)", rate/baselineRate, rate, baselineRate), "≥ 10")
 			b.ReportMetric(rate/baselineRate, "ratio")
 		})
@@ -122,7 +123,8 @@ func submitOneRowPerRequest(b *testing.B, db *pgxpool.Pool, cfg outbox.Config) {
 		request, err := http.NewRequest(http.MethodPost, cfg.URL+"/v1/messages", strings.NewReader(row.Message))
 		mustSucceed(b, err)
 		request.Header = http.Header{
-			"Authorization": {"Bearer " + cfg.APIKey}, "Content-Type": {"application/json"}, "Idempotency-Key": {row.ID},
+			"Authorization": {"Bearer " + cfg.APIKey}, "Content-Type": {"application/json"},
+			"Idempotency-Key": {row.ID},
 		}
 		response, err := client.Do(request)
 		mustSucceed(b, err)

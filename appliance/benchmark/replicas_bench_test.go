@@ -32,7 +32,9 @@ import (
 func BenchmarkReplicas(b *testing.B) {
 	for name, pinCPUs := range map[string]bool{"two": false, "pinned": true} {
 		b.Run(name, func(b *testing.B) {
-			busy100Conns, busy1000Conns, moderateLoadSamples := compareWithSingleReplica(b, pinCPUs, func() string { return appliancetest.UnreachableDatabaseSetting })
+			busy100Conns, busy1000Conns, moderateLoadSamples := compareWithSingleReplica(b, pinCPUs, func() string {
+				return appliancetest.UnreachableDatabaseSetting
+			})
 			for _, f := range []struct {
 				connections int
 				replicaBenchmarkSamples
@@ -41,14 +43,18 @@ func BenchmarkReplicas(b *testing.B) {
 				if pinCPUs {
 					f.target = ""
 				}
-				addResultRow(fmt.Sprintf("two replicas (%s), %d connections: throughput ÷ one replica", name, f.connections), f.String(), f.target)
+				addResultRow(fmt.Sprintf("two replicas (%s), %d connections: throughput ÷ one replica",
+					name, f.connections), f.String(), f.target)
 				b.ReportMetric(f.ratio(), fmt.Sprintf("ratio_%d", f.connections))
 			}
-			addResultRow(fmt.Sprintf("two replicas (%s), 2,000 messages/s: p99 in µs ÷ one replica", name), moderateLoadSamples.String(), "≤ 2.5")
+			addResultRow(fmt.Sprintf("two replicas (%s), 2,000 messages/s: p99 in µs ÷ one replica", name),
+				moderateLoadSamples.String(), "≤ 2.5")
 		})
 	}
 	b.Run("database", func(b *testing.B) {
-		busy100Conns, busy1000Conns, _ := compareWithSingleReplica(b, false, func() string { return "FOREBAY_DATABASE_URL=" + pgtest.StartPostgres(b, pgtest.WithFsync()).URL() })
+		busy100Conns, busy1000Conns, _ := compareWithSingleReplica(b, false, func() string {
+			return "FOREBAY_DATABASE_URL=" + pgtest.StartPostgres(b, pgtest.WithFsync()).URL()
+		})
 		addResultRow("two replicas (database), 100 connections: throughput ÷ one replica", busy100Conns.String(), "")
 		addResultRow("two replicas (database), 1000 connections: throughput ÷ one replica", busy1000Conns.String(), "")
 	})
@@ -67,7 +73,9 @@ func (p replicaBenchmarkSamples) String() string {
 // compareWithSingleReplica compares the values 1 and 2 of the setting buffer.replicas. It measures
 // the throughput with 100 connections, the throughput with 1,000 connections, and the p99 latency
 // under moderate load.
-func compareWithSingleReplica(b *testing.B, pinCPUs bool, databaseSetting func() string) (busy100Conns, busy1000Conns, moderateLoad replicaBenchmarkSamples) {
+func compareWithSingleReplica(
+	b *testing.B, pinCPUs bool, databaseSetting func() string,
+) (busy100Conns, busy1000Conns, moderateLoad replicaBenchmarkSamples) {
 	b.Helper()
 	for range measurementRounds {
 		for _, replicaSetting := range []string{"1", "2"} {
@@ -76,7 +84,10 @@ func compareWithSingleReplica(b *testing.B, pinCPUs bool, databaseSetting func()
 				pinToCPUs(b, nodes)
 			}
 			measureInto := func(p *replicaBenchmarkSamples, connections int, rate float64) {
-				r := runLoad(b, loadtest.Config{URL: nodes[0].URL, APIKeys: []string{nodes[0].APIKey}, Connections: connections, MessagesPerSecond: rate, Duration: 3 * time.Second})
+				r := runLoad(b, loadtest.Config{
+					URL: nodes[0].URL, APIKeys: []string{nodes[0].APIKey}, Connections: connections,
+					MessagesPerSecond: rate, Duration: 3 * time.Second,
+				})
 				v, to := r.Throughput, &p.baseline
 				if rate > 0 {
 					v = r.Latency.P99 * 1000
@@ -102,8 +113,10 @@ func newThreeNodes(b *testing.B, settings ...string) (nodes []*appliancetest.Pro
 	b.Helper()
 	addresses := []string{freeport.Address(b), freeport.Address(b), freeport.Address(b)}
 	for n, address := range addresses {
-		p := appliancetest.NewProcess(b, filepath.Join(b.TempDir(), "data"), append(settings, fmt.Sprint("FOREBAY_NODE=", n+1),
-			"FOREBAY_CLUSTER_LISTEN="+address, fmt.Sprintf("FOREBAY_CLUSTER_PEERS={1: %q, 2: %q, 3: %q}", addresses[0], addresses[1], addresses[2]))...)
+		p := appliancetest.NewProcess(b, filepath.Join(b.TempDir(), "data"),
+			append(settings, fmt.Sprint("FOREBAY_NODE=", n+1),
+				"FOREBAY_CLUSTER_LISTEN="+address, fmt.Sprintf("FOREBAY_CLUSTER_PEERS={1: %q, 2: %q, 3: %q}",
+					addresses[0], addresses[1], addresses[2]))...)
 		nodes = append(nodes, p)
 	}
 	return nodes
@@ -130,7 +143,8 @@ func pinToCPUs(b *testing.B, nodes []*appliancetest.Process) {
 	cpuCount := runtime.NumCPU()
 	halfCPUCount := max(cpuCount/2, 1)
 	pin := func(pid, firstCPU, lastCPU int) {
-		if out, err := exec.Command("taskset", "-a", "-c", "-p", fmt.Sprintf("%d-%d", firstCPU, lastCPU), strconv.Itoa(pid)).CombinedOutput(); err != nil {
+		if out, err := exec.Command("taskset", "-a", "-c", "-p", fmt.Sprintf("%d-%d", firstCPU, lastCPU),
+			strconv.Itoa(pid)).CombinedOutput(); err != nil {
 			b.Fatalf("taskset: %v: %s", err, out)
 		}
 	}

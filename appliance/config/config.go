@@ -166,7 +166,9 @@ func devDefaults(dir string) Config {
 	// Allow plain HTTP webhooks to loopback, because developers usually start with a local
 	// receiver.
 	c.Channels.CaptureOnly, c.Channels.Webhook.AllowHTTP = true, true
-	c.Channels.Webhook.AllowCIDRs = []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8"), netip.MustParsePrefix("::1/128")}
+	c.Channels.Webhook.AllowCIDRs = []netip.Prefix{
+		netip.MustParsePrefix("127.0.0.0/8"), netip.MustParsePrefix("::1/128"),
+	}
 	// The limits of the development plan are so high that they have no practical effect.
 	c.RateLimiting.Plans["development"] = newPlan(100_000_000, 1_000_000, 100_000, message.Critical)
 	return c

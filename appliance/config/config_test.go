@@ -73,7 +73,8 @@ func TestSampleConfigEqualsDefaults(t *testing.T) {
 			t.Errorf("line %d is not marked [%s]: %s", n, l.ChangeMode, lines[n-1])
 		}
 	}
-	if warnings := Warnings(got, sources); len(warnings) != 1 || !strings.Contains(warnings[0], "http.listen is open to other machines without TLS") {
+	if warnings := Warnings(got, sources); len(warnings) != 1 ||
+		!strings.Contains(warnings[0], "http.listen is open to other machines without TLS") {
 		t.Errorf("got warnings %v for the sample, want only the one about http.listen without TLS", warnings)
 	}
 }
@@ -108,8 +109,10 @@ func TestAutoSizedSettingsScaleWithAvailableMemory(t *testing.T) {
 		{8 * MiB, 1000, 800, 192 * MiB},
 	} {
 		c := defaultConfig().resolveAutoValues(tc.availableMemory)
-		if c.Buffer.PrefetchCapacity != tc.capacity || c.Buffer.BackpressureThreshold != tc.backpressureThreshold || c.Memory.Limit != tc.limit {
-			t.Errorf("%v: got %d, %d, %v; want %d, %d, %v", tc.availableMemory, c.Buffer.PrefetchCapacity, c.Buffer.BackpressureThreshold,
+		if c.Buffer.PrefetchCapacity != tc.capacity || c.Buffer.BackpressureThreshold != tc.backpressureThreshold ||
+			c.Memory.Limit != tc.limit {
+			t.Errorf("%v: got %d, %d, %v; want %d, %d, %v",
+				tc.availableMemory, c.Buffer.PrefetchCapacity, c.Buffer.BackpressureThreshold,
 				c.Memory.Limit, tc.capacity, tc.backpressureThreshold, tc.limit)
 		}
 		if err := c.Validate(); err != nil {
@@ -131,7 +134,8 @@ func TestDefaultMaxBodySizeGrowsWithMemoryLimit(t *testing.T) {
 		}
 		smallBodyConfig := c
 		smallBodyConfig.HTTP.MaxBodyBytes = minDefaultBodyLimit
-		if s := c.MemoryBudget(); s.MemTable > max(c.Memory.Limit/96, smallBodyConfig.MemoryBudget().MemTable) || s.RequestBodyMemory > c.Memory.Limit/8 {
+		if s := c.MemoryBudget(); s.MemTable > max(c.Memory.Limit/96, smallBodyConfig.MemoryBudget().MemTable) ||
+			s.RequestBodyMemory > c.Memory.Limit/8 {
 			t.Errorf("%s: got memory budget %+v", limit, s)
 		}
 	}
@@ -149,7 +153,8 @@ func TestLoadDevReturnsDevelopmentDefaults(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if c.Database.URL != "" || c.HTTP.Listen != "127.0.0.1:8080" || c.HTTP.OpsListen != "127.0.0.1:8490" || c.AdminSocket() != "data/admin.sock" {
+	if c.Database.URL != "" || c.HTTP.Listen != "127.0.0.1:8080" || c.HTTP.OpsListen != "127.0.0.1:8490" ||
+		c.AdminSocket() != "data/admin.sock" {
 		t.Errorf("got %+v", c)
 	}
 	c, _, err = LoadDev("x", []string{"FOREBAY_HTTP_LISTEN=127.0.0.1:0"})
@@ -180,7 +185,8 @@ channels: {webhook: {allow_cidrs: ["0.0.0.0/0"]}}
 			}
 		}
 	}
-	checkWarnings("health checks needs a token", "http.listen is open to other machines without TLS", "http.ops_listen is open to other machines without TLS",
+	checkWarnings("health checks needs a token", "http.listen is open to other machines without TLS",
+		"http.ops_listen is open to other machines without TLS",
 		"allow_cidrs allows every address", "http.ops_listen and cluster.listen are the same port")
 	c, sources, err = loadText(t, "http: {listen: '127.0.0.1:8080', admin_token_file: "+tokenFile+"}")
 	if err == nil {
@@ -208,7 +214,8 @@ database: {url_file: /nowhere}
 	for _, p := range problems {
 		keys = append(keys, p.Key)
 	}
-	want := []string{"buffer.capcity", "delivery.max_attempts", "buffer.batch_size", "http.shutdown_delay", "database.url_file"}
+	want := []string{"buffer.capcity", "delivery.max_attempts", "buffer.batch_size", "http.shutdown_delay",
+		"database.url_file"}
 	if !slices.Equal(keys, want) {
 		t.Errorf("got problems for %q, want %q:\n%v", keys, want, err)
 	}
@@ -283,8 +290,10 @@ func FuzzLoad(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
-	for _, seed := range []string{string(sample), "", "a: &a [*a]", "http: &h {listen: x}\nbuffer: *h", "buffer:\n\tcapacity: 1",
-		"node: 1\n---\nnode: 2", "? [a]\n: b", "rate_limiting: {plans: {x: ~}}", "cluster: {peers: {1: 2}}", "- x", "database: {url: 'postgres://u:p@h/d'}"} {
+	for _, seed := range []string{string(sample), "", "a: &a [*a]", "http: &h {listen: x}\nbuffer: *h",
+		"buffer:\n\tcapacity: 1",
+		"node: 1\n---\nnode: 2", "? [a]\n: b", "rate_limiting: {plans: {x: ~}}", "cluster: {peers: {1: 2}}", "- x",
+		"database: {url: 'postgres://u:p@h/d'}"} {
 		f.Add(seed, "FOREBAY_BUFFER_CAPACITY=100")
 	}
 	f.Fuzz(func(t *testing.T, text, envVar string) {
@@ -311,7 +320,8 @@ func FuzzLoad(f *testing.F) {
 			x.RateLimiting.RateLimitSettings = x.RateLimiting.Normalized()
 		}
 		if diff := cmp.Diff(c, secondLoader.cfg, netipPrefixComparer); diff != "" || len(secondLoader.problems) > 0 {
-			t.Errorf("the configuration changed in a YAML round trip: %v\n%s\n%s", secondLoader.problems, diff, annotatedYAML)
+			t.Errorf("the configuration changed in a YAML round trip: %v\n%s\n%s",
+				secondLoader.problems, diff, annotatedYAML)
 		}
 	})
 }
@@ -332,7 +342,8 @@ func TestSecretsRequireTLS(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.Channels.WhatsApp.Enabled = true
-		if warned := strings.Contains(strings.Join(Warnings(c, sources), " "), "base_url is not https"); warned == wantValid {
+		if warned := strings.Contains(strings.Join(Warnings(c, sources), " "),
+			"base_url is not https"); warned == wantValid {
 			t.Errorf("base_url %s: warned %v", address, warned)
 		}
 	}

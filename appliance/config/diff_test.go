@@ -16,7 +16,8 @@ import (
 // YAML and reading the secrets again must reproduce the original configuration.
 func TestParseRestoresConfigFromRedactedYAML(t *testing.T) {
 	dir := writeFiles(t, map[string]string{"token": "hunter2"})
-	c, sources, err := loadText(t, "node: 3\ndatabase: {url: 'postgres://u:hunter2@h/d'}\nhttp: {admin_token_file: "+filepath.Join(dir, "token")+"}\n"+
+	c, sources, err := loadText(t, "node: 3\ndatabase: {url: 'postgres://u:hunter2@h/d'}\nhttp: {admin_token_file: "+
+		filepath.Join(dir, "token")+"}\n"+
 		"rate_limiting: {plans: {gold: {requests_per_minute: 1, burst: 2, concurrent: 3}}}")
 	if err != nil {
 		t.Fatal(err)
@@ -53,8 +54,10 @@ func TestParseReplacesOnlyRedactedProxyURLWithCurrentOne(t *testing.T) {
 	} {
 		storedConfig, running := defaultConfig().resolveAutoValues(GiB), defaultConfig().resolveAutoValues(GiB)
 		storedConfig.Channels.ProxyURL, running.Channels.ProxyURL = test[0], test[1]
-		if got, _, err := Parse(storedConfig.YAML(), "version 1", running); err != nil || got.Channels.ProxyURL != test[2] {
-			t.Errorf("stored %q, running %q: got %q, %v", test[0].Reveal(), test[1].Reveal(), got.Channels.ProxyURL.Reveal(), err)
+		if got, _, err := Parse(storedConfig.YAML(), "version 1", running); err != nil ||
+			got.Channels.ProxyURL != test[2] {
+			t.Errorf("stored %q, running %q: got %q, %v",
+				test[0].Reveal(), test[1].Reveal(), got.Channels.ProxyURL.Reveal(), err)
 		}
 	}
 }
@@ -62,8 +65,12 @@ func TestParseReplacesOnlyRedactedProxyURLWithCurrentOne(t *testing.T) {
 func TestChangedConfigKeysAreListedAndCanBeReverted(t *testing.T) {
 	oldConfig := defaultConfig().resolveAutoValues(GiB)
 	newConfig := oldConfig
-	newConfig.NodeID, newConfig.Buffer.BatchSize, newConfig.HTTP.AdminTokenFile, newConfig.HTTP.AdminToken = 2, 5, "/t", "hunter2"
-	newConfig.RateLimiting.Plans = map[string]account.Plan{"basic": {RequestsPerMinute: 100, Burst: 21, MaxConcurrent: 10, HighestPriority: "high", Mode: "enforce"}, "gold": {RequestsPerMinute: 1, Burst: 1, MaxConcurrent: 1, HighestPriority: "critical", Mode: "shadow"}}
+	newConfig.NodeID, newConfig.Buffer.BatchSize, newConfig.HTTP.AdminTokenFile, newConfig.HTTP.AdminToken = 2, 5,
+		"/t", "hunter2"
+	newConfig.RateLimiting.Plans = map[string]account.Plan{
+		"basic": {RequestsPerMinute: 100, Burst: 21, MaxConcurrent: 10, HighestPriority: "high", Mode: "enforce"},
+		"gold":  {RequestsPerMinute: 1, Burst: 1, MaxConcurrent: 1, HighestPriority: "critical", Mode: "shadow"},
+	}
 	var changedKeys []string
 	for _, c := range Diff(oldConfig, newConfig) {
 		changedKeys = append(changedKeys, c.Key)
@@ -71,7 +78,8 @@ func TestChangedConfigKeysAreListedAndCanBeReverted(t *testing.T) {
 			t.Errorf("the diff contains a secret: %+v", c)
 		}
 	}
-	for _, want := range []string{"node", "buffer.batch_size", "http.admin_token_file", "rate_limiting.plans.basic.burst",
+	for _, want := range []string{"node", "buffer.batch_size", "http.admin_token_file",
+		"rate_limiting.plans.basic.burst",
 		"rate_limiting.plans.premium.burst", "rate_limiting.plans.gold.mode"} {
 		if !slices.Contains(changedKeys, want) {
 			t.Errorf("%s is not among %q", want, changedKeys)
@@ -81,7 +89,8 @@ func TestChangedConfigKeysAreListedAndCanBeReverted(t *testing.T) {
 		t.Errorf("diff of identical configurations: got %+v, want none", d)
 	}
 	mergedConfig := newConfig.WithChangesReverted(oldConfig, []Change{{Key: "node"}, {Key: "http.admin_token_file"}})
-	if mergedConfig.NodeID != oldConfig.NodeID || mergedConfig.HTTP.AdminToken != "" || mergedConfig.Buffer.BatchSize != 5 || newConfig.NodeID != 2 {
+	if mergedConfig.NodeID != oldConfig.NodeID || mergedConfig.HTTP.AdminToken != "" ||
+		mergedConfig.Buffer.BatchSize != 5 || newConfig.NodeID != 2 {
 		t.Errorf("WithRunningValues returned %+v", mergedConfig)
 	}
 	if !NeedsRestart("node") || NeedsRestart("buffer.batch_size") || NeedsRestart("rate_limiting.plans.gold.mode") {
@@ -90,7 +99,8 @@ func TestChangedConfigKeysAreListedAndCanBeReverted(t *testing.T) {
 	// Simulate a rotated secret: the token file keeps its path but has new content.
 	rotatedTokenConfig := newConfig
 	rotatedTokenConfig.HTTP.AdminToken = "hunter3"
-	if d := Diff(newConfig, rotatedTokenConfig); len(d) != 1 || d[0].Key != "http.admin_token_file" || !strings.Contains(d[0].New, "(new content)") {
+	if d := Diff(newConfig, rotatedTokenConfig); len(d) != 1 || d[0].Key != "http.admin_token_file" ||
+		!strings.Contains(d[0].New, "(new content)") {
 		t.Errorf("a rotated secret: %+v", d)
 	}
 }

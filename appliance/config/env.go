@@ -98,7 +98,9 @@ func (l *loader) applyEnvVar(name, value string) {
 			return
 		}
 	}
-	keyByEnvVar := map[string]string{EnvVarName(plansConfigKey): plansConfigKey, EnvVarName(providersConfigKey): providersConfigKey}
+	keyByEnvVar := map[string]string{
+		EnvVarName(plansConfigKey): plansConfigKey, EnvVarName(providersConfigKey): providersConfigKey,
+	}
 	isFlowYAML := keyByEnvVar[name] != ""
 	for _, leaf := range leafSettingsOf(&l.cfg) {
 		keyByEnvVar[EnvVarName(leaf.Key)] = leaf.Key
@@ -131,7 +133,8 @@ func (l *loader) applyEnvVar(name, value string) {
 // reportUnknownEnvVar reports an error if name resembles a setting or is in a nonempty section.
 // Any other variable may belong to the platform or to a script, and must not stop the node.
 func (l *loader) reportUnknownEnvVar(name string, keyByEnvVar map[string]string) {
-	if suggestion := closestMatch(name, slices.Collect(maps.Keys(keyByEnvVar))); suggestion != "" && editDistance(name, suggestion) <= 2 {
+	if suggestion := closestMatch(name, slices.Collect(maps.Keys(keyByEnvVar))); suggestion != "" &&
+		editDistance(name, suggestion) <= 2 {
 		l.problems.add(name, "", "unknown variable; did you mean %s?", suggestion)
 		return
 	}

@@ -74,7 +74,9 @@ type loader struct {
 }
 
 func newLoader(base Config, f Files) *loader {
-	return &loader{Files: f, cfg: base, sources: ValueSources{Contents: map[string]string{}, keyLocations: map[string]string{}}}
+	return &loader{
+		Files: f, cfg: base, sources: ValueSources{Contents: map[string]string{}, keyLocations: map[string]string{}},
+	}
 }
 
 func load(base Config, f Files, availableMemory message.Size) (Config, ValueSources, error) {

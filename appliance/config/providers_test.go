@@ -52,68 +52,116 @@ func TestProviderConfigProblemsAreReportedOnce(t *testing.T) {
 		whatsAppAccounts     = "channel: whatsapp\naccount_settings: "
 	)
 	for providerYAML, want := range map[string]string{
-		"host: h":                                       "3: providers.a.channel: is empty; use whatsapp or email or http",
-		"host: h\nchannel: mail":                        `4: providers.a.channel: "mail" is not a channel that has providers`,
-		"channel: email\nfrom: a@b.org":                 "2: providers.a.host: is empty",
-		httpProviderYAML + "body: '{}'\nhost: h":        "6: providers.a.host: unknown key for a provider of channel http",
+		"host: h": "3: providers.a.channel: is empty; " +
+			"use whatsapp or email or http",
+		"host: h\nchannel: mail": `4: providers.a.channel: "mail" is not a channel that ` +
+			`has providers`,
+		"channel: email\nfrom: a@b.org": "2: providers.a.host: is empty",
+		httpProviderYAML +
+			"body: '{}'\nhost: h": "6: providers.a.host: unknown key for a provider of channel http",
 		httpProviderYAML + "body: '{}'\nenabled: false": "6: providers.a.enabled: unknown key",
 
 		httpProviderYAML: "2: providers.a.body: is empty",
-		httpProviderYAML + "body: '{{json .Bdoy}}'":                        "5: providers.a.body: invalid template: at <.Bdoy>",
-		httpProviderYAML + "body: |\n  [1,\n  {{jsno 1}}]":                 `7: providers.a.body: invalid template: function "jsno"`,
-		httpProviderYAML + "body: |\n  [1,\n  2 3,\n  4]":                  "7: providers.a.body: does not render to valid JSON",
-		httpProviderYAML + "body: |\n  {{/* a\n  */}}[1,\n  2 3]":          "5: providers.a.body: does not render to valid JSON",
-		httpProviderYAML + `body: '[1 {{if eq .Priority "low"}}2{{end}}]'`: "5: providers.a.body: does not render to valid JSON",
-		httpProviderYAML + "body: '[1'":                                    "5: providers.a.body: does not render to valid JSON",
-		httpProviderYAML + "body: '{{json .Token}}'":                       "2: providers.a.token_file: is empty, but",
+		httpProviderYAML +
+			"body: '{{json .Bdoy}}'": "5: providers.a.body: invalid template: at <.Bdoy>",
+		httpProviderYAML +
+			"body: |\n  [1,\n  {{jsno 1}}]": `7: providers.a.body: invalid template: function "jsno"`,
+		httpProviderYAML +
+			"body: |\n  [1,\n  2 3,\n  4]": "7: providers.a.body: does not render to valid JSON",
+		httpProviderYAML +
+			"body: |\n  {{/* a\n  */}}[1,\n  2 3]": "5: providers.a.body: does not render to valid JSON",
+		httpProviderYAML +
+			`body: '[1 {{if eq .Priority "low"}}2{{end}}]'`: "5: providers.a.body: does not render to valid JSON",
+		httpProviderYAML +
+			"body: '[1'": "5: providers.a.body: does not render to valid JSON",
+		httpProviderYAML + "body: '{{json .Token}}'": "2: providers.a.token_file: is empty, but",
 
-		httpProviderYAML + "body: |\n  [1,\n  \"{{.To}}\"]":          "7: providers.a.body: inserts customer text unescaped",
-		httpProviderYAML + `body: '["{{.Metadata.name}}"]'`:          "5: providers.a.body: inserts customer text unescaped",
-		httpProviderYAML + formHeaderYAML + "body: a={{json .Body}}": "6: providers.a.body: inserts customer text unescaped",
-		body + "url: https://a.example/{{.To}}":                      "5: providers.a.url: inserts customer text unescaped",
-		body + "url: https://{{urlquery .To}}/":                      "5: providers.a.url: must begin with https://HOST/",
-		body + "url: https://u:hunter2@a.example/":                   "5: providers.a.url: must not contain a user name",
-		body + "url: https://a.example/hunter2 x":                    "5: providers.a.url: does not render to a valid URL",
+		httpProviderYAML +
+			"body: |\n  [1,\n  \"{{.To}}\"]": "7: providers.a.body: inserts customer text unescaped",
+		httpProviderYAML +
+			`body: '["{{.Metadata.name}}"]'`: "5: providers.a.body: inserts customer text unescaped",
+		httpProviderYAML + formHeaderYAML +
+			"body: a={{json .Body}}": "6: providers.a.body: inserts customer text unescaped",
+		body + "url: https://a.example/{{.To}}": "5: providers.a.url: inserts customer " +
+			"text unescaped",
+		body +
+			"url: https://{{urlquery .To}}/": "5: providers.a.url: must begin with https://HOST/",
+		body +
+			"url: https://u:hunter2@a.example/": "5: providers.a.url: must not contain a user name",
+		body +
+			"url: https://a.example/hunter2 x": "5: providers.a.url: does not render to a valid URL",
 
 		httpProviderYAML + "body: '{}'\nheaders:\n  X-Key: '{{'": "7: providers.a.headers.X-Key: invalid template",
 		httpProviderYAML + "body: '{}'\nid_pointer: sid":         "6: providers.a.id_pointer: is not a JSON pointer",
-		httpProviderYAML + "body: '{{json .From}}'":              "2: providers.a.from: is empty, but a template uses .From",
+		httpProviderYAML +
+			"body: '{{json .From}}'": "2: providers.a.from: is empty, but a template uses .From",
 
-		yamlBeforeSecondRule + "{status: 600, outcome: sent}":                "8: providers.a.rules: rule 2 has an invalid status",
-		yamlBeforeSecondRule + "{outcome: sent}":                             "8: providers.a.rules: rule 2 has no condition",
-		yamlBeforeSecondRule + "{pointer: ok, values: [1], outcome: sent}":   "8: providers.a.rules: rule 2 has a pointer that is not",
-		yamlBeforeSecondRule + "{pointer: /ok, outcome: sent}":               "8: providers.a.rules: rule 2 needs both pointer and values",
-		yamlBeforeSecondRule + "{pointer: /ok, values: [''], outcome: sent}": "8: providers.a.rules: rule 2 has an empty value",
-		yamlBeforeSecondRule + "{status: 400, outcome: fail}":                `8: providers.a.rules: rule 2 has the outcome "fail"; use one of sent, failed`,
-		yamlBeforeSecondRule + "{status: 400, outcome: sent, value: [1]}":    "8: providers.a.rules.value: unknown key; did you mean",
+		yamlBeforeSecondRule +
+			"{status: 600, outcome: sent}": "8: providers.a.rules: rule 2 has an invalid status",
+		yamlBeforeSecondRule +
+			"{outcome: sent}": "8: providers.a.rules: rule 2 has no condition",
+		yamlBeforeSecondRule +
+			"{pointer: ok, values: [1], outcome: sent}": "8: providers.a.rules: rule 2 has a pointer that is not",
+		yamlBeforeSecondRule +
+			"{pointer: /ok, outcome: sent}": "8: providers.a.rules: rule 2 needs both pointer and values",
+		yamlBeforeSecondRule +
+			"{pointer: /ok, values: [''], outcome: sent}": "8: providers.a.rules: rule 2 has an empty value",
+		yamlBeforeSecondRule + "{status: 400, outcome: fail}": `8: providers.a.rules: rule 2 has the ` +
+			`outcome "fail"; use one of sent, failed`,
+		yamlBeforeSecondRule +
+			"{status: 400, outcome: sent, value: [1]}": "8: providers.a.rules.value: unknown key; did you mean",
 
-		httpProviderYAML + "body: '{{json .ReportURL}}'":                "2: providers.a.reports.rules: is empty, but a template uses .ReportURL",
-		reports + "code_pointer: code":                                  "7: providers.a.reports.code_pointer: is not a JSON pointer",
-		reports + "rules: [{status: 200, outcome: sent}]":               "7: providers.a.reports.rules: rule 1 needs pointer and values",
-		reports + "rules: [{pointer: /a, outcome: sent}]":               "7: providers.a.reports.rules: rule 1 needs both",
-		reports + "rules: [{pointer: /a, values: [1], outcome: retry}]": `7: providers.a.reports.rules: rule 1 has the outcome "retry"`,
+		httpProviderYAML + "body: '{{json .ReportURL}}'": "2: providers.a.reports.rules: is empty, " +
+			"but a template uses .ReportURL",
+		reports + "code_pointer: code": "7: providers.a.reports.code_pointer: is not " +
+			"a JSON pointer",
+		reports + "rules: [{status: 200, outcome: sent}]": "7: providers.a.reports.rules: rule 1 needs " +
+			"pointer and values",
+		reports +
+			"rules: [{pointer: /a, outcome: sent}]": "7: providers.a.reports.rules: rule 1 needs both",
+		reports + "rules: [{pointer: /a, values: [1], " +
+			"outcome: retry}]": `7: providers.a.reports.rules: rule 1 has the outcome "retry"`,
 
-		httpProviderYAML + "body: '{}'\nrecipient_format: sms":    "6: providers.a.recipient_format: ",
-		httpProviderYAML + "body: '{}'\nrecipient_pattern: a)|(b": "6: providers.a.recipient_pattern: is not a regular expression",
+		httpProviderYAML + "body: '{}'\nrecipient_format: sms": "6: providers.a.recipient_format: ",
+		httpProviderYAML +
+			"body: '{}'\nrecipient_pattern: a)|(b": "6: providers.a.recipient_pattern: is not a regular expression",
 
-		httpProviderYAML + "body: '{}'\nallowed_countries: [DE, UK]":                                              `6: providers.a.allowed_countries: "UK" is not a country code`,
-		httpProviderYAML + "body: '{}'\nallowed_countries: ['001']":                                               `6: providers.a.allowed_countries: "001" is not a country code`,
-		httpProviderYAML + "body: '{}'\nallowed_countries: [DE]\nrecipient_format: id":                            "6: providers.a.allowed_countries: applies only to phone numbers",
-		"channel: whatsapp\nphone_number_id: '1'\naccess_token_file: /a\nallowed_countries: [de]":                 `6: providers.a.allowed_countries: "de" is not a country code`,
-		httpProviderYAML + "body: '{}'\nreplies: {id_pointer: /a, from_pointer: /b, text_pointer: c}":             "6: providers.a.replies.text_pointer: must be a JSON pointer",
-		httpProviderYAML + "body: '{}'\nreplies: {id_pointer: /a, from_pointer: /b, text_pointer: /c, stop: [X]}": "2: providers.a.replies.start: is empty",
-		"preset: twilio\nfrom: a\ntoken_file: /a\nusername: u\nreply_account: acme~2":                             `7: providers.a.reply_account: "acme~2" is not an account name`,
+		httpProviderYAML +
+			"body: '{}'\nallowed_countries: [DE, UK]": `6: providers.a.allowed_countries: "UK" is not a country code`,
+		httpProviderYAML +
+			"body: '{}'\nallowed_countries: ['001']": `6: providers.a.allowed_countries: "001" is not a country code`,
+		httpProviderYAML +
+			"body: '{}'\nallowed_countries: [DE]\n" +
+			"recipient_format: id": "6: providers.a.allowed_countries: applies only to phone numbers",
+		"channel: whatsapp\nphone_number_id: '1'\naccess_token_file: /a\n" +
+			"allowed_countries: [de]": `6: providers.a.allowed_countries: "de" is not a country code`,
+		httpProviderYAML + "body: '{}'\nreplies: {id_pointer: /a, from_pointer: /b, " +
+			"text_pointer: c}": "6: providers.a.replies.text_pointer: must be a JSON pointer",
+		httpProviderYAML + "body: '{}'\nreplies: {id_pointer: /a, from_pointer: /b, " +
+			"text_pointer: /c, stop: [X]}": "2: providers.a.replies.start: is empty",
+		"preset: twilio\nfrom: a\ntoken_file: /a\nusername: u\n" +
+			"reply_account: acme~2": `7: providers.a.reply_account: "acme~2" is not an account name`,
 
-		twilioAccounts + "[username, token, from, url]":                           `4: providers.a.account_settings: "url" is not a setting that accounts can supply; use from, token, username`,
-		twilioAccounts + "[username, token, from, from]":                          `4: providers.a.account_settings: lists "from" twice`,
-		twilioAccounts + "[username, token, from]\ntoken_file: /a":                "4: providers.a.account_settings: lists token, which the provider also sets",
-		twilioAccounts + "[username, token, from]\nreply_account: acme":           "5: providers.a.reply_account: cannot be combined with account_settings",
-		twilioAccounts + "[username, from]":                                       "2: providers.a.token_file: is empty",
-		whatsAppAccounts + "[phone_number_id]":                                    "2: providers.a.access_token_file: is empty",
-		whatsAppAccounts + "[access_token]\nphone_number_id: '1'":                 "4: providers.a.account_settings: must include phone_number_id",
-		whatsAppAccounts + "[phone_number_id, access_token, token]":               `4: providers.a.account_settings: "token" is not a setting that accounts can supply; use access_token, phone_number_id`,
-		whatsAppAccounts + "[phone_number_id, access_token]\nreply_account: acme": "5: providers.a.reply_account: cannot be combined with account_settings",
-		"channel: email\nhost: h\nfrom: a@b.org\naccount_settings: [from]":        "6: providers.a.account_settings: is allowed only for the channels whatsapp, sms and http",
+		twilioAccounts + "[username, token, from, url]": `4: providers.a.account_settings: ` +
+			`"url" is not a setting that accounts can supply; use from, token, username`,
+		twilioAccounts + "[username, token, from, from]": `4: providers.a.account_settings: ` +
+			`lists "from" twice`,
+		twilioAccounts + "[username, token, from]\ntoken_file: /a": "4: providers.a.account_settings: " +
+			"lists token, which the provider also sets",
+		twilioAccounts + "[username, token, from]\nreply_account: acme": "5: providers.a.reply_account: " +
+			"cannot be combined with account_settings",
+		twilioAccounts +
+			"[username, from]": "2: providers.a.token_file: is empty",
+		whatsAppAccounts +
+			"[phone_number_id]": "2: providers.a.access_token_file: is empty",
+		whatsAppAccounts + "[access_token]\nphone_number_id: '1'": "4: providers.a.account_settings: " +
+			"must include phone_number_id",
+		whatsAppAccounts + "[phone_number_id, access_token, token]": `4: providers.a.account_settings: ` +
+			`"token" is not a setting that accounts can supply; use access_token, phone_number_id`,
+		whatsAppAccounts + "[phone_number_id, access_token]\n" +
+			"reply_account: acme": "5: providers.a.reply_account: cannot be combined with account_settings",
+		"channel: email\nhost: h\nfrom: a@b.org\naccount_settings: [from]": "6: providers.a.account_settings: " +
+			"is allowed only for the channels whatsapp, sms and http",
 
 		"preset: fcm": "2: providers.a.service_account_file: is empty",
 
@@ -122,8 +170,9 @@ func TestProviderConfigProblemsAreReportedOnce(t *testing.T) {
 
 		"preset: twillio": `3: providers.a.preset: "twillio" is not a preset; use one of fcm, slack, telegram`,
 		"preset: slack":   "2: providers.a.token_file: is empty, but a template of the preset slack uses .Token",
-		"preset: twilio\nfrom: a\ntoken_file: /a":               "2: providers.a.username: is empty",
-		"preset: slack\nchannel: email\nhost: h\nfrom: a@b.org": "3: providers.a.preset: unknown key for a provider of channel email",
+		"preset: twilio\nfrom: a\ntoken_file: /a": "2: providers.a.username: is empty",
+		"preset: slack\nchannel: email\nhost: h\n" +
+			"from: a@b.org": "3: providers.a.preset: unknown key for a provider of channel email",
 	} {
 		_, _, err := loadProvider(t, providerYAML)
 		if err == nil || !strings.Contains(err.Error(), "f.yaml:"+want) ||
@@ -146,7 +195,8 @@ func TestAccountSettingsExcludeFallback(t *testing.T) {
 				t.Fatal(err)
 			}
 			_, _, err := loadPath(path, nil)
-			isRejected := strings.Contains(fmt.Sprint(err), "providers.a.fallback: cannot be combined with account_settings")
+			isRejected := strings.Contains(fmt.Sprint(err),
+				"providers.a.fallback: cannot be combined with account_settings")
 			if fallback == "" && err != nil || fallback != "" && !isRejected {
 				t.Errorf("%s: got %v", text, err)
 			}
@@ -187,13 +237,16 @@ func TestPrintedProviderConfigOmitsOtherChannelsSettings(t *testing.T) {
 	const commonKeys = " per_second unknown_outcome fallback account_settings"
 	for providerYAML, want := range map[string]string{
 		"channel: whatsapp\nphone_number_id: '1'\naccess_token_file: /a": "channel base_url " +
-			"api_version phone_number_id access_token_file app_secret_file verify_token_file reply_account allowed_countries" + commonKeys,
-		"url: https://a.example/hunter2\nheaders: {X-Key: hunter2}\nbody: |\n  {}\nrules: [{status: 403, outcome: failed}]\n" +
+			"api_version phone_number_id access_token_file app_secret_file verify_token_file reply_account " +
+			"allowed_countries" + commonKeys,
+		"url: https://a.example/hunter2\nheaders: {X-Key: hunter2}\nbody: |\n  {}\n" +
+			"rules: [{status: 403, outcome: failed}]\n" +
 			"channel: http": "channel preset url method headers body from username token_file " +
 			"service_account_file service_account_scope recipient_format " +
 			"recipient_pattern allowed_countries id_pointer rules reports.enabled reports.id_pointer " +
 			"reports.code_pointer reports.max_url_length reports.rules allow_cidrs " +
-			"replies.id_pointer replies.from_pointer replies.text_pointer replies.stop replies.start reply_account" + commonKeys,
+			"replies.id_pointer replies.from_pointer replies.text_pointer replies.stop replies.start reply_account" +
+			commonKeys,
 	} {
 		c, sources, err := loadProvider(t, providerYAML)
 		if err != nil {
@@ -285,7 +338,8 @@ func TestSettingsOverridePreset(t *testing.T) {
 		want.HTTP.URL, want.MessagesPerSecond = "http://127.0.0.1:1/", 0
 		delete(want.HTTP.Headers, "Content-Type")
 		want.HTTP.Headers["content-type"], want.HTTP.Headers["X-Trace"] = "application/json", "b"
-		want.HTTP.Rules = slices.Insert(want.HTTP.Rules, 0, gateway.Rule{Status: "429", Values: []string{}, Outcome: "retry"})
+		want.HTTP.Rules = slices.Insert(want.HTTP.Rules, 0,
+			gateway.Rule{Status: "429", Values: []string{}, Outcome: "retry"})
 		if !reflect.DeepEqual(got, want) {
 			t.Errorf("%s:\ngot  %+v\nwant %+v", preset, got, want)
 		}

@@ -39,7 +39,9 @@ func TestDevelopmentModeSetsPublicURL(t *testing.T) {
 }
 
 func TestDialAddressReplacesWildcardWithLoopback(t *testing.T) {
-	for in, want := range map[string]string{":8080": "127.0.0.1:8080", "0.0.0.0:1": "127.0.0.1:1", "[::]:1": "127.0.0.1:1", "10.0.0.1:1": "10.0.0.1:1"} {
+	for in, want := range map[string]string{
+		":8080": "127.0.0.1:8080", "0.0.0.0:1": "127.0.0.1:1", "[::]:1": "127.0.0.1:1", "10.0.0.1:1": "10.0.0.1:1",
+	} {
 		if got := DialableAddress(in); got != want {
 			t.Errorf("DialableAddress(%q) = %s, want %s", in, got, want)
 		}

@@ -55,7 +55,8 @@ func renderReference(sampleConfig string) string {
 		description := strings.ReplaceAll(e.description, "|", `\|`)
 		switch {
 		case isLeaf:
-			fmt.Fprintf(&b, "%s| `%s` | `%s` | %s | %s |\n", tableHeader, e.key, cmp.Or(l.Text(), `""`), l.ChangeMode, description)
+			fmt.Fprintf(&b, "%s| `%s` | `%s` | %s | %s |\n",
+				tableHeader, e.key, cmp.Or(l.Text(), `""`), l.ChangeMode, description)
 			tableHeader = ""
 		case nested && description != "": // the key is a subsection, so its row has only a description
 			fmt.Fprintf(&b, "| `%s` | | | %s |\n", e.key, description)
@@ -80,26 +81,30 @@ file's name and increments ` + "`forebay_anomalies_total`" + `.
 
 **Configuration errors do not stop Forebay from accepting messages.** If a file is invalid, the node keeps running the last
 valid configuration, usually even after a restart. If a secret, a certificate or a port is unavailable at startup, the node starts
-without the component that needs it. ` + "`/readyz`" + ` then reports ` + "`degraded`" + `, and the logs, ` + "`forebay status`" + `
+without the component that needs it. ` + "`/readyz`" + ` then reports ` + "`degraded`" + `, and the logs, ` +
+	"`forebay status`" + `
 and an alert explain the problem and how to fix it. Once you have fixed the problem, Forebay detects the fix within
 seconds.
 
 A node refuses to start only if running could lose messages or expose them. That is the case if:
 
 - the WAL, the store or the accounts are corrupt, missing, or belong to another node
-- the certificate of the public API (` + "`http.tls_cert_file`" + `) or of the cluster (` + "`cluster.tls_cert_file`" + `) is unusable
+- the certificate of the public API (` + "`http.tls_cert_file`" + `) or of the cluster (` + "`cluster.tls_cert_file`" +
+	`) is unusable
 - the port of the public API (` + "`http.listen`" + `) is already in use
 - the configuration files are invalid, and either there is no earlier valid configuration or the files no longer
   identify the node (` + "`node`" + `, ` + "`environment`" + `, ` + "`data_dir`" + `)
 - the configuration files are invalid, and may [change a security setting](security.md#invalid-configuration-files)
 
 You can also set any key with an environment variable. Its name is FOREBAY_ followed by the key in uppercase, with
-underscores in place of dots. For example, FOREBAY_BUFFER_CAPACITY sets ` + "`buffer.capacity`" + `. The service link variables
+underscores in place of dots. For example, FOREBAY_BUFFER_CAPACITY sets ` + "`buffer.capacity`" +
+	`. The service link variables
 that Kubernetes sets (FOREBAY_PORT, FOREBAY_HTTP_SERVICE_HOST and so on) are ignored. Any other unknown FOREBAY_ variable
 is an error if it resembles a setting, and otherwise a warning. Lists and maps are YAML. A variable can set one key of a
 provider or plan only if a file, FOREBAY_PROVIDERS or FOREBAY_RATE_LIMITING_PLANS defines it.
 
-Wherever a key or a flag names the file of a secret or a certificate, ` + "`env:NAME`" + ` reads the variable NAME instead.
+Wherever a key or a flag names the file of a secret or a certificate, ` + "`env:NAME`" +
+	` reads the variable NAME instead.
 If FOREBAY_DATA_DIR is set, the default configuration file need not exist.
 [Containers](containers.md#configuring-a-node-with-only-variables) has an example.
 
@@ -141,7 +146,9 @@ func parseSampleConfig(sample string) (entries []sampleConfigKey) {
 		if trailingComment = strings.TrimSpace(trailingComment); trailingComment != "" && commentsAbove != nil {
 			trailingComment = "(" + trailingComment + ")"
 		}
-		entries = append(entries, sampleConfigKey{strings.Join(path, "."), strings.TrimSpace(strings.Join(commentsAbove, " ") + " " + trailingComment)})
+		entries = append(entries, sampleConfigKey{
+			strings.Join(path, "."), strings.TrimSpace(strings.Join(commentsAbove, " ") + " " + trailingComment),
+		})
 		commentsAbove = nil
 	}
 	return entries

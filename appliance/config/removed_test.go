@@ -13,8 +13,10 @@ func TestRemovedNamesAreIgnoredWithWarning(t *testing.T) {
 	const alert = ": alerts.silenced: the alert low_toner was removed in 0.9.0 and is ignored; use disk instead"
 	for _, c := range []struct{ text, variable, want string }{
 		{text: "delivery: {workers_per_channel: 32}", want: "forebay.yaml:1: delivery.workers_per_channel" + setting},
-		{text: "delivery:\n  slow_workers_per_channel: auto", want: "forebay.yaml:2: delivery.slow_workers_per_channel" + setting},
-		{variable: "FOREBAY_DELIVERY_WORKERS_PER_CHANNEL=8", want: "FOREBAY_DELIVERY_WORKERS_PER_CHANNEL: delivery.workers_per_channel" + setting},
+		{text: "delivery:\n  slow_workers_per_channel: auto",
+			want: "forebay.yaml:2: delivery.slow_workers_per_channel" + setting},
+		{variable: "FOREBAY_DELIVERY_WORKERS_PER_CHANNEL=8",
+			want: "FOREBAY_DELIVERY_WORKERS_PER_CHANNEL: delivery.workers_per_channel" + setting},
 		{text: "alerts: {silenced: [disk, low_toner]}", want: "forebay.yaml:1" + alert},
 		{variable: "FOREBAY_ALERTS_SILENCED=[low_toner]", want: "FOREBAY_ALERTS_SILENCED" + alert},
 	} {
@@ -22,7 +24,8 @@ func TestRemovedNamesAreIgnoredWithWarning(t *testing.T) {
 		warnings := Warnings(loaded, sources)
 		warnings = slices.DeleteFunc(warnings, func(w string) bool { return !strings.Contains(w, "was removed") })
 		if err != nil || len(warnings) != 1 || !strings.Contains(warnings[0], c.want) {
-			t.Errorf("%s%s: got the error %v and the warnings %q, want the warning %q", c.text, c.variable, err, warnings, c.want)
+			t.Errorf("%s%s: got the error %v and the warnings %q, want the warning %q",
+				c.text, c.variable, err, warnings, c.want)
 		}
 	}
 }

@@ -84,7 +84,9 @@ func (c *Config) readSecretFiles(s ValueSources, keyPrefix string) error {
 		}
 		*l.fileContent = message.Secret(text)
 		if urlProblem := explainInvalidDatabaseURL(c.Database.URL); l.Key == databaseURLFileKey && urlProblem != "" {
-			problems = append(problems, Problem{Key: l.Key, Message: fmt.Sprintf("the content of %s %s", l.value, urlProblem), DisablesComponent: true})
+			problems = append(problems, Problem{
+				Key: l.Key, Message: fmt.Sprintf("the content of %s %s", l.value, urlProblem), DisablesComponent: true,
+			})
 			c.Database.URL = ""
 		}
 	}

@@ -19,16 +19,21 @@ import (
 
 func TestParseDuration(t *testing.T) {
 	for text, want := range map[string]time.Duration{
-		"100ms": 100 * time.Millisecond, "0": 0, "0s": 0, "1d": day, "90d": 90 * day, "1d12h": 36 * time.Hour, "1h30m": 90 * time.Minute,
-		"00:01:30": 90 * time.Second, "00:00:00.100": 100 * time.Millisecond, "24:00:00": day, "1:00:00.5": time.Hour + 500*time.Millisecond,
+		"100ms": 100 * time.Millisecond, "0": 0, "0s": 0, "1d": day, "90d": 90 * day, "1d12h": 36 * time.Hour,
+		"1h30m":    90 * time.Minute,
+		"00:01:30": 90 * time.Second, "00:00:00.100": 100 * time.Millisecond, "24:00:00": day,
+		"1:00:00.5": time.Hour + 500*time.Millisecond,
 	} {
 		if got, err := ParseDuration(text); err != nil || got != want {
 			t.Errorf("%q: got %v, %v; want %v", text, got, err, want)
 		}
 	}
-	for text, want := range map[string]string{"": "not a duration", "5": "missing a unit", "1.5": "missing a unit", "-5s": "not a duration", "1d-5h": "not a duration", "1d+5h": "not a duration", "d": "not a duration",
-		"1d5": "not a duration", "-1d": "not a duration", "00:30": "not a duration", "00:60:00": "not a duration", "00:00:1": "not a duration", "00:00:00.": "not a duration",
-		"00:00:-1": "not a duration", "99999999999h": "not a duration", "999999d": "not a duration", "1 h": "not a duration"} {
+	for text, want := range map[string]string{"": "not a duration", "5": "missing a unit", "1.5": "missing a unit",
+		"-5s": "not a duration", "1d-5h": "not a duration", "1d+5h": "not a duration", "d": "not a duration",
+		"1d5": "not a duration", "-1d": "not a duration", "00:30": "not a duration", "00:60:00": "not a duration",
+		"00:00:1": "not a duration", "00:00:00.": "not a duration",
+		"00:00:-1": "not a duration", "99999999999h": "not a duration", "999999d": "not a duration",
+		"1 h": "not a duration"} {
 		if got, err := ParseDuration(text); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: got %v, %v; want an error with %q", text, got, err, want)
 		}
@@ -36,12 +41,16 @@ func TestParseDuration(t *testing.T) {
 }
 
 func TestParseSize(t *testing.T) {
-	for text, want := range map[string]message.Size{"0": 0, "1000": 1000, "256KiB": 256 * KiB, "10 GiB": 10 * GiB, "1TiB": TiB} {
+	for text, want := range map[string]message.Size{
+		"0": 0, "1000": 1000, "256KiB": 256 * KiB, "10 GiB": 10 * GiB, "1TiB": TiB,
+	} {
 		if got, err := message.ParseSize(text); err != nil || got != want {
 			t.Errorf("%q: got %v, %v; want %v", text, got, err, want)
 		}
 	}
-	for _, text := range []string{"", "KiB", "1KB", "1.5GiB", "0.5", "-1", "+1", "0x10", "1 000", "9999999999999TiB", "99999999999999999999"} {
+	for _, text := range []string{
+		"", "KiB", "1KB", "1.5GiB", "0.5", "-1", "+1", "0x10", "1 000", "9999999999999TiB", "99999999999999999999",
+	} {
 		if got, err := message.ParseSize(text); err == nil {
 			t.Errorf("%q: got %v, want an error", text, got)
 		}
@@ -66,9 +75,12 @@ func TestSizesAndDurationsRoundTrip(t *testing.T) {
 
 // Secrets must be redacted by every format verb, logger and encoder.
 func TestSecretsAreNotPrinted(t *testing.T) {
-	for _, dsn := range []string{"postgres://u:hunter2@h/d?sslmode=disable", "postgres://h/d?password=hunter2&sslpassword=hunter2", "host=h password=hunter2 dbname=d",
-		"host=h PASSWORD = 'hunter2 \\' hunter2'", "hunter2", "mysql://u:hunter2@h=d", "postgres://u:hunter2%zz@h", "postgres://u:x#hunter2@h/d", "postgres://u:x@hunter2@h/d", "postgres://u:1/hunter2@h/d",
-		"postgres://u:x?a=hunter2@h/d", "postgres://u:hunter2", "postgres://h/d?token=hunter2", "host=h password=x hunter2 dbname=d", "host=h password=x y=hunter2",
+	for _, dsn := range []string{"postgres://u:hunter2@h/d?sslmode=disable",
+		"postgres://h/d?password=hunter2&sslpassword=hunter2", "host=h password=hunter2 dbname=d",
+		"host=h PASSWORD = 'hunter2 \\' hunter2'", "hunter2", "mysql://u:hunter2@h=d", "postgres://u:hunter2%zz@h",
+		"postgres://u:x#hunter2@h/d", "postgres://u:x@hunter2@h/d", "postgres://u:1/hunter2@h/d",
+		"postgres://u:x?a=hunter2@h/d", "postgres://u:hunter2", "postgres://h/d?token=hunter2",
+		"host=h password=x hunter2 dbname=d", "host=h password=x y=hunter2",
 		"host=h password='x' hunter2'"} {
 		c := defaultConfig().resolveAutoValues(GiB)
 		c.Database.URL, c.HTTP.AdminToken, c.Channels.Email.Password = message.Secret(dsn), "hunter2", "hunter2"
@@ -78,8 +90,10 @@ func TestSecretsAreNotPrinted(t *testing.T) {
 			fmt.Fprintf(&out, verb+"\n", &c.Database)
 			fmt.Fprintf(&out, verb+verb+"\n", c.Database.URL, c.HTTP.AdminToken)
 		}
-		slog.New(slog.NewJSONHandler(&out, nil)).Info("x", "config", c, "dsn", c.Database.URL, "token", c.HTTP.AdminToken)
-		slog.New(slog.NewTextHandler(&out, nil)).Info("x", "config", c, "dsn", c.Database.URL, "token", c.HTTP.AdminToken)
+		slog.New(slog.NewJSONHandler(&out, nil)).Info("x", "config", c, "dsn", c.Database.URL, "token",
+			c.HTTP.AdminToken)
+		slog.New(slog.NewTextHandler(&out, nil)).Info("x", "config", c, "dsn", c.Database.URL, "token",
+			c.HTTP.AdminToken)
 		if err := json.NewEncoder(&out).Encode(c); err != nil {
 			t.Fatal(err)
 		}
@@ -103,8 +117,10 @@ func TestSecretsAreNotPrinted(t *testing.T) {
 // error.
 func TestMisplacedSecretIsOmittedFromError(t *testing.T) {
 	dir := t.TempDir()
-	for _, text := range []string{"database: {url:postgres://u:hunter2@h/d}", "database: postgres://u:hunter2@h/d", "postgres://u:hunter2@h/d: {}", "database: {url_file: \"postgres://u:hunter2@h/d\"}",
-		"channels: {email: {enabled: true, host: h, from: a@example.org, username: u, password_file: hunter2}}", "http: {admin_token_file: hunter2}",
+	for _, text := range []string{"database: {url:postgres://u:hunter2@h/d}", "database: postgres://u:hunter2@h/d",
+		"postgres://u:hunter2@h/d: {}", "database: {url_file: \"postgres://u:hunter2@h/d\"}",
+		"channels: {email: {enabled: true, host: h, from: a@example.org, username: u, password_file: hunter2}}",
+		"http: {admin_token_file: hunter2}",
 		"alerts: {webhook_url: \"https://u:hunter2@h/%zz\"}", "database: {url: hunter2}"} {
 		name := filepath.Join(dir, "forebay.yaml")
 		if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
@@ -118,7 +134,8 @@ func TestMisplacedSecretIsOmittedFromError(t *testing.T) {
 			t.Errorf("%s: got %v", text, err)
 		}
 	}
-	if got := message.Secret("https://u:hunter2@hooks.example/services/hunter2?a=b").String(); got != "https://hooks.example/xxxxx" {
+	if got := message.Secret("https://u:hunter2@hooks.example/services/hunter2?a=b").
+		String(); got != "https://hooks.example/xxxxx" {
 		t.Errorf("got %s", got)
 	}
 }
@@ -157,7 +174,10 @@ func TestClosestMatchSuggestsConfigKey(t *testing.T) {
 	for _, f := range schemaFields(reflect.TypeFor[Buffer]()) {
 		keys = append(keys, f.configKey)
 	}
-	for word, want := range map[string]string{"capcity": "capacity", "batchsize": "batch_size", "bacth_size": "batch_size", "max_disk": "", "x": "", "batch_timeuot": "batch_timeout"} {
+	for word, want := range map[string]string{
+		"capcity": "capacity", "batchsize": "batch_size", "bacth_size": "batch_size", "max_disk": "", "x": "",
+		"batch_timeuot": "batch_timeout",
+	} {
 		if got := closestMatch(word, keys); got != want {
 			t.Errorf("%s: got %q, want %q", word, got, want)
 		}

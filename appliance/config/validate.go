@@ -62,7 +62,8 @@ func (c *Config) Validate() error {
 	c.Portal.Validate(v.require)
 	if c.Channels.ProxyURL != "" {
 		proxy := c.Channels.Proxy()
-		v.require(proxy != nil && proxy.Scheme == "http" && proxy.Hostname() != "" && proxy.Port() != "", "channels.proxy_url",
+		v.require(proxy != nil && proxy.Scheme == "http" && proxy.Hostname() != "" && proxy.Port() != "",
+			"channels.proxy_url",
 			"must be http://HOST:PORT; HTTPS requests are still encrypted end to end through the "+
 				"proxy")
 	}
@@ -171,8 +172,10 @@ func (v *validator) checkHTTP(h *HTTP, socket string) {
 
 func (v *validator) checkMemory(c *Config) {
 	m := &c.Memory
-	v.require(m.High > m.Elevated, "memory.high", "%v is not greater than memory.elevated, which is %v", m.High, m.Elevated)
-	v.require(m.Critical > m.High, "memory.critical", "%v is not greater than memory.high, which is %v", m.Critical, m.High)
+	v.require(m.High > m.Elevated, "memory.high", "%v is not greater than memory.elevated, which is %v",
+		m.High, m.Elevated)
+	v.require(m.Critical > m.High, "memory.critical", "%v is not greater than memory.high, which is %v",
+		m.Critical, m.High)
 	if m.Limit < minMemoryLimit || c.HTTP.MaxBodyBytes > maxBodySize {
 		return // Validate has already reported the value that is out of range.
 	}
@@ -194,7 +197,8 @@ func (v *validator) checkDelivery(d *Delivery, c *Channels) {
 }
 
 func (v *validator) checkCluster(c *raftstate.ClusterConfig, node uint16) {
-	v.requireAllOrNone("cluster.", []string{"tls_cert_file", "tls_key_file", "tls_ca_file"}, c.CertFile, c.KeyFile, c.CAFile)
+	v.requireAllOrNone("cluster.", []string{"tls_cert_file", "tls_key_file", "tls_ca_file"}, c.CertFile,
+		c.KeyFile, c.CAFile)
 	if c.ListenAddress == "" {
 		v.require(c.AdvertiseAddress == "", "cluster.advertise", "is set without cluster.listen; set "+
 			"both or neither")
@@ -210,8 +214,10 @@ func (v *validator) checkCluster(c *raftstate.ClusterConfig, node uint16) {
 	if c.AdvertiseAddress != "" {
 		v.checkReachableAddress("cluster.advertise", c.AdvertiseAddress, c.Peers)
 	}
-	v.require(!IsWildcardHost(host) || c.CertFile == "" || c.AdvertiseAddress != "" || c.Peers[node] != "", "cluster.listen",
-		unreachableAddrErrorFormat+"set cluster.advertise, or add this node to cluster.peers", quoteExcerpt(c.ListenAddress))
+	v.require(!IsWildcardHost(host) || c.CertFile == "" || c.AdvertiseAddress != "" ||
+		c.Peers[node] != "", "cluster.listen",
+		unreachableAddrErrorFormat+"set cluster.advertise, or add this node to cluster.peers",
+		quoteExcerpt(c.ListenAddress))
 	for peer, addr := range c.Peers {
 		key := "cluster.peers." + strconv.Itoa(int(peer))
 		v.require(peer > 0, key, "0 is not a node number; use 1 to 65535")
@@ -240,7 +246,8 @@ func (v *validator) checkReachableAddress(key, addr string, peers map[uint16]str
 	for _, peer := range peers {
 		peerHost, _, err := net.SplitHostPort(peer)
 		if err == nil && isLoopback(host) && !isLoopback(peerHost) && !IsWildcardHost(peerHost) {
-			v.require(false, key, "%s is loopback, which other machines, such as %s, cannot reach", quoteExcerpt(addr), quoteExcerpt(peer))
+			v.require(false, key, "%s is loopback, which other machines, such as %s, cannot reach",
+				quoteExcerpt(addr), quoteExcerpt(peer))
 			return
 		}
 	}
@@ -264,7 +271,8 @@ var (
 // the string is valid or empty. The explanation never quotes the connection string.
 func explainInvalidDatabaseURL(address message.Secret) string {
 	text := string(address)
-	if text == "" || databaseURLPattern.MatchString(text) || !strings.Contains(text, "://") && databaseDSNPattern.MatchString(text) {
+	if text == "" || databaseURLPattern.MatchString(text) ||
+		!strings.Contains(text, "://") && databaseDSNPattern.MatchString(text) {
 		return ""
 	}
 	return "is not a PostgreSQL connection string; use " +

@@ -77,11 +77,14 @@ func Warnings(c Config, s ValueSources) []string {
 	warnIf(AddressesConflict(c.HTTP.OpsListen, c.HTTP.Listen), "http.listen and http.ops_listen "+
 		"are the same port: the status page and metrics are unavailable unless systemd socket "+
 		"activation provides other ports")
-	warnIf(AddressesConflict(c.Cluster.ListenAddress, c.HTTP.Listen), portConflictFormat, "http.listen", "cluster.listen")
-	warnIf(AddressesConflict(c.Cluster.ListenAddress, c.HTTP.OpsListen), portConflictFormat, "http.ops_listen", "cluster.listen")
+	warnIf(AddressesConflict(c.Cluster.ListenAddress, c.HTTP.Listen), portConflictFormat, "http.listen",
+		"cluster.listen")
+	warnIf(AddressesConflict(c.Cluster.ListenAddress, c.HTTP.OpsListen), portConflictFormat, "http.ops_listen",
+		"cluster.listen")
 	availableMemory := AvailableMemory()
 	warnIf(c.Memory.Limit > availableMemory,
-		"memory.limit is %v, but the machine or cgroup has only %v: the process may be killed", c.Memory.Limit, availableMemory)
+		"memory.limit is %v, but the machine or cgroup has only %v: the process may be killed",
+		c.Memory.Limit, availableMemory)
 	return warnings
 }
 

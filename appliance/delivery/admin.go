@@ -304,7 +304,8 @@ func (a Admin) TestProvider(
 		return resp, problem.New(problem.Invalid, "each account has its own settings for this "+
 			"provider; to test them, send a message with the account's API key")
 	}
-	delivery := &sink.Delivery{Record: message.Record{ID: message.RandomID(time.Now(), a.Router.cfg.Node, message.Normal),
+	delivery := &sink.Delivery{Record: message.Record{ID: message.RandomID(time.Now(), a.Router.cfg.Node,
+		message.Normal),
 		Message: message.Message{To: message.TrimAddress(to), Subject: "Test of provider " + name,
 			Body: "This is a test message from the provider " + name + "."}}}
 	delivery.Record.Channel, _ = message.ParseChannel(provider.Channel)

@@ -150,7 +150,8 @@ func TestRuleUnderOrdinaryTraffic(t *testing.T) {
 		"expired":          {always(step{0, message.Expired}), true},
 		"deferred forever": {always(deferred), true},
 		"accepted and reported for a retry, again and again": {always(arrives[0], step{5 * time.Second, message.Queued},
-			step{10 * time.Second, message.Sent}, step{2 * time.Minute, message.Queued}, step{125 * time.Second, message.Sent}), true},
+			step{10 * time.Second, message.Sent}, step{2 * time.Minute, message.Queued},
+			step{125 * time.Second, message.Sent}), true},
 		"rejected for 20 seconds": {until(4, rejected...), false},
 		"deferred for 40 seconds": {until(8, deferred, step{15 * time.Second, message.Sent}), false},
 		"a third is greylisted": {func(tick int) []step {

@@ -59,7 +59,8 @@ func (n *Notifier) notifyAccount(ctx context.Context, account string, update htt
 	}
 	body, err := json.Marshal(update, json.Deterministic(true))
 	m := &message.Message{Account: account, Channel: message.ChannelWebhook, Priority: message.High,
-		IsCallback: true, Type: update.Type, To: recipient, Body: string(body), TTL: n.Settings.RunningConfig().Channels.Webhook.DefaultTTL,
+		IsCallback: true, Type: update.Type, To: recipient, Body: string(body),
+		TTL: n.Settings.RunningConfig().Channels.Webhook.DefaultTTL,
 		// The prefix avoids collisions with clients' idempotency keys, which never start with a
 		// control character.
 		IdempotencyKey: "\x01" + fmt.Sprint(dedupKey...)}
@@ -69,7 +70,8 @@ func (n *Notifier) notifyAccount(ctx context.Context, account string, update htt
 	if err == nil {
 		_, err = n.WAL.Append(ctx, m)
 	}
-	if err != nil && ctx.Err() == nil && !errors.Is(err, message.ErrIdempotencyInProgress) && !errors.Is(err, message.ErrIdempotencyMismatch) {
+	if err != nil && ctx.Err() == nil && !errors.Is(err, message.ErrIdempotencyInProgress) &&
+		!errors.Is(err, message.ErrIdempotencyMismatch) {
 		n.Logger.Warn("cannot queue a notification for the account's callback URL",
 			"account", account, "event", update.Type, "err", err)
 	}

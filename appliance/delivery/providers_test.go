@@ -31,14 +31,19 @@ func TestProviderSelection(t *testing.T) {
 			plan      string
 			providers []string
 		}{"poor": {plan: "plain"}, "rich": {plan: "premium"}, "own": {"premium", []string{"private"}}} {
-			if _, err := cluster.Access.UpdateAccount(ctx, account.UpdateAccount{ID: message.AccountID(id), FieldChanges: account.FieldChanges{Plan: &assignment.plan, Providers: &assignment.providers}, WebhookSecret: secret.GenerateSigningSecret()}); err != nil {
+			if _, err := cluster.Access.UpdateAccount(ctx, account.UpdateAccount{
+				ID:            message.AccountID(id),
+				FieldChanges:  account.FieldChanges{Plan: &assignment.plan, Providers: &assignment.providers},
+				WebhookSecret: secret.GenerateSigningSecret(),
+			}); err != nil {
 				t.Fatal(err)
 			}
 		}
 		router := &Router{cfg: RouterConfig{Cluster: cluster}}
 		channels := &ChannelSet{enabledByName: map[string]sink.Channel{}, providers: map[string]config.Provider{}}
 		for _, name := range []string{"email", "fast", "private"} {
-			channels.enabledByName[name], channels.providers[name] = simulated.Channel{}, config.Provider{Channel: "email"}
+			channels.enabledByName[name], channels.providers[name] = simulated.Channel{},
+				config.Provider{Channel: "email"}
 		}
 		router.ActiveChannels.Store(channels)
 		for _, c := range []struct {
@@ -48,12 +53,19 @@ func TestProviderSelection(t *testing.T) {
 			{"poor", "", "email", true}, {"rich", "", "fast", true}, {"own", "", "private", true},
 			{"own", "private", "private", true}, {"own", "fast", "fast", false}, {"poor", "private", "private", false},
 		} {
-			m := &message.Message{Account: c.account, Channel: message.ChannelEmail, To: "a@example.org", Parts: &message.ChannelFields{Provider: c.requestedProvider}}
-			if provider := sink.ParseRoute(router.Destination(m)).Service; provider != c.provider || router.HasProvider(m) != c.allowed {
-				t.Errorf("account %s requesting provider %q: got provider %s, allowed = %v", c.account, c.requestedProvider, provider, router.HasProvider(m))
+			m := &message.Message{
+				Account: c.account, Channel: message.ChannelEmail, To: "a@example.org",
+				Parts: &message.ChannelFields{Provider: c.requestedProvider},
+			}
+			if provider := sink.ParseRoute(router.Destination(m)).Service; provider != c.provider ||
+				router.HasProvider(m) != c.allowed {
+				t.Errorf("account %s requesting provider %q: got provider %s, allowed = %v",
+					c.account, c.requestedProvider, provider, router.HasProvider(m))
 			}
 		}
-		failure := router.ValidateMessage(&message.Record{Message: message.Message{Account: "poor", Channel: message.ChannelWhatsApp}})
+		failure := router.ValidateMessage(&message.Record{
+			Message: message.Message{Account: "poor", Channel: message.ChannelWhatsApp},
+		})
 		if failure == nil || failure.Code != "channel_not_in_plan" {
 			t.Errorf("channel that is not in the plan: got %+v, want channel_not_in_plan", failure)
 		}
@@ -62,7 +74,9 @@ func TestProviderSelection(t *testing.T) {
 
 func startRaftNode(t *testing.T, rateLimiting raftstate.RateLimitSettings) *raftstate.Node {
 	t.Helper()
-	cluster, err := raftstate.Open(raftstate.Config{NodeID: 1, Dir: t.TempDir(), OnFatal: func(err error) { t.Error(err) }, Settings: raftstate.Settings{RateLimiting: rateLimiting}})
+	cluster, err := raftstate.Open(raftstate.Config{NodeID: 1, Dir: t.TempDir(), OnFatal: func(err error) {
+		t.Error(err)
+	}, Settings: raftstate.Settings{RateLimiting: rateLimiting}})
 	if err != nil {
 		t.Fatal(err)
 	}

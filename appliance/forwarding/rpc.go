@@ -177,14 +177,17 @@ func (s *Store) forwardOperation(ctx context.Context, node uint16, path string, 
 func (s *Store) registerHandlers() {
 	registerHandler(s, rpcInsert, s.Database.Insert)
 	registerHandler(s, rpcList, s.Database.List)
-	registerHandler(s, rpcSaveDeliveryChanges, func(ctx context.Context, wireChanges []forwardedStateChange) (none struct{}, err error) {
-		changes := make([]sink.DeliveryChange, len(wireChanges))
-		for i, c := range wireChanges {
-			d := &sink.Delivery{Record: c.Record}
-			changes[i] = sink.DeliveryChange{Delivery: d, State: c.State, RetryDelay: time.Duration(c.RetryDelayNanos)}
-		}
-		return none, s.Database.RecordChanges(sink.WithReservedConnections(ctx), changes)
-	})
+	registerHandler(s, rpcSaveDeliveryChanges,
+		func(ctx context.Context, wireChanges []forwardedStateChange) (none struct{}, err error) {
+			changes := make([]sink.DeliveryChange, len(wireChanges))
+			for i, c := range wireChanges {
+				d := &sink.Delivery{Record: c.Record}
+				changes[i] = sink.DeliveryChange{
+					Delivery: d, State: c.State, RetryDelay: time.Duration(c.RetryDelayNanos),
+				}
+			}
+			return none, s.Database.RecordChanges(sink.WithReservedConnections(ctx), changes)
+		})
 	registerHandler(s, rpcGet, func(ctx context.Context, req getMessageRequest) (message.Record, error) {
 		if req.Durable {
 			ctx = sink.WithDurableReads(ctx)

@@ -203,7 +203,8 @@ func newRecord(n uint64) message.Record {
 		AcceptanceTime: message.ClockReading{Wall: now.UnixMilli(), Node: 7},
 		Message: message.Message{Account: "a", Channel: message.ChannelWebhook, Priority: message.Normal,
 			To: "https://x.example/", Body: "b", TTL: time.Hour},
-		State: message.State{Status: message.Accepted}, Destination: "webhook:x.example:443/1", AgeSinceAcceptance: time.Minute}
+		State: message.State{Status: message.Accepted}, Destination: "webhook:x.example:443/1",
+		AgeSinceAcceptance: time.Minute}
 }
 
 // When a node loses its database connection, the insert that is in flight is aborted. The node then
@@ -218,14 +219,16 @@ func TestNodeWithoutDatabaseConnectionForwardsInserts(t *testing.T) {
 		_, err := n.store.Insert(t.Context(), []message.Record{r})
 		unavailableErr, ok := errors.AsType[*sink.UnavailableError](err)
 		if !ok || !unavailableErr.OutcomeUnknown || time.Since(start) > time.Second {
-			t.Fatalf("insert in flight: got %v after %v, want an unknown outcome within a second", err, time.Since(start))
+			t.Fatalf("insert in flight: got %v after %v, want an unknown outcome within a second",
+				err, time.Since(start))
 		}
 		if !n.store.Health().Up {
 			t.Error("the store is reported as down, although other nodes can forward")
 		}
 		for _, want := range []sink.InsertOutcome{sink.InsertStored, sink.InsertAlreadyStored} {
 			results, err := n.store.Insert(t.Context(), []message.Record{r})
-			if err != nil || len(results) != 1 || results[0].Outcome != want || results[0].State.Status != message.Queued {
+			if err != nil || len(results) != 1 || results[0].Outcome != want ||
+				results[0].State.Status != message.Queued {
 				t.Errorf("got %+v, %v; want outcome %s", results, err, want)
 			}
 		}
@@ -240,7 +243,8 @@ func TestNodeWithoutDatabaseConnectionForwardsInserts(t *testing.T) {
 		nextState := cluster.storedRecords[r.ID].State
 		nextState.Status, nextState.SentAt = message.Sent, time.Now().UTC().Truncate(time.Millisecond)
 		storedRecord := cluster.storedRecords[r.ID]
-		err = n.store.RecordChanges(t.Context(), []sink.DeliveryChange{{Delivery: &sink.Delivery{Record: storedRecord}, State: nextState}})
+		err = n.store.RecordChanges(t.Context(),
+			[]sink.DeliveryChange{{Delivery: &sink.Delivery{Record: storedRecord}, State: nextState}})
 		storedRecord.State = nextState
 		if d := cmp.Diff(storedRecord, cluster.storedRecords[r.ID]); d != "" || err != nil {
 			t.Errorf("RecordChanges: error %v, stored record (-want +got):\n%s", err, d)
@@ -258,14 +262,16 @@ func TestNodeWithoutDatabaseConnectionForwardsInserts(t *testing.T) {
 
 		cluster.dropResponses = true
 		_, err = n.store.Insert(t.Context(), []message.Record{newRecord(2)})
-		if unavailableErr, ok := errors.AsType[*sink.UnavailableError](err); !ok || !unavailableErr.OutcomeUnknown || len(cluster.storedRecords) != 2 {
+		if unavailableErr, ok := errors.AsType[*sink.UnavailableError](err); !ok || !unavailableErr.OutcomeUnknown ||
+			len(cluster.storedRecords) != 2 {
 			t.Errorf("lost response: got %v, want an unknown outcome and the message stored", err)
 		}
 		cluster.setDatabaseLinks(linkDown, linkDown, linkDown)
 		cluster.dropResponses = false
 		time.Sleep(time.Second)
 		_, err = n.store.Insert(t.Context(), []message.Record{newRecord(3)})
-		if unavailableErr, ok := errors.AsType[*sink.UnavailableError](err); !ok || unavailableErr.OutcomeUnknown || n.store.Health().Up {
+		if unavailableErr, ok := errors.AsType[*sink.UnavailableError](err); !ok || unavailableErr.OutcomeUnknown ||
+			n.store.Health().Up {
 			t.Errorf("database down for all nodes: got %v, want unavailable with a known outcome", err)
 		}
 	})

@@ -31,8 +31,10 @@ func TestExpiredLeaseOfHealthyNodeIsAnAnomaly(t *testing.T) {
 			anomalies.AllowAnomalies(anomaly.LeaseExpiryCheck)
 			usesCluster, failedRequests := true, uint64(0)
 			monitor := &leaseMonitor{
-				anomalies:          anomaly.New(anomaly.LeaseExpiryCheck, slog.New(anomalies.Handler()), nil),
-				expiredLeases:      func(t int64) ([]string, int64) { return state.AccountsWithExpiredLeases(1, t), state.Now },
+				anomalies: anomaly.New(anomaly.LeaseExpiryCheck, slog.New(anomalies.Handler()), nil),
+				expiredLeases: func(t int64) ([]string, int64) {
+					return state.AccountsWithExpiredLeases(1, t), state.Now
+				},
 				leaseRequestStatus: func() (bool, uint64) { return usesCluster, failedRequests },
 			}
 			runChecks := func(count int) {

@@ -180,7 +180,8 @@ func (lim *Limiter) quotaPeriods(account string, planLimits limiter.Limits) []li
 	periods := slices.Clone(lim.client.CurrentQuotaPeriods(account, planLimits))
 	for i := range periods {
 		p := &periods[i]
-		p.Remaining = p.UnitsPerToken * lim.remainingMessageQuota(lim.client.Quota(p.QuotaKey, p.Limits, p.Length), p.QuotaKey)
+		p.Remaining = p.UnitsPerToken * lim.remainingMessageQuota(lim.client.Quota(p.QuotaKey, p.Limits, p.Length),
+			p.QuotaKey)
 	}
 	return periods
 }

@@ -23,8 +23,11 @@ func TestLimiterEnforcesPlanUntilDisabled(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		plan := account.Plan{Name: "small", RequestsPerMinute: 60, Burst: 3, MaxConcurrent: 10}
-		node, err := raftstate.Open(raftstate.Config{NodeID: 1, Dir: t.TempDir(), OnFatal: func(err error) { t.Error(err) },
-			Settings: raftstate.Settings{RateLimiting: raftstate.RateLimitSettings{Window: account.Duration(time.Minute),
+		node, err := raftstate.Open(raftstate.Config{NodeID: 1, Dir: t.TempDir(), OnFatal: func(err error) {
+			t.Error(err)
+		},
+			Settings: raftstate.Settings{RateLimiting: raftstate.RateLimitSettings{Window: account.Duration(
+				time.Minute),
 				Plans: map[string]account.Plan{plan.Name: plan}}}})
 		if err != nil {
 			t.Fatal(err)
@@ -50,7 +53,10 @@ func TestLimiterEnforcesPlanUntilDisabled(t *testing.T) {
 		if err := node.WaitReady(ctx); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := node.Access.UpdateAccount(ctx, account.UpdateAccount{ID: "acme", FieldChanges: account.FieldChanges{Plan: &plan.Name}, WebhookSecret: secret.GenerateSigningSecret()}); err != nil {
+		if _, err := node.Access.UpdateAccount(ctx, account.UpdateAccount{
+			ID: "acme", FieldChanges: account.FieldChanges{Plan: &plan.Name},
+			WebhookSecret: secret.GenerateSigningSecret(),
+		}); err != nil {
 			t.Fatal(err)
 		}
 		principal := &account.Principal{Account: "acme", Plan: plan}

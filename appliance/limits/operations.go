@@ -12,7 +12,9 @@ import (
 
 // Operations returns the admin operations for rate limits. They call recentRejections to find out
 // why this node has recently rejected an account's requests.
-func (lim *Limiter) Operations(recentRejections func(account string) []httpapi.RateLimitRejectionStat) []admin.Operation {
+func (lim *Limiter) Operations(
+	recentRejections func(account string) []httpapi.RateLimitRejectionStat,
+) []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /limits/:account", Summary: "show the limits of account :account",
 		MinRole: admin.RoleViewer,

@@ -89,7 +89,8 @@ func (c Config) Validate() error {
 		return errors.New("no API key: create one with `forebay key create ACCOUNT`")
 	case slices.ContainsFunc(c.APIKeys, func(k string) bool { return k == "" || strings.ContainsAny(k, " \r\n") }):
 		return errors.New("an API key is empty or contains whitespace; put one key on each line")
-	case min(c.MessagesPerSecond, float64(c.Connections), float64(slices.Min(c.BodySizes)), float64(c.Duration), float64(c.Timeout)) < 0:
+	case min(c.MessagesPerSecond, float64(c.Connections), float64(slices.Min(c.BodySizes)), float64(c.Duration),
+		float64(c.Timeout)) < 0:
 		return errors.New("rate, connections, size, duration and timeout cannot be negative")
 	}
 	// Check the limit on open files now. Otherwise a limit that is too low would show up only as
@@ -99,7 +100,8 @@ func (c Config) Validate() error {
 		return fmt.Errorf("read file limit: %w", err)
 	}
 	if required := uint64(c.Connections) + reservedFileDescriptors; required > limit.Cur {
-		return fmt.Errorf("%d connections need %d open files; raise the limit with `ulimit -n %[2]d`", c.Connections, required)
+		return fmt.Errorf("%d connections need %d open files; raise the limit with `ulimit -n %[2]d`",
+			c.Connections, required)
 	}
 	return nil
 }

@@ -85,9 +85,11 @@ func TestEveryMessageIsSentOnce(t *testing.T) {
 			handler := &fakeAPI{}
 			server := startServer(t, handler)
 			var ackLog bytes.Buffer
-			result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k1", "k2", "k3"}, MessageCount: 2000, Connections: 20, MessagesPerSecond: rate, AckLog: &ackLog,
+			result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k1", "k2", "k3"}, MessageCount: 2000,
+				Connections: 20, MessagesPerSecond: rate, AckLog: &ackLog,
 				Priorities: []message.Priority{message.Critical, message.Low}, BodySizes: []int{10, 3000}})
-			if result.SentCount != 2000 || result.OK != 2000 || result.StatusCodes[202] != 2000 || len(result.Errors) != 0 || result.UnsentCount != 0 {
+			if result.SentCount != 2000 || result.OK != 2000 || result.StatusCodes[202] != 2000 ||
+				len(result.Errors) != 0 || result.UnsentCount != 0 {
 				t.Errorf("rate %v: got %+v", rate, result)
 			}
 			seenRefs, count := map[string]bool{}, map[string]int{}
@@ -101,7 +103,8 @@ func TestEveryMessageIsSentOnce(t *testing.T) {
 			if len(seenRefs) != 2000 || count["k1"] != 667 || count["k3"] != 666 {
 				t.Errorf("rate %v: got %d distinct client_refs and counts %v", rate, len(seenRefs), count)
 			}
-			if count["low"] != 1000 || count["critical"] != 1000 || count["10"] != 1000 || count["3000"] != 1000 || count["low 3000"] != 500 {
+			if count["low"] != 1000 || count["critical"] != 1000 || count["10"] != 1000 || count["3000"] != 1000 ||
+				count["low 3000"] != 500 {
 				t.Errorf("rate %v: got an uneven mix of priorities and sizes: %v", rate, count)
 			}
 			lines := strings.Split(strings.TrimSuffix(ackLog.String(), "\n"), "\n")
@@ -131,7 +134,9 @@ func TestLatencyAtFixedRateIncludesServerStall(t *testing.T) {
 			return false
 		}}
 		server := startServer(t, handler)
-		result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, MessageCount: 1000, MessagesPerSecond: 1000, Connections: 1})
+		result := mustRun(t, Config{
+			URL: server.URL, APIKeys: []string{"k"}, MessageCount: 1000, MessagesPerSecond: 1000, Connections: 1,
+		})
 		if result.OK != 1000 || result.Mode != "open loop" {
 			t.Fatalf("got %+v", result)
 		}
@@ -149,7 +154,10 @@ func TestUnsentMessagesAreCounted(t *testing.T) {
 		handler := &fakeAPI{beforeResponse: func(int, http.ResponseWriter) bool { <-release; return false }}
 		server := startServer(t, handler)
 		time.AfterFunc(300*time.Millisecond, func() { close(release) })
-		result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, MessagesPerSecond: 1000, Duration: 100 * time.Millisecond, Connections: 2})
+		result := mustRun(t, Config{
+			URL: server.URL, APIKeys: []string{"k"}, MessagesPerSecond: 1000, Duration: 100 * time.Millisecond,
+			Connections: 2,
+		})
 		if result.SentCount != 2 || result.UnsentCount != 98 {
 			t.Errorf("sent %d, unsent %d; want 2, 98", result.SentCount, result.UnsentCount)
 		}
@@ -172,7 +180,10 @@ func TestCountsAddUpWhenServerDies(t *testing.T) {
 		}}
 		server = startServer(t, handler)
 		var ackLog bytes.Buffer
-		result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, MessagesPerSecond: 2000, Duration: 500 * time.Millisecond, Connections: 8, AckLog: &ackLog})
+		result := mustRun(t, Config{
+			URL: server.URL, APIKeys: []string{"k"}, MessagesPerSecond: 2000, Duration: 500 * time.Millisecond,
+			Connections: 8, AckLog: &ackLog,
+		})
 		<-serverDied
 		if result.OK < 100 || result.Errors["connect"] == 0 {
 			t.Errorf("got %+v", result)
@@ -181,8 +192,10 @@ func TestCountsAddUpWhenServerDies(t *testing.T) {
 		for _, n := range result.StatusCodes {
 			responded += n
 		}
-		if unansweredCount := result.Errors["closed"] + result.Errors["malformed"] + result.Errors["timeout"]; responded+unansweredCount != result.SentCount {
-			t.Errorf("%d responses and %d requests without a response do not add up to the %d sent", responded, unansweredCount, result.SentCount)
+		if unansweredCount := result.Errors["closed"] + result.Errors["malformed"] +
+			result.Errors["timeout"]; responded+unansweredCount != result.SentCount {
+			t.Errorf("%d responses and %d requests without a response do not add up to the %d sent",
+				responded, unansweredCount, result.SentCount)
 		}
 		if n := uint64(strings.Count(ackLog.String(), "\n")); n != result.OK {
 			t.Errorf("got %d lines in the acknowledgment log, want %d", n, result.OK)
@@ -194,7 +207,10 @@ func TestRunFailsIfServerIsUnreachable(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		closedListener := sim.Listen(t)
 		closedListener.Close()
-		_, err := Run(t.Context(), Config{URL: "http://" + closedListener.Addr().String(), APIKeys: []string{"k"}, MessageCount: 1, Connections: 3, Dial: sim.Dialer(t)})
+		_, err := Run(t.Context(), Config{
+			URL: "http://" + closedListener.Addr().String(), APIKeys: []string{"k"}, MessageCount: 1, Connections: 3,
+			Dial: sim.Dialer(t),
+		})
 		if err == nil || !strings.Contains(err.Error(), "is Forebay running") {
 			t.Errorf("got %v", err)
 		}
@@ -204,9 +220,12 @@ func TestRunFailsIfServerIsUnreachable(t *testing.T) {
 func TestTimeoutsAreCounted(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		release := make(chan struct{})
-		server := startServer(t, &fakeAPI{beforeResponse: func(int, http.ResponseWriter) bool { <-release; return false }})
+		server := startServer(t,
+			&fakeAPI{beforeResponse: func(int, http.ResponseWriter) bool { <-release; return false }})
 		defer close(release)
-		result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, MessageCount: 4, Connections: 2, Timeout: 50 * time.Millisecond})
+		result := mustRun(t, Config{
+			URL: server.URL, APIKeys: []string{"k"}, MessageCount: 4, Connections: 2, Timeout: 50 * time.Millisecond,
+		})
 		if result.Errors["timeout"] != 4 || result.SentCount != 4 || result.OK != 0 {
 			t.Errorf("got %+v", result)
 		}
@@ -229,7 +248,8 @@ func TestProgressIsReported(t *testing.T) {
 				close(progressReported)
 			}
 		}
-		mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, MessageCount: 5, Connections: 1, OnProgress: onProgress})
+		mustRun(t,
+			Config{URL: server.URL, APIKeys: []string{"k"}, MessageCount: 5, Connections: 1, OnProgress: onProgress})
 		if sent != 3 || ok != 3 {
 			t.Errorf("first progress report: got %d sent and %d accepted, want 3 and 3", sent, ok)
 		}
@@ -251,7 +271,10 @@ func TestCancelStopsRunImmediately(t *testing.T) {
 		defer close(releaseServer)
 		start := time.Now()
 		// If ctx were not canceled, this run would last an hour.
-		result, err := Run(ctx, Config{URL: server.URL, APIKeys: []string{"k"}, MessagesPerSecond: 1000, Duration: time.Hour, Timeout: time.Hour, Connections: 4, Dial: sim.Dialer(t)})
+		result, err := Run(ctx, Config{
+			URL: server.URL, APIKeys: []string{"k"}, MessagesPerSecond: 1000, Duration: time.Hour, Timeout: time.Hour,
+			Connections: 4, Dial: sim.Dialer(t),
+		})
 		if err != nil || result.Errors["stopped"] != 4 || time.Since(start) != 3*connectInterval+3*time.Millisecond {
 			t.Errorf("got %+v, %v after %v", result, err, time.Since(start))
 		}
@@ -270,11 +293,13 @@ func TestRejectionsAndReconnectsAreCounted(t *testing.T) {
 		_, _ = io.WriteString(w, `{"type":"/problems/overloaded","title":"x","code":"overloaded"}`)
 		return true
 	}})
-	result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, MessageCount: 100, Connections: 1, Timeout: time.Hour})
+	result := mustRun(t,
+		Config{URL: server.URL, APIKeys: []string{"k"}, MessageCount: 100, Connections: 1, Timeout: time.Hour})
 	if result.RejectionsByCode["overloaded"] != 50 {
 		t.Errorf("got rejections %v, want 50 overloaded", result.RejectionsByCode)
 	}
-	if diff := cmp.Diff(map[int]uint64{202: 50, 503: 50}, result.StatusCodes); diff != "" || len(result.Errors) != 0 || result.Reconnects != 49 {
+	if diff := cmp.Diff(map[int]uint64{202: 50, 503: 50}, result.StatusCodes); diff != "" || len(result.Errors) != 0 ||
+		result.Reconnects != 49 {
 		t.Errorf("%s\n%+v", diff, result)
 	}
 }
@@ -286,7 +311,8 @@ func TestLoadTestWorksOverTLS(t *testing.T) {
 		server.StartTLS()
 		roots := x509.NewCertPool()
 		roots.AddCert(server.Certificate())
-		c := Config{URL: server.URL, APIKeys: []string{"k"}, MessageCount: 10, Connections: 2, TLS: &tls.Config{RootCAs: roots}, Dial: sim.Dialer(t)}
+		c := Config{URL: server.URL, APIKeys: []string{"k"}, MessageCount: 10, Connections: 2,
+			TLS: &tls.Config{RootCAs: roots}, Dial: sim.Dialer(t)}
 		if result := mustRun(t, c); result.OK != 10 {
 			t.Errorf("got %+v", result)
 		}
@@ -314,7 +340,8 @@ func TestValidateRejectsInvalidConfig(t *testing.T) {
 			t.Errorf("%s: got %v", want, err)
 		}
 	}
-	if _, err := Run(t.Context(), Config{APIKeys: []string{"k"}, Connections: 900_000}); err == nil || !strings.Contains(err.Error(), "ulimit -n") {
+	if _, err := Run(t.Context(), Config{APIKeys: []string{"k"}, Connections: 900_000}); err == nil ||
+		!strings.Contains(err.Error(), "ulimit -n") {
 		t.Errorf("file limit: %v", err)
 	}
 }

@@ -26,7 +26,8 @@ const messageNumberDigits = 12
 func newRequestTemplates(c Config, u *url.URL) *requestTemplates {
 	r := &requestTemplates{clientRefPrefix: fmt.Sprintf("bench-%x-", time.Now().UnixNano())}
 	for _, key := range c.APIKeys {
-		const headerFormat = "POST /v1/messages HTTP/1.1\r\nHost: %s\r\nAuthorization: Bearer %s\r\nContent-Type: application/json\r\n"
+		const headerFormat = "POST /v1/messages HTTP/1.1\r\nHost: %s\r\nAuthorization: Bearer %s\r\n" +
+			"Content-Type: application/json\r\n"
 		r.headers = append(r.headers, fmt.Sprintf(headerFormat, u.Host, key))
 	}
 	to := ""
@@ -37,7 +38,8 @@ func newRequestTemplates(c Config, u *url.URL) *requestTemplates {
 		suffix := `","body":"` + randomText(size) + `"}`
 		for _, p := range c.Priorities {
 			body := fmt.Sprintf(`{"channel":%q,%s"priority":%q,"client_ref":"%s`, c.Channel, to, p, r.clientRefPrefix)
-			r.textBeforeMessageNumber = append(r.textBeforeMessageNumber, fmt.Sprintf("Content-Length: %d\r\n\r\n%s", len(body)+messageNumberDigits+len(suffix), body))
+			r.textBeforeMessageNumber = append(r.textBeforeMessageNumber,
+				fmt.Sprintf("Content-Length: %d\r\n\r\n%s", len(body)+messageNumberDigits+len(suffix), body))
 			r.textAfterMessageNumber = append(r.textAfterMessageNumber, suffix)
 		}
 	}

@@ -20,15 +20,18 @@ func TestReadResponse(t *testing.T) {
 		id        bool
 		wantClose bool
 	}{
-		"length":         {"HTTP/1.1 202 Accepted\r\nContent-Length: 70\r\n\r\n" + body + strings.Repeat(" ", 70-len(body)), 202, true, false},
+		"length": {"HTTP/1.1 202 Accepted\r\nContent-Length: 70\r\n\r\n" + body +
+			strings.Repeat(" ", 70-len(body)), 202, true, false},
 		"case and space": {"HTTP/1.1 200 OK\r\ncontent-length:  2 \r\nCONNECTION: Close\r\n\r\nok", 200, false, true},
-		"large":          {"HTTP/1.1 400 x\r\nContent-Length: 5000\r\n\r\n" + strings.Repeat("x", 5000), 400, false, false},
-		"no id":          {"HTTP/1.1 200 x\r\nContent-Length: 10\r\n\r\n" + `{"id":"x"}`, 200, false, false},
+		"large": {"HTTP/1.1 400 x\r\nContent-Length: 5000\r\n\r\n" + strings.Repeat("x", 5000), 400,
+			false, false},
+		"no id": {"HTTP/1.1 200 x\r\nContent-Length: 10\r\n\r\n" + `{"id":"x"}`, 200, false, false},
 	} {
 		for _, src := range []io.Reader{strings.NewReader(tc.text), iotest.OneByteReader(strings.NewReader(tc.text))} {
 			r := bufio.NewReaderSize(src, readBufferSize)
 			got, err := readResponse(r, true)
-			if err != nil || got.statusCode != tc.code || got.connectionClose != tc.wantClose || (got.id == testID) != tc.id {
+			if err != nil || got.statusCode != tc.code || got.connectionClose != tc.wantClose ||
+				(got.id == testID) != tc.id {
 				t.Errorf("%s: got %d, id %q, close %v, %v", name, got.statusCode, got.id, got.connectionClose, err)
 			}
 			if rest, _ := io.ReadAll(r); len(rest) != 0 {
@@ -47,7 +50,8 @@ func TestReadResponse(t *testing.T) {
 		"HTTP/1.1 200 x\r\nContent-Length: 5\r\n\r\nabc":             io.EOF,
 		"HTTP/1.1 200 x\r\nX: " + strings.Repeat("x", 2000) + "\r\n": errMalformedResponse,
 	} {
-		if _, err := readResponse(bufio.NewReaderSize(strings.NewReader(text), readBufferSize), true); !errors.Is(err, want) {
+		if _, err := readResponse(bufio.NewReaderSize(strings.NewReader(text), readBufferSize),
+			true); !errors.Is(err, want) {
 			t.Errorf("%q: got %v, want %v", text, err, want)
 		}
 	}

@@ -65,7 +65,8 @@ type resultRecorder struct {
 }
 
 func newResultRecorder(c Config) *resultRecorder {
-	r := &resultRecorder{latency: hdrhistogram.New(1, maxRecordedLatency.Microseconds(), 3), ackLog: bufio.NewWriterSize(io.Discard, 64<<10),
+	r := &resultRecorder{latency: hdrhistogram.New(1, maxRecordedLatency.Microseconds(), 3),
+		ackLog: bufio.NewWriterSize(io.Discard, 64<<10),
 		result: Result{Mode: "open loop", TargetRate: c.MessagesPerSecond, Connections: c.Connections,
 			StatusCodes: map[int]uint64{}, RejectionsByCode: map[string]uint64{}, Errors: map[string]uint64{}}}
 	if c.MessagesPerSecond == 0 {
@@ -119,7 +120,10 @@ func (r *resultRecorder) sentAndOKCounts() (sentCount, okCount uint64) {
 func (r *resultRecorder) buildResult(start time.Time, dueCount uint64) Result {
 	result, h := r.result, r.latency
 	percentileMillis := func(percentile float64) float64 { return float64(h.ValueAtPercentile(percentile)) / 1000 }
-	result.Latency = LatencySummary{Mean: math.Round(h.Mean()) / 1000, P50: percentileMillis(50), P90: percentileMillis(90), P99: percentileMillis(99), P999: percentileMillis(99.9), Max: percentileMillis(100)}
+	result.Latency = LatencySummary{
+		Mean: math.Round(h.Mean()) / 1000, P50: percentileMillis(50), P90: percentileMillis(90),
+		P99: percentileMillis(99), P999: percentileMillis(99.9), Max: percentileMillis(100),
+	}
 	if seconds := r.lastResponseAt.Sub(start).Seconds(); seconds > 0 {
 		result.Seconds, result.Throughput = math.Round(seconds*1000)/1000, math.Round(float64(result.OK)/seconds*10)/10
 	}

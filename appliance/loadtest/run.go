@@ -54,7 +54,8 @@ func Run(ctx context.Context, c Config) (Result, error) {
 	}
 	c = c.withDefaults()
 	u, _ := url.Parse(c.URL) // Validate has already parsed the URL successfully
-	r := &loadRunner{cfg: c, requestTemplates: newRequestTemplates(c, u), resultRecorder: newResultRecorder(c), sendingStarted: make(chan struct{})}
+	r := &loadRunner{cfg: c, requestTemplates: newRequestTemplates(c, u), resultRecorder: newResultRecorder(c),
+		sendingStarted: make(chan struct{})}
 	if c.AppendRequest == nil {
 		r.cfg.AppendRequest = r.requestTemplates.appendRequest
 	}

@@ -29,7 +29,8 @@ func TestAlertFiresEscalatesAndResolves(t *testing.T) {
 		}
 	}
 	got := advanceTracker(problem)
-	if len(got) != 1 || got[0].Type != eventTypeFiring || got[0].Alert.Since != testNow.Add(time.Second) || len(tracker.firingAlerts()) != 1 {
+	if len(got) != 1 || got[0].Type != eventTypeFiring || got[0].Alert.Since != testNow.Add(time.Second) ||
+		len(tracker.firingAlerts()) != 1 {
 		t.Fatalf("after %d s: got %+v, want one firing notification", elapsedSeconds, got)
 	}
 	problem.Severity = SeverityCritical
@@ -45,7 +46,8 @@ func TestAlertFiresEscalatesAndResolves(t *testing.T) {
 			t.Fatalf("alert resolved too early: %+v", got)
 		}
 	}
-	if got := advanceTracker(); len(got) != 1 || got[0].Type != eventTypeResolved || len(tracker.firingAlerts()) != 0 || len(tracker.byKey) != 0 {
+	if got := advanceTracker(); len(got) != 1 || got[0].Type != eventTypeResolved || len(tracker.firingAlerts()) != 0 ||
+		len(tracker.byKey) != 0 {
 		t.Fatalf("alert did not resolve: notifications %+v, tracked %+v", got, tracker.byKey)
 	}
 	advanceTracker(problem)
@@ -106,14 +108,21 @@ func TestNotificationsAlternateBetweenFiringAndResolved(t *testing.T) {
 
 // TestAlertNotificationFormats checks each payload against the format that its vendor documents.
 func TestAlertNotificationFormats(t *testing.T) {
-	n := Notification{Type: eventTypeFiring, Node: 2, Alert: Alert{Name: "channel_stopped", Subject: "email", Severity: SeverityWarning, Summary: "a < b", Remediation: "Wait."}}
+	n := Notification{
+		Type: eventTypeFiring, Node: 2,
+		Alert: Alert{Name: "channel_stopped", Subject: "email", Severity: SeverityWarning, Summary: "a < b",
+			Remediation: "Wait."},
+	}
 	for format, want := range map[string]string{
-		"slack":     `{"text":"*Forebay, node 2: a &lt; b*\nWait."}`,
-		"teams":     `"contentType":"application/vnd.microsoft.card.adaptive"`,
-		"pagerduty": `{"dedup_key":"forebay channel_stopped email","event_action":"trigger","payload":{"custom_details":{"remediation":"Wait."},"severity":"warning","source":"forebay node 2","summary":"Forebay, node 2: a < b"},"routing_key":"R1"}`,
-		"forebay":   `{"type":"alert.firing"`,
+		"slack": `{"text":"*Forebay, node 2: a &lt; b*\nWait."}`,
+		"teams": `"contentType":"application/vnd.microsoft.card.adaptive"`,
+		"pagerduty": `{"dedup_key":"forebay channel_stopped email","event_action":"trigger",` +
+			`"payload":{"custom_details":{"remediation":"Wait."},"severity":"warning","source":"forebay node 2",` +
+			`"summary":"Forebay, node 2: a < b"},"routing_key":"R1"}`,
+		"forebay": `{"type":"alert.firing"`,
 	} {
-		got, err := json.Marshal(n.payloadFor(format, "https://events.example/v2/enqueue?routing_key=R1"), json.Deterministic(true))
+		got, err := json.Marshal(n.payloadFor(format, "https://events.example/v2/enqueue?routing_key=R1"),
+			json.Deterministic(true))
 		if err != nil || !strings.Contains(string(got), want) {
 			t.Errorf("%s: got %s %v, want %s", format, got, err, want)
 		}

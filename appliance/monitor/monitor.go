@@ -173,7 +173,8 @@ func (m *Monitor) logAlertEvents(events []Notification) {
 			level = slog.LevelInfo
 		}
 		a := c.Alert
-		m.cfg.Logger.Log(context.Background(), level, c.Type, "alert", a.Name, "subject", a.Subject, "severity", a.Severity,
+		m.cfg.Logger.Log(context.Background(), level, c.Type, "alert", a.Name, "subject", a.Subject,
+			"severity", a.Severity,
 			"since", a.Since, "summary", a.Summary, "remediation", a.Remediation)
 	}
 }

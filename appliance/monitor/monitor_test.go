@@ -55,7 +55,8 @@ func (node *fakeNode) newMonitor(t *testing.T, alertConfig config.Alerts) *Monit
 		defer node.mu.Unlock()
 		node.status.MeasuredAt, node.status.Alerts = time.Now(), window.Alerts
 		return node.status
-	}, Seed: testenv.Seed(t), Sender: webhookSender{}, Settings: fixedAlerts(alertConfig), Logger: slog.New(slog.NewTextHandler(&node.logs, nil)), Registerer: prometheus.NewPedanticRegistry()})
+	}, Seed: testenv.Seed(t), Sender: webhookSender{}, Settings: fixedAlerts(alertConfig),
+		Logger: slog.New(slog.NewTextHandler(&node.logs, nil)), Registerer: prometheus.NewPedanticRegistry()})
 }
 
 // newMonitorWithWebhook is like newMonitor, but posts notifications to url.
@@ -126,12 +127,14 @@ func TestOutageAppearsInAlertsHistoryAndFeed(t *testing.T) {
 		})
 		node.updateStatus(func(s *Status) { s.Store.Up = false })
 		time.Sleep(30 * time.Second)
-		if s := m.Status(); len(s.Alerts) != 1 || s.Alerts[0].Name != "messages_waiting" || testutil.ToFloat64(m.firingAlertsGauge.WithLabelValues("messages_waiting")) != 1 {
+		if s := m.Status(); len(s.Alerts) != 1 || s.Alerts[0].Name != "messages_waiting" ||
+			testutil.ToFloat64(m.firingAlertsGauge.WithLabelValues("messages_waiting")) != 1 {
 			t.Errorf("during the outage: got alerts %+v, want messages_waiting", s.Alerts)
 		}
 		node.updateStatus(func(s *Status) { s.Store.Up = true })
 		time.Sleep(30 * time.Second)
-		if s := m.Status(); len(s.Alerts) != 0 || testutil.ToFloat64(m.firingAlertsGauge.WithLabelValues("messages_waiting")) != 0 {
+		if s := m.Status(); len(s.Alerts) != 0 ||
+			testutil.ToFloat64(m.firingAlertsGauge.WithLabelValues("messages_waiting")) != 0 {
 			t.Errorf("after the outage: got alerts %+v, want none", s.Alerts)
 		}
 		cancel()
@@ -140,7 +143,8 @@ func TestOutageAppearsInAlertsHistoryAndFeed(t *testing.T) {
 		}
 		subscriber.Wait()
 		if eventCount < 58 || eventsWithAlert < 30 || eventsWithAlert > 45 || eventsWithHistoryPoint < 11 {
-			t.Errorf("the subscriber got %d events, %d of them with the alert and %d with a history point", eventCount, eventsWithAlert, eventsWithHistoryPoint)
+			t.Errorf("the subscriber got %d events, %d of them with the alert and %d with a history point",
+				eventCount, eventsWithAlert, eventsWithHistoryPoint)
 		}
 	})
 }
@@ -153,7 +157,8 @@ func TestRatesAndQuantilesCoverLastTenSeconds(t *testing.T) {
 	var rate float64
 	var latency Quantiles
 	for tenthOfSecond := range 400 {
-		if at := testNow.Add(time.Duration(tenthOfSecond) * time.Second / 10); tenthOfSecond%10 == 0 || tenthOfSecond%7 == 0 {
+		if at := testNow.Add(time.Duration(tenthOfSecond) * time.Second / 10); tenthOfSecond%10 == 0 ||
+			tenthOfSecond%7 == 0 {
 			window.startSample(at)
 			rate, latency = window.Rate("accepted", uint64(max(0, tenthOfSecond-200))), window.Quantiles("intake", h)
 		}
@@ -252,7 +257,9 @@ func TestNotificationsAreCoalescedWhileReceiverIsDown(t *testing.T) {
 		}
 		// "disk firing" arrives twice, because the first notification was already being sent when
 		// the later ones were queued. A notification that is being sent is not replaced.
-		if want := []string{"disk firing", "disk firing", "disk resolved", "messages_waiting firing"}; !slices.Equal(transport.receivedNotifications, want) {
+		if want := []string{
+			"disk firing", "disk firing", "disk resolved", "messages_waiting firing",
+		}; !slices.Equal(transport.receivedNotifications, want) {
 			t.Errorf("received %q, want %q", transport.receivedNotifications, want)
 		}
 	})

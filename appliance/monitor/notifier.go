@@ -221,13 +221,17 @@ func (n Notification) payloadFor(format, webhookURL string) any {
 	title, remediation := n.titleAndRemediation()
 	switch format {
 	case "slack":
-		return jsonObject{"text": strings.NewReplacer("&", "&amp;", "<", "&lt;", ">", "&gt;").Replace("*" + title + "*\n" + remediation)}
+		return jsonObject{
+			"text": strings.NewReplacer("&", "&amp;", "<", "&lt;", ">", "&gt;").
+				Replace("*" + title + "*\n" + remediation),
+		}
 	case "teams":
 		text := func(s, weight string) jsonObject {
 			return jsonObject{"type": "TextBlock", "text": s, "weight": weight, "wrap": true}
 		}
-		card := jsonObject{"$schema": "http://adaptivecards.io/schemas/adaptive-card.json", "type": "AdaptiveCard", "version": "1.4",
-			"body": []jsonObject{text(title, "Bolder"), text(remediation, "Default")}}
+		card := jsonObject{"$schema": "http://adaptivecards.io/schemas/adaptive-card.json", "type": "AdaptiveCard",
+			"version": "1.4",
+			"body":    []jsonObject{text(title, "Bolder"), text(remediation, "Default")}}
 		return jsonObject{"type": "message", "attachments": []jsonObject{
 			{"contentType": "application/vnd.microsoft.card.adaptive", "content": card}}}
 	case "pagerduty":
@@ -237,7 +241,8 @@ func (n Notification) payloadFor(format, webhookURL string) any {
 				eventTypeFiring: "trigger", eventTypeResolved: "resolve"}[n.Type],
 			// Without the node, so that a second node's notification joins the same incident.
 			"dedup_key": fmt.Sprintf("forebay %s %s", n.Alert.Name, n.Alert.Subject),
-			"payload": jsonObject{"summary": title[:min(len(title), 1024)], "source": fmt.Sprintf("forebay node %d", n.Node),
+			"payload": jsonObject{"summary": title[:min(len(title), 1024)],
+				"source":   fmt.Sprintf("forebay node %d", n.Node),
 				"severity": n.Alert.Severity, "custom_details": jsonObject{"remediation": remediation}}}
 	}
 	return n

@@ -204,7 +204,8 @@ func formatSeconds(s float64) string {
 	for _, u := range []struct {
 		upperBound, unit float64
 		format           string
-	}{{1, .001, "%.0f ms"}, {10, 1, "%.1f s"}, {120, 1, "%.0f s"}, {7200, 60, "%.0f minutes"}, {172800, 3600, "%.0f hours"}} {
+	}{{1, .001, "%.0f ms"}, {10, 1, "%.1f s"}, {120, 1, "%.0f s"}, {7200, 60, "%.0f minutes"},
+		{172800, 3600, "%.0f hours"}} {
 		if s < u.upperBound {
 			return fmt.Sprintf(u.format, s/u.unit)
 		}
@@ -418,7 +419,8 @@ func (e *alertRuleEvaluator) checkBreakers() {
 		default:
 			nodesSuffix := ""
 			if len(b.OpenOnNodes) > 0 {
-				nodesSuffix = " from node " + strings.Trim(strings.ReplaceAll(fmt.Sprint(b.OpenOnNodes), " ", ", "), "[]")
+				nodesSuffix = " from node " +
+					strings.Trim(strings.ReplaceAll(fmt.Sprint(b.OpenOnNodes), " ", ", "), "[]")
 			}
 			displayNames := map[string]string{"email": "The SMTP relay", "whatsapp": "WhatsApp"}
 			e.raiseChannelStopped("channel_stopped/unreachable", b.Name, b.Reason,

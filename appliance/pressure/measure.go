@@ -38,7 +38,8 @@ func MeasureSignals(
 	}
 	setReading(SignalBacklog, float64(backlogCount), float64(bufferConfig.PrefetchCapacity),
 		"%d messages waiting, buffer.capacity is %d", backlogCount, bufferConfig.PrefetchCapacity)
-	r[SignalBacklog].Thresholds.Elevated = float64(bufferConfig.BackpressureThreshold) / float64(bufferConfig.PrefetchCapacity)
+	r[SignalBacklog].Thresholds.Elevated = float64(bufferConfig.BackpressureThreshold) / float64(
+		bufferConfig.PrefetchCapacity)
 	countedKeys, allKeys := describeKeys(stats)
 	setReading(SignalWALSize, float64(stats.CountedBytes), float64(bufferConfig.MaxDiskBytes),
 		"%s of %s (buffer.max_disk_bytes)%s",

@@ -41,8 +41,10 @@ func TestEachPressureSignalReachesItsMaxLevel(t *testing.T) {
 			value float64
 			want  httpapi.PressureLevel
 		}{
-			{0.1, LevelNormal}, {0.69, LevelNormal}, {0.8, LevelElevated}, {0.86, min(LevelHigh, maxLevel)}, {0.96, min(LevelCritical, maxLevel)}, {0.92, min(LevelCritical, maxLevel)},
-			{0.86, min(LevelHigh, maxLevel)}, {0.82, min(LevelHigh, maxLevel)}, {0.76, LevelElevated}, {0.71, LevelElevated}, {0.5, LevelNormal},
+			{0.1, LevelNormal}, {0.69, LevelNormal}, {0.8, LevelElevated}, {0.86, min(LevelHigh, maxLevel)},
+			{0.96, min(LevelCritical, maxLevel)}, {0.92, min(LevelCritical, maxLevel)},
+			{0.86, min(LevelHigh, maxLevel)}, {0.82, min(LevelHigh, maxLevel)}, {0.76, LevelElevated},
+			{0.71, LevelElevated}, {0.5, LevelNormal},
 		} {
 			if got := setUsedFraction(c.value); got != c.want {
 				t.Errorf("%v at %v: got %v, want %v", signal, c.value, got, c.want)
@@ -73,7 +75,8 @@ func TestProperty05_BackpressureFollowsBacklogWithHysteresis(t *testing.T) {
 				want = LevelNormal
 			}
 			if got := s.highestLevel(); got != want {
-				t.Fatalf("fill %v, threshold %v, before %v: got %v, want %v", usedFraction, threshold, previousLevel, got, want)
+				t.Fatalf("fill %v, threshold %v, before %v: got %v, want %v",
+					usedFraction, threshold, previousLevel, got, want)
 			}
 		}
 	})
@@ -199,11 +202,14 @@ func TestTuneRuntimeUsesConfigUnlessEnvOverrides(t *testing.T) {
 	defer debug.SetGCPercent(debug.SetGCPercent(100))
 	defer debug.SetMemoryLimit(debug.SetMemoryLimit(1 << 40))
 	c := config.Config{Memory: config.Memory{Limit: 100 * config.MiB, PressureThresholds: defaultThresholds}}
-	for envValue, want := range map[string][3]int64{"1": {1, 100, 1 << 40}, "": {badgerfile.MinGOMAXPROCS, gcPercent, 63 << 20}} {
+	for envValue, want := range map[string][3]int64{
+		"1": {1, 100, 1 << 40}, "": {badgerfile.MinGOMAXPROCS, gcPercent, 63 << 20},
+	} {
 		TuneRuntime(c, func(string) string { return envValue })
 		got := [3]int64{int64(runtime.GOMAXPROCS(1)), int64(debug.SetGCPercent(100)), debug.SetMemoryLimit(1 << 40)}
 		if got != want {
-			t.Errorf("with the variables set to %q: got GOMAXPROCS, GC percent and memory limit %v, want %v", envValue, got, want)
+			t.Errorf("with the variables set to %q: got GOMAXPROCS, GC percent and memory limit %v, want %v",
+				envValue, got, want)
 		}
 	}
 }

@@ -15,7 +15,9 @@ func TestVerificationResultOfNodeWithReplicasIsPreferred(t *testing.T) {
 		"a former follower": {AcceptedCount: 10, PendingCount: 10},
 		"only the store":    {AcceptedCount: 50, StoredCount: 40, MissingCount: 10},
 	} {
-		for _, results := range [][]VerificationResult{{otherVerification, followerResult}, {followerResult, otherVerification}} {
+		for _, results := range [][]VerificationResult{
+			{otherVerification, followerResult}, {followerResult, otherVerification},
+		} {
 			if got := verificationWithFewestMissing(results); got.PendingCount != followerResult.PendingCount {
 				t.Errorf("%s: got %+v, want the follower's result", name, got)
 			}

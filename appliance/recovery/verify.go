@@ -125,7 +125,9 @@ func (d *messageLossDetector) observeVerification(result *VerificationResult, se
 
 // NewVerifier returns a SequenceVerifier for this node's messages and registers its metrics. It
 // must be called after CheckNotStale.
-func (d *DataDir) NewVerifier(store sink.Store, drainer *drain.Drain, registerer prometheus.Registerer) *SequenceVerifier {
+func (d *DataDir) NewVerifier(
+	store sink.Store, drainer *drain.Drain, registerer prometheus.Registerer,
+) *SequenceVerifier {
 	v := &SequenceVerifier{node: d.cfg.NodeID, wal: d.wal, isSeqInWAL: d.wal.ContainsSequence,
 		store: store, drain: drainer, embeddedStoreLastSeq: d.embeddedStoreLastSeq, logger: d.logger,
 		dataDir:            d,
@@ -387,7 +389,9 @@ func (v *SequenceVerifier) recoverFromWAL(
 // exists. It scans the range [from, lastSeq] in chunks of seqsPerVerifyChunk numbers. lastSeq is
 // only an upper bound: the previous WAL may have stopped at a far lower sequence number. The scan
 // therefore ends at the first chunk that contains no message.
-func (v *SequenceVerifier) scanPreviousWAL(ctx context.Context, from, lastSeq uint64, result *VerificationResult) error {
+func (v *SequenceVerifier) scanPreviousWAL(
+	ctx context.Context, from, lastSeq uint64, result *VerificationResult,
+) error {
 	result.FromSeq = from
 	for continueScan := true; continueScan && from <= lastSeq; from += seqsPerVerifyChunk {
 		var err error
@@ -408,7 +412,8 @@ func (v *SequenceVerifier) VerifyMessagesOfNode(
 		return v.Verify(ctx, since)
 	}
 	cutoff, err := v.store.RetentionCutoff(ctx)
-	firstSeq, firstSeqErr := v.store.FirstSequenceSince(ctx, node, slices.MaxFunc([]time.Time{since, cutoff}, time.Time.Compare))
+	firstSeq, firstSeqErr := v.store.FirstSequenceSince(ctx, node,
+		slices.MaxFunc([]time.Time{since, cutoff}, time.Time.Compare))
 	blockIDsByNode, walErr := v.wal.ListBlockIDsByNode()
 	err = errors.Join(err, firstSeqErr, walErr)
 	var replicaSeqs []uint64
@@ -456,7 +461,8 @@ func (v *SequenceVerifier) verifySequenceRange(
 	result.PendingCount += uint64(len(absentFromStore) - len(missing))
 	if err == nil && len(missing) > 0 {
 		var stillMissingSeqs []uint64 // in ascending order, as the binary search below requires
-		stillMissingSeqs, err = v.store.MissingSequences(ctx, v.node, missing[0], missing[len(missing)-1], seqsPerVerifyChunk)
+		stillMissingSeqs, err = v.store.MissingSequences(ctx, v.node, missing[0], missing[len(missing)-1],
+			seqsPerVerifyChunk)
 		missing = slices.DeleteFunc(missing, func(seq uint64) bool {
 			_, found := slices.BinarySearch(stillMissingSeqs, seq)
 			return !found
@@ -484,6 +490,7 @@ func (v *SequenceVerifier) verifySequenceRange(
 	result.AcknowledgedLossCount += writtenOffCount
 	result.MissingCount += uint64(len(missing))
 	result.missingRanges = appendSeqsToRanges(result.missingRanges, missing)
-	result.MissingSeqs = append(result.MissingSeqs, missing[:min(len(missing), maxListedMissingSeqs-len(result.MissingSeqs))]...)
+	result.MissingSeqs = append(result.MissingSeqs,
+		missing[:min(len(missing), maxListedMissingSeqs-len(result.MissingSeqs))]...)
 	return to >= from, nil
 }

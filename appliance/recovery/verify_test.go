@@ -62,7 +62,10 @@ func TestVerificationRunsAtStartupAfterFailoverAndDaily(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &verificationRecordingStore{}
 		ctx, cancel := context.WithCancel(t.Context())
-		verifier := &SequenceVerifier{node: 1, dataDir: &DataDir{dataDirInventory: &dataDirInventory{}}, wal: log, isSeqInWAL: log.ContainsSequence, store: s, logger: slog.New(slog.DiscardHandler)}
+		verifier := &SequenceVerifier{
+			node: 1, dataDir: &DataDir{dataDirInventory: &dataDirInventory{}}, wal: log,
+			isSeqInWAL: log.ContainsSequence, store: s, logger: slog.New(slog.DiscardHandler),
+		}
 		runErr := make(chan error, 1)
 		go func() { runErr <- verifier.Run(ctx) }()
 		checkAfter := func(what string, d time.Duration, want int, change func()) {
@@ -100,7 +103,9 @@ func (s *storeWithGivenSeqs) FirstSequenceSince(context.Context, uint16, time.Ti
 	return s.seqs[0], nil
 }
 
-func (s *storeWithGivenSeqs) MissingSequences(ctx context.Context, _ uint16, from, to uint64, _ int) (missing []uint64, err error) {
+func (s *storeWithGivenSeqs) MissingSequences(
+	ctx context.Context, _ uint16, from, to uint64, _ int,
+) (missing []uint64, err error) {
 	if ctx.Err() != nil {
 		return nil, ctx.Err()
 	}
@@ -112,7 +117,9 @@ func (s *storeWithGivenSeqs) MissingSequences(ctx context.Context, _ uint16, fro
 	return missing, nil
 }
 
-func (s *storeWithGivenSeqs) CountInSequenceRange(_ context.Context, _ uint16, from, to uint64) (counts sink.MessageCounts, err error) {
+func (s *storeWithGivenSeqs) CountInSequenceRange(
+	_ context.Context, _ uint16, from, to uint64,
+) (counts sink.MessageCounts, err error) {
 	for _, seq := range s.seqs {
 		if seq >= from && seq <= to {
 			counts.Stored++
@@ -127,7 +134,9 @@ func (s *storeWithGivenSeqs) CountInSequenceRange(_ context.Context, _ uint16, f
 func TestUnexplainedLossIsReportedAsAnomaly(t *testing.T) {
 	watcher := anomalytest.NewLogWatcher(t)
 	watcher.AllowAnomalies(anomaly.MessageLossCheck)
-	detector := messageLossDetector{anomalyReporter: anomaly.New(anomaly.MessageLossCheck, slog.New(watcher.Handler()), nil)}
+	detector := messageLossDetector{
+		anomalyReporter: anomaly.New(anomaly.MessageLossCheck, slog.New(watcher.Handler()), nil),
+	}
 	for i, step := range []struct {
 		serverID      string
 		result        VerificationResult
@@ -167,11 +176,20 @@ func TestVerificationIncludesSequenceNumbersOfPreviousWAL(t *testing.T) {
 		if err := log.AdvanceSequenceTo(t.Context(), message.SeqPosition{Seq: newWALFirstSeq}); err != nil {
 			t.Fatal(err)
 		}
-		verifier := &SequenceVerifier{node: 1, dataDir: &DataDir{dataDirInventory: &dataDirInventory{}}, wal: log, isSeqInWAL: log.ContainsSequence, store: &storeWithGivenSeqs{seqs: []uint64{oldWALFirstSeq + 3, oldWALFirstSeq + 4, oldWALFirstSeq + 6, oldWALFirstSeq + 9}}, logger: slog.New(slog.DiscardHandler)}
+		verifier := &SequenceVerifier{
+			node: 1, dataDir: &DataDir{dataDirInventory: &dataDirInventory{}}, wal: log,
+			isSeqInWAL: log.ContainsSequence,
+			store: &storeWithGivenSeqs{
+				seqs: []uint64{oldWALFirstSeq + 3, oldWALFirstSeq + 4, oldWALFirstSeq + 6, oldWALFirstSeq + 9},
+			}, logger: slog.New(slog.DiscardHandler),
+		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		got, err := verifier.Verify(ctx, time.Time{})
-		want := VerificationResult{Node: 1, FromSeq: oldWALFirstSeq + 3, ToSeq: newWALFirstSeq, AcceptedCount: 7, StoredCount: 4, MissingCount: 3, MissingSeqs: []uint64{oldWALFirstSeq + 5, oldWALFirstSeq + 7, oldWALFirstSeq + 8}}
+		want := VerificationResult{
+			Node: 1, FromSeq: oldWALFirstSeq + 3, ToSeq: newWALFirstSeq, AcceptedCount: 7, StoredCount: 4,
+			MissingCount: 3, MissingSeqs: []uint64{oldWALFirstSeq + 5, oldWALFirstSeq + 7, oldWALFirstSeq + 8},
+		}
 		if diff := cmp.Diff(want, got, cmpopts.IgnoreUnexported(VerificationResult{})); err != nil || diff != "" {
 			t.Errorf("%v\n%s", err, diff)
 		}

@@ -185,6 +185,7 @@ func TestRejectedEditIsNotRecordedInHistory(t *testing.T) {
 	_, err = r.rollBack("ben", r.detailedStatus().Version)
 	mustSucceed(t, err)
 	if text, err := os.ReadFile(w.path); string(text) != batchSizeYAML(1) {
-		t.Errorf("after rolling back to the cluster's version, got file contents %q, want %q: %v", text, batchSizeYAML(1), err)
+		t.Errorf("after rolling back to the cluster's version, got file contents %q, want %q: %v",
+			text, batchSizeYAML(1), err)
 	}
 }

@@ -221,7 +221,9 @@ func (r *Reloader) reloadLocked(v Version) Result {
 			err = config.Problems{{Location: name, Message: text}}
 		}
 	}
-	snapshot := filesSnapshot{Config: nextConfig, contents: sources.Contents, disabledComponentErrors: disabledComponents.Error()}
+	snapshot := filesSnapshot{
+		Config: nextConfig, contents: sources.Contents, disabledComponentErrors: disabledComponents.Error(),
+	}
 	if err != nil {
 		snapshot = filesSnapshot{rejectReason: err.Error()}
 	}

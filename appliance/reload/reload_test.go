@@ -48,8 +48,11 @@ func TestSettingChangedOnAnotherNodeIsAppliedWithoutReload(t *testing.T) {
 	mustSucceed(t, err)
 	startupConfig.Cluster.ListenAddress = "127.0.0.1:7070"
 	cluster, appliedTimeout := &fixedRateWindowCluster{fileConfig: startupConfig}, time.Duration(0)
-	r := Open(Config{Files: files, StartupConfig: startupConfig, HistoryFile: filepath.Join(t.TempDir(), "history"), Cluster: cluster,
-		Steps:  []ApplyStep{{Apply: func(c config.Config) error { appliedTimeout = c.Delivery.AttemptTimeout; return nil }}},
+	r := Open(Config{Files: files, StartupConfig: startupConfig, HistoryFile: filepath.Join(t.TempDir(), "history"),
+		Cluster: cluster,
+		Steps: []ApplyStep{
+			{Apply: func(c config.Config) error { appliedTimeout = c.Delivery.AttemptTimeout; return nil }},
+		},
 		Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
 	cluster.fileConfig.CircuitBreaker.Timeout = 7 * time.Second
 	r.SyncClusterSettings()
@@ -88,7 +91,8 @@ func TestRollbackLeavesClusterSettingsUnchanged(t *testing.T) {
 	startupConfig.Cluster.ListenAddress = "127.0.0.1:7070"
 	historyFile := filepath.Join(t.TempDir(), "history")
 	open := func() *Reloader {
-		r := Open(Config{Files: files, StartupConfig: startupConfig, HistoryFile: historyFile, Cluster: fixedRateWindowCluster{fileConfig: startupConfig},
+		r := Open(Config{Files: files, StartupConfig: startupConfig, HistoryFile: historyFile,
+			Cluster:       fixedRateWindowCluster{fileConfig: startupConfig},
 			CheckCanStart: func(config.Config, config.ValueSources) error { return nil },
 			Logger:        slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
 		return r
@@ -100,7 +104,8 @@ func TestRollbackLeavesClusterSettingsUnchanged(t *testing.T) {
 	mustSucceed(t, err)
 	result, err := r.rollBack("somebody", first)
 	mustSucceed(t, err)
-	if len(result.AppliedChanges) != 1 || result.AppliedChanges[0].Key != "buffer.batch_size" || result.Outcome != OutcomeApplied {
+	if len(result.AppliedChanges) != 1 || result.AppliedChanges[0].Key != "buffer.batch_size" ||
+		result.Outcome != OutcomeApplied {
 		t.Errorf("got %+v, want only buffer.batch_size applied", result)
 	}
 	// Simulate a restart with edited configuration files. A rollback must still leave the
@@ -124,7 +129,8 @@ func TestEveryConfigChangeIsRecorded(t *testing.T) {
 	mustSucceed(t, err)
 	var log bytes.Buffer
 	var stepErr error
-	r := Open(Config{Files: files, StartupConfig: startupConfig, HistoryFile: filepath.Join(t.TempDir(), "history"), Cluster: emptyCluster{},
+	r := Open(Config{Files: files, StartupConfig: startupConfig, HistoryFile: filepath.Join(t.TempDir(), "history"),
+		Cluster:       emptyCluster{},
 		CheckCanStart: func(config.Config, config.ValueSources) error { return nil },
 		Steps:         []ApplyStep{{Name: "a", Apply: func(config.Config) error { return stepErr }}},
 		Logger:        slog.New(slog.NewTextHandler(&log, nil)), Registerer: prometheus.NewRegistry()})
@@ -135,10 +141,12 @@ func TestEveryConfigChangeIsRecorded(t *testing.T) {
 		mustSucceed(t, err)
 		stepErr = errors.New("no")
 		history := r.listHistory()
-		if v := history[0]; v.Outcome != want || v.Actor != "anna" || v.CreatedAt.Before(startedAt) || v.CreatedAt.After(time.Now()) {
+		if v := history[0]; v.Outcome != want || v.Actor != "anna" || v.CreatedAt.Before(startedAt) ||
+			v.CreatedAt.After(time.Now()) {
 			t.Errorf("%s: got history entry %+v", want, v)
 		}
-		line := fmt.Sprintf(`msg="configuration: %s" version=%d actor=anna source=admin at=%s`, want, i+2, history[0].CreatedAt.Format("2006-01-02T15:04:05"))
+		line := fmt.Sprintf(`msg="configuration: %s" version=%d actor=anna source=admin at=%s`,
+			want, i+2, history[0].CreatedAt.Format("2006-01-02T15:04:05"))
 		if !strings.Contains(log.String(), line) {
 			t.Errorf("log output does not contain %s:\n%s", line, log.String())
 		}
@@ -166,7 +174,8 @@ func TestRollbackRestoresAllFiles(t *testing.T) {
 
 	result, err := w.reloader.rollBack("ben", initialStatus.Version)
 	mustSucceed(t, err)
-	if result.Outcome != OutcomeApplied || result.Detail != "" || w.reloader.detailedStatus().YAML != initialStatus.YAML {
+	if result.Outcome != OutcomeApplied || result.Detail != "" ||
+		w.reloader.detailedStatus().YAML != initialStatus.YAML {
 		t.Errorf("got %+v", result)
 	}
 	_, sources, err := config.Files{Path: w.path}.LoadWithoutSecrets()
@@ -194,7 +203,9 @@ func TestRollbackRestoresAllFiles(t *testing.T) {
 // paths.
 func TestOnlyConfigurationFilesAreWritten(t *testing.T) {
 	dir, text := t.TempDir(), "x"
-	for _, name := range []string{"../forebay.yaml", "conf.d/../../a.yaml", dir + "/a.yaml", "credentials/token", "a.yaml"} {
+	for _, name := range []string{
+		"../forebay.yaml", "conf.d/../../a.yaml", dir + "/a.yaml", "credentials/token", "a.yaml",
+	} {
 		files := config.Files{Path: filepath.Join(dir, "etc", "forebay.yaml")}
 		files.Edits = config.FileEdits{"forebay.yaml": &text, name: &text}
 		if err := files.WriteEdits(); err == nil {

@@ -23,7 +23,8 @@ import (
 func TestDisabledComponentsRecoverAutomatically(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		dir := t.TempDir()
-		path, adminTokenFile, metricsTokenFile := filepath.Join(dir, "forebay.yaml"), filepath.Join(dir, "admin"), filepath.Join(dir, "read")
+		path, adminTokenFile, metricsTokenFile := filepath.Join(dir, "forebay.yaml"), filepath.Join(dir, "admin"),
+			filepath.Join(dir, "read")
 		writeFile(t, path, "http: {admin_token_file: "+adminTokenFile+", metrics_token_file: "+metricsTokenFile+"}\n")
 		var checkPasses atomic.Bool
 		check := func(config.Config, config.ValueSources) error {
@@ -35,7 +36,8 @@ func TestDisabledComponentsRecoverAutomatically(t *testing.T) {
 		files := config.Files{Path: path}
 		startup, err := LoadStartupConfig(files.Load, check)
 		mustSucceed(t, err)
-		r := Open(Config{Files: files, StartupConfig: startup.Config, StartupConfigFilesErr: startup.ConfigFilesErr, DisabledComponentProblems: startup.DisabledComponents, CheckCanStart: check,
+		r := Open(Config{Files: files, StartupConfig: startup.Config, StartupConfigFilesErr: startup.ConfigFilesErr,
+			DisabledComponentProblems: startup.DisabledComponents, CheckCanStart: check,
 			HistoryFile: HistoryFile(dir), Cluster: emptyCluster{},
 			Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
 		events := startWithFileEventForwarder(t, r)
@@ -64,7 +66,8 @@ func TestDisabledComponentsRecoverAutomatically(t *testing.T) {
 		result, err := r.Reload(t.Context(), SourceAdmin, "anna")
 		mustSucceed(t, err)
 		if token := r.RunningConfig().HTTP.AdminToken.Reveal(); len(result.RejectedChanges) != 1 || token != "secret" {
-			t.Errorf("with the token file removed, got token %q and result %+v, want the old token and one rejection", token, result)
+			t.Errorf("with the token file removed, got token %q and result %+v, want the old token and one rejection",
+				token, result)
 		}
 		checkDisabled("http.metrics_token_file")
 		events.changeFilesAndWait(t, func() {

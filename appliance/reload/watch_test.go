@@ -139,9 +139,11 @@ func newWatchedFile(t *testing.T, prepare func(dir string)) *watchedFile {
 	files := config.Files{Path: w.path}
 	startupConfig, _, err := files.Load()
 	mustSucceed(t, err)
-	w.reloader = Open(Config{Files: files, StartupConfig: startupConfig, HistoryFile: filepath.Join(t.TempDir(), "history"), Cluster: emptyCluster{},
+	w.reloader = Open(Config{Files: files, StartupConfig: startupConfig,
+		HistoryFile: filepath.Join(t.TempDir(), "history"), Cluster: emptyCluster{},
 		CheckCanStart: func(config.Config, config.ValueSources) error { return nil },
-		Logger:        slog.New(slog.NewTextHandler(io.MultiWriter(w.logOutput, w.anomalyWatcher), nil)), Registerer: prometheus.NewRegistry()})
+		Logger:        slog.New(slog.NewTextHandler(io.MultiWriter(w.logOutput, w.anomalyWatcher), nil)),
+		Registerer:    prometheus.NewRegistry()})
 	return w
 }
 
@@ -304,8 +306,10 @@ func TestPollingDetectsChangeWithoutEvent(t *testing.T) {
 		}
 		cancel()
 		running.Wait()
-		if missedEvents := w.missedEventCount(); missedEvents != 1 || !strings.Contains(w.logOutput.String(), "files=["+w.path+"]") {
-			t.Errorf("got %v missed events, want 1 and the file's name in the log output:\n%s", missedEvents, w.logOutput)
+		if missedEvents := w.missedEventCount(); missedEvents != 1 ||
+			!strings.Contains(w.logOutput.String(), "files=["+w.path+"]") {
+			t.Errorf("got %v missed events, want 1 and the file's name in the log output:\n%s",
+				missedEvents, w.logOutput)
 		}
 	})
 }
@@ -361,7 +365,8 @@ func TestEmptyConfigFileIsAppliedOnlyByExplicitReload(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		w := createAndWatchConfigFile(t, nil)
 		writeFile(t, w.path, "")
-		if _, err := w.reloader.Reload(t.Context(), SourceFileChange, "me"); err != nil || w.reloader.RunningConfig().Buffer.BatchSize != 1 {
+		if _, err := w.reloader.Reload(t.Context(), SourceFileChange, "me"); err != nil ||
+			w.reloader.RunningConfig().Buffer.BatchSize != 1 {
 			t.Errorf("the empty file was applied, or Reload failed: %v", err)
 		}
 		if r, err := w.reloader.Reload(t.Context(), SourceAdmin, "me"); err != nil || r.Outcome != OutcomeApplied {
@@ -383,7 +388,8 @@ func TestExistingEmptyDropInDoesNotBlockReload(t *testing.T) {
 		w.eventRelay.changeFilesAndWait(t, func() { writeFile(t, w.path, batchSizeYAML(2)) })
 		w.checkBatchSize(t, 2)
 		writeFile(t, w.path, "") // simulates a rewrite in progress: the file is briefly empty
-		if _, err := w.reloader.Reload(t.Context(), SourceFileChange, "me"); err != nil || w.reloader.RunningConfig().Buffer.BatchSize != 2 {
+		if _, err := w.reloader.Reload(t.Context(), SourceFileChange, "me"); err != nil ||
+			w.reloader.RunningConfig().Buffer.BatchSize != 2 {
 			t.Errorf("the empty file was applied, or Reload failed: %v", err)
 		}
 	})
@@ -408,7 +414,10 @@ func TestConfigHistorySurvivesRestart(t *testing.T) {
 		startupConfig, _, err := config.Files{Path: ""}.LoadWithoutSecrets()
 		mustSucceed(t, err)
 		startupConfig.Buffer.BatchSize = size
-		r := Open(Config{StartupConfig: startupConfig, HistoryFile: file, Cluster: emptyCluster{}, Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
+		r := Open(Config{
+			StartupConfig: startupConfig, HistoryFile: file, Cluster: emptyCluster{},
+			Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry(),
+		})
 		versions := r.listHistory()
 		return versions
 	}
@@ -426,7 +435,9 @@ func TestConfigHistorySurvivesRestart(t *testing.T) {
 	// configuration is therefore unchanged, and this call must not create a new version.
 	versions := openAndListHistory(maxHistoryVersions + 5)
 	newestVersion := versions[0]
-	if len(versions) != maxHistoryVersions || newestVersion.Version != maxHistoryVersions+5 || !newestVersion.IsInEffect || len(newestVersion.Changes) != 1 || newestVersion.Changes[0].Key != "buffer.batch_size" {
+	if len(versions) != maxHistoryVersions || newestVersion.Version != maxHistoryVersions+5 ||
+		!newestVersion.IsInEffect || len(newestVersion.Changes) != 1 ||
+		newestVersion.Changes[0].Key != "buffer.batch_size" {
 		t.Errorf("got %d versions, the newest being %+v", len(versions), newestVersion)
 	}
 	content, err := os.ReadFile(file)

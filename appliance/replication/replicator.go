@@ -305,7 +305,8 @@ func (r *Replicator) Run(ctx context.Context) error {
 		}
 		r.mu.Lock()
 		batch := r.pendingBatch
-		r.lastSentBatch, r.pendingBatch = batch, &walChangeBatch{endPosition: batch.endPosition, done: make(chan struct{})}
+		r.lastSentBatch, r.pendingBatch = batch,
+			&walChangeBatch{endPosition: batch.endPosition, done: make(chan struct{})}
 		r.mu.Unlock()
 		batch.hadNoFollower = !r.replicateBatch(ctx, batch)
 		r.mu.Lock()
@@ -472,7 +473,9 @@ func (r *Replicator) sendOrDeleteBlocks(
 		// block, even if it has lost its WAL.
 		blockNeeded := blocks[0].Node() != node
 		if blocks[0].Node() == r.Node {
-			blockNeeded = slices.ContainsFunc(entries, func(e message.Entry) bool { return r.WAL.ContainsSequence(e.Seq) })
+			blockNeeded = slices.ContainsFunc(entries, func(e message.Entry) bool {
+				return r.WAL.ContainsSequence(e.Seq)
+			})
 		}
 		if blockNeeded {
 			pageData = append(pageData, blockData...)

@@ -91,7 +91,11 @@ func newTestNetwork(t testing.TB) *testNetwork {
 	// Cleanups run in reverse order. Call t.TempDir before registering the cleanup that stops the
 	// nodes, so that the directories are removed last.
 	t.TempDir()
-	n := &testNetwork{t: t, nodes: map[uint16]*testNode{}, partitioned: map[uint16]bool{}, responseDelay: map[uint16]time.Duration{}, minFreeDiskBytes: map[uint16]int64{}, store: &fakeStore{encodedStateByID: map[message.ID]string{}, idsBySeq: map[uint64]message.ID{}}}
+	n := &testNetwork{
+		t: t, nodes: map[uint16]*testNode{}, partitioned: map[uint16]bool{}, responseDelay: map[uint16]time.Duration{},
+		minFreeDiskBytes: map[uint16]int64{},
+		store:            &fakeStore{encodedStateByID: map[message.ID]string{}, idsBySeq: map[uint64]message.ID{}},
+	}
 	t.Cleanup(func() {
 		for _, node := range n.nodes {
 			node.shutDown()
@@ -106,7 +110,8 @@ func (n *testNode) List() (list []roster.Member) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for i := range uint16(3) {
-		list = append(list, roster.Member{Node: i + 1, Reachable: n.nodes[i+1] != nil && !n.partitioned[i+1] && !n.partitioned[n.id]})
+		list = append(list,
+			roster.Member{Node: i + 1, Reachable: n.nodes[i+1] != nil && !n.partitioned[i+1] && !n.partitioned[n.id]})
 	}
 	return list
 }
@@ -128,10 +133,15 @@ func (n *testNetwork) startNode(id uint16, dir string, replicas int) *testNode {
 	n.t.Helper()
 	node := &testNode{testNetwork: n, id: id, dir: dir, replicator: NewReplicator(replicas)}
 	var err error
-	if node.log, err = wal.Open(wal.Config{Dir: dir, Node: id, MemTableSize: 2 << 20, Limits: wal.Limits{MinFreeDiskBytes: message.Size(n.minFreeDiskBytes[id])}, RetainCompleted: true, Replicate: node.replicator.OnWALCommit}); err != nil {
+	if node.log, err = wal.Open(wal.Config{
+		Dir: dir, Node: id, MemTableSize: 2 << 20,
+		Limits: wal.Limits{MinFreeDiskBytes: message.Size(n.minFreeDiskBytes[id])}, RetainCompleted: true,
+		Replicate: node.replicator.OnWALCommit,
+	}); err != nil {
 		n.t.Fatal(err)
 	}
-	cfg := Config{Node: id, WAL: node.log, Net: node, Members: node, Logger: slog.New(slog.DiscardHandler), Store: n.store, Drain: n.store}
+	cfg := Config{Node: id, WAL: node.log, Net: node, Members: node, Logger: slog.New(slog.DiscardHandler),
+		Store: n.store, Drain: n.store}
 	node.replicator.Config = cfg
 	node.follower = NewFollower(node.replicator)
 	ctx, stop := context.WithCancel(context.Background())
@@ -158,7 +168,9 @@ func (n *testNode) shutDown() {
 func (n *testNode) appendMessages(count int) (ids []message.ID) {
 	n.t.Helper()
 	for range count {
-		r, err := n.log.Append(n.t.Context(), &message.Message{Account: "a", Channel: message.ChannelArchive, Priority: message.Priority(len(ids) % 4), Body: "b"})
+		r, err := n.log.Append(n.t.Context(), &message.Message{
+			Account: "a", Channel: message.ChannelArchive, Priority: message.Priority(len(ids) % 4), Body: "b",
+		})
 		if err != nil {
 			n.t.Fatal(err)
 		}
@@ -183,7 +195,10 @@ func (n *testNetwork) allMessagesStoredCondition(ids []message.ID) func() bool {
 	return func() bool {
 		n.store.mu.Lock()
 		defer n.store.mu.Unlock()
-		return !slices.ContainsFunc(ids, func(id message.ID) bool { _, stored := n.store.encodedStateByID[id]; return !stored })
+		return !slices.ContainsFunc(ids, func(id message.ID) bool {
+			_, stored := n.store.encodedStateByID[id]
+			return !stored
+		})
 	}
 }
 
@@ -228,7 +243,8 @@ func TestReplicasSurviveLossOfOwner(t *testing.T) {
 				third.shutDown()
 				third = n.startNode(3, third.dir, replicas)
 				owner = n.startNode(1, n.newWALDir(), replicas)
-				if foundReplicas := owner.replicator.HasReplicasOfPreviousWAL(t.Context()); foundReplicas != (replicas != 1) {
+				if foundReplicas := owner.replicator.HasReplicasOfPreviousWAL(
+					t.Context()); foundReplicas != (replicas != 1) {
 					t.Errorf("replacement node: HasReplicasOfPreviousWAL = %v", foundReplicas)
 				}
 				if replicas != 1 {
@@ -238,12 +254,16 @@ func TestReplicasSurviveLossOfOwner(t *testing.T) {
 				}
 				laterIDs := owner.appendMessages(10)
 				if replicas != 1 {
-					n.eventually("node 3 has the replacement node's messages", func() bool { _, err := third.log.LookupMessage(laterIDs[9]); return err == nil })
+					n.eventually("node 3 has the replacement node's messages", func() bool {
+						_, err := third.log.LookupMessage(laterIDs[9])
+						return err == nil
+					})
 				}
 				owner.shutDown()
 				n.store.setAvailable(true)
 				if replicas != 1 {
-					n.eventually("the store has the messages of both owners", n.allMessagesStoredCondition(append(ids, laterIDs...)))
+					n.eventually("the store has the messages of both owners",
+						n.allMessagesStoredCondition(append(ids, laterIDs...)))
 					return
 				}
 				if blocks, err := third.log.ListBlockIDsByNode(); err != nil || len(blocks) > 0 {
@@ -269,16 +289,21 @@ func TestReplicasOfFailedNodeSurviveFollowerFailure(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				n := newTestNetwork(t)
-				owner, second, third := n.startNode(1, n.newWALDir(), tc.replicas), n.startNode(2, n.newWALDir(), tc.replicas), n.startNode(3, n.newWALDir(), tc.replicas)
+				owner, second, third := n.startNode(1, n.newWALDir(), tc.replicas),
+					n.startNode(2, n.newWALDir(), tc.replicas), n.startNode(3, n.newWALDir(), tc.replicas)
 				hasReplicas := func(node *testNode, count int) func() bool {
 					return func() bool {
 						blockIDsByNode, err := node.log.ListBlockIDsByNode()
 						return err == nil && len(blockIDsByNode[1]) == count
 					}
 				}
-				n.eventually("the other nodes know that node 1 has a new WAL", func() bool { return owner.replicator.formerFollowerCleanupCount.Load() > 0 })
+				n.eventually("the other nodes know that node 1 has a new WAL", func() bool {
+					return owner.replicator.formerFollowerCleanupCount.Load() > 0
+				})
 				ids := owner.appendMessages(50)
-				n.eventually("only node 2 has replicas", func() bool { return hasReplicas(second, 50)() && hasReplicas(third, 0)() })
+				n.eventually("only node 2 has replicas", func() bool {
+					return hasReplicas(second, 50)() && hasReplicas(third, 0)()
+				})
 				owner.shutDown()
 				if tc.lostNodeReplaced {
 					n.startNode(1, n.newWALDir(), tc.replicas)
@@ -290,7 +315,8 @@ func TestReplicasOfFailedNodeSurviveFollowerFailure(t *testing.T) {
 				}
 				n.eventually("node 3 has the replicas too", hasReplicas(third, 50))
 				second.shutDown()
-				if !tc.lostNodeReplaced && !n.startNode(1, n.newWALDir(), tc.replicas).replicator.HasReplicasOfPreviousWAL(t.Context()) {
+				if !tc.lostNodeReplaced &&
+					!n.startNode(1, n.newWALDir(), tc.replicas).replicator.HasReplicasOfPreviousWAL(t.Context()) {
 					t.Error("the replacement node did not learn of the replicas that node 3 received from node 2")
 				}
 				n.store.setAvailable(true)
@@ -308,9 +334,11 @@ func TestCancellationReachesAllReplicasAfterPartition(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		n := newTestNetwork(t)
-		owner, secondNode, thirdNode := n.startNode(1, n.newWALDir(), 2), n.startNode(2, n.newWALDir(), 2), n.startNode(3, n.newWALDir(), 2)
+		owner, secondNode, thirdNode := n.startNode(1, n.newWALDir(), 2), n.startNode(2, n.newWALDir(), 2),
+			n.startNode(3, n.newWALDir(), 2)
 		n.eventually("only node 2 follows node 1", func() bool {
-			return owner.replicator.formerFollowerCleanupCount.Load() > 0 && owner.replicator.WaitUntilChangesReplicated()
+			return owner.replicator.formerFollowerCleanupCount.Load() > 0 &&
+				owner.replicator.WaitUntilChangesReplicated()
 		})
 		id := owner.appendMessages(1)[0]
 		setPartitioned := func(partitioned bool) {
@@ -351,7 +379,8 @@ func TestReplicationIsUnconfirmedUntilFormerFollowerResponds(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		n := newTestNetwork(t)
-		owner, second, third := n.startNode(1, n.newWALDir(), 2), n.startNode(2, n.newWALDir(), 2), n.startNode(3, n.newWALDir(), 2)
+		owner, second, third := n.startNode(1, n.newWALDir(), 2), n.startNode(2, n.newWALDir(), 2),
+			n.startNode(3, n.newWALDir(), 2)
 		n.eventually("node 2 follows node 1, and node 3 does not", func() bool {
 			return owner.replicator.FollowerNode() == 2 && owner.replicator.WaitUntilChangesReplicated()
 		})
@@ -373,8 +402,10 @@ func TestReplicationIsUnconfirmedUntilFormerFollowerResponds(t *testing.T) {
 		}
 		setPartitioned(false)
 		n.eventually("node 2 has deleted its replica", owner.replicator.WaitUntilChangesReplicated)
-		if e, err := third.log.LookupMessage(id); err != nil || string(e.EncodedState) != "canceled" || hasReplica(second) {
-			t.Errorf("node 3 has state %q (error %v) and node 2 has a replica: %v; want canceled and false", e.EncodedState, err, hasReplica(second))
+		if e, err := third.log.LookupMessage(id); err != nil || string(e.EncodedState) != "canceled" ||
+			hasReplica(second) {
+			t.Errorf("node 3 has state %q (error %v) and node 2 has a replica: %v; want canceled and false",
+				e.EncodedState, err, hasReplica(second))
 		}
 	})
 }
@@ -383,16 +414,26 @@ func TestReplicationIsUnconfirmedUntilFormerFollowerResponds(t *testing.T) {
 func TestFaultyFollowerIsReplaced(t *testing.T) {
 	t.Parallel()
 	for fault, inject := range map[string]func(n *testNetwork){
-		"slow": func(n *testNetwork) { n.responseDelay[2] = slowFollowerLatency * 3 / 2 }, "hangs": func(n *testNetwork) { n.responseDelay[2] = time.Hour }, "full": func(n *testNetwork) { n.minFreeDiskBytes[2] = 1 << 60 },
+		"slow": func(n *testNetwork) {
+			n.responseDelay[2] = slowFollowerLatency * 3 / 2
+		}, "hangs": func(n *testNetwork) { n.responseDelay[2] = time.Hour }, "full": func(n *testNetwork) {
+			n.minFreeDiskBytes[2] = 1 << 60
+		},
 	} {
 		t.Run(fault, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				n := newTestNetwork(t)
 				inject(n)
-				owner, second, third := n.startNode(1, n.newWALDir(), 2), n.startNode(2, n.newWALDir(), 2), n.startNode(3, n.newWALDir(), 2)
-				n.eventually("node 1 has a follower", func() bool { return owner.replicator.WaitUntilReplicated(owner.appendMessages(1)[0]) })
-				hasReplica := func(node *testNode, id message.ID) bool { _, err := node.log.LookupMessage(id); return err == nil }
+				owner, second, third := n.startNode(1, n.newWALDir(), 2), n.startNode(2, n.newWALDir(), 2),
+					n.startNode(3, n.newWALDir(), 2)
+				n.eventually("node 1 has a follower", func() bool {
+					return owner.replicator.WaitUntilReplicated(owner.appendMessages(1)[0])
+				})
+				hasReplica := func(node *testNode, id message.ID) bool {
+					_, err := node.log.LookupMessage(id)
+					return err == nil
+				}
 				n.eventually("node 3 is the follower", func() bool {
 					id := owner.appendMessages(1)[0]
 					return owner.replicator.WaitUntilReplicated(id) && hasReplica(third, id) && !hasReplica(second, id)
@@ -414,12 +455,18 @@ func TestSlowFollowerIsKeptUnlessAnotherNodeIsMuchFaster(t *testing.T) {
 		for _, tc := range []struct {
 			followerLatency, otherLatency time.Duration
 			wantFollowerKept              bool
-		}{{slowFollowerLatency, 0, true}, {2 * slowFollowerLatency, 0, false}, {2 * slowFollowerLatency, 3 * slowFollowerLatency / 2, true}, {4 * slowFollowerLatency, 3 * slowFollowerLatency / 2, false}} {
+		}{
+			{slowFollowerLatency, 0, true}, {2 * slowFollowerLatency, 0, false},
+			{2 * slowFollowerLatency, 3 * slowFollowerLatency / 2, true},
+			{4 * slowFollowerLatency, 3 * slowFollowerLatency / 2, false},
+		} {
 			replicator := NewReplicator(2)
-			replicator.Config, replicator.follower.node, replicator.rpcLatencyByNode = config, 2, map[uint16]time.Duration{2: tc.followerLatency, 3: tc.otherLatency}
+			replicator.Config, replicator.follower.node, replicator.rpcLatencyByNode = config, 2,
+				map[uint16]time.Duration{2: tc.followerLatency, 3: tc.otherLatency}
 			replicator.reevaluateFollower()
 			if (replicator.follower.node == 2) != tc.wantFollowerKept {
-				t.Errorf("follower latency %v, other node's latency %v: got kept = %v", tc.followerLatency, tc.otherLatency, !tc.wantFollowerKept)
+				t.Errorf("follower latency %v, other node's latency %v: got kept = %v",
+					tc.followerLatency, tc.otherLatency, !tc.wantFollowerKept)
 			}
 		}
 	})
@@ -453,10 +500,15 @@ func TestFollowerStoresReplicasOfUnreachableNodeBeforeShutdown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newTestNetwork(t)
 		owner, follower := n.startNode(1, n.newWALDir(), 2), n.startNode(2, n.newWALDir(), 2)
-		n.eventually("node 2 follows node 1", func() bool { return owner.replicator.WaitUntilReplicated(owner.appendMessages(1)[0]) })
+		n.eventually("node 2 follows node 1", func() bool {
+			return owner.replicator.WaitUntilReplicated(owner.appendMessages(1)[0])
+		})
 		ids := owner.appendMessages(20)
 		n.eventually("node 2 has all replicas", func() bool {
-			return !slices.ContainsFunc(ids, func(id message.ID) bool { _, err := follower.log.LookupMessage(id); return err != nil })
+			return !slices.ContainsFunc(ids, func(id message.ID) bool {
+				_, err := follower.log.LookupMessage(id)
+				return err != nil
+			})
 		})
 		drain := func() uint16 {
 			return follower.follower.DrainReplicasBeforeStop(t.Context(), time.Now().Add(time.Minute))
@@ -484,10 +536,13 @@ func TestFailedNodesReplicasAreStoredDespiteFutureTimestamps(t *testing.T) {
 		n := newTestNetwork(t)
 		owner := n.startNode(1, n.newWALDir(), 2)
 		n.startNode(2, n.newWALDir(), 2)
-		if err := owner.log.AdvanceSequenceTo(t.Context(), message.SeqPosition{ID: message.MinIDAt(time.Now().Add(72 * time.Hour))}); err != nil {
+		if err := owner.log.AdvanceSequenceTo(t.Context(),
+			message.SeqPosition{ID: message.MinIDAt(time.Now().Add(72 * time.Hour))}); err != nil {
 			t.Fatal(err)
 		}
-		n.eventually("node 2 follows node 1", func() bool { return owner.replicator.WaitUntilReplicated(owner.appendMessages(1)[0]) })
+		n.eventually("node 2 follows node 1", func() bool {
+			return owner.replicator.WaitUntilReplicated(owner.appendMessages(1)[0])
+		})
 		ids := owner.appendMessages(20)
 		owner.replicator.WaitUntilReplicated(ids[19])
 		owner.shutDown()
@@ -544,7 +599,8 @@ func TestFirstReplicationRPCCoversMessagesFromBeforeRestart(t *testing.T) {
 		replicator.mu.Lock()
 		defer replicator.mu.Unlock()
 		if last := ids[len(ids)-1]; replicator.lastFinishedBatch.endPosition.ID.Compare(last) < 0 {
-			t.Errorf("the first RPC covers messages up to %s, want %s", replicator.lastFinishedBatch.endPosition.ID, last)
+			t.Errorf("the first RPC covers messages up to %s, want %s",
+				replicator.lastFinishedBatch.endPosition.ID, last)
 		}
 	})
 }
@@ -559,7 +615,8 @@ func TestWaitUntilReplicatedDoesNotWaitForLaterRPCs(t *testing.T) {
 			return &walChangeBatch{endPosition: to, done: make(chan struct{})}
 		}
 		replicator := NewReplicator(2)
-		replicator.lastFinishedBatch, replicator.lastSentBatch, replicator.pendingBatch = newBatch(1), newBatch(2), newBatch(3)
+		replicator.lastFinishedBatch, replicator.lastSentBatch, replicator.pendingBatch = newBatch(1),
+			newBatch(2), newBatch(3)
 		close(replicator.lastFinishedBatch.done)
 		if !replicator.WaitUntilReplicated(replicator.lastFinishedBatch.endPosition.ID) {
 			t.Error("WaitReplicated = false for a message that the follower has")

@@ -32,7 +32,9 @@ func (s *storeWithDelayedProviderID) GetWithContent(
 	return message.Record{}, message.ErrNotFound
 }
 
-func (s *storeWithDelayedProviderID) FindByProviderID(context.Context, message.Channel, ...string) ([]message.Record, error) {
+func (s *storeWithDelayedProviderID) FindByProviderID(
+	context.Context, message.Channel, ...string,
+) ([]message.Record, error) {
 	if time.Now().Before(s.availableAt) {
 		return nil, nil
 	}
@@ -104,7 +106,8 @@ func TestBounceIsAppliedEvenIfItArrivesBeforeProviderIDIsStored(t *testing.T) {
 			body := strings.ReplaceAll(bounceWithProviderID, "\n", "\r\n")
 			err := h.ReceiveReport(t.Context(), "email", header, []byte(body))
 			elapsed := time.Since(start)
-			if err != nil || len(store.reports) != c.wantApplied || len(store.suppressions) != c.wantApplied || elapsed != c.wantElapsed {
+			if err != nil || len(store.reports) != c.wantApplied || len(store.suppressions) != c.wantApplied ||
+				elapsed != c.wantElapsed {
 				t.Errorf("%s: after %v, got reports %v and suppressions %v, error %v; want %d of each after %v",
 					name, elapsed, store.reports, store.suppressions, err, c.wantApplied, c.wantElapsed)
 			}

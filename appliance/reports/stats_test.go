@@ -24,7 +24,8 @@ func TestRejectedProviderReportsAreLoggedOncePerMinute(t *testing.T) {
 		tracker.recordFailure(reportSourceRelay, reportUnreadable, errors.New("not a report"))
 		text := log.String()
 		if strings.Count(text, "outcome=rejected") != 3 || !strings.Contains(text, "not a report") || len(text) > 4000 {
-			t.Errorf("want three short lines for 150 s of rejections, and one for the unreadable report:\n%.5000s", text)
+			t.Errorf("want three short lines for 150 s of rejections, and one for the unreadable report:\n%.5000s",
+				text)
 		}
 	})
 }
@@ -33,7 +34,9 @@ func TestReportFailureCountResetsOnValidReportOrAfterAnHour(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tracker := newReportTracker(slog.New(slog.DiscardHandler), nil)
 		fail := func() { tracker.recordFailure(reportSourceRelay, reportUnreadable, errors.New("not a report")) }
-		receiveUnsupportedBounce := func() { tracker.recordFailure(reportSourceRelay, reportUnreadable, email.ErrUnsupportedBounce) }
+		receiveUnsupportedBounce := func() {
+			tracker.recordFailure(reportSourceRelay, reportUnreadable, email.ErrUnsupportedBounce)
+		}
 		for _, step := range []struct {
 			name      string
 			do        func()

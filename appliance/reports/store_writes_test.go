@@ -89,7 +89,8 @@ func TestConcurrentRequestsShareTransactions(t *testing.T) {
 		kinds   []string
 	}{
 		"HTTP": {func(ctx context.Context, h *Handler) error {
-			_, err := h.applyHTTPReport(ctx, httpHook{provider: &config.Provider{}, source: reportSourceHTTP}, message.Report{})
+			_, err := h.applyHTTPReport(ctx, httpHook{provider: &config.Provider{}, source: reportSourceHTTP},
+				message.Report{})
 			return err
 		}, []string{"reports"}},
 		"WhatsApp": {func(ctx context.Context, h *Handler) error {
@@ -114,7 +115,8 @@ func TestConcurrentRequestsShareTransactions(t *testing.T) {
 			requests.Wait()
 			for step, kind := range c.kinds { // at each step, the first request may get its own batch
 				if got := store.writes[kind]; got[0] > 2+step || got[1] != 100 {
-					t.Errorf("%s: got %d %s in %d transactions, want 100 in at most %d", name, got[1], kind, got[0], 2+step)
+					t.Errorf("%s: got %d %s in %d transactions, want 100 in at most %d",
+						name, got[1], kind, got[0], 2+step)
 				}
 			}
 		})
@@ -128,7 +130,8 @@ func TestBouncesOfOneRequestShareRoundTrips(t *testing.T) {
 		err := applyBounces(t.Context(), h, 100)
 		want := writeCounts{"reports": {1, 100}, "suppressions": {1, 100}, "callbacks": {1, 100}}
 		if err != nil || time.Since(start) != 4*roundTrip || !maps.Equal(store.writes, want) {
-			t.Errorf("got %v after %v, error %v; want %v after %v", store.writes, time.Since(start), err, want, 4*roundTrip)
+			t.Errorf("got %v after %v, error %v; want %v after %v",
+				store.writes, time.Since(start), err, want, 4*roundTrip)
 		}
 	})
 }

@@ -36,10 +36,13 @@ func TestQuerySlotsAreSharedFairly(t *testing.T) {
 		synctest.Wait()
 		start, succeededCount := time.Now(), 0
 		for _, accountID := range []string{"good", "", "other"} {
-			n, err := withQuerySlot(t.Context(), &tracker, accountID, func(context.Context) (int, error) { return 1, nil })
+			n, err := withQuerySlot(t.Context(), &tracker, accountID, func(context.Context) (int, error) {
+				return 1, nil
+			})
 			succeededCount += n
 			if err != nil || !time.Now().Equal(start) {
-				t.Errorf("query of account %q: returned after %v with error %v, want immediate success", accountID, time.Since(start), err)
+				t.Errorf("query of account %q: returned after %v with error %v, want immediate success",
+					accountID, time.Since(start), err)
 			}
 		}
 		for range cap(errs) {
@@ -48,7 +51,8 @@ func TestQuerySlotsAreSharedFairly(t *testing.T) {
 			}
 		}
 		if succeededCount != 3 || time.Since(start) != queryTimeout {
-			t.Errorf("%d queries succeeded and the slow ones ended after %v, want 3 and queryTimeout", succeededCount, time.Since(start))
+			t.Errorf("%d queries succeeded and the slow ones ended after %v, want 3 and queryTimeout",
+				succeededCount, time.Since(start))
 		}
 	})
 }

@@ -28,16 +28,26 @@ func TestNotifierWakesWaiterWithoutPolling(t *testing.T) {
 		wantCheckCount int
 		want           error
 	}{
-		"stored while waiting":                      {afterCheck: func(n *StoredNotifier) { n.OnStatusChange(records) }, wantCheckCount: 1},
-		"stored just before, drained while waiting": {beforeCheck: func(n *StoredNotifier) { n.OnStatusChange(records) }, afterCheck: func(n *StoredNotifier) { n.OnDrained(entries) }, wantCheckCount: 2},
-		"drained before waiting":                    {beforeCheck: func(n *StoredNotifier) { n.OnStatusChange(records); n.OnDrained(entries) }, alreadyDrained: true, wantCheckCount: 1},
-		"never stored":                              {wantCheckCount: 1, want: context.DeadlineExceeded},
-		"store returns an error":                    {err: errStore, wantCheckCount: 1, want: errStore},
+		"stored while waiting": {afterCheck: func(n *StoredNotifier) {
+			n.OnStatusChange(records)
+		}, wantCheckCount: 1},
+		"stored just before, drained while waiting": {beforeCheck: func(n *StoredNotifier) {
+			n.OnStatusChange(records)
+		}, afterCheck: func(n *StoredNotifier) { n.OnDrained(entries) }, wantCheckCount: 2},
+		"drained before waiting": {beforeCheck: func(n *StoredNotifier) {
+			n.OnStatusChange(records)
+			n.OnDrained(entries)
+		}, alreadyDrained: true, wantCheckCount: 1},
+		"never stored":           {wantCheckCount: 1, want: context.DeadlineExceeded},
+		"store returns an error": {err: errStore, wantCheckCount: 1, want: errStore},
 		"notifications for another message": {afterCheck: func(n *StoredNotifier) {
 			n.OnDrained([]message.Entry{{}})
 			n.OnStatusChange([]*message.Record{{}})
 		}, wantCheckCount: 1, want: context.DeadlineExceeded},
-		"stored and drained while waiting": {afterCheck: func(n *StoredNotifier) { n.OnStatusChange(records); n.OnDrained(entries) }, wantCheckCount: 1},
+		"stored and drained while waiting": {afterCheck: func(n *StoredNotifier) {
+			n.OnStatusChange(records)
+			n.OnDrained(entries)
+		}, wantCheckCount: 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

@@ -66,10 +66,12 @@ func TestFloodsDoNotHideEntriesFromTheListing(t *testing.T) {
 	}
 	text := fmt.Sprintf("%s", l.LatestLines())
 	// The reads get a second entry if a new minute begins during the test.
-	if strings.Count(text, "keep") != 2 || strings.Count(text, "flood") != maxAuditLinesReturned-1 || strings.Count(text, "identical read") > 2 {
+	if strings.Count(text, "keep") != 2 || strings.Count(text, "flood") != maxAuditLinesReturned-1 ||
+		strings.Count(text, "identical read") > 2 {
 		t.Errorf("got %s", text)
 	}
-	if byAccount, byKey := l.latestMatchingLines("quiet", ""), l.latestMatchingLines("", "of-quiet"); len(byAccount) != 1 || len(byKey) != 1 {
+	if byAccount, byKey := l.latestMatchingLines("quiet", ""),
+		l.latestMatchingLines("", "of-quiet"); len(byAccount) != 1 || len(byKey) != 1 {
 		t.Errorf("the filters returned %s and %s", byAccount, byKey)
 	}
 }

@@ -41,18 +41,23 @@ func TestNonLoopbackHostHeaderRequiresToken(t *testing.T) {
 			}
 			return resp.StatusCode, string(body)
 		}
-		for _, host := range []string{l.Addr().String(), "127.0.0.1", "localhost:9090", "LOCALHOST", "localhost.", "forebay.localhost:9090",
+		for _, host := range []string{l.Addr().String(), "127.0.0.1", "localhost:9090", "LOCALHOST", "localhost.",
+			"forebay.localhost:9090",
 			"[::1]:9090", "[::1]"} {
 			for _, path := range []string{"/status.json", "/metrics"} {
 				for exist, want := range map[bool]int{false: 200, true: 401} {
 					f.tokensHidden.Store(!exist)
 					if code, body := get(host, path, ""); code != want {
-						t.Errorf("%s with Host %q, tokens exist %v: got %d %s, want %d", path, host, exist, code, body, want)
+						t.Errorf("%s with Host %q, tokens exist %v: got %d %s, want %d",
+							path, host, exist, code, body, want)
 					}
 				}
 			}
 		}
-		for _, host := range []string{"evil.example:9090", "evil.example", "localhost.evil.example", "127.0.0.1.evil.example:9090", "notlocalhost", "2130706433:9090", "0x7f.1", "192.0.2.7:9090", "[2001:db8::7]:9090"} {
+		for _, host := range []string{
+			"evil.example:9090", "evil.example", "localhost.evil.example", "127.0.0.1.evil.example:9090",
+			"notlocalhost", "2130706433:9090", "0x7f.1", "192.0.2.7:9090", "[2001:db8::7]:9090",
+		} {
 			for _, path := range []string{"/status.json", "/metrics", "/nothing"} {
 				f.tokensHidden.Store(true)
 				if code, body := get(host, path, ""); code != 403 {
@@ -82,7 +87,10 @@ func TestNonLoopbackHostHeaderRequiresToken(t *testing.T) {
 // such as evil.example instead of localhost. Health checks are exempt.
 func TestForeignHostHeaderIsForbiddenWhenNoTokensExist(t *testing.T) {
 	f := newFixture(t, func(f *fixture) { f.operators = nil })
-	for target, want := range map[string]int{"http://evil.example:9090/status.json": 403, "http://localhost:9090/status.json": 200, "http://evil.example:9090/healthz": 200} {
+	for target, want := range map[string]int{
+		"http://evil.example:9090/status.json": 403, "http://localhost:9090/status.json": 200,
+		"http://evil.example:9090/healthz": 200,
+	} {
 		got, r := httptest.NewRecorder(), httptest.NewRequest("GET", target, nil)
 		r.RemoteAddr = "127.0.0.1:4711"
 		f.OpsHandler(true).ServeHTTP(got, r)
@@ -115,7 +123,8 @@ func TestProxiedRequestRequiresToken(t *testing.T) {
 		"remote peer": func(r *http.Request) { r.RemoteAddr = "192.0.2.7:4711" },
 		"no peer":     func(r *http.Request) { r.RemoteAddr = "" },
 	}
-	for _, name := range []string{"Forwarded", "Via", "X-Real-Ip", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto",
+	for _, name := range []string{"Forwarded", "Via", "X-Real-Ip", "X-Forwarded-For", "X-Forwarded-Host",
+		"X-Forwarded-Proto",
 		"X-Forwarded-Port", "X-Forwarded-Server"} {
 		nonLocalRequests[name] = func(r *http.Request) { r.Header.Set(name, "127.0.0.1") }
 	}

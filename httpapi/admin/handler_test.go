@@ -35,7 +35,8 @@ func serveRequest(handler http.Handler, method, target, body string, headers ...
 	return w
 }
 
-const acmeJSON = `{"id":"acme","name":"Acme","plan":"basic","suspended":false,"created_at":"2023-11-14T22:13:20Z","keys":1}`
+const acmeJSON = `{"id":"acme","name":"Acme","plan":"basic","suspended":false,` +
+	`"created_at":"2023-11-14T22:13:20Z","keys":1}`
 
 // TestRoutes checks the response status, the response body and the log line for each kind of
 // request.
@@ -49,21 +50,35 @@ func TestRoutes(t *testing.T) {
 		want                 string // a substring of the response body
 		wantLog              string // text that the log must contain; if empty, only debug lines may be logged
 	}{
-		"list accounts":  {"GET", "/accounts", "", 200, `{"data":[` + acmeJSON + `]}`, ""},
-		"show account":   {"GET", "/accounts/acme", "", 200, acmeJSON, ""},
-		"show missing":   {"GET", "/accounts/none", "", 404, problemJSON("not_found", "Not found", "404", `,"detail":"there is no account none","instance":"req-1","code":"not_found"`), ""},
-		"create":         {"POST", "/accounts", `{"id":"b","plan":"basic","name":"B"}`, 201, `{"id":"b","name":"B","plan":"basic"`, `msg="admin: change" request="POST /admin/v1/accounts" actor="uid=0(root)" request_id=req-1 remote=127.0.0.1:1234 body="map[id:b name:B plan:basic]" noted=true`},
-		"unknown field":  {"POST", "/accounts", `{"id":"b","plan":"basic","admin":true}`, 400, `"errors":[{"pointer":"#/admin","detail":"is not a known field"}]`, "code=malformed"},
-		"wrong type":     {"POST", "/accounts", `{"id":7,"plan":"basic"}`, 400, `"errors":[{"pointer":"#/id","detail":"must be a string"}]`, "code=malformed"},
-		"repeated field": {"POST", "/accounts", `{"id":"b","id":"c","plan":"basic"}`, 400, `"errors":[{"pointer":"#/id","detail":"occurs more than once"}]`, "code=malformed"},
-		"wrong case":     {"POST", "/accounts", `{"ID":"b","plan":"basic"}`, 400, `"pointer":"#/ID"`, "code=malformed"},
-		"trailing data":  {"POST", "/accounts", `{"id":"b","plan":"basic"} {}`, 400, `"code":"malformed"`, "code=malformed"},
-		"bad UTF-8":      {"POST", "/accounts", "{\"id\":\"\xff\"}", 400, `"code":"malformed"`, "code=malformed"},
-		"too large":      {"POST", "/accounts", `{"id":"` + strings.Repeat("a", maxBodyBytes) + `"}`, 413, `"code":"too_large"`, "code=too_large"},
-		"patch":          {"PATCH", "/accounts/acme", `{"suspended":true,"callback_url":"https://h/?token=hunter2"}`, 200, acmeJSON, `request="PATCH /admin/v1/accounts/acme" actor="uid=0(root)" request_id=req-1 remote=127.0.0.1:1234 body="map[callback_url:… suspended:true]"`},
-		"patch missing":  {"PATCH", "/accounts/none", `{}`, 404, `"code":"not_found"`, `msg="admin: change rejected"`},
-		"empty patch":    {"PATCH", "/accounts/acme", `{}`, 200, acmeJSON, "admin: change"},
-		"delete":         {"DELETE", "/accounts/acme?waiting=cancel", "", 204, "", `request="DELETE /admin/v1/accounts/acme" actor="uid=0(root)"`},
+		"list accounts": {"GET", "/accounts", "", 200, `{"data":[` + acmeJSON + `]}`, ""},
+		"show account":  {"GET", "/accounts/acme", "", 200, acmeJSON, ""},
+		"show missing": {"GET", "/accounts/none", "", 404,
+			problemJSON("not_found", "Not found", "404",
+				`,"detail":"there is no account none","instance":"req-1","code":"not_found"`), ""},
+		"create": {"POST", "/accounts", `{"id":"b","plan":"basic","name":"B"}`, 201,
+			`{"id":"b","name":"B","plan":"basic"`,
+			`msg="admin: change" request="POST /admin/v1/accounts" actor="uid=0(root)" request_id=req-1 ` +
+				`remote=127.0.0.1:1234 body="map[id:b name:B plan:basic]" noted=true`},
+		"unknown field": {"POST", "/accounts", `{"id":"b","plan":"basic","admin":true}`, 400,
+			`"errors":[{"pointer":"#/admin","detail":"is not a known field"}]`, "code=malformed"},
+		"wrong type": {"POST", "/accounts", `{"id":7,"plan":"basic"}`, 400,
+			`"errors":[{"pointer":"#/id","detail":"must be a string"}]`, "code=malformed"},
+		"repeated field": {"POST", "/accounts", `{"id":"b","id":"c","plan":"basic"}`, 400,
+			`"errors":[{"pointer":"#/id","detail":"occurs more than once"}]`, "code=malformed"},
+		"wrong case": {"POST", "/accounts", `{"ID":"b","plan":"basic"}`, 400, `"pointer":"#/ID"`, "code=malformed"},
+		"trailing data": {"POST", "/accounts", `{"id":"b","plan":"basic"} {}`, 400, `"code":"malformed"`,
+			"code=malformed"},
+		"bad UTF-8": {"POST", "/accounts", "{\"id\":\"\xff\"}", 400, `"code":"malformed"`, "code=malformed"},
+		"too large": {"POST", "/accounts", `{"id":"` + strings.Repeat("a", maxBodyBytes) + `"}`, 413,
+			`"code":"too_large"`, "code=too_large"},
+		"patch": {"PATCH", "/accounts/acme", `{"suspended":true,"callback_url":"https://h/?token=hunter2"}`,
+			200, acmeJSON,
+			`request="PATCH /admin/v1/accounts/acme" actor="uid=0(root)" request_id=req-1 remote=127.0.0.1:1234 ` +
+				`body="map[callback_url:… suspended:true]"`},
+		"patch missing": {"PATCH", "/accounts/none", `{}`, 404, `"code":"not_found"`, `msg="admin: change rejected"`},
+		"empty patch":   {"PATCH", "/accounts/acme", `{}`, 200, acmeJSON, "admin: change"},
+		"delete": {"DELETE", "/accounts/acme?waiting=cancel", "", 204, "",
+			`request="DELETE /admin/v1/accounts/acme" actor="uid=0(root)"`},
 		"bad message ID": {"GET", "/messages/nonsense", "", 404, `"code":"not_found"`, ""},
 		"status":         {"GET", "/status", "", 200, `{"node":7,"version":"1.2.3"}`, ""},
 		"backup":         {"GET", "/backup", "", 200, "backup", ""},
@@ -78,7 +93,8 @@ func TestRoutes(t *testing.T) {
 				t.Errorf("got %d %s, want %d %s", got.Code, got.Body, test.status, test.want)
 			}
 			logs := w.logs.String()
-			if !strings.Contains(logs, test.wantLog) || test.wantLog == "" && strings.Contains(strings.ReplaceAll(logs, "level=DEBUG", ""), "level=") {
+			if !strings.Contains(logs, test.wantLog) ||
+				test.wantLog == "" && strings.Contains(strings.ReplaceAll(logs, "level=DEBUG", ""), "level=") {
 				t.Errorf("got log %s, want %s", logs, test.wantLog)
 			}
 			for _, secret := range []string{secretAPIKey, adminToken, "hunter2"} {
@@ -90,7 +106,8 @@ func TestRoutes(t *testing.T) {
 			if test.status >= 400 {
 				wantContentType = "application/problem+json"
 			}
-			if contentType := got.Header().Get("Content-Type"); contentType != wantContentType && got.Body.Len() > 0 && name != "backup" {
+			if contentType := got.Header().Get("Content-Type"); contentType != wantContentType && got.Body.Len() > 0 &&
+				name != "backup" {
 				t.Errorf("got content type %q, want %q", contentType, wantContentType)
 			}
 			if got.Header().Get("X-Request-Id") != "req-1" || got.Header().Get("Cache-Control") != "no-store" {
@@ -139,27 +156,35 @@ func TestHostileRequestsCannotBypassAuthentication(t *testing.T) {
 		headers        []string
 		want           int
 	}{
-		"no credentials":       {"GET", "/admin/v1/accounts", nil, 401},
-		"double slash":         {"GET", "//admin/v1/accounts", nil, 401},
-		"dot segment":          {"GET", "/x/../admin/v1/accounts", nil, 401},
-		"encoded dots":         {"GET", "/healthz/%2e%2e/admin/v1/accounts", nil, 401},
-		"encoded slash":        {"GET", "/admin%2fv1%2faccounts", nil, 401},
-		"semicolon":            {"GET", "/healthz;/admin/v1/accounts", nil, 401},
-		"upper case":           {"GET", "/ADMIN/v1/accounts", nil, 401},
-		"trailing slash":       {"GET", "/admin/v1/accounts/", nil, 401},
-		"X-Original-URL":       {"GET", "/nothing", []string{"X-Original-URL", "/admin/v1/accounts", "X-Rewrite-URL", "/admin/v1/accounts"}, 401},
-		"method override":      {"GET", "/admin/v1/accounts", []string{"X-HTTP-Method-Override", "POST", "Authorization", "Bearer " + adminToken}, 200},
-		"method in query":      {"GET", "/admin/v1/drain?_method=POST", []string{"Authorization", "Bearer " + adminToken}, 405},
-		"forwarded":            {"GET", "/admin/v1/accounts", []string{"X-Forwarded-For", "127.0.0.1", "Forwarded", "for=127.0.0.1"}, 401},
-		"bearer":               {"GET", "/admin/v1/accounts", []string{"Authorization", "Bearer " + adminToken}, 200},
-		"bearer lower case":    {"GET", "/admin/v1/accounts", []string{"Authorization", "bearer " + adminToken}, 200},
-		"wrong bearer":         {"GET", "/admin/v1/accounts", []string{"Authorization", "Bearer " + adminToken[1:]}, 401},
+		"no credentials": {"GET", "/admin/v1/accounts", nil, 401},
+		"double slash":   {"GET", "//admin/v1/accounts", nil, 401},
+		"dot segment":    {"GET", "/x/../admin/v1/accounts", nil, 401},
+		"encoded dots":   {"GET", "/healthz/%2e%2e/admin/v1/accounts", nil, 401},
+		"encoded slash":  {"GET", "/admin%2fv1%2faccounts", nil, 401},
+		"semicolon":      {"GET", "/healthz;/admin/v1/accounts", nil, 401},
+		"upper case":     {"GET", "/ADMIN/v1/accounts", nil, 401},
+		"trailing slash": {"GET", "/admin/v1/accounts/", nil, 401},
+		"X-Original-URL": {"GET", "/nothing",
+			[]string{"X-Original-URL", "/admin/v1/accounts", "X-Rewrite-URL", "/admin/v1/accounts"}, 401},
+		"method override": {"GET", "/admin/v1/accounts",
+			[]string{"X-HTTP-Method-Override", "POST", "Authorization", "Bearer " + adminToken}, 200},
+		"method in query": {"GET", "/admin/v1/drain?_method=POST",
+			[]string{"Authorization", "Bearer " + adminToken}, 405},
+		"forwarded": {"GET", "/admin/v1/accounts",
+			[]string{"X-Forwarded-For", "127.0.0.1", "Forwarded", "for=127.0.0.1"}, 401},
+		"bearer":            {"GET", "/admin/v1/accounts", []string{"Authorization", "Bearer " + adminToken}, 200},
+		"bearer lower case": {"GET", "/admin/v1/accounts", []string{"Authorization", "bearer " + adminToken}, 200},
+		"wrong bearer": {"GET", "/admin/v1/accounts",
+			[]string{"Authorization", "Bearer " + adminToken[1:]}, 401},
 		"empty bearer":         {"GET", "/admin/v1/accounts", []string{"Authorization", "Bearer "}, 401},
 		"token without scheme": {"GET", "/admin/v1/accounts", []string{"Authorization", adminToken}, 401},
-		"basic":                {"GET", "/admin/v1/accounts", []string{"Authorization", basicAuthHeader("anyone", adminToken)}, 200},
-		"basic wrong":          {"GET", "/admin/v1/accounts", []string{"Authorization", basicAuthHeader("admin", "admin")}, 401},
-		"basic token as user":  {"GET", "/admin/v1/accounts", []string{"Authorization", basicAuthHeader(adminToken, "")}, 401},
-		"basic malformed":      {"GET", "/admin/v1/accounts", []string{"Authorization", "Basic %%%"}, 401},
+		"basic": {"GET", "/admin/v1/accounts",
+			[]string{"Authorization", basicAuthHeader("anyone", adminToken)}, 200},
+		"basic wrong": {"GET", "/admin/v1/accounts",
+			[]string{"Authorization", basicAuthHeader("admin", "admin")}, 401},
+		"basic token as user": {"GET", "/admin/v1/accounts",
+			[]string{"Authorization", basicAuthHeader(adminToken, "")}, 401},
+		"basic malformed": {"GET", "/admin/v1/accounts", []string{"Authorization", "Basic %%%"}, 401},
 		"cross-origin": {"POST", "/admin/v1/drain", []string{"Authorization", basicAuthHeader("x", adminToken),
 			"Sec-Fetch-Site", "cross-site", "Origin", "https://evil.example"}, 403},
 		"options": {"OPTIONS", "/admin/v1/accounts", nil, 401},
@@ -168,7 +193,8 @@ func TestHostileRequestsCannotBypassAuthentication(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			w := newFixture(t)
 			for _, onLoopback := range []bool{true, false} {
-				if got := serveRequest(w.OpsHandler(onLoopback), test.method, test.target, "", test.headers...); got.Code != test.want {
+				if got := serveRequest(w.OpsHandler(onLoopback), test.method, test.target, "",
+					test.headers...); got.Code != test.want {
 					t.Errorf("loopback %v: got %d %s, want %d", onLoopback, got.Code, got.Body, test.want)
 				}
 			}
@@ -186,7 +212,8 @@ func TestMetricsTokenCanOnlyReadMonitoringRoutes(t *testing.T) {
 	for request, want := range map[string]int{
 		// "GET /" is authorized, but gets 404 because the fixture has no status page.
 		"GET /status.json": 200, "GET /metrics": 200, "GET /": 404, "GET /healthz": 200,
-		"GET /admin/v1/accounts": 403, "GET /admin/v1/status": 403, "GET /admin/v1/backup": 403, "POST /admin/v1/drain": 403, "DELETE /admin/v1/accounts/acme": 403,
+		"GET /admin/v1/accounts": 403, "GET /admin/v1/status": 403, "GET /admin/v1/backup": 403,
+		"POST /admin/v1/drain": 403, "DELETE /admin/v1/accounts/acme": 403,
 	} {
 		method, target, _ := strings.Cut(request, " ")
 		for _, loopback := range []bool{true, false} {
@@ -204,7 +231,9 @@ func TestMetricsTokenCanOnlyReadMonitoringRoutes(t *testing.T) {
 // The audit log records sensitive reads, changes and failed logins, but not ordinary reads.
 func TestAuditLogRecordsChangesAndSensitiveReads(t *testing.T) {
 	w := newFixture(t)
-	for _, request := range []string{"GET /status", "GET /messages/" + testMessageID.String(), "PATCH /accounts/acme", "GET /accounts"} {
+	for _, request := range []string{
+		"GET /status", "GET /messages/" + testMessageID.String(), "PATCH /accounts/acme", "GET /accounts",
+	} {
 		method, target, _ := strings.Cut(request, " ")
 		serveRequest(w.OpsHandler(true), method, "/admin/v1"+target, "", "Authorization", "Bearer "+adminToken)
 	}
@@ -213,12 +242,16 @@ func TestAuditLogRecordsChangesAndSensitiveReads(t *testing.T) {
 	}
 	var response ListResponse[map[string]any]
 	got := serveRequest(w.SocketHandler(), "GET", "/admin/v1/audit-log", "")
-	if err := json.Unmarshal(got.Body.Bytes(), &response); err != nil || len(response.Data) < 3 || len(response.Data) > 50 {
+	if err := json.Unmarshal(got.Body.Bytes(), &response); err != nil || len(response.Data) < 3 ||
+		len(response.Data) > 50 {
 		t.Fatalf("got %d %s, %v", got.Code, got.Body, err)
 	}
 	slices.Reverse(response.Data)
-	for i, want := range []string{"GET /admin/v1/messages/" + testMessageID.String(), "PATCH /admin/v1/accounts/acme", "POST /login"} {
-		if entry := response.Data[i]; entry["request"] != want || entry["remote"] != "127.0.0.1:1234" || entry["time"] == nil || entry["node"] != 7.0 || (entry["actor"] == "token") != (i < 2) {
+	for i, want := range []string{
+		"GET /admin/v1/messages/" + testMessageID.String(), "PATCH /admin/v1/accounts/acme", "POST /login",
+	} {
+		if entry := response.Data[i]; entry["request"] != want || entry["remote"] != "127.0.0.1:1234" ||
+			entry["time"] == nil || entry["node"] != 7.0 || (entry["actor"] == "token") != (i < 2) {
 			t.Errorf("got %v, want %s", entry, want)
 		}
 	}
@@ -255,7 +288,8 @@ func TestMonitoringIsLoopbackOnlyWhenNoTokensExist(t *testing.T) {
 	} {
 		for i, listensOnLoopback := range []bool{true, false} {
 			for _, header := range []string{"", "Bearer ", "Bearer x"} {
-				if got := serveRequest(w.OpsHandler(listensOnLoopback), "GET", target, "", "Authorization", header).Code; got != want[i] {
+				if got := serveRequest(w.OpsHandler(listensOnLoopback), "GET", target, "", "Authorization",
+					header).Code; got != want[i] {
 					t.Errorf("%s, loopback %v, %q: got %d, want %d", target, listensOnLoopback, header, got, want[i])
 				}
 			}
@@ -293,11 +327,14 @@ func TestHealthzAndReadyzReportNodeStatus(t *testing.T) {
 	if got := serveRequest(w.OpsHandler(true), "GET", "/healthz", ""); got.Code != 200 || got.Body.String() != "ok\n" {
 		t.Errorf("healthz: got %d %q", got.Code, got.Body)
 	}
-	want := `{"status":"ready","checks":{"store":{"status":"degraded","detail":"db.internal is unreachable"},"wal":{"status":"ok"}}}`
-	if got := serveRequest(w.OpsHandler(true), "GET", "/readyz", ""); got.Code != 200 || strings.TrimSpace(got.Body.String()) != want {
+	want := `{"status":"ready","checks":{"store":{"status":"degraded","detail":"db.internal is unreachable"},` +
+		`"wal":{"status":"ok"}}}`
+	if got := serveRequest(w.OpsHandler(true), "GET", "/readyz", ""); got.Code != 200 ||
+		strings.TrimSpace(got.Body.String()) != want {
 		t.Errorf("readyz: got %d %s, want %s", got.Code, got.Body, want)
 	}
-	if got := serveRequest(w.OpsHandler(false), "GET", "/readyz", "").Body.String(); strings.Contains(got, "db.internal") {
+	if got := serveRequest(w.OpsHandler(false), "GET", "/readyz", "").Body.String(); strings.Contains(got,
+		"db.internal") {
 		t.Errorf("the response to an unauthenticated client contains details: %s", got)
 	}
 	w.readiness.Status = StatusUnready
@@ -310,8 +347,10 @@ func TestMetricsEndpointServesOpenMetrics(t *testing.T) {
 	reg := prometheus.NewPedanticRegistry()
 	reg.MustRegister(prometheus.NewCounter(prometheus.CounterOpts{Name: "forebay_things_total", Help: "Things."}))
 	w := newFixture(t, func(w *fixture) { w.cfg.Gatherer, w.cfg.Registerer = reg, reg })
-	got := serveRequest(w.OpsHandler(true), "GET", "/metrics", "", "Accept", "application/openmetrics-text", "Authorization", "Bearer "+metricsToken)
-	if got.Code != 200 || !strings.Contains(got.Body.String(), "forebay_things_total 0") || !strings.HasSuffix(got.Body.String(), "# EOF\n") {
+	got := serveRequest(w.OpsHandler(true), "GET", "/metrics", "", "Accept", "application/openmetrics-text",
+		"Authorization", "Bearer "+metricsToken)
+	if got.Code != 200 || !strings.Contains(got.Body.String(), "forebay_things_total 0") ||
+		!strings.HasSuffix(got.Body.String(), "# EOF\n") {
 		t.Errorf("got %d %s", got.Code, got.Body)
 	}
 	if problems, err := testutil.GatherAndLint(reg); err != nil || len(problems) > 0 {
@@ -343,17 +382,21 @@ func TestFailedBackupReturns503OrAbortsResponse(t *testing.T) {
 func TestUnknownPathsAndMethodsAreRejected(t *testing.T) {
 	w, withoutTokens := newFixture(t), newFixture(t, func(w *fixture) { w.operators = nil })
 	for request, want := range map[string]int{
-		"GET /admin/v1/nothing": 404, "GET /nothing": 404, "GET /messages/": 404, "PUT /status.json": 405, "PATCH /admin/v1/status": 405,
-		"POST /admin/v1/messages/" + testMessageID.String(): 405, "GET /admin/v1/messages/resend": 405, "DELETE /admin/v1/messages": 405,
+		"GET /admin/v1/nothing": 404, "GET /nothing": 404, "GET /messages/": 404, "PUT /status.json": 405,
+		"PATCH /admin/v1/status":                            405,
+		"POST /admin/v1/messages/" + testMessageID.String(): 405, "GET /admin/v1/messages/resend": 405,
+		"DELETE /admin/v1/messages": 405,
 	} {
 		method, path, _ := strings.Cut(request, " ")
-		if got := serveRequest(withoutTokens.OpsHandler(true), method, path, ""); got.Code != want || got.Header().Get("Content-Type") != problem.ContentType {
+		if got := serveRequest(withoutTokens.OpsHandler(true), method, path, ""); got.Code != want ||
+			got.Header().Get("Content-Type") != problem.ContentType {
 			t.Errorf("%s: got %d %s, want %d", request, got.Code, got.Body, want)
 		}
 		if got := serveRequest(w.OpsHandler(false), method, path, ""); got.Code != 401 {
 			t.Errorf("%s without a token: got %d %s, want 401", request, got.Code, got.Body)
 		}
-		if got := serveRequest(w.OpsHandler(false), method, path, "", "Authorization", "Bearer "+adminToken); got.Code != want {
+		if got := serveRequest(w.OpsHandler(false), method, path, "", "Authorization",
+			"Bearer "+adminToken); got.Code != want {
 			t.Errorf("%s with a token: got %d %s, want %d", request, got.Code, got.Body, want)
 		}
 	}
@@ -425,7 +468,8 @@ func TestOperatorsCannotCallInterNodeOperations(t *testing.T) {
 }
 
 func TestReadinessJSONListsBreakersByName(t *testing.T) {
-	text, err := json.Marshal(ComponentCheck{Breakers: map[string]BreakerReadiness{"whatsapp": {State: "closed"}}}, json.Deterministic(true))
+	text, err := json.Marshal(ComponentCheck{Breakers: map[string]BreakerReadiness{"whatsapp": {State: "closed"}}},
+		json.Deterministic(true))
 	if want := `{"whatsapp":{"state":"closed"}}`; err != nil || string(text) != want {
 		t.Errorf("got %s, %v, want %s", text, err, want)
 	}

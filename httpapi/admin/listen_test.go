@@ -179,7 +179,8 @@ func TestCallWithTimeoutFailsWithoutResponse(t *testing.T) {
 		c.Dial = sim.Dialer(t)
 		defer c.Close()
 		start := time.Now()
-		if _, err := CallWithTimeout[map[string]any](t.Context(), c, "GET /status"); !errors.Is(err, ErrUnreachable) || !strings.Contains(err.Error(), "journalctl -u forebay") {
+		if _, err := CallWithTimeout[map[string]any](t.Context(), c, "GET /status"); !errors.Is(err, ErrUnreachable) ||
+			!strings.Contains(err.Error(), "journalctl -u forebay") {
 			t.Errorf("got %v", err)
 		}
 		if elapsed := time.Since(start); elapsed != inMemoryRequestTimeout {
@@ -203,7 +204,8 @@ func TestClientDetectsTruncatedBackup(t *testing.T) {
 func TestClientErrorsAreActionable(t *testing.T) {
 	c := NewSocketClient(filepath.Join(t.TempDir(), "none.sock"))
 	_, err := CallWithTimeout[map[string]any](t.Context(), c, "GET /status")
-	if !errors.Is(err, fs.ErrNotExist) || !strings.Contains(err.Error(), "is it running?") || strings.Contains(err.Error(), "http://") {
+	if !errors.Is(err, fs.ErrNotExist) || !strings.Contains(err.Error(), "is it running?") ||
+		strings.Contains(err.Error(), "http://") {
 		t.Errorf("got %v", err)
 	}
 	for _, badAddress := range []string{"", "localhost:9090", "ftp://x", "http://"} {
@@ -293,7 +295,9 @@ func TestShutdownCancelsBackupAfterGracePeriod(t *testing.T) {
 }
 
 func TestIsLoopback(t *testing.T) {
-	for address, want := range map[string]bool{"127.0.0.1": true, "::1": true, "127.8.8.8": true, "0.0.0.0": false, "::": false, "192.0.2.1": false} {
+	for address, want := range map[string]bool{
+		"127.0.0.1": true, "::1": true, "127.8.8.8": true, "0.0.0.0": false, "::": false, "192.0.2.1": false,
+	} {
 		if got := isLoopback(&net.TCPAddr{IP: net.ParseIP(address)}); got != want {
 			t.Errorf("%s: got %v, want %v", address, got, want)
 		}
@@ -309,7 +313,8 @@ func TestUnauthenticatedClientsCannotExhaustConnections(t *testing.T) {
 		serveInBackground(t, func(ctx context.Context) error { return f.ServeOpsListener(ctx, l) })
 		for n := range maxConnections + 50 {
 			c := sim.Dial(t, l.Addr().String())
-			_, _ = io.WriteString(c, []string{"", "GET /healthz HTTP/1.1\r\nHo", "GET /events HTTP/1.1\r\nHost: localhost\r\n\r\n"}[n%3])
+			_, _ = io.WriteString(c,
+				[]string{"", "GET /healthz HTTP/1.1\r\nHo", "GET /events HTTP/1.1\r\nHost: localhost\r\n\r\n"}[n%3])
 		}
 		synctest.Wait()
 		client := sim.Client(t)

@@ -55,12 +55,17 @@ type fixture struct {
 func newFixture(t testing.TB, options ...func(*fixture)) *fixture {
 	t.Helper()
 	f := &fixture{logs: &logBuffer{}, readiness: Readiness{Status: StatusReady,
-		Checks: map[string]ComponentCheck{"wal": {Status: "ok"}, "store": {Status: "degraded", Detail: "db.internal is unreachable"}}}}
+		Checks: map[string]ComponentCheck{
+			"wal": {Status: "ok"}, "store": {Status: "degraded", Detail: "db.internal is unreachable"},
+		}}}
 	f.backup = func(_ context.Context, out io.Writer) error {
 		_, err := io.WriteString(out, "backup")
 		return err
 	}
-	f.operators = operatorList{{Name: "token", Role: RoleAdmin, TokenHash: HashToken(adminToken + "\n")}, {Name: "token", Role: RoleMetrics, TokenHash: HashToken(metricsToken)}}
+	f.operators = operatorList{
+		{Name: "token", Role: RoleAdmin, TokenHash: HashToken(adminToken + "\n")},
+		{Name: "token", Role: RoleMetrics, TokenHash: HashToken(metricsToken)},
+	}
 	reg := prometheus.NewPedanticRegistry()
 	f.cfg = Config{
 		NodeRPC:       peerNodes{}.newRPC(),
@@ -150,7 +155,9 @@ func (f *fixture) operations() []Operation {
 		Handle: findAccount,
 	}, {
 		Route: "PATCH /accounts/:account", Summary: "change account :account", MinRole: RoleAdmin,
-		Body:         access.Inputs{"plan name callback_url time_zone suspended providers allowed_from": access.AdminRole},
+		Body: access.Inputs{
+			"plan name callback_url time_zone suspended providers allowed_from": access.AdminRole,
+		},
 		Headers:      access.Inputs{"If-Match": access.AnyRole},
 		LoggedFields: "suspended",
 		Handle:       WithJSONBody(func(req *Request, _ account.FieldChanges) (any, error) { return findAccount(req) }),

@@ -60,7 +60,8 @@ func TestSessionCookieAuthenticatesUntilLogout(t *testing.T) {
 	send := func(method, target string, header ...string) *httptest.ResponseRecorder {
 		return serveRequest(f.OpsHandler(false), method, target, "", header...)
 	}
-	if got := send("POST", "/login", "Authorization", "Bearer wrong"); got.Code != 401 || got.Header().Get("Set-Cookie") != "" {
+	if got := send("POST", "/login", "Authorization", "Bearer wrong"); got.Code != 401 ||
+		got.Header().Get("Set-Cookie") != "" {
 		t.Errorf("wrong token: got %d, %v, want 401 without a cookie", got.Code, got.Header())
 	}
 	session := logIn(t, f, adminToken)
@@ -91,7 +92,8 @@ func TestSessionCookieAuthenticatesUntilLogout(t *testing.T) {
 		if got := send("POST", "/admin/v1/drain", test.header...); got.Code != test.code {
 			t.Errorf("%s: POST /drain: got %d %s, want %d", name, got.Code, got.Body, test.code)
 		}
-		if got := send("GET", "/login", test.header...); !strings.Contains(got.Body.String(), `"admin":`+test.wantLoggedIn) {
+		if got := send("GET", "/login", test.header...); !strings.Contains(got.Body.String(),
+			`"admin":`+test.wantLoggedIn) {
 			t.Errorf("%s: got %s, want %s", name, got.Body, test.wantLoggedIn)
 		}
 	}
@@ -146,7 +148,8 @@ func TestSessionCannotBeExtended(t *testing.T) {
 			}
 		}
 		for _, want := range []int{200, 401} {
-			if got := serveRequest(f.OpsHandler(false), "GET", "/admin/v1/status", "", "Cookie", session); got.Code != want {
+			if got := serveRequest(f.OpsHandler(false), "GET", "/admin/v1/status", "", "Cookie",
+				session); got.Code != want {
 				t.Errorf("got %d, want %d", got.Code, want)
 			}
 			time.Sleep(time.Second)

@@ -43,7 +43,8 @@ func TestLargeBodiesSpillToDiskUntilMemoryIsFree(t *testing.T) {
 				}
 				reservation, ok := b.ReserveForMessage(serverCtx, buf)
 				if !ok || string(buf.Bytes) != text || reservation.Bytes != InMemoryCopiesPerMessage*size {
-					t.Errorf("ReserveMessage: got ok %v, a body of %d bytes and a reservation of %d bytes", ok, len(buf.Bytes), reservation.Bytes)
+					t.Errorf("ReserveMessage: got ok %v, a body of %d bytes and a reservation of %d bytes",
+						ok, len(buf.Bytes), reservation.Bytes)
 				}
 				b.ReleaseBuffer(buf)
 				time.Sleep(100 * time.Millisecond) // hold the reservation, as a WAL write would
@@ -55,7 +56,8 @@ func TestLargeBodiesSpillToDiskUntilMemoryIsFree(t *testing.T) {
 			t.Error("more bodies were in memory concurrently than the budget allows")
 		}
 		if n := b.BytesInUse(); n != 0 || b.SpillSpace.Size() != 0 {
-			t.Errorf("%d bytes of memory and %d bytes of disk space are still reserved, want none", n, b.SpillSpace.Size())
+			t.Errorf("%d bytes of memory and %d bytes of disk space are still reserved, want none",
+				n, b.SpillSpace.Size())
 		}
 		b.memoryPool.TryAcquire("others", 6*size)
 		time.AfterFunc(2*time.Hour, stop)
@@ -67,7 +69,8 @@ func TestLargeBodiesSpillToDiskUntilMemoryIsFree(t *testing.T) {
 			clientCtx, disconnect := context.WithTimeout(t.Context(), clientTimeout)
 			buf := readBody(clientCtx)
 			if _, ok := b.ReserveForMessage(serverCtx, buf); ok || time.Since(start) != time.Hour {
-				t.Errorf("without memory, ReserveMessage returned after %v with ok %v, want 1h and false", time.Since(start), ok)
+				t.Errorf("without memory, ReserveMessage returned after %v with ok %v, want 1h and false",
+					time.Since(start), ok)
 			}
 			b.ReleaseBuffer(buf)
 			disconnect()
@@ -105,7 +108,8 @@ func TestProperty18_BuffersHaveOneOwner(t *testing.T) {
 			}
 			for _, o := range ownedBuffers {
 				if string(o.buf.Bytes) != o.text {
-					t.Fatalf("a body of %d × %.1s was overwritten with %d × %.1s", len(o.text), o.text, len(o.buf.Bytes), o.buf.Bytes)
+					t.Fatalf("a body of %d × %.1s was overwritten with %d × %.1s",
+						len(o.text), o.text, len(o.buf.Bytes), o.buf.Bytes)
 				}
 			}
 		}
@@ -121,7 +125,8 @@ func TestProperty18_BuffersHaveOneOwner(t *testing.T) {
 	}
 	runtime.ReadMemStats(&after)
 	if bytesPerBody := (after.TotalAlloc - before.TotalAlloc) / bodyCount; bytesPerBody > initialBufferSize/2 {
-		t.Errorf("a short body allocates %d bytes, so the %d-byte buffer is not being reused", bytesPerBody, initialBufferSize)
+		t.Errorf("a short body allocates %d bytes, so the %d-byte buffer is not being reused",
+			bytesPerBody, initialBufferSize)
 	}
 }
 

@@ -19,12 +19,19 @@ import (
 )
 
 func FuzzDecode(f *testing.F) {
-	for _, s := range []string{`{"channel":"archive","body":"hello"}`, `{}`, `[]`, `{"channel":"email","to":"a@b.example","subject":"s","body":"b","metadata":{"b":"\u00e4","a":"1"},"ttl_seconds":1}`,
-		`{"channel":"whatsapp","to":"+4915112345678","template":{"name":"n","language":"de","parameters":["1",""]},"send_at":"2026-11-23T13:20:00.1239Z"}`,
-		`{"channel":"whatsapp","to":"+4915112345678","template":{"name":"n","language":"de","components":[{"type":"button","sub_type":"url","index":"0","parameters":[{"type":"text","text":"1"}]}]}}`,
-		`{"channel":"whatsapp","to":"+4915112345678","media":{"type":"image","link":"https://a.example/b.png"},"in_reply_to":"wamid.1"}`,
-		`{"channel":"email","to":"a@b.example","subject":"s","body":"b","cc":["c@b.example"],"headers":{"X-A":"b"},"attachments":[{"filename":"a.txt","content":"YQ=="}]}`,
-		`{"channel":"archive","body":"\ud83d\ude00\u0000"}`, `{"body":"\ud800"}`, `{"to":null}`, "\ufeff{}", `{"channel":"archive","body":"x","send_at":"0001-01-01T00:00:00Z"}`,
+	for _, s := range []string{`{"channel":"archive","body":"hello"}`, `{}`, `[]`,
+		`{"channel":"email","to":"a@b.example","subject":"s","body":"b","metadata":{"b":"\u00e4","a":"1"},` +
+			`"ttl_seconds":1}`,
+		`{"channel":"whatsapp","to":"+4915112345678","template":{"name":"n","language":"de","parameters":["1",""]},` +
+			`"send_at":"2026-11-23T13:20:00.1239Z"}`,
+		`{"channel":"whatsapp","to":"+4915112345678","template":{"name":"n","language":"de",` +
+			`"components":[{"type":"button","sub_type":"url","index":"0","parameters":[{"type":"text","text":"1"}]}]}}`,
+		`{"channel":"whatsapp","to":"+4915112345678","media":{"type":"image","link":"https://a.example/b.png"},` +
+			`"in_reply_to":"wamid.1"}`,
+		`{"channel":"email","to":"a@b.example","subject":"s","body":"b","cc":["c@b.example"],"headers":{"X-A":"b"},` +
+			`"attachments":[{"filename":"a.txt","content":"YQ=="}]}`,
+		`{"channel":"archive","body":"\ud83d\ude00\u0000"}`, `{"body":"\ud800"}`, `{"to":null}`, "\ufeff{}",
+		`{"channel":"archive","body":"x","send_at":"0001-01-01T00:00:00Z"}`,
 		`{"channel":"archive","body":"x","send_at":"0001-01-01T00:00:40Z"}`} {
 		f.Add([]byte(s))
 	}
@@ -80,7 +87,8 @@ func stringFieldsOf(m *message.Message) []string {
 	if p := m.Parts; p != nil {
 		fields = append(slices.Concat(fields, p.CC, p.BCC), p.InReplyTo, p.ReplyTo)
 		if p.Template != nil {
-			fields = append(append(fields, p.Template.Name, p.Template.Language, string(p.Template.Components)), p.Template.Parameters...)
+			fields = append(append(fields, p.Template.Name, p.Template.Language, string(p.Template.Components)),
+				p.Template.Parameters...)
 		}
 	}
 	return fields
@@ -104,7 +112,8 @@ func TestDecodeKeepsEveryCharacter(t *testing.T) {
 		if p := Decode(body, &m, ValidationRules{}, time.Now()); p != nil && p.Code == problem.Malformed {
 			t.Fatalf("%s: %v", body, p)
 		}
-		if m.Body != want["body"] || m.To != message.TrimAddress(want["to"].(string)) || m.ClientRef != want["client_ref"] {
+		if m.Body != want["body"] || m.To != message.TrimAddress(want["to"].(string)) ||
+			m.ClientRef != want["client_ref"] {
 			t.Fatalf("%s: got %+v", body, m)
 		}
 		if diff := cmp.Diff(message.MetadataFromMap(want["metadata"].(map[string]string)), m.Metadata); diff != "" {
@@ -199,7 +208,8 @@ func TestMetadataIsDecodedOrRejectedWithJSONPointer(t *testing.T) {
 		`{"a":"1","":"any"}`: {pointer: "#/metadata/"},
 	} {
 		var m message.Message
-		p := Decode([]byte(`{"channel":"archive","body":"x","metadata":`+text+`}`), &m, ValidationRules{EnabledChannels: NewChannelSet(message.ChannelArchive)}, time.Now())
+		p := Decode([]byte(`{"channel":"archive","body":"x","metadata":`+text+`}`), &m,
+			ValidationRules{EnabledChannels: NewChannelSet(message.ChannelArchive)}, time.Now())
 		if p != nil {
 			if len(p.Errors) != 1 || p.Errors[0].Pointer != want.pointer {
 				t.Errorf("%s: got %v", text, p)
@@ -212,8 +222,10 @@ func TestMetadataIsDecodedOrRejectedWithJSONPointer(t *testing.T) {
 
 func TestPeekPriority(t *testing.T) {
 	for text, want := range map[string]message.Priority{
-		`{"priority":"low","body":"b"}`: message.Low, `{"body":"b"}`: message.Normal, `{"priority":null}`: message.Normal,
-		`{"priority":"urgent"}`: message.Critical, `{"priority":1}`: message.Critical, `{`: message.Critical, "\ufeff" + `{"priority":"high"}`: message.High,
+		`{"priority":"low","body":"b"}`: message.Low, `{"body":"b"}`: message.Normal,
+		`{"priority":null}`:     message.Normal,
+		`{"priority":"urgent"}`: message.Critical, `{"priority":1}`: message.Critical, `{`: message.Critical,
+		"\ufeff" + `{"priority":"high"}`: message.High,
 	} {
 		if got := PeekPriority([]byte(text)); got != want {
 			t.Errorf("%s: got %v, want %v", text, got, want)

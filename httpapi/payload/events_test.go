@@ -24,7 +24,8 @@ func TestPayloadIsKeptVerbatim(t *testing.T) {
 		if got := PeekPriority([]byte(body)); got != message.Low {
 			t.Errorf("%s: PeekPriority returned %v, want low", value, got)
 		}
-		if p := Decode([]byte(body), &m, ValidationRules{EnabledChannels: NewChannelSet(message.ChannelWebhook)}, time.Now()); p != nil {
+		if p := Decode([]byte(body), &m, ValidationRules{EnabledChannels: NewChannelSet(message.ChannelWebhook)},
+			time.Now()); p != nil {
 			t.Errorf("%s: %v", value, p)
 		}
 		if m.Body != value || (m.Parts != nil && m.Parts.BodyIsJSON) != wantBodyIsJSON || !m.IsEvent() {
@@ -67,7 +68,8 @@ func TestInvalidWebhookFieldCombinationsAreRejected(t *testing.T) {
 	} {
 		var m message.Message
 		got := ""
-		if p := Decode([]byte(body), &m, ValidationRules{EnabledChannels: NewChannelSet(message.Channels...)}, time.Now()); p != nil {
+		if p := Decode([]byte(body), &m, ValidationRules{EnabledChannels: NewChannelSet(message.Channels...)},
+			time.Now()); p != nil {
 			got = p.Error()
 			if len(p.Errors) == 1 {
 				got = p.Errors[0].Pointer

@@ -34,7 +34,8 @@ func TestOnlyAllowedEmailHeadersCanBeSet(t *testing.T) {
 	for _, name := range dangerousHeaders {
 		for _, spelling := range []string{name, strings.ToLower(name), strings.ToUpper(name)} {
 			violation := decodeWithHeader(spelling, "X-Campaign")
-			if !strings.HasPrefix(violation, "#/headers/"+spelling+" ") || !strings.Contains(violation, `"`+spelling+`"`) ||
+			if !strings.HasPrefix(violation, "#/headers/"+spelling+" ") ||
+				!strings.Contains(violation, `"`+spelling+`"`) ||
 				!strings.Contains(violation, "channels.email_headers") {
 				t.Errorf("%s: %q", spelling, violation)
 			}
@@ -63,7 +64,10 @@ func TestLongHeaderValuesAreUnfoldedAndLimited(t *testing.T) {
 		"word too long to fold": {"<a@b> " + strings.Repeat("x", 901), "", "900 bytes"},
 		"value too long":        {strings.Repeat("a ", 9000), "", "16384 bytes"},
 	} {
-		m := message.Message{Channel: message.ChannelEmail, Parts: &message.ChannelFields{Headers: map[string]string{"References": test.value}}}
+		m := message.Message{
+			Channel: message.ChannelEmail,
+			Parts:   &message.ChannelFields{Headers: map[string]string{"References": test.value}},
+		}
 		var v validator
 		v.checkEmail(m.Parts)
 		if test.problem == "" && (len(v.errors) > 0 || m.Parts.Headers["References"] != test.want) {

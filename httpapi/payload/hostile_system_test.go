@@ -21,6 +21,7 @@ func TestHostileBodiesDecodeInLinearTime(t *testing.T) {
 	}
 	hostile.CheckLinearTime(t, nil, decode)
 	hostile.CheckLinearTime(t, func(text string) []byte {
-		return []byte(`{"channel":"whatsapp","to":"+4915112345678","template":{"name":"a","language":"en","components":` + text + `}}`)
+		return []byte(`{"channel":"whatsapp","to":"+4915112345678","template":{"name":"a","language":"en",` +
+			`"components":` + text + `}}`)
 	}, decode)
 }

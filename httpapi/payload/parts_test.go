@@ -21,41 +21,75 @@ func TestChannelSpecificFieldValidation(t *testing.T) {
 		return whatsapp(`"template":{"name":"a","language":"en","parameters":["x","` + text + `"]}`)
 	}
 	for body, want := range map[string]string{
-		whatsapp(`"template":{"name":"a_1","language":"en_US","parameters":["x","two  words"]}`):                                    "",
-		whatsapp(`"template":{"name":"a","language":"fil"}`):                                                                        "",
-		whatsapp(`"template":{"name":"A b","language":"en-US"}`):                                                                    "#/template/name #/template/language",
-		whatsapp(`"template":{"name":"a\n","language":"english"}`):                                                                  "#/template/name #/template/language",
-		withTemplateParameter(""):                                                                                                   "#/template/parameters/1",
-		withTemplateParameter(`a\nb`):                                                                                               "#/template/parameters/1",
-		withTemplateParameter("a     b"):                                                                                            "#/template/parameters/1",
-		whatsapp(`"body":"b"`):                                                                                                      "",
-		whatsapp(`"body":"b","template":{"name":"a","language":"en"}`):                                                              "#/body",
-		whatsapp(`"template":{"name":"a","language":"en","components":null}`):                                                       "",
-		whatsapp(`"template":{"name":"a","language":"en","components":{}}`):                                                         "#/template/components",
-		whatsapp(`"template":{"name":"a","language":"en","components":["x"]}`):                                                      "#/template/components",
-		whatsapp(`"template":{"name":"a","language":"en","parameters":["x"],"components":[{"type":"body"}]}`):                       "#/template/parameters",
-		whatsapp(`"template":{"name":"a","language":"en","components":[{"type":"button","parameters":[]}]}`):                        "#/template/components/0",
-		whatsapp(`"template":{"name":"a","language":"en","components":[{"type":"button","sub_type":"url","index":0}]}`):             "",
-		whatsapp(`"template":{"name":"a","language":"en","components":[{"type":"body","parameters":[{"text":"x"}]}]}`):              "#/template/components/0/parameters/0/type",
-		whatsapp(`"template":{"name":"a","language":"en","components":[{"type":"body","parameters":[{"type":"text","text":""}]}]}`): "#/template/components/0/parameters/0/text",
-		whatsapp(`"template":{"name":"a","language":"en","components":[{"type":"carousel","cards":[{"components":[{}]}]}]}`):        "#/template/components/0/cards/0/components/0/type",
-		whatsapp(`"media":{"type":"image","link":"https://a.example/b.png","caption":"c"}`):                                         "",
-		whatsapp(`"media":{"type":"image"}`):                                                                                        "#/media",
-		whatsapp(`"media":{"type":"gif","link":"http://a.example"}`):                                                                "#/media/type #/media/link",
-		whatsapp(`"media":{"type":"audio","id":"1","caption":"c","filename":"f"}`):                                                  "#/media/caption #/media/filename",
-		whatsapp(`"body":"b","in_reply_to":"wamid.HBgL="`):                                                                          "",
-		whatsapp(`"body":"b","reply_to":"a@b.example"`):                                                                             "#/reply_to",
+		whatsapp(`"template":{"name":"a_1","language":"en_US","parameters":["x",` +
+			`"two  words"]}`): "",
+		whatsapp(
+			`"template":{"name":"a","language":"fil"}`): "",
+		whatsapp(
+			`"template":{"name":"A b","language":"en-US"}`): "#/template/name #/template/language",
+		whatsapp(
+			`"template":{"name":"a\n","language":"english"}`): "#/template/name #/template/language",
+		withTemplateParameter(
+			""): "#/template/parameters/1",
+		withTemplateParameter(
+			`a\nb`): "#/template/parameters/1",
+		withTemplateParameter(
+			"a     b"): "#/template/parameters/1",
+		whatsapp(
+			`"body":"b"`): "",
+		whatsapp(`"body":"b","template":{"name":"a",` +
+			`"language":"en"}`): "#/body",
+		whatsapp(`"template":{"name":"a","language":"en",` +
+			`"components":null}`): "",
+		whatsapp(`"template":{"name":"a","language":"en",` +
+			`"components":{}}`): "#/template/components",
+		whatsapp(`"template":{"name":"a","language":"en",` +
+			`"components":["x"]}`): "#/template/components",
+		whatsapp(`"template":{"name":"a","language":"en","parameters":["x"],` +
+			`"components":[{"type":"body"}]}`): "#/template/parameters",
+		whatsapp(`"template":{"name":"a","language":"en","components":[{"type":"button",` +
+			`"parameters":[]}]}`): "#/template/components/0",
+		whatsapp(`"template":{"name":"a","language":"en","components":[{"type":"button","sub_type":"url",` +
+			`"index":0}]}`): "",
+		whatsapp(`"template":{"name":"a","language":"en","components":[{"type":"body",` +
+			`"parameters":[{"text":"x"}]}]}`): "#/template/components/0/parameters/0/type",
+		whatsapp(`"template":{"name":"a","language":"en","components":[{"type":"body","parameters":[{"type":"text",` +
+			`"text":""}]}]}`): "#/template/components/0/parameters/0/text",
+		whatsapp(`"template":{"name":"a","language":"en","components":[{"type":"carousel",` +
+			`"cards":[{"components":[{}]}]}]}`): "#/template/components/0/cards/0/components/0/type",
+		whatsapp(`"media":{"type":"image","link":"https://a.example/b.png",` +
+			`"caption":"c"}`): "",
+		whatsapp(
+			`"media":{"type":"image"}`): "#/media",
+		whatsapp(
+			`"media":{"type":"gif","link":"http://a.example"}`): "#/media/type #/media/link",
+		whatsapp(`"media":{"type":"audio","id":"1","caption":"c",` +
+			`"filename":"f"}`): "#/media/caption #/media/filename",
+		whatsapp(
+			`"body":"b","in_reply_to":"wamid.HBgL="`): "",
+		whatsapp(
+			`"body":"b","reply_to":"a@b.example"`): "#/reply_to",
 
 		mail(`"media":{"type":"image","id":"1"},"template":{"name":"a","language":"en"}`): "#/media #/template #/media",
 		mail(`"reply_to":" a@b.example ","cc":["c@b.example"],"bcc":["d@b.example"]`):     "",
-		mail(`"data":{"a":"b"}`):                                                                                              "#/data",
-		mail(`"reply_to":"x","cc":["a@b.example","y"],"bcc":["z"]`):                                                           "#/reply_to #/cc/1 #/bcc/0",
-		mail(`"cc":["a@b.example"` + strings.Repeat(`,"a@b.example"`, 49) + `]`):                                              "#/cc",
-		mail(`"headers":{"X-Priority":"ä","list-id":"<a.b>"}`):                                                                "",
-		mail(`"headers":{"Bcc":"a@b.example","Comments":"a\r\nBcc: x","X-B/:":"1"}`):                                          "#/headers/Bcc #/headers/Comments #/headers/X-B~1:",
-		mail(`"attachments":[{"filename":"a.txt","content":"YQ=="}]`):                                                         "",
-		mail(`"attachments":[{"filename":"../a"},{"filename":"a","content":"YQ==","content_type":"pdf","content_id":"a b"}]`): "#/attachments/0/filename #/attachments/0 #/attachments/1/content_type #/attachments/1/content_id",
-		mail(`"attachments":[{"filename":"a","content":"no base64"}]`):                                                        "#/attachments/0/content",
+		mail(
+			`"data":{"a":"b"}`): "#/data",
+		mail(`"reply_to":"x","cc":["a@b.example",` +
+			`"y"],"bcc":["z"]`): "#/reply_to #/cc/1 #/bcc/0",
+		mail(`"cc":["a@b.example"` + strings.Repeat(`,"a@b.example"`, 49) +
+			`]`): "#/cc",
+		mail(
+			`"headers":{"X-Priority":"ä","list-id":"<a.b>"}`): "",
+		mail(
+			`"headers":{"Bcc":"a@b.example","Comments":"a\r\nBcc: x","X-B/:":"1"}`): "#/headers/Bcc " +
+			"#/headers/Comments #/headers/X-B~1:",
+		mail(`"attachments":[{"filename":"a.txt",` +
+			`"content":"YQ=="}]`): "",
+		mail(`"attachments":[{"filename":"../a"},{"filename":"a","content":"YQ==","content_type":"pdf",` +
+			`"content_id":"a b"}]`): "#/attachments/0/filename #/attachments/0 #/attachments/1/content_type " +
+			"#/attachments/1/content_id",
+		mail(`"attachments":[{"filename":"a",` +
+			`"content":"no base64"}]`): "#/attachments/0/content",
 	} {
 		var m message.Message
 		allChannels := NewChannelSet(message.Channels...)

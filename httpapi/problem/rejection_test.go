@@ -10,7 +10,8 @@ import (
 
 func TestFromErrorConvertsRejectionToProblem(t *testing.T) {
 	rejected := rejection.New(rejection.Invalid, "The endpoint is not valid.",
-		rejection.InvalidField{Name: "url", Detail: "is missing"}, rejection.InvalidField{Name: "types/0", Detail: "is empty"})
+		rejection.InvalidField{Name: "url", Detail: "is missing"},
+		rejection.InvalidField{Name: "types/0", Detail: "is empty"})
 	p, ok := FromError(fmt.Errorf("create endpoint: %w", rejected))
 	if !ok {
 		t.Fatal("a wrapped rejection was not recognized")
@@ -29,7 +30,9 @@ func TestFromErrorConvertsRejectionToProblem(t *testing.T) {
 // same text in the log and in the API response.
 func TestRejectionAndProblemHaveSameMessage(t *testing.T) {
 	for kind := range codeByRejectionKind {
-		for _, fields := range [][]rejection.InvalidField{nil, {{Name: "a", Detail: "is empty"}, {Name: "b", Detail: "is too long"}}} {
+		for _, fields := range [][]rejection.InvalidField{
+			nil, {{Name: "a", Detail: "is empty"}, {Name: "b", Detail: "is too long"}},
+		} {
 			rejected := rejection.New(kind, "It failed.", fields...)
 			if p, _ := FromError(rejected); p.Error() != rejected.Error() {
 				t.Errorf("got problem message %q, want the rejection's message %q", p, rejected)

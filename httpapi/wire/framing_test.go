@@ -25,7 +25,8 @@ func TestFramingScannerAcceptsOnlyUnambiguousRequests(t *testing.T) {
 		{"length", "POST / HTTP/1.1\r\ncontent-LENGTH: 3\r\n\r\nabc" + getRequest, true},
 		{"zero length", "POST / HTTP/1.1\r\nContent-Length: 0\r\n\r\n" + getRequest, true},
 		{"body is not scanned", "POST / HTTP/1.1\r\nContent-Length: 4\r\n\r\na\n b" + getRequest, true},
-		{"chunked", "POST / HTTP/1.1\r\nTransfer-Encoding: Chunked\r\n\r\n3;a=b\r\na\nb\r\n0\r\nX: y\r\n\r\n" + getRequest, true},
+		{"chunked", "POST / HTTP/1.1\r\nTransfer-Encoding: Chunked\r\n\r\n3;a=b\r\na\nb\r\n0\r\nX: y\r\n\r\n" +
+			getRequest, true},
 		{"other headers", "POST / HTTP/1.1\r\nContent-Type: a\r\nTE: trailers\r\nTransfer-Encodings: x\r\n\r\n", true},
 
 		{"length and encoding", "POST / HTTP/1.1\r\nContent-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n", false},
@@ -46,12 +47,20 @@ func TestFramingScannerAcceptsOnlyUnambiguousRequests(t *testing.T) {
 		{"chunk size with a 0x prefix", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0x3\r\nabc\r\n", false},
 		{"chunk size with a space", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3 \r\nabc\r\n", false},
 		{"chunk longer than its size", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabcd\r\n", false},
-		{"chunk extensions", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3;a;b=c ; d\t=\t\"\xff;\\\"\"\r\nabc\r\n0;e\r\n\r\n" + getRequest, true},
+		{
+			"chunk extensions",
+			"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3;a;b=c ; d\t=\t\"\xff;\\\"\"\r\nabc\r\n0;e\r\n\r\n" +
+				getRequest, true,
+		},
 		{"empty chunk extension", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3;\r\nabc\r\n", false},
-		{"chunk extension, then a space", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3;a \r\nabc\r\n", false},
-		{"chunk extension without a value", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3;a=\r\nabc\r\n", false},
-		{"chunk extension with an open quote", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3;a=\"b\\\"\r\nabc\r\n", false},
-		{"chunk extension with a NUL", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3;\x00a\r\nabc\r\n", false},
+		{"chunk extension, then a space",
+			"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3;a \r\nabc\r\n", false},
+		{"chunk extension without a value",
+			"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3;a=\r\nabc\r\n", false},
+		{"chunk extension with an open quote",
+			"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3;a=\"b\\\"\r\nabc\r\n", false},
+		{"chunk extension with a NUL",
+			"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3;\x00a\r\nabc\r\n", false},
 		{"Expect: 100-continue", "POST / HTTP/1.1\r\nexpect: 100-Continue\r\n\r\n" + getRequest, true},
 		{"unsupported Expect", "POST / HTTP/1.1\r\nExpect: 100-continue, x\r\n\r\n", false},
 		{"bare LF after a chunk size", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\nabc\r\n", false},
@@ -78,8 +87,10 @@ func FuzzFraming(f *testing.F) {
 	for _, s := range []string{
 		"GET / HTTP/1.1\r\nHost: x\r\n\r\nGET / HTTP/1.1\r\nHost: x\r\n\r\n",
 		"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\nabcGET / HTTP/1.0\r\n\r\n",
-		"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\nGET / HTTP/1.1\r\nHost: x\r\n\r\n",
-		"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3;x\r\nabc\r\n0\r\nA: b\r\n\r\nGET / HTTP/1.1\r\nHost: x\r\n\r\n",
+		"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\nGET / HTTP/1.1\r\n" +
+			"Host: x\r\n\r\n",
+		"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3;x\r\nabc\r\n0\r\nA: b\r\n\r\n" +
+			"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
 		"POST / HTTP/1.1\r\nHost: x\r\nContent-Length : 3\r\n\r\nabcGET / HTTP/1.0\r\n\r\n",
 	} {
 		f.Add([]byte(s))
@@ -134,10 +145,13 @@ func TestFramingAgreesWithNetHTTP(t *testing.T) {
 		for range rapid.IntRange(1, 4).Draw(t, "requests") {
 			body := rapid.StringMatching(`[ -~\r\n]{0,20}`).Draw(t, "body")
 			version := rapid.SampledFrom([]string{"1.1", "1.1", "1.1", "1.0"}).Draw(t, "version")
-			fmt.Fprintf(&in, "%sPOST / HTTP/%s\r\nHost: x\r\n", rapid.SampledFrom([]string{"", "", "\r\n", "\r\r\n"}).Draw(t, "before"), version)
+			fmt.Fprintf(&in, "%sPOST / HTTP/%s\r\nHost: x\r\n",
+				rapid.SampledFrom([]string{"", "", "\r\n", "\r\r\n"}).Draw(t, "before"), version)
 			for range rapid.IntRange(0, 2).Draw(t, "headers") {
-				in.WriteString(rapid.SampledFrom([]string{"A: b\r\n", "Content-Length: %[1]d\r\n", "Transfer-Encoding: chunked\r\n",
-					"content-length:%[1]d\r\n", " folded\r\n", "Content-Length: %[1]d\n", "Content-Length\t: %[1]d\r\n", "Transfer-Encoding: chunked\t\r\n"}).Draw(t, "header"))
+				in.WriteString(rapid.SampledFrom([]string{"A: b\r\n", "Content-Length: %[1]d\r\n",
+					"Transfer-Encoding: chunked\r\n",
+					"content-length:%[1]d\r\n", " folded\r\n", "Content-Length: %[1]d\n", "Content-Length\t: %[1]d\r\n",
+					"Transfer-Encoding: chunked\t\r\n"}).Draw(t, "header"))
 			}
 			headers := in.String()
 			in.Reset()

@@ -67,7 +67,8 @@ func checkResponseClosesConn(t *testing.T, conn net.Conn, text string) {
 	if _, err := io.WriteString(conn, text); err != nil {
 		t.Fatal(err)
 	}
-	if resp, err := http.ReadResponse(bufio.NewReader(conn), nil); err != nil || resp.StatusCode != http.StatusOK || !resp.Close {
+	if resp, err := http.ReadResponse(bufio.NewReader(conn), nil); err != nil || resp.StatusCode != http.StatusOK ||
+		!resp.Close {
 		t.Errorf("got %+v, %v; want 200 and Connection: close", resp, err)
 	}
 }
@@ -113,7 +114,9 @@ func TestSlowRequestIsHandedOffToNetHTTPDuringShutdown(t *testing.T) {
 	if _, err := io.WriteString(conn, "POST /fast HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\na"); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the connection leaves the event loop", func() bool { return idleConns[0].conn.idleTracker.socket.Load() == nil })
+	eventually(t, "the connection leaves the event loop", func() bool {
+		return idleConns[0].conn.idleTracker.socket.Load() == nil
+	})
 	checkResponseClosesConn(t, conn, "b")
 	wait()
 }

@@ -83,8 +83,10 @@ func eventually(t *testing.T, description string, ok func() bool) {
 func FuzzFastPathRequest(f *testing.F) {
 	for _, s := range []string{
 		"POST /fast HTTP/1.1\r\nHost: x\r\nConnection: keep-alive\r\nX: \xff\t.\r\nContent-Length: 2\r\n\r\nab",
-		"POST /fast HTTP/1.1\r\nHost: x\r\nX: y\nContent-Length: 2\r\n\r\nab", "POST /fast HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\nContent-Length: 2\r\n\r\nab",
-		"POST /fast HTTP/1.1\r\nHost: x\r\n x: y\r\nContent-Length: 2\r\n\r\nab", "GET /fast HTTP/1.1\r\nhost: [::1]:80\r\n\r\n",
+		"POST /fast HTTP/1.1\r\nHost: x\r\nX: y\nContent-Length: 2\r\n\r\nab",
+		"POST /fast HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\nContent-Length: 2\r\n\r\nab",
+		"POST /fast HTTP/1.1\r\nHost: x\r\n x: y\r\nContent-Length: 2\r\n\r\nab",
+		"GET /fast HTTP/1.1\r\nhost: [::1]:80\r\n\r\n",
 	} {
 		f.Add([]byte(s))
 	}
@@ -110,8 +112,10 @@ func FuzzFastPathRequest(f *testing.F) {
 		if err != nil {
 			t.Fatalf("net/http rejects %q: %v", in, err)
 		}
-		if got.Method != want.Method || got.URL.Path != want.URL.Path || got.URL.RawQuery != want.URL.RawQuery || got.Host != want.Host ||
-			got.ContentLength != want.ContentLength || want.Close || len(want.TransferEncoding) > 0 || !maps.EqualFunc(got.Header, want.Header, slices.Equal) {
+		if got.Method != want.Method || got.URL.Path != want.URL.Path || got.URL.RawQuery != want.URL.RawQuery ||
+			got.Host != want.Host ||
+			got.ContentLength != want.ContentLength || want.Close || len(want.TransferEncoding) > 0 ||
+			!maps.EqualFunc(got.Header, want.Header, slices.Equal) {
 			t.Fatalf("the parsers disagree on %q\nfast path: %+v\nnet/http:  %+v", in, got.Request, want)
 		}
 	})
@@ -153,8 +157,12 @@ func TestPanicClosesOnlyOneConnection(t *testing.T) {
 		wrap           func(net.Listener) net.Listener
 		lookupFastPath func(method, target string) (httprouter.Handle, httprouter.Params)
 	}{
-		"net/http path": {func(l net.Listener) net.Listener { return invalidReadCountListener{l} }, func(string, string) (httprouter.Handle, httprouter.Params) { return nil, nil }},
-		"fast path":     {func(l net.Listener) net.Listener { return l }, func(_, target string) (httprouter.Handle, httprouter.Params) { panic("on purpose, for " + target) }},
+		"net/http path": {func(l net.Listener) net.Listener {
+			return invalidReadCountListener{l}
+		}, func(string, string) (httprouter.Handle, httprouter.Params) { return nil, nil }},
+		"fast path": {func(l net.Listener) net.Listener {
+			return l
+		}, func(_, target string) (httprouter.Handle, httprouter.Params) { panic("on purpose, for " + target) }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -66,7 +66,8 @@ func readManualExamples(t *testing.T) (examples []string) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, block := range regexp.MustCompile("(?s)```json\n(\\{\"channel\".*?)```").FindAllStringSubmatch(string(text), -1) {
+		for _, block := range regexp.MustCompile("(?s)```json\n(\\{\"channel\".*?)```").
+			FindAllStringSubmatch(string(text), -1) {
 			examples = append(examples, block[1])
 		}
 	}
@@ -90,11 +91,14 @@ func TestGeneratedClientsSendManualExamples(t *testing.T) {
 				body, _ := io.ReadAll(r.Body)
 				got = append(got, string(body))
 				if r.URL.Path != "/v1/messages" || r.Header.Get("Content-Type") != "application/json" {
-					t.Errorf("got a request to %s with Content-Type %s, want /v1/messages and application/json", r.URL, r.Header.Get("Content-Type"))
+					t.Errorf("got a request to %s with Content-Type %s, want /v1/messages and application/json",
+						r.URL, r.Header.Get("Content-Type"))
 				}
 				w.Header().Set("Content-Type", "application/json")
 				w.WriteHeader(http.StatusAccepted)
-				fmt.Fprint(w, `{"id":"019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f","status":"accepted","accepted_at":"2026-11-23T13:20:00.123Z"}`)
+				fmt.Fprint(w,
+					`{"id":"019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f","status":"accepted",`+
+						`"accepted_at":"2026-11-23T13:20:00.123Z"}`)
 			}))
 			defer server.Close()
 			client := build(t, t.TempDir(), want)
@@ -106,7 +110,8 @@ func TestGeneratedClientsSendManualExamples(t *testing.T) {
 				t.Fatalf("client sent %d messages, want %d", len(got), len(want))
 			}
 			for i := range want {
-				if sent, example := parseMessage(t, got[i]), parseMessage(t, want[i]); !reflect.DeepEqual(sent, example) {
+				if sent, example := parseMessage(t, got[i]),
+					parseMessage(t, want[i]); !reflect.DeepEqual(sent, example) {
 					t.Errorf("sent %v, want %v", sent, example)
 				}
 			}
@@ -169,7 +174,8 @@ func writeFile(t *testing.T, dir, name, text string) {
 // buildGoClient generates and builds a Go client, and returns the command that runs it. The client
 // decodes the examples into the generated types and fails on any field that those types lack.
 func buildGoClient(t *testing.T, dir string, examples []string) *exec.Cmd {
-	generated := runCommand(t, ".", "go", "tool", "oapi-codegen", "-generate", "types,client", "-package", "main", openAPIPath)
+	generated := runCommand(t, ".", "go", "tool", "oapi-codegen", "-generate", "types,client", "-package", "main",
+		openAPIPath)
 	writeFile(t, dir, "client.go", string(generated))
 	writeFile(t, dir, "main.go", `package main
 
@@ -229,7 +235,9 @@ func buildTypeScriptClient(t *testing.T, dir string, examples []string) *exec.Cm
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, program := range []string{"node", filepath.Join(toolsDir, "openapi-typescript"), filepath.Join(toolsDir, "tsc")} {
+	for _, program := range []string{
+		"node", filepath.Join(toolsDir, "openapi-typescript"), filepath.Join(toolsDir, "tsc"),
+	} {
 		if _, err := exec.LookPath(program); err != nil {
 			t.Skipf("%s is not installed", filepath.Base(program))
 		}
@@ -254,6 +262,7 @@ for (const m of examples) {
   if (receipt.status !== "accepted") throw new Error(receipt.status);
 }
 `)
-	runCommand(t, dir, filepath.Join(toolsDir, "tsc"), "--strict", "--target", "es2022", "--module", "nodenext", "--lib", "es2022,dom", "client.ts")
+	runCommand(t, dir, filepath.Join(toolsDir, "tsc"), "--strict", "--target", "es2022", "--module", "nodenext",
+		"--lib", "es2022,dom", "client.ts")
 	return exec.Command("node", filepath.Join(dir, "client.js"))
 }

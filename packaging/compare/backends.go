@@ -88,13 +88,18 @@ func openFile(path string) (storeFunc, error) {
 // openRedis returns a storeFunc that appends to a Redis stream. The client pipelines the commands
 // of concurrent requests.
 func openRedis(address string) (storeFunc, error) {
-	client, err := rueidis.NewClient(rueidis.ClientOption{InitAddress: []string{address}, DisableCache: true, PipelineMultiplex: 1})
+	client, err := rueidis.NewClient(rueidis.ClientOption{
+		InitAddress: []string{address}, DisableCache: true, PipelineMultiplex: 1,
+	})
 	if err != nil {
 		return nil, err
 	}
 	return func(ctx context.Context, id string, m *submission) error {
-		return client.Do(ctx, client.B().Xadd().Key("messages").Id("*").FieldValue().FieldValue("id", id).FieldValue("channel", m.Channel).
-			FieldValue("priority", m.Priority).FieldValue("client_ref", m.ClientRef).FieldValue("to", m.To).FieldValue("body", m.Body).Build()).Error()
+		return client.Do(ctx,
+			client.B().Xadd().Key("messages").Id("*").FieldValue().FieldValue("id", id).
+				FieldValue("channel", m.Channel).
+				FieldValue("priority", m.Priority).FieldValue("client_ref", m.ClientRef).FieldValue("to", m.To).
+				FieldValue("body", m.Body).Build()).Error()
 	}, nil
 }
 
@@ -121,8 +126,9 @@ func openNATS(urls string) (storeFunc, error) {
 	var writers []batchWriter
 	for n := range natsStreamCount(urls) {
 		name := fmt.Sprintf("messages%d", n)
-		_, err := js.CreateOrUpdateStream(context.Background(), jetstream.StreamConfig{Name: name, Subjects: []string{name}, AllowAtomicPublish: true,
-			Replicas: 1 + strings.Count(urls, ",")})
+		_, err := js.CreateOrUpdateStream(context.Background(),
+			jetstream.StreamConfig{Name: name, Subjects: []string{name}, AllowAtomicPublish: true,
+				Replicas: 1 + strings.Count(urls, ",")})
 		if err != nil {
 			return nil, err
 		}
@@ -166,7 +172,8 @@ func openRabbitMQ(urls string) (storeFunc, error) {
 			confirms := make([]*amqp.DeferredConfirmation, len(batch))
 			for i, e := range batch {
 				var err error
-				if confirms[i], err = ch.PublishWithDeferredConfirm("", name, false, false, amqp.Publishing{DeliveryMode: amqp.Persistent, Body: e.encoded}); err != nil {
+				if confirms[i], err = ch.PublishWithDeferredConfirm("", name, false, false,
+					amqp.Publishing{DeliveryMode: amqp.Persistent, Body: e.encoded}); err != nil {
 					return err
 				}
 			}
@@ -193,12 +200,14 @@ func openPostgres(url string) (storeFunc, error) {
 		if err != nil {
 			return nil, err
 		}
-		const createTable = "CREATE TABLE IF NOT EXISTS compared (id text PRIMARY KEY, channel text, priority text, client_ref text, body text, accepted_at timestamptz DEFAULT now())"
+		const createTable = "CREATE TABLE IF NOT EXISTS compared (id text PRIMARY KEY, channel text, priority text, " +
+			"client_ref text, body text, accepted_at timestamptz DEFAULT now())"
 		if _, err := conn.Exec(ctx, createTable); err != nil {
 			return nil, err
 		}
 		writers = append(writers, func(batch []pendingWrite) error {
-			_, err := conn.CopyFrom(ctx, pgx.Identifier{"compared"}, []string{"id", "channel", "priority", "client_ref", "body"},
+			_, err := conn.CopyFrom(ctx, pgx.Identifier{"compared"},
+				[]string{"id", "channel", "priority", "client_ref", "body"},
 				pgx.CopyFromSlice(len(batch), func(i int) ([]any, error) {
 					m := batch[i].msg
 					return []any{batch[i].id, m.Channel, m.Priority, m.ClientRef, m.Body}, nil

@@ -48,11 +48,14 @@ func deliverRedis(address string) error {
 		return err
 	}
 	ctx := context.Background()
-	if err := client.Do(ctx, client.B().XgroupCreate().Key("messages").Group("senders").Id("0").Mkstream().Build()).Error(); err != nil {
+	if err := client.Do(ctx, client.B().XgroupCreate().Key("messages").Group("senders").Id("0").Mkstream().Build()).
+		Error(); err != nil {
 		return err
 	}
 	for {
-		entries, err := client.Do(ctx, client.B().Xreadgroup().Group("senders", "one").Count(100).Block(0).Streams().Key("messages").Id(">").Build()).AsXRead()
+		entries, err := client.Do(ctx,
+			client.B().Xreadgroup().Group("senders", "one").Count(100).Block(0).Streams().Key("messages").Id(">").
+				Build()).AsXRead()
 		if err != nil {
 			return err
 		}
@@ -75,7 +78,8 @@ func deliverNATS(url string) error {
 		return err
 	}
 	for n := range natsStreamCount(url) {
-		consumer, err := js.CreateOrUpdateConsumer(context.Background(), fmt.Sprintf("messages%d", n), jetstream.ConsumerConfig{Durable: "senders", AckPolicy: jetstream.AckExplicitPolicy})
+		consumer, err := js.CreateOrUpdateConsumer(context.Background(), fmt.Sprintf("messages%d", n),
+			jetstream.ConsumerConfig{Durable: "senders", AckPolicy: jetstream.AckExplicitPolicy})
 		if err != nil {
 			return err
 		}

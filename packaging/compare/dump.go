@@ -18,7 +18,9 @@ import (
 
 // dumpFuncs maps a backend name to a function that prints the client_ref of every stored message,
 // one per line. The benchmark uses the output to check which messages survived a crash.
-var dumpFuncs = map[string]func(target string, out *bufio.Writer) error{"file": dumpFile, "redis": dumpRedis, "nats": dumpNATS, "copy": dumpPostgres}
+var dumpFuncs = map[string]func(target string, out *bufio.Writer) error{
+	"file": dumpFile, "redis": dumpRedis, "nats": dumpNATS, "copy": dumpPostgres,
+}
 
 // parseClientRef returns the client_ref of a JSON-encoded message, as stored by the file backend
 // and the NATS backend.
@@ -57,7 +59,8 @@ func dumpRedis(address string, out *bufio.Writer) error {
 	}
 	defer client.Close()
 	for start := "-"; ; {
-		page, err := client.Do(context.Background(), client.B().Xrange().Key("messages").Start(start).End("+").Count(10_000).Build()).AsXRange()
+		page, err := client.Do(context.Background(),
+			client.B().Xrange().Key("messages").Start(start).End("+").Count(10_000).Build()).AsXRange()
 		if err != nil || len(page) == 0 {
 			return err
 		}

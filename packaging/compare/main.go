@@ -37,7 +37,9 @@ type submission struct {
 }
 
 // backends maps a backend name to the function that opens the backend at a path, address or URL.
-var backends = map[string]func(string) (storeFunc, error){"file": openFile, "redis": openRedis, "nats": openNATS, "rabbitmq": openRabbitMQ, "copy": openPostgres}
+var backends = map[string]func(string) (storeFunc, error){
+	"file": openFile, "redis": openRedis, "nats": openNATS, "rabbitmq": openRabbitMQ, "copy": openPostgres,
+}
 
 func main() {
 	if len(os.Args) != 4 || backends[os.Args[2]] == nil {

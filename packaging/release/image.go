@@ -34,7 +34,9 @@ func writeImage(binary, arch, filesDir, version, outPath string) error {
 	if err != nil {
 		return err
 	}
-	image, err := mutate.Append(empty.Image, mutate.Addendum{Layer: layer, History: v1.History{Created: v1.Time{Time: commitTime()}, CreatedBy: "make image"}})
+	image, err := mutate.Append(empty.Image, mutate.Addendum{
+		Layer: layer, History: v1.History{Created: v1.Time{Time: commitTime()}, CreatedBy: "make image"},
+	})
 	if err != nil {
 		return err
 	}
@@ -45,14 +47,17 @@ func writeImage(binary, arch, filesDir, version, outPath string) error {
 	config = config.DeepCopy()
 	config.OS, config.Architecture, config.Created = "linux", arch, v1.Time{Time: commitTime()}
 	config.Config = v1.Config{
-		Entrypoint: []string{"/forebay"}, Cmd: []string{"serve"}, User: fmt.Sprintf("%d:%d", imageUID, imageUID), WorkingDir: "/data",
+		Entrypoint: []string{"/forebay"}, Cmd: []string{"serve"}, User: fmt.Sprintf("%d:%d", imageUID, imageUID),
+		WorkingDir: "/data",
 		Env: []string{
 			"PATH=/", "FOREBAY_DATA_DIR=/data", "ZONEINFO=/zoneinfo.zip",
 			// Naming the file makes it an error if a mount hides it.
 			"FOREBAY_CONFIG=/etc/forebay/forebay.yaml",
 		},
 		ExposedPorts: map[string]struct{}{"8080/tcp": {}, "9090/tcp": {}}, Volumes: map[string]struct{}{"/data": {}},
-		Labels:     map[string]string{"org.opencontainers.image.title": "forebay", "org.opencontainers.image.version": version},
+		Labels: map[string]string{
+			"org.opencontainers.image.title": "forebay", "org.opencontainers.image.version": version,
+		},
 		StopSignal: "SIGTERM",
 		// The health check runs `forebay status`, which connects to the admin Unix socket. The
 		// check therefore passes even if clients have used up all TCP connections.
@@ -78,7 +83,9 @@ func writeLayer(out io.Writer, binary, filesDir string) error {
 	}
 	w := tar.NewWriter(out)
 	addDir := func(name string, mode int64, owner int) error {
-		return w.WriteHeader(&tar.Header{Typeflag: tar.TypeDir, Name: name, Mode: mode, Uid: owner, Gid: owner, ModTime: commitTime()})
+		return w.WriteHeader(&tar.Header{
+			Typeflag: tar.TypeDir, Name: name, Mode: mode, Uid: owner, Gid: owner, ModTime: commitTime(),
+		})
 	}
 	addFile := func(name string, mode int64, content []byte, err error) error {
 		if err == nil {
@@ -102,7 +109,8 @@ func writeLayer(out io.Writer, binary, filesDir string) error {
 		},
 		func() error { return addFile("etc/ssl/certs/ca-certificates.crt", 0o644, caBundlePEM(), nil) },
 		func() error {
-			return addFile("etc/passwd", 0o644, fmt.Appendf(nil, "root:x:0:0::/:/\nforebay:x:%d:%d::/data:/\n", imageUID, imageUID), nil)
+			return addFile("etc/passwd", 0o644,
+				fmt.Appendf(nil, "root:x:0:0::/:/\nforebay:x:%d:%d::/data:/\n", imageUID, imageUID), nil)
 		},
 		func() error { return copyFile("LICENSES", 0o644, filepath.Join(filesDir, "LICENSES")) },
 		func() error { return copyFile("zoneinfo.zip", 0o644, zoneinfoFile) },

@@ -107,7 +107,8 @@ func writeLicenses(out *os.File, info *debug.BuildInfo) error {
 
 func isLicenseFile(e fs.DirEntry) bool {
 	name := strings.ToUpper(e.Name())
-	return !e.IsDir() && (strings.HasPrefix(name, "LICEN") || strings.HasPrefix(name, "COPYING") || strings.HasPrefix(name, "NOTICE") || strings.HasPrefix(name, "PATENTS"))
+	return !e.IsDir() && (strings.HasPrefix(name, "LICEN") || strings.HasPrefix(name, "COPYING") ||
+		strings.HasPrefix(name, "NOTICE") || strings.HasPrefix(name, "PATENTS"))
 }
 
 func findGOROOT() (string, error) {

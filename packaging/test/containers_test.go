@@ -28,8 +28,10 @@ func TestContainerInstructionsWork(t *testing.T) {
 
 	m.mustRun("cd; " + fakeImagesScript)
 
-	m.follow("containers", "Quick start", "serve --dev", "serve --dev > dev.log 2>&1 & timeout 60 sh -c 'until grep -q Ctrl-C dev.log; do sleep 0.2; done'")
-	m.mustRun(`cd; grep '^  curl' dev.log > commands; test $(. ./commands | grep -c accepted) = 2; timeout 30 sh -c 'until grep "responded 200 to the retry" dev.log; do sleep 0.2; done'; docker stop $(docker ps -q)`)
+	m.follow("containers", "Quick start", "serve --dev",
+		"serve --dev > dev.log 2>&1 & timeout 60 sh -c 'until grep -q Ctrl-C dev.log; do sleep 0.2; done'")
+	m.mustRun(`cd; grep '^  curl' dev.log > commands; test $(. ./commands | grep -c accepted) = 2; timeout 30 sh -c ` +
+		`'until grep "responded 200 to the retry" dev.log; do sleep 0.2; done'; docker stop $(docker ps -q)`)
 
 	m.follow("containers", "Running a single node")
 	m.mustRun("docker rm --force forebay")
@@ -48,7 +50,8 @@ func TestContainerInstructionsWork(t *testing.T) {
 	}
 	post := func(message string, curlFlags ...string) {
 		t.Helper()
-		m.mustRun(`cd /root/packaging; curl -sSf -m 30 http://localhost:8080/v1/messages -H "Authorization: Bearer $(cat acme.key)" -H 'Content-Type: application/json' -d '` + message + "' " + strings.Join(curlFlags, " "))
+		m.mustRun(`cd /root/packaging; curl -sSf -m 30 http://localhost:8080/v1/messages -H "Authorization: Bearer ` +
+			`$(cat acme.key)" -H 'Content-Type: application/json' -d '` + message + "' " + strings.Join(curlFlags, " "))
 	}
 	// restore loses all volumes and restores them. The old API key must then work again.
 	restore := func(node string, replacements ...string) {
@@ -73,7 +76,8 @@ func TestContainerInstructionsWork(t *testing.T) {
 	// When HAProxy marks the node as down, it closes the connection of a request that waits for that
 	// node. As the manual says, the client then retries, and its second attempt must succeed.
 	for i := range 20 {
-		post(`{"channel":"archive","body":"with two"}`, fmt.Sprintf("-H 'Idempotency-Key: %d' --retry 1 --retry-all-errors", i))
+		post(`{"channel":"archive","body":"with two"}`,
+			fmt.Sprintf("-H 'Idempotency-Key: %d' --retry 1 --retry-all-errors", i))
 	}
 	m.waitForStatusCounts("delivered|1", "stored|21")
 	compose("down")
@@ -97,7 +101,8 @@ func (m *machine) waitForStatusCounts(want ...string) {
 	defer func() { m.t.Log("message counts by status:", strings.Fields(rows)) }()
 	eventually(m.t, time.Minute, strings.Join(want, ", "), func() bool {
 		var err error
-		rows, err = m.tryRun(`cd /root/packaging; docker compose exec -T database psql -h /tmp -U forebay -At -c 'SELECT status, count(*) FROM messages GROUP BY 1 ORDER BY 1'`)
+		rows, err = m.tryRun(`cd /root/packaging; docker compose exec -T database psql -h /tmp -U forebay -At -c ` +
+			`'SELECT status, count(*) FROM messages GROUP BY 1 ORDER BY 1'`)
 		return err == nil && rows == strings.Join(want, "\n")
 	})
 }
@@ -145,13 +150,16 @@ END
 // first release that has Docker Compose 2.
 func bootDockerMachine(t *testing.T) *machine {
 	t.Helper()
-	rootFS := startRootFSBuild(t, "ca-certificates,curl,docker.io,docker-cli,docker-compose,haproxy,iproute2,iptables,postgresql,procps", "trixie")()
+	rootFS := startRootFSBuild(t,
+		"ca-certificates,curl,docker.io,docker-cli,docker-compose,haproxy,iproute2,iptables,postgresql,procps",
+		"trixie")()
 	m := &machine{t: t, root: mountOverlay(t, rootFS)}
 	// Keep Docker's data directory outside the test machine's root file system. That root is an
 	// overlayfs, and Docker cannot put its own overlayfs on top of another one.
 	dockerDataDir := t.TempDir()
 	var log bytes.Buffer
-	cmd := exec.Command("unshare", "--mount", "--uts", "--ipc", "--net", "--pid", "--fork", "--kill-child", "sh", "-ec", `
+	cmd := exec.Command("unshare", "--mount", "--uts", "--ipc", "--net", "--pid", "--fork", "--kill-child",
+		"sh", "-ec", `
 mount --make-rprivate / && cd "$0"
 mkdir -p var/lib/docker old
 mount -t proc proc proc && mount --rbind /sys sys && mount --rbind /dev dev && mount --bind "$1" var/lib/docker
@@ -164,7 +172,9 @@ exec /usr/sbin/dockerd --log-level error --exec-opt native.cgroupdriver=cgroupfs
 	must(t, "start machine", cmd.Start())
 	t.Cleanup(func() {
 		if t.Failed() {
-			containerLogs, _ := m.tryRun("cd /root/packaging; docker compose --profile cluster ps --all; docker compose --profile cluster logs --tail 20")
+			containerLogs, _ := m.tryRun(
+				"cd /root/packaging; docker compose --profile cluster ps --all; " +
+					"docker compose --profile cluster logs --tail 20")
 			t.Logf("containers:\n%s\ndockerd log:\n%s", containerLogs, log.String())
 		}
 		if m.initPID != 0 { // Use SIGTERM, so that dockerd stops its containers before it exits.

@@ -86,12 +86,15 @@ func TestNodesMountOnlyTheirOwnKey(t *testing.T) {
 	text, err := os.ReadFile("../compose.yaml")
 	must(t, "read compose.yaml", errors.Join(err, yaml.Unmarshal(text, &compose)))
 	for _, node := range []string{"1", "2", "3"} {
-		if got, want := compose.Services["forebay-"+node].Volumes, []string{"node-" + node + ":/data", "certificate-" + node + ":/certs:ro"}; !slices.Equal(got, want) {
+		if got, want := compose.Services["forebay-"+node].Volumes,
+			[]string{"node-" + node + ":/data", "certificate-" + node + ":/certs:ro"}; !slices.Equal(got, want) {
 			t.Errorf("forebay-%s mounts %v, want %v", node, got, want)
 		}
 		certService := compose.Services["certificate-"+node]
-		if got, want := strings.Join(certService.Command, " "), "cluster certs --ca /tmp --dir /data "+node; got != want || !slices.Contains(certService.Volumes, "certificate-"+node+":/data") {
-			t.Errorf("certificate-%s mounts %v and runs %q, want its own volume and %q", node, certService.Volumes, got, want)
+		if got, want := strings.Join(certService.Command, " "), "cluster certs --ca /tmp --dir /data "+
+			node; got != want || !slices.Contains(certService.Volumes, "certificate-"+node+":/data") {
+			t.Errorf("certificate-%s mounts %v and runs %q, want its own volume and %q",
+				node, certService.Volumes, got, want)
 		}
 	}
 	text, err = os.ReadFile("../kubernetes.yaml")
@@ -100,7 +103,8 @@ func TestNodesMountOnlyTheirOwnKey(t *testing.T) {
 	for line := range strings.Lines(string(text)) {
 		if strings.Contains(line, "{name: certificates, mountPath") {
 			mounts++
-			if !strings.Contains(line, "subPath: ca.pem") && !strings.Contains(line, "subPathExpr: node-$(FOREBAY_NODE)") {
+			if !strings.Contains(line, "subPath: ca.pem") &&
+				!strings.Contains(line, "subPathExpr: node-$(FOREBAY_NODE)") {
 				t.Errorf("a node mounts more than its own key: %s", line)
 			}
 		}
@@ -136,10 +140,13 @@ func TestImageRunsAsConfigured(t *testing.T) {
 	files := mutate.Extract(image)
 	must(t, "extract image", extractTar(tar.NewReader(files), root))
 	must(t, "extract image", files.Close())
-	must(t, "make parent directories accessible", errors.Join(os.Chmod(filepath.Dir(root), 0o755), os.Chmod(filepath.Dir(filepath.Dir(root)), 0o755)))
+	must(t, "make parent directories accessible",
+		errors.Join(os.Chmod(filepath.Dir(root), 0o755), os.Chmod(filepath.Dir(filepath.Dir(root)), 0o755)))
 
 	if config.Architecture != runtime.GOARCH {
-		emulator := map[string]string{"arm64": "/usr/bin/qemu-aarch64-static", "amd64": "/usr/bin/qemu-x86_64-static"}[config.Architecture]
+		emulator := map[string]string{
+			"arm64": "/usr/bin/qemu-aarch64-static", "amd64": "/usr/bin/qemu-x86_64-static",
+		}[config.Architecture]
 		requirePrograms(t, emulator)
 		program, err := os.ReadFile(emulator)
 		must(t, "copy emulator", errors.Join(err, os.WriteFile(root+"/emulator", program, 0o755)))
@@ -157,7 +164,9 @@ func TestImageRunsAsConfigured(t *testing.T) {
 	command := func(args ...string) *exec.Cmd {
 		args = append(config.Config.Entrypoint, args...)
 		return &exec.Cmd{Path: args[0], Args: args, Dir: config.Config.WorkingDir, Env: env,
-			SysProcAttr: &syscall.SysProcAttr{Chroot: root, Credential: &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}}}
+			SysProcAttr: &syscall.SysProcAttr{
+				Chroot: root, Credential: &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)},
+			}}
 	}
 	serve := command(config.Config.Cmd...)
 	logPath := filepath.Join(t.TempDir(), "log")
@@ -191,10 +200,13 @@ func TestImageRunsAsConfigured(t *testing.T) {
 	})
 	run("account", "create", "acme", "--plan", "basic")
 	run("cluster", "certs", "--dir", "/data/certs", "1", "2", "3")
-	must(t, "write secrets", errors.Join(os.Mkdir(root+"/secrets", 0o755), os.Symlink("/data/certs", root+"/certs"), os.Symlink("/data/certs", root+"/certificates"),
+	must(t, "write secrets", errors.Join(os.Mkdir(root+"/secrets", 0o755), os.Symlink("/data/certs", root+"/certs"),
+		os.Symlink("/data/certs", root+"/certificates"),
 		// Provide the certificate and key under the file names that kubernetes.yaml mounts.
-		os.Symlink("node-1.pem", root+"/data/certs/node.pem"), os.Symlink("node-1-key.pem", root+"/data/certs/node-key.pem"),
-		os.WriteFile(root+"/secrets/admin-token", []byte(strings.Repeat("t0", 20)), 0o644), os.WriteFile(root+"/secrets/database-url", []byte("postgres://u:p@db/x?sslmode=disable"), 0o644)))
+		os.Symlink("node-1.pem", root+"/data/certs/node.pem"),
+		os.Symlink("node-1-key.pem", root+"/data/certs/node-key.pem"),
+		os.WriteFile(root+"/secrets/admin-token", []byte(strings.Repeat("t0", 20)), 0o644),
+		os.WriteFile(root+"/secrets/database-url", []byte("postgres://u:p@db/x?sslmode=disable"), 0o644)))
 	for _, containerEnv := range readContainerEnvs(t) {
 		check := command("config", "check")
 		check.Env = append(slices.Clone(config.Config.Env), containerEnv...)

@@ -65,13 +65,15 @@ func startRootFSBuild(t *testing.T, packages, suite string, sources ...string) (
 	t.Helper()
 	cache, err := os.UserCacheDir()
 	must(t, "find cache directory", err)
-	cachedDir := filepath.Join(cache, "forebay-test", fmt.Sprintf("%s-%08x", suite, crc32.ChecksumIEEE([]byte(packages))))
+	cachedDir := filepath.Join(cache, "forebay-test",
+		fmt.Sprintf("%s-%08x", suite, crc32.ChecksumIEEE([]byte(packages))))
 	if _, err := os.Stat(cachedDir); err == nil {
 		return func() string { return cachedDir }
 	}
 	buildDir := fmt.Sprint(cachedDir, ".", os.Getpid())
 	must(t, "create build directory", os.MkdirAll(buildDir, 0o755))
-	args := append([]string{"--variant=minbase", "--dpkgopt=force-unsafe-io", "--include=" + packages, suite, buildDir}, sources...)
+	args := append([]string{"--variant=minbase", "--dpkgopt=force-unsafe-io", "--include=" + packages, suite, buildDir},
+		sources...)
 	var log bytes.Buffer
 	build := exec.Command("mmdebstrap", args...)
 	build.Stdout, build.Stderr = &log, &log
@@ -88,7 +90,8 @@ func startRootFSBuild(t *testing.T, packages, suite string, sources ...string) (
 		if err := wait(); err != nil {
 			t.Fatalf("%v: %v\n%s", build, err, log.String())
 		}
-		if err := os.Rename(buildDir, cachedDir); err != nil && !errors.Is(err, syscall.ENOTEMPTY) && !errors.Is(err, syscall.EEXIST) {
+		if err := os.Rename(buildDir, cachedDir); err != nil && !errors.Is(err, syscall.ENOTEMPTY) &&
+			!errors.Is(err, syscall.EEXIST) {
 			t.Fatalf("move root file system into the cache: %v", err)
 		}
 		return cachedDir
@@ -109,7 +112,8 @@ func mountOverlay(t *testing.T, rootFS string) (root string) {
 	for _, d := range []string{"upper", "work"} {
 		must(t, "create overlay directory", os.Mkdir(dir+"/layer/"+d, 0o755))
 	}
-	mount("overlay", dir+"/root", "overlay", "lowerdir="+rootFS+",upperdir="+dir+"/layer/upper,workdir="+dir+"/layer/work")
+	mount("overlay", dir+"/root", "overlay",
+		"lowerdir="+rootFS+",upperdir="+dir+"/layer/upper,workdir="+dir+"/layer/work")
 	return dir + "/root"
 }
 
@@ -118,7 +122,8 @@ func bootMachine(t *testing.T, rootFS string) *machine {
 	t.Helper()
 	m := &machine{t: t, root: mountOverlay(t, rootFS)}
 	var log bytes.Buffer
-	cmd := exec.Command("systemd-nspawn", "--directory", m.root, "--register=no", "--keep-unit", "--boot", "--private-network", "--quiet", "--machine=forebay-"+strconv.Itoa(os.Getpid()))
+	cmd := exec.Command("systemd-nspawn", "--directory", m.root, "--register=no", "--keep-unit", "--boot",
+		"--private-network", "--quiet", "--machine=forebay-"+strconv.Itoa(os.Getpid()))
 	cmd.Stdout, cmd.Stderr = &log, &log
 	leave := enterControlGroup(t)
 	must(t, "start systemd-nspawn", cmd.Start())
@@ -192,9 +197,11 @@ func (m *machine) tryRun(script string) (string, error) {
 
 // command returns a command that runs a shell script in the machine's namespaces.
 func (m *machine) command(ctx context.Context, script string) *exec.Cmd {
-	cmd := exec.CommandContext(ctx, "nsenter", "--target", strconv.Itoa(m.initPID), "--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup", "--root", "--wd", "bash", "-c", script)
+	cmd := exec.CommandContext(ctx, "nsenter", "--target", strconv.Itoa(m.initPID), "--mount", "--uts", "--ipc",
+		"--net", "--pid", "--cgroup", "--root", "--wd", "bash", "-c", script)
 	cmd.WaitDelay = time.Second // a background process of the script may keep the output pipe open
-	cmd.Env = []string{"PATH=/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND=noninteractive", "HOME=/root", "USER=root", "LC_ALL=C.UTF-8"}
+	cmd.Env = []string{"PATH=/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND=noninteractive", "HOME=/root",
+		"USER=root", "LC_ALL=C.UTF-8"}
 	return cmd
 }
 

@@ -93,7 +93,8 @@ func buildPackage(t *testing.T, version string) string {
 	cmd := exec.Command("make", "--silent", "package", "VERSION="+version, "DEB_VERSION="+version)
 	cmd.Dir = root
 	commandOutput(t, cmd)
-	deb := filepath.Join(root, "dist", "forebay_"+version+"_"+commandOutput(t, exec.Command("go", "env", "GOARCH"))+".deb")
+	deb := filepath.Join(root, "dist",
+		"forebay_"+version+"_"+commandOutput(t, exec.Command("go", "env", "GOARCH"))+".deb")
 	t.Cleanup(func() { os.Remove(deb) })
 	return deb
 }
@@ -107,7 +108,8 @@ func installPreviousRelease(m *machine) {
 	m.opsAddress = strings.Fields(m.mustRun("systemctl show -P Listen forebay-ops.socket"))[0]
 	m.mustRun("printf 'buffer: {batch_size: 1001}\n' > /etc/forebay/conf.d/50-test.yaml")
 	m.mustRun("forebay account create first --plan premium && forebay key create first > /root/first.key")
-	m.scheduledID = m.sendMessage("--channel webhook --to https://example.org/ --send-at "+time.Now().Add(time.Hour).UTC().Format(time.RFC3339), "later")
+	m.scheduledID = m.sendMessage("--channel webhook --to https://example.org/ --send-at "+
+		time.Now().Add(time.Hour).UTC().Format(time.RFC3339), "later")
 	m.runUnderLoad(func() {})
 	m.verifyNoneMissing()
 }
@@ -116,7 +118,9 @@ func installPreviousRelease(m *machine) {
 func (m *machine) sendMessage(flags, text string) string {
 	m.t.Helper()
 	var sent struct{ ID string }
-	must(m.t, "parse output of forebay send", json.Unmarshal([]byte(m.mustRun("forebay send --output json --key-file /root/first.key "+flags+" "+text)), &sent))
+	must(m.t, "parse output of forebay send",
+		json.Unmarshal([]byte(m.mustRun("forebay send --output json --key-file /root/first.key "+flags+" "+text)),
+			&sent))
 	return sent.ID
 }
 
@@ -176,7 +180,8 @@ func checkIncompatiblePackage(m *machine) {
 func checkInstalledFiles(m *machine) {
 	m.mustRun("test $(stat -c %U:%a /var/lib/forebay) = forebay:700")
 	m.mustRun("test $(stat -c %U:%G:%a /run/forebay/admin.sock) = root:forebay:660")
-	m.mustRun("systemd-analyze --man=no verify forebay.service forebay-api.socket forebay-ops.socket forebay-admin.socket")
+	m.mustRun(
+		"systemd-analyze --man=no verify forebay.service forebay-api.socket forebay-ops.socket forebay-admin.socket")
 	m.mustRun("systemd-analyze --man=no verify forebay-backup.service forebay-backup.timer")
 	m.mustRun("test -f /usr/share/man/man1/forebay.1.gz -a -f /usr/share/bash-completion/completions/forebay")
 	m.follow("security", "systemd hardening")
@@ -263,7 +268,9 @@ func checkOpsPortInUse(m *machine) {
 	reportsConflict := func() bool { return strings.Contains(m.mustRun("forebay status"), "http.ops_listen") }
 	eventually(m.t, time.Minute, "the status reports that the ops port is in use", reportsConflict)
 	m.mustRun("systemctl stop taker")
-	eventually(m.t, time.Minute, "the status no longer reports that the ops port is in use", func() bool { return !reportsConflict() })
+	eventually(m.t, time.Minute, "the status no longer reports that the ops port is in use", func() bool {
+		return !reportsConflict()
+	})
 	m.mustRun("systemctl restart forebay.service")
 	m.waitForReady()
 	m.mustRun("systemctl is-active forebay-ops.socket")
@@ -272,12 +279,15 @@ func checkOpsPortInUse(m *machine) {
 // checkWatchdogRecovery checks that the systemd watchdog replaces a process that hangs, and that no
 // message is lost.
 func checkWatchdogRecovery(m *machine) {
-	m.mustRun("mkdir -p /run/systemd/system/forebay.service.d && printf '[Service]\nWatchdogSec=3\nTimeoutAbortSec=1\n' > /run/systemd/system/forebay.service.d/test.conf && systemctl daemon-reload && systemctl restart forebay.service")
+	m.mustRun("mkdir -p /run/systemd/system/forebay.service.d && printf '[Service]\nWatchdogSec=3\n" +
+		"TimeoutAbortSec=1\n' > /run/systemd/system/forebay.service.d/test.conf && systemctl daemon-reload && " +
+		"systemctl restart forebay.service")
 	m.waitForReady()
 	oldPID := m.unitProperty("MainPID")
 	m.mustRun("kill -STOP " + oldPID)
 	m.waitForNewProcess(oldPID)
-	if journal := m.mustRun("journalctl --no-pager -u forebay.service"); !strings.Contains(journal, "Watchdog timeout") {
+	if journal := m.mustRun("journalctl --no-pager -u forebay.service"); !strings.Contains(journal,
+		"Watchdog timeout") {
 		m.t.Errorf("the journal reports no watchdog timeout:\n%s", journal)
 	}
 	m.mustRun("rm -r /run/systemd/system/forebay.service.d && systemctl daemon-reload")

@@ -20,7 +20,8 @@ import (
 // checkRoutineOperations runs the manual's procedures for a healthy node.
 func checkRoutineOperations(m *machine) {
 	m.follow("getting-started", "Send a message", "acme", "readers")
-	m.follow("deployment", "Installing a single node", "apt install", "apt install -y", "fb_live_…", m.mustRun("cat /root/first.key"))
+	m.follow("deployment", "Installing a single node", "apt install", "apt install -y", "fb_live_…",
+		m.mustRun("cat /root/first.key"))
 	m.follow("deployment", "Changing the configuration")
 	m.follow("deployment", "Starting and stopping")
 	m.follow("deployment", "Webhooks")
@@ -34,7 +35,11 @@ func checkRoutineOperations(m *machine) {
 	m.follow("emergency", "Leaked API key", "KEYID", keys.Data[0].ID)
 	m.follow("emergency", "Leaked webhook secret")
 	m.follow("emergency", "Stop sending to a provider")
-	for _, command := range []string{"token create anna --role viewer", "token revoke anna", "audit-log", "account show acme", "account set acme --plan enterprise", "limits show acme", "usage acme --deleted 1", "message list --status failed", "config reload"} {
+	for _, command := range []string{
+		"token create anna --role viewer", "token revoke anna", "audit-log", "account show acme",
+		"account set acme --plan enterprise", "limits show acme", "usage acme --deleted 1",
+		"message list --status failed", "config reload",
+	} {
 		m.mustRun("forebay " + command) // These commands come from the table of symptoms in the manual.
 	}
 	// These come from the sections on overrides (billing.md) and platform keys (security.md).
@@ -54,7 +59,8 @@ func checkRoutineOperations(m *machine) {
 	// The undeliverable messages from the earlier steps are still in the embedded store. `forebay
 	// drain` reports them and may exit with an error, so "|| true" ignores its exit status.
 	if out := m.mustRun("forebay drain --wait || true"); !strings.HasPrefix(out, "restarted") {
-		m.t.Errorf("forebay drain --wait printed %q, want the prefix \"restarted\", because systemd restarts the service", out)
+		m.t.Errorf(
+			"forebay drain --wait printed %q, want the prefix \"restarted\", because systemd restarts the service", out)
 	}
 	m.waitForReady()
 	// Change a setting, so that the configuration history has two versions. The steps below compare
@@ -62,7 +68,9 @@ func checkRoutineOperations(m *machine) {
 	m.mustRun("sed -i 's/1001/1003/' /etc/forebay/conf.d/50-test.yaml && systemctl reload forebay")
 	version, err := strconv.Atoi(m.mustRun(`forebay config history | awk '$2 == "yes" { print $1 }'`))
 	must(m.t, "parse current configuration version", err)
-	if out := m.follow("emergency", "Roll back a configuration", "diff 3 4", fmt.Sprint("diff ", version-1, " ", version), "rollback 3", fmt.Sprint("rollback ", version-1)); !strings.Contains(out, "1003") {
+	if out := m.follow("emergency", "Roll back a configuration", "diff 3 4",
+		fmt.Sprint("diff ", version-1, " ", version), "rollback 3",
+		fmt.Sprint("rollback ", version-1)); !strings.Contains(out, "1003") {
 		m.t.Errorf("the configuration diff lacks the new value 1003:\n%s", out)
 	}
 	// Check that the rollback has restored the configuration file.
@@ -72,7 +80,9 @@ func checkRoutineOperations(m *machine) {
 	if sockets := m.mustRun("cat /proc/net/tcp"); !strings.Contains(sockets, "0500000A:1F90") {
 		m.t.Errorf("nothing listens on the socket's new address:\n%s", sockets)
 	}
-	m.mustRun("rm -r /etc/systemd/system/forebay-api.socket.d && systemctl daemon-reload && systemctl stop 'forebay*' && systemctl start forebay")
+	m.mustRun(
+		"rm -r /etc/systemd/system/forebay-api.socket.d && systemctl daemon-reload && systemctl stop 'forebay*' " +
+			"&& systemctl start forebay")
 }
 
 // checkReleaseRollback rolls back to the previous release, which must lose nothing. It then upgrades
@@ -99,7 +109,8 @@ func checkReleaseRollback(m *machine) {
 	m.mustRun("forebay message show " + m.scheduledID)
 	m.mustFail("forebay message show " + afterBackupID) // this message was accepted after the backup
 
-	m.mustRun("apt install -y /root/forebay_VERSION_amd64.deb && systemctl stop 'forebay*' && cd /var/lib/forebay && rm -r raft wal store INVENTORY && mv pre-restore-*/* . && rmdir pre-restore-* && systemctl start forebay")
+	m.mustRun("apt install -y /root/forebay_VERSION_amd64.deb && systemctl stop 'forebay*' && cd /var/lib/forebay && " +
+		"rm -r raft wal store INVENTORY && mv pre-restore-*/* . && rmdir pre-restore-* && systemctl start forebay")
 	m.waitForReady()
 	m.verifyNoneMissing()
 	m.mustRun("forebay message show " + m.scheduledID)
@@ -114,7 +125,8 @@ func checkWALSalvage(m *machine) {
 	const marker = "QZXJ9K8WVY7H4B3U0G2P"
 	// The database is unreachable from the moment the node first starts, so all messages stay in
 	// the WAL.
-	m.mustRun(`systemctl stop 'forebay*' && rm -r /var/lib/forebay && printf 'database: {url: "postgres://127.0.0.1:1/gone"}\n' > /etc/forebay/conf.d/60-gone.yaml && systemctl start forebay`)
+	m.mustRun(`systemctl stop 'forebay*' && rm -r /var/lib/forebay && printf 'database: {url: ` +
+		`"postgres://127.0.0.1:1/gone"}\n' > /etc/forebay/conf.d/60-gone.yaml && systemctl start forebay`)
 	m.waitForReady()
 	m.mustRun("forebay account create first --plan premium && forebay key create first > /root/first.key")
 	m.sendMessage("", marker)
@@ -139,8 +151,10 @@ func checkWALSalvage(m *machine) {
 // credential. It then follows the manual's procedure for restoring a backup after the node has lost
 // its disk.
 func checkBackupRestore(m *machine) {
-	m.mustRun("systemctl stop 'forebay*' && rm -r /var/lib/forebay /etc/forebay/conf.d/60-gone.yaml && systemctl start forebay")
-	m.follow("deployment", "Setting up PostgreSQL", "createuser --pwprompt forebay", `psql -c "CREATE ROLE forebay LOGIN PASSWORD 'secret'"`, "PASSWORD", "secret", "db.example", "127.0.0.1")
+	m.mustRun("systemctl stop 'forebay*' && rm -r /var/lib/forebay /etc/forebay/conf.d/60-gone.yaml && systemctl " +
+		"start forebay")
+	m.follow("deployment", "Setting up PostgreSQL", "createuser --pwprompt forebay",
+		`psql -c "CREATE ROLE forebay LOGIN PASSWORD 'secret'"`, "PASSWORD", "secret", "db.example", "127.0.0.1")
 	m.follow("deployment", "Database ownership")
 	m.follow("deployment", "Secrets", "TOKEN", "token")
 	m.follow("deployment", "Channels", "PASSWORD", "secret")
@@ -155,7 +169,8 @@ func checkBackupRestore(m *machine) {
 	m.follow("backup", "Restoring a backup", "sudo systemctl stop", m.sendAfterBackupCommand()+"sudo systemctl stop",
 		// After starting the node, wait until it has connected to the database. The manual omits
 		// this step, because the node connects before a person can type the next command.
-		"systemctl start forebay", "systemctl start forebay\nuntil forebay status | grep 'postgres, up'; do sleep 0.1; done")
+		"systemctl start forebay",
+		"systemctl start forebay\nuntil forebay status | grep 'postgres, up'; do sleep 0.1; done")
 	m.follow("backup", "Resuming delivery after a restore")
 	m.waitForReady()
 	m.verifyNoneMissing()
@@ -191,15 +206,19 @@ func checkRemoveAndPurge(m *machine) {
 	m.mustRun("test -d /var/lib/forebay/wal -a ! -e /etc/forebay")
 	// Purging the package deleted database.url, but the data directory still belongs to the
 	// database that the URL pointed to.
-	if out := m.mustRun("apt install -y /root/forebay_VERSION_amd64.deb; journalctl --no-pager -u forebay.service | tail -n 20"); !strings.Contains(out, "Set database.url") {
+	if out := m.mustRun("apt install -y /root/forebay_VERSION_amd64.deb; " +
+		"journalctl --no-pager -u forebay.service | tail -n 20"); !strings.Contains(out, "Set database.url") {
 		m.t.Errorf("the journal does not ask for database.url:\n%s", out)
 	}
-	m.mustRun("systemctl stop 'forebay*' && forebay restore --component store --empty --yes && chown -R forebay: /var/lib/forebay && systemctl start forebay")
+	m.mustRun("systemctl stop 'forebay*' && forebay restore --component store --empty --yes && chown -R forebay: " +
+		"/var/lib/forebay && systemctl start forebay")
 	m.waitForReady()
 	m.mustRun("dpkg -P forebay") // dpkg runs noninteractively, so debconf takes the default answer and keeps the data
 	m.mustRun("test -d /var/lib/forebay/wal -a ! -e /etc/forebay")
 	m.mustRun("systemd-run --quiet --unit=taken systemd-socket-activate -l 127.0.0.1:8490 true")
-	if out := m.mustRun("apt install -y /root/forebay_VERSION_amd64.deb 2>&1 && dpkg --status forebay"); !strings.Contains(out, "a port is already in use") || !strings.Contains(out, "ok installed") {
+	if out := m.mustRun(
+		"apt install -y /root/forebay_VERSION_amd64.deb 2>&1 && dpkg --status forebay"); !strings.Contains(out,
+		"a port is already in use") || !strings.Contains(out, "ok installed") {
 		m.t.Errorf("with the ops port in use, want a warning and a successful installation, got:\n%s", out)
 	}
 	m.mustRun("systemctl stop taken 'forebay*' && systemctl start forebay")
@@ -227,13 +246,18 @@ func checkCluster(m *machine) {
 	toLoopback := []string{"10.0.0.1:", "127.0.0.1:", "10.0.0.2:", "127.0.0.2:", "10.0.0.3:", "127.0.0.3:"}
 	startNode := func(n, peersEnv string) string {
 		return "install -m 0640 -g forebay /root/certs/node-" + n + "*.pem /etc/forebay/cluster/\n" +
-			"systemd-run --quiet --unit=node" + n + " --uid=forebay --property=StateDirectory=node" + n + " env FOREBAY_NODE=" + n + " FOREBAY_DATA_DIR=/var/lib/node" + n +
-			" FOREBAY_HTTP_LISTEN=127.0.0.1:808" + n + " FOREBAY_HTTP_OPS_LISTEN=127.0.0.1:909" + n + " FOREBAY_HTTP_ADMIN_SOCKET=/var/lib/node" + n + "/admin.sock" + peersEnv +
-			" FOREBAY_CLUSTER_LISTEN=127.0.0." + n + ":7070 FOREBAY_CLUSTER_TLS_CERT_FILE=/etc/forebay/cluster/node-" + n + ".pem" +
-			" FOREBAY_CLUSTER_TLS_KEY_FILE=/etc/forebay/cluster/node-" + n + "-key.pem forebay serve --config /etc/forebay/forebay.yaml\n"
+			"systemd-run --quiet --unit=node" + n + " --uid=forebay --property=StateDirectory=node" + n +
+			" env FOREBAY_NODE=" + n + " FOREBAY_DATA_DIR=/var/lib/node" + n +
+			" FOREBAY_HTTP_LISTEN=127.0.0.1:808" + n + " FOREBAY_HTTP_OPS_LISTEN=127.0.0.1:909" + n +
+			" FOREBAY_HTTP_ADMIN_SOCKET=/var/lib/node" + n + "/admin.sock" + peersEnv +
+			" FOREBAY_CLUSTER_LISTEN=127.0.0." + n + ":7070 FOREBAY_CLUSTER_TLS_CERT_FILE=/etc/forebay/cluster/node-" +
+			n + ".pem" +
+			" FOREBAY_CLUSTER_TLS_KEY_FILE=/etc/forebay/cluster/node-" + n +
+			"-key.pem forebay serve --config /etc/forebay/forebay.yaml\n"
 	}
 	startService := "sudo systemctl start forebay"
-	m.follow("deployment", "Setting up a three-node cluster", append(toLoopback, startService, startNode("2", "")+startNode("3", "")+startService)...)
+	m.follow("deployment", "Setting up a three-node cluster",
+		append(toLoopback, startService, startNode("2", "")+startNode("3", "")+startService)...)
 	eventually(m.t, time.Minute, "the cluster has a leader", func() bool {
 		out, _ := m.tryRun("forebay cluster status")
 		return regexp.MustCompile(`leader +[123]`).MatchString(out)
@@ -242,17 +266,24 @@ func checkCluster(m *machine) {
 	m.mustRun("systemctl stop node2 node3")
 	m.mustRun("systemctl start forebay-backup") // needs no quorum
 	m.follow("emergency", "The cluster has lost its quorum")
-	m.follow("emergency", "A lost node returns after recovery", "sudo systemctl stop 'forebay*'", "systemctl is-active node2 && exit 1",
-		"sudo forebay restore", "env FOREBAY_NODE=2 FOREBAY_DATA_DIR=/var/lib/node2 FOREBAY_HTTP_ADMIN_SOCKET=/var/lib/node2/admin.sock forebay restore",
+	m.follow("emergency", "A lost node returns after recovery", "sudo systemctl stop 'forebay*'",
+		"systemctl is-active node2 && exit 1",
+		"sudo forebay restore",
+		"env FOREBAY_NODE=2 FOREBAY_DATA_DIR=/var/lib/node2 FOREBAY_HTTP_ADMIN_SOCKET=/var/lib/node2/admin.sock "+
+			"forebay restore",
 		"/var/lib/forebay", "/var/lib/node2", startService, startNode("2", ""))
 	eventually(m.t, time.Minute, "the lost node is a voter again", func() bool {
 		out, _ := m.tryRun("forebay cluster status")
 		return regexp.MustCompile(`(?m)^2 .*voter +yes`).MatchString(out)
 	})
 	useNewDatabase("grown")
-	m.mustRun("sed -i 's/, 2: .*}/}/' /etc/forebay/conf.d/40-cluster.yaml && systemctl stop node2 'forebay*' && rm -r /var/lib/forebay /var/lib/node2 /var/lib/node3 && systemctl start forebay")
+	m.mustRun(
+		"sed -i 's/, 2: .*}/}/' /etc/forebay/conf.d/40-cluster.yaml && systemctl stop node2 'forebay*' && rm -r " +
+			"/var/lib/forebay /var/lib/node2 /var/lib/node3 && systemctl start forebay")
 	singlePeerEnv := " FOREBAY_CLUSTER_PEERS='{1: \"127.0.0.1:7070\"}'"
-	m.follow("deployment", "Growing from one node to three", append(toLoopback, "forebay cluster add 2", startNode("2", singlePeerEnv)+startNode("3", singlePeerEnv)+"forebay cluster add 2")...)
+	m.follow("deployment", "Growing from one node to three",
+		append(toLoopback, "forebay cluster add 2",
+			startNode("2", singlePeerEnv)+startNode("3", singlePeerEnv)+"forebay cluster add 2")...)
 	eventually(m.t, time.Minute, "all three nodes are reachable voters", func() bool {
 		out, _ := m.tryRun("forebay cluster status")
 		return len(regexp.MustCompile(`(?m)^[123] .*(leader|voter) +yes`).FindAllString(out, -1)) == 3
@@ -286,7 +317,8 @@ func (m *machine) purgeInteractively(reply string) {
 		}
 	}
 	if err := <-exited; err != nil || !strings.Contains(transcript.String(), "Delete all messages") {
-		m.t.Fatalf("purge with reply %s: got error %v, want success after the debconf question:\n%s", reply, err, transcript.String())
+		m.t.Fatalf("purge with reply %s: got error %v, want success after the debconf question:\n%s",
+			reply, err, transcript.String())
 	}
 }
 

@@ -25,11 +25,15 @@ func (m *machine) runUnderLoad(action func()) {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
 	defer cancel()
 	acceptedBefore := m.acceptedTotal()
-	bench := m.command(ctx, "exec forebay bench --accounts 20 --rate 200 --connections 50 --duration 10m --timeout 60s --output json 2>/dev/null")
+	bench := m.command(ctx,
+		"exec forebay bench --accounts 20 --rate 200 --connections 50 --duration 10m --timeout 60s --output "+
+			"json 2>/dev/null")
 	var out strings.Builder
 	bench.Stdout = &out
 	must(m.t, "start forebay bench", bench.Start())
-	eventually(m.t, time.Minute, "the node has accepted 200 messages of the load", func() bool { return m.acceptedTotal() > acceptedBefore+200 })
+	eventually(m.t, time.Minute, "the node has accepted 200 messages of the load", func() bool {
+		return m.acceptedTotal() > acceptedBefore+200
+	})
 	action()
 	m.mustRun("pkill --signal INT --full '^forebay bench'")
 	err := bench.Wait()
@@ -64,11 +68,14 @@ func (m *machine) verifyNoneMissing() { m.t.Helper(); m.waitForVerification(fals
 // which discards the messages accepted since the backup.
 func (m *machine) waitForVerification(wantMissing bool) {
 	m.t.Helper()
-	eventually(m.t, time.Minute, "forebay verify reports no waiting messages, and missing messages only after a restore", func() bool {
-		out, err := m.tryRun("forebay verify --output json 2>/dev/null")
-		var report struct{ Accepted, Stored, Waiting, Missing uint64 }
-		return (err != nil) == wantMissing && json.Unmarshal([]byte(out), &report) == nil && report.Accepted > 0 && report.Waiting == 0 && (report.Missing > 0) == wantMissing && report.Stored+report.Missing == report.Accepted
-	})
+	eventually(m.t, time.Minute,
+		"forebay verify reports no waiting messages, and missing messages only after a restore", func() bool {
+			out, err := m.tryRun("forebay verify --output json 2>/dev/null")
+			var report struct{ Accepted, Stored, Waiting, Missing uint64 }
+			return (err != nil) == wantMissing && json.Unmarshal([]byte(out), &report) == nil && report.Accepted > 0 &&
+				report.Waiting == 0 && (report.Missing > 0) == wantMissing &&
+				report.Stored+report.Missing == report.Accepted
+		})
 }
 
 // unitProperty returns the value of a systemd property of forebay.service.

@@ -25,11 +25,14 @@ func TestValidateReportsInvalidFields(t *testing.T) {
 		"leading dot":   {CreateAccount{ID: ".a", Plan: "basic"}, []string{"id"}},
 		"slash":         {CreateAccount{ID: "a/b", Plan: "basic"}, []string{"id"}},
 		"longest id":    {CreateAccount{ID: strings.Repeat("a", message.MaxAccountNameLength), Plan: "basic"}, nil},
-		"long id":       {CreateAccount{ID: strings.Repeat("a", message.MaxAccountNameLength+1), Plan: "basic"}, []string{"id"}},
-		"all invalid":   {CreateAccount{ID: "-", Plan: "?", Name: "a\nb"}, []string{"id", "plan", "name"}},
-		"bad UTF-8":     {UpdateAccount{ID: "a", FieldChanges: FieldChanges{Name: ptr("\xff")}}, []string{"name"}},
-		"long name":     {UpdateAccount{ID: "a", FieldChanges: FieldChanges{Name: ptr(strings.Repeat("é", MaxNameLength+1))}}, []string{"name"}},
-		"key label":     {Key{ID: keyID(1), Label: "\x00"}, []string{"label"}},
+		"long id": {CreateAccount{ID: strings.Repeat("a", message.MaxAccountNameLength+1), Plan: "basic"},
+			[]string{"id"}},
+		"all invalid": {CreateAccount{ID: "-", Plan: "?", Name: "a\nb"}, []string{"id", "plan", "name"}},
+		"bad UTF-8":   {UpdateAccount{ID: "a", FieldChanges: FieldChanges{Name: ptr("\xff")}}, []string{"name"}},
+		"long name": {UpdateAccount{
+			ID: "a", FieldChanges: FieldChanges{Name: ptr(strings.Repeat("é", MaxNameLength+1))},
+		}, []string{"name"}},
+		"key label": {Key{ID: keyID(1), Label: "\x00"}, []string{"label"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var got []string
@@ -68,7 +71,9 @@ func TestGeneratedKeyRoundTrips(t *testing.T) {
 
 func TestParseKeyRejectsMalformedKeys(t *testing.T) {
 	_, _, text := GenerateKey(Key{})
-	for _, malformedKey := range []string{"", text + "a", "fb_prod_" + text[8:], strings.ToUpper(text), strings.Repeat("_", len(text))} {
+	for _, malformedKey := range []string{
+		"", text + "a", "fb_prod_" + text[8:], strings.ToUpper(text), strings.Repeat("_", len(text)),
+	} {
 		if _, _, _, ok := ParseKey(malformedKey); ok {
 			t.Errorf("malformed key %q was parsed, want it rejected", malformedKey)
 		}

@@ -66,7 +66,9 @@ func TestWithdrawnPermissionsStayWithdrawn(t *testing.T) {
 		s.UpdateAccount(UpdateAccount{ID: "a", Overrides: OverrideChanges{Set: Overrides{Burst: new(1)}},
 			FieldChanges: FieldChanges{Plan: new("new"), Suspended: new(false), Providers: &[]string{}}}),
 		s.DeletePlan(DeletePlan{Name: "gone"}), s.DeletePlatform(DeletePlatform{Name: "gone-*"}),
-		s.UpdatePlatform(UpdatePlatform{Name: "moved-*", Plan: new("cut"), CallbackURL: new(secret.URL("https://new"))}),
+		s.UpdatePlatform(UpdatePlatform{
+			Name: "moved-*", Plan: new("cut"), CallbackURL: new(secret.URL("https://new")),
+		}),
 		rotate("once", "1", "2", now), rotate("twice", "1", "2", now), rotate("twice", "2", "3", later))
 
 	journal := map[Subject]Permissions{}

@@ -22,7 +22,8 @@ func TestDailyStorageQuota(t *testing.T) {
 		{Plan{RequestsPerMinute: 100}, time.Minute, 0},
 	} {
 		if got := c.plan.DailyStorageQuota(c.window); got != c.want {
-			t.Errorf("%d messages per %v, BytesPerDay %v: got %d, want %d", c.plan.RequestsPerMinute, c.window, c.plan.BytesPerDay, got, c.want)
+			t.Errorf("%d messages per %v, BytesPerDay %v: got %d, want %d",
+				c.plan.RequestsPerMinute, c.window, c.plan.BytesPerDay, got, c.want)
 		}
 	}
 }

@@ -39,7 +39,8 @@ func checkOwners(t *testing.T, s *State, want map[string]message.AccountID) {
 		t.Fatalf("decode the state: %v", err)
 	}
 	for number, owner := range want {
-		if got, reindexed := s.OwnerOfNumber(number), decoded.OwnerOfNumber(number); got != owner || reindexed != owner {
+		if got, reindexed := s.OwnerOfNumber(number), decoded.OwnerOfNumber(number); got != owner ||
+			reindexed != owner {
 			t.Errorf("number %s belongs to %q, and to %q after a restart, want %q", number, got, reindexed, owner)
 		}
 	}
@@ -118,7 +119,9 @@ func TestOlderJournalDoesNotUndoProviderSettings(t *testing.T) {
 func TestProviderHealthChangesOnlyForItsSettings(t *testing.T) {
 	s := NewState()
 	s.putUnchecked(&StoredAccount{Account: Account{ID: "ann"}})
-	s.PutProviderSettings(PutProviderSettings{Account: "ann", Provider: "sms", Settings: ProviderSettings{Revision: "2"}})
+	s.PutProviderSettings(PutProviderSettings{
+		Account: "ann", Provider: "sms", Settings: ProviderSettings{Revision: "2"},
+	})
 	for _, c := range []struct{ revision, code, want string }{
 		{"1", "stale", ""}, {"2", "first", "first"}, {"2", "second", "second"}, {"2", "", ""},
 	} {

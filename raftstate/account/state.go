@@ -397,7 +397,8 @@ func (s *State) MissingAccountNames(activeKeys map[message.AccountID][]string) (
 	for _, id := range slices.Sorted(maps.Keys(activeKeys)) {
 		deleted := s.DeletedAccountSecrets.Get(id) != nil
 		r := s.AccountsByID.Get(id)
-		missing := r == nil || slices.ContainsFunc(activeKeys[id], func(key string) bool { _, found := r.Keys[key]; return !found })
+		missing := r == nil ||
+			slices.ContainsFunc(activeKeys[id], func(key string) bool { _, found := r.Keys[key]; return !found })
 		if missing && !deleted {
 			names = append(names, cmp.Or(id.Name().String(), "(platform keys)"))
 		}

@@ -63,7 +63,8 @@ type CreateAccount struct {
 }
 
 func (c CreateAccount) toUpdateCommand() UpdateAccount {
-	return UpdateAccount{ID: message.AccountID(c.ID), FieldChanges: FieldChanges{Plan: &c.Plan, Name: &c.Name, CallbackURL: &c.CallbackURL}, IfVersion: "0",
+	return UpdateAccount{ID: message.AccountID(c.ID),
+		FieldChanges: FieldChanges{Plan: &c.Plan, Name: &c.Name, CallbackURL: &c.CallbackURL}, IfVersion: "0",
 		WebhookSecret: cmp.Or(c.Secret, "whsec_first"), At: c.At}
 }
 
@@ -183,7 +184,8 @@ func (m *referenceState) apply(cmd any) rejection.Kind {
 			return rejection.NotFound
 		}
 		if i := slices.IndexFunc(m.keys, func(k Key) bool { return k.ID == c.ID }); i >= 0 {
-			if k := m.keys[i]; k.Account != c.Account || k.Label != c.Label || k.IsTestKey != c.IsTestKey || k.Scope != c.Scope ||
+			if k := m.keys[i]; k.Account != c.Account || k.Label != c.Label || k.IsTestKey != c.IsTestKey ||
+				k.Scope != c.Scope ||
 				k.TTLSeconds != c.TTLSeconds {
 				return rejection.IdempotencyMismatch
 			}
@@ -250,14 +252,18 @@ func randomCommands() *rapid.Generator[testCommand] {
 		}),
 		rapid.Custom(func(t *rapid.T) testCommand {
 			return newTestCommand((*State).CreateAccount,
-				CreateAccount{ids.Draw(t, "id"), plans.Draw(t, "plan"), names.Draw(t, "name"), urls.Draw(t, "url"), "whsec_first",
+				CreateAccount{ids.Draw(t, "id"), plans.Draw(t, "plan"), names.Draw(t, "name"), urls.Draw(t, "url"),
+					"whsec_first",
 					timestamps.Draw(t, "at")})
 		}),
 		rapid.Custom(func(t *rapid.T) testCommand {
 			return newTestCommand((*State).UpdateAccount,
-				UpdateAccount{owners.Draw(t, "id"), FieldChanges{optionalGenerator(plans).Draw(t, "plan"), optionalGenerator(names).Draw(t, "name"),
-					optionalGenerator(urls).Draw(t, "url"), optionalGenerator(rapid.SampledFrom([]string{"", "Europe/Berlin"})).Draw(t, "zone"),
-					optionalGenerator(rapid.Bool()).Draw(t, "suspended"), optionalGenerator(rapid.SliceOfN(names, 0, 2)).Draw(t, "providers"), nil}, "",
+				UpdateAccount{owners.Draw(t, "id"),
+					FieldChanges{optionalGenerator(plans).Draw(t, "plan"), optionalGenerator(names).Draw(t, "name"),
+						optionalGenerator(urls).Draw(t, "url"),
+						optionalGenerator(rapid.SampledFrom([]string{"", "Europe/Berlin"})).Draw(t, "zone"),
+						optionalGenerator(rapid.Bool()).Draw(t, "suspended"),
+						optionalGenerator(rapid.SliceOfN(names, 0, 2)).Draw(t, "providers"), nil}, "",
 					rapid.SampledFrom([]secret.Text{"", "whsec_first"}).Draw(t, "secret"), false,
 					OverrideChanges{}, "", timestamps.Draw(t, "at")})
 		}),
@@ -266,17 +272,20 @@ func randomCommands() *rapid.Generator[testCommand] {
 		}),
 		rapid.Custom(func(t *rapid.T) testCommand {
 			return newTestCommand((*State).CreateKey, Key{ID: keys.Draw(t, "key"),
-				Account: rapid.OneOf(ids, rapid.Just("")).Draw(t, "id"), Secrets: []HashedSecret{{Hash: SecretHash{1, 2}}}, Label: names.Draw(t, "label"),
+				Account: rapid.OneOf(ids, rapid.Just("")).Draw(t, "id"),
+				Secrets: []HashedSecret{{Hash: SecretHash{1, 2}}}, Label: names.Draw(t, "label"),
 				IsTestKey:  rapid.Bool().Draw(t, "test"),
 				Scope:      rapid.SampledFrom([]string{"", ScopeSend, ScopeRead}).Draw(t, "scope"),
 				TTLSeconds: rapid.SampledFrom([]int64{0, 1, 2}).Draw(t, "ttl"), CreatedAt: timestamps.Draw(t, "at")})
 		}),
 		rapid.Custom(func(t *rapid.T) testCommand {
-			return newTestCommand((*State).MarkKeysUsed, MarkKeysUsed{rapid.SliceOfN(keys, 0, 3).Draw(t, "keys"), timestamps.Draw(t, "at")})
+			return newTestCommand((*State).MarkKeysUsed,
+				MarkKeysUsed{rapid.SliceOfN(keys, 0, 3).Draw(t, "keys"), timestamps.Draw(t, "at")})
 		}),
 		rapid.Custom(func(t *rapid.T) testCommand {
-			return newTestCommand((*State).RevokeKey, RevokeKey{keys.Draw(t, "key"), rapid.OneOf(owners, rapid.Just(message.AccountID(""))).Draw(t, "id"),
-				timestamps.Draw(t, "at"), ""})
+			return newTestCommand((*State).RevokeKey,
+				RevokeKey{keys.Draw(t, "key"), rapid.OneOf(owners, rapid.Just(message.AccountID(""))).Draw(t, "id"),
+					timestamps.Draw(t, "at"), ""})
 		}),
 		rapid.Custom(func(t *rapid.T) testCommand {
 			return newTestCommand((*State).RotateWebhookSecret,
@@ -350,14 +359,16 @@ func checkMatchesModel(t *rapid.T, s *State, m *referenceState) {
 	}
 	slices.Sort(got.deletedIDs)
 	slices.Sort(m.deletedIDs)
-	if diff := gocmp.Diff(emptySlicesToNil(*m), emptySlicesToNil(got), gocmp.AllowUnexported(referenceState{}), cmpopts.EquateEmpty()); diff != "" {
+	if diff := gocmp.Diff(emptySlicesToNil(*m), emptySlicesToNil(got), gocmp.AllowUnexported(referenceState{}),
+		cmpopts.EquateEmpty()); diff != "" {
 		t.Fatalf("state differs from the model (-model +state):\n%s", diff)
 	}
 }
 
 // emptySlicesToNil replaces empty slices with nil.
 func emptySlicesToNil(m referenceState) referenceState {
-	return referenceState{append([]Plan(nil), m.plans...), append([]Account(nil), m.accounts...), append([]string(nil), m.deletedIDs...),
+	return referenceState{append([]Plan(nil), m.plans...), append([]Account(nil), m.accounts...),
+		append([]string(nil), m.deletedIDs...),
 		append([]Key(nil), m.keys...), m.secrets}
 }
 
@@ -419,7 +430,8 @@ func TestCreateAPIKeyEnforcesPerAccountLimit(t *testing.T) {
 			t.Fatalf("key %d: %v", n, r.Err)
 		}
 	}
-	if r := s.CreateKey(Key{ID: keyID(MaxKeysPerAccount), Account: "a"}); r.Err == nil || r.Err.Kind != rejection.TooManyObjects {
+	if r := s.CreateKey(Key{ID: keyID(MaxKeysPerAccount), Account: "a"}); r.Err == nil ||
+		r.Err.Kind != rejection.TooManyObjects {
 		t.Errorf("one key too many: got %v, want %s", r.Err, rejection.TooManyObjects)
 	}
 }
@@ -440,7 +452,8 @@ func TestPlanInUseCannotBeDeleted(t *testing.T) {
 	if plans["gold"] != nil || len(undeletableReasonByPlan) > 0 {
 		t.Errorf("reload after deleting the account: got %v, %q, want the plan deleted", plans, undeletableReasonByPlan)
 	}
-	if r := s.DeletePlan(DeletePlan{Name: "gold", IfVersion: "7"}); r.Err == nil || r.Err.Kind != rejection.VersionMismatch {
+	if r := s.DeletePlan(DeletePlan{Name: "gold", IfVersion: "7"}); r.Err == nil ||
+		r.Err.Kind != rejection.VersionMismatch {
 		t.Errorf("API with a stale version: got %+v, want Outdated", r)
 	}
 	if r := s.DeletePlan(DeletePlan{Name: "gold"}); r.Err != nil || s.Plans["gold"] != nil {
@@ -462,7 +475,8 @@ func TestLastPlanChangeWins(t *testing.T) {
 	if repeatResult := put("basic", 7, ""); firstPut.Err != nil || repeatResult.Plan.Version != firstPut.Plan.Version {
 		t.Errorf("identical update: got version %d, want %d", repeatResult.Plan.Version, firstPut.Plan.Version)
 	}
-	if staleResult := put("basic", 8, "1"); staleResult.Err == nil || staleResult.Err.Kind != rejection.VersionMismatch {
+	if staleResult := put("basic", 8, "1"); staleResult.Err == nil ||
+		staleResult.Err.Kind != rejection.VersionMismatch {
 		t.Errorf("stale version: got %+v, want Outdated", staleResult)
 	}
 	put("metered", 5, "")
@@ -492,7 +506,8 @@ func TestChangeWithStaleExpectedVersionIsRejected(t *testing.T) {
 		{s.RevokeKey(RevokeKey{ID: keyID(1), IfVersion: "1"}), rejection.VersionMismatch},
 		{s.RevokeKey(RevokeKey{ID: keyID(1), IfVersion: "2"}), ""},
 		{s.UpdateAccount(UpdateAccount{ID: "a", FieldChanges: FieldChanges{Name: new("A")}, IfVersion: "1"}), ""},
-		{s.UpdateAccount(UpdateAccount{ID: "a", FieldChanges: FieldChanges{Name: new("B")}, IfVersion: "1"}), rejection.VersionMismatch},
+		{s.UpdateAccount(UpdateAccount{ID: "a", FieldChanges: FieldChanges{Name: new("B")}, IfVersion: "1"}),
+			rejection.VersionMismatch},
 		{s.DeleteAccount(DeleteAccount{ID: "a", IfVersion: "1"}), rejection.VersionMismatch},
 		{s.DeleteAccount(DeleteAccount{ID: "a", IfVersion: "2"}), ""},
 	} {
@@ -545,10 +560,15 @@ func TestRotatedSecretExpiresAfterGracePeriod(t *testing.T) {
 	nthHash := func(n int) SecretHash { return HashSecret(fmt.Sprint(n)) }
 	s.CreateKey(Key{ID: keyID(1), Secrets: []HashedSecret{{Hash: nthHash(0)}}, CreatedAt: testTime(0)})
 	replaceSecret := func(oldSecretNum, newSecretNum int, replacedAt time.Time) *rejection.Error {
-		return s.RotateKeySecret(RotateKeySecret{ID: keyID(1), OldHash: nthHash(oldSecretNum), NewHash: nthHash(newSecretNum), At: replacedAt}).Err
+		return s.RotateKeySecret(RotateKeySecret{
+			ID: keyID(1), OldHash: nthHash(oldSecretNum), NewHash: nthHash(newSecretNum), At: replacedAt,
+		}).Err
 	}
 	midGracePeriod := testTime(0).Add(RotationGracePeriod / 2)
-	for _, err := range []*rejection.Error{replaceSecret(0, 1, testTime(0)), replaceSecret(0, 2, midGracePeriod), replaceSecret(2, 3, midGracePeriod), replaceSecret(2, 3, midGracePeriod)} {
+	for _, err := range []*rejection.Error{
+		replaceSecret(0, 1, testTime(0)), replaceSecret(0, 2, midGracePeriod), replaceSecret(2, 3, midGracePeriod),
+		replaceSecret(2, 3, midGracePeriod),
+	} {
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -572,7 +592,8 @@ func TestRotatedSecretExpiresAfterGracePeriod(t *testing.T) {
 		t.Error("an expired secret was rotated")
 	}
 	for n := 5; ; n++ {
-		if err := replaceSecret(1, n, midGracePeriod); err != nil && (err.Kind != rejection.TooManyObjects || n < MaxSecretsPerKey) {
+		if err := replaceSecret(1, n, midGracePeriod); err != nil &&
+			(err.Kind != rejection.TooManyObjects || n < MaxSecretsPerKey) {
 			t.Fatalf("secret %d: %v", n, err)
 		} else if err != nil {
 			break
@@ -589,7 +610,9 @@ func TestRestoreKeepsCurrentSecrets(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s.RotateKeySecret(RotateKeySecret{ID: keyID(1), OldHash: HashSecret("old"), NewHash: HashSecret("new"), At: testTime(0)})
+	s.RotateKeySecret(RotateKeySecret{
+		ID: keyID(1), OldHash: HashSecret("old"), NewHash: HashSecret("new"), At: testTime(0),
+	})
 	backup.ApplyRevocationsFrom(s)
 	k, _, _ := backup.LookupKey(keyID(1), message.AccountName{})
 	if now := testTime(1).Add(RotationGracePeriod); k.VerifySecret("old", now) || !k.VerifySecret("new", now) {

@@ -21,8 +21,9 @@ func TestWebhookSecretIsRotated(t *testing.T) {
 		s.RotateWebhookSecret(RotateWebhookSecret{Account: "a", Secret: secret.Text(secondSecret), At: testTime(5)})
 	}
 	signing, _ = new(secret.Keyring).DecryptSigning(s.AccountsByID.Get("a").WebhookSecret)
-	for sinceRotation, want := range map[time.Duration][]string{0: {secondSecret, firstSecret}, RotationGracePeriod - time.Millisecond: {secondSecret, firstSecret},
-		RotationGracePeriod: {secondSecret}} {
+	for sinceRotation, want := range map[time.Duration][]string{0: {secondSecret, firstSecret},
+		RotationGracePeriod - time.Millisecond: {secondSecret, firstSecret},
+		RotationGracePeriod:                    {secondSecret}} {
 		if got := signing.ActiveSecrets(testTime(5).Add(sinceRotation)); !slices.Equal(got, want) {
 			t.Errorf("%s after the rotation: got %q, want %q", sinceRotation, got, want)
 		}

@@ -97,7 +97,9 @@ func (b *Breaker) Allow(now time.Time, timeout time.Duration) (permit RequestPer
 
 // Record updates the breaker with the outcome of a request. It reports whether the breaker has
 // tripped, or has gone from open to closed, as a result.
-func (b *Breaker) Record(permit RequestPermit, outcome Outcome, reason string, policy Policy, now time.Time) (stateChanged bool) {
+func (b *Breaker) Record(
+	permit RequestPermit, outcome Outcome, reason string, policy Policy, now time.Time,
+) (stateChanged bool) {
 	if permit.generation != b.generation {
 		return false
 	}

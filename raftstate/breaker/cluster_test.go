@@ -34,7 +34,8 @@ type cluster struct {
 }
 
 func newCluster(t testing.TB, nodes ...uint16) *cluster {
-	c := &cluster{TB: t, nodes: nodes, state: NewState(), partitioned: map[uint16]bool{}, registries: map[uint16]*Registry{}, stopFuncsByNode: map[uint16]func(){},
+	c := &cluster{TB: t, nodes: nodes, state: NewState(), partitioned: map[uint16]bool{},
+		registries: map[uint16]*Registry{}, stopFuncsByNode: map[uint16]func(){},
 		requestInterval: 100 * time.Millisecond}
 	c.settings = testSettings
 	for _, n := range nodes {
@@ -101,7 +102,9 @@ func (c *cluster) propose(_ context.Context, r StateReport) error {
 
 // start starts a node and syncs it with the replicated state.
 func (c *cluster) start(node uint16) *Registry {
-	reg := New(Config{Node: node, Members: c.members, Settings: DefaultSettings(), Logger: slog.New(slog.DiscardHandler)})
+	reg := New(Config{
+		Node: node, Members: c.members, Settings: DefaultSettings(), Logger: slog.New(slog.DiscardHandler),
+	})
 	c.mu.Lock()
 	c.registries[node] = reg
 	reg.SyncFromReplicatedState(c.state, c.settings)
@@ -265,8 +268,10 @@ func TestFaultyNodeTripsOnlyItsOwnBreaker(t *testing.T) {
 		}
 		c.nodes = []uint16{1, 3}
 		c.apply(func(s *State) { s.RemoveFormerMembers(c.nodes) })
-		if openOnNodes := c.registries[1].Status("email").OpenOnNodes; len(openOnNodes) != 0 || len(c.state.OpenBreakers) != 0 {
-			t.Errorf("after node 2 was removed: got open on %v and replicated state %v, want both empty", openOnNodes, c.state.OpenBreakers)
+		if openOnNodes := c.registries[1].Status("email").OpenOnNodes; len(openOnNodes) != 0 ||
+			len(c.state.OpenBreakers) != 0 {
+			t.Errorf("after node 2 was removed: got open on %v and replicated state %v, want both empty",
+				openOnNodes, c.state.OpenBreakers)
 		}
 	})
 }
@@ -343,9 +348,12 @@ func TestForcedBreakerStateSurvivesRestart(t *testing.T) {
 		c.stopFuncsByNode[1]()
 		reg := c.start(1)
 		advanceTime(24 * time.Hour)
-		for service, forcedOpen := range map[string]bool{"webhook": true, "webhook:new.example.com:443": true, "email": false} {
+		for service, forcedOpen := range map[string]bool{
+			"webhook": true, "webhook:new.example.com:443": true, "email": false,
+		} {
 			s := reg.Status(service)
-			if _, ok := reg.Allow(service); ok == forcedOpen || (s.ForcedState == ForcedOpen) != forcedOpen || (s.ForcedBy == "olga") != forcedOpen {
+			if _, ok := reg.Allow(service); ok == forcedOpen || (s.ForcedState == ForcedOpen) != forcedOpen ||
+				(s.ForcedBy == "olga") != forcedOpen {
 				t.Errorf("%s: got allowed = %v and status %+v, want forced open = %v", service, ok, s, forcedOpen)
 			}
 		}
@@ -415,7 +423,8 @@ func TestFailureReasonIsTruncatedToOneLine(t *testing.T) {
 	reg := newSingleNodeRegistry(DefaultSettings())
 	req, _ := reg.Allow("email")
 	req.Done(OutcomeFailure, strings.Repeat("ä\n", maxReasonBytes)+"\xff")
-	if reason := reg.Status("email").Reason; len(reason) > maxReasonBytes || len(reason) < maxReasonBytes/2 || !utf8.ValidString(reason) ||
+	if reason := reg.Status("email").Reason; len(reason) > maxReasonBytes || len(reason) < maxReasonBytes/2 ||
+		!utf8.ValidString(reason) ||
 		strings.Contains(reason, "\n") {
 		t.Errorf("got reason %q, want one truncated line of valid UTF-8", reason)
 	}

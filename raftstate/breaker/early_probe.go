@@ -95,7 +95,8 @@ func (reg *Registry) requestEarlyProbesLocked(report *StateReport, now time.Time
 		isReplicated := s.replicatedState.Version > 0
 		if probeDue && isReplicated && s.isAwaitingRecovery(now) && len(report.Updates) < maxUpdatesPerReport {
 			s.earlyProbe.versionAtProbeRequest = s.replicatedState.Version
-			report.Updates = append(report.Updates, StateUpdate{Service: s.name, ProbeClaimVersion: s.replicatedState.Version})
+			report.Updates = append(report.Updates,
+				StateUpdate{Service: s.name, ProbeClaimVersion: s.replicatedState.Version})
 		}
 	}
 }

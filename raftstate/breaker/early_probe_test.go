@@ -24,7 +24,9 @@ func withOpenBreaker(t *testing.T, nodes []uint16, outcome Outcome, test func(*t
 // period. Every node makes a request whenever its breaker allows one, and each request ends with
 // the given outcome. In addition, each node in nodesWithCriticalMessages receives a critical
 // message every 50 ms.
-func (c *cluster) collectProbeTimes(d time.Duration, outcome Outcome, nodesWithCriticalMessages ...uint16) (probes []time.Time) {
+func (c *cluster) collectProbeTimes(
+	d time.Duration, outcome Outcome, nodesWithCriticalMessages ...uint16,
+) (probes []time.Time) {
 	for end := time.Now().Add(d); time.Now().Before(end); advanceTime(50 * time.Millisecond) {
 		for _, node := range nodesWithCriticalMessages {
 			c.registries[node].RequestEarlyProbes("email", true)
@@ -141,7 +143,10 @@ func TestFailureInDeliveryReportPreventsEarlyProbes(t *testing.T) {
 func TestOnlyOneNodeIsGrantedEachEarlyProbe(t *testing.T) {
 	s := NewState()
 	s.Merge(StateReport{Node: 1, Updates: []StateUpdate{{Service: "email", Open: true}}})
-	claimUpdates := []StateUpdate{{Service: "email", ProbeClaimVersion: s.OpenBreakers["email"].Version}, {Service: "other", ProbeClaimVersion: 1}}
+	claimUpdates := []StateUpdate{
+		{Service: "email", ProbeClaimVersion: s.OpenBreakers["email"].Version},
+		{Service: "other", ProbeClaimVersion: 1},
+	}
 	for _, node := range []uint16{2, 3, 2} {
 		s.Merge(StateReport{Node: node, Updates: claimUpdates})
 	}

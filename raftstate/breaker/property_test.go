@@ -26,7 +26,8 @@ func stepGenerator() *rapid.Generator[[]requestStep] {
 		return requestStep{rapid.Bool().Draw(t, "starts"),
 			rapid.SampledFrom([]time.Duration{0, time.Second, time.Minute, 10 * time.Minute}).Draw(t, "delay"),
 			rapid.IntRange(0, 99).Draw(t, "index"),
-			rapid.SampledFrom([]Outcome{OutcomeSuccess, OutcomeFailure, OutcomeFailure, OutcomeNeutral}).Draw(t, "outcome")}
+			rapid.SampledFrom([]Outcome{OutcomeSuccess, OutcomeFailure, OutcomeFailure, OutcomeNeutral}).
+				Draw(t, "outcome")}
 	}), 30, 80)
 }
 
@@ -36,7 +37,8 @@ func stepGenerator() *rapid.Generator[[]requestStep] {
 func TestProperty14_BreakerOpensProbesAndCloses(t *testing.T) {
 	seenStateCounts := map[CircuitState]int{}
 	rapid.Check(t, func(rt *rapid.T) {
-		settings := Settings{FailureThreshold: rapid.IntRange(1, 4).Draw(rt, "threshold"), Timeout: time.Second, RecoveryTime: time.Minute}
+		settings := Settings{FailureThreshold: rapid.IntRange(1, 4).Draw(rt, "threshold"), Timeout: time.Second,
+			RecoveryTime: time.Minute}
 		steps := stepGenerator().Draw(rt, "steps")
 		var err error // carries the failure out of synctest.Test, whose goroutine must not call rt.Fatal
 		synctest.Test(t, func(*testing.T) { err = compareWithModel(settings, steps, seenStateCounts) })

@@ -110,7 +110,8 @@ const maxBackoffFactor = 10
 
 func (reg *Registry) policy() Policy {
 	maxBackoff := maxBackoffFactor * reg.settings.RecoveryTime / time.Duration(max(len(reg.cfg.Members()), 1))
-	return Policy{FailureThreshold: reg.settings.FailureThreshold, InitialBackoff: reg.settings.RecoveryTime, MaxBackoff: max(maxBackoff, reg.settings.RecoveryTime)}
+	return Policy{FailureThreshold: reg.settings.FailureThreshold, InitialBackoff: reg.settings.RecoveryTime,
+		MaxBackoff: max(maxBackoff, reg.settings.RecoveryTime)}
 }
 
 // Request is an in-flight request to a service. A nil Request is valid, and stands for a request

@@ -74,7 +74,8 @@ func (reg *Registry) buildReport() (report StateReport, services []*serviceBreak
 				Reason:              s.Reason,
 				LastFailureWasFatal: s.LastFailureWasFatal,
 			})
-		case s.Phase == PhaseClosed && (alreadyReportedOpen || s.confirmedHealthy && len(s.replicatedState.OpenOnNodes) > 0):
+		case s.Phase == PhaseClosed &&
+			(alreadyReportedOpen || s.confirmedHealthy && len(s.replicatedState.OpenOnNodes) > 0):
 			report.Updates = append(report.Updates, StateUpdate{Service: s.name})
 		default:
 			continue
@@ -228,7 +229,8 @@ func (reg *Registry) scheduleProbeLocked(s *serviceBreaker, previous OpenBreaker
 	// A node also sends a report to ask for permission to probe ahead of schedule. Such a report
 	// leaves LastProbeAt unchanged, so it does not match this case and does not delay the scheduled
 	// probe.
-	case reportingNode == self && len(currentState.OpenOnNodes) > 1 && !currentState.LastProbeAt.Equal(previous.LastProbeAt):
+	case reportingNode == self && len(currentState.OpenOnNodes) > 1 &&
+		!currentState.LastProbeAt.Equal(previous.LastProbeAt):
 		s.BlockedUntil = s.BlockedUntil.Add(reg.probeStaggerDelay(self))
 	default:
 		return
@@ -242,7 +244,8 @@ func (reg *Registry) scheduleProbeLocked(s *serviceBreaker, previous OpenBreaker
 func (reg *Registry) probeStaggerDelay(lastProber uint16) time.Duration {
 	members := reg.cfg.Members()
 	slices.Sort(members)
-	selfIndex, lastProberIndex, n := slices.Index(members, reg.cfg.Node), slices.Index(members, lastProber), len(members)
+	selfIndex, lastProberIndex, n := slices.Index(members, reg.cfg.Node), slices.Index(members, lastProber),
+		len(members)
 	if selfIndex < 0 || n < 2 {
 		return 0
 	}

@@ -165,7 +165,9 @@ func (b OpenBreaker) withUpdate(r StateReport, update StateUpdate) OpenBreaker {
 // changed.
 func (s *State) RemoveFormerMembers(members []uint16) (changed []string) {
 	for service, b := range s.OpenBreakers {
-		nodes := slices.DeleteFunc(slices.Clone(b.OpenOnNodes), func(node uint16) bool { return !slices.Contains(members, node) })
+		nodes := slices.DeleteFunc(slices.Clone(b.OpenOnNodes), func(node uint16) bool {
+			return !slices.Contains(members, node)
+		})
 		if len(nodes) == len(b.OpenOnNodes) {
 			continue
 		}

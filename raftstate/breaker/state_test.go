@@ -48,7 +48,9 @@ func TestMergingReportsIsIdempotentAndKeepsStateBounded(t *testing.T) {
 
 func TestWebhookHostsDoNotCrowdOutTheBreakersOfProviders(t *testing.T) {
 	s := NewState()
-	reg := New(Config{Node: 1, Members: func() []uint16 { return nil }, Settings: DefaultSettings(), Logger: slog.New(slog.DiscardHandler)})
+	reg := New(Config{Node: 1, Members: func() []uint16 {
+		return nil
+	}, Settings: DefaultSettings(), Logger: slog.New(slog.DiscardHandler)})
 	open := func(service string) {
 		reg.RegisterService(service)
 		s.Merge(StateReport{Node: 1, Updates: []StateUpdate{{Service: service, Open: true}}})
@@ -64,7 +66,9 @@ func TestWebhookHostsDoNotCrowdOutTheBreakersOfProviders(t *testing.T) {
 }
 
 func TestOneAccountsFailingHostsLeaveBreakersForOthers(t *testing.T) {
-	reg := New(Config{Node: 1, Members: func() []uint16 { return nil }, Settings: DefaultSettings(), Logger: slog.New(slog.DiscardHandler)})
+	reg := New(Config{Node: 1, Members: func() []uint16 {
+		return nil
+	}, Settings: DefaultSettings(), Logger: slog.New(slog.DiscardHandler)})
 	fail := func(service, account string) (allowed bool) {
 		req, allowed := reg.AllowForAccount(service, account)
 		req.Done(OutcomeFailure, "refused")
@@ -92,7 +96,8 @@ func TestOneAccountsFailingHostsLeaveBreakersForOthers(t *testing.T) {
 	reg.buildReport()
 	reg.pruneLocked(time.Now().Add(idleBreakerResetTimeout + time.Minute))
 	if len(reg.services) > 3 || reg.reservedByAccount["greedy"] > 0 {
-		t.Errorf("%d breakers and the reserved places %v remain after the hosts fell idle", len(reg.services), reg.reservedByAccount)
+		t.Errorf("%d breakers and the reserved places %v remain after the hosts fell idle",
+			len(reg.services), reg.reservedByAccount)
 	}
 }
 
@@ -141,8 +146,10 @@ func TestNodesConvergeAfterFaults(t *testing.T) {
 			}
 			c.runTraffic(5*time.Minute, alwaysSucceeds)
 			for node, reg := range c.registries {
-				if s := reg.Status("email"); s.State != StateClosed || len(s.OpenOnNodes) > 0 || len(c.state.OpenBreakers) > 0 {
-					failure = fmt.Sprintf("long after recovery: node %d has %+v and the replicated state is %v, want closed everywhere", node, s, c.state.OpenBreakers)
+				if s := reg.Status("email"); s.State != StateClosed || len(s.OpenOnNodes) > 0 ||
+					len(c.state.OpenBreakers) > 0 {
+					failure = fmt.Sprintf("long after recovery: node %d has %+v and the replicated state is %v, "+
+						"want closed everywhere", node, s, c.state.OpenBreakers)
 				}
 			}
 			c.runTraffic(8*time.Minute, alwaysFails)

@@ -61,7 +61,8 @@ func (reg *Registry) statusOf(s *serviceBreaker, members []uint16) Status {
 	if s.isForcedOpen() && override.Mode != ForcedOpen {
 		override = s.parent.operatorOverride
 	}
-	status := Status{Name: s.name, State: s.circuitState(), Since: s.ChangedAt.UTC(), Failures: uint64(s.ConsecutiveFailures),
+	status := Status{Name: s.name, State: s.circuitState(), Since: s.ChangedAt.UTC(),
+		Failures:    uint64(s.ConsecutiveFailures),
 		ForcedState: override.Mode, ForcedBy: override.Operator, ForcedAt: override.At}
 	for _, node := range members {
 		if slices.Contains(s.replicatedState.OpenOnNodes, node) || node == reg.cfg.Node && s.Phase == PhaseOpen {
@@ -126,7 +127,8 @@ func (reg *Registry) FatalFailureReason(name string) (reason string) {
 	}
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
-	if s := reg.services[name]; s != nil && s.Phase == PhaseOpen && s.LastFailureWasFatal && s.operatorOverride.Mode == "" {
+	if s := reg.services[name]; s != nil && s.Phase == PhaseOpen && s.LastFailureWasFatal &&
+		s.operatorOverride.Mode == "" {
 		reason = s.Reason
 	}
 	return reason

@@ -85,7 +85,8 @@ func TestIdempotencyKeysAreBoundedPerOwner(t *testing.T) {
 	_, hasOldest := s.FindPriorResult(newRotation("a", "0", start))
 	_, hasSecond := s.FindPriorResult(newRotation("a", "1", start))
 	if n := len(s.AppliedChangesByOwner.Get("a")); n != MaxIdempotencyKeysPerOwner || hasOldest || !hasSecond {
-		t.Errorf("got %d keys (oldest: %v, second: %v), want the newest %d", n, hasOldest, hasSecond, MaxIdempotencyKeysPerOwner)
+		t.Errorf("got %d keys (oldest: %v, second: %v), want the newest %d",
+			n, hasOldest, hasSecond, MaxIdempotencyKeysPerOwner)
 	}
 	s.Apply(newRotation("a", "next day", start.Add(IdempotencyKeyTTL)), 0)
 	if n := len(s.AppliedChangesByOwner.Get("a")); n != 1 {

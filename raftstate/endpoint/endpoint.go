@@ -171,7 +171,8 @@ func (c Update) invalidFields() (fields []rejection.InvalidField) {
 	}
 	description := *cmp.Or(c.Description, new(string))
 	isUnprintable := func(r rune) bool { return !unicode.IsPrint(r) }
-	if !utf8.ValidString(description) || utf8.RuneCountInString(description) > MaxDescriptionLength || strings.ContainsFunc(description, isUnprintable) {
+	if !utf8.ValidString(description) || utf8.RuneCountInString(description) > MaxDescriptionLength ||
+		strings.ContainsFunc(description, isUnprintable) {
 		add("description", "must be one line of at most %d characters", MaxDescriptionLength)
 	}
 	eventTypes := *cmp.Or(c.EventTypes, new([]string))
@@ -209,8 +210,9 @@ func (c Update) invalidFields() (fields []rejection.InvalidField) {
 
 // reservedHeaders matches the headers that accounts cannot set: headers that control the
 // connection, and headers that Forebay sets itself.
-var reservedHeaders = regexp.MustCompile(`(?i)^(host|connection|keep-alive|te|trailer|transfer-encoding|upgrade|expect|user-agent|` +
-	`traceparent|(proxy|content|webhook|svix|forebay)-.*)$`)
+var reservedHeaders = regexp.MustCompile(
+	`(?i)^(host|connection|keep-alive|te|trailer|transfer-encoding|upgrade|expect|user-agent|` +
+		`traceparent|(proxy|content|webhook|svix|forebay)-.*)$`)
 
 // IsReservedHeader reports whether a header controls the connection or is set by Forebay itself.
 func IsReservedHeader(name string) bool { return reservedHeaders.MatchString(name) }

@@ -32,8 +32,9 @@ func newStateWithEndpoint(t *testing.T) *State {
 }
 
 func newTestEndpoint(id, account string) Endpoint {
-	return Endpoint{CreatedAt: testTime(0), ID: id, Account: account, URL: secret.URL("https://" + id + "/"), EventTypes: []string{Wildcard},
-		Secret: secret.Signing{Secret: "first"}, Headers: map[string]secret.Text{"X-Key": "old", "X-Other": "kept"}}
+	return Endpoint{CreatedAt: testTime(0), ID: id, Account: account, URL: secret.URL("https://" + id + "/"),
+		EventTypes: []string{Wildcard},
+		Secret:     secret.Signing{Secret: "first"}, Headers: map[string]secret.Text{"X-Key": "old", "X-Other": "kept"}}
 }
 
 func TestEndpointSubscribesToMatchingEventTypes(t *testing.T) {
@@ -95,7 +96,8 @@ func TestCreateEnforcesEndpointLimitAndUniqueURL(t *testing.T) {
 	}
 	duplicateURL := newTestEndpoint("two", "a")
 	duplicateURL.URL = "https://one/"
-	if r := s.Create(duplicateURL, 2); rejectionKind(r) != rejection.Invalid || !strings.Contains(r.Err.Error(), "endpoint one") {
+	if r := s.Create(duplicateURL, 2); rejectionKind(r) != rejection.Invalid ||
+		!strings.Contains(r.Err.Error(), "endpoint one") {
 		t.Errorf("duplicate URL: got %+v, want Invalid", r)
 	}
 	if r := s.Create(newTestEndpoint("two", "a"), 1); rejectionKind(r) != rejection.Forbidden {
@@ -145,13 +147,16 @@ func TestStaleHealthReportIsRejected(t *testing.T) {
 	if e := s.ByID.Get("one"); e.State() != StateHealthy {
 		t.Errorf("after a URL change: got state %s, want healthy", e.State())
 	}
-	if r := s.ReportHealth(ReportHealth{ID: "one", EndpointVersion: 2, Health: failingHealth}); rejectionKind(r) != rejection.VersionMismatch {
+	if r := s.ReportHealth(ReportHealth{
+		ID: "one", EndpointVersion: 2, Health: failingHealth,
+	}); rejectionKind(r) != rejection.VersionMismatch {
 		t.Errorf("report for the previous URL: got %+v, want Outdated", r)
 	}
 }
 
 func TestAccountCannotEnableEndpointDisabledByOperator(t *testing.T) {
-	enable, disable := SetDisabled{ID: "one", Account: "a"}, SetDisabled{ID: "one", Account: "a", Disabled: true, At: testTime(1)}
+	enable, disable := SetDisabled{ID: "one", Account: "a"},
+		SetDisabled{ID: "one", Account: "a", Disabled: true, At: testTime(1)}
 	disableByOperator := SetDisabled{ID: "one", Disabled: true, At: testTime(2)}
 	for _, c := range []struct {
 		name              string
@@ -163,7 +168,8 @@ func TestAccountCannotEnableEndpointDisabledByOperator(t *testing.T) {
 		{"disable", []SetDisabled{disable}, StateDisabled, DisabledByAccount, ""},
 		{"disable, then enable", []SetDisabled{disable, enable}, StateHealthy, "", ""},
 		{"disabled by an operator", []SetDisabled{disable, disableByOperator}, StateDisabled, DisabledByOperator, ""},
-		{"account cannot undo an operator", []SetDisabled{disableByOperator, enable}, StateDisabled, DisabledByOperator, rejection.Forbidden},
+		{"account cannot undo an operator", []SetDisabled{disableByOperator, enable}, StateDisabled, DisabledByOperator,
+			rejection.Forbidden},
 		{"enabled by an operator", []SetDisabled{disableByOperator, {ID: "one"}}, StateHealthy, "", ""},
 	} {
 		s, lastResult := newStateWithEndpoint(t), Result{}
@@ -214,7 +220,8 @@ func TestStateSurvivesSnapshotRoundTrip(t *testing.T) {
 	}
 	got.Reindex()
 	if diff := cmp.Diff(s, got, cmp.AllowUnexported(State{}), compareEntries[string, *Endpoint](),
-		compareEntries[message.AccountID, []Tombstone](), compareEntries[message.AccountID, []AppliedChange]()); diff != "" {
+		compareEntries[message.AccountID, []Tombstone](),
+		compareEntries[message.AccountID, []AppliedChange]()); diff != "" {
 		t.Error(diff)
 	}
 }
@@ -228,7 +235,8 @@ func TestRestoreKeepsEndpointChangesMadeAfterBackup(t *testing.T) {
 	newerState.RotateSecret(RotateSecret{ID: "one", Secret: "second", At: testTime(5)})
 	newerState.Delete(Delete{ID: "two", At: testTime(5)})
 	backup.ApplyChangesFrom(newerState)
-	if backup.ByID.Get("one").Secret.Secret != "second" || backup.ByID.Get("two") != nil || backup.DeletedAtByID["two"] != testTime(5) {
+	if backup.ByID.Get("one").Secret.Secret != "second" || backup.ByID.Get("two") != nil ||
+		backup.DeletedAtByID["two"] != testTime(5) {
 		t.Errorf("got %+v, want the rotated secret and the deletion", backup)
 	}
 }
@@ -267,9 +275,12 @@ func TestValidateReportsInvalidField(t *testing.T) {
 		{"two lines", Endpoint{Description: "a\nb"}, "description"},
 		{"wildcard without a dot", Endpoint{EventTypes: []string{"*", "invoice*"}}, "types/1"},
 		{"short secret", Endpoint{Secret: secret.Signing{Secret: "whsec_AAAA"}}, "secret"},
-		{"secret without prefix", Endpoint{Secret: secret.Signing{Secret: secret.Text(strings.Repeat("A", 32))}}, "secret"},
+		{"secret without prefix",
+			Endpoint{Secret: secret.Signing{Secret: secret.Text(strings.Repeat("A", 32))}}, "secret"},
 		{"Svix header", Endpoint{Headers: map[string]secret.Text{"Svix-Id": "x"}}, "headers/Svix-Id"},
-		{"long headers", Endpoint{Headers: map[string]secret.Text{"X": secret.Text(strings.Repeat("x", maxHeaderBytes))}}, "headers"},
+		{"long headers", Endpoint{
+			Headers: map[string]secret.Text{"X": secret.Text(strings.Repeat("x", maxHeaderBytes))},
+		}, "headers"},
 	} {
 		got := ""
 		if p, rejected := errors.AsType[*rejection.Error](c.e.Validate()); rejected {
@@ -290,7 +301,8 @@ func TestValidateRejectsReservedAndMalformedHeaders(t *testing.T) {
 	isHeaderRejected := func(name, value string) bool {
 		return Endpoint{Headers: map[string]secret.Text{name: secret.Text(value)}}.Validate() != nil
 	}
-	for name, value := range map[string]string{"Authorization": "Basic dXNlcjpwYXNz", "X-Api-Key": "a b;c", "Cookie": "a=b",
+	for name, value := range map[string]string{"Authorization": "Basic dXNlcjpwYXNz", "X-Api-Key": "a b;c",
+		"Cookie":   "a=b",
 		"webhooks": "x"} {
 		if isHeaderRejected(name, value) {
 			t.Errorf("%s: %q was rejected, want it accepted", name, value)
@@ -298,8 +310,9 @@ func TestValidateRejectsReservedAndMalformedHeaders(t *testing.T) {
 	}
 	for name, value := range map[string]string{"Host": "a", "content-length": "1", "Content-Type": "a/b",
 		"Transfer-Encoding": "chunked", "Webhook-Signature": "v1,", "webhook-id": "1", "forebay-event-type": "a",
-		"Connection": "close", "Proxy-Authorization": "x", "X-Cr": "a\rb", "X-Lf": "a\nHost: b", "X-Nul": "a\x00", "X-Empty": "",
-		"": "x", "X A": "x", "X:": "x"} {
+		"Connection": "close", "Proxy-Authorization": "x", "X-Cr": "a\rb", "X-Lf": "a\nHost: b", "X-Nul": "a\x00",
+		"X-Empty": "",
+		"":        "x", "X A": "x", "X:": "x"} {
 		if !isHeaderRejected(name, value) {
 			t.Errorf("%s: %q was accepted, want it rejected", name, value)
 		}

@@ -24,11 +24,14 @@ func TestTimeoutsKeepTheirRelations(t *testing.T) {
 		// One check sees the last heartbeat, and another one sees that the time is up.
 		{"a queue is taken over in time", QueueTakeover + 2*HeartbeatInterval + timeToSend, Target},
 		// The last heartbeat can precede the failure by an interval.
-		{"forwarded messages keep their place", HeartbeatInterval + DatabaseTimeout + time.Second + MaxBackoff, QueueTakeover - HeartbeatInterval + OrderedDelay},
-		{"replicas keep their place", ReplicaTakeover + HeartbeatInterval, QueueTakeover - HeartbeatInterval + OrderedDelay},
+		{"forwarded messages keep their place", HeartbeatInterval + DatabaseTimeout + time.Second + MaxBackoff,
+			QueueTakeover - HeartbeatInterval + OrderedDelay},
+		{"replicas keep their place", ReplicaTakeover + HeartbeatInterval,
+			QueueTakeover - HeartbeatInterval + OrderedDelay},
 		{"ordered endpoints resume in time", QueueTakeover + 2*HeartbeatInterval + OrderedDelay, Target},
 		{"replicas are stored in time", ReplicaTakeover + HeartbeatInterval + timeToSend, Target},
-		{"a silent server is given up in time", HeartbeatInterval + DatabaseTimeout + time.Second + MaxBackoff + timeToSend, Target},
+		{"a silent server is given up in time",
+			HeartbeatInterval + DatabaseTimeout + time.Second + MaxBackoff + timeToSend, Target},
 		{"clients leave a hung disk in time", DiskTimeout + 2*loadBalancerCheckInterval + timeToSend, Target},
 		{"a standby is used in time", DatabaseLease + 2*HeartbeatInterval + MaxBackoff + timeToSend, Target},
 	} {

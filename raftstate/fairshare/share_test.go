@@ -38,7 +38,8 @@ func TestPoolEnforcesFairShares(t *testing.T) {
 			freeCapacity := size - used
 			got := p.TryAcquire(tenant, n)
 			if want := usage[tenant]+n <= freeCapacity; got != want {
-				t.Fatalf("%s holds %d of %d, %d are free: TryAcquire(%d) = %v", tenant, usage[tenant], size, freeCapacity, n, got)
+				t.Fatalf("%s holds %d of %d, %d are free: TryAcquire(%d) = %v",
+					tenant, usage[tenant], size, freeCapacity, n, got)
 			}
 			if got {
 				usage[tenant], used = usage[tenant]+n, used+n
@@ -58,7 +59,8 @@ func TestPoolEnforcesFairShares(t *testing.T) {
 			t.Fatalf("a single tenant got %d of %d, want half", singleTenantUsage, size)
 		}
 		if size > 1 && !p.TryAcquire("newcomer", 1) {
-			t.Fatalf("a new tenant got nothing from a pool of %d while another tenant holds %d", size, singleTenantUsage)
+			t.Fatalf("a new tenant got nothing from a pool of %d while another tenant holds %d",
+				size, singleTenantUsage)
 		}
 	})
 }
@@ -74,7 +76,8 @@ func TestPoolServesLowestUsageFirst(t *testing.T) {
 			start := time.Now()
 			wg.Go(func() {
 				if err := p.Acquire(t.Context(), tenant, n); err != nil || time.Since(start) != wantWait {
-					t.Errorf("%s acquired %d after %v with error %v; want success after %v", tenant, n, time.Since(start), err, wantWait)
+					t.Errorf("%s acquired %d after %v with error %v; want success after %v",
+						tenant, n, time.Since(start), err, wantWait)
 				}
 				time.Sleep(time.Second)
 				p.Release(tenant, n)
@@ -95,7 +98,8 @@ func TestPoolServesLowestUsageFirst(t *testing.T) {
 		p.Release("busy", 5)
 		wg.Wait()
 		if p.TotalInUse() != 0 || len(p.usageByTenant) != 0 || len(p.waitersByTenant) != 0 {
-			t.Errorf("got %d used by %v and %d tenants waiting, want an empty pool", p.TotalInUse(), p.usageByTenant, len(p.waitersByTenant))
+			t.Errorf("got %d used by %v and %d tenants waiting, want an empty pool",
+				p.TotalInUse(), p.usageByTenant, len(p.waitersByTenant))
 		}
 	})
 }
@@ -122,7 +126,8 @@ func TestQueueOrdersByUsageThenArrival(t *testing.T) {
 
 func TestTenantKeyForAddrGroupsIPv6ByPrefix(t *testing.T) {
 	for address, want := range map[string]string{
-		"192.0.2.1": "192.0.2.1", "::ffff:192.0.2.1": "192.0.2.1", "2001:db8:1:2:3:4:5:6": "2001:db8:1:2::", "fe80::1%eth0": "fe80::"} {
+		"192.0.2.1": "192.0.2.1", "::ffff:192.0.2.1": "192.0.2.1", "2001:db8:1:2:3:4:5:6": "2001:db8:1:2::",
+		"fe80::1%eth0": "fe80::"} {
 		if got := TenantKeyForAddr(netip.MustParseAddr(address)).String(); got != want {
 			t.Errorf("%s: got %s, want %s", address, got, want)
 		}

@@ -145,7 +145,8 @@ func (s *State) EvaluateOwnershipClaim(now uint64, c OwnershipClaim) (pauseDeliv
 		}
 		return false, ClaimRejection(text)
 	}
-	return isDatabaseStale || !c.SafeToDeliver && (s.RestoredFromBackup || isClusterStateStale || c.OwnedByOtherCluster), ""
+	return isDatabaseStale ||
+		!c.SafeToDeliver && (s.RestoredFromBackup || isClusterStateStale || c.OwnedByOtherCluster), ""
 }
 
 // Apply applies the claim c; now is the cluster time. Unless the claim is rejected, the claimed

@@ -36,7 +36,9 @@ func (cluster *testCluster) simulateDatabaseUse(db *ConnectedDatabase, d time.Du
 	return cluster.renewClaimForDuration(db, d, OwnershipClaim{})
 }
 
-func (cluster *testCluster) renewClaimForDuration(db *ConnectedDatabase, d time.Duration, claim OwnershipClaim) ClaimRejection {
+func (cluster *testCluster) renewClaimForDuration(
+	db *ConnectedDatabase, d time.Duration, claim OwnershipClaim,
+) ClaimRejection {
 	for end := cluster.now + d; ; cluster.now += cluster.renewalInterval {
 		claim.ConnectedDatabase, claim.LeaseMillis = *db, durationToMillis(cluster.lease)
 		epoch, rejection := cluster.state.Apply(durationToMillis(cluster.now), claim)
@@ -71,8 +73,10 @@ func (cluster *testCluster) wantClaimRejected(db *ConnectedDatabase, substring s
 // that State.DeliveryPaused then equals wantPaused.
 func (cluster *testCluster) wantClaimAccepted(db *ConnectedDatabase, wantPaused bool) {
 	cluster.Helper()
-	if rejection := cluster.simulateDatabaseUse(db, time.Minute); rejection != "" || cluster.state.DeliveryPaused != wantPaused {
-		cluster.Fatalf("%+v: got rejection %q and paused %v, want no rejection and paused %v", *db, rejection, cluster.state.DeliveryPaused, wantPaused)
+	if rejection := cluster.simulateDatabaseUse(db, time.Minute); rejection != "" ||
+		cluster.state.DeliveryPaused != wantPaused {
+		cluster.Fatalf("%+v: got rejection %q and paused %v, want no rejection and paused %v",
+			*db, rejection, cluster.state.DeliveryPaused, wantPaused)
 	}
 }
 
@@ -179,8 +183,10 @@ func TestAdoptingStaleDatabasePausesDelivery(t *testing.T) {
 	cluster.simulateDatabaseUse(db, time.Hour)
 	cluster.now += time.Hour
 	cluster.wantClaimRejected(backup, "this copy is behind by 59m")
-	if rejection := cluster.renewClaimForDuration(backup, 0, OwnershipClaim{ForceTakeover: true}); rejection != "" || !cluster.state.DeliveryPaused {
-		t.Fatalf("forced claim: got rejection %q and paused %v, want no rejection and paused", rejection, cluster.state.DeliveryPaused)
+	if rejection := cluster.renewClaimForDuration(backup, 0, OwnershipClaim{ForceTakeover: true}); rejection != "" ||
+		!cluster.state.DeliveryPaused {
+		t.Fatalf("forced claim: got rejection %q and paused %v, want no rejection and paused",
+			rejection, cluster.state.DeliveryPaused)
 	}
 	cluster.wantClaimRejected(db, "the cluster uses another copy of the database")
 	cluster.state.DeliveryPaused = false
@@ -210,7 +216,8 @@ func TestRestoredClusterPausesDeliveryUnlessDatabaseNeverStopped(t *testing.T) {
 		{name: "both restored to the same time",
 			nodesBackupAge: hour, databaseBackupAge: hour, restarted: true, markedRestored: true, wantPaused: true},
 		{name: "both restored, database from an earlier backup",
-			nodesBackupAge: hour, databaseBackupAge: 2 * hour, restarted: true, markedRestored: true, wantRejected: true},
+			nodesBackupAge: hour, databaseBackupAge: 2 * hour, restarted: true, markedRestored: true,
+			wantRejected: true},
 		{name: "neither restored, everything restarted", restarted: true},
 	} {
 		t.Run(test.name, func(t *testing.T) {
@@ -252,11 +259,14 @@ func TestRestoredClusterPausesDeliveryUnlessDatabaseNeverStopped(t *testing.T) {
 func TestClusterAcceptsFirstDatabaseItConnectsTo(t *testing.T) {
 	liveDatabase := ConnectedDatabase{SafeToDeliver: true}
 	for _, c := range []OwnershipClaim{
-		{ConnectedDatabase: liveDatabase}, {ConnectedDatabase: liveDatabase, OwnedByOtherCluster: true}, {OwnedByOtherCluster: true, ForceTakeover: true},
+		{ConnectedDatabase: liveDatabase}, {ConnectedDatabase: liveDatabase, OwnedByOtherCluster: true},
+		{OwnedByOtherCluster: true, ForceTakeover: true},
 	} {
 		cluster := newTestCluster(t)
-		if rejection := cluster.renewClaimForDuration(&c.ConnectedDatabase, 0, c); rejection != "" || cluster.state.DeliveryPaused == c.SafeToDeliver {
-			t.Errorf("%+v: got rejection %q and paused %v, want no rejection and paused only for a possible backup", c, rejection, cluster.state.DeliveryPaused)
+		if rejection := cluster.renewClaimForDuration(&c.ConnectedDatabase, 0, c); rejection != "" ||
+			cluster.state.DeliveryPaused == c.SafeToDeliver {
+			t.Errorf("%+v: got rejection %q and paused %v, want no rejection and paused only for a possible backup",
+				c, rejection, cluster.state.DeliveryPaused)
 		}
 	}
 	cluster, db := newTestCluster(t), &ConnectedDatabase{ID: "1", Address: "db", SafeToDeliver: true}
@@ -287,7 +297,8 @@ func TestAtMostOneDatabaseCopyIsCurrent(t *testing.T) {
 		serversHaveIDs := rapid.Bool().Draw(rt, "servers have IDs")
 		databaseCopies := []*ConnectedDatabase{{Address: "0", SafeToDeliver: true}}
 		lagOf := func(c *ConnectedDatabase) time.Duration {
-			return time.Duration(cluster.state.ConfirmedEpoch-min(cluster.state.ConfirmedEpoch, c.Epoch)) * time.Millisecond
+			return time.Duration(cluster.state.ConfirmedEpoch-min(cluster.state.ConfirmedEpoch,
+				c.Epoch)) * time.Millisecond
 		}
 		for i := range rapid.IntRange(1, 60).Draw(rt, "steps") {
 			c := databaseCopies[rapid.IntRange(0, len(databaseCopies)-1).Draw(rt, "copy")]
@@ -297,7 +308,8 @@ func TestAtMostOneDatabaseCopyIsCurrent(t *testing.T) {
 				if serversHaveIDs {
 					id = fmt.Sprint(i)
 				}
-				databaseCopies = append(databaseCopies, &ConnectedDatabase{ID: id, Address: fmt.Sprint(i), Epoch: c.Epoch})
+				databaseCopies = append(databaseCopies,
+					&ConnectedDatabase{ID: id, Address: fmt.Sprint(i), Epoch: c.Epoch})
 			case 1:
 				cluster.now += time.Duration(rapid.IntRange(0, 60).Draw(rt, "seconds")) * time.Second
 			default:

@@ -42,7 +42,8 @@ func TestMaintenanceEvictsOnlyIdleAccounts(t *testing.T) {
 		}
 		client.maintainLeasesAndEvictIdle(now)
 		if len(client.accounts.list) != len(client.accounts.byName) {
-			t.Fatalf("the list has %d accounts, but the map has %d", len(client.accounts.list), len(client.accounts.byName))
+			t.Fatalf("the list has %d accounts, but the map has %d",
+				len(client.accounts.list), len(client.accounts.byName))
 		}
 		for _, acct := range client.accounts.list {
 			if !activeAccounts[acct] || client.accounts.byName[acct.account] != acct {
@@ -105,11 +106,15 @@ func TestAccountWithPendingRequestIsNotEvicted(t *testing.T) {
 
 func TestUpdateAccountPlanChangesOnlyThatAccountAndItsQuotas(t *testing.T) {
 	c := NewClient(Config{Node: 1}, 1)
-	wantChanged := map[string]bool{"a": true, "a/2026-12": true, "a/2026-12-01 bytes": true, "b": false, "b/2026-12": false}
+	wantChanged := map[string]bool{
+		"a": true, "a/2026-12": true, "a/2026-12-01 bytes": true, "b": false, "b/2026-12": false,
+	}
 	for name := range wantChanged {
 		c.accounts.getOrCreateAndLock(name, Limits{}).mu.Unlock()
 	}
-	c.UpdateAccountPlan("a", func(string) (Limits, bool) { return Limits{Rate: 5, QuotaLimits: [3]int64{5, 5, 5}}, true })
+	c.UpdateAccountPlan("a", func(string) (Limits, bool) {
+		return Limits{Rate: 5, QuotaLimits: [3]int64{5, 5, 5}}, true
+	})
 	for name, want := range wantChanged {
 		acct := c.accounts.byName[name]
 		if changed := acct.limits.Rate == 5 && acct.queuedForLeaseRequest; changed != want {

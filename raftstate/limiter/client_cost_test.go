@@ -66,7 +66,10 @@ func TestIdleAccountUsesLittleMemory(t *testing.T) {
 	s := NewState()
 	s.Apply(1, &Request{Node: 1, Session: 1}, plans)
 	for i, name := range names {
-		s.Apply(1, &Request{Node: 1, Session: 1, Seq: uint64(i) + 1, Reports: []AccountLeaseReport{{Account: name, NeededTokens: 1, WantedSlots: 1}}},
+		s.Apply(1, &Request{
+			Node: 1, Session: 1, Seq: uint64(i) + 1,
+			Reports: []AccountLeaseReport{{Account: name, NeededTokens: 1, WantedSlots: 1}},
+		},
 			plans)
 	}
 	bytesPerAccount := (heapBytes() - heapBefore) / accounts

@@ -25,11 +25,14 @@ func (sim *simulation) sendSteadily(nodes []*simNode, gap time.Duration, sentMes
 // utilization * l.Rate. It returns the longest time that a message waited for a token, counting
 // only messages that arrived while there was no leader. If such a message was rejected, the result
 // is one hour, which stands for an endless wait.
-func longestWaitWithoutLeader(t *testing.T, l Limits, nodeCount int, utilization float64, electionTime time.Duration) (longest time.Duration) {
+func longestWaitWithoutLeader(
+	t *testing.T, l Limits, nodeCount int, utilization float64, electionTime time.Duration,
+) (longest time.Duration) {
 	sim := newSimulation(t, 1, 3, map[string]Limits{"a": l}, fastNetwork, noBug)
 	sim.setWindow(DefaultRateLimitWindow)
 	var sentMessages []sentMessage
-	sim.sendSteadily(sim.nodes[:nodeCount], time.Duration(float64(sim.rateLimitWindow)/float64(l.Rate)/utilization), &sentMessages)
+	sim.sendSteadily(sim.nodes[:nodeCount], time.Duration(float64(sim.rateLimitWindow)/float64(l.Rate)/utilization),
+		&sentMessages)
 	for range testenv.IterationCount(2, 8) {
 		// Let the effects of the previous election pass.
 		sim.runUntil(sim.now + 2*sim.rateLimitWindow + sim.randomDurationUpTo(5*time.Second))
@@ -58,15 +61,17 @@ func longestWaitWithoutLeader(t *testing.T, l Limits, nodeCount int, utilization
 // one node or to all nodes. It does not hold for an account that sends at nearly its plan's rate
 // limit, because too few tokens are then left to prefetch.
 func TestPrefetchedTokensLastThroughLeaderElection(t *testing.T) {
-	basicLimits, premiumLimits := Limits{Rate: 100, Burst: 20, MaxConcurrent: 10}, Limits{Rate: 1000, Burst: 200, MaxConcurrent: 100}
+	basicLimits, premiumLimits := Limits{Rate: 100, Burst: 20, MaxConcurrent: 10},
+		Limits{Rate: 1000, Burst: 200, MaxConcurrent: 100}
 	for _, l := range []Limits{basicLimits, premiumLimits, {Rate: 10_000, Burst: 2000, MaxConcurrent: 1000}} {
 		for _, nodes := range []int{1, 3} {
 			for _, utilization := range []float64{0.5, 0.85} {
-				t.Run(fmt.Sprintf("%d per minute at %.0f %% utilization on %d nodes", l.Rate, 100*utilization, nodes), func(t *testing.T) {
-					if d := longestWaitWithoutLeader(t, l, nodes, utilization, maxElectionTime); d > 0 {
-						t.Errorf("a message waited for %v", d)
-					}
-				})
+				t.Run(fmt.Sprintf("%d per minute at %.0f %% utilization on %d nodes", l.Rate, 100*utilization, nodes),
+					func(t *testing.T) {
+						if d := longestWaitWithoutLeader(t, l, nodes, utilization, maxElectionTime); d > 0 {
+							t.Errorf("a message waited for %v", d)
+						}
+					})
 			}
 		}
 	}

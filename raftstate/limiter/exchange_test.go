@@ -43,7 +43,8 @@ func TestUrgentRequestSkipsBatchDelay(t *testing.T) {
 		p, decision := client.Admit(t.Context(), "cold", l)
 		got, _ := p.AcquireTokens(t.Context(), 1, 0)
 		if took := time.Since(start); got != 1 || took >= leaseRequestBatchDelay {
-			t.Fatalf("first request of an account: got %d tokens after %v (%+v), want 1 without delay", got, took, decision)
+			t.Fatalf("first request of an account: got %d tokens after %v (%+v), want 1 without delay",
+				got, took, decision)
 		}
 		time.Sleep(minLeaseRequestInterval)
 		synctest.Wait()
@@ -98,16 +99,22 @@ func TestUsageFarBelowLimitIsReportedOnlyOnLeaseRenewal(t *testing.T) {
 		for _, test := range []struct {
 			sleepDuration      time.Duration
 			wantReportedTokens int64
-		}{{0, 0}, {localLeaseDuration/2 - time.Second, 0}, {accountMaintenanceInterval + leaseRequestBatchDelay + time.Second, 3}} {
+		}{
+			{0, 0}, {localLeaseDuration/2 - time.Second, 0},
+			{accountMaintenanceInterval + leaseRequestBatchDelay + time.Second, 3},
+		} {
 			time.Sleep(test.sleepDuration)
 			synctest.Wait()
 			replicatedUsage := server.Usage("calm", l)
 			usageWithUnreported := replicatedUsage
 			usageWithUnreported.Leases = slices.Clone(replicatedUsage.Leases)
 			client.AddUnreportedTokens("calm", &usageWithUnreported)
-			if replicatedUsage.SpentTokens != test.wantReportedTokens || usageWithUnreported.SpentTokens != 3 || usageWithUnreported.LeasedTokens != usageWithUnreported.Leases[0].Tokens ||
-				usageWithUnreported.SpentTokens+usageWithUnreported.LeasedTokens != replicatedUsage.SpentTokens+replicatedUsage.LeasedTokens {
-				t.Errorf("after another %v: the cluster has %+v, or %+v with unreported usage; want %d of 3 reported", test.sleepDuration, replicatedUsage,
+			if replicatedUsage.SpentTokens != test.wantReportedTokens || usageWithUnreported.SpentTokens != 3 ||
+				usageWithUnreported.LeasedTokens != usageWithUnreported.Leases[0].Tokens ||
+				usageWithUnreported.SpentTokens+usageWithUnreported.LeasedTokens != replicatedUsage.SpentTokens+
+					replicatedUsage.LeasedTokens {
+				t.Errorf("after another %v: the cluster has %+v, or %+v with unreported usage; want %d of 3 reported",
+					test.sleepDuration, replicatedUsage,
 					usageWithUnreported, test.wantReportedTokens)
 			}
 		}
@@ -144,7 +151,8 @@ func TestShutdownResendsUnacknowledgedUsageReport(t *testing.T) {
 		p.Release()
 		time.Sleep(time.Second)
 		if failedRequests := client.stats.failedLeaseRequests.Load(); failedRequests == 0 || got != 3 {
-			t.Fatalf("got %d tokens (%+v) and %d failed reports, want 3 tokens and a failed report", got, decision, failedRequests)
+			t.Fatalf("got %d tokens (%+v) and %d failed reports, want 3 tokens and a failed report",
+				got, decision, failedRequests)
 		}
 		go func() {
 			time.Sleep(100 * time.Millisecond)
@@ -175,8 +183,10 @@ func TestRejectionReportsTheLimitWithLongestWait(t *testing.T) {
 				defer p.Release()
 				got, _ := p.AcquireTokens(t.Context(), 5, 0)
 				p.ChargeOrRefundTokens(got)
-				if extraTokens, decision := p.AcquireTokens(t.Context(), 1, 0); got != 5 || extraTokens != 0 || decision.Reason != test.want {
-					t.Errorf("acquired %d tokens, then %d with reason %v and retry after %v; want reason %v", got, extraTokens, decision.Reason, decision.RetryAfter, test.want)
+				if extraTokens, decision := p.AcquireTokens(t.Context(), 1, 0); got != 5 || extraTokens != 0 ||
+					decision.Reason != test.want {
+					t.Errorf("acquired %d tokens, then %d with reason %v and retry after %v; want reason %v",
+						got, extraTokens, decision.Reason, decision.RetryAfter, test.want)
 				}
 			})
 		})

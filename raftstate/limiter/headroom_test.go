@@ -17,7 +17,10 @@ func (sim *simulation) sendLow(n *simNode, messages int64) *request {
 
 // Low-priority batches go to random nodes, and wait as long as they are told to.
 func TestLowPriorityLeavesHeadroomAndGetsTruthfulRetryAfter(t *testing.T) {
-	for _, l := range []Limits{{Rate: 1000, Burst: 200}, {Rate: 100, Burst: 20}, {Rate: 60, Burst: 60}, {Rate: 3, Burst: 2}, {Rate: 1, Burst: 1}} {
+	for _, l := range []Limits{
+		{Rate: 1000, Burst: 200}, {Rate: 100, Burst: 20}, {Rate: 60, Burst: 60}, {Rate: 3, Burst: 2},
+		{Rate: 1, Burst: 1},
+	} {
 		l.MaxConcurrent = 20
 		sim := newFaultFreeSimulation(t, l)
 		for waited := time.Duration(0); sim.now < 10*simWindow; {

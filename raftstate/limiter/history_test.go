@@ -27,7 +27,8 @@ var scenarioStepsGen = rapid.SliceOfN(rapid.Custom(func(t *rapid.T) scenarioStep
 	return scenarioStep{
 		Kind: rapid.SampledFrom([]string{"messages", "messages", "messages", "messages", "batch", "batch", "in flight",
 			"crash", "stop", "pause", "partition", "elect", "drop responses", "plan"}).Draw(t, "kind"),
-		Delay:  time.Duration(rapid.SampledFrom([]int{0, 1, 10, 300, 2000, 11_000}).Draw(t, "after")) * time.Millisecond,
+		Delay: time.Duration(rapid.SampledFrom([]int{0, 1, 10, 300, 2000, 11_000}).Draw(t,
+			"after")) * time.Millisecond,
 		Node:   rapid.IntRange(0, 2).Draw(t, "node"),
 		Amount: rapid.Int64Range(1, 40).Draw(t, "amount"),
 		Limits: limitsGen.Draw(t, "limits"),
@@ -79,7 +80,8 @@ func (sim *simulation) runScenarioSteps(account string, steps []scenarioStep) {
 // random plan. It then calls f to inspect the simulation, and checks that no limit was exceeded.
 func runRandomScenarioAndCheck(t *testing.T, f func(rt *rapid.T, sim *simulation) error) {
 	rapid.Check(t, func(rt *rapid.T) {
-		sim := newSimulation(t, rapid.Uint64Range(0, 1000).Draw(rt, "seed"), 3, map[string]Limits{"a": drawLimits(rt)}, fastNetwork, noBug)
+		sim := newSimulation(t, rapid.Uint64Range(0, 1000).Draw(rt, "seed"), 3, map[string]Limits{"a": drawLimits(rt)},
+			fastNetwork, noBug)
 		defer sim.close()
 		sim.runScenarioSteps("a", scenarioStepsGen.Draw(rt, "history"))
 		err := f(rt, sim)
@@ -137,7 +139,8 @@ func TestProperty11_LimitMatchesPlanAfterAnyHistory(t *testing.T) {
 		n, decision := sim.sendUntilRejected(sim.nodes[rapid.IntRange(0, 2).Draw(rt, "node")], "a")
 		refilledTokens := int64(float64(sim.now-start)/float64(simWindow)*float64(l.Rate)) + 1
 		if n < min(l.Rate, l.Burst) || n > min(l.Rate, l.Burst+refilledTokens) {
-			return fmt.Errorf("a burst of %d was accepted in %v, then rejected with reason %v; limits %+v", n, sim.now-start, decision.Reason, l)
+			return fmt.Errorf("a burst of %d was accepted in %v, then rejected with reason %v; limits %+v",
+				n, sim.now-start, decision.Reason, l)
 		}
 		return nil
 	})
@@ -152,11 +155,14 @@ func TestProperty12_ClientThatWaitsForRetryAfterIsAlwaysAdmitted(t *testing.T) {
 			_, decision := sim.sendUntilRejected(sim.nodes[rapid.IntRange(0, 2).Draw(rt, "rejecting node")], "a")
 			wait := (decision.RetryAfter + time.Second - 1) / time.Second * time.Second
 			if wait < time.Second || wait > 2*simWindow {
-				return fmt.Errorf("round %d: rejected with reason %v and an implausible wait of %v; limits %+v", i, decision.Reason, wait, l)
+				return fmt.Errorf("round %d: rejected with reason %v and an implausible wait of %v; limits %+v",
+					i, decision.Reason, wait, l)
 			}
 			sim.runUntil(sim.now + wait)
-			if n, retryDecision := sim.sendUntilRejected(sim.nodes[rapid.IntRange(0, 2).Draw(rt, "admitting node")], "a"); n == 0 {
-				return fmt.Errorf("round %d: rejected with reason %v after waiting %v for reason %v; limits %+v", i, retryDecision.Reason, wait,
+			if n, retryDecision := sim.sendUntilRejected(sim.nodes[rapid.IntRange(0, 2).Draw(rt, "admitting node")],
+				"a"); n == 0 {
+				return fmt.Errorf("round %d: rejected with reason %v after waiting %v for reason %v; limits %+v",
+					i, retryDecision.Reason, wait,
 					decision.Reason, l)
 			}
 		}

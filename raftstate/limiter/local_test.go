@@ -10,7 +10,8 @@ import (
 // returns n, a node that has just been partitioned from the other nodes. A client sends messages to
 // n at twice the rate that the account's plan allows.
 func newPartitionedSimulation(t *testing.T, l Limits, b injectedBug) (sim *simulation, n *simNode) {
-	sim = newSimulation(t, 1, 3, map[string]Limits{"a": l}, faults{maxDelay: time.Millisecond, enforceLocallyWithoutQuorum: true}, b)
+	sim = newSimulation(t, 1, 3, map[string]Limits{"a": l},
+		faults{maxDelay: time.Millisecond, enforceLocallyWithoutQuorum: true}, b)
 	sim.setWindow(DefaultRateLimitWindow)
 	n = sim.nodes[0]
 	sim.generateLoad("a", func() *simNode { return n }, DefaultRateLimitWindow/time.Duration(2*l.Rate))
@@ -43,7 +44,8 @@ func TestNodeWithoutQuorumEnforcesItsShareOfRateLimit(t *testing.T) {
 		sim.runUntil(sim.now + 2*sim.rateLimitWindow)
 		startTime, shareRate := sim.now, l.DividedBy(3).Rate
 		sim.runUntil(sim.now + 5*sim.rateLimitWindow)
-		if got := sim.countAcceptedByNode(n, startTime); got < 5*shareRate*9/10-1 || got > 5*shareRate+l.DividedBy(3).Burst {
+		if got := sim.countAcceptedByNode(n, startTime); got < 5*shareRate*9/10-1 ||
+			got > 5*shareRate+l.DividedBy(3).Burst {
 			t.Errorf("%+v: %d accepted in five minutes, want about %d", l, got, 5*shareRate)
 		}
 		sim.expectWithinLimits(t, "a")
@@ -64,7 +66,8 @@ func TestNodeWithoutQuorumEnforcesItsShareOfRateLimit(t *testing.T) {
 // accepted. checkLimitsNotExceeded must detect that bug. Otherwise
 // TestNodeWithoutQuorumEnforcesItsShareOfRateLimit would prove little.
 func TestCheckerDetectsForgottenUsageAfterQuorumLoss(t *testing.T) {
-	sim, _ := newPartitionedSimulation(t, Limits{Rate: 1000, Burst: 200, MaxConcurrent: 100}, bugForgetUsageOnQuorumLoss)
+	sim, _ := newPartitionedSimulation(t, Limits{Rate: 1000, Burst: 200, MaxConcurrent: 100},
+		bugForgetUsageOnQuorumLoss)
 	sim.runUntil(sim.now + sim.rateLimitWindow)
 	if err := sim.checkLimitsNotExceeded(); err == nil {
 		t.Error("the checker did not detect a node that forgets its earlier usage")
@@ -87,7 +90,8 @@ func TestRepeatedRestartsDoNotBypassRateLimit(t *testing.T) {
 		nodeShare := l.DividedBy(3)
 		t.Logf("a crash every %v: %d accepted in ten minutes", uptime, sim.countAcceptedByNode(n, loopStart))
 		if got := sim.countAcceptedByNode(n, loopStart); got == 0 || got > 10*nodeShare.Rate+nodeShare.Burst {
-			t.Errorf("a crash every %v: %d accepted in ten minutes, want some, and at most %d", uptime, got, 10*nodeShare.Rate)
+			t.Errorf("a crash every %v: %d accepted in ten minutes, want some, and at most %d",
+				uptime, got, 10*nodeShare.Rate)
 		}
 		sim.expectWithinLimits(t, "a")
 	}
@@ -113,7 +117,8 @@ func TestRequestsAreNotRejectedJustBecauseThereIsNoLeader(t *testing.T) {
 			for i := range accountCount {
 				plans[fmt.Sprint(i)] = Limits{Rate: 100, Burst: 20, MaxConcurrent: 10}
 			}
-			sim := newSimulation(t, 1, 3, plans, faults{maxDelay: time.Millisecond, enforceLocallyWithoutQuorum: test.localFallback}, noBug)
+			sim := newSimulation(t, 1, 3, plans,
+				faults{maxDelay: time.Millisecond, enforceLocallyWithoutQuorum: test.localFallback}, noBug)
 			n := sim.nodes[0]
 			originalLeaseSource := n.client.cfg.LeaseSource
 			n.client.cfg.LeaseSource = func() LeaseSource {

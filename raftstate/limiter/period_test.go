@@ -64,7 +64,8 @@ func TestDailyQuotaHoldsUnderFaults(t *testing.T) {
 				return fmt.Errorf("seed %d: %d accepted on %s, quota %d", seed, n, day, quota)
 			}
 		}
-		if b == noBug && (len(acceptedByDay) != 2 || acceptedByDay["2026-03-28"] < quota/2 || acceptedByDay["2026-03-29"] < quota/2 || sim.rejections[ReasonDailyQuota] == 0) {
+		if b == noBug && (len(acceptedByDay) != 2 || acceptedByDay["2026-03-28"] < quota/2 ||
+			acceptedByDay["2026-03-29"] < quota/2 || sim.rejections[ReasonDailyQuota] == 0) {
 			t.Logf("seed %d was inactive: accepted %v, rejected %v", seed, acceptedByDay, sim.rejections)
 			lowTrafficSeedCount++
 		}
@@ -91,13 +92,17 @@ func TestDailyQuotaHoldsUnderFaults(t *testing.T) {
 // admitted. Messages rejected for exceeding the quota do not count against the rate limit. The
 // account is notified when it has used 80 % and 100 % of the quota.
 func TestMessageQuotaCanBeFullyUsed(t *testing.T) {
-	for name, quotas := range map[string][3]int64{"day": {0, 50}, "month": {50, 0}, "both": {50, 50}, "month smaller than day": {50, 70}} {
+	for name, quotas := range map[string][3]int64{
+		"day": {0, 50}, "month": {50, 0}, "both": {50, 50}, "month smaller than day": {50, 70},
+	} {
 		t.Run(name, func(t *testing.T) {
 			l := Limits{Rate: 200, Burst: 200, MaxConcurrent: 6, QuotaLimits: quotas, TimeZone: "Europe/Berlin"}
 			sim := newFaultFreeSimulation(t, l)
 			var notifiedPercents []int64
 			for _, n := range sim.nodes {
-				n.client.cfg.OnQuotaThreshold = func(_ string, percent int64) { notifiedPercents = append(notifiedPercents, percent) }
+				n.client.cfg.OnQuotaThreshold = func(_ string, percent int64) {
+					notifiedPercents = append(notifiedPercents, percent)
+				}
 			}
 			totalAccepted, lastDecision := int64(0), Decision{}
 			// The nodes take turns sending. Pause after each turn, because quota that a node has
@@ -112,8 +117,10 @@ func TestMessageQuotaCanBeFullyUsed(t *testing.T) {
 				reason, periodEnd = ReasonMonthlyQuota, time.Date(2026, 3, 31, 22, 0, 0, 0, time.UTC)
 			}
 			wait := periodEnd.Sub(simStartTime.Add(sim.now))
-			if totalAccepted != 50 || lastDecision.Reason != reason || lastDecision.RetryAfter < wait || lastDecision.RetryAfter > wait+3*time.Second {
-				t.Errorf("%d accepted, then rejected with reason %v and retry after %v; want 50, %v and %v", totalAccepted, lastDecision.Reason, lastDecision.RetryAfter, reason,
+			if totalAccepted != 50 || lastDecision.Reason != reason || lastDecision.RetryAfter < wait ||
+				lastDecision.RetryAfter > wait+3*time.Second {
+				t.Errorf("%d accepted, then rejected with reason %v and retry after %v; want 50, %v and %v",
+					totalAccepted, lastDecision.Reason, lastDecision.RetryAfter, reason,
 					wait)
 			}
 			want := "[80 100]"

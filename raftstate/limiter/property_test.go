@@ -40,7 +40,12 @@ func acquireUntilRejected(client *Client, account string, l Limits) (n int64, de
 func withSingleNode(t *testing.T, rt *rapid.T, window time.Duration, plans LimitsFunc, f func(client *Client) error) {
 	var err error
 	synctest.Test(t, func(*testing.T) {
-		client := NewClient(Config{Node: 1, LeaseServer: NewLocalServer(LocalConfig{NodeCount: alwaysOneNode, Plans: fakePlans{fixedWindow(window), plans}})}, 1)
+		client := NewClient(Config{
+			Node: 1,
+			LeaseServer: NewLocalServer(LocalConfig{
+				NodeCount: alwaysOneNode, Plans: fakePlans{fixedWindow(window), plans},
+			}),
+		}, 1)
 		ctx, cancel := context.WithCancel(context.Background())
 		done := make(chan error, 1)
 		go func() { done <- client.Run(ctx, time.Second) }()
@@ -55,7 +60,10 @@ func withSingleNode(t *testing.T, rt *rapid.T, window time.Duration, plans Limit
 func TestProperty11_LimitMatchesPlan(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		limitsByAccount := map[string]Limits{"a": drawLimits(rt), "b": drawLimits(rt)}
-		withSingleNode(t, rt, time.Hour, func(a string) (Limits, bool) { l, ok := limitsByAccount[a]; return l, ok }, func(client *Client) error {
+		withSingleNode(t, rt, time.Hour, func(a string) (Limits, bool) {
+			l, ok := limitsByAccount[a]
+			return l, ok
+		}, func(client *Client) error {
 			for account, l := range limitsByAccount {
 				n, decision := acquireUntilRejected(client, account, l)
 				if want := min(l.Rate, l.Burst); n != want {
@@ -86,8 +94,11 @@ func TestProperty12_RetryAfterSuffices(t *testing.T) {
 				time.Sleep(time.Duration(ms) * time.Millisecond)
 				_, decision := acquireUntilRejected(client, "a", l)
 				quota := client.Quota("a", l, time.Minute)
-				if remainingQuota := map[RejectionReason]int64{ReasonRateLimit: quota.WindowRemaining, ReasonBurstLimit: quota.BurstRemaining}[decision.Reason]; remainingQuota != 0 {
-					return fmt.Errorf("rejected with reason %s, but the quota shows %d remaining: %+v", decision.Reason, remainingQuota, quota)
+				if remainingQuota := map[RejectionReason]int64{
+					ReasonRateLimit: quota.WindowRemaining, ReasonBurstLimit: quota.BurstRemaining,
+				}[decision.Reason]; remainingQuota != 0 {
+					return fmt.Errorf("rejected with reason %s, but the quota shows %d remaining: %+v",
+						decision.Reason, remainingQuota, quota)
 				}
 				wait := (decision.RetryAfter + time.Second - 1) / time.Second * time.Second
 				if wait < time.Second || wait > 90*time.Second {
@@ -117,7 +128,8 @@ type inProcessCluster struct {
 // Exchange implements LeaseServer.
 func (c *inProcessCluster) Exchange(_ context.Context, req *Request) (*Response, error) {
 	c.mu.Lock()
-	resp, accountsToReclaim := c.state.Apply(time.Since(c.startedAt).Milliseconds(), withAllNodesReachable(*req), c.limitsForAccount)
+	resp, accountsToReclaim := c.state.Apply(time.Since(c.startedAt).Milliseconds(), withAllNodesReachable(*req),
+		c.limitsForAccount)
 	c.mu.Unlock()
 	for _, client := range c.nodes {
 		client.ReturnUnusedLeases(accountsToReclaim)
@@ -165,7 +177,8 @@ func TestProperty12_RetryAfterSufficesOnAnyNode(t *testing.T) {
 				}
 				time.Sleep(wait)
 				if n, decision := acquireUntilRejected(nodes[nodeIndexes[2*i+1]], "a", l); n == 0 {
-					return fmt.Errorf("round %d: rejected with reason %s after waiting %s; limits %+v", i, decision.Reason, wait, l)
+					return fmt.Errorf("round %d: rejected with reason %s after waiting %s; limits %+v",
+						i, decision.Reason, wait, l)
 				}
 			}
 			return nil
@@ -192,7 +205,8 @@ func TestRequestOverConcurrencyLimitIsRejectedPromptly(t *testing.T) {
 			latencies := make(chan time.Duration, callers)
 			for range callers {
 				go func() {
-					if _, decision := nodes[1].Admit(context.Background(), "a", l); decision.Reason != ReasonConcurrencyLimit {
+					if _, decision := nodes[1].Admit(context.Background(), "a",
+						l); decision.Reason != ReasonConcurrencyLimit {
 						latencies <- time.Hour
 					}
 					latencies <- time.Since(start)

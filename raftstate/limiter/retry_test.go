@@ -9,7 +9,8 @@ import (
 // concurrency slots. The rejection's RetryAfter is normally short, because that other node can give
 // its lease back. If that node is dead, RetryAfter must last until the lease expires.
 func TestRetryAfterLastsUntilDeadNodeLeaseExpires(t *testing.T) {
-	for reason, l := range map[RejectionReason]Limits{ReasonRateLimit: {Rate: 1, Burst: 9, MaxConcurrent: 9}, ReasonBurstLimit: {Rate: 60, Burst: 1, MaxConcurrent: 9},
+	for reason, l := range map[RejectionReason]Limits{ReasonRateLimit: {Rate: 1, Burst: 9, MaxConcurrent: 9},
+		ReasonBurstLimit:       {Rate: 60, Burst: 1, MaxConcurrent: 9},
 		ReasonConcurrencyLimit: {Rate: 60, Burst: 60, MaxConcurrent: 1}} {
 		t.Run(reason.String(), func(t *testing.T) {
 			sim := newFaultFreeSimulation(t, l)
@@ -35,7 +36,8 @@ func TestScenario22BatchLargerThanTheBurst(t *testing.T) {
 	sim := newFaultFreeSimulation(t, l)
 	r := sim.awaitRequest(sim.send(sim.nodes[0], "a", 25))
 	if r.acquiredTokens != l.Burst || r.tokenDecision.Reason != ReasonBurstLimit {
-		t.Errorf("%d of 25 accepted, the rest rejected with reason %v; want %d, %v", r.acquiredTokens, r.tokenDecision.Reason, l.Burst, ReasonBurstLimit)
+		t.Errorf("%d of 25 accepted, the rest rejected with reason %v; want %d, %v",
+			r.acquiredTokens, r.tokenDecision.Reason, l.Burst, ReasonBurstLimit)
 	}
 	sim.runUntil(sim.now + r.tokenDecision.RetryAfter)
 	if nextRequest := sim.awaitRequest(sim.send(sim.nodes[0], "a", 1)); nextRequest.acquiredTokens != 1 {
@@ -64,12 +66,15 @@ func TestRetryAfterIsShortWhileOtherNodesHoldTokens(t *testing.T) {
 		}
 		got, decision := sim.sendUntilRejected(sim.nodes[2], "a")
 		if decision.RetryAfter > time.Second {
-			t.Errorf("%d %% used, and %d more: got reason %v and retry after %v, want at most 1 s", usedPercent, got, decision.Reason, decision.RetryAfter)
+			t.Errorf("%d %% used, and %d more: got reason %v and retry after %v, want at most 1 s",
+				usedPercent, got, decision.Reason, decision.RetryAfter)
 		}
 		sim.runUntil(sim.now + decision.RetryAfter)
 		acceptedAfterRetry, decision := sim.sendUntilRejected(sim.nodes[2], "a")
-		if totalAccepted := l.Rate*usedPercent/100 + got + acceptedAfterRetry; acceptedAfterRetry == 0 || totalAccepted < l.Rate*99/100 {
-			t.Errorf("%d %% used: %d accepted, then %d more, %d of %d in total; rejected with reason %v and retry after %v", usedPercent, got, acceptedAfterRetry, totalAccepted,
+		if totalAccepted := l.Rate*usedPercent/100 + got + acceptedAfterRetry; acceptedAfterRetry == 0 ||
+			totalAccepted < l.Rate*99/100 {
+			t.Errorf("%d %% used: %d accepted, then %d more, %d of %d in total; "+
+				"rejected with reason %v and retry after %v", usedPercent, got, acceptedAfterRetry, totalAccepted,
 				l.Rate, decision.Reason, decision.RetryAfter)
 		}
 		sim.runUntil(sim.now + time.Second)
@@ -77,7 +82,8 @@ func TestRetryAfterIsShortWhileOtherNodesHoldTokens(t *testing.T) {
 			_, decision = sim.sendUntilRejected(sim.nodes[2], "a")
 		}
 		if decision.Reason != ReasonRateLimit || decision.RetryAfter < 30*time.Second {
-			t.Errorf("%d %% used, then the rest: got reason %v and retry after %v, want the time until the window frees tokens", usedPercent,
+			t.Errorf("%d %% used, then the rest: got reason %v and retry after %v, "+
+				"want the time until the window frees tokens", usedPercent,
 				decision.Reason, decision.RetryAfter)
 		}
 		sim.expectWithinLimits(t, "a")

@@ -31,11 +31,14 @@ func (sim *simulation) followers() (followers []*simNode) {
 
 // expectAcceptedThenRejected sends single messages until one is rejected, and checks the number of
 // accepted messages and the rejection reason.
-func (sim *simulation) expectAcceptedThenRejected(t *testing.T, n *simNode, want int64, reason RejectionReason) Decision {
+func (sim *simulation) expectAcceptedThenRejected(
+	t *testing.T, n *simNode, want int64, reason RejectionReason,
+) Decision {
 	t.Helper()
 	got, decision := sim.sendUntilRejected(n, "a")
 	if got != want || decision.Reason != reason {
-		t.Errorf("node %d at %v: %d accepted, then %v; want %d, then %v", n.id, sim.now, got, decision.Reason, want, reason)
+		t.Errorf("node %d at %v: %d accepted, then %v; want %d, then %v",
+			n.id, sim.now, got, decision.Reason, want, reason)
 	}
 	return decision
 }
@@ -99,7 +102,8 @@ func TestScenario02LeaderKilledBetweenGrantAndResponse(t *testing.T) {
 		t.Fatalf("setup: no leader was killed after granting tokens: %v", sim.faultCounts)
 	}
 	if r.acquiredTokens != 1 || sim.replicatedLease(n).Tokens != grantedTokens || n.localTokens() != grantedTokens {
-		t.Errorf("%d accepted; granted %d, the cluster counts %d, the node has %d", r.acquiredTokens, grantedTokens, sim.replicatedLease(n).Tokens, n.localTokens())
+		t.Errorf("%d accepted; granted %d, the cluster counts %d, the node has %d",
+			r.acquiredTokens, grantedTokens, sim.replicatedLease(n).Tokens, n.localTokens())
 	}
 	sim.expectWithinLimits(t, "a")
 }
@@ -119,8 +123,10 @@ func TestScenario03LeaseRequestIsRetriedAfterLostResponse(t *testing.T) {
 	if len(grantedTokenCounts) != 4 || grantedTokenCounts[0] == 0 || grantedTokenCounts[3] != grantedTokenCounts[0] {
 		t.Fatalf("got grants %v, want four equal grants", grantedTokenCounts)
 	}
-	if r.acquiredTokens != 1 || n.localTokens() != grantedTokenCounts[0] || sim.replicatedLease(n).Tokens != grantedTokenCounts[0] {
-		t.Errorf("%d accepted; the cluster counts %d, the node has %d", r.acquiredTokens, sim.replicatedLease(n).Tokens, n.localTokens())
+	if r.acquiredTokens != 1 || n.localTokens() != grantedTokenCounts[0] ||
+		sim.replicatedLease(n).Tokens != grantedTokenCounts[0] {
+		t.Errorf("%d accepted; the cluster counts %d, the node has %d",
+			r.acquiredTokens, sim.replicatedLease(n).Tokens, n.localTokens())
 	}
 	sim.expectWithinLimits(t, "a")
 }
@@ -136,7 +142,8 @@ func TestScenario04NodeCrashesWithAFullLease(t *testing.T) {
 			sim.awaitRequest(sim.send(n, "a", 10))
 			grantedTokens := sim.replicatedLease(n).Tokens
 			if n.localTokens() != grantedTokens || grantedTokens <= 10 {
-				t.Fatalf("setup: after 10 messages the node has %d tokens and the cluster counts %d, want equal and more than 10", n.localTokens(), grantedTokens)
+				t.Fatalf("setup: after 10 messages the node has %d tokens and the cluster counts %d, "+
+					"want equal and more than 10", n.localTokens(), grantedTokens)
 			}
 			n.terminate()
 			sim.runUntil(sim.now + 3*time.Second)
@@ -180,7 +187,8 @@ func testPartitionedNodeUsesLeasedTokens(t *testing.T, healPartition bool) {
 	acceptedBefore := len(sim.acceptancesByAccount["a"])
 	sim.expectAcceptedThenRejected(t, n, freeTokens, ReasonUnavailable)
 	_, _ = sim.sendUntilRejected(otherFollower, "a")
-	if totalAccepted := int64(len(sim.acceptancesByAccount["a"]) - acceptedBefore); totalAccepted > scenarioLimits.Rate || totalAccepted < scenarioLimits.Rate*9/10 {
+	if totalAccepted := int64(len(sim.acceptancesByAccount["a"]) - acceptedBefore); totalAccepted >
+		scenarioLimits.Rate || totalAccepted < scenarioLimits.Rate*9/10 {
 		t.Errorf("%d accepted on both sides of the partition, want nearly %d", totalAccepted, scenarioLimits.Rate)
 	}
 	if !healPartition {
@@ -191,7 +199,8 @@ func testPartitionedNodeUsesLeasedTokens(t *testing.T, healPartition bool) {
 	n.partitionedUntil = sim.now
 	sim.runUntil(sim.now + 2*time.Second)
 	if spentAfter := sim.state.Usage("a", scenarioLimits).SpentTokens; spentAfter < spentBefore+freeTokens {
-		t.Errorf("the cluster counted %d spent before and %d after the partition healed, want %d more", spentBefore, spentAfter, freeTokens)
+		t.Errorf("the cluster counted %d spent before and %d after the partition healed, want %d more",
+			spentBefore, spentAfter, freeTokens)
 	}
 	sim.expectAcceptedThenRejected(t, n, 0, ReasonRateLimit)
 	sim.runUntil(sim.now + simWindow + 3*time.Second)
@@ -224,8 +233,10 @@ func TestScenario08NewLeaderClockSkewIsIgnored(t *testing.T) {
 		}
 		sim.runUntil(sim.now + 3*simWindow)
 		trueElapsedMillis, clusterElapsedMillis := (sim.now - at).Milliseconds(), sim.state.Now-clusterTimeBefore
-		if b == noBug && (clusterElapsedMillis > trueElapsedMillis || clusterElapsedMillis < trueElapsedMillis-2*maxElectionTime.Milliseconds()) {
-			t.Errorf("%d ms of true time have passed, but %d ms of cluster time", trueElapsedMillis, clusterElapsedMillis)
+		if b == noBug && (clusterElapsedMillis > trueElapsedMillis ||
+			clusterElapsedMillis < trueElapsedMillis-2*maxElectionTime.Milliseconds()) {
+			t.Errorf("%d ms of true time have passed, but %d ms of cluster time",
+				trueElapsedMillis, clusterElapsedMillis)
 		}
 		if sim.countAcceptedBetween("a", sim.now-simWindow, sim.now) < int(scenarioLimits.Rate)*8/10 {
 			t.Error("too few messages were accepted after the election")
@@ -260,12 +271,14 @@ func TestScenario12ReportAfterLeaseExpiryStillCounts(t *testing.T) {
 	sawLateReport := false
 	sim.onApply = func(batch []proposal, _ []Response) {
 		for _, a := range batch {
-			sawLateReport = sawLateReport || a.request.Node == n.id && len(a.request.Reports) > 0 && a.request.Reports[0].SpentTokens == 12
+			sawLateReport = sawLateReport ||
+				a.request.Node == n.id && len(a.request.Reports) > 0 && a.request.Reports[0].SpentTokens == 12
 		}
 	}
 	sim.runUntil(n.partitionedUntil - time.Second/2)
 	sim.awaitRequest(sim.send(other, "a", 1))
-	if h := sim.replicatedLease(n); sawLateReport || h.Tokens != grantedLease.Tokens || h.Tokens < 12 || h.isActive(sim.state.Now) {
+	if h := sim.replicatedLease(n); sawLateReport || h.Tokens != grantedLease.Tokens || h.Tokens < 12 ||
+		h.isActive(sim.state.Now) {
 		t.Fatalf("setup: the lease was %+v and is now %+v, want it unchanged and expired", grantedLease, h)
 	}
 	sim.runUntil(sim.now + 2*time.Second)
@@ -295,7 +308,8 @@ func TestScenario13DuplicateReportHasNoEffect(t *testing.T) {
 		t.Helper()
 		usageBefore := sim.state.Usage("a", scenarioLimits)
 		sim.apply(sim.state.Now, spendingProposals)
-		if usageAfter := sim.state.Usage("a", scenarioLimits); usageAfter.SpentTokens != usageBefore.SpentTokens || usageAfter.LeasedTokens != usageBefore.LeasedTokens ||
+		if usageAfter := sim.state.Usage("a", scenarioLimits); usageAfter.SpentTokens != usageBefore.SpentTokens ||
+			usageAfter.LeasedTokens != usageBefore.LeasedTokens ||
 			usageAfter.BucketLevel != usageBefore.BucketLevel {
 			t.Errorf("%s duplicate: usage changed from %+v to %+v", stageDescription, usageBefore, usageAfter)
 		}
@@ -400,7 +414,8 @@ func TestScenario18LeasesSurviveSnapshotAndRestore(t *testing.T) {
 	stateBefore := sim.state
 	sim.restoreSnapshot()
 	if sim.state == stateBefore || sim.replicatedLease(n).Tokens != n.localTokens() {
-		t.Errorf("after the restore the cluster counts %d tokens, but the node has %d", sim.replicatedLease(n).Tokens, n.localTokens())
+		t.Errorf("after the restore the cluster counts %d tokens, but the node has %d",
+			sim.replicatedLease(n).Tokens, n.localTokens())
 	}
 	sim.expectAcceptedThenRejected(t, n, scenarioLimits.Rate-10, ReasonRateLimit)
 	sim.restoreSnapshot()

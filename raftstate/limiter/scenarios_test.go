@@ -46,7 +46,8 @@ func (sim *simulation) countAcceptedBetween(account string, from, to time.Durati
 // the rate limit.
 func TestScenario07IsolatedLeaderGrantsNothing(t *testing.T) {
 	run := func(seed uint64, grantsBeforeCommit bool) (*simulation, error) {
-		sim := newSimulation(t, seed, 3, map[string]Limits{"a": {Rate: 60, Burst: 60, MaxConcurrent: 60}}, reliableNetwork, noBug)
+		sim := newSimulation(t, seed, 3, map[string]Limits{"a": {Rate: 60, Burst: 60, MaxConcurrent: 60}},
+			reliableNetwork, noBug)
 		sim.generateLoad("a", sim.randomNode, 10*time.Millisecond)
 		sim.runUntil(2 * time.Second)
 		isolatedLeader := sim.leader
@@ -127,7 +128,8 @@ func TestScenario14ManyNewAccountsShareFewRaftCommands(t *testing.T) {
 	if err := sim.checkLimitsNotExceeded(); err != nil {
 		t.Error(err)
 	}
-	t.Logf("%d accounts, %d in the replicated state, %d commands", admittedCount, sim.state.UsageByAccount.Len(), sim.commandCount)
+	t.Logf("%d accounts, %d in the replicated state, %d commands",
+		admittedCount, sim.state.UsageByAccount.Len(), sim.commandCount)
 	if int(sim.commandCount) > accountCount/50 {
 		t.Errorf("got %d commands: the lease requests are not batched", sim.commandCount)
 	}
@@ -204,7 +206,8 @@ func TestScenario20NodeRemovedWhileItHoldsLeases(t *testing.T) {
 // and expects the limit to be violated.
 func TestScenario05NodePausedForLongerThanItsLease(t *testing.T) {
 	run := func(seed uint64, b injectedBug) *simulation {
-		sim := newSimulation(t, seed, 3, map[string]Limits{"a": {Rate: 100, Burst: 100, MaxConcurrent: 9}}, reliableNetwork, b)
+		sim := newSimulation(t, seed, 3, map[string]Limits{"a": {Rate: 100, Burst: 100, MaxConcurrent: 9}},
+			reliableNetwork, b)
 		defer sim.close()
 		sim.generateLoad("a", sim.randomNode, 20*time.Millisecond)
 		n := sim.randomNode()

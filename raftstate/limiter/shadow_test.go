@@ -93,7 +93,8 @@ func TestShadowModeCanEndMidRequest(t *testing.T) {
 		l.ShadowMode = false
 		client.UpdatePlans(func(string) (Limits, bool) { return l, true })
 		if got, decision := p.AcquireTokens(t.Context(), 20, 0); got > 8 || decision.Reason == ReasonNone {
-			t.Errorf("after shadow mode ended: acquired %d of 20 tokens (%+v), want at most 8 and a rejection", got, decision)
+			t.Errorf("after shadow mode ended: acquired %d of 20 tokens (%+v), want at most 8 and a rejection",
+				got, decision)
 		}
 	})
 }

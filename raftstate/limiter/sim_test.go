@@ -129,10 +129,13 @@ func (q *eventQueue) Pop() any {
 }
 
 func newSimulation(t testing.TB, seed uint64, nodes int, plans map[string]Limits, f faults, b injectedBug) *simulation {
-	sim := &simulation{rng: rand.New(rand.NewPCG(seed, 7)), faults: f, bug: b, meanRequestTime: 40 * time.Millisecond, state: NewState(),
+	sim := &simulation{rng: rand.New(rand.NewPCG(seed, 7)), faults: f, bug: b, meanRequestTime: 40 * time.Millisecond,
+		state:          NewState(),
 		referenceState: NewState(),
-		plans:          make(map[string][]Limits, len(plans)), acceptancesByAccount: map[string][]acceptedMessage{}, requests: map[string][]*request{},
-		rejections: map[RejectionReason]int{}, storageUnitsByDate: map[string]int64{}, planChanges: map[string][]planChange{}, faultCounts: map[string]int{}, pendingDropsByKind: map[string]int{}}
+		plans:          make(map[string][]Limits, len(plans)), acceptancesByAccount: map[string][]acceptedMessage{},
+		requests:   map[string][]*request{},
+		rejections: map[RejectionReason]int{}, storageUnitsByDate: map[string]int64{},
+		planChanges: map[string][]planChange{}, faultCounts: map[string]int{}, pendingDropsByKind: map[string]int{}}
 	sim.lowMessagesByDate, sim.lowStorageUnitsByDate = map[string]int64{}, map[string]int64{}
 	for a, l := range plans {
 		sim.plans[a] = []Limits{l}
@@ -147,10 +150,16 @@ func newSimulation(t testing.TB, seed uint64, nodes int, plans map[string]Limits
 	sim.repeatAtRandomIntervals(f.meanTimeBetweenCrashes, func() { sim.randomNode().crash() })
 	sim.repeatAtRandomIntervals(f.meanTimeBetweenShutdowns, func() { sim.randomNode().shutDown() })
 	sim.repeatAtRandomIntervals(f.meanTimeBetweenDiskLosses, func() { sim.randomNode().loseDisk() })
-	sim.repeatAtRandomIntervals(f.meanTimeBetweenPauses, func() { sim.randomNode().pause(sim.randomDurationUpTo(15 * time.Second)) })
-	sim.repeatAtRandomIntervals(f.meanTimeBetweenPartitions, func() { sim.randomNode().partition(sim.randomDurationUpTo(4 * time.Minute)) })
+	sim.repeatAtRandomIntervals(f.meanTimeBetweenPauses, func() {
+		sim.randomNode().pause(sim.randomDurationUpTo(15 * time.Second))
+	})
+	sim.repeatAtRandomIntervals(f.meanTimeBetweenPartitions, func() {
+		sim.randomNode().partition(sim.randomDurationUpTo(4 * time.Minute))
+	})
 	sim.repeatAtRandomIntervals(f.meanTimeBetweenPlanChanges, func() {
-		sim.changePlan("changing", Limits{Rate: 10 + sim.rng.Int64N(200), Burst: 1 + sim.rng.Int64N(60), MaxConcurrent: 1 + sim.rng.Int64N(30)})
+		sim.changePlan("changing", Limits{
+			Rate: 10 + sim.rng.Int64N(200), Burst: 1 + sim.rng.Int64N(60), MaxConcurrent: 1 + sim.rng.Int64N(30),
+		})
 	})
 	return sim
 }
@@ -167,7 +176,8 @@ func (sim *simulation) setWindow(window time.Duration) {
 
 // addNode adds a node to the simulation and starts the node's simulated process.
 func (sim *simulation) addNode(id uint16) *simNode {
-	n := &simNode{sim: sim, id: id, clockRate: 1 + sim.faults.maxClockDrift*(2*sim.rng.Float64()-1), newestPlanVersion: map[string]int{}, activePlanVersion: map[string]int{}}
+	n := &simNode{sim: sim, id: id, clockRate: 1 + sim.faults.maxClockDrift*(2*sim.rng.Float64()-1),
+		newestPlanVersion: map[string]int{}, activePlanVersion: map[string]int{}}
 	sim.nodes = append(sim.nodes, n)
 	n.start()
 	return n
@@ -459,7 +469,9 @@ func (sim *simulation) applyLeaseRequest(timestamp int64, req Request) Response 
 	if len(accountsToReclaim) > 0 {
 		for _, n := range sim.nodes {
 			if n.partitionedUntil <= sim.now {
-				sim.schedule(sim.randomDurationUpTo(maxReplicationLag), n, func() { n.client.ReturnUnusedLeases(accountsToReclaim) })
+				sim.schedule(sim.randomDurationUpTo(maxReplicationLag), n, func() {
+					n.client.ReturnUnusedLeases(accountsToReclaim)
+				})
 			}
 		}
 	}

@@ -25,7 +25,8 @@ const (
 // bugsForRandomSimulation lists the deliberate bugs that a random simulation with allFaults can
 // detect. A deliberate bug that is not listed here has an effect only in a specific situation. The
 // test for that situation injects the bug to prove that the test can fail.
-var bugsForRandomSimulation = []injectedBug{bugClockAhead, bugGrantAppliedTwice, bugUnderreportSpentTokens, bugForgetCrashedNodeLease, bugRateWindowTooShort, bugExceedGrantedSlots,
+var bugsForRandomSimulation = []injectedBug{bugClockAhead, bugGrantAppliedTwice, bugUnderreportSpentTokens,
+	bugForgetCrashedNodeLease, bugRateWindowTooShort, bugExceedGrantedSlots,
 	bugRefillWhileLeased,
 	bugLateDuplicateApplied, bugLeaseSurvivesDowngrade, bugUseFullLimitWithoutQuorum}
 
@@ -43,7 +44,8 @@ func (sim *simulation) injectRequestBug(req *Request) {
 			}
 		}
 	case bugLateDuplicateApplied:
-		if s := sim.state.Sessions[req.Node]; s != nil && s.SessionNumber == req.Session && req.Seq > 0 && req.Seq < s.LastResponse.Seq {
+		if s := sim.state.Sessions[req.Node]; s != nil && s.SessionNumber == req.Session && req.Seq > 0 &&
+			req.Seq < s.LastResponse.Seq {
 			newest := s.LastResponse.Seq
 			s.LastResponse.Seq = req.Seq - 1
 			sim.state.Apply(sim.state.Now, withAllNodesReachable(*req), sim.currentLimits)

@@ -46,7 +46,9 @@ func (sim *simulation) applicableLimits(account string, planVersion int) Limits 
 }
 
 func fieldwiseMaxLimits(a, b Limits) Limits {
-	return Limits{Rate: max(a.Rate, b.Rate), Burst: max(a.Burst, b.Burst), MaxConcurrent: max(a.MaxConcurrent, b.MaxConcurrent)}
+	return Limits{
+		Rate: max(a.Rate, b.Rate), Burst: max(a.Burst, b.Burst), MaxConcurrent: max(a.MaxConcurrent, b.MaxConcurrent),
+	}
 }
 
 // checkLimitsNotExceeded returns the first violation of any limit in the simulation so far. It uses
@@ -59,7 +61,9 @@ func fieldwiseMaxLimits(a, b Limits) Limits {
 func (sim *simulation) checkLimitsNotExceeded() error {
 	for account, acceptances := range sim.acceptancesByAccount {
 		slices.SortStableFunc(acceptances, func(a, b acceptedMessage) int { return cmp.Compare(a.at, b.at) })
-		acceptedWithQuorum := slices.DeleteFunc(slices.Clone(acceptances), func(a acceptedMessage) bool { return a.grantedWithoutQuorum })
+		acceptedWithQuorum := slices.DeleteFunc(slices.Clone(acceptances), func(a acceptedMessage) bool {
+			return a.grantedWithoutQuorum
+		})
 		if err := sim.checkSlidingWindowRate(account, acceptedWithQuorum); err != nil {
 			return err
 		}
@@ -110,12 +114,14 @@ func (sim *simulation) checkLimitsWithoutQuorum(account string, accepted []accep
 			acceptedMessages[i].at = acceptedMessages[i].acquiredAt
 		}
 		slices.SortStableFunc(acceptedMessages, func(a, b acceptedMessage) int { return cmp.Compare(a.at, b.at) })
-		if err := sim.checkSlidingWindowRate(fmt.Sprintf("%s, node %d without quorum", account, p.node), acceptedMessages); err != nil {
+		if err := sim.checkSlidingWindowRate(fmt.Sprintf("%s, node %d without quorum", account, p.node),
+			acceptedMessages); err != nil {
 			return err
 		}
 	}
 	for node, acceptedMessages := range acceptedByNode {
-		if err := sim.checkSlidingWindowRate(fmt.Sprintf("%s, node %d without quorum, across restarts", account, node), acceptedMessages); err != nil {
+		if err := sim.checkSlidingWindowRate(fmt.Sprintf("%s, node %d without quorum, across restarts", account, node),
+			acceptedMessages); err != nil {
 			return err
 		}
 		if err := sim.checkTokenBucket(account, acceptedMessages); err != nil {
@@ -134,7 +140,8 @@ func (sim *simulation) checkSlidingWindowRate(account string, accepted []accepte
 			from++
 		}
 		if n := int64(i - from + 1); n > a.limits.Rate {
-			return fmt.Errorf("%s: %d accepted in the %s window ending at %s, limit %d", account, n, sim.rateLimitWindow, a.at, a.limits.Rate)
+			return fmt.Errorf("%s: %d accepted in the %s window ending at %s, limit %d",
+				account, n, sim.rateLimitWindow, a.at, a.limits.Rate)
 		}
 	}
 	return nil
@@ -161,7 +168,8 @@ func (sim *simulation) checkTokenBucket(account string, accepted []acceptedMessa
 		bucketTokens = min(float64(a.limits.Burst), bucketTokens+(a.at-previous.at).Seconds()*perSecond)
 		previous = a
 		if bucketTokens--; bucketTokens < -1e-3 {
-			return fmt.Errorf("%s: the bucket of %d is overdrawn by %.3f at %s", account, a.limits.Burst, -bucketTokens, a.at)
+			return fmt.Errorf("%s: the bucket of %d is overdrawn by %.3f at %s",
+				account, a.limits.Burst, -bucketTokens, a.at)
 		}
 	}
 	return nil
@@ -182,7 +190,8 @@ func (sim *simulation) checkConcurrency(account string, requests []*request) err
 		if to == 0 {
 			to = sim.now
 		}
-		requestBoundaries = append(requestBoundaries, concurrencyChange{r.admittedAt, 1, r.limits.MaxConcurrent}, concurrencyChange{min(to, r.admittedAt+LeaseDuration), -1, 0})
+		requestBoundaries = append(requestBoundaries, concurrencyChange{r.admittedAt, 1, r.limits.MaxConcurrent},
+			concurrencyChange{min(to, r.admittedAt+LeaseDuration), -1, 0})
 	}
 	slices.SortFunc(requestBoundaries, func(a, b concurrencyChange) int {
 		// At equal times, the end of one request sorts before the start of another.

@@ -54,8 +54,13 @@ func (n *simNode) start() {
 	n.incarnation++
 	n.up, n.startedAt, n.clock = true, n.sim.now, n.newClock()
 	n.noLeader = false
-	local := NewLocalServer(LocalConfig{Plans: fakePlans{func() time.Duration { return n.sim.rateLimitWindow }, n.currentLimits}, NodeCount: n.planLimitDivisor, Now: n.monotonicTime})
-	client := NewClient(Config{Node: n.id, LeaseServer: n, Now: n.monotonicTime, WallClock: func() time.Time { return simStartTime.Add(n.sim.now) },
+	local := NewLocalServer(LocalConfig{
+		Plans:     fakePlans{func() time.Duration { return n.sim.rateLimitWindow }, n.currentLimits},
+		NodeCount: n.planLimitDivisor, Now: n.monotonicTime,
+	})
+	client := NewClient(Config{Node: n.id, LeaseServer: n, Now: n.monotonicTime, WallClock: func() time.Time {
+		return simStartTime.Add(n.sim.now)
+	},
 		OnQuotaThreshold: func(string, int64) {}, LeaseSource: n.leaseSource, LocalServer: local}, n.sim.rng.Uint64())
 	client.waitForSignal = n.wait
 	n.client = client
@@ -155,7 +160,10 @@ func (n *simNode) shutDown() {
 		n.sim.deposeLeader()
 	}
 	n.sim.schedule(time.Second, n, n.cancelRun)
-	n.sim.schedule(2*time.Second, n, func() { n.terminate(); n.sim.schedule(n.sim.randomDurationUpTo(3*time.Second), n, n.start) })
+	n.sim.schedule(2*time.Second, n, func() {
+		n.terminate()
+		n.sim.schedule(n.sim.randomDurationUpTo(3*time.Second), n, n.start)
+	})
 }
 
 // pause suspends the process for d, while its clock keeps running.
@@ -252,7 +260,8 @@ func (n *simNode) sendLeaseRequest(req *Request, onResponse func(*Response)) {
 		}
 		if n.partitionedUntil > sim.now {
 			if n.uncommittedState != nil {
-				resp, _ := n.uncommittedState.Apply(sim.now.Milliseconds(), withAllNodesReachable(*req), sim.currentLimits)
+				resp, _ := n.uncommittedState.Apply(sim.now.Milliseconds(), withAllNodesReachable(*req),
+					sim.currentLimits)
 				sim.schedule(delay, n, func() { onResponse(&resp) })
 			}
 			continue
@@ -331,7 +340,8 @@ func (n *simNode) serve(r *request) {
 			sim.rejections[r.admitDecision.Reason]++
 			return
 		}
-		r.admittedAt, r.limits, r.admittedLocally = sim.now, sim.applicableLimits(r.account, n.newestPlanVersion[r.account]), n.client.LeaseSource() == LeaseSourceLocal
+		r.admittedAt, r.limits, r.admittedLocally = sim.now,
+			sim.applicableLimits(r.account, n.newestPlanVersion[r.account]), n.client.LeaseSource() == LeaseSourceLocal
 		sim.requests[r.account] = append(sim.requests[r.account], r)
 		n.inFlightRequests = append(n.inFlightRequests, r)
 		r.planVersion = n.newestPlanVersion[r.account]
@@ -342,7 +352,8 @@ func (n *simNode) serve(r *request) {
 		r.acquiredTokens, r.tokenDecision = p.AcquireTokens(context.Background(), r.messageCount, leave)
 		if r.acquiredTokens > 0 && r.storageUnits > 0 {
 			r.quotaDay = dateInBerlin(sim.now)
-			if decision := p.AcquireStorage(context.Background(), r.storageUnits, leave); decision.Reason != ReasonNone {
+			if decision := p.AcquireStorage(context.Background(), r.storageUnits,
+				leave); decision.Reason != ReasonNone {
 				p.ChargeOrRefundTokens(0)
 				r.acquiredTokens, r.tokenDecision = 0, decision
 			}
@@ -354,7 +365,8 @@ func (n *simNode) serve(r *request) {
 		if r.messageCount == 1 {
 			r.planVersion = n.newestPlanVersion[r.account]
 		}
-		r.reservedTokens, r.acquiredAt, r.nodeIncarnation, r.tokensAcquiredLocally = r.acquiredTokens, sim.now, n.incarnation, n.client.LeaseSource() == LeaseSourceLocal
+		r.reservedTokens, r.acquiredAt, r.nodeIncarnation, r.tokensAcquiredLocally = r.acquiredTokens, sim.now,
+			n.incarnation, n.client.LeaseSource() == LeaseSourceLocal
 		if r.tokensAcquiredLocally && r.acquiredTokens > 0 {
 			sim.faultCounts["message accepted without quorum"]++
 		}
@@ -407,6 +419,9 @@ func (n *simNode) recordAccepted(r *request, messages int64) {
 	}
 	for range messages {
 		n.sim.acceptancesByAccount[r.account] = append(n.sim.acceptancesByAccount[r.account],
-			acceptedMessage{at, r.acquiredAt, n.sim.applicableLimits(r.account, r.planVersion), processID{n.id, r.nodeIncarnation}, r.tokensAcquiredLocally})
+			acceptedMessage{
+				at, r.acquiredAt, n.sim.applicableLimits(r.account, r.planVersion), processID{n.id, r.nodeIncarnation},
+				r.tokensAcquiredLocally,
+			})
 	}
 }

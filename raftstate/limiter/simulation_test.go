@@ -11,11 +11,14 @@ import (
 )
 
 // allFaults enables every fault that the protocol must tolerate.
-var allFaults = faults{lossProbability: 0.02, duplicateProbability: 0.1, maxDelay: 20 * time.Millisecond, lateDuplicateProbability: 0.3, meanTimeBetweenElections: 40 * time.Second,
+var allFaults = faults{lossProbability: 0.02, duplicateProbability: 0.1, maxDelay: 20 * time.Millisecond,
+	lateDuplicateProbability: 0.3, meanTimeBetweenElections: 40 * time.Second,
 	meanTimeBetweenCrashes:   50 * time.Second,
-	meanTimeBetweenShutdowns: 100 * time.Second, meanTimeBetweenDiskLosses: 150 * time.Second, meanTimeBetweenPauses: 60 * time.Second, meanTimeBetweenPartitions: 90 * time.Second,
-	meanTimeBetweenPlanChanges: 30 * time.Second, maxClockDrift: 0.001, rejectAfterAdmitProbability: 0.05, enforceLocallyWithoutQuorum: true,
-	lowPriorityProbability: 0.3}
+	meanTimeBetweenShutdowns: 100 * time.Second, meanTimeBetweenDiskLosses: 150 * time.Second,
+	meanTimeBetweenPauses: 60 * time.Second, meanTimeBetweenPartitions: 90 * time.Second,
+	meanTimeBetweenPlanChanges: 30 * time.Second, maxClockDrift: 0.001, rejectAfterAdmitProbability: 0.05,
+	enforceLocallyWithoutQuorum: true,
+	lowPriorityProbability:      0.3}
 
 var simPlans = map[string]Limits{
 	"hot":      {Rate: 200, Burst: 40, MaxConcurrent: 20},
@@ -29,7 +32,9 @@ func simulate(t testing.TB, seed uint64, f faults, b injectedBug, length time.Du
 	defer sim.close()
 	sim.generateLoad("hot", sim.randomNode, 25*time.Millisecond)
 	sim.generateLoad("small", sim.randomNode, 700*time.Millisecond)
-	sim.generateLoad("moving", func() *simNode { return sim.nodes[int(sim.now/(7*time.Second))%3] }, 80*time.Millisecond)
+	sim.generateLoad("moving", func() *simNode {
+		return sim.nodes[int(sim.now/(7*time.Second))%3]
+	}, 80*time.Millisecond)
 	sim.generateLoad("changing", sim.randomNode, 60*time.Millisecond)
 	sim.runUntil(length)
 	return sim, sim.checkLimitsNotExceeded()
@@ -74,7 +79,8 @@ func TestProperty13_SlidingWindowUnderFaults(t *testing.T) {
 func TestSimulationIsDeterministic(t *testing.T) {
 	history := func(seed uint64) string {
 		sim, err := simulate(t, seed, allFaults, noBug, 2*time.Minute)
-		return fmt.Sprint(err, sim.stepCount, sim.commandCount, sim.acceptancesByAccount, sim.faultCounts) + string(encodeState(sim.state))
+		return fmt.Sprint(err, sim.stepCount, sim.commandCount, sim.acceptancesByAccount, sim.faultCounts) +
+			string(encodeState(sim.state))
 	}
 	firstHistory, secondHistory := history(1), history(1)
 	if firstHistory != secondHistory {
@@ -128,7 +134,8 @@ func TestClientOverLimitStillGetsNearlyFullRate(t *testing.T) {
 			sim.generateLoad("a", func() *simNode { return test.pickNode(sim) }, 5*time.Millisecond)
 			sim.runUntil(2 * time.Minute)
 			sim.expectWithinLimits(t, "a")
-			fractionOfPlan := float64(len(sim.acceptancesByAccount["a"])) / (120/simWindow.Seconds()*float64(l.Rate) + float64(l.Burst))
+			fractionOfPlan := float64(len(sim.acceptancesByAccount["a"])) / (120/simWindow.Seconds()*float64(l.Rate) +
+				float64(l.Burst))
 			t.Logf("%.4f of the plan", fractionOfPlan)
 			if fractionOfPlan < test.want {
 				t.Errorf("got %.4f of the plan, want at least %.2f", fractionOfPlan, test.want)

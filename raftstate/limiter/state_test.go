@@ -55,10 +55,14 @@ func checksumOfScriptedRun(t *testing.T) string {
 		h := &heldTokens[node][accountIndex]
 		spentTokens := rng.Int64N(*h + 1)
 		*h -= spentTokens
-		report := AccountLeaseReport{Account: fmt.Sprint("account-", accountIndex), SpentTokens: spentTokens, UnspentTokens: *h, NeededTokens: rng.Int64N(3), PrefetchTokens: rng.Int64N(5),
+		report := AccountLeaseReport{Account: fmt.Sprint("account-", accountIndex), SpentTokens: spentTokens,
+			UnspentTokens: *h, NeededTokens: rng.Int64N(3), PrefetchTokens: rng.Int64N(5),
 			InFlight: rng.Int64N(3)}
 		report.WantedSlots = report.InFlight + rng.Int64N(3)
-		req := Request{Node: uint16(node), Session: sessionByNode[node], Seq: uint64(step + 1), Reports: []AccountLeaseReport{report}}
+		req := Request{
+			Node: uint16(node), Session: sessionByNode[node], Seq: uint64(step + 1),
+			Reports: []AccountLeaseReport{report},
+		}
 		resp, _ := s.Apply(now, withAllNodesReachable(req), limitsOf)
 		*h += resp.Grants[0].Tokens
 	}

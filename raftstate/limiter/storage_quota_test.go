@@ -31,7 +31,8 @@ func TestStorageQuotaHoldsUnderFaults(t *testing.T) {
 				return fmt.Errorf("seed %d: %d units stored on %s, quota %d", seed, n, date, quota)
 			}
 		}
-		if b == noBug && (len(sim.storageUnitsByDate) != 2 || sim.storageUnitsByDate["2026-03-28"] < quota/2 || sim.storageUnitsByDate["2026-03-29"] < quota/2 ||
+		if b == noBug && (len(sim.storageUnitsByDate) != 2 || sim.storageUnitsByDate["2026-03-28"] < quota/2 ||
+			sim.storageUnitsByDate["2026-03-29"] < quota/2 ||
 			sim.rejections[ReasonStorageQuota] == 0) {
 			t.Logf("seed %d was inactive: stored %v, rejected %v", seed, sim.storageUnitsByDate, sim.rejections)
 			lowTrafficSeedCount++
@@ -58,14 +59,16 @@ func TestStorageQuotaHoldsUnderFaults(t *testing.T) {
 // rejected and told to retry at the next midnight in the account's time zone. A retry at that time
 // is admitted. Rejected requests consume no quota.
 func TestStorageQuotaCanBeFullyUsed(t *testing.T) {
-	sim := newFaultFreeSimulation(t, Limits{Rate: 200, Burst: 200, MaxConcurrent: 6, QuotaLimits: [3]int64{0, 0, 1000}, TimeZone: "Europe/Berlin"})
+	sim := newFaultFreeSimulation(t,
+		Limits{Rate: 200, Burst: 200, MaxConcurrent: 6, QuotaLimits: [3]int64{0, 0, 1000}, TimeZone: "Europe/Berlin"})
 	store := func(node int, units int64) (decision Decision) {
 		// Other nodes may still hold unused tokens, and the cluster needs up to a second to reclaim
 		// them. The request may be rejected until then, so retry a few times.
 		for range 5 {
 			r := &request{account: "a", messageCount: 1, storageUnits: units, duration: time.Millisecond}
 			sim.schedule(0, sim.nodes[node], func() { sim.nodes[node].serve(r) })
-			if decision = sim.awaitRequest(r).decision(); decision.RetryAfter == 0 || decision.RetryAfter > 3*time.Second {
+			if decision = sim.awaitRequest(r).decision(); decision.RetryAfter == 0 ||
+				decision.RetryAfter > 3*time.Second {
 				break
 			}
 			sim.runUntil(sim.now + decision.RetryAfter)
@@ -78,8 +81,10 @@ func TestStorageQuotaCanBeFullyUsed(t *testing.T) {
 		}
 	}
 	decision, quotaResetsAt := store(0, 101), time.Date(2026, 3, 28, 23, 0, 0, 0, time.UTC)
-	if wait := quotaResetsAt.Sub(simStartTime.Add(sim.now)); decision.Reason != ReasonStorageQuota || decision.RetryAfter < wait || decision.RetryAfter > wait+3*time.Second {
-		t.Errorf("101 units with 100 left: got reason %v and retry after %v, want bytes and %v", decision.Reason, decision.RetryAfter, wait)
+	if wait := quotaResetsAt.Sub(simStartTime.Add(sim.now)); decision.Reason != ReasonStorageQuota ||
+		decision.RetryAfter < wait || decision.RetryAfter > wait+3*time.Second {
+		t.Errorf("101 units with 100 left: got reason %v and retry after %v, want bytes and %v",
+			decision.Reason, decision.RetryAfter, wait)
 	}
 	if lastDecision := store(1, 100); lastDecision.Reason != ReasonNone {
 		t.Errorf("100 units with 100 left: rejected with reason %v, want allowed", lastDecision.Reason)

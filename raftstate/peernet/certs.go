@@ -256,7 +256,8 @@ func (n *Net) verifyPeer(conn *tls.ConnectionState, node uint16) error {
 	}
 	caPEM, err := disk.ReadSecret(n.cfg.TLS.CAFile)
 	presentedCert := verifiedCert{string(chain[0].Raw), string(caPEM)}
-	if cached, _ := n.verifiedCerts.Load(node); err == nil && cached == presentedCert && time.Now().Before(chain[0].NotAfter) {
+	if cached, _ := n.verifiedCerts.Load(node); err == nil && cached == presentedCert &&
+		time.Now().Before(chain[0].NotAfter) {
 		return nil
 	}
 	roots, err := n.cfg.TLS.loadCAPool()

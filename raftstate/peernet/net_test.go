@@ -19,7 +19,10 @@ import (
 
 // startNet starts a node with an "echo" handler, and registers its address in the shared map
 // addresses. An empty incarnationID simulates a node without Raft state.
-func startNet(t *testing.T, node uint16, incarnationID string, files TLSFiles, addresses map[uint16]string, options ...func(*Config)) *Net {
+func startNet(
+	t *testing.T, node uint16, incarnationID string, files TLSFiles, addresses map[uint16]string,
+	options ...func(*Config),
+) *Net {
 	t.Helper()
 	cfg := Config{Node: node, Listen: "127.0.0.1:0", TLS: files, Logger: slog.New(slog.DiscardHandler),
 		Network: sim.NetworkOf(t).Host(fmt.Sprint("node", node)),
@@ -76,7 +79,10 @@ func TestOnlyAuthenticatedClusterMembersAreAccepted(t *testing.T) {
 		}
 		files := func(dir string, node uint16) TLSFiles {
 			cert, key := NodeCertFileNames(node)
-			return TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, CAFile)}
+			return TLSFiles{
+				CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key),
+				CAFile: filepath.Join(dir, CAFile),
+			}
 		}
 		untrustedFiles := files(otherCADir, 1)
 		untrustedFiles.CAFile = files(dir, 1).CAFile
@@ -102,7 +108,8 @@ func TestOnlyAuthenticatedClusterMembersAreAccepted(t *testing.T) {
 			"certificate from another CA": {"ours", untrustedFiles, false},
 			"no TLS":                      {"ours", TLSFiles{}, false},
 		} {
-			if err := callEcho(t, startNet(t, 1, test.incarnationID, test.files, addresses), 2); (err == nil) != test.wantAccepted {
+			if err := callEcho(t, startNet(t, 1, test.incarnationID, test.files, addresses),
+				2); (err == nil) != test.wantAccepted {
 				t.Errorf("%s: got %v, want accepted %v", name, err, test.wantAccepted)
 			}
 		}
@@ -127,12 +134,17 @@ func TestRevocationAppliesToOpenConnections(t *testing.T) {
 		}
 		tlsFilesFor := func(node uint16) TLSFiles {
 			cert, key := NodeCertFileNames(node)
-			return TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, CAFile)}
+			return TLSFiles{
+				CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key),
+				CAFile: filepath.Join(dir, CAFile),
+			}
 		}
 		addresses := map[uint16]string{}
 		var nodeRemoved atomic.Bool
 		caller := startNet(t, 1, "g", tlsFilesFor(1), addresses)
-		startNet(t, 2, "g", tlsFilesFor(2), addresses, func(c *Config) { c.Peers = fakePeers{addresses, func() bool { return !nodeRemoved.Load() }} })
+		startNet(t, 2, "g", tlsFilesFor(2), addresses, func(c *Config) {
+			c.Peers = fakePeers{addresses, func() bool { return !nodeRemoved.Load() }}
+		})
 		originalCA, err := os.ReadFile(tlsFilesFor(2).CAFile)
 		if err != nil {
 			t.Fatal(err)
@@ -211,7 +223,8 @@ func TestCertificatesAreReloaded(t *testing.T) {
 			t.Fatal(err)
 		}
 		if presentedSerial() == serialBefore || certExpiry.IsZero() || !caExpiry.After(certExpiry) {
-			t.Errorf("the new certificate is not in use, or the expiry times are wrong: certificate %v, CA %v", certExpiry, caExpiry)
+			t.Errorf("the new certificate is not in use, or the expiry times are wrong: certificate %v, CA %v",
+				certExpiry, caExpiry)
 		}
 	})
 }
@@ -246,7 +259,9 @@ func TestNodeDirectoryDoesNotContainCAKey(t *testing.T) {
 			t.Fatal(err)
 		}
 		cert, key := NodeCertFileNames(node)
-		files := TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, CAFile)}
+		files := TLSFiles{
+			CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, CAFile),
+		}
 		if err := files.Check(); err != nil {
 			t.Errorf("node %d: %v", node, err)
 		}
@@ -264,7 +279,8 @@ func TestCertificateDoesNotOutliveCA(t *testing.T) {
 		caTemplate := newCertTemplate("old", days)
 		caTemplate.NotBefore = caTemplate.NotAfter.AddDate(0, 0, -60)
 		caTemplate.IsCA, caTemplate.BasicConstraintsValid, caTemplate.KeyUsage = true, true, x509.KeyUsageCertSign
-		if err := issueCertificate(filepath.Join(dir, CAFile), filepath.Join(dir, CAKeyFile), caTemplate, tls.Certificate{}); err != nil {
+		if err := issueCertificate(filepath.Join(dir, CAFile), filepath.Join(dir, CAKeyFile), caTemplate,
+			tls.Certificate{}); err != nil {
 			t.Fatal(err)
 		}
 		_, err := GenerateCertificates(dir, dir, []uint16{1})
@@ -275,9 +291,12 @@ func TestCertificateDoesNotOutliveCA(t *testing.T) {
 			continue
 		}
 		cert, key := NodeCertFileNames(1)
-		certExpiry, caExpiry := TLSFiles{filepath.Join(dir, cert), filepath.Join(dir, key), filepath.Join(dir, CAFile)}.certAndCAExpiry()
+		certExpiry, caExpiry := TLSFiles{
+			filepath.Join(dir, cert), filepath.Join(dir, key), filepath.Join(dir, CAFile),
+		}.certAndCAExpiry()
 		if err != nil || certExpiry.IsZero() || !certExpiry.Equal(caExpiry) {
-			t.Errorf("got error %v, certificate expiry %v and CA expiry %v, want equal expiry times", err, certExpiry, caExpiry)
+			t.Errorf("got error %v, certificate expiry %v and CA expiry %v, want equal expiry times",
+				err, certExpiry, caExpiry)
 		}
 	}
 }

@@ -13,7 +13,8 @@ func TestDescribePendingMessages(t *testing.T) {
 		want   string
 	}{
 		{Member{Node: 2}, ""},
-		{Member{Node: 2, Summary: &NodeSummary{Backlog: 7}}, "Its WAL held 7 more messages, which may exist only on its disk."},
+		{Member{Node: 2, Summary: &NodeSummary{Backlog: 7}},
+			"Its WAL held 7 more messages, which may exist only on its disk."},
 		{Member{Node: 2, Summary: &NodeSummary{Backlog: 7, ReplicaNode: 3}},
 			"Its WAL held 7 more messages. Node 3 has replicas of them and will store them within two minutes."},
 		{Member{Node: 2, Queues: []DeliveryQueue{{Owner: 2, PendingCount: 5}}},

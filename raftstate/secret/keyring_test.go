@@ -27,7 +27,8 @@ func TestFirstKeyEncryptsAndAllKeysDecrypt(t *testing.T) {
 	for _, plaintext := range []Text{"a", "ab", "abc", "Bearer hush"} {
 		stored, err := newKeyring("1", "2").Encrypt(plaintext)
 		again, _ := newKeyring("1").Encrypt(plaintext)
-		if err != nil || stored == again || stored.KeyID() != again.KeyID() || stored.PlaintextLength() != len(plaintext) {
+		if err != nil || stored == again || stored.KeyID() != again.KeyID() ||
+			stored.PlaintextLength() != len(plaintext) {
 			t.Fatalf("%q was encrypted as %q and %q: %v", plaintext, stored, again, err)
 		}
 		if got, err := newKeyring("2", "-", "1").Decrypt(stored); got != string(plaintext) || err != nil {
@@ -64,7 +65,8 @@ func TestEncryptedURLKeepsOnlyItsOriginAndIdentity(t *testing.T) {
 	const plain URL = "https://example.org:8443/hush?token=hush"
 	ciphertext, _ := newKeyring("1").Encrypt(plain.Text())
 	stored := plain.WithText(ciphertext)
-	if stored.Text() != ciphertext || stored.Origin() != "https://example.org:8443" || strings.Contains(string(stored), "hush") ||
+	if stored.Text() != ciphertext || stored.Origin() != "https://example.org:8443" ||
+		strings.Contains(string(stored), "hush") ||
 		!stored.Equal(plain) || stored.Equal(plain+"2") || stored.WithText(ciphertext) != stored {
 		t.Errorf("got %q", stored)
 	}

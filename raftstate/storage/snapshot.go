@@ -52,8 +52,9 @@ func (s *SnapshotStore) Create(
 	version raft.SnapshotVersion, index, term uint64, members raft.Configuration,
 	membersIndex uint64, _ raft.Transport,
 ) (raft.SnapshotSink, error) {
-	return &snapshotSink{store: s, meta: raft.SnapshotMeta{Version: version, ID: strconv.FormatUint(index, 10), Index: index, Term: term,
-		Configuration: members, ConfigurationIndex: membersIndex}}, nil
+	return &snapshotSink{store: s,
+		meta: raft.SnapshotMeta{Version: version, ID: strconv.FormatUint(index, 10), Index: index, Term: term,
+			Configuration: members, ConfigurationIndex: membersIndex}}, nil
 }
 
 // List implements raft.SnapshotStore. It returns at most one snapshot.

@@ -110,7 +110,8 @@ func Open(cfg Config) (*Storage, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &Storage{Dir: cfg.Dir, IncarnationID: incarnationID, checkCommand: cfg.CheckCommand, Snapshots: &SnapshotStore{path: filepath.Join(cfg.Dir, SnapshotFile)}}
+	s := &Storage{Dir: cfg.Dir, IncarnationID: incarnationID, checkCommand: cfg.CheckCommand,
+		Snapshots: &SnapshotStore{path: filepath.Join(cfg.Dir, SnapshotFile)}}
 	if incarnationID != "" {
 		if err := s.verifyAndReplay(cfg); err != nil {
 			return nil, err

@@ -16,11 +16,14 @@ import (
 // A disk error must not be reported as corruption. An operator who then restored a backup would
 // needlessly lose all later changes.
 func TestDiskErrorIsNotReportedAsCorruption(t *testing.T) {
-	for err, wantCorrupt := range map[error]bool{syscall.EIO: false, syscall.ENOSPC: false, errors.New("invalid database"): true} {
+	for err, wantCorrupt := range map[error]bool{
+		syscall.EIO: false, syscall.ENOSPC: false, errors.New("invalid database"): true,
+	} {
 		got := classifyOpenError("/data/raft/raft.db", err)
 		if errors.As(got, new(*CorruptError)) != wantCorrupt || !strings.Contains(got.Error(), "/data/raft/raft.db") ||
 			!errors.Is(got, err) {
-			t.Errorf("classifyOpenError(%v) = %v, want it to wrap the error, name the file, and report only real corruption", err, got)
+			t.Errorf("classifyOpenError(%v) = %v, want it to wrap the error, name the file, "+
+				"and report only real corruption", err, got)
 		}
 	}
 }

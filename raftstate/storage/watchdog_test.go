@@ -26,7 +26,9 @@ func (l *slowRaftLogStore) StoreLogs(logs []*raft.Log) error {
 // the write completes.
 func TestWatchdogReportsStallAfterTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newTestWatchdog(&slowRaftLogStore{raft.NewInmemStore(), time.Minute}, nil, func(err error) { t.Error(err) })
+		w := newTestWatchdog(&slowRaftLogStore{raft.NewInmemStore(), time.Minute}, nil, func(err error) {
+			t.Error(err)
+		})
 		writeErr := make(chan error)
 		go func() { writeErr <- w.StoreLogs([]*raft.Log{{Index: 1, Term: 1}}) }()
 		time.Sleep(logWriteStallTimeout)
@@ -50,7 +52,9 @@ func newTestWatchdog(log interface {
 	if checkSync == nil {
 		checkSync = func() error { return nil }
 	}
-	return &WatchdogLogStore{LogStore: log, StableStore: log, checkSync: checkSync, checkCommand: func([]byte) error { return nil }, onFatalError: onFatalError}
+	return &WatchdogLogStore{LogStore: log, StableStore: log, checkSync: checkSync, checkCommand: func([]byte) error {
+		return nil
+	}, onFatalError: onFatalError}
 }
 
 // If the WatchdogLogStore's sync check finds that the file system has failed, the write must fail.
@@ -98,7 +102,8 @@ func TestFailedTermWriteIsFatal(t *testing.T) {
 		conf.LocalID, conf.Logger = "1", hclog.NewNullLogger()
 		address, transport := raft.NewInmemTransport("")
 		servers := raft.Configuration{Servers: []raft.Server{{ID: "1", Address: address}}}
-		if err := raft.BootstrapCluster(conf, store, store, raft.NewDiscardSnapshotStore(), transport, servers); err != nil {
+		if err := raft.BootstrapCluster(conf, store, store, raft.NewDiscardSnapshotStore(), transport,
+			servers); err != nil {
 			t.Fatal(err)
 		}
 		w.StableStore = fullDiskStore{store, 2} // Fail the write of term 2, which is the term of the first election.

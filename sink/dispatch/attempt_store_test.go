@@ -24,7 +24,9 @@ func (q rereadObserver) FindDelivery(ctx context.Context, id message.ID) (*sink.
 	return q.Queue.FindDelivery(ctx, id)
 }
 
-func (q rereadObserver) FindOwnedDeliveries(ctx context.Context, ids []message.ID) ([]*sink.Delivery, []message.ID, error) {
+func (q rereadObserver) FindOwnedDeliveries(
+	ctx context.Context, ids []message.ID,
+) ([]*sink.Delivery, []message.ID, error) {
 	defer q.afterRead(ids...)
 	return q.Queue.FindOwnedDeliveries(ctx, ids)
 }
@@ -54,7 +56,8 @@ func TestBacklogIsRereadInBatchesWithinProvidersRate(t *testing.T) {
 			}
 		}}
 		channels := map[string]dispatch.ChannelSettings{"email": {Channel: channel, MaxPerSecond: perSecond}}
-		h := startDispatcherWithWrappedQueue(t, queue, observer, dispatch.Config{Settings: dispatch.Settings{Channels: channels}})
+		h := startDispatcherWithWrappedQueue(t, queue, observer,
+			dispatch.Config{Settings: dispatch.Settings{Channels: channels}})
 		synctest.Wait() // until the first scan has ended, the cache takes no handoffs
 		for i := range 10 * perSecond {
 			queue.insert(true, newEmail("a", "a.example", i))
@@ -87,7 +90,8 @@ func TestMessageSuppressedByThisNodeAfterRereadIsNotSent(t *testing.T) {
 			time.Sleep(time.Millisecond)
 		}}
 		channels := map[string]dispatch.ChannelSettings{"email": {Channel: channel, MaxConcurrency: 1}}
-		h := startDispatcherWithWrappedQueue(t, queue, observer, dispatch.Config{Settings: dispatch.Settings{Channels: channels}})
+		h := startDispatcherWithWrappedQueue(t, queue, observer,
+			dispatch.Config{Settings: dispatch.Settings{Channels: channels}})
 		defer h.stop()
 		queue.insert(true, newEmail("a", "a.example", 1), newEmail("a", "a.example", 2))
 		ids := <-reread
@@ -106,7 +110,9 @@ type reservationChecker struct {
 	t *testing.T
 }
 
-func (q reservationChecker) ScanSubqueues(ctx context.Context, after sink.Subqueue, limit int) ([]sink.Subqueue, error) {
+func (q reservationChecker) ScanSubqueues(
+	ctx context.Context, after sink.Subqueue, limit int,
+) ([]sink.Subqueue, error) {
 	if !sink.HasReservedConnections(ctx) {
 		q.t.Error("a scan has no reserved connection")
 	}
@@ -124,7 +130,8 @@ func TestDispatcherUsesReservedConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, settings := newFakeStore().queueForNewProcess(1, 1), webhookSettings(&fakeChannel{})
 		settings.UnknownOutcomePolicy = dispatch.FailOnUnknownOutcome
-		h := startDispatcherWithWrappedQueue(t, queue, reservationChecker{queue, t}, dispatch.Config{Settings: settings})
+		h := startDispatcherWithWrappedQueue(t, queue, reservationChecker{queue, t},
+			dispatch.Config{Settings: settings})
 		defer h.stop()
 		queue.insert(true, newWebhook("a", "x", 0))
 		queue.waitForPending(0)

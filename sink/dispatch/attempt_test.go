@@ -23,7 +23,9 @@ func TestAttemptsArePickedOnlyAsFastAsTheyRun(t *testing.T) {
 		Logger: slog.New(slog.DiscardHandler), NodeCount: func() int { return 1 }})
 	d.attempts = &attemptGroup{}
 	for i := range 2 * maxStartingAttempts {
-		r := message.Record{ID: message.NewID(1, uint16(i), 1, message.Normal, 0), Destination: fmt.Sprint("webhook:", i)}
+		r := message.Record{
+			ID: message.NewID(1, uint16(i), 1, message.Normal, 0), Destination: fmt.Sprint("webhook:", i),
+		}
 		r.Priority = message.Normal
 		d.channelsByName["webhook"].cache.addDelivery(&sink.Delivery{Record: r}, false)
 	}

@@ -31,7 +31,9 @@ func markSuppressed(t *testing.T, queue *fakeQueue, id message.ID) {
 // retried.
 func TestMessageFinalizedDuringAttemptIsNotRetried(t *testing.T) {
 	for _, want := range []message.Status{message.Canceled, message.Suppressed} {
-		for _, response := range []*sink.DeliveryError{responseError(sink.OutcomeTemporaryFailure, "451"), responseError(sink.OutcomeChannelStopped, "401")} {
+		for _, response := range []*sink.DeliveryError{
+			responseError(sink.OutcomeTemporaryFailure, "451"), responseError(sink.OutcomeChannelStopped, "401"),
+		} {
 			t.Run(want.String()+"/"+response.ChannelCode, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					requests := make(chan message.ID, 1000)
@@ -56,7 +58,8 @@ func TestMessageFinalizedDuringAttemptIsNotRetried(t *testing.T) {
 					}
 					time.Sleep(time.Hour)
 					if n := queue.countByStatus(); n[want] != 1 || len(requests) > 0 {
-						t.Errorf("got %v after %d more requests, want the message %s after none", n, len(requests), want)
+						t.Errorf("got %v after %d more requests, want the message %s after none",
+							n, len(requests), want)
 					}
 				})
 			})
@@ -80,7 +83,9 @@ func TestCancelAllCancelsMessageAboutToBeSent(t *testing.T) {
 		isSuspended := func(string) bool { return accountSuspended.Load() }
 		queue := newFakeStore().queueForNewProcess(1, 7)
 		serialChannels := map[string]dispatch.ChannelSettings{"email": {Channel: channel, MaxConcurrency: 1}}
-		h := startDispatcher(t, queue, dispatch.Config{Settings: dispatch.Settings{Channels: serialChannels}, Policy: fakePolicy{isSuspended: isSuspended}})
+		h := startDispatcher(t, queue, dispatch.Config{
+			Settings: dispatch.Settings{Channels: serialChannels}, Policy: fakePolicy{isSuspended: isSuspended},
+		})
 		defer h.stop()
 		queue.insert(true, newEmail("a", "a.example", 1), newEmail("a", "a.example", 2))
 		time.Sleep(requestDuration - time.Second)
@@ -117,7 +122,9 @@ func TestMessageSuppressedByAnotherNodeIsNotSent(t *testing.T) {
 		serialChannels := map[string]dispatch.ChannelSettings{"email": {Channel: channel, MaxConcurrency: 1}}
 		h := startDispatcher(t, queue, dispatch.Config{Settings: dispatch.Settings{Channels: serialChannels}})
 		defer h.stop()
-		messages := []message.Record{newEmail("a", "a.example", 1), newEmail("a", "a.example", 2), newEmail("a", "a.example", 3)}
+		messages := []message.Record{
+			newEmail("a", "a.example", 1), newEmail("a", "a.example", 2), newEmail("a", "a.example", 3),
+		}
 		for i := range messages {
 			messages[i].ID = message.NewID(uint64(time.Now().UnixMilli()), uint16(i), 1, message.Normal, uint64(i+1))
 		}
@@ -151,7 +158,8 @@ func TestCancellationThatOutlastsLeaseIsMaybeSent(t *testing.T) {
 			queue.updateOwnership(func(o *sink.QueueOwnership) { o.LeaseExpiry = time.Now().Add(lease) })
 			r, err := h.Cancel(t.Context(), m.ID)
 			if stored := queue.soleMessageState(); err != nil || r.MaybeSent != want || stored.MaybeSent != want {
-				t.Errorf("lease of %v: maybe sent: %v, in the store: %v, error %v; want %v", lease, r.MaybeSent, stored.MaybeSent, err, want)
+				t.Errorf("lease of %v: maybe sent: %v, in the store: %v, error %v; want %v",
+					lease, r.MaybeSent, stored.MaybeSent, err, want)
 			}
 		})
 	}

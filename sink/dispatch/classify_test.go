@@ -56,7 +56,8 @@ func TestAccountsTakeTurnsProbingStoppedProvider(t *testing.T) {
 				queue.insert(true, newEmail("troubled0", "first.example", 0))
 				time.Sleep(time.Second) // wait until the response to this message has stopped the channel
 				for i := range 60 {
-					badMessage := newEmail(fmt.Sprint("troubled", i%tc.rejectedAccountCount), fmt.Sprint(i, ".example"), i)
+					badMessage := newEmail(fmt.Sprint("troubled", i%tc.rejectedAccountCount),
+						fmt.Sprint(i, ".example"), i)
 					badMessage.Priority = message.Critical
 					queue.insert(true, badMessage)
 				}

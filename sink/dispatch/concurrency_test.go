@@ -96,7 +96,8 @@ func TestBacklogDrainsAtCapacityOfSmallReceiver(t *testing.T) {
 					maxInFlight, timeouts := receiver.takeMaxInFlight(), receiver.timeouts.Load()
 					t.Logf("%.2f of the capacity, %d in flight", utilization, maxInFlight)
 					if utilization < 0.9 || maxInFlight > c.maxInFlight || timeouts > 0 {
-						t.Errorf("used %.2f of the capacity, with %d in flight and %d timeouts; want 0.9, at most %d, and 0",
+						t.Errorf(
+							"used %.2f of the capacity, with %d in flight and %d timeouts; want 0.9, at most %d, and 0",
 							utilization, maxInFlight, timeouts, c.maxInFlight)
 					}
 				})
@@ -127,9 +128,12 @@ func TestConcurrencyFollowsDemand(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				receiver := newSimulatedReceiver(t, unlimitedWorkers, 0, 0.05)
-				h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 1), dispatch.Config{Settings: settingsForTargets(receiver)})
+				h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 1),
+					dispatch.Config{Settings: settingsForTargets(receiver)})
 				defer h.stop()
-				for _, median := range []time.Duration{150 * time.Millisecond, 10 * time.Millisecond, 900 * time.Millisecond} {
+				for _, median := range []time.Duration{
+					150 * time.Millisecond, 10 * time.Millisecond, 900 * time.Millisecond,
+				} {
 					receiver.median.Store(int64(median))
 					sendAtRate(h, destination, 200, 45*time.Second)
 					backlog := sendAtRate(h, destination, 200, 15*time.Second)
@@ -226,7 +230,8 @@ func TestFastEndpointThatHangsDoesNotDelayOtherAccount(t *testing.T) {
 func TestCriticalMessagesDoNotWaitForProvidersLimitOrStarveOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		receiver := newSimulatedReceiver(t, 8, 100*time.Millisecond, 0)
-		h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 1), dispatch.Config{Settings: settingsForTargets(receiver)})
+		h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 1),
+			dispatch.Config{Settings: settingsForTargets(receiver)})
 		defer h.stop()
 		h.queue.insert(true, newMessagesTo("sms", 100)...)
 		codes := newMessagesTo("sms", 5000)
@@ -305,6 +310,7 @@ func TestIdleProvidersCauseNoWork(t *testing.T) {
 	// Every visit to a channel checks the ownership. How often the reader wakes up varies.
 	baseReads, baseChecks := measure(1)
 	if reads, checks := measure(1000); reads > 2*baseReads || checks > 2*baseChecks {
-		t.Errorf("1,000 providers caused %d reads and %d checks, one provider %d and %d", reads, checks, baseReads, baseChecks)
+		t.Errorf("1,000 providers caused %d reads and %d checks, one provider %d and %d",
+			reads, checks, baseReads, baseChecks)
 	}
 }

@@ -57,7 +57,8 @@ func TestDeadEndpointsDoNotDelayHealthyOnes(t *testing.T) {
 				t.Errorf("the healthy messages of %s were sent after %v, want about 1 s", account, elapsed)
 			}
 		}
-		if arrivedCount, repeatedCount := channel.countAcceptedAndDuplicated(); arrivedCount != 2000 || repeatedCount != 0 {
+		if arrivedCount, repeatedCount := channel.countAcceptedAndDuplicated(); arrivedCount != 2000 ||
+			repeatedCount != 0 {
 			t.Errorf("%d arrived, %d of them repeatedly; want 2000 and 0", arrivedCount, repeatedCount)
 		}
 	})
@@ -105,8 +106,10 @@ func TestBacklogLargerThanCacheIsSent(t *testing.T) {
 			time.Sleep(100 * time.Millisecond)
 			maxCached = max(maxCached, h.Stats()[0].QueuedCount)
 		}
-		if arrivedCount, duplicateCount := channel.countAcceptedAndDuplicated(); arrivedCount != 5000 || duplicateCount != 0 || queue.pendingCount() != 0 {
-			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want 5000, 0 and 0", arrivedCount, duplicateCount, queue.pendingCount())
+		if arrivedCount, duplicateCount := channel.countAcceptedAndDuplicated(); arrivedCount != 5000 ||
+			duplicateCount != 0 || queue.pendingCount() != 0 {
+			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want 5000, 0 and 0",
+				arrivedCount, duplicateCount, queue.pendingCount())
 		}
 		if maxCached > 1000 {
 			t.Errorf("%d messages were cached, want at most 1000", maxCached)
@@ -155,7 +158,8 @@ func TestIdleDispatcherRarelyReadsStore(t *testing.T) {
 		time.Sleep(time.Hour - time.Millisecond)
 		arrivedCount, _ := channel.countAcceptedAndDuplicated()
 		if reads := queue.readsSinceLastCall(); arrivedCount != 0 || reads > 12*121 {
-			t.Errorf("%d arrived too early, with %d reads; want none, and at most 12 reads per 30 s", arrivedCount, reads)
+			t.Errorf("%d arrived too early, with %d reads; want none, and at most 12 reads per 30 s",
+				arrivedCount, reads)
 		}
 		time.Sleep(10 * time.Millisecond)
 		if arrivedCount, _ := channel.countAcceptedAndDuplicated(); arrivedCount != 1 {
@@ -168,10 +172,11 @@ func TestIdleDispatcherRarelyReadsStore(t *testing.T) {
 // backlog when all slots are busy.
 func TestCriticalMessageOvertakesBacklog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		queue, channel := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
-			time.Sleep(10 * time.Millisecond)
-			return nil
-		}}
+		queue, channel := newFakeStore().queueForNewProcess(1, 7),
+			&fakeChannel{handler: func(context.Context, *sink.Delivery) error {
+				time.Sleep(10 * time.Millisecond)
+				return nil
+			}}
 		settings := webhookSettings(channel)
 		settings.Slots = 1
 		h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
@@ -200,10 +205,13 @@ func TestEachServiceHasItsOwnBreaker(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel, breakers := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}, newBreakers()
 		settings := webhookSettings(channel)
-		settings.Channels["email"], settings.Channels["whatsapp"] = dispatch.ChannelSettings{Channel: channel}, dispatch.ChannelSettings{Channel: channel}
+		settings.Channels["email"], settings.Channels["whatsapp"] = dispatch.ChannelSettings{Channel: channel},
+			dispatch.ChannelSettings{Channel: channel}
 		h := startDispatcher(t, queue, dispatch.Config{Settings: settings, Breakers: breakers})
 		defer h.stop()
-		for _, destination := range []string{"webhook:x.test:443/a", "webhook:x.test:443/b", "webhook:y.test:443/a", "email/example.org", "whatsapp/+49"} {
+		for _, destination := range []string{
+			"webhook:x.test:443/a", "webhook:x.test:443/b", "webhook:y.test:443/a", "email/example.org", "whatsapp/+49",
+		} {
 			m := newWebhook("a", "a", 0)
 			m.Destination = destination
 			queue.insert(true, m)
@@ -214,7 +222,9 @@ func TestEachServiceHasItsOwnBreaker(t *testing.T) {
 		for _, s := range breakers.Statuses() {
 			names = append(names, s.Name)
 		}
-		if want := []string{"email", "webhook", "webhook:x.test:443", "webhook:y.test:443", "whatsapp"}; !slices.Equal(names, want) {
+		if want := []string{
+			"email", "webhook", "webhook:x.test:443", "webhook:y.test:443", "whatsapp",
+		}; !slices.Equal(names, want) {
 			t.Errorf("got breakers %v, want %v", names, want)
 		}
 	})
@@ -248,7 +258,8 @@ func TestMessagesWaitWhileHostBreakerIsOpen(t *testing.T) {
 		time.Sleep(10 * time.Minute)
 		synctest.Wait()
 		if arrivedCount, _ := channel.countAcceptedAndDuplicated(); arrivedCount != 1 || requestCount > 60 {
-			t.Errorf("%d arrived while the host was down, and it got %d requests; want 1 and at most 60", arrivedCount, requestCount)
+			t.Errorf("%d arrived while the host was down, and it got %d requests; want 1 and at most 60",
+				arrivedCount, requestCount)
 		}
 		waitingWebhook := newWebhook("a", "3", 0)
 		if reason, until := h.holdReason(&waitingWebhook); reason != sink.HoldReasonBreakerOpen || until.IsZero() {
@@ -258,7 +269,8 @@ func TestMessagesWaitWhileHostBreakerIsOpen(t *testing.T) {
 		time.Sleep(10 * time.Minute)
 		synctest.Wait()
 		if arrivedCount, repeated := channel.countAcceptedAndDuplicated(); arrivedCount != 1001 || repeated != 0 {
-			t.Errorf("%d arrived after the host recovered, %d of them repeatedly; want 1001 and 0", arrivedCount, repeated)
+			t.Errorf("%d arrived after the host recovered, %d of them repeatedly; want 1001 and 0",
+				arrivedCount, repeated)
 		}
 	})
 }
@@ -272,7 +284,11 @@ func TestChannelObeysRateAndConcurrencyLimits(t *testing.T) {
 			time.Sleep(200 * time.Millisecond)
 			return nil
 		}}
-		settings := dispatch.Settings{Channels: map[string]dispatch.ChannelSettings{"email": {Channel: channel, MaxPerSecond: 30, MaxConcurrency: 8}}}
+		settings := dispatch.Settings{
+			Channels: map[string]dispatch.ChannelSettings{
+				"email": {Channel: channel, MaxPerSecond: 30, MaxConcurrency: 8},
+			},
+		}
 		h := startDispatcher(t, queue, dispatch.Config{Settings: settings, NodeCount: func() int { return 3 }})
 		defer h.stop()
 		records := newWebhooks("a", "", 1000)
@@ -288,7 +304,8 @@ func TestChannelObeysRateAndConcurrencyLimits(t *testing.T) {
 		h.Configure(settings)
 		time.Sleep(20 * time.Second)
 		if arrivedCount, _ := channel.countAcceptedAndDuplicated(); arrivedCount != 1000 || channel.maxInFlight != 8 {
-			t.Errorf("%d arrived, with up to %d concurrent requests; want 1000 and 8", arrivedCount, channel.maxInFlight)
+			t.Errorf("%d arrived, with up to %d concurrent requests; want 1000 and 8",
+				arrivedCount, channel.maxInFlight)
 		}
 	})
 }
@@ -323,9 +340,10 @@ func TestSuspendedAccountSendsNothing(t *testing.T) {
 		settings := webhookSettings(channel)
 		settings.Channels["webhook"] = dispatch.ChannelSettings{Channel: channel, MaxPerSecond: 100}
 		var suspended atomic.Bool
-		h := startDispatcher(t, queue, dispatch.Config{Settings: settings, Policy: fakePolicy{isSuspended: func(account string) bool {
-			return account == "a" && suspended.Load()
-		}}})
+		h := startDispatcher(t, queue,
+			dispatch.Config{Settings: settings, Policy: fakePolicy{isSuspended: func(account string) bool {
+				return account == "a" && suspended.Load()
+			}}})
 		defer h.stop()
 		queue.insert(true, newWebhooks("a", "x", 5000)...)
 		time.Sleep(time.Second)
@@ -351,7 +369,8 @@ func TestSuspendedAccountSendsNothing(t *testing.T) {
 		suspended.Store(false)
 		h.ReevaluateDeliveries()
 		time.Sleep(61 * time.Second)
-		if arrivedCount, repeatedCount := channel.countAcceptedAndDuplicated(); arrivedCount != 7000 || repeatedCount > 0 {
+		if arrivedCount, repeatedCount := channel.countAcceptedAndDuplicated(); arrivedCount != 7000 ||
+			repeatedCount > 0 {
 			t.Errorf("%d arrived, %d repeatedly; want all 7000 once", arrivedCount, repeatedCount)
 		}
 	})
@@ -411,10 +430,11 @@ func TestCancelSucceedsUnlessInFlight(t *testing.T) {
 // already sent.
 func TestEvictedMessagesAreNotSent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		queue, channel := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
-			time.Sleep(time.Second)
-			return nil
-		}}
+		queue, channel := newFakeStore().queueForNewProcess(1, 7),
+			&fakeChannel{handler: func(context.Context, *sink.Delivery) error {
+				time.Sleep(time.Second)
+				return nil
+			}}
 		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
 		defer h.stop()
 		queue.insert(true, newWebhooks("a", "x", 10)...)
@@ -444,7 +464,9 @@ func TestMessagesInTestModeBypassRealChannels(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel, breakers := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}, newBreakers()
 		settings := webhookSettings(channel)
-		settings.Channels[sink.TestChannelName] = dispatch.ChannelSettings{Channel: simulated.Channel{Providers: confirmingProviders{}}}
+		settings.Channels[sink.TestChannelName] = dispatch.ChannelSettings{
+			Channel: simulated.Channel{Providers: confirmingProviders{}},
+		}
 		h := startDispatcher(t, queue, dispatch.Config{Settings: settings, Breakers: breakers})
 		defer h.stop()
 		for _, outcome := range []string{"delivered", "failed", "slow", "throttled"} {
@@ -457,7 +479,8 @@ func TestMessagesInTestModeBypassRealChannels(t *testing.T) {
 			t.Errorf("got statuses %v, want 3 delivered and 1 failed", got)
 		}
 		if arrivedCount, _ := channel.countAcceptedAndDuplicated(); arrivedCount != 0 || len(breakers.Statuses()) != 0 {
-			t.Errorf("the real channel got %d requests, and the breakers are %+v; want none of either", arrivedCount, breakers.Statuses())
+			t.Errorf("the real channel got %d requests, and the breakers are %+v; want none of either",
+				arrivedCount, breakers.Statuses())
 		}
 	})
 }
@@ -541,7 +564,8 @@ func TestReadsFromSlowStoreKeepGrowing(t *testing.T) {
 		}}
 		messages := newWebhooks("a", "x", 1000)
 		queue.insert(false, messages...)
-		h := startDispatcherWithWrappedQueue(t, queue, slowlyReadingQueue{queue}, dispatch.Config{Settings: webhookSettings(channel)})
+		h := startDispatcherWithWrappedQueue(t, queue, slowlyReadingQueue{queue},
+			dispatch.Config{Settings: webhookSettings(channel)})
 		defer h.stop()
 		time.Sleep(6 * time.Second) // nine reads, from 8 messages up to 512
 		if sent := len(channel.acceptedMessageBodies()); sent != len(messages) {

@@ -44,7 +44,9 @@ func TestEndpointChangeSendsOrCancelsPendingMessages(t *testing.T) {
 	rejectionError := func() error {
 		return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, Code: "code"}.ToError("503", 0, nil)
 	}
-	for name, newError := range map[string]func() error{"unreachable": unreachableServiceError, "rejects": rejectionError} {
+	for name, newError := range map[string]func() error{
+		"unreachable": unreachableServiceError, "rejects": rejectionError,
+	} {
 		for _, changesURL := range []bool{true, false} {
 			t.Run(name, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
@@ -56,7 +58,9 @@ func TestEndpointChangeSendsOrCancelsPendingMessages(t *testing.T) {
 						}
 						return nil
 					})
-					h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel), Policy: fakePolicy{resolveService: endpoint.resolveService}})
+					h := startDispatcher(t, queue, dispatch.Config{
+						Settings: webhookSettings(channel), Policy: fakePolicy{resolveService: endpoint.resolveService},
+					})
 					defer h.stop()
 					queue.insert(true, messagesToEndpoint(3)...)
 					queue.insert(true, newWebhook("acme", "other", 1)) // another endpoint, which also fails
@@ -77,7 +81,8 @@ func TestEndpointChangeSendsOrCancelsPendingMessages(t *testing.T) {
 					}
 					time.Sleep(2 * time.Second)
 					if n := queue.countByStatus(); n[want] != 303 || n[message.Queued] != 1 {
-						t.Errorf("two seconds later: got %v, want 303 %s and the other endpoint's message queued", n, want)
+						t.Errorf("two seconds later: got %v, want 303 %s and the other endpoint's message queued",
+							n, want)
 					}
 				})
 			})
@@ -104,10 +109,13 @@ func TestDestinationChangeDuringAttemptRetriesOrCancels(t *testing.T) {
 					}
 					requestStarted <- true
 					time.Sleep(requestDuration)
-					return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, Code: "code"}.ToError("503", time.Hour, nil)
+					return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, Code: "code"}.ToError("503",
+						time.Hour, nil)
 				})
 				queue.latency = storeLatency
-				h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel), Policy: fakePolicy{resolveService: endpoint.resolveService}})
+				h := startDispatcher(t, queue, dispatch.Config{
+					Settings: webhookSettings(channel), Policy: fakePolicy{resolveService: endpoint.resolveService},
+				})
 				defer h.stop()
 				queue.insert(true, messagesToEndpoint(1)...)
 				<-requestStarted
@@ -131,10 +139,13 @@ func TestEndpointDeletedWhileNodeWasDownCancelsMessages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel, endpoint := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}, &fakeEndpoint{}
 		queue.insert(false, messagesToEndpoint(20)...)
-		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel), Policy: fakePolicy{resolveService: endpoint.resolveService}})
+		h := startDispatcher(t, queue, dispatch.Config{
+			Settings: webhookSettings(channel), Policy: fakePolicy{resolveService: endpoint.resolveService},
+		})
 		defer h.stop()
 		time.Sleep(time.Minute)
-		if arrived, _ := channel.countAcceptedAndDuplicated(); arrived != 0 || queue.countByStatus()[message.Canceled] != 20 {
+		if arrived, _ := channel.countAcceptedAndDuplicated(); arrived != 0 ||
+			queue.countByStatus()[message.Canceled] != 20 {
 			t.Errorf("%d arrived, with statuses %v; want 0 and all 20 canceled", arrived, queue.countByStatus())
 		}
 	})

@@ -48,7 +48,8 @@ func TestDeliveriesAreSentOnceWithOrWithoutNotification(t *testing.T) {
 		}
 		queue.insert(false, newWebhooks("lost", "c", 100)...)
 		time.Sleep(time.Minute)
-		if arrivedCount, repeatedCount := channel.countAcceptedAndDuplicated(); arrivedCount != 6100 || repeatedCount != 0 {
+		if arrivedCount, repeatedCount := channel.countAcceptedAndDuplicated(); arrivedCount != 6100 ||
+			repeatedCount != 0 {
 			t.Errorf("%d arrived, %d of them repeatedly; want 6100 and 0", arrivedCount, repeatedCount)
 		}
 		if n := queue.countByStatus()[message.Delivered]; n != 6100 || queue.pendingCount() != 0 {
@@ -110,7 +111,8 @@ func checkEveryMessageArrivesOnce(t *testing.T, rng *rand.Rand) {
 		batch := make([]message.Record, rng.IntN(100))
 		for i := range batch {
 			batch[i] = newWebhook(fmt.Sprint(rng.IntN(accounts)), fmt.Sprint(rng.IntN(endpoints)), i)
-			batch[i].Priority, batch[i].Body = message.Priority(rng.IntN(message.NumPriorities)), strings.Repeat("x", rng.IntN(1+rng.IntN(20_000)))
+			batch[i].Priority, batch[i].Body = message.Priority(rng.IntN(message.NumPriorities)),
+				strings.Repeat("x", rng.IntN(1+rng.IntN(20_000)))
 		}
 		total += len(batch)
 		queue.insert(rng.IntN(3) > 0, batch...)
@@ -124,8 +126,10 @@ func checkEveryMessageArrivesOnce(t *testing.T, rng *rand.Rand) {
 	for queue.pendingCount() > 0 && time.Since(start) < 3*time.Hour {
 		time.Sleep(time.Second)
 	}
-	if arrivedCount, duplicateCount := channel.countAcceptedAndDuplicated(); arrivedCount != total || duplicateCount != 0 || queue.pendingCount() != 0 {
-		t.Errorf("%d of %d arrived, %d of them repeatedly, %d are left", arrivedCount, total, duplicateCount, queue.pendingCount())
+	if arrivedCount, duplicateCount := channel.countAcceptedAndDuplicated(); arrivedCount != total ||
+		duplicateCount != 0 || queue.pendingCount() != 0 {
+		t.Errorf("%d of %d arrived, %d of them repeatedly, %d are left",
+			arrivedCount, total, duplicateCount, queue.pendingCount())
 	}
 	t.Logf("%d messages of %d accounts to %d endpoints: %v", total, accounts, endpoints, time.Since(start))
 }

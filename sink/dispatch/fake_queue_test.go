@@ -56,7 +56,8 @@ type fakeQueue struct {
 }
 
 func newFakeStore() *fakeStore {
-	s := &fakeStore{rows: map[message.ID]*deliveryRow{}, subqueues: map[sink.Subqueue][]*deliveryRow{}, states: map[message.ID]message.State{}, ownersByQueue: map[sink.QueueID]*fakeQueue{}}
+	s := &fakeStore{rows: map[message.ID]*deliveryRow{}, subqueues: map[sink.Subqueue][]*deliveryRow{},
+		states: map[message.ID]message.State{}, ownersByQueue: map[sink.QueueID]*fakeQueue{}}
 	s.deferredRows = map[*deliveryRow]bool{}
 	s.rowRemoved = sync.NewCond(&s.mu)
 	return s
@@ -77,7 +78,9 @@ func (q *fakeQueue) takeOverQueues(queues ...sink.QueueID) {
 	for _, id := range queues {
 		if owner := q.ownersByQueue[id]; owner != nil && owner != q {
 			ownership := *owner.ownership
-			ownership.Queues = slices.DeleteFunc(slices.Clone(ownership.Queues), func(other sink.QueueID) bool { return other == id })
+			ownership.Queues = slices.DeleteFunc(slices.Clone(ownership.Queues), func(other sink.QueueID) bool {
+				return other == id
+			})
 			owner.ownership = &ownership
 			previousOwners = append(previousOwners, owner)
 		}
@@ -144,7 +147,9 @@ func (s *fakeStore) markRowReady(row *deliveryRow) {
 	if !subqueueExists {
 		s.sortedSubqueues = nil
 	}
-	index, _ := slices.BinarySearchFunc(rows, row, func(a, b *deliveryRow) int { return a.delivery.Record.ID.Compare(b.delivery.Record.ID) })
+	index, _ := slices.BinarySearchFunc(rows, row, func(a, b *deliveryRow) int {
+		return a.delivery.Record.ID.Compare(b.delivery.Record.ID)
+	})
 	s.subqueues[key] = slices.Insert(rows, index, row)
 }
 
@@ -172,7 +177,8 @@ func (q *fakeQueue) insert(handOff bool, records ...message.Record) {
 	for _, record := range records {
 		if record.ID.IsZero() {
 			q.lastSeq++
-			record.ID = message.NewID(uint64(time.Now().UnixMilli()), uint16(q.lastSeq&4095), q.node, record.Priority, q.lastSeq)
+			record.ID = message.NewID(uint64(time.Now().UnixMilli()), uint16(q.lastSeq&4095), q.node,
+				record.Priority, q.lastSeq)
 		}
 		if record.Status == 0 {
 			record.Status = message.Queued
@@ -201,7 +207,9 @@ func (q *fakeQueue) insert(handOff bool, records ...message.Record) {
 
 func (s *fakeStore) readAfter(key sink.Subqueue, id message.ID, limit int) (found []*sink.Delivery) {
 	rows := s.subqueues[key]
-	index, exact := slices.BinarySearchFunc(rows, id, func(row *deliveryRow, id message.ID) int { return row.delivery.Record.ID.Compare(id) })
+	index, exact := slices.BinarySearchFunc(rows, id, func(row *deliveryRow, id message.ID) int {
+		return row.delivery.Record.ID.Compare(id)
+	})
 	if exact {
 		index++
 	}
@@ -213,7 +221,9 @@ func (s *fakeStore) readAfter(key sink.Subqueue, id message.ID, limit int) (foun
 	return found
 }
 
-func (q *fakeQueue) ScanSubqueues(ctx context.Context, after sink.Subqueue, limit int) (subqueues []sink.Subqueue, err error) {
+func (q *fakeQueue) ScanSubqueues(
+	ctx context.Context, after sink.Subqueue, limit int,
+) (subqueues []sink.Subqueue, err error) {
 	if err := q.simulateRoundTrip(ctx); err != nil {
 		return nil, err
 	}
@@ -221,7 +231,9 @@ func (q *fakeQueue) ScanSubqueues(ctx context.Context, after sink.Subqueue, limi
 	defer q.mu.Unlock()
 	q.readCount++
 	byName := func(a, b sink.Subqueue) int {
-		return cmp.Or(cmp.Compare(a.Queue, b.Queue), cmp.Compare(a.Priority, b.Priority), cmp.Compare(a.Account, b.Account), cmp.Compare(a.Destination, b.Destination), firstAttemptsFirstSortKey(a)-firstAttemptsFirstSortKey(b))
+		return cmp.Or(cmp.Compare(a.Queue, b.Queue), cmp.Compare(a.Priority, b.Priority),
+			cmp.Compare(a.Account, b.Account), cmp.Compare(a.Destination, b.Destination),
+			firstAttemptsFirstSortKey(a)-firstAttemptsFirstSortKey(b))
 	}
 	if q.sortedSubqueues == nil {
 		for key := range q.subqueues {
@@ -233,7 +245,8 @@ func (q *fakeQueue) ScanSubqueues(ctx context.Context, after sink.Subqueue, limi
 	if foundExactly {
 		index++
 	}
-	for ; index < len(q.sortedSubqueues) && len(subqueues) < limit && q.sortedSubqueues[index].Queue == after.Queue && q.sortedSubqueues[index].Priority == after.Priority; index++ {
+	for ; index < len(q.sortedSubqueues) && len(subqueues) < limit && q.sortedSubqueues[index].Queue == after.Queue &&
+		q.sortedSubqueues[index].Priority == after.Priority; index++ {
 		if len(q.readAfter(q.sortedSubqueues[index], message.ID{}, 1)) > 0 {
 			subqueues = append(subqueues, q.sortedSubqueues[index])
 		}
@@ -241,7 +254,9 @@ func (q *fakeQueue) ScanSubqueues(ctx context.Context, after sink.Subqueue, limi
 	return subqueues, nil
 }
 
-func (q *fakeQueue) ReadSubqueues(ctx context.Context, cursors []sink.SubqueueCursor, maxBytes int) (found []*sink.Delivery, isCut bool, err error) {
+func (q *fakeQueue) ReadSubqueues(
+	ctx context.Context, cursors []sink.SubqueueCursor, maxBytes int,
+) (found []*sink.Delivery, isCut bool, err error) {
 	if err := q.simulateRoundTrip(ctx); err != nil {
 		return nil, false, err
 	}
@@ -260,7 +275,9 @@ func (q *fakeQueue) ReadSubqueues(ctx context.Context, cursors []sink.SubqueueCu
 	return found, false, nil
 }
 
-func (q *fakeQueue) MarkDueDeliveriesReady(ctx context.Context, limit int) (ready []*sink.Delivery, untilNextDue time.Duration, err error) {
+func (q *fakeQueue) MarkDueDeliveriesReady(
+	ctx context.Context, limit int,
+) (ready []*sink.Delivery, untilNextDue time.Duration, err error) {
 	if err := q.simulateRoundTrip(ctx); err != nil {
 		return nil, 0, err
 	}
@@ -303,7 +320,9 @@ func shareBatch(rows []*deliveryRow, limit int, lastServed *string) []*deliveryR
 	return rows
 }
 
-func (q *fakeQueue) ListExpired(ctx context.Context, limit int, except ...message.ID) (deliveries []*sink.Delivery, err error) {
+func (q *fakeQueue) ListExpired(
+	ctx context.Context, limit int, except ...message.ID,
+) (deliveries []*sink.Delivery, err error) {
 	if err := q.simulateRoundTrip(ctx); err != nil {
 		return nil, err
 	}
@@ -312,7 +331,8 @@ func (q *fakeQueue) ListExpired(ctx context.Context, limit int, except ...messag
 	var expired []*deliveryRow
 	now := time.Now()
 	for _, row := range q.rows {
-		if at := row.delivery.ExpiresAt; !at.IsZero() && !now.Before(at) && q.ownersByQueue[row.delivery.Queue] == q && !slices.Contains(except, row.delivery.Record.ID) {
+		if at := row.delivery.ExpiresAt; !at.IsZero() && !now.Before(at) && q.ownersByQueue[row.delivery.Queue] == q &&
+			!slices.Contains(except, row.delivery.Record.ID) {
 			expired = append(expired, row)
 		}
 	}
@@ -323,7 +343,9 @@ func (q *fakeQueue) ListExpired(ctx context.Context, limit int, except ...messag
 	return deliveries, nil
 }
 
-func (q *fakeQueue) VisitPending(ctx context.Context, filter sink.PendingFilter, visit func([]*sink.Delivery) error) error {
+func (q *fakeQueue) VisitPending(
+	ctx context.Context, filter sink.PendingFilter, visit func([]*sink.Delivery) error,
+) error {
 	for _, ready := range []bool{false, true} {
 		if ready && filter.DeferredOnly {
 			break

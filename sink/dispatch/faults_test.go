@@ -27,7 +27,9 @@ type killableChannel struct {
 func (m *killableChannel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	if m.isKilled.Load() {
 		<-ctx.Done()
-		return sink.SendResult{}, &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.OutcomeFailure}}
+		return sink.SendResult{}, &sink.DeliveryError{
+			Classification: sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.OutcomeFailure},
+		}
 	}
 	return m.fakeChannel.Send(ctx, d)
 }
@@ -56,7 +58,8 @@ func TestCrashRepeatsOnlyAttemptsWithUnrecordedOutcome(t *testing.T) {
 		for range kills {
 			queue.latency = time.Millisecond
 			killable := &killableChannel{fakeChannel: channel}
-			stopFuncs = append(stopFuncs, startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(killable)}).stop)
+			stopFuncs = append(stopFuncs,
+				startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(killable)}).stop)
 			// Let each dispatcher run only briefly before killing it, so that some messages are
 			// still unsent after the last kill.
 			time.Sleep(600*time.Millisecond + jitter.Below(100*time.Millisecond))
@@ -76,7 +79,8 @@ func TestCrashRepeatsOnlyAttemptsWithUnrecordedOutcome(t *testing.T) {
 		time.Sleep(10 * time.Minute)
 		arrived, repeated := channel.countAcceptedAndDuplicated()
 		if arrived != messages || repeated > maxRepeated || queue.pendingCount() != 0 {
-			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want %d, at most %d, and 0", arrived, repeated, queue.pendingCount(), messages, maxRepeated)
+			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want %d, at most %d, and 0",
+				arrived, repeated, queue.pendingCount(), messages, maxRepeated)
 		}
 		t.Logf("%d of %d were sent again after %d kills", repeated, messages, kills)
 		h.stop()
@@ -90,7 +94,9 @@ func TestCrashRepeatsOnlyAttemptsWithUnrecordedOutcome(t *testing.T) {
 // gets the store's confirmation. The dispatcher must write the changes again, and must still send
 // every message only once.
 func TestLostCommitResponsesCauseNoDuplicates(t *testing.T) {
-	for _, policy := range []dispatch.UnknownOutcomePolicy{dispatch.RetryOnUnknownOutcome, dispatch.FailOnUnknownOutcome} {
+	for _, policy := range []dispatch.UnknownOutcomePolicy{
+		dispatch.RetryOnUnknownOutcome, dispatch.FailOnUnknownOutcome,
+	} {
 		synctest.Test(t, func(t *testing.T) {
 			jitter := retry.NewJitter(testenv.Seed(t))
 			queue, channel := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}
@@ -106,8 +112,10 @@ func TestLostCommitResponsesCauseNoDuplicates(t *testing.T) {
 				time.Sleep(jitter.Below(300 * time.Millisecond))
 			}
 			time.Sleep(time.Minute)
-			if arrivedCount, repeatedCount := channel.countAcceptedAndDuplicated(); arrivedCount != 1000 || repeatedCount != 0 || queue.pendingCount() != 0 || queue.countByStatus()[message.Delivered] != 1000 {
-				t.Errorf("%v: %d arrived, %d of them repeatedly, %d are left, %v; want 1000, 0 and 0", policy, arrivedCount, repeatedCount, queue.pendingCount(), queue.countByStatus())
+			if arrivedCount, repeatedCount := channel.countAcceptedAndDuplicated(); arrivedCount != 1000 ||
+				repeatedCount != 0 || queue.pendingCount() != 0 || queue.countByStatus()[message.Delivered] != 1000 {
+				t.Errorf("%v: %d arrived, %d of them repeatedly, %d are left, %v; want 1000, 0 and 0",
+					policy, arrivedCount, repeatedCount, queue.pendingCount(), queue.countByStatus())
 			}
 		})
 	}
@@ -142,8 +150,10 @@ func TestLateInsertNotificationCausesNoDuplicates(t *testing.T) {
 		}
 		h.ReevaluateDeliveries()
 		time.Sleep(time.Second)
-		if arrivedCount, duplicateCount := channel.countAcceptedAndDuplicated(); arrivedCount != 20 || duplicateCount != 0 || queue.pendingCount() != 0 {
-			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want 20, 0 and 0", arrivedCount, duplicateCount, queue.pendingCount())
+		if arrivedCount, duplicateCount := channel.countAcceptedAndDuplicated(); arrivedCount != 20 ||
+			duplicateCount != 0 || queue.pendingCount() != 0 {
+			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want 20, 0 and 0",
+				arrivedCount, duplicateCount, queue.pendingCount())
 		}
 	})
 }
@@ -166,7 +176,8 @@ func TestAttemptOutcomesAreWrittenInBatches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}
 		countedQueue := &transactionCountingQueue{Queue: queue}
-		defer startDispatcherWithWrappedQueue(t, queue, countedQueue, dispatch.Config{Settings: webhookSettings(channel)}).stop()
+		defer startDispatcherWithWrappedQueue(t, queue, countedQueue,
+			dispatch.Config{Settings: webhookSettings(channel)}).stop()
 		for i := range 200 {
 			queue.insert(true, newWebhook("a", "x", i))
 			time.Sleep(5 * time.Millisecond)
@@ -205,16 +216,21 @@ func TestUnrecordedAttemptsAreCappedDuringStoreOutage(t *testing.T) {
 		queue.setDown(true)
 		queue.insert(true, newWebhooks("a", "x", 2000)...)
 		time.Sleep(time.Hour)
-		if arrivedCount, _ := channel.countAcceptedAndDuplicated(); arrivedCount < 200 || arrivedCount > 10+256+channel.takeMaxInFlight() {
+		if arrivedCount, _ := channel.countAcceptedAndDuplicated(); arrivedCount < 200 ||
+			arrivedCount > 10+256+channel.takeMaxInFlight() {
 			t.Errorf("%d arrived while the store was down, want about 256 plus those in flight", arrivedCount)
 		}
-		if reason, _ := h.holdReason(&message.Record{Message: message.Message{Channel: message.ChannelWebhook}, Destination: "webhook:x.test:443/x"}); reason != sink.HoldReasonStoreDown {
+		if reason, _ := h.holdReason(&message.Record{
+			Message: message.Message{Channel: message.ChannelWebhook}, Destination: "webhook:x.test:443/x",
+		}); reason != sink.HoldReasonStoreDown {
 			t.Errorf("got hold reason %q, want %q", reason, sink.HoldReasonStoreDown)
 		}
 		queue.setDown(false)
 		time.Sleep(time.Minute)
-		if arrivedCount, duplicateCount := channel.countAcceptedAndDuplicated(); arrivedCount != 2010 || duplicateCount != 0 || queue.pendingCount() != 0 {
-			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want 2010, 0 and 0", arrivedCount, duplicateCount, queue.pendingCount())
+		if arrivedCount, duplicateCount := channel.countAcceptedAndDuplicated(); arrivedCount != 2010 ||
+			duplicateCount != 0 || queue.pendingCount() != 0 {
+			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want 2010, 0 and 0",
+				arrivedCount, duplicateCount, queue.pendingCount())
 		}
 	})
 }
@@ -250,8 +266,10 @@ func TestQueueTakeoverDuplicatesOnlyInFlightMessages(t *testing.T) {
 			}
 		}
 		time.Sleep(time.Minute)
-		if arrivedCount, duplicateCount := channel.countAcceptedAndDuplicated(); arrivedCount != messages || duplicateCount > maxDuplicates || store.pendingCount() != 0 {
-			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want %d, at most %d, and 0", arrivedCount, duplicateCount, store.pendingCount(), messages, maxDuplicates)
+		if arrivedCount, duplicateCount := channel.countAcceptedAndDuplicated(); arrivedCount != messages ||
+			duplicateCount > maxDuplicates || store.pendingCount() != 0 {
+			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want %d, at most %d, and 0",
+				arrivedCount, duplicateCount, store.pendingCount(), messages, maxDuplicates)
 		}
 	})
 }
@@ -264,10 +282,11 @@ func TestQueueTakeoverDuplicatesOnlyInFlightMessages(t *testing.T) {
 //   - After shutdown, the dispatcher stops polling the queue's Ownership method.
 func TestNoAttemptWhilePausedOrWithoutLease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		queue, channel := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
-			time.Sleep(100 * time.Millisecond)
-			return nil
-		}}
+		queue, channel := newFakeStore().queueForNewProcess(1, 7),
+			&fakeChannel{handler: func(context.Context, *sink.Delivery) error {
+				time.Sleep(100 * time.Millisecond)
+				return nil
+			}}
 		queue.updateOwnership(func(o *sink.QueueOwnership) { o.DeliveryPaused = true })
 		queue.insert(false, newWebhooks("a", "x", 20_000)...)
 		settings := webhookSettings(channel)
@@ -278,13 +297,17 @@ func TestNoAttemptWhilePausedOrWithoutLease(t *testing.T) {
 		if arrivedCount, _ := channel.countAcceptedAndDuplicated(); arrivedCount != 0 {
 			t.Fatalf("%d arrived while delivery was paused, want 0", arrivedCount)
 		}
-		queue.updateOwnership(func(o *sink.QueueOwnership) { o.DeliveryPaused, o.LeaseExpiry = false, time.Now().Add(15*time.Second) })
+		queue.updateOwnership(func(o *sink.QueueOwnership) {
+			o.DeliveryPaused, o.LeaseExpiry = false, time.Now().Add(15*time.Second)
+		})
 		time.Sleep(15*time.Second + 10*time.Millisecond)
 		synctest.Wait()
 		arrivedBefore, _ := channel.countAcceptedAndDuplicated()
 		time.Sleep(time.Minute)
-		if arrivedAfter, _ := channel.countAcceptedAndDuplicated(); arrivedBefore == 0 || arrivedAfter != arrivedBefore {
-			t.Fatalf("%d arrived before the lease expired and %d a minute later, want the same nonzero number", arrivedBefore, arrivedAfter)
+		if arrivedAfter, _ := channel.countAcceptedAndDuplicated(); arrivedBefore == 0 ||
+			arrivedAfter != arrivedBefore {
+			t.Fatalf("%d arrived before the lease expired and %d a minute later, want the same nonzero number",
+				arrivedBefore, arrivedAfter)
 		}
 		queue.mu.Lock()
 		// Renew the lease without notifying the dispatcher. The dispatcher must discover the
@@ -339,7 +362,8 @@ func TestInterruptedAttemptFailsIfUnknownOutcomePolicyIsFail(t *testing.T) {
 			t.Errorf("while waiting for a delivery report, the status is %v, want sending", s)
 		}
 		time.Sleep(time.Minute)
-		if s := queue.soleMessageState(); s.Status != message.Failed || s.Error.Code != "outcome_unknown" || len(s.Attempts) != 1 {
+		if s := queue.soleMessageState(); s.Status != message.Failed || s.Error.Code != "outcome_unknown" ||
+			len(s.Attempts) != 1 {
 			t.Errorf("got final state %+v, want failed with outcome_unknown", s)
 		}
 		if arrivedCount, _ := channel.countAcceptedAndDuplicated(); arrivedCount != 0 {
@@ -371,7 +395,8 @@ func TestFailoverToLaggingStandbyCausesNoDuplicates(t *testing.T) {
 		defer h.stop()
 		messages := []message.Record{newWebhook("slow", "x", 0), newWebhook("a", "x", 0), newWebhook("b", "x", 0)}
 		for i := range messages {
-			messages[i].ID, messages[i].Status = message.NewID(uint64(time.Now().UnixMilli()), uint16(i), 1, message.Normal, 1), message.Queued
+			messages[i].ID, messages[i].Status = message.NewID(uint64(time.Now().UnixMilli()), uint16(i), 1,
+				message.Normal, 1), message.Queued
 		}
 		queue.insert(true, messages[0])
 		synctest.Wait()
@@ -384,7 +409,8 @@ func TestFailoverToLaggingStandbyCausesNoDuplicates(t *testing.T) {
 		// Simulate a failover to a lagging standby, in which these messages are still queued.
 		queue.insert(false, messages...)
 		queue.waitForPending(0)
-		if arrivedCount, duplicateCount := channel.countAcceptedAndDuplicated(); arrivedCount != 2 || duplicateCount != 0 {
+		if arrivedCount, duplicateCount := channel.countAcceptedAndDuplicated(); arrivedCount != 2 ||
+			duplicateCount != 0 {
 			t.Errorf("%d arrived, %d more than once, want 2 and 0", arrivedCount, duplicateCount)
 		}
 		if n := queue.countByStatus(); n[message.Delivered] != 2 || n[message.Canceled] != 1 {
@@ -408,7 +434,9 @@ func TestShutdownWaitsForAttemptsAndRecordsOutcomes(t *testing.T) {
 		queue, channel := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}
 		channel.setHandler(func(ctx context.Context, d *sink.Delivery) error {
 			select {
-			case <-time.After(map[string]time.Duration{"webhook:x.test:443/slow": 5 * time.Second, "webhook:x.test:443/dead": time.Hour}[d.Record.Destination]):
+			case <-time.After(map[string]time.Duration{
+				"webhook:x.test:443/slow": 5 * time.Second, "webhook:x.test:443/dead": time.Hour,
+			}[d.Record.Destination]):
 				return nil
 			case <-ctx.Done():
 				return errorWithOutcome(sink.OutcomeTemporaryFailure)
@@ -422,7 +450,8 @@ func TestShutdownWaitsForAttemptsAndRecordsOutcomes(t *testing.T) {
 		if elapsed := time.Since(start); elapsed < 9*time.Second || elapsed > 11*time.Second {
 			t.Errorf("shutdown took %v, want the grace period of 10 s", elapsed)
 		}
-		if got := queue.countByStatus(); got[message.Delivered] != 1 || got[message.Queued] != 3 || queue.pendingCount() != 3 {
+		if got := queue.countByStatus(); got[message.Delivered] != 1 || got[message.Queued] != 3 ||
+			queue.pendingCount() != 3 {
 			t.Errorf("after shutdown got %v with %d pending; want 1 delivered and 3 queued", got, queue.pendingCount())
 		}
 		for _, s := range queue.states {
@@ -470,7 +499,8 @@ func TestCriticalMessagesAreSentWhileShutdownWaits(t *testing.T) {
 					t.Errorf("shutdown took %v, want %v", elapsed, test.wantDuration)
 				}
 				if got := queue.countByStatus(); got[message.Delivered] != 2 || queue.pendingCount() != 1 {
-					t.Errorf("got %v with %d pending; want 2 delivered, and the normal message pending", got, queue.pendingCount())
+					t.Errorf("got %v with %d pending; want 2 delivered, and the normal message pending",
+						got, queue.pendingCount())
 				}
 			})
 		})
@@ -499,9 +529,11 @@ func TestInterruptedAttemptWithFallbackIsRetriedPromptly(t *testing.T) {
 		}
 		queue.setDown(true)
 
-		defer startDispatcher(t, store.queueForNewProcess(1, 7), dispatch.Config{Settings: settingsWith(channel)}).stop()
+		defer startDispatcher(t, store.queueForNewProcess(1, 7), dispatch.Config{Settings: settingsWith(channel)}).
+			stop()
 		time.Sleep(2 * time.Second)
-		if sent, moved := channel.acceptedMessageBodies(), fallback.acceptedMessageBodies(); len(sent) != 1 || len(moved) > 0 {
+		if sent, moved := channel.acceptedMessageBodies(), fallback.acceptedMessageBodies(); len(sent) != 1 ||
+			len(moved) > 0 {
 			t.Errorf("the provider sent %q and its fallback %q, want one message by the provider", sent, moved)
 		}
 	})

@@ -15,14 +15,17 @@ import (
 func TestFinalStateCacheEntriesAreSmall(t *testing.T) {
 	s, cache, r := message.State{Status: message.Delivered}, finalStateCache{}, message.Record{}
 	for n := range maxStoredAttempts {
-		s.Attempts = append(s.Attempts, message.Attempt{Number: n + 1, At: time.Now(), Outcome: "temporary_failure", Cause: strings.Repeat("x", 300)})
+		s.Attempts = append(s.Attempts, message.Attempt{
+			Number: n + 1, At: time.Now(), Outcome: "temporary_failure", Cause: strings.Repeat("x", 300),
+		})
 	}
 	r.ID, r.Attempts = message.RandomID(time.Now(), 1, message.Normal), s.Attempts[:maxStoredAttempts-1]
 	cache.add(r.ID, s)
 	if n := len(cache.currentGeneration[r.ID]); n > 600 {
 		t.Errorf("a final state takes %d bytes, want at most 600", n)
 	}
-	if finalState, lostByStore := cache.lookupLostFinalState(&r); !lostByStore || finalState.Status != message.Delivered || len(s.Attempts) != maxStoredAttempts {
+	if finalState, lostByStore := cache.lookupLostFinalState(&r); !lostByStore ||
+		finalState.Status != message.Delivered || len(s.Attempts) != maxStoredAttempts {
 		t.Errorf("lostByStore = %v, %v; want delivered, true", finalState.Status, lostByStore)
 	}
 }
@@ -42,8 +45,10 @@ func TestOnlyRecentAttemptsKeepResponses(t *testing.T) {
 			}
 		}
 		for i, a := range s.Attempts {
-			if isRecent := i >= len(s.Attempts)-wantKept; isRecent != (a.Response != "") || isRecent != (a.Cause != "") {
-				t.Errorf("texts of %d bytes: attempt %d of %d has the response %.10q and the cause %.10q", textBytes, i+1, len(s.Attempts), a.Response, a.Cause)
+			if isRecent := i >= len(s.Attempts)-wantKept; isRecent != (a.Response != "") ||
+				isRecent != (a.Cause != "") {
+				t.Errorf("texts of %d bytes: attempt %d of %d has the response %.10q and the cause %.10q",
+					textBytes, i+1, len(s.Attempts), a.Response, a.Cause)
 			}
 		}
 	}

@@ -42,11 +42,19 @@ func TestAdmissionExplanationAndWatchdogAgree(t *testing.T) {
 			close: func(f fixture) { f.Configure(dispatch.Settings{}) },
 			open:  func(f fixture) { f.Configure(f.settings) }},
 		"restore": {reason: sink.HoldReasonChannelStopped, cause: "restored from a backup",
-			close: func(f fixture) { f.queue.updateOwnership(func(o *sink.QueueOwnership) { o.DeliveryPaused = true }) },
-			open:  func(f fixture) { f.queue.updateOwnership(func(o *sink.QueueOwnership) { o.DeliveryPaused = false }) }},
+			close: func(f fixture) {
+				f.queue.updateOwnership(func(o *sink.QueueOwnership) { o.DeliveryPaused = true })
+			},
+			open: func(f fixture) {
+				f.queue.updateOwnership(func(o *sink.QueueOwnership) { o.DeliveryPaused = false })
+			}},
 		"lease": {reason: sink.HoldReasonStoreDown, cause: "lease",
-			close: func(f fixture) { f.queue.updateOwnership(func(o *sink.QueueOwnership) { o.LeaseExpiry = time.Now() }) },
-			open:  func(f fixture) { f.queue.updateOwnership(func(o *sink.QueueOwnership) { o.LeaseExpiry = time.Time{} }) }},
+			close: func(f fixture) {
+				f.queue.updateOwnership(func(o *sink.QueueOwnership) { o.LeaseExpiry = time.Now() })
+			},
+			open: func(f fixture) {
+				f.queue.updateOwnership(func(o *sink.QueueOwnership) { o.LeaseExpiry = time.Time{} })
+			}},
 		"provider's concurrency": {reason: sink.HoldReasonInQueue, cause: "with 32 other messages in flight",
 			close: occupy(32), open: func(fixture) {}},
 		"node's slots": {slots: 4, reason: sink.HoldReasonInQueue, cause: "memory and open files",
@@ -65,7 +73,8 @@ func TestAdmissionExplanationAndWatchdogAgree(t *testing.T) {
 				f := fixture{relay: &fakeChannel{}}
 				f.settings = emailSettings(f.relay)
 				f.settings.Slots, f.settings.AttemptTimeout = c.slots, time.Hour
-				f.harness = startDispatcher(t, newFakeStore().queueForNewProcess(1, 7), dispatch.Config{Settings: f.settings})
+				f.harness = startDispatcher(t, newFakeStore().queueForNewProcess(1, 7),
+					dispatch.Config{Settings: f.settings})
 				defer f.stop()
 				time.Sleep(time.Second)
 				c.close(f)
@@ -75,9 +84,12 @@ func TestAdmissionExplanationAndWatchdogAgree(t *testing.T) {
 				m := newEmail("a", "example.org", 1)
 				m.Status, m.Body = message.Queued, "held"
 				f.queue.insert(true, m)
-				isSent := func() bool { return strings.Contains(strings.Join(f.relay.acceptedMessageBodies(), ""), "held") }
+				isSent := func() bool {
+					return strings.Contains(strings.Join(f.relay.acceptedMessageBodies(), ""), "held")
+				}
 				time.Sleep(wait)
-				if s := f.LiveMessageState(&m); isSent() || s.HoldReason != c.reason || !strings.Contains(s.HoldCause, c.cause) {
+				if s := f.LiveMessageState(&m); isSent() || s.HoldReason != c.reason ||
+					!strings.Contains(s.HoldCause, c.cause) {
 					t.Errorf("sent: %v, hold reason %q, cause: %s", isSent(), s.HoldReason, s.HoldCause)
 				}
 				if overdue := f.OverdueMessages(); len(overdue) > 0 {
@@ -120,7 +132,8 @@ func TestHoldReasonIsStoreDownWhileStoreCannotBeRead(t *testing.T) {
 func TestCriticalMessagesPassUnrecordedOutcomesWithinLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		relay := &fakeChannel{}
-		h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 7), dispatch.Config{Settings: emailSettings(relay)})
+		h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 7),
+			dispatch.Config{Settings: emailSettings(relay)})
 		defer h.stop()
 		time.Sleep(time.Second)
 		h.queue.setDown(true)

@@ -100,11 +100,15 @@ func startDispatcher(t testing.TB, queue *fakeQueue, cfg dispatch.Config) *harne
 
 // startDispatcherWithWrappedQueue is like startDispatcher, but the dispatcher accesses queue
 // through wrappedQueue, which lets a test intercept the calls.
-func startDispatcherWithWrappedQueue(t testing.TB, queue *fakeQueue, wrappedQueue sink.Queue, cfg dispatch.Config) *harness {
+func startDispatcherWithWrappedQueue(
+	t testing.TB, queue *fakeQueue, wrappedQueue sink.Queue, cfg dispatch.Config,
+) *harness {
 	t.Helper()
 	return startDispatcherOn(t, wrappedQueue, cfg, func(h *harness) {
 		h.queue, queue.anomalyWatcher = queue, h.anomalies
-		queue.hooks = sinktest.Listener{Handoff: h.BeginDeliveryHandoff, Due: h.OnDeliveriesDue, Rescan: h.RequestRescan}
+		queue.hooks = sinktest.Listener{
+			Handoff: h.BeginDeliveryHandoff, Due: h.OnDeliveriesDue, Rescan: h.RequestRescan,
+		}
 	})
 }
 
@@ -161,7 +165,10 @@ func forceBreakerOpen(breakers *breaker.Registry, service string, open bool) {
 
 // unreachableServiceError returns the error of a request to a service that cannot be connected to.
 func unreachableServiceError() error {
-	return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, IsProviderWide: true, BreakerResult: breaker.OutcomeFailure, Code: "code"}.ToErrorWithoutResponse(nil)
+	return sink.Classification{
+		Outcome: sink.OutcomeTemporaryFailure, IsProviderWide: true, BreakerResult: breaker.OutcomeFailure,
+		Code: "code",
+	}.ToErrorWithoutResponse(nil)
 }
 
 // Configure changes the settings, using defaults for zero fields.
@@ -171,8 +178,10 @@ func (h *harness) Configure(s dispatch.Settings) { h.Dispatcher.Configure(withDe
 func withDefaults(s dispatch.Settings) dispatch.Settings {
 	s.BaseDelay, s.MaxDelay = cmp.Or(s.BaseDelay, time.Second), cmp.Or(s.MaxDelay, 4*time.Hour)
 	s.Slots = cmp.Or(s.Slots, 4096)
-	s.AttemptTimeout, s.ShutdownGrace = cmp.Or(s.AttemptTimeout, 30*time.Second), cmp.Or(s.ShutdownGrace, 10*time.Second)
-	s.UnknownOutcomePolicy, s.CacheBytes = cmp.Or(s.UnknownOutcomePolicy, dispatch.RetryOnUnknownOutcome), cmp.Or(s.CacheBytes, 64<<20)
+	s.AttemptTimeout, s.ShutdownGrace = cmp.Or(s.AttemptTimeout, 30*time.Second),
+		cmp.Or(s.ShutdownGrace, 10*time.Second)
+	s.UnknownOutcomePolicy, s.CacheBytes = cmp.Or(s.UnknownOutcomePolicy, dispatch.RetryOnUnknownOutcome),
+		cmp.Or(s.CacheBytes, 64<<20)
 	return s
 }
 
@@ -182,7 +191,8 @@ func webhookSettings(c sink.Channel) dispatch.Settings {
 
 // newWebhook returns a webhook message from an account to an endpoint.
 func newWebhook(account, endpoint string, n int) message.Record {
-	return message.Record{Message: message.Message{Account: account, Channel: message.ChannelWebhook, Priority: message.Normal, To: "https://x.test/" + endpoint,
+	return message.Record{Message: message.Message{Account: account, Channel: message.ChannelWebhook,
+		Priority: message.Normal, To: "https://x.test/" + endpoint,
 		Body: fmt.Sprintf("%s %s %d", account, endpoint, n)}, Destination: "webhook:x.test:443/" + endpoint}
 }
 
@@ -204,11 +214,13 @@ func (h *harness) holdReason(r *message.Record) (reason string, until time.Time)
 
 // responseError returns the error for a response with the given outcome and status code.
 func responseError(outcome sink.Outcome, code string) *sink.DeliveryError {
-	return &sink.DeliveryError{Classification: sink.Classification{Outcome: outcome, Code: "code", Text: "text"}, Source: sink.InResponse, ChannelCode: code}
+	return &sink.DeliveryError{Classification: sink.Classification{Outcome: outcome, Code: "code", Text: "text"},
+		Source: sink.InResponse, ChannelCode: code}
 }
 
 func errorWithoutResponse(outcome sink.Outcome) *sink.DeliveryError {
-	return &sink.DeliveryError{Classification: sink.Classification{Outcome: outcome, Code: "code", Text: "text"}, Source: sink.NoResponse}
+	return &sink.DeliveryError{Classification: sink.Classification{Outcome: outcome, Code: "code", Text: "text"},
+		Source: sink.NoResponse}
 }
 
 // fakePolicy is a dispatch.Policy. With the zero value, every message may be sent, in any order.

@@ -27,18 +27,27 @@ func TestUnclassifiedRejectionIsPermanentOnlyIfOtherMessagesSucceed(t *testing.T
 		// string means that the message must not fail.
 		wantOutcomes string
 	}{
-		{"other messages to its destination are accepted", []messageStream{rejectedStream, acceptedStream}, rejectBadMessages(response550), "unclassified_failure unclassified_failure permanent_failure"},
+		{"other messages to its destination are accepted", []messageStream{rejectedStream, acceptedStream},
+			rejectBadMessages(response550), "unclassified_failure unclassified_failure permanent_failure"},
 		{"nothing else is sent", []messageStream{rejectedStream}, rejectBadMessages(response550), ""},
-		{"only another account's messages are accepted", []messageStream{rejectedStream, otherAccount}, rejectBadMessages(response550), ""},
-		{"the rejection is temporary", []messageStream{rejectedStream, acceptedStream}, rejectBadMessages(response451), ""},
-		{"another rejected message has succeeded on a retry", []messageStream{rejectedStream, acceptedStream, otherAccount},
-			chainProviders(rejectBadMessages(response550), temporarilyRejectingProvider(0, duration, isFlakyRequest, response550)), ""},
+		{"only another account's messages are accepted", []messageStream{rejectedStream, otherAccount},
+			rejectBadMessages(response550), ""},
+		{"the rejection is temporary", []messageStream{rejectedStream, acceptedStream},
+			rejectBadMessages(response451), ""},
+		{"another rejected message has succeeded on a retry",
+			[]messageStream{rejectedStream, acceptedStream, otherAccount},
+			chainProviders(rejectBadMessages(response550),
+				temporarilyRejectingProvider(0, duration, isFlakyRequest, response550)), ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			trafficSim := trafficSimulation{channel: message.ChannelEmail, duration: duration, messages: generateMessages(duration, c.streams), provider: c.provider}
+			trafficSim := trafficSimulation{
+				channel: message.ChannelEmail, duration: duration, messages: generateMessages(duration, c.streams),
+				provider: c.provider,
+			}
 			m := trafficSim.messages[0]
 			trafficSim.run(t)
-			if hasFailed := m.state.Status == message.Failed; hasFailed != (c.wantOutcomes != "") || hasFailed && outcomesOf(m.state) != c.wantOutcomes {
+			if hasFailed := m.state.Status == message.Failed; hasFailed != (c.wantOutcomes != "") ||
+				hasFailed && outcomesOf(m.state) != c.wantOutcomes {
 				t.Errorf("got status %v after the attempts %q", m.state.Status, outcomesOf(m.state))
 			}
 		})
@@ -49,7 +58,8 @@ func TestUnclassifiedRejectionIsPermanentOnlyIfOtherMessagesSucceed(t *testing.T
 // provider rejects everything, even with a low max_attempts.
 func TestOutageDoesNotCountTowardMaxAttempts(t *testing.T) {
 	run := trafficSimulation{channel: message.ChannelEmail, duration: 11 * time.Minute,
-		messages: generateMessages(time.Hour, []messageStream{{Count: 10}}), provider: temporarilyRejectingProvider(0, 10*time.Minute, matchAnyMessage, response451)}
+		messages: generateMessages(time.Hour, []messageStream{{Count: 10}}),
+		provider: temporarilyRejectingProvider(0, 10*time.Minute, matchAnyMessage, response451)}
 	run.config.Settings.MaxAttempts = 2
 	run.run(t)
 	if run.acceptedCount != 10 {

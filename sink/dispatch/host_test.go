@@ -391,17 +391,21 @@ func testBacklogForHost(t *testing.T, padding string) {
 		h.padding = padding
 		h.send("a", "jobs/", 2000, 0)
 		time.Sleep(time.Second)
-		otherAccount, otherHost, critical := newWebhook("b", "jobs/1", 0), newWebhook("a", "other", 0), newWebhook("a", "jobs/0", 0)
+		otherAccount, otherHost, critical := newWebhook("b", "jobs/1", 0), newWebhook("a", "other", 0),
+			newWebhook("a", "jobs/0", 0)
 		otherHost.Destination, critical.Priority = "webhook:y.test:443/other", message.Critical
 		otherHost.Body += padding
 		h.queue.insert(true, otherAccount, otherHost, critical)
 		synctest.Wait()
 		critical.Status = message.Queued
-		if cause := h.LiveMessageState(&critical).HoldCause; !strings.Contains(cause, "The host is at its current concurrency limit, with 32 ") {
+		if cause := h.LiveMessageState(&critical).HoldCause; !strings.Contains(cause,
+			"The host is at its current concurrency limit, with 32 ") {
 			t.Errorf("got the cause %q, want the host's limit", cause)
 		}
 		h.drain()
-		for body, want := range map[string]time.Duration{otherAccount.Body: time.Second, otherHost.Body: time.Second, critical.Body: 10 * time.Second} {
+		for body, want := range map[string]time.Duration{
+			otherAccount.Body: time.Second, otherHost.Body: time.Second, critical.Body: 10 * time.Second,
+		} {
 			if got := startedAt[body].Truncate(time.Second); got != want {
 				t.Errorf("%.20q started after %v, want %v", body, got, want)
 			}
@@ -460,13 +464,15 @@ func TestBacklogOfHangingURLsLeavesRoomForOtherURLs(t *testing.T) {
 			}
 			runHostTest(t, newHandler, func(t *testing.T, h *hostTest) {
 				settings := settingsForTargets(h.channel)
-				settings.CacheBytes, settings.ShutdownGrace = 4<<20, time.Millisecond // about 400 subqueues for an account
+				// about 400 subqueues for an account
+				settings.CacheBytes, settings.ShutdownGrace = 4<<20, time.Millisecond
 				h.Configure(settings)
 				send := func(host, path, clientRef string, n int) {
 					records := make([]message.Record, n)
 					for i := range records {
 						r, path := newWebhook("a", "", 0), fmt.Sprintf(path, i)
-						r.To, r.Destination, r.ClientRef = "https://"+host+"/"+path, "webhook:"+host+":443/"+path, clientRef
+						r.To, r.Destination, r.ClientRef = "https://"+host+"/"+path,
+							"webhook:"+host+":443/"+path, clientRef
 						records[i] = r
 					}
 					h.queue.insert(true, records...)

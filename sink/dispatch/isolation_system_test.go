@@ -20,7 +20,8 @@ func TestHostileAccountsDoNotDelayBystanderOnRealStore(t *testing.T) {
 		t.Run("store="+name, func(t *testing.T) {
 			t.Parallel()
 			rapid.Check(t, func(rt *rapid.T) {
-				runBesideHostileAccounts(t, store, bystander.Draw(rt, "bystander"), hostile.Draw(rt, "hostile")).check(rt)
+				runBesideHostileAccounts(t, store, bystander.Draw(rt, "bystander"), hostile.Draw(rt, "hostile")).
+					check(rt)
 			})
 		})
 	}

@@ -109,7 +109,9 @@ func (q slowQueue) RecordChanges(ctx context.Context, changes []sink.DeliveryCha
 	return q.Queue.RecordChanges(ctx, changes)
 }
 
-func (q slowQueue) ReadSubqueues(ctx context.Context, cursors []sink.SubqueueCursor, maxBytes int) ([]*sink.Delivery, bool, error) {
+func (q slowQueue) ReadSubqueues(
+	ctx context.Context, cursors []sink.SubqueueCursor, maxBytes int,
+) ([]*sink.Delivery, bool, error) {
 	found, isCut, err := q.Queue.ReadSubqueues(ctx, cursors, maxBytes)
 	bytes := 0
 	for _, d := range found {
@@ -121,7 +123,9 @@ func (q slowQueue) ReadSubqueues(ctx context.Context, cursors []sink.SubqueueCur
 
 // testStore starts a dispatcher on an empty store, which the dispatcher accesses through queue. If
 // handOff is false, insert may leave the messages for a scan to find.
-type testStore func(t *testing.T, queue slowQueue, cfg dispatch.Config) (h *harness, insert func(handOff bool, records ...message.Record))
+type testStore func(t *testing.T, queue slowQueue, cfg dispatch.Config) (h *harness, insert func(
+	handOff bool, records ...message.Record,
+))
 
 func inMemory(t *testing.T, queue slowQueue, cfg dispatch.Config) (*harness, func(bool, ...message.Record)) {
 	fake := newFakeStore().queueForNewProcess(1, 1)
@@ -129,7 +133,9 @@ func inMemory(t *testing.T, queue slowQueue, cfg dispatch.Config) (*harness, fun
 	return startDispatcherWithWrappedQueue(t, fake, queue, cfg), fake.insert
 }
 
-var realStores = map[string]testStore{"embedded": onRealStore(embeddedStoreOpener), "postgres": onRealStore(postgresOpener)}
+var realStores = map[string]testStore{
+	"embedded": onRealStore(embeddedStoreOpener), "postgres": onRealStore(postgresOpener),
+}
 
 func onRealStore(newOpener func(*testing.T) storeOpener) testStore {
 	return func(t *testing.T, queue slowQueue, cfg dispatch.Config) (*harness, func(bool, ...message.Record)) {
@@ -166,7 +172,10 @@ const (
 	expiry           = "expiry"
 )
 
-var maxWaits = map[string]time.Duration{firstAttempt: time.Second, scheduledAttempt: 2 * time.Second, secondAttempt: 2 * time.Second, expiry: 3 * time.Second}
+var maxWaits = map[string]time.Duration{
+	firstAttempt: time.Second, scheduledAttempt: 2 * time.Second, secondAttempt: 2 * time.Second,
+	expiry: 3 * time.Second,
+}
 
 // isolationResult is what runBesideHostileAccounts has observed.
 type isolationResult struct {
@@ -181,14 +190,17 @@ const smallNodeSlots, smallNodeCacheBytes = 1900, 30 << 20
 
 // runBesideHostileAccounts sends the bystander's load. Every second, the bystander also schedules a
 // message, sends one that needs a retry, and sends one that expires.
-func runBesideHostileAccounts(t *testing.T, store testStore, bystander bystanderLoad, loads []hostileLoad) isolationResult {
+func runBesideHostileAccounts(
+	t *testing.T, store testStore, bystander bystanderLoad, loads []hostileLoad,
+) isolationResult {
 	return runOnNode(t, store, 0, message.Normal, bystander, loads)
 }
 
 // runOnNode is runBesideHostileAccounts on a node that takes timePerOutcome to record an outcome.
 // priority is that of the bystander's load.
 func runOnNode(
-	t *testing.T, store testStore, timePerOutcome time.Duration, priority message.Priority, bystander bystanderLoad, loads []hostileLoad,
+	t *testing.T, store testStore, timePerOutcome time.Duration, priority message.Priority, bystander bystanderLoad,
+	loads []hostileLoad,
 ) (result isolationResult) {
 	const warmUp, duration = 3 * time.Second, 25 * time.Second
 	payload := strings.Repeat("x", 900<<10)
@@ -196,7 +208,8 @@ func runOnNode(
 	sim.Run(t, func(t *testing.T) {
 		type event struct{ kind, clientRef string }
 		var mu sync.Mutex // guards the following variables and result
-		dueAt, retryAt, requestCounts, bytesInFlight := map[event]time.Time{}, map[string]time.Time{}, map[string]int{}, 0
+		dueAt, retryAt, requestCounts, bytesInFlight := map[event]time.Time{}, map[string]time.Time{},
+			map[string]int{}, 0
 		observeLocked := func(e event) {
 			if at, ok := dueAt[e]; ok {
 				result.longestWaits[e.kind] = max(result.longestWaits[e.kind], time.Since(at))
@@ -238,7 +251,8 @@ func runOnNode(
 			return err
 		}
 		settings := settingsForTargets(channel)
-		settings.Slots, settings.CacheBytes, settings.ShutdownGrace = smallNodeSlots, smallNodeCacheBytes, time.Millisecond
+		settings.Slots, settings.CacheBytes, settings.ShutdownGrace = smallNodeSlots, smallNodeCacheBytes,
+			time.Millisecond
 		settings.Channels["paced"] = dispatch.ChannelSettings{Channel: channel, MaxPerSecond: 80}
 		settings.Channels["relay"] = dispatch.ChannelSettings{Channel: channel, MaxConcurrency: 12}
 		settings.Channels["own"] = dispatch.ChannelSettings{Channel: channel, MaxPerSecond: 80, IsPerAccount: true}
@@ -283,10 +297,12 @@ func runOnNode(
 			defer mu.Unlock()
 			observeLocked(event{expiry, r.ClientRef})
 		}
-		h, insert := store(t, slowQueue{onExpired: onExpired, timePerOutcome: timePerOutcome}, dispatch.Config{Settings: settings, Policy: fakePolicy{
-			isOrdered:   func(destination string) bool { return strings.HasSuffix(destination, "/ordered") },
-			isSuspended: func(account string) bool { return account == "suspended" }, // its messages can only expire
-		}})
+		h, insert := store(t, slowQueue{onExpired: onExpired, timePerOutcome: timePerOutcome},
+			dispatch.Config{Settings: settings, Policy: fakePolicy{
+				isOrdered: func(destination string) bool { return strings.HasSuffix(destination, "/ordered") },
+				// its messages can only expire
+				isSuspended: func(account string) bool { return account == "suspended" },
+			}})
 		start := time.Now()
 		send := func(kind string, delay time.Duration, r message.Record) {
 			r.ClientRef = fmt.Sprint(kind, time.Since(start))
@@ -336,7 +352,8 @@ func (r isolationResult) check(t interface{ Fatalf(string, ...any) }) {
 		}
 	}
 	if r.maxInFlight > smallNodeSlots || r.maxBytesInFlight > smallNodeSlots*dispatch.BytesPerSlot {
-		t.Fatalf("%d requests and %d bytes were in flight, more than the slots allow", r.maxInFlight, r.maxBytesInFlight)
+		t.Fatalf("%d requests and %d bytes were in flight, more than the slots allow",
+			r.maxInFlight, r.maxBytesInFlight)
 	}
 }
 
@@ -373,7 +390,8 @@ func TestHostileAccountsDoNotDelayBystander(t *testing.T) {
 	const ms, s = time.Millisecond, time.Second
 	hostile := hostileLoads([]int{4, 1}, []int{4000, 300}, []int{200 << 10, 100, 900 << 10, 20 << 10})
 	bystander := rapid.SampledFrom([]bystanderLoad{
-		{targets["endpoint"], 50 * ms, 1000}, {targets["provider"], 50 * ms, 1000}, {"webhook:x.test:443/ordered", s / 2, 1000},
+		{targets["endpoint"], 50 * ms, 1000}, {targets["provider"], 50 * ms, 1000},
+		{"webhook:x.test:443/ordered", s / 2, 1000},
 		{targets["endpoint"], 7 * s, 1000}, {targets["provider"], 7 * s, 1000}, {targets["endpoint"], 7 * s, 500 << 10},
 	})
 	priority := rapid.SampledFrom([]message.Priority{message.Normal, message.Low, message.High, message.Critical})
@@ -410,9 +428,11 @@ func testBystanderOnSaturatedNode(t *testing.T) {
 	const backlog = 200 * 150
 	crowd := []hostileLoad{
 		{Accounts: 180, HandedOff: true, Destinations: 1, Messages: backlog / 200, ResponseTime: 150 * ms},
-		{Accounts: 20, HandedOff: true, Destinations: 1, Messages: backlog / 200, ResponseTime: 150 * ms, UseProviders: true},
+		{Accounts: 20, HandedOff: true, Destinations: 1, Messages: backlog / 200, ResponseTime: 150 * ms,
+			UseProviders: true},
 	}
-	flood := hostileLoad{Accounts: 2, Critical: true, HandedOff: true, Destinations: 4, Messages: 10_000, ResponseTime: 150 * ms}
+	flood := hostileLoad{Accounts: 2, Critical: true, HandedOff: true, Destinations: 4, Messages: 10_000,
+		ResponseTime: 150 * ms}
 	providerFlood, hanging := flood, flood
 	providerFlood.UseProviders = true
 	hanging.Accounts, hanging.Stagger, hanging.Messages, hanging.UseProviders, hanging.HangEvery = 4, s, 500, true, 1
@@ -429,10 +449,12 @@ func testBystanderOnSaturatedNode(t *testing.T) {
 		"critical messages that hang": {"paced", 50 * ms, hanging},
 	} {
 		t.Run(name, func(t *testing.T) {
-			result := runOnNode(t, inMemory, ms, message.Critical, bystanderLoad{c.destination, c.interval, 100}, append(crowd, c.hostile))
+			result := runOnNode(t, inMemory, ms, message.Critical, bystanderLoad{c.destination, c.interval, 100},
+				append(crowd, c.hostile))
 			t.Logf("%+v", result)
 			if result.sentCount >= backlog || result.sentCount < backlog*3/5 {
-				t.Errorf("%d of %d messages were sent, so the node was not saturated throughout", result.sentCount, backlog)
+				t.Errorf("%d of %d messages were sent, so the node was not saturated throughout",
+					result.sentCount, backlog)
 			}
 			for kind, wait := range result.longestWaits {
 				// The node takes 2 s to record what its slots hold. A message may wait for that twice,
@@ -456,17 +478,25 @@ func testBystanderOnSaturatedNode(t *testing.T) {
 func TestKnownAttacksDoNotDelayBystander(t *testing.T) {
 	const ms, s = time.Millisecond, time.Second
 	for name, load := range map[string]hostileLoad{
-		"slots, by a sudden hang":    {Accounts: 12, Stagger: s, Destinations: 20, Messages: 2500, ResponseTime: 10 * ms, HangAfter: 1500},
-		"slots, by new endpoints":    {Accounts: 12, Stagger: s, Destinations: 1000, Messages: 1000, ResponseTime: 14 * s},
-		"slots, by providers":        {Accounts: 12, Stagger: s, Destinations: 40, Messages: 1300, ResponseTime: 14 * s, UseProviders: true},
-		"cache bytes":                {Accounts: 12, Destinations: 100, Messages: 2000, ResponseTime: 14 * s, PayloadBytes: 200 << 10},
-		"subqueues":                  {Accounts: 2, Destinations: 12_000, Messages: 12_000, ResponseTime: 14 * s},
-		"reads, by large messages":   {Accounts: 2, Destinations: 300, Messages: 2000, ResponseTime: 10 * ms, PayloadBytes: 900 << 10},
-		"reads, by ordered messages": {Accounts: 2, Destinations: 2000, Messages: 8000, ResponseTime: 10 * ms, PayloadBytes: 20 << 10, Ordered: true},
+		"slots, by a sudden hang": {Accounts: 12, Stagger: s, Destinations: 20, Messages: 2500,
+			ResponseTime: 10 * ms, HangAfter: 1500},
+		"slots, by new endpoints": {Accounts: 12, Stagger: s, Destinations: 1000, Messages: 1000,
+			ResponseTime: 14 * s},
+		"slots, by providers": {Accounts: 12, Stagger: s, Destinations: 40, Messages: 1300, ResponseTime: 14 * s,
+			UseProviders: true},
+		"cache bytes": {Accounts: 12, Destinations: 100, Messages: 2000, ResponseTime: 14 * s,
+			PayloadBytes: 200 << 10},
+		"subqueues": {Accounts: 2, Destinations: 12_000, Messages: 12_000, ResponseTime: 14 * s},
+		"reads, by large messages": {Accounts: 2, Destinations: 300, Messages: 2000, ResponseTime: 10 * ms,
+			PayloadBytes: 900 << 10},
+		"reads, by ordered messages": {Accounts: 2, Destinations: 2000, Messages: 8000, ResponseTime: 10 * ms,
+			PayloadBytes: 20 << 10, Ordered: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			load.HandedOff, load.Critical = true, true
-			for _, bystander := range []bystanderLoad{{targets["endpoint"], 50 * ms, 1000}, {"webhook:x.test:443/ordered", s / 2, 1000}} {
+			for _, bystander := range []bystanderLoad{
+				{targets["endpoint"], 50 * ms, 1000}, {"webhook:x.test:443/ordered", s / 2, 1000},
+			} {
 				result := runBesideHostileAccounts(t, inMemory, bystander, []hostileLoad{load})
 				t.Logf("%+v", result)
 				result.check(t)
@@ -480,9 +510,10 @@ func TestCampaignsDoNotDelayBystander(t *testing.T) {
 	for name, store := range realStores {
 		t.Run("store="+name, func(t *testing.T) {
 			t.Parallel()
-			result := runBesideHostileAccounts(t, store, bystanderLoad{"webhook:x.test:443/ordered", s, 1000}, []hostileLoad{
-				{Accounts: 1, Destinations: 1, Messages: 400, ResponseTime: 14 * s, Schedule: 2 * s, TTL: 8 * s},
-			})
+			result := runBesideHostileAccounts(t, store, bystanderLoad{"webhook:x.test:443/ordered", s, 1000},
+				[]hostileLoad{
+					{Accounts: 1, Destinations: 1, Messages: 400, ResponseTime: 14 * s, Schedule: 2 * s, TTL: 8 * s},
+				})
 			t.Logf("%+v", result)
 			result.check(t)
 		})
@@ -493,9 +524,12 @@ func TestCampaignsDoNotDelayBystander(t *testing.T) {
 func TestLargeCriticalMessagesDoNotTakeWholeRead(t *testing.T) {
 	const ms, s = time.Millisecond, time.Second
 	runBesideHostileAccounts(t, inMemory, bystanderLoad{"webhook:x.test:443/ordered", s / 2, 1000}, []hostileLoad{
-		{Accounts: 4, Stagger: s, UseProviders: true, Destinations: 4000, Messages: 4000, PayloadBytes: 100, ResponseTime: 14 * s},
-		{Accounts: 4, Start: 4 * s, Critical: true, Destinations: 100, Messages: 300, PayloadBytes: 900 << 10, ResponseTime: 900 * ms, HangEvery: 2},
-		{Accounts: 1, Start: 4 * s, UseProviders: true, Critical: true, HandedOff: true, Destinations: 1, Messages: 4000, PayloadBytes: 100, ResponseTime: 10 * ms, HangEvery: 20},
+		{Accounts: 4, Stagger: s, UseProviders: true, Destinations: 4000, Messages: 4000, PayloadBytes: 100,
+			ResponseTime: 14 * s},
+		{Accounts: 4, Start: 4 * s, Critical: true, Destinations: 100, Messages: 300, PayloadBytes: 900 << 10,
+			ResponseTime: 900 * ms, HangEvery: 2},
+		{Accounts: 1, Start: 4 * s, UseProviders: true, Critical: true, HandedOff: true, Destinations: 1,
+			Messages: 4000, PayloadBytes: 100, ResponseTime: 10 * ms, HangEvery: 20},
 	}).check(t)
 }
 
@@ -546,7 +580,8 @@ func TestStalledProviderDoesNotDelayOtherChannels(t *testing.T) {
 				channel, breakers := &fakeChannel{}, newBreakers()
 				settings := settingsForTargets(channel)
 				settings.Channels["email"], settings.CacheBytes = dispatch.ChannelSettings{Channel: channel}, 8<<20
-				h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 1), dispatch.Config{Settings: settings, Breakers: breakers})
+				h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 1),
+					dispatch.Config{Settings: settings, Breakers: breakers})
 				defer h.stop()
 				synctest.Wait()
 				forceBreakerOpen(breakers, "email", true)
@@ -576,7 +611,8 @@ func TestStalledProviderDoesNotDelayOtherChannels(t *testing.T) {
 // Other accounts' requests hold all of the ordinary slots.
 func TestCriticalMessagesHaveSlotsOfTheirOwn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		webhooks, provider := &fakeChannel{handler: respondAfter(10 * time.Second)}, &fakeChannel{handler: respondAfter(time.Second)}
+		webhooks, provider := &fakeChannel{handler: respondAfter(10 * time.Second)},
+			&fakeChannel{handler: respondAfter(time.Second)}
 		settings := webhookSettings(webhooks)
 		settings.Channels["sms"], settings.Slots = dispatch.ChannelSettings{Channel: provider}, 640
 		h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 1), dispatch.Config{Settings: settings})

@@ -29,9 +29,11 @@ func TestRejectionsDoNotDelayOtherMessages(t *testing.T) {
 	const email, sms = message.ChannelEmail, message.ChannelHTTP
 	var (
 		oneTimeCodes       = messageStream{Critical: true, Start: 21 * s, Interval: 20 * s, Count: 10, TTL: 5 * m}
-		mistypedRecipients = messageStream{Critical: true, ShouldBeRejected: true, Interval: 2 * s, Count: 300, TTL: 5 * m}
-		normalStream       = messageStream{Start: 21 * s, Interval: 20 * s, Count: 10}
-		quietChats         = messageStream{Start: 2 * s, Interval: s / 5, Count: 200}
+		mistypedRecipients = messageStream{
+			Critical: true, ShouldBeRejected: true, Interval: 2 * s, Count: 300, TTL: 5 * m,
+		}
+		normalStream = messageStream{Start: 21 * s, Interval: 20 * s, Count: 10}
+		quietChats   = messageStream{Start: 2 * s, Interval: s / 5, Count: 200}
 	)
 	unavailable := responseError(sink.OutcomeTemporaryFailure, "503")
 	unavailable.BreakerResult = breaker.OutcomeFailure
@@ -46,27 +48,42 @@ func TestRejectionsDoNotDelayOtherMessages(t *testing.T) {
 		// ten-minute run.
 		maxRejected int
 	}{
-		{"codes behind a bad number every 2 s", sms, []messageStream{oneTimeCodes, mistypedRecipients}, rejectBadMessages(response550), s, 700},
-		{"codes behind a bad address every 2 s", email, []messageStream{oneTimeCodes, mistypedRecipients}, rejectBadMessages(response550), s, 700},
+		{"codes behind a bad number every 2 s", sms, []messageStream{oneTimeCodes, mistypedRecipients},
+			rejectBadMessages(response550), s, 700},
+		{"codes behind a bad address every 2 s", email, []messageStream{oneTimeCodes, mistypedRecipients},
+			rejectBadMessages(response550), s, 700},
 		{"codes that get one 451 behind a bad address every 2 s", email,
-			[]messageStream{{Critical: true, Start: 50 * s, Interval: 2 * s, Count: 100, TTL: 2 * m}, mistypedRecipients},
-			chainProviders(rejectBadMessages(response550), temporarilyRejectingProvider(0, 10*m, isFirstRequest, response451)), 2 * s, 900},
+			[]messageStream{
+				{Critical: true, Start: 50 * s, Interval: 2 * s, Count: 100, TTL: 2 * m}, mistypedRecipients,
+			},
+			chainProviders(rejectBadMessages(response550),
+				temporarilyRejectingProvider(0, 10*m, isFirstRequest, response451)), 2 * s, 900},
 		{"a code that gets one 451 behind 2000 bad codes", email,
-			[]messageStream{{Critical: true, Start: 90 * s, Count: 1, TTL: m}, {Critical: true, ShouldBeRejected: true, Count: 2000}},
-			chainProviders(rejectBadMessages(response550), temporarilyRejectingProvider(0, 10*m, isFirstRequest, response451)), 2 * s, 4150},
+			[]messageStream{
+				{Critical: true, Start: 90 * s, Count: 1, TTL: m},
+				{Critical: true, ShouldBeRejected: true, Count: 2000},
+			},
+			chainProviders(rejectBadMessages(response550),
+				temporarilyRejectingProvider(0, 10*m, isFirstRequest, response451)), 2 * s, 4150},
 		{"normal messages behind a bad number every 2 s", sms,
-			[]messageStream{normalStream, {ShouldBeRejected: true, Interval: 2 * s, Count: 300}}, rejectBadMessages(response550), s, 400},
+			[]messageStream{normalStream, {ShouldBeRejected: true, Interval: 2 * s, Count: 300}},
+			rejectBadMessages(response550), s, 400},
 		{"normal messages behind 5 bad numbers per second", sms,
-			[]messageStream{normalStream, {ShouldBeRejected: true, Interval: s / 5, Count: 1500}}, rejectBadMessages(response550), s, 1650},
+			[]messageStream{normalStream, {ShouldBeRejected: true, Interval: s / 5, Count: 1500}},
+			rejectBadMessages(response550), s, 1650},
 		{"normal messages behind 2000 bad numbers", sms,
-			[]messageStream{normalStream, {ShouldBeRejected: true, Count: 2000}}, rejectBadMessages(response550), s, 2150},
+			[]messageStream{normalStream, {ShouldBeRejected: true, Count: 2000}},
+			rejectBadMessages(response550), s, 2150},
 		{"codes after six numbers that opted out", sms,
 			[]messageStream{oneTimeCodes, {ShouldBeRejected: true, Count: 6}}, rejectBadMessages(response550), s, 100},
 		{"codes while other messages get 429", sms,
-			[]messageStream{oneTimeCodes, {ShouldBeRejected: true, Interval: s / 2, Count: 600}}, rejectBadMessages(response421), s, 400},
+			[]messageStream{oneTimeCodes, {ShouldBeRejected: true, Interval: s / 2, Count: 600}},
+			rejectBadMessages(response421), s, 400},
 
 		{"a code after an outage of 5 s", sms,
-			[]messageStream{{Critical: true, Start: 8 * s, Count: 1}, {Critical: true, Start: 2 * s, Interval: s, Count: 5}},
+			[]messageStream{
+				{Critical: true, Start: 8 * s, Count: 1}, {Critical: true, Start: 2 * s, Interval: s, Count: 5},
+			},
 			temporarilyRejectingProvider(2*s, 7*s, matchAnyMessage, connectionFailure), 6 * s, 10},
 		{"a code during an outage of 30 s", sms,
 			[]messageStream{{Critical: true, Start: 10 * s, Count: 1}, {Start: 2 * s, Interval: s, Count: 5}},
@@ -75,32 +92,45 @@ func TestRejectionsDoNotDelayOtherMessages(t *testing.T) {
 			[]messageStream{{Critical: true, Start: 5*m + s, Count: 1}, {Critical: true, Interval: s, Count: 300}},
 			temporarilyRejectingProvider(0, 5*m, matchAnyMessage, connectionFailure), 8 * s, 70},
 		{"a code behind five bad ones whose 503s have opened the breaker", sms,
-			[]messageStream{{Critical: true, Start: 20 * s, Count: 1}, {Critical: true, ShouldBeRejected: true, Count: 5, TTL: m}},
+			[]messageStream{
+				{Critical: true, Start: 20 * s, Count: 1}, {Critical: true, ShouldBeRejected: true, Count: 5, TTL: m},
+			},
 			rejectBadMessages(unavailable), 6 * s, 30},
 		{"one rejection with a TTL of 10 s", sms,
-			[]messageStream{{Critical: true, Count: 1, TTL: 10 * s}}, temporarilyRejectingProvider(0, m, isFirstRequest, response550), 2 * s, 1},
+			[]messageStream{{Critical: true, Count: 1, TTL: 10 * s}},
+			temporarilyRejectingProvider(0, m, isFirstRequest, response550), 2 * s, 1},
 		{"two rejections with a TTL of 60 s", sms,
-			[]messageStream{{Critical: true, Count: 1, TTL: m}}, temporarilyRejectingProvider(0, 5*s, matchAnyMessage, response550), m, 2},
+			[]messageStream{{Critical: true, Count: 1, TTL: m}},
+			temporarilyRejectingProvider(0, 5*s, matchAnyMessage, response550), m, 2},
 
 		{"quiet chats alongside one with 100 messages", sms,
-			[]messageStream{quietChats, {Count: 100, RecipientCount: 1}}, rateLimitedProvider(1, recipientGroupingKey), s, 200},
+			[]messageStream{quietChats, {Count: 100, RecipientCount: 1}},
+			rateLimitedProvider(1, recipientGroupingKey), s, 200},
 		{"quiet chats alongside one with 1000 messages", sms,
-			[]messageStream{quietChats, {Count: 1000, RecipientCount: 1}}, rateLimitedProvider(1, recipientGroupingKey), 2 * s, 400},
+			[]messageStream{quietChats, {Count: 1000, RecipientCount: 1}}, rateLimitedProvider(1, recipientGroupingKey),
+			2 * s, 400},
 		{"quiet chats alongside ten busy ones", sms,
-			[]messageStream{quietChats, {Count: 500, RecipientCount: 10}}, rateLimitedProvider(1, recipientGroupingKey), 2 * s, 600},
+			[]messageStream{quietChats, {Count: 500, RecipientCount: 10}}, rateLimitedProvider(1, recipientGroupingKey),
+			2 * s, 600},
 		{"quiet chats alongside one with 300 critical messages", sms,
-			[]messageStream{quietChats, {Critical: true, Count: 300, RecipientCount: 1}}, rateLimitedProvider(1, recipientGroupingKey), 2 * s, 600},
+			[]messageStream{quietChats, {Critical: true, Count: 300, RecipientCount: 1}},
+			rateLimitedProvider(1, recipientGroupingKey), 2 * s, 600},
 		{"one chat with 100 messages", sms,
 			[]messageStream{{Count: 100, RecipientCount: 1}}, rateLimitedProvider(1, recipientGroupingKey), 6 * m, 200},
 
-		{"200 messages at 1 per second", sms, []messageStream{{Count: 200}}, rateLimitedProvider(1, providerGroupingKey), 6 * m, 250},
-		{"2000 messages at 14 per second", sms, []messageStream{{Count: 2000}}, rateLimitedProvider(14, providerGroupingKey), 172 * s, 400},
+		{"200 messages at 1 per second", sms, []messageStream{{Count: 200}},
+			rateLimitedProvider(1, providerGroupingKey), 6 * m, 250},
+		{"2000 messages at 14 per second", sms, []messageStream{{Count: 2000}},
+			rateLimitedProvider(14, providerGroupingKey), 172 * s, 400},
 		{"2000 emails, all rejected for 5 min", email,
-			[]messageStream{{Count: 2000, DomainCount: 20}}, temporarilyRejectingProvider(0, 5*m, matchAnyMessage, response550), 7 * m, 2200},
+			[]messageStream{{Count: 2000, DomainCount: 20}},
+			temporarilyRejectingProvider(0, 5*m, matchAnyMessage, response550), 7 * m, 2200},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
-			traffic := trafficSimulation{channel: c.channel, duration: 10 * m, messages: generateMessages(10*m, c.streams), provider: c.provider}
+			traffic := trafficSimulation{
+				channel: c.channel, duration: 10 * m, messages: generateMessages(10*m, c.streams), provider: c.provider,
+			}
 			traffic.run(t)
 			var longestWait time.Duration
 			for _, m := range traffic.messages {
@@ -125,7 +155,8 @@ func TestRejectionsDoNotDelayOtherMessages(t *testing.T) {
 func TestBacklogDrainsAtTheProvidersRate(t *testing.T) {
 	t.Parallel()
 	const duration, maxP99DrainTime = 10 * time.Minute, 55 * time.Second
-	trafficSim := trafficSimulation{channel: message.ChannelHTTP, duration: duration, provider: rateLimitedProvider(100, providerGroupingKey),
+	trafficSim := trafficSimulation{channel: message.ChannelHTTP, duration: duration,
+		provider: rateLimitedProvider(100, providerGroupingKey),
 		messages: generateMessages(duration, []messageStream{{Count: 5000}})}
 	trafficSim.run(t)
 	var accepted []time.Duration
@@ -136,7 +167,8 @@ func TestBacklogDrainsAtTheProvidersRate(t *testing.T) {
 	if p99 := accepted[len(accepted)*99/100]; p99 > maxP99DrainTime {
 		t.Errorf("99 %% of the messages were accepted after %v, want at most %v", p99, maxP99DrainTime)
 	}
-	if lastAcceptedAfter, maxAcceptTime := slices.Max(accepted), maxP99DrainTime+10*time.Second+maxP99DrainTime/2; lastAcceptedAfter > maxAcceptTime {
+	if lastAcceptedAfter, maxAcceptTime := slices.Max(accepted),
+		maxP99DrainTime+10*time.Second+maxP99DrainTime/2; lastAcceptedAfter > maxAcceptTime {
 		t.Errorf("the last message was accepted after %v, want at most %v", lastAcceptedAfter, maxAcceptTime)
 	}
 	if trafficSim.rejectedCount > 900 {
@@ -155,7 +187,9 @@ func TestBacklogDrainsAtTheProvidersRate(t *testing.T) {
 func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 	const duration, workers = 4 * time.Minute, 32
 	genSecondsUpTo := func(maxSeconds int) *rapid.Generator[time.Duration] {
-		return rapid.Map(rapid.IntRange(0, maxSeconds), func(n int) time.Duration { return time.Duration(n) * time.Second })
+		return rapid.Map(rapid.IntRange(0, maxSeconds), func(n int) time.Duration {
+			return time.Duration(n) * time.Second
+		})
 	}
 	streamsGenerator := rapid.SliceOfN(rapid.Custom(func(t *rapid.T) messageStream {
 		return messageStream{
@@ -163,10 +197,11 @@ func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 			Critical:         rapid.Bool().Draw(t, "critical"),
 			ShouldBeRejected: rapid.Bool().Draw(t, "bad"),
 			Start:            genSecondsUpTo(120).Draw(t, "start"),
-			Interval:         rapid.SampledFrom([]time.Duration{2 * time.Second, 0, time.Second / 5, 20 * time.Second}).Draw(t, "interval"),
-			Count:            rapid.SampledFrom([]int{100, 1, 6, 20}).Draw(t, "count"),
-			RecipientCount:   rapid.SampledFrom([]int{0, 1, 7}).Draw(t, "recipients"),
-			DomainCount:      rapid.SampledFrom([]int{1, 20}).Draw(t, "domains"),
+			Interval: rapid.SampledFrom([]time.Duration{2 * time.Second, 0, time.Second / 5, 20 * time.Second}).
+				Draw(t, "interval"),
+			Count:          rapid.SampledFrom([]int{100, 1, 6, 20}).Draw(t, "count"),
+			RecipientCount: rapid.SampledFrom([]int{0, 1, 7}).Draw(t, "recipients"),
+			DomainCount:    rapid.SampledFrom([]int{1, 20}).Draw(t, "domains"),
 		}
 	}), 2, 6)
 	_, errorsByCode := responsesToEveryStatus(t)
@@ -174,7 +209,8 @@ func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 	errorsByCode["429 for the recipient"] = retryAfterError(sink.OutcomeThrottled, 0, true)
 	anyResponse := rapid.SampledFrom(slices.Sorted(maps.Keys(errorsByCode)))
 	keyFuncsByScope := map[string]func(*trackedMessage) string{
-		"recipient": recipientGroupingKey, "domain": domainGroupingKey, "account": accountGroupingKey, "provider": providerGroupingKey}
+		"recipient": recipientGroupingKey, "domain": domainGroupingKey, "account": accountGroupingKey,
+		"provider": providerGroupingKey}
 	anyKey := rapid.SampledFrom([]string{"recipient", "domain", "account", "provider"})
 	rapid.Check(t, func(rt *rapid.T) {
 		streams, outage := streamsGenerator.Draw(rt, "streams"), genSecondsUpTo(120).Draw(rt, "outage start")
@@ -184,23 +220,29 @@ func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 			}
 		}
 		traffic := trafficSimulation{
-			channel:  rapid.SampledFrom([]message.Channel{message.ChannelEmail, message.ChannelHTTP}).Draw(rt, "channel"),
+			channel: rapid.SampledFrom([]message.Channel{message.ChannelEmail, message.ChannelHTTP}).
+				Draw(rt, "channel"),
 			duration: duration,
 			messages: generateMessages(duration, streams),
 			provider: chainProviders(
-				temporarilyRejectingProvider(outage, outage+genSecondsUpTo(240).Draw(rt, "outage length"), matchAnyMessage,
+				temporarilyRejectingProvider(outage, outage+genSecondsUpTo(240).Draw(rt, "outage length"),
+					matchAnyMessage,
 					errorsByCode[anyResponse.Draw(rt, "response in the outage")]),
 				rejectBadMessages(errorsByCode[anyResponse.Draw(rt, "response to bad messages")]),
-				rateLimitedProvider(rapid.SampledFrom([]int{1000, 1, 5}).Draw(rt, "rate"), keyFuncsByScope[anyKey.Draw(rt, "rate by")])),
+				rateLimitedProvider(rapid.SampledFrom([]int{1000, 1, 5}).Draw(rt, "rate"),
+					keyFuncsByScope[anyKey.Draw(rt, "rate by")])),
 		}
 		traffic.run(t)
 		accounts := map[int]bool{}
 		for _, m := range traffic.messages {
 			accounts[m.Account] = true
 			deadline := m.arrivedAt + 3*time.Second
-			throttled := traffic.firstThrottledAtByAccount[m.Account] > 0 && traffic.firstThrottledAtByAccount[m.Account] < deadline
-			if firstAttemptAt := cmp.Or(m.firstAttemptAt, duration); firstAttemptAt > deadline && (m.Critical || !throttled) {
-				rt.Fatalf("a message of %+v waited %v for its first attempt", *m.messageStream, firstAttemptAt-m.arrivedAt)
+			throttled := traffic.firstThrottledAtByAccount[m.Account] > 0 &&
+				traffic.firstThrottledAtByAccount[m.Account] < deadline
+			if firstAttemptAt := cmp.Or(m.firstAttemptAt, duration); firstAttemptAt > deadline &&
+				(m.Critical || !throttled) {
+				rt.Fatalf("a message of %+v waited %v for its first attempt",
+					*m.messageStream, firstAttemptAt-m.arrivedAt)
 			}
 			if !m.ShouldBeRejected && m.state.Status == message.Failed {
 				rt.Fatalf("a good message of %+v has failed", *m.messageStream)
@@ -211,7 +253,8 @@ func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 		}
 		minutes := int(duration.Minutes())
 		allowedForRecipients := len(traffic.throttledRecipients) * (8 + 6*minutes)
-		if maxAllowed := len(accounts)*(256+24*minutes) + allowedForRecipients + traffic.acceptedCount/4 + workers; traffic.throttledCount > maxAllowed {
+		if maxAllowed := len(accounts)*(256+24*minutes) + allowedForRecipients + traffic.acceptedCount/4 +
+			workers; traffic.throttledCount > maxAllowed {
 			rt.Fatalf("%d requests were throttled, want at most %d", traffic.throttledCount, maxAllowed)
 		}
 	})
@@ -223,7 +266,8 @@ func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 func TestRetryBudgetHoldsWhenItRunsOutTwice(t *testing.T) {
 	const s, duration = time.Second, 4 * time.Minute
 	traffic := trafficSimulation{channel: message.ChannelEmail, duration: duration,
-		provider: chainProviders(temporarilyRejectingProvider(4*s, 127*s, matchAnyMessage, response550), rejectBadMessages(response550)),
+		provider: chainProviders(temporarilyRejectingProvider(4*s, 127*s, matchAnyMessage, response550),
+			rejectBadMessages(response550)),
 		messages: generateMessages(duration, []messageStream{
 			{Critical: true, Start: 2 * s, Interval: s / 5, Count: 100, RecipientCount: 7},
 			{Critical: true, ShouldBeRejected: true, Start: 26 * s, Count: 20, RecipientCount: 1},
@@ -240,11 +284,16 @@ func TestRetryBudgetHoldsWhenItRunsOutTwice(t *testing.T) {
 func TestEarlyProbesRespectRetryAfter(t *testing.T) {
 	unavailable := retryAfterError(sink.OutcomeTemporaryFailure, 10*time.Minute, false)
 	unavailable.BreakerResult = breaker.OutcomeFailure
-	traffic := trafficSimulation{channel: message.ChannelHTTP, duration: 3 * time.Minute, provider: rejectBadMessages(unavailable),
-		messages: generateMessages(time.Hour, []messageStream{{ShouldBeRejected: true, Count: 5}, {Critical: true, ShouldBeRejected: true, Start: time.Second, Count: 1}})}
+	traffic := trafficSimulation{channel: message.ChannelHTTP, duration: 3 * time.Minute,
+		provider: rejectBadMessages(unavailable),
+		messages: generateMessages(time.Hour, []messageStream{
+			{ShouldBeRejected: true, Count: 5}, {Critical: true, ShouldBeRejected: true, Start: time.Second, Count: 1},
+		})}
 	traffic.run(t)
-	if criticalMessage := traffic.messages[5]; criticalMessage.requestCount != 1 || criticalMessage.firstAttemptAt > 6*time.Second {
-		t.Errorf("%d requests for the critical message, the first after %v; want one early probe", criticalMessage.requestCount, criticalMessage.firstAttemptAt)
+	if criticalMessage := traffic.messages[5]; criticalMessage.requestCount != 1 ||
+		criticalMessage.firstAttemptAt > 6*time.Second {
+		t.Errorf("%d requests for the critical message, the first after %v; want one early probe",
+			criticalMessage.requestCount, criticalMessage.firstAttemptAt)
 	}
 }
 
@@ -257,14 +306,19 @@ func TestLimitsAppearInHoldReasonAndMetrics(t *testing.T) {
 		stream                 messageStream
 		response               *sink.DeliveryError
 	}{
-		{sink.HoldReasonThrottled, "rate_limit", "recipient", 6, messageStream{ShouldBeRejected: true, Count: 20, RecipientCount: 1}, response421},
-		{sink.HoldReasonThrottled, "rate_limit", "destination", 12, messageStream{ShouldBeRejected: true, Count: 200}, response421},
-		{sink.HoldReasonRetryBudget, "retry_budget", "destination", 4, messageStream{ShouldBeRejected: true, Count: 20}, response550},
-		{sink.HoldReasonRetryBudget, "retry_budget", "account", 8, messageStream{ShouldBeRejected: true, Count: 100, DomainCount: 20}, response550},
+		{sink.HoldReasonThrottled, "rate_limit", "recipient", 6,
+			messageStream{ShouldBeRejected: true, Count: 20, RecipientCount: 1}, response421},
+		{sink.HoldReasonThrottled, "rate_limit", "destination", 12, messageStream{ShouldBeRejected: true, Count: 200},
+			response421},
+		{sink.HoldReasonRetryBudget, "retry_budget", "destination", 4, messageStream{ShouldBeRejected: true, Count: 20},
+			response550},
+		{sink.HoldReasonRetryBudget, "retry_budget", "account", 8,
+			messageStream{ShouldBeRejected: true, Count: 100, DomainCount: 20}, response550},
 	} {
 		t.Run(c.limiter+" of the "+c.scope, func(t *testing.T) {
 			registry := prometheus.NewPedanticRegistry()
-			run := trafficSimulation{channel: message.ChannelEmail, duration: time.Minute, provider: rejectBadMessages(c.response),
+			run := trafficSimulation{channel: message.ChannelEmail, duration: time.Minute,
+				provider: rejectBadMessages(c.response),
 				messages: generateMessages(time.Minute, []messageStream{c.stream})}
 			run.config.Registerer = registry
 			run.inspectAtEnd = func(h *harness) {
@@ -276,7 +330,8 @@ func TestLimitsAppearInHoldReasonAndMetrics(t *testing.T) {
 					s.Hold.RequestsPerMinute < c.perMinute || !strings.Contains(s.HoldCause, c.scope) {
 					t.Errorf("got hold reason %q, hold %+v, cause: %s", s.HoldReason, s.Hold, s.HoldCause)
 				}
-				text, err := testutil.CollectAndFormat(registry, expfmt.TypeTextPlain, "forebay_delivery_limiter_active")
+				text, err := testutil.CollectAndFormat(registry, expfmt.TypeTextPlain,
+					"forebay_delivery_limiter_active")
 				want := fmt.Sprintf(`{channel="email",limiter=%q,scope=%q} 1`, c.limiter, c.scope)
 				if err != nil || !strings.Contains(string(text), want) {
 					t.Errorf("want %s in the metrics (%v):\n%s", want, err, text)
@@ -290,7 +345,9 @@ func TestLimitsAppearInHoldReasonAndMetrics(t *testing.T) {
 // A response such as 500 leaves the outcome unknown, but does not open the circuit breaker. The
 // retry budget must limit the retries.
 func TestServerErrorsUseRetryBudget(t *testing.T) {
-	for _, policy := range []dispatch.UnknownOutcomePolicy{dispatch.RetryOnUnknownOutcome, dispatch.FailOnUnknownOutcome} {
+	for _, policy := range []dispatch.UnknownOutcomePolicy{
+		dispatch.RetryOnUnknownOutcome, dispatch.FailOnUnknownOutcome,
+	} {
 		t.Run(string(policy), func(t *testing.T) { checkServerErrorsUseRetryBudget(t, policy) })
 	}
 }

@@ -19,7 +19,9 @@ func respondAfter(delay time.Duration) func(context.Context, *sink.Delivery) err
 		if retry.Sleep(ctx, delay) == nil {
 			return nil
 		}
-		return sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.OutcomeFailure, Code: "code"}.ToErrorWithoutResponse(ctx.Err())
+		return sink.Classification{
+			Outcome: sink.OutcomeUnknown, BreakerResult: breaker.OutcomeFailure, Code: "code",
+		}.ToErrorWithoutResponse(ctx.Err())
 	}
 }
 
@@ -31,7 +33,9 @@ func TestSlowRelayGetsEachMessageOnce(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			channel := &fakeChannel{handler: respondAfter(8 * time.Minute)}
 			settings := emailSettings(channel)
-			settings.Channels["email"] = dispatch.ChannelSettings{Channel: channel, AttemptTimeout: time.Hour, MaxConcurrency: maxConcurrency}
+			settings.Channels["email"] = dispatch.ChannelSettings{
+				Channel: channel, AttemptTimeout: time.Hour, MaxConcurrency: maxConcurrency,
+			}
 			queue := newFakeStore().queueForNewProcess(1, 7)
 			h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
 			defer h.stop()
@@ -43,10 +47,12 @@ func TestSlowRelayGetsEachMessageOnce(t *testing.T) {
 			maxInFlight := channel.maxInFlight
 			channel.mu.Unlock()
 			if maxInFlight != want {
-				t.Errorf("%d concurrent requests after 7 minutes with MaxConcurrency %d, want %d", maxInFlight, maxConcurrency, want)
+				t.Errorf("%d concurrent requests after 7 minutes with MaxConcurrency %d, want %d",
+					maxInFlight, maxConcurrency, want)
 			}
 			time.Sleep(time.Hour)
-			if arrivedCount, duplicateCount := channel.countAcceptedAndDuplicated(); arrivedCount != 12 || duplicateCount != 0 {
+			if arrivedCount, duplicateCount := channel.countAcceptedAndDuplicated(); arrivedCount != 12 ||
+				duplicateCount != 0 {
 				t.Errorf("%d of 12 emails arrived, %d more than once; want 12 and 0", arrivedCount, duplicateCount)
 			}
 		})

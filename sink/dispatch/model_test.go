@@ -32,7 +32,9 @@ import (
 //   - No final status is reverted.
 //   - No message is sent twice without a reason.
 func TestRandomOperationsPreserveInvariants(t *testing.T) {
-	for name, newOpener := range map[string]func(*testing.T) storeOpener{"embedded": embeddedStoreOpener, "postgres": postgresOpener} {
+	for name, newOpener := range map[string]func(*testing.T) storeOpener{
+		"embedded": embeddedStoreOpener, "postgres": postgresOpener,
+	} {
 		t.Run("store="+name, func(t *testing.T) {
 			t.Parallel()
 			for range testenv.IterationCount(1, 10) {
@@ -52,7 +54,10 @@ func embeddedStoreOpener(t *testing.T) storeOpener {
 	return func(hooks sink.StoreHooks) sinktest.QueueStore {
 		if store == nil {
 			var err error
-			if store, err = embedded.Open(embedded.Config{Dir: t.TempDir(), Node: 7, Hooks: hooks, Format: sinktest.NewestFormat(), Settings: sink.Settings{IdempotencyTTL: time.Hour}}); err != nil {
+			if store, err = embedded.Open(embedded.Config{
+				Dir: t.TempDir(), Node: 7, Hooks: hooks, Format: sinktest.NewestFormat(),
+				Settings: sink.Settings{IdempotencyTTL: time.Hour},
+			}); err != nil {
 				t.Fatal(err)
 			}
 			sinktest.StartStore(t, store)
@@ -66,8 +71,10 @@ func embeddedStoreOpener(t *testing.T) storeOpener {
 func postgresOpener(t *testing.T) storeOpener {
 	url := pgtest.StartPostgres(t).URL()
 	return func(hooks sink.StoreHooks) sinktest.QueueStore {
-		store, err := postgres.New(postgres.Config{URL: url, Node: 7, Hooks: hooks, Format: sinktest.NewestFormat(), Network: fakes.Network(t), Settings: sink.Settings{MaxPoolSize: 8,
-			ConnectionTimeout: time.Minute, Retention: 90 * 24 * time.Hour, IdempotencyTTL: time.Hour, AttemptTimeout: time.Minute}})
+		store, err := postgres.New(postgres.Config{URL: url, Node: 7, Hooks: hooks, Format: sinktest.NewestFormat(),
+			Network: fakes.Network(t), Settings: sink.Settings{MaxPoolSize: 8,
+				ConnectionTimeout: time.Minute, Retention: 90 * 24 * time.Hour, IdempotencyTTL: time.Hour,
+				AttemptTimeout: time.Minute}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -77,11 +84,16 @@ func postgresOpener(t *testing.T) storeOpener {
 }
 
 func runModel(t *testing.T, openStore storeOpener) {
-	m := &dispatcherModel{T: t, rng: rand.New(rand.NewPCG(testenv.Seed(t), 1)), openStore: openStore, messages: map[message.ID]*modelMessage{}, requestCounts: map[message.ID]int{}}
+	m := &dispatcherModel{T: t, rng: rand.New(rand.NewPCG(testenv.Seed(t), 1)), openStore: openStore,
+		messages: map[message.ID]*modelMessage{}, requestCounts: map[message.ID]int{}}
 	m.start()
 	defer func() { m.stop() }()
-	steps := map[string]func(){"insert": m.insertRandomMessages, "campaign": m.scheduleBurstAndCancelSome, "cancel": m.cancelRandomMessages, "take over": m.restartDispatcher, "report": m.applyRandomReports}
-	stepNames := []string{"insert", "campaign", "report", "insert", "cancel", "take over", "insert", "report", "campaign", "take over", "cancel", "report"}
+	steps := map[string]func(){
+		"insert": m.insertRandomMessages, "campaign": m.scheduleBurstAndCancelSome, "cancel": m.cancelRandomMessages,
+		"take over": m.restartDispatcher, "report": m.applyRandomReports,
+	}
+	stepNames := []string{"insert", "campaign", "report", "insert", "cancel", "take over", "insert", "report",
+		"campaign", "take over", "cancel", "report"}
 	for _, name := range stepNames[:testenv.IterationCount(8, len(stepNames))] {
 		if name != "campaign" && m.rng.IntN(3) == 0 {
 			name = []string{"insert", "cancel", "take over", "report"}[m.rng.IntN(4)]
@@ -140,9 +152,13 @@ func (m *dispatcherModel) start() {
 			finishHandoff(deliveries)
 		}
 	}}})
-	settings := withDefaults(dispatch.Settings{BaseDelay: 10 * time.Millisecond, Channels: map[string]dispatch.ChannelSettings{
-		"webhook": {Channel: m}, "whatsapp": {Channel: m, HasDeliveryReports: true}}})
-	d := dispatch.New(dispatch.Config{Queue: m.store, Settings: settings, Breakers: newBreakersWithSettings(breaker.Settings{FailureThreshold: 5, Timeout: time.Second, RecoveryTime: 20 * time.Millisecond}), NodeCount: func() int { return 1 },
+	settings := withDefaults(dispatch.Settings{BaseDelay: 10 * time.Millisecond,
+		Channels: map[string]dispatch.ChannelSettings{
+			"webhook": {Channel: m}, "whatsapp": {Channel: m, HasDeliveryReports: true}}})
+	d := dispatch.New(dispatch.Config{Queue: m.store, Settings: settings,
+		Breakers: newBreakersWithSettings(breaker.Settings{
+			FailureThreshold: 5, Timeout: time.Second, RecoveryTime: 20 * time.Millisecond,
+		}), NodeCount: func() int { return 1 },
 		Policy: fakePolicy{},
 		Logger: slog.New(anomalytest.NewLogWatcher(m.T).Handler())})
 	m.dispatcher.Store(d)
@@ -181,7 +197,8 @@ func (m *dispatcherModel) insert(n int, delay time.Duration, nextBehavior func()
 	now, batch := time.Now(), make([]message.Record, n)
 	for i := range batch {
 		r := newWebhook("a", fmt.Sprint(i%5), i)
-		r.ID, r.Seq, r.ClientRef, r.Status = message.RandomID(now, 7, r.Priority), uint64(len(m.messages)+1), nextBehavior(), message.Accepted
+		r.ID, r.Seq, r.ClientRef, r.Status = message.RandomID(now, 7, r.Priority), uint64(len(m.messages)+1),
+			nextBehavior(), message.Accepted
 		if r.ClientRef == "response lost" || m.rng.IntN(4) == 0 {
 			r.Channel, r.Destination = message.ChannelWhatsApp, "whatsapp"
 		}
@@ -204,7 +221,9 @@ func (m *dispatcherModel) insertRandomMessages() {
 	m.delayInsertNotifications.Store(m.rng.IntN(4) > 0)
 	defer m.delayInsertNotifications.Store(false)
 	behaviors := []string{"", "", "busy", "rejected", "response lost", "dead"}
-	m.insert(1+m.rng.IntN(40), time.Duration(m.rng.IntN(2))*50*time.Millisecond, func() string { return behaviors[m.rng.IntN(len(behaviors))] })
+	m.insert(1+m.rng.IntN(40), time.Duration(m.rng.IntN(2))*50*time.Millisecond, func() string {
+		return behaviors[m.rng.IntN(len(behaviors))]
+	})
 }
 
 // scheduleBurstAndCancelSome schedules more messages for one instant than a single
@@ -244,13 +263,16 @@ func (m *dispatcherModel) cancelRandomMessages() {
 func (m *dispatcherModel) applyRandomReports() {
 	var reports []message.Report
 	for id, msg := range m.messages {
-		if msg.Channel != message.ChannelWhatsApp || msg.ClientRef == "dead" || msg.ClientRef == "rejected" || m.requestCount(id) == 0 || m.rng.IntN(2) == 0 {
+		if msg.Channel != message.ChannelWhatsApp || msg.ClientRef == "dead" || msg.ClientRef == "rejected" ||
+			m.requestCount(id) == 0 || m.rng.IntN(2) == 0 {
 			continue
 		}
 		for range 1 + m.rng.IntN(3) {
 			s := []message.Status{message.Delivered, message.Read}[m.rng.IntN(2)]
 			msg.reportedStatus = max(msg.reportedStatus, s)
-			reports = append(reports, message.Report{Channel: message.ChannelWhatsApp, ID: id, Status: s, At: time.Now().UTC().Truncate(time.Millisecond)})
+			reports = append(reports, message.Report{
+				Channel: message.ChannelWhatsApp, ID: id, Status: s, At: time.Now().UTC().Truncate(time.Millisecond),
+			})
 		}
 	}
 	if err := m.store.ApplyReports(m.Context(), reports); err != nil {
@@ -331,8 +353,11 @@ func (m *dispatcherModel) waitAndCheckInvariants() {
 					// only every 30 s.
 					continue
 				}
-				s := m.dispatcher.Load().LiveMessageState(&message.Record{ID: msg.ID, Message: msg.Message, State: msg.lastState, Destination: msg.Destination})
-				m.Fatalf("%d messages are stuck, such as %s (%q) in status %v: %s until %v", unsettledCount, msg.ID, msg.ClientRef, s.Status, s.HoldReason, s.NextAttemptAt)
+				s := m.dispatcher.Load().LiveMessageState(&message.Record{
+					ID: msg.ID, Message: msg.Message, State: msg.lastState, Destination: msg.Destination,
+				})
+				m.Fatalf("%d messages are stuck, such as %s (%q) in status %v: %s until %v",
+					unsettledCount, msg.ID, msg.ClientRef, s.Status, s.HoldReason, s.NextAttemptAt)
 			}
 		}
 	}

@@ -37,11 +37,13 @@ func TestDeliverableEmailsDoNotFailDuringOutages(t *testing.T) {
 		p99 time.Duration
 	}{
 		{name: "1 account, 30 % dead", accountCount: 1, perSecond: 1, dead: 0.3},
-		{name: "1 account, a campaign to dead addresses", accountCount: 1, perSecond: 0.05, dead: 0.01, campaignCount: 1},
+		{name: "1 account, a campaign to dead addresses", accountCount: 1, perSecond: 0.05, dead: 0.01,
+			campaignCount: 1},
 		{name: "50 accounts, 20 campaigns", accountCount: 50, perSecond: 1, dead: 0.01, campaignCount: 20},
 		{name: "50 accounts, 10 % dead", accountCount: 50, perSecond: 1, dead: 0.1},
 		{name: "50 accounts at night, 10 % dead", accountCount: 50, perSecond: 1.0 / 120, dead: 0.1, duration: 10 * h},
-		{name: "20 accounts at night, 3 campaigns", accountCount: 20, perSecond: 1.0 / 60, dead: 0.01, campaignCount: 3},
+		{name: "20 accounts at night, 3 campaigns", accountCount: 20, perSecond: 1.0 / 60, dead: 0.01,
+			campaignCount: 3},
 		{name: "1 account, all rejected for 10 min", accountCount: 1, perSecond: 1, dead: 0.01,
 			from: 20 * m, until: 30 * m, isAffected: matchAnyMessage},
 		{name: "200 accounts, all rejected for 30 min", accountCount: 200, perSecond: 1, dead: 0.02,
@@ -60,14 +62,19 @@ func TestDeliverableEmailsDoNotFailDuringOutages(t *testing.T) {
 		{name: "1 account, the largest domain rejected for 30 min", accountCount: 1, perSecond: 1, dead: 0.02,
 			from: 10 * m, until: 40 * m, isAffected: isLargestDomain},
 		{name: "only one domain gets through for 30 min", accountCount: 20, perSecond: 1, dead: 0.02,
-			from: 10 * m, until: 40 * m, isAffected: func(msg *trackedMessage) bool { return msg.domainIndex != 1 }, p99: 10 * m},
+			from: 10 * m, until: 40 * m, isAffected: func(msg *trackedMessage) bool {
+				return msg.domainIndex != 1
+			}, p99: 10 * m},
 		{name: "one account rejected for 30 min", accountCount: 50, perSecond: 1, dead: 0.02,
 			from: 10 * m, until: 40 * m, isAffected: func(msg *trackedMessage) bool { return msg.Account == 7 }},
 		{name: "only one account gets through for 30 min", accountCount: 20, perSecond: 1, dead: 0.02,
 			from: 10 * m, until: 40 * m, isAffected: func(msg *trackedMessage) bool { return msg.Account != 7 }},
 		{name: "one template rejected for 30 min", accountCount: 20, perSecond: 1, dead: 0.02, usesWhatsApp: true,
-			from: 10 * m, until: 40 * m, isAffected: func(msg *trackedMessage) bool { return msg.Account == 7 && msg.domainIndex == 0 }},
-		{name: "one of three servers rejects everything", accountCount: 50, perSecond: 2, dead: 0.02, rejectionProbability: 1.0 / 3, p99: 5 * m},
+			from: 10 * m, until: 40 * m, isAffected: func(msg *trackedMessage) bool {
+				return msg.Account == 7 && msg.domainIndex == 0
+			}},
+		{name: "one of three servers rejects everything", accountCount: 50, perSecond: 2, dead: 0.02,
+			rejectionProbability: 1.0 / 3, p99: 5 * m},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
@@ -75,7 +82,9 @@ func TestDeliverableEmailsDoNotFailDuringOutages(t *testing.T) {
 			inOutage := func(msg *trackedMessage, now time.Duration) bool {
 				return now >= c.from && now < c.until && c.isAffected(msg)
 			}
-			traffic := trafficSimulation{channel: message.ChannelEmail, duration: duration + 20*m, restartAt: c.restartAt}
+			traffic := trafficSimulation{
+				channel: message.ChannelEmail, duration: duration + 20*m, restartAt: c.restartAt,
+			}
 			if c.usesWhatsApp {
 				traffic.channel = message.ChannelWhatsApp
 			}
@@ -88,11 +97,14 @@ func TestDeliverableEmailsDoNotFailDuringOutages(t *testing.T) {
 			addEmail := func(accountIndex int, at time.Duration, dead bool) {
 				domain := []int{0, 0, 1, 2 + random.IntN(50), 2 + random.IntN(50)}[random.IntN(5)]
 				traffic.messages = append(traffic.messages, &trackedMessage{
-					messageStream: &messageStream{Account: accountIndex, ShouldBeRejected: dead, Critical: random.IntN(10) == 0},
-					recipient:     strconv.Itoa(random.Int()), domainIndex: domain, arrivedAt: at,
+					messageStream: &messageStream{
+						Account: accountIndex, ShouldBeRejected: dead, Critical: random.IntN(10) == 0,
+					},
+					recipient: strconv.Itoa(random.Int()), domainIndex: domain, arrivedAt: at,
 				})
 			}
-			for at := time.Duration(0); at < duration; at += time.Duration(random.ExpFloat64() / c.perSecond * float64(time.Second)) {
+			for at := time.Duration(0); at < duration; at += time.Duration(
+				random.ExpFloat64() / c.perSecond * float64(time.Second)) {
 				addEmail(random.IntN(c.accountCount), at, random.Float64() < c.dead)
 			}
 			for i := range 300 * c.campaignCount {
@@ -119,7 +131,8 @@ func TestDeliverableEmailsDoNotFailDuringOutages(t *testing.T) {
 			slices.Sort(waitTimes)
 			p99 := waitTimes[(len(waitTimes)-1)*99/100]
 			t.Logf("p99 %v, longest %v; %d good emails and %d of %d to dead addresses failed; %d requests rejected",
-				p99.Round(time.Second), waitTimes[len(waitTimes)-1].Round(time.Second), deliverableFailedCount, deadAddressFailures, dead, traffic.rejectedCount)
+				p99.Round(time.Second), waitTimes[len(waitTimes)-1].Round(time.Second), deliverableFailedCount,
+				deadAddressFailures, dead, traffic.rejectedCount)
 			if want := cmp.Or(c.p99, 30*time.Second); deliverableFailedCount > 0 || p99 > want {
 				t.Errorf("want no good email to fail, and a p99 of at most %v", want)
 			}

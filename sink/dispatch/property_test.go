@@ -35,15 +35,18 @@ func TestProperty15_MessagesWaitForTheirBreaker(t *testing.T) {
 				time.Sleep(time.Duration(rapid.IntRange(0, 3600).Draw(rt, "seconds open")) * time.Second)
 				synctest.Wait()
 				if arrivedAfter, _ := channel.countAcceptedAndDuplicated(); arrivedAfter != arrivedBefore {
-					failure = fmt.Sprintf("%d messages were sent to a service whose breaker was open", arrivedAfter-arrivedBefore)
+					failure = fmt.Sprintf("%d messages were sent to a service whose breaker was open",
+						arrivedAfter-arrivedBefore)
 				}
 				setOpen(false)
 				time.Sleep(time.Duration(rapid.IntRange(0, 60).Draw(rt, "seconds closed")) * time.Second)
 			}
 			time.Sleep(2 * time.Minute)
 			synctest.Wait()
-			if arrived, duplicateCount := channel.countAcceptedAndDuplicated(); arrived != submittedCount || duplicateCount != 0 {
-				failure = fmt.Sprintf("%d of %d messages arrived after the breaker had closed, %d of them repeatedly", arrived, submittedCount, duplicateCount)
+			if arrived, duplicateCount := channel.countAcceptedAndDuplicated(); arrived != submittedCount ||
+				duplicateCount != 0 {
+				failure = fmt.Sprintf("%d of %d messages arrived after the breaker had closed, %d of them repeatedly",
+					arrived, submittedCount, duplicateCount)
 			}
 		})
 		if failure != "" {

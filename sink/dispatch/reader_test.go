@@ -18,7 +18,8 @@ import (
 func TestWaitingMessageExpiresBehindHangingAttempts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		channel := &fakeChannel{handler: respondAfter(20 * time.Second)}
-		h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 1), dispatch.Config{Settings: webhookSettings(channel)})
+		h := startDispatcher(t, newFakeStore().queueForNewProcess(1, 1),
+			dispatch.Config{Settings: webhookSettings(channel)})
 		defer h.stop()
 		for host := range 600 {
 			r := newWebhook("a", "x", 0)
@@ -30,7 +31,8 @@ func TestWaitingMessageExpiresBehindHangingAttempts(t *testing.T) {
 		h.queue.insert(true, waiting)
 		time.Sleep(2 * time.Second)
 		synctest.Wait()
-		if inFlight, expired := channel.takeMaxInFlight(), h.queue.countByStatus()[message.Expired]; inFlight != 600 || expired != 1 {
+		if inFlight, expired := channel.takeMaxInFlight(), h.queue.countByStatus()[message.Expired]; inFlight != 600 ||
+			expired != 1 {
 			t.Errorf("%d attempts are in flight and %d messages have expired, want 600 and 1", inFlight, expired)
 		}
 	})
@@ -73,7 +75,9 @@ func TestSlowCommitsDoNotDelayReads(t *testing.T) {
 				channel, queue := &fakeChannel{}, newFakeStore().queueForNewProcess(1, 1)
 				h := startDispatcherWithWrappedQueue(t, queue, slowDiskQueue{queue}, dispatch.Config{
 					Settings: webhookSettings(reportClassifyingChannel{channel}),
-					Policy:   fakePolicy{isOrdered: func(destination string) bool { return strings.HasSuffix(destination, "/ordered") }},
+					Policy: fakePolicy{isOrdered: func(destination string) bool {
+						return strings.HasSuffix(destination, "/ordered")
+					}},
 				})
 				defer h.stop()
 				other := newWebhook("a", "x", 0)

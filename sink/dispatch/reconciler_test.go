@@ -36,19 +36,21 @@ func TestDeliveryInsertedWithoutNotificationIsSentAndLoggedAsAnomaly(t *testing.
 		injectFault      func(h *harness, queue *fakeQueue)
 		wantAnomalyCheck string // name of the anomaly check that must fire; empty if none may fire
 	}{
-		"never handed off": {wantAnomalyCheck: anomaly.MissedReadyDeliveryCheck, injectFault: func(_ *harness, queue *fakeQueue) {
-			queue.insert(false, newWebhook("a", "x", 0))
-		}},
-		"due time never announced": {wantAnomalyCheck: anomaly.MissedDueDeliveryCheck, injectFault: func(h *harness, queue *fakeQueue) {
-			h.anomalies.AllowAnomalies(anomaly.MissedDueDeliveryCheck)
-			// Put the poll out of step with the scan. If both find the delivery in the same instant,
-			// the reconciler cannot tell which notification was missing, and reports nothing.
-			h.OnDeliveriesDue(0)
-			synctest.Wait()
-			queue.hooks.Due = nil
-			queue.hooks.Handoff = nil
-			queue.insert(true, newScheduledRecord())
-		}},
+		"never handed off": {wantAnomalyCheck: anomaly.MissedReadyDeliveryCheck,
+			injectFault: func(_ *harness, queue *fakeQueue) {
+				queue.insert(false, newWebhook("a", "x", 0))
+			}},
+		"due time never announced": {wantAnomalyCheck: anomaly.MissedDueDeliveryCheck,
+			injectFault: func(h *harness, queue *fakeQueue) {
+				h.anomalies.AllowAnomalies(anomaly.MissedDueDeliveryCheck)
+				// Put the poll out of step with the scan. If both find the delivery in the same instant,
+				// the reconciler cannot tell which notification was missing, and reports nothing.
+				h.OnDeliveriesDue(0)
+				synctest.Wait()
+				queue.hooks.Due = nil
+				queue.hooks.Handoff = nil
+				queue.insert(true, newScheduledRecord())
+			}},
 		"handed off a minute late": {injectFault: func(h *harness, queue *fakeQueue) {
 			queue.hooks.Handoff = func() func([]*sink.Delivery) {
 				finishHandoff := h.BeginDeliveryHandoff()
@@ -88,7 +90,8 @@ func TestDeliveryInsertedWithoutNotificationIsSentAndLoggedAsAnomaly(t *testing.
 				time.Sleep(40 * time.Second)
 				c.injectFault(h, queue)
 				time.Sleep(2 * time.Minute)
-				if arrivedCount, duplicateCount := channel.countAcceptedAndDuplicated(); arrivedCount != 1 || duplicateCount != 0 {
+				if arrivedCount, duplicateCount := channel.countAcceptedAndDuplicated(); arrivedCount != 1 ||
+					duplicateCount != 0 {
 					t.Errorf("%d arrived, %d repeatedly; want 1 and 0", arrivedCount, duplicateCount)
 				}
 				for _, check := range []string{anomaly.MissedReadyDeliveryCheck, anomaly.MissedDueDeliveryCheck} {
@@ -119,7 +122,8 @@ func TestRetryThatBecomesDueDuringSlowCommitIsSentPromptly(t *testing.T) {
 			}
 			return nil
 		})
-		h := startDispatcherWithWrappedQueue(t, queue, slowCommitQueue{queue}, dispatch.Config{Settings: webhookSettings(channel)})
+		h := startDispatcherWithWrappedQueue(t, queue, slowCommitQueue{queue},
+			dispatch.Config{Settings: webhookSettings(channel)})
 		defer h.stop()
 		time.Sleep(time.Second)
 		queue.insert(true, newWebhook("a", "x", 0))

@@ -19,8 +19,9 @@ import (
 
 // newEmail returns an email from an account. Each n gives a different recipient.
 func newEmail(account, domain string, n int) message.Record {
-	return message.Record{Message: message.Message{Account: account, Channel: message.ChannelEmail, Priority: message.Normal,
-		To: fmt.Sprintf("%s%d@%s", account, n, domain)}, Destination: "email/" + domain}
+	return message.Record{Message: message.Message{Account: account, Channel: message.ChannelEmail,
+		Priority: message.Normal,
+		To:       fmt.Sprintf("%s%d@%s", account, n, domain)}, Destination: "email/" + domain}
 }
 
 func emailSettings(c sink.Channel) dispatch.Settings {
@@ -30,7 +31,10 @@ func emailSettings(c sink.Channel) dispatch.Settings {
 // unclassified550Error returns an SMTP rejection that does not say whether the recipient or the
 // relay is the cause.
 func unclassified550Error() *sink.DeliveryError {
-	return &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure, Code: "code", Text: "text"}, Source: sink.InResponse, ChannelCode: "550", Cause: fmt.Errorf("550 go away")}
+	return &sink.DeliveryError{
+		Classification: sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure, Code: "code", Text: "text"},
+		Source:         sink.InResponse, ChannelCode: "550", Cause: fmt.Errorf("550 go away"),
+	}
 }
 
 // fakeRelay is a fake SMTP relay that takes 50 ms per email and measures delivery delays. It
@@ -55,7 +59,8 @@ func newFakeRelay(shouldReject func(*message.Record) bool) *fakeRelay {
 			relay.rejectedCount++
 			return unclassified550Error()
 		}
-		relay.maxDelayByAccount[d.Record.Account] = max(relay.maxDelayByAccount[d.Record.Account], time.Since(d.Record.ID.Time()))
+		relay.maxDelayByAccount[d.Record.Account] = max(relay.maxDelayByAccount[d.Record.Account],
+			time.Since(d.Record.ID.Time()))
 		return nil
 	}
 	return relay
@@ -82,7 +87,8 @@ func TestBulkEmailToInvalidAddressesDoesNotDelayOtherEmail(t *testing.T) {
 		}
 		time.Sleep(time.Minute)
 		h.stop()
-		if arrivedCount, duplicateCount := relay.countAcceptedAndDuplicated(); arrivedCount != 610 || duplicateCount > 0 {
+		if arrivedCount, duplicateCount := relay.countAcceptedAndDuplicated(); arrivedCount != 610 ||
+			duplicateCount > 0 {
 			t.Errorf("%d good emails arrived, %d repeatedly; want 610 and 0", arrivedCount, duplicateCount)
 		}
 		t.Logf("%d requests were rejected", relay.rejectedCount)
@@ -190,11 +196,13 @@ func TestThrottleAdaptsToRelayLimit(t *testing.T) {
 					}
 				}
 				elapsed := time.Since(start)
-				t.Logf("took %v, %.2f times the ideal; %d requests rejected", elapsed, elapsed.Seconds()/c.idealDuration.Seconds(), rejectedCount)
+				t.Logf("took %v, %.2f times the ideal; %d requests rejected",
+					elapsed, elapsed.Seconds()/c.idealDuration.Seconds(), rejectedCount)
 				// The time limit has some slack, because the dispatcher occasionally pauses for one
 				// more cooldown than necessary.
 				if elapsed > c.idealDuration*6/5+2*time.Second || rejectedCount > 600 {
-					t.Errorf("took %v with %d rejections, want about %v with at most 600", elapsed, rejectedCount, c.idealDuration)
+					t.Errorf("took %v with %d rejections, want about %v with at most 600",
+						elapsed, rejectedCount, c.idealDuration)
 				}
 			})
 		})
@@ -212,7 +220,11 @@ func TestRetriesBackOffWhileRelayRejectsAllConnections(t *testing.T) {
 				return nil
 			}
 			rejectedCount.Add(1)
-			return &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeThrottled, IsProviderWide: true, IsConcurrencyLimit: true}}
+			return &sink.DeliveryError{
+				Classification: sink.Classification{
+					Outcome: sink.OutcomeThrottled, IsProviderWide: true, IsConcurrencyLimit: true,
+				},
+			}
 		}
 		h := startDispatcher(t, queue, dispatch.Config{Settings: emailSettings(relay)})
 		defer h.stop()
@@ -231,7 +243,9 @@ func TestRetriesBackOffWhileRelayRejectsAllConnections(t *testing.T) {
 // small to track all of the domains.
 func TestManyDomainsDoNotSlowDelivery(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		queue, relay := newFakeStore().queueForNewProcess(1, 7), newFakeRelay(func(*message.Record) bool { return false })
+		queue, relay := newFakeStore().queueForNewProcess(1, 7), newFakeRelay(func(*message.Record) bool {
+			return false
+		})
 		settings := emailSettings(relay)
 		settings.CacheBytes = 2 << 20
 		h := startDispatcher(t, queue, dispatch.Config{Settings: settings})

@@ -30,7 +30,11 @@ import (
 // The tests use virtual time. They are system tests because they simulate many hours of traffic,
 // which takes too much CPU time for the default test run.
 
-var explicitGreylistingError = &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeTemporaryFailure, AffectsRecipientOnly: true, RetryAfter: time.Minute, Code: "code"}, Source: sink.InResponse, ChannelCode: "450"}
+var explicitGreylistingError = &sink.DeliveryError{
+	Classification: sink.Classification{
+		Outcome: sink.OutcomeTemporaryFailure, AffectsRecipientOnly: true, RetryAfter: time.Minute, Code: "code",
+	}, Source: sink.InResponse, ChannelCode: "450",
+}
 
 // providerFailureScenario describes a provider failure, and how well the dispatcher must perform
 // while the failure lasts.
@@ -109,16 +113,21 @@ func (sc *providerFailureScenario) run(t *testing.T, l trafficPattern) (result s
 	synctest.Test(t, func(t *testing.T) {
 		rng := rand.New(rand.NewPCG(1, 2))
 		var messages []*scenarioMessage
-		for at := time.Duration(0); at < duration-lateDeliveryThreshold; at += time.Duration(rng.ExpFloat64() / l.healthyMessagesPerSecond * float64(time.Second)) {
+		for at := time.Duration(0); at < duration-lateDeliveryThreshold; at += time.Duration(
+			rng.ExpFloat64() / l.healthyMessagesPerSecond * float64(time.Second)) {
 			domain := 2 + rng.IntN(19)
 			if rng.Float64() < 0.2 {
 				domain = 1
 			}
 			affectedByFailure := sc.affectsAllAccounts && at >= failureStartOffset && at < arrivalsEnd
-			messages = append(messages, &scenarioMessage{mailAddress: mailAddress{"healthy", rng.Int(), domain}, arrivedAt: at, affectedByFailure: affectedByFailure})
+			messages = append(messages, &scenarioMessage{
+				mailAddress: mailAddress{"healthy", rng.Int(), domain}, arrivedAt: at,
+				affectedByFailure: affectedByFailure,
+			})
 		}
 		for i, at := 0, failureStartOffset; at < arrivalsEnd; i++ {
-			messages = append(messages, &scenarioMessage{mailAddress: sc.affectedMessageAddress(i), arrivedAt: at, affectedByFailure: true})
+			messages = append(messages,
+				&scenarioMessage{mailAddress: sc.affectedMessageAddress(i), arrivedAt: at, affectedByFailure: true})
 			if i+1 >= l.initialBurstSize {
 				if l.affectedMessagesPerSecond == 0 {
 					break
@@ -126,7 +135,9 @@ func (sc *providerFailureScenario) run(t *testing.T, l trafficPattern) (result s
 				at += time.Duration(rng.ExpFloat64() / l.affectedMessagesPerSecond * float64(time.Second))
 			}
 		}
-		slices.SortStableFunc(messages, func(a, b *scenarioMessage) int { return cmp.Compare(a.arrivedAt, b.arrivedAt) })
+		slices.SortStableFunc(messages, func(a, b *scenarioMessage) int {
+			return cmp.Compare(a.arrivedAt, b.arrivedAt)
+		})
 
 		var mu sync.Mutex
 		start, respond := time.Now(), sc.newResponder()
@@ -159,7 +170,9 @@ func (sc *providerFailureScenario) run(t *testing.T, l trafficPattern) (result s
 		if sc.usesHTTPProvider {
 			channel = "sms"
 		}
-		h := startDispatcher(t, queue, dispatch.Config{Settings: dispatch.Settings{Channels: map[string]dispatch.ChannelSettings{channel: {Channel: relay}}}})
+		h := startDispatcher(t, queue, dispatch.Config{
+			Settings: dispatch.Settings{Channels: map[string]dispatch.ChannelSettings{channel: {Channel: relay}}},
+		})
 		defer h.stop()
 		for i, m := range messages {
 			time.Sleep(m.arrivedAt - time.Since(start))
@@ -182,7 +195,9 @@ func (sc *providerFailureScenario) run(t *testing.T, l trafficPattern) (result s
 	return result
 }
 
-func (sc *providerFailureScenario) computeResult(result *scenarioResult, messages []*scenarioMessage, duration time.Duration) {
+func (sc *providerFailureScenario) computeResult(
+	result *scenarioResult, messages []*scenarioMessage, duration time.Duration,
+) {
 	healthyCount, onTimeCount := 0, 0
 	var delays []time.Duration
 	for _, m := range messages {
@@ -223,12 +238,15 @@ func (sc providerFailureScenario) alwaysReject(response *sink.DeliveryError) pro
 // provider's responses. While the scenario's failure lasts, the responder is called for each
 // affected message. It receives the message and the time since the start of the run. Each run gets
 // a fresh responder from newResponder.
-func (sc providerFailureScenario) withResponder(newResponder func() func(*scenarioMessage, time.Duration) *sink.DeliveryError) providerFailureScenario {
+func (sc providerFailureScenario) withResponder(
+	newResponder func() func(*scenarioMessage, time.Duration) *sink.DeliveryError,
+) providerFailureScenario {
 	sc.newResponder = func() func(*scenarioMessage) *sink.DeliveryError {
 		start, respond := time.Now(), newResponder()
 		return func(m *scenarioMessage) *sink.DeliveryError {
 			now := time.Since(start)
-			if !m.affectedByFailure || now < failureStartOffset || sc.failureEndOffset > 0 && now >= sc.failureEndOffset {
+			if !m.affectedByFailure || now < failureStartOffset ||
+				sc.failureEndOffset > 0 && now >= sc.failureEndOffset {
 				return nil
 			}
 			return respond(m, now)
@@ -240,7 +258,9 @@ func (sc providerFailureScenario) withResponder(newResponder func() func(*scenar
 // withProviderRateLimit returns a copy of sc whose provider accepts at most perSecond messages
 // in any one-second window. The limit applies only to the messages that the simulated failure
 // affects.
-func (sc providerFailureScenario) withProviderRateLimit(perSecond int, response *sink.DeliveryError) providerFailureScenario {
+func (sc providerFailureScenario) withProviderRateLimit(
+	perSecond int, response *sink.DeliveryError,
+) providerFailureScenario {
 	return sc.withResponder(func() func(*scenarioMessage, time.Duration) *sink.DeliveryError {
 		var acceptedAt []time.Duration
 		return func(_ *scenarioMessage, now time.Duration) *sink.DeliveryError {
@@ -256,7 +276,9 @@ func (sc providerFailureScenario) withProviderRateLimit(perSecond int, response 
 
 // rateLimitAllMessages returns a copy of sc whose provider accepts at most perSecond messages in
 // any one-second window, across all accounts.
-func (sc providerFailureScenario) rateLimitAllMessages(perSecond int, response *sink.DeliveryError) providerFailureScenario {
+func (sc providerFailureScenario) rateLimitAllMessages(
+	perSecond int, response *sink.DeliveryError,
+) providerFailureScenario {
 	limitedScenario := sc.withProviderRateLimit(perSecond, response)
 	sc.newResponder = func() func(*scenarioMessage) *sink.DeliveryError {
 		respond := limitedScenario.newResponder()
@@ -327,45 +349,123 @@ const defaultFailureEndOffset = failureStartOffset + 5*time.Minute
 // providerFailureScenarios are the provider failures that response classification is designed to
 // handle.
 var providerFailureScenarios = []providerFailureScenario{
-	providerFailureScenario{name: "one WhatsApp number, 131000 forever", affectedMessageAddress: fixedRecipientAddress, minOnTimeFraction: 0.95}.alwaysReject(response451),
-	providerFailureScenario{name: "a domain that does not exist, 450 forever", affectedMessageAddress: addressInFixedDomain, minOnTimeFraction: 0.95, maxRejectionsPerMinute: 700}.alwaysReject(response451),
-	providerFailureScenario{name: "a domain down for 5 min, 451", affectedMessageAddress: addressInFixedDomain, failureEndOffset: defaultFailureEndOffset, minOnTimeFraction: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response451),
-	providerFailureScenario{name: "a domain that greylists with a generic 451", affectedMessageAddress: addressInFixedDomain, minOnTimeFraction: 0.95, maxRecoveryDelay: 12*time.Minute + 30*time.Second}.withGreylisting(response451),
-	providerFailureScenario{name: "a domain that greylists explicitly", affectedMessageAddress: addressInFixedDomain, minOnTimeFraction: 0.95, maxRecoveryDelay: 7 * time.Minute}.withGreylisting(explicitGreylistingError),
-	providerFailureScenario{name: "too many recipients, 452 forever", affectedMessageAddress: addressCyclingThroughDomains, minOnTimeFraction: 0.95, maxRejectionsPerMinute: 60}.alwaysReject(response421),
-	providerFailureScenario{name: "a domain accepts 2 per second, 421", affectedMessageAddress: addressInFixedDomain, minOnTimeFraction: 0.95, maxRejectionsPerMinute: 60}.withProviderRateLimit(2, response421),
-	providerFailureScenario{name: "an account may send 2 per second, 421", affectedMessageAddress: addressCyclingThroughDomains, minOnTimeFraction: 0.95, maxRejectionsPerMinute: 60}.withProviderRateLimit(2, response421),
-	providerFailureScenario{name: "an account's quota is used up for 5 min, 452", affectedMessageAddress: addressCyclingThroughDomains, failureEndOffset: defaultFailureEndOffset, minOnTimeFraction: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response421),
+	providerFailureScenario{name: "one WhatsApp number, 131000 forever", affectedMessageAddress: fixedRecipientAddress,
+		minOnTimeFraction: 0.95}.alwaysReject(response451),
+	providerFailureScenario{
+		name: "a domain that does not exist, 450 forever", affectedMessageAddress: addressInFixedDomain,
+		minOnTimeFraction: 0.95, maxRejectionsPerMinute: 700,
+	}.alwaysReject(response451),
+	providerFailureScenario{
+		name: "a domain down for 5 min, 451", affectedMessageAddress: addressInFixedDomain,
+		failureEndOffset: defaultFailureEndOffset, minOnTimeFraction: 0.95, maxRecoveryDelay: 2 * time.Minute,
+	}.alwaysReject(response451),
+	providerFailureScenario{
+		name: "a domain that greylists with a generic 451", affectedMessageAddress: addressInFixedDomain,
+		minOnTimeFraction: 0.95, maxRecoveryDelay: 12*time.Minute + 30*time.Second,
+	}.withGreylisting(response451),
+	providerFailureScenario{name: "a domain that greylists explicitly", affectedMessageAddress: addressInFixedDomain,
+		minOnTimeFraction: 0.95, maxRecoveryDelay: 7 * time.Minute}.withGreylisting(explicitGreylistingError),
+	providerFailureScenario{
+		name: "too many recipients, 452 forever", affectedMessageAddress: addressCyclingThroughDomains,
+		minOnTimeFraction: 0.95, maxRejectionsPerMinute: 60,
+	}.alwaysReject(response421),
+	providerFailureScenario{name: "a domain accepts 2 per second, 421", affectedMessageAddress: addressInFixedDomain,
+		minOnTimeFraction: 0.95, maxRejectionsPerMinute: 60}.withProviderRateLimit(2, response421),
+	providerFailureScenario{
+		name: "an account may send 2 per second, 421", affectedMessageAddress: addressCyclingThroughDomains,
+		minOnTimeFraction: 0.95, maxRejectionsPerMinute: 60,
+	}.withProviderRateLimit(2, response421),
+	providerFailureScenario{
+		name: "an account's quota is used up for 5 min, 452", affectedMessageAddress: addressCyclingThroughDomains,
+		failureEndOffset: defaultFailureEndOffset, minOnTimeFraction: 0.95, maxRecoveryDelay: 2 * time.Minute,
+	}.alwaysReject(response421),
 	// In the following scenarios, maxRejectionsPerMinute must allow for one unavoidable rejection
 	// per dead address: that of the first attempt. First attempts alone cause 49 rejections per
 	// minute, whether they come from one account or from six.
-	providerFailureScenario{name: "dead addresses, 550 forever", affectedMessageAddress: addressCyclingThroughDomains, minOnTimeFraction: 0.95, maxRejectionsPerMinute: 65}.alwaysReject(response550),
-	providerFailureScenario{name: "six accounts with too many recipients, 452", affectedMessageAddress: addressCyclingThroughAccounts, minOnTimeFraction: 0.95, maxRejectionsPerMinute: 200}.alwaysReject(response421),
-	providerFailureScenario{name: "six accounts, 451 forever", affectedMessageAddress: addressCyclingThroughAccounts, minOnTimeFraction: 0.95}.alwaysReject(response451),
-	providerFailureScenario{name: "six accounts with dead addresses, 550", affectedMessageAddress: addressCyclingThroughAccounts, minOnTimeFraction: 0.95, maxRejectionsPerMinute: 120}.alwaysReject(response550),
-	providerFailureScenario{name: "the largest domain responds 421 for 5 min", affectedMessageAddress: recipientInLargestDomain, failureEndOffset: defaultFailureEndOffset, minOnTimeFraction: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response421),
-	providerFailureScenario{name: "the largest domain responds 451 for 5 min", affectedMessageAddress: recipientInLargestDomain, failureEndOffset: defaultFailureEndOffset, minOnTimeFraction: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response451),
-	providerFailureScenario{name: "all accounts: 452 for 5 min", affectsAllAccounts: true, affectedMessageAddress: addressCyclingThroughDomains, failureEndOffset: defaultFailureEndOffset, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response421),
-	providerFailureScenario{name: "all accounts: 451 for 5 min", affectsAllAccounts: true, affectedMessageAddress: addressCyclingThroughDomains, failureEndOffset: defaultFailureEndOffset, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response451),
-	providerFailureScenario{name: "all accounts: 550 for 5 min", affectsAllAccounts: true, affectedMessageAddress: addressCyclingThroughDomains, failureEndOffset: defaultFailureEndOffset, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response550),
-	providerFailureScenario{name: "all accounts: no connection for 5 min", affectsAllAccounts: true, affectedMessageAddress: addressCyclingThroughDomains, failureEndOffset: defaultFailureEndOffset, maxRecoveryDelay: 4 * time.Minute}.alwaysReject(connectionFailure),
-	providerFailureScenario{name: "a number accepts one message per 6 s, 131056", affectedMessageAddress: fixedRecipientAddress, minOnTimeFraction: 0.95}.limitRecipientRate(
-		&sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeThrottled, AffectsRecipientOnly: true, Code: "code"}, Source: sink.InResponse, ChannelCode: "131056"}),
-	providerFailureScenario{name: "the provider's limit is below both accounts' total rate, 421", affectedMessageAddress: addressCyclingThroughDomains, minOnTimeFraction: 0.95,
+	providerFailureScenario{name: "dead addresses, 550 forever", affectedMessageAddress: addressCyclingThroughDomains,
+		minOnTimeFraction: 0.95, maxRejectionsPerMinute: 65}.alwaysReject(response550),
+	providerFailureScenario{
+		name: "six accounts with too many recipients, 452", affectedMessageAddress: addressCyclingThroughAccounts,
+		minOnTimeFraction: 0.95, maxRejectionsPerMinute: 200,
+	}.alwaysReject(response421),
+	providerFailureScenario{name: "six accounts, 451 forever", affectedMessageAddress: addressCyclingThroughAccounts,
+		minOnTimeFraction: 0.95}.alwaysReject(response451),
+	providerFailureScenario{
+		name: "six accounts with dead addresses, 550", affectedMessageAddress: addressCyclingThroughAccounts,
+		minOnTimeFraction: 0.95, maxRejectionsPerMinute: 120,
+	}.alwaysReject(response550),
+	providerFailureScenario{
+		name: "the largest domain responds 421 for 5 min", affectedMessageAddress: recipientInLargestDomain,
+		failureEndOffset: defaultFailureEndOffset, minOnTimeFraction: 0.95, maxRecoveryDelay: 2 * time.Minute,
+	}.alwaysReject(response421),
+	providerFailureScenario{
+		name: "the largest domain responds 451 for 5 min", affectedMessageAddress: recipientInLargestDomain,
+		failureEndOffset: defaultFailureEndOffset, minOnTimeFraction: 0.95, maxRecoveryDelay: 2 * time.Minute,
+	}.alwaysReject(response451),
+	providerFailureScenario{
+		name: "all accounts: 452 for 5 min", affectsAllAccounts: true,
+		affectedMessageAddress: addressCyclingThroughDomains, failureEndOffset: defaultFailureEndOffset,
+		maxRecoveryDelay: 2 * time.Minute,
+	}.alwaysReject(response421),
+	providerFailureScenario{
+		name: "all accounts: 451 for 5 min", affectsAllAccounts: true,
+		affectedMessageAddress: addressCyclingThroughDomains, failureEndOffset: defaultFailureEndOffset,
+		maxRecoveryDelay: 2 * time.Minute,
+	}.alwaysReject(response451),
+	providerFailureScenario{
+		name: "all accounts: 550 for 5 min", affectsAllAccounts: true,
+		affectedMessageAddress: addressCyclingThroughDomains, failureEndOffset: defaultFailureEndOffset,
+		maxRecoveryDelay: 2 * time.Minute,
+	}.alwaysReject(response550),
+	providerFailureScenario{
+		name: "all accounts: no connection for 5 min", affectsAllAccounts: true,
+		affectedMessageAddress: addressCyclingThroughDomains, failureEndOffset: defaultFailureEndOffset,
+		maxRecoveryDelay: 4 * time.Minute,
+	}.alwaysReject(connectionFailure),
+	providerFailureScenario{
+		name: "a number accepts one message per 6 s, 131056", affectedMessageAddress: fixedRecipientAddress,
+		minOnTimeFraction: 0.95,
+	}.limitRecipientRate(
+		&sink.DeliveryError{
+			Classification: sink.Classification{
+				Outcome: sink.OutcomeThrottled, AffectsRecipientOnly: true, Code: "code",
+			}, Source: sink.InResponse, ChannelCode: "131056",
+		}),
+	providerFailureScenario{name: "the provider's limit is below both accounts' total rate, 421",
+		affectedMessageAddress: addressCyclingThroughDomains, minOnTimeFraction: 0.95,
 		trafficPatterns: []trafficPattern{{1, 6, 2}}}.rateLimitAllMessages(5, response421),
-	providerFailureScenario{name: "all accounts: one of three servers responds 451", affectsAllAccounts: true, affectedMessageAddress: addressCyclingThroughDomains, maxRecoveryDelay: time.Minute}.rejectOneThirdOfRequests(response451),
-	providerFailureScenario{name: "all accounts: one of three servers responds 421", affectsAllAccounts: true, affectedMessageAddress: addressCyclingThroughDomains}.rejectOneThirdOfRequests(response421),
-	providerFailureScenario{name: "all accounts: the relay greylists with a generic 451", affectsAllAccounts: true, affectedMessageAddress: addressCyclingThroughDomains,
-		maxRecoveryDelay: 12*time.Minute + 30*time.Second}.withGreylisting(response451),
-	providerFailureScenario{name: "webhook: 400 to some bodies forever", usesWebhook: true, affectedMessageAddress: func(i int) mailAddress { return mailAddress{"healthy", i, 1} }, minOnTimeFraction: 0.95}.alwaysReject(response451),
-	providerFailureScenario{name: "webhook: 503 to all for 5 min", usesWebhook: true, affectedMessageAddress: addressInFixedDomain, failureEndOffset: defaultFailureEndOffset, minOnTimeFraction: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response451),
-	providerFailureScenario{name: "webhook: 429 to all for 5 min", usesWebhook: true, affectedMessageAddress: addressInFixedDomain, failureEndOffset: defaultFailureEndOffset, minOnTimeFraction: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response421),
+	providerFailureScenario{
+		name: "all accounts: one of three servers responds 451", affectsAllAccounts: true,
+		affectedMessageAddress: addressCyclingThroughDomains, maxRecoveryDelay: time.Minute,
+	}.rejectOneThirdOfRequests(response451),
+	providerFailureScenario{name: "all accounts: one of three servers responds 421", affectsAllAccounts: true,
+		affectedMessageAddress: addressCyclingThroughDomains}.rejectOneThirdOfRequests(response421),
+	providerFailureScenario{name: "all accounts: the relay greylists with a generic 451", affectsAllAccounts: true,
+		affectedMessageAddress: addressCyclingThroughDomains,
+		maxRecoveryDelay:       12*time.Minute + 30*time.Second}.withGreylisting(response451),
+	providerFailureScenario{
+		name: "webhook: 400 to some bodies forever", usesWebhook: true,
+		affectedMessageAddress: func(i int) mailAddress { return mailAddress{"healthy", i, 1} },
+		minOnTimeFraction:      0.95,
+	}.alwaysReject(response451),
+	providerFailureScenario{
+		name: "webhook: 503 to all for 5 min", usesWebhook: true, affectedMessageAddress: addressInFixedDomain,
+		failureEndOffset: defaultFailureEndOffset, minOnTimeFraction: 0.95, maxRecoveryDelay: 2 * time.Minute,
+	}.alwaysReject(response451),
+	providerFailureScenario{
+		name: "webhook: 429 to all for 5 min", usesWebhook: true, affectedMessageAddress: addressInFixedDomain,
+		failureEndOffset: defaultFailureEndOffset, minOnTimeFraction: 0.95, maxRecoveryDelay: 2 * time.Minute,
+	}.alwaysReject(response421),
 	providerFailureScenario{name: "webhook: 429 from many endpoints for 5 min", usesWebhook: true,
 		affectedMessageAddress: func(i int) mailAddress { return mailAddress{"troubled", i, 50 + i%40} },
 		// maxRecoveryDelay is long enough for the last message to be sent. That takes 2m47s, plus
 		// up to 16s of retry jitter.
-		failureEndOffset: defaultFailureEndOffset, minOnTimeFraction: 0.95, maxRecoveryDelay: 200 * time.Second}.alwaysReject(response421),
-	providerFailureScenario{name: "webhook: accepts 2 per second, 429", usesWebhook: true, affectedMessageAddress: addressInFixedDomain, minOnTimeFraction: 0.95, maxRejectionsPerMinute: 60}.withProviderRateLimit(2, response421),
+		failureEndOffset: defaultFailureEndOffset, minOnTimeFraction: 0.95,
+		maxRecoveryDelay: 200 * time.Second}.alwaysReject(response421),
+	providerFailureScenario{
+		name: "webhook: accepts 2 per second, 429", usesWebhook: true, affectedMessageAddress: addressInFixedDomain,
+		minOnTimeFraction: 0.95, maxRejectionsPerMinute: 60,
+	}.withProviderRateLimit(2, response421),
 }
 
 // TestRejectionsDoNotDelayHealthyAccount runs every scenario while a healthy account is also
@@ -374,7 +474,9 @@ var providerFailureScenarios = []providerFailureScenario{
 func TestRejectionsDoNotDelayHealthyAccount(t *testing.T) {
 	trafficPatterns := []trafficPattern{{20, 2, 2}}
 	if os.Getenv("LOADS") == "all" {
-		trafficPatterns = []trafficPattern{{1, 0, 5}, {20, 0, 5}, {100, 0, 50}, {20, 5, 5}, {5, 20, 20}, {20, 2, 0.2}, {3000, 0, 5}}
+		trafficPatterns = []trafficPattern{
+			{1, 0, 5}, {20, 0, 5}, {100, 0, 50}, {20, 5, 5}, {5, 20, 20}, {20, 2, 0.2}, {3000, 0, 5},
+		}
 	}
 	for _, sc := range providerFailureScenarios {
 		t.Run(sc.name, func(t *testing.T) {
@@ -386,18 +488,23 @@ func TestRejectionsDoNotDelayHealthyAccount(t *testing.T) {
 			for _, l := range scenarioLoads {
 				got := sc.run(t, l)
 				t.Logf("%v: %.0f %% on time, recovery delay %v, %d wasted requests per minute, %d sent, %d failed",
-					l, 100*got.onTimeFraction, got.recoveryDelay.Round(time.Second), got.wastedRequestsPerMinute, got.sentCount, got.failedCount)
+					l, 100*got.onTimeFraction, got.recoveryDelay.Round(time.Second), got.wastedRequestsPerMinute,
+					got.sentCount, got.failedCount)
 				if !sc.affectsAllAccounts && got.onTimeFraction < sc.minOnTimeFraction {
-					t.Errorf("%v: %.0f %% of the healthy messages were on time, want at least %.0f %%", l, 100*got.onTimeFraction, 100*sc.minOnTimeFraction)
+					t.Errorf("%v: %.0f %% of the healthy messages were on time, want at least %.0f %%",
+						l, 100*got.onTimeFraction, 100*sc.minOnTimeFraction)
 				}
 				if sc.maxRecoveryDelay > 0 && got.recoveryDelay > sc.maxRecoveryDelay {
-					t.Errorf("%v: the affected messages were sent %v after the failure ended, want at most %v", l, got.recoveryDelay, sc.maxRecoveryDelay)
+					t.Errorf("%v: the affected messages were sent %v after the failure ended, want at most %v",
+						l, got.recoveryDelay, sc.maxRecoveryDelay)
 				}
 				if sc.maxRejectionsPerMinute > 0 && got.wastedRequestsPerMinute > sc.maxRejectionsPerMinute {
-					t.Errorf("%v: got %d wasted requests per minute, want at most %d", l, got.wastedRequestsPerMinute, sc.maxRejectionsPerMinute)
+					t.Errorf("%v: got %d wasted requests per minute, want at most %d",
+						l, got.wastedRequestsPerMinute, sc.maxRejectionsPerMinute)
 				}
 				if sc.failureEndOffset > 0 && got.failedCount > 0 {
-					t.Errorf("%v: %d messages failed permanently although the provider would have accepted them later", l, got.failedCount)
+					t.Errorf("%v: %d messages failed permanently although the provider would have accepted them later",
+						l, got.failedCount)
 				}
 			}
 		})
@@ -431,7 +538,9 @@ func checkResponseRules(t *testing.T, sc providerFailureScenario, rules []sink.R
 		if rule.IsProviderWide || rule.Outcome == sink.OutcomeSent {
 			continue
 		}
-		response := &sink.DeliveryError{Classification: rule.Classification, Source: sink.InResponse, ChannelCode: rule.Response}
+		response := &sink.DeliveryError{
+			Classification: rule.Classification, Source: sink.InResponse, ChannelCode: rule.Response,
+		}
 		if rule.BreakerResult != breaker.OutcomeNeutral {
 			response.Source, response.ChannelCode = sink.NoResponse, ""
 		}
@@ -446,15 +555,21 @@ func checkResponseRules(t *testing.T, sc providerFailureScenario, rules []sink.R
 	}
 	// This control run shows that the test can detect delays: when the whole provider fails, the
 	// healthy account's messages must be late.
-	controlScenario := providerFailureScenario{usesHTTPProvider: sc.usesHTTPProvider, affectedMessageAddress: addressCyclingThroughDomains, duration: 3 * time.Minute}.alwaysReject(connectionFailure)
+	controlScenario := providerFailureScenario{
+		usesHTTPProvider: sc.usesHTTPProvider, affectedMessageAddress: addressCyclingThroughDomains,
+		duration: 3 * time.Minute,
+	}.alwaysReject(connectionFailure)
 	if got := controlScenario.run(t, trafficPattern{100, 0, 5}); got.onTimeFraction > 0.9 {
-		t.Errorf("%.0f %% of the healthy messages were on time although the provider was unreachable", 100*got.onTimeFraction)
+		t.Errorf("%.0f %% of the healthy messages were on time although the provider was unreachable",
+			100*got.onTimeFraction)
 	}
 }
 
 func checkHealthyAccountUnaffected(t *testing.T, sc providerFailureScenario, response *sink.DeliveryError) {
 	t.Parallel()
-	for name, addressOf := range map[string]func(int) mailAddress{"recipient": fixedRecipientAddress, "domain": addressInFixedDomain, "account": addressCyclingThroughDomains} {
+	for name, addressOf := range map[string]func(int) mailAddress{
+		"recipient": fixedRecipientAddress, "domain": addressInFixedDomain, "account": addressCyclingThroughDomains,
+	} {
 		if sc.usesHTTPProvider && name == "domain" {
 			continue
 		}
@@ -462,7 +577,8 @@ func checkHealthyAccountUnaffected(t *testing.T, sc providerFailureScenario, res
 		for _, n := range []int{1, 20, 100} {
 			sc := sc.alwaysReject(response)
 			if got := sc.run(t, trafficPattern{n, 0, 5}); got.onTimeFraction < 0.95 {
-				t.Errorf("%d messages for one %s: %.0f %% of the healthy messages were on time, want at least 95", n, name, 100*got.onTimeFraction)
+				t.Errorf("%d messages for one %s: %.0f %% of the healthy messages were on time, want at least 95",
+					n, name, 100*got.onTimeFraction)
 			}
 		}
 	}

@@ -112,8 +112,12 @@ func TestRetryWithBudgetDoesNotWaitForBacklogOfRetries(t *testing.T) {
 			r.Body = fmt.Sprint(i)
 			queue.insert(false, r)
 		}
-		relay := newRelayWithDeadAddresses(func(r *message.Record) bool { return r.Body == "0" && len(r.Attempts) == 1 })
-		settings := dispatch.Settings{Channels: map[string]dispatch.ChannelSettings{"email": {Channel: relay, MaxPerSecond: 10}}}
+		relay := newRelayWithDeadAddresses(func(r *message.Record) bool {
+			return r.Body == "0" && len(r.Attempts) == 1
+		})
+		settings := dispatch.Settings{
+			Channels: map[string]dispatch.ChannelSettings{"email": {Channel: relay, MaxPerSecond: 10}},
+		}
 		h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
 		defer h.stop()
 		time.Sleep(10 * time.Second)

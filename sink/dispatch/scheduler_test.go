@@ -72,7 +72,8 @@ func (weightPolicy) IsDestinationOrdered(sink.Route) bool { return false }
 // newSimulation returns a simulation with 1,900 slots. See ChannelSettings.MaxConcurrency.
 func newSimulation(maxConcurrency int, destinations []*simDestination) *simulation {
 	weights := map[string]int{}
-	s := &simulation{arrivedAt: map[*cacheEntry]time.Duration{}, destinationOf: map[*cacheEntry]*simDestination{}, waitTimes: map[*simDestination][]time.Duration{}, requestTimeByAccount: map[string]time.Duration{}}
+	s := &simulation{arrivedAt: map[*cacheEntry]time.Duration{}, destinationOf: map[*cacheEntry]*simDestination{},
+		waitTimes: map[*simDestination][]time.Duration{}, requestTimeByAccount: map[string]time.Duration{}}
 	r := newResources()
 	r.configure(&Settings{Slots: 1900, CacheBytes: 64 << 20})
 	s.deliveryCache = newDeliveryCache("webhook", r, weightPolicy{weights: weights}, func() {})
@@ -122,7 +123,12 @@ func (s *simulation) run(until time.Duration) {
 			s.finishRequest(e.finishedEntry, signal, at(s.now))
 			continue
 		}
-		d := &sink.Delivery{Record: message.Record{Message: message.Message{Account: e.destination.account, Priority: e.destination.priority}, Destination: "webhook:x/" + e.destination.name}}
+		d := &sink.Delivery{
+			Record: message.Record{
+				Message:     message.Message{Account: e.destination.account, Priority: e.destination.priority},
+				Destination: "webhook:x/" + e.destination.name,
+			},
+		}
 		entry := &cacheEntry{Delivery: d, subqueue: s.getOrCreateSubqueue(d.Subqueue())}
 		s.arrivedAt[entry], s.destinationOf[entry] = s.now, e.destination
 		entry.subqueue.entries = append(entry.subqueue.entries, entry)
@@ -132,7 +138,9 @@ func (s *simulation) run(until time.Duration) {
 
 // waitTimesOf returns the sorted wait times of the messages to the matching destinations. A message
 // that was never picked counts as waiting until the end of the simulation.
-func (s *simulation) waitTimesOf(destinations []*simDestination, match func(*simDestination) bool) (all []time.Duration) {
+func (s *simulation) waitTimesOf(
+	destinations []*simDestination, match func(*simDestination) bool,
+) (all []time.Duration) {
 	for _, dest := range destinations {
 		if match(dest) {
 			all = append(all, s.waitTimes[dest]...)
@@ -158,7 +166,8 @@ func randomDestinations(rng *rand.Rand) (healthyDestinations, allDestinations []
 	for a := range 2 + rng.IntN(40) {
 		account, weight := fmt.Sprint(a), []int{1, 1, 1, 4}[rng.IntN(4)]
 		add := func(s simDestination, n int, arrivesInBurst bool) *simDestination {
-			s.account, s.weight, s.name, s.priority = account, weight, fmt.Sprint(a, len(allDestinations)), message.Priority(rng.IntN(message.NumPriorities))
+			s.account, s.weight, s.name, s.priority = account, weight, fmt.Sprint(a, len(allDestinations)),
+				message.Priority(rng.IntN(message.NumPriorities))
 			at := time.Duration(rng.IntN(int(20 * time.Second)))
 			for range n {
 				s.arrivalTimes = append(s.arrivalTimes, at)
@@ -170,11 +179,15 @@ func randomDestinations(rng *rand.Rand) (healthyDestinations, allDestinations []
 			return &s
 		}
 		for range 1 + rng.IntN(3) {
-			healthyDestinations = append(healthyDestinations, add(simDestination{latency: time.Millisecond * time.Duration(2+rng.IntN(100))}, 1+rng.IntN(100), rng.IntN(2) == 0))
+			healthyDestinations = append(healthyDestinations,
+				add(simDestination{latency: time.Millisecond * time.Duration(2+rng.IntN(100))}, 1+rng.IntN(100),
+					rng.IntN(2) == 0))
 		}
 		if rng.IntN(2) == 0 {
 			for range []int{1, 3, 30, 100}[rng.IntN(4)] {
-				add(simDestination{latency: time.Duration(1+14*rng.Float64()) * time.Second, alwaysFails: rng.IntN(2) == 0}, 1+rng.IntN(30), true)
+				add(simDestination{
+					latency: time.Duration(1+14*rng.Float64()) * time.Second, alwaysFails: rng.IntN(2) == 0,
+				}, 1+rng.IntN(30), true)
 			}
 		}
 	}
@@ -189,7 +202,8 @@ func randomDestinations(rng *rand.Rand) (healthyDestinations, allDestinations []
 // until the scheduler has found out which of the destinations respond.
 func TestSlowDestinationsDoNotDelayHealthyOnes(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		healthyDestinations, allDestinations := randomDestinations(rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 0)))
+		healthyDestinations, allDestinations := randomDestinations(
+			rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 0)))
 		baseline, simWithSlow := newSimulation(0, healthyDestinations), newSimulation(0, allDestinations)
 		baseline.run(2 * time.Minute)
 		simWithSlow.run(2 * time.Minute)
@@ -201,11 +215,16 @@ func TestSlowDestinationsDoNotDelayHealthyOnes(t *testing.T) {
 			hasSlowDestinations bool // whether to measure the accounts with slow destinations or those without
 			quantile            float64
 			tolerance           time.Duration
-		}{{false, 1, 100 * time.Millisecond}, {true, 0.5, 100 * time.Millisecond}, {true, 0.9, time.Second}, {true, 1, 10 * time.Second}} {
-			matchesCase := func(s *simDestination) bool { return hasSlowDestinationByAccount[s.account] == c.hasSlowDestinations }
-			baselineWait, gotWait := percentile(baseline.waitTimesOf(healthyDestinations, matchesCase), c.quantile), percentile(simWithSlow.waitTimesOf(healthyDestinations, matchesCase), c.quantile)
+		}{{false, 1, 100 * time.Millisecond}, {true, 0.5, 100 * time.Millisecond}, {true, 0.9, time.Second},
+			{true, 1, 10 * time.Second}} {
+			matchesCase := func(s *simDestination) bool {
+				return hasSlowDestinationByAccount[s.account] == c.hasSlowDestinations
+			}
+			baselineWait, gotWait := percentile(baseline.waitTimesOf(healthyDestinations, matchesCase), c.quantile),
+				percentile(simWithSlow.waitTimesOf(healthyDestinations, matchesCase), c.quantile)
 			if gotWait > 2*baselineWait+c.tolerance {
-				t.Fatalf("accounts with slow destinations: %v; quantile %v of the wait for healthy destinations is %v, but %v without slow destinations", c.hasSlowDestinations, c.quantile, gotWait, baselineWait)
+				t.Fatalf("accounts with slow destinations: %v; quantile %v of the wait for healthy destinations is "+
+					"%v, but %v without slow destinations", c.hasSlowDestinations, c.quantile, gotWait, baselineWait)
 			}
 		}
 	})
@@ -224,7 +243,10 @@ func TestSaturatedAccountsShareTimeByWeight(t *testing.T) {
 			weight, startAt := 1+rng.IntN(4), time.Duration(rng.IntN(int(5*time.Second)))
 			totalWeight += weight
 			for n := range 1 + rng.IntN(20) {
-				s := &simDestination{account: fmt.Sprint(a), weight: weight, name: fmt.Sprint(a, n), latency: time.Millisecond * time.Duration(2+rng.IntN(200)), priority: message.Normal}
+				s := &simDestination{
+					account: fmt.Sprint(a), weight: weight, name: fmt.Sprint(a, n),
+					latency: time.Millisecond * time.Duration(2+rng.IntN(200)), priority: message.Normal,
+				}
 				s.arrivalTimes, s.hasEndlessBacklog = slices.Repeat([]time.Duration{startAt}, 32), true
 				destinations = append(destinations, s)
 			}
@@ -256,7 +278,10 @@ func TestSaturatedAccountsShareTimeByWeight(t *testing.T) {
 func TestLowPrioritiesDoNotStarve(t *testing.T) {
 	var destinations []*simDestination
 	for priority := range message.Priority(message.NumPriorities) {
-		destinations = append(destinations, &simDestination{account: priority.String(), name: priority.String(), latency: 10 * time.Millisecond, priority: priority, arrivalTimes: make([]time.Duration, 8), hasEndlessBacklog: true})
+		destinations = append(destinations, &simDestination{
+			account: priority.String(), name: priority.String(), latency: 10 * time.Millisecond, priority: priority,
+			arrivalTimes: make([]time.Duration, 8), hasEndlessBacklog: true,
+		})
 	}
 	s := newSimulation(8, destinations)
 	s.run(20 * time.Second)
@@ -296,7 +321,8 @@ func TestPausedURLPassesItsTurnOn(t *testing.T) {
 
 // Accounts that always have a backlog compete for one start at a time, as on a saturated node.
 func TestEveryAccountGetsHalfOfItsEqualShare(t *testing.T) {
-	s := newSimulation(0, []*simDestination{{account: "critical", weight: 1}, {account: "low", weight: 1}, {account: "late", weight: 1}})
+	s := newSimulation(0,
+		[]*simDestination{{account: "critical", weight: 1}, {account: "low", weight: 1}, {account: "late", weight: 1}})
 	add := func(account string, priority message.Priority, class latencyClass) {
 		s.addBacklog(sink.Subqueue{Account: account, Priority: priority}, class)
 	}
@@ -337,7 +363,8 @@ func TestPriorityBuysAtMostHalfOfLimitedChannel(t *testing.T) {
 	for slowRequests := range 4 {
 		s := newSimulation(8, []*simDestination{{account: "a", weight: 1}, {account: "b", weight: 1}})
 		s.scheduler.slowRequests = slowRequests
-		s.addBacklog(sink.Subqueue{Account: "a", Priority: message.High}, latencyFast).destination.lastRequestDurationSeconds = 0.1
+		s.addBacklog(sink.Subqueue{Account: "a", Priority: message.High},
+			latencyFast).destination.lastRequestDurationSeconds = 0.1
 		s.addBacklog(sink.Subqueue{Account: "a", Priority: message.Normal}, latencyFast)
 		s.addBacklog(sink.Subqueue{Account: "a", Priority: message.Low}, latencyFast)
 		lowRetries := s.addBacklog(sink.Subqueue{Account: "a", Priority: message.Low, IsRetry: true}, latencyFast)

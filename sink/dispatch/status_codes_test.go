@@ -42,7 +42,8 @@ func responsesToEveryStatus(t *testing.T) (aboutProvider, others map[string]*sin
 		seen := map[string]bool{}
 		for status := 300; status < 600; status++ {
 			code := strconv.Itoa(status)
-			_, err := channel.Send(t.Context(), &sink.Delivery{Record: message.Record{Message: message.Message{To: code}}})
+			_, err := channel.Send(t.Context(),
+				&sink.Delivery{Record: message.Record{Message: message.Message{To: code}}})
 			response, isAboutProvider := sink.AsDeliveryError(err), slices.Contains(providerStatuses, status)
 			if response == nil || response.ChannelCode != code {
 				t.Fatalf("status %d: got %v", status, err)
@@ -77,7 +78,8 @@ func TestOneMessageStopsProviderAtMostOnce(t *testing.T) {
 					Count:    1000,
 					Critical: rapid.Bool().Draw(rt, "good are critical"),
 					Start:    time.Second / 2,
-					Interval: rapid.SampledFrom([]time.Duration{5 * time.Second, 20 * time.Second, 45 * time.Second}).Draw(rt, "interval"),
+					Interval: rapid.SampledFrom([]time.Duration{5 * time.Second, 20 * time.Second, 45 * time.Second}).
+						Draw(rt, "interval"),
 				}}
 				traffic := trafficSimulation{channel: message.ChannelHTTP, duration: duration,
 					messages: generateMessages(duration, streams), provider: rejectBadMessages(response)}
@@ -114,8 +116,11 @@ func TestStray401DelaysLoginCodesOnlyUntilEarlyProbe(t *testing.T) {
 		for account := range c.accounts {
 			streams = append(streams, messageStream{Account: account, Critical: true, Count: 20, Interval: time.Second})
 		}
-		isStray := func(m *trackedMessage) bool { return m.Account == 0 && m.arrivedAt == strayAt && m.requestCount == 1 }
-		traffic := trafficSimulation{channel: c.channel, duration: duration, messages: generateMessages(duration, streams),
+		isStray := func(m *trackedMessage) bool {
+			return m.Account == 0 && m.arrivedAt == strayAt && m.requestCount == 1
+		}
+		traffic := trafficSimulation{channel: c.channel, duration: duration,
+			messages: generateMessages(duration, streams),
 			provider: temporarilyRejectingProvider(0, duration, isStray, responses["401"])}
 		traffic.run(t)
 		var longestWait time.Duration

@@ -17,8 +17,9 @@ import (
 // submits a message to the first.
 func startWithFallback(t *testing.T, first, second sink.Channel) (send func(recipient int, p message.Priority)) {
 	queue := newFakeStore().queueForNewProcess(1, 7)
-	h := startDispatcher(t, queue, dispatch.Config{Settings: dispatch.Settings{Channels: map[string]dispatch.ChannelSettings{
-		"first": {Channel: first, Fallback: "second"}, "second": {Channel: second, Fallback: "first"}}}})
+	h := startDispatcher(t, queue,
+		dispatch.Config{Settings: dispatch.Settings{Channels: map[string]dispatch.ChannelSettings{
+			"first": {Channel: first, Fallback: "second"}, "second": {Channel: second, Fallback: "first"}}}})
 	t.Cleanup(h.stop)
 	return func(recipient int, p message.Priority) {
 		m := newEmail("a", "x.example", recipient)
@@ -50,7 +51,9 @@ func TestFallbackTakesOverProviderThatThrottlesEverything(t *testing.T) {
 			t.Run(fmt.Sprint(name, "/", count), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					var requests atomic.Int32
-					first, second := respondAfter100ms(&requests, func(*sink.Delivery) *sink.DeliveryError { return response }), &fakeChannel{}
+					first, second := respondAfter100ms(&requests, func(*sink.Delivery) *sink.DeliveryError {
+						return response
+					}), &fakeChannel{}
 					send := startWithFallback(t, first, second)
 					for round := 1; round <= 20; round++ {
 						for n := range count {
@@ -121,7 +124,8 @@ func TestBanThatLooksLikeRecipientLimitsSlowsSending(t *testing.T) {
 	for _, recipients := range []int{1000, 100} {
 		traffic := trafficSimulation{channel: message.ChannelHTTP, duration: duration,
 			messages: generateMessages(duration, []messageStream{{Count: 1000, RecipientCount: recipients}}),
-			provider: temporarilyRejectingProvider(0, ban, matchAnyMessage, retryAfterError(sink.OutcomeThrottled, ban, true))}
+			provider: temporarilyRejectingProvider(0, ban, matchAnyMessage,
+				retryAfterError(sink.OutcomeThrottled, ban, true))}
 		traffic.run(t)
 		if traffic.rejectedCount > 200 || traffic.acceptedCount != 1000 {
 			t.Errorf("%d recipients: %d requests during the ban, and %d messages sent; want at most 200, and 1000",

@@ -127,7 +127,9 @@ func generateMessages(duration time.Duration, streams []messageStream) (messages
 }
 
 func (traffic *trafficSimulation) run(t *testing.T) {
-	slices.SortStableFunc(traffic.messages, func(a, b *trackedMessage) int { return cmp.Compare(a.arrivedAt, b.arrivedAt) })
+	slices.SortStableFunc(traffic.messages, func(a, b *trackedMessage) int {
+		return cmp.Compare(a.arrivedAt, b.arrivedAt)
+	})
 	traffic.firstThrottledAtByAccount, traffic.throttledRecipients = map[int]time.Duration{}, map[string]bool{}
 	traffic.retryBudgets = map[int]*retryBudgetModel{}
 	for _, m := range traffic.messages {
@@ -248,7 +250,9 @@ func startBreakers() (breakers *breaker.Registry, stop func()) {
 // temporarilyRejectingProvider returns a fake provider that fails during the time interval [from,
 // until). In that interval, the provider returns the given response for each message that
 // shouldReject selects. It accepts all other messages.
-func temporarilyRejectingProvider(from, until time.Duration, shouldReject func(*trackedMessage) bool, response *sink.DeliveryError) providerFunc {
+func temporarilyRejectingProvider(
+	from, until time.Duration, shouldReject func(*trackedMessage) bool, response *sink.DeliveryError,
+) providerFunc {
 	return func(m *trackedMessage, now time.Duration) *sink.DeliveryError {
 		if now >= from && now < until && shouldReject(m) {
 			return response
@@ -258,7 +262,9 @@ func temporarilyRejectingProvider(from, until time.Duration, shouldReject func(*
 }
 
 func rejectBadMessages(response *sink.DeliveryError) providerFunc {
-	return temporarilyRejectingProvider(0, 1000*time.Hour, func(m *trackedMessage) bool { return m.ShouldBeRejected }, response)
+	return temporarilyRejectingProvider(0, 1000*time.Hour, func(m *trackedMessage) bool {
+		return m.ShouldBeRejected
+	}, response)
 }
 
 func matchAnyMessage(*trackedMessage) bool { return true }
@@ -269,7 +275,9 @@ func rateLimitedProvider(n int, key func(*trackedMessage) string) providerFunc {
 	acceptTimesByKey := map[string][]time.Duration{}
 	return func(m *trackedMessage, now time.Duration) *sink.DeliveryError {
 		k := key(m)
-		acceptTimesByKey[k] = slices.DeleteFunc(acceptTimesByKey[k], func(at time.Duration) bool { return now-at >= time.Second })
+		acceptTimesByKey[k] = slices.DeleteFunc(acceptTimesByKey[k], func(at time.Duration) bool {
+			return now-at >= time.Second
+		})
 		if len(acceptTimesByKey[k]) >= n {
 			return retryAfterError(sink.OutcomeThrottled, time.Second, false)
 		}

@@ -19,7 +19,9 @@ import (
 // watchdog still finds those deliveries, because its reads ask for only one.
 type queueWithEmptyBatchReads struct{ *fakeQueue }
 
-func (q queueWithEmptyBatchReads) ReadSubqueues(ctx context.Context, cursors []sink.SubqueueCursor, maxBytes int) ([]*sink.Delivery, bool, error) {
+func (q queueWithEmptyBatchReads) ReadSubqueues(
+	ctx context.Context, cursors []sink.SubqueueCursor, maxBytes int,
+) ([]*sink.Delivery, bool, error) {
 	for _, c := range cursors {
 		if c.Limit > 1 {
 			return nil, false, nil
@@ -49,7 +51,8 @@ func TestWatchdogReportsOnlyOverdueMessages(t *testing.T) {
 			queue := newFakeStore().queueForNewProcess(1, 1)
 			// Insert before startup, so that the first scan of the store finds the message.
 			queue.insert(false, newWebhook("a", "x", 1))
-			h := startDispatcherWithWrappedQueue(t, queue, queueWithEmptyBatchReads{queue}, dispatch.Config{Settings: webhookSettings(&fakeChannel{})})
+			h := startDispatcherWithWrappedQueue(t, queue, queueWithEmptyBatchReads{queue},
+				dispatch.Config{Settings: webhookSettings(&fakeChannel{})})
 			defer h.stop()
 			h.anomalies.AllowAnomalies(anomaly.StuckDeliveryCheck)
 			start := time.Now()
@@ -69,7 +72,8 @@ func TestWatchdogReportsOnlyOverdueMessages(t *testing.T) {
 			h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(&fakeChannel{})})
 			defer h.stop()
 			queue.setDown(true)
-			if overdue := awaitOverdue(t, h, 2*time.Minute); len(overdue) != 1 || !strings.Contains(overdue[0].Cause, "no route") {
+			if overdue := awaitOverdue(t, h, 2*time.Minute); len(overdue) != 1 ||
+				!strings.Contains(overdue[0].Cause, "no route") {
 				t.Errorf("got %+v, want the store's error", overdue)
 			}
 		})
@@ -81,8 +85,10 @@ func TestWatchdogReportsOnlyOverdueMessages(t *testing.T) {
 		*fakeChannel
 		accounts, endpoints, messagesPerEndpoint, scaleDivisor int
 	}{
-		"large backlog":                     {slowChannel(900 * time.Millisecond), 10, 10, 1000 / scaleDivisor, scaleDivisor},
-		"many endpoints":                    {slowChannel(500 * time.Millisecond), 3, 5000 / scaleDivisor, 2, scaleDivisor},
+		"large backlog": {slowChannel(900 * time.Millisecond), 10, 10, 1000 / scaleDivisor,
+			scaleDivisor},
+		"many endpoints": {slowChannel(500 * time.Millisecond), 3, 5000 / scaleDivisor, 2,
+			scaleDivisor},
 		"endpoint at its concurrency limit": {slowChannel(20 * time.Second), 1, 1, 50, 1},
 		"slow requests":                     {slowChannel(29 * time.Second), 20, 100, 3, 1},
 	} {
@@ -96,11 +102,13 @@ func TestWatchdogReportsOnlyOverdueMessages(t *testing.T) {
 				defer h.stop()
 				for a := range backlog.accounts {
 					for e := range backlog.endpoints {
-						queue.insert(true, newWebhooks(string(rune('a'+a)), string(rune('0'+e)), backlog.messagesPerEndpoint)...)
+						queue.insert(true,
+							newWebhooks(string(rune('a'+a)), string(rune('0'+e)), backlog.messagesPerEndpoint)...)
 					}
 				}
 				if overdue := awaitOverdue(t, h, 5*time.Minute); overdue != nil {
-					t.Errorf("%d of %d are left, and %+v are overdue", queue.pendingCount(), backlog.accounts*backlog.endpoints*backlog.messagesPerEndpoint, overdue)
+					t.Errorf("%d of %d are left, and %+v are overdue",
+						queue.pendingCount(), backlog.accounts*backlog.endpoints*backlog.messagesPerEndpoint, overdue)
 				}
 			})
 		})

@@ -46,7 +46,8 @@ func TestMessagesAreStoredWhicheverInsertFails(t *testing.T) {
 					t.Error(err)
 				}
 				if got := f.store.count(); got != len(ids) || f.remainingInWAL() != 0 {
-					t.Errorf("insert %d fails (%s): %d of %d messages are stored, %d remain in the WAL", n+1, name, got, len(ids), f.remainingInWAL())
+					t.Errorf("insert %d fails (%s): %d of %d messages are stored, %d remain in the WAL",
+						n+1, name, got, len(ids), f.remainingInWAL())
 				}
 			})
 		}
@@ -84,8 +85,10 @@ func TestInsertsBackOffDuringOutage(t *testing.T) {
 				f.mu.Lock()
 				inFlight := len(f.inFlight)
 				f.mu.Unlock()
-				if n := len(f.takeInsertCalls()); healthReportsDown && (inFlight > 1 || n > 0) || !healthReportsDown && (inFlight > 1+10 || n < 2*600 || n > 2*1210) {
-					t.Errorf("got %d inserts in ten minutes and %d messages in flight; want one insert every 0.5 to 1 second for each of the first two batches", n, inFlight)
+				if n := len(f.takeInsertCalls()); healthReportsDown && (inFlight > 1 || n > 0) ||
+					!healthReportsDown && (inFlight > 1+10 || n < 2*600 || n > 2*1210) {
+					t.Errorf("got %d inserts in ten minutes and %d messages in flight; "+
+						"want one insert every 0.5 to 1 second for each of the first two batches", n, inFlight)
 				}
 				if p.Stats().FailingSince.IsZero() != healthReportsDown {
 					t.Error("FailingSince must be set if and only if an insert has failed")
@@ -94,7 +97,8 @@ func TestInsertsBackOffDuringOutage(t *testing.T) {
 				storeIsDown.Store(false)
 				time.Sleep(2 * time.Second)
 				if f.remainingInWAL() != 0 || !p.Stats().FailingSince.IsZero() {
-					t.Errorf("2s after the outage: %d messages remain and FailingSince is %v, want 0 and zero", f.remainingInWAL(), p.Stats().FailingSince)
+					t.Errorf("2s after the outage: %d messages remain and FailingSince is %v, want 0 and zero",
+						f.remainingInWAL(), p.Stats().FailingSince)
 				}
 			})
 		})
@@ -106,7 +110,9 @@ func TestInsertsBackOffDuringOutage(t *testing.T) {
 // the breaker must close.
 func TestInsertLatencyIncludesInsertInFlight(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		breakers := breaker.New(breaker.Config{Node: 1, Members: func() []uint16 { return []uint16{1} }, Logger: slog.New(slog.DiscardHandler),
+		breakers := breaker.New(breaker.Config{Node: 1, Members: func() []uint16 {
+			return []uint16{1}
+		}, Logger: slog.New(slog.DiscardHandler),
 			Settings: breaker.Settings{FailureThreshold: 1, Timeout: 4 * time.Second, RecoveryTime: time.Second}})
 		var running sync.WaitGroup
 		ctx, cancel := context.WithCancel(t.Context())
@@ -363,7 +369,8 @@ func TestUndecodableEntryStaysInWAL(t *testing.T) {
 			t.Error(err)
 		}
 		if _, err := p.LookupMessage(undecodableID); err != nil || f.remainingInWAL() != 1 || f.store.count() != 6 {
-			t.Errorf("Lookup returned %v; %d remain in the WAL, %d are stored; want nil, 1 and 6", err, f.remainingInWAL(), f.store.count())
+			t.Errorf("Lookup returned %v; %d remain in the WAL, %d are stored; want nil, 1 and 6",
+				err, f.remainingInWAL(), f.store.count())
 		}
 	})
 }
@@ -401,7 +408,9 @@ func TestBatchRejectedAfterOutageDoesNotBlockOtherBatches(t *testing.T) {
 		f := newFixture(t)
 		var calls atomic.Int32
 		f.store.BeforeInsert = func(context.Context) error {
-			return map[int32]error{1: &sink.UnavailableError{Err: errors.New("simulated outage")}, 2: errors.New("simulated rejection")}[calls.Add(1)]
+			return map[int32]error{
+				1: &sink.UnavailableError{Err: errors.New("simulated outage")}, 2: errors.New("simulated rejection"),
+			}[calls.Add(1)]
 		}
 		p := f.start(drain.Config{Workers: 2, Settings: drain.Settings{BatchSize: 10}})
 		defer p.stop()
@@ -431,7 +440,8 @@ func TestEntryRejectedByStoreStaysInWAL(t *testing.T) {
 			t.Error(err)
 		}
 		if _, err := p.LookupMessage(rejectedID); err != nil || f.remainingInWAL() != 1 || f.store.count() != 6 {
-			t.Errorf("Lookup returned %v; %d remain in the WAL, %d are stored; want nil, 1 and 6", err, f.remainingInWAL(), f.store.count())
+			t.Errorf("Lookup returned %v; %d remain in the WAL, %d are stored; want nil, 1 and 6",
+				err, f.remainingInWAL(), f.store.count())
 		}
 	})
 }
@@ -441,14 +451,16 @@ func TestEntryRejectedByStoreStaysInWAL(t *testing.T) {
 func TestInvalidMessageIsStoredAsRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
-		ids := append(f.appendMessageCopies(webhookMessage("nowhere"), 1), f.appendMessageCopies(webhookMessage("a"), 1)...)
+		ids := append(f.appendMessageCopies(webhookMessage("nowhere"), 1),
+			f.appendMessageCopies(webhookMessage("a"), 1)...)
 		p := f.start(drain.Config{})
 		time.Sleep(time.Second)
 		if err := p.stop(); err != nil {
 			t.Error(err)
 		}
 		r, err := f.store.Get(t.Context(), "a", ids[0])
-		if err != nil || r.Status != message.Rejected || r.Error == nil || r.Error.Code != "no_address" || r.FailedAt.IsZero() {
+		if err != nil || r.Status != message.Rejected || r.Error == nil || r.Error.Code != "no_address" ||
+			r.FailedAt.IsZero() {
 			t.Errorf("got state %+v, %v; want rejected", r.State, err)
 		}
 		if got := f.store.status(ids[1]); got != message.Queued {
@@ -480,7 +492,8 @@ func TestShutdownWaitsForInsertWithinGracePeriod(t *testing.T) {
 				t.Error(err)
 			}
 			if stopTime := time.Since(start); stopTime > 10*time.Second || f.remainingInWAL() != wantRemaining {
-				t.Errorf("insert latency %v: stopped after %v with %d messages remaining, want %d", latency, stopTime, f.remainingInWAL(), wantRemaining)
+				t.Errorf("insert latency %v: stopped after %v with %d messages remaining, want %d",
+					latency, stopTime, f.remainingInWAL(), wantRemaining)
 			}
 		})
 	}
@@ -490,7 +503,8 @@ func TestShutdownWaitsForInsertWithinGracePeriod(t *testing.T) {
 // insert fails. If the store is down or rejects the batches, Run must return promptly and leave the
 // messages in the WAL.
 func TestShutdownEmptiesWAL(t *testing.T) {
-	unavailableErr, rejectionErr := &sink.UnavailableError{Err: errors.New("connection refused")}, errors.New("relation does not exist")
+	unavailableErr, rejectionErr := &sink.UnavailableError{Err: errors.New("connection refused")},
+		errors.New("relation does not exist")
 	for name, tc := range map[string]struct {
 		fault       error
 		from, to    int32 // the nth insert fails if from <= n <= to
@@ -532,8 +546,10 @@ func TestShutdownEmptiesWAL(t *testing.T) {
 			if err := p.stop(); err != nil {
 				t.Errorf("%s: %v", name, err)
 			}
-			if elapsed := time.Since(start); elapsed > tc.maxDuration || f.store.count() != tc.stored || f.remainingInWAL() != 5000-tc.stored {
-				t.Errorf("%s: stopped after %v with %d stored and %d remaining in the WAL, want %d stored within %v", name, elapsed, f.store.count(), f.remainingInWAL(), tc.stored, tc.maxDuration)
+			if elapsed := time.Since(start); elapsed > tc.maxDuration || f.store.count() != tc.stored ||
+				f.remainingInWAL() != 5000-tc.stored {
+				t.Errorf("%s: stopped after %v with %d stored and %d remaining in the WAL, want %d stored within %v",
+					name, elapsed, f.store.count(), f.remainingInWAL(), tc.stored, tc.maxDuration)
 			}
 		})
 	}

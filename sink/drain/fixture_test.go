@@ -45,7 +45,8 @@ type insertCall struct {
 }
 
 func newFixture(t *testing.T) *fixture {
-	return &fixture{t: t, store: &fakeStore{records: map[message.ID]message.Record{}}, inFlight: map[message.ID]message.Entry{}, encodedStateByID: map[message.ID][]byte{},
+	return &fixture{t: t, store: &fakeStore{records: map[message.ID]message.Record{}},
+		inFlight: map[message.ID]message.Entry{}, encodedStateByID: map[message.ID][]byte{},
 		entryAdded: make(chan struct{})}
 }
 
@@ -65,7 +66,8 @@ func (f *fixture) appendPayload(priority message.Priority, payload []byte) messa
 	defer f.mu.Unlock()
 	f.seq++
 	now := time.Now().UnixMilli()
-	e := message.Entry{ID: message.NewID(uint64(now)+f.seq/4096, uint16(f.seq%4096), 1, priority, f.seq), Seq: f.seq, Payload: payload,
+	e := message.Entry{ID: message.NewID(uint64(now)+f.seq/4096, uint16(f.seq%4096), 1, priority, f.seq), Seq: f.seq,
+		Payload:    payload,
 		AcceptedAt: message.ClockReading{Wall: now, Node: message.NodeInstant(now)}}
 	f.queuedEntries, f.newestID = append(f.queuedEntries, e), e.ID
 	close(f.entryAdded)
@@ -110,8 +112,10 @@ func (f *fixture) start(cfg drain.Config) *simulatedProcess {
 		cfg.Replicator = fakePeers{}
 	}
 	settings := &cfg.Settings
-	settings.BatchSize, settings.BatchTimeout = cmp.Or(settings.BatchSize, 1000), cmp.Or(settings.BatchTimeout, 100*time.Millisecond)
-	settings.MaxBatchBytes, settings.ShutdownGrace = cmp.Or(settings.MaxBatchBytes, 8<<20), cmp.Or(settings.ShutdownGrace, 10*time.Second)
+	settings.BatchSize, settings.BatchTimeout = cmp.Or(settings.BatchSize, 1000),
+		cmp.Or(settings.BatchTimeout, 100*time.Millisecond)
+	settings.MaxBatchBytes, settings.ShutdownGrace = cmp.Or(settings.MaxBatchBytes, 8<<20),
+		cmp.Or(settings.ShutdownGrace, 10*time.Second)
 	p.Drain = drain.New(cfg)
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
@@ -170,7 +174,9 @@ func (p *simulatedProcess) NextBatch(ctx context.Context, maxCount int, linger t
 const quietAccount = "quiet"
 
 // NextExpressBatch implements drain.Log.
-func (p *simulatedProcess) NextExpressBatch(_ context.Context, maxCount int, onlyCritical bool) ([]message.Entry, error) {
+func (p *simulatedProcess) NextExpressBatch(
+	_ context.Context, maxCount int, onlyCritical bool,
+) ([]message.Entry, error) {
 	if err := p.lockIfAlive(); err != nil {
 		return nil, err
 	}

@@ -37,7 +37,8 @@ func (m *fakeStore) SetDown(reason string) {
 func (m *fakeStore) Health() sink.Health {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return sink.Health{Up: m.outageReason == "", FirstConnectPending: m.outageReason == reasonStarting, Detail: m.outageReason}
+	return sink.Health{Up: m.outageReason == "", FirstConnectPending: m.outageReason == reasonStarting,
+		Detail: m.outageReason}
 }
 
 func (m *fakeStore) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {

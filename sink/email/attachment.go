@@ -33,7 +33,8 @@ func addAttachment(m *gomail.Msg, a *message.Attachment) {
 	}
 	content := bytes.NewReader(a.Content) // avoids copying the content, which may be large
 	if a.ContentID != "" {                // an inline file that the HTML body references
-		m.EmbedReadSeeker(a.Filename, content, withContentType, withDisposition("inline"), gomail.WithFileContentID("<"+a.ContentID+">"))
+		m.EmbedReadSeeker(a.Filename, content, withContentType, withDisposition("inline"),
+			gomail.WithFileContentID("<"+a.ContentID+">"))
 		return
 	}
 	var encoding gomail.FileOption // nil selects the default, base64

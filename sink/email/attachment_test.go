@@ -19,9 +19,11 @@ import (
 func TestOptionalHeadersAndAttachmentsArrive(t *testing.T) {
 	r := newDelivery(1, "a@example.org").Record
 	r.Body, r.HTML = "see the picture", `<img src="cid:logo@example.org">`
-	r.Parts = &message.ChannelFields{ReplyTo: "help@example.org", CC: []string{"b@example.org"}, BCC: []string{"secret@example.org"},
+	r.Parts = &message.ChannelFields{ReplyTo: "help@example.org", CC: []string{"b@example.org"},
+		BCC:     []string{"secret@example.org"},
 		Headers: map[string]string{"x-campaign": "Frühling", "In-Reply-To": "<1@example.org>", "auto-submitted": "no"},
-		Attachments: []message.Attachment{{Filename: "Rechnung März.pdf", ContentType: "application/pdf", Content: []byte("%PDF-1")},
+		Attachments: []message.Attachment{{Filename: "Rechnung März.pdf", ContentType: "application/pdf",
+			Content: []byte("%PDF-1")},
 			{Filename: "logo.png", Content: []byte("\x89PNG"), ContentID: "logo@example.org"}}}
 	m, got := sendAndRead(t, r)
 	if got.To != "a@example.org b@example.org secret@example.org" || strings.Contains(got.Text, "secret") {
@@ -35,12 +37,17 @@ func TestOptionalHeadersAndAttachmentsArrive(t *testing.T) {
 		}
 		headers[name] = text
 	}
-	if diff := cmp.Diff(map[string]string{"Reply-To": "<help@example.org>", "Cc": "<b@example.org>", "X-Campaign": "Frühling", "In-Reply-To": "<1@example.org>", "Auto-Submitted": "no"}, headers); diff != "" {
+	if diff := cmp.Diff(map[string]string{
+		"Reply-To": "<help@example.org>", "Cc": "<b@example.org>", "X-Campaign": "Frühling",
+		"In-Reply-To": "<1@example.org>", "Auto-Submitted": "no",
+	}, headers); diff != "" {
 		t.Errorf("headers (-want +got):\n%s", diff)
 	}
 	files := map[string]string{}
 	collectAttachments(t, m.Header.Get("Content-Type"), m.Body, files)
-	if diff := cmp.Diff(map[string]string{"Rechnung März.pdf application/pdf ": "%PDF-1", "logo.png image/png <logo@example.org>": "\x89PNG"}, files); diff != "" {
+	if diff := cmp.Diff(map[string]string{
+		"Rechnung März.pdf application/pdf ": "%PDF-1", "logo.png image/png <logo@example.org>": "\x89PNG",
+	}, files); diff != "" {
 		t.Errorf("files (-want +got):\n%s", diff)
 	}
 }
@@ -81,7 +88,8 @@ func collectAttachments(t *testing.T, contentType string, body io.Reader, files 
 // A non-ASCII file name is encoded according to RFC 2231, not as an RFC 2047 encoded word, which
 // some mail clients would display literally.
 func TestFileNamesUseRFC2231(t *testing.T) {
-	for name, want := range map[string]string{"plain.pdf": `filename=plain.pdf`, "two words.pdf": `filename="two words.pdf"`,
+	for name, want := range map[string]string{"plain.pdf": `filename=plain.pdf`,
+		"two words.pdf": `filename="two words.pdf"`,
 		"Übersicht.pdf": `filename*=utf-8''%C3%9Cbersicht.pdf`} {
 		r := newDelivery(1, "a@example.org").Record
 		r.Parts = &message.ChannelFields{Attachments: []message.Attachment{{Filename: name, Content: []byte("x")}}}
@@ -101,7 +109,8 @@ func TestFileNamesUseRFC2231(t *testing.T) {
 // display it. If the attachment cannot be sent unencoded, it is sent as a binary file.
 func TestAttachedEmailEncoding(t *testing.T) {
 	const mail = "From: ann@example.org\r\nSubject: =3D Complaint\r\n\r\nThe parcel was empty.\r\n.\r\n"
-	const mailContentType, fileContentType = "Content-Type: message/rfc822; name=complaint.eml", "Content-Type: application/octet-stream; name=complaint.eml"
+	const mailContentType, fileContentType = "Content-Type: message/rfc822; name=complaint.eml",
+		"Content-Type: application/octet-stream; name=complaint.eml"
 	for name, test := range map[string]struct{ content, contentType, text string }{
 		"plain":         {mail, mailContentType, "\r\n\r\n" + mail},
 		"without CR":    {strings.ReplaceAll(mail, "\r", ""), mailContentType, "\r\n\r\n" + mail},
@@ -111,10 +120,15 @@ func TestAttachedEmailEncoding(t *testing.T) {
 		"998-byte line": {mail + strings.Repeat("x", 998), mailContentType, mail + strings.Repeat("x", 998)},
 	} {
 		r := newDelivery(1, "a@example.org").Record
-		r.Parts = &message.ChannelFields{Attachments: []message.Attachment{{Filename: "complaint.eml", ContentType: "message/rfc822", Content: []byte(test.content)}}}
+		r.Parts = &message.ChannelFields{
+			Attachments: []message.Attachment{
+				{Filename: "complaint.eml", ContentType: "message/rfc822", Content: []byte(test.content)},
+			},
+		}
 		_, got := sendAndRead(t, r)
 		encoded := base64.StdEncoding.EncodeToString([]byte(test.content))[:70]
-		if !strings.Contains(got.Text, test.contentType) || !strings.Contains(got.Text, test.text) || strings.Contains(got.Text, encoded) != (test.contentType == fileContentType) {
+		if !strings.Contains(got.Text, test.contentType) || !strings.Contains(got.Text, test.text) ||
+			strings.Contains(got.Text, encoded) != (test.contentType == fileContentType) {
 			t.Errorf("%s: got %s", name, got.Text)
 		}
 	}
@@ -124,10 +138,13 @@ func TestAttachedEmailEncoding(t *testing.T) {
 // SMTP allows only in a quoted local part.
 func TestIrregularLocalPartsAreQuoted(t *testing.T) {
 	r := newDelivery(1, "taro..yamada@docomo.example").Record
-	r.Parts = &message.ChannelFields{ReplyTo: ".a@example.org", CC: []string{"hanako.@docomo.example", "sales/eu@example.org"}}
+	r.Parts = &message.ChannelFields{
+		ReplyTo: ".a@example.org", CC: []string{"hanako.@docomo.example", "sales/eu@example.org"},
+	}
 	m, got := sendAndRead(t, r)
 	to, cc, replyTo := m.Header.Get("To"), m.Header.Get("Cc"), m.Header.Get("Reply-To")
-	if to != `<"taro..yamada"@docomo.example>` || cc != `<"hanako."@docomo.example>, <sales/eu@example.org>` || replyTo != `<".a"@example.org>` {
+	if to != `<"taro..yamada"@docomo.example>` || cc != `<"hanako."@docomo.example>, <sales/eu@example.org>` ||
+		replyTo != `<".a"@example.org>` {
 		t.Errorf("got To %s, Cc %s, Reply-To %s", to, cc, replyTo)
 	}
 	if got.To != "taro..yamada@docomo.example hanako.@docomo.example sales/eu@example.org" {
@@ -144,7 +161,8 @@ func TestRejectedRecipientAbortsWholeEmail(t *testing.T) {
 	d := newDelivery(1, "a@example.org")
 	d.Record.Parts = &message.ChannelFields{CC: []string{"b@example.org"}}
 	rules.ForFirstRequestsTo("b@example.org", 1, "rcpt 450 4.2.1")
-	if _, err := c.Send(t.Context(), d); sink.OutcomeOf(sink.AsDeliveryError(err)) != sink.OutcomeTemporaryFailure || s.TotalAccepted() != 0 {
+	if _, err := c.Send(t.Context(), d); sink.OutcomeOf(sink.AsDeliveryError(err)) != sink.OutcomeTemporaryFailure ||
+		s.TotalAccepted() != 0 {
 		t.Errorf("got %v and %d accepted emails, want a temporary failure and 0", err, s.TotalAccepted())
 	}
 	if _, err := c.Send(t.Context(), d); err != nil || s.TotalAccepted() != 1 {

@@ -93,7 +93,8 @@ func New(cfg Config) (*Channel, error) {
 		cfg.TLS = TLSImplicit
 	}
 	cfg.Resolver = cmp.Or(cfg.Resolver, &outbound.Resolver{})
-	channel := &Channel{config: cfg, from: from, fetcher: newAttachmentFetcher(cfg.FetchAttachment), timeouts: defaultTimeouts,
+	channel := &Channel{config: cfg, from: from, fetcher: newAttachmentFetcher(cfg.FetchAttachment),
+		timeouts:    defaultTimeouts,
 		tokenSource: tokenSource{OAuth: cfg.OAuth, transport: cfg.OAuthTokenTransport, lock: make(chan struct{}, 1)}}
 	channel.idleTimer = time.AfterFunc(idleConnTimeout, channel.closeIdleConns)
 	return channel, nil

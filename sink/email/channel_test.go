@@ -107,8 +107,10 @@ func TestRelayReplyClassification(t *testing.T) {
 				defer cancel()
 				_, err := c.Send(ctx, d)
 				got, deliveryErr := outcomeOf(t, err)
-				if got != test.want || deliveryErr.Code != test.code || (err != nil && deliveryErr.BreakerResult == breaker.OutcomeNeutral) != test.isBreakerNeutral {
-					t.Fatalf("got %s, %s, breaker result %v (%v); want %s, %s, neutral %v", got, deliveryErr.Code, deliveryErr.BreakerResult, err, test.want, test.code, test.isBreakerNeutral)
+				if got != test.want || deliveryErr.Code != test.code ||
+					(err != nil && deliveryErr.BreakerResult == breaker.OutcomeNeutral) != test.isBreakerNeutral {
+					t.Fatalf("got %s, %s, breaker result %v (%v); want %s, %s, neutral %v", got, deliveryErr.Code,
+						deliveryErr.BreakerResult, err, test.want, test.code, test.isBreakerNeutral)
 				}
 				var wantElapsed time.Duration
 				if test.code == "channel_timeout" {
@@ -123,7 +125,9 @@ func TestRelayReplyClassification(t *testing.T) {
 				if n := s.TimesAccepted(d.Record.ID.String()); n != test.wantAccepted {
 					t.Errorf("the relay accepted the email %d times, want %d", n, test.wantAccepted)
 				}
-				if injectedFaults := rules.InjectionCount(test.mailFault) + connectionFaults.InjectionCount(test.connectionFault); test.mailFault+test.connectionFault != "" && injectedFaults != 1 {
+				if injectedFaults := rules.InjectionCount(test.mailFault) +
+					connectionFaults.InjectionCount(test.connectionFault); test.mailFault+test.connectionFault != "" &&
+					injectedFaults != 1 {
 					t.Errorf("the fault was injected %d times, want 1", injectedFaults)
 				}
 				if _, err := c.Send(t.Context(), newDelivery(2, to)); err != nil {
@@ -146,15 +150,23 @@ func TestTLSAndAuthModes(t *testing.T) {
 		config func(*Config)
 		want   string
 	}{
-		"starttls":                      {fakes.SMTPOptions{}, func(c *Config) {}, "sent"},
-		"implicit":                      {fakes.SMTPOptions{ImplicitTLS: true}, func(c *Config) { c.TLS = TLSImplicit }, "sent"},
-		"none on loopback":              {fakes.SMTPOptions{NoTLS: true}, func(c *Config) { c.TLS = TLSNone }, "sent"},
-		"no login":                      {fakes.SMTPOptions{NoAuth: true}, func(c *Config) { c.Username = "" }, "sent"},
-		"starttls not offered":          {fakes.SMTPOptions{NoTLS: true}, func(c *Config) {}, "channel_stopped"},
-		"unknown certificate":           {fakes.SMTPOptions{}, func(c *Config) { c.TLSConfig = nil }, "channel_stopped"},
-		"unknown certificate, implicit": {fakes.SMTPOptions{ImplicitTLS: true}, func(c *Config) { c.TLS, c.TLSConfig = TLSImplicit, nil }, "channel_stopped"},
-		"wrong password":                {fakes.SMTPOptions{}, func(c *Config) { c.Password = "wrong" }, "channel_stopped"},
-		"connection refused":            {fakes.SMTPOptions{}, func(c *Config) { c.Port = 1 }, "temporary_failure"},
+		"starttls": {fakes.SMTPOptions{}, func(c *Config) {}, "sent"},
+		"implicit": {fakes.SMTPOptions{ImplicitTLS: true}, func(c *Config) {
+			c.TLS = TLSImplicit
+		}, "sent"},
+		"none on loopback":     {fakes.SMTPOptions{NoTLS: true}, func(c *Config) { c.TLS = TLSNone }, "sent"},
+		"no login":             {fakes.SMTPOptions{NoAuth: true}, func(c *Config) { c.Username = "" }, "sent"},
+		"starttls not offered": {fakes.SMTPOptions{NoTLS: true}, func(c *Config) {}, "channel_stopped"},
+		"unknown certificate": {fakes.SMTPOptions{}, func(c *Config) {
+			c.TLSConfig = nil
+		}, "channel_stopped"},
+		"unknown certificate, implicit": {fakes.SMTPOptions{ImplicitTLS: true}, func(c *Config) {
+			c.TLS, c.TLSConfig = TLSImplicit, nil
+		}, "channel_stopped"},
+		"wrong password": {fakes.SMTPOptions{}, func(c *Config) {
+			c.Password = "wrong"
+		}, "channel_stopped"},
+		"connection refused": {fakes.SMTPOptions{}, func(c *Config) { c.Port = 1 }, "temporary_failure"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -174,14 +186,18 @@ func TestTLSAndAuthModes(t *testing.T) {
 // Without TLS, the channel connects only to private addresses and never to a public one.
 func TestPlaintextIsOnlyAllowedToPrivateAddresses(t *testing.T) {
 	t.Parallel()
-	for address, isPublic := range map[string]bool{"127.0.0.1:25": false, "10.1.2.3:25": false, "192.168.0.1:25": false, "100.64.0.1:25": false,
-		"[::1]:25": false, "[fd00::1]:25": false, "[::ffff:10.0.0.1]:25": false, "[fe80::1%eth0]:25": false, "8.8.8.8:25": true, "[2001:4860:4860::8888]:25": true} {
+	for address, isPublic := range map[string]bool{"127.0.0.1:25": false, "10.1.2.3:25": false, "192.168.0.1:25": false,
+		"100.64.0.1:25": false,
+		"[::1]:25":      false, "[fd00::1]:25": false, "[::ffff:10.0.0.1]:25": false, "[fe80::1%eth0]:25": false,
+		"8.8.8.8:25": true, "[2001:4860:4860::8888]:25": true} {
 		if err := requirePrivateAddr(netip.MustParseAddrPort(address), netip.Addr{}); (err != nil) != isPublic {
 			t.Errorf("%s: %v", address, err)
 		}
 	}
 	// The address is rejected before any packet is sent.
-	c := newTestChannel(t, Config{Settings: Settings{Host: "8.8.8.8", Port: 25, TLS: TLSNone, From: "a@example.org", HeloName: "a.example.org"}})
+	c := newTestChannel(t, Config{
+		Settings: Settings{Host: "8.8.8.8", Port: 25, TLS: TLSNone, From: "a@example.org", HeloName: "a.example.org"},
+	})
 	_, err := c.Send(t.Context(), newDelivery(1, "a@example.org"))
 	if got, _ := outcomeOf(t, err); got != "channel_stopped" || !strings.Contains(err.Error(), "channels.email.tls") {
 		t.Errorf("got %s, %v", got, err)
@@ -191,7 +207,8 @@ func TestPlaintextIsOnlyAllowedToPrivateAddresses(t *testing.T) {
 func TestHeloNameIsFullyQualified(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		for host, want := range map[string]string{"mail.example.org": "mail.example.org", "3f2a9c": "3f2a9c.sender.example", "localhost": "localhost.sender.example",
+		for host, want := range map[string]string{"mail.example.org": "mail.example.org",
+			"3f2a9c": "3f2a9c.sender.example", "localhost": "localhost.sender.example",
 			"localhost.localdomain": "localhost.sender.example", "": "localhost.sender.example"} {
 			if got := qualifyHostname(t.Context(), fakes.Resolver(t), host, "sender.example"); got != want {
 				t.Errorf("%q: got %q, want %q", host, got, want)

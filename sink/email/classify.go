@@ -43,14 +43,16 @@ type keywordList []string
 // Keywords for classifying SMTP replies. They come from the replies of the large email providers
 // and of common SMTP servers.
 var (
-	recipientErrorKeywords = keywordList{"greylist", "graylist", "grey-list", "receiving mail", "mailbox full", "mailbox is full",
+	recipientErrorKeywords = keywordList{"greylist", "graylist", "grey-list", "receiving mail", "mailbox full",
+		"mailbox is full",
 		"mailbox size", "over quota", "too many errors", "invalid recipients"}
 	connectionLimitKeywords = keywordList{"connection", "thread limit", "concurrent", "sessions", "login attempts"}
 	// Microsoft 365 allows three concurrent connections. It reports an excess connection only when
 	// an email is submitted:
 	// https://learn.microsoft.com/exchange/troubleshoot/send-emails/smtp-submission-improvements
 	concurrencyKeywords = keywordList{"concurrent", "sender thread limit"}
-	rateLimitKeywords   = keywordList{" rate", "ratelimit", "overlimit", "throttl", "too many", "too much", "too fast", "too frequent",
+	rateLimitKeywords   = keywordList{" rate", "ratelimit", "overlimit", "throttl", "too many", "too much", "too fast",
+		"too frequent",
 		"too quickly", "limit", "exceed", "volume", "slow down", "server busy", "quota"}
 	// Resend reports its rate limit with 550. Most of rateLimitKeywords would also match the 5xx
 	// replies about a size limit or a full mailbox.
@@ -103,7 +105,10 @@ var (
 	ruleRelayMisconfigured = replyRule{stageConnect, "certificate not trusted, STARTTLS or login not offered", nil,
 		channelStopFailure.WithReason(codeAuthFailed,
 			"The TLS or authentication settings do not match what the mail relay supports.")}
-	ruleNoReply      = replyRule{"", "connection lost", nil, relayUnavailable.WithReason(codeUnavailable, "The connection to the mail relay was lost.")}
+	ruleNoReply = replyRule{
+		"", "connection lost", nil,
+		relayUnavailable.WithReason(codeUnavailable, "The connection to the mail relay was lost."),
+	}
 	ruleNoFinalReply = replyRule{stageData, "connection lost after the whole message was sent", nil,
 		sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.OutcomeFailure, Code: codeUnavailable,
 			Text: "The mail relay did not confirm whether it accepted the message."}}
@@ -148,7 +153,8 @@ var replyRules = []replyRule{
 		"The mail relay requires different authentication or encryption.")},
 	{"", "5.4.5", nil, sendingQuotaFailure},
 
-	{"", "5.2.2", nil, temporaryRecipientFailure.WithReason(codeRecipientUnreachable, "The recipient's mailbox is full.")},
+	{"", "5.2.2", nil,
+		temporaryRecipientFailure.WithReason(codeRecipientUnreachable, "The recipient's mailbox is full.")},
 	{"", "5.3.1 5.3.2 5.5.3", nil, temporaryFailure.WithReason(codeUnavailable,
 		"The mail relay is temporarily not accepting mail.")},
 	{"", "5.7.x", nil, unclassifiedFailure.WithReason("refused_by_policy",
@@ -200,7 +206,8 @@ func ResponseRules() (rules []sink.ResponseRule) {
 
 // matches reports whether the rule applies to a reply. The argument text must be lowercase.
 func (r *replyRule) matches(stage, code, enhancedCode, text string) bool {
-	hasKeyword := r.keywords == nil || slices.ContainsFunc(r.keywords, func(w string) bool { return strings.Contains(text, w) })
+	hasKeyword := r.keywords == nil ||
+		slices.ContainsFunc(r.keywords, func(w string) bool { return strings.Contains(text, w) })
 	if r.smtpStage != "" && r.smtpStage != stage || !hasKeyword {
 		return false
 	}
@@ -289,7 +296,8 @@ func classifyDialError(ctx context.Context, err error) error {
 		return replyError(stageConnect, reply)
 	}
 	if ctx.Err() == nil && !isTransientNetworkError(err) {
-		return ruleRelayMisconfigured.classification().ToErrorWithoutResponse(errors.New(sink.SummarizeResponse(err.Error())))
+		return ruleRelayMisconfigured.classification().
+			ToErrorWithoutResponse(errors.New(sink.SummarizeResponse(err.Error())))
 	}
 	return noReplyError(ctx, ruleNoConnection, err)
 }

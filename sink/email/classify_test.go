@@ -25,27 +25,40 @@ func TestThrottlingRepliesAreRecognized(t *testing.T) {
 		{stageData, 550, "5.7.0 Too many emails per second", "rate"},
 		{stageData, 552, "Message size limit exceeded", "unclassified_failure"},
 		// Replies from Microsoft 365.
-		{stageMailFrom, 432, "4.3.2 Concurrent connections limit exceeded. Visit https://aka.ms/concurrent_sending", "connections"},
+		{stageMailFrom, 432, "4.3.2 Concurrent connections limit exceeded. Visit https://aka.ms/concurrent_sending",
+			"connections"},
 		{stageData, 432, "4.3.2 STOREDRV.ClientSubmit; sender thread limit exceeded", "connections"},
 		{stageData, 432, "4.3.2 STOREDRV.Deliver; recipient thread limit exceeded", "rate"},
 		{stageRcptTo, 451, "4.7.0 Too many concurrent connections to the recipient's server", "rate"},
-		{stageConnect, 421, "4.3.2 The maximum number of concurrent server connections has exceeded a limit, closing transmission channel", "connections"},
+		{
+			stageConnect, 421,
+			"4.3.2 The maximum number of concurrent server connections has exceeded a limit, " +
+				"closing transmission channel", "connections",
+		},
 		{stageMailFrom, 421, "4.4.2 Message submission rate for this client has exceeded the configured limit", "rate"},
 		{stageMailFrom, 451, "4.7.500 Server busy. Please try again later from [192.0.2.1]. (S77714)", "rate"},
-		{stageRcptTo, 451, "4.7.650 The mail server [192.0.2.1] has been temporarily rate limited due to IP reputation.", "rate"},
+		{stageRcptTo, 451,
+			"4.7.650 The mail server [192.0.2.1] has been temporarily rate limited due to IP reputation.", "rate"},
 		// Replies from Gmail.
-		{stageData, 421, "4.7.28 Gmail has detected an unusual rate of unsolicited mail originating from your IP address.", "rate"},
+		{stageData, 421,
+			"4.7.28 Gmail has detected an unusual rate of unsolicited mail originating from your IP address.", "rate"},
 		{stageMailFrom, 421, "4.7.0 Try again later, closing connection. (MAIL)", "rate"},
 		{stageConnect, 454, "4.7.0 Too many login attempts, please try again later.", "connections"},
-		{stageRcptTo, 450, "4.2.1 The user you are trying to contact is receiving mail too quickly.", "temporary_failure"},
+		{stageRcptTo, 450, "4.2.1 The user you are trying to contact is receiving mail too quickly.",
+			"temporary_failure"},
 		{stageRcptTo, 452, "4.2.2 The email account that you tried to reach is over quota.", "temporary_failure"},
 		// A reply from Yahoo.
-		{stageData, 421, "4.7.0 [TSS04] Messages from 192.0.2.1 temporarily deferred due to unexpected volume or user complaints", "rate"},
+		{
+			stageData, 421,
+			"4.7.0 [TSS04] Messages from 192.0.2.1 temporarily deferred due to unexpected volume or user complaints",
+			"rate",
+		},
 		// Replies from Postfix.
 		{stageConnect, 421, "4.7.0 relay.example Error: too many connections from 192.0.2.1", "connections"},
 		{stageMailFrom, 450, "4.7.1 Error: too much mail from 192.0.2.1", "rate"},
 		{stageRcptTo, 450, "4.7.1 Error: too many recipients from 192.0.2.1", "rate"},
-		{stageRcptTo, 450, "4.2.0 <…>: Recipient address rejected: Greylisted, see http://postgrey.schweikert.ch/", "temporary_failure"},
+		{stageRcptTo, 450, "4.2.0 <…>: Recipient address rejected: Greylisted, see http://postgrey.schweikert.ch/",
+			"temporary_failure"},
 		// As sent by Exim.
 		{stageConnect, 421, "Too many concurrent SMTP connections; please try again later.", "connections"},
 		{stageRcptTo, 450, "Sender rate overlimit - 31.2 / 1m", "rate"},
@@ -83,11 +96,17 @@ func TestKeywordsInAddressesAreIgnored(t *testing.T) {
 		{451, "ann@too-many-connections.example is not known here"},
 		{451, "Temporary lookup failure for server-busy.example"},
 		{451, `"too many"@example.org: no`},
-		{450, "4.1.1 <rate@example.org>: Recipient address rejected: unverified address: connect to quota.example[192.0.2.1]:25: timed out"},
+		{
+			450, "4.1.1 <rate@example.org>: Recipient address rejected: unverified address: connect to " +
+				"quota.example[192.0.2.1]:25: timed out",
+		},
 	} {
-		f := sink.AsDeliveryError(replyError(stageRcptTo, &textproto.Error{Code: c.code, Msg: c.text}, "ann@no-limit.example"))
-		if f.Outcome != sink.OutcomeTemporaryFailure || f.IsProviderWide || f.BreakerResult != breaker.OutcomeNeutral || f.RetryAfter > 0 {
-			t.Errorf("%d %s: got %+v, want a temporary failure that affects only this message", c.code, c.text, f.Classification)
+		f := sink.AsDeliveryError(replyError(stageRcptTo, &textproto.Error{Code: c.code, Msg: c.text},
+			"ann@no-limit.example"))
+		if f.Outcome != sink.OutcomeTemporaryFailure || f.IsProviderWide || f.BreakerResult != breaker.OutcomeNeutral ||
+			f.RetryAfter > 0 {
+			t.Errorf("%d %s: got %+v, want a temporary failure that affects only this message",
+				c.code, c.text, f.Classification)
 		}
 	}
 }

@@ -52,7 +52,8 @@ func TestEachSMTPStepHasItsOwnTimeout(t *testing.T) {
 					if want := min(c.stepFault.Delay, test.timeout); elapsed != want {
 						t.Errorf("the attempt took %v, want %v", elapsed, want)
 					}
-					if name == "timeout" && (deliveryErr.Code != "channel_timeout" || deliveryErr.BreakerResult != breaker.OutcomeFailure) {
+					if name == "timeout" &&
+						(deliveryErr.Code != "channel_timeout" || deliveryErr.BreakerResult != breaker.OutcomeFailure) {
 						t.Errorf("got %+v, want a timeout that counts against the relay's breaker", deliveryErr)
 					}
 				})
@@ -64,7 +65,8 @@ func TestEachSMTPStepHasItsOwnTimeout(t *testing.T) {
 		sim.Run(t, func(t *testing.T) {
 			const delay = 2*time.Minute - time.Second
 			// Six steps are delayed: the greeting, EHLO, MAIL, RCPT, DATA and the content.
-			if _, elapsed := sendWithStepFault(t, step.Fault{At: step.EveryStep, Delay: delay}, "sent"); elapsed != 6*delay {
+			if _, elapsed := sendWithStepFault(t, step.Fault{At: step.EveryStep, Delay: delay},
+				"sent"); elapsed != 6*delay {
 				t.Errorf("the attempt took %v, want %v", elapsed, 6*delay)
 			}
 		})
@@ -95,7 +97,8 @@ func sendWithStepFault(t *testing.T, stepFault step.Fault, want string) (sink.De
 		wantAcceptedCount = 1
 	}
 	if got != want || s.TotalAccepted() != wantAcceptedCount {
-		t.Errorf("%+v: got %s (%v) and %d emails, want %s and %d", stepFault, got, err, s.TotalAccepted(), want, wantAcceptedCount)
+		t.Errorf("%+v: got %s (%v) and %d emails, want %s and %d",
+			stepFault, got, err, s.TotalAccepted(), want, wantAcceptedCount)
 	}
 	return deliveryErr, time.Since(start)
 }
@@ -114,7 +117,8 @@ func TestSMTPQuitFailureIsHarmless(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
 				const connectionCount = 8
-				s := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true, StepFault: stepFault}, nil, nil)
+				s := fakes.NewSMTPServer(t,
+					fakes.SMTPOptions{NoTLS: true, NoAuth: true, StepFault: stepFault}, nil, nil)
 				config := configFor(s)
 				config.TLS, config.Username = TLSNone, ""
 				c := newTestChannel(t, config)
@@ -132,8 +136,10 @@ func TestSMTPQuitFailureIsHarmless(t *testing.T) {
 				if err := c.Close(); err != nil {
 					t.Error(err)
 				}
-				if elapsed := time.Since(start); elapsed != min(stepFault.Delay, quitTimeout) || s.TotalAccepted() != connectionCount {
-					t.Errorf("Close took %v and the relay accepted %d emails, want %v and %d", elapsed, s.TotalAccepted(), min(stepFault.Delay, quitTimeout), connectionCount)
+				if elapsed := time.Since(start); elapsed != min(stepFault.Delay, quitTimeout) ||
+					s.TotalAccepted() != connectionCount {
+					t.Errorf("Close took %v and the relay accepted %d emails, want %v and %d",
+						elapsed, s.TotalAccepted(), min(stepFault.Delay, quitTimeout), connectionCount)
 				}
 			})
 		})

@@ -17,7 +17,10 @@ import (
 // Exim accepts must be on Exim's disk exactly once.
 func TestEximStoresEachAcceptedEmailOnce(t *testing.T) {
 	server := fakes.StartExim(t)
-	config := Config{Settings: Settings{Host: "127.0.0.1", Port: server.Port, Username: fakes.SMTPUser, Password: fakes.SMTPPassword, From: fromAddress, TLS: TLSStartTLS},
+	config := Config{Settings: Settings{
+		Host: "127.0.0.1", Port: server.Port, Username: fakes.SMTPUser, Password: fakes.SMTPPassword, From: fromAddress,
+		TLS: TLSStartTLS,
+	},
 		TLSConfig: server.ClientTLSConfig()}
 	c := newTestChannel(t, config)
 	const emailCount = 30
@@ -60,7 +63,8 @@ func TestEximStoresEachAcceptedEmailOnce(t *testing.T) {
 	}
 	config.Password = "wrong"
 	_, err = newTestChannel(t, config).Send(t.Context(), newDelivery(emailCount+1, "a@example.org"))
-	if got, deliveryErr := outcomeOf(t, err); got != "channel_stopped" || !strings.HasPrefix(deliveryErr.ChannelCode, "535") {
+	if got, deliveryErr := outcomeOf(t, err); got != "channel_stopped" ||
+		!strings.HasPrefix(deliveryErr.ChannelCode, "535") {
 		t.Errorf("a wrong password: got %s, %v", got, err)
 	}
 }

@@ -76,7 +76,9 @@ type attachmentFetchJob struct {
 }
 
 func newAttachmentFetcher(fetch func(context.Context, string, int64) ([]byte, error)) *attachmentFetcher {
-	f := &attachmentFetcher{fetch: fetch, jobs: map[message.ID]*attachmentFetchJob{}, retryTimeByAccount: map[string]time.Time{}}
+	f := &attachmentFetcher{
+		fetch: fetch, jobs: map[message.ID]*attachmentFetchJob{}, retryTimeByAccount: map[string]time.Time{},
+	}
 	f.downloadSlots.SetSize(maxFetchJobs)
 	f.largeDownloadSlots.SetSize(maxLargeFetchJobs)
 	f.ctx, f.cancel = context.WithCancel(context.Background())
@@ -142,7 +144,9 @@ func (f *attachmentFetcher) resolveAttachments(ctx context.Context, r message.Re
 }
 
 func attachmentsNotReadyError(text string, retryAfter time.Duration) error {
-	classification := sink.Classification{Outcome: sink.OutcomeNotAttempted, Code: "attachment_unavailable", Text: text, RetryAfter: retryAfter}
+	classification := sink.Classification{
+		Outcome: sink.OutcomeNotAttempted, Code: "attachment_unavailable", Text: text, RetryAfter: retryAfter,
+	}
 	return classification.ToErrorWithoutResponse(nil)
 }
 

@@ -51,8 +51,10 @@ func runWithFetcher(t *testing.T, test func(fixture *fetcherFixture)) {
 		fixture.attachmentFetcher = newAttachmentFetcher(fakeFetch(&fixture.fetchCount))
 		test(fixture)
 		fixture.close()
-		if fixture.downloadSlots.TotalInUse() != 0 || fixture.largeDownloadSlots.TotalInUse() != 0 || len(fixture.jobs) != 0 {
-			t.Errorf("leaked %d slots, %d large slots and %d jobs", fixture.downloadSlots.TotalInUse(), fixture.largeDownloadSlots.TotalInUse(), len(fixture.jobs))
+		if fixture.downloadSlots.TotalInUse() != 0 || fixture.largeDownloadSlots.TotalInUse() != 0 ||
+			len(fixture.jobs) != 0 {
+			t.Errorf("leaked %d slots, %d large slots and %d jobs",
+				fixture.downloadSlots.TotalInUse(), fixture.largeDownloadSlots.TotalInUse(), len(fixture.jobs))
 		}
 	})
 }
@@ -61,8 +63,13 @@ func runWithFetcher(t *testing.T, test func(fixture *fetcherFixture)) {
 // bytes, and downloading it takes the given number of seconds.
 func (fixture *fetcherFixture) newRecord(account string, seconds, size int) message.Record {
 	fixture.lastSeq++
-	return message.Record{ID: message.NewID(1, 1, 1, message.Normal, fixture.lastSeq), Message: message.Message{Account: account,
-		Parts: &message.ChannelFields{Attachments: []message.Attachment{{Filename: "a", URL: fmt.Sprintf("https://a.example/%d/%d", seconds, size)}}}}}
+	return message.Record{ID: message.NewID(1, 1, 1, message.Normal, fixture.lastSeq),
+		Message: message.Message{Account: account,
+			Parts: &message.ChannelFields{
+				Attachments: []message.Attachment{
+					{Filename: "a", URL: fmt.Sprintf("https://a.example/%d/%d", seconds, size)},
+				},
+			}}}
 }
 
 // attempt simulates a delivery attempt. It returns the outcome, how long the attempt waited for the
@@ -85,7 +92,8 @@ func (fixture *fetcherFixture) attempt(r message.Record) (outcome sink.Outcome, 
 func TestSlowAttachmentsDownloadInBackground(t *testing.T) {
 	runWithFetcher(t, func(fixture *fetcherFixture) {
 		for size := range map[int]bool{1: true, largeFetchThresholdBytes + 1: true, maxAttachmentBytes: true} {
-			if outcome, blockedFor, _ := fixture.attempt(fixture.newRecord("a", 0, size)); outcome != sink.OutcomeSent || blockedFor > 0 {
+			if outcome, blockedFor, _ := fixture.attempt(fixture.newRecord("a", 0,
+				size)); outcome != sink.OutcomeSent || blockedFor > 0 {
 				t.Errorf("%d bytes: %s after %v", size, outcome, blockedFor)
 			}
 		}
@@ -105,7 +113,8 @@ func TestSlowAttachmentsDownloadInBackground(t *testing.T) {
 		if outcome != sink.OutcomeSent || attempts != 6 {
 			t.Errorf("after %d attempts: got %s, want sent after 6", attempts, outcome)
 		}
-		if outcome, _, _ = fixture.attempt(fixture.newRecord("a", 0, maxAttachmentBytes+1)); outcome != sink.OutcomeTemporaryFailure {
+		if outcome, _, _ = fixture.attempt(fixture.newRecord("a", 0,
+			maxAttachmentBytes+1)); outcome != sink.OutcomeTemporaryFailure {
 			t.Errorf("too large: %s", outcome)
 		}
 		timingOutRecord := fixture.newRecord("a", 60, 1)
@@ -137,7 +146,8 @@ func TestDownloadSlotsAreSharedFairly(t *testing.T) {
 					for mail := fixture.newRecord(fmt.Sprint("slow", n/20), 15, size); fixture.ctx.Err() == nil; {
 						outcome, blockedFor, retryAfter := fixture.attempt(mail)
 						if blockedFor > attachmentWaitTimeout || outcome == sink.OutcomeTemporaryFailure {
-							t.Errorf("an email with a slow attachment blocked for %v with outcome %s", blockedFor, outcome)
+							t.Errorf("an email with a slow attachment blocked for %v with outcome %s",
+								blockedFor, outcome)
 						}
 						if outcome == sink.OutcomeSent {
 							return
@@ -156,7 +166,8 @@ func TestDownloadSlotsAreSharedFairly(t *testing.T) {
 			}
 			for range 100 {
 				time.Sleep(700 * time.Millisecond)
-				if outcome, blockedFor, _ := fixture.attempt(fixture.newRecord("other", 0, 1)); outcome != sink.OutcomeSent || blockedFor > 0 {
+				if outcome, blockedFor, _ := fixture.attempt(fixture.newRecord("other", 0,
+					1)); outcome != sink.OutcomeSent || blockedFor > 0 {
 					t.Fatalf("the other account's email: got %s after %v, want sent immediately", outcome, blockedFor)
 				}
 			}

@@ -35,7 +35,8 @@ func TestReportParsingTakesLinearTime(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			event := `{"event":"failed","severity":"permanent","recipient":` + string(quoted) + `,"delivery-status":{"message":` + string(quoted) + `}}`
+			event := `{"event":"failed","severity":"permanent","recipient":` + string(quoted) +
+				`,"delivery-status":{"message":` + string(quoted) + `}}`
 			return []byte(fakes.MailgunReportBody("key", time.Now(), text[:9], event))
 		}, parse)
 	})

@@ -23,8 +23,12 @@ const mechanismXOAUTH2 = "XOAUTH2"
 
 // authMechanisms lists the supported mechanisms in order of preference.
 var authMechanisms = []authMechanism{
-	{"SCRAM-SHA-256", false, func(c *Config, password string) smtp.Auth { return smtp.ScramSHA256Auth(c.Username, password) }},
-	{"SCRAM-SHA-1", false, func(c *Config, password string) smtp.Auth { return smtp.ScramSHA1Auth(c.Username, password) }},
+	{"SCRAM-SHA-256", false, func(c *Config, password string) smtp.Auth {
+		return smtp.ScramSHA256Auth(c.Username, password)
+	}},
+	{"SCRAM-SHA-1", false, func(c *Config, password string) smtp.Auth {
+		return smtp.ScramSHA1Auth(c.Username, password)
+	}},
 	{"PLAIN", true, func(c *Config, password string) smtp.Auth {
 		return smtp.PlainAuth("", c.Username, password, c.Host, c.TLS == TLSNone)
 	}},
@@ -103,7 +107,8 @@ func (c *Channel) dialAndAuthenticate(ctx context.Context) (*connection, error) 
 			c.tokenSource.invalidateCachedToken()
 		}
 		isFinalFailure := isReply && (reply.Code/100 == 4 || reply.Code == 535 && mechanism.sendsPlaintext)
-		if isFinalFailure || attempt == len(candidates)-1 || !isReply && isTransientNetworkError(err) || ctx.Err() != nil {
+		if isFinalFailure || attempt == len(candidates)-1 || !isReply && isTransientNetworkError(err) ||
+			ctx.Err() != nil {
 			return nil, fmt.Errorf("log in to the relay with %s: %w", mechanism.name, err)
 		}
 	}

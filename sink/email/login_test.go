@@ -21,16 +21,23 @@ func TestBrokenAuthMechanismIsSkipped(t *testing.T) {
 		want                string
 		wantTriedMechanisms []string
 	}{
-		"the first is broken":   {TLSStartTLS, fakes.SMTPPassword, []string{"SCRAM-SHA-256"}, "sent", []string{"SCRAM-SHA-256", "PLAIN", "PLAIN"}},
-		"several are broken":    {TLSNone, fakes.SMTPPassword, []string{"CRAM-MD5", "SCRAM-SHA-1"}, "sent", []string{"SCRAM-SHA-1", "CRAM-MD5", "PLAIN", "PLAIN"}},
-		"the last is broken":    {TLSStartTLS, fakes.SMTPPassword, []string{"LOGIN"}, "sent", []string{"PLAIN", "PLAIN"}},
-		"wrong password":        {TLSStartTLS, "wrong", []string{"LOGIN", "CRAM-MD5"}, "channel_stopped", []string{"PLAIN", "PLAIN"}},
-		"unsupported mechanism": {TLSStartTLS, fakes.SMTPPassword, []string{"GSSAPI"}, "sent", []string{"PLAIN", "PLAIN"}},
+		"the first is broken": {TLSStartTLS, fakes.SMTPPassword, []string{"SCRAM-SHA-256"}, "sent",
+			[]string{"SCRAM-SHA-256", "PLAIN", "PLAIN"}},
+		"several are broken": {TLSNone, fakes.SMTPPassword, []string{"CRAM-MD5", "SCRAM-SHA-1"}, "sent",
+			[]string{"SCRAM-SHA-1", "CRAM-MD5", "PLAIN", "PLAIN"}},
+		"the last is broken": {TLSStartTLS, fakes.SMTPPassword, []string{"LOGIN"}, "sent",
+			[]string{"PLAIN", "PLAIN"}},
+		"wrong password": {TLSStartTLS, "wrong", []string{"LOGIN", "CRAM-MD5"}, "channel_stopped",
+			[]string{"PLAIN", "PLAIN"}},
+		"unsupported mechanism": {TLSStartTLS, fakes.SMTPPassword, []string{"GSSAPI"}, "sent",
+			[]string{"PLAIN", "PLAIN"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
-				s := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: test.tls == TLSNone, RejectingSASLMechanisms: test.brokenMechanisms}, nil, nil)
+				s := fakes.NewSMTPServer(t, fakes.SMTPOptions{
+					NoTLS: test.tls == TLSNone, RejectingSASLMechanisms: test.brokenMechanisms,
+				}, nil, nil)
 				config := configFor(s)
 				config.TLS, config.Password = test.tls, message.Secret(test.password)
 				c := newTestChannel(t, config)

@@ -87,7 +87,8 @@ func (c *Channel) ReadMailbox(
 	if err != nil {
 		return err
 	}
-	found, err := client.UIDSearch(&imap.SearchCriteria{NotFlag: []imap.Flag{imap.FlagSeen, imap.FlagDeleted}}, nil).Wait()
+	found, err := client.UIDSearch(&imap.SearchCriteria{NotFlag: []imap.Flag{imap.FlagSeen, imap.FlagDeleted}}, nil).
+		Wait()
 	if err != nil {
 		return err
 	}

@@ -28,7 +28,9 @@ func ignoreParseResult([]Report, error) {}
 func TestReadMailbox(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		mailbox := fakes.NewIMAPServer(t)
-		c := newTestChannel(t, Config{Settings: Settings{From: fromAddress, IMAPAddress: mailbox.Address, Username: fakes.SMTPUser, Password: fakes.SMTPPassword},
+		c := newTestChannel(t, Config{Settings: Settings{
+			From: fromAddress, IMAPAddress: mailbox.Address, Username: fakes.SMTPUser, Password: fakes.SMTPPassword,
+		},
 			TLSConfig: mailbox.ClientTLSConfig()})
 		var got []string
 		readMailbox := func(handlerErr error) error {
@@ -42,7 +44,8 @@ func TestReadMailbox(t *testing.T) {
 		check := func(label string, wantTotal, wantUnread uint32, want ...string) {
 			t.Helper()
 			if a, u := mailbox.MessageCounts(t); a != wantTotal || u != wantUnread || !slices.Equal(got, want) {
-				t.Errorf("%s: got %d emails, %d unread, handled %q; want %d, %d, %q", label, a, u, got, wantTotal, wantUnread, want)
+				t.Errorf("%s: got %d emails, %d unread, handled %q; want %d, %d, %q",
+					label, a, u, got, wantTotal, wantUnread, want)
 			}
 		}
 		if err := readMailbox(nil); err != nil {
@@ -51,7 +54,8 @@ func TestReadMailbox(t *testing.T) {
 		check("empty", 0, 0)
 		mailbox.Deliver(t, "From: a@example.org\nSubject: Re: Hello\n\nThank you!\n")
 		// Pad the bounce to about 1.5 MB, which is more than maxReportBytes.
-		mailbox.Deliver(t, strings.Replace(timeoutBounce, "--RAA14128.773615765/CS.UTK.EDU--", strings.Repeat("a long line of the mail that came back\r\n", 40_000), 1))
+		mailbox.Deliver(t, strings.Replace(timeoutBounce, "--RAA14128.773615765/CS.UTK.EDU--",
+			strings.Repeat("a long line of the mail that came back\r\n", 40_000), 1))
 		mailbox.Deliver(t, abuseReport)
 		errStoreDown := fmt.Errorf("the store is down: %w", message.ErrUnavailable)
 		if err := readMailbox(errStoreDown); !errors.Is(err, errStoreDown) {
@@ -77,7 +81,9 @@ func TestReadMailbox(t *testing.T) {
 func TestReadMailboxContinuesAfterErrorOrCrash(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		mailbox := fakes.NewIMAPServer(t)
-		c := newTestChannel(t, Config{Settings: Settings{From: fromAddress, IMAPAddress: mailbox.Address, Username: fakes.SMTPUser, Password: fakes.SMTPPassword},
+		c := newTestChannel(t, Config{Settings: Settings{
+			From: fromAddress, IMAPAddress: mailbox.Address, Username: fakes.SMTPUser, Password: fakes.SMTPPassword,
+		},
 			TLSConfig: mailbox.ClientTLSConfig()})
 		mailbox.Deliver(t, timeoutBounce)
 		mailbox.Deliver(t, abuseReport)
@@ -123,16 +129,21 @@ func TestReadMailboxContinuesAfterErrorOrCrash(t *testing.T) {
 func TestReadMailboxPassesUnreadableBounceToCallbackOnce(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		mailbox := fakes.NewIMAPServer(t)
-		c := newTestChannel(t, Config{Settings: Settings{From: fromAddress, IMAPAddress: mailbox.Address, Username: fakes.SMTPUser, Password: fakes.SMTPPassword},
+		c := newTestChannel(t, Config{Settings: Settings{
+			From: fromAddress, IMAPAddress: mailbox.Address, Username: fakes.SMTPUser, Password: fakes.SMTPPassword,
+		},
 			TLSConfig: mailbox.ClientTLSConfig()})
 		mailbox.Deliver(t, plainTextBounce)
 		var parseErrs []error
 		for range 2 {
-			if err := c.ReadMailbox(t.Context(), func(_ []Report, err error) { parseErrs = append(parseErrs, err) }, nil); err != nil {
+			if err := c.ReadMailbox(t.Context(), func(_ []Report, err error) {
+				parseErrs = append(parseErrs, err)
+			}, nil); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if emailCount, _ := mailbox.MessageCounts(t); emailCount != 1 || len(parseErrs) != 1 || !errors.Is(parseErrs[0], ErrUnreadableReport) {
+		if emailCount, _ := mailbox.MessageCounts(t); emailCount != 1 || len(parseErrs) != 1 ||
+			!errors.Is(parseErrs[0], ErrUnreadableReport) {
 			t.Errorf("got %d emails and the errors %v; want one email and ErrUnreadableReport", emailCount, parseErrs)
 		}
 	})
@@ -160,8 +171,9 @@ func TestReadMailboxStopsOnEndlessResponse(t *testing.T) {
 		}()
 		roots := x509.NewCertPool()
 		roots.AddCert(certServer.Certificate())
-		c := newTestChannel(t, Config{Settings: Settings{From: fromAddress, IMAPAddress: l.Addr().String(), Username: "a", Password: "b"},
-			TLSConfig: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12}})
+		c := newTestChannel(t,
+			Config{Settings: Settings{From: fromAddress, IMAPAddress: l.Addr().String(), Username: "a", Password: "b"},
+				TLSConfig: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12}})
 		if err := c.ReadMailbox(t.Context(), ignoreParseResult, nil); err == nil {
 			t.Error("no error")
 		}
@@ -181,11 +193,17 @@ func TestReadMailboxWithOAuth(t *testing.T) {
 			_, _ = io.WriteString(w, fmt.Sprintf(`{"access_token":"token-%d","expires_in":1}`, issuedTokenCount))
 		}))
 		defer tokenEndpoint.Close()
-		c := newTestChannel(t, Config{Settings: Settings{From: fromAddress, IMAPAddress: mailbox.Address, Username: fakes.SMTPUser, OAuth: OAuth{TokenURL: tokenEndpoint.URL, ClientID: "client"}},
-			TLSConfig: mailbox.ClientTLSConfig(), OAuthTokenTransport: &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: true}})
+		c := newTestChannel(t, Config{Settings: Settings{
+			From: fromAddress, IMAPAddress: mailbox.Address, Username: fakes.SMTPUser,
+			OAuth: OAuth{TokenURL: tokenEndpoint.URL, ClientID: "client"},
+		},
+			TLSConfig:           mailbox.ClientTLSConfig(),
+			OAuthTokenTransport: &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: true}})
 		mailbox.Deliver(t, abuseReport)
 		for _, wantSuccess := range []bool{false, true} {
-			if err := c.ReadMailbox(t.Context(), ignoreParseResult, func(context.Context, Report) error { return nil }); wantSuccess != (err == nil) {
+			if err := c.ReadMailbox(t.Context(), ignoreParseResult, func(context.Context, Report) error {
+				return nil
+			}); wantSuccess != (err == nil) {
 				t.Errorf("token %d: %v", issuedTokenCount, err)
 			}
 		}
@@ -197,7 +215,9 @@ func TestReadMailboxWithOAuth(t *testing.T) {
 
 func TestHugeSearchResultIsNotExpanded(t *testing.T) {
 	const last = math.MaxUint32
-	found := &imap.SearchData{All: imap.UIDSet{{Start: last - 1, Stop: last}, {Start: 7, Stop: 0}, {Start: 1, Stop: last}}}
+	found := &imap.SearchData{
+		All: imap.UIDSet{{Start: last - 1, Stop: last}, {Start: 7, Stop: 0}, {Start: 1, Stop: last}},
+	}
 	var got []imap.UID
 	for uid := range eachUID(found) {
 		if got = append(got, uid); len(got) == 4 {

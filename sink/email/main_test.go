@@ -15,7 +15,10 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 const fromAddress = "Größe & Co <noreply@mail.example.org>"
 
 func configFor(s *fakes.SMTPServer) Config {
-	return Config{Settings: Settings{Host: s.Host(), Port: s.Port(), Username: fakes.SMTPUser, Password: fakes.SMTPPassword, From: fromAddress, TLS: TLSStartTLS},
+	return Config{Settings: Settings{
+		Host: s.Host(), Port: s.Port(), Username: fakes.SMTPUser, Password: fakes.SMTPPassword, From: fromAddress,
+		TLS: TLSStartTLS,
+	},
 		TLSConfig: s.ClientTLSConfig()}
 }
 
@@ -35,6 +38,9 @@ func newTestChannel(t *testing.T, c Config) *Channel {
 }
 
 func newDelivery(n int, to string) *sink.Delivery {
-	return &sink.Delivery{Attempt: 1, Record: message.Record{ID: message.NewID(uint64(1_800_000_000_000+n), 1, 1, message.Normal, 7), Seq: 1,
-		Message: message.Message{Account: "acme", Channel: message.ChannelEmail, To: to, Subject: "Hello", Body: "text"}}}
+	return &sink.Delivery{Attempt: 1,
+		Record: message.Record{ID: message.NewID(uint64(1_800_000_000_000+n), 1, 1, message.Normal, 7), Seq: 1,
+			Message: message.Message{
+				Account: "acme", Channel: message.ChannelEmail, To: to, Subject: "Hello", Body: "text",
+			}}}
 }

@@ -35,12 +35,15 @@ func (p *fakeTokenEndpoint) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	w.Header().Set("Content-Type", "application/json")
-	validGrant := r.PostFormValue("grant_type") == "refresh_token" && r.PostFormValue("refresh_token") == fmt.Sprint("refresh-", p.issuedCount) ||
-		r.PostFormValue("grant_type") == "client_credentials" && r.PostFormValue("scope") == "https://outlook.office365.com/.default"
+	validGrant := r.PostFormValue("grant_type") == "refresh_token" &&
+		r.PostFormValue("refresh_token") == fmt.Sprint("refresh-", p.issuedCount) ||
+		r.PostFormValue("grant_type") == "client_credentials" &&
+			r.PostFormValue("scope") == "https://outlook.office365.com/.default"
 	switch {
 	case p.failStatus != 0:
 		w.WriteHeader(p.failStatus)
-	case r.Method != http.MethodPost || r.PostFormValue("client_id") != "client" || r.PostFormValue("client_secret") != "secret" || !validGrant:
+	case r.Method != http.MethodPost || r.PostFormValue("client_id") != "client" ||
+		r.PostFormValue("client_secret") != "secret" || !validGrant:
 		w.WriteHeader(http.StatusBadRequest)
 		fmt.Fprint(w, `{"error":"invalid_grant","error_description":"Token has been expired or revoked."}`)
 	default:
@@ -57,7 +60,9 @@ func (p *fakeTokenEndpoint) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // server rejects the token request, the channel stops. A 5xx response from the OAuth server is only
 // a temporary failure.
 func TestOAuthTokenIsCachedAndRefreshed(t *testing.T) {
-	for name, o := range map[string]OAuth{"refresh token": {RefreshToken: "refresh-0"}, "client": {Scope: "https://outlook.office365.com/.default"}} {
+	for name, o := range map[string]OAuth{
+		"refresh token": {RefreshToken: "refresh-0"}, "client": {Scope: "https://outlook.office365.com/.default"},
+	} {
 		t.Run(name, func(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {
 				p := &fakeTokenEndpoint{lifetimeSeconds: 3600}
@@ -72,10 +77,16 @@ func TestOAuthTokenIsCachedAndRefreshed(t *testing.T) {
 				send := func(want string, wantIssued int) {
 					t.Helper()
 					c.closeIdleConns()
-					r := message.Record{ID: message.RandomID(time.Now(), 1, message.Normal), Message: message.Message{Channel: message.ChannelEmail, To: "a@example.org", Subject: "s", Body: "b"}}
+					r := message.Record{
+						ID: message.RandomID(time.Now(), 1, message.Normal),
+						Message: message.Message{
+							Channel: message.ChannelEmail, To: "a@example.org", Subject: "s", Body: "b",
+						},
+					}
 					_, err := c.Send(t.Context(), &sink.Delivery{Record: r})
 					if got, f := outcomeOf(t, err); got != want || p.issuedCount != wantIssued {
-						t.Errorf("got %s (%v) with %d tokens issued, want %s with %d", got, f.Cause, p.issuedCount, want, wantIssued)
+						t.Errorf("got %s (%v) with %d tokens issued, want %s with %d",
+							got, f.Cause, p.issuedCount, want, wantIssued)
 					}
 				}
 				send("sent", 1)
@@ -112,7 +123,9 @@ func TestOAuthTokenErrorsOmitSecrets(t *testing.T) {
 			}))
 			defer endpoint.Close()
 			source := tokenSource{
-				OAuth:     OAuth{TokenURL: endpoint.URL, Scope: "mail offline", ClientSecret: "hunter2", RefreshToken: "hunter3"},
+				OAuth: OAuth{
+					TokenURL: endpoint.URL, Scope: "mail offline", ClientSecret: "hunter2", RefreshToken: "hunter3",
+				},
 				transport: &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: true},
 				lock:      make(chan struct{}, 1),
 			}

@@ -38,16 +38,23 @@ func sendAndRead(t *testing.T, r message.Record) (*mail.Message, fakes.Email) {
 func TestEmailHasExpectedEnvelopeHeadersAndBodies(t *testing.T) {
 	r := newDelivery(1, "ännchen@müller.example").Record
 	r.Subject, r.Body, r.HTML = "Grüße 😀", "Guten Tag\n.\nvon uns", "<p>Guten <b>Täg</b></p>"
-	r.Parts = &message.ChannelFields{Headers: map[string]string{"List-Unsubscribe": "<https://u.example.org/u?t=1>", "List-Unsubscribe-Post": "List-Unsubscribe=One-Click"}}
+	r.Parts = &message.ChannelFields{
+		Headers: map[string]string{
+			"List-Unsubscribe": "<https://u.example.org/u?t=1>", "List-Unsubscribe-Post": "List-Unsubscribe=One-Click",
+		},
+	}
 	r.SendAt, r.TraceParent = r.AcceptedAt().Add(time.Hour), "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 	m, got := sendAndRead(t, r)
 	if got.To != "ännchen@xn--mller-kva.example" || got.From != "noreply@mail.example.org" || !got.UsesSMTPUTF8 {
 		t.Errorf("envelope: got %+v", got)
 	}
 	want := map[string]string{
-		"Message-Id": "<" + r.ID.String() + "@mail.example.org>", "Date": r.SendAt.Format(time.RFC1123Z), "Auto-Submitted": "auto-generated",
-		"List-Unsubscribe": "<https://u.example.org/u?t=1>", "List-Unsubscribe-Post": "List-Unsubscribe=One-Click", "Subject": r.Subject,
-		"From": "\"Größe & Co\" <noreply@mail.example.org>", "User-Agent": "", "X-Mailer": "", "Traceparent": r.TraceParent,
+		"Message-Id": "<" + r.ID.String() + "@mail.example.org>", "Date": r.SendAt.Format(time.RFC1123Z),
+		"Auto-Submitted":   "auto-generated",
+		"List-Unsubscribe": "<https://u.example.org/u?t=1>", "List-Unsubscribe-Post": "List-Unsubscribe=One-Click",
+		"Subject": r.Subject,
+		"From":    "\"Größe & Co\" <noreply@mail.example.org>", "User-Agent": "", "X-Mailer": "",
+		"Traceparent": r.TraceParent,
 	}
 	headers := map[string]string{}
 	for name := range want {
@@ -65,7 +72,8 @@ func TestEmailHasExpectedEnvelopeHeadersAndBodies(t *testing.T) {
 	if diff := cmp.Diff(want, headers); diff != "" {
 		t.Errorf("headers (-want +got):\n%s", diff)
 	}
-	if diff := cmp.Diff([]string{"Guten Tag\r\n.\r\nvon uns", "<p>Guten <b>Täg</b></p>"}, alternativeBodies(t, m)); diff != "" {
+	if diff := cmp.Diff([]string{"Guten Tag\r\n.\r\nvon uns", "<p>Guten <b>Täg</b></p>"},
+		alternativeBodies(t, m)); diff != "" {
 		t.Errorf("parts (-want +got):\n%s", diff)
 	}
 }
@@ -98,11 +106,13 @@ func TestTextOrHTMLOnlyEmailHasSinglePart(t *testing.T) {
 	r.Body = "From here on: ä = é\n" + strings.Repeat("long ", 400)
 	m, got := sendAndRead(t, r)
 	text, err := io.ReadAll(quotedprintable.NewReader(m.Body))
-	if err != nil || strings.ReplaceAll(strings.TrimSuffix(string(text), "\r\n"), "\r\n", "\n") != r.Body || got.UsesSMTPUTF8 {
+	if err != nil || strings.ReplaceAll(strings.TrimSuffix(string(text), "\r\n"), "\r\n", "\n") != r.Body ||
+		got.UsesSMTPUTF8 {
 		t.Errorf("got %q, %v, SMTPUTF8 %v", text, err, got.UsesSMTPUTF8)
 	}
 	r.Body, r.HTML = "", "<p>x</p>"
-	if m, _ := sendAndRead(t, r); !strings.HasPrefix(m.Header.Get("Content-Type"), "text/html") || m.Header.Get("List-Unsubscribe") != "" {
+	if m, _ := sendAndRead(t, r); !strings.HasPrefix(m.Header.Get("Content-Type"), "text/html") ||
+		m.Header.Get("List-Unsubscribe") != "" {
 		t.Errorf("HTML only: got %v", m.Header)
 	}
 }
@@ -151,14 +161,17 @@ func TestHeaderInjectionIsImpossible(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	expectedHeaders := map[string]bool{"Message-Id": true, "Date": true, "From": true, "To": true, "Subject": true, "Mime-Version": true, "Content-Type": true,
-		"Content-Transfer-Encoding": true, "Auto-Submitted": true, "List-Unsubscribe": true, "List-Unsubscribe-Post": true,
-		"Forebay-Message-Id": true, "X-Pm-Metadata-Forebay-Id": true}
+	expectedHeaders := map[string]bool{"Message-Id": true, "Date": true, "From": true, "To": true, "Subject": true,
+		"Mime-Version": true, "Content-Type": true,
+		"Content-Transfer-Encoding": true, "Auto-Submitted": true, "List-Unsubscribe": true,
+		"List-Unsubscribe-Post": true,
+		"Forebay-Message-Id":    true, "X-Pm-Metadata-Forebay-Id": true}
 	hostileText := rapid.StringOf(rapid.OneOf(rapid.Rune(), rapid.SampledFrom([]rune("\r\n:<>,;\" \t\x00=?@ab"))))
 	rapid.Check(t, func(t *rapid.T) {
 		r := newDelivery(1, "").Record
 		r.To = rapid.OneOf(hostileText, rapid.Just("a@example.org")).Draw(t, "to")
-		r.Subject, r.Body, r.HTML = hostileText.Draw(t, "subject"), hostileText.Draw(t, "body"), hostileText.Draw(t, "html")
+		r.Subject, r.Body, r.HTML = hostileText.Draw(t, "subject"), hostileText.Draw(t, "body"),
+			hostileText.Draw(t, "html")
 		to, _, problem := message.ParseEmail(r.To)
 		if problem != "" {
 			to = "a@example.org"
@@ -195,7 +208,12 @@ func TestHeaderLinesAreShort(t *testing.T) {
 	checkSubject := func(t interface{ Fatalf(string, ...any) }, subject string) {
 		r := newDelivery(1, strings.Repeat("a", 64)+"@"+strings.Repeat("example.", 23)+"org").Record
 		r.Subject = subject
-		r.Parts = &message.ChannelFields{Headers: map[string]string{"List-Unsubscribe": "<https://h/" + strings.Repeat("a", 500) + ">", "List-Unsubscribe-Post": "List-Unsubscribe=One-Click"}}
+		r.Parts = &message.ChannelFields{
+			Headers: map[string]string{
+				"List-Unsubscribe":      "<https://h/" + strings.Repeat("a", 500) + ">",
+				"List-Unsubscribe-Post": "List-Unsubscribe=One-Click",
+			},
+		}
 		m := renderMail(&r, from, []string{r.To})
 		var text strings.Builder
 		if _, err := m.WriteTo(&text); err != nil {
@@ -203,7 +221,8 @@ func TestHeaderLinesAreShort(t *testing.T) {
 		}
 		header, _, _ := strings.Cut(text.String(), "\r\n\r\n")
 		for line := range strings.SplitSeq(header, "\r\n") {
-			if strings.TrimSpace(line) == "" || len(line) > 998 || len(line) > 78 && !strings.Contains(line, "h/a") && !strings.Contains(line, "example") {
+			if strings.TrimSpace(line) == "" || len(line) > 998 ||
+				len(line) > 78 && !strings.Contains(line, "h/a") && !strings.Contains(line, "example") {
 				t.Fatalf("a line of %d bytes: %q", len(line), line)
 			}
 		}
@@ -211,16 +230,20 @@ func TestHeaderLinesAreShort(t *testing.T) {
 		if err != nil {
 			t.Fatalf("%v", err)
 		}
-		if got, err := new(mime.WordDecoder).DecodeHeader(parsedEmail.Header.Get("Subject")); err != nil || got != subject {
+		if got, err := new(mime.WordDecoder).DecodeHeader(parsedEmail.Header.Get("Subject")); err != nil ||
+			got != subject {
 			t.Fatalf("subject: got %q, %v, want %q", got, err, subject)
 		}
 	}
-	for _, subject := range []string{"Your order", "https://shop.example/?q=" + strings.Repeat("x", 1176), strings.Repeat("ä", 1000), strings.Repeat("word ", 300) + "end",
+	for _, subject := range []string{"Your order", "https://shop.example/?q=" + strings.Repeat("x", 1176),
+		strings.Repeat("ä", 1000), strings.Repeat("word ", 300) + "end",
 		"=?utf-8?q?not_encoded?=", "a" + strings.Repeat(" ", 900) + "b", " padded ", "100 %\tdone"} {
 		checkSubject(t, subject)
 	}
 	rapid.Check(t, func(t *rapid.T) {
-		checkSubject(t, rapid.StringOfN(rapid.OneOf(rapid.Rune().Filter(func(r rune) bool { return r != '\r' && r != '\n' }), rapid.Just(' '), rapid.Just('a')), 1, 500, 2000).Draw(t, "subject"))
+		checkSubject(t,
+			rapid.StringOfN(rapid.OneOf(rapid.Rune().Filter(func(r rune) bool { return r != '\r' && r != '\n' }),
+				rapid.Just(' '), rapid.Just('a')), 1, 500, 2000).Draw(t, "subject"))
 	})
 }
 
@@ -228,13 +251,17 @@ func TestHeaderLinesAreShort(t *testing.T) {
 // unchanged except for line endings.
 func TestHTMLArrivesUnchanged(t *testing.T) {
 	for name, html := range map[string]string{
-		"conditional comments": "<!DOCTYPE html PUBLIC \"-//W3C//DTD XHTML 1.0 Transitional//EN\">\n<!--[if mso | IE]><table><tr><td width=\"600\"><![endif]-->\n<v:rect xmlns:v=\"urn:x\" fill=\"t\">\n" +
+		"conditional comments": "<!DOCTYPE html PUBLIC \"-//W3C//DTD XHTML 1.0 Transitional//EN\">\n" +
+			"<!--[if mso | IE]><table><tr><td width=\"600\"><![endif]-->\n<v:rect xmlns:v=\"urn:x\" fill=\"t\">\n" +
 			"<!--[if !mso]><!-- --><p>a = b</p><!--<![endif]-->\n",
-		"dots and From":    "<style>\n.a{color:#fff!important}\n..b{}\n.\n</style>\nFrom here on\n.\r\n.end",
-		"mixed line ends":  "<p>one\r\ntwo\nthree</p>\r\n\r\n\n<pre>\ttab \n trailing  \n</pre>",
-		"UTF-8":            "<p>Größe ½ – „Zitat“ 😀 \u00a0 العربية 日本語 e\u0301 \u200b</p>",
-		"one line, 100 KB": "<table>" + strings.Repeat(`<tr><td style="font-family:'Open Sans',Arial;mso-line-height-rule:exactly">=3D &#847;&zwnj; ü</td></tr>`, 1000) + "</table>",
-		"long words":       "<img src=\"data:image/png;base64," + strings.Repeat("iVBORw0KGgo", 500) + "=\">\n" + strings.Repeat("=", 200),
+		"dots and From":   "<style>\n.a{color:#fff!important}\n..b{}\n.\n</style>\nFrom here on\n.\r\n.end",
+		"mixed line ends": "<p>one\r\ntwo\nthree</p>\r\n\r\n\n<pre>\ttab \n trailing  \n</pre>",
+		"UTF-8":           "<p>Größe ½ – „Zitat“ 😀 \u00a0 العربية 日本語 e\u0301 \u200b</p>",
+		"one line, 100 KB": "<table>" +
+			strings.Repeat(`<tr><td style="font-family:'Open Sans',Arial;mso-line-height-rule:exactly">=3D `+
+				`&#847;&zwnj; ü</td></tr>`, 1000) + "</table>",
+		"long words": "<img src=\"data:image/png;base64," + strings.Repeat("iVBORw0KGgo", 500) + "=\">\n" +
+			strings.Repeat("=", 200),
 	} {
 		checkHTMLRendering(t, name, html)
 	}

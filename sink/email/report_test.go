@@ -132,42 +132,65 @@ func TestParseReports(t *testing.T) {
 	const bouncedAddress = "louisl@larry.slip.umd.edu"
 	bounce := func(address, code string, retryable bool, reason string) []Report {
 		category := "recipient"
-		if other, ok := map[string]string{"4.0.0": "channel", "5.0.0": "channel", "5.1.8": "account"}[code]; ok && retryable {
+		if other, ok := map[string]string{"4.0.0": "channel", "5.0.0": "channel", "5.1.8": "account"}[code]; ok &&
+			retryable {
 			category = other
 		}
-		return []Report{{ID: reportedMessageID, Address: address, Failure: &message.Failure{Code: "bounce", Category: category,
-			ChannelCode: code, Retryable: retryable, Message: "The email bounced. " + reason}}}
+		return []Report{{ID: reportedMessageID, Address: address,
+			Failure: &message.Failure{Code: "bounce", Category: category,
+				ChannelCode: code, Retryable: retryable, Message: "The email bounced. " + reason}}}
 	}
-	const retriesExhaustedText, gone, rejected = "The mail server gave up after repeated temporary failures.", "The recipient's mailbox does not exist or was closed.", "The mail relay rejected the message."
-	timedOut, unknownUser := bounce(bouncedAddress, "4.0.0", true, retriesExhaustedText), rejection("5.1.1", "550 5.1.1 User unknown")
+	const retriesExhaustedText, gone, rejected = "The mail server gave up after repeated temporary failures.",
+		"The recipient's mailbox does not exist or was closed.", "The mail relay rejected the message."
+	timedOut, unknownUser := bounce(bouncedAddress, "4.0.0", true, retriesExhaustedText),
+		rejection("5.1.1", "550 5.1.1 User unknown")
 	for name, c := range map[string]struct {
 		mail string
 		want []Report
 	}{
-		"retries exhausted":             {timeoutBounce, timedOut},
-		"piped":                         {"From MAILER-DAEMON Sat Dec 26 07:51:59 2026\n" + timeoutBounce, timedOut},
-		"truncated":                     {timeoutBounce[:strings.Index(timeoutBounce, "Subject: Hello")], timedOut},
-		"broken human-readable part":    {replace(timeoutBounce, "\r\n\r\nThe original", "\r\nContent-Type: multipart/alternative; boundary=missing\r\n\r\nThe original"), timedOut},
-		"no such address":               {unknownUser, bounce(bouncedAddress, "5.1.1", false, gone)},
-		"status in the diagnostic code": {rejection("5.0.0", "550 5.1.1 no"), bounce(bouncedAddress, "5.1.1", false, gone)},
-		"Exim's generic status":         {rejection("5.0.0", "550 no such user here"), bounce(bouncedAddress, "5.0.0", false, gone)},
-		"generic status, no evidence":   {rejection("5.0.0", "550 go away"), bounce(bouncedAddress, "5.0.0", true, rejected)},
-		"unknown user after the data":   {replace(rejection("5.0.0", "550 Unknown user"), "(unrecoverable error)", "(in reply to end of\r\n DATA command)"), bounce(bouncedAddress, "5.0.0", true, rejected)},
-		"mailbox full":                  {rejection("5.2.2", "552 full"), bounce(bouncedAddress, "5.2.2", true, "The recipient's mailbox is full.")},
-		"bad sender address":            {rejection("5.1.8", "553 no"), bounce(bouncedAddress, "5.1.8", true, "The mail relay rejected the sender address.")},
-		"delayed":                       {replace(timeoutBounce, "Action: failed\r\nStatus", "Action: delayed\r\nStatus"), nil},
-		"foreign Message-ID":            {replace(timeoutBounce, reportedMessageID.String(), "x"), []Report{{ProviderIDs: []string{"x", "x@example.org"}, Address: bouncedAddress, Failure: timedOut[0].Failure}}},
-		"a member of an alias":          {replace(unknownUser, "Final-Recipient: rfc822;louisl", "Final-Recipient: rfc822;bob"), bounce(bouncedAddress, "5.1.1", true, rejected)},
-		"a command behind an alias":     {replace(unknownUser, "rfc822;"+bouncedAddress, "rfc822;|/usr/bin/procmail"), bounce("", "5.1.1", true, rejected)},
-		"no Original-Recipient":         {replace(timeoutBounce, "Original-Recipient: rfc822;"+bouncedAddress+"\r\n", "", "rfc822;louisl", "rfc822;bob"), bounce("bob@larry.slip.umd.edu", "4.0.0", true, retriesExhaustedText)},
-		"RFC 6533": {replace(unknownUser, "message/delivery-status", "message/global-delivery-status", "message/rfc822", "message/global", "rfc822;"+bouncedAddress, `utf-8;m\x{FC}ller@example.org`),
+		"retries exhausted": {timeoutBounce, timedOut},
+		"piped":             {"From MAILER-DAEMON Sat Dec 26 07:51:59 2026\n" + timeoutBounce, timedOut},
+		"truncated":         {timeoutBounce[:strings.Index(timeoutBounce, "Subject: Hello")], timedOut},
+		"broken human-readable part": {
+			replace(timeoutBounce, "\r\n\r\nThe original",
+				"\r\nContent-Type: multipart/alternative; boundary=missing\r\n\r\nThe original"), timedOut,
+		},
+		"no such address": {unknownUser, bounce(bouncedAddress, "5.1.1", false, gone)},
+		"status in the diagnostic code": {rejection("5.0.0", "550 5.1.1 no"),
+			bounce(bouncedAddress, "5.1.1", false, gone)},
+		"Exim's generic status": {rejection("5.0.0", "550 no such user here"),
+			bounce(bouncedAddress, "5.0.0", false, gone)},
+		"generic status, no evidence": {rejection("5.0.0", "550 go away"),
+			bounce(bouncedAddress, "5.0.0", true, rejected)},
+		"unknown user after the data": {replace(rejection("5.0.0", "550 Unknown user"), "(unrecoverable error)",
+			"(in reply to end of\r\n DATA command)"), bounce(bouncedAddress, "5.0.0", true, rejected)},
+		"mailbox full": {rejection("5.2.2", "552 full"),
+			bounce(bouncedAddress, "5.2.2", true, "The recipient's mailbox is full.")},
+		"bad sender address": {rejection("5.1.8", "553 no"),
+			bounce(bouncedAddress, "5.1.8", true, "The mail relay rejected the sender address.")},
+		"delayed": {replace(timeoutBounce, "Action: failed\r\nStatus",
+			"Action: delayed\r\nStatus"), nil},
+		"foreign Message-ID": {replace(timeoutBounce, reportedMessageID.String(), "x"), []Report{
+			{ProviderIDs: []string{"x", "x@example.org"}, Address: bouncedAddress, Failure: timedOut[0].Failure},
+		}},
+		"a member of an alias": {replace(unknownUser, "Final-Recipient: rfc822;louisl",
+			"Final-Recipient: rfc822;bob"), bounce(bouncedAddress, "5.1.1", true, rejected)},
+		"a command behind an alias": {replace(unknownUser, "rfc822;"+bouncedAddress, "rfc822;|/usr/bin/procmail"),
+			bounce("", "5.1.1", true, rejected)},
+		"no Original-Recipient": {replace(timeoutBounce, "Original-Recipient: rfc822;"+bouncedAddress+"\r\n",
+			"", "rfc822;louisl", "rfc822;bob"), bounce("bob@larry.slip.umd.edu", "4.0.0", true, retriesExhaustedText)},
+		"RFC 6533": {replace(unknownUser, "message/delivery-status", "message/global-delivery-status", "message/rfc822",
+			"message/global", "rfc822;"+bouncedAddress, `utf-8;m\x{FC}ller@example.org`),
 			bounce("müller@example.org", "5.1.1", false, gone)},
-		"complaint":               {abuseReport, []Report{{ID: reportedMessageID, Address: "user@example.com", Failure: complaintFailure}}},
-		"complaint, redacted":     {replace(abuseReport, "Original-Rcpt-To: <user@example.com>\n", ""), []Report{{ID: reportedMessageID, Address: "", Failure: complaintFailure}}},
-		"not-spam feedback":       {replace(abuseReport, "Type: abuse", "Type: not-spam"), nil},
-		"DMARC failure report":    {replace(abuseReport, "Type: abuse", "Type: auth-failure"), nil},
-		"bounce of forged spam":   {replace(plainTextBounce, reportedMessageID.String(), "x"), nil},
-		"out-of-office reply":     {"From: a@example.org\nAuto-Submitted: auto-replied\nIn-Reply-To: <" + reportedMessageID.String() + "@example.org>\n\nI am away.\n", nil},
+		"complaint": {abuseReport,
+			[]Report{{ID: reportedMessageID, Address: "user@example.com", Failure: complaintFailure}}},
+		"complaint, redacted": {replace(abuseReport, "Original-Rcpt-To: <user@example.com>\n", ""),
+			[]Report{{ID: reportedMessageID, Address: "", Failure: complaintFailure}}},
+		"not-spam feedback":     {replace(abuseReport, "Type: abuse", "Type: not-spam"), nil},
+		"DMARC failure report":  {replace(abuseReport, "Type: abuse", "Type: auth-failure"), nil},
+		"bounce of forged spam": {replace(plainTextBounce, reportedMessageID.String(), "x"), nil},
+		"out-of-office reply": {"From: a@example.org\nAuto-Submitted: auto-replied\nIn-Reply-To: <" +
+			reportedMessageID.String() + "@example.org>\n\nI am away.\n", nil},
 		"ordinary reply":          {"From: a@example.org\nSubject: Re: Hello\n\nAction: failed\n", nil},
 		"nested too deeply":       {nestInMultipart(maxMIMEDepth+1, timeoutBounce), nil},
 		"nested within the limit": {nestInMultipart(maxMIMEDepth-1, timeoutBounce), timedOut},
@@ -215,27 +238,58 @@ func summarizeReport(r Report) string {
 func TestParseMailgun(t *testing.T) {
 	const key = "webhook signing key"
 	event := func(event, extraFields string) string {
-		return `{"event":"` + event + `","id":"CPgfbmQMTCKtHW6uIWtuVe","timestamp":1521472262.908181,"log-level":"info","recipient":"Alice@example.com","recipient-domain":"example.com",` + extraFields +
-			`"flags":{"is-test-mode":false},"message":{"headers":{"to":"Alice <alice@example.com>","message-id":"` + reportedMessageID.String() + `@mail.example.org","from":"Bob <bob@example.org>","subject":"Hello"},"attachments":[],"size":111}}`
+		return `{"event":"` + event +
+			`","id":"CPgfbmQMTCKtHW6uIWtuVe","timestamp":1521472262.908181,"log-level":"info",` +
+			`"recipient":"Alice@example.com","recipient-domain":"example.com",` + extraFields +
+			`"flags":{"is-test-mode":false},"message":{"headers":{"to":"Alice <alice@example.com>","message-id":"` +
+			reportedMessageID.String() +
+			`@mail.example.org","from":"Bob <bob@example.org>","subject":"Hello"},"attachments":[],"size":111}}`
 	}
 	status := func(severity string, code int, text string) string {
-		return fmt.Sprintf(`"severity":%q,"reason":"bounce","delivery-status":{"tls":true,"mx-host":"smtp-in.example.com","attempt-no":1,"description":"","session-seconds":0.4,"code":%d,"message":%q},`, severity, code, text)
+		return fmt.Sprintf(
+			`"severity":%q,"reason":"bounce","delivery-status":{"tls":true,"mx-host":"smtp-in.example.com",`+
+				`"attempt-no":1,"description":"","session-seconds":0.4,"code":%d,"message":%q},`, severity, code, text)
 	}
 	for name, c := range map[string]struct {
 		event string
 		want  string // empty if the parser must return no delivery report
 	}{
-		"delivered":                    {event("delivered", `"delivery-status":{"code":250,"message":"OK","attempt-no":1},`), "alice@example.com"},
-		"complained":                   {event("complained", ""), "alice@example.com complaint suppressed"},
-		"no such address":              {event("failed", status("permanent", 550, "5.1.1 The email account that you tried to reach does not exist.")), "alice@example.com bounce 5.1.1 suppressed"},
-		"bounced before":               {event("failed", status("permanent", 605, "Not delivering to previously bounced address")), "alice@example.com bounce 605"},
-		"retries exhausted":            {event("failed", status("permanent", 498, "No MX for example.com")), "alice@example.com bounce 498"},
-		"blocked":                      {event("failed", status("permanent", 554, "Your IP address is on a block list")), "alice@example.com bounce 554"},
-		"too old":                      {event("failed", `"severity":"permanent","reason":"old","delivery-status":{"code":602,"message":"Too old"},`), "alice@example.com bounce 602"},
-		"too old, with the last reply": {event("failed", `"severity":"temporary","reason":"old","delivery-status":{"code":550,"message":"5.1.1 User unknown"},`), "alice@example.com bounce 5.1.1"},
-		"separate enhanced code":       {event("failed", `"severity":"permanent","reason":"bounce","delivery-status":{"code":"550","enhanced-code":"5.1.1"},`), "alice@example.com bounce 5.1.1 suppressed"},
-		"temporary failure":            {event("failed", status("temporary", 450, "4.2.2 Mailbox full")), ""},
-		"opened":                       {event("opened", ""), ""},
+		"delivered": {
+			event("delivered", `"delivery-status":{"code":250,"message":"OK","attempt-no":1},`), "alice@example.com",
+		},
+		"complained": {event("complained", ""), "alice@example.com complaint suppressed"},
+		"no such address": {
+			event("failed", status("permanent", 550,
+				"5.1.1 The email account that you tried to reach does not exist.")),
+			"alice@example.com bounce 5.1.1 suppressed",
+		},
+		"bounced before": {
+			event("failed", status("permanent", 605, "Not delivering to previously bounced address")),
+			"alice@example.com bounce 605",
+		},
+		"retries exhausted": {event("failed", status("permanent", 498, "No MX for example.com")),
+			"alice@example.com bounce 498"},
+		"blocked": {
+			event("failed", status("permanent", 554, "Your IP address is on a block list")),
+			"alice@example.com bounce 554",
+		},
+		"too old": {
+			event("failed",
+				`"severity":"permanent","reason":"old","delivery-status":{"code":602,"message":"Too old"},`),
+			"alice@example.com bounce 602",
+		},
+		"too old, with the last reply": {
+			event("failed",
+				`"severity":"temporary","reason":"old","delivery-status":{"code":550,"message":"5.1.1 User unknown"},`),
+			"alice@example.com bounce 5.1.1",
+		},
+		"separate enhanced code": {
+			event("failed",
+				`"severity":"permanent","reason":"bounce","delivery-status":{"code":"550","enhanced-code":"5.1.1"},`),
+			"alice@example.com bounce 5.1.1 suppressed",
+		},
+		"temporary failure": {event("failed", status("temporary", 450, "4.2.2 Mailbox full")), ""},
+		"opened":            {event("opened", ""), ""},
 	} {
 		var parser MailgunParser
 		now, reportSignedAt := time.Now(), func(at time.Time) []byte {
@@ -256,16 +310,19 @@ func TestParseMailgun(t *testing.T) {
 			}
 		}
 		otherTimestamp := fmt.Sprintf(`"timestamp":"%d"`, now.Add(time.Minute).Unix())
-		for forgeryName, forgedBody := range map[string][]byte{"not signed": []byte(fakes.MailgunReportBody("another", now, "a8ce0edb2dd8301d", c.event)),
+		for forgeryName, forgedBody := range map[string][]byte{"not signed": []byte(fakes.MailgunReportBody("another",
+			now, "a8ce0edb2dd8301d", c.event)),
 			"another time": regexp.MustCompile(`"timestamp":"\d+"`).ReplaceAll(body, []byte(otherTimestamp)), "": nil,
 			"yesterday's": reportSignedAt(now.AddDate(0, 0, -1)), "tomorrow's": reportSignedAt(now.AddDate(0, 0, 1)),
-			"another report with the same token": bytes.Replace(body, []byte(reportedMessageID.String()), []byte("another"), 1)} {
+			"another report with the same token": bytes.Replace(body, []byte(reportedMessageID.String()),
+				[]byte("another"), 1)} {
 			if _, err := parser.Parse(forgedBody, key); !errors.Is(err, ErrUnauthenticatedReport) {
 				t.Errorf("%s, %s: %v", name, forgeryName, err)
 			}
 		}
 	}
-	if _, err := new(MailgunParser).Parse([]byte(fakes.MailgunReportBody("", time.Now(), "a", `{}`)), ""); !errors.Is(err, ErrUnauthenticatedReport) {
+	if _, err := new(MailgunParser).Parse([]byte(fakes.MailgunReportBody("", time.Now(), "a", `{}`)),
+		""); !errors.Is(err, ErrUnauthenticatedReport) {
 		t.Errorf("without a key: %v", err)
 	}
 }
@@ -279,7 +336,8 @@ func TestMailgunTokenCacheIsBounded(t *testing.T) {
 			t.Fatalf("token %d was not new", i)
 		}
 	}
-	if n := len(parser.newerReportHashes) + len(parser.olderReportHashes); n > 2*maxMailgunTokens || parser.claimSignatureToken(strconv.Itoa(2*maxMailgunTokens+1), []byte("another")) {
+	if n := len(parser.newerReportHashes) + len(parser.olderReportHashes); n > 2*maxMailgunTokens ||
+		parser.claimSignatureToken(strconv.Itoa(2*maxMailgunTokens+1), []byte("another")) {
 		t.Errorf("%d tokens are remembered; want a bounded number that includes the recent ones", n)
 	}
 }
@@ -289,7 +347,8 @@ func nestInMultipart(levels int, mail string) string {
 	for i := range levels {
 		header, body, _ := strings.Cut(mail, "\r\n\r\n")
 		header = header[strings.Index(strings.ToLower(header), "content-type:"):]
-		mail = fmt.Sprintf("Subject: Fwd\r\nContent-Type: multipart/mixed; boundary=\"b%d\"\r\n\r\n--b%[1]d\r\n%s\r\n\r\n%s\r\n--b%[1]d--\r\n", i, header, body)
+		mail = fmt.Sprintf("Subject: Fwd\r\nContent-Type: multipart/mixed; boundary=\"b%d\"\r\n\r\n--b%[1]d\r\n%s\r\n"+
+			"\r\n%s\r\n--b%[1]d--\r\n", i, header, body)
 	}
 	return mail
 }
@@ -300,12 +359,18 @@ func TestParseSES(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	template := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "sns.amazonaws.com", Organization: []string{"Amazon"}}, NotAfter: time.Now().Add(time.Hour)}
+	template := &x509.Certificate{
+		SerialNumber: big.NewInt(1),
+		Subject:      pkix.Name{CommonName: "sns.amazonaws.com", Organization: []string{"Amazon"}},
+		NotAfter:     time.Now().Add(time.Hour),
+	}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, &key.PublicKey, key)
 	if err != nil {
 		t.Fatal(err)
 	}
-	const topic, certURL, subscribeURL = "arn:aws:sns:eu-west-1:123456789012:mail", "https://sns.eu-west-1.amazonaws.com/SimpleNotificationService-1.pem", "https://sns.eu-west-1.amazonaws.com/?Action=ConfirmSubscription&Token=2336"
+	const topic, certURL, subscribeURL = "arn:aws:sns:eu-west-1:123456789012:mail",
+		"https://sns.eu-west-1.amazonaws.com/SimpleNotificationService-1.pem",
+		"https://sns.eu-west-1.amazonaws.com/?Action=ConfirmSubscription&Token=2336"
 	var fetchedURLs []string
 	sentAt := time.Now().UTC().Add(-59 * time.Minute)
 	fetch := func(_ context.Context, url string, _ int64) ([]byte, error) {
@@ -329,40 +394,69 @@ func TestParseSES(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		m["SignatureVersion"], m["Signature"], m["SigningCertURL"] = version, base64.StdEncoding.EncodeToString(signature), certURL
+		m["SignatureVersion"], m["Signature"], m["SigningCertURL"] = version,
+			base64.StdEncoding.EncodeToString(signature), certURL
 		return m
 	}
 	notification := func(version, text string) map[string]string {
-		return sign(version, map[string]string{"Type": "Notification", "MessageId": "22b8", "TopicArn": topic, "Subject": "Amazon SES Email Event Notification", "Message": text, "Timestamp": sentAt.Format(time.RFC3339Nano),
-			"UnsubscribeURL": "https://sns.eu-west-1.amazonaws.com/?Action=Unsubscribe"}, "Message", "MessageId", "Subject", "Timestamp", "TopicArn", "Type")
+		return sign(version, map[string]string{"Type": "Notification", "MessageId": "22b8", "TopicArn": topic,
+			"Subject": "Amazon SES Email Event Notification", "Message": text,
+			"Timestamp":      sentAt.Format(time.RFC3339Nano),
+			"UnsubscribeURL": "https://sns.eu-west-1.amazonaws.com/?Action=Unsubscribe"}, "Message", "MessageId",
+			"Subject", "Timestamp", "TopicArn", "Type")
 	}
-	const mailFieldJSON = `"mail":{"messageId":"00000138111222aa-33322211","headersTruncated":false,"headers":[{"name":"From","value":"a@example.org"},{"name":"Message-ID","value":"<ID@example.org>"}]}}`
-	bounceJSON := strings.ReplaceAll(`{"notificationType":"Bounce","bounce":{"bounceType":"Permanent","bounceSubType":"General","bouncedRecipients":[{"emailAddress":"Jane@example.com","status":"5.1.1","action":"failed",
-		"diagnosticCode":"smtp; 550 5.1.1 <jane@example.com>... User unknown"}],"reportingMTA":"dns; email.example.com"},`+mailFieldJSON, "ID@", reportedMessageID.String()+"@")
-	complaintJSON := strings.ReplaceAll(`{"notificationType":"Complaint","complaint":{"complainedRecipients":[{"emailAddress":"richard@example.com"}],"complaintFeedbackType":"abuse"},`+mailFieldJSON, "ID@", reportedMessageID.String()+"@")
-	deliveryJSON := strings.ReplaceAll(`{"notificationType":"Delivery","delivery":{"timestamp":"2014-05-28T22:41:01.184Z","recipients":["success@simulator.amazonses.com"],"processingTimeMillis":546,"reportingMTA":"a8-70.smtp-out.amazonses.com",
-		"smtpResponse":"250 ok:  Message 64111812 accepted"},`+mailFieldJSON, "ID@", reportedMessageID.String()+"@")
+	const mailFieldJSON = `"mail":{"messageId":"00000138111222aa-33322211","headersTruncated":false,` +
+		`"headers":[{"name":"From","value":"a@example.org"},{"name":"Message-ID","value":"<ID@example.org>"}]}}`
+	bounceJSON := strings.ReplaceAll(
+		`{"notificationType":"Bounce","bounce":{"bounceType":"Permanent","bounceSubType":"General","bouncedRecipients":[{"emailAddress":"Jane@example.com","status":"5.1.1","action":"failed",
+		"diagnosticCode":"smtp; 550 5.1.1 <jane@example.com>... User unknown"}],"reportingMTA":"dns; email.example.com"},`+mailFieldJSON,
+		"ID@",
+		reportedMessageID.String()+"@",
+	)
+	complaintJSON := strings.ReplaceAll(
+		`{"notificationType":"Complaint",`+
+			`"complaint":{"complainedRecipients":[{"emailAddress":"richard@example.com"}],`+
+			`"complaintFeedbackType":"abuse"},`+mailFieldJSON, "ID@", reportedMessageID.String()+"@")
+	deliveryJSON := strings.ReplaceAll(
+		`{"notificationType":"Delivery","delivery":{"timestamp":"2014-05-28T22:41:01.184Z","recipients":["success@simulator.amazonses.com"],"processingTimeMillis":546,"reportingMTA":"a8-70.smtp-out.amazonses.com",
+		"smtpResponse":"250 ok:  Message 64111812 accepted"},`+mailFieldJSON,
+		"ID@",
+		reportedMessageID.String()+"@",
+	)
 	withField := func(m map[string]string, name, value string) map[string]string { m[name] = value; return m }
 	for name, c := range map[string]struct {
 		m                  map[string]string
 		want               []string
 		wantSignatureError bool
 	}{
-		"bounce":              {notification("1", bounceJSON), []string{"jane@example.com bounce 5.1.1 suppressed"}, false},
-		"complaint":           {notification("2", complaintJSON), []string{"richard@example.com complaint suppressed"}, false},
-		"delivery":            {notification("1", deliveryJSON), []string{"success@simulator.amazonses.com"}, false},
-		"transient bounce":    {notification("1", strings.Replace(bounceJSON, "Permanent", "Transient", 1)), []string{"jane@example.com bounce 5.1.1"}, false},
-		"a test notification": {notification("1", "Successfully validated SNS topic for Amazon SES event publishing."), nil, false},
-		"tampered":            {withField(notification("1", bounceJSON), "Message", complaintJSON), nil, true},
-		"wrong topic":         {withField(notification("1", bounceJSON), "TopicArn", topic+"2"), nil, true},
-		"wrong host":          {withField(notification("1", bounceJSON), "SigningCertURL", "https://sns.eu-west-1.amazonaws.com.example.org/a.pem"), nil, true},
-		"wrong path":          {withField(notification("1", bounceJSON), "SigningCertURL", "https://sns.eu-west-1.amazonaws.com/?Action=Publish&x=.pem"), nil, true},
-		"a bucket":            {withField(notification("1", bounceJSON), "SigningCertURL", strings.Replace(certURL, "eu-west-1", "s3", 1)), nil, true},
-		"a bucket in Europe":  {withField(notification("1", bounceJSON), "SigningCertURL", strings.Replace(certURL, "eu-west-1", "s3-eu-west-1", 1)), nil, true},
-		"without TLS":         {withField(notification("1", bounceJSON), "SigningCertURL", strings.Replace(certURL, "https", "http", 1)), nil, true},
-		"not signed":          {withField(notification("1", bounceJSON), "Signature", ""), nil, true},
-		"subscription": {sign("1", map[string]string{"Type": "SubscriptionConfirmation", "MessageId": "165545c9", "Token": "2336", "TopicArn": topic, "Message": "You have chosen to subscribe.", "SubscribeURL": subscribeURL,
-			"Timestamp": sentAt.Format(time.RFC3339Nano)}, "Message", "MessageId", "SubscribeURL", "Timestamp", "Token", "TopicArn", "Type"), nil, false},
+		"bounce": {notification("1", bounceJSON),
+			[]string{"jane@example.com bounce 5.1.1 suppressed"}, false},
+		"complaint": {notification("2", complaintJSON),
+			[]string{"richard@example.com complaint suppressed"}, false},
+		"delivery": {notification("1", deliveryJSON), []string{"success@simulator.amazonses.com"}, false},
+		"transient bounce": {notification("1", strings.Replace(bounceJSON, "Permanent", "Transient", 1)),
+			[]string{"jane@example.com bounce 5.1.1"}, false},
+		"a test notification": {notification("1", "Successfully validated SNS topic for Amazon SES event publishing."),
+			nil, false},
+		"tampered":    {withField(notification("1", bounceJSON), "Message", complaintJSON), nil, true},
+		"wrong topic": {withField(notification("1", bounceJSON), "TopicArn", topic+"2"), nil, true},
+		"wrong host": {withField(notification("1", bounceJSON), "SigningCertURL",
+			"https://sns.eu-west-1.amazonaws.com.example.org/a.pem"), nil, true},
+		"wrong path": {withField(notification("1", bounceJSON), "SigningCertURL",
+			"https://sns.eu-west-1.amazonaws.com/?Action=Publish&x=.pem"), nil, true},
+		"a bucket": {withField(notification("1", bounceJSON), "SigningCertURL",
+			strings.Replace(certURL, "eu-west-1", "s3", 1)), nil, true},
+		"a bucket in Europe": {withField(notification("1", bounceJSON), "SigningCertURL",
+			strings.Replace(certURL, "eu-west-1", "s3-eu-west-1", 1)), nil, true},
+		"without TLS": {withField(notification("1", bounceJSON), "SigningCertURL",
+			strings.Replace(certURL, "https", "http", 1)), nil, true},
+		"not signed": {withField(notification("1", bounceJSON), "Signature", ""), nil, true},
+		"subscription": {sign("1",
+			map[string]string{"Type": "SubscriptionConfirmation", "MessageId": "165545c9", "Token": "2336",
+				"TopicArn": topic, "Message": "You have chosen to subscribe.", "SubscribeURL": subscribeURL,
+				"Timestamp": sentAt.Format(time.RFC3339Nano)}, "Message", "MessageId", "SubscribeURL",
+			"Timestamp", "Token",
+			"TopicArn", "Type"), nil, false},
 	} {
 		body, err := json.Marshal(c.m)
 		if err != nil {
@@ -377,10 +471,12 @@ func TestParseSES(t *testing.T) {
 				t.Errorf("%s: got message ID %s", name, r.ID)
 			}
 		}
-		if diff := cmp.Diff(c.want, got); diff != "" || errors.Is(err, ErrUnauthenticatedReport) != c.wantSignatureError || !c.wantSignatureError && err != nil {
+		if diff := cmp.Diff(c.want, got); diff != "" ||
+			errors.Is(err, ErrUnauthenticatedReport) != c.wantSignatureError || !c.wantSignatureError && err != nil {
 			t.Errorf("%s: %v, %v", name, got, err)
 		}
-		if subscriptionConfirmed := len(fetchedURLs) == 2 && fetchedURLs[1] == subscribeURL; subscriptionConfirmed != (name == "subscription") {
+		if subscriptionConfirmed := len(fetchedURLs) == 2 &&
+			fetchedURLs[1] == subscribeURL; subscriptionConfirmed != (name == "subscription") {
 			t.Errorf("%s: fetched %q", name, fetchedURLs)
 		}
 	}
@@ -403,7 +499,8 @@ func TestParseSES(t *testing.T) {
 // SES" in the SES Developer Guide.
 func TestSESReportSuppressesRecipientOnlyForBadAddressOrSpamComplaint(t *testing.T) {
 	bounce := func(bounceType, subType, dsnFields string) string {
-		return fmt.Sprintf(`"bounce":{"bounceType":%q,"bounceSubType":%q,"bouncedRecipients":[{"emailAddress":"a@example.org"%s}]}`, bounceType, subType, dsnFields)
+		return fmt.Sprintf(`"bounce":{"bounceType":%q,"bounceSubType":%q,`+
+			`"bouncedRecipients":[{"emailAddress":"a@example.org"%s}]}`, bounceType, subType, dsnFields)
 	}
 	failed := func(status, diagnostic string) string {
 		return fmt.Sprintf(`,"action":"failed","status":%q,"diagnosticCode":%q`, status, diagnostic)
@@ -412,12 +509,20 @@ func TestSESReportSuppressesRecipientOnlyForBadAddressOrSpamComplaint(t *testing
 		return `"complaint":{` + fields + `"complainedRecipients":[{"emailAddress":"a@example.org"}]}`
 	}
 	for name, c := range map[string]struct{ fields, want string }{
-		"unknown user":           {bounce("Permanent", "General", failed("5.0.0", "smtp; 550 user unknown")), "a@example.org bounce 5.0.0 suppressed"},
-		"blocked":                {bounce("Permanent", "General", failed("5.0.0", "smtp; 554 blocked")), "a@example.org bounce 5.0.0"},
-		"no reason":              {bounce("Permanent", "General", ""), "a@example.org bounce"},
-		"on the global list":     {bounce("Permanent", "Suppressed", failed("5.1.1", "")), "a@example.org bounce 5.1.1"},
-		"on the account's list":  {bounce("Permanent", "OnAccountSuppressionList", failed("5.1.1", "")), "a@example.org bounce 5.1.1"},
-		"given up":               {bounce("Transient", "General", failed("4.4.7", "smtp; 554 4.4.7 Message expired: unable to deliver in 840 minutes.")), "a@example.org bounce 4.4.7"},
+		"unknown user": {bounce("Permanent", "General", failed("5.0.0", "smtp; 550 user unknown")),
+			"a@example.org bounce 5.0.0 suppressed"},
+		"blocked": {bounce("Permanent", "General", failed("5.0.0", "smtp; 554 blocked")),
+			"a@example.org bounce 5.0.0"},
+		"no reason": {bounce("Permanent", "General", ""), "a@example.org bounce"},
+		"on the global list": {bounce("Permanent", "Suppressed", failed("5.1.1", "")),
+			"a@example.org bounce 5.1.1"},
+		"on the account's list": {bounce("Permanent", "OnAccountSuppressionList", failed("5.1.1", "")),
+			"a@example.org bounce 5.1.1"},
+		"given up": {
+			bounce("Transient", "General",
+				failed("4.4.7", "smtp; 554 4.4.7 Message expired: unable to deliver in 840 minutes.")),
+			"a@example.org bounce 4.4.7",
+		},
 		"mailbox full":           {bounce("Transient", "MailboxFull", ""), "a@example.org bounce"},
 		"undetermined":           {bounce("Undetermined", "Undetermined", ""), "a@example.org bounce"},
 		"virus":                  {`"eventType":"Reject","reject":{"reason":"Bad content"}`, "a@example.org bounce"},
@@ -428,9 +533,13 @@ func TestSESReportSuppressesRecipientOnlyForBadAddressOrSpamComplaint(t *testing
 		"not spam":               {complaint(`"complaintFeedbackType":"not-spam",`), ""},
 		"authentication failure": {complaint(`"complaintFeedbackType":"auth-failure",`), ""},
 		"an earlier complaint":   {complaint(`"complaintSubType":"OnAccountSuppressionList",`), "a@example.org bounce"},
-		"one of two complained":  {`"complaint":{"complainedRecipients":[{"emailAddress":"a@example.org"},{"emailAddress":"b@example.org"}]}`, "complaint suppressed"},
+		"one of two complained": {
+			`"complaint":{"complainedRecipients":[{"emailAddress":"a@example.org"},{"emailAddress":"b@example.org"}]}`,
+			"complaint suppressed",
+		},
 	} {
-		reports, err := parseSESNotification([]byte(`{` + c.fields + `,"mail":{"messageId":"0000013786","destination":["a@example.org"]}}`))
+		reports, err := parseSESNotification(
+			[]byte(`{` + c.fields + `,"mail":{"messageId":"0000013786","destination":["a@example.org"]}}`))
 		got := ""
 		for _, r := range reports {
 			got += summarizeReport(r)
@@ -449,7 +558,10 @@ func TestSESReportSuppressesRecipientOnlyForBadAddressOrSpamComplaint(t *testing
 func TestIsValidSNSCertificate(t *testing.T) {
 	now := time.Now()
 	newCert := func(name, issuer string, notBeforeOffset, notAfterOffset time.Duration) *x509.Certificate {
-		return &x509.Certificate{Subject: pkix.Name{CommonName: name}, Issuer: pkix.Name{Organization: []string{issuer}}, NotBefore: now.Add(notBeforeOffset), NotAfter: now.Add(notAfterOffset)}
+		return &x509.Certificate{
+			Subject: pkix.Name{CommonName: name}, Issuer: pkix.Name{Organization: []string{issuer}},
+			NotBefore: now.Add(notBeforeOffset), NotAfter: now.Add(notAfterOffset),
+		}
 	}
 	for name, c := range map[string]struct {
 		cert *x509.Certificate

@@ -206,7 +206,8 @@ func isValidSNSCertificate(c *x509.Certificate) bool {
 	now := time.Now()
 	names := append(slices.Clone(c.DNSNames), c.Subject.CommonName)
 	for _, name := range names {
-		isGlobalDomain, isChinaDomain := strings.HasSuffix(name, ".amazonaws.com"), strings.HasSuffix(name, ".amazonaws.com.cn")
+		isGlobalDomain, isChinaDomain := strings.HasSuffix(name, ".amazonaws.com"),
+			strings.HasSuffix(name, ".amazonaws.com.cn")
 		trustedIssuer := isChinaDomain || slices.Contains(c.Issuer.Organization, "Amazon")
 		if strings.HasPrefix(name, "sns.") && (isGlobalDomain || isChinaDomain) && trustedIssuer {
 			return now.After(c.NotBefore) && now.Before(c.NotAfter)

@@ -23,7 +23,8 @@ func TestForgedSNSRequestsCauseFewDownloads(t *testing.T) {
 			return []byte("certificate"), nil
 		})
 		for i := range 1000 {
-			if got, err := fetch(t.Context(), certificateURL("real"), 1<<16); err != nil || string(got) != "certificate" {
+			if got, err := fetch(t.Context(), certificateURL("real"), 1<<16); err != nil ||
+				string(got) != "certificate" {
 				t.Fatalf("after %d forged requests: got %q, %v", i, got, err)
 			}
 			if _, err := fetch(t.Context(), certificateURL(i), 1<<16); err == nil {

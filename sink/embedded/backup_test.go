@@ -23,9 +23,12 @@ func TestBackupAndRestore(t *testing.T) {
 		defer s.Close()
 		var batch []message.Record
 		for i := range uint64(500) {
-			batch = append(batch, message.Record{ID: message.NewID(1_700_000_000_000+i, 0, 1, message.Normal, i), Seq: i + 1,
-				Message: message.Message{Account: "acme", Channel: message.ChannelArchive, Priority: message.Normal, Body: "body"},
-				State:   message.State{Status: message.Accepted}})
+			batch = append(batch,
+				message.Record{ID: message.NewID(1_700_000_000_000+i, 0, 1, message.Normal, i), Seq: i + 1,
+					Message: message.Message{
+						Account: "acme", Channel: message.ChannelArchive, Priority: message.Normal, Body: "body",
+					},
+					State: message.State{Status: message.Accepted}})
 		}
 		if _, err := s.Insert(ctx, batch); err != nil {
 			t.Fatal(err)
@@ -57,7 +60,8 @@ func TestBackupAndRestore(t *testing.T) {
 		if diff := cmp.Diff(want, got); diff != "" || len(got.Records) != 500 {
 			t.Errorf("%d records, %s", len(got.Records), diff)
 		}
-		if err := Restore(bytes.NewReader(backup.Bytes()[:backup.Len()/2]), filepath.Join(t.TempDir(), "cut")); err == nil {
+		if err := Restore(bytes.NewReader(backup.Bytes()[:backup.Len()/2]),
+			filepath.Join(t.TempDir(), "cut")); err == nil {
 			t.Error("Restore accepted a truncated backup")
 		}
 	})

@@ -31,7 +31,8 @@ func TestReadCheckpoint(t *testing.T) {
 		checkpointBefore := wantCheckpoint(f.copyDirSimulatingCrash(), 2)
 		lastBatch := f.insert(f.newRecord(message.Message{}))
 		dir := f.copyDirSimulatingCrash()
-		if cp := wantCheckpoint(dir, 3); cp.Position != lastPosition || cp.ID != lastBatch[0].ID || cp.Position <= checkpointBefore.Position {
+		if cp := wantCheckpoint(dir, 3); cp.Position != lastPosition || cp.ID != lastBatch[0].ID ||
+			cp.Position <= checkpointBefore.Position {
 			t.Errorf("checkpoint = %+v, want position %d and ID %s", cp, lastPosition, lastBatch[0].ID)
 		}
 		if err := os.Remove(largestFile(t, dir, "*.mem")); err != nil {

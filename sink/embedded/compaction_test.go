@@ -87,8 +87,10 @@ func TestIdleStoreGivesDiskSpaceBack(t *testing.T) {
 					t.Errorf("the store made %d commits with nothing to reclaim", f.checkpoint.Position-position)
 				}
 				f.reopen()
-				if r, err := f.Get(t.Context(), "", kept.ID); err != nil || r.Body != "kept" || f.countEntriesByKeyPrefix()[keyPrefixMessage] != 1 {
-					t.Errorf("after the compaction, got %q, %v and the keys %v", r.Body, err, f.countEntriesByKeyPrefix())
+				if r, err := f.Get(t.Context(), "", kept.ID); err != nil || r.Body != "kept" ||
+					f.countEntriesByKeyPrefix()[keyPrefixMessage] != 1 {
+					t.Errorf("after the compaction, got %q, %v and the keys %v",
+						r.Body, err, f.countEntriesByKeyPrefix())
 				}
 			})
 		})

@@ -39,9 +39,13 @@ func TestCorruptMessageDoesNotBlockOthers(t *testing.T) {
 			t.Errorf("the intact message is %v, %v, want sent", r.Status, err)
 		}
 		report := func(id message.ID, providerID string) message.Report {
-			return message.Report{Channel: message.ChannelWhatsApp, ID: id, ProviderID: providerID, Status: message.Delivered, At: at.Add(time.Second)}
+			return message.Report{
+				Channel: message.ChannelWhatsApp, ID: id, ProviderID: providerID, Status: message.Delivered,
+				At: at.Add(time.Second),
+			}
 		}
-		if err := f.ApplyReports(context.Background(), []message.Report{report(batch[0].ID, ""), report(message.ID{}, "same")}); err != nil {
+		if err := f.ApplyReports(context.Background(),
+			[]message.Report{report(batch[0].ID, ""), report(message.ID{}, "same")}); err != nil {
 			t.Errorf("report: %v", err)
 		}
 		if r, err := f.Get(context.Background(), "a", batch[1].ID); err != nil || r.Status != message.Delivered {
@@ -57,7 +61,8 @@ func TestCorruptMessageDoesNotBlockOthers(t *testing.T) {
 		replayedRecord.State = message.State{Status: message.Queued} // the state that the WAL has for the message
 		f.insert(replayedRecord)
 		f.saveMessageStates(batch[0])
-		if r, err := f.Get(context.Background(), "a", batch[0].ID); err != nil || r.Status != message.Sent || r.Body != "x" {
+		if r, err := f.Get(context.Background(), "a", batch[0].ID); err != nil || r.Status != message.Sent ||
+			r.Body != "x" {
 			t.Errorf("after a reinsert and a send: got %v, %v, want sent", r.Status, err)
 		}
 	})
@@ -127,7 +132,8 @@ func TestReinsertAfterCorruptionKeepsOtherMessagesInBlock(t *testing.T) {
 			}
 			page, err := f.List(t.Context(), message.Query{Account: "a", Limit: 10})
 			if err != nil || len(page.Records) != 4 || f.countMessages().Stored != 4 {
-				t.Errorf("%s: %d messages are listed and %d counted, %v, want 4", name, len(page.Records), f.countMessages().Stored, err)
+				t.Errorf("%s: %d messages are listed and %d counted, %v, want 4",
+					name, len(page.Records), f.countMessages().Stored, err)
 			}
 		}
 	})
@@ -174,8 +180,10 @@ func TestListSkipsCorruptMessage(t *testing.T) {
 			batch[i].Status, batch[i].FailedAt = message.Failed, at
 		}
 		f.saveMessageStates(batch...)
-		queries := map[string]message.Query{"account": {Account: "a"}, "client_ref": {Account: "a", ClientRef: "ref"}, "status": {Account: "a", Status: message.Failed},
-			"status across accounts": {Status: message.Failed}, "all": {}, "recipient": {Account: "a", To: "b@c.example"}}
+		queries := map[string]message.Query{"account": {Account: "a"}, "client_ref": {Account: "a", ClientRef: "ref"},
+			"status":                 {Account: "a", Status: message.Failed},
+			"status across accounts": {Status: message.Failed}, "all": {},
+			"recipient": {Account: "a", To: "b@c.example"}}
 		checkListed := func(when string, want ...message.Record) {
 			t.Helper()
 			for name, q := range queries {
@@ -192,7 +200,8 @@ func TestListSkipsCorruptMessage(t *testing.T) {
 						pageQuery.Cursor, hasMore = listedPage.Next, !listedPage.Next.IsZero()
 					}
 					if len(got) != len(want) {
-						t.Fatalf("%s, by %s, page size %d: got %v, want %d messages", when, name, q.Limit, got, len(want))
+						t.Fatalf("%s, by %s, page size %d: got %v, want %d messages",
+							when, name, q.Limit, got, len(want))
 					}
 					for i := range got {
 						if got[i] != want[len(want)-1-i].ID {
@@ -214,7 +223,8 @@ func TestListSkipsCorruptMessage(t *testing.T) {
 			t.Errorf("with a corrupt index block: got %d messages, %v, "+
 				"want the 2 that are still indexed", len(page.Records), err)
 		}
-		if seq, err := f.FirstSequenceSince(context.Background(), batch[1].ID.Node(), batch[1].ID.Time()); err != nil || seq != batch[2].Seq {
+		if seq, err := f.FirstSequenceSince(context.Background(), batch[1].ID.Node(), batch[1].ID.Time()); err != nil ||
+			seq != batch[2].Seq {
 			t.Errorf("FirstSequenceSince(corrupt message) = %d, %v, want %d", seq, err, batch[2].Seq)
 		}
 	})

@@ -34,7 +34,9 @@ func TestEventContentIsKeptUntilLastDeliveryFinishes(t *testing.T) {
 		}
 		body := make([]byte, 10<<10)
 		rand.Read(body)
-		event := f.newRecord(message.Message{Type: "a.b", EndpointIDs: endpoints, Body: string(body), ContentExpiresAt: time.Now().Add(-time.Hour)})
+		event := f.newRecord(message.Message{
+			Type: "a.b", EndpointIDs: endpoints, Body: string(body), ContentExpiresAt: time.Now().Add(-time.Hour),
+		})
 		event.Channel = message.ChannelWebhook
 		event = f.insert(event)[0]
 		size := int64(0)
@@ -47,13 +49,18 @@ func TestEventContentIsKeptUntilLastDeliveryFinishes(t *testing.T) {
 		if size > 100<<10 {
 			t.Errorf("an event of 10 KiB for 600 endpoints takes %d bytes", size)
 		}
-		pendingDeliveries, _, err := f.ReadSubqueues(t.Context(), []sink.SubqueueCursor{{Subqueue: sink.Subqueue{Queue: localQueue, Priority: event.Priority, Account: event.Account, Destination: "webhook"}, Limit: 1000}}, math.MaxInt)
+		pendingDeliveries, _, err := f.ReadSubqueues(t.Context(), []sink.SubqueueCursor{
+			{Subqueue: sink.Subqueue{
+				Queue: localQueue, Priority: event.Priority, Account: event.Account, Destination: "webhook",
+			}, Limit: 1000},
+		}, math.MaxInt)
 		if err != nil || len(pendingDeliveries) != len(endpoints) {
 			t.Fatalf("%d deliveries, %v", len(pendingDeliveries), err)
 		}
 		wantContentAfterExpiry := func(want bool) {
 			t.Helper()
-			if err := errors.Join(f.eraseExpiredContent(t.Context()), f.deleteExpiredMessages(t.Context())); err != nil {
+			if err := errors.Join(f.eraseExpiredContent(t.Context()),
+				f.deleteExpiredMessages(t.Context())); err != nil {
 				t.Fatal(err)
 			}
 			if r, err := f.Get(t.Context(), "", event.ID); (err == nil && r.Body != "") != want {
@@ -63,7 +70,8 @@ func TestEventContentIsKeptUntilLastDeliveryFinishes(t *testing.T) {
 		wantContentAfterExpiry(true)
 		for i, d := range pendingDeliveries {
 			pendingDeliveries[i].Record.Status = message.Delivered
-			if err := f.RecordChanges(t.Context(), []sink.DeliveryChange{{Delivery: d, State: d.Record.State}}); err != nil {
+			if err := f.RecordChanges(t.Context(),
+				[]sink.DeliveryChange{{Delivery: d, State: d.Record.State}}); err != nil {
 				t.Fatal(err)
 			}
 			if i == 0 || i == len(pendingDeliveries)-2 {

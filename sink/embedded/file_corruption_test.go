@@ -112,7 +112,8 @@ func TestFlippedBitPreventsOpen(t *testing.T) {
 			if _, err := Open(cfg); err == nil || !strings.Contains(err.Error(), corruptPath) {
 				t.Errorf("%s: got error %v, want an error that names the file", corruptPath, err)
 			}
-			if contentAfter, err := os.ReadFile(corruptPath); err != nil || string(contentAfter) != string(corruptData) {
+			if contentAfter, err := os.ReadFile(corruptPath); err != nil ||
+				string(contentAfter) != string(corruptData) {
 				t.Errorf("%s was changed (%v)", corruptPath, err)
 			}
 			// As a control, open the corrupt database directly with Badger, without the store's
@@ -304,7 +305,9 @@ func TestMissingManifestPreventsOpen(t *testing.T) {
 		f.insert(f.newRecord(message.Message{Account: "a", Body: "x"}))
 		f.close() // Closing the store flushes the memtable to a table file.
 		manifest := filepath.Join(f.cfg.Dir, badger.ManifestFilename)
-		for _, breakManifest := range []func() error{func() error { return os.Rename(manifest, manifest+".away") }, func() error { return os.WriteFile(manifest, nil, 0o600) }} {
+		for _, breakManifest := range []func() error{func() error {
+			return os.Rename(manifest, manifest+".away")
+		}, func() error { return os.WriteFile(manifest, nil, 0o600) }} {
 			if err := breakManifest(); err != nil {
 				t.Fatal(err)
 			}
@@ -354,12 +357,15 @@ func TestTruncatedManifestPreventsOpen(t *testing.T) {
 			if want == "" && err != nil || want != "" && (err == nil || !strings.Contains(err.Error(), want)) {
 				t.Errorf("open: got error %v, want %q", err, want)
 			}
-			if remainingTables, _ := filepath.Glob(cfg.Dir + "/*.sst"); want != "" && len(remainingTables) != len(files) {
+			if remainingTables, _ := filepath.Glob(cfg.Dir + "/*.sst"); want != "" &&
+				len(remainingTables) != len(files) {
 				t.Errorf("a failed open changed the tables from %v to %v", files, remainingTables)
 			}
 		}
 		for _, size := range sizes[:2] {
-			checkOpen(func(dir string) error { return os.Truncate(filepath.Join(dir, badger.ManifestFilename), size) }, "manifest is truncated")
+			checkOpen(func(dir string) error {
+				return os.Truncate(filepath.Join(dir, badger.ManifestFilename), size)
+			}, "manifest is truncated")
 		}
 		copyTableAs := func(name string) func(dir string) error {
 			return func(dir string) error { return copyFile(filepath.Join(dir, name), largestFile(t, dir, "*.sst")) }

@@ -54,7 +54,8 @@ func (l *logBuffer) String() string {
 
 func newFixture(t testing.TB, configure func(*Config)) *fixture {
 	f := &fixture{t: t, freeBytes: 1 << 40, lastAcceptedAt: time.Now().Add(-time.Hour), log: new(logBuffer)}
-	f.cfg = Config{Dir: t.TempDir(), Settings: sink.Settings{IdempotencyTTL: 24 * time.Hour, MinFreeBytes: 512 << 20}, Logger: slog.New(slog.NewTextHandler(f.log, nil))}
+	f.cfg = Config{Dir: t.TempDir(), Settings: sink.Settings{IdempotencyTTL: 24 * time.Hour, MinFreeBytes: 512 << 20},
+		Logger: slog.New(slog.NewTextHandler(f.log, nil))}
 	f.cfg.measureFreeDiskBytes = func(string) (int64, error) {
 		f.mu.Lock()
 		defer f.mu.Unlock()
@@ -233,7 +234,8 @@ func (f *fixture) copyDirSimulatingCrash() string {
 			}
 		}
 		switch {
-		case errors.Is(err, fs.ErrNotExist) || err == nil && !(slices.Equal(f.fileNames(), fileNamesBefore) && bytes.Equal(f.readManifest(), manifest)):
+		case errors.Is(err, fs.ErrNotExist) ||
+			err == nil && !(slices.Equal(f.fileNames(), fileNamesBefore) && bytes.Equal(f.readManifest(), manifest)):
 			// Badger flushed a memtable while the files were being copied, so the copy may mix
 			// files from before and after the flush. A real crash could not leave such a mix, so
 			// copy the files again.

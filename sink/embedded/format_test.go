@@ -11,13 +11,17 @@ import (
 )
 
 func drawRecord(t *rapid.T) record {
-	m := message.Message{Account: rapid.String().Draw(t, "account"), Channel: message.ChannelWebhook, Body: rapid.String().Draw(t, "body")}
-	id := message.NewID(rapid.Uint64Range(0, 1<<48-1).Draw(t, "ms"), 1, rapid.Uint16Min(1).Draw(t, "node"), message.Normal, rapid.Uint64().Draw(t, "random"))
-	r := record{expiresAt: message.MaxNodeInstant, Record: message.Record{ID: id, Seq: rapid.Uint64().Draw(t, "seq"), Message: m,
-		State: message.State{Status: message.Failed, HoldReason: rapid.String().Draw(t, "hold reason")}}}
+	m := message.Message{Account: rapid.String().Draw(t, "account"), Channel: message.ChannelWebhook,
+		Body: rapid.String().Draw(t, "body")}
+	id := message.NewID(rapid.Uint64Range(0, 1<<48-1).Draw(t, "ms"), 1, rapid.Uint16Min(1).Draw(t, "node"),
+		message.Normal, rapid.Uint64().Draw(t, "random"))
+	r := record{expiresAt: message.MaxNodeInstant,
+		Record: message.Record{ID: id, Seq: rapid.Uint64().Draw(t, "seq"), Message: m,
+			State: message.State{Status: message.Failed, HoldReason: rapid.String().Draw(t, "hold reason")}}}
 	if rapid.Bool().Draw(t, "pending") {
 		r.Status, r.Destination = message.Queued, rapid.StringN(1, -1, -1).Draw(t, "destination")
-		r.dueAt, r.expiresAt = message.NodeInstant(rapid.Int64().Draw(t, "due")), message.NodeInstant(rapid.Int64().Draw(t, "expires"))
+		r.dueAt, r.expiresAt = message.NodeInstant(rapid.Int64().Draw(t, "due")),
+			message.NodeInstant(rapid.Int64().Draw(t, "expires"))
 	}
 	return r
 }
@@ -25,7 +29,8 @@ func drawRecord(t *rapid.T) record {
 // encodeSingleRecordBlock returns the key and data of a block that holds only r.
 func encodeSingleRecordBlock(r *record) (key, data []byte) {
 	ids := newIDRange(r.ID, r.ID)
-	return append([]byte{keyPrefixMessage}, ids[:]...), s2.Encode(nil, appendBlockEntry(nil, r.ID, appendRecord(nil, r)))
+	return append([]byte{keyPrefixMessage}, ids[:]...), s2.Encode(nil,
+		appendBlockEntry(nil, r.ID, appendRecord(nil, r)))
 }
 
 // TestChecksumDetectsCorruption checks that the checksum detects any flipped bit, any truncation,
@@ -75,7 +80,8 @@ func TestChecksumDetectsCorruption(t *testing.T) {
 				t.Errorf("%q: flipping bit %d was not detected", c.key, bit)
 			}
 			value[bit/8] ^= 1 << (bit % 8)
-			if _, err := verifyChecksum(c.key, value[:rapid.IntRange(0, len(value)-1).Draw(t, "cut")]); !isCorrupt(err) {
+			if _, err := verifyChecksum(c.key,
+				value[:rapid.IntRange(0, len(value)-1).Draw(t, "cut")]); !isCorrupt(err) {
 				t.Errorf("%q: truncation was not detected", c.key)
 			}
 			c.key[len(c.key)-1] ^= 1
@@ -88,8 +94,9 @@ func TestChecksumDetectsCorruption(t *testing.T) {
 
 // FuzzBlock checks that decoding arbitrary data returns records or an error, and never panics.
 func FuzzBlock(f *testing.F) {
-	r := record{Record: message.Record{ID: message.NewID(1, 1, 1, message.Normal, 1), Seq: 1, Message: message.Message{Account: "a", Channel: message.ChannelArchive},
-		State: message.State{Status: message.Stored}}}
+	r := record{Record: message.Record{ID: message.NewID(1, 1, 1, message.Normal, 1), Seq: 1,
+		Message: message.Message{Account: "a", Channel: message.ChannelArchive},
+		State:   message.State{Status: message.Stored}}}
 	key, data := encodeSingleRecordBlock(&r)
 	f.Add(data)
 	f.Add([]byte{})

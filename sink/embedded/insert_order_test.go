@@ -36,7 +36,8 @@ func TestSmallInsertWaitsForOnlyOneLargeInsert(t *testing.T) {
 func TestBacklogNeedsNoLookupsAfterAnotherAccountHasPassedIt(t *testing.T) {
 	id := func(ms uint64) message.ID { return message.NewID(ms, 0, 1, message.Normal, 0) }
 	h := highestIDs{id(1), map[string]*[message.NumPriorities]message.ID{}}
-	areNew := []bool{h.raise("campaign", id(1)), h.raise("quiet", id(9)), h.raise("campaign", id(2)), h.raise("campaign", id(2))}
+	areNew := []bool{h.raise("campaign", id(1)), h.raise("quiet", id(9)), h.raise("campaign", id(2)),
+		h.raise("campaign", id(2))}
 	if want := []bool{false, true, true, false}; !slices.Equal(areNew, want) {
 		t.Errorf("got %v, want %v", areNew, want)
 	}

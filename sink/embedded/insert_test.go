@@ -35,7 +35,8 @@ func TestInsertAllocatesLittlePerMessage(t *testing.T) {
 
 // realisticText returns n bytes of text that compresses about as well as real messages.
 func realisticText(rng *rand.Rand, n int) string {
-	vocabulary := []string{"your", "order", "has", "been", "shipped", "and", "will", "arrive", "tomorrow", "between", "code", "is", "please", "reply"}
+	vocabulary := []string{"your", "order", "has", "been", "shipped", "and", "will", "arrive", "tomorrow", "between",
+		"code", "is", "please", "reply"}
 	var b strings.Builder
 	for b.Len() < n {
 		fmt.Fprintf(&b, "%s %d ", vocabulary[rng.IntN(len(vocabulary))], rng.IntN(1000))
@@ -51,9 +52,13 @@ func makeBatches(n, size, body int) [][]message.Record {
 	for i := range out {
 		for range size {
 			seq++
-			m := message.Message{Account: fmt.Sprint("account-", rng.IntN(100)), Channel: message.ChannelArchive, Priority: message.Normal, Body: realisticText(rng, body)}
-			out[i] = append(out[i], message.Record{ID: message.NewID(ms+seq/4000, uint16(seq%4000), 1, m.Priority, rng.Uint64()), Seq: seq,
-				Message: m, State: message.State{Status: message.Accepted}})
+			m := message.Message{
+				Account: fmt.Sprint("account-", rng.IntN(100)), Channel: message.ChannelArchive,
+				Priority: message.Normal, Body: realisticText(rng, body),
+			}
+			out[i] = append(out[i],
+				message.Record{ID: message.NewID(ms+seq/4000, uint16(seq%4000), 1, m.Priority, rng.Uint64()), Seq: seq,
+					Message: m, State: message.State{Status: message.Accepted}})
 		}
 	}
 	return out

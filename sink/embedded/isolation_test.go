@@ -18,7 +18,8 @@ func openMeasuredStore(t *testing.T) sinktest.MeasuredStore {
 	cfg := Config{Dir: t.TempDir(), MemTableSize: 64 << 20, Format: sinktest.NewestFormat()}.withDefaults()
 	s := &measuredStore{newStore(cfg)}
 	s.applySettings(sink.Settings{})
-	db, err := badgerfile.Open(badgerOptions(cfg.Dir, cfg.MemTableSize).WithBlockSize(2<<10), s.logger, s.cancelFatalErrorCtx)
+	db, err := badgerfile.Open(badgerOptions(cfg.Dir, cfg.MemTableSize).WithBlockSize(2<<10), s.logger,
+		s.cancelFatalErrorCtx)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -40,7 +40,8 @@ func TestBuildingBadgerTableUsesBoundedMemory(t *testing.T) {
 		allocatedBytes := after.TotalAlloc - before.TotalAlloc
 		t.Logf("%d MiB for a table of %d MiB", allocatedBytes>>20, messages*size>>20)
 		if allocatedBytes > 5*messages*size {
-			t.Errorf("allocated %d MiB for a table of %d MiB, want at most five times the table size", allocatedBytes>>20, messages*size>>20)
+			t.Errorf("allocated %d MiB for a table of %d MiB, want at most five times the table size",
+				allocatedBytes>>20, messages*size>>20)
 		}
 	})
 }

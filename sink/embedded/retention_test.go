@@ -37,14 +37,16 @@ func TestRetentionDeletesOnlyExpiredMessages(t *testing.T) {
 			ownerByIdempotencyKey := make(map[string]message.Record)
 			for _, age := range ages {
 				f.lastAcceptedAt = now.Add(-time.Duration(age)*time.Minute + 30*time.Second)
-				m := message.Message{Account: rapid.SampledFrom([]string{"a", "ab"}).Draw(t, "account"), ClientRef: rapid.SampledFrom([]string{"", "r"}).Draw(t, "ref"),
+				m := message.Message{Account: rapid.SampledFrom([]string{"a", "ab"}).Draw(t, "account"),
+					ClientRef:      rapid.SampledFrom([]string{"", "r"}).Draw(t, "ref"),
 					IdempotencyKey: rapid.SampledFrom([]string{"", "k", "bk"}).Draw(t, "key"), Body: "hello"}
 				if rapid.IntRange(0, 9).Draw(t, "gap") == 0 {
 					f.seq += 700
 				}
 				r := f.insert(f.newRecord(m))[0]
 				accountAndKey := m.Account + "\x00" + m.IdempotencyKey
-				if c, ok := ownerByIdempotencyKey[accountAndKey]; m.IdempotencyKey != "" && r.Status == message.Stored && (!ok || r.AcceptedAt().After(c.AcceptedAt())) {
+				if c, ok := ownerByIdempotencyKey[accountAndKey]; m.IdempotencyKey != "" &&
+					r.Status == message.Stored && (!ok || r.AcceptedAt().After(c.AcceptedAt())) {
 					ownerByIdempotencyKey[accountAndKey] = r
 				}
 				if now.Sub(r.AcceptedAt()) > limit {
@@ -86,7 +88,8 @@ func TestRetentionDeletesOnlyExpiredMessages(t *testing.T) {
 					t.Errorf("record (-want +got):\n%s", diff)
 				}
 			}
-			if counts := f.countMessages(); f.seq > 0 && counts != (sink.MessageCounts{Stored: uint64(len(unexpired)), Final: uint64(len(unexpired))}) {
+			if counts := f.countMessages(); f.seq > 0 &&
+				counts != (sink.MessageCounts{Stored: uint64(len(unexpired)), Final: uint64(len(unexpired))}) {
 				t.Errorf("counts = %+v, want %d", counts, len(unexpired))
 			}
 			f.deleteAll()
@@ -98,7 +101,8 @@ func TestRetentionDeletesOnlyExpiredMessages(t *testing.T) {
 func (f *fixture) recentUsage(now time.Time) (usageCounts []message.UsageCount) {
 	f.t.Helper()
 	for _, account := range []string{"a", "ab"} {
-		counts, err := f.Usage(context.Background(), message.UsageQuery{Account: account, From: now.Add(-96 * time.Hour), To: now.Add(24 * time.Hour)})
+		counts, err := f.Usage(context.Background(),
+			message.UsageQuery{Account: account, From: now.Add(-96 * time.Hour), To: now.Add(24 * time.Hour)})
 		if err != nil {
 			f.t.Fatalf("usage: %v", err)
 		}
@@ -224,10 +228,12 @@ func TestRetentionGapsAreNotReportedAsMissing(t *testing.T) {
 		// before the old cutoff have already been deleted.
 		f.applySettings(sink.Settings{Retention: 90 * 24 * time.Hour})
 		if laterCutoff, err := f.RetentionCutoff(t.Context()); err != nil || time.Since(laterCutoff) > 25*time.Hour {
-			t.Errorf("after extending the retention, RetentionCutoff() = %v, %v, want about a day ago", laterCutoff, err)
+			t.Errorf("after extending the retention, RetentionCutoff() = %v, %v, want about a day ago",
+				laterCutoff, err)
 		}
 		firstSeq, err := f.FirstSequenceSince(t.Context(), 1, cutoff)
-		if missing, missingErr := f.MissingSequences(t.Context(), 1, firstSeq, f.seq, 100); err != nil || missingErr != nil || len(missing) > 0 {
+		if missing, missingErr := f.MissingSequences(t.Context(), 1, firstSeq, f.seq, 100); err != nil ||
+			missingErr != nil || len(missing) > 0 {
 			t.Errorf("starting at %d, got missing %v (%v, %v), want none", firstSeq, missing, err, missingErr)
 		}
 	})
@@ -238,7 +244,9 @@ func TestRetentionGapsAreNotReportedAsMissing(t *testing.T) {
 func TestRetentionRunsWhenDiskIsFull(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		f := newFixture(t, func(c *Config) { c.Retention, c.IdempotencyTTL, c.MinFreeBytes = 24*time.Hour, time.Hour, 100<<20 })
+		f := newFixture(t, func(c *Config) {
+			c.Retention, c.IdempotencyTTL, c.MinFreeBytes = 24*time.Hour, time.Hour, 100<<20
+		})
 		f.lastAcceptedAt = time.Now().Add(-48 * time.Hour)
 		f.insert(f.newRecord(message.Message{Body: "hello"}))
 		f.setFreeBytes(99 << 20)
@@ -287,7 +295,9 @@ func TestVerificationFindsLostMessages(t *testing.T) {
 		}
 		lost := []uint64{1, 2, 1023, 1024, 1500, 3000}
 		for _, seq := range lost[1:] {
-			f.editBlock([]byte{keyPrefixMessage}, batch[seq-1].ID, func(txn *badger.Txn, key []byte) error { return txn.Delete(key) })
+			f.editBlock([]byte{keyPrefixMessage}, batch[seq-1].ID, func(txn *badger.Txn, key []byte) error {
+				return txn.Delete(key)
+			})
 		}
 		f.corruptBlock([]byte{keyPrefixMessage}, batch[0].ID)
 		if diff := cmp.Diff(lost, f.missingSeqs()); diff != "" {
@@ -300,7 +310,8 @@ func TestVerificationFindsLostMessages(t *testing.T) {
 			counts, err := f.CountInSequenceRange(context.Background(), 1, from, from+499)
 			missing, missingErr := f.MissingSequences(context.Background(), 1, from, from+499, 500)
 			if err != nil || missingErr != nil || counts.Stored+uint64(len(missing)) != 500 {
-				t.Errorf("range starting at %d: %d stored and %d missing, want 500 in total (%v, %v)", from, counts.Stored, len(missing), err, missingErr)
+				t.Errorf("range starting at %d: %d stored and %d missing, want 500 in total (%v, %v)",
+					from, counts.Stored, len(missing), err, missingErr)
 			}
 		}
 	})
@@ -316,14 +327,18 @@ func TestInsertReplacesCorruptMessage(t *testing.T) {
 		first := f.insert(f.newRecord(message.Message{Account: "a", IdempotencyKey: "k", Body: "hello"}))
 		f.insert(f.newRecord(message.Message{Account: "a"}))
 		f.corruptBlock([]byte{keyPrefixMessage}, first[0].ID)
-		f.updateBadgerDirectly(func(txn *badger.Txn) error { return txn.Set(idempotencyIndexKey("a", "k"), []byte("rubbish")) })
+		f.updateBadgerDirectly(func(txn *badger.Txn) error {
+			return txn.Set(idempotencyIndexKey("a", "k"), []byte("rubbish"))
+		})
 		replayedRecord := first[0]
 		replayedRecord.State = message.State{Status: message.Accepted}
-		results, err := f.Insert(context.Background(), []message.Record{replayedRecord, f.newRecord(message.Message{Account: "a", IdempotencyKey: "k"})})
+		results, err := f.Insert(context.Background(),
+			[]message.Record{replayedRecord, f.newRecord(message.Message{Account: "a", IdempotencyKey: "k"})})
 		if err != nil {
 			t.Fatalf("insert: %v", err)
 		}
-		if results[0].Outcome != sink.InsertStored || results[1].Outcome != sink.InsertDuplicateKey || results[1].State.DuplicateOf != replayedRecord.ID {
+		if results[0].Outcome != sink.InsertStored || results[1].Outcome != sink.InsertDuplicateKey ||
+			results[1].State.DuplicateOf != replayedRecord.ID {
 			t.Errorf("results = %+v", results)
 		}
 		if got := f.missingSeqs(); len(got) > 0 {
@@ -342,12 +357,17 @@ func TestUsageCountersAndUnmatchedReportsExpire(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, func(c *Config) { c.Retention = 24 * time.Hour })
 		f.insert(f.newRecord(message.Message{}))
-		report := message.Report{Channel: message.ChannelWhatsApp, ProviderID: "x", Status: message.Delivered, At: time.Now()}
+		report := message.Report{
+			Channel: message.ChannelWhatsApp, ProviderID: "x", Status: message.Delivered, At: time.Now(),
+		}
 		if err := f.ApplyReports(context.Background(), []message.Report{report}); err != nil {
 			t.Fatalf("report: %v", err)
 		}
 		f.updateBadgerDirectly(func(txn *badger.Txn) error {
-			for kind, want := range map[byte]time.Duration{keyPrefixUsage: sink.UsageRetention + 24*time.Hour, keyPrefixUnmatchedReport: sink.UnmatchedReportRetention, keyPrefixMessage: 0} {
+			for kind, want := range map[byte]time.Duration{
+				keyPrefixUsage:           sink.UsageRetention + 24*time.Hour,
+				keyPrefixUnmatchedReport: sink.UnmatchedReportRetention, keyPrefixMessage: 0,
+			} {
 				for item := range scanPrefix(context.Background(), txn, []byte{kind}, nil) {
 					ttl := time.Until(time.Unix(int64(item.ExpiresAt()), 0))
 					if want == 0 && item.ExpiresAt() != 0 || want != 0 && (ttl > want || ttl < want-time.Hour) {
@@ -383,11 +403,15 @@ func TestExpiredContentIsErasedButRecordIsKept(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, nil)
-		corruptRecords := f.insert(f.newRecord(message.Message{Body: "hello", ContentExpiresAt: time.Now().Add(-2 * time.Hour)}))
+		corruptRecords := f.insert(
+			f.newRecord(message.Message{Body: "hello", ContentExpiresAt: time.Now().Add(-2 * time.Hour)}))
 		f.corruptBlock([]byte{keyPrefixMessage}, corruptRecords[0].ID)
 		var records []message.Record
 		for i := range 600 { // enough messages to fill several blocks
-			m := message.Message{To: "ann", Body: "hello", ClientRef: "r", IdempotencyKey: fmt.Sprint(i), ContentExpiresAt: time.Now().Add(time.Duration(i%3-1) * time.Hour).UTC().Truncate(time.Millisecond)}
+			m := message.Message{
+				To: "ann", Body: "hello", ClientRef: "r", IdempotencyKey: fmt.Sprint(i),
+				ContentExpiresAt: time.Now().Add(time.Duration(i%3-1) * time.Hour).UTC().Truncate(time.Millisecond),
+			}
 			r := f.newRecord(m)
 			r.Attempts = []message.Attempt{{Number: 1, Outcome: "temporary_failure", Response: "hello"}}
 			records = append(records, r)
@@ -408,8 +432,10 @@ func TestExpiredContentIsErasedButRecordIsKept(t *testing.T) {
 		if diff := cmp.Diff(records, page.Records); diff != "" || err != nil {
 			t.Errorf("%v, (-want +got):\n%s", err, diff)
 		}
-		if reusedKeyRecords := f.insert(f.newRecord(message.Message{IdempotencyKey: "0"})); reusedKeyRecords[0].DuplicateOf != records[0].ID {
-			t.Errorf("reusing the key of a message whose content was erased gives %v, want duplicate", reusedKeyRecords[0].Status)
+		if reusedKeyRecords := f.insert(
+			f.newRecord(message.Message{IdempotencyKey: "0"})); reusedKeyRecords[0].DuplicateOf != records[0].ID {
+			t.Errorf("reusing the key of a message whose content was erased gives %v, want duplicate",
+				reusedKeyRecords[0].Status)
 		}
 	})
 }

@@ -46,12 +46,18 @@ func TestSalvageRecoversMostMessages(t *testing.T) {
 			salvagedFixture.cfg.Dir = dir
 			salvagedFixture.open()
 			lostSeqs := salvagedFixture.missingSeqs()
-			if keyCounts := salvagedFixture.countEntriesByKeyPrefix(); keyCounts[keyPrefixMessage] != messages+2-len(lostSeqs) || keyCounts[prefixAccountIndex] != keyCounts[keyPrefixMessage] || len(lostSeqs) > messages/4 {
-				t.Errorf("%s, byte %d: %d missing, %d stored and %d indexed", pattern, offset, len(lostSeqs), keyCounts[keyPrefixMessage], keyCounts[prefixAccountIndex])
+			if keyCounts := salvagedFixture.countEntriesByKeyPrefix(); keyCounts[keyPrefixMessage] != messages+
+				2-len(lostSeqs) || keyCounts[prefixAccountIndex] != keyCounts[keyPrefixMessage] ||
+				len(lostSeqs) > messages/4 {
+				t.Errorf("%s, byte %d: %d missing, %d stored and %d indexed",
+					pattern, offset, len(lostSeqs), keyCounts[keyPrefixMessage], keyCounts[prefixAccountIndex])
 			}
 			backlogs, _, err := salvagedFixture.Backlog(t.Context())
-			if pendingSurvived := len(lostSeqs) == 0 || lostSeqs[len(lostSeqs)-1] != f.seq; err != nil || pendingSurvived && (len(backlogs) != 1 || backlogs[0].ReadyCount != 1) || !salvagedFixture.Ownership().DeliveryPaused {
-				t.Errorf("%s, byte %d: backlog %+v, paused: %v (%v)", pattern, offset, backlogs, salvagedFixture.Ownership().DeliveryPaused, err)
+			if pendingSurvived := len(lostSeqs) == 0 || lostSeqs[len(lostSeqs)-1] != f.seq; err != nil ||
+				pendingSurvived && (len(backlogs) != 1 || backlogs[0].ReadyCount != 1) ||
+				!salvagedFixture.Ownership().DeliveryPaused {
+				t.Errorf("%s, byte %d: backlog %+v, paused: %v (%v)",
+					pattern, offset, backlogs, salvagedFixture.Ownership().DeliveryPaused, err)
 			}
 			t.Logf("%s, byte %d: %d of %d lost", pattern, offset, len(lostSeqs), messages+2)
 			salvagedFixture.close()

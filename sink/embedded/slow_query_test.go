@@ -22,8 +22,9 @@ import (
 // be slow.
 func TestSlowQueriesAreCountedAndLogged(t *testing.T) {
 	var log bytes.Buffer
-	s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{SlowQueryThreshold: time.Nanosecond}, corruptionCheckTimeout: time.Hour,
-		Logger: slog.New(slog.NewTextHandler(&log, nil)), Registerer: prometheus.NewPedanticRegistry()})
+	s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{SlowQueryThreshold: time.Nanosecond},
+		corruptionCheckTimeout: time.Hour,
+		Logger:                 slog.New(slog.NewTextHandler(&log, nil)), Registerer: prometheus.NewPedanticRegistry()})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -39,7 +40,8 @@ func TestSlowQueriesAreCountedAndLogged(t *testing.T) {
 	if queryAndCountSlow() != 2 {
 		t.Errorf("got %v slow queries, want 2", testutil.ToFloat64(s.metrics.SlowQueries.WithLabelValues("get")))
 	}
-	if text := log.String(); strings.Count(text, `msg="slow query" query=get duration_ms=`) != 1 || strings.Contains(text, "acme") {
+	if text := log.String(); strings.Count(text, `msg="slow query" query=get duration_ms=`) != 1 ||
+		strings.Contains(text, "acme") {
 		t.Errorf("want one slow query entry without the account, got:\n%s", text)
 	}
 	settings := s.Settings()

@@ -39,13 +39,15 @@ func TestMain(m *testing.M) {
 func TestStoreConformance(t *testing.T) {
 	t.Parallel()
 	sinktest.RunStoreSuite(t, func(t *testing.T, hooks sink.StoreHooks) sinktest.QueueStore {
-		s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{IdempotencyTTL: time.Minute}, Hooks: hooks, searchTimeout: -1,
-			Format: sinktest.NewestFormat()})
+		s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{IdempotencyTTL: time.Minute}, Hooks: hooks,
+			searchTimeout: -1,
+			Format:        sinktest.NewestFormat()})
 		if err != nil {
 			t.Fatal(err)
 		}
 		return s
-	}, sinktest.WithIdempotencyTTL(time.Minute), sinktest.WithUnstorableRecord(func(r *message.Record) { r.Body = strings.Repeat("é", MaxRecordBytes) }))
+	}, sinktest.WithIdempotencyTTL(time.Minute),
+		sinktest.WithUnstorableRecord(func(r *message.Record) { r.Body = strings.Repeat("é", MaxRecordBytes) }))
 }
 
 func openQueueStore(t *testing.T, hooks sink.StoreHooks) sinktest.QueueStore {
@@ -108,7 +110,9 @@ func TestInsertsAreDurable(t *testing.T) {
 		for i := range 6 {
 			var batch []message.Record
 			for j := range 100 {
-				batch = append(batch, f.newRecord(message.Message{ClientRef: "ref", IdempotencyKey: fmt.Sprint(j), Body: strings.Repeat("x", 1000)}))
+				batch = append(batch, f.newRecord(message.Message{
+					ClientRef: "ref", IdempotencyKey: fmt.Sprint(j), Body: strings.Repeat("x", 1000),
+				}))
 			}
 			want = append(want, f.insert(batch...)...)
 			switch i % 3 {
@@ -154,7 +158,8 @@ func TestReinsertedMessagesAreRecognizedAsExisting(t *testing.T) {
 			}
 			for i, r := range results {
 				if r.Outcome != want || r.State.Status != message.Stored {
-					t.Fatalf("%s, message %d is %v and %v, want %v", when, batch[i].Seq, r.Outcome, r.State.Status, want)
+					t.Fatalf("%s, message %d is %v and %v, want %v",
+						when, batch[i].Seq, r.Outcome, r.State.Status, want)
 				}
 			}
 		}
@@ -162,7 +167,8 @@ func TestReinsertedMessagesAreRecognizedAsExisting(t *testing.T) {
 		checkInsertOutcome("again", inOrderRecords, sink.InsertAlreadyStored)
 		f.reopen()
 		checkInsertOutcome("late", lateRecords[:50], sink.InsertStored)
-		checkInsertOutcome("after a restart", append(slices.Clone(lateRecords[:50]), inOrderRecords...), sink.InsertAlreadyStored)
+		checkInsertOutcome("after a restart", append(slices.Clone(lateRecords[:50]), inOrderRecords...),
+			sink.InsertAlreadyStored)
 		checkInsertOutcome("the rest", lateRecords[50:], sink.InsertStored)
 		if got := f.countMessages(); got.Stored != 400 {
 			t.Errorf("%d are stored, want 400", got.Stored)
@@ -181,7 +187,8 @@ func TestLargeBatchIsStoredCompletely(t *testing.T) {
 			batch = append(batch, f.newRecord(message.Message{Body: strings.Repeat(string(rune('a'+i)), 256<<10)}))
 		}
 		for i := range 6_000 {
-			batch = append(batch, f.newRecord(message.Message{Account: fmt.Sprint(i % 7), ClientRef: "r", IdempotencyKey: fmt.Sprint(i)}))
+			batch = append(batch,
+				f.newRecord(message.Message{Account: fmt.Sprint(i % 7), ClientRef: "r", IdempotencyKey: fmt.Sprint(i)}))
 		}
 		f.insert(batch...)
 		// The store keeps one usage key per account and day, and the batch may span midnight.
@@ -189,7 +196,10 @@ func TestLargeBatchIsStoredCompletely(t *testing.T) {
 		for _, r := range batch {
 			usageKeys[r.Account+r.AcceptedAt().UTC().Format(time.DateOnly)] = true
 		}
-		want := map[byte]int{'x': 1, keyPrefixMessage: len(batch), prefixAccountIndex: len(batch), keyPrefixIdempotencyKey: 6_000, keyPrefixClientRef: 6_000, keyPrefixAccountClientRef: 6_000, keyPrefixUsage: len(usageKeys)}
+		want := map[byte]int{
+			'x': 1, keyPrefixMessage: len(batch), prefixAccountIndex: len(batch), keyPrefixIdempotencyKey: 6_000,
+			keyPrefixClientRef: 6_000, keyPrefixAccountClientRef: 6_000, keyPrefixUsage: len(usageKeys),
+		}
 		if diff := cmp.Diff(want, f.countEntriesByKeyPrefix()); diff != "" {
 			t.Errorf("keys (-want +got):\n%s", diff)
 		}
@@ -206,7 +216,8 @@ func TestIdempotencyKeysOfDifferentAccountsDoNotCollide(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, nil)
 		var batch []message.Record
-		for _, m := range []message.Message{{Account: "a", IdempotencyKey: "bc", ClientRef: "bc"}, {Account: "ab", IdempotencyKey: "c", ClientRef: "c"},
+		for _, m := range []message.Message{{Account: "a", IdempotencyKey: "bc", ClientRef: "bc"},
+			{Account: "ab", IdempotencyKey: "c", ClientRef: "c"},
 			{Account: "abc", IdempotencyKey: "\x00", ClientRef: "c"}, {Account: "a\x00", IdempotencyKey: "c"}} {
 			batch = append(batch, f.newRecord(m))
 		}
@@ -260,9 +271,11 @@ func TestInsertsAreRejectedWhenBadgerHasTooManyTables(t *testing.T) {
 		f.lastAcceptedAt = time.Now().Add(-48 * time.Hour)
 		var err error
 		for err == nil {
-			_, err = f.Insert(t.Context(), []message.Record{f.newRecord(message.Message{Body: incompressibleText(100_000)})})
+			_, err = f.Insert(t.Context(),
+				[]message.Record{f.newRecord(message.Message{Body: incompressibleText(100_000)})})
 		}
-		if !errors.As(err, new(*sink.UnavailableError)) || !strings.Contains(err.Error(), "LimitNOFILE") || f.tableCount() < 3 {
+		if !errors.As(err, new(*sink.UnavailableError)) || !strings.Contains(err.Error(), "LimitNOFILE") ||
+			f.tableCount() < 3 {
 			t.Fatalf("with %d tables: %v", f.tableCount(), err)
 		}
 	})
@@ -353,7 +366,8 @@ func TestCloseUnderLoadKeepsAcknowledgedInserts(t *testing.T) {
 						if n == 10*i {
 							cancel()
 						}
-						if _, err := f.List(context.Background(), message.Query{Limit: 100}); err != nil && !errors.Is(err, message.ErrClosed) {
+						if _, err := f.List(context.Background(), message.Query{Limit: 100}); err != nil &&
+							!errors.Is(err, message.ErrClosed) {
 							t.Errorf("list: %v", err)
 						}
 					}
@@ -423,7 +437,8 @@ func TestCommitFailsIfBadgerLogsSyncError(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer writer.close()
-		if _, err := f.Store.insertOne(context.Background(), writer, &record{Record: f.newRecord(message.Message{})}, time.Now()); err != nil {
+		if _, err := f.Store.insertOne(context.Background(), writer, &record{Record: f.newRecord(message.Message{})},
+			time.Now()); err != nil {
 			t.Fatal(err)
 		}
 		f.db.Load().Opts().Logger.Errorf("Error while curlf sync: %v\n", errors.New("input/output error"))
@@ -446,7 +461,8 @@ func TestCommitContinuesAfterContextIsCanceled(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := f.Store.insertOne(t.Context(), writer, &record{Record: f.newRecord(message.Message{})}, time.Now()); err != nil {
+		if _, err := f.Store.insertOne(t.Context(), writer, &record{Record: f.newRecord(message.Message{})},
+			time.Now()); err != nil {
 			t.Fatal(err)
 		}
 		for range scanBlocks(t.Context(), writer.snapshot.txn, message.ID{}) {
@@ -479,7 +495,9 @@ func TestOpenRejectsOtherFormatVersions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, nil)
 		for _, format := range []byte{formatVersion - 1, formatVersion + 1} {
-			f.updateBadgerDirectly(func(txn *badger.Txn) error { return txn.Set(checkpointKey, addChecksum(checkpointKey, []byte{format})) })
+			f.updateBadgerDirectly(func(txn *badger.Txn) error {
+				return txn.Set(checkpointKey, addChecksum(checkpointKey, []byte{format}))
+			})
 			dir := f.copyDirSimulatingCrash()
 			if _, err := Open(Config{Dir: dir}); !errors.Is(err, compat.ErrIncompatible) || isCorrupt(err) {
 				t.Errorf("open format %d: error %v, want ErrIncompatible", format, err)

@@ -54,7 +54,8 @@ func (f *fixture) markDue(limit int) (ids []message.ID, nextDue time.Duration) {
 func (f *fixture) wantTimeKeys(ungroupedDue, groupedDue, ungroupedExpiry, groupedExpiry int) {
 	f.t.Helper()
 	n := f.countEntriesByKeyPrefix()
-	got := []int{n[keyPrefixDeferredDelivery], n[keyPrefixDeferredByGroup], n[keyPrefixDeliveryExpiry], n[keyPrefixExpiryByGroup]}
+	got := []int{n[keyPrefixDeferredDelivery], n[keyPrefixDeferredByGroup], n[keyPrefixDeliveryExpiry],
+		n[keyPrefixExpiryByGroup]}
 	if want := []int{ungroupedDue, groupedDue, ungroupedExpiry, groupedExpiry}; !slices.Equal(got, want) {
 		f.t.Errorf("the indexes t, T, o and O have %v keys, want %v", got, want)
 	}
@@ -96,7 +97,9 @@ func TestDeliveriesFromBeforeFinalizationStayDue(t *testing.T) {
 		f.reopen()
 		backlogs, _, err := f.Backlog(t.Context())
 		for _, b := range backlogs {
-			if want := map[string][2]int{"campaign": {10, 10}, "bystander": {1, 0}}[b.Account]; [2]int{b.DeferredCount, b.ScheduledCount} != want {
+			if want := map[string][2]int{"campaign": {10, 10}, "bystander": {1, 0}}[b.Account]; [2]int{
+				b.DeferredCount, b.ScheduledCount,
+			} != want {
 				t.Errorf("got %+v, want %v deferred and scheduled", b, want)
 			}
 		}
@@ -146,7 +149,10 @@ func TestDeliveryStaysDueIfMarkingFails(t *testing.T) {
 		f.schedule("account", 3, time.Minute)
 		time.Sleep(time.Minute)
 		ctx, cancel := context.WithCancel(t.Context())
-		f.Store.cfg.Hooks.Router = sinktest.Router{CallbackOf: func(*message.Record) *message.Record { cancel(); return nil }}
+		f.Store.cfg.Hooks.Router = sinktest.Router{CallbackOf: func(*message.Record) *message.Record {
+			cancel()
+			return nil
+		}}
 		if _, _, err := f.MarkDueDeliveriesReady(ctx, 10); !errors.Is(err, context.Canceled) {
 			t.Fatalf("got %v, want the transaction to be abandoned", err)
 		}

@@ -72,7 +72,8 @@ func TestResponseClassification(t *testing.T) {
 			id       string
 		}{
 			{Settings{}, 204, "", sink.OutcomeSent, ""},
-			{Settings{MessageIDPointer: "/a/1/id"}, 201, `{"id": 1, "a": [{"id": 2}, {"x": "id", "id": 9007199254740993}]}`,
+			{Settings{MessageIDPointer: "/a/1/id"}, 201,
+				`{"id": 1, "a": [{"id": 2}, {"x": "id", "id": 9007199254740993}]}`,
 				sink.OutcomeSent, "9007199254740993"},
 			{Settings{MessageIDPointer: "/id"}, 200, `<html>`, sink.OutcomeSent, ""},
 			{slackSettings, 200, `{"ok": true, "ts": "1.2"}`, sink.OutcomeSent, "1.2"},
@@ -100,11 +101,13 @@ func TestResponseClassification(t *testing.T) {
 			{withRules(failIfCode7), 500, `{"code": 7}`, sink.OutcomeUnknown, ""},
 			{withRules(failIfCode7), 200, `{"code": 7}`, sink.OutcomeSent, ""},
 			// The first rule that matches wins.
-			{withRules(Rule{Status: "400", Outcome: "retry"}, failIfCode7), 400, `{"code": 7}`, sink.OutcomeTemporaryFailure, ""},
+			{withRules(Rule{Status: "400", Outcome: "retry"}, failIfCode7), 400, `{"code": 7}`,
+				sink.OutcomeTemporaryFailure, ""},
 			// A rule with the outcome "sent" for a non-2xx status does not change how a 2xx
 			// response is classified.
 			{withRules(Rule{Status: "3xx", Outcome: "sent"}), 302, "", sink.OutcomeSent, ""},
-			{withRules(Rule{Status: "409", Pointer: "/ok", Values: []string{"true"}, Outcome: "sent"}), 200, "", sink.OutcomeSent, ""},
+			{withRules(Rule{Status: "409", Pointer: "/ok", Values: []string{"true"}, Outcome: "sent"}), 200, "",
+				sink.OutcomeSent, ""},
 		} {
 			var requestCount atomic.Int32
 			channel := newTestChannel(t, c.settings, func(w http.ResponseWriter, _ *http.Request) {
@@ -150,7 +153,8 @@ func TestIncompleteResponseOutcomeDependsOnWhetherRequestWasSent(t *testing.T) {
 		if got := send(newTestChannel(t, Settings{}, sendTruncatedResponse)); got != sink.OutcomeSent {
 			t.Errorf("truncated 200: got %v, want sent", got)
 		}
-		if got := send(newTestChannel(t, Settings{Rules: []Rule{ruleSentIfOK}}, sendTruncatedResponse)); got != sink.OutcomeUnknown {
+		if got := send(newTestChannel(t, Settings{Rules: []Rule{ruleSentIfOK}},
+			sendTruncatedResponse)); got != sink.OutcomeUnknown {
 			t.Errorf("truncated 200 with a rule that reads the body: got %v, want unknown", got)
 		}
 
@@ -167,7 +171,8 @@ func TestIncompleteResponseOutcomeDependsOnWhetherRequestWasSent(t *testing.T) {
 				}
 			})
 			if a, b := send(c), send(c); a != sink.OutcomeSent || b != sink.OutcomeUnknown || requests.Load() != 2 {
-				t.Errorf("%s with a lost response: got %v, then %v, after %d requests; want sent, unknown, 2", name, a, b, requests.Load())
+				t.Errorf("%s with a lost response: got %v, then %v, after %d requests; want sent, unknown, 2",
+					name, a, b, requests.Load())
 			}
 		}
 
@@ -247,16 +252,19 @@ func TestHardcodedAPIKeyEchoedByProviderIsRedacted(t *testing.T) {
 		for key, s := range map[string]Settings{
 			"pasted":   {URL: "/hooks/T01/pasted/{{urlquery .To}}"},
 			"pas+ted/": {URL: "/?message={{urlquery .Body}}&key=pas%2Bted%2F&channel=sms"},
-			"AC4711":   {Username: "AC4711", Headers: map[string]message.Secret{"X-Auth": `{{basic .Username .Token}}`}},
-			"PASTED":   {Headers: map[string]message.Secret{"X-Auth": `{{basic "me" "PASTED"}}`}},
-			"Pasted":   {Headers: map[string]message.Secret{"X-Auth": `user="me", key="Pasted"`}},
+			"AC4711": {Username: "AC4711",
+				Headers: map[string]message.Secret{"X-Auth": `{{basic .Username .Token}}`}},
+			"PASTED": {Headers: map[string]message.Secret{"X-Auth": `{{basic "me" "PASTED"}}`}},
+			"Pasted": {Headers: map[string]message.Secret{"X-Auth": `user="me", key="Pasted"`}},
 		} {
 			c := newTestChannel(t, s, func(w http.ResponseWriter, _ *http.Request) {
 				http.Error(w, errorPrefix+key, http.StatusBadRequest)
 			})
 			_, err := c.Send(t.Context(), newDelivery("+4915112345678", "Hello"))
-			if f := sink.AsDeliveryError(err); f.ResponseExcerpt != errorPrefix+"…" || strings.Contains(err.Error(), key) {
-				t.Errorf("%s: got excerpt %q and error %q, want the key redacted from both", key, f.ResponseExcerpt, err)
+			if f := sink.AsDeliveryError(err); f.ResponseExcerpt != errorPrefix+"…" ||
+				strings.Contains(err.Error(), key) {
+				t.Errorf("%s: got excerpt %q and error %q, want the key redacted from both",
+					key, f.ResponseExcerpt, err)
 			}
 		}
 	})
@@ -318,9 +326,14 @@ func TestMessageFieldsCannotInjectIntoRequest(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		s := Settings{URL: "/users/{{urlquery .To}}/send",
 			Headers: map[string]message.Secret{"X-Text": "{{.Body}}"}}
-		c := newTestChannel(t, s, func(_ http.ResponseWriter, r *http.Request) { t.Errorf("unexpected request to %s", r.URL) })
-		for _, d := range []*sink.Delivery{newDelivery("..", "a"), newDelivery("../admin", "a"), newDelivery("a", "b\r\nX-Admin: 1")} {
-			if _, err := c.Send(t.Context(), d); sink.OutcomeOf(sink.AsDeliveryError(err)) != sink.OutcomePermanentFailure {
+		c := newTestChannel(t, s, func(_ http.ResponseWriter, r *http.Request) {
+			t.Errorf("unexpected request to %s", r.URL)
+		})
+		for _, d := range []*sink.Delivery{
+			newDelivery("..", "a"), newDelivery("../admin", "a"), newDelivery("a", "b\r\nX-Admin: 1"),
+		} {
+			if _, err := c.Send(t.Context(),
+				d); sink.OutcomeOf(sink.AsDeliveryError(err)) != sink.OutcomePermanentFailure {
 				t.Errorf("%q, %q: %v", d.Record.To, d.Record.Body, err)
 			}
 		}

@@ -213,7 +213,8 @@ func noResponseError(ctx context.Context, err error, mayHaveSent bool, secrets [
 	case mayHaveSent:
 		classification = noResponseFailure
 	}
-	return classification.AdjustForMissingResponse(ctx, err, "The provider did not respond in time.").ToErrorWithoutResponse(cause)
+	return classification.AdjustForMissingResponse(ctx, err, "The provider did not respond in time.").
+		ToErrorWithoutResponse(cause)
 }
 
 // jsonValueAt returns the first result of jsonValuesAt, or "" if there is none.

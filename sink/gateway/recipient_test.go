@@ -26,9 +26,13 @@ func TestRecipientMustBeSingleAndCanonical(t *testing.T) {
 		normalized: map[string]string{"+4915112345678": "+4915112345678"},
 		invalid:    []string{"+15017122661"},
 	}, {
-		format:     RecipientFormat{Kind: "email"},
-		normalized: map[string]string{"Ann@Bücher.example": "Ann@xn--bcher-kva.example", `"ann"@example.org`: "ann@example.org"},
-		invalid:    []string{"ann@example.org,bob@example.org", "ann@example.org bob@example.org", "Ann <ann@example.org>", "ann"},
+		format: RecipientFormat{Kind: "email"},
+		normalized: map[string]string{
+			"Ann@Bücher.example": "Ann@xn--bcher-kva.example", `"ann"@example.org`: "ann@example.org",
+		},
+		invalid: []string{
+			"ann@example.org,bob@example.org", "ann@example.org bob@example.org", "Ann <ann@example.org>", "ann",
+		},
 	}, {
 		format:     RecipientFormat{Kind: "id"},
 		normalized: map[string]string{"dQw4:APA91b-x_Y": "dQw4:APA91b-x_Y"},

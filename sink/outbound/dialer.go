@@ -78,7 +78,8 @@ func (d *Dialer) Connect(
 // DialContext connects to address ("host:port") over TCP. If the host has several allowed IP
 // addresses, the first connection to succeed is returned.
 func (d *Dialer) DialContext(ctx context.Context, _, address string) (net.Conn, error) {
-	if d.Proxy != nil && (d.CheckAddr == nil || d.CheckAddr(netip.AddrPortFrom(netip.IPv4Unspecified(), 443), netip.IPv4Unspecified()) == nil) {
+	if d.Proxy != nil && (d.CheckAddr == nil ||
+		d.CheckAddr(netip.AddrPortFrom(netip.IPv4Unspecified(), 443), netip.IPv4Unspecified()) == nil) {
 		return d.dialThroughProxy(ctx, address)
 	}
 	addrs, err := d.resolveAllowedAddrs(ctx, address)
@@ -208,10 +209,12 @@ func (d *Dialer) dialThroughProxy(ctx context.Context, address string) (net.Conn
 		return nil, fmt.Errorf("connect to the proxy: %v", err)
 	}
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
-	req := &http.Request{Method: http.MethodConnect, URL: &url.URL{Opaque: address}, Host: address, Header: http.Header{}}
+	req := &http.Request{Method: http.MethodConnect, URL: &url.URL{Opaque: address}, Host: address,
+		Header: http.Header{}}
 	if user := d.Proxy.User; user != nil {
 		password, _ := user.Password()
-		req.Header.Set("Proxy-Authorization", "Basic "+base64.StdEncoding.EncodeToString([]byte(user.Username()+":"+password)))
+		req.Header.Set("Proxy-Authorization",
+			"Basic "+base64.StdEncoding.EncodeToString([]byte(user.Username()+":"+password)))
 	}
 	_ = conn.SetDeadline(time.Now().Add(2 * defaultConnectTimeout))
 	err = req.Write(conn)

@@ -33,9 +33,10 @@ func TestDialerFallsBackToNextAddress(t *testing.T) {
 				defer l.Close()
 				_, port, _ := net.SplitHostPort(l.Addr().String())
 				network := deadAddressNetwork{sim.NetworkOf(t).Host("node"), "127.0.0.9:" + port, dialDead}
-				d := Dialer{Resolver: &Resolver{Network: stubResolver{network, func(context.Context, string, string) ([]netip.Addr, error) {
-					return []netip.Addr{netip.MustParseAddr("127.0.0.9"), netip.MustParseAddr("127.0.0.1")}, nil
-				}}}}
+				d := Dialer{Resolver: &Resolver{Network: stubResolver{network,
+					func(context.Context, string, string) ([]netip.Addr, error) {
+						return []netip.Addr{netip.MustParseAddr("127.0.0.9"), netip.MustParseAddr("127.0.0.1")}, nil
+					}}}}
 				start := time.Now()
 				conn, err := d.DialContext(t.Context(), "tcp", "example.org:"+port)
 				if err != nil {
@@ -120,15 +121,17 @@ func TestProxyReceivesOnlyAllowedAddresses(t *testing.T) {
 				conn.Close()
 			}
 		}()
-		resolver := &Resolver{Network: stubResolver{sim.NetworkOf(t).Host("node"), func(context.Context, string, string) ([]netip.Addr, error) {
-			return []netip.Addr{firstAddr}, nil
-		}}}
+		resolver := &Resolver{Network: stubResolver{sim.NetworkOf(t).Host("node"),
+			func(context.Context, string, string) ([]netip.Addr, error) {
+				return []netip.Addr{firstAddr}, nil
+			}}}
 		proxy := &url.URL{Scheme: "http", Host: l.Addr().String(), User: url.UserPassword("a", "b")}
 		errForbidden := errors.New("forbidden")
 		for _, test := range []struct {
 			allowed string
 			want    string
-		}{{"192.0.2.0/24", "CONNECT 192.0.2.1:443 Basic YTpi"}, {"0.0.0.0/0", "CONNECT example.org:443 Basic YTpi"}, {"10.0.0.0/8", ""}} {
+		}{{"192.0.2.0/24", "CONNECT 192.0.2.1:443 Basic YTpi"}, {"0.0.0.0/0", "CONNECT example.org:443 Basic YTpi"},
+			{"10.0.0.0/8", ""}} {
 			d := Dialer{Resolver: resolver, Proxy: proxy, CheckAddr: func(a netip.AddrPort, _ netip.Addr) error {
 				if !netip.MustParsePrefix(test.allowed).Contains(a.Addr()) {
 					return errForbidden
@@ -138,7 +141,8 @@ func TestProxyReceivesOnlyAllowedAddresses(t *testing.T) {
 			conn, err := d.DialContext(t.Context(), "tcp", "example.org:443")
 			if test.want == "" {
 				if !errors.Is(err, errForbidden) || len(proxyRequests) > 0 {
-					t.Errorf("forbidden address: got error %v, want the filter's error and no request to the proxy", err)
+					t.Errorf("forbidden address: got error %v, want the filter's error and no request to the proxy",
+						err)
 				}
 				continue
 			}

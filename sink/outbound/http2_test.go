@@ -152,7 +152,9 @@ func TestOnlyUnprocessedHTTP2RequestsAreRepeated(t *testing.T) {
 		"protocol error":    {reset(http2.ErrCodeProtocol), 1, false},
 		"internal error":    {reset(http2.ErrCodeInternal), 1, false},
 		"GOAWAY before":     {func(f *http2.Framer, _ uint32) { _ = f.WriteGoAway(0, http2.ErrCodeNo, nil) }, 2, true},
-		"GOAWAY after":      {func(f *http2.Framer, id uint32) { _ = f.WriteGoAway(id, http2.ErrCodeNo, nil) }, 1, false},
+		"GOAWAY after": {func(f *http2.Framer, id uint32) {
+			_ = f.WriteGoAway(id, http2.ErrCodeNo, nil)
+		}, 1, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {
@@ -192,10 +194,12 @@ func TestServerThatOnlyOffersHTTP2LosesNoRequest(t *testing.T) {
 
 func TestFailureWithHTTP2FallsBackForAnHour(t *testing.T) {
 	for name, fail := range map[string]http.HandlerFunc{
-		"reset":        func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) },
-		"hangs":        func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() },
-		"status":       func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusUnauthorized) },
-		"long headers": func(w http.ResponseWriter, _ *http.Request) { w.Header().Set("X", strings.Repeat("x", 20<<10)) },
+		"reset":  func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) },
+		"hangs":  func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() },
+		"status": func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusUnauthorized) },
+		"long headers": func(w http.ResponseWriter, _ *http.Request) {
+			w.Header().Set("X", strings.Repeat("x", 20<<10))
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {

@@ -151,7 +151,9 @@ func TestRemotePartiesCannotExceedTheirCharge(t *testing.T) {
 	}{
 		{name: "ordinary receiver", serve: responds(responseOK)},
 		{name: "ordinary receiver that takes its time", wantErr: "in flight", serve: responds("")},
-		{name: "ordinary receiver with HTTP/2", wantErr: "in flight", serve: func(p *peer) { p.awaitHTTP2Request(p.validChain()) }},
+		{name: "ordinary receiver with HTTP/2", wantErr: "in flight", serve: func(p *peer) {
+			p.awaitHTTP2Request(p.validChain())
+		}},
 
 		// A connection keeps its handshake.
 		{name: "names in an unused certificate", serve: func(p *peer) {
@@ -168,9 +170,10 @@ func TestRemotePartiesCannotExceedTheirCharge(t *testing.T) {
 			ca.cert.URIs = slices.Repeat([]*url.URL{{}}, 30_000)
 			p.startTLS(chainOf(ca.leaf(nil), p.world.root.sign(ca.cert, &ca.key.PublicKey))).respond(responseOK)
 		}},
-		{name: "names in a rejected certificate", wantErr: "certificate signed by unknown authority", serve: func(p *peer) {
-			p.startTLS(chainOf(newIssuer("stranger", nil).leaf(emptyURIs(30_000)))).socket.Close()
-		}},
+		{name: "names in a rejected certificate", wantErr: "certificate signed by unknown authority",
+			serve: func(p *peer) {
+				p.startTLS(chainOf(newIssuer("stranger", nil).leaf(emptyURIs(30_000)))).socket.Close()
+			}},
 		{name: "many small certificates", serve: func(p *peer) {
 			unused := make([][]byte, 200)
 			for i := range unused {
@@ -258,7 +261,10 @@ func TestRemotePartiesCannotExceedTheirCharge(t *testing.T) {
 		{name: "provider's compressed body", visit: sendToProvider, wantErr: "in flight",
 			serve: responds("HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\n\r\n" + gzipped(megabyte))},
 		{name: "WhatsApp's unfinished header", visit: sendToWhatsApp, wantErr: "headers exceeded",
-			serve: func(p *peer) { responds("HTTP/1.1 200 OK\r\n" + distinctNames(1<<18, ":\n"))(p); p.closeAfterClient() }},
+			serve: func(p *peer) {
+				responds("HTTP/1.1 200 OK\r\n" + distinctNames(1<<18, ":\n"))(p)
+				p.closeAfterClient()
+			}},
 		{name: "proxy's unfinished header", wantErr: "open a tunnel",
 			serve: func(p *peer) { p.respond("HTTP/1.1 200 OK\r\n" + distinctNames(1<<18, ":\n")).closeAfterClient() },
 			visit: func(w *world, host string) (any, error) {
@@ -289,9 +295,10 @@ func TestRemotePartiesCannotExceedTheirCharge(t *testing.T) {
 		{name: "relay's certificate", visit: sendEmail, budget: relayConnectionBytes, serve: func(p *peer) {
 			p.relay(chainOf(p.world.root.leaf(emptyURIs(30_000))), "", "250 ok")
 		}},
-		{name: "relay's timestamps and extensions", visit: sendEmail, budget: relayConnectionBytes, serve: func(p *peer) {
-			p.relay(withTimestamps(p.validChain(), 20_000), "250-AUTH"+strings.Repeat(" ", 15_000)+"\r\n", "250 ok")
-		}},
+		{name: "relay's timestamps and extensions", visit: sendEmail, budget: relayConnectionBytes,
+			serve: func(p *peer) {
+				p.relay(withTimestamps(p.validChain(), 20_000), "250-AUTH"+strings.Repeat(" ", 15_000)+"\r\n", "250 ok")
+			}},
 		{name: "relay's endless reply", visit: sendEmail, wantErr: "response exceeds 16 KiB", budget: 8 << 10,
 			serve: func(p *peer) {
 				p.relay(p.validChain(), "250-AUTH"+strings.Repeat(" ", 1<<18)+"\r\n", "250 ok")
@@ -405,11 +412,13 @@ func TestRealCertificateChainsWork(t *testing.T) {
 		"300 names and a new root that a trusted one has cross-signed": func(root *issuer) *tls.Config {
 			newRoot := newIssuer("new root", nil)
 			ca := newIssuer("intermediate", newRoot)
-			return chainOf(ca.leaf(hostNames(300)), ca.cert.Raw, newRoot.cert.Raw, root.sign(new(*newRoot.cert), &newRoot.key.PublicKey))
+			return chainOf(ca.leaf(hostNames(300)), ca.cert.Raw, newRoot.cert.Raw,
+				root.sign(new(*newRoot.cert), &newRoot.key.PublicKey))
 		},
 		"a trusted root that an unknown one has cross-signed": func(root *issuer) *tls.Config {
 			ca := newIssuer("intermediate", root)
-			return chainOf(ca.leaf(nil), newIssuer("old root", nil).sign(new(*root.cert), &root.key.PublicKey), ca.cert.Raw)
+			return chainOf(ca.leaf(nil), newIssuer("old root", nil).sign(new(*root.cert), &root.key.PublicKey),
+				ca.cert.Raw)
 		},
 		"a repeated leaf": func(root *issuer) *tls.Config {
 			leaf := root.leaf(nil)
@@ -454,7 +463,8 @@ func TestOrdinaryReceiversDoNotUseUpTheReserve(t *testing.T) {
 		for i := range limit * 4 / 5 {
 			wg.Go(func() {
 				for range 2 {
-					if _, err := w.send(w.webhooks, fmt.Sprint(i), fmt.Sprintf("https://host%d.example.com", i)); err != nil {
+					if _, err := w.send(w.webhooks, fmt.Sprint(i),
+						fmt.Sprintf("https://host%d.example.com", i)); err != nil {
 						t.Error(err)
 					}
 				}
@@ -512,8 +522,10 @@ func TestHostileReceiversCostOnlyTheirAccountsConnections(t *testing.T) {
 		}
 		for range len(errs) {
 			err := sink.AsDeliveryError(<-errs)
-			isRetriedWithoutBlame := err.Outcome == sink.OutcomeTemporaryFailure && err.BreakerResult == breaker.OutcomeNeutral
-			if !strings.Contains(err.Error(), "certificates or responses take too much memory") || !isRetriedWithoutBlame {
+			isRetriedWithoutBlame := err.Outcome == sink.OutcomeTemporaryFailure &&
+				err.BreakerResult == breaker.OutcomeNeutral
+			if !strings.Contains(err.Error(), "certificates or responses take too much memory") ||
+				!isRetriedWithoutBlame {
 				t.Errorf("got %v with %+v", err, err.Classification)
 			}
 		}

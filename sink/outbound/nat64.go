@@ -8,7 +8,9 @@ import (
 
 // wellKnownNAT64Prefixes are the standard IPv6 prefixes that NAT64 gateways translate to IPv4 (RFC
 // 6052 and RFC 8215).
-var wellKnownNAT64Prefixes = []netip.Prefix{netip.MustParsePrefix("64:ff9b::/96"), netip.MustParsePrefix("64:ff9b:1::/96")}
+var wellKnownNAT64Prefixes = []netip.Prefix{
+	netip.MustParsePrefix("64:ff9b::/96"), netip.MustParsePrefix("64:ff9b:1::/96"),
+}
 
 // UnmapNAT64 returns the IPv4 address embedded in addr if addr has one of the given NAT64 prefixes
 // or a well-known one. Otherwise it returns addr unchanged.

@@ -275,8 +275,10 @@ func (p *peer) sendHandshakeMessageAfterHandshake(size int) {
 		nonce := expand("iv", 12)
 		nonce[11] ^= sequence
 		sequence++
-		header := binary.BigEndian.AppendUint16([]byte{typeApplicationData, 3, 3}, uint16(len(fragment)+1+aead.Overhead()))
-		_, _ = p.socket.Write(slices.Concat(header, aead.Seal(nil, nonce, append(fragment, outbound.RecordTypeHandshake), header)))
+		header := binary.BigEndian.AppendUint16([]byte{typeApplicationData, 3, 3},
+			uint16(len(fragment)+1+aead.Overhead()))
+		_, _ = p.socket.Write(slices.Concat(header,
+			aead.Seal(nil, nonce, append(fragment, outbound.RecordTypeHandshake), header)))
 	}
 }
 

@@ -38,7 +38,8 @@ func TestClientAllowsTLSRenegotiation(t *testing.T) {
 		t.Fatal(err)
 	}
 	address := freeport.Address(t)
-	openssl := exec.CommandContext(t.Context(), testenv.RequireProgram(t, "openssl"), "s_server", "-tls1_2", "-accept", address, "-cert", file)
+	openssl := exec.CommandContext(t.Context(), testenv.RequireProgram(t, "openssl"), "s_server", "-tls1_2", "-accept",
+		address, "-cert", file)
 	stdin, err := openssl.StdinPipe()
 	if err != nil {
 		t.Fatal(err)
@@ -66,7 +67,8 @@ func TestClientAllowsTLSRenegotiation(t *testing.T) {
 	dialer := &Dialer{Resolver: &Resolver{}}
 	transport := dialer.NewTransport(nil)
 	pooled, _ := transport.Pool.acquire(origin{transport: transport, address: address, usesTLS: true}, "", false)
-	if err := transport.connectTLS(context.WithValue(t.Context(), openingConnKey{}, pooled), pooled, "example.com"); err != nil {
+	if err := transport.connectTLS(context.WithValue(t.Context(), openingConnKey{}, pooled), pooled,
+		"example.com"); err != nil {
 		t.Fatal(err)
 	}
 	conn := pooled.Conn

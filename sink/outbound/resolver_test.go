@@ -92,8 +92,10 @@ func TestSearchDomainsApplyOnlyToPrivateNames(t *testing.T) {
 		}
 		return nil, &net.DNSError{Err: "no such host", Name: host, IsNotFound: true}
 	})
-	for host, want := range map[string]netip.Addr{"hooks.acme.example": firstAddr, "hooks.acme.com": {}, "acme.github.io": {},
-		"relay": secondAddr, "relay.mail": secondAddr, "orders.shop.svc": secondAddr, "localhost": secondAddr} {
+	for host, want := range map[string]netip.Addr{"hooks.acme.example": firstAddr, "hooks.acme.com": {},
+		"acme.github.io": {},
+		"relay":          secondAddr, "relay.mail": secondAddr, "orders.shop.svc": secondAddr,
+		"localhost": secondAddr} {
 		addrs, err := resolver.Lookup(t.Context(), host)
 		if got := append(addrs, netip.Addr{})[0]; got != want || (err == nil) != want.IsValid() {
 			t.Errorf("%s: got %v, %v, want %v", host, got, err, want)
@@ -113,7 +115,8 @@ func TestDialerChecksIPv4AddressBehindNAT64(t *testing.T) {
 			return nil, errors.New("unexpected lookup of " + host)
 		})
 		for _, test := range [][2]string{
-			{"[64:ff9b::5db8:d822]:443", "93.184.216.34:443"}, {"[64:ff9b:1::a00:1]:443", "10.0.0.1:443"}, {"[2001:db8:64::a00:1]:443", "10.0.0.1:443"},
+			{"[64:ff9b::5db8:d822]:443", "93.184.216.34:443"}, {"[64:ff9b:1::a00:1]:443", "10.0.0.1:443"},
+			{"[2001:db8:64::a00:1]:443", "10.0.0.1:443"},
 			{"[2001:db8:65::a00:1]:443", "[2001:db8:65::a00:1]:443"}, {"93.184.216.34:443", "93.184.216.34:443"},
 		} {
 			var checkedAddr netip.AddrPort
@@ -122,17 +125,20 @@ func TestDialerChecksIPv4AddressBehindNAT64(t *testing.T) {
 				checkedAddr, dialedAddr = a, dialTarget
 				return nil
 			}}
-			if _, err := d.resolveAllowedAddrs(t.Context(), test[0]); err != nil || checkedAddr.String() != test[1] || netip.AddrPortFrom(dialedAddr, 443).String() != test[0] {
+			if _, err := d.resolveAllowedAddrs(t.Context(), test[0]); err != nil || checkedAddr.String() != test[1] ||
+				netip.AddrPortFrom(dialedAddr, 443).String() != test[0] {
 				t.Errorf("%s: checked %s, error %v, want %s", test[0], checkedAddr, err, test[1])
 			}
 		}
 		for _, test := range []struct {
 			addr       string
 			prefixBits int
-		}{{"2001:db8:c000:221::", 32}, {"2001:db8:1c0:2:21::", 40}, {"2001:db8:122:c000:2:2100::", 48}, {"2001:db8:122:3c0:0:221::", 56},
+		}{{"2001:db8:c000:221::", 32}, {"2001:db8:1c0:2:21::", 40}, {"2001:db8:122:c000:2:2100::", 48},
+			{"2001:db8:122:3c0:0:221::", 56},
 			// The examples are from RFC 6052 §2.4.
 			{"2001:db8:122:344:c0:2:2100::", 64}, {"2001:db8:122:344::192.0.2.33", 96}} {
-			if got := embeddedIPv4(netip.MustParseAddr(test.addr), test.prefixBits); got != netip.MustParseAddr("192.0.2.33") {
+			if got := embeddedIPv4(netip.MustParseAddr(test.addr),
+				test.prefixBits); got != netip.MustParseAddr("192.0.2.33") {
 				t.Errorf("%s: got %s", test.addr, got)
 			}
 		}
@@ -186,11 +192,12 @@ func TestManyHostsDoNotEvictBystandersAddress(t *testing.T) {
 func TestLargeAnswersAreShortenedAndHugeOnesRejected(t *testing.T) {
 	defer func(r *net.Resolver) { net.DefaultResolver = r }(net.DefaultResolver)
 	for count, wantErr := range map[int]string{250: "", 4000: "the name server's answer exceeds 8 KiB"} {
-		net.DefaultResolver = &net.Resolver{PreferGo: true, Dial: func(context.Context, string, string) (net.Conn, error) {
-			client, server := net.Pipe()
-			go answerWithAddrs(server, count)
-			return client, nil
-		}}
+		net.DefaultResolver = &net.Resolver{PreferGo: true,
+			Dial: func(context.Context, string, string) (net.Conn, error) {
+				client, server := net.Pipe()
+				go answerWithAddrs(server, count)
+				return client, nil
+			}}
 		addrs, err := new(Resolver).Lookup(t.Context(), "example.org")
 		if wantErr != "" {
 			if err == nil || !strings.Contains(err.Error(), wantErr) {

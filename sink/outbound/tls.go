@@ -33,7 +33,8 @@ func ClientTLSConfig() *tls.Config {
 // rootCAFiles, Go loads only the first file that exists. From the list of directories, Go loads
 // every directory.
 var (
-	rootCAFiles = []string{"/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem",
+	rootCAFiles = []string{"/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt",
+		"/etc/ssl/ca-bundle.pem",
 		"/etc/pki/tls/cacert.pem", "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem", "/etc/ssl/cert.pem"}
 	rootCADirs = []string{"/etc/ssl/certs", "/etc/pki/tls/certs"}
 )

@@ -22,7 +22,9 @@ type simulatedProcess struct {
 // cluster.
 func startProcess(t *testing.T, pg *pgtest.Postgres, url, clusterID string) simulatedProcess {
 	f := newUnstartedFixture(t, pg, url, func(c *Config) {
-		c.Node, c.DataDirID, c.WaitForClusterID = 1, "home of "+clusterID, func(context.Context) string { return clusterID }
+		c.Node, c.DataDirID, c.WaitForClusterID = 1, "home of "+clusterID, func(context.Context) string {
+			return clusterID
+		}
 	})
 	return f.start(t)
 }
@@ -60,7 +62,8 @@ func (p simulatedProcess) waitUntilUp(t *testing.T) {
 func (p simulatedProcess) wantForeignClusterRejection(t *testing.T) {
 	t.Helper()
 	eventually(t, "the store is rejected", func() error {
-		if h := p.Health(); h.Up || !strings.Contains(h.Detail, "belongs to another cluster") || !strings.Contains(h.Detail, "`forebay database adopt`") {
+		if h := p.Health(); h.Up || !strings.Contains(h.Detail, "belongs to another cluster") ||
+			!strings.Contains(h.Detail, "`forebay database adopt`") {
 			return fmt.Errorf("%+v", h)
 		}
 		return nil
@@ -82,8 +85,10 @@ func testDatabaseBelongsToOneCluster(t *testing.T, pg *pgtest.Postgres) {
 	otherCluster := startProcess(t, pg, url, "b")
 	otherCluster.wantForeignClusterRejection(t)
 	a.stop()
-	if n := a.queryInt(t, "SELECT count(*) FROM queues WHERE queue = $1 AND owner = $2 AND timeout_ms > 0", int32(queue), a.ownershipManager.processID); n != 1 || len(otherCluster.Ownership().Queues) > 0 {
-		t.Errorf("the other cluster's node has queues %v, want none; the owner has %d queues, want 1", otherCluster.Ownership().Queues, n)
+	if n := a.queryInt(t, "SELECT count(*) FROM queues WHERE queue = $1 AND owner = $2 AND timeout_ms > 0",
+		int32(queue), a.ownershipManager.processID); n != 1 || len(otherCluster.Ownership().Queues) > 0 {
+		t.Errorf("the other cluster's node has queues %v, want none; the owner has %d queues, want 1",
+			otherCluster.Ownership().Queues, n)
 	}
 	// A third cluster is rejected too, even though the cluster that owns the database is no longer
 	// running.
@@ -92,7 +97,8 @@ func testDatabaseBelongsToOneCluster(t *testing.T, pg *pgtest.Postgres) {
 	a = startProcess(t, pg, url, "a")
 	a.waitUntilUp(t)
 	if got := a.Ownership().Queues; len(got) != 1 || got[0] != queue || len(a.readyDeliveries(t)) != 5 {
-		t.Errorf("the restarted node has queues %v with %d deliveries, want %d with 5", got, len(a.readyDeliveries(t)), queue)
+		t.Errorf("the restarted node has queues %v with %d deliveries, want %d with 5",
+			got, len(a.readyDeliveries(t)), queue)
 	}
 	earlyStarter, conn := newUnstartedFixture(t, pg, url, nil), connect(t, url)
 	earlyStarter.clusterID = "e"

@@ -40,7 +40,8 @@ func TestInsertsSucceedWhileStoreIsReconfigured(t *testing.T) {
 		}
 		settings := f.Store.Settings()
 		for round := range testenv.IterationCount(10, 100) {
-			settings.MaxPoolSize, settings.MinPoolSize, settings.SlowQueryThreshold = 2+round%5, round%2, time.Duration(round+1)*time.Millisecond
+			settings.MaxPoolSize, settings.MinPoolSize, settings.SlowQueryThreshold = 2+round%5, round%2,
+				time.Duration(round+1)*time.Millisecond
 			if err := f.Store.Configure(settings); err != nil {
 				t.Fatal(err)
 			}

@@ -19,7 +19,9 @@ func TestDialsAreThrottledDuringOutage(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		network := &faultyNetwork{Network: fakes.Network(t)}
-		f := newUnstartedFixture(t, pg, pg.URL(), func(c *Config) { c.MaxPoolSize, c.MinPoolSize, c.Network = 100, 10, network })
+		f := newUnstartedFixture(t, pg, pg.URL(), func(c *Config) {
+			c.MaxPoolSize, c.MinPoolSize, c.Network = 100, 10, network
+		})
 		sinktest.StartStore(t, f.Store)
 		ctx, stop := context.WithCancel(t.Context())
 		var callers sync.WaitGroup
@@ -42,7 +44,10 @@ func TestDialsAreThrottledDuringOutage(t *testing.T) {
 			begin, end func()
 		}{
 			{"connection refused", func() { pg.Stop(pgtest.StopImmediate) }, pg.Start},
-			{"server hangs", func() { network.shouldHang.Store(true); pg.Stop(pgtest.StopImmediate) }, func() { pg.Start(); network.shouldHang.Store(false) }},
+			{"server hangs", func() { network.shouldHang.Store(true); pg.Stop(pgtest.StopImmediate) }, func() {
+				pg.Start()
+				network.shouldHang.Store(false)
+			}},
 		} {
 			dialsAtStart := network.dialCount.Load()
 			outage.begin()
@@ -55,7 +60,8 @@ func TestDialsAreThrottledDuringOutage(t *testing.T) {
 			outage.end()
 			restartedAt := time.Now()
 			eventually(t, "the database is up", f.healthProbe(true))
-			t.Logf("%s: %d dials before the outage was detected, then %d in %d s; up after %v", outage.name, dialsAtDetection-dialsAtStart, dials, seconds, time.Since(restartedAt))
+			t.Logf("%s: %d dials before the outage was detected, then %d in %d s; up after %v",
+				outage.name, dialsAtDetection-dialsAtStart, dials, seconds, time.Since(restartedAt))
 			if dials > 4*seconds {
 				t.Errorf("%s: got %d dials in %d s, want at most 4 per second", outage.name, dials, seconds)
 			}

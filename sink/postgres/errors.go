@@ -292,7 +292,8 @@ func describeConnectError(err error) string {
 // shows up as a NOT NULL violation on that column.
 func isQueueTakenOver(err error) bool {
 	var pgErr *pgconn.PgError
-	return errors.As(err, &pgErr) && pgErr.Code == "23502" && pgErr.TableName == "deliveries" && pgErr.ColumnName == "queue"
+	return errors.As(err, &pgErr) && pgErr.Code == "23502" && pgErr.TableName == "deliveries" &&
+		pgErr.ColumnName == "queue"
 }
 
 // nonOutageError is an error that is caused by the stored data or the request, not by an

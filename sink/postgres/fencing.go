@@ -332,7 +332,8 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 				return fmt.Errorf("%w on %s", errFailoverPending, state.DatabaseAddress)
 			}
 			return err
-		case errors.Is(err, fence.ErrEpochUnconfirmed) && dbInfo.SafeToDeliver && dbInfo.Epoch > 0 && dbInfo.isClusterDatabase(state):
+		case errors.Is(err, fence.ErrEpochUnconfirmed) && dbInfo.SafeToDeliver && dbInfo.Epoch > 0 &&
+			dbInfo.isClusterDatabase(state):
 			// The database lacks the latest epoch, and that epoch may never be written. Use the
 			// database anyway. It runs on the server that the cluster currently uses, and that
 			// server has not restarted since the previous epoch was written. The database therefore

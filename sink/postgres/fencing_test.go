@@ -201,7 +201,8 @@ func TestOldPrimaryIsFencedAfterFailover(t *testing.T) {
 			return (&fixture{url: pg.URL()}).queryInt(t, "SELECT count(*) FROM messages")
 		}
 		cluster := &fakeCluster{}
-		a, b := cluster.startMember(t, oldPrimary, oldPrimary.MultiHostURL(newPrimary), 1), cluster.startMember(t, oldPrimary, oldPrimary.MultiHostURL(newPrimary), 2)
+		a, b := cluster.startMember(t, oldPrimary, oldPrimary.MultiHostURL(newPrimary), 1),
+			cluster.startMember(t, oldPrimary, oldPrimary.MultiHostURL(newPrimary), 2)
 		a.insertWhenStoreIsUp(t)
 		b.insertWhenStoreIsUp(t)
 
@@ -222,7 +223,8 @@ func TestOldPrimaryIsFencedAfterFailover(t *testing.T) {
 		}
 		a.insertWhenStoreIsUp(t)
 		b.insertWhenStoreIsUp(t)
-		if oldPrimaryCount, newPrimaryCount := count(oldPrimary), count(newPrimary); oldPrimaryCount != 2 || newPrimaryCount != 6 {
+		if oldPrimaryCount, newPrimaryCount := count(oldPrimary), count(newPrimary); oldPrimaryCount != 2 ||
+			newPrimaryCount != 6 {
 			t.Errorf("the old primary has %d messages, the new one %d, want 2 and 6", oldPrimaryCount, newPrimaryCount)
 		}
 
@@ -249,7 +251,8 @@ func TestOldPrimaryIsFencedAfterFailover(t *testing.T) {
 		}
 		time.Sleep(time.Minute + 2*failover.HeartbeatInterval)
 		eventually(t, "the old primary lags by more than the WALs retain", checkRejected)
-		if _, err := oldPrimaryNode.Insert(t.Context(), oldPrimaryNode.gen.records(1)); !errors.As(err, new(*sink.UnavailableError)) {
+		if _, err := oldPrimaryNode.Insert(t.Context(), oldPrimaryNode.gen.records(1)); !errors.As(err,
+			new(*sink.UnavailableError)) {
 			t.Errorf("insert into the old primary: error %v", err)
 		}
 
@@ -312,12 +315,14 @@ func TestNodeStartsWhenLatestEpochWasNeverWritten(t *testing.T) {
 		databaseCopy := db.Backup()
 		databaseCopy.Start()
 
-		startingNode, cloneNode := cluster.startMember(t, db, db.URL(), 2), cluster.startMember(t, databaseCopy, databaseCopy.URL(), 3)
+		startingNode, cloneNode := cluster.startMember(t, db, db.URL(), 2),
+			cluster.startMember(t, databaseCopy, databaseCopy.URL(), 3)
 		time.Sleep(epochPollInterval)
 		if h := startingNode.Health(); !h.Up {
 			t.Errorf("the starting node does not use the database: %s", h.Detail)
 		}
-		for end := time.Now().Add(failover.DatabaseLease - healthCheckInterval); time.Now().Before(end); time.Sleep(epochPollInterval) {
+		for end := time.Now().Add(failover.DatabaseLease - healthCheckInterval); time.Now().
+			Before(end); time.Sleep(epochPollInterval) {
 			if cloneNode.Health().Up {
 				t.Fatal("a node uses the clone")
 			}
@@ -373,7 +378,8 @@ func TestLeaseIsRenewedOncePerHeartbeatInterval(t *testing.T) {
 				t.Errorf("%d nodes: got %d claims, at most %v apart, want 10, one per interval", running, count, gap)
 			}
 			members[running-1].stop() // the node that made the last claim, and thus renews the lease
-			if _, gap := cluster.observeClaims(3 * failover.HeartbeatInterval); running > 1 && gap > 2*failover.HeartbeatInterval {
+			if _, gap := cluster.observeClaims(3 * failover.HeartbeatInterval); running > 1 &&
+				gap > 2*failover.HeartbeatInterval {
 				t.Errorf("after one of %d nodes stopped: no claim for %v", running, gap)
 			}
 		}
@@ -392,7 +398,8 @@ func TestStalledClaimDoesNotLetLeaseExpire(t *testing.T) {
 				// The response arrives at the deadline, or just after it.
 				for _, stall := range []time.Duration{failover.MaxStall, failover.MaxStall + time.Nanosecond} {
 					cluster.update(func() { cluster.nextClaimDelay = stall })
-					if _, gap := cluster.observeClaims(2 * failover.DatabaseLease); gap < failover.MaxStall || gap > failover.MaxStall+failover.HeartbeatInterval {
+					if _, gap := cluster.observeClaims(2 * failover.DatabaseLease); gap < failover.MaxStall ||
+						gap > failover.MaxStall+failover.HeartbeatInterval {
 						t.Errorf("stall of %v: no claim for %v", stall, gap)
 					}
 				}

@@ -95,15 +95,17 @@ func (s *Store) claimIdempotencyKeys(ctx context.Context, conn *pgx.Conn, entrie
 			return nil
 		}
 		// The error from Query can be ignored here, because ForEachRow below returns it.
-		rows, _ := conn.Query(ctx, claimIdempotencyKeysSQL, append(columnArrays(idempotencyClaimColumns, claimRows), ttl)...)
+		rows, _ := conn.Query(ctx, claimIdempotencyKeysSQL,
+			append(columnArrays(idempotencyClaimColumns, claimRows), ttl)...)
 		var k idempotencyClaimKey
 		var claim IdempotencyClaim
-		_, err := pgx.ForEachRow(rows, append([]any{&k.account, &k.idempotencyKey}, claim.scanTargets()...), func() error {
-			if e := roundEntriesByKey[k]; e != nil && e.AcceptedAt().Sub(claim.ID.Time()).Abs() < ttl {
-				e.MarkDuplicate(claim.ID, claim.Fingerprint == e.Fingerprint)
-			}
-			return nil
-		})
+		_, err := pgx.ForEachRow(rows, append([]any{&k.account, &k.idempotencyKey}, claim.scanTargets()...),
+			func() error {
+				if e := roundEntriesByKey[k]; e != nil && e.AcceptedAt().Sub(claim.ID.Time()).Abs() < ttl {
+					e.MarkDuplicate(claim.ID, claim.Fingerprint == e.Fingerprint)
+				}
+				return nil
+			})
 		if err != nil {
 			return err
 		}

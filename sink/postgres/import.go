@@ -297,7 +297,8 @@ func (s *Store) importIdempotencyKeys(ctx context.Context, tx *transaction, hold
 	if err := s.claimIdempotencyKeys(ctx, tx.Conn, entries); err != nil {
 		return err
 	}
-	return tx.readBack(ctx, "claims", len(entries), verifyClaimsSQL, columnArrays(idempotencyClaimColumns, sortedRows(entries))...)
+	return tx.readBack(ctx, "claims", len(entries), verifyClaimsSQL,
+		columnArrays(idempotencyClaimColumns, sortedRows(entries))...)
 }
 
 // importDeliveriesSQL checks the queue's owner in the same way as insertUsageAndDeliveriesSQL.

@@ -118,7 +118,9 @@ func (s *Store) ListSenders(ctx context.Context, provider, phoneNumber string) (
 }
 
 // FindByProviderID implements sink.Store.
-func (s *Store) FindByProviderID(ctx context.Context, c message.Channel, providerIDs ...string) ([]message.Record, error) {
+func (s *Store) FindByProviderID(
+	ctx context.Context, c message.Channel, providerIDs ...string,
+) ([]message.Record, error) {
 	err := s.importOnDemand(ctx, func() ([]message.ID, error) {
 		records, err := s.cfg.Import.FindByProviderID(ctx, c, providerIDs...)
 		return idsOfRecords(records), err

@@ -58,7 +58,8 @@ func newImportFixture(t *testing.T, historySize int) *importFixture {
 		ctx := t.Context()
 		stop := message.Suppression{Account: "account", Address: sms.To, Provider: "sms",
 			Scope: message.ScopeSMS, Reason: message.ReasonUnsubscribe, CreatedAt: now}
-		_, err := s.Insert(ctx, append(batch, sms, x.sent, x.scheduled, x.retried, x.ready, x.erased, x.keyed, event, x.inWAL))
+		_, err := s.Insert(ctx,
+			append(batch, sms, x.sent, x.scheduled, x.retried, x.ready, x.erased, x.keyed, event, x.inWAL))
 		mustSucceed(t, errors.Join(err,
 			s.RecordChanges(ctx, []sink.DeliveryChange{sentAs(x.sent, "sent"), sentAs(x.inWAL, "in WAL"),
 				newDeliveryChange(x.retried, message.State{Status: message.Queued,
@@ -98,13 +99,15 @@ func storeContents(t *testing.T, s sink.Store) (lines []string) {
 		page, err := s.List(t.Context(), q)
 		mustSucceed(t, err)
 		for _, r := range page.Records {
-			lines = append(lines, fmt.Sprintf("%s %d %q %q", r.ID, r.Seq, r.Message.AppendEncoded(nil), r.State.AppendEncoded(nil)))
+			lines = append(lines,
+				fmt.Sprintf("%s %d %q %q", r.ID, r.Seq, r.Message.AppendEncoded(nil), r.State.AppendEncoded(nil)))
 		}
 		if q.Cursor = page.Next; q.Cursor.IsZero() {
 			break
 		}
 	}
-	usage, err := s.Usage(t.Context(), message.UsageQuery{Account: "account", From: time.Unix(0, 0), To: time.Now().AddDate(0, 0, 2)})
+	usage, err := s.Usage(t.Context(),
+		message.UsageQuery{Account: "account", From: time.Unix(0, 0), To: time.Now().AddDate(0, 0, 2)})
 	mustSucceed(t, err)
 	suppressions, err := s.ListSuppressions(t.Context(), "account", "", 10)
 	mustSucceed(t, err)
@@ -189,7 +192,8 @@ func TestImportSurvivesInterruptionAtEveryStep(t *testing.T) {
 			} else if stage > stageLiveData && (err != nil || results[0].State.Status != message.Sent) {
 				t.Fatalf("insert in stage %d: got %+v, %v; want the sent message", stage, results, err)
 			}
-			x.pg.ExecSQL("CREATE CONSTRAINT TRIGGER crash AFTER UPDATE ON imports INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION crash()")
+			x.pg.ExecSQL("CREATE CONSTRAINT TRIGGER crash AFTER UPDATE ON imports INITIALLY DEFERRED FOR EACH ROW " +
+				"EXECUTE FUNCTION crash()")
 			if f.importStep(t) == nil {
 				t.Fatal("the step did not fail")
 			}
@@ -239,7 +243,9 @@ func TestStoreIsUsableBeforeHistoryIsImported(t *testing.T) {
 		if want := []IdempotencyClaim{{x.keyed.ID, x.keyed.Fingerprint}}; !reflect.DeepEqual(claims, want) {
 			t.Errorf("idempotency key: got %v, %v; want %v", claims, err, want)
 		}
-		if !slices.ContainsFunc(f.readyDeliveries(t), func(d *sink.Delivery) bool { return d.Record.Body == `{"total":12}` }) {
+		if !slices.ContainsFunc(f.readyDeliveries(t), func(d *sink.Delivery) bool {
+			return d.Record.Body == `{"total":12}`
+		}) {
 			t.Error("no delivery has the event's content")
 		}
 		if _, err := f.MissingSequences(ctx, 1, 1, 10, 10); !errors.Is(err, message.ErrUnavailable) {
@@ -295,7 +301,8 @@ func TestImportStopsWhileLiveDataDiffers(t *testing.T) {
 			{"claims", "NEW.fingerprint = NEW.id"},
 			{"deliveries", "RETURN NULL"},
 		} {
-			x.pg.ExecSQL("CREATE FUNCTION fault() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN " + fault.statement + "; RETURN NEW; END$$;" +
+			x.pg.ExecSQL("CREATE FUNCTION fault() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN " + fault.statement +
+				"; RETURN NEW; END$$;" +
 				"CREATE TRIGGER fault BEFORE INSERT ON " + fault.table + " FOR EACH ROW EXECUTE FUNCTION fault()")
 			var err error
 			for err == nil && f.importStage(t) == stageLiveData {
@@ -350,13 +357,16 @@ func TestRetentionWaitsForImport(t *testing.T) {
 func (x *importFixture) withoutSource(t *testing.T, use func(*fixture)) { x.withImport(t, nil, use) }
 
 func TestDatabaseTakesOneCopyFromEachNode(t *testing.T) {
-	for name, stage := range map[string]importStage{"unfinished": stageHistory, "verified": stageVerified, "abandoned": stageHistory} {
+	for name, stage := range map[string]importStage{
+		"unfinished": stageHistory, "verified": stageVerified, "abandoned": stageHistory,
+	} {
 		t.Run(name, func(t *testing.T) {
 			x := newImportFixture(t, 3)
 			var want []string
 			x.withProcess(t, func(f *fixture) {
 				f.importUntil(t, stage)
-				mustSucceed(t, f.UpdateSuppressions(t.Context(), []message.Suppression{{Account: "account", Address: "ann@example.org"}}, 0))
+				mustSucceed(t, f.UpdateSuppressions(t.Context(),
+					[]message.Suppression{{Account: "account", Address: "ann@example.org"}}, 0))
 				want = storeContents(t, f)
 				f.exec(t, "UPDATE cluster_owner SET epoch = epoch + 60000")
 			})

@@ -130,9 +130,11 @@ func (s *Store) filterOutPurgedMessages(ctx context.Context, entries []*messageT
 // 0 or 1.
 var trialInsertSQL = func() string {
 	otherColumns := strings.TrimPrefix(recordColumns, "id, ")
-	return "/* probe_insert */ WITH old AS (SELECT " + otherColumns + " FROM (SELECT * FROM messages WHERE id < $1 ORDER BY id DESC " +
+	return "/* probe_insert */ WITH old AS (SELECT " + otherColumns +
+		" FROM (SELECT * FROM messages WHERE id < $1 ORDER BY id DESC " +
 		"LIMIT 1000) recent ORDER BY account IN ($3, ''), id DESC LIMIT 1), " +
-		"new AS (INSERT INTO messages (id, " + otherColumns + ") SELECT $2::uuid, " + otherColumns + " FROM old RETURNING 1) " +
+		"new AS (INSERT INTO messages (id, " + otherColumns + ") SELECT $2::uuid, " + otherColumns +
+		" FROM old RETURNING 1) " +
 		"SELECT (SELECT count(*) FROM old), (SELECT count(*) FROM new)"
 }()
 
@@ -205,7 +207,9 @@ func (e *messageToInsert) convertToFailedPlaceholder(reason error) {
 	}
 	e.Message = message.Message{Account: e.Account, Channel: e.Channel, Priority: e.Priority, Test: e.Test,
 		IsCallback: e.IsCallback, ClientRef: e.ClientRef, ContentExpiresAt: e.ContentExpiresAt}
-	e.initialState = message.State{Status: message.Failed, Error: failure, StoredAt: e.initialState.StoredAt, FailedAt: e.initialState.StoredAt}
+	e.initialState = message.State{
+		Status: message.Failed, Error: failure, StoredAt: e.initialState.StoredAt, FailedAt: e.initialState.StoredAt,
+	}
 }
 
 // insertEntries inserts entries in one transaction. It tries COPY first, because COPY costs about

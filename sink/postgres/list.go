@@ -312,7 +312,8 @@ func (s *Store) searchIDs(
 	for ; ; scanLimit *= 2 {
 		from, to := remaining.IDRange()
 		candidates, err := queryRows(ctx, s.logger, conn, pgx.RowToStructByPos[candidate], sql,
-			q.Account, statuses, q.At, channel, q.To, q.ClientRef, q.Submitted, from, to, scanLimit, q.Limit+1-len(ids), q.MatchCCAndBCC,
+			q.Account, statuses, q.At, channel, q.To, q.ClientRef, q.Submitted, from, to, scanLimit, q.Limit+1-len(ids),
+			q.MatchCCAndBCC,
 			(*zeronull.UUID)(&q.Event), q.Contains, q.NoCallbacks, isTest,
 			q.Type, (*zeronull.UUID)(&q.WebhookID), hostPattern, hostEndpointIDs, q.Pending)
 		if err != nil {

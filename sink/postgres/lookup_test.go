@@ -67,7 +67,8 @@ func testConcurrentLookupsShareQueries(t *testing.T, pg *pgtest.Postgres) {
 	if n := f.countConcurrently(t, "get", 100, func(i int) {
 		i /= 2
 		r, err := f.GetEnvelope(t.Context(), "", records[i].ID)
-		if (err == nil && r.Seq == records[i].Seq) != (i < unreadable) || errors.Is(err, sink.ErrNotFound) != (i == missing) {
+		if (err == nil && r.Seq == records[i].Seq) != (i < unreadable) ||
+			errors.Is(err, sink.ErrNotFound) != (i == missing) {
 			t.Errorf("message %d: got sequence number %d, error %v", i, r.Seq, err)
 		}
 	}); n != 2 {

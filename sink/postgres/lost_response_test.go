@@ -49,7 +49,8 @@ type faultyConn struct {
 }
 
 func (c *faultyConn) Write(p []byte) (int, error) {
-	if text := c.network.dropResponseTrigger.Load(); text != nil && bytes.Contains(p, []byte(*text)) && c.network.dropResponseTrigger.CompareAndSwap(text, nil) {
+	if text := c.network.dropResponseTrigger.Load(); text != nil && bytes.Contains(p, []byte(*text)) &&
+		c.network.dropResponseTrigger.CompareAndSwap(text, nil) {
 		c.dropResponse.Store(true)
 	}
 	return c.Conn.Write(p)
@@ -73,7 +74,12 @@ func testLostCommitResponses(t *testing.T, pg *pgtest.Postgres) {
 		c.Node, c.MaxPoolSize, c.Network = 7, 1, network
 		c.Hooks.Listener = sinktest.Listener{Rescan: func() { rescanCount.Add(1) }}
 		c.Hooks.Router = sinktest.Router{CallbackOf: func(r *message.Record) *message.Record {
-			return &message.Record{Message: message.Message{Account: "callbacks", Channel: message.ChannelWebhook, Priority: message.Normal, Body: r.Status.String()}, Destination: "webhook:c"}
+			return &message.Record{
+				Message: message.Message{
+					Account: "callbacks", Channel: message.ChannelWebhook, Priority: message.Normal,
+					Body: r.Status.String(),
+				}, Destination: "webhook:c",
+			}
 		}}
 	})
 	sinktest.StartStore(t, f.Store)
@@ -128,7 +134,8 @@ func testLostCommitResponses(t *testing.T, pg *pgtest.Postgres) {
 	}
 	eventually(t, "record", recordChanges)
 	for status, want := range map[string]int{"queued": 20, "sent": 10, "delivered": 10} {
-		if n := f.queryInt(t, "SELECT count(*) FROM deliveries JOIN messages USING (id) WHERE derived AND body = $1", status); n != want {
+		if n := f.queryInt(t, "SELECT count(*) FROM deliveries JOIN messages USING (id) WHERE derived AND body = $1",
+			status); n != want {
 			t.Errorf("%d callbacks for %s, want %d", n, status, want)
 		}
 	}
@@ -141,6 +148,8 @@ func ptr[T any](v T) *T { return &v }
 
 func deliveredState(s message.State) message.State {
 	s.Status, s.SentAt, s.DeliveredAt = message.Delivered, s.StoredAt, s.StoredAt
-	s.Attempts = []message.Attempt{{Number: 1, At: s.StoredAt, Outcome: "sent", ChannelCode: "200", Duration: time.Millisecond}}
+	s.Attempts = []message.Attempt{
+		{Number: 1, At: s.StoredAt, Outcome: "sent", ChannelCode: "200", Duration: time.Millisecond},
+	}
 	return s
 }

@@ -66,8 +66,10 @@ type fixture struct {
 
 // testConfig returns a Config with a small pool.
 func testConfig(url string) Config {
-	return Config{URL: url, Format: sinktest.NewestFormat(), Settings: sink.Settings{MaxPoolSize: 8, MinPoolSize: 1, ConnectionTimeout: 30 * time.Second,
-		SlowQueryThreshold: 200 * time.Millisecond, Retention: 90 * 24 * time.Hour, IdempotencyTTL: 24 * time.Hour, AttemptTimeout: time.Minute}}
+	return Config{URL: url, Format: sinktest.NewestFormat(),
+		Settings: sink.Settings{MaxPoolSize: 8, MinPoolSize: 1, ConnectionTimeout: 30 * time.Second,
+			SlowQueryThreshold: 200 * time.Millisecond, Retention: 90 * 24 * time.Hour, IdempotencyTTL: 24 * time.Hour,
+			AttemptTimeout: time.Minute}}
 }
 
 // newFixture starts a PostgreSQL server and a store, and waits until the store is up.
@@ -128,9 +130,12 @@ func (g *recordGenerator) record(body string) message.Record {
 	defer g.mu.Unlock()
 	g.seq++
 	ms := uint64(g.baseTime.UnixMilli()) + g.seq/4096
-	return message.Record{ID: message.NewID(ms, uint16(g.seq%4096), g.nodeNumber, message.Normal, g.seq*2654435761), Seq: g.seq,
-		Message: message.Message{Account: "account", Channel: message.ChannelArchive, Priority: message.Normal, Body: body},
-		State:   message.State{Status: message.Accepted}}
+	return message.Record{ID: message.NewID(ms, uint16(g.seq%4096), g.nodeNumber, message.Normal, g.seq*2654435761),
+		Seq: g.seq,
+		Message: message.Message{
+			Account: "account", Channel: message.ChannelArchive, Priority: message.Normal, Body: body,
+		},
+		State: message.State{Status: message.Accepted}}
 }
 
 func (g *recordGenerator) records(count int) []message.Record {
@@ -152,7 +157,9 @@ func (f *fixture) insert(t *testing.T, batch ...message.Record) []sink.InsertRes
 }
 
 // insertWithRetry retries an insert for as long as the store is unavailable.
-func (f *fixture) insertWithRetry(ctx context.Context, batch []message.Record) (results []sink.InsertResult, failures int, err error) {
+func (f *fixture) insertWithRetry(
+	ctx context.Context, batch []message.Record,
+) (results []sink.InsertResult, failures int, err error) {
 	tick := time.NewTicker(10 * time.Millisecond)
 	defer tick.Stop()
 	for {

@@ -226,7 +226,8 @@ func testRunFailsOnIncompatibleDatabase(t *testing.T, pg *pgtest.Postgres) {
 		f.exec(t, sql)
 		return f.url
 	}
-	newer := newAlteredDatabase("INSERT INTO schema_version SELECT max(version) + 1, 'future', 'x', 99 FROM schema_version")
+	newer := newAlteredDatabase(
+		"INSERT INTO schema_version SELECT max(version) + 1, 'future', 'x', 99 FROM schema_version")
 	for url, want := range map[string]error{
 		newer: compat.ErrIncompatible,
 		newAlteredDatabase("UPDATE schema_version SET checksum = 'x'"):       errSchemaChanged,
@@ -271,7 +272,8 @@ func TestWrongPasswordIsReportedButNotRevealed(t *testing.T) {
 			return nil
 		})
 		eventually(t, "log", func() error {
-			if text := f.log.String(); !strings.Contains(text, "level=ERROR") || !strings.Contains(text, "pg_hba.conf") {
+			if text := f.log.String(); !strings.Contains(text, "level=ERROR") ||
+				!strings.Contains(text, "pg_hba.conf") {
 				return fmt.Errorf("log:\n%s", text)
 			}
 			return nil

@@ -398,7 +398,9 @@ func (m *healthMonitor) updateHealth(err error) {
 var (
 	errReadOnly              = &pgconn.PgError{Severity: "ERROR", Code: "25006", Message: "the database is read-only"}
 	errClaimedByOtherCluster = errors.New("the database was adopted by another cluster")
-	errNoInsertPrivilege     = &pgconn.PgError{Severity: "ERROR", Code: "42501", Message: "permission denied for table messages"}
+	errNoInsertPrivilege     = &pgconn.PgError{
+		Severity: "ERROR", Code: "42501", Message: "permission denied for table messages",
+	}
 )
 
 // checkOnce checks that the database accepts messages. If a heartbeat is due for this process's

@@ -29,13 +29,15 @@ func TestStoreHealthHasHysteresis(t *testing.T) {
 	for i, step := range []struct {
 		checkPasses bool
 		wantUp      bool
-	}{{false, true}, {true, true}, {false, true}, {false, false}, {true, false}, {false, false}, {true, false}, {true, true}, {false, true}} {
+	}{{false, true}, {true, true}, {false, true}, {false, false}, {true, false}, {false, false}, {true, false},
+		{true, true}, {false, true}} {
 		err := errors.New("no response")
 		if step.checkPasses {
 			err = nil
 		}
 		s.monitor.updateHealth(err)
-		if h := s.Health(); h.Up != step.wantUp || h.Kind != "postgres" || h.Up != (h.Detail == "") || h.Up != h.DownSince.IsZero() {
+		if h := s.Health(); h.Up != step.wantUp || h.Kind != "postgres" || h.Up != (h.Detail == "") ||
+			h.Up != h.DownSince.IsZero() {
 			t.Errorf("health after check %d = %+v, want up %v", i+1, h, step.wantUp)
 		}
 	}
@@ -54,7 +56,8 @@ func TestUnavailableErrorDoesNotRepeatRemedy(t *testing.T) {
 	s.ready.Store(true)
 	s.monitor.markDatabaseDown(errReadOnly)
 	_, err := s.RetentionCutoff(t.Context())
-	if unavailable, ok := errors.AsType[*sink.UnavailableError](err); !ok || unavailable.Err.Error() != describeWithRemedy(errReadOnly) {
+	if unavailable, ok := errors.AsType[*sink.UnavailableError](err); !ok ||
+		unavailable.Err.Error() != describeWithRemedy(errReadOnly) {
 		t.Errorf("got error %q, want UnavailableError with %q", err, describeWithRemedy(errReadOnly))
 	}
 }
@@ -140,8 +143,10 @@ func testMetricsCoverQueriesAndPool(t *testing.T, pg *pgtest.Postgres) {
 			}
 		}
 	}
-	for _, want := range []string{"forebay_store_query_duration_seconds insert", "forebay_store_query_duration_seconds read_existing",
-		"forebay_store_slow_queries_total insert", "forebay_store_pool_connections acquired", "forebay_store_pool_connections idle",
+	for _, want := range []string{"forebay_store_query_duration_seconds insert",
+		"forebay_store_query_duration_seconds read_existing",
+		"forebay_store_slow_queries_total insert", "forebay_store_pool_connections acquired",
+		"forebay_store_pool_connections idle",
 		"forebay_store_pool_connections opening"} {
 		if !seen[want] {
 			t.Errorf("no %s among %v", want, seen)

@@ -97,14 +97,17 @@ func TestInsertsSurviveOutages(t *testing.T) {
 		// Terminate randomly chosen database connections while the inserts are running.
 		for range testenv.IterationCount(5, 100) {
 			nextRound()
-			f.pg.ExecSQL("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'forebay' ORDER BY random() LIMIT 2")
+			f.pg.ExecSQL("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'forebay' ORDER BY " +
+				"random() LIMIT 2")
 		}
 		waitForInserts("terminated connections")
 		stopped.Store(true)
 		wg.Wait()
 		time.Sleep(2 * healthCheckInterval) // the pool pings idle connections and replaces the terminated ones
 		f.wantAllStoredOnce(t)
-		if claims := f.queryInt(t, "SELECT count(*) FROM claims c JOIN messages m ON m.id = c.id AND m.status = 'stored'"); claims != f.queryInt(t, "SELECT count(*) FROM messages WHERE idempotency_key IS NOT NULL") {
+		if claims := f.queryInt(t,
+			"SELECT count(*) FROM claims c JOIN messages m ON m.id = c.id AND m.status = 'stored'"); claims !=
+			f.queryInt(t, "SELECT count(*) FROM messages WHERE idempotency_key IS NOT NULL") {
 			t.Errorf("got %d claims, want one for each message with an idempotency key", claims)
 		}
 	})

@@ -64,7 +64,8 @@ func (f *fixture) readyDeliveries(t *testing.T) (deliveries []*sink.Delivery) {
 	for _, q := range f.Ownership().Queues {
 		subqueues, err := f.ScanSubqueues(context.Background(), sink.Subqueue{Queue: q, Priority: message.Normal}, 100)
 		for _, subqueue := range subqueues {
-			found, _, errRead := f.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: subqueue, Limit: 10_000}}, math.MaxInt)
+			found, _, errRead := f.ReadSubqueues(context.Background(),
+				[]sink.SubqueueCursor{{Subqueue: subqueue, Limit: 10_000}}, math.MaxInt)
 			deliveries, err = append(deliveries, found...), errors.Join(err, errRead)
 		}
 		if err != nil {
@@ -79,7 +80,9 @@ func (f *fixture) markDelivered(t *testing.T, deliveries []*sink.Delivery) {
 	t.Helper()
 	var changes []sink.DeliveryChange
 	for _, d := range deliveries {
-		changes = append(changes, sink.DeliveryChange{Delivery: d, State: message.State{Status: message.Delivered, Attempts: make([]message.Attempt, 1)}})
+		changes = append(changes, sink.DeliveryChange{
+			Delivery: d, State: message.State{Status: message.Delivered, Attempts: make([]message.Attempt, 1)},
+		})
 	}
 	if err := f.RecordChanges(context.Background(), changes); err != nil {
 		t.Fatalf("record: %v", err)
@@ -98,7 +101,8 @@ func testFrozenNodeQueueIsTakenOver(t *testing.T, pg *pgtest.Postgres) {
 	a.insert(t, batch...)
 	deliveries := a.readyDeliveries(t)
 	if len(deliveries) != 19 || len(b.readyDeliveries(t)) != 0 {
-		t.Fatalf("the owner has %d ready deliveries and the other node %d, want 19 and 0", len(deliveries), len(b.readyDeliveries(t)))
+		t.Fatalf("the owner has %d ready deliveries and the other node %d, want 19 and 0",
+			len(deliveries), len(b.readyDeliveries(t)))
 	}
 	lostQueue := a.Ownership().Queues[0]
 
@@ -106,7 +110,8 @@ func testFrozenNodeQueueIsTakenOver(t *testing.T, pg *pgtest.Postgres) {
 	leaseExpiry := a.Ownership().LeaseExpiry
 	b.waitForTakeover(t, lostQueue)
 	// The new owner needs up to one interval to see the last heartbeat, and one to see that it is old.
-	if delay := time.Since(leaseExpiry); delay <= 0 || delay > failover.QueueTakeover-failover.QueueLease+2*failover.HeartbeatInterval {
+	if delay := time.Since(leaseExpiry); delay <= 0 ||
+		delay > failover.QueueTakeover-failover.QueueLease+2*failover.HeartbeatInterval {
 		t.Errorf("taken over %v after the lease expired, want within two heartbeat intervals", delay)
 	}
 	if got := b.readyDeliveries(t); len(got) != 19 {
@@ -128,7 +133,8 @@ func testFrozenNodeQueueIsTakenOver(t *testing.T, pg *pgtest.Postgres) {
 	}
 	a.insert(t, a.gen.webhookRecords(5)...)
 	if queues := a.Ownership().Queues; len(queues) != 1 || queues[0] == lostQueue || len(a.readyDeliveries(t)) != 5 {
-		t.Errorf("the resumed node has queues %v with %d deliveries, want a new queue with 5", queues, len(a.readyDeliveries(t)))
+		t.Errorf("the resumed node has queues %v with %d deliveries, want a new queue with 5",
+			queues, len(a.readyDeliveries(t)))
 	}
 	got := b.readyDeliveries(t)
 	if len(got) != 19 {
@@ -196,7 +202,8 @@ func testFrozenNodeLosesItsLocks(t *testing.T, pg *pgtest.Postgres) {
 	b.freezeInInsert(t)
 	start = time.Now()
 	restarted := startNode(t, pg, url, 2)
-	if elapsed := time.Since(start); elapsed >= failover.QueueLease || !slices.Contains(restarted.Ownership().Queues, b.Ownership().Queues[0]) {
+	if elapsed := time.Since(start); elapsed >= failover.QueueLease ||
+		!slices.Contains(restarted.Ownership().Queues, b.Ownership().Queues[0]) {
 		t.Errorf("the next process has the queues %v after %v", restarted.Ownership().Queues, elapsed)
 	}
 }
@@ -224,12 +231,15 @@ func testRestartReclaimsQueue(t *testing.T, pg *pgtest.Postgres) {
 	firstProcess.insert(t, batch...)
 	queue := firstProcess.Ownership().Queues[0]
 	restartedNode := startNode(t, pg, url, 1)
-	if got := restartedNode.Ownership().Queues; !slices.Equal(got, []sink.QueueID{queue}) || len(restartedNode.readyDeliveries(t)) != 10 {
-		t.Fatalf("the restarted node has queues %v with %d deliveries, want %d with 10", got, len(restartedNode.readyDeliveries(t)), queue)
+	if got := restartedNode.Ownership().Queues; !slices.Equal(got, []sink.QueueID{queue}) ||
+		len(restartedNode.readyDeliveries(t)) != 10 {
+		t.Fatalf("the restarted node has queues %v with %d deliveries, want %d with 10",
+			got, len(restartedNode.readyDeliveries(t)), queue)
 	}
 	var concurrentProcesses []simulatedProcess
 	for range 4 {
-		concurrentProcesses = append(concurrentProcesses, newUnstartedFixture(t, pg, url, func(c *Config) { c.Node = 1 }).start(t))
+		concurrentProcesses = append(concurrentProcesses,
+			newUnstartedFixture(t, pg, url, func(c *Config) { c.Node = 1 }).start(t))
 	}
 	for _, p := range concurrentProcesses {
 		p.waitUntilUp(t)
@@ -240,11 +250,15 @@ func testRestartReclaimsQueue(t *testing.T, pg *pgtest.Postgres) {
 	// newer process. Wait until they notice the loss at their next heartbeat.
 	time.Sleep(2 * failover.HeartbeatInterval)
 	synctest.Wait()
-	if n := len(firstProcess.Ownership().Queues) + len(restartedNode.Ownership().Queues); n != 2 || slices.Equal(firstProcess.Ownership().Queues, restartedNode.Ownership().Queues) {
-		t.Errorf("the processes that lost their queue have queues %v and %v, want a new queue each", firstProcess.Ownership().Queues, restartedNode.Ownership().Queues)
+	if n := len(firstProcess.Ownership().Queues) + len(restartedNode.Ownership().Queues); n != 2 ||
+		slices.Equal(firstProcess.Ownership().Queues, restartedNode.Ownership().Queues) {
+		t.Errorf("the processes that lost their queue have queues %v and %v, want a new queue each",
+			firstProcess.Ownership().Queues, restartedNode.Ownership().Queues)
 	}
-	if got := newestProcess.readyDeliveries(t); len(got) != 10 || len(firstProcess.readyDeliveries(t))+len(restartedNode.readyDeliveries(t)) != 0 {
-		t.Errorf("the last process has %d deliveries and the others %d and %d, want 10, 0 and 0", len(got), len(firstProcess.readyDeliveries(t)), len(restartedNode.readyDeliveries(t)))
+	if got := newestProcess.readyDeliveries(t); len(got) != 10 ||
+		len(firstProcess.readyDeliveries(t))+len(restartedNode.readyDeliveries(t)) != 0 {
+		t.Errorf("the last process has %d deliveries and the others %d and %d, want 10, 0 and 0",
+			len(got), len(firstProcess.readyDeliveries(t)), len(restartedNode.readyDeliveries(t)))
 	}
 }
 
@@ -275,12 +289,14 @@ func testInsertDuringTakeover(t *testing.T, pg *pgtest.Postgres) {
 		// the other inserts are still in flight during this takeover.
 		<-inserted
 		queue := a.Ownership().Queues[0]
-		tag, err := conn.Exec(t.Context(), takeOverQueuesSQL+"queue = $5 AND owner = $6 FOR UPDATE)", append(b.ownershipManager.queueStatementArgs(), int32(queue), a.ownershipManager.processID)...)
+		tag, err := conn.Exec(t.Context(), takeOverQueuesSQL+"queue = $5 AND owner = $6 FOR UPDATE)",
+			append(b.ownershipManager.queueStatementArgs(), int32(queue), a.ownershipManager.processID)...)
 		if err != nil || tag.RowsAffected() != 1 {
 			t.Fatalf("take over queue %d: %d rows, error %v", queue, tag.RowsAffected(), err)
 		}
 		var count int
-		if err := conn.QueryRow(t.Context(), "SELECT count(*) FROM deliveries WHERE queue = $1", int32(queue)).Scan(&count); err != nil {
+		if err := conn.QueryRow(t.Context(), "SELECT count(*) FROM deliveries WHERE queue = $1", int32(queue)).
+			Scan(&count); err != nil {
 			t.Fatalf("count deliveries: %v", err)
 		}
 		countAtTakeover[queue] = count
@@ -303,7 +319,8 @@ func testInsertDuringTakeover(t *testing.T, pg *pgtest.Postgres) {
 // an error that says the store is unavailable.
 func testInsertFailsWhileNodeKeepsLosingQueueOwnership(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
-	f.exec(t, `CREATE FUNCTION lose() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NEW.queue := NULL; RETURN NEW; END $$;
+	f.exec(t,
+		`CREATE FUNCTION lose() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NEW.queue := NULL; RETURN NEW; END $$;
 		CREATE TRIGGER lose BEFORE INSERT ON deliveries FOR EACH ROW EXECUTE FUNCTION lose()`)
 	batch := f.gen.webhookRecords(1)
 	if _, err := f.Insert(t.Context(), batch); !errors.As(err, new(*sink.UnavailableError)) {
@@ -343,9 +360,11 @@ func TestOnlyObservedSilenceCausesQueueTakeover(t *testing.T) {
 			isReachable, hasReachedServer, isReplaced bool
 		}{
 			{name: "silence", gaps: repeat(5)},
-			{name: "a heartbeat restarts the count", gaps: slices.Concat(repeat(4), []time.Duration{heartbeat}, repeat(5))},
+			{name: "a heartbeat restarts the count",
+				gaps: slices.Concat(repeat(4), []time.Duration{heartbeat}, repeat(5))},
 			{name: "a stall counts as 1.5 s", gaps: []time.Duration{s, 3 * s, s, s}},
-			{name: "an outage restarts the count", gaps: slices.Concat(repeat(4), []time.Duration{time.Hour}, repeat(5))},
+			{name: "an outage restarts the count",
+				gaps: slices.Concat(repeat(4), []time.Duration{time.Hour}, repeat(5))},
 			{name: "a running node has lost the database", gaps: repeat(5), isReachable: true, hasReachedServer: true},
 			{name: "a running node is late after a failover", gaps: repeat(15 + 5), isReachable: true},
 			{name: "a node was replaced during an outage", gaps: repeat(5), isReachable: true, isReplaced: true},
@@ -359,7 +378,8 @@ func TestOnlyObservedSilenceCausesQueueTakeover(t *testing.T) {
 			})
 			f.setHeartbeatsStopped(true) // only the test reads the heartbeats
 			f.exec(t, `INSERT INTO queues (created_by, node, data_dir_id, owner, timeout_ms, server_id)
-				SELECT 2, 2, 'node-2', $1, 5000, CASE WHEN $2 THEN server_id ELSE 'old' END FROM queues`, [16]byte{1}, test.hasReachedServer)
+				SELECT 2, 2, 'node-2', $1, 5000, CASE WHEN $2 THEN server_id ELSE 'old' END FROM queues`, [16]byte{1},
+				test.hasReachedServer)
 			conn := connect(t, f.url)
 			for i, gap := range slices.Concat([]time.Duration{0}, test.gaps) {
 				if gap == heartbeat {

@@ -41,7 +41,8 @@ func openMeasuredStore(t *testing.T) *measuredStore {
 	t.Cleanup(func() { s.Close() })
 	s.ready.Store(true)
 	s.setHealth(true, "")
-	if _, err := connect(t, pg.AdminURL()).Exec(t.Context(), "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1"); err != nil {
+	if _, err := connect(t, pg.AdminURL()).Exec(t.Context(),
+		"BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1"); err != nil {
 		t.Fatal(err)
 	}
 	return s
@@ -82,12 +83,16 @@ func TestCostDoesNotDependOnOtherAccounts(t *testing.T) {
 func TestCostDoesNotDependOnStatistics(t *testing.T) {
 	t.Parallel()
 	s := openMeasuredStore(t)
-	operations := append(sinktest.NewTenantWorkload(t, s, sinktest.IsolationNeighborItems).Operations(), s.sharedOperations()...)
+	operations := append(sinktest.NewTenantWorkload(t, s, sinktest.IsolationNeighborItems).Operations(),
+		s.sharedOperations()...)
 	const (
-		ownRelations  = "IN (SELECT oid FROM pg_class WHERE relnamespace = 'public'::regnamespace AND relkind IN ('r', 'i'))"
-		setRowCount   = "UPDATE pg_class SET relpages = greatest(pg_relation_size(oid) / 8192, 1), reltuples = COUNT WHERE oid " + ownRelations + ";"
+		ownRelations = "IN (SELECT oid FROM pg_class WHERE relnamespace = 'public'::regnamespace AND relkind " +
+			"IN ('r', 'i'))"
+		setRowCount = "UPDATE pg_class SET relpages = greatest(pg_relation_size(oid) / 8192, 1), " +
+			"reltuples = COUNT WHERE oid " + ownRelations + ";"
 		clearColumns  = "DELETE FROM pg_statistic WHERE starelid " + ownRelations + ";"
-		updateColumns = "UPDATE pg_statistic SET stakind1 = 0, stakind2 = 0, stakind3 = 0, ASSIGNMENT WHERE starelid " + ownRelations + ";"
+		updateColumns = "UPDATE pg_statistic SET stakind1 = 0, stakind2 = 0, stakind3 = 0, ASSIGNMENT WHERE starelid " +
+			ownRelations + ";"
 	)
 	rowCount := func(count string) string { return strings.Replace(setRowCount, "COUNT", count, 1) }
 	columns := func(assignment string) string { return strings.Replace(updateColumns, "ASSIGNMENT", assignment, 1) }
@@ -155,7 +160,9 @@ func (s *measuredStore) sharedOperations() []sinktest.StoreOperation {
 		return errors.Join(err, s.RecordChanges(ctx, changes))
 	}
 	return []sinktest.StoreOperation{
-		operation("RecordChanges", "a batch", func(ctx context.Context) (any, error) { return nil, changeBatch(ctx, message.Sent, 0) }),
+		operation("RecordChanges", "a batch", func(ctx context.Context) (any, error) {
+			return nil, changeBatch(ctx, message.Sent, 0)
+		}),
 		operation("MarkDueDeliveriesReady", "", func(ctx context.Context) (any, error) {
 			err := changeBatch(ctx, message.Scheduled, time.Millisecond)
 			time.Sleep(2 * time.Millisecond) // on the clock of PostgreSQL, which is real
@@ -173,10 +180,12 @@ func (s *measuredStore) sharedOperations() []sinktest.StoreOperation {
 			return nil, errors.Join(err, firstErr, restErr)
 		}),
 		operation("ListExpired", "by group", func(ctx context.Context) (any, error) {
-			return queryInTx(ctx, s.database, "list_expired", pgx.RowToStructByPos[timeEntry], s.expiry.byGroupSQL, s.processID, 10, []message.ID{}, "")
+			return queryInTx(ctx, s.database, "list_expired", pgx.RowToStructByPos[timeEntry], s.expiry.byGroupSQL,
+				s.processID, 10, []message.ID{}, "")
 		}),
 		operation("ScanSubqueues", "", func(ctx context.Context) (any, error) {
-			return s.ScanSubqueues(ctx, sink.Subqueue{Queue: s.Ownership().Queues[0], Priority: message.Normal, Account: "account-m"}, 1)
+			return s.ScanSubqueues(ctx,
+				sink.Subqueue{Queue: s.Ownership().Queues[0], Priority: message.Normal, Account: "account-m"}, 1)
 		}),
 		operation("ListExpired", "", func(ctx context.Context) (any, error) { return s.ListExpired(ctx, 10) }),
 		operation("FinalizeUnreportedMessages", "", func(ctx context.Context) (any, error) {

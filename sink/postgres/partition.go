@@ -56,7 +56,9 @@ func newPartition(d, spanDays unixDay, existing []partition) (p partition, ok bo
 	for ; spanDays > 0 && !ok; spanDays /= 2 {
 		p.from = d - d%spanDays
 		p.to = p.from + spanDays
-		ok = !slices.ContainsFunc(existing, func(other partition) bool { return other.from < p.to && p.from < other.to })
+		ok = !slices.ContainsFunc(existing, func(other partition) bool {
+			return other.from < p.to && p.from < other.to
+		})
 	}
 	p.table = p.from.start().Format("messages_2006_01_02")
 	return p, ok

@@ -47,7 +47,8 @@ func (f *fixture) populateTables(t *testing.T) {
 		t.Fatal(err)
 	}
 	var lastPartitionName string
-	if err := f.pool.Load().QueryRow(t.Context(), "SELECT max(relname) FROM pg_class WHERE relkind = 'r' AND relname ~ '^messages_[0-9]' AND relname <= $1",
+	if err := f.pool.Load().QueryRow(t.Context(),
+		"SELECT max(relname) FROM pg_class WHERE relkind = 'r' AND relname ~ '^messages_[0-9]' AND relname <= $1",
 		"messages_"+time.Now().Add(-oneDay).UTC().Format("2006_01_02")).Scan(&lastPartitionName); err != nil {
 		t.Fatal(err)
 	}
@@ -56,29 +57,49 @@ func (f *fixture) populateTables(t *testing.T) {
 		t.Fatal(err)
 	}
 	insert := func(n int, stateSQL string) {
-		f.exec(t, fmt.Sprintf(`INSERT INTO messages (id, seq, accepted_at, stored_at, node, test, derived, account, channel, priority, recipient, body, client_ref, sent_at, status, provider_id)
+		f.exec(t,
+			fmt.Sprintf(
+				`INSERT INTO messages (id, seq, accepted_at, stored_at, node, test, derived, account, channel, priority, recipient, body, client_ref, sent_at, status, provider_id)
 			SELECT (lpad(to_hex(ms), 12, '0') || '7' || substr(md5(i::text), 1, 3) || '8' || substr(md5(i::text), 4, 15))::uuid, i, to_timestamp(ms / 1000.0), to_timestamp(ms / 1000.0), 9, false, i %% 10 = 3,
 				CASE WHEN i %% 10 = 0 THEN 'small' ELSE 'big' END, 'whatsapp', 'normal', '+49151' || i, repeat('x', 200), 'ref ' || i, now(), %s
-			FROM (SELECT i, %d + i * (%d::bigint) / %d AS ms FROM generate_series(1, %d) i) ids`, stateSQL, startTime.UnixMilli(), end.Sub(startTime).Milliseconds()-1, n, n))
+			FROM (SELECT i, %d + i * (%d::bigint) / %d AS ms FROM generate_series(1, %d) i) ids`,
+				stateSQL,
+				startTime.UnixMilli(),
+				end.Sub(startTime).Milliseconds()-1,
+				n,
+				n,
+			))
 	}
 	insert(*finishedMessageCount, "CASE WHEN i % 1000 = 5 THEN 'failed' ELSE 'delivered' END, 'wamid.' || i")
 	insert(*finishedMessageCount/5, "'queued', NULL")
 	f.exec(t, "UPDATE messages SET cc_bcc = seq || '@example.org', "+
 		"suppression_keys = seq || '@example.org' WHERE seq < 1000")
-	f.exec(t, `INSERT INTO deliveries SELECT id, $1, 2, CASE WHEN seq % 2 = 0 THEN '-infinity' ELSE now() + seq * interval '1 h' END, account, 'webhook:a.example:443', false, now() + seq * interval '1 h'
-		FROM messages WHERE status = 'queued' AND NOT derived`, f.Ownership().Queues[0])
-	f.exec(t, `INSERT INTO reports (channel, provider_id, status, reported_at) SELECT 'whatsapp', 'wamid.foreign' || i, 'delivered', now() FROM generate_series(1, $1::int) i`, *finishedMessageCount/5)
-	f.exec(t, "INSERT INTO suppressions SELECT 'big', '+4930' || i, 'bounce', now() FROM generate_series(1, $1::int) i", *finishedMessageCount/5)
+	f.exec(
+		t,
+		`INSERT INTO deliveries SELECT id, $1, 2, CASE WHEN seq % 2 = 0 THEN '-infinity' ELSE now() + seq * interval '1 h' END, account, 'webhook:a.example:443', false, now() + seq * interval '1 h'
+		FROM messages WHERE status = 'queued' AND NOT derived`,
+		f.Ownership().Queues[0],
+	)
+	f.exec(t,
+		`INSERT INTO reports (channel, provider_id, status, reported_at) SELECT 'whatsapp', 'wamid.foreign' || i, `+
+			`'delivered', now() FROM generate_series(1, $1::int) i`, *finishedMessageCount/5)
+	f.exec(t, "INSERT INTO suppressions SELECT 'big', '+4930' || i, 'bounce', now() FROM generate_series(1, $1::int) i",
+		*finishedMessageCount/5)
 	f.exec(t, `INSERT INTO scoped_suppressions SELECT 'big', '+4930' || i, 'sms', 'sms', 'unsubscribe', now()
 		FROM generate_series(1, $1::int) i`, *finishedMessageCount/5)
-	f.exec(t, `INSERT INTO usage SELECT account, accepted_at::date, channel, status, count(*) FROM messages WHERE NOT derived GROUP BY 1, 2, 3, 4 ON CONFLICT DO NOTHING`)
+	f.exec(t,
+		`INSERT INTO usage SELECT account, accepted_at::date, channel, status, `+
+			`count(*) FROM messages WHERE NOT derived GROUP BY 1, 2, 3, 4 ON CONFLICT DO NOTHING`)
 }
 
 var (
-	queryPlanScanPattern = regexp.MustCompile(`(Seq )?Scan.* on ((?:messages|reports|deliveries|usage|claims|(?:scoped_)?suppressions)\S*).*actual rows=(\d+)(?:\.\d+)? loops=(\d+)`)
-	rowsRemovedPattern   = regexp.MustCompile(`Rows Removed by \w+(?: \w+)?: (\d+)`)
+	queryPlanScanPattern = regexp.MustCompile(
+		`(Seq )?Scan.* on ((?:messages|reports|deliveries|usage|claims|(?:scoped_)?suppressions)\S*).*actual ` +
+			`rows=(\d+)(?:\.\d+)? loops=(\d+)`)
+	rowsRemovedPattern = regexp.MustCompile(`Rows Removed by \w+(?: \w+)?: (\d+)`)
 	// maintenanceQueryPattern matches background statements, which may run at any moment.
-	maintenanceQueryPattern = regexp.MustCompile(`Query Text: /\* (aggregate_usage|check_late_rows|drop_|expire_|delete_reports)`)
+	maintenanceQueryPattern = regexp.MustCompile(
+		`Query Text: /\* (aggregate_usage|check_late_rows|drop_|expire_|delete_reports)`)
 )
 
 // countRowsRead parses the auto_explain output of one backend process. n is the number of rows and
@@ -117,8 +138,10 @@ func countRowsRead(log string, pid int) (n int, seqScans []string) {
 func TestQueryPlansAtScale(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		options := []pgtest.PostgresOption{pgtest.WithSetting("session_preload_libraries", "auto_explain"), pgtest.WithSetting("auto_explain.log_min_duration", "0"),
-			pgtest.WithSetting("auto_explain.log_analyze", "on"), pgtest.WithSetting("auto_explain.log_timing", "off"), pgtest.WithSetting("autovacuum", "off"),
+		options := []pgtest.PostgresOption{pgtest.WithSetting("session_preload_libraries", "auto_explain"),
+			pgtest.WithSetting("auto_explain.log_min_duration", "0"),
+			pgtest.WithSetting("auto_explain.log_analyze", "on"), pgtest.WithSetting("auto_explain.log_timing", "off"),
+			pgtest.WithSetting("autovacuum", "off"),
 			pgtest.WithSetting("auto_explain.log_nested_statements", "on"), // includes the statements in procedures
 			pgtest.WithSetting("shared_buffers", "256MB"), pgtest.WithSetting("max_wal_size", "8GB")}
 		f := newFixture(t, func(op *Config) { op.Node, op.MaxPoolSize = 7, 1 }, options...)
@@ -161,20 +184,23 @@ func TestQueryPlansAtScale(t *testing.T) {
 				}
 				n, seqScans := countRowsRead(text, pid)
 				if *finishedMessageCount > 1_000_000 {
-					fmt.Printf("statistics %-5v %-40s %8.1f ms %8d rows\n", analyzed, op.name, float64(elapsed.Microseconds())/1000, n)
+					fmt.Printf("statistics %-5v %-40s %8.1f ms %8d rows\n",
+						analyzed, op.name, float64(elapsed.Microseconds())/1000, n)
 				}
 				if n == 0 && op.name == "deliver" {
 					t.Fatalf("the log has no plans:\n%s", text)
 				}
 				if n > op.maxRows || len(seqScans) > 0 {
-					t.Errorf("%s read %d rows, want at most %d; sequential scans: %v; statistics: %v\n%s", op.name, n, op.maxRows, seqScans, analyzed, text)
+					t.Errorf("%s read %d rows, want at most %d; sequential scans: %v; statistics: %v\n%s",
+						op.name, n, op.maxRows, seqScans, analyzed, text)
 				}
 			}
 		}
 		// The store must not leave prepared statements on the server. PostgreSQL might cache a plan
 		// for such a statement, and use that plan instead of the one checked above.
 		var preparedStatementCount int
-		if err := f.pool.Load().QueryRow(t.Context(), "SELECT count(*) FROM pg_prepared_statements").Scan(&preparedStatementCount); err != nil || preparedStatementCount != 0 {
+		if err := f.pool.Load().QueryRow(t.Context(), "SELECT count(*) FROM pg_prepared_statements").
+			Scan(&preparedStatementCount); err != nil || preparedStatementCount != 0 {
 			t.Errorf("%d prepared statements, error %v, want none", preparedStatementCount, err)
 		}
 	})
@@ -230,8 +256,10 @@ func (f *fixture) frequentOperations(t *testing.T) []rowLimitedOperation {
 		}
 		changes[1].Delivery.Record.Status = message.Sending
 		err = f.RecordChanges(ctx, changes)
-		errReport := f.ApplyReports(ctx, []message.Report{{Channel: message.ChannelWebhook, ProviderID: changes[1].State.ProviderID, Status: message.Delivered, At: time.Now()},
-			{Channel: message.ChannelWhatsApp, ProviderID: "wamid.foreign7", Status: message.Read, At: time.Now()}})
+		errReport := f.ApplyReports(ctx,
+			[]message.Report{{Channel: message.ChannelWebhook, ProviderID: changes[1].State.ProviderID,
+				Status: message.Delivered, At: time.Now()},
+				{Channel: message.ChannelWhatsApp, ProviderID: "wamid.foreign7", Status: message.Read, At: time.Now()}})
 		batch[1].IsCallback, batch[1].Seq = true, 0
 		callback := sink.UniqueCallback{About: batch[0].ID, Record: &batch[1]}
 		return errors.Join(err, errReport,
@@ -244,7 +272,8 @@ func (f *fixture) frequentOperations(t *testing.T) []rowLimitedOperation {
 		{"read", 100, func() error {
 			bigAccountSubqueue := subqueue
 			bigAccountSubqueue.Account, bigAccountSubqueue.Destination = "big", "webhook:a.example:443"
-			_, _, err := f.ReadSubqueues(ctx, []sink.SubqueueCursor{{Subqueue: bigAccountSubqueue, Limit: 10}}, math.MaxInt)
+			_, _, err := f.ReadSubqueues(ctx, []sink.SubqueueCursor{{Subqueue: bigAccountSubqueue, Limit: 10}},
+				math.MaxInt)
 			return err
 		}},
 		{"read up to a byte limit", 100, func() error {
@@ -255,20 +284,34 @@ func (f *fixture) frequentOperations(t *testing.T) []rowLimitedOperation {
 		}},
 		{"promote due", 200, func() error { _, _, err := f.MarkDueDeliveriesReady(ctx, 10); return err }},
 		{"expired", 100, func() error { _, err := f.ListExpired(ctx, 10); return err }},
-		{"find by provider ID", 100, func() error { _, err := f.FindByProviderID(ctx, message.ChannelWhatsApp, "wamid.7"); return err }},
+		{"find by provider ID", 100, func() error {
+			_, err := f.FindByProviderID(ctx, message.ChannelWhatsApp, "wamid.7")
+			return err
+		}},
 		{"resend histories", 10, func() error {
 			groups := slices.Repeat([]message.ResendGroup{{OriginalID: message.ID{1}, To: "+491511"}}, 100)
 			_, err := f.ResendHistories(ctx, groups)
 			return err
 		}},
-		{"unreported", 100, func() error { _, err := f.FinalizeUnreportedMessages(ctx, now.Add(-oneDay), 10); return err }},
+		{"unreported", 100, func() error {
+			_, err := f.FinalizeUnreportedMessages(ctx, now.Add(-oneDay), 10)
+			return err
+		}},
 		{"backlog", 150_000, func() error { _, _, err := f.Backlog(ctx); return err }},
-		{"first since", 50, func() error { _, err := f.FirstSequenceSince(ctx, f.gen.nodeNumber, now.Add(-60*oneDay)); return err }},
+		{"first since", 50, func() error {
+			_, err := f.FirstSequenceSince(ctx, f.gen.nodeNumber, now.Add(-60*oneDay))
+			return err
+		}},
 		{"missing", 2500, func() error { _, err := f.MissingSequences(ctx, 9, 1000, 2000, 10); return err }},
 		{"count", 5000, func() error { _, err := f.CountInSequenceRange(ctx, 9, 1000, 2000); return err }},
-		{"look up idempotency keys", 10, func() error { _, err := f.LookupIdempotencyKeys(ctx, []string{"big"}, []string{"key"}); return err }},
+		{"look up idempotency keys", 10, func() error {
+			_, err := f.LookupIdempotencyKeys(ctx, []string{"big"}, []string{"key"})
+			return err
+		}},
 		{"suppress", 60, func() error {
-			return f.UpdateSuppressions(ctx, []message.Suppression{{Account: "big", Address: "+4915177", Reason: message.ReasonBounce, CreatedAt: now}}, 1_000_000)
+			return f.UpdateSuppressions(ctx, []message.Suppression{
+				{Account: "big", Address: "+4915177", Reason: message.ReasonBounce, CreatedAt: now},
+			}, 1_000_000)
 		}},
 		{"suppress an email address", 60, func() error {
 			return f.UpdateSuppressions(ctx, []message.Suppression{{Account: "big",
@@ -298,11 +341,15 @@ func (f *fixture) frequentOperations(t *testing.T) []rowLimitedOperation {
 		listOperation("all scheduled, without a match", 10, message.Query{Status: message.Scheduled}),
 		listOperation("all sending, without a match", 10, message.Query{Status: message.Sending}),
 		visitOperation("of an account without deliveries", 0, sink.PendingFilter{Account: "another"}),
-		visitOperation("of a destination without deliveries", 0, sink.PendingFilter{Account: "big", Destination: "webhook:a"}),
+		visitOperation("of a destination without deliveries", 0,
+			sink.PendingFilter{Account: "big", Destination: "webhook:a"}),
 		visitOperation("of an account, first batch", 4*sink.PendingBatchSize, sink.PendingFilter{Account: "big"}),
 		visitOperation("of a destination, first batch", 4*sink.PendingBatchSize,
 			sink.PendingFilter{Account: "big", Destination: "webhook:a.example:443", DeferredOnly: true}),
-		{"list callbacks", 10, func() error { _, err := f.ListCallbacks(ctx, slices.Repeat([]message.ID{{1}, {2}}, 500)); return err }},
+		{"list callbacks", 10, func() error {
+			_, err := f.ListCallbacks(ctx, slices.Repeat([]message.ID{{1}, {2}}, 500))
+			return err
+		}},
 		listOperation("all failed", 200, message.Query{Status: message.Failed}),
 		listOperation("all expired, without a match", 10, message.Query{Status: message.Expired}),
 		listOperation("all", 200, message.Query{}),
@@ -310,7 +357,8 @@ func (f *fixture) frequentOperations(t *testing.T) []rowLimitedOperation {
 		listOperation("by recipient", 10, message.Query{To: "+491511"}),
 		// The test sets practically no limit on the rows that this search may read. With millions
 		// of messages in the store, the search keeps reading until it times out.
-		listOperation("by account and unused channel", 1<<30, message.Query{Account: "big", Channel: message.ChannelEmail}),
+		listOperation("by account and unused channel", 1<<30,
+			message.Query{Account: "big", Channel: message.ChannelEmail}),
 	}
 }
 

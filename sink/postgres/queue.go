@@ -47,7 +47,8 @@ func (s *Store) ScanSubqueues(ctx context.Context, after sink.Subqueue, limit in
 //
 // The conditions on "attempted" and "id" amount to "attempted = … AND id > …". In that simpler
 // form, the planner might scan the primary key instead, which is also ordered by ID.
-const readSubqueuesSQL = `/* read_queue */ SELECT ` + deliveryColumns + ` FROM (SELECT unnest($1::int4[]) AS q, unnest($2::int4[]) AS p,
+const readSubqueuesSQL = `/* read_queue */ SELECT ` + deliveryColumns +
+	` FROM (SELECT unnest($1::int4[]) AS q, unnest($2::int4[]) AS p,
 			unnest($3::text[]) AS a, unnest($4::text[]) AS d, unnest($5::bool[]) AS is_retry,
 			unnest($6::uuid[]) AS after, unnest($7::int4[]) AS n, generate_subscripts($1::int4[], 1) AS ordinal) subqueue
 	CROSS JOIN LATERAL (SELECT * FROM deliveries
@@ -64,7 +65,8 @@ func (s *Store) ReadSubqueues(
 		return nil, false, nil
 	}
 	n := len(from)
-	queues, priorities, limits, afterIDs := make([]sink.QueueID, n), make([]int32, n), make([]int32, n), make([]message.ID, n)
+	queues, priorities, limits, afterIDs := make([]sink.QueueID, n), make([]int32, n), make([]int32, n),
+		make([]message.ID, n)
 	accounts, destinations, attempted := make([]string, n), make([]string, n), make([]bool, n)
 	for i, c := range from {
 		queues[i], priorities[i], limits[i], afterIDs[i] = c.Queue, int32(c.Priority), int32(c.Limit), c.After
@@ -100,7 +102,8 @@ func (s *Store) ReadSubqueues(
 // FindDelivery implements sink.Queue.
 func (s *Store) FindDelivery(ctx context.Context, id message.ID) (*sink.Delivery, uint16, error) {
 	var node int32
-	err := s.queryRowInTx(ctx, "find_delivery", "SELECT node FROM deliveries JOIN queues USING (queue) WHERE id = $1", []any{id}, &node)
+	err := s.queryRowInTx(ctx, "find_delivery", "SELECT node FROM deliveries JOIN queues USING (queue) WHERE id = $1",
+		[]any{id}, &node)
 	if err != nil {
 		return nil, 0, err
 	}

@@ -21,13 +21,17 @@ import (
 // testQueueSuite runs the conformance suite for sink.Queue.
 func testQueueSuite(t *testing.T, pg *pgtest.Postgres) {
 	sinktest.RunQueueSuite(t, func(t *testing.T, hooks sink.StoreHooks) sinktest.QueueStore {
-		return newStore(t, pg.ShareWithSimulation(t).NewDatabase(), &logBuffer{}, func(c *Config) { c.Node, c.Hooks = 7, hooks })
+		return newStore(t, pg.ShareWithSimulation(t).NewDatabase(), &logBuffer{}, func(c *Config) {
+			c.Node, c.Hooks = 7, hooks
+		})
 	}, func(s *message.State) { s.Error.Message = "nul \x00"; s.Error.ChannelCode = "half \xc3" })
 }
 
 func testFairnessSuite(t *testing.T, pg *pgtest.Postgres) {
 	sinktest.RunFairnessSuite(t, func(t *testing.T, hooks sink.StoreHooks) sinktest.QueueStore {
-		return newStore(t, pg.ShareWithSimulation(t).NewDatabase(), &logBuffer{}, func(c *Config) { c.Node, c.Hooks = 7, hooks })
+		return newStore(t, pg.ShareWithSimulation(t).NewDatabase(), &logBuffer{}, func(c *Config) {
+			c.Node, c.Hooks = 7, hooks
+		})
 	})
 }
 
@@ -49,7 +53,8 @@ func testPendingDeliveryBlocksRetention(t *testing.T, pg *pgtest.Postgres) {
 			f.markDelivered(t, []*sink.Delivery{{Record: r}})
 		}
 	}
-	usage, err := f.Usage(context.Background(), message.UsageQuery{Account: "account", From: now.Add(-20 * oneDay), To: now})
+	usage, err := f.Usage(context.Background(),
+		message.UsageQuery{Account: "account", From: now.Add(-20 * oneDay), To: now})
 	if err != nil || len(usage) != 1 || usage[0].Count != 1 || usage[0].Status != message.Delivered {
 		t.Errorf("usage %+v, error %v, want one delivered", usage, err)
 	}
@@ -70,7 +75,8 @@ func testLookupIdempotencyKeys(t *testing.T, pg *pgtest.Postgres) {
 	if found, err := f.HasIdempotencyKeys(t.Context()); !found || err != nil {
 		t.Errorf("HasIdempotencyKeys after an insert = %v, %v", found, err)
 	}
-	got, err := f.LookupIdempotencyKeys(context.Background(), []string{r.Account, "other", r.Account, r.Account}, []string{"none", "key", "key", "old"})
+	got, err := f.LookupIdempotencyKeys(context.Background(), []string{r.Account, "other", r.Account, r.Account},
+		[]string{"none", "key", "key", "old"})
 	if want := []IdempotencyClaim{{}, {}, {r.ID, r.Fingerprint}, {}}; err != nil || !slices.Equal(got, want) {
 		t.Errorf("claims %v, error %v, want %v", got, err, want)
 	}
@@ -82,7 +88,12 @@ func testQuarantinedMessageGetsCallback(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) {
 		c.Node = 7
 		c.Hooks.Router = sinktest.Router{CallbackOf: func(r *message.Record) *message.Record {
-			return &message.Record{Message: message.Message{Account: r.Account, Channel: message.ChannelWebhook, Body: r.Status.String()}, Destination: "webhook:c"}
+			return &message.Record{
+				Message: message.Message{
+					Account: r.Account, Channel: message.ChannelWebhook, Body: r.Status.String(),
+				},
+				Destination: "webhook:c",
+			}
 		}}
 	})
 	unstorableRecord := f.gen.record("body")
@@ -92,7 +103,8 @@ func testQuarantinedMessageGetsCallback(t *testing.T, pg *pgtest.Postgres) {
 			t.Errorf("outcome %v, want quarantined", r.Outcome)
 		}
 	}
-	if n := f.queryInt(t, "SELECT count(*) FROM deliveries JOIN messages USING (id) WHERE derived AND body = 'failed'"); n != 1 {
+	if n := f.queryInt(t,
+		"SELECT count(*) FROM deliveries JOIN messages USING (id) WHERE derived AND body = 'failed'"); n != 1 {
 		t.Errorf("%d callbacks, want 1", n)
 	}
 }
@@ -104,7 +116,11 @@ func testCallbackGoesToNewQueueAfterTakeover(t *testing.T, pg *pgtest.Postgres) 
 	f := newFixtureOnServer(t, pg, func(c *Config) {
 		c.Node = 7
 		c.Hooks.Router = sinktest.Router{CallbackOf: func(r *message.Record) *message.Record {
-			return &message.Record{Message: message.Message{Account: "callbacks", Channel: message.ChannelWebhook, Body: r.Status.String()}, Destination: "webhook:c"}
+			return &message.Record{
+				Message: message.Message{
+					Account: "callbacks", Channel: message.ChannelWebhook, Body: r.Status.String(),
+				}, Destination: "webhook:c",
+			}
 		}}
 	})
 	// The stored status is Queued. If expectedStatus matches it, RecordChanges overwrites the
@@ -117,13 +133,17 @@ func testCallbackGoesToNewQueueAfterTakeover(t *testing.T, pg *pgtest.Postgres) 
 		state := r.State
 		state.Status, state.Error = message.Failed, &message.Failure{Code: "gone", Message: "The text."}
 		r.Status = expectedStatus
-		if err := f.RecordChanges(context.Background(), []sink.DeliveryChange{{Delivery: &sink.Delivery{Record: r}, State: state}}); err != nil {
+		if err := f.RecordChanges(context.Background(),
+			[]sink.DeliveryChange{{Delivery: &sink.Delivery{Record: r}, State: state}}); err != nil {
 			t.Fatalf("record: %v", err)
 		}
-		if got, err := f.Get(context.Background(), "", r.ID); err != nil || got.Error == nil || got.Error.Message != "The text." {
+		if got, err := f.Get(context.Background(), "", r.ID); err != nil || got.Error == nil ||
+			got.Error.Message != "The text." {
 			t.Errorf("state %+v, error %v", got.State, err)
 		}
-		if n := f.queryInt(t, "SELECT count(*) FROM deliveries JOIN queues USING (queue) JOIN messages m USING (id) WHERE body = 'failed' AND queues.node = 7"); n != 1 {
+		if n := f.queryInt(t,
+			"SELECT count(*) FROM deliveries JOIN queues USING (queue) JOIN messages m USING (id) WHERE body = "+
+				"'failed' AND queues.node = 7"); n != 1 {
 			t.Errorf("%d callbacks in a queue of this node, want 1", n)
 		}
 	}

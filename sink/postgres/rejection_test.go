@@ -23,12 +23,14 @@ import (
 func testRejectedRowsAreQuarantined(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, nil)
 	for name, rule := range map[string]struct{ createSQL, dropSQL string }{
-		"check": {"ALTER TABLE messages ADD CONSTRAINT no_secrets CHECK (body NOT LIKE 'bad%')", "ALTER TABLE messages DROP CONSTRAINT no_secrets"},
+		"check": {"ALTER TABLE messages ADD CONSTRAINT no_secrets CHECK (body NOT LIKE 'bad%')",
+			"ALTER TABLE messages DROP CONSTRAINT no_secrets"},
 		"trigger": {`CREATE OR REPLACE FUNCTION complain() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'no_secrets'; END $$;
 			CREATE TRIGGER complain BEFORE INSERT ON messages FOR EACH ROW WHEN (NEW.body LIKE 'bad%') EXECUTE FUNCTION complain()`,
 			pgtest.DropTriggerSQL("complain")},
 		"unique": {"CREATE UNIQUE INDEX no_secrets ON messages (id, left(body, 3)) WHERE body LIKE 'bad%'; " +
-			"ALTER TABLE messages ADD CONSTRAINT no_secrets CHECK (body NOT LIKE 'bad%')", "DROP INDEX no_secrets; ALTER TABLE messages DROP CONSTRAINT no_secrets"},
+			"ALTER TABLE messages ADD CONSTRAINT no_secrets CHECK (body NOT LIKE 'bad%')",
+			"DROP INDEX no_secrets; ALTER TABLE messages DROP CONSTRAINT no_secrets"},
 	} {
 		for _, withIdempotencyKey := range []bool{false, true} {
 			account := fmt.Sprintf("%s/keyed=%v", name, withIdempotencyKey)
@@ -38,12 +40,15 @@ func testRejectedRowsAreQuarantined(t *testing.T, pg *pgtest.Postgres) {
 	}
 }
 
-func checkRejectedRowIsQuarantined(t *testing.T, f *fixture, account, createRuleSQL, dropRuleSQL string, withIdempotencyKeys bool) {
+func checkRejectedRowIsQuarantined(
+	t *testing.T, f *fixture, account, createRuleSQL, dropRuleSQL string, withIdempotencyKeys bool,
+) {
 	firstSeq := f.gen.seq + 1
 	recordBeforeRule := f.gen.record("bad, but before the rule")
 	recordBeforeRule.Account = account
 	storedResult := f.insert(t, recordBeforeRule)[0]
-	f.exec(t, strings.Replace(createRuleSQL, "CHECK (body NOT LIKE 'bad%')", "CHECK (body NOT LIKE 'bad%') NOT VALID", 1))
+	f.exec(t,
+		strings.Replace(createRuleSQL, "CHECK (body NOT LIKE 'bad%')", "CHECK (body NOT LIKE 'bad%') NOT VALID", 1))
 
 	batch := f.gen.records(40)
 	isBadIndex := map[int]bool{0: true, 17: true, 18: true, 39: true}
@@ -66,31 +71,39 @@ func checkRejectedRowIsQuarantined(t *testing.T, f *fixture, account, createRule
 			t.Errorf("outcome of %d = %v, want %v", i, results[i].Outcome, want)
 		}
 	}
-	if diff := cmp.Diff(sink.InsertResult{Outcome: sink.InsertAlreadyStored, State: storedResult.State}, results[40]); diff != "" {
+	if diff := cmp.Diff(sink.InsertResult{Outcome: sink.InsertAlreadyStored, State: storedResult.State},
+		results[40]); diff != "" {
 		t.Errorf("reinsert of a message stored before the rule (-want +got):\n%s", diff)
 	}
 	e := results[0].State.Error
-	if e == nil || e.Code != "store_refused" || e.Category != "store" || e.Retryable || strings.Contains(e.Message, "no_secrets") {
+	if e == nil || e.Code != "store_refused" || e.Category != "store" || e.Retryable ||
+		strings.Contains(e.Message, "no_secrets") {
 		t.Errorf("error for the client = %+v", e)
 	}
-	if n := f.queryInt(t, "SELECT count(*) FROM messages WHERE rejected_payload IS NOT NULL AND body IS NULL AND account = $1", account); n != 4 {
+	if n := f.queryInt(t,
+		"SELECT count(*) FROM messages WHERE rejected_payload IS NOT NULL AND body IS NULL AND account = $1",
+		account); n != 4 {
 		t.Errorf("%d rows without content, want 4", n)
 	}
 	if log := f.log.String(); !strings.Contains(log, "no_secrets") || strings.Contains(log, "private") {
 		t.Errorf("the log does not name the rule, or quotes the message:\n%s", log)
 	}
-	if n := f.queryInt(t, "SELECT count(*) FROM claims WHERE account = $1 AND id IN (SELECT id FROM messages WHERE rejected_payload IS NOT NULL)", account); n != 0 {
+	if n := f.queryInt(t,
+		"SELECT count(*) FROM claims WHERE account = $1 AND id IN (SELECT id FROM messages WHERE rejected_payload "+
+			"IS NOT NULL)", account); n != 0 {
 		t.Errorf("%d rejected messages hold their idempotency key, want 0", n)
 	}
 	page, err := f.List(context.Background(), message.Query{Account: account, Status: message.Failed, Limit: 3})
-	if err != nil || len(page.Records) != 3 || page.Next.IsZero() || page.Records[0].ID != batch[39].ID || page.Records[0].Body != "bad and private" {
+	if err != nil || len(page.Records) != 3 || page.Next.IsZero() || page.Records[0].ID != batch[39].ID ||
+		page.Records[0].Body != "bad and private" {
 		t.Errorf("list failed messages: %d records, next %v, error %v", len(page.Records), page.Next, err)
 	}
 
 	// Inserting the batch again changes nothing.
 	reinsertResults := f.insert(t, batch...)
 	for i := range batch {
-		if want := (sink.InsertResult{Outcome: sink.InsertAlreadyStored, State: results[i].State}); !cmp.Equal(want, reinsertResults[i]) {
+		if want := (sink.InsertResult{Outcome: sink.InsertAlreadyStored, State: results[i].State}); !cmp.Equal(want,
+			reinsertResults[i]) {
 			t.Errorf("reinsert of record %d (-want +got):\n%s", i, cmp.Diff(want, reinsertResults[i]))
 		}
 	}
@@ -110,7 +123,9 @@ func checkRejectedRowIsQuarantined(t *testing.T, f *fixture, account, createRule
 // without the text. The other results in the batch must be recorded in full.
 func testOutcomeIsStoredWithoutTextThatDatabaseRejects(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
-	f.exec(t, "ALTER TABLE messages ADD CONSTRAINT no_secrets CHECK (error::text NOT LIKE '%private%' AND attempts::text NOT LIKE '%private%')")
+	f.exec(t,
+		"ALTER TABLE messages ADD CONSTRAINT no_secrets CHECK (error::text NOT LIKE '%private%' AND attempts::text "+
+			"NOT LIKE '%private%')")
 	batch := f.gen.webhookRecords(5)
 	var changes []sink.DeliveryChange
 	for i, r := range f.insert(t, batch...) {
@@ -129,7 +144,8 @@ func testOutcomeIsStoredWithoutTextThatDatabaseRejects(t *testing.T, pg *pgtest.
 	for i, r := range batch {
 		want := map[bool]string{true: "", false: "text"}[i == 2]
 		got, err := f.Get(t.Context(), "", r.ID)
-		if err != nil || got.Status != message.Failed || got.Error == nil || got.Error.Code != "gone" || got.Error.Message != want || len(got.Attempts) != 1 || got.Attempts[0].Cause != want {
+		if err != nil || got.Status != message.Failed || got.Error == nil || got.Error.Code != "gone" ||
+			got.Error.Message != want || len(got.Attempts) != 1 || got.Attempts[0].Cause != want {
 			t.Errorf("outcome %d: %+v, error %v", i, got.State, err)
 		}
 	}
@@ -164,14 +180,19 @@ func testBadRowsAreQuarantined(t *testing.T, pg *pgtest.Postgres) {
 		scheduledRecords[i].SendAt = scheduledRecords[i].AcceptedAt().Add(time.Second)
 	}
 	f.insert(t, scheduledRecords...)
-	f.exec(t, fmt.Sprintf(`CREATE FUNCTION reject_update() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'never'; END $$;
-		CREATE TRIGGER reject_update BEFORE UPDATE ON messages FOR EACH ROW WHEN (OLD.id = '%s') EXECUTE FUNCTION reject_update()`, scheduledRecords[2].ID))
+	f.exec(t,
+		fmt.Sprintf(
+			`CREATE FUNCTION reject_update() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'never'; END $$;
+		CREATE TRIGGER reject_update BEFORE UPDATE ON messages FOR EACH ROW WHEN (OLD.id = '%s') EXECUTE FUNCTION reject_update()`,
+			scheduledRecords[2].ID,
+		))
 	corruptRows(scheduledRecords)
 	time.Sleep(time.Until(scheduledRecords[0].SendAt))
 	var promotedDeliveries []*sink.Delivery
 	eventually(t, "the intact deliveries are promoted", func() error {
 		found, nextDueIn, err := f.MarkDueDeliveriesReady(t.Context(), 10)
-		if promotedDeliveries = append(promotedDeliveries, found...); err != nil || len(promotedDeliveries) != 3 || nextDueIn >= 0 {
+		if promotedDeliveries = append(promotedDeliveries, found...); err != nil || len(promotedDeliveries) != 3 ||
+			nextDueIn >= 0 {
 			return fmt.Errorf("%d promoted, the next is due in %v, error %v", len(promotedDeliveries), nextDueIn, err)
 		}
 		return nil
@@ -187,12 +208,18 @@ func testBadRowsAreQuarantined(t *testing.T, pg *pgtest.Postgres) {
 		state := sent[i].State
 		state.Status, state.SentAt, state.ProviderID = message.Sent, time.Now(), fmt.Sprint("provider ", i)
 		changes = append(changes, sink.DeliveryChange{Delivery: &sink.Delivery{Record: sent[i]}, State: state})
-		reports = append(reports, message.Report{Channel: message.ChannelWebhook, ProviderID: state.ProviderID, Status: message.Delivered, At: time.Now()})
+		reports = append(reports, message.Report{
+			Channel: message.ChannelWebhook, ProviderID: state.ProviderID, Status: message.Delivered, At: time.Now(),
+		})
 	}
-	f.exec(t, "INSERT INTO reports (channel, provider_id, status, reported_at) VALUES ('webhook', 'provider 1', 'odd', now())")
+	f.exec(t,
+		"INSERT INTO reports (channel, provider_id, status, reported_at) VALUES ('webhook', 'provider 1', "+
+			"'odd', now())")
 	rejectUpdates := func(id message.ID) {
 		f.exec(t, pgtest.DropTriggerSQL("reject_update"))
-		f.exec(t, fmt.Sprintf("CREATE TRIGGER reject_update BEFORE UPDATE ON messages FOR EACH ROW WHEN (OLD.id = '%s') EXECUTE FUNCTION reject_update()", id))
+		f.exec(t,
+			fmt.Sprintf("CREATE TRIGGER reject_update BEFORE UPDATE ON messages FOR EACH ROW WHEN (OLD.id = '%s') "+
+				"EXECUTE FUNCTION reject_update()", id))
 	}
 	rejectUpdates(sent[3].ID)
 	if err := f.RecordChanges(t.Context(), changes); err != nil {
@@ -211,7 +238,10 @@ func testBadRowsAreQuarantined(t *testing.T, pg *pgtest.Postgres) {
 	if deliveredCount != 4 {
 		t.Errorf("%d messages were delivered by reports, want 4", deliveredCount)
 	}
-	for _, id := range []message.ID{queuedRecords[0].ID, queuedRecords[1].ID, scheduledRecords[0].ID, scheduledRecords[1].ID, scheduledRecords[2].ID, sent[3].ID} {
+	for _, id := range []message.ID{
+		queuedRecords[0].ID, queuedRecords[1].ID, scheduledRecords[0].ID, scheduledRecords[1].ID,
+		scheduledRecords[2].ID, sent[3].ID,
+	} {
 		if !strings.Contains(f.log.String(), id.String()) {
 			t.Errorf("the log does not name %s", id)
 		}
@@ -244,12 +274,15 @@ func testUnstorableRowsAreRejected(t *testing.T, pg *pgtest.Postgres) {
 		CREATE TRIGGER swallow BEFORE INSERT ON messages FOR EACH ROW WHEN (NEW.seq % 10 = 0) EXECUTE FUNCTION swallow();
 		ALTER TABLE messages ADD CHECK (account = 'account')`)
 	oldDay := dayAt(time.Now()) - 200
-	f.exec(t, fmt.Sprintf("CREATE TABLE archive PARTITION OF messages FOR VALUES FROM ('%s') TO ('%s')", message.MinIDAt(oldDay.start().Add(12*time.Hour)), (oldDay+10).firstID()))
+	f.exec(t, fmt.Sprintf("CREATE TABLE archive PARTITION OF messages FOR VALUES FROM ('%s') TO ('%s')",
+		message.MinIDAt(oldDay.start().Add(12*time.Hour)), (oldDay+10).firstID()))
 	batch := f.gen.records(50)
 	batch[3].Account = "never"
 	batch[4].ID = message.NewID(uint64(oldDay)*millisPerDay, 1, 7, message.Normal, 1)
 	for i, r := range f.insert(t, batch...) {
-		if wantRejected := batch[i].Seq%10 == 0 || i == 3 || i == 4; wantRejected != (r.Outcome == sink.InsertRejected) || !wantRejected && r.Outcome != sink.InsertStored {
+		if wantRejected := batch[i].Seq%10 == 0 || i == 3 ||
+			i == 4; wantRejected != (r.Outcome == sink.InsertRejected) ||
+			!wantRejected && r.Outcome != sink.InsertStored {
 			t.Errorf("outcome of %d is %v", i, r.Outcome)
 		}
 	}
@@ -316,7 +349,8 @@ func testInvalidTextIsSanitized(t *testing.T, pg *pgtest.Postgres) {
 		// Invalid text in a query must be reported as the caller's error, not as an unavailable
 		// store.
 		var unavailable *sink.UnavailableError
-		if _, err := f.List(context.Background(), message.Query{Account: invalid, Limit: 1}); err == nil || errors.As(err, &unavailable) {
+		if _, err := f.List(context.Background(), message.Query{Account: invalid, Limit: 1}); err == nil ||
+			errors.As(err, &unavailable) {
 			t.Errorf("list of account %q: error %v", invalid, err)
 		}
 	}

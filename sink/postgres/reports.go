@@ -233,7 +233,8 @@ func (s *Store) findReports(
 	}, `/* find_reports */ SELECT report_id, channel, provider_id, message_id, status, reported_at, error,
 		recipient_number, pricing FROM reports
 		WHERE report_id = ANY(ARRAY(SELECT report_id FROM reports WHERE message_id = ANY($1) UNION ALL SELECT report_id FROM reports
-			WHERE left(provider_id, 200) = ANY(ARRAY(SELECT left(p, 200) FROM unnest($2::text[]) p))))`, ids, providerIDs)
+			WHERE left(provider_id, 200) = ANY(ARRAY(SELECT left(p, 200) FROM unnest($2::text[]) p))))`, ids,
+		providerIDs)
 	rank := func(s message.Status) message.Status {
 		if s == message.Queued { // a failure follows "sent", even within the same second
 			return message.Undelivered
@@ -268,7 +269,8 @@ func (s *Store) FinalizeUnreportedMessages(
 ) ([]message.Record, error) {
 	unreportedRecords, err := s.queryEnvelopesInTx(ctx, "list_unreported",
 		"/* list_unreported */ SELECT "+envelopeSelectList+` FROM messages
-		WHERE status = 'sent' AND error IS NULL AND channel = 'whatsapp' AND sent_at < $1 ORDER BY sent_at LIMIT $2`, t, limit)
+		WHERE status = 'sent' AND error IS NULL AND channel = 'whatsapp' AND sent_at < $1 ORDER BY sent_at LIMIT $2`, t,
+		limit)
 	if err != nil || len(unreportedRecords) == 0 {
 		return nil, err
 	}

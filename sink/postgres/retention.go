@@ -50,7 +50,8 @@ func (db *database) clampToServerTime(ctx context.Context, now time.Time) (earli
 func (db *database) RetentionCutoff(ctx context.Context) (time.Time, error) {
 	var droppedUpperBound message.ID
 	var importCutoff time.Time
-	err := db.queryRowInTx(ctx, "read_retention_cutoff", `/* read_retention_cutoff */ SELECT (SELECT id_upper_bound FROM dropped_seq_ranges
+	err := db.queryRowInTx(ctx, "read_retention_cutoff",
+		`/* read_retention_cutoff */ SELECT (SELECT id_upper_bound FROM dropped_seq_ranges
 		UNION ALL SELECT '00000000-0000-0000-0000-000000000000' ORDER BY 1 DESC LIMIT 1),
 		(SELECT coalesce(max(retention_cutoff), 'epoch') FROM imports)`, nil, &droppedUpperBound, &importCutoff)
 	cutoff := max(dayOf(droppedUpperBound), dayAt(sink.RetentionCutoff(db.Settings().Retention))).start()
@@ -87,7 +88,8 @@ var eraseExpiredContentSQL = `/* expire_texts */ WITH batch AS (
 // except for the event ID and the NOT NULL columns. It also clears the account and sets the status
 // to "stored".
 var eraseMessagesSQL = func() string {
-	const keptColumns = " id seq accepted_at stored_at node test test_event derived event account channel priority status maybe_sent "
+	const keptColumns = " id seq accepted_at stored_at node test test_event derived event account channel priority " +
+		"status maybe_sent "
 	setClauses := "account = '', status = 'stored', maybe_sent = false"
 	for _, c := range messageColumns {
 		if !strings.Contains(keptColumns, " "+c.name+" ") {

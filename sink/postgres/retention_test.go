@@ -34,7 +34,9 @@ func (f *fixture) partitions(t *testing.T) []partition {
 func (f *fixture) partitionOf(t *testing.T, id message.ID) string {
 	t.Helper()
 	partitions := f.partitions(t)
-	return partitions[slices.IndexFunc(partitions, func(p partition) bool { return p.from <= dayOf(id) && dayOf(id) < p.to })].table
+	return partitions[slices.IndexFunc(partitions, func(p partition) bool {
+		return p.from <= dayOf(id) && dayOf(id) < p.to
+	})].table
 }
 
 // testInsertCreatesMissingPartitions checks that an insert creates the partition for a message's
@@ -43,7 +45,8 @@ func (f *fixture) partitionOf(t *testing.T, id message.ID) string {
 func testInsertCreatesMissingPartitions(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, nil)
 	today := dayAt(time.Now())
-	if partitions := f.partitions(t); partitions[0].from > today-1 || partitions[len(partitions)-1].to <= today+3 || len(partitions) > 3 {
+	if partitions := f.partitions(t); partitions[0].from > today-1 || partitions[len(partitions)-1].to <= today+3 ||
+		len(partitions) > 3 {
 		t.Errorf("initial partitions = %v, want at most 3 that cover yesterday and the next three days", partitions)
 	}
 	var batch []message.Record
@@ -57,14 +60,17 @@ func testInsertCreatesMissingPartitions(t *testing.T, pg *pgtest.Postgres) {
 	f.wantAllStoredOnce(t)
 	f.exec(t, "DROP TABLE "+f.partitionOf(t, batch[0].ID))
 	for i, r := range f.insert(t, batch...) {
-		if want := map[bool]sink.InsertOutcome{true: sink.InsertStored, false: sink.InsertAlreadyStored}[i < 2]; r.Outcome != want {
+		if want := map[bool]sink.InsertOutcome{
+			true: sink.InsertStored, false: sink.InsertAlreadyStored,
+		}[i < 2]; r.Outcome != want {
 			t.Errorf("outcome of %d = %v, want %v", i, r.Outcome, want)
 		}
 	}
 	f.wantAllStoredOnce(t)
 	// A partition that an operator created receives the rows in its range.
 	oldDay := dayAt(time.Now().Add(-200 * oneDay))
-	f.exec(t, fmt.Sprintf("CREATE TABLE archive PARTITION OF messages FOR VALUES FROM ('%s') TO ('%s')", (oldDay-10).firstID(), (oldDay+10).firstID()))
+	f.exec(t, fmt.Sprintf("CREATE TABLE archive PARTITION OF messages FOR VALUES FROM ('%s') TO ('%s')",
+		(oldDay-10).firstID(), (oldDay+10).firstID()))
 	f.gen.baseTime = oldDay.start()
 	r := f.gen.record("body")
 	f.insert(t, r)
@@ -83,7 +89,9 @@ func testInsertCreatesMissingPartitions(t *testing.T, pg *pgtest.Postgres) {
 // node's clock and the database's clock.
 func testRetentionUsesEarlierOfNodeAndDatabaseClocks(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, nil)
-	for clockOffset, want := range map[time.Duration]time.Duration{365 * 24 * time.Hour: 0, -24 * time.Hour: -24 * time.Hour} {
+	for clockOffset, want := range map[time.Duration]time.Duration{
+		365 * 24 * time.Hour: 0, -24 * time.Hour: -24 * time.Hour,
+	} {
 		got, err := f.clampToServerTime(t.Context(), time.Now().Add(clockOffset))
 		if offset := time.Until(got) - want; err != nil || offset != 0 {
 			t.Errorf("with the node's clock %v ahead, conservativeNow() = %v, %v", clockOffset, got, err)
@@ -129,7 +137,8 @@ func testOnlyFullyExpiredPartitionsAreDropped(t *testing.T, pg *pgtest.Postgres)
 	f.gen.baseTime = now.Add(-13 * oneDay)
 	lateRecord := f.gen.record("body")
 	for _, want := range []sink.InsertOutcome{sink.InsertStored, sink.InsertAlreadyStored} {
-		if r := f.insert(t, records[13], lateRecord, records[11]); r[0].Outcome != sink.InsertAlreadyStored || r[1].Outcome != want || r[2].Outcome != sink.InsertAlreadyStored {
+		if r := f.insert(t, records[13], lateRecord, records[11]); r[0].Outcome != sink.InsertAlreadyStored ||
+			r[1].Outcome != want || r[2].Outcome != sink.InsertAlreadyStored {
 			t.Errorf("outcomes %+v, want %s for the second and already stored for the others", r, want)
 		}
 	}
@@ -207,10 +216,12 @@ func testDroppedMessagesAreNotReportedAsMissing(t *testing.T, pg *pgtest.Postgre
 			t.Fatal(err)
 		}
 		if firstSeq, err := f.FirstSequenceSince(t.Context(), 7, cutoff); err != nil || firstSeq != recentRecord.Seq {
-			t.Errorf("with a retention of %v, verification starts at %d (%v), want %d", retention, firstSeq, err, recentRecord.Seq)
+			t.Errorf("with a retention of %v, verification starts at %d (%v), want %d",
+				retention, firstSeq, err, recentRecord.Seq)
 		}
 	}
-	if usage, err := f.Usage(t.Context(), message.UsageQuery{Account: "account", From: now.Add(-20 * oneDay), To: now}); err != nil || len(usage) != 3 {
+	if usage, err := f.Usage(t.Context(),
+		message.UsageQuery{Account: "account", From: now.Add(-20 * oneDay), To: now}); err != nil || len(usage) != 3 {
 		t.Errorf("usage %+v, error %v, want three days", usage, err)
 	}
 }
@@ -221,7 +232,9 @@ func testDroppedMessagesAreNotReportedAsMissing(t *testing.T, pg *pgtest.Postgre
 func testUsageRollUp(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
 	usage := func() []message.UsageCount {
-		list, err := f.Usage(t.Context(), message.UsageQuery{Account: "account", From: f.gen.baseTime.Add(-2 * oneDay), To: f.gen.baseTime.Add(2 * oneDay)})
+		list, err := f.Usage(t.Context(), message.UsageQuery{
+			Account: "account", From: f.gen.baseTime.Add(-2 * oneDay), To: f.gen.baseTime.Add(2 * oneDay),
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -229,7 +242,9 @@ func testUsageRollUp(t *testing.T, pg *pgtest.Postgres) {
 	}
 	otherTx, err := connect(t, f.url).Begin(t.Context()) // an open transaction that changes the same usage count
 	if err == nil {
-		_, err = otherTx.Exec(t.Context(), "INSERT INTO usage_changes (account, day, channel, status, count) VALUES ('account', $1, 'webhook', 'queued', 1)", f.gen.baseTime)
+		_, err = otherTx.Exec(t.Context(),
+			"INSERT INTO usage_changes (account, day, channel, status, count) VALUES ('account', $1, 'webhook', "+
+				"'queued', 1)", f.gen.baseTime)
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -318,7 +333,8 @@ func testRetentionScansResume(t *testing.T, pg *pgtest.Postgres) {
 // must lie within its day's range of IDs, and the ID's timestamp must lie within that day.
 func TestEveryMessageIDIsWithinIDRangeOfItsDay(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		id := message.NewID(rapid.Uint64Range(0, 253402300799999).Draw(t, "ms"), uint16(rapid.IntRange(0, 4095).Draw(t, "counter")),
+		id := message.NewID(rapid.Uint64Range(0, 253402300799999).Draw(t, "ms"),
+			uint16(rapid.IntRange(0, 4095).Draw(t, "counter")),
 			uint16(rapid.IntRange(1, 65535).Draw(t, "node")), message.Low, rapid.Uint64().Draw(t, "random"))
 		d := dayOf(id)
 		if id.Compare(d.firstID()) < 0 || id.Compare((d+1).firstID()) >= 0 {
@@ -338,7 +354,8 @@ func TestPartitionsCoverEachDayOnce(t *testing.T) {
 		days, partitionWidth := map[unixDay]int{}, unixDay(1)
 		for d := unixDay(20000); d < 20800; d++ {
 			if d%50 == 0 {
-				partitionWidth = daysPerPartition(time.Duration(rapid.IntRange(1, 20000).Draw(t, "retention in hours")) * time.Hour)
+				partitionWidth = daysPerPartition(
+					time.Duration(rapid.IntRange(1, 20000).Draw(t, "retention in hours")) * time.Hour)
 			}
 			if p, ok := newPartition(d, partitionWidth, partitions); ok {
 				partitions = append(partitions, p)
@@ -374,14 +391,18 @@ func testExpiredContentIsErasedButRowIsKept(t *testing.T, pg *pgtest.Postgres) {
 	all := append(f.gen.records(3), f.gen.webhookRecords(1)...)
 	for i := range all {
 		all[i].ContentExpiresAt, all[i].Body = now.Add(time.Duration(i%3-1)*time.Hour), "hello"
-		all[i].Attempts = []message.Attempt{{Number: 1, At: now, Outcome: "temporary_failure", Response: "hello"}, {Number: 2, At: now, Outcome: "sent"}}
+		all[i].Attempts = []message.Attempt{
+			{Number: 1, At: now, Outcome: "temporary_failure", Response: "hello"},
+			{Number: 2, At: now, Outcome: "sent"},
+		}
 	}
 	f.insert(t, all...)
 	if err := f.deleteExpiredRows(t.Context(), now, new(retentionScans)); err != nil {
 		t.Fatal(err)
 	}
 	for i, want := range []string{"", "", "hello", "hello"} {
-		if r, err := f.Get(t.Context(), "", all[i].ID); err != nil || r.Body != want || r.Account != all[i].Account || r.ContentExpiresAt.IsZero() != (want == "") ||
+		if r, err := f.Get(t.Context(), "", all[i].ID); err != nil || r.Body != want || r.Account != all[i].Account ||
+			r.ContentExpiresAt.IsZero() != (want == "") ||
 			len(r.Attempts) != 2 || r.Attempts[0].Number != 1 || r.Attempts[0].Response != want {
 			t.Errorf("message %d: %+v, %v; want body %q", i, r, err, want)
 		}

@@ -151,7 +151,8 @@ func newSearchFixture(t *testing.T, parameters string, ips ...string) *searchFix
 	if err != nil {
 		t.Fatal(err)
 	}
-	poolCfg, err := testConfig("host=db sslmode=disable user=forebay dbname=" + real.Database + " " + parameters).poolConfig()
+	poolCfg, err := testConfig("host=db sslmode=disable user=forebay dbname=" + real.Database + " " + parameters).
+		poolConfig()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -222,7 +223,8 @@ func TestSearchWaitsForSlowServerUntilConnectTimeout(t *testing.T) {
 
 		f.dialDelay = time.Minute
 		start := time.Now()
-		if _, err := connectOnce(t.Context(), f.config); !errors.Is(err, errNoResponse) || time.Since(start) != 7*time.Second {
+		if _, err := connectOnce(t.Context(), f.config); !errors.Is(err, errNoResponse) ||
+			time.Since(start) != 7*time.Second {
 			t.Errorf("got error %v after %v, want no response after 7s", err, time.Since(start))
 		}
 	})

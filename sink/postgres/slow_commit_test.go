@@ -267,7 +267,8 @@ func TestNodeThatStartsDuringStallFindsPromotedStandby(t *testing.T) {
 
 				m := cluster.startMember(t, primary, primary.URL(), 1, route.configure, fencer.configure)
 				time.Sleep(txTimeout + failover.Target/2)
-				if h := m.Health(); h.Up || h.FirstConnectPending || !strings.Contains(h.Detail, errCommitsStalled.Error()) {
+				if h := m.Health(); h.Up || h.FirstConnectPending ||
+					!strings.Contains(h.Detail, errCommitsStalled.Error()) {
 					t.Fatalf("health %+v, want down for lack of commits", h)
 				}
 				time.Sleep(2 * txTimeout)
@@ -498,7 +499,8 @@ func testFailoverFromStuckPrimary(t *testing.T, stall func(*pgtest.Postgres)) {
 					tracker := &epochTracker{ownershipManager: members[0].ownershipManager}
 					watch(test.stuckFor, func() bool {
 						mustSucceed(t, tracker.checkNewConn(t.Context(), conn.PgConn()))
-						_, err := conn.Exec(t.Context(), "UPDATE cluster_owner SET epoch = $1 WHERE "+asyncCommitSQL, tracker.epoch)
+						_, err := conn.Exec(t.Context(), "UPDATE cluster_owner SET epoch = $1 WHERE "+asyncCommitSQL,
+							tracker.epoch)
 						mustSucceed(t, err)
 						time.Sleep(failover.Target / 2)
 						return false
@@ -516,7 +518,8 @@ func testFailoverFromStuckPrimary(t *testing.T, stall func(*pgtest.Postgres)) {
 				time.Sleep(test.stuckFor)
 				for _, m := range members {
 					h, hasLease := m.Health(), m.Ownership().HasLease(time.Now())
-					if test.stuckFor > txTimeout && (h.Up || hasLease || h.Detail != describeWithRemedy(errCommitsStalled)) {
+					if test.stuckFor > txTimeout &&
+						(h.Up || hasLease || h.Detail != describeWithRemedy(errCommitsStalled)) {
 						t.Errorf("health %+v, lease %t; want down for lack of commits", h, hasLease)
 					}
 				}

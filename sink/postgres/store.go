@@ -53,7 +53,9 @@ func New(cfg Config) (*Store, error) {
 	db.metrics = sink.NewQueryMetrics(cfg.Registerer, cfg.Logger, db.PoolStats)
 	db.settings.Store(&cfg.Settings)
 	db.poolSockets.Store(newSocketGroup())
-	db.health.Store(&sink.Health{FirstConnectPending: true, DownSince: time.Now(), Kind: "postgres", Detail: notConnectedDetail})
+	db.health.Store(&sink.Health{
+		FirstConnectPending: true, DownSince: time.Now(), Kind: "postgres", Detail: notConnectedDetail,
+	})
 	o := newQueueOwner(db)
 	m := &healthMonitor{database: db, queueOwner: o}
 	m.epochTracker = &epochTracker{ownershipManager: o}

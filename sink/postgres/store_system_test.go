@@ -41,7 +41,9 @@ func TestStoreWorksBehindPgbouncer(t *testing.T) {
 				changes := make([]sink.DeliveryChange, len(batch))
 				for i, r := range batch {
 					r.State = results[i].State
-					changes[i] = sink.DeliveryChange{Delivery: &sink.Delivery{Record: r, Queue: f.Ownership().Queues[0]}, State: r.State}
+					changes[i] = sink.DeliveryChange{
+						Delivery: &sink.Delivery{Record: r, Queue: f.Ownership().Queues[0]}, State: r.State,
+					}
 					changes[i].State.Status, changes[i].State.SentAt = message.Sent, r.StoredAt
 				}
 				if err := f.RecordChanges(t.Context(), changes); err != nil {
@@ -54,7 +56,8 @@ func TestStoreWorksBehindPgbouncer(t *testing.T) {
 		})
 	}
 	wg.Wait()
-	if page, err := f.List(t.Context(), message.Query{Status: message.Sent, Limit: 1000}); err != nil || len(page.Records) != 480 {
+	if page, err := f.List(t.Context(), message.Query{Status: message.Sent, Limit: 1000}); err != nil ||
+		len(page.Records) != 480 {
 		t.Errorf("got %d sent messages and error %v, want 480", len(page.Records), err)
 	}
 }
@@ -131,7 +134,8 @@ func TestPostgresAbortsTransactionOfUnresponsiveNode(t *testing.T) {
 	// Send BEGIN and LOCK in one request, so that the session does not become idle until it holds
 	// the lock. Disable statement_timeout, so that only idle_in_transaction_session_timeout can
 	// abort the transaction.
-	sql := fmt.Sprintf(beginSQL, pgx.ReadCommitted, 2000, processLockKey([16]byte{1})) + "; SET LOCAL statement_timeout = 0; LOCK TABLE messages"
+	sql := fmt.Sprintf(beginSQL, pgx.ReadCommitted, 2000, processLockKey([16]byte{1})) +
+		"; SET LOCAL statement_timeout = 0; LOCK TABLE messages"
 	if _, err := frozenConn.Exec(t.Context(), sql); err != nil {
 		t.Fatal(err)
 	}

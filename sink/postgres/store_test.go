@@ -123,7 +123,8 @@ func TestInsertStatementCountIsIndependentOfBatchSize(t *testing.T) {
 			}
 			f.insert(t, batch...)
 			if n := statements.Load() - statementsBefore; n != 3 {
-				t.Errorf("round %d: %d statements for two batches of %d messages, want one COPY per batch and one statement for the keys", i+1, n, count)
+				t.Errorf("round %d: %d statements for two batches of %d messages, "+
+					"want one COPY per batch and one statement for the keys", i+1, n, count)
 			}
 		}
 		f.wantAllStoredOnce(t)
@@ -134,14 +135,18 @@ func TestInsertStatementCountIsIndependentOfBatchSize(t *testing.T) {
 // keys.
 type statementCounter struct{ atomic.Int64 }
 
-func (n *statementCounter) TraceQueryStart(ctx context.Context, _ *pgx.Conn, q pgx.TraceQueryStartData) context.Context {
+func (n *statementCounter) TraceQueryStart(
+	ctx context.Context, _ *pgx.Conn, q pgx.TraceQueryStartData,
+) context.Context {
 	if strings.HasPrefix(q.SQL, "/* insert */") || strings.HasPrefix(q.SQL, "/* claim_keys */") {
 		n.Add(1)
 	}
 	return ctx
 }
 func (n *statementCounter) TraceQueryEnd(context.Context, *pgx.Conn, pgx.TraceQueryEndData) {}
-func (n *statementCounter) TraceCopyFromStart(ctx context.Context, _ *pgx.Conn, _ pgx.TraceCopyFromStartData) context.Context {
+func (n *statementCounter) TraceCopyFromStart(
+	ctx context.Context, _ *pgx.Conn, _ pgx.TraceCopyFromStartData,
+) context.Context {
 	n.Add(1)
 	return ctx
 }
@@ -155,7 +160,8 @@ func testStoreSuite(t *testing.T, pg *pgtest.Postgres) {
 		})
 		s.searchTimeout = -1 // A negative timeout makes every search time out after its first step.
 		return s
-	}, sinktest.WithIdempotencyTTL(time.Minute), sinktest.WithUnstorableRecord(func(r *message.Record) { r.ClientRef = incompressibleText(8000) }))
+	}, sinktest.WithIdempotencyTTL(time.Minute),
+		sinktest.WithUnstorableRecord(func(r *message.Record) { r.ClientRef = incompressibleText(8000) }))
 }
 
 // incompressibleText returns n random characters. With a large n, the text is too long for an index
@@ -196,11 +202,14 @@ func testRecreatedDatabaseIsMigrated(t *testing.T, pg *pgtest.Postgres) {
 // synchronous_commit must be left unchanged.
 func testSynchronousCommitOffIsOverridden(t *testing.T, pg *pgtest.Postgres) {
 	url := pg.NewDatabase()
-	for setting, want := range map[string]string{"off": "local", "local": "local", "on": "on", "remote_apply": "remote_apply"} {
+	for setting, want := range map[string]string{
+		"off": "local", "local": "local", "on": "on", "remote_apply": "remote_apply",
+	} {
 		f := newUnstartedFixture(t, pg, url+"&synchronous_commit="+setting, nil)
 		sinktest.StartStore(t, f.Store)
 		var got string
-		if err := f.queryRowInTx(t.Context(), "show", "SELECT current_setting('synchronous_commit')", nil, &got); err != nil || got != want {
+		if err := f.queryRowInTx(t.Context(), "show", "SELECT current_setting('synchronous_commit')", nil,
+			&got); err != nil || got != want {
 			t.Errorf("with synchronous_commit = %s, transactions use %s, error %v, want %s", setting, got, err, want)
 		}
 	}

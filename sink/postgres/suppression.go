@@ -34,7 +34,8 @@ func markSuppressedMessages(ctx context.Context, conn *pgx.Conn, n int, recordAt
 		r := recordAt(i)
 		for _, address := range r.NormalizedRecipients() {
 			if r.Status.IsPending() {
-				indexes, accounts, addresses = append(indexes, int32(i)), append(accounts, r.Account), append(addresses, address)
+				indexes, accounts, addresses = append(indexes, int32(i)), append(accounts, r.Account),
+					append(addresses, address)
 				scopes = append(scopes, string(r.SuppressionScope()))
 			}
 		}
@@ -218,7 +219,9 @@ func (tx *transaction) suppressListedRecipients(ctx context.Context, pendingReco
 	pendingRecords = slices.DeleteFunc(slices.Clone(pendingRecords),
 		func(r message.Record) bool { return r.Status == message.Scheduled })
 	checkedRecords := slices.Clone(pendingRecords)
-	err := markSuppressedMessages(ctx, tx.Conn, len(checkedRecords), func(i int) *message.Record { return &checkedRecords[i] })
+	err := markSuppressedMessages(ctx, tx.Conn, len(checkedRecords), func(i int) *message.Record {
+		return &checkedRecords[i]
+	})
 	var suppressionChanges []sink.DeliveryChange
 	for i, r := range checkedRecords {
 		if !r.Equivalent(&pendingRecords[i].State) {

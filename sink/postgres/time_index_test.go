@@ -12,8 +12,11 @@ func testBatchesAreSharedAmongAccounts(t *testing.T, pg *pgtest.Postgres) {
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
 	mustSucceed(t, f.pendingMigrationsProbe(0)()) // a new database needs no background work
 	f.insert(t, f.gen.webhookRecords(6)...)
-	f.exec(t, "UPDATE deliveries SET account = 'a', due_at = now() - interval '2 s', expires_at = now() - interval '2 s'")
-	f.exec(t, "UPDATE deliveries SET account = 'b', due_at = now(), expires_at = now() WHERE id = (SELECT id FROM deliveries LIMIT 1)")
+	f.exec(t,
+		"UPDATE deliveries SET account = 'a', due_at = now() - interval '2 s', expires_at = now() - interval '2 s'")
+	f.exec(t,
+		"UPDATE deliveries SET account = 'b', due_at = now(), "+
+			"expires_at = now() WHERE id = (SELECT id FROM deliveries LIMIT 1)")
 	for _, x := range []*timeIndex{&f.deferred, &f.expiry.timeIndex} {
 		batch, _, err := f.listDue(t.Context(), x, 2, nil)
 		if err != nil || len(batch) != 2 || batch[0].Group == batch[1].Group {
@@ -94,7 +97,8 @@ func testSlowSearchByGroupTakesHalfOfTheTime(t *testing.T, pg *pgtest.Postgres) 
 	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
 	f.insert(t, f.gen.webhookRecords(6)...)
 	f.exec(t, "UPDATE deliveries SET due_at = now()")
-	f.deferred.byGroupSQL = "SELECT * FROM (" + f.deferred.byGroupSQL + ") q WHERE (SELECT pg_advisory_xact_lock(1)::text = '')"
+	f.deferred.byGroupSQL = "SELECT * FROM (" + f.deferred.byGroupSQL +
+		") q WHERE (SELECT pg_advisory_xact_lock(1)::text = '')"
 	conn := connect(t, f.url)
 	timeSearch := func() time.Duration {
 		_, err := conn.Exec(t.Context(), "SELECT pg_advisory_lock(1)")

@@ -36,7 +36,8 @@ func usageArrayArgs(usage map[sink.UsageKey]int64) []any {
 func (db *database) rollUpUsage(ctx context.Context) (err error) {
 	const batchSize = 10000
 	for n := int64(batchSize); n == batchSize && err == nil; {
-		err = db.queryRowInTx(ctx, "aggregate_usage", `/* aggregate_usage */ WITH moved AS (DELETE FROM usage_changes WHERE change_id = ANY(ARRAY(
+		err = db.queryRowInTx(ctx, "aggregate_usage",
+			`/* aggregate_usage */ WITH moved AS (DELETE FROM usage_changes WHERE change_id = ANY(ARRAY(
 					SELECT change_id FROM usage_changes ORDER BY change_id LIMIT $1 FOR UPDATE SKIP LOCKED)) RETURNING *),
 				summed AS (INSERT INTO usage AS sums (account, day, channel, status, count)
 					SELECT account, day, channel, status, sum(count) FROM moved GROUP BY 1, 2, 3, 4 ORDER BY 1, 2, 3, 4

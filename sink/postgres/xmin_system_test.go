@@ -58,28 +58,38 @@ func TestOldestTransactionIsNamed(t *testing.T) {
 	conn, pid := begin(pg.AdminURL(), "pg_dump", holdSnapshot)
 	pg.ExecSQL("SELECT pg_current_xact_id()")
 	ownConn, ownPID := begin(pg.URL(), "psql", holdSnapshot)
-	await(sink.OldestTransaction{Kind: sink.TransactionKindSession, PID: pid, User: "postgres", Application: "pg_dump", Database: "forebay"})
+	await(sink.OldestTransaction{
+		Kind: sink.TransactionKindSession, PID: pid, User: "postgres", Application: "pg_dump", Database: "forebay",
+	})
 	conn.Close(t.Context())
-	await(sink.OldestTransaction{Kind: sink.TransactionKindSession, PID: ownPID, User: "forebay", Application: "psql", Database: "forebay"})
+	await(sink.OldestTransaction{
+		Kind: sink.TransactionKindSession, PID: ownPID, User: "forebay", Application: "psql", Database: "forebay",
+	})
 	ownConn.Close(t.Context())
 
 	t.Log("a write in another database, rather than a reader whose snapshot it holds back")
 	conn, pid = begin(otherDatabaseURL, "billing", "BEGIN; SELECT pg_current_xact_id()")
 	reader, _ := begin(pg.AdminURL(), "reader", holdSnapshot)
-	await(sink.OldestTransaction{Kind: sink.TransactionKindSession, PID: pid, User: "postgres", Application: "billing", Database: "postgres"})
+	await(sink.OldestTransaction{
+		Kind: sink.TransactionKindSession, PID: pid, User: "postgres", Application: "billing", Database: "postgres",
+	})
 	conn.Close(t.Context())
 	reader.Close(t.Context())
 
 	t.Log("a prepared transaction")
 	begin(pg.AdminURL(), "shop", "BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION 'order-7'")
-	await(sink.OldestTransaction{Kind: sink.TransactionKindPrepared, Name: "order-7", User: "postgres", Database: "forebay"})
+	await(sink.OldestTransaction{
+		Kind: sink.TransactionKindPrepared, Name: "order-7", User: "postgres", Database: "forebay",
+	})
 	pg.ExecSQL("ROLLBACK PREPARED 'order-7'")
 	await(sink.OldestTransaction{})
 
 	t.Log("a standby's feedback, without and with a slot")
 	standby := pg.StartStandby()
 	begin(standby.AdminURL(), "report", holdSnapshot)
-	await(sink.OldestTransaction{Kind: sink.TransactionKindStandby, PID: -1, User: "postgres", Application: "walreceiver"})
+	await(sink.OldestTransaction{
+		Kind: sink.TransactionKindStandby, PID: -1, User: "postgres", Application: "walreceiver",
+	})
 	pg.ExecSQL("SELECT pg_create_physical_replication_slot('reports')")
 	standby.ExecSQL("ALTER SYSTEM SET primary_slot_name = 'reports'")
 	reloadConfig(standby)

@@ -90,7 +90,8 @@ func TestProperty10_RetriesComeSoonAfterAnOutage(t *testing.T) {
 			retryAt += b.Delay(attempt, random.Draw(t, "random"))
 		}
 		if latestRetryAt := min(3*outageDuration+b.Base, outageDuration+b.Max); retryAt > latestRetryAt {
-			t.Fatalf("after an outage of %v the next retry is at %v, want %v at the latest", outageDuration, retryAt, latestRetryAt)
+			t.Fatalf("after an outage of %v the next retry is at %v, want %v at the latest",
+				outageDuration, retryAt, latestRetryAt)
 		}
 		if maxAttempts := 16 + int(outageDuration/(2*time.Hour)); attempt > maxAttempts {
 			t.Fatalf("%d attempts in %v, want at most %d", attempt, retryAt, maxAttempts)

@@ -35,7 +35,8 @@ func (c Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, e
 	classification := sink.Classification{Outcome: sink.OutcomeSent}
 	switch outcomeSelectedByRecipient(&r.Message) {
 	case "failed":
-		classification = sink.Classification{Outcome: sink.OutcomePermanentFailure}.WithReason("recipient_unreachable", "test messages to this recipient always fail")
+		classification = sink.Classification{Outcome: sink.OutcomePermanentFailure}.WithReason("recipient_unreachable",
+			"test messages to this recipient always fail")
 	case "slow":
 		if retry.Sleep(ctx, 3*time.Second) != nil {
 			classification = sink.Classification{

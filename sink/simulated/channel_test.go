@@ -35,7 +35,8 @@ func TestRecipientSelectsSimulatedOutcome(t *testing.T) {
 	} {
 		d := &sink.Delivery{Record: message.Record{Message: message.Message{Channel: tc.channel, To: tc.to}}}
 		d.Record.Attempts = make([]message.Attempt, tc.attempts)
-		if _, err := (Channel{silentProviders{}}).Send(t.Context(), d); sink.OutcomeOf(sink.AsDeliveryError(err)) != tc.want {
+		if _, err := (Channel{silentProviders{}}).Send(t.Context(),
+			d); sink.OutcomeOf(sink.AsDeliveryError(err)) != tc.want {
 			t.Errorf("%s after %d attempts: got %v, want %v", tc.to, tc.attempts, err, tc.want)
 		}
 	}
@@ -45,8 +46,12 @@ func TestRecipientSelectsSimulatedOutcome(t *testing.T) {
 // The send must fail if the timeout is two seconds, and succeed if it is four seconds.
 func TestSlowRecipientRespondsAfterThreeSeconds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		d := &sink.Delivery{Record: message.Record{Message: message.Message{Channel: message.ChannelEmail, To: "slow@example.org"}}}
-		for timeout, want := range map[time.Duration]sink.Outcome{2 * time.Second: sink.OutcomeTemporaryFailure, 4 * time.Second: sink.OutcomeSent} {
+		d := &sink.Delivery{
+			Record: message.Record{Message: message.Message{Channel: message.ChannelEmail, To: "slow@example.org"}},
+		}
+		for timeout, want := range map[time.Duration]sink.Outcome{
+			2 * time.Second: sink.OutcomeTemporaryFailure, 4 * time.Second: sink.OutcomeSent,
+		} {
 			ctx, cancel := context.WithTimeout(t.Context(), timeout)
 			_, err := Channel{silentProviders{}}.Send(ctx, d)
 			cancel()

@@ -37,15 +37,18 @@ func (q *queueSuite) testEventFanOut(t *testing.T) {
 		t.Fatalf("got %d handed off and %d changed, want 3 deliveries handed off and the event changed",
 			len(handedOff), len(changedRecords))
 	}
-	readDeliveries, _, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor(account, "webhook"), Limit: 10}}, math.MaxInt)
+	readDeliveries, _, err := q.queue.ReadSubqueues(context.Background(),
+		[]sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor(account, "webhook"), Limit: 10}}, math.MaxInt)
 	if err != nil || len(readDeliveries) != 3 {
 		t.Fatalf("read: %d deliveries, error %v", len(readDeliveries), err)
 	}
 	listedDeliveries := q.listDeliveries(t, input.ID, 10)
 	for i, d := range slices.Concat(handedOff, readDeliveries) {
 		r := d.Record
-		if r.To != []string{"ep_a", "ep_b", "ep_c"}[i%3] || r.EventID != input.ID || r.WebhookID() != input.ID || r.Type != input.Type ||
-			r.Body != input.Body || !r.Parts.BodyIsJSON || r.TraceParent != input.TraceParent || r.Status != message.Queued || r.Seq != 0 {
+		if r.To != []string{"ep_a", "ep_b", "ep_c"}[i%3] || r.EventID != input.ID || r.WebhookID() != input.ID ||
+			r.Type != input.Type ||
+			r.Body != input.Body || !r.Parts.BodyIsJSON || r.TraceParent != input.TraceParent ||
+			r.Status != message.Queued || r.Seq != 0 {
 			t.Errorf("delivery %d: %+v", i, r)
 		}
 		if timeUntilExpiry := time.Until(d.ExpiresAt); timeUntilExpiry != 59*time.Minute {
@@ -59,9 +62,16 @@ func (q *queueSuite) testEventFanOut(t *testing.T) {
 			t.Errorf("%s is not among the deliveries of its event", r.ID)
 		}
 	}
-	q.recordChanges(t, sink.DeliveryChange{Delivery: readDeliveries[0], State: withAttempt(readDeliveries[0].Record.State, message.Delivered, "sent")},
-		sink.DeliveryChange{Delivery: readDeliveries[1], State: withAttempt(readDeliveries[1].Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Millisecond})
-	if retriedDelivery := q.pollUntilDeliveryReady(t, readDeliveries[1].Record.ID); retriedDelivery.Record.Body != input.Body {
+	q.recordChanges(t, sink.DeliveryChange{
+		Delivery: readDeliveries[0], State: withAttempt(readDeliveries[0].Record.State, message.Delivered, "sent"),
+	},
+		sink.DeliveryChange{
+			Delivery:   readDeliveries[1],
+			State:      withAttempt(readDeliveries[1].Record.State, message.Queued, "temporary_failure"),
+			RetryDelay: time.Millisecond,
+		})
+	if retriedDelivery := q.pollUntilDeliveryReady(t,
+		readDeliveries[1].Record.ID); retriedDelivery.Record.Body != input.Body {
 		t.Errorf("the retry does not have the event's body: %+v", retriedDelivery.Record.Message)
 	}
 	if reinserted := q.insert(t, input)[0]; reinserted.Outcome != sink.InsertAlreadyStored ||
@@ -114,7 +124,8 @@ func (q *queueSuite) testEventsWithoutDeliveries(t *testing.T) {
 	m := eventMessage(account, "ep_a", "ep_b")
 	keyedEvent := m
 	keyedEvent.IdempotencyKey = "key"
-	batch := []message.Record{n.acceptMessage(m), n.acceptMessage(m), n.acceptMessage(eventMessage(account)), n.acceptMessage(keyedEvent), n.acceptMessage(keyedEvent), n.acceptMessage(m)}
+	batch := []message.Record{n.acceptMessage(m), n.acceptMessage(m), n.acceptMessage(eventMessage(account)),
+		n.acceptMessage(keyedEvent), n.acceptMessage(keyedEvent), n.acceptMessage(m)}
 	batch[0].State = batch[0].AsCanceled()
 	batch[1].State = message.State{Status: message.Rejected, FailedAt: recentTimePlusMillis(1)}
 	batch[5].SendAt = batch[5].AcceptedAt().Add(time.Hour)
@@ -128,7 +139,8 @@ func (q *queueSuite) testEventsWithoutDeliveries(t *testing.T) {
 			t.Errorf("event %d has %d deliveries, want %d", i, len(deliveries), want)
 		}
 		for _, d := range deliveries {
-			if isScheduled := d.Status == message.Scheduled && d.ScheduledAt.Equal(batch[5].SendAt); isScheduled != (i == 5) {
+			if isScheduled := d.Status == message.Scheduled &&
+				d.ScheduledAt.Equal(batch[5].SendAt); isScheduled != (i == 5) {
 				t.Errorf("a delivery of event %d has the wrong state: %+v", i, d.State)
 			}
 		}
@@ -186,7 +198,8 @@ func (q *queueSuite) testResendHistories(t *testing.T) {
 	event := n.acceptMessage(m)
 	q.insert(t, event)
 	groups := []message.ResendGroup{
-		{OriginalID: event.ID, To: "ep_a"}, {OriginalID: event.ID, To: "ep_b"}, {OriginalID: event.ID, To: "ep_a", Test: true},
+		{OriginalID: event.ID, To: "ep_a"}, {OriginalID: event.ID, To: "ep_b"},
+		{OriginalID: event.ID, To: "ep_a", Test: true},
 	}
 	want := make([]message.ResendHistory, len(groups))
 	check := func(label string) {
@@ -232,7 +245,8 @@ func (q *queueSuite) testResendHistories(t *testing.T) {
 	want[1] = message.ResendHistory{Pending: true, LastResendID: delivery.Record.ID}
 	check("resent event")
 
-	q.recordChanges(t, sink.DeliveryChange{Delivery: delivery, State: withAttempt(delivery.Record.State, message.Delivered, "sent")})
+	q.recordChanges(t,
+		sink.DeliveryChange{Delivery: delivery, State: withAttempt(delivery.Record.State, message.Delivered, "sent")})
 	want[1].Pending, want[1].Arrived = false, true
 	check("resent event after its delivery")
 
@@ -243,6 +257,7 @@ func (q *queueSuite) testResendHistories(t *testing.T) {
 	check("erased resend")
 
 	tombstone := q.get(t, "", delivery.Record.ID)
-	q.recordChanges(t, sink.DeliveryChange{Delivery: delivery, State: withAttempt(delivery.Record.State, message.Delivered, "sent")})
+	q.recordChanges(t,
+		sink.DeliveryChange{Delivery: delivery, State: withAttempt(delivery.Record.State, message.Delivered, "sent")})
 	checkEqual(t, "tombstone after a late outcome", q.get(t, "", delivery.Record.ID), tombstone)
 }

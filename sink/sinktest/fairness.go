@@ -40,7 +40,9 @@ func RunFairnessSuite(t *testing.T, openStore func(*testing.T, sink.StoreHooks) 
 }
 
 // add inserts count copies of m that are due, or expire, after delay. It returns their IDs.
-func (f *fairnessSuite) add(t *testing.T, m message.Message, isRetry bool, count int, delay time.Duration) (ids []message.ID) {
+func (f *fairnessSuite) add(
+	t *testing.T, m message.Message, isRetry bool, count int, delay time.Duration,
+) (ids []message.ID) {
 	t.Helper()
 	if f.isExpiry {
 		m.TTL = time.Second + delay // enqueue gives each message an age of 1 s
@@ -131,7 +133,8 @@ func (f *fairnessSuite) testCampaignGetsOnlyItsPart(t *testing.T) {
 func (f *fairnessSuite) testGroupsTakeTurnsAcrossBatches(t *testing.T) {
 	var groups [][]message.ID
 	for i := range 12 {
-		groups = append(groups, f.add(t, webhookMessage(f.newAccount(), "a"), false, 6, time.Duration(i+1)*time.Millisecond))
+		groups = append(groups,
+			f.add(t, webhookMessage(f.newAccount(), "a"), false, 6, time.Duration(i+1)*time.Millisecond))
 	}
 	time.Sleep(time.Second)
 	batches := f.takeBatches(t, 4, 72)

@@ -14,7 +14,9 @@ import (
 // genText generates text that is allowed in a message: any valid UTF-8 except NUL, which the API
 // rejects.
 func genText(maxRunes int) *rapid.Generator[string] {
-	runes := rapid.OneOf(rapid.Rune(), rapid.RuneFrom([]rune{'a', '\'', '"', '\\', '{', ',', '\n', '\t', 'é', '世', '😀', '\u0301', '\u200b', '\ufffd', '\U0010ffff'}))
+	runes := rapid.OneOf(rapid.Rune(),
+		rapid.RuneFrom([]rune{'a', '\'', '"', '\\', '{', ',', '\n', '\t', 'é', '世', '😀', '\u0301', '\u200b', '\ufffd',
+			'\U0010ffff'}))
 	return rapid.StringOfN(runes.Filter(func(r rune) bool { return r != 0 && utf8.ValidRune(r) }), 0, maxRunes, -1)
 }
 
@@ -67,7 +69,8 @@ func genState() *rapid.Generator[message.State] {
 	return rapid.Custom(func(t *rapid.T) message.State {
 		s := message.State{
 			Status: rapid.SampledFrom([]message.Status{message.Queued, message.Sending, message.Sent, message.Delivered,
-				message.Read, message.Undelivered, message.Failed, message.Rejected, message.Canceled, message.Expired, message.Suppressed,
+				message.Read, message.Undelivered, message.Failed, message.Rejected, message.Canceled, message.Expired,
+				message.Suppressed,
 				message.Scheduled}).Draw(t, "status"),
 			ScheduledAt:     genTime().Draw(t, "scheduled"),
 			SentAt:          genTime().Draw(t, "sent"),
@@ -81,13 +84,15 @@ func genState() *rapid.Generator[message.State] {
 		}
 		if rapid.Bool().Draw(t, "error") {
 			s.Error = &message.Failure{Code: genText(10).Draw(t, "code"), Category: genText(10).Draw(t, "category"),
-				Retryable: rapid.Bool().Draw(t, "retryable"), ChannelCode: genText(10).Draw(t, "channel code"), Message: genText(40).Draw(t, "message")}
+				Retryable: rapid.Bool().Draw(t, "retryable"), ChannelCode: genText(10).Draw(t, "channel code"),
+				Message: genText(40).Draw(t, "message")}
 		}
 		for n := range rapid.IntRange(0, 3).Draw(t, "attempts") {
 			s.Attempts = append(s.Attempts, message.Attempt{Number: n + 1,
 				At:      time.UnixMilli(rapid.Int64Range(1, 4_000_000_000_000).Draw(t, "at")).UTC(),
 				Outcome: genText(10).Draw(t, "outcome"), ChannelCode: genText(10).Draw(t, "channel code"),
-				Duration: time.Duration(rapid.Int64Range(0, 100_000_000).Draw(t, "µs")) * time.Microsecond, Cause: genText(40).Draw(t, "cause")})
+				Duration: time.Duration(rapid.Int64Range(0, 100_000_000).Draw(t, "µs")) * time.Microsecond,
+				Cause:    genText(40).Draw(t, "cause")})
 		}
 		return s
 	})
@@ -115,13 +120,16 @@ func whatsAppMessage(account string) message.Message {
 
 // webhookMessage returns a minimal webhook message to https://destination.
 func webhookMessage(account, destination string) message.Message {
-	return message.Message{Account: account, Channel: message.ChannelWebhook, Priority: message.Normal, To: "https://" + destination, Body: "hello"}
+	return message.Message{Account: account, Channel: message.ChannelWebhook, Priority: message.Normal,
+		To: "https://" + destination, Body: "hello"}
 }
 
 // eventMessage returns an event that fans out to the given endpoints.
 func eventMessage(account string, endpoints ...string) message.Message {
-	return message.Message{Account: account, Channel: message.ChannelWebhook, Priority: message.Normal, Type: "invoice.paid",
-		EndpointIDs: endpoints, Body: `{"total":12}`, Parts: &message.ChannelFields{BodyIsJSON: true}, TraceParent: "00-1-2-01", RequestID: "r",
+	return message.Message{Account: account, Channel: message.ChannelWebhook, Priority: message.Normal,
+		Type:        "invoice.paid",
+		EndpointIDs: endpoints, Body: `{"total":12}`, Parts: &message.ChannelFields{BodyIsJSON: true},
+		TraceParent: "00-1-2-01", RequestID: "r",
 		TTL: time.Hour, CallbackURL: "webhook:callback", ClientRef: "ref " + account}
 }
 
@@ -137,12 +145,17 @@ func recentTimePlusMillis(ms int64) time.Time {
 // sentState returns the state that Forebay records when a provider has accepted a message.
 func sentState(providerID string) message.State {
 	return message.State{Status: message.Sent, SentAt: recentTimePlusMillis(10), ProviderID: providerID,
-		Attempts: []message.Attempt{{Number: 1, At: recentTimePlusMillis(5), Outcome: "sent", ChannelCode: "200", Duration: 1500 * time.Microsecond}}}
+		Attempts: []message.Attempt{
+			{Number: 1, At: recentTimePlusMillis(5), Outcome: "sent", ChannelCode: "200",
+				Duration: 1500 * time.Microsecond},
+		}}
 }
 
 // withAttempt returns a copy of s with the given status and one more attempt.
 func withAttempt(s message.State, status message.Status, outcome string) message.State {
 	s.Status = status
-	s.Attempts = append(slices.Clone(s.Attempts), message.Attempt{Number: len(s.Attempts) + 1, At: recentTimePlusMillis(int64(len(s.Attempts))), Outcome: outcome})
+	s.Attempts = append(slices.Clone(s.Attempts), message.Attempt{
+		Number: len(s.Attempts) + 1, At: recentTimePlusMillis(int64(len(s.Attempts))), Outcome: outcome,
+	})
 	return s
 }

@@ -56,7 +56,8 @@ func (h *HookRecorder) Hooks() sink.StoreHooks {
 			if txHook != nil {
 				txHook()
 			}
-			return &message.Record{Message: message.Message{Account: r.Account, Channel: message.ChannelWebhook, Priority: r.Priority, To: r.CallbackURL,
+			return &message.Record{Message: message.Message{Account: r.Account, Channel: message.ChannelWebhook,
+				Priority: r.Priority, To: r.CallbackURL,
 				Body: r.ID.String() + " " + r.Status.String(), TTL: 72 * time.Hour}, Destination: r.CallbackURL}
 		},
 	}, Listener: Listener{

@@ -54,7 +54,8 @@ func (s *storeSuite) testLongFields(t *testing.T) {
 	}
 	n, account := s.newNode(), s.newAccount()
 	m := archiveMessage(account)
-	m.Body, m.To, m.Subject, m.CallbackURL = randomText(256<<10), randomText(8<<10), randomText(8<<10), randomText(8<<10)
+	m.Body, m.To, m.Subject, m.CallbackURL = randomText(256<<10), randomText(8<<10), randomText(8<<10),
+		randomText(8<<10)
 	m.ClientRef, m.IdempotencyKey = randomText(300), strings.Repeat("k", 255)
 	m.Fingerprint = m.PayloadFingerprint()
 	pairs := make(map[string]string)
@@ -68,7 +69,8 @@ func (s *storeSuite) testLongFields(t *testing.T) {
 	checkInsertResult(t, input, res, sink.InsertStored, message.ID{})
 	input.State = res.State
 	checkEqual(t, "record", s.get(t, account, input.ID), input)
-	page, err := s.store.List(context.Background(), message.Query{Account: account, To: m.To, ClientRef: m.ClientRef, Limit: 2})
+	page, err := s.store.List(context.Background(),
+		message.Query{Account: account, To: m.To, ClientRef: m.ClientRef, Limit: 2})
 	if err != nil {
 		t.Fatalf("list: %v", err)
 	}
@@ -104,7 +106,8 @@ func (s *storeSuite) testReinsertIsIdempotent(t *testing.T) {
 	checkInsertResult(t, c, reinsertResults[0], sink.InsertStored, message.ID{})
 	checkEqual(t, "reinserts",
 		reinsertResults[1:], []sink.InsertResult{{Outcome: sink.InsertAlreadyStored, State: firstResults[0].State},
-			{Outcome: sink.InsertAlreadyStored, State: firstResults[1].State}, {Outcome: sink.InsertAlreadyStored, State: reinsertResults[0].State}})
+			{Outcome: sink.InsertAlreadyStored, State: firstResults[1].State},
+			{Outcome: sink.InsertAlreadyStored, State: reinsertResults[0].State}})
 	a.State = firstResults[0].State
 	checkEqual(t, "record", s.get(t, account, a.ID), a)
 }
@@ -163,7 +166,8 @@ func (s *storeSuite) checkQuarantined(t *testing.T, input message.Record, res si
 	checkStoredAt(t, res.State.StoredAt)
 	got := s.get(t, input.Account, input.ID)
 	checkEqual(t, "state of the poison record", got.State, res.State)
-	if got.Seq != input.Seq || got.Account != input.Account || got.Channel != input.Channel || got.Priority != input.Priority {
+	if got.Seq != input.Seq || got.Account != input.Account || got.Channel != input.Channel ||
+		got.Priority != input.Priority {
 		t.Errorf("poison record: got %d %q %v %v, want %d %q %v %v",
 			got.Seq, got.Account, got.Channel, got.Priority,
 			input.Seq, input.Account, input.Channel, input.Priority)
@@ -248,7 +252,9 @@ func (s *storeSuite) testCanceledContext(t *testing.T) {
 	_, listErr := s.store.List(ctx, message.Query{Account: account, Limit: 1})
 	_, countErr := s.store.CountInSequenceRange(ctx, n.id, 1, 1)
 	_, missingErr := s.store.MissingSequences(ctx, n.id, 1, 1, 1)
-	for name, err := range map[string]error{"insert": insertErr, "get": getErr, "list": listErr, "count": countErr, "missing": missingErr} {
+	for name, err := range map[string]error{
+		"insert": insertErr, "get": getErr, "list": listErr, "count": countErr, "missing": missingErr,
+	} {
 		if !errors.Is(err, context.Canceled) {
 			t.Errorf("%s: error %v, want context canceled", name, err)
 		}
@@ -303,7 +309,8 @@ func (s *storeSuite) testIdempotencyKeys(t *testing.T) {
 	changedMessage.Fingerprint = changedMessage.PayloadFingerprint()
 	mismatchedRecord := n2.acceptMessage(changedMessage)
 	state := s.insert(t, mismatchedRecord)[0].State
-	if state.Status != message.Duplicate || state.DuplicateOf != firstRecord.ID || state.Error == nil || state.Error.Code != "idempotency_mismatch" {
+	if state.Status != message.Duplicate || state.DuplicateOf != firstRecord.ID || state.Error == nil ||
+		state.Error.Code != "idempotency_mismatch" {
 		t.Errorf("different payload with the same key: got %+v, want a duplicate with "+
 			"idempotency_mismatch", state)
 	}
@@ -347,7 +354,8 @@ func (s *storeSuite) testIdempotencyKeyRace(t *testing.T) {
 		wg.Go(func() {
 			var batch []message.Record
 			for k := range keyCount {
-				batch = append(batch, n.acceptMessage(messageWithIdempotencyKey(account, fmt.Sprint("key ", (k*int(n.id))%keyCount))))
+				batch = append(batch,
+					n.acceptMessage(messageWithIdempotencyKey(account, fmt.Sprint("key ", (k*int(n.id))%keyCount))))
 			}
 			results, err := s.insertWithRetry(batch)
 			if err != nil {
@@ -373,8 +381,10 @@ func (s *storeSuite) testIdempotencyKeyRace(t *testing.T) {
 			}
 		}
 		for _, o := range outcomes {
-			if o.record.ID != keyOwnerID && (o.result.State.Status != message.Duplicate || o.result.State.DuplicateOf != keyOwnerID) {
-				t.Errorf("%s: %s is %v of %s, want a duplicate of %s", key, o.record.ID, o.result.State.Status, o.result.State.DuplicateOf, keyOwnerID)
+			if o.record.ID != keyOwnerID &&
+				(o.result.State.Status != message.Duplicate || o.result.State.DuplicateOf != keyOwnerID) {
+				t.Errorf("%s: %s is %v of %s, want a duplicate of %s",
+					key, o.record.ID, o.result.State.Status, o.result.State.DuplicateOf, keyOwnerID)
 			}
 		}
 	}

@@ -120,7 +120,8 @@ func checkEverythingIsClassified(t *testing.T, w *TenantWorkload) {
 	for method := range reflect.TypeFor[QueueStore]().Methods() {
 		isMeasured := slices.ContainsFunc(operations, func(op StoreOperation) bool { return op.Method == method.Name })
 		if isShared := sharedMethods[method.Name] != ""; isMeasured == isShared {
-			t.Errorf("add %s to either TenantWorkload.Operations or, if no account can trigger it, sharedMethods", method.Name)
+			t.Errorf("add %s to either TenantWorkload.Operations or, if no account can trigger it, sharedMethods",
+				method.Name)
 		}
 	}
 	for field := range reflect.TypeFor[message.Query]().Fields() {
@@ -262,7 +263,9 @@ func (w *TenantWorkload) addItems(ctx context.Context, account string, count int
 
 // newChange returns a change that leaves the state of r as it is.
 func (w *TenantWorkload) newChange(r message.Record) sink.DeliveryChange {
-	return sink.DeliveryChange{Delivery: &sink.Delivery{Record: r, Queue: w.store.Ownership().Queues[0]}, State: r.State}
+	return sink.DeliveryChange{
+		Delivery: &sink.Delivery{Record: r, Queue: w.store.Ownership().Queues[0]}, State: r.State,
+	}
 }
 
 // Operations returns everything that the measured account can make the store do: with its requests,
@@ -312,7 +315,9 @@ func (w *TenantWorkload) Operations() []StoreOperation {
 		}},
 		{"Get", "", func(ctx context.Context) error { return errorOf(s.Get(ctx, tenantAccount, w.sent.ID)) }},
 		{"Get", "unknown ID", func(ctx context.Context) error {
-			if _, err := s.Get(ctx, tenantAccount, message.RandomID(w.sent.ID.Time().Add(-time.Hour), 1, message.Normal)); !errors.Is(err, sink.ErrNotFound) {
+			if _, err := s.Get(ctx, tenantAccount,
+				message.RandomID(w.sent.ID.Time().Add(-time.Hour), 1, message.Normal)); !errors.Is(err,
+				sink.ErrNotFound) {
 				return fmt.Errorf("got error %v, want ErrNotFound", err)
 			}
 			return nil
@@ -327,14 +332,19 @@ func (w *TenantWorkload) Operations() []StoreOperation {
 		{"ResendHistories", "", func(ctx context.Context) error {
 			return errorOf(s.ResendHistories(ctx, []message.ResendGroup{w.sent.ResendGroup()}))
 		}},
-		{"ListSuppressions", "", func(ctx context.Context) error { return errorOf(s.ListSuppressions(ctx, tenantAccount, "", 3)) }},
-		{"ListSuppressions", "past the end", func(ctx context.Context) error { return errorOf(s.ListSuppressions(ctx, tenantAccount, "z", 3)) }},
+		{"ListSuppressions", "", func(ctx context.Context) error {
+			return errorOf(s.ListSuppressions(ctx, tenantAccount, "", 3))
+		}},
+		{"ListSuppressions", "past the end", func(ctx context.Context) error {
+			return errorOf(s.ListSuppressions(ctx, tenantAccount, "z", 3))
+		}},
 		{"CountByClientRef", "", func(ctx context.Context) error {
 			q := message.CountQuery{Account: tenantAccount, ClientRef: sharedClientRef, Limit: 5}
 			return errorOf(s.CountByClientRef(ctx, q))
 		}},
 		{"Usage", "", func(ctx context.Context) error {
-			return errorOf(s.Usage(ctx, message.UsageQuery{Account: tenantAccount, From: time.Now().AddDate(0, 0, -30), To: time.Now()}))
+			return errorOf(s.Usage(ctx,
+				message.UsageQuery{Account: tenantAccount, From: time.Now().AddDate(0, 0, -30), To: time.Now()}))
 		}},
 		{"ReadSubqueues", "", func(ctx context.Context) error {
 			_, _, err := s.ReadSubqueues(ctx, []sink.SubqueueCursor{{Subqueue: subqueue, Limit: 3}}, math.MaxInt)
@@ -346,12 +356,14 @@ func (w *TenantWorkload) Operations() []StoreOperation {
 			return err
 		}},
 		{"ReadSubqueues", "past the end", func(ctx context.Context) error {
-			_, _, err := s.ReadSubqueues(ctx, []sink.SubqueueCursor{{Subqueue: subqueue, After: lastPending.ID, Limit: 100}}, math.MaxInt)
+			_, _, err := s.ReadSubqueues(ctx,
+				[]sink.SubqueueCursor{{Subqueue: subqueue, After: lastPending.ID, Limit: 100}}, math.MaxInt)
 			return err
 		}},
 	}
 	for _, q := range w.listQueries() {
-		operations = append(operations, StoreOperation{"List", q.name, func(ctx context.Context) error { return errorOf(s.List(ctx, q.Query)) }})
+		operations = append(operations,
+			StoreOperation{"List", q.name, func(ctx context.Context) error { return errorOf(s.List(ctx, q.Query)) }})
 	}
 	operations = append(operations, []StoreOperation{
 		{"Insert", "", insertAndRecord(nil)},
@@ -360,23 +372,30 @@ func (w *TenantWorkload) Operations() []StoreOperation {
 			r.Channel, r.Destination, r.To, r.ClientRef = message.ChannelHTTP, "sms", "+4940123456", "new"
 			return errorOf(s.Insert(ctx, []message.Record{r}))
 		}},
-		{"Insert", "already stored", func(ctx context.Context) error { return errorOf(s.Insert(ctx, []message.Record{lastPending})) }},
+		{"Insert", "already stored", func(ctx context.Context) error {
+			return errorOf(s.Insert(ctx, []message.Record{lastPending}))
+		}},
 		{"RecordChanges", "sent", insertAndRecord(func(c *sink.DeliveryChange) {
-			c.State.Status, c.State.SentAt, c.State.ProviderID = message.Sent, time.Now(), "provider-"+c.Record.ID.String()
+			c.State.Status, c.State.SentAt, c.State.ProviderID = message.Sent, time.Now(),
+				"provider-"+c.Record.ID.String()
 		})},
 		{"RecordChanges", "retry", insertAndRecord(func(c *sink.DeliveryChange) { c.RetryDelay = time.Hour })},
 		{"RecordChanges", "canceled, with a stale status", insertAndRecord(func(c *sink.DeliveryChange) {
 			c.Record.Status, c.State.Status = message.Sending, message.Canceled
 		})},
 		{"ApplyReports", "", func(ctx context.Context) error {
-			return s.ApplyReports(ctx, []message.Report{{Channel: message.ChannelEmail, ProviderID: w.sent.ProviderID, Status: message.Delivered, At: time.Now()}})
+			return s.ApplyReports(ctx, []message.Report{
+				{Channel: message.ChannelEmail, ProviderID: w.sent.ProviderID, Status: message.Delivered,
+					At: time.Now()},
+			})
 		}},
 		{"AddUniqueCallbacks", "", func(ctx context.Context) error {
 			return s.AddUniqueCallbacks(ctx, newUniqueCallbacks(tenantAccount, w.sent.ID))
 		}},
 		{"UpdateSuppressions", "add", suppress(tenantAccount, "other@example.com", message.ReasonBounce)},
 		// For the measured account, this would suppress the messages that must stay pending.
-		{"UpdateSuppressions", "add the neighbors' recipient", suppress(tenantAccount+"2", sharedRecipient, message.ReasonBounce)},
+		{"UpdateSuppressions", "add the neighbors' recipient",
+			suppress(tenantAccount+"2", sharedRecipient, message.ReasonBounce)},
 		{"UpdateSuppressions", "remove", suppress(tenantAccount, sharedRecipient, "")},
 		{"LiftStop", "nothing to lift", func(ctx context.Context) error {
 			return s.LiftStop(ctx, NewOptIn("sms", "+4930123456", ""))

@@ -47,7 +47,8 @@ func (s *storeSuite) updateStates(t testingT, batch ...message.Record) []message
 // message, a repeated change, and a change with an outdated state.
 func (s *storeSuite) testUpdate(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
-	a, b, notInserted := n.acceptMessage(whatsAppMessage(account)), n.acceptMessage(whatsAppMessage(account)), n.acceptMessage(whatsAppMessage(account))
+	a, b, notInserted := n.acceptMessage(whatsAppMessage(account)), n.acceptMessage(whatsAppMessage(account)),
+		n.acceptMessage(whatsAppMessage(account))
 	for i, res := range s.insert(t, a, b) {
 		[]*message.Record{&a, &b}[i].State = res.State
 	}
@@ -57,7 +58,8 @@ func (s *storeSuite) testUpdate(t *testing.T) {
 		Attempts: []message.Attempt{{Number: 1, At: recentTimePlusMillis(1), Outcome: "transient"}}}
 	want := a.State.Merge(message.State{Status: message.Sending}).Merge(retry)
 	s.updateStates(t, withState(a, message.State{Status: message.Sending}))
-	checkEqual(t, "states", s.updateStates(t, withState(a, retry), withState(notInserted, retry)), []message.State{want, {}})
+	checkEqual(t, "states", s.updateStates(t, withState(a, retry), withState(notInserted, retry)),
+		[]message.State{want, {}})
 	checkEqual(t, "record", s.get(t, account, a.ID), withState(a, want))
 	checkEqual(t, "untouched record", s.get(t, account, b.ID), b)
 
@@ -65,11 +67,13 @@ func (s *storeSuite) testUpdate(t *testing.T) {
 	done.Attempts = append(slices.Clone(retry.Attempts), done.Attempts...)
 	want = want.Merge(done)
 	for range 2 {
-		checkEqual(t, "states", s.updateStates(t, withState(a, done), withState(b, message.State{Status: message.Canceled})),
+		checkEqual(t, "states",
+			s.updateStates(t, withState(a, done), withState(b, message.State{Status: message.Canceled})),
 			[]message.State{want, b.Merge(message.State{Status: message.Canceled})})
 	}
 	checkEqual(t, "states after outdated changes",
-		s.updateStates(t, withState(a, retry), withState(b, sentState("late"))), []message.State{want, b.Merge(message.State{Status: message.Canceled}).Merge(sentState("late"))})
+		s.updateStates(t, withState(a, retry), withState(b, sentState("late"))),
+		[]message.State{want, b.Merge(message.State{Status: message.Canceled}).Merge(sentState("late"))})
 	checkEqual(t, "record", s.get(t, account, a.ID), withState(a, want))
 	page, err := s.store.List(context.Background(), message.Query{Account: account, Status: message.Sent, Limit: 10})
 	if err != nil {
@@ -92,7 +96,8 @@ func (s *storeSuite) testErase(t *testing.T) {
 	var records []message.Record
 	for i := range 30 {
 		m := whatsAppMessage([]string{account, otherAccount}[i%2])
-		m.To, m.ClientRef, m.Metadata = fmt.Sprintf("A%s%d@example.org", account[len("account-"):], i%3), "ref "+account, []message.MetadataPair{{Key: "k", Value: "v"}}
+		m.To, m.ClientRef, m.Metadata = fmt.Sprintf("A%s%d@example.org", account[len("account-"):], i%3),
+			"ref "+account, []message.MetadataPair{{Key: "k", Value: "v"}}
 		if i%3 > 0 {
 			m.Parts = &message.ChannelFields{CC: []string{m.To[:1] + "@example.org"}, BCC: []string{"Copy-" + m.To}}
 		}
@@ -105,14 +110,19 @@ func (s *storeSuite) testErase(t *testing.T) {
 	for i := range records {
 		records[i].State = sentState(fmt.Sprint("wamid.", account, i))
 		if i%4 == 0 {
-			records[i].State = message.State{Status: message.Failed, FailedAt: recentTimePlusMillis(1), Error: &message.Failure{Code: "c", Message: "no " + records[i].To}}
+			records[i].State = message.State{
+				Status: message.Failed, FailedAt: recentTimePlusMillis(1),
+				Error: &message.Failure{Code: "c", Message: "no " + records[i].To},
+			}
 		}
 	}
 	for i, state := range s.updateStates(t, records...) {
 		records[i].State = state
 	}
 	readUsage := func() (counts []message.UsageCount) {
-		counts, err := s.store.Usage(context.Background(), message.UsageQuery{Account: account, From: time.Now().Add(-72 * time.Hour), To: time.Now().Add(24 * time.Hour)})
+		counts, err := s.store.Usage(context.Background(), message.UsageQuery{
+			Account: account, From: time.Now().Add(-72 * time.Hour), To: time.Now().Add(24 * time.Hour),
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -126,15 +136,24 @@ func (s *storeSuite) testErase(t *testing.T) {
 		}
 	}
 	for range 2 { // erasing is idempotent
-		if err := s.store.EraseMessages(context.Background(), append(ids, n.acceptMessage(whatsAppMessage(account)).ID)); err != nil {
+		if err := s.store.EraseMessages(context.Background(),
+			append(ids, n.acceptMessage(whatsAppMessage(account)).ID)); err != nil {
 			t.Fatalf("erase: %v", err)
 		}
 	}
-	s.applyReports(t, message.Report{Channel: message.ChannelWhatsApp, ProviderID: fmt.Sprint("wamid.", account, 3), Status: message.Read, At: recentTimePlusMillis(2)})
+	s.applyReports(t, message.Report{
+		Channel: message.ChannelWhatsApp, ProviderID: fmt.Sprint("wamid.", account, 3), Status: message.Read,
+		At: recentTimePlusMillis(2),
+	})
 	for _, want := range records {
 		checkEqual(t, "record", s.get(t, "", want.ID), want)
 	}
-	for _, q := range []message.Query{{Account: account}, {ClientRef: "ref " + account}, {To: strings.ToLower(to)}, {To: "copy-" + records[1].To, MatchCCAndBCC: true}, {To: "copy-" + records[2].To, MatchCCAndBCC: true, Account: otherAccount}, {Status: message.Failed, Account: account}, {Status: message.Sent, Account: account}} {
+	for _, q := range []message.Query{
+		{Account: account}, {ClientRef: "ref " + account}, {To: strings.ToLower(to)},
+		{To: "copy-" + records[1].To, MatchCCAndBCC: true},
+		{To: "copy-" + records[2].To, MatchCCAndBCC: true, Account: otherAccount},
+		{Status: message.Failed, Account: account}, {Status: message.Sent, Account: account},
+	} {
 		q.Limit = 1000
 		page := listFullPage(t, s.store, q)
 		want := slices.DeleteFunc(slices.Clone(records), func(r message.Record) bool { return !q.Matches(&r) })
@@ -142,12 +161,16 @@ func (s *storeSuite) testErase(t *testing.T) {
 		checkEqual(t, fmt.Sprintf("records matching %+v", q), page.Records, want)
 	}
 	checkEqual(t, "usage", readUsage(), usageBefore)
-	if missingSeqs, err := s.store.MissingSequences(context.Background(), n.id, 1, 30, 10); err != nil || len(missingSeqs) > 0 {
+	if missingSeqs, err := s.store.MissingSequences(context.Background(), n.id, 1, 30, 10); err != nil ||
+		len(missingSeqs) > 0 {
 		t.Errorf("missing: %v, %v", missingSeqs, err)
 	}
 	counts, err := s.store.CountInSequenceRange(context.Background(), n.id, 1, 30)
 	checkEqual(t, "counts",
-		counts, sink.MessageCounts{Stored: 30, Final: uint64(len(slices.DeleteFunc(records, func(r message.Record) bool { return !r.IsFinal() })))})
+		counts, sink.MessageCounts{
+			Stored: 30,
+			Final:  uint64(len(slices.DeleteFunc(records, func(r message.Record) bool { return !r.IsFinal() }))),
+		})
 	if err != nil {
 		t.Error(err)
 	}
@@ -190,7 +213,8 @@ func (s *storeSuite) testUsage(t *testing.T) {
 		records[10+i].State = state
 	}
 	for _, q := range []message.UsageQuery{{From: midnight.Add(-72 * time.Hour), To: midnight.Add(24 * time.Hour)},
-		{From: midnight.Add(-24 * time.Hour), To: midnight}, {From: midnight.Add(24 * time.Hour), To: midnight.Add(48 * time.Hour)}} {
+		{From: midnight.Add(-24 * time.Hour), To: midnight},
+		{From: midnight.Add(24 * time.Hour), To: midnight.Add(48 * time.Hour)}} {
 		for _, q.Account = range []string{account, otherAccount, "nobody"} {
 			got, err := s.store.Usage(context.Background(), q)
 			if err != nil {
@@ -205,7 +229,8 @@ func (s *storeSuite) testUsage(t *testing.T) {
 func expectedUsage(records []message.Record, q message.UsageQuery) []message.UsageCount {
 	counts := make(map[message.UsageCount]uint64)
 	for _, r := range records {
-		if at := r.AcceptedAt(); r.Account == q.Account && !r.Test && !r.IsCallback && !at.Before(q.From) && at.Before(q.To) {
+		if at := r.AcceptedAt(); r.Account == q.Account && !r.Test && !r.IsCallback && !at.Before(q.From) &&
+			at.Before(q.To) {
 			counts[message.UsageCount{Day: at.Truncate(24 * time.Hour), Channel: r.Channel, Status: r.Status}]++
 		}
 	}
@@ -248,7 +273,9 @@ func (s *storeSuite) testLifecycleModel(t *testing.T) {
 				r := recordGen.Draw(t, "update")
 				r.State = genState().Draw(t, "state")
 				r.ProviderID = providerIDGen.Draw(t, "provider id")
-				if slices.ContainsFunc(recordsBefore, func(b message.Record) bool { return b.ID != r.ID && b.ProviderID == r.ProviderID }) {
+				if slices.ContainsFunc(recordsBefore, func(b message.Record) bool {
+					return b.ID != r.ID && b.ProviderID == r.ProviderID
+				}) {
 					// Another message already has this provider ID. Clear the ID, because a real
 					// provider never gives two messages the same ID.
 					r.ProviderID = ""
@@ -258,9 +285,13 @@ func (s *storeSuite) testLifecycleModel(t *testing.T) {
 				got.StoredAt, want.StoredAt = time.Time{}, time.Time{}
 				checkEqual(t, "update", got, want)
 			case 2:
-				r := message.Report{Channel: message.ChannelWhatsApp, ProviderID: providerIDGen.Draw(t, "provider id"), At: recentTimePlusMillis(rapid.Int64Range(1, 9).Draw(t, "at")),
-					Status: rapid.SampledFrom([]message.Status{message.Sent, message.Delivered, message.Read, message.Undelivered}).Draw(t, "status")}
-				if id := recordGen.Draw(t, "reported message").ID; model.findByID(id) != nil && rapid.Bool().Draw(t, "by message ID") {
+				r := message.Report{Channel: message.ChannelWhatsApp, ProviderID: providerIDGen.Draw(t, "provider id"),
+					At: recentTimePlusMillis(rapid.Int64Range(1, 9).Draw(t, "at")),
+					Status: rapid.SampledFrom([]message.Status{
+						message.Sent, message.Delivered, message.Read, message.Undelivered,
+					}).Draw(t, "status")}
+				if id := recordGen.Draw(t, "reported message").ID; model.findByID(id) != nil &&
+					rapid.Bool().Draw(t, "by message ID") {
 					// Make the report identify the message by message ID instead of provider ID. Do
 					// this only for stored messages, because a provider cannot report on a message
 					// that was never stored and sent.
@@ -341,7 +372,9 @@ func (m *lifecycleModel) mergeState(r message.Record) message.State {
 func (m *lifecycleModel) applyReport(report message.Report) (changedRecords []message.Record) {
 	r := m.find(func(r *message.Record) bool { return r.Channel == report.Channel && r.ID == report.ID })
 	if r == nil && report.ProviderID != "" {
-		r = m.find(func(r *message.Record) bool { return r.Channel == report.Channel && r.ProviderID == report.ProviderID })
+		r = m.find(func(r *message.Record) bool {
+			return r.Channel == report.Channel && r.ProviderID == report.ProviderID
+		})
 	}
 	if r == nil {
 		m.earlyReports = append(m.earlyReports, report)
@@ -361,7 +394,9 @@ func (m *lifecycleModel) applyEarlyReports(r *message.Record) {
 	if providerID == "" {
 		return
 	}
-	slices.SortStableFunc(m.earlyReports, func(a, b message.Report) int { return cmp.Or(a.At.Compare(b.At), cmp.Compare(a.Status, b.Status)) })
+	slices.SortStableFunc(m.earlyReports, func(a, b message.Report) int {
+		return cmp.Or(a.At.Compare(b.At), cmp.Compare(a.Status, b.Status))
+	})
 	m.earlyReports = slices.DeleteFunc(m.earlyReports, func(e message.Report) bool {
 		if e.Channel != r.Channel || e.ProviderID != providerID {
 			return false

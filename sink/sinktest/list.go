@@ -83,7 +83,8 @@ func (s *storeSuite) testListPages(t *testing.T) {
 			}
 			got = append(got, page.Records...)
 			if len(page.Records) > limit || !page.Next.IsZero() && len(page.Records) < limit || len(got) > len(want) {
-				t.Fatalf("page of %d records, %d so far, next %v, with a limit of %d", len(page.Records), len(got), page.Next, limit)
+				t.Fatalf("page of %d records, %d so far, next %v, with a limit of %d",
+					len(page.Records), len(got), page.Next, limit)
 			}
 			if page.Next.IsZero() {
 				break
@@ -146,15 +147,21 @@ func (s *storeSuite) testListFilters(t *testing.T) {
 	from, to := records[10].AcceptedAt(), records[30].AcceptedAt()
 	queries := []message.Query{{}, {Status: message.Stored}, {Status: message.Queued}, {Status: message.Duplicate},
 		{Status: message.Failed}, {Channel: message.ChannelWhatsApp}, {Channel: message.ChannelWebhook},
-		{To: "+491511234567"}, {To: "nobody"}, {ClientRef: "ref"}, {ClientRef: "re"}, {ClientRef: "Ref", To: "a@b.example"},
+		{To: "+491511234567"}, {To: "nobody"}, {ClientRef: "ref"}, {ClientRef: "re"},
+		{ClientRef: "Ref", To: "a@b.example"},
 		{AcceptedAfter: from}, {AcceptedBefore: to}, {AcceptedAfter: from, AcceptedBefore: to},
-		{AcceptedAfter: from.Add(1), AcceptedBefore: to.Add(1)}, {AcceptedAfter: from.Add(-1), AcceptedBefore: to.Add(-1)},
-		{AcceptedAfter: to, AcceptedBefore: from}, {Cursor: records[20].ID}, {Cursor: records[20].ID, AcceptedAfter: from, ClientRef: "ref"},
-		{AcceptedBefore: from, Cursor: records[20].ID}, {AcceptedBefore: to, Cursor: records[20].ID, Status: message.Stored},
-		{Status: message.Queued, Channel: message.ChannelWhatsApp, To: "+4915112345678", ClientRef: "Ref", AcceptedAfter: from, AcceptedBefore: to},
+		{AcceptedAfter: from.Add(1), AcceptedBefore: to.Add(1)},
+		{AcceptedAfter: from.Add(-1), AcceptedBefore: to.Add(-1)},
+		{AcceptedAfter: to, AcceptedBefore: from}, {Cursor: records[20].ID},
+		{Cursor: records[20].ID, AcceptedAfter: from, ClientRef: "ref"},
+		{AcceptedBefore: from, Cursor: records[20].ID},
+		{AcceptedBefore: to, Cursor: records[20].ID, Status: message.Stored},
+		{Status: message.Queued, Channel: message.ChannelWhatsApp, To: "+4915112345678", ClientRef: "Ref",
+			AcceptedAfter: from, AcceptedBefore: to},
 		{Contains: "rE"}, {Contains: "B.exam"}, {Contains: "%"}, {Contains: "5678", NoCallbacks: true},
 		{NoCallbacks: true},
-		{Submitted: true}, {Submitted: true, Status: message.Queued}, {Submitted: true, ClientRef: "ref", AcceptedAfter: from},
+		{Submitted: true}, {Submitted: true, Status: message.Queued},
+		{Submitted: true, ClientRef: "ref", AcceptedAfter: from},
 	}
 	for _, q := range queries {
 		q.Account = account
@@ -281,7 +288,8 @@ func (s *storeSuite) testListSparseMatches(t *testing.T) {
 	q.To, q.Channel = "", message.ChannelEmail
 	checkEqual(t, "page, oldest first", listFullPage(t, s.store, q), message.Page{})
 	q.OldestFirst = false
-	if firstPage, err := s.store.List(context.Background(), q); err != nil || firstPage.Next.IsZero() || len(firstPage.Records) > 0 {
+	if firstPage, err := s.store.List(context.Background(), q); err != nil || firstPage.Next.IsZero() ||
+		len(firstPage.Records) > 0 {
 		t.Errorf("long search: got %d records, next %v, error %v, want an empty page with a "+
 			"cursor", len(firstPage.Records), firstPage.Next, err)
 	}
@@ -310,7 +318,9 @@ func (s *storeSuite) testDueScheduledMessageIsListedAsQueued(t *testing.T) {
 	}
 	seenQueuedCounts := map[int]bool{} // each distinct number of queued messages that a query returned
 	for _, at := range []time.Time{{}, due.Add(-time.Hour), due.Add(-time.Millisecond), due, due.Add(time.Hour)} {
-		for _, q := range []message.Query{{Status: message.Queued}, {Status: message.Scheduled}, {Status: message.Queued, ClientRef: "ref"}, {}} {
+		for _, q := range []message.Query{
+			{Status: message.Queued}, {Status: message.Scheduled}, {Status: message.Queued, ClientRef: "ref"}, {},
+		} {
 			q.Account, q.At, q.Limit = account, at, 1000
 			got := listFullPage(t, s.store, q)
 			checkEqual(t, "page", got, expectedPage(records, q))
@@ -396,8 +406,12 @@ func (s *storeSuite) testListAllAccounts(t *testing.T) {
 func (s *storeSuite) testListWithoutContent(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	m := whatsAppMessage(account)
-	m.Subject, m.HTML, m.ClientRef, m.Metadata = "subject", "<p>hello</p>", "ref", []message.MetadataPair{{Key: "k", Value: "v"}}
-	m.Parts = &message.ChannelFields{Template: &message.Template{Name: "t", Language: "en", Parameters: []string{"p"}}, CC: []string{"c@example.org"}}
+	m.Subject, m.HTML, m.ClientRef, m.Metadata = "subject", "<p>hello</p>", "ref",
+		[]message.MetadataPair{{Key: "k", Value: "v"}}
+	m.Parts = &message.ChannelFields{
+		Template: &message.Template{Name: "t", Language: "en", Parameters: []string{"p"}},
+		CC:       []string{"c@example.org"},
+	}
 	r := n.acceptMessage(m)
 	r.State = s.insert(t, r)[0].State
 	r.Subject, r.Body, r.HTML, r.Parts, r.IsContentOmitted = "", "", "", nil, true

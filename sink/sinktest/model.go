@@ -18,7 +18,9 @@ import (
 // checks that the results agree.
 func (s *storeSuite) testStoreModel(t *testing.T) {
 	rapid.Check(sim.TB(t), func(t *rapid.T) {
-		m := &storeModel{storeSuite: s, messageIDByIdempotencyKey: make(map[string]message.ID), indexByID: make(map[message.ID]int)}
+		m := &storeModel{
+			storeSuite: s, messageIDByIdempotencyKey: make(map[string]message.ID), indexByID: make(map[message.ID]int),
+		}
 		for range 2 {
 			m.nodes = append(m.nodes, s.newNode())
 			m.accounts = append(m.accounts, s.newAccount())
@@ -113,9 +115,13 @@ func (m *storeModel) checkGet(t *rapid.T) {
 }
 
 func (m *storeModel) checkListQuery(t *rapid.T) {
-	q := message.Query{Account: rapid.SampledFrom(m.accounts).Draw(t, "account"), Limit: rapid.IntRange(1, 12).Draw(t, "limit")}
+	q := message.Query{
+		Account: rapid.SampledFrom(m.accounts).Draw(t, "account"), Limit: rapid.IntRange(1, 12).Draw(t, "limit"),
+	}
 	if rapid.Bool().Draw(t, "by status") {
-		q.Status = rapid.SampledFrom([]message.Status{message.Stored, message.Queued, message.Duplicate, message.Failed}).Draw(t, "status")
+		q.Status = rapid.SampledFrom([]message.Status{
+			message.Stored, message.Queued, message.Duplicate, message.Failed,
+		}).Draw(t, "status")
 	}
 	if rapid.Bool().Draw(t, "by channel") {
 		q.Channel = rapid.SampledFrom(message.Channels).Draw(t, "channel")

@@ -38,7 +38,9 @@ func RunQueueSuite(
 	sim.Run(t, func(t *testing.T) {
 		hooks := &HookRecorder{}
 		store := openStore(t, hooks.Hooks())
-		q := &queueSuite{storeSuite: storeSuite{store: store, hooks: hooks}, queue: store, makeStateUnstorable: makeUnstorable}
+		q := &queueSuite{
+			storeSuite: storeSuite{store: store, hooks: hooks}, queue: store, makeStateUnstorable: makeUnstorable,
+		}
 		StartStore(t, store)
 		hooks.takeRecordedCalls()
 		runCases(t, []suiteCase{
@@ -106,7 +108,8 @@ func (q *queueSuite) enqueue(
 // account and destination. The subqueue is the one for deliveries that have normal priority and are
 // not retries.
 func (q *queueSuite) deliverySubqueueFor(account, destination string) sink.Subqueue {
-	return sink.Subqueue{Queue: q.queue.Ownership().Queues[0], Priority: message.Normal, Account: account, Destination: destination}
+	return sink.Subqueue{Queue: q.queue.Ownership().Queues[0], Priority: message.Normal, Account: account,
+		Destination: destination}
 }
 
 // readyDeliveryIDs returns the sorted IDs of the ready deliveries to a destination, both first
@@ -116,7 +119,9 @@ func (q *queueSuite) readyDeliveryIDs(t testingT, account, destination string) [
 	firstAttempts := q.deliverySubqueueFor(account, destination)
 	retrySubqueue := firstAttempts
 	retrySubqueue.IsRetry = true
-	deliveries, _, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: firstAttempts, Limit: 1000}, {Subqueue: retrySubqueue, Limit: 1000}}, math.MaxInt)
+	deliveries, _, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{
+		{Subqueue: firstAttempts, Limit: 1000}, {Subqueue: retrySubqueue, Limit: 1000},
+	}, math.MaxInt)
 	if err != nil {
 		t.Fatalf("read: %v", err)
 	}
@@ -130,8 +135,13 @@ func (q *queueSuite) readyDeliveryIDs(t testingT, account, destination string) [
 func (q *queueSuite) testRetriesAreQueuedApartFromFirstAttempts(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	deliveries := q.enqueue(t, n, webhookMessage(account, "a"), "email/a", 4)
-	q.recordChanges(t, sink.DeliveryChange{Delivery: deliveries[1], State: withAttempt(deliveries[1].Record.State, message.Queued, "temporary_failure")},
-		sink.DeliveryChange{Delivery: deliveries[2], State: withAttempt(deliveries[2].Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Millisecond})
+	q.recordChanges(t, sink.DeliveryChange{
+		Delivery: deliveries[1], State: withAttempt(deliveries[1].Record.State, message.Queued, "temporary_failure"),
+	},
+		sink.DeliveryChange{
+			Delivery: deliveries[2], State: withAttempt(deliveries[2].Record.State, message.Queued,
+				"temporary_failure"), RetryDelay: time.Millisecond,
+		})
 	time.Sleep(time.Millisecond)
 	if _, _, err := q.queue.MarkDueDeliveriesReady(context.Background(), 100); err != nil {
 		t.Fatalf("promote due deliveries: %v", err)
@@ -141,7 +151,8 @@ func (q *queueSuite) testRetriesAreQueuedApartFromFirstAttempts(t *testing.T) {
 	retrySubqueue := firstAttempts
 	retrySubqueue.IsRetry = true
 	checkEqual(t, "subqueues", subqueues, []sink.Subqueue{firstAttempts, retrySubqueue})
-	want := []message.ID{deliveries[0].Record.ID, deliveries[3].Record.ID, deliveries[1].Record.ID, deliveries[2].Record.ID}
+	want := []message.ID{deliveries[0].Record.ID, deliveries[3].Record.ID, deliveries[1].Record.ID,
+		deliveries[2].Record.ID}
 	checkEqual(t, "first attempts, then retries", deliveryIDs(firstDeliveries), want)
 	for _, d := range firstDeliveries {
 		if d.Subqueue() != firstAttempts && d.Subqueue() != retrySubqueue {
@@ -187,7 +198,9 @@ func (q *queueSuite) testInsertCreatesDeliveries(t *testing.T) {
 	if len(handedOff) != 3 {
 		t.Fatalf("%d deliveries handed off, want 3", len(handedOff))
 	}
-	readDeliveries, _, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor(account, "webhook:a.example:443/1"), Limit: 10}}, math.MaxInt)
+	readDeliveries, _, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{
+		{Subqueue: q.deliverySubqueueFor(account, "webhook:a.example:443/1"), Limit: 10},
+	}, math.MaxInt)
 	if err != nil || len(readDeliveries) != 3 {
 		t.Fatalf("read: %d deliveries, error %v", len(readDeliveries), err)
 	}
@@ -212,11 +225,14 @@ func (q *queueSuite) testInsertCreatesDeliveries(t *testing.T) {
 		}
 	}
 	// Inserting a message again changes nothing, even if the message has been sent in the meantime.
-	q.recordChanges(t, sink.DeliveryChange{Delivery: handedOff[0], State: withAttempt(handedOff[0].Record.State, message.Delivered, "sent")})
+	q.recordChanges(t, sink.DeliveryChange{
+		Delivery: handedOff[0], State: withAttempt(handedOff[0].Record.State, message.Delivered, "sent"),
+	})
 	repeatedRecord := handedOff[0].Record
 	repeatedRecord.State = message.State{Status: message.Accepted}
 	q.hooks.takeRecordedCalls()
-	if res := q.insert(t, repeatedRecord)[0]; res.Outcome != sink.InsertAlreadyStored || res.State.Status != message.Delivered {
+	if res := q.insert(t, repeatedRecord)[0]; res.Outcome != sink.InsertAlreadyStored ||
+		res.State.Status != message.Delivered {
 		t.Errorf("reinsert: got outcome %v and status %v", res.Outcome, res.State.Status)
 	}
 	if handedOff, changed, _ := q.hooks.takeRecordedCalls(); len(handedOff)+len(changed) != 0 {
@@ -224,7 +240,8 @@ func (q *queueSuite) testInsertCreatesDeliveries(t *testing.T) {
 			len(handedOff), len(changed))
 	}
 	q.checkFindDelivery(t, repeatedRecord.ID, false)
-	checkEqual(t, "ready deliveries", q.readyDeliveryIDs(t, account, "webhook:a.example:443/1"), deliveryIDs(handedOff[1:]))
+	checkEqual(t, "ready deliveries", q.readyDeliveryIDs(t, account, "webhook:a.example:443/1"),
+		deliveryIDs(handedOff[1:]))
 }
 
 // testInsertCreatesNoDeliveryForIneligibleMessages checks that the store creates no delivery for
@@ -235,7 +252,11 @@ func (q *queueSuite) testInsertCreatesDeliveries(t *testing.T) {
 //   - a duplicate.
 func (q *queueSuite) testInsertCreatesNoDeliveryForIneligibleMessages(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
-	batch := []message.Record{n.acceptMessage(webhookMessage(account, "a")), n.acceptMessage(webhookMessage(account, "a")), n.acceptMessage(webhookMessage(account, "a")), n.acceptMessage(messageWithIdempotencyKey(account, "k")), n.acceptMessage(messageWithIdempotencyKey(account, "k"))}
+	batch := []message.Record{
+		n.acceptMessage(webhookMessage(account, "a")), n.acceptMessage(webhookMessage(account, "a")),
+		n.acceptMessage(webhookMessage(account, "a")), n.acceptMessage(messageWithIdempotencyKey(account, "k")),
+		n.acceptMessage(messageWithIdempotencyKey(account, "k")),
+	}
 	for i := range batch[1:] {
 		batch[i+1].Destination = "webhook:a"
 		batch[i+1].Channel = message.ChannelWebhook
@@ -263,11 +284,13 @@ func (q *queueSuite) testSchedule(t *testing.T) {
 	r.Destination, r.AgeSinceAcceptance = "webhook:a", time.Minute
 	r.SendAt, r.CallbackURL = r.AcceptedAt().Add(time.Minute+300*time.Millisecond), "webhook:callback"
 	overdueRecord := n.acceptMessage(webhookMessage(account, "a"))
-	overdueRecord.Destination, overdueRecord.AgeSinceAcceptance, overdueRecord.SendAt = "webhook:a", time.Hour, overdueRecord.AcceptedAt().Add(time.Minute)
+	overdueRecord.Destination, overdueRecord.AgeSinceAcceptance, overdueRecord.SendAt = "webhook:a", time.Hour,
+		overdueRecord.AcceptedAt().Add(time.Minute)
 	start := time.Now()
 	q.hooks.takeRecordedCalls()
 	results := q.insert(t, r, overdueRecord)
-	if s := results[0].State; s.Status != message.Scheduled || !s.ScheduledAt.Equal(r.SendAt) || results[1].State.Status != message.Queued {
+	if s := results[0].State; s.Status != message.Scheduled || !s.ScheduledAt.Equal(r.SendAt) ||
+		results[1].State.Status != message.Queued {
 		t.Fatalf("states %+v, want scheduled and queued", results)
 	}
 	handedOff, _, dueDelays := q.hooks.takeRecordedCalls()
@@ -277,7 +300,8 @@ func (q *queueSuite) testSchedule(t *testing.T) {
 	// The store must have handed off exactly two deliveries for immediate sending (through
 	// DeliveryListener.BeginDeliveryHandoff). One is a status callback. The other is overdueRecord,
 	// whose send time has passed. The scheduled message r must not be among them.
-	if ids := deliveryIDs(handedOff); !slices.Contains(ids, overdueRecord.ID) || slices.Contains(ids, r.ID) || len(ids) != 2 {
+	if ids := deliveryIDs(handedOff); !slices.Contains(ids, overdueRecord.ID) || slices.Contains(ids, r.ID) ||
+		len(ids) != 2 {
 		t.Errorf("handed off %v", ids)
 	}
 	q.checkFindDelivery(t, r.ID, true)
@@ -302,7 +326,10 @@ func (q *queueSuite) testConcurrentCancelHidesNoDueDeliveries(t *testing.T) {
 	var changes []sink.DeliveryChange
 	for _, d := range q.enqueue(t, n, m, "webhook:a", 9) {
 		if !d.Record.IsCallback {
-			changes = append(changes, sink.DeliveryChange{Delivery: d, State: withAttempt(d.Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Duration(len(changes)+1) * time.Millisecond})
+			changes = append(changes, sink.DeliveryChange{
+				Delivery: d, State: withAttempt(d.Record.State, message.Queued, "temporary_failure"),
+				RetryDelay: time.Duration(len(changes)+1) * time.Millisecond,
+			})
 		}
 	}
 	q.recordChanges(t, changes...)
@@ -367,7 +394,8 @@ func (q *queueSuite) pollUntilDeliveryReady(t testingT, id message.ID) *sink.Del
 // callbackStatuses returns the statuses reported by a message's callbacks, sorted alphabetically.
 func (q *queueSuite) callbackStatuses(t testingT, account string, id message.ID) (statuses []string) {
 	t.Helper()
-	callbacks, _, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor(account, "webhook:callback"), Limit: 1000}}, math.MaxInt)
+	callbacks, _, err := q.queue.ReadSubqueues(context.Background(),
+		[]sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor(account, "webhook:callback"), Limit: 1000}}, math.MaxInt)
 	if err != nil {
 		t.Fatalf("read: %v", err)
 	}

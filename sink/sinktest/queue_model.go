@@ -47,8 +47,13 @@ func (q *queueSuite) testScanSubqueues(t *testing.T) {
 		}
 		checkEqual(t, fmt.Sprintf("subqueues in pages of %d", limit), got, want)
 	}
-	remainingDeliveries, _, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor("subqueue-b", "email"), After: want[17], Limit: 5}, {Subqueue: q.deliverySubqueueFor("subqueue-a", "email"), After: want[0], Limit: 1}, {Subqueue: q.deliverySubqueueFor("subqueue-a", "none"), Limit: 1}}, math.MaxInt)
-	if err != nil || len(remainingDeliveries) != 2 || remainingDeliveries[0].Record.Account != "subqueue-b" || remainingDeliveries[1].Record.ID != want[1] {
+	remainingDeliveries, _, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{
+		{Subqueue: q.deliverySubqueueFor("subqueue-b", "email"), After: want[17], Limit: 5},
+		{Subqueue: q.deliverySubqueueFor("subqueue-a", "email"), After: want[0], Limit: 1},
+		{Subqueue: q.deliverySubqueueFor("subqueue-a", "none"), Limit: 1},
+	}, math.MaxInt)
+	if err != nil || len(remainingDeliveries) != 2 || remainingDeliveries[0].Record.Account != "subqueue-b" ||
+		remainingDeliveries[1].Record.ID != want[1] {
 		t.Errorf("read from cursors: got %v, error %v", deliveryIDs(remainingDeliveries), err)
 	}
 }
@@ -95,7 +100,9 @@ func (q *queueSuite) testReadStopsAtByteLimit(t *testing.T) {
 
 // scanSubqueues returns up to limit delivery subqueues (see sink.Subqueue) that sort after
 // afterSubqueue. It also returns the first deliveriesPerSubqueue deliveries of each subqueue.
-func (q *queueSuite) scanSubqueues(t testingT, afterSubqueue sink.Subqueue, limit, deliveriesPerSubqueue int) ([]sink.Subqueue, []*sink.Delivery) {
+func (q *queueSuite) scanSubqueues(
+	t testingT, afterSubqueue sink.Subqueue, limit, deliveriesPerSubqueue int,
+) ([]sink.Subqueue, []*sink.Delivery) {
 	t.Helper()
 	subqueues, err := q.queue.ScanSubqueues(context.Background(), afterSubqueue, limit)
 	cursors := make([]sink.SubqueueCursor, len(subqueues))
@@ -120,7 +127,9 @@ func (q *queueSuite) testQueueModel(t *testing.T) {
 			if len(pendingByID) == 0 || rapid.IntRange(0, 2).Draw(t, "insert") == 0 {
 				m := webhookMessage(rapid.SampledFrom(accounts).Draw(t, "account"), "a")
 				m.Priority = message.Priority(rapid.IntRange(0, message.NumPriorities-1).Draw(t, "priority"))
-				for _, d := range q.enqueue(t, n, m, rapid.SampledFrom([]string{"email", "webhook:a/1", "webhook:a/2"}).Draw(t, "destination"), rapid.IntRange(1, 3).Draw(t, "count")) {
+				for _, d := range q.enqueue(t, n, m,
+					rapid.SampledFrom([]string{"email", "webhook:a/1", "webhook:a/2"}).Draw(t, "destination"),
+					rapid.IntRange(1, 3).Draw(t, "count")) {
 					pendingByID[d.Record.ID], isReadyByID[d.Record.ID] = d, true
 				}
 				continue
@@ -131,9 +140,16 @@ func (q *queueSuite) testQueueModel(t *testing.T) {
 			}
 			slices.SortFunc(ids, message.ID.Compare)
 			var changes []sink.DeliveryChange
-			for _, id := range rapid.SliceOfNDistinct(rapid.SampledFrom(ids), 1, len(ids), rapid.ID).Draw(t, "recorded") {
+			for _, id := range rapid.SliceOfNDistinct(rapid.SampledFrom(ids), 1, len(ids), rapid.ID).Draw(t,
+				"recorded") {
 				d := *pendingByID[id]
-				c := sink.DeliveryChange{Delivery: &d, State: withAttempt(d.Record.State, rapid.SampledFrom([]message.Status{message.Queued, message.Sending, message.Failed, message.Delivered}).Draw(t, "status"), "")}
+				c := sink.DeliveryChange{
+					Delivery: &d,
+					State: withAttempt(d.Record.State,
+						rapid.SampledFrom([]message.Status{
+							message.Queued, message.Sending, message.Failed, message.Delivered,
+						}).Draw(t, "status"), ""),
+				}
 				if c.State.Status.IsPending() && rapid.Bool().Draw(t, "deferred") {
 					c.RetryDelay = 1 << 42 // 2^42 ns, about 73 minutes
 				}
@@ -170,7 +186,8 @@ func (q *queueSuite) checkReadyDeliveries(
 			}
 			slices.SortFunc(want, func(a, b *sink.Delivery) int {
 				return cmp.Or(cmp.Compare(a.Record.Destination, b.Record.Destination),
-					cmp.Compare(min(len(a.Record.Attempts), 1), min(len(b.Record.Attempts), 1)), a.Record.ID.Compare(b.Record.ID))
+					cmp.Compare(min(len(a.Record.Attempts), 1), min(len(b.Record.Attempts), 1)),
+					a.Record.ID.Compare(b.Record.ID))
 			})
 			subqueue := q.deliverySubqueueFor(account, "")
 			subqueue.Priority = priority
@@ -178,7 +195,9 @@ func (q *queueSuite) checkReadyDeliveries(
 			// one for first attempts and one for retries.
 			const subqueues = 6
 			_, scannedDeliveries := q.scanSubqueues(t, subqueue, subqueues, 100)
-			scannedDeliveries = slices.DeleteFunc(scannedDeliveries, func(d *sink.Delivery) bool { return d.Record.Account != account })
+			scannedDeliveries = slices.DeleteFunc(scannedDeliveries, func(d *sink.Delivery) bool {
+				return d.Record.Account != account
+			})
 			checkEqual(t, "ready", deliveryIDs(scannedDeliveries), deliveryIDs(want))
 			for i := range min(len(scannedDeliveries), len(want)) {
 				checkEqual(t, "state", scannedDeliveries[i].Record.State, want[i].Record.State)

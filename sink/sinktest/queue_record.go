@@ -19,13 +19,17 @@ func (q *queueSuite) testRetry(t *testing.T) {
 	deliveries := q.enqueue(t, n, webhookMessage(account, "a"), "webhook:a", 3)
 	delayedDelivery, immediateDelivery, untouchedDelivery := deliveries[0], deliveries[1], deliveries[2]
 	retryState := withAttempt(delayedDelivery.Record.State, message.Queued, "temporary_failure")
-	q.recordChanges(t, sink.DeliveryChange{Delivery: delayedDelivery, State: retryState, RetryDelay: 200 * time.Millisecond}, sink.DeliveryChange{Delivery: immediateDelivery, State: retryState})
-	checkEqual(t, "ready deliveries", q.readyDeliveryIDs(t, account, "webhook:a"), []message.ID{immediateDelivery.Record.ID, untouchedDelivery.Record.ID})
+	q.recordChanges(t, sink.DeliveryChange{
+		Delivery: delayedDelivery, State: retryState, RetryDelay: 200 * time.Millisecond,
+	}, sink.DeliveryChange{Delivery: immediateDelivery, State: retryState})
+	checkEqual(t, "ready deliveries", q.readyDeliveryIDs(t, account, "webhook:a"),
+		[]message.ID{immediateDelivery.Record.ID, untouchedDelivery.Record.ID})
 	if d := q.pollUntilDeliveryReady(t, delayedDelivery.Record.ID); len(d.Record.Attempts) != 1 {
 		t.Errorf("promoted with %d attempts, want 1", len(d.Record.Attempts))
 	}
 	checkEqual(t, "ready deliveries", q.readyDeliveryIDs(t, account, "webhook:a"), deliveryIDs(deliveries))
-	if promoted, nextDueIn, err := q.queue.MarkDueDeliveriesReady(context.Background(), 100); err != nil || len(promoted) != 0 || nextDueIn >= 0 {
+	if promoted, nextDueIn, err := q.queue.MarkDueDeliveriesReady(context.Background(), 100); err != nil ||
+		len(promoted) != 0 || nextDueIn >= 0 {
 		t.Errorf("promote: got %d ready, next due in %v, error %v; want nothing due",
 			len(promoted), nextDueIn, err)
 	}
@@ -41,17 +45,21 @@ func (q *queueSuite) testVisitPendingDeliveriesOfAccount(t *testing.T) {
 	lowPriorityMsg.Priority = message.Low
 	deliveries = append(deliveries, q.enqueue(t, n, lowPriorityMsg, "webhook:b", 1)...)
 	q.enqueue(t, n, webhookMessage(q.newAccount(), "a"), "webhook:a", 1)
-	q.recordChanges(t, sink.DeliveryChange{Delivery: deliveries[0], State: withAttempt(deliveries[0].Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Hour})
+	q.recordChanges(t, sink.DeliveryChange{
+		Delivery: deliveries[0], State: withAttempt(deliveries[0].Record.State, message.Queued, "temporary_failure"),
+		RetryDelay: time.Hour,
+	})
 	for _, want := range []int{len(deliveries), 0} {
 		ids := map[message.ID]bool{}
-		err := q.queue.VisitPending(context.Background(), sink.PendingFilter{Account: account}, func(page []*sink.Delivery) error {
-			var changes []sink.DeliveryChange
-			for _, d := range page {
-				ids[d.Record.ID] = true
-				changes = append(changes, sink.DeliveryChange{Delivery: d, State: d.Record.State.AsCanceled()})
-			}
-			return q.queue.RecordChanges(context.Background(), changes)
-		})
+		err := q.queue.VisitPending(context.Background(), sink.PendingFilter{Account: account},
+			func(page []*sink.Delivery) error {
+				var changes []sink.DeliveryChange
+				for _, d := range page {
+					ids[d.Record.ID] = true
+					changes = append(changes, sink.DeliveryChange{Delivery: d, State: d.Record.State.AsCanceled()})
+				}
+				return q.queue.RecordChanges(context.Background(), changes)
+			})
 		if err != nil || len(ids) != want {
 			t.Errorf("visited %d deliveries, error %v, want %d", len(ids), err, want)
 		}
@@ -69,7 +77,10 @@ func (q *queueSuite) testListExpired(t *testing.T) {
 	deliveries := q.enqueue(t, n, m, "webhook:a", 2)
 	m.TTL = time.Hour
 	q.enqueue(t, n, m, "webhook:a", 1)
-	q.recordChanges(t, sink.DeliveryChange{Delivery: deliveries[1], State: withAttempt(deliveries[1].Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Hour})
+	q.recordChanges(t, sink.DeliveryChange{
+		Delivery: deliveries[1], State: withAttempt(deliveries[1].Record.State, message.Queued, "temporary_failure"),
+		RetryDelay: time.Hour,
+	})
 	time.Sleep(time.Millisecond) // a store may round the remaining TTL up to a millisecond
 	for _, want := range [][]message.ID{deliveryIDs(deliveries), deliveryIDs(deliveries), nil} {
 		found, err := q.queue.ListExpired(context.Background(), 100)
@@ -86,11 +97,17 @@ func (q *queueSuite) testListExpired(t *testing.T) {
 			t.Errorf("expired: %d found with limit 1, error %v", len(found), err)
 		}
 		if q.get(t, account, deliveries[0].Record.ID).Status == message.Queued {
-			q.recordChanges(t, sink.DeliveryChange{Delivery: deliveries[0], State: withAttempt(deliveries[0].Record.State, message.Queued, "temporary_failure")})
+			q.recordChanges(t, sink.DeliveryChange{
+				Delivery: deliveries[0],
+				State:    withAttempt(deliveries[0].Record.State, message.Queued, "temporary_failure"),
+			})
 		}
 		if len(q.get(t, account, deliveries[0].Record.ID).Attempts) > 0 && want != nil {
 			for _, d := range deliveries {
-				q.recordChanges(t, sink.DeliveryChange{Delivery: d, State: withAttempt(withAttempt(d.Record.State, message.Queued, "temporary_failure"), message.Expired, "expired")})
+				q.recordChanges(t, sink.DeliveryChange{
+					Delivery: d, State: withAttempt(withAttempt(d.Record.State, message.Queued, "temporary_failure"),
+						message.Expired, "expired"),
+				})
 			}
 			break
 		}
@@ -133,11 +150,14 @@ func (q *queueSuite) testRecordOutcomes(t *testing.T) {
 	deliveries := q.enqueue(t, n, webhookMessage(account, "a"), "webhook:a", 4)
 	s := deliveries[0].Record.State
 	failedState := withAttempt(s, message.Failed, "permanent_failure")
-	failedState.FailedAt, failedState.Error = recentTimePlusMillis(7), &message.Failure{Code: "gone", Category: "recipient", ChannelCode: "410", Message: "It is gone."}
+	failedState.FailedAt, failedState.Error = recentTimePlusMillis(7),
+		&message.Failure{Code: "gone", Category: "recipient", ChannelCode: "410", Message: "It is gone."}
 	delivered := withAttempt(s, message.Delivered, "sent")
 	delivered.SentAt, delivered.DeliveredAt = recentTimePlusMillis(8), recentTimePlusMillis(8)
-	changes := []sink.DeliveryChange{{Delivery: deliveries[0], State: delivered}, {Delivery: deliveries[1], State: failedState},
-		{Delivery: deliveries[2], State: message.State{Status: message.Canceled, StoredAt: s.StoredAt}}, {Delivery: deliveries[3], State: withAttempt(s, message.Sending, "sending")}}
+	changes := []sink.DeliveryChange{{Delivery: deliveries[0], State: delivered},
+		{Delivery: deliveries[1], State: failedState},
+		{Delivery: deliveries[2], State: message.State{Status: message.Canceled, StoredAt: s.StoredAt}},
+		{Delivery: deliveries[3], State: withAttempt(s, message.Sending, "sending")}}
 	q.hooks.takeRecordedCalls()
 	q.recordChanges(t, changes...)
 	if _, changedRecords, _ := q.hooks.takeRecordedCalls(); len(changedRecords) != 4 {
@@ -148,7 +168,9 @@ func (q *queueSuite) testRecordOutcomes(t *testing.T) {
 		q.checkFindDelivery(t, deliveries[i].Record.ID, i == 3)
 	}
 	// If a batch has two changes for one delivery, the later one wins.
-	q.recordChanges(t, sink.DeliveryChange{Delivery: deliveries[3], State: withAttempt(s, message.Queued, "temporary_failure")}, sink.DeliveryChange{Delivery: deliveries[3], State: delivered})
+	q.recordChanges(t, sink.DeliveryChange{
+		Delivery: deliveries[3], State: withAttempt(s, message.Queued, "temporary_failure"),
+	}, sink.DeliveryChange{Delivery: deliveries[3], State: delivered})
 	checkEqual(t, "status after two changes",
 		q.get(t, account, deliveries[3].Record.ID).Status, message.Delivered)
 	q.checkFindDelivery(t, deliveries[3].Record.ID, false)
@@ -165,14 +187,19 @@ func (q *queueSuite) testChangeDestination(t *testing.T) {
 		movedDelivery := *d
 		movedDelivery.Record.Destination = "second/a"
 		q.recordChanges(t, sink.DeliveryChange{Delivery: &movedDelivery, State: d.Record.State})
-		checkEqual(t, "ready at the old destination", slices.Contains(q.readyDeliveryIDs(t, account, "first/a"), d.Record.ID), false)
-		checkEqual(t, "ready at the new destination", slices.Contains(q.readyDeliveryIDs(t, account, "second/a"), d.Record.ID), true)
+		checkEqual(t, "ready at the old destination",
+			slices.Contains(q.readyDeliveryIDs(t, account, "first/a"), d.Record.ID), false)
+		checkEqual(t, "ready at the new destination",
+			slices.Contains(q.readyDeliveryIDs(t, account, "second/a"), d.Record.ID), true)
 		// A change with an empty destination must not overwrite the stored destination. A caller
 		// leaves the destination empty if it has loaded only the message and not the message's
 		// delivery.
 		deliveryWithoutDestination := *d
 		deliveryWithoutDestination.Record.Destination = ""
-		q.recordChanges(t, sink.DeliveryChange{Delivery: &deliveryWithoutDestination, State: withAttempt(d.Record.State, message.Queued, "temporary_failure")})
+		q.recordChanges(t, sink.DeliveryChange{
+			Delivery: &deliveryWithoutDestination,
+			State:    withAttempt(d.Record.State, message.Queued, "temporary_failure"),
+		})
 		found, _, err := q.queue.FindDelivery(context.Background(), d.Record.ID)
 		if err != nil || found.Record.Destination != "second/a" {
 			t.Errorf("got %+v, error %v, want the new destination", found, err)
@@ -206,7 +233,9 @@ func (q *queueSuite) testRecordChangesIsIdempotent(t *testing.T) {
 			"changed", len(handedOff), len(changedRecords))
 	}
 	// Recording a late temporary failure from an earlier attempt must not requeue the sent message.
-	q.recordChanges(t, sink.DeliveryChange{Delivery: d, State: withAttempt(d.Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Hour})
+	q.recordChanges(t, sink.DeliveryChange{
+		Delivery: d, State: withAttempt(d.Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Hour,
+	})
 	checkEqual(t, "state", q.get(t, account, d.Record.ID).State, sentState)
 	q.checkFindDelivery(t, d.Record.ID, false)
 }
@@ -232,7 +261,8 @@ func (q *queueSuite) testOutcomeWithUnstorableText(t *testing.T) {
 	q.recordChanges(t, changes...)
 	for i, d := range deliveries {
 		got := q.get(t, account, d.Record.ID)
-		if got.Status != message.Failed || got.Error == nil || got.Error.Code != "gone" || (got.Error.Message == "text") != (i != 4) {
+		if got.Status != message.Failed || got.Error == nil || got.Error.Code != "gone" ||
+			(got.Error.Message == "text") != (i != 4) {
 			t.Errorf("state of %d: %v %+v", i, got.Status, got.Error)
 		}
 		q.checkFindDelivery(t, d.Record.ID, false)
@@ -248,13 +278,17 @@ func (q *queueSuite) testReportCompletesDelivery(t *testing.T) {
 	m := webhookMessage(account, "a")
 	m.Channel = message.ChannelWhatsApp
 	d := q.enqueue(t, n, m, "whatsapp", 1)[0]
-	q.applyReports(t, message.Report{Channel: message.ChannelWhatsApp, ID: d.Record.ID, Status: message.Delivered, At: recentTimePlusMillis(9)})
+	q.applyReports(t, message.Report{
+		Channel: message.ChannelWhatsApp, ID: d.Record.ID, Status: message.Delivered, At: recentTimePlusMillis(9),
+	})
 	q.checkFindDelivery(t, d.Record.ID, false)
 	sent := withAttempt(d.Record.State, message.Sent, "sent")
 	sent.SentAt, sent.ProviderID = recentTimePlusMillis(8), account+"p"
 	q.recordChanges(t, sink.DeliveryChange{Delivery: d, State: sent})
 	got := q.get(t, account, d.Record.ID)
-	if got.Status != message.Delivered || got.ProviderID != sent.ProviderID || !got.SentAt.Equal(recentTimePlusMillis(8)) || !got.DeliveredAt.Equal(recentTimePlusMillis(9)) || len(got.Attempts) != 1 {
+	if got.Status != message.Delivered || got.ProviderID != sent.ProviderID ||
+		!got.SentAt.Equal(recentTimePlusMillis(8)) || !got.DeliveredAt.Equal(recentTimePlusMillis(9)) ||
+		len(got.Attempts) != 1 {
 		t.Errorf("state %+v", got.State)
 	}
 }
@@ -267,7 +301,9 @@ func (q *queueSuite) testReportArrivesBeforeOutcome(t *testing.T) {
 	m := webhookMessage(account, "a")
 	m.Channel = message.ChannelWhatsApp
 	d := q.enqueue(t, n, m, "whatsapp", 1)[0]
-	q.applyReports(t, message.Report{Channel: message.ChannelWhatsApp, ProviderID: account + "p", Status: message.Read, At: recentTimePlusMillis(9)})
+	q.applyReports(t, message.Report{
+		Channel: message.ChannelWhatsApp, ProviderID: account + "p", Status: message.Read, At: recentTimePlusMillis(9),
+	})
 	sentUpdate := withAttempt(d.Record.State, message.Sent, "sent")
 	sentUpdate.ProviderID = account + "p"
 	q.recordChanges(t, sink.DeliveryChange{Delivery: d, State: sentUpdate})
@@ -286,11 +322,15 @@ func (q *queueSuite) testRetryableFailureReportQueuesMessageAgain(t *testing.T) 
 		m := webhookMessage(account, "a")
 		m.Channel, m.TTL = message.ChannelWhatsApp, time.Hour
 		d := q.enqueue(t, n, m, "whatsapp", 1)[0]
-		report := message.Report{Channel: message.ChannelWhatsApp, ID: d.Record.ID, ProviderID: account + "p", Status: message.Queued,
-			At: time.Now().Add(-time.Hour), Failure: &message.Failure{Code: "x"}}
+		report := message.Report{Channel: message.ChannelWhatsApp, ID: d.Record.ID, ProviderID: account + "p",
+			Status: message.Queued,
+			At:     time.Now().Add(-time.Hour), Failure: &message.Failure{Code: "x"}}
 		sentState := withAttempt(d.Record.State, message.Sent, "sent")
 		sentState.SentAt, sentState.ProviderID = recentTimePlusMillis(8), report.ProviderID
-		sentReport := message.Report{Channel: message.ChannelWhatsApp, ID: d.Record.ID, ProviderID: report.ProviderID, Status: message.Sent, At: recentTimePlusMillis(8)}
+		sentReport := message.Report{
+			Channel: message.ChannelWhatsApp, ID: d.Record.ID, ProviderID: report.ProviderID, Status: message.Sent,
+			At: recentTimePlusMillis(8),
+		}
 		if reportArrivesEarly {
 			q.applyReports(t, sentReport)
 			q.applyReports(t, report)
@@ -303,7 +343,8 @@ func (q *queueSuite) testRetryableFailureReportQueuesMessageAgain(t *testing.T) 
 		// "sent" report was already applied above, and this call applies it a second time.
 		q.applyReports(t, sentReport)
 		requeuedDelivery := q.pollUntilDeliveryReady(t, d.Record.ID)
-		if r := requeuedDelivery.Record; r.Status != message.Queued || r.Destination != "whatsapp" || len(r.Attempts) != 1 || r.ProviderID != "" || requeuedDelivery.ExpiresAt.IsZero() {
+		if r := requeuedDelivery.Record; r.Status != message.Queued || r.Destination != "whatsapp" ||
+			len(r.Attempts) != 1 || r.ProviderID != "" || requeuedDelivery.ExpiresAt.IsZero() {
 			t.Errorf("early %v: requeued with state %+v, destination %q and expiry %v",
 				reportArrivesEarly, r.State, r.Destination, requeuedDelivery.ExpiresAt)
 		}
@@ -405,11 +446,14 @@ func (q *queueSuite) testCallbacks(t *testing.T) {
 		d = deliveries[1]
 	}
 	q.recordChanges(t, sink.DeliveryChange{Delivery: d, State: withAttempt(d.Record.State, message.Sending, "")})
-	q.recordChanges(t, sink.DeliveryChange{Delivery: d, State: withAttempt(d.Record.State, message.Queued, "temporary_failure")})
+	q.recordChanges(t,
+		sink.DeliveryChange{Delivery: d, State: withAttempt(d.Record.State, message.Queued, "temporary_failure")})
 	sentState := withAttempt(withAttempt(d.Record.State, message.Queued, "temporary_failure"), message.Sent, "sent")
 	sentState.SentAt = recentTimePlusMillis(3)
 	q.recordChanges(t, sink.DeliveryChange{Delivery: d, State: sentState})
-	q.applyReports(t, message.Report{Channel: message.ChannelWhatsApp, ID: d.Record.ID, Status: message.Delivered, At: recentTimePlusMillis(9)})
+	q.applyReports(t, message.Report{
+		Channel: message.ChannelWhatsApp, ID: d.Record.ID, Status: message.Delivered, At: recentTimePlusMillis(9),
+	})
 	checkEqual(t, "callbacks", q.callbackStatuses(t, account, d.Record.ID), []string{"delivered", "queued", "sent"})
 
 	// If the provider never reports on a sent message, FinalizeUnreportedMessages makes the message
@@ -432,7 +476,8 @@ func (q *queueSuite) testCallbacks(t *testing.T) {
 	q.insert(t, rejected)
 	checkEqual(t, "callbacks", q.callbackStatuses(t, account, rejected.ID), []string{"rejected"})
 
-	foundDeliveries, _, err := q.queue.ReadSubqueues(context.Background(), []sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor(account, "webhook:callback"), Limit: 100}}, math.MaxInt)
+	foundDeliveries, _, err := q.queue.ReadSubqueues(context.Background(),
+		[]sink.SubqueueCursor{{Subqueue: q.deliverySubqueueFor(account, "webhook:callback"), Limit: 100}}, math.MaxInt)
 	if err != nil {
 		t.Fatalf("read: %v", err)
 	}
@@ -440,7 +485,8 @@ func (q *queueSuite) testCallbacks(t *testing.T) {
 		if !c.Record.IsCallback || c.Record.Seq != 0 || c.Record.Channel != message.ChannelWebhook {
 			t.Errorf("callback %+v", c.Record)
 		}
-		q.recordChanges(t, sink.DeliveryChange{Delivery: c, State: withAttempt(c.Record.State, message.Delivered, "sent")})
+		q.recordChanges(t,
+			sink.DeliveryChange{Delivery: c, State: withAttempt(c.Record.State, message.Delivered, "sent")})
 	}
 	checkEqual(t, "callbacks of callbacks", len(q.readyDeliveryIDs(t, account, "webhook:callback")), 0)
 }
@@ -511,8 +557,12 @@ func (q *queueSuite) testCallbacksHaveNoSequenceNumber(t *testing.T) {
 // deferred deliveries counted separately.
 func (q *queueSuite) testBacklog(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
-	deliveries := append(q.enqueue(t, n, webhookMessage(account, "a"), "webhook:backlog.example:443/a", 3), q.enqueue(t, n, webhookMessage(account, "a"), "webhook:backlog.example:443/b", 2)...)
-	q.recordChanges(t, sink.DeliveryChange{Delivery: deliveries[4], State: withAttempt(deliveries[4].Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Hour})
+	deliveries := append(q.enqueue(t, n, webhookMessage(account, "a"), "webhook:backlog.example:443/a", 3),
+		q.enqueue(t, n, webhookMessage(account, "a"), "webhook:backlog.example:443/b", 2)...)
+	q.recordChanges(t, sink.DeliveryChange{
+		Delivery: deliveries[4], State: withAttempt(deliveries[4].Record.State, message.Queued, "temporary_failure"),
+		RetryDelay: time.Hour,
+	})
 	low := webhookMessage(account, "a")
 	low.Priority = message.Low
 	q.enqueue(t, n, low, "webhook:backlog.example:443/a", 1)
@@ -524,8 +574,9 @@ func (q *queueSuite) testBacklog(t *testing.T) {
 		}
 		for _, b := range backlogs {
 			if b.Service == "webhook:backlog.example:443" && b.Priority != message.Low {
-				want := sink.Backlog{Queue: q.queue.Ownership().Queues[0], OwnerNode: b.OwnerNode, CreatorNode: b.OwnerNode,
-					Account: account, Service: b.Service, Priority: deliveries[0].Record.Priority,
+				want := sink.Backlog{Queue: q.queue.Ownership().Queues[0], OwnerNode: b.OwnerNode,
+					CreatorNode: b.OwnerNode,
+					Account:     account, Service: b.Service, Priority: deliveries[0].Record.Priority,
 					ReadyCount: 4, DeferredCount: 1, OldestAge: b.OldestAge, HasRetries: true}
 				checkEqual(t, "backlog", b, want)
 				return

@@ -46,16 +46,22 @@ func (s *storeSuite) testDeliveryReportMatching(t *testing.T) {
 		}
 	}
 	newReport := func(i int, status message.Status, ms int64) message.Report {
-		r := message.Report{Channel: message.ChannelWhatsApp, ProviderID: batch[i].ProviderID, Status: status, At: recentTimePlusMillis(ms)}
+		r := message.Report{Channel: message.ChannelWhatsApp, ProviderID: batch[i].ProviderID, Status: status,
+			At: recentTimePlusMillis(ms)}
 		if status == message.Undelivered {
-			r.Failure = &message.Failure{Code: "undeliverable", Category: "recipient", ChannelCode: "131026", Message: "not on WhatsApp"}
+			r.Failure = &message.Failure{
+				Code: "undeliverable", Category: "recipient", ChannelCode: "131026", Message: "not on WhatsApp",
+			}
 		}
 		return r
 	}
 	reportByMessageID := newReport(3, message.Delivered, 30)
 	reportByMessageID.ProviderID, reportByMessageID.ID = "", batch[3].ID
-	reports := []message.Report{newReport(0, message.Read, 40), newReport(1, message.Undelivered, 30), newReport(0, message.Delivered, 30),
-		newReport(0, message.Read, 40), reportByMessageID, {Channel: message.ChannelWhatsApp, Status: message.Delivered}, {ProviderID: batch[2].ProviderID, Status: message.Read}}
+	reports := []message.Report{newReport(0, message.Read, 40), newReport(1, message.Undelivered, 30),
+		newReport(0, message.Delivered, 30),
+		newReport(0, message.Read, 40), reportByMessageID,
+		{Channel: message.ChannelWhatsApp, Status: message.Delivered},
+		{ProviderID: batch[2].ProviderID, Status: message.Read}}
 	// A report about a message that no longer exists must not match another by its provider ID.
 	deleted := newReport(2, message.Delivered, 30)
 	deleted.ID = n.acceptMessage(whatsAppMessage(account)).ID
@@ -68,11 +74,13 @@ func (s *storeSuite) testDeliveryReportMatching(t *testing.T) {
 			t.Errorf("message %d is %v, want %v", i, got.Status, want)
 		}
 	}
-	if got := s.get(t, account, batch[0].ID); !got.DeliveredAt.Equal(recentTimePlusMillis(30)) || !got.ReadAt.Equal(recentTimePlusMillis(40)) || !got.SentAt.Equal(recentTimePlusMillis(10)) {
+	if got := s.get(t, account, batch[0].ID); !got.DeliveredAt.Equal(recentTimePlusMillis(30)) ||
+		!got.ReadAt.Equal(recentTimePlusMillis(40)) || !got.SentAt.Equal(recentTimePlusMillis(10)) {
 		t.Errorf("wrong timestamps on the read message: sent %v, delivered %v, read %v",
 			got.SentAt, got.DeliveredAt, got.ReadAt)
 	}
-	if got := s.get(t, account, batch[1].ID); got.Error == nil || got.Error.ChannelCode != "131026" || !got.FailedAt.Equal(recentTimePlusMillis(30)) {
+	if got := s.get(t, account, batch[1].ID); got.Error == nil || got.Error.ChannelCode != "131026" ||
+		!got.FailedAt.Equal(recentTimePlusMillis(30)) {
 		t.Errorf("undelivered message: got FailedAt %v and error %+v", got.FailedAt, got.Error)
 	}
 	if got := s.get(t, account, otherChannel.ID); got.Status != message.Sent {
@@ -88,14 +96,18 @@ func (s *storeSuite) testDeliveryReportMatching(t *testing.T) {
 // recorded. Such reports must be merged into the message's state when the provider ID is recorded.
 func (s *storeSuite) testReportsArrivingBeforeProviderID(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
-	firstRecord, secondRecord, thirdRecord := n.acceptMessage(whatsAppMessage(account)), n.acceptMessage(whatsAppMessage(account)), n.acceptMessage(whatsAppMessage(account))
+	firstRecord, secondRecord, thirdRecord := n.acceptMessage(whatsAppMessage(account)),
+		n.acceptMessage(whatsAppMessage(account)), n.acceptMessage(whatsAppMessage(account))
 	s.insert(t, firstRecord, secondRecord, thirdRecord)
 	report := func(providerID string, status message.Status, ms int64) message.Report {
-		return message.Report{Channel: message.ChannelWhatsApp, ProviderID: providerID, Status: status, At: recentTimePlusMillis(ms)}
+		return message.Report{
+			Channel: message.ChannelWhatsApp, ProviderID: providerID, Status: status, At: recentTimePlusMillis(ms),
+		}
 	}
 	firstID, secondID := "early 1 "+account, "early 2 "+account
 	for range 2 { // applying the same reports twice must not change the result
-		s.applyReports(t, report(firstID, message.Read, 40), report(secondID, message.Delivered, 30), report(firstID, message.Delivered, 30))
+		s.applyReports(t, report(firstID, message.Read, 40), report(secondID, message.Delivered, 30),
+			report(firstID, message.Delivered, 30))
 	}
 	firstRecord.State, secondRecord.State = sentState(firstID), sentState(secondID)
 	got := s.updateStates(t, firstRecord, secondRecord)
@@ -132,12 +144,17 @@ func (s *storeSuite) testReportRacesWithOutcome(t *testing.T) {
 		batch[i].State = sentState(fmt.Sprint("race ", account, i))
 		providerID := batch[i].ProviderID
 		wg.Go(func() {
-			if err := s.store.RecordChanges(context.Background(), []sink.DeliveryChange{{Delivery: &sink.Delivery{Record: recordBeforeSend}, State: batch[i].State}}); err != nil {
+			if err := s.store.RecordChanges(context.Background(), []sink.DeliveryChange{
+				{Delivery: &sink.Delivery{Record: recordBeforeSend}, State: batch[i].State},
+			}); err != nil {
 				t.Errorf("record: %v", err)
 			}
 		})
 		wg.Go(func() {
-			report := message.Report{Channel: message.ChannelWhatsApp, ProviderID: providerID, Status: message.Delivered, At: recentTimePlusMillis(30)}
+			report := message.Report{
+				Channel: message.ChannelWhatsApp, ProviderID: providerID, Status: message.Delivered,
+				At: recentTimePlusMillis(30),
+			}
 			if err := s.store.ApplyReports(context.Background(), []message.Report{report}); err != nil {
 				t.Errorf("report: %v", err)
 			}
@@ -168,7 +185,10 @@ func (s *storeSuite) testMessagesWithoutReportBecomeFinal(t *testing.T) {
 		batch = append(batch, r)
 	}
 	s.insert(t, batch...)
-	s.applyReports(t, message.Report{Channel: message.ChannelWhatsApp, ProviderID: batch[0].ProviderID, Status: message.Delivered, At: recentTimePlusMillis(0)})
+	s.applyReports(t, message.Report{
+		Channel: message.ChannelWhatsApp, ProviderID: batch[0].ProviderID, Status: message.Delivered,
+		At: recentTimePlusMillis(0),
+	})
 	var finalized []message.ID
 	for n := 1; n > 0; {
 		records, err := s.store.FinalizeUnreportedMessages(context.Background(), firstSentAt.Add(5*time.Millisecond), 3)
@@ -184,7 +204,8 @@ func (s *storeSuite) testMessagesWithoutReportBecomeFinal(t *testing.T) {
 			}
 			finalized = append(finalized, r.ID)
 			checkEqual(t, "record", s.get(t, account, r.ID).Envelope(), r)
-			if r.Status != message.Sent || r.Error == nil || r.Error.Code != message.CodeNoDeliveryReport || !r.IsFinal() {
+			if r.Status != message.Sent || r.Error == nil || r.Error.Code != message.CodeNoDeliveryReport ||
+				!r.IsFinal() {
 				t.Errorf("%s is %v with %+v, want the final status sent with code %s",
 					r.ID, r.Status, r.Error, message.CodeNoDeliveryReport)
 			}
@@ -198,7 +219,10 @@ func (s *storeSuite) testMessagesWithoutReportBecomeFinal(t *testing.T) {
 		t.Fatalf("count: %v", err)
 	}
 	checkEqual(t, "counts", counts, sink.MessageCounts{Stored: 7, Final: 5})
-	s.applyReports(t, message.Report{Channel: message.ChannelWhatsApp, ProviderID: batch[1].ProviderID, Status: message.Delivered, At: recentTimePlusMillis(0)})
+	s.applyReports(t, message.Report{
+		Channel: message.ChannelWhatsApp, ProviderID: batch[1].ProviderID, Status: message.Delivered,
+		At: recentTimePlusMillis(0),
+	})
 	if got := s.get(t, account, batch[1].ID); got.Status != message.Delivered || got.Error != nil {
 		t.Errorf("after a late report: got %v with %+v, want delivered", got.Status, got.Error)
 	}

@@ -31,7 +31,9 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 	}
 	suppress := func(address, reason string) {
 		t.Helper()
-		if err := s.store.UpdateSuppressions(ctx, []message.Suppression{{Account: account, Address: address, Reason: reason, CreatedAt: recentTimePlusMillis(1)}}, 0); err != nil {
+		if err := s.store.UpdateSuppressions(ctx, []message.Suppression{
+			{Account: account, Address: address, Reason: reason, CreatedAt: recentTimePlusMillis(1)},
+		}, 0); err != nil {
 			t.Fatalf("suppress: %v", err)
 		}
 	}
@@ -39,7 +41,8 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 		t.Helper()
 		got := s.get(t, r.Account, r.ID)
 		_, _, err := s.store.FindDelivery(ctx, r.ID)
-		if queued := err == nil; got.Status != want || queued != want.IsPending() || want == message.Suppressed && (got.Error == nil || got.FailedAt.IsZero()) {
+		if queued := err == nil; got.Status != want || queued != want.IsPending() ||
+			want == message.Suppressed && (got.Error == nil || got.FailedAt.IsZero()) {
 			t.Errorf("%s: got status %v, error %+v, queued %v; want %v",
 				label, got.Status, got.Error, queued, want)
 		}
@@ -56,7 +59,9 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 		return listedReasons
 	}
 
-	pendingRecord, scheduled, otherAccountRecord, pendingCritical := email(account, "Ann@Example.org", message.Normal), email(account, "ann@example.org", message.Normal), email(otherAccount, "ann@example.org", message.Normal), email(account, "ann@example.org", message.Critical)
+	pendingRecord, scheduled, otherAccountRecord, pendingCritical := email(account, "Ann@Example.org", message.Normal),
+		email(account, "ann@example.org", message.Normal), email(otherAccount, "ann@example.org", message.Normal),
+		email(account, "ann@example.org", message.Critical)
 	scheduled.SendAt = time.Now().Add(time.Hour)
 	s.insert(t, pendingRecord, scheduled, otherAccountRecord, pendingCritical)
 	suppress("ann@example.org", message.ReasonUnsubscribe)
@@ -66,7 +71,9 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 	checkStatus("critical message", pendingCritical, message.Queued)
 	s.checkOnMessageFinalCalls(t, 1, pendingRecord)
 
-	incoming, withCC, criticalRecord, unsuppressedEmail := email(account, "ann@example.org", message.Normal), email(account, "bob@example.org", message.Normal, "ANN@example.org"), email(account, "ann@example.org", message.Critical), email(account, "bob@example.org", message.Normal)
+	incoming, withCC, criticalRecord, unsuppressedEmail := email(account, "ann@example.org", message.Normal),
+		email(account, "bob@example.org", message.Normal, "ANN@example.org"),
+		email(account, "ann@example.org", message.Critical), email(account, "bob@example.org", message.Normal)
 	results := s.insert(t, incoming, withCC, criticalRecord, unsuppressedEmail)
 	if results[0].Outcome != sink.InsertStored || results[0].State.Status != message.Suppressed {
 		t.Errorf("insert: got %+v, want a new message with the status suppressed", results[0])
@@ -97,22 +104,35 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 	// An address is added to the suppression list if the provider rejects the recipient or the
 	// email bounces permanently, but not if the mailbox is full. The message rejectedEarlier has
 	// already failed when it is inserted.
-	rejectedEmail, bouncedRecord, mailboxFullRecord := email(account, "c@example.org", message.Normal), email(account, "d@example.org", message.Normal), email(account, "e@example.org", message.Normal)
-	toBouncedAddress, rejectedEarlier := email(account, "d@example.org", message.Normal), email(account, "bob@example.org", message.Normal)
-	rejectedEarlier.State = message.State{Status: message.Failed, FailedAt: recentTimePlusMillis(20), Error: &message.Failure{Code: "invalid_recipient", Category: "recipient"}}
+	rejectedEmail, bouncedRecord, mailboxFullRecord := email(account, "c@example.org", message.Normal),
+		email(account, "d@example.org", message.Normal), email(account, "e@example.org", message.Normal)
+	toBouncedAddress, rejectedEarlier := email(account, "d@example.org", message.Normal),
+		email(account, "bob@example.org", message.Normal)
+	rejectedEarlier.State = message.State{
+		Status: message.Failed, FailedAt: recentTimePlusMillis(20),
+		Error: &message.Failure{Code: "invalid_recipient", Category: "recipient"},
+	}
 	s.insert(t, rejectedEmail, bouncedRecord, mailboxFullRecord, toBouncedAddress, rejectedEarlier)
-	rejectedEmail.State = message.State{Status: message.Failed, FailedAt: recentTimePlusMillis(20), Error: &message.Failure{Code: "invalid_recipient", Category: "recipient", ChannelCode: "550 5.1.1"}}
+	rejectedEmail.State = message.State{
+		Status: message.Failed, FailedAt: recentTimePlusMillis(20),
+		Error: &message.Failure{Code: "invalid_recipient", Category: "recipient", ChannelCode: "550 5.1.1"},
+	}
 	bouncedRecord.State, mailboxFullRecord.State = sentState("d"+account), sentState("e"+account)
 	s.updateStates(t, rejectedEmail, bouncedRecord, mailboxFullRecord)
 	report := func(r message.Record, retryable bool) message.Report {
-		return message.Report{Channel: message.ChannelEmail, ID: r.ID, Status: message.Undelivered, At: recentTimePlusMillis(30), Failure: &message.Failure{Code: message.ReasonBounce, Category: "recipient", Retryable: retryable}}
+		return message.Report{
+			Channel: message.ChannelEmail, ID: r.ID, Status: message.Undelivered, At: recentTimePlusMillis(30),
+			Failure: &message.Failure{Code: message.ReasonBounce, Category: "recipient", Retryable: retryable},
+		}
 	}
 	s.applyReports(t, report(bouncedRecord, false), report(mailboxFullRecord, true))
-	checkEqual(t, "suppression list", listReasons(), []string{"ann@example.org manual", "bob@example.org bounce", "c@example.org bounce", "d@example.org bounce"})
+	checkEqual(t, "suppression list", listReasons(),
+		[]string{"ann@example.org manual", "bob@example.org bounce", "c@example.org bounce", "d@example.org bounce"})
 	checkStatus("pending message to the address that bounced", toBouncedAddress, message.Suppressed)
 	checkStatus("pending message to the address that was rejected before the insert",
 		unsuppressedEmail, message.Suppressed)
-	if page, err := s.store.ListSuppressions(ctx, account, "c", 1); err != nil || len(page) != 1 || page[0].Address != "c@example.org" || page[0].Account != account {
+	if page, err := s.store.ListSuppressions(ctx, account, "c", 1); err != nil || len(page) != 1 ||
+		page[0].Address != "c@example.org" || page[0].Account != account {
 		t.Errorf("list starting at \"c\": got %+v, %v", page, err)
 	}
 
@@ -131,7 +151,8 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 		r.Destination = "chat"
 		return r
 	}
-	optedOut, pendingForChat, messageToFreeTextID := chatMessage("C4711"), chatMessage("C4711"), chatMessage("zoë's chat")
+	optedOut, pendingForChat, messageToFreeTextID := chatMessage("C4711"), chatMessage("C4711"),
+		chatMessage("zoë's chat")
 	s.insert(t, optedOut, pendingForChat, messageToFreeTextID)
 	optedOut.State = message.State{Status: message.Failed, FailedAt: recentTimePlusMillis(40),
 		Error: &message.Failure{Code: "opted_out", Category: "recipient", Message: message.SuppressRuleText}}
@@ -140,12 +161,19 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 	enforcedByProvider, webhook := chatMessage("C4712"), chatMessage("http://example.org/hook")
 	webhook.Channel = message.ChannelWebhook
 	s.insert(t, enforcedByProvider, webhook)
-	enforcedByProvider.State = message.State{Status: message.Failed, FailedAt: recentTimePlusMillis(40), Error: &message.Failure{Code: "opted_out", Category: "recipient"}}
-	webhook.State = message.State{Status: message.Failed, FailedAt: recentTimePlusMillis(40), Error: &message.Failure{Code: "invalid_recipient", Category: "recipient"}}
+	enforcedByProvider.State = message.State{
+		Status: message.Failed, FailedAt: recentTimePlusMillis(40),
+		Error: &message.Failure{Code: "opted_out", Category: "recipient"},
+	}
+	webhook.State = message.State{
+		Status: message.Failed, FailedAt: recentTimePlusMillis(40),
+		Error: &message.Failure{Code: "invalid_recipient", Category: "recipient"},
+	}
 	s.updateStates(t, enforcedByProvider, webhook)
 	messageToLowercaseID := chatMessage("c4711")
 	s.insert(t, messageToLowercaseID)
-	checkEqual(t, "suppression list", listReasons(), []string{"bob@example.org bounce", "c4711 unsubscribe", "c@example.org bounce", "d@example.org bounce"})
+	checkEqual(t, "suppression list", listReasons(),
+		[]string{"bob@example.org bounce", "c4711 unsubscribe", "c@example.org bounce", "d@example.org bounce"})
 	checkStatus("pending message to the ID that opted out", pendingForChat, message.Suppressed)
 	checkStatus("new message to the ID in lowercase", messageToLowercaseID, message.Suppressed)
 	checkStatus("message to a recipient that no list can hold", messageToFreeTextID, message.Queued)
@@ -249,7 +277,10 @@ func (s *storeSuite) testFullSuppressionList(t *testing.T) {
 		t.Helper()
 		var suppressions []message.Suppression
 		for _, a := range addresses {
-			suppressions = append(suppressions, message.Suppression{Account: account, Address: a + "@example.org", Reason: message.ReasonManual, CreatedAt: recentTimePlusMillis(1)})
+			suppressions = append(suppressions, message.Suppression{
+				Account: account, Address: a + "@example.org", Reason: message.ReasonManual,
+				CreatedAt: recentTimePlusMillis(1),
+			})
 		}
 		if err := s.store.UpdateSuppressions(ctx, suppressions, maxEntries); !errors.Is(err, want) {
 			t.Errorf("add %v: %v, want %v", addresses, err, want)
@@ -257,7 +288,8 @@ func (s *storeSuite) testFullSuppressionList(t *testing.T) {
 	}
 	checkListLen := func(want int) {
 		t.Helper()
-		if suppressions, err := s.store.ListSuppressions(ctx, account, "", 100); err != nil || len(suppressions) != want {
+		if suppressions, err := s.store.ListSuppressions(ctx, account, "", 100); err != nil ||
+			len(suppressions) != want {
 			t.Errorf("%d entries, %v; want %d", len(suppressions), err, want)
 		}
 	}
@@ -265,7 +297,8 @@ func (s *storeSuite) testFullSuppressionList(t *testing.T) {
 	add(3, message.ErrSuppressionListFull, "d")
 	add(3, nil, "c")
 	checkListLen(3)
-	if err := s.store.UpdateSuppressions(ctx, []message.Suppression{{Account: account, Address: "a@example.org"}}, 0); err != nil {
+	if err := s.store.UpdateSuppressions(ctx, []message.Suppression{{Account: account, Address: "a@example.org"}},
+		0); err != nil {
 		t.Fatal(err)
 	}
 	add(3, nil, "d")

@@ -31,7 +31,8 @@ func (s *storeSuite) testCountInRange(t *testing.T) {
 	for _, c := range []struct {
 		node     *fakeNode
 		from, to uint64
-	}{{n, 1, 100}, {n, 0, math.MaxUint64}, {n, 1, 1}, {n, 2, 2}, {n, 10, 10}, {n, 9, 11}, {n, 20, 63}, {n, 64, 65}, {n, 101, 5000},
+	}{{n, 1, 100}, {n, 0, math.MaxUint64}, {n, 1, 1}, {n, 2, 2}, {n, 10, 10}, {n, 9, 11}, {n, 20, 63}, {n, 64, 65},
+		{n, 101, 5000},
 		{n, 50, 40}, {emptyNode, 1, 100}} {
 		var want sink.MessageCounts
 		for _, r := range batch {
@@ -75,8 +76,10 @@ func (s *storeSuite) testMissingSequenceNumbers(t *testing.T) {
 		limit    int
 		want     []uint64
 	}{
-		{n, 1, 2500, 100, missingSeqs}, {n, 1, 2500, 4, missingSeqs[:4]}, {n, 3, 999, 100, missingSeqs[2:6]}, {n, 65, 65, 100, missingSeqs[4:5]},
-		{n, 18, 63, 100, nil}, {n, 2499, 2502, 100, []uint64{2500, 2501, 2502}}, {n, 30, 20, 100, nil}, {n, 1, 2500, 0, nil},
+		{n, 1, 2500, 100, missingSeqs}, {n, 1, 2500, 4, missingSeqs[:4]}, {n, 3, 999, 100, missingSeqs[2:6]},
+		{n, 65, 65, 100, missingSeqs[4:5]},
+		{n, 18, 63, 100, nil}, {n, 2499, 2502, 100, []uint64{2500, 2501, 2502}}, {n, 30, 20, 100, nil},
+		{n, 1, 2500, 0, nil},
 		{n, 2000, 1 << 40, 3, []uint64{2500, 2501, 2502}}, {emptyNode, 7, 9, 100, []uint64{7, 8, 9}},
 		{emptyNode, 1, math.MaxInt64, 2, []uint64{1, 2}},
 	} {
@@ -112,7 +115,8 @@ func (s *storeSuite) testFirstSequenceSince(t *testing.T) {
 		node *fakeNode
 		t    time.Time
 		want uint64
-	}{{n, time.Time{}, 6}, {otherNode, time.Time{}, 1}, {n, at(1), 6}, {n, at(6), 6}, {n, at(6).Add(1), 7}, {n, at(9).Add(-1), 9},
+	}{{n, time.Time{}, 6}, {otherNode, time.Time{}, 1}, {n, at(1), 6}, {n, at(6), 6}, {n, at(6).Add(1), 7},
+		{n, at(9).Add(-1), 9},
 		{n, at(20), 20}, {n, at(20).Add(time.Millisecond), 0}, {emptyNode, time.Time{}, 0}} {
 		got, err := store.FirstSequenceSince(context.Background(), c.node.id, c.t)
 		if err != nil {

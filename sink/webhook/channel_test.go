@@ -43,7 +43,9 @@ func TestSendSetsExpectedHeadersAndBody(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {
 				r := fakes.NewWebhookReceiver(t, true, nil, oldSecret)
 				c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes},
-					TLS: r.ClientTLSConfig(), Accounts: staticSecret{Secret: newSecret, Previous: oldSecret, PreviousExpiresAt: time.Now().Add(time.Hour)}})
+					TLS: r.ClientTLSConfig(), Accounts: staticSecret{
+						Secret: newSecret, Previous: oldSecret, PreviousExpiresAt: time.Now().Add(time.Hour),
+					}})
 				d := newDelivery(r.URL()+"/hook?x=1", test.body)
 				d.Record.TraceParent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 				sendResult, err := c.Send(t.Context(), d)
@@ -51,8 +53,10 @@ func TestSendSetsExpectedHeadersAndBody(t *testing.T) {
 					t.Fatalf("got %+v, %v; receiver reports violations %q", sendResult, err, r.Violations())
 				}
 				req := r.Requests()[0]
-				for header, want := range map[string]string{"Webhook-Id": d.Record.ID.String(), "Content-Type": test.contentType,
-					"Traceparent": d.Record.TraceParent, "User-Agent": "Forebay", "Accept-Encoding": "", "Idempotency-Key": ""} {
+				for header, want := range map[string]string{"Webhook-Id": d.Record.ID.String(),
+					"Content-Type": test.contentType,
+					"Traceparent":  d.Record.TraceParent, "User-Agent": "Forebay", "Accept-Encoding": "",
+					"Idempotency-Key": ""} {
 					if got := req.Header.Get(header); got != want {
 						t.Errorf("%s: got %q, want %q", header, got, want)
 					}
@@ -167,13 +171,16 @@ func TestWebhookResponseClassification(t *testing.T) {
 					rules.ForEveryNthRequest(1, test.fault)
 				}
 				r := fakes.NewWebhookReceiver(t, false, rules, oldSecret)
-				c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}}, oldSecret)
+				c := newTestChannel(t,
+					Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}}, oldSecret)
 				start := time.Now()
 				_, err := c.Send(t.Context(), newDelivery(r.URL()+"/hook", "{}"))
 				if got := outcomeName(err); got != test.want {
 					t.Fatalf("got %s (%v), want %s", got, err, test.want)
 				}
-				wantElapsed := map[fakes.Fault]time.Duration{fakes.FaultHang: c.config.Timeout, fakes.FaultTrickleResponse: bodyDrainTimeout}[test.fault]
+				wantElapsed := map[fakes.Fault]time.Duration{
+					fakes.FaultHang: c.config.Timeout, fakes.FaultTrickleResponse: bodyDrainTimeout,
+				}[test.fault]
 				if elapsed := time.Since(start); elapsed != wantElapsed {
 					t.Errorf("the attempt took %v, want %v", elapsed, wantElapsed)
 				}
@@ -207,10 +214,14 @@ func TestSecondRedirectFailsPermanently(t *testing.T) {
 		rules.ForEveryNthRequest(1, "303")
 		r := fakes.NewWebhookReceiver(t, false, rules, oldSecret)
 		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}}, oldSecret)
-		for codes, want := range map[string]string{"": "temporary_failure", "503": "temporary_failure", "302": "permanent_failure", "302 503": "permanent_failure"} {
+		for codes, want := range map[string]string{
+			"": "temporary_failure", "503": "temporary_failure", "302": "permanent_failure",
+			"302 503": "permanent_failure",
+		} {
 			d := newDelivery(r.URL()+"/hook", "{}")
 			for code := range strings.FieldsSeq(codes) {
-				d.Record.Attempts = append(d.Record.Attempts, message.Attempt{Outcome: "temporary_failure", ChannelCode: code})
+				d.Record.Attempts = append(d.Record.Attempts,
+					message.Attempt{Outcome: "temporary_failure", ChannelCode: code})
 			}
 			if _, err := c.Send(t.Context(), d); outcomeName(err) != want {
 				t.Errorf("303 after %q: got %s (%v), want %s", codes, outcomeName(err), err, want)
@@ -307,11 +318,15 @@ func TestEventRequestCarriesEventIDAndType(t *testing.T) {
 		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes},
 			TLS: r.ClientTLSConfig()}, oldSecret)
 		d := newDelivery(r.URL(), `"4711"`)
-		d.Record.Type, d.Record.EventID, d.Record.Parts = "invoice.paid", message.ID{1}, &message.ChannelFields{BodyIsJSON: true}
+		d.Record.Type, d.Record.EventID, d.Record.Parts = "invoice.paid", message.ID{1},
+			&message.ChannelFields{BodyIsJSON: true}
 		if _, err := c.Send(t.Context(), d); err != nil {
 			t.Fatal(err)
 		}
-		for header, want := range map[string]string{"Webhook-Id": d.Record.EventID.String(), "Forebay-Event-Type": "invoice.paid", "Content-Type": "application/json"} {
+		for header, want := range map[string]string{
+			"Webhook-Id": d.Record.EventID.String(), "Forebay-Event-Type": "invoice.paid",
+			"Content-Type": "application/json",
+		} {
 			if got := r.Requests()[0].Header.Get(header); got != want {
 				t.Errorf("%s: got %q, want %q", header, got, want)
 			}
@@ -326,11 +341,14 @@ func TestResponseExcerptIsRedacted(t *testing.T) {
 		for _, status := range []int{http.StatusOK, http.StatusInternalServerError} {
 			r := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				w.WriteHeader(status)
-				fmt.Fprintf(w, "no stock\nkey %s, %s", strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer "), strings.Repeat("x", 5000))
+				fmt.Fprintf(w, "no stock\nkey %s, %s",
+					strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer "), strings.Repeat("x", 5000))
 			}))
 			defer r.Close()
 			cluster := newFakeCluster(t, r.URL+"/")
-			cluster.Update(endpoint.Update{ID: endpointID(0), Headers: map[string]*secret.Text{"Authorization": new(secret.Text("Bearer 4711"))}})
+			cluster.Update(endpoint.Update{
+				ID: endpointID(0), Headers: map[string]*secret.Text{"Authorization": new(secret.Text("Bearer 4711"))},
+			})
 			c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true},
 				Endpoints: cluster}, oldSecret)
 			sendResult, err := c.Send(t.Context(), newDelivery(endpointID(0), "{}"))
@@ -379,7 +397,8 @@ func TestParseRetryAfter(t *testing.T) {
 	for text, want := range map[string]time.Duration{
 		"": 0, "0": 0, "120": 2 * time.Minute, "-5": 0, "1.5": 0, "soon": 0, "99999999999999999999": 0,
 		"2000000000":                    maxRetryAfter,
-		"Tue, 24 Nov 2026 12:00:30 GMT": 30 * time.Second, "Tue, 24 Nov 2026 11:00:00 GMT": 0, "Tue, 24 Nov 2099 11:00:00 GMT": maxRetryAfter,
+		"Tue, 24 Nov 2026 12:00:30 GMT": 30 * time.Second, "Tue, 24 Nov 2026 11:00:00 GMT": 0,
+		"Tue, 24 Nov 2099 11:00:00 GMT": maxRetryAfter,
 	} {
 		if got := sink.ParseRetryAfter(http.Header{"Retry-After": {text}}, now, maxRetryAfter); got != want {
 			t.Errorf("%q: got %s, want %s", text, got, want)
@@ -390,7 +409,8 @@ func TestParseRetryAfter(t *testing.T) {
 // The channel must read only a small part of a 10 MB response.
 func TestHugeResponseIsNotReadToTheEnd(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		r := fakes.NewWebhookReceiver(t, false, fakes.NewFaultRules(t, 1).ForEveryNthRequest(1, fakes.FaultHugeBody), oldSecret)
+		r := fakes.NewWebhookReceiver(t, false,
+			fakes.NewFaultRules(t, 1).ForEveryNthRequest(1, fakes.FaultHugeBody), oldSecret)
 		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}}, oldSecret)
 		if _, err := c.Send(t.Context(), newDelivery(r.URL()+"/", "{}")); err != nil {
 			t.Fatal(err)
@@ -409,7 +429,9 @@ func TestLoopbackIsBlocked(t *testing.T) {
 		c := newTestChannel(t, Config{Settings: Settings{AllowHTTP: true}}, oldSecret)
 		// A loopback IP address in the URL causes a permanent failure. A host name causes only a
 		// temporary failure, because the name may resolve to another address later.
-		for to, want := range map[string]string{r.URL(): "permanent_failure", "http://localhost" + r.URL()[len("http://127.0.0.1"):]: "temporary_failure"} {
+		for to, want := range map[string]string{
+			r.URL(): "permanent_failure", "http://localhost" + r.URL()[len("http://127.0.0.1"):]: "temporary_failure",
+		} {
 			_, err := c.Send(t.Context(), newDelivery(to, "{}"))
 			if outcomeName(err) != want || requireDeliveryError(t, err).Code != "invalid_recipient" {
 				t.Errorf("%s: got %v, want %s", to, err, want)
@@ -438,7 +460,9 @@ func TestConnectFailureCountsAgainstBreaker(t *testing.T) {
 			r.URL():                       "x509: certificate signed by unknown authority",
 		} {
 			_, err := c.Send(t.Context(), newDelivery(to, "{}"))
-			if outcomeName(err) != "temporary_failure" || requireDeliveryError(t, err).BreakerResult != breaker.OutcomeFailure || !strings.Contains(err.Error(), cause) {
+			if outcomeName(err) != "temporary_failure" ||
+				requireDeliveryError(t, err).BreakerResult != breaker.OutcomeFailure ||
+				!strings.Contains(err.Error(), cause) {
 				t.Errorf("%s: got %s (%v), want a temporary failure caused by %q", to, outcomeName(err), err, cause)
 			}
 		}

@@ -37,7 +37,9 @@ func newRule(response string, c sink.Classification) sink.ResponseRule {
 // failureFromReachableHost classifies a response as a temporary failure of the message, but as a
 // success for the host's circuit breaker. Any HTTP response shows that the host is up, and many
 // customers may share that host.
-var failureFromReachableHost = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.OutcomeSuccess}
+var failureFromReachableHost = sink.Classification{
+	Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.OutcomeSuccess,
+}
 
 // responseRules classifies the responses of receivers, following Standard Webhooks 1.0.0
 // ("Operational considerations"). Only 410 means that a receiver wants no more messages. After any
@@ -73,8 +75,9 @@ var responseRules = []sink.ResponseRule{
 		"The receiver is unavailable.")),
 	// Treat a host without a public address as a temporary failure. The cause may be a captive
 	// portal on this node's network, which makes every host name resolve to a private address.
-	newRule(ruleNameHostNotPublic, sink.Classification{Outcome: sink.OutcomeTemporaryFailure}.WithReason("invalid_recipient",
-		"The URL does not resolve to a public host.")),
+	newRule(ruleNameHostNotPublic,
+		sink.Classification{Outcome: sink.OutcomeTemporaryFailure}.WithReason("invalid_recipient",
+			"The URL does not resolve to a public host.")),
 	newRule(ruleNameNoConnection, sink.Classification{
 		Outcome:        sink.OutcomeTemporaryFailure,
 		IsProviderWide: true,
@@ -134,7 +137,9 @@ func effectiveStatusCode(host string, status int, body []byte) int {
 func classifyStatus(status int, retryAfter time.Duration, priorAttempts []message.Attempt) error {
 	code := strconv.Itoa(status)
 	statusClass := code[:1] + "xx"
-	if statusClass == "3xx" && slices.ContainsFunc(priorAttempts, func(a message.Attempt) bool { return strings.HasPrefix(a.ChannelCode, "3") }) {
+	if statusClass == "3xx" && slices.ContainsFunc(priorAttempts, func(a message.Attempt) bool {
+		return strings.HasPrefix(a.ChannelCode, "3")
+	}) {
 		statusClass = ruleNameSecondRedirect
 	}
 	classification := lookupClassification(code, statusClass, ruleNameOtherStatus)

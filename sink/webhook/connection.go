@@ -34,7 +34,9 @@ func (c *Channel) connect(
 		custom.NextProtos = config.NextProtos
 		config = custom
 	}
-	if slices.ContainsFunc(c.config.LegacyTLSHosts, func(host string) bool { return strings.EqualFold(host, config.ServerName) }) {
+	if slices.ContainsFunc(c.config.LegacyTLSHosts, func(host string) bool {
+		return strings.EqualFold(host, config.ServerName)
+	}) {
 		allowLegacyTLS(config)
 	}
 	conn, err := c.handshakeTLS(ctx, rawConn, config)

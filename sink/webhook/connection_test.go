@@ -17,12 +17,15 @@ import (
 // response is malformed or the receiver has not read the whole request.
 func TestMalformed200ResponseCountsAsDelivered(t *testing.T) {
 	for name, response := range map[string]string{
-		"chunked twice":        "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n",
-		"length twice":         "HTTP/1.1 200 OK\r\nContent-Length: 2, 2\r\n\r\nok",
-		"long headers":         "HTTP/1.1 200 OK\r\nX-Debug: " + strings.Repeat("x", 64<<10) + "\r\nContent-Length: 0\r\n\r\n",
-		"after a 1xx response": "HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: x\r\n\r\n",
-		"truncated":            "HTTP/1.1 200 OK\r\nServer:",
-		"before the body":      "HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n",
+		"chunked twice": "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n\r\n" +
+			"2\r\nok\r\n0\r\n\r\n",
+		"length twice": "HTTP/1.1 200 OK\r\nContent-Length: 2, 2\r\n\r\nok",
+		"long headers": "HTTP/1.1 200 OK\r\nX-Debug: " + strings.Repeat("x", 64<<10) +
+			"\r\nContent-Length: 0\r\n\r\n",
+		"after a 1xx response": "HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\nHTTP/1.1 200 OK\r\n" +
+			"Content-Length: x\r\n\r\n",
+		"truncated":       "HTTP/1.1 200 OK\r\nServer:",
+		"before the body": "HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n",
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -45,8 +48,11 @@ func TestMalformed200ResponseCountsAsDelivered(t *testing.T) {
 						conn.Close()
 					}
 				}()
-				c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}}, oldSecret)
-				if _, err := c.Send(t.Context(), newDelivery("http://"+l.Addr().String()+"/", strings.Repeat("x", 8<<20))); err != nil || len(requests) != 1 {
+				c := newTestChannel(t,
+					Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}}, oldSecret)
+				if _, err := c.Send(t.Context(),
+					newDelivery("http://"+l.Addr().String()+"/", strings.Repeat("x", 8<<20))); err != nil ||
+					len(requests) != 1 {
 					t.Errorf("got error %v after %d requests, want success after 1", err, len(requests))
 				}
 			})
@@ -66,11 +72,14 @@ func TestLegacyTLSIsDiagnosedAndCanBeAllowed(t *testing.T) {
 		clientTLS := r.Client().Transport.(*http.Transport).TLSClientConfig
 		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes},
 			TLS: clientTLS}, oldSecret)
-		if _, err := c.Send(t.Context(), newDelivery(r.URL, "{}")); outcomeName(err) != "temporary_failure" || !strings.Contains(err.Error(), "TLS 1.1") || !strings.Contains(err.Error(), "127.0.0.1 to channels.webhook.allow_legacy_tls") {
+		if _, err := c.Send(t.Context(), newDelivery(r.URL, "{}")); outcomeName(err) != "temporary_failure" ||
+			!strings.Contains(err.Error(), "TLS 1.1") ||
+			!strings.Contains(err.Error(), "127.0.0.1 to channels.webhook.allow_legacy_tls") {
 			t.Errorf("got %v, want an error that names the TLS version and the setting", err)
 		}
-		c = newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, LegacyTLSHosts: []string{"127.0.0.1"}},
-			TLS: clientTLS}, oldSecret)
+		c = newTestChannel(t,
+			Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, LegacyTLSHosts: []string{"127.0.0.1"}},
+				TLS: clientTLS}, oldSecret)
 		if _, err := c.Send(t.Context(), newDelivery(r.URL, "{}")); err != nil {
 			t.Errorf("with legacy TLS allowed: %v", err)
 		}
@@ -100,7 +109,8 @@ func TestOnlySmallFirstAttemptsUseHTTP2(t *testing.T) {
 		} {
 			d := newDelivery(r.URL, strings.Repeat("x", test.size))
 			d.Attempt = test.attempt
-			if got, err := c.Send(t.Context(), d); err != nil || got.ResponseExcerpt != test.want || !got.IsResponsePrivate {
+			if got, err := c.Send(t.Context(), d); err != nil || got.ResponseExcerpt != test.want ||
+				!got.IsResponsePrivate {
 				t.Errorf("%+v: got %+v, %v", test, got, err)
 			}
 		}

@@ -29,7 +29,8 @@ func (c *Channel) Fetch(ctx context.Context, rawURL string, maxBytes int64) ([]b
 	// Fetch follows redirects, because object storage services redirect to a file's actual
 	// location. The SSRF filter checks the address of every hop.
 	client := http.Client{Transport: c.transport, CheckRedirect: func(r *http.Request, via []*http.Request) error {
-		if _, urlProblem := message.ParseWebhookURL(r.URL.String(), c.config.AllowHTTP); urlProblem != "" || len(via) > 5 {
+		if _, urlProblem := message.ParseWebhookURL(r.URL.String(), c.config.AllowHTTP); urlProblem != "" ||
+			len(via) > 5 {
 			return fmt.Errorf("%w: redirected to a URL that %s", errAddressForbidden, urlProblem)
 		}
 		return c.checkHostNotPaused(r)
@@ -61,7 +62,8 @@ func (c *Channel) Fetch(ctx context.Context, rawURL string, maxBytes int64) ([]b
 			"the connection to the server was lost", stripAddressFromError(err))
 	}
 	if int64(len(content)) > maxBytes {
-		return nil, fetchError(sink.OutcomePermanentFailure, fmt.Sprintf("the files are larger than %d MiB", maxBytes>>20), sink.ErrFileTooLarge)
+		return nil, fetchError(sink.OutcomePermanentFailure,
+			fmt.Sprintf("the files are larger than %d MiB", maxBytes>>20), sink.ErrFileTooLarge)
 	}
 	return content, nil
 }

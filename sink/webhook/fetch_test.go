@@ -30,16 +30,21 @@ func TestFetchFollowsRedirectsAndClassifiesFailures(t *testing.T) {
 		}))
 		defer fileServer.Close()
 		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}})
-		for path, want := range map[string]string{"/file": "sent", "/moved": "sent", "/away": "permanent_failure", "/gone": "permanent_failure", "/busy": "temporary_failure"} {
+		for path, want := range map[string]string{
+			"/file": "sent", "/moved": "sent", "/away": "permanent_failure", "/gone": "permanent_failure",
+			"/busy": "temporary_failure",
+		} {
 			content, err := c.Fetch(t.Context(), fileServer.URL+path, 7)
 			if got := outcomeName(err); got != want || want == "sent" && string(content) != "content" {
 				t.Errorf("%s: got %s, %v and %q, want %s", path, got, err, content, want)
 			}
 		}
-		if _, err := c.Fetch(t.Context(), fileServer.URL+"/file", 6); outcomeName(err) != "permanent_failure" || !strings.Contains(sink.AsDeliveryError(err).Text, "larger") {
+		if _, err := c.Fetch(t.Context(), fileServer.URL+"/file", 6); outcomeName(err) != "permanent_failure" ||
+			!strings.Contains(sink.AsDeliveryError(err).Text, "larger") {
 			t.Errorf("a file that is too large: %v", err)
 		}
-		if _, err := newTestChannel(t, Config{Settings: Settings{AllowHTTP: true}}).Fetch(t.Context(), fileServer.URL+"/file", 7); outcomeName(err) != "permanent_failure" {
+		if _, err := newTestChannel(t, Config{Settings: Settings{AllowHTTP: true}}).Fetch(t.Context(),
+			fileServer.URL+"/file", 7); outcomeName(err) != "permanent_failure" {
 			t.Errorf("loopback address: got %v, want a permanent failure", err)
 		}
 	})

@@ -29,7 +29,9 @@ func newFakeCluster(t *testing.T, urls ...string) *fakeCluster {
 	t.Helper()
 	cluster := &fakeCluster{State: endpoint.NewState()}
 	for i, url := range urls {
-		e := endpoint.Endpoint{ID: endpointID(i), Account: "acme", URL: secret.URL(url), Secret: secret.Signing{Secret: newSecret}}
+		e := endpoint.Endpoint{
+			ID: endpointID(i), Account: "acme", URL: secret.URL(url), Secret: secret.Signing{Secret: newSecret},
+		}
 		if r := cluster.Create(e, len(urls)); r.Err != nil {
 			t.Fatal(r.Err)
 		}
@@ -114,7 +116,8 @@ func TestFailingEndpointIsWarnedThenDisabled(t *testing.T) {
 		fixture.recordFailure(t, 0, baseTimePlusHours(hour))
 		got = append(got, fixture.warnedEndpoints...)
 	}
-	if len(got) != 2 || !got[0].DisableWarningSent || got[0].IsDisabled() || got[1].DisabledReason != endpoint.DisabledAfterFailures {
+	if len(got) != 2 || !got[0].DisableWarningSent || got[0].IsDisabled() ||
+		got[1].DisabledReason != endpoint.DisabledAfterFailures {
 		t.Errorf("got notifications %+v, want a warning and then the disabled endpoint", got)
 	}
 	if cluster.reportCount != 3 {
@@ -131,13 +134,18 @@ func TestDisablingEndpointAfter410IsRetriedIfPublishFails(t *testing.T) {
 	for minute := range 9 {
 		fixture.recordGoneResponse(t, 0, baseTimePlusHours(0).Add(time.Duration(minute)*time.Minute))
 	}
-	if cluster.reportCount != 1 || fixture.endpointState(0) != endpoint.StateHealthy || len(fixture.warnedEndpoints) > 0 {
-		t.Fatalf("while the cluster rejects reports: got %d reports, state %s, %d warnings; want 1, healthy, 0", cluster.reportCount, fixture.endpointState(0), len(fixture.warnedEndpoints))
+	if cluster.reportCount != 1 || fixture.endpointState(0) != endpoint.StateHealthy ||
+		len(fixture.warnedEndpoints) > 0 {
+		t.Fatalf("while the cluster rejects reports: got %d reports, state %s, %d warnings; want 1, healthy, 0",
+			cluster.reportCount, fixture.endpointState(0), len(fixture.warnedEndpoints))
 	}
 	cluster.err = nil
 	fixture.recordGoneResponse(t, 0, baseTimePlusHours(1))
-	if fixture.endpointState(0) != endpoint.StateDisabled || len(fixture.warnedEndpoints) != 1 || fixture.warnedEndpoints[0].DisabledReason != endpoint.DisabledAfterHTTP410 || fixture.endpointState(1) != endpoint.StateHealthy {
-		t.Errorf("got state %s and warnings %+v; the other endpoint is %s", fixture.endpointState(0), fixture.warnedEndpoints, fixture.endpointState(1))
+	if fixture.endpointState(0) != endpoint.StateDisabled || len(fixture.warnedEndpoints) != 1 ||
+		fixture.warnedEndpoints[0].DisabledReason != endpoint.DisabledAfterHTTP410 ||
+		fixture.endpointState(1) != endpoint.StateHealthy {
+		t.Errorf("got state %s and warnings %+v; the other endpoint is %s",
+			fixture.endpointState(0), fixture.warnedEndpoints, fixture.endpointState(1))
 	}
 }
 
@@ -229,7 +237,8 @@ func TestEndpointChangeDiscardsEarlierFailures(t *testing.T) {
 		fixture.recordEndpointResult(t.Context(), endpointBeforeChange, requestResult{at: baseTimePlusHours(80)})
 		fixture.recordFailure(t, 0, baseTimePlusHours(90))
 		if !fixture.cluster.ByID.Get(endpointID(0)).FailingSince.Equal(baseTimePlusHours(90)) {
-			t.Errorf("%s: a failure from before the change was counted: state %s since %s", name, fixture.endpointState(0), fixture.cluster.ByID.Get(endpointID(0)).FailingSince)
+			t.Errorf("%s: a failure from before the change was counted: state %s since %s",
+				name, fixture.endpointState(0), fixture.cluster.ByID.Get(endpointID(0)).FailingSince)
 		}
 	}
 }
@@ -241,7 +250,8 @@ func TestRarelyUsedEndpointGetsWarningBeforeBeingDisabled(t *testing.T) {
 	fixture.recordFailure(t, 0, baseTimePlusHours(0))
 	fixture.recordFailure(t, 0, baseTimePlusHours(170))
 	if fixture.endpointState(0) != endpoint.StateFailing || len(fixture.warnedEndpoints) != 1 {
-		t.Errorf("got state %s and warnings %+v, want failing and one warning", fixture.endpointState(0), fixture.warnedEndpoints)
+		t.Errorf("got state %s and warnings %+v, want failing and one warning",
+			fixture.endpointState(0), fixture.warnedEndpoints)
 	}
 }
 
@@ -252,7 +262,11 @@ func TestSendUsesCurrentEndpointSettings(t *testing.T) {
 		rules := fakes.NewFaultRules(t, 1).ForRecipient("/gone", "410")
 		r := fakes.NewWebhookReceiver(t, false, rules, newSecret)
 		cluster := newFakeCluster(t, r.URL()+"/a?key=1", r.URL()+"/gone")
-		cluster.Update(endpoint.Update{ID: endpointID(0), Headers: map[string]*secret.Text{"Authorization": new(secret.Text("Bearer 4711")), "User-Agent": new(secret.Text("x"))}})
+		cluster.Update(endpoint.Update{
+			ID: endpointID(0), Headers: map[string]*secret.Text{
+				"Authorization": new(secret.Text("Bearer 4711")), "User-Agent": new(secret.Text("x")),
+			},
+		})
 		fixture := newHealthFixture(cluster)
 		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true},
 			HealthMonitor: fixture.HealthMonitor, Endpoints: cluster}, oldSecret)

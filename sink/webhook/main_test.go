@@ -35,7 +35,9 @@ func newTestChannel(t *testing.T, config Config, secrets ...string) *Channel {
 	config.UserAgent, config.Timeout = "Forebay", cmp.Or(config.Timeout, 15*time.Second)
 	if config.Accounts == nil {
 		secrets = append(secrets, "", "")
-		config.Accounts = staticSecret{Secret: secrets[0], Previous: secrets[1], PreviousExpiresAt: time.Now().Add(time.Hour)}
+		config.Accounts = staticSecret{
+			Secret: secrets[0], Previous: secrets[1], PreviousExpiresAt: time.Now().Add(time.Hour),
+		}
 	}
 	config.Resolver = cmp.Or(config.Resolver, fakes.Resolver(t))
 	c := New(config)
@@ -48,6 +50,7 @@ func newTestChannel(t *testing.T, config Config, secrets ...string) *Channel {
 }
 
 func newDelivery(to, body string) *sink.Delivery {
-	return &sink.Delivery{Attempt: 1, Record: message.Record{ID: message.NewID(1_800_000_000_000, 1, 1, message.Normal, 7), Seq: 1,
-		Message: message.Message{Account: "acme", Channel: message.ChannelWebhook, To: to, Body: body}}}
+	return &sink.Delivery{Attempt: 1,
+		Record: message.Record{ID: message.NewID(1_800_000_000_000, 1, 1, message.Normal, 7), Seq: 1,
+			Message: message.Message{Account: "acme", Channel: message.ChannelWebhook, To: to, Body: body}}}
 }

@@ -31,7 +31,8 @@ func TestResponseIsPrivateOnlyIfHostMayBeInAllowCIDRs(t *testing.T) {
 		{internal, proxy, "10.1.1.1:3128", true, false},
 		{nil, proxy, "10.1.1.1:3128", false, false},
 	} {
-		channel := New(Config{Settings: Settings{AllowCIDRs: c.allowCIDRs}, Proxy: c.proxy}).WithPublicHostsOnly(c.publicOnly)
+		channel := New(Config{Settings: Settings{AllowCIDRs: c.allowCIDRs}, Proxy: c.proxy}).
+			WithPublicHostsOnly(c.publicOnly)
 		if got := channel.mayBeInAllowCIDRs(connWithRemoteAddr{remote: c.remote}); got != c.want {
 			t.Errorf("%+v: got %v", c, got)
 		}

@@ -40,9 +40,13 @@ func isAddressAllowed(filter *ssrfFilter, address string) bool {
 func ipv4EncodingsByName(v4 netip.Addr) map[string]netip.Addr {
 	b := v4.As4()
 	hexGroups := fmt.Sprintf("%x:%x", uint(b[0])<<8|uint(b[1]), uint(b[2])<<8|uint(b[3]))
-	return map[string]netip.Addr{"plain": v4, "mapped": netip.MustParseAddr("::ffff:" + hexGroups), "compatible": netip.MustParseAddr("::" + hexGroups),
-		"NAT64": netip.MustParseAddr("64:ff9b::" + hexGroups), "local NAT64": netip.MustParseAddr("64:ff9b:1::" + hexGroups),
-		"SIIT": netip.MustParseAddr("::ffff:0:" + hexGroups), "6to4": netip.MustParseAddr("2002:" + hexGroups + "::"), "Teredo": netip.MustParseAddr("2001:0:" + hexGroups + "::")}
+	return map[string]netip.Addr{"plain": v4, "mapped": netip.MustParseAddr("::ffff:" + hexGroups),
+		"compatible":  netip.MustParseAddr("::" + hexGroups),
+		"NAT64":       netip.MustParseAddr("64:ff9b::" + hexGroups),
+		"local NAT64": netip.MustParseAddr("64:ff9b:1::" + hexGroups),
+		"SIIT":        netip.MustParseAddr("::ffff:0:" + hexGroups),
+		"6to4":        netip.MustParseAddr("2002:" + hexGroups + "::"),
+		"Teredo":      netip.MustParseAddr("2001:0:" + hexGroups + "::")}
 }
 
 // The SSRF filter blocks addresses that belong to this machine, its local networks or cloud
@@ -54,11 +58,13 @@ func TestSSRFFilterBlocksInternalAddresses(t *testing.T) {
 	blockedAddrs := []string{"8.8.4.7", "8.8.4.1", "8.8.4.255", "1.0.0.1", "9.9.9.9",
 		// These are the addresses of cloud metadata services: AWS (shared by other clouds), ECS,
 		// Alibaba, Oracle, Azure and IBM.
-		"169.254.169.254", "169.254.170.2", "100.100.100.200", "192.0.0.192", "168.63.129.16", "161.26.0.10", "166.9.14.170"}
+		"169.254.169.254", "169.254.170.2", "100.100.100.200", "192.0.0.192", "168.63.129.16", "161.26.0.10",
+		"166.9.14.170"}
 	filter := newTestFilter(nil, []netip.Prefix{denied}, localAddrs...)
 	for _, text := range blockedAddrs {
 		addr := netip.MustParseAddr(text)
-		allowListFilter := newTestFilter([]netip.Prefix{netip.PrefixFrom(addr, 32)}, []netip.Prefix{denied}, localAddrs...)
+		allowListFilter := newTestFilter([]netip.Prefix{netip.PrefixFrom(addr, 32)}, []netip.Prefix{denied},
+			localAddrs...)
 		for form, a := range ipv4EncodingsByName(addr) {
 			to := netip.AddrPortFrom(a, 443).String()
 			if isAddressAllowed(filter, to) {
@@ -69,7 +75,9 @@ func TestSSRFFilterBlocksInternalAddresses(t *testing.T) {
 			}
 		}
 	}
-	for _, text := range []string{"2a00:1450:4001::7", "2a00:1450:4001::1", "fd00:ec2::254", "fd20:ce::254", "fe80::a9fe:a9fe"} {
+	for _, text := range []string{
+		"2a00:1450:4001::7", "2a00:1450:4001::1", "fd00:ec2::254", "fd20:ce::254", "fe80::a9fe:a9fe",
+	} {
 		if isAddressAllowed(filter, "["+text+"]:443") {
 			t.Errorf("%s is allowed", text)
 		}
@@ -111,7 +119,8 @@ func TestSSRFFilterTracksLocalNetworks(t *testing.T) {
 		}
 		filter.localNetworks.interfaceAddrs = func() ([]net.Addr, error) { return nil, errors.New("no netlink") }
 		time.Sleep(localNetworkCacheTTL)
-		if to := netip.MustParseAddrPort("8.8.8.8:443"); filter.checkAddr(to, to.Addr()) == nil || errors.Is(filter.checkAddr(to, to.Addr()), errAddressForbidden) {
+		if to := netip.MustParseAddrPort("8.8.8.8:443"); filter.checkAddr(to, to.Addr()) == nil ||
+			errors.Is(filter.checkAddr(to, to.Addr()), errAddressForbidden) {
 			t.Error("want a temporary error when the local networks cannot be listed")
 		}
 	})
@@ -119,7 +128,9 @@ func TestSSRFFilterTracksLocalNetworks(t *testing.T) {
 
 func TestSSRFFilterBlocksPrivateAddressesAndLowPorts(t *testing.T) {
 	defaultFilter := newTestFilter(nil, nil)
-	allowListFilter := newTestFilter([]netip.Prefix{netip.MustParsePrefix("10.1.0.0/16"), netip.MustParsePrefix("fd00::/8")}, nil)
+	allowListFilter := newTestFilter([]netip.Prefix{
+		netip.MustParsePrefix("10.1.0.0/16"), netip.MustParsePrefix("fd00::/8"),
+	}, nil)
 	for address, want := range map[string]struct{ byDefault, withAllowList bool }{
 		"93.184.215.14:443":              {true, true},
 		"93.184.215.14:8443":             {true, true},

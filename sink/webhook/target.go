@@ -150,7 +150,9 @@ func (t *deliveryTarget) secretURLParts() []string {
 // notAttemptedError returns the delivery error for a message whose target this node cannot resolve
 // at the moment. Such a failure does not count as an attempt.
 func notAttemptedError(text string, cause error) error {
-	return sink.Classification{Outcome: sink.OutcomeNotAttempted, Code: "channel_unavailable", Text: text}.ToErrorWithoutResponse(cause)
+	return sink.Classification{
+		Outcome: sink.OutcomeNotAttempted, Code: "channel_unavailable", Text: text,
+	}.ToErrorWithoutResponse(cause)
 }
 
 // Validate checks a message's URL with ValidateURL. A message that is addressed to an endpoint ID

@@ -24,7 +24,8 @@ func TestSwitchingProtocolsDoesNotBlockAttempt(t *testing.T) {
 			if r, err := http.ReadRequest(bufio.NewReader(conn)); err == nil {
 				_ = r.Body.Close()
 			}
-			_, _ = conn.Write([]byte("HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: anything\r\n\r\n"))
+			_, _ = conn.Write(
+				[]byte("HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: anything\r\n\r\n"))
 			_ = retry.Sleep(t.Context(), time.Hour)
 		}()
 		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}}, newSecret)

@@ -35,7 +35,10 @@ func newFixture(t *testing.T) *fixture {
 	w := &fixture{server: fakes.NewWhatsAppServer(t, 1, rules), rules: rules}
 	w.server.OpenAllServiceWindows()
 	var err error
-	w.Channel, err = New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: w.server.URL(), PhoneNumberID: fakes.WhatsAppNumberID, AccessToken: fakes.WhatsAppToken},
+	w.Channel, err = New(Config{Settings: Settings{
+		APIVersion: "v23.0", BaseURL: w.server.URL(), PhoneNumberID: fakes.WhatsAppNumberID,
+		AccessToken: fakes.WhatsAppToken,
+	},
 		SignMessageID: fakeSignMessageID, Dialer: &outbound.Dialer{Resolver: fakes.Resolver(t)}})
 	if err != nil {
 		t.Fatal(err)
@@ -49,8 +52,9 @@ func newFixture(t *testing.T) *fixture {
 }
 
 func newTextDelivery(to, body string) *sink.Delivery {
-	return &sink.Delivery{Attempt: 1, Record: message.Record{ID: message.NewID(1_800_000_000_000, 1, 1, message.Normal, 7), Seq: 1,
-		Message: message.Message{Account: "acme", Channel: message.ChannelWhatsApp, To: to, Body: body}}}
+	return &sink.Delivery{Attempt: 1,
+		Record: message.Record{ID: message.NewID(1_800_000_000_000, 1, 1, message.Normal, 7), Seq: 1,
+			Message: message.Message{Account: "acme", Channel: message.ChannelWhatsApp, To: to, Body: body}}}
 }
 
 const testRecipient = "+4915112345678"
@@ -69,7 +73,8 @@ func outcomeOf(t *testing.T, err error) (errorSummary, message.Failure) {
 	if f == nil {
 		return errorSummary{Name: "sent"}, message.Failure{}
 	}
-	return errorSummary{Name: f.Outcome.String(), BreakerNeutral: f.BreakerResult == breaker.OutcomeNeutral, RetryAfter: f.RetryAfter, RecipientOnly: f.AffectsRecipientOnly}, *f.Failure()
+	return errorSummary{Name: f.Outcome.String(), BreakerNeutral: f.BreakerResult == breaker.OutcomeNeutral,
+		RetryAfter: f.RetryAfter, RecipientOnly: f.AffectsRecipientOnly}, *f.Failure()
 }
 
 // fakeSignMessageID is a SignMessageIDFunc for tests.
@@ -83,10 +88,13 @@ func TestTextMessageIsSentAsGraphAPIRequest(t *testing.T) {
 		d := newTextDelivery(testRecipient, `ä "quoted" 😀`)
 		d.Record.TraceParent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 		sendResult, err := w.Send(t.Context(), d)
-		if err != nil || !strings.HasPrefix(sendResult.ProviderID, fakes.WhatsAppNumberID+" wamid.") || sendResult.Delivered {
+		if err != nil || !strings.HasPrefix(sendResult.ProviderID, fakes.WhatsAppNumberID+" wamid.") ||
+			sendResult.Delivered {
 			t.Fatalf("got %+v, %v; server reports violations %q", sendResult, err, w.server.Violations())
 		}
-		want := `{"biz_opaque_callback_data":"` + SignMessageIDFunc(fakeSignMessageID).callbackData(fakes.WhatsAppNumberID, d.Record.ID) + `","messaging_product":"whatsapp","recipient_type":"individual",` +
+		want := `{"biz_opaque_callback_data":"` +
+			SignMessageIDFunc(fakeSignMessageID).callbackData(fakes.WhatsAppNumberID, d.Record.ID) +
+			`","messaging_product":"whatsapp","recipient_type":"individual",` +
 			`"text":{"body":"ä \"quoted\" 😀"},"to":"+4915112345678","type":"text"}`
 		if diff := cmp.Diff(want, string(w.server.LastBody())); diff != "" {
 			t.Errorf("body (-want +got):\n%s", diff)
@@ -107,15 +115,25 @@ func TestSendTemplateSucceedsOnlyIfItMatchesDefinition(t *testing.T) {
 			template message.Template
 			want     string
 		}{
-			"with parameters":    {message.Template{Name: "order_shipped", Language: "en_US", Parameters: []string{"4711", "Tuesday"}}, "sent"},
-			"no parameters":      {message.Template{Name: "hello", Language: "en"}, "sent"},
-			"too few parameters": {message.Template{Name: "order_shipped", Language: "en_US", Parameters: []string{"4711"}}, "permanent_failure"},
-			"unknown language":   {message.Template{Name: "order_shipped", Language: "de"}, "permanent_failure"},
+			"with parameters": {message.Template{
+				Name: "order_shipped", Language: "en_US", Parameters: []string{"4711", "Tuesday"},
+			}, "sent"},
+			"no parameters": {message.Template{Name: "hello", Language: "en"}, "sent"},
+			"too few parameters": {message.Template{
+				Name: "order_shipped", Language: "en_US", Parameters: []string{"4711"},
+			}, "permanent_failure"},
+			"unknown language": {message.Template{Name: "order_shipped", Language: "de"}, "permanent_failure"},
 			// The components follow Meta's reference for authentication templates.
-			"login code": {message.Template{Name: "login_code", Language: "en", Components: jsontext.Value(`[{"type":"body","parameters":[{"type":"text","text":"J$FpnYnP"}]},
-			{"type":"button","sub_type":"url","index":"0","parameters":[{"type":"text","text":"J$FpnYnP"}]}]`)}, "sent"},
-			"login code without its button": {message.Template{Name: "login_code", Language: "en", Parameters: []string{"J$FpnYnP"}}, "permanent_failure"},
-			"named parameters and a document": {message.Template{Name: "invoice", Language: "de", Components: jsontext.Value(`[{"type":"header","parameters":[{"type":"document","document":{"link":"https://a.example/1.pdf","filename":"1.pdf"}}]},
+			"login code": {message.Template{Name: "login_code", Language: "en",
+				Components: jsontext.Value(`[{"type":"body","parameters":[{"type":"text","text":"J$FpnYnP"}]},
+			{"type":"button","sub_type":"url","index":"0","parameters":[{"type":"text","text":"J$FpnYnP"}]}]`)},
+				"sent"},
+			"login code without its button": {message.Template{
+				Name: "login_code", Language: "en", Parameters: []string{"J$FpnYnP"},
+			}, "permanent_failure"},
+			"named parameters and a document": {message.Template{Name: "invoice", Language: "de",
+				Components: jsontext.Value(
+					`[{"type":"header","parameters":[{"type":"document","document":{"link":"https://a.example/1.pdf","filename":"1.pdf"}}]},
 			{"type":"body","parameters":[{"type":"text","parameter_name":"name","text":"Ada"},{"type":"text","parameter_name":"amount","text":"12 €"}]},
 			{"type":"button","sub_type":"url","index":0,"parameters":[{"type":"text","text":"inv/1"}]}]`)}, "sent"},
 		} {
@@ -134,9 +152,14 @@ func TestMediaAndReplyContextAreSent(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		w := newFixture(t)
 		for want, parts := range map[string]message.ChannelFields{
-			`"image":{"caption":"c","link":"https://a.example/b.png"}`: {Media: &message.WhatsAppMedia{Type: "image", Link: "https://a.example/b.png", Caption: "c"}},
-			`"document":{"filename":"a.pdf","id":"17"}`:                {Media: &message.WhatsAppMedia{Type: "document", ID: "17", Filename: "a.pdf"}},
-			`"context":{"message_id":"wamid.1"}`:                       {InReplyTo: "wamid.1", Media: &message.WhatsAppMedia{Type: "sticker", ID: "18"}},
+			`"image":{"caption":"c","link":"https://a.example/b.png"}`: {Media: &message.WhatsAppMedia{
+				Type: "image", Link: "https://a.example/b.png", Caption: "c",
+			}},
+			`"document":{"filename":"a.pdf","id":"17"}`: {Media: &message.WhatsAppMedia{
+				Type: "document", ID: "17", Filename: "a.pdf",
+			}},
+			`"context":{"message_id":"wamid.1"}`: {InReplyTo: "wamid.1",
+				Media: &message.WhatsAppMedia{Type: "sticker", ID: "18"}},
 		} {
 			d := newTextDelivery(testRecipient, "")
 			d.Record.Parts = &parts
@@ -162,10 +185,15 @@ func TestErrorCodeDecidesOutcomeRegardlessOfStatus(t *testing.T) {
 				code, _ := strconv.Atoi(row.Response)
 				w.rules.ForEveryNthRequest(1, fakes.WhatsAppErrorFault(status, code, 0))
 				_, err := w.Send(t.Context(), newTextDelivery(testRecipient, "x"))
-				want := errorSummary{row.Outcome.String(), row.BreakerResult == breaker.OutcomeNeutral, row.RetryAfter, row.AffectsRecipientOnly}
+				want := errorSummary{
+					row.Outcome.String(), row.BreakerResult == breaker.OutcomeNeutral, row.RetryAfter,
+					row.AffectsRecipientOnly,
+				}
 				got, failure := outcomeOf(t, err)
-				if got != want || failure.Code != row.Code || failure.ChannelCode != row.Response || failure.Message == "" || failure.Category == "" {
-					t.Errorf("code %s as %d: got %+v %+v, want %+v, %s", row.Response, status, got, failure, want, row.Code)
+				if got != want || failure.Code != row.Code || failure.ChannelCode != row.Response ||
+					failure.Message == "" || failure.Category == "" {
+					t.Errorf("code %s as %d: got %+v %+v, want %+v, %s",
+						row.Response, status, got, failure, want, row.Code)
 				}
 				if w.server.TotalAccepted() != 0 {
 					t.Errorf("code %s: the fake server accepted the message", row.Response)
@@ -173,7 +201,9 @@ func TestErrorCodeDecidesOutcomeRegardlessOfStatus(t *testing.T) {
 			}
 		}
 		for i := range graphCodeRules[1:] {
-			if currentCode, nextCode := graphCodeRules[i].Response, graphCodeRules[i+1].Response; len(currentCode) > len(nextCode) || len(currentCode) == len(nextCode) && currentCode >= nextCode {
+			if currentCode, nextCode := graphCodeRules[i].Response,
+				graphCodeRules[i+1].Response; len(currentCode) > len(nextCode) ||
+				len(currentCode) == len(nextCode) && currentCode >= nextCode {
 				t.Errorf("row %s is out of order", nextCode)
 			}
 		}
@@ -188,7 +218,8 @@ func TestResponsesWithoutKnownErrorCode(t *testing.T) {
 		wantAccepted int
 	}{
 		{fakes.WhatsAppErrorFault(400, 100, 33), 1, errorSummary{Name: "channel_stopped", BreakerNeutral: true}, 0},
-		{fakes.WhatsAppErrorFault(400, 999999, 0), 1, errorSummary{Name: "unclassified_failure", BreakerNeutral: true}, 0},
+		{fakes.WhatsAppErrorFault(400, 999999, 0), 1,
+			errorSummary{Name: "unclassified_failure", BreakerNeutral: true}, 0},
 		{fakes.WhatsAppErrorFault(429, 999999, 0), 1, errorSummary{Name: "throttled", BreakerNeutral: true}, 0},
 		{fakes.WhatsAppErrorFault(500, 999999, 0), 1, errorSummary{Name: "unknown", BreakerNeutral: true}, 0},
 		{fakes.WhatsAppErrorFault(401, 999999, 0), 1, errorSummary{Name: "channel_stopped", BreakerNeutral: true}, 0},
@@ -201,8 +232,10 @@ func TestResponsesWithoutKnownErrorCode(t *testing.T) {
 		// sent, because the response's status line and headers arrived in full.
 		{fakes.FaultTrickleResponse, 1, errorSummary{Name: "sent"}, 1},
 		{fakes.FaultRedirect, 1, errorSummary{Name: "unknown"}, 0},
-		{fakes.WhatsAppErrorWithRetryAfter(429, 130429, 7), 1, errorSummary{Name: "throttled", BreakerNeutral: true, RetryAfter: 7 * time.Second}, 0},
-		{fakes.WhatsAppErrorWithRetryAfter(503, 2, 7), 1, errorSummary{Name: "temporary_failure", BreakerNeutral: true, RetryAfter: 7 * time.Second}, 0},
+		{fakes.WhatsAppErrorWithRetryAfter(429, 130429, 7), 1,
+			errorSummary{Name: "throttled", BreakerNeutral: true, RetryAfter: 7 * time.Second}, 0},
+		{fakes.WhatsAppErrorWithRetryAfter(503, 2, 7), 1,
+			errorSummary{Name: "temporary_failure", BreakerNeutral: true, RetryAfter: 7 * time.Second}, 0},
 		{fakes.FaultDropAfterAccept, 1, errorSummary{Name: "unknown"}, 1},
 		{fakes.FaultHang, 1, errorSummary{Name: "unknown"}, 1},
 		{fakes.FaultDropBeforeRead, 1, errorSummary{Name: "unknown"}, 0},
@@ -229,8 +262,10 @@ func TestResponsesWithoutKnownErrorCode(t *testing.T) {
 				if elapsed := time.Since(start); elapsed != wantElapsed {
 					t.Errorf("the attempt took %v, want %v", elapsed, wantElapsed)
 				}
-				if got := w.server.TimesAccepted(d.Record.ID.String()); got != test.wantAccepted || w.rules.InjectionCount(test.fault) != 1 {
-					t.Errorf("accepted %d times, want %d; the fault was injected %d times, want 1", got, test.wantAccepted, w.rules.InjectionCount(test.fault))
+				if got := w.server.TimesAccepted(d.Record.ID.String()); got != test.wantAccepted ||
+					w.rules.InjectionCount(test.fault) != 1 {
+					t.Errorf("accepted %d times, want %d; the fault was injected %d times, want 1",
+						got, test.wantAccepted, w.rules.InjectionCount(test.fault))
 				}
 			})
 		})
@@ -246,7 +281,10 @@ func TestServiceWindowAndRateLimitRejectionsAreClassified(t *testing.T) {
 		w := newFixture(t)
 		w.server = fakes.NewWhatsAppServer(t, 1, rules)
 		var err error
-		if w.Channel, err = New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: w.server.URL(), PhoneNumberID: fakes.WhatsAppNumberID, AccessToken: fakes.WhatsAppToken},
+		if w.Channel, err = New(Config{Settings: Settings{
+			APIVersion: "v23.0", BaseURL: w.server.URL(), PhoneNumberID: fakes.WhatsAppNumberID,
+			AccessToken: fakes.WhatsAppToken,
+		},
 			SignMessageID: fakeSignMessageID, Dialer: &outbound.Dialer{Resolver: fakes.Resolver(t)}}); err != nil {
 			t.Fatal(err)
 		}
@@ -256,10 +294,13 @@ func TestServiceWindowAndRateLimitRejectionsAreClassified(t *testing.T) {
 			return outcomeOf(t, err)
 		}
 		templateDelivery := newTextDelivery(testRecipient, "")
-		templateDelivery.Record.Parts = &message.ChannelFields{Template: &message.Template{Name: "hello", Language: "en"}}
+		templateDelivery.Record.Parts = &message.ChannelFields{
+			Template: &message.Template{Name: "hello", Language: "en"},
+		}
 		w.server.OpenCustomerServiceWindow("+4915112345679", time.Now().Add(-25*time.Hour))
 		for _, to := range []string{testRecipient, "+4915112345679"} {
-			if got, f := send(to); got != (errorSummary{Name: "permanent_failure", BreakerNeutral: true}) || f.Code != "window_closed" {
+			if got, f := send(to); got != (errorSummary{Name: "permanent_failure", BreakerNeutral: true}) ||
+				f.Code != "window_closed" {
 				t.Errorf("text outside the window: got %+v %+v", got, f)
 			}
 		}
@@ -273,7 +314,8 @@ func TestServiceWindowAndRateLimitRejectionsAreClassified(t *testing.T) {
 		w.server.OpenAllServiceWindows()
 		w.server.SetRecipientRateLimit(time.Hour, 2)
 		for n, want := range []string{"sent", "sent", "throttled"} {
-			if got, f := send("+4915112345672"); got.Name != want || want == "throttled" && (!got.RecipientOnly || f.ChannelCode != "131056") {
+			if got, f := send("+4915112345672"); got.Name != want ||
+				want == "throttled" && (!got.RecipientOnly || f.ChannelCode != "131056") {
 				t.Errorf("message %d to the same recipient: got %+v %+v, want %s", n, got, f, want)
 			}
 		}
@@ -289,7 +331,8 @@ func TestServiceWindowAndRateLimitRejectionsAreClassified(t *testing.T) {
 		}
 		for code, want := range map[int]int{131047: 2, 131056: 1, 130429: 4 - sentCount} {
 			if got := w.server.LimitRejectionCount(code); got != want || sentCount > 2 {
-				t.Errorf("%d requests were rejected with code %d, want %d; %d of 4 were sent", got, code, want, sentCount)
+				t.Errorf("%d requests were rejected with code %d, want %d; %d of 4 were sent",
+					got, code, want, sentCount)
 			}
 		}
 		if len(w.server.Violations()) != 0 {
@@ -300,7 +343,9 @@ func TestServiceWindowAndRateLimitRejectionsAreClassified(t *testing.T) {
 
 func TestConnectFailureIsTemporary(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		channel, err := New(Config{Settings: Settings{APIVersion: "v23.0", BaseURL: "http://127.0.0.1:1", PhoneNumberID: "1", AccessToken: fakes.WhatsAppToken},
+		channel, err := New(Config{Settings: Settings{
+			APIVersion: "v23.0", BaseURL: "http://127.0.0.1:1", PhoneNumberID: "1", AccessToken: fakes.WhatsAppToken,
+		},
 			SignMessageID: fakeSignMessageID, Dialer: &outbound.Dialer{Resolver: fakes.Resolver(t)}})
 		if err != nil {
 			t.Fatal(err)

@@ -53,7 +53,9 @@ func renderTemplate(t *message.Template) jsonObject {
 
 func renderMedia(m *message.WhatsAppMedia) jsonObject {
 	media := jsonObject{}
-	for name, value := range map[string]string{"link": m.Link, "id": m.ID, "caption": m.Caption, "filename": m.Filename} {
+	for name, value := range map[string]string{
+		"link": m.Link, "id": m.ID, "caption": m.Caption, "filename": m.Filename,
+	} {
 		if value != "" {
 			media[name] = value
 		}

@@ -31,15 +31,18 @@ func TestEveryKindOfMessageIsAReply(t *testing.T) {
 		{"text", `"text":{"body":"Hello"}`, "Hello", ""},
 		{"text", `"context":{"forwarded":true},"text":{"body":"\ud83d"}`, "\uFFFD", ""},
 		{"button", quote + `"button":{"payload":"yes-1","text":"Confirm"}`, "Confirm", "7 wamid.0"},
-		{"interactive", quote + `"interactive":{"type":"button_reply","button_reply":{"id":"c","title":"Cancel"}}`, "Cancel", "7 wamid.0"},
-		{"interactive", quote + `"interactive":{"type":"list_reply","list_reply":{"id":"m","title":"Monday"}}`, "Monday", "7 wamid.0"},
+		{"interactive", quote + `"interactive":{"type":"button_reply","button_reply":{"id":"c","title":"Cancel"}}`,
+			"Cancel", "7 wamid.0"},
+		{"interactive", quote + `"interactive":{"type":"list_reply","list_reply":{"id":"m","title":"Monday"}}`,
+			"Monday", "7 wamid.0"},
 		{"reaction", `"reaction":{"message_id":"wamid.0","emoji":"👍"}`, "👍", "7 wamid.0"},
 		{"image", `"image":{"caption":"My rash","id":"1"}`, "My rash", ""},
 		{"location", `"location":{"latitude":52.5}`, "", ""},
 		// A shape that Meta might introduce must not hide which account the reply belongs to.
 		{"text", `"text":"Hello",` + quote + `"x":1`, "", "7 wamid.0"},
 	} {
-		original := fmt.Sprintf(`{"from":"16505551234","id":"wamid.1","timestamp":"1770000000","type":%q,%s}`, c.kind, c.fields)
+		original := fmt.Sprintf(`{"from":"16505551234","id":"wamid.1","timestamp":"1770000000","type":%q,%s}`,
+			c.kind, c.fields)
 		want := Updates{Replies: []Reply{{PhoneNumberID: "7", Reply: sink.Reply{ProviderID: "wamid.1",
 			From: "+16505551234", Type: c.kind, Text: c.wantText, At: time.Unix(1770000000, 0),
 			QuotedProviderID: c.wantQuoted, Original: []byte(original)}}}}
@@ -50,7 +53,8 @@ func TestEveryKindOfMessageIsAReply(t *testing.T) {
 }
 
 func TestSenderWithoutPhoneNumberIsNamedByUserID(t *testing.T) {
-	got := parseMessages(t, `{"id":"a","from_user_id":"US.1349"}`, `{"id":"b","from":"1650","from_user_id":"US.1349"}`).Replies
+	got := parseMessages(t, `{"id":"a","from_user_id":"US.1349"}`,
+		`{"id":"b","from":"1650","from_user_id":"US.1349"}`).Replies
 	if len(got) != 2 || got[0].From != "US.1349" || got[1].From != "+1650" {
 		t.Errorf("got %+v", got)
 	}

@@ -87,10 +87,13 @@ func classifyResponse(r apiResponse, to string) (sink.SendResult, error) {
 	if r.Error.Code == graphCodeNone {
 		code = "HTTP " + strconv.Itoa(r.status)
 	}
-	text := strings.Join([]string{"WhatsApp responded with HTTP", strconv.Itoa(r.status), r.Error.Message, r.Error.Data.Details}, " ")
+	text := strings.Join([]string{
+		"WhatsApp responded with HTTP", strconv.Itoa(r.status), r.Error.Message, r.Error.Data.Details,
+	}, " ")
 	cause := errors.New(sink.SummarizeResponse(text, to, strings.TrimPrefix(to, "+")))
 	err := classifyError(r.status, r.Error.Code, r.Error.Subcode, r.Error.Transient).ToError(code, r.retryAfter, cause)
-	return sink.SendResult{}, sink.WithResponseExcerpt(err, sink.SanitizedExcerpt(r.Error.Message+"\n"+r.Error.Data.Details))
+	return sink.SendResult{}, sink.WithResponseExcerpt(err,
+		sink.SanitizedExcerpt(r.Error.Message+"\n"+r.Error.Data.Details))
 }
 
 // noResponseError classifies a request that failed without a response. mayHaveSent reports whether
@@ -100,5 +103,6 @@ func noResponseError(ctx context.Context, err error, mayHaveSent bool) error {
 	if mayHaveSent {
 		classification = ruleNoResponse
 	}
-	return classification.AdjustForMissingResponse(ctx, err, "WhatsApp did not respond in time.").ToErrorWithoutResponse(err)
+	return classification.AdjustForMissingResponse(ctx, err, "WhatsApp did not respond in time.").
+		ToErrorWithoutResponse(err)
 }

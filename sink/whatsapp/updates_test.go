@@ -40,7 +40,8 @@ func TestVerifySubscription(t *testing.T) {
 		token, query, want string
 		ok                 bool
 	}{
-		"good":        {"t0ken", "hub.mode=subscribe&hub.challenge=1158201444&hub.verify_token=t0ken", "1158201444", true},
+		"good": {"t0ken", "hub.mode=subscribe&hub.challenge=1158201444&hub.verify_token=t0ken",
+			"1158201444", true},
 		"wrong token": {"t0ken", "hub.mode=subscribe&hub.challenge=1&hub.verify_token=t0ke", "", false},
 		"other mode":  {"t0ken", "hub.mode=unsubscribe&hub.challenge=1&hub.verify_token=t0ken", "", false},
 		"no token":    {"", "hub.mode=subscribe&hub.challenge=1&hub.verify_token=", "", false},
@@ -59,15 +60,18 @@ func TestVerifySubscription(t *testing.T) {
 func TestParseReports(t *testing.T) {
 	id := message.NewID(1_800_000_000_000, 1, 1, message.Normal, 7)
 	status := func(overrides ...any) map[string]any {
-		m := map[string]any{"id": "wamid.1", "status": "delivered", "timestamp": "1795432800", "recipient_id": "967771234567",
-			"biz_opaque_callback_data": SignMessageIDFunc(fakeSignMessageID).callbackData(fakes.WhatsAppNumberID, id), "pricing": map[string]any{"billable": true}}
+		m := map[string]any{"id": "wamid.1", "status": "delivered", "timestamp": "1795432800",
+			"recipient_id":             "967771234567",
+			"biz_opaque_callback_data": SignMessageIDFunc(fakeSignMessageID).callbackData(fakes.WhatsAppNumberID, id),
+			"pricing":                  map[string]any{"billable": true}}
 		for i := 0; i < len(overrides); i += 2 {
 			m[overrides[i].(string)] = overrides[i+1]
 		}
 		return m
 	}
 	at := time.Unix(1795432800, 0).UTC()
-	want := message.Report{Channel: message.ChannelWhatsApp, ProviderID: fakes.WhatsAppNumberID + " wamid.1", ID: id, Status: message.Delivered, At: at, PhoneNumberID: fakes.WhatsAppNumberID}
+	want := message.Report{Channel: message.ChannelWhatsApp, ProviderID: fakes.WhatsAppNumberID + " wamid.1", ID: id,
+		Status: message.Delivered, At: at, PhoneNumberID: fakes.WhatsAppNumberID}
 	editedReports := func(f func(*message.Report)) []message.Report {
 		r := want
 		f(&r)
@@ -80,37 +84,60 @@ func TestParseReports(t *testing.T) {
 		status any
 		want   []message.Report
 	}{
-		"delivered":            {status(), []message.Report{want}},
-		"read":                 {status("status", "read"), editedReports(func(r *message.Report) { r.Status = message.Read })},
-		"played":               {status("status", "played"), editedReports(func(r *message.Report) { r.Status = message.Read })},
-		"sent":                 {status("status", "sent"), editedReports(func(r *message.Report) { r.Status = message.Sent })},
-		"numeric timestamp":    {status("timestamp", 1795432800), []message.Report{want}},
-		"foreign id":           {status("biz_opaque_callback_data", "another's"), editedReports(func(r *message.Report) { r.ID = message.ID{} })},
-		"id of another number": {status("biz_opaque_callback_data", SignMessageIDFunc(fakeSignMessageID).callbackData("222", id)), editedReports(func(r *message.Report) { r.ID = message.ID{} })},
-		"id without a proof":   {status("biz_opaque_callback_data", id.String()), editedReports(func(r *message.Report) { r.ID = message.ID{} })},
-		"no wamid":             {status("id", ""), editedReports(func(r *message.Report) { r.ProviderID = "" })},
-		"no IDs":               {status("id", "", "biz_opaque_callback_data", ""), nil},
-		"deleted":              {status("status", "deleted"), nil},
-		"bad time":             {status("timestamp", "yesterday"), nil},
+		"delivered": {status(), []message.Report{want}},
+		"read": {status("status", "read"),
+			editedReports(func(r *message.Report) { r.Status = message.Read })},
+		"played": {status("status", "played"),
+			editedReports(func(r *message.Report) { r.Status = message.Read })},
+		"sent": {status("status", "sent"),
+			editedReports(func(r *message.Report) { r.Status = message.Sent })},
+		"numeric timestamp": {status("timestamp", 1795432800), []message.Report{want}},
+		"foreign id": {status("biz_opaque_callback_data", "another's"),
+			editedReports(func(r *message.Report) { r.ID = message.ID{} })},
+		"id of another number": {
+			status("biz_opaque_callback_data", SignMessageIDFunc(fakeSignMessageID).callbackData("222", id)),
+			editedReports(func(r *message.Report) { r.ID = message.ID{} }),
+		},
+		"id without a proof": {status("biz_opaque_callback_data", id.String()),
+			editedReports(func(r *message.Report) { r.ID = message.ID{} })},
+		"no wamid": {status("id", ""), editedReports(func(r *message.Report) { r.ProviderID = "" })},
+		"no IDs":   {status("id", "", "biz_opaque_callback_data", ""), nil},
+		"deleted":  {status("status", "deleted"), nil},
+		"bad time": {status("timestamp", "yesterday"), nil},
 		"failed": {failedStatus(131026), editedReports(func(r *message.Report) {
 			r.Status = message.Undelivered
-			r.Failure = &message.Failure{Code: "recipient_unreachable", Category: "recipient", ChannelCode: "131026", Message: classificationByCode["131026"].Text}
+			r.Failure = &message.Failure{
+				Code: "recipient_unreachable", Category: "recipient", ChannelCode: "131026",
+				Message: classificationByCode["131026"].Text,
+			}
 		})},
 		"failed for a payment": {failedStatus(131042), editedReports(func(r *message.Report) {
 			r.Status = message.Queued
-			r.Failure = &message.Failure{Code: "channel_billing", Category: "account", ChannelCode: "131042", Message: classificationByCode["131042"].Text, Retryable: true}
+			r.Failure = &message.Failure{
+				Code: "channel_billing", Category: "account", ChannelCode: "131042",
+				Message: classificationByCode["131042"].Text, Retryable: true,
+			}
 		})},
 		"failed temporarily": {failedStatus(131000), editedReports(func(r *message.Report) {
 			r.Status = message.Queued
-			r.Failure = &message.Failure{Code: "channel_unavailable", Category: "channel", ChannelCode: "131000", Message: classificationByCode["131000"].Text, Retryable: true}
+			r.Failure = &message.Failure{
+				Code: "channel_unavailable", Category: "channel", ChannelCode: "131000",
+				Message: classificationByCode["131000"].Text, Retryable: true,
+			}
 		})},
 		"failed with an unknown code": {failedStatus(131999), editedReports(func(r *message.Report) {
 			r.Status = message.Queued
-			r.Failure = &message.Failure{Code: "invalid_content", Category: "content", ChannelCode: "131999", Message: "WhatsApp rejected the message.", Retryable: true}
+			r.Failure = &message.Failure{
+				Code: "invalid_content", Category: "content", ChannelCode: "131999",
+				Message: "WhatsApp rejected the message.", Retryable: true,
+			}
 		})},
 		"failed without a reason": {status("status", "failed"), editedReports(func(r *message.Report) {
 			r.Status = message.Undelivered
-			r.Failure = &message.Failure{Code: "delivery_failed", Category: "channel", Message: "WhatsApp could not deliver the message and gave no reason."}
+			r.Failure = &message.Failure{
+				Code: "delivery_failed", Category: "channel",
+				Message: "WhatsApp could not deliver the message and gave no reason.",
+			}
 		})},
 	} {
 		updates, err := ParseUpdates(fakes.WhatsAppStatusBody(test.status), fakeSignMessageID)
@@ -129,10 +156,13 @@ func TestParseReports(t *testing.T) {
 
 func TestParseReportsIgnoresNotificationsWithoutMessageStatus(t *testing.T) {
 	for name, body := range map[string]string{
-		"incoming":           `{"object":"whatsapp_business_account","entry":[{"changes":[{"field":"messages","value":{"messages":[{"from":"1","text":{"body":"\ud83d"}}]}}]}]}`,
-		"template":           `{"object":"whatsapp_business_account","entry":[{"changes":[{"field":"message_template_status_update","value":{"statuses":7}}]}]}`,
-		"malformed statuses": `{"object":"whatsapp_business_account","entry":[{"changes":[{"field":"messages","value":{"statuses":"none"}}]}]}`,
-		"repeated names":     `{"object":"x","object":"whatsapp_business_account","entry":[]}`,
+		"incoming": `{"object":"whatsapp_business_account","entry":[{"changes":[{"field":"messages",` +
+			`"value":{"messages":[{"from":"1","text":{"body":"\ud83d"}}]}}]}]}`,
+		"template": `{"object":"whatsapp_business_account",` +
+			`"entry":[{"changes":[{"field":"message_template_status_update","value":{"statuses":7}}]}]}`,
+		"malformed statuses": `{"object":"whatsapp_business_account","entry":[{"changes":[{"field":"messages",` +
+			`"value":{"statuses":"none"}}]}]}`,
+		"repeated names": `{"object":"x","object":"whatsapp_business_account","entry":[]}`,
 	} {
 		if got, err := ParseUpdates([]byte(body), fakeSignMessageID); err != nil || len(got.Reports) > 0 {
 			t.Errorf("%s: got %v, %v", name, got, err)
@@ -152,7 +182,8 @@ func TestParseReportsSkipsMalformedUpdate(t *testing.T) {
 		{"id":"wamid.2","status":"sent","timestamp":"1770000000"}]}}]}]}`
 	updates, err := ParseUpdates([]byte(body), fakeSignMessageID)
 	got, skippedErrs := updates.Reports, updates.ReportErrs
-	if err != nil || len(got) != 1 || got[0].ProviderID != " wamid.2" || len(skippedErrs) != 1 || !strings.Contains(skippedErrs[0].Error(), "wamid.1") {
+	if err != nil || len(got) != 1 || got[0].ProviderID != " wamid.2" || len(skippedErrs) != 1 ||
+		!strings.Contains(skippedErrs[0].Error(), "wamid.1") {
 		t.Errorf("got reports %v, skipped %v, error %v", got, skippedErrs, err)
 	}
 }
@@ -186,7 +217,9 @@ func TestStatusIsReportedWhateverItsPricingIs(t *testing.T) {
 // FuzzParseReports checks that no body makes the parser panic and that every returned report is
 // valid.
 func FuzzParseReports(f *testing.F) {
-	f.Add(fakes.WhatsAppStatusBody(map[string]any{"id": "wamid.1", "status": "failed", "timestamp": "1795432800", "errors": []any{map[string]any{"code": 1}}}))
+	f.Add(fakes.WhatsAppStatusBody(map[string]any{
+		"id": "wamid.1", "status": "failed", "timestamp": "1795432800", "errors": []any{map[string]any{"code": 1}},
+	}))
 	f.Fuzz(func(t *testing.T, body []byte) {
 		updates, err := ParseUpdates(body, fakeSignMessageID)
 		for _, r := range updates.Reports {

@@ -26,11 +26,15 @@ func TestValidateRejectsInvalidRecipientsAndContent(t *testing.T) {
 		"leading zero that is not a prefix": {message.Message{To: "+390236618300", Body: "x"}, ""},
 		"mexico, too long":                  {message.Message{To: "+52155123456789", Body: "x"}, "invalid_recipient"},
 		"user ID":                           {message.Message{To: "BR.1234567890123456789", Body: "x"}, ""},
-		"user ID, space":                    {message.Message{To: "BR.1234567890123456789", Body: " "}, "invalid_content"},
-		"user ID in lowercase":              {message.Message{To: "br.1234567890123456789", Body: "x"}, "invalid_recipient"},
-		"words":                             {message.Message{To: "+49call", Body: "x"}, "invalid_recipient"},
-		"template":                          {message.Message{To: testRecipient, Parts: &message.ChannelFields{Template: &message.Template{Name: "a", Language: "en"}}}, ""},
-		"test recipient, live message":      {message.Message{To: "+00000000001", Body: "x"}, "invalid_recipient"},
+		"user ID, space": {message.Message{To: "BR.1234567890123456789", Body: " "},
+			"invalid_content"},
+		"user ID in lowercase": {message.Message{To: "br.1234567890123456789", Body: "x"},
+			"invalid_recipient"},
+		"words": {message.Message{To: "+49call", Body: "x"}, "invalid_recipient"},
+		"template": {message.Message{
+			To: testRecipient, Parts: &message.ChannelFields{Template: &message.Template{Name: "a", Language: "en"}},
+		}, ""},
+		"test recipient, live message": {message.Message{To: "+00000000001", Body: "x"}, "invalid_recipient"},
 	} {
 		got := ""
 		if f := new(Channel).Validate(&test.m); f != nil {

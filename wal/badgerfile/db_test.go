@@ -18,7 +18,8 @@ import (
 func TestCloseStopsCompactorsAfterPauseAndFlatten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const memTableSize = 1 << 20
-		db, err := Open(badger.DefaultOptions(t.TempDir()).WithMemTableSize(memTableSize).WithValueThreshold(64<<10).WithValueLogFileSize(1<<20), slog.New(slog.DiscardHandler), func(error) {})
+		db, err := Open(badger.DefaultOptions(t.TempDir()).WithMemTableSize(memTableSize).WithValueThreshold(64<<10).
+			WithValueLogFileSize(1<<20), slog.New(slog.DiscardHandler), func(error) {})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -59,9 +60,13 @@ func TestCompactionPausesAfterEachTable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const memTableSize = 1 << 20
 		dir := t.TempDir()
-		l := &pauseCountingLogger{Logger: &logger{log: slog.New(slog.DiscardHandler), dir: dir, onError: func(error) {}}}
-		db, err := badger.Open(badger.DefaultOptions(dir).WithMemTableSize(memTableSize).WithNumMemtables(2).WithBaseTableSize(memTableSize).
-			WithValueThreshold(100 << 10).WithValueLogFileSize(1 << 20).WithLogger(l))
+		l := &pauseCountingLogger{
+			Logger: &logger{log: slog.New(slog.DiscardHandler), dir: dir, onError: func(error) {}},
+		}
+		db, err := badger.Open(
+			badger.DefaultOptions(dir).WithMemTableSize(memTableSize).WithNumMemtables(2).
+				WithBaseTableSize(memTableSize).
+				WithValueThreshold(100 << 10).WithValueLogFileSize(1 << 20).WithLogger(l))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -89,7 +94,8 @@ func TestCompactionPausesAfterEachTable(t *testing.T) {
 // confirm that the file system is healthy, even though Badger's commit succeeded.
 func TestSyncFailsIfFileSystemCheckFails(t *testing.T) {
 	t.Parallel()
-	db, err := Open(badger.DefaultOptions(t.TempDir()).WithMemTableSize(1<<20).WithValueThreshold(64<<10).WithValueLogFileSize(1<<20), slog.New(slog.DiscardHandler), func(error) {})
+	db, err := Open(badger.DefaultOptions(t.TempDir()).WithMemTableSize(1<<20).WithValueThreshold(64<<10).
+		WithValueLogFileSize(1<<20), slog.New(slog.DiscardHandler), func(error) {})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -118,7 +124,8 @@ func TestSyncFailsIfFileSystemCheckFails(t *testing.T) {
 func TestFlattenUntilLeavesBadgerWorking(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		options := badger.DefaultOptions(t.TempDir()).WithMemTableSize(1 << 20).WithValueThreshold(128 << 10).WithValueLogFileSize(1 << 20)
+		options := badger.DefaultOptions(t.TempDir()).WithMemTableSize(1 << 20).WithValueThreshold(128 << 10).
+			WithValueLogFileSize(1 << 20)
 		db, err := Open(options, slog.New(slog.DiscardHandler), func(err error) { t.Error(err) })
 		if err != nil {
 			t.Fatal(err)
@@ -128,7 +135,9 @@ func TestFlattenUntilLeavesBadgerWorking(t *testing.T) {
 		writeTables := func(count int) {
 			for want := db.Levels()[0].NumTables + count; db.Levels()[0].NumTables < want; synctest.Wait() {
 				keyCount++
-				err := db.Update(func(txn *badger.Txn) error { return txn.Set(fmt.Appendf(nil, "%06d", keyCount), make([]byte, 64<<10)) })
+				err := db.Update(func(txn *badger.Txn) error {
+					return txn.Set(fmt.Appendf(nil, "%06d", keyCount), make([]byte, 64<<10))
+				})
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -138,13 +147,15 @@ func TestFlattenUntilLeavesBadgerWorking(t *testing.T) {
 		tablesBefore, calls := db.Levels()[0].NumTables, 0
 		finished, err := db.FlattenUntil(func() bool { calls++; return calls == 2 })
 		if left := db.Levels()[0].NumTables; finished || err != nil || left != tablesBefore-1 {
-			t.Fatalf("got %v, %v, with %d of %d tables left in level 0; want a stop after one table", finished, err, left, tablesBefore)
+			t.Fatalf("got %v, %v, with %d of %d tables left in level 0; want a stop after one table",
+				finished, err, left, tablesBefore)
 		}
 		time.Sleep(time.Minute)
 		if left := db.Levels()[0].NumTables; left >= options.NumLevelZeroTables {
 			t.Errorf("level 0 still has %d tables, so the compactors are not running", left)
 		}
-		if finished, err := db.FlattenUntil(func() bool { return false }); !finished || err != nil || db.Levels()[0].NumTables != 0 {
+		if finished, err := db.FlattenUntil(func() bool { return false }); !finished || err != nil ||
+			db.Levels()[0].NumTables != 0 {
 			t.Errorf("the second call returned %v, %v, with the levels %+v", finished, err, db.Levels())
 		}
 		err = db.View(func(txn *badger.Txn) (err error) {

@@ -15,20 +15,24 @@ import (
 func TestBadgerLimitsMatchAssumptions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const recordSize = 100 << 10
-		o := badger.DefaultOptions(t.TempDir()).WithMemTableSize(MinMemTableSize(recordSize)).WithValueThreshold(recordSize).WithValueLogFileSize(1 << 20)
+		o := badger.DefaultOptions(t.TempDir()).WithMemTableSize(MinMemTableSize(recordSize)).
+			WithValueThreshold(recordSize).WithValueLogFileSize(1 << 20)
 		db, err := Open(o, slog.New(slog.DiscardHandler), func(err error) { t.Error(err) })
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer db.Close()
-		if got := db.MaxBatchSize(); got != o.MemTableSize*15/100 || got < recordSize || MaxTransactionSize(o.MemTableSize) < recordSize {
+		if got := db.MaxBatchSize(); got != o.MemTableSize*15/100 || got < recordSize ||
+			MaxTransactionSize(o.MemTableSize) < recordSize {
 			t.Errorf("unexpected transaction limit of %d bytes for a memtable of %d bytes", got, o.MemTableSize)
 		}
 		for n := byte(0); len(db.Tables()) < 2; n++ {
 			if !db.TryPrepareCommit() {
 				t.Fatal("the disk is full")
 			}
-			if err := db.Update(func(txn *badger.Txn) error { return txn.Set([]byte{n}, make([]byte, recordSize/2)) }); err != nil {
+			if err := db.Update(func(txn *badger.Txn) error {
+				return txn.Set([]byte{n}, make([]byte, recordSize/2))
+			}); err != nil {
 				t.Fatal(err)
 			}
 			if err := db.Sync(); err != nil {

@@ -39,7 +39,8 @@ func TestLockDirIsExclusiveAndWaitsBriefly(t *testing.T) {
 func TestCloseReleasesLockDespiteInheritedDescriptor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
-		o := badger.DefaultOptions(dir).WithMemTableSize(1 << 20).WithValueThreshold(64 << 10).WithValueLogFileSize(1 << 20)
+		o := badger.DefaultOptions(dir).WithMemTableSize(1 << 20).WithValueThreshold(64 << 10).
+			WithValueLogFileSize(1 << 20)
 		db, err := Open(o, slog.New(slog.DiscardHandler), func(error) {})
 		if err != nil {
 			t.Fatal(err)

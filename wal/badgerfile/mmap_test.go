@@ -28,7 +28,8 @@ func TestMappedFilesArePreallocated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const memTableSize = 1 << 20
 		dir := t.TempDir()
-		db, err := Open(badger.DefaultOptions(dir).WithMemTableSize(memTableSize).WithValueThreshold(64<<10).WithValueLogFileSize(1<<20), slog.New(slog.DiscardHandler), func(error) {})
+		db, err := Open(badger.DefaultOptions(dir).WithMemTableSize(memTableSize).WithValueThreshold(64<<10).
+			WithValueLogFileSize(1<<20), slog.New(slog.DiscardHandler), func(error) {})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -63,7 +64,8 @@ func TestMappedFilesArePreallocated(t *testing.T) {
 		if got := allocatedBytes(t, db.logPreallocator.nextFile.Name()); got < 2*memTableSize {
 			t.Errorf("the next log file has %d allocated bytes, want %d", got, 2*memTableSize)
 		}
-		if got := allocatedBytes(t, filepath.Join(dir, spaceReserveFileName)); got < reserveFileToMemTableRatio*memTableSize {
+		if got := allocatedBytes(t,
+			filepath.Join(dir, spaceReserveFileName)); got < reserveFileToMemTableRatio*memTableSize {
 			t.Errorf("the ballast has %d bytes, want %d", got, reserveFileToMemTableRatio*memTableSize)
 		}
 		if err := db.Close(); err != nil {

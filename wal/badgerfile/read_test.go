@@ -40,7 +40,8 @@ func FuzzFileParsers(f *testing.F) {
 		_ = readMemTableFile(data, false, func(KeyVersion) { committedEntries++ })
 		_ = readMemTableFile(data, true, func(KeyVersion) { salvageableCount++ })
 		if committedEntries > salvageableCount {
-			t.Fatalf("read %d entries from complete transactions, but only %d in salvage mode", committedEntries, salvageableCount)
+			t.Fatalf("read %d entries from complete transactions, but only %d in salvage mode",
+				committedEntries, salvageableCount)
 		}
 		_ = containsValidManifestChange(data)
 		_ = catchCorruptionPanic(func() error { return checkTable(data) })
@@ -66,7 +67,8 @@ func TestTornWriteIsDistinguishedFromCorruption(t *testing.T) {
 		for bit := range 8 {
 			corruptedBytes := bytes.Clone(intact)
 			corruptedBytes[offset] ^= 1 << bit
-			if entryCount, err := countEntries(corruptedBytes); (err != nil) != (offset < lastTxnOffset) || offset >= lastTxnOffset && entryCount != 6 {
+			if entryCount, err := countEntries(corruptedBytes); (err != nil) != (offset < lastTxnOffset) ||
+				offset >= lastTxnOffset && entryCount != 6 {
 				t.Errorf("bit %d of byte %d of %d flipped: %d entries, %v", bit, offset, n, entryCount, err)
 			}
 		}

@@ -25,7 +25,8 @@ func bytesWritten(t *testing.T) (n int64) {
 	}
 	const format = "rchar: %d wchar: %d syscr: %d syscw: %d read_bytes: %d write_bytes: %d"
 	var ignored int64
-	if _, err := fmt.Sscanf(string(bytes.ReplaceAll(text, []byte("\n"), []byte(" "))), format, &ignored, &ignored, &ignored, &ignored, &ignored, &n); err != nil {
+	if _, err := fmt.Sscanf(string(bytes.ReplaceAll(text, []byte("\n"), []byte(" "))), format, &ignored, &ignored,
+		&ignored, &ignored, &ignored, &n); err != nil {
 		t.Fatal(err)
 	}
 	return n
@@ -35,7 +36,8 @@ func bytesWritten(t *testing.T) (n int64) {
 // cache new data in a large folio (a group of pages), and the sync must not write that whole folio.
 func TestSyncWritesOnlyChangedPages(t *testing.T) {
 	const commits, size = 100, 20 << 10
-	db, err := badgerfile.Open(badger.DefaultOptions(appliancetest.TempDirOnDisk(t)).WithMemTableSize(8<<20), slog.New(slog.DiscardHandler), func(error) {})
+	db, err := badgerfile.Open(badger.DefaultOptions(appliancetest.TempDirOnDisk(t)).WithMemTableSize(8<<20),
+		slog.New(slog.DiscardHandler), func(error) {})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -17,7 +17,8 @@ func TestChecksummedJSONDetectsCorruption(t *testing.T) {
 	if err := ReadChecksummedJSON(path, &got); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("missing file: got %v, want fs.ErrNotExist", err)
 	}
-	if err := errors.Join(WriteChecksummedJSON(path, limit{1}), WriteChecksummedJSON(path, limit{100}), ReadChecksummedJSON(path, &got)); err != nil || got.Burst != 100 {
+	if err := errors.Join(WriteChecksummedJSON(path, limit{1}), WriteChecksummedJSON(path, limit{100}),
+		ReadChecksummedJSON(path, &got)); err != nil || got.Burst != 100 {
 		t.Fatalf("got %+v, %v", got, err)
 	}
 	data, err := os.ReadFile(path)

@@ -40,7 +40,8 @@ func TestReplaceIsAtomicAndLeavesNoTemporaryFiles(t *testing.T) {
 		text, _ := os.ReadFile(path)
 		entries, _ := os.ReadDir(dir)
 		if string(text) != step.wantText || info.Mode() != step.wantMode || len(entries) != 1 {
-			t.Errorf("after writing %q: the file has %q and mode %v, and the directory has %v", step.text, text, info.Mode(), entries)
+			t.Errorf("after writing %q: the file has %q and mode %v, and the directory has %v",
+				step.text, text, info.Mode(), entries)
 		}
 	}
 }

@@ -31,7 +31,9 @@ type syncResult struct {
 // syncRecordsUntilError writes and syncs one record after another through the memory mapping m, as
 // Badger does. It closes thresholdReached after recordThreshold syncs have succeeded and passed the
 // guard's check.
-func syncRecordsUntilError(m []byte, guard *disk.SyncGuard, recordThreshold int, thresholdReached chan<- struct{}) (r syncResult) {
+func syncRecordsUntilError(
+	m []byte, guard *disk.SyncGuard, recordThreshold int, thresholdReached chan<- struct{},
+) (r syncResult) {
 	for i := 1; i*recordSize < len(m); i++ {
 		binary.LittleEndian.PutUint64(m[(i-1)*recordSize:], uint64(i))
 		if r.err = unix.Msync(m, unix.MS_SYNC); r.err != nil {
@@ -65,7 +67,9 @@ func countIntactRecords(t *testing.T, path string) (n int) {
 // runFailureRound injects a disk failure while a goroutine is writing and syncing records. It
 // returns how many records the syncs reported as durable (in a syncResult), and how many records
 // actually exist after a remount.
-func runFailureRound(t *testing.T, device *appliancetest.DiskImage, injectFailure func(*appliancetest.DiskImage), failAfter int) (r syncResult, survivingRecords int) {
+func runFailureRound(
+	t *testing.T, device *appliancetest.DiskImage, injectFailure func(*appliancetest.DiskImage), failAfter int,
+) (r syncResult, survivingRecords int) {
 	t.Helper()
 	path := filepath.Join(device.Path, "log")
 	f, err := os.OpenFile(path, os.O_CREATE|os.O_RDWR, 0o600)
@@ -136,7 +140,8 @@ func TestSyncGuardNeverConfirmsLostData(t *testing.T) {
 					falseSuccesses++
 				}
 				if r.confirmedRecordCount > survivingRecords {
-					t.Fatalf("round %d: %d records were confirmed, but only %d survived", rounds, r.confirmedRecordCount, survivingRecords)
+					t.Fatalf("round %d: %d records were confirmed, but only %d survived",
+						rounds, r.confirmedRecordCount, survivingRecords)
 				}
 			}
 			t.Logf("msync falsely reported success in %d of %d rounds", falseSuccesses, rounds)

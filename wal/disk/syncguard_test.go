@@ -34,7 +34,8 @@ func TestSyncGuardPassesOnHealthyFileSystem(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if text, err := os.ReadFile(path); err != nil || string(text) != "what is in it" || infoAfter.Size() != before.Size() {
+	if text, err := os.ReadFile(path); err != nil || string(text) != "what is in it" ||
+		infoAfter.Size() != before.Size() {
 		t.Errorf("the file has changed: %q, %v, %d bytes; before %d", text, err, infoAfter.Size(), before.Size())
 	}
 	if _, err := disk.OpenSyncGuard(path + "-missing"); err == nil {

@@ -12,7 +12,8 @@ import (
 func TestExchangeSwapsDirectories(t *testing.T) {
 	a, b := filepath.Join(t.TempDir(), "a"), filepath.Join(t.TempDir(), "b")
 	for _, dir := range []string{a, b} {
-		if err := errors.Join(os.Mkdir(dir, 0o700), os.WriteFile(filepath.Join(dir, "was "+filepath.Base(dir)), nil, 0o600)); err != nil {
+		if err := errors.Join(os.Mkdir(dir, 0o700),
+			os.WriteFile(filepath.Join(dir, "was "+filepath.Base(dir)), nil, 0o600)); err != nil {
 			t.Fatal(err)
 		}
 	}

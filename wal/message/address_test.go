@@ -10,7 +10,8 @@ import (
 )
 
 // invisibleChars are invisible characters that are often copied along with an address.
-var invisibleChars = []string{" ", "\t", "\r\n", "\u00a0", "\u00ad", "\u061c", "\u180e", "\u2000", "\u200b", "\u200c", "\u200d", "\u200e", "\u200f",
+var invisibleChars = []string{" ", "\t", "\r\n", "\u00a0", "\u00ad", "\u061c", "\u180e", "\u2000", "\u200b", "\u200c",
+	"\u200d", "\u200e", "\u200f",
 	"\u2028", "\u202a", "\u202c", "\u202f", "\u2060", "\u2066", "\u2069", "\u3000", "\u3164", "\ufe0f", "\ufeff"}
 
 // TestInvisibleCharsAreTrimmedOrRejected checks how every kind of address treats invisible
@@ -143,7 +144,8 @@ func TestAcceptedWebhookURLYieldsValidRequest(t *testing.T) {
 	t.Parallel()
 	part := rapid.StringOf(rapid.OneOf(rapid.Rune(), rapid.SampledFrom([]rune(" \t\r\n%/?#[]{}\"\\@:a1"))))
 	rapid.Check(t, func(t *rapid.T) {
-		u, problem := ParseWebhookURL("https://x.example"+rapid.SampledFrom([]string{"/", "/a?", "?", "/a#"}).Draw(t, "prefix")+part.Draw(t, "rest"), false)
+		u, problem := ParseWebhookURL("https://x.example"+
+			rapid.SampledFrom([]string{"/", "/a?", "?", "/a#"}).Draw(t, "prefix")+part.Draw(t, "rest"), false)
 		if problem != "" {
 			t.Skip(problem)
 		}

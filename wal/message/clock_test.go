@@ -11,10 +11,12 @@ func TestClockSkewExcludesRoundTripTime(t *testing.T) {
 	// In each case, the remote clock reads sentAt + test.remoteOffset, and test.want is the
 	// expected skew.
 	for _, test := range []struct{ remoteOffset, want time.Duration }{
-		{-3 * time.Second, -3 * time.Second}, {0, 0}, {time.Second, 0}, {2 * time.Second, 0}, {5 * time.Second, 3 * time.Second},
+		{-3 * time.Second, -3 * time.Second}, {0, 0}, {time.Second, 0}, {2 * time.Second, 0},
+		{5 * time.Second, 3 * time.Second},
 	} {
 		if got := ClockSkew(sentAt.Add(test.remoteOffset), sentAt, receivedAt); got != test.want {
-			t.Errorf("remote clock at sentAt+%v, round trip of 2s: got skew %v, want %v", test.remoteOffset, got, test.want)
+			t.Errorf("remote clock at sentAt+%v, round trip of 2s: got skew %v, want %v",
+				test.remoteOffset, got, test.want)
 		}
 	}
 }

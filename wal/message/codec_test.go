@@ -35,7 +35,8 @@ func drawMessage(t *rapid.T) Message {
 	m := Message{
 		Account: text.Draw(t, "account"), Channel: rapid.SampledFrom(Channels).Draw(t, "channel"),
 		Priority: Priority(rapid.IntRange(0, NumPriorities-1).Draw(t, "priority")), Test: rapid.Bool().Draw(t, "test"),
-		To: text.Draw(t, "to"), Subject: text.Draw(t, "subject"), Body: text.Draw(t, "body"), HTML: text.Draw(t, "html"),
+		To: text.Draw(t, "to"), Subject: text.Draw(t, "subject"), Body: text.Draw(t, "body"),
+		HTML:   text.Draw(t, "html"),
 		SendAt: drawTime(t, "send at"), TTL: time.Duration(rapid.Int64Range(0, 1<<32).Draw(t, "ttl")) * time.Second,
 		ClientRef: text.Draw(t, "client ref"), CallbackURL: text.Draw(t, "callback"),
 		Metadata:       MetadataFromMap(rapid.MapOfN(text, text, 0, 5).Draw(t, "metadata")),
@@ -45,8 +46,13 @@ func drawMessage(t *rapid.T) Message {
 	}
 	copy(m.Fingerprint[:], rapid.SliceOfN(rapid.Byte(), 0, 16).Draw(t, "fingerprint"))
 	if rapid.Bool().Draw(t, "templated") {
-		m.Parts = &ChannelFields{Template: &Template{Name: text.Draw(t, "name"), Language: text.Draw(t, "language"), Parameters: rapid.SliceOfN(text, 0, 4).Draw(t, "parameters")},
-			Headers: rapid.MapOfN(text, text, 0, 3).Draw(t, "headers"), Attachments: []Attachment{{Filename: "f", Content: rapid.SliceOfN(rapid.Byte(), 0, 9).Draw(t, "content")}}}
+		m.Parts = &ChannelFields{Template: &Template{
+			Name: text.Draw(t, "name"), Language: text.Draw(t, "language"),
+			Parameters: rapid.SliceOfN(text, 0, 4).Draw(t, "parameters"),
+		},
+			Headers: rapid.MapOfN(text, text, 0, 3).Draw(t, "headers"), Attachments: []Attachment{
+				{Filename: "f", Content: rapid.SliceOfN(rapid.Byte(), 0, 9).Draw(t, "content")},
+			}}
 	}
 	return m
 }
@@ -54,16 +60,22 @@ func drawMessage(t *rapid.T) Message {
 func drawState(t *rapid.T) State {
 	text := rapid.StringN(0, 40, -1)
 	s := State{
-		Status: rapid.SampledFrom(statuses).Draw(t, "status"), StoredAt: drawTime(t, "stored"), ScheduledAt: drawTime(t, "scheduled"),
-		SentAt: drawTime(t, "sent"), DeliveredAt: drawTime(t, "delivered"), ReadAt: drawTime(t, "read"), FailedAt: drawTime(t, "failed"),
-		NextAttemptAt: drawTime(t, "next"), HoldReason: text.Draw(t, "hold"), ProviderID: text.Draw(t, "provider"), DuplicateOf: drawID(t, "duplicate"),
+		Status: rapid.SampledFrom(statuses).Draw(t, "status"), StoredAt: drawTime(t, "stored"),
+		ScheduledAt: drawTime(t, "scheduled"),
+		SentAt:      drawTime(t, "sent"), DeliveredAt: drawTime(t, "delivered"), ReadAt: drawTime(t, "read"),
+		FailedAt:      drawTime(t, "failed"),
+		NextAttemptAt: drawTime(t, "next"), HoldReason: text.Draw(t, "hold"), ProviderID: text.Draw(t, "provider"),
+		DuplicateOf: drawID(t, "duplicate"),
 	}
 	if rapid.Bool().Draw(t, "error") {
-		s.Error = &Failure{text.Draw(t, "code"), text.Draw(t, "category"), rapid.Bool().Draw(t, "retryable"), text.Draw(t, "channel code"), text.Draw(t, "text")}
+		s.Error = &Failure{text.Draw(t, "code"), text.Draw(t, "category"), rapid.Bool().Draw(t, "retryable"),
+			text.Draw(t, "channel code"), text.Draw(t, "text")}
 	}
 	for range rapid.IntRange(0, 4).Draw(t, "attempts") {
 		s.Attempts = append(s.Attempts, Attempt{Number: rapid.IntRange(0, 1000).Draw(t, "n"), At: drawTime(t, "at"),
-			Outcome: text.Draw(t, "outcome"), ChannelCode: text.Draw(t, "code"), IsResponsePrivate: rapid.Bool().Draw(t, "private"), Duration: time.Duration(rapid.IntRange(0, 1<<30).Draw(t, "took")) * time.Microsecond})
+			Outcome: text.Draw(t, "outcome"), ChannelCode: text.Draw(t, "code"),
+			IsResponsePrivate: rapid.Bool().Draw(t, "private"),
+			Duration:          time.Duration(rapid.IntRange(0, 1<<30).Draw(t, "took")) * time.Microsecond})
 	}
 	return s
 }
@@ -107,7 +119,10 @@ func TestStateEncodingRoundTrips(t *testing.T) {
 func TestEntriesDecodeToRecords(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		want := Record{ID: NewID(1, 2, 3, High, 4), Seq: 5, Message: drawMessage(r), State: drawState(r)}
-		e := Entry{ID: want.ID, Seq: want.Seq, Payload: want.Message.AppendEncoded(nil), EncodedState: want.State.AppendEncoded(nil)}
+		e := Entry{
+			ID: want.ID, Seq: want.Seq, Payload: want.Message.AppendEncoded(nil),
+			EncodedState: want.State.AppendEncoded(nil),
+		}
 		got, err := e.Record()
 		if err != nil {
 			r.Fatal(err)
@@ -128,7 +143,8 @@ func TestFingerprintDependsOnlyOnPayload(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		m := drawMessage(r)
 		retry := m
-		retry.TraceParent, retry.RequestID, retry.IdempotencyKey, retry.Fingerprint = "other", "other", "other", Fingerprint{1}
+		retry.TraceParent, retry.RequestID, retry.IdempotencyKey, retry.Fingerprint = "other", "other", "other",
+			Fingerprint{1}
 		retry.TTL += time.Second
 		if m.PayloadFingerprint() != retry.PayloadFingerprint() {
 			r.Fatal("a retry has a different fingerprint")
@@ -144,8 +160,11 @@ func TestFingerprintDependsOnlyOnPayload(t *testing.T) {
 // FuzzDecode checks that no input makes the decoders panic, and that every value that decodes
 // successfully survives another round trip unchanged.
 func FuzzDecode(f *testing.F) {
-	f.Add((&Message{Account: "acme", Channel: ChannelEmail, Metadata: []MetadataPair{{"a", "b"}}, Parts: &ChannelFields{Template: &Template{Name: "t"}}}).AppendEncoded(nil))
-	f.Add((&State{Status: Sent, ProviderID: "p", Error: &Failure{Code: "c"}, Attempts: []Attempt{{Number: 1}}}).AppendEncoded(nil))
+	f.Add((&Message{Account: "acme", Channel: ChannelEmail, Metadata: []MetadataPair{{"a", "b"}},
+		Parts: &ChannelFields{Template: &Template{Name: "t"}}}).AppendEncoded(nil))
+	f.Add((&State{
+		Status: Sent, ProviderID: "p", Error: &Failure{Code: "c"}, Attempts: []Attempt{{Number: 1}},
+	}).AppendEncoded(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if m, err := Decode(b); err == nil {
 			decoded, err := Decode(m.AppendEncoded(nil))
@@ -171,9 +190,11 @@ func FuzzDecode(f *testing.F) {
 func TestIDsPreserveFieldsAndOrder(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		ms, counter := rapid.Uint64Range(0, 1<<48-1).Draw(r, "ms"), uint16(rapid.IntRange(0, 4095).Draw(r, "counter"))
-		node, priority := uint16(rapid.IntRange(1, 65535).Draw(r, "node")), Priority(rapid.IntRange(0, 3).Draw(r, "priority"))
+		node, priority := uint16(rapid.IntRange(1, 65535).Draw(r, "node")),
+			Priority(rapid.IntRange(0, 3).Draw(r, "priority"))
 		id := NewID(ms, counter, node, priority, rapid.Uint64().Draw(r, "random"))
-		if id.UnixMilli() != ms || id.Counter() != counter || id.Node() != node || id.Priority() != priority || !id.Valid() || id.IsZero() {
+		if id.UnixMilli() != ms || id.Counter() != counter || id.Node() != node || id.Priority() != priority ||
+			!id.Valid() || id.IsZero() {
 			r.Fatalf("%s: %d %d %d %s", id, id.UnixMilli(), id.Counter(), id.Node(), id.Priority())
 		}
 		for _, text := range []string{id.String(), string(bytes.ToUpper([]byte(id.String())))} {
@@ -197,7 +218,8 @@ func TestIDsPreserveFieldsAndOrder(t *testing.T) {
 func TestParseIDRejectsInvalidIDs(t *testing.T) {
 	validID := NewID(1, 2, 3, High, 4).String()
 	for _, text := range []string{"", validID[:35], validID + "0", "x" + validID[1:], validID[:8] + "0" + validID[9:],
-		"00000000-0000-0000-0000-000000000000", "00000000-0001-4002-8000-d00000000004", "00000000-0001-7002-c000-d00000000004",
+		"00000000-0000-0000-0000-000000000000", "00000000-0001-4002-8000-d00000000004",
+		"00000000-0001-7002-c000-d00000000004",
 		"00000000-0001-7002-8000-100000000004"} {
 		if id, err := ParseID(text); err != ErrInvalidID {
 			t.Errorf("%q: %s, %v", text, id, err)
@@ -213,7 +235,8 @@ func TestStatusTransitions(t *testing.T) {
 			t.Errorf("%s does not parse", s)
 		}
 		transitionCount := len(reachableStatuses[s])
-		if s.IsFinal() && transitionCount > 0 && slices.ContainsFunc(reachableStatuses[s], func(to Status) bool { return to != Delivered && to != Read }) {
+		if s.IsFinal() && transitionCount > 0 &&
+			slices.ContainsFunc(reachableStatuses[s], func(to Status) bool { return to != Delivered && to != Read }) {
 			t.Errorf("%s is final but has %d outgoing transitions", s, transitionCount)
 		}
 		if !s.IsFinal() && transitionCount == 0 {

@@ -16,10 +16,13 @@ func TestEstimatedStoreSizeCountsAllStrings(t *testing.T) {
 	m := Message{Channel: ChannelEmail}
 	fields := fillStrings(reflect.ValueOf(&m).Elem(), strings.Repeat("x", n))
 	m.Fallback = new(m)
-	if got, encoded := m.EstimatedStoreSize(), int64(len(m.AppendEncoded(nil))); fields < 25 || got < encoded || got > 6*encoded {
+	if got, encoded := m.EstimatedStoreSize(), int64(len(m.AppendEncoded(nil))); fields < 25 || got < encoded ||
+		got > 6*encoded {
 		t.Errorf("%d strings encode to %d bytes, but the estimate is %d", fields, encoded, got)
 	}
-	withCallback := Message{CallbackURL: "https://a.example", Metadata: []MetadataPair{{Key: "a", Value: strings.Repeat("x", n)}}}
+	withCallback := Message{
+		CallbackURL: "https://a.example", Metadata: []MetadataPair{{Key: "a", Value: strings.Repeat("x", n)}},
+	}
 	if got := withCallback.EstimatedStoreSize(); got < (1+typicalCallbacksPerMessage)*n {
 		t.Errorf("with callbacks: got %d", got)
 	}

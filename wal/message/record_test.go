@@ -19,10 +19,12 @@ func TestRemainingTimeUsesRecordAge(t *testing.T) {
 		{name: "no delay, no TTL"},
 		{name: "expires", ttl: time.Hour, age: time.Minute, wantRemaining: 59 * time.Minute, wantExpires: true},
 		{name: "expired", ttl: time.Minute, age: time.Hour, wantRemaining: -59 * time.Minute, wantExpires: true},
-		{name: "scheduled", sendAt: acceptedAt.Add(time.Hour), ttl: time.Minute, age: time.Minute, delay: 59 * time.Minute, wantRemaining: time.Hour, wantExpires: true},
+		{name: "scheduled", sendAt: acceptedAt.Add(time.Hour), ttl: time.Minute, age: time.Minute,
+			delay: 59 * time.Minute, wantRemaining: time.Hour, wantExpires: true},
 		{name: "send time has passed", sendAt: acceptedAt.Add(time.Hour), age: 2 * time.Hour},
 	} {
-		r := Record{ID: RandomID(acceptedAt, 7, High), Message: Message{SendAt: c.sendAt, TTL: c.ttl}, AgeSinceAcceptance: c.age}
+		r := Record{ID: RandomID(acceptedAt, 7, High), Message: Message{SendAt: c.sendAt, TTL: c.ttl},
+			AgeSinceAcceptance: c.age}
 		if r.ID.Node() != 7 || r.ID.Priority() != High || !r.ID.Valid() || !r.AcceptedAt().Equal(acceptedAt) {
 			t.Errorf("%s: id %s", c.name, r.ID)
 		}

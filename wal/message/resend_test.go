@@ -20,11 +20,14 @@ func TestSuccessfulForcedResendPreventsAnotherForOneDay(t *testing.T) {
 	} {
 		var h ResendHistory
 		h.Add(&original)
-		forced := Record{ID: RandomID(at, 1, Low), Message: original.CopyForResend(at), State: State{Status: test.status}}
+		forced := Record{
+			ID: RandomID(at, 1, Low), Message: original.CopyForResend(at), State: State{Status: test.status},
+		}
 		forced.SetResendIdempotencyKey(original.ID, &h, true)
 		h.Add(&forced)
 		if got := h.NeedsResend(true, at.Add(test.age)); got != test.want {
-			t.Errorf("%v after a forced resend with the status %v: got %v, want %v", test.age, test.status, got, test.want)
+			t.Errorf("%v after a forced resend with the status %v: got %v, want %v",
+				test.age, test.status, got, test.want)
 		}
 	}
 }

@@ -20,7 +20,8 @@ var allowedTransitions = map[string]string{
 	"sent":      "delivered read undelivered",
 	"delivered": "read",
 
-	"undelivered": "delivered", "failed": "delivered", "canceled": "delivered", "expired": "delivered", "suppressed": "delivered",
+	"undelivered": "delivered", "failed": "delivered", "canceled": "delivered", "expired": "delivered",
+	"suppressed": "delivered",
 }
 
 var statuses = []Status{Accepted, Queued, Sending, Sent, Delivered, Read, Undelivered,
@@ -86,7 +87,8 @@ func TestPropertyMergeMakesOnlyAllowedTransitions(t *testing.T) {
 		for _, i := range order {
 			m := s.Merge(updates[i])
 			if m.Status != s.Status && !isReachable(s.Status, m.Status, map[Status]bool{}) {
-				t.Fatalf("merging %v with %v gave %v, which is not an allowed transition", s.Status, updates[i].Status, m.Status)
+				t.Fatalf("merging %v with %v gave %v, which is not an allowed transition",
+					s.Status, updates[i].Status, m.Status)
 			}
 			if len(m.Attempts) < len(s.Attempts) || s.ProviderID != "" && m.ProviderID != s.ProviderID ||
 				!s.SentAt.IsZero() && !m.SentAt.Equal(s.SentAt) || !m.StoredAt.Equal(s.StoredAt) {
@@ -109,7 +111,9 @@ func TestPropertyMergeMakesOnlyAllowedTransitions(t *testing.T) {
 func TestDeliveryReportOrderDoesNotAffectState(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		at := func(n int64) time.Time { return time.UnixMilli(n).UTC() }
-		sentState := State{Status: Sent, SentAt: at(10), ProviderID: "p", Attempts: []Attempt{{Number: 1, At: at(9), Outcome: "sent"}}}
+		sentState := State{
+			Status: Sent, SentAt: at(10), ProviderID: "p", Attempts: []Attempt{{Number: 1, At: at(9), Outcome: "sent"}},
+		}
 		scenarios := [][]Report{
 			{{Status: Sent, At: at(11)}, {Status: Delivered, At: at(12)}, {Status: Read, At: at(13)}},
 			{{Status: Sent, At: at(11)}, {Status: Delivered, At: at(12)}},
@@ -121,7 +125,8 @@ func TestDeliveryReportOrderDoesNotAffectState(t *testing.T) {
 			r.ProviderID = "p"
 			updates = append(updates, r.ToPartialState())
 		}
-		all := append(rapid.Permutation(updates).Draw(t, "order"), rapid.SliceOfN(rapid.SampledFrom(updates), 0, 6).Draw(t, "repeats")...)
+		all := append(rapid.Permutation(updates).Draw(t, "order"),
+			rapid.SliceOfN(rapid.SampledFrom(updates), 0, 6).Draw(t, "repeats")...)
 		got, want := State{Status: Sending}, State{Status: Sending}
 		for _, e := range all {
 			got = got.Merge(e)
@@ -141,7 +146,8 @@ func TestDeliveryReportOrderDoesNotAffectState(t *testing.T) {
 func TestMergeHandlesRetriesAndStaleUpdates(t *testing.T) {
 	oneAttempt := []Attempt{{Number: 1, At: time.UnixMilli(5).UTC(), Outcome: "transient"}}
 	nextAttemptAt := time.UnixMilli(9000).UTC()
-	queuedState := State{Status: Queued, Attempts: oneAttempt, NextAttemptAt: nextAttemptAt, HoldReason: "retry", Error: &Failure{Code: "busy"}}
+	queuedState := State{Status: Queued, Attempts: oneAttempt, NextAttemptAt: nextAttemptAt, HoldReason: "retry",
+		Error: &Failure{Code: "busy"}}
 	for _, c := range []struct {
 		name           string
 		s, update      State
@@ -151,21 +157,31 @@ func TestMergeHandlesRetriesAndStaleUpdates(t *testing.T) {
 	}{
 		{"retry", State{Status: Sending}, queuedState, Queued, "retry", true},
 		{"stale update from before the retry", queuedState, State{Status: Sending}, Queued, "retry", true},
-		{"deferred without an attempt", State{Status: Sending}, State{Status: Queued, HoldReason: "breaker_open"}, Queued, "breaker_open", false},
-		{"sent after a retry", queuedState, State{Status: Sent, Attempts: append(oneAttempt, oneAttempt...)}, Sent, "", false},
+		{"deferred without an attempt", State{Status: Sending}, State{Status: Queued, HoldReason: "breaker_open"},
+			Queued, "breaker_open", false},
+		{"sent after a retry", queuedState, State{Status: Sent, Attempts: append(oneAttempt, oneAttempt...)},
+			Sent, "", false},
 		{"stale queued update after sent", State{Status: Sent}, queuedState, Sent, "", false},
-		{"scheduled message becomes due", State{Status: Scheduled, HoldReason: "scheduled"}, State{Status: Queued}, Queued, "", false},
-		{"stale scheduled update after queued", State{Status: Queued}, State{Status: Scheduled, HoldReason: "scheduled"}, Queued, "", false},
-		{"delivered after the report timeout", State{Status: Sent, Error: &Failure{Code: CodeNoDeliveryReport}}, State{Status: Delivered}, Delivered, "", false},
-		{"report timeout after delivered", State{Status: Delivered}, State{Status: Sent, Error: &Failure{Code: CodeNoDeliveryReport}}, Delivered, "", false},
-		{"delivered after failed", State{Status: Failed, Error: &Failure{Code: "outcome_unknown"}}, State{Status: Delivered}, Delivered, "", false},
-		{"failed after delivered", State{Status: Delivered}, State{Status: Failed, Error: &Failure{Code: "outcome_unknown"}}, Delivered, "", false},
-		{"report timeout", State{Status: Sent}, State{Status: Sent, Error: &Failure{Code: CodeNoDeliveryReport}}, Sent, "", true},
+		{"scheduled message becomes due", State{Status: Scheduled, HoldReason: "scheduled"}, State{Status: Queued},
+			Queued, "", false},
+		{"stale scheduled update after queued", State{Status: Queued},
+			State{Status: Scheduled, HoldReason: "scheduled"}, Queued, "", false},
+		{"delivered after the report timeout", State{Status: Sent, Error: &Failure{Code: CodeNoDeliveryReport}},
+			State{Status: Delivered}, Delivered, "", false},
+		{"report timeout after delivered", State{Status: Delivered},
+			State{Status: Sent, Error: &Failure{Code: CodeNoDeliveryReport}}, Delivered, "", false},
+		{"delivered after failed", State{Status: Failed, Error: &Failure{Code: "outcome_unknown"}},
+			State{Status: Delivered}, Delivered, "", false},
+		{"failed after delivered", State{Status: Delivered},
+			State{Status: Failed, Error: &Failure{Code: "outcome_unknown"}}, Delivered, "", false},
+		{"report timeout", State{Status: Sent}, State{Status: Sent, Error: &Failure{Code: CodeNoDeliveryReport}},
+			Sent, "", true},
 		{"empty update", queuedState, State{}, Queued, "retry", true},
 	} {
 		got := c.s.Merge(c.update)
 		if got.Status != c.want || got.HoldReason != c.wantHoldReason || (got.Error != nil) != c.hasError {
-			t.Errorf("%s: got %v, hold reason %q, error %v; want %v, hold reason %q, has error %v", c.name, got.Status, got.HoldReason, got.Error, c.want, c.wantHoldReason, c.hasError)
+			t.Errorf("%s: got %v, hold reason %q, error %v; want %v, hold reason %q, has error %v",
+				c.name, got.Status, got.HoldReason, got.Error, c.want, c.wantHoldReason, c.hasError)
 		}
 	}
 }
@@ -180,7 +196,8 @@ func TestMergingStatesKeepsNewerAttemptList(t *testing.T) {
 		}
 		return all
 	}
-	earlierState, laterState := State{Status: Queued, Attempts: attemptsFrom(1)}, State{Status: Queued, Attempts: attemptsFrom(2)}
+	earlierState, laterState := State{Status: Queued, Attempts: attemptsFrom(1)},
+		State{Status: Queued, Attempts: attemptsFrom(2)}
 	for _, s := range []State{earlierState.Merge(laterState), laterState.Merge(earlierState)} {
 		if lastAttemptNumber := s.Attempts[19].Number; lastAttemptNumber != 21 {
 			t.Errorf("the last attempt is %d, want 21", lastAttemptNumber)
@@ -209,7 +226,8 @@ func TestWhetherSentMessageIsFinalDependsOnChannel(t *testing.T) {
 	} {
 		r := Record{Message: Message{Channel: c.channel, Test: c.test}, State: c.state}
 		if r.IsFinal() != c.wantFinal || r.AwaitsReport() != c.wantAwaitsReport {
-			t.Errorf("%v, test %v, %v: got IsFinal %v, AwaitsReport %v; want %v, %v", c.channel, c.test, c.state.Status, r.IsFinal(), r.AwaitsReport(), c.wantFinal, c.wantAwaitsReport)
+			t.Errorf("%v, test %v, %v: got IsFinal %v, AwaitsReport %v; want %v, %v",
+				c.channel, c.test, c.state.Status, r.IsFinal(), r.AwaitsReport(), c.wantFinal, c.wantAwaitsReport)
 		}
 	}
 }

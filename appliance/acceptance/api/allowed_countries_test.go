@@ -63,7 +63,9 @@ func testAllowedCountries(t *testing.T, channel, settings string) {
 	n.ReloadConfig()
 	n.WaitForStatus(n.MustSubmit(submission(allowed)), "sent")
 	body, _ := json.Marshal(submission(forbidden))
-	for path, body := range map[string]string{"/v1/messages": string(body), "/v1/messages/" + earlier + "/resend": "{}"} {
+	for path, body := range map[string]string{
+		"/v1/messages": string(body), "/v1/messages/" + earlier + "/resend": "{}",
+	} {
 		status, text := n.Request("POST", path, body)
 		if status != 422 || !strings.Contains(text, reason) || strings.Contains(text, "#/endpoint") {
 			t.Errorf("POST %s: got %d %s, want 422 with the country", path, status, text)
@@ -74,7 +76,8 @@ func testAllowedCountries(t *testing.T, channel, settings string) {
 	if !strings.Contains(text, `"status":422`) || !strings.Contains(text, reason) {
 		t.Errorf("batch: got %s, want 422 with the country", text)
 	}
-	if _, err := n.Admin.TestProvider(t.Context(), "a", forbidden); err == nil || !strings.Contains(err.Error(), reason) {
+	if _, err := n.Admin.TestProvider(t.Context(), "a", forbidden); err == nil ||
+		!strings.Contains(err.Error(), reason) {
 		t.Errorf("provider test: got %v, want an error with the country", err)
 	}
 	id, _ := message.ParseID(earlier)

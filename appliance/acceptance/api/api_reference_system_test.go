@@ -15,7 +15,8 @@ import (
 // A new user follows the greeting's link, and sends the first example without typing anything.
 // The test is not parallel, because the viewer needs a CPU for seconds to draw the document.
 func TestRequestFromAPIReferenceIsDelivered(t *testing.T) {
-	s := newTutorialSession(t, "FOREBAY_HTTP_LISTEN="+freeport.Address(t), "FOREBAY_HTTP_OPS_LISTEN="+freeport.Address(t))
+	s := newTutorialSession(t, "FOREBAY_HTTP_LISTEN="+freeport.Address(t),
+		"FOREBAY_HTTP_OPS_LISTEN="+freeport.Address(t))
 	s.enter("# Terminal 1\nbin/forebay serve --dev")
 	s.awaitOutput("Press Ctrl-C to stop.")
 	link := regexp.MustCompile(`API reference +(\S+)/docs(#\S+)`).FindStringSubmatch(s.output())

@@ -39,7 +39,9 @@ func TestSlowAttachmentsDoNotDelayOtherAccounts(t *testing.T) {
 			return m
 		}
 		maxLatency := func() (longestLatency time.Duration) {
-			for _, fields := range []map[string]any{acceptance.EmailTo("ann@example.org"), emailWithAttachment("/quick")} {
+			for _, fields := range []map[string]any{
+				acceptance.EmailTo("ann@example.org"), emailWithAttachment("/quick"),
+			} {
 				for range 5 {
 					start := time.Now()
 					id := n.MustSubmit(fields)
@@ -60,7 +62,9 @@ func TestSlowAttachmentsDoNotDelayOtherAccounts(t *testing.T) {
 				slowClient.MustSubmit(emailWithAttachment("/slow"))
 			}
 		}
-		appliancetest.Eventually(t, 10*time.Second, "ten attachment downloads have started", func() bool { return slowRequests.Load() >= 10 })
+		appliancetest.Eventually(t, 10*time.Second, "ten attachment downloads have started", func() bool {
+			return slowRequests.Load() >= 10
+		})
 		// Allow 301 ms of extra latency: an email keeps its delivery slot for 300 ms while it waits
 		// for its attachments, and the test polls every millisecond.
 		if latencyAfter := maxLatency(); latencyAfter > latencyBefore+301*time.Millisecond {

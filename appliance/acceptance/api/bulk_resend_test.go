@@ -49,7 +49,8 @@ func (f *resendFixture) postEndpointAction(action string) {
 // submitEvent submits an event and appends its ID to f.eventIDs. The payload is the event's index
 // in that slice.
 func (f *resendFixture) submitEvent(n *appliancetest.Node) {
-	f.eventIDs = append(f.eventIDs, n.MustSubmit(map[string]any{"channel": "webhook", "type": "a", "payload": len(f.eventIDs)}))
+	f.eventIDs = append(f.eventIDs,
+		n.MustSubmit(map[string]any{"channel": "webhook", "type": "a", "payload": len(f.eventIDs)}))
 	time.Sleep(time.Millisecond)
 }
 
@@ -75,7 +76,8 @@ func (f *resendFixture) resendAll(n *appliancetest.Node, fields map[string]any) 
 	body := map[string]any{"since": "2000-01-01T00:00:00Z"}
 	maps.Copy(body, fields)
 	for range 10 {
-		resp := appliancetest.MustCallEndpointsAPI[httpapi.BulkResendResponse](n, "POST", "/"+f.endpointID+"/resend", body)
+		resp := appliancetest.MustCallEndpointsAPI[httpapi.BulkResendResponse](n, "POST",
+			"/"+f.endpointID+"/resend", body)
 		resent += resp.Resent
 		if !resp.HasMore {
 			return resent
@@ -109,7 +111,8 @@ func (f *resendFixture) checkDeliveryCounts(want ...int) {
 // listMessages returns up to 100 of the endpoint's newest messages, oldest first.
 func (f *resendFixture) listMessages() []httpapi.MessageView {
 	var page httpapi.Page[httpapi.MessageView]
-	must(f.t, "list messages", json.Unmarshal([]byte(f.node.MustGet("/v1/messages?limit=100&endpoint="+f.endpointID)), &page))
+	must(f.t, "list messages",
+		json.Unmarshal([]byte(f.node.MustGet("/v1/messages?limit=100&endpoint="+f.endpointID)), &page))
 	slices.Reverse(page.Data)
 	return page.Data
 }
@@ -134,7 +137,8 @@ func (f *resendFixture) checkResendOrder(wantEventIDs ...string) {
 func TestBulkResendSkipsEventsThatHaveArrivedOrAreBeingResent(t *testing.T) {
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		c := acceptance.StartNodes(t, 3, append(options, appliancetest.WithWebhooks, withShortIdempotencyTTL, acceptance.WithLongBackoff)...)
+		c := acceptance.StartNodes(t, 3,
+			append(options, appliancetest.WithWebhooks, withShortIdempotencyTTL, acceptance.WithLongBackoff)...)
 		one, two, three := c.Nodes[1], c.Nodes[2], c.Nodes[3]
 		f := newResendFixture(t, one)
 		toEndpoint := `{"endpoint":"` + f.endpointID + `"}`
@@ -267,7 +271,8 @@ func TestResentEventsArriveInOrderWithOriginalTimeAndPayload(t *testing.T) {
 		var arrivalsByID sync.Map
 		receiver := sim.NewServer(t, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 			body, _ := io.ReadAll(r.Body)
-			arrivalsByID.Store(r.Header.Get("webhook-id"), arrival{time.Now(), r.Header.Get("forebay-event-time"), string(body)})
+			arrivalsByID.Store(r.Header.Get("webhook-id"),
+				arrival{time.Now(), r.Header.Get("forebay-event-time"), string(body)})
 			time.Sleep(time.Second)
 		}))
 		f := &resendFixture{t: t, node: appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)}
@@ -326,7 +331,8 @@ func TestBulkResendSelectsByPeriodAndStatus(t *testing.T) {
 func TestOperatorResendsOldestFirstAndSkipsDeliveredMessages(t *testing.T) {
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		f := newResendFixture(t, appliancetest.Start(t, append(options, appliancetest.WithWebhooks, withShortIdempotencyTTL)...))
+		f := newResendFixture(t,
+			appliancetest.Start(t, append(options, appliancetest.WithWebhooks, withShortIdempotencyTTL)...))
 		for range 3 {
 			f.submitEvent(f.node)
 		}

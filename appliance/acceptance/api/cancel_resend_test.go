@@ -88,12 +88,15 @@ func TestEitherCancelOrAttemptWinsRace(t *testing.T) {
 			deliveryCount := webhooks.DeliveryCountsByID()[id]
 			v := n.GetMessage(id)
 			switch {
-			case statuses[i] == http.StatusOK && repeatStatus == http.StatusOK && deliveryCount == 0 && v.Status == "canceled" && v.Final:
+			case statuses[i] == http.StatusOK && repeatStatus == http.StatusOK && deliveryCount == 0 &&
+				v.Status == "canceled" && v.Final:
 				canceledCount++
-			case statuses[i] == http.StatusConflict && repeatStatus == http.StatusConflict && strings.Contains(text, `"not_cancelable"`) && deliveryCount == 1 && v.Status == "delivered":
+			case statuses[i] == http.StatusConflict && repeatStatus == http.StatusConflict &&
+				strings.Contains(text, `"not_cancelable"`) && deliveryCount == 1 && v.Status == "delivered":
 				tooLateCount++
 			default:
-				t.Errorf("%s: cancel returned %d, then %d %s; the message was delivered %d times and is %s", id, statuses[i], repeatStatus, text, deliveryCount, v.Status)
+				t.Errorf("%s: cancel returned %d, then %d %s; the message was delivered %d times and is %s",
+					id, statuses[i], repeatStatus, text, deliveryCount, v.Status)
 			}
 		}
 		t.Logf("%d canceled in time, %d too late", canceledCount, tooLateCount)
@@ -126,7 +129,8 @@ func TestAttemptsOccurOnlyBetweenSendAtAndExpiry(t *testing.T) {
 			return n.MustSubmit(fields)
 		}
 		deliverableID := submit("/later", map[string]any{"send_at": sendAt.Format(time.RFC3339Nano), "ttl_seconds": 60})
-		undeliverableID := submit("/never", map[string]any{"send_at": sendAt.Format(time.RFC3339Nano), "ttl_seconds": 5})
+		undeliverableID := submit("/never",
+			map[string]any{"send_at": sendAt.Format(time.RFC3339Nano), "ttl_seconds": 5})
 		farFutureID := submit("/resting", map[string]any{"send_at": sendAt.Add(time.Hour).Format(time.RFC3339Nano)})
 		for _, id := range []string{deliverableID, undeliverableID, farFutureID} {
 			v := n.WaitForStatus(id, "scheduled")
@@ -159,10 +163,13 @@ func TestAttemptsOccurOnlyBetweenSendAtAndExpiry(t *testing.T) {
 				}
 			}
 		}
-		if _, text := n.Request("GET", "/v1/messages/"+undeliverableID, ""); json.Unmarshal([]byte(text), &view) != nil || !view.ExpiresAt.Equal(sendAt.Add(5*time.Second)) || view.FailedAt.Before(view.ExpiresAt) || view.Error.Code == "" {
+		if _, text := n.Request("GET", "/v1/messages/"+undeliverableID, ""); json.Unmarshal([]byte(text),
+			&view) != nil || !view.ExpiresAt.Equal(sendAt.Add(5*time.Second)) || view.FailedAt.Before(view.ExpiresAt) ||
+			view.Error.Code == "" {
 			t.Errorf("expired message has wrong times or no error: %s", text)
 		}
-		if status, text := n.Request("POST", "/v1/messages/"+farFutureID+"/cancel", ""); status != 200 || !strings.Contains(text, `"status":"canceled"`) {
+		if status, text := n.Request("POST", "/v1/messages/"+farFutureID+"/cancel", ""); status != 200 ||
+			!strings.Contains(text, `"status":"canceled"`) {
 			t.Errorf("cancel a scheduled message: got %d %s, want 200 and canceled", status, text)
 		}
 		appliancetest.WaitUntilDrained(t, n.Admin)
@@ -211,23 +218,31 @@ func checkWebhookUsage(t *testing.T, n *appliancetest.Node, want map[string]int)
 func TestCancelByReferenceWorksWhileDatabaseIsDown(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
-		n := appliancetest.Start(t, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
-			c.Database.ConnectionTimeout = 2 * time.Second
-		})
+		n := appliancetest.Start(t, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()),
+			func(c *config.Config) {
+				c.Database.ConnectionTimeout = 2 * time.Second
+			})
 		webhooks := appliancetest.NewWebhookReceiver(t)
 		sendAt := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
-		scheduledID := n.MustSubmit(map[string]any{"channel": "webhook", "to": webhooks.URL + "/x", "body": "b", "client_ref": "r", "send_at": sendAt})
+		scheduledID := n.MustSubmit(map[string]any{
+			"channel": "webhook", "to": webhooks.URL + "/x", "body": "b", "client_ref": "r", "send_at": sendAt,
+		})
 		n.WaitForStatus(scheduledID, "scheduled")
 		pg.Stop(pgtest.StopFast)
 		ids := []string{scheduledID, n.MustSubmit(map[string]any{"channel": "archive", "body": "b", "client_ref": "r"}),
-			n.MustSubmit(map[string]any{"channel": "webhook", "to": webhooks.URL + "/x", "body": "b", "client_ref": "r", "send_at": sendAt})}
-		otherRefMessageID := n.MustSubmit(map[string]any{"channel": "archive", "body": "client_ref r", "client_ref": "rr"})
+			n.MustSubmit(map[string]any{
+				"channel": "webhook", "to": webhooks.URL + "/x", "body": "b", "client_ref": "r", "send_at": sendAt,
+			})}
+		otherRefMessageID := n.MustSubmit(map[string]any{
+			"channel": "archive", "body": "client_ref r", "client_ref": "rr",
+		})
 		cancel := func(ref string) (int, string) {
 			return n.Request(http.MethodPost, "/v1/messages/cancel?client_ref="+ref, "")
 		}
 		for range 2 {
 			status, text := cancel("r")
-			if status != http.StatusOK || !strings.Contains(text, `"canceled":2`) || !strings.Contains(text, `"incomplete":true`) {
+			if status != http.StatusOK || !strings.Contains(text, `"canceled":2`) ||
+				!strings.Contains(text, `"incomplete":true`) {
 				t.Fatalf("cancel while the store is down: got %d %s, want 2 canceled and incomplete", status, text)
 			}
 		}
@@ -239,7 +254,8 @@ func TestCancelByReferenceWorksWhileDatabaseIsDown(t *testing.T) {
 		n.WaitForStatus(ids[1], "canceled")
 		n.WaitForStatus(ids[2], "canceled")
 		n.WaitForStatus(otherRefMessageID, "stored")
-		if status, text := cancel("r"); status != http.StatusOK || !strings.Contains(text, `"canceled":3`) || strings.Contains(text, "incomplete") {
+		if status, text := cancel("r"); status != http.StatusOK || !strings.Contains(text, `"canceled":3`) ||
+			strings.Contains(text, "incomplete") {
 			t.Errorf("cancel again with the store up: got %d %s, want 3 canceled and not incomplete", status, text)
 		}
 		n.WaitForStatus(ids[0], "canceled")
@@ -257,7 +273,10 @@ func TestCancelByClientRefReachesAllNodes(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
 		futureSendAt := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
 		scheduleMessage := func(n *appliancetest.Node, ref string) string {
-			return n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "client_ref": ref, "send_at": futureSendAt})
+			return n.MustSubmit(map[string]any{
+				"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "client_ref": ref,
+				"send_at": futureSendAt,
+			})
 		}
 		var ids []string
 		for _, n := range c.Nodes {
@@ -284,10 +303,12 @@ func TestCancelByClientRefReachesAllNodes(t *testing.T) {
 		checkIncompleteCancel := func(ref string, wantCanceled int) {
 			t.Helper()
 			status, text := follower.Request(http.MethodPost, "/v1/messages/cancel?client_ref="+ref, "")
-			if status != http.StatusOK || !strings.Contains(text, fmt.Sprintf(`"canceled":%d,`, wantCanceled)) || !strings.Contains(text, `"incomplete":true`) {
+			if status != http.StatusOK || !strings.Contains(text, fmt.Sprintf(`"canceled":%d,`, wantCanceled)) ||
+				!strings.Contains(text, `"incomplete":true`) {
 				t.Errorf("with a node %s: got %d %s, want %d canceled and incomplete", ref, status, text, wantCanceled)
 			}
-			if status, text = follower.Request(http.MethodPost, "/v1/messages/cancel?client_ref=unheard", ""); status != http.StatusServiceUnavailable {
+			if status, text = follower.Request(http.MethodPost, "/v1/messages/cancel?client_ref=unheard",
+				""); status != http.StatusServiceUnavailable {
 				t.Errorf("cancel a reference that only the %s node may have: got %d %s, want 503", ref, status, text)
 			}
 		}
@@ -300,7 +321,8 @@ func TestCancelByClientRefReachesAllNodes(t *testing.T) {
 			}
 		}
 		checkIncompleteCancel("partitioned", 2)
-		if _, err := follower.Admin.CancelMessage(t.Context(), idsByNode[lostNodeID]); err == nil || !strings.Contains(err.Error(), "another node") {
+		if _, err := follower.Admin.CancelMessage(t.Context(), idsByNode[lostNodeID]); err == nil ||
+			!strings.Contains(err.Error(), "another node") {
 			t.Errorf("cancel a message of the partitioned node through the admin API: got %v, want an error", err)
 		}
 		network.Heal()

@@ -41,7 +41,8 @@ func TestRestoreAndReleaseSayHowManyMessagesAreAffected(t *testing.T) {
 		must(t, "force the breaker open", err)
 		submit := func(count int) (ids []string) {
 			for range count {
-				ids = append(ids, n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b"}))
+				ids = append(ids,
+					n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b"}))
 			}
 			appliancetest.WaitUntilDrained(t, n.Admin)
 			return ids
@@ -51,7 +52,8 @@ func TestRestoreAndReleaseSayHowManyMessagesAreAffected(t *testing.T) {
 		submit(2)
 		must(t, "stop", n.Stop())
 		wantRestoreToAsk(t, n, recovery.RestoreOptions{BackupFile: file}, "Up to 2 messages are lost")
-		wantRestoreToAsk(t, n, recovery.RestoreOptions{Component: "store", Reinitialize: true}, "Up to 5 messages are lost")
+		wantRestoreToAsk(t, n, recovery.RestoreOptions{Component: "store", Reinitialize: true},
+			"Up to 5 messages are lost")
 
 		_, err = recovery.Restore(t.Context(), n.StartupConfig(), recovery.RestoreOptions{BackupFile: file})
 		must(t, "restore", err)

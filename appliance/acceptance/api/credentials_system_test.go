@@ -23,15 +23,20 @@ import (
 func TestStatusPageBehindProxyRequiresToken(t *testing.T) {
 	t.Parallel()
 	n := appliancetest.Start(t)
-	created, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.RoleViewer})
+	created, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens",
+		account.Operator{Name: "a", Role: admin.RoleViewer})
 	must(t, "create a token", err)
 	for _, omitted := range []string{"", "proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;"} {
 		address := freeport.Address(t)
-		serverBlock := proxytest.ConfigFromManual(t, "monitoring.md", "nginx", "listen 80", "listen "+address, "127.0.0.1:8490", n.OpsAddr().String(), omitted+"\n", "\n")
+		serverBlock := proxytest.ConfigFromManual(t, "monitoring.md", "nginx", "listen 80", "listen "+address,
+			"127.0.0.1:8490", n.OpsAddr().String(), omitted+"\n", "\n")
 		url := proxytest.StartNginx(t, address, serverBlock)
 		for _, host := range []string{"status.example.org", "localhost", "127.0.0.1:8490"} {
-			for token, want := range map[string]int{"": http.StatusUnauthorized, "Bearer " + created.Secret: http.StatusOK} {
-				if got := acceptance.GetStatusCode(t, url+"/status.json", http.Header{"Host": {host}, "Authorization": {token}}); got != want {
+			for token, want := range map[string]int{
+				"": http.StatusUnauthorized, "Bearer " + created.Secret: http.StatusOK,
+			} {
+				if got := acceptance.GetStatusCode(t, url+"/status.json",
+					http.Header{"Host": {host}, "Authorization": {token}}); got != want {
 					t.Errorf("%q, with a token %v, without %q: got %d, want %d", host, token != "", omitted, got, want)
 				}
 			}
@@ -55,15 +60,20 @@ listen status
 	server node %s
 `, address, n.OpsAddr()))
 	// This is the remaining condition that security.md states.
-	if got := acceptance.GetStatusCode(t, url+"/status.json", http.Header{"Host": {"localhost"}}); got != http.StatusOK {
+	if got := acceptance.GetStatusCode(t, url+"/status.json",
+		http.Header{"Host": {"localhost"}}); got != http.StatusOK {
 		t.Errorf("before any token exists: got %d, want 200", got)
 	}
-	created, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.RoleViewer})
+	created, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens",
+		account.Operator{Name: "a", Role: admin.RoleViewer})
 	must(t, "create a token", err)
 	for _, path := range []string{"/status.json", "/metrics", "/history.json", "/events"} {
 		for _, host := range []string{"status.example.org", "localhost", "127.0.0.1:8490"} {
-			for token, want := range map[string]int{"": http.StatusUnauthorized, "Bearer " + created.Secret: http.StatusOK} {
-				if got := acceptance.GetStatusCode(t, url+path, http.Header{"Host": {host}, "Authorization": {token}}); got != want {
+			for token, want := range map[string]int{
+				"": http.StatusUnauthorized, "Bearer " + created.Secret: http.StatusOK,
+			} {
+				if got := acceptance.GetStatusCode(t, url+path,
+					http.Header{"Host": {host}, "Authorization": {token}}); got != want {
 					t.Errorf("%s at %q, with a token %v: got %d, want %d", path, host, token != "", got, want)
 				}
 			}

@@ -41,7 +41,9 @@ const anyScope = "any"
 func TestEveryRouteRequiresItsScope(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		privateID := n.MustSubmit(map[string]any{"channel": "archive", "body": "private", "to": "private-person@example.org"})
+		privateID := n.MustSubmit(map[string]any{
+			"channel": "archive", "body": "private", "to": "private-person@example.org",
+		})
 		n.WaitForStatus(privateID, "stored")
 		credentials := createCredentials(t, n)
 		for _, op := range acceptance.DocumentedRoutes(t, n) {
@@ -56,10 +58,13 @@ func TestEveryRouteRequiresItsScope(t *testing.T) {
 						t.Errorf("%s %s with %s: rejected with %d %s", op.Method, op.Path, c.name, status, text)
 					}
 				case c.rejectionStatus != 0 && status != c.rejectionStatus, !denied:
-					t.Errorf("%s %s with %s: got %d %s, want %d", op.Method, op.Path, c.name, status, text, c.rejectionStatus)
+					t.Errorf("%s %s with %s: got %d %s, want %d",
+						op.Method, op.Path, c.name, status, text, c.rejectionStatus)
 				}
-				if strings.Contains(text, "private-person@example.org") || strings.Contains(op.Path, "{id}") && status < 300 {
-					t.Errorf("%s %s with %s accesses another account's message: %d %s", op.Method, op.Path, c.name, status, text)
+				if strings.Contains(text, "private-person@example.org") ||
+					strings.Contains(op.Path, "{id}") && status < 300 {
+					t.Errorf("%s %s with %s accesses another account's message: %d %s",
+						op.Method, op.Path, c.name, status, text)
 				}
 			}
 		}
@@ -72,7 +77,10 @@ func TestEveryRouteRequiresItsScope(t *testing.T) {
 // createCredentials creates every kind of credential, for accounts that have sent no messages.
 func createCredentials(t *testing.T, n *appliancetest.Node) []credential {
 	t.Helper()
-	allScopes := map[string]bool{account.ScopeSend: true, account.ScopeRead: true, anyScope: true, account.ScopeEndpoints: true, account.ScopeProviders: true}
+	allScopes := map[string]bool{
+		account.ScopeSend: true, account.ScopeRead: true, anyScope: true, account.ScopeEndpoints: true,
+		account.ScopeProviders: true,
+	}
 	createKey := func(account string, request cluster.CreateKeyRequest) cluster.CreateKeyResponse {
 		t.Helper()
 		key, err := n.Admin.CreateKey(t.Context(), account, request)
@@ -82,15 +90,18 @@ func createCredentials(t *testing.T, n *appliancetest.Node) []credential {
 	for _, id := range []string{"other", "late"} {
 		appliancetest.EnsureAccount(t, n.Admin, id, "development")
 	}
-	validKey, revokedKey, expiredKey := createKey("other", cluster.CreateKeyRequest{}), createKey("other", cluster.CreateKeyRequest{}), createKey("other", cluster.CreateKeyRequest{TTLSeconds: 1})
+	validKey, revokedKey, expiredKey := createKey("other", cluster.CreateKeyRequest{}),
+		createKey("other", cluster.CreateKeyRequest{}), createKey("other", cluster.CreateKeyRequest{TTLSeconds: 1})
 	_, err := admin.Call[any](t.Context(), n.Admin.Client, "DELETE /keys/"+revokedKey.ID, nil)
 	must(t, "revoke a key", err)
 	suspendedAccountKey, suspend := createKey("late", cluster.CreateKeyRequest{}), true
 	_, err = n.Admin.PatchAccount(t.Context(), "late", account.FieldChanges{Suspended: &suspend})
 	must(t, "suspend an account", err)
-	platformKey, err := admin.Call[cluster.CreateKeyResponse](t.Context(), n.Admin.Client, "POST /keys", cluster.CreateKeyRequest{IsPlatformKey: true, AccountPrefix: "oth"})
+	platformKey, err := admin.Call[cluster.CreateKeyResponse](t.Context(), n.Admin.Client, "POST /keys",
+		cluster.CreateKeyRequest{IsPlatformKey: true, AccountPrefix: "oth"})
 	must(t, "create a platform key", err)
-	operatorToken, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.RoleAdmin})
+	operatorToken, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens",
+		account.Operator{Name: "a", Role: admin.RoleAdmin})
 	must(t, "create a token", err)
 	time.Sleep(time.Second) // wait until the key with a TTL has expired
 	return []credential{
@@ -104,16 +115,20 @@ func createCredentials(t *testing.T, n *appliancetest.Node) []credential {
 		{name: "a platform key with another prefix", key: platformKey.Secret, account: "acme", rejectionStatus: 403},
 		{name: "a platform key", key: platformKey.Secret, account: "other", scopes: allScopes},
 		{name: "a key", key: validKey.Secret, scopes: allScopes},
-		{name: "a key with the read scope", key: createKey("other", cluster.CreateKeyRequest{Scope: account.ScopeRead}).Secret,
+		{name: "a key with the read scope",
+			key:    createKey("other", cluster.CreateKeyRequest{Scope: account.ScopeRead}).Secret,
 			scopes: map[string]bool{account.ScopeRead: true, anyScope: true}},
-		{name: "a key with the send scope", key: createKey("other", cluster.CreateKeyRequest{Scope: account.ScopeSend}).Secret,
+		{name: "a key with the send scope",
+			key:    createKey("other", cluster.CreateKeyRequest{Scope: account.ScopeSend}).Secret,
 			scopes: map[string]bool{account.ScopeSend: true, anyScope: true}},
 	}
 }
 
 // callRoute sends a request to a route and returns the response. It omits the body of an event
 // stream, which never ends.
-func callRoute(t *testing.T, n *appliancetest.Node, op acceptance.Route, c credential, id string) (status int, text string) {
+func callRoute(
+	t *testing.T, n *appliancetest.Node, op acceptance.Route, c credential, id string,
+) (status int, text string) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
@@ -142,7 +157,8 @@ func callRoute(t *testing.T, n *appliancetest.Node, op acceptance.Route, c crede
 func TestBackupContainsNoUsableCredentials(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		token, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "anna", Role: admin.RoleAdmin})
+		token, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens",
+			account.Operator{Name: "anna", Role: admin.RoleAdmin})
 		must(t, "create a token", err)
 		client, err := admin.NewClient(n.OpsURL, token.Secret)
 		must(t, "create a client", err)
@@ -151,7 +167,8 @@ func TestBackupContainsNoUsableCredentials(t *testing.T) {
 		session, err := client.Login(t.Context())
 		must(t, "log in", err)
 		cookiePrefix := "forebay_session" + n.OpsURL[strings.LastIndex(n.OpsURL, ":")+1:] + "="
-		if acceptance.GetStatusCode(t, n.OpsURL+"/admin/v1/tokens", http.Header{"Cookie": {cookiePrefix + session}}) != http.StatusOK {
+		if acceptance.GetStatusCode(t, n.OpsURL+"/admin/v1/tokens",
+			http.Header{"Cookie": {cookiePrefix + session}}) != http.StatusOK {
 			t.Fatal("a valid session was rejected")
 		}
 
@@ -169,8 +186,10 @@ func TestBackupContainsNoUsableCredentials(t *testing.T) {
 		for _, match := range texts {
 			text := string(match[1])
 			bearer := http.Header{"Authorization": {"Bearer " + text}}
-			if acceptance.GetStatusCode(t, n.URL+"/v1/limits", bearer) < 400 || acceptance.GetStatusCode(t, n.OpsURL+"/admin/v1/tokens", bearer) < 400 ||
-				acceptance.GetStatusCode(t, n.OpsURL+"/admin/v1/tokens", http.Header{"Cookie": {cookiePrefix + text}}) < 400 {
+			if acceptance.GetStatusCode(t, n.URL+"/v1/limits", bearer) < 400 ||
+				acceptance.GetStatusCode(t, n.OpsURL+"/admin/v1/tokens", bearer) < 400 ||
+				acceptance.GetStatusCode(t, n.OpsURL+"/admin/v1/tokens",
+					http.Header{"Cookie": {cookiePrefix + text}}) < 400 {
 				t.Errorf("the string %q from the backup is accepted as a credential", text)
 			}
 		}

@@ -67,9 +67,11 @@ func TestErasureFailsWhileMessagesKeepArriving(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 				f := startErasureFixture(t, 1, true)
-				acceptance.SubmitWebhook(f.Nodes[1], f.receiverURL+"/ok", map[string]any{"callback_url": f.receiverURL + "/ok"})
+				acceptance.SubmitWebhook(f.Nodes[1], f.receiverURL+"/ok",
+					map[string]any{"callback_url": f.receiverURL + "/ok"})
 				time.Sleep(5 * time.Second)
-				f.postgres.ExecSQL(`CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN OLD; END $$`)
+				f.postgres.ExecSQL(
+					`CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN OLD; END $$`)
 				f.postgres.ExecSQL("CREATE TRIGGER keep BEFORE UPDATE ON messages FOR EACH ROW WHEN (" +
 					condition + ") EXECUTE FUNCTION keep()")
 				_, err := f.Nodes[1].Admin.Erase(t.Context(), erasure.DataSubject{Account: "acme"})

@@ -142,7 +142,8 @@ func (f *erasureFixture) eraseAtRandomMoment(random *rand.Rand, name string) {
 		pause := randomDelay(4 * time.Millisecond)
 		clients.Go(func() {
 			time.Sleep(startAfter)
-			ids, _ := n.Admin.MessageIDs(f.t.Context(), appliancetest.MessageQuery{Account: "acme", Status: "delivered"})
+			ids, _ := n.Admin.MessageIDs(f.t.Context(),
+				appliancetest.MessageQuery{Account: "acme", Status: "delivered"})
 			for _, id := range ids[:min(len(ids), 5)] {
 				n.Target().Send("/"+id+"/resend", map[string]any{}, nil) // fails once the message is erased
 				time.Sleep(pause)
@@ -165,7 +166,8 @@ func TestErasureFindsCallbackInReplicaOfLostWAL(t *testing.T) {
 		callbacks, err := n.Admin.MessageIDs(t.Context(), appliancetest.MessageQuery{ClientRef: id})
 		must(t, "list the callbacks", err)
 		acceptance.RejectInserts(f.postgres, "53100")
-		if r := n.Target().Send("/"+callbacks[0]+"/resend", map[string]any{}, nil); r.StatusCode != http.StatusAccepted || r.Unreplicated {
+		if r := n.Target().Send("/"+callbacks[0]+"/resend", map[string]any{},
+			nil); r.StatusCode != http.StatusAccepted || r.Unreplicated {
 			t.Fatalf("resend: %+v", r)
 		}
 		f.Kill(3)

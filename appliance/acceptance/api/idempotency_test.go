@@ -30,16 +30,20 @@ func TestIdempotencyKeyCreatesOneMessage(t *testing.T) {
 		if firstResult.StatusCode != http.StatusAccepted || firstResult.Replayed {
 			t.Fatalf("first: %+v", firstResult)
 		}
-		conflictResult := ledger.Submit(n.Target(), appliancetest.Submission{ClientRef: "two", Body: "first", IdempotencyKey: "k-2"})
+		conflictResult := ledger.Submit(n.Target(),
+			appliancetest.Submission{ClientRef: "two", Body: "first", IdempotencyKey: "k-2"})
 		if conflictResult.StatusCode != http.StatusAccepted || conflictResult.ID == firstResult.ID {
 			t.Fatalf("another key: %+v", conflictResult)
 		}
 		checkRepeat := func(when string) {
 			t.Helper()
-			if a := ledger.Submit(n.Target(), submission); a.StatusCode != http.StatusAccepted || a.ID != firstResult.ID || !a.Replayed {
+			if a := ledger.Submit(n.Target(), submission); a.StatusCode != http.StatusAccepted ||
+				a.ID != firstResult.ID || !a.Replayed {
 				t.Errorf("repeat %s: got %+v, want %s replayed", when, a, firstResult.ID)
 			}
-			if status, a := n.Submit(`{"channel":"archive","priority":"critical","client_ref":"one","body":"something else"}`, "Idempotency-Key", submission.IdempotencyKey); status != 422 || a.Code != "idempotency_mismatch" {
+			if status, a := n.Submit(
+				`{"channel":"archive","priority":"critical","client_ref":"one","body":"something else"}`,
+				"Idempotency-Key", submission.IdempotencyKey); status != 422 || a.Code != "idempotency_mismatch" {
 				t.Errorf("different payload %s: got %d %+v, want 422 idempotency_mismatch", when, status, a)
 			}
 		}
@@ -74,7 +78,10 @@ func TestIdempotencyKeyCreatesOneMessage(t *testing.T) {
 // The parameters set the size of the load:
 //   - keyCount is the number of distinct idempotency keys.
 //   - submitsPerKey is the number of requests per key.
-func submitConcurrently(ledger *appliancetest.SubmissionLedger, prefix string, keyCount, submitsPerKey int, targets ...appliancetest.APITarget) map[string][]string {
+func submitConcurrently(
+	ledger *appliancetest.SubmissionLedger, prefix string, keyCount, submitsPerKey int,
+	targets ...appliancetest.APITarget,
+) map[string][]string {
 	var mu sync.Mutex
 	ids := map[string][]string{}
 	var clients sync.WaitGroup
@@ -82,7 +89,9 @@ func submitConcurrently(ledger *appliancetest.SubmissionLedger, prefix string, k
 		for i := range submitsPerKey {
 			clients.Go(func() {
 				target := targets[i%len(targets)]
-				s := appliancetest.Submission{ClientRef: fmt.Sprint(prefix, k), Body: "b", IdempotencyKey: fmt.Sprint(prefix, k)}
+				s := appliancetest.Submission{
+					ClientRef: fmt.Sprint(prefix, k), Body: "b", IdempotencyKey: fmt.Sprint(prefix, k),
+				}
 				a := ledger.Submit(target, s)
 				// 409 means that another request with the same idempotency key is still in
 				// progress, so retry.
@@ -120,15 +129,18 @@ func TestIdempotencyKeyIsHonoredAcrossNodes(t *testing.T) {
 			key := []string{"Idempotency-Key", fmt.Sprint("k", i)}
 			_, first := node1.Submit(body, append(key, "Prefer", "wait=30")...)
 			headers := slices.Concat(key, prefer)
-			if status, repeatResponse := node2.Submit(body, headers...); status/100 != 2 || repeatResponse.ID != first.ID {
+			if status, repeatResponse := node2.Submit(body, headers...); status/100 != 2 ||
+				repeatResponse.ID != first.ID {
 				t.Errorf("repeat with %q: %d %+v, want %s", headers, status, repeatResponse, first.ID)
 			}
-			if status, a := node2.Submit(otherBody, headers...); status != http.StatusUnprocessableEntity || a.Code != "idempotency_mismatch" {
+			if status, a := node2.Submit(otherBody, headers...); status != http.StatusUnprocessableEntity ||
+				a.Code != "idempotency_mismatch" {
 				t.Errorf("another payload with %q: %d %+v, want 422 idempotency_mismatch", headers, status, a)
 			}
 		}
 		submitBatch := func(n *appliancetest.Node) string {
-			_, text := n.Request(http.MethodPost, "/v1/messages/batch", body+"\n", "Content-Type", "application/x-ndjson", "Idempotency-Key", "lines")
+			_, text := n.Request(http.MethodPost, "/v1/messages/batch", body+"\n", "Content-Type",
+				"application/x-ndjson", "Idempotency-Key", "lines")
 			var a appliancetest.ResponseBody
 			must(t, "read "+text, json.Unmarshal([]byte(text), &a))
 			return a.ID
@@ -143,8 +155,10 @@ func TestIdempotencyKeyIsHonoredAcrossNodes(t *testing.T) {
 		pg.Pause()
 		start := time.Now()
 		status, lateResponse := node2.Submit(body, "Idempotency-Key", "late")
-		if elapsed := time.Since(start); status != http.StatusAccepted || lateResponse.ID != first.ID || elapsed != 50*time.Millisecond {
-			t.Errorf("while the database hangs: %d %+v after %v, want the original after 50ms", status, lateResponse, elapsed)
+		if elapsed := time.Since(start); status != http.StatusAccepted || lateResponse.ID != first.ID ||
+			elapsed != 50*time.Millisecond {
+			t.Errorf("while the database hangs: %d %+v after %v, want the original after 50ms",
+				status, lateResponse, elapsed)
 		}
 		pg.Resume()
 	})
@@ -163,8 +177,10 @@ func TestPreferWaitRespondsWhenStoredOrTimedOut(t *testing.T) {
 			t.Fatalf("with the database up: %+v", up)
 		}
 		pg.Stop(pgtest.StopFast)
-		resultWhileDown := ledger.Submit(n.Target(), appliancetest.Submission{ClientRef: "down", Body: "b", WaitSeconds: 1})
-		if resultWhileDown.StatusCode != http.StatusAccepted || resultWhileDown.MessageStatus != "accepted" || resultWhileDown.Latency != time.Second {
+		resultWhileDown := ledger.Submit(n.Target(),
+			appliancetest.Submission{ClientRef: "down", Body: "b", WaitSeconds: 1})
+		if resultWhileDown.StatusCode != http.StatusAccepted || resultWhileDown.MessageStatus != "accepted" ||
+			resultWhileDown.Latency != time.Second {
 			t.Fatalf("with the database down: %+v", resultWhileDown)
 		}
 		pg.Start()
@@ -188,9 +204,11 @@ func TestIdempotencyKeyOfBatchLineIsHonoredAcrossNodes(t *testing.T) {
 		submitLines := func(n *appliancetest.Node, ttlSeconds int, keys ...string) (ids []string) {
 			var batch strings.Builder
 			for _, key := range keys {
-				fmt.Fprintf(&batch, `{"idempotency_key":%q,"channel":"archive","body":"b","ttl_seconds":%d}`+"\n", key, ttlSeconds)
+				fmt.Fprintf(&batch, `{"idempotency_key":%q,"channel":"archive","body":"b","ttl_seconds":%d}`+"\n",
+					key, ttlSeconds)
 			}
-			_, text := n.Request(http.MethodPost, "/v1/messages/batch", batch.String(), "Content-Type", "application/x-ndjson")
+			_, text := n.Request(http.MethodPost, "/v1/messages/batch", batch.String(), "Content-Type",
+				"application/x-ndjson")
 			for line := range strings.Lines(text) {
 				var result appliancetest.ResponseBody
 				if err := json.Unmarshal([]byte(line), &result); err != nil || result.ID == "" {

@@ -75,7 +75,9 @@ func TestListIncludesJustAcceptedMessage(t *testing.T) {
 		// Wait until the store is up.
 		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored")
 		for range 3 {
-			for _, fields := range []map[string]any{{"channel": "archive", "body": "b"}, {"channel": "webhook", "to": blockingURL, "body": "b"}} {
+			for _, fields := range []map[string]any{
+				{"channel": "archive", "body": "b"}, {"channel": "webhook", "to": blockingURL, "body": "b"},
+			} {
 				if id := n.MustSubmit(fields); fetchMessageJSONByID(t, n, url.Values{"limit": {"100"}})[id] == "" {
 					t.Errorf("%v is not in the list", fields)
 				}
@@ -93,7 +95,8 @@ func TestListShowsCurrentStatus(t *testing.T) {
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		options = append(options, appliancetest.WithWebhooks, withLongTimeouts)
 		n := appliancetest.Start(t, options...)
-		r, template := appliancetest.NewWebhookReceiver(t), map[string]any{"channel": "webhook", "body": "b", "client_ref": "r"}
+		r, template := appliancetest.NewWebhookReceiver(t),
+			map[string]any{"channel": "webhook", "body": "b", "client_ref": "r"}
 		slowReceiver, release := startBlockingReceiver(t)
 		// Use a second receiver host, so that two blocked requests can be in flight at once.
 		// Forebay sends only one request at a time to a host that it has not contacted before.
@@ -124,8 +127,11 @@ func TestListShowsCurrentStatus(t *testing.T) {
 		}
 		for _, limit := range []string{"1", "100"} {
 			byStatus := map[string]string{}
-			for _, status := range []string{"accepted", "queued", "scheduled", "sending", "sent", "delivered", "failed"} {
-				for id := range fetchMessageJSONByID(t, n, url.Values{"status": {status}, "client_ref": {"r"}, "limit": {limit}}) {
+			for _, status := range []string{
+				"accepted", "queued", "scheduled", "sending", "sent", "delivered", "failed",
+			} {
+				for id := range fetchMessageJSONByID(t, n,
+					url.Values{"status": {status}, "client_ref": {"r"}, "limit": {limit}}) {
 					byStatus[id] += status
 				}
 			}
@@ -154,7 +160,8 @@ func TestListShowsCurrentStatus(t *testing.T) {
 // With a shared database, every node lists the current status of every other node's messages.
 func TestEveryNodeListsCurrentStatusOfOtherNodesMessages(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, withLongTimeouts, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, withLongTimeouts,
+			appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
 		blockingReceiver, _ := startBlockingReceiver(t)
 		r := appliancetest.NewWebhookReceiver(t)
 		r.FailNext("/x", 1000)
@@ -194,17 +201,21 @@ func TestEveryNodeListsCurrentStatusOfOtherNodesMessages(t *testing.T) {
 		must(t, "force the receiver's breaker open", err)
 		largeBody := strings.Repeat("x", 200<<10)
 		for range 90 {
-			c.Nodes[1].MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/x", "body": largeBody, "client_ref": "large"})
+			c.Nodes[1].MustSubmit(map[string]any{
+				"channel": "webhook", "to": r.URL + "/x", "body": largeBody, "client_ref": "large",
+			})
 		}
-		appliancetest.Eventually(t, time.Minute, "another node lists the messages with their hold reasons", func() bool {
-			heldCount := 0
-			for _, text := range fetchMessageJSONByID(t, c.Nodes[2], url.Values{"client_ref": {"large"}, "status": {"queued"}, "limit": {"100"}}) {
-				if strings.Contains(text, `"hold_reason":`) {
-					heldCount++
+		appliancetest.Eventually(t, time.Minute, "another node lists the messages with their hold reasons",
+			func() bool {
+				heldCount := 0
+				for _, text := range fetchMessageJSONByID(t, c.Nodes[2],
+					url.Values{"client_ref": {"large"}, "status": {"queued"}, "limit": {"100"}}) {
+					if strings.Contains(text, `"hold_reason":`) {
+						heldCount++
+					}
 				}
-			}
-			return heldCount == 90
-		})
+				return heldCount == 90
+			})
 	})
 }
 

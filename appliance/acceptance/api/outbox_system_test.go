@@ -38,7 +38,9 @@ import (
 func newMultiProcessOutboxApp(t *testing.T) *multiProcessOutboxApp {
 	schema, err := exec.Command(appliancetest.BinaryPath(t), "outbox", "--print-schema").Output()
 	must(t, "print the schema", err)
-	a := &multiProcessOutboxApp{OutboxApp: acceptance.NewOutboxApp(t, string(schema), acceptance.WithCapture), secretsDir: t.TempDir()}
+	a := &multiProcessOutboxApp{
+		OutboxApp: acceptance.NewOutboxApp(t, string(schema), acceptance.WithCapture), secretsDir: t.TempDir(),
+	}
 	a.writeSecret("database.url", a.DatabaseURL)
 	a.writeSecret("api.key", a.APIKey)
 	return a
@@ -212,7 +214,8 @@ func TestOutboxSplitsBatchesThatProxyRejects(t *testing.T) {
 	t.Parallel()
 	a := newMultiProcessOutboxApp(t)
 	address := freeport.Address(t)
-	nginxConfig := fmt.Sprintf("server { listen %s; client_max_body_size 4k; location / { proxy_pass %s; } }", address, a.Node.URL)
+	nginxConfig := fmt.Sprintf("server { listen %s; client_max_body_size 4k; location / { proxy_pass %s; } }",
+		address, a.Node.URL)
 	proxyURL := proxytest.StartNginx(t, address, nginxConfig)
 	a.InsertMessages("", "order-", 400)
 	oversizedRows := []struct{ predecessor, bodyBytes int }{{0, 5000}, {70, 100_000}, {71, 5000}, {200, 2_000_000}}

@@ -238,13 +238,15 @@ func TestOutboxPostsBatchesThatMatchSingleMessages(t *testing.T) {
 			t.Errorf("302 rows took %d requests", n)
 		}
 		for id, message := range messagesByID {
-			if status, response := a.Node.Submit(message, "Idempotency-Key", strconv.Quote(id)); status != http.StatusAccepted {
+			if status, response := a.Node.Submit(message, "Idempotency-Key",
+				strconv.Quote(id)); status != http.StatusAccepted {
 				t.Errorf("%s as a single message: got %d %+v", id, status, response)
 			}
 		}
 		messages := a.StopAndReadMessages()
 		if len(messages) != 302 || messages[100].Body != `{ "a" : 1.0 }` || messages[201].Body != multilinePayload {
-			t.Errorf("got %d messages, want 302; the payloads are %q and %q", len(messages), messages[100].Body, messages[201].Body)
+			t.Errorf("got %d messages, want 302; the payloads are %q and %q",
+				len(messages), messages[100].Body, messages[201].Body)
 		}
 	})
 }
@@ -391,7 +393,9 @@ func TestOutboxSubmitsRowsThatFailOnlyInBatches(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-				a := acceptance.NewOutboxApp(t, outbox.SchemaSQL, func(c *config.Config) { c.HTTP.MaxBodyBytes = maxBodyBytes })
+				a := acceptance.NewOutboxApp(t, outbox.SchemaSQL, func(c *config.Config) {
+					c.HTTP.MaxBodyBytes = maxBodyBytes
+				})
 				a.InsertMessages("", "order-", 60)
 				a.Exec(`UPDATE forebay_outbox SET message = (rpad(rtrim(message::text, '}'), $1) || '}')::json
 					WHERE id = 'order-60'`, maxBodyBytes-1)
@@ -447,8 +451,12 @@ func TestOutboxCountsTTLFromRowCreation(t *testing.T) {
 		a.Exec(`CREATE FUNCTION public.clock_timestamp() RETURNS timestamptz
 			LANGUAGE sql AS $$ SELECT virtual.now() + interval '1 day' $$`)
 		for id, age := range map[string]string{"stale": "3 hours", "recent-1": "100 s", "recent-2": "100 s"} {
-			a.Exec(`INSERT INTO forebay_outbox (id, created_at, message) VALUES ($1, public.clock_timestamp() - $2::interval,
-				'{"channel": "webhook", "type": "code", "body": "4711", "ttl_seconds": 300}')`, id, age)
+			a.Exec(
+				`INSERT INTO forebay_outbox (id, created_at, message) VALUES ($1, public.clock_timestamp() - $2::interval,
+				'{"channel": "webhook", "type": "code", "body": "4711", "ttl_seconds": 300}')`,
+				id,
+				age,
+			)
 		}
 		wantExpiry := time.Now().Add(200 * time.Second)
 		var responseLost atomic.Bool
@@ -462,7 +470,8 @@ func TestOutboxCountsTTLFromRowCreation(t *testing.T) {
 			proxy.ServeHTTP(w, r)
 		})).URL)
 		a.AwaitNoRows("problem IS NULL")
-		if text, n := a.ReadProblemColumn("stale"), a.CountRows("forebay_outbox"); n != 1 || !strings.Contains(text, "10800 seconds") {
+		if text, n := a.ReadProblemColumn("stale"), a.CountRows("forebay_outbox"); n != 1 ||
+			!strings.Contains(text, "10800 seconds") {
 			t.Errorf("%d rows remain, want only the stale row, whose problem is %q", n, text)
 		}
 		appliancetest.WaitUntilDrained(t, a.Node.Admin)
@@ -540,7 +549,8 @@ func TestOutboxExitsIfRowsAreHiddenOrCannotBeDeleted(t *testing.T) {
 			{"", "restricts SELECT, UPDATE, DELETE for the role poller; run " + strings.TrimSuffix(allowAll, ";")},
 			{policy + "TO forebay USING (true)", "restricts SELECT, UPDATE, DELETE"},
 			{policy + "USING (account = current_setting('app.tenant', true))", "restricts SELECT, UPDATE, DELETE"},
-			{policy + "FOR SELECT USING (true); CREATE POLICY u ON forebay_outbox FOR UPDATE USING (true)", "restricts DELETE for"},
+			{policy + "FOR SELECT USING (true); CREATE POLICY u ON forebay_outbox FOR UPDATE USING (true)",
+				"restricts DELETE for"},
 			{allowAll + policy + "AS RESTRICTIVE FOR DELETE USING (false)", "restricts DELETE for"},
 			{policy + "USING (account = current_setting('app.tenant'))", "restricts SELECT, UPDATE, DELETE"},
 			{policy + "USING (account IS NULL)", "restricts SELECT, UPDATE, DELETE"},
@@ -554,14 +564,17 @@ func TestOutboxExitsIfRowsAreHiddenOrCannotBeDeleted(t *testing.T) {
 			{policy + "TO pollers USING (true)", ""},
 			{policy + "USING (true)", ""},
 			{allowAll + `CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
-				CREATE TRIGGER keep BEFORE DELETE ON forebay_outbox FOR EACH ROW EXECUTE FUNCTION skip()`, "only 0 of 1 rows"},
+				CREATE TRIGGER keep BEFORE DELETE ON forebay_outbox FOR EACH ROW EXECUTE FUNCTION skip()`,
+				"only 0 of 1 rows"},
 		} {
-			a.Exec("DROP TABLE forebay_outbox;" + outbox.SchemaSQL + `GRANT SELECT, UPDATE, DELETE ON forebay_outbox TO pollers;
+			a.Exec("DROP TABLE forebay_outbox;" + outbox.SchemaSQL +
+				`GRANT SELECT, UPDATE, DELETE ON forebay_outbox TO pollers;
 				ALTER TABLE forebay_outbox ENABLE ROW LEVEL SECURITY;` + c.sql)
 			a.InsertMessages("", fmt.Sprint(i, "-"), 1)
 			err := a.RunPollerFor(2*time.Second, a.Node.URL)
 			rowCount := a.CountRows("forebay_outbox")
-			if c.wantError == "" && (err != nil || rowCount != 0) || c.wantError != "" && !strings.Contains(fmt.Sprint(err), c.wantError) {
+			if c.wantError == "" && (err != nil || rowCount != 0) ||
+				c.wantError != "" && !strings.Contains(fmt.Sprint(err), c.wantError) {
 				t.Errorf("%s: got the error %v and %d rows, want the error %q", c.sql, err, rowCount, c.wantError)
 			}
 		}
@@ -594,8 +607,9 @@ func TestOutboxExitsOnlyIfAPIURLIsPermanentlyUnusable(t *testing.T) {
 			a.Node.URL + "/v1": "404 Not Found",
 			a.Node.OpsURL:      "--url",
 			tlsURL:             "certificate",
-			strings.Replace(tlsURL, "https:", "http:", 1):                                      "400 Bad Request",
-			strings.Replace(respondWith(200), "http:", "https:", 1):                            "HTTP response to HTTPS client",
+			strings.Replace(tlsURL, "https:", "http:", 1): "400 Bad Request",
+			strings.Replace(respondWith(200), "http:", "https:",
+				1): "HTTP response to HTTPS client",
 			sim.NewServer(t, http.RedirectHandler("https://a.example/", http.StatusFound)).URL: "https://a.example/",
 			"http://typo.invalid": "no such host",
 			respondWith(200):      "200 OK",

@@ -80,7 +80,8 @@ type multiTenantFixture struct {
 }
 
 func newMultiTenantFixture(t *testing.T, options ...appliancetest.Option) *multiTenantFixture {
-	s := &multiTenantFixture{t: t, secrets: map[string]string{}, receiverNames: map[string]string{}, arrivalCounts: map[string]map[string]int{},
+	s := &multiTenantFixture{t: t, secrets: map[string]string{}, receiverNames: map[string]string{},
+		arrivalCounts:              map[string]map[string]int{},
 		expectedReceiversByEventID: map[string][]string{}, customerByEventID: map[string]string{}}
 	s.receiverServer = sim.NewServer(t, s)
 	s.inOutage.Store(true)
@@ -89,7 +90,8 @@ func newMultiTenantFixture(t *testing.T, options ...appliancetest.Option) *multi
 		c.RateLimiting.Enabled, c.Delivery.MaxDelay = false, time.Second
 	})...)
 	s.url, s.client = s.node.URL, sim.Client(t)
-	key, err := s.node.Admin.CreateKey(t.Context(), "", cluster.CreateKeyRequest{IsPlatformKey: true, AccountPrefix: "customer-"})
+	key, err := s.node.Admin.CreateKey(t.Context(), "",
+		cluster.CreateKeyRequest{IsPlatformKey: true, AccountPrefix: "customer-"})
 	must(t, "create the platform key", err)
 	s.apiKey = key.Secret
 	return s
@@ -108,7 +110,8 @@ func (s *multiTenantFixture) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	// secret is enough.
 	for otherName, secret := range s.secrets {
 		if otherName != name {
-			if otherVerifier, secretErr := standardwebhooks.NewWebhook(secret); secretErr != nil || otherVerifier.Verify(body, r.Header) == nil {
+			if otherVerifier, secretErr := standardwebhooks.NewWebhook(secret); secretErr != nil ||
+				otherVerifier.Verify(body, r.Header) == nil {
 				s.t.Errorf("the secret of %s verifies a webhook for %s (%v)", otherName, name, secretErr)
 			}
 			break
@@ -135,7 +138,9 @@ func (s *multiTenantFixture) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // requestWithRetry sends a request on behalf of a customer and returns the status code. It retries
 // until the response shows whether the request succeeded, so the caller does not notice a restart
 // of the node.
-func (s *multiTenantFixture) requestWithRetry(customer, method, path, idempotencyKey, body string, responseDst any) int {
+func (s *multiTenantFixture) requestWithRetry(
+	customer, method, path, idempotencyKey, body string, responseDst any,
+) int {
 	// Pause before each request to spread a customer's requests over time. The test then has time
 	// to kill nodes between those requests.
 	const pause = 20 * time.Millisecond
@@ -143,7 +148,8 @@ func (s *multiTenantFixture) requestWithRetry(customer, method, path, idempotenc
 		time.Sleep(pause)
 		req, err := http.NewRequest(method, s.url+path, strings.NewReader(body))
 		must(s.t, "make a request", err)
-		for name, value := range map[string]string{"Authorization": "Bearer " + s.apiKey, "Content-Type": "application/json",
+		for name, value := range map[string]string{"Authorization": "Bearer " + s.apiKey,
+			"Content-Type":    "application/json",
 			"Forebay-Account": customer, "Forebay-Plan": "premium", "Idempotency-Key": idempotencyKey} {
 			if value != "" {
 				req.Header.Set(name, value)
@@ -180,9 +186,14 @@ type customerEndpoint struct {
 // URL.
 func (s *multiTenantFixture) addEndpoint(customer string, endpointNumber int) customerEndpoint {
 	eventTypes := []string{"*", "invoice.*", "user.created", "invoice.paid"}
-	e := customerEndpoint{receiverName: fmt.Sprint(customer, "/", endpointNumber), subscribesToEvent: eventTypes[endpointNumber%4] != "user.created"}
-	url := s.receiverServer.URL + "/" + e.receiverName + map[bool]string{true: "/dead", false: "/up"}[endpointNumber%5 == 1]
-	if status := s.requestWithRetry(customer, "POST", "/v1/endpoints", "", fmt.Sprintf(`{"url":%q,"types":[%q]}`, url, eventTypes[endpointNumber%4]), &e); status >= 300 {
+	e := customerEndpoint{
+		receiverName:      fmt.Sprint(customer, "/", endpointNumber),
+		subscribesToEvent: eventTypes[endpointNumber%4] != "user.created",
+	}
+	url := s.receiverServer.URL + "/" + e.receiverName +
+		map[bool]string{true: "/dead", false: "/up"}[endpointNumber%5 == 1]
+	if status := s.requestWithRetry(customer, "POST", "/v1/endpoints", "",
+		fmt.Sprintf(`{"url":%q,"types":[%q]}`, url, eventTypes[endpointNumber%4]), &e); status >= 300 {
 		var list struct{ Data []customerEndpoint }
 		s.requestWithRetry(customer, "GET", "/v1/endpoints", "", "", &list)
 		index := slices.IndexFunc(list.Data, func(e customerEndpoint) bool { return e.URL == url })
@@ -206,7 +217,8 @@ func (s *multiTenantFixture) runCustomer(i int) {
 	var endpoints []customerEndpoint
 	send := func(idempotencyKey string) {
 		var event appliancetest.ResponseBody
-		s.requestWithRetry(name, "POST", "/v1/messages", idempotencyKey, `{"channel":"webhook","type":"invoice.paid","payload":{ "of":"`+name+`" }}`, &event)
+		s.requestWithRetry(name, "POST", "/v1/messages", idempotencyKey,
+			`{"channel":"webhook","type":"invoice.paid","payload":{ "of":"`+name+`" }}`, &event)
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		s.customerByEventID[event.ID], s.expectedReceiversByEventID[event.ID] = name, []string{}
@@ -221,7 +233,8 @@ func (s *multiTenantFixture) runCustomer(i int) {
 		send(fmt.Sprint("with ", n))
 	}
 	firstEndpoint, lastEndpoint := &endpoints[0], &endpoints[len(endpoints)-1]
-	s.requestWithRetry(name, "PATCH", "/v1/endpoints/"+lastEndpoint.ID, "", fmt.Sprintf(`{"url":"%s/%s/moved"}`, s.receiverServer.URL, lastEndpoint.receiverName), nil)
+	s.requestWithRetry(name, "PATCH", "/v1/endpoints/"+lastEndpoint.ID, "",
+		fmt.Sprintf(`{"url":"%s/%s/moved"}`, s.receiverServer.URL, lastEndpoint.receiverName), nil)
 	send("moved")
 	s.requestWithRetry(name, "PATCH", "/v1/endpoints/"+firstEndpoint.ID, "", `{"types":["user.created"]}`, nil)
 	firstEndpoint.subscribesToEvent = false
@@ -241,7 +254,8 @@ func (s *multiTenantFixture) checkDeliveries(maxDuplicates int) {
 		appliancetest.Eventually(s.t, 3*time.Minute, "the deliveries of "+id, func() bool {
 			event = httpapi.MessageView{}
 			s.requestWithRetry(s.customerByEventID[id], "GET", "/v1/messages/"+id, "", "", &event)
-			return event.Status == "stored" && !slices.ContainsFunc(event.Deliveries, func(d httpapi.DeliveryView) bool { return !d.Final })
+			return event.Status == "stored" &&
+				!slices.ContainsFunc(event.Deliveries, func(d httpapi.DeliveryView) bool { return !d.Final })
 		})
 		var listedReceivers []string
 		for _, d := range event.Deliveries {
@@ -259,11 +273,14 @@ func (s *multiTenantFixture) checkDeliveries(maxDuplicates int) {
 		slices.Sort(listedReceivers)
 		slices.Sort(want)
 		if !slices.Equal(listedReceivers, want) || !slices.Equal(got, want) {
-			s.t.Errorf("%s of %s: listed deliveries %v, received by %v, want %v", id, s.customerByEventID[id], listedReceivers, got, want)
+			s.t.Errorf("%s of %s: listed deliveries %v, received by %v, want %v",
+				id, s.customerByEventID[id], listedReceivers, got, want)
 		}
 	}
 	if len(s.arrivalCounts) > len(s.expectedReceiversByEventID) || duplicates > maxDuplicates {
-		s.t.Errorf("%d events arrived of %d, with %d duplicate deliveries", len(s.arrivalCounts), len(s.expectedReceiversByEventID), duplicates)
+		s.t.Errorf("%d events arrived of %d, with %d duplicate deliveries",
+			len(s.arrivalCounts), len(s.expectedReceiversByEventID), duplicates)
 	}
-	s.t.Logf("%d events to %d endpoints, %d duplicate deliveries", len(s.expectedReceiversByEventID), len(s.receiverNames), duplicates)
+	s.t.Logf("%d events to %d endpoints, %d duplicate deliveries",
+		len(s.expectedReceiversByEventID), len(s.receiverNames), duplicates)
 }

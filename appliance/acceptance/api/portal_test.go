@@ -26,7 +26,8 @@ import (
 // portalRoutes are the routes that a portal link's API key may call without restriction. GET
 // /v1/messages is not listed, because the portal uses that route only with an endpoint filter.
 var portalRoutes = []string{"GET /v1/event-types", "GET /v1/endpoints", "POST /v1/endpoints", "GET /v1/endpoints/{id}",
-	"PATCH /v1/endpoints/{id}", "DELETE /v1/endpoints/{id}", "GET /v1/endpoints/{id}/secret", "POST /v1/endpoints/{id}/secret/rotate",
+	"PATCH /v1/endpoints/{id}", "DELETE /v1/endpoints/{id}", "GET /v1/endpoints/{id}/secret",
+	"POST /v1/endpoints/{id}/secret/rotate",
 	"POST /v1/endpoints/{id}/enable", "POST /v1/endpoints/{id}/disable", "POST /v1/endpoints/{id}/test",
 	"POST /v1/endpoints/{id}/resend", "GET /v1/endpoints/{id}/deliveries/{message}"}
 
@@ -45,17 +46,20 @@ func TestPortalKeyIsRejectedOnOtherRoutes(t *testing.T) {
 		for _, op := range acceptance.DocumentedRoutes(t, n) {
 			status, text := callRoute(t, n, op, link, id)
 			usedByPortal := slices.Contains(portalRoutes, op.Method+" "+op.Path)
-			if op.Scope != "" && usedByPortal == (status == http.StatusForbidden) || usedByPortal && status == http.StatusUnauthorized {
+			if op.Scope != "" && usedByPortal == (status == http.StatusForbidden) ||
+				usedByPortal && status == http.StatusUnauthorized {
 				t.Errorf("%s %s, used by the portal: %v: got %d %s", op.Method, op.Path, usedByPortal, status, text)
 			}
 		}
 		for name, value := range map[string]string{"Forebay-Account": "acme", "Forebay-Plan": "enterprise"} {
-			if status, text := n.Request(http.MethodGet, "/v1/endpoints", "", append(header, name, value)...); status != http.StatusForbidden {
+			if status, text := n.Request(http.MethodGet, "/v1/endpoints", "",
+				append(header, name, value)...); status != http.StatusForbidden {
 				t.Errorf("with %s: got %d %s", name, status, text)
 			}
 		}
 
-		_, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.RoleAdmin})
+		_, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens",
+			account.Operator{Name: "a", Role: admin.RoleAdmin})
 		must(t, "create a token, without which all admin requests are rejected", err)
 		opsPortNode := &appliancetest.Node{URL: n.OpsURL + "/admin/v1", Client: n.Client}
 		for _, operation := range slices.DeleteFunc(appliance.Operations(), admin.Operation.IsCallableOnlyByNodes) {
@@ -111,7 +115,9 @@ func TestPortalUserReachesOnlyPublicHosts(t *testing.T) {
 		}
 		localhostURL := strings.Replace(internalServer.URL, "127.0.0.1", "localhost", 1)
 		id, _ := n.AddEndpoint(localhostURL)
-		for endpointURL, wantErrorText := range map[string]string{internalServer.URL: "public host", "http://example.org/": "https"} {
+		for endpointURL, wantErrorText := range map[string]string{
+			internalServer.URL: "public host", "http://example.org/": "https",
+		} {
 			request("POST", "/v1/endpoints", `{"url":"`+endpointURL+`"}`, 422, wantErrorText)
 			request("PATCH", "/v1/endpoints/"+id, `{"url":"`+endpointURL+`"}`, 422, wantErrorText)
 		}
@@ -124,7 +130,8 @@ func TestPortalUserReachesOnlyPublicHosts(t *testing.T) {
 		request("POST", "/v1/endpoints/"+id+"/disable", "", 200, "")
 		n.WaitForStatus(messageID, "failed")
 		request("POST", "/v1/messages/"+messageID+"/resend", `{"endpoint":"`+internalServer.URL+`"}`, 403, "#/endpoint")
-		acceptance.APICaller{T: t, Node: n}.Expect(422, "POST /v1/messages/"+messageID+"/resend", `{"endpoint":"`+internalServer.URL+`"}`)
+		acceptance.APICaller{T: t, Node: n}.Expect(422, "POST /v1/messages/"+messageID+"/resend",
+			`{"endpoint":"`+internalServer.URL+`"}`)
 		if got := connections.Load(); got > 0 {
 			t.Errorf("the internal service got %d connections, want 0", got)
 		}
@@ -174,15 +181,21 @@ portal:
 		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied {
 			t.Fatalf("reload: %+v", r)
 		}
-		checkContains("/portal/", "frame-ancestors https://app.example.org *.example.net;", "Tom &amp; &lt;Jerry&gt;", `<img src="logo"`)
+		checkContains("/portal/", "frame-ancestors https://app.example.org *.example.net;", "Tom &amp; &lt;Jerry&gt;",
+			`<img src="logo"`)
 		checkContains("/portal/theme.css", "--brand: #ffd60a; --brand-text: #000000")
 		checkContains("/portal/logo", "<svg/>", "sandbox")
-		checkContains("/v1/event-types", `"example":{"total":12.50,"id":"47","at":"2026-11-23","lines":[true,null,"ä\n"]}}`, `{"as":"text"}},{"name":"bare"}]`)
-		if link, _ := acceptance.CreatePortalLink(t, n); !strings.HasPrefix(link.URL, "https://hooks.example.org/below/portal/#fb_link_") {
+		checkContains("/v1/event-types",
+			`"example":{"total":12.50,"id":"47","at":"2026-11-23","lines":[true,null,"ä\n"]}}`,
+			`{"as":"text"}},{"name":"bare"}]`)
+		if link, _ := acceptance.CreatePortalLink(t, n); !strings.HasPrefix(link.URL,
+			"https://hooks.example.org/below/portal/#fb_link_") {
 			t.Errorf("the link is %s", link.URL)
 		}
-		for _, invalidSetting := range []string{`color: red`, `logo_file: /nowhere/logo.png`, `logo_file: /etc/passwd`, `frame_ancestors: ["a; script-src *"]`,
-			`event_types: [{name: "a b"}]`, `event_types: [{name: a}, {name: a}]`, `event_types: [{nane: a}]`, `event_types: [a]`,
+		for _, invalidSetting := range []string{`color: red`, `logo_file: /nowhere/logo.png`, `logo_file: /etc/passwd`,
+			`frame_ancestors: ["a; script-src *"]`,
+			`event_types: [{name: "a b"}]`, `event_types: [{name: a}, {name: a}]`, `event_types: [{nane: a}]`,
+			`event_types: [a]`,
 			`event_types: [{name: a, example: text}]`, `event_types: [{name: a, example: &x [*x]}]`} {
 			f.Write("portal: {" + invalidSetting + "}\n")
 			if r := n.ReloadConfig(); r.Outcome != reload.OutcomeRejected {

@@ -38,7 +38,8 @@ func TestFullClusterRejectsEndpointsAndAcceptsMessages(t *testing.T) {
 		createUntilRejected := func(customer string, want int) {
 			t.Helper()
 			for range 100 {
-				body := fmt.Sprintf(`{"url":"%s/%d","headers":{%s}}`, s.receiverServer.URL, len(created), strings.Join(headers, ","))
+				body := fmt.Sprintf(`{"url":"%s/%d","headers":{%s}}`,
+					s.receiverServer.URL, len(created), strings.Join(headers, ","))
 				status, e := request(customer, "POST", "/v1/endpoints", body)
 				if status == want {
 					return
@@ -55,9 +56,12 @@ func TestFullClusterRejectsEndpointsAndAcceptsMessages(t *testing.T) {
 
 		s.node = s.node.Restart()
 		createUntilRejected("customer-2", http.StatusInsufficientStorage)
-		appliancetest.Eventually(t, time.Minute, "the alert fires", func() bool { return acceptance.IsAlertFiring(s.node.Admin, "cluster_full") })
+		appliancetest.Eventually(t, time.Minute, "the alert fires", func() bool {
+			return acceptance.IsAlertFiring(s.node.Admin, "cluster_full")
+		})
 		for _, customer := range []string{"customer-1", "customer-new"} {
-			if status, _ := request(customer, "POST", "/v1/messages", `{"channel":"archive","body":"x"}`); status != http.StatusAccepted {
+			if status, _ := request(customer, "POST", "/v1/messages",
+				`{"channel":"archive","body":"x"}`); status != http.StatusAccepted {
 				t.Errorf("a message of %s: got %d, want 202", customer, status)
 			}
 		}
@@ -75,6 +79,8 @@ func TestFullClusterRejectsEndpointsAndAcceptsMessages(t *testing.T) {
 				t.Errorf("delete an endpoint: got %d, want 204", status)
 			}
 		}
-		appliancetest.Eventually(t, 5*time.Minute, "the alert clears", func() bool { return !acceptance.IsAlertFiring(s.node.Admin, "cluster_full") })
+		appliancetest.Eventually(t, 5*time.Minute, "the alert clears", func() bool {
+			return !acceptance.IsAlertFiring(s.node.Admin, "cluster_full")
+		})
 	})
 }

@@ -38,12 +38,14 @@ func requestsThatStoreData(bytesPerDay int) map[string]dataStoringRequest {
 			return strings.Repeat(message(i)+"\n", 3)
 		}},
 		"metadata": {"POST", "/v1/messages", json, func(int) string {
-			return fmt.Sprintf(`{"channel":"archive","body":"x","metadata":{%q:%q}}`, acceptance.RandomLowercase(64), acceptance.RandomLowercase(512))
+			return fmt.Sprintf(`{"channel":"archive","body":"x","metadata":{%q:%q}}`,
+				acceptance.RandomLowercase(64), acceptance.RandomLowercase(512))
 		}},
 		"lists": {"PUT", "/v1/suppressions", "text/csv", func(int) string {
 			var csvBody strings.Builder
 			for range bytesPerDay / 1000 {
-				fmt.Fprintf(&csvBody, "%s@%s.%s.example\n", acceptance.RandomLowercase(60), acceptance.RandomLowercase(60), acceptance.RandomLowercase(60))
+				fmt.Fprintf(&csvBody, "%s@%s.%s.example\n",
+					acceptance.RandomLowercase(60), acceptance.RandomLowercase(60), acceptance.RandomLowercase(60))
 			}
 			return csvBody.String()
 		}},
@@ -82,10 +84,12 @@ func TestNoAccountCanFillDisk(t *testing.T) {
 			endpoints, err := c.Endpoints(t.Context(), name)
 			must(t, "list endpoints", err)
 			for i := 0; !wasRejected; i++ {
-				path := strings.NewReplacer("ADDRESS", acceptance.RandomLowercase(60)+"@example.org", "ENDPOINT", endpoints[0].ID).Replace(w.path)
+				path := strings.NewReplacer("ADDRESS", acceptance.RandomLowercase(60)+"@example.org", "ENDPOINT",
+					endpoints[0].ID).Replace(w.path)
 				code, text := send(key, w.method, path, w.contentType, w.body(i))
 				switch {
-				case strings.Contains(text, `"violated-policies":["bytes"]`), code == http.StatusConflict && name == "keys":
+				case strings.Contains(text, `"violated-policies":["bytes"]`),
+					code == http.StatusConflict && name == "keys":
 					wasRejected = true
 					t.Logf("%s: %d requests, then %d", name, i, code)
 				case code >= 300 || i > bytesPerDay/1000:
@@ -93,14 +97,16 @@ func TestNoAccountCanFillDisk(t *testing.T) {
 				}
 			}
 			const criticalMessageJSON = `{"channel":"archive","priority":"critical","body":"x"}`
-			if code, text := send(n.APIKey, "POST", "/v1/messages", "application/json", criticalMessageJSON); code != http.StatusAccepted {
+			if code, text := send(n.APIKey, "POST", "/v1/messages", "application/json",
+				criticalMessageJSON); code != http.StatusAccepted {
 				t.Errorf("after all %s, another account gets %d %s", name, code, text)
 			}
 		}
 		appliancetest.WaitUntilDrained(t, c)
 		// Allow the data directory to grow by three times the storage quota. Stored data also takes
 		// space in the WAL and in files that are not yet compacted.
-		if growthBytes, maxGrowth := countNonzeroFileBytes(t, dir)-bytesBefore, int64(3*bytesPerDay*len(requestsThatStoreData(bytesPerDay))); growthBytes > maxGrowth {
+		if growthBytes, maxGrowth := countNonzeroFileBytes(t, dir)-bytesBefore,
+			int64(3*bytesPerDay*len(requestsThatStoreData(bytesPerDay))); growthBytes > maxGrowth {
 			t.Errorf("the data directory has grown by %d KiB, want at most %d", growthBytes>>10, maxGrowth>>10)
 		}
 	})

@@ -38,7 +38,8 @@ func TestMessageReachesTheStore(t *testing.T) {
 			})
 		}
 		verification, err := n.Admin.Verify(context.Background(), time.Time{})
-		if err != nil || verification.AcceptedCount != 2 || verification.MissingCount != 0 || verification.StoredCount != 2 {
+		if err != nil || verification.AcceptedCount != 2 || verification.MissingCount != 0 ||
+			verification.StoredCount != 2 {
 			t.Fatalf("%+v %v", verification, err)
 		}
 	})

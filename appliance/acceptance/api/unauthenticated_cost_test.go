@@ -116,7 +116,8 @@ func TestUnauthenticatedRequestsHaveFixedCost(t *testing.T) {
 		var targets []target
 		parameter := regexp.MustCompile(`\{\w+\}|[:*]\w+`)
 		for _, op := range acceptance.DocumentedRoutes(t, n) {
-			targets = append(targets, target{n.Addr().String(), op.Method, parameter.ReplaceAllString(op.Path, "invalid")})
+			targets = append(targets,
+				target{n.Addr().String(), op.Method, parameter.ReplaceAllString(op.Path, "invalid")})
 		}
 		for _, file := range []string{"", "logo", "theme.css", "assets/portal/status.js"} {
 			targets = append(targets, target{n.Addr().String(), http.MethodGet, "/portal/" + file})
@@ -137,9 +138,11 @@ func TestUnauthenticatedRequestsHaveFixedCost(t *testing.T) {
 			plainResponseBytes, _ := measureRequest(t, to.address, to.method, encode(hostileRequest{}))
 			for name, r := range requests {
 				responseBytes, allocatedBytes := measureRequest(t, to.address, to.method, encode(r))
-				maxAllocation := fixedAllocation + perHeaderByte*len(r.pathSuffix+r.headers) + perBodyByte*len(r.body) + perResponseByte*plainResponseBytes
+				maxAllocation := fixedAllocation + perHeaderByte*len(r.pathSuffix+r.headers) + perBodyByte*len(r.body) +
+					perResponseByte*plainResponseBytes
 				if responseBytes > plainResponseBytes+maxProblemBytes || allocatedBytes > maxAllocation {
-					t.Errorf("%s %s, %s: the response has %d bytes (plain: %d), and %d bytes were allocated (limit: %d)",
+					t.Errorf(
+						"%s %s, %s: the response has %d bytes (plain: %d), and %d bytes were allocated (limit: %d)",
 						to.method, to.path, name, responseBytes, plainResponseBytes, allocatedBytes, maxAllocation)
 				}
 			}

@@ -24,7 +24,8 @@ import (
 )
 
 func postSMSReply(n *appliancetest.Node, replyURL, text string) (status int) {
-	return acceptance.PostForm(n, replyURL, url.Values{"MessageSid": {"SM" + rand.Text()}, "From": {acceptance.Patient}, "Body": {text}})
+	return acceptance.PostForm(n, replyURL,
+		url.Values{"MessageSid": {"SM" + rand.Text()}, "From": {acceptance.Patient}, "Body": {text}})
 }
 
 func postToNumber(n *appliancetest.Node, appSecret, number, field, update string) (status int) {
@@ -35,7 +36,9 @@ func postToNumber(n *appliancetest.Node, appSecret, number, field, update string
 	return status
 }
 
-func forEachTenantProvider(t *testing.T, test func(t *testing.T, f *acceptance.TenantFixture, n *appliancetest.Node, provider string)) {
+func forEachTenantProvider(
+	t *testing.T, test func(t *testing.T, f *acceptance.TenantFixture, n *appliancetest.Node, provider string),
+) {
 	for _, provider := range []string{"wa", "sms"} {
 		t.Run(provider, func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
@@ -73,7 +76,8 @@ func TestRevokedTokenHoldsOnlyItsAccountsMessages(t *testing.T) {
 		time.Sleep(12 * time.Minute)
 		ann.WantNoAlerts()
 		metrics := n.ScrapeMetrics()
-		if got := strings.Count(metrics, `name="`+provider); got != seriesBefore || strings.Contains(metrics, provider+":") ||
+		if got := strings.Count(metrics, `name="`+provider); got != seriesBefore ||
+			strings.Contains(metrics, provider+":") ||
 			n.Metric(`forebay_breaker_state{name="`+provider+`"}`) != 0 {
 			t.Errorf("an account's breaker shows in the metrics: %d series, %d before", got, seriesBefore)
 		}
@@ -110,7 +114,8 @@ func TestAcceptedMessageKeepsItsProvider(t *testing.T) {
 		ann := f.AddTenant(n, "ann", provider, "plain", "ours")
 		fields := map[string]any{"channel": f.Providers[provider].Channel, "to": acceptance.Patient, "body": "Hello",
 			"send_at": time.Now().Add(time.Minute).Format(time.RFC3339)}
-		named := fmt.Sprintf(`{"channel":%q,"provider":%q,"to":%q,"body":"Hello"}`, fields["channel"], provider, acceptance.Patient)
+		named := fmt.Sprintf(`{"channel":%q,"provider":%q,"to":%q,"body":"Hello"}`,
+			fields["channel"], provider, acceptance.Patient)
 		if status, r := ann.Submit(named); status != http.StatusForbidden {
 			t.Errorf("naming a provider without settings: got %d %+v", status, r)
 		}
@@ -188,7 +193,8 @@ func TestOperatorIsAlertedIfProviderFailsForAllAccounts(t *testing.T) {
 					if provider == "sms" {
 						c.Set(provider, number)
 					} else {
-						acceptance.TenantClient{Node: &platform, Fixture: f, Name: ""}.Call("PUT", provider, `{"from":"`+number+`"}`, 200,
+						acceptance.TenantClient{Node: &platform, Fixture: f, Name: ""}.Call("PUT", provider,
+							`{"from":"`+number+`"}`, 200,
 							"Forebay-Account", c.Name)
 					}
 					f.Vendor.SetStatus("TOKEN-"+number, status)
@@ -241,7 +247,8 @@ func TestProviderSettingsAreValidated(t *testing.T) {
 			ann.Call("PUT", c.provider, c.body, c.status)
 		}
 		f.Vendor.SetStatus("TOKEN-5", http.StatusUnauthorized)
-		if _, text := ann.Request("PUT", "/v1/providers/wa", acceptance.TenantSettings("wa", "5")); !strings.Contains(text, "#/access_token") {
+		if _, text := ann.Request("PUT", "/v1/providers/wa",
+			acceptance.TenantSettings("wa", "5")); !strings.Contains(text, "#/access_token") {
 			t.Errorf("an invalid token got %s", text)
 		}
 		if v := ann.Call("GET", "sms", "", 200); v.From != "1" || v.Username != "AC1" {
@@ -372,7 +379,8 @@ func TestAccountIsToldOnceThatItsNumberFailsAndOnceThatItHasRecovered(t *testing
 				tenant.WaitForStatus(id, "sent")
 			}
 			for _, r := range f.Vendor.RequestsWith(token)[before:][:failures] {
-				acceptance.PostForm(c.Nodes[2], r.Reference, url.Values{"MessageStatus": {"undelivered"}, "ErrorCode": {"30034"}})
+				acceptance.PostForm(c.Nodes[2], r.Reference,
+					url.Values{"MessageStatus": {"undelivered"}, "ErrorCode": {"30034"}})
 			}
 		}
 		check := func(tenant acceptance.TenantClient, state string, failing, recovered int) {
@@ -382,7 +390,8 @@ func TestAccountIsToldOnceThatItsNumberFailsAndOnceThatItHasRecovered(t *testing
 				v := tenant.Through(n).Call("GET", "sms", "", 200)
 				if v.State != state || got != [2]int{failing, recovered} ||
 					state == "failing" && !strings.Contains(v.Error.Message, "30034") {
-					t.Fatalf("%s: got %+v and %v callbacks, want %s, %d and %d", tenant.Name, v, got, state, failing, recovered)
+					t.Fatalf("%s: got %+v and %v callbacks, want %s, %d and %d",
+						tenant.Name, v, got, state, failing, recovered)
 				}
 				tenant.Through(n).WantNoAlerts()
 			}
@@ -413,17 +422,21 @@ func TestAccountIsToldIfItsMessagesExpireAndTheStateSurvivesARestart(t *testing.
 		ann := f.AddTenant(n, "ann", "slow")
 		ann.Set("slow", "1")
 		for range 30 {
-			ann.MustSubmit(map[string]any{"channel": "http", "to": acceptance.Patient, "body": "Hello", "ttl_seconds": 1})
+			ann.MustSubmit(map[string]any{
+				"channel": "http", "to": acceptance.Patient, "body": "Hello", "ttl_seconds": 1,
+			})
 		}
 		time.Sleep(50 * time.Second)
 		must(t, "stop", n.Stop())
 		ann = ann.Through(appliancetest.StartWithConfig(t, n.StartupConfig()))
-		if v := ann.Call("GET", "slow", "", 200); v.State != "failing" || !strings.Contains(v.Error.Message, "expired") {
+		if v := ann.Call("GET", "slow", "", 200); v.State != "failing" ||
+			!strings.Contains(v.Error.Message, "expired") {
 			t.Errorf("got %+v with %+v", v, v.Error)
 		}
 		ann.Send("slow", 1)
 		time.Sleep(35 * time.Second)
-		if failing, recovered := ann.Callbacks("provider.failing"), ann.Callbacks("provider.recovered"); len(failing) != 1 || len(recovered) != 1 {
+		if failing, recovered := ann.Callbacks("provider.failing"),
+			ann.Callbacks("provider.recovered"); len(failing) != 1 || len(recovered) != 1 {
 			t.Errorf("got %q and %q, want one of each", failing, recovered)
 		}
 	})
@@ -496,16 +509,21 @@ func TestHostileTenantGetsNothingOfAnothersNumber(t *testing.T) {
 
 		// Replies go to the number's owner, whatever they quote.
 		postToNumber(hooks, acceptance.ReplySecret, "1", "messages", whatsAppText("in.1", "For ann", ""))
-		postToNumber(hooks, acceptance.ReplySecret, "1", "messages", whatsAppText("in.2", "Quotes eve", eveSent.ProviderID))
-		postToNumber(hooks, acceptance.ReplySecret, "6", "messages", whatsAppText("in.3", "Quotes ann", annSent.ProviderID))
+		postToNumber(hooks, acceptance.ReplySecret, "1", "messages",
+			whatsAppText("in.2", "Quotes eve", eveSent.ProviderID))
+		postToNumber(hooks, acceptance.ReplySecret, "6", "messages",
+			whatsAppText("in.3", "Quotes ann", annSent.ProviderID))
 		postToNumber(hooks, acceptance.ReplySecret, "7", "messages", whatsAppText("in.4", "For nobody", ""))
 		postSMSReply(hooks, annURL, "SMS for ann")
 		macOf := func(replyURL string) string { return replyURL[:len(replyURL)-len("ZXZl")] }
 		for name, status := range map[string]int{
-			"signed with her own app's secret": postToNumber(hooks, "eve", "1", "messages", whatsAppText("in.5", "Forged", "")),
-			"her MAC with another's name":      postSMSReply(hooks, macOf(eveURL)+annURL[len(macOf(annURL)):], "Forged"),
-			"her MAC without a name":           postSMSReply(hooks, macOf(eveURL), "Forged"),
-			"her token at another provider":    postSMSReply(hooks, strings.Replace(eveURL, "/sms/", "/plain/", 1), "Forged"),
+			"signed with her own app's secret": postToNumber(hooks, "eve", "1", "messages",
+				whatsAppText("in.5", "Forged", "")),
+			"her MAC with another's name": postSMSReply(hooks,
+				macOf(eveURL)+annURL[len(macOf(annURL)):], "Forged"),
+			"her MAC without a name": postSMSReply(hooks, macOf(eveURL), "Forged"),
+			"her token at another provider": postSMSReply(hooks,
+				strings.Replace(eveURL, "/sms/", "/plain/", 1), "Forged"),
 		} {
 			if status != http.StatusForbidden {
 				t.Errorf("a reply with %s got %d", name, status)
@@ -526,10 +544,12 @@ func TestHostileTenantGetsNothingOfAnothersNumber(t *testing.T) {
 		ann.WaitForStatus(ann.Send("sms", 1)[0], "suppressed")
 
 		// Reports: those about her number name another's message, or say that the token is revoked.
-		annReportURL, eveReportURL := f.Vendor.RequestsWith("TOKEN-11")[0].Reference, f.Vendor.RequestsWith("TOKEN-66")[0].Reference
+		annReportURL, eveReportURL := f.Vendor.RequestsWith("TOKEN-11")[0].Reference,
+			f.Vendor.RequestsWith("TOKEN-66")[0].Reference
 		idLength := len(acceptance.SMSPublicURL+"/hooks/http/sms/") + 21
 		failed := url.Values{"MessageSid": {"id.11.0"}, "MessageStatus": {"failed"}}
-		if status := acceptance.PostForm(hooks, annReportURL[:idLength]+eveReportURL[idLength:], failed); status != http.StatusForbidden {
+		if status := acceptance.PostForm(hooks, annReportURL[:idLength]+eveReportURL[idLength:],
+			failed); status != http.StatusForbidden {
 			t.Errorf("a report with her MAC and another's message ID got %d", status)
 		}
 		acceptance.PostForm(hooks, eveReportURL, failed)
@@ -552,8 +572,10 @@ func TestHostileTenantGetsNothingOfAnothersNumber(t *testing.T) {
 		postToNumber(hooks, acceptance.ReplySecret, "1", "statuses", annSent.WhatsAppStatus("delivered", 0))
 		ann.WaitForStatus(annWhatsApp, "delivered")
 		eve.Set("wa", "1")
-		postToNumber(hooks, acceptance.ReplySecret, "1", "messages", whatsAppText("in.6", "For the new owner", annSent.ProviderID))
-		if bodies := eve.WantReplies("Quotes ann", "STOP", "START", "For the new owner"); strings.Contains(fmt.Sprint(bodies), annWhatsApp) {
+		postToNumber(hooks, acceptance.ReplySecret, "1", "messages",
+			whatsAppText("in.6", "For the new owner", annSent.ProviderID))
+		if bodies := eve.WantReplies("Quotes ann", "STOP", "START",
+			"For the new owner"); strings.Contains(fmt.Sprint(bodies), annWhatsApp) {
 			t.Errorf("the new owner has learned of an old message: %q", bodies)
 		}
 		if got := eve.Set("sms", "67").ReplyURL; got != eveURL {
@@ -584,7 +606,8 @@ func TestNewTokenResumesMessagesOnEveryNode(t *testing.T) {
 		ids := slices.Concat(ann.Send("sms", 3), ann.Through(c.Nodes[2]).Send("sms", 3))
 		time.Sleep(3 * time.Minute)
 		idle := ann.Through(c.Nodes[3])
-		if v, notices := idle.Call("GET", "sms", "", 200), ann.Callbacks("provider.failing"); v.State != "failing" || len(notices) != 1 {
+		if v, notices := idle.Call("GET", "sms", "", 200), ann.Callbacks("provider.failing"); v.State != "failing" ||
+			len(notices) != 1 {
 			t.Errorf("got %+v and the callbacks %q, want failing and one callback", v, notices)
 		}
 		idle.Set("sms", "2")

@@ -43,6 +43,8 @@ func TestLockedTableOpensBreaker(t *testing.T) {
 	_, err = conn.Exec(t.Context(), "ROLLBACK")
 	must(t, "unlock the table", err)
 	n.WaitForStatus(id, "stored")
-	appliancetest.Eventually(t, time.Minute, "the breaker closes", func() bool { return acceptance.MustBreakerStatus(t, n, "database").State == "closed" })
+	appliancetest.Eventually(t, time.Minute, "the breaker closes", func() bool {
+		return acceptance.MustBreakerStatus(t, n, "database").State == "closed"
+	})
 	appliancetest.CheckNoMessagesMissing(t, n.Admin)
 }

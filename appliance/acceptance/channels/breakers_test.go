@@ -36,16 +36,22 @@ func TestDatabaseBreakerOpensAndRecovers(t *testing.T) {
 				return ledger.Count("202") > 20 && r.Checks["store"].Status == "ok"
 			})
 			pg.Kill()
-			appliancetest.Eventually(t, time.Minute, "the breaker opens", func() bool { return acceptance.MustBreakerStatus(t, n, "database").State == "open" })
+			appliancetest.Eventually(t, time.Minute, "the breaker opens", func() bool {
+				return acceptance.MustBreakerStatus(t, n, "database").State == "open"
+			})
 			status, r := acceptance.GetReadiness(t, n)
 			got := getBreakerReadiness(t, n)["database"].State
 			if status != http.StatusOK || r.Status != admin.StatusDegraded || got != "open" {
 				t.Errorf("/readyz: got %d %s and the breaker %q, want 200 degraded and open", status, r.Status, got)
 			}
 			acceptedBefore := ledger.Count("202")
-			appliancetest.Eventually(t, time.Minute, "messages are accepted meanwhile", func() bool { return ledger.Count("202") > acceptedBefore+50 })
+			appliancetest.Eventually(t, time.Minute, "messages are accepted meanwhile", func() bool {
+				return ledger.Count("202") > acceptedBefore+50
+			})
 			pg.Start()
-			appliancetest.Eventually(t, time.Minute, "the breaker closes", func() bool { return acceptance.MustBreakerStatus(t, n, "database").State == "closed" })
+			appliancetest.Eventually(t, time.Minute, "the breaker closes", func() bool {
+				return acceptance.MustBreakerStatus(t, n, "database").State == "closed"
+			})
 		})
 		must(t, "check the responses", acceptance.CheckOutcomes(ledger, "202"))
 		appliancetest.WaitUntilDrained(t, n.Admin)
@@ -64,14 +70,18 @@ func TestDatabaseBreakerOpensAndRecovers(t *testing.T) {
 // report that breaker as closed, although the Raft state still records it as open.
 func TestSwitchToEmbeddedStoreNeedsConfirmation(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		n := appliancetest.Start(t, appliancetest.WithPostgres("postgres://127.0.0.1:1/none"), func(c *config.Config) { c.CircuitBreaker.FailureThreshold = 1 })
+		n := appliancetest.Start(t, appliancetest.WithPostgres("postgres://127.0.0.1:1/none"), func(c *config.Config) {
+			c.CircuitBreaker.FailureThreshold = 1
+		})
 		id := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 		_, err := n.Admin.ForceBreaker(t.Context(), "database", "open")
 		must(t, "open the breaker", err)
 		must(t, "stop", n.Stop())
 		c := n.StartupConfig()
 		c.Database.URL = ""
-		if a, err := appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(1))}); err == nil || !strings.Contains(err.Error(), "Set database.url") {
+		if a, err := appliance.New(appliance.Options{
+			Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(1)),
+		}); err == nil || !strings.Contains(err.Error(), "Set database.url") {
 			if err == nil {
 				a.Close()
 			}
@@ -116,7 +126,8 @@ func TestForcedDatabaseBreakerSurvivesRestart(t *testing.T) {
 		must(t, "force the breaker open", err)
 		ledger := appliancetest.NewSubmissionLedger()
 		submit := func(ref string) {
-			if a := ledger.Submit(n.Target(), appliancetest.Submission{ClientRef: ref, Body: ref}); a.StatusCode != http.StatusAccepted {
+			if a := ledger.Submit(n.Target(),
+				appliancetest.Submission{ClientRef: ref, Body: ref}); a.StatusCode != http.StatusAccepted {
 				t.Fatalf("submit: %+v", a)
 			}
 		}
@@ -127,7 +138,8 @@ func TestForcedDatabaseBreakerSurvivesRestart(t *testing.T) {
 			t.Fatalf("after a restart: got %+v, want forced open, with the actor", b)
 		}
 		submit("held-2")
-		must(t, "look up the messages in the WAL", ledger.CheckMessageLookups(n.Target(), ledger.AckedRefsByID(), "accepted"))
+		must(t, "look up the messages in the WAL",
+			ledger.CheckMessageLookups(n.Target(), ledger.AckedRefsByID(), "accepted"))
 		_, err = n.Admin.ForceBreaker(t.Context(), "database", "auto")
 		must(t, "return the breaker to automatic control", err)
 		appliancetest.WaitUntilDrained(t, n.Admin)
@@ -146,7 +158,9 @@ func wantRequestCount(t *testing.T, stepName string, server *acceptance.FlakySer
 
 // waitForMessageView waits until the message satisfies condition. It polls the admin API, because
 // the public API does not respond on a node that has no leader.
-func waitForMessageView(t *testing.T, n *appliancetest.Node, id, description string, condition func(appliancetest.MessageView) bool) {
+func waitForMessageView(
+	t *testing.T, n *appliancetest.Node, id, description string, condition func(appliancetest.MessageView) bool,
+) {
 	t.Helper()
 	var v appliancetest.MessageView
 	defer func() {
@@ -208,7 +222,8 @@ func TestForcedBreakerBlocksDeliveryAcrossRestarts(t *testing.T) {
 func TestStartingNodeRespectsForcedBreaker(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		server := acceptance.NewFlakyServer(t)
-		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, acceptance.WithWhatsApp(t, acceptance.NewUnlimitedWhatsAppServer(t, 1, nil)))
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks,
+			acceptance.WithWhatsApp(t, acceptance.NewUnlimitedWhatsAppServer(t, 1, nil)))
 		node := c.Followers()[0]
 		// scheduleMessage submits a message that becomes due while the node is stopped.
 		var sendAt time.Time
@@ -228,16 +243,20 @@ func TestStartingNodeRespectsForcedBreaker(t *testing.T) {
 		time.Sleep(time.Until(sendAt))
 		c.Start(node)
 		c.Nodes[node].WaitForStore()
-		waitForMessageView(t, c.Nodes[node], first, "the breaker blocks a message that became due meanwhile", isBlockedByBreaker)
+		waitForMessageView(t, c.Nodes[node], first, "the breaker blocks a message that became due meanwhile",
+			isBlockedByBreaker)
 
-		secondWebhook, unblockedID := scheduleMessage(newWebhook()), scheduleMessage(acceptance.WhatsAppSubmission(acceptance.PhoneNumber(1)))
+		secondWebhook, unblockedID := scheduleMessage(newWebhook()),
+			scheduleMessage(acceptance.WhatsAppSubmission(acceptance.PhoneNumber(1)))
 		for _, n := range []uint16{1, 2, 3} {
 			c.Stop(n)
 		}
 		time.Sleep(time.Until(sendAt))
 		c.StartWithoutWaiting(node).WaitForStore()
-		waitForMessageView(t, c.Nodes[node], secondWebhook, "without a quorum the breaker blocks the message", isBlockedByBreaker)
-		waitForMessageView(t, c.Nodes[node], unblockedID, "without a quorum the node sends on another channel", func(v appliancetest.MessageView) bool { return v.Status == "sent" })
+		waitForMessageView(t, c.Nodes[node], secondWebhook, "without a quorum the breaker blocks the message",
+			isBlockedByBreaker)
+		waitForMessageView(t, c.Nodes[node], unblockedID, "without a quorum the node sends on another channel",
+			func(v appliancetest.MessageView) bool { return v.Status == "sent" })
 
 		for n := range uint16(3) {
 			if n+1 != node {

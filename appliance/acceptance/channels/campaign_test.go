@@ -66,7 +66,8 @@ func (v *smsVendors) countRequests() *atomic.Int64 {
 
 func useUnlimitedPlan(t *testing.T, n *appliancetest.Node) {
 	t.Helper()
-	_, err := admin.Call[any](t.Context(), n.Admin.Client, "PATCH /accounts/acme", map[string]any{"plan": "development"})
+	_, err := admin.Call[any](t.Context(), n.Admin.Client, "PATCH /accounts/acme",
+		map[string]any{"plan": "development"})
 	must(t, "change the plan", err)
 	time.Sleep(time.Second)
 }

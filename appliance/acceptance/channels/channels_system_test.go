@@ -32,12 +32,18 @@ func TestEmailIsDeliveredOnceThroughExim(t *testing.T) {
 	must(t, "read the certificate", err)
 	mailbox := fakes.NewIMAPServer(t, certificate)
 	passwordFile := filepath.Join(t.TempDir(), "password")
-	writePassword := func(text string) { must(t, "write the password", os.WriteFile(passwordFile, []byte(text+"\n"), 0o600)) }
+	writePassword := func(text string) {
+		must(t, "write the password", os.WriteFile(passwordFile, []byte(text+"\n"), 0o600))
+	}
 	writePassword("wrong")
-	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "SSL_CERT_FILE="+server.CertFile, "FOREBAY_RATE_LIMITING_ENABLED=false",
-		"FOREBAY_CHANNELS_EMAIL_ENABLED=true", "FOREBAY_CHANNELS_EMAIL_HOST=127.0.0.1", fmt.Sprint("FOREBAY_CHANNELS_EMAIL_PORT=", server.Port),
-		"FOREBAY_CHANNELS_EMAIL_USERNAME="+fakes.SMTPUser, "FOREBAY_CHANNELS_EMAIL_PASSWORD_FILE="+passwordFile, "FOREBAY_CHANNELS_EMAIL_FROM=Forebay <noreply@mail.example.org>",
-		"FOREBAY_CHANNELS_EMAIL_IMAP_ADDRESS="+mailbox.Address, "FOREBAY_CHANNELS_EMAIL_CONNECTIONS=2", "FOREBAY_DELIVERY_BASE_DELAY=50ms", "FOREBAY_DELIVERY_MAX_DELAY=200ms")
+	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "SSL_CERT_FILE="+server.CertFile,
+		"FOREBAY_RATE_LIMITING_ENABLED=false",
+		"FOREBAY_CHANNELS_EMAIL_ENABLED=true", "FOREBAY_CHANNELS_EMAIL_HOST=127.0.0.1",
+		fmt.Sprint("FOREBAY_CHANNELS_EMAIL_PORT=", server.Port),
+		"FOREBAY_CHANNELS_EMAIL_USERNAME="+fakes.SMTPUser, "FOREBAY_CHANNELS_EMAIL_PASSWORD_FILE="+passwordFile,
+		"FOREBAY_CHANNELS_EMAIL_FROM=Forebay <noreply@mail.example.org>",
+		"FOREBAY_CHANNELS_EMAIL_IMAP_ADDRESS="+mailbox.Address, "FOREBAY_CHANNELS_EMAIL_CONNECTIONS=2",
+		"FOREBAY_DELIVERY_BASE_DELAY=50ms", "FOREBAY_DELIVERY_MAX_DELAY=200ms")
 	n := p.AsNode()
 	sendEmail := func(to string, extraFields map[string]any) string {
 		fields := map[string]any{"channel": "email", "to": to, "subject": "Größe", "body": "Grüße\n.\nFrom x"}
@@ -47,13 +53,17 @@ func TestEmailIsDeliveredOnceThroughExim(t *testing.T) {
 		return n.MustSubmit(fields)
 	}
 	firstID := sendEmail("first@example.org", nil)
-	appliancetest.Eventually(t, time.Minute, "a rejected password stops the channel", func() bool { return n.GetMessage(firstID).HoldReason == "channel_stopped" })
+	appliancetest.Eventually(t, time.Minute, "a rejected password stops the channel", func() bool {
+		return n.GetMessage(firstID).HoldReason == "channel_stopped"
+	})
 	if v := n.GetMessage(firstID); len(v.Attempts) != 0 {
 		t.Errorf("a rejected password used up an attempt: %+v", v)
 	}
 	appliancetest.Eventually(t, time.Minute, "the status reports that the mailbox is unreadable", func() bool {
 		s, err := p.Admin().Status(t.Context())
-		return err == nil && slices.ContainsFunc(s.Channels, func(c dispatch.ChannelStats) bool { return c.Name == "email" && c.MailboxError != "" })
+		return err == nil && slices.ContainsFunc(s.Channels, func(c dispatch.ChannelStats) bool {
+			return c.Name == "email" && c.MailboxError != ""
+		})
 	})
 	writePassword(fakes.SMTPPassword)
 	p.Kill()
@@ -67,18 +77,25 @@ func TestEmailIsDeliveredOnceThroughExim(t *testing.T) {
 	for i := range 18 {
 		extraFields := map[string]any{"html": "<p>Grüße</p>"}
 		if i == 0 {
-			extraFields["headers"] = map[string]string{"List-Unsubscribe": "<https://example.org/off?u=1>", "List-Unsubscribe-Post": "List-Unsubscribe=One-Click"}
+			extraFields["headers"] = map[string]string{
+				"List-Unsubscribe":      "<https://example.org/off?u=1>",
+				"List-Unsubscribe-Post": "List-Unsubscribe=One-Click",
+			}
 		}
 		ids = append(ids, sendEmail(fmt.Sprintf("a%d@example.org", i), extraFields))
 	}
 	// Exim rejects this recipient with a 550 reply that has no enhanced status code.
 	unknownRecipient := sendEmail("nobody@example.org", nil)
-	appliancetest.Eventually(t, time.Minute, "the unknown recipient is rejected", func() bool { return len(n.GetMessage(unknownRecipient).Attempts) > 0 })
+	appliancetest.Eventually(t, time.Minute, "the unknown recipient is rejected", func() bool {
+		return len(n.GetMessage(unknownRecipient).Attempts) > 0
+	})
 	// Send an email that Exim accepts. Until now, the node could not tell whether the 550 reply was
 	// about the recipient or about Exim itself. This success shows that Exim works, so the node can
 	// blame the recipient.
 	ids = append(ids, sendEmail("last@example.org", map[string]any{"html": "<p>Grüße</p>"}))
-	appliancetest.Eventually(t, time.Minute, "the deferred email is retried", func() bool { return len(n.GetMessage(deferredID).Attempts) > 2 })
+	appliancetest.Eventually(t, time.Minute, "the deferred email is retried", func() bool {
+		return len(n.GetMessage(deferredID).Attempts) > 2
+	})
 	server.StopDeferringRecipients(t)
 	for _, id := range ids {
 		v := n.WaitForStatus(id, "sent")
@@ -88,7 +105,8 @@ func TestEmailIsDeliveredOnceThroughExim(t *testing.T) {
 	}
 	// The email to the unknown recipient is still queued. Its failure counts as permanent only
 	// after two more attempts, which are a minute apart.
-	if v := n.GetMessage(unknownRecipient); v.Status != "queued" || v.Attempts[0].Outcome != "unclassified_failure" || v.Error.Code != "invalid_recipient" || v.Error.ChannelCode != "550" {
+	if v := n.GetMessage(unknownRecipient); v.Status != "queued" || v.Attempts[0].Outcome != "unclassified_failure" ||
+		v.Error.Code != "invalid_recipient" || v.Error.ChannelCode != "550" {
 		t.Errorf("unknown recipient: got %+v, want it queued after an unclassified failure", v)
 	}
 	rawEmails := server.WaitForEmails(t, len(ids))
@@ -99,7 +117,8 @@ func TestEmailIsDeliveredOnceThroughExim(t *testing.T) {
 				continue
 			}
 			matchingEmailCount++
-			if hasOneClickUnsubscribe := strings.Contains(text, "List-Unsubscribe-Post: List-Unsubscribe=One-Click"); hasOneClickUnsubscribe != (i == 2) {
+			if hasOneClickUnsubscribe := strings.Contains(text,
+				"List-Unsubscribe-Post: List-Unsubscribe=One-Click"); hasOneClickUnsubscribe != (i == 2) {
 				t.Errorf("%s: one-click unsubscribe %v", id, hasOneClickUnsubscribe)
 			}
 			if !strings.Contains(text, "with esmtpsa") || strings.Contains(text, "multipart/alternative") != (i > 1) {
@@ -136,7 +155,9 @@ func TestEmailIsDeliveredOnceThroughExim(t *testing.T) {
 	time.Sleep(time.Minute) // an alert is sent only once it has lasted for that long
 	appliancetest.Eventually(t, time.Minute, "an alert arrives by email", func() bool {
 		return slices.ContainsFunc(server.WaitForEmails(t, len(ids)+1), func(text string) bool {
-			return strings.Contains(text, "To: <ops@example.org>") && strings.Contains(strings.ReplaceAll(text, "=\n", ""), "Forebay, node 1: The circuit breaker for webhook was forced open by ")
+			return strings.Contains(text, "To: <ops@example.org>") &&
+				strings.Contains(strings.ReplaceAll(text, "=\n", ""),
+					"Forebay, node 1: The circuit breaker for webhook was forced open by ")
 		})
 	})
 }

@@ -26,9 +26,11 @@ import (
 func TestEmailAndWhatsAppDeliverDespiteFaults(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const messages = 40
-		emailRules := fakes.NewFaultRules(t, 7).WithProbability(0.1, "rcpt 451 4.3.0").WithProbability(0.1, fakes.FaultDropAfterData).WithProbability(0.05, fakes.FaultDropInBody)
+		emailRules := fakes.NewFaultRules(t, 7).WithProbability(0.1, "rcpt 451 4.3.0").WithProbability(0.1,
+			fakes.FaultDropAfterData).WithProbability(0.05, fakes.FaultDropInBody)
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, emailRules, nil)
-		whatsAppRules := fakes.NewFaultRules(t, 8).WithProbability(0.1, fakes.WhatsAppErrorFault(500, 131000, 0)).WithProbability(0.1, fakes.FaultDropAfterAccept)
+		whatsAppRules := fakes.NewFaultRules(t, 8).WithProbability(0.1, fakes.WhatsAppErrorFault(500, 131000, 0)).
+			WithProbability(0.1, fakes.FaultDropAfterAccept)
 		whatsApp := fakes.NewWhatsAppServer(t, 8, whatsAppRules)
 		whatsApp.OpenAllServiceWindows()
 		whatsApp.SetRateLimit(time.Second/10_000, 10_000)
@@ -39,14 +41,20 @@ func TestEmailAndWhatsAppDeliverDespiteFaults(t *testing.T) {
 			// would block the other messages too, so raise the breaker's failure threshold.
 			c.CircuitBreaker.FailureThreshold = 1000
 			e := &c.Channels.Email
-			e.Enabled, e.Host, e.Port, e.TLS, e.From = true, relay.Host(), relay.Port(), "none", "Forebay <noreply@example.org>"
+			e.Enabled, e.Host, e.Port, e.TLS, e.From = true, relay.Host(), relay.Port(), "none",
+				"Forebay <noreply@example.org>"
 			w := &c.Channels.WhatsApp
-			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, whatsApp.URL(), fakes.WhatsAppNumberID, tokenFile, 10_000
+			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, whatsApp.URL(),
+				fakes.WhatsAppNumberID, tokenFile, 10_000
 		})
 		var ids []string
 		for i := range messages {
-			ids = append(ids, n.MustSubmit(map[string]any{"channel": "email", "to": fmt.Sprintf("a%d@example.org", i), "subject": "Hello", "body": "text"}),
-				n.MustSubmit(map[string]any{"channel": "whatsapp", "to": fmt.Sprintf("+4915112345%03d", i), "body": "text"}))
+			ids = append(ids, n.MustSubmit(map[string]any{
+				"channel": "email", "to": fmt.Sprintf("a%d@example.org", i), "subject": "Hello", "body": "text",
+			}),
+				n.MustSubmit(map[string]any{
+					"channel": "whatsapp", "to": fmt.Sprintf("+4915112345%03d", i), "body": "text",
+				}))
 		}
 		unknownOutcomeCount := 0
 		for _, id := range ids {
@@ -68,17 +76,22 @@ func TestEmailAndWhatsAppDeliverDespiteFaults(t *testing.T) {
 				t.Errorf("%s is marked sent, but no provider accepted it", id)
 			}
 		}
-		lostResponses := emailRules.InjectionCount(fakes.FaultDropAfterData) + whatsAppRules.InjectionCount(fakes.FaultDropAfterAccept)
+		lostResponses := emailRules.InjectionCount(fakes.FaultDropAfterData) +
+			whatsAppRules.InjectionCount(fakes.FaultDropAfterAccept)
 		// There may be more unknown outcomes than lost responses. The relay also drops connections
 		// in the middle of an email. The test's emails are so short that the client may already
 		// have sent all of the data by then, which makes the outcome unknown too.
-		if duplicates := relay.TotalAccepted() + whatsApp.TotalAccepted() - len(ids); duplicates > lostResponses || duplicates > unknownOutcomeCount || unknownOutcomeCount > lostResponses+emailRules.InjectionCount(fakes.FaultDropInBody) || lostResponses == 0 {
-			t.Errorf("%d duplicates, %d attempts with an unknown outcome, %d lost responses", duplicates, unknownOutcomeCount, lostResponses)
+		if duplicates := relay.TotalAccepted() + whatsApp.TotalAccepted() - len(ids); duplicates > lostResponses ||
+			duplicates > unknownOutcomeCount ||
+			unknownOutcomeCount > lostResponses+emailRules.InjectionCount(fakes.FaultDropInBody) || lostResponses == 0 {
+			t.Errorf("%d duplicates, %d attempts with an unknown outcome, %d lost responses",
+				duplicates, unknownOutcomeCount, lostResponses)
 		}
 		if violations := append(relay.Violations(), whatsApp.Violations()...); len(violations) > 0 {
 			t.Errorf("a real provider would reject: %q", violations)
 		}
-		t.Logf("%d messages, %d unknown outcomes, %d accepted by the providers", len(ids), unknownOutcomeCount, relay.TotalAccepted()+whatsApp.TotalAccepted())
+		t.Logf("%d messages, %d unknown outcomes, %d accepted by the providers",
+			len(ids), unknownOutcomeCount, relay.TotalAccepted()+whatsApp.TotalAccepted())
 	})
 }
 
@@ -87,8 +100,10 @@ func TestEmailAndWhatsAppDeliverDespiteFaults(t *testing.T) {
 // whose setting is "retry" must send its message again.
 func TestUnknownOutcomeSettingIsPerChannel(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, fakes.NewFaultRules(t, 1).ForFirstRequests(1, fakes.FaultDropAfterData), nil)
-		whatsApp := acceptance.NewUnlimitedWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1).ForFirstRequests(1, fakes.FaultDropAfterAccept))
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true},
+			fakes.NewFaultRules(t, 1).ForFirstRequests(1, fakes.FaultDropAfterData), nil)
+		whatsApp := acceptance.NewUnlimitedWhatsAppServer(t, 1,
+			fakes.NewFaultRules(t, 1).ForFirstRequests(1, fakes.FaultDropAfterAccept))
 		n := appliancetest.Start(t, acceptance.WithWhatsApp(t, whatsApp), func(c *config.Config) {
 			// The email channel keeps the global setting delivery.unknown_outcome, whose value is
 			// "retry".
@@ -99,14 +114,16 @@ func TestUnknownOutcomeSettingIsPerChannel(t *testing.T) {
 		whatsAppID := n.MustSubmit(acceptance.WhatsAppSubmission(acceptance.PhoneNumber(1)))
 		emailID := n.MustSubmit(map[string]any{"channel": "email", "to": "a@example.org", "subject": "s", "body": "b"})
 		var v appliancetest.MessageView
-		appliancetest.Eventually(t, 90*time.Second, "the message fails, as WhatsApp reports nothing for 30 s", func() bool {
-			v = n.GetMessage(whatsAppID)
-			return v.Status == "failed"
-		})
+		appliancetest.Eventually(t, 90*time.Second, "the message fails, as WhatsApp reports nothing for 30 s",
+			func() bool {
+				v = n.GetMessage(whatsAppID)
+				return v.Status == "failed"
+			})
 		if v.Attempts[0].Outcome != "unknown" || whatsApp.TimesAccepted(whatsAppID) != 1 {
 			t.Errorf("WhatsApp: got %+v, accepted %d times, want once", v, whatsApp.TimesAccepted(whatsAppID))
 		}
-		if v := n.WaitForStatus(emailID, "sent"); v.Attempts[0].Outcome != "unknown" || relay.TimesAccepted(emailID) != 2 {
+		if v := n.WaitForStatus(emailID, "sent"); v.Attempts[0].Outcome != "unknown" ||
+			relay.TimesAccepted(emailID) != 2 {
 			t.Errorf("email: got %+v, accepted %d times, want twice", v, relay.TimesAccepted(emailID))
 		}
 	})
@@ -124,15 +141,18 @@ func TestWebhooksToUnregisteredURLsAreSignedWithOldAndNewSecret(t *testing.T) {
 		must(t, "get the secret", err)
 		newSecret, err := n.Admin.RotateWebhookSecret(t.Context(), "acme")
 		must(t, "rotate the secret", err)
-		if !strings.HasPrefix(oldSecret.Secret, "whsec_") || newSecret.Previous != oldSecret.Secret || newSecret.Secret == oldSecret.Secret {
+		if !strings.HasPrefix(oldSecret.Secret, "whsec_") || newSecret.Previous != oldSecret.Secret ||
+			newSecret.Secret == oldSecret.Secret {
 			t.Fatalf("got %+v, then %+v", oldSecret, newSecret)
 		}
 		rules := fakes.NewFaultRules(t, 1).ForRecipient("/gone", "410")
 		for _, secret := range []string{oldSecret.Secret, newSecret.Secret} {
 			r := fakes.NewWebhookReceiver(t, false, rules, secret)
-			n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL() + "/a", "body": "{}"}), "delivered")
+			n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL() + "/a", "body": "{}"}),
+				"delivered")
 			for range 2 {
-				v := n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL() + "/gone", "body": "{}"}), "failed")
+				v := n.WaitForStatus(
+					n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL() + "/gone", "body": "{}"}), "failed")
 				if v.Error.Code != "recipient_refused" {
 					t.Errorf("URL that returns 410: got %+v, want recipient_refused", v.Error)
 				}
@@ -146,8 +166,11 @@ func TestWebhooksToUnregisteredURLsAreSignedWithOldAndNewSecret(t *testing.T) {
 func TestOperatorsSeeUnderlyingErrors(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, func(c *config.Config) {
-			c.Channels.Email = email.Settings{Enabled: true, Host: "127.0.0.1", Port: 1, TLS: "starttls", From: "a@example.org", Connections: 1}
-			c.Channels.Webhook.AllowHTTP, c.Channels.Webhook.AllowCIDRs = true, []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}
+			c.Channels.Email = email.Settings{
+				Enabled: true, Host: "127.0.0.1", Port: 1, TLS: "starttls", From: "a@example.org", Connections: 1,
+			}
+			c.Channels.Webhook.AllowHTTP, c.Channels.Webhook.AllowCIDRs = true,
+				[]netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}
 		})
 		adminClient := n.Admin
 		const cause = "connection refused"
@@ -176,7 +199,8 @@ func TestOperatorsSeeUnderlyingErrors(t *testing.T) {
 			must(t, "get", err)
 			text, err := io.ReadAll(resp.Body)
 			resp.Body.Close()
-			if body := string(text); err != nil || strings.Contains(body, cause) || !strings.Contains(body, "could not be reached") {
+			if body := string(text); err != nil || strings.Contains(body, cause) ||
+				!strings.Contains(body, "could not be reached") {
 				t.Errorf("public API: got %s, %v; want only the generic message", body, err)
 			}
 		}
@@ -204,17 +228,19 @@ func TestAllOutboundHTTPUsesProxy(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
 			c.Channels.ProxyURL, c.Alerts.WebhookURL = message.Secret(proxy.URL), "https://alerts.example.org/"
 			w := &c.Channels.WhatsApp
-			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile = true, "https://graph.example.org", fakes.WhatsAppNumberID, tokenFile
+			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile = true, "https://graph.example.org",
+				fakes.WhatsAppNumberID, tokenFile
 		})
 		n.MustSubmit(map[string]any{"channel": "webhook", "to": "https://127.0.0.1:9/", "body": "text"})
 		n.MustSubmit(map[string]any{"channel": "whatsapp", "to": "+4915112345678", "body": "text"})
 		_, err := n.Admin.ForceBreaker(t.Context(), "email", "open") // forcing the breaker open raises an alert
 		must(t, "force a breaker open", err)
 		for _, host := range []string{"127.0.0.1:9", "graph.example.org:443", "alerts.example.org:443"} {
-			appliancetest.EventuallyWithSlowPolling(t, 2*time.Minute, "the proxy receives a CONNECT for "+host, func() bool {
-				_, ok := proxiedRequests.Load("CONNECT " + host)
-				return ok
-			})
+			appliancetest.EventuallyWithSlowPolling(t, 2*time.Minute, "the proxy receives a CONNECT for "+host,
+				func() bool {
+					_, ok := proxiedRequests.Load("CONNECT " + host)
+					return ok
+				})
 		}
 	})
 }

@@ -25,8 +25,11 @@ func TestNodesShareBreakerState(t *testing.T) {
 		must(t, "write the token", os.WriteFile(tokenFile, []byte("token"), 0o600))
 		c := appliancetest.StartCluster(t, 3, func(c *config.Config) {
 			w := &c.Channels.WhatsApp
-			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, providerServer.URL, fakes.WhatsAppNumberID, tokenFile, 10_000
-			c.CircuitBreaker = breaker.Settings{FailureThreshold: 3, Timeout: 5 * time.Second, RecoveryTime: 2 * time.Second}
+			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, providerServer.URL,
+				fakes.WhatsAppNumberID, tokenFile, 10_000
+			c.CircuitBreaker = breaker.Settings{
+				FailureThreshold: 3, Timeout: 5 * time.Second, RecoveryTime: 2 * time.Second,
+			}
 			// Keep the retry backoff short. A message that serves as the breaker's probe may fail
 			// many times, and must still be retried soon.
 			c.Delivery.BaseDelay, c.Delivery.MaxDelay = 20*time.Millisecond, 5*time.Second
@@ -34,7 +37,8 @@ func TestNodesShareBreakerState(t *testing.T) {
 		nodeByMessageID := map[string]uint16{}
 		send := func(nodes ...uint16) {
 			for _, n := range nodes {
-				nodeByMessageID[c.Nodes[n].MustSubmit(acceptance.WhatsAppSubmission(acceptance.PhoneNumber(len(nodeByMessageID))))] = n
+				nodeByMessageID[c.Nodes[n].MustSubmit(
+					acceptance.WhatsAppSubmission(acceptance.PhoneNumber(len(nodeByMessageID))))] = n
 			}
 		}
 		describeBreakerStates := func() (summary string) {
@@ -70,14 +74,17 @@ func TestNodesShareBreakerState(t *testing.T) {
 		// Make the provider fail requests from node 3 and accept requests from the other nodes.
 		providerServer.FailRequestsFromNodes(3)
 		send(1, 2, 3)
-		waitUntil("the breaker is open only on node 3, all nodes report that, and the alert names the node", func() bool {
-			// Keep sending through nodes 1 and 2, whose requests the provider accepts. Each of the
-			// two nodes then has a recent successful request to report to the cluster.
-			send(1, 2)
-			return strings.HasPrefix(describeBreakerStates(), "1:closed[3] 2:closed[3] 3:") && !strings.Contains(describeBreakerStates(), "3:closed") &&
-				strings.Contains(alertSummary(3), "from node 3") && alertSummary(1) == "" && alertSummary(2) == ""
-		})
-		if b := breakerStatus(t, c.Nodes[3], "whatsapp"); !strings.Contains(b.Reason, "503") || !strings.Contains(alertSummary(3), b.Reason) {
+		waitUntil("the breaker is open only on node 3, all nodes report that, and the alert names the node",
+			func() bool {
+				// Keep sending through nodes 1 and 2, whose requests the provider accepts. Each of the
+				// two nodes then has a recent successful request to report to the cluster.
+				send(1, 2)
+				return strings.HasPrefix(describeBreakerStates(), "1:closed[3] 2:closed[3] 3:") &&
+					!strings.Contains(describeBreakerStates(), "3:closed") &&
+					strings.Contains(alertSummary(3), "from node 3") && alertSummary(1) == "" && alertSummary(2) == ""
+			})
+		if b := breakerStatus(t, c.Nodes[3], "whatsapp"); !strings.Contains(b.Reason, "503") ||
+			!strings.Contains(alertSummary(3), b.Reason) {
 			t.Errorf("got reason %q and alert %q; want both to mention 503", b.Reason, alertSummary(3))
 		}
 
@@ -96,7 +103,9 @@ func TestNodesShareBreakerState(t *testing.T) {
 		requestCountBefore := providerServer.RequestCount()
 		waitUntil("a probe is sent", func() bool { return providerServer.RequestCount() > requestCountBefore })
 		providerServer.FailRequestsFromNodes()
-		waitUntil("the breaker is closed on all nodes", func() bool { return describeBreakerStates() == "1:closed[] 2:closed[] 3:closed[] " })
+		waitUntil("the breaker is closed on all nodes", func() bool {
+			return describeBreakerStates() == "1:closed[] 2:closed[] 3:closed[] "
+		})
 		send(1, 2, 3)
 		listUndelivered := func() (undeliveredMessages []string) {
 			providerServer.Mu.Lock()
@@ -110,7 +119,8 @@ func TestNodesShareBreakerState(t *testing.T) {
 		}
 		closedAt := time.Now()
 		waitUntil("all messages of all nodes are delivered", func() bool { return len(listUndelivered()) == 0 })
-		t.Logf("%d messages delivered %v after the breaker closed", len(nodeByMessageID), time.Since(closedAt).Round(time.Millisecond))
+		t.Logf("%d messages delivered %v after the breaker closed",
+			len(nodeByMessageID), time.Since(closedAt).Round(time.Millisecond))
 	})
 }
 
@@ -125,20 +135,23 @@ func TestClusterBreakerStaysOpenAfterRestart(t *testing.T) {
 		must(t, "write the token", os.WriteFile(tokenFile, []byte("token"), 0o600))
 		c := appliancetest.StartCluster(t, 3, func(c *config.Config) {
 			w := &c.Channels.WhatsApp
-			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, provider.URL, fakes.WhatsAppNumberID, tokenFile, 10_000
+			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, provider.URL,
+				fakes.WhatsAppNumberID, tokenFile, 10_000
 		})
 		var ids []string
 		for i := range 60 {
-			ids = append(ids, c.Nodes[uint16(1+i%3)].MustSubmit(acceptance.WhatsAppSubmission(acceptance.PhoneNumber(i))))
+			ids = append(ids,
+				c.Nodes[uint16(1+i%3)].MustSubmit(acceptance.WhatsAppSubmission(acceptance.PhoneNumber(i))))
 		}
 		wantOpen := func(stageName string) {
 			t.Helper()
 			for nodeID, n := range c.Nodes {
-				appliancetest.Eventually(t, time.Minute, fmt.Sprintf("%s, the WhatsApp breaker is open on node %d", stageName, nodeID), func() bool {
-					b := breakerStatus(t, n, "whatsapp")
-					isClusterWide := b.State != "closed" && len(b.OpenOnNodes) == 0
-					return isClusterWide && strings.Contains(b.Reason, "503")
-				})
+				appliancetest.Eventually(t, time.Minute,
+					fmt.Sprintf("%s, the WhatsApp breaker is open on node %d", stageName, nodeID), func() bool {
+						b := breakerStatus(t, n, "whatsapp")
+						isClusterWide := b.State != "closed" && len(b.OpenOnNodes) == 0
+						return isClusterWide && strings.Contains(b.Reason, "503")
+					})
 			}
 		}
 		wantOpen("after the first requests")
@@ -197,16 +210,20 @@ func TestForcedBreakerStateAppliesToAllNodes(t *testing.T) {
 			t.Helper()
 			for nodeID, n := range c.Nodes {
 				var b breaker.Status
-				appliancetest.Eventually(t, time.Minute, fmt.Sprintf("%s: the breaker on node %d is %s", stageName, nodeID, state), func() bool {
-					b = breakerStatus(t, n, "email")
-					return string(b.State) == state && string(b.ForcedState) == wantForcedMode
-				})
+				appliancetest.Eventually(t, time.Minute,
+					fmt.Sprintf("%s: the breaker on node %d is %s", stageName, nodeID, state), func() bool {
+						b = breakerStatus(t, n, "email")
+						return string(b.State) == state && string(b.ForcedState) == wantForcedMode
+					})
 				if !strings.HasPrefix(b.ForcedBy, "uid=") || b.ForcedAt.IsZero() {
-					t.Errorf("%s: node %d: got forced by %q at %v, want the actor and the time", stageName, nodeID, b.ForcedBy, b.ForcedAt)
+					t.Errorf("%s: node %d: got forced by %q at %v, want the actor and the time",
+						stageName, nodeID, b.ForcedBy, b.ForcedAt)
 				}
 			}
 		}
-		for _, step := range []struct{ action, state, wantForcedMode string }{{"open", "open", "open"}, {"close", "closed", "closed"}, {"auto", "closed", ""}, {"open", "open", "open"}} {
+		for _, step := range []struct{ action, state, wantForcedMode string }{
+			{"open", "open", "open"}, {"close", "closed", "closed"}, {"auto", "closed", ""}, {"open", "open", "open"},
+		} {
 			_, err := c.Nodes[c.Followers()[0]].Admin.ForceBreaker(t.Context(), "email", step.action)
 			must(t, "force the breaker: "+step.action, err)
 			checkBreakerState(step.action, step.state, step.wantForcedMode)

@@ -171,8 +171,10 @@ func TestFailedMessagesAndTheirCallbacksAreNotCountedAsDelivered(t *testing.T) {
 		provider.SetAsyncFailureRate(1)
 		provider.PauseUpdates()
 		var callbackCount atomic.Int32
-		receiver := sim.NewServer(t, http.HandlerFunc(func(http.ResponseWriter, *http.Request) { callbackCount.Add(1) }))
-		c := acceptance.StartNodes(t, 3, append(options, acceptance.WithWhatsApp(t, provider), appliancetest.WithWebhooks)...)
+		receiver := sim.NewServer(t,
+			http.HandlerFunc(func(http.ResponseWriter, *http.Request) { callbackCount.Add(1) }))
+		c := acceptance.StartNodes(t, 3,
+			append(options, acceptance.WithWhatsApp(t, provider), appliancetest.WithWebhooks)...)
 		provider.PostUpdatesTo(c.Nodes[2].URL + "/hooks/whatsapp")
 		n := c.Nodes[1]
 		for i := range 20 {

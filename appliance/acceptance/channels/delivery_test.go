@@ -34,7 +34,9 @@ func TestWebhooksAreDeliveredAcrossRetriesAndRestart(t *testing.T) {
 
 		// The first two attempts fail, and the message is retried after each.
 		r.FailNext("/a", 2)
-		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/a", "body": `{"x":1}`, "callback_url": "https://127.0.0.1:1/never"})
+		id := n.MustSubmit(map[string]any{
+			"channel": "webhook", "to": r.URL + "/a", "body": `{"x":1}`, "callback_url": "https://127.0.0.1:1/never",
+		})
 		v := n.WaitForStatus(id, "delivered")
 		if got := r.AcceptedBodies("/a"); len(got) != 1 || got[0] != `{"x":1}` || len(v.Attempts) != 3 || !v.Final {
 			t.Errorf("%d deliveries, %+v", len(got), v)
@@ -48,12 +50,17 @@ func TestWebhooksAreDeliveredAcrossRetriesAndRestart(t *testing.T) {
 		}
 
 		// A scheduled message is sent at send_at, and no earlier.
-		id = n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/b", "body": "x", "send_at": time.Now().Add(time.Hour).Format(time.RFC3339)})
+		id = n.MustSubmit(map[string]any{
+			"channel": "webhook", "to": r.URL + "/b", "body": "x",
+			"send_at": time.Now().Add(time.Hour).Format(time.RFC3339),
+		})
 		if v := n.WaitForStatus(id, "scheduled"); v.HoldReason != "scheduled" {
 			t.Errorf("hold reason %q", v.HoldReason)
 		}
 		sendAt := time.Now().Add(3 * time.Second).Truncate(time.Second)
-		id = n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/c", "body": "x", "send_at": sendAt.Format(time.RFC3339)})
+		id = n.MustSubmit(map[string]any{
+			"channel": "webhook", "to": r.URL + "/c", "body": "x", "send_at": sendAt.Format(time.RFC3339),
+		})
 		time.Sleep(time.Until(sendAt) - time.Nanosecond)
 		synctest.Wait()
 		if len(r.AcceptedBodies("/c")) != 0 {
@@ -73,7 +80,9 @@ func TestWebhooksAreDeliveredAcrossRetriesAndRestart(t *testing.T) {
 		total := testenv.IterationCount(100, 500)
 		var ids []string
 		for i := range total {
-			ids = append(ids, n.MustSubmit(map[string]any{"channel": "webhook", "to": fmt.Sprint(r.URL, "/many", i%7), "body": fmt.Sprint(i)}))
+			ids = append(ids, n.MustSubmit(map[string]any{
+				"channel": "webhook", "to": fmt.Sprint(r.URL, "/many", i%7), "body": fmt.Sprint(i),
+			}))
 			// Spread the submissions over time, so that the messages are in different stages of
 			// delivery when the node restarts.
 			time.Sleep(5 * time.Millisecond)
@@ -101,7 +110,9 @@ var callbackTypePattern = regexp.MustCompile(`"type":"(message\.\w+)"`)
 // status transitions and end with finalStatus.
 func wantOrderedUpdates(t *testing.T, stream *appliancetest.StatusStream, id, finalStatus string) {
 	t.Helper()
-	appliancetest.Eventually(t, time.Minute, id+" has the status update "+finalStatus, func() bool { return slices.Contains(stream.UpdateKinds(id), "message."+finalStatus) })
+	appliancetest.Eventually(t, time.Minute, id+" has the status update "+finalStatus, func() bool {
+		return slices.Contains(stream.UpdateKinds(id), "message."+finalStatus)
+	})
 	kinds := stream.UpdateKinds(id)
 	var previous message.Status
 	for _, kind := range kinds {
@@ -122,12 +133,15 @@ func wantOrderedUpdates(t *testing.T, stream *appliancetest.StatusStream, id, fi
 // status that the message reached. Each callback must have the webhook channel's default TTL.
 func TestEveryStatusChangeReachesStreamAndCallback(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) { c.Channels.Webhook.DefaultTTL = 2 * time.Hour })
+		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
+			c.Channels.Webhook.DefaultTTL = 2 * time.Hour
+		})
 		r := appliancetest.NewWebhookReceiver(t)
 		r.FailNext("/to", 1)
 		stream := n.OpenStream()
-		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/to", "body": "x", "callback_url": r.URL + "/callback",
-			"send_at": time.Now().Add(6 * time.Second).Format(time.RFC3339Nano)})
+		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/to", "body": "x",
+			"callback_url": r.URL + "/callback",
+			"send_at":      time.Now().Add(6 * time.Second).Format(time.RFC3339Nano)})
 		n.WaitForStatus(id, "delivered")
 		kinds := func() []string { return stream.UpdateKinds(id) }
 		want := []string{"message.scheduled", "message.queued", "message.delivered"}
@@ -159,7 +173,8 @@ func TestEveryStatusChangeReachesStreamAndCallback(t *testing.T) {
 		}
 		// Sort the callbacks, because they are sent concurrently and can arrive in any order.
 		slices.Sort(callbackTypes)
-		if diff := cmp.Diff([]string{"message.delivered", "message.queued", "message.scheduled", "message.sent"}, callbackTypes); diff != "" {
+		if diff := cmp.Diff([]string{"message.delivered", "message.queued", "message.scheduled", "message.sent"},
+			callbackTypes); diff != "" {
 			t.Errorf("callbacks (-want +got):\n%s", diff)
 		}
 	})
@@ -194,20 +209,25 @@ func TestAPIKeysInTestModeSimulateDelivery(t *testing.T) {
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		whatsApp := acceptance.NewUnlimitedWhatsAppServer(t, 1, nil)
 		webhooks := appliancetest.NewWebhookReceiver(t)
-		n := appliancetest.Start(t, appliancetest.WithWebhooks, acceptance.WithWhatsApp(t, whatsApp), func(c *config.Config) {
-			e := &c.Channels.Email
-			e.Enabled, e.Host, e.Port, e.TLS, e.From = true, relay.Host(), relay.Port(), "none", "noreply@example.org"
-		})
+		n := appliancetest.Start(t, appliancetest.WithWebhooks, acceptance.WithWhatsApp(t, whatsApp),
+			func(c *config.Config) {
+				e := &c.Channels.Email
+				e.Enabled, e.Host, e.Port, e.TLS, e.From = true, relay.Host(), relay.Port(), "none",
+					"noreply@example.org"
+			})
 		liveKey := n.APIKey
 		key, err := n.Admin.CreateKey(t.Context(), "acme", cluster.CreateKeyRequest{IsTest: true})
 		must(t, "create a test key", err)
 		n.APIKey = key.Secret
-		outcomes := []struct{ triggerDigit, name, status, code string }{{"1", "delivered", "delivered", ""}, {"2", "failed", "failed", "recipient_unreachable"},
+		outcomes := []struct{ triggerDigit, name, status, code string }{{"1", "delivered", "delivered", ""},
+			{"2", "failed", "failed", "recipient_unreachable"},
 			{"3", "slow", "delivered", ""}, {"4", "throttled", "delivered", ""}}
 		type sentMessage struct{ id, status, code, name string }
 		var sentMessages []sentMessage
 		send := func(channel, to, status, code, name string) {
-			fields := map[string]any{"channel": channel, "to": to, "body": "b", "callback_url": "https://ci.example.org/"}
+			fields := map[string]any{
+				"channel": channel, "to": to, "body": "b", "callback_url": "https://ci.example.org/",
+			}
 			if channel == "email" {
 				fields["subject"] = "s"
 				status = strings.Replace(status, "delivered", "sent", 1) // as with a real relay
@@ -230,24 +250,30 @@ func TestAPIKeysInTestModeSimulateDelivery(t *testing.T) {
 			if v.Error.Code != s.code || !v.Final || len(v.Attempts) == 0 {
 				t.Errorf("%+v: got %+v", s, v)
 			}
-			if first := v.Attempts[0].Outcome; s.name == "throttled" && (len(v.Attempts) != 2 || first != "throttled" || v.Attempts[1].N != 2) || s.name != "throttled" && len(v.Attempts) != 1 {
+			if first := v.Attempts[0].Outcome; s.name == "throttled" && (len(v.Attempts) != 2 || first != "throttled" ||
+				v.Attempts[1].N != 2) || s.name != "throttled" && len(v.Attempts) != 1 {
 				t.Errorf("%+v: attempts %+v", s, v.Attempts)
 			}
 			// Test callbacks go only to public hosts, and the simulated network has none. The error
 			// shows that the callback is really attempted, not simulated.
-			appliancetest.Eventually(t, time.Minute, "the callback for the final status of "+s.id+" is attempted", func() bool {
-				callbacks := n.MustGet("/v1/messages?channel=webhook&client_ref=" + s.id)
-				return strings.Contains(callbacks, `"type":"message.`+s.status+`"`) && strings.Contains(callbacks, "could not be reached")
-			})
+			appliancetest.Eventually(t, time.Minute, "the callback for the final status of "+s.id+" is attempted",
+				func() bool {
+					callbacks := n.MustGet("/v1/messages?channel=webhook&client_ref=" + s.id)
+					return strings.Contains(callbacks, `"type":"message.`+s.status+`"`) &&
+						strings.Contains(callbacks, "could not be reached")
+				})
 		}
 		if relay.TotalAccepted()+whatsApp.TotalAccepted()+len(webhooks.AcceptedBodies("/real")) != 0 {
-			t.Errorf("test messages were really sent: %d emails, %d WhatsApp messages, %d webhooks", relay.TotalAccepted(), whatsApp.TotalAccepted(), len(webhooks.AcceptedBodies("/real")))
+			t.Errorf("test messages were really sent: %d emails, %d WhatsApp messages, %d webhooks",
+				relay.TotalAccepted(), whatsApp.TotalAccepted(), len(webhooks.AcceptedBodies("/real")))
 		}
 		if u, err := n.Admin.Usage(t.Context(), "acme", ""); err != nil || u.Total != 0 {
 			t.Errorf("test messages count toward usage: %+v, %v", u, err)
 		}
 		n.APIKey = liveKey // With a live API key, the special test recipients must be treated like any other recipient.
-		for channel, to := range map[string]string{"whatsapp": "+00012345671", "email": "delivered@test.invalid", "webhook": webhooks.URL + "/real"} {
+		for channel, to := range map[string]string{
+			"whatsapp": "+00012345671", "email": "delivered@test.invalid", "webhook": webhooks.URL + "/real",
+		} {
 			fields := map[string]any{"channel": channel, "to": to, "body": "b"}
 			if channel == "email" {
 				fields["subject"] = "s"
@@ -256,7 +282,8 @@ func TestAPIKeysInTestModeSimulateDelivery(t *testing.T) {
 			n.WaitForStatus(n.MustSubmit(fields), want)
 		}
 		if relay.TotalAccepted() != 1 || whatsApp.TotalAccepted() != 0 || len(webhooks.AcceptedBodies("/real")) != 1 {
-			t.Errorf("live key: got %d emails, %d WhatsApp messages, %d webhooks; want 1, 0 and 1", relay.TotalAccepted(), whatsApp.TotalAccepted(), len(webhooks.AcceptedBodies("/real")))
+			t.Errorf("live key: got %d emails, %d WhatsApp messages, %d webhooks; want 1, 0 and 1",
+				relay.TotalAccepted(), whatsApp.TotalAccepted(), len(webhooks.AcceptedBodies("/real")))
 		}
 	})
 }
@@ -276,7 +303,9 @@ func TestStatusCountsDeferredMessages(t *testing.T) {
 		}
 		var id string
 		for range 3 {
-			id = n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "send_at": time.Now().Add(time.Hour)})
+			id = n.MustSubmit(map[string]any{
+				"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "send_at": time.Now().Add(time.Hour),
+			})
 		}
 		appliancetest.Eventually(t, time.Minute, "three messages are deferred", deferredCountIs(3))
 		n = n.Restart()
@@ -297,7 +326,8 @@ func TestDisablingChannelChangesHoldReason(t *testing.T) {
 		r := appliancetest.NewWebhookReceiver(t)
 		setEnabled := func(enabled bool) {
 			t.Helper()
-			f.Write(fmt.Sprintf("channels: {webhook: {enabled: %v, allow_cidrs: [127.0.0.0/8], allow_http: true}}\n", enabled))
+			f.Write(fmt.Sprintf("channels: {webhook: {enabled: %v, allow_cidrs: [127.0.0.0/8], allow_http: true}}\n",
+				enabled))
 			if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied {
 				t.Fatalf("reload with enabled=%v: got %+v, want applied", enabled, r)
 			}
@@ -308,7 +338,9 @@ func TestDisablingChannelChangesHoldReason(t *testing.T) {
 		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/held", "body": "b"})
 		waitForHoldReason := func(want string) {
 			t.Helper()
-			appliancetest.Eventually(t, time.Minute, "the hold reason is "+want, func() bool { return n.GetMessage(id).HoldReason == want })
+			appliancetest.Eventually(t, time.Minute, "the hold reason is "+want, func() bool {
+				return n.GetMessage(id).HoldReason == want
+			})
 		}
 		waitForHoldReason("breaker_open")
 		setEnabled(false)

@@ -26,14 +26,16 @@ func TestWebhooksUseEndpointSecretAndHeaders(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		rules := fakes.NewFaultRules(t, 1).ForRecipient("/gone", "410")
-		receiverOne, receiverTwo := fakes.NewWebhookReceiver(t, false, rules, "whsec_"), fakes.NewWebhookReceiver(t, false, rules, "whsec_")
+		receiverOne, receiverTwo := fakes.NewWebhookReceiver(t, false, rules, "whsec_"),
+			fakes.NewWebhookReceiver(t, false, rules, "whsec_")
 		firstEndpointID, secretOne := n.AddEndpoint(receiverOne.URL() + "/one?key=1")
 		secondEndpointID, secondEndpointSecret := n.AddEndpoint(receiverTwo.URL() + "/two")
 		receiverOne.AddSecret(secretOne)
 		receiverTwo.AddSecret(secondEndpointSecret)
 		accountSecret, err := n.Admin.WebhookSecret(t.Context(), "acme")
 		must(t, "get the account's secret", err)
-		appliancetest.MustCallEndpointsAPI[httpapi.EndpointView](n, "PATCH", "/"+firstEndpointID, map[string]any{"headers": map[string]any{"authorization": "Bearer 4711"}})
+		appliancetest.MustCallEndpointsAPI[httpapi.EndpointView](n, "PATCH", "/"+firstEndpointID,
+			map[string]any{"headers": map[string]any{"authorization": "Bearer 4711"}})
 		for _, to := range []string{firstEndpointID, secondEndpointID} {
 			id := n.MustSubmit(map[string]any{"channel": "webhook", "to": to, "body": "{}"})
 			n.WaitForStatus(id, "delivered")
@@ -41,31 +43,37 @@ func TestWebhooksUseEndpointSecretAndHeaders(t *testing.T) {
 				t.Errorf("a message to %s: %s", to, text)
 			}
 		}
-		if status, text := n.Request("POST", "/v1/messages", `{"channel":"webhook","to":"ep_aaaaaaaaaaaaaaaa","body":"x"}`); status != 422 ||
+		if status, text := n.Request("POST", "/v1/messages",
+			`{"channel":"webhook","to":"ep_aaaaaaaaaaaaaaaa","body":"x"}`); status != 422 ||
 			!strings.Contains(text, "#/to") {
 			t.Errorf("message to an unknown endpoint: got %d %s, want 422", status, text)
 		}
-		if got := receiverOne.Requests()[0].Header.Get("Authorization"); got != "Bearer 4711" || receiverTwo.Requests()[0].Header.Get("Authorization") != "" {
-			t.Errorf("the first endpoint got Authorization %q, and the second got the headers %v", got, receiverTwo.Requests()[0].Header)
+		if got := receiverOne.Requests()[0].Header.Get("Authorization"); got != "Bearer 4711" ||
+			receiverTwo.Requests()[0].Header.Get("Authorization") != "" {
+			t.Errorf("the first endpoint got Authorization %q, and the second got the headers %v",
+				got, receiverTwo.Requests()[0].Header)
 		}
 		if secretOne == secondEndpointSecret || accountSecret.Secret == secretOne {
 			t.Error("an endpoint shares its secret with another endpoint or the account")
 		}
 
-		rotatedSecret := appliancetest.MustCallEndpointsAPI[message.WebhookSecret](n, "POST", "/"+firstEndpointID+"/secret/rotate", nil)
+		rotatedSecret := appliancetest.MustCallEndpointsAPI[message.WebhookSecret](n, "POST",
+			"/"+firstEndpointID+"/secret/rotate", nil)
 		if rotatedSecret.Previous != secretOne || rotatedSecret.Secret == secretOne {
 			t.Errorf("rotated: %+v", rotatedSecret)
 		}
 		for _, validSecret := range []string{rotatedSecret.Secret, secretOne} {
 			receiverOne.AddSecret(validSecret)
-			n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": firstEndpointID, "body": "{}"}), "delivered")
+			n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": firstEndpointID, "body": "{}"}),
+				"delivered")
 		}
 
 		goneEndpointID, secret := n.AddEndpoint(receiverTwo.URL() + "/gone")
 		receiverTwo.AddSecret(secret)
 		wantFailure := func(want string) {
 			t.Helper()
-			v := n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": goneEndpointID, "body": "{}"}), "failed")
+			v := n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": goneEndpointID, "body": "{}"}),
+				"failed")
 			if v.Error.Code != want {
 				t.Errorf("got %s, want %s", v.Error.Code, want)
 			}
@@ -74,7 +82,8 @@ func TestWebhooksUseEndpointSecretAndHeaders(t *testing.T) {
 		wantFailure("endpoint_disabled")
 		n = n.Restart()
 		wantFailure("endpoint_disabled")
-		if e := appliancetest.MustCallEndpointsAPI[httpapi.EndpointView](n, "GET", "/"+goneEndpointID, nil); e.DisabledReason != endpoint.DisabledAfterHTTP410 || e.LastResponse != "410" {
+		if e := appliancetest.MustCallEndpointsAPI[httpapi.EndpointView](n, "GET", "/"+goneEndpointID,
+			nil); e.DisabledReason != endpoint.DisabledAfterHTTP410 || e.LastResponse != "410" {
 			t.Errorf("endpoint after a 410: got %+v, want it disabled", e)
 		}
 		sendTestEvent := func() httpapi.AttemptView {
@@ -92,7 +101,8 @@ func TestWebhooksUseEndpointSecretAndHeaders(t *testing.T) {
 		if attempt := sendTestEvent(); attempt.Outcome != "sent" {
 			t.Errorf("test event after the receiver has recovered: got %+v, want sent", attempt)
 		}
-		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": goneEndpointID, "body": "{}"}), "delivered")
+		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": goneEndpointID, "body": "{}"}),
+			"delivered")
 		if violations := slices.Concat(receiverOne.Violations(), receiverTwo.Violations()); len(violations) > 0 {
 			t.Errorf("a real receiver would reject: %q", violations)
 		}
@@ -114,13 +124,18 @@ func TestPendingMessagesAreRetriedOnURLChangeAndCanceledOnEndpointDeletion(t *te
 		r.AddSecret(secret)
 		deletedEndpointID, _ := n.AddEndpoint("http://127.0.0.1:1/ends")
 		pendingIDsByEndpoint := map[string][]string{}
-		for _, to := range []string{movedEndpointID, deletedEndpointID, movedEndpointID, deletedEndpointID, movedEndpointID, deletedEndpointID} {
+		for _, to := range []string{
+			movedEndpointID, deletedEndpointID, movedEndpointID, deletedEndpointID, movedEndpointID, deletedEndpointID,
+		} {
 			id := n.MustSubmit(map[string]any{"channel": "webhook", "to": to, "body": "{}"})
 			pendingIDsByEndpoint[to] = append(pendingIDsByEndpoint[to], id)
-			appliancetest.Eventually(t, time.Minute, "the message is queued", func() bool { return n.GetMessage(id).Status == "queued" })
+			appliancetest.Eventually(t, time.Minute, "the message is queued", func() bool {
+				return n.GetMessage(id).Status == "queued"
+			})
 		}
 		n = n.Restart()
-		appliancetest.MustCallEndpointsAPI[httpapi.EndpointView](n, "PATCH", "/"+movedEndpointID, map[string]any{"url": r.URL() + "/new"})
+		appliancetest.MustCallEndpointsAPI[httpapi.EndpointView](n, "PATCH", "/"+movedEndpointID,
+			map[string]any{"url": r.URL() + "/new"})
 		appliancetest.MustCallEndpointsAPI[any](n, http.MethodDelete, "/"+deletedEndpointID, nil)
 		for _, id := range pendingIDsByEndpoint[movedEndpointID] {
 			n.WaitForStatus(id, "delivered")
@@ -145,9 +160,11 @@ func TestRetriedSecretRotationAppliesOnceAcrossNodesAndRestarts(t *testing.T) {
 			var clients sync.WaitGroup
 			for _, n := range c.Nodes {
 				clients.Go(func() {
-					status, text := n.Request("POST", "/v1/endpoints/"+id+"/secret/rotate", "", "Idempotency-Key", "rotate")
+					status, text := n.Request("POST", "/v1/endpoints/"+id+"/secret/rotate", "",
+						"Idempotency-Key", "rotate")
 					if status != http.StatusOK || !strings.Contains(text, `"previous":"`+secret) {
-						t.Errorf("rotate: got %d %s, want 200 with the receiver's secret as the previous one", status, text)
+						t.Errorf("rotate: got %d %s, want 200 with the receiver's secret as the previous one",
+							status, text)
 					}
 					mu.Lock()
 					defer mu.Unlock()
@@ -192,14 +209,16 @@ func TestOperatorEndpointChangesRejectUnknownFieldsAndAreIdempotent(t *testing.T
 				req, err := http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(body))
 				must(t, route, err)
 				req.Header = http.Header{
-					"Authorization": {"Bearer " + token}, "Content-Type": {"application/json"}, "Idempotency-Key": {route},
+					"Authorization": {"Bearer " + token}, "Content-Type": {"application/json"},
+					"Idempotency-Key": {route},
 				}
 				resp, err := n.Client.Do(req)
 				must(t, route, err)
 				defer resp.Body.Close()
 				return fmt.Sprint(resp.StatusCode, " ", resp.Header.Get("Idempotent-Replayed"))
 			}
-			got, want := []string{send(`{"unheard_of":1}`), send("{}"), send("{}")}, []string{"400 ", "200 ", "200 true"}
+			got, want := []string{send(`{"unheard_of":1}`), send("{}"), send("{}")},
+				[]string{"400 ", "200 ", "200 true"}
 			if !slices.Equal(got, want) {
 				t.Errorf("%s: got the statuses and Idempotent-Replayed headers %q, want %q", route, got, want)
 			}

@@ -36,13 +36,15 @@ func TestStatusPageShowsFailingReceivers(t *testing.T) {
 	mail["callback_url"] = webhooks.URL + "/4711"
 	emailID := n.MustSubmit(mail)
 
-	token, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.RoleAdmin})
+	token, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens",
+		account.Operator{Name: "a", Role: admin.RoleAdmin})
 	must(t, "create a token", err)
 	p := acceptance.OpenPage(t, n.OpsURL)
 	p.LogIn(token.Secret)
 	p.AwaitCondition(`document.querySelectorAll("#failing-receivers [data-key]").length === 2 && ` +
 		acceptance.ReadHealthTitleJS + ` === "Forebay is healthy."`)
-	p.AwaitCondition(`document.getElementById("failing-receivers").textContent.includes("down or overloaded.the receiver responded with 503")`)
+	p.AwaitCondition(`document.getElementById("failing-receivers").textContent.includes("down or overloaded.the ` +
+		`receiver responded with 503")`)
 	p.SaveScreenshot("real-receivers")
 	const listedIDs = `[...document.querySelectorAll("#results tr")].map((r) => r.dataset.id).join()`
 	for rowSelector, id := range map[string]string{"ep_": firstID, "127.": secondMessageID} {

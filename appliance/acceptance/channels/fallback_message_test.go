@@ -169,7 +169,8 @@ func TestExactlyTheNeededFallbacksAreSent(t *testing.T) {
 			check(fmt.Sprint("at the end of round ", round))
 		}
 		for _, p := range pairs {
-			if first, fallback := getPair(t, anyNode(), p.id); fallback.Status != p.want || fallback.FallbackOf != first.ID {
+			if first, fallback := getPair(t, anyNode(), p.id); fallback.Status != p.want ||
+				fallback.FallbackOf != first.ID {
 				t.Errorf("%+v: got the fallback %+v", p, fallback)
 			}
 		}

@@ -32,8 +32,9 @@ func seedStore(t *testing.T, n *appliancetest.Node, batch ...message.Record) {
 	var store sink.Store
 	var err error
 	if c := n.StartupConfig().WithDerivedFields(); c.UsesEmbeddedStore() {
-		store, err = embedded.Open(embedded.Config{Dir: filepath.Join(c.DataDir, "store"), Settings: c.Database.Settings,
-			Format: sinktest.NewestFormat()})
+		store, err = embedded.Open(embedded.Config{Dir: filepath.Join(c.DataDir, "store"),
+			Settings: c.Database.Settings,
+			Format:   sinktest.NewestFormat()})
 	} else {
 		store, err = postgres.New(postgres.Config{URL: c.Database.URL.Reveal(), Settings: c.Database.Settings,
 			Format: sinktest.NewestFormat(), Network: fakes.Network(t)})
@@ -61,19 +62,31 @@ func TestUsageCountsResendsAndStatusReports(t *testing.T) {
 			must(t, "write a secret", os.WriteFile(filepath.Join(secretsDir, name), []byte(text), 0o600))
 		}
 		n := appliancetest.Start(t, func(c *config.Config) {
-			c.Channels.WhatsApp.AppSecretFile, c.Channels.WhatsApp.VerifyTokenFile = filepath.Join(secretsDir, "app"), filepath.Join(secretsDir, "verify")
+			c.Channels.WhatsApp.AppSecretFile, c.Channels.WhatsApp.VerifyTokenFile = filepath.Join(secretsDir, "app"),
+				filepath.Join(secretsDir, "verify")
 			c.Channels.WhatsApp.PhoneNumberID = fakes.WhatsAppNumberID
 		})
 		must(t, "stop", n.Stop())
 		var batch []message.Record
 		at := time.Now().Add(-time.Hour)
 		for i := range 6 {
-			r := message.Record{ID: message.NewID(uint64(at.UnixMilli()), uint16(i), 1, message.High, uint64(i)), Seq: uint64(1 + i),
-				Message: message.Message{Account: "acme", Channel: message.ChannelArchive, Priority: message.High, Body: fmt.Sprint("failed ", i), ClientRef: "again"},
-				State:   message.State{Status: message.Failed, FailedAt: at.UTC().Truncate(time.Millisecond), Error: &message.Failure{Code: "store_refused", Category: "store"}}}
+			r := message.Record{ID: message.NewID(uint64(at.UnixMilli()), uint16(i), 1, message.High, uint64(i)),
+				Seq: uint64(1 + i),
+				Message: message.Message{
+					Account: "acme", Channel: message.ChannelArchive, Priority: message.High,
+					Body: fmt.Sprint("failed ", i), ClientRef: "again",
+				},
+				State: message.State{
+					Status: message.Failed, FailedAt: at.UTC().Truncate(time.Millisecond),
+					Error: &message.Failure{Code: "store_refused", Category: "store"},
+				}}
 			if i == 4 {
 				r.Channel, r.To, r.State = message.ChannelWhatsApp, "+4915112345678",
-					message.State{Status: message.Sent, SentAt: at.UTC().Truncate(time.Millisecond), ProviderID: fakes.WhatsAppNumberID + " wamid.4", Attempts: []message.Attempt{{Number: 1, At: at, Outcome: "sent"}}}
+					message.State{
+						Status: message.Sent, SentAt: at.UTC().Truncate(time.Millisecond),
+						ProviderID: fakes.WhatsAppNumberID + " wamid.4",
+						Attempts:   []message.Attempt{{Number: 1, At: at, Outcome: "sent"}},
+					}
 			}
 			if i == 5 { // a callback, which does not count as one of the account's messages
 				r.Channel, r.To, r.IsCallback = message.ChannelWebhook, "https://callback.invalid/", true
@@ -88,9 +101,11 @@ func TestUsageCountsResendsAndStatusReports(t *testing.T) {
 		must(t, "parse an ID", err)
 		failedIDs := []message.ID{batch[0].ID, batch[1].ID, batch[2].ID, batch[3].ID, unknownID}
 		for i, dryRun := range []bool{true, false, false} {
-			a, err := n.Admin.ResendMessages(context.Background(), tracking.ResendRequest{IDs: failedIDs, DryRun: dryRun})
+			a, err := n.Admin.ResendMessages(context.Background(),
+				tracking.ResendRequest{IDs: failedIDs, DryRun: dryRun})
 			must(t, "resend", err)
-			if a.MatchedCount != 4 || len(a.Rejected) != 1 || a.ResentCount != []int{0, 4, 0}[i] || a.AlreadyResentCount != []int{0, 0, 4}[i] {
+			if a.MatchedCount != 4 || len(a.Rejected) != 1 || a.ResentCount != []int{0, 4, 0}[i] ||
+				a.AlreadyResentCount != []int{0, 0, 4}[i] {
 				t.Errorf("resend, dry run %v: %+v", dryRun, a)
 			}
 		}
@@ -98,11 +113,13 @@ func TestUsageCountsResendsAndStatusReports(t *testing.T) {
 		// originals. A later step cancels by client_ref, and must not find the resent messages in
 		// the WAL.
 		appliancetest.WaitUntilDrained(t, n.Admin)
-		if status, text := n.Request("GET", "/v1/messages?client_ref=again", ""); status != 200 || !strings.Contains(text, `"resend_of":"`+batch[0].ID.String()) ||
+		if status, text := n.Request("GET", "/v1/messages?client_ref=again", ""); status != 200 ||
+			!strings.Contains(text, `"resend_of":"`+batch[0].ID.String()) ||
 			!strings.Contains(text, `"priority":"low"`) {
 			t.Errorf("the new message: %d %s", status, text)
 		}
-		if status, text := n.Request("GET", "/v1/messages/"+batch[0].ID.String(), ""); status != 200 || !strings.Contains(text, `"status":"failed"`) {
+		if status, text := n.Request("GET", "/v1/messages/"+batch[0].ID.String(), ""); status != 200 ||
+			!strings.Contains(text, `"status":"failed"`) {
 			t.Errorf("the failed original: got %d %s, want it unchanged", status, text)
 		}
 		for path, want := range map[string]int{batch[0].ID.String() + "/cancel": 409, "cancel?client_ref=again": 409} {
@@ -111,31 +128,39 @@ func TestUsageCountsResendsAndStatusReports(t *testing.T) {
 			}
 		}
 
-		body := fakes.WhatsAppStatusBody(map[string]any{"id": "wamid.4", "status": "read", "timestamp": fmt.Sprint(time.Now().Unix())},
+		body := fakes.WhatsAppStatusBody(map[string]any{
+			"id": "wamid.4", "status": "read", "timestamp": fmt.Sprint(time.Now().Unix()),
+		},
 			map[string]any{"id": "wamid.4", "status": "delivered", "timestamp": fmt.Sprint(time.Now().Unix() - 1)},
 			map[string]any{"id": "wamid.unheard", "status": "delivered", "timestamp": fmt.Sprint(time.Now().Unix())})
 		sum := hmac.New(sha256.New, []byte("app secret"))
 		sum.Write(body)
 		signature := "sha256=" + hex.EncodeToString(sum.Sum(nil))
 		const hook = "/hooks/whatsapp"
-		if status, _ := n.RequestWithoutDefaultHeaders("POST", hook, string(body), "X-Hub-Signature-256", strings.Replace(signature, "=", "=0", 1)); status != 403 {
+		if status, _ := n.RequestWithoutDefaultHeaders("POST", hook, string(body), "X-Hub-Signature-256",
+			strings.Replace(signature, "=", "=0", 1)); status != 403 {
 			t.Errorf("forged reports: %d, want 403", status)
 		}
-		if status, text := n.Request("GET", "/v1/messages/"+batch[4].ID.String(), ""); !strings.Contains(text, `"status":"sent"`) {
+		if status, text := n.Request("GET", "/v1/messages/"+batch[4].ID.String(), ""); !strings.Contains(text,
+			`"status":"sent"`) {
 			t.Errorf("after forged reports: %d %s, want it sent", status, text)
 		}
 		for range 2 {
-			if status, text := n.RequestWithoutDefaultHeaders("POST", hook, string(body), "X-Hub-Signature-256", signature); status != 200 {
+			if status, text := n.RequestWithoutDefaultHeaders("POST", hook, string(body), "X-Hub-Signature-256",
+				signature); status != 200 {
 				t.Errorf("reports: %d %s, want 200", status, text)
 			}
 		}
-		if status, text := n.RequestWithoutDefaultHeaders("GET", hook+"?hub.mode=subscribe&hub.verify_token=verify+token&hub.challenge=17", ""); status != 200 || text != "17" {
+		if status, text := n.RequestWithoutDefaultHeaders("GET",
+			hook+"?hub.mode=subscribe&hub.verify_token=verify+token&hub.challenge=17", ""); status != 200 ||
+			text != "17" {
 			t.Errorf("subscription: %d %s, want the challenge", status, text)
 		}
 		appliancetest.WaitUntilDrained(t, n.Admin)
 		for range 2 {
 			status, text := n.Request("GET", "/v1/messages/"+batch[4].ID.String(), "")
-			if status != 200 || !strings.Contains(text, `"status":"read"`) || !strings.Contains(text, `"delivered_at"`) {
+			if status != 200 || !strings.Contains(text, `"status":"read"`) ||
+				!strings.Contains(text, `"delivered_at"`) {
 				t.Errorf("after the reports: %d %s, want it read", status, text)
 			}
 			u, err := n.Admin.Usage(context.Background(), "acme", at.UTC().Format("2006-01"))
@@ -167,8 +192,14 @@ func TestRepeatedDeliveryReportCausesOneCallback(t *testing.T) {
 		must(t, "stop", n.Stop())
 		at := time.Now().Add(-time.Minute)
 		r := message.Record{ID: message.NewID(uint64(at.UnixMilli()), 0, 1, message.High, 1), Seq: 1,
-			Message: message.Message{Account: "acme", Channel: message.ChannelWhatsApp, To: "+4915112345678", Body: "b", CallbackURL: "https://callback.invalid/"},
-			State:   message.State{Status: message.Delivered, SentAt: at.UTC(), DeliveredAt: at.UTC(), ProviderID: fakes.WhatsAppNumberID + " wamid.1"}}
+			Message: message.Message{
+				Account: "acme", Channel: message.ChannelWhatsApp, To: "+4915112345678", Body: "b",
+				CallbackURL: "https://callback.invalid/",
+			},
+			State: message.State{
+				Status: message.Delivered, SentAt: at.UTC(), DeliveredAt: at.UTC(),
+				ProviderID: fakes.WhatsAppNumberID + " wamid.1",
+			}}
 		seedStore(t, n, r)
 		n = n.Restart()
 		n.WaitForStore()
@@ -180,10 +211,14 @@ func TestRepeatedDeliveryReportCausesOneCallback(t *testing.T) {
 			t.Helper()
 			// The node cannot use biz_opaque_callback_data to identify the message, because the
 			// value here has no signature. The node uses Meta's message ID instead.
-			body := fakes.WhatsAppStatusBody(map[string]any{"id": "wamid.1", "status": status, "timestamp": fmt.Sprint(at.Unix()), "biz_opaque_callback_data": r.ID.String()})
+			body := fakes.WhatsAppStatusBody(map[string]any{
+				"id": "wamid.1", "status": status, "timestamp": fmt.Sprint(at.Unix()),
+				"biz_opaque_callback_data": r.ID.String(),
+			})
 			mac := hmac.New(sha256.New, []byte("app secret"))
 			mac.Write(body)
-			if code, text := n.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", "sha256="+hex.EncodeToString(mac.Sum(nil))); code != 200 {
+			if code, text := n.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body),
+				"X-Hub-Signature-256", "sha256="+hex.EncodeToString(mac.Sum(nil))); code != 200 {
 				t.Fatalf("report: %d %s", code, text)
 			}
 		}
@@ -232,12 +267,14 @@ func TestClusterCountsFinalStatusOnce(t *testing.T) {
 		postReport := func(node uint16, i int, status string) {
 			t.Helper()
 			update := map[string]any{"id": c.Nodes[1].GetMessage(ids[i]).ProviderID, "status": status,
-				"timestamp": strconv.FormatInt(time.Now().Unix(), 10), "biz_opaque_callback_data": whatsApp.CallbackData(ids[i])}
+				"timestamp":                strconv.FormatInt(time.Now().Unix(), 10),
+				"biz_opaque_callback_data": whatsApp.CallbackData(ids[i])}
 			if status == "failed" {
 				update["errors"] = []any{map[string]any{"code": 131026, "title": "Message undeliverable"}}
 			}
 			body := fakes.WhatsAppStatusBody(update)
-			if code, text := c.Nodes[node].RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", fakes.HubSignature(fakes.WhatsAppAppSecret, body)); code != 200 {
+			if code, text := c.Nodes[node].RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body),
+				"X-Hub-Signature-256", fakes.HubSignature(fakes.WhatsAppAppSecret, body)); code != 200 {
 				t.Fatalf("report: %d %s", code, text)
 			}
 		}
@@ -259,7 +296,8 @@ func TestClusterCountsFinalStatusOnce(t *testing.T) {
 		postReport(2, 0, "failed")
 		postReport(1, 1, "read")
 		if got := formatWhatsAppStatusCounts(t, c.Nodes); got != finalCountsBefore {
-			t.Errorf("final counts after reports on messages that were final before the restart: got %s, want %s", got, finalCountsBefore)
+			t.Errorf("final counts after reports on messages that were final before the restart: got %s, want %s",
+				got, finalCountsBefore)
 		}
 	})
 }
@@ -269,9 +307,16 @@ func TestClusterCountsFinalStatusOnce(t *testing.T) {
 func sentRecordsWithoutReport(age time.Duration, n int) (batch []message.Record) {
 	at := time.Now().Add(-age)
 	for i := range n {
-		batch = append(batch, message.Record{ID: message.NewID(uint64(at.UnixMilli()), uint16(i), 1, message.High, 1), Seq: uint64(at.UnixMilli()) + uint64(i),
-			Message: message.Message{Account: "acme", Channel: message.ChannelWhatsApp, To: "+4915112345678", Body: "b", CallbackURL: "https://callback.invalid/"},
-			State:   message.State{Status: message.Sent, SentAt: at.UTC(), ProviderID: fakes.WhatsAppNumberID + " wamid." + age.String() + string(rune('0'+i))}})
+		batch = append(batch, message.Record{ID: message.NewID(uint64(at.UnixMilli()), uint16(i), 1, message.High, 1),
+			Seq: uint64(at.UnixMilli()) + uint64(i),
+			Message: message.Message{
+				Account: "acme", Channel: message.ChannelWhatsApp, To: "+4915112345678", Body: "b",
+				CallbackURL: "https://callback.invalid/",
+			},
+			State: message.State{
+				Status: message.Sent, SentAt: at.UTC(),
+				ProviderID: fakes.WhatsAppNumberID + " wamid." + age.String() + string(rune('0'+i)),
+			}})
 	}
 	return batch
 }
@@ -284,7 +329,8 @@ func TestSentMessageWithoutReportBecomesFinal(t *testing.T) {
 		whatsApp := acceptance.NewUnlimitedWhatsAppServer(t, 1, nil)
 		n := appliancetest.Start(t, acceptance.WithWhatsApp(t, whatsApp))
 		must(t, "stop", n.Stop())
-		oldRecords, recentRecords := sentRecordsWithoutReport(message.MaxDeliveryReportWait+time.Minute, 4), sentRecordsWithoutReport(message.MaxDeliveryReportWait-10*time.Minute, 3)
+		oldRecords, recentRecords := sentRecordsWithoutReport(message.MaxDeliveryReportWait+time.Minute, 4),
+			sentRecordsWithoutReport(message.MaxDeliveryReportWait-10*time.Minute, 3)
 		// The oldest message has been final all along, because its provider has no app secret.
 		oldRecords[0].ReportExpectation = message.ReportNotExpected
 		seedStore(t, n, append(oldRecords, recentRecords...)...)
@@ -303,12 +349,18 @@ func TestSentMessageWithoutReportBecomesFinal(t *testing.T) {
 				t.Errorf("%s was finalized too early: %+v", r.ID, v)
 			}
 		}
-		body := fakes.WhatsAppStatusBody(map[string]any{"id": message.UnprefixedProviderID(oldRecords[0].ProviderID), "status": "delivered", "timestamp": strconv.FormatInt(time.Now().Unix(), 10)})
-		status, text := n.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", fakes.HubSignature(fakes.WhatsAppAppSecret, body))
+		body := fakes.WhatsAppStatusBody(map[string]any{
+			"id": message.UnprefixedProviderID(oldRecords[0].ProviderID), "status": "delivered",
+			"timestamp": strconv.FormatInt(time.Now().Unix(), 10),
+		})
+		status, text := n.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256",
+			fakes.HubSignature(fakes.WhatsAppAppSecret, body))
 		if v := n.GetMessage(oldRecords[0].ID.String()); status != 200 || v.Status != "sent" || !v.Final {
 			t.Errorf("after a late report (%d %s): got %+v, want final and sent", status, text, v)
 		}
-		if finalCount, sentCount := n.Metric(`forebay_messages_final_total{channel="whatsapp"`), n.Metric(`forebay_messages_final_total{channel="whatsapp",status="sent"}`); finalCount != 3 || sentCount != 3 {
+		if finalCount, sentCount := n.Metric(`forebay_messages_final_total{channel="whatsapp"`),
+			n.Metric(`forebay_messages_final_total{channel="whatsapp",status="sent"}`); finalCount != 3 ||
+			sentCount != 3 {
 			t.Errorf("the metric counts %v final messages, %v of them sent; want 3 and 3", finalCount, sentCount)
 		}
 	})

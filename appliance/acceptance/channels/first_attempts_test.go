@@ -45,7 +45,8 @@ func TestInvalidPhoneNumbersDoNotDelayLoginCodes(t *testing.T) {
 			}
 			time.Sleep(2 * time.Second)
 			if validMessageID != "" && n.GetMessage(validMessageID).Status != "sent" {
-				t.Fatalf("after %d invalid numbers, a code for a valid number is %+v, want sent", i, n.GetMessage(validMessageID))
+				t.Fatalf("after %d invalid numbers, a code for a valid number is %+v, want sent",
+					i, n.GetMessage(validMessageID))
 			}
 		}
 		if v := n.GetMessage(lastInvalidID); v.HoldReason != "retry_budget" {
@@ -60,7 +61,8 @@ func TestInvalidPhoneNumbersDoNotDelayLoginCodes(t *testing.T) {
 // are posted to a single chat and the chat's token has been revoked.
 func TestAlertWhenTheOnlyRecipientIsRejected(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		rules := fakes.NewFaultRules(t, 1).ForRecipient(acceptance.PhoneNumber(0), fakes.WhatsAppErrorFault(400, 100, 0))
+		rules := fakes.NewFaultRules(t, 1).ForRecipient(acceptance.PhoneNumber(0),
+			fakes.WhatsAppErrorFault(400, 100, 0))
 		n := appliancetest.Start(t, acceptance.WithWhatsApp(t, acceptance.NewUnlimitedWhatsAppServer(t, 1, rules)))
 		for range 10 {
 			n.MustSubmit(acceptance.WhatsAppSubmission(acceptance.PhoneNumber(0)))
@@ -91,7 +93,8 @@ func TestCriticalMessagesProbeAnOpenBreakerEarly(t *testing.T) {
 		must(t, "write the token", os.WriteFile(tokenFile, []byte("token"), 0o600))
 		c := appliancetest.StartCluster(t, 3, func(c *config.Config) {
 			w := &c.Channels.WhatsApp
-			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile = true, provider.URL, fakes.WhatsAppNumberID, tokenFile
+			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile = true, provider.URL,
+				fakes.WhatsAppNumberID, tokenFile
 		})
 		nodes := []uint16{1, 2, 3}
 		provider.FailRequestsFromNodes(nodes...)
@@ -112,7 +115,8 @@ func TestCriticalMessagesProbeAnOpenBreakerEarly(t *testing.T) {
 
 		var loginCodeIDs []string
 		for _, n := range nodes {
-			loginCodeIDs = append(loginCodeIDs, c.Nodes[n].MustSubmit(newLoginCodeMessage(acceptance.PhoneNumber(100+int(n)))))
+			loginCodeIDs = append(loginCodeIDs,
+				c.Nodes[n].MustSubmit(newLoginCodeMessage(acceptance.PhoneNumber(100+int(n)))))
 		}
 		var probeTimes []time.Time
 		for end := time.Now().Add(25 * time.Second); time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
@@ -159,7 +163,9 @@ func (r *concurrencyLimitedRelay) Data(mail io.Reader) error {
 	defer r.inFlightCount.Add(-1)
 	if r.inFlightCount.Add(1) > 3 {
 		r.rejectedCount.Add(1)
-		return &smtp.SMTPError{Code: 432, EnhancedCode: smtp.EnhancedCode{4, 3, 2}, Message: "Concurrent connections limit exceeded."}
+		return &smtp.SMTPError{
+			Code: 432, EnhancedCode: smtp.EnhancedCode{4, 3, 2}, Message: "Concurrent connections limit exceeded.",
+		}
 	}
 	time.Sleep(200 * time.Millisecond)
 	r.acceptedCount.Add(1)
@@ -174,7 +180,8 @@ func TestEmailAdaptsToRelayConcurrencyLimit(t *testing.T) {
 		t.Cleanup(func() { _ = server.Close() })
 		n := appliancetest.Start(t, func(c *config.Config) {
 			e, address := &c.Channels.Email, listener.Addr().(*net.TCPAddr)
-			e.Enabled, e.Host, e.Port, e.TLS, e.From = true, address.IP.String(), address.Port, "none", "noreply@example.org"
+			e.Enabled, e.Host, e.Port, e.TLS, e.From = true, address.IP.String(), address.Port, "none",
+				"noreply@example.org"
 		})
 		start := time.Now()
 		for i := range 150 {
@@ -183,7 +190,8 @@ func TestEmailAdaptsToRelayConcurrencyLimit(t *testing.T) {
 		// Wait until 11 s after the start. On three connections, 150 emails of 200 ms each take 10
 		// s.
 		time.Sleep(11*time.Second - time.Since(start))
-		if accepted, rejected := relay.acceptedCount.Load(), relay.rejectedCount.Load(); accepted != 150 || rejected < 1 || rejected > 8 {
+		if accepted, rejected := relay.acceptedCount.Load(), relay.rejectedCount.Load(); accepted != 150 ||
+			rejected < 1 || rejected > 8 {
 			t.Errorf("%d of 150 emails in 11 s, with %d rejections; want all, and 1 to 8", accepted, rejected)
 		}
 	})

@@ -40,7 +40,8 @@ func TestMetasPriceIsShownOnceTheUpgradeIsFinalized(t *testing.T) {
 			body, _ := io.ReadAll(req.Body)
 			callbacks <- string(body)
 		}))
-		n := appliancetest.Start(t, append(options, acceptance.WithWhatsApp(t, meta), appliancetest.WithWebhooks, atFormat3(t))...)
+		n := appliancetest.Start(t,
+			append(options, acceptance.WithWhatsApp(t, meta), appliancetest.WithWebhooks, atFormat3(t))...)
 		for i, isFinalized := range []bool{false, true} {
 			submission := acceptance.WhatsAppSubmission(acceptance.PhoneNumber(i))
 			submission["callback_url"] = app.URL
@@ -126,7 +127,8 @@ func TestPlanWithHTTPKeepsSMSUntilItIsChangedAfterFinalizing(t *testing.T) {
 		time.Sleep(5 * time.Minute)
 		c.WaitForStatus(scheduled, "sent")
 		rejected := c.MustGet("/v1/messages?status=rejected")
-		if got := len(v.requestsFor(acceptance.Patient)); got != 3 || !strings.Contains(rejected, "channel_not_in_plan") {
+		if got := len(v.requestsFor(acceptance.Patient)); got != 3 ||
+			!strings.Contains(rejected, "channel_not_in_plan") {
 			t.Errorf("the vendor got %d requests, want 3; rejected: %s", got, rejected)
 		}
 	})
@@ -136,7 +138,8 @@ func TestImportedPlanAllowsSMSOnlyIfTheExportedPlanDid(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		older, newer := acceptance.StartCell(t, atFormat3(t)), acceptance.StartCell(t)
 		older.CheckRejected(acceptance.ExampleExport(t, 3), "forebay upgrade finalize")
-		older.MustImport("", acceptance.ExampleExport(t, 3, "\n  \"version\": 3", `"version": 2`), acceptance.ExampleDifference)
+		older.MustImport("", acceptance.ExampleExport(t, 3, "\n  \"version\": 3", `"version": 2`),
+			acceptance.ExampleDifference)
 		newer.MustImport("", older.Export("shop-ann", "shop-bob"), acceptance.ExampleDifference)
 		for c, want := range map[acceptance.Cell]bool{older: false, newer: true} {
 			f := c.Export("shop-ann", "shop-bob")

@@ -23,9 +23,11 @@ func TestResponsesDoNotWaitForDatabase(t *testing.T) {
 		ledger, sizes := appliancetest.NewSubmissionLedger(), slices.Repeat([]int{100}, clients)
 		for round := range 3 {
 			start := time.Now()
-			acceptance.SendAll(ledger, n.Target(), acceptance.MakeSubmissions(fmt.Sprint(round, "-"), 1, sizes, message.NumPriorities), clients)
+			acceptance.SendAll(ledger, n.Target(),
+				acceptance.MakeSubmissions(fmt.Sprint(round, "-"), 1, sizes, message.NumPriorities), clients)
 			if elapsed := time.Since(start); elapsed > leaseExchangeInterval {
-				t.Errorf("round %d: the last response came after %v, want at most %v", round, elapsed, leaseExchangeInterval)
+				t.Errorf("round %d: the last response came after %v, want at most %v",
+					round, elapsed, leaseExchangeInterval)
 			}
 		}
 		must(t, "check the responses", acceptance.CheckOutcomes(ledger, "202"))

@@ -267,7 +267,8 @@ func TestCancelInWALFailsAfterFollowerSentTheMessage(t *testing.T) {
 		pg.Stop(pgtest.StopFast)
 		network.Heal()
 		time.Sleep(time.Minute)
-		if status, text := n.Request("POST", "/v1/messages/"+id+"/cancel", ""); status != http.StatusServiceUnavailable {
+		if status, text := n.Request("POST", "/v1/messages/"+id+"/cancel",
+			""); status != http.StatusServiceUnavailable {
 			t.Errorf("cancel without the database: got %d %s, want 503", status, text)
 		}
 		pg.Start()

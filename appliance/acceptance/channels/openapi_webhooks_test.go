@@ -70,7 +70,8 @@ func TestCallbacksAndAlertsMatchOpenAPI(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
 			c.Alerts.WebhookURL = message.Secret(receiver.URL)
 			c.Channels.Webhook.SvixHeaders = true
-		}, acceptance.WithSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 1000, Burst: 1000, MaxConcurrent: 10, MessagesPerDay: 20}))
+		}, acceptance.WithSmallPlan(time.Minute,
+			account.Plan{RequestsPerMinute: 1000, Burst: 1000, MaxConcurrent: 10, MessagesPerDay: 20}))
 		status, text := n.Request(http.MethodGet, "/openapi.yaml", "")
 		doc, err := openapi3.NewLoader().LoadFromData([]byte(text))
 		if status != http.StatusOK || err != nil {
@@ -91,8 +92,12 @@ func TestCallbacksAndAlertsMatchOpenAPI(t *testing.T) {
 			m["body"] = "b"
 			n.MustSubmit(m)
 		}
-		for _, eventType := range []string{"message.stored", "message.queued", "message.expired", "message.scheduled", "alert.firing"} {
-			appliancetest.EventuallyWithSlowPolling(t, 2*time.Minute, eventType+" is posted", func() bool { return p.hasReceived(eventType) })
+		for _, eventType := range []string{
+			"message.stored", "message.queued", "message.expired", "message.scheduled", "alert.firing",
+		} {
+			appliancetest.EventuallyWithSlowPolling(t, 2*time.Minute, eventType+" is posted", func() bool {
+				return p.hasReceived(eventType)
+			})
 		}
 		appliancetest.Eventually(t, time.Minute, "most of the quota is used", func() bool {
 			n.Request(http.MethodPost, "/v1/messages", acceptance.ArchiveMessageJSON)

@@ -62,7 +62,9 @@ func (f *outgoingFixture) callEveryRoute() (rejected []string) {
 		"PUT /v1/providers/{name}":       acceptance.TenantSettings("sms", "1"),
 		"PUT /v1/suppressions":           "ann@example.org\n",
 	}
-	contentTypes := map[string]string{"POST /v1/messages/batch": "application/x-ndjson", "PUT /v1/suppressions": "text/csv"}
+	contentTypes := map[string]string{
+		"POST /v1/messages/batch": "application/x-ndjson", "PUT /v1/suppressions": "text/csv",
+	}
 	for _, op := range acceptance.DocumentedRoutes(f.t, f.n) {
 		name := op.Method + " " + op.Path
 		switch name {
@@ -77,7 +79,8 @@ func (f *outgoingFixture) callEveryRoute() (rejected []string) {
 		if strings.HasPrefix(op.Path, "/v1/messages") {
 			id = f.messageID
 		}
-		path := strings.NewReplacer("{id}", id, "{message}", f.messageID, "{name}", "sms", "{address}", "ann@example.org",
+		path := strings.NewReplacer("{id}", id, "{message}", f.messageID, "{name}", "sms", "{address}",
+			"ann@example.org",
 			"/counts", "/counts?client_ref=r").Replace(op.Path)
 		contentType := cmp.Or(contentTypes[name], "application/json")
 		if status, text := f.n.Request(op.Method, path, bodies[name], "Content-Type", contentType); status >= 300 {
@@ -101,7 +104,8 @@ func TestEveryRouteCountsItsRequestsAsUsage(t *testing.T) {
 		// The first message, an event, a batch, a resend, a bulk resend and a test event.
 		const minRequests = 6
 		if got := len(f.receiver.AcceptedBodies("/endpoint")); got < minRequests || uint64(got) != usage.Total {
-			t.Errorf("the endpoint got %d requests, and the usage is %d; want them equal and at least %d", got, usage.Total, minRequests)
+			t.Errorf("the endpoint got %d requests, and the usage is %d; want them equal and at least %d",
+				got, usage.Total, minRequests)
 		}
 	})
 }
@@ -117,13 +121,19 @@ func TestNoRouteSendsWhileDeliveryIsStopped(t *testing.T) {
 		// An operator's resend uses no quota, and callbacks depend on neither the plan nor the endpoint.
 		allowsOperatorResend, allowsCallbacks bool
 	}{
-		"plan without webhooks": {plan: account.Plan{Channels: []string{"email"}}, stop: moveToSmallPlan, allowsCallbacks: true},
-		"quota used up": {plan: account.Plan{MessagesPerDay: 1}, allowsOperatorResend: true, allowsCallbacks: true, stop: func(f *outgoingFixture) {
-			moveToSmallPlan(f)
-			f.n.Submit(`{"channel":"archive","body":"x"}`)
+		"plan without webhooks": {plan: account.Plan{Channels: []string{"email"}}, stop: moveToSmallPlan,
+			allowsCallbacks: true},
+		"quota used up": {plan: account.Plan{MessagesPerDay: 1}, allowsOperatorResend: true, allowsCallbacks: true,
+			stop: func(f *outgoingFixture) {
+				moveToSmallPlan(f)
+				f.n.Submit(`{"channel":"archive","body":"x"}`)
+			}},
+		"account suspended": {stop: func(f *outgoingFixture) {
+			f.changeAccount(account.FieldChanges{Suspended: new(true)})
 		}},
-		"account suspended":      {stop: func(f *outgoingFixture) { f.changeAccount(account.FieldChanges{Suspended: new(true)}) }},
-		"endpoint disabled":      {allowsCallbacks: true, stop: func(f *outgoingFixture) { f.callAdmin("POST /endpoints/"+f.endpointID+"/disable", nil) }},
+		"endpoint disabled": {allowsCallbacks: true, stop: func(f *outgoingFixture) {
+			f.callAdmin("POST /endpoints/"+f.endpointID+"/disable", nil)
+		}},
 		"channel's breaker open": {stop: func(f *outgoingFixture) { f.callAdmin("POST /breakers/webhook/open", nil) }},
 		"host's breaker open": {stop: func(f *outgoingFixture) {
 			f.callAdmin("POST /breakers/"+webhook.ServiceNameForURL(f.receiver.URL)+"/open", nil)
@@ -169,7 +179,8 @@ func TestTestEventGetsOneAttemptAndNoCallback(t *testing.T) {
 		if result.ChannelCode != "503" || result.Error == nil {
 			t.Errorf("got %+v, want the receiver's 503", result)
 		}
-		appliancetest.MustCallEndpointsAPI[any](f.n, "POST", "/"+f.endpointID+"/resend", map[string]any{"since": "2000-01-01T00:00:00Z"})
+		appliancetest.MustCallEndpointsAPI[any](f.n, "POST", "/"+f.endpointID+"/resend",
+			map[string]any{"since": "2000-01-01T00:00:00Z"})
 		time.Sleep(time.Minute)
 		if got := f.receiver.AcceptedBodies("/endpoint"); len(got) != 1 {
 			t.Errorf("the endpoint got %q, want neither a retry nor a resend of the test event", got)
@@ -215,7 +226,8 @@ func TestForcedBreakerStopsDownloadsAndProviderTests(t *testing.T) {
 		}
 
 		force("email", "open")
-		if _, err := n.Admin.TestProvider(t.Context(), "email", "ann@example.org"); err == nil || !strings.Contains(err.Error(), "forced open") {
+		if _, err := n.Admin.TestProvider(t.Context(), "email", "ann@example.org"); err == nil ||
+			!strings.Contains(err.Error(), "forced open") {
 			t.Errorf("test a provider whose breaker is forced open: got %v", err)
 		}
 	})

@@ -27,7 +27,9 @@ func TestWaitingMessagesExplainTheirHoldReason(t *testing.T) {
 			<-releaseReceiver
 		}))
 		post := func(path string, delay time.Duration) string {
-			return n.MustSubmit(map[string]any{"channel": "webhook", "to": receiver.URL + path, "body": "b", "send_at": time.Now().Add(delay)})
+			return n.MustSubmit(map[string]any{
+				"channel": "webhook", "to": receiver.URL + path, "body": "b", "send_at": time.Now().Add(delay),
+			})
 		}
 		start := time.Now()
 		checkHoldReason := func(id, status, reason, cause string) {
@@ -39,8 +41,10 @@ func TestWaitingMessagesExplainTheirHoldReason(t *testing.T) {
 				must(t, "show the message", err)
 				return v.Status == status && v.HoldReason == reason
 			})
-			if !strings.Contains(v.HoldExplanation, cause) || v.WaitingSince.Before(start.Truncate(time.Millisecond)) || v.WaitingSince.After(time.Now()) {
-				t.Errorf("%s: waiting since %v with cause %q, want %q", reason, v.WaitingSince, v.HoldExplanation, cause)
+			if !strings.Contains(v.HoldExplanation, cause) || v.WaitingSince.Before(start.Truncate(time.Millisecond)) ||
+				v.WaitingSince.After(time.Now()) {
+				t.Errorf("%s: waiting since %v with cause %q, want %q",
+					reason, v.WaitingSince, v.HoldExplanation, cause)
 			}
 		}
 		inFlightID := post("/slow", 0)

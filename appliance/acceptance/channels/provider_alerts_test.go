@@ -67,9 +67,11 @@ func startBreakableHTTPProvider(t *testing.T, status int, retryAfter string) bre
 	tokenFile := filepath.Join(t.TempDir(), "token")
 	must(t, "write the token", os.WriteFile(tokenFile, []byte("hunter2"), 0o600))
 	n, _ := appliancetest.StartWithoutFileWatch(t, fmt.Sprintf(
-		"providers: {sms: {preset: twilio, url: %q, allow_cidrs: [127.0.0.1/32], token_file: %q, username: u, from: f}}\n",
+		"providers: {sms: {preset: twilio, url: %q, allow_cidrs: [127.0.0.1/32], token_file: %q, "+
+			"username: u, from: f}}\n",
 		server.URL, tokenFile))
-	return breakableProvider{Node: n, name: "sms", failure: fmt.Sprintf("status %d, Retry-After %q", status, retryAfter),
+	return breakableProvider{Node: n, name: "sms",
+		failure: fmt.Sprintf("status %d, Retry-After %q", status, retryAfter),
 		message: func(i int) map[string]any {
 			return map[string]any{"channel": "http", "to": acceptance.PhoneNumber(i), "body": "Hi"}
 		},
@@ -94,7 +96,8 @@ func startBreakableWhatsApp(t *testing.T, fault fakes.Fault) breakableProvider {
 func startBreakableRelay(t *testing.T, fault fakes.Fault) breakableProvider {
 	rules := fakes.NewFaultRules(t, 1)
 	relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, rules, nil)
-	return breakableProvider{Node: appliancetest.Start(t, acceptance.WithSMTPRelay(relay)), name: "email", failure: string(fault),
+	return breakableProvider{Node: appliancetest.Start(t, acceptance.WithSMTPRelay(relay)), name: "email",
+		failure: string(fault),
 		message: func(i int) map[string]any {
 			return acceptance.EmailTo(fmt.Sprintf("user%d@host%d.example.org", i, i%7))
 		},
@@ -136,7 +139,8 @@ func TestNoLastingFailureOfAProviderStaysSilent(t *testing.T) {
 				for _, name := range []string{"acme", "shop", "bank"}[:1+rng.IntN(3)] {
 					senders = append(senders, asAccount(t, p.Node, name))
 					if p.name == "sms" {
-						_, err := p.Admin.PatchAccount(t.Context(), name, account.FieldChanges{Providers: &[]string{"sms"}})
+						_, err := p.Admin.PatchAccount(t.Context(), name,
+							account.FieldChanges{Providers: &[]string{"sms"}})
 						must(t, "give the account its provider", err)
 					}
 				}
@@ -163,7 +167,8 @@ func TestNoLastingFailureOfAProviderStaysSilent(t *testing.T) {
 				for tick, firingTicks := 1, 0; firingTicks < 3; tick++ {
 					if tick > 3*4 {
 						t.Fatalf("no alert after 3 minutes of %q from %s: %d accounts, priority %s, TTL %d s, "+
-							"a message every %d ticks, reports every %d", p.failure, p.name, len(senders), priority, ttl,
+							"a message every %d ticks, reports every %d", p.failure, p.name, len(senders),
+							priority, ttl,
 							interval, ticksPerReport)
 					}
 					time.Sleep(15 * time.Second)
@@ -221,7 +226,9 @@ func TestOneAccountsTroublePagesNobody(t *testing.T) {
 		duration time.Duration
 	}{{1, 620 * time.Second}, {2, 50 * time.Second}} {
 		t.Run(fmt.Sprint("nodes=", c.nodes), func(t *testing.T) {
-			acceptance.RunOnVirtualTime(t, func(t *testing.T) { testOneAccountsTroublePagesNobody(t, c.nodes, c.duration) })
+			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+				testOneAccountsTroublePagesNobody(t, c.nodes, c.duration)
+			})
 		})
 	}
 }
@@ -244,7 +251,9 @@ func testOneAccountsTroublePagesNobody(t *testing.T, nodes uint16, duration time
 		careless.MustSubmit(acceptance.WhatsAppSubmission(invalid))
 		careless.MustSubmit(acceptance.WhatsAppSubmission(throttled))
 		careless.MustSubmit(map[string]any{"channel": "whatsapp", "to": throttled, "body": "Hi", "ttl_seconds": 1})
-		careless.MustSubmit(map[string]any{"channel": "webhook", "to": deadReceiver.URL, "body": "{}", "ttl_seconds": 1})
+		careless.MustSubmit(map[string]any{
+			"channel": "webhook", "to": deadReceiver.URL, "body": "{}", "ttl_seconds": 1,
+		})
 	}
 	time.Sleep(time.Second)
 	for range 6 {
@@ -259,7 +268,8 @@ func testOneAccountsTroublePagesNobody(t *testing.T, nodes uint16, duration time
 			t.Fatalf("got the alerts %+v, want only a warning about the account", s.Alerts)
 		}
 	}
-	if d := fetchDeliveries(t, careful).Total; d.LastHour.Failed != 24 || d.LastHour.Sent != 1 || d.Waiting.Count != 14 {
+	if d := fetchDeliveries(t, careful).Total; d.LastHour.Failed != 24 || d.LastHour.Sent != 1 ||
+		d.Waiting.Count != 14 {
 		t.Errorf("control: got %+v, want 1 sent, 24 failed and 14 waiting", d)
 	}
 
@@ -268,7 +278,8 @@ func testOneAccountsTroublePagesNobody(t *testing.T, nodes uint16, duration time
 		careful.MustSubmit(acceptance.WhatsAppSubmission(acceptance.PhoneNumber(200 + i)))
 	}
 	time.Sleep(40 * time.Second)
-	if alerts := alertsAbout(t, careful, "whatsapp"); len(alerts) != 1 || !strings.Contains(alerts[0].Summary, "not arriving") {
+	if alerts := alertsAbout(t, careful, "whatsapp"); len(alerts) != 1 ||
+		!strings.Contains(alerts[0].Summary, "not arriving") {
 		t.Errorf("once both accounts' messages fail: got %+v", alerts)
 	}
 }

@@ -26,7 +26,12 @@ func TestProvidersFallBackAndServeOnlyAssignedAccounts(t *testing.T) {
 		firstRelay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true}, nil, nil)
 		secondRelay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		smtpProvider := func(port int, change func(*config.Provider)) *config.Provider {
-			s := &config.Provider{Channel: "email", Email: email.Settings{Host: "127.0.0.1", Port: port, TLS: "none", From: "a@example.org", ReplyTo: "b@example.org", Connections: 4}}
+			s := &config.Provider{
+				Channel: "email", Email: email.Settings{
+					Host: "127.0.0.1", Port: port, TLS: "none", From: "a@example.org", ReplyTo: "b@example.org",
+					Connections: 4,
+				},
+			}
 			change(s)
 			return s
 		}
@@ -44,7 +49,8 @@ func TestProvidersFallBackAndServeOnlyAssignedAccounts(t *testing.T) {
 		submission := map[string]any{"channel": "email", "to": "c@example.org", "subject": "s", "body": "b"}
 		checkForbidden := func(n *appliancetest.Node, provider string) {
 			t.Helper()
-			body := fmt.Sprintf(`{"channel": "email", "to": "c@example.org", "subject": "s", "body": "b", "provider": %q}`, provider)
+			body := fmt.Sprintf(
+				`{"channel": "email", "to": "c@example.org", "subject": "s", "body": "b", "provider": %q}`, provider)
 			if status, r := n.Submit(body); status != http.StatusForbidden || r.Code != "forbidden" {
 				t.Errorf("submit with provider %q: got %d %s, want 403 forbidden", provider, status, r.Code)
 			}
@@ -57,7 +63,8 @@ func TestProvidersFallBackAndServeOnlyAssignedAccounts(t *testing.T) {
 			_, err := n.Admin.PatchAccount(t.Context(), name, account.FieldChanges{Providers: &providerNames})
 			must(t, "assign providers to an account", err)
 		}
-		if _, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Providers: &[]string{"none"}}); err == nil {
+		if _, err := n.Admin.PatchAccount(t.Context(), "acme",
+			account.FieldChanges{Providers: &[]string{"none"}}); err == nil {
 			t.Error("assigning an unknown provider succeeded, want an error")
 		}
 		checkForbidden(n, "broken")
@@ -67,17 +74,21 @@ func TestProvidersFallBackAndServeOnlyAssignedAccounts(t *testing.T) {
 		for range 50 {
 			ids = append(ids, n.MustSubmit(submission))
 		}
-		appliancetest.Eventually(t, time.Minute, "the fallback provider sends the emails", func() bool { return secondRelay.TotalAccepted() >= len(ids) })
+		appliancetest.Eventually(t, time.Minute, "the fallback provider sends the emails", func() bool {
+			return secondRelay.TotalAccepted() >= len(ids)
+		})
 		for _, id := range ids {
 			n.WaitForStatus(id, "sent")
 			if secondRelay.TimesAccepted(id) != 1 || firstRelay.TimesAccepted(id) != 0 {
-				t.Errorf("%s was sent %d times by the fallback and %d times by the first provider, want 1 and 0", id, secondRelay.TimesAccepted(id), firstRelay.TimesAccepted(id))
+				t.Errorf("%s was sent %d times by the fallback and %d times by the first provider, want 1 and 0",
+					id, secondRelay.TimesAccepted(id), firstRelay.TimesAccepted(id))
 			}
 		}
 		if text := secondRelay.RecentEmails()[0].Text; !strings.Contains(text, "Reply-To: <b@example.org>") {
 			t.Errorf("the provider's reply_to is not in %s", text)
 		}
-		if v := nodeAsOtherAccount.WaitForStatus(waitingID, "queued"); firstRelay.TimesAccepted(waitingID)+secondRelay.TimesAccepted(waitingID) != 0 {
+		if v := nodeAsOtherAccount.WaitForStatus(waitingID, "queued"); firstRelay.TimesAccepted(waitingID)+
+			secondRelay.TimesAccepted(waitingID) != 0 {
 			t.Errorf("the other account's email is %+v, want it to wait for its own provider", v)
 		}
 		submission["provider"] = "second"
@@ -91,13 +102,16 @@ func TestProvidersFallBackAndServeOnlyAssignedAccounts(t *testing.T) {
 		}
 
 		list, err := n.Admin.Providers(t.Context())
-		if err != nil || len(list) != 3 || list[1].Name != "first" || list[1].Fallback != "second" || list[1].Channel != "email" {
+		if err != nil || len(list) != 3 || list[1].Name != "first" || list[1].Fallback != "second" ||
+			list[1].Channel != "email" {
 			t.Errorf("providers: got %+v, %v", list, err)
 		}
-		if _, err := n.Admin.TestProvider(t.Context(), "first", "d@example.org"); err == nil || !strings.Contains(err.Error(), "535") {
+		if _, err := n.Admin.TestProvider(t.Context(), "first", "d@example.org"); err == nil ||
+			!strings.Contains(err.Error(), "535") {
 			t.Errorf("test a provider with a wrong password: got %v, want a 535 error", err)
 		}
-		if got, err := n.Admin.TestProvider(t.Context(), "second", "d@example.org"); err != nil || got.ChannelCode != "250" {
+		if got, err := n.Admin.TestProvider(t.Context(), "second", "d@example.org"); err != nil ||
+			got.ChannelCode != "250" {
 			t.Errorf("test a working provider: got %+v, %v, want 250", got, err)
 		}
 	})

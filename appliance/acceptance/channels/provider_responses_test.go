@@ -118,7 +118,8 @@ func TestRecipientInWrongFormatIsRejectedAtSubmission(t *testing.T) {
 			if status != http.StatusUnprocessableEntity || !strings.Contains(text, `"#/to"`) {
 				t.Errorf("%s: got %d %s, want 422 with a pointer to the field", to, status, text)
 			}
-			_, text = n.Request(http.MethodPost, "/v1/messages/batch", submission, "Content-Type", "application/x-ndjson")
+			_, text = n.Request(http.MethodPost, "/v1/messages/batch", submission, "Content-Type",
+				"application/x-ndjson")
 			if !strings.Contains(text, `"#/to"`) {
 				t.Errorf("%s in a batch: got %s", to, text)
 			}

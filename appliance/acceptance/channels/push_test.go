@@ -94,8 +94,9 @@ func TestPushDataIsContent(t *testing.T) {
 func TestTextRetentionAppliesToPushData(t *testing.T) {
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		n, _ := startPushNode(t, append(options, acceptance.WithSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 60,
-			Burst: 10, MaxConcurrent: 10, MessageTextRetention: account.Duration(time.Minute)}))...)
+		n, _ := startPushNode(t,
+			append(options, acceptance.WithSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 60,
+				Burst: 10, MaxConcurrent: 10, MessageTextRetention: account.Duration(time.Minute)}))...)
 		_, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Plan: new("small")})
 		must(t, "change the plan", err)
 		_, m := n.Submit(pushJSON(`"data": {"a": "hush"}`))

@@ -131,7 +131,8 @@ func (f *replyFixture) replyPath(provider string) string {
 
 // postTwilio posts a form as in https://www.twilio.com/docs/messaging/guides/webhook-request.
 func (f *replyFixture) postTwilio(path, id, text string) (status int, response string) {
-	form := url.Values{"MessageSid": {id}, "From": {acceptance.Patient}, "To": {"+15017122661"}, "Body": {text}, "NumMedia": {"0"}}
+	form := url.Values{"MessageSid": {id}, "From": {acceptance.Patient}, "To": {"+15017122661"}, "Body": {text},
+		"NumMedia": {"0"}}
 	return f.RequestWithoutDefaultHeaders(http.MethodPost, path, form.Encode(),
 		"Content-Type", "application/x-www-form-urlencoded")
 }
@@ -146,7 +147,8 @@ func (f *replyFixture) replyBySMS(provider, id, text string) {
 		want = "<Response/>"
 		status, response = f.postTwilio(path, id, text)
 	} else {
-		query := url.Values{"messageId": {id}, "msisdn": {acceptance.Patient[1:]}, "to": {"447700900000"}, "text": {text}, "type": {"text"}}
+		query := url.Values{"messageId": {id}, "msisdn": {acceptance.Patient[1:]}, "to": {"447700900000"},
+			"text": {text}, "type": {"text"}}
 		status, response = f.RequestWithoutDefaultHeaders(http.MethodGet, path+"?"+query.Encode(), "")
 	}
 	if status != http.StatusOK || response != want {
@@ -212,8 +214,10 @@ func TestReplyGoesToAccountOfQuotedMessageOrToReplyAccount(t *testing.T) {
 		// Only bob has sent to the person, but that does not prove that the others are for bob.
 		f.checkReplies("acme", "Hi \x00 \uFFFD", "Old", "See you & thanks")
 		want := `{"type":"reply.received","timestamp":"2026-02-02T02:40:00.000Z","account":"bob","data":{` +
-			`"channel":"whatsapp","provider":"wa","provider_id":"in.1","from":"` + acceptance.Patient + `","type":"text","text":"Yes",` +
-			`"in_reply_to":{"id":"` + id + `","to":"` + acceptance.Patient + `","client_ref":"visit-1","metadata":{"room":"4"}},` +
+			`"channel":"whatsapp","provider":"wa","provider_id":"in.1","from":"` + acceptance.Patient +
+			`","type":"text","text":"Yes",` +
+			`"in_reply_to":{"id":"` + id + `","to":"` + acceptance.Patient +
+			`","client_ref":"visit-1","metadata":{"room":"4"}},` +
 			`"original":` + quoting + `}}`
 		if got := f.replyBodies("bob"); !slices.Equal(got, []string{want}) {
 			t.Errorf("bob got\n%s\nwant\n%s", got, want)
@@ -257,7 +261,8 @@ func TestMarketingPreferenceIsPassedOnAndChangesNoSuppression(t *testing.T) {
 		f.sendWhatsApp(f.Node, acceptance.Patient)
 		post := func(value string) {
 			status := postWhatsAppUpdates(f.Node, "user_preferences", fmt.Sprintf(
-				`{"wa_id":%q,"category":"marketing_messages","value":%q,"timestamp":1770000000}`, acceptance.Patient[1:], value))
+				`{"wa_id":%q,"category":"marketing_messages","value":%q,"timestamp":1770000000}`,
+				acceptance.Patient[1:], value))
 			if status != 200 {
 				t.Fatalf("Meta got %d", status)
 			}
@@ -266,7 +271,8 @@ func TestMarketingPreferenceIsPassedOnAndChangesNoSuppression(t *testing.T) {
 		post("stop")
 		f.postWhatsApp(200, whatsAppText("in.1", "STOP", "")) // WhatsApp has no keywords
 		f.sendWhatsApp(f.Node, acceptance.Patient)
-		if status, text := f.Request(http.MethodPut, "/v1/suppressions/"+acceptance.Patient, `{"reason":"unsubscribe"}`); status != 204 {
+		if status, text := f.Request(http.MethodPut, "/v1/suppressions/"+acceptance.Patient,
+			`{"reason":"unsubscribe"}`); status != 204 {
 			t.Fatalf("add to the suppression list: %d %s", status, text)
 		}
 		post("resume")
@@ -340,48 +346,50 @@ func TestRepliesAreLimitedByTheirAccountsStorageQuota(t *testing.T) {
 
 func TestRepliesAreExportedAndErasedWithTheirSender(t *testing.T) {
 	t.Parallel()
-	acceptance.SimulateWithEachStoreFixture(t, func(t *testing.T, w acceptance.StoreFixture, options ...appliancetest.Option) {
-		f := startReplyFixture(t, options...)
-		f.replyBySMS("twilio", "SM1", "my-diagnosis")
-		f.checkReplies("acme", "my-diagnosis")
-		f.receiver.FailNext("/acme", 1<<30)
-		f.postWhatsApp(200, whatsAppText("in.1", "my-diagnosis", ""))
-		// WhatsApp spells the numbers of some countries differently.
-		const otherSpelling = "+4915199999999"
-		_, wamid := f.sendWhatsApp(f.bob, otherSpelling)
-		f.postWhatsApp(200, whatsAppText("in.2", "my-diagnosis", wamid))
-		// A client that cancels by phone number does not cancel the waiting reply.
-		f.Request(http.MethodDelete, "/v1/messages?client_ref="+url.QueryEscape(acceptance.Patient), "")
+	acceptance.SimulateWithEachStoreFixture(t,
+		func(t *testing.T, w acceptance.StoreFixture, options ...appliancetest.Option) {
+			f := startReplyFixture(t, options...)
+			f.replyBySMS("twilio", "SM1", "my-diagnosis")
+			f.checkReplies("acme", "my-diagnosis")
+			f.receiver.FailNext("/acme", 1<<30)
+			f.postWhatsApp(200, whatsAppText("in.1", "my-diagnosis", ""))
+			// WhatsApp spells the numbers of some countries differently.
+			const otherSpelling = "+4915199999999"
+			_, wamid := f.sendWhatsApp(f.bob, otherSpelling)
+			f.postWhatsApp(200, whatsAppText("in.2", "my-diagnosis", wamid))
+			// A client that cancels by phone number does not cancel the waiting reply.
+			f.Request(http.MethodDelete, "/v1/messages?client_ref="+url.QueryEscape(acceptance.Patient), "")
 
-		f.postWhatsApp(200, `{"id":"in.3","from_user_id":"US.1a","type":"text","text":{"body":"my-diagnosis"}}`,
-			`{"id":"in.4","from_user_id":"US.1a","type":"image"}`)
+			f.postWhatsApp(200, `{"id":"in.3","from_user_id":"US.1a","type":"text","text":{"body":"my-diagnosis"}}`,
+				`{"id":"in.4","from_user_id":"US.1a","type":"image"}`)
 
-		checkExport := func(subject erasure.DataSubject, want int) {
-			var export strings.Builder
-			_, err := f.Admin.Stream(t.Context(), "POST /exports", subject, &export)
-			must(t, "export", err)
-			if got := strings.Count(export.String(), `"reply.received"`); got != want || strings.Contains(export.String(), "canceled") {
-				t.Errorf("the export of %+v has %d replies, want %d:\n%s", subject, got, want, &export)
-			}
-		}
-		checkExport(erasure.DataSubject{Account: "acme"}, 4)
-		for address, want := range map[string]int{acceptance.Patient: 2, otherSpelling: 1, "us.1A": 2} {
-			checkExport(erasure.DataSubject{To: address}, want)
-			resp, err := f.Admin.Erase(t.Context(), erasure.DataSubject{To: address})
-			if err != nil || resp.Erased != 2 {
-				t.Errorf("erase %s: got %+v, %v; want 2 messages", address, resp, err)
-			}
-		}
-		f.receiver.FailNext("/acme", 0)
-		f.checkReplies("acme", "my-diagnosis")
-		if w.PG != nil {
-			for _, text := range []string{"my-diagnosis", acceptance.Patient[1:]} {
-				if rows := appliancetest.SearchPostgres(t, w.PG.URL(), text); len(rows) > 0 {
-					t.Errorf("the database still has %q", rows)
+			checkExport := func(subject erasure.DataSubject, want int) {
+				var export strings.Builder
+				_, err := f.Admin.Stream(t.Context(), "POST /exports", subject, &export)
+				must(t, "export", err)
+				if got := strings.Count(export.String(), `"reply.received"`); got != want ||
+					strings.Contains(export.String(), "canceled") {
+					t.Errorf("the export of %+v has %d replies, want %d:\n%s", subject, got, want, &export)
 				}
 			}
-		}
-	})
+			checkExport(erasure.DataSubject{Account: "acme"}, 4)
+			for address, want := range map[string]int{acceptance.Patient: 2, otherSpelling: 1, "us.1A": 2} {
+				checkExport(erasure.DataSubject{To: address}, want)
+				resp, err := f.Admin.Erase(t.Context(), erasure.DataSubject{To: address})
+				if err != nil || resp.Erased != 2 {
+					t.Errorf("erase %s: got %+v, %v; want 2 messages", address, resp, err)
+				}
+			}
+			f.receiver.FailNext("/acme", 0)
+			f.checkReplies("acme", "my-diagnosis")
+			if w.PG != nil {
+				for _, text := range []string{"my-diagnosis", acceptance.Patient[1:]} {
+					if rows := appliancetest.SearchPostgres(t, w.PG.URL(), text); len(rows) > 0 {
+						t.Errorf("the database still has %q", rows)
+					}
+				}
+			}
+		})
 }
 
 func TestTextRetentionAppliesToReplies(t *testing.T) {
@@ -432,7 +440,9 @@ func TestAcknowledgedReplySurvivesItsNodeAndArrivesOnce(t *testing.T) {
 		f.postWhatsApp(200, whatsAppText("in.2", "Repeated", ""))
 		f.checkReplies("acme")
 		pg.Start()
-		appliancetest.Eventually(t, 5*time.Minute, "the replies arrive", func() bool { return len(f.replyBodies("acme")) >= 2 })
+		appliancetest.Eventually(t, 5*time.Minute, "the replies arrive", func() bool {
+			return len(f.replyBodies("acme")) >= 2
+		})
 		time.Sleep(30 * time.Second)
 		f.checkReplies("acme", "Lost node", "Repeated")
 	})
@@ -476,11 +486,14 @@ func TestReplyURLIsOnlyForAdminsAndEndsWithTheProvidersToken(t *testing.T) {
 				t.Errorf("the old URL: got %d, want 403", status)
 			}
 			// Valid reports must not hide that every reply is lost.
-			if status, text := f.RequestWithoutDefaultHeaders(http.MethodGet, *f.reportPath.Load()+"?MessageStatus=sent", ""); status != 200 {
+			if status, text := f.RequestWithoutDefaultHeaders(http.MethodGet,
+				*f.reportPath.Load()+"?MessageStatus=sent", ""); status != 200 {
 				t.Fatalf("a report: got %d %s", status, text)
 			}
 		}
-		appliancetest.Eventually(t, time.Minute, "an alert fires", func() bool { return acceptance.IsAlertFiring(f.Admin, "reports_failing") })
+		appliancetest.Eventually(t, time.Minute, "an alert fires", func() bool {
+			return acceptance.IsAlertFiring(f.Admin, "reports_failing")
+		})
 	})
 }
 

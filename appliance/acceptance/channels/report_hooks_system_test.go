@@ -58,12 +58,16 @@ func TestDocumentedRelaySetupPipesBouncesToHook(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			dir, apiAddress := fakes.NewWorldReadableDir(t), freeport.Address(t)
-			localize := strings.NewReplacer("https://HOST", "http://"+apiAddress, "/etc/mail", dir, "/usr/local/bin", dir)
-			for name, text := range map[string]string{"aliases": alias, "forebay-bounce": script, "forebay-secret": bounceSecret} {
+			localize := strings.NewReplacer("https://HOST", "http://"+apiAddress, "/etc/mail", dir,
+				"/usr/local/bin", dir)
+			for name, text := range map[string]string{
+				"aliases": alias, "forebay-bounce": script, "forebay-secret": bounceSecret,
+			} {
 				must(t, "write "+name, os.WriteFile(filepath.Join(dir, name), []byte(localize.Replace(text)), 0o755))
 			}
-			port := start(t, fakes.ForwardingRelay{LocalDomain: "sender.test", AliasesFile: filepath.Join(dir, "aliases"),
-				NextHopPort: fakes.StartExim(t).Port})
+			port := start(t,
+				fakes.ForwardingRelay{LocalDomain: "sender.test", AliasesFile: filepath.Join(dir, "aliases"),
+					NextHopPort: fakes.StartExim(t).Port})
 			n := appliancetest.Start(t, withBounceSecrets(t), func(c *config.Config) {
 				e := &c.Channels.Email
 				e.Enabled, e.Host, e.Port, e.TLS, e.From = true, "127.0.0.1", port, "none", "noreply@sender.test"
@@ -168,7 +172,8 @@ func (s *fakeSNS) post(t *testing.T, n *appliancetest.Node, m map[string]string)
 	body := s.sign(t, m)
 	status, text := n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/email", body,
 		"Content-Type", "text/plain; charset=UTF-8",
-		"X-Amz-Sns-Message-Type", m["Type"], "X-Amz-Sns-Message-Id", m["MessageId"], "X-Amz-Sns-Topic-Arn", m["TopicArn"])
+		"X-Amz-Sns-Message-Type", m["Type"], "X-Amz-Sns-Message-Id", m["MessageId"], "X-Amz-Sns-Topic-Arn",
+		m["TopicArn"])
 	if status != 200 {
 		t.Fatalf("post %s: got %d %s", m["Type"], status, text)
 	}
@@ -214,7 +219,8 @@ func TestSESNotificationsAreApplied(t *testing.T) {
 	const topic = sesTopic
 	sns, p := startProcessWithSES(t)
 	n := p.AsNode()
-	sns.post(t, n, map[string]string{"Type": "SubscriptionConfirmation", "TopicArn": topic, "Token": "2336", "Message": "You have chosen to subscribe.",
+	sns.post(t, n, map[string]string{"Type": "SubscriptionConfirmation", "TopicArn": topic, "Token": "2336",
+		"Message":      "You have chosen to subscribe.",
 		"SubscribeURL": "https://" + snsHost + "/?Action=ConfirmSubscription&TopicArn=" + topic + "&Token=2336"})
 	if !sns.isSubscribed.Load() {
 		t.Error("the subscription was not confirmed")
@@ -223,18 +229,23 @@ func TestSESNotificationsAreApplied(t *testing.T) {
 		address, fields, wantStatus string
 		wantSuppressed              bool
 	}{
-		{"gone@example.org", `"notificationType":"Bounce","bounce":{"bounceType":"Permanent","bounceSubType":"General","bouncedRecipients":[
+		{"gone@example.org",
+			`"notificationType":"Bounce","bounce":{"bounceType":"Permanent","bounceSubType":"General","bouncedRecipients":[
 			{"emailAddress":"gone@example.org","action":"failed","status":"5.1.1","diagnosticCode":"smtp; 550 5.1.1 user unknown"}]}`, "undelivered", true},
-		{"full@example.org", `"notificationType":"Bounce","bounce":{"bounceType":"Transient","bounceSubType":"MailboxFull","bouncedRecipients":[
+		{"full@example.org",
+			`"notificationType":"Bounce","bounce":{"bounceType":"Transient","bounceSubType":"MailboxFull","bouncedRecipients":[
 			{"emailAddress":"full@example.org"}]}`, "undelivered", false},
-		{"fan@example.org", `"notificationType":"Complaint","complaint":{"complaintFeedbackType":"not-spam","complainedRecipients":[
+		{"fan@example.org",
+			`"notificationType":"Complaint","complaint":{"complaintFeedbackType":"not-spam","complainedRecipients":[
 			{"emailAddress":"fan@example.org"}]}`, "sent", false},
 	} {
 		id := n.MustSubmit(acceptance.EmailTo(c.address))
 		n.WaitForStatus(id, "sent")
 		sns.post(t, n, map[string]string{"Type": "Notification", "TopicArn": topic,
-			"Message": `{` + c.fields + `,"mail":{"messageId":"0000013786","headers":[{"name":"Message-ID","value":"<` + id + `@example.org>"}]}}`})
-		if status, suppressed := n.GetMessage(id).Status, isSuppressed(n, c.address); status != c.wantStatus || suppressed != c.wantSuppressed {
+			"Message": `{` + c.fields + `,"mail":{"messageId":"0000013786","headers":[{"name":"Message-ID","value":"<` +
+				id + `@example.org>"}]}}`})
+		if status, suppressed := n.GetMessage(id).Status, isSuppressed(n, c.address); status != c.wantStatus ||
+			suppressed != c.wantSuppressed {
 			t.Errorf("%s: got the status %s and suppressed = %v", c.address, status, suppressed)
 		}
 	}

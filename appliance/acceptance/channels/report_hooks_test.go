@@ -38,14 +38,17 @@ func TestMailgunFailuresSuppressOnlyMissingMailboxes(t *testing.T) {
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, acceptance.WithSMTPRelay(relay), withBounceSecrets(t))
 		for address, fields := range map[string]string{
-			"gone@example.org": `"reason":"bounce","delivery-status":{"code":550,"message":"5.1.1 The email account that you tried to reach does not exist."}`,
-			"old@example.org":  `"reason":"old","delivery-status":{"code":602,"message":"Too old"}`,
+			"gone@example.org": `"reason":"bounce","delivery-status":{"code":550,` +
+				`"message":"5.1.1 The email account that you tried to reach does not exist."}`,
+			"old@example.org": `"reason":"old","delivery-status":{"code":602,"message":"Too old"}`,
 		} {
 			id := n.MustSubmit(acceptance.EmailTo(address))
 			n.WaitForStatus(id, "sent")
 			body := fakes.MailgunReportBody(bounceSecret, time.Now(), id, fmt.Sprintf(
-				`{"event":"failed","severity":"permanent","recipient":%q,"message":{"headers":{"message-id":"%s@example.org"}},%s}`, address, id, fields))
-			if status, text := n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/email", body, "Content-Type", "application/json"); status != 200 {
+				`{"event":"failed","severity":"permanent","recipient":%q,`+
+					`"message":{"headers":{"message-id":"%s@example.org"}},%s}`, address, id, fields))
+			if status, text := n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/email", body, "Content-Type",
+				"application/json"); status != 200 {
 				t.Fatalf("%s: got %d %s", address, status, text)
 			}
 			n.WaitForStatus(id, "undelivered")
@@ -70,7 +73,8 @@ func TestComplaintNamingNoRecipientSuppressesOnlyIfEmailHadOneRecipient(t *testi
 			complaint := "Content-Type: multipart/report; report-type=feedback-report; boundary=b\n\n" +
 				"--b\nContent-Type: message/feedback-report\n\nFeedback-Type: abuse\n\n" +
 				"--b\nContent-Type: text/rfc822-headers\n\nMessage-ID: <" + id + "@example.org>\n\n--b--\n"
-			status, text := n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/email", complaint, "Authorization", "Bearer "+bounceSecret)
+			status, text := n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/email", complaint, "Authorization",
+				"Bearer "+bounceSecret)
 			if got := isSuppressed(n, address); status != 200 || got != (len(cc) == 0) {
 				t.Errorf("%s: got %d %s, suppressed = %v", address, status, text, got)
 			}
@@ -135,17 +139,24 @@ func TestConsecutiveInvalidDeliveryReportsRaiseAlert(t *testing.T) {
 		header     []string
 	}
 	mailgun := func(key, token, event string) request {
-		return request{"/hooks/email", fakes.MailgunReportBody(key, time.Now(), token, event), []string{"Content-Type", "application/json"}}
+		return request{
+			"/hooks/email", fakes.MailgunReportBody(key, time.Now(), token, event),
+			[]string{"Content-Type", "application/json"},
+		}
 	}
 	newRelayReportRequest := func(secret, body string) request {
 		return request{"/hooks/email", body, []string{"Authorization", "Bearer " + secret}}
 	}
 	whatsApp := func(body string) request {
-		return request{"/hooks/whatsapp", body, []string{"X-Hub-Signature-256", fakes.HubSignature(fakes.WhatsAppAppSecret, []byte(body))}}
+		return request{
+			"/hooks/whatsapp", body,
+			[]string{"X-Hub-Signature-256", fakes.HubSignature(fakes.WhatsAppAppSecret, []byte(body))},
+		}
 	}
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
-		n := appliancetest.Start(t, acceptance.WithSMTPRelay(relay), withBounceSecrets(t), acceptance.WithWhatsApp(t, acceptance.NewUnlimitedWhatsAppServer(t, 1, nil)))
+		n := appliancetest.Start(t, acceptance.WithSMTPRelay(relay), withBounceSecrets(t),
+			acceptance.WithWhatsApp(t, acceptance.NewUnlimitedWhatsAppServer(t, 1, nil)))
 		const event = `{"event":"delivered","message":{"headers":{"message-id":"other@example.org"}}}`
 		id := n.MustSubmit(acceptance.EmailTo("ann@example.org"))
 		n.WaitForStatus(id, "sent")
@@ -156,27 +167,33 @@ func TestConsecutiveInvalidDeliveryReportsRaiseAlert(t *testing.T) {
 			wantStatus      int
 			failing, valid  request
 		}{
-			{"relay", "rejected", 403, request{"/hooks/email", bounce, nil}, newRelayReportRequest(bounceSecret, bounce)},
-			{"relay", "unreadable", 200, newRelayReportRequest(bounceSecret, "not an email"), newRelayReportRequest(bounceSecret, bounce)},
+			{"relay", "rejected", 403, request{"/hooks/email", bounce, nil},
+				newRelayReportRequest(bounceSecret, bounce)},
+			{"relay", "unreadable", 200, newRelayReportRequest(bounceSecret, "not an email"),
+				newRelayReportRequest(bounceSecret, bounce)},
 			{"mailgun", "rejected", 403, mailgun("old key", "a", event), mailgun(bounceSecret, "b", event)},
 			{"mailgun", "unreadable", 200, mailgun(bounceSecret, "c", "[]"), mailgun(bounceSecret, "d", event)},
 			{"whatsapp", "rejected", 403, request{"/hooks/whatsapp", preference, nil}, whatsApp(preference)},
 			{"whatsapp", "unreadable", 400, whatsApp("{}"), whatsApp(preference)},
 			// The SES case has no valid report. TestSESNotificationsAreApplied covers valid ones.
-			{"ses", "rejected", 403, request{"/hooks/email", "{}", []string{"X-Amz-Sns-Message-Type", "Notification"}}, request{}},
+			{"ses", "rejected", 403,
+				request{"/hooks/email", "{}", []string{"X-Amz-Sns-Message-Type", "Notification"}}, request{}},
 		} {
 			postAndCheck := func(r request, wantStatus int, wantAlert bool) {
 				t.Helper()
 				status, text := n.RequestWithoutDefaultHeaders(http.MethodPost, r.path, r.body, r.header...)
 				time.Sleep(6 * time.Second) // longer than an alert takes to fire or to be resolved
-				if got := acceptance.IsAlertFiring(n.Admin, "reports_failing"); status != wantStatus || got != wantAlert {
-					t.Fatalf("%s, %s: got %d %s and alert = %v; want %d and %v", c.source, c.outcome, status, text, got, wantStatus, wantAlert)
+				if got := acceptance.IsAlertFiring(n.Admin, "reports_failing"); status != wantStatus ||
+					got != wantAlert {
+					t.Fatalf("%s, %s: got %d %s and alert = %v; want %d and %v",
+						c.source, c.outcome, status, text, got, wantStatus, wantAlert)
 				}
 			}
 			for i := 1; i <= 5; i++ {
 				postAndCheck(c.failing, c.wantStatus, i == 5)
 			}
-			if got := n.Metric(fmt.Sprintf("forebay_reports_total{outcome=%q,source=%q}", c.outcome, c.source)); got != 5 {
+			if got := n.Metric(fmt.Sprintf("forebay_reports_total{outcome=%q,source=%q}",
+				c.outcome, c.source)); got != 5 {
 				t.Errorf("%s, %s: counted %v reports, want 5", c.source, c.outcome, got)
 			}
 			if c.valid.path != "" {
@@ -208,7 +225,8 @@ func TestUnrelatedEmailDoesNotAffectReportFailureAlert(t *testing.T) {
 			{"plain-text bounces after real reports", plainTextBounce + realHeader, false},
 		} {
 			for range 5 {
-				n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/email", step.mail, "Authorization", "Bearer "+bounceSecret)
+				n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/email", step.mail, "Authorization",
+					"Bearer "+bounceSecret)
 			}
 			time.Sleep(6 * time.Second) // longer than an alert takes to fire or to be resolved
 			if got := acceptance.IsAlertFiring(n.Admin, "reports_failing"); got != step.wantAlert {
@@ -229,9 +247,12 @@ func TestOversizedDeliveryReportIsCounted(t *testing.T) {
 		conn, err := sim.Dialer(t)(t.Context(), "tcp", strings.TrimPrefix(n.Target().URL, "http://"))
 		must(t, "connect", err)
 		defer conn.Close()
-		fmt.Fprint(conn, "POST /hooks/email HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 5000000\r\n\r\n")
+		fmt.Fprint(conn,
+			"POST /hooks/email HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"+
+				"Content-Length: 5000000\r\n\r\n")
 		response, _ := io.ReadAll(conn)
-		if count := n.Metric(`forebay_reports_total{outcome="rejected",source="mailgun"}`); count != 1 || !strings.HasPrefix(string(response), "HTTP/1.1 413") {
+		if count := n.Metric(`forebay_reports_total{outcome="rejected",source="mailgun"}`); count != 1 ||
+			!strings.HasPrefix(string(response), "HTTP/1.1 413") {
 			t.Errorf("counted %v rejected reports after the response %s", count, response)
 		}
 	})
@@ -245,7 +266,8 @@ func TestHooksOfUnusedChannelsRaiseNoAlert(t *testing.T) {
 			n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/whatsapp", "")
 		}
 		time.Sleep(6 * time.Second)
-		if count := n.Metric(`forebay_reports_total{outcome="rejected"`); count != 20 || acceptance.IsAlertFiring(n.Admin, "reports_failing") {
+		if count := n.Metric(`forebay_reports_total{outcome="rejected"`); count != 20 ||
+			acceptance.IsAlertFiring(n.Admin, "reports_failing") {
 			t.Errorf("counted %v rejected reports; want 20 and no alert", count)
 		}
 	})

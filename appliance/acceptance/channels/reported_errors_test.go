@@ -42,63 +42,68 @@ func getExplainedMessage(t *testing.T, n *appliancetest.Node, id string) (m expl
 // error is reported to node 2, twice, and usually before the attempt is in the store.
 func TestErrorIsHandledAlikeInResponseAndReport(t *testing.T) {
 	t.Parallel()
-	acceptance.SimulateWithEachStoreFixture(t, func(t *testing.T, w acceptance.StoreFixture, _ ...appliancetest.Option) {
-		rules := fakes.NewFaultRules(t, 1)
-		meta := acceptance.NewUnlimitedWhatsAppServer(t, 1, rules)
-		n := startWhatsAppReportCluster(t, w, meta, func(c *config.Config) {
-			c.Delivery.BaseDelay, c.Delivery.MaxDelay = 10*time.Second, 4*time.Hour
-		}).Nodes[1]
-		for i, c := range []struct {
-			code             int
-			minWait, maxWait time.Duration // 0 if the error is permanent
-		}{
-			{131057, time.Minute, time.Minute},
-			{132015, time.Hour, time.Hour},
-			{131053, 0, 0},
-			{131000, 5 * time.Second, 10 * time.Second},
-			{131048, 5 * time.Second, 10 * time.Second},
-			{131999, 5 * time.Second, 10 * time.Second},
-			{130429, 5 * time.Second, 10 * time.Second},
-		} {
-			// An accepted message keeps the errors from counting as an outage.
-			rules.ForFirstRequestsTo(acceptance.PhoneNumber(100+i), 1, fakes.FaultNoStatusUpdates)
-			n.WaitForStatus(n.MustSubmit(acceptance.WhatsAppSubmission(acceptance.PhoneNumber(100+i))), "sent")
-			var views [2]explainedMessage
-			for j, fault := range []fakes.Fault{fakes.WhatsAppErrorFault(400, c.code, 0), fakes.WhatsAppAsyncFailure(c.code)} {
-				rules.ForFirstRequestsTo(acceptance.PhoneNumber(2*i+j), 1, fault)
-				id := n.MustSubmit(acceptance.WhatsAppSubmission(acceptance.PhoneNumber(2*i + j)))
-				time.Sleep(time.Second)
-				m := getExplainedMessage(t, n, id)
-				last := m.Attempts[len(m.Attempts)-1]
-				wait := m.NextAttemptAt.Sub(last.At).Round(time.Second)
-				if c.maxWait > 0 && (wait < c.minWait || wait > c.maxWait) {
-					t.Errorf("%s: the retry waits %v, want %v to %v", fault, wait, c.minWait, c.maxWait)
+	acceptance.SimulateWithEachStoreFixture(t,
+		func(t *testing.T, w acceptance.StoreFixture, _ ...appliancetest.Option) {
+			rules := fakes.NewFaultRules(t, 1)
+			meta := acceptance.NewUnlimitedWhatsAppServer(t, 1, rules)
+			n := startWhatsAppReportCluster(t, w, meta, func(c *config.Config) {
+				c.Delivery.BaseDelay, c.Delivery.MaxDelay = 10*time.Second, 4*time.Hour
+			}).Nodes[1]
+			for i, c := range []struct {
+				code             int
+				minWait, maxWait time.Duration // 0 if the error is permanent
+			}{
+				{131057, time.Minute, time.Minute},
+				{132015, time.Hour, time.Hour},
+				{131053, 0, 0},
+				{131000, 5 * time.Second, 10 * time.Second},
+				{131048, 5 * time.Second, 10 * time.Second},
+				{131999, 5 * time.Second, 10 * time.Second},
+				{130429, 5 * time.Second, 10 * time.Second},
+			} {
+				// An accepted message keeps the errors from counting as an outage.
+				rules.ForFirstRequestsTo(acceptance.PhoneNumber(100+i), 1, fakes.FaultNoStatusUpdates)
+				n.WaitForStatus(n.MustSubmit(acceptance.WhatsAppSubmission(acceptance.PhoneNumber(100+i))), "sent")
+				var views [2]explainedMessage
+				for j, fault := range []fakes.Fault{
+					fakes.WhatsAppErrorFault(400, c.code, 0), fakes.WhatsAppAsyncFailure(c.code),
+				} {
+					rules.ForFirstRequestsTo(acceptance.PhoneNumber(2*i+j), 1, fault)
+					id := n.MustSubmit(acceptance.WhatsAppSubmission(acceptance.PhoneNumber(2*i + j)))
+					time.Sleep(time.Second)
+					m := getExplainedMessage(t, n, id)
+					last := m.Attempts[len(m.Attempts)-1]
+					wait := m.NextAttemptAt.Sub(last.At).Round(time.Second)
+					if c.maxWait > 0 && (wait < c.minWait || wait > c.maxWait) {
+						t.Errorf("%s: the retry waits %v, want %v to %v", fault, wait, c.minWait, c.maxWait)
+					}
+					views[j] = m
 				}
-				views[j] = m
+				direct, reported := views[0], views[1]
+				wantStatus, wantAttempts := "queued", []string{"sent", direct.Attempts[0].Outcome}
+				if c.maxWait == 0 {
+					wantStatus, wantAttempts = "undelivered", wantAttempts[:1]
+				}
+				var outcomes []string
+				for _, a := range reported.Attempts {
+					outcomes = append(outcomes, a.Outcome)
+				}
+				if reported.Status != wantStatus || !slices.Equal(outcomes, wantAttempts) ||
+					reported.Error != direct.Error || reported.HoldReason != direct.HoldReason ||
+					!strings.Contains(reported.Attempts[len(outcomes)-1].Response, "Message Undeliverable") {
+					t.Errorf("code %d:\nin a response %+v\nin a report   %+v", c.code, direct, reported)
+				}
 			}
-			direct, reported := views[0], views[1]
-			wantStatus, wantAttempts := "queued", []string{"sent", direct.Attempts[0].Outcome}
-			if c.maxWait == 0 {
-				wantStatus, wantAttempts = "undelivered", wantAttempts[:1]
-			}
-			var outcomes []string
-			for _, a := range reported.Attempts {
-				outcomes = append(outcomes, a.Outcome)
-			}
-			if reported.Status != wantStatus || !slices.Equal(outcomes, wantAttempts) ||
-				reported.Error != direct.Error || reported.HoldReason != direct.HoldReason ||
-				!strings.Contains(reported.Attempts[len(outcomes)-1].Response, "Message Undeliverable") {
-				t.Errorf("code %d:\nin a response %+v\nin a report   %+v", c.code, direct, reported)
-			}
-		}
-	})
+		})
 }
 
 func TestLoginCodeIsRetriedAfterReportedError(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		rules := fakes.NewFaultRules(t, 1)
 		meta := acceptance.NewUnlimitedWhatsAppServer(t, 1, rules)
-		n := appliancetest.Start(t, acceptance.WithWhatsApp(t, meta), withDefaultBackoff, func(c *config.Config) { c.Delivery.MaxAttempts = 2 })
+		n := appliancetest.Start(t, acceptance.WithWhatsApp(t, meta), withDefaultBackoff, func(c *config.Config) {
+			c.Delivery.MaxAttempts = 2
+		})
 		meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")
 		for i, c := range []struct {
 			code, failures, wantRequests int
@@ -113,7 +118,8 @@ func TestLoginCodeIsRetriedAfterReportedError(t *testing.T) {
 			code["priority"], code["ttl_seconds"] = "critical", 60
 			id := n.MustSubmit(code)
 			time.Sleep(10 * time.Second)
-			if v := n.GetMessage(id); meta.TimesAccepted(id) != c.wantRequests || (v.Status == "undelivered") != c.wantUndelivered {
+			if v := n.GetMessage(id); meta.TimesAccepted(id) != c.wantRequests ||
+				(v.Status == "undelivered") != c.wantUndelivered {
 				t.Errorf("%+v: got %d requests and %+v", c, meta.TimesAccepted(id), v)
 			}
 		}
@@ -191,12 +197,16 @@ func TestReportedErrorsOfOneAccountStayItsOwn(t *testing.T) {
 
 func TestReportedFatalErrorStopsChannelWithoutUsingAnAttempt(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		meta := acceptance.NewUnlimitedWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1).ForFirstRequests(1, fakes.WhatsAppAsyncFailure(131045)))
-		n := appliancetest.Start(t, acceptance.WithWhatsApp(t, meta), func(c *config.Config) { c.Delivery.MaxAttempts = 1 })
+		meta := acceptance.NewUnlimitedWhatsAppServer(t, 1,
+			fakes.NewFaultRules(t, 1).ForFirstRequests(1, fakes.WhatsAppAsyncFailure(131045)))
+		n := appliancetest.Start(t, acceptance.WithWhatsApp(t, meta), func(c *config.Config) {
+			c.Delivery.MaxAttempts = 1
+		})
 		meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")
 		id := n.MustSubmit(acceptance.WhatsAppSubmission(acceptance.PhoneNumber(0)))
 		time.Sleep(10 * time.Second)
-		if v := n.GetMessage(id); v.HoldReason != "channel_stopped" || len(v.Attempts) != 2 || meta.TimesAccepted(id) != 1 {
+		if v := n.GetMessage(id); v.HoldReason != "channel_stopped" || len(v.Attempts) != 2 ||
+			meta.TimesAccepted(id) != 1 {
 			t.Errorf("got %d requests and %+v", meta.TimesAccepted(id), v)
 		}
 		time.Sleep(time.Minute)
@@ -208,7 +218,8 @@ func TestReportedFatalErrorStopsChannelWithoutUsingAnAttempt(t *testing.T) {
 
 func TestReportedErrorOfUnknownCauseIsPermanentWhileOthersArrive(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		rules := fakes.NewFaultRules(t, 1).ForFirstRequestsTo(acceptance.PhoneNumber(0), 99, fakes.WhatsAppAsyncFailure(135000))
+		rules := fakes.NewFaultRules(t, 1).ForFirstRequestsTo(acceptance.PhoneNumber(0), 99,
+			fakes.WhatsAppAsyncFailure(135000))
 		meta := acceptance.NewUnlimitedWhatsAppServer(t, 1, rules)
 		n := appliancetest.Start(t, acceptance.WithWhatsApp(t, meta), withDefaultBackoff)
 		meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")

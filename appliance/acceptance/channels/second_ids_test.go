@@ -101,7 +101,9 @@ func TestSecondIDStandsForItsMessage(t *testing.T) {
 			t.Errorf("Prefer: wait: got %+v, want the second ID with the original's status", r)
 		}
 		f.waitUntilDrained()
-		for _, id := range []string{second["canceled"], second["canceled"], second["event"], first["unstored"], second["unstored"]} {
+		for _, id := range []string{
+			second["canceled"], second["canceled"], second["event"], first["unstored"], second["unstored"],
+		} {
 			f.expect("POST", id+"/cancel", 200, `"id":"`+id, `"status":"canceled"`)
 		}
 		f.expect("POST", "cancel?client_ref=ref", 200, `"canceled":1,`)
@@ -112,7 +114,8 @@ func TestSecondIDStandsForItsMessage(t *testing.T) {
 		f.expect("POST", second["sent"]+"/resend", 409)
 
 		time.Sleep(time.Until(f.sendAt) + 5*time.Second)
-		if got := f.receiver.DeliveryCountsByID(); len(got) != 2 || got[first["sent"]] != 1 || got[first["mismatch"]] != 1 {
+		if got := f.receiver.DeliveryCountsByID(); len(got) != 2 || got[first["sent"]] != 1 ||
+			got[first["mismatch"]] != 1 {
 			t.Errorf("got %q, want only the two messages that were not canceled", f.receiver.AcceptedBodies("/"))
 		}
 		f.expect("GET", second["sent"], 200, `"id":"`+second["sent"], `"duplicate_of":"`+first["sent"],

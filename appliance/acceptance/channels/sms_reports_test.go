@@ -180,7 +180,9 @@ func TestSMSGetsReportedStatusInAnyOrderOnAnyNode(t *testing.T) {
 			for _, order := range [][]string{{"sent", final, final}, {final, "sent", final}, {final, final, "sent"}} {
 				for early := range 8 {
 					want := strings.Replace(final+" final", "30008 final", "final delivery_failed 30008", 1)
-					plans[acceptance.PhoneNumber(len(plans))] = &plan{want: want, early: order[:early/2], late: order[early/2:]}
+					plans[acceptance.PhoneNumber(len(plans))] = &plan{
+						want: want, early: order[:early/2], late: order[early/2:],
+					}
 				}
 			}
 		}
@@ -196,7 +198,8 @@ func TestSMSGetsReportedStatusInAnyOrderOnAnyNode(t *testing.T) {
 			return false
 		})
 		for i := range len(plans) {
-			plans[acceptance.PhoneNumber(i)].id = n.MustSubmit(smsSubmission([]string{"my_sms", "vonage"}[i%2], acceptance.PhoneNumber(i)))
+			plans[acceptance.PhoneNumber(i)].id = n.MustSubmit(smsSubmission([]string{"my_sms", "vonage"}[i%2],
+				acceptance.PhoneNumber(i)))
 		}
 		for to, p := range plans {
 			appliancetest.Eventually(t, time.Minute, "the attempt is recorded", func() bool {
@@ -238,7 +241,8 @@ func TestSMSReportSettlesLostResponse(t *testing.T) {
 			t.Errorf("got %d requests while a report could still arrive", got)
 		}
 		time.Sleep(20 * time.Second)
-		if a, b := len(v.requestsFor(acceptance.PhoneNumber(0))), len(v.requestsFor(acceptance.PhoneNumber(1))); a != 1 || b != 2 {
+		if a, b := len(v.requestsFor(acceptance.PhoneNumber(0))),
+			len(v.requestsFor(acceptance.PhoneNumber(1))); a != 1 || b != 2 {
 			t.Errorf("got %d requests with a report and %d without, want 1 and 2", a, b)
 		}
 		wantSMS(t, n, reported, "sent")
@@ -251,7 +255,9 @@ func TestSMSReportSettlesLostResponse(t *testing.T) {
 		wantSMS(t, n, unreported, "undelivered recipient_unreachable 30003")
 		wantSMS(t, n, failed, "failed channel_unavailable")
 		wantSMS(t, n, canceled, "canceled")
-		for id, r := range map[string]smsRequest{unreported: firstCopy, failed: failedRequest, canceled: canceledRequest} {
+		for id, r := range map[string]smsRequest{
+			unreported: firstCopy, failed: failedRequest, canceled: canceledRequest,
+		} {
 			r.report(n, "delivered")
 			wantSMS(t, n, id, "delivered final")
 		}
@@ -410,7 +416,8 @@ func TestBadSMSReportsAreCountedAndChangeNothing(t *testing.T) {
 		}
 
 		// Neither the message of a provider test nor an erased message exists.
-		_, err := admin.Call[any](t.Context(), n.Admin.Client, "POST /providers/sms/test", map[string]string{"to": acceptance.PhoneNumber(2)})
+		_, err := admin.Call[any](t.Context(), n.Admin.Client, "POST /providers/sms/test",
+			map[string]string{"to": acceptance.PhoneNumber(2)})
 		must(t, "test the provider", err)
 		_, err = n.Admin.Erase(t.Context(), erasure.DataSubject{To: acceptance.PhoneNumber(1)})
 		must(t, "erase the recipient", err)
@@ -611,11 +618,14 @@ func TestProviderTestWaitsForTheReportThatItRequests(t *testing.T) {
 			{"silent", "", "sent", 0},
 		} {
 			if c.report != "" {
-				time.AfterFunc(3*time.Second, func() { v.requestsFor(acceptance.PhoneNumber(i))[0].report(n, c.report) })
+				time.AfterFunc(3*time.Second, func() {
+					v.requestsFor(acceptance.PhoneNumber(i))[0].report(n, c.report)
+				})
 			}
 			start := time.Now()
 			result, err := n.Admin.TestProvider(t.Context(), c.provider, acceptance.PhoneNumber(i))
-			isWanted := result.Status == c.want || err != nil && c.want != "sent" && strings.Contains(err.Error(), c.want)
+			isWanted := result.Status == c.want ||
+				err != nil && c.want != "sent" && strings.Contains(err.Error(), c.want)
 			if elapsed := time.Since(start).Truncate(time.Second); !isWanted || elapsed != c.duration {
 				t.Errorf("%+v: got %+v and %v after %v", c, result, err, elapsed)
 			}

@@ -62,7 +62,8 @@ func TestStoredResponsesCountTowardStorageQuota(t *testing.T) {
 					}
 				}
 				if retriedCount == 0 || responseBytes > bytesPerDay {
-					t.Errorf("%d messages were retried, and %d bytes of responses are kept; want at most %d", retriedCount, responseBytes, bytesPerDay)
+					t.Errorf("%d messages were retried, and %d bytes of responses are kept; want at most %d",
+						retriedCount, responseBytes, bytesPerDay)
 				}
 			})
 		})

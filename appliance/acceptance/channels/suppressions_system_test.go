@@ -34,13 +34,20 @@ func TestDeliveryExamplesInManual(t *testing.T) {
 	dir := t.TempDir()
 	secretFile := filepath.Join(dir, "secret")
 	must(t, "write the secret", os.WriteFile(secretFile, []byte("bounce secret\n"), 0o600))
-	files := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "an invoice") }))
+	files := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = io.WriteString(w, "an invoice")
+	}))
 	defer files.Close()
-	relay, whatsAppServer := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil), acceptance.NewUnlimitedWhatsAppServer(t, 1, nil)
-	n := appliancetest.Start(t, appliancetest.WithWebhooks, acceptance.WithSMTPRelay(relay), acceptance.WithWhatsApp(t, whatsAppServer), func(c *config.Config) { c.Channels.Bounces.SecretFile = secretFile })
+	relay, whatsAppServer := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil),
+		acceptance.NewUnlimitedWhatsAppServer(t, 1, nil)
+	n := appliancetest.Start(t, appliancetest.WithWebhooks, acceptance.WithSMTPRelay(relay),
+		acceptance.WithWhatsApp(t, whatsAppServer), func(c *config.Config) {
+			c.Channels.Bounces.SecretFile = secretFile
+		})
 	firstID := n.MustSubmit(acceptance.EmailTo("carl@example.org"))
 	n.WaitForStatus(firstID, "sent")
-	localize := strings.NewReplacer("https://HOST", n.URL, "https://files.example.org", files.URL, "/etc/mail/forebay-secret", secretFile, "curl -sf", "curl -sSf", "curl ", "curl -sSf ")
+	localize := strings.NewReplacer("https://HOST", n.URL, "https://files.example.org", files.URL,
+		"/etc/mail/forebay-secret", secretFile, "curl -sf", "curl -sSf", "curl ", "curl -sSf ")
 	sentCount, commandsRun := 0, 0
 	for _, block := range regexp.MustCompile("(?s)```(\\w*)\n(.*?)```").FindAllStringSubmatch(page, -1) {
 		text := localize.Replace(block[2])
@@ -52,14 +59,17 @@ func TestDeliveryExamplesInManual(t *testing.T) {
 			sentCount++
 		case block[1] == "" && strings.Contains(text, "curl "):
 			c := exec.Command("sh", "-ec", text)
-			c.Dir, c.Env, c.Stdin = dir, append(os.Environ(), "KEY="+n.APIKey), strings.NewReader(bounceForMessage(relay, firstID, "carl@example.org", "5.1.1"))
+			c.Dir, c.Env, c.Stdin = dir, append(os.Environ(), "KEY="+n.APIKey),
+				strings.NewReader(bounceForMessage(relay, firstID, "carl@example.org", "5.1.1"))
 			output, err := c.CombinedOutput()
 			must(t, "run "+text+string(output), err)
 			commandsRun++
 		}
 	}
 	n.WaitForStatus(firstID, "undelivered")
-	if violations := append(relay.Violations(), whatsAppServer.Violations()...); sentCount < 4 || commandsRun != 2 || len(violations) > 0 {
-		t.Errorf("%d examples were sent and %d run; a real provider would reject %q", sentCount, commandsRun, violations)
+	if violations := append(relay.Violations(), whatsAppServer.Violations()...); sentCount < 4 || commandsRun != 2 ||
+		len(violations) > 0 {
+		t.Errorf("%d examples were sent and %d run; a real provider would reject %q",
+			sentCount, commandsRun, violations)
 	}
 }

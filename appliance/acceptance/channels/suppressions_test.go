@@ -18,24 +18,28 @@ import (
 // from the list, it gets email again.
 func TestSuppressionListBlocksEmail(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, fakes.NewFaultRules(t, 1).ForFirstRequests(1, "rcpt 550 5.1.1"), nil)
+		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true},
+			fakes.NewFaultRules(t, 1).ForFirstRequests(1, "rcpt 550 5.1.1"), nil)
 		n := appliancetest.Start(t, acceptance.WithSMTPRelay(relay))
 		n.WaitForStatus(n.MustSubmit(acceptance.EmailTo("nobody@example.org")), "failed")
-		if v := n.WaitForStatus(n.MustSubmit(acceptance.EmailTo("Nobody@example.org")), "suppressed"); !v.Final || v.Error.Code != "suppressed" || len(v.Attempts) > 0 {
+		if v := n.WaitForStatus(n.MustSubmit(acceptance.EmailTo("Nobody@example.org")), "suppressed"); !v.Final ||
+			v.Error.Code != "suppressed" || len(v.Attempts) > 0 {
 			t.Errorf("the next email to an address that does not exist: %+v", v)
 		}
 		scheduledEmail := acceptance.EmailTo("ann@example.org")
 		scheduledEmail["send_at"] = time.Now().Add(10 * time.Second).Format(time.RFC3339)
 		scheduledID := n.MustSubmit(scheduledEmail)
 		n.WaitForStatus(scheduledID, "scheduled")
-		if status, text := n.Request(http.MethodPut, "/v1/suppressions/ann@example.org", `{"reason":"unsubscribe"}`); status != 204 {
+		if status, text := n.Request(http.MethodPut, "/v1/suppressions/ann@example.org",
+			`{"reason":"unsubscribe"}`); status != 204 {
 			t.Fatalf("add to the suppression list: %d %s", status, text)
 		}
 		time.Sleep(11 * time.Second)
 		if v := n.GetMessage(scheduledID); v.Status != "suppressed" {
 			t.Errorf("scheduled message: got %+v, want suppressed", v)
 		}
-		if _, text := n.Request(http.MethodGet, "/v1/suppressions?format=csv", ""); !strings.Contains(text, "\nann@example.org,unsubscribe,") || !strings.Contains(text, "\nnobody@example.org,bounce,") {
+		if _, text := n.Request(http.MethodGet, "/v1/suppressions?format=csv", ""); !strings.Contains(text,
+			"\nann@example.org,unsubscribe,") || !strings.Contains(text, "\nnobody@example.org,bounce,") {
 			t.Errorf("suppression list: %s", text)
 		}
 		if status, _ := n.Request(http.MethodDelete, "/v1/suppressions/nobody@example.org", ""); status != 204 {
@@ -61,7 +65,8 @@ func bounceForMessage(relay *fakes.SMTPServer, id, address, status string) strin
 }
 
 func formatBounce(originalMail, address, status string) string {
-	return strings.NewReplacer("ADDRESS", address, "STATUS", status, "MAIL", originalMail).Replace(`From: Mail Delivery System <Mailer-Daemon@relay.test>
+	return strings.NewReplacer("ADDRESS", address, "STATUS", status, "MAIL", originalMail).
+		Replace(`From: Mail Delivery System <Mailer-Daemon@relay.test>
 To: noreply@example.org
 Subject: Mail delivery failed: returning message to sender
 MIME-Version: 1.0
@@ -116,7 +121,8 @@ func TestBouncesAndUnsubscribesSuppressRecipient(t *testing.T) {
 		}
 		for range 2 {
 			postBounce(bounce, "bounce secret", 200)
-			if v := n.GetMessage(id); v.Status != "undelivered" || v.Error.Code != "bounce" || v.Error.ChannelCode != "5.0.0" {
+			if v := n.GetMessage(id); v.Status != "undelivered" || v.Error.Code != "bounce" ||
+				v.Error.ChannelCode != "5.0.0" {
 				t.Errorf("after its bounce: %+v", v)
 			}
 		}
@@ -135,7 +141,8 @@ func TestBouncesAndUnsubscribesSuppressRecipient(t *testing.T) {
 		// email quotes the provider's ID instead of Forebay's.
 		replacedMessageID := n.MustSubmit(acceptance.EmailTo("emil@example.org"))
 		n.WaitForStatus(replacedMessageID, "sent")
-		bounce = strings.ReplaceAll(bounceForMessage(relay, replacedMessageID, "emil@example.org", "5.1.1"), replacedMessageID, n.GetMessage(replacedMessageID).ProviderID)
+		bounce = strings.ReplaceAll(bounceForMessage(relay, replacedMessageID, "emil@example.org", "5.1.1"),
+			replacedMessageID, n.GetMessage(replacedMessageID).ProviderID)
 		postBounce(strings.ReplaceAll(bounce, "emil@", "another@"), "bounce secret", 200)
 		if v := n.GetMessage(replacedMessageID); v.Status != "sent" {
 			t.Errorf("after a bounce with the same provider ID for another recipient: %+v", v)
@@ -160,8 +167,11 @@ func TestBouncesAndUnsubscribesSuppressRecipient(t *testing.T) {
 		id = n.MustSubmit(acceptance.EmailTo("dora@example.org"))
 		n.WaitForStatus(id, "sent")
 		for _, event := range []string{"delivered", "complained"} {
-			body := fakes.MailgunReportBody("bounce secret", time.Now(), "a8ce"+event, `{"event":"`+event+`","recipient":"dora@example.org","message":{"headers":{"message-id":"`+id+`@example.org"}}}`)
-			if status, text := n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/email", body, "Content-Type", "application/json"); status != 200 {
+			body := fakes.MailgunReportBody("bounce secret", time.Now(), "a8ce"+event,
+				`{"event":"`+event+`","recipient":"dora@example.org","message":{"headers":{"message-id":"`+id+
+					`@example.org"}}}`)
+			if status, text := n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/email", body, "Content-Type",
+				"application/json"); status != 200 {
 				t.Errorf("post to the hook: got %d %s", status, text)
 			}
 			if v := n.GetMessage(id); v.Status != "delivered" {
@@ -176,7 +186,8 @@ func TestBouncesAndUnsubscribesSuppressRecipient(t *testing.T) {
 		recentEmails := relay.RecentEmails()
 		m, err := mail.ReadMessage(strings.NewReader(recentEmails[len(recentEmails)-1].Text))
 		must(t, "read the email", err)
-		link, hasPublicURL := strings.CutPrefix(strings.Trim(m.Header.Get("List-Unsubscribe"), "<>"), "https://mail.example.org")
+		link, hasPublicURL := strings.CutPrefix(strings.Trim(m.Header.Get("List-Unsubscribe"), "<>"),
+			"https://mail.example.org")
 		if !hasPublicURL || m.Header.Get("List-Unsubscribe-Post") != "List-Unsubscribe=One-Click" {
 			t.Fatalf("the email has no unsubscribe link: %v", m.Header)
 		}
@@ -185,7 +196,8 @@ func TestBouncesAndUnsubscribesSuppressRecipient(t *testing.T) {
 			status              int
 			wantNextEmailStatus string // expected status of an email sent after this request
 		}{{"GET", link, 200, "sent"}, {"POST", link[:len(link)-1], 404, "sent"}, {"POST", link, 200, "suppressed"}} {
-			if status, text := n.RequestWithoutDefaultHeaders(step.method, step.path, "List-Unsubscribe=One-Click", "Content-Type", "application/x-www-form-urlencoded"); status != step.status {
+			if status, text := n.RequestWithoutDefaultHeaders(step.method, step.path, "List-Unsubscribe=One-Click",
+				"Content-Type", "application/x-www-form-urlencoded"); status != step.status {
 				t.Errorf("%s %s: %d %s", step.method, step.path, status, text)
 			}
 			n.WaitForStatus(n.MustSubmit(submission), step.wantNextEmailStatus)

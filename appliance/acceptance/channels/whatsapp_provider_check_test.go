@@ -67,7 +67,8 @@ func TestProviderTestSucceedsOnlyIfWhatsAppReportsDelivery(t *testing.T) {
 
 func TestProviderTestSeesReportThatPrecedesResponse(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		rules := fakes.NewFaultRules(t, 1).ForRecipient(acceptance.PhoneNumber(0), fakes.FaultStatusUpdatesBeforeResponse)
+		rules := fakes.NewFaultRules(t, 1).ForRecipient(acceptance.PhoneNumber(0),
+			fakes.FaultStatusUpdatesBeforeResponse)
 		meta := acceptance.NewUnlimitedWhatsAppServer(t, 1, rules)
 		meta.SetAsyncFailureRate(1)
 		n := appliancetest.Start(t, acceptance.WithWhatsApp(t, meta))

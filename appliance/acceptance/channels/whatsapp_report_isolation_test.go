@@ -62,26 +62,33 @@ func TestStatusReportsAffectOnlyTheirOwnProvider(t *testing.T) {
 		for account, number := range phoneNumberIDs {
 			secretFile := filepath.Join(dir, account)
 			must(t, "write a secret", os.WriteFile(secretFile, []byte(account+"-secret\n"), 0o600))
-			providerConfigs["wa-"+account] = &config.Provider{Channel: "whatsapp", WhatsApp: whatsapp.Settings{BaseURL: server.URL, APIVersion: "v23.0",
-				PhoneNumberID: number, AccessTokenFile: secretFile, AppSecretFile: secretFile, ReplyAccount: account}}
+			providerConfigs["wa-"+account] = &config.Provider{Channel: "whatsapp",
+				WhatsApp: whatsapp.Settings{BaseURL: server.URL, APIVersion: "v23.0",
+					PhoneNumberID: number, AccessTokenFile: secretFile, AppSecretFile: secretFile,
+					ReplyAccount: account}}
 		}
 		receiver := appliancetest.NewWebhookReceiver(t)
 		options = append(options, appliancetest.WithWebhooks, func(c *config.Config) { c.Providers = providerConfigs })
 		n := appliancetest.Start(t, options...)
 		bobNode := *n
 		bobNode.APIKey = appliancetest.EnsureAccount(t, n.Admin, "bob", "premium")
-		_, err := n.Admin.PatchAccount(t.Context(), "bob", account.FieldChanges{Providers: &[]string{"wa-bob"}, CallbackURL: &receiver.URL})
+		_, err := n.Admin.PatchAccount(t.Context(), "bob",
+			account.FieldChanges{Providers: &[]string{"wa-bob"}, CallbackURL: &receiver.URL})
 		must(t, "give bob his provider", err)
 
 		postReport := func(signer, number, value string) {
 			t.Helper()
-			body := fmt.Appendf(nil, `{"object":"whatsapp_business_account","entry":[{"changes":[{"value":{"metadata":{"phone_number_id":%q},%s}}]}]}`, number, value)
-			if status, text := n.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", fakes.HubSignature(signer+"-secret", body)); status != 200 {
+			body := fmt.Appendf(nil,
+				`{"object":"whatsapp_business_account",`+
+					`"entry":[{"changes":[{"value":{"metadata":{"phone_number_id":%q},%s}}]}]}`, number, value)
+			if status, text := n.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body),
+				"X-Hub-Signature-256", fakes.HubSignature(signer+"-secret", body)); status != 200 {
 				t.Fatalf("%s posts %s for number %s: got %d %s, want 200", signer, value, number, status, text)
 			}
 		}
 		failureReport := func(providerID, callbackData string, code int) string {
-			return fmt.Sprintf(`"statuses":[{"id":%q,"biz_opaque_callback_data":%q,"status":"failed","timestamp":%q,"errors":[{"code":%d}]}]`,
+			return fmt.Sprintf(`"statuses":[{"id":%q,"biz_opaque_callback_data":%q,"status":"failed","timestamp":%q,`+
+				`"errors":[{"code":%d}]}]`,
 				providerID, callbackData, strconv.FormatInt(time.Now().Unix(), 10), code)
 		}
 		optOut := fmt.Sprintf(`"user_preferences":[{"wa_id":%q,"value":"stop"}]`, acceptance.PhoneNumber(1)[1:])
@@ -93,7 +100,9 @@ func TestStatusReportsAffectOnlyTheirOwnProvider(t *testing.T) {
 		bobNode.WaitForStatus(id, "sent")
 		providerID, callbackData := graphAPI.lastMessage()
 		for _, claimedNumber := range []string{"111", "222", "", "333"} {
-			for _, reportIDs := range [][2]string{{providerID, ""}, {"", id}, {"", callbackData}, {providerID, callbackData}, {"222 " + providerID, ""}} {
+			for _, reportIDs := range [][2]string{
+				{providerID, ""}, {"", id}, {"", callbackData}, {providerID, callbackData}, {"222 " + providerID, ""},
+			} {
 				postReport("acme", claimedNumber, failureReport(reportIDs[0], reportIDs[1], 131026))
 				// Error 131042 is a payment error. If this forged report were applied, it would
 				// stop the provider of the account "bob".

@@ -55,11 +55,14 @@ func testReportsInAnyOrderYieldCorrectStatus(t *testing.T, options ...appliancet
 	}
 	checkForgedReportsRejected(t, n, whatsAppServer, ids)
 	lateReportCount := whatsAppServer.PostPendingUpdates(40)
-	if earlyReportCount := rules.InjectionCount(fakes.FaultStatusUpdatesBeforeResponse); earlyReportCount == 0 || lateReportCount == 0 || rules.InjectionCount(fakes.FaultDropAfterAccept) == 0 {
-		t.Fatalf("control: got %d early reports, %d late reports and %d dropped responses, want some of each", earlyReportCount, lateReportCount, rules.InjectionCount(fakes.FaultDropAfterAccept))
+	if earlyReportCount := rules.InjectionCount(fakes.FaultStatusUpdatesBeforeResponse); earlyReportCount == 0 ||
+		lateReportCount == 0 || rules.InjectionCount(fakes.FaultDropAfterAccept) == 0 {
+		t.Fatalf("control: got %d early reports, %d late reports and %d dropped responses, want some of each",
+			earlyReportCount, lateReportCount, rules.InjectionCount(fakes.FaultDropAfterAccept))
 	}
 	for _, id := range ids {
-		appliancetest.Eventually(t, time.Minute, id+" is "+strings.Join(whatsAppServer.FinalStatuses(id), " or "), func() bool { return hasReportedStatus(t, n, whatsAppServer, id) })
+		appliancetest.Eventually(t, time.Minute, id+" is "+strings.Join(whatsAppServer.FinalStatuses(id), " or "),
+			func() bool { return hasReportedStatus(t, n, whatsAppServer, id) })
 	}
 	checkWhatsAppReceivedMessages(t, whatsAppServer, ids, rules.InjectionCount(fakes.FaultDropAfterAccept))
 	appliancetest.WaitUntilDrained(t, n.Admin)
@@ -69,10 +72,12 @@ func testReportsInAnyOrderYieldCorrectStatus(t *testing.T, options ...appliancet
 			finalCount++
 		}
 	}
-	if got := n.Metric(`forebay_messages_final_total{channel="whatsapp"`); got != float64(finalCount) || finalCount == 0 {
+	if got := n.Metric(`forebay_messages_final_total{channel="whatsapp"`); got != float64(finalCount) ||
+		finalCount == 0 {
 		t.Errorf("the metric counts %v final statuses, want %d", got, finalCount)
 	}
-	t.Logf("%d updates late, %d messages early", lateReportCount, rules.InjectionCount(fakes.FaultStatusUpdatesBeforeResponse))
+	t.Logf("%d updates late, %d messages early",
+		lateReportCount, rules.InjectionCount(fakes.FaultStatusUpdatesBeforeResponse))
 	for _, id := range ids {
 		wantOrderedUpdates(t, stream, id, n.GetMessage(id).Status)
 	}
@@ -114,8 +119,10 @@ func checkWhatsAppReceivedMessages(t *testing.T, whatsApp *fakes.WhatsAppServer,
 			t.Errorf("%s never arrived", id)
 		}
 	}
-	if extraAcceptedCount := whatsApp.TotalAccepted() - len(ids); extraAcceptedCount > droppedResponses || len(whatsApp.AcceptedCounts()) != len(ids) {
-		t.Errorf("%d messages of %d arrived, with %d duplicates and %d dropped responses", len(whatsApp.AcceptedCounts()), len(ids), extraAcceptedCount, droppedResponses)
+	if extraAcceptedCount := whatsApp.TotalAccepted() - len(ids); extraAcceptedCount > droppedResponses ||
+		len(whatsApp.AcceptedCounts()) != len(ids) {
+		t.Errorf("%d messages of %d arrived, with %d duplicates and %d dropped responses",
+			len(whatsApp.AcceptedCounts()), len(ids), extraAcceptedCount, droppedResponses)
 	}
 	if violations := whatsApp.Violations(); len(violations) > 0 {
 		t.Errorf("the real API would reject: %q", violations)
@@ -124,7 +131,9 @@ func checkWhatsAppReceivedMessages(t *testing.T, whatsApp *fakes.WhatsAppServer,
 
 // checkForgedReportsRejected posts status reports with invalid signatures. Each must be rejected
 // and leave the message unchanged.
-func checkForgedReportsRejected(t *testing.T, n *appliancetest.Node, whatsAppServer *fakes.WhatsAppServer, ids []string) {
+func checkForgedReportsRejected(
+	t *testing.T, n *appliancetest.Node, whatsAppServer *fakes.WhatsAppServer, ids []string,
+) {
 	t.Helper()
 	id := ""
 	for _, candidate := range ids {
@@ -135,11 +144,17 @@ func checkForgedReportsRejected(t *testing.T, n *appliancetest.Node, whatsAppSer
 	if id == "" {
 		t.Fatal("control: no message is waiting for a status report")
 	}
-	body := fakes.WhatsAppStatusBody(map[string]any{"id": "wamid.forged", "status": "read", "timestamp": strconv.FormatInt(time.Now().Unix(), 10), "biz_opaque_callback_data": whatsAppServer.CallbackData(id)})
+	body := fakes.WhatsAppStatusBody(map[string]any{
+		"id": "wamid.forged", "status": "read", "timestamp": strconv.FormatInt(time.Now().Unix(), 10),
+		"biz_opaque_callback_data": whatsAppServer.CallbackData(id),
+	})
 	validSignature := fakes.HubSignature(fakes.WhatsAppAppSecret, body)
-	for what, signature := range map[string]string{"of another secret": fakes.HubSignature("another", body), "of another body": fakes.HubSignature(fakes.WhatsAppAppSecret, body[1:]),
-		"that is truncated": validSignature[:len(validSignature)-2], "without its prefix": strings.TrimPrefix(validSignature, "sha256="), "that is empty": ""} {
-		if status, text := n.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", signature); status != 403 {
+	for what, signature := range map[string]string{"of another secret": fakes.HubSignature("another", body),
+		"of another body":    fakes.HubSignature(fakes.WhatsAppAppSecret, body[1:]),
+		"that is truncated":  validSignature[:len(validSignature)-2],
+		"without its prefix": strings.TrimPrefix(validSignature, "sha256="), "that is empty": ""} {
+		if status, text := n.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", string(body),
+			"X-Hub-Signature-256", signature); status != 403 {
 			t.Errorf("a signature %s: %d %s, want 403", what, status, text)
 		}
 	}
@@ -150,7 +165,9 @@ func checkForgedReportsRejected(t *testing.T, n *appliancetest.Node, whatsAppSer
 
 // startWhatsAppReportCluster starts two nodes that send to the fake WhatsApp server. The server
 // posts its status reports to node 2.
-func startWhatsAppReportCluster(t *testing.T, w acceptance.StoreFixture, whatsAppServer *fakes.WhatsAppServer, option appliancetest.Option) *appliancetest.Cluster {
+func startWhatsAppReportCluster(
+	t *testing.T, w acceptance.StoreFixture, whatsAppServer *fakes.WhatsAppServer, option appliancetest.Option,
+) *appliancetest.Cluster {
 	options := []appliancetest.Option{
 		appliancetest.WithEmbeddedStore, acceptance.WithWhatsApp(t, whatsAppServer), option,
 	}
@@ -169,42 +186,52 @@ func startWhatsAppReportCluster(t *testing.T, w acceptance.StoreFixture, whatsAp
 // status.
 func TestDeliveryReportReceivedByAnyNodePreventsDuplicateSend(t *testing.T) {
 	t.Parallel()
-	acceptance.SimulateWithEachStoreFixture(t, func(t *testing.T, w acceptance.StoreFixture, _ ...appliancetest.Option) {
-		const messages = 30
-		seed := testenv.Seed(t)
-		rules := fakes.NewFaultRules(t, seed)
-		for i := range messages {
-			rules.ForFirstRequestsTo(acceptance.PhoneNumber(i), 1, []fakes.Fault{fakes.FaultStatusUpdatesThenDisconnect, fakes.FaultDropAfterAccept}[i%2])
-		}
-		whatsAppServer := acceptance.NewUnlimitedWhatsAppServer(t, seed, rules)
-		whatsAppServer.PauseUpdates()
-		c := startWhatsAppReportCluster(t, w, whatsAppServer, func(*config.Config) {})
-		var ids []string
-		for i := range messages {
-			ids = append(ids, c.Nodes[1].MustSubmit(acceptance.WhatsAppSubmission(acceptance.PhoneNumber(i))))
-		}
-		for i, id := range ids {
-			if i%2 == 0 {
-				continue
+	acceptance.SimulateWithEachStoreFixture(t,
+		func(t *testing.T, w acceptance.StoreFixture, _ ...appliancetest.Option) {
+			const messages = 30
+			seed := testenv.Seed(t)
+			rules := fakes.NewFaultRules(t, seed)
+			for i := range messages {
+				rules.ForFirstRequestsTo(acceptance.PhoneNumber(i), 1,
+					[]fakes.Fault{fakes.FaultStatusUpdatesThenDisconnect, fakes.FaultDropAfterAccept}[i%2])
 			}
-			appliancetest.Eventually(t, time.Minute, id+" is sent again", func() bool { return whatsAppServer.TimesAccepted(id) == 2 })
-		}
-		if droppedAfterReport, droppedWithoutReport := rules.InjectionCount(fakes.FaultStatusUpdatesThenDisconnect), rules.InjectionCount(fakes.FaultDropAfterAccept); droppedAfterReport != messages/2 || droppedWithoutReport != messages/2 {
-			t.Fatalf("control: %d responses were dropped after a report and %d without one, want half of the messages each", droppedAfterReport, droppedWithoutReport)
-		}
-		if whatsAppServer.PostPendingUpdates(40) == 0 || whatsAppServer.UnackedUpdateCount() > 0 {
-			t.Errorf("the hook did not acknowledge %d updates", whatsAppServer.UnackedUpdateCount())
-		}
-		for i, id := range ids {
-			for _, n := range c.Nodes {
-				appliancetest.Eventually(t, time.Minute, id+" has its reported status", func() bool { return hasReportedStatus(t, n, whatsAppServer, id) })
+			whatsAppServer := acceptance.NewUnlimitedWhatsAppServer(t, seed, rules)
+			whatsAppServer.PauseUpdates()
+			c := startWhatsAppReportCluster(t, w, whatsAppServer, func(*config.Config) {})
+			var ids []string
+			for i := range messages {
+				ids = append(ids, c.Nodes[1].MustSubmit(acceptance.WhatsAppSubmission(acceptance.PhoneNumber(i))))
 			}
-			if i%2 == 0 && whatsAppServer.TimesAccepted(id) != 1 {
-				t.Errorf("%s was sent %d times, although node 2 had its status report before the response was lost", id, whatsAppServer.TimesAccepted(id))
+			for i, id := range ids {
+				if i%2 == 0 {
+					continue
+				}
+				appliancetest.Eventually(t, time.Minute, id+" is sent again", func() bool {
+					return whatsAppServer.TimesAccepted(id) == 2
+				})
 			}
-		}
-		appliancetest.WaitUntilDrained(t, c.Nodes[1].Admin)
-	})
+			if droppedAfterReport, droppedWithoutReport := rules.InjectionCount(fakes.FaultStatusUpdatesThenDisconnect),
+				rules.InjectionCount(fakes.FaultDropAfterAccept); droppedAfterReport != messages/2 ||
+				droppedWithoutReport != messages/2 {
+				t.Fatalf("control: %d responses were dropped after a report and %d without one, "+
+					"want half of the messages each", droppedAfterReport, droppedWithoutReport)
+			}
+			if whatsAppServer.PostPendingUpdates(40) == 0 || whatsAppServer.UnackedUpdateCount() > 0 {
+				t.Errorf("the hook did not acknowledge %d updates", whatsAppServer.UnackedUpdateCount())
+			}
+			for i, id := range ids {
+				for _, n := range c.Nodes {
+					appliancetest.Eventually(t, time.Minute, id+" has its reported status", func() bool {
+						return hasReportedStatus(t, n, whatsAppServer, id)
+					})
+				}
+				if i%2 == 0 && whatsAppServer.TimesAccepted(id) != 1 {
+					t.Errorf("%s was sent %d times, although node 2 had its status report before the response was lost",
+						id, whatsAppServer.TimesAccepted(id))
+				}
+			}
+			appliancetest.WaitUntilDrained(t, c.Nodes[1].Admin)
+		})
 }
 
 // Node 1 sends a message, gets no response from the provider, and stops. The provider's status
@@ -219,16 +246,19 @@ func TestDeliveryReportPreventsDuplicateSendWhileSendingNodeIsDown(t *testing.T)
 		rules := fakes.NewFaultRules(t, seed).ForFirstRequests(messages, fakes.FaultDropAfterAccept)
 		whatsApp := acceptance.NewUnlimitedWhatsAppServer(t, seed, rules)
 		whatsApp.PauseUpdates()
-		c := startWhatsAppReportCluster(t, acceptance.StoreFixture{PG: pgtest.StartPostgres(t)}, whatsApp, func(c *config.Config) {
-			// Use a long backoff, so that the first retry is not due until after the node has
-			// restarted.
-			c.Delivery.BaseDelay, c.Delivery.MaxDelay = 5*time.Minute, 5*time.Minute
-		})
+		c := startWhatsAppReportCluster(t, acceptance.StoreFixture{PG: pgtest.StartPostgres(t)}, whatsApp,
+			func(c *config.Config) {
+				// Use a long backoff, so that the first retry is not due until after the node has
+				// restarted.
+				c.Delivery.BaseDelay, c.Delivery.MaxDelay = 5*time.Minute, 5*time.Minute
+			})
 		var ids []string
 		for i := range messages {
 			ids = append(ids, c.Nodes[1].MustSubmit(acceptance.WhatsAppSubmission(acceptance.PhoneNumber(i))))
 		}
-		appliancetest.Eventually(t, time.Minute, "all responses are dropped", func() bool { return rules.InjectionCount(fakes.FaultDropAfterAccept) == messages })
+		appliancetest.Eventually(t, time.Minute, "all responses are dropped", func() bool {
+			return rules.InjectionCount(fakes.FaultDropAfterAccept) == messages
+		})
 		c.Stop(1)
 		var awaitingRetry []string
 		for _, id := range ids {
@@ -238,13 +268,16 @@ func TestDeliveryReportPreventsDuplicateSendWhileSendingNodeIsDown(t *testing.T)
 		}
 		postedCount := whatsApp.PostPendingUpdates(40)
 		if postedCount == 0 || whatsApp.UnackedUpdateCount() > 0 || len(awaitingRetry) == 0 {
-			t.Fatalf("control: %d updates, of which %d are unacknowledged, want none; %d messages are waiting for a retry", postedCount, whatsApp.UnackedUpdateCount(), len(awaitingRetry))
+			t.Fatalf("control: %d updates, of which %d are unacknowledged, want none; "+
+				"%d messages are waiting for a retry", postedCount, whatsApp.UnackedUpdateCount(), len(awaitingRetry))
 		}
 		c.Start(1)
 		appliancetest.WaitUntilDrained(t, c.Nodes[1].Admin)
 		for _, id := range awaitingRetry {
-			if whatsApp.TimesAccepted(id) != 1 || !hasReportedStatus(t, c.Nodes[1], whatsApp, id) || !hasReportedStatus(t, c.Nodes[2], whatsApp, id) {
-				t.Errorf("%s was sent %d times and is %s, want once and %v", id, whatsApp.TimesAccepted(id), c.Nodes[1].GetMessage(id).Status, whatsApp.FinalStatuses(id))
+			if whatsApp.TimesAccepted(id) != 1 || !hasReportedStatus(t, c.Nodes[1], whatsApp, id) ||
+				!hasReportedStatus(t, c.Nodes[2], whatsApp, id) {
+				t.Errorf("%s was sent %d times and is %s, want once and %v",
+					id, whatsApp.TimesAccepted(id), c.Nodes[1].GetMessage(id).Status, whatsApp.FinalStatuses(id))
 			}
 		}
 		t.Logf("%d of %d messages were waiting for a retry when their reports arrived", len(awaitingRetry), messages)
@@ -260,7 +293,9 @@ func TestNodesShareProviderRateLimit(t *testing.T) {
 		whatsAppServer := acceptance.NewUnlimitedWhatsAppServer(t, 1, nil)
 		// Like Meta, allow a burst of one second's worth of requests.
 		whatsAppServer.SetRateLimit(time.Second/perSecond, perSecond)
-		c := appliancetest.StartCluster(t, 2, acceptance.WithWhatsApp(t, whatsAppServer), func(c *config.Config) { c.Channels.WhatsApp.MessagesPerSecond = perSecond })
+		c := appliancetest.StartCluster(t, 2, acceptance.WithWhatsApp(t, whatsAppServer), func(c *config.Config) {
+			c.Channels.WhatsApp.MessagesPerSecond = perSecond
+		})
 		for _, n := range c.Nodes {
 			appliancetest.Eventually(t, time.Minute, "the nodes reach each other", func() bool {
 				s, err := n.Admin.Status(t.Context())
@@ -274,7 +309,9 @@ func TestNodesShareProviderRateLimit(t *testing.T) {
 				n.MustSubmit(acceptance.WhatsAppSubmission(acceptance.PhoneNumber(2*i + int(node))))
 			}
 		}
-		appliancetest.Eventually(t, time.Minute, "all are sent", func() bool { return whatsAppServer.TotalAccepted() == 2*messagesPerNode })
+		appliancetest.Eventually(t, time.Minute, "all are sent", func() bool {
+			return whatsAppServer.TotalAccepted() == 2*messagesPerNode
+		})
 		// perSecond is the limit for the whole cluster, so each node gets half of it. The tolerance
 		// is needed because Eventually polls only every 50 ms.
 		const want, tolerance = 2 * messagesPerNode * time.Second / perSecond, 100 * time.Millisecond

@@ -116,8 +116,10 @@ func TestWhatsAppAndSMSGuide(t *testing.T) {
 	// enteredURL completes a URL on the page with the token that a command has printed.
 	enteredURL := func(pageProvider, provider string) string {
 		t.Helper()
-		onPage := regexp.MustCompile("`https://HOST/hooks/http/" + pageProvider + "/reply-…(.*?)`").FindStringSubmatch(page)
-		replyURL := regexp.MustCompile(acceptance.SMSPublicURL + "/hooks/http/" + provider + `/reply-[^\s"]+`).FindString(output)
+		onPage := regexp.MustCompile("`https://HOST/hooks/http/" + pageProvider + "/reply-…(.*?)`").
+			FindStringSubmatch(page)
+		replyURL := regexp.MustCompile(acceptance.SMSPublicURL + "/hooks/http/" + provider + `/reply-[^\s"]+`).
+			FindString(output)
 		if onPage == nil || replyURL == "" {
 			t.Fatalf("the page or the output lacks the reply URL of %s", provider)
 		}
@@ -126,7 +128,8 @@ func TestWhatsAppAndSMSGuide(t *testing.T) {
 	metaPath := strings.TrimPrefix((*override.Load())["override_callback_uri"], n.URL)
 	verification := url.Values{"hub.mode": {"subscribe"}, "hub.challenge": {"1158201444"},
 		"hub.verify_token": {(*override.Load())["verify_token"]}}
-	if status, body := n.RequestWithoutDefaultHeaders("GET", metaPath+"?"+verification.Encode(), ""); body != "1158201444" {
+	if status, body := n.RequestWithoutDefaultHeaders("GET", metaPath+"?"+verification.Encode(),
+		""); body != "1158201444" {
 		t.Errorf("Meta's verification request got %d %s", status, body)
 	}
 
@@ -137,7 +140,8 @@ func TestWhatsAppAndSMSGuide(t *testing.T) {
 		if status, r := clinic.Submit(body, "Forebay-Account", "clinic-7"); status != http.StatusAccepted {
 			t.Fatalf("%s: got %d %+v", body, status, r)
 		}
-		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": channel, "to": acceptance.Patient, "body": "Hello"}), "sent")
+		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": channel, "to": acceptance.Patient, "body": "Hello"}),
+			"sent")
 	}
 	appliancetest.Eventually(t, time.Minute, "the customer's own credentials are used", func() bool {
 		return len(vendor.RequestsWith("TOKEN-7")) == 1 && len(vendor.RequestsWith("AUTH_TOKEN")) == 1
@@ -148,7 +152,8 @@ func TestWhatsAppAndSMSGuide(t *testing.T) {
 	postToNumber(n, acceptance.ReplySecret, "7", "messages", whatsAppText("in.2", "By WhatsApp", ""))
 	postSMSReply(n, enteredURL("sms", "sms"), "By Twilio")
 	postSMSReply(n, enteredURL("sms", "own-sms"), "By Twilio")
-	acceptance.PostForm(n, enteredURL("vonage", "vonage"), url.Values{"messageId": {"0A1"}, "msisdn": {acceptance.Patient[1:]}, "text": {"By Vonage"}})
+	acceptance.PostForm(n, enteredURL("vonage", "vonage"),
+		url.Values{"messageId": {"0A1"}, "msisdn": {acceptance.Patient[1:]}, "text": {"By Vonage"}})
 	for path, wanted := range map[string][]string{
 		"/acme":     {"By WhatsApp", "By Twilio", "By Vonage"},
 		"/clinic-7": {"By WhatsApp", "By Twilio", "message.delivered"},

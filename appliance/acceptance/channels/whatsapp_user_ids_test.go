@@ -18,7 +18,9 @@ const (
 	whatsAppParentUserID = "US.ENT.118157992aB886844830"
 )
 
-func mustRequest(t *testing.T, n *appliancetest.Node, wantStatus int, method, path, body string, header ...string) string {
+func mustRequest(
+	t *testing.T, n *appliancetest.Node, wantStatus int, method, path, body string, header ...string,
+) string {
 	t.Helper()
 	status, text := n.Request(method, path, body, header...)
 	if status != wantStatus {
@@ -79,7 +81,8 @@ func TestWhatsAppUserIDIsSentListedSuppressedAndErased(t *testing.T) {
 
 func TestWhatsAppUserIDMustBeWellFormedAndInAllowedCountry(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		n := appliancetest.Start(t, acceptance.WithWhatsApp(t, acceptance.NewUnlimitedWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1))),
+		n := appliancetest.Start(t,
+			acceptance.WithWhatsApp(t, acceptance.NewUnlimitedWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1))),
 			func(c *config.Config) { c.Channels.WhatsApp.AllowedCountries = []string{"BR"} })
 		n.WaitForStatus(n.MustSubmit(acceptance.WhatsAppSubmission(whatsAppUserID)), "sent")
 		for to, want := range map[string]string{
@@ -90,7 +93,8 @@ func TestWhatsAppUserIDMustBeWellFormedAndInAllowedCountry(t *testing.T) {
 			"BR.1,BR.2":                      "user ID",
 			"BR." + strings.Repeat("1", 129): "user ID",
 		} {
-			if text := mustRequest(t, n, 422, "POST", "/v1/messages", textToWhatsApp(to)); !strings.Contains(text, want) {
+			if text := mustRequest(t, n, 422, "POST", "/v1/messages",
+				textToWhatsApp(to)); !strings.Contains(text, want) {
 				t.Errorf("%s: got %s, want %q", to, text, want)
 			}
 		}

@@ -68,7 +68,9 @@ func (o operatorCLI) suggestedFixAfterFailedStart(want string) string {
 
 func (o operatorCLI) waitForAlertResolved(alert string) {
 	o.t.Helper()
-	appliancetest.EventuallyWithSlowPolling(o.t, time.Minute, alert+" is resolved", func() bool { return !strings.Contains(o.mustRun("status"), alert) })
+	appliancetest.EventuallyWithSlowPolling(o.t, time.Minute, alert+" is resolved", func() bool {
+		return !strings.Contains(o.mustRun("status"), alert)
+	})
 }
 
 // TestSuggestedCommandsRecoverCluster replaces machines, brings one machine back with an old disk,
@@ -86,8 +88,9 @@ func TestSuggestedCommandsRecoverCluster(t *testing.T) {
 		peers = append(peers, fmt.Sprintf("%d: %q", n, addresses[n]))
 	}
 	for n := 1; n <= 3; n++ {
-		nodes[n] = operatorCLI{t, appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), fmt.Sprint("FOREBAY_NODE=", n),
-			"FOREBAY_CLUSTER_LISTEN="+addresses[n], "FOREBAY_CLUSTER_PEERS={"+strings.Join(peers, ", ")+"}")}
+		nodes[n] = operatorCLI{t,
+			appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), fmt.Sprint("FOREBAY_NODE=", n),
+				"FOREBAY_CLUSTER_LISTEN="+addresses[n], "FOREBAY_CLUSTER_PEERS={"+strings.Join(peers, ", ")+"}")}
 		nodes[n].SetEnv(database...)
 		nodes[n].Spawn()
 	}
@@ -124,7 +127,8 @@ func TestSuggestedCommandsRecoverCluster(t *testing.T) {
 	firstNode.mustRun("drain --wait")
 	firstNode.mustFail("restore --component raft --empty", "accounts would be lost")
 	firstNode.Start() // Node 1 has the only copy of the accounts. After this start, its cluster has no leader.
-	if firstNodeAdvice := firstNode.waitForSuggestedCommand("status", "cluster recover"); firstNodeAdvice != recoverCommand {
+	if firstNodeAdvice := firstNode.waitForSuggestedCommand("status",
+		"cluster recover"); firstNodeAdvice != recoverCommand {
 		t.Errorf("node 2 suggests %s, but node 1 suggests %s", recoverCommand, firstNodeAdvice)
 	}
 	firstNode.mustFail("cluster remove 2 --yes", "`forebay "+recoverCommand+"`")
@@ -190,7 +194,8 @@ func TestSuggestedCommandMakesRejectedCommandSucceed(t *testing.T) {
 	backupPath := filepath.Join(t.TempDir(), "backup")
 	p.mustRun("account create taken --plan test")
 	p.mustRun("token create anna")
-	token := p.runSuggestedCommand(p.waitForSuggestedCommand("account list --server "+p.OpsURL, "token create"), "NAME", "ben --role viewer")
+	token := p.runSuggestedCommand(p.waitForSuggestedCommand("account list --server "+p.OpsURL, "token create"), "NAME",
+		"ben --role viewer")
 	must(t, "write the token", os.WriteFile(backupPath+".token", []byte(token), 0o600))
 	p.mustRun("account list --server " + p.OpsURL + " --token-file " + backupPath + ".token")
 	p.mustRun("backup --force " + backupPath)

@@ -32,9 +32,10 @@ func TestWallClockStepsDoNotAffectTimers(t *testing.T) {
 		webhooks := appliancetest.NewWebhookReceiver(t)
 		webhooks.FailNext("/later", 4)
 		webhooks.FailNext("/never", 1<<30)
-		p := appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), w.ProcessEnv("FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]",
-			"FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=true", "FOREBAY_CIRCUIT_BREAKER_FAILURE_THRESHOLD=1000",
-			"FOREBAY_DELIVERY_BASE_DELAY=500ms", "FOREBAY_DELIVERY_MAX_DELAY=500ms")...)
+		p := appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"),
+			w.ProcessEnv("FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]",
+				"FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=true", "FOREBAY_CIRCUIT_BREAKER_FAILURE_THRESHOLD=1000",
+				"FOREBAY_DELIVERY_BASE_DELAY=500ms", "FOREBAY_DELIVERY_MAX_DELAY=500ms")...)
 		clock := p.UseAdjustableWallClock()
 		p.StartWithAccount()
 		n := p.AsNode()
@@ -53,15 +54,19 @@ func TestWallClockStepsDoNotAffectTimers(t *testing.T) {
 				fields["send_at"] = clockTime.Add(delay + time.Millisecond)
 			}
 			m := message{n.MustSubmit(fields), want, step, at, minDuration}
-			if at := n.GetMessage(m.id).AcceptedAt; at.Before(clockTime.Add(-time.Second)) || at.After(clock.Now().Add(time.Second)) {
+			if at := n.GetMessage(m.id).AcceptedAt; at.Before(clockTime.Add(-time.Second)) ||
+				at.After(clock.Now().Add(time.Second)) {
 				t.Errorf("after %d steps: accepted_at is %v, but the clock shows %v", step, at, clock.Now())
 			}
 			pendingMessages = append(pendingMessages, m)
 		}
-		for i, delta := range []time.Duration{time.Minute, -time.Minute, 24 * time.Hour, -48 * time.Hour, 24 * time.Hour} {
+		for i, delta := range []time.Duration{
+			time.Minute, -time.Minute, 24 * time.Hour, -48 * time.Hour, 24 * time.Hour,
+		} {
 			submit(i, "delivered", delay, map[string]any{"to": webhooks.URL + "/scheduled", "ttl_seconds": 3600})
 			submit(i, "delivered", 0, map[string]any{"to": webhooks.URL + "/later", "ttl_seconds": 3600})
-			submit(i, "expired", ttl, map[string]any{"to": webhooks.URL + "/never", "ttl_seconds": int(ttl / time.Second)})
+			submit(i, "expired", ttl,
+				map[string]any{"to": webhooks.URL + "/never", "ttl_seconds": int(ttl / time.Second)})
 			clock.Shift(delta)
 			if i == 2 {
 				// Give the WAL time to record the clock jump before the process is killed. The WAL
@@ -76,7 +81,8 @@ func TestWallClockStepsDoNotAffectTimers(t *testing.T) {
 			pendingMessages = slices.DeleteFunc(pendingMessages, func(m message) bool {
 				v, elapsed := n.GetMessage(m.id), time.Since(m.at)
 				if v.Final && (v.Status != m.want || elapsed < m.minDuration) {
-					t.Errorf("step %d: a message is %s after %v, want %s after %v", m.step, v.Status, elapsed, m.want, m.minDuration)
+					t.Errorf("step %d: a message is %s after %v, want %s after %v",
+						m.step, v.Status, elapsed, m.want, m.minDuration)
 				}
 				return v.Final
 			})
@@ -94,8 +100,10 @@ func TestWrongClockRaisesSkewAlerts(t *testing.T) {
 	addresses := [...]any{freeport.Address(t), freeport.Address(t), freeport.Address(t)}
 	var nodes [len(addresses)]*appliancetest.Process
 	for i := range nodes {
-		nodes[i] = appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), pg.ProcessEnv(fmt.Sprint("FOREBAY_NODE=", i+1),
-			fmt.Sprint("FOREBAY_CLUSTER_LISTEN=", addresses[i]), fmt.Sprintf("FOREBAY_CLUSTER_PEERS={1: %q, 2: %q, 3: %q}", addresses[:]...))...)
+		nodes[i] = appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"),
+			pg.ProcessEnv(fmt.Sprint("FOREBAY_NODE=", i+1),
+				fmt.Sprint("FOREBAY_CLUSTER_LISTEN=", addresses[i]),
+				fmt.Sprintf("FOREBAY_CLUSTER_PEERS={1: %q, 2: %q, 3: %q}", addresses[:]...))...)
 	}
 	nodes[1].UseAdjustableWallClock().Shift(-90 * time.Second)
 	for _, p := range nodes {
@@ -107,16 +115,17 @@ func TestWrongClockRaisesSkewAlerts(t *testing.T) {
 	want := [len(nodes)][]string{{"node 2"}, {"database", "node 1", "node 3"}, {"node 2"}}
 	for i, p := range nodes {
 		var got []string
-		appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d alerts about clock skew with %v", i+1, want[i]), func() bool {
-			s, _ := p.Admin().Status(t.Context())
-			got = got[:0]
-			for _, a := range s.Alerts {
-				if a.Name == "clock_skew" {
-					got = append(got, a.Subject)
+		appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d alerts about clock skew with %v", i+1, want[i]),
+			func() bool {
+				s, _ := p.Admin().Status(t.Context())
+				got = got[:0]
+				for _, a := range s.Alerts {
+					if a.Name == "clock_skew" {
+						got = append(got, a.Subject)
+					}
 				}
-			}
-			slices.Sort(got)
-			return slices.Equal(got, want[i])
-		})
+				slices.Sort(got)
+				return slices.Equal(got, want[i])
+			})
 	}
 }

@@ -45,7 +45,8 @@ func TestClusterLosesNoMessagesUnderRandomFaults(t *testing.T) {
 		f.proxies[n] = appliancetest.NewSocketProxy(t, sockets[0])
 		urls[n] = strings.Replace(pg.URL(), pg.Dir(), f.proxies[n].Dir, 1)
 	}
-	f.nodes = acceptance.StartThreeProcessCluster(t, urls, append(s.envVars(t, policy), "FOREBAY_CIRCUIT_BREAKER_TIMEOUT=5s")...)
+	f.nodes = acceptance.StartThreeProcessCluster(t, urls,
+		append(s.envVars(t, policy), "FOREBAY_CIRCUIT_BREAKER_TIMEOUT=5s")...)
 
 	l := &lowRateLoad{channelByAcceptedID: map[string]string{}}
 	stop := make(chan struct{})
@@ -65,7 +66,8 @@ func TestClusterLosesNoMessagesUnderRandomFaults(t *testing.T) {
 	}
 	close(stop)
 	clientsWG.Wait()
-	s.awaitOutcomesAndCheckDuplicates(t, f.nodes[0], l.channelByAcceptedID, policy, passCount*len(faults)*acceptance.MaxUnrecordedAttempts)
+	s.awaitOutcomesAndCheckDuplicates(t, f.nodes[0], l.channelByAcceptedID, policy,
+		passCount*len(faults)*acceptance.MaxUnrecordedAttempts)
 	for _, p := range f.nodes {
 		appliancetest.WaitUntilDrained(t, p.Admin())
 		acceptance.RunVerifyCommand(t, p)
@@ -200,9 +202,10 @@ func TestClusterStatusSuggestsRecoveryStepsForFailedNode(t *testing.T) {
 	defer admin.Close()
 	appliancetest.Eventually(t, 2*time.Minute, "another node has taken over the queue", func() bool {
 		status, err := admin.Status(t.Context())
-		return err == nil && status.Raft.Leader > 1 && slices.ContainsFunc(status.Raft.Members, func(m roster.Member) bool {
-			return m.Node == 1 && len(m.Queues) == 1 && m.Queues[0].Owner > 1 && m.Queues[0].PendingCount > 0
-		})
+		return err == nil && status.Raft.Leader > 1 &&
+			slices.ContainsFunc(status.Raft.Members, func(m roster.Member) bool {
+				return m.Node == 1 && len(m.Queues) == 1 && m.Queues[0].Owner > 1 && m.Queues[0].PendingCount > 0
+			})
 	})
 	operator := operatorCLI{t, survivor}
 	out := operator.mustRun("cluster status")
@@ -221,7 +224,9 @@ func TestClusterStatusSuggestsRecoveryStepsForFailedNode(t *testing.T) {
 	}
 	appliancetest.Eventually(t, time.Minute, "no alert about the cluster is left", func() bool {
 		status, err := admin.Status(t.Context())
-		return err == nil && !slices.ContainsFunc(status.Alerts, func(a monitor.Alert) bool { return a.Name == "raft_no_leader" || a.Name == "cluster_degraded" })
+		return err == nil && !slices.ContainsFunc(status.Alerts, func(a monitor.Alert) bool {
+			return a.Name == "raft_no_leader" || a.Name == "cluster_degraded"
+		})
 	})
 }
 
@@ -254,9 +259,11 @@ func TestDrainAndVerifyIncludeReplicaOfLostNode(t *testing.T) {
 		t.Errorf("no drain mentions the replica:\n%s", output)
 	}
 	pg.Start()
-	appliancetest.EventuallyWithSlowPolling(t, 3*time.Minute, "another node finds all messages of the lost node", func() bool {
-		var result recovery.VerificationResult
-		out, err := survivors[1].Command("verify", "--node", "1", "--output", "json").Output()
-		return err == nil && json.Unmarshal(out, &result) == nil && result.Node == 1 && result.AcceptedCount > 0 && result.MissingCount == 0
-	})
+	appliancetest.EventuallyWithSlowPolling(t, 3*time.Minute, "another node finds all messages of the lost node",
+		func() bool {
+			var result recovery.VerificationResult
+			out, err := survivors[1].Command("verify", "--node", "1", "--output", "json").Output()
+			return err == nil && json.Unmarshal(out, &result) == nil && result.Node == 1 && result.AcceptedCount > 0 &&
+				result.MissingCount == 0
+		})
 }

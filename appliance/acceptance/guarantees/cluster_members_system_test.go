@@ -33,7 +33,8 @@ func (o operatorCLI) checkCommandFails(line string, code int, substr string) {
 	exit, _ := errors.AsType[*exec.ExitError](cmd.Run())
 	if exit == nil || exit.ExitCode() != code || stdout.Len() > 0 ||
 		strings.Count(stderr.String(), "\n") != 1 || !strings.Contains(stderr.String(), substr) {
-		o.t.Errorf("forebay %s: got %v, stdout %q, stderr %q; want code %d and one line with %q", line, exit, stdout.String(), stderr.String(), code, substr)
+		o.t.Errorf("forebay %s: got %v, stdout %q, stderr %q; want code %d and one line with %q",
+			line, exit, stdout.String(), stderr.String(), code, substr)
 	}
 }
 
@@ -62,8 +63,9 @@ func startClusterWithSpare(t *testing.T, settings ...string) (nodes [5]operatorC
 		}
 	}
 	for n := 1; n <= 4; n++ {
-		nodes[n] = operatorCLI{t, appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), fmt.Sprint("FOREBAY_NODE=", n),
-			"FOREBAY_CLUSTER_LISTEN="+addresses[n], "FOREBAY_CLUSTER_PEERS={"+strings.Join(peers, ", ")+"}")}
+		nodes[n] = operatorCLI{t,
+			appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), fmt.Sprint("FOREBAY_NODE=", n),
+				"FOREBAY_CLUSTER_LISTEN="+addresses[n], "FOREBAY_CLUSTER_PEERS={"+strings.Join(peers, ", ")+"}")}
 		nodes[n].SetEnv(settings...)
 		nodes[n].Spawn()
 	}
@@ -141,7 +143,9 @@ func exhaustRateLimit(t *testing.T, nodes []operatorCLI, key string, limit int) 
 		return acceptances.Submit(target, 0).StatusCode
 	}
 	for _, o := range nodes {
-		appliancetest.Eventually(t, time.Minute, "the node accepts the key", func() bool { return send(o) != http.StatusUnauthorized })
+		appliancetest.Eventually(t, time.Minute, "the node accepts the key", func() bool {
+			return send(o) != http.StatusUnauthorized
+		})
 	}
 	appliancetest.Eventually(t, time.Minute, "the plan's limit is reached", func() bool {
 		for _, o := range nodes {
@@ -176,7 +180,8 @@ func checkOutputOfLimitsShowCommand(t *testing.T, nodes []operatorCLI, limit int
 		}
 	}
 	for _, o := range nodes {
-		o.waitForOutput("limits show small", fmt.Sprintf("used                 %d\nleased               0\nremaining            0\n", limit))
+		o.waitForOutput("limits show small",
+			fmt.Sprintf("used                 %d\nleased               0\nremaining            0\n", limit))
 		var v limits.PlanUsageView
 		must(t, "decode the output", json.Unmarshal([]byte(o.mustRun("limits show small --output json")), &v))
 		rejectedCount := uint64(0)
@@ -196,7 +201,8 @@ func checkOutputOfLimitsShowCommand(t *testing.T, nodes []operatorCLI, limit int
 		leasedTokens := int64(0)
 		for _, lease := range v.Leases {
 			leasedTokens += lease.LeasedTokens
-			if lease.LeasedTokens == 0 || lease.LeasedSlots == 0 || lease.ExpiresInSeconds < 1 || lease.ExpiresInSeconds > limiter.LeaseDuration.Seconds() {
+			if lease.LeasedTokens == 0 || lease.LeasedSlots == 0 || lease.ExpiresInSeconds < 1 ||
+				lease.ExpiresInSeconds > limiter.LeaseDuration.Seconds() {
 				t.Errorf("invalid lease of a node that has served the account: %+v", lease)
 			}
 		}
@@ -207,7 +213,8 @@ func checkOutputOfLimitsShowCommand(t *testing.T, nodes []operatorCLI, limit int
 		// A node reports its spent rate limit tokens to the cluster with a delay, and until then
 		// those tokens count as leased. The lower bound therefore applies to the sum of SpentTokens
 		// and LeasedTokens.
-		if v.LeasedTokens != leasedTokens || v.SpentTokens > 2*perNode || v.SpentTokens+v.LeasedTokens < 2*perNode || v.SpentTokens+v.LeasedTokens+v.Remaining != v.RequestsPerMinute {
+		if v.LeasedTokens != leasedTokens || v.SpentTokens > 2*perNode || v.SpentTokens+v.LeasedTokens < 2*perNode ||
+			v.SpentTokens+v.LeasedTokens+v.Remaining != v.RequestsPerMinute {
 			t.Errorf("the sums are wrong: %+v", v)
 		}
 	}

@@ -16,7 +16,8 @@ import (
 func TestNodeDrainsWithoutQuorum(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.NewCluster(t, 3).StartWithoutWaiting(1)
-		const wantReason = "the cluster is bootstrapped once all nodes in cluster.peers are reachable: node 2 is unreachable, node 3 is unreachable"
+		const wantReason = "the cluster is bootstrapped once all nodes in cluster.peers are reachable: node 2 is " +
+			"unreachable, node 3 is unreachable"
 		appliancetest.Eventually(t, time.Minute, "the node reports which nodes it is waiting for", func() bool {
 			s, err := n.Admin.Cluster(t.Context())
 			return err == nil && s.WaitingFor == wantReason
@@ -24,7 +25,8 @@ func TestNodeDrainsWithoutQuorum(t *testing.T) {
 		r, err := n.Client.Get(n.OpsURL + "/readyz")
 		must(t, "get /readyz", err)
 		defer r.Body.Close()
-		if text, err := io.ReadAll(r.Body); err != nil || r.StatusCode != http.StatusServiceUnavailable || !strings.Contains(string(text), wantReason) {
+		if text, err := io.ReadAll(r.Body); err != nil || r.StatusCode != http.StatusServiceUnavailable ||
+			!strings.Contains(string(text), wantReason) {
 			t.Errorf("/readyz: got %d %s, %v; want 503 and the unreachable nodes", r.StatusCode, text, err)
 		}
 		must(t, "drain", n.Admin.Drain(t.Context()))

@@ -33,7 +33,8 @@ func TestAPIKeysWorkOnAllNodes(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		follower := c.Nodes[c.Followers()[0]]
-		if _, err := follower.Admin.CreateAccount(ctx, cluster.CreateAccountRequest{ID: "later", Plan: "basic"}); err != nil {
+		if _, err := follower.Admin.CreateAccount(ctx,
+			cluster.CreateAccountRequest{ID: "later", Plan: "basic"}); err != nil {
 			t.Fatalf("create an account on a follower: %v", err)
 		}
 		key, err := follower.Admin.CreateKey(ctx, "later", cluster.CreateKeyRequest{})
@@ -63,7 +64,8 @@ func TestAPIKeysWorkOnAllNodes(t *testing.T) {
 // second node must take effect on the first node.
 func checkPlatformKey(t *testing.T, firstNode, secondNode *appliancetest.Node) {
 	t.Helper()
-	key, err := firstNode.Admin.CreateKey(t.Context(), "", cluster.CreateKeyRequest{IsPlatformKey: true, AccountPrefix: "user-"})
+	key, err := firstNode.Admin.CreateKey(t.Context(), "",
+		cluster.CreateKeyRequest{IsPlatformKey: true, AccountPrefix: "user-"})
 	must(t, "create a platform key", err)
 	for _, step := range []struct {
 		n                                                *appliancetest.Node
@@ -79,9 +81,11 @@ func checkPlatformKey(t *testing.T, firstNode, secondNode *appliancetest.Node) {
 		{firstNode, "GET", "/v1/limits", "acme", "", "forbidden", 403},
 		{secondNode, "GET", "/v1/limits", "", "", "Forebay-Account", 400},
 	} {
-		status, text := step.n.Request(step.method, step.path, acceptance.ArchiveMessageJSON, "Authorization", "Bearer "+key.Secret, "Forebay-Account", step.accountID, "Forebay-Plan", step.requestedPlan)
+		status, text := step.n.Request(step.method, step.path, acceptance.ArchiveMessageJSON, "Authorization",
+			"Bearer "+key.Secret, "Forebay-Account", step.accountID, "Forebay-Plan", step.requestedPlan)
 		if status != step.status || !strings.Contains(text, step.wantText) {
-			t.Errorf("%s %s for %q on %q: got %d %s, want %d with %s", step.method, step.path, step.accountID, step.requestedPlan, status, text, step.status, step.wantText)
+			t.Errorf("%s %s for %q on %q: got %d %s, want %d with %s",
+				step.method, step.path, step.accountID, step.requestedPlan, status, text, step.status, step.wantText)
 		}
 	}
 	account, err := secondNode.Admin.Account(t.Context(), "user-1")
@@ -131,7 +135,8 @@ func TestClusterMessageLookupWorksOnAnyNode(t *testing.T) {
 			for nodeID, n := range c.Nodes {
 				for ownerNodeID, id := range ids {
 					if status, a := n.Get("/v1/messages/" + id); status != http.StatusOK || a.ID != id {
-						t.Errorf("%s, on node %d, message of node %d: got %d %+v, want 200", when, nodeID, ownerNodeID, status, a)
+						t.Errorf("%s, on node %d, message of node %d: got %d %+v, want 200",
+							when, nodeID, ownerNodeID, status, a)
 					}
 					if _, err := n.Admin.Message(t.Context(), id); err != nil {
 						t.Errorf("%s, admin API on node %d, message of node %d: %v", when, nodeID, ownerNodeID, err)
@@ -181,18 +186,20 @@ func TestClusterStatusReportsRolesReachabilityAndLag(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		leader := c.WaitForLeader()
 		for nodeID, n := range c.Nodes {
-			appliancetest.Eventually(t, time.Minute, "all members are reported as reachable and caught up", func() bool {
-				s, err := n.Admin.Cluster(t.Context())
-				if err != nil || s.Leader != leader || len(s.Members) != 3 {
-					return false
-				}
-				for _, m := range s.Members {
-					if !m.Reachable || m.RaftLogLag == nil || *m.RaftLogLag != 0 || (m.Role == "leader") != (m.Node == leader) {
+			appliancetest.Eventually(t, time.Minute, "all members are reported as reachable and caught up",
+				func() bool {
+					s, err := n.Admin.Cluster(t.Context())
+					if err != nil || s.Leader != leader || len(s.Members) != 3 {
 						return false
 					}
-				}
-				return true
-			})
+					for _, m := range s.Members {
+						if !m.Reachable || m.RaftLogLag == nil || *m.RaftLogLag != 0 ||
+							(m.Role == "leader") != (m.Node == leader) {
+							return false
+						}
+					}
+					return true
+				})
 			if _, ok := c.Nodes[leader]; !ok {
 				t.Fatalf("node %d reports node %d as the leader, which is not running", nodeID, leader)
 			}
@@ -241,7 +248,8 @@ func TestClusterCancelWorksOnAnyNode(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		sendAt := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
-		status, scheduledResponse := c.Nodes[1].Submit(`{"channel":"webhook","to":"https://later.invalid/","body":"b","send_at":"` + sendAt + `"}`)
+		status, scheduledResponse := c.Nodes[1].Submit(
+			`{"channel":"webhook","to":"https://later.invalid/","body":"b","send_at":"` + sendAt + `"}`)
 		if status != http.StatusAccepted {
 			t.Fatalf("submit: %d", status)
 		}
@@ -250,15 +258,18 @@ func TestClusterCancelWorksOnAnyNode(t *testing.T) {
 			t.Fatalf("submit and wait: %d", status)
 		}
 		for _, nodeID := range []uint16{2, 3, 1, 2} {
-			if status, text := c.Nodes[nodeID].Request("POST", "/v1/messages/"+scheduledResponse.ID+"/cancel", ""); status != 200 || !strings.Contains(text, `"status":"canceled"`) {
+			if status, text := c.Nodes[nodeID].Request("POST", "/v1/messages/"+scheduledResponse.ID+"/cancel",
+				""); status != 200 || !strings.Contains(text, `"status":"canceled"`) {
 				t.Errorf("cancel on node %d: %d %s, want 200 and canceled", nodeID, status, text)
 			}
-			if status, text := c.Nodes[nodeID].Request("POST", "/v1/messages/"+storedMessage.ID+"/cancel", ""); status != 409 || !strings.Contains(text, `"not_cancelable"`) {
+			if status, text := c.Nodes[nodeID].Request("POST", "/v1/messages/"+storedMessage.ID+"/cancel",
+				""); status != 409 || !strings.Contains(text, `"not_cancelable"`) {
 				t.Errorf("cancel a stored message on node %d: got %d %s, want 409", nodeID, status, text)
 			}
 		}
 		for nodeID, n := range c.Nodes {
-			if status, text := n.Request("GET", "/v1/messages/"+scheduledResponse.ID, ""); status != 200 || !strings.Contains(text, `"status":"canceled"`) {
+			if status, text := n.Request("GET", "/v1/messages/"+scheduledResponse.ID, ""); status != 200 ||
+				!strings.Contains(text, `"status":"canceled"`) {
 				t.Errorf("the message on node %d: %d %s, want it canceled", nodeID, status, text)
 			}
 		}

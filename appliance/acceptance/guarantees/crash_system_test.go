@@ -67,7 +67,9 @@ func testKillDuringDeliveryWithPolicy(t *testing.T, policy string) {
 				defer mu.Unlock()
 				return len(ackedChannelsByID)
 			}, 100+r.IntN(300))
-			appliancetest.Eventually(t, time.Minute, "a response of a provider is cut off", func() bool { return s.lostResponseCount() > 0 })
+			appliancetest.Eventually(t, time.Minute, "a response of a provider is cut off", func() bool {
+				return s.lostResponseCount() > 0
+			})
 			p.Kill()
 		}()
 		p.Spawn()

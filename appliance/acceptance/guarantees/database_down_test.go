@@ -38,7 +38,8 @@ func TestAlertReportsFullDatabaseDisk(t *testing.T) {
 				must(t, "get the status", err)
 				return strings.Contains(s.Store.DownReason, "the disk of the database server is full") &&
 					slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
-						return a.Name == "messages_waiting" && strings.Contains(a.Summary, symptom) && strings.Contains(a.Summary, s.Store.DownReason)
+						return a.Name == "messages_waiting" && strings.Contains(a.Summary, symptom) &&
+							strings.Contains(a.Summary, s.Store.DownReason)
 					})
 			})
 		}
@@ -77,22 +78,34 @@ func TestDatabaseFaultsLoseNoMessages(t *testing.T) {
 		}{
 			{"killed", pg.Kill, pg.Start},
 			{"paused", func() { pg.Pause() }, pg.Resume},
-			{"out of connections", func() { exhaustConnections(pg) }, func() { pg.ExecSQL("ALTER ROLE forebay CONNECTION LIMIT -1") }},
-			{"read-only, as after a failover", func() { alterSystemAndReload(pg, "SET default_transaction_read_only = on") }, func() { alterSystemAndReload(pg, "RESET default_transaction_read_only") }},
-			{"its disk is full", func() { acceptance.RejectInserts(pg, "53100") }, func() { pg.ExecSQL(pgtest.DropTriggerSQL("refuse")) }},
-			{"table renamed by its operator", tableRenamer("messages", "elsewhere"), tableRenamer("elsewhere", "messages")},
+			{"out of connections", func() { exhaustConnections(pg) }, func() {
+				pg.ExecSQL("ALTER ROLE forebay CONNECTION LIMIT -1")
+			}},
+			{"read-only, as after a failover", func() {
+				alterSystemAndReload(pg, "SET default_transaction_read_only = on")
+			}, func() { alterSystemAndReload(pg, "RESET default_transaction_read_only") }},
+			{"its disk is full", func() { acceptance.RejectInserts(pg, "53100") }, func() {
+				pg.ExecSQL(pgtest.DropTriggerSQL("refuse"))
+			}},
+			{"table renamed by its operator", tableRenamer("messages", "elsewhere"),
+				tableRenamer("elsewhere", "messages")},
 		} {
 			t.Logf("fault: %s", fault.name)
-			acceptance.RunLoadDuring(ledger, n.Target(), testenv.IterationCount(1, 4), fmt.Sprintf("fault-%d-", i), 1, func() {
-				appliancetest.Eventually(t, time.Minute, "the store is up", storeStatusIs("ok"))
-				fault.injectFault()
-				appliancetest.Eventually(t, time.Minute, "/readyz is 200, and degraded by the store", storeStatusIs("degraded"))
-				acceptedBefore := ledger.Count("202")
-				appliancetest.Eventually(t, time.Minute, "messages are accepted meanwhile", func() bool { return ledger.Count("202") > acceptedBefore+50 })
-				must(t, "look up while the database is down", ledger.CheckMessageLookups(n.Target(), submitWhileDatabaseIsDown(t, n, ledger, i), ""))
-				fault.heal()
-				appliancetest.Eventually(t, time.Minute, "the store is up again", storeStatusIs("ok"))
-			})
+			acceptance.RunLoadDuring(ledger, n.Target(), testenv.IterationCount(1, 4),
+				fmt.Sprintf("fault-%d-", i), 1, func() {
+					appliancetest.Eventually(t, time.Minute, "the store is up", storeStatusIs("ok"))
+					fault.injectFault()
+					appliancetest.Eventually(t, time.Minute, "/readyz is 200, and degraded by the store",
+						storeStatusIs("degraded"))
+					acceptedBefore := ledger.Count("202")
+					appliancetest.Eventually(t, time.Minute, "messages are accepted meanwhile", func() bool {
+						return ledger.Count("202") > acceptedBefore+50
+					})
+					must(t, "look up while the database is down",
+						ledger.CheckMessageLookups(n.Target(), submitWhileDatabaseIsDown(t, n, ledger, i), ""))
+					fault.heal()
+					appliancetest.Eventually(t, time.Minute, "the store is up again", storeStatusIs("ok"))
+				})
 		}
 		must(t, "check the responses", acceptance.CheckOutcomes(ledger, "202"))
 		appliancetest.WaitUntilDrained(t, n.Admin)
@@ -124,12 +137,15 @@ func withBufferCapacity(n int) appliancetest.Option {
 // submitWhileDatabaseIsDown submits new messages and returns a map from message ID to client_ref.
 // No message can move from the WAL to the database during the outage, so these messages are certain
 // to be in the WAL.
-func submitWhileDatabaseIsDown(t *testing.T, n *appliancetest.Node, ledger *appliancetest.SubmissionLedger, round int) map[string]string {
+func submitWhileDatabaseIsDown(
+	t *testing.T, n *appliancetest.Node, ledger *appliancetest.SubmissionLedger, round int,
+) map[string]string {
 	t.Helper()
 	ackedRefsByID := map[string]string{}
 	for i := range 20 {
 		ref := fmt.Sprintf("waiting-%d-%d", round, i)
-		a := ledger.Submit(n.Target(), appliancetest.Submission{ClientRef: ref, Priority: message.Priority(i % message.NumPriorities), Body: "w"})
+		a := ledger.Submit(n.Target(),
+			appliancetest.Submission{ClientRef: ref, Priority: message.Priority(i % message.NumPriorities), Body: "w"})
 		if a.StatusCode != http.StatusAccepted {
 			t.Fatalf("submit while the database is down: %+v", a)
 		}
@@ -145,14 +161,18 @@ func TestRejectedRowIsQuarantined(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
-		if status, a := n.Submit(`{"channel":"archive","body":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
+		if status, a := n.Submit(`{"channel":"archive","body":"first"}`, "Prefer",
+			"wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, a)
 		}
 		pg.ExecSQL("ALTER TABLE messages ADD CONSTRAINT no_poison CHECK (body <> 'poison')")
 		ledger := appliancetest.NewSubmissionLedger()
 		var poisonedRefs []string
 		for i := range 300 {
-			s := appliancetest.Submission{ClientRef: fmt.Sprint("row-", i), Priority: message.Priority(i % message.NumPriorities), Body: fmt.Sprint("body ", i)}
+			s := appliancetest.Submission{
+				ClientRef: fmt.Sprint("row-", i), Priority: message.Priority(i % message.NumPriorities),
+				Body: fmt.Sprint("body ", i),
+			}
 			if i%50 == 25 {
 				_, a := n.Submit(fmt.Sprintf(`{"channel":"archive","body":"poison","client_ref":"poison-%d"}`, i))
 				poisonedRefs = append(poisonedRefs, a.ID)
@@ -171,7 +191,8 @@ func TestRejectedRowIsQuarantined(t *testing.T) {
 				Error  struct{ Code, Category, Message string }
 			}
 			status, err := n.Target().Get("/v1/messages/"+id, &v)
-			if err != nil || status != http.StatusOK || v.Status != "failed" || !v.Final || v.Error.Code != "store_refused" || v.Error.Category != "store" {
+			if err != nil || status != http.StatusOK || v.Status != "failed" || !v.Final ||
+				v.Error.Code != "store_refused" || v.Error.Category != "store" {
 				t.Errorf("rejected message: got %d %+v, %v; want failed with store_refused", status, v, err)
 			}
 			if strings.Contains(v.Error.Message, "no_poison") {
@@ -201,7 +222,8 @@ func TestProperty09_RequestsWaitForFreeConnection(t *testing.T) {
 			failures := make(chan string, 3*callers)
 			for i := range callers {
 				callersDone.Go(func() {
-					a := appliancetest.NewSubmissionLedger().Submit(n.Target(), appliancetest.Submission{ClientRef: fmt.Sprint("call-", i), Body: "b", WaitSeconds: 30})
+					a := appliancetest.NewSubmissionLedger().Submit(n.Target(),
+						appliancetest.Submission{ClientRef: fmt.Sprint("call-", i), Body: "b", WaitSeconds: 30})
 					if a.StatusCode != http.StatusCreated {
 						failures <- fmt.Sprintf("submit: %+v", a)
 					}
@@ -229,7 +251,8 @@ func TestProperty16_ResponseDoesNotWaitForTheDatabase(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withBufferCapacity(100))
-		if status, a := n.Submit(`{"channel":"archive","body":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
+		if status, a := n.Submit(`{"channel":"archive","body":"first"}`, "Prefer",
+			"wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, a)
 		}
 		ledger, round := appliancetest.NewSubmissionLedger(), 0
@@ -245,7 +268,8 @@ func TestProperty16_ResponseDoesNotWaitForTheDatabase(t *testing.T) {
 		})
 		appliancetest.WaitUntilDrained(t, n.Admin)
 		verification, err := n.Admin.Verify(context.Background(), time.Time{})
-		if err != nil || verification.MissingCount != 0 || verification.StoredCount != uint64(1+len(ledger.AckedRefsByID())) {
+		if err != nil || verification.MissingCount != 0 ||
+			verification.StoredCount != uint64(1+len(ledger.AckedRefsByID())) {
 			t.Fatalf("verify: %+v %v", verification, err)
 		}
 		must(t, "look up all messages", ledger.CheckMessageLookups(n.Target(), ledger.AckedRefsByID(), "stored"))
@@ -258,7 +282,8 @@ func TestProperty16_ResponseDoesNotWaitForTheDatabase(t *testing.T) {
 func drawSubmissions(rt *rapid.T, prefix string, minCount, maxCount, maxSize int) []appliancetest.Submission {
 	return rapid.Custom(func(rt *rapid.T) []appliancetest.Submission {
 		seed := rapid.Uint64().Draw(rt, "seed")
-		sizes := rapid.SliceOfN(rapid.OneOf(rapid.IntRange(1, 300), rapid.IntRange(1, maxSize)), minCount, maxCount).Draw(rt, "sizes")
+		sizes := rapid.SliceOfN(rapid.OneOf(rapid.IntRange(1, 300), rapid.IntRange(1, maxSize)), minCount, maxCount).
+			Draw(rt, "sizes")
 		// The value NumPriorities tells MakeSubmissions to give each message a random priority.
 		priority := rapid.SampledFrom([]int{message.NumPriorities, 0, 1, 2, 3}).Draw(rt, "priority")
 		return acceptance.MakeSubmissions(prefix, seed, sizes, priority)
@@ -288,7 +313,8 @@ func TestVerifyFindsNothingMissingAfterSwitchToDatabase(t *testing.T) {
 		n = appliancetest.StartWithConfig(t, c)
 		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored")
 		verification, err := n.Admin.Verify(t.Context(), time.Time{})
-		if err != nil || verification.AcceptedCount != 21 || verification.MissingCount != 0 || verification.StoredCount != 21 || verification.FinalStatusCount != 21 {
+		if err != nil || verification.AcceptedCount != 21 || verification.MissingCount != 0 ||
+			verification.StoredCount != 21 || verification.FinalStatusCount != 21 {
 			t.Errorf("verify: got %+v, %v; want the messages from before and after the switch", verification, err)
 		}
 		wantUnknownNodeError()

@@ -22,7 +22,8 @@ func TestDatabaseFailsOver(t *testing.T) {
 	s := newFakeChannelServers(t, testenv.Seed(t))
 	primary := pgtest.StartPostgres(t)
 	standby := primary.StartStandby()
-	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), append(s.envVars(t, unknownOutcomePolicy), "FOREBAY_DATABASE_URL="+primary.MultiHostURL(standby))...)
+	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"),
+		append(s.envVars(t, unknownOutcomePolicy), "FOREBAY_DATABASE_URL="+primary.MultiHostURL(standby))...)
 	var mu sync.Mutex
 	channelByAckedID := map[string]string{} // the channel of each acknowledged message, by message ID
 	count := func() int {
@@ -61,7 +62,9 @@ func TestDatabaseFailsOver(t *testing.T) {
 	waitForMoreMessages := func(phase string) {
 		t.Helper()
 		countBefore := count()
-		appliancetest.Eventually(t, time.Minute, "messages are accepted "+phase, func() bool { return count() > countBefore+200 })
+		appliancetest.Eventually(t, time.Minute, "messages are accepted "+phase, func() bool {
+			return count() > countBefore+200
+		})
 	}
 	waitForMoreMessages("before the failover")
 	primary.Kill()
@@ -75,7 +78,8 @@ func TestDatabaseFailsOver(t *testing.T) {
 	s.awaitOutcomesAndCheckDuplicates(t, p, channelByAckedID, unknownOutcomePolicy, maxDuplicates)
 	verification, err := p.Admin().Verify(t.Context(), time.Time{})
 	must(t, "verify", err)
-	if verification.MissingCount+verification.RecoverableFromWAL != 0 || verification.AcceptedCount < uint64(len(channelByAckedID)) {
+	if verification.MissingCount+verification.RecoverableFromWAL != 0 ||
+		verification.AcceptedCount < uint64(len(channelByAckedID)) {
 		t.Errorf("verify: %+v", verification)
 	}
 }

@@ -27,12 +27,13 @@ import (
 func TestNodeCutOffFromDatabaseIsUnreadyButStillServes(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, webhooks := pgtest.StartPostgres(t), acceptance.NewFlakyServer(t)
-		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
-			// This setting is also the timeout of a delivery attempt. Other nodes wait that long
-			// for attempts to end before they take over a node's delivery queue, so a short timeout
-			// speeds up the takeover.
-			c.CircuitBreaker.Timeout = 5 * time.Second
-		})
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()),
+			func(c *config.Config) {
+				// This setting is also the timeout of a delivery attempt. Other nodes wait that long
+				// for attempts to end before they take over a node's delivery queue, so a short timeout
+				// speeds up the takeover.
+				c.CircuitBreaker.Timeout = 5 * time.Second
+			})
 		partitionedNode, network := c.Nodes[3], sim.NetworkOf(t)
 		partitionFromDatabase := func(n uint16) {
 			// Wait until no COPY is in progress. pgx holds a mutex during a COPY. If the partition
@@ -76,8 +77,9 @@ func TestNodeCutOffFromDatabaseIsUnreadyButStillServes(t *testing.T) {
 			partitionedNode.WaitForStatus(id, "delivered")
 		}
 		sendAt := time.Now().Add(10 * time.Second).UTC().Format(time.RFC3339)
-		status, scheduledResponse := partitionedNode.Submit(fmt.Sprintf(`{"channel":"webhook","to":%q,"body":"b","send_at":%q}`,
-			webhooks.URL, sendAt), "Prefer", "wait=30")
+		status, scheduledResponse := partitionedNode.Submit(
+			fmt.Sprintf(`{"channel":"webhook","to":%q,"body":"b","send_at":%q}`,
+				webhooks.URL, sendAt), "Prefer", "wait=30")
 		if status != http.StatusCreated {
 			t.Fatalf("schedule a message: %d %+v", status, scheduledResponse)
 		}

@@ -33,7 +33,8 @@ func TestRotatedDatabasePasswordNeedsNoRestart(t *testing.T) {
 		}
 		setDatabasePassword(t, pg, "forebay", "first")
 		writeURL("mistyped")
-		f := appliancetest.NewConfigFile(t, fmt.Sprintf("database: {url_file: %q, min_pool_size: 1, max_pool_size: 4}\n", urlFile))
+		f := appliancetest.NewConfigFile(t,
+			fmt.Sprintf("database: {url_file: %q, min_pool_size: 1, max_pool_size: 4}\n", urlFile))
 		n := appliancetest.StartFromFile(t, f, nil)
 		isUp := func(up bool) func() bool {
 			return func() bool {

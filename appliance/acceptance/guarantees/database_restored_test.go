@@ -69,7 +69,8 @@ func TestRestoredDatabasePausesDelivery(t *testing.T) {
 						return acceptance.IsAlertFiring(n.Admin, "delivery_paused")
 					})
 					if deliveredBodies := r.AcceptedBodies("/hook"); len(deliveredBodies) != 4 {
-						t.Errorf("got %d deliveries before the release, want the 3 from before the restore and the new one", len(deliveredBodies))
+						t.Errorf("got %d deliveries before the release, "+
+							"want the 3 from before the restore and the new one", len(deliveredBodies))
 					}
 					const waitDescription = "a message can be canceled, which requires this node to own the queue"
 					appliancetest.Eventually(t, 3*time.Minute, waitDescription, func() bool {

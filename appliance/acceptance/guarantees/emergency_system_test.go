@@ -44,7 +44,8 @@ func (o operatorCLI) mustRun(line string) string {
 // mustFail runs a command that must fail with output that contains substr.
 func (o operatorCLI) mustFail(line, substr string) {
 	o.t.Helper()
-	if out, err := o.Command(strings.Fields(line)...).CombinedOutput(); err == nil || !strings.Contains(string(out), substr) {
+	if out, err := o.Command(strings.Fields(line)...).CombinedOutput(); err == nil ||
+		!strings.Contains(string(out), substr) {
 		o.t.Errorf("forebay %s: got %v, want an error with %q\n%s", line, err, substr, out)
 	}
 }
@@ -134,7 +135,8 @@ func TestLostQuorumProcedure(t *testing.T) {
 	}
 	node1.mustRun("cluster remove 2 --yes")
 	node1.mustRun("cluster remove 3 --yes")
-	if out := node1.mustRun("cluster status"); strings.Contains(out, addresses[2]) || strings.Contains(out, addresses[3]) {
+	if out := node1.mustRun("cluster status"); strings.Contains(out, addresses[2]) ||
+		strings.Contains(out, addresses[3]) {
 		t.Errorf("the lost nodes are still listed after their removal:\n%s", out)
 	}
 	node1.mustRun("account create new --plan test")
@@ -157,7 +159,8 @@ func TestLostQuorumProcedure(t *testing.T) {
 	node4.APIKey = node1.APIKey
 	appliancetest.Eventually(t, time.Minute, "the new node accepts the key", func() bool {
 		l := appliancetest.NewSubmissionLedger()
-		acceptance.SendAll(l, node4.Target(), acceptance.MakeSubmissions("fourth-", 1, []int{1}, message.NumPriorities), 1)
+		acceptance.SendAll(l, node4.Target(),
+			acceptance.MakeSubmissions("fourth-", 1, []int{1}, message.NumPriorities), 1)
 		return len(l.AckedRefsByID()) == 1
 	})
 	for _, p := range []operatorCLI{node1, node4} {
@@ -178,7 +181,10 @@ func TestLostQuorumProcedure(t *testing.T) {
 func TestDatabaseOutageProcedure(t *testing.T) {
 	t.Parallel()
 	pg := pgtest.StartPostgres(t)
-	p := operatorCLI{t, appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), acceptance.StoreFixture{PG: pg}.ProcessEnv()...)}
+	p := operatorCLI{
+		t, appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"),
+			acceptance.StoreFixture{PG: pg}.ProcessEnv()...),
+	}
 	operator := p.Admin()
 	defer operator.Close()
 	p.submitMessages("before-", 40)
@@ -206,7 +212,8 @@ func TestDatabaseOutageProcedure(t *testing.T) {
 	// Simulate a database that comes back from the outage without its last ten messages.
 	pg.ExecSQL("CREATE TABLE kept AS SELECT * FROM messages WHERE seq > 70")
 	pg.ExecSQL("DELETE FROM messages WHERE seq > 70")
-	if out := strings.Join(strings.Fields(p.mustRun("verify")), " "); !strings.Contains(out, "in wal 10") || !strings.Contains(out, "missing 0") {
+	if out := strings.Join(strings.Fields(p.mustRun("verify")), " "); !strings.Contains(out, "in wal 10") ||
+		!strings.Contains(out, "missing 0") {
 		t.Errorf("verify: want 10 messages in the WAL and none missing, got:\n%s", out)
 	}
 	pg.ExecSQL("INSERT INTO messages SELECT * FROM kept")
@@ -216,7 +223,8 @@ func TestDatabaseOutageProcedure(t *testing.T) {
 	pg.ExecSQL("DELETE FROM messages WHERE seq BETWEEN 31 AND 40")
 	p.Start()
 	p.WaitForStore()
-	p.mustFail("verify", "10 accepted messages are missing from both the WAL and the store, starting at sequence number 31. A lost disk")
+	p.mustFail("verify",
+		"10 accepted messages are missing from both the WAL and the store, starting at sequence number 31. A lost disk")
 	var report recovery.VerificationResult
 	out, err := p.Command("verify", "--output", "json").Output()
 	if err == nil {
@@ -228,17 +236,21 @@ func TestDatabaseOutageProcedure(t *testing.T) {
 	}
 	p.waitForOutput("status", "messages_missing")
 	p.mustFail("verify --write-off", "10 missing messages are recorded as lost")
-	if out := strings.Join(strings.Fields(p.mustRun("verify --write-off --yes")), " "); !strings.Contains(out, "written off 10") ||
+	if out := strings.Join(strings.Fields(p.mustRun("verify --write-off --yes")), " "); !strings.Contains(out,
+		"written off 10") ||
 		!strings.Contains(out, "missing 0") || !strings.Contains(out, "31") {
 		t.Errorf("verify --write-off: want 10 written off and none missing, got:\n%s", out)
 	}
-	appliancetest.EventuallyWithSlowPolling(t, time.Minute, "the alert is resolved", func() bool { return !strings.Contains(p.mustRun("status"), "messages_missing") })
+	appliancetest.EventuallyWithSlowPolling(t, time.Minute, "the alert is resolved", func() bool {
+		return !strings.Contains(p.mustRun("status"), "messages_missing")
+	})
 	p.mustRun("drain --wait")
 	p.Start()
 	p.WaitForStore()
 	p.mustRun("verify") // After the restart, verify must not report the messages that were acknowledged as lost above.
 	pg.ExecSQL("DELETE FROM messages WHERE seq = 50")
-	p.mustFail("verify", "1 accepted messages are missing from both the WAL and the store, starting at sequence number 50")
+	p.mustFail("verify",
+		"1 accepted messages are missing from both the WAL and the store, starting at sequence number 50")
 }
 
 // TestEmergencyProcedures runs four procedures from packaging/doc/emergency.md against a real
@@ -284,7 +296,9 @@ func TestEmergencyProcedures(t *testing.T) {
 		Data []struct{ ID, Label string }
 	}
 	must(t, "read the keys", json.Unmarshal([]byte(runForebay("key list acme --output json")), &list))
-	leakedKeys := slices.DeleteFunc(list.Data, func(k struct{ ID, Label string }) bool { return k.Label == "replacement" })
+	leakedKeys := slices.DeleteFunc(list.Data, func(k struct{ ID, Label string }) bool {
+		return k.Label == "replacement"
+	})
 	if len(leakedKeys) != 1 {
 		t.Fatalf("keys: %+v", list.Data)
 	}
@@ -295,7 +309,8 @@ func TestEmergencyProcedures(t *testing.T) {
 	}
 	oldSecret := runForebay("account secret show acme")
 	rotatedSecret := runForebay("account secret rotate acme")
-	if !strings.HasPrefix(rotatedSecret, "whsec_") || rotatedSecret == oldSecret || runForebay("account secret show acme") != rotatedSecret {
+	if !strings.HasPrefix(rotatedSecret, "whsec_") || rotatedSecret == oldSecret ||
+		runForebay("account secret show acme") != rotatedSecret {
 		t.Errorf("the webhook secret was not rotated: %v", rotatedSecret == oldSecret)
 	}
 
@@ -306,7 +321,8 @@ func TestEmergencyProcedures(t *testing.T) {
 	}
 	appliancetest.EventuallyWithSlowPolling(t, time.Minute, "the status names the breaker and what to do", func() bool {
 		out := runForebay("status")
-		return strings.Contains(out, "breaker_forced whatsapp, since ") && strings.Contains(out, "→ To return the breaker to automatic control, run `forebay breaker auto whatsapp`.")
+		return strings.Contains(out, "breaker_forced whatsapp, since ") &&
+			strings.Contains(out, "→ To return the breaker to automatic control, run `forebay breaker auto whatsapp`.")
 	})
 	runForebay("breaker auto whatsapp")
 	if out := runForebay("breaker list"); strings.Contains(strings.Join(strings.Fields(out), " "), " open uid=") {
@@ -330,7 +346,8 @@ func TestCorruptWALProcedure(t *testing.T) {
 	id := regexp.MustCompile(`"id":"([^"]+)"`)
 	var ids []string
 	for i := range messages {
-		req, err := http.NewRequest("POST", p.URL+"/v1/messages", strings.NewReader(fmt.Sprintf(`{"channel":"archive","body":"number-%02d-of-them"}`, i)))
+		req, err := http.NewRequest("POST", p.URL+"/v1/messages",
+			strings.NewReader(fmt.Sprintf(`{"channel":"archive","body":"number-%02d-of-them"}`, i)))
 		must(t, "create a request", err)
 		req.Header.Set("Authorization", "Bearer "+p.APIKey)
 		req.Header.Set("Content-Type", "application/json")
@@ -353,12 +370,14 @@ func TestCorruptWALProcedure(t *testing.T) {
 	if err := p.Wait(); err == nil || !strings.Contains(p.LogTail(), "forebay wal ") {
 		t.Fatalf("start with a corrupt WAL: got %v, want a failure that suggests a command\n%s", err, p.LogTail())
 	}
-	if out, err := p.Command("wal", "verify").CombinedOutput(); err == nil || !strings.Contains(string(out), "`forebay wal salvage` rebuilds the WAL") {
+	if out, err := p.Command("wal", "verify").CombinedOutput(); err == nil ||
+		!strings.Contains(string(out), "`forebay wal salvage` rebuilds the WAL") {
 		t.Errorf("verify: %v\n%s", err, out)
 	}
 	operatorCLI{t, p}.mustFail("wal salvage", "messages in the WAL are unreadable")
 	out, err := p.Command("wal", "salvage", "--yes").CombinedOutput()
-	if lostPattern := regexp.MustCompile(`(?m) nor found in the WAL.* [0-9]+ .*` + ids[6] + ` +` + ids[8]); err != nil || !lostPattern.Match(out) {
+	if lostPattern := regexp.MustCompile(`(?m) nor found in the WAL.* [0-9]+ .*` + ids[6] + ` +` +
+		ids[8]); err != nil || !lostPattern.Match(out) {
 		t.Errorf("salvage does not identify the lost message: %v\n%s", err, out)
 	}
 	if quarantinedWALDirs, _ := filepath.Glob(filepath.Join(dir, "wal.corrupt-*")); len(quarantinedWALDirs) != 1 {

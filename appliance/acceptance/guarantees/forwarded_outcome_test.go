@@ -30,7 +30,9 @@ func TestRetryAfterAnotherNodeRecordedTheFailure(t *testing.T) {
 			}
 		}))
 		id := node.MustSubmit(map[string]any{"channel": "webhook", "to": receiver.URL, "body": "b"})
-		appliancetest.Eventually(t, time.Minute, "the first attempt begins", func() bool { return attempts.Load() == 1 })
+		appliancetest.Eventually(t, time.Minute, "the first attempt begins", func() bool {
+			return attempts.Load() == 1
+		})
 
 		sim.NetworkOf(t).Partition(appliancetest.HostName(1), pg.Host())
 		appliancetest.Eventually(t, time.Minute, "the node forwards its database requests", func() bool {

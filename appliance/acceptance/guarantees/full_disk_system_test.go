@@ -30,7 +30,9 @@ func TestAcknowledgedMessagesSurvivePowerCut(t *testing.T) {
 	for round := range 2 {
 		before := ledger.Count("202")
 		acceptance.RunLoadDuring(ledger, p.Target(), 4, fmt.Sprintf("cut%d-", round), uint64(round), func() {
-			appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool { return ledger.Count("202") > before+200*(round+1) })
+			appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool {
+				return ledger.Count("202") > before+200*(round+1)
+			})
 			disk.CutPower()
 			// A node whose WAL cannot sync must exit. Otherwise it would acknowledge messages that
 			// are not durable.
@@ -76,17 +78,21 @@ func TestNodeSurvivesFullDiskWithoutLoss(t *testing.T) {
 	isUnreadyForDisk := func() bool {
 		var r admin.Readiness
 		status, err := p.Target().Get("/readyz", &r)
-		return err == nil && status == http.StatusServiceUnavailable && r.Status == admin.StatusUnready && r.Checks["disk"].Status == "failed"
+		return err == nil && status == http.StatusServiceUnavailable && r.Status == admin.StatusUnready &&
+			r.Checks["disk"].Status == "failed"
 	}
 	submitIsAccepted := func(ref string) func() bool {
 		n := 0
 		return func() bool {
 			n++
-			return ledger.Submit(p.Target(), appliancetest.Submission{ClientRef: fmt.Sprint(ref, n), Body: "b"}).StatusCode == http.StatusAccepted
+			return ledger.Submit(p.Target(),
+				appliancetest.Submission{ClientRef: fmt.Sprint(ref, n), Body: "b"}).StatusCode == http.StatusAccepted
 		}
 	}
 	acceptance.RunLoadDuring(ledger, p.Target(), 8, "full-", 1, func() {
-		appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool { return ledger.Count("202") > 300 })
+		appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool {
+			return ledger.Count("202") > 300
+		})
 		appliancetest.Eventually(t, time.Minute, "messages are rejected with 503 storage_full", func() bool {
 			// Refill the disk on every poll, like a runaway process that takes all space that
 			// becomes free.
@@ -96,13 +102,19 @@ func TestNodeSurvivesFullDiskWithoutLoss(t *testing.T) {
 		appliancetest.Eventually(t, time.Minute, "/readyz is unready for the disk", isUnreadyForDisk)
 		must(t, "look up on the full disk", ledger.CheckMessageLookups(p.Target(), ledger.AckedRefsByID(), ""))
 		for _, name := range []string{"disk", "error_rate"} {
-			appliancetest.Eventually(t, time.Minute, name+" fires", func() bool { return acceptance.IsAlertFiring(c, name) })
+			appliancetest.Eventually(t, time.Minute, name+" fires", func() bool {
+				return acceptance.IsAlertFiring(c, name)
+			})
 		}
 		disk.RemoveFillerFile()
 		acceptedBefore := ledger.Count("202")
-		appliancetest.Eventually(t, time.Minute, "messages are accepted again", func() bool { return ledger.Count("202") > acceptedBefore+300 })
+		appliancetest.Eventually(t, time.Minute, "messages are accepted again", func() bool {
+			return ledger.Count("202") > acceptedBefore+300
+		})
 		for _, name := range []string{"disk", "error_rate"} {
-			appliancetest.Eventually(t, 2*time.Minute, name+" resolves", func() bool { return !acceptance.IsAlertFiring(c, name) })
+			appliancetest.Eventually(t, 2*time.Minute, name+" resolves", func() bool {
+				return !acceptance.IsAlertFiring(c, name)
+			})
 		}
 	})
 	// "503 overloaded" is expected too, because the node starts rejecting non-critical messages
@@ -125,11 +137,16 @@ func TestNodeSurvivesFullDiskWithoutLoss(t *testing.T) {
 		p.Spawn()
 		// The WAL reserves disk space so that the node can start on a full disk. The node must
 		// reject new messages rather than use the reserved space for them.
-		submit, wasRejected := submitIsAccepted("on-full-"+shutdownMethod.name), func() bool { return ledger.Count("503 storage_full") > rejectedBefore }
-		appliancetest.Eventually(t, time.Minute, "messages are rejected with 503 storage_full after the "+shutdownMethod.name, func() bool { submit(); return wasRejected() })
-		appliancetest.Eventually(t, time.Minute, "/readyz is unready for the disk after the "+shutdownMethod.name, isUnreadyForDisk)
+		submit, wasRejected := submitIsAccepted("on-full-"+shutdownMethod.name), func() bool {
+			return ledger.Count("503 storage_full") > rejectedBefore
+		}
+		appliancetest.Eventually(t, time.Minute, "messages are rejected with 503 storage_full after the "+
+			shutdownMethod.name, func() bool { submit(); return wasRejected() })
+		appliancetest.Eventually(t, time.Minute, "/readyz is unready for the disk after the "+shutdownMethod.name,
+			isUnreadyForDisk)
 		disk.RemoveFillerFile()
-		appliancetest.Eventually(t, time.Minute, "messages are accepted again after the "+shutdownMethod.name, submitIsAccepted("again-"+shutdownMethod.name))
+		appliancetest.Eventually(t, time.Minute, "messages are accepted again after the "+shutdownMethod.name,
+			submitIsAccepted("again-"+shutdownMethod.name))
 	}
 	must(t, "look up all messages", ledger.CheckMessageLookups(p.Target(), ledger.AckedRefsByID(), ""))
 	appliancetest.WaitUntilDrained(t, p.Admin())
@@ -169,7 +186,9 @@ func TestNodeRespondsWhileDiskHangs(t *testing.T) {
 	stallDisk := func() *appliancetest.DiskStall {
 		stalledDisk := p.StallDisk(5 * time.Minute)
 		requestGroup.Go(func() { request("POST", "/v1/messages", "") })
-		appliancetest.Eventually(t, time.Minute, "a sync is stalled", func() bool { return stalledDisk.StalledSyncs() > 0 })
+		appliancetest.Eventually(t, time.Minute, "a sync is stalled", func() bool {
+			return stalledDisk.StalledSyncs() > 0
+		})
 		return stalledDisk
 	}
 	defer func() {
@@ -190,7 +209,8 @@ func TestNodeRespondsWhileDiskHangs(t *testing.T) {
 	})
 	for i := range clientCount {
 		requestGroup.Go(func() {
-			if status := request("POST", "/v1/messages", fmt.Sprint("key-", i)); status != http.StatusServiceUnavailable {
+			if status := request("POST", "/v1/messages",
+				fmt.Sprint("key-", i)); status != http.StatusServiceUnavailable {
 				t.Errorf("submit with an idempotency key while the disk hangs: got %d, want 503", status)
 			}
 		})

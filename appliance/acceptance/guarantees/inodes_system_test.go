@@ -44,12 +44,15 @@ func TestNodeWithoutFreeInodesIsUnready(t *testing.T) {
 	appliancetest.Eventually(t, time.Minute, "the alert advises df -i", func() bool {
 		s, err := c.Status(t.Context())
 		return err == nil && slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
-			return a.Name == "disk" && strings.Contains(a.Summary, "inodes") && strings.Contains(a.Remediation, "`df -i`")
+			return a.Name == "disk" && strings.Contains(a.Summary, "inodes") &&
+				strings.Contains(a.Remediation, "`df -i`")
 		})
 	})
 
 	release()
-	appliancetest.Eventually(t, time.Minute, "the node is ready", func() bool { return readyzStatus() == http.StatusOK })
+	appliancetest.Eventually(t, time.Minute, "the node is ready", func() bool {
+		return readyzStatus() == http.StatusOK
+	})
 	if r := submit(); r.StatusCode != http.StatusAccepted {
 		t.Errorf("the node is ready, but a submission got %+v", r)
 	}

@@ -28,7 +28,9 @@ func newLinkCaller(t *testing.T, n *appliancetest.Node) acceptance.APICaller {
 	return acceptance.APICaller{T: t, Node: n, Header: header}
 }
 
-func newKeyCaller(t *testing.T, n *appliancetest.Node, owner string, request cluster.CreateKeyRequest) acceptance.APICaller {
+func newKeyCaller(
+	t *testing.T, n *appliancetest.Node, owner string, request cluster.CreateKeyRequest,
+) acceptance.APICaller {
 	key, err := n.Admin.CreateKey(t.Context(), owner, request)
 	must(t, "create a key", err)
 	return acceptance.APICaller{T: t, Node: n, Header: []string{"Authorization", "Bearer " + key.Secret}}
@@ -37,7 +39,8 @@ func newKeyCaller(t *testing.T, n *appliancetest.Node, owner string, request clu
 func TestLinkCannotCaptureMessagesToURL(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
-		platform, link, receiver := acceptance.APICaller{T: t, Node: n}, newLinkCaller(t, n), appliancetest.NewWebhookReceiver(t)
+		platform, link, receiver := acceptance.APICaller{T: t, Node: n}, newLinkCaller(t, n),
+			appliancetest.NewWebhookReceiver(t)
 		endpointID, _ := n.AddEndpoint(receiver.URL + "/crm")
 		link.Expect(200, "POST /v1/endpoints/"+endpointID+"/disable", "")
 		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": receiver.URL + "/crm", "body": "x",
@@ -59,8 +62,10 @@ func TestLinkCannotCaptureMessagesToURL(t *testing.T) {
 func TestLinkCannotReachHiddenEndpoint(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
-		platform, link, receiver := acceptance.APICaller{T: t, Node: n}, newLinkCaller(t, n), appliancetest.NewWebhookReceiver(t)
-		hidden := acceptance.FirstID(platform.Expect(201, "POST /v1/endpoints", `{"hide_from_portal":true,"url":"`+receiver.URL+`"}`))
+		platform, link, receiver := acceptance.APICaller{T: t, Node: n}, newLinkCaller(t, n),
+			appliancetest.NewWebhookReceiver(t)
+		hidden := acceptance.FirstID(platform.Expect(201, "POST /v1/endpoints",
+			`{"hide_from_portal":true,"url":"`+receiver.URL+`"}`))
 		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": hidden, "body": "x"})
 		n.WaitForStatus(id, "delivered")
 		for route := range httpapi.AccessRules() {
@@ -74,7 +79,8 @@ func TestLinkCannotReachHiddenEndpoint(t *testing.T) {
 		}
 		link.Expect(404, "POST /v1/messages/"+id+"/resend", "")
 		for _, request := range []string{"GET /v1/endpoints", "GET /v1/messages?endpoint=" + hidden} {
-			if acceptance.FirstID(platform.Expect(200, request, "")) == "" || acceptance.FirstID(link.Expect(200, request, "")) != "" {
+			if acceptance.FirstID(platform.Expect(200, request, "")) == "" ||
+				acceptance.FirstID(link.Expect(200, request, "")) != "" {
 				t.Errorf("%s: want a result for the platform, and none for the link", request)
 			}
 		}
@@ -90,7 +96,8 @@ func TestLinkCannotReachHiddenEndpoint(t *testing.T) {
 func TestLinkResendCannotPassForOriginal(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
-		platform, link, receiver := acceptance.APICaller{T: t, Node: n}, newLinkCaller(t, n), appliancetest.NewWebhookReceiver(t)
+		platform, link, receiver := acceptance.APICaller{T: t, Node: n}, newLinkCaller(t, n),
+			appliancetest.NewWebhookReceiver(t)
 		endpointID, _ := n.AddEndpoint(receiver.URL + "/customer")
 		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": endpointID, "body": "x", "client_ref": "order-1",
 			"metadata": map[string]string{"order": "order-1"}, "callback_url": receiver.URL + "/status"})
@@ -112,7 +119,8 @@ func TestLinkResendCannotPassForOriginal(t *testing.T) {
 func TestLinkCannotReadOrResendUnreleasedMessages(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
-		platform, link, receiver := acceptance.APICaller{T: t, Node: n}, newLinkCaller(t, n), appliancetest.NewWebhookReceiver(t)
+		platform, link, receiver := acceptance.APICaller{T: t, Node: n}, newLinkCaller(t, n),
+			appliancetest.NewWebhookReceiver(t)
 		testKey := newKeyCaller(t, n, "acme", cluster.CreateKeyRequest{IsTest: true})
 		endpointID, _ := n.AddEndpoint(receiver.URL + "/customer")
 		submit := func(c acceptance.APICaller, delay time.Duration) string {
@@ -122,12 +130,15 @@ func TestLinkCannotReadOrResendUnreleasedMessages(t *testing.T) {
 		}
 		canceled := submit(platform, 30*time.Second)
 		platform.Expect(200, "POST /v1/messages/"+canceled+"/cancel", "")
-		ids := map[string]string{"canceled": canceled, "scheduled": submit(platform, time.Hour), "test": submit(testKey, time.Second)}
+		ids := map[string]string{
+			"canceled": canceled, "scheduled": submit(platform, time.Hour), "test": submit(testKey, time.Second),
+		}
 		time.Sleep(time.Minute)
 
 		for kind, id := range ids {
 			request := "GET /v1/endpoints/" + endpointID + "/deliveries/" + id
-			if !strings.Contains(platform.Expect(200, request, ""), "unreleased") || strings.Contains(link.Expect(200, request, ""), "unreleased") {
+			if !strings.Contains(platform.Expect(200, request, ""), "unreleased") ||
+				strings.Contains(link.Expect(200, request, ""), "unreleased") {
 				t.Errorf("%s message: want the body for the platform, and none for the link", kind)
 			}
 			link.Expect(409, "POST /v1/messages/"+id+"/resend", "")
@@ -196,7 +207,8 @@ func TestLinkCannotRedirectCustomHeaders(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		platform, link := acceptance.APICaller{T: t, Node: n}, newLinkCaller(t, n)
-		patch := "PATCH /v1/endpoints/" + acceptance.FirstID(link.Expect(201, "POST /v1/endpoints", `{"url":"https://a.example.org/"}`))
+		patch := "PATCH /v1/endpoints/" +
+			acceptance.FirstID(link.Expect(201, "POST /v1/endpoints", `{"url":"https://a.example.org/"}`))
 		platform.Expect(200, patch, `{"headers":{"Authorization":"Bearer hush"}}`)
 		link.Expect(422, patch, `{"url":"https://a.example.org/other"}`)
 		link.Expect(403, patch, `{"headers":{"authorization":"mine"}}`)
@@ -261,15 +273,19 @@ func TestLinksAndTestKeysHaveTheirOwnIdempotencyKeys(t *testing.T) {
 		n.WaitForStatus(original, "delivered")
 		key := []string{"Idempotency-Key", "invoice-1"}
 		resend := acceptance.FirstID(link.Expect(202, "POST /v1/messages/"+original+"/resend", "", key...))
-		testMessage := acceptance.FirstID(testKey.Expect(202, "POST /v1/messages", `{"channel":"archive","body":"test"}`, key...))
-		testKey.Expect(200, "POST /v1/messages/batch", `{"channel":"archive","body":"test","idempotency_key":"invoice-2"}`,
+		testMessage := acceptance.FirstID(testKey.Expect(202, "POST /v1/messages",
+			`{"channel":"archive","body":"test"}`, key...))
+		testKey.Expect(200, "POST /v1/messages/batch",
+			`{"channel":"archive","body":"test","idempotency_key":"invoice-2"}`,
 			"Content-Type", "application/x-ndjson")
 		for _, value := range []string{"invoice-1", "invoice-2"} {
-			response := platform.Expect(202, "POST /v1/messages", `{"channel":"archive","body":"live"}`, "Idempotency-Key", value)
+			response := platform.Expect(202, "POST /v1/messages", `{"channel":"archive","body":"live"}`,
+				"Idempotency-Key", value)
 			n.WaitForStatus(acceptance.FirstID(response), "stored")
 		}
 		if acceptance.FirstID(link.Expect(202, "POST /v1/messages/"+original+"/resend", "", key...)) != resend ||
-			acceptance.FirstID(testKey.Expect(202, "POST /v1/messages", `{"channel":"archive","body":"test"}`, key...)) != testMessage {
+			acceptance.FirstID(testKey.Expect(202, "POST /v1/messages", `{"channel":"archive","body":"test"}`,
+				key...)) != testMessage {
 			t.Error("a retry created another message")
 		}
 		link.Expect(200, "POST /v1/endpoints/"+endpointID+"/disable", "", key...)
@@ -335,13 +351,17 @@ func TestLinkCannotUseUpAccountLimits(t *testing.T) {
 				must(t, "change the plan", err)
 				platform, link := acceptance.APICaller{T: t, Node: n}, newLinkCaller(t, n)
 				endpointID, _ := n.AddEndpoint(appliancetest.NewWebhookReceiver(t).URL)
-				id := n.MustSubmit(map[string]any{"channel": "webhook", "to": endpointID, "body": strings.Repeat("x", 1000)})
+				id := n.MustSubmit(map[string]any{
+					"channel": "webhook", "to": endpointID, "body": strings.Repeat("x", 1000),
+				})
 				n.WaitForStatus(id, "delivered")
 				if limit == "concurrent" {
 					for range 8 { // requests whose bodies never arrive
 						conn := sim.Dial(t, strings.TrimPrefix(n.URL, "http://"))
 						defer conn.Close()
-						fmt.Fprintf(conn, "POST /v1/endpoints HTTP/1.1\r\nHost: x\r\nAuthorization: %s\r\nContent-Length: 9\r\n\r\n", link.Header[1])
+						fmt.Fprintf(conn,
+							"POST /v1/endpoints HTTP/1.1\r\nHost: x\r\nAuthorization: %s\r\nContent-Length: 9\r\n\r\n",
+							link.Header[1])
 					}
 					time.Sleep(time.Second)
 				}
@@ -367,10 +387,12 @@ func TestTestKeyReachesNoLiveMessages(t *testing.T) {
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
-		live, test := acceptance.APICaller{T: t, Node: n}, newKeyCaller(t, n, "acme", cluster.CreateKeyRequest{IsTest: true})
+		live, test := acceptance.APICaller{T: t, Node: n},
+			newKeyCaller(t, n, "acme", cluster.CreateKeyRequest{IsTest: true})
 		scheduled := `{"channel":"webhook","to":"https://a.example.org/","body":"x","client_ref":"r","send_at":"` +
 			time.Now().Add(time.Hour).Format(time.RFC3339) + `"}`
-		liveID, testID := acceptance.FirstID(live.Expect(202, "POST /v1/messages", scheduled)), acceptance.FirstID(test.Expect(202, "POST /v1/messages", scheduled))
+		liveID, testID := acceptance.FirstID(live.Expect(202, "POST /v1/messages", scheduled)),
+			acceptance.FirstID(test.Expect(202, "POST /v1/messages", scheduled))
 		storedID := n.MustSubmit(map[string]any{"channel": "archive", "body": "x"})
 		n.WaitForStatus(storedID, "stored")
 		for _, id := range []string{liveID, storedID} {
@@ -403,9 +425,11 @@ func TestTestMessagesStayOutOfLiveData(t *testing.T) {
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
-		live, test := acceptance.APICaller{T: t, Node: n}, newKeyCaller(t, n, "acme", cluster.CreateKeyRequest{IsTest: true})
+		live, test := acceptance.APICaller{T: t, Node: n},
+			newKeyCaller(t, n, "acme", cluster.CreateKeyRequest{IsTest: true})
 		receiver := appliancetest.NewWebhookReceiver(t)
-		_, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{CallbackURL: new(receiver.URL + "/live")})
+		_, err := n.Admin.PatchAccount(t.Context(), "acme",
+			account.FieldChanges{CallbackURL: new(receiver.URL + "/live")})
 		must(t, "set the callback URL", err)
 		endpointID, _ := n.AddEndpoint(receiver.URL + "/live")
 		live.Expect(204, "PUT /v1/suppressions/ann@example.org", "")
@@ -420,18 +444,21 @@ func TestTestMessagesStayOutOfLiveData(t *testing.T) {
 		if got := receiver.AcceptedBodies("/own"); len(got) > 0 {
 			t.Errorf("a host in allow_cidrs got the callbacks %q", got)
 		}
-		if list := test.Expect(200, "GET /v1/messages?channel=webhook&status=failed", ""); !strings.Contains(list, "invalid_recipient") {
+		if list := test.Expect(200, "GET /v1/messages?channel=webhook&status=failed", ""); !strings.Contains(list,
+			"invalid_recipient") {
 			t.Errorf("the test key cannot see why its callbacks failed: %s", list)
 		}
 		secrets, err := admin.Call[map[string]string](t.Context(), n.Admin.Client, "GET /accounts/acme/secret", nil)
 		must(t, "read the secret", err)
-		if want := (message.WebhookSecret{Secret: secrets["secret"]}).DeriveTestSecret().Secret; want == "" || secrets["test_secret"] != want {
+		if want := (message.WebhookSecret{Secret: secrets["secret"]}).DeriveTestSecret().Secret; want == "" ||
+			secrets["test_secret"] != want {
 			t.Errorf("got the secrets %v, want the test secret %q", secrets, want)
 		}
 		if list := live.Expect(200, "GET /v1/messages?channel=webhook", ""); acceptance.FirstID(list) != "" {
 			t.Errorf("a live key lists a test message or its callback: %s", list)
 		}
-		if list := newLinkCaller(t, n).Expect(200, "GET /v1/messages?endpoint="+endpointID, ""); acceptance.FirstID(list) != "" {
+		if list := newLinkCaller(t, n).Expect(200, "GET /v1/messages?endpoint="+endpointID,
+			""); acceptance.FirstID(list) != "" {
 			t.Errorf("the portal shows a test message: %s", list)
 		}
 	})
@@ -450,7 +477,9 @@ func TestTestKeyCannotGainLiveAccess(t *testing.T) {
 		}
 		// Whoever has a key can sign a link without asking the server.
 		link := account.PortalLink{KeyID: key.ID, AccountID: "acme", ExpiresAt: time.Now().Add(time.Hour)}
-		acceptance.APICaller{T: t, Node: n, Header: []string{"Authorization", "Bearer " + link.Sign(key.Secret)}}.Expect(401, "GET /v1/endpoints", "")
+		acceptance.APICaller{
+			T: t, Node: n, Header: []string{"Authorization", "Bearer " + link.Sign(key.Secret)},
+		}.Expect(401, "GET /v1/endpoints", "")
 
 		platform := newKeyCaller(t, n, "", cluster.CreateKeyRequest{IsTest: true, IsPlatformKey: true})
 		acme, err := admin.Call[account.Account](t.Context(), n.Admin.Client, "GET /accounts/acme", nil)

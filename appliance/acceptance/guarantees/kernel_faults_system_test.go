@@ -31,7 +31,8 @@ func TestClusterSurvivesKernelFaults(t *testing.T) {
 		// Without this setting, a node that has lost quorum would accept messages beyond the plan's
 		// limit.
 		"FOREBAY_RATE_LIMITING_WITHOUT_QUORUM=reject",
-		fmt.Sprintf("FOREBAY_RATE_LIMITING_PLANS={tight: {requests_per_minute: %d, burst: %d, concurrent: 50}}", rate, burst))
+		fmt.Sprintf("FOREBAY_RATE_LIMITING_PLANS={tight: {requests_per_minute: %d, burst: %d, concurrent: 50}}",
+			rate, burst))
 	key := appliancetest.EnsureAccount(t, c.admins[1], "greedy", "tight")
 	acceptanceLog := appliancetest.NewAcceptanceLog()
 	ctx, stop := context.WithCancel(t.Context())
@@ -65,7 +66,9 @@ func TestClusterSurvivesKernelFaults(t *testing.T) {
 
 	t.Log("30 % of all packets are lost")
 	c.network.DropPackets(30)
-	appliancetest.Eventually(t, time.Minute, "100 packets are lost", func() bool { return c.network.DroppedPackets() >= 100 })
+	appliancetest.Eventually(t, time.Minute, "100 packets are lost", func() bool {
+		return c.network.DroppedPackets() >= 100
+	})
 	c.awaitAccountCreation(1, 2, 3)
 	c.network.Heal()
 	c.awaitConvergence()
@@ -73,10 +76,11 @@ func TestClusterSurvivesKernelFaults(t *testing.T) {
 	t.Log("the leader's disk stalls")
 	leader, followers = c.awaitLeader()
 	diskStall := c.nodes[leader].StallDisk(10 * time.Minute)
-	appliancetest.Eventually(t, time.Minute, "a sync is blocked, and the node reports that it is not ready", func() bool {
-		status, _ := c.nodes[leader].Target().Get("/readyz", new(any))
-		return diskStall.StalledSyncs() > 0 && status == http.StatusServiceUnavailable
-	})
+	appliancetest.Eventually(t, time.Minute, "a sync is blocked, and the node reports that it is not ready",
+		func() bool {
+			status, _ := c.nodes[leader].Target().Get("/readyz", new(any))
+			return diskStall.StalledSyncs() > 0 && status == http.StatusServiceUnavailable
+		})
 	c.awaitAccountCreation(followers...)
 	diskStall.End()
 	c.nodes[leader].WaitUntilReady(time.Minute)
@@ -155,7 +159,8 @@ func (c *netNamespaceCluster) awaitAccountCreation(nodes ...int) {
 		// have created its account.
 		c.accountCreateAttempts++
 		id := fmt.Sprint("account-", c.accountCreateAttempts)
-		_, err := c.admins[nodes[c.accountCreateAttempts%len(nodes)]].CreateAccount(ctx, cluster.CreateAccountRequest{ID: id, Plan: "tight"})
+		_, err := c.admins[nodes[c.accountCreateAttempts%len(nodes)]].CreateAccount(ctx,
+			cluster.CreateAccountRequest{ID: id, Plan: "tight"})
 		if err == nil {
 			c.createdAccountIDs = append(c.createdAccountIDs, id)
 		}
@@ -170,7 +175,8 @@ func (c *netNamespaceCluster) awaitConvergence() {
 	c.awaitAccountCreation(1, 2, 3)
 	for n, adminClient := range c.admins {
 		appliancetest.Eventually(c.t, time.Minute, fmt.Sprintf("node %d has all accounts", n), func() bool {
-			accounts, _ := adminClient.Accounts(c.t.Context()) // On an error, the list is empty and the check is repeated.
+			// On an error, the list is empty and the check is repeated.
+			accounts, _ := adminClient.Accounts(c.t.Context())
 			return !slices.ContainsFunc(c.createdAccountIDs, func(id string) bool {
 				return !slices.ContainsFunc(accounts, func(a account.Account) bool { return a.ID == id })
 			})

@@ -43,13 +43,15 @@ func TestActiveAccountsAreServedDuringLeaderElection(t *testing.T) {
 		var idleClient sync.WaitGroup
 		defer idleClient.Wait()
 		idleClient.Go(func() {
-			if elapsed := responseTime(idleAccount); elapsed < 500*time.Millisecond || elapsed >= limiter.LeaseWaitTimeout {
+			if elapsed := responseTime(idleAccount); elapsed < 500*time.Millisecond ||
+				elapsed >= limiter.LeaseWaitTimeout {
 				t.Errorf("the idle account waited %v, want the duration of an election", elapsed)
 			}
 		})
 		for i := range 25 {
 			if elapsed := responseTime(activeAccount); elapsed > baseline {
-				t.Errorf("request %d of the active account took %v, want at most %v as before the election", i, elapsed, baseline)
+				t.Errorf("request %d of the active account took %v, want at most %v as before the election",
+					i, elapsed, baseline)
 			}
 			time.Sleep(interval)
 		}

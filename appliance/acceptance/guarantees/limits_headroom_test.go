@@ -19,7 +19,8 @@ func submitBatchOfPriorities(t *testing.T, n *appliancetest.Node, key, query, pr
 	for priority := range strings.FieldsSeq(priorities) {
 		lines = append(lines, acceptance.ArchiveMessageWithPriority(priority))
 	}
-	_, text := requestWithAPIKey(t, n, key, "/v1/messages/batch"+query, "application/x-ndjson", strings.Join(lines, "\n"))
+	_, text := requestWithAPIKey(t, n, key, "/v1/messages/batch"+query, "application/x-ndjson",
+		strings.Join(lines, "\n"))
 	for line := range strings.Lines(text) {
 		results += map[bool]string{true: "a", false: "r"}[strings.Contains(line, `"accepted"`)]
 	}
@@ -32,14 +33,18 @@ func TestNewsletterLeavesRoomForLoginCodes(t *testing.T) {
 		t.Run(fmt.Sprint("nodes=", nodeCount), func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 				const rate, window = 200, 10 * time.Second
-				c := appliancetest.StartCluster(t, nodeCount, acceptance.WithSmallPlan(window, account.Plan{RequestsPerMinute: rate, Burst: 50, MaxConcurrent: 20}))
+				c := appliancetest.StartCluster(t, nodeCount,
+					acceptance.WithSmallPlan(window,
+						account.Plan{RequestsPerMinute: rate, Burst: 50, MaxConcurrent: 20}))
 				key := acceptance.EnsureAccountOnSmallPlan(t, c.Nodes[1])
 				c.WaitForAPIKey(key)
 				accepted := 0
 				for i := range 2 * window / (500 * time.Millisecond) {
-					accepted += strings.Count(submitBatchOfPriorities(t, c.Nodes[1], key, "", strings.Repeat("low ", 60)), "a")
+					accepted += strings.Count(submitBatchOfPriorities(t, c.Nodes[1], key, "",
+						strings.Repeat("low ", 60)), "a")
 					if i%2 == 1 {
-						resp, text := requestWithAPIKey(t, c.Nodes[uint16(nodeCount)], key, "/v1/messages", "application/json", acceptance.ArchiveMessageWithPriority("critical"))
+						resp, text := requestWithAPIKey(t, c.Nodes[uint16(nodeCount)], key, "/v1/messages",
+							"application/json", acceptance.ArchiveMessageWithPriority("critical"))
 						if resp.status != 202 {
 							t.Errorf("code %d: %s", i/2, text)
 						}
@@ -69,18 +74,22 @@ func TestLowPriorityStopsAtHeadroom(t *testing.T) {
 		{"month", account.Plan{RequestsPerMinute: 100, Burst: 100, MessagesPerMonth: 20}, 18, 2},
 		{"bytes", account.Plan{RequestsPerMinute: 100, Burst: 100, BytesPerDay: 20 << 10}, 18, 2},
 		{"quota of one", account.Plan{RequestsPerMinute: 100, Burst: 100, MessagesPerDay: 1}, 1, 0},
-		{"quota for only low", account.Plan{RequestsPerMinute: 100, Burst: 100, MessagesPerDay: 9, HighestPriority: "low"}, 9, 0},
+		{"quota for only low",
+			account.Plan{RequestsPerMinute: 100, Burst: 100, MessagesPerDay: 9, HighestPriority: "low"}, 9, 0},
 	} {
 		for _, eventLoop := range []bool{true, false} {
 			t.Run(fmt.Sprint(c.name, "/event_loop=", eventLoop), func(t *testing.T) {
 				acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 					plan := c.plan
 					plan.MaxConcurrent = 4
-					n := appliancetest.Start(t, acceptance.WithSmallPlan(time.Minute, plan), func(c *config.Config) { c.HTTP.EventLoop = eventLoop })
+					n := appliancetest.Start(t, acceptance.WithSmallPlan(time.Minute, plan), func(c *config.Config) {
+						c.HTTP.EventLoop = eventLoop
+					})
 					key := acceptance.EnsureAccountOnSmallPlan(t, n)
 					sendAll := func(priority string) (accepted int, last rateLimitResponse) {
 						for ; ; accepted++ {
-							last, _ = requestWithAPIKey(t, n, key, "/v1/messages", "application/json", acceptance.ArchiveMessageWithPriority(priority))
+							last, _ = requestWithAPIKey(t, n, key, "/v1/messages", "application/json",
+								acceptance.ArchiveMessageWithPriority(priority))
 							if last.status != 202 {
 								return accepted, last
 							}
@@ -93,7 +102,8 @@ func TestLowPriorityStopsAtHeadroom(t *testing.T) {
 						t.Errorf("low got %q, and critical got %q", lowRejection.Detail, criticalRejection.Detail)
 					}
 					if low != c.wantLow || critical != c.wantCritical {
-						t.Errorf("accepted %d low and %d critical, want %d and %d", low, critical, c.wantLow, c.wantCritical)
+						t.Errorf("accepted %d low and %d critical, want %d and %d",
+							low, critical, c.wantLow, c.wantCritical)
 					}
 					if c.name != "burst" {
 						return // package limiter tests the long waits
@@ -121,10 +131,12 @@ func TestOnlyLowLinesOfBatchStopAtHeadroom(t *testing.T) {
 				acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 					n := appliancetest.Start(t, acceptance.WithSmallPlan(time.Minute, plan))
 					key := acceptance.EnsureAccountOnSmallPlan(t, n)
-					if got := submitBatchOfPriorities(t, n, key, query, strings.Repeat("low normal low ", 9)); got != strings.Repeat("a", 27) {
+					if got := submitBatchOfPriorities(t, n, key, query,
+						strings.Repeat("low normal low ", 9)); got != strings.Repeat("a", 27) {
 						t.Errorf("below the headroom: got %s", got)
 					}
-					if got := submitBatchOfPriorities(t, n, key, query, "critical low high normal low critical"); got != want {
+					if got := submitBatchOfPriorities(t, n, key, query,
+						"critical low high normal low critical"); got != want {
 						t.Errorf("got %s, want %s", got, want)
 					}
 				})
@@ -144,7 +156,8 @@ func TestNewsletterGetsNineTenthsOfQuotaInCluster(t *testing.T) {
 			for i := 0; last.RetryAfter <= 1 && i < 200; i++ {
 				time.Sleep(time.Duration(last.RetryAfter) * time.Second)
 				n := c.Nodes[uint16(1+min(i, 1))] // the first node keeps what it has prefetched
-				last, _ = requestWithAPIKey(t, n, key, "/v1/messages", "application/json", acceptance.ArchiveMessageWithPriority(priority))
+				last, _ = requestWithAPIKey(t, n, key, "/v1/messages", "application/json",
+					acceptance.ArchiveMessageWithPriority(priority))
 				if last.status == 202 {
 					accepted++
 				}

@@ -21,10 +21,13 @@ import (
 
 // sendUntilRejected submits up to n messages with the API key and stops at the first response other
 // than 202. It returns the number of accepted messages and the last response.
-func sendUntilRejected(t *testing.T, node *appliancetest.Node, key string, n int) (acceptedCount int, lastResponse rateLimitResponse) {
+func sendUntilRejected(
+	t *testing.T, node *appliancetest.Node, key string, n int,
+) (acceptedCount int, lastResponse rateLimitResponse) {
 	t.Helper()
 	for acceptedCount < n {
-		if lastResponse, _ = requestWithAPIKey(t, node, key, "/v1/messages", "application/json", acceptance.ArchiveMessageJSON); lastResponse.status != http.StatusAccepted {
+		if lastResponse, _ = requestWithAPIKey(t, node, key, "/v1/messages", "application/json",
+			acceptance.ArchiveMessageJSON); lastResponse.status != http.StatusAccepted {
 			return acceptedCount, lastResponse
 		}
 		acceptedCount++
@@ -37,7 +40,8 @@ func sendUntilRejected(t *testing.T, node *appliancetest.Node, key string, n int
 // 429, and must accept messages again once the other nodes are back.
 func TestClusterRejectsMessagesWithoutQuorum(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3, acceptance.WithSmallPlan(time.Hour, account.Plan{RequestsPerMinute: 1000, Burst: 1000, MaxConcurrent: 30}),
+		c := appliancetest.StartCluster(t, 3,
+			acceptance.WithSmallPlan(time.Hour, account.Plan{RequestsPerMinute: 1000, Burst: 1000, MaxConcurrent: 30}),
 			func(c *config.Config) { c.RateLimiting.QuorumLossPolicy = "reject" })
 		key := acceptance.EnsureAccountOnSmallPlan(t, c.Nodes[c.WaitForLeader()])
 		c.WaitForAPIKey(key)
@@ -51,7 +55,9 @@ func TestClusterRejectsMessagesWithoutQuorum(t *testing.T) {
 		appliancetest.Eventually(t, time.Minute, "the node has leased tokens", func() bool {
 			limitsView, err := n.Admin.Limits(t.Context(), "small")
 			must(t, "show the limits", err)
-			return slices.ContainsFunc(limitsView.Leases, func(lease limits.LeaseView) bool { return lease.Node == survivor && lease.LeasedTokens > 0 })
+			return slices.ContainsFunc(limitsView.Leases, func(lease limits.LeaseView) bool {
+				return lease.Node == survivor && lease.LeasedTokens > 0
+			})
 		})
 		stoppedNodeIDs := []uint16{}
 		for _, node := range []uint16{1, 2, 3} {
@@ -65,8 +71,10 @@ func TestClusterRejectsMessagesWithoutQuorum(t *testing.T) {
 			return resp.status != http.StatusAccepted
 		})
 		for range 20 {
-			resp, text := requestWithAPIKey(t, n, key, "/v1/messages", "application/json", acceptance.ArchiveMessageJSON)
-			if resp.status != http.StatusServiceUnavailable || resp.Code != "unavailable" || resp.header.Get("Retry-After") == "" {
+			resp, text := requestWithAPIKey(t, n, key, "/v1/messages", "application/json",
+				acceptance.ArchiveMessageJSON)
+			if resp.status != http.StatusServiceUnavailable || resp.Code != "unavailable" ||
+				resp.header.Get("Retry-After") == "" {
 				t.Fatalf("without quorum: got %d %s, want 503 unavailable", resp.status, text)
 			}
 		}
@@ -85,11 +93,13 @@ func TestClusterRejectsMessagesWithoutQuorum(t *testing.T) {
 func TestRateLimitingCanBeToggledByReload(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const limit = 5
-		text := fmt.Sprintf("rate_limiting: {enabled: %%v, window: 1h, plans: {small: {requests_per_minute: %d, burst: %[1]d, concurrent: 9}}}\n", limit)
+		text := fmt.Sprintf("rate_limiting: {enabled: %%v, window: 1h, plans: {small: {requests_per_minute: %d, "+
+			"burst: %[1]d, concurrent: 9}}}\n", limit)
 		f := appliancetest.NewConfigFile(t, fmt.Sprintf(text, true))
 		n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) { o.DisableFileWatch = true })
 		key := acceptance.EnsureAccountOnSmallPlan(t, n)
-		if accepted, lastResponse := sendUntilRejected(t, n, key, limit+1); accepted != limit || lastResponse.status != http.StatusTooManyRequests {
+		if accepted, lastResponse := sendUntilRejected(t, n, key, limit+1); accepted != limit ||
+			lastResponse.status != http.StatusTooManyRequests {
 			t.Fatalf("%d accepted, then %d, want %d and 429", accepted, lastResponse.status, limit)
 		}
 		setEnabled := func(enabled bool, mode string) {
@@ -98,16 +108,20 @@ func TestRateLimitingCanBeToggledByReload(t *testing.T) {
 			if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied {
 				t.Fatalf("reload: %+v", r)
 			}
-			if _, text := requestWithAPIKey(t, n, key, "/v1/limits", "", ""); !strings.Contains(text, `"mode":"`+mode+`"`) {
+			if _, text := requestWithAPIKey(t, n, key, "/v1/limits", "", ""); !strings.Contains(text,
+				`"mode":"`+mode+`"`) {
 				t.Errorf("GET /v1/limits: %s, want mode %s", text, mode)
 			}
 		}
 		setEnabled(false, "off")
-		if accepted, lastResponse := sendUntilRejected(t, n, key, 4*limit); accepted != 4*limit || len(lastResponse.header["Ratelimit"]) > 0 || len(lastResponse.header["Ratelimit-Policy"]) > 0 {
-			t.Errorf("rate limiting disabled: %d accepted, then %d with %v", accepted, lastResponse.status, lastResponse.header)
+		if accepted, lastResponse := sendUntilRejected(t, n, key, 4*limit); accepted != 4*limit ||
+			len(lastResponse.header["Ratelimit"]) > 0 || len(lastResponse.header["Ratelimit-Policy"]) > 0 {
+			t.Errorf("rate limiting disabled: %d accepted, then %d with %v",
+				accepted, lastResponse.status, lastResponse.header)
 		}
 		setEnabled(true, "enforce")
-		if resp, text := requestWithAPIKey(t, n, key, "/v1/messages", "application/json", acceptance.ArchiveMessageJSON); resp.status != http.StatusTooManyRequests {
+		if resp, text := requestWithAPIKey(t, n, key, "/v1/messages", "application/json",
+			acceptance.ArchiveMessageJSON); resp.status != http.StatusTooManyRequests {
 			t.Errorf("rate limiting enabled again: got %d %s, want 429 because earlier usage counts", resp.status, text)
 		}
 	})
@@ -117,18 +131,23 @@ func TestRateLimitingCanBeToggledByReload(t *testing.T) {
 func TestShadowModeRejectsNothing(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const limit, messageCount, batchSize = 5, 20, 10
-		n := appliancetest.Start(t, acceptance.WithSmallPlan(time.Hour, account.Plan{RequestsPerMinute: limit, Burst: limit, MaxConcurrent: 2, Mode: "shadow"}))
+		n := appliancetest.Start(t,
+			acceptance.WithSmallPlan(time.Hour,
+				account.Plan{RequestsPerMinute: limit, Burst: limit, MaxConcurrent: 2, Mode: "shadow"}))
 		key := acceptance.EnsureAccountOnSmallPlan(t, n)
 		for i := range messageCount {
-			if resp, text := requestWithAPIKey(t, n, key, "/v1/messages", "application/json", acceptance.ArchiveMessageJSON); resp.status != http.StatusAccepted {
+			if resp, text := requestWithAPIKey(t, n, key, "/v1/messages", "application/json",
+				acceptance.ArchiveMessageJSON); resp.status != http.StatusAccepted {
 				t.Fatalf("message %d: got %d %s", i+1, resp.status, text)
 			}
 		}
-		_, text := requestWithAPIKey(t, n, key, "/v1/messages/batch", "application/x-ndjson", strings.Repeat(acceptance.ArchiveMessageJSON+"\n", batchSize))
+		_, text := requestWithAPIKey(t, n, key, "/v1/messages/batch", "application/x-ndjson",
+			strings.Repeat(acceptance.ArchiveMessageJSON+"\n", batchSize))
 		if got := strings.Count(text, `"status":"accepted"`); got != batchSize {
 			t.Errorf("%d of %d lines accepted:\n%s", got, batchSize, text)
 		}
-		if _, text := requestWithAPIKey(t, n, key, "/v1/limits", "application/json", ""); !strings.Contains(text, `"mode":"shadow"`) {
+		if _, text := requestWithAPIKey(t, n, key, "/v1/limits", "application/json", ""); !strings.Contains(text,
+			`"mode":"shadow"`) {
 			t.Errorf("GET /v1/limits: %s", text)
 		}
 		v, err := n.Admin.Limits(t.Context(), "small")
@@ -136,11 +155,15 @@ func TestShadowModeRejectsNothing(t *testing.T) {
 		// The messages beyond the plan's limit were accepted, but the limiter's metric must count
 		// each of them with the outcome "shadow".
 		want := float64(messageCount + batchSize - limit)
-		appliancetest.Eventually(t, time.Minute, "the messages over the limit are counted", func() bool { return limiterDecisionCount(t, n, "shadow") >= want })
+		appliancetest.Eventually(t, time.Minute, "the messages over the limit are counted", func() bool {
+			return limiterDecisionCount(t, n, "shadow") >= want
+		})
 		if overLimit := limiterDecisionCount(t, n, "shadow"); !v.InShadowMode || overLimit != want {
-			t.Errorf("shadow %v, %v counted as over the limit of %d messages, want %v", v.InShadowMode, overLimit, limit, want)
+			t.Errorf("shadow %v, %v counted as over the limit of %d messages, want %v",
+				v.InShadowMode, overLimit, limit, want)
 		}
-		if got := limiterDecisionCount(t, n, "rate") + limiterDecisionCount(t, n, "burst") + limiterDecisionCount(t, n, "concurrent"); got != 0 {
+		if got := limiterDecisionCount(t, n, "rate") + limiterDecisionCount(t, n, "burst") +
+			limiterDecisionCount(t, n, "concurrent"); got != 0 {
 			t.Errorf("%v messages were rejected, want 0", got)
 		}
 	})
@@ -169,15 +192,21 @@ func checkAppliedWithinOneSecond(t *testing.T, what string, applyChange func()) 
 // token bucket refills at the new plan's rate, which is 500 tokens per second in this test.
 func TestPlanChangeReachesAllNodesWithinOneSecond(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3, acceptance.WithSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 9, Burst: 9, MaxConcurrent: 30}), func(c *config.Config) {
-			c.RateLimiting.Plans["large"] = account.Plan{RequestsPerMinute: 30000, Burst: 3000, MaxConcurrent: 30, HighestPriority: "critical", Mode: "enforce"}
-		})
+		c := appliancetest.StartCluster(t, 3,
+			acceptance.WithSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 9, Burst: 9, MaxConcurrent: 30}),
+			func(c *config.Config) {
+				c.RateLimiting.Plans["large"] = account.Plan{
+					RequestsPerMinute: 30000, Burst: 3000, MaxConcurrent: 30, HighestPriority: "critical",
+					Mode: "enforce",
+				}
+			})
 		key := acceptance.EnsureAccountOnSmallPlan(t, c.Nodes[c.WaitForLeader()])
 		c.WaitForAPIKey(key)
 		follower := c.Followers()[0]
 		for nodeID, n := range c.Nodes { // Use up the plan's rate limit, so that every node rejects requests.
 			if _, lastResponse := sendUntilRejected(t, n, key, 20); lastResponse.status != http.StatusTooManyRequests {
-				t.Fatalf("node %d: got %d %s, want the small plan to be exhausted", nodeID, lastResponse.status, lastResponse.Code)
+				t.Fatalf("node %d: got %d %s, want the small plan to be exhausted",
+					nodeID, lastResponse.status, lastResponse.Code)
 			}
 		}
 		isOnPlan := func(n *appliancetest.Node, plan string) bool {
@@ -190,7 +219,8 @@ func TestPlanChangeReachesAllNodesWithinOneSecond(t *testing.T) {
 				_, err := c.Nodes[follower].Admin.PatchAccount(t.Context(), "small", account.FieldChanges{Plan: &plan})
 				must(t, "change the plan", err)
 				for nodeID, n := range c.Nodes {
-					appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d reports plan %s", nodeID, plan), func() bool { return isOnPlan(n, plan) })
+					appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d reports plan %s", nodeID, plan),
+						func() bool { return isOnPlan(n, plan) })
 					checkNode(nodeID, n)
 				}
 			})
@@ -203,12 +233,15 @@ func TestPlanChangeReachesAllNodesWithinOneSecond(t *testing.T) {
 		})
 		for nodeID, n := range c.Nodes {
 			if accepted, lastResponse := sendUntilRejected(t, n, key, 5); accepted != 5 {
-				t.Errorf("node %d on the large plan: %d of 5 accepted, then %d %s", nodeID, accepted, lastResponse.status, lastResponse.Code)
+				t.Errorf("node %d on the large plan: %d of 5 accepted, then %d %s",
+					nodeID, accepted, lastResponse.status, lastResponse.Code)
 			}
 		}
 		changePlan("small", func(nodeID uint16, n *appliancetest.Node) {
-			if resp, _ := requestWithAPIKey(t, n, key, "/v1/messages", "application/json", acceptance.ArchiveMessageJSON); resp.status != http.StatusTooManyRequests {
-				t.Errorf("node %d after the downgrade: got %d %s, want 429 because earlier usage counts", nodeID, resp.status, resp.Code)
+			if resp, _ := requestWithAPIKey(t, n, key, "/v1/messages", "application/json",
+				acceptance.ArchiveMessageJSON); resp.status != http.StatusTooManyRequests {
+				t.Errorf("node %d after the downgrade: got %d %s, want 429 because earlier usage counts",
+					nodeID, resp.status, resp.Code)
 			}
 		})
 	})
@@ -227,7 +260,8 @@ const (
 func TestReloadedLimitReachesAllNodesUnderLoad(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		configWithLimit := func(limit int) string {
-			return fmt.Sprintf("rate_limiting: {window: 1h, plans: {development: {requests_per_minute: 100000000, burst: 1000000, concurrent: 100000}, "+
+			return fmt.Sprintf("rate_limiting: {window: 1h, plans: {development: {requests_per_minute: 100000000, "+
+				"burst: 1000000, concurrent: 100000}, "+
 				"small: {requests_per_minute: %d, burst: %d, concurrent: 30}}}\n", limit, limit)
 		}
 		c, files := appliancetest.StartClusterFromFiles(t, 3, configWithLimit(9))
@@ -238,26 +272,34 @@ func TestReloadedLimitReachesAllNodesUnderLoad(t *testing.T) {
 		var clients sync.WaitGroup
 		for nodeID, n := range c.Nodes {
 			clients.Go(func() {
-				acceptanceLog.RunLoad(ctx, n.Target(), int(nodeID), clientsPerNodeDuringReload, requestIntervalDuringReload)
+				acceptanceLog.RunLoad(ctx, n.Target(), int(nodeID), clientsPerNodeDuringReload,
+					requestIntervalDuringReload)
 			})
 		}
 		defer clients.Wait()
 		defer stop()
-		appliancetest.Eventually(t, time.Minute, "the load is running", func() bool { return acceptanceLog.CountWithOutcome("202") > 100 })
+		appliancetest.Eventually(t, time.Minute, "the load is running", func() bool {
+			return acceptanceLog.CountWithOutcome("202") > 100
+		})
 		follower := c.Followers()[0]
 		for _, limit := range []int{4000, 6} {
 			for _, f := range files {
 				f.Write(configWithLimit(limit))
 			}
 			checkAppliedWithinOneSecond(t, fmt.Sprint("reload of limit ", limit), func() {
-				if r := c.Nodes[follower].ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.RejectedChanges) > 0 {
+				if r := c.Nodes[follower].ReloadConfig(); r.Outcome != reload.OutcomeApplied ||
+					len(r.RejectedChanges) > 0 {
 					t.Fatalf("reload: %+v", r)
 				}
 				for nodeID, n := range c.Nodes {
-					appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d enforces the new limit", nodeID), func() bool {
-						resp, _ := requestWithAPIKey(t, n, key, "/v1/messages", "application/json", acceptance.ArchiveMessageJSON)
-						return (resp.status == http.StatusAccepted) == (limit == 4000) && strings.Contains(resp.header.Get("RateLimit-Policy"), fmt.Sprintf(`"minute";q=%d;`, limit))
-					})
+					appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d enforces the new limit", nodeID),
+						func() bool {
+							resp, _ := requestWithAPIKey(t, n, key, "/v1/messages", "application/json",
+								acceptance.ArchiveMessageJSON)
+							return (resp.status == http.StatusAccepted) == (limit == 4000) &&
+								strings.Contains(resp.header.Get("RateLimit-Policy"),
+									fmt.Sprintf(`"minute";q=%d;`, limit))
+						})
 				}
 			})
 			if limit == 4000 {
@@ -269,7 +311,9 @@ func TestReloadedLimitReachesAllNodesUnderLoad(t *testing.T) {
 			}
 		}
 		before := acceptanceLog.CountWithOutcome("202")
-		appliancetest.Eventually(t, time.Minute, "the load continues", func() bool { return acceptanceLog.CountWithOutcome("202") > before+100 })
+		appliancetest.Eventually(t, time.Minute, "the load continues", func() bool {
+			return acceptanceLog.CountWithOutcome("202") > before+100
+		})
 		stop()
 		clients.Wait()
 		if want := fmt.Sprintf("map[202:%d]", acceptanceLog.CountWithOutcome("202")); acceptanceLog.Summary() != want {

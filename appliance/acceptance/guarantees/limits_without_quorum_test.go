@@ -24,7 +24,9 @@ import (
 func TestLocalLimitsApplyPerNode(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const limit = 12
-		c := appliancetest.StartCluster(t, 3, acceptance.WithSmallPlan(time.Hour, account.Plan{RequestsPerMinute: limit, Burst: limit, MaxConcurrent: 30}),
+		c := appliancetest.StartCluster(t, 3,
+			acceptance.WithSmallPlan(time.Hour,
+				account.Plan{RequestsPerMinute: limit, Burst: limit, MaxConcurrent: 30}),
 			func(c *config.Config) { c.RateLimiting.EnforceClusterWide = false })
 		key := acceptance.EnsureAccountOnSmallPlan(t, c.Nodes[c.WaitForLeader()])
 		c.WaitForAPIKey(key)
@@ -43,7 +45,8 @@ func TestLocalLimitsApplyPerNode(t *testing.T) {
 			for i := range limit + 3 {
 				resp := acceptanceLog.Submit(target, int(nodeID))
 				if want := http.StatusAccepted; i < limit && resp.StatusCode != want {
-					t.Errorf("node %d, message %d: got %d %s, want %d", nodeID, i+1, resp.StatusCode, resp.ProblemCode, want)
+					t.Errorf("node %d, message %d: got %d %s, want %d",
+						nodeID, i+1, resp.StatusCode, resp.ProblemCode, want)
 				}
 				if i >= limit && resp.StatusCode != http.StatusTooManyRequests {
 					t.Errorf("node %d, message %d: got %d, want 429", nodeID, i+1, resp.StatusCode)
@@ -52,7 +55,8 @@ func TestLocalLimitsApplyPerNode(t *testing.T) {
 		}
 		// Together, the nodes exceeded the limit. This is a chance to test the helper
 		// CheckRateLimit, which other tests rely on. CheckRateLimit must report a violation here.
-		if err := acceptanceLog.CheckRateLimit(time.Hour, limit, 3*limit); err == nil || !strings.Contains(err.Error(), "accepted within") {
+		if err := acceptanceLog.CheckRateLimit(time.Hour, limit, 3*limit); err == nil ||
+			!strings.Contains(err.Error(), "accepted within") {
 			t.Errorf("CheckRateLimit of three times the limit: got %v, want a violation", err)
 		}
 	})
@@ -65,7 +69,8 @@ func TestLocalLimitsApplyPerNode(t *testing.T) {
 func TestReloadSwitchesBetweenLocalAndDistributedLimits(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const limit, window = 20, 2 * time.Second
-		text := "rate_limiting: {distributed: %t, window: 2s, plans: {development: {requests_per_minute: 100000000, burst: 1000000, concurrent: 100000}, " +
+		text := "rate_limiting: {distributed: %t, window: 2s, plans: {development: {requests_per_minute: 100000000, " +
+			"burst: 1000000, concurrent: 100000}, " +
 			"small: {requests_per_minute: 20, burst: 20, concurrent: 30}}}\n"
 		c, files := appliancetest.StartClusterFromFiles(t, 3, fmt.Sprintf(text, true))
 		key := acceptance.EnsureAccountOnSmallPlan(t, c.Nodes[c.WaitForLeader()])
@@ -86,27 +91,33 @@ func TestReloadSwitchesBetweenLocalAndDistributedLimits(t *testing.T) {
 			for _, f := range files {
 				f.Write(fmt.Sprintf(text, distributed))
 			}
-			if r := c.Nodes[follower].ReloadConfig(); r.Outcome != reload.OutcomeApplied || !slices.Equal(appliancetest.ChangedKeys(r.AppliedChanges), []string{"rate_limiting.distributed"}) || len(r.NeedsRestart) > 0 {
+			if r := c.Nodes[follower].ReloadConfig(); r.Outcome != reload.OutcomeApplied ||
+				!slices.Equal(appliancetest.ChangedKeys(r.AppliedChanges), []string{"rate_limiting.distributed"}) ||
+				len(r.NeedsRestart) > 0 {
 				t.Fatalf("reload: %+v", r)
 			}
 			for nodeID, n := range c.Nodes {
-				appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d is in mode %s", nodeID, mode), func() bool {
-					s, err := n.Admin.Status(t.Context())
-					return err == nil && s.Limiter.Mode == mode
-				})
+				appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d is in mode %s", nodeID, mode),
+					func() bool {
+						s, err := n.Admin.Status(t.Context())
+						return err == nil && s.Limiter.Mode == mode
+					})
 			}
 		}
 		acceptanceLog := appliancetest.NewAcceptanceLog()
 		stopLoad := startLoad(acceptanceLog)
 		defer func() { stopLoad() }()
 		appliancetest.Eventually(t, time.Minute, "the limit is reached", func() bool {
-			return acceptanceLog.CountWithOutcome("429 rate_limited")+acceptanceLog.CountWithOutcome("429 burst_limited") > 20
+			return acceptanceLog.CountWithOutcome("429 rate_limited")+
+				acceptanceLog.CountWithOutcome("429 burst_limited") > 20
 		})
 		for range 2 {
 			setDistributed(false, "local")
 			since := time.Now()
 			appliancetest.Eventually(t, time.Minute, "the nodes together accept more than the plan", func() bool {
-				return acceptanceLog.Filter(func(k appliancetest.AcceptedMessage) bool { return k.SentAt.After(since) }).CheckRateLimit(window, 2*limit, 100*limit) != nil
+				return acceptanceLog.Filter(func(k appliancetest.AcceptedMessage) bool {
+					return k.SentAt.After(since)
+				}).CheckRateLimit(window, 2*limit, 100*limit) != nil
 			})
 			setDistributed(true, "distributed")
 		}
@@ -115,7 +126,9 @@ func TestReloadSwitchesBetweenLocalAndDistributedLimits(t *testing.T) {
 		t.Log(acceptanceLog.Summary())
 		distributed := appliancetest.NewAcceptanceLog()
 		stopLoad = startLoad(distributed)
-		appliancetest.Eventually(t, time.Minute, "several windows pass", func() bool { return distributed.CountWithOutcome("202") > 4*limit })
+		appliancetest.Eventually(t, time.Minute, "several windows pass", func() bool {
+			return distributed.CountWithOutcome("202") > 4*limit
+		})
 		stopLoad()
 		stopLoad = func() {}
 		if err := distributed.CheckRateLimit(window, limit, limit); err != nil {
@@ -136,7 +149,8 @@ func TestReloadSwitchesBetweenLocalAndDistributedLimits(t *testing.T) {
 func TestReloadChangesWindowOfLocalLimits(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const limit = 5
-		text := fmt.Sprintf("rate_limiting: {distributed: false, window: %%s, plans: {small: {requests_per_minute: %d, burst: %[1]d, concurrent: 9}}}\n", limit)
+		text := fmt.Sprintf("rate_limiting: {distributed: false, window: %%s, "+
+			"plans: {small: {requests_per_minute: %d, burst: %[1]d, concurrent: 9}}}\n", limit)
 		// With a ten-minute rate limit window, the limiter counts usage in steps of about five
 		// seconds. After the reload shortens the window, old usage may therefore still count for a
 		// few seconds.
@@ -147,7 +161,8 @@ func TestReloadChangesWindowOfLocalLimits(t *testing.T) {
 			t.Fatalf("message %d in ten minutes: got %d, want 429", limit+1, lastResponse.status)
 		}
 		f.Write(fmt.Sprintf(text, "1s"))
-		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || !slices.Contains(appliancetest.ChangedKeys(r.AppliedChanges), "rate_limiting.window") {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied ||
+			!slices.Contains(appliancetest.ChangedKeys(r.AppliedChanges), "rate_limiting.window") {
 			t.Fatalf("reload: %+v", r)
 		}
 		appliancetest.Eventually(t, time.Minute, "a message is accepted", func() bool {
@@ -170,7 +185,9 @@ func TestReloadChangesWindowOfLocalLimits(t *testing.T) {
 func TestNodeWithoutQuorumEnforcesItsShareOfPlan(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const planLimit, nodeCount, window = 30, 3, 20 * time.Second
-		c := appliancetest.StartCluster(t, nodeCount, acceptance.WithSmallPlan(window, account.Plan{RequestsPerMinute: planLimit, Burst: planLimit, MaxConcurrent: 30}))
+		c := appliancetest.StartCluster(t, nodeCount,
+			acceptance.WithSmallPlan(window,
+				account.Plan{RequestsPerMinute: planLimit, Burst: planLimit, MaxConcurrent: 30}))
 		unusedKey := acceptance.EnsureAccountOnSmallPlan(t, c.Nodes[c.WaitForLeader()])
 		// Give the API key time to replicate. c.WaitForAPIKey would send requests with the key, but
 		// this test needs an account that no node has served yet.
@@ -186,28 +203,36 @@ func TestNodeWithoutQuorumEnforcesItsShareOfPlan(t *testing.T) {
 		// delays the request for another ten seconds. Raft randomizes how long the detection takes,
 		// so the test accepts a range of durations.
 		start := time.Now()
-		resp, text := requestWithAPIKey(t, n, unusedKey, "/v1/messages", "application/json", acceptance.ArchiveMessageJSON)
-		if waitTime := time.Since(start); resp.status != http.StatusAccepted || waitTime < 10*time.Second || waitTime >= limiter.LeaseWaitTimeout {
-			t.Errorf("the first message without a leader: got %d %s after %v, want 202 after 10s to %v", resp.status, text, waitTime, limiter.LeaseWaitTimeout)
+		resp, text := requestWithAPIKey(t, n, unusedKey, "/v1/messages", "application/json",
+			acceptance.ArchiveMessageJSON)
+		if waitTime := time.Since(start); resp.status != http.StatusAccepted || waitTime < 10*time.Second ||
+			waitTime >= limiter.LeaseWaitTimeout {
+			t.Errorf("the first message without a leader: got %d %s after %v, want 202 after 10s to %v",
+				resp.status, text, waitTime, limiter.LeaseWaitTimeout)
 		}
 		if s, err := n.Admin.Status(t.Context()); err != nil || s.Limiter.Mode != limiter.ModeLocalShare {
 			t.Errorf("limiter mode %q, %v; want %q", s.Limiter.Mode, err, limiter.ModeLocalShare)
 		}
 		// The message sent above has already used one token of this node's share of the plan.
 		const maxAccepted = planLimit/nodeCount - 1
-		if acceptedCount, lastResponse := sendUntilRejected(t, n, unusedKey, planLimit); acceptedCount > maxAccepted || lastResponse.status != http.StatusTooManyRequests {
-			t.Errorf("%d accepted, then %d %s, want at most %d of a plan of %d, and 429", acceptedCount, lastResponse.status, lastResponse.Code, maxAccepted, planLimit)
+		if acceptedCount, lastResponse := sendUntilRejected(t, n, unusedKey, planLimit); acceptedCount > maxAccepted ||
+			lastResponse.status != http.StatusTooManyRequests {
+			t.Errorf("%d accepted, then %d %s, want at most %d of a plan of %d, and 429",
+				acceptedCount, lastResponse.status, lastResponse.Code, maxAccepted, planLimit)
 		}
 		acceptance.AwaitReadiness(t, n, http.StatusOK, "degraded")
 
 		c.Stop(survivor)
 		n = c.StartWithoutWaiting(survivor)
 		acceptance.AwaitReadiness(t, n, http.StatusOK, "degraded")
-		appliancetest.Eventually(t, time.Minute, "the node accepts messages of a large plan after a restart without quorum", func() bool {
-			resp, _ := requestWithAPIKey(t, n, n.APIKey, "/v1/messages", "application/json", acceptance.ArchiveMessageJSON)
-			return resp.status == http.StatusAccepted
-		})
-		if resp, text := requestWithAPIKey(t, n, "fb_live_unknown", "/v1/messages", "application/json", acceptance.ArchiveMessageJSON); resp.status != http.StatusUnauthorized {
+		appliancetest.Eventually(t, time.Minute,
+			"the node accepts messages of a large plan after a restart without quorum", func() bool {
+				resp, _ := requestWithAPIKey(t, n, n.APIKey, "/v1/messages", "application/json",
+					acceptance.ArchiveMessageJSON)
+				return resp.status == http.StatusAccepted
+			})
+		if resp, text := requestWithAPIKey(t, n, "fb_live_unknown", "/v1/messages", "application/json",
+			acceptance.ArchiveMessageJSON); resp.status != http.StatusUnauthorized {
 			t.Errorf("an unknown key: got %d %s, want 401", resp.status, text)
 		}
 	})

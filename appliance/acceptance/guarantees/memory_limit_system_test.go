@@ -38,8 +38,9 @@ func TestProperty04_NodeStaysWithinMemoryLimit(t *testing.T) {
 		settings    []string
 		wantStatus  string // expected status of accepted messages
 	}{
-		"smallest limit, store unreachable": {128 * config.MiB, 256 * config.KiB, []string{appliancetest.UnreachableDatabaseSetting}, "accepted"},
-		"embedded store":                    {192 * config.MiB, 256 * config.KiB, nil, "stored"},
+		"smallest limit, store unreachable": {128 * config.MiB, 256 * config.KiB,
+			[]string{appliancetest.UnreachableDatabaseSetting}, "accepted"},
+		"embedded store": {192 * config.MiB, 256 * config.KiB, nil, "stored"},
 	} {
 		t.Run(name, func(t *testing.T) { testMemoryLimit(t, tc.limit, tc.body, tc.settings, tc.wantStatus) })
 	}
@@ -65,8 +66,9 @@ func testMemoryLimit(t *testing.T, limit, maxBodySize message.Size, settings []s
 				default:
 				}
 				body := text[:len(text)/8+r.IntN(len(text)*7/8)]
-				result := bulkLedger.Submit(p.Target(), appliancetest.Submission{ClientRef: fmt.Sprintf("bulk-%d-%d", c, i),
-					Priority: message.Priority(1 + r.IntN(message.NumPriorities-1)), Body: body})
+				result := bulkLedger.Submit(p.Target(),
+					appliancetest.Submission{ClientRef: fmt.Sprintf("bulk-%d-%d", c, i),
+						Priority: message.Priority(1 + r.IntN(message.NumPriorities-1)), Body: body})
 				sentBytes.Add(int64(len(body)))
 				if result.StatusCode != http.StatusAccepted {
 					// Pause after a rejection. Otherwise the clients would retry so fast that most
@@ -78,7 +80,8 @@ func testMemoryLimit(t *testing.T, limit, maxBodySize message.Size, settings []s
 	}
 	load.Go(func() { acceptance.SendCriticalMessages(urgentLedger, p.Target(), "urgent-", stop) })
 	hasSentEnough := func() bool {
-		return sentBytes.Load() > int64(limit)/2 && bulkLedger.Count("202") >= 50 && bulkLedger.Count("503 overloaded") >= 20 && urgentLedger.Count("202") >= 50
+		return sentBytes.Load() > int64(limit)/2 && bulkLedger.Count("202") >= 50 &&
+			bulkLedger.Count("503 overloaded") >= 20 && urgentLedger.Count("202") >= 50
 	}
 	stopLoad := sync.OnceFunc(func() {
 		close(stop)
@@ -88,19 +91,22 @@ func testMemoryLimit(t *testing.T, limit, maxBodySize message.Size, settings []s
 	appliancetest.Eventually(t, 5*time.Minute, "enough messages are accepted and rejected", hasSentEnough)
 	stopLoad()
 	peakMemory := memoryWatcher.StopAndGetPeak()
-	t.Logf("seed %d: %d MiB sent, peak %d MiB of %d; bulk: %s; critical: %s", seed, sentBytes.Load()>>20, peakMemory>>20, limit>>20, bulkLedger.Summary(), urgentLedger.Summary())
+	t.Logf("seed %d: %d MiB sent, peak %d MiB of %d; bulk: %s; critical: %s",
+		seed, sentBytes.Load()>>20, peakMemory>>20, limit>>20, bulkLedger.Summary(), urgentLedger.Summary())
 	if peakMemory >= int64(limit) {
 		t.Errorf("the process used %d bytes, want less than its limit of %d", peakMemory, limit)
 	}
 	must(t, "check the responses to critical messages", acceptance.CheckOutcomes(urgentLedger, "202"))
 	// "no response" is allowed, because the node may close a connection during the upload.
-	must(t, "check the responses to bulk messages", acceptance.CheckOutcomes(bulkLedger, "202", "503 overloaded", "no response"))
+	must(t, "check the responses to bulk messages",
+		acceptance.CheckOutcomes(bulkLedger, "202", "503 overloaded", "no response"))
 	p.Kill()
 	p.Start()
 	if wantStatus == "stored" {
 		appliancetest.WaitUntilDrained(t, p.Admin())
 	}
-	must(t, "look up critical messages", urgentLedger.CheckMessageLookups(p.Target(), urgentLedger.AckedRefsByID(), wantStatus))
+	must(t, "look up critical messages",
+		urgentLedger.CheckMessageLookups(p.Target(), urgentLedger.AckedRefsByID(), wantStatus))
 	must(t, "look up bulk messages", bulkLedger.CheckMessageLookups(p.Target(), bulkLedger.AckedRefsByID(), wantStatus))
 }
 
@@ -110,7 +116,8 @@ func testMemoryLimit(t *testing.T, limit, maxBodySize message.Size, settings []s
 func TestManySlowClientsStayWithinMemoryLimit(t *testing.T) {
 	t.Parallel()
 	const limit = 192 << 20
-	p := appliancetest.StartProcess(t, t.TempDir(), "FOREBAY_MEMORY_LIMIT=192MiB", "FOREBAY_HTTP_READ_TIMEOUT=60s", appliancetest.UnreachableDatabaseSetting)
+	p := appliancetest.StartProcess(t, t.TempDir(), "FOREBAY_MEMORY_LIMIT=192MiB", "FOREBAY_HTTP_READ_TIMEOUT=60s",
+		appliancetest.UnreachableDatabaseSetting)
 	memoryWatcher := p.WatchMemory()
 	address := strings.TrimPrefix(p.URL, "http://")
 	var conns []net.Conn
@@ -135,13 +142,16 @@ func TestManySlowClientsStayWithinMemoryLimit(t *testing.T) {
 			c, err := net.Dial("tcp", address)
 			must(t, "connect", err)
 			conns = append(conns, c)
-			fmt.Fprintf(c, "POST /v1/messages HTTP/1.1\r\nHost: f\r\nAuthorization: Bearer %s\r\nContent-Type: application/json\r\nContent-Length: 250000\r\n\r\n", p.APIKey)
+			fmt.Fprintf(c,
+				"POST /v1/messages HTTP/1.1\r\nHost: f\r\nAuthorization: Bearer %s\r\n"+
+					"Content-Type: application/json\r\nContent-Length: 250000\r\n\r\n", p.APIKey)
 			_ = c.SetWriteDeadline(time.Now().Add(5 * time.Second))
 			// Ignore write errors, because the node may reject the request during the upload.
 			_, _ = io.WriteString(c, `{"channel":"archive","body":"`+halfBody)
 		case i%10 == 1: // a batch with one complete line and one partial line
 			partialBatch := `{"channel":"archive","body":"a line of a batch"}` + "\n" + `{"channel":"archive",`
-			sendPartialRequest("POST /v1/messages/batch HTTP/1.1\r\nHost: f\r\nAuthorization: Bearer "+p.APIKey+"\r\nContent-Type: application/x-ndjson\r\nTransfer-Encoding: chunked\r\n\r\n",
+			sendPartialRequest("POST /v1/messages/batch HTTP/1.1\r\nHost: f\r\nAuthorization: Bearer "+p.APIKey+
+				"\r\nContent-Type: application/x-ndjson\r\nTransfer-Encoding: chunked\r\n\r\n",
 				fmt.Sprintf("%x\r\n%s\r\n", len(partialBatch), partialBatch))
 		default: // the client sends incomplete headers
 			sendPartialRequest("POST /v1/messages HTTP/1.1\r\nHost: f\r\n", "")
@@ -149,10 +159,13 @@ func TestManySlowClientsStayWithinMemoryLimit(t *testing.T) {
 	}
 	urgentLedger := appliancetest.NewSubmissionLedger()
 	for i := range 300 {
-		urgentLedger.Submit(p.Target(), appliancetest.Submission{ClientRef: fmt.Sprint("urgent-", i), Priority: message.Critical, Body: "the house is on fire"})
+		urgentLedger.Submit(p.Target(), appliancetest.Submission{
+			ClientRef: fmt.Sprint("urgent-", i), Priority: message.Critical, Body: "the house is on fire",
+		})
 	}
 	peakMemoryBytes := memoryWatcher.StopAndGetPeak()
-	t.Logf("peak %d MiB of %d with %d connections; critical: %s", peakMemoryBytes>>20, limit>>20, len(conns), urgentLedger.Summary())
+	t.Logf("peak %d MiB of %d with %d connections; critical: %s",
+		peakMemoryBytes>>20, limit>>20, len(conns), urgentLedger.Summary())
 	if peakMemoryBytes >= limit {
 		t.Errorf("the process used %d bytes, want less than its limit of %d", peakMemoryBytes, limit)
 	}
@@ -162,7 +175,8 @@ func TestManySlowClientsStayWithinMemoryLimit(t *testing.T) {
 	if err != nil || status != http.StatusOK {
 		t.Errorf("/readyz: %d %v", status, err)
 	}
-	must(t, "look up critical messages", urgentLedger.CheckMessageLookups(p.Target(), urgentLedger.AckedRefsByID(), "accepted"))
+	must(t, "look up critical messages",
+		urgentLedger.CheckMessageLookups(p.Target(), urgentLedger.AckedRefsByID(), "accepted"))
 }
 
 // The node runs in a cgroup with a small memory limit, with garbage collector settings that let the
@@ -173,7 +187,8 @@ func TestMemoryPressureShedsLoadBeforeOOMKill(t *testing.T) {
 	t.Parallel()
 	// Forebay's setting memory.limit is unset, so the node must detect the cgroup's limit.
 	cgroup := appliancetest.NewCgroup(t, 128<<20)
-	p := appliancetest.NewProcess(t, appliancetest.TempDirOnDisk(t), appliancetest.UnreachableDatabaseSetting, "GOGC=200", "GOMEMLIMIT=117MiB")
+	p := appliancetest.NewProcess(t, appliancetest.TempDirOnDisk(t), appliancetest.UnreachableDatabaseSetting,
+		"GOGC=200", "GOMEMLIMIT=117MiB")
 	p.SetCgroup(cgroup)
 	p.StartWithAccount()
 	c := p.Admin()
@@ -188,11 +203,15 @@ func TestMemoryPressureShedsLoadBeforeOOMKill(t *testing.T) {
 	defer cancel()
 	loadWG.Go(func() {
 		bulkLedger.RunLoad(ctx, p.Target(), 32, 0, 1, func(n int, r *rand.Rand) appliancetest.Submission {
-			return appliancetest.Submission{ClientRef: fmt.Sprint("bulk-", n), Priority: message.Priority(1 + n%3), Body: text[r.IntN(len(text)/2):]}
+			return appliancetest.Submission{
+				ClientRef: fmt.Sprint("bulk-", n), Priority: message.Priority(1 + n%3),
+				Body: text[r.IntN(len(text)/2):],
+			}
 		})
 	})
 	appliancetest.Eventually(t, time.Minute, "the node reports memory pressure", func() bool {
-		return pressureSignalValue(t, c, "memory") >= 0.85 && pressureLevel(t, p.Target()) != "normal" && acceptance.IsAlertFiring(c, "memory")
+		return pressureSignalValue(t, c, "memory") >= 0.85 && pressureLevel(t, p.Target()) != "normal" &&
+			acceptance.IsAlertFiring(c, "memory")
 	})
 	cancel()
 	loadWG.Wait()
@@ -218,7 +237,9 @@ func TestSmallMachineSustainsModerateLoad(t *testing.T) {
 	p.SetCgroup(cgroup)
 	p.StartWithAccount()
 	const count = 2500
-	r, err := loadtest.Run(t.Context(), loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, MessagesPerSecond: 500, MessageCount: count, Timeout: time.Minute})
+	r, err := loadtest.Run(t.Context(), loadtest.Config{
+		URL: p.URL, APIKeys: []string{p.APIKey}, MessagesPerSecond: 500, MessageCount: count, Timeout: time.Minute,
+	})
 	must(t, "send", err)
 	if r.OK != count {
 		t.Errorf("%d of %d were accepted: %v %v", r.OK, count, r.RejectionsByCode, r.Errors)
@@ -248,7 +269,8 @@ func TestStartFailsIfWALCouldExceedMaxMapCount(t *testing.T) {
 	must(t, "read the limit", err)
 	// Each Badger table file is 2 MiB. A WAL of this size could therefore have vm.max_map_count
 	// files, which is the kernel's limit on memory mappings.
-	p := appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), fmt.Sprintf("FOREBAY_BUFFER_MAX_DISK_BYTES=%dMiB", 2*limit))
+	p := appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"),
+		fmt.Sprintf("FOREBAY_BUFFER_MAX_DISK_BYTES=%dMiB", 2*limit))
 	p.Spawn()
 	if err := p.Wait(); exitCode(err) != 1 || !strings.Contains(p.LogTail(), "vm.max_map_count") {
 		t.Fatalf("with %d mappings: %v\n%s", limit, err, p.LogTail())
@@ -264,14 +286,17 @@ func TestOpenFileLimitIsNeverReached(t *testing.T) {
 	lowLimitProcess := appliancetest.NewProcess(t, dir)
 	lowLimitProcess.SetOpenFileLimit(256)
 	lowLimitProcess.Spawn()
-	if err := lowLimitProcess.Wait(); exitCode(err) != 1 || !strings.Contains(lowLimitProcess.LogTail(), "256 open files") || !strings.Contains(lowLimitProcess.LogTail(), "LimitNOFILE") {
+	if err := lowLimitProcess.Wait(); exitCode(err) != 1 ||
+		!strings.Contains(lowLimitProcess.LogTail(), "256 open files") ||
+		!strings.Contains(lowLimitProcess.LogTail(), "LimitNOFILE") {
 		t.Fatalf("with 256 files: %v\n%s", err, lowLimitProcess.LogTail())
 	}
 
 	// spareClients is roughly how many client connections the open file limit below leaves room
 	// for.
 	const spareClients = 60
-	p := appliancetest.NewProcess(t, dir, "FOREBAY_BUFFER_MAX_DISK_BYTES=512MiB", "FOREBAY_DATABASE_MAX_POOL_SIZE=10", "FOREBAY_MEMORY_LIMIT=1GiB")
+	p := appliancetest.NewProcess(t, dir, "FOREBAY_BUFFER_MAX_DISK_BYTES=512MiB", "FOREBAY_DATABASE_MAX_POOL_SIZE=10",
+		"FOREBAY_MEMORY_LIMIT=1GiB")
 	// The open file limit is the sum of 1024 reserved descriptors, 10 database connections, 512/2
 	// WAL files (512 MiB at 2 MiB per file), 1024 files for the embedded store, and the client
 	// connections.
@@ -280,11 +305,15 @@ func TestOpenFileLimitIsNeverReached(t *testing.T) {
 	ledger := appliancetest.NewSubmissionLedger()
 	for round := range 3 {
 		_, stop := startSlowloris(t, hostPortOf(p.URL), 400)
-		acceptance.SendAll(ledger, withoutKeepAlive(p.Target()), acceptance.MakeSubmissions(fmt.Sprintf("crowd%d-", round), 1, slices.Repeat([]int{500}, 200), message.NumPriorities), 4)
+		acceptance.SendAll(ledger, withoutKeepAlive(p.Target()),
+			acceptance.MakeSubmissions(fmt.Sprintf("crowd%d-", round), 1, slices.Repeat([]int{500}, 200),
+				message.NumPriorities), 4)
 		stop()
 	}
 	appliancetest.Eventually(t, time.Minute, "messages are accepted after the slow clients have left", func() bool {
-		acceptance.SendAll(ledger, withoutKeepAlive(p.Target()), acceptance.MakeSubmissions(fmt.Sprintf("after%d-", len(ledger.AckedRefsByID())), 1, []int{500}, message.NumPriorities), 1)
+		acceptance.SendAll(ledger, withoutKeepAlive(p.Target()),
+			acceptance.MakeSubmissions(fmt.Sprintf("after%d-", len(ledger.AckedRefsByID())), 1, []int{500},
+				message.NumPriorities), 1)
 		return ledger.Count("202") > 20
 	})
 	if strings.Contains(p.LogTail(), "too many open files") {
@@ -307,8 +336,12 @@ func TestSlowClientsTimeOutOnEventLoop(t *testing.T) {
 	defer stop()
 	ledger := appliancetest.NewSubmissionLedger()
 	acceptance.RunLoadDuring(ledger, n.Target(), 4, "good-", 1, func() {
-		appliancetest.Eventually(t, time.Minute, "the well-behaved client is served", func() bool { return ledger.Count("202") > 500 })
-		appliancetest.Eventually(t, time.Minute, "the slow clients are disconnected", func() bool { return countOpenConns() == 0 })
+		appliancetest.Eventually(t, time.Minute, "the well-behaved client is served", func() bool {
+			return ledger.Count("202") > 500
+		})
+		appliancetest.Eventually(t, time.Minute, "the slow clients are disconnected", func() bool {
+			return countOpenConns() == 0
+		})
 	})
 	must(t, "check the responses", acceptance.CheckOutcomes(ledger, "202"))
 	t.Log(ledger.Summary())

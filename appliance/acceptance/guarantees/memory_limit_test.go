@@ -84,7 +84,8 @@ func TestSlowClientsTimeOut(t *testing.T) {
 			time.Sleep(readTimeout - time.Nanosecond)
 			synctest.Wait()
 			if got, acceptedCount := countOpen(), ledger.Count("202"); got != slowClientCount || acceptedCount < 100 {
-				t.Errorf("just before the read timeout: %d slow connections are open and %d messages accepted, want %d and at least 100", got, acceptedCount, slowClientCount)
+				t.Errorf("just before the read timeout: %d slow connections are open and %d messages accepted, "+
+					"want %d and at least 100", got, acceptedCount, slowClientCount)
 			}
 			time.Sleep(time.Nanosecond)
 			synctest.Wait()

@@ -72,7 +72,8 @@ func TestOperationsThatNeedUnreachableNodeSayWhatTheyDid(t *testing.T) {
 			}
 			start = time.Now()
 		}
-		_, err := admin.Call[erasure.Response](t.Context(), operator.Client, "POST /erasures", erasure.DataSubject{Account: "other"})
+		_, err := admin.Call[erasure.Response](t.Context(), operator.Client, "POST /erasures",
+			erasure.DataSubject{Account: "other"})
 		check(err, "2 messages were erased", 10*time.Second)
 		// The cancellation waits for 90 seconds, in case another node takes over the queue.
 		_, err = operator.CancelAccountMessages(t.Context(), "acme")

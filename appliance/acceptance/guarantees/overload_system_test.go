@@ -26,15 +26,19 @@ func TestPressureLevelRisesWithDiskUsage(t *testing.T) {
 		value float64
 		want  acceptance.BehaviorAtPressureLevel
 	}{
-		{0.77, acceptance.ElevatedPressureBehavior}, {0.90, acceptance.HighPressureBehavior}, {0.975, acceptance.CriticalPressureBehavior}, {1.05, acceptance.StorageFullBehavior},
+		{0.77, acceptance.ElevatedPressureBehavior}, {0.90, acceptance.HighPressureBehavior},
+		{0.975, acceptance.CriticalPressureBehavior}, {1.05, acceptance.StorageFullBehavior},
 		// At 0.92, disk usage is back below the critical threshold, but hysteresis keeps the
 		// pressure level critical.
 		{0.92, acceptance.CriticalPressureBehavior},
-		{0.83, acceptance.HighPressureBehavior}, {0.68, acceptance.ElevatedPressureBehavior}, {0.5, acceptance.NormalPressureBehavior},
+		{0.83, acceptance.HighPressureBehavior}, {0.68, acceptance.ElevatedPressureBehavior},
+		{0.5, acceptance.NormalPressureBehavior},
 	} {
 		// Keep readjusting the free disk space while waiting, because the node itself also
 		// allocates and frees space.
-		acceptance.AwaitPressure(t, p.Target(), c, step.want, "disk", func() { disk.Fill(int64(minFree / step.value * mib)) })
+		acceptance.AwaitPressure(t, p.Target(), c, step.want, "disk", func() {
+			disk.Fill(int64(minFree / step.value * mib))
+		})
 	}
 }
 

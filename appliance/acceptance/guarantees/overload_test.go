@@ -43,7 +43,8 @@ func pressureSignalValue(t *testing.T, c appliancetest.AdminAPI, signal string) 
 func TestPressureLevelRisesWithWALUsage(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, receiver := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
-		n := appliancetest.Start(t, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) { c.Buffer.MaxDiskBytes = 128 * config.MiB })
+		n := appliancetest.Start(t, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()),
+			func(c *config.Config) { c.Buffer.MaxDiskBytes = 128 * config.MiB })
 		_, err := n.Admin.ForceBreaker(t.Context(), "database", "open")
 		must(t, "force the database breaker open", err)
 		r := rand.New(rand.NewPCG(testenv.Seed(t), 0))
@@ -52,7 +53,8 @@ func TestPressureLevelRisesWithWALUsage(t *testing.T) {
 		// Messages are submitted with critical priority, so that they are rejected only when the
 		// WAL is full.
 		send := func() (ok bool) {
-			status, body := n.Request("POST", "/v1/messages", `{"channel":"archive","priority":"critical","body":"`+text[r.IntN(1000):]+`","callback_url":"`+receiver.URL+`/callback"}`)
+			status, body := n.Request("POST", "/v1/messages", `{"channel":"archive","priority":"critical","body":"`+
+				text[r.IntN(1000):]+`","callback_url":"`+receiver.URL+`/callback"}`)
 			if ok = status == http.StatusAccepted; ok {
 				acceptedCount++
 			} else if !strings.Contains(body, "storage_full") {
@@ -75,8 +77,12 @@ func TestPressureLevelRisesWithWALUsage(t *testing.T) {
 			return status == http.StatusAccepted
 		})
 		appliancetest.WaitUntilDrained(t, n.Admin)
-		appliancetest.Eventually(t, 3*time.Minute, "the WAL pressure returns to normal", func() bool { return pressureLevel(t, n.Target()) == "normal" })
-		appliancetest.Eventually(t, time.Minute, "all callbacks arrive", func() bool { return len(receiver.AcceptedBodies("/callback")) >= acceptedCount })
+		appliancetest.Eventually(t, 3*time.Minute, "the WAL pressure returns to normal", func() bool {
+			return pressureLevel(t, n.Target()) == "normal"
+		})
+		appliancetest.Eventually(t, time.Minute, "all callbacks arrive", func() bool {
+			return len(receiver.AcceptedBodies("/callback")) >= acceptedCount
+		})
 		if got := len(receiver.AcceptedBodies("/callback")); got != acceptedCount {
 			t.Errorf("got %d callbacks, want %d", got, acceptedCount)
 		}
@@ -90,7 +96,8 @@ func TestPressureFollowsMemoryUsage(t *testing.T) {
 		// The thresholds are fractions of 8 GiB. The values below assume that the test process uses
 		// more than 16 MiB of memory and less than 4 GiB.
 		thresholds := func(elevated, high, critical float64) string {
-			return fmt.Sprintf("memory: {limit: 8GiB, elevated: %v, high: %v, critical: %v}\n", elevated, high, critical)
+			return fmt.Sprintf("memory: {limit: 8GiB, elevated: %v, high: %v, critical: %v}\n",
+				elevated, high, critical)
 		}
 		f := appliancetest.NewConfigFile(t, thresholds(.9, .95, .99))
 		n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) { o.DisableFileWatch = true })
@@ -98,7 +105,12 @@ func TestPressureFollowsMemoryUsage(t *testing.T) {
 		for _, step := range []struct {
 			text string
 			want acceptance.BehaviorAtPressureLevel
-		}{{thresholds(.001, .95, .99), acceptance.ElevatedPressureBehavior}, {thresholds(.0005, .001, .99), acceptance.HighPressureBehavior}, {thresholds(.0005, .001, .002), acceptance.CriticalPressureBehavior}, {thresholds(.9, .95, .99), acceptance.NormalPressureBehavior}} {
+		}{
+			{thresholds(.001, .95, .99), acceptance.ElevatedPressureBehavior},
+			{thresholds(.0005, .001, .99), acceptance.HighPressureBehavior},
+			{thresholds(.0005, .001, .002), acceptance.CriticalPressureBehavior},
+			{thresholds(.9, .95, .99), acceptance.NormalPressureBehavior},
+		} {
 			f.Write(step.text)
 			n.ReloadConfig()
 			wantSignal := "memory"
@@ -126,7 +138,9 @@ func testPressureLevelTracksBusyConnections(t *testing.T) {
 		for len(conns) < openConnCount-1 {
 			c := sim.Dial(t, n.Addr().String())
 			t.Cleanup(func() { c.Close() })
-			_, err := fmt.Fprintf(c, "POST /v1/messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: application/json\r\nContent-Length: 100\r\n\r\n{", n.APIKey)
+			_, err := fmt.Fprintf(c,
+				"POST /v1/messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\n"+
+					"Content-Type: application/json\r\nContent-Length: 100\r\n\r\n{", n.APIKey)
 			must(t, "begin a request", err)
 			conns = append(conns, c)
 		}
@@ -138,7 +152,12 @@ func testPressureLevelTracksBusyConnections(t *testing.T) {
 	for _, step := range []struct {
 		openConnCount int
 		want          acceptance.BehaviorAtPressureLevel
-	}{{50, acceptance.NormalPressureBehavior}, {71, acceptance.ElevatedPressureBehavior}, {67, acceptance.ElevatedPressureBehavior}, {88, acceptance.HighPressureBehavior}, {98, acceptance.HighPressureBehavior}, {82, acceptance.HighPressureBehavior}, {67, acceptance.ElevatedPressureBehavior}, {60, acceptance.NormalPressureBehavior}} {
+	}{
+		{50, acceptance.NormalPressureBehavior}, {71, acceptance.ElevatedPressureBehavior},
+		{67, acceptance.ElevatedPressureBehavior}, {88, acceptance.HighPressureBehavior},
+		{98, acceptance.HighPressureBehavior}, {82, acceptance.HighPressureBehavior},
+		{67, acceptance.ElevatedPressureBehavior}, {60, acceptance.NormalPressureBehavior},
+	} {
 		setOpenConnections(step.openConnCount)
 		acceptance.AwaitPressure(t, n.Target(), n.Admin, step.want, "connections")
 	}
@@ -150,12 +169,16 @@ func testPressureLevelTracksBusyConnections(t *testing.T) {
 func TestBacklogAgeRaisesPressureWithoutRejecting(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
-		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) { c.Alerts.BacklogAgeThreshold = 200 * time.Millisecond })
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
+			c.Alerts.BacklogAgeThreshold = 200 * time.Millisecond
+		})
 		acceptance.AwaitPressure(t, n.Target(), n.Admin, acceptance.NormalPressureBehavior, "")
 		_, err := n.Admin.ForceBreaker(t.Context(), "database", "open")
 		must(t, "force the database breaker open", err)
 		acceptance.AwaitPressure(t, n.Target(), n.Admin, acceptance.ElevatedPressureBehavior, "age")
-		appliancetest.Eventually(t, time.Minute, "the backlog's age exceeds all thresholds", func() bool { return pressureSignalValue(t, n.Admin, "age") > 1.2 })
+		appliancetest.Eventually(t, time.Minute, "the backlog's age exceeds all thresholds", func() bool {
+			return pressureSignalValue(t, n.Admin, "age") > 1.2
+		})
 		acceptance.AwaitPressure(t, n.Target(), n.Admin, acceptance.ElevatedPressureBehavior, "age")
 		_, err = n.Admin.ForceBreaker(t.Context(), "database", "auto")
 		must(t, "release the database breaker", err)
@@ -171,7 +194,8 @@ func TestPressureLevelRisesWithStoreLatency(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
 		acceptance.AwaitPressure(t, n.Target(), n.Admin, acceptance.NormalPressureBehavior, "")
 		appliancetest.WaitUntilDrained(t, n.Admin)
-		pg.ExecSQL("CREATE FUNCTION dawdle() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END $$")
+		pg.ExecSQL("CREATE FUNCTION dawdle() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM " +
+			"pg_advisory_xact_lock_shared(1); RETURN NULL; END $$")
 		pg.ExecSQL("CREATE TRIGGER dawdle BEFORE INSERT ON messages FOR EACH STATEMENT EXECUTE FUNCTION dawdle()")
 		release := holdLockRepeatedly(t, pg, 3600*time.Millisecond)
 		defer release()
@@ -245,7 +269,10 @@ func TestProperty05_BackpressureIsVisible(t *testing.T) {
 			must(t, "force the database breaker open", err)
 			for range fillPercent {
 				sentCount++
-				if result := ledger.Submit(n.Target(), appliancetest.Submission{ClientRef: fmt.Sprint("p05-", sentCount), Priority: message.Priority(sentCount % message.NumPriorities), Body: "b"}); result.StatusCode != http.StatusAccepted {
+				if result := ledger.Submit(n.Target(), appliancetest.Submission{
+					ClientRef: fmt.Sprint("p05-", sentCount),
+					Priority:  message.Priority(sentCount % message.NumPriorities), Body: "b",
+				}); result.StatusCode != http.StatusAccepted {
 					t.Fatalf("round %d: %+v", round, result)
 				}
 			}
@@ -253,17 +280,24 @@ func TestProperty05_BackpressureIsVisible(t *testing.T) {
 			if fillPercent >= 80 {
 				want = "elevated"
 			}
-			appliancetest.Eventually(t, time.Minute, fmt.Sprintf("seed %d: %s at a fill of %d", seed, want, fillPercent), func() bool {
-				status, err := n.Admin.Status(t.Context())
-				must(t, "get the status", err)
-				backlogSignalIndex := slices.IndexFunc(status.Pressure.Signals, func(s monitor.PressureSignal) bool { return s.Name == "backlog" })
-				return status.Pressure.Level == want && pressureLevel(t, n.Target()) == want && status.WAL.Backpressure == (want == "elevated") &&
-					status.Pressure.Signals[backlogSignalIndex].Value >= float64(fillPercent)/100
-			})
+			appliancetest.Eventually(t, time.Minute,
+				fmt.Sprintf("seed %d: %s at a fill of %d", seed, want, fillPercent), func() bool {
+					status, err := n.Admin.Status(t.Context())
+					must(t, "get the status", err)
+					backlogSignalIndex := slices.IndexFunc(status.Pressure.Signals,
+						func(s monitor.PressureSignal) bool {
+							return s.Name == "backlog"
+						})
+					return status.Pressure.Level == want && pressureLevel(t, n.Target()) == want &&
+						status.WAL.Backpressure == (want == "elevated") &&
+						status.Pressure.Signals[backlogSignalIndex].Value >= float64(fillPercent)/100
+				})
 			_, err = n.Admin.ForceBreaker(t.Context(), "database", "auto")
 			must(t, "release the database breaker", err)
 			appliancetest.WaitUntilDrained(t, n.Admin)
-			appliancetest.Eventually(t, time.Minute, "the pressure returns to normal", func() bool { return pressureLevel(t, n.Target()) == "normal" })
+			appliancetest.Eventually(t, time.Minute, "the pressure returns to normal", func() bool {
+				return pressureLevel(t, n.Target()) == "normal"
+			})
 		}
 		must(t, "look up all messages", ledger.CheckMessageLookups(n.Target(), ledger.AckedRefsByID(), "stored"))
 		appliancetest.CheckNoMessagesMissing(t, n.Admin)
@@ -291,12 +325,17 @@ func TestAllPressureSignalsAreReported(t *testing.T) {
 		// By default, the setting memory.limit is derived from the machine's memory and is not a
 		// round number. The signal's Detail text must show the limit rounded to MiB or GiB.
 		for _, s := range status.Pressure.Signals {
-			if s.Name == "memory" && !regexp.MustCompile(`^\d+([MG]iB)? of \d+[MG]iB \(memory\.limit\)$`).MatchString(s.Detail) {
+			if s.Name == "memory" &&
+				!regexp.MustCompile(`^\d+([MG]iB)? of \d+[MG]iB \(memory\.limit\)$`).MatchString(s.Detail) {
 				t.Errorf("memory: %s", s.Detail)
 			}
 		}
 		text := n.ScrapeMetrics()
-		for _, name := range []string{"forebay_pressure_level 0", `forebay_pressure_signal{signal="memory"}`, `forebay_breaker_state{name="database"} 0`, `forebay_breaker_transitions_total{name="whatsapp",to="open"} 0`} {
+		for _, name := range []string{
+			"forebay_pressure_level 0", `forebay_pressure_signal{signal="memory"}`,
+			`forebay_breaker_state{name="database"} 0`,
+			`forebay_breaker_transitions_total{name="whatsapp",to="open"} 0`,
+		} {
 			if !strings.Contains(text, name) {
 				t.Errorf("metrics lack %s", name)
 			}

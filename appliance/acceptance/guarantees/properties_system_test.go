@@ -22,7 +22,10 @@ func TestProperty01_ConcurrentRequestsAreAccepted(t *testing.T) {
 		"FOREBAY_RATE_LIMITING_ENABLED=false")
 	r := rand.New(rand.NewPCG(testenv.Seed(t), 0))
 	for _, clients := range []int{1 + r.IntN(100), 100 + r.IntN(9900), 10_000} {
-		got, err := loadtest.Run(t.Context(), loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: clients, MessageCount: uint64(clients), Timeout: time.Minute})
+		got, err := loadtest.Run(t.Context(), loadtest.Config{
+			URL: p.URL, APIKeys: []string{p.APIKey}, Connections: clients, MessageCount: uint64(clients),
+			Timeout: time.Minute,
+		})
 		must(t, "send", err)
 		if got.OK != uint64(clients) {
 			t.Errorf("%d of %d concurrent requests were accepted: %v %v", got.OK, clients, got.StatusCodes, got.Errors)

@@ -48,8 +48,10 @@ func TestProperty01_SimultaneousRequestsAreAccepted(t *testing.T) {
 func TestProperty02_FullBufferRejectsOnlyOversizedMessages(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
-		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withBufferCapacity(100), func(c *config.Config) { c.HTTP.MaxBodyBytes = 8 * config.KiB })
-		if status, resp := n.Submit(`{"channel":"archive","body":"first","client_ref":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withBufferCapacity(100),
+			func(c *config.Config) { c.HTTP.MaxBodyBytes = 8 * config.KiB })
+		if status, resp := n.Submit(`{"channel":"archive","body":"first","client_ref":"first"}`, "Prefer",
+			"wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, resp)
 		}
 		ledger, round := appliancetest.NewSubmissionLedger(), 0
@@ -59,7 +61,9 @@ func TestProperty02_FullBufferRejectsOnlyOversizedMessages(t *testing.T) {
 			connections := rapid.IntRange(1, 64).Draw(rt, "connections")
 			pg.Pause()
 			for b := range bursts {
-				acceptance.SendAll(ledger, n.Target(), drawSubmissions(rt, fmt.Sprintf("p02-%d-%d-", round, b), 100, testenv.IterationCount(150, 500), 10_000), connections)
+				acceptance.SendAll(ledger, n.Target(),
+					drawSubmissions(rt, fmt.Sprintf("p02-%d-%d-", round, b), 100, testenv.IterationCount(150, 500),
+						10_000), connections)
 				if b == bursts-1 {
 					pg.Resume() // Let the WAL drain to the database only after the last burst.
 				}
@@ -68,7 +72,9 @@ func TestProperty02_FullBufferRejectsOnlyOversizedMessages(t *testing.T) {
 				rt.Fatal(err)
 			}
 			appliancetest.WaitUntilDrained(t, n.Admin)
-			rows := slices.DeleteFunc(appliancetest.PostgresRows(t, pg.URL()), func(r appliancetest.Row) bool { return r.ClientRef == "first" })
+			rows := slices.DeleteFunc(appliancetest.PostgresRows(t, pg.URL()), func(r appliancetest.Row) bool {
+				return r.ClientRef == "first"
+			})
 			if err := ledger.CheckRows(rows); err != nil {
 				rt.Fatal(err)
 			}
@@ -86,7 +92,8 @@ func TestProperty17_IDsStayUniqueAndAscendingAcrossRestarts(t *testing.T) {
 		var lastID message.ID
 		rapid.Check(sim.TB(t), func(rt *rapid.T) {
 			round++
-			for _, result := range acceptance.SendAll(ledger, n.Target(), drawSubmissions(rt, fmt.Sprintf("p17-%d-", round), 20, 100, 300), 1) {
+			for _, result := range acceptance.SendAll(ledger, n.Target(),
+				drawSubmissions(rt, fmt.Sprintf("p17-%d-", round), 20, 100, 300), 1) {
 				id, err := message.ParseID(result.ID)
 				if err != nil || id.Compare(lastID) <= 0 || id.Node() != 1 || result.StatusCode != http.StatusAccepted {
 					rt.Fatalf("%+v after %v: %v", result, lastID, err)
@@ -117,7 +124,8 @@ func TestProperty20_MetricsAgreeWithWhatWasSent(t *testing.T) {
 			}
 			rejectionsBefore := n.Metric(`forebay_submissions_rejected_total{code="invalid"}`)
 			n.Submit(`{"channel":"archive"}`)
-			if countAfter := n.Metric(`forebay_submissions_rejected_total{code="invalid"}`); countAfter != rejectionsBefore+1 {
+			if countAfter := n.Metric(`forebay_submissions_rejected_total{code="invalid"}`); countAfter !=
+				rejectionsBefore+1 {
 				rt.Fatalf("rejection counter went from %v to %v, want an increase of 1", rejectionsBefore, countAfter)
 			}
 			appliancetest.WaitUntilDrained(t, n.Admin)
@@ -133,13 +141,18 @@ func TestProperty20_MetricsAgreeWithWhatWasSent(t *testing.T) {
 			// of the WAL batches must therefore add up to the number of accepted messages, and so
 			// must the sizes of the store batches.
 			acceptedCount := n.Metric(`forebay_http_requests_total{code="202",route="POST /v1/messages"}`)
-			countedRequests := acceptedCount + n.Metric(`forebay_http_requests_total{code="422",route="POST /v1/messages"}`)
+			countedRequests := acceptedCount +
+				n.Metric(`forebay_http_requests_total{code="422",route="POST /v1/messages"}`)
 			timedRequests := n.Metric(`forebay_http_request_duration_seconds_count{route="POST /v1/messages"}`)
-			if rejected := n.Metric(`forebay_submissions_rejected_total{code="invalid"}`); acceptedCount != want || timedRequests != want+rejected || countedRequests != timedRequests {
-				rt.Fatalf("%v responses with 202 (want %v), %v requests counted, %v timed (want %v)", acceptedCount, want, countedRequests, timedRequests, want+rejected)
+			if rejected := n.Metric(`forebay_submissions_rejected_total{code="invalid"}`); acceptedCount != want ||
+				timedRequests != want+rejected || countedRequests != timedRequests {
+				rt.Fatalf("%v responses with 202 (want %v), %v requests counted, %v timed (want %v)",
+					acceptedCount, want, countedRequests, timedRequests, want+rejected)
 			}
-			if storeMessageCount, walMessageCount := n.Metric(`forebay_store_batch_messages_sum`), n.Metric(`forebay_wal_batch_messages_sum`); storeMessageCount != want || walMessageCount != want {
-				rt.Fatalf("store batches have %v messages and WAL batches %v, want %v", storeMessageCount, walMessageCount, want)
+			if storeMessageCount, walMessageCount := n.Metric(`forebay_store_batch_messages_sum`),
+				n.Metric(`forebay_wal_batch_messages_sum`); storeMessageCount != want || walMessageCount != want {
+				rt.Fatalf("store batches have %v messages and WAL batches %v, want %v",
+					storeMessageCount, walMessageCount, want)
 			}
 			s, err := n.Admin.Status(context.Background())
 			if err != nil || float64(s.Intake.AcceptedTotal) != want {
@@ -177,7 +190,8 @@ func TestProperty20_AllCountsAgree(t *testing.T) {
 				// The selected message may have been resent already. In that case no new message is
 				// created.
 				id := rapid.SampledFrom(failed).Draw(rt, "which")
-				_, err := n.Admin.ResendMessages(t.Context(), tracking.ResendRequest{IDs: []message.ID{parseID(rt, id)}})
+				_, err := n.Admin.ResendMessages(t.Context(),
+					tracking.ResendRequest{IDs: []message.ID{parseID(rt, id)}})
 				must(t, "resend", err)
 			}
 			appliancetest.WaitUntilDrained(t, n.Admin)
@@ -188,16 +202,23 @@ func TestProperty20_AllCountsAgree(t *testing.T) {
 			s, err := n.Admin.Status(t.Context())
 			must(t, "status", err)
 			acceptedCount := n.Metric(`forebay_messages_accepted_total{`)
-			if float64(verification.AcceptedCount) != acceptedCount || float64(usage.Total) != acceptedCount || float64(s.Intake.AcceptedTotal) != acceptedCount || acceptedCount < float64(submitted) {
+			if float64(verification.AcceptedCount) != acceptedCount || float64(usage.Total) != acceptedCount ||
+				float64(s.Intake.AcceptedTotal) != acceptedCount || acceptedCount < float64(submitted) {
 				rt.Fatalf("accepted messages: verification %d, metric %v, usage %d, status %d; %d were submitted",
 					verification.AcceptedCount, acceptedCount, usage.Total, s.Intake.AcceptedTotal, submitted)
 			}
-			if storedCount, finalCount := n.Metric(`forebay_store_rows_total{outcome="new"}`), n.Metric(`forebay_messages_final_total{`); verification.StoredCount != verification.AcceptedCount ||
-				verification.FinalStatusCount != verification.StoredCount || storedCount != float64(verification.StoredCount) || finalCount != float64(verification.FinalStatusCount) {
-				rt.Fatalf("verification reports %+v, but the metrics count %v stored and %v final", verification, storedCount, finalCount)
+			if storedCount, finalCount := n.Metric(`forebay_store_rows_total{outcome="new"}`),
+				n.Metric(`forebay_messages_final_total{`); verification.StoredCount != verification.AcceptedCount ||
+				verification.FinalStatusCount != verification.StoredCount ||
+				storedCount != float64(verification.StoredCount) ||
+				finalCount != float64(verification.FinalStatusCount) {
+				rt.Fatalf("verification reports %+v, but the metrics count %v stored and %v final",
+					verification, storedCount, finalCount)
 			}
 		})
-		appliancetest.Eventually(t, time.Minute, "a callback arrives", func() bool { return len(callbacks.AcceptedBodies("/callback")) > 0 })
+		appliancetest.Eventually(t, time.Minute, "a callback arrives", func() bool {
+			return len(callbacks.AcceptedBodies("/callback")) > 0
+		})
 		if n.Metric(`forebay_messages_accepted_total{`) == float64(submitted) {
 			t.Error("control: no resend created a new message")
 		}
@@ -233,8 +254,10 @@ func TestMetricsPassPromlint(t *testing.T) {
 func TestProperty21_HigherPriorityIsStoredFirst(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
-		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withBufferCapacity(100), func(c *config.Config) { c.Buffer.BatchSize = smallBatchSize })
-		if status, result := n.Submit(`{"channel":"archive","body":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withBufferCapacity(100),
+			func(c *config.Config) { c.Buffer.BatchSize = smallBatchSize })
+		if status, result := n.Submit(`{"channel":"archive","body":"first"}`, "Prefer",
+			"wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, result)
 		}
 		ledger, round := appliancetest.NewSubmissionLedger(), 0
@@ -244,7 +267,8 @@ func TestProperty21_HigherPriorityIsStoredFirst(t *testing.T) {
 			// outage. The drain picks up some messages before it detects the outage, and may store
 			// those ahead of later messages that have a higher priority.
 			pg.Stop(pgtest.StopFast)
-			blockingResults := acceptance.SendAll(ledger, n.Target(), acceptance.MakeSubmissions(fmt.Sprintf("p21-%d-first-", round), 1, slices.Repeat([]int{1}, 40), 0), 1)
+			blockingResults := acceptance.SendAll(ledger, n.Target(),
+				acceptance.MakeSubmissions(fmt.Sprintf("p21-%d-first-", round), 1, slices.Repeat([]int{1}, 40), 0), 1)
 			appliancetest.Eventually(t, time.Minute, "the drain detects the outage", func() bool {
 				s, err := n.Admin.Status(context.Background())
 				return err == nil && s.Store.DownSince != nil
@@ -254,8 +278,11 @@ func TestProperty21_HigherPriorityIsStoredFirst(t *testing.T) {
 			// their priority, so the check of priority order skips them. Send
 			// maxMessagesInDrainWorkers extra messages, so that enough messages remain to be
 			// checked.
-			sizes := slices.Repeat([]int{rapid.IntRange(1, 50).Draw(rt, "size")}, maxMessagesInDrainWorkers+rapid.IntRange(140, 180).Draw(rt, "count"))
-			results := acceptance.SendAll(ledger, n.Target(), acceptance.MakeSubmissions(fmt.Sprintf("p21-%d-", round), rapid.Uint64().Draw(rt, "seed"), sizes, message.NumPriorities), 1)
+			sizes := slices.Repeat([]int{rapid.IntRange(1, 50).Draw(rt, "size")},
+				maxMessagesInDrainWorkers+rapid.IntRange(140, 180).Draw(rt, "count"))
+			results := acceptance.SendAll(ledger, n.Target(),
+				acceptance.MakeSubmissions(fmt.Sprintf("p21-%d-", round), rapid.Uint64().Draw(rt, "seed"), sizes,
+					message.NumPriorities), 1)
 			pg.Start()
 			appliancetest.WaitUntilDrained(t, n.Admin)
 			rank := map[string]int{} // maps a message ID to the message's position in the order of acceptance
@@ -327,7 +354,8 @@ func checkPriorityOrder(rows []appliancetest.Row) error {
 			higherPriorityRemaining += n
 		}
 		if higherPriorityRemaining > maxOvertakenMessages {
-			return fmt.Errorf("a message of priority %v was stored before %d messages of higher priority", p, higherPriorityRemaining)
+			return fmt.Errorf("a message of priority %v was stored before %d messages of higher priority",
+				p, higherPriorityRemaining)
 		}
 	}
 	return nil
@@ -339,7 +367,8 @@ func TestCheckPriorityOrderDetectsWrongOrder(t *testing.T) {
 	t.Parallel()
 	var rows []appliancetest.Row
 	for i := range 1800 {
-		rows = append(rows, appliancetest.Row{Priority: message.Priority(i % message.NumPriorities).String(), StoredAt: int64(i)})
+		rows = append(rows,
+			appliancetest.Row{Priority: message.Priority(i % message.NumPriorities).String(), StoredAt: int64(i)})
 	}
 	if checkPriorityOrder(rows) == nil {
 		t.Error("checkPriorityOrder accepts rows that are not ordered by priority")

@@ -17,15 +17,18 @@ import (
 func TestDrainWaitReportsRemainingMessages(t *testing.T) {
 	t.Parallel()
 	pg := pgtest.StartPostgres(t)
-	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), acceptance.StoreFixture{PG: pg}.ProcessEnv("FOREBAY_HTTP_SHUTDOWN_TIMEOUT=10s")...)
+	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"),
+		acceptance.StoreFixture{PG: pg}.ProcessEnv("FOREBAY_HTTP_SHUTDOWN_TIMEOUT=10s")...)
 	runDrainCommand := func(wantFailure bool, want string) {
 		t.Helper()
-		if out, err := p.Command("drain", "--wait").CombinedOutput(); (err != nil) != wantFailure || !strings.Contains(string(out), want) {
+		if out, err := p.Command("drain", "--wait").CombinedOutput(); (err != nil) != wantFailure ||
+			!strings.Contains(string(out), want) {
 			t.Errorf("drain --wait: %v, want %q:\n%s", err, want, out)
 		}
 	}
 	pg.Stop(pgtest.StopFast)
-	acceptance.SendAll(appliancetest.NewSubmissionLedger(), p.Target(), acceptance.MakeSubmissions("left-", 1, make([]int, 20), message.NumPriorities), 4)
+	acceptance.SendAll(appliancetest.NewSubmissionLedger(), p.Target(),
+		acceptance.MakeSubmissions("left-", 1, make([]int, 20), message.NumPriorities), 4)
 	runDrainCommand(true, "20 accepted messages remain in the WAL")
 	pg.Start()
 	p.Start()

@@ -28,10 +28,13 @@ func TestPlannedNodeReplacementLosesNothing(t *testing.T) {
 			}
 			before := ledger.Count("202")
 			acceptance.RunLoadDuring(ledger, n.Target(), 20, fmt.Sprintf("m%d-", machine), uint64(machine), func() {
-				appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool { return ledger.Count("202") > before+testenv.IterationCount(100, 300) })
+				appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool {
+					return ledger.Count("202") > before+testenv.IterationCount(100, 300)
+				})
 				must(t, "stop", n.Stop())
 			})
-			must(t, "compare the database with the accepted messages", ledger.CheckRows(appliancetest.PostgresRows(t, pg.URL())))
+			must(t, "compare the database with the accepted messages",
+				ledger.CheckRows(appliancetest.PostgresRows(t, pg.URL())))
 		}
 	})
 }
@@ -44,17 +47,23 @@ func TestDatabaseOfAnotherClusterIsUnusedUntilAdopted(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		ownerNode := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
-		scheduledID := ownerNode.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "send_at": time.Now().Add(time.Hour)})
+		scheduledID := ownerNode.MustSubmit(map[string]any{
+			"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "send_at": time.Now().Add(time.Hour),
+		})
 		ownerNode.WaitForStatus(scheduledID, "scheduled")
 		foreignNode := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
 		awaitOwnershipAlert := func(n *appliancetest.Node) {
 			t.Helper()
-			appliancetest.EventuallyWithSlowPolling(t, time.Minute, "an alert reports the ownership conflict and the command that resolves it", func() bool {
-				s, err := n.Admin.Status(t.Context())
-				return err == nil && s.Health == admin.StatusDegraded && slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
-					return a.Name == "messages_waiting" && strings.Contains(a.Summary, "belongs to another cluster") && strings.Contains(a.Summary, "forebay database adopt")
+			appliancetest.EventuallyWithSlowPolling(t, time.Minute,
+				"an alert reports the ownership conflict and the command that resolves it", func() bool {
+					s, err := n.Admin.Status(t.Context())
+					return err == nil && s.Health == admin.StatusDegraded &&
+						slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
+							return a.Name == "messages_waiting" &&
+								strings.Contains(a.Summary, "belongs to another cluster") &&
+								strings.Contains(a.Summary, "forebay database adopt")
+						})
 				})
-			})
 		}
 		awaitOwnershipAlert(foreignNode)
 		id := foreignNode.MustSubmit(map[string]any{"channel": "archive", "body": "kept"})

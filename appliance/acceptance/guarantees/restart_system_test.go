@@ -33,7 +33,9 @@ func TestSIGTERMLosesNothing(t *testing.T) {
 	ledger := appliancetest.NewSubmissionLedger()
 	awaitMoreAccepted := func() {
 		acceptedBefore := ledger.Count("202")
-		appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool { return ledger.Count("202") > acceptedBefore+100 })
+		appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool {
+			return ledger.Count("202") > acceptedBefore+100
+		})
 	}
 
 	acceptance.RunLoadDuring(ledger, p.Target(), 20, "once-", 1, func() {
@@ -57,7 +59,8 @@ func TestSIGTERMLosesNothing(t *testing.T) {
 	appliancetest.WaitUntilDrained(t, p.Admin())
 	acceptance.RunVerifyCommand(t, p)
 	stopGracefully(t, p)
-	must(t, "compare the store with the submitted messages", ledger.CheckRows(appliancetest.ReadEmbeddedStoreRows(t, dir)))
+	must(t, "compare the store with the submitted messages",
+		ledger.CheckRows(appliancetest.ReadEmbeddedStoreRows(t, dir)))
 	t.Log(ledger.Summary())
 }
 
@@ -70,14 +73,16 @@ func TestSecondNodeOnSameDataDirFailsToStart(t *testing.T) {
 	secondProcess := appliancetest.NewProcess(t, dir)
 	secondProcess.Spawn()
 	err := secondProcess.Wait()
-	if exitCode(err) != 1 || !strings.Contains(secondProcess.LogTail(), "another") && !strings.Contains(secondProcess.LogTail(), "in use") {
+	if exitCode(err) != 1 ||
+		!strings.Contains(secondProcess.LogTail(), "another") && !strings.Contains(secondProcess.LogTail(), "in use") {
 		t.Fatalf("the second node: %v\n%s", err, secondProcess.LogTail())
 	}
 	if strings.Count(secondProcess.LogTail(), "\n") > 3 {
 		t.Errorf("the error has too many lines:\n%s", secondProcess.LogTail())
 	}
 	ledger := appliancetest.NewSubmissionLedger()
-	if result := ledger.Submit(p.Target(), appliancetest.Submission{ClientRef: "after", Body: "still here", WaitSeconds: 10}); result.StatusCode != 201 {
+	if result := ledger.Submit(p.Target(),
+		appliancetest.Submission{ClientRef: "after", Body: "still here", WaitSeconds: 10}); result.StatusCode != 201 {
 		t.Fatalf("submit to the first node: got %+v, want 201", result)
 	}
 }
@@ -101,8 +106,9 @@ func TestRestartOnInheritedSocketDropsNoRequests(t *testing.T) {
 	start := func() (stop func() error) {
 		socket, err := net.FileListener(file)
 		must(t, "inherit the socket", err)
-		a, err := appliance.New(appliance.Options{Config: c, Version: "test", Listeners: map[string]net.Listener{"api": socket},
-			Logger: slog.New(slog.DiscardHandler)})
+		a, err := appliance.New(appliance.Options{Config: c, Version: "test",
+			Listeners: map[string]net.Listener{"api": socket},
+			Logger:    slog.New(slog.DiscardHandler)})
 		must(t, "start", err)
 		ctx, cancel := context.WithCancel(context.Background())
 		done := make(chan error, 1)
@@ -115,7 +121,9 @@ func TestRestartOnInheritedSocketDropsNoRequests(t *testing.T) {
 	ledger := appliancetest.NewSubmissionLedger()
 	awaitTraffic := func() {
 		acceptedBefore := ledger.Count("202")
-		appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool { return ledger.Count("202") > acceptedBefore+100 })
+		appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool {
+			return ledger.Count("202") > acceptedBefore+100
+		})
 	}
 	acceptance.RunLoadDuring(ledger, target, 16, "r-", testenv.Seed(t), func() {
 		for range 3 {
@@ -154,7 +162,8 @@ func TestSystemdWatchdogIsPingedOnlyWhileWALWorks(t *testing.T) {
 			}
 		}
 	}
-	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "NOTIFY_SOCKET="+addr.Name, "WATCHDOG_USEC="+fmt.Sprint(interval.Microseconds()))
+	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "NOTIFY_SOCKET="+addr.Name,
+		"WATCHDOG_USEC="+fmt.Sprint(interval.Microseconds()))
 	if !waitForPing(time.Minute) {
 		t.Fatal("the watchdog was never pinged")
 	}
@@ -183,12 +192,17 @@ func TestRestartBehindLoadBalancerDropsNoRequests(t *testing.T) {
 	})
 	var addressReplacements []string
 	for n := range uint16(3) {
-		addressReplacements = append(addressReplacements, proxytest.ReplaceHost(fmt.Sprint("10.0.0.", n+1), c.Nodes[n+1].URL, c.Nodes[n+1].OpsURL)...)
+		addressReplacements = append(addressReplacements,
+			proxytest.ReplaceHost(fmt.Sprint("10.0.0.", n+1), c.Nodes[n+1].URL, c.Nodes[n+1].OpsURL)...)
 	}
 	haproxyAddress, nginxAddress := freeport.Address(t), freeport.Address(t)
 	urls := []string{
-		proxytest.StartHAProxy(t, haproxyAddress, proxytest.ConfigFromManual(t, "deployment.md", "haproxy", append(addressReplacements, "bind :80", "bind "+haproxyAddress)...)),
-		proxytest.StartNginx(t, nginxAddress, proxytest.ConfigFromManual(t, "deployment.md", "nginx", append(addressReplacements, "listen 80", "listen "+nginxAddress)...)),
+		proxytest.StartHAProxy(t, haproxyAddress,
+			proxytest.ConfigFromManual(t, "deployment.md", "haproxy",
+				append(addressReplacements, "bind :80", "bind "+haproxyAddress)...)),
+		proxytest.StartNginx(t, nginxAddress,
+			proxytest.ConfigFromManual(t, "deployment.md", "nginx",
+				append(addressReplacements, "listen 80", "listen "+nginxAddress)...)),
 	}
 	ledger := appliancetest.NewSubmissionLedger()
 	restartUnderLoad := func() {
@@ -197,7 +211,9 @@ func TestRestartBehindLoadBalancerDropsNoRequests(t *testing.T) {
 		c.Start(leader)
 	}
 	for i, url := range urls {
-		target, innerAction := appliancetest.APITarget{URL: url, APIKey: c.APIKey, Client: appliancetest.NewRealTimeClient(t)}, restartUnderLoad
+		target, innerAction := appliancetest.APITarget{
+			URL: url, APIKey: c.APIKey, Client: appliancetest.NewRealTimeClient(t),
+		}, restartUnderLoad
 		restartUnderLoad = func() {
 			acceptance.RunLoadDuring(ledger, target, 8, fmt.Sprintf("p%d-", i), testenv.Seed(t), innerAction)
 		}

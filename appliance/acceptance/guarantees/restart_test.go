@@ -57,38 +57,41 @@ func TestIdleConnectionIsServedOrClosedDuringShutdown(t *testing.T) {
 // start.
 func TestProperty08_GracefulStopAtAnyMoment(t *testing.T) {
 	t.Parallel()
-	acceptance.SimulateWithEachStoreFixture(t, func(t *testing.T, w acceptance.StoreFixture, options ...appliancetest.Option) {
-		round := 0
-		n := appliancetest.Start(t, options...)
-		ledger := appliancetest.NewSubmissionLedger()
-		rapid.Check(sim.TB(t), func(rt *rapid.T) {
-			round++
-			connections := rapid.IntRange(1, 40).Draw(rt, "connections")
-			// The node must be stopped while requests are in flight. Requests take no virtual time,
-			// so they are in flight only at the instants when the clients send them. Those instants
-			// are the multiples of LoadSubmissionInterval.
-			delay := acceptance.LoadSubmissionInterval * time.Duration(rapid.IntRange(1, 6).Draw(rt, "pauses before the stop"))
-			var stopErr error
-			acceptance.RunLoadDuring(ledger, n.Target(), connections, fmt.Sprintf("s%d-", round), uint64(round), func() {
-				time.Sleep(delay)
-				stopErr = n.Stop()
+	acceptance.SimulateWithEachStoreFixture(t,
+		func(t *testing.T, w acceptance.StoreFixture, options ...appliancetest.Option) {
+			round := 0
+			n := appliancetest.Start(t, options...)
+			ledger := appliancetest.NewSubmissionLedger()
+			rapid.Check(sim.TB(t), func(rt *rapid.T) {
+				round++
+				connections := rapid.IntRange(1, 40).Draw(rt, "connections")
+				// The node must be stopped while requests are in flight. Requests take no virtual time,
+				// so they are in flight only at the instants when the clients send them. Those instants
+				// are the multiples of LoadSubmissionInterval.
+				delay := acceptance.LoadSubmissionInterval * time.Duration(rapid.IntRange(1, 6).Draw(rt,
+					"pauses before the stop"))
+				var stopErr error
+				acceptance.RunLoadDuring(ledger, n.Target(), connections, fmt.Sprintf("s%d-", round),
+					uint64(round), func() {
+						time.Sleep(delay)
+						stopErr = n.Stop()
+					})
+				if stopErr != nil {
+					rt.Fatalf("stop: %v", stopErr)
+				}
+				n = n.Restart()
+				if err := acceptance.CheckOutcomes(ledger, "202", "503 draining", "no response"); err != nil {
+					rt.Fatal(err)
+				}
+				if err := ledger.CheckMessageLookups(n.Target(), ledger.AckedRefsByID(), ""); err != nil {
+					rt.Fatal(err)
+				}
+				ledger.RetryUnknownOutcomes(n.Target())
 			})
-			if stopErr != nil {
-				rt.Fatalf("stop: %v", stopErr)
-			}
-			n = n.Restart()
-			if err := acceptance.CheckOutcomes(ledger, "202", "503 draining", "no response"); err != nil {
-				rt.Fatal(err)
-			}
-			if err := ledger.CheckMessageLookups(n.Target(), ledger.AckedRefsByID(), ""); err != nil {
-				rt.Fatal(err)
-			}
-			ledger.RetryUnknownOutcomes(n.Target())
+			appliancetest.WaitUntilDrained(t, n.Admin)
+			appliancetest.CheckNoMessagesMissing(t, n.Admin)
+			must(t, "stop", n.Stop())
+			must(t, "compare the store with the submitted messages", ledger.CheckRows(w.ReadRows(t, n.DataDir())))
+			t.Log(ledger.Summary())
 		})
-		appliancetest.WaitUntilDrained(t, n.Admin)
-		appliancetest.CheckNoMessagesMissing(t, n.Admin)
-		must(t, "stop", n.Stop())
-		must(t, "compare the store with the submitted messages", ledger.CheckRows(w.ReadRows(t, n.DataDir())))
-		t.Log(ledger.Summary())
-	})
 }

@@ -29,7 +29,9 @@ func TestWALReplicaSurvivesLossOfNode(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 				pg := pgtest.StartPostgres(t)
 				url := pg.URL()
-				c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(url), func(c *config.Config) { c.Buffer.Replicas = replicas })
+				c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(url), func(c *config.Config) {
+					c.Buffer.Replicas = replicas
+				})
 				lostNode := c.Nodes[1]
 				pg.Stop(pgtest.StopFast)
 				var ids []string
@@ -45,7 +47,8 @@ func TestWALReplicaSurvivesLossOfNode(t *testing.T) {
 				for _, id := range ids {
 					if wantSurvival {
 						c.Nodes[3].MustGet("/v1/messages/" + id)
-					} else if status, text := c.Nodes[3].Request(http.MethodGet, "/v1/messages/"+id, ""); status == http.StatusOK {
+					} else if status, text := c.Nodes[3].Request(http.MethodGet, "/v1/messages/"+id,
+						""); status == http.StatusOK {
 						t.Fatalf("an unreplicated message of the lost node was found: %s", text)
 					}
 				}
@@ -71,13 +74,16 @@ func TestWALReplicaSurvivesLossOfNode(t *testing.T) {
 						return !slices.ContainsFunc(rows, func(r appliancetest.Row) bool { return r.ID == id })
 					})
 				}
-				appliancetest.EventuallyWithSlowPolling(t, time.Minute, "the database has the lost node's messages", allStored)
+				appliancetest.EventuallyWithSlowPolling(t, time.Minute,
+					"the database has the lost node's messages", allStored)
 				c.Start(1)
 				ids = append(ids, c.Nodes[1].MustSubmit(map[string]any{"channel": "archive", "body": "b"}))
-				appliancetest.EventuallyWithSlowPolling(t, time.Minute, "the database has the new message, too", allStored)
+				appliancetest.EventuallyWithSlowPolling(t, time.Minute,
+					"the database has the new message, too", allStored)
 				idsBySeq := map[string]string{}
 				for _, r := range rows {
-					if otherID := idsBySeq[fmt.Sprint(r.Seq)]; otherID != "" && slices.Contains(ids, otherID) && slices.Contains(ids, r.ID) {
+					if otherID := idsBySeq[fmt.Sprint(r.Seq)]; otherID != "" && slices.Contains(ids, otherID) &&
+						slices.Contains(ids, r.ID) {
 						t.Errorf("sequence number %d is used by both %s and %s", r.Seq, otherID, r.ID)
 					}
 					idsBySeq[fmt.Sprint(r.Seq)] = r.ID

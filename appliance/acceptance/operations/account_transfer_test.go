@@ -53,7 +53,8 @@ func TestExampleExportsSurviveImport(t *testing.T) {
 			c.CheckKey(acceptance.ExampleAPIKey, 200)
 			c.CheckKey("fb_test_revokedkey22_"+strings.Repeat("a", 52), 401)
 			for _, text := range []string{"whsec_", "Bearer example", "example/events", "example-sms-token"} {
-				if found := acceptance.FindOnDisk(t, c.Node, text); len(found) > 0 || strings.Contains(fmt.Sprint(encrypted), text) {
+				if found := acceptance.FindOnDisk(t, c.Node, text); len(found) > 0 ||
+					strings.Contains(fmt.Sprint(encrypted), text) {
 					t.Errorf("%q is in clear text in the export or in %q", text, found)
 				}
 			}
@@ -138,7 +139,8 @@ func TestRepeatedImportAddsTheRestAndUndoesNothing(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		before := c.Export()
 		c.CheckRejected(example, "--recreate-deleted: shop-bob. (confirmation_required)")
-		c.CheckRejected(acceptance.ExampleExport(t, 1, "shop.example/callbacks", "other.example/"), "platform shop-* in callback_url")
+		c.CheckRejected(acceptance.ExampleExport(t, 1, "shop.example/callbacks", "other.example/"),
+			"platform shop-* in callback_url")
 		c.MustImport("?confirm=true", example, "cluster's providers", "cluster's revoked_at",
 			"ep_customer22222222 shop-ann not imported", "shop-bob not imported")
 		acceptance.CheckSameExport(t, before, c.Export())
@@ -233,7 +235,8 @@ func TestMovedAccountKeepsItsProviderSettings(t *testing.T) {
 
 		request := transfer.ExportRequest{Accounts: []string{"ann"}}
 		encrypted := first.Call("POST /account-exports", request)
-		if text := fmt.Sprint(encrypted); strings.Contains(text, "TOKEN-") || strings.Count(text, "token:fb_enc_") != 2 {
+		if text := fmt.Sprint(encrypted); strings.Contains(text, "TOKEN-") ||
+			strings.Count(text, "token:fb_enc_") != 2 {
 			t.Fatalf("got %s, want two encrypted tokens", text)
 		}
 		first.MustImport("", encrypted)
@@ -363,7 +366,9 @@ func TestPendingWebhooksWaitForTheImport(t *testing.T) {
 					pg.Start()
 					acceptance.AdoptDatabase(t, c.Node)
 				}
-				appliancetest.Eventually(t, time.Minute, "the event arrives", func() bool { return len(r.AcceptedBodies("/x")) == 1 })
+				appliancetest.Eventually(t, time.Minute, "the event arrives", func() bool {
+					return len(r.AcceptedBodies("/x")) == 1
+				})
 			})
 		})
 	}
@@ -374,7 +379,9 @@ func TestRebuiltNodeAppliesAccountSettingsToPendingEmail(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		options := fakes.SMTPOptions{NoTLS: true, NoAuth: true}
 		relay := fakes.NewSMTPServer(t, options, nil, nil)
-		c := acceptance.Cell{Node: appliancetest.Start(t, appliancetest.WithEmbeddedStore, acceptance.WithSMTPRelay(relay)), T: t}
+		c := acceptance.Cell{
+			Node: appliancetest.Start(t, appliancetest.WithEmbeddedStore, acceptance.WithSMTPRelay(relay)), T: t,
+		}
 		submitAs := func(name string) (id string) {
 			c.APIKey = appliancetest.EnsureAccount(t, c.Admin, name, "premium")
 			c.Call("PATCH /accounts/"+name, map[string]any{"allowed_from": []string{"email:a.org"}})
@@ -410,12 +417,14 @@ func TestRebuiltNodeAppliesAccountSettingsToPendingEmail(t *testing.T) {
 func TestImportEndsTheConflictsOfLostEndpoints(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := acceptance.StartCell(t, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
-		backup, example := filepath.Join(t.TempDir(), "backup.zip"), acceptance.ExampleExport(t, 1, `"outdated": true,`, "")
+		backup, example := filepath.Join(t.TempDir(), "backup.zip"),
+			acceptance.ExampleExport(t, 1, `"outdated": true,`, "")
 		c.BackUp(backup)
 		c.MustImport("", example)
 		time.Sleep(time.Second)
 		must(t, "stop", c.Stop())
-		_, err := recovery.Restore(t.Context(), c.StartupConfig(), recovery.RestoreOptions{Component: "raft", BackupFile: backup})
+		_, err := recovery.Restore(t.Context(), c.StartupConfig(),
+			recovery.RestoreOptions{Component: "raft", BackupFile: backup})
 		must(t, "restore", err)
 		c.Node = appliancetest.StartWithConfig(t, c.StartupConfig())
 		c.CheckConflictCount(2)
@@ -441,7 +450,8 @@ func TestImportThroughFollowerIsExportedWithoutQuorum(t *testing.T) {
 		time.Sleep(time.Minute)
 		got := acceptance.Cell{Node: nodes.Nodes[followers[1]], T: t}.Export()
 		if len(got.Accounts) != 501 || !got.MayBeStale || f.MayBeStale {
-			t.Errorf("got %d accounts; may be stale: %t, and with a quorum: %t", len(got.Accounts), got.MayBeStale, f.MayBeStale)
+			t.Errorf("got %d accounts; may be stale: %t, and with a quorum: %t",
+				len(got.Accounts), got.MayBeStale, f.MayBeStale)
 		}
 	})
 }

@@ -35,7 +35,8 @@ func TestHealthAgreesAcrossReadyzCLIAndPage(t *testing.T) {
 	n := c.Nodes[1]
 	file := filepath.Join(t.TempDir(), "forebay.yaml")
 	runningConfig := n.StartupConfig()
-	must(t, "write a configuration", os.WriteFile(file, fmt.Appendf(nil, "http: {admin_socket: %q}\n", runningConfig.AdminSocket()), 0o600))
+	must(t, "write a configuration",
+		os.WriteFile(file, fmt.Appendf(nil, "http: {admin_socket: %q}\n", runningConfig.AdminSocket()), 0o600))
 	p := acceptance.OpenPage(t, n.OpsURL)
 	wantHealth := func(situation, health, reason string) {
 		t.Helper()
@@ -55,7 +56,10 @@ func TestHealthAgreesAcrossReadyzCLIAndPage(t *testing.T) {
 			if r.Status != health || !strings.Contains(r.Reason, reason) {
 				return false
 			}
-			pageText, err := chromedp.Run(p.Ctx, chromedp.Evaluate[string](`["node-info", "health-title", "health-detail", "health-technical"].map((id) => document.getElementById(id).textContent).join(" ")`))
+			pageText, err := chromedp.Run(p.Ctx,
+				chromedp.Evaluate[string](
+					`["node-info", "health-title", "health-detail", `+
+						`"health-technical"].map((id) => document.getElementById(id).textContent).join(" ")`))
 			must(t, "read the page", err)
 			lastSeen = append(lastSeen, pageText)
 			// The status page uses the first part of r.Reason, before ", so ", for its title.
@@ -65,7 +69,8 @@ func TestHealthAgreesAcrossReadyzCLIAndPage(t *testing.T) {
 			// separate lines, so search for each part separately.
 			sentence, cause, _ := strings.Cut(strings.TrimSuffix(cmp.Or(detail, r.Reason), "."), ": ")
 			hasReason := strings.Contains(pageText, sentence) && strings.Contains(pageText, cause)
-			if !strings.Contains(pageText, ", "+health+" ") || !hasReason || (health == admin.StatusReady) != strings.Contains(pageText, "Forebay is healthy") {
+			if !strings.Contains(pageText, ", "+health+" ") || !hasReason ||
+				(health == admin.StatusReady) != strings.Contains(pageText, "Forebay is healthy") {
 				return false
 			}
 			output, err := exec.Command(appliancetest.BinaryPath(t), "--config", file, "status").CombinedOutput()

@@ -70,7 +70,8 @@ func reissueExpiringCertificate(t *testing.T, dir string, node uint16) {
 	pair.Leaf.NotAfter = time.Now().Add(time.Hour)
 	der, err := x509.CreateCertificate(rand.Reader, pair.Leaf, ca.Leaf, pair.Leaf.PublicKey, ca.PrivateKey)
 	must(t, "create a certificate", err)
-	must(t, "write the certificate", os.WriteFile(filepath.Join(dir, cert), pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600))
+	must(t, "write the certificate",
+		os.WriteFile(filepath.Join(dir, cert), pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600))
 }
 
 // TestAlertsFireOnCertExpiryConfigDriftAndQuorumLoss triggers three alerts in a three-node cluster:
@@ -86,7 +87,8 @@ func TestAlertsFireOnCertExpiryConfigDriftAndQuorumLoss(t *testing.T) {
 		c := appliancetest.NewCluster(t, 3, func(c *config.Config) {
 			cert, key := peernet.NodeCertFileNames(c.NodeID)
 			c.Alerts.WebhookURL = message.Secret(r.URL)
-			c.Cluster.CertFile, c.Cluster.KeyFile, c.Cluster.CAFile = filepath.Join(certs, cert), filepath.Join(certs, key), filepath.Join(certs, peernet.CAFile)
+			c.Cluster.CertFile, c.Cluster.KeyFile, c.Cluster.CAFile = filepath.Join(certs, cert),
+				filepath.Join(certs, key), filepath.Join(certs, peernet.CAFile)
 		})
 		_, err := peernet.GenerateCertificates(certs, certs, []uint16{1, 2, 3})
 		must(t, "generate certificates", err)
@@ -94,8 +96,11 @@ func TestAlertsFireOnCertExpiryConfigDriftAndQuorumLoss(t *testing.T) {
 		differentConfig := func(c *config.Config) {
 			c.RateLimiting.Window = account.Duration(30 * time.Second)
 			c.CircuitBreaker.FailureThreshold, c.CircuitBreaker.RecoveryTime = 9, 90*time.Second
-			c.RateLimiting.Plans = map[string]account.Plan{"development": c.RateLimiting.Plans["development"], "premium": c.RateLimiting.Plans["premium"],
-				"enterprise": c.RateLimiting.Plans["enterprise"], "basic": {RequestsPerMinute: 7, Burst: 7, MaxConcurrent: 7, HighestPriority: "critical", Mode: "enforce"}}
+			c.RateLimiting.Plans = map[string]account.Plan{"development": c.RateLimiting.Plans["development"],
+				"premium":    c.RateLimiting.Plans["premium"],
+				"enterprise": c.RateLimiting.Plans["enterprise"],
+				"basic": {RequestsPerMinute: 7, Burst: 7, MaxConcurrent: 7, HighestPriority: "critical",
+					Mode: "enforce"}}
 		}
 		c.Configure(3, differentConfig)
 		c.Start(1, 2, 3)
@@ -119,21 +124,23 @@ func TestAlertsFireOnCertExpiryConfigDriftAndQuorumLoss(t *testing.T) {
 func waitForConfigDrift(t *testing.T, c *appliancetest.Cluster) (inSyncNode, driftedNode *appliancetest.Node) {
 	t.Helper()
 	var driftedIDs, inSyncIDs []uint16
-	appliancetest.Eventually(t, time.Minute, "the cluster has adopted one configuration, and the nodes with the other report drift", func() bool {
-		driftedIDs, inSyncIDs = nil, nil
-		for n := range uint16(3) {
-			if acceptance.DriftedConfigKeys(t, c.Nodes[n+1]) != nil {
-				driftedIDs = append(driftedIDs, n+1)
-			} else {
-				inSyncIDs = append(inSyncIDs, n+1)
+	appliancetest.Eventually(t, time.Minute,
+		"the cluster has adopted one configuration, and the nodes with the other report drift", func() bool {
+			driftedIDs, inSyncIDs = nil, nil
+			for n := range uint16(3) {
+				if acceptance.DriftedConfigKeys(t, c.Nodes[n+1]) != nil {
+					driftedIDs = append(driftedIDs, n+1)
+				} else {
+					inSyncIDs = append(inSyncIDs, n+1)
+				}
 			}
-		}
-		// The cluster may adopt either node 3's configuration or that of the other nodes. In the
-		// first case, only node 3 matches the cluster's configuration ("in sync"). In the second
-		// case, only node 3 differs from it ("drifted").
-		return slices.Equal(driftedIDs, []uint16{3}) || slices.Equal(inSyncIDs, []uint16{3})
-	})
-	want := []string{"rate_limiting.window", "rate_limiting.plans.basic", "circuit_breaker.failure_threshold", "circuit_breaker.recovery_time"}
+			// The cluster may adopt either node 3's configuration or that of the other nodes. In the
+			// first case, only node 3 matches the cluster's configuration ("in sync"). In the second
+			// case, only node 3 differs from it ("drifted").
+			return slices.Equal(driftedIDs, []uint16{3}) || slices.Equal(inSyncIDs, []uint16{3})
+		})
+	want := []string{"rate_limiting.window", "rate_limiting.plans.basic", "circuit_breaker.failure_threshold",
+		"circuit_breaker.recovery_time"}
 	if diff := gocmp.Diff(want, acceptance.DriftedConfigKeys(t, c.Nodes[driftedIDs[0]])); diff != "" {
 		t.Errorf("drift (-want +got):\n%s", diff)
 	}
@@ -150,7 +157,9 @@ func waitForConfigDrift(t *testing.T, c *appliancetest.Cluster) (inSyncNode, dri
 // checkQuorumLossAlerts stops all nodes except survivor, one by one. First the alert
 // cluster_degraded must fire, and then the alert raft_no_leader. The stopped nodes are then
 // restarted with the survivor's settings, and both alerts must resolve.
-func checkQuorumLossAlerts(t *testing.T, c *appliancetest.Cluster, survivor *appliancetest.Node, r *acceptance.AlertReceiver) {
+func checkQuorumLossAlerts(
+	t *testing.T, c *appliancetest.Cluster, survivor *appliancetest.Node, r *acceptance.AlertReceiver,
+) {
 	t.Helper()
 	var stoppedNodeIDs []uint16
 	for n := range uint16(3) {
@@ -165,7 +174,8 @@ func checkQuorumLossAlerts(t *testing.T, c *appliancetest.Cluster, survivor *app
 	// Give the stopped nodes the surviving node's rate limit and circuit breaker settings.
 	for _, n := range stoppedNodeIDs {
 		c.Configure(n, func(c *config.Config) {
-			c.RateLimiting, c.CircuitBreaker = survivor.StartupConfig().RateLimiting, survivor.StartupConfig().CircuitBreaker
+			c.RateLimiting, c.CircuitBreaker = survivor.StartupConfig().RateLimiting,
+				survivor.StartupConfig().CircuitBreaker
 		})
 	}
 	c.Start(stoppedNodeIDs...)
@@ -205,7 +215,9 @@ channels:
 		whatsAppID := n.MustSubmit(map[string]any{"channel": "whatsapp", "to": "+4915112345678", "body": "text"})
 		webhookID := n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://" + host + "/down", "body": "x"})
 		awaitAlertFiring(t, n.Admin, r, "channel_stopped")
-		appliancetest.Eventually(t, time.Minute, "the host's breaker opens", func() bool { return acceptance.MustBreakerStatus(t, n, "webhook:"+host).State == "open" })
+		appliancetest.Eventually(t, time.Minute, "the host's breaker opens", func() bool {
+			return acceptance.MustBreakerStatus(t, n, "webhook:"+host).State == "open"
+		})
 		s, err := n.Admin.Status(t.Context())
 		if err != nil || len(s.Alerts) != 1 || s.Alerts[0].Subject != "whatsapp" {
 			t.Errorf("got the alerts %+v and %v, want only that for whatsapp", s.Alerts, err)
@@ -232,7 +244,8 @@ func TestConfigAndMemoryProblemsRaiseAlerts(t *testing.T) {
 		text := fmt.Sprintf("alerts: {webhook_url: %q}\n", r.URL)
 		// The test assumes that this process uses between 16 MiB and 7 GiB of memory. Its usage
 		// then exceeds the "high" level of lowThresholds, but no level of highThresholds.
-		const highThresholds, lowThresholds = "memory: {limit: 8GiB, elevated: 0.9, high: 0.95, critical: 0.99}\n", "memory: {limit: 8GiB, elevated: 0.001, high: 0.002, critical: 0.99}\n"
+		const highThresholds, lowThresholds = "memory: {limit: 8GiB, elevated: 0.9, high: 0.95, critical: 0.99}\n",
+			"memory: {limit: 8GiB, elevated: 0.001, high: 0.002, critical: 0.99}\n"
 		f := appliancetest.NewConfigFile(t, text+highThresholds)
 		n := appliancetest.StartFromFile(t, f, nil)
 		wantNotFiring(t, n.Admin, "config_drift", "memory")
@@ -260,7 +273,9 @@ func TestConfigAndMemoryProblemsRaiseAlerts(t *testing.T) {
 func TestAlertFiresUntilMissingMessageIsRestored(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, r := pgtest.StartPostgres(t), acceptance.NewAlertReceiver(t)
-		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) { c.Alerts.WebhookURL = message.Secret(r.URL) })
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
+			c.Alerts.WebhookURL = message.Secret(r.URL)
+		})
 		for range 3 {
 			n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30")
 		}

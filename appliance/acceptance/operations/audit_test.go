@@ -47,7 +47,8 @@ func storedObjects(t *testing.T, n *appliancetest.Node) map[string]map[string]an
 
 func auditEntries(t *testing.T, n *appliancetest.Node, query string) []map[string]any {
 	t.Helper()
-	list, err := admin.Call[admin.ListResponse[map[string]any]](t.Context(), n.Admin.Client, "GET /audit-log?"+query, nil)
+	list, err := admin.Call[admin.ListResponse[map[string]any]](t.Context(), n.Admin.Client,
+		"GET /audit-log?"+query, nil)
 	must(t, "read the audit log", err)
 	return list.Data
 }
@@ -71,7 +72,8 @@ func TestEveryChangeAndSecretReadNamesItsCredential(t *testing.T) {
 		must(t, "assign a provider", err)
 		key, err := n.Admin.CreateKey(t.Context(), "acme", cluster.CreateKeyRequest{})
 		must(t, "create a key", err)
-		platformKey, err := admin.Call[cluster.CreateKeyResponse](t.Context(), n.Admin.Client, "POST /keys", cluster.CreateKeyRequest{IsPlatformKey: true})
+		platformKey, err := admin.Call[cluster.CreateKeyResponse](t.Context(), n.Admin.Client, "POST /keys",
+			cluster.CreateKeyRequest{IsPlatformKey: true})
 		must(t, "create a platform key", err)
 		_, err = admin.Call[any](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "anna"})
 		must(t, "create a token", err)
@@ -79,7 +81,8 @@ func TestEveryChangeAndSecretReadNamesItsCredential(t *testing.T) {
 
 		check := func(actor, method, path, body string, header ...string) (status int) {
 			time.Sleep(time.Second) // so that a change gives updated_at a new value
-			before, entriesBefore := storedObjects(t, n), len(auditEntries(t, n, "account=acme"))+len(auditEntries(t, n, "account=new"))
+			before, entriesBefore := storedObjects(t, n),
+				len(auditEntries(t, n, "account=acme"))+len(auditEntries(t, n, "account=new"))
 			status, text := n.Request(method, path, body, header...)
 			after := storedObjects(t, n)
 			entries := slices.Concat(auditEntries(t, n, "account=new"), auditEntries(t, n, "account=acme"))
@@ -93,12 +96,14 @@ func TestEveryChangeAndSecretReadNamesItsCredential(t *testing.T) {
 			if wantKind != "" {
 				auditedCount++
 				if len(entries) != entriesBefore+1 || entries[0]["actor"] != actor || entries[0]["kind"] != wantKind {
-					t.Errorf("%s %s by %s: want one entry of kind %s, got %v", method, path, actor, wantKind, entries[:len(entries)-entriesBefore])
+					t.Errorf("%s %s by %s: want one entry of kind %s, got %v",
+						method, path, actor, wantKind, entries[:len(entries)-entriesBefore])
 				}
 			}
 			for name, object := range after {
 				isNew, isUpdated := before[name] == nil, object["updated_at"] != before[name]["updated_at"]
-				if object["created_by"] == nil || isNew && object["created_by"] != actor || isUpdated && object["updated_by"] != actor {
+				if object["created_by"] == nil || isNew && object["created_by"] != actor ||
+					isUpdated && object["updated_by"] != actor {
 					t.Errorf("after %s %s by %s, %s does not name its author: %v", method, path, actor, name, object)
 				}
 			}
@@ -118,7 +123,8 @@ func TestEveryChangeAndSecretReadNamesItsCredential(t *testing.T) {
 				"key:" + platformKey.ID: {"Authorization", "Bearer " + platformKey.Secret, "Forebay-Account", "acme"},
 			} {
 				// Each credential works on an endpoint of its own.
-				_, text := n.Request("POST", "/v1/endpoints", fmt.Sprintf(`{"url":"https://93.184.216.34/hush/%d"}`, i), header...)
+				_, text := n.Request("POST", "/v1/endpoints",
+					fmt.Sprintf(`{"url":"https://93.184.216.34/hush/%d"}`, i), header...)
 				var e httpapi.EndpointView
 				must(t, "create an endpoint: "+text, json.Unmarshal([]byte(text), &e))
 				body := ""
@@ -134,10 +140,13 @@ func TestEveryChangeAndSecretReadNamesItsCredential(t *testing.T) {
 					time.Sleep(time.Minute) // the response had a secret
 					body = map[string]string{"PUT": acceptance.TenantSettings("sms", "2")}[route.Method]
 				}
-				status := check(actor, route.Method, regexp.MustCompile(`\{\w+\}`).ReplaceAllString(path, e.ID), body, header...)
-				isMessageTraffic := regexp.MustCompile(`/(messages|suppressions|resend|deliveries)`).MatchString(route.Path)
+				status := check(actor, route.Method, regexp.MustCompile(`\{\w+\}`).ReplaceAllString(path, e.ID),
+					body, header...)
+				isMessageTraffic := regexp.MustCompile(`/(messages|suppressions|resend|deliveries)`).
+					MatchString(route.Path)
 				if status >= 300 && actor == "key:"+key.ID && !isMessageTraffic {
-					t.Errorf("%s %s: got status %d; give this test a valid request for the route", route.Method, route.Path, status)
+					t.Errorf("%s %s: got status %d; give this test a valid request for the route",
+						route.Method, route.Path, status)
 				}
 				endpoints, err := n.Admin.Endpoints(t.Context(), "acme")
 				must(t, "list the endpoints", err)
@@ -146,8 +155,10 @@ func TestEveryChangeAndSecretReadNamesItsCredential(t *testing.T) {
 				}
 			}
 		}
-		check("key:"+platformKey.ID, "GET", "/v1/limits", "", "Authorization", "Bearer "+platformKey.Secret, "Forebay-Account", "new", "Forebay-Plan", "basic")
-		if log := fmt.Sprint(auditEntries(t, n, "")); auditedCount < 20 || strings.Contains(log, "hush") || secretPattern.MatchString(log) {
+		check("key:"+platformKey.ID, "GET", "/v1/limits", "", "Authorization", "Bearer "+platformKey.Secret,
+			"Forebay-Account", "new", "Forebay-Plan", "basic")
+		if log := fmt.Sprint(auditEntries(t, n, "")); auditedCount < 20 || strings.Contains(log, "hush") ||
+			secretPattern.MatchString(log) {
 			t.Errorf("%d requests needed an entry, and the audit log has: %s", auditedCount, log)
 		}
 	})
@@ -156,7 +167,9 @@ func TestEveryChangeAndSecretReadNamesItsCredential(t *testing.T) {
 func TestRevokingKeyListsEveryEndpointItTouched(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		for route, request := range map[string]cluster.CreateKeyRequest{"POST /accounts/acme/keys": {}, "POST /keys": {IsPlatformKey: true}} {
+		for route, request := range map[string]cluster.CreateKeyRequest{
+			"POST /accounts/acme/keys": {}, "POST /keys": {IsPlatformKey: true},
+		} {
 			leaked, err := admin.Call[cluster.CreateKeyResponse](t.Context(), n.Admin.Client, route, request)
 			must(t, "create a key", err)
 			header := []string{"Authorization", "Bearer " + leaked.Secret}
@@ -165,25 +178,31 @@ func TestRevokingKeyListsEveryEndpointItTouched(t *testing.T) {
 			}
 			create := func(name string, header ...string) string {
 				time.Sleep(time.Second)
-				_, text := n.Request("POST", "/v1/endpoints", `{"url":"https://`+name+`.example.org/`+leaked.ID+`"}`, header...)
+				_, text := n.Request("POST", "/v1/endpoints",
+					`{"url":"https://`+name+`.example.org/`+leaked.ID+`"}`, header...)
 				var e httpapi.EndpointView
 				must(t, "create an endpoint: "+text, json.Unmarshal([]byte(text), &e))
 				return e.ID
 			}
 			create("untouched")
-			want := []string{create("created", header...), create("linked", "Authorization", "Bearer "+createPortalKey(t, n, header...)), create("changed")}
+			want := []string{
+				create("created", header...),
+				create("linked", "Authorization", "Bearer "+createPortalKey(t, n, header...)), create("changed"),
+			}
 			n.Request("PATCH", "/v1/endpoints/"+want[2], `{"types":["a"]}`, header...)
 			for _, id := range want {
 				_, err := admin.Call[any](t.Context(), n.Admin.Client, "POST /endpoints/"+id+"/enable", nil)
 				must(t, "change the endpoint as an operator", err)
 			}
-			response, err := admin.Call[cluster.RevokeKeyResponse](t.Context(), n.Admin.Client, "DELETE /keys/"+leaked.ID, nil)
+			response, err := admin.Call[cluster.RevokeKeyResponse](t.Context(), n.Admin.Client,
+				"DELETE /keys/"+leaked.ID, nil)
 			must(t, "revoke the key", err)
 			var got []string
 			for _, e := range response.Endpoints {
 				got = append(got, e.ID)
 			}
-			if !slices.Equal(got, want) || response.CreatedBy == "" || response.Endpoints[0].UpdatedBy != response.CreatedBy {
+			if !slices.Equal(got, want) || response.CreatedBy == "" ||
+				response.Endpoints[0].UpdatedBy != response.CreatedBy {
 				t.Errorf("%s: got %+v, want the endpoints %q", route, response, want)
 			}
 		}
@@ -195,16 +214,19 @@ func TestSecretURLsAreShownOnlyToAdminsAndAudited(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		id, _ := n.AddEndpoint("https://example.org/SECRETPATH")
-		_, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{CallbackURL: new("https://example.org/?SECRETPATH")})
+		_, err := n.Admin.PatchAccount(t.Context(), "acme",
+			account.FieldChanges{CallbackURL: new("https://example.org/?SECRETPATH")})
 		must(t, "set the callback URL", err)
 		routes := []string{"POST /endpoints/" + id + "/enable"}
 		for _, op := range appliance.Operations() {
 			if strings.HasPrefix(op.Route, "GET ") && op.Route != "GET /backup" {
-				routes = append(routes, strings.NewReplacer(":account", "acme", ":endpoint", id).Replace(op.Route)+"?account=acme")
+				routes = append(routes,
+					strings.NewReplacer(":account", "acme", ":endpoint", id).Replace(op.Route)+"?account=acme")
 			}
 		}
 		for _, role := range []string{admin.RoleViewer, admin.RoleOperator, admin.RoleBilling, admin.RoleAdmin} {
-			token, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: role, Role: role})
+			token, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens",
+				account.Operator{Name: role, Role: role})
 			must(t, "create a token", err)
 			client, err := admin.NewClient(n.OpsURL, token.Secret)
 			must(t, "create a client", err)
@@ -234,8 +256,10 @@ func TestAuditLogFilterNeedsKeyID(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		for _, key := range []string{"admin", n.APIKey} {
-			_, err := admin.Call[admin.ListResponse[map[string]any]](t.Context(), n.Admin.Client, "GET /audit-log?key="+key, nil)
-			if err == nil || !strings.Contains(err.Error(), "ID of an API key") || strings.Contains(err.Error(), n.APIKey) {
+			_, err := admin.Call[admin.ListResponse[map[string]any]](t.Context(), n.Admin.Client,
+				"GET /audit-log?key="+key, nil)
+			if err == nil || !strings.Contains(err.Error(), "ID of an API key") ||
+				strings.Contains(err.Error(), n.APIKey) {
 				t.Errorf("got error %v, want one that asks for a key ID", err)
 			}
 		}

@@ -38,14 +38,15 @@ func TestDeliveryContinuesWhenAuxiliaryComponentsFail(t *testing.T) {
 		must(t, "close the listener", opsListener.Close())
 		file.Write("not: [yaml")
 		n.ReloadConfig()
-		appliancetest.EventuallyWithSlowPolling(t, 2*time.Minute, "the node has encountered all three faults", func() bool {
-			s, err := n.Admin.Status(t.Context())
-			isAlertFiring := func(name string) bool {
-				return slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool { return a.Name == name })
-			}
-			bothFiring := isAlertFiring("component_unavailable") && isAlertFiring("config_drift")
-			return err == nil && bothFiring && alertReceived.Load()
-		})
+		appliancetest.EventuallyWithSlowPolling(t, 2*time.Minute, "the node has encountered all three faults",
+			func() bool {
+				s, err := n.Admin.Status(t.Context())
+				isAlertFiring := func(name string) bool {
+					return slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool { return a.Name == name })
+				}
+				bothFiring := isAlertFiring("component_unavailable") && isAlertFiring("config_drift")
+				return err == nil && bothFiring && alertReceived.Load()
+			})
 
 		receiver := appliancetest.NewWebhookReceiver(t)
 		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": receiver.URL + "/in", "body": "b"})

@@ -26,10 +26,12 @@ func TestRestoredWALContinuesAfterLastStoredSequenceNumber(t *testing.T) {
 	urlFile := filepath.Join(t.TempDir(), "database_url")
 	must(t, "write the database URL", os.WriteFile(urlFile, []byte(pg.URL()+"\n"), 0o600))
 	dir := filepath.Join(t.TempDir(), "data")
-	p := appliancetest.StartProcess(t, dir, "FOREBAY_DATABASE_URL_FILE="+urlFile, "FOREBAY_DATABASE_MIN_POOL_SIZE=1", "FOREBAY_DATABASE_MAX_POOL_SIZE=8")
+	p := appliancetest.StartProcess(t, dir, "FOREBAY_DATABASE_URL_FILE="+urlFile, "FOREBAY_DATABASE_MIN_POOL_SIZE=1",
+		"FOREBAY_DATABASE_MAX_POOL_SIZE=8")
 	submitMessages := func(prefix string) {
 		l := appliancetest.NewSubmissionLedger()
-		acceptance.SendAll(l, p.Target(), acceptance.MakeSubmissions(prefix, 1, make([]int, 50), message.NumPriorities), 4)
+		acceptance.SendAll(l, p.Target(),
+			acceptance.MakeSubmissions(prefix, 1, make([]int, 50), message.NumPriorities), 4)
 		a := p.Admin()
 		defer a.Close()
 		appliancetest.WaitUntilDrained(t, a)
@@ -45,7 +47,8 @@ func TestRestoredWALContinuesAfterLastStoredSequenceNumber(t *testing.T) {
 
 	movedURLFile := urlFile + ".away"
 	must(t, "move the URL file away", os.Rename(urlFile, movedURLFile))
-	if out, err := p.Command("restore", backup).CombinedOutput(); err == nil || !strings.Contains(string(out), "database.url_file") {
+	if out, err := p.Command("restore", backup).CombinedOutput(); err == nil ||
+		!strings.Contains(string(out), "database.url_file") {
 		t.Errorf("restore without the database URL: got %v, want an error that names the setting\n%s", err, out)
 	}
 	if _, err := os.Stat(filepath.Join(dir, "wal")); err == nil {

@@ -37,69 +37,83 @@ import (
 //     backup.
 func TestBackupUnderLoadKeepsAcceptedMessages(t *testing.T) {
 	t.Parallel()
-	acceptance.SimulateWithEachStoreFixture(t, func(t *testing.T, w acceptance.StoreFixture, options ...appliancetest.Option) {
-		messages := testenv.IterationCount(60, 300)
-		originalNode := appliancetest.Start(t, options...)
-		ledgerBeforeBackup, ledgerDuringBackup := appliancetest.NewSubmissionLedger(), appliancetest.NewSubmissionLedger()
-		acceptance.SendAll(ledgerBeforeBackup, originalNode.Target(), acceptance.MakeSubmissions("stored-", 1, slices.Repeat([]int{700}, messages), message.NumPriorities), 8)
-		appliancetest.WaitUntilDrained(t, originalNode.Admin)
-		if w.PG != nil {
-			synctest.Wait()
-			w.PG.Pause() // pause the database, so that the next messages stay in the WAL
-		}
-		acceptance.SendAll(ledgerBeforeBackup, originalNode.Target(), acceptance.MakeSubmissions("waiting-", 2, slices.Repeat([]int{700}, messages), message.NumPriorities), 8)
-		file := filepath.Join(t.TempDir(), "backup.zip")
-		acceptance.RunLoadDuring(ledgerDuringBackup, originalNode.Target(), 4, "during-", 3, func() {
-			appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool { return ledgerDuringBackup.Count("202") > 50 })
-			originalNode.BackUp(file)
-		})
-		if w.PG != nil {
-			w.PG.Resume()
-		}
-		key := originalNode.APIKey
-		// The node was left running for a while after the backup, as a production node would be.
-		// Stop it now.
-		must(t, "stop", originalNode.Stop())
+	acceptance.SimulateWithEachStoreFixture(t,
+		func(t *testing.T, w acceptance.StoreFixture, options ...appliancetest.Option) {
+			messages := testenv.IterationCount(60, 300)
+			originalNode := appliancetest.Start(t, options...)
+			ledgerBeforeBackup, ledgerDuringBackup := appliancetest.NewSubmissionLedger(),
+				appliancetest.NewSubmissionLedger()
+			acceptance.SendAll(ledgerBeforeBackup, originalNode.Target(),
+				acceptance.MakeSubmissions("stored-", 1, slices.Repeat([]int{700}, messages), message.NumPriorities), 8)
+			appliancetest.WaitUntilDrained(t, originalNode.Admin)
+			if w.PG != nil {
+				synctest.Wait()
+				w.PG.Pause() // pause the database, so that the next messages stay in the WAL
+			}
+			acceptance.SendAll(ledgerBeforeBackup, originalNode.Target(),
+				acceptance.MakeSubmissions("waiting-", 2, slices.Repeat([]int{700}, messages), message.NumPriorities),
+				8)
+			file := filepath.Join(t.TempDir(), "backup.zip")
+			acceptance.RunLoadDuring(ledgerDuringBackup, originalNode.Target(), 4, "during-", 3, func() {
+				appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool {
+					return ledgerDuringBackup.Count("202") > 50
+				})
+				originalNode.BackUp(file)
+			})
+			if w.PG != nil {
+				w.PG.Resume()
+			}
+			key := originalNode.APIKey
+			// The node was left running for a while after the backup, as a production node would be.
+			// Stop it now.
+			must(t, "stop", originalNode.Stop())
 
-		c := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
-		for _, o := range options {
-			o(&c)
-		}
-		// Restore connects to the database over the real network, so it must run on real time.
-		sim.RunOnRealTime(t, func() {
-			_, err := recovery.Restore(context.Background(), c, recovery.RestoreOptions{BackupFile: file})
-			must(t, "restore", err)
+			c := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
+			for _, o := range options {
+				o(&c)
+			}
+			// Restore connects to the database over the real network, so it must run on real time.
+			sim.RunOnRealTime(t, func() {
+				_, err := recovery.Restore(context.Background(), c, recovery.RestoreOptions{BackupFile: file})
+				must(t, "restore", err)
+			})
+			restoredNode := appliancetest.StartWithConfig(t, c)
+			oldKeyTarget := restoredNode.Target()
+			oldKeyTarget.APIKey = key
+			must(t, "look up with the old key",
+				ledgerBeforeBackup.CheckMessageLookups(oldKeyTarget, ledgerBeforeBackup.AckedRefsByID(), ""))
+			appliancetest.WaitUntilDrained(t, restoredNode.Admin)
+			must(t, "look up all messages after the drain",
+				ledgerBeforeBackup.CheckMessageLookups(oldKeyTarget, ledgerBeforeBackup.AckedRefsByID(), "stored"))
+			laterLedger := appliancetest.NewSubmissionLedger()
+			acceptance.SendAll(laterLedger, oldKeyTarget,
+				acceptance.MakeSubmissions("after-", 4, slices.Repeat([]int{700}, messages/3), message.NumPriorities),
+				8)
+			appliancetest.WaitUntilDrained(t, restoredNode.Admin)
+			appliancetest.CheckNoMessagesMissing(t, restoredNode.Admin)
+			must(t, "stop", restoredNode.Stop())
+			rows := w.ReadRows(t, c.DataDir)
+			must(t, "compare messages accepted before the backup",
+				ledgerBeforeBackup.CheckRows(rowsWithPrefix(rows, "stored-", "waiting-")))
+			must(t, "compare messages accepted after the restore",
+				laterLedger.CheckRows(rowsWithPrefix(rows, "after-")))
+			refsBySeq := map[uint64]string{}
+			for _, row := range rows {
+				if otherRef := refsBySeq[row.Seq]; otherRef != "" {
+					t.Fatalf("sequence number %d is used by both %s and %s", row.Seq, otherRef, row.ClientRef)
+				}
+				refsBySeq[row.Seq] = row.ClientRef
+			}
+			refs := map[string]bool{}
+			for _, row := range rowsWithPrefix(rows, "during-") {
+				if refs[row.ClientRef] {
+					t.Errorf("%s is stored twice", row.ClientRef)
+				}
+				refs[row.ClientRef] = true
+			}
+			t.Logf("%d of the %d messages accepted during the backup are stored",
+				len(refs), ledgerDuringBackup.Count("202"))
 		})
-		restoredNode := appliancetest.StartWithConfig(t, c)
-		oldKeyTarget := restoredNode.Target()
-		oldKeyTarget.APIKey = key
-		must(t, "look up with the old key", ledgerBeforeBackup.CheckMessageLookups(oldKeyTarget, ledgerBeforeBackup.AckedRefsByID(), ""))
-		appliancetest.WaitUntilDrained(t, restoredNode.Admin)
-		must(t, "look up all messages after the drain", ledgerBeforeBackup.CheckMessageLookups(oldKeyTarget, ledgerBeforeBackup.AckedRefsByID(), "stored"))
-		laterLedger := appliancetest.NewSubmissionLedger()
-		acceptance.SendAll(laterLedger, oldKeyTarget, acceptance.MakeSubmissions("after-", 4, slices.Repeat([]int{700}, messages/3), message.NumPriorities), 8)
-		appliancetest.WaitUntilDrained(t, restoredNode.Admin)
-		appliancetest.CheckNoMessagesMissing(t, restoredNode.Admin)
-		must(t, "stop", restoredNode.Stop())
-		rows := w.ReadRows(t, c.DataDir)
-		must(t, "compare messages accepted before the backup", ledgerBeforeBackup.CheckRows(rowsWithPrefix(rows, "stored-", "waiting-")))
-		must(t, "compare messages accepted after the restore", laterLedger.CheckRows(rowsWithPrefix(rows, "after-")))
-		refsBySeq := map[uint64]string{}
-		for _, row := range rows {
-			if otherRef := refsBySeq[row.Seq]; otherRef != "" {
-				t.Fatalf("sequence number %d is used by both %s and %s", row.Seq, otherRef, row.ClientRef)
-			}
-			refsBySeq[row.Seq] = row.ClientRef
-		}
-		refs := map[string]bool{}
-		for _, row := range rowsWithPrefix(rows, "during-") {
-			if refs[row.ClientRef] {
-				t.Errorf("%s is stored twice", row.ClientRef)
-			}
-			refs[row.ClientRef] = true
-		}
-		t.Logf("%d of the %d messages accepted during the backup are stored", len(refs), ledgerDuringBackup.Count("202"))
-	})
 }
 
 // rowsWithPrefix returns the rows whose client_ref starts with one of the prefixes.
@@ -123,7 +137,8 @@ func TestRestoreMovesExistingDataAside(t *testing.T) {
 		n.BackUp(file)
 		postBackupID := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 		n.WaitForStatus(postBackupID, "stored")
-		if _, err := recovery.Restore(t.Context(), appliancetest.DefaultConfig(n.DataDir()), recovery.RestoreOptions{BackupFile: file}); !errors.Is(err, badgerfile.ErrInUse) {
+		if _, err := recovery.Restore(t.Context(), appliancetest.DefaultConfig(n.DataDir()),
+			recovery.RestoreOptions{BackupFile: file}); !errors.Is(err, badgerfile.ErrInUse) {
 			t.Errorf("restore while the node is running: got %v, want ErrInUse", err)
 		}
 		must(t, "stop", n.Stop())
@@ -146,7 +161,8 @@ func TestRestoreMovesExistingDataAside(t *testing.T) {
 		must(t, "list the old data", err)
 		for _, entry := range oldEntries {
 			must(t, "delete the restored data", os.RemoveAll(filepath.Join(n.DataDir(), entry.Name())))
-			must(t, "move the old data back", os.Rename(filepath.Join(result.OldDataMovedTo, entry.Name()), filepath.Join(n.DataDir(), entry.Name())))
+			must(t, "move the old data back",
+				os.Rename(filepath.Join(result.OldDataMovedTo, entry.Name()), filepath.Join(n.DataDir(), entry.Name())))
 		}
 		wantMessages(messageID, postBackupID)
 	})
@@ -172,7 +188,8 @@ func TestClusterRestoreKeepsChangesStillPresentOnAnyNode(t *testing.T) {
 			must(t, "restore", err)
 		}
 		createAccount := func(n uint16, id string) {
-			_, err := nodes.Nodes[n].Admin.CreateAccount(t.Context(), cluster.CreateAccountRequest{ID: id, Plan: "development"})
+			_, err := nodes.Nodes[n].Admin.CreateAccount(t.Context(),
+				cluster.CreateAccountRequest{ID: id, Plan: "development"})
 			must(t, "create an account", err)
 		}
 		nodes.Nodes[2].BackUp(backupPath(2))
@@ -221,7 +238,10 @@ func TestRestoreRejectsInvalidBackups(t *testing.T) {
 		must(t, "stop", n.Stop())
 		otherNodeConfig := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
 		otherNodeConfig.NodeID++
-		if _, err := recovery.Restore(context.Background(), otherNodeConfig, recovery.RestoreOptions{BackupFile: file}); err == nil || !strings.Contains(err.Error(), "the backup is from node 1, but the configuration says node 2") {
+		if _, err := recovery.Restore(context.Background(), otherNodeConfig, recovery.RestoreOptions{
+			BackupFile: file,
+		}); err == nil ||
+			!strings.Contains(err.Error(), "the backup is from node 1, but the configuration says node 2") {
 			t.Errorf("restore as another node: got %v, want an error that names both nodes", err)
 		}
 		if _, err := os.Stat(otherNodeConfig.DataDir); !errors.Is(err, fs.ErrNotExist) {
@@ -231,10 +251,13 @@ func TestRestoreRejectsInvalidBackups(t *testing.T) {
 		must(t, "read the backup", err)
 		corruptBackup := slices.Clone(intactBackup)
 		corruptBackup[len(corruptBackup)/2] ^= 4
-		for name, content := range map[string][]byte{"empty": nil, "truncated": intactBackup[:len(intactBackup)/2], "a flipped bit": corruptBackup} {
+		for name, content := range map[string][]byte{
+			"empty": nil, "truncated": intactBackup[:len(intactBackup)/2], "a flipped bit": corruptBackup,
+		} {
 			must(t, "write", os.WriteFile(file, content, 0o600))
 			c := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
-			if _, err := recovery.Restore(context.Background(), c, recovery.RestoreOptions{BackupFile: file}); err == nil {
+			if _, err := recovery.Restore(context.Background(), c,
+				recovery.RestoreOptions{BackupFile: file}); err == nil {
 				t.Errorf("%s: no error", name)
 			}
 			if entries, _ := os.ReadDir(c.DataDir); len(entries) > 0 {
@@ -274,9 +297,13 @@ func TestRestoredStorePausesDelivery(t *testing.T) {
 		ids = append(ids, send())
 		n = n.Restart()
 		ids = append(ids, send())
-		appliancetest.Eventually(t, time.Minute, "the alert delivery_paused fires", func() bool { return acceptance.IsAlertFiring(n.Admin, "delivery_paused") })
+		appliancetest.Eventually(t, time.Minute, "the alert delivery_paused fires", func() bool {
+			return acceptance.IsAlertFiring(n.Admin, "delivery_paused")
+		})
 		for _, id := range ids {
-			appliancetest.Eventually(t, time.Minute, id+" is paused", func() bool { return n.GetMessage(id).HoldReason == "channel_stopped" })
+			appliancetest.Eventually(t, time.Minute, id+" is paused", func() bool {
+				return n.GetMessage(id).HoldReason == "channel_stopped"
+			})
 		}
 		if deliveries := r.AcceptedBodies("/held"); len(deliveries) > 0 {
 			t.Errorf("sent before the release: %v", deliveries)
@@ -285,7 +312,9 @@ func TestRestoredStorePausesDelivery(t *testing.T) {
 		for _, id := range ids {
 			n.WaitForStatus(id, "delivered")
 		}
-		appliancetest.Eventually(t, time.Minute, "the alert is resolved", func() bool { return !acceptance.IsAlertFiring(n.Admin, "delivery_paused") })
+		appliancetest.Eventually(t, time.Minute, "the alert is resolved", func() bool {
+			return !acceptance.IsAlertFiring(n.Admin, "delivery_paused")
+		})
 		must(t, "stop", n.Stop())
 	})
 }

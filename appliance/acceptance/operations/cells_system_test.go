@@ -25,9 +25,13 @@ import (
 func TestAccountMovesToAnotherCluster(t *testing.T) {
 	t.Parallel()
 	allowLoopback := func(c *config.Config) {
-		c.Channels.Webhook.AllowCIDRs, c.Channels.Webhook.AllowHTTP = []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}, true
+		c.Channels.Webhook.AllowCIDRs, c.Channels.Webhook.AllowHTTP = []netip.Prefix{
+			netip.MustParsePrefix("127.0.0.0/8"),
+		}, true
 	}
-	cells, secrets := []*appliancetest.Node{appliancetest.Start(t, allowLoopback), appliancetest.Start(t, allowLoopback)}, []string(nil)
+	cells, secrets := []*appliancetest.Node{
+		appliancetest.Start(t, allowLoopback), appliancetest.Start(t, allowLoopback),
+	}, []string(nil)
 	for _, cell := range cells {
 		secret, err := cell.Admin.WebhookSecret(t.Context(), "acme")
 		must(t, "read the secret", err)
@@ -35,14 +39,17 @@ func TestAccountMovesToAnotherCluster(t *testing.T) {
 	}
 	webhooks := fakes.NewWebhookReceiver(t, false, nil, secrets...)
 	cellMapFile, address := filepath.Join(t.TempDir(), "cells.map"), freeport.Address(t)
-	must(t, "write the map", os.WriteFile(cellMapFile, []byte(strings.Split(cells[1].APIKey, "_")[2]+" cell2\n"), 0o644))
+	must(t, "write the map",
+		os.WriteFile(cellMapFile, []byte(strings.Split(cells[1].APIKey, "_")[2]+" cell2\n"), 0o644))
 	replacements := slices.Concat([]string{"/etc/haproxy/cells.map", cellMapFile, "bind :80", "bind " + address},
 		proxytest.ReplaceHost("10.0.1.1", cells[0].URL, cells[0].OpsURL),
 		proxytest.ReplaceHost("10.0.2.1", cells[1].URL, cells[1].OpsURL))
 	url := proxytest.StartHAProxy(t, address, proxytest.ConfigFromManual(t, "scaling.md", "haproxy", replacements...))
 	appliancetest.Eventually(t, time.Minute, "the second cell responds", func() bool {
 		var limitsResponse any
-		status, err := appliancetest.APITarget{URL: url, APIKey: cells[1].APIKey, Client: http.DefaultClient}.Get("/v1/limits", &limitsResponse)
+		status, err := appliancetest.APITarget{
+			URL: url, APIKey: cells[1].APIKey, Client: http.DefaultClient,
+		}.Get("/v1/limits", &limitsResponse)
 		return err == nil && status == http.StatusOK
 	})
 	cellByID := map[string]*appliancetest.Node{} // the cell (cluster) that accepted each message, by message ID

@@ -42,7 +42,13 @@ func newTLSClients(t *testing.T, n *appliancetest.Node, certificates ...string) 
 		trusted.AppendCertsFromPEM(text)
 	}
 	newClient := func(disableKeepAlives bool) *http.Client {
-		return &http.Client{Timeout: 20 * time.Second, Transport: &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: disableKeepAlives, TLSClientConfig: &tls.Config{RootCAs: trusted, ServerName: "localhost"}}}
+		return &http.Client{
+			Timeout: 20 * time.Second,
+			Transport: &http.Transport{
+				DialContext: sim.Dialer(t), DisableKeepAlives: disableKeepAlives,
+				TLSClientConfig: &tls.Config{RootCAs: trusted, ServerName: "localhost"},
+			},
+		}
 	}
 	c := &tlsClients{"https://" + n.Addr().String(), n.APIKey, newClient(true), newClient(false)}
 	t.Cleanup(c.keepAliveClient.CloseIdleConnections)
@@ -95,8 +101,10 @@ func TestReloadCertificate(t *testing.T) {
 		text := fmt.Sprintf("http:\n  tls_cert_file: %q\n  tls_key_file: %q\n", cert, key)
 		f.Write(text)
 		n.ReloadConfig()
-		if status, presentedCert, err := c.submit(c.noKeepAliveClient); status != http.StatusAccepted || !bytes.Equal(presentedCert, firstCertDER) {
-			t.Fatalf("the first request over TLS: %d %v, with the first certificate: %v", status, err, bytes.Equal(presentedCert, firstCertDER))
+		if status, presentedCert, err := c.submit(c.noKeepAliveClient); status != http.StatusAccepted ||
+			!bytes.Equal(presentedCert, firstCertDER) {
+			t.Fatalf("the first request over TLS: %d %v, with the first certificate: %v",
+				status, err, bytes.Equal(presentedCert, firstCertDER))
 		}
 		if status, _, err := c.submit(c.keepAliveClient); status != http.StatusAccepted {
 			t.Fatalf("request on the keep-alive connection: %d %v", status, err)
@@ -125,30 +133,42 @@ func TestReloadCertificate(t *testing.T) {
 			defer mu.Unlock()
 			return requestsByCert[string(certificate)]
 		}
-		appliancetest.Eventually(t, time.Minute, "requests have succeeded with the first certificate", func() bool { return count(firstCertDER) > 20 })
+		appliancetest.Eventually(t, time.Minute, "requests have succeeded with the first certificate", func() bool {
+			return count(firstCertDER) > 20
+		})
 		// Replace the key and then the certificate, as a renewal tool does.
 		must(t, "replace the key", os.Rename(nextKey, key))
 		must(t, "replace the certificate", os.Rename(nextCert, cert))
 		n.ReloadConfig()
-		appliancetest.Eventually(t, time.Minute, "requests have succeeded with the second certificate", func() bool { return count(secondCertDER) > 20 })
+		appliancetest.Eventually(t, time.Minute, "requests have succeeded with the second certificate", func() bool {
+			return count(secondCertDER) > 20
+		})
 		stop()
 		clients.Wait()
 		if len(failed) > 0 {
-			t.Errorf("%d of %d requests failed, the first with %q", len(failed), count(firstCertDER)+count(secondCertDER), failed[0])
+			t.Errorf("%d of %d requests failed, the first with %q",
+				len(failed), count(firstCertDER)+count(secondCertDER), failed[0])
 		}
-		t.Logf("%d requests with the first certificate, %d with the second, %d failed", count(firstCertDER), count(secondCertDER), len(failed))
-		if status, presentedCert, err := c.submit(c.keepAliveClient); status != http.StatusAccepted || !bytes.Equal(presentedCert, firstCertDER) {
-			t.Errorf("request on the keep-alive connection: %d %v, reconnected: %v", status, err, !bytes.Equal(presentedCert, firstCertDER))
+		t.Logf("%d requests with the first certificate, %d with the second, %d failed",
+			count(firstCertDER), count(secondCertDER), len(failed))
+		if status, presentedCert, err := c.submit(c.keepAliveClient); status != http.StatusAccepted ||
+			!bytes.Equal(presentedCert, firstCertDER) {
+			t.Errorf("request on the keep-alive connection: %d %v, reconnected: %v",
+				status, err, !bytes.Equal(presentedCert, firstCertDER))
 		}
 
 		_, mismatchedKey := writeSelfSignedCert(t, time.Hour)
 		f.Write(strings.Replace(text, key, mismatchedKey, 1))
 		r := n.ReloadConfig()
-		if r.Outcome != reload.OutcomeRejected || len(r.RejectedChanges) != 1 || r.RejectedChanges[0].Location != f.Path+":4" || r.RejectedChanges[0].Key != "http.tls_cert_file" || !strings.Contains(r.RejectedChanges[0].Message, "private key does not match public key") {
+		if r.Outcome != reload.OutcomeRejected || len(r.RejectedChanges) != 1 ||
+			r.RejectedChanges[0].Location != f.Path+":4" || r.RejectedChanges[0].Key != "http.tls_cert_file" ||
+			!strings.Contains(r.RejectedChanges[0].Message, "private key does not match public key") {
 			t.Errorf("reload with a mismatched key: got %+v, want it rejected", r)
 		}
-		if status, presentedCert, err := c.submit(c.noKeepAliveClient); status != http.StatusAccepted || !bytes.Equal(presentedCert, secondCertDER) {
-			t.Errorf("after the rejected reload: %d %v, with the second certificate: %v", status, err, bytes.Equal(presentedCert, secondCertDER))
+		if status, presentedCert, err := c.submit(c.noKeepAliveClient); status != http.StatusAccepted ||
+			!bytes.Equal(presentedCert, secondCertDER) {
+			t.Errorf("after the rejected reload: %d %v, with the second certificate: %v",
+				status, err, bytes.Equal(presentedCert, secondCertDER))
 		}
 	})
 }
@@ -171,19 +191,23 @@ func TestReloadAdminToken(t *testing.T) {
 			return resp.StatusCode
 		}
 		if statusOf("correct-horse") != http.StatusOK || statusOf("battery-staple") != http.StatusUnauthorized {
-			t.Fatalf("before the change: got %d with the right token and %d with a wrong one", statusOf("correct-horse"), statusOf("battery-staple"))
+			t.Fatalf("before the change: got %d with the right token and %d with a wrong one",
+				statusOf("correct-horse"), statusOf("battery-staple"))
 		}
 		must(t, "write a new token", os.WriteFile(token, []byte("battery-staple\n"), 0o600))
-		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.AppliedChanges) != 1 || strings.Contains(fmt.Sprint(r), "staple") {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.AppliedChanges) != 1 ||
+			strings.Contains(fmt.Sprint(r), "staple") {
 			t.Errorf("reload: %+v", r)
 		}
 		if statusOf("correct-horse") != http.StatusUnauthorized || statusOf("battery-staple") != http.StatusOK {
-			t.Errorf("after the change: got %d with the old token and %d with the new one", statusOf("correct-horse"), statusOf("battery-staple"))
+			t.Errorf("after the change: got %d with the old token and %d with the new one",
+				statusOf("correct-horse"), statusOf("battery-staple"))
 		}
 		// An empty file is a mistake. It must neither disable authentication nor lock operators
 		// out.
 		must(t, "empty the file", os.WriteFile(token, nil, 0o600))
-		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeRejected || !strings.Contains(r.RejectedChanges[0].Message, "is empty; it must contain the secret") {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeRejected ||
+			!strings.Contains(r.RejectedChanges[0].Message, "is empty; it must contain the secret") {
 			t.Errorf("reload of an empty file: %+v", r)
 		}
 		if got := statusOf("battery-staple"); got != http.StatusOK {
@@ -207,7 +231,8 @@ func TestOperationsPortOverTLS(t *testing.T) {
 		cert, key := writeSelfSignedCert(t, time.Hour)
 		tokenFile := filepath.Join(t.TempDir(), "token")
 		must(t, "write the token", os.WriteFile(tokenFile, []byte("reads\n"), 0o600))
-		f.Write(fmt.Sprintf("http: {ops_tls_cert_file: %q, ops_tls_key_file: %q, metrics_token_file: %q}\n", cert, key, tokenFile))
+		f.Write(fmt.Sprintf("http: {ops_tls_cert_file: %q, ops_tls_key_file: %q, metrics_token_file: %q}\n",
+			cert, key, tokenFile))
 		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.AppliedChanges) != 3 {
 			t.Fatalf("reload: %+v", r)
 		}
@@ -227,7 +252,8 @@ func TestOperationsPortOverTLS(t *testing.T) {
 		for _, test := range []struct {
 			path, host, token string
 			want              int
-		}{{"/metrics", "forebay.monitoring.svc", "reads", 200}, {"/", "forebay.monitoring.svc", "reads", 200}, {"/status.json", "localhost", "", 401},
+		}{{"/metrics", "forebay.monitoring.svc", "reads", 200}, {"/", "forebay.monitoring.svc", "reads", 200},
+			{"/status.json", "localhost", "", 401},
 			{"/metrics", "forebay.monitoring.svc", "", 401}, {"/admin/v1/accounts", "localhost", "reads", 403}} {
 			if got := statusOf(test.path, test.host, test.token); got != test.want {
 				t.Errorf("%s at %s with the token %q: got %d, want %d", test.path, test.host,
@@ -280,10 +306,14 @@ func testAccessLog(t *testing.T) {
 	n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) {
 		o.DisableFileWatch, o.Logger = true, slog.New(slog.NewJSONHandler(&log, nil))
 	})
-	header := map[string]string{"Authorization": "Bearer " + n.APIKey, "Content-Type": "application/json", "X-Forwarded-For": "1.1.1.1, 198.51.100.7"}
+	header := map[string]string{
+		"Authorization": "Bearer " + n.APIKey, "Content-Type": "application/json",
+		"X-Forwarded-For": "1.1.1.1, 198.51.100.7",
+	}
 	send := func() {
 		t.Helper()
-		req, err := http.NewRequest(http.MethodPost, n.URL+"/v1/messages", strings.NewReader(acceptance.ArchiveMessageJSON))
+		req, err := http.NewRequest(http.MethodPost, n.URL+"/v1/messages",
+			strings.NewReader(acceptance.ArchiveMessageJSON))
 		must(t, "create a request", err)
 		for name, value := range header {
 			req.Header.Set(name, value)
@@ -312,7 +342,8 @@ func testAccessLog(t *testing.T) {
 		t.Fatalf("got %d access log lines, want 3: %v", len(got), got)
 	}
 	for i, client := range []string{"127.0.0.1", "198.51.100.7", "198.51.100.7"} {
-		if l := got[i]; l["client"] != client || l["method"] != "POST" || l["path"] != "/v1/messages" || l["account"] != "acme" || l["status"] == nil || l["request_id"] == nil || l["duration"] == nil {
+		if l := got[i]; l["client"] != client || l["method"] != "POST" || l["path"] != "/v1/messages" ||
+			l["account"] != "acme" || l["status"] == nil || l["request_id"] == nil || l["duration"] == nil {
 			t.Errorf("line %d: got %v, want client %s", i+1, l, client)
 		}
 	}

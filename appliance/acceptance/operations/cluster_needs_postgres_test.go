@@ -24,14 +24,15 @@ func wantStartRefusedWithoutChanges(t *testing.T, c config.Config, text string) 
 	t.Helper()
 	hashFiles := func() map[string][sha256.Size]byte {
 		hashes := map[string][sha256.Size]byte{}
-		must(t, "read the data directory", filepath.WalkDir(c.DataDir, func(path string, d fs.DirEntry, err error) error {
-			if err != nil || !d.Type().IsRegular() {
+		must(t, "read the data directory",
+			filepath.WalkDir(c.DataDir, func(path string, d fs.DirEntry, err error) error {
+				if err != nil || !d.Type().IsRegular() {
+					return err
+				}
+				content, err := os.ReadFile(path)
+				hashes[path] = sha256.Sum256(content)
 				return err
-			}
-			content, err := os.ReadFile(path)
-			hashes[path] = sha256.Sum256(content)
-			return err
-		}))
+			}))
 		return hashes
 	}
 	before := hashFiles()
@@ -74,10 +75,12 @@ func TestMemberOfClusterNeitherUsesNorMovesEmbeddedStore(t *testing.T) {
 			_, err := recovery.Restore(t.Context(), member, o)
 			must(t, "restore "+o.Component, err)
 		}
-		must(t, "move the store", os.Rename(filepath.Join(single.DataDir(), "store"), filepath.Join(member.DataDir, "store")))
+		must(t, "move the store",
+			os.Rename(filepath.Join(single.DataDir(), "store"), filepath.Join(member.DataDir, "store")))
 		restore(recovery.RestoreOptions{Component: "store", AcceptExistingData: true})
 
-		wantStartRefusedWithoutChanges(t, member, "only a single node can move its embedded store to the database, but this cluster has the nodes [1 2 3]")
+		wantStartRefusedWithoutChanges(t, member,
+			"only a single node can move its embedded store to the database, but this cluster has the nodes [1 2 3]")
 		standalone := member
 		standalone.Database.URL, standalone.Cluster = "", raftstate.ClusterConfig{}
 		wantStartRefusedWithoutChanges(t, standalone, "its cluster has the nodes [1 2 3]")

@@ -49,7 +49,8 @@ func TestRollbackCommandWritesConfigFilesThatServerCannotWrite(t *testing.T) {
 	}
 
 	out, err := run([]string{"EDITOR=/bin/sed -i s/size/sise/"}, "config", "edit", "--config", file)
-	if err == nil || !strings.Contains(out, "did you mean buffer.batch_size?") || !strings.Contains(out, "your edits are saved in") {
+	if err == nil || !strings.Contains(out, "did you mean buffer.batch_size?") ||
+		!strings.Contains(out, "your edits are saved in") {
 		t.Errorf("edit with a misspelled key: %v\n%s", err, out)
 	}
 	wantFileContent(goodConfig)
@@ -104,7 +105,8 @@ func TestPlansCanBeChangedByCommandAndByFile(t *testing.T) {
 		planListOutput := run("plan list")
 		for name, exists := range want {
 			if strings.Contains(planListOutput, name) != exists {
-				t.Fatalf("%s: plan %s exists: got %v, want %v\n%s", stageDescription, name, !exists, exists, planListOutput)
+				t.Fatalf("%s: plan %s exists: got %v, want %v\n%s",
+					stageDescription, name, !exists, exists, planListOutput)
 			}
 		}
 	}

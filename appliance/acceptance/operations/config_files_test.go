@@ -18,7 +18,8 @@ import (
 // change on all nodes. The rollback must not revert a plan that was changed through the admin API.
 func TestFileChangeAppearsInAuditLogOfAllNodes(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		const plansYAML = "rate_limiting: {plans: {development: {requests_per_minute: 1000, burst: 100, concurrent: 100}}}\n"
+		const plansYAML = "rate_limiting: {plans: {development: {requests_per_minute: 1000, burst: 100, " +
+			"concurrent: 100}}}\n"
 		c, files := appliancetest.StartClusterFromFiles(t, 3, plansYAML)
 		ctx, node1, node2 := t.Context(), c.Nodes[1], c.Nodes[2]
 		waitForConfig := func(texts ...string) {
@@ -49,7 +50,8 @@ func TestFileChangeAppearsInAuditLogOfAllNodes(t *testing.T) {
 
 		result, err := node1.Admin.RollbackConfig(ctx, initialVersion)
 		must(t, "roll back", err)
-		if result.Outcome != reload.OutcomeApplied || !strings.Contains(result.Detail, "still differ: rate_limiting.plans.basic. ") {
+		if result.Outcome != reload.OutcomeApplied ||
+			!strings.Contains(result.Detail, "still differ: rate_limiting.plans.basic. ") {
 			t.Errorf("rollback: %+v", result)
 		}
 		waitForConfig("failure_threshold: 5\n", "burst: 77\n")

@@ -42,7 +42,8 @@ func TestReloadReportsAppliedAndRejectedChanges(t *testing.T) {
 
 		f.Write("node: 7\nhttp: {max_body_bytes: 8KiB}\nbuffer: {batch_size: 500}\n")
 		r := n.ReloadConfig()
-		if diff := cmp.Diff([]string{"http.max_body_bytes", "buffer.batch_size"}, appliancetest.ChangedKeys(r.AppliedChanges)); diff != "" || r.Outcome != reload.OutcomeApplied {
+		if diff := cmp.Diff([]string{"http.max_body_bytes", "buffer.batch_size"},
+			appliancetest.ChangedKeys(r.AppliedChanges)); diff != "" || r.Outcome != reload.OutcomeApplied {
 			t.Errorf("reload: %+v\n%s", r, diff)
 		}
 		if diff := cmp.Diff([]string{"node"}, appliancetest.ChangedKeys(r.NeedsRestart)); diff != "" {
@@ -59,7 +60,8 @@ func TestReloadReportsAppliedAndRejectedChanges(t *testing.T) {
 		// An invalid file changes nothing, and every error in it is reported.
 		f.Write("http: {max_body_bytes: 1MiB, read_timeout: 5}\nbufer: {}\n")
 		r = n.ReloadConfig()
-		if r.Outcome != reload.OutcomeRejected || len(r.RejectedChanges) != 3 || len(r.AppliedChanges) != 0 || !strings.Contains(fmt.Sprint(r.RejectedChanges), "did you mean buffer?") {
+		if r.Outcome != reload.OutcomeRejected || len(r.RejectedChanges) != 3 || len(r.AppliedChanges) != 0 ||
+			!strings.Contains(fmt.Sprint(r.RejectedChanges), "did you mean buffer?") {
 			t.Errorf("invalid file: %+v", r)
 		}
 		if !strings.HasSuffix(r.RejectedChanges[0].Location, "forebay.yaml:3") {
@@ -80,21 +82,25 @@ func TestReloadReportsAppliedAndRejectedChanges(t *testing.T) {
 			t.Errorf("large body after the rollback: got %d, want 413", got)
 		}
 		c = n.RunningConfig()
-		if text, _ := os.ReadFile(f.Path); len(c.KeysDifferingFromFiles) > 0 || string(text) != f.Text("http: {max_body_bytes: 2KiB}\n") {
+		if text, _ := os.ReadFile(f.Path); len(c.KeysDifferingFromFiles) > 0 ||
+			string(text) != f.Text("http: {max_body_bytes: 2KiB}\n") {
 			t.Errorf("after the rollback: got drift %q and file content %s", c.KeysDifferingFromFiles, text)
 		}
 		list, err := n.Admin.ConfigHistory(t.Context())
 		must(t, "history", err)
-		if len(list) != 3 || list[0].Source != "rollback" || list[0].RestoredVersion != initialVersion || !list[0].IsInEffect || list[2].Source != "start" ||
+		if len(list) != 3 || list[0].Source != "rollback" || list[0].RestoredVersion != initialVersion ||
+			!list[0].IsInEffect || list[2].Source != "start" ||
 			!strings.HasPrefix(list[0].Actor, "uid=") || list[1].Outcome != "applied" {
 			t.Errorf("history: %+v", list)
 		}
 		d, err := n.Admin.DiffConfig(t.Context(), initialVersion, initialVersion+1)
 		must(t, "diff", err)
-		if diff := cmp.Diff([]string{"http.max_body_bytes", "buffer.batch_size"}, appliancetest.ChangedKeys(d.Changes)); diff != "" {
+		if diff := cmp.Diff([]string{"http.max_body_bytes", "buffer.batch_size"},
+			appliancetest.ChangedKeys(d.Changes)); diff != "" {
 			t.Error(diff)
 		}
-		if _, err := n.Admin.RollbackConfig(t.Context(), 999); err == nil || !strings.Contains(err.Error(), "not_found") {
+		if _, err := n.Admin.RollbackConfig(t.Context(), 999); err == nil ||
+			!strings.Contains(err.Error(), "not_found") {
 			t.Errorf("rollback to an unknown version: got %v, want not_found", err)
 		}
 	})
@@ -104,13 +110,15 @@ func TestReloadReportsAppliedAndRejectedChanges(t *testing.T) {
 // cluster-wide settings in the files, even if the files have not changed since the last reload.
 func TestExplicitReloadReappliesClusterSettings(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		f := appliancetest.NewConfigFile(t, "rate_limiting: {plans: {gold: {requests_per_minute: 5, burst: 5, concurrent: 5}}}\n")
+		f := appliancetest.NewConfigFile(t,
+			"rate_limiting: {plans: {gold: {requests_per_minute: 5, burst: 5, concurrent: 5}}}\n")
 		n := appliancetest.StartFromFile(t, f, nil)
 		_, err := n.Admin.CreateAccount(t.Context(), cluster.CreateAccountRequest{ID: "rich", Plan: "gold"})
 		must(t, "create an account", err)
 		f.Write("")
 		n.ReloadConfig()
-		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeRejected || !slices.Equal(acceptance.DriftedConfigKeys(t, n), []string{"rate_limiting.plans.gold"}) {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeRejected ||
+			!slices.Equal(acceptance.DriftedConfigKeys(t, n), []string{"rate_limiting.plans.gold"}) {
 			t.Errorf("with an account on the plan: %+v, drift %q", r, acceptance.DriftedConfigKeys(t, n))
 		}
 		must(t, "delete the account", n.Admin.DeleteAccount(t.Context(), "rich", ""))
@@ -139,8 +147,10 @@ func TestReloadKeepsPlanThatIsInUse(t *testing.T) {
 		firstVersion := n.RunningConfig().Version
 		wantResult := func(description string, r reload.Result, outcome string, appliedKeys ...string) {
 			t.Helper()
-			if r.Outcome != outcome || !slices.Equal(appliancetest.ChangedKeys(r.AppliedChanges), appliedKeys) || len(r.RejectedChanges) != 1 || r.RejectedChanges[0].Key != "rate_limiting.plans.gold" ||
-				!strings.Contains(r.RejectedChanges[0].Message, "2 accounts, including poor") || !strings.Contains(r.RejectedChanges[0].Message, "forebay account set poor --plan") {
+			if r.Outcome != outcome || !slices.Equal(appliancetest.ChangedKeys(r.AppliedChanges), appliedKeys) ||
+				len(r.RejectedChanges) != 1 || r.RejectedChanges[0].Key != "rate_limiting.plans.gold" ||
+				!strings.Contains(r.RejectedChanges[0].Message, "2 accounts, including poor") ||
+				!strings.Contains(r.RejectedChanges[0].Message, "forebay account set poor --plan") {
 				t.Errorf("%s: %+v", description, r)
 			}
 		}
@@ -151,7 +161,9 @@ func TestReloadKeepsPlanThatIsInUse(t *testing.T) {
 		wantResult("reload", n.ReloadConfig(), reload.OutcomeRejected)
 		f.Write("buffer: {batch_size: 500}\n")
 		wantResult("with another change", n.ReloadConfig(), reload.OutcomeApplied, "buffer.batch_size")
-		if c := n.RunningConfig(); c.Version != firstVersion+1 || !slices.Equal(c.KeysDifferingFromFiles, []string{"rate_limiting.plans.gold"}) || !strings.Contains(c.YAML, "gold:") {
+		if c := n.RunningConfig(); c.Version != firstVersion+1 ||
+			!slices.Equal(c.KeysDifferingFromFiles, []string{"rate_limiting.plans.gold"}) ||
+			!strings.Contains(c.YAML, "gold:") {
 			t.Errorf("running: version %d, drift %q\n%s", c.Version, c.KeysDifferingFromFiles, c.YAML)
 		}
 		appliancetest.Eventually(t, time.Minute, "the alert has a remediation", func() bool {
@@ -167,7 +179,8 @@ func TestReloadKeepsPlanThatIsInUse(t *testing.T) {
 			_, err := n.Admin.PatchAccount(t.Context(), id, account.FieldChanges{Plan: &basicPlanName})
 			must(t, "move an account", err)
 		}
-		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.RejectedChanges) > 0 || acceptance.DriftedConfigKeys(t, n) != nil {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.RejectedChanges) > 0 ||
+			acceptance.DriftedConfigKeys(t, n) != nil {
 			t.Errorf("with no account on the plan: %+v, drift %q", r, acceptance.DriftedConfigKeys(t, n))
 		}
 	})
@@ -194,7 +207,8 @@ func TestFailedReloadStepIsRolledBack(t *testing.T) {
 		configBefore := n.RunningConfig()
 		f.Write("log: {level: debug}\nhttp: {max_body_bytes: 8KiB}\n")
 		r := n.ReloadConfig()
-		if r.Outcome != reload.OutcomeFailed || !strings.Contains(r.Detail, `step "process" failed`) || len(r.AppliedChanges) != 0 || len(r.RejectedChanges) != 2 {
+		if r.Outcome != reload.OutcomeFailed || !strings.Contains(r.Detail, `step "process" failed`) ||
+			len(r.AppliedChanges) != 0 || len(r.RejectedChanges) != 2 {
 			t.Errorf("got %+v", r)
 		}
 		mu.Lock()
@@ -207,7 +221,8 @@ func TestFailedReloadStepIsRolledBack(t *testing.T) {
 		}
 		after := n.RunningConfig()
 		if after.Version != configBefore.Version || after.YAML != configBefore.YAML || after.LastError == "" {
-			t.Errorf("running version: got %d, want %d, unchanged and with an error", after.Version, configBefore.Version)
+			t.Errorf("running version: got %d, want %d, unchanged and with an error",
+				after.Version, configBefore.Version)
 		}
 		versions, err := n.Admin.ConfigHistory(t.Context())
 		must(t, "history", err)
@@ -227,7 +242,9 @@ func TestReloadThatCausesRejectionsRaisesAlertWithRollbackCommand(t *testing.T) 
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := appliancetest.NewConfigFile(t, "")
 		n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) {
-			o.Files.Environ = slices.DeleteFunc(o.Files.Environ, func(v string) bool { return strings.HasPrefix(v, "FOREBAY_BUFFER_") })
+			o.Files.Environ = slices.DeleteFunc(o.Files.Environ, func(v string) bool {
+				return strings.HasPrefix(v, "FOREBAY_BUFFER_")
+			})
 		})
 		firstVersion := n.RunningConfig().Version
 		ledger, stop := appliancetest.NewSubmissionLedger(), make(chan struct{})
@@ -235,7 +252,9 @@ func TestReloadThatCausesRejectionsRaisesAlertWithRollbackCommand(t *testing.T) 
 		loadGoroutine.Go(func() { acceptance.SendCriticalMessages(ledger, n.Target(), "load-", stop) })
 		defer loadGoroutine.Wait()
 		defer close(stop)
-		appliancetest.Eventually(t, 30*time.Second, "messages are accepted", func() bool { return ledger.Count("202") > 10 })
+		appliancetest.Eventually(t, 30*time.Second, "messages are accepted", func() bool {
+			return ledger.Count("202") > 10
+		})
 		f.Write("buffer: {min_free_disk_bytes: 1000TiB}\n")
 		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied {
 			t.Fatalf("reload: %+v", r)
@@ -244,7 +263,8 @@ func TestReloadThatCausesRejectionsRaisesAlertWithRollbackCommand(t *testing.T) 
 			s, err := n.Admin.Status(t.Context())
 			must(t, "get the status", err)
 			return slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
-				return a.Name == "error_rate" && strings.Contains(a.Remediation, fmt.Sprintf("`forebay config rollback %d`", firstVersion))
+				return a.Name == "error_rate" &&
+					strings.Contains(a.Remediation, fmt.Sprintf("`forebay config rollback %d`", firstVersion))
 			})
 		})
 		if got := n.RunningConfig().Version; got != firstVersion+1 {
@@ -253,7 +273,9 @@ func TestReloadThatCausesRejectionsRaisesAlertWithRollbackCommand(t *testing.T) 
 		_, err := n.Admin.RollbackConfig(t.Context(), firstVersion)
 		must(t, "roll back", err)
 		acceptedBefore := ledger.Count("202")
-		appliancetest.Eventually(t, 30*time.Second, "messages are accepted again", func() bool { return ledger.Count("202") > acceptedBefore+10 })
+		appliancetest.Eventually(t, 30*time.Second, "messages are accepted again", func() bool {
+			return ledger.Count("202") > acceptedBefore+10
+		})
 		// A value of 0 selects the minimum free disk space that the WAL needs.
 		f.Write("buffer: {min_free_disk_bytes: 0}\n")
 		n.ReloadConfig()
@@ -286,12 +308,14 @@ func TestReloadHistoryOutlivesRestart(t *testing.T) {
 		history, err := n.Admin.ConfigHistory(t.Context())
 		must(t, "list the versions", err)
 		v := history[0]
-		if diff := cmp.Diff([]string{"http.max_body_bytes"}, appliancetest.ChangedKeys(v.Changes)); !v.IsInEffect || v.Version != firstVersion+1 || diff != "" {
+		if diff := cmp.Diff([]string{"http.max_body_bytes"}, appliancetest.ChangedKeys(v.Changes)); !v.IsInEffect ||
+			v.Version != firstVersion+1 || diff != "" {
 			t.Errorf("changed configuration: %+v\n%s", v, diff)
 		}
 		r, err := n.Admin.RollbackConfig(t.Context(), firstVersion)
 		must(t, "roll back", err)
-		if got := submitBodyOfSize(t, n, 4000); r.Outcome != reload.OutcomeApplied || got != http.StatusRequestEntityTooLarge {
+		if got := submitBodyOfSize(t, n, 4000); r.Outcome != reload.OutcomeApplied ||
+			got != http.StatusRequestEntityTooLarge {
 			t.Errorf("rollback: got %+v and status %d for a large body; want applied and 413", r, got)
 		}
 	})
@@ -312,13 +336,15 @@ func TestReloadWorksWithDatabaseURLFile(t *testing.T) {
 		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.NeedsRestart) > 0 {
 			t.Fatalf("reload: %+v", r)
 		}
-		if r, err := n.Admin.RollbackConfig(t.Context(), firstVersion); err != nil || r.Outcome != reload.OutcomeApplied {
+		if r, err := n.Admin.RollbackConfig(t.Context(), firstVersion); err != nil ||
+			r.Outcome != reload.OutcomeApplied {
 			t.Fatalf("roll back: %+v, %v", r, err)
 		}
 		must(t, "change the database URL", os.WriteFile(urlFile, []byte(pg.URL()+"&application_name=other\n"), 0o600))
 		f.Write(fmt.Sprintf(text, urlFile, 500))
 		r := n.ReloadConfig()
-		if diff := cmp.Diff([]string{"database.url_file"}, appliancetest.ChangedKeys(r.NeedsRestart)); diff != "" || r.Outcome != reload.OutcomeApplied {
+		if diff := cmp.Diff([]string{"database.url_file"}, appliancetest.ChangedKeys(r.NeedsRestart)); diff != "" ||
+			r.Outcome != reload.OutcomeApplied {
 			t.Errorf("with a changed URL: %+v\n%s", r, diff)
 		}
 		if drift := n.RunningConfig().KeysDifferingFromFiles; !slices.Equal(drift, []string{"database.url_file"}) {

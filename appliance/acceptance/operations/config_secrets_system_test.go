@@ -69,7 +69,9 @@ func TestPasswordsAppearOnlyInHistoryFile(t *testing.T) {
 	write(strings.ReplaceAll(configWithPasswords, "hush", "hush2"))
 	run("config reload", "database.url")
 	unlock()
-	for _, typo := range [][2]string{{`1/none"`, `1/none`}, {"webhook_url", "webhook_uri"}, {"proxy_url: ", "proxy_url:"}} {
+	for _, typo := range [][2]string{
+		{`1/none"`, `1/none`}, {"webhook_url", "webhook_uri"}, {"proxy_url: ", "proxy_url:"},
+	} {
 		write(strings.Replace(configWithPasswords, typo[0], typo[1], 1))
 		run("config reload", "rejected")
 		run("config check", "forebay.yaml:")

@@ -29,7 +29,8 @@ func TestConfigReloadsOnFileChangeSIGHUPAndCLICommand(t *testing.T) {
 	write("http: {max_body_bytes: 2KiB}\n")
 	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "FOREBAY_CONFIG="+file)
 	submitReturnsStatus := func(size, status int) bool {
-		req, _ := http.NewRequest("POST", p.URL+"/v1/messages", strings.NewReader(fmt.Sprintf(`{"channel":"archive","body":%q}`, strings.Repeat("x", size))))
+		req, _ := http.NewRequest("POST", p.URL+"/v1/messages",
+			strings.NewReader(fmt.Sprintf(`{"channel":"archive","body":%q}`, strings.Repeat("x", size))))
 		req.Header.Set("Authorization", "Bearer "+p.APIKey)
 		req.Header.Set("Content-Type", "application/json")
 		resp, err := p.Client.Do(req)
@@ -43,10 +44,14 @@ func TestConfigReloadsOnFileChangeSIGHUPAndCLICommand(t *testing.T) {
 		t.Fatal("the first configuration is not in effect")
 	}
 	write("http: {max_body_bytes: 8KiB}\n")
-	appliancetest.Eventually(t, time.Minute, "the changed file takes effect", func() bool { return submitReturnsStatus(4000, http.StatusAccepted) })
+	appliancetest.Eventually(t, time.Minute, "the changed file takes effect", func() bool {
+		return submitReturnsStatus(4000, http.StatusAccepted)
+	})
 	write("http: {max_body_bytes: 16KiB}\n")
 	p.Signal(syscall.SIGHUP)
-	appliancetest.Eventually(t, time.Minute, "SIGHUP or the file watcher applies the file", func() bool { return submitReturnsStatus(12000, http.StatusAccepted) })
+	appliancetest.Eventually(t, time.Minute, "SIGHUP or the file watcher applies the file", func() bool {
+		return submitReturnsStatus(12000, http.StatusAccepted)
+	})
 
 	var out []byte
 	var err error
@@ -61,30 +66,35 @@ func TestConfigReloadsOnFileChangeSIGHUPAndCLICommand(t *testing.T) {
 		return len(history.Data) >= 3
 	})
 	oldestVersion := history.Data[len(history.Data)-1]
-	if len(history.Data) != 3 || oldestVersion.Source != "start" || history.Data[1].Source != "file" || !strings.Contains(history.Data[1].Actor, "forebay.yaml of uid=") {
+	if len(history.Data) != 3 || oldestVersion.Source != "start" || history.Data[1].Source != "file" ||
+		!strings.Contains(history.Data[1].Actor, "forebay.yaml of uid=") {
 		t.Errorf("history: %s", out)
 	}
 
 	write("http: {max_bdy_bytes: 1KiB}\n")
 	out, err = p.Command("config", "reload").CombinedOutput()
-	if err == nil || !strings.Contains(string(out), "did you mean http.max_body_bytes?") || !submitReturnsStatus(12000, http.StatusAccepted) {
+	if err == nil || !strings.Contains(string(out), "did you mean http.max_body_bytes?") ||
+		!submitReturnsStatus(12000, http.StatusAccepted) {
 		t.Errorf("reload of an invalid file: %v\n%s", err, out)
 	}
 	out, err = p.Command("config", "rollback", fmt.Sprint(oldestVersion.Version)).CombinedOutput()
 	if err != nil || !submitReturnsStatus(4000, http.StatusRequestEntityTooLarge) {
 		t.Errorf("rollback: %v\n%s", err, out)
 	}
-	out, err = p.Command("config", "diff", fmt.Sprint(oldestVersion.Version), fmt.Sprint(oldestVersion.Version+1)).CombinedOutput()
+	out, err = p.Command("config", "diff", fmt.Sprint(oldestVersion.Version), fmt.Sprint(oldestVersion.Version+1)).
+		CombinedOutput()
 	if err != nil || !strings.Contains(string(out), "http.max_body_bytes") || !strings.Contains(string(out), "8KiB") {
 		t.Errorf("diff: %v\n%s", err, out)
 	}
 	out, err = p.Command("config", "show").CombinedOutput()
-	if err != nil || !strings.Contains(string(out), "max_body_bytes: 2KiB") || strings.Contains(string(out), "differ in") {
+	if err != nil || !strings.Contains(string(out), "max_body_bytes: 2KiB") ||
+		strings.Contains(string(out), "differ in") {
 		t.Errorf("show: %v\n%s", err, out)
 	}
 	write("http: {max_body_bytes: 4KiB}\nenvironment: staging\n")
 	out, err = p.Command("config", "reload").CombinedOutput()
-	if err != nil || !submitReturnsStatus(3000, http.StatusAccepted) || !strings.Contains(string(out), `environment is "staging" and there is no `) {
+	if err != nil || !submitReturnsStatus(3000, http.StatusAccepted) ||
+		!strings.Contains(string(out), `environment is "staging" and there is no `) {
 		t.Errorf("reload: %v\n%s", err, out)
 	}
 }
@@ -150,16 +160,19 @@ func TestBodyLimitAboveMemtableSizeNeedsRestart(t *testing.T) {
 		body, batch      string
 		wantAppliedCount int
 	}{{"960KiB", "500", 2}, {"512KiB", "600", 1}} {
-		write("node: 1\nmemory: {limit: 1GiB}\nhttp: {max_body_bytes: " + step.body + "}\nbuffer: {batch_size: " + step.batch + "}\n")
+		write("node: 1\nmemory: {limit: 1GiB}\nhttp: {max_body_bytes: " + step.body + "}\nbuffer: {batch_size: " +
+			step.batch + "}\n")
 		r, err := c.ReloadConfig(t.Context())
 		must(t, "reload", err)
-		if r.Outcome != reload.OutcomeApplied || len(r.AppliedChanges) != step.wantAppliedCount || len(r.NeedsRestart) != 1 || r.NeedsRestart[0].Key != "http.max_body_bytes" {
+		if r.Outcome != reload.OutcomeApplied || len(r.AppliedChanges) != step.wantAppliedCount ||
+			len(r.NeedsRestart) != 1 || r.NeedsRestart[0].Key != "http.max_body_bytes" {
 			t.Errorf("%s: %+v", step.body, r)
 		}
 	}
 	ledger := appliancetest.NewSubmissionLedger()
 	for size, want := range map[int]int{200_000: http.StatusAccepted, 400_000: http.StatusRequestEntityTooLarge} {
-		result := ledger.Submit(p.Target(), appliancetest.Submission{ClientRef: fmt.Sprint(size), Body: strings.Repeat("x", size)})
+		result := ledger.Submit(p.Target(),
+			appliancetest.Submission{ClientRef: fmt.Sprint(size), Body: strings.Repeat("x", size)})
 		if result.StatusCode != want {
 			t.Errorf("body of %d bytes: got %d, want %d", size, result.StatusCode, want)
 		}

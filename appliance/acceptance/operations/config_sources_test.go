@@ -27,7 +27,8 @@ func TestEnvironmentChangeNeedsRestart(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := appliancetest.NewConfigFile(t, "")
 		writeOverlay := func(environment, text string) {
-			must(t, "write an overlay", os.WriteFile(filepath.Join(filepath.Dir(f.Path), "forebay."+environment+".yaml"), []byte(text), 0o600))
+			must(t, "write an overlay",
+				os.WriteFile(filepath.Join(filepath.Dir(f.Path), "forebay."+environment+".yaml"), []byte(text), 0o600))
 		}
 		writeOverlay("production", "http: {max_body_bytes: 8KiB}\n")
 		writeOverlay("staging", "http: {max_body_bytes: 2KiB}\ndatabase: {url: \"postgres://staging/\"}\n")
@@ -59,15 +60,18 @@ func TestEnvironmentChangeNeedsRestart(t *testing.T) {
 		writeOverlay("staging", "http: {max_body_bytes: 2KiB}\n")
 		must(t, "stop", n.Stop())
 		n = appliancetest.StartFromFile(t, f, nil)
-		if got := submitBodyOfSize(t, n, 4000); got != http.StatusRequestEntityTooLarge || len(n.RunningConfig().KeysDifferingFromFiles) != 0 {
-			t.Errorf("after the restart, body that staging does not allow: got %d and drift %q, want 413 and no drift", got, n.RunningConfig().KeysDifferingFromFiles)
+		if got := submitBodyOfSize(t, n, 4000); got != http.StatusRequestEntityTooLarge ||
+			len(n.RunningConfig().KeysDifferingFromFiles) != 0 {
+			t.Errorf("after the restart, body that staging does not allow: got %d and drift %q, want 413 and no drift",
+				got, n.RunningConfig().KeysDifferingFromFiles)
 		}
 
 		// A reload must reject a misspelled environment name, as startup would. Forebay detects the
 		// misspelling because there are overlay files for other environments, but none for this
 		// name.
 		f.WriteWithOverride("environment", "stagign", "")
-		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeRejected || !strings.Contains(r.RejectedChanges[0].Message, "has no overlay") {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeRejected ||
+			!strings.Contains(r.RejectedChanges[0].Message, "has no overlay") {
 			t.Errorf("misspelled environment: got %+v, want it rejected", r)
 		}
 	})
@@ -89,16 +93,34 @@ func TestInvalidConfigGivesSameErrorInCheckReloadAndStartup(t *testing.T) {
 	cert, key := writeSelfSignedCert(t, 1<<40)
 	_, otherKey := writeSelfSignedCert(t, 1<<40)
 	for name, test := range map[string]struct{ text, want string }{
-		"control":              {"channels: {webhook: {timeout: 10s}}\n", ""},
-		"invalid From address": {"channels:\n  email: {enabled: true, host: smtp.example.org, from: \"Forebay <a@localhost..>\"}\n", "forebay.yaml:4: channels.email."},
-		"token of two words":   {fmt.Sprintf("channels:\n  whatsapp: {enabled: true, api_version: v23.0, phone_number_id: 12, access_token_file: %q}\n", writeFile("two", "two words\n")), "forebay.yaml:4: channels.whatsapp.access_token_file: "},
-		"mismatched key":       {fmt.Sprintf("http:\n  tls_cert_file: %q\n  tls_key_file: %q\n", cert, otherKey), "forebay.yaml:4: http.tls_cert_file: cannot be used with http.tls_key_file: tls: private key does not match public key"},
-		"missing certificate":  {fmt.Sprintf("http:\n  tls_cert_file: %q\n  tls_key_file: %q\n", cert+".gone", key), "no such file"},
-		"empty admin token":    {fmt.Sprintf("http:\n  admin_token_file: %q\n", writeFile("empty", "\n")), "forebay.yaml:4: http.admin_token_file: " + filepath.Join(dir, "empty") + " is empty"},
-		"missing secret":       {fmt.Sprintf("http:\n  admin_token_file: %q\n", filepath.Join(dir, "none")), "does not exist; create it"},
-		"missing database CA":  {"database:\n  url: postgres://u@h/d?sslmode=verify-full&sslrootcert=/none.pem\n", "forebay.yaml:4: database.url: "},
-		"embedded cluster":     {"cluster:\n  listen: 127.0.0.1:0\n", "forebay.yaml:4: cluster.listen: a cluster needs PostgreSQL"},
-		"invalid cluster CA":   {fmt.Sprintf("cluster:\n  listen: 127.0.0.1:0\n  tls_cert_file: %q\n  tls_key_file: %q\n  tls_ca_file: %q\ndatabase: {url: 'postgres://db/forebay'}\n", cert, key, key), "forebay.yaml:5: cluster.tls_cert_file: load cluster CA file: " + key + " contains no certificate"},
+		"control": {"channels: {webhook: {timeout: 10s}}\n", ""},
+		"invalid From address": {
+			"channels:\n  email: {enabled: true, host: smtp.example.org, from: \"Forebay <a@localhost..>\"}\n",
+			"forebay.yaml:4: channels.email.",
+		},
+		"token of two words": {
+			fmt.Sprintf("channels:\n  whatsapp: {enabled: true, api_version: v23.0, phone_number_id: 12, "+
+				"access_token_file: %q}\n", writeFile("two", "two words\n")),
+			"forebay.yaml:4: channels.whatsapp.access_token_file: ",
+		},
+		"mismatched key": {fmt.Sprintf("http:\n  tls_cert_file: %q\n  tls_key_file: %q\n", cert, otherKey),
+			"forebay.yaml:4: http.tls_cert_file: cannot be used with http.tls_key_file: tls: private key does not " +
+				"match public key"},
+		"missing certificate": {fmt.Sprintf("http:\n  tls_cert_file: %q\n  tls_key_file: %q\n", cert+".gone", key),
+			"no such file"},
+		"empty admin token": {fmt.Sprintf("http:\n  admin_token_file: %q\n", writeFile("empty", "\n")),
+			"forebay.yaml:4: http.admin_token_file: " + filepath.Join(dir, "empty") + " is empty"},
+		"missing secret": {fmt.Sprintf("http:\n  admin_token_file: %q\n", filepath.Join(dir, "none")),
+			"does not exist; create it"},
+		"missing database CA": {"database:\n  url: postgres://u@h/d?sslmode=verify-full&sslrootcert=/none.pem\n",
+			"forebay.yaml:4: database.url: "},
+		"embedded cluster": {"cluster:\n  listen: 127.0.0.1:0\n",
+			"forebay.yaml:4: cluster.listen: a cluster needs PostgreSQL"},
+		"invalid cluster CA": {
+			fmt.Sprintf("cluster:\n  listen: 127.0.0.1:0\n  tls_cert_file: %q\n  tls_key_file: %q\n"+
+				"  tls_ca_file: %q\ndatabase: {url: 'postgres://db/forebay'}\n", cert, key, key),
+			"forebay.yaml:5: cluster.tls_cert_file: load cluster CA file: " + key + " contains no certificate",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
@@ -114,7 +136,9 @@ func TestInvalidConfigGivesSameErrorInCheckReloadAndStartup(t *testing.T) {
 				// The configuration is invalid. The node may start anyway only if the problem does
 				// nothing more than disable an optional component.
 				if loadSucceeded && err != nil {
-					a, startErr := appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(1))})
+					a, startErr := appliance.New(appliance.Options{
+						Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(1)),
+					})
 					if startErr == nil {
 						must(t, "close", a.Close())
 					}
@@ -131,7 +155,8 @@ func TestInvalidConfigGivesSameErrorInCheckReloadAndStartup(t *testing.T) {
 				if (r.Outcome == reload.OutcomeRejected) != (test.want != "") {
 					t.Fatalf("reload: %+v", r)
 				}
-				if test.want != "" && !strings.Contains(r.RejectedChanges[0].Location+": "+r.RejectedChanges[0].Key+": "+r.RejectedChanges[0].Message, strings.TrimPrefix(test.want, "forebay.yaml")) {
+				if test.want != "" && !strings.Contains(r.RejectedChanges[0].Location+": "+r.RejectedChanges[0].Key+
+					": "+r.RejectedChanges[0].Message, strings.TrimPrefix(test.want, "forebay.yaml")) {
 					t.Errorf("reload: %+v, want %q", r.RejectedChanges, test.want)
 				}
 			})

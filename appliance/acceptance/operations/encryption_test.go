@@ -31,7 +31,10 @@ func storeCanaries(t *testing.T, n *appliancetest.Node, name string) {
 	t.Helper()
 	call := appliancetest.MustCallEndpointsAPI[httpapi.EndpointView]
 	fields := func(path string) map[string]any {
-		return map[string]any{"url": "https://example.org/CANARY/" + name + path, "headers": map[string]string{"Authorization": "Bearer CANARY"}}
+		return map[string]any{
+			"url":     "https://example.org/CANARY/" + name + path,
+			"headers": map[string]string{"Authorization": "Bearer CANARY"},
+		}
 	}
 	call(n, "DELETE", "/"+call(n, "POST", "", fields("/deleted")).ID, nil)
 	id := call(n, "POST", "", fields("/first")).ID
@@ -46,7 +49,9 @@ func storeCanaries(t *testing.T, n *appliancetest.Node, name string) {
 
 func TestSecretsNeverReachTheDiskInClearText(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		n := appliancetest.Start(t, func(c *config.Config) { c.Encryption.KeyFiles = []string{acceptance.NewKeyFile(t)} })
+		n := appliancetest.Start(t, func(c *config.Config) {
+			c.Encryption.KeyFiles = []string{acceptance.NewKeyFile(t)}
+		})
 		storeCanaries(t, n, "gone")
 		if found := acceptance.FindOnDisk(t, n, "CANARY", "whsec_"); len(found) > 0 {
 			t.Errorf("secrets are in clear text in %q", found)
@@ -57,7 +62,9 @@ func TestSecretsNeverReachTheDiskInClearText(t *testing.T) {
 		}
 		// A duplicate of an encrypted URL must be rejected, and so must a ciphertext from a client.
 		const url = "https://example.org/CANARY/gone/second"
-		for _, body := range []string{`{"url":"` + url + `"}`, `{"url":"https://example.org/","headers":{"X":"fb_enc_00000000_stolen"}}`} {
+		for _, body := range []string{
+			`{"url":"` + url + `"}`, `{"url":"https://example.org/","headers":{"X":"fb_enc_00000000_stolen"}}`,
+		} {
 			if status, text := n.Request("POST", "/v1/endpoints", body); status != http.StatusUnprocessableEntity {
 				t.Errorf("%s: got %d %s", body, status, text)
 			}
@@ -68,7 +75,8 @@ func TestSecretsNeverReachTheDiskInClearText(t *testing.T) {
 // The test follows the manual's procedures for turning on encryption and for rotating the key.
 func TestReencryptRemovesOldValuesFromAllNodes(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		const plansYAML = "rate_limiting: {plans: {development: {requests_per_minute: 1000, burst: 100, concurrent: 100}}}\n"
+		const plansYAML = "rate_limiting: {plans: {development: {requests_per_minute: 1000, burst: 100, " +
+			"concurrent: 100}}}\n"
 		c, files := appliancetest.StartClusterFromFiles(t, 3, plansYAML)
 		setKeys := func(nodes []uint16, keyFiles ...string) {
 			for _, id := range nodes {
@@ -100,7 +108,8 @@ func TestReencryptRemovesOldValuesFromAllNodes(t *testing.T) {
 		}
 
 		setKeys(all[:2], oldKey)
-		if _, err := acceptance.Reencrypt(t, c.Nodes[1], cluster.ReencryptRequest{}); !strings.Contains(fmt.Sprint(err), "node 3 with key none") {
+		if _, err := acceptance.Reencrypt(t, c.Nodes[1], cluster.ReencryptRequest{}); !strings.Contains(fmt.Sprint(err),
+			"node 3 with key none") {
 			t.Errorf("while node 3 has no key: got %v", err)
 		}
 		setKeys(all, oldKey)
@@ -119,12 +128,14 @@ func TestReencryptRemovesOldValuesFromAllNodes(t *testing.T) {
 		c.Start(all...)
 		for node, n := range c.Nodes {
 			got := appliancetest.MustCallEndpointsAPI[message.WebhookSecret](n, "GET", "/"+id+"/secret", nil)
-			if list := n.MustGet("/v1/endpoints"); got.Secret != wantSecret || !strings.Contains(list, "CANARY/last/second") {
+			if list := n.MustGet("/v1/endpoints"); got.Secret != wantSecret ||
+				!strings.Contains(list, "CANARY/last/second") {
 				t.Errorf("node %d has the secret %+v and the endpoints %s", node, got, list)
 			}
 		}
 		c.Stop(3)
-		if _, err := acceptance.Reencrypt(t, c.Nodes[c.WaitForLeader()], cluster.ReencryptRequest{}); !strings.Contains(fmt.Sprint(err), "all nodes must be reachable") {
+		if _, err := acceptance.Reencrypt(t, c.Nodes[c.WaitForLeader()],
+			cluster.ReencryptRequest{}); !strings.Contains(fmt.Sprint(err), "all nodes must be reachable") {
 			t.Errorf("while node 3 is down: got %v", err)
 		}
 	})
@@ -141,14 +152,18 @@ func TestMissingKeyPausesDeliveriesWithoutFailing(t *testing.T) {
 		}))
 		whatsApp := fakes.NewWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1))
 		whatsApp.OpenAllServiceWindows()
-		keyFile, relay := acceptance.NewKeyFile(t), fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
-		n := appliancetest.Start(t, appliancetest.WithWebhooks, acceptance.WithWhatsApp(t, whatsApp), acceptance.WithSMTPRelay(relay), func(c *config.Config) {
-			c.Encryption.KeyFiles, c.HTTP.PublicURL = []string{keyFile}, "https://mail.example.org"
-			c.Delivery.MaxAttempts, c.Delivery.BaseDelay, c.Delivery.MaxDelay = 1, time.Second, time.Minute
-			c.CircuitBreaker.FailureThreshold = 1
-		})
+		keyFile, relay := acceptance.NewKeyFile(t),
+			fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		n := appliancetest.Start(t, appliancetest.WithWebhooks, acceptance.WithWhatsApp(t, whatsApp),
+			acceptance.WithSMTPRelay(relay), func(c *config.Config) {
+				c.Encryption.KeyFiles, c.HTTP.PublicURL = []string{keyFile}, "https://mail.example.org"
+				c.Delivery.MaxAttempts, c.Delivery.BaseDelay, c.Delivery.MaxDelay = 1, time.Second, time.Minute
+				c.CircuitBreaker.FailureThreshold = 1
+			})
 		endpointID := appliancetest.MustCallEndpointsAPI[httpapi.EndpointView](n, "POST", "",
-			map[string]any{"url": receiver.URL + "/hush", "headers": map[string]string{"Authorization": "Bearer hush"}}).ID
+			map[string]any{
+				"url": receiver.URL + "/hush", "headers": map[string]string{"Authorization": "Bearer hush"},
+			}).ID
 		restartWithKeys := func(keyFiles ...string) {
 			must(t, "stop the node", n.Stop())
 			c := n.StartupConfig()
@@ -203,7 +218,8 @@ func TestMissingKeyPausesDeliveriesWithoutFailing(t *testing.T) {
 
 		// The key is lost permanently.
 		restartWithKeys(acceptance.NewKeyFile(t))
-		if _, err := acceptance.Reencrypt(t, n, cluster.ReencryptRequest{}); !strings.Contains(fmt.Sprint(err), "--replace-lost") {
+		if _, err := acceptance.Reencrypt(t, n, cluster.ReencryptRequest{}); !strings.Contains(fmt.Sprint(err),
+			"--replace-lost") {
 			t.Errorf("got %v", err)
 		}
 		_, err := acceptance.Reencrypt(t, n, cluster.ReencryptRequest{ReplaceLost: true})
@@ -232,7 +248,8 @@ func TestNodeWithTheWrongKeyStoresNoSecrets(t *testing.T) {
 			c := n.StartupConfig()
 			c.Encryption.KeyFiles = test.keyFiles
 			n = appliancetest.StartWithConfig(t, c)
-			if status, text := n.Request("POST", "/v1/endpoints", `{"url":"https://example.org/"}`); status != test.wantStatus {
+			if status, text := n.Request("POST", "/v1/endpoints",
+				`{"url":"https://example.org/"}`); status != test.wantStatus {
 				t.Errorf("with %d keys: got %d %s", len(test.keyFiles), status, text)
 			}
 		}
@@ -251,7 +268,8 @@ func TestReencryptWithoutKeyRemovesSecretsOfDeletedAccount(t *testing.T) {
 			t.Fatalf("after the deletion, the secret is in %q", found)
 		}
 		// A crash during an earlier rewrite of the Raft log has left an incomplete copy.
-		must(t, "write a file", os.WriteFile(filepath.Join(n.DataDir(), "raft", "raft.db.copy"), []byte("CANARY"), 0o600))
+		must(t, "write a file",
+			os.WriteFile(filepath.Join(n.DataDir(), "raft", "raft.db.copy"), []byte("CANARY"), 0o600))
 		must(t, "stop the node", n.Stop())
 		n = appliancetest.StartWithConfig(t, n.StartupConfig())
 

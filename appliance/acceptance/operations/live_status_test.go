@@ -32,14 +32,21 @@ import (
 
 func awaitAlertFiring(t *testing.T, c appliancetest.AdminAPI, r *acceptance.AlertReceiver, name string) {
 	t.Helper()
-	appliancetest.Eventually(t, time.Minute, "the alert "+name+" fires", func() bool { return acceptance.IsAlertFiring(c, name) })
-	appliancetest.EventuallyWithSlowPolling(t, 2*time.Minute, "the receiver is notified of "+name, func() bool { return r.HasReceived("alert.firing " + name) })
+	appliancetest.Eventually(t, time.Minute, "the alert "+name+" fires", func() bool {
+		return acceptance.IsAlertFiring(c, name)
+	})
+	appliancetest.EventuallyWithSlowPolling(t, 2*time.Minute, "the receiver is notified of "+name, func() bool {
+		return r.HasReceived("alert.firing " + name)
+	})
 }
 
 func awaitAlertResolved(t *testing.T, c appliancetest.AdminAPI, r *acceptance.AlertReceiver, name string) {
 	t.Helper()
-	appliancetest.Eventually(t, 2*time.Minute, "the alert "+name+" resolves", func() bool { return !acceptance.IsAlertFiring(c, name) })
-	appliancetest.EventuallyWithSlowPolling(t, 2*time.Minute, "the receiver is notified that "+name+" has resolved", func() bool { return r.HasReceived("alert.resolved " + name) })
+	appliancetest.Eventually(t, 2*time.Minute, "the alert "+name+" resolves", func() bool {
+		return !acceptance.IsAlertFiring(c, name)
+	})
+	appliancetest.EventuallyWithSlowPolling(t, 2*time.Minute, "the receiver is notified that "+name+" has resolved",
+		func() bool { return r.HasReceived("alert.resolved " + name) })
 }
 
 // TestDatabaseOutageAlertsFireAndResolve stops PostgreSQL. The alerts messages_waiting and
@@ -49,9 +56,11 @@ func TestDatabaseOutageAlertsFireAndResolve(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, r := pgtest.StartPostgres(t), acceptance.NewAlertReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
-			c.Alerts.WebhookURL, c.Alerts.BacklogAgeThreshold, c.Alerts.P99LatencyThreshold = message.Secret(r.URL), 2*time.Second, time.Microsecond
+			c.Alerts.WebhookURL, c.Alerts.BacklogAgeThreshold, c.Alerts.P99LatencyThreshold = message.Secret(r.URL),
+				2*time.Second, time.Microsecond
 		})
-		if status, resp := n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30"); status != http.StatusCreated {
+		if status, resp := n.Submit(`{"channel":"archive","body":"b"}`, "Prefer",
+			"wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, resp)
 		}
 		wantNotFiring(t, n.Admin, "messages_waiting")
@@ -118,14 +127,18 @@ func TestCertificateExpiryAlertResolvesAfterRenewal(t *testing.T) {
 		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied {
 			t.Fatalf("enable TLS: %+v", r)
 		}
-		appliancetest.Eventually(t, time.Minute, "the alert certificate_expiring fires", func() bool { return acceptance.IsAlertFiring(c, "certificate_expiring") })
+		appliancetest.Eventually(t, time.Minute, "the alert certificate_expiring fires", func() bool {
+			return acceptance.IsAlertFiring(c, "certificate_expiring")
+		})
 
 		renewedCert, renewedKey := writeSelfSignedCert(t, 365*24*time.Hour)
 		must(t, "renew the certificate", errors.Join(os.Rename(renewedCert, cert), os.Rename(renewedKey, key)))
 		if r := n.ReloadConfig(); len(r.RejectedChanges) > 0 {
 			t.Fatalf("reload: %+v", r)
 		}
-		appliancetest.Eventually(t, time.Minute, "the alert clears", func() bool { return !acceptance.IsAlertFiring(c, "certificate_expiring") })
+		appliancetest.Eventually(t, time.Minute, "the alert clears", func() bool {
+			return !acceptance.IsAlertFiring(c, "certificate_expiring")
+		})
 	})
 }
 
@@ -135,15 +148,20 @@ func writeSelfSignedCert(t *testing.T, validity time.Duration) (cert, key string
 	t.Helper()
 	privateKey, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	must(t, "generate a key", err)
-	template := &x509.Certificate{SerialNumber: big.NewInt(1), DNSNames: []string{"localhost"}, NotBefore: time.Now().Add(-time.Minute), NotAfter: time.Now().Add(validity)}
+	template := &x509.Certificate{
+		SerialNumber: big.NewInt(1), DNSNames: []string{"localhost"}, NotBefore: time.Now().Add(-time.Minute),
+		NotAfter: time.Now().Add(validity),
+	}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, privateKey.Public(), privateKey)
 	must(t, "create a certificate", err)
 	keyDER, err := x509.MarshalPKCS8PrivateKey(privateKey)
 	must(t, "encode the key", err)
 	dir := t.TempDir()
 	cert, key = filepath.Join(dir, "cert.pem"), filepath.Join(dir, "key.pem")
-	must(t, "write the certificate", os.WriteFile(cert, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600))
-	must(t, "write the key", os.WriteFile(key, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}), 0o600))
+	must(t, "write the certificate",
+		os.WriteFile(cert, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600))
+	must(t, "write the key",
+		os.WriteFile(key, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}), 0o600))
 	return cert, key
 }
 
@@ -165,13 +183,15 @@ func TestStatusFeedAndHistoryAreReadable(t *testing.T) {
 		lines := bufio.NewScanner(resp.Body)
 		lines.Buffer(nil, 1<<20)
 		eventCount := 0
-		for deadline := time.Now().Add(30 * time.Second); eventCount < 4 && time.Now().Before(deadline) && lines.Scan(); {
+		for deadline := time.Now().Add(30 * time.Second); eventCount < 4 && time.Now().Before(deadline) &&
+			lines.Scan(); {
 			data, ok := strings.CutPrefix(lines.Text(), "data: ")
 			if !ok {
 				continue
 			}
 			var s monitor.Status
-			if err := json.Unmarshal([]byte(data), &s); err != nil || s.Node != 1 || s.Raft.Leader != 1 || s.Store.Kind != wantStore {
+			if err := json.Unmarshal([]byte(data), &s); err != nil || s.Node != 1 || s.Raft.Leader != 1 ||
+				s.Store.Kind != wantStore {
 				t.Fatalf("event %s: %v", data, err)
 			}
 			if eventCount++; eventCount == 4 && s.Intake.AcceptedTotal != 1 {
@@ -203,7 +223,9 @@ func TestStatusFeedAndHistoryAreReadable(t *testing.T) {
 // also rejects cross-site requests that would change state.
 func TestStatusPageRejectsUnauthenticatedAndCrossSiteRequests(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		n := appliancetest.Start(t, func(c *config.Config) { c.HTTP.OpsListen, c.HTTP.AdminToken = "0.0.0.0:0", "correct-horse" })
+		n := appliancetest.Start(t, func(c *config.Config) {
+			c.HTTP.OpsListen, c.HTTP.AdminToken = "0.0.0.0:0", "correct-horse"
+		})
 		_, port, err := net.SplitHostPort(n.OpsAddr().String())
 		must(t, "parse the address", err)
 		baseURL := "http://127.0.0.1:" + port

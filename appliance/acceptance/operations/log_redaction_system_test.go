@@ -36,10 +36,14 @@ func TestNothingSecretIsLogged(t *testing.T) {
 	defer c.Close()
 	const webhookURL = "http://127.0.0.1:1/hush?token=hush"
 	for _, r := range []struct{ method, path, body string }{
-		{"POST", "/v1/endpoints", `{"url":"` + webhookURL + `","description":"hush","types":["hush"],"headers":{"X-Hush":"hush"}}`},
-		{"POST", "/v1/messages", `{"channel":"webhook","to":"` + webhookURL + `","body":"hush","metadata":{"hush":"hush"},"client_ref":"hush"}`},
-		{"POST", "/v1/messages", `{"channel":"email","to":"Hush <hush@example.org>","subject":"hush","body":"hush","html":"hush",` +
-			`"callback_url":"` + webhookURL + `","cc":["hush2@example.org"],"attachments":[{"filename":"hush","content":"aHVzaA=="}]}`},
+		{"POST", "/v1/endpoints",
+			`{"url":"` + webhookURL + `","description":"hush","types":["hush"],"headers":{"X-Hush":"hush"}}`},
+		{"POST", "/v1/messages", `{"channel":"webhook","to":"` + webhookURL +
+			`","body":"hush","metadata":{"hush":"hush"},"client_ref":"hush"}`},
+		{"POST", "/v1/messages",
+			`{"channel":"email","to":"Hush <hush@example.org>","subject":"hush","body":"hush","html":"hush",` +
+				`"callback_url":"` + webhookURL +
+				`","cc":["hush2@example.org"],"attachments":[{"filename":"hush","content":"aHVzaA=="}]}`},
 		{"POST", "/v1/messages", `{"channel":"hush"}`},
 		{"POST", "/v1/messages?hush=hush", `{"hush":"hush"}`},
 		{"GET", "/v1/messages?to=hush@example.org&client_ref=hush", ""},
@@ -61,13 +65,17 @@ func TestNothingSecretIsLogged(t *testing.T) {
 	must(t, "set a callback URL", err)
 	endpoints, err := c.Endpoints(t.Context(), "acme")
 	must(t, "list endpoints", err)
-	change := httpapi.PatchEndpointRequest{URL: new(secret.URL(url)), Headers: map[string]*secret.Text{"X-Hush": new(secret.Text(url))}}
+	change := httpapi.PatchEndpointRequest{
+		URL: new(secret.URL(url)), Headers: map[string]*secret.Text{"X-Hush": new(secret.Text(url))},
+	}
 	_, err = admin.Call[any](t.Context(), c.Client, "PATCH /endpoints/"+endpoints[0].ID, change)
 	must(t, "change an endpoint", err)
 	for request, body := range map[string]any{"DELETE /accounts/acme/suppressions/hush@example.org": nil,
-		"POST /exports": erasure.DataSubject{To: "hush@example.org"}, "POST /erasures": erasure.DataSubject{To: "hush@example.org"},
-		"POST /providers/email/test": delivery.ProviderTestRequest{To: "hush@example.org"}, "GET /messages?to=hush@example.org": nil,
-		"GET /hush": nil, "POST /hush/hush": nil} {
+		"POST /exports":                     erasure.DataSubject{To: "hush@example.org"},
+		"POST /erasures":                    erasure.DataSubject{To: "hush@example.org"},
+		"POST /providers/email/test":        delivery.ProviderTestRequest{To: "hush@example.org"},
+		"GET /messages?to=hush@example.org": nil,
+		"GET /hush":                         nil, "POST /hush/hush": nil} {
 		_, err = admin.Call[any](t.Context(), c.Client, request, body)
 		// An error does not fail the test. Some of these requests are meant to fail, so that the
 		// node's log also contains failed requests.
@@ -104,7 +112,9 @@ func TestNothingSecretIsLogged(t *testing.T) {
 
 // sendRequestToProcess sends a request with the API key to the process, and returns the response's
 // status code and body.
-func sendRequestToProcess(t *testing.T, p *appliancetest.Process, key, method, path, contentType, body string) (code int, text string) {
+func sendRequestToProcess(
+	t *testing.T, p *appliancetest.Process, key, method, path, contentType, body string,
+) (code int, text string) {
 	t.Helper()
 	r, err := http.NewRequestWithContext(t.Context(), method, p.URL+path, strings.NewReader(body))
 	must(t, "make a request", err)

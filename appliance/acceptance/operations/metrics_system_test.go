@@ -13,7 +13,9 @@ import (
 // promtool.
 func TestPrometheusRulesPassPromtool(t *testing.T) {
 	t.Parallel()
-	for _, arguments := range [][]string{{"check", "rules", "forebay.rules.yml"}, {"test", "rules", "forebay.rules_test.yml"}} {
+	for _, arguments := range [][]string{
+		{"check", "rules", "forebay.rules.yml"}, {"test", "rules", "forebay.rules_test.yml"},
+	} {
 		cmd := exec.Command(testenv.RequireProgram(t, "promtool"), arguments...)
 		cmd.Dir = "../../../packaging/prometheus"
 		if out, err := cmd.CombinedOutput(); err != nil {

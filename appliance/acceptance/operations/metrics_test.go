@@ -24,22 +24,30 @@ import (
 // expectedLabelsByMetric lists the metrics that operators can rely on. Each key is a metric name
 // without the forebay_ prefix, and each value is the metric's sorted label names.
 var expectedLabelsByMetric = map[string]string{
-	"http_requests_total": "code,route", "http_request_duration_seconds": "route", "messages_accepted_total": "channel,priority",
+	"http_requests_total": "code,route", "http_request_duration_seconds": "route",
+	"messages_accepted_total":    "channel,priority",
 	"submissions_rejected_total": "code", "messages_final_total": "channel,status",
 	"messages_sent_total": "channel", "messages_failed_total": "channel,status,was_sent",
 	"time_to_send_seconds": "channel,priority", "waiting_messages": "channel",
 	"waiting_oldest_age_seconds": "channel", "waiting_shared_age_seconds": "channel,priority",
 	"waiting_count_exact":         "",
-	"wal_append_duration_seconds": "", "wal_batch_messages": "", "wal_backlog_messages": "priority", "wal_oldest_age_seconds": "", "wal_disk_bytes": "", "wal_used_bytes": "kind", "verification_last_success_timestamp_seconds": "", "wal_unreplicated": "",
-	"pressure_level": "", "pressure_signal": "signal", "store_batch_duration_seconds": "", "store_rows_total": "outcome",
-	"store_query_duration_seconds": "query", "store_slow_queries_total": "query", "store_up": "", "store_pool_connections": "state",
+	"wal_append_duration_seconds": "", "wal_batch_messages": "", "wal_backlog_messages": "priority",
+	"wal_oldest_age_seconds": "", "wal_disk_bytes": "", "wal_used_bytes": "kind",
+	"verification_last_success_timestamp_seconds": "", "wal_unreplicated": "",
+	"pressure_level": "", "pressure_signal": "signal", "store_batch_duration_seconds": "",
+	"store_rows_total":             "outcome",
+	"store_query_duration_seconds": "query", "store_slow_queries_total": "query", "store_up": "",
+	"store_pool_connections":               "state",
 	"store_oldest_transaction_age_seconds": "",
-	"channel_attempts_total":               "channel,outcome", "channel_duration_seconds": "channel", "breaker_state": "name", "breaker_transitions_total": "name,to",
+	"channel_attempts_total":               "channel,outcome", "channel_duration_seconds": "channel",
+	"breaker_state": "name", "breaker_transitions_total": "name,to",
 	"reports_total": "outcome,source", "replies_total": "outcome",
-	"limiter_decisions_total": "outcome", "limiter_lease_requests_total": "outcome", "raft_commands_total": "kind", "raft_apply_duration_seconds": "",
-	"raft_state_bytes": "", "raft_state_limit_bytes": "", "format_version": "",
+	"limiter_decisions_total": "outcome", "limiter_lease_requests_total": "outcome", "raft_commands_total": "kind",
+	"raft_apply_duration_seconds": "",
+	"raft_state_bytes":            "", "raft_state_limit_bytes": "", "format_version": "",
 	"alerts_firing": "name", "alerts_critical": "name",
-	"raft_leader": "", "config_version": "", "config_reloads_total": "outcome", "config_last_reload_success": "", "anomalies_total": "check", "log_lines_dropped_total": "",
+	"raft_leader": "", "config_version": "", "config_reloads_total": "outcome", "config_last_reload_success": "",
+	"anomalies_total": "check", "log_lines_dropped_total": "",
 }
 
 var metricSamplePattern = regexp.MustCompile(`^forebay_([a-z0-9_]+?)(?:\{([^}]*)\})? \S+$`)
@@ -62,7 +70,8 @@ func parseMetricLabels(text string) map[string]string {
 		slices.Sort(labels)
 		name := m[1]
 		for _, suffix := range []string{"_bucket", "_sum", "_count"} {
-			if baseName, is := strings.CutSuffix(name, suffix); is && strings.Contains(text, "# TYPE forebay_"+baseName+" histogram") {
+			if baseName, is := strings.CutSuffix(name, suffix); is &&
+				strings.Contains(text, "# TYPE forebay_"+baseName+" histogram") {
 				name = baseName
 			}
 		}
@@ -78,7 +87,8 @@ func TestMetricsHaveExpectedNamesAndLabels(t *testing.T) {
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
-		if status, resp := n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30"); status != http.StatusCreated {
+		if status, resp := n.Submit(`{"channel":"archive","body":"b"}`, "Prefer",
+			"wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, resp)
 		}
 		n.Submit(`{"channel":"archive"}`)
@@ -111,7 +121,9 @@ func TestAlertRulesAndDashboardQueryOnlyExistingMetrics(t *testing.T) {
 		n := appliancetest.Start(t)
 		n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
 		knownMetrics := map[string]bool{}
-		for _, name := range slices.Concat(slices.Collect(maps.Keys(expectedLabelsByMetric)), slices.Collect(maps.Keys(parseMetricLabels(n.ScrapeMetrics()))), []string{"verification_missing_messages"}) {
+		for _, name := range slices.Concat(slices.Collect(maps.Keys(expectedLabelsByMetric)),
+			slices.Collect(maps.Keys(parseMetricLabels(n.ScrapeMetrics()))),
+			[]string{"verification_missing_messages"}) {
 			for _, suffix := range []string{"", "_bucket", "_sum", "_count"} {
 				knownMetrics["forebay_"+name+suffix] = true
 			}
@@ -178,7 +190,8 @@ func TestEveryAlertRuleIsTested(t *testing.T) {
 	for _, test := range tests.Tests {
 		for _, c := range test.Cases {
 			s := coverageByAlert[c.Name]
-			coverageByAlert[c.Name] = coverage{s.testedFiring || len(c.ExpectedAlerts) > 0, s.testedSilent || len(c.ExpectedAlerts) == 0}
+			coverageByAlert[c.Name] = coverage{s.testedFiring || len(c.ExpectedAlerts) > 0, s.testedSilent ||
+				len(c.ExpectedAlerts) == 0}
 		}
 	}
 	count := 0
@@ -212,7 +225,9 @@ var requiredStatusJSONPaths = strings.Fields(`
 	alerts[].name alerts[].severity alerts[].since alerts[].remediation`)
 
 // requiredReadyzPaths lists the JSON paths that /readyz must contain.
-var requiredReadyzPaths = strings.Fields(`status checks.wal.status checks.store.status checks.raft.status checks.memory.status checks.disk.status checks.breakers.by_state.open`)
+var requiredReadyzPaths = strings.Fields(
+	`status checks.wal.status checks.store.status checks.raft.status checks.memory.status checks.disk.status ` +
+		`checks.breakers.by_state.open`)
 
 // hasJSONPath reports whether the decoded JSON value v has a non-null value at path.
 func hasJSONPath(v any, path string) bool {
@@ -271,7 +286,8 @@ func TestStatusJSONHasRequiredFields(t *testing.T) {
 			must(t, "read "+url, err)
 			return body
 		}
-		if status, _ := n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30"); status != http.StatusCreated {
+		if status, _ := n.Submit(`{"channel":"archive","body":"b"}`, "Prefer",
+			"wait=30"); status != http.StatusCreated {
 			t.Fatalf("a message before the outage: %d", status)
 		}
 		if status, _ := n.Submit(`{"channel":"nowhere"}`); status != http.StatusUnprocessableEntity {
@@ -283,7 +299,8 @@ func TestStatusJSONHasRequiredFields(t *testing.T) {
 		pg.Stop(pgtest.StopFast)
 		var missing []string
 		for deadline := time.Now().Add(time.Minute); ; {
-			if missing = missingJSONPaths(fetchBody(n.OpsURL+"/status.json"), requiredStatusJSONPaths); len(missing) == 0 {
+			if missing = missingJSONPaths(fetchBody(n.OpsURL+"/status.json"),
+				requiredStatusJSONPaths); len(missing) == 0 {
 				break
 			}
 			if time.Now().After(deadline) {
@@ -308,7 +325,9 @@ func TestStatusIncludesEmptyFields(t *testing.T) {
 		var s map[string]any
 		must(t, "read the status", json.NewDecoder(resp.Body).Decode(&s))
 		store, _ := s["store"].(map[string]any)
-		for name, parentObject := range map[string]map[string]any{"channels": s, "alerts": s, "limiter": s, "pressure": s, "pool": store, "down_since": store} {
+		for name, parentObject := range map[string]map[string]any{
+			"channels": s, "alerts": s, "limiter": s, "pressure": s, "pool": store, "down_since": store,
+		} {
 			if _, ok := parentObject[name]; !ok {
 				t.Errorf("%s is missing: %v", name, s)
 			}

@@ -117,7 +117,9 @@ func TestAlertFiresWhileMessagesWaitForRemovedProvider(t *testing.T) {
 		})
 		file.Write(providerConfig)
 		n.ReloadConfig()
-		appliancetest.EventuallyWithSlowPolling(t, time.Minute, "the alert resolves", func() bool { return !isFiring() })
+		appliancetest.EventuallyWithSlowPolling(t, time.Minute, "the alert resolves", func() bool {
+			return !isFiring()
+		})
 	})
 }
 
@@ -162,7 +164,8 @@ func TestErasureFindsResentCallback(t *testing.T) {
 		_, err = admin.Call[any](ctx, adminClient.Client, "POST /erasures", erasure.DataSubject{To: ann})
 		must(t, "erase", err)
 		if countAfter := countCallbacksWithAddress(); countBeforeErasure != 2 || countAfter != 0 {
-			t.Errorf("%d callbacks have the address, and %d after erasing; want 2 and 0", countBeforeErasure, countAfter)
+			t.Errorf("%d callbacks have the address, and %d after erasing; want 2 and 0",
+				countBeforeErasure, countAfter)
 		}
 	})
 }

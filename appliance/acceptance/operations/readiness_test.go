@@ -61,7 +61,8 @@ func TestNodeIsUnreadyWheneverItRejectsSubmissions(t *testing.T) {
 		"a new WAL waits for the database": {"api", func(t *testing.T) *appliancetest.Node {
 			pg := pgtest.StartPostgres(t)
 			pg.Stop(pgtest.StopFast)
-			return appliancetest.NewCluster(t, 1, listenOnFixedPort(t), appliancetest.WithPostgres(pg.URL())).StartWithoutWaiting(1)
+			return appliancetest.NewCluster(t, 1, listenOnFixedPort(t), appliancetest.WithPostgres(pg.URL())).
+				StartWithoutWaiting(1)
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -36,7 +36,8 @@ type systemServiceFixture struct {
 func (s systemServiceFixture) command(dataDir string, uid uint32, args ...string) *exec.Cmd {
 	c := s.process.Command(args...)
 	c.Path = filepath.Join(s.dir, "forebay")
-	c.Env = append(c.Env, "FOREBAY_CONFIG="+filepath.Join(s.dir, "forebay.yaml"), "FOREBAY_DATA_DIR="+dataDir, "FOREBAY_HTTP_ADMIN_SOCKET="+dataDir+".sock")
+	c.Env = append(c.Env, "FOREBAY_CONFIG="+filepath.Join(s.dir, "forebay.yaml"), "FOREBAY_DATA_DIR="+dataDir,
+		"FOREBAY_HTTP_ADMIN_SOCKET="+dataDir+".sock")
 	c.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: uid, Gid: uid}}
 	return c
 }
@@ -96,7 +97,8 @@ func TestSuggestedCommandsRepairCorruptDataDir(t *testing.T) {
 	must(t, "write a configuration", os.WriteFile(filepath.Join(s.dir, "forebay.yaml"), []byte("node: 1\n"), 0o644))
 	// Send the messages in two parts. Part 0 ends up in an SST file, and part 1 in a memtable file.
 	for part := range 2 {
-		acceptance.SendAll(appliancetest.NewSubmissionLedger(), s.process.Target(), acceptance.MakeSubmissions(fmt.Sprint(part, "-"), 1, make([]int, 100), message.NumPriorities), 4)
+		acceptance.SendAll(appliancetest.NewSubmissionLedger(), s.process.Target(),
+			acceptance.MakeSubmissions(fmt.Sprint(part, "-"), 1, make([]int, 100), message.NumPriorities), 4)
 		c := s.process.Admin()
 		appliancetest.WaitUntilDrained(t, c)
 		c.Close()
@@ -109,12 +111,13 @@ func TestSuggestedCommandsRepairCorruptDataDir(t *testing.T) {
 		}
 	}
 	s.process.Kill()
-	must(t, "change the owner to the service user", filepath.WalkDir(s.dir, func(path string, _ fs.DirEntry, err error) error {
-		if err != nil {
-			return err
-		}
-		return os.Chown(path, serviceUID, serviceUID)
-	}))
+	must(t, "change the owner to the service user",
+		filepath.WalkDir(s.dir, func(path string, _ fs.DirEntry, err error) error {
+			if err != nil {
+				return err
+			}
+			return os.Chown(path, serviceUID, serviceUID)
+		}))
 
 	flipBitInComponent := func(part string) func(string) error {
 		return func(data string) error {
@@ -139,8 +142,10 @@ func TestSuggestedCommandsRepairCorruptDataDir(t *testing.T) {
 		must(t, name, corrupt(corruptDir))
 		tables, _ := filepath.Glob(corruptDir + "/store/*.sst")
 		ready, output := s.startAndStop(corruptDir)
-		if remainingTables, _ := filepath.Glob(corruptDir + "/store/*.sst"); ready || len(remainingTables) != len(tables) {
-			t.Errorf("%s: ready is %v, want false; tables before the start: %v, after: %v", name, ready, tables, remainingTables)
+		if remainingTables, _ := filepath.Glob(corruptDir + "/store/*.sst"); ready ||
+			len(remainingTables) != len(tables) {
+			t.Errorf("%s: ready is %v, want false; tables before the start: %v, after: %v",
+				name, ready, tables, remainingTables)
 		}
 		suggestions := regexp.MustCompile("`forebay ((?:wal salvage|restore)[^`]*)`").FindAllStringSubmatch(output, -1)
 		if len(suggestions) == 0 {
@@ -163,7 +168,8 @@ func TestSuggestedCommandsRepairCorruptDataDir(t *testing.T) {
 
 	// A WAL directory that belongs to root must be reported as a permission problem, not as empty.
 	must(t, "change the WAL's owner to root", os.Chown(filepath.Join(s.dir, "data/wal"), 0, 0))
-	if ready, output := s.startAndStop(filepath.Join(s.dir, "data")); ready || strings.Contains(output, "empty") || !strings.Contains(output, "`chown -R 65534:65534 ") {
+	if ready, output := s.startAndStop(filepath.Join(s.dir, "data")); ready || strings.Contains(output, "empty") ||
+		!strings.Contains(output, "`chown -R 65534:65534 ") {
 		t.Errorf("output with an unreadable WAL: %s", output)
 	}
 }

@@ -44,7 +44,8 @@ func TestRestoreDoesNotBringBackEndpointsOrCredentials(t *testing.T) {
 			appliancetest.MustCallEndpointsAPI[any](n, "PATCH", "/"+id, map[string]any{"url": r.URL + path})
 		}
 		listConflicts := func() (list []string) {
-			response, err := admin.Call[admin.ListResponse[recovery.ConflictView]](t.Context(), n.Admin.Client, "GET /conflicts", nil)
+			response, err := admin.Call[admin.ListResponse[recovery.ConflictView]](t.Context(), n.Admin.Client,
+				"GET /conflicts", nil)
 			must(t, "list the conflicts", err)
 			for _, c := range response.Data {
 				kind, _, _ := strings.Cut(c.ID, ":")
@@ -110,7 +111,8 @@ func TestRestoreDoesNotBringBackEndpointsOrCredentials(t *testing.T) {
 		}
 
 		n = n.Restart()
-		want := []string{"account deleted", "endpoint changed", "endpoint created", "endpoint deleted", "key revoked", "token revoked"}
+		want := []string{"account deleted", "endpoint changed", "endpoint created", "endpoint deleted", "key revoked",
+			"token revoked"}
 		if got := listConflicts(); !slices.Equal(got, want) {
 			t.Fatalf("got the conflicts %q, want %q", got, want)
 		}
@@ -165,7 +167,8 @@ func TestDeletionMissingFromJournalIsNoConflict(t *testing.T) {
 		n = n.Restart()
 		pg.Start()
 		time.Sleep(time.Minute)
-		conflicts, err := admin.Call[admin.ListResponse[recovery.ConflictView]](t.Context(), n.Admin.Client, "GET /conflicts", nil)
+		conflicts, err := admin.Call[admin.ListResponse[recovery.ConflictView]](t.Context(), n.Admin.Client,
+			"GET /conflicts", nil)
 		if err != nil || len(conflicts.Data) > 0 {
 			t.Errorf("got the conflicts %+v and error %v, want neither", conflicts.Data, err)
 		}
@@ -271,7 +274,8 @@ func TestRestoreDoesNotBringBackProviderSettings(t *testing.T) {
 					replaced.Set("wa", "4")
 				}
 				replaced.WaitForStatus(replacedID, "sent")
-				if got := slices.Concat(f.Vendor.RequestsWith("TOKEN-2"), f.Vendor.RequestsWith("TOKEN-3")); len(got) > 0 {
+				if got := slices.Concat(f.Vendor.RequestsWith("TOKEN-2"),
+					f.Vendor.RequestsWith("TOKEN-3")); len(got) > 0 {
 					t.Errorf("an old token was used for %+v", got)
 				}
 				kept.Set("wa", "2") // the removed number is free

@@ -115,7 +115,9 @@ func (s *runClusterSession) followInstructions() {
 	output := func() string { text, _ := os.ReadFile(transcript.Name()); return string(text) }
 	awaitOutput := func(text string) {
 		t.Helper()
-		appliancetest.Eventually(t, 3*time.Minute, "the output has "+text, func() bool { return strings.Contains(output(), text) })
+		appliancetest.Eventually(t, 3*time.Minute, "the output has "+text, func() bool {
+			return strings.Contains(output(), text)
+		})
 	}
 	start := func(cmd *exec.Cmd) (pressCtrlC func()) {
 		cmd.Stdout, cmd.Stderr = transcript, transcript

@@ -36,7 +36,8 @@ type brokenDependency struct {
 
 	// wantAlertName is the name of the alert that must fire. Its summary must contain wantSummary.
 	wantAlertName, wantSummary string
-	unsendableMessageJSON      string // optional: the JSON of a message that cannot be sent until the dependency is repaired
+	// optional: the JSON of a message that cannot be sent until the dependency is repaired
+	unsendableMessageJSON string
 }
 
 // If an optional dependency is broken, a node still starts, and still accepts and stores messages.
@@ -49,23 +50,30 @@ func TestNodeStartsDegradedWithoutOptionalComponents(t *testing.T) {
 	pg := pgtest.StartPostgres(t)
 	for name, c := range map[string]brokenDependency{
 		"WhatsApp token": {
-			configText: fmt.Sprintf("channels: {whatsapp: {enabled: true, base_url: %q, phone_number_id: %q, access_token_file: %%[1]s/secret}}\n",
+			configText: fmt.Sprintf("channels: {whatsapp: {enabled: true, base_url: %q, phone_number_id: %q, "+
+				"access_token_file: %%[1]s/secret}}\n",
 				whatsApp.URL(), fakes.WhatsAppNumberID),
 			wantAlertName: "component_unavailable", wantSummary: "channels.whatsapp.access_token_file (",
 			missingFile: "secret", unsendableMessageJSON: `{"channel":"whatsapp","to":"+4915112345678","body":"text"}`},
 		"SMTP password": {
-			configText:    "channels: {email: {enabled: true, host: 127.0.0.1, port: 1, from: a@example.org, username: u, password_file: %[1]s/secret}}\n",
-			wantAlertName: "component_unavailable", wantSummary: "/secret does not exist; create it with the secret in it", missingFile: "secret"},
-		"admin token": {configText: "http: {admin_token_file: %[1]s/secret}\n", wantAlertName: "component_unavailable", wantSummary: "http.admin_token_file", missingFile: "secret"},
+			configText: "channels: {email: {enabled: true, host: 127.0.0.1, port: 1, from: a@example.org, " +
+				"username: u, password_file: %[1]s/secret}}\n",
+			wantAlertName: "component_unavailable",
+			wantSummary:   "/secret does not exist; create it with the secret in it", missingFile: "secret"},
+		"admin token": {configText: "http: {admin_token_file: %[1]s/secret}\n", wantAlertName: "component_unavailable",
+			wantSummary: "http.admin_token_file", missingFile: "secret"},
 		"database URL": {configText: "database: {url_file: %[1]s/secret, min_pool_size: 1, max_pool_size: 4}\n",
 			missingFile:   "secret",
 			wantAlertName: "component_unavailable", wantSummary: "database.url_file"},
-		"status page port": {portInUse: true, wantAlertName: "component_unavailable", wantSummary: "address already in use: stop the program"},
-		"status page certificate": {configText: "http: {ops_tls_cert_file: %[1]s/cert.pem, ops_tls_key_file: %[1]s/key.pem}\n",
+		"status page port": {portInUse: true, wantAlertName: "component_unavailable",
+			wantSummary: "address already in use: stop the program"},
+		"status page certificate": {configText: "http: {ops_tls_cert_file: %[1]s/cert.pem, " +
+			"ops_tls_key_file: %[1]s/key.pem}\n",
 			missingFile: "cert.pem", wantAlertName: "component_unavailable", wantSummary: "http.ops_tls_cert_file"},
 		"misspelled setting": {configText: "buffer: {batch_size: 7}\n", invalidConfig: "buffer: {batch_sise: 8}\n",
 			wantAlertName: "config_drift", wantSummary: "did you mean buffer.batch_size?"},
-		"invalid YAML": {configText: "buffer: {batch_size: 7}\n", invalidConfig: "buffer: {batch_size: 8\nlog: {level: info}\n",
+		"invalid YAML": {configText: "buffer: {batch_size: 7}\n",
+			invalidConfig: "buffer: {batch_size: 8\nlog: {level: info}\n",
 			wantAlertName: "config_drift", wantSummary: "invalid YAML"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -110,11 +118,13 @@ func (c brokenDependency) checkDegradedStart(t *testing.T, secret string) {
 	p.Start()
 	n, adminClient := p.AsNode(), p.Admin()
 	defer adminClient.Close()
-	if status, r := acceptance.GetReadiness(t, n); status != http.StatusOK || r.Status != admin.StatusDegraded || r.Checks["config"].Status != "degraded" {
+	if status, r := acceptance.GetReadiness(t, n); status != http.StatusOK || r.Status != admin.StatusDegraded ||
+		r.Checks["config"].Status != "degraded" {
 		t.Errorf("/readyz: got %d, %+v, want 200 and degraded", status, r)
 	}
 	if strings.Contains(c.configText, "admin_token_file") {
-		if got := acceptance.GetStatusCode(t, p.OpsURL+"/status.json", http.Header{"Host": {"localhost"}}); got != http.StatusUnauthorized {
+		if got := acceptance.GetStatusCode(t, p.OpsURL+"/status.json",
+			http.Header{"Host": {"localhost"}}); got != http.StatusUnauthorized {
 			t.Errorf("status page while the token file is missing: got %d, want 401", got)
 		}
 	}
@@ -139,7 +149,8 @@ func (c brokenDependency) checkDegradedStart(t *testing.T, secret string) {
 		return err == nil && slices.ContainsFunc(s.Alerts, isExpected)
 	}
 	appliancetest.Eventually(t, time.Minute, "an alert contains "+c.wantSummary, hasExpectedAlert)
-	if out, err := p.Output("status"); err != nil || !strings.Contains(strings.Join(strings.Fields(string(out)), " "), c.wantSummary) {
+	if out, err := p.Output("status"); err != nil ||
+		!strings.Contains(strings.Join(strings.Fields(string(out)), " "), c.wantSummary) {
 		t.Errorf("forebay status: %v\n%s", err, out)
 	}
 

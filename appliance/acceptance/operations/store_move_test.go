@@ -50,7 +50,8 @@ func startPostgresWithTables(t *testing.T) *pgtest.Postgres {
 
 // holdMoveAt makes the last batch of a stage fail.
 func holdMoveAt(pg *pgtest.Postgres, stage int) {
-	pg.ExecSQL(fmt.Sprintf("ALTER TABLE imports DROP CONSTRAINT IF EXISTS hold, ADD CONSTRAINT hold CHECK (stage <= %d)", stage))
+	pg.ExecSQL(fmt.Sprintf(
+		"ALTER TABLE imports DROP CONSTRAINT IF EXISTS hold, ADD CONSTRAINT hold CHECK (stage <= %d)", stage))
 }
 
 func startWithStore(t *testing.T, stopped *appliancetest.Node, store appliancetest.Option) *appliancetest.Node {
@@ -91,7 +92,8 @@ func wantEmailCount(t *testing.T, relay *fakes.SMTPServer, want int) {
 func TestMoveToPostgresSurvivesKillInEveryStage(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, relay, receiver := startPostgresWithTables(t), newRelay(t), appliancetest.NewWebhookReceiver(t)
-		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, acceptance.WithSMTPRelay(relay), appliancetest.WithWebhooks)
+		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, acceptance.WithSMTPRelay(relay),
+			appliancetest.WithWebhooks)
 		mustSuppress(t, n, "gone@example.org")
 		old, scheduled := n.MustSubmit(acceptance.EmailTo("ann@example.org")), n.MustSubmit(emailIn(40*time.Second))
 		n.WaitForStatus(old, "sent")
@@ -104,7 +106,8 @@ func TestMoveToPostgresSurvivesKillInEveryStage(t *testing.T) {
 			io.Copy(io.Discard, req.Body)
 			<-req.Context().Done()
 		}))
-		appliancetest.MustCallEndpointsAPI[any](n, http.MethodPost, "", map[string]any{"url": server.URL + "/ordered", "ordered": true})
+		appliancetest.MustCallEndpointsAPI[any](n, http.MethodPost, "",
+			map[string]any{"url": server.URL + "/ordered", "ordered": true})
 		var events, suppressed []string
 		submit := func() {
 			events = append(events, fmt.Sprint(len(events)))
@@ -130,8 +133,10 @@ func TestMoveToPostgresSurvivesKillInEveryStage(t *testing.T) {
 		n = n.Restart()
 		n.WaitForStore()
 		erased, err := n.Admin.Erase(t.Context(), erasure.DataSubject{To: "ann@example.org"})
-		if left := appliancetest.SearchPostgres(t, pg.URL(), "ann@example.org"); erased.Erased != 1 || hasEmbeddedStore(n) || left != nil {
-			t.Errorf("erase: got %+v, %v; old store exists: %v; left in the database: %v", erased, err, hasEmbeddedStore(n), left)
+		if left := appliancetest.SearchPostgres(t, pg.URL(), "ann@example.org"); erased.Erased != 1 ||
+			hasEmbeddedStore(n) || left != nil {
+			t.Errorf("erase: got %+v, %v; old store exists: %v; left in the database: %v",
+				erased, err, hasEmbeddedStore(n), left)
 		}
 		n.WaitForStatus(scheduled, "sent")
 		for _, id := range suppressed {
@@ -149,7 +154,8 @@ func TestMoveToPostgresSurvivesKillInEveryStage(t *testing.T) {
 			os.WriteFile(dir+"/000001.sst", []byte("rest"), 0o600)))
 		n = appliancetest.StartWithConfig(t, n.StartupConfig())
 		n.WaitForStore()
-		if v, err := n.Admin.Verify(t.Context(), time.Time{}); v.StoredCount != 14 || v.MissingCount > 0 || hasEmbeddedStore(n) {
+		if v, err := n.Admin.Verify(t.Context(), time.Time{}); v.StoredCount != 14 || v.MissingCount > 0 ||
+			hasEmbeddedStore(n) {
 			t.Errorf("verify: got %+v, %v; want 14 messages; old store exists: %v", v, err, hasEmbeddedStore(n))
 		}
 	})
@@ -173,7 +179,9 @@ func TestMoveToPostgresSurvivesFailoverThatLosesTheCopy(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		pg.FailOver(standby)
 		n.WaitForStatus(n.MustSubmit(acceptance.EmailTo("gone@example.org")), "suppressed")
-		appliancetest.Eventually(t, 2*time.Minute, "the old store is deleted", func() bool { return !hasEmbeddedStore(n) })
+		appliancetest.Eventually(t, 2*time.Minute, "the old store is deleted", func() bool {
+			return !hasEmbeddedStore(n)
+		})
 		n.WaitForStatus(old, "sent")
 		wantEmailCount(t, relay, 1)
 	})
@@ -201,7 +209,9 @@ func TestClusterAddIsRefusedUntilStoreHasMoved(t *testing.T) {
 		wantRefusal("a cluster needs PostgreSQL")
 
 		c.Stop(1)
-		c.Configure(1, database, func(c *config.Config) { c.Cluster.ListenAddress, c.Cluster.Peers = addresses[1], addresses })
+		c.Configure(1, database, func(c *config.Config) {
+			c.Cluster.ListenAddress, c.Cluster.Peers = addresses[1], addresses
+		})
 		c.AddNodeConfig(2, addresses[2], addresses, database)
 		holdMoveAt(pg, moveStageLiveData)
 		c.Start(1)
@@ -289,7 +299,8 @@ func testSecondMove(t *testing.T, keepsDatabase bool) {
 	must(t, "stop", n.Stop())
 
 	wantStartRefused(t, withoutDatabase, "forebay restore --component store --as-is")
-	_, err := recovery.Restore(t.Context(), withoutDatabase, recovery.RestoreOptions{Component: "store", AcceptExistingData: true})
+	_, err := recovery.Restore(t.Context(), withoutDatabase,
+		recovery.RestoreOptions{Component: "store", AcceptExistingData: true})
 	must(t, "return to the embedded store", err)
 	wantStartRefused(t, withDatabase, "review and release")
 	n = appliancetest.StartWithConfig(t, withoutDatabase)
@@ -339,7 +350,9 @@ func TestMoveToPostgresRequiresTheStore(t *testing.T) {
 		}
 		holdMoveAt(pg, moveStageVerified)
 		n.WaitForStatus(old, "stored")
-		appliancetest.Eventually(t, 2*time.Minute, "the old store is deleted", func() bool { return !hasEmbeddedStore(n) })
+		appliancetest.Eventually(t, 2*time.Minute, "the old store is deleted", func() bool {
+			return !hasEmbeddedStore(n)
+		})
 		n.Kill()
 		appliancetest.StartWithConfig(t, c).WaitForStatus(old, "stored")
 	})
@@ -347,7 +360,9 @@ func TestMoveToPostgresRequiresTheStore(t *testing.T) {
 
 func TestMoveToPostgresDoesNotReportExpiredMessagesAsMissing(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, func(c *config.Config) { c.Database.Retention, c.Buffer.IdempotencyTTL = time.Hour, time.Hour })
+		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, func(c *config.Config) {
+			c.Database.Retention, c.Buffer.IdempotencyTTL = time.Hour, time.Hour
+		})
 		n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 		must(t, "stop", n.Stop())
 		time.Sleep(3 * time.Hour)
@@ -389,7 +404,8 @@ func TestStoreLeftByEarlierReleaseMovesOnlyOnRequest(t *testing.T) {
 		appliancetest.CheckNoMessagesMissing(t, n.Admin)
 
 		must(t, "stop and put the store back", errors.Join(n.Stop(), os.Rename(aside, dir)))
-		_, err := recovery.Restore(t.Context(), n.StartupConfig(), recovery.RestoreOptions{Component: "store", AcceptExistingData: true})
+		_, err := recovery.Restore(t.Context(), n.StartupConfig(),
+			recovery.RestoreOptions{Component: "store", AcceptExistingData: true})
 		must(t, "ask for the move", err)
 		n = appliancetest.StartWithConfig(t, n.StartupConfig())
 		n.WaitForStatus(n.MustSubmit(acceptance.EmailTo("lifted@example.org")), "suppressed")

@@ -19,45 +19,50 @@ import (
 // the WAL still has a removed message, that message must be inserted into the database again.
 func TestVerificationDetectsLostMessages(t *testing.T) {
 	t.Parallel()
-	acceptance.SimulateWithEachStoreFixture(t, func(t *testing.T, w acceptance.StoreFixture, options ...appliancetest.Option) {
-		n := appliancetest.Start(t, options...)
-		const messages = 30
-		acceptance.SendAll(appliancetest.NewSubmissionLedger(), n.Target(), acceptance.MakeSubmissions("lost-", 1, slices.Repeat([]int{10}, messages), message.NumPriorities), 4)
-		appliancetest.WaitUntilDrained(t, n.Admin)
-		appliancetest.CheckNoMessagesMissing(t, n.Admin)
-		if w.PG != nil {
-			time.Sleep(2 * failover.HeartbeatInterval) // until the verifier knows the first server
-			w.PG.ExecSQL("DELETE FROM messages WHERE seq <= 20")
-			w.PG.Stop(pgtest.StopFast)
-			w.PG.Start()
-			allStored := func() bool { return len(appliancetest.PostgresRows(t, w.PG.URL())) == messages }
-			appliancetest.EventuallyWithSlowPolling(t, failover.Target, "the messages are stored again at once", allStored)
-
-			// A node that has just started knows of no failover, and repairs with its second verification.
-			must(t, "stop", n.Stop())
-			w.PG.ExecSQL("DELETE FROM messages WHERE seq <= 20")
-			n = appliancetest.StartWithConfig(t, n.StartupConfig())
-			appliancetest.Eventually(t, time.Minute, "verification finds the messages in the WAL", func() bool {
-				s, err := n.Admin.Status(t.Context())
-				return err == nil && s.WAL.RecoverableMessages == 20 && s.WAL.MissingMessages == 0
-			})
-			appliancetest.EventuallyWithSlowPolling(t, 3*time.Minute, "the messages are stored again", allStored)
+	acceptance.SimulateWithEachStoreFixture(t,
+		func(t *testing.T, w acceptance.StoreFixture, options ...appliancetest.Option) {
+			n := appliancetest.Start(t, options...)
+			const messages = 30
+			acceptance.SendAll(appliancetest.NewSubmissionLedger(), n.Target(),
+				acceptance.MakeSubmissions("lost-", 1, slices.Repeat([]int{10}, messages), message.NumPriorities), 4)
+			appliancetest.WaitUntilDrained(t, n.Admin)
 			appliancetest.CheckNoMessagesMissing(t, n.Admin)
-			if s, err := n.Admin.Status(t.Context()); err != nil || time.Since(s.WAL.VerifiedAt) > time.Minute {
-				t.Errorf("last successful verification: got %v, %v; want just now", s.WAL.VerifiedAt, err)
+			if w.PG != nil {
+				time.Sleep(2 * failover.HeartbeatInterval) // until the verifier knows the first server
+				w.PG.ExecSQL("DELETE FROM messages WHERE seq <= 20")
+				w.PG.Stop(pgtest.StopFast)
+				w.PG.Start()
+				allStored := func() bool { return len(appliancetest.PostgresRows(t, w.PG.URL())) == messages }
+				appliancetest.EventuallyWithSlowPolling(t, failover.Target,
+					"the messages are stored again at once", allStored)
+
+				// A node that has just started knows of no failover, and repairs with its second verification.
+				must(t, "stop", n.Stop())
+				w.PG.ExecSQL("DELETE FROM messages WHERE seq <= 20")
+				n = appliancetest.StartWithConfig(t, n.StartupConfig())
+				appliancetest.Eventually(t, time.Minute, "verification finds the messages in the WAL", func() bool {
+					s, err := n.Admin.Status(t.Context())
+					return err == nil && s.WAL.RecoverableMessages == 20 && s.WAL.MissingMessages == 0
+				})
+				appliancetest.EventuallyWithSlowPolling(t, 3*time.Minute, "the messages are stored again", allStored)
+				appliancetest.CheckNoMessagesMissing(t, n.Admin)
+				if s, err := n.Admin.Status(t.Context()); err != nil || time.Since(s.WAL.VerifiedAt) > time.Minute {
+					t.Errorf("last successful verification: got %v, %v; want just now", s.WAL.VerifiedAt, err)
+				}
+				return
 			}
-			return
-		}
-		must(t, "stop", n.Stop())
-		c := appliancetest.DefaultConfig(n.DataDir())
-		_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{Component: "store", Reinitialize: true})
-		must(t, "reset the store", err)
-		n = appliancetest.StartWithConfig(t, c)
-		appliancetest.Eventually(t, time.Minute, "verification reports the messages as missing", func() bool { return n.Metric("forebay_verification_missing_messages") == messages })
-		if at := n.Metric("forebay_verification_last_success_timestamp_seconds"); at != 0 {
-			t.Errorf("a verification succeeded at %v, want none since the start", at)
-		}
-	})
+			must(t, "stop", n.Stop())
+			c := appliancetest.DefaultConfig(n.DataDir())
+			_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{Component: "store", Reinitialize: true})
+			must(t, "reset the store", err)
+			n = appliancetest.StartWithConfig(t, c)
+			appliancetest.Eventually(t, time.Minute, "verification reports the messages as missing", func() bool {
+				return n.Metric("forebay_verification_missing_messages") == messages
+			})
+			if at := n.Metric("forebay_verification_last_success_timestamp_seconds"); at != 0 {
+				t.Errorf("a verification succeeded at %v, want none since the start", at)
+			}
+		})
 }
 
 // TestVerificationSkipsHistoryUntilDatabaseRestarts deletes a message that has been verified, in

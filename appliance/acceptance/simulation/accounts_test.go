@@ -52,7 +52,9 @@ func (m *accountModel) makeRandomChange(ctx context.Context, admin appliancetest
 	}
 	ctx, cancel := context.WithTimeout(ctx, accountChangeTimeout)
 	defer cancel()
-	usableAccounts := slices.DeleteFunc(slices.Clone(m.accounts), func(a *modelAccount) bool { return a.stateUnknown || !a.exists })
+	usableAccounts := slices.DeleteFunc(slices.Clone(m.accounts), func(a *modelAccount) bool {
+		return a.stateUnknown || !a.exists
+	})
 	if len(usableAccounts) == 0 || m.random.IntN(5) == 0 {
 		a := &modelAccount{id: fmt.Sprint("model-", len(m.accounts)), plan: "basic", apiKeys: map[string]*modelAPIKey{}}
 		_, err := admin.CreateAccount(ctx, cluster.CreateAccountRequest{ID: a.id, Plan: a.plan})

@@ -137,7 +137,8 @@ func (h *runHistory) cancellationSummary() string {
 			canceled++
 		}
 	}
-	return fmt.Sprintf("cancel client: %d only arrived, %d only canceled, %d both", arrived, canceled, canceledAfterArrival)
+	return fmt.Sprintf("cancel client: %d only arrived, %d only canceled, %d both",
+		arrived, canceled, canceledAfterArrival)
 }
 
 func falsifyCancellation(h *runHistory) {

@@ -34,7 +34,8 @@ func (h *runHistory) findViolations() []string {
 	} {
 		guaranteeViolations := guarantee.check()
 		for i, v := range guaranteeViolations[:min(len(guaranteeViolations), 5)] {
-			allViolations = append(allViolations, fmt.Sprintf("%s, violation %d of %d: %s", guarantee.name, i+1, len(guaranteeViolations), v))
+			allViolations = append(allViolations,
+				fmt.Sprintf("%s, violation %d of %d: %s", guarantee.name, i+1, len(guaranteeViolations), v))
 		}
 	}
 	return allViolations

@@ -88,7 +88,9 @@ func startCluster(t *testing.T, seed uint64, replicas int) *testCluster {
 		whatsApp.PhoneNumberID, whatsApp.UnknownOutcomePolicy = fakes.WhatsAppNumberID, "fail"
 		c.configs[cfg.NodeID] = *cfg
 	})
-	for _, a := range [][2]string{{withinLimitAccount, "premium"}, {failingReceiverAccount, "premium"}, {overLimitAccount, "basic"}} {
+	for _, a := range [][2]string{
+		{withinLimitAccount, "premium"}, {failingReceiverAccount, "premium"}, {overLimitAccount, "basic"},
+	} {
 		c.apiKeys[a[0]] = appliancetest.EnsureAccount(t, c.Nodes[1].Admin, a[0], a[1])
 		c.WaitForAPIKey(c.apiKeys[a[0]])
 	}
@@ -123,14 +125,17 @@ func (c *testCluster) run(faults []fault) *runHistory {
 		c.runWithoutFaults()
 	}
 	stopWorkload()
-	c.awaitDeliveries(kindWebhook, kindEvent, kindCritical, kindDelayedCritical, kindWhatsApp, kindWebhookToFailingReceiver)
+	c.awaitDeliveries(kindWebhook, kindEvent, kindCritical, kindDelayedCritical, kindWhatsApp,
+		kindWebhookToFailingReceiver)
 	return c.finishHistory()
 }
 
 func (c *testCluster) runWithoutFaults() {
 	start := time.Now()
 	time.Sleep(faultFreePeriod)
-	c.recorder.update(func(h *runHistory) { h.faultFreePeriods = append(h.faultFreePeriods, period{start, time.Now()}) })
+	c.recorder.update(func(h *runHistory) {
+		h.faultFreePeriods = append(h.faultFreePeriods, period{start, time.Now()})
+	})
 	// Let the last message of the fault-free period be delivered before the next fault starts.
 	time.Sleep(maxDelayWithoutFaults)
 }
@@ -157,7 +162,8 @@ func (c *testCluster) awaitStatus(what string, nodes []uint16, condition func(mo
 			return err != nil || !condition(status)
 		})
 	}) {
-		c.t.Fatalf("seed %d: timed out after %v waiting until %s\n%v %+v", c.seed, clusterRecoveryTimeout, what, err, status)
+		c.t.Fatalf("seed %d: timed out after %v waiting until %s\n%v %+v",
+			c.seed, clusterRecoveryTimeout, what, err, status)
 	}
 }
 
@@ -239,7 +245,8 @@ func (c *testCluster) awaitStored() {
 			return
 		}
 		if time.Now().After(deadline) {
-			c.t.Fatalf("seed %d: %d accepted messages are not in the database, such as %v", c.seed, len(pending), pending[0])
+			c.t.Fatalf("seed %d: %d accepted messages are not in the database, such as %v",
+				c.seed, len(pending), pending[0])
 		}
 	}
 }

@@ -50,7 +50,8 @@ func (c *testCluster) runErasureClient(ctx context.Context) {
 			r := erasureRecord{name: fmt.Sprint(erasedNamePrefix, number, "-x"), submittedAt: time.Now()}
 			node, to := allNodes[number%len(allNodes)], url+"/"+r.name
 			target := c.target(httpClient, withinLimitAccount, node)
-			id := target.Send("", map[string]any{"channel": "webhook", "to": to, "body": "b", "callback_url": url}, nil).ID
+			id := target.Send("",
+				map[string]any{"channel": "webhook", "to": to, "body": "b", "callback_url": url}, nil).ID
 			if id == "" || !sleep(ctx, time.Second) {
 				return
 			}

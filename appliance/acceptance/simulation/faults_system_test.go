@@ -38,8 +38,12 @@ var rareFaults = []fault{
 	{"bring the old primary back", (*testCluster).bringOldPrimaryBack},
 	{"return after the replica was stored", (*testCluster).restartAfterReplicaIsDrained},
 	{"isolate a node that has a backlog", (*testCluster).isolateNodeWithBacklog},
-	{"lose the follower and then the node", func(c *testCluster, n uint16) { c.loseTwoMachinesInSequence(nextNode(n), n) }},
-	{"lose the node and then its follower", func(c *testCluster, n uint16) { c.loseTwoMachinesInSequence(n, nextNode(n)) }},
+	{"lose the follower and then the node", func(c *testCluster, n uint16) {
+		c.loseTwoMachinesInSequence(nextNode(n), n)
+	}},
+	{"lose the node and then its follower", func(c *testCluster, n uint16) {
+		c.loseTwoMachinesInSequence(n, nextNode(n))
+	}},
 	{"lose the follower two minutes after the node", (*testCluster).destroyNodeThenWALFollower},
 	{"lose a node while its follower is unreachable", (*testCluster).loseNodeWhileFollowerIsIsolated},
 }
@@ -88,7 +92,8 @@ func (c *testCluster) restore(n uint16, backup []byte) {
 	if c.random.IntN(2) == 0 {
 		c.eraseDisk(n)
 	}
-	_, err := recovery.Restore(c.t.Context(), c.configs[n].WithDerivedFields(), recovery.RestoreOptions{BackupFile: file})
+	_, err := recovery.Restore(c.t.Context(), c.configs[n].WithDerivedFields(),
+		recovery.RestoreOptions{BackupFile: file})
 	c.must("restore a backup", err)
 }
 
@@ -188,7 +193,8 @@ func (c *testCluster) startForeignClusterNode(n uint16) {
 	})
 	c.must("stop the foreign node", foreignNode.Stop())
 	if _, stored := c.readRows(c.postgres)[id]; stored || !foreignDatabaseDetected {
-		c.t.Errorf("seed %d: the foreign node stored its message: %v; reported the ownership conflict: %v", c.seed, stored, foreignDatabaseDetected)
+		c.t.Errorf("seed %d: the foreign node stored its message: %v; reported the ownership conflict: %v",
+			c.seed, stored, foreignDatabaseDetected)
 	}
 }
 

@@ -90,7 +90,8 @@ func (h *runHistory) summary() string {
 		duplicates += len(arrivalTimes) - 1
 	}
 	return fmt.Sprintf("%v of virtual time; responses %v; %d arrived, %d duplicates, %d failed attempts",
-		time.Since(sim.StartTime).Round(time.Second), countsByResponse, len(h.deliveryTimesByID), duplicates, h.injectedFailureCount)
+		time.Since(sim.StartTime).Round(time.Second), countsByResponse, len(h.deliveryTimesByID), duplicates,
+		h.injectedFailureCount)
 }
 
 // period is a span of time. end is zero while the period is ongoing.

@@ -93,7 +93,9 @@ func checkViolationsAreDetected(t *testing.T, validHistory *runHistory) {
 		"had no replica": func(h *runHistory) { firstAcceptedRequest(h, kindWebhook).unreplicated = true },
 		"verification":   func(h *runHistory) { h.reportedMissingSeqCount = 1 },
 		"exceeded its plan": func(h *runHistory) {
-			h.requests = append(h.requests, slices.Repeat([]submissionRecord{*firstAcceptedRequest(h, kindFromOverLimitAccount)}, overLimitAccountBurst)...)
+			h.requests = append(h.requests,
+				slices.Repeat([]submissionRecord{*firstAcceptedRequest(h, kindFromOverLimitAccount)},
+					overLimitAccountBurst)...)
 		},
 		"never arrived": func(h *runHistory) {
 			delete(h.deliveryTimesByID, firstAcceptedRequest(h, kindWebhookToFailingReceiver).id)
@@ -127,7 +129,8 @@ func checkViolationsAreDetected(t *testing.T, validHistory *runHistory) {
 		},
 	} {
 		h := *validHistory
-		h.requests, h.rows, h.deliveryTimesByID = slices.Clone(h.requests), maps.Clone(h.rows), maps.Clone(h.deliveryTimesByID)
+		h.requests, h.rows, h.deliveryTimesByID = slices.Clone(h.requests), maps.Clone(h.rows),
+			maps.Clone(h.deliveryTimesByID)
 		falsifyHistory(&h)
 		if got := strings.Join(h.findViolations(), "\n"); !strings.Contains(got, want) {
 			t.Errorf("control: the checker did not report %q, but %q", want, got)

@@ -27,7 +27,8 @@ func TestMoveToPostgresCanBeRolledBack(t *testing.T) {
 	old := client.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 	client.WaitForStatus(old, "stored")
 	const address = "gone@example.org"
-	if status, text := client.Request(http.MethodPut, "/v1/suppressions/"+address, `{"reason":"complaint"}`); status != http.StatusNoContent {
+	if status, text := client.Request(http.MethodPut, "/v1/suppressions/"+address,
+		`{"reason":"complaint"}`); status != http.StatusNoContent {
 		t.Fatalf("suppress: %d %s", status, text)
 	}
 	restart := func(b *build) {
@@ -46,7 +47,8 @@ func TestMoveToPostgresCanBeRolledBack(t *testing.T) {
 		restart(b)
 		c.waitForStore()
 		client.WaitForStatus(old, "stored")
-		if status, text := client.Request(http.MethodGet, "/v1/suppressions", ""); !strings.Contains(text, address) || n.formatOnDisk() != format {
+		if status, text := client.Request(http.MethodGet, "/v1/suppressions", ""); !strings.Contains(text, address) ||
+			n.formatOnDisk() != format {
 			t.Errorf("%s: suppressions: %d %s; format %d, want %d", b.name, status, text, n.formatOnDisk(), format)
 		}
 	}

@@ -98,7 +98,8 @@ func requireSubcommand(cmd *cobra.Command, args []string) error {
 	}
 	cmd.SuggestionsMinimumDistance = 2
 	if suggestions := cmd.SuggestionsFor(args[0]); len(suggestions) > 0 {
-		return usagef("%s: unknown command %q; did you mean %s?", cmd.CommandPath(), args[0], strings.Join(suggestions, " or "))
+		return usagef("%s: unknown command %q; did you mean %s?",
+			cmd.CommandPath(), args[0], strings.Join(suggestions, " or "))
 	}
 	return usagef("%s: unknown command %q; choose from %s", cmd.CommandPath(), args[0], strings.Join(names, ", "))
 }

@@ -47,7 +47,8 @@ func TestCommandsProceedOnlyAfterConfirmation(t *testing.T) {
 			args := append(strings.Fields(line), "--server", server.URL)
 
 			o := runCommand(t, t.TempDir(), nil, args...)
-			if o.exitCode != 1 || confirmedCount != 0 || !strings.Contains(o.stderr, consequences) || !strings.Contains(o.stderr, "--yes") {
+			if o.exitCode != 1 || confirmedCount != 0 || !strings.Contains(o.stderr, consequences) ||
+				!strings.Contains(o.stderr, "--yes") {
 				t.Errorf("without --yes: got %+v and %d confirmed requests", o, confirmedCount)
 			}
 			o = runCommand(t, t.TempDir(), nil, append(args, "--yes")...)

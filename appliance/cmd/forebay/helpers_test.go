@@ -49,7 +49,9 @@ func TestSanitizeText(t *testing.T) {
 // Confirmation prompts must appear only on terminals. In particular, /dev/null must not count as a
 // terminal, because it is the standard input of services and cron jobs.
 func TestIsTerminal(t *testing.T) {
-	for name, want := range map[string]bool{"/dev/ptmx": true, os.DevNull: false, "/dev/zero": false, "helpers_test.go": false} {
+	for name, want := range map[string]bool{
+		"/dev/ptmx": true, os.DevNull: false, "/dev/zero": false, "helpers_test.go": false,
+	} {
 		f, err := os.Open(name)
 		if err != nil {
 			t.Fatal(err)

@@ -19,7 +19,8 @@ func newLogger(q *logQueue) (logger *slog.Logger, configure func(config.Log)) {
 	jsonLevel, textLevel := new(slog.LevelVar), new(slog.LevelVar)
 	loggerFor := func(w io.Writer) *slog.Logger {
 		return slog.New(slog.NewMultiHandler(
-			slog.NewJSONHandler(w, &slog.HandlerOptions{Level: jsonLevel}), slog.NewTextHandler(w, &slog.HandlerOptions{Level: textLevel})))
+			slog.NewJSONHandler(w, &slog.HandlerOptions{Level: jsonLevel}),
+			slog.NewTextHandler(w, &slog.HandlerOptions{Level: textLevel})))
 	}
 	textLevel.Set(math.MaxInt)
 	q.unqueuedLogger.Store(loggerFor(q.out))

@@ -92,9 +92,12 @@ func TestLoggingNeverBlocks(t *testing.T) {
 					n, _ := strconv.Atoi(m[1])
 					reportedDropCount += n
 				}
-				writtenLineCount := strings.Count(out.written.String(), `"msg":"line"`) + strings.Count(out.written.String(), `"msg":"first"`)
-				if droppedLines := int(q.droppedLineCount.Load()); droppedLines == 0 || droppedLines != reportedDropCount || writtenLineCount+droppedLines != lines+1 {
-					t.Errorf("%d of %d lines were written, %d counted as dropped, %d reported as dropped", writtenLineCount, lines+1, droppedLines, reportedDropCount)
+				writtenLineCount := strings.Count(out.written.String(), `"msg":"line"`) +
+					strings.Count(out.written.String(), `"msg":"first"`)
+				if droppedLines := int(q.droppedLineCount.Load()); droppedLines == 0 ||
+					droppedLines != reportedDropCount || writtenLineCount+droppedLines != lines+1 {
+					t.Errorf("%d of %d lines were written, %d counted as dropped, %d reported as dropped",
+						writtenLineCount, lines+1, droppedLines, reportedDropCount)
 				}
 			})
 		})

@@ -151,7 +151,8 @@ func (f *fakeAdmin) lastRequest(t *testing.T) string {
 // no usage text.
 func checkOneErrorLine(t *testing.T, o commandResult, want string) {
 	t.Helper()
-	if strings.Count(o.stderr, "\n") != 1 || !strings.HasPrefix(o.stderr, "forebay") || !strings.Contains(o.stderr, want) || o.stdout != "" {
+	if strings.Count(o.stderr, "\n") != 1 || !strings.HasPrefix(o.stderr, "forebay") ||
+		!strings.Contains(o.stderr, want) || o.stdout != "" {
 		t.Errorf("want one line with %q on standard error, got %q and %q", want, o.stderr, o.stdout)
 	}
 }

@@ -139,7 +139,9 @@ func parseCommandLine(line string, requireArgs bool) error {
 // commands that appear in the manual and in error messages. If parseCommandLine accepted
 // everything, those tests could never fail.
 func TestParseCommandLineRejectsInvalidCommands(t *testing.T) {
-	for _, line := range []string{"forebay acount list", "forebay config diff", "forebay send --prioritty high x", "forebay key revok x"} {
+	for _, line := range []string{
+		"forebay acount list", "forebay config diff", "forebay send --prioritty high x", "forebay key revok x",
+	} {
 		if parseCommandLine(line, true) == nil {
 			t.Errorf("%s: no error", line)
 		}
@@ -156,7 +158,8 @@ func TestCertificateFilesInManualAreGenerated(t *testing.T) {
 	if o := runCommand(t, dir, nil, "cluster", "certs", "--dir", "certs", "1"); o.exitCode != 0 {
 		t.Fatalf("cluster certs: %+v", o)
 	}
-	mentionedFiles := regexp.MustCompile(`(?:/etc/forebay/cluster|certs)/([a-z0-9-]+\.[a-z]+)`).FindAllStringSubmatch(string(page), -1)
+	mentionedFiles := regexp.MustCompile(`(?:/etc/forebay/cluster|certs)/([a-z0-9-]+\.[a-z]+)`).
+		FindAllStringSubmatch(string(page), -1)
 	for _, m := range mentionedFiles {
 		if _, err := os.Stat(filepath.Join(dir, "certs", m[1])); err != nil {
 			t.Errorf("the manual mentions %s, which the command does not write", m[0])

@@ -13,8 +13,10 @@ import (
 func TestMessageFollowAndShowPrintAttempts(t *testing.T) {
 	const queuedJSON = `{"id":"m1","account":"acme","channel":"email","status":"queued","final":false,"priority":"normal","hold_reason":"retry","next_attempt_at":"2026-11-23T13:25:00.000Z","accepted_at":"2026-11-23T13:20:00.123Z",
 		"attempts":[{"n":1,"at":"2026-11-23T13:20:01.000Z","outcome":"temporary_failure","channel_code":"450 4.2.0","duration_ms":112,"cause":"greylisted","response":"450 4.2.0 Greylisted\nTry again"}]}`
-	failedJSON := strings.NewReplacer(`"queued","final":false`, `"failed","final":true`, `"hold_reason":"retry","next_attempt_at":"2026-11-23T13:25:00.000Z",`,
-		`"error":{"code":"invalid_recipient","channel_code":"550 5.1.1","message":"No such mailbox."},`).Replace(queuedJSON)
+	failedJSON := strings.NewReplacer(`"queued","final":false`, `"failed","final":true`,
+		`"hold_reason":"retry","next_attempt_at":"2026-11-23T13:25:00.000Z",`,
+		`"error":{"code":"invalid_recipient","channel_code":"550 5.1.1","message":"No such mailbox."},`).
+		Replace(queuedJSON)
 	var requests atomic.Int32
 	api := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
@@ -27,12 +29,16 @@ func TestMessageFollowAndShowPrintAttempts(t *testing.T) {
 	t.Cleanup(api.Close)
 	o := runCommand(t, t.TempDir(), nil, "message", "follow", "m1", "--server", api.URL)
 	lines := strings.Split(strings.TrimSpace(o.stdout), "\n")
-	if o.exitCode != 1 || len(lines) != 2 || !strings.Contains(lines[0], "queued, hold reason: retry, next attempt at: 2026-11-23 ") || !strings.Contains(lines[1], "failed, error: invalid_recipient 550 5.1.1 No such mailbox.") ||
+	if o.exitCode != 1 || len(lines) != 2 ||
+		!strings.Contains(lines[0], "queued, hold reason: retry, next attempt at: 2026-11-23 ") ||
+		!strings.Contains(lines[1], "failed, error: invalid_recipient 550 5.1.1 No such mailbox.") ||
 		!strings.Contains(o.stderr, "message m1 was not delivered") {
 		t.Errorf("follow: %+v", o)
 	}
 	o = runCommand(t, t.TempDir(), nil, "message", "show", "m1", "--server", api.URL)
-	if o.exitCode != 0 || !strings.Contains(o.stdout, "N  AT                   OUTCOME            CHANNEL CODE  DURATION MS  CAUSE\n1  2026-11-23 13:20:01  temporary_failure  450 4.2.0     112          greylisted\n") ||
+	if o.exitCode != 0 || !strings.Contains(o.stdout,
+		"N  AT                   OUTCOME            CHANNEL CODE  DURATION MS  CAUSE\n"+
+			"1  2026-11-23 13:20:01  temporary_failure  450 4.2.0     112          greylisted\n") ||
 		!strings.Contains(o.stdout, "response to attempt 1:\n  450 4.2.0 Greylisted\n  Try again\n") {
 		t.Errorf("show: %+v", o)
 	}

@@ -174,7 +174,8 @@ type operationCommand struct {
 }
 
 func newOperationCommand(cmd *cobra.Command, args []string, options ...commandOption) *operationCommand {
-	o := &operationCommand{Command: cmd, requestValues: map[string]any{}, resultPrinter: printFields, successText: "done"}
+	o := &operationCommand{Command: cmd, requestValues: map[string]any{}, resultPrinter: printFields,
+		successText: "done"}
 	for _, arg := range args {
 		o.Use += " " + arg
 		o.argNames = append(o.argNames, strings.ToLower(strings.Trim(arg, "[]")))

@@ -121,12 +121,14 @@ func commandOptions() map[string][]commandOption {
 				"client_ref", "scheduled_at", "type", "title"))},
 		"message release": {withSuccessText("released")},
 
-		"usage": {withResultPrinter(printUsageCounts), withParsedFlag("month", "month", parseMonth), stringFlags("deleted")},
+		"usage": {withResultPrinter(printUsageCounts), withParsedFlag("month", "month", parseMonth),
+			stringFlags("deleted")},
 		"audit-log": {stringFlags("account", "key"),
 			withResultPrinter(tablePrinter("time", "node", "actor", "account", "remote",
 				"action", "code"))},
-		"erase":  {nonEmptyStringFlags("to", "account"), withValidator(validateMessageSelector)},
-		"verify": {withResultCheck(checkNoMessagesMissing), withParsedFlag("since", "since", parseTime), stringFlags("node")},
+		"erase": {nonEmptyStringFlags("to", "account"), withValidator(validateMessageSelector)},
+		"verify": {withResultCheck(checkNoMessagesMissing), withParsedFlag("since", "since", parseTime),
+			stringFlags("node")},
 	}
 }
 

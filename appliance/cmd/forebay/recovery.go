@@ -36,15 +36,16 @@ func walCommand(a *app) *cobra.Command {
 				"with it; `forebay wal salvage` rebuilds the WAL from its readable records and "+
 				"keeps the corrupt copy", len(r.Findings))
 		})),
-		a.addYesFlag(newCommand("salvage [DIR]", newWALCommandAction(a, "salvage", a.salvageWAL, func(r walReport) error {
-			if r.CorruptDir == "" {
-				return a.print(r, func(w io.Writer, _ any) {
-					printRow(w, "nothing to salvage: the WAL is intact")
-				})
-			}
-			r.NextStep = nextStepAdvice(r.Directory)
-			return a.print(r, printFields)
-		}))))
+		a.addYesFlag(newCommand("salvage [DIR]",
+			newWALCommandAction(a, "salvage", a.salvageWAL, func(r walReport) error {
+				if r.CorruptDir == "" {
+					return a.print(r, func(w io.Writer, _ any) {
+						printRow(w, "nothing to salvage: the WAL is intact")
+					})
+				}
+				r.NextStep = nextStepAdvice(r.Directory)
+				return a.print(r, printFields)
+			}))))
 }
 
 type walReport struct {
@@ -89,7 +90,8 @@ func newWALCommandAction(
 		if err != nil {
 			return err
 		}
-		if report.IntegritySummary, err = walOperation(cmd.Context(), report.Directory); err != nil && !errors.Is(err, wal.ErrNothingToSalvage) {
+		if report.IntegritySummary, err = walOperation(cmd.Context(), report.Directory); err != nil &&
+			!errors.Is(err, wal.ErrNothingToSalvage) {
 			return fmt.Errorf("%s WAL: %w", subcommandName, err)
 		}
 		return printReport(report)

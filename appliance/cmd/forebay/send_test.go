@@ -38,7 +38,8 @@ func TestLocalCertificateIsPinned(t *testing.T) {
 		server.StartTLS()
 		t.Cleanup(server.Close)
 		configPath = filepath.Join(dir, fmt.Sprintf("%d.yaml", node))
-		text := fmt.Sprintf("http: {listen: '%s', tls_cert_file: node-1.pem, tls_key_file: node-1-key.pem}\n", server.Listener.Addr())
+		text := fmt.Sprintf("http: {listen: '%s', tls_cert_file: node-1.pem, tls_key_file: node-1-key.pem}\n",
+			server.Listener.Addr())
 		if err := os.WriteFile(configPath, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -46,15 +47,19 @@ func TestLocalCertificateIsPinned(t *testing.T) {
 	}
 	matchingConfig, impostorConfig := startTLSServer(1), startTLSServer(2)
 	for _, args := range [][]string{{"send", "x"}, {"bench", "--count", "2", "--connections", "1", "--timeout", "1h"}} {
-		if o := runCommand(t, dir, []string{"FOREBAY_KEY=k"}, append(args, "--config", matchingConfig)...); o.exitCode != 0 {
+		if o := runCommand(t, dir, []string{"FOREBAY_KEY=k"},
+			append(args, "--config", matchingConfig)...); o.exitCode != 0 {
 			t.Errorf("%v: %+v", args, o)
 		}
-		if o := runCommand(t, dir, []string{"FOREBAY_KEY=k"}, append(args, "--config", impostorConfig)...); o.exitCode != 1 || !strings.Contains(o.stderr, "certificate") {
+		if o := runCommand(t, dir, []string{"FOREBAY_KEY=k"},
+			append(args, "--config", impostorConfig)...); o.exitCode != 1 ||
+			!strings.Contains(o.stderr, "certificate") {
 			t.Errorf("%v against a server with another certificate: %+v", args, o)
 		}
 	}
 	if err := os.Remove(filepath.Join(dir, "node-1.pem")); err != nil {
 		t.Fatal(err)
 	}
-	checkOneErrorLine(t, runCommand(t, dir, []string{"FOREBAY_KEY=k"}, "send", "x", "--config", matchingConfig), "alternatively, set --url")
+	checkOneErrorLine(t, runCommand(t, dir, []string{"FOREBAY_KEY=k"}, "send", "x", "--config", matchingConfig),
+		"alternatively, set --url")
 }

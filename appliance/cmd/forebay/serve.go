@@ -35,7 +35,9 @@ func serveCommand(a *app) *cobra.Command {
 		signal.Ignore(syscall.SIGPIPE)
 		log := newLogQueue(a.stderr)
 		a.stderr = log
-		return serveWithRestartBackoff(cmd.Context(), a, func() error { return loadAndServe(cmd.Context(), a, log, devMode) })
+		return serveWithRestartBackoff(cmd.Context(), a, func() error {
+			return loadAndServe(cmd.Context(), a, log, devMode)
+		})
 	})
 	cmd.Flags().BoolVar(&devMode, "dev", false, "")
 	return cmd

@@ -127,7 +127,8 @@ func TestServeDev(t *testing.T) {
 			s.wantWebhooks(t, results[n]...)
 		}
 		s.checkAndSpoilEndpoint(t)
-		if o := runCommand(t, dir, env, "message", "show", id, "-o", "json"); o.exitCode != 0 || !strings.Contains(o.stdout, id) || !strings.Contains(o.stdout, `"account": "dev"`) {
+		if o := runCommand(t, dir, env, "message", "show", id, "-o", "json"); o.exitCode != 0 ||
+			!strings.Contains(o.stdout, id) || !strings.Contains(o.stdout, `"account": "dev"`) {
 			t.Errorf("start %d: message show: %+v", start, o)
 		}
 		content, err := os.ReadFile(filepath.Join(dir, "data", "dev.key"))
@@ -146,7 +147,8 @@ func TestServeDev(t *testing.T) {
 			t.Errorf("start %d: exit code %d after an interrupt:\n%s", start, code, s.stderr.String())
 		}
 	}
-	if o := runCommand(t, dir, env, "wal", "verify"); o.exitCode != 0 || !strings.Contains(o.stdout, "the WAL is intact") {
+	if o := runCommand(t, dir, env, "wal", "verify"); o.exitCode != 0 ||
+		!strings.Contains(o.stdout, "the WAL is intact") {
 		t.Errorf("wal verify: %+v", o)
 	}
 }
@@ -186,7 +188,8 @@ func checkOperatorCommands(t *testing.T, dir string, env []string) {
 	if o := runCommand(t, dir, env, "wal", "verify"); o.exitCode != 1 {
 		t.Errorf("wal verify while the node is running: got %+v, want exit code 1", o)
 	}
-	mustRun("messages paused  delivery will be paused", "restore", "backup", "--config", writeConfig(t, dir, filepath.Join(dir, "restored")))
+	mustRun("messages paused  delivery will be paused", "restore", "backup", "--config",
+		writeConfig(t, dir, filepath.Join(dir, "restored")))
 }
 
 func writeConfig(t *testing.T, dir, dataDir string) string {

@@ -156,7 +156,8 @@ func TestServeDevRunsIfSettingsRuleOutItsExamples(t *testing.T) {
 // has other active keys.
 func TestRevokedOrExpiredDevKeyIsReplaced(t *testing.T) {
 	for extraFields, want := range map[string]string{
-		"": "fb_live_aaaaaaaaaaaa_old", `,"revoked_at":"2026-01-01T00:00:00Z"`: "new", `,"expires_at":"2026-01-01T00:00:00Z"`: "new",
+		"": "fb_live_aaaaaaaaaaaa_old", `,"revoked_at":"2026-01-01T00:00:00Z"`: "new",
+		`,"expires_at":"2026-01-01T00:00:00Z"`: "new",
 	} {
 		f := newFakeAdmin(t, map[string]string{"POST /accounts/dev/keys": `{"key":"new"}`,
 			"GET /accounts/dev/keys": `{"data":[{"id":"aaaaaaaaaaaa"` + extraFields + `},{"id":"bbbbbbbbbbbb"}]}`})
@@ -190,9 +191,13 @@ func TestServeExplainsPortInUse(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer l.Close()
-	o := runCommand(t, t.TempDir(), []string{"FOREBAY_HTTP_LISTEN=" + l.Addr().String(), "FOREBAY_HTTP_OPS_LISTEN=" + freeport.Address(t)}, "serve", "--dev")
+	o := runCommand(t, t.TempDir(), []string{
+		"FOREBAY_HTTP_LISTEN=" + l.Addr().String(), "FOREBAY_HTTP_OPS_LISTEN=" + freeport.Address(t),
+	}, "serve", "--dev")
 	lines := strings.Split(strings.TrimSpace(o.stderr), "\n")
-	if last := lines[len(lines)-1]; o.exitCode != 1 || !strings.HasPrefix(last, "forebay: ") || !strings.Contains(last, "address already in use: stop the program that is using the port, or choose another port") {
+	if last := lines[len(lines)-1]; o.exitCode != 1 || !strings.HasPrefix(last, "forebay: ") ||
+		!strings.Contains(last,
+			"address already in use: stop the program that is using the port, or choose another port") {
 		t.Errorf("got %+v", o)
 	}
 }

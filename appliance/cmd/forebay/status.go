@@ -153,7 +153,8 @@ func printStatus(w io.Writer, s monitor.Status) {
 	printFailingCustomers(w, &s)
 	printRowf("node", "%d, version %s, up %s", s.Node, s.Version, formatSeconds(s.UptimeSeconds))
 	if p := s.Pressure; p != nil && len(p.Signals) > 0 {
-		printRowf("pressure", "%s, highest: %s at %.0f %% of its limit", p.Level, p.Signals[0].Name, 100*p.Signals[0].Value)
+		printRowf("pressure", "%s, highest: %s at %.0f %% of its limit",
+			p.Level, p.Signals[0].Name, 100*p.Signals[0].Value)
 	}
 	intake := &s.Intake
 	printRowf("intake", "%.0f/s, %d accepted since startup; latency %s",
@@ -184,7 +185,8 @@ func printStatus(w io.Writer, s monitor.Status) {
 	}
 	printRow(w, "verified", formatLastVerification(&s.WAL))
 	printRowf("store", "%s, %s; %.0f rows/s; last batch %.0f rows, batch latency %s",
-		s.Store.Kind, formatStoreState(&s.Store), s.Store.RowsPerSecond, s.Store.LastBatchRows, formatQuantiles(s.Store.Latency))
+		s.Store.Kind, formatStoreState(&s.Store), s.Store.RowsPerSecond, s.Store.LastBatchRows,
+		formatQuantiles(s.Store.Latency))
 	printProviders(w, &s)
 	printRow(w, "cluster", formatCluster(s.Raft))
 	driftNote := ""

@@ -14,7 +14,9 @@ import (
 // An open breaker for one webhook host must not look like an open breaker for the whole channel.
 func TestStatusDistinguishesHostBreakersFromChannelBreaker(t *testing.T) {
 	host := breaker.Status{Name: "webhook:a.example:443", State: "open"}
-	for channelState, want := range map[breaker.CircuitState]string{breaker.StateClosed: "breaker open for some hosts;", breaker.StateOpen: "breaker open;"} {
+	for channelState, want := range map[breaker.CircuitState]string{
+		breaker.StateClosed: "breaker open for some hosts;", breaker.StateOpen: "breaker open;",
+	} {
 		var out strings.Builder
 		printStatus(&out, monitor.Status{Channels: []dispatch.ChannelStats{{Name: "webhook", BreakerState: "open"}},
 			Breakers: []breaker.Status{{Name: "webhook", State: channelState}, host}})

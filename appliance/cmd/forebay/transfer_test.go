@@ -45,7 +45,8 @@ func TestAccountExportAndImportCommands(t *testing.T) {
 	target.APIKey = appliancetest.EnsureAccount(t, source.Admin, "shop", "basic")
 	run(source, "account set shop --providers sms", 0, "sms")
 	source.APIKey = target.APIKey
-	if status, text := source.Request("PUT", "/v1/providers/sms", `{"username":"u","token":"TOKEN-1","from":"f"}`); status != 200 {
+	if status, text := source.Request("PUT", "/v1/providers/sms",
+		`{"username":"u","token":"TOKEN-1","from":"f"}`); status != 200 {
 		t.Fatalf("set the account's token: %d %s", status, text)
 	}
 	source.BackUp(filepath.Join(dir, "backup.zip"))

@@ -10,12 +10,15 @@ import (
 // TestWebhookCommands runs the CLI commands that manage endpoints and signing secrets. It checks
 // the request that each command sends and the output that each command prints.
 func TestWebhookCommands(t *testing.T) {
-	const secret = `{"account":"acme","secret":"whsec_new","previous":"whsec_old","previous_until":"2026-11-24T13:20:00Z","rotated_at":"2026-11-23T13:20:00Z"}`
-	const endpoint = `{"account":"acme","id":"ep_1","host":"a.example","types":["*"],"state":"disabled","last_response":"503",` +
+	const secret = `{"account":"acme","secret":"whsec_new","previous":"whsec_old",` +
+		`"previous_until":"2026-11-24T13:20:00Z","rotated_at":"2026-11-23T13:20:00Z"}`
+	const endpoint = `{"account":"acme","id":"ep_1","host":"a.example","types":["*"],"state":"disabled",` +
+		`"last_response":"503",` +
 		`"since":"2026-11-23T13:20:00Z","disabled_at":"2026-11-24T13:20:00Z","reason":"failed"}`
 	f := newFakeAdmin(t, map[string]string{"GET /accounts/acme/secret": secret, "POST /accounts/acme/secret": secret,
 		"GET /endpoints?account=acme": `{"data":[` + endpoint + `]}`, "GET /endpoints": `{"data":[]}`,
-		"POST /endpoints/ep_1/enable": endpoint, "POST /endpoints/ep_1/disable": endpoint, "PATCH /endpoints/ep_1": endpoint})
+		"POST /endpoints/ep_1/enable": endpoint, "POST /endpoints/ep_1/disable": endpoint,
+		"PATCH /endpoints/ep_1": endpoint})
 	headers := filepath.Join(t.TempDir(), "headers.json")
 	if err := os.WriteFile(headers, []byte(`{"Authorization":"x"}`), 0o600); err != nil {
 		t.Fatal(err)

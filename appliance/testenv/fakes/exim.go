@@ -103,7 +103,8 @@ func startExim(t testing.TB, configTemplate string) *Exim {
 		t.Fatal(err)
 	}
 	dir := NewWorldReadableDir(t)
-	e := &Exim{Port: freeport.Port(t), CertFile: filepath.Join(dir, "cert.pem"), dir: dir, mailDir: filepath.Join(dir, "mail")}
+	e := &Exim{Port: freeport.Port(t), CertFile: filepath.Join(dir, "cert.pem"), dir: dir,
+		mailDir: filepath.Join(dir, "mail")}
 	e.writeFiles(t, configTemplate, dir, owner)
 	t.Cleanup(func() {
 		if t.Failed() {
@@ -127,7 +128,9 @@ func (e *Exim) writeFiles(t testing.TB, configTemplate, dir string, owner *user.
 	if uidErr != nil || gidErr != nil {
 		t.Fatal(uidErr, gidErr)
 	}
-	for name, content := range map[string][]byte{"": nil, "spool": nil, "log": nil, "mail": nil, "cert.pem": certificate, "key.pem": key} {
+	for name, content := range map[string][]byte{
+		"": nil, "spool": nil, "log": nil, "mail": nil, "cert.pem": certificate, "key.pem": key,
+	} {
 		path := filepath.Join(dir, name)
 		var err error
 		if content == nil {
@@ -154,8 +157,10 @@ func (e *Exim) generateCertificate(t testing.TB) (certificate, key []byte) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	template := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "relay.test"}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(24 * time.Hour), IsCA: true, BasicConstraintsValid: true}
+	template := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "relay.test"},
+		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
+		NotBefore:   time.Now().Add(-time.Hour), NotAfter: time.Now().Add(24 * time.Hour), IsCA: true,
+		BasicConstraintsValid: true}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, &privateKey.PublicKey, privateKey)
 	if err != nil {
 		t.Fatal(err)

@@ -40,9 +40,10 @@ func NewIMAPServer(t testing.TB, certificates ...tls.Certificate) *IMAPServer {
 	if err := s.user.Create("INBOX", nil); err != nil {
 		t.Fatal(err)
 	}
-	server := imapserver.New(&imapserver.Options{Logger: discardLogger(), NewSession: func(*imapserver.Conn) (imapserver.Session, *imapserver.GreetingData, error) {
-		return &imapSession{UserSession: imapmemserver.NewUserSession(s.user), server: s}, nil, nil
-	}})
+	server := imapserver.New(&imapserver.Options{Logger: discardLogger(),
+		NewSession: func(*imapserver.Conn) (imapserver.Session, *imapserver.GreetingData, error) {
+			return &imapSession{UserSession: imapmemserver.NewUserSession(s.user), server: s}, nil, nil
+		}})
 	l := tls.NewListener(sim.Listen(t), &tls.Config{Certificates: certificates, MinVersion: tls.VersionTLS12})
 	s.Address = l.Addr().String()
 	serveDone := make(chan struct{})

@@ -101,7 +101,9 @@ func NewSMTPServer(t testing.TB, opts SMTPOptions, rules, connRules *FaultRules)
 	s.roots = x509.NewCertPool()
 	s.roots.AddCert(certServer.Certificate())
 	certServer.Close()
-	s.server = smtp.NewServer(smtp.BackendFunc(func(c *smtp.Conn) (smtp.Session, error) { return s.newSession(c, opts) }))
+	s.server = smtp.NewServer(smtp.BackendFunc(func(c *smtp.Conn) (smtp.Session, error) {
+		return s.newSession(c, opts)
+	}))
 	s.server.Domain = "relay.test"
 	s.server.EnableSMTPUTF8 = !opts.NoUTF8
 	s.server.AllowInsecureAuth = opts.NoTLS
@@ -213,7 +215,8 @@ func smtpErrorForFault(fault Fault, stage string) *smtp.SMTPError {
 	e := &smtp.SMTPError{Code: code, EnhancedCode: smtp.NoEnhancedCode, Message: "fault injected " +
 		"by the test"}
 	if enhanced != "" {
-		if _, err := fmt.Sscanf(enhanced, "%d.%d.%d", &e.EnhancedCode[0], &e.EnhancedCode[1], &e.EnhancedCode[2]); err != nil {
+		if _, err := fmt.Sscanf(enhanced, "%d.%d.%d",
+			&e.EnhancedCode[0], &e.EnhancedCode[1], &e.EnhancedCode[2]); err != nil {
 			panic("fakes: unknown fault: " + string(fault))
 		}
 	}
@@ -268,7 +271,9 @@ func (s *smtpSession) AuthMechanisms() []string {
 type rejectingSASLMechanism struct{}
 
 func (rejectingSASLMechanism) Next([]byte) (challenge []byte, done bool, err error) {
-	return nil, true, &smtp.SMTPError{Code: 535, EnhancedCode: smtp.EnhancedCode{5, 7, 8}, Message: "no secret in the database"}
+	return nil, true, &smtp.SMTPError{
+		Code: 535, EnhancedCode: smtp.EnhancedCode{5, 7, 8}, Message: "no secret in the database",
+	}
 }
 
 // xoauth2Server is the server side of XOAUTH2, as documented by Google and Microsoft. For an
@@ -285,7 +290,9 @@ func (x *xoauth2Server) Next(response []byte) (challenge []byte, done bool, err 
 	token, hasSuffix := strings.CutSuffix(rest, "\x01\x01")
 	switch {
 	case x.errorChallengeSent:
-		return nil, true, &smtp.SMTPError{Code: 535, EnhancedCode: smtp.EnhancedCode{5, 7, 8}, Message: "Username and Password not accepted."}
+		return nil, true, &smtp.SMTPError{
+			Code: 535, EnhancedCode: smtp.EnhancedCode{5, 7, 8}, Message: "Username and Password not accepted.",
+		}
 	case len(response) == 0 && !hasPrefix: // the client sent AUTH without a SASL initial response
 		return []byte{}, false, nil
 	case !hasPrefix || !hasSuffix || !x.opts.ValidateToken(token):
@@ -382,7 +389,10 @@ func (s *smtpSession) Data(r io.Reader) error {
 		_, _ = io.WriteString(s.conn.Conn(), "250 2.0.0 Ok: queued as LAST\r\n")
 		return s.dropConnection()
 	}
-	return &smtp.SMTPError{Code: 250, EnhancedCode: smtp.EnhancedCode{2, 0, 0}, Message: "Ok: queued as Q" + strconv.Itoa(s.server.TotalAccepted())}
+	return &smtp.SMTPError{
+		Code: 250, EnhancedCode: smtp.EnhancedCode{2, 0, 0},
+		Message: "Ok: queued as Q" + strconv.Itoa(s.server.TotalAccepted()),
+	}
 }
 
 func (s *SMTPServer) recordEmail(id string, m Email) {

@@ -147,7 +147,8 @@ func (r *WebhookReceiver) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 		return
 	}
 	r.mu.Lock()
-	if r.recentRequests = append(r.recentRequests, WebhookRequest{req.URL.Path, req.Header.Clone(), string(body)}); len(r.recentRequests) > 1000 {
+	if r.recentRequests = append(r.recentRequests,
+		WebhookRequest{req.URL.Path, req.Header.Clone(), string(body)}); len(r.recentRequests) > 1000 {
 		r.recentRequests = r.recentRequests[1:]
 	}
 	r.mu.Unlock()
@@ -162,14 +163,16 @@ func (r *WebhookReceiver) findRequestViolation(req *http.Request, body []byte) s
 	if id := req.Header.Get("Webhook-Id"); id == "" || strings.Contains(id, ".") {
 		return fmt.Sprintf("invalid webhook-id %q", id)
 	}
-	if contentType := req.Header.Get("Content-Type"); contentType != "application/json" && contentType != "text/plain; charset=utf-8" {
+	if contentType := req.Header.Get("Content-Type"); contentType != "application/json" &&
+		contentType != "text/plain; charset=utf-8" {
 		return "unexpected content type " + contentType
 	}
 	r.mu.Lock()
 	secrets := r.secrets
 	r.mu.Unlock()
 	for _, secret := range secrets {
-		if verifier, err := standardwebhooks.NewWebhook(secret); err == nil && verifier.Verify(body, req.Header) == nil {
+		if verifier, err := standardwebhooks.NewWebhook(secret); err == nil &&
+			verifier.Verify(body, req.Header) == nil {
 			return ""
 		}
 	}

@@ -96,9 +96,12 @@ type WhatsAppServer struct {
 // seed determines the random choices that the server makes when it posts status updates.
 func NewWhatsAppServer(t testing.TB, seed uint64, rules *FaultRules) *WhatsAppServer {
 	t.Helper()
-	w := &WhatsAppServer{FaultRules: rules, done: make(chan struct{}), token: WhatsAppToken, rng: rand.New(rand.NewPCG(seed, 2)), client: sim.Client(t),
-		requirementsByTemplate: map[string]string{"order_shipped/en_US": "body text text", "hello/en": "", "login_code/en": "body text button/url text",
-			"invoice/de": "header document body text:name text:amount button/url text"}, limits: newWhatsAppLimits(), updates: statusUpdateState{finalStatuses: map[string][]string{}, callbackData: map[string]string{}}}
+	w := &WhatsAppServer{FaultRules: rules, done: make(chan struct{}), token: WhatsAppToken,
+		rng: rand.New(rand.NewPCG(seed, 2)), client: sim.Client(t),
+		requirementsByTemplate: map[string]string{"order_shipped/en_US": "body text text", "hello/en": "",
+			"login_code/en": "body text button/url text",
+			"invoice/de":    "header document body text:name text:amount button/url text"}, limits: newWhatsAppLimits(),
+		updates: statusUpdateState{finalStatuses: map[string][]string{}, callbackData: map[string]string{}}}
 	w.client.Timeout = 10 * time.Second
 	w.server = sim.NewUnstartedServer(t, w)
 	w.server.Config.ErrorLog = discardLogger()
@@ -285,7 +288,10 @@ func (w *WhatsAppServer) validateRequest(
 	case "template":
 		return w.validateTemplate(msg)
 	default:
-		media, isKnownType := map[string]*whatsAppMedia{"image": msg.Image, "video": msg.Video, "audio": msg.Audio, "document": msg.Document, "sticker": msg.Sticker}[msg.Type]
+		media, isKnownType := map[string]*whatsAppMedia{
+			"image": msg.Image, "video": msg.Video, "audio": msg.Audio, "document": msg.Document,
+			"sticker": msg.Sticker,
+		}[msg.Type]
 		if !isKnownType {
 			return 131051, 0, "unsupported type " + msg.Type
 		}
@@ -312,7 +318,8 @@ func (w *WhatsAppServer) validateTemplate(msg *whatsAppRequest) (code, subcode i
 			return 132012, 0, "the button index must be 0"
 		}
 		for _, p := range c.Parameters {
-			if p.Type == "text" && (p.Text == "" || strings.ContainsAny(p.Text, "\n\t") || strings.Contains(p.Text, "     ")) {
+			if p.Type == "text" &&
+				(p.Text == "" || strings.ContainsAny(p.Text, "\n\t") || strings.Contains(p.Text, "     ")) {
 				return 132018, 0, "a text parameter is empty or contains disallowed whitespace"
 			}
 			if utf8.RuneCountInString(p.Text) > 1024 {
@@ -331,7 +338,8 @@ func (w *WhatsAppServer) validateTemplate(msg *whatsAppRequest) (code, subcode i
 }
 
 func writeGraphError(rw http.ResponseWriter, status, code, subcode int, details string) {
-	e := map[string]any{"message": fmt.Sprintf("(#%d) an error", code), "type": "OAuthException", "code": code, "fbtrace_id": "Az8or2yhqkZfEZ",
+	e := map[string]any{"message": fmt.Sprintf("(#%d) an error", code), "type": "OAuthException", "code": code,
+		"fbtrace_id": "Az8or2yhqkZfEZ",
 		"error_data": map[string]any{"messaging_product": "whatsapp", "details": details}}
 	if subcode != 0 {
 		e["error_subcode"] = subcode
@@ -392,7 +400,10 @@ func (w *WhatsAppServer) respond(
 		return
 	}
 	rw.Header().Set("Content-Type", "application/json")
-	response := map[string]any{"messaging_product": "whatsapp", "contacts": []any{msg.identify(map[string]any{"input": msg.recipient()}, "wa_id", "user_id")}}
+	response := map[string]any{
+		"messaging_product": "whatsapp",
+		"contacts":          []any{msg.identify(map[string]any{"input": msg.recipient()}, "wa_id", "user_id")},
+	}
 	if fault != FaultNoMessageID {
 		messageEntry := map[string]any{"id": id}
 		if fault == FaultFailQualityAssessment {

@@ -34,8 +34,11 @@ type whatsAppLimits struct {
 }
 
 func newWhatsAppLimits() whatsAppLimits {
-	return whatsAppLimits{senderNumberBucket: tokenBucket{time.Second / whatsAppMessagesPerSecond, whatsAppMessagesPerSecond}, recipientBucket: tokenBucket{whatsAppRecipientInterval, whatsAppRecipientBurst},
-		recipientBucketFullAt: map[string]time.Time{}, lastInboundAt: map[string]time.Time{}, rejectionsByCode: map[int]int{}}
+	return whatsAppLimits{senderNumberBucket: tokenBucket{
+		time.Second / whatsAppMessagesPerSecond, whatsAppMessagesPerSecond,
+	}, recipientBucket: tokenBucket{whatsAppRecipientInterval, whatsAppRecipientBurst},
+		recipientBucketFullAt: map[string]time.Time{}, lastInboundAt: map[string]time.Time{},
+		rejectionsByCode: map[int]int{}}
 }
 
 // SetRateLimit overrides the throughput limit of the sending phone number, so that one message is
@@ -88,7 +91,8 @@ func (w *WhatsAppServer) enforceLimits(msg *whatsAppRequest, now time.Time) (sta
 		l.rejectionsByCode[code]++
 		return status, code, reason
 	}
-	if msg.Type == "text" && !l.allServiceWindowsOpen && now.Sub(l.lastInboundAt[msg.recipient()]) >= whatsAppServiceWindow {
+	if msg.Type == "text" && !l.allServiceWindowsOpen &&
+		now.Sub(l.lastInboundAt[msg.recipient()]) >= whatsAppServiceWindow {
 		return reject(400, 131047, "more than 24 hours have passed since the customer last replied")
 	}
 	recipientBucketFullAt, ok := l.recipientBucket.takeToken(l.recipientBucketFullAt[msg.recipient()], now)

@@ -106,7 +106,9 @@ func (w *WhatsAppServer) generateUpdatesLocked(id string, msg *whatsAppRequest, 
 		}
 	}
 	// The real WhatsApp API may skip the status "delivered".
-	statusSequence := [][]string{{"sent", "delivered", "read"}, {"sent", "read"}, {"sent", "delivered"}, {"sent"}}[w.rng.IntN(4)]
+	statusSequence := [][]string{
+		{"sent", "delivered", "read"}, {"sent", "read"}, {"sent", "delivered"}, {"sent"},
+	}[w.rng.IntN(4)]
 	if fails {
 		statusSequence = [][]string{{"sent", "failed"}, {"failed"}}[w.rng.IntN(2)]
 	}
@@ -116,15 +118,23 @@ func (w *WhatsAppServer) generateUpdatesLocked(id string, msg *whatsAppRequest, 
 	}
 	w.updates.finalStatuses[msg.messageID()] = append(w.updates.finalStatuses[msg.messageID()], finalStatus)
 	w.updates.callbackData[msg.messageID()] = msg.CallbackData
-	statusSequence = append(statusSequence[:len(statusSequence):len(statusSequence)], statusSequence[w.rng.IntN(len(statusSequence))])
-	w.rng.Shuffle(len(statusSequence), func(i, j int) { statusSequence[i], statusSequence[j] = statusSequence[j], statusSequence[i] })
+	statusSequence = append(statusSequence[:len(statusSequence):len(statusSequence)],
+		statusSequence[w.rng.IntN(len(statusSequence))])
+	w.rng.Shuffle(len(statusSequence), func(i, j int) {
+		statusSequence[i], statusSequence[j] = statusSequence[j], statusSequence[i]
+	})
 	var statuses []any
 	for _, name := range statusSequence {
 		s := map[string]any{"id": id, "status": name, "timestamp": strconv.FormatInt(time.Now().Unix(), 10),
 			"biz_opaque_callback_data": msg.CallbackData, "pricing": map[string]any{"billable": true}}
 		msg.identify(s, "recipient_id", "recipient_user_id")
 		if name == "failed" {
-			s["errors"] = []any{map[string]any{"code": code, "title": "Message undeliverable", "error_data": map[string]any{"details": "Message Undeliverable – “ä”."}}}
+			s["errors"] = []any{
+				map[string]any{
+					"code": code, "title": "Message undeliverable",
+					"error_data": map[string]any{"details": "Message Undeliverable – “ä”."},
+				},
+			}
 		}
 		statuses = append(statuses, s)
 	}
@@ -206,9 +216,14 @@ func (w *WhatsAppServer) RetryUnackedUpdates() {
 // WhatsAppStatusBody returns a webhook body that contains the given status updates. Non-ASCII
 // characters are escaped, as in Meta's requests.
 func WhatsAppStatusBody(statuses ...any) []byte {
-	body, err := json.Marshal(map[string]any{"object": "whatsapp_business_account", "entry": []any{map[string]any{"id": "102290129340398",
-		"changes": []any{map[string]any{"field": "messages", "value": map[string]any{"messaging_product": "whatsapp",
-			"metadata": map[string]any{"display_phone_number": "15550783881", "phone_number_id": WhatsAppNumberID}, "statuses": statuses}}}}}})
+	body, err := json.Marshal(map[string]any{"object": "whatsapp_business_account",
+		"entry": []any{map[string]any{"id": "102290129340398",
+			"changes": []any{map[string]any{"field": "messages",
+				"value": map[string]any{"messaging_product": "whatsapp",
+					"metadata": map[string]any{
+						"display_phone_number": "15550783881", "phone_number_id": WhatsAppNumberID,
+					},
+					"statuses": statuses}}}}}})
 	if err != nil {
 		panic(err)
 	}
@@ -226,10 +241,16 @@ func WhatsAppStatusBody(statuses ...any) []byte {
 // WhatsAppMarketingPreferenceBody returns the webhook body that Meta posts when a user stops or
 // resumes marketing messages.
 func WhatsAppMarketingPreferenceBody(waID, value string) []byte {
-	return fmt.Appendf(nil, `{"object": "whatsapp_business_account", "entry": [{"id": "102290129340398", "changes": [{"value": {"messaging_product": "whatsapp",
+	return fmt.Appendf(
+		nil,
+		`{"object": "whatsapp_business_account", "entry": [{"id": "102290129340398", "changes": [{"value": {"messaging_product": "whatsapp",
 		"metadata": {"display_phone_number": "15550783881", "phone_number_id": %q}, "contacts": [{"profile": {"name": "Sheena Nelson"}, "wa_id": %q}],
 		"user_preferences": [{"wa_id": %[2]q, "detail": "User requested to %[3]s marketing messages", "category": "marketing_messages", "value": %[3]q, "timestamp": 1731705721}]},
-		"field": "user_preferences"}]}]}`, WhatsAppNumberID, waID, value)
+		"field": "user_preferences"}]}]}`,
+		WhatsAppNumberID,
+		waID,
+		value,
+	)
 }
 
 // HubSignature returns the X-Hub-Signature-256 header value for a body.
@@ -243,5 +264,6 @@ func HubSignature(secret string, body []byte) string {
 // body is computed from the timestamp and the token.
 func MailgunReportBody(key string, at time.Time, token, event string) string {
 	signature := strings.TrimPrefix(HubSignature(key, fmt.Append(nil, at.Unix(), token)), "sha256=")
-	return fmt.Sprintf(`{"signature":{"timestamp":"%d","token":%q,"signature":%q},"event-data":%s}`, at.Unix(), token, signature, event)
+	return fmt.Sprintf(`{"signature":{"timestamp":"%d","token":%q,"signature":%q},"event-data":%s}`,
+		at.Unix(), token, signature, event)
 }

@@ -30,18 +30,20 @@ func pathologicalInputs(n int) map[string]string {
 	const report = "Content-Type: message/delivery-status\r\n\r\nAction: failed\r\n"
 	const multipartHeader = "Content-Type: multipart/x; boundary=a\r\n\r\n"
 	return map[string]string{
-		"nested parts":       parts.String(),
-		"same boundaries":    multipartHeader + repeat("--a\r\n"+multipartHeader),
-		"many parts":         multipartHeader + repeat("--a\r\n\r\n\r\n"),
-		"many reports":       multipartHeader + repeat("--a\r\n"+report+"\r\n"),
-		"many recipients":    report + repeat("\r\nAction: failed\r\nFinal-Recipient: x;a@b.example\r\n"),
-		"many headers":       repeat("a:\r\n") + "\r\n",
-		"long header":        "Subject:" + repeat("\r\n =?utf-8?q?=41?=") + "\r\n\r\n",
-		"encoded boundary":   `Content-Type: multipart/x; boundary="` + repeat("=?utf-8?b?") + "\"\r\n\r\n",
-		"many parameters":    "Content-Type: multipart/x" + repeat(";a*0=b") + "\r\n\r\n",
-		"boundary prefixes":  multipartHeader + "--a\r\n\r\n" + repeat("\r\n--") + "\r\n--a--",
-		"base64":             "Content-Type: message/rfc822\r\nContent-Transfer-Encoding: base64\r\n\r\n" + repeat("YTo\r\n"),
-		"quoted-printable":   "Content-Type: message/rfc822\r\nContent-Transfer-Encoding: quoted-printable\r\n\r\n" + repeat("=\r\n"),
+		"nested parts":      parts.String(),
+		"same boundaries":   multipartHeader + repeat("--a\r\n"+multipartHeader),
+		"many parts":        multipartHeader + repeat("--a\r\n\r\n\r\n"),
+		"many reports":      multipartHeader + repeat("--a\r\n"+report+"\r\n"),
+		"many recipients":   report + repeat("\r\nAction: failed\r\nFinal-Recipient: x;a@b.example\r\n"),
+		"many headers":      repeat("a:\r\n") + "\r\n",
+		"long header":       "Subject:" + repeat("\r\n =?utf-8?q?=41?=") + "\r\n\r\n",
+		"encoded boundary":  `Content-Type: multipart/x; boundary="` + repeat("=?utf-8?b?") + "\"\r\n\r\n",
+		"many parameters":   "Content-Type: multipart/x" + repeat(";a*0=b") + "\r\n\r\n",
+		"boundary prefixes": multipartHeader + "--a\r\n\r\n" + repeat("\r\n--") + "\r\n--a--",
+		"base64": "Content-Type: message/rfc822\r\nContent-Transfer-Encoding: base64\r\n\r\n" +
+			repeat("YTo\r\n"),
+		"quoted-printable": "Content-Type: message/rfc822\r\nContent-Transfer-Encoding: quoted-printable\r\n\r\n" +
+			repeat("=\r\n"),
 		"long diagnostic":    report + "Diagnostic-Code:" + repeat(" 5.1.") + "\r\n\r\n",
 		"long address":       report + "Final-Recipient: x;" + repeat("a@") + "b.example\r\n\r\n",
 		"comments":           report + "Final-Recipient: x;" + repeat("(") + "\r\n\r\n",
@@ -81,11 +83,13 @@ func CheckLinearTime(t *testing.T, wrapInput func(string) []byte, parse func([]b
 		var elapsed, halfInputElapsed time.Duration
 		// Measure up to three times, because other processes can distort a measurement.
 		for range 3 {
-			if halfInputElapsed = measureParseCPUTime(parse, halfInput); halfInputElapsed > time.Duration(len(input))*maxTimePerByte {
+			if halfInputElapsed = measureParseCPUTime(parse,
+				halfInput); halfInputElapsed > time.Duration(len(input))*maxTimePerByte {
 				t.Fatalf("%s: %d bytes took %v", name, len(halfInput), halfInputElapsed)
 			}
 			elapsed = measureParseCPUTime(parse, input)
-			if elapsed < timingNoiseThreshold || elapsed < time.Duration(len(input))*maxTimePerByte && elapsed < 3*halfInputElapsed {
+			if elapsed < timingNoiseThreshold ||
+				elapsed < time.Duration(len(input))*maxTimePerByte && elapsed < 3*halfInputElapsed {
 				elapsed = 0
 				break
 			}

@@ -22,7 +22,8 @@ func formatRuleAsMarkdown(rule sink.ResponseRule) string {
 		outcome += ", for the whole provider"
 	}
 	if rule.RetryAfter > 0 {
-		outcome += ", for at least " + strings.TrimSuffix(strings.TrimSuffix(rule.RetryAfter.Round(time.Second).String(), "0s"), "0m")
+		outcome += ", for at least " +
+			strings.TrimSuffix(strings.TrimSuffix(rule.RetryAfter.Round(time.Second).String(), "0s"), "0m")
 	}
 	code := ""
 	if rule.Code != "" {

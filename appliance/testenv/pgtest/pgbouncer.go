@@ -22,10 +22,13 @@ func (p *Postgres) StartPgbouncer(settings ...string) (rewriteURL func(url strin
 	p.tb.Helper()
 	pgbouncer := testenv.RequireProgram(p.tb, "pgbouncer")
 	config := filepath.Join(p.dir, "pgbouncer.ini")
-	text := fmt.Sprintf("[databases]\n* = host=%[1]s port=%[2]d\n[pgbouncer]\nunix_socket_dir=%[1]s\nlisten_port=%[3]d\nauth_type=trust\nauth_file=%[1]s/users\n"+
+	text := fmt.Sprintf("[databases]\n* = host=%[1]s port=%[2]d\n[pgbouncer]\nunix_socket_dir=%[1]s\n"+
+		"listen_port=%[3]d\nauth_type=trust\nauth_file=%[1]s/users\n"+
 		"pool_mode=transaction\ndefault_pool_size=3\nlogfile=%[1]s/pgbouncer.log\n", p.dir, p.port, pgbouncerPort)
 	text += strings.Join(settings, "\n") + "\n"
-	for name, text := range map[string]string{config: text, filepath.Join(p.dir, "users"): fmt.Sprintf("%q \"\"\n", pgRole)} {
+	for name, text := range map[string]string{
+		config: text, filepath.Join(p.dir, "users"): fmt.Sprintf("%q \"\"\n", pgRole),
+	} {
 		if err := os.WriteFile(name, []byte(text), 0o644); err != nil {
 			p.tb.Fatalf("start pgbouncer: %v", err)
 		}

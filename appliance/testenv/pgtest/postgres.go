@@ -70,7 +70,8 @@ func WithTCP() PostgresOption { return func(p *Postgres) { p.listensOnTCP = true
 // WithMaxConnections allows n ordinary connections, plus three that are reserved for superusers.
 func WithMaxConnections(n int) PostgresOption {
 	return func(p *Postgres) {
-		p.settings = append(p.settings, "-c", "max_connections="+strconv.Itoa(n+3), "-c", "superuser_reserved_connections=3")
+		p.settings = append(p.settings, "-c", "max_connections="+strconv.Itoa(n+3), "-c",
+			"superuser_reserved_connections=3")
 	}
 }
 
@@ -86,10 +87,11 @@ func WithSetting(name, value string) PostgresOption {
 // SQL function now() returns the virtual time.
 func StartPostgres(tb testing.TB, options ...PostgresOption) *Postgres {
 	tb.Helper()
-	p := &Postgres{tb: tb, port: 5432, settings: []string{"-c", "fsync=off", "-c", "max_connections=150", "-c", "shared_buffers=16MB",
-		// Keep shared memory out of /dev/shm, so that a cleanup of that directory cannot break the
-		// server.
-		"-c", "dynamic_shared_memory_type=mmap"}}
+	p := &Postgres{tb: tb, port: 5432,
+		settings: []string{"-c", "fsync=off", "-c", "max_connections=150", "-c", "shared_buffers=16MB",
+			// Keep shared memory out of /dev/shm, so that a cleanup of that directory cannot break the
+			// server.
+			"-c", "dynamic_shared_memory_type=mmap"}}
 	for _, o := range options {
 		o(p)
 	}
@@ -254,7 +256,8 @@ func (p *Postgres) prepareDataDir() error {
 			return err
 		}
 	}
-	if out, err := p.command("/bin/cp", "-a", "--reflink=auto", template, filepath.Join(p.dir, "data")).CombinedOutput(); err != nil {
+	if out, err := p.command("/bin/cp", "-a", "--reflink=auto", template, filepath.Join(p.dir, "data")).
+		CombinedOutput(); err != nil {
 		return fmt.Errorf("copy template: %w: %s", err, out)
 	}
 	if p.listensOnTCP {

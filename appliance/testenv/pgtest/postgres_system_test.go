@@ -50,7 +50,8 @@ func TestPostgresPauseSuspendsAllProcesses(t *testing.T) {
 			t.Fatalf("list the processes: %v", err)
 		}
 		for _, pid := range strings.Fields(string(childPIDsText)) {
-			if stat, err := os.ReadFile("/proc/" + pid + "/stat"); err == nil && !strings.Contains(string(stat), ") T ") && !strings.Contains(string(stat), ") Z ") {
+			if stat, err := os.ReadFile("/proc/" + pid + "/stat"); err == nil &&
+				!strings.Contains(string(stat), ") T ") && !strings.Contains(string(stat), ") Z ") {
 				t.Errorf("round %d: process %s was not suspended: %s", round, pid, stat)
 			}
 		}

@@ -60,7 +60,8 @@ func TestPostgresCreatesDatabasesAndListensOnTCP(t *testing.T) {
 	if firstDatabaseURL == secondDatabaseURL {
 		t.Fatalf("both databases have the URL %s", firstDatabaseURL)
 	}
-	checkQueryResult(t, firstDatabaseURL, "SELECT count(*) FROM pg_class WHERE relnamespace = 'public'::regnamespace", 0)
+	checkQueryResult(t, firstDatabaseURL,
+		"SELECT count(*) FROM pg_class WHERE relnamespace = 'public'::regnamespace", 0)
 	checkQueryResult(t, pg.TCPURL(pg.Password()), "SELECT setting::int FROM pg_settings WHERE name = 'work_mem'", 5<<10)
 	var pgErr *pgconn.PgError
 	if _, err := queryInt(t, pg.TCPURL("wrong"), "SELECT 1"); !errors.As(err, &pgErr) || pgErr.Code != "28P01" {

@@ -29,7 +29,8 @@ func (p *Postgres) Backup() *Postgres {
 
 func (p *Postgres) baseBackup(args ...string) *Postgres {
 	p.tb.Helper()
-	s := &Postgres{tb: p.tb, binDir: p.binDir, port: p.port, processCredential: p.processCredential, settings: p.settings, clock: p.clock}
+	s := &Postgres{tb: p.tb, binDir: p.binDir, port: p.port, processCredential: p.processCredential,
+		settings: p.settings, clock: p.clock}
 	if err := s.copyFrom(p, args); err != nil {
 		p.tb.Fatalf("take base backup: %v", err)
 	}
@@ -67,7 +68,8 @@ func (p *Postgres) Promote() {
 // MultiHostURL returns a connection string that lists both servers, p and standby. A client
 // connects to the one that is currently the primary.
 func (p *Postgres) MultiHostURL(standby *Postgres) string {
-	return fmt.Sprintf("postgres://%s@/%s?host=%s,%s&port=%d,%d&target_session_attrs=read-write", pgRole, pgDatabase, p.dir, standby.dir, p.port, standby.port)
+	return fmt.Sprintf("postgres://%s@/%s?host=%s,%s&port=%d,%d&target_session_attrs=read-write",
+		pgRole, pgDatabase, p.dir, standby.dir, p.port, standby.port)
 }
 
 // DetachStandby stops replication to standby. From then on, p commits without waiting for the
@@ -90,7 +92,8 @@ func (p *Postgres) FailOver(standby *Postgres) {
 	p.tb.Helper()
 	p.Kill()
 	standby.Stop(StopFast)
-	primaryData, standbyData, swapDir := filepath.Join(p.dir, "data"), filepath.Join(standby.dir, "data"), filepath.Join(p.dir, "swap")
+	primaryData, standbyData, swapDir := filepath.Join(p.dir, "data"), filepath.Join(standby.dir, "data"),
+		filepath.Join(p.dir, "swap")
 	for _, move := range [][2]string{{primaryData, swapDir}, {standbyData, primaryData}, {swapDir, standbyData}} {
 		if err := os.Rename(move[0], move[1]); err != nil {
 			p.tb.Fatalf("fail over: %v", err)

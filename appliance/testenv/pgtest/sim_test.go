@@ -55,9 +55,11 @@ func TestVirtualTimeAdvancesWhileCopyFromIsBlocked(t *testing.T) {
 				time.Sleep(time.Second)
 				obstacle.end()
 			})
-			_, err := copyConn.PgConn().CopyFrom(t.Context(), strings.NewReader(fmt.Sprintln(n)), "copy numbers from stdin")
+			_, err := copyConn.PgConn().CopyFrom(t.Context(), strings.NewReader(fmt.Sprintln(n)),
+				"copy numbers from stdin")
 			if elapsed := time.Since(start); err != nil || elapsed < time.Second {
-				t.Errorf("%s: COPY ended after %v with error %v, want it to succeed after a second", obstacle.name, elapsed, err)
+				t.Errorf("%s: COPY ended after %v with error %v, want it to succeed after a second",
+					obstacle.name, elapsed, err)
 			}
 			wg.Wait()
 		}

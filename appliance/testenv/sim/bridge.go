@@ -143,7 +143,8 @@ func (b *bridgedConn) waitWhilePartitioned() error {
 	b.network.mu.Lock()
 	defer b.network.mu.Unlock()
 	for ; ; b.stateChanged.Wait() {
-		if err := b.checkOpenAndBeforeDeadline("read", &b.readDeadline); err != nil || !b.isPartitioned() || b.hasNoOpData() {
+		if err := b.checkOpenAndBeforeDeadline("read", &b.readDeadline); err != nil || !b.isPartitioned() ||
+			b.hasNoOpData() {
 			return err
 		}
 	}

@@ -53,7 +53,8 @@ func TestOnlyTheClientReachesAnIsolatedHost(t *testing.T) {
 		sim.Dial(t, address)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		if _, err := sim.NetworkOf(t).Host("a").DialContext(ctx, "tcp", address); !errors.Is(err, context.DeadlineExceeded) {
+		if _, err := sim.NetworkOf(t).Host("a").DialContext(ctx, "tcp", address); !errors.Is(err,
+			context.DeadlineExceeded) {
 			t.Errorf("dial: %v, want a timeout", err)
 		}
 	})
@@ -75,11 +76,13 @@ func TestDeadlinesEndBlockedCalls(t *testing.T) {
 		a, _, _ := connect(t)
 		_ = a.SetReadDeadline(sim.StartTime.Add(time.Second))
 		_ = a.SetWriteDeadline(sim.StartTime.Add(3 * time.Second))
-		if _, err := a.Read(make([]byte, 1)); !errors.Is(err, os.ErrDeadlineExceeded) || time.Since(sim.StartTime) != time.Second {
+		if _, err := a.Read(make([]byte, 1)); !errors.Is(err, os.ErrDeadlineExceeded) ||
+			time.Since(sim.StartTime) != time.Second {
 			t.Errorf("read: %v after %v", err, time.Since(sim.StartTime))
 		}
 		moreThanTheBuffer := make([]byte, 5<<20)
-		if _, err := a.Write(moreThanTheBuffer); !errors.Is(err, os.ErrDeadlineExceeded) || time.Since(sim.StartTime) != 3*time.Second {
+		if _, err := a.Write(moreThanTheBuffer); !errors.Is(err, os.ErrDeadlineExceeded) ||
+			time.Since(sim.StartTime) != 3*time.Second {
 			t.Errorf("write: %v after %v", err, time.Since(sim.StartTime))
 		}
 	})

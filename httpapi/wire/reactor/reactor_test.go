@@ -143,7 +143,8 @@ func TestCallbackSeesDataAndEOFFromOneEpollEvent(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err = io.WriteString(client, "hello")
-	if err = errors.Join(err, client.(*net.TCPConn).CloseWrite(), client.SetDeadline(time.Now().Add(time.Minute))); err != nil {
+	if err = errors.Join(err, client.(*net.TCPConn).CloseWrite(),
+		client.SetDeadline(time.Now().Add(time.Minute))); err != nil {
 		t.Fatal(err)
 	}
 	c, err := f.Add(server, echo)

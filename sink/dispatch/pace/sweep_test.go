@@ -23,7 +23,8 @@ func TestRejectionTrackingUsesBoundedMemory(t *testing.T) {
 	// The limiter keeps the token bucket of a recipient or a destination for at most 70 s. The loop
 	// above sends ten messages per second, so at most 700 recipient buckets and 700 destination
 	// buckets can remain.
-	if scopeCount, bucketCount := len(history.scopes), len(limiter.buckets); scopeCount > maxResponseHistoryEntries+2 || bucketCount > 2*700+2 {
+	if scopeCount, bucketCount := len(history.scopes), len(limiter.buckets); scopeCount > maxResponseHistoryEntries+2 ||
+		bucketCount > 2*700+2 {
 		t.Errorf("the history has %d scopes, and the limiter %d buckets", scopeCount, bucketCount)
 	}
 	other := &Request{Account: "b", Route: sink.ParseRoute("email/new.example")}
