@@ -1035,7 +1035,9 @@ export interface paths {
          *
          *     Any other file needs a header line with exactly one column named `address`, `email`, `email address`, `recipient`,
          *     `to`, `phone` or `phone number`. Only that column is read. By default, its entries block login codes too. A header
-         *     that starts with `address,reason` always means the format of the exported list.
+         *     that starts with `address,reason` always means the format of the exported list. Beside an email column, the columns
+         *     `address`, `phone` and `phone number` are ignored. In such a file, a row with a missing or malformed address is
+         *     skipped. A phone number without `+` is still an error, and so is a file in which every row would be skipped.
          *
          *     The list can hold 1,000 entries for each message per minute that your plan allows. An import that exceeds this
          *     limit is rejected with 422, but some of its earlier addresses may already have been added.
@@ -5126,6 +5128,8 @@ export interface operations {
             /** @description The addresses are on the suppression list. */
             204: {
                 headers: {
+                    /** @description How many rows of another provider's file were skipped. Absent if none was. */
+                    "Forebay-Skipped-Rows"?: string;
                     RateLimit: components["headers"]["RateLimit"];
                     "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
                     "X-Request-Id": components["headers"]["RequestId"];
