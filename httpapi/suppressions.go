@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unicode/utf8"
 
 	"github.com/nyaruka/phonenumbers"
 
@@ -201,6 +202,12 @@ func (a *API) importSuppressions(req *apiRequest) error {
 			return problem.New(problem.Invalid,
 				"Nothing was changed. The file is in UTF-16. Save it as UTF-8, with commas.")
 		}
+		// Package csv would take such a file for a header without rows.
+		if lines := bytes.TrimSpace(text); bytes.ContainsRune(lines, '\r') &&
+			!bytes.ContainsRune(lines, '\n') {
+			return problem.New(problem.Invalid,
+				"Nothing was changed. The lines end in CR alone. Save the file with LF or CRLF.")
+		}
 		discard := func(*apiRequest, []message.Suppression) error { return nil }
 		// A file that is valid in Forebay's own format has that meaning, whatever its header says.
 		_, err := a.parseSuppressionCSV(req, text, options, discard)
@@ -271,15 +278,22 @@ func findAddressColumn(header []string) (column int, isUnique bool) {
 	return column, column >= 0 && !slices.ContainsFunc(header[column+1:], isAddress)
 }
 
-// phoneLikePattern matches a phone number in any notation, including a spreadsheet's 4.9E+12.
-var phoneLikePattern = regexp.MustCompile(`^[^\pL@]*\d[^\pL@]*([Ee]\+\d+)?$`)
+// phoneLikePattern matches a text without an @ that has a phone number in any notation: seven
+// digits, or a spreadsheet's 4.9E+12.
+var phoneLikePattern = regexp.MustCompile(`^[^@]*((\d[^@\d]*){7}|\d[Ee]\+\d)[^@]*$`)
 
-// namesNobody reports whether a foreign row's address is missing or mistyped, so that no message
-// can be sent to it. A phone number in another notation names somebody, who would get messages if
-// the row were skipped.
-func (a *API) namesNobody(account, address string) bool {
-	recipient := message.TrimAddress(message.StripDisplayName(address))
-	return !a.isRecipient(account, recipient) && !phoneLikePattern.MatchString(recipient)
+// mayNameSomebody is false for a foreign row's address that is missing or mistyped. It is true for
+// a recipient in a notation or encoding that Forebay does not read, such as mailto:ann@example.org.
+// That person would get messages if the row were skipped.
+func (a *API) mayNameSomebody(account, field string) bool {
+	isRecipient := func(text string) bool {
+		return a.isRecipient(account, message.TrimAddress(message.StripDisplayName(text)))
+	}
+	isDelimiter := func(r rune) bool { return strings.ContainsRune(",;:<>()\t\n", r) }
+	return isRecipient(field) || !utf8.ValidString(field) || phoneLikePattern.MatchString(field) ||
+		slices.ContainsFunc(strings.FieldsFunc(field, isDelimiter), func(part string) bool {
+			return strings.Contains(part, "@") && isRecipient(part)
+		})
 }
 
 // isRecipient reports whether text is an address, or a valid recipient ID for one of the account's
@@ -329,7 +343,7 @@ func (a *API) parseSuppressionCSV(
 	reader := csv.NewReader(source)
 	reader.FieldsPerRecord, reader.ReuseRecord = -1, true
 	var batch []message.Suppression
-	hasEntries := false
+	hasEntries, headerLen := false, 0
 	columnCount := suppressionColumnCount // how many columns are read
 	for number := 1; ; number++ {
 		source.N = maxCSVRecordBytes
@@ -346,12 +360,15 @@ func (a *API) parseSuppressionCSV(
 		case errors.Is(err, io.EOF):
 			return skipped, nil
 		case err != nil:
-			return 0, problem.New(problem.Malformed, "The body is not valid CSV (RFC 4180).")
+			const format = "Nothing was changed. Entry %d is not valid CSV (RFC 4180)."
+			return 0, problem.New(problem.Malformed, fmt.Sprintf(format, number))
 		case options.isForeign && number == 1:
+			headerLen = len(record)
 			continue
 		case options.isForeign:
+			isShifted := len(record) > headerLen // an unquoted comma may have moved the address
 			record, columnCount = record[min(len(record), options.addressColumn):], 1
-			if len(record) == 0 || a.namesNobody(req.principal.Account, record[0]) {
+			if len(record) == 0 || !isShifted && !a.mayNameSomebody(req.principal.Account, record[0]) {
 				skipped++
 				continue
 			}

@@ -30,6 +30,7 @@ var otherProvidersLists = []string{
 	"\ufeffSender email,\"E-Mail Address\"\r\nshop@example.org,Ann@example.org\r\n",
 	"email\nann@example.org",
 	"Email Address,Address,Phone Number\nann@example.org,1 Main St,(202) 555-0123",
+	"email\n12345\nbob smith@example.org\nann@example.org",
 	listWithFourTypos,
 }
 
@@ -74,6 +75,20 @@ func TestSuppressionImportReadsOtherProvidersLists(t *testing.T) {
 			"address,reason\n" + ann + ",unsubscribe\nb@b.org,spm": "Entry 3 ",
 		} {
 			check("", file, want)
+		}
+		check("", "email,code\r"+ann+",550\r", "with LF or CRLF")
+		// These rows must not be skipped, because somebody would go on getting messages.
+		for _, row := range []string{
+			"Bob,whatsapp:+12025550124",
+			"Bob,2025550124 x12",
+			"Bob,mailto:bob@example.org",
+			"Bob,bob@example.org; eve@example.org",
+			"Bob,bob@example.org (work)",
+			"Bob,bob@m\xfcller.example",
+			"Doe, Bob,bob@example.org",
+			`Bob "B" Doe,bob@example.org`,
+		} {
+			check("", "name,to\nAnn,"+ann+"\n"+row, "Entry 3 ")
 		}
 		check("?reason=unsubscribe&scope=bulk_email", ann+",bounce,,all", ann+",bounce,all")
 		check("?scope=bulk_email", ann, ann+",manual,bulk_email")
