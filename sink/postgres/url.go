@@ -22,7 +22,7 @@ var errUnparsableURL = errors.New("database URL cannot be parsed: use the form "
 
 // tlsVariablePattern captures the parameter and the variable in sslrootcert=env:NAME and its like.
 var tlsVariablePattern = regexp.MustCompile(
-	`(?:^|[?&\s])(sslrootcert|sslcert|sslkey)\s*=\s*'?env(?::|%3[Aa])(\w*)`)
+	`(?:^|[?&\s])(sslrootcert|sslcert|sslkey)\s*=\s*'?env(?::|%3[Aa])([^&'\s]*)`)
 
 // ParseURL is like pgxpool.ParseConfig, but sslrootcert, or both sslcert and sslkey, may be
 // env:NAME instead of a path. The error never quotes url. It wraps disk.ErrUnsetVariable if such a
@@ -59,7 +59,7 @@ func ParseURL(url string) (*pgxpool.Config, error) {
 // overrideParam appends a parameter to a connection string that already has some. The last one wins.
 func overrideParam(url, name, value string) string {
 	if strings.HasPrefix(url, "postgres://") || strings.HasPrefix(url, "postgresql://") {
-		return url + "&" + name + "=" + value
+		return strings.TrimSuffix(url, "&") + "&" + name + "=" + value
 	}
 	return url + " " + name + "='" + value + "'"
 }

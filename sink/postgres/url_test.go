@@ -83,11 +83,11 @@ func serveHandshake(listener net.Listener, cert tls.Certificate) (outcome string
 
 func TestCertificatesInVariablesActLikeThoseInFiles(t *testing.T) {
 	t.Chdir(t.TempDir())
-	servers := []tls.Certificate{newCertificate(t, "CA"), newCertificate(t, "OTHER")}
+	servers := []tls.Certificate{newCertificate(t, "CA"), newCertificate(t, "MY-KEY")}
 	toFiles := strings.NewReplacer("env:", "", "env%3A", "")
 	for _, format := range []string{
 		"postgres://db.example,other.example/d?sslrootcert=env:CA&sslmode=%s",
-		"postgresql://db.example?sslmode=%s&sslrootcert=env%%3ACA&sslcert=env:OTHER&sslkey=env:OTHER",
+		"postgresql://db.example?sslmode=%s&sslrootcert=env%%3ACA&sslcert=env:MY-KEY&sslkey=env:MY-KEY&",
 		"sslrootcert = 'env:CA' host=/run/postgresql,db.example sslmode=%s",
 	} {
 		for _, mode := range []string{"disable", "allow", "prefer", "require", "verify-ca", "verify-full"} {
