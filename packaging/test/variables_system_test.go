@@ -50,6 +50,7 @@ const removeConfigFile = `
 rm -r "$IMAGE_ROOT/etc/forebay"
 docker run localhost/forebay config check 2>&1 | grep 'create that file'
 IMAGE_ENV+=' FOREBAY_CONFIG='
+docker run localhost/forebay config check | grep '^ok .*forebay.yaml does not exist'
 `
 
 // probeSecrets follows the example. An account names a variable as its own token, and then an

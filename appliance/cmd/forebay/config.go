@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
+	"os"
 	"slices"
 	"strings"
 
@@ -86,9 +88,21 @@ func configCheckCommand(a *app) *cobra.Command {
 				printRow(w, "note", "the service checks these systemd credentials when it starts: "+
 					strings.Join(keys, ", "))
 			}
-			printRow(w, "ok", strings.Join(sources.Files, ", "))
+			printRow(w, "ok", describeConfigFiles(sources))
 		})
 	})
+}
+
+// describeConfigFiles lists the files that were checked. The default file is optional, so a
+// misnamed one would otherwise seem to have passed.
+func describeConfigFiles(sources config.ValueSources) string {
+	names := slices.Clone(sources.Files)
+	for i, name := range names {
+		if _, err := os.Stat(name); errors.Is(err, fs.ErrNotExist) {
+			names[i] = "environment variables (" + name + " does not exist)"
+		}
+	}
+	return strings.Join(names, ", ")
 }
 
 func configShowCommand(a *app) *cobra.Command {

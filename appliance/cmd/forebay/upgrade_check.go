@@ -120,7 +120,7 @@ func checkConfiguration(
 	if len(unknowns) > 0 {
 		return checkSkipped.withDetail("only partly checked: %s", strings.Join(unknowns, "; "))
 	}
-	return checkOK.withDetail("%s", strings.Join(sources.Files, ", "))
+	return checkOK.withDetail("%s", describeConfigFiles(sources))
 }
 
 func checkDataDir(c config.Config, nodes []uint16) checkOutcome {
