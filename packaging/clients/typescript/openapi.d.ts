@@ -1037,7 +1037,8 @@ export interface paths {
          *     `to`, `phone` or `phone number`. Only that column is read. By default, its entries block login codes too. A header
          *     that starts with `address,reason` always means the format of the exported list. Beside an email column, the columns
          *     `address`, `phone` and `phone number` are ignored. In such a file, a row with a missing or malformed address is
-         *     skipped. A phone number without `+` is still an error, and so is a file in which every row would be skipped.
+         *     skipped. A recipient in another notation, such as a phone number without `+` or a `mailto:` link, is still an error,
+         *     and so is a file in which every row would be skipped.
          *
          *     The list can hold 1,000 entries for each message per minute that your plan allows. An import that exceeds this
          *     limit is rejected with 422, but some of its earlier addresses may already have been added.
