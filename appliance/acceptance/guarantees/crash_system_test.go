@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -39,18 +40,20 @@ func testKillDuringDeliveryWithPolicy(t *testing.T, policy string) {
 	var mu sync.Mutex
 	ackedChannelsByID := map[string]string{} // the channel of each acknowledged message, by message ID
 	rounds := testenv.IterationCount(3, 30)
+	// Each message has its own recipient, because WhatsApp throttles repeated messages to one person.
+	var messageCount atomic.Int64
 	for range rounds {
 		stop := make(chan struct{})
 		var load sync.WaitGroup
-		for c := range 6 {
+		for range 6 {
 			load.Go(func() {
-				for i := c; ; i += 5 {
+				for {
 					select {
 					case <-stop:
 						return
 					case <-time.After(5 * time.Millisecond):
 					}
-					fields := s.nthMessage(i)
+					fields := s.nthMessage(int(messageCount.Add(1)))
 					if id := p.Target().TrySubmit(fields); id != "" {
 						mu.Lock()
 						ackedChannelsByID[id] = fields["channel"].(string)
