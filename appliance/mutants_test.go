@@ -27,7 +27,7 @@ var mutants = []mutant{
 		`default:"200" range:"1 1000000"`},
 	{"1.2", "messages prefetched from disk are read a second time", "wal/prefetch.go",
 		"q.lastLoadedID, q.oldestOnDiskAcceptedAt = e.block.lastID, e.AcceptedAt.Node",
-		"q.oldestOnDiskAcceptedAt = e.AcceptedAt.Node"},
+		"q.oldestOnDiskAcceptedAt = e.AcceptedAt.Node; delete(b.inFlight, e.ID)"},
 	{"1.3", "each commit holds only one message", "wal/writer.go",
 		"b.txnEntryCount+count > w.maxEntries",
 		"b.txnEntryCount+count > 1"},
