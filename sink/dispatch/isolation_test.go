@@ -45,6 +45,7 @@ type hostileLoad struct {
 	// after the account has started.
 	RetryAfter time.Duration
 	TTL        time.Duration
+	Invalid    bool // every message is rejected at once, and for good
 }
 
 func (l *hostileLoad) destination(account string, n int) string {
@@ -222,6 +223,10 @@ func runOnNode(
 			mu.Lock()
 			requestCounts[r.Account]++
 			if l, n := loadByAccount[r.Account], requestCounts[r.Account]; l != nil {
+				if l.Invalid {
+					mu.Unlock()
+					return responseError(sink.OutcomePermanentFailure, "400")
+				}
 				responseTime = l.ResponseTime
 				if l.HangAfter > 0 && n > l.HangAfter || l.HangEvery > 0 && n%l.HangEvery == 0 {
 					responseTime = time.Hour
@@ -411,7 +416,8 @@ func TestHostileAccountsDoNotDelayBystander(t *testing.T) {
 			for i := range loads {
 				l := &loads[i]
 				l.SharedProvider, l.High, l.Critical = provider, l.High || l.Critical, false
-				// An account does not control how a shared provider responds.
+				// An account controls whether a shared provider accepts a message, but not how fast.
+				l.Invalid = rapid.Bool().Draw(rt, "invalid")
 				l.ResponseTime, l.HangAfter, l.HangEvery, l.RetryAfter = 150*ms, 0, 0, 0
 			}
 			load := bystanderLoad{provider, s / 4, 1000}
@@ -419,6 +425,19 @@ func TestHostileAccountsDoNotDelayBystander(t *testing.T) {
 		})
 	})
 	t.Run("saturated node", testBystanderOnSaturatedNode)
+}
+
+// These messages take no time, but use up the provider's rate. The campaign is so large that its
+// expired messages get their turn before the sweep has reached them.
+func TestUndeliverableCampaignKeepsToItsShareOfProvidersRate(t *testing.T) {
+	for name, campaign := range map[string]hostileLoad{"expired": {TTL: time.Second}, "rejected": {Invalid: true}} {
+		t.Run(name, func(t *testing.T) {
+			campaign.Accounts, campaign.Messages, campaign.HandedOff = 1, 2000, true
+			campaign.SharedProvider, campaign.ResponseTime = "paced", 150*time.Millisecond
+			bystander := bystanderLoad{"paced", time.Second / 10, 1000}
+			runBesideHostileAccounts(t, inMemory, bystander, []hostileLoad{campaign}).check(t)
+		})
+	}
 }
 
 // On 21 channels, 200 accounts have more to send than the node can record. The bystander's messages

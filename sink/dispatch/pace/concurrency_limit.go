@@ -133,6 +133,9 @@ func NewConcurrencyLimit(initial int) ConcurrencyLimit {
 // Value returns how many requests may be in flight.
 func (l *ConcurrencyLimit) Value() int { return int(l.limit) }
 
+// Baseline returns how long a successful request takes without load, or 0 before the first one.
+func (l *ConcurrencyLimit) Baseline() time.Duration { return l.baseline }
+
 // toleratedDuration returns the longest response time that does not indicate overload.
 func (l *ConcurrencyLimit) toleratedDuration(timeout time.Duration) time.Duration {
 	raised := min(l.raisedTolerance, scale(timeout, maxRaisedTimeoutShare))
