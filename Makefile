@@ -16,7 +16,6 @@ SBOM         := bin/cyclonedx-gomod-$(SBOM_VERSION)
 # govulncheck is pinned too, but its findings change with the vulnerability database. To use a local
 # copy of the database: make vulncheck VULN_DB=file:///path/to/copy
 VULNCHECK_VERSION := v1.11.0
-VULNCHECK         := bin/govulncheck-$(VULNCHECK_VERSION)
 VULN_DB           ?= https://vuln.go.dev
 
 # Every command that compiles Forebay starts with $(PATCHED), and its target needs patched-badger.
@@ -150,14 +149,10 @@ $(LINT):
 	@GOBIN=$(CURDIR)/bin $(GO) install github.com/golangci/golangci-lint/v2/cmd/golangci-lint@$(LINT_VERSION)
 	@mv bin/golangci-lint $@
 
-# govulncheck runs the first go in PATH, and does not follow GOTOOLCHAIN in every call. It gets
+# govulncheck must be built by the Go that it checks, which go run also puts first in PATH. It gets
 # the unpatched Badger, because it finds no advisories for a module that a directory replaces.
-vulncheck: $(VULNCHECK) ## check that forebay calls no code with a known vulnerability, in a module or in Go itself
-	@PATH="$$($(GO) env GOROOT)/bin:$$PATH" $(VULNCHECK) -db $(VULN_DB) ./appliance/cmd/forebay
-
-$(VULNCHECK):
-	@GOBIN=$(CURDIR)/bin $(GO) install golang.org/x/vuln/cmd/govulncheck@$(VULNCHECK_VERSION)
-	@mv bin/govulncheck $@
+vulncheck: ## check that forebay calls no code with a known vulnerability, in a module or in Go itself
+	@$(GO) run golang.org/x/vuln/cmd/govulncheck@$(VULNCHECK_VERSION) -db $(VULN_DB) ./appliance/cmd/forebay
 
 # All file timestamps are the commit time, so that builds are reproducible.
 export SOURCE_DATE_EPOCH ?= $(shell git log -1 --format=%ct 2>/dev/null || echo 0)
