@@ -115,8 +115,10 @@ func TestContentThatProviderWouldDropIsRejected(t *testing.T) {
 			`"provider": "text", "data": {"a": "b"}`:                 "#/data",
 			`"provider": "text", "subject": "s", "body": "b"`:        "#/subject",
 			`"provider": "chained", "data": {"a": "b"}, "body": "b"`: "#/data",
+
 			`"data": {}`:                         "#/body",
 			`"subject": "s", "data": {"a": "b"}`: "#/body",
+
 			`"data": {"a": "` + strings.Repeat("x", 4096) + `"}`: "#/data",
 		} {
 			status, text := n.Request("POST", "/v1/messages", pushJSON(fields))
