@@ -94,6 +94,7 @@ func TestReleasedExamplesAreUnchanged(t *testing.T) {
 	for version, want := range map[int]string{
 		1: "e3ce173df5a68fc76c50ef77cd4adf4306f422656cc2b0f529d0d608adcd6024",
 		2: "b94822f78a54fa1be8bdfbe3b3ba51ca0625483c463598ecc86ccf431c1a74d3",
+		3: "9ecda204e5a83fadc5e7d95d151b6d6816ff1163ab40e219c5e76d3254665c84",
 	} {
 		if got := fmt.Sprintf("%x", sha256.Sum256(readExample(t, version))); got != want {
 			t.Errorf("the example of version %d has changed; add a new version instead", version)

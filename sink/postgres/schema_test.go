@@ -20,6 +20,9 @@ var releasedMigrations = map[string]string{
 	"0007_suppression_scopes.sql": "028d6dca34d61e311302c0edc90755be9a72744a4b367b2ccef4f397acfa69a0",
 	"0008_due_by_account.sql":     "1eb152ea4910ee838203d5edcceaebee7fc6a11e516f46f0e5e215cad0a770d3",
 	"0009_expiry_by_account.sql":  "691ee28ed1b6406fc440257505535dd0fd2fd297dc36a55f64c9f2005b841264",
+	"0010_pricing.sql":            "69d422ccf8e77cad95ade8c3b6567f987f6df83feb96c5669423b9add0a9b42e",
+	"0011_report_pricing.sql":     "70c8a52354d4b5af3b67ed110aabd9b84d98d9464ad3d0e53d46145de6739c70",
+	"0012_fallback_messages.sql":  "2a664b3c2b25276269289a502c69c0732eb769415ec7eee0b61bc3b7867363d5",
 }
 
 func TestReleasedMigrationsAreUnchanged(t *testing.T) {
