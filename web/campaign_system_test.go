@@ -31,7 +31,7 @@ func TestStaffSeeAndCancelACampaign(t *testing.T) {
 	openAs := func(role string) {
 		runActions(t, ctx, emulateScreen(1280, 900, "light"),
 			chromedp.Navigate(n.OpsURL+"/messages?account=acme&client_ref=spring%20sale"))
-		enterToken(t, ctx, createToken(t, n, role))
+		logInWithRole(t, ctx, n, role)
 		waitForText(t, ctx, "#campaign", "4\nin total", "3\nEmail scheduled", "1\nEmail sent")
 	}
 

@@ -23,7 +23,7 @@ func TestStaffSeeAPairAsOneMessage(t *testing.T) {
 	}
 	runActions(t, ctx, emulateScreen(1280, 900, "light"),
 		chromedp.Navigate(n.OpsURL+"/messages?account=acme&client_ref=codes"))
-	enterToken(t, ctx, createToken(t, n, admin.RoleSupport))
+	logInWithRole(t, ctx, n, admin.RoleSupport)
 	waitForText(t, ctx, "#results-note", "2 shown")
 	waitForText(t, ctx, "#campaign", "3\nin total", "1\nEmail fallback not used")
 	waitForText(t, ctx, "#results", "WhatsApp, else email")

@@ -23,7 +23,8 @@ import (
 	"forebay/raftstate/account"
 )
 
-// createToken creates the token anna-ROLE.
+// createToken creates the token anna-ROLE. A node's first token makes an open page reload itself,
+// which fails any script that the test is running there. With a page open, use logInWithRole.
 func createToken(t *testing.T, n *appliancetest.Node, role string) string {
 	t.Helper()
 	token, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client,
