@@ -61,11 +61,20 @@ func awaitLoad(t *testing.T, ctx context.Context, trigger func()) {
 	}
 }
 
-func logOut(t *testing.T, ctx context.Context) {
+// navigateWithJS runs a script that leaves the document, and waits until the next one has loaded.
+func navigateWithJS(t *testing.T, ctx context.Context, script string) {
 	t.Helper()
 	awaitLoad(t, ctx, func() {
-		evaluateJS[bool](t, ctx, `document.getElementById("login").click(), true`)
+		// The navigation can overtake the script's result, so only the load counts.
+		if _, err := chromedp.Run(ctx, chromedp.Evaluate[bool](script+", true")); err != nil {
+			t.Logf("evaluate %s: %v", script, err)
+		}
 	})
+}
+
+func logOut(t *testing.T, ctx context.Context) {
+	t.Helper()
+	navigateWithJS(t, ctx, `document.getElementById("login").click()`)
 }
 
 const privateReference = "private-reference"
@@ -106,10 +115,7 @@ func TestLogoutLeavesNoData(t *testing.T) {
 	waitForText(t, ctx, "#accounts", "acme")
 	logOut(t, ctx)
 	checkOnlyLoginForm(t, ctx)
-	awaitLoad(t, ctx, func() {
-		// The navigation can overtake the script's result, so only the load counts.
-		_, _ = chromedp.Run(ctx, chromedp.Evaluate[bool](`history.back(), true`))
-	})
+	navigateWithJS(t, ctx, `history.back()`)
 	checkOnlyLoginForm(t, ctx)
 
 	// The role metrics has no admin operations, so only the feed can notice a revocation.

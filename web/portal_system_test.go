@@ -311,7 +311,7 @@ func TestPortalReportsConnectionAndSessionProblems(t *testing.T) {
 		})))
 	t.Cleanup(proxy.Close)
 	openNewLink := func(body string) {
-		evaluateJS[bool](t, c.ctx, fmt.Sprintf(`(location.href = %q, true)`,
+		navigateWithJS(t, c.ctx, fmt.Sprintf(`location.href = %q`,
 			strings.Replace(c.createLink(body), c.node.URL, proxy.URL+"/below", 1)))
 	}
 	c.runActions(chromedp.Navigate(proxy.URL + "/below/portal/"))
@@ -335,11 +335,7 @@ func TestPortalReportsConnectionAndSessionProblems(t *testing.T) {
 	// Change only the URL fragment. This is what happens when a site that embeds the portal points
 	// its iframe at a new portal link.
 	openNewLink(`{"ttl_seconds":1}`)
-	appliancetest.Eventually(t, time.Minute, "the portal reports that the link has expired", func() bool {
-		// The error is ignored, because the evaluation fails while the page reloads.
-		text, _ := chromedp.Run(c.ctx, chromedp.Evaluate[string](`document.body.innerText`))
-		return strings.Contains(text, "This link has expired")
-	})
+	c.waitForText("#session-ended", "This link has expired")
 	c.checkLayout("18-expired")
 	c.runActions(chromedp.Navigate("about:blank"), chromedp.Navigate(c.createLink("")))
 	c.waitForText("#endpoints")
