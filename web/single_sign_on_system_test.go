@@ -93,7 +93,8 @@ func TestSingleSignOnRecipeMapsPeopleToTokens(t *testing.T) {
 		waitForText(t, ctx, "body", "Sign in")
 		awaitLoad(t, ctx, func() { runActions(t, ctx, chromedp.SendKeys("#email", email+kb.Enter)) })
 	}
-	runActions(t, ctx, chromedp.Navigate(url+"/messages"))
+	// With -count, the shared browser still has the cookie of this test's previous run.
+	runActions(t, ctx, chromedp.Navigate(url+"/oauth2/sign_out?rd=/messages"))
 	signIn("sam@example.org")
 	waitForText(t, ctx, "#results", privateReference)
 	waitForText(t, ctx, "#connection-text", "Live")
