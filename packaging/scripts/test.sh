@@ -75,7 +75,78 @@ load_tests=(
 	TestEveryCommandIsChargedForTheHeapThatItKeeps
 	TestNoCommandOfAnAccountGrowsTheStateBeyondItsLimits
 )
-load_pattern="^($(IFS='|' && echo "${load_tests[*]}"))\$"
+
+# These tests take seconds each, so they also run in the acceptance tier. Unlike load_tests, those in
+# race_packages are still raced in the system tier.
+slow_tests=(
+	# sink/postgres: failovers, stalls, and moves from the embedded store
+	TestAdviceDuringFailoverIsToWait
+	TestBusyNodeKeepsLeaseWhileMonitorCannotConnect
+	TestDatabaseTakesOneCopyFromEachNode
+	TestDeposedPrimaryRenewsNoLease
+	TestDialsAreThrottledDuringOutage
+	TestElectionsDoNotChangeWhetherDatabaseCountsAsStuck
+	TestImportKeepsSourceWhileCopyDiffers
+	TestImportStopsWhileLiveDataDiffers
+	TestImportSurvivesInterruptionAtEveryStep
+	TestImportedBounceLeavesAnExistingComplaint
+	TestInsertsSucceedWhileStoreIsReconfigured
+	TestLostHeartbeatCausesNoEarlyTakeover
+	TestNodeStartsWhenLatestEpochWasNeverWritten
+	TestNodeThatStartsDuringStallFindsPromotedStandby
+	TestOldPrimaryIsFencedAfterFailover
+	TestOnlyObservedSilenceCausesQueueTakeover
+	TestRetentionWaitsForImport
+	TestStalledClaimDoesNotLetLeaseExpire
+	TestStandbyIsSkippedWithoutTargetSessionAttrs
+	TestStandbyReplacesPrimaryThatHasLostIt
+	# sink/dispatch
+	TestBacklogDrainsAtTheProvidersRate
+	TestBacklogOfManyAccountsIsReadInLargeBatches
+	TestEndpointChangeSendsOrCancelsPendingMessages
+	TestEndpointThatThrottlesReceivesAllMessages
+	TestLastRetryComesBeforeExpiry
+	TestRandomOperationsPreserveInvariants
+	TestSlowURLsOfFastHostAreNotHeldAtLowestLimit
+	TestStalledProviderDoesNotDelayOtherChannels
+	TestWatchdogReportsOnlyOverdueMessages
+	# wal and sink/embedded
+	TestCompactionThatCannotReadTableKeepsAndMarksIt
+	TestCompactionYieldsToTrafficAndShutdown
+	TestDueAndExpiredDeliveriesAreShared
+	TestFullCompactionEndsUnderTraffic
+	TestMissingAndTruncatedFilesAreReported
+	TestSalvageRecoversMostMessages
+	TestSearchForExpiredDeliveriesSkipsEachTombstoneOnce
+	# httpapi
+	TestEventLoopAndNetHTTPRouteIdentically
+	TestInvalidAccountNameIsRejected
+	# raftstate
+	TestClusterRestartIsSafeForAnyDiskLossAndStartOrder
+	TestLeaderReportsMemberThatDoesNotCatchUp
+	# appliance and its simulations
+	TestDataDirLossIsDetectedAndRecoverable
+	TestEveryConfigKeyAppliesLiveOrNeedsRestartAsTagged
+	TestLostDiskLosesNoAcknowledgedMessage
+	TestNoSubmissionFailsDuringReloadUnderLoad
+	TestOperationsLogOnlyDeclaredFields
+	TestPagesStayOpenWhileFailedMessagesWait
+	TestReceiverEndsUpWithTheTruth
+	TestReloadAppliesEveryChannelConfigKey
+	TestVerificationIncludesSequenceNumbersOfPreviousWAL
+	# appliance/cmd/forebay
+	TestAccountExportAndImportCommands
+	TestClusterRestoreOverNewerFormatKeepsNoRaftState
+	TestDevModeBannerSaysWhichChannelsReallySend
+	TestSuggestedCommandsAreValid
+	TestUpgradeCheckFollowsNodeAndCluster
+)
+
+# any_of TEST... prints a pattern for go test -run or -skip.
+any_of() { (IFS='|' && echo "^($*)\$"); }
+
+load_pattern=$(any_of "${load_tests[@]}")
+long_pattern=$(any_of "${load_tests[@]}" "${slow_tests[@]}")
 
 # These are as slow with the race detector, but the default tier runs all properties.
 slow_properties='^(TestProperty13_SlidingWindowUnderFaults|TestProperty19_BatchMemoryIsConstant)$'
@@ -131,9 +202,9 @@ packages_with() {
 	find . -name "*$1" -not -path './packaging/*' -not -path './bin/*' -printf '%h\n' | sort -u
 }
 
-# load_packages prints the packages that have one of load_tests.
-load_packages() {
-	printf '^func %s[(]\n' "${load_tests[@]}" |
+# long_packages prints the packages that have one of load_tests or slow_tests.
+long_packages() {
+	printf '^func %s[(]\n' "${load_tests[@]}" "${slow_tests[@]}" |
 		grep -rlE --include='*_test.go' -f - --exclude-dir=bin . | xargs dirname | sort -u
 }
 
@@ -151,17 +222,17 @@ tier_default() {
 	# go test has one -run for all packages, so the acceptance tests get theirs from a variable.
 	export FOREBAYTEST_ACCEPTANCE_RUN=$default_acceptance_tests
 	# sink/postgres takes longest, so it starts first.
-	go_test_untagged -skip "$load_pattern" ./sink/postgres ./appliance/acceptance/guarantees \
+	go_test_untagged -skip "$long_pattern" ./sink/postgres ./appliance/acceptance/guarantees \
 		$(import_paths $all_packages | grep -vxF "$(import_paths "${acceptance_packages[@]}")")
 }
 
 tier_acceptance() {
 	if [[ -n ${RUN:-} ]]; then
-		go_test_untagged -run "$RUN" "${acceptance_packages[@]}" $(load_packages)
+		go_test_untagged -run "$RUN" "${acceptance_packages[@]}" $(long_packages)
 	else
 		go_test_untagged -skip "$default_acceptance_tests" "${acceptance_packages[@]}"
-		# sink/dispatch takes as long as all the others, so it starts first.
-		go_test_untagged -run "$load_pattern" ./sink/dispatch $(load_packages)
+		# sink/dispatch and sink/postgres take longest, so they start first.
+		go_test_untagged -run "$long_pattern" ./sink/dispatch ./sink/postgres $(long_packages)
 	fi
 }
 
