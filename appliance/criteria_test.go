@@ -36,8 +36,8 @@ func TestPolicyCriteria(t *testing.T) {
 // 22 properties, and the fault tests that packaging/doc/criteria.md lists for the four guarantees.
 func TestPolicyMakeTestRunsPropertiesAndFaultTests(t *testing.T) {
 	t.Parallel()
-	assignment := regexp.MustCompile(`(?m)^default_acceptance_tests='(.+)'$`).
-		FindStringSubmatch(readText(t, "../packaging/scripts/test.sh"))
+	script := readText(t, "../packaging/scripts/test.sh")
+	assignment := regexp.MustCompile(`(?m)^default_acceptance_tests='(.+)'$`).FindStringSubmatch(script)
 	if assignment == nil {
 		t.Fatal("test.sh does not set default_acceptance_tests")
 	}
@@ -56,6 +56,12 @@ func TestPolicyMakeTestRunsPropertiesAndFaultTests(t *testing.T) {
 			testsRun = append(testsRun, name)
 		}
 	}
+	for _, pattern := range longTestPatterns(t, script) {
+		if !slices.ContainsFunc(testsRun, pattern.MatchString) {
+			t.Errorf("test.sh lists %s, which matches no test that make test would run", pattern)
+		}
+		testsRun = slices.DeleteFunc(testsRun, pattern.MatchString)
+	}
 	for property := 1; property <= 22; property++ {
 		prefix := fmt.Sprintf("TestProperty%02d_", property)
 		if !slices.ContainsFunc(testsRun, func(name string) bool { return strings.HasPrefix(name, prefix) }) {
@@ -73,6 +79,24 @@ func TestPolicyMakeTestRunsPropertiesAndFaultTests(t *testing.T) {
 			}
 		}
 	}
+}
+
+// longTestPatterns returns the patterns of the tests that test.sh leaves to `make test-acceptance`.
+func longTestPatterns(t *testing.T, script string) (patterns []*regexp.Regexp) {
+	t.Helper()
+	for _, name := range []string{"load_tests", "slow_tests"} {
+		_, array, found := strings.Cut(script, "\n"+name+"=(\n")
+		if !found {
+			t.Fatalf("test.sh does not set %s", name)
+		}
+		array, _, _ = strings.Cut(array, "\n)")
+		for line := range strings.Lines(array) {
+			if entry := strings.Trim(line, "\t\n'"); !strings.HasPrefix(entry, "#") {
+				patterns = append(patterns, regexp.MustCompile("^("+entry+")$"))
+			}
+		}
+	}
+	return patterns
 }
 
 // TestMutantsMatchCurrentSource checks that each mutant (an injected bug) can still be applied. The
