@@ -89,7 +89,7 @@ fixtures: test-tools ## save data written by this release, which all later relea
 test-tools: build bin/gotestsum
 
 bin/gotestsum: packaging/go.mod
-	@$(GO_BUILD_GC) $(GO) -C packaging build -ldflags=-w -o ../$@ gotest.tools/gotestsum
+	@$(GO_BUILD_GC) $(GO) -C packaging build -ldflags=-s -o ../$@ gotest.tools/gotestsum
 
 system-programs:
 	@$(INSTALL)

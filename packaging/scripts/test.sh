@@ -159,13 +159,14 @@ go_test() {
 }
 
 # go_test_untagged is go_test for the tiers that need no build tag. With -o, go keeps the test
-# binaries, and links only those whose code has changed. -o also makes go write debug information,
-# which -w turns off again. GOGC trades memory for CPU time in the compiler, the linker and the tests.
+# binaries, and links only those whose code has changed. -o also makes go write a symbol table and
+# debug information, which -s turns off again. GOGC trades memory for CPU time in the compiler, the
+# linker and the tests.
 # One more package than there are CPUs uses the time in which tests wait for PostgreSQL. Do not do
 # that in the system tier: its nodes run on real time, and an overloaded machine makes them fail.
 go_test_untagged() {
 	GOGC=${GOGC:-800} GOMEMLIMIT=1GiB go_test -exec "env -u GOMEMLIMIT GOGC=${GOGC:-300}" \
-		-p $(($(getconf _NPROCESSORS_ONLN) + 1)) -o bin/tests/ -ldflags=-w -timeout 20m "$@"
+		-p $(($(getconf _NPROCESSORS_ONLN) + 1)) -o bin/tests/ -ldflags=-s -timeout 20m "$@"
 }
 
 # go_test_race SKIP runs the tests of race_packages with -race, except those that match SKIP.
