@@ -18,15 +18,25 @@ import (
 	"forebay/wal/message"
 )
 
-// TestStore runs a group of tests on one shared PostgreSQL server. Each test gets its own database.
-func TestStore(t *testing.T) {
+// startSharedServer starts a PostgreSQL server for a group of tests. Each test gets its own database.
+func startSharedServer(t *testing.T) *pgtest.Postgres {
 	// Turn autovacuum off. It runs on the real clock, so it would take locks at unpredictable
 	// points in the tests.
-	pg := pgtest.StartPostgres(t, pgtest.WithSetting("autovacuum", "off"))
+	return pgtest.StartPostgres(t, pgtest.WithSetting("autovacuum", "off"))
+}
+
+// TestStoreConformance runs the suites that both stores must pass.
+func TestStoreConformance(t *testing.T) {
+	pg := startSharedServer(t)
 	t.Run("suite", func(t *testing.T) { testStoreSuite(t, pg) })
 	t.Run("queue", func(t *testing.T) { testQueueSuite(t, pg) })
 	t.Run("fairness", func(t *testing.T) { testFairnessSuite(t, pg) })
 	t.Run("retention suite", func(t *testing.T) { testRetentionSuite(t, pg) })
+}
+
+// TestStoreScenarios covers what is specific to PostgreSQL, such as locks, partitions and migrations.
+func TestStoreScenarios(t *testing.T) {
+	pg := startSharedServer(t)
 	for _, c := range []struct {
 		name string
 		test func(*testing.T, *pgtest.Postgres)
