@@ -76,12 +76,13 @@ load_tests=(
 	TestNoCommandOfAnAccountGrowsTheStateBeyondItsLimits
 )
 
-# These tests take seconds each, so they also run in the acceptance tier. Unlike load_tests, those in
-# race_packages are still raced in the system tier.
+# These tests take a second or more each, so the default tier leaves them to the acceptance tier too.
+# Unlike load_tests, those in race_packages are still raced in the system tier.
 slow_tests=(
-	# sink/postgres: failovers, stalls, and moves from the embedded store
+	# sink/postgres
 	TestAdviceDuringFailoverIsToWait
 	TestBusyNodeKeepsLeaseWhileMonitorCannotConnect
+	TestCreatingTablesMayOutlastTransactionTimeout
 	TestDatabaseTakesOneCopyFromEachNode
 	TestDeposedPrimaryRenewsNoLease
 	TestDialsAreThrottledDuringOutage
@@ -91,28 +92,42 @@ slow_tests=(
 	TestImportSurvivesInterruptionAtEveryStep
 	TestImportedBounceLeavesAnExistingComplaint
 	TestInsertsSucceedWhileStoreIsReconfigured
+	TestLeaseIsRenewedOncePerHeartbeatInterval
 	TestLostHeartbeatCausesNoEarlyTakeover
 	TestNodeStartsWhenLatestEpochWasNeverWritten
 	TestNodeThatStartsDuringStallFindsPromotedStandby
+	TestNodesRecoverWhenPrimaryDiesSilently
 	TestOldPrimaryIsFencedAfterFailover
 	TestOnlyObservedSilenceCausesQueueTakeover
+	TestPausedNodeDoesNotMistakeDatabaseForStaleCopy
 	TestRetentionWaitsForImport
 	TestStalledClaimDoesNotLetLeaseExpire
+	TestStallsAbortNothing
 	TestStandbyIsSkippedWithoutTargetSessionAttrs
 	TestStandbyReplacesPrimaryThatHasLostIt
+	TestStoreIsUsableBeforeHistoryIsImported
+	TestStoreScenarios
 	# sink/dispatch
 	TestBacklogDrainsAtTheProvidersRate
 	TestBacklogOfManyAccountsIsReadInLargeBatches
+	TestCrashRepeatsOnlyAttemptsWithUnrecordedOutcome
 	TestEndpointChangeSendsOrCancelsPendingMessages
 	TestEndpointThatThrottlesReceivesAllMessages
+	TestLargeCriticalMessagesDoNotTakeWholeRead
 	TestLastRetryComesBeforeExpiry
+	TestQueueTakeoverDuplicatesOnlyInFlightMessages
 	TestRandomOperationsPreserveInvariants
+	TestSlowDestinationsDoNotDelayHealthyOnes
 	TestSlowURLsOfFastHostAreNotHeldAtLowestLimit
 	TestStalledProviderDoesNotDelayOtherChannels
 	TestWatchdogReportsOnlyOverdueMessages
 	# wal and sink/embedded
+	TestBitFlipInAnyFileIsDetectedOrHarmless
 	TestCompactionThatCannotReadTableKeepsAndMarksIt
 	TestCompactionYieldsToTrafficAndShutdown
+	TestCorruptOldTableNeverAppearsAsAbsence
+	TestDiskUsageIsBoundedUnderSteadyLoad
+	TestDrainedBacklogFreesDiskSpace
 	TestDueAndExpiredDeliveriesAreShared
 	TestFullCompactionEndsUnderTraffic
 	TestMissingAndTruncatedFilesAreReported
@@ -121,14 +136,17 @@ slow_tests=(
 	# httpapi
 	TestEventLoopAndNetHTTPRouteIdentically
 	TestInvalidAccountNameIsRejected
+	TestRejectionDoesNotWaitForBody
 	# raftstate
 	TestClusterRestartIsSafeForAnyDiskLossAndStartOrder
 	TestLeaderReportsMemberThatDoesNotCatchUp
+	TestNodesConvergeAfterFaults
 	# appliance and its simulations
 	TestDataDirLossIsDetectedAndRecoverable
 	TestEveryConfigKeyAppliesLiveOrNeedsRestartAsTagged
 	TestLostDiskLosesNoAcknowledgedMessage
 	TestNoSubmissionFailsDuringReloadUnderLoad
+	TestOnlyAProvidersOwnFailureIsBlamedOnIt
 	TestOperationsLogOnlyDeclaredFields
 	TestPagesStayOpenWhileFailedMessagesWait
 	TestReceiverEndsUpWithTheTruth
@@ -137,6 +155,7 @@ slow_tests=(
 	# appliance/cmd/forebay
 	TestAccountExportAndImportCommands
 	TestClusterRestoreOverNewerFormatKeepsNoRaftState
+	TestCommandsInManualAreValid
 	TestDevModeBannerSaysWhichChannelsReallySend
 	TestSuggestedCommandsAreValid
 	TestUpgradeCheckFollowsNodeAndCluster
@@ -222,8 +241,8 @@ tier_default() {
 	fi
 	# go test has one -run for all packages, so the acceptance tests get theirs from a variable.
 	export FOREBAYTEST_ACCEPTANCE_RUN=$default_acceptance_tests
-	# sink/postgres takes longest, so it starts first.
-	go_test_untagged -skip "$long_pattern" ./sink/postgres ./appliance/acceptance/guarantees \
+	# Slow packages start first, so that none of them runs alone at the end.
+	go_test_untagged -skip "$long_pattern" ./sink/postgres ./wal ./appliance/acceptance/guarantees \
 		$(import_paths $all_packages | grep -vxF "$(import_paths "${acceptance_packages[@]}")")
 }
 
