@@ -16,11 +16,12 @@
 package sim
 
 import (
+	"bytes"
 	"fmt"
+	"io"
 	"os"
 	"runtime"
 	"runtime/pprof"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -144,7 +145,7 @@ func serveRealTimeCalls(test string, realTimeCalls <-chan func(), virtualClockTi
 		case <-ticker.C:
 			currentTicks := virtualClockTicks.Load()
 			if currentTicks == lastTicks {
-				printGoroutinesBlockingClock(test)
+				printGoroutinesBlockingClock(os.Stderr, test)
 				ticker.Stop()
 			}
 			lastTicks = currentTicks
@@ -152,15 +153,25 @@ func serveRealTimeCalls(test string, realTimeCalls <-chan func(), virtualClockTi
 	}
 }
 
-func printGoroutinesBlockingClock(test string) {
-	stacks := make([]byte, 16<<20)
+// stackDump is a global array, so that it is not on the heap. On a slow machine, a diagnosis can be
+// printed at any point of a test, including one at which the test measures its memory.
+var stackDump struct {
+	sync.Mutex
+	buffer [16 << 20]byte
+}
+
+func printGoroutinesBlockingClock(w io.Writer, test string) {
+	stackDump.Lock()
+	defer stackDump.Unlock()
+	stacks := stackDump.buffer[:]
 	stacks = stacks[:runtime.Stack(stacks, true)]
-	fmt.Fprintf(os.Stderr, "sim: the clock of %s has not advanced for %v. "+
+	fmt.Fprintf(w, "sim: the clock of %s has not advanced for %v. "+
 		"These goroutines are not durably blocked:\n\n", test, stallCheckInterval)
-	for stack := range strings.SplitSeq(string(stacks), "\n\n") {
-		header, _, _ := strings.Cut(stack, "\n")
-		if strings.Contains(header, "synctest bubble") && !strings.Contains(header, "durable") {
-			fmt.Fprintf(os.Stderr, "%s\n\n", stack)
+	for stack := range bytes.SplitSeq(stacks, []byte("\n\n")) {
+		header, _, _ := bytes.Cut(stack, []byte("\n"))
+		isSimulated := bytes.Contains(header, []byte("synctest bubble"))
+		if isSimulated && !bytes.Contains(header, []byte("durable")) {
+			fmt.Fprintf(w, "%s\n\n", stack)
 		}
 	}
 }
