@@ -10,6 +10,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/recovery"
 	"forebay/appliance/testenv/pgtest"
+	"forebay/httpapi/problem"
 )
 
 // TestRestoredDatabasePausesDelivery restores both a node and its database from backups. Some
@@ -133,6 +134,9 @@ func TestRestoredDatabaseHoldsOnlyMessagesThatMayHaveBeenSent(t *testing.T) {
 		appliancetest.WithPostgres(backup.URL())(&c)
 		n = appliancetest.StartWithConfig(t, c)
 		n.APIKey = key
+		// A node is ready before it has connected to its database.
+		acceptance.AwaitProblem(t, n, "POST /database/adopt", problem.ConfirmationRequired,
+			"lacks 3 accepted messages")
 		must(t, "adopt the backup", n.Admin.TakeDatabaseOwnership(t.Context()))
 		send("new", 0)
 		time.Sleep(40 * time.Second)
