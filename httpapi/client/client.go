@@ -27,7 +27,7 @@ import (
 )
 
 // Version is the release of Forebay that this client belongs to. `make generate` sets it.
-const Version = "0.6.0"
+const Version = "0.7.0-dev"
 
 const (
 	defaultMaxAttempts = 6
