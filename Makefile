@@ -66,7 +66,7 @@ run-cluster: build ## run three nodes and a throwaway PostgreSQL until Ctrl-C, a
 test: test-tools ## run the packages' tests, the properties and the guarantees' fault tests, as any user
 	@$(TEST) default
 
-test-acceptance: test-tools ## run the other tests of whole nodes and clusters, and those of long loads and of memory, as any user
+test-acceptance: test-tools ## run the slow tests, which make test skips: whole nodes and clusters, long loads and memory, as any user
 	@$(TEST) acceptance
 
 test-system: test-tools system-programs bin/clients/package.json ## run the tests that need root, other programs or real time, and the race detector

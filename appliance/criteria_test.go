@@ -36,31 +36,11 @@ func TestPolicyCriteria(t *testing.T) {
 // 22 properties, and the fault tests that packaging/doc/criteria.md lists for the four guarantees.
 func TestPolicyMakeTestRunsPropertiesAndFaultTests(t *testing.T) {
 	t.Parallel()
-	script := readText(t, "../packaging/scripts/test.sh")
-	assignment := regexp.MustCompile(`(?m)^default_acceptance_tests='(.+)'$`).FindStringSubmatch(script)
-	if assignment == nil {
-		t.Fatal("test.sh does not set default_acceptance_tests")
-	}
-	selection := regexp.MustCompile(assignment[1])
 	var testsRun []string
 	for name, locations := range declaredTests(t) {
-		if slices.ContainsFunc(locations, func(l testLocation) bool {
-			switch strings.TrimPrefix(l.dir, "appliance/acceptance/") {
-			case "api", "channels", "operations":
-				return false
-			case "guarantees":
-				return l.buildTag == "" && selection.MatchString(name)
-			}
-			return l.buildTag == ""
-		}) {
+		if slices.ContainsFunc(locations, func(l testLocation) bool { return l.buildTag == "" && !l.isSlow }) {
 			testsRun = append(testsRun, name)
 		}
-	}
-	for _, pattern := range longTestPatterns(t, script) {
-		if !slices.ContainsFunc(testsRun, pattern.MatchString) {
-			t.Errorf("test.sh lists %s, which matches no test that make test would run", pattern)
-		}
-		testsRun = slices.DeleteFunc(testsRun, pattern.MatchString)
 	}
 	for property := 1; property <= 22; property++ {
 		prefix := fmt.Sprintf("TestProperty%02d_", property)
@@ -79,24 +59,6 @@ func TestPolicyMakeTestRunsPropertiesAndFaultTests(t *testing.T) {
 			}
 		}
 	}
-}
-
-// longTestPatterns returns the patterns of the tests that test.sh leaves to `make test-acceptance`.
-func longTestPatterns(t *testing.T, script string) (patterns []*regexp.Regexp) {
-	t.Helper()
-	for _, name := range []string{"load_tests", "slow_tests"} {
-		_, array, found := strings.Cut(script, "\n"+name+"=(\n")
-		if !found {
-			t.Fatalf("test.sh does not set %s", name)
-		}
-		array, _, _ = strings.Cut(array, "\n)")
-		for line := range strings.Lines(array) {
-			if entry := strings.Trim(line, "\t\n'"); !strings.HasPrefix(entry, "#") {
-				patterns = append(patterns, regexp.MustCompile("^("+entry+")$"))
-			}
-		}
-	}
-	return patterns
 }
 
 // TestMutantsMatchCurrentSource checks that each mutant (an injected bug) can still be applied. The
@@ -158,6 +120,7 @@ func testsByDocRow(t *testing.T, docFile, rowPattern string) map[string][]string
 type testLocation struct {
 	dir      string // relative to the root of the repository
 	buildTag string // build tag: "system", "soak", "bench" or none
+	isSlow   bool   // the test begins with testenv.SkipIfShort
 }
 
 var testLocationCache struct {
@@ -170,7 +133,7 @@ var testLocationCache struct {
 func declaredTests(t *testing.T) map[string][]testLocation {
 	testLocationCache.once.Do(func() {
 		testLocationCache.byName = map[string][]testLocation{}
-		declarationPattern := regexp.MustCompile(`\nfunc ((?:Test|Benchmark)\w+)\(`)
+		declarationPattern := regexp.MustCompile(`\nfunc ((?:Test|Benchmark)\w+)\(.*(\n\ttestenv\.SkipIfShort)?`)
 		constraint := regexp.MustCompile(`^//go:build .*\b(system|soak|bench)\b`)
 		walkSourceFiles(t, func(path string, text []byte) {
 			if !strings.HasSuffix(path, "_test.go") {
@@ -182,6 +145,7 @@ func declaredTests(t *testing.T) map[string][]testLocation {
 			}
 			for _, match := range declarationPattern.FindAllSubmatch(text, -1) {
 				name := string(match[1])
+				location.isSlow = match[2] != nil
 				testLocationCache.byName[name] = append(testLocationCache.byName[name], location)
 			}
 		})

@@ -98,6 +98,7 @@ func tmpfsDir(t *testing.T) string {
 // with an error that recommends a command. After that command has been run, the node must start and
 // must not reuse a sequence number.
 func TestDataDirLossIsDetectedAndRecoverable(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	var d dataDirFixture
 	root := tmpfsDir(t)
@@ -259,6 +260,7 @@ func newAppliance(t *testing.T, c config.Config) (*appliance.Appliance, error) {
 // that is in the database. It covers a new data directory, a reinitialized WAL, and a switch
 // between the embedded store and the database.
 func TestSequenceNumbersInDatabaseAreNeverReused(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)

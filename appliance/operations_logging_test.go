@@ -18,6 +18,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/problem"
 	"forebay/wal/message"
@@ -48,6 +49,7 @@ var loggedBodyFields = []string{
 // The test finds out which fields a route accepts by trial and error (see
 // findDecodableRequestBody), so new routes and fields are covered automatically.
 func TestOperationsLogOnlyDeclaredFields(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		fieldNames := jsonFieldNames(t)

@@ -25,6 +25,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/reload"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
@@ -392,6 +393,7 @@ func (w *channelsHarness) usesOneConnection() bool {
 // running node, one key at a time. It observes each change in the requests that the node sends to
 // providers or accepts from providers. Every new key under "channels" must be added to this test.
 func TestReloadAppliesEveryChannelConfigKey(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		w := newChannelsHarness(t)

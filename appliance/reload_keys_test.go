@@ -165,6 +165,7 @@ func nestedYAML(key, value string) string {
 //   - A key tagged "restart" must be reported as needing a restart, and the node must keep using
 //     the old value.
 func TestEveryConfigKeyAppliesLiveOrNeedsRestartAsTagged(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	t.Run("store=embedded", func(t *testing.T) {
 		t.Parallel()
@@ -384,6 +385,7 @@ func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 // TestNoSubmissionFailsDuringReloadUnderLoad checks that no submission fails while the
 // configuration is reloaded repeatedly under a load of 1,000 requests per second.
 func TestNoSubmissionFailsDuringReloadUnderLoad(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) { reloadUnderLoad(t, testenv.IterationCount(30, 500)) })
 }

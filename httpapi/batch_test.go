@@ -18,6 +18,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/wal/message"
 
 	"github.com/getkin/kin-openapi/openapi3"
@@ -500,6 +501,7 @@ func TestBatchRecoversFromWALPanic(t *testing.T) {
 // measures the live heap in the middle and at the end of a long batch. Both values must be about
 // the same as for a short batch.
 func TestProperty19_BatchMemoryIsConstant(t *testing.T) {
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	runOnNetHTTP(t, func(t *testing.T) {
 		peakLiveHeap := func(lines, size int) uint64 {
 			var appendedCount, peakMemory atomic.Int64

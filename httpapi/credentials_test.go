@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"forebay/appliance/testenv"
 	"forebay/wal/message"
 
 	"github.com/getkin/kin-openapi/openapi3"
@@ -67,6 +68,7 @@ func (k recordingKeyService) Authenticate(key string, name message.AccountName) 
 // platform key gives access to all accounts whose names have a certain prefix, and an invalid name
 // can have that prefix too.
 func TestInvalidAccountNameIsRejected(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		names := map[string]bool{}

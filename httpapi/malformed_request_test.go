@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/httpapi/problem"
 	"forebay/wal/message"
 )
@@ -256,6 +257,7 @@ func testSlowRequestsTimeOut(t *testing.T, runOnPath func(*testing.T, func(*test
 // If a request is rejected for a reason that does not depend on its body, the response is sent
 // without waiting for the body. Body bytes that arrive later are never parsed as a new request.
 func TestRejectionDoesNotWaitForBody(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for path, want := range map[string]string{
 		"/v1/messages": "401", "/v1/messages/batch": "401", "/healthz": "405", "/v1/messages/cancel": "401",
 	} {

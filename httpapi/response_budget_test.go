@@ -13,6 +13,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/wal/message"
 )
@@ -87,6 +88,8 @@ func liveHeapBytes() int64 {
 
 // The test measures the heap, and so must not run in parallel with others.
 func TestEveryRouteIsChargedForWhatItsClientsLeaveUnread(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	for _, rt := range newFixture(t).routes() {
 		t.Run(routeName(rt), func(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {

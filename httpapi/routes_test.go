@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"forebay/appliance/testenv"
 )
 
 // The Allow header, in responses to OPTIONS and in 405 responses, lists exactly the methods that do
@@ -61,6 +63,7 @@ func TestAllowHeaderListsSupportedMethods(t *testing.T) {
 // For every method and URL path, the event loop must send the same response as net/http. The test
 // requests the URL paths of all routes, and some URL paths that match no route.
 func TestEventLoopAndNetHTTPRouteIdentically(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	fastPathFixture, netHTTPFixture := newFixture(t), newFixture(t, func(c *Config) { c.NoEventLoop = true })
 	addresses := [2]string{fastPathFixture.serve(t), netHTTPFixture.serve(t)}

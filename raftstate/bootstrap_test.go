@@ -14,6 +14,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/raftstate/peernet"
@@ -94,6 +95,8 @@ func allRestartScenarios() (list []restartScenario) {
 // keys must stay revoked. If only one node kept its disk, the cluster must wait until an operator
 // runs RecoverCluster.
 func TestClusterRestartIsSafeForAnyDiskLossAndStartOrder(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.RaftAddressRace)
 	t.Parallel()
 	initialCluster := newStoppedCluster(t)
 	for _, scenario := range allRestartScenarios() {
@@ -199,6 +202,7 @@ func (p stoppedCluster) checkAccountsAndKeys(t *testing.T, c *cluster, nodesWith
 // Three nodes restart in various orders. Each node either keeps its disk or is restored from its
 // backup. The nodes must form one cluster, with the newest state that any of them had.
 func TestRestoredNodesFormOneClusterWithNewestState(t *testing.T) {
+	testenv.SkipIfRace(t, testenv.RaftAddressRace)
 	t.Parallel()
 	dirs := map[uint16]string{1: t.TempDir(), 2: t.TempDir(), 3: t.TempDir()}
 	backups := map[uint16]string{}

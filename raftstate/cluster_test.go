@@ -14,6 +14,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/raftstate/peernet"
@@ -286,6 +287,7 @@ func (s *batchCountingLogStore) StoreLogs(logs []*raft.Log) error {
 }
 
 func TestNodeAddressChangeIsReplicated(t *testing.T) {
+	testenv.SkipIfRace(t, testenv.RaftAddressRace)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
@@ -55,6 +56,8 @@ func restoreFromSnapshot(t *testing.T, m *fsm) *fsm {
 // A command that keeps data outside of a table.Map fails this test. So does a charge that differs
 // after a snapshot, which would make nodes disagree about the limits.
 func TestEveryCommandIsChargedForTheHeapThatItKeeps(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	const repetitions, heapNoise = 400, 12 << 10
 	forEachCommand(t, func(name, kind string, example commandExample) {
 		d := newCommandDriver(t)
@@ -74,6 +77,8 @@ func TestEveryCommandIsChargedForTheHeapThatItKeeps(t *testing.T) {
 }
 
 func TestChargeIsCloseAboveMeasuredHeapForWorstShapes(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	shortHeaders := func(count int, value *secret.Text) map[string]*secret.Text {
 		headers := map[string]*secret.Text{}
 		for i := range count {
@@ -160,6 +165,8 @@ func (d *commandDriver) fillWithEndpoints() error {
 }
 
 func TestNoCommandOfAnAccountGrowsTheStateBeyondItsLimits(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	t.Parallel()
 	const limit, limitWithReserve = 64 << 10, 80 << 10
 	forEachCommand(t, func(name, kind string, example commandExample) {
@@ -223,6 +230,8 @@ func TestEndpointsLeaveTheReserveToNewAccountsAndKeyRotations(t *testing.T) {
 }
 
 func TestCreatingAndDeletingEndpointsLeavesBoundedHistory(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	t.Parallel()
 	d := newCommandDriver(t)
 	churn := func(from int) int64 {

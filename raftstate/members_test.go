@@ -12,6 +12,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/raftstate/peernet"
@@ -240,6 +241,7 @@ func TestCandidateReportsNoLeader(t *testing.T) {
 // Listing peers in the configuration does not change the cluster's membership. A standalone node
 // keeps its accounts, and the peers join only after they have been added as members.
 func TestConfiguredPeersAreNotAddedAutomatically(t *testing.T) {
+	testenv.SkipIfRace(t, testenv.RaftAddressRace)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		dir := newPopulatedRaftDir(t, false)

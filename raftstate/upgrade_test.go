@@ -14,6 +14,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/fence"
 	"forebay/raftstate/limiter"
@@ -465,6 +466,7 @@ func (s *fullLogStore) StoreLogs(logs []*raft.Log) error {
 }
 
 func TestLeaderReportsMemberThatDoesNotCatchUp(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)

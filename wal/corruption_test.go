@@ -192,6 +192,7 @@ func offsetsToCorrupt(t *testing.T, rnd *rand.Rand, path string) (offsets []int6
 }
 
 func TestBitFlipInAnyFileIsDetectedOrHarmless(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	dir, intactResult, idsBySequence := newCrashedWALDir(t)
 	rnd := rand.New(rand.NewPCG(testenv.Seed(t), 1))

@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/wal/message"
 )
 
@@ -31,6 +32,7 @@ func TestWALDiskLimitHasHysteresis(t *testing.T) {
 // backlog stays small. Disk usage must stay within a fixed bound, no matter how much has been
 // written in total.
 func TestDiskUsageIsBoundedUnderSteadyLoad(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := tinyMemTableConfig(t)
@@ -68,6 +70,7 @@ const spaceReclaimDuration = 2*defaultSpaceReclaimInterval + maintenanceInterval
 // TestDrainedBacklogFreesDiskSpace checks that the disk space of a drained backlog is reclaimed
 // even if nothing more is appended to the WAL.
 func TestDrainedBacklogFreesDiskSpace(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := tinyMemTableConfig(t)
@@ -232,6 +235,8 @@ func TestShouldCompact(t *testing.T) {
 // memory. Badger's memtables and table builders make up most of the heap: about 100 MiB, regardless
 // of the backlog.
 func TestMemoryIsBoundedAtAnyBacklog(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
 		cfg.PrefetchCapacity = 1000

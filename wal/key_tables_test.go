@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/wal/message"
 )
 
@@ -56,6 +57,8 @@ func (k *keyedTraffic) send(l *Log, batches int, pause time.Duration) {
 // TestIdempotencyKeysDoNotCountTowardDiskLimit writes more keys than the limit allows for messages.
 // The limit must still apply to the backlog, and to keys beyond MaxExemptKeyBytes.
 func TestIdempotencyKeysDoNotCountTowardDiskLimit(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := tinyMemTableConfig(t)
@@ -109,6 +112,8 @@ func TestIdempotencyKeysDoNotCountTowardDiskLimit(t *testing.T) {
 // TestDiskUsageLevelsOffWithExpiringKeys sends steady traffic for three TTLs, and then none.
 // The WAL is never low on space.
 func TestDiskUsageLevelsOffWithExpiringKeys(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	for name, ascending := range map[string]bool{"random": false, "ascending": true} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -222,6 +227,7 @@ func TestFullCompactionMustBeWorthRewritingKeys(t *testing.T) {
 // TestFullCompactionEndsUnderTraffic frees the space of a drained backlog while new keys arrive
 // faster than a compaction can move them to the last level.
 func TestFullCompactionEndsUnderTraffic(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := tinyMemTableConfig(t)

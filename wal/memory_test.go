@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/heaptest"
 	"forebay/wal/message"
 )
@@ -26,6 +27,8 @@ var methodsWithoutMessages = strings.Fields(`
 // TestReadsHoldBoundedMemory runs every method that reads messages against 200 messages of 900 KB.
 // It fails for a method of Log that it does not know.
 func TestReadsHoldBoundedMemory(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	t.Parallel()
 	heaptest.Run(t, func(t *testing.T, meter heaptest.Meter) {
 		synctest.Test(t, func(t *testing.T) { checkMemoryOfReads(t, meter) })

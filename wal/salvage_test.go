@@ -15,6 +15,7 @@ import (
 	"github.com/dgraph-io/badger/v4"
 	"github.com/dgraph-io/badger/v4/table"
 
+	"forebay/appliance/testenv"
 	"forebay/wal/badgerfile"
 	"forebay/wal/message"
 )
@@ -37,6 +38,7 @@ func removeAll(t *testing.T, dir, pattern string) {
 // Open must fail with an error that identifies the loss. Salvage must report the loss too, and
 // afterward Open must succeed.
 func TestMissingAndTruncatedFilesAreReported(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	dir, intactResult, idsBySequence := newCrashedWALDir(t)
 	truncateFile := func(name string, bytesToKeep func(n int64) int64) func(t *testing.T, dir string) {

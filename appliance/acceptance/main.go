@@ -30,7 +30,6 @@ func Main(m *testing.M) {
 	for name, value := range map[string]string{
 		"rapid.checks":  strconv.Itoa(testenv.IterationCount(2, 20)),
 		"test.parallel": "5",
-		"test.run":      os.Getenv("FOREBAYTEST_ACCEPTANCE_RUN"), // see packaging/scripts/test.sh
 	} {
 		// Flags given on the command line are parsed later and override this value.
 		if err := flag.Set(name, value); err != nil {

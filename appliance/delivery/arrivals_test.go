@@ -98,6 +98,7 @@ func (p *simulatedProvider) run(d time.Duration, traffic func(tick int)) (first,
 // The search varies the traffic, the number of nodes and the delay of reports. Harmless failures
 // must never make the provider look broken, and its own failure must, until it recovers.
 func TestOnlyAProvidersOwnFailureIsBlamedOnIt(t *testing.T) {
+	testenv.SkipIfShort(t)
 	rng := rand.New(rand.NewPCG(testenv.Seed(t), 0))
 	pick := func(values ...int) int { return values[rng.IntN(len(values))] }
 	for range testenv.IterationCount(20, 500) {

@@ -9,6 +9,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/raftstate/roster"
 	"forebay/sink"
 	"forebay/wal/message"
@@ -211,6 +212,7 @@ func TestWhichNodeNotifiesAndWhen(t *testing.T) {
 // Whatever has happened before, the receiver has an open critical incident within two minutes of a
 // critical problem, and none after the recovery.
 func TestReceiverEndsUpWithTheTruth(t *testing.T) {
+	testenv.SkipIfShort(t)
 	rapid.Check(t, func(rt *rapid.T) {
 		c := newAlertCluster(t)
 		severities := rapid.SampledFrom([]string{"", SeverityWarning, SeverityCritical})

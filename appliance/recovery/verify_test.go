@@ -12,6 +12,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/google/go-cmp/cmp/cmpopts"
 
+	"forebay/appliance/testenv"
 	"forebay/sink"
 	"forebay/sink/anomaly"
 	"forebay/sink/anomaly/anomalytest"
@@ -166,6 +167,7 @@ func TestUnexplainedLossIsReportedAsAnomaly(t *testing.T) {
 // Verification must cover the sequence numbers of both WALs and skip the gap. It must recognize the
 // gap even if the two WALs were created only 30 seconds apart.
 func TestVerificationIncludesSequenceNumbersOfPreviousWAL(t *testing.T) {
+	testenv.SkipIfShort(t)
 	const newWALFirstSeq = 1_700_000_000_000_000_000
 	for _, oldWALFirstSeq := range []uint64{0, newWALFirstSeq - uint64(30*time.Second)} {
 		log, err := wal.Open(testWALConfig(t))

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs one tier of tests, then prints the numbers of passed, failed and skipped tests and the
-# reasons for the skips. With CI=true, a skipped test is a failure.
+# reasons for the skips. With CI=true, a skipped test is a failure, unless testenv.SkipIfShort or
+# testenv.SkipIfRace has skipped it.
 #
 # Usage: test.sh TIER, from the root of the repository. The Makefile calls this script after it has
 # built bin/forebay and bin/gotestsum. Two variables select the tests to run:
@@ -12,163 +13,9 @@ set -euo pipefail
 # The Go client is a separate module, which ./... does not match.
 all_packages='./... forebay/httpapi/client'
 
-acceptance_packages=(./appliance/acceptance/{channels,guarantees,operations,api})
-
-# The tests in acceptance/guarantees that the default tier runs: the properties, and the fault tests
-# that packaging/doc/criteria.md lists for the guarantees. The acceptance tier runs all the others.
-default_acceptance_tests='^(TestProperty.*|TestCrashLosesNothing|TestNodeWithoutQuorumEnforcesItsShareOfPlan|TestWALReplicaSurvivesLossOfNode)$'
-
 # The packages with the most concurrency, slowest first. The system tier also runs their tests with -race.
 race_packages=(./sink/dispatch ./wal ./httpapi ./sink/embedded ./raftstate ./raftstate/limiter
 	./raftstate/breaker ./httpapi/wire/... ./raftstate/peernet ./sink/drain ./appliance/replication)
-
-# These tests change a cluster member's address. hashicorp/raft 1.7.3 then reads the member's
-# unchanged ID without holding its lock (https://github.com/hashicorp/raft/issues/681), and Go's race
-# detector cannot ignore a dependency. These tests therefore never run with -race.
-raft_address_tests='^(TestClusterRestartIsSafeForAnyDiskLossAndStartOrder|TestRestoredNodesFormOneClusterWithNewestState|TestNodeAddressChangeIsReplicated|TestConfiguredPeersAreNotAddedAutomatically)$'
-
-# These tests simulate long loads, or measure memory and disk space. They run in the acceptance tier
-# instead of the default one. The race detector makes them several times slower, so only the soak
-# tier races them.
-load_tests=(
-	# sink/dispatch
-	'Test.*DoNotDelayBystander'
-	TestAccountsShareTheProvidersRetryBudget
-	TestBacklogDrainsAtCapacityOfSmallReceiver
-	TestBrokenURLsDoNotDelayOtherURLsOfHost
-	TestBulkEmailToInvalidAddressesDoesNotDelayOtherEmail
-	TestConcurrencyFollowsDemand
-	TestEndpointKeepsItsLimitWhileIdleAndRaisesItOnlyWhileUsed
-	TestFallbackTakesOverProviderThatThrottlesEverything
-	TestNoMessageFailsPermanentlyWhileRelayRejectsAllMessages
-	TestRejectionsDoNotDelayOtherMessages
-	TestRetriesWithoutBudgetLeaveTheCacheToOtherMessages
-	TestScatteredRefusalsDoNotLimitLargeHost
-	TestThrottleAdaptsToRelayLimit
-	TestURLsOfSmallServerShareOneLimit
-	# wal and the stores
-	TestCostDoesNotDependOnOtherAccounts
-	TestDiskUsageLevelsOffWithExpiringKeys
-	TestIdempotencyKeysDoNotCountTowardDiskLimit
-	TestMemoryIsBoundedAtAnyBacklog
-	TestReadsHoldBoundedMemory
-	TestIdleStoreGivesDiskSpaceBack
-	TestRetentionFreesDiskSpace
-	TestElectionDuringSlowCommitsDelaysNoTakeover
-	TestSlowCommitsEndNoLeaseAndPreventNoTakeover
-	# sink/outbound
-	TestManyHostsStayWithinLimitAndSpareBystander
-	TestRemotePartiesCannotExceedTheirCharge
-	# httpapi
-	TestEveryRouteIsChargedForWhatItsClientsLeaveUnread
-	# appliance and its simulations
-	TestSampleIsNoWorseThanRecorded
-	TestSequenceNumbersInDatabaseAreNeverReused
-	TestShortStallsCauseNoTakeover
-	# raftstate/limiter, whose simulation runs one task at a time
-	'TestScenario([01].|20).*'
-	TestCheckerDetectsInjectedBugs
-	TestPrefetchedTokensLastThroughLeaderElection
-	# raftstate
-	TestChargeIsCloseAboveMeasuredHeapForWorstShapes
-	TestCreatingAndDeletingEndpointsLeavesBoundedHistory
-	TestEveryCommandIsChargedForTheHeapThatItKeeps
-	TestNoCommandOfAnAccountGrowsTheStateBeyondItsLimits
-)
-
-# These tests take a second or more each, so the default tier leaves them to the acceptance tier too.
-# Unlike load_tests, those in race_packages are still raced in the system tier.
-slow_tests=(
-	# sink/postgres
-	TestAdviceDuringFailoverIsToWait
-	TestBusyNodeKeepsLeaseWhileMonitorCannotConnect
-	TestCreatingTablesMayOutlastTransactionTimeout
-	TestDatabaseTakesOneCopyFromEachNode
-	TestDeposedPrimaryRenewsNoLease
-	TestDialsAreThrottledDuringOutage
-	TestElectionsDoNotChangeWhetherDatabaseCountsAsStuck
-	TestImportKeepsSourceWhileCopyDiffers
-	TestImportStopsWhileLiveDataDiffers
-	TestImportSurvivesInterruptionAtEveryStep
-	TestImportedBounceLeavesAnExistingComplaint
-	TestInsertsSucceedWhileStoreIsReconfigured
-	TestLeaseIsRenewedOncePerHeartbeatInterval
-	TestLostHeartbeatCausesNoEarlyTakeover
-	TestNodeStartsWhenLatestEpochWasNeverWritten
-	TestNodeThatStartsDuringStallFindsPromotedStandby
-	TestNodesRecoverWhenPrimaryDiesSilently
-	TestOldPrimaryIsFencedAfterFailover
-	TestOnlyObservedSilenceCausesQueueTakeover
-	TestPausedNodeDoesNotMistakeDatabaseForStaleCopy
-	TestRetentionWaitsForImport
-	TestStalledClaimDoesNotLetLeaseExpire
-	TestStallsAbortNothing
-	TestStandbyIsSkippedWithoutTargetSessionAttrs
-	TestStandbyReplacesPrimaryThatHasLostIt
-	TestStoreIsUsableBeforeHistoryIsImported
-	TestStoreScenarios
-	# sink/dispatch
-	TestBacklogDrainsAtTheProvidersRate
-	TestBacklogOfManyAccountsIsReadInLargeBatches
-	TestCrashRepeatsOnlyAttemptsWithUnrecordedOutcome
-	TestEndpointChangeSendsOrCancelsPendingMessages
-	TestEndpointThatThrottlesReceivesAllMessages
-	TestLargeCriticalMessagesDoNotTakeWholeRead
-	TestLastRetryComesBeforeExpiry
-	TestQueueTakeoverDuplicatesOnlyInFlightMessages
-	TestRandomOperationsPreserveInvariants
-	TestSlowDestinationsDoNotDelayHealthyOnes
-	TestSlowURLsOfFastHostAreNotHeldAtLowestLimit
-	TestStalledProviderDoesNotDelayOtherChannels
-	TestWatchdogReportsOnlyOverdueMessages
-	# wal and sink/embedded
-	TestBitFlipInAnyFileIsDetectedOrHarmless
-	TestCompactionThatCannotReadTableKeepsAndMarksIt
-	TestCompactionYieldsToTrafficAndShutdown
-	TestCorruptOldTableNeverAppearsAsAbsence
-	TestDiskUsageIsBoundedUnderSteadyLoad
-	TestDrainedBacklogFreesDiskSpace
-	TestDueAndExpiredDeliveriesAreShared
-	TestFullCompactionEndsUnderTraffic
-	TestMissingAndTruncatedFilesAreReported
-	TestSalvageRecoversMostMessages
-	TestSearchForExpiredDeliveriesSkipsEachTombstoneOnce
-	# httpapi
-	TestEventLoopAndNetHTTPRouteIdentically
-	TestInvalidAccountNameIsRejected
-	TestRejectionDoesNotWaitForBody
-	# raftstate
-	TestClusterRestartIsSafeForAnyDiskLossAndStartOrder
-	TestLeaderReportsMemberThatDoesNotCatchUp
-	TestNodesConvergeAfterFaults
-	# appliance and its simulations
-	TestDataDirLossIsDetectedAndRecoverable
-	TestEveryConfigKeyAppliesLiveOrNeedsRestartAsTagged
-	TestLostDiskLosesNoAcknowledgedMessage
-	TestNoSubmissionFailsDuringReloadUnderLoad
-	TestOnlyAProvidersOwnFailureIsBlamedOnIt
-	TestOperationsLogOnlyDeclaredFields
-	TestPagesStayOpenWhileFailedMessagesWait
-	TestReceiverEndsUpWithTheTruth
-	TestReloadAppliesEveryChannelConfigKey
-	TestVerificationIncludesSequenceNumbersOfPreviousWAL
-	# appliance/cmd/forebay
-	TestAccountExportAndImportCommands
-	TestClusterRestoreOverNewerFormatKeepsNoRaftState
-	TestCommandsInManualAreValid
-	TestDevModeBannerSaysWhichChannelsReallySend
-	TestSuggestedCommandsAreValid
-	TestUpgradeCheckFollowsNodeAndCluster
-)
-
-# any_of TEST... prints a pattern for go test -run or -skip.
-any_of() { (IFS='|' && echo "^($*)\$"); }
-
-load_pattern=$(any_of "${load_tests[@]}")
-long_pattern=$(any_of "${load_tests[@]}" "${slow_tests[@]}")
-
-# These are as slow with the race detector, but the default tier runs all properties.
-slow_properties='^(TestProperty13_SlidingWindowUnderFaults|TestProperty19_BatchMemoryIsConstant)$'
 
 failed=0
 
@@ -188,11 +35,11 @@ go_test_untagged() {
 		-p $(($(getconf _NPROCESSORS_ONLN) + 1)) -o bin/tests/ -ldflags=-s -timeout 20m "$@"
 }
 
-# go_test_race SKIP runs the tests of race_packages with -race, except those that match SKIP.
+# go_test_race runs the tests of race_packages with -race, except those that call testenv.SkipIfRace.
 # With several processors, testing/synctest can crash the race detector itself
 # (https://github.com/golang/go/issues/78156). The detector does not need real parallelism.
 go_test_race() {
-	CGO_ENABLED=1 GOGC=${GOGC:-300} go_test -timeout 40m -race -cpu 1 -run "${RUN:-}" -skip "$1" "${race_packages[@]}"
+	CGO_ENABLED=1 GOGC=${GOGC:-300} go_test -timeout 40m -race -cpu 1 -run "${RUN:-}" "${race_packages[@]}"
 }
 
 # concurrently FUNCTION... runs functions that call go_test. Their output goes through files, because
@@ -222,10 +69,15 @@ packages_with() {
 	find . -name "*$1" -not -path './packaging/*' -not -path './bin/*' -printf '%h\n' | sort -u
 }
 
-# long_packages prints the packages that have one of load_tests or slow_tests.
-long_packages() {
-	printf '^func %s[(]\n' "${load_tests[@]}" "${slow_tests[@]}" |
-		grep -rlE --include='*_test.go' -f - --exclude-dir=bin . | xargs dirname | sort -u
+# slow_tests prints a pattern for go test -run that matches the tests that call testenv.SkipIfShort.
+slow_tests() {
+	echo "^($(grep -rhoP --include='*_test.go' --exclude-dir=bin '^func \KTest\w+|testenv\.SkipIfShort\(' . |
+		awk '/^Test/ { test = $0; next } { print test }' | paste -sd '|'))\$"
+}
+
+# slow_packages prints the packages that have such a test.
+slow_packages() {
+	grep -rlF --include='*_test.go' --exclude-dir=bin testenv.SkipIfShort . | xargs dirname | sort -u
 }
 
 import_paths() { "${GO:-go}" list "$@"; }
@@ -239,43 +91,34 @@ tier_default() {
 		go_test_untagged ${RUN:+-run "$RUN"} ${PKG:-$all_packages}
 		return
 	fi
-	# go test has one -run for all packages, so the acceptance tests get theirs from a variable.
-	export FOREBAYTEST_ACCEPTANCE_RUN=$default_acceptance_tests
 	# Slow packages start first, so that none of them runs alone at the end.
-	go_test_untagged -skip "$long_pattern" ./sink/postgres ./wal ./appliance/acceptance/guarantees \
-		$(import_paths $all_packages | grep -vxF "$(import_paths "${acceptance_packages[@]}")")
+	go_test_untagged -short ./sink/postgres ./wal ./appliance/acceptance/guarantees $all_packages
 }
 
 tier_acceptance() {
-	if [[ -n ${RUN:-} ]]; then
-		go_test_untagged -run "$RUN" "${acceptance_packages[@]}" $(long_packages)
-	else
-		go_test_untagged -skip "$default_acceptance_tests" "${acceptance_packages[@]}"
-		# sink/dispatch and sink/postgres take longest, so they start first.
-		go_test_untagged -run "$long_pattern" ./sink/dispatch ./sink/postgres $(long_packages)
-	fi
+	local longest='./appliance/acceptance/channels ./sink/dispatch ./sink/postgres'
+	go_test_untagged -run "${RUN:-$(slow_tests)}" $longest $(slow_packages)
 }
 
 tier_system() {
 	system_tests ${PKG:-$(packages_with _system_test.go | grep -vx ./web)}
 	# The browser and the package's test machine mostly wait, and the race detector only computes.
-	[[ -n ${PKG:-} ]] || concurrently race_tests browser_tests packaging_tests
+	[[ -n ${PKG:-} ]] || concurrently go_test_race browser_tests packaging_tests
 }
 
 system_tests() { go_test -timeout 40m -tags system -run "${RUN:-$(tests_in _system_test.go)}" "$@"; }
 browser_tests() { system_tests ./web; }
 packaging_tests() { cd packaging && go_test -timeout 40m -tags system -run "${RUN:-}" ./test ./clients; }
-race_tests() { go_test_race "$raft_address_tests|$load_pattern|$slow_properties"; }
 
 # The soak build tag raises the number of iterations of every randomized test.
 tier_soak() {
 	RAPID_CHECKS=1000 go_test -timeout 6h -tags system,soak -run "${RUN:-}" -skip '^TestMutants$' ${PKG:-$all_packages}
 	# Repeat the acceptance tests with PostgreSQL for the nodes whose test chooses no store.
 	local selected
-	if selected=$(import_paths ${PKG:-$all_packages} | grep -xF "$(import_paths "${acceptance_packages[@]}")"); then
+	if selected=$(import_paths ${PKG:-$all_packages} | grep -xF "$(import_paths ./appliance/acceptance/{channels,guarantees,operations,api})"); then
 		FOREBAYTEST_DEFAULT_POSTGRES=1 go_test -timeout 1h -run "${RUN:-}" $selected
 	fi
-	[[ -n ${PKG:-} ]] || go_test_race "$raft_address_tests"
+	[[ -n ${PKG:-} ]] || FOREBAYTEST_RACE_SLOW=1 go_test_race
 	[[ -z ${PKG:-}${RUN:-} ]] || return 0
 	tier_fuzz
 	tier_mutants
@@ -305,11 +148,29 @@ tier_containers() {
 	go_test -timeout 30m -tags containers -run TestContainerInstructionsWork ./test
 }
 
-# summarize prints the totals. gotestsum calls it after the run and sets the TESTS_* variables.
+# unmarked_skips FILE reads the output of go test -json. It prints the name and the last log line of
+# each skipped test, except those that testenv.SkipIfShort or testenv.SkipIfRace has skipped.
+unmarked_skips() {
+	awk '
+		!match($0, /"Package":"[^"]*","Test":"([^"\\]|\\.)*"/) { next }
+		{ test = substr($0, RSTART + 11, RLENGTH - 12); sub(/","Test":"/, " ", test) }
+		sub(/.*"Output":" +/, "") { sub(/\\n".*/, ""); if (!/^--- /) reason[test] = $0; next }
+		/"Action":"skip"/ && reason[test] !~ /^[^ ]+ skipped with -(short|race):/ { print "SKIP " test ": " reason[test] }
+	' "$1"
+}
+
+# summarize prints the totals. gotestsum calls it after the run and sets the variables.
 summarize() {
+	local skips
+	skips=$(unmarked_skips "$GOTESTSUM_JSONFILE")
+	if [[ -n $skips ]]; then
+		echo "$skips"
+	elif ((TESTS_SKIPPED > 0)); then
+		echo 'All skipped tests are marked for another run: testenv.SkipIfShort or testenv.SkipIfRace.'
+	fi
 	echo "$((TESTS_TOTAL - TESTS_FAILED - TESTS_SKIPPED)) passed, $TESTS_FAILED failed, $TESTS_SKIPPED skipped"
-	if [[ ${CI:-} == true && $TESTS_SKIPPED -gt 0 ]]; then
-		echo 'With CI=true, a skipped test is a failure. The reasons are listed above.' >&2
+	if [[ ${CI:-} == true && -n $skips ]]; then
+		echo 'With CI=true, the skipped tests that are listed above are failures.' >&2
 		exit 1
 	fi
 }
@@ -342,8 +203,8 @@ main() {
 	fi
 	export TMPDIR FOREBAY_TEST_POSTGRES FOREBAYTEST_BINARY=$TMPDIR/forebay
 	unset MAKEFLAGS # some tests run make themselves
-	bin/gotestsum --format pkgname --format-hide-empty-pkg --post-run-command "$0 --summarize" \
-		--raw-command -- "$0" --run "$1"
+	bin/gotestsum --format pkgname --format-hide-empty-pkg --hide-summary skipped \
+		--jsonfile "$TMPDIR/events.json" --post-run-command "$0 --summarize" --raw-command -- "$0" --run "$1"
 }
 
 case $1 in

@@ -105,6 +105,7 @@ func TestOneAccountsFailingHostsLeaveBreakersForOthers(t *testing.T) {
 // must end up reflecting whether the service is really up. If no node can reach the service, the
 // service is probed once every 200 s.
 func TestNodesConvergeAfterFaults(t *testing.T) {
+	testenv.SkipIfShort(t)
 	// Each property check simulates half an hour, so a normal run does only 20 checks. A soak run
 	// does as many as the flag -rapid.checks specifies.
 	checks := flag.Lookup("rapid.checks").Value

@@ -61,6 +61,8 @@ func longestWaitWithoutLeader(
 // one node or to all nodes. It does not hold for an account that sends at nearly its plan's rate
 // limit, because too few tokens are then left to prefetch.
 func TestPrefetchedTokensLastThroughLeaderElection(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	basicLimits, premiumLimits := Limits{Rate: 100, Burst: 20, MaxConcurrent: 10},
 		Limits{Rate: 1000, Burst: 200, MaxConcurrent: 100}
 	for _, l := range []Limits{basicLimits, premiumLimits, {Rate: 10_000, Burst: 2000, MaxConcurrent: 1000}} {

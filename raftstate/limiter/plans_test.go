@@ -14,6 +14,8 @@ import (
 // To prove that it can detect a violation, the test also runs with an injected bug that makes a
 // node keep its old lease. That run must exceed the limits.
 func TestScenario09LoweredPlanIsEnforcedUnderLoad(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	originalLimits, loweredLimits := Limits{Rate: 400, Burst: 80, MaxConcurrent: 40},
 		Limits{Rate: 40, Burst: 10, MaxConcurrent: 4}
 	run := func(t *testing.T, seed uint64, b injectedBug) error {
@@ -144,6 +146,8 @@ func TestRejectionFromBeforePlanUpgradeIsNotCached(t *testing.T) {
 // An account hits its rate limit, and then the limits of its plan are raised. The account's
 // messages must then be admitted up to the new limits.
 func TestScenario10RaisingLimitsAdmitsPreviouslyRejectedClient(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	sim := newFaultFreeSimulation(t, scenarioLimits)
 	sim.expectAcceptedThenRejected(t, sim.nodes[0], scenarioLimits.Rate, ReasonRateLimit)
 	raisedLimits := Limits{

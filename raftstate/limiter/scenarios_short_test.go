@@ -3,6 +3,8 @@ package limiter
 import (
 	"testing"
 	"time"
+
+	"forebay/appliance/testenv"
 )
 
 // This file has the short scenario tests. Each one provokes a specific situation
@@ -69,6 +71,8 @@ func (n *simNode) localTokens() int64 {
 // again just after. A fixed window would accept both bursts; the sliding window must reject the
 // second.
 func TestScenario01NoDoubleBurstAtWindowBoundary(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	sim := newFaultFreeSimulation(t, scenarioLimits)
 	sim.runUntil(3*simWindow - 3*time.Second)
 	start := sim.now
@@ -89,6 +93,8 @@ func TestScenario01NoDoubleBurstAtWindowBoundary(t *testing.T) {
 // request, the next leader must return the response that the old leader would have sent, so that
 // the tokens are granted only once.
 func TestScenario02LeaderKilledBetweenGrantAndResponse(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	sim := newFaultFreeSimulation(t, scenarioLimits)
 	n, grantedTokens := sim.followers()[0], int64(0)
 	sim.onApply = func(_ []proposal, responses []Response) {
@@ -111,6 +117,8 @@ func TestScenario02LeaderKilledBetweenGrantAndResponse(t *testing.T) {
 // When responses are lost and the node retries its lease request, the leader grants the tokens only
 // once.
 func TestScenario03LeaseRequestIsRetriedAfterLostResponse(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	sim := newFaultFreeSimulation(t, scenarioLimits)
 	n, grantedTokenCounts := sim.nodes[0], []int64{}
 	sim.onApply = func(batch []proposal, responses []Response) {
@@ -135,6 +143,8 @@ func TestScenario03LeaseRequestIsRetriedAfterLostResponse(t *testing.T) {
 // has expired. If the node restarts before the lease expires, the cluster treats those tokens as
 // spent at the time of the restart.
 func TestScenario04NodeCrashesWithAFullLease(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	for name, restarts := range map[string]bool{"stays down": false, "restarts": true} {
 		t.Run(name, func(t *testing.T) {
 			sim := newFaultFreeSimulation(t, scenarioLimits)
@@ -164,6 +174,8 @@ func TestScenario04NodeCrashesWithAFullLease(t *testing.T) {
 // locally. The node must keep spending the tokens in its lease, and must admit no more requests
 // once those tokens are used up.
 func TestScenario06PartitionedNodeSpendsOnlyItsLease(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	testPartitionedNodeUsesLeasedTokens(t, false)
 }
 
@@ -216,6 +228,8 @@ func testPartitionedNodeUsesLeasedTokens(t *testing.T, healPartition bool) {
 // As a negative control, the test also injects a bug that makes the leader use its own clock, and
 // expects the rate limit to be violated.
 func TestScenario08NewLeaderClockSkewIsIgnored(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	run := func(t *testing.T, skew time.Duration, b injectedBug) error {
 		sim := newSimulation(t, 1, 3, map[string]Limits{"a": scenarioLimits}, fastNetwork, b)
 		sim.generateLoad("a", sim.randomNode, 20*time.Millisecond)
@@ -260,6 +274,8 @@ func TestScenario08NewLeaderClockSkewIsIgnored(t *testing.T) {
 // A node's usage report arrives only after the node's lease has expired. The tokens that the node
 // spent must still count, and the unused tokens that the node gives back must not be granted twice.
 func TestScenario12ReportAfterLeaseExpiryStillCounts(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	// Burst is larger than Rate, so that the account in this test reaches the Rate limit before it
 	// can reach the Burst limit.
 	l := Limits{Rate: 60, Burst: 120, MaxConcurrent: 6}
@@ -295,6 +311,8 @@ func TestScenario12ReportAfterLeaseExpiryStillCounts(t *testing.T) {
 // The cluster must ignore a duplicate of a node's report of spent tokens, whether the duplicate
 // arrives right after the original or after later requests.
 func TestScenario13DuplicateReportHasNoEffect(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	sim := newFaultFreeSimulation(t, scenarioLimits)
 	n, spendingProposals := sim.nodes[0], []proposal{}
 	sim.onApply = func(batch []proposal, _ []Response) {
@@ -328,6 +346,8 @@ func TestScenario13DuplicateReportHasNoEffect(t *testing.T) {
 // Every node must get a share of a busy account's tokens. The sum of the shares must stay within
 // the plan's limits.
 func TestScenario15HotAccountOnThreeNodes(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	sim := newFaultFreeSimulation(t, scenarioLimits)
 	for _, n := range sim.nodes {
 		sim.generateLoad("a", func() *simNode { return n }, 30*time.Millisecond)
@@ -348,6 +368,8 @@ func TestScenario15HotAccountOnThreeNodes(t *testing.T) {
 // A client moves from node to node. Each node lets the client use what remains of the plan's limit,
 // and no more.
 func TestScenario16ClientMovesFromNodeToNode(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	sim := newFaultFreeSimulation(t, scenarioLimits)
 	sentCount := int64(0)
 	for _, n := range sim.nodes {
@@ -374,6 +396,8 @@ func TestScenario16ClientMovesFromNodeToNode(t *testing.T) {
 // A crashed node's concurrency slots are freed when the node restarts. If the node stays down, the
 // slots are freed once its requests are certain to have ended.
 func TestScenario17ConcurrencySlotHolderCrashes(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	for name, nodeRestarts := range map[string]bool{"stays down": false, "restarts": true} {
 		t.Run(name, func(t *testing.T) {
 			sim := newFaultFreeSimulation(t, scenarioLimits)
@@ -405,6 +429,8 @@ func TestScenario17ConcurrencySlotHolderCrashes(t *testing.T) {
 // and the nodes continue to use those leases. restoreSnapshot also compares the snapshot with a
 // state built by replaying the Raft log.
 func TestScenario18LeasesSurviveSnapshotAndRestore(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	sim := newFaultFreeSimulation(t, scenarioLimits)
 	n := sim.nodes[0]
 	sim.awaitRequest(sim.send(n, "a", 10))

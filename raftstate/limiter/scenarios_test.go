@@ -45,6 +45,8 @@ func (sim *simulation) countAcceptedBetween(account string, from, to time.Durati
 // the test also lets the isolated leader respond from its uncommitted entries, which must violate
 // the rate limit.
 func TestScenario07IsolatedLeaderGrantsNothing(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	run := func(seed uint64, grantsBeforeCommit bool) (*simulation, error) {
 		sim := newSimulation(t, seed, 3, map[string]Limits{"a": {Rate: 60, Burst: 60, MaxConcurrent: 60}},
 			reliableNetwork, noBug)
@@ -84,6 +86,8 @@ func TestScenario07IsolatedLeaderGrantsNothing(t *testing.T) {
 // An account is deleted and recreated while nodes hold leases for it. Tokens spent before the
 // deletion count against the new account of the same name.
 func TestScenario11AccountDeletedAndRecreated(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	for seed := range uint64(5) {
 		l := Limits{Rate: 50, Burst: 50, MaxConcurrent: 20}
 		plans := map[string]Limits{"a": l, "other": l}
@@ -105,6 +109,8 @@ func TestScenario11AccountDeletedAndRecreated(t *testing.T) {
 // small number of Raft commands. Once the accounts' spent tokens have expired, no limiter state may
 // remain. The test uses 20,000 accounts, or 100,000 in a soak run.
 func TestScenario14ManyNewAccountsShareFewRaftCommands(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	accountCount := testenv.IterationCount(20_000, 100_000)
 	plans := make(map[string]Limits, accountCount)
 	for i := range accountCount {
@@ -143,6 +149,8 @@ func TestScenario14ManyNewAccountsShareFewRaftCommands(t *testing.T) {
 // The test repeatedly crashes all nodes at once, at moments when every rate limit token is leased
 // to a node. The plan's limits must still hold.
 func TestScenario19LimitsHoldWhenAllNodesRestart(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	for seed := range uint64(5) {
 		sim := newSimulation(t, seed, 3, maps.Clone(simPlans), reliableNetwork, noBug)
 		sim.generateLoad("hot", sim.randomNode, 10*time.Millisecond)
@@ -166,6 +174,8 @@ func TestScenario19LimitsHoldWhenAllNodesRestart(t *testing.T) {
 // account's limits. Those leases must count against the limits until they are certain to have
 // expired. After that, the other nodes can use the full limits.
 func TestScenario20NodeRemovedWhileItHoldsLeases(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	for seed := range uint64(testenv.IterationCount(2, 5)) {
 		l := Limits{Rate: 120, Burst: 120, MaxConcurrent: 9}
 		sim := newSimulation(t, seed, 3, map[string]Limits{"a": l}, reliableNetwork, noBug)
@@ -205,6 +215,8 @@ func TestScenario20NodeRemovedWhileItHoldsLeases(t *testing.T) {
 // As a negative control, the test also injects a bug that makes the node spend its expired lease,
 // and expects the limit to be violated.
 func TestScenario05NodePausedForLongerThanItsLease(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	run := func(seed uint64, b injectedBug) *simulation {
 		sim := newSimulation(t, seed, 3, map[string]Limits{"a": {Rate: 100, Burst: 100, MaxConcurrent: 9}},
 			reliableNetwork, b)

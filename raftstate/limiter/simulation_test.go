@@ -41,6 +41,7 @@ func simulate(t testing.TB, seed uint64, f faults, b injectedBug, length time.Du
 }
 
 func TestProperty13_SlidingWindowUnderFaults(t *testing.T) {
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	steps, accepted, faultCounts := 0, map[string]int{}, map[string]int{}
 	seeds := testenv.IterationCount(2, 200)
 	for seed := range uint64(seeds) {
@@ -94,6 +95,8 @@ func TestSimulationIsDeterministic(t *testing.T) {
 // checkLimitsNotExceeded must report a violation for each injected bug. With the same seed and no
 // injected bug, it must report no violation.
 func TestCheckerDetectsInjectedBugs(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	const length = 3 * time.Minute
 	seedsWithControlRun := map[uint64]bool{} // the seeds that have already had a control run without an injected bug
 	for _, b := range bugsForRandomSimulation {

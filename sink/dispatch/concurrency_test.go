@@ -73,6 +73,8 @@ func newMessagesTo(destination string, n int) []message.Record {
 }
 
 func TestBacklogDrainsAtCapacityOfSmallReceiver(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	const backlog, workers, mean = 10_000, 8, 100 * time.Millisecond
 	for name, destination := range targets {
 		// If response times vary, or other nodes send too, the peak is a matter of chance.
@@ -124,6 +126,8 @@ func sendAtRate(h *harness, destination string, perSecond int, duration time.Dur
 // A receiver that is slow, or becomes slower, regardless of its load gets as many concurrent
 // requests as the rate of messages needs.
 func TestConcurrencyFollowsDemand(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	for name, destination := range targets {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -148,6 +152,8 @@ func TestConcurrencyFollowsDemand(t *testing.T) {
 }
 
 func TestEndpointKeepsItsLimitWhileIdleAndRaisesItOnlyWhileUsed(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	synctest.Test(t, func(t *testing.T) {
 		receiver, destination := newSimulatedReceiver(t, unlimitedWorkers, 100*time.Millisecond, 0), targets["endpoint"]
 		settings := settingsForTargets(receiver)

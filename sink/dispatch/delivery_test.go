@@ -119,6 +119,7 @@ func TestBacklogLargerThanCacheIsSent(t *testing.T) {
 
 // A store call has a high fixed cost, so the backlogs of many accounts must share their reads.
 func TestBacklogOfManyAccountsIsReadInLargeBatches(t *testing.T) {
+	testenv.SkipIfShort(t)
 	synctest.Test(t, func(t *testing.T) {
 		jitter := retry.NewJitter(testenv.Seed(t))
 		const accounts, perAccount = 200, 100

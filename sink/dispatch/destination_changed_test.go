@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/sink"
 	"forebay/sink/dispatch"
 	"forebay/wal/message"
@@ -41,6 +42,7 @@ func messagesToEndpoint(n int) []message.Record {
 // immediately, although the old host's breaker is open and some retries are hours away. When the
 // endpoint is deleted instead, all pending messages must be canceled.
 func TestEndpointChangeSendsOrCancelsPendingMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	rejectionError := func() error {
 		return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, Code: "code"}.ToError("503", 0, nil)
 	}

@@ -42,6 +42,7 @@ func (*killableChannel) Close() error                               { return nil
 // arrive twice only if a kill came after the message's attempt had started and before the outcome
 // was recorded. Each kill repeats at most the requests in flight plus 256.
 func TestCrashRepeatsOnlyAttemptsWithUnrecordedOutcome(t *testing.T) {
+	testenv.SkipIfShort(t)
 	synctest.Test(t, func(t *testing.T) {
 		jitter := retry.NewJitter(testenv.Seed(t))
 		const messages, kills = 20_000, 8
@@ -239,6 +240,7 @@ func TestUnrecordedAttemptsAreCappedDuringStoreOutage(t *testing.T) {
 // over the same queue from each other. Only messages that are in flight during a takeover may
 // arrive twice.
 func TestQueueTakeoverDuplicatesOnlyInFlightMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	synctest.Test(t, func(t *testing.T) {
 		const messages, takeoverCount = 20_000, 10
 		store, channel := newFakeStore(), &fakeChannel{handler: func(context.Context, *sink.Delivery) error {

@@ -151,6 +151,8 @@ func failWith(status string) handlerFunc {
 }
 
 func TestURLsOfSmallServerShareOneLimit(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	const messages, duration = 400, 500 * time.Millisecond
 	type server struct {
 		workers, maxFailures int
@@ -192,6 +194,8 @@ func TestURLsOfSmallServerShareOneLimit(t *testing.T) {
 
 // The broken URLs work at first, so that they have a large limit when they break.
 func TestBrokenURLsDoNotDelayOtherURLsOfHost(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	for _, status := range []string{"503", "429", "hang"} {
 		for name, c := range map[string]struct {
 			brokenPath              string
@@ -264,6 +268,7 @@ func TestLargeHostGetsAllRequestsAtOnceAfterItsFirstBursts(t *testing.T) {
 
 // Only the response time can show that the host is not overloaded, and it exceeds the target.
 func TestSlowURLsOfFastHostAreNotHeldAtLowestLimit(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for _, fastPath := range []string{"jobs/", "ping/"} {
 		t.Run(fastPath, func(t *testing.T) {
 			newHandler := func() handlerFunc {
@@ -287,6 +292,8 @@ func TestSlowURLsOfFastHostAreNotHeldAtLowestLimit(t *testing.T) {
 }
 
 func TestScatteredRefusalsDoNotLimitLargeHost(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	for _, urls := range []int{0, 200, 1} {
 		t.Run(fmt.Sprint("urls=", urls), func(t *testing.T) {
 			newHandler := func() handlerFunc {

@@ -12,6 +12,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/dispatch"
@@ -392,6 +393,8 @@ func hostileLoads(accounts, messages, payloadBytes []int) *rapid.Generator[hosti
 // another account wait longer than maxWaits allows. The system tests run a smaller search on each of
 // the real stores.
 func TestHostileAccountsDoNotDelayBystander(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	const ms, s = time.Millisecond, time.Second
 	hostile := hostileLoads([]int{4, 1}, []int{4000, 300}, []int{200 << 10, 100, 900 << 10, 20 << 10})
 	bystander := rapid.SampledFrom([]bystanderLoad{
@@ -495,6 +498,8 @@ func testBystanderOnSaturatedNode(t *testing.T) {
 
 // Each of these attacks aims at one resource. The search above finds them only by chance.
 func TestKnownAttacksDoNotDelayBystander(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	const ms, s = time.Millisecond, time.Second
 	for name, load := range map[string]hostileLoad{
 		"slots, by a sudden hang": {Accounts: 12, Stagger: s, Destinations: 20, Messages: 2500,
@@ -525,6 +530,8 @@ func TestKnownAttacksDoNotDelayBystander(t *testing.T) {
 }
 
 func TestCampaignsDoNotDelayBystander(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	const s = time.Second
 	for name, store := range realStores {
 		t.Run("store="+name, func(t *testing.T) {
@@ -541,6 +548,7 @@ func TestCampaignsDoNotDelayBystander(t *testing.T) {
 
 // Critical messages are read first. A few large ones must not fill the whole read.
 func TestLargeCriticalMessagesDoNotTakeWholeRead(t *testing.T) {
+	testenv.SkipIfShort(t)
 	const ms, s = time.Millisecond, time.Second
 	runBesideHostileAccounts(t, inMemory, bystanderLoad{"webhook:x.test:443/ordered", s / 2, 1000}, []hostileLoad{
 		{Accounts: 4, Stagger: s, UseProviders: true, Destinations: 4000, Messages: 4000, PayloadBytes: 100,
@@ -591,6 +599,7 @@ func TestBacklogDoesNotBlockOtherMessagesOfItsAccount(t *testing.T) {
 
 // The messages of many accounts wait for one provider. No account holds much of the cache.
 func TestStalledProviderDoesNotDelayOtherChannels(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for name, c := range map[string]struct{ accounts, domains, bytes int }{
 		"bytes": {100, 1, 20_000}, "subqueues": {1000, 8, 10},
 	} {

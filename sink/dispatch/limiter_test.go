@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/common/expfmt"
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/dispatch"
@@ -25,6 +26,8 @@ import (
 // provider accepts, and these must be sent on time. In the names of the test cases, a "code" is a
 // critical message such as a one-time password.
 func TestRejectionsDoNotDelayOtherMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	const s, m = time.Second, time.Minute
 	const email, sms = message.ChannelEmail, message.ChannelHTTP
 	var (
@@ -153,6 +156,7 @@ func TestRejectionsDoNotDelayOtherMessages(t *testing.T) {
 // gets so many consecutive 429s that it is delayed by its recipient's token bucket. The delay is up
 // to 10 s, plus a random time of up to half the message's age (see channel.startRequest).
 func TestBacklogDrainsAtTheProvidersRate(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	const duration, maxP99DrainTime = 10 * time.Minute, 55 * time.Second
 	trafficSim := trafficSimulation{channel: message.ChannelHTTP, duration: duration,

@@ -32,6 +32,7 @@ import (
 //   - No final status is reverted.
 //   - No message is sent twice without a reason.
 func TestRandomOperationsPreserveInvariants(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for name, newOpener := range map[string]func(*testing.T) storeOpener{
 		"embedded": embeddedStoreOpener, "postgres": postgresOpener,
 	} {

@@ -70,6 +70,8 @@ func newFakeRelay(shouldReject func(*message.Record) bool) *fakeRelay {
 // undeliverable addresses. Those emails must not delay other accounts, nor the same account's
 // emails to valid addresses.
 func TestBulkEmailToInvalidAddressesDoesNotDelayOtherEmail(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	synctest.Test(t, func(t *testing.T) {
 		queue := newFakeStore().queueForNewProcess(1, 7)
 		relay := newFakeRelay(func(r *message.Record) bool { return strings.Contains(r.To, "dead") })
@@ -105,6 +107,8 @@ func TestBulkEmailToInvalidAddressesDoesNotDelayOtherEmail(t *testing.T) {
 // details. No message may fail, and the hold reason of waiting messages must name the retry budget.
 // All messages must be sent soon after the relay recovers.
 func TestNoMessageFailsPermanentlyWhileRelayRejectsAllMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	synctest.Test(t, func(t *testing.T) {
 		queue := newFakeStore().queueForNewProcess(1, 7)
 		var recovered atomic.Bool
@@ -139,6 +143,8 @@ func TestNoMessageFailsPermanentlyWhileRelayRejectsAllMessages(t *testing.T) {
 // messages per second, messages per minute, and connections. Frequent configuration reloads must
 // not change the result.
 func TestThrottleAdaptsToRelayLimit(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	for name, c := range map[string]struct {
 		window                       time.Duration
 		maxPerWindow, maxConnections int

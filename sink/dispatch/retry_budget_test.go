@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/sink"
 	"forebay/sink/dispatch"
 	"forebay/wal/message"
@@ -36,6 +37,8 @@ func isToDeadDomain(r *message.Record) bool { return strings.Contains(r.To, "@de
 
 // Retries wait for the budget, one for each destination. They would fill the cache many times over.
 func TestRetriesWithoutBudgetLeaveTheCacheToOtherMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	for name, c := range map[string]struct {
 		accounts, destinations, retries, bytes int
 		prefix                                 string
@@ -129,6 +132,8 @@ func TestRetryWithBudgetDoesNotWaitForBacklogOfRetries(t *testing.T) {
 
 // Two accounts could use up the provider's whole budget with retries to their many dead domains.
 func TestAccountsShareTheProvidersRetryBudget(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	synctest.Test(t, func(t *testing.T) {
 		queue, recoveryAt := newFakeStore().queueForNewProcess(1, 7), time.Now().Add(5*time.Minute)
 		for i := range 1000 {

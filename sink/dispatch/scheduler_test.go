@@ -11,6 +11,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -201,6 +202,7 @@ func randomDestinations(rng *rand.Rand) (healthyDestinations, allDestinations []
 // There is one exception. If the account has many new destinations, its messages may be delayed
 // until the scheduler has found out which of the destinations respond.
 func TestSlowDestinationsDoNotDelayHealthyOnes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	rapid.Check(t, func(t *rapid.T) {
 		healthyDestinations, allDestinations := randomDestinations(
 			rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 0)))

@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/sink"
 	"forebay/sink/dispatch"
 	"forebay/wal/message"
@@ -41,6 +42,8 @@ func respondAfter100ms(requests *atomic.Int32, respond func(*sink.Delivery) *sin
 }
 
 func TestFallbackTakesOverProviderThatThrottlesEverything(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	for name, response := range map[string]*sink.DeliveryError{
 		"429":                        retryAfterError(sink.OutcomeThrottled, 0, false),
 		"429 for an hour":            retryAfterError(sink.OutcomeThrottled, time.Hour, false),

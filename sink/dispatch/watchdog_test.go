@@ -34,6 +34,7 @@ func (q queueWithEmptyBatchReads) ReadSubqueues(
 // unsent although nothing blocks it. The watchdog must ignore messages that are only waiting their
 // turn in a backlog.
 func TestWatchdogReportsOnlyOverdueMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	awaitOverdue := func(t *testing.T, h *harness, timeout time.Duration) (overdue []sink.StuckMessage) {
 		for range int(timeout / time.Second) {
 			time.Sleep(time.Second)

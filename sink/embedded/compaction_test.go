@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/wal/message"
 )
 
@@ -56,6 +57,8 @@ func (f *fixture) runFor(d time.Duration) {
 // An idle store must give back the space of the messages that retention has deleted, and keep the
 // other messages.
 func TestIdleStoreGivesDiskSpaceBack(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	t.Parallel()
 	for _, c := range []struct {
 		name      string
@@ -99,6 +102,7 @@ func TestIdleStoreGivesDiskSpaceBack(t *testing.T) {
 
 // A compaction must not compete with heavy traffic or delay a shutdown. It must resume later.
 func TestCompactionYieldsToTrafficAndShutdown(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, func(c *Config) { c.Retention = 24 * time.Hour })

@@ -3,6 +3,7 @@ package embedded
 import (
 	"testing"
 
+	"forebay/appliance/testenv"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/wal/badgerfile"
@@ -55,6 +56,8 @@ func (s *measuredStore) CountPages(_ *testing.T, run func()) int {
 }
 
 func TestCostDoesNotDependOnOtherAccounts(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	t.Parallel()
 	sinktest.RunIsolationSuite(t, openMeasuredStore)
 }

@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/heaptest"
 	"forebay/sink"
 	"forebay/sink/sinktest"
@@ -47,6 +48,8 @@ func TestBuildingBadgerTableUsesBoundedMemory(t *testing.T) {
 }
 
 func TestReadsHoldBoundedMemory(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	t.Parallel()
 	heaptest.Run(t, func(t *testing.T, meter heaptest.Meter) {
 		synctest.Test(t, func(t *testing.T) {

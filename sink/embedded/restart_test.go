@@ -13,6 +13,7 @@ import (
 
 	"github.com/dgraph-io/badger/v4"
 
+	"forebay/appliance/testenv"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -81,6 +82,7 @@ func (f *restartFixture) flipBitInOldTable(t *testing.T) {
 // TestCorruptOldTableNeverAppearsAsAbsence corrupts an old table while the node is stopped. The
 // store opens without reading the table, and whatever uses the table first must fail.
 func TestCorruptOldTableNeverAppearsAsAbsence(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	// readEach returns the first error of reading each of the old messages.
 	readEach := func(f *restartFixture, read func(message.ID) error) error {

@@ -16,6 +16,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/wal/message"
@@ -132,6 +133,8 @@ func (f *fixture) deleteAll() {
 // more data than it retains. The test uses small memtables, so that a modest amount of data
 // produces many tables and compactions.
 func TestRetentionFreesDiskSpace(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, func(c *Config) { c.Retention, c.IdempotencyTTL = 24*time.Hour, time.Hour })

@@ -18,6 +18,7 @@ import (
 // message must be indexed. Messages that still have to be sent must be in the delivery queue, and
 // delivery must be paused.
 func TestSalvageRecoversMostMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const messages = 4000

@@ -65,6 +65,7 @@ func TestQueueConformance(t *testing.T) {
 }
 
 func TestDueAndExpiredDeliveriesAreShared(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sinktest.RunFairnessSuite(t, openQueueStore)
 }

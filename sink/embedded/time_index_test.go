@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -165,6 +166,7 @@ func TestDeliveryStaysDueIfMarkingFails(t *testing.T) {
 // The dispatcher looks for expired deliveries every second. Each message that was sent in time has
 // left a tombstone in the index. One attempt, at the front of those, is still in flight.
 func TestSearchForExpiredDeliveriesSkipsEachTombstoneOnce(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := openMeasuredStore(t).(*measuredStore)

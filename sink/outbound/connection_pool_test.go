@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 )
 
@@ -42,6 +43,7 @@ func TestConnectionClosedByServerIsNotCounted(t *testing.T) {
 }
 
 func TestManyHostsStayWithinLimitAndSpareBystander(t *testing.T) {
+	testenv.SkipIfShort(t)
 	runWithBothProtocols(t, func(t *testing.T, f *fixture) {
 		const limit = 10
 		f.transport.Pool.SetLimit(limit)

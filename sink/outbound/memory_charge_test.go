@@ -23,6 +23,7 @@ import (
 
 	"golang.org/x/net/http2"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/breaker"
 	"forebay/sink"
@@ -140,6 +141,7 @@ const (
 // memory, either after their request or for as long as the party cares to stall it. Each place gets
 // its worst input, and must then take no more memory than it is charged for.
 func TestRemotePartiesCannotExceedTheirCharge(t *testing.T) {
+	testenv.SkipIfShort(t)
 	megabyte := strings.Repeat("x", 1<<20-100)
 	for _, place := range []struct {
 		name    string

@@ -13,6 +13,7 @@ import (
 // TestInsertsSucceedWhileStoreIsReconfigured replaces the pool many times during concurrent
 // inserts. No insert may fail, and the last settings must be in effect at the end.
 func TestInsertsSucceedWhileStoreIsReconfigured(t *testing.T) {
+	testenv.SkipIfShort(t)
 	sim.Run(t, func(t *testing.T) {
 		f := newFixture(t, nil)
 		ctx, stop := context.WithCancel(t.Context())

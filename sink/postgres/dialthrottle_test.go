@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
@@ -16,6 +17,7 @@ import (
 // TestDialsAreThrottledDuringOutage checks that a node dials about once a second while the database
 // is down, regardless of the number of callers, and that the store recovers afterwards.
 func TestDialsAreThrottledDuringOutage(t *testing.T) {
+	testenv.SkipIfShort(t)
 	sim.Run(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		network := &faultyNetwork{Network: fakes.Network(t)}

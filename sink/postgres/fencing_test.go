@@ -12,6 +12,7 @@ import (
 
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/failover"
@@ -193,6 +194,7 @@ func TestProbeFailsUntilStoreHasStarted(t *testing.T) {
 // restarts, a node that opens new connections, and a node whose database URL lists only the old
 // primary. Once Adopt is called for the old primary, all nodes must switch back to it.
 func TestOldPrimaryIsFencedAfterFailover(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		oldPrimary := pgtest.StartPostgres(t)
@@ -305,6 +307,7 @@ func (p simulatedProcess) wantNoDatabaseCloneWarning(t *testing.T) {
 // since the previous epoch was written, so the database cannot be a restored backup. The node must
 // not use a clone of the database, even though the clone has the same ID and the same epoch.
 func TestNodeStartsWhenLatestEpochWasNeverWritten(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		db := pgtest.StartPostgres(t)
@@ -368,6 +371,7 @@ func (cluster *fakeCluster) startMembers(t *testing.T, db *pgtest.Postgres, n ui
 
 // Each renewal is a Raft entry, so their number must not grow with the number of nodes.
 func TestLeaseIsRenewedOncePerHeartbeatInterval(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		cluster := &fakeCluster{}
@@ -388,6 +392,7 @@ func TestLeaseIsRenewedOncePerHeartbeatInterval(t *testing.T) {
 
 // If the lease expired, a node that reaches only a promoted standby could switch the cluster to it.
 func TestStalledClaimDoesNotLetLeaseExpire(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	for _, nodes := range []uint16{1, 3} {
 		t.Run(fmt.Sprint(nodes, " nodes"), func(t *testing.T) {
@@ -410,6 +415,7 @@ func TestStalledClaimDoesNotLetLeaseExpire(t *testing.T) {
 
 // Other nodes confirm later epochs while a node is paused in the middle of a check.
 func TestPausedNodeDoesNotMistakeDatabaseForStaleCopy(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		cluster := &fakeCluster{}
@@ -427,6 +433,7 @@ func TestPausedNodeDoesNotMistakeDatabaseForStaleCopy(t *testing.T) {
 
 // An operator who starts the old primary during a failover gets two primaries.
 func TestAdviceDuringFailoverIsToWait(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		oldPrimary := pgtest.StartPostgres(t)

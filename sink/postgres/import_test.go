@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/sink"
 	"forebay/sink/embedded"
@@ -180,6 +181,7 @@ func (f *fixture) wantMessageStatus(t *testing.T, id message.ID, want message.St
 
 // Each step fails once at its commit, and then succeeds. The next step runs in a new process.
 func TestImportSurvivesInterruptionAtEveryStep(t *testing.T) {
+	testenv.SkipIfShort(t)
 	x := newImportFixture(t, 1100)
 	want := x.withSource(t, func(*embedded.Store) {})
 	x.pg.ExecSQL("CREATE FUNCTION crash() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE EXCEPTION ''crash''; END'")
@@ -234,6 +236,7 @@ func TestImportSurvivesInterruptionAtEveryStep(t *testing.T) {
 }
 
 func TestStoreIsUsableBeforeHistoryIsImported(t *testing.T) {
+	testenv.SkipIfShort(t)
 	x := newImportFixture(t, 600)
 	want := x.withSource(t, func(*embedded.Store) {})
 	x.withProcess(t, func(f *fixture) {
@@ -267,6 +270,7 @@ func TestStoreIsUsableBeforeHistoryIsImported(t *testing.T) {
 }
 
 func TestImportKeepsSourceWhileCopyDiffers(t *testing.T) {
+	testenv.SkipIfShort(t)
 	x := newImportFixture(t, 3)
 	want := x.withSource(t, func(*embedded.Store) {})
 	x.withProcess(t, func(f *fixture) {
@@ -286,6 +290,7 @@ func TestImportKeepsSourceWhileCopyDiffers(t *testing.T) {
 
 // One table after another, in the order of the copy, loses or changes what it is given.
 func TestImportStopsWhileLiveDataDiffers(t *testing.T) {
+	testenv.SkipIfShort(t)
 	x := newImportFixture(t, 3)
 	want := x.withSource(t, func(*embedded.Store) {})
 	x.withProcess(t, func(f *fixture) {
@@ -319,6 +324,7 @@ func TestImportStopsWhileLiveDataDiffers(t *testing.T) {
 }
 
 func TestImportedBounceLeavesAnExistingComplaint(t *testing.T) {
+	testenv.SkipIfShort(t)
 	x := newImportFixture(t, 3)
 	x.withProcess(t, func(f *fixture) {
 		x.pg.ExecSQL(`INSERT INTO suppressions (account, address, reason, created_at)
@@ -334,6 +340,7 @@ func TestImportedBounceLeavesAnExistingComplaint(t *testing.T) {
 // If retention dropped a message that has been sent since, the import would write that message
 // again, as pending.
 func TestRetentionWaitsForImport(t *testing.T) {
+	testenv.SkipIfShort(t)
 	x := newImportFixture(t, 3)
 	x.withProcess(t, func(f *fixture) {
 		countAfterRetention := func() int {
@@ -357,6 +364,7 @@ func TestRetentionWaitsForImport(t *testing.T) {
 func (x *importFixture) withoutSource(t *testing.T, use func(*fixture)) { x.withImport(t, nil, use) }
 
 func TestDatabaseTakesOneCopyFromEachNode(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for name, stage := range map[string]importStage{
 		"unfinished": stageHistory, "verified": stageVerified, "abandoned": stageHistory,
 	} {

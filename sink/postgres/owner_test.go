@@ -350,6 +350,7 @@ func testHeartbeatPublishesAttemptTimeout(t *testing.T, pg *pgtest.Postgres) {
 // TestOnlyObservedSilenceCausesQueueTakeover reads another node's heartbeat after each of a list of
 // gaps. The last read of each list, and no earlier one, must take over the queue.
 func TestOnlyObservedSilenceCausesQueueTakeover(t *testing.T) {
+	testenv.SkipIfShort(t)
 	const s, heartbeat = time.Second, -1
 	repeat := func(count int) []time.Duration { return slices.Repeat([]time.Duration{s}, count) }
 	sim.Run(t, func(t *testing.T) {
@@ -419,6 +420,7 @@ func testStoreWithoutNodeIDCreatesNoDeliveryQueue(t *testing.T, pg *pgtest.Postg
 }
 
 func TestBusyNodeKeepsLeaseWhileMonitorCannotConnect(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		f := newFixture(t, func(c *Config) { c.Node, c.MaxPoolSize = 1, 1 })

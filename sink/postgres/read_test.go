@@ -3,6 +3,7 @@ package postgres
 import (
 	"testing"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/heaptest"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
@@ -12,6 +13,7 @@ import (
 
 // Maintenance needs no operations here, because it runs within the server.
 func TestReadsHoldBoundedMemory(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	heaptest.Run(t, func(t *testing.T, meter heaptest.Meter) {
 		sim.Run(t, func(t *testing.T) {

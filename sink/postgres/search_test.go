@@ -30,6 +30,7 @@ const maxRecovery = failover.Target - 3*time.Second
 // TestNodesRecoverWhenPrimaryDiesSilently lets the first host of the URL drop all packets while
 // each node has a statement in flight.
 func TestNodesRecoverWhenPrimaryDiesSilently(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		oldPrimary := pgtest.StartPostgres(t)
@@ -113,6 +114,7 @@ func TestOperationsFailSoonOnSilentServer(t *testing.T) {
 // TestStallsAbortNothing lets the server stall again and again, at different points between two
 // health checks.
 func TestStallsAbortNothing(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
@@ -231,6 +233,7 @@ func TestSearchWaitsForSlowServerUntilConnectTimeout(t *testing.T) {
 }
 
 func TestStandbyIsSkippedWithoutTargetSessionAttrs(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		primary := pgtest.StartPostgres(t)

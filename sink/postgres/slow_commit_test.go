@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/failover"
@@ -52,6 +53,7 @@ func runWithControl(t *testing.T, test func(t *testing.T, isControl bool)) {
 }
 
 func TestSlowCommitsEndNoLeaseAndPreventNoTakeover(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	for _, syncTime := range []time.Duration{3 * time.Second, 8 * time.Second} {
 		t.Run(syncTime.String(), func(t *testing.T) {
@@ -139,6 +141,7 @@ func (f *electingFencer) Claim(ctx context.Context, c fence.OwnershipClaim) (uin
 
 // The node that fails is the Raft leader. An election takes up to 3 s, or 5 s after a split vote.
 func TestElectionDuringSlowCommitsDelaysNoTakeover(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	const syncTime = 3 * time.Second
 	for _, test := range []struct {
@@ -192,6 +195,7 @@ func TestElectionDuringSlowCommitsDelaysNoTakeover(t *testing.T) {
 }
 
 func TestElectionsDoNotChangeWhetherDatabaseCountsAsStuck(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		pg, cluster := pgtest.StartPostgres(t), &fakeCluster{}
@@ -242,6 +246,7 @@ func TestCanceledHeartbeatRenewsNoLease(t *testing.T) {
 
 // The proxy keeps the node's first connection open, so only a time limit ends the node's wait.
 func TestNodeThatStartsDuringStallFindsPromotedStandby(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	for _, waitsFor := range []string{"its epoch", "another epoch", "its queue"} {
 		t.Run(waitsFor, func(t *testing.T) {
@@ -290,6 +295,7 @@ func TestNodeThatStartsDuringStallFindsPromotedStandby(t *testing.T) {
 
 // On a slow disk, creating a table takes a sync for each index.
 func TestCreatingTablesMayOutlastTransactionTimeout(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
@@ -318,6 +324,7 @@ func TestCreatingTablesMayOutlastTransactionTimeout(t *testing.T) {
 // A node sends one more heartbeat just before its queue would be taken over. The database loses that
 // heartbeat, and the node loses the database. The control trusts its earlier observations.
 func TestLostHeartbeatCausesNoEarlyTakeover(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	for _, fault := range []string{"crash", "failover"} {
 		t.Run(fault, func(t *testing.T) {
@@ -426,6 +433,7 @@ func (p *proxy) configure(c *Config) { p.Network, c.Network = c.Network, p }
 // A partition leaves one node with a primary whose synchronous standby is then promoted. That primary
 // still takes asynchronous commits. The control does not notice that it has lost its cluster.
 func TestDeposedPrimaryRenewsNoLease(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	runWithControl(t, func(t *testing.T, isControl bool) {
 		primary, cluster := pgtest.StartPostgres(t), &fakeCluster{}
@@ -459,6 +467,7 @@ func TestDeposedPrimaryRenewsNoLease(t *testing.T) {
 }
 
 func TestStandbyReplacesPrimaryThatHasLostIt(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	testFailoverFromStuckPrimary(t, (*pgtest.Postgres).StallCommits)
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
@@ -36,6 +37,7 @@ func TestStoreConformance(t *testing.T) {
 
 // TestStoreScenarios covers what is specific to PostgreSQL, such as locks, partitions and migrations.
 func TestStoreScenarios(t *testing.T) {
+	testenv.SkipIfShort(t)
 	pg := startSharedServer(t)
 	for _, c := range []struct {
 		name string

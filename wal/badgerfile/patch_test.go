@@ -18,6 +18,8 @@ import (
 	"github.com/dgraph-io/badger/v4/options"
 	"github.com/dgraph-io/badger/v4/table"
 	"golang.org/x/sys/unix"
+
+	"forebay/appliance/testenv"
 )
 
 func must(t *testing.T, err error) {
@@ -83,6 +85,7 @@ func TestCompactionThatCannotCreateTablesKeepsItsInput(t *testing.T) {
 }
 
 func TestCompactionThatCannotReadTableKeepsAndMarksIt(t *testing.T) {
+	testenv.SkipIfShort(t)
 	// A block ends with its number of entries, its checksum, and the checksum's length.
 	for name, locate := range map[string]func(file []byte, blockEnd int) int{
 		"first block":     func([]byte, int) int { return 100 },

@@ -21,12 +21,14 @@ import (
 	"sync"
 	"testing"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 )
 
 var update = flag.Bool("update", false, "record the totals in testdata instead of checking them")
 
 func TestSampleIsNoWorseThanRecorded(t *testing.T) {
+	testenv.SkipIfShort(t)
 	checkTotals(t, "testdata/sample.txt", 1, isInSample)
 }
 

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 )
 
@@ -11,6 +12,7 @@ import (
 
 // Without waiting messages, both alerts would end a day after the last failure.
 func TestPagesStayOpenWhileFailedMessagesWait(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		const count = 3

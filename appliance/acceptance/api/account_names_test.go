@@ -9,9 +9,11 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 )
 
 func TestAccountNamesThatDifferInCaseAreDifferentAccounts(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
 		p := newShopPlatform(t, n)

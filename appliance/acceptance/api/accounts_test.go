@@ -38,6 +38,7 @@ import (
 //     them.
 //   - A new account with the same name sees none of the old account's data.
 func TestAccountSuspensionCancellationAndDeletion(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		c := acceptance.StartNodes(t, 3, append(options, appliancetest.WithWebhooks)...)
@@ -320,6 +321,7 @@ func checkExportAndErasure(t *testing.T, webhooks *appliancetest.WebhookReceiver
 // erasure. Each actor has a key or token with the least privilege it needs, and uses only
 // documented routes.
 func TestPlatformHandlesPlanChangesSupportRequestsAndErasure(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks,
 			appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()), func(c *config.Config) {

@@ -13,6 +13,7 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/appliance/tracking"
 	"forebay/raftstate/account"
@@ -22,6 +23,7 @@ import (
 // An operator sets allowed_countries while messages to Jamaica, which shares +1 with the US, are
 // being submitted. From then on, no request for such a number may reach the provider or its fallback.
 func TestAllowedCountriesApplyOnEveryPath(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	for channel, settings := range map[string]string{
 		"http":     "preset: twilio, url: %q, token_file: %q, allow_cidrs: [127.0.0.1/32], username: u, from: f",

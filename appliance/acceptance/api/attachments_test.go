@@ -9,6 +9,7 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 )
@@ -18,6 +19,7 @@ import (
 // attachments. Its emails may wait until one of the stalled emails releases a delivery slot, but no
 // longer.
 func TestSlowAttachmentsDoNotDelayOtherAccounts(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		done, slowRequests := make(chan struct{}), new(atomic.Int32)
 		files := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

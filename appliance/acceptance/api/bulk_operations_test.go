@@ -11,6 +11,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/erasure"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/httpapi/admin"
 )
@@ -35,6 +36,7 @@ func scheduledWebhookJSON(extraFields string) string {
 // with callbacks, and events with pending deliveries. The erasure must leave nothing of the
 // account, and must not query the store once per message.
 func TestAccountErasureWorksInBatches(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		const countPerKind = 400
@@ -70,6 +72,7 @@ func TestAccountErasureWorksInBatches(t *testing.T) {
 // The operation is stuck then, because another session has locked one of the messages. The batches
 // before that message must have taken effect, and a second request must do the rest.
 func TestInterruptedBulkOperationCanBeRepeated(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const count, firstBatchSize = 600, 500
 		pg := pgtest.StartPostgres(t)

@@ -15,6 +15,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/appliance/tracking"
 	"forebay/httpapi"
@@ -135,6 +136,7 @@ func (f *resendFixture) checkResendOrder(wantEventIDs ...string) {
 // of a resend), often through different nodes. A bulk resend must skip all of these events, even
 // after the idempotency keys have expired.
 func TestBulkResendSkipsEventsThatHaveArrivedOrAreBeingResent(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		c := acceptance.StartNodes(t, 3,
@@ -189,6 +191,7 @@ func TestBulkResendSkipsEventsThatHaveArrivedOrAreBeingResent(t *testing.T) {
 // With PostgreSQL, several nodes may accept a resend of the same event at the same moment. These
 // resends share an idempotency key, so the store marks all but one of them as duplicates.
 func TestConcurrentBulkResendsSendEachEventOnce(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		c := acceptance.StartNodes(t, 3, append(options, appliancetest.WithWebhooks)...)
@@ -211,6 +214,7 @@ func TestConcurrentBulkResendsSendEachEventOnce(t *testing.T) {
 // A bulk resend must skip messages that have already been resent, even if the node that resent them
 // is down.
 func TestBulkResendSkipsResendOfUnreachableNode(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, withShortIdempotencyTTL)
 		f := newResendFixture(t, c.Nodes[1])
@@ -235,6 +239,7 @@ func TestBulkResendSkipsResendOfUnreachableNode(t *testing.T) {
 // failed resends, or it would never end. The test submits more events than one request can resend,
 // so each bulk resend takes several requests.
 func TestBulkResendDoesNotLoopOverItsOwnFailedResends(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const eventCount = 230
 		f := newResendFixture(t, appliancetest.Start(t, appliancetest.WithWebhooks))
@@ -261,6 +266,7 @@ func TestBulkResendDoesNotLoopOverItsOwnFailedResends(t *testing.T) {
 // The test covers two difficult cases: each event has already been resent once without success, and
 // its payload is one that a strict JSON decoder rejects.
 func TestResentEventsArriveInOrderWithOriginalTimeAndPayload(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		const eventCount, payload = 80, `{"a":1, "a":"\ud83d\u0000"}`
@@ -308,6 +314,7 @@ func TestResentEventsArriveInOrderWithOriginalTimeAndPayload(t *testing.T) {
 }
 
 func TestBulkResendSelectsByPeriodAndStatus(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := newResendFixture(t, appliancetest.Start(t, appliancetest.WithWebhooks, withShortIdempotencyTTL))
 		for range 4 {
@@ -329,6 +336,7 @@ func TestBulkResendSelectsByPeriodAndStatus(t *testing.T) {
 }
 
 func TestOperatorResendsOldestFirstAndSkipsDeliveredMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := newResendFixture(t,

@@ -25,6 +25,7 @@ import (
 // never delivered and stays canceled, even after the node is killed. If the request gets a 409, the
 // message is delivered once. Repeating the cancel request gives the same response.
 func TestEitherCancelOrAttemptWinsRace(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		messages := testenv.IterationCount(40, 400)
@@ -109,6 +110,7 @@ func TestEitherCancelOrAttemptWinsRace(t *testing.T) {
 // The test also checks that a waiting message shows its hold reason and the time of its next
 // attempt. Finally, the usage report must count the messages' final statuses, in both JSON and CSV.
 func TestAttemptsOccurOnlyBetweenSendAtAndExpiry(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		webhooks := appliancetest.NewWebhookReceiver(t)
@@ -216,6 +218,7 @@ func checkWebhookUsage(t *testing.T, n *appliancetest.Node, want map[string]int)
 // still in the WAL must be canceled right away, and must stay canceled. Messages already in the
 // database can be canceled once the database is back.
 func TestCancelByReferenceWorksWhileDatabaseIsDown(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()),
@@ -269,6 +272,7 @@ func TestCancelByReferenceWorksWhileDatabaseIsDown(t *testing.T) {
 // messages on all nodes. If a node is unreachable, the response is marked incomplete, and that
 // node's messages can be canceled only after another node has taken over its queue.
 func TestCancelByClientRefReachesAllNodes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
 		futureSendAt := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)

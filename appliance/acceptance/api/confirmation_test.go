@@ -12,6 +12,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/httpapi/problem"
 )
@@ -35,6 +36,7 @@ func wantRestoreToAsk(t *testing.T, n *appliancetest.Node, opts recovery.Restore
 // must say how many messages it may repeat, not counting those that were accepted since the
 // restore.
 func TestRestoreAndReleaseSayHowManyMessagesAreAffected(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, appliancetest.WithWebhooks)
 		_, err := n.Admin.ForceBreaker(t.Context(), "webhook", "open")
@@ -73,6 +75,7 @@ func TestRestoreAndReleaseSayHowManyMessagesAreAffected(t *testing.T) {
 }
 
 func TestReplacingWALSaysHowManyMessagesAreLost(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))

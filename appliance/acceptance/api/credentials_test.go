@@ -16,6 +16,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
@@ -39,6 +40,7 @@ const anyScope = "any"
 // expected responses from /openapi.yaml, so a new route is covered as soon as it is described
 // there. It also checks that no key can access another account's messages.
 func TestEveryRouteRequiresItsScope(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		privateID := n.MustSubmit(map[string]any{
@@ -155,6 +157,7 @@ func callRoute(
 // TestBackupContainsNoUsableCredentials tries every string in a backup's Raft state as an API key,
 // an operator token and a session cookie.
 func TestBackupContainsNoUsableCredentials(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		token, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens",

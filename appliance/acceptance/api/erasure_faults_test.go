@@ -9,11 +9,13 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/erasure"
+	"forebay/appliance/testenv"
 )
 
 // TestErasureFindsQuarantinedRows adds a constraint that rejects a message and a resent callback.
 // The rows of both then have the address only in the column rejected_payload.
 func TestErasureFindsQuarantinedRows(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := startErasureFixture(t, 1, true)
 		n, to := f.Nodes[1], f.receiverURL+"/ok/person-1"
@@ -37,6 +39,7 @@ func TestErasureFindsQuarantinedRows(t *testing.T) {
 // which its message is erased. The first attempt to erase that callback fails. A second erasure
 // could not find the callback, because the message has lost its recipient.
 func TestErasureRetriesSearchForLateCallback(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := startErasureFixture(t, 1, true)
 		n, to := f.Nodes[1], f.receiverURL+"/ok/person-1"
@@ -63,6 +66,7 @@ func TestErasureRetriesSearchForLateCallback(t *testing.T) {
 // TestErasureFailsWhileMessagesKeepArriving uses a trigger that undoes the erasure of a row, so that
 // each pass finds a message or a callback again.
 func TestErasureFailsWhileMessagesKeepArriving(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for name, condition := range map[string]string{"message": "NOT OLD.derived", "callback": "OLD.derived"} {
 		t.Run(name, func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {

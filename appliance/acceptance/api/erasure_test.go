@@ -100,6 +100,7 @@ func (f *erasureFixture) checkNothingIsLeft() {
 // TestErasureAtRandomMomentsLeavesNothing erases recipients and accounts while their messages are
 // being stored, sent, retried, reported in callbacks and resent.
 func TestErasureAtRandomMomentsLeavesNothing(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	for _, nodeCount := range []int{1, 3} {
 		for store, usePostgres := range map[string]bool{"embedded": false, "postgres": true} {
@@ -158,6 +159,7 @@ func (f *erasureFixture) eraseAtRandomMoment(random *rand.Rand, name string) {
 // TestErasureFindsCallbackInReplicaOfLostWAL resends a callback on a node that then loses its disk
 // and is removed. The only copy of the callback is a replica on another node.
 func TestErasureFindsCallbackInReplicaOfLostWAL(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := startErasureFixture(t, 3, true)
 		n, to := f.Nodes[3], f.receiverURL+"/ok/person-1"
@@ -187,6 +189,7 @@ func TestErasureFindsCallbackInReplicaOfLostWAL(t *testing.T) {
 // The manual tells operators to drain a node after its removal, and warns that an erasure does not
 // reach that node. Both statements rely on the behavior that this test checks.
 func TestRemovedNodeRejectsSubmissionsAndStillStoresItsWAL(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := startErasureFixture(t, 3, true)
 		removed, to := f.Nodes[3], f.receiverURL+"/ok/person-1"
@@ -213,6 +216,7 @@ func TestRemovedNodeRejectsSubmissionsAndStillStoresItsWAL(t *testing.T) {
 }
 
 func TestExportCoversWALsOfOtherNodes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		// Without replicas, node 1 cannot find the message in its own WAL.
 		c := appliancetest.StartCluster(t, 3, func(c *config.Config) { c.Buffer.Replicas = 1 })

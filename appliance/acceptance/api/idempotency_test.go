@@ -14,6 +14,7 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 )
 
@@ -21,6 +22,7 @@ import (
 // only one message. This must also hold if the requests are concurrent, or if the node restarts
 // between them.
 func TestIdempotencyKeyCreatesOneMessage(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, options...)
@@ -115,6 +117,7 @@ func submitConcurrently(
 //
 // The repeated request gets the original response: after a short delay if the database hangs.
 func TestIdempotencyKeyIsHonoredAcrossNodes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		nodes := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL())).Nodes
@@ -168,6 +171,7 @@ func TestIdempotencyKeyIsHonoredAcrossNodes(t *testing.T) {
 // the database is up, the response is 201 with the message's final status. While the database is
 // down, the response is 202 and arrives once the requested wait time has passed.
 func TestPreferWaitRespondsWhenStoredOrTimedOut(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
@@ -192,6 +196,7 @@ func TestPreferWaitRespondsWhenStoredOrTimedOut(t *testing.T) {
 // Every node recognizes a retry by the idempotency key in the original batch line. The retry may be
 // a line of another batch or a single message, and it may have a smaller TTL than the original.
 func TestIdempotencyKeyOfBatchLineIsHonoredAcrossNodes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		nodes := acceptance.StartNodes(t, 3, options...).Nodes
@@ -236,6 +241,7 @@ func TestIdempotencyKeyOfBatchLineIsHonoredAcrossNodes(t *testing.T) {
 // A standalone node does not look up keys in the database while its WAL has all of them. When the
 // WAL lacks a key, a retry must still get the original response.
 func TestStandaloneNodeLooksUpKeysThatItsWALLacks(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for name, usedBeforeCopy := range map[string]bool{"empty WAL": false, "older WAL": true} {
 		t.Run(name, func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {

@@ -14,6 +14,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi"
@@ -68,6 +69,7 @@ func withLongTimeouts(c *config.Config) {
 // GET /v1/messages lists a message as soon as the message has been accepted, even though messages
 // reach the store only later, in batches.
 func TestListIncludesJustAcceptedMessage(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, withLongTimeouts)
 		blockingURL, release := startBlockingReceiver(t)
@@ -91,6 +93,7 @@ func TestListIncludesJustAcceptedMessage(t *testing.T) {
 // of date. The test covers three such cases: a scheduled message that has become due, a message
 // that is being sent, and a message that waits for a retry.
 func TestListShowsCurrentStatus(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		options = append(options, appliancetest.WithWebhooks, withLongTimeouts)
@@ -159,6 +162,7 @@ func TestListShowsCurrentStatus(t *testing.T) {
 
 // With a shared database, every node lists the current status of every other node's messages.
 func TestEveryNodeListsCurrentStatusOfOtherNodesMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, withLongTimeouts,
 			appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
@@ -220,6 +224,7 @@ func TestEveryNodeListsCurrentStatusOfOtherNodesMessages(t *testing.T) {
 }
 
 func TestListFiltersByTypeWebhookIDAndHost(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)

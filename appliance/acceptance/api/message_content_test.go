@@ -16,6 +16,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/erasure"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
@@ -25,6 +26,7 @@ import (
 // only in the email's headers. The SMTP envelope, message search, the suppression list and erasure
 // must use the bare address.
 func TestDisplayNamesAppearOnlyInHeaders(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, acceptance.WithSMTPRelay(relay))
@@ -94,6 +96,7 @@ func TestDisplayNamesAppearOnlyInHeaders(t *testing.T) {
 // file is rejected, with the advice to attach it by URL. Attaching the larger file by URL must
 // succeed.
 func TestOversizedAttachmentNeedsURL(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		large := make([]byte, 2<<20)
 		_, _ = rand.NewChaCha8([32]byte{}).Read(large)
@@ -133,6 +136,7 @@ func TestOversizedAttachmentNeedsURL(t *testing.T) {
 // TestNumericBodyIsSentAsText checks that a body of digits, such as a login code, is sent as text.
 // If it were sent as JSON, the receiver would parse it as a number.
 func TestNumericBodyIsSentAsText(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		received := make(chan string, 1)
 		receiver := sim.NewServer(t, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {

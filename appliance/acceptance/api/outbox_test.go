@@ -21,6 +21,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/outbox"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/problem"
@@ -44,6 +45,7 @@ func checkHasUUIDv7(t *testing.T, text string, start, end time.Time) {
 // The outbox rows must stay unchanged while the node is overloaded, and while a different server
 // responds at the node's URL. The poller must not keep a transaction open between its requests.
 func TestOutboxPollerHoldsNoTransactionBetweenRetries(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		a := acceptance.NewOutboxApp(t, outbox.SchemaSQL)
 		respondOverloaded := func(w http.ResponseWriter) {
@@ -98,6 +100,7 @@ func TestOutboxPollerHoldsNoTransactionBetweenRetries(t *testing.T) {
 }
 
 func TestOutboxSubmitsUrgentRowsWhileLowRowsWait(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		plan := account.Plan{RequestsPerMinute: 100, Burst: 100, MaxConcurrent: 4, MessagesPerMonth: 10}
 		a := acceptance.NewOutboxApp(t, outbox.SchemaSQL, acceptance.WithSmallPlan(time.Minute, plan))
@@ -132,6 +135,7 @@ func TestOutboxSubmitsUrgentRowsWhileLowRowsWait(t *testing.T) {
 // Neither a permanently rejected outbox row nor the rows of a rate-limited account may block later
 // rows.
 func TestOutboxIsNotBlockedByInvalidOrThrottledRows(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		a := acceptance.NewOutboxApp(t, outbox.SchemaSQL, acceptance.WithCapture,
 			func(c *config.Config) { c.HTTP.MaxBodyBytes = 64 << 10 })
@@ -183,6 +187,7 @@ func TestOutboxIsNotBlockedByInvalidOrThrottledRows(t *testing.T) {
 // An application must be able to put any text into a message, whatever the database's character
 // encoding. The text must neither make the application's transaction fail nor block the outbox.
 func TestOutboxHandlesAnyTextAndEncoding(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	for _, encoding := range []string{"UTF8", "LATIN1"} {
 		t.Run(encoding, func(t *testing.T) {
@@ -217,6 +222,7 @@ func TestOutboxHandlesAnyTextAndEncoding(t *testing.T) {
 // bytes, even if its JSON has line breaks, repeated member names or unpaired surrogates. Posting
 // the same message again alone, with the same idempotency key, must not create a second message.
 func TestOutboxPostsBatchesThatMatchSingleMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		a := acceptance.NewOutboxApp(t, outbox.SchemaSQL, appliancetest.WithWebhooks)
 		const multilinePayload = "[{\"a\":1}, \r\n {\"a\":2,\"a\":\"\\ud83d\"}]"
@@ -252,6 +258,7 @@ func TestOutboxPostsBatchesThatMatchSingleMessages(t *testing.T) {
 }
 
 func TestOutboxKeepsTheTraceOfEachRow(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		a := acceptance.NewOutboxApp(t, outbox.SchemaSQL, appliancetest.WithWebhooks)
 		requests := make(chan *http.Request, 3)
@@ -286,6 +293,7 @@ func TestOutboxKeepsTheTraceOfEachRow(t *testing.T) {
 // rejected, new rate limit tokens therefore become available while later lines are still arriving.
 // Those lines must not use the new tokens to overtake the rejected line.
 func TestOutboxKeepsOrderAtRateLimit(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		a := acceptance.NewOutboxApp(t, outbox.SchemaSQL)
 		a.APIKey = appliancetest.EnsureAccount(t, a.Node.Admin, "small", "basic")
@@ -316,6 +324,7 @@ func (b slowBody) Read(p []byte) (int, error) {
 // One poller hangs while it submits an account's first rows. A second poller must not submit that
 // account's later rows, but must still serve other accounts.
 func TestOutboxKeepsOrderWhileAnotherPollerHangs(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		a := acceptance.NewOutboxApp(t, outbox.SchemaSQL)
 		a.UsePlatformKey()
@@ -349,6 +358,7 @@ func TestOutboxKeepsOrderWhileAnotherPollerHangs(t *testing.T) {
 // short wait is not logged, because another poller may be holding the lock as part of its normal
 // work.
 func TestOutboxLogsErrorIfAccountLockStaysHeld(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		a := acceptance.NewOutboxApp(t, outbox.SchemaSQL)
 		tx, err := a.Db.Begin(t.Context())
@@ -373,6 +383,7 @@ func TestOutboxLogsErrorIfAccountLockStaysHeld(t *testing.T) {
 // If Forebay would accept a row in a request of its own, then batching must not cause that row to
 // be rejected or held up.
 func TestOutboxSubmitsRowsThatFailOnlyInBatches(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	const maxBodyBytes = 64 << 10
 	for name, interfere := range map[string]func(w http.ResponseWriter, r *http.Request) (responded bool){
@@ -416,6 +427,7 @@ func TestOutboxSubmitsRowsThatFailOnlyInBatches(t *testing.T) {
 // do not come from Forebay, so the poller must not mark that account's rows as rejected. Other
 // accounts must not be slowed down.
 func TestOutboxIsNotSlowedByFailingAccount(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		a := acceptance.NewOutboxApp(t, outbox.SchemaSQL)
 		a.UsePlatformKey()
@@ -446,6 +458,7 @@ func TestOutboxIsNotSlowedByFailingAccount(t *testing.T) {
 // to the poller's first request. The rows are older by the time the poller retries, so the retry
 // carries a smaller TTL.
 func TestOutboxCountsTTLFromRowCreation(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		a := acceptance.NewOutboxApp(t, outbox.SchemaSQL, appliancetest.WithWebhooks)
 		a.Exec(`CREATE FUNCTION public.clock_timestamp() RETURNS timestamptz
@@ -497,6 +510,7 @@ func TestOutboxCountsTTLFromRowCreation(t *testing.T) {
 // update or delete. It must therefore notice that it is on a standby without ever seeing a write
 // fail.
 func TestOutboxReplacesReadOnlyConnection(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		a := acceptance.NewOutboxApp(t, outbox.SchemaSQL)
 		standby := a.PG.StartStandby()
@@ -539,6 +553,7 @@ func TestOutboxReplacesReadOnlyConnection(t *testing.T) {
 // If row-level security may hide rows from the poller, the poller exits before it submits anything.
 // The poller also exits if a trigger prevents it from deleting rows.
 func TestOutboxExitsIfRowsAreHiddenOrCannotBeDeleted(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		a := acceptance.NewOutboxApp(t, outbox.SchemaSQL)
 		a.PG.ExecSQL("CREATE ROLE pollers; CREATE ROLE poller LOGIN IN ROLE pollers")
@@ -587,6 +602,7 @@ func TestOutboxExitsIfRowsAreHiddenOrCannotBeDeleted(t *testing.T) {
 // The poller exits at startup if its API URL can never work, even if the outbox is empty. It keeps
 // running if Forebay may later become reachable at the URL.
 func TestOutboxExitsOnlyIfAPIURLIsPermanentlyUnusable(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		a := acceptance.NewOutboxApp(t, outbox.SchemaSQL)
 		a.Dial = func(ctx context.Context, network, address string) (net.Conn, error) {
@@ -633,6 +649,7 @@ func TestOutboxExitsOnlyIfAPIURLIsPermanentlyUnusable(t *testing.T) {
 // The poller keeps a row while the only copy of its message is on one node's disk. A node without a
 // WAL follower does not hold up the outbox as long as that node's database stores the messages.
 func TestOutboxKeepsRowsUntilMessagesAreReplicatedOrStored(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		store := pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(store.URL()))
@@ -666,6 +683,7 @@ func TestOutboxKeepsRowsUntilMessagesAreReplicatedOrStored(t *testing.T) {
 }
 
 func TestOutboxGeneratesUUIDv7(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		a := &acceptance.OutboxApp{T: t}
 		a.UseDatabase(pgtest.StartPostgres(t).URL(), outbox.SchemaSQL)

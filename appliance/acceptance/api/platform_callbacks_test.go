@@ -18,6 +18,7 @@ import (
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
 	"forebay/appliance/outbox"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
@@ -127,6 +128,7 @@ func (p *shopPlatform) addKey(request cluster.CreateKeyRequest) string {
 }
 
 func TestPlatformSecretVerifiesEveryCallbackOfItsAccounts(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
 		ownKey := appliancetest.EnsureAccount(t, n.Admin, "shop-older", "basic")
@@ -159,6 +161,7 @@ func TestPlatformSecretVerifiesEveryCallbackOfItsAccounts(t *testing.T) {
 }
 
 func TestPlatformAccountCannotForgeCallbacksOrReadTheURL(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		p := newShopPlatform(t, appliancetest.Start(t, appliancetest.WithWebhooks))
 		key := appliancetest.EnsureAccount(t, p.n.Admin, "shop-evil", "basic")
@@ -175,6 +178,7 @@ func TestPlatformAccountCannotForgeCallbacksOrReadTheURL(t *testing.T) {
 }
 
 func TestPlatformKeyCreatesMissingAccounts(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		p := newShopPlatform(t, appliancetest.Start(t, appliancetest.WithWebhooks,
 			func(c *config.Config) { c.HTTP.PublicURL = "https://forebay.example" }))
@@ -197,6 +201,7 @@ func TestPlatformKeyCreatesMissingAccounts(t *testing.T) {
 }
 
 func TestPlatformKeyOnLaggingNodeKeepsExistingPlan(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
 		p, follower := newShopPlatform(t, c.Nodes[c.WaitForLeader()]), c.Followers()[0]
@@ -216,6 +221,7 @@ func TestPlatformKeyOnLaggingNodeKeepsExistingPlan(t *testing.T) {
 }
 
 func TestPlatformOutboxRowCreatesItsAccount(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		a := acceptance.NewOutboxApp(t, outbox.SchemaSQL, appliancetest.WithWebhooks)
 		p := newShopPlatform(t, a.Node)
@@ -228,6 +234,7 @@ func TestPlatformOutboxRowCreatesItsAccount(t *testing.T) {
 }
 
 func TestPlatformCallbacksSurviveNewKeyURLAndSecret(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		keyFile := acceptance.NewKeyFile(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks,
@@ -263,6 +270,7 @@ func TestPlatformCallbacksSurviveNewKeyURLAndSecret(t *testing.T) {
 }
 
 func TestPlatformAccountsCallbacksDelayNoOtherAccounts(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		p := newShopPlatform(t, appliancetest.Start(t, appliancetest.WithWebhooks))
 		appliancetest.EnsureAccount(t, p.n.Admin, "shop-throttled", "development")
@@ -279,6 +287,7 @@ func TestPlatformAccountsCallbacksDelayNoOtherAccounts(t *testing.T) {
 }
 
 func TestPlatformIsChangedOnlyExplicitly(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		p := newShopPlatform(t, appliancetest.Start(t, appliancetest.WithWebhooks))
 		key := func(prefix, url, plan string) cluster.CreateKeyRequest {

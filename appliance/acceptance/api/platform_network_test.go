@@ -13,11 +13,13 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi"
 )
 
 func TestOnlyPlatformCallbacksReachPrivateNetwork(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks,
 			func(c *config.Config) { c.Channels.Webhook.AllowCIDRs = nil })...)
@@ -64,6 +66,7 @@ func TestOnlyPlatformCallbacksReachPrivateNetwork(t *testing.T) {
 }
 
 func TestPrivatePlatformURLBypassesProxyButNotDenyCIDRs(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for denied, want := range map[string][]string{
 		"10.0.0.0/8": {"/app shop-1 message.stored"}, "127.0.0.0/8": nil,
 	} {

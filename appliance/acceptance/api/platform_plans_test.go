@@ -10,6 +10,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
 )
@@ -30,6 +31,7 @@ func namePlan(
 }
 
 func TestPlatformKeyCannotReachOtherProvidersThroughAPlan(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
 			email := &c.Channels.Email
@@ -61,6 +63,7 @@ func TestPlatformKeyCannotReachOtherProvidersThroughAPlan(t *testing.T) {
 }
 
 func TestRequestOfSuspendedAccountChangesNoPlan(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
 		p, follower := newShopPlatform(t, c.Nodes[c.WaitForLeader()]), c.Followers()[0]

@@ -33,6 +33,7 @@ import (
 // killed repeatedly. Each event must reach exactly the endpoints that were subscribed when the
 // event was accepted. The event's list of deliveries must match what the receivers got.
 func TestEventsReachExactlyTheSubscribedEndpoints(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) { testPlatformEventFanOut(t) })
 }
 

@@ -18,6 +18,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/reload"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
@@ -37,6 +38,7 @@ var portalRoutes = []string{"GET /v1/event-types", "GET /v1/endpoints", "POST /v
 // Routes that take a message ID are called with the ID of an archive message. The message belongs
 // to the portal link's account, but was not sent to a webhook endpoint.
 func TestPortalKeyIsRejectedOnOtherRoutes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		id := n.MustSubmit(map[string]any{"channel": "archive", "body": "private"})
@@ -75,6 +77,7 @@ func TestPortalKeyIsRejectedOnOtherRoutes(t *testing.T) {
 // A portal link works on the other nodes while the node that created the link is down. The link
 // also works on the creating node after that node has restarted.
 func TestPortalLinkWorksOnEveryNode(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		_, header := acceptance.CreatePortalLink(t, c.Nodes[1])
@@ -95,6 +98,7 @@ func TestPortalLinkWorksOnEveryNode(t *testing.T) {
 // Even if the account itself may send webhooks to private addresses, a portal user must not be able
 // to reach such an address. The test tries an IP address, a host name, and resending an event.
 func TestPortalUserReachesOnlyPublicHosts(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		var connections atomic.Int32
@@ -146,6 +150,7 @@ func TestPortalUserReachesOnlyPublicHosts(t *testing.T) {
 
 // A reload applies valid portal settings immediately and rejects invalid ones.
 func TestPortalSettingsApplyOnReload(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n, f := appliancetest.StartWithoutFileWatch(t, "")
 		checkContains := func(path string, want ...string) {

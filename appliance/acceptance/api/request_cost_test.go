@@ -25,6 +25,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
@@ -38,6 +39,7 @@ import (
 //
 // The test is not parallel, because it measures the allocations of the whole process.
 func TestEveryRequestHasBoundedCost(t *testing.T) {
+	testenv.SkipIfShort(t)
 	sim.Run(t, func(t *testing.T) {
 		const token = "correct-horse"
 		n := appliancetest.Start(t, appliancetest.WithWebhooks,

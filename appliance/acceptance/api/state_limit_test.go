@@ -11,12 +11,14 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/httpapi"
 )
 
 // A platform's customers create large endpoints until the cluster is full. Messages and deletions
 // must keep working, also after a restart, and the operator must get an alert.
 func TestFullClusterRejectsEndpointsAndAcceptsMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		s := newMultiTenantFixture(t, func(c *config.Config) { c.RateLimiting.StateBytes = 1 * config.MiB })
 		request := func(customer, method, path, body string) (status int, response httpapi.EndpointView) {

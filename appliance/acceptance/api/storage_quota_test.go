@@ -61,6 +61,7 @@ func requestsThatStoreData(bytesPerDay int) map[string]dataStoringRequest {
 // rejected. The rejection must come before the account has stored much more than its plan allows,
 // and must name the exhausted quota. Another account's messages must still be accepted.
 func TestNoAccountCanFillDisk(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		// A configuration file cannot set a daily byte quota below 4 MiB, because even the largest
 		// message must fit in the quota. Using up 4 MiB would take thousands of small requests. The

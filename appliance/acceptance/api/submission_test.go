@@ -7,9 +7,11 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 )
 
 func TestMessageReachesTheStore(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, options...)

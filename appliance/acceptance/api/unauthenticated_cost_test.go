@@ -20,6 +20,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
@@ -96,6 +97,7 @@ func measureRequest(t *testing.T, address, method string, request []byte) (respo
 //
 // The test is not parallel, because it measures the allocations of the whole process.
 func TestUnauthenticatedRequestsHaveFixedCost(t *testing.T) {
+	testenv.SkipIfShort(t)
 	const (
 		fixedAllocation = 128 << 10
 		maxProblemBytes = 1 << 10 // an error response may be longer than the plain response

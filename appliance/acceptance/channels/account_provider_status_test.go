@@ -8,12 +8,14 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/delivery"
+	"forebay/appliance/testenv"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
 )
 
 // Neither a failing account's messages nor the channel's waiting ones include scheduled messages.
 func TestStatusDescribesAccountsOwnProvider(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := acceptance.NewTenantFixture(t)
 		n := appliancetest.Start(t, f.Configure)
@@ -40,6 +42,7 @@ func TestStatusDescribesAccountsOwnProvider(t *testing.T) {
 
 // Nothing is sent in this test, so only the cause of a wait decides whether it counts.
 func TestCustomersOwnTroubleIsNoSharedWait(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := acceptance.NewTenantFixture(t)
 		c := appliancetest.StartCluster(t, 3, f.Configure)
@@ -86,6 +89,7 @@ func TestCustomersOwnTroubleIsNoSharedWait(t *testing.T) {
 }
 
 func TestWaitForHealthyReceiversIsShared(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		receiver := appliancetest.NewWebhookReceiver(t)

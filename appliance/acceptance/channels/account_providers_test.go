@@ -18,6 +18,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/httpapi"
@@ -50,6 +51,7 @@ func forEachTenantProvider(
 }
 
 func TestRevokedTokenHoldsOnlyItsAccountsMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	forEachTenantProvider(t, func(t *testing.T, f *acceptance.TenantFixture, n *appliancetest.Node, provider string) {
 		ann, bob := f.AddTenant(n, "ann", provider), f.AddTenant(n, "bob", provider)
 		ann.Set(provider, "1")
@@ -110,6 +112,7 @@ func TestRevokedTokenHoldsOnlyItsAccountsMessages(t *testing.T) {
 
 // An account's messages must never be sent from another number than the one it had at the time.
 func TestAcceptedMessageKeepsItsProvider(t *testing.T) {
+	testenv.SkipIfShort(t)
 	forEachTenantProvider(t, func(t *testing.T, f *acceptance.TenantFixture, n *appliancetest.Node, provider string) {
 		ann := f.AddTenant(n, "ann", provider, "plain", "ours")
 		fields := map[string]any{"channel": f.Providers[provider].Channel, "to": acceptance.Patient, "body": "Hello",
@@ -141,6 +144,7 @@ func TestAcceptedMessageKeepsItsProvider(t *testing.T) {
 }
 
 func TestProviderLimitsApplyToEachAccount(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := acceptance.NewTenantFixture(t)
 		n := appliancetest.Start(t, f.Configure)
@@ -181,6 +185,7 @@ func TestProviderLimitsApplyToEachAccount(t *testing.T) {
 
 // No account can fix an outage, or the operator's token.
 func TestOperatorIsAlertedIfProviderFailsForAllAccounts(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for provider, status := range map[string]int{"sms": 503, "shared": 401} {
 		t.Run(provider, func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
@@ -217,6 +222,7 @@ func TestOperatorIsAlertedIfProviderFailsForAllAccounts(t *testing.T) {
 }
 
 func TestProviderSettingsAreValidated(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := acceptance.NewTenantFixture(t)
 		n := appliancetest.Start(t, f.Configure)
@@ -270,6 +276,7 @@ func TestProviderSettingsAreValidated(t *testing.T) {
 }
 
 func TestAccountTokenIsEncryptedAndSurvivesKeyRotation(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f, oldKey, newKey := acceptance.NewTenantFixture(t), acceptance.NewKeyFile(t), acceptance.NewKeyFile(t)
 		n := appliancetest.Start(t, f.Configure)
@@ -299,6 +306,7 @@ func TestAccountTokenIsEncryptedAndSurvivesKeyRotation(t *testing.T) {
 }
 
 func TestStopAtOwnNumberNeedsNoEarlierMessage(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := acceptance.NewTenantFixture(t)
 		ann := f.AddTenant(appliancetest.Start(t, append(options, f.Configure)...), "ann", "sms")
@@ -312,6 +320,7 @@ func TestStopAtOwnNumberNeedsNoEarlierMessage(t *testing.T) {
 }
 
 func TestNumberMovesOnceItsOwnerCannotUseIt(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := acceptance.NewTenantFixture(t)
 		n := appliancetest.Start(t, f.Configure)
@@ -344,6 +353,7 @@ func TestNumberMovesOnceItsOwnerCannotUseIt(t *testing.T) {
 
 // Twilio rejects a sender that is not the account's with an error that may concern one message.
 func TestAccountIsNotifiedIfAllItsMessagesAreRejected(t *testing.T) {
+	testenv.SkipIfShort(t)
 	forEachTenantProvider(t, func(t *testing.T, f *acceptance.TenantFixture, n *appliancetest.Node, provider string) {
 		ann := f.AddTenant(n, "ann", provider)
 		ann.Set(provider, "1")
@@ -364,6 +374,7 @@ func TestAccountIsNotifiedIfAllItsMessagesAreRejected(t *testing.T) {
 
 // One node sends, another gets the reports, and the third is idle. Two numbers are unregistered.
 func TestAccountIsToldOnceThatItsNumberFailsAndOnceThatItHasRecovered(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := acceptance.NewTenantFixture(t)
 		c := appliancetest.StartCluster(t, 3, f.Configure, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
@@ -416,6 +427,7 @@ func TestAccountIsToldOnceThatItsNumberFailsAndOnceThatItHasRecovered(t *testing
 }
 
 func TestAccountIsToldIfItsMessagesExpireAndTheStateSurvivesARestart(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := acceptance.NewTenantFixture(t)
 		n := appliancetest.Start(t, f.Configure)
@@ -443,6 +455,7 @@ func TestAccountIsToldIfItsMessagesExpireAndTheStateSurvivesARestart(t *testing.
 }
 
 func TestWaitingMessagesWhenOperatorChangesWhoseCredentialsApply(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := acceptance.NewTenantFixture(t)
 		n := appliancetest.Start(t, f.Configure)
@@ -478,6 +491,7 @@ func TestWaitingMessagesWhenOperatorChangesWhoseCredentialsApply(t *testing.T) {
 
 // Eve has her own number and credentials, and sees everything that her own vendor account shows.
 func TestHostileTenantGetsNothingOfAnothersNumber(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f, pg := acceptance.NewTenantFixture(t), pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, f.Configure, appliancetest.WithPostgres(pg.URL()))
@@ -597,6 +611,7 @@ func TestHostileTenantGetsNothingOfAnothersNumber(t *testing.T) {
 
 // The messages wait on one node, and the new token arrives through another.
 func TestNewTokenResumesMessagesOnEveryNode(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := acceptance.NewTenantFixture(t)
 		c := appliancetest.StartCluster(t, 3, f.Configure, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))

@@ -12,6 +12,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
@@ -24,6 +25,7 @@ import (
 // database is back, the breaker must close immediately, without waiting for the breaker's recovery
 // time.
 func TestDatabaseBreakerOpensAndRecovers(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
@@ -69,6 +71,7 @@ func TestDatabaseBreakerOpensAndRecovers(t *testing.T) {
 // The test forces the database's circuit breaker open before the switch. Afterward, the node must
 // report that breaker as closed, although the Raft state still records it as open.
 func TestSwitchToEmbeddedStoreNeedsConfirmation(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithPostgres("postgres://127.0.0.1:1/none"), func(c *config.Config) {
 			c.CircuitBreaker.FailureThreshold = 1
@@ -103,6 +106,7 @@ func TestSwitchToEmbeddedStoreNeedsConfirmation(t *testing.T) {
 // TestForcingDatabaseBreakerFailsWithEmbeddedStore checks that forcing the database's breaker fails
 // on a node with the embedded store. Removing an earlier override is still allowed.
 func TestForcingDatabaseBreakerFailsWithEmbeddedStore(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore)
 		for _, action := range []string{"open", "close"} {
@@ -119,6 +123,7 @@ func TestForcingDatabaseBreakerFailsWithEmbeddedStore(t *testing.T) {
 // must still be accepted, but must not reach the store. The breaker must stay forced open after a
 // restart.
 func TestForcedDatabaseBreakerSurvivesRestart(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
@@ -184,6 +189,7 @@ func isBlockedByBreaker(v appliancetest.MessageView) bool {
 // TestForcedBreakerBlocksDeliveryAcrossRestarts checks that messages stay queued while their
 // circuit breaker is forced open, no matter how often the node restarts.
 func TestForcedBreakerBlocksDeliveryAcrossRestarts(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		server := acceptance.NewFlakyServer(t)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
@@ -220,6 +226,7 @@ func TestForcedBreakerBlocksDeliveryAcrossRestarts(t *testing.T) {
 // states that it knew before its shutdown. A channel whose breaker was open at that time must then
 // stay blocked.
 func TestStartingNodeRespectsForcedBreaker(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		server := acceptance.NewFlakyServer(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks,
@@ -289,6 +296,7 @@ func getBreakerReadiness(t *testing.T, n *appliancetest.Node) map[string]struct{
 
 // Operators name providers after their customers.
 func TestReadinessNamesProvidersOnlyToOperators(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		relay := fakes.NewSMTPServer(t,
 			fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)

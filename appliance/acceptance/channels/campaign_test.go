@@ -13,6 +13,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
@@ -74,6 +75,7 @@ func useUnlimitedPlan(t *testing.T, n *appliancetest.Node) {
 
 // The campaign is too large for one request. Nothing is sent between the requests, on any node.
 func TestCampaignStopsWithTheFirstRequestToCancel(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		const perNode = 3600
@@ -109,6 +111,7 @@ func TestCampaignStopsWithTheFirstRequestToCancel(t *testing.T) {
 
 // Canceled messages stay in the WAL, and must not hide the pending ones from the next request.
 func TestCampaignInAnotherNodesWALIsCanceledWithoutTheStore(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, v := pgtest.StartPostgres(t), newSMSVendors(t, "sms", "preset: twilio")
 		c := acceptance.StartNodes(t, 3, v.configure, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {

@@ -15,6 +15,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink/email"
@@ -24,6 +25,7 @@ import (
 // TestEmailAndWhatsAppDeliverDespiteFaults sends email and WhatsApp messages, with injected faults,
 // to fake providers that validate requests as the real providers do.
 func TestEmailAndWhatsAppDeliverDespiteFaults(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const messages = 40
 		emailRules := fakes.NewFaultRules(t, 7).WithProbability(0.1, "rcpt 451 4.3.0").WithProbability(0.1,
@@ -99,6 +101,7 @@ func TestEmailAndWhatsAppDeliverDespiteFaults(t *testing.T) {
 // The channel whose unknown_outcome setting is "fail" must not send its message again. The channel
 // whose setting is "retry" must send its message again.
 func TestUnknownOutcomeSettingIsPerChannel(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true},
 			fakes.NewFaultRules(t, 1).ForFirstRequests(1, fakes.FaultDropAfterData), nil)
@@ -135,6 +138,7 @@ func TestUnknownOutcomeSettingIsPerChannel(t *testing.T) {
 // webhooks with either the old or the new secret. Unlike an endpoint, a directly addressed URL is
 // never disabled.
 func TestWebhooksToUnregisteredURLsAreSignedWithOldAndNewSecret(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		oldSecret, err := n.Admin.WebhookSecret(t.Context(), "acme")
@@ -164,6 +168,7 @@ func TestWebhooksToUnregisteredURLsAreSignedWithOldAndNewSecret(t *testing.T) {
 // TestOperatorsSeeUnderlyingErrors checks that the admin API shows the underlying system error when
 // a provider or receiver is unreachable. The public API shows only a short, generic message.
 func TestOperatorsSeeUnderlyingErrors(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, func(c *config.Config) {
 			c.Channels.Email = email.Settings{
@@ -217,6 +222,7 @@ func TestOperatorsSeeUnderlyingErrors(t *testing.T) {
 // TestAllOutboundHTTPUsesProxy checks that webhooks, WhatsApp requests and alerts go through the
 // configured proxy.
 func TestAllOutboundHTTPUsesProxy(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		var proxiedRequests sync.Map
 		proxy := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

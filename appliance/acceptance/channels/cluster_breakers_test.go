@@ -11,6 +11,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/raftstate/breaker"
 )
@@ -19,6 +20,7 @@ import (
 // only one node's requests. It then fails all requests, and finally recovers. A node that restarts
 // during the test must learn the circuit breaker's current state.
 func TestNodesShareBreakerState(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		providerServer := acceptance.NewFlakyServer(t)
 		tokenFile := filepath.Join(t.TempDir(), "token")
@@ -128,6 +130,7 @@ func TestNodesShareBreakerState(t *testing.T) {
 // all nodes. The breaker must still be open: the nodes may send probes to the provider, but not
 // their whole backlog.
 func TestClusterBreakerStaysOpenAfterRestart(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		provider := acceptance.NewFlakyServer(t)
 		provider.FailRequestsFromNodes(1, 2, 3)
@@ -204,6 +207,7 @@ func breakerStatus(t *testing.T, n *appliancetest.Node, name string) breaker.Sta
 // forced state must apply to all nodes and survive a restart of the whole cluster. The cluster must
 // also record who forced the state.
 func TestForcedBreakerStateAppliesToAllNodes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		checkBreakerState := func(stageName, state, wantForcedMode string) {

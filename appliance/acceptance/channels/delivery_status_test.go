@@ -14,6 +14,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/monitor"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
@@ -49,6 +50,7 @@ func fetchAccountActivity(t *testing.T, n *appliancetest.Node, query string) mon
 // Login codes behind a dead provider have left the WAL. Every node must count each of them as
 // waiting exactly once.
 func TestStatusCountsLoginCodesStuckBehindADeadProvider(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		rules := fakes.NewFaultRules(t, 1).ForFirstRequests(math.MaxInt32, "rcpt 421 4.3.2")
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, rules, nil)
@@ -129,6 +131,7 @@ func TestStatusCountsLoginCodesStuckBehindADeadProvider(t *testing.T) {
 }
 
 func TestStatusCountsTheWALWhileTheDatabaseIsDown(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
@@ -165,6 +168,7 @@ func TestStatusCountsTheWALWhileTheDatabaseIsDown(t *testing.T) {
 // The messages fail in the response or in a later report, which reaches another node. Neither their
 // acceptance nor the callbacks about them may count as a delivery.
 func TestFailedMessagesAndTheirCallbacksAreNotCountedAsDelivered(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		rules := fakes.NewFaultRules(t, 1).ForEveryNthRequest(2, fakes.WhatsAppErrorFault(400, 131026, 0))
 		provider := acceptance.NewUnlimitedWhatsAppServer(t, 1, rules)
@@ -228,6 +232,7 @@ func TestFailedMessagesAndTheirCallbacksAreNotCountedAsDelivered(t *testing.T) {
 }
 
 func TestAccountsInTroubleAreListedFirst(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		for i := range monitor.MaxListedAccounts {
@@ -261,6 +266,7 @@ func TestAccountsInTroubleAreListedFirst(t *testing.T) {
 }
 
 func TestEndpointThatNeverRespondsIsFailing(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		hang := http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 			_, _ = io.Copy(io.Discard, r.Body)

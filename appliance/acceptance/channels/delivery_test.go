@@ -26,6 +26,7 @@ import (
 // TestWebhooksAreDeliveredAcrossRetriesAndRestart sends webhooks through a real node to an HTTP
 // server. It covers retries, rejections, send_at and a restart.
 func TestWebhooksAreDeliveredAcrossRetriesAndRestart(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		options = append(options, appliancetest.WithWebhooks)
@@ -132,6 +133,7 @@ func wantOrderedUpdates(t *testing.T, stream *appliancetest.StatusStream, id, fi
 // delivery attempts do not appear in the stream. The callback URL must receive a callback for every
 // status that the message reached. Each callback must have the webhook channel's default TTL.
 func TestEveryStatusChangeReachesStreamAndCallback(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
 			c.Channels.Webhook.DefaultTTL = 2 * time.Hour
@@ -183,6 +185,7 @@ func TestEveryStatusChangeReachesStreamAndCallback(t *testing.T) {
 // TestHoldReasonIsStoreDownWhileDatabaseIsDown submits a message while the database is down. The
 // message must have the hold reason store_down until it is stored.
 func TestHoldReasonIsStoreDownWhileDatabaseIsDown(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
@@ -205,6 +208,7 @@ func TestHoldReasonIsStoreDownWhileDatabaseIsDown(t *testing.T) {
 // step except the request to the provider. On every channel, special recipients select the
 // simulated outcome. With a live key, these recipients have no special meaning.
 func TestAPIKeysInTestModeSimulateDelivery(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		whatsApp := acceptance.NewUnlimitedWhatsAppServer(t, 1, nil)
@@ -292,6 +296,7 @@ func TestAPIKeysInTestModeSimulateDelivery(t *testing.T) {
 // each channel. The count includes messages deferred before a restart, and excludes canceled
 // messages.
 func TestStatusCountsDeferredMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		deferredCountIs := func(want int) func() bool {
@@ -321,6 +326,7 @@ func TestStatusCountsDeferredMessages(t *testing.T) {
 // breaker_open to channel_disabled when its channel is disabled, and changes back when the channel
 // is enabled again.
 func TestDisablingChannelChangesHoldReason(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n, f := appliancetest.StartWithoutFileWatch(t, "")
 		r := appliancetest.NewWebhookReceiver(t)

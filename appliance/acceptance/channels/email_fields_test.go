@@ -16,6 +16,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/outbox"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
@@ -39,6 +40,7 @@ func inlinePDF() []map[string]any {
 }
 
 func TestFromMustBeAllowedOnProviderAndFallbackUntilDelivery(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		providers := func(allowedFrom string) string {
@@ -96,6 +98,7 @@ func TestFromMustBeAllowedOnProviderAndFallbackUntilDelivery(t *testing.T) {
 }
 
 func TestProviderReplyToAppliesOnlyToItsOwnAddress(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, acceptance.WithSMTPRelay(relay), func(c *config.Config) {
@@ -119,6 +122,7 @@ func TestProviderReplyToAppliesOnlyToItsOwnAddress(t *testing.T) {
 }
 
 func TestCaptureModeAcceptsAnyFrom(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, func(c *config.Config) { c.Channels.CaptureOnly = true })
 		n.WaitForStatus(n.MustSubmit(emailWith(map[string]any{"from": "a@any.example"})), "sent")
@@ -126,6 +130,7 @@ func TestCaptureModeAcceptsAnyFrom(t *testing.T) {
 }
 
 func TestEmailFieldsReachRelayAndBounceSuppressesOnlyItsRecipient(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, acceptance.WithSMTPRelay(relay), withBounceSecrets(t),
@@ -176,6 +181,7 @@ func TestEmailFieldsReachRelayAndBounceSuppressesOnlyItsRecipient(t *testing.T) 
 // With the default settings, an email with a 600 KiB attachment is accepted alone, in a batch and
 // from the outbox. The node is cut off from its database, so it replicates and forwards each email.
 func TestInlinePDFPassesEveryPath(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		pg := pgtest.StartPostgres(t)

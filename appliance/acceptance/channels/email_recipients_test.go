@@ -11,6 +11,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
@@ -96,6 +97,7 @@ func (f recipientsFixture) checkUsage(want string) {
 }
 
 func TestEmailGoesToTheRecipientsThatCanGetIt(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := newRecipientsFixture(t, options...)
 		const soon = 5 * time.Second
@@ -128,6 +130,7 @@ func TestEmailGoesToTheRecipientsThatCanGetIt(t *testing.T) {
 }
 
 func TestOnlyDeferredRecipientsAreRetried(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := newRecipientsFixture(t, options...)
 		id := f.send("ann grey", nil)
@@ -161,6 +164,7 @@ func TestOnlyDeferredRecipientsAreRetried(t *testing.T) {
 
 // The relay takes one recipient at a time, which needs more transactions than max_attempts allows.
 func TestRelayWithRecipientLimitGetsEveryRecipient(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := newRecipientsFixture(t, func(c *config.Config) { c.Delivery.MaxAttempts = 2 })
 		for i, name := range strings.Fields("a b c d e f") {
@@ -172,6 +176,7 @@ func TestRelayWithRecipientLimitGetsEveryRecipient(t *testing.T) {
 }
 
 func TestSuppressionLeavesOneRecipientOutOfWaitingEmail(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := newRecipientsFixture(t, options...)
 		id := f.send("ann bob", map[string]any{"send_at": time.Now().Add(2 * time.Minute)})
@@ -203,6 +208,7 @@ func TestSuppressionLeavesOneRecipientOutOfWaitingEmail(t *testing.T) {
 }
 
 func TestBounceConcernsOnlyItsRecipient(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := newRecipientsFixture(t, options...)
 		id := f.send("ann grey", nil)
@@ -219,6 +225,7 @@ func TestBounceConcernsOnlyItsRecipient(t *testing.T) {
 }
 
 func TestFallbackGetsOnlyTheRemainingRecipients(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true},
 			fakes.NewFaultRules(t, 1).ForRecipient("bob@example.org", "rcpt 450 4.2.0"), nil)
@@ -239,6 +246,7 @@ func TestFallbackGetsOnlyTheRemainingRecipients(t *testing.T) {
 }
 
 func TestAddressesOfLeftOutRecipientsAreDeletedWithContent(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := newRecipientsFixture(t, options...)
 		_, err := admin.Call[any](t.Context(), f.Admin.Client,
@@ -264,6 +272,7 @@ func TestAddressesOfLeftOutRecipientsAreDeletedWithContent(t *testing.T) {
 }
 
 func TestFullMailboxInEveryEmailRaisesNoAlert(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := newRecipientsFixture(t)
 		for range 15 {

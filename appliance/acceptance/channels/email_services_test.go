@@ -14,6 +14,7 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
@@ -103,6 +104,7 @@ var hardBounceEvents = map[string]string{
 }
 
 func TestEmailServiceEventsAreApplied(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := startEmailServiceFixture(t)
 		const resendDelivery = `{"type":"email.delivered","data":{"to":["$to"],`
@@ -151,6 +153,7 @@ func TestEmailServiceEventsAreApplied(t *testing.T) {
 }
 
 func TestEmailServiceEventWithoutAuthenticationChangesNothing(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := startEmailServiceFixture(t)
 		for source, sign := range emailServiceHeaders {
@@ -181,6 +184,7 @@ func TestEmailServiceEventWithoutAuthenticationChangesNothing(t *testing.T) {
 }
 
 func TestEmailServiceWithoutKeyIsRejected(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := emailServiceFixture{Node: appliancetest.Start(t)}
 		var signer standardwebhooks.Webhook // has the empty secret
@@ -195,6 +199,7 @@ func TestEmailServiceWithoutKeyIsRejected(t *testing.T) {
 }
 
 func TestEmailServiceBatchIsAppliedDespiteUnreadableEvents(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := startEmailServiceFixture(t, options...)
 		bounce := strings.Trim(hardBounceEvents["sendgrid"], "[]\r\n")
@@ -231,6 +236,7 @@ func (f emailServiceFixture) checkBounceIsExplained(id, response, cause string) 
 }
 
 func TestBounceIsExplainedInItsAttempt(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := startEmailServiceFixture(t, options...)
 		const why = `"$to refuses 'Hello' as spam"`
@@ -266,6 +272,7 @@ func (f emailServiceFixture) postPostmarkEvent(id, to, recordType, bounceType st
 }
 
 func TestEarlyAndLateBouncesAreExplained(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := startEmailServiceFixture(t, options...)
 		const to, why = "ann@example.org", "smtp;550 5.1.1 No such user"
@@ -284,6 +291,7 @@ func TestEarlyAndLateBouncesAreExplained(t *testing.T) {
 }
 
 func TestComplaintAboutNewsletterBlocksOnlyNewsletters(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := startEmailServiceFixture(t, options...)
 		const to = "ann@example.org"
@@ -299,6 +307,7 @@ func TestComplaintAboutNewsletterBlocksOnlyNewsletters(t *testing.T) {
 }
 
 func TestCauseOfBounceHidesForwardingTarget(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := startEmailServiceFixture(t, options...)
 		const why = "550 ann.private@example.net over quota, see /help?u=ann%40example.net"

@@ -12,6 +12,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
@@ -23,6 +24,7 @@ import (
 // and headers. Each endpoint must have a secret of its own, shared neither with other endpoints nor with the account. An endpoint that was
 // disabled by a 410 response must stay disabled after a restart.
 func TestWebhooksUseEndpointSecretAndHeaders(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		rules := fakes.NewFaultRules(t, 1).ForRecipient("/gone", "410")
@@ -116,6 +118,7 @@ func TestWebhooksUseEndpointSecretAndHeaders(t *testing.T) {
 //     are delivered promptly. They do not wait for their next retry, which is about an hour away.
 //   - Deleting an endpoint cancels its pending messages.
 func TestPendingMessagesAreRetriedOnURLChangeAndCanceledOnEndpointDeletion(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks, acceptance.WithLongBackoff)...)
@@ -149,6 +152,7 @@ func TestPendingMessagesAreRetriedOnURLChangeAndCanceledOnEndpointDeletion(t *te
 // A client rotates an endpoint's secret, but the response is lost. The client retries on another
 // node, possibly after all nodes have restarted. The secret that the receiver uses must stay valid.
 func TestRetriedSecretRotationAppliesOnceAcrossNodesAndRestarts(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
 		r := fakes.NewWebhookReceiver(t, false, nil)
@@ -191,6 +195,7 @@ func TestRetriedSecretRotationAppliesOnceAcrossNodesAndRestarts(t *testing.T) {
 // Idempotency-Key header. The test gets the operations from GET /operations, so it also covers
 // operations that are added later.
 func TestOperatorEndpointChangesRejectUnknownFieldsAndAreIdempotent(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const token = "correct-horse"
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) { c.HTTP.AdminToken = token })

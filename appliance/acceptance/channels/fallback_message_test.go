@@ -88,6 +88,7 @@ func generatePairs(random *rand.Rand, count, rounds int) []generatedPair {
 // Each request goes to a random node. A fallback follows its cause within a second. In one round, a
 // node is killed right after the events, and may then repeat what it was sending.
 func TestExactlyTheNeededFallbacksAreSent(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		const rounds, roundSeconds = 3, 80
@@ -179,6 +180,7 @@ func TestExactlyTheNeededFallbacksAreSent(t *testing.T) {
 }
 
 func TestUnusedFallbackIsSilentAndCountedSeparately(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		v, callbacks := newFallbackVendors(t), appliancetest.NewWebhookReceiver(t)
@@ -221,6 +223,7 @@ func TestUnusedFallbackIsSilentAndCountedSeparately(t *testing.T) {
 }
 
 func TestSuppressionAndErasureCoverBothMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		v := newFallbackVendors(t)
@@ -264,6 +267,7 @@ func eraseRecipient(t *testing.T, n *appliancetest.Node, to string) {
 }
 
 func TestPairInTheWALCanBeCanceledAndErased(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		v, pg := newFallbackVendors(t), pgtest.StartPostgres(t)
 		n := v.start(appliancetest.WithPostgres(pg.URL()))
@@ -291,6 +295,7 @@ func TestPairInTheWALCanBeCanceledAndErased(t *testing.T) {
 }
 
 func TestFallbackMeetsTheRulesOfAnyMessage(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := newFallbackVendors(t).start()
 		acme, err := n.Admin.Account(t.Context(), "acme")
@@ -333,6 +338,7 @@ func TestFallbackMeetsTheRulesOfAnyMessage(t *testing.T) {
 }
 
 func TestFallbackOfTestMessageIsSimulated(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		v := newFallbackVendors(t)
 		n := v.start()

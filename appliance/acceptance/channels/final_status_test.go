@@ -16,6 +16,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/tracking"
 	"forebay/sink"
@@ -56,6 +57,7 @@ func seedStore(t *testing.T, n *appliancetest.Node, batch ...message.Record) {
 // WhatsApp status reports advance a message's status, and the usage report counts the resulting
 // statuses. The results must be the same after a restart.
 func TestUsageCountsResendsAndStatusReports(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		secretsDir := t.TempDir()
 		for name, text := range map[string]string{"app": "app secret\n", "verify": "verify token\n"} {
@@ -183,6 +185,7 @@ func TestUsageCountsResendsAndStatusReports(t *testing.T) {
 // the report changes the message's state. When the provider repeats the report, no further callback
 // is sent.
 func TestRepeatedDeliveryReportCausesOneCallback(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		secret := filepath.Join(t.TempDir(), "app")
 		must(t, "write a secret", os.WriteFile(secret, []byte("app secret"), 0o600))
@@ -250,6 +253,7 @@ func formatWhatsAppStatusCounts(t *testing.T, nodes map[uint16]*appliancetest.No
 // exactly once. The message is counted when its provider reports the result. Reports may be
 // repeated, may arrive in any order, and may go to any node.
 func TestClusterCountsFinalStatusOnce(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		whatsApp := acceptance.NewUnlimitedWhatsAppServer(t, 1, nil)
 		whatsApp.PauseUpdates()
@@ -325,6 +329,7 @@ func sentRecordsWithoutReport(age time.Duration, n int) (batch []message.Record)
 // report. The message must become final after 30 days, and no earlier. A report that arrives after
 // that must change nothing.
 func TestSentMessageWithoutReportBecomesFinal(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		whatsApp := acceptance.NewUnlimitedWhatsAppServer(t, 1, nil)
 		n := appliancetest.Start(t, acceptance.WithWhatsApp(t, whatsApp))

@@ -18,6 +18,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/monitor"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 )
@@ -32,6 +33,7 @@ func newLoginCodeMessage(to string) map[string]any {
 // every two seconds. The same account's codes for valid numbers must still be sent immediately, and
 // the operator must be alerted to the failures.
 func TestInvalidPhoneNumbersDoNotDelayLoginCodes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		rules := fakes.NewFaultRules(t, 1)
 		n := appliancetest.Start(t, acceptance.WithWhatsApp(t, acceptance.NewUnlimitedWhatsAppServer(t, 1, rules)))
@@ -60,6 +62,7 @@ func TestInvalidPhoneNumbersDoNotDelayLoginCodes(t *testing.T) {
 // recipient and the provider rejects that recipient. This happens, for example, when all messages
 // are posted to a single chat and the chat's token has been revoked.
 func TestAlertWhenTheOnlyRecipientIsRejected(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		rules := fakes.NewFaultRules(t, 1).ForRecipient(acceptance.PhoneNumber(0),
 			fakes.WhatsAppErrorFault(400, 100, 0))
@@ -87,6 +90,7 @@ func wantRejectionAlert(t *testing.T, n *appliancetest.Node, summary string) {
 // provider's outage ends, without waiting for the circuit breaker's recovery time. It runs three
 // nodes with the default breaker settings.
 func TestCriticalMessagesProbeAnOpenBreakerEarly(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		provider := acceptance.NewFlakyServer(t)
 		tokenFile := filepath.Join(t.TempDir(), "token")
@@ -173,6 +177,7 @@ func (r *concurrencyLimitedRelay) Data(mail io.Reader) error {
 }
 
 func TestEmailAdaptsToRelayConcurrencyLimit(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		relay, listener := &concurrencyLimitedRelay{}, sim.Listen(t)
 		server := smtp.NewServer(smtp.BackendFunc(func(*smtp.Conn) (smtp.Session, error) { return relay, nil }))

@@ -13,6 +13,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
@@ -28,6 +29,7 @@ func atFormat3(t *testing.T) appliancetest.Option {
 }
 
 func TestMetasPriceIsShownOnceTheUpgradeIsFinalized(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	// From Meta's "Status messages webhook reference".
 	const price = `,"pricing":{"billable":true,"pricing_model":"PMP","type":"regular","category":"marketing"}`
@@ -80,6 +82,7 @@ func TestMetasPriceIsShownOnceTheUpgradeIsFinalized(t *testing.T) {
 }
 
 func TestPlanWithHTTPKeepsSMSUntilItIsChangedAfterFinalizing(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		v := newSMSVendors(t, "sms", "preset: twilio")
 		c := acceptance.Cell{Node: v.start(atFormat3(t), func(c *config.Config) {
@@ -137,6 +140,7 @@ func TestPlanWithHTTPKeepsSMSUntilItIsChangedAfterFinalizing(t *testing.T) {
 }
 
 func TestImportedPlanAllowsSMSOnlyIfTheExportedPlanDid(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		older, newer := acceptance.StartCell(t, atFormat3(t)), acceptance.StartCell(t)
 		older.CheckRejected(acceptance.ExampleExport(t, 3), "forebay upgrade finalize")

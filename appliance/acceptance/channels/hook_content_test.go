@@ -14,6 +14,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/httpapi"
 )
@@ -216,6 +217,7 @@ func unsubscribeSample(n *appliancetest.Node, relay *fakes.SMTPServer) hookSampl
 // TestEveryHookToleratesInvalidValues continues TestEveryRequestHasBoundedCost behind the hooks'
 // authentication. After a 5xx response, a provider would repeat the same request for days.
 func TestEveryHookToleratesInvalidValues(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStoreFixture(t, attackHooks)
 }

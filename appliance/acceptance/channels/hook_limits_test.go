@@ -14,6 +14,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
@@ -52,6 +53,7 @@ func wantStatuses(t *testing.T, what string, got, want map[int]int) {
 }
 
 func TestRepliesCountAgainstThePlanApartFromMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := acceptance.NewTenantFixture(t)
 		n := appliancetest.Start(t, f.Configure, withTenMessagesAMinute)
@@ -75,6 +77,7 @@ func TestRepliesCountAgainstThePlanApartFromMessages(t *testing.T) {
 }
 
 func TestRejectedReplyIsAcceptedAfterRetryAfter(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := acceptance.NewTenantFixture(t)
 		n := appliancetest.Start(t, f.Configure, withTenMessagesAMinute)
@@ -94,6 +97,7 @@ func TestRejectedReplyIsAcceptedAfterRetryAfter(t *testing.T) {
 }
 
 func TestRepliesAreNotLimitedIfMessagesAreNot(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for name, option := range map[string]appliancetest.Option{
 		"disabled": func(c *config.Config) { c.RateLimiting.Enabled = false },
 		"shadow": acceptance.WithSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 10, Burst: 10,
@@ -112,6 +116,7 @@ func TestRepliesAreNotLimitedIfMessagesAreNot(t *testing.T) {
 }
 
 func TestStopAppliesBeyondEveryLimitWithoutACallback(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := acceptance.NewTenantFixture(t)
@@ -133,6 +138,7 @@ func TestStopAppliesBeyondEveryLimitWithoutACallback(t *testing.T) {
 }
 
 func TestWaitingHooksAreLimitedAndEveryStopStillCounts(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const count = 200
 		f, pg := acceptance.NewTenantFixture(t), pgtest.StartPostgres(t)
@@ -172,6 +178,7 @@ func TestWaitingHooksAreLimitedAndEveryStopStillCounts(t *testing.T) {
 }
 
 func TestWaitingReportsAreLimitedForEachMessage(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const count = 200
 		f, pg := acceptance.NewTenantFixture(t), pgtest.StartPostgres(t)
@@ -204,6 +211,7 @@ func TestWaitingReportsAreLimitedForEachMessage(t *testing.T) {
 }
 
 func TestSuspendedAccountGetsOptOutsButNoReplies(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := acceptance.NewTenantFixture(t)
@@ -232,6 +240,7 @@ func TestSuspendedAccountGetsOptOutsButNoReplies(t *testing.T) {
 
 // Meta repeats the whole request until the last of its replies has been accepted.
 func TestAccountOverItsLimitHoldsUpNoOtherUpdateInMetasRequest(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := acceptance.NewTenantFixture(t)
 		n := appliancetest.Start(t, f.Configure, withTenMessagesAMinute)
@@ -266,6 +275,7 @@ func TestAccountOverItsLimitHoldsUpNoOtherUpdateInMetasRequest(t *testing.T) {
 // The plan accepts the campaign over ten minutes. It leaves all at once, and its reports and
 // replies return as fast. The vendor retries nothing.
 func TestScheduledCampaignGetsAllItsReportsAndReplies(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const count = 100
 		f := acceptance.NewTenantFixture(t)
@@ -299,6 +309,7 @@ func TestScheduledCampaignGetsAllItsReportsAndReplies(t *testing.T) {
 }
 
 func TestRepeatedReportsCountAgainstThePlan(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := acceptance.NewTenantFixture(t)
 		n := appliancetest.Start(t, f.Configure, withTenMessagesAMinute)
@@ -321,6 +332,7 @@ func TestRepeatedReportsCountAgainstThePlan(t *testing.T) {
 }
 
 func TestRepeatedUnsubscribeRequestsCountAgainstThePlan(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := acceptance.NewTenantFixture(t)
 		relay := fakes.NewSMTPServer(t,
@@ -351,6 +363,7 @@ func TestRepeatedUnsubscribeRequestsCountAgainstThePlan(t *testing.T) {
 
 // Eve sends from her number without Forebay, and Meta reports on those messages too.
 func TestReportsAboutForeignMessagesCountAgainstThePlan(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f, pg := acceptance.NewTenantFixture(t), pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, f.Configure, withTenMessagesAMinute,
@@ -385,6 +398,7 @@ func TestReportsAboutForeignMessagesCountAgainstThePlan(t *testing.T) {
 
 // Eve can copy the tag of her message into the messages that she sends without Forebay.
 func TestReportsThatRepeatATagCountAgainstThePlan(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := acceptance.NewTenantFixture(t)
 		n := appliancetest.Start(t, f.Configure, withTenMessagesAMinute)

@@ -11,6 +11,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/wal/message"
 )
 
@@ -83,6 +84,7 @@ const (
 )
 
 func TestLastingHarmIsReportedUntilItEndsAndNothingElseIs(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	for _, perHour := range []int{1, 100, 10_000} {
 		t.Run(fmt.Sprint(perHour, " an hour"), func(t *testing.T) {
@@ -138,6 +140,7 @@ func (s *smsSite) checkRecurringFault() {
 }
 
 func TestLastingHarmDoesNotEndBeforeSlowReportsAreDue(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		s := startSMSSite(t, time.Minute)
 		fail := func(count int) {
@@ -162,6 +165,7 @@ func TestLastingHarmDoesNotEndBeforeSlowReportsAreDue(t *testing.T) {
 
 // The nodes take turns, so neither sees three failed recipients.
 func TestThreeReportedFailuresInAClusterRaiseAlert(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		v := newSMSVendors(t, "sms", "preset: twilio")
 		c := appliancetest.StartCluster(t, 2, v.configure)

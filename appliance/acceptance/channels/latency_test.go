@@ -8,6 +8,7 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/wal/message"
 )
 
@@ -16,6 +17,7 @@ import (
 // something. A request may wait only for the rate limiter's next exchange with the cluster.
 // BenchmarkSurge measures the real processing time.
 func TestResponsesDoNotWaitForDatabase(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const clients = 100
 		const leaseExchangeInterval = 20 * time.Millisecond // same as minLeaseRequestInterval in package limiter

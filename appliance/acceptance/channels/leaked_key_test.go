@@ -9,6 +9,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
+	"forebay/appliance/testenv"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
 )
@@ -21,6 +22,7 @@ func revokeKey(t *testing.T, client *admin.Client, id string) []cluster.ExposedP
 }
 
 func TestRevokingKeyListsTheProviderSettingsThatItCouldRead(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := acceptance.NewTenantFixture(t)
 		n := appliancetest.Start(t, f.Configure)
@@ -59,6 +61,7 @@ func TestRevokingKeyListsTheProviderSettingsThatItCouldRead(t *testing.T) {
 
 // The test follows "Leaked API key" in packaging/doc/emergency.md.
 func TestLeakedKeyProcedureEndsAccessThroughProviderSettings(t *testing.T) {
+	testenv.SkipIfShort(t)
 	forEachTenantProvider(t, func(
 		t *testing.T, f *acceptance.TenantFixture, n *appliancetest.Node, provider string,
 	) {

@@ -12,6 +12,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
@@ -152,6 +153,7 @@ func checkEveryWayToCancel(t *testing.T, n *appliancetest.Node, loseOutcomes fun
 }
 
 func TestCancelSaysMaybeSentAfterKill(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks, acceptance.WithoutBreakers)...)
@@ -166,6 +168,7 @@ func TestCancelSaysMaybeSentAfterKill(t *testing.T) {
 }
 
 func TestCancelSaysMaybeSentAfterTimeout(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks, acceptance.WithoutBreakers)...)
@@ -174,6 +177,7 @@ func TestCancelSaysMaybeSentAfterTimeout(t *testing.T) {
 }
 
 func TestCancelSaysMaybeSentAfterTakeover(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, acceptance.WithoutBreakers,
 			appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
@@ -189,6 +193,7 @@ func TestCancelSaysMaybeSentAfterTakeover(t *testing.T) {
 // TestCancelSaysMaybeSentAfterFailover loses the record of an attempt in a failover, while the node
 // keeps running.
 func TestCancelSaysMaybeSentAfterFailover(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()))
@@ -220,6 +225,7 @@ func setSuspended(t *testing.T, n *appliancetest.Node, suspended bool) {
 }
 
 func TestCancelIsCertainAfterGracefulRestart(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
@@ -233,6 +239,7 @@ func TestCancelIsCertainAfterGracefulRestart(t *testing.T) {
 }
 
 func TestExpiredMessageSaysMaybeSentAfterKill(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
@@ -250,6 +257,7 @@ func TestExpiredMessageSaysMaybeSentAfterKill(t *testing.T) {
 // the follower has stored and sent the replica. When the node returns, it still has the message in
 // its WAL, and the database is down.
 func TestCancelInWALFailsAfterFollowerSentTheMessage(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, r := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()),

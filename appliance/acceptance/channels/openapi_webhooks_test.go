@@ -14,6 +14,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/wal/message"
@@ -64,6 +65,7 @@ func (p *validatingReceiver) hasReceived(eventType string) bool {
 
 // Callbacks and alert notifications match their schemas in /openapi.yaml.
 func TestCallbacksAndAlertsMatchOpenAPI(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		p := &validatingReceiver{t: t, countByType: map[string]int{}}
 		receiver := sim.NewServer(t, p)

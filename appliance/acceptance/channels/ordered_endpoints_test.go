@@ -305,6 +305,7 @@ func (f *orderFixture) run(faults []orderFault) {
 }
 
 func TestOrderedEndpointGetsFirstAttemptsInOrderDespiteFaults(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	t.Run("store=embedded", func(t *testing.T) {
 		acceptance.RunOnVirtualTime(t, func(t *testing.T) {
@@ -326,6 +327,7 @@ func TestOrderedEndpointGetsFirstAttemptsInOrderDespiteFaults(t *testing.T) {
 }
 
 func TestOrderedEndpointAcceptsEventsInOrderDespiteHiccups(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := newOrderFixture(t, 1, options...)
@@ -345,6 +347,7 @@ func TestOrderedEndpointAcceptsEventsInOrderDespiteHiccups(t *testing.T) {
 
 // The nodes must not take turns, which would cost a poll of the store for each event.
 func TestOrderedEndpointKeepsUpIfEventsAreSpreadOverNodes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := newOrderFixture(t, 3)
 		for i := range 150 {
@@ -361,6 +364,7 @@ func TestOrderedEndpointKeepsUpIfEventsAreSpreadOverNodes(t *testing.T) {
 }
 
 func TestResendsDoNotDelayOrderedEndpoint(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := newOrderFixture(t, 1, options...)

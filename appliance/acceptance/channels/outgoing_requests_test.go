@@ -10,6 +10,7 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/appliance/tracking"
@@ -93,6 +94,7 @@ func (f *outgoingFixture) callEveryRoute() (rejected []string) {
 // TestEveryRouteCountsItsRequestsAsUsage calls every route of the public API. Each request that the
 // endpoint receives as a result must be a message in the account's usage.
 func TestEveryRouteCountsItsRequestsAsUsage(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := newOutgoingFixture(t, options...)
 		if rejected := f.callEveryRoute(); len(rejected) > 0 {
@@ -114,6 +116,7 @@ func TestEveryRouteCountsItsRequestsAsUsage(t *testing.T) {
 // calls every route of the public API. The receiver must get no request. A route that is added
 // later is covered as soon as /openapi.yaml describes it.
 func TestNoRouteSendsWhileDeliveryIsStopped(t *testing.T) {
+	testenv.SkipIfShort(t)
 	moveToSmallPlan := func(f *outgoingFixture) { f.changeAccount(account.FieldChanges{Plan: new("small")}) }
 	for name, c := range map[string]struct {
 		plan account.Plan // the plan "small"
@@ -171,6 +174,7 @@ func TestNoRouteSendsWhileDeliveryIsStopped(t *testing.T) {
 }
 
 func TestTestEventGetsOneAttemptAndNoCallback(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := newOutgoingFixture(t, options...)
 		callbacksBefore := len(f.receiver.AcceptedBodies("/callback"))
@@ -196,6 +200,7 @@ func TestTestEventGetsOneAttemptAndNoCallback(t *testing.T) {
 
 // Attachment downloads and provider tests do not pass through the dispatcher's check of the breaker.
 func TestForcedBreakerStopsDownloadsAndProviderTests(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		var downloads atomic.Int32
 		files := sim.NewServer(t, http.HandlerFunc(func(http.ResponseWriter, *http.Request) { downloads.Add(1) }))

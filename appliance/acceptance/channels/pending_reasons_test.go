@@ -8,6 +8,7 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
@@ -16,6 +17,7 @@ import (
 // The admin API must explain in words why a message is waiting, and report when the wait began. The
 // test covers every hold reason.
 func TestWaitingMessagesExplainTheirHoldReason(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		releaseReceiver := make(chan struct{})

@@ -128,6 +128,7 @@ func startRandomBreakableProvider(t *testing.T, rng *rand.Rand) breakableProvide
 // The search breaks a working provider in a random way, under random traffic. It accepts any alert
 // about the provider as a whole, so it does not depend on how a response is classified.
 func TestNoLastingFailureOfAProviderStaysSilent(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	seed := testenv.Seed(t)
 	for round := range uint64(testenv.IterationCount(4, 100)) {
@@ -189,6 +190,7 @@ func TestNoLastingFailureOfAProviderStaysSilent(t *testing.T) {
 
 // A message is submitted every five seconds. The notification follows the alert after a minute.
 func TestAlertWhenMessagesDoNotArrive(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for _, c := range []struct {
 		name    string
 		fault   fakes.Fault
@@ -221,6 +223,7 @@ func TestAlertWhenMessagesDoNotArrive(t *testing.T) {
 // Another account's only message arrives. The operator is paged only once that account's messages
 // fail too. In the cluster, the node that sees the failures does not send for the other account.
 func TestOneAccountsTroublePagesNobody(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for _, c := range []struct {
 		nodes    uint16
 		duration time.Duration
@@ -286,6 +289,7 @@ func testOneAccountsTroublePagesNobody(t *testing.T, nodes uint16, duration time
 
 // The provider's queue is full, so the first response stops all other messages.
 func TestAlertWhenProviderThrottlesAllMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		v := newSMSVendors(t, "sms", "preset: twilio")
 		n := v.start()
@@ -307,6 +311,7 @@ func TestAlertWhenProviderThrottlesAllMessages(t *testing.T) {
 
 // Five numbers are mistyped. Then the provider throttles everything, and its fallback sends.
 func TestMistypedNumbersAndWorkingFallbackAreNotRejections(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		v := newSMSVendors(t, "sms", "preset: twilio, fallback: spare", "spare", "preset: twilio")
 		n := v.start(options...)

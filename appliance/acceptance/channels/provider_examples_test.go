@@ -19,6 +19,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
@@ -177,6 +178,7 @@ func (l *logBuffer) Write(p []byte) (int, error) {
 // providers.md, and those for SMS that it refers to. The test changes only the providers' hosts and
 // the paths of their token files.
 func TestProviderExamplesInManual(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		p, routes := &fakeProviders{requestCountByRecipient: map[string]int{}}, http.NewServeMux()
 		routes.HandleFunc("POST /2010-04-01/Accounts/"+twilioAccount+"/Messages.json", p.serveTwilio)

@@ -10,6 +10,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/raftstate/account"
 	"forebay/sink/email"
@@ -22,6 +23,7 @@ import (
 //     back.
 //   - An account can use only the providers that are assigned to it.
 func TestProvidersFallBackAndServeOnlyAssignedAccounts(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		firstRelay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true}, nil, nil)
 		secondRelay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)

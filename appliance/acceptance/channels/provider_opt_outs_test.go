@@ -12,6 +12,7 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
@@ -70,6 +71,7 @@ func startOptOutWhatsApp(t *testing.T, fault fakes.Fault) optOutProvider {
 // Forebay would not see these opt-outs lifted, so it must not copy them. Each message then reaches
 // the provider, whose rejections must not look like an outage.
 func TestProviderEnforcesItsOwnOptOuts(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for name, start := range map[string]func(*testing.T) optOutProvider{
 		"twilio": func(t *testing.T) optOutProvider {
 			return startOptOutHTTPProvider(t, "twilio", 400, `{"code": 21610, "status": 400}`)

@@ -13,6 +13,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
 )
@@ -51,6 +52,7 @@ func (n *nodeWithHTTPProvider) submitTo(recipient string) (id string) {
 // that recipient. The account can then list, export, remove and import the suppression, whether the
 // recipient is a phone number or a chat ID.
 func TestSuppressRuleSuppressesRecipient(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for _, c := range []struct {
 		settings, to, listed string
 		status               int
@@ -92,6 +94,7 @@ func TestSuppressRuleSuppressesRecipient(t *testing.T) {
 }
 
 func TestSuppressionWithNationalPrefixAppliesToNumber(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := startWithPreset(t, "preset: twilio", 201, `{}`)
 		n.Request(http.MethodPut, "/v1/suppressions/+49015112345678", "")
@@ -110,6 +113,7 @@ func TestSuppressionWithNationalPrefixAppliesToNumber(t *testing.T) {
 }
 
 func TestRecipientInWrongFormatIsRejectedAtSubmission(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := startWithPreset(t, "preset: twilio", 201, `{}`)
 		for _, to := range []string{"+4915112345678,+4915112345679", "4915112345678", "+49015112345678"} {
@@ -134,6 +138,7 @@ func TestRecipientInWrongFormatIsRejectedAtSubmission(t *testing.T) {
 }
 
 func TestProviderResponseReportingRevokedTokenRaisesAlert(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := startWithPreset(t, "preset: slack", 200, `{"ok": false, "error": "token_revoked"}`)
 		id := n.submitTo("C1H9RESGL")
@@ -147,6 +152,7 @@ func TestProviderResponseReportingRevokedTokenRaisesAlert(t *testing.T) {
 
 // A firewall in front of a provider may respond 403 to a single message.
 func TestUnmatched403DoesNotStopProvider(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := startWithPreset(t, "preset: twilio", 403, "Request blocked")
 		for _, to := range []string{"+4915112345678", "+4915112345679"} {
@@ -158,6 +164,7 @@ func TestUnmatched403DoesNotStopProvider(t *testing.T) {
 }
 
 func TestFailOnUnknownOutcomePolicyPreventsRetryAfter5xxOrRedirect(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for _, status := range []int{302, 500, 504} {
 		t.Run(fmt.Sprint(status), func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
@@ -174,6 +181,7 @@ func TestFailOnUnknownOutcomePolicyPreventsRetryAfter5xxOrRedirect(t *testing.T)
 // Recipients are validated in the same way for test and live API keys, with one exception: only a
 // test key may use the special phone numbers that select a simulated outcome.
 func TestOnlyTestKeyMayUseSimulatedRecipients(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := startWithPreset(t, "preset: telegram", 200, `{}`)
 		testKey, err := n.Admin.CreateKey(t.Context(), "acme", cluster.CreateKeyRequest{IsTest: true})

@@ -13,6 +13,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
 )
@@ -20,6 +21,7 @@ import (
 // The validity that the provider gets must end when the message expires: after a retry, and for a
 // scheduled message, whose TTL counts from send_at.
 func TestProviderGetsRemainingTTL(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		var mu sync.Mutex

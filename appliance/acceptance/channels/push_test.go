@@ -15,6 +15,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/erasure"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
@@ -55,6 +56,7 @@ func pushJSON(fields string) string {
 }
 
 func TestPushDataIsContent(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n, firebase := startPushNode(t, options...)
@@ -92,6 +94,7 @@ func TestPushDataIsContent(t *testing.T) {
 }
 
 func TestTextRetentionAppliesToPushData(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n, _ := startPushNode(t,
@@ -109,6 +112,7 @@ func TestTextRetentionAppliesToPushData(t *testing.T) {
 }
 
 func TestContentThatProviderWouldDropIsRejected(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n, _ := startPushNode(t)
 		for fields, pointer := range map[string]string{
@@ -130,6 +134,7 @@ func TestContentThatProviderWouldDropIsRejected(t *testing.T) {
 }
 
 func TestNewMessageFieldsWaitForFinalizedUpgrade(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n, _ := startPushNode(t, func(c *config.Config) {
 			must(t, "create the data directory", os.MkdirAll(c.DataDir, 0o700))
@@ -152,6 +157,7 @@ func TestNewMessageFieldsWaitForFinalizedUpgrade(t *testing.T) {
 }
 
 func TestUnregisteredDeviceIsSuppressedAsBounce(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		receiver := appliancetest.NewWebhookReceiver(t)
@@ -171,6 +177,7 @@ func TestUnregisteredDeviceIsSuppressedAsBounce(t *testing.T) {
 }
 
 func TestPushFallsBackOnlyIfItsDeviceIsGone(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n, _ := startPushNode(t)
 		for _, c := range [][3]string{
@@ -187,6 +194,7 @@ func TestPushFallsBackOnlyIfItsDeviceIsGone(t *testing.T) {
 }
 
 func TestTroubleWithSomeDevicesDoesNotDelayOthers(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n, _ := startPushNode(t)
 		for i := range 30 {
@@ -203,6 +211,7 @@ func TestTroubleWithSomeDevicesDoesNotDelayOthers(t *testing.T) {
 }
 
 func TestRejectedServiceAccountKeyStopsProviderUntilItIsReplaced(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		origin, logs := sim.NewServer(t, new(fakes.Firebase)).URL, new(logBuffer)
 		yaml, keyFile := pushProviders(t, origin, "deleted")

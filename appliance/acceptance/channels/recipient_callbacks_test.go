@@ -16,6 +16,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/httpapi"
 )
@@ -45,6 +46,7 @@ func summarizeRecipientCallbacks(
 }
 
 func TestEachBounceComplaintAndUnsubscribeCausesOneCallback(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		relay := fakes.NewSMTPServer(t,
 			fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)

@@ -22,6 +22,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/delivery"
 	"forebay/appliance/erasure"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
@@ -201,6 +202,7 @@ func (f *replyFixture) sendSMS(n *appliancetest.Node, provider, wantStatus strin
 }
 
 func TestReplyGoesToAccountOfQuotedMessageOrToReplyAccount(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := startReplyFixture(t, options...)
@@ -243,6 +245,7 @@ func TestReplyGoesToAccountOfQuotedMessageOrToReplyAccount(t *testing.T) {
 
 // An automatic reply can overtake the outcome of the attempt.
 func TestReplyWaitsForQuotedMessageToBeRecorded(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := startReplyFixture(t)
 		m := acceptance.WhatsAppSubmission(acceptance.Patient)
@@ -256,6 +259,7 @@ func TestReplyWaitsForQuotedMessageToBeRecorded(t *testing.T) {
 
 // Meta enforces the preference itself, and for marketing templates only.
 func TestMarketingPreferenceIsPassedOnAndChangesNoSuppression(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := startReplyFixture(t)
 		f.sendWhatsApp(f.Node, acceptance.Patient)
@@ -282,6 +286,7 @@ func TestMarketingPreferenceIsPassedOnAndChangesNoSuppression(t *testing.T) {
 }
 
 func TestBadReplyGets4xxAndChangesNothing(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := startReplyFixture(t)
 		path := f.replyPath("twilio")
@@ -312,6 +317,7 @@ func TestBadReplyGets4xxAndChangesNothing(t *testing.T) {
 }
 
 func TestRepliesAreLimitedByTheirAccountsStorageQuota(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := startReplyFixture(t, acceptance.WithSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 1000,
 			Burst: 2, MaxConcurrent: 1, MessagesPerDay: 2, BytesPerDay: 4 << 20}))
@@ -345,6 +351,7 @@ func TestRepliesAreLimitedByTheirAccountsStorageQuota(t *testing.T) {
 }
 
 func TestRepliesAreExportedAndErasedWithTheirSender(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStoreFixture(t,
 		func(t *testing.T, w acceptance.StoreFixture, options ...appliancetest.Option) {
@@ -393,6 +400,7 @@ func TestRepliesAreExportedAndErasedWithTheirSender(t *testing.T) {
 }
 
 func TestTextRetentionAppliesToReplies(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := startReplyFixture(t, acceptance.WithSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 1, Burst: 1,
 			MaxConcurrent: 1, MessageTextRetention: account.Duration(time.Minute)}))
@@ -418,6 +426,7 @@ func TestTextRetentionAppliesToReplies(t *testing.T) {
 // The node that has acknowledged a reply is lost before the database has it, and the provider
 // repeats the reply to another node.
 func TestAcknowledgedReplySurvivesItsNodeAndArrivesOnce(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f, pg := newReplyFixture(t), pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, f.configure, appliancetest.WithPostgres(pg.URL()))
@@ -449,6 +458,7 @@ func TestAcknowledgedReplySurvivesItsNodeAndArrivesOnce(t *testing.T) {
 }
 
 func TestReplyURLIsOnlyForAdminsAndEndsWithTheProvidersToken(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := startReplyFixture(t)
 		path := f.replyPath("twilio")
@@ -498,6 +508,7 @@ func TestReplyURLIsOnlyForAdminsAndEndsWithTheProvidersToken(t *testing.T) {
 }
 
 func TestStopBlocksSMSOfThoseWhoHaveSentUntilStart(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := startReplyFixture(t, options...)
@@ -525,6 +536,7 @@ func TestStopBlocksSMSOfThoseWhoHaveSentUntilStart(t *testing.T) {
 }
 
 func TestStopCountsBeforeTheFirstSMSHasAnOutcome(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	for _, channel := range []string{"sms", "http"} {
 		t.Run(channel, func(t *testing.T) {
@@ -545,6 +557,7 @@ func TestStopCountsBeforeTheFirstSMSHasAnOutcome(t *testing.T) {
 }
 
 func TestReportCountsAlthoughAStopSuppressedTheSMSInFlight(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := startReplyFixture(t, options...)
@@ -561,6 +574,7 @@ func TestReportCountsAlthoughAStopSuppressedTheSMSInFlight(t *testing.T) {
 }
 
 func TestKeywordAppliesAfterDatabaseOutageWithoutARepeat(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		f := startReplyFixture(t, appliancetest.WithPostgres(pg.URL()))
@@ -589,6 +603,7 @@ func TestKeywordAppliesAfterDatabaseOutageWithoutARepeat(t *testing.T) {
 
 // No account gets Vonage's replies, so no callback shows that one is a repeat.
 func TestRepeatedStartDoesNotLiftALaterStop(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := startReplyFixture(t, options...)
@@ -608,6 +623,7 @@ func TestRepeatedStartDoesNotLiftALaterStop(t *testing.T) {
 }
 
 func TestStartFromAnOutageDoesNotLiftALaterStop(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f, pg := newReplyFixture(t), pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, f.configure, appliancetest.WithPostgres(pg.URL()))
@@ -637,6 +653,7 @@ func TestStartFromAnOutageDoesNotLiftALaterStop(t *testing.T) {
 }
 
 func TestReplyFindsQuotedMessageOfAnotherNode(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := newReplyFixture(t)
 		c := appliancetest.StartCluster(t, 3, f.configure)
@@ -650,6 +667,7 @@ func TestReplyFindsQuotedMessageOfAnotherNode(t *testing.T) {
 }
 
 func TestReplyNeedsACallbackURL(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := startReplyFixture(t)
 		setURL := func(url string) {
@@ -672,6 +690,7 @@ func TestReplyNeedsACallbackURL(t *testing.T) {
 // Vonage saves a number's webhook only if a GET request gets 200. See moHttpUrl in
 // https://developer.vonage.com/en/api/numbers.
 func TestReplyURLPassesVonagesCheck(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := newReplyFixture(t)
 		f.useNode(appliancetest.Start(t, f.configure))
@@ -687,6 +706,7 @@ func TestReplyURLPassesVonagesCheck(t *testing.T) {
 // The replies have the form of
 // https://infobip.com/docs/api/channels/sms/inbound-sms/receive-inbound-sms-messages.
 func TestEveryElementOfAnArrayIsAppliedOrTheRequestFails(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := newReplyFixture(t)
 		s := &f.providerConfig["twilio"].HTTP
@@ -729,6 +749,7 @@ func TestEveryElementOfAnArrayIsAppliedOrTheRequestFails(t *testing.T) {
 }
 
 func TestTwilioGetsTwiMLWithoutItsPreset(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := startReplyFixture(t)
 		_, response := f.RequestWithoutDefaultHeaders(http.MethodGet, f.replyPath("vonage"), "",

@@ -13,6 +13,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 )
@@ -34,6 +35,7 @@ func isSuppressed(n *appliancetest.Node, address string) bool {
 // Content-Type. The Mailgun events in this test are modeled on the section "Tracking Failures" in
 // Mailgun's user manual.
 func TestMailgunFailuresSuppressOnlyMissingMailboxes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, acceptance.WithSMTPRelay(relay), withBounceSecrets(t))
@@ -62,6 +64,7 @@ func TestMailgunFailuresSuppressOnlyMissingMailboxes(t *testing.T) {
 // A complaint that names no recipient causes a suppression only if the email had exactly one
 // recipient.
 func TestComplaintNamingNoRecipientSuppressesOnlyIfEmailHadOneRecipient(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, acceptance.WithSMTPRelay(relay), withBounceSecrets(t))
@@ -84,6 +87,7 @@ func TestComplaintNamingNoRecipientSuppressesOnlyIfEmailHadOneRecipient(t *testi
 
 // Mallory has a copy of each email, and so knows all that a report about another recipient quotes.
 func TestForgeableReportSuppressesNoOtherRecipient(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		relay := fakes.NewSMTPServer(t,
 			fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
@@ -134,6 +138,7 @@ func TestForgeableReportSuppressesNoOtherRecipient(t *testing.T) {
 // Every /hooks route counts the reports that it rejects or cannot read. Five such reports in a row
 // raise an alert. The next valid report resolves the alert.
 func TestConsecutiveInvalidDeliveryReportsRaiseAlert(t *testing.T) {
+	testenv.SkipIfShort(t)
 	type request struct {
 		path, body string
 		header     []string
@@ -206,6 +211,7 @@ func TestConsecutiveInvalidDeliveryReportsRaiseAlert(t *testing.T) {
 // Anyone can send email to the bounce address. An unrelated email must neither raise nor resolve
 // the alert about failing delivery reports.
 func TestUnrelatedEmailDoesNotAffectReportFailureAlert(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, acceptance.WithSMTPRelay(relay), withBounceSecrets(t))
@@ -240,6 +246,7 @@ func TestUnrelatedEmailDoesNotAffectReportFailureAlert(t *testing.T) {
 }
 
 func TestOversizedDeliveryReportIsCounted(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		// Send only the request headers. The node closes the connection without reading an
@@ -259,6 +266,7 @@ func TestOversizedDeliveryReportIsCounted(t *testing.T) {
 }
 
 func TestHooksOfUnusedChannelsRaiseNoAlert(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		for range 10 {

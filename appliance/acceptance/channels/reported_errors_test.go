@@ -10,6 +10,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/httpapi/admin"
 	"forebay/wal/message"
@@ -41,6 +42,7 @@ func getExplainedMessage(t *testing.T, n *appliancetest.Node, id string) (m expl
 // Node 1 sends two messages for each error code. One gets the error in the response. The other's
 // error is reported to node 2, twice, and usually before the attempt is in the store.
 func TestErrorIsHandledAlikeInResponseAndReport(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStoreFixture(t,
 		func(t *testing.T, w acceptance.StoreFixture, _ ...appliancetest.Option) {
@@ -98,6 +100,7 @@ func TestErrorIsHandledAlikeInResponseAndReport(t *testing.T) {
 }
 
 func TestLoginCodeIsRetriedAfterReportedError(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		rules := fakes.NewFaultRules(t, 1)
 		meta := acceptance.NewUnlimitedWhatsAppServer(t, 1, rules)
@@ -128,6 +131,7 @@ func TestLoginCodeIsRetriedAfterReportedError(t *testing.T) {
 
 // The first provider recovers before the report arrives. It must not be charged with the error.
 func TestErrorThatFallbackReportsIsHandledByFallback(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		first := acceptance.NewUnlimitedWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1))
 		spare := acceptance.NewUnlimitedWhatsAppServer(t, 1,
@@ -155,6 +159,7 @@ func TestErrorThatFallbackReportsIsHandledByFallback(t *testing.T) {
 
 // Meta accepts every message of one account, and reports a restriction for each.
 func TestReportedErrorsOfOneAccountStayItsOwn(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const campaignSize = 100
 		rules := fakes.NewFaultRules(t, 1)
@@ -196,6 +201,7 @@ func TestReportedErrorsOfOneAccountStayItsOwn(t *testing.T) {
 }
 
 func TestReportedFatalErrorStopsChannelWithoutUsingAnAttempt(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		meta := acceptance.NewUnlimitedWhatsAppServer(t, 1,
 			fakes.NewFaultRules(t, 1).ForFirstRequests(1, fakes.WhatsAppAsyncFailure(131045)))
@@ -217,6 +223,7 @@ func TestReportedFatalErrorStopsChannelWithoutUsingAnAttempt(t *testing.T) {
 }
 
 func TestReportedErrorOfUnknownCauseIsPermanentWhileOthersArrive(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		rules := fakes.NewFaultRules(t, 1).ForFirstRequestsTo(acceptance.PhoneNumber(0), 99,
 			fakes.WhatsAppAsyncFailure(135000))

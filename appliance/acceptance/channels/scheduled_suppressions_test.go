@@ -7,6 +7,7 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 )
 
 func (f recipientsFixture) schedule(names string, delay time.Duration) (id string) {
@@ -25,6 +26,7 @@ func (f recipientsFixture) release(name string) {
 
 // A person who opts out, and opts in again before a reminder is due, gets the reminder.
 func TestScheduledMessageIsCheckedWhenDue(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := newRecipientsFixture(t, options...)
 		ann, bob := f.schedule("ann", 20*time.Second), f.schedule("bob", 20*time.Second)

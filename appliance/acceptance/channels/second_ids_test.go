@@ -9,6 +9,7 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 )
@@ -68,6 +69,7 @@ func (f *retryFixture) expect(method, path string, wantStatus int, wantTexts ...
 }
 
 func TestSecondIDStandsForItsMessage(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f, network := newRetryFixture(t), sim.NetworkOf(t)
 		f.Nodes[1].AddEndpoint(f.receiver.URL + "/")
@@ -128,6 +130,7 @@ func TestSecondIDStandsForItsMessage(t *testing.T) {
 
 // The database is up, but node 2 drains nothing, because its inserts wait for a lock.
 func TestRetryAndCancelBehindBacklog(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f, network := newRetryFixture(t), sim.NetworkOf(t)
 		conn, err := pgtest.Connect(t.Context(), t, f.pg.URL())
@@ -173,6 +176,7 @@ func TestRetryAndCancelBehindBacklog(t *testing.T) {
 }
 
 func TestPeersAnswerForKeysWhileDatabaseIsDown(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f, network := newRetryFixture(t), sim.NetworkOf(t)
 		first := map[string]string{"stored": f.submit(1, "stored", "wait=30").ID}

@@ -9,10 +9,12 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 )
 
 func TestRotationRepeatedOnLaggingNodeChangesNothing(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		keyFile := acceptance.NewKeyFile(t)
 		c := appliancetest.StartCluster(t, 3,

@@ -6,12 +6,14 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/httpapi"
 )
 
 var callSecretAPI = appliancetest.MustCallEndpointsAPI[httpapi.EndpointSecretView]
 
 func TestSecretTextIsShownOnlyWithSignatureHeaders(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n, f := appliancetest.StartWithoutFileWatch(t, "")
 		const prefix = `{"url":"https://example.com/","secret_text":`

@@ -11,6 +11,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
@@ -54,6 +55,7 @@ providers:
 
 // The first subtest shows that the table holds for live messages.
 func TestSimulatedDeliveryHasTheOutcomesOfRealDelivery(t *testing.T) {
+	testenv.SkipIfShort(t)
 	const email = `"channel":"email","subject":"s","body":"b",`
 	outcomes := map[string]string{
 		email + `"to":"ann@example.org"`:                           "sent",
@@ -93,6 +95,7 @@ func TestSimulatedDeliveryHasTheOutcomesOfRealDelivery(t *testing.T) {
 }
 
 func TestCapturedMessagesCanGoToTestNumbers(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, acceptance.WithCapture)
 		for fields, want := range map[string]string{
@@ -112,6 +115,7 @@ func TestCapturedMessagesCanGoToTestNumbers(t *testing.T) {
 }
 
 func TestTestMessageIsDeliveredOnlyIfItsProviderReports(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for publicURL, want := range map[string]string{"": "sent", "https://forebay.test": "delivered"} {
 		t.Run(want, func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {

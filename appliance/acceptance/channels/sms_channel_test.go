@@ -10,11 +10,13 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
 )
 
 func TestSMSKeepsTheChannelThatItWasSubmittedWith(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		v := newSMSVendors(t, "sms", "preset: twilio", "newer", "channel: sms, preset: twilio")
@@ -43,6 +45,7 @@ func TestSMSKeepsTheChannelThatItWasSubmittedWith(t *testing.T) {
 }
 
 func TestSMSUnderEitherNameNeedsSMSInThePlan(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := newSMSVendors(t, "sms", "preset: twilio", "chat", "preset: slack").start()
 		acme, err := n.Admin.Account(t.Context(), "acme")
@@ -71,6 +74,7 @@ func TestSMSUnderEitherNameNeedsSMSInThePlan(t *testing.T) {
 
 // The providers "email" and "whatsapp" serve every account, but one named "sms" never has.
 func TestSMSUsesOnlyAnAssignedProviderForPhoneNumbers(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for isCaptured, want := range map[bool]int{false: 403, true: 202} {
 		t.Run(fmt.Sprint("capture=", isCaptured), func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {

@@ -17,6 +17,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/erasure"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
@@ -166,6 +167,7 @@ func httpReportCount(n *appliancetest.Node, outcome string) float64 {
 
 // Node 1 sends, and the reports go to all three nodes, some before the response to the send.
 func TestSMSGetsReportedStatusInAnyOrderOnAnyNode(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		v := newSMSVendors(t, "my_sms", "preset: twilio", "vonage", "preset: vonage")
@@ -220,6 +222,7 @@ func TestSMSGetsReportedStatusInAnyOrderOnAnyNode(t *testing.T) {
 }
 
 func TestSMSReportSettlesLostResponse(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		v := newSMSVendors(t, "sms", "preset: twilio", "once", "preset: twilio, unknown_outcome: fail")
@@ -266,6 +269,7 @@ func TestSMSReportSettlesLostResponse(t *testing.T) {
 
 // Vonage accepts the first part of a long SMS and reports on it, but throttles the second.
 func TestReportAboutPartlySentSMSSettlesNothing(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		v := newSMSVendors(t, "sms", "preset: vonage", "once", "preset: vonage, unknown_outcome: fail")
@@ -298,6 +302,7 @@ func TestReportAboutPartlySentSMSSettlesNothing(t *testing.T) {
 }
 
 func TestSMSReportsSurviveCrash(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		v := newSMSVendors(t, "sms", "preset: twilio")
@@ -322,6 +327,7 @@ func TestSMSReportsSurviveCrash(t *testing.T) {
 }
 
 func TestSMSReportGets503WhileStoreIsUnavailable(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		v := newSMSVendors(t, "sms", "preset: twilio")
@@ -345,6 +351,7 @@ func TestSMSReportGets503WhileStoreIsUnavailable(t *testing.T) {
 }
 
 func TestSMSFailureReportIsFinalAndSuppressesOnlyByRule(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		v := newSMSVendors(t, "sms",
@@ -385,6 +392,7 @@ func TestSMSFailureReportIsFinalAndSuppressesOnlyByRule(t *testing.T) {
 }
 
 func TestBadSMSReportsAreCountedAndChangeNothing(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		v := newSMSVendors(t, "sms", "preset: twilio", "other", "preset: twilio")
 		n := v.start()
@@ -446,6 +454,7 @@ func TestBadSMSReportsAreCountedAndChangeNothing(t *testing.T) {
 }
 
 func TestAccountDoesNotSeeReportTokenThatProviderEchoes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		v := newSMSVendors(t, "sms", "preset: twilio")
 		n := v.start()
@@ -462,6 +471,7 @@ func TestAccountDoesNotSeeReportTokenThatProviderEchoes(t *testing.T) {
 }
 
 func TestSentIsFinalIfNoReportIsRequested(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for name, c := range map[string]struct{ settings, publicURL string }{
 		"no public URL":   {"preset: twilio", ""},
 		"turned off":      {"preset: twilio, reports: {enabled: false}", acceptance.SMSPublicURL},
@@ -486,6 +496,7 @@ func TestSentIsFinalIfNoReportIsRequested(t *testing.T) {
 }
 
 func TestWhatsAppWithoutAppSecretExpectsNoReport(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		rules := fakes.NewFaultRules(t, 1).ForFirstRequests(1, fakes.FaultDropAfterAccept)
 		meta := acceptance.NewUnlimitedWhatsAppServer(t, 1, rules)
@@ -502,6 +513,7 @@ func TestWhatsAppWithoutAppSecretExpectsNoReport(t *testing.T) {
 
 // The first provider responds with 503, although it has sent the SMS.
 func TestFallbackProviderDecidesWhetherReportIsExpected(t *testing.T) {
+	testenv.SkipIfShort(t)
 	const off = ", reports: {enabled: false}"
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		v := newSMSVendors(t, "loud", "preset: vonage", "quiet", "preset: vonage"+off,
@@ -541,6 +553,7 @@ func TestFallbackProviderDecidesWhetherReportIsExpected(t *testing.T) {
 
 // The first provider responds with 503 and reports later, while the fallback throttles the SMS.
 func TestOnlyDeliveryCountsFromProviderThatSMSHasLeft(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		v := newSMSVendors(t, "sms", "preset: twilio, fallback: spare", "spare", "preset: vonage")
@@ -572,6 +585,7 @@ func TestOnlyDeliveryCountsFromProviderThatSMSHasLeft(t *testing.T) {
 
 // The operator has moved the messages to the fallback, where they do not arrive.
 func TestUndeliveredSMSRaiseAlertForTheirOwnProvider(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		v := newSMSVendors(t, "sms", "preset: vonage, fallback: spare", "spare", "preset: twilio",
@@ -605,6 +619,7 @@ func TestUndeliveredSMSRaiseAlertForTheirOwnProvider(t *testing.T) {
 }
 
 func TestProviderTestWaitsForTheReportThatItRequests(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		v := newSMSVendors(t, "sms", "preset: twilio", "silent", "preset: twilio, reports: {enabled: false}")
 		n := v.start()

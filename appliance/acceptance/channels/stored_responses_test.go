@@ -12,6 +12,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi"
 	"forebay/raftstate/account"
@@ -21,6 +22,7 @@ import (
 // receiver fails many times with a long response. The responses that the store keeps must fit in
 // the quota, and every message must keep its last response.
 func TestStoredResponsesCountTowardStorageQuota(t *testing.T) {
+	testenv.SkipIfShort(t)
 	const bytesPerDay, maxAttempts = 64 << 10, 6
 	for name, fields := range map[string]string{
 		"events":    `"type":"a.b"`,

@@ -7,6 +7,7 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 )
 
 // otherProvidersLists are files that each suppress ann@example.org.
@@ -39,6 +40,7 @@ const listWithFourTypos = "id,email\n1,bob@example\n2,\n3\n4,ann@example.org\n5,
 const mailgunListTime = `"Mon, 02 Nov 2026 10:00:00 UTC"`
 
 func TestSuppressionImportReadsOtherProvidersLists(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const ann = "ann@example.org"
 		n := appliancetest.Start(t)

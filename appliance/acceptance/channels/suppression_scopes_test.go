@@ -17,6 +17,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/erasure"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
@@ -69,6 +70,7 @@ func checkSuppressions(t *testing.T, n *appliancetest.Node, want ...string) {
 }
 
 func TestLeavingNewsletterBlocksOnlyEmailWithUnsubscribeLink(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := newRecipientsFixture(t, append(options, withUnsubscribeLinks)...)
 		f.leaveNewsletter("ann")
@@ -93,6 +95,7 @@ func TestLeavingNewsletterBlocksOnlyEmailWithUnsubscribeLink(t *testing.T) {
 }
 
 func TestRemovalWithScopeKeepsOtherEntries(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const ann = "ann@example.org"
 		n := appliancetest.Start(t)
@@ -126,6 +129,7 @@ func TestRemovalWithScopeKeepsOtherEntries(t *testing.T) {
 }
 
 func TestSuppressionScopesAreValidatedAndSurviveExport(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const phone = "+4915112345678"
 		n := startWithPreset(t, "preset: twilio", 201, `{"sid": "SM1"}`)
@@ -156,6 +160,7 @@ func TestSuppressionScopesAreValidatedAndSurviveExport(t *testing.T) {
 
 // An export may name providers, and their recipient IDs, that the account no longer has.
 func TestImportKeepsEntriesOfFormerProviders(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := startWithPreset(t, "preset: twilio", 201, `{"sid": "SM1"}`)
 		changeSuppressions(t, n.Node, 204, "PUT", "", `address,reason,created_at,scope,provider
@@ -172,6 +177,7 @@ c4711,unsubscribe,2026-11-23T13:20:00Z,all,
 }
 
 func TestStartLiftsImportedStopWhoseTimeIsInTheFuture(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := startReplyFixture(t)
 		later := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
@@ -183,6 +189,7 @@ func TestStartLiftsImportedStopWhoseTimeIsInTheFuture(t *testing.T) {
 }
 
 func TestStartLiftsStopAfterRestore(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := startReplyFixture(t, appliancetest.WithEmbeddedStore)
 		sms := map[string]any{"channel": "http", "provider": "twilio", "to": acceptance.Patient, "body": "x"}
@@ -207,6 +214,7 @@ func TestStartLiftsStopAfterRestore(t *testing.T) {
 }
 
 func TestErasureReachesSuppressionListOfDeletedAccount(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		url := pgtest.StartPostgres(t).URL()
 		n := appliancetest.Start(t, appliancetest.WithPostgres(url))

@@ -10,6 +10,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 )
 
@@ -17,6 +18,7 @@ import (
 // email. Pending messages to a suppressed address are suppressed too. Once the address is removed
 // from the list, it gets email again.
 func TestSuppressionListBlocksEmail(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true},
 			fakes.NewFaultRules(t, 1).ForFirstRequests(1, "rcpt 550 5.1.1"), nil)
@@ -100,6 +102,7 @@ MAIL
 // address. An unauthenticated bounce report has no effect. A recipient who has unsubscribed gets
 // only email without an unsubscribe link.
 func TestBouncesAndUnsubscribesSuppressRecipient(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		relay := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		n := appliancetest.Start(t, acceptance.WithSMTPRelay(relay), withBounceSecrets(t), func(c *config.Config) {

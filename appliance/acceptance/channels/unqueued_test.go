@@ -11,6 +11,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv"
 )
 
 // deleteStoreKeys deletes the keys that start with one of the given bytes from a stopped node's
@@ -36,6 +37,7 @@ func deleteStoreKeys(t *testing.T, dataDir, kinds string) {
 // The queue loses a scheduled message, a ready one, and the delivery of an event, which has no
 // sequence number.
 func TestUnqueuedMessagesAreReportedAndRecovered(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		r := appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, appliancetest.WithWebhooks)
@@ -88,6 +90,7 @@ func TestUnqueuedMessagesAreReportedAndRecovered(t *testing.T) {
 }
 
 func TestSentMessageWithLostStateIsListedBeforeItRepeats(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		r := appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, appliancetest.WithWebhooks)

@@ -9,9 +9,11 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 )
 
 func TestUnsubscribeWithoutPublicURLIsRefusedAndKeepsItsIdempotencyKey(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n, file := appliancetest.StartWithoutFileWatch(t, "")
 		reloadWith := func(settings string) {
@@ -65,6 +67,7 @@ func (f recipientsFixture) lastEmail() (link, source string) {
 }
 
 func TestPlaceholderBecomesTheUnsubscribeLink(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := newRecipientsFixture(t,
 			func(c *config.Config) { c.HTTP.PublicURL = "https://example.org/r&d" })
@@ -86,6 +89,7 @@ func TestPlaceholderBecomesTheUnsubscribeLink(t *testing.T) {
 }
 
 func TestUnsubscribePageNamesTheSender(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := newRecipientsFixture(t, withUnsubscribeLinks, func(c *config.Config) {
 			c.Channels.Email.From = "Northwind <news@example.org>"

@@ -12,11 +12,13 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/wal/message"
 )
 
 func TestFailingWebhooksAreReportedUntilTheyArrive(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		var isDown atomic.Bool
 		receiver := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

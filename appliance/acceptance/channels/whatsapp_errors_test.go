@@ -13,6 +13,7 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/wal/message"
 )
@@ -64,6 +65,7 @@ var (
 //   - A fatal error stops the channel until an operator fixes the cause.
 //   - Other messages are still sent unless the channel is stopped, and no message is lost.
 func TestEveryWhatsAppErrorCodeIsHandled(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	checkAllErrorCodesCovered(t)
 	t.Run("per-message", func(t *testing.T) { acceptance.RunOnVirtualTime(t, testPerMessageWhatsAppErrors) })

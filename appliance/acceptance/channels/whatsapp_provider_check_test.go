@@ -9,6 +9,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 )
 
@@ -33,6 +34,7 @@ func postStatusOfLastMessage(t *testing.T, meta *fakes.WhatsAppServer, n *applia
 
 // Meta responds with 200 to every test here. The operator talks to node 1, and Meta to node 2.
 func TestProviderTestSucceedsOnlyIfWhatsAppReportsDelivery(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		meta := acceptance.NewUnlimitedWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1))
 		c := appliancetest.StartCluster(t, 2, acceptance.WithWhatsApp(t, meta))
@@ -66,6 +68,7 @@ func TestProviderTestSucceedsOnlyIfWhatsAppReportsDelivery(t *testing.T) {
 }
 
 func TestProviderTestSeesReportThatPrecedesResponse(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		rules := fakes.NewFaultRules(t, 1).ForRecipient(acceptance.PhoneNumber(0),
 			fakes.FaultStatusUpdatesBeforeResponse)
@@ -81,6 +84,7 @@ func TestProviderTestSeesReportThatPrecedesResponse(t *testing.T) {
 }
 
 func TestProviderTestSaysIfWhatsAppReportsCannotBeVerified(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		meta := acceptance.NewUnlimitedWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1))
 		n := appliancetest.Start(t, acceptance.WithWhatsApp(t, meta),
@@ -93,6 +97,7 @@ func TestProviderTestSaysIfWhatsAppReportsCannotBeVerified(t *testing.T) {
 }
 
 func TestProviderTestWaitsForReportThatAnotherProviderVerifies(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		meta := acceptance.NewUnlimitedWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1))
 		n := appliancetest.Start(t, acceptance.WithWhatsApp(t, meta), func(c *config.Config) {

@@ -16,6 +16,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
@@ -52,6 +53,7 @@ func (g *fakeGraphAPI) lastMessage() (wamid, callbackData string) {
 // even if the report arrives before the message is sent. Reports about the tenant's own messages do
 // take effect.
 func TestStatusReportsAffectOnlyTheirOwnProvider(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		graphAPI := new(fakeGraphAPI)

@@ -21,6 +21,7 @@ import (
 // must still end in the correct status, and every status change on the way must be a valid one.
 // Reports without a valid signature must change nothing.
 func TestReportsInAnyOrderYieldCorrectStatus(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) { testReportsInAnyOrderYieldCorrectStatus(t) })
 }
 
@@ -185,6 +186,7 @@ func startWhatsAppReportCluster(
 // arrive too late must be sent again. In the end, all nodes must show each message's reported
 // status.
 func TestDeliveryReportReceivedByAnyNodePreventsDuplicateSend(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStoreFixture(t,
 		func(t *testing.T, w acceptance.StoreFixture, _ ...appliancetest.Option) {
@@ -238,6 +240,7 @@ func TestDeliveryReportReceivedByAnyNodePreventsDuplicateSend(t *testing.T) {
 // report for the message then reaches node 2. After node 1 restarts, it must not send the message
 // again.
 func TestDeliveryReportPreventsDuplicateSendWhileSendingNodeIsDown(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		// Use only a few messages, because Forebay soon throttles its requests to a provider that
 		// never responds.
@@ -288,6 +291,7 @@ func TestDeliveryReportPreventsDuplicateSendWhileSendingNodeIsDown(t *testing.T)
 // messages to exceed the limit by itself. The nodes must share the limit, so that the provider
 // never has to throttle a request.
 func TestNodesShareProviderRateLimit(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const perSecond, messagesPerNode = 40, 80
 		whatsAppServer := acceptance.NewUnlimitedWhatsAppServer(t, 1, nil)

@@ -10,6 +10,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/erasure"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 )
 
@@ -35,6 +36,7 @@ func textToWhatsApp(to string) string {
 
 // Meta must get a user ID as it was written, although suppression lists store it in lowercase.
 func TestWhatsAppUserIDIsSentListedSuppressedAndErased(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		rules := fakes.NewFaultRules(t, 1).ForRecipient(whatsAppUserID, fakes.WhatsAppAsyncFailure(131026))
@@ -80,6 +82,7 @@ func TestWhatsAppUserIDIsSentListedSuppressedAndErased(t *testing.T) {
 }
 
 func TestWhatsAppUserIDMustBeWellFormedAndInAllowedCountry(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t,
 			acceptance.WithWhatsApp(t, acceptance.NewUnlimitedWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1))),

@@ -12,6 +12,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 )
@@ -19,6 +20,7 @@ import (
 // Small batches and slow commits make the node store about 400 messages a second, so that thousands
 // of messages act like hundreds of thousands.
 func TestCampaignInWALDoesNotDelayBystander(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const campaignSize, maxWait = 3000, time.Second
 		pg, receiver := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)

@@ -9,11 +9,13 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 )
 
 // TestNodeDrainsWithoutQuorum starts a node that never sees a leader. The node must report which
 // other nodes it is waiting for. It must still shut down when an operator requests a drain.
 func TestNodeDrainsWithoutQuorum(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.NewCluster(t, 3).StartWithoutWaiting(1)
 		const wantReason = "the cluster is bootstrapped once all nodes in cluster.peers are reachable: node 2 is " +

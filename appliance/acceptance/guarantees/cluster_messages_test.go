@@ -14,6 +14,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
+	"forebay/appliance/testenv"
 	"forebay/httpapi"
 	"forebay/wal/message"
 )
@@ -22,6 +23,7 @@ import (
 // on every node. The keys must still work after the leader has restarted, and after all nodes have
 // restarted.
 func TestAPIKeysWorkOnAllNodes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		for _, n := range c.Nodes {
@@ -113,6 +115,7 @@ func wantNodeAcceptsMessage(t *testing.T, n *appliancetest.Node) {
 // It covers three cases: the messages are in the accepting node's WAL, the messages are in the
 // store, and that node is down.
 func TestClusterMessageLookupWorksOnAnyNode(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		forceDatabaseBreaker := func(mode string) {
@@ -182,6 +185,7 @@ func TestClusterMessageLookupWorksOnAnyNode(t *testing.T) {
 // TestClusterStatusReportsRolesReachabilityAndLag checks the members' roles, reachability and lag
 // as each node reports them, before and after a follower is stopped and removed.
 func TestClusterStatusReportsRolesReachabilityAndLag(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		leader := c.WaitForLeader()
@@ -245,6 +249,7 @@ func TestClusterStatusReportsRolesReachabilityAndLag(t *testing.T) {
 // TestClusterCancelWorksOnAnyNode checks that a cancellation is decided by the node that owns the
 // message, whichever node receives the request. All nodes must report the same result afterward.
 func TestClusterCancelWorksOnAnyNode(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		sendAt := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
@@ -284,6 +289,7 @@ func TestClusterCancelWorksOnAnyNode(t *testing.T) {
 
 // Every node lists and counts the messages of all nodes, even of one that is down.
 func TestClusterListAndUsageCoverAllNodes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		var want []string
@@ -319,6 +325,7 @@ func TestClusterListAndUsageCoverAllNodes(t *testing.T) {
 // After "Forebay-Replicas: 1", clients such as the outbox poller repeat their request until it gets
 // 201. A load balancer may send the repeated request to any node.
 func TestRetryWaitsUntilStoredOnAnyNode(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		const body = `{"channel":"archive","body":"b"}`

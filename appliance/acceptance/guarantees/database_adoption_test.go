@@ -9,6 +9,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/httpapi/problem"
 )
@@ -18,6 +19,7 @@ import (
 // no node is connected to it. After the right database is gone, the commands must report exactly
 // which messages are lost and which may be sent twice.
 func TestStaleDatabaseIsAdoptedOnlyKnowingly(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, receiver := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
@@ -104,6 +106,7 @@ func TestStaleDatabaseIsAdoptedOnlyKnowingly(t *testing.T) {
 // the cluster's database. The cluster must not switch to a recent copy while its database is
 // running, and must never switch to an empty database without an operator's confirmation.
 func TestClusterDoesNotLeaveItsDatabaseByItself(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, other := pgtest.StartPostgres(t), pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()))
@@ -141,6 +144,7 @@ func TestClusterDoesNotLeaveItsDatabaseByItself(t *testing.T) {
 // A rebuilt cluster has a new ID, but its database still has its messages. The database of an
 // unrelated cluster has other messages with the same node and sequence numbers.
 func TestAdoptionAfterRebuildCountsStoredMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		unrelatedURL, ownURL := pg.NewDatabase(), pg.NewDatabase()

@@ -28,6 +28,7 @@ import (
 // TestAlertReportsFullDatabaseDisk checks that the alert names the database's full disk as the
 // cause of the outage, even after the full disk has crashed the database server.
 func TestAlertReportsFullDatabaseDisk(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
@@ -59,6 +60,7 @@ func TestAlertReportsFullDatabaseDisk(t *testing.T) {
 // Every message is still accepted, and is stored exactly once and unchanged after the database has
 // recovered.
 func TestDatabaseFaultsLoseNoMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withBufferCapacity(200))
@@ -158,6 +160,7 @@ func submitWhileDatabaseIsDown(
 // row must be quarantined (stored as failed, without its content). The other rows must be
 // unaffected, and the client must see why its message failed.
 func TestRejectedRowIsQuarantined(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
@@ -294,6 +297,7 @@ func drawSubmissions(rt *rapid.T, prefix string, minCount, maxCount, maxSize int
 // not count as missing after a switch to PostgreSQL. With either store, verifying an unknown node
 // is an error.
 func TestVerifyFindsNothingMissingAfterSwitchToDatabase(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore)
 		wantUnknownNodeError := func() {

@@ -11,6 +11,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 )
@@ -25,6 +26,7 @@ import (
 //     normally.
 //   - If no node can reach the database, all nodes report that they are ready.
 func TestNodeCutOffFromDatabaseIsUnreadyButStillServes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, webhooks := pgtest.StartPostgres(t), acceptance.NewFlakyServer(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()),

@@ -11,6 +11,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/outbox"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/raftstate/failover"
 )
@@ -26,6 +27,7 @@ func setDatabasePassword(t *testing.T, pg *pgtest.Postgres, role, password strin
 
 // The node starts with a wrong password, which is then corrected, and later rotated.
 func TestRotatedDatabasePasswordNeedsNoRestart(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, urlFile := pgtest.StartPostgres(t), filepath.Join(t.TempDir(), "database_url")
 		writeURL := func(password string) {
@@ -58,6 +60,7 @@ func TestRotatedDatabasePasswordNeedsNoRestart(t *testing.T) {
 }
 
 func TestOutboxUsesRotatedDatabasePassword(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		a := acceptance.NewOutboxApp(t, outbox.SchemaSQL)
 		a.PG.ExecSQL("CREATE ROLE poller LOGIN IN ROLE forebay")

@@ -9,6 +9,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/httpapi/problem"
 )
@@ -18,6 +19,7 @@ import (
 // pending. To avoid sending those messages again, Forebay must pause delivery until an operator
 // resumes it. If only the node is restored, delivery is not paused.
 func TestRestoredDatabasePausesDelivery(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	for name, restoreDatabase := range map[string]bool{"node and database": true, "node only": false} {
 		t.Run(name, func(t *testing.T) {
@@ -101,6 +103,7 @@ func TestRestoredDatabasePausesDelivery(t *testing.T) {
 }
 
 func TestRestoredDatabaseHoldsOnlyMessagesThatMayHaveBeenSent(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, r := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)

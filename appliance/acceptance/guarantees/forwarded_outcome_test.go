@@ -8,6 +8,7 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 )
@@ -17,6 +18,7 @@ import (
 // over the cut-off node's delivery queue. The formerly cut-off node must then retry the failed
 // attempts itself.
 func TestRetryAfterAnotherNodeRecordedTheFailure(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)

@@ -12,6 +12,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
@@ -37,6 +38,7 @@ func newKeyCaller(
 }
 
 func TestLinkCannotCaptureMessagesToURL(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		platform, link, receiver := acceptance.APICaller{T: t, Node: n}, newLinkCaller(t, n),
@@ -60,6 +62,7 @@ func TestLinkCannotCaptureMessagesToURL(t *testing.T) {
 
 // The test takes the routes from the access rules, and so covers routes that are added later.
 func TestLinkCannotReachHiddenEndpoint(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		platform, link, receiver := acceptance.APICaller{T: t, Node: n}, newLinkCaller(t, n),
@@ -94,6 +97,7 @@ func TestLinkCannotReachHiddenEndpoint(t *testing.T) {
 }
 
 func TestLinkResendCannotPassForOriginal(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		platform, link, receiver := acceptance.APICaller{T: t, Node: n}, newLinkCaller(t, n),
@@ -117,6 +121,7 @@ func TestLinkResendCannotPassForOriginal(t *testing.T) {
 }
 
 func TestLinkCannotReadOrResendUnreleasedMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		platform, link, receiver := acceptance.APICaller{T: t, Node: n}, newLinkCaller(t, n),
@@ -153,6 +158,7 @@ func TestLinkCannotReadOrResendUnreleasedMessages(t *testing.T) {
 }
 
 func TestHeaderIsRedactedWhereResponseIsCutOff(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		host := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			fmt.Fprint(w, strings.Repeat("x", sink.MaxExcerptBytes-20), r.Header.Get("Authorization"))
@@ -171,6 +177,7 @@ func TestHeaderIsRedactedWhereResponseIsCutOff(t *testing.T) {
 // However a host treats the paths of a customer's endpoints, the platform's webhooks to another
 // path on that host are delivered without delay.
 func TestFailingEndpointsDoNotDelayTheirHost(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for name, fail := range map[string]http.HandlerFunc{
 		"404":        http.NotFound,
 		"429":        func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(429) },
@@ -204,6 +211,7 @@ func TestFailingEndpointsDoNotDelayTheirHost(t *testing.T) {
 }
 
 func TestLinkCannotRedirectCustomHeaders(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		platform, link := acceptance.APICaller{T: t, Node: n}, newLinkCaller(t, n)
@@ -222,6 +230,7 @@ func TestLinkCannotRedirectCustomHeaders(t *testing.T) {
 }
 
 func TestLinkManagesItsOwnHeaders(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		platform, link := acceptance.APICaller{T: t, Node: n}, newLinkCaller(t, n)
@@ -243,6 +252,7 @@ func TestLinkManagesItsOwnHeaders(t *testing.T) {
 }
 
 func TestLinkCannotSendHeadersToInternalHosts(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		receiver := appliancetest.NewWebhookReceiver(t)
@@ -263,6 +273,7 @@ func TestLinkCannotSendHeadersToInternalHosts(t *testing.T) {
 }
 
 func TestLinksAndTestKeysHaveTheirOwnIdempotencyKeys(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
@@ -297,6 +308,7 @@ func TestLinksAndTestKeysHaveTheirOwnIdempotencyKeys(t *testing.T) {
 // A link never sees the response of a host in allow_cidrs: not in a test, not in a list, and not
 // after the link has moved the endpoint to a public URL.
 func TestLinkCannotReadResponsesOfInternalHosts(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
@@ -331,6 +343,7 @@ func TestLinkCannotReadResponsesOfInternalHosts(t *testing.T) {
 
 // A link that uses as much of a limit as it can still leaves a quarter for the account's keys.
 func TestLinkCannotUseUpAccountLimits(t *testing.T) {
+	testenv.SkipIfShort(t)
 	const archiveMessage = `{"channel":"archive","body":"x"}`
 	for limit, setLimit := range map[string]func(*account.Plan){
 		"burst":         func(p *account.Plan) { p.RequestsPerMinute, p.Burst = 100, 20 },
@@ -384,6 +397,7 @@ func TestLinkCannotUseUpAccountLimits(t *testing.T) {
 }
 
 func TestTestKeyReachesNoLiveMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
@@ -422,6 +436,7 @@ func TestTestKeyReachesNoLiveMessages(t *testing.T) {
 // A test message is not reported to the account's callback URL, ignores the suppression list, and
 // does not appear among an endpoint's deliveries. Its own callbacks cannot reach internal hosts.
 func TestTestMessagesStayOutOfLiveData(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
@@ -466,6 +481,7 @@ func TestTestMessagesStayOutOfLiveData(t *testing.T) {
 
 // A test key cannot turn itself into a credential with more access, and cannot change an account.
 func TestTestKeyCannotGainLiveAccess(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		key, err := n.Admin.CreateKey(t.Context(), "acme", cluster.CreateKeyRequest{IsTest: true})

@@ -8,6 +8,7 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/limiter"
 )
@@ -16,6 +17,7 @@ import (
 // to that node. Spending leased tokens needs no Raft leader, so an election does not delay those
 // accounts. A request from an account without a lease waits for the new leader and is not rejected.
 func TestActiveAccountsAreServedDuringLeaderElection(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		leader, follower := c.WaitForLeader(), c.Nodes[c.Followers()[0]]

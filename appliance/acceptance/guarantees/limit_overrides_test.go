@@ -12,6 +12,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
+	"forebay/appliance/testenv"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
@@ -43,6 +44,7 @@ func acceptedByAllNodes(t *testing.T, c *appliancetest.Cluster, key string) (tot
 }
 
 func TestOverridesRaiseLimitsOfOneAccount(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		plan := account.Plan{RequestsPerMinute: 6, Burst: 6, MaxConcurrent: 30, MessagesPerDay: 9}
 		c := appliancetest.StartCluster(t, 3, acceptance.WithSmallPlan(time.Hour, plan))
@@ -71,6 +73,7 @@ func TestOverridesRaiseLimitsOfOneAccount(t *testing.T) {
 
 // The nodes hold leases for many more messages than the lowered limit allows.
 func TestLoweredOverrideIsNeverExceeded(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for _, limit := range []string{"requests_per_minute", "per_day", "per_month"} {
 		t.Run(limit, func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
@@ -92,6 +95,7 @@ func TestLoweredOverrideIsNeverExceeded(t *testing.T) {
 }
 
 func TestNodeWithoutQuorumEnforcesItsShareOfOverride(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		plan := account.Plan{RequestsPerMinute: 9000, Burst: 9000, MaxConcurrent: 30}
 		c := appliancetest.StartCluster(t, 3, acceptance.WithSmallPlan(20*time.Second, plan))
@@ -109,6 +113,7 @@ func TestNodeWithoutQuorumEnforcesItsShareOfOverride(t *testing.T) {
 }
 
 func TestOverridesLastUntilCleared(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		key := appliancetest.EnsureAccount(t, n.Admin, "small", "basic")

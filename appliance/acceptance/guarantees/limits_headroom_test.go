@@ -9,6 +9,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/raftstate/account"
 )
 
@@ -29,6 +30,7 @@ func submitBatchOfPriorities(t *testing.T, n *appliancetest.Node, key, query, pr
 
 // A newsletter takes all that it can get on one node, while login codes arrive at another.
 func TestNewsletterLeavesRoomForLoginCodes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for _, nodeCount := range []int{1, 3} {
 		t.Run(fmt.Sprint("nodes=", nodeCount), func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
@@ -60,6 +62,7 @@ func TestNewsletterLeavesRoomForLoginCodes(t *testing.T) {
 }
 
 func TestLowPriorityStopsAtHeadroom(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for _, c := range []struct {
 		name                  string
 		plan                  account.Plan
@@ -121,6 +124,7 @@ func TestLowPriorityStopsAtHeadroom(t *testing.T) {
 }
 
 func TestOnlyLowLinesOfBatchStopAtHeadroom(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for limit, plan := range map[string]account.Plan{
 		"rate":  {RequestsPerMinute: 30, Burst: 30, MaxConcurrent: 4},
 		"month": {RequestsPerMinute: 100, Burst: 100, MaxConcurrent: 4, MessagesPerMonth: 30},
@@ -147,6 +151,7 @@ func TestOnlyLowLinesOfBatchStopAtHeadroom(t *testing.T) {
 
 // The newsletter follows Retry-After from node to node, until it is told to wait for the next month.
 func TestNewsletterGetsNineTenthsOfQuotaInCluster(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		plan := account.Plan{RequestsPerMinute: 6000, Burst: 1000, MaxConcurrent: 20, MessagesPerMonth: 100}
 		c := appliancetest.StartCluster(t, 3, acceptance.WithSmallPlan(time.Minute, plan))

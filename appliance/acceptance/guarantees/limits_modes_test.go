@@ -16,6 +16,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/limits"
 	"forebay/appliance/reload"
+	"forebay/appliance/testenv"
 	"forebay/raftstate/account"
 )
 
@@ -39,6 +40,7 @@ func sendUntilRejected(
 // messages, even if it still holds unused rate limit tokens. The node must respond with 503, not
 // 429, and must accept messages again once the other nodes are back.
 func TestClusterRejectsMessagesWithoutQuorum(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3,
 			acceptance.WithSmallPlan(time.Hour, account.Plan{RequestsPerMinute: 1000, Burst: 1000, MaxConcurrent: 30}),
@@ -91,6 +93,7 @@ func TestClusterRejectsMessagesWithoutQuorum(t *testing.T) {
 // A reload can change rate_limiting.enabled. While rate limiting is disabled, no request is limited
 // and responses have no RateLimit headers. When it is enabled again, earlier usage still counts.
 func TestRateLimitingCanBeToggledByReload(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const limit = 5
 		text := fmt.Sprintf("rate_limiting: {enabled: %%v, window: 1h, plans: {small: {requests_per_minute: %d, "+
@@ -129,6 +132,7 @@ func TestRateLimitingCanBeToggledByReload(t *testing.T) {
 
 // A plan in shadow mode counts the messages that exceed its limits, but rejects none of them.
 func TestShadowModeRejectsNothing(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const limit, messageCount, batchSize = 5, 20, 10
 		n := appliancetest.Start(t,
@@ -191,6 +195,7 @@ func checkAppliedWithinOneSecond(t *testing.T, what string, applyChange func()) 
 // still has many leased tokens. Usage under the old plan counts against the new limits. An empty
 // token bucket refills at the new plan's rate, which is 500 tokens per second in this test.
 func TestPlanChangeReachesAllNodesWithinOneSecond(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3,
 			acceptance.WithSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 9, Burst: 9, MaxConcurrent: 30}),
@@ -258,6 +263,7 @@ const (
 // reloads one node, while clients keep sending requests. All three nodes must enforce the new limit
 // within a second, and none of the clients' requests may fail.
 func TestReloadedLimitReachesAllNodesUnderLoad(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		configWithLimit := func(limit int) string {
 			return fmt.Sprintf("rate_limiting: {window: 1h, plans: {development: {requests_per_minute: 100000000, "+

@@ -19,6 +19,7 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
 )
@@ -70,6 +71,7 @@ var (
 )
 
 func TestRateLimitsAreExactAndRetryAfterIsLongEnough(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const limit, window = 20, 5 * time.Second
 		n := appliancetest.Start(t,
@@ -148,6 +150,7 @@ func startPartialRequest(t *testing.T, n *appliancetest.Node, key string) (finis
 // An account's in-flight requests are counted across all three nodes. Once the total reaches the
 // plan's concurrency limit, every node rejects further requests from the account.
 func TestConcurrencyLimitSpansAllNodes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const maxConcurrent = 6
 		c := appliancetest.StartCluster(t, 3,
@@ -189,6 +192,7 @@ func TestConcurrencyLimitSpansAllNodes(t *testing.T) {
 // reason to wait would be to take over unused concurrency slots from other nodes, and there are no
 // other nodes.
 func TestConcurrencyLimitRejectsImmediately(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const concurrent = 3
 		n := appliancetest.Start(t,
@@ -228,6 +232,7 @@ func TestConcurrencyLimitRejectsImmediately(t *testing.T) {
 // according to the account's time zone. The account gets callbacks when it has used 80 % and 100 %
 // of the quota.
 func TestPlanRestrictsChannelsAndDailyQuota(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, acceptance.WithSmallPlan(time.Hour,
 			account.Plan{
@@ -300,6 +305,7 @@ func checkDailyQuota(t *testing.T, n *appliancetest.Node, key, zoneName string) 
 }
 
 func TestEachBatchLineCountsAgainstRateLimit(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t,
 			acceptance.WithSmallPlan(time.Hour, account.Plan{RequestsPerMinute: 100, Burst: 30, MaxConcurrent: 4}))
@@ -331,6 +337,7 @@ func TestEachBatchLineCountsAgainstRateLimit(t *testing.T) {
 // An account that spreads its messages over three nodes can use its plan's full rate limit, but no
 // more. Nodes without quorum are tested in limits_without_quorum_test.go.
 func TestRateLimitSpansAllNodes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const limit = 60
 		c := appliancetest.StartCluster(t, 3,

@@ -15,6 +15,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/reload"
+	"forebay/appliance/testenv"
 	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
 )
@@ -22,6 +23,7 @@ import (
 // With rate_limiting.distributed set to false, each node enforces the full plan independently.
 // Three nodes accept three times the limit, and no node accepts more than the limit.
 func TestLocalLimitsApplyPerNode(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const limit = 12
 		c := appliancetest.StartCluster(t, 3,
@@ -67,6 +69,7 @@ func TestLocalLimitsApplyPerNode(t *testing.T) {
 // than the plan allows. After the switch back to distributed limits, they accept no more than the
 // plan allows.
 func TestReloadSwitchesBetweenLocalAndDistributedLimits(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const limit, window = 20, 2 * time.Second
 		text := "rate_limiting: {distributed: %t, window: 2s, plans: {development: {requests_per_minute: 100000000, " +
@@ -147,6 +150,7 @@ func TestReloadSwitchesBetweenLocalAndDistributedLimits(t *testing.T) {
 // can change the setting. After a ten-minute window is shortened, an account that was over its
 // limit can submit again within seconds.
 func TestReloadChangesWindowOfLocalLimits(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const limit = 5
 		text := fmt.Sprintf("rate_limiting: {distributed: false, window: %%s, "+

@@ -15,6 +15,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 )
 
@@ -74,6 +75,7 @@ func hostPortOf(url string) string { return strings.TrimPrefix(url, "http://") }
 // The test opens 500 connections that never finish a request. They must not affect a well-behaved
 // client, and the server must close them at the read timeout.
 func TestSlowClientsTimeOut(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const slowClientCount, readTimeout = 500, 2 * time.Second
 		n := appliancetest.Start(t, func(c *config.Config) { c.HTTP.ReadTimeout = readTimeout })

@@ -8,6 +8,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/erasure"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
@@ -21,6 +22,7 @@ func submitForTomorrow(n *appliancetest.Node) string {
 // The dead node leaves one message in its queue, and one in its WAL. Success must mean that both
 // are canceled, however long their takeover takes.
 func TestAccountCancellationCoversMessagesOfDeadNode(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()))
@@ -48,6 +50,7 @@ func TestAccountCancellationCoversMessagesOfDeadNode(t *testing.T) {
 
 // The cut-off node still reaches the database and keeps its queue, so no node can act for it.
 func TestOperationsThatNeedUnreachableNodeSayWhatTheyDid(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
 		for _, n := range c.Nodes {

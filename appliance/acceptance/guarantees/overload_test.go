@@ -41,6 +41,7 @@ func pressureSignalValue(t *testing.T, c appliancetest.AdminAPI, signal string) 
 // forced open. Every message has a callback URL. Once the breaker is released, the WAL must drain,
 // the pressure must return to normal, and every callback must arrive.
 func TestPressureLevelRisesWithWALUsage(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, receiver := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()),
@@ -92,6 +93,7 @@ func TestPressureLevelRisesWithWALUsage(t *testing.T) {
 // TestPressureFollowsMemoryUsage uses configuration reloads to set the memory thresholds below and
 // above the process's actual memory use.
 func TestPressureFollowsMemoryUsage(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		// The thresholds are fractions of 8 GiB. The values below assume that the test process uses
 		// more than 16 MiB of memory and less than 4 GiB.
@@ -127,6 +129,7 @@ func TestPressureFollowsMemoryUsage(t *testing.T) {
 // "high". A level persists until the number of connections has fallen clearly below that level's
 // threshold (hysteresis).
 func TestPressureLevelTracksBusyConnections(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, testPressureLevelTracksBusyConnections)
 }
 
@@ -167,6 +170,7 @@ func testPressureLevelTracksBusyConnections(t *testing.T) {
 // The node must still accept new messages, because the purpose of the WAL is to buffer messages
 // during a store outage.
 func TestBacklogAgeRaisesPressureWithoutRejecting(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
@@ -189,6 +193,7 @@ func TestBacklogAgeRaisesPressureWithoutRejecting(t *testing.T) {
 // The node's pressure level must be "elevated" for as long as every insert into the database takes
 // several seconds.
 func TestPressureLevelRisesWithStoreLatency(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
@@ -307,6 +312,7 @@ func TestProperty05_BackpressureIsVisible(t *testing.T) {
 // All seven pressure signals appear in the node's status. The metrics report the pressure and the
 // state of the circuit breakers.
 func TestAllPressureSignalsAreReported(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		var status monitor.Status

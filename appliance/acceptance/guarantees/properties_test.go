@@ -236,6 +236,7 @@ func parseID(t *rapid.T, text string) message.ID {
 
 // All of Forebay's own metrics pass the Prometheus linter.
 func TestMetricsPassPromlint(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
@@ -364,6 +365,7 @@ func checkPriorityOrder(rows []appliancetest.Row) error {
 // This tests the helper checkPriorityOrder. The helper must report an error if messages of mixed
 // priorities were stored in order of acceptance rather than in order of priority.
 func TestCheckPriorityOrderDetectsWrongOrder(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	var rows []appliancetest.Row
 	for i := range 1800 {

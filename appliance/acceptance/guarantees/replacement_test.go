@@ -19,6 +19,7 @@ import (
 // replacement has the same node ID and an empty data directory, and adopts the database. In the
 // end, the database must have every accepted message.
 func TestPlannedNodeReplacementLosesNothing(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, ledger := pgtest.StartPostgres(t), appliancetest.NewSubmissionLedger()
 		for machine := range 3 {
@@ -44,6 +45,7 @@ func TestPlannedNodeReplacementLosesNothing(t *testing.T) {
 // `forebay database adopt` on that node, the node owns the database, and the previous owner must be
 // locked out.
 func TestDatabaseOfAnotherClusterIsUnusedUntilAdopted(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		ownerNode := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
@@ -82,6 +84,7 @@ func TestDatabaseOfAnotherClusterIsUnusedUntilAdopted(t *testing.T) {
 // The database restarts before the adoption. Only the owner's clean shutdown then shows that it has
 // every outcome, so that delivery need not pause.
 func TestNodeThatHasLostItsVolumeSaysSo(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	for name, hasCrashed := range map[string]bool{"clean stop": false, "crash": true} {
 		t.Run(name, func(t *testing.T) {

@@ -11,6 +11,7 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 )
 
@@ -27,6 +28,7 @@ func stopGracefully(t *testing.T, p *appliancetest.Process) {
 // A proxy keeps more connections open than a quiet node needs, and may use one at any moment of a
 // shutdown. It moves to another node if the connection is closed, but passes a 503 on to its client.
 func TestIdleConnectionIsServedOrClosedDuringShutdown(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		n := appliancetest.Start(t)

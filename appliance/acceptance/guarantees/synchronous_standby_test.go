@@ -6,6 +6,7 @@ import (
 
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/httpapi/admin"
 )
@@ -13,6 +14,7 @@ import (
 // A cancellation times out while its commit waits for the standby, which makes it visible on the
 // primary alone. The failover undoes it, so no repeat may get 200 before then.
 func TestAcknowledgedCancellationSurvivesFailover(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, r := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t,
@@ -46,6 +48,7 @@ func TestAcknowledgedCancellationSurvivesFailover(t *testing.T) {
 
 // While no standby confirms a commit, a request must fail even if it has nothing left to change.
 func TestRepeatedRequestsWaitForSynchronousStandby(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, f := pgtest.StartPostgres(t), acceptance.NewTenantFixture(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), f.Configure)

@@ -11,6 +11,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/raftstate/failover"
 )
@@ -97,6 +98,7 @@ func TestWALReplicaSurvivesLossOfNode(t *testing.T) {
 // TestWALRestoresMessagesLostInFailover promotes a PostgreSQL standby that lags behind. The
 // messages that the standby lacks must be stored again from the WAL.
 func TestWALRestoresMessagesLostInFailover(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		primary := pgtest.StartPostgres(t)
 		standby := primary.StartStandby()

@@ -17,6 +17,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
@@ -25,6 +26,7 @@ import (
 )
 
 func TestExampleExportsSurviveImport(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		for version := 1; version <= transfer.FileVersion; version++ {
 			c, example := acceptance.StartCell(t), acceptance.ExampleExport(t, version)
@@ -63,6 +65,7 @@ func TestExampleExportsSurviveImport(t *testing.T) {
 }
 
 func TestInvalidImportNamesThePlaceAndChangesNothing(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := acceptance.StartCell(t)
 		ownEndpoint, _ := c.AddEndpoint("https://acme.example/")
@@ -101,6 +104,7 @@ func TestInvalidImportNamesThePlaceAndChangesNothing(t *testing.T) {
 }
 
 func TestImportAsksBeforeAnotherPlatformKeyGetsAccess(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c, example := acceptance.StartCell(t), acceptance.ExampleExport(t, 1)
 		other, err := transfer.Parse(example)
@@ -115,6 +119,7 @@ func TestImportAsksBeforeAnotherPlatformKeyGetsAccess(t *testing.T) {
 }
 
 func TestImportRespectsTheClusterLimit(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := acceptance.StartCell(t, func(c *config.Config) { c.RateLimiting.StateBytes = 8 << 10 })
 		c.CheckRejected(acceptance.ExampleExport(t, 1), "rate_limiting.state_bytes")
@@ -122,6 +127,7 @@ func TestImportRespectsTheClusterLimit(t *testing.T) {
 }
 
 func TestRepeatedImportAddsTheRestAndUndoesNothing(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		c, example := acceptance.StartCell(t, options...), acceptance.ExampleExport(t, 1)
 		part, err := transfer.Parse(example)
@@ -148,6 +154,7 @@ func TestRepeatedImportAddsTheRestAndUndoesNothing(t *testing.T) {
 }
 
 func TestImportReportsKeyThatIsRevokedOnlyInTheFile(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := acceptance.StartCell(t)
 		f := c.Export("acme")
@@ -161,6 +168,7 @@ func TestImportReportsKeyThatIsRevokedOnlyInTheFile(t *testing.T) {
 }
 
 func TestImportDoesNotReviveAPrunedKey(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := acceptance.StartCell(t)
 		f := c.Export("acme")
@@ -177,6 +185,7 @@ func TestImportDoesNotReviveAPrunedKey(t *testing.T) {
 // The account moves to a cluster with another encryption key, and then back to the first cluster,
 // whose access journal lists the account and its endpoint as deleted.
 func TestMovedAccountKeepsKeySignatureAndUsedQuota(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		var signingKey atomic.Pointer[[]byte]
 		var verifiedCount atomic.Int64
@@ -223,6 +232,7 @@ func TestMovedAccountKeepsKeySignatureAndUsedQuota(t *testing.T) {
 
 // The clusters have different encryption keys.
 func TestMovedAccountKeepsItsProviderSettings(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := acceptance.NewTenantFixture(t)
 		first := acceptance.StartCell(t, f.Configure)
@@ -286,6 +296,7 @@ func TestMovedAccountKeepsItsProviderSettings(t *testing.T) {
 
 // The test follows the manual's procedure for a lost Raft state, with an export that is out of date.
 func TestImportIntoEmptiedRaftStateDeliversWhatWaits(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		r := appliancetest.NewWebhookReceiver(t)
 		c := acceptance.StartCell(t, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
@@ -335,6 +346,7 @@ func TestImportIntoEmptiedRaftStateDeliversWhatWaits(t *testing.T) {
 
 // A running database is adopted before the import, so its deliveries have no endpoints yet.
 func TestPendingWebhooksWaitForTheImport(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for _, stopsDatabase := range []bool{false, true} {
 		t.Run(fmt.Sprint("database stopped=", stopsDatabase), func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
@@ -376,6 +388,7 @@ func TestPendingWebhooksWaitForTheImport(t *testing.T) {
 
 // The test follows the manual's procedure for rebuilding a node with the embedded store.
 func TestRebuiltNodeAppliesAccountSettingsToPendingEmail(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		options := fakes.SMTPOptions{NoTLS: true, NoAuth: true}
 		relay := fakes.NewSMTPServer(t, options, nil, nil)
@@ -415,6 +428,7 @@ func TestRebuiltNodeAppliesAccountSettingsToPendingEmail(t *testing.T) {
 
 // A restore that undoes an import must cause conflicts, and importing again must end them.
 func TestImportEndsTheConflictsOfLostEndpoints(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := acceptance.StartCell(t, appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
 		backup, example := filepath.Join(t.TempDir(), "backup.zip"),
@@ -434,6 +448,7 @@ func TestImportEndsTheConflictsOfLostEndpoints(t *testing.T) {
 }
 
 func TestImportThroughFollowerIsExportedWithoutQuorum(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		nodes := appliancetest.StartCluster(t, 3)
 		leader, followers := nodes.WaitForLeader(), nodes.Followers()

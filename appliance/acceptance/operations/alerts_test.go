@@ -22,6 +22,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/monitor"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
@@ -82,6 +83,7 @@ func reissueExpiringCertificate(t *testing.T, dir string, node uint16) {
 //     and names the settings that differ.
 //   - Quorum loss: two of the three nodes stop.
 func TestAlertsFireOnCertExpiryConfigDriftAndQuorumLoss(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		r, certs := acceptance.NewAlertReceiver(t), t.TempDir()
 		c := appliancetest.NewCluster(t, 3, func(c *config.Config) {
@@ -194,6 +196,7 @@ func checkQuorumLossAlerts(
 // is fixed. When a webhook host is down, the host's breaker must open, but no alert may fire. Such
 // a host is the account's problem, not the operator's.
 func TestAlertFiresForRejectedTokenButNotForUnreachableWebhookHost(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		r := acceptance.NewAlertReceiver(t)
 		const host = "127.0.0.1:8000" // refuses connections until the test listens there
@@ -239,6 +242,7 @@ channels:
 // for a change that needs a restart, and for high memory usage. To trigger the memory alert, the
 // test sets the memory thresholds below the process's actual usage.
 func TestConfigAndMemoryProblemsRaiseAlerts(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		r := acceptance.NewAlertReceiver(t)
 		text := fmt.Sprintf("alerts: {webhook_url: %q}\n", r.URL)
@@ -271,6 +275,7 @@ func TestConfigAndMemoryProblemsRaiseAlerts(t *testing.T) {
 // TestAlertFiresUntilMissingMessageIsRestored deletes a stored message directly in the database.
 // Verification reports the message as missing, and the alert resolves once the row is back.
 func TestAlertFiresUntilMissingMessageIsRestored(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, r := pgtest.StartPostgres(t), acceptance.NewAlertReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
@@ -314,6 +319,7 @@ func TestAlertFiresUntilMissingMessageIsRestored(t *testing.T) {
 
 // The webhook's receiver rejects the alert with a page that quotes the URL.
 func TestAlertTestShowsEachResponse(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pager := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			if body, _ := io.ReadAll(r.Body); !strings.Contains(string(body), "TEST") {

@@ -17,6 +17,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
+	"forebay/appliance/testenv"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
@@ -66,6 +67,7 @@ func createPortalKey(t *testing.T, n *appliancetest.Node, header ...string) stri
 // routes that are added later. If the request changed the replicated state or returned a secret,
 // the audit log must name the credential. So must every object that the request created or updated.
 func TestEveryChangeAndSecretReadNamesItsCredential(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, acceptance.NewTenantFixture(t).Configure)
 		_, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Providers: &[]string{"sms"}})
@@ -165,6 +167,7 @@ func TestEveryChangeAndSecretReadNamesItsCredential(t *testing.T) {
 }
 
 func TestRevokingKeyListsEveryEndpointItTouched(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		for route, request := range map[string]cluster.CreateKeyRequest{
@@ -211,6 +214,7 @@ func TestRevokingKeyListsEveryEndpointItTouched(t *testing.T) {
 
 // The test calls every admin route that reads, so it covers routes that are added later.
 func TestSecretURLsAreShownOnlyToAdminsAndAudited(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		id, _ := n.AddEndpoint("https://example.org/SECRETPATH")
@@ -253,6 +257,7 @@ func TestSecretURLsAreShownOnlyToAdminsAndAudited(t *testing.T) {
 
 // The key filter matches text, so anything but a key ID would select unrelated entries.
 func TestAuditLogFilterNeedsKeyID(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		for _, key := range []string{"admin", n.APIKey} {

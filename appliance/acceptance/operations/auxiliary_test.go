@@ -14,6 +14,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/monitor"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 )
 
@@ -21,6 +22,7 @@ import (
 // status page's listener is closed, the node's configuration file is invalid, and the alert
 // receiver never responds. Messages must still be accepted, stored and delivered.
 func TestDeliveryContinuesWhenAuxiliaryComponentsFail(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		var alertReceived atomic.Bool
 		alertReceiver := sim.NewServer(t, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {

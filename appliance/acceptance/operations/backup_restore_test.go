@@ -36,6 +36,7 @@ import (
 //   - The node does not reuse the sequence numbers of messages that reached the database after the
 //     backup.
 func TestBackupUnderLoadKeepsAcceptedMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStoreFixture(t,
 		func(t *testing.T, w acceptance.StoreFixture, options ...appliancetest.Option) {
@@ -129,6 +130,7 @@ func rowsWithPrefix(rows []appliancetest.Row, prefixes ...string) (matching []ap
 // TestRestoreMovesExistingDataAside checks that a restore moves the existing data aside instead of
 // deleting it. After the old data is moved back, the node must be able to run with that data again.
 func TestRestoreMovesExistingDataAside(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore)
 		messageID := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
@@ -172,6 +174,7 @@ func TestRestoreMovesExistingDataAside(t *testing.T) {
 // of three nodes, and then on all three at once. A change made after the backup must survive if at
 // least one node still has that change. The restored nodes must form a single cluster.
 func TestClusterRestoreKeepsChangesStillPresentOnAnyNode(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		nodes := appliancetest.StartCluster(t, 3)
 		backupDir := t.TempDir()
@@ -230,6 +233,7 @@ func TestClusterRestoreKeepsChangesStillPresentOnAnyNode(t *testing.T) {
 // TestRestoreRejectsInvalidBackups checks that a restore rejects another node's backup, and backups
 // that are empty, truncated or corrupt.
 func TestRestoreRejectsInvalidBackups(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
@@ -272,6 +276,7 @@ func TestRestoreRejectsInvalidBackups(t *testing.T) {
 // therefore be paused, for both old and new messages. The pause must survive another restart. Once
 // an operator ends the pause, all messages must be delivered.
 func TestRestoredStorePausesDelivery(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		r := appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, appliancetest.WithWebhooks)

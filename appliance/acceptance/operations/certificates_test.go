@@ -23,6 +23,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/reload"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 )
 
@@ -88,6 +89,7 @@ func readCertificateDER(t *testing.T, name string) []byte {
 // be rejected with an error that names the line in the configuration file, and the current
 // certificate must stay in use.
 func TestReloadCertificate(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		cert, key := writeSelfSignedCert(t, time.Hour)
 		nextCert, nextKey := writeSelfSignedCert(t, time.Hour)
@@ -176,6 +178,7 @@ func TestReloadCertificate(t *testing.T) {
 // TestReloadAdminToken checks that the admin token changes when the token file changes, and that
 // the old token is rejected afterward. An empty file leaves the token unchanged.
 func TestReloadAdminToken(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		token := filepath.Join(t.TempDir(), "token")
 		must(t, "write the token", os.WriteFile(token, []byte("correct-horse\n"), 0o600))
@@ -225,6 +228,7 @@ func TestReloadAdminToken(t *testing.T) {
 // listener of a running node. A client that presents the token, as Prometheus would, must be able
 // to read the metrics. The host name that the client uses must not matter.
 func TestOperationsPortOverTLS(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := appliancetest.NewConfigFile(t, "")
 		n := appliancetest.StartFromFile(t, f, nil)
@@ -298,7 +302,10 @@ func (l *jsonLogBuffer) accessLogEntries(t *testing.T) (entries []map[string]any
 // TestAccessLog checks that each request is logged as one line, but only while the access log is
 // enabled. The logged client address is taken from X-Forwarded-For only if the request comes from a
 // trusted proxy.
-func TestAccessLog(t *testing.T) { acceptance.RunOnVirtualTime(t, testAccessLog) }
+func TestAccessLog(t *testing.T) {
+	testenv.SkipIfShort(t)
+	acceptance.RunOnVirtualTime(t, testAccessLog)
+}
 
 func testAccessLog(t *testing.T) {
 	var log jsonLogBuffer

@@ -15,6 +15,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv"
 	"forebay/raftstate"
 )
 
@@ -44,6 +45,7 @@ func wantStartRefusedWithoutChanges(t *testing.T, c config.Config, text string) 
 }
 
 func TestClusterPortWithoutDatabaseIsRefused(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore)
 		id := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
@@ -62,6 +64,7 @@ func TestClusterPortWithoutDatabaseIsRefused(t *testing.T) {
 // A cluster's node gets back the embedded store that it had as a single node. Its data directory is
 // then like that of a node whose cluster has never had a database.
 func TestMemberOfClusterNeitherUsesNorMovesEmbeddedStore(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		single := appliancetest.Start(t, appliancetest.WithEmbeddedStore)
 		single.WaitForStatus(single.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored")

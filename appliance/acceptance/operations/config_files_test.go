@@ -10,6 +10,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/reload"
+	"forebay/appliance/testenv"
 	"forebay/httpapi/admin"
 )
 
@@ -17,6 +18,7 @@ import (
 // the change appears in another node's audit log. A rollback on the first node must then revert the
 // change on all nodes. The rollback must not revert a plan that was changed through the admin API.
 func TestFileChangeAppearsInAuditLogOfAllNodes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const plansYAML = "rate_limiting: {plans: {development: {requests_per_minute: 1000, burst: 100, " +
 			"concurrent: 100}}}\n"

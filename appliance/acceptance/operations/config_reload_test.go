@@ -20,6 +20,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/monitor"
 	"forebay/appliance/reload"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/raftstate/account"
 )
@@ -32,6 +33,7 @@ func submitBodyOfSize(t *testing.T, n *appliancetest.Node, size int) int {
 }
 
 func TestReloadReportsAppliedAndRejectedChanges(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := appliancetest.NewConfigFile(t, "http: {max_body_bytes: 2KiB}\n")
 		n := appliancetest.StartFromFile(t, f, nil)
@@ -109,6 +111,7 @@ func TestReloadReportsAppliedAndRejectedChanges(t *testing.T) {
 // TestExplicitReloadReappliesClusterSettings checks that an explicitly requested reload applies the
 // cluster-wide settings in the files, even if the files have not changed since the last reload.
 func TestExplicitReloadReappliesClusterSettings(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := appliancetest.NewConfigFile(t,
 			"rate_limiting: {plans: {gold: {requests_per_minute: 5, burst: 5, concurrent: 5}}}\n")
@@ -136,6 +139,7 @@ func TestExplicitReloadReappliesClusterSettings(t *testing.T) {
 // result must name those accounts and tell the operator what to do. All other changes in the
 // configuration file must take effect.
 func TestReloadKeepsPlanThatIsInUse(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const goldPlanYAML = "rate_limiting: {plans: {gold: {requests_per_minute: 5, burst: 5, concurrent: 5}}}\n"
 		f := appliancetest.NewConfigFile(t, goldPlanYAML)
@@ -189,6 +193,7 @@ func TestReloadKeepsPlanThatIsInUse(t *testing.T) {
 // If one step of a reload fails, the entire previous configuration stays in effect. The node must
 // also report the previous configuration as the one that is running.
 func TestFailedReloadStepIsRolledBack(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := appliancetest.NewConfigFile(t, "log: {level: info}\nhttp: {max_body_bytes: 2KiB}\n")
 		var calls []string
@@ -239,6 +244,7 @@ func TestFailedReloadStepIsRolledBack(t *testing.T) {
 // automatically, because only an operator knows whether the change is intended. An alert names the
 // command that rolls the change back.
 func TestReloadThatCausesRejectionsRaisesAlertWithRollbackCommand(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := appliancetest.NewConfigFile(t, "")
 		n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) {
@@ -290,6 +296,7 @@ func TestReloadThatCausesRejectionsRaisesAlertWithRollbackCommand(t *testing.T) 
 // The configuration history survives a restart, and a version from before the restart can be
 // restored.
 func TestReloadHistoryOutlivesRestart(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		tokenFile := filepath.Join(t.TempDir(), "token")
 		must(t, "write a secret", os.WriteFile(tokenFile, []byte("secret\n"), 0o600))
@@ -325,6 +332,7 @@ func TestReloadHistoryOutlivesRestart(t *testing.T) {
 // database URL is in a separate secret file. A change to more than its credentials takes effect
 // only after a restart.
 func TestReloadWorksWithDatabaseURLFile(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, urlFile := pgtest.StartPostgres(t), filepath.Join(t.TempDir(), "database_url")
 		must(t, "write the database URL", os.WriteFile(urlFile, []byte(pg.URL()+"\n"), 0o600))

@@ -16,6 +16,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/reload"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 )
 
@@ -24,6 +25,7 @@ import (
 // Until then, a reload still applies changes to other settings, but uses the overlay of the
 // environment that the node started with.
 func TestEnvironmentChangeNeedsRestart(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := appliancetest.NewConfigFile(t, "")
 		writeOverlay := func(environment, text string) {
@@ -83,6 +85,7 @@ func TestEnvironmentChangeNeedsRestart(t *testing.T) {
 // fail to start, or start without the affected component. A valid file must be accepted in all
 // three ways.
 func TestInvalidConfigGivesSameErrorInCheckReloadAndStartup(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	dir := t.TempDir()
 	writeFile := func(name, text string) string {

@@ -10,10 +10,12 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/monitor"
+	"forebay/appliance/testenv"
 	"forebay/httpapi/admin"
 )
 
 func TestAdviceOfDiskAlertFindsAccountAndFreesSpace(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const count, size = 100, 400 << 10
 		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore)

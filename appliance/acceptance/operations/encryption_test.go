@@ -18,6 +18,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi"
@@ -48,6 +49,7 @@ func storeCanaries(t *testing.T, n *appliancetest.Node, name string) {
 }
 
 func TestSecretsNeverReachTheDiskInClearText(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, func(c *config.Config) {
 			c.Encryption.KeyFiles = []string{acceptance.NewKeyFile(t)}
@@ -74,6 +76,7 @@ func TestSecretsNeverReachTheDiskInClearText(t *testing.T) {
 
 // The test follows the manual's procedures for turning on encryption and for rotating the key.
 func TestReencryptRemovesOldValuesFromAllNodes(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const plansYAML = "rate_limiting: {plans: {development: {requests_per_minute: 1000, burst: 100, " +
 			"concurrent: 100}}}\n"
@@ -142,6 +145,7 @@ func TestReencryptRemovesOldValuesFromAllNodes(t *testing.T) {
 }
 
 func TestMissingKeyPausesDeliveriesWithoutFailing(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		var requestCount atomic.Int64
 		receiver := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -234,6 +238,7 @@ func TestMissingKeyPausesDeliveriesWithoutFailing(t *testing.T) {
 // If the node stored a secret with its wrong key, the secret would be lost as soon as the operator
 // corrects the key file.
 func TestNodeWithTheWrongKeyStoresNoSecrets(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		rightKey, otherKey := acceptance.NewKeyFile(t), acceptance.NewKeyFile(t)
 		n := appliancetest.Start(t, func(c *config.Config) { c.Encryption.KeyFiles = []string{rightKey} })
@@ -257,6 +262,7 @@ func TestNodeWithTheWrongKeyStoresNoSecrets(t *testing.T) {
 }
 
 func TestReencryptWithoutKeyRemovesSecretsOfDeletedAccount(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		storeCanaries(t, n, "gone")

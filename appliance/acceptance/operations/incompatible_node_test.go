@@ -10,6 +10,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate"
@@ -51,6 +52,7 @@ func startNextRelease(t *testing.T, c *appliancetest.Cluster, node uint16) *raft
 }
 
 func TestEmptyNodeReportsClusterInsteadOfDatabase(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.NewCluster(t, 2,
 			appliancetest.WithPostgres(pgtest.StartPostgres(t).URL()))
@@ -63,6 +65,7 @@ func TestEmptyNodeReportsClusterInsteadOfDatabase(t *testing.T) {
 }
 
 func TestNodeThatMissedFinalizeDoesNotUseDatabase(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 2, appliancetest.WithPostgres(pg.URL()))
@@ -81,6 +84,7 @@ func TestNodeThatMissedFinalizeDoesNotUseDatabase(t *testing.T) {
 
 // Only a leader can approve a database that the cluster has not used before.
 func TestNodeWithoutLeaderDoesNotReportNewDatabaseAsDown(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		first, second := pgtest.StartPostgres(t), pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 2, appliancetest.WithPostgres(first.URL()))

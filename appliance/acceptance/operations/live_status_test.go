@@ -26,6 +26,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/monitor"
 	"forebay/appliance/reload"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/wal/message"
 )
@@ -53,6 +54,7 @@ func awaitAlertResolved(t *testing.T, c appliancetest.AdminAPI, r *acceptance.Al
 // acceptance_latency must fire, reach the alert webhook, and resolve without operator action.
 // To make acceptance_latency fire, the test sets a latency threshold that the node cannot meet.
 func TestDatabaseOutageAlertsFireAndResolve(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, r := pgtest.StartPostgres(t), acceptance.NewAlertReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
@@ -83,6 +85,7 @@ func TestDatabaseOutageAlertsFireAndResolve(t *testing.T) {
 // Another role leaves a transaction open. The alert must name the session but not its query, and
 // resolve when the session ends.
 func TestOldTransactionAlertNamesSession(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, r := pgtest.StartPostgres(t), acceptance.NewAlertReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
@@ -119,6 +122,7 @@ func TestOldTransactionAlertNamesSession(t *testing.T) {
 // A certificate that expires in an hour raises an alert immediately. Replacing it with a
 // certificate that is valid for a year resolves the alert.
 func TestCertificateExpiryAlertResolvesAfterRenewal(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		cert, key := writeSelfSignedCert(t, time.Hour)
 		n, f := appliancetest.StartWithoutFileWatch(t, "")
@@ -167,6 +171,7 @@ func writeSelfSignedCert(t *testing.T, validity time.Duration) (cert, key string
 
 // TestStatusFeedAndHistoryAreReadable reads /events and /history.json the way a script would.
 func TestStatusFeedAndHistoryAreReadable(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		wantStore := "postgres"
@@ -222,6 +227,7 @@ func TestStatusFeedAndHistoryAreReadable(t *testing.T) {
 // On a non-loopback address, the operations listener serves no data to a client without a token. It
 // also rejects cross-site requests that would change state.
 func TestStatusPageRejectsUnauthenticatedAndCrossSiteRequests(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, func(c *config.Config) {
 			c.HTTP.OpsListen, c.HTTP.AdminToken = "0.0.0.0:0", "correct-horse"

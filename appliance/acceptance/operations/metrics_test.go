@@ -18,6 +18,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 )
 
@@ -84,6 +85,7 @@ func parseMetricLabels(text string) map[string]string {
 // compares /metrics with the names and labels in expectedLabelsByMetric. The test runs with
 // PostgreSQL and with the embedded store.
 func TestMetricsHaveExpectedNamesAndLabels(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
@@ -117,6 +119,7 @@ var metricNamePattern = regexp.MustCompile(`\b(forebay_[a-z0-9_]+)`)
 
 // The Prometheus rules and the Grafana dashboard must query only metrics that exist.
 func TestAlertRulesAndDashboardQueryOnlyExistingMetrics(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
@@ -166,6 +169,7 @@ func TestAlertRulesAndDashboardQueryOnlyExistingMetrics(t *testing.T) {
 // The unit tests of the Prometheus rules must have a firing case and a non-firing case for each
 // alert.
 func TestEveryAlertRuleIsTested(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	readYAML := func(name string, dst any) {
 		text, err := os.ReadFile(filepath.Join("../../../packaging/prometheus", name))
@@ -274,6 +278,7 @@ func missingJSONPaths(body []byte, paths []string) (missing []string) {
 // reads the JSON as a script would, without the Go types that produced it. The status page's live
 // feed sends the same JSON document.
 func TestStatusJSONHasRequiredFields(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()))
@@ -317,6 +322,7 @@ func TestStatusJSONHasRequiredFields(t *testing.T) {
 // If a field of the node's status has no content, the JSON still includes the field, with an empty
 // value. Scripts therefore do not have to check whether the field exists.
 func TestStatusIncludesEmptyFields(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, func(c *config.Config) { c.Channels.Webhook.Enabled = false })
 		resp, err := n.Client.Get(n.OpsURL + "/status.json")

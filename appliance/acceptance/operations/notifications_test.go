@@ -8,6 +8,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/wal/message"
 )
@@ -30,6 +31,7 @@ func wantNotifications(t *testing.T, r *acceptance.AlertReceiver, situation stri
 }
 
 func TestClusterNotifiesOnceAndOnlyOfLastingFaults(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, r := pgtest.StartPostgres(t), acceptance.NewAlertReceiver(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()),
@@ -64,6 +66,7 @@ func TestClusterNotifiesOnceAndOnlyOfLastingFaults(t *testing.T) {
 
 // The health check and the inserts succeed, so only the dispatcher knows that delivery has stopped.
 func TestOperatorIsNotifiedIfOutcomesCannotBeStored(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, r := pgtest.StartPostgres(t), acceptance.NewAlertReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()),

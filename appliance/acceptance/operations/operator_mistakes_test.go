@@ -19,6 +19,7 @@ import (
 	"forebay/appliance/cluster"
 	"forebay/appliance/erasure"
 	"forebay/appliance/monitor"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/appliance/tracking"
 	"forebay/httpapi"
@@ -34,6 +35,7 @@ import (
 // secret must not be written to the data directory. Neither must an operator token's secret that is
 // passed in place of an ID.
 func TestSecretPassedAsIDIsNeverStored(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		ctx := t.Context()
@@ -69,6 +71,7 @@ func TestSecretPassedAsIDIsNeverStored(t *testing.T) {
 // The billing role must not be able to revoke a platform key. Such a key belongs to no single
 // account, so revoking it would affect all accounts.
 func TestBillingRoleCannotRevokePlatformKey(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		ctx := t.Context()
@@ -93,6 +96,7 @@ func TestBillingRoleCannotRevokePlatformKey(t *testing.T) {
 // If a provider is removed from the configuration while messages are waiting to be sent through it,
 // an alert must fire. The alert ends when the provider is added back.
 func TestAlertFiresWhileMessagesWaitForRemovedProvider(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const providerConfig = "providers: {sms: {channel: http, url: 'http://127.0.0.1:1/', body: '{}', " +
 			"allow_cidrs: [127.0.0.0/8]}}\n"
@@ -126,6 +130,7 @@ func TestAlertFiresWhileMessagesWaitForRemovedProvider(t *testing.T) {
 // A callback is resent on another node than the one that accepted its message. Erasing the message
 // must find the resent callback too.
 func TestErasureFindsResentCallback(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const ann = "ann@example.org"
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
@@ -174,6 +179,7 @@ func TestErasureFindsResentCallback(t *testing.T) {
 // callback that contains the data. The failed erasure still cancels the person's pending messages.
 // When the node is back, a second erasure request must find and erase those canceled messages.
 func TestErasureFailsWhileNodeIsUnreachable(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
 		n := c.Nodes[1]

@@ -9,6 +9,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/freeport"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
@@ -21,6 +22,7 @@ import (
 // rejects submissions. TestCheckAcceptingAgreesWithSubmissions in package httpapi adds the states of
 // a failed and a stalled WAL.
 func TestNodeIsUnreadyWheneverItRejectsSubmissions(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	// restartWith starts a node that has an API key, and restarts it with a changed configuration.
 	restartWith := func(t *testing.T, option appliancetest.Option) *appliancetest.Node {
@@ -103,6 +105,7 @@ func listenOnFixedPort(t *testing.T) appliancetest.Option {
 // A Kubernetes rollout gives each pod a new address, and stops the next pod when the last one is
 // ready. Until DNS has caught up, the new pod reaches the others, but they do not reach it.
 func TestRolloutWithDNSLagKeepsQuorum(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const dnsLag = 30 * time.Second
 		c, network := appliancetest.StartCluster(t, 3), sim.NetworkOf(t)

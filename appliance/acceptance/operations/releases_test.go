@@ -26,6 +26,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
@@ -132,6 +133,7 @@ func fixtureChecksums(t *testing.T, dir string) (sums string) {
 }
 
 func TestReleaseFixturesAreUnchanged(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	for _, version := range fixtureReleases(t) {
 		dir := filepath.Join(releasesDir, version)
@@ -152,6 +154,7 @@ func TestReleaseFixturesAreUnchanged(t *testing.T) {
 // The virtual clock, which PostgreSQL shares, starts a minute after the fixtures were written. The
 // result therefore does not depend on the machine's date, although messages and keys expire.
 func TestReleaseFixturesAreReadAndDelivered(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	for _, version := range fixtureReleases(t) {
 		for _, store := range fixtureStores {

@@ -15,6 +15,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/tracking"
 	"forebay/httpapi/admin"
@@ -28,6 +29,7 @@ import (
 // endpoint, other endpoints must not be affected, and the credentials must stay revoked. The test
 // then follows the runbook, after which the successor of the deleted endpoint has every event.
 func TestRestoreDoesNotBringBackEndpointsOrCredentials(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, r := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
@@ -153,6 +155,7 @@ func TestRestoreDoesNotBringBackEndpointsOrCredentials(t *testing.T) {
 // have displaced the endpoint's tombstone. The endpoint must not be mistaken for one that a restore
 // has removed.
 func TestDeletionMissingFromJournalIsNoConflict(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, r := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
@@ -177,6 +180,7 @@ func TestDeletionMissingFromJournalIsNoConflict(t *testing.T) {
 
 // The changes come from the database if the disk is lost, and otherwise from the replaced data.
 func TestRestoreDoesNotBringBackPermissions(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for name, isDiskLost := range map[string]bool{"lost disk": true, "embedded store": false} {
 		t.Run(name, func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
@@ -230,6 +234,7 @@ func TestRestoreDoesNotBringBackPermissions(t *testing.T) {
 // After the backup, one account removes its settings and another replaces its token. Each has a
 // scheduled message, which must not be sent with the old token.
 func TestRestoreDoesNotBringBackProviderSettings(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for name, isDiskLost := range map[string]bool{"lost disk": true, "embedded store": false} {
 		t.Run(name, func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {

@@ -20,6 +20,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/erasure"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/freeport"
 	"forebay/appliance/testenv/pgtest"
@@ -90,6 +91,7 @@ func wantEmailCount(t *testing.T, relay *fakes.SMTPServer, want int) {
 }
 
 func TestMoveToPostgresSurvivesKillInEveryStage(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, relay, receiver := startPostgresWithTables(t), newRelay(t), appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, acceptance.WithSMTPRelay(relay),
@@ -162,6 +164,7 @@ func TestMoveToPostgresSurvivesKillInEveryStage(t *testing.T) {
 }
 
 func TestMoveToPostgresSurvivesFailoverThatLosesTheCopy(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, relay := startPostgresWithTables(t), newRelay(t)
 		standby := pg.StartStandby()
@@ -189,6 +192,7 @@ func TestMoveToPostgresSurvivesFailoverThatLosesTheCopy(t *testing.T) {
 
 // The node gets its database and its peers in the same restart. It may grow once it has moved.
 func TestClusterAddIsRefusedUntilStoreHasMoved(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := startPostgresWithTables(t)
 		database := appliancetest.WithPostgres(pg.URL())
@@ -233,6 +237,7 @@ func TestClusterAddIsRefusedUntilStoreHasMoved(t *testing.T) {
 
 // The row stands for a move that node 2 began with release 0.3.0.
 func TestUpgradedNodeWaitsForMoveOfAnotherMember(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Run("finished", func(t *testing.T) { testWaitForMoveOfAnotherMember(t, false) })
 	t.Run("lost", func(t *testing.T) { testWaitForMoveOfAnotherMember(t, true) })
 }
@@ -280,6 +285,7 @@ func mustDiscardStore(t *testing.T, c config.Config) {
 }
 
 func TestSecondMoveToPostgresKeepsOneOfTheStores(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for _, kept := range []string{"embedded store", "database"} {
 		t.Run(kept, func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) { testSecondMove(t, kept == "database") })
@@ -333,6 +339,7 @@ func testSecondMove(t *testing.T, keepsDatabase bool) {
 
 // The store may be on a volume that is not mounted yet.
 func TestMoveToPostgresRequiresTheStore(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := startPostgresWithTables(t)
 		holdMoveAt(pg, moveStageLiveData)
@@ -359,6 +366,7 @@ func TestMoveToPostgresRequiresTheStore(t *testing.T) {
 }
 
 func TestMoveToPostgresDoesNotReportExpiredMessagesAsMissing(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, func(c *config.Config) {
 			c.Database.Retention, c.Buffer.IdempotencyTTL = time.Hour, time.Hour
@@ -378,6 +386,7 @@ func TestMoveToPostgresDoesNotReportExpiredMessagesAsMissing(t *testing.T) {
 }
 
 func TestStoreLeftByEarlierReleaseMovesOnlyOnRequest(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, acceptance.WithSMTPRelay(newRelay(t)))
 		mustSuppress(t, n, "lifted@example.org")

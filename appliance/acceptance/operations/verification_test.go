@@ -8,6 +8,7 @@ import (
 	"forebay/appliance/acceptance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/raftstate/failover"
 	"forebay/wal/message"
@@ -18,6 +19,7 @@ import (
 // must detect the loss by comparing the store with the sequence numbers that the WAL has issued. If
 // the WAL still has a removed message, that message must be inserted into the database again.
 func TestVerificationDetectsLostMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStoreFixture(t,
 		func(t *testing.T, w acceptance.StoreFixture, options ...appliancetest.Option) {
@@ -68,6 +70,7 @@ func TestVerificationDetectsLostMessages(t *testing.T) {
 // TestVerificationSkipsHistoryUntilDatabaseRestarts deletes a message that has been verified, in
 // order to see which verifications read it.
 func TestVerificationSkipsHistoryUntilDatabaseRestarts(t *testing.T) {
+	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))

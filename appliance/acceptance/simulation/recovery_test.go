@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/failover"
@@ -101,6 +102,7 @@ func (c *testCluster) checkDeliveryWithSlowCommits() {
 // between two heartbeats. It then makes every commit slower than the leases, during which messages
 // must keep arriving. The control is a longer stall, which must cause a takeover.
 func TestShortStallsCauseNoTakeover(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := startCluster(t, 1, defaultReplicas(t))

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 )
 
@@ -35,6 +36,7 @@ func (h *runHistory) checkReplication() (v violations) {
 // default settings, no message may be lost. The run with a single replica is the control, in which
 // the checker must report the loss.
 func TestLostDiskLosesNoAcknowledgedMessage(t *testing.T) {
+	testenv.SkipIfShort(t)
 	for replicas, wantLoss := range map[int]bool{defaultReplicas(t): false, 1: true} {
 		t.Run(fmt.Sprint("replicas=", replicas), func(t *testing.T) {
 			t.Parallel()

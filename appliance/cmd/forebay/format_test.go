@@ -18,6 +18,7 @@ import (
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
 	"forebay/appliance/recovery"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/wal/compat"
@@ -168,6 +169,7 @@ func TestRestoreMovesNothingIfDatabaseHasNewerFormat(t *testing.T) {
 }
 
 func TestClusterRestoreOverNewerFormatKeepsNoRaftState(t *testing.T) {
+	testenv.SkipIfShort(t)
 	sim.Run(t, func(t *testing.T) {
 		database := appliancetest.WithPostgres(pgtest.StartPostgres(t).URL())
 		nodes, backups := appliancetest.StartCluster(t, 3, database), map[uint16]string{}

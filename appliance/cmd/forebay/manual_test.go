@@ -10,6 +10,8 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"forebay/appliance/testenv"
 )
 
 // envPrefixPattern matches an "env NAME=value" prefix before a shell command.
@@ -45,6 +47,7 @@ func extractCommands(page string) (blockCommands, inlineCommands []string) {
 // Every command in the manual and the README must exist and accept the flags and the number of
 // arguments shown.
 func TestCommandsInManualAreValid(t *testing.T) {
+	testenv.SkipIfShort(t)
 	pages, err := filepath.Glob("../../../packaging/doc/*.md")
 	if err != nil || len(pages) == 0 {
 		t.Fatalf("manual pages not found: %v", err)
@@ -71,6 +74,7 @@ func TestCommandsInManualAreValid(t *testing.T) {
 // Every command that an alert, an error message or the status page suggests must be a valid command
 // line, including all required arguments.
 func TestSuggestedCommandsAreValid(t *testing.T) {
+	testenv.SkipIfShort(t)
 	checkedCommands := 0
 	check := func(path, text string) {
 		for _, m := range regexp.MustCompile("`(forebay [^`]+)`").FindAllStringSubmatch(text, -1) {

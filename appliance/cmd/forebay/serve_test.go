@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/freeport"
 	"forebay/httpapi/admin"
 	"forebay/wal/badgerfile"
@@ -205,6 +206,7 @@ func TestServeExplainsPortInUse(t *testing.T) {
 // The welcome text must say which channels really deliver. Otherwise a user could wait for an email
 // that was only captured, or email a real person by accident.
 func TestDevModeBannerSaysWhichChannelsReallySend(t *testing.T) {
+	testenv.SkipIfShort(t)
 	t.Parallel()
 	env := []string{"FOREBAY_HTTP_LISTEN=127.0.0.1:0", "FOREBAY_HTTP_OPS_LISTEN=" + freeport.Address(t),
 		"FOREBAY_CHANNELS_EMAIL_ENABLED=true", "FOREBAY_CHANNELS_EMAIL_HOST=127.0.0.1",

@@ -10,11 +10,13 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 )
 
 // The test exports an account from a running node, a backup and a stopped node, and imports the
 // files into a node that has no encryption key.
 func TestAccountExportAndImportCommands(t *testing.T) {
+	testenv.SkipIfShort(t)
 	dir := t.TempDir()
 	write := func(name, text string) string {
 		path := filepath.Join(dir, name)

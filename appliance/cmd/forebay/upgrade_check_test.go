@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/wal/compat"
@@ -51,6 +52,7 @@ func wantUpgradeCheck(t *testing.T, settings, wantResults, wantText string) {
 }
 
 func TestUpgradeCheckFollowsNodeAndCluster(t *testing.T) {
+	testenv.SkipIfShort(t)
 	sim.Run(t, func(t *testing.T) {
 		nodes := appliancetest.StartCluster(t, 3)
 		c := nodes.Nodes[1].StartupConfig()

@@ -32,7 +32,7 @@ const ballastBytes = 256 << 20
 type Meter struct{ tracePath string }
 
 // Run calls test in a child process. It must be the only statement of a top-level test, apart from
-// t.Parallel.
+// t.Parallel and the markers of package testenv.
 func Run(t *testing.T, test func(*testing.T, Meter)) {
 	t.Helper()
 	if path := os.Getenv(traceEnvVar); path != "" {
