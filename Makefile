@@ -62,7 +62,8 @@ FIRST_PORT := 8081
 run-cluster: build ## run three nodes and a throwaway PostgreSQL until Ctrl-C, as any user
 	@exec packaging/scripts/run-cluster.sh '$(BIN)' '$(FIRST_PORT)'
 
-# PKG and RUN select packages and tests in each test tier: make test PKG=./wal RUN='TestOne|TestTwo'
+# PKG and RUN select packages and tests in each test tier, and COUNT repeats them:
+# make test PKG=./wal RUN='TestOne|TestTwo' COUNT=200
 test: test-tools ## run the packages' tests, the properties and the guarantees' fault tests, as any user
 	@$(TEST) default
 

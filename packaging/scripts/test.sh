@@ -4,10 +4,11 @@
 # testenv.SkipIfRace has skipped it.
 #
 # Usage: test.sh TIER, from the root of the repository. The Makefile calls this script after it has
-# built bin/forebay and bin/gotestsum. Two variables select the tests to run:
+# built bin/forebay and bin/gotestsum. Three variables select and repeat tests:
 #
-#   PKG  packages of the main module, such as ./wal/..., or forebay/httpapi/client
-#   RUN  a regular expression for go test -run
+#   PKG    packages, such as ./wal/..., forebay/httpapi/client or, in the system tier, ./packaging/test
+#   RUN    a regular expression for go test -run
+#   COUNT  how often each test runs (default 1)
 set -euo pipefail
 
 # The Go client is a separate module, which ./... does not match.
@@ -17,11 +18,13 @@ all_packages='./... forebay/httpapi/client'
 race_packages=(./sink/dispatch ./wal ./httpapi ./sink/embedded ./raftstate ./raftstate/limiter
 	./raftstate/breaker ./httpapi/wire/... ./raftstate/peernet ./sink/drain ./appliance/replication)
 
+count=${COUNT:-1}
 failed=0
 
-# go_test runs tests without the result cache, and without go vet, which is part of make lint.
+# go_test MINUTES ARGUMENT... runs tests without the result cache, and without go vet, which is part
+# of make lint. MINUTES limits one run of a package's tests; go test's own limit covers all runs.
 go_test() {
-	"${GO:-go}" test -json -vet=off -count=1 "$@" || failed=1
+	"${GO:-go}" test -json -vet=off -count="$count" -timeout "$(($1 * count))m" "${@:2}" || failed=1
 }
 
 # go_test_untagged is go_test for the tiers that need no build tag. With -o, go keeps the test
@@ -31,15 +34,18 @@ go_test() {
 # One more package than there are CPUs uses the time in which tests wait for PostgreSQL. Do not do
 # that in the system tier: its nodes run on real time, and an overloaded machine makes them fail.
 go_test_untagged() {
-	GOGC=${GOGC:-800} GOMEMLIMIT=1GiB go_test -exec "env -u GOMEMLIMIT GOGC=${GOGC:-300}" \
-		-p $(($(getconf _NPROCESSORS_ONLN) + 1)) -o bin/tests/ -ldflags=-s -timeout 20m "$@"
+	GOGC=${GOGC:-800} GOMEMLIMIT=1GiB go_test 20 -exec "env -u GOMEMLIMIT GOGC=${GOGC:-300}" \
+		-p $(($(getconf _NPROCESSORS_ONLN) + 1)) -o bin/tests/ -ldflags=-s "$@"
 }
 
 # go_test_race runs the tests of race_packages with -race, except those that call testenv.SkipIfRace.
 # With several processors, testing/synctest can crash the race detector itself
 # (https://github.com/golang/go/issues/78156). The detector does not need real parallelism.
 go_test_race() {
-	CGO_ENABLED=1 GOGC=${GOGC:-300} go_test -timeout 40m -race -cpu 1 -run "${RUN:-}" "${race_packages[@]}"
+	local packages
+	packages=$(selected "${race_packages[@]}") || return 0
+	# shellcheck disable=SC2086
+	CGO_ENABLED=1 GOGC=${GOGC:-300} go_test 40 -race -cpu 1 -run "${RUN:-}" $packages
 }
 
 # concurrently FUNCTION... runs functions that call go_test. Their output goes through files, because
@@ -80,7 +86,18 @@ slow_packages() {
 	grep -rlF --include='*_test.go' --exclude-dir=bin testenv.SkipIfShort . | xargs dirname | sort -u
 }
 
-import_paths() { "${GO:-go}" list "$@"; }
+# selected PACKAGE... prints those of the packages that PKG selects, in the given order. It fails if
+# there are none.
+selected() {
+	if [[ -z ${PKG:-} ]]; then
+		echo "$@"
+		return
+	fi
+	# shellcheck disable=SC2086
+	import_paths "$@" | grep -xF "$(import_paths $PKG)"
+}
+
+import_paths() { "${GO:-go}" list -e -tags system "$@"; }
 
 # One function per test tier follows. PKG and the package lists are unquoted on purpose, so that the
 # shell splits them into words.
@@ -97,28 +114,40 @@ tier_default() {
 
 tier_acceptance() {
 	local longest='./appliance/acceptance/channels ./sink/dispatch ./sink/postgres'
-	go_test_untagged -run "${RUN:-$(slow_tests)}" $longest $(slow_packages)
+	go_test_untagged -run "${RUN:-$(slow_tests)}" ${PKG:-$longest $(slow_packages)}
 }
 
 tier_system() {
-	system_tests ${PKG:-$(packages_with _system_test.go | grep -vx ./web)}
-	# The browser and the package's test machine mostly wait, and the race detector only computes.
-	[[ -n ${PKG:-} ]] || concurrently go_test_race browser_tests packaging_tests
+	if [[ -z ${PKG:-} ]]; then
+		system_tests $(packages_with _system_test.go | grep -vx ./web)
+		# The browser and the package's test machine mostly wait, and the race detector only computes.
+		concurrently go_test_race browser_tests packaging_tests
+	elif [[ $PKG == ./packaging/* ]]; then # a module of its own
+		packaging_tests
+	else
+		system_tests $PKG
+		go_test_race
+	fi
 }
 
-system_tests() { go_test -timeout 40m -tags system -run "${RUN:-$(tests_in _system_test.go)}" "$@"; }
+system_tests() { go_test 40 -tags system -run "${RUN:-$(tests_in _system_test.go)}" "$@"; }
 browser_tests() { system_tests ./web; }
-packaging_tests() { cd packaging && go_test -timeout 40m -tags system -run "${RUN:-}" ./test ./clients; }
+
+packaging_tests() {
+	local packages=${PKG:-./packaging/test ./packaging/clients}
+	cd packaging
+	go_test 40 -tags system -run "${RUN:-}" ${packages//.\/packaging/.}
+}
 
 # The soak build tag raises the number of iterations of every randomized test.
 tier_soak() {
-	RAPID_CHECKS=1000 go_test -timeout 6h -tags system,soak -run "${RUN:-}" -skip '^TestMutants$' ${PKG:-$all_packages}
+	RAPID_CHECKS=1000 go_test 360 -tags system,soak -run "${RUN:-}" -skip '^TestMutants$' ${PKG:-$all_packages}
 	# Repeat the acceptance tests with PostgreSQL for the nodes whose test chooses no store.
-	local selected
-	if selected=$(import_paths ${PKG:-$all_packages} | grep -xF "$(import_paths ./appliance/acceptance/{channels,guarantees,operations,api})"); then
-		FOREBAYTEST_DEFAULT_POSTGRES=1 go_test -timeout 1h -run "${RUN:-}" $selected
+	local packages
+	if packages=$(selected ./appliance/acceptance/{channels,guarantees,operations,api}); then
+		FOREBAYTEST_DEFAULT_POSTGRES=1 go_test 60 -run "${RUN:-}" $packages
 	fi
-	[[ -n ${PKG:-} ]] || FOREBAYTEST_RACE_SLOW=1 go_test_race
+	FOREBAYTEST_RACE_SLOW=1 go_test_race
 	[[ -z ${PKG:-}${RUN:-} ]] || return 0
 	tier_fuzz
 	tier_mutants
@@ -128,24 +157,25 @@ tier_fuzz() {
 	local file target
 	grep -roP --include='*_test.go' '^func \KFuzz\w+' . >"$TMPDIR/fuzz-targets"
 	while IFS=: read -r file target; do
+		[[ $target =~ ${RUN:-.} ]] && selected "$(dirname "$file")" >/dev/null || continue
 		# By default, minimizing one new input can take a minute, which leaves no time for fuzzing.
-		go_test -run "^$target\$" -fuzz "^$target\$" -fuzztime "${FUZZTIME:-30s}" -fuzzminimizetime 20x "$(dirname "$file")"
+		go_test 10 -run "^$target\$" -fuzz "^$target\$" -fuzztime "${FUZZTIME:-30s}" -fuzzminimizetime 20x "$(dirname "$file")"
 	done <"$TMPDIR/fuzz-targets"
 }
 
 tier_mutants() {
-	go_test -timeout 2h -tags soak -run "^TestMutants\$/^${RUN:-}" ./appliance
+	go_test 120 -tags soak -run "^TestMutants\$/^${RUN:-}" ./appliance
 }
 
 # Not a tier of tests: writes the fixtures of a release, and then checks them.
 tier_fixtures() {
-	go_test -tags fixtures -run '^TestWriteFixtures$' ./appliance/acceptance/operations
-	((failed)) || go_test -tags fixtures -run '^TestReleaseFixtures' ./appliance/acceptance/operations
+	go_test 10 -tags fixtures -run '^TestWriteFixtures$' ./appliance/acceptance/operations
+	((failed)) || go_test 10 -tags fixtures -run '^TestReleaseFixtures' ./appliance/acceptance/operations
 }
 
 tier_containers() {
 	cd packaging
-	go_test -timeout 30m -tags containers -run TestContainerInstructionsWork ./test
+	go_test 30 -tags containers -run TestContainerInstructionsWork ./test
 }
 
 # unmarked_skips FILE reads the output of go test -json. It prints the name and the last log line of
@@ -169,6 +199,10 @@ summarize() {
 		echo 'All skipped tests are marked for another run: testenv.SkipIfShort or testenv.SkipIfRace.'
 	fi
 	echo "$((TESTS_TOTAL - TESTS_FAILED - TESTS_SKIPPED)) passed, $TESTS_FAILED failed, $TESTS_SKIPPED skipped"
+	if ((TESTS_TOTAL == 0)); then
+		echo 'No test has run. Check PKG and RUN, and that the test belongs to this tier.' >&2
+		exit 1
+	fi
 	if [[ ${CI:-} == true && -n $skips ]]; then
 		echo 'With CI=true, the skipped tests that are listed above are failures.' >&2
 		exit 1
@@ -190,6 +224,10 @@ temporary_root() {
 }
 
 main() {
+	if [[ ! $count =~ ^[1-9][0-9]*$ ]]; then
+		echo "COUNT is '$count', but must be a positive integer." >&2
+		exit 2
+	fi
 	# Root runs servers as other users, who must be able to read the tests' files.
 	umask 022
 	# The directory name is short because Unix socket paths, which include it, have a length limit.
