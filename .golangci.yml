@@ -32,8 +32,14 @@ linters:
       # The line length is checked only in the core: the code that every message passes through.
       - linters: [lll]
         path-except: ^(wal|httpapi|sink/dispatch|sink/embedded|raftstate/limiter)/
-      - linters: [lll, forbidigo]
+      - linters: [lll]
         path: _test\.go$
+      - linters: [forbidigo]
+        text: write to the logger|submit a message instead
+        path: _test\.go$
+      - linters: [forbidigo]
+        text: hides a skip
+        path: ^appliance/testenv/(skip|sim/sim|heaptest/meter)\.go$
       # A struct tag cannot be wrapped.
       - linters: [lll]
         source: ' `\w+:".*"`$'
@@ -198,6 +204,8 @@ linters:
       forbid:
         - pattern: ^(fmt\.Print(f|ln)?|print|println)$
           msg: write to the logger, or to the command's stdout
+        - pattern: ^testing\.\w+\.Skip(f|Now)?$
+          msg: synctest.Test hides a skip; call testenv.Require, which detects that
         - pattern: ^(http\.(Client|Transport|DefaultClient|DefaultTransport|Get|Head|Post|PostForm)|(net|tls)\.Dial\w*|outbound\.(Dialer|Transport))$
           msg: this opens connections; submit a message instead, and let a channel send it
         - pattern: ^\w+\.Channel\.(Send|Fetch)$

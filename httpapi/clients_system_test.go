@@ -76,9 +76,8 @@ func startNginx(t *testing.T, addr string) (bufferingAddr, streamingAddr string)
 func TestLargeBatchWorksWithRealClientsAndProxies(t *testing.T) {
 	t.Parallel()
 	testenv.RequireProgram(t, "curl")
-	if exec.Command(testenv.RequireProgram(t, "python3"), "-c", "import requests").Run() != nil {
-		t.Skip("python3-requests is not installed")
-	}
+	importErr := exec.Command(testenv.RequireProgram(t, "python3"), "-c", "import requests").Run()
+	testenv.Require(t, importErr == nil, "python3-requests is not installed")
 	// The batch is large enough to provoke a deadlock. Every line is rejected, and each rejection
 	// produces a long result. With a client that reads nothing until it has finished sending, the
 	// results would fill the socket buffers while the client is still sending.

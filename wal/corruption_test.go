@@ -312,9 +312,7 @@ func checkSalvage(
 
 // The bit flips in a message's idempotency key, or in its state, of which another table has an older version.
 func TestCorruptionWhileOpenFailsWALAndLosesNoOtherData(t *testing.T) {
-	if !badgerfile.IsPatched() {
-		t.Skip("Badger is not patched; run the test with make")
-	}
+	testenv.Require(t, badgerfile.IsPatched(), "Badger is not patched; run the test with make")
 	for name, test := range map[string]struct {
 		corruptText string
 		use         func(*Log, message.ID) error

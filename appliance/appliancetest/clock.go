@@ -13,6 +13,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"forebay/appliance/testenv"
 )
 
 // Clock shifts the wall clock of one process without changing the machine's clock, which all tests
@@ -45,9 +47,8 @@ var clockGettimePatch = []byte{
 // time the process starts.
 func (p *Process) UseAdjustableWallClock() *Clock {
 	p.tb.Helper()
-	if runtime.GOARCH != "amd64" {
-		p.tb.Skip("shifting the clock of one process is implemented only for amd64")
-	}
+	testenv.Require(p.tb, runtime.GOARCH == "amd64",
+		"shifting the clock of one process is implemented only for amd64")
 	p.clock = &Clock{tb: p.tb}
 	return p.clock
 }

@@ -15,6 +15,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/loadtest"
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 )
 
@@ -42,9 +43,7 @@ type comparedSystem struct {
 // they respond.
 func BenchmarkCompare(b *testing.B) {
 	toolsDir := os.Getenv(compareToolsDirEnvVar)
-	if toolsDir == "" {
-		b.Skip("run `make compare`")
-	}
+	testenv.Require(b, toolsDir != "", "run `make compare`")
 	for _, connections := range []int{100, 1000, 5000} {
 		b.Run(fmt.Sprint("connections=", connections), func(b *testing.B) {
 			systems := []comparedSystem{

@@ -1,16 +1,60 @@
 package testenv
 
 import (
+	"bytes"
 	"os"
+	"os/exec"
 	"runtime"
 	"strings"
 	"testing"
+
+	"forebay/appliance/testenv/sim"
 )
+
+// Require skips the test with the given reason unless a prerequisite is met.
+//
+// synctest.Test ignores a skip in its bubble, and the test then passes without having run. Require
+// therefore fails a test that calls it there, even if the prerequisite is met. sim.Run is safe.
+func Require(tb testing.TB, isMet bool, reason string) {
+	tb.Helper()
+	if isInBubble() && sim.NetworkOf(tb) == nil {
+		tb.Fatalf("synctest.Test would hide the skip %q; check the prerequisite before it", reason)
+	}
+	if !isMet {
+		tb.Skip(reason)
+	}
+}
+
+func isInBubble() bool {
+	stack := make([]byte, 256)
+	header, _, _ := bytes.Cut(stack[:runtime.Stack(stack, false)], []byte("\n"))
+	return bytes.Contains(header, []byte("synctest bubble"))
+}
+
+// RequireProgram returns the path of an installed program, or skips the test. It searches PATH and
+// then the directories for system programs, which are not in an ordinary user's PATH on Debian.
+func RequireProgram(tb testing.TB, name string) (path string) {
+	tb.Helper()
+	for _, dir := range []string{"", "/usr/sbin/", "/sbin/"} {
+		if file, err := exec.LookPath(dir + name); err == nil {
+			path = file
+			break
+		}
+	}
+	Require(tb, path != "", name+" is not installed")
+	return path
+}
+
+// RequireRoot skips the test unless it runs as root.
+func RequireRoot(tb testing.TB) {
+	tb.Helper()
+	Require(tb, os.Geteuid() == 0, "the test needs root")
+}
 
 // The messages of the two markers. packaging/scripts/test.sh allows only these skips in CI.
 const (
 	skippedWithShort = "skipped with -short: the test is slow"
-	skippedWithRace  = "skipped with -race:"
+	skippedWithRace  = "skipped with -race: "
 )
 
 // SkipIfShort marks a test as slow, which moves it from `make test` to `make test-acceptance`.
@@ -23,9 +67,7 @@ func SkipIfShort(t testing.TB) {
 	if caller := runtime.FuncForPC(pc).Name(); !strings.HasSuffix(caller, "."+t.Name()) {
 		t.Fatalf("%s calls testenv.SkipIfShort; move the call to the top-level test function", caller)
 	}
-	if testing.Short() {
-		t.Skip(skippedWithShort)
-	}
+	Require(t, !testing.Short(), skippedWithShort)
 }
 
 // RaceReason says why a test does not run with the race detector.
@@ -45,7 +87,5 @@ const (
 func SkipIfRace(tb testing.TB, reason RaceReason) {
 	tb.Helper()
 	isRequested := reason == TooSlowToRace && os.Getenv("FOREBAYTEST_RACE_SLOW") != ""
-	if raceBuild && !isRequested {
-		tb.Skip(skippedWithRace, reason)
-	}
+	Require(tb, !raceBuild || isRequested, skippedWithRace+string(reason))
 }

@@ -2,39 +2,18 @@
 // whether the tests run as root, and how many rounds randomized tests should run.
 //
 // A test that lacks a prerequisite is skipped with a message that names the prerequisite. The make
-// targets list these messages, and count a skipped test as a failure if CI=true.
+// targets list these messages, and count such a skip as a failure if CI=true. All skips go through
+// this package; see Require.
 package testenv
 
 import (
 	"math/rand/v2"
 	"os"
-	"os/exec"
 	"path"
 	"strconv"
 	"sync"
 	"testing"
 )
-
-// RequireProgram returns the path of an installed program, or skips the test. It searches PATH and
-// then the directories for system programs, which are not in an ordinary user's PATH on Debian.
-func RequireProgram(tb testing.TB, name string) string {
-	tb.Helper()
-	for _, dir := range []string{"", "/usr/sbin/", "/sbin/"} {
-		if file, err := exec.LookPath(dir + name); err == nil {
-			return file
-		}
-	}
-	tb.Skipf("%s is not installed", name)
-	return ""
-}
-
-// RequireRoot skips the test unless it runs as root.
-func RequireRoot(tb testing.TB) {
-	tb.Helper()
-	if os.Geteuid() != 0 {
-		tb.Skip("the test needs root")
-	}
-}
 
 // seedsByTest maps the name of each running test that has called Seed to its seed.
 var seedsByTest sync.Map

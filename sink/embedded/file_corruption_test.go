@@ -12,6 +12,7 @@ import (
 
 	"github.com/dgraph-io/badger/v4"
 
+	"forebay/appliance/testenv"
 	"forebay/wal/badgerfile"
 	"forebay/wal/message"
 )
@@ -263,9 +264,7 @@ func TestCorruptTableFailsList(t *testing.T) {
 }
 
 func TestCorruptCachedBlockDoesNotLiftSuppression(t *testing.T) {
-	if !badgerfile.IsPatched() {
-		t.Skip("Badger is not patched; run the test with make")
-	}
+	testenv.Require(t, badgerfile.IsPatched(), "Badger is not patched; run the test with make")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const address = "ann@example.org"

@@ -29,14 +29,16 @@ func must(t *testing.T, err error) {
 	}
 }
 
+func requirePatch(t *testing.T) {
+	t.Helper()
+	testenv.Require(t, IsPatched(), "Badger is not patched; run the test with make")
+}
+
 const compactionKeyCount = 2000
 
 // openBeforeCompaction returns a database without compactors. Its even keys are in several tables
 // of the last level, and its odd keys in one table of level 0.
 func openBeforeCompaction(t *testing.T, mode options.ChecksumVerificationMode) *DB {
-	if !IsPatched() {
-		t.Skip("Badger is not patched; run the test with make")
-	}
 	opts := badger.DefaultOptions(t.TempDir()).WithLogger(nil).WithNumCompactors(0).
 		WithMemTableSize(1 << 20).WithValueThreshold(1 << 10).WithValueLogFileSize(1 << 20).
 		WithBaseTableSize(16 << 10).WithCompression(options.None).WithBlockCacheSize(1 << 20).
@@ -68,6 +70,7 @@ func checkAllKeysExist(t *testing.T, d *DB) {
 }
 
 func TestCompactionThatCannotCreateTablesKeepsItsInput(t *testing.T) {
+	requirePatch(t)
 	for _, failures := range []uint64{1, 100} {
 		synctest.Test(t, func(t *testing.T) {
 			d := openBeforeCompaction(t, options.NoVerification)
@@ -86,6 +89,7 @@ func TestCompactionThatCannotCreateTablesKeepsItsInput(t *testing.T) {
 
 func TestCompactionThatCannotReadTableKeepsAndMarksIt(t *testing.T) {
 	testenv.SkipIfShort(t)
+	requirePatch(t)
 	// A block ends with its number of entries, its checksum, and the checksum's length.
 	for name, locate := range map[string]func(file []byte, blockEnd int) int{
 		"first block":     func([]byte, int) int { return 100 },
@@ -130,6 +134,7 @@ func TestCompactionThatCannotReadTableKeepsAndMarksIt(t *testing.T) {
 }
 
 func TestReadOfCorruptBlockFailsAndMarksTable(t *testing.T) {
+	requirePatch(t)
 	const key = "key0051" // in the second block of the table in level 0
 	get := func(d *DB) error {
 		return d.Read(nil, func(txn *badger.Txn) error {
@@ -227,6 +232,7 @@ func checkNextStartReports(t *testing.T, d *DB, path string) {
 
 // A pipe takes the manifest's place, because it accepts a write and fails a sync.
 func TestCompactionThatCannotSyncManifestKeepsInputAndOutput(t *testing.T) {
+	requirePatch(t)
 	for _, reachedDisk := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			d := openBeforeCompaction(t, options.NoVerification)

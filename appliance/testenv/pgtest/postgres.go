@@ -95,10 +95,9 @@ func StartPostgres(tb testing.TB, options ...PostgresOption) *Postgres {
 	for _, o := range options {
 		o(p)
 	}
+	p.binDir = findPostgresBinDir()
+	testenv.Require(tb, p.binDir != "", "PostgreSQL is not installed")
 	var err error
-	if p.binDir = findPostgresBinDir(); p.binDir == "" {
-		tb.Skip("PostgreSQL is not installed")
-	}
 	if p.processCredential, err = unprivilegedCredential(); err == nil {
 		err = p.prepareDataDir()
 	}
