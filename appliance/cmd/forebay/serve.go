@@ -64,8 +64,7 @@ func loadAndServe(ctx context.Context, a *app, log *logQueue, dev bool) error {
 		logger.Warn("configuration", "warning", text)
 	}
 	if !badgerfile.IsPatched() {
-		logger.Warn("this binary lacks Forebay's patch for Badger, so one disk error can " +
-			"silently lose accepted messages; build it with `make build` instead of `go build`")
+		logger.Warn(missingPatchWarning)
 	}
 	pressure.TuneRuntime(c, a.getenv)
 	o := appliance.Options{

@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"os"
@@ -183,6 +184,17 @@ func TestServeWarnsOnlyIfBadgerIsUnpatched(t *testing.T) {
 	log := s.stderr.String()
 	if strings.Contains(log, "patch for Badger") == badgerfile.IsPatched() {
 		t.Errorf("IsPatched is %v, but the log is:\n%s", badgerfile.IsPatched(), log)
+	}
+}
+
+func TestVersionWarnsOnlyIfBadgerIsUnpatched(t *testing.T) {
+	text := runCommand(t, t.TempDir(), nil, "version").stdout
+	if strings.Contains(text, "patch for Badger") == badgerfile.IsPatched() {
+		t.Errorf("IsPatched is %v, but the output is %q", badgerfile.IsPatched(), text)
+	}
+	text = runCommand(t, t.TempDir(), nil, "version", "-o", "json").stdout
+	if want := fmt.Sprint(`"badger_patched": `, badgerfile.IsPatched()); !strings.Contains(text, want) {
+		t.Errorf("got %s, want %s", text, want)
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"forebay/wal/badgerfile"
 	"forebay/wal/compat"
 )
 
@@ -19,12 +20,16 @@ var version = "0.7.0-dev"
 // commit is the Git commit of the source. The Makefile sets it through the linker.
 var commit string
 
+const missingPatchWarning = "this binary lacks Forebay's patch for Badger, so one disk error can " +
+	"silently lose accepted messages; build it with `make build` instead of `go build`"
+
 type versionInfo struct {
 	Version        string       `json:"version"`
 	Commit         string       `json:"commit"`
 	FormatVersions compat.Range `json:"format_versions"`
 	Go             string       `json:"go"`
 	Platform       string       `json:"platform"`
+	BadgerPatched  bool         `json:"badger_patched"`
 }
 
 func versionCommand(a *app) *cobra.Command {
@@ -35,10 +40,14 @@ func versionCommand(a *app) *cobra.Command {
 			FormatVersions: compat.Supported(),
 			Go:             runtime.Version(),
 			Platform:       runtime.GOOS + "/" + runtime.GOARCH,
+			BadgerPatched:  badgerfile.IsPatched(),
 		}
 		return a.print(v, func(w io.Writer, _ any) {
 			printRow(w, fmt.Sprintf("forebay %s (commit %s, format version %s, %s, %s)",
 				v.Version, v.Commit, v.FormatVersions, v.Go, v.Platform))
+			if !v.BadgerPatched {
+				printRow(w, "Warning: "+missingPatchWarning)
+			}
 		})
 	})
 }
