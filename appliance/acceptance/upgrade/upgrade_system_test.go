@@ -19,6 +19,8 @@ import (
 func TestUpgradeFromLastRelease(t *testing.T) {
 	t.Parallel()
 	older, newer := lastRelease(t), currentSource(t)
+	// A new cluster would start at the newest format version, and leave nothing to finalize.
+	older.initialFormat = newer.Formats.Oldest
 	var err error
 	older.config, err = outputOf("git", "show", older.Commit+":packaging/forebay.yaml")
 	must(t, "read the configuration of the last release", err)
