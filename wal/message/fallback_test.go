@@ -24,6 +24,15 @@ func TestSentCountsAsArrivedOnlyWithoutDeliveryReports(t *testing.T) {
 	}
 }
 
+func TestFallbackInheritsThePriority(t *testing.T) {
+	for p := range Priority(NumPriorities) {
+		first := Record{Message: Message{Priority: p, Fallback: &Message{}}}
+		if got := first.FallbackRecord().Priority; got != p {
+			t.Errorf("the fallback of a %v message is %v", p, got)
+		}
+	}
+}
+
 func TestFallbackInheritsTheRetentionOfText(t *testing.T) {
 	first := Message{ContentExpiresAt: time.Now(), Fallback: &Message{Body: "code"}}
 	if got := first.FallbackMessage().ContentExpiresAt; !got.Equal(first.ContentExpiresAt) {

@@ -109,6 +109,33 @@ func TestCampaignStopsWithTheFirstRequestToCancel(t *testing.T) {
 	})
 }
 
+// An application's tests may use the same references as its production code.
+func TestTestKeyDoesNotPauseLiveCampaign(t *testing.T) {
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		const liveCount, testCount = 30, 150 // a smaller campaign is canceled without a pause
+		v := newSMSVendors(t, "sms", "preset: twilio, per_second: 3")
+		requests := v.countRequests()
+		n := v.assignProviders(appliancetest.Start(t, v.configure))
+		useUnlimitedPlan(t, n)
+		submitCampaign(t, n, "sale", liveCount)
+		useTestKey(t, n)
+		for range testCount {
+			n.MustSubmit(map[string]any{"channel": "sms", "to": acceptance.PhoneNumber(1), "body": "Sale",
+				"client_ref": "sale", "send_at": time.Now().Add(time.Hour)})
+		}
+		time.Sleep(time.Second)
+
+		if got := cancelCampaign(t, n, "sale").Canceled; got != testCount || requests.Load() == liveCount {
+			t.Fatalf("canceled %d messages after %d were sent, want %d while the live campaign runs",
+				got, requests.Load(), testCount)
+		}
+		time.Sleep(liveCount / 3 * time.Second)
+		if got := requests.Load(); got != liveCount {
+			t.Errorf("the vendor got %d requests, want %d", got, liveCount)
+		}
+	})
+}
+
 // Canceled messages stay in the WAL, and must not hide the pending ones from the next request.
 func TestCampaignInAnotherNodesWALIsCanceledWithoutTheStore(t *testing.T) {
 	testenv.SkipIfShort(t)
