@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/emersion/go-smtp"
@@ -77,6 +78,7 @@ func TestAlertWhenTheOnlyRecipientIsRejected(t *testing.T) {
 
 func wantRejectionAlert(t *testing.T, n *appliancetest.Node, summary string) {
 	t.Helper()
+	synctest.Wait() // the monitor may evaluate its rules at this same instant
 	s, err := n.Admin.Status(t.Context())
 	must(t, "read the status", err)
 	if !slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
