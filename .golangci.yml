@@ -38,6 +38,9 @@ linters:
         text: write to the logger|submit a message instead
         path: _test\.go$
       - linters: [forbidigo]
+        text: call browsertest
+        path: ^appliance/testenv/browsertest/
+      - linters: [forbidigo]
         text: hides a skip
         path: ^appliance/testenv/(skip|sim/sim|heaptest/meter)\.go$
       # A struct tag cannot be wrapped.
@@ -206,6 +209,8 @@ linters:
           msg: write to the logger, or to the command's stdout
         - pattern: ^testing\.\w+\.Skip(f|Now)?$
           msg: synctest.Test hides a skip; call testenv.Require, which detects that
+        - pattern: ^chromedp\.Navigate$
+          msg: this returns before the page is ready; call browsertest.Navigate
         - pattern: ^(http\.(Client|Transport|DefaultClient|DefaultTransport|Get|Head|Post|PostForm)|(net|tls)\.Dial\w*|outbound\.(Dialer|Transport))$
           msg: this opens connections; submit a message instead, and let a channel send it
         - pattern: ^\w+\.Channel\.(Send|Fetch)$

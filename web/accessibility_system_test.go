@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"github.com/chromedp/chromedp"
+
+	"forebay/appliance/testenv/browsertest"
 )
 
 // accessibilityChecks is a JavaScript expression that checks the current page against the project's
@@ -71,7 +73,7 @@ func TestStatusPagePassesAccessibilityChecks(t *testing.T) {
 				continue
 			}
 			s.setStatus(status, name != "new")
-			runActions(t, ctx, emulateScreen(1280, 900, scheme), chromedp.Navigate(s.URL+"/"))
+			runActions(t, ctx, emulateScreen(1280, 900, scheme), browsertest.Navigate(s.URL+"/"))
 			waitFor(t, ctx,
 				`document.documentElement.dataset.connection === "live" && `+
 					`document.querySelector(".plot").childElementCount > 3`)

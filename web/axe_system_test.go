@@ -13,6 +13,7 @@ import (
 	"github.com/chromedp/chromedp/kb"
 
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/browsertest"
 )
 
 const axeVersion = "4.14.1"
@@ -77,7 +78,7 @@ func TestAxeFindsNoViolations(t *testing.T) {
 			t.Errorf("%s: %s", view, violation)
 		}
 	}
-	runActions(t, ctx, emulateScreen(1280, 900, "dark"), chromedp.Navigate(s.URL+"/"))
+	runActions(t, ctx, emulateScreen(1280, 900, "dark"), browsertest.Navigate(s.URL+"/"))
 	waitFor(t, ctx, `document.querySelector(".plot")?.childElementCount > 3`)
 	runActions(t, ctx, chromedp.Click("#login"), chromedp.SendKeys("#token", s.token+kb.Enter))
 	waitFor(t, ctx, `document.getElementById("login").textContent === "Log out"`)

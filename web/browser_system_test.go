@@ -20,6 +20,7 @@ import (
 	"github.com/chromedp/chromedp"
 
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/browsertest"
 )
 
 // chromium is the browser process that all tests share, because starting a browser takes longer
@@ -182,18 +183,9 @@ func emulateScreen(width, height int64, scheme string) browserAction {
 		}))
 }
 
-// waitFor polls until a JavaScript expression is true. On timeout, it fails the test and reports
-// the text of the page.
 func waitFor(t *testing.T, ctx context.Context, expression string) {
 	t.Helper()
-	deadline := time.Now().Add(45 * time.Second)
-	for !evaluateJS[bool](t, ctx, expression) {
-		if time.Now().After(deadline) {
-			t.Fatalf("timed out waiting for %s\npage text: %s",
-				expression, evaluateJS[string](t, ctx, `document.body.innerText.slice(0, 600)`))
-		}
-		time.Sleep(30 * time.Millisecond)
-	}
+	runActions(t, ctx, browsertest.WaitFor(expression))
 }
 
 // checkScreenshot fails the test if a screenshot of the viewport is blank. If

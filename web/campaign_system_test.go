@@ -11,6 +11,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/monitor"
+	"forebay/appliance/testenv/browsertest"
 	"forebay/httpapi/admin"
 )
 
@@ -30,7 +31,7 @@ func TestStaffSeeAndCancelACampaign(t *testing.T) {
 	click := func(selector string) { runActions(t, ctx, chromedp.Click(chromedp.CSS(selector))) }
 	openAs := func(role string) {
 		runActions(t, ctx, emulateScreen(1280, 900, "light"),
-			chromedp.Navigate(n.OpsURL+"/messages?account=acme&client_ref=spring%20sale"))
+			browsertest.Navigate(n.OpsURL+"/messages?account=acme&client_ref=spring%20sale"))
 		logInWithRole(t, ctx, n, role)
 		waitForText(t, ctx, "#campaign", "4\nin total", "3\nEmail scheduled", "1\nEmail sent")
 	}
@@ -61,7 +62,7 @@ func TestCampaignDoesNotHideTheTimeToSendLoginCodes(t *testing.T) {
 	status["deliveries"].(jsonObject)["priorities"] = []monitor.PriorityDeliveries{
 		{Name: "critical", LastHour: took(0.4)}, {Name: "high"}, {Name: "low", LastHour: took(25)}}
 	s.setStatus(status, false)
-	runActions(t, ctx, chromedp.Navigate(s.URL+"/"))
+	runActions(t, ctx, browsertest.Navigate(s.URL+"/"))
 	waitForText(t, ctx, "#total-time .metric", "400")
 	waitForText(t, ctx, "#total-time .note", "critical median", "low 25")
 	checkDesktopAndPhoneLayout(t, ctx, "time-by-priority")

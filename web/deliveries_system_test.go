@@ -13,6 +13,7 @@ import (
 	"github.com/chromedp/chromedp"
 
 	"forebay/appliance/monitor"
+	"forebay/appliance/testenv/browsertest"
 	"forebay/raftstate/roster"
 )
 
@@ -81,7 +82,7 @@ func checkEveryLayout(t *testing.T, ctx context.Context, name string) {
 
 func TestStatusPageNeverShowsAnUnknownBacklogAsEmpty(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
-	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(s.URL+"/"))
+	runActions(t, ctx, emulateScreen(1280, 900, "light"), browsertest.Navigate(s.URL+"/"))
 	for _, tc := range []struct {
 		count        int
 		deliveries   jsonObject
@@ -120,7 +121,7 @@ func TestOnlyAlertsColorAChannel(t *testing.T) {
 			status["alerts"] = []jsonObject{alert(tc.alert, tc.subject, "critical", "A.", "B.", 0)}
 		}
 		s.setStatus(status, false)
-		runActions(t, ctx, chromedp.Navigate(s.URL+"/"))
+		runActions(t, ctx, browsertest.Navigate(s.URL+"/"))
 		waitForText(t, ctx, ".headline", tc.headline)
 		waitForText(t, ctx, "#failing-receivers", "salon-0.example")
 		waitFor(t, ctx, `[...document.querySelectorAll("#deliveries tr:has(.bad, .warn)")]
@@ -134,7 +135,7 @@ func TestCallbacksHaveTheirOwnRow(t *testing.T) {
 	status["deliveries"].(jsonObject)["callbacks"] = monitor.ChannelDeliveries{
 		LastHour: monitor.OutcomeSummary{Sent: 40, Failed: 3, TopFailure: "expired"}}
 	s.setStatus(status, true)
-	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(s.URL+"/"))
+	runActions(t, ctx, emulateScreen(1280, 900, "light"), browsertest.Navigate(s.URL+"/"))
 	waitForText(t, ctx, "#deliveries tr:last-child", "callbacks", "40", "not in the totals")
 	const links = `[...document.querySelectorAll("#deliveries a[href*='channel=webhook']")]`
 	waitFor(t, ctx, links+`.map((a) => new URL(a.href).searchParams.get("callbacks")).join() ===

@@ -24,6 +24,7 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/monitor"
+	"forebay/appliance/testenv/browsertest"
 	"forebay/httpapi/admin"
 	"forebay/web"
 )
@@ -512,7 +513,7 @@ func statusWithGrowingBacklog() jsonObject {
 // openAndLogIn opens a path of the fake node's status page and logs in.
 func openAndLogIn(t *testing.T, ctx context.Context, s *fakeNode, path string) {
 	t.Helper()
-	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(s.URL+path))
+	runActions(t, ctx, emulateScreen(1280, 900, "light"), browsertest.Navigate(s.URL+path))
 	runActions(t, ctx, chromedp.Click("#login"), chromedp.SendKeys("#token", s.token+kb.Enter))
 	waitForText(t, ctx, "#login", "Log out")
 }

@@ -9,6 +9,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/browsertest"
 	"forebay/httpapi/admin"
 )
 
@@ -22,7 +23,7 @@ func TestStaffSeeAPairAsOneMessage(t *testing.T) {
 		n.WaitForStatus(id, status)
 	}
 	runActions(t, ctx, emulateScreen(1280, 900, "light"),
-		chromedp.Navigate(n.OpsURL+"/messages?account=acme&client_ref=codes"))
+		browsertest.Navigate(n.OpsURL+"/messages?account=acme&client_ref=codes"))
 	logInWithRole(t, ctx, n, admin.RoleSupport)
 	waitForText(t, ctx, "#results-note", "2 shown")
 	waitForText(t, ctx, "#campaign", "3\nin total", "1\nEmail fallback not used")
@@ -32,7 +33,7 @@ func TestStaffSeeAPairAsOneMessage(t *testing.T) {
 	waitFor(t, ctx, `!document.body.innerText.includes("Z493817")`)
 
 	// Captured messages only say that they were simulated.
-	runActions(t, ctx, chromedp.Navigate(n.OpsURL+"/messages"))
+	runActions(t, ctx, browsertest.Navigate(n.OpsURL+"/messages"))
 	for statuses, want := range map[[2]string]string{
 		{"undelivered", "delivered"}: "ok: WhatsApp did not arrive; delivered by SMS",
 		{"sent", "sent"}:             "ok: WhatsApp was not confirmed in time; sent by SMS",

@@ -9,14 +9,13 @@ import (
 	"net/url"
 	"strings"
 	"testing"
-	"time"
 
-	"github.com/chromedp/cdproto/page"
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
+	"forebay/appliance/testenv/browsertest"
 	"forebay/appliance/testenv/freeport"
 	"forebay/appliance/testenv/proxytest"
 	"forebay/httpapi/admin"
@@ -43,38 +42,9 @@ func enterToken(t *testing.T, ctx context.Context, token string) {
 	waitForText(t, ctx, "#login", "Log out")
 }
 
-// awaitLoad calls trigger, and waits until the tab has loaded a new document.
-func awaitLoad(t *testing.T, ctx context.Context, trigger func()) {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(ctx, 45*time.Second)
-	defer cancel()
-	if err := chromedp.Listen(ctx, func(event any) {
-		if _, ok := event.(*page.EventLoadEventFired); ok {
-			cancel()
-		}
-	}); err != nil {
-		t.Fatal(err)
-	}
-	trigger()
-	if <-ctx.Done(); ctx.Err() == context.DeadlineExceeded {
-		t.Fatal("the tab did not load a new document")
-	}
-}
-
-// navigateWithJS runs a script that leaves the document, and waits until the next one has loaded.
-func navigateWithJS(t *testing.T, ctx context.Context, script string) {
-	t.Helper()
-	awaitLoad(t, ctx, func() {
-		// The navigation can overtake the script's result, so only the load counts.
-		if _, err := chromedp.Run(ctx, chromedp.Evaluate[bool](script+", true")); err != nil {
-			t.Logf("evaluate %s: %v", script, err)
-		}
-	})
-}
-
 func logOut(t *testing.T, ctx context.Context) {
 	t.Helper()
-	navigateWithJS(t, ctx, `document.getElementById("login").click()`)
+	runActions(t, ctx, browsertest.Load(chromedp.Evaluate[chromedp.Void](`document.getElementById("login").click()`)))
 }
 
 const privateReference = "private-reference"
@@ -103,7 +73,7 @@ func TestLogoutLeavesNoData(t *testing.T) {
 	n, ctx := startNodeWithMessage(t), newBrowserTab(t)
 	token := createToken(t, n, admin.RoleViewer)
 	monitor := monitorPage(t, ctx, n.OpsURL)
-	runActions(t, ctx, chromedp.Navigate(n.OpsURL+"/messages"))
+	runActions(t, ctx, browsertest.Navigate(n.OpsURL+"/messages"))
 	checkOnlyLoginForm(t, ctx)
 	waitFor(t, ctx, `document.activeElement.id === "token"`)
 	checkEveryLayout(t, ctx, "login")
@@ -111,22 +81,20 @@ func TestLogoutLeavesNoData(t *testing.T) {
 	waitForText(t, ctx, "#results", privateReference)
 	monitor.failOnRecordedProblems(t)
 
-	runActions(t, ctx, chromedp.Navigate(n.OpsURL+"/accounts"))
+	runActions(t, ctx, browsertest.Navigate(n.OpsURL+"/accounts"))
 	waitForText(t, ctx, "#accounts", "acme")
 	logOut(t, ctx)
 	checkOnlyLoginForm(t, ctx)
-	navigateWithJS(t, ctx, `history.back()`)
+	runActions(t, ctx, browsertest.Load(chromedp.Evaluate[chromedp.Void](`history.back()`)))
 	checkOnlyLoginForm(t, ctx)
 
 	// The role metrics has no admin operations, so only the feed can notice a revocation.
 	enterToken(t, ctx, createToken(t, n, admin.RoleMetrics))
 	waitForText(t, ctx, "#node-info", "Node 1")
-	awaitLoad(t, ctx, func() {
+	runActions(t, ctx, browsertest.Load(chromedp.Func(func(context.Context, *chromedp.Target) error {
 		_, err := admin.Call[any](t.Context(), n.Admin.Client, "DELETE /tokens/anna-metrics", nil)
-		if err != nil {
-			t.Fatal(err)
-		}
-	})
+		return err
+	})))
 	checkOnlyLoginForm(t, ctx)
 }
 
@@ -147,13 +115,16 @@ func TestLogoutOverridesRememberedPasswordInAllTabs(t *testing.T) {
 	withPassword := strings.Replace(server.URL, "//", "//a:"+createToken(t, n, "viewer")+"@", 1)
 	openTab := func() context.Context {
 		ctx := newBrowserTab(t)
-		runActions(t, ctx, chromedp.Navigate(withPassword+"/challenge"),
-			chromedp.Navigate(server.URL+"/messages"))
+		runActions(t, ctx, browsertest.Navigate(withPassword+"/challenge"),
+			browsertest.Navigate(server.URL+"/messages"))
 		waitForText(t, ctx, "#results", privateReference)
 		return ctx
 	}
 	first, second := openTab(), openTab()
-	awaitLoad(t, first, func() { logOut(t, second) })
+	runActions(t, first, browsertest.Load(chromedp.Func(func(context.Context, *chromedp.Target) error {
+		logOut(t, second)
+		return nil
+	})))
 	checkOnlyLoginForm(t, first)
 	checkOnlyLoginForm(t, second)
 }
@@ -165,11 +136,11 @@ func TestLoginWorksThroughProxyWithoutTLS(t *testing.T) {
 	proxyURL := proxytest.StartNginx(t, address, proxytest.ConfigFromManual(t, "monitoring.md",
 		"nginx", "listen 80", "listen "+address, "127.0.0.1:8490", n.OpsAddr().String()))
 	proxyURL = strings.Replace(proxyURL, "127.0.0.1", "status.test", 1)
-	runActions(t, ctx, chromedp.Navigate(proxyURL+"/messages"))
+	runActions(t, ctx, browsertest.Navigate(proxyURL+"/messages"))
 	enterToken(t, ctx, token)
 	waitForText(t, ctx, "#results", privateReference)
 	logOut(t, ctx)
 	checkOnlyLoginForm(t, ctx)
-	runActions(t, ctx, chromedp.Navigate(proxyURL+"/status.json")) // fails on a Basic challenge
+	runActions(t, ctx, browsertest.Navigate(proxyURL+"/status.json")) // fails on a Basic challenge
 	waitForText(t, ctx, "body", "log in on the status page")
 }

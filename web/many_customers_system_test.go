@@ -11,6 +11,7 @@ import (
 	"github.com/chromedp/chromedp"
 
 	"forebay/appliance/monitor"
+	"forebay/appliance/testenv/browsertest"
 	"forebay/sink/webhook"
 )
 
@@ -157,7 +158,7 @@ func TestFailingAccountsDoNotAffectHealth(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
 	status := statusWithCustomers(20, 0, 900)
 	s.setStatus(status, true)
-	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(s.URL+"/"))
+	runActions(t, ctx, emulateScreen(1280, 900, "light"), browsertest.Navigate(s.URL+"/"))
 	waitForText(t, ctx, "#health-title", "Forebay is healthy.")
 	waitForText(t, ctx, "#failing-accounts li", "salon-0\nprovider sms", "50 queued messages")
 	openView(t, ctx, "node")

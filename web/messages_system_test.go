@@ -18,6 +18,8 @@ import (
 
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
+
+	"forebay/appliance/testenv/browsertest"
 )
 
 // messageID returns the ID of sample message n. A larger n gives an older message.
@@ -74,7 +76,7 @@ func TestOperatorFindsAndResendsMessage(t *testing.T) {
 	s.mu.Lock()
 	s.messages = sampleMessages()
 	s.mu.Unlock()
-	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(s.URL+"/messages"))
+	runActions(t, ctx, emulateScreen(1280, 900, "light"), browsertest.Navigate(s.URL+"/messages"))
 	waitFor(t, ctx,
 		`!document.getElementById("messages-login-hint").hidden && document.getElementById("search-section").hidden`)
 	runActions(t, ctx, chromedp.Click("#login-messages"), chromedp.SendKeys("#token", s.token+kb.Enter))
@@ -144,7 +146,7 @@ func TestOperatorFindsAndResendsMessage(t *testing.T) {
 
 	// The login session survives a page load. Typing a message ID into the search field also opens
 	// the message with that ID.
-	runActions(t, ctx, emulateScreen(1280, 900, "dark"), chromedp.Navigate(s.URL+"/messages?id="+messageID(2)))
+	runActions(t, ctx, emulateScreen(1280, 900, "dark"), browsertest.Navigate(s.URL+"/messages?id="+messageID(2)))
 	// A link that contains a message ID must open that message. The operator must still be logged
 	// in after the page has loaded.
 	waitFor(t, ctx,
@@ -187,7 +189,7 @@ func TestFailingEndpointsDoNotAffectHealth(t *testing.T) {
 	}
 	status["breakers"] = breakers
 	s.setStatus(status, true)
-	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(s.URL+"/"))
+	runActions(t, ctx, emulateScreen(1280, 900, "light"), browsertest.Navigate(s.URL+"/"))
 	waitFor(t, ctx, healthHeadlineJS+
 		` === "Forebay is healthy." && document.getElementById("endpoints-summary").textContent === "5,000 endpoints: `+
 		`4,800 healthy, 188 failing, 12 disabled. 7 became failing or disabled in the last 24 hours."`)
@@ -214,7 +216,7 @@ func TestRestartedNodeDoesNotAskForFirstMessage(t *testing.T) {
 	status := newNodeStatus()
 	status["wal"].(jsonObject)["last_seq"] = 1
 	s.setStatus(status, false)
-	runActions(t, ctx, chromedp.Navigate(s.URL+"/"))
+	runActions(t, ctx, browsertest.Navigate(s.URL+"/"))
 	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is healthy."`)
 }
 
@@ -224,7 +226,7 @@ func TestClusterNodeWithUnusedWALDoesNotAskForFirstMessage(t *testing.T) {
 	status := newNodeStatus()
 	status["raft"] = healthyStatus()["raft"]
 	s.setStatus(status, false)
-	runActions(t, ctx, chromedp.Navigate(s.URL+"/"))
+	runActions(t, ctx, browsertest.Navigate(s.URL+"/"))
 	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is healthy."`)
 }
 
@@ -243,7 +245,7 @@ func TestEventPageListsDeliveries(t *testing.T) {
 			{"id": "01a2a21c-3802-7000-8000-6048d919f8ec", "endpoint": "ep_one", "status": "delivered", "final": true},
 			{"id": "01a2a21c-3802-7000-8000-6048d919f8ed", "endpoint": "ep_two", "status": "queued", "final": false}}}}
 	s.mu.Unlock()
-	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(s.URL+"/messages"))
+	runActions(t, ctx, emulateScreen(1280, 900, "light"), browsertest.Navigate(s.URL+"/messages"))
 	runActions(t, ctx, chromedp.Click("#login-messages"), chromedp.SendKeys("#token", s.token+kb.Enter))
 	waitFor(t, ctx, `document.querySelectorAll("#results tr").length === 1`)
 	runActions(t, ctx, chromedp.Click("#results a"))
@@ -267,10 +269,10 @@ func TestMessageShowsItsProviderAndScheduledTime(t *testing.T) {
 	s.setMessages(messages)
 	openAndLogIn(t, ctx, s, "/messages")
 	waitForText(t, ctx, "#results", "Scheduled")
-	runActions(t, ctx, chromedp.Navigate(s.URL+"/messages?id="+messageID(0)))
+	runActions(t, ctx, browsertest.Navigate(s.URL+"/messages?id="+messageID(0)))
 	waitForText(t, ctx, "#message-details", "Provider\nmail-eu\n", "Scheduled for\n")
 	waitForText(t, ctx, "#timeline li:nth-child(3):not(.upcoming)", "Scheduled to be sent")
-	runActions(t, ctx, chromedp.Navigate(s.URL+"/messages?id="+messageID(2)))
+	runActions(t, ctx, browsertest.Navigate(s.URL+"/messages?id="+messageID(2)))
 	waitForText(t, ctx, "#message-details", "sms (the account’s current default)")
 	waitForText(t, ctx, "#timeline .upcoming", "Scheduled to be sent")
 	waitFor(t, ctx, `document.getElementById("callbacks-card").hidden`)
@@ -364,7 +366,7 @@ func TestLateResponsesStayWithTheirMessage(t *testing.T) {
 	s.messages = sampleMessages()
 	s.mu.Unlock()
 	runActions(t, ctx, emulateScreen(1280, 900, "light"),
-		chromedp.Navigate(s.URL+"/messages?id="+messageID(0)))
+		browsertest.Navigate(s.URL+"/messages?id="+messageID(0)))
 	runActions(t, ctx, chromedp.Click("#login-messages"), chromedp.SendKeys("#token", s.token+kb.Enter))
 	waitForText(t, ctx, "#message-state", "Failed")
 	// The page gets a held response with its body, and so handles it in the task that releases it.
@@ -409,7 +411,7 @@ func TestLateResponsesStayWithTheirMessage(t *testing.T) {
 
 func TestRowKeepsFocusWhenAnEarlierRowChanges(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
-	runActions(t, ctx, chromedp.Navigate(s.URL+"/"))
+	runActions(t, ctx, browsertest.Navigate(s.URL+"/"))
 	evaluateJS[bool](t, ctx, `import("/assets/static/dom.js").then((dom) => (window.dom = dom)), true`)
 	waitFor(t, ctx, `"dom" in window`)
 	got := evaluateJS[string](t, ctx, `{

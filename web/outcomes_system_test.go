@@ -17,6 +17,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
+	"forebay/appliance/testenv/browsertest"
 	"forebay/httpapi/admin"
 )
 
@@ -36,7 +37,7 @@ func TestFailedWebhookIsFoundByItsReference(t *testing.T) {
 	gone, _ := n.AddEndpoint(receiver.URL + "/secret-gone")
 	id := n.MustSubmit(jsonObject{
 		"channel": "webhook", "type": "build.passed", "body": "{}", "client_ref": "build-7"})
-	open := func(path string) { runActions(t, ctx, chromedp.Navigate(n.OpsURL+path)) }
+	open := func(path string) { runActions(t, ctx, browsertest.Navigate(n.OpsURL+path)) }
 	checkPage := func(name string) {
 		t.Helper()
 		checkDesktopAndPhoneLayout(t, ctx, name)
@@ -134,7 +135,7 @@ func TestMessagePageAnswersFirst(t *testing.T) {
 			"to": "ann@example.org", "accepted_at": timeAgo(time.Minute), "trace_id": "4bf92f35"}
 		maps.Copy(m, tc.fields)
 		s.setMessages([]jsonObject{m})
-		runActions(t, ctx, chromedp.Navigate(s.URL+"/messages?id="+messageID(0)))
+		runActions(t, ctx, browsertest.Navigate(s.URL+"/messages?id="+messageID(0)))
 		waitForText(t, ctx, "#message-details", "Trace ID\n4bf92f35")
 		waitFor(t, ctx, fmt.Sprintf(`(e => e.className === "banner %s" && /%s/s.test(e.innerText))(
 			document.getElementById("message-status"))`, tc.kind, tc.want))
@@ -153,7 +154,7 @@ func TestResendShowsOnTheFailedEventAndDelivery(t *testing.T) {
 	n := appliancetest.Start(t, appliancetest.WithWebhooks)
 	endpointID, _ := n.AddEndpoint(receiver.URL)
 	id := n.MustSubmit(jsonObject{"channel": "webhook", "type": "build.passed", "body": "{}"})
-	openEvent := chromedp.Navigate(n.OpsURL + "/messages?id=" + id)
+	openEvent := browsertest.Navigate(n.OpsURL + "/messages?id=" + id)
 	runActions(t, ctx, emulateScreen(1280, 900, "light"), openEvent)
 	logInWithRole(t, ctx, n, admin.RoleSupport)
 	waitForText(t, ctx, "#message-status.bad", "410 Gone")
@@ -191,14 +192,14 @@ func TestMessagesOfATestKeyDoNotClaimToHaveArrived(t *testing.T) {
 	id := n.MustSubmit(jsonObject{"channel": "webhook", "to": receiver.URL + "/hooks", "body": "{}",
 		"callback_url": receiver.URL + "/callbacks"})
 	n.MustSubmit(jsonObject{"channel": "webhook", "type": "build.passed", "body": "{}"})
-	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(n.OpsURL+"/messages"))
+	runActions(t, ctx, emulateScreen(1280, 900, "light"), browsertest.Navigate(n.OpsURL+"/messages"))
 	logInWithRole(t, ctx, n, admin.RoleSupport)
 	waitForText(t, ctx, "#results tr", "build.passed", "Simulated", "Nothing was sent")
 	runActions(t, ctx, chromedp.Click("#results tr:first-child td:first-child a"))
 	waitForText(t, ctx, "#message-status", "event was simulated", "status: delivered")
 	waitFor(t, ctx, `!document.querySelector("#message .ok")`)
 	n.WaitForStatus(id, "delivered")
-	runActions(t, ctx, chromedp.Navigate(n.OpsURL+"/messages?id="+id))
+	runActions(t, ctx, browsertest.Navigate(n.OpsURL+"/messages?id="+id))
 	waitForText(t, ctx, "#message-status", "message was simulated")
 	// The callback is real, and so fails: a test key may post only to public hosts.
 	waitForText(t, ctx, "#callbacks .tag.bad", "Failed")
@@ -207,7 +208,7 @@ func TestMessagesOfATestKeyDoNotClaimToHaveArrived(t *testing.T) {
 
 func TestVerdicts(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
-	runActions(t, ctx, chromedp.Navigate(s.URL+"/"))
+	runActions(t, ctx, browsertest.Navigate(s.URL+"/"))
 	evaluateJS[bool](t, ctx, `import("/assets/static/outcome.js").then((module) => {
 		const at = "2027-01-01T10:00:00Z";
 		const message = (status, fields) => ({

@@ -22,6 +22,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/browsertest"
 	"forebay/appliance/testenv/proxytest"
 	"forebay/httpapi"
 	"forebay/raftstate/account"
@@ -34,7 +35,7 @@ func TestPortalEndpointLifecycle(t *testing.T) {
 		t.Run(viewport, func(t *testing.T) {
 			c := newPortalFixture(t, viewport)
 			monitor := monitorPage(t, c.ctx, c.node.URL)
-			c.runActions(chromedp.Navigate(c.createLink("")))
+			c.runActions(browsertest.Navigate(c.createLink("")))
 			c.waitForText("#empty-state", "Receive your first event")
 			c.waitFor(`location.hash === "" && document.title === "Endpoints · Webhooks · Northwind" && ` +
 				`document.querySelector(".top-bar img").naturalWidth > 0`)
@@ -188,7 +189,7 @@ func (c *portalFixture) disableThenEnableEndpoint() {
 	if id := c.waitForRequests(5).header.Get("webhook-id"); id != missedEventID {
 		c.t.Errorf("got webhook-id %s, want the missed event %s", id, missedEventID)
 	}
-	c.runActions(chromedp.Reload()) // the API key must survive a reload
+	c.runActions(browsertest.Load(chromedp.Reload())) // the API key must survive a reload
 	c.waitForText("#deliveries tr", "invoice.overdue", "resent", "Delivered")
 	c.waitForText("#types", "invoice.*", "customer.created")
 	c.checkLayout("13-recovered")
@@ -241,7 +242,7 @@ func TestPortalIsUsableByKeyboardWithManyDeliveries(t *testing.T) {
 		c.waitFor(`document.activeElement.matches("` + wantFocus + `")`)
 	}
 
-	c.runActions(chromedp.Navigate(c.createLink("")))
+	c.runActions(browsertest.Navigate(c.createLink("")))
 	c.waitForText("#endpoints", "Disabled", "2 more", "Last delivery")
 	checkBothViewports("14-list-long")
 	c.runAxe("endpoint list")
@@ -311,16 +312,15 @@ func TestPortalReportsConnectionAndSessionProblems(t *testing.T) {
 		})))
 	t.Cleanup(proxy.Close)
 	openNewLink := func(body string) {
-		navigateWithJS(t, c.ctx, fmt.Sprintf(`location.href = %q`,
-			strings.Replace(c.createLink(body), c.node.URL, proxy.URL+"/below", 1)))
+		link := strings.Replace(c.createLink(body), c.node.URL, proxy.URL+"/below", 1)
+		c.runActions(browsertest.Load(chromedp.Evaluate[chromedp.Void](fmt.Sprintf(`location.href = %q`, link))))
 	}
-	c.runActions(chromedp.Navigate(proxy.URL + "/below/portal/"))
+	c.runActions(browsertest.Navigate(proxy.URL + "/below/portal/"))
 	c.waitForText("#session-ended", "An access link is required", "Northwind")
 	func() {
 		apiStallMu.Lock()
 		defer apiStallMu.Unlock()
-		c.runActions(chromedp.Navigate("about:blank"),
-			chromedp.Navigate(strings.Replace(c.createLink(""), c.node.URL, proxy.URL+"/below", 1)))
+		openNewLink("")
 		c.waitForText("#loading")
 		c.checkLayout("16-slow")
 	}()
@@ -337,7 +337,7 @@ func TestPortalReportsConnectionAndSessionProblems(t *testing.T) {
 	openNewLink(`{"ttl_seconds":1}`)
 	c.waitForText("#session-ended", "This link has expired")
 	c.checkLayout("18-expired")
-	c.runActions(chromedp.Navigate("about:blank"), chromedp.Navigate(c.createLink("")))
+	c.runActions(browsertest.Navigate(c.createLink("")))
 	c.waitForText("#endpoints")
 	if _, err := c.node.Admin.PatchAccount(t.Context(), "acme",
 		account.FieldChanges{Suspended: new(true)}); err != nil {
@@ -365,7 +365,7 @@ func TestPortalRotatesSecretOnceWhenRequestIsRetried(t *testing.T) {
 	}
 	proxy := httptest.NewServer(reverseProxy)
 	t.Cleanup(proxy.Close)
-	c.runActions(chromedp.Navigate(strings.Replace(c.createLink(""), c.node.URL, proxy.URL, 1)))
+	c.runActions(browsertest.Navigate(strings.Replace(c.createLink(""), c.node.URL, proxy.URL, 1)))
 	c.click("#endpoints a")
 	for i, wantReceiverSecret := range []bool{true, true, false} {
 		c.click("#secret-rotate")
@@ -387,7 +387,7 @@ func TestPortalShowsSecretAsTextWithSignatureHeaders(t *testing.T) {
 	})
 	id := appliancetest.MustCallEndpointsAPI[httpapi.EndpointView](c.node, "POST", "",
 		map[string]any{"url": "https://example.com/", "secret_text": strings.Repeat("k", 65)}).ID
-	c.runActions(chromedp.Navigate(c.createLink("")))
+	c.runActions(browsertest.Navigate(c.createLink("")))
 	c.click("#endpoints a")
 	c.click("#secret-show")
 	c.waitForText("#secret-text-note", "cannot be shown as text")
@@ -412,7 +412,7 @@ func TestPortalResendsOnlyEventsInChosenTimeRange(t *testing.T) {
 	id, _ := c.node.AddEndpoint("https://api.example.com/webhooks")
 	appliancetest.MustCallEndpointsAPI[any](c.node, "POST", "/"+id+"/disable", nil)
 	c.submitEvent("invoice.paid")
-	c.runActions(chromedp.Navigate(c.createLink("")))
+	c.runActions(browsertest.Navigate(c.createLink("")))
 	c.click("#endpoints a")
 	c.waitForText("#deliveries tr", "invoice.paid", "Missed")
 	for _, period := range []struct{ until, selector, want string }{
@@ -451,12 +451,12 @@ func TestOnlyAllowedSitesCanEmbedPortal(t *testing.T) {
 	allowedSite, otherSite := startEmbeddingSite(), startEmbeddingSite()
 	c := newPortalFixture(t, "desktop", func(cfg *config.Config) { cfg.Portal.FrameAncestors = []string{allowedSite} })
 	const listRequestsMetric = `forebay_http_requests_total{code="200",route="GET /v1/endpoints"}`
-	c.runActions(chromedp.Navigate(otherSite + "?link=" + url.QueryEscape(c.createLink(""))))
+	c.runActions(browsertest.Navigate(otherSite + "?link=" + url.QueryEscape(c.createLink(""))))
 	c.waitFor(`document.title === "loaded"`)
 	if c.node.Metric(`forebay_http_requests_total{code="200",route="GET /portal/{file}"}`) > 1 {
 		t.Error("the portal loaded its assets in a site that is not in portal.frame_ancestors")
 	}
-	c.runActions(chromedp.Navigate(allowedSite + "?link=" + url.QueryEscape(c.createLink(""))))
+	c.runActions(browsertest.Navigate(allowedSite + "?link=" + url.QueryEscape(c.createLink(""))))
 	appliancetest.Eventually(t, time.Minute, "the portal requests the endpoints", func() bool {
 		return c.node.Metric(listRequestsMetric) > 0
 	})
@@ -492,7 +492,7 @@ func TestPortalFiltersAndFindsDeliveries(t *testing.T) {
 	c.setResponseStatus(http.StatusOK)
 	appliancetest.MustCallEndpointsAPI[any](c.node, "POST", "/"+id+"/enable", nil)
 
-	c.runActions(chromedp.Navigate(c.createLink("")))
+	c.runActions(browsertest.Navigate(c.createLink("")))
 	c.click("#endpoints a")
 	c.waitForText("#filters")
 	c.setField("#filter-status", "delivered")
@@ -536,12 +536,12 @@ func TestPortalShowsEventCatalog(t *testing.T) {
 	c := newPortalFixture(t, "desktop")
 	c.node.AddEndpoint("https://api.example.com/webhooks")
 	monitor := monitorPage(t, c.ctx, c.node.URL)
-	c.runActions(chromedp.Navigate(c.createLink("")))
+	c.runActions(browsertest.Navigate(c.createLink("")))
 	c.waitForText("#endpoints", "No events yet")
 	c.checkEveryAppearance("24-overview")
 	c.click("#catalog-link")
 	c.waitFor(`document.activeElement.id === "event-catalog-title"`)
-	c.runActions(chromedp.Reload())
+	c.runActions(browsertest.Load(chromedp.Reload()))
 	for _, eventType := range eventCatalog {
 		c.waitForText("#event-groups", eventType.Name, eventType.Description)
 	}
@@ -567,7 +567,7 @@ func TestPortalManagesCustomHeaders(t *testing.T) {
 			t.Errorf("the receiver got the header values %q, want %q", got, want)
 		}
 	}
-	c.runActions(chromedp.Navigate(c.createLink("")))
+	c.runActions(browsertest.Navigate(c.createLink("")))
 	c.click("#add-first")
 	c.click("#header-add")
 	c.setField("#url", "https://api.example.com/webhooks")
@@ -620,7 +620,7 @@ func TestPortalShowsWhenADeliveryIsScheduled(t *testing.T) {
 		map[string]any{"url": "https://api.example.com/webhooks"})
 	c.node.MustSubmit(map[string]any{"channel": "webhook", "type": "invoice.overdue", "body": "{}",
 		"send_at": time.Now().Add(time.Hour)})
-	c.runActions(chromedp.Navigate(c.createLink("")))
+	c.runActions(browsertest.Navigate(c.createLink("")))
 	c.click("#endpoints a")
 	c.click("#deliveries button")
 	c.waitForText("#timeline li:nth-child(2):last-child", "Scheduled to be sent")
@@ -633,7 +633,7 @@ func TestPortalNamesADeliveryWithoutTypeByItsID(t *testing.T) {
 	endpoint := appliancetest.MustCallEndpointsAPI[httpapi.EndpointView](c.node, http.MethodPost, "",
 		map[string]any{"url": "https://api.example.com/webhooks"})
 	id := c.node.MustSubmit(map[string]any{"channel": "webhook", "to": endpoint.ID, "body": "{}"})
-	c.runActions(chromedp.Navigate(c.createLink("")))
+	c.runActions(browsertest.Navigate(c.createLink("")))
 	c.click("#endpoints a")
 	c.waitForText("#deliveries button", "Webhook …"+id[len(id)-8:])
 }

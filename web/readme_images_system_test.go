@@ -11,6 +11,7 @@ import (
 	"github.com/chromedp/chromedp"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv/browsertest"
 	"forebay/httpapi"
 )
 
@@ -22,7 +23,7 @@ const readmeImageWidth = 1280 // pixels
 func TestReadmeImages(t *testing.T) {
 	t.Run("status page", func(t *testing.T) {
 		node, ctx := newFakeNode(t), newBrowserTab(t)
-		runActions(t, ctx, emulateScreen(readmeImageWidth, 900, "light"), chromedp.Navigate(node.URL+"/"))
+		runActions(t, ctx, emulateScreen(readmeImageWidth, 900, "light"), browsertest.Navigate(node.URL+"/"))
 		waitForText(t, ctx, "#health-title", "Forebay is healthy.")
 		waitFor(t, ctx, `document.querySelectorAll(".trace").length > 3`)
 		screenshotDownToElement(t, ctx, ".chart", "status-page")
@@ -43,7 +44,7 @@ func TestReadmeImages(t *testing.T) {
 			c.waitForRequests(i + 1)
 		}
 
-		c.runActions(emulateScreen(readmeImageWidth, 900, "light"), chromedp.Navigate(c.createLink("")))
+		c.runActions(emulateScreen(readmeImageWidth, 900, "light"), browsertest.Navigate(c.createLink("")))
 		c.click(`#endpoints a[href="?endpoint=` + id + `"]`)
 		c.waitFor(`document.querySelectorAll("#deliveries .tag.ok").length === 6`)
 		c.waitForText("#endpoint-id", id)

@@ -12,6 +12,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/browsertest"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/endpoint"
 )
@@ -20,9 +21,9 @@ func logInWithRole(t *testing.T, ctx context.Context, n *appliancetest.Node, rol
 	t.Helper()
 	// Leave the page, which would reload itself when the first token is created.
 	url := evaluateJS[string](t, ctx, `location.href`)
-	runActions(t, ctx, chromedp.Navigate(n.OpsURL+"/healthz"))
+	runActions(t, ctx, browsertest.Navigate(n.OpsURL+"/healthz"))
 	token := createToken(t, n, role)
-	runActions(t, ctx, chromedp.Navigate(url))
+	runActions(t, ctx, browsertest.Navigate(url))
 	enterToken(t, ctx, token)
 }
 
@@ -55,7 +56,7 @@ func TestStatusPageExplainsAnIncidentOnARealNode(t *testing.T) {
 	n.AddEndpoint(failing.URL + "/secret-path")
 	eventID := publish("invoice.paid")
 
-	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(n.OpsURL+"/"))
+	runActions(t, ctx, emulateScreen(1280, 900, "light"), browsertest.Navigate(n.OpsURL+"/"))
 	waitForText(t, ctx, "#total-waiting .metric", "13")
 	waitForText(t, ctx, "#total-sent .metric", "1")
 	waitForText(t, ctx, "#endpoints-summary", "1 healthy, 1 failing")
@@ -91,11 +92,11 @@ func TestStatusPageExplainsAnIncidentOnARealNode(t *testing.T) {
 	waitForText(t, ctx, "#account-providers", "email", "Failing")
 	waitForText(t, ctx, "#account-failures", "invoice.paid", "Retrying", "user11@example.org")
 	checkEveryLayout(t, ctx, "real-account")
-	runActions(t, ctx, chromedp.Navigate(n.OpsURL+"/accounts?id=initech"))
+	runActions(t, ctx, browsertest.Navigate(n.OpsURL+"/accounts?id=initech"))
 	waitForText(t, ctx, "#account-plan", "run into a limit", "basic", " of 100")
 
 	// Only the admin role sees the path of an endpoint's URL.
-	runActions(t, ctx, chromedp.Navigate(n.OpsURL+"/messages?id="+eventID),
+	runActions(t, ctx, browsertest.Navigate(n.OpsURL+"/messages?id="+eventID),
 		chromedp.Click("#event-deliveries td:first-child a"))
 	waitForText(t, ctx, "#message-details", failing.URL+"/…")
 	logOut(t, ctx)

@@ -12,6 +12,7 @@ import (
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 
+	"forebay/appliance/testenv/browsertest"
 	"forebay/appliance/testenv/freeport"
 	"forebay/appliance/testenv/proxytest"
 	"forebay/httpapi/admin"
@@ -91,21 +92,21 @@ func TestSingleSignOnRecipeMapsPeopleToTokens(t *testing.T) {
 
 	signIn := func(email string) {
 		waitForText(t, ctx, "body", "Sign in")
-		awaitLoad(t, ctx, func() { runActions(t, ctx, chromedp.SendKeys("#email", email+kb.Enter)) })
+		runActions(t, ctx, browsertest.Load(chromedp.SendKeys("#email", email+kb.Enter)))
 	}
 	// With -count, the shared browser still has the cookie of this test's previous run.
-	runActions(t, ctx, chromedp.Navigate(url+"/oauth2/sign_out?rd=/messages"))
+	runActions(t, ctx, browsertest.Navigate(url+"/oauth2/sign_out?rd=/messages"))
 	signIn("sam@example.org")
 	waitForText(t, ctx, "#results", privateReference)
 	waitForText(t, ctx, "#connection-text", "Live")
 
 	// If the proxy ignores the logout, the page must not pretend that it has happened.
-	runActions(t, ctx, chromedp.Navigate(startNginx("if ($request", "#")))
+	runActions(t, ctx, browsertest.Navigate(startNginx("if ($request", "#")))
 	waitForText(t, ctx, "#connection-text", "Live")
 	runActions(t, ctx, chromedp.Click("#login"))
 	waitForText(t, ctx, "#toast", "You are still logged in")
 
-	runActions(t, ctx, chromedp.Navigate(url+"/messages"))
+	runActions(t, ctx, browsertest.Navigate(url+"/messages"))
 	waitForText(t, ctx, "#login", "Log out")
 	logOut(t, ctx)
 	signIn("eve@example.org")

@@ -11,6 +11,7 @@ import (
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 
+	"forebay/appliance/testenv/browsertest"
 	"forebay/httpapi/admin"
 )
 
@@ -35,7 +36,7 @@ func TestStatusPageRendersEveryStateCleanly(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			s.setStatus(tc.status, tc.withHistory)
-			runActions(t, ctx, chromedp.Navigate(s.URL+"/"))
+			runActions(t, ctx, browsertest.Navigate(s.URL+"/"))
 			for _, size := range []struct {
 				name          string
 				width, height int64
@@ -90,7 +91,7 @@ func TestChannelsShowWhyTheyAreNotSending(t *testing.T) {
 				"connection refused.", "Check it.", time.Minute),
 	}
 	s.setStatus(status, true)
-	runActions(t, ctx, emulateScreen(390, 844, "light"), chromedp.Navigate(s.URL+"/node"))
+	runActions(t, ctx, emulateScreen(390, 844, "light"), browsertest.Navigate(s.URL+"/node"))
 	waitFor(t, ctx,
 		`/^whatsapp healthy throttled until .*\d\d:\d\d.*,email stopped channel_auth,webhook `+
 			`healthy$/.test([...document.querySelectorAll("#channels tr")].map((row) => `+
@@ -130,7 +131,7 @@ const healthHeadlineJS = `document.getElementById("health-title").textContent`
 func TestStatusPageUpdatesLiveAndReconnects(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
 	monitor := monitorPage(t, ctx, s.URL)
-	runActions(t, ctx, emulateScreen(1440, 900, "light"), chromedp.Navigate(s.URL+"/"))
+	runActions(t, ctx, emulateScreen(1440, 900, "light"), browsertest.Navigate(s.URL+"/"))
 	waitFor(t, ctx, healthHeadlineJS+
 		` === "Forebay is healthy." && document.getElementById("connection-text").textContent === "Live"`)
 	s.setStatus(databaseDownStatus(), true)
@@ -175,7 +176,7 @@ func TestStatusPageUpdatesLiveAndReconnects(t *testing.T) {
 func TestStatusPageWorksByKeyboard(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
 	monitor := monitorPage(t, ctx, s.URL)
-	runActions(t, ctx, emulateScreen(1440, 900, "light"), chromedp.Navigate(s.URL+"/"))
+	runActions(t, ctx, emulateScreen(1440, 900, "light"), browsertest.Navigate(s.URL+"/"))
 	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is healthy."`)
 	checkFocus := func(want string) {
 		t.Helper()
@@ -247,7 +248,7 @@ func TestStatusPageWorksByKeyboard(t *testing.T) {
 func TestStatusPageControlsMatchOperatorRole(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
 	browserMonitor := monitorPage(t, ctx, s.URL)
-	runActions(t, ctx, emulateScreen(1440, 900, "light"), chromedp.Navigate(s.URL+"/"))
+	runActions(t, ctx, emulateScreen(1440, 900, "light"), browsertest.Navigate(s.URL+"/"))
 	waitFor(t, ctx, healthHeadlineJS+` === "Forebay is healthy."`)
 	const visibleControls = `Object.entries({ breakers: "#breakers .actions", auditLog: "#audit-log-details" })
 		.filter(([, selector]) => !document.querySelector(selector).hidden).map(([name]) => name).join()`
@@ -285,7 +286,7 @@ func TestStatusPageEscapesUntrustedValues(t *testing.T) {
 			"error": jsonObject{"code": "x", "message": attack}},
 	}
 	s.mu.Unlock()
-	runActions(t, ctx, emulateScreen(1440, 900, "dark"), chromedp.Navigate(s.URL+"/"))
+	runActions(t, ctx, emulateScreen(1440, 900, "dark"), browsertest.Navigate(s.URL+"/"))
 	waitFor(t, ctx, healthHeadlineJS+` === "Node 2 is unreachable."`)
 	runActions(t, ctx, chromedp.Click("#login"), chromedp.SendKeys("#token", s.token+kb.Enter))
 	waitFor(t, ctx, `document.getElementById("login").textContent === "Log out"`)

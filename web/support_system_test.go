@@ -11,6 +11,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/browsertest"
 	"forebay/httpapi/admin"
 )
 
@@ -48,7 +49,7 @@ func TestSupportAnswersWhetherACustomerGotTheirMessage(t *testing.T) {
 	}
 
 	token := createToken(t, n, admin.RoleSupport)
-	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(n.OpsURL+"/messages"))
+	runActions(t, ctx, emulateScreen(1280, 900, "light"), browsertest.Navigate(n.OpsURL+"/messages"))
 	enterToken(t, ctx, token)
 	waitForText(t, ctx, "#results", "appointment_reminder", "Your appointment",
 		"customer199@example.org\nEmail · critical")

@@ -10,6 +10,7 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/testenv/browsertest"
 	"forebay/appliance/testenv/fakes"
 )
 
@@ -32,18 +33,17 @@ func TestRecipientUnsubscribesOnAPhone(t *testing.T) {
 		checkScreenshot(t, ctx, "unsubscribe-"+name)
 	}
 
-	runActions(t, ctx, emulateScreen(320, 640, "light"), chromedp.Navigate(n.URL+path[:len(path)-1]))
+	runActions(t, ctx, emulateScreen(320, 640, "light"), browsertest.Navigate(n.URL+path[:len(path)-1]))
 	checkPage("broken", "This link does not work")
 
-	runActions(t, ctx, emulateScreen(390, 844, "light"), chromedp.Navigate(n.URL+path))
+	runActions(t, ctx, emulateScreen(390, 844, "light"), browsertest.Navigate(n.URL+path))
 	checkPage("question", "from Northwind Books?")
 	if got := evaluateJS[int](t, ctx, `document.querySelector("button").offsetHeight`); got < 44 {
 		t.Errorf("the button is %d pixels tall, too small for a finger", got)
 	}
 	n.WaitForStatus(n.MustSubmit(newsletter), "sent")
 
-	runActions(t, ctx, emulateScreen(390, 844, "dark"), chromedp.Click("form > button"),
-		chromedp.WaitVisible("p + p"))
+	runActions(t, ctx, emulateScreen(390, 844, "dark"), browsertest.Load(chromedp.Click("form > button")))
 	checkPage("confirmed", "You are unsubscribed", "from Northwind Books.")
 	n.WaitForStatus(n.MustSubmit(newsletter), "suppressed")
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/chromedp/chromedp/kb"
 
 	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/browsertest"
 )
 
 // BrowserPage is a node's status page, open in headless Chromium.
@@ -64,7 +65,7 @@ func OpenPageAt(t *testing.T, url, path string) *BrowserPage {
 			}
 		}
 	}))
-	p.Do("open the page", chromedp.EmulateViewport(1440, 900), chromedp.Navigate(url+path))
+	p.Do("open the page", chromedp.EmulateViewport(1440, 900), browsertest.Navigate(url+path))
 	return p
 }
 
@@ -85,23 +86,7 @@ func (p *BrowserPage) Click(selector string) {
 // AwaitCondition waits until the JavaScript expression is true.
 func (p *BrowserPage) AwaitCondition(expression string) {
 	p.t.Helper()
-	deadline := time.Now().Add(time.Minute)
-	for {
-		ctx, cancel := context.WithTimeout(p.Ctx, 30*time.Second)
-		ok, err := chromedp.Run(ctx, chromedp.Evaluate[bool](expression))
-		cancel()
-		must(p.t, "evaluate JavaScript", err)
-		if ok {
-			return
-		}
-		if time.Now().After(deadline) {
-			text, _ := chromedp.Run(p.Ctx,
-				chromedp.Evaluate[string](
-					`document.getElementById("toast").textContent + " | " + document.body.innerText`))
-			p.t.Fatalf("timed out waiting for %s; page text: %s", expression, text)
-		}
-		time.Sleep(50 * time.Millisecond)
-	}
+	p.Do("wait for the page", browsertest.WaitFor(expression))
 }
 
 const showsOnlyLoginFormJS = `document.body.classList.contains("login-required")`
@@ -116,13 +101,10 @@ func (p *BrowserPage) LogIn(token string) {
 // AwaitLogout calls endAccess, and waits until the page has reloaded and asks for a token.
 func (p *BrowserPage) AwaitLogout(endAccess func()) {
 	p.t.Helper()
-	ctx, cancel := context.WithTimeout(p.Ctx, time.Minute)
-	defer cancel()
-	_, err := chromedp.RunResponse(ctx, chromedp.Func(func(context.Context, *chromedp.Target) error {
+	p.Do("wait for the reload", browsertest.Load(chromedp.Func(func(context.Context, *chromedp.Target) error {
 		endAccess()
 		return nil
-	}))
-	must(p.t, "wait for the reload", err)
+	})))
 	p.AwaitCondition(showsOnlyLoginFormJS)
 }
 

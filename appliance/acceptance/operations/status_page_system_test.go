@@ -69,7 +69,6 @@ func TestStatusPageAdminActionsTakeEffect(t *testing.T) {
 	n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) { o.DisableFileWatch = true })
 
 	p := acceptance.OpenPage(t, n.OpsURL)
-	p.AwaitCondition(`document.documentElement.dataset.connection === "live"`)
 	f.Write(fmt.Sprintf(configTemplate, "2KiB"))
 	// The node ends a stream that was opened without a token as soon as a token exists.
 	var firstReload reload.Result
@@ -110,7 +109,6 @@ func TestStatusPageRemovesOnlyTheChosenSuppression(t *testing.T) {
 	must(t, "write the token", os.WriteFile(token, []byte("correct-horse\n"), 0o600))
 	n, f := appliancetest.StartWithoutFileWatch(t, "")
 	p := acceptance.OpenPage(t, n.OpsURL)
-	p.AwaitCondition(`document.documentElement.dataset.connection === "live"`)
 	f.Write(fmt.Sprintf("http: {admin_token_file: %q, public_url: https://forebay.test}\nchannels: {capture: true}\n",
 		token))
 	p.AwaitLogout(func() { n.ReloadConfig() })
