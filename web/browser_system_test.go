@@ -173,6 +173,7 @@ func evaluateJS[T any](t *testing.T, ctx context.Context, expression string) T {
 }
 
 // emulateScreen sets the viewport size and the preferred color scheme, and turns off animations.
+// It waits until the page has the new size.
 func emulateScreen(width, height int64, scheme string) browserAction {
 	return chromedp.Steps(chromedp.EmulateViewport(width, height),
 		chromedp.Func(func(ctx context.Context, target *chromedp.Target) error {
@@ -180,7 +181,8 @@ func emulateScreen(width, height int64, scheme string) browserAction {
 				emulation.SetEmulatedMediaParams{Features: []*emulation.MediaFeature{
 					{Name: "prefers-color-scheme", Value: scheme}, {Name: "prefers-reduced-motion", Value: "reduce"}}})
 			return err
-		}))
+		}),
+		browsertest.WaitFor(fmt.Sprintf("innerWidth === %d && innerHeight === %d", width, height)))
 }
 
 func waitFor(t *testing.T, ctx context.Context, expression string) {
@@ -243,7 +245,6 @@ func checkDesktopAndPhoneLayout(t *testing.T, ctx context.Context, name string) 
 	evaluateJS[bool](t, ctx, `document.getElementById("toast").hidden = true`)
 	checkScreenshot(t, ctx, name+"-wide-light")
 	runActions(t, ctx, emulateScreen(390, 844, "dark"))
-	waitFor(t, ctx, `innerWidth === 390`)
 	checkNoOverflow(t, ctx)
 	checkScreenshot(t, ctx, name+"-phone-dark")
 	runActions(t, ctx, emulateScreen(1280, 900, "light"))

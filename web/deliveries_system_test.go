@@ -73,7 +73,6 @@ func checkEveryLayout(t *testing.T, ctx context.Context, name string) {
 	for _, width := range []int64{390, 1280} {
 		for _, scheme := range []string{"dark", "light"} {
 			runActions(t, ctx, emulateScreen(width, 900, scheme))
-			waitFor(t, ctx, fmt.Sprint("innerWidth === ", width))
 			checkNoOverflow(t, ctx)
 			checkScreenshot(t, ctx, fmt.Sprint(name, "-", width, "-", scheme))
 		}

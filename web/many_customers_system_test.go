@@ -74,7 +74,6 @@ func measureStatusPage(
 	waitForText(t, ctx, "#node-info", "version "+version)
 	for _, width := range []int64{390, 1280} {
 		runActions(t, ctx, emulateScreen(width, 900, "light"))
-		waitFor(t, ctx, fmt.Sprint("innerWidth === ", width))
 		for _, view := range []string{"node", "./"} {
 			openView(t, ctx, view)
 			checkNoOverflow(t, ctx)

@@ -140,7 +140,6 @@ func TestOperatorFindsAndResendsMessage(t *testing.T) {
 		t.Errorf("got admin requests %v, want one for the content and one resend", requests)
 	}
 	runActions(t, ctx, emulateScreen(390, 844, "dark"))
-	waitFor(t, ctx, `innerWidth === 390`)
 	checkNoOverflow(t, ctx)
 	checkScreenshot(t, ctx, "message-phone-dark")
 
@@ -162,7 +161,7 @@ func TestOperatorFindsAndResendsMessage(t *testing.T) {
 	runActions(t, ctx, chromedp.Click("#message-back"), chromedp.SendKeys("#filter-text", messageID(0)))
 	waitFor(t, ctx, `location.search === "?id=`+messageID(0)+
 		`" && document.getElementById("message-status").textContent.includes("did not arrive")`)
-	runActions(t, ctx, chromedp.Click(`nav a[href="./"]`))
+	openView(t, ctx, "./")
 	waitFor(t, ctx, healthHeadlineJS+
 		` === "Forebay is healthy." && document.getElementById("messages-view").hidden && `+
 		`document.title.startsWith("Forebay is healthy")`)

@@ -82,7 +82,7 @@ func TestFailedWebhookIsFoundByItsReference(t *testing.T) {
 		window.fetch = (url, options) => /messages\/0/.test(url)
 			? Promise.reject((window.lookupError = new Error())) : realFetch(url, options);
 		true }`)
-	runActions(t, ctx, chromedp.Click(`nav a[href="messages"]`))
+	openView(t, ctx, "messages")
 	waitForText(t, ctx, "#results-note", "2 shown, newest first.")
 	waitFor(t, ctx, `"lookupError" in window`)
 	open("/messages?status=failed")

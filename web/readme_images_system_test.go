@@ -60,6 +60,5 @@ func screenshotDownToElement(t *testing.T, ctx context.Context, selector, name s
 	bottom := evaluateJS[int64](t, ctx,
 		fmt.Sprintf(`(scrollTo(0, 0), Math.ceil(document.querySelector(%q).getBoundingClientRect().bottom))`, selector))
 	runActions(t, ctx, emulateScreen(readmeImageWidth, bottom+marginPixels, "light"))
-	waitFor(t, ctx, fmt.Sprint("innerHeight === ", bottom+marginPixels))
 	saveScreenshot(t, ctx, chromedp.CaptureScreenshot(), name)
 }

@@ -66,24 +66,24 @@ func TestStatusPageExplainsAnIncidentOnARealNode(t *testing.T) {
 	}
 	logInWithRole(t, ctx, n, admin.RoleViewer)
 
-	runActions(t, ctx, chromedp.Click(`nav a[href="messages"]`))
+	openView(t, ctx, "messages")
 	waitForText(t, ctx, "#results", "1 of 2 retrying", "No endpoint subscribed", "customer.created")
 	checkEveryLayout(t, ctx, "real-messages")
 	const rowCount = `document.querySelectorAll("#results tr").length`
 	runActions(t, ctx, chromedp.Click("#filters summary"),
 		chromedp.SendKeys("#filter-host", list[0].Host))
 	waitFor(t, ctx, rowCount+` === 1`)
-	runActions(t, ctx, chromedp.Click(`nav a[href="messages"]`),
-		chromedp.SendKeys("#filter-type", "customer.created"))
+	openView(t, ctx, "messages")
+	runActions(t, ctx, chromedp.SendKeys("#filter-type", "customer.created"))
 	waitForText(t, ctx, "#results tr:only-child", "customer.created")
 	runActions(t, ctx, chromedp.Click("#results a"))
 	waitForText(t, ctx, "#message-status", "not sent to anyone")
 	checkEveryLayout(t, ctx, "real-unmatched-event")
 
-	runActions(t, ctx, chromedp.Click(`nav a[href="./"]`))
+	openView(t, ctx, "./")
 	waitForText(t, ctx, "#deliveries tr", "email Alert", "12")
 	checkEveryLayout(t, ctx, "real-status")
-	runActions(t, ctx, chromedp.Click(`nav a[href="accounts"]`))
+	openView(t, ctx, "accounts")
 	waitForText(t, ctx, `#accounts [data-key="acme"]`, "13", "1 failing")
 	waitForText(t, ctx, "#accounts", " of 100", "limit: burst", "Data today", "B/day")
 	checkEveryLayout(t, ctx, "real-accounts")

@@ -48,8 +48,7 @@ func TestStatusPageRendersEveryStateCleanly(t *testing.T) {
 						continue
 					}
 					runActions(t, ctx, emulateScreen(size.width, size.height, scheme))
-					waitFor(t, ctx, `innerWidth === `+fmt.Sprint(size.width)+
-						` && document.getElementById("health-title").textContent === "`+tc.title+
+					waitFor(t, ctx, `document.getElementById("health-title").textContent === "`+tc.title+
 						`" && document.querySelectorAll(".plot").length === 8 && `+
 						`document.querySelector(".plot").childElementCount > 3`)
 					state := evaluateJS[string](t, ctx, `document.documentElement.dataset.state`)
@@ -291,7 +290,7 @@ func TestStatusPageEscapesUntrustedValues(t *testing.T) {
 	runActions(t, ctx, chromedp.Click("#login"), chromedp.SendKeys("#token", s.token+kb.Enter))
 	waitFor(t, ctx, `document.getElementById("login").textContent === "Log out"`)
 	checkScreenshot(t, ctx, "logged-in-wide-dark")
-	runActions(t, ctx, chromedp.Click(`nav a[href="messages"]`))
+	openView(t, ctx, "messages")
 	waitFor(t, ctx, `document.querySelectorAll("#results tr").length === 1`)
 	if n := evaluateJS[int](t, ctx, `document.querySelectorAll("img, script:not([src])").length`); n != 0 {
 		t.Errorf("untrusted text created %d elements, want 0", n)
@@ -300,7 +299,6 @@ func TestStatusPageEscapesUntrustedValues(t *testing.T) {
 		t.Error("an injected script ran")
 	}
 	runActions(t, ctx, emulateScreen(390, 844, "dark"))
-	waitFor(t, ctx, `innerWidth === 390`)
 	checkNoOverflow(t, ctx)
 	runActions(t, ctx, chromedp.Click("#results a"))
 	waitFor(t, ctx, `!document.getElementById("message").hidden`)

@@ -37,7 +37,7 @@ func TestSupportAnswersWhetherACustomerGotTheirMessage(t *testing.T) {
 	appliancetest.WaitUntilDrained(t, n.Admin)
 	click := func(selector string) { runActions(t, ctx, chromedp.Click(chromedp.CSS(selector))) }
 	search := func(text string, wantRows int) {
-		click(`nav a[href="messages"]`)
+		openView(t, ctx, "messages")
 		waitFor(t, ctx, `document.querySelectorAll("#results tr").length === 25`)
 		runActions(t, ctx, chromedp.SendKeys("#filter-text", text+kb.Enter))
 		waitForText(t, ctx, "#results-note", fmt.Sprint(wantRows, " shown, newest first."))
@@ -89,7 +89,7 @@ func TestSupportAnswersWhetherACustomerGotTheirMessage(t *testing.T) {
 	waitForText(t, ctx, "#suppressions", "reported an email as spam", "Your role cannot remove")
 	waitFor(t, ctx, `!document.querySelector("#suppressions button")`)
 	checkPage("complaint")
-	click(`nav a[href="./"]`)
+	openView(t, ctx, "./")
 	waitForText(t, ctx, "#connection-text", "Live")
 	checkPage("overview")
 	openView(t, ctx, "node")
