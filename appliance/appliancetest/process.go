@@ -292,8 +292,7 @@ func (p *Process) LogTail() string {
 	return strings.Join(p.logTail, "\n")
 }
 
-// WaitForStore waits until the node's store is up. A node reports that it is ready without waiting
-// for its store.
+// WaitForStore is like Node.WaitForStore.
 func (p *Process) WaitForStore() {
 	p.tb.Helper()
 	c := p.Admin()
@@ -301,10 +300,12 @@ func (p *Process) WaitForStore() {
 	waitForStore(p.tb, c)
 }
 
-// WaitUntilReady waits until /readyz returns 200. It fails the test if the process exits first or
-// the timeout expires.
+// WaitUntilReady waits until /readyz returns 200, and the node has tried to connect to its store or
+// has no leader. It fails the test if the process exits first or the timeout expires.
 func (p *Process) WaitUntilReady(timeout time.Duration) {
 	p.tb.Helper()
+	c := p.Admin()
+	defer c.Close()
 	deadline := time.Now().Add(timeout)
 	for {
 		select {
@@ -316,7 +317,7 @@ func (p *Process) WaitUntilReady(timeout time.Duration) {
 		if r, err := p.Client.Get(p.URL + "/readyz"); err == nil {
 			io.Copy(io.Discard, r.Body)
 			r.Body.Close()
-			if r.StatusCode == http.StatusOK {
+			if r.StatusCode == http.StatusOK && hasTriedStore(p.tb, c) {
 				return
 			}
 		}

@@ -327,7 +327,6 @@ func (s arrivalScenario) startNodes(
 	}
 	for _, p := range nodes {
 		p.WaitUntilReady(time.Minute)
-		p.WaitForStore()
 	}
 	return nodes
 }

@@ -93,7 +93,6 @@ func (r *enduranceRun) startNodes(binary string, cluster bool) {
 	}
 	for _, p := range r.nodes {
 		p.WaitUntilReady(time.Minute)
-		p.WaitForStore()
 	}
 }
 

@@ -254,7 +254,6 @@ func (s ladderStep) deploy(b *testing.B, certDir string) (d ladderDeployment) {
 	}
 	for _, p := range d.nodes {
 		p.WaitUntilReady(time.Minute)
-		p.WaitForStore()
 	}
 
 	var receiverURL string

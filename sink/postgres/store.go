@@ -54,7 +54,7 @@ func New(cfg Config) (*Store, error) {
 	db.settings.Store(&cfg.Settings)
 	db.poolSockets.Store(newSocketGroup())
 	db.health.Store(&sink.Health{
-		FirstConnectPending: true, DownSince: time.Now(), Kind: "postgres", Detail: notConnectedDetail,
+		FirstConnectPending: true, DownSince: time.Now(), Kind: "postgres", Detail: NotConnectedDetail,
 	})
 	o := newQueueOwner(db)
 	m := &healthMonitor{database: db, queueOwner: o}

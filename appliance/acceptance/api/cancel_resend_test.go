@@ -31,15 +31,6 @@ func TestEitherCancelOrAttemptWinsRace(t *testing.T) {
 		messages := testenv.IterationCount(40, 400)
 		webhooks := appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
-		waitForStore := func() {
-			appliancetest.Eventually(t, time.Minute, "the store is up", func() bool {
-				s, err := n.Admin.Status(t.Context())
-				return err == nil && s.Store.Up
-			})
-		}
-		// If the store were not up yet, every message would be canceled while still in the WAL, and
-		// no cancel would race with an attempt.
-		waitForStore()
 		ids, statuses := make([]string, messages), make([]int, messages)
 		// In this table, want is the expected HTTP status of the cancel request. A want of 0 marks
 		// a case in which the cancel request and a delivery attempt happen at the same virtual
@@ -82,7 +73,6 @@ func TestEitherCancelOrAttemptWinsRace(t *testing.T) {
 		n.Kill()
 		n = appliancetest.StartWithConfig(t, n.StartupConfig())
 		appliancetest.WaitUntilDrained(t, n.Admin)
-		waitForStore() // An empty WAL does not prove that the restarted node's store is up yet.
 		canceledCount, tooLateCount := 0, 0
 		for i, id := range ids {
 			repeatStatus, text := n.Request("POST", "/v1/messages/"+id+"/cancel", "")
@@ -118,10 +108,6 @@ func TestAttemptsOccurOnlyBetweenSendAtAndExpiry(t *testing.T) {
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks, func(c *config.Config) {
 			c.CircuitBreaker.FailureThreshold, c.Delivery.MaxAttempts = 1000, 100
 		})...)
-		appliancetest.Eventually(t, time.Minute, "the store is up", func() bool {
-			_, r := acceptance.GetReadiness(t, n)
-			return r.Checks["store"].Status == "ok"
-		})
 		sendAt := time.Now().Add(8 * time.Second).UTC().Truncate(time.Millisecond)
 		submit := func(path string, extra map[string]any) string {
 			fields := map[string]any{"channel": "webhook", "to": webhooks.URL + path, "body": "x"}

@@ -123,10 +123,6 @@ func TestIdempotencyKeyIsHonoredAcrossNodes(t *testing.T) {
 		nodes := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL())).Nodes
 		node1, node2 := nodes[1], nodes[2]
 		const body, otherBody = `{"channel":"archive","body":"once"}`, `{"channel":"archive","body":"other"}`
-		appliancetest.Eventually(t, time.Minute, "the second node is connected to the database", func() bool {
-			s, err := node2.Admin.Status(t.Context())
-			return err == nil && s.Store.Up
-		})
 
 		for i, prefer := range [][]string{nil, {"Prefer", "wait=1"}} {
 			key := []string{"Idempotency-Key", fmt.Sprint("k", i)}
@@ -200,12 +196,6 @@ func TestIdempotencyKeyOfBatchLineIsHonoredAcrossNodes(t *testing.T) {
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		nodes := acceptance.StartNodes(t, 3, options...).Nodes
-		for _, n := range nodes {
-			appliancetest.Eventually(t, time.Minute, "the node is connected to its store", func() bool {
-				s, err := n.Admin.Status(t.Context())
-				return err == nil && s.Store.Up
-			})
-		}
 		submitLines := func(n *appliancetest.Node, ttlSeconds int, keys ...string) (ids []string) {
 			var batch strings.Builder
 			for _, key := range keys {
@@ -266,9 +256,6 @@ func TestStandaloneNodeLooksUpKeysThatItsWALLacks(t *testing.T) {
 				must(t, "remove the data directory", os.RemoveAll(cfg.DataDir))
 				appliancetest.CopyDir(t, oldCopy, cfg.DataDir)
 				n = appliancetest.StartWithConfig(t, cfg)
-				appliancetest.Eventually(t, time.Minute, "the database is up", func() bool {
-					return n.Metric("forebay_store_up") == 1
-				})
 				status, retry := n.Submit(body, "Idempotency-Key", "k")
 				if status/100 != 2 || retry.ID != first.ID {
 					t.Errorf("retry: %d %+v, want message %s", status, retry, first.ID)

@@ -74,8 +74,6 @@ func TestListIncludesJustAcceptedMessage(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, withLongTimeouts)
 		blockingURL, release := startBlockingReceiver(t)
 		defer release()
-		// Wait until the store is up.
-		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored")
 		for range 3 {
 			for _, fields := range []map[string]any{
 				{"channel": "archive", "body": "b"}, {"channel": "webhook", "to": blockingURL, "body": "b"},

@@ -249,7 +249,6 @@ func TestStartingNodeRespectsForcedBreaker(t *testing.T) {
 		must(t, "force the breaker open while the node is stopped", err)
 		time.Sleep(time.Until(sendAt))
 		c.Start(node)
-		c.Nodes[node].WaitForStore()
 		waitForMessageView(t, c.Nodes[node], first, "the breaker blocks a message that became due meanwhile",
 			isBlockedByBreaker)
 

@@ -97,7 +97,6 @@ func TestUsageCountsResendsAndStatusReports(t *testing.T) {
 		}
 		seedStore(t, n, batch...)
 		n = n.Restart()
-		n.WaitForStore()
 
 		unknownID, err := message.ParseID("019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f")
 		must(t, "parse an ID", err)
@@ -176,7 +175,6 @@ func TestUsageCountsResendsAndStatusReports(t *testing.T) {
 			}
 			must(t, "stop", n.Stop())
 			n = n.Restart()
-			n.WaitForStore()
 		}
 	})
 }
@@ -205,7 +203,6 @@ func TestRepeatedDeliveryReportCausesOneCallback(t *testing.T) {
 			}}
 		seedStore(t, n, r)
 		n = n.Restart()
-		n.WaitForStore()
 		callbackCount := func() int {
 			_, text := n.Request("GET", "/v1/messages?channel=webhook", "")
 			return strings.Count(text, `"channel":"webhook"`)
@@ -341,7 +338,6 @@ func TestSentMessageWithoutReportBecomesFinal(t *testing.T) {
 		seedStore(t, n, append(oldRecords, recentRecords...)...)
 		alreadyFinal, oldRecords := oldRecords[0], oldRecords[1:]
 		n = n.Restart()
-		n.WaitForStore()
 		for _, r := range oldRecords {
 			appliancetest.Eventually(t, time.Minute, r.ID.String()+" is final", func() bool {
 				v := n.GetMessage(r.ID.String())

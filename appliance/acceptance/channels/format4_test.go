@@ -101,7 +101,6 @@ func TestPlanWithHTTPKeepsSMSUntilItIsChangedAfterFinalizing(t *testing.T) {
 
 		acceptance.FinalizeUpgrade(t, c.Node)
 		c.Node = c.Restart() // proposes the unchanged configuration
-		c.WaitForStore()
 		for _, p := range c.Export().Plans {
 			want := map[string][]string{"http": {"http", "sms"}, "email": {"email"}}[p.Name]
 			if !slices.Equal(p.Channels, want) {
@@ -116,7 +115,6 @@ func TestPlanWithHTTPKeepsSMSUntilItIsChangedAfterFinalizing(t *testing.T) {
 		c.Call("PUT /plans/http", map[string]any{"channels": []string{"http"}})
 		acceptance.FinalizeUpgrade(t, c.Node)
 		c.Node = c.Restart()
-		c.WaitForStore()
 		line := `{"channel":"http","to":"` + acceptance.Patient + `","body":"Hello"}`
 		for _, r := range [][3]string{
 			{"/v1/messages", line, "application/json"},

@@ -113,7 +113,6 @@ func TestEachBounceComplaintAndUnsubscribeCausesOneCallback(t *testing.T) {
 		c.Stop(1)
 		c.Start(1)
 		maps.DeleteFunc(c.Nodes, func(_ uint16, n *appliancetest.Node) bool { return n == stopped })
-		c.Nodes[1].WaitForStore()
 		reportAndCheck()
 	})
 }

@@ -612,7 +612,6 @@ func TestRepeatedStartDoesNotLiftALaterStop(t *testing.T) {
 		f.replyBySMS("vonage", "2", "HALT")
 		must(t, "stop", f.Stop())
 		f.Node = f.Restart()
-		f.WaitForStore()
 		f.replyBySMS("vonage", "1", "START")
 		f.sendSMS(f.Node, "vonage", "suppressed")
 		f.replyBySMS("vonage", "3", "START")

@@ -199,7 +199,6 @@ func TestSESNotificationsWithInvalidValuesAreNotRetried(t *testing.T) {
 	t.Parallel()
 	sns, p := startProcessWithSES(t, "FOREBAY_RATE_LIMITING_ENABLED=false",
 		"FOREBAY_DATABASE_URL="+pgtest.StartPostgres(t).URL())
-	p.WaitForStore()
 	send := sendEmailFor(p.AsNode(), func(content string) acceptance.RequestInputs {
 		content = strings.ToValidUTF8(content, `\ud800`) // an SNS message is valid UTF-8
 		return acceptance.RequestInputs{Headers: map[string]string{"X-Amz-Sns-Message-Type": "Notification"},

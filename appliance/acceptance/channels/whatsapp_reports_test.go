@@ -88,10 +88,6 @@ func testReportsInAnyOrderYieldCorrectStatus(t *testing.T, options ...appliancet
 	key := n.APIKey
 	n = n.Restart()
 	n.APIKey = key
-	appliancetest.Eventually(t, time.Minute, "the store is available", func() bool {
-		status, _ := n.Request("GET", "/v1/messages/"+ids[0], "")
-		return status == 200
-	})
 	for _, id := range ids {
 		if !hasReportedStatus(t, n, whatsAppServer, id) {
 			t.Errorf("after a restart %s is %s, want %v", id, n.GetMessage(id).Status, whatsAppServer.FinalStatuses(id))

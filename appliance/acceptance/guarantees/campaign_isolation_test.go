@@ -30,7 +30,6 @@ func TestCampaignInWALDoesNotDelayBystander(t *testing.T) {
 		for i := range 5 {
 			keys = append(keys, appliancetest.EnsureAccount(t, n.Admin, fmt.Sprint("shop", i), "development"))
 		}
-		n.WaitForStore()
 		defer pg.SlowDownCommits(50 * time.Millisecond)()
 		rapid.Check(sim.TB(t), func(rt *rapid.T) {
 			defer appliancetest.WaitUntilDrained(t, n.Admin)

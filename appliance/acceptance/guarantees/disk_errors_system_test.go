@@ -173,9 +173,6 @@ func (r *diskErrorRun) failOneCall(point faultPoint, skip int) {
 	})
 	p.WaitUntilReady(time.Minute)
 	p.APIKey = p.EnsureDefaultAccount()
-	if r.component == "store" {
-		p.WaitForStore()
-	}
 
 	var load sync.WaitGroup
 	defer load.Wait()

@@ -222,7 +222,6 @@ func TestDatabaseOutageProcedure(t *testing.T) {
 	lostSeqs := []uint64{31, 32, 33, 34, 35, 36, 37, 38, 39, 40}
 	pg.ExecSQL("DELETE FROM messages WHERE seq BETWEEN 31 AND 40")
 	p.Start()
-	p.WaitForStore()
 	p.mustFail("verify",
 		"10 accepted messages are missing from both the WAL and the store, starting at sequence number 31. A lost disk")
 	var report recovery.VerificationResult
@@ -246,7 +245,6 @@ func TestDatabaseOutageProcedure(t *testing.T) {
 	})
 	p.mustRun("drain --wait")
 	p.Start()
-	p.WaitForStore()
 	p.mustRun("verify") // After the restart, verify must not report the messages that were acknowledged as lost above.
 	pg.ExecSQL("DELETE FROM messages WHERE seq = 50")
 	p.mustFail("verify",

@@ -91,7 +91,6 @@ func TestNodeThatHasLostItsVolumeSaysSo(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 				pg := pgtest.StartPostgres(t)
 				replaceWithEmptyNode := func(old *appliancetest.Node) *appliancetest.Node {
-					old.WaitForStore()
 					if hasCrashed {
 						old.Kill()
 					} else {

@@ -300,10 +300,6 @@ func TestAlertFiresUntilMissingMessageIsRestored(t *testing.T) {
 		must(t, "reset the WAL", err)
 		n = appliancetest.StartWithConfig(t, c)
 		wantNotFiring(t, n.Admin, "messages_missing")
-		appliancetest.Eventually(t, time.Minute, "the store is up", func() bool {
-			s, err := n.Admin.Status(t.Context())
-			return err == nil && s.Store.Up
-		})
 		pg.ExecSQL("CREATE TABLE kept AS SELECT * FROM messages WHERE seq = 2")
 		pg.ExecSQL("DELETE FROM messages WHERE seq = 2")
 		wantMissing(1)

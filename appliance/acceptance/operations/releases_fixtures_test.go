@@ -132,7 +132,6 @@ func newFixtureWriter(t *testing.T, store string) *fixtureWriter {
 	w.process = appliancetest.NewProcess(t, filepath.Join(w.dir, "data"),
 		acceptance.StoreFixture{PG: w.pg}.ProcessEnv("FOREBAY_CONFIG="+file.Path)...)
 	w.process.Start()
-	w.process.WaitForStore()
 	return w
 }
 
@@ -251,7 +250,6 @@ func (w *fixtureWriter) writeFinishedMessages() {
 	// A clean restart moves the data so far from Badger's logs into its tables.
 	w.stop()
 	w.process.Start()
-	w.process.WaitForStore()
 	w.record(w.call(200, "GET /v1/messages?client_ref=r1", ""))
 	w.record(w.call(200, "GET /v1/messages?status=suppressed", ""))
 	link := fixtureUnsubscribePath.FindString(w.relay.RecentEmails()[0].Text)

@@ -246,7 +246,6 @@ func testWaitForMoveOfAnotherMember(t *testing.T, isLost bool) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()))
-		c.Nodes[1].WaitForStore()
 		c.Stop(1)
 		c.Stop(2)
 		pg.ExecSQL(fmt.Sprintf("INSERT INTO imports (node, stage) VALUES (2, %d)", moveStageHistory))

@@ -18,7 +18,6 @@ func TestLastReleaseSignsWithSecretsGivenAsText(t *testing.T) {
 	key := appliancetest.EnsureAccount(t, c.nodes[0].admin, "acme", "test")
 	switchTo := func(b *build) *appliancetest.Node {
 		c.replaceAll(b)
-		c.waitForStore()
 		client := c.nodes[0].AsNode()
 		client.APIKey = key
 		return client
