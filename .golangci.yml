@@ -41,6 +41,9 @@ linters:
         text: call browsertest
         path: ^appliance/testenv/browsertest/
       - linters: [forbidigo]
+        text: checks less with -short
+        path: ^appliance/testenv/property\.go$
+      - linters: [forbidigo]
         text: hides a skip
         path: ^appliance/testenv/(skip|sim/sim|heaptest/meter)\.go$
       # A struct tag cannot be wrapped.
@@ -209,6 +212,8 @@ linters:
           msg: write to the logger, or to the command's stdout
         - pattern: ^testing\.\w+\.Skip(f|Now)?$
           msg: synctest.Test hides a skip; call testenv.Require, which detects that
+        - pattern: ^rapid\.(Check|MakeCheck)$
+          msg: this checks less with -short; call testenv.CheckProperty
         - pattern: ^chromedp\.Navigate$
           msg: this returns before the page is ready; call browsertest.Navigate
         - pattern: ^(http\.(Client|Transport|DefaultClient|DefaultTransport|Get|Head|Post|PostForm)|(net|tls)\.Dial\w*|outbound\.(Dialer|Transport))$

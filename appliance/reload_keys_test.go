@@ -369,8 +369,8 @@ func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 				}
 			}
 		}
-		rapid.Check(sim.TB(t), func(rt *rapid.T) { check(rt, nil) })
-		rapid.Check(sim.TB(t), func(rt *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(rt *rapid.T) { check(rt, nil) })
+		testenv.CheckProperty(sim.TB(t), func(rt *rapid.T) {
 			for _, invalidSetting := range invalidSettings {
 				check(rt, &invalidSetting)
 			}

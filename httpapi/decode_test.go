@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/httpapi/problem"
 	"forebay/wal/message"
 
@@ -19,7 +20,7 @@ import (
 func TestProperty18_PooledBuffersAreNotShared(t *testing.T) {
 	f := newFixture(t)
 	letter := rapid.SampledFrom([]string{"a", "b", `\u00e4`, `\\`, "é"})
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		type decodedMessage struct {
 			m    message.Message
 			want string

@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/body"
 	"forebay/httpapi/problem"
@@ -136,7 +137,7 @@ func testFastPathRespondsLikeNetHTTP(t *testing.T) {
 	host := rapid.SampledFrom([]string{
 		"Host: x\r\n", "Host: x\r\n", "Host: x\r\n", "host: x.example:8080\r\n", "Host: a b\r\n", "Host:\r\n", "",
 	})
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		var text strings.Builder
 		requests := rapid.IntRange(1, 4).Draw(t, "requests")
 		var splitOffsets []int
@@ -312,7 +313,7 @@ func TestProperty18_ConcurrentClientsShareNoBuffers(t *testing.T) {
 		f := newFixture(t)
 		url := "http://" + f.serve(t) + "/v1/messages"
 		transport := newHTTPClient(t).Transport
-		rapid.Check(sim.TB(t), func(t *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(t *rapid.T) {
 			lengths := rapid.SliceOfN(rapid.SliceOfN(rapid.IntRange(0, 4000), 1, 5), 2, 20).Draw(t,
 				"lengths, by client")
 			var (

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/testenv"
 	"forebay/wal/message"
 
 	dto "github.com/prometheus/client_model/go"
@@ -39,7 +40,7 @@ func (blockingMessageService) WaitUntilStored(ctx context.Context, _ string, _ m
 // if the database is unresponsive. If the request has the header "Prefer: wait", the response may
 // be delayed, but only for as long as the header asks.
 func TestProperty16_ResponseWaitsOnlyForWAL(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	testenv.CheckProperty(t, func(rt *rapid.T) {
 		body := fmt.Sprintf(`{"channel":"archive","body":%q,"priority":%q}`,
 			rapid.StringMatching(`[a-z]{1,20}`).Draw(rt, "body"),
 			rapid.SampledFrom([]string{"critical", "high", "normal", "low"}).Draw(rt, "priority"))
@@ -71,7 +72,7 @@ func TestProperty16_ResponseWaitsOnlyForWAL(t *testing.T) {
 // The response to every accepted message contains a valid, unique ID by which the message can be
 // looked up immediately.
 func TestProperty17_EveryAcceptedMessageHasItsID(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		f := newFixture(t)
 		n := rapid.IntRange(1, 50).Draw(t, "submissions")
 		ids := make([]string, n)
@@ -118,7 +119,7 @@ func TestProperty20_MetricsMatchRequests(t *testing.T) {
 		{"/v1/messages/batch", validMessage, nil, "unsupported_media_type", "415", "POST /v1/messages/batch"},
 		{"/elsewhere", validMessage, nil, "", "404", "none"},
 	}
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		f := newFixture(t)
 		wantRequestCounts, rejectedCounts := map[string]float64{}, map[string]float64{}
 		accepted := map[string]float64{}

@@ -12,6 +12,7 @@ import (
 	"github.com/hashicorp/raft"
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/raftstate/account"
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/limiter"
@@ -143,7 +144,7 @@ func randomRaftLogs() *rapid.Generator[[]*raft.Log] {
 // snapshot. Nor must it matter whether callers wait for the results of commands.
 func TestFSMIsDeterministic(t *testing.T) {
 	t.Parallel()
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		logs := randomRaftLogs().Draw(t, "log")
 		cut := rapid.IntRange(0, len(logs)).Draw(t, "cut")
 		fsmWithWaiters, fsmWithoutWaiters, beforeSnapshot, resumedFSM := newFSMWithBreakers(t), newFSMWithBreakers(t),

@@ -13,6 +13,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/wal/message"
 )
@@ -380,7 +381,7 @@ func (m *model) drainThenCheckAndClose(t *rapid.T) {
 func TestProperty08_RandomOperationsAndCrashesLoseNoMessage(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		rapid.Check(sim.TB(t), func(r *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(r *rapid.T) {
 			cfg := tinyMemTableConfig(t)
 			cfg.PrefetchCapacity = rapid.IntRange(1, 100).Draw(r, "capacity")
 			cfg.PrefetchBytes = 1 << 30 // large enough that the byte limit never shortens a batch

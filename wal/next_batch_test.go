@@ -7,6 +7,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/wal/message"
 )
@@ -20,7 +21,7 @@ func TestProperty07_BatchesAreFullOrTimedOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := mustOpen(t, testConfig(t))
 		generatedCount := 0
-		rapid.Check(sim.TB(t), func(rt *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(rt *rapid.T) {
 			size, linger := rapid.IntRange(1, 200).Draw(rt, "size"),
 				time.Duration(rapid.IntRange(1, 30).Draw(rt, "linger"))*time.Millisecond
 			waitingCount := rapid.IntRange(1, 500).Draw(rt, "waiting")

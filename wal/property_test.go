@@ -13,6 +13,7 @@ import (
 	"github.com/dgraph-io/badger/v4"
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/wal/message"
 )
@@ -22,7 +23,7 @@ import (
 func TestProperty02_PrefetchOverflowPreservesAllMessages(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		rapid.Check(sim.TB(t), func(r *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(r *rapid.T) {
 			cfg := tinyMemTableConfig(t)
 			cfg.PrefetchCapacity = rapid.IntRange(1, 200).Draw(r, "capacity")
 			cfg.PrefetchBytes = rapid.Int64Range(1, 1<<20).Draw(r, "prefetch bytes")
@@ -72,7 +73,7 @@ func TestProperty02_PrefetchOverflowPreservesAllMessages(t *testing.T) {
 func TestProperty06_AppendIsDurableOrRejectedWhenFull(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		rapid.Check(sim.TB(t), func(r *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(r *rapid.T) {
 			cfg := tinyMemTableConfig(t)
 			cfg.PrefetchCapacity = rapid.IntRange(1, 50).Draw(r, "capacity")
 			// emptyWALBytes is the disk usage of an empty WAL, which consists of the files that
@@ -119,7 +120,7 @@ func TestProperty06_AppendIsDurableOrRejectedWhenFull(t *testing.T) {
 // TestProperty17_IDsAreUniqueValidAndAscending issues IDs while the clock jumps arbitrarily and the
 // writer restarts.
 func TestProperty17_IDsAreUniqueValidAndAscending(t *testing.T) {
-	rapid.Check(t, func(r *rapid.T) {
+	testenv.CheckProperty(t, func(r *rapid.T) {
 		w := writer{log: &Log{cfg: Config{Node: uint16(rapid.IntRange(1, 65535).Draw(r, "node"))}}}
 		for range rapid.IntRange(1, 50).Draw(r, "clock readings") {
 			now := rapid.Uint64Range(1, 1<<41).Draw(r, "now")
@@ -144,7 +145,7 @@ func TestProperty17_IDsAreUniqueValidAndAscending(t *testing.T) {
 func TestProperty17_IDsAscendOverRestartsWithTheClockSetBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		rapid.Check(sim.TB(t), func(r *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(r *rapid.T) {
 			cfg := tinyMemTableConfig(t)
 			var lastReceipt message.Receipt
 			for range rapid.IntRange(1, 5).Draw(r, "restarts") {
@@ -188,7 +189,7 @@ func TestProperty03_ConcurrentAppendsNeedFewCommits(t *testing.T) {
 			return txn.Commit()
 		}
 		l := mustOpen(t, cfg)
-		rapid.Check(sim.TB(t), func(r *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(r *rapid.T) {
 			n, size := rapid.IntRange(1, 10_000).Draw(r, "concurrency"), rapid.IntRange(0, 300).Draw(r, "size")
 			var appends sync.WaitGroup
 			send := func(i int) {
@@ -220,7 +221,7 @@ func TestProperty03_ConcurrentAppendsNeedFewCommits(t *testing.T) {
 // with a small prefetch buffer, so that messages spill to disk and are read back.
 func TestProperty21_HigherPrioritiesFirstThenOrderOfAcceptance(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		rapid.Check(sim.TB(t), func(r *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(r *rapid.T) {
 			cfg := tinyMemTableConfig(t)
 			cfg.PrefetchCapacity = rapid.IntRange(1, 60).Draw(r, "capacity")
 			l := mustOpen(t, cfg)
@@ -276,7 +277,7 @@ func TestProperty21_HigherPrioritiesFirstThenOrderOfAcceptance(t *testing.T) {
 // priority. This must hold whether the priority's messages are in memory or on disk.
 func TestProperty21_StarvingPriorityGetsTenthOfBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		rapid.Check(sim.TB(t), func(r *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(r *rapid.T) {
 			cfg := tinyMemTableConfig(t)
 			cfg.PrefetchCapacity = rapid.IntRange(1, 500).Draw(r, "capacity")
 			clock := newFakeClock(&cfg)

@@ -8,6 +8,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/wal/message"
 )
 
@@ -47,7 +48,7 @@ func (c *fakeClock) stepWallClock(by time.Duration) {
 // TestMonotonicClockAdvancesByElapsedTimeOnly mixes elapsed time, arbitrary wall clock steps and
 // restarts. The WAL's monotonic clock (timeline) must advance by exactly the elapsed time.
 func TestMonotonicClockAdvancesByElapsedTimeOnly(t *testing.T) {
-	rapid.Check(t, func(r *rapid.T) {
+	testenv.CheckProperty(t, func(r *rapid.T) {
 		c := &fakeClock{wallTime: time.UnixMilli(rapid.Int64Range(1<<40, 1<<42).Draw(r, "wall"))}
 		tl := resumeMonotonicTimeline(c.read, message.ClockReading{})
 		start, elapsed := tl.now().Node, time.Duration(0)

@@ -14,6 +14,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/wal/message"
 )
 
@@ -58,7 +59,7 @@ func TestParseSize(t *testing.T) {
 }
 
 func TestSizesAndDurationsRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		d := time.Duration(rapid.Int64Range(0, int64(60000*day)).Draw(t, "duration"))
 		if rapid.Bool().Draw(t, "whole") {
 			d = d.Truncate(rapid.SampledFrom([]time.Duration{time.Second, time.Minute, time.Hour, day}).Draw(t, "unit"))

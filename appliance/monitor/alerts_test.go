@@ -7,6 +7,8 @@ import (
 
 	"github.com/go-json-experiment/json"
 	"pgregory.net/rapid"
+
+	"forebay/appliance/testenv"
 )
 
 func newAlertTracker() alertTracker {
@@ -61,7 +63,7 @@ func TestAlertFiresEscalatesAndResolves(t *testing.T) {
 // firing and resolved. No alert fires before alertFiringDelay has elapsed. firingAlerts agrees with
 // the notifications.
 func TestNotificationsAlternateBetweenFiringAndResolved(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	testenv.CheckProperty(t, func(rt *rapid.T) {
 		tracker, now := newAlertTracker(), testNow
 		firing := map[string]bool{}
 		presentSince := map[string]time.Time{}

@@ -213,7 +213,7 @@ func TestWhichNodeNotifiesAndWhen(t *testing.T) {
 // critical problem, and none after the recovery.
 func TestReceiverEndsUpWithTheTruth(t *testing.T) {
 	testenv.SkipIfShort(t)
-	rapid.Check(t, func(rt *rapid.T) {
+	testenv.CheckProperty(t, func(rt *rapid.T) {
 		c := newAlertCluster(t)
 		severities := rapid.SampledFrom([]string{"", SeverityWarning, SeverityCritical})
 		for range rapid.IntRange(0, 5).Draw(rt, "steps") {

@@ -17,6 +17,7 @@ import (
 	"pgregory.net/rapid"
 
 	"forebay/appliance/config"
+	"forebay/appliance/testenv"
 	"forebay/httpapi"
 	"forebay/wal/badgerfile"
 )
@@ -58,7 +59,7 @@ func TestEachPressureSignalReachesItsMaxLevel(t *testing.T) {
 // off if the backlog is below the threshold by more than the hysteresis margin. Between those two
 // levels, backpressure keeps its previous state.
 func TestProperty05_BackpressureFollowsBacklogWithHysteresis(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		threshold := rapid.Float64Range(0.05, 1).Draw(t, "threshold")
 		var s Readings
 		for _, usedFraction := range rapid.SliceOfN(rapid.Float64Range(0, 1.5), 1, 50).Draw(t, "fills") {
@@ -119,7 +120,7 @@ func TestProperty04_LoadIsShedBeforeMemoryRunsOut(t *testing.T) {
 		}
 		return usedWithoutShedding
 	}
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		simulate(t, rapid.SliceOfN(rapid.IntRange(0, 10), 20, 400).Draw(t, "load"))
 	})
 	if simulate(t, slices.Repeat([]int{10}, 100)) <= 1 {

@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"forebay/appliance/testenv"
 )
 
 // A hundred large bodies arrive concurrently, but the budget has memory for only two. The bodies
@@ -95,7 +97,7 @@ func TestProperty18_BuffersHaveOneOwner(t *testing.T) {
 		buf  *Buffer
 		text string
 	}
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		var ownedBuffers []ownedBuffer
 		for i := range rapid.IntRange(1, 50).Draw(t, "steps") {
 			if n := len(ownedBuffers); n > 0 && rapid.Bool().Draw(t, "release a buffer") {

@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"forebay/appliance/testenv"
 )
 
 // NextChunk returns everything that was appended, in order, regardless of chunk sizes and of
@@ -14,7 +16,7 @@ import (
 func TestResponseBufferPreservesOrderAndReleasesSpace(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		spillDir, usedByOthers := dir, int64(0)
 		switch rapid.IntRange(0, 3).Draw(t, "disk state") {
 		case 0:

@@ -14,6 +14,7 @@ import (
 	"github.com/google/go-cmp/cmp/cmpopts"
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/httpapi/problem"
 	"forebay/wal/message"
 )
@@ -98,7 +99,7 @@ func stringFieldsOf(m *message.Message) []string {
 // them.
 func TestDecodeKeepsEveryCharacter(t *testing.T) {
 	text := rapid.StringOfN(rapid.Rune().Filter(func(r rune) bool { return r != 0 && utf8.ValidRune(r) }), 0, 40, -1)
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		want := map[string]any{"channel": "archive", "body": text.Draw(t, "body"), "to": text.Draw(t, "to"),
 			"client_ref": text.Draw(t, "ref"), "metadata": rapid.MapOfN(text, text, 0, 5).Draw(t, "metadata")}
 		body, err := json.Marshal(want)

@@ -10,6 +10,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"forebay/appliance/testenv"
 )
 
 func TestFramingScannerAcceptsOnlyUnambiguousRequests(t *testing.T) {
@@ -140,7 +142,7 @@ func countBytesNotYetBuffered(in []byte, r *bufio.Reader) int {
 }
 
 func TestFramingAgreesWithNetHTTP(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		var in strings.Builder
 		for range rapid.IntRange(1, 4).Draw(t, "requests") {
 			body := rapid.StringMatching(`[ -~\r\n]{0,20}`).Draw(t, "body")

@@ -9,6 +9,7 @@ import (
 	gocmp "github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/raftstate/rejection"
 	"forebay/wal/message"
 )
@@ -52,7 +53,7 @@ func TestValidateReportsInvalidFields(t *testing.T) {
 }
 
 func TestGeneratedKeyRoundTrips(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		test := rapid.Bool().Draw(t, "test")
 		id, hash, text := GenerateKey(Key{IsTestKey: test})
 		gotID, secret, gotIsTestKey, ok := ParseKey(text)

@@ -15,6 +15,7 @@ import (
 	"github.com/google/go-cmp/cmp/cmpopts"
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/raftstate/rejection"
 	"forebay/raftstate/secret"
 	"forebay/wal/message"
@@ -297,7 +298,7 @@ func randomCommands() *rapid.Generator[testCommand] {
 }
 
 func TestStateMatchesModel(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		s, m := NewState(), &referenceState{secrets: map[string]secret.Signing{}}
 		for _, c := range rapid.SliceOfN(randomCommands(), 1, 60).Draw(t, "commands") {
 			cmd := c.cmd
@@ -373,7 +374,7 @@ func emptySlicesToNil(m referenceState) referenceState {
 }
 
 func TestStateResumesIdenticallyFromSnapshot(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		commands := rapid.SliceOfN(randomCommands(), 0, 80).Draw(t, "commands")
 		snapshotIndex := rapid.IntRange(0, len(commands)).Draw(t, "cut")
 		uninterruptedState, resumedState := NewState(), NewState()

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"forebay/appliance/testenv"
 )
 
 // requestStep either starts a request after a delay, or finishes an in-flight request with an
@@ -36,7 +38,7 @@ func stepGenerator() *rapid.Generator[[]requestStep] {
 // Each failed probe doubles the backoff, up to ten times the recovery time.
 func TestProperty14_BreakerOpensProbesAndCloses(t *testing.T) {
 	seenStateCounts := map[CircuitState]int{}
-	rapid.Check(t, func(rt *rapid.T) {
+	testenv.CheckProperty(t, func(rt *rapid.T) {
 		settings := Settings{FailureThreshold: rapid.IntRange(1, 4).Draw(rt, "threshold"), Timeout: time.Second,
 			RecoveryTime: time.Minute}
 		steps := stepGenerator().Draw(rt, "steps")

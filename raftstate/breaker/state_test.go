@@ -18,7 +18,7 @@ import (
 // can be encoded as JSON.
 func TestMergingReportsIsIdempotentAndKeepsStateBounded(t *testing.T) {
 	at := time.Date(2026, 12, 23, 0, 0, 0, 0, time.UTC)
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		mergedOnce, mergedTwice := NewState(), NewState()
 		for range rapid.IntRange(1, 40).Draw(t, "reports") {
 			r := StateReport{Node: uint16(rapid.IntRange(1, 3).Draw(t, "node")), At: at}
@@ -114,7 +114,7 @@ func TestNodesConvergeAfterFaults(t *testing.T) {
 	if err := checks.Set(fmt.Sprint(testenv.IterationCount(20, defaultCheckCount))); err != nil {
 		t.Fatal(err)
 	}
-	rapid.Check(t, func(rt *rapid.T) {
+	testenv.CheckProperty(t, func(rt *rapid.T) {
 		type action struct{ Kind, Node int }
 		actions := rapid.SliceOfN(rapid.Custom(func(t *rapid.T) action {
 			return action{rapid.IntRange(0, 6).Draw(t, "kind"), rapid.IntRange(1, 3).Draw(t, "node")}

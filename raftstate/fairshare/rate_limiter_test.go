@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"forebay/appliance/testenv"
 )
 
 // Three properties must hold for any request pattern:
@@ -14,7 +16,7 @@ import (
 //   - A tenth of the limit is available as a burst.
 //   - A rejected request succeeds if it is retried after the delay that the limiter returned.
 func TestRateLimiterNeverExceedsLimitInAnyWindow(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	testenv.CheckProperty(t, func(rt *rapid.T) {
 		limit := rapid.IntRange(LimitToBurstRatio, 100).Draw(rt, "limit")
 		pauses := rapid.SliceOfN(rapid.IntRange(0, 5000), 1, 300).Draw(rt, "pauses in ms")
 		synctest.Test(t, func(t *testing.T) {

@@ -8,6 +8,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/raftstate/failover"
 )
 
@@ -289,7 +290,7 @@ func TestClusterAcceptsFirstDatabaseItConnectsTo(t *testing.T) {
 // back, during which two copies may be in use. A copy that lags by more than MaxFailoverLag becomes
 // the current copy only through a forced claim.
 func TestAtMostOneDatabaseCopyIsCurrent(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	testenv.CheckProperty(t, func(rt *rapid.T) {
 		cluster := newTestCluster(t)
 		if rapid.Bool().Draw(rt, "finalized") {
 			cluster.finalizeUpgrade()

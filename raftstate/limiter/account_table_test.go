@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"forebay/appliance/testenv"
 )
 
 // stubLeaseServer is a placeholder LeaseServer for tests that never call Client.Run.
@@ -28,7 +30,7 @@ func touchAccount(client *Client, account string, l Limits, now time.Duration) *
 
 // Maintenance evicts exactly those accounts that have been idle for leaseIdleTimeout.
 func TestMaintenanceEvictsOnlyIdleAccounts(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		client := NewClient(Config{Node: 1, LeaseServer: stubLeaseServer{}}, 1)
 		idleFlags := rapid.SliceOfN(rapid.Bool(), 1, 400).Draw(t, "idle")
 		now := leaseIdleTimeout + time.Hour

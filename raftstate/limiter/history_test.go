@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"forebay/appliance/testenv"
 )
 
 // scenarioStep is one event, such as a request or a crash, in a randomly generated test scenario.
@@ -79,7 +81,7 @@ func (sim *simulation) runScenarioSteps(account string, steps []scenarioStep) {
 // runRandomScenarioAndCheck runs a random sequence of requests and faults for an account with a
 // random plan. It then calls f to inspect the simulation, and checks that no limit was exceeded.
 func runRandomScenarioAndCheck(t *testing.T, f func(rt *rapid.T, sim *simulation) error) {
-	rapid.Check(t, func(rt *rapid.T) {
+	testenv.CheckProperty(t, func(rt *rapid.T) {
 		sim := newSimulation(t, rapid.Uint64Range(0, 1000).Draw(rt, "seed"), 3, map[string]Limits{"a": drawLimits(rt)},
 			fastNetwork, noBug)
 		defer sim.close()

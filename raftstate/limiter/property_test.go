@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"forebay/appliance/testenv"
 )
 
 func drawLimits(t *rapid.T) Limits {
@@ -58,7 +60,7 @@ func withSingleNode(t *testing.T, rt *rapid.T, window time.Duration, plans Limit
 }
 
 func TestProperty11_LimitMatchesPlan(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	testenv.CheckProperty(t, func(rt *rapid.T) {
 		limitsByAccount := map[string]Limits{"a": drawLimits(rt), "b": drawLimits(rt)}
 		withSingleNode(t, rt, time.Hour, func(a string) (Limits, bool) {
 			l, ok := limitsByAccount[a]
@@ -86,7 +88,7 @@ func TestProperty11_LimitMatchesPlan(t *testing.T) {
 }
 
 func TestProperty12_RetryAfterSuffices(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	testenv.CheckProperty(t, func(rt *rapid.T) {
 		l := drawLimits(rt)
 		pausesMillis := rapid.SliceOfN(rapid.IntRange(0, 40_000), 1, 8).Draw(rt, "pauses")
 		withSingleNode(t, rt, time.Minute, func(string) (Limits, bool) { return l, true }, func(client *Client) error {
@@ -163,7 +165,7 @@ func withThreeNodes(t *testing.T, rt *rapid.T, plans LimitsFunc, f func(nodes []
 // client has waited for the rejection's RetryAfter, any node must admit the client. This must hold
 // even if the remaining tokens are leased to another node at that time.
 func TestProperty12_RetryAfterSufficesOnAnyNode(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	testenv.CheckProperty(t, func(rt *rapid.T) {
 		l := drawLimits(rt)
 		pauses := rapid.SliceOfN(rapid.IntRange(0, 40_000), 1, 8).Draw(rt, "pauses")
 		nodeIndexes := rapid.SliceOfN(rapid.IntRange(0, 2), 2*len(pauses), 2*len(pauses)).Draw(rt, "visits")
@@ -191,7 +193,7 @@ func TestProperty12_RetryAfterSufficesOnAnyNode(t *testing.T) {
 // a slot again, in case the first node has returned one.
 func TestRequestOverConcurrencyLimitIsRejectedPromptly(t *testing.T) {
 	l := Limits{Rate: 100, Burst: 100, MaxConcurrent: 2}
-	rapid.Check(t, func(rt *rapid.T) {
+	testenv.CheckProperty(t, func(rt *rapid.T) {
 		callers := rapid.IntRange(1, 20).Draw(rt, "calls")
 		withThreeNodes(t, rt, func(string) (Limits, bool) { return l, true }, func(nodes []*Client) error {
 			for range l.MaxConcurrent {

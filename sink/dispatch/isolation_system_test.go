@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"forebay/appliance/testenv"
 )
 
 // This is TestHostileAccountsDoNotDelayBystander on the real stores, which decide whose deliveries
@@ -19,7 +21,7 @@ func TestHostileAccountsDoNotDelayBystanderOnRealStore(t *testing.T) {
 	for name, store := range realStores {
 		t.Run("store="+name, func(t *testing.T) {
 			t.Parallel()
-			rapid.Check(t, func(rt *rapid.T) {
+			testenv.CheckProperty(t, func(rt *rapid.T) {
 				runBesideHostileAccounts(t, store, bystander.Draw(rt, "bystander"), hostile.Draw(rt, "hostile")).
 					check(rt)
 			})

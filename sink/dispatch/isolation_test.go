@@ -404,7 +404,7 @@ func TestHostileAccountsDoNotDelayBystander(t *testing.T) {
 	})
 	priority := rapid.SampledFrom([]message.Priority{message.Normal, message.Low, message.High, message.Critical})
 	t.Run("idle node", func(t *testing.T) {
-		rapid.Check(t, func(rt *rapid.T) {
+		testenv.CheckProperty(t, func(rt *rapid.T) {
 			loads := rapid.SliceOfN(hostile, 1, 3).Draw(rt, "hostile")
 			runOnNode(t, inMemory, 0, priority.Draw(rt, "priority"), bystander.Draw(rt, "bystander"), loads).check(rt)
 		})
@@ -413,7 +413,7 @@ func TestHostileAccountsDoNotDelayBystander(t *testing.T) {
 	// equal share. A flood of critical messages may take more, because plans restrict those.
 	t.Run("shared provider", func(t *testing.T) {
 		campaign := hostileLoads([]int{1, 4}, []int{2000, 300}, []int{100, 20 << 10})
-		rapid.Check(t, func(rt *rapid.T) {
+		testenv.CheckProperty(t, func(rt *rapid.T) {
 			provider := rapid.SampledFrom([]string{"paced", "relay"}).Draw(rt, "provider")
 			loads := rapid.SliceOfN(campaign, 1, 2).Draw(rt, "hostile")
 			for i := range loads {

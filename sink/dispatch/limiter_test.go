@@ -216,7 +216,7 @@ func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 		"recipient": recipientGroupingKey, "domain": domainGroupingKey, "account": accountGroupingKey,
 		"provider": providerGroupingKey}
 	anyKey := rapid.SampledFrom([]string{"recipient", "domain", "account", "provider"})
-	rapid.Check(t, func(rt *rapid.T) {
+	testenv.CheckProperty(t, func(rt *rapid.T) {
 		streams, outage := streamsGenerator.Draw(rt, "streams"), genSecondsUpTo(120).Draw(rt, "outage start")
 		if rapid.Bool().Draw(rt, "single account") {
 			for i := range streams {

@@ -8,6 +8,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/sink/dispatch"
 )
 
@@ -15,7 +16,7 @@ import (
 // messages arrive at random times. No message may be sent while the breaker is open. Soon after the
 // breaker closes for the last time, every message must have been sent exactly once.
 func TestProperty15_MessagesWaitForTheirBreaker(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	testenv.CheckProperty(t, func(rt *rapid.T) {
 		failure := "" // reported after synctest.Test returns, because rt.Fatal must run on this goroutine
 		synctest.Test(t, func(t *testing.T) {
 			queue, channel, breakers := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}, newBreakers()

@@ -203,7 +203,7 @@ func randomDestinations(rng *rand.Rand) (healthyDestinations, allDestinations []
 // until the scheduler has found out which of the destinations respond.
 func TestSlowDestinationsDoNotDelayHealthyOnes(t *testing.T) {
 	testenv.SkipIfShort(t)
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		healthyDestinations, allDestinations := randomDestinations(
 			rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 0)))
 		baseline, simWithSlow := newSimulation(0, healthyDestinations), newSimulation(0, allDestinations)
@@ -237,7 +237,7 @@ func TestSlowDestinationsDoNotDelayHealthyOnes(t *testing.T) {
 // on how long the account's requests take or how many destinations the account has. An account that
 // starts late gets no credit for its idle time.
 func TestSaturatedAccountsShareTimeByWeight(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		rng := rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 0))
 		var destinations []*simDestination
 		totalWeight := 0

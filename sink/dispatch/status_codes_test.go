@@ -11,6 +11,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
@@ -68,7 +69,7 @@ func TestOneMessageStopsProviderAtMostOnce(t *testing.T) {
 	for code, response := range responses {
 		t.Run(code, func(t *testing.T) {
 			t.Parallel()
-			rapid.Check(t, func(rt *rapid.T) {
+			testenv.CheckProperty(t, func(rt *rapid.T) {
 				streams := []messageStream{{
 					ShouldBeRejected: true, Count: 1,
 					Account:  rapid.IntRange(0, 1).Draw(rt, "bad account"),

@@ -13,6 +13,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/wal/message"
 )
@@ -167,7 +168,7 @@ func TestHeaderInjectionIsImpossible(t *testing.T) {
 		"List-Unsubscribe-Post": true,
 		"Forebay-Message-Id":    true, "X-Pm-Metadata-Forebay-Id": true}
 	hostileText := rapid.StringOf(rapid.OneOf(rapid.Rune(), rapid.SampledFrom([]rune("\r\n:<>,;\" \t\x00=?@ab"))))
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		r := newDelivery(1, "").Record
 		r.To = rapid.OneOf(hostileText, rapid.Just("a@example.org")).Draw(t, "to")
 		r.Subject, r.Body, r.HTML = hostileText.Draw(t, "subject"), hostileText.Draw(t, "body"),
@@ -240,7 +241,7 @@ func TestHeaderLinesAreShort(t *testing.T) {
 		"=?utf-8?q?not_encoded?=", "a" + strings.Repeat(" ", 900) + "b", " padded ", "100 %\tdone"} {
 		checkSubject(t, subject)
 	}
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		checkSubject(t,
 			rapid.StringOfN(rapid.OneOf(rapid.Rune().Filter(func(r rune) bool { return r != '\r' && r != '\n' }),
 				rapid.Just(' '), rapid.Just('a')), 1, 500, 2000).Draw(t, "subject"))

@@ -7,6 +7,7 @@ import (
 	"github.com/klauspost/compress/s2"
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/wal/message"
 )
 
@@ -36,7 +37,7 @@ func encodeSingleRecordBlock(r *record) (key, data []byte) {
 // TestChecksumDetectsCorruption checks that the checksum detects any flipped bit, any truncation,
 // and an intact value under the wrong key.
 func TestChecksumDetectsCorruption(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		r := drawRecord(t)
 		blockKey, compressed := encodeSingleRecordBlock(&r)
 		for _, c := range []struct {

@@ -29,7 +29,7 @@ func TestRetentionDeletesOnlyExpiredMessages(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		const limit = 24 * time.Hour
 		f := newFixture(t, func(c *Config) { c.Retention, c.IdempotencyTTL = limit, time.Hour })
-		rapid.Check(sim.TB(t), func(t *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(t *rapid.T) {
 			f.seq = 0
 			now := time.Now()
 			ages := rapid.SliceOfN(rapid.IntRange(0, 48*60), 0, 40).Draw(t, "ages in minutes")

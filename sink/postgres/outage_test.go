@@ -125,7 +125,7 @@ func TestProperty09_OperationsWaitForAConnection(t *testing.T) {
 			sinktest.StartStore(t, stores[size])
 		}
 		n := &recordGenerator{nodeNumber: 1, baseTime: time.Now()}
-		rapid.Check(sim.TB(t), func(t *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(t *rapid.T) {
 			size := rapid.IntRange(1, 3).Draw(t, "pool size")
 			s := stores[size]
 			operationKinds := rapid.SliceOfN(rapid.IntRange(0, 4), 1, 24).Draw(t, "operations")

@@ -12,6 +12,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/pgtest"
 	"forebay/sink"
 	"forebay/sink/sinktest"
@@ -332,7 +333,7 @@ func testRetentionScansResume(t *testing.T, pg *pgtest.Postgres) {
 // TestEveryMessageIDIsWithinIDRangeOfItsDay checks how message IDs are assigned to days. Every ID
 // must lie within its day's range of IDs, and the ID's timestamp must lie within that day.
 func TestEveryMessageIDIsWithinIDRangeOfItsDay(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		id := message.NewID(rapid.Uint64Range(0, 253402300799999).Draw(t, "ms"),
 			uint16(rapid.IntRange(0, 4095).Draw(t, "counter")),
 			uint16(rapid.IntRange(1, 65535).Draw(t, "node")), message.Low, rapid.Uint64().Draw(t, "random"))
@@ -349,7 +350,7 @@ func TestEveryMessageIDIsWithinIDRangeOfItsDay(t *testing.T) {
 // TestPartitionsCoverEachDayOnce checks that each day is in exactly one partition, even if the
 // retention period changes, and that longer retention periods use wider partitions.
 func TestPartitionsCoverEachDayOnce(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		var partitions []partition
 		days, partitionWidth := map[unixDay]int{}, unixDay(1)
 		for d := unixDay(20000); d < 20800; d++ {

@@ -7,6 +7,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/sink/retry"
 )
 
@@ -17,7 +18,7 @@ import (
 //   - Each delay lies between half of the ceiling and the ceiling.
 //   - As the random input grows, the delay moves monotonically through that whole range.
 func TestProperty10_RetryDelaysGrowExponentiallyWithJitterAndCap(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		b := retry.Backoff{Base: time.Duration(rapid.Int64Range(1, math.MaxInt64).Draw(t, "base"))}
 		b.Max = time.Duration(rapid.Int64Range(int64(b.Base), math.MaxInt64).Draw(t, "max"))
 		attempt := rapid.IntRange(1, math.MaxInt32).Draw(t, "attempt")
@@ -52,7 +53,7 @@ func TestProperty10_RetryDelaysGrowExponentiallyWithJitterAndCap(t *testing.T) {
 // checks that about a tenth of the generated delays fall into each part. Uniform jitter makes
 // callers that failed at the same time retry at different times.
 func TestProperty10_JitterIsUniform(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		b := retry.Backoff{Base: time.Millisecond, Max: time.Minute}
 		attempt := rapid.IntRange(1, 40).Draw(t, "attempt")
 		maxDelay := b.MaxDelay(attempt)
@@ -77,7 +78,7 @@ func TestProperty10_JitterIsUniform(t *testing.T) {
 //
 // A day-long outage must use up only a few of a message's attempts.
 func TestProperty10_RetriesComeSoonAfterAnOutage(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		b := retry.Backoff{Base: time.Second, Max: 4 * time.Hour}
 		outageDuration := time.Duration(rapid.Int64Range(0, int64(72*time.Hour)).Draw(t, "outage"))
 		if rapid.Bool().Draw(t, "short") {

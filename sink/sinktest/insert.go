@@ -12,6 +12,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/golden"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
@@ -21,7 +22,7 @@ import (
 // testFieldsRoundTrip checks that every field of a message is read back unchanged.
 func (s *storeSuite) testFieldsRoundTrip(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
-	rapid.Check(sim.TB(t), func(t *rapid.T) {
+	testenv.CheckProperty(sim.TB(t), func(t *rapid.T) {
 		input := n.acceptMessage(genMessage(account).Draw(t, "message"))
 		golden.FillNewFields(&input)
 		if rapid.Bool().Draw(t, "keyed") {
@@ -81,7 +82,7 @@ func (s *storeSuite) testLongFields(t *testing.T) {
 // beyond "accepted", and checks that the record's whole state is stored.
 func (s *storeSuite) testInsertKeepsStateOfAlreadyProcessedRecord(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
-	rapid.Check(sim.TB(t), func(t *rapid.T) {
+	testenv.CheckProperty(sim.TB(t), func(t *rapid.T) {
 		input := n.acceptMessage(archiveMessage(account))
 		input.Channel = message.ChannelEmail
 		input.State = genState().Draw(t, "state")

@@ -12,6 +12,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/wal/message"
@@ -249,7 +250,7 @@ func expectedUsage(records []message.Record, q message.UsageQuery) []message.Usa
 // and to lifecycleModel. It checks that their states agree and that no invalid status transition
 // occurs.
 func (s *storeSuite) testLifecycleModel(t *testing.T) {
-	rapid.Check(sim.TB(t), func(t *rapid.T) {
+	testenv.CheckProperty(sim.TB(t), func(t *rapid.T) {
 		n, account := s.newNode(), s.newAccount()
 		model := &lifecycleModel{}
 		var records []message.Record

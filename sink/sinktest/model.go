@@ -9,6 +9,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/wal/message"
@@ -17,7 +18,7 @@ import (
 // testStoreModel applies the same random sequence of calls to the store and to storeModel, and
 // checks that the results agree.
 func (s *storeSuite) testStoreModel(t *testing.T) {
-	rapid.Check(sim.TB(t), func(t *rapid.T) {
+	testenv.CheckProperty(sim.TB(t), func(t *rapid.T) {
 		m := &storeModel{
 			storeSuite: s, messageIDByIdempotencyKey: make(map[string]message.ID), indexByID: make(map[message.ID]int),
 		}

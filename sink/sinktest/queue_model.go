@@ -11,6 +11,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/wal/message"
@@ -119,7 +120,7 @@ func (q *queueSuite) scanSubqueues(
 // testQueueModel applies the same random sequence of inserts and changes to the queue and to a
 // reference model, and checks that both have the same ready deliveries.
 func (q *queueSuite) testQueueModel(t *testing.T) {
-	rapid.Check(sim.TB(t), func(t *rapid.T) {
+	testenv.CheckProperty(sim.TB(t), func(t *rapid.T) {
 		n, accounts := q.newNode(), []string{q.newAccount(), q.newAccount()}
 		pendingByID := make(map[message.ID]*sink.Delivery)
 		isReadyByID := make(map[message.ID]bool)

@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"forebay/appliance/testenv"
 )
 
 // invisibleChars are invisible characters that are often copied along with an address.
@@ -143,7 +145,7 @@ func TestParseWebhookURL(t *testing.T) {
 func TestAcceptedWebhookURLYieldsValidRequest(t *testing.T) {
 	t.Parallel()
 	part := rapid.StringOf(rapid.OneOf(rapid.Rune(), rapid.SampledFrom([]rune(" \t\r\n%/?#[]{}\"\\@:a1"))))
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		u, problem := ParseWebhookURL("https://x.example"+
 			rapid.SampledFrom([]string{"/", "/a?", "?", "/a#"}).Draw(t, "prefix")+part.Draw(t, "rest"), false)
 		if problem != "" {

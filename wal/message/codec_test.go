@@ -13,6 +13,8 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/google/go-cmp/cmp/cmpopts"
 	"pgregory.net/rapid"
+
+	"forebay/appliance/testenv"
 )
 
 func drawTime(t *rapid.T, label string) time.Time {
@@ -81,7 +83,7 @@ func drawState(t *rapid.T) State {
 }
 
 func TestMessageEncodingRoundTrips(t *testing.T) {
-	rapid.Check(t, func(r *rapid.T) {
+	testenv.CheckProperty(t, func(r *rapid.T) {
 		m := drawMessage(r)
 		b := m.AppendEncoded([]byte("before"))
 		if !bytes.HasPrefix(b, []byte("before")) {
@@ -104,7 +106,7 @@ func TestMessageEncodingRoundTrips(t *testing.T) {
 }
 
 func TestStateEncodingRoundTrips(t *testing.T) {
-	rapid.Check(t, func(r *rapid.T) {
+	testenv.CheckProperty(t, func(r *rapid.T) {
 		s := drawState(r)
 		got, err := DecodeState(s.AppendEncoded(nil))
 		if err != nil {
@@ -117,7 +119,7 @@ func TestStateEncodingRoundTrips(t *testing.T) {
 }
 
 func TestEntriesDecodeToRecords(t *testing.T) {
-	rapid.Check(t, func(r *rapid.T) {
+	testenv.CheckProperty(t, func(r *rapid.T) {
 		want := Record{ID: NewID(1, 2, 3, High, 4), Seq: 5, Message: drawMessage(r), State: drawState(r)}
 		e := Entry{
 			ID: want.ID, Seq: want.Seq, Payload: want.Message.AppendEncoded(nil),
@@ -140,7 +142,7 @@ func TestEntriesDecodeToRecords(t *testing.T) {
 // TestFingerprintDependsOnlyOnPayload checks that a resubmitted message has the same fingerprint as
 // the original, and that a message with a different payload has a different fingerprint.
 func TestFingerprintDependsOnlyOnPayload(t *testing.T) {
-	rapid.Check(t, func(r *rapid.T) {
+	testenv.CheckProperty(t, func(r *rapid.T) {
 		m := drawMessage(r)
 		retry := m
 		retry.TraceParent, retry.RequestID, retry.IdempotencyKey, retry.Fingerprint = "other", "other", "other",
@@ -188,7 +190,7 @@ func FuzzDecode(f *testing.F) {
 }
 
 func TestIDsPreserveFieldsAndOrder(t *testing.T) {
-	rapid.Check(t, func(r *rapid.T) {
+	testenv.CheckProperty(t, func(r *rapid.T) {
 		ms, counter := rapid.Uint64Range(0, 1<<48-1).Draw(r, "ms"), uint16(rapid.IntRange(0, 4095).Draw(r, "counter"))
 		node, priority := uint16(rapid.IntRange(1, 65535).Draw(r, "node")),
 			Priority(rapid.IntRange(0, 3).Draw(r, "priority"))

@@ -8,6 +8,8 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
+
+	"forebay/appliance/testenv"
 )
 
 // allowedTransitions lists the single-step status transitions. It is written independently of
@@ -80,7 +82,7 @@ func drawStateUpdate(t *rapid.T) State {
 // TestPropertyMergeMakesOnlyAllowedTransitions checks that no sequence of updates, in any order and
 // with any duplicates, causes a transition that is missing from allowedTransitions.
 func TestPropertyMergeMakesOnlyAllowedTransitions(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		updates := rapid.SliceOfN(rapid.Custom(drawStateUpdate), 1, 12).Draw(t, "updates")
 		order := rapid.SliceOfN(rapid.IntRange(0, len(updates)-1), 1, 30).Draw(t, "order")
 		s := State{Status: Accepted, StoredAt: time.UnixMilli(1).UTC()}
@@ -109,7 +111,7 @@ func TestPropertyMergeMakesOnlyAllowedTransitions(t *testing.T) {
 // lead to the same state. It must not matter in which order the reports arrive, whether some arrive
 // twice, or when the delivery attempt itself is recorded.
 func TestDeliveryReportOrderDoesNotAffectState(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		at := func(n int64) time.Time { return time.UnixMilli(n).UTC() }
 		sentState := State{
 			Status: Sent, SentAt: at(10), ProviderID: "p", Attempts: []Attempt{{Number: 1, At: at(9), Outcome: "sent"}},

@@ -31,7 +31,7 @@ func TestCampaignInWALDoesNotDelayBystander(t *testing.T) {
 			keys = append(keys, appliancetest.EnsureAccount(t, n.Admin, fmt.Sprint("shop", i), "development"))
 		}
 		defer pg.SlowDownCommits(50 * time.Millisecond)()
-		rapid.Check(sim.TB(t), func(rt *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(rt *rapid.T) {
 			defer appliancetest.WaitUntilDrained(t, n.Admin)
 			priorities := []string{"normal", "high", "low", "critical"}
 			senders := keys[:rapid.IntRange(1, len(keys)).Draw(rt, "accounts")]

@@ -215,7 +215,7 @@ func TestRejectedRowIsQuarantined(t *testing.T) {
 func TestProperty09_RequestsWaitForFreeConnection(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
-		rapid.Check(sim.TB(t), func(rt *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(rt *rapid.T) {
 			poolSize := rapid.IntRange(1, 3).Draw(rt, "connections")
 			callers := rapid.IntRange(10, 60).Draw(rt, "callers")
 			n := appliancetest.Start(t, appliancetest.WithPostgres(pg.NewDatabase()),
@@ -259,7 +259,7 @@ func TestProperty16_ResponseDoesNotWaitForTheDatabase(t *testing.T) {
 			t.Fatalf("%d %+v", status, a)
 		}
 		ledger, round := appliancetest.NewSubmissionLedger(), 0
-		rapid.Check(sim.TB(t), func(rt *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(rt *rapid.T) {
 			round++
 			submissions := drawSubmissions(rt, fmt.Sprintf("p%d-", round), 50, 300, 20_000)
 			pg.Pause()

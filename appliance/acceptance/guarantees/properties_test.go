@@ -55,7 +55,7 @@ func TestProperty02_FullBufferRejectsOnlyOversizedMessages(t *testing.T) {
 			t.Fatalf("%d %+v", status, resp)
 		}
 		ledger, round := appliancetest.NewSubmissionLedger(), 0
-		rapid.Check(sim.TB(t), func(rt *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(rt *rapid.T) {
 			round++
 			bursts := rapid.IntRange(1, 3).Draw(rt, "bursts")
 			connections := rapid.IntRange(1, 64).Draw(rt, "connections")
@@ -90,7 +90,7 @@ func TestProperty17_IDsStayUniqueAndAscendingAcrossRestarts(t *testing.T) {
 		n := appliancetest.Start(t)
 		ledger, round := appliancetest.NewSubmissionLedger(), 0
 		var lastID message.ID
-		rapid.Check(sim.TB(t), func(rt *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(rt *rapid.T) {
 			round++
 			for _, result := range acceptance.SendAll(ledger, n.Target(),
 				drawSubmissions(rt, fmt.Sprintf("p17-%d-", round), 20, 100, 300), 1) {
@@ -113,7 +113,7 @@ func TestProperty20_MetricsAgreeWithWhatWasSent(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		ledger, round := appliancetest.NewSubmissionLedger(), 0
-		rapid.Check(sim.TB(t), func(rt *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(rt *rapid.T) {
 			round++
 			invalidCount := rapid.IntRange(0, 20).Draw(rt, "invalid")
 			acceptance.SendAll(ledger, n.Target(), drawSubmissions(rt, fmt.Sprintf("p20-%d-", round), 20, 100, 2000), 8)
@@ -170,7 +170,7 @@ func TestProperty20_AllCountsAgree(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		callbacks := appliancetest.NewWebhookReceiver(t)
 		storedCount, failed, submitted := 0, []string{}, 0
-		rapid.Check(sim.TB(t), func(rt *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(rt *rapid.T) {
 			for range rapid.IntRange(0, 10).Draw(rt, "stored") {
 				n.MustSubmit(map[string]any{"channel": "archive", "body": "x"})
 				storedCount++
@@ -262,7 +262,7 @@ func TestProperty21_HigherPriorityIsStoredFirst(t *testing.T) {
 			t.Fatalf("%d %+v", status, result)
 		}
 		ledger, round := appliancetest.NewSubmissionLedger(), 0
-		rapid.Check(sim.TB(t), func(rt *rapid.T) {
+		testenv.CheckProperty(sim.TB(t), func(rt *rapid.T) {
 			round++
 			// Stop the database, and send a first set of messages just to make the drain detect the
 			// outage. The drain picks up some messages before it detects the outage, and may store

@@ -64,7 +64,7 @@ func TestProperty08_GracefulStopAtAnyMoment(t *testing.T) {
 			round := 0
 			n := appliancetest.Start(t, options...)
 			ledger := appliancetest.NewSubmissionLedger()
-			rapid.Check(sim.TB(t), func(rt *rapid.T) {
+			testenv.CheckProperty(sim.TB(t), func(rt *rapid.T) {
 				round++
 				connections := rapid.IntRange(1, 40).Draw(rt, "connections")
 				// The node must be stopped while requests are in flight. Requests take no virtual time,

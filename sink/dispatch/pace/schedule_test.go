@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"forebay/appliance/testenv"
 )
 
 // sendBacklog returns when the requests for a backlog start, if each timer is as late as the next of
@@ -34,7 +36,7 @@ func TestLateRequestsCatchUp(t *testing.T) {
 
 func TestNoSecondHoldsMoreRequestsThanEvenSpacingAllows(t *testing.T) {
 	const ms = time.Millisecond
-	rapid.Check(t, func(t *rapid.T) {
+	testenv.CheckProperty(t, func(t *rapid.T) {
 		rate := rapid.SampledFrom([]float64{0.1, 1, 2.5, 80.0 / 3, 80, 1000}).Draw(t, "rate")
 		delay := rapid.SampledFrom([]time.Duration{0, 0, 0, 7 * ms, 60 * ms, 240 * ms, 900 * ms, 3000 * ms})
 		starts := sendBacklog(rate, 20*time.Second, rapid.SliceOfN(delay, 1, 100).Draw(t, "delays")...)
