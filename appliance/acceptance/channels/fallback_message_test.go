@@ -33,9 +33,13 @@ func pairSubmission(i, ttlSeconds int) map[string]any {
 	return m
 }
 
+// getPair waits until the pair is stored, because only then does a message name its fallback.
 func getPair(t *testing.T, n *appliancetest.Node, id string) (first, fallback httpapi.MessageView) {
 	t.Helper()
-	must(t, "get the message", json.Unmarshal([]byte(n.MustGet("/v1/messages/"+id)), &first))
+	appliancetest.Eventually(t, time.Minute, "the pair is stored", func() bool {
+		must(t, "get the message", json.Unmarshal([]byte(n.MustGet("/v1/messages/"+id)), &first))
+		return !first.Fallback.IsZero()
+	})
 	must(t, "get its fallback", json.Unmarshal([]byte(n.MustGet("/v1/messages/"+first.Fallback.String())), &fallback))
 	return first, fallback
 }
