@@ -1,11 +1,13 @@
 package appliance
 
 import (
+	"crypto/tls"
 	"errors"
 	"log/slog"
 	"net"
 	"os"
 	"path/filepath"
+	"sync/atomic"
 	"syscall"
 	"testing"
 
@@ -81,5 +83,22 @@ func TestAdminListenerFailuresAreNotFatal(t *testing.T) {
 	}
 	if !l.adminSocket.tryOpen() || l.adminSocket.problems() != nil {
 		t.Errorf("the admin socket did not open after its directory was created: %+v", l.adminSocket.problems())
+	}
+}
+
+// The server serves whatever it accepts from the socket without TLS.
+func TestListenerExposesSocketOnlyWithoutTLS(t *testing.T) {
+	t.Parallel()
+	tcp, err := new(listeners).listenTCP("127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer tcp.Close()
+	l := &tlsListener{tcp, new(atomic.Pointer[tls.Config])}
+	for _, c := range []*tls.Config{nil, {}, nil} {
+		l.tlsConfig.Store(c)
+		if _, err := l.SyscallConn(); (err == nil) != (c == nil) {
+			t.Errorf("with TLS %v: got %v", c != nil, err)
+		}
 	}
 }

@@ -32,6 +32,7 @@
 //	idle.go             tracking whether a connection is idle
 //	transport.go        moving a connection onto the event loop and off it
 //	tls.go              TLS connections and their handshake
+//	tls_handshake.go    sharing the CPUs among handshakes, and their timeout
 //	tls_input.go        limiting and measuring what TLS buffers
 //	fast_conn.go        fast path: connection handling
 //	fast_request.go     fast path: request parsing and eligibility

@@ -122,6 +122,9 @@ func (c *httpConn) closeIfStillIdle(observedStatus idleStatus) bool {
 	if socket != nil {
 		return socket.ExpireParkTimeout()
 	}
+	if encrypted, isTLS := c.Conn.(*tlsConn); isTLS {
+		defer encrypted.cancelHandshake() // which may be waiting for a slot instead of reading
+	}
 	// Closing is enough: the goroutine that is reading from the connection then gets an error and
 	// cleans up. Bypass TLS, which can block for seconds while it sends close_notify.
 	return withoutTLS(c.Conn).Close() == nil

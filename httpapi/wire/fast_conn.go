@@ -34,13 +34,23 @@ type fastPathConn struct {
 	readBuf   *readBuffer // the bytes of the current request; nil between requests
 	// idleDeadline is the time by which the next request must start.
 	idleDeadline time.Time
+	// handshake determines idleDeadline until the first request begins. It is nil without TLS.
+	handshake *pendingHandshake
+	// mayHaveFollowers is set until the first read, if the connection came from a queue of them.
+	mayHaveFollowers bool
 }
 
-func newFastConn(hc *httpConn, t *transport, idleDeadline time.Time) *fastPathConn {
-	c := &fastPathConn{server: hc.server, httpConn: hc, transport: t, idleDeadline: idleDeadline}
+// newFastConn starts the fast path for hc, whose transport t is on the event loop. The caller must
+// own the socket, and still owns it afterward.
+func newFastConn(hc *httpConn, t *transport) *fastPathConn {
+	c := &fastPathConn{server: hc.server, httpConn: hc, transport: t}
+	c.idleDeadline = time.Now().Add(c.server.limits.Load().ReadTimeout)
 	c.response = FastResponseWriter{server: c.server, conn: c, header: make(http.Header, 8)}
-	c.request.init(c, hc.RemoteAddr().String())
+	c.request.init(c, hc.remoteAddr.String())
 	c.request.TLS = tlsState(hc.Conn)
+	t.socket.SetOnReady(c.onReady)
+	hc.idleTracker.socket.Store(t.socket)
+	hc.markNew()
 	return c
 }
 
@@ -55,6 +65,10 @@ var readBufferPool = sync.Pool{New: func() any { return new(readBuffer) }}
 // onReady is called by the reactor when the socket is readable or its timeout has expired.
 func (c *fastPathConn) onReady(socket *reactor.Conn) {
 	defer c.recoverPanic()
+	if c.mayHaveFollowers {
+		c.mayHaveFollowers = false
+		c.server.helpAcceptLoop()
+	}
 	if c.readBuf == nil {
 		c.readBuf = readBufferPool.Get().(*readBuffer)
 		c.readBuf.n, c.readBuf.firstByteAt = 0, time.Now()
@@ -64,6 +78,7 @@ func (c *fastPathConn) onReady(socket *reactor.Conn) {
 		c.keepWaiting()
 		return
 	}
+	c.handshake = nil
 	wasIdle := c.httpConn.idleTracker.markDataReceived()
 	deadlineExpired := n == 0 && socket.IdleWaitExpired()
 	switch {
@@ -97,12 +112,16 @@ func (c *fastPathConn) readAvailable() (total int, err error) {
 }
 
 // keepWaiting handles a wakeup that brought no byte of a request. It parks the connection again,
-// unless the connection has timed out or been evicted. The deadline does not move, so a client
-// cannot keep a connection open with key updates or by trickling a TLS record.
+// unless the connection has timed out or been evicted. Input does not move the deadline, so a
+// client cannot keep a connection open with key updates or by trickling a TLS record.
 func (c *fastPathConn) keepWaiting() {
+	hasExpired := c.transport.socket.IdleWaitExpired()
+	if c.handshake != nil {
+		c.idleDeadline, hasExpired = c.handshake.deadline(), false
+	}
 	timeLeft := time.Until(c.idleDeadline)
 	evicted := c.httpConn.idleTracker.currentStatus().state == idleStateBusy
-	if timeLeft <= 0 || evicted || c.transport.socket.IdleWaitExpired() {
+	if timeLeft <= 0 || evicted || hasExpired {
 		c.close()
 		return
 	}

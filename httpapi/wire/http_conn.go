@@ -35,7 +35,8 @@ const (
 //   - It responds with 408 if the request headers do not arrive in time.
 type httpConn struct {
 	net.Conn
-	server *Server
+	server     *Server
+	remoteAddr net.Addr
 	// Groups connections by client, for fair eviction; see ConnLimits.clientKey.
 	clientKey netip.AddrPort
 	closed    atomic.Bool
@@ -109,7 +110,6 @@ func (c *httpConn) Read(p []byte) (n int, err error) {
 	if n > 0 {
 		c.idleTracker.markDataReceived()
 	}
-	c.rejectPlaintext(err)
 	n, err = c.skipEmptyLines(p, n, err)
 	if validLen := c.framingScanner.scan(p[:n]); validLen < n {
 		switch {
@@ -410,7 +410,7 @@ func trackConnState(conn net.Conn, state http.ConnState) {
 	c := conn.(*httpConn)
 	switch state {
 	case http.StateNew:
-		c.idleTracker.markIdle()
+		c.markNew()
 		if len(c.bufferedInput) > 0 {
 			c.idleTracker.markDataReceived()
 		}

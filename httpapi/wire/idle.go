@@ -53,6 +53,16 @@ func (t *idleTracker) set(status idleStatus) {
 func (t *idleTracker) markIdle() { t.set(idleStatus{idleStateAwaitingRequest, time.Now()}) }
 func (t *idleTracker) markBusy() { t.set(idleStatus{state: idleStateBusy}) }
 
+// markNew marks a connection as idle once it is ready for its first request. A client that finishes
+// its handshake during a shutdown has had no chance to send one, so its request counts as begun.
+func (c *httpConn) markNew() {
+	state := idleStateAwaitingRequest
+	if _, isTLS := c.Conn.(*tlsConn); isTLS && c.server.shutdownCtx.Err() != nil {
+		state = idleStatePartialRequest
+	}
+	c.idleTracker.set(idleStatus{state, time.Now()})
+}
+
 func (t *idleTracker) markResponseDelayed() idleStatus {
 	status := idleStatus{idleStateResponseDelayed, time.Now()}
 	t.set(status)

@@ -45,13 +45,17 @@ func (c *httpConn) updateCharge(extraBytes int) {
 // makeRoom evicts connections in favor of c until n more bytes fit in ConnLimits.MaxMemory, and
 // reports whether it succeeded.
 func (s *Server) makeRoom(c *httpConn, n int64) bool {
-	limit := s.limits.Load().MaxMemory
-	for limit > 0 && s.chargedBytes.Load()+n > limit {
+	for !s.hasRoom(n) {
 		if evicted := s.evictIdleConn(false, c.clientKey); !evicted {
 			return false
 		}
 	}
 	return true
+}
+
+func (s *Server) hasRoom(n int64) bool {
+	limit := s.limits.Load().MaxMemory
+	return limit == 0 || s.chargedBytes.Load()+n <= limit
 }
 
 // setCharge sets the charge of an open connection to n bytes.

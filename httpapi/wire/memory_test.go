@@ -141,7 +141,6 @@ func TestOversizedHandshakeClosesTheConnection(t *testing.T) {
 
 func TestLongALPNListFailsTheHandshake(t *testing.T) {
 	config := newTLSListener(nil).(tlsListener).config
-	config.GetConfigForClient = CheckClientHello
 	sim.Run(t, func(t *testing.T) {
 		_, addr := serveSimulated(t, config, 0)
 		for _, count := range []int{maxALPNProtocols, maxALPNProtocols + 1} {

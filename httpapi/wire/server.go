@@ -8,10 +8,12 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
+	"runtime"
 	"runtime/debug"
 	"slices"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/julienschmidt/httprouter"
@@ -119,6 +121,12 @@ type Server struct {
 	httpServer      *http.Server
 	handoffListener handoffListener // passes connections to httpServer
 
+	// reactor watches the fast path connections. It is nil if the event loop is not running.
+	reactor atomic.Pointer[reactor.Reactor]
+	// handshakeSlots limits the TLS handshakes that compute at once; see pendingHandshake.
+	handshakeSlots    fairshare.Pool
+	lastHandshakeWait atomic.Pointer[time.Time] // when a wait for a slot last ended
+
 	acceptLoopWG sync.WaitGroup // tracks the running Serve call
 	// evictionQueues holds two queues of connections that may be evicted. The key is true for
 	// connections that were accepted over the limit (httpConn.isOverConnLimit), and false for
@@ -138,8 +146,6 @@ type Server struct {
 	chargedBytes   atomic.Int64           // the charges of all other conns; read without mu
 	connsByClient  map[netip.AddrPort]int // number of open connections, by ConnLimits.clientKey
 	listener       net.Listener           // the listener passed to Serve
-	// reactor watches the fast path connections. It is nil if the event loop is not running.
-	reactor *reactor.Reactor
 }
 
 // maxOverLimitConns is how many connections beyond the ConnLimits may be open in order
@@ -160,6 +166,7 @@ func New(cfg Config) *Server {
 	}
 	s.shutdownCtx, s.beginShutdown = context.WithCancel(context.Background())
 	s.abortCtx, s.abortConns = context.WithCancel(context.Background())
+	s.handshakeSlots.SetSize(int64(2 * runtime.GOMAXPROCS(0))) // one client gets at most half
 	clientErrorLog := slog.NewLogLogger(cfg.Logger.Handler(), slog.LevelDebug)
 	s.httpServer = &http.Server{
 		Handler:        http.HandlerFunc(s.serveNetHTTP),
@@ -183,6 +190,15 @@ func (s *Server) OpenConns() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return len(s.conns)
+}
+
+// Backlog returns the number of connections on the event loop whose input waits to be handled, and
+// how many inputs it has handled so far. Neither need be valid requests. Backlog does not block.
+func (s *Server) Backlog() (unread int, read uint64) {
+	if r := s.reactor.Load(); r != nil {
+		return r.Backlog()
+	}
+	return 0, 0
 }
 
 // BusyConnCount returns the number of connections that are serving a request and so cannot be
@@ -228,8 +244,11 @@ func (s *Server) serveNetHTTP(w http.ResponseWriter, r *http.Request) {
 const acceptRetryDelay = 100 * time.Millisecond
 
 // Serve accepts connections from l until the server is stopped or l is closed, and then returns
-// http.ErrServerClosed. Connections that are already open continue to be served. TLS connections
-// must come from TLSServer. Serve must be called only once.
+// http.ErrServerClosed. Connections that are already open continue to be served. Serve must be
+// called only once.
+//
+// TLS connections must come from TLSServer. If l implements syscall.Conn and its SyscallConn method
+// succeeds, Serve may bypass l.Accept and take unencrypted connections from l's socket.
 func (s *Server) Serve(l net.Listener) error {
 	r, err := s.startReactor(l)
 	if err != nil {
@@ -241,6 +260,8 @@ func (s *Server) Serve(l net.Listener) error {
 		switch {
 		case err == nil:
 			s.serveConn(r, conn)
+			for s.serveQueuedConn() {
+			}
 		case errors.Is(err, net.ErrClosed):
 			return http.ErrServerClosed
 		default:
@@ -262,83 +283,106 @@ func (s *Server) startReactor(l net.Listener) (r *reactor.Reactor, err error) {
 			return nil, fmt.Errorf("serve: %w", err)
 		}
 	}
-	s.reactor = r
+	s.reactor.Store(r)
 	s.acceptLoopWG.Add(1)
 	// This goroutine runs until Shutdown or Close is called. Both methods wait for it.
 	go func() { _ = s.httpServer.Serve(&s.handoffListener) }()
 	return r, nil
 }
 
-// serveConn applies the connection limit to a new connection and assigns it to the fast path or to
-// net/http.
+// serveQueuedConn accepts a connection straight onto the event loop, which takes a third of the CPU
+// time of Accept and serveConn. It returns false if the queue is empty, the server is at a limit,
+// the listener does not expose its socket, or there is an error for Accept to report.
+//
+// Calls that run concurrently may each take the last room, and so exceed a limit by one connection.
+func (s *Server) serveQueuedConn() bool {
+	r, limits := s.reactor.Load(), s.limits.Load()
+	listener, hasSocket := s.listener.(syscall.Conn) // set once, before any connection is accepted
+	hasRoom := s.OpenConns() < limits.MaxConnections && s.hasRoom(MinConnBytes)
+	if r == nil || !hasSocket || !hasRoom {
+		return false
+	}
+	socket, addr, err := r.Accept(listener)
+	if err != nil {
+		return false
+	}
+	limitUnsentBytesOfFD(socket.FD())
+	t := &transport{socket: socket}
+	hc := &httpConn{Conn: t, server: s, remoteAddr: addr, clientKey: limits.clientKey(addr)}
+	s.addConn(hc)
+	newFastConn(hc, t).mayHaveFollowers = true
+	socket.Park(limits.ReadTimeout)
+	return true
+}
+
+// acceptsPerRead is how many queued connections a worker accepts before it first reads from one.
+// The accept loop alone is one goroutine among many. On busy CPUs it falls behind, the kernel's
+// queue overflows, and each client that is turned away waits a second before it tries again.
+const acceptsPerRead = 8
+
+func (s *Server) helpAcceptLoop() {
+	for i := 0; i < acceptsPerRead && s.serveQueuedConn(); i++ {
+	}
+}
+
+// serveConn applies the connection limit to a new connection, and starts serving it.
 func (s *Server) serveConn(r *reactor.Reactor, conn net.Conn) {
-	limits := s.limits.Load()
-	hc := &httpConn{Conn: conn, server: s, clientKey: limits.clientKey(conn.RemoteAddr())}
+	limits, addr := s.limits.Load(), conn.RemoteAddr()
+	hc := &httpConn{Conn: conn, server: s, remoteAddr: addr, clientKey: limits.clientKey(addr)}
 	if admitted := s.admitConn(hc, limits); !admitted {
 		_ = conn.Close()
 		return
 	}
 	limitUnsentBytes(conn)
 	encrypted, isTLS := conn.(*tlsConn)
-	if isTLS {
-		encrypted.input.owner = hc
-	}
-	useNetHTTP := hc.isOverConnLimit || s.cfg.NoEventLoop || !reactor.Supported
-	// The idleTracker starts out as busy. A connection that goes straight onto the event loop stays
-	// busy until it is there, so that no other goroutine closes it on the way.
-	if useNetHTTP || isTLS {
-		hc.idleTracker.markIdle()
-	}
-	s.mu.Lock()
-	s.conns[hc] = struct{}{}
-	s.connsByClient[hc.clientKey]++
-	s.setChargeLocked(hc, MinConnBytes)
-	if hc.isOverConnLimit {
-		s.overLimitConns++
-	}
-	s.mu.Unlock()
-	if useNetHTTP {
-		s.handoffListener.enqueue(hc)
+	if !isTLS {
+		// The idleTracker starts out as busy. The connection stays busy until it is on its path, so
+		// that no other goroutine closes it on the way.
+		s.addConn(hc)
+		if fc := s.assignToPath(r, hc); fc != nil {
+			fc.transport.socket.Park(limits.ReadTimeout)
+		}
 		return
 	}
-	deadline := time.Now().Add(limits.ReadTimeout)
-	if isTLS {
-		// Package crypto/tls cannot suspend a handshake, so the handshake needs a goroutine.
-		s.connGoroutines.Go(func() {
-			if !hc.handshake(encrypted, deadline) {
-				_ = hc.Close()
-			} else if fc := s.moveToEventLoop(r, hc, encrypted.transport, deadline); fc != nil {
-				// The handshake may have read the first request too. No event would report that.
-				fc.onReady(fc.transport.socket)
-			}
-		})
-		return
-	}
-	t := &transport{Conn: conn}
-	hc.Conn = t
-	if fc := s.moveToEventLoop(r, hc, t, deadline); fc != nil {
-		t.socket.Park(limits.ReadTimeout)
-	}
+	ctx, cancel := context.WithCancel(s.abortCtx)
+	encrypted.input.owner, encrypted.cancelHandshake = hc, cancel
+	hc.idleTracker.markIdle()
+	s.addConn(hc)
+	// Package crypto/tls cannot suspend a handshake, so the handshake needs a goroutine.
+	s.connGoroutines.Go(func() {
+		defer cancel()
+		h := beginHandshake(hc, encrypted.transport)
+		if !hc.handshake(ctx, encrypted, h) {
+			_ = hc.Close()
+		} else if fc := s.assignToPath(r, hc); fc != nil {
+			fc.handshake = h
+			fc.onReady(fc.transport.socket) // no event would report what TLS has already read
+		}
+	})
 }
 
-// moveToEventLoop registers hc, whose transport is t, with the reactor. The caller then owns the
-// socket, and the first request must start by deadline. If the reactor cannot take the connection,
-// moveToEventLoop passes the connection to net/http and returns nil.
-func (s *Server) moveToEventLoop(
-	r *reactor.Reactor, hc *httpConn, t *transport, deadline time.Time,
-) *fastPathConn {
-	fc := newFastConn(hc, t, deadline)
-	socket, err := r.Add(t.Conn, fc.onReady)
-	if err != nil {
+// assignToPath moves hc, which must be busy, onto the event loop. The caller then owns the socket.
+// If the event loop cannot take the connection, assignToPath passes it to net/http and returns nil.
+func (s *Server) assignToPath(r *reactor.Reactor, hc *httpConn) *fastPathConn {
+	var socket *reactor.Conn
+	if r != nil && !hc.isOverConnLimit {
+		socket, _ = r.Add(withoutTLS(hc.Conn)) // fails for a connection without a descriptor
+	}
+	if socket == nil {
+		hc.markNew()
 		s.handoffListener.enqueue(hc)
 		return nil
 	}
-	t.socket = socket
-	hc.idleTracker.socket.Store(socket)
+	encrypted, isTLS := hc.Conn.(*tlsConn)
+	if !isTLS {
+		t := &transport{Conn: hc.Conn, socket: socket}
+		hc.Conn = t
+		return newFastConn(hc, t)
+	}
+	encrypted.transport.socket = socket
 	hc.peakMemory = 0 // the handshake's goroutine ends, and the next read updates the charge
 	s.setCharge(hc, MinConnBytes)
-	hc.idleTracker.markIdle()
-	return fc
+	return newFastConn(hc, encrypted.transport)
 }
 
 // admitConn enforces the connection limit for the new connection c by evicting an idle connection
@@ -364,6 +408,17 @@ func (s *Server) admitConn(c *httpConn, limits *ConnLimits) bool {
 		return true
 	}
 	return s.evictIdleConn(true, c.clientKey)
+}
+
+func (s *Server) addConn(c *httpConn) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.conns[c] = struct{}{}
+	s.connsByClient[c.clientKey]++
+	s.setChargeLocked(c, MinConnBytes)
+	if c.isOverConnLimit {
+		s.overLimitConns++
+	}
 }
 
 func (s *Server) removeConn(c *httpConn) {
@@ -453,11 +508,7 @@ func (s *Server) Close() error {
 	s.stopAccepting()
 	s.abortConns()
 	err := s.httpServer.Close()
-	s.mu.Lock()
-	r := s.reactor
-	s.reactor = nil
-	s.mu.Unlock()
-	if r != nil {
+	if r := s.reactor.Swap(nil); r != nil {
 		err = errors.Join(err, r.Close())
 	}
 	s.connGoroutines.Wait()

@@ -1,16 +1,16 @@
 package wire
 
 import (
+	"context"
 	"crypto/tls"
 	"errors"
 	"net"
-	"time"
 
 	"forebay/httpapi/problem"
 )
 
 // TLSServer is like tls.Server, but returns a connection that a Server can move onto its event
-// loop. The Server performs the handshake. config should use CheckClientHello.
+// loop. The Server performs the handshake. config should use AdmitClientHello.
 func TLSServer(conn net.Conn, config *tls.Config) net.Conn {
 	t := &transport{Conn: conn}
 	input := &tlsInput{Conn: t}
@@ -23,13 +23,11 @@ type tlsConn struct {
 	input     *tlsInput
 	transport *transport
 	state     *tls.ConnectionState // nil until tlsState is called
+
+	cancelHandshake context.CancelFunc // set by Server.serveConn
 }
 
 func (c *tlsConn) Read(p []byte) (int, error) {
-	if err := c.Handshake(); err != nil {
-		return 0, err
-	}
-	c.input.handshakeDone = true
 	n, err := c.Conn.Read(p)
 	if n > 0 {
 		c.input.bytesWithoutData = 0
@@ -60,18 +58,22 @@ func tlsState(conn net.Conn) *tls.ConnectionState {
 
 // handshake performs the TLS handshake on conn, which is c.Conn, and reports whether it succeeded.
 // The connection can be evicted during the handshake, and is marked as busy after a successful one.
-func (c *httpConn) handshake(conn *tlsConn, deadline time.Time) (ok bool) {
+func (c *httpConn) handshake(ctx context.Context, conn *tlsConn, h *pendingHandshake) (ok bool) {
 	defer func() {
 		if v := recover(); v != nil {
 			c.server.logPanic(v)
 		}
 	}()
-	_ = conn.SetDeadline(deadline) // if this fails, the handshake fails too
-	if err := conn.HandshakeContext(c.server.abortCtx); err != nil {
+	conn.input.handshake = h
+	defer func() {
+		h.end()
+		conn.input.handshake = nil
+	}()
+	if err := conn.HandshakeContext(ctx); err != nil {
 		c.rejectPlaintext(err)
 		return false
 	}
-	_ = conn.SetDeadline(time.Time{})
+	conn.input.handshakeDone = true
 	status := c.idleTracker.currentStatus()
 	return status.state != idleStateBusy && c.idleTracker.markBusyIfUnchanged(status)
 }

@@ -4,6 +4,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"net"
+	"os"
 )
 
 // maxTLSBytesWithoutData is how much a client may send before TLS yields a byte of a request: a
@@ -25,19 +26,21 @@ const (
 
 var errTLSWithoutData = errors.New("the client sends TLS records without application data")
 
-// CheckClientHello is a tls.Config.GetConfigForClient function. It rejects a long list of ALPN
-// protocols, with which even a ClientHello of ordinary size would take more than it is charged.
-func CheckClientHello(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+// AdmitClientHello is the tls.Config.GetConfigForClient function for TLSServer. It rejects a long
+// list of ALPN protocols, with which even a ClientHello of ordinary size would take more than it is
+// charged. It then waits until the server has a CPU for the handshake.
+func AdmitClientHello(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 	if len(hello.SupportedProtos) > maxALPNProtocols {
 		return nil, errors.New("the client offers too many application protocols")
 	}
-	return nil, nil
+	return nil, hello.Conn.(*tlsInput).handshake.acquireSlot(hello.Context())
 }
 
 // tlsInput sits below a tls.Conn, and limits and measures what that tls.Conn buffers.
 type tlsInput struct {
 	net.Conn
-	owner *httpConn // set by Server.serveConn
+	owner     *httpConn         // set by Server.serveConn
+	handshake *pendingHandshake // nil once the handshake has ended
 
 	handshakeDone    bool
 	bytesWithoutData int // read since the tls.Conn last returned data
@@ -61,7 +64,21 @@ func (in *tlsInput) Read(p []byte) (int, error) {
 	buffered := bufferGrowthFactor * max(in.bytesWithoutData-ordinaryInputBytes, 0)
 	in.peakBufferBytes = max(in.peakBufferBytes, len(p)+buffered)
 	in.owner.updateCharge(0)
-	n, err := in.Conn.Read(p[:min(len(p), allowed)])
+	p = p[:min(len(p), allowed)]
+	n, err := in.Conn.Read(p)
+	for in.handshake != nil && errors.Is(err, os.ErrDeadlineExceeded) && in.handshake.renew() {
+		n, err = in.Conn.Read(p)
+	}
 	in.bytesWithoutData += n
 	return n, err
+}
+
+// Write releases the handshake's slot first, because a slot must never wait for the client. A
+// server always responds to a ClientHello before it reads again.
+func (in *tlsInput) Write(p []byte) (int, error) {
+	if in.handshake != nil {
+		in.handshake.releaseSlot()
+		in.handshake.renew()
+	}
+	return in.Conn.Write(p)
 }

@@ -260,7 +260,7 @@ func TestTransportLimitsAndOrdersUnsentBytes(t *testing.T) {
 	r, err := reactor.Open()
 	check(err)
 	defer r.Close()
-	socket, err := r.Add(conn, nil)
+	socket, err := r.Add(conn)
 	check(err)
 	server := &transport{Conn: conn, socket: socket}
 	_, _ = io.WriteString(server, largeBody)

@@ -14,7 +14,7 @@ import (
 // Off the event loop, a transport blocks like any net.Conn. On the event loop, it never blocks,
 // ignores deadlines, and may be used only by the goroutine that owns the socket.
 type transport struct {
-	net.Conn               // closed while the connection is on the event loop
+	net.Conn               // closed or nil while the connection is on the event loop
 	socket   *reactor.Conn // nil unless the connection is on the event loop
 	// drained is true if a read has emptied the socket since the last event. Another read would
 	// waste a system call.

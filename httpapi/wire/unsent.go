@@ -23,7 +23,9 @@ func limitUnsentBytes(conn net.Conn) {
 	if err != nil {
 		return
 	}
-	_ = raw.Control(func(fd uintptr) {
-		_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_NOTSENT_LOWAT, maxUnsentBytes)
-	})
+	_ = raw.Control(func(fd uintptr) { limitUnsentBytesOfFD(int(fd)) })
+}
+
+func limitUnsentBytesOfFD(fd int) {
+	_ = unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_NOTSENT_LOWAT, maxUnsentBytes)
 }

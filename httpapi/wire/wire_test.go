@@ -203,6 +203,7 @@ type tlsListener struct {
 func newTLSListener(l net.Listener) net.Listener {
 	server := httptest.NewTLSServer(nil)
 	server.Close()
+	server.TLS.GetConfigForClient = AdmitClientHello
 	return tlsListener{l, server.TLS}
 }
 

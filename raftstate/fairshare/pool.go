@@ -156,7 +156,8 @@ func (p *Pool) addWaiterLocked(tenant string, w *waiter) {
 
 func (p *Pool) removeWaiterLocked(tenant string, w *waiter) {
 	list := p.waitersByTenant[tenant]
-	list.waiters = slices.DeleteFunc(list.waiters, func(other *waiter) bool { return other == w })
+	i := slices.Index(list.waiters, w)
+	list.waiters = slices.Delete(list.waiters, i, i+1)
 	if len(list.waiters) == 0 {
 		list.entry.Remove()
 		delete(p.waitersByTenant, tenant)

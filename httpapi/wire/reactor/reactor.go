@@ -6,13 +6,14 @@
 // goroutine, and therefore no stack for the garbage collector to scan.
 //
 // A connection is either parked, in which case the reactor watches it, or owned by a goroutine.
-// When the reactor calls the onReady function that was passed to Add, the goroutine that runs
-// onReady becomes the owner. Ownership can be passed to another goroutine, and ends with Park,
-// Detach or Close. Only the owner uses the socket, so its file descriptor cannot be closed and
-// reused while it is in use.
+// When the reactor calls the connection's onReady function, the goroutine that runs onReady becomes
+// the owner. Ownership can be passed to another goroutine, and ends with Park, Detach or Close.
+// Only the owner uses the socket, so its file descriptor cannot be closed and reused while it is in
+// use.
 package reactor
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -30,7 +31,7 @@ import (
 // Supported reports whether this platform has epoll.
 const Supported = true
 
-// ErrClosed is returned by Add once Close has been called.
+// ErrClosed is returned by Add and Accept once Close has been called.
 var ErrClosed = errors.New("the reactor is closed")
 
 const (
@@ -88,14 +89,56 @@ func Open() (*Reactor, error) {
 
 // Add moves the socket of conn into the reactor, and then closes conn. The socket stays open and is
 // used through the returned Conn. The caller has exclusive use of that Conn until the caller calls
-// Park. After each Park, the reactor calls onReady once the socket is readable or the timeout has
-// passed. onReady may block. If Add fails, conn remains usable.
-func (r *Reactor) Add(conn net.Conn, onReady func(*Conn)) (*Conn, error) {
+// Park. If Add fails, conn remains usable.
+func (r *Reactor) Add(conn net.Conn) (*Conn, error) {
 	fd, err := dupSocketFD(conn)
 	if err != nil {
 		return nil, err
 	}
-	c := &Conn{reactor: r, fd: fd, onReady: onReady}
+	c, err := r.register(fd)
+	if err != nil {
+		return nil, err
+	}
+	_ = conn.Close() // the duplicated descriptor keeps the socket open
+	return c, nil
+}
+
+// Accept takes a TCP connection from the queue of listener, and returns it with the client's
+// address. It does not wait: if the queue is empty, it fails with EAGAIN. The caller owns the
+// connection, as after Add.
+//
+// Accept saves the eight system calls with which package net sets up a socket and Add undoes that.
+// The socket sends no keepalive probes, because the timeout of Park ends a dead connection.
+func (r *Reactor) Accept(listener syscall.Conn) (*Conn, *net.TCPAddr, error) {
+	raw, err := listener.SyscallConn()
+	if err != nil {
+		return nil, nil, fmt.Errorf("accept connection: %w", err)
+	}
+	var fd int
+	var peer syscall.Sockaddr
+	var acceptErr error
+	err = raw.Control(func(socket uintptr) {
+		// unix.Accept4 would make another system call.
+		fd, peer, acceptErr = syscall.Accept4(int(socket), unix.SOCK_NONBLOCK|unix.SOCK_CLOEXEC)
+	})
+	if err := cmp.Or(err, acceptErr); err != nil {
+		return nil, nil, fmt.Errorf("accept connection: %w", err)
+	}
+	_ = unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_NODELAY, 1) // as in package net
+	addr := new(net.TCPAddr)
+	switch peer := peer.(type) {
+	case *syscall.SockaddrInet4:
+		addr.IP, addr.Port = peer.Addr[:], peer.Port
+	case *syscall.SockaddrInet6:
+		addr.IP, addr.Port = peer.Addr[:], peer.Port
+	}
+	c, err := r.register(fd)
+	return c, addr, err
+}
+
+// register starts watching fd. If that fails, it closes fd.
+func (r *Reactor) register(fd int) (*Conn, error) {
+	c := &Conn{reactor: r, fd: fd}
 	c.state.Store(connStateOwnedByGoroutine)
 	r.mu.Lock()
 	if r.closing {
@@ -115,8 +158,15 @@ func (r *Reactor) Add(conn net.Conn, onReady func(*Conn)) (*Conn, error) {
 		c.Close()
 		return nil, fmt.Errorf("add connection to epoll: %w", err)
 	}
-	_ = conn.Close() // the duplicated descriptor keeps the socket open
 	return c, nil
+}
+
+// Backlog returns the number of onReady calls that are due or running, and of those that have
+// returned. It takes no lock.
+func (r *Reactor) Backlog() (pending int, finished uint64) {
+	w := &r.workers
+	finished = w.finishCount.Load()
+	return len(w.queue) + int(w.dequeueCount.Load()-finished), finished
 }
 
 // dupSocketFD duplicates conn's file descriptor. The duplicate is not registered with Go's
@@ -222,8 +272,8 @@ func (r *Reactor) unregister(c *Conn) {
 }
 
 // workerPool runs the onReady callbacks. A few long-lived goroutines take connections from a queue,
-// which avoids goroutine switches and the allocation of new stacks. Callbacks may block, however.
-// If all workers are blocked, the pool keeps adding temporary goroutines until the queue is empty.
+// which avoids goroutine switches and the allocation of new stacks. Callbacks may block, however,
+// so the pool replaces its workers if they make no progress; see replaceWorkersIfStalled.
 //
 // Two alternative designs used up to a third more CPU per request in measurements. One starts a new
 // goroutine for each ready connection. The other does the same, but keeps finished goroutines for
@@ -232,9 +282,11 @@ type workerPool struct {
 	queue      chan *Conn
 	goroutines sync.WaitGroup
 
+	generation       atomic.Uint64 // a worker of an earlier generation exits after its callback
 	dequeueCount     atomic.Uint64 // total number of connections taken from queue
+	finishCount      atomic.Uint64 // how many of their callbacks have returned
 	stallTimerArmed  atomic.Bool   // whether stallTimer is running
-	stallTimer       *time.Timer   // runs addWorkersIfStalled
+	stallTimer       *time.Timer   // runs replaceWorkersIfStalled
 	lastDequeueCount uint64        // the value of dequeueCount when stallTimer last fired
 }
 
@@ -242,19 +294,28 @@ const (
 	// workerQueueSize is the capacity of workerPool.queue. When the queue is full, each further
 	// connection gets its own goroutine.
 	workerQueueSize = 16 << 10
-	// workerStallThreshold is how long the queue may make no progress before extra worker
-	// goroutines are started.
+	// workerStallThreshold is how long the queue may make no progress before the workers are
+	// replaced.
 	workerStallThreshold = time.Millisecond
 )
 
 func (w *workerPool) start() {
 	w.queue = make(chan *Conn, workerQueueSize)
 	w.stallTimerArmed.Store(true)
-	w.stallTimer = time.AfterFunc(workerStallThreshold, w.addWorkersIfStalled)
+	w.stallTimer = time.AfterFunc(workerStallThreshold, w.replaceWorkersIfStalled)
+	w.startWorkers()
+}
+
+// startWorkers starts a generation of workers.
+func (w *workerPool) startWorkers() {
+	generation := w.generation.Add(1)
 	for range 2 * runtime.GOMAXPROCS(0) {
 		w.goroutines.Go(func() {
 			for c := range w.queue {
 				w.serveConn(c)
+				if w.generation.Load() != generation {
+					return
+				}
 			}
 		})
 	}
@@ -263,6 +324,7 @@ func (w *workerPool) start() {
 func (w *workerPool) serveConn(c *Conn) {
 	w.dequeueCount.Add(1)
 	c.onReady(c)
+	w.finishCount.Add(1)
 }
 
 // submit schedules a call to c.onReady without waiting for it.
@@ -281,16 +343,21 @@ func (w *workerPool) armStallTimer() {
 	}
 }
 
-// addWorkersIfStalled runs when stallTimer fires. If no connection has been dequeued since the
-// previous check, addWorkersIfStalled starts one extra worker goroutine for every eight queued
-// connections.
-func (w *workerPool) addWorkersIfStalled() {
+// replaceWorkersIfStalled runs when stallTimer fires, and acts if no connection has been dequeued
+// since the previous check. The workers are then either blocked or waiting for a CPU. Replacing
+// them is right in both cases, because it adds none that keep running.
+//
+// Each unfinished callback also starts a goroutine that serves a single connection. If callbacks
+// do block, their number thus doubles with each stall, until the queue is empty.
+func (w *workerPool) replaceWorkersIfStalled() {
+	finishCount := w.finishCount.Load()
 	if dequeueCount := w.dequeueCount.Load(); dequeueCount != w.lastDequeueCount {
 		w.lastDequeueCount = dequeueCount
-	} else {
-		for range (len(w.queue) + 7) / 8 {
-			w.goroutines.Go(w.drainQueue)
+	} else if len(w.queue) > 0 {
+		for range min(int(dequeueCount-finishCount), len(w.queue)) {
+			w.goroutines.Go(w.serveOneConn)
 		}
+		w.startWorkers()
 	}
 	// Clear stallTimerArmed before checking the queue. If submit runs concurrently, either the
 	// check below sees the queued connection or submit arms the timer itself.
@@ -300,15 +367,13 @@ func (w *workerPool) addWorkersIfStalled() {
 	}
 }
 
-func (w *workerPool) drainQueue() {
-	for len(w.queue) > 0 {
-		select {
-		case c, ok := <-w.queue:
-			if ok {
-				w.serveConn(c)
-			}
-		default:
+func (w *workerPool) serveOneConn() {
+	select {
+	case c, ok := <-w.queue:
+		if ok {
+			w.serveConn(c)
 		}
+	default:
 	}
 }
 
@@ -428,6 +493,13 @@ func (c *Conn) Write(p []byte) (int, error) {
 		return n, nil
 	}
 }
+
+// SetOnReady sets the function that the reactor calls after each Park, and must be called before
+// the first one. onReady may block.
+func (c *Conn) SetOnReady(onReady func(*Conn)) { c.onReady = onReady }
+
+// FD returns the socket's file descriptor, for setting socket options.
+func (c *Conn) FD() int { return c.fd }
 
 // Park hands the connection back to the reactor. The reactor calls onReady when the connection
 // becomes readable or when timeout has passed.

@@ -5,9 +5,11 @@ import (
 	"errors"
 	"io"
 	"net"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"go.uber.org/goleak"
@@ -55,10 +57,11 @@ func (f *fixture) connect(onReady func(*Conn), timeout time.Duration) net.Conn {
 	if err != nil {
 		f.Fatal(err)
 	}
-	c, err := f.Add(server, onReady)
+	c, err := f.Add(server)
 	if err != nil {
 		f.Fatal(err)
 	}
+	c.SetOnReady(onReady)
 	c.Park(timeout)
 	if err := client.SetDeadline(time.Now().Add(time.Minute)); err != nil {
 		f.Fatal(err)
@@ -147,10 +150,11 @@ func TestCallbackSeesDataAndEOFFromOneEpollEvent(t *testing.T) {
 		client.SetDeadline(time.Now().Add(time.Minute))); err != nil {
 		t.Fatal(err)
 	}
-	c, err := f.Add(server, echo)
+	c, err := f.Add(server)
 	if err != nil {
 		t.Fatal(err)
 	}
+	c.SetOnReady(echo)
 	c.Park(longTimeout)
 	if got, err := io.ReadAll(client); err != nil || string(got) != "hello" {
 		t.Errorf("got %q, %v; want the echoed data followed by EOF", got, err)
@@ -243,6 +247,58 @@ func TestBlockedCallbacksDoNotStallOtherConnections(t *testing.T) {
 	close(release)
 }
 
+// runWorkerPool submits 10,000 connections at once, on virtual time. The nth callback takes
+// duration(n). It returns the most callbacks that ran at once, how many ran when the last one
+// began, and when that was.
+func runWorkerPool(t *testing.T, duration func(n int) time.Duration) (peak, atEnd int, lastBegan time.Duration) {
+	synctest.Test(t, func(*testing.T) {
+		var pool workerPool
+		var mu sync.Mutex
+		var finished sync.WaitGroup
+		began, running, start := 0, 0, time.Now()
+		onReady := func(*Conn) {
+			defer finished.Done()
+			mu.Lock()
+			d := duration(began)
+			began, running = began+1, running+1
+			peak, atEnd, lastBegan = max(peak, running), running, time.Since(start)
+			mu.Unlock()
+			time.Sleep(d)
+			mu.Lock()
+			defer mu.Unlock()
+			running--
+		}
+		pool.start()
+		finished.Add(10_000)
+		for range 10_000 {
+			pool.submit(&Conn{onReady: onReady})
+		}
+		finished.Wait()
+		pool.close()
+	})
+	return peak, atEnd, lastBegan
+}
+
+func TestWaitForCPUAddsFewWorkers(t *testing.T) {
+	workers := 2 * runtime.GOMAXPROCS(0)
+	peak, atEnd, _ := runWorkerPool(t, func(n int) time.Duration {
+		if n < workers { // their threads are descheduled
+			return 5 * workerStallThreshold
+		}
+		return time.Duration(workers) * 2 * time.Microsecond // the pool needs 20 ms for all
+	})
+	if peak > 3*workers || atEnd > workers {
+		t.Errorf("%d callbacks ran at once, and %d at the end, in a pool of %d workers", peak, atEnd, workers)
+	}
+}
+
+func TestWorkersMultiplyWhileCallbacksBlock(t *testing.T) {
+	_, _, lastBegan := runWorkerPool(t, func(int) time.Duration { return time.Second })
+	if lastBegan > 30*workerStallThreshold {
+		t.Errorf("the last callback began after %v", lastBegan)
+	}
+}
+
 func TestIdleConnectionTimesOut(t *testing.T) {
 	f := newFixture(t)
 	var expired atomic.Bool
@@ -321,7 +377,7 @@ func TestAddRejectsConnectionWithoutSocket(t *testing.T) {
 	f := newFixture(t)
 	server, clientConn := net.Pipe()
 	defer clientConn.Close()
-	if _, err := f.Add(server, echo); err == nil {
+	if _, err := f.Add(server); err == nil {
 		t.Error("Add accepted a net.Pipe, which has no file descriptor")
 	}
 	server.Close()
