@@ -207,11 +207,13 @@ func (b *prefetchBuffer) addBlock(blk *blockBuilder) {
 }
 
 // QueuedCount returns the number of messages that NextBatch has not yet returned.
-func (l *Log) QueuedCount() (n int) {
-	b := l.prefetch
+func (l *Log) QueuedCount() int { return l.prefetch.countQueued(message.Low) }
+
+// countQueued returns the number of queued messages of the priorities down to lowest.
+func (b *prefetchBuffer) countQueued(lowest message.Priority) (n int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	for i := range b.queues {
+	for i := range lowest + 1 {
 		n += b.queues[i].len()
 	}
 	return n
@@ -254,6 +256,9 @@ func (b *prefetchBuffer) backlog() (
 // If the messages are large, a batch may hold fewer than max messages. No message is returned twice
 // unless the WAL is reopened.
 //
+// While IsAbsorbingBurst is true, it returns only critical messages, and those without lingering.
+// That also holds for a call that was already waiting when the burst began.
+//
 // The error is context.Cause(ctx), ErrClosed, or a read error.
 func (l *Log) NextBatch(
 	ctx context.Context, max int, linger time.Duration,
@@ -266,9 +271,13 @@ func (l *Log) NextBatch(
 	timer := time.NewTimer(linger)
 	defer timer.Stop()
 	for {
-		n := l.QueuedCount()
+		lowest, recheckBurst := message.Low, (<-chan time.Time)(nil)
+		if l.IsAbsorbingBurst() {
+			lowest, linger, recheckBurst = message.Critical, 0, time.After(burstPollInterval)
+		}
+		n := b.countQueued(lowest)
 		if n >= max || n > 0 && linger <= 0 {
-			return b.finishBatch(b.collectBatch(max, message.Low))
+			return b.finishBatch(b.collectBatch(max, lowest))
 		}
 		var skipWait <-chan struct{}
 		if !b.hasMessagesInFlight() {
@@ -276,6 +285,7 @@ func (l *Log) NextBatch(
 		}
 		select {
 		case <-b.wake:
+		case <-recheckBurst:
 		case <-skipWait:
 			linger = 0
 		case <-timer.C:
@@ -291,9 +301,10 @@ func (l *Log) NextBatch(
 // NextExpressBatch is like NextBatch, but returns only messages that may pass a backlog, and does
 // not wait for any to arrive. The result may be empty.
 //
-// Critical messages come first. Unless onlyCritical is set, the rest of the batch goes to the
-// accounts with the fewest queued messages of a priority. Between them, NextBatch and
-// NextExpressBatch return an account's messages of one priority in order of acceptance.
+// Critical messages come first. Unless onlyCritical is set or IsAbsorbingBurst is true, the rest of
+// the batch goes to the accounts with the fewest queued messages of a priority. Between them,
+// NextBatch and NextExpressBatch return an account's messages of one priority in order of
+// acceptance.
 func (l *Log) NextExpressBatch(
 	ctx context.Context, max int, onlyCritical bool,
 ) ([]message.Entry, error) {
@@ -303,7 +314,7 @@ func (l *Log) NextExpressBatch(
 	}
 	defer func() { <-b.consumerSemaphore }()
 	out, err := b.collectBatch(max, message.Critical)
-	if err == nil && !onlyCritical {
+	if err == nil && !onlyCritical && !l.IsAbsorbingBurst() {
 		out = b.takeFromLane(min(max-len(out), maxLaneBatch), out)
 	}
 	return b.finishBatch(out, err)

@@ -162,7 +162,7 @@ func (q *requestQueue) addToPendingBatch(diskStalled <-chan struct{}, ops ...op)
 	req.ops = append(req.ops, ops...)
 	req.payloadBytes += payloadBytes
 	req.callCount++
-	q.burst.add(1)
+	q.burst.addCall()
 	if req.isFull() {
 		q.unsealedBatches = slices.Delete(q.unsealedBatches, i, i+1)
 	}
@@ -205,7 +205,7 @@ func (q *requestQueue) runCallbacks(req *writeRequest, stalled <-chan struct{}) 
 		// Normally the writer has already closed the batch. It has not done so if the disk hangs.
 		q.sealBatch(req)
 	}
-	defer q.burst.add(-req.callCount)
+	defer q.burst.finishCalls(req.callCount)
 	// Do not recycle req after an error, because the writer may still be using req.ops.
 	if err != nil {
 		for i := range req.ops {

@@ -31,7 +31,7 @@
 // worker stays free for critical messages. The ordinary workers keep to the order of the WAL, so no
 // number of quiet accounts can starve the backlog.
 //
-// While the WAL absorbs a burst of requests, only critical messages are inserted. Inserts and
+// While the WAL absorbs a burst of requests, it returns only critical messages. Inserts and
 // deliveries would otherwise take the CPU time that the waiting requests need. That delays
 // the other messages by at most a second.
 //

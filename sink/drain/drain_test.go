@@ -217,27 +217,6 @@ func TestCriticalMessagesDoNotWaitForBulkInserts(t *testing.T) {
 	})
 }
 
-func TestOnlyCriticalMessagesAreInsertedDuringBurst(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f, code := newFixture(t), archiveMessage
-		f.burstEndsAt, code.Priority = time.Now().Add(time.Second/2), message.Critical
-		f.appendMessageCopies(archiveMessage, 999)
-		f.appendMessageCopies(quietMessage, 1)
-		f.appendMessageCopies(code, 1)
-		p := f.start(drain.Config{})
-		defer p.stop()
-		for _, c := range []struct {
-			sleep time.Duration
-			want  int
-		}{{10 * time.Millisecond, 1}, {489 * time.Millisecond, 1}, {10 * time.Millisecond, 1001}} {
-			time.Sleep(c.sleep)
-			if n := f.store.count(); n != c.want {
-				t.Errorf("%v before the end: %d messages are stored, want %d", time.Until(f.burstEndsAt), n, c.want)
-			}
-		}
-	})
-}
-
 func TestSlowInsertsAreSpreadOverWorkers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const latency, workers = 6 * time.Second, 4

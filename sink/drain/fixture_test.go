@@ -26,7 +26,6 @@ type fixture struct {
 	t             *testing.T
 	store         *fakeStore
 	timePerRecord time.Duration // how long an insert takes for each record
-	burstEndsAt   time.Time
 
 	mu               sync.Mutex // guards the fields below
 	seq              uint64
@@ -209,9 +208,6 @@ func (f *fixture) takeLocked(maxCount int, matches func(message.Entry) bool) (ou
 	}
 	return out
 }
-
-// IsAbsorbingBurst implements drain.Log.
-func (p *simulatedProcess) IsAbsorbingBurst() bool { return time.Now().Before(p.burstEndsAt) }
 
 // Complete implements drain.Log. It fails the test if any of the entries is missing from the store.
 func (p *simulatedProcess) Complete(_ context.Context, done []message.Entry) error {
