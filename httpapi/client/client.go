@@ -2,7 +2,8 @@
 //
 // Every call except [Client.SendNDJSON] retries temporary failures: it waits for the time in
 // Retry-After, or else backs off exponentially. All attempts of a call have the same idempotency
-// key, so a lost response does not cause a duplicate message.
+// key, so a lost response does not cause a duplicate message. Concurrent submissions for one
+// account share the wait that a 429 asks for.
 //
 // The clients in packaging/clients behave the same way, and TestClients in appliance/acceptance
 // runs one set of scenarios with all three. `make generate` writes types.gen.go.
@@ -31,6 +32,7 @@ const Version = "0.7.0-dev"
 
 const (
 	defaultMaxAttempts = 6
+	defaultMaxInFlight = 64
 	// defaultTimeout exceeds the 30 seconds for which the server may delay its response to a
 	// request with "Prefer: wait".
 	defaultTimeout = 40 * time.Second
@@ -48,7 +50,12 @@ type Config struct {
 	Key    string // the API key; defaults to $FOREBAY_KEY
 	Secret string // the signing secret, for VerifyCallback; defaults to $FOREBAY_SECRET
 
-	MaxAttempts int           // attempts per request; defaults to 6, and 1 disables retries
+	// MaxAttempts limits the attempts per request, and 1 disables retries. The default is 6, not
+	// counting a submission's 429s while other messages of its account get through.
+	MaxAttempts int
+	// MaxInFlight limits the concurrent requests of Send, SendJSON, SendBatch and Publish, for all
+	// accounts together. It defaults to 64.
+	MaxInFlight int
 	Timeout     time.Duration // the time limit of one attempt; defaults to 40 seconds
 	// Transport defaults to a copy of http.DefaultTransport that keeps more connections open. All
 	// clients share that copy. If the application replaces http.DefaultTransport, they use the
@@ -82,6 +89,7 @@ func (defaultTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 type Client struct {
 	cfg           Config
 	httpClient    *http.Client
+	throttle      *throttle
 	account, plan string
 }
 
@@ -90,7 +98,6 @@ func New(cfg Config) (*Client, error) {
 	cfg.URL = strings.TrimRight(cmp.Or(cfg.URL, os.Getenv("FOREBAY_URL")), "/")
 	cfg.Key = strings.TrimSpace(cmp.Or(cfg.Key, os.Getenv("FOREBAY_KEY")))
 	cfg.Secret = strings.TrimSpace(cmp.Or(cfg.Secret, os.Getenv("FOREBAY_SECRET")))
-	cfg.MaxAttempts = cmp.Or(cfg.MaxAttempts, defaultMaxAttempts)
 	base, err := url.Parse(cfg.URL)
 	if err != nil || base.Host == "" || base.Scheme != "http" && base.Scheme != "https" {
 		return nil, errors.New("invalid Forebay URL: it should look like https://HOST:8080")
@@ -98,10 +105,17 @@ func New(cfg Config) (*Client, error) {
 	if cfg.Key == "" || strings.ContainsFunc(cfg.Key, unicode.IsControl) {
 		return nil, errors.New("missing or malformed API key: set FOREBAY_KEY to one API key")
 	}
+	if cfg.MaxInFlight < 0 {
+		return nil, errors.New("invalid MaxInFlight: it must not be negative")
+	}
 	if cfg.Transport == nil {
 		cfg.Transport = defaultTransport{}
 	}
-	return &Client{cfg: cfg, httpClient: &http.Client{
+	shared := &throttle{
+		slots:    slots{free: cmp.Or(cfg.MaxInFlight, defaultMaxInFlight)},
+		accounts: map[string]*accountState{},
+	}
+	return &Client{cfg: cfg, throttle: shared, httpClient: &http.Client{
 		Transport: cfg.Transport,
 		Timeout:   cmp.Or(cfg.Timeout, defaultTimeout),
 		// Following a redirect could send the API key to another URL, or turn a POST into a GET.
@@ -114,7 +128,7 @@ func New(cfg Config) (*Client, error) {
 // Account returns a client that acts for one account of a platform key. If id is empty, the
 // client's requests name no account.
 func (c *Client) Account(id string) *Client {
-	return &Client{cfg: c.cfg, httpClient: c.httpClient, account: id}
+	return &Client{cfg: c.cfg, httpClient: c.httpClient, throttle: c.throttle, account: id}
 }
 
 // WithPlan returns a client whose requests create c's account with the plan, or move it to the

@@ -39,7 +39,8 @@ func (c *Client) waitForRetry(ctx context.Context, err error, failures int) erro
 	if errors.As(err, &rejection) {
 		delay = cmp.Or(rejection.RetryAfter, delay)
 	}
-	if !IsTemporary(err) || failures >= c.cfg.MaxAttempts || delay > maxRetryAfter {
+	maxAttempts := cmp.Or(c.cfg.MaxAttempts, defaultMaxAttempts)
+	if !IsTemporary(err) || failures >= maxAttempts || delay > maxRetryAfter {
 		return err
 	}
 	select {

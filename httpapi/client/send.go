@@ -84,10 +84,24 @@ func (c *Client) SendJSON(
 		accepted := result.Stored || response.StatusCode == http.StatusAccepted
 		return accepted && json.Unmarshal(body, &result.Receipt) == nil && isMessageID(result.ID)
 	}
-	if err := c.attemptWithRetries(ctx, r); err != nil {
-		return SendResult{}, err
+	var m struct {
+		Priority    Priority
+		To, Cc, Bcc Recipients
 	}
-	return result, nil
+	_ = json.Unmarshal(message, &m) // the server reports a malformed message
+	isSingle := len(m.To)+len(m.Cc)+len(m.Bcc) <= 1
+	call := c.beginSend()
+	defer call.end()
+	for {
+		err := call.attempt(ctx, m.Priority, isSingle, func() error { return c.attempt(ctx, r) })
+		if err == nil {
+			call.recordProgress()
+			return result, nil
+		}
+		if err := call.waitForRetry(ctx, err); err != nil {
+			return SendResult{}, err
+		}
+	}
 }
 
 // isMessageID reports whether id has the form of a UUID. The check keeps the success response of an
@@ -110,9 +124,15 @@ func (c *Client) SendBatch(ctx context.Context, messages []Submission) ([]BatchL
 	// The lines after a temporary rejection have to be uploaded again. To keep them few, a request
 	// then has only a quarter of the lines that got through between two waits.
 	window, sinceWait, maxBytes := maxBatchLines, 0, maxBatchBytes
-	for failures := 0; len(results) < len(lines); {
+	call := c.beginSend()
+	defer call.end()
+	for len(results) < len(lines) {
 		body, count := joinLeadingLines(lines[len(results):], window, maxBytes)
-		newResults, err := c.SendNDJSON(ctx, body)
+		var newResults []BatchLine
+		err := call.attempt(ctx, messages[len(results)].Priority, false, func() (err error) {
+			newResults, err = c.SendNDJSON(ctx, body)
+			return err
+		})
 		// A proxy rejects the whole request where Forebay would reject only a line.
 		var tooLarge *Error
 		if errors.As(err, &tooLarge) && tooLarge.Status == http.StatusRequestEntityTooLarge {
@@ -132,12 +152,13 @@ func (c *Client) SendBatch(ctx context.Context, messages []Submission) ([]BatchL
 				break
 			}
 			result.Index = len(results)
-			results, failures, sinceWait = append(results, result), 0, sinceWait+1
+			results, sinceWait = append(results, result), sinceWait+1
+			call.recordProgress()
 		}
 		window = max(window, sinceWait/4+1)
 		if err != nil {
-			window, sinceWait, failures = sinceWait/4+1, 0, failures+1
-			if err := c.waitForRetry(ctx, err, failures); err != nil {
+			window, sinceWait = sinceWait/4+1, 0
+			if err := call.waitForRetry(ctx, err); err != nil {
 				return results, err
 			}
 		}
@@ -155,8 +176,9 @@ func joinLeadingLines(lines [][]byte, maxLines, maxBytes int) (body []byte, coun
 }
 
 // SendNDJSON submits encoded messages, each followed by a newline, in one ordered batch request. It
-// adds no idempotency keys and never retries. The results may end before the last line, as they do
-// after a temporary rejection. Unless lines is empty, there is at least one result or an error.
+// adds no idempotency keys, and never waits or retries. The results may end before the last line,
+// as they do after a temporary rejection. Unless lines is empty, there is at least one result or an
+// error.
 func (c *Client) SendNDJSON(ctx context.Context, lines []byte) ([]BatchLine, error) {
 	r := request{
 		method: http.MethodPost, path: "/v1/messages/batch?ordered=true", body: lines,

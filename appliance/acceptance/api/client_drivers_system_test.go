@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -22,7 +23,8 @@ import (
 )
 
 // clientCall describes one call in a form that all three clients can make. Method, Args and Options
-// are the Python client's method name, positional arguments and keyword arguments.
+// are the Python client's method name, positional arguments and keyword arguments. The drivers
+// add the method send_at_once, which sends each argument in a concurrent call.
 type clientCall struct {
 	URL         string        `json:"url"`
 	Key         string        `json:"key"`
@@ -201,6 +203,14 @@ func callGoClient(t *testing.T, call clientCall) (any, error) {
 			m.IdempotencyKey = key
 		}
 		return c.Send(ctx, m)
+	case "send_at_once":
+		var calls sync.WaitGroup
+		errs := make([]error, len(call.Args))
+		for i, m := range convertJSON[[]client.Submission](t, call.Args) {
+			calls.Go(func() { _, errs[i] = c.Send(ctx, m) })
+		}
+		calls.Wait()
+		return nil, errors.Join(errs...)
 	case "send_batch":
 		return c.SendBatch(ctx, convertJSON[[]client.Submission](t, call.Args[0]))
 	case "publish":

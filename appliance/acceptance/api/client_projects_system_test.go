@@ -23,6 +23,7 @@ var ecosystemScenarios = map[string]map[string]func(*clientScenario){
 	"python": {
 		"unittest": (*clientScenario).checkPythonApplicationOverTLS,
 		"pyright":  (*clientScenario).checkPythonRepliesAreTyped,
+		"threads":  (*clientScenario).checkPythonThreadsShareWaits,
 	},
 }
 
@@ -69,6 +70,10 @@ func (s *clientScenario) checkPythonApplicationOverTLS() {
 	certificate := pem.Block{Type: "CERTIFICATE", Bytes: proxy.Certificate().Raw}
 	s.project.writeFile(s.t, "ca.pem", string(pem.EncodeToMemory(&certificate)))
 	s.runInProject("SSL_CERT_FILE=ca.pem", "/usr/bin/python3", "-m", "unittest", "application_test")
+}
+
+func (s *clientScenario) checkPythonThreadsShareWaits() {
+	s.runInProject("/usr/bin/python3", "-m", "unittest", "surge_test")
 }
 
 func (s *clientScenario) checkPythonRepliesAreTyped() {

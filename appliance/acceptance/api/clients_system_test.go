@@ -44,6 +44,7 @@ func TestClients(t *testing.T) {
 		"degraded-cluster": (*clientScenario).checkDegradedClusterIsReported,
 		"batch-and-paging": (*clientScenario).checkPartlyRejectedBatchAndPaging,
 		"throttled-batch":  (*clientScenario).checkBatchWaitsForRateLimit,
+		"surge":            (*clientScenario).checkSurgeOutlastsAttempts,
 		"exhausted-quota":  (*clientScenario).checkLongRetryAfterIsReported,
 		"publish":          (*clientScenario).checkEventIsWrappedAndRepeatable,
 		"endpoints":        (*clientScenario).checkEndpointLifecycle,
@@ -361,6 +362,16 @@ func (s *clientScenario) checkBatchWaitsForRateLimit() {
 	}
 	s.expect("results", len(ids), 3)
 	s.expect("stored messages", s.storedIDs(nil), ids)
+}
+
+// The plan admits fewer than 200 messages in the time that six attempts take.
+func (s *clientScenario) checkSurgeOutlastsAttempts() {
+	const count = 250
+	s.settings.Plan = "steady"
+	mustCallClient[any](s, "send", nil, clientTestMessage) // creates the account
+	mustCallClient[any](s, "send_at_once", nil, clientTestBatch(count)...)
+	s.t.Logf("%d messages took %d requests", count, s.requests)
+	s.expect("stored messages", len(s.storedIDs(clientOptions{"limit": 100})), 1+count)
 }
 
 // largeTestBatch returns messages whose bodies have the given size, in half as many characters.

@@ -11,17 +11,20 @@ import re
 import uuid
 from collections.abc import Iterable, Iterator
 from datetime import datetime, timezone
+from functools import partial
 from itertools import accumulate
 from typing import Any
 from urllib.parse import quote
 
 from ._signature import Headers, verify
+from ._throttle import SendCall, Throttle
 from ._transport import (
     ForebayError,
     JSONObject,
     Transport,
     encode,
     format_time,
+    json_request,
     new_uuid7,
     problem_error,
     with_query,
@@ -55,8 +58,12 @@ class Forebay:
     """A thread-safe client for the Forebay API. Every call retries temporary failures.
 
     `url`, `key` and `secret` default to FOREBAY_URL, FOREBAY_KEY and FOREBAY_SECRET. Only
-    `verify_callback` needs the secret. `max_attempts=1` disables retries. An attempt fails if the
-    server is silent for `timeout` seconds.
+    `verify_callback` needs the secret. An attempt fails if the server is silent for `timeout`
+    seconds.
+
+    `max_attempts=1` disables retries. The default is 6, not counting a submission's 429s while
+    other messages of its account get through. `max_in_flight` limits the concurrent requests of
+    `send`, `send_batch` and `publish`, for all accounts together.
     """
 
     def __init__(
@@ -65,7 +72,8 @@ class Forebay:
         url: str | None = None,
         key: str | None = None,
         secret: str | None = None,
-        max_attempts: int = 6,
+        max_attempts: int | None = None,
+        max_in_flight: int = 64,
         timeout: float = 40,
     ) -> None:
         url = (url or os.environ.get("FOREBAY_URL", "")).rstrip("/")
@@ -74,6 +82,9 @@ class Forebay:
             raise ValueError("pass url or set FOREBAY_URL to a URL such as https://forebay.example")
         if not re.fullmatch(r"[!-~]+", key):
             raise ValueError("pass key or set FOREBAY_KEY to one API key")
+        if max_in_flight < 1:
+            raise ValueError("max_in_flight must be at least 1")
+        self._throttle = Throttle(max_in_flight)
         self._secret = secret or os.environ.get("FOREBAY_SECRET", "")
         self._transport = Transport(url, key, max_attempts, timeout)
 
@@ -99,9 +110,16 @@ class Forebay:
         """
         body = encode_attachments(message)
         key_in_message = body.pop("idempotency_key", None)
-        receipt, headers = self._transport.attempt_with_retries(
-            "POST", "/v1/messages", body, idempotency_key or key_in_message, parse_result
-        )
+        request = json_request("POST", body, idempotency_key or key_in_message)
+        post = partial(self._transport.attempt, "POST", "/v1/messages", *request, parse_result)
+        with self._throttle.begin_send(self._transport) as call:
+            while True:
+                try:
+                    receipt, headers = call.attempt(body.get("priority"), is_single(body), post)
+                    break
+                except ForebayError as error:
+                    call.wait_or_raise(error)
+            call.record_progress()
         if "Idempotent-Replayed" in headers:
             receipt["replayed"] = True
         if headers.get("Forebay-Replicas") == "1":
@@ -114,24 +132,31 @@ class Forebay:
         A result has an `id`, or the `error` for which the message was permanently rejected. If the
         batch cannot be completed, the ForebayError has the `results` so far.
         """
-        lines = [
-            encode({**m, "idempotency_key": str(m.get("idempotency_key") or new_uuid7())}) + b"\n"
-            for m in map(encode_attachments, messages)
-        ]
+        with self._throttle.begin_send(self._transport) as call:
+            return self._send_batch(call, messages)
+
+    def _send_batch(self, call: SendCall, messages: Iterable[JSONObject]) -> list[JSONObject]:
+        lines, priorities = [], []
+        for m in map(encode_attachments, messages):
+            key = str(m.get("idempotency_key") or new_uuid7())
+            lines.append(encode({**m, "idempotency_key": key}) + b"\n")
+            priorities.append(m.get("priority"))
         results: list[JSONObject] = []
         # The lines after a temporary rejection have to be uploaded again. To keep them few, a
         # request then has only a quarter of the lines that got through between two waits.
-        window, since_wait, failures = MAX_BATCH_LINES, 0, 0
+        window, since_wait = MAX_BATCH_LINES, 0
         max_bytes = MAX_BATCH_BYTES
         while len(results) < len(lines):
             next_lines = lines[len(results) : len(results) + min(window, MAX_BATCH_LINES)]
             count = max(1, sum(size <= max_bytes for size in accumulate(map(len, next_lines))))
+            post = partial(self._send_lines, next_lines[:count])
             try:
-                for result in self._send_lines(next_lines[:count]):
+                for result in call.attempt(priorities[len(results)], False, post):
                     if "error" in result and problem_error(result["error"]).temporary:
                         raise problem_error(result["error"])
                     results.append({**result, "index": len(results)})
-                    since_wait, failures = since_wait + 1, 0
+                    since_wait += 1
+                    call.record_progress()
                 window = max(window, since_wait // 4 + 1)
             except ForebayError as error:
                 # A proxy has a lower limit. For a single line, _send_lines returns a result instead.
@@ -139,8 +164,8 @@ class Forebay:
                     max_bytes = sum(map(len, next_lines[:count])) // 2
                     continue
                 error.results = results
-                window, since_wait, failures = since_wait // 4 + 1, 0, failures + 1
-                self._transport.wait_or_raise(error, failures)
+                window, since_wait = since_wait // 4 + 1, 0
+                call.wait_or_raise(error)
         return results
 
     def _send_lines(self, lines: list[bytes]) -> list[JSONObject]:
@@ -207,6 +232,12 @@ def encode_attachments(message: JSONObject) -> JSONObject:
             for a in attachments
         ]
     return message
+
+
+def is_single(message: JSONObject) -> bool:
+    """Report whether the message has at most one recipient."""
+    fields = [message.get(name) or [] for name in ("to", "cc", "bcc")]
+    return sum(len(f) if isinstance(f, list | tuple) else 1 for f in fields) <= 1
 
 
 def parse_result(text: bytes) -> JSONObject:

@@ -22,6 +22,8 @@ JSONObject = dict[str, Any]
 
 # A longer Retry-After, as for an exhausted daily quota, is reported instead of awaited.
 MAX_RETRY_AFTER_SECONDS = 60
+MAX_JITTER_SECONDS = 0.25
+DEFAULT_MAX_ATTEMPTS = 6
 TEMPORARY_STATUSES = (408, 429, 500, 502, 503, 504)
 
 
@@ -100,6 +102,19 @@ def with_query(path: str, parameters: JSONObject) -> str:
     return f"{path}?{urllib.parse.urlencode(query, quote_via=urllib.parse.quote)}"
 
 
+def json_request(
+    method: str, body: JSONObject | None, idempotency_key: str | uuid.UUID | None = None
+) -> tuple[dict[str, str], bytes | None]:
+    """Return the headers and the body that all attempts of a request have."""
+    headers, data = {}, None
+    if method != "GET":
+        # The key is quoted, because a bare header value cannot carry every character.
+        headers["Idempotency-Key"] = json.dumps(str(idempotency_key or new_uuid7()))
+    if body is not None:
+        headers["Content-Type"], data = "application/json", encode(body)
+    return headers, data
+
+
 class ReturnEveryResponse(urllib.request.HTTPErrorProcessor):
     """Keeps urllib from following redirects, which would send the API key to another URL."""
 
@@ -120,14 +135,21 @@ def shared_opener() -> urllib.request.OpenerDirector:
 class Transport:
     url: str
     key: str = field(repr=False)
-    max_attempts: int
+    max_attempts: int | None
     timeout: float
     account_headers: dict[str, str] = field(default_factory=dict)
     opener: urllib.request.OpenerDirector = field(default_factory=shared_opener)
 
     def request(self, method: str, path: str, body: JSONObject | None = None) -> Any:
-        result, _ = self.attempt_with_retries(method, path, body, None, json.loads)
-        return result
+        headers, data = json_request(method, body)
+        failures = 0
+        while True:
+            try:
+                result, _ = self.attempt(method, path, headers, data, json.loads)
+                return result
+            except ForebayError as error:
+                failures += 1
+                self.wait_or_raise(error, failures)
 
     def paginate(self, path: str, filters: JSONObject) -> Iterator[JSONObject]:
         query, has_more = dict(filters), True
@@ -135,28 +157,6 @@ class Transport:
             page = self.request("GET", with_query(path, query))
             yield from page["data"]
             has_more, query["cursor"] = page["has_more"], page.get("next_cursor")
-
-    def attempt_with_retries(
-        self,
-        method: str,
-        path: str,
-        body: JSONObject | None,
-        idempotency_key: str | uuid.UUID | None,
-        parse: Callable[[bytes], Any],
-    ) -> tuple[Any, http.client.HTTPMessage]:
-        headers, data = {}, None
-        if method != "GET":
-            # The key is quoted, because a bare header value cannot carry every character.
-            headers["Idempotency-Key"] = json.dumps(str(idempotency_key or new_uuid7()))
-        if body is not None:
-            headers["Content-Type"], data = "application/json", encode(body)
-        failures = 0
-        while True:
-            try:
-                return self.attempt(method, path, headers, data, parse)
-            except ForebayError as error:
-                failures += 1
-                self.wait_or_raise(error, failures)
 
     def attempt(
         self,
@@ -194,7 +194,8 @@ class Transport:
     def wait_or_raise(self, error: ForebayError, failures: int) -> None:
         """Wait until the next attempt is due, or raise the error if there is to be none."""
         seconds = error.retry_after or 0.5 * 2 ** min(failures - 1, 4)
-        give_up = failures >= self.max_attempts or seconds > MAX_RETRY_AFTER_SECONDS
+        max_attempts = DEFAULT_MAX_ATTEMPTS if self.max_attempts is None else self.max_attempts
+        give_up = failures >= max_attempts or seconds > MAX_RETRY_AFTER_SECONDS
         if give_up or not error.temporary:
             raise error
-        time.sleep(seconds + random.uniform(0, 0.25))
+        time.sleep(seconds + random.uniform(0, MAX_JITTER_SECONDS))

@@ -8,8 +8,16 @@ export interface Config {
     key?: string;
     /** The signing secret, which only verifyCallback needs. Defaults to FOREBAY_SECRET. */
     secret?: string;
-    /** How often a request is attempted. Defaults to 6; 1 disables retries. */
+    /**
+     * How often a request is attempted; 1 disables retries. Defaults to 6, not counting a
+     * submission's 429s while other messages of its account get through.
+     */
     maxAttempts?: number;
+    /**
+     * Limits the concurrent requests of send, sendBatch and publish, for all accounts together.
+     * Defaults to 64.
+     */
+    maxInFlight?: number;
     /** The time limit of one attempt. Defaults to 40,000. */
     timeoutMs?: number;
     /** Makes the requests, for example through a proxy. Defaults to the global fetch. */
@@ -71,7 +79,7 @@ export declare function eventMessage(type: string, data: unknown, { timestamp, .
 /** A client for the Forebay API. Every call retries temporary failures. */
 export declare class Forebay {
     #private;
-    constructor({ url, key, secret, maxAttempts, timeoutMs, fetch, }?: Config);
+    constructor({ url, key, secret, maxAttempts, maxInFlight, timeoutMs, fetch, }?: Config);
     /**
      * Returns a client that acts for one account of a platform key. With `plan`, its requests create
      * the account with that plan or move the account to it.

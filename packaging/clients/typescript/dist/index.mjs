@@ -7,6 +7,17 @@ export { WebhookVerificationError } from "standardwebhooks";
 const VERSION = "0.7.0-dev";
 /** A longer Retry-After, as for an exhausted daily quota, is reported instead of awaited. */
 const MAX_RETRY_AFTER_SECONDS = 60;
+const MAX_JITTER_MS = 250;
+const DEFAULT_MAX_ATTEMPTS = 6;
+/**
+ * How long the submissions in flight may go without any response before their failures also count
+ * for the queued ones. Those would otherwise take turns at timing out.
+ */
+const MAX_SILENCE_MS = 5000;
+/** A timer can fire this much early, which must not put a retry into its own pause. */
+const TIMER_SLACK_MS = 2;
+/** Indexed by rank. */
+const PRIORITIES = ["critical", "high", "normal", "low"];
 const MAX_BATCH_LINES = 500;
 /** The default of client_max_body_size in nginx. */
 const MAX_BATCH_BYTES = 1 << 20;
@@ -36,7 +47,11 @@ export function eventMessage(type, data, { timestamp, ...fields } = {}) {
 export class Forebay {
     #config;
     #accountHeaders = {};
-    constructor({ url = env("FOREBAY_URL"), key = env("FOREBAY_KEY"), secret = env("FOREBAY_SECRET"), maxAttempts = 6, timeoutMs = 40_000, 
+    // The clients from account() share these two.
+    #slots;
+    /** Has only the accounts with a submission in progress. */
+    #accounts = new Map();
+    constructor({ url = env("FOREBAY_URL"), key = env("FOREBAY_KEY"), secret = env("FOREBAY_SECRET"), maxAttempts, maxInFlight = 64, timeoutMs = 40_000, 
     // The global is looked up for each request, because tests replace it.
     fetch = (url, init) => globalThis.fetch(url, init), } = {}) {
         if (!/^https?:\/\/[^@]+$/.test(url) || !URL.canParse(url)) {
@@ -45,8 +60,11 @@ export class Forebay {
         if (!/^[!-~]+$/.test(key.trim())) {
             throw new TypeError("pass key or set FOREBAY_KEY to one API key");
         }
+        if (!(maxInFlight >= 1))
+            throw new TypeError("maxInFlight must be at least 1");
         url = url.replace(/\/+$/, "");
-        this.#config = { url, key: key.trim(), secret, maxAttempts, timeoutMs, fetch };
+        this.#config = { url, key: key.trim(), secret, maxAttempts, maxInFlight, timeoutMs, fetch };
+        this.#slots = new Slots(maxInFlight);
     }
     /**
      * Returns a client that acts for one account of a platform key. With `plan`, its requests create
@@ -57,6 +75,8 @@ export class Forebay {
             throw new TypeError("the account ID is missing");
         const client = new Forebay(this.#config);
         client.#accountHeaders = { "Forebay-Account": id, ...(plan && { "Forebay-Plan": plan }) };
+        client.#slots = this.#slots;
+        client.#accounts = this.#accounts;
         return client;
     }
     /** Submits a message, and resolves when the message is durable. */
@@ -64,7 +84,20 @@ export class Forebay {
         const { idempotency_key, ...body } = encodeAttachments(message);
         const idempotencyKey = options.idempotencyKey || idempotency_key || undefined;
         const request = jsonRequest("POST", body, { ...options, idempotencyKey });
-        const { value, headers } = await this.#attemptWithRetries("/v1/messages", request, parseResult);
+        const isSingle = [body.to, body.cc, body.bcc].flatMap((field) => field ?? []).length <= 1;
+        const post = () => this.#attempt("/v1/messages", request, parseResult);
+        const { value, headers } = await this.#withSendCall(options.signal, async (call) => {
+            for (;;) {
+                try {
+                    const response = await call.attempt(body.priority, isSingle, post);
+                    call.recordProgress();
+                    return response;
+                }
+                catch (error) {
+                    await this.#waitOrThrow(error, call.countFailure(error), options.signal);
+                }
+            }
+        });
         if (headers.has("Idempotent-Replayed"))
             value.replayed = true;
         if (headers.get("Forebay-Replicas") === "1")
@@ -78,7 +111,10 @@ export class Forebay {
      */
     async sendBatch(messages, { signal, ...others } = {}) {
         rejectOptions(others);
-        const lines = Array.from(messages, (message) => {
+        return this.#withSendCall(signal, (call) => this.#sendBatch(call, [...messages], signal));
+    }
+    async #sendBatch(call, messages, signal) {
+        const lines = messages.map((message) => {
             const idempotency_key = message.idempotency_key || newUUIDv7();
             return JSON.stringify({ ...encodeAttachments(message), idempotency_key }) + "\n";
         });
@@ -87,16 +123,17 @@ export class Forebay {
         // then has only a quarter of the lines that got through between two waits.
         let window = MAX_BATCH_LINES;
         let maxBytes = MAX_BATCH_BYTES;
-        for (let failures = 0, sinceWait = 0; results.length < lines.length;) {
+        for (let sinceWait = 0; results.length < lines.length;) {
             const next = lines.slice(results.length, results.length + Math.min(window, MAX_BATCH_LINES));
             const { count, bytes } = measureLeadingLines(next, maxBytes);
+            const post = () => this.#sendLines(next.slice(0, count), signal);
             try {
-                for (const line of await this.#sendLines(next.slice(0, count), signal)) {
+                for (const line of await call.attempt(messages[results.length].priority, false, post)) {
                     const error = line.error && problemError(line.error);
                     if (error?.temporary)
                         throw error;
                     results.push({ ...line, index: results.length });
-                    failures = 0;
+                    call.recordProgress();
                     sinceWait++;
                 }
                 window = Math.max(window, Math.floor(sinceWait / 4) + 1);
@@ -111,10 +148,23 @@ export class Forebay {
                 sinceWait = 0;
                 if (error instanceof ForebayError)
                     error.results = results;
-                await this.#waitOrThrow(error, ++failures, signal);
+                await this.#waitOrThrow(error, call.countFailure(error), signal);
             }
         }
         return results;
+    }
+    async #withSendCall(signal, run) {
+        const name = this.#accountHeaders["Forebay-Account"];
+        const account = this.#accounts.get(name) ?? { calls: 0, progress: 0, pauses: [] };
+        this.#accounts.set(name, account);
+        account.calls++;
+        try {
+            return await run(new SendCall(this.#slots, account, this.#config.maxAttempts, signal));
+        }
+        finally {
+            if (--account.calls === 0)
+                this.#accounts.delete(name);
+        }
     }
     async #sendLines(lines, signal) {
         const headers = { "Content-Type": "application/x-ndjson" };
@@ -307,10 +357,149 @@ export class Forebay {
         if (!(error instanceof ForebayError) || !error.temporary)
             throw error;
         const seconds = error.retryAfter ?? Math.min(2 ** failures / 4, 8);
-        if (failures >= this.#config.maxAttempts || seconds > MAX_RETRY_AFTER_SECONDS)
+        const { maxAttempts = DEFAULT_MAX_ATTEMPTS } = this.#config;
+        if (failures >= maxAttempts || seconds > MAX_RETRY_AFTER_SECONDS)
             throw error;
-        await new Promise((end) => startTimer(1000 * seconds + 250 * Math.random(), signal, end));
+        const delayMs = 1000 * seconds + MAX_JITTER_MS * Math.random();
+        await new Promise((end) => startTimer(delayMs, signal, end));
         signal?.throwIfAborted();
+    }
+}
+/** Bounds the submissions in flight. A free slot goes to the highest priority. */
+class Slots {
+    free;
+    /** Each waiter is told whether it is granted a slot. */
+    #queues = PRIORITIES.map(() => new Set());
+    #silentSince = -Infinity;
+    constructor(free) {
+        this.free = free;
+    }
+    async acquire(rank, signal) {
+        signal?.throwIfAborted();
+        if (this.free >= 1) {
+            this.free--;
+            this.#silentSince = performance.now(); // nothing is queued yet
+            return;
+        }
+        const granted = await new Promise((resolve) => {
+            const abort = () => wake(false);
+            const wake = (granted) => {
+                this.#queues[rank].delete(wake);
+                signal?.removeEventListener("abort", abort);
+                resolve(granted);
+            };
+            this.#queues[rank].add(wake);
+            signal?.addEventListener("abort", abort);
+        });
+        if (granted)
+            return;
+        signal?.throwIfAborted();
+        throw new ForebayError("no response to the submissions ahead of this one");
+    }
+    release() {
+        const [wake] = this.#queues.find((queue) => queue.size > 0) ?? [];
+        if (wake)
+            wake(true);
+        else
+            this.free++;
+    }
+    /** Fails the queued submissions if the server has fallen silent. */
+    recordOutcome(responded) {
+        if (responded)
+            this.#silentSince = performance.now();
+        else if (performance.now() - this.#silentSince > MAX_SILENCE_MS) {
+            for (const queue of this.#queues)
+                queue.forEach((wake) => wake(false));
+        }
+    }
+}
+/**
+ * One call that submits messages.
+ *
+ * A 429 pauses its account, at its priority and below. An attempt during the pause makes no
+ * request, and fails with that 429. Every call thus keeps its own retries, jitter and limit on
+ * attempts, and holds no slot while it waits.
+ */
+class SendCall {
+    slots;
+    account;
+    maxAttempts;
+    signal;
+    #failures = 0;
+    /** The account's progress at the previous failure. */
+    #seenProgress;
+    constructor(slots, account, maxAttempts, signal) {
+        this.slots = slots;
+        this.account = account;
+        this.maxAttempts = maxAttempts;
+        this.signal = signal;
+        this.#seenProgress = account.progress;
+    }
+    /**
+     * Calls `send` in a slot, unless the account is paused. Only the 429 of one message to one
+     * recipient starts a pause, because a larger request can be rejected while others would fit.
+     */
+    async attempt(priority, isSingle, send) {
+        // The server rejects an unknown priority.
+        const rank = Math.max(0, PRIORITIES.indexOf(priority || "normal"));
+        await this.slots.acquire(rank, this.signal);
+        try {
+            this.#checkPause(rank);
+            const result = await send().catch((error) => {
+                if (error instanceof ForebayError) {
+                    this.slots.recordOutcome(error.status !== undefined);
+                    // Without retries, a pause would cost other calls their only attempt.
+                    const mayPause = isSingle && this.maxAttempts !== 1;
+                    if (error.status === 429 && mayPause)
+                        this.#startPause(rank, error);
+                }
+                throw error;
+            });
+            this.slots.recordOutcome(true);
+            return result;
+        }
+        finally {
+            this.slots.release();
+        }
+    }
+    #checkPause(rank) {
+        const pause = this.account.pauses[rank];
+        if (!pause)
+            return;
+        const seconds = Math.ceil((pause.until - performance.now() - TIMER_SLACK_MS) / 1000);
+        if (seconds <= 0)
+            return;
+        const retryAfter = Math.min(seconds, MAX_RETRY_AFTER_SECONDS);
+        throw Object.assign(new ForebayError(pause.rejection.message), pause.rejection, { retryAfter });
+    }
+    #startPause(rank, rejection) {
+        const { pauses } = this.account;
+        const seconds = rejection.retryAfter;
+        const now = performance.now();
+        // If the requests that were in flight extended a pause, the first retries would fall into it.
+        const isPaused = (pauses[rank]?.until ?? 0) - TIMER_SLACK_MS > now;
+        if (isPaused || !seconds || seconds > MAX_RETRY_AFTER_SECONDS)
+            return;
+        pauses[rank] = { until: now + 1000 * seconds, rejection };
+        // Lower priorities resume after the jitter, so that this one gets the first tokens.
+        const later = { until: now + 1000 * seconds + MAX_JITTER_MS, rejection };
+        for (let lower = rank + 1; lower < PRIORITIES.length; lower++) {
+            if (later.until > (pauses[lower]?.until ?? 0))
+                pauses[lower] = later;
+        }
+    }
+    recordProgress() {
+        this.account.progress++;
+        this.#failures = 0;
+    }
+    /** Returns the count. By default, a 429 starts it anew if the account has made progress. */
+    countFailure(error) {
+        const isRateLimit = error instanceof ForebayError && error.status === 429;
+        const hasProgressed = this.account.progress !== this.#seenProgress;
+        if (isRateLimit && hasProgressed && this.maxAttempts === undefined)
+            this.#failures = 0;
+        this.#seenProgress = this.account.progress;
+        return ++this.#failures;
     }
 }
 const messagePath = (id) => `/v1/messages/${encodeURIComponent(id)}`;

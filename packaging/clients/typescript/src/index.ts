@@ -12,6 +12,17 @@ export { WebhookVerificationError } from "standardwebhooks";
 const VERSION = "0.7.0-dev";
 /** A longer Retry-After, as for an exhausted daily quota, is reported instead of awaited. */
 const MAX_RETRY_AFTER_SECONDS = 60;
+const MAX_JITTER_MS = 250;
+const DEFAULT_MAX_ATTEMPTS = 6;
+/**
+ * How long the submissions in flight may go without any response before their failures also count
+ * for the queued ones. Those would otherwise take turns at timing out.
+ */
+const MAX_SILENCE_MS = 5000;
+/** A timer can fire this much early, which must not put a retry into its own pause. */
+const TIMER_SLACK_MS = 2;
+/** Indexed by rank. */
+const PRIORITIES = ["critical", "high", "normal", "low"];
 const MAX_BATCH_LINES = 500;
 /** The default of client_max_body_size in nginx. */
 const MAX_BATCH_BYTES = 1 << 20;
@@ -24,8 +35,16 @@ export interface Config {
   key?: string;
   /** The signing secret, which only verifyCallback needs. Defaults to FOREBAY_SECRET. */
   secret?: string;
-  /** How often a request is attempted. Defaults to 6; 1 disables retries. */
+  /**
+   * How often a request is attempted; 1 disables retries. Defaults to 6, not counting a
+   * submission's 429s while other messages of its account get through.
+   */
   maxAttempts?: number;
+  /**
+   * Limits the concurrent requests of send, sendBatch and publish, for all accounts together.
+   * Defaults to 64.
+   */
+  maxInFlight?: number;
   /** The time limit of one attempt. Defaults to 40,000. */
   timeoutMs?: number;
   /** Makes the requests, for example through a proxy. Defaults to the global fetch. */
@@ -119,14 +138,19 @@ export function eventMessage(
 
 /** A client for the Forebay API. Every call retries temporary failures. */
 export class Forebay {
-  readonly #config: Required<Config>;
+  readonly #config: Required<Omit<Config, "maxAttempts">> & Pick<Config, "maxAttempts">;
   #accountHeaders: Record<string, string> = {};
+  // The clients from account() share these two.
+  #slots: Slots;
+  /** Has only the accounts with a submission in progress. */
+  #accounts = new Map<string | undefined, AccountState>();
 
   constructor({
     url = env("FOREBAY_URL"),
     key = env("FOREBAY_KEY"),
     secret = env("FOREBAY_SECRET"),
-    maxAttempts = 6,
+    maxAttempts,
+    maxInFlight = 64,
     timeoutMs = 40_000,
     // The global is looked up for each request, because tests replace it.
     fetch = (url, init) => globalThis.fetch(url, init),
@@ -137,8 +161,10 @@ export class Forebay {
     if (!/^[!-~]+$/.test(key.trim())) {
       throw new TypeError("pass key or set FOREBAY_KEY to one API key");
     }
+    if (!(maxInFlight >= 1)) throw new TypeError("maxInFlight must be at least 1");
     url = url.replace(/\/+$/, "");
-    this.#config = { url, key: key.trim(), secret, maxAttempts, timeoutMs, fetch };
+    this.#config = { url, key: key.trim(), secret, maxAttempts, maxInFlight, timeoutMs, fetch };
+    this.#slots = new Slots(maxInFlight);
   }
 
   /**
@@ -149,6 +175,8 @@ export class Forebay {
     if (!id) throw new TypeError("the account ID is missing");
     const client = new Forebay(this.#config);
     client.#accountHeaders = { "Forebay-Account": id, ...(plan && { "Forebay-Plan": plan }) };
+    client.#slots = this.#slots;
+    client.#accounts = this.#accounts;
     return client;
   }
 
@@ -157,7 +185,19 @@ export class Forebay {
     const { idempotency_key, ...body } = encodeAttachments(message);
     const idempotencyKey = options.idempotencyKey || idempotency_key || undefined;
     const request = jsonRequest("POST", body, { ...options, idempotencyKey });
-    const { value, headers } = await this.#attemptWithRetries("/v1/messages", request, parseResult);
+    const isSingle = [body.to, body.cc, body.bcc].flatMap((field) => field ?? []).length <= 1;
+    const post = () => this.#attempt("/v1/messages", request, parseResult);
+    const { value, headers } = await this.#withSendCall(options.signal, async (call) => {
+      for (;;) {
+        try {
+          const response = await call.attempt(body.priority, isSingle, post);
+          call.recordProgress();
+          return response;
+        } catch (error) {
+          await this.#waitOrThrow(error, call.countFailure(error), options.signal);
+        }
+      }
+    });
     if (headers.has("Idempotent-Replayed")) value.replayed = true;
     if (headers.get("Forebay-Replicas") === "1") value.replicas = 1;
     return value;
@@ -173,7 +213,11 @@ export class Forebay {
     { signal, ...others }: CallOptions = {},
   ): Promise<api.BatchLine[]> {
     rejectOptions(others);
-    const lines = Array.from(messages, (message) => {
+    return this.#withSendCall(signal, (call) => this.#sendBatch(call, [...messages], signal));
+  }
+
+  async #sendBatch(call: SendCall, messages: Submission[], signal?: AbortSignal) {
+    const lines = messages.map((message) => {
       const idempotency_key = message.idempotency_key || newUUIDv7();
       return JSON.stringify({ ...encodeAttachments(message), idempotency_key }) + "\n";
     });
@@ -182,15 +226,16 @@ export class Forebay {
     // then has only a quarter of the lines that got through between two waits.
     let window = MAX_BATCH_LINES;
     let maxBytes = MAX_BATCH_BYTES;
-    for (let failures = 0, sinceWait = 0; results.length < lines.length; ) {
+    for (let sinceWait = 0; results.length < lines.length; ) {
       const next = lines.slice(results.length, results.length + Math.min(window, MAX_BATCH_LINES));
       const { count, bytes } = measureLeadingLines(next, maxBytes);
+      const post = () => this.#sendLines(next.slice(0, count), signal);
       try {
-        for (const line of await this.#sendLines(next.slice(0, count), signal)) {
+        for (const line of await call.attempt(messages[results.length].priority, false, post)) {
           const error = line.error && problemError(line.error);
           if (error?.temporary) throw error;
           results.push({ ...line, index: results.length });
-          failures = 0;
+          call.recordProgress();
           sinceWait++;
         }
         window = Math.max(window, Math.floor(sinceWait / 4) + 1);
@@ -203,10 +248,22 @@ export class Forebay {
         window = Math.floor(sinceWait / 4) + 1;
         sinceWait = 0;
         if (error instanceof ForebayError) error.results = results;
-        await this.#waitOrThrow(error, ++failures, signal);
+        await this.#waitOrThrow(error, call.countFailure(error), signal);
       }
     }
     return results;
+  }
+
+  async #withSendCall<T>(signal: AbortSignal | undefined, run: (call: SendCall) => Promise<T>) {
+    const name = this.#accountHeaders["Forebay-Account"];
+    const account = this.#accounts.get(name) ?? { calls: 0, progress: 0, pauses: [] };
+    this.#accounts.set(name, account);
+    account.calls++;
+    try {
+      return await run(new SendCall(this.#slots, account, this.#config.maxAttempts, signal));
+    } finally {
+      if (--account.calls === 0) this.#accounts.delete(name);
+    }
   }
 
   async #sendLines(lines: string[], signal?: AbortSignal): Promise<api.BatchLine[]> {
@@ -446,9 +503,150 @@ export class Forebay {
   async #waitOrThrow(error: unknown, failures: number, signal?: AbortSignal) {
     if (!(error instanceof ForebayError) || !error.temporary) throw error;
     const seconds = error.retryAfter ?? Math.min(2 ** failures / 4, 8);
-    if (failures >= this.#config.maxAttempts || seconds > MAX_RETRY_AFTER_SECONDS) throw error;
-    await new Promise<void>((end) => startTimer(1000 * seconds + 250 * Math.random(), signal, end));
+    const { maxAttempts = DEFAULT_MAX_ATTEMPTS } = this.#config;
+    if (failures >= maxAttempts || seconds > MAX_RETRY_AFTER_SECONDS) throw error;
+    const delayMs = 1000 * seconds + MAX_JITTER_MS * Math.random();
+    await new Promise<void>((end) => startTimer(delayMs, signal, end));
     signal?.throwIfAborted();
+  }
+}
+
+/** Bounds the submissions in flight. A free slot goes to the highest priority. */
+class Slots {
+  /** Each waiter is told whether it is granted a slot. */
+  readonly #queues = PRIORITIES.map(() => new Set<(granted: boolean) => void>());
+  #silentSince = -Infinity;
+
+  constructor(private free: number) {}
+
+  async acquire(rank: number, signal?: AbortSignal) {
+    signal?.throwIfAborted();
+    if (this.free >= 1) {
+      this.free--;
+      this.#silentSince = performance.now(); // nothing is queued yet
+      return;
+    }
+    const granted = await new Promise<boolean>((resolve) => {
+      const abort = () => wake(false);
+      const wake = (granted: boolean) => {
+        this.#queues[rank].delete(wake);
+        signal?.removeEventListener("abort", abort);
+        resolve(granted);
+      };
+      this.#queues[rank].add(wake);
+      signal?.addEventListener("abort", abort);
+    });
+    if (granted) return;
+    signal?.throwIfAborted();
+    throw new ForebayError("no response to the submissions ahead of this one");
+  }
+
+  release() {
+    const [wake] = this.#queues.find((queue) => queue.size > 0) ?? [];
+    if (wake) wake(true);
+    else this.free++;
+  }
+
+  /** Fails the queued submissions if the server has fallen silent. */
+  recordOutcome(responded: boolean) {
+    if (responded) this.#silentSince = performance.now();
+    else if (performance.now() - this.#silentSince > MAX_SILENCE_MS) {
+      for (const queue of this.#queues) queue.forEach((wake) => wake(false));
+    }
+  }
+}
+
+interface AccountState {
+  calls: number;
+  /** Counts the messages that got through. */
+  progress: number;
+  /** Indexed by rank. */
+  pauses: ({ until: number; rejection: ForebayError } | undefined)[];
+}
+
+/**
+ * One call that submits messages.
+ *
+ * A 429 pauses its account, at its priority and below. An attempt during the pause makes no
+ * request, and fails with that 429. Every call thus keeps its own retries, jitter and limit on
+ * attempts, and holds no slot while it waits.
+ */
+class SendCall {
+  #failures = 0;
+  /** The account's progress at the previous failure. */
+  #seenProgress: number;
+
+  constructor(
+    private slots: Slots,
+    private account: AccountState,
+    private maxAttempts?: number,
+    private signal?: AbortSignal,
+  ) {
+    this.#seenProgress = account.progress;
+  }
+
+  /**
+   * Calls `send` in a slot, unless the account is paused. Only the 429 of one message to one
+   * recipient starts a pause, because a larger request can be rejected while others would fit.
+   */
+  async attempt<T>(priority: Submission["priority"], isSingle: boolean, send: () => Promise<T>) {
+    // The server rejects an unknown priority.
+    const rank = Math.max(0, PRIORITIES.indexOf(priority || "normal"));
+    await this.slots.acquire(rank, this.signal);
+    try {
+      this.#checkPause(rank);
+      const result = await send().catch((error) => {
+        if (error instanceof ForebayError) {
+          this.slots.recordOutcome(error.status !== undefined);
+          // Without retries, a pause would cost other calls their only attempt.
+          const mayPause = isSingle && this.maxAttempts !== 1;
+          if (error.status === 429 && mayPause) this.#startPause(rank, error);
+        }
+        throw error;
+      });
+      this.slots.recordOutcome(true);
+      return result;
+    } finally {
+      this.slots.release();
+    }
+  }
+
+  #checkPause(rank: number) {
+    const pause = this.account.pauses[rank];
+    if (!pause) return;
+    const seconds = Math.ceil((pause.until - performance.now() - TIMER_SLACK_MS) / 1000);
+    if (seconds <= 0) return;
+    const retryAfter = Math.min(seconds, MAX_RETRY_AFTER_SECONDS);
+    throw Object.assign(new ForebayError(pause.rejection.message), pause.rejection, { retryAfter });
+  }
+
+  #startPause(rank: number, rejection: ForebayError) {
+    const { pauses } = this.account;
+    const seconds = rejection.retryAfter;
+    const now = performance.now();
+    // If the requests that were in flight extended a pause, the first retries would fall into it.
+    const isPaused = (pauses[rank]?.until ?? 0) - TIMER_SLACK_MS > now;
+    if (isPaused || !seconds || seconds > MAX_RETRY_AFTER_SECONDS) return;
+    pauses[rank] = { until: now + 1000 * seconds, rejection };
+    // Lower priorities resume after the jitter, so that this one gets the first tokens.
+    const later = { until: now + 1000 * seconds + MAX_JITTER_MS, rejection };
+    for (let lower = rank + 1; lower < PRIORITIES.length; lower++) {
+      if (later.until > (pauses[lower]?.until ?? 0)) pauses[lower] = later;
+    }
+  }
+
+  recordProgress() {
+    this.account.progress++;
+    this.#failures = 0;
+  }
+
+  /** Returns the count. By default, a 429 starts it anew if the account has made progress. */
+  countFailure(error: unknown) {
+    const isRateLimit = error instanceof ForebayError && error.status === 429;
+    const hasProgressed = this.account.progress !== this.#seenProgress;
+    if (isRateLimit && hasProgressed && this.maxAttempts === undefined) this.#failures = 0;
+    this.#seenProgress = this.account.progress;
+    return ++this.#failures;
   }
 }
 

@@ -6,6 +6,7 @@ const call = await json(process.stdin);
 try {
   const client = new Forebay({ url: call.url, key: call.key, secret: call.secret, maxAttempts: call.max_attempts });
   const account = client.account(call.account, { plan: call.plan });
+  account.sendAtOnce = () => Promise.all(call.args.map((message) => account.send(message)));
   const [method, group] = call.method.replace(/_(.)/g, (_, letter) => letter.toUpperCase()).split(".").reverse();
   const { idempotency_key: idempotencyKey, ...options } = call.options;
   let value = await (group ? account[group] : account)[method](...call.args, { idempotencyKey, ...options });

@@ -3,6 +3,7 @@
 import json
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 from operator import attrgetter
 
@@ -15,7 +16,9 @@ if "timestamp" in options:
 value = error = None
 try:
     client = Forebay(**{name: call[name] for name in ("url", "key", "secret", "max_attempts") if name in call})
-    method = attrgetter(call["method"])(client.account(call["account"], plan=call["plan"]))
+    account = client.account(call["account"], plan=call["plan"])
+    account.send_at_once = lambda *messages: ThreadPoolExecutor(len(messages)).map(account.send, messages)
+    method = attrgetter(call["method"])(account)
     result = method(*call["args"], **options)
     value = list(result) if isinstance(result, Iterator) else result
 except ForebayError as e:
