@@ -81,14 +81,18 @@ services:
     entrypoint: [sh, -c, 'echo "$$CONFIG" > /tmp/haproxy.cfg && exec haproxy -W -db -f /tmp/haproxy.cfg']
     environment:
       CONFIG: |
+        global
+          fd-hard-limit 50000
         defaults
           mode http
+          backlog 16384
+          timeout check 2s
           timeout connect 2s
           timeout client 75s
           timeout server 75s
           option forwardfor
           option redispatch 1
-          default-server inter 1s fall 2 rise 1 on-marked-down shutdown-sessions init-addr none resolvers docker
+          default-server inter 2s fastinter 100ms fall 3 rise 1 on-marked-down shutdown-sessions init-addr none resolvers docker
         listen forebay
           bind :8080
           option httpchk GET /readyz

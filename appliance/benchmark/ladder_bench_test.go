@@ -279,8 +279,8 @@ func startManualNginx(b *testing.B, nodeURL, certDir string) string {
 	node := strings.TrimPrefix(nodeURL, "http://")
 	address, tlsAddress := freeport.Address(b), freeport.Address(b)
 	certFile, keyFile := serverCertFiles(certDir)
-	listen := fmt.Sprintf("listen %s; listen %s ssl; ssl_certificate %s; ssl_certificate_key %s",
-		address, tlsAddress, certFile, keyFile)
+	listen := fmt.Sprintf("ssl_certificate %s; ssl_certificate_key %s; listen %s; listen %s ssl",
+		certFile, keyFile, address, tlsAddress)
 	proxytest.StartNginx(b, address, proxytest.ConfigFromManual(b, "deployment.md", "nginx",
 		"listen 80", listen, "10.0.0.1:8080", node, "10.0.0.2:8080", node, "10.0.0.3:8080", node))
 	return "https://" + tlsAddress

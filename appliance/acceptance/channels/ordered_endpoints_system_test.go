@@ -46,8 +46,8 @@ func TestLoadBalancersKeepAnAccountOnOneNode(t *testing.T) {
 	haproxyConfig := configFor("haproxy", "bind :80", "bind "+haproxy,
 		"balance roundrobin", proxytest.ConfigFromManual(t, section, "haproxy"))
 	nginxConfig := configFor("nginx", "listen 80", "listen "+nginx,
-		"hash $request_id;", "hash $forebay_account consistent;")
-	nginxConfig += proxytest.ConfigFromManual(t, section, "nginx")
+		"hash $request_id;", "hash $forebay_account consistent;",
+		"\nhttp {\n", "\nhttp {\n"+proxytest.ConfigFromManual(t, section, "nginx"))
 	for proxy, url := range map[string]string{
 		"HAProxy": proxytest.StartHAProxy(t, haproxy, haproxyConfig),
 		"nginx":   proxytest.StartNginx(t, nginx, nginxConfig),

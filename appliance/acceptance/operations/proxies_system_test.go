@@ -3,9 +3,11 @@
 package operations
 
 import (
+	"bufio"
 	"context"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"regexp"
 	"strings"
@@ -94,6 +96,71 @@ func (c proxiedCluster) submit(ctx context.Context, url, prefer string, body io.
 		return fmt.Errorf("%s: %s", resp.Status, text)
 	}
 	return err
+}
+
+// sendSurge opens count connections, sends a submission on each, and only then reads the responses.
+// It returns how often each status or error occurred. If inTransit is not nil, sendSurge calls it
+// before it reads.
+func sendSurge(t *testing.T, url, apiKey string, count int, inTransit func()) map[string]int {
+	conns := make([]net.Conn, count)
+	for i := range conns {
+		conn, err := net.Dial("tcp", strings.TrimPrefix(url, "http://"))
+		must(t, "connect", err)
+		defer conn.Close()
+		must(t, "set linger", conn.(*net.TCPConn).SetLinger(0)) // TIME_WAIT would use up the local ports
+		conns[i] = conn
+	}
+	deadline := time.Now().Add(time.Minute)
+	for _, conn := range conns {
+		_ = conn.SetDeadline(deadline) // reading reports the errors
+		fmt.Fprintf(conn, "POST /v1/messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\n"+
+			"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n%s", apiKey, len(proxiedMessage), proxiedMessage)
+	}
+	if inTransit != nil {
+		inTransit()
+	}
+	outcomes := map[string]int{}
+	for _, conn := range conns {
+		if resp, err := http.ReadResponse(bufio.NewReader(conn), nil); err != nil {
+			outcomes["no response"]++
+		} else {
+			outcomes[resp.Status]++
+			resp.Body.Close()
+		}
+	}
+	return outcomes
+}
+
+const accepted = "202 Accepted"
+
+// All connections stay open until the last response, so each proxy must hold them at once.
+func TestProxiesHoldSurge(t *testing.T) {
+	const count = 4000
+	c := startProxiedCluster(t)
+	for name, url := range c.urls {
+		if outcomes := sendSurge(t, url, c.nodes[0].APIKey, count, nil); outcomes[accepted] != count {
+			t.Errorf("%s: got %v", name, outcomes)
+		}
+	}
+}
+
+// The node is frozen while the requests arrive, so that it finds them all at once.
+func TestNodePostponesGCInBurstUnlessGOGCIsSet(t *testing.T) {
+	const count = 4000
+	for gogc, want := range map[string]bool{"": true, "120": false} {
+		p := appliancetest.StartProcess(t, t.TempDir(), "GOGC="+gogc, "FOREBAY_LOG_LEVEL=debug")
+		p.Freeze()
+		outcomes := sendSurge(t, p.URL, p.APIKey, count, func() { p.Signal(syscall.SIGCONT) })
+		if outcomes[accepted] != count {
+			t.Errorf("got %v", outcomes)
+		}
+		appliancetest.WaitUntilDrained(t, p.Admin())
+		p.Signal(syscall.SIGTERM)
+		must(t, "stop", p.Wait())
+		if got := strings.Contains(p.LogTail(), "postponed garbage collection"); got != want {
+			t.Errorf("GOGC=%s: garbage collection was postponed: %v", gogc, got)
+		}
+	}
 }
 
 func TestProxiesRecoverFromFrozenNode(t *testing.T) {

@@ -77,16 +77,30 @@ func StartHAProxy(tb testing.TB, address, config string) string {
 	return start(tb, address, config, "haproxy", "-db", "-f")
 }
 
-// StartNginx is like StartHAProxy. snippet is the content of a file in /etc/nginx/conf.d.
-func StartNginx(tb testing.TB, address, snippet string) string {
+// StartNginx is like StartHAProxy. config is either a whole nginx.conf, or the content of a file in
+// /etc/nginx/conf.d.
+func StartNginx(tb testing.TB, address, config string) string {
 	tb.Helper()
-	dir := tb.TempDir()
-	config := "daemon off; master_process off; pid " + dir + "/pid; error_log stderr warn;\n" +
-		"events { worker_connections 4096; }\nhttp {\naccess_log off;\n"
-	for _, name := range []string{"client_body", "proxy", "fastcgi", "uwsgi", "scgi"} {
-		config += fmt.Sprintf("%s_temp_path %s/%[1]s;\n", name, dir)
+	if !strings.Contains(config, "\nhttp {\n") {
+		config = "events {}\nhttp {\n" + config + "}\n"
 	}
-	return start(tb, address, config+snippet+"}\n", "nginx", "-c")
+	dir, paths := tb.TempDir(), "access_log off;\n"
+	for _, name := range []string{"client_body", "proxy", "fastcgi", "uwsgi", "scgi"} {
+		paths += fmt.Sprintf("%s_temp_path %s/%[1]s;\n", name, dir)
+	}
+	// Only a privileged process can raise its hard limit, and even root may lack that privilege.
+	var files syscall.Rlimit
+	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files); err != nil {
+		tb.Fatal(err)
+	}
+	config = strings.NewReplacer(
+		"user www-data;", "", "error_log /var/log/nginx/error.log;", "", "include /etc/nginx/conf.d/*.conf;", "",
+		"worker_rlimit_nofile 65536", fmt.Sprint("worker_rlimit_nofile ", min(files.Max, 65536)),
+		"\nhttp {\n", "\nhttp {\n"+paths).Replace(config)
+	if os.Getuid() == 0 {
+		config = "user root;\n" + config // the workers need dir
+	}
+	return start(tb, address, "daemon off; pid "+dir+"/pid; error_log stderr warn;\n"+config, "nginx", "-c")
 }
 
 func start(tb testing.TB, address, config, program string, args ...string) string {
@@ -97,11 +111,12 @@ func start(tb testing.TB, address, config, program string, args ...string) strin
 	}
 	cmd := exec.Command(testenv.RequireProgram(tb, program), append(args, file)...)
 	cmd.Stdout, cmd.Stderr = tb.Output(), tb.Output()
-	exited, err := testenv.StartServer(cmd, syscall.SIGKILL)
+	// SIGKILL would leave nginx's workers running.
+	exited, err := testenv.StartServer(cmd, syscall.SIGTERM)
 	if err != nil {
 		tb.Fatal(err)
 	}
-	tb.Cleanup(func() { _ = cmd.Process.Kill(); <-exited })
+	tb.Cleanup(func() { _ = cmd.Process.Signal(syscall.SIGTERM); <-exited })
 	url := "http://" + address
 	for deadline := time.Now().Add(time.Minute); !isReady(url); time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(deadline) {
