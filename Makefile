@@ -124,7 +124,7 @@ postgres: test-tools ## run the store's tests on the oldest and newest supported
 
 # To run only some benchmarks: make bench RUN=Ladder, or RUN=Ladder/production
 # FOREBAY_BENCH_SCALE=0.05 shrinks the WAL of BenchmarkManyIdempotencyKeys, which has 50 million keys.
-# FOREBAY_BENCH_DURATION=10s shortens each run of BenchmarkArrival, which takes 70s, and of BenchmarkSurge (20s or 30s).
+# FOREBAY_BENCH_DURATION=10s shortens each run of BenchmarkArrival, which takes 70s, and of BenchmarkSurge (20s or 80s).
 # BenchmarkEndurance runs only if RUN names it. FOREBAY_BENCH_DURATION also shortens its two runs of an hour.
 BENCH_FLAGS := $(if $(findstring Endurance,$(RUN)),-timeout 300m,-timeout 120m -skip Endurance)
 bench: build ## run the benchmarks and report each result next to its baseline

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 	"net/http"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -16,17 +17,17 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"forebay/appliance/appliancetest"
-	"forebay/appliance/loadtest"
 )
 
 const (
 	surgeAccounts          = 200
 	burstInterval          = 10 * time.Second
-	defaultBurstsDuration  = 3 * burstInterval
+	burstCount             = 8
+	defaultBurstsDuration  = burstCount * burstInterval
 	defaultLastingDuration = 20 * time.Second
 	// The bare handler has nothing to deliver, so its bursts can follow each other sooner.
-	bareBurstInterval = 2 * time.Second
-	bareDuration      = 3 * bareBurstInterval
+	bareBurstInterval   = 3 * time.Second
+	bareLastingDuration = 6 * time.Second
 
 	campaignSize, campaignBatchSize, campaignConnections = 300_000, 1000, 8
 )
@@ -38,6 +39,7 @@ type surgeScenario struct {
 	whatsApp bool
 	lasting  bool // every connection sends without pause
 	campaign bool // one account hands over campaignSize messages in batches
+	newConns bool // each burst opens its own connections
 	tls      bool
 	embedded bool
 	cluster  bool
@@ -50,6 +52,7 @@ var surgeScenarios = []surgeScenario{
 	{name: "whatsapp-lasting", whatsApp: true, lasting: true},
 	{name: "webhook-campaign", campaign: true},
 	{name: "whatsapp-campaign", whatsApp: true, campaign: true},
+	{name: "new-connections-bursts", newConns: true},
 	{name: "tls-bursts", tls: true},
 	{name: "embedded-bursts", embedded: true},
 	{name: "three-nodes-bursts", cluster: true},
@@ -62,6 +65,7 @@ var surgeScenarios = []surgeScenario{
 // and a quiet one sends ordinary events. All accounts have the same plan, and thus the same weight.
 //
 // Latencies count from the time at which a request was due, which in a burst is the burst's start.
+// For bursts, it reports the p99 of the median burst and of the worst one.
 // The baseline is the bare handler, which gets the same requests on as many connections. In a
 // campaign, it is the time that the node takes to store the campaign.
 func BenchmarkSurge(b *testing.B) {
@@ -129,7 +133,7 @@ func newSurgeRun(b *testing.B, s surgeScenario) *surgeRun {
 	quiet := typicalEvents(1, 2)[0]
 	quiet.name = "quiet"
 	r := &surgeRun{surgeScenario: s,
-		load:  surgeLoad{WhatsApp: s.whatsApp, Duration: duration, BurstInterval: interval},
+		load:  surgeLoad{WhatsApp: s.whatsApp, Duration: duration, BurstInterval: interval, NewConnections: s.newConns},
 		codes: newStreamRun(arrivalStream{name: "codes", channel: "whatsapp", rate: 20}, duration, false),
 		quiet: newStreamRun(quiet, duration, false)}
 	r.codes.critical = true
@@ -185,7 +189,7 @@ func createWhatsAppAccounts(b *testing.B, p *appliancetest.Process, prefix strin
 	})
 }
 
-func (r *surgeRun) measureBareHandler(b *testing.B) loadtest.LatencySummary {
+func (r *surgeRun) measureBareHandler(b *testing.B) surgeResult {
 	kind := "bare"
 	if r.tls {
 		kind = "bare-tls"
@@ -193,25 +197,25 @@ func (r *surgeRun) measureBareHandler(b *testing.B) loadtest.LatencySummary {
 	url, pid := startBaselineServer(b, kind, r.certDir)
 	defer syscall.Kill(pid, syscall.SIGKILL)
 	load := r.load
-	load.URLs, load.Duration = []string{url}, bareDuration
+	load.URLs, load.Duration = []string{url}, bareLastingDuration
 	if !r.lasting {
-		load.BurstInterval = bareBurstInterval
+		load.Duration, load.BurstInterval = burstCount*bareBurstInterval, bareBurstInterval
 	}
 	clients := connectSurgeClients(b, load)
 	defer clients.disconnect()
 	flushDirtyPages()
 	result, err := clients.send()
 	mustSucceed(b, err)
-	requireAllConnections(b, result)
+	requireAllConnections(b, result.Result)
 	if result.OK != result.SentCount {
 		b.Fatalf("the bare handler rejected requests: %v", result.StatusCodes)
 	}
-	return result.Latency
+	return result
 }
 
 // send runs the surge and the bystanders, and waits for arrivalGracePeriod. delivered counts the
 // messages of the surge that arrived before that period.
-func (r *surgeRun) send(b *testing.B) (responses loadtest.Result, delivered int64) {
+func (r *surgeRun) send(b *testing.B) (responses surgeResult, delivered int64) {
 	clients := connectSurgeClients(b, r.load)
 	waitUntilIdle(b, r.nodes...)
 	r.vendor.reportTo(r.load.URLs)
@@ -289,16 +293,20 @@ func (r *surgeRun) startBystander(b *testing.B, senders *errgroup.Group, bystand
 	<-started
 }
 
-func (r *surgeRun) reportResponses(
-	b *testing.B, responses loadtest.Result, bare loadtest.LatencySummary,
-) {
-	latency := responses.Latency
+func (r *surgeRun) reportResponses(b *testing.B, responses, bare surgeResult) {
+	p99, bareP99 := responses.p99(), bare.p99()
+	detail := fmt.Sprintf("p50 %.0f ms ÷ %.0f ms", responses.Latency.P50, bare.Latency.P50)
+	if !r.lasting {
+		worst := slices.Max(responses.BurstP99s)
+		detail = fmt.Sprintf("worst of %d bursts %.0f ms ÷ %.0f ms",
+			len(responses.BurstP99s), worst, slices.Max(bare.BurstP99s))
+		b.ReportMetric(worst, "worst-ms-p99")
+	}
 	r.addRow("p99 of the 202 ÷ bare handler",
-		fmt.Sprintf("%.2f (%.0f ms ÷ %.0f ms; p50 %.0f ms ÷ %.0f ms)",
-			latency.P99/bare.P99, latency.P99, bare.P99, latency.P50, bare.P50),
+		fmt.Sprintf("%.2f (%.0f ms ÷ %.0f ms; %s)", p99/bareP99, p99, bareP99, detail),
 		r.targetForBursts("< 2, or < 500 ms"))
-	b.ReportMetric(latency.P99, "ms-p99")
-	b.ReportMetric(latency.P99/bare.P99, "ratio")
+	b.ReportMetric(p99, "ms-p99")
+	b.ReportMetric(p99/bareP99, "ratio")
 
 	notAccepted := responses.SentCount - responses.StatusCodes[http.StatusAccepted] +
 		r.codes.notAccepted + r.quiet.notAccepted
@@ -310,7 +318,7 @@ func (r *surgeRun) reportResponses(
 	r.addRow("requests without a 202", text, "0")
 }
 
-func (r *surgeRun) reportThroughput(b *testing.B, responses loadtest.Result, delivered int64) {
+func (r *surgeRun) reportThroughput(b *testing.B, responses surgeResult, delivered int64) {
 	seconds := r.load.Duration.Seconds()
 	acceptedRate := float64(responses.OK) / max(seconds, responses.Seconds)
 	deliveredRate := float64(delivered) / seconds

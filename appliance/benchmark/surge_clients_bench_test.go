@@ -5,7 +5,6 @@ package benchmark
 import (
 	"bufio"
 	"context"
-	"crypto/tls"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -15,7 +14,6 @@ import (
 	"os"
 	"os/exec"
 	"runtime"
-	"strings"
 	"testing"
 	"time"
 
@@ -34,6 +32,22 @@ type surgeLoad struct {
 	WhatsApp      bool // instead of events
 	Duration      time.Duration
 	BurstInterval time.Duration // 0 makes every connection send without pause
+	// NewConnections makes each burst open its connections, which counts toward its latency.
+	NewConnections bool
+}
+
+// surgeResult is what surgeClients measured. For bursts, BurstP99s replaces Latency.
+type surgeResult struct {
+	loadtest.Result
+	BurstP99s []float64 // of each burst, in ms and in ascending order
+}
+
+// p99 returns the p99 in ms, which for bursts is that of the median burst.
+func (r surgeResult) p99() float64 {
+	if n := len(r.BurstP99s); n > 0 {
+		return (r.BurstP99s[(n-1)/2] + r.BurstP99s[n/2]) / 2
+	}
+	return r.Latency.P99
 }
 
 // surgeClients is a process that sends on surgeConnections connections. In the benchmark's own
@@ -68,7 +82,7 @@ func connectSurgeClients(b *testing.B, load surgeLoad) *surgeClients {
 }
 
 // send runs the load, and returns after the last response.
-func (c *surgeClients) send() (result loadtest.Result, err error) {
+func (c *surgeClients) send() (result surgeResult, err error) {
 	if _, err := fmt.Fprintln(c.input); err != nil {
 		return result, fmt.Errorf("start clients: %w", err)
 	}
@@ -84,18 +98,24 @@ func (c *surgeClients) disconnect() {
 }
 
 // runSurgeClients is the main function of the surgeClients process.
-func runSurgeClients(loadJSON string) error {
+func runSurgeClients(loadJSON string) (err error) {
 	var load surgeLoad
 	if err := json.Unmarshal([]byte(loadJSON), &load); err != nil {
 		return fmt.Errorf("parse load: %w", err)
 	}
-	config := load.config()
-	config.OnStart = func() {
-		runtime.GC() // or the garbage from connecting would be collected during a burst
+	waitForStart := func() {
+		runtime.GC() // or the garbage from connecting would be collected during the measurement
 		fmt.Println("connected")
 		fmt.Scanln()
 	}
-	result, err := loadtest.Run(context.Background(), config)
+	var result surgeResult
+	if load.BurstInterval > 0 {
+		result, err = sendBursts(load, waitForStart)
+	} else {
+		config := load.lastingConfig()
+		config.OnStart = waitForStart
+		result.Result, err = loadtest.Run(context.Background(), config)
+	}
 	if err != nil {
 		return fmt.Errorf("run load: %w", err)
 	}
@@ -106,26 +126,21 @@ func runSurgeClients(loadJSON string) error {
 	return nil
 }
 
-func (l surgeLoad) config() loadtest.Config {
+// requestAppender returns a function that appends the ith request of the load.
+func (l surgeLoad) requestAppender() func(dst []byte, i uint64) []byte {
 	step := ladderStep{events: true, idempotency: true}
-	c := step.loadConfig(l.URLs, l.APIKeys, l.Duration)
-	c.Connections = surgeConnections
-	c.TLS.CurvePreferences = []tls.CurveID{tls.CurveP256} // shortens the setup, which is not measured
-	if l.BurstInterval > 0 {
-		c.BurstSize, c.MessagesPerSecond = surgeConnections, surgeConnections/l.BurstInterval.Seconds()
-		// A burst that is due is sent in full, however late. The count ends the run.
-		bursts := (l.Duration + l.BurstInterval - 1) / l.BurstInterval
-		c.Duration, c.MessageCount = 0, uint64(bursts)*surgeConnections
+	if !l.WhatsApp {
+		return step.loadConfig(l.URLs, l.APIKeys, l.Duration).AppendRequest
 	}
-	if l.WhatsApp {
-		c.AppendRequest = func(dst []byte, i uint64) []byte {
-			return step.appendRequest(dst, l.APIKeys[rand.N(len(l.APIKeys))], whatsAppReminder(i))
-		}
+	return func(dst []byte, i uint64) []byte {
+		return step.appendRequest(dst, l.APIKeys[rand.N(len(l.APIKeys))], whatsAppReminder(i))
 	}
-	// warmUp needs the TLS handshake to be over, so loadtest must not add its own.
-	c.URL = strings.Replace(c.URL, "https:", "http:", 1)
-	// Thousands of handshakes at once would take longer than the node allows for each.
-	dial, slots := c.Dial, make(chan struct{}, 200)
+}
+
+func (l surgeLoad) lastingConfig() loadtest.Config {
+	c := ladderStep{}.loadConfig(l.URLs, l.APIKeys, l.Duration)
+	c.Connections, c.AppendRequest = surgeConnections, l.requestAppender()
+	dial, slots := c.Dial, make(chan struct{}, 200) // more could overflow the listen queue
 	c.Dial = func(ctx context.Context, network, address string) (net.Conn, error) {
 		slots <- struct{}{}
 		defer func() { <-slots }()
@@ -135,12 +150,12 @@ func (l surgeLoad) config() loadtest.Config {
 		}
 		conn.(*net.TCPConn).SetLinger(0) // sockets in TIME_WAIT would use up the local ports
 		conn.SetDeadline(time.Now().Add(c.Timeout))
-		if strings.HasPrefix(l.URLs[0], "https:") {
-			conn = tls.Client(conn, c.TLS)
+		if _, err = conn.Write(l.warmUpRequest()); err == nil {
+			_, err = readStatus(bufio.NewReader(conn))
 		}
-		if err := warmUp(conn, l.APIKeys[rand.N(len(l.APIKeys))]); err != nil {
+		if err != nil {
 			conn.Close()
-			return nil, err
+			return nil, fmt.Errorf("warm up: %w", err)
 		}
 		return lingeringConn{conn}, nil
 	}
@@ -152,22 +167,23 @@ func whatsAppReminder(i uint64) string {
 		`reminder of your appointment tomorrow at 10:30. Please bring your card."}`, i)
 }
 
-// warmUp submits a message that needs no delivery, because the node closes a new connection if its
-// first request takes too long to come.
-func warmUp(conn net.Conn, apiKey string) error {
-	request := ladderStep{}.appendRequest(nil, apiKey, `{"channel":"archive","body":"warm-up"}`)
-	if _, err := conn.Write(request); err != nil {
-		return fmt.Errorf("send first request: %w", err)
-	}
-	response, err := http.ReadResponse(bufio.NewReader(conn), nil)
+// warmUpRequest submits a message that needs no delivery, because the node closes a new connection
+// if its first request takes too long to come.
+func (l surgeLoad) warmUpRequest() []byte {
+	apiKey := l.APIKeys[rand.N(len(l.APIKeys))]
+	return ladderStep{}.appendRequest(nil, apiKey, `{"channel":"archive","body":"warm-up"}`)
+}
+
+func readStatus(r *bufio.Reader) (int, error) {
+	response, err := http.ReadResponse(r, nil)
 	if err != nil {
-		return fmt.Errorf("read first response: %w", err)
+		return 0, err
 	}
-	return response.Body.Close() // reads the rest of the body
+	return response.StatusCode, response.Body.Close() // reads the rest of the body
 }
 
 // lingeringConn puts off Close until the measurement is over. Closing all connections after the
-// last burst would keep the node busy while it delivers that burst.
+// last request would keep the node busy while it delivers.
 type lingeringConn struct{ net.Conn }
 
 func (c lingeringConn) Close() error {

@@ -25,10 +25,7 @@ type Config struct {
 	APIKeys []string    // at least one; used round-robin
 	// Total messages per second; 0 sends as fast as responses arrive (closed loop).
 	MessagesPerSecond float64
-	// BurstSize is the number of messages that are due at the same instant. The default of 1
-	// spreads MessagesPerSecond evenly.
-	BurstSize   uint64
-	Connections int // number of connections to keep open
+	Connections       int // number of connections to keep open
 	// Duration is how long to send messages. It does not include the wait for the last responses.
 	// If Duration is 0, sending continues until MessageCount is reached.
 	Duration     time.Duration
@@ -59,7 +56,6 @@ const reservedFileDescriptors = 100
 func (c Config) withDefaults() Config {
 	c.URL = cmp.Or(c.URL, "http://127.0.0.1:8080")
 	c.Connections = cmp.Or(c.Connections, 64)
-	c.BurstSize = cmp.Or(c.BurstSize, 1)
 	c.Timeout = cmp.Or(c.Timeout, 10*time.Second)
 	c.Channel = cmp.Or(c.Channel, message.ChannelArchive.String())
 	if c.Dial == nil {

@@ -345,18 +345,3 @@ func TestValidateRejectsInvalidConfig(t *testing.T) {
 		t.Errorf("file limit: %v", err)
 	}
 }
-
-func TestMessagesOfBurstAreDueTogether(t *testing.T) {
-	sim.Run(t, func(t *testing.T) {
-		server := startServer(t, &fakeAPI{beforeResponse: func(int, http.ResponseWriter) bool {
-			time.Sleep(100 * time.Millisecond)
-			return false
-		}})
-		// One connection needs 400 ms for a burst. The run ends halfway through the second burst.
-		got := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, Connections: 1,
-			MessagesPerSecond: 4, BurstSize: 4, Duration: 1150 * time.Millisecond})
-		if got.OK != 6 || got.UnsentCount != 2 || int(got.Latency.Max) != 400 {
-			t.Errorf("got %+v, want 6 sent, 2 unsent and a maximum latency of 400 ms", got)
-		}
-	})
-}

@@ -5,7 +5,6 @@
 // behaves, and any free connection takes the next message. Latency is measured from when the
 // message was due, so a stall affects every message that was due during it, as it would for real
 // clients. A message that was due before the end but never got a connection counts as unsent.
-// With Config.BurstSize, all messages of a burst are due together with its first one.
 //
 // Without a rate (closed loop), each connection sends its next message as soon as it has the
 // previous response. This finds the maximum throughput, but the latencies mean little.
@@ -129,8 +128,7 @@ func (r *loadRunner) nextMessage() (i uint64, dueAt time.Time, ok bool) {
 	if r.cfg.MessagesPerSecond == 0 {
 		return i, dueAt, true
 	}
-	firstOfBurst := i - i%r.cfg.BurstSize
-	seconds := float64(firstOfBurst) / r.cfg.MessagesPerSecond
+	seconds := float64(i) / r.cfg.MessagesPerSecond
 	dueAt = r.startTime.Add(time.Duration(seconds * float64(time.Second)))
 	return i, dueAt, r.endTime.IsZero() || dueAt.Before(r.endTime)
 }
@@ -143,8 +141,7 @@ func (r *loadRunner) dueRequestCount(now time.Time) uint64 {
 	if r.isPastEndTime(now) {
 		now = r.endTime
 	}
-	bursts := now.Sub(r.startTime).Seconds() * r.cfg.MessagesPerSecond / float64(r.cfg.BurstSize)
-	n := uint64(math.Ceil(bursts)) * r.cfg.BurstSize
+	n := uint64(math.Ceil(now.Sub(r.startTime).Seconds() * r.cfg.MessagesPerSecond))
 	if r.cfg.MessageCount > 0 {
 		n = min(n, r.cfg.MessageCount)
 	}
