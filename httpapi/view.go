@@ -63,6 +63,9 @@ type MessageView struct {
 	// Title is an email's subject or a template's name. It is omitted if the message is critical or
 	// has its own TTL, because the subject of such a message often holds a login code.
 	Title string `json:"title,omitzero"`
+	// Text is what the recipient would read; see simulated.Text. It is set only for admins, in
+	// development mode, and not for webhooks.
+	Text string `json:"text,omitzero"`
 	// IsCallback is true if this message is a status callback. ClientRef then holds the ID of the
 	// message whose status the callback reports.
 	IsCallback bool `json:"callback,omitzero"`

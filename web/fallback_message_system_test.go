@@ -7,6 +7,7 @@ import (
 
 	"github.com/chromedp/chromedp"
 
+	"forebay/appliance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/testenv/browsertest"
@@ -32,8 +33,8 @@ func TestStaffSeeAPairAsOneMessage(t *testing.T) {
 	waitForText(t, ctx, "#fallback", "ann@example.org")
 	waitFor(t, ctx, `!document.body.innerText.includes("Z493817")`)
 
-	// Captured messages only say that they were simulated.
 	runActions(t, ctx, browsertest.Navigate(n.OpsURL+"/messages"))
+	waitForText(t, ctx, "#results", "Nothing was sent", "Simulated status: WhatsApp did not arrive; sent by email")
 	for statuses, want := range map[[2]string]string{
 		{"undelivered", "delivered"}: "ok: WhatsApp did not arrive; delivered by SMS",
 		{"sent", "sent"}:             "ok: WhatsApp was not confirmed in time; sent by SMS",
@@ -48,6 +49,21 @@ func TestStaffSeeAPairAsOneMessage(t *testing.T) {
 			window.got = kind + ": " + answer;
 		}), window.got === "`+want+`")`)
 	}
+}
+
+func TestDevModeListsTheTextThatArrived(t *testing.T) {
+	ctx := newBrowserTab(t)
+	file := appliancetest.NewConfigFile(t, "channels: {capture: true}")
+	n := appliancetest.StartFromFile(t, file, func(o *appliance.Options) { o.Files.DevDataDir = o.Config.DataDir })
+	for _, to := range []string{"+0001", "+0005"} {
+		n.MustSubmit(jsonObject{"channel": "whatsapp", "to": to, "body": "Chat " + to, "ttl_seconds": 3600,
+			"fallback": jsonObject{"channel": "sms", "to": to, "body": "<b>Text</b>\n" + to}})
+	}
+	runActions(t, ctx, emulateScreen(1280, 900, "light"), browsertest.Navigate(n.OpsURL+"/messages"))
+	logInWithRole(t, ctx, n, admin.RoleAdmin)
+	waitForText(t, ctx, "#results tr:first-child", "<b>Text</b> · +0005", "WhatsApp did not arrive; sent by SMS")
+	waitForText(t, ctx, "#results tr:last-child", "Chat +0001", "Simulated", "Delivered")
+	waitFor(t, ctx, `!document.body.innerText.includes("Nothing was sent")`)
 }
 
 func TestDeadPushTokenIsNotExplainedAsWrongURL(t *testing.T) {

@@ -52,9 +52,12 @@ func FindFiles(flagPath string, environ []string) Files {
 	return Files{Path: DefaultPath, Environ: environ, LacksDefaultFile: isMissing}
 }
 
+// IsDevMode reports whether the sources are those of `forebay serve --dev`.
+func (f Files) IsDevMode() bool { return f.DevDataDir != "" }
+
 // defaults returns the configuration on top of which the sources are applied.
 func (f Files) defaults() Config {
-	if f.DevDataDir != "" {
+	if f.IsDevMode() {
 		return devDefaults(f.DevDataDir)
 	}
 	return defaultConfig()

@@ -137,7 +137,7 @@ func (l *loader) applyDefaultWhatsAppRate() {
 // applyDevPublicURL makes the API's loopback address the default of http.public_url in development
 // mode. devDefaults cannot do that, because the sources may change http.listen.
 func (l *loader) applyDevPublicURL() {
-	if l.DevDataDir == "" || l.sources.keyLocations["http.public_url"] != "" {
+	if !l.IsDevMode() || l.sources.keyLocations["http.public_url"] != "" {
 		return
 	}
 	h := &l.cfg.HTTP

@@ -36,7 +36,7 @@ func (rt *Router) ResolveRecipient(m *message.Message) (violation string) {
 	provider, isConfigured := channels.providers[name]
 	parser := channels.recipientParsers[name]
 	if !isConfigured && m.Channel.Transport() == message.ChannelHTTP { // the delivery is simulated
-		parser = defaultRecipientParser
+		parser = rt.simulatedRecipientParser(m)
 	}
 	if parser != nil {
 		if m.To, violation = parser.Parse(m.To); violation != "" {

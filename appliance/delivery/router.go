@@ -17,7 +17,7 @@ import (
 	"forebay/wal/message"
 )
 
-// RouterConfig configures a Router. All fields except Network are required.
+// RouterConfig configures a Router. Network and the fields after Logger are optional.
 type RouterConfig struct {
 	Node     uint16       // this node's ID
 	Version  string       // the Forebay version, for the User-Agent header
@@ -27,6 +27,10 @@ type RouterConfig struct {
 	Notifier *Notifier
 	Pauses   EndpointPauses
 	Logger   *slog.Logger
+
+	// IsDevMode makes capture stand in for any provider that is not configured.
+	IsDevMode          bool
+	OnSimulatedAttempt func(m *message.Message, errorCode string) // see appliance.Options
 }
 
 // EndpointPauses reports whether the deliveries to an endpoint must wait after a restore.

@@ -115,6 +115,7 @@ func (t *Tracker) runActionOnRequestedMessage(
 	t.addFallbackMessage(req, &v, &r, nil)
 	t.explainBounces(req.Context(), &v, &r)
 	v.Title = t.findTitles(req.Context(), r)[r.ID]
+	t.addTexts(req, &v)
 	return v.WithRequestedID(id), nil
 }
 
@@ -171,6 +172,7 @@ func (t *Tracker) listMessagesForOperator(req *admin.Request) (any, error) {
 		v := req.MessageView(r)
 		v.Title = titles[r.ID]
 		t.addFallbackMessage(req, &v, r, page.Records)
+		t.addTexts(req, &v)
 		if summary, isKnown := summaries[r.ID]; isKnown {
 			t.addSummary(req, &v, summary)
 		}

@@ -5,6 +5,9 @@ import (
 	"strings"
 	"time"
 
+	"forebay/httpapi"
+	"forebay/httpapi/admin"
+	"forebay/sink/simulated"
 	"forebay/wal/message"
 )
 
@@ -48,4 +51,19 @@ func (t *Tracker) mayHoldCode(ctx context.Context, r *message.Record) bool {
 	// An operator can resend a critical message with a lower priority.
 	original, err := t.cfg.Store.GetEnvelope(ctx, "", r.ResendOf)
 	return err != nil || original.Priority == message.Critical || original.IsFallback
+}
+
+// addTexts sets httpapi.MessageView.Text for v and for its fallback message.
+func (t *Tracker) addTexts(req *admin.Request, v *httpapi.MessageView) {
+	if !t.cfg.IsDevMode || req.Role() != admin.RoleAdmin {
+		return
+	}
+	for ; v != nil; v = v.FallbackMessage {
+		if channel, _ := message.ParseChannel(v.Channel); !channel.HasProviders() {
+			continue
+		}
+		if whole, err := t.cfg.Store.Get(req.Context(), "", v.ID); err == nil {
+			v.Text = simulated.Text(&whole.Message)
+		}
+	}
 }

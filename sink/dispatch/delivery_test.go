@@ -459,6 +459,8 @@ type confirmingProviders struct{ simulated.Providers }
 
 func (confirmingProviders) ConfirmsDelivery(*message.Message) bool { return true }
 
+func (confirmingProviders) ObserveSimulatedAttempt(*message.Message, string) {}
+
 // TestMessagesInTestModeBypassRealChannels checks that a test message's recipient address
 // determines the message's simulated outcome. No real channel or circuit breaker may be used.
 func TestMessagesInTestModeBypassRealChannels(t *testing.T) {

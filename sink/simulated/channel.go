@@ -27,6 +27,8 @@ type Providers interface {
 	ConfirmsDelivery(m *message.Message) bool
 	// ValidateForAnyProvider applies the rules that all providers of m's channel share.
 	ValidateForAnyProvider(m *message.Message) *message.Failure
+	// ObserveSimulatedAttempt is called after each attempt. errorCode is "" if it has succeeded.
+	ObserveSimulatedAttempt(m *message.Message, errorCode string)
 }
 
 // Send simulates one delivery attempt. The message's recipient address determines the outcome.
@@ -36,7 +38,7 @@ func (c Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, e
 	switch outcomeSelectedByRecipient(&r.Message) {
 	case "failed":
 		classification = sink.Classification{Outcome: sink.OutcomePermanentFailure}.WithReason("recipient_unreachable",
-			"test messages to this recipient always fail")
+			"test messages to this recipient always fail on this channel")
 	case "slow":
 		if retry.Sleep(ctx, 3*time.Second) != nil {
 			classification = sink.Classification{
@@ -54,6 +56,7 @@ func (c Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, e
 				"the first attempt of test messages to this recipient is always throttled")
 		}
 	}
+	c.Providers.ObserveSimulatedAttempt(&r.Message, classification.Code)
 	sent := sink.SendResult{
 		ProviderID:  "test-" + r.ID.String(),
 		ChannelCode: "test",
@@ -80,6 +83,9 @@ func outcomeSelectedByRecipient(m *message.Message) string {
 	case message.ChannelWhatsApp, message.ChannelHTTP, message.ChannelSMS:
 		if IsTestNumber(m.To) {
 			outcome = m.To[len(m.To)-1:]
+		}
+		if outcome == "5" && m.Channel == message.ChannelWhatsApp {
+			return "failed" // the number gets only SMS
 		}
 	case message.ChannelEmail:
 		outcome, _, _ = strings.Cut(strings.ToLower(m.To), "@")

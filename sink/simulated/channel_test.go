@@ -14,6 +14,8 @@ type silentProviders struct{ Providers }
 
 func (silentProviders) ConfirmsDelivery(*message.Message) bool { return false }
 
+func (silentProviders) ObserveSimulatedAttempt(*message.Message, string) {}
+
 // TestRecipientSelectsSimulatedOutcome checks, for each channel, that the recipient address of a
 // test message determines the simulated outcome.
 func TestRecipientSelectsSimulatedOutcome(t *testing.T) {
@@ -25,6 +27,9 @@ func TestRecipientSelectsSimulatedOutcome(t *testing.T) {
 	}{
 		{message.ChannelWhatsApp, "+0001231", 0, sink.OutcomeSent},
 		{message.ChannelWhatsApp, "+0001232", 0, sink.OutcomePermanentFailure},
+		{message.ChannelWhatsApp, "+0005", 0, sink.OutcomePermanentFailure},
+		{message.ChannelSMS, "+0005", 0, sink.OutcomeSent},
+		{message.ChannelWhatsApp, "+4915112345675", 0, sink.OutcomeSent},
 		// The last digit selects the outcome only in numbers that start with +000.
 		{message.ChannelWhatsApp, "+4915112345672", 0, sink.OutcomeSent},
 		{message.ChannelEmail, "Failed@example.org", 0, sink.OutcomePermanentFailure},

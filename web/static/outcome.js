@@ -216,13 +216,18 @@ const outcomeOfUnusedFallback = (message) =>
       }
     : { kind: "", label: "Not used", answer: "This fallback was not used" };
 
-/** outcomeOfPair lets a fallback that is in use answer for its first message, unless that arrived. */
-function outcomeOfPair(first) {
+/** fallbackInUse returns a message's fallback if that is in use, and the first has not arrived. */
+export const fallbackInUse = ({ fallback_message: fallback, status }) =>
+  fallback && !isUnusedFallback(fallback) && !["delivered", "read"].includes(status)
+    ? fallback
+    : undefined;
+
+/** outcomeOfPair lets a fallback that is in use answer for its first message. */
+function outcomeOfPair(first, outcomeOfFallback = outcomeOf) {
   const own = outcomeOfMessage(first),
-    fallback = first.fallback_message;
-  if (!fallback || isUnusedFallback(fallback) || ["delivered", "read"].includes(first.status))
-    return own;
-  const outcome = outcomeOf(fallback),
+    fallback = fallbackInUse(first);
+  if (!fallback) return own;
+  const outcome = outcomeOfFallback(fallback),
     [noun, label] = [channelNoun(fallback), outcome.label.toLowerCase()],
     delay = isPending(first) ? "could not be sent yet" : "was not confirmed in time",
     cause = hasFailed(first) ? "did not arrive" : delay,
@@ -243,12 +248,13 @@ const nounOf = (message) => (isEvent(message) ? "event" : "message");
 
 function outcomeOfSimulation(message) {
   const { status, error } = message.delivery_summary?.worst ?? message,
-    detail = "Simulated status: " + status;
+    result = fallbackInUse(message) ? outcomeOfPair(message, outcomeOfMessage).answer : status,
+    detail = "Simulated status: " + result;
   return {
     kind: "",
     label: "Simulated",
-    response: "Nothing was sent",
-    detail,
+    // Only development mode gives a text. Its user knows that nothing is sent.
+    ...(message.text ? { response: capitalize(result) } : { response: "Nothing was sent", detail }),
     answer: `This ${nounOf(message)} was simulated, and nothing was sent`,
     reason: sentences(
       message.test

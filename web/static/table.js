@@ -3,7 +3,14 @@ import { renderIfChanged, renderTag } from "../portal/components.js";
 import { formatToSecond } from "../portal/status.js";
 import { $, el, setAttr, setText, syncList } from "./dom.js";
 import { formatCount, sumValues } from "./format.js";
-import { channelLabels, channelNoun, isEvent, outcomeOf, unsuccessfulParts } from "./outcome.js";
+import {
+  channelLabels,
+  channelNoun,
+  fallbackInUse,
+  isEvent,
+  outcomeOf,
+  unsuccessfulParts,
+} from "./outcome.js";
 import { accountLink, messageLink } from "./router.js";
 
 export function describeChannel(message) {
@@ -17,7 +24,14 @@ export const titleOf = (message) =>
 
 /** rowTitleOf returns what best tells a message from others, of the fields that the role gets. */
 const rowTitleOf = (message) =>
-  message.title ?? message.type ?? message.client_ref ?? (recipientOf(message) || message.id);
+  excerptOf(fallbackInUse(message) ?? message) ??
+  message.title ??
+  message.type ??
+  message.client_ref ??
+  (recipientOf(message) || message.id);
+
+/** excerptOf returns the start of a message's text, which only development mode gives. */
+const excerptOf = ({ text }) => text?.replace(/^(.{80}).+/su, "$1…").replace(/\s*\n\s*/g, " · ");
 
 /** soleDelivery returns the delivery of an event that has just one, and any other message itself. */
 const soleDelivery = (message) =>

@@ -113,7 +113,7 @@ func TestReadmeExampleWorks(t *testing.T) {
 	must(t, "read the README", err)
 	blocks := regexp.MustCompile("(?s)```\\w*\n(.*?)```").FindAllStringSubmatch(string(page), -1)
 	if len(blocks) != 3 || !regexp.MustCompile(`^make run .*\nmake test .*\n$`).MatchString(blocks[0][1]) {
-		t.Fatalf("got the blocks %q, want make run and make test, a request and its output", blocks)
+		t.Fatalf("got the blocks %q, want make run and make test, two requests and their output", blocks)
 	}
 	address := freeport.Address(t)
 	request, output := strings.ReplaceAll(blocks[1][1], "127.0.0.1:8080", address), blocks[2][1]
@@ -134,10 +134,11 @@ func TestTestingGuideWorks(t *testing.T) {
 	t.Parallel()
 	page, err := os.ReadFile("../../../packaging/doc/testing.md")
 	must(t, "read the guide", err)
-	s := newTutorialSession(t, "FOREBAY_HTTP_LISTEN="+freeport.Address(t),
-		"FOREBAY_HTTP_OPS_LISTEN="+freeport.Address(t))
+	api, ops := freeport.Address(t), freeport.Address(t)
+	text := strings.NewReplacer("127.0.0.1:8080", api, "127.0.0.1:8490", ops).Replace(string(page))
+	s := newTutorialSession(t, "FOREBAY_HTTP_LISTEN="+api, "FOREBAY_HTTP_OPS_LISTEN="+ops)
 	s.env = append(s.env, "PATH="+s.checkout+"/bin:"+os.Getenv("PATH"))
-	for _, block := range regexp.MustCompile("(?s)```(\\w*)\n(.*?)```").FindAllStringSubmatch(string(page), -1) {
+	for _, block := range regexp.MustCompile("(?s)```(\\w*)\n(.*?)```").FindAllStringSubmatch(text, -1) {
 		if block[1] == "sh" {
 			s.enter(block[2])
 		} else {

@@ -85,7 +85,7 @@ func describeChannel(c config.Config, channel message.Channel) string {
 	case len(providers) > 0:
 		return "NOT sent, only captured" + unless
 	}
-	return "NOT sent, only captured; see packaging/doc/testing.md"
+	return "NOT sent, only captured and printed here; see packaging/doc/testing.md"
 }
 
 const devDataDir = "data" // default data directory of `forebay serve --dev`
@@ -128,7 +128,7 @@ func prepareDevConfig(path string, environ []string) (config.Files, error) {
 
 // printDevWelcome sets up the development account once the node is ready, and prints example
 // commands that use the account.
-func printDevWelcome(ctx context.Context, out io.Writer, c config.Config) error {
+func printDevWelcome(ctx context.Context, terminal *devTerminal, c config.Config) error {
 	socket := admin.NewSocketClient(c.AdminSocket())
 	defer socket.Close()
 	key, err := ensureDevAPIKey(ctx, socket, devKeyFile(c))
@@ -140,7 +140,7 @@ func printDevWelcome(ctx context.Context, out io.Writer, c config.Config) error 
 		return fmt.Errorf("create status page link: %w", err)
 	}
 	var b strings.Builder
-	portalURL, err := prepareDevExamples(ctx, out, c, key)
+	portalURL, err := prepareDevExamples(ctx, terminal, c, key)
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
@@ -168,13 +168,13 @@ func printDevWelcome(ctx context.Context, out io.Writer, c config.Config) error 
 		dir = c.DataDir
 	}
 	fmt.Fprintf(&b, "Data is stored in %s. Press Ctrl-C to stop.\n\n", dir)
-	fmt.Fprint(out, b.String())
+	fmt.Fprint(terminal.out, b.String())
 	return nil
 }
 
 // prepareDevExamples starts the built-in receiver, and returns a link to its account's portal.
 func prepareDevExamples(
-	ctx context.Context, out io.Writer, c config.Config, key string,
+	ctx context.Context, terminal *devTerminal, c config.Config, key string,
 ) (portalURL string, err error) {
 	transport := &http.Transport{DisableKeepAlives: true}
 	if c.HTTP.TLSCertFile != "" {
@@ -188,7 +188,7 @@ func prepareDevExamples(
 	if err != nil {
 		return "", err
 	}
-	if err := startDevReceiver(ctx, out, api); err != nil {
+	if err := startDevReceiver(ctx, terminal, api); err != nil {
 		return "", fmt.Errorf("add the built-in receiver as an endpoint: %w", err)
 	}
 	link, err := api.PortalLink(ctx, client.NewPortalLink{TTLSeconds: 24 * 60 * 60}) // the maximum

@@ -10,11 +10,11 @@ import (
 	"strings"
 	"sync"
 	"time"
-	"unicode"
 
 	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
 
 	"forebay/httpapi/client"
+	"forebay/wal/message"
 )
 
 // The event types of the examples.
@@ -29,7 +29,7 @@ const devReceiverPath = "/built-in-receiver"
 // devReceiver is the built-in webhook receiver of development mode. Like a customer's receiver, it
 // is an endpoint and verifies signatures. It prints each request.
 type devReceiver struct {
-	out           io.Writer
+	terminal      *devTerminal
 	currentSecret func(context.Context) (client.EndpointSecret, error)
 
 	mu        sync.Mutex
@@ -39,7 +39,7 @@ type devReceiver struct {
 
 // startDevReceiver registers the built-in receiver with api's account, and serves it until the
 // process exits.
-func startDevReceiver(ctx context.Context, out io.Writer, api *client.Client) error {
+func startDevReceiver(ctx context.Context, terminal *devTerminal, api *client.Client) error {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return err
@@ -50,7 +50,7 @@ func startDevReceiver(ctx context.Context, out io.Writer, api *client.Client) er
 		return err
 	}
 	server := &http.Server{ReadTimeout: time.Minute, Handler: &devReceiver{
-		out: out, failedIDs: map[string]bool{},
+		terminal: terminal, failedIDs: map[string]bool{},
 		currentSecret: func(ctx context.Context) (client.EndpointSecret, error) {
 			return api.EndpointSecret(ctx, id)
 		},
@@ -100,11 +100,8 @@ func (d *devReceiver) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		status = http.StatusInternalServerError
 		result = "signature verified, responded 500 on purpose; Forebay will retry"
 	}
-	// Control characters in a request must not reach the terminal.
-	isSeparator := func(c rune) bool { return c == ' ' || unicode.IsControl(c) }
-	words := strings.FieldsFunc(fmt.Sprintf("%s %.1000s", eventType, body), isSeparator)
-	fmt.Fprintf(d.out, "%s webhook received: %s\n         %s\n",
-		time.Now().Format(time.TimeOnly), strings.Join(words, " "), result)
+	received := "webhook received: " + shorten(eventType+" "+string(body))
+	d.terminal.printMessage(message.ChannelWebhook, received, result)
 	w.WriteHeader(status)
 }
 

@@ -17,8 +17,7 @@ import (
 func TestDevReceiverAcceptsOnlyTheEndpointsSignature(t *testing.T) {
 	const first, second = "whsec_Zmlyc3Q=", "whsec_c2Vjb25k"
 	const body = "clear\x1b[2J"
-	var out strings.Builder
-	receiver, reads := &devReceiver{out: &out}, 0
+	receiver, reads := &devReceiver{}, 0
 	for _, step := range []struct {
 		name, secret, signedWith string
 		wantStatus, wantReads    int
@@ -45,15 +44,17 @@ func TestDevReceiverAcceptsOnlyTheEndpointsSignature(t *testing.T) {
 		r.Header = http.Header{
 			"Webhook-Id": {"1"}, "Webhook-Timestamp": {fmt.Sprint(now.Unix())}, "Webhook-Signature": {signature},
 		}
-		out.Reset()
-		receiver.ServeHTTP(w, r)
+		out := printInDevTerminal(func(terminal *devTerminal) {
+			receiver.terminal = terminal
+			receiver.ServeHTTP(w, r)
+		})
 		if w.Code != step.wantStatus || reads != step.wantReads {
 			t.Errorf("%s: got %d after %d reads of the secret, want %d after %d",
 				step.name, w.Code, reads, step.wantStatus, step.wantReads)
 		}
-		saysVerified := strings.Contains(out.String(), "signature verified")
-		if saysVerified != (step.wantStatus == http.StatusOK) || strings.Contains(out.String(), "\x1b") {
-			t.Errorf("%s: printed %q", step.name, out.String())
+		saysVerified := strings.Contains(out, "signature verified")
+		if saysVerified != (step.wantStatus == http.StatusOK) || strings.Contains(out, "\x1b") {
+			t.Errorf("%s: printed %q", step.name, out)
 		}
 	}
 }

@@ -290,11 +290,14 @@ func printRow(w io.Writer, cells ...any) {
 	fmt.Fprintln(w, strings.TrimRight(strings.Join(texts, "\t"), "\t"))
 }
 
-// sanitizeText replaces control characters and other invisible characters with U+FFFD. It keeps the
-// zero-width joiner, which emoji sequences need.
+// isVisible reports whether a terminal may get r. That includes the zero-width joiner, which emoji
+// sequences need.
+func isVisible(r rune) bool { return unicode.IsGraphic(r) || r == '\u200d' }
+
+// sanitizeText replaces control characters and other invisible characters with U+FFFD.
 func sanitizeText(s string) string {
 	return strings.Map(func(r rune) rune {
-		if unicode.IsGraphic(r) || r == '\u200d' {
+		if isVisible(r) {
 			return r
 		}
 		return '�'

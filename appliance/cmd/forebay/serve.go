@@ -83,7 +83,10 @@ func loadAndServe(ctx context.Context, a *app, log *logQueue, dev bool) error {
 		},
 	}
 	if dev {
-		o.OnReady = func(ctx context.Context) error { return printDevWelcome(ctx, a.stdout, c) }
+		terminal, stop := startDevTerminal(a.stdout)
+		defer stop()
+		o.OnSimulatedAttempt = terminal.printSimulatedAttempt
+		o.OnReady = func(ctx context.Context) error { return printDevWelcome(ctx, terminal, c) }
 	}
 	return explainServeError(serve(ctx, o), c)
 }
