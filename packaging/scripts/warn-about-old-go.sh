@@ -5,7 +5,7 @@
 set -eu
 
 # The lowest patch release of each Go version for which `make vulncheck` finds nothing, according to
-# the vulnerability database of 2026-11-05. The README names the same releases.
+# the vulnerability database of 2026-11-05. The production checklist names the same releases.
 patched_releases='1.26.10 1.27.3'
 
 for release in $patched_releases; do

@@ -13,15 +13,15 @@ import (
 	"testing"
 )
 
-func TestBuildWarnsBelowTheGoReleasesInTheReadme(t *testing.T) {
-	readme, err := os.ReadFile("../../README.md")
+func TestBuildWarnsBelowTheGoReleasesInTheChecklist(t *testing.T) {
+	page, err := os.ReadFile("../doc/deployment.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	sentence := regexp.MustCompile(`(?s)build with at least Go\s.*?:`).Find(readme)
+	sentence := regexp.MustCompile(`(?s)Build with at least Go\s.*?:`).Find(page)
 	releases := regexp.MustCompile(`(1\.\d+)\.(\d+)`).FindAllStringSubmatch(string(sentence), -1)
 	if len(releases) == 0 {
-		t.Fatal("the README names no patch release of Go")
+		t.Fatal("the production checklist names no patch release of Go")
 	}
 	wantsWarning := map[string]bool{"go1.99.0": false, "devel go1.99-abcdef": false}
 	for _, release := range releases {
