@@ -413,6 +413,30 @@ func TestNodeStartsAlthoughItsConfiguredPlanNeedsFinalization(t *testing.T) {
 	})
 }
 
+// A node may still replay the finalization that an earlier release has made.
+func TestFinalizingVersion4AddsSMSToPlansWithHTTP(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		settings := settingsWithPlans("basic")
+		for _, channel := range []string{"http", "email"} {
+			plan := examplePlan(channel)
+			plan.Channels = []string{channel}
+			settings.RateLimiting.Plans[channel] = plan
+		}
+		c := newCluster(t, 1, func(cfg *Config) { cfg.Settings = settings })
+		c.install(compat.Range{Oldest: 3, Newest: 3}, 1)
+		c.install(compat.Range{Oldest: 3, Newest: 4}, 1)
+		c.mustFinalize(1)
+		c.install(compat.Supported(), 1)
+		got := readState(c.nodes[1].replicatedState, func(m *fsm) string {
+			return fmt.Sprint(m.Accounts.Plans["http"].Channels, m.Accounts.Plans["email"].Channels)
+		})
+		if want := "[http sms] [email]"; got != want {
+			t.Errorf("got %s, want %s", got, want)
+		}
+	})
+}
+
 func TestTooOldNodeIsRejected(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

@@ -126,9 +126,9 @@ func planWarnings(c *Config) (warnings []string) {
 		i := slices.IndexFunc(providers, canSend(message.ChannelSMS))
 		if i >= 0 && plan.Channels.HasHTTPWithoutSMS() {
 			warnings = append(warnings, fmt.Sprintf("%s.%s.channels has http but not sms, which "+
-				"the provider %s needs from format version 4 on: add sms if the plan should "+
-				"allow SMS, and otherwise check `forebay plan list`, because finalizing the "+
-				"upgrade adds it", plansConfigKey, name, providers[i]))
+				"the provider %s needs: add sms if the plan should allow SMS, and otherwise "+
+				"check `forebay plan list`, because the upgrade to 0.6.0 may have added it",
+				plansConfigKey, name, providers[i]))
 		}
 	}
 	return warnings

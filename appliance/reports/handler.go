@@ -50,7 +50,6 @@ import (
 	"forebay/sink/retry"
 	"forebay/sink/webhook"
 	"forebay/sink/whatsapp"
-	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -226,9 +225,6 @@ func (h *Handler) ReceiveReport(ctx context.Context, channel string, header http
 	for i := range reports {
 		for _, provider := range apps.sendersByNumber[reports[i].PhoneNumberID] {
 			h.cfg.Channels.RecordReport(provider)
-		}
-		if reports[i].Pricing != nil && h.cfg.Cluster.FormatVersion() < compat.V4 {
-			reports[i].Pricing = nil // the store would refuse the whole report
 		}
 		if deliveryErr := whatsapp.DeliveryErrorFromReport(&reports[i]); deliveryErr != nil {
 			for _, name := range app.servicesOf(reports[i].PhoneNumberID, &h.cfg) {

@@ -19,10 +19,10 @@ const (
 )
 
 // Supported returns the versions at which this binary can run.
-func Supported() Range { return Range{Oldest: V3, Newest: V4} }
+func Supported() Range { return Range{Oldest: V4, Newest: V4} }
 
 // lastReleaseAt names the last release that can run at a version, and so can finalize it.
-var lastReleaseAt = map[Version]string{V1: "0.3.0", V2: "0.4.0"}
+var lastReleaseAt = map[Version]string{V1: "0.3.0", V2: "0.4.0", V3: "0.6.0"}
 
 // ErrIncompatible is wrapped by every error that reports intact data, or another node, whose format
 // version this binary does not support.

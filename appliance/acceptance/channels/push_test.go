@@ -19,7 +19,6 @@ import (
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
-	"forebay/wal/compat"
 )
 
 const deviceToken = "dQw4w9WgXcQ:APA91bHun4MxP5eg"
@@ -131,29 +130,6 @@ func TestContentThatProviderWouldDropIsRejected(t *testing.T) {
 				t.Errorf("%.80s: got %d %s, want an error at %s", fields, status, text, pointer)
 			}
 		}
-	})
-}
-
-func TestNewMessageFieldsWaitForFinalizedUpgrade(t *testing.T) {
-	testenv.SkipIfShort(t)
-	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		n, _ := startPushNode(t, func(c *config.Config) {
-			must(t, "create the data directory", os.MkdirAll(c.DataDir, 0o700))
-			must(t, "set its format version", compat.WriteVersion(c.DataDir, compat.V3))
-		})
-		expect := func(want string, messages ...string) {
-			for _, fields := range messages {
-				if _, text := n.Request("POST", "/v1/messages", pushJSON(fields)); !strings.Contains(text, want) {
-					t.Errorf("%s: got %s, want %s", fields, text, want)
-				}
-			}
-		}
-		newMessages := []string{`"subject": "s", "body": "b"`, `"data": {"a": "b"}`,
-			`"body": "b", "ttl_seconds": 30, "fallback": ` + pushJSON(`"body": "b"`)}
-		expect("accepted_at", `"provider": "fcm", "body": "b", "data": {}`)
-		expect("forebay upgrade finalize", newMessages...)
-		acceptance.FinalizeUpgrade(t, n)
-		expect("accepted_at", newMessages...)
 	})
 }
 

@@ -55,12 +55,11 @@ func lastRelease(t *testing.T) *build {
 	return describeBuild(t, "the last release", path)
 }
 
-// release040 supports the format versions 2 and 3.
-func release040(t *testing.T) *build {
+func release(t *testing.T, version string) *build {
 	t.Helper()
-	path, err := outputOf("../../../packaging/scripts/build-last-release.sh", "binary", "0.4.0")
-	must(t, "build release 0.4.0", err)
-	return describeBuild(t, "release 0.4.0", path)
+	path, err := outputOf("../../../packaging/scripts/build-last-release.sh", "binary", version)
+	must(t, "build release "+version, err)
+	return describeBuild(t, "release "+version, path)
 }
 
 func nextRelease(t *testing.T) *build {

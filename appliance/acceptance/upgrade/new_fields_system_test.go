@@ -63,6 +63,20 @@ func TestNewFieldsNeedFinalization(t *testing.T) {
 	}
 }
 
+func TestFinalizingShowsWarningsBeforeItChangesAnything(t *testing.T) {
+	t.Parallel()
+	const warning = "allows every address"
+	c := startCluster(t, currentSource(t), 1)
+	n := c.nodes[0]
+	n.SetEnv("FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[0.0.0.0/0]")
+	c.replaceAll(nextRelease(t))
+	_, err := n.callAdmin("POST /upgrade/finalize", "{}")
+	wantText(t, fmt.Sprint(err), string(problem.ConfirmationRequired), warning)
+	response, err := n.callAdmin("POST /upgrade/finalize?confirm=true", "{}")
+	must(t, "finalize", err)
+	wantText(t, response, warning)
+}
+
 func TestNewInstallationStartsAtNewestFormat(t *testing.T) {
 	t.Parallel()
 	b := nextRelease(t)

@@ -13,14 +13,14 @@ import (
 	"forebay/wal/compat"
 )
 
-// TestFormat2IsRefusedUntilFinalized follows the advice of the refusal, and then upgrades.
-func TestFormat2IsRefusedUntilFinalized(t *testing.T) {
+// TestFormat3IsRefusedUntilFinalized follows the advice of the refusal, and then upgrades.
+func TestFormat3IsRefusedUntilFinalized(t *testing.T) {
 	t.Parallel()
-	older, newer := release040(t), currentSource(t)
-	older.initialFormat = compat.V2
+	older, newer := release(t, "0.6.0"), currentSource(t)
+	older.initialFormat = compat.V3
 	forEachDeployment(t, older, func(w *workload) {
 		t, n := w.t, w.nodes[0]
-		w.step("run at format version 2", w.exercise)
+		w.step("run at format version 3", w.exercise)
 		n.checkDataRejects(newer)
 		if w.pg != nil {
 			w.checkClusterRejectsEmptyNode(n, w.nodes[1])
@@ -29,7 +29,7 @@ func TestFormat2IsRefusedUntilFinalized(t *testing.T) {
 			other.stop()
 		}
 
-		const advice = "install release 0.4.0 on all nodes and start them, run " + finalizeCommand
+		const advice = "install release 0.6.0 on all nodes and start them, run " + finalizeCommand
 		w.checkStartChangesNothing(n, advice)
 		formatFile := filepath.Join(n.DataDir, compat.FileName)
 		must(t, "corrupt the file FORMAT", os.WriteFile(formatFile, []byte("corrupt"), 0o600))
@@ -39,9 +39,9 @@ func TestFormat2IsRefusedUntilFinalized(t *testing.T) {
 
 		n.install(older)
 		w.start(w.nodes...)
-		w.waitForFormat(compat.V2)
-		w.change("upgrade", "finalize", "--yes")
 		w.waitForFormat(compat.V3)
+		w.change("upgrade", "finalize", "--yes")
+		w.waitForFormat(compat.V4)
 		w.waitForStore()
 		w.rollOut(newer)
 		w.stopAndAudit()
@@ -70,20 +70,20 @@ func (c *cluster) checkStartChangesNothing(n *node, want string) {
 // when the time comes must find the message.
 func TestWaitingMessagesBecomeDueAndExpireAcrossFormats(t *testing.T) {
 	t.Parallel()
-	older, newer := release040(t), currentSource(t)
+	older, newer := release(t, "0.6.0"), currentSource(t)
 	for name, test := range map[string]struct {
-		format             compat.Version
-		acceptedBy, sentBy *build
+		format compat.Version
+		builds []*build // the first accepts the messages, and the last sends them
 	}{
-		"upgrade":  {compat.V3, older, newer},
-		"rollback": {compat.V3, newer, older},
-		"format 2": {compat.V2, older, newer},
+		"upgrade":  {compat.V4, []*build{older, newer}},
+		"rollback": {compat.V4, []*build{newer, older}},
+		"format 2": {compat.V2, []*build{release(t, "0.4.0"), older, newer}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			// Start again if the machine was too slow to make the change in time.
 			for delay := 5 * time.Second; ; delay *= 2 {
-				first := *test.acceptedBy
+				first := *test.builds[0]
 				first.initialFormat = test.format
 				c := startCluster(t, &first, 1)
 				n, dueAt := c.nodes[0], time.Now().Add(delay)
@@ -94,10 +94,10 @@ func TestWaitingMessagesBecomeDueAndExpireAcrossFormats(t *testing.T) {
 				n.clientFor("suspended", "test").MustSubmit(webhook)
 				appliancetest.WaitUntilDrained(t, n.admin)
 				c.change("account", "suspend", "suspended")
-				if test.format == compat.V2 {
+				for _, b := range test.builds[1:] {
 					c.change("upgrade", "finalize", "--yes")
+					c.replaceAll(b)
 				}
-				c.replaceAll(test.sentBy)
 				if time.Now().Before(dueAt) {
 					n.waitForMessage("due", "delivered")
 					n.waitForMessage("suspended", "expired")

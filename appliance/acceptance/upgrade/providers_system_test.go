@@ -136,8 +136,7 @@ providers:
   sms: {TWILIO, username: u, token_file: "SECRET", from: "NUMBER"}
   wa: {META, phone_number_id: "NUMBER", access_token_file: "SECRET", app_secret_file: "SECRET"}
 `)
-	// Without sms, which the plan must gain while the load runs through the finalization.
-	p.change("plan", "set", "test", "--channels", "archive,email,http,webhook,whatsapp")
+	p.change("plan", "set", "test", "--channels", "archive,email,http,sms,webhook,whatsapp")
 	p.addAccount("reminders", "", "mail", "sms", "wa")
 	w.providers = p
 	return p

@@ -19,8 +19,6 @@ import (
 func TestUpgradeFromLastRelease(t *testing.T) {
 	t.Parallel()
 	older, newer := lastRelease(t), currentSource(t)
-	// A new cluster would start at the newest format version, and leave nothing to finalize.
-	older.initialFormat = newer.Formats.Oldest
 	var err error
 	older.config, err = outputOf("git", "show", older.Commit+":packaging/forebay.yaml")
 	must(t, "read the configuration of the last release", err)
@@ -29,15 +27,11 @@ func TestUpgradeFromLastRelease(t *testing.T) {
 	newer.config = string(config)
 	forEachDeployment(t, older, func(w *workload) {
 		f := prepareFormat2(newProviderWorkload(w))
+		failFirstMessage := f.sendWithFallback()
 		w.rollOut(newer)
 		w.rollOut(older)
 		w.rollOut(newer)
-		f.checkFallbackNeedsFinalization()
-		var failFirstMessage func()
-		w.finalize(func() {
-			f.use()
-			failFirstMessage = f.sendWithFallback()
-		})
+		w.finalize(f.use)
 		failFirstMessage()
 		f.useOwnNumbers() // again, after the restarts
 		f.settleScheduledEmails()

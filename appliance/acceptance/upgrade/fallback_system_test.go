@@ -2,21 +2,6 @@
 
 package upgrade
 
-import (
-	"fmt"
-	"net/http"
-)
-
-// checkFallbackNeedsFinalization must be called while every node runs the current source at format
-// version 3.
-func (p *providerWorkload) checkFallbackNeedsFinalization() {
-	p.t.Helper()
-	_, text := p.call("reminders", http.MethodPost, "/v1/messages", fmt.Sprintf(
-		`{"channel": "whatsapp", "to": %[1]q, "body": "b", "ttl_seconds": 600,
-		"fallback": {"channel": "sms", "to": %[1]q, "body": "b"}}`, p.newPhoneNumber()))
-	wantText(p.t, text, `"status":403`, finalizeCommand)
-}
-
 // sendWithFallback leaves a WhatsApp message waiting for its delivery report. fail reports that the
 // message has not arrived, and waits for the SMS.
 func (p *providerWorkload) sendWithFallback() (fail func()) {
