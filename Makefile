@@ -38,7 +38,7 @@ GO_BUILD_GC := GOGC=$${GOGC:-800} GOMEMLIMIT=1GiB
 .DEFAULT_GOAL := help
 .PHONY: help build run run-cluster test test-acceptance test-system soak fuzz mutants postgres bench compare lint vulncheck
 .PHONY: fixtures generate licenses package image containers release screenshots clean test-tools system-programs
-.PHONY: patched-badger
+.PHONY: patched-badger manual
 
 help: ## show this help
 	@echo 'Usage: make TARGET'
@@ -220,6 +220,11 @@ release: vulncheck build $(SBOM) ## build a release in dist/release: packages an
 			--transform="s,^$$platform,forebay," -C dist -c $$platform | gzip -9n > $(RELEASE)_$$platform.tar.gz; \
 	done
 	@cd dist/release && sha256sum * > SHA256SUMS && ls -sh
+
+manual: ## build the manual with a search function in dist/manual, and check its links (needs MkDocs)
+	@command -v mkdocs >/dev/null || { echo 'Building the manual needs MkDocs: sudo apt-get install mkdocs-material' >&2; exit 1; }
+	@PYTHONDONTWRITEBYTECODE=1 mkdocs build --config-file packaging/manual/mkdocs.yml
+	@echo 'Open dist/manual/index.html in a browser.'
 
 # Install the Inter font first (Debian: fonts-inter), or the pages fall back to the system font.
 screenshots: patched-badger system-programs ## regenerate the README's screenshots in packaging/doc/images

@@ -14,6 +14,7 @@ wanted=(
 	psql=postgresql-client systemd-nspawn=systemd-container
 	/usr/include/stdlib.h=libc6-dev
 	/usr/bin/pip3=python3-pip
+	/usr/share/mkdocs/themes/material=mkdocs-material
 	"$@"
 )
 missing=()
