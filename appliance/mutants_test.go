@@ -440,6 +440,8 @@ var mutants = []mutant{
 		"appliance/wiring.go", "a.drain, a.nodeRPC,", "a.drain, nil,"},
 	{"TestOverlongAddressesAreRejectedBeforeTheyAreParsed", "an address is parsed whatever its length",
 		"wal/message/address.go", "len(text) > utf8.UTFMax*maxEmailAddressLen", "false"},
+	{"TestGeneratedReference", "the manual shows another limit than a built-in plan has",
+		"appliance/config/config.go", "newPlan(10000, 2000, 1000,", "newPlan(10000, 2000, 999,"},
 	{"TestGCIsPostponedOnlyWhileBurstLasts", "the GC stays postponed",
 		"appliance/pressure/runtime.go", "debug.SetGCPercent(usual)", "_ = usual"},
 	{"TestNodePostponesGCInBurstUnlessGOGCIsSet", "a burst overrides GOGC",

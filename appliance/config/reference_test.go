@@ -3,11 +3,16 @@ package config
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"os"
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"forebay/appliance/testenv"
+	"forebay/raftstate/account"
+	"forebay/wal/message"
 )
 
 const referencePath = "../../packaging/doc/configuration.md"
@@ -29,7 +34,7 @@ func renderReference(sampleConfig string) string {
 		leafByKey[l.Key] = l
 	}
 	var b strings.Builder
-	b.WriteString(referenceIntro)
+	b.WriteString(referenceIntro + renderPlans())
 	section, tableHeader := "", ""
 	for _, e := range parseSampleConfig(sampleConfig) {
 		name, rest, nested := strings.Cut(e.key, ".")
@@ -108,15 +113,48 @@ Wherever a key or a flag names the file of a secret or a certificate, ` + "`env:
 If FOREBAY_DATA_DIR is set, the default configuration file need not exist.
 [Containers](containers.md#configuring-a-node-with-only-variables) has an example.
 
-The defaults shown for ` + "`rate_limiting.plans.PLAN`" + ` are those of the basic plan. A plan that you add has the
-same defaults, but must set its own rate, burst and concurrency limits. The built-in plans premium and enterprise also
-allow the priority critical.
-
 Durations are written as 100ms, 30s, 24h, 90d or hh:mm:ss.fff. Sizes are a number of bytes, or a whole number of KiB, MiB,
 GiB or TiB.
 
 <!-- Generated from packaging/forebay.yaml by a test in appliance/config. Do not edit this page. -->
+
+## Limits of the built-in plans
+
+The defaults shown for [` + "`rate_limiting.plans.PLAN`" + `](#rate_limiting) are those of the basic plan. A plan that you
+add has the same defaults, but must set its own rate, burst and concurrency limits.
+
 `
+
+// renderPlans returns a table of the limits of the built-in plans, with the smallest plan first.
+func renderPlans() string {
+	limits := defaultConfig().RateLimiting
+	window := time.Duration(limits.Window)
+	names := slices.SortedFunc(maps.Keys(limits.Plans), func(a, b string) int {
+		return cmp.Or(limits.Plans[a].RequestsPerMinute-limits.Plans[b].RequestsPerMinute, strings.Compare(a, b))
+	})
+	table := "| limit | " + strings.Join(names, " | ") + " |\n|---|" + strings.Repeat("---|", len(names)) + "\n"
+	addRow := func(key string, value func(p account.Plan) any) {
+		table += "| `" + key + "` |"
+		for _, name := range names {
+			text := fmt.Sprint(value(limits.Plans[name]))
+			if text == "0" {
+				text = "no limit"
+			}
+			table += " " + text + " |"
+		}
+		table += "\n"
+	}
+	addRow("requests_per_minute", func(p account.Plan) any { return p.RequestsPerMinute })
+	addRow("burst", func(p account.Plan) any { return p.Burst })
+	addRow("concurrent", func(p account.Plan) any { return p.MaxConcurrent })
+	addRow("per_day", func(p account.Plan) any { return p.MessagesPerDay })
+	addRow("per_month", func(p account.Plan) any { return p.MessagesPerMonth })
+	addRow("bytes_per_day", func(p account.Plan) any { return message.Size(p.DailyStorageQuota(window)) })
+	addRow("endpoints", func(p account.Plan) any { return p.MaxEndpoints })
+	addRow("state_bytes", func(p account.Plan) any { return message.Size(p.StateLimit()) })
+	addRow("highest_priority", func(p account.Plan) any { return p.HighestPriority })
+	return table
+}
 
 func defaultConfigLeaves() []SettingKeyValue {
 	c := defaultConfig()
