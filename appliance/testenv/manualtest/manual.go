@@ -1,4 +1,4 @@
-// Package manualtest keeps the manual's tables of response rules equal to the channels' rules.
+// Package manualtest keeps tables in the manual, such as the channels' response rules, equal to the code.
 package manualtest
 
 import (
@@ -33,10 +33,21 @@ func formatRuleAsMarkdown(rule sink.ResponseRule) string {
 }
 
 // CheckRulesAreDocumented checks that the manual's table of a channel's response rules is up to
-// date. The table is between the comments <!-- NAME --> and <!-- end -->. `make generate` writes it.
+// date.
 func CheckRulesAreDocumented(t *testing.T, pageName, name string, rules []sink.ResponseRule) {
 	t.Helper()
 	path := "../../packaging/doc/" + pageName // relative to a channel's package
+	table := "| response | attempt outcome | error code | error message |\n|---|---|---|---|\n"
+	for _, rule := range rules {
+		table += formatRuleAsMarkdown(rule)
+	}
+	CheckTable(t, path, name, table)
+}
+
+// CheckTable checks that the page at path has the Markdown table between the comments <!-- NAME -->
+// and <!-- end -->. `make generate` writes it there.
+func CheckTable(t *testing.T, path, name, table string) {
+	t.Helper()
 	page, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
@@ -47,10 +58,5 @@ func CheckRulesAreDocumented(t *testing.T, pageName, name string, rules []sink.R
 	if !ok || !hasEnd {
 		t.Fatalf("%s has no table between %q and <!-- end -->", path, strings.TrimSpace(marker))
 	}
-	want := "\n| response | attempt outcome | error code | error message |\n|---|---|---|---|\n"
-	for _, rule := range rules {
-		want += formatRuleAsMarkdown(rule)
-	}
-	want += "\n"
-	testenv.CheckGenerated(t, path, textBeforeMarker+marker+want+"<!-- end -->\n"+after)
+	testenv.CheckGenerated(t, path, textBeforeMarker+marker+"\n"+table+"\n<!-- end -->\n"+after)
 }
