@@ -106,10 +106,10 @@ generate: patched-badger bin/clients/package.json ## regenerate all generated fi
 
 # Installs the npm packages that generate and compile the TypeScript client, and the vendors'
 # own. The test targets may have to install npm first; `make generate` does not, so that it needs no
-# root.
+# root. --legacy-peer-deps ignores better-auth's optional peers, whose versions conflict with Jest's.
 bin/clients/package.json: packaging/clients/package.json | $(if $(filter generate,$(MAKECMDGOALS)),,system-programs)
 	@command -v npm >/dev/null || exit 0; mkdir -p $(@D) && cp $< $@; \
-	npm install --prefix $(@D) --silent --no-fund --no-audit --no-package-lock || { rm $@; exit 1; }
+	npm install --prefix $(@D) --silent --no-fund --no-audit --no-package-lock --legacy-peer-deps || { rm $@; exit 1; }
 
 # The servers are installed under TMPDIR with umask 022, because root runs them as another user, who
 # must be able to read their files.
