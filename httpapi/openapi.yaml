@@ -65,7 +65,7 @@ paths:
             schema: {$ref: "#/components/schemas/Submission"}
             examples:
               event:
-                summary: An event, for the endpoints that subscribe to its type
+                summary: A webhook event, for the endpoints that subscribe to its type
                 value: {channel: webhook, type: demo.hello, payload: {order: 1042}}
               email:
                 summary: An email
@@ -73,6 +73,23 @@ paths:
               sms:
                 summary: A login code by SMS
                 value: {channel: sms, to: "+12025550123", body: Your code is 481516., priority: critical, ttl_seconds: 300}
+              whatsapp:
+                summary: A WhatsApp template
+                value:
+                  channel: whatsapp
+                  to: "+12025550123"
+                  template: {name: order_shipped, language: en, components: [{type: body, parameters: [{type: text, text: "1042"}]}]}
+              push:
+                summary: A push notification, through an HTTP provider
+                value: {channel: http, provider: fcm, to: "dQw4w9WgXcQ:APA91bHun4MxP5eg", priority: high, subject: News, body: Ann has replied., data: {chat: "42"}}
+              fallback:
+                summary: WhatsApp, with SMS as the fallback (the test number +0005 has no WhatsApp)
+                value:
+                  channel: whatsapp
+                  to: "+0005"
+                  body: Your order has been shipped.
+                  ttl_seconds: 30
+                  fallback: {channel: sms, to: "+0005", body: Your order has been shipped.}
       responses:
         "201":
           description: |
@@ -2651,7 +2668,7 @@ components:
       additionalProperties: false
       required: [code, category, retryable]
       properties:
-        code: {type: string}
+        code: {type: string, description: 'The manual lists all codes in `delivery.md`, under "Error codes".'}
         category: {type: string}
         retryable: {type: boolean}
         channel_code: {type: string, description: The provider's own status or error code.}

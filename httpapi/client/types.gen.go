@@ -639,9 +639,11 @@ type Failure struct {
 
 	// ChannelCode The provider's own status or error code.
 	ChannelCode string `json:"channel_code,omitempty,omitzero"`
-	Code        string `json:"code"`
-	Message     string `json:"message,omitempty,omitzero"`
-	Retryable   bool   `json:"retryable"`
+
+	// Code The manual lists all codes in `delivery.md`, under "Error codes".
+	Code      string `json:"code"`
+	Message   string `json:"message,omitempty,omitzero"`
+	Retryable bool   `json:"retryable"`
 }
 
 // Fallback A message on the channel `whatsapp`, `sms`, `email` or `http`. It is sent as soon as the first message fails for

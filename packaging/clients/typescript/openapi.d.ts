@@ -2576,6 +2576,7 @@ export interface components {
         };
         /** @description Why the message did not arrive, or why its last attempt failed. */
         Failure: {
+            /** @description The manual lists all codes in `delivery.md`, under "Error codes". */
             code: string;
             category: string;
             retryable: boolean;
