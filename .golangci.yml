@@ -31,7 +31,7 @@ linters:
     rules:
       # The line length is checked only in the core: the code that every message passes through.
       - linters: [lll]
-        path-except: ^(wal|httpapi|sink/dispatch|sink/embedded|raftstate/limiter)/
+        path-except: ^(wal|httpapi|sink/dispatch|sink/store/embedded|raftstate/limiter)/
       - linters: [lll]
         path: _test\.go$
       - linters: [forbidigo]
@@ -61,8 +61,8 @@ linters:
         text: opens connections
         path: "^(\
           sink/outbound/(connection_pool|dialer|resolver|session_store|transport)\\.go|\
-          sink/(email|gateway|webhook|whatsapp)/|appliance/delivery/channels\\.go|\
-          sink/postgres/|raftstate/peernet/|appliance/monitor/notifier\\.go|\
+          sink/channel/(email|gateway|webhook|whatsapp)/|appliance/delivery/channels\\.go|\
+          sink/store/postgres/|raftstate/peernet/|appliance/monitor/notifier\\.go|\
           appliance/(cmd|loadtest|outbox)/|httpapi/client/|httpapi/admin/(client|listen)\\.go|\
           appliance/(acceptance|appliancetest|testenv)/)"
       - linters: [forbidigo]
@@ -169,7 +169,7 @@ linters:
             - forebay/appliance/config
         stores-and-channels:
           list-mode: lax
-          files: ["!$test", "${config-path}/sink/*/**", "!${config-path}/sink/{anomaly,sinktest}/**"]
+          files: ["!$test", "${config-path}/sink/*/**", "!${config-path}/sink/{anomaly,store/sinktest}/**"]
           deny:
             - {pkg: forebay/sink/, desc: "stores and channels do not import each other"}
           allow:
@@ -193,13 +193,13 @@ linters:
           files:
             - "!$test"
             - "!${config-path}/appliance/{acceptance,appliancetest,testenv}/**"
-            - "!${config-path}/sink/sinktest/**"
+            - "!${config-path}/sink/store/sinktest/**"
             - "!${config-path}/sink/anomaly/anomalytest/**"
           deny:
             - {pkg: forebay/appliance/acceptance, desc: "test code must not be linked into the binary"}
             - {pkg: forebay/appliance/appliancetest, desc: "test code must not be linked into the binary"}
             - {pkg: forebay/appliance/testenv, desc: "test code must not be linked into the binary"}
-            - {pkg: forebay/sink/sinktest, desc: "test code must not be linked into the binary"}
+            - {pkg: forebay/sink/store/sinktest, desc: "test code must not be linked into the binary"}
             - {pkg: forebay/sink/anomaly/anomalytest, desc: "test code must not be linked into the binary"}
             - {pkg: testing, desc: "test code must not be linked into the binary"}
 

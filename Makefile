@@ -119,7 +119,7 @@ postgres: test-tools ## run the store's tests on the oldest and newest supported
 		dir=$${TMPDIR:-/tmp}/forebay-postgres-$$version; \
 		micromamba create --yes --quiet --prefix "$$dir" --override-channels --channel conda-forge postgresql=$$version; \
 		"$$dir/bin/postgres" --version; \
-		FOREBAY_TEST_POSTGRES=$$dir/bin PKG=./sink/postgres $(TEST) default; \
+		FOREBAY_TEST_POSTGRES=$$dir/bin PKG=./sink/store/postgres $(TEST) default; \
 	done
 
 # To run only some benchmarks: make bench RUN=Ladder, or RUN=Ladder/production

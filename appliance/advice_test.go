@@ -87,11 +87,11 @@ var testsBySuggestedCommand = map[string]map[string]string{
 	"raftstate/roster":  {"cluster remove %": "TestSuggestedCommandsRecoverCluster"},
 	"raftstate/storage": {"restore FILE --component raft": "TestDataDirLossIsDetectedAndRecoverable"},
 	"sink/dispatch":     {"message release": "TestRestoredStorePausesDelivery"},
-	"sink/embedded": {
+	"sink/store/embedded": {
 		"restore --component store --as-is": "TestSuggestedCommandsRepairCorruptDataDir",
 		"restore FILE --component store":    "TestSuggestedCommandsRepairCorruptDataDir",
 	},
-	"sink/postgres": {"database adopt": "TestDatabaseOfAnotherClusterIsUnusedUntilAdopted",
+	"sink/store/postgres": {"database adopt": "TestDatabaseOfAnotherClusterIsUnusedUntilAdopted",
 		"cluster remove NODE":               "TestUpgradedNodeWaitsForMoveOfAnotherMember",
 		"restore --component store --empty": "TestSecondMoveToPostgresKeepsOneOfTheStores"},
 	"wal/compat": {"upgrade finalize": "TestReplayOfOldSnapshotAndFinalizeEntry"},

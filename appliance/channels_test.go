@@ -30,9 +30,9 @@ func TestChannelListsAreComplete(t *testing.T) {
 		{"httpapi/admin/shapes.yaml", `enum: \[(archive, .*)\]`, isValidChannel},
 		{"appliance/cmd/forebay/help.txt", `--channel delivery channel: (archive, .*) \(default`, isValidChannel},
 		{"web/static/index.html", `(?s)id="filter-channel"(.*?)</select>`, isValidChannel},
-		{"sink/postgres/migrations/0001_messages.sql", `IS NULL AND channel (.*);`, hasReports},
-		{"sink/postgres/verify.go", `IS NULL AND channel (.*?) AND`, hasReports},
-		{"sink/postgres/reports.go", `IS NULL AND channel (.*?) AND`, hasReports},
+		{"sink/store/postgres/migrations/0001_messages.sql", `IS NULL AND channel (.*);`, hasReports},
+		{"sink/store/postgres/verify.go", `IS NULL AND channel (.*?) AND`, hasReports},
+		{"sink/store/postgres/reports.go", `IS NULL AND channel (.*?) AND`, hasReports},
 	} {
 		text := readText(t, "../"+tc.file)
 		listMatches := regexp.MustCompile(tc.listPattern).FindAllStringSubmatch(text, -1)

@@ -8,7 +8,7 @@ import (
 	"forebay/appliance/recovery"
 	"forebay/appliance/reload"
 	"forebay/raftstate/peernet"
-	"forebay/sink/postgres"
+	"forebay/sink/store/postgres"
 )
 
 // This file applies configuration changes to the running components. See package reload.

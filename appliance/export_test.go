@@ -16,8 +16,8 @@ import (
 	"forebay/httpapi/admin"
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/peernet"
-	"forebay/sink/embedded"
-	"forebay/sink/postgres"
+	"forebay/sink/store/embedded"
+	"forebay/sink/store/postgres"
 )
 
 // AdminConfig returns the configuration of the node's admin API.

@@ -19,7 +19,7 @@ import (
 	"forebay/raftstate/roster"
 	"forebay/raftstate/secret"
 	"forebay/sink/dispatch"
-	"forebay/sink/postgres"
+	"forebay/sink/store/postgres"
 	"forebay/web"
 )
 

@@ -8,8 +8,8 @@ import (
 	"github.com/coreos/go-systemd/v22/daemon"
 
 	"forebay/httpapi/wire"
-	"forebay/sink/embedded"
-	"forebay/sink/postgres"
+	"forebay/sink/store/embedded"
+	"forebay/sink/store/postgres"
 )
 
 var errStopping = errors.New("the node is shutting down")

@@ -26,7 +26,7 @@ import (
 	"forebay/httpapi/wire"
 	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
-	"forebay/sink/sinktest"
+	"forebay/sink/store/sinktest"
 	"forebay/wal/message"
 )
 

@@ -9,7 +9,7 @@
 // are messages of their own: see wal/message/event.go.
 //
 //	topic                                      where to find it
-//	the contract of a store                    store.go, queue.go; conformance suites: sinktest/
+//	the contract of a store                    store.go, queue.go; test suites: store/sinktest/
 //	the contract of a channel                  channel.go, outcome.go
 //	the form of a destination                  route.go
 //	the countries that a provider may send to  countries.go
@@ -23,6 +23,6 @@
 //	moving messages from the WAL to the store  drain/
 //	which message is sent next                 dispatch/
 //	why a message waits                        dispatch/gates.go
-//	HTTP providers defined by configuration    gateway/
-//	simulated delivery of test messages        simulated/
+//	HTTP providers defined by configuration    channel/gateway/
+//	simulated delivery of test messages        channel/simulated/
 package sink

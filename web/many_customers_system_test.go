@@ -12,7 +12,7 @@ import (
 
 	"forebay/appliance/monitor"
 	"forebay/appliance/testenv/browsertest"
-	"forebay/sink/webhook"
+	"forebay/sink/channel/webhook"
 )
 
 // statusWithCustomers returns the status of a node with the given numbers of healthy and stopped

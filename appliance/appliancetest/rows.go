@@ -8,7 +8,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"forebay/appliance/testenv/pgtest"
-	"forebay/sink/embedded"
+	"forebay/sink/store/embedded"
 	"forebay/wal/message"
 )
 

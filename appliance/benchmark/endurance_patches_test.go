@@ -18,13 +18,13 @@ var endurancePatches = []struct{ file, oldText, newText string }{
 		"defaultIdempotencyKeyGracePeriod = time.Hour",
 		"defaultIdempotencyKeyGracePeriod = time.Minute"},
 	// A partition covers two minutes, so its name needs the time of day.
-	{"sink/postgres/partition.go",
+	{"sink/store/postgres/partition.go",
 		"millisPerDay = 24 * 60 * 60 * 1000",
 		"millisPerDay = 2 * 60 * 1000"},
-	{"sink/postgres/partition.go", `"messages_2006_01_02"`, `"messages_2006_01_02_1504"`},
+	{"sink/store/postgres/partition.go", `"messages_2006_01_02"`, `"messages_2006_01_02_1504"`},
 	// These must stay no longer than a partition, and shorter than the retention period.
-	{"sink/postgres/sweeper.go", "sweepInterval = 24 * time.Hour", "sweepInterval = 2 * time.Minute"},
-	{"sink/postgres/sweeper.go", "maxStoreDelay = 30 * time.Minute", "maxStoreDelay = time.Minute"},
+	{"sink/store/postgres/sweeper.go", "sweepInterval = 24 * time.Hour", "sweepInterval = 2 * time.Minute"},
+	{"sink/store/postgres/sweeper.go", "maxStoreDelay = 30 * time.Minute", "maxStoreDelay = time.Minute"},
 	{"raftstate/config.go", "SnapshotThreshold, 4096", "SnapshotThreshold, 512"},
 	{"raftstate/endpoint/history.go",
 		"tombstoneRetention = 70 * 24 * time.Hour",

@@ -8,7 +8,7 @@ import (
 
 	"go.yaml.in/yaml/v4"
 
-	"forebay/sink/gateway"
+	"forebay/sink/channel/gateway"
 	"forebay/wal/message"
 )
 

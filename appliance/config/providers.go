@@ -9,10 +9,10 @@ import (
 	"strings"
 
 	"forebay/sink"
-	"forebay/sink/email"
-	"forebay/sink/gateway"
-	"forebay/sink/webhook"
-	"forebay/sink/whatsapp"
+	"forebay/sink/channel/email"
+	"forebay/sink/channel/gateway"
+	"forebay/sink/channel/webhook"
+	"forebay/sink/channel/whatsapp"
 	"forebay/wal/message"
 )
 

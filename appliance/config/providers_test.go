@@ -10,7 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/sink/gateway"
+	"forebay/sink/channel/gateway"
 	"forebay/wal/message"
 )
 

@@ -14,9 +14,9 @@ import (
 	"forebay/raftstate"
 	"forebay/raftstate/account"
 	"forebay/sink"
-	"forebay/sink/gateway"
+	"forebay/sink/channel/gateway"
+	"forebay/sink/channel/whatsapp"
 	"forebay/sink/outbound"
-	"forebay/sink/whatsapp"
 	"forebay/wal/message"
 )
 

@@ -19,9 +19,9 @@ import (
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/secret"
 	"forebay/sink"
-	"forebay/sink/gateway"
+	"forebay/sink/channel/gateway"
+	"forebay/sink/channel/whatsapp"
 	"forebay/sink/outbound"
-	"forebay/sink/whatsapp"
 	"forebay/wal/message"
 )
 

@@ -7,8 +7,8 @@ import (
 
 	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
+	"forebay/sink/channel/webhook"
 	"forebay/sink/retry"
-	"forebay/sink/webhook"
 	"forebay/wal/message"
 )
 

@@ -11,7 +11,7 @@ import (
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/secret"
 	"forebay/sink"
-	"forebay/sink/webhook"
+	"forebay/sink/channel/webhook"
 	"forebay/wal/message"
 )
 

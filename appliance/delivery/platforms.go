@@ -5,7 +5,7 @@ import (
 	"forebay/raftstate"
 	"forebay/raftstate/secret"
 	"forebay/sink"
-	"forebay/sink/webhook"
+	"forebay/sink/channel/webhook"
 	"forebay/wal/message"
 )
 

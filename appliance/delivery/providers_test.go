@@ -11,7 +11,7 @@ import (
 	"forebay/raftstate/account"
 	"forebay/raftstate/secret"
 	"forebay/sink"
-	"forebay/sink/simulated"
+	"forebay/sink/channel/simulated"
 	"forebay/wal/message"
 )
 

@@ -7,7 +7,7 @@ import (
 
 	"forebay/raftstate/endpoint"
 	"forebay/sink"
-	"forebay/sink/webhook"
+	"forebay/sink/channel/webhook"
 	"forebay/wal/message"
 )
 

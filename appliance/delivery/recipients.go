@@ -4,7 +4,7 @@ import (
 	"strings"
 
 	"forebay/appliance/config"
-	"forebay/sink/gateway"
+	"forebay/sink/channel/gateway"
 	"forebay/wal/message"
 )
 

@@ -12,8 +12,8 @@ import (
 	"forebay/httpapi"
 	"forebay/raftstate"
 	"forebay/sink"
+	"forebay/sink/channel/webhook"
 	"forebay/sink/outbound"
-	"forebay/sink/webhook"
 	"forebay/wal/message"
 )
 

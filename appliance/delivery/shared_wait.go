@@ -6,7 +6,7 @@ import (
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/endpoint"
 	"forebay/sink"
-	"forebay/sink/webhook"
+	"forebay/sink/channel/webhook"
 	"forebay/wal/message"
 )
 

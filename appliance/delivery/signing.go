@@ -8,7 +8,7 @@ import (
 	"fmt"
 	"strings"
 
-	"forebay/sink/gateway"
+	"forebay/sink/channel/gateway"
 	"forebay/wal/message"
 )
 

@@ -5,9 +5,9 @@ import (
 	"strings"
 
 	"forebay/sink"
-	"forebay/sink/gateway"
-	"forebay/sink/simulated"
-	"forebay/sink/whatsapp"
+	"forebay/sink/channel/gateway"
+	"forebay/sink/channel/simulated"
+	"forebay/sink/channel/whatsapp"
 	"forebay/wal/message"
 )
 

@@ -7,7 +7,7 @@ import (
 
 	"forebay/raftstate/roster"
 	"forebay/sink"
-	"forebay/sink/sinktest"
+	"forebay/sink/store/sinktest"
 	"forebay/wal/compat"
 	"forebay/wal/message"
 )

@@ -12,8 +12,8 @@ import (
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/roster"
 	"forebay/sink"
+	"forebay/sink/channel/webhook"
 	"forebay/sink/dispatch"
-	"forebay/sink/webhook"
 	"forebay/wal/message"
 )
 

@@ -8,8 +8,8 @@ import (
 	"forebay/raftstate/limiter"
 	"forebay/raftstate/roster"
 	"forebay/sink"
+	"forebay/sink/channel/webhook"
 	"forebay/sink/dispatch"
-	"forebay/sink/webhook"
 	"forebay/wal"
 )
 

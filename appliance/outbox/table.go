@@ -17,7 +17,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
 
-	"forebay/sink/postgres"
+	"forebay/sink/store/postgres"
 	"forebay/wal/message"
 )
 

@@ -10,7 +10,7 @@ import (
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/sink"
-	"forebay/sink/postgres"
+	"forebay/sink/store/postgres"
 )
 
 // adoptionTimeout is how long an adoption waits for the store to come up.

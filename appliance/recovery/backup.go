@@ -16,7 +16,7 @@ import (
 	"forebay/raftstate"
 	"forebay/raftstate/account"
 	"forebay/sink"
-	"forebay/sink/embedded"
+	"forebay/sink/store/embedded"
 	"forebay/wal/compat"
 	"forebay/wal/disk"
 )

@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"forebay/appliance/config"
-	"forebay/sink/embedded"
+	"forebay/sink/store/embedded"
 	"forebay/wal"
 	"forebay/wal/compat"
 )

@@ -8,7 +8,7 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/raftstate"
-	"forebay/sink/embedded"
+	"forebay/sink/store/embedded"
 	"forebay/wal"
 	"forebay/wal/compat"
 	"forebay/wal/message"

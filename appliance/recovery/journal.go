@@ -16,8 +16,8 @@ import (
 	"forebay/raftstate/account"
 	"forebay/raftstate/fence"
 	"forebay/sink"
-	"forebay/sink/postgres"
 	"forebay/sink/retry"
+	"forebay/sink/store/postgres"
 )
 
 const (

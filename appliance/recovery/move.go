@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"forebay/appliance/config"
-	"forebay/sink/embedded"
+	"forebay/sink/store/embedded"
 	"forebay/wal/message"
 )
 

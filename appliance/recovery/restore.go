@@ -15,7 +15,7 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/raftstate"
-	"forebay/sink/embedded"
+	"forebay/sink/store/embedded"
 	"forebay/wal"
 	"forebay/wal/badgerfile"
 	"forebay/wal/compat"

@@ -11,7 +11,7 @@ import (
 	"forebay/httpapi/admin"
 	"forebay/raftstate"
 	"forebay/sink"
-	"forebay/sink/embedded"
+	"forebay/sink/store/embedded"
 	"forebay/wal/message"
 )
 

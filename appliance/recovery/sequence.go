@@ -9,8 +9,8 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/sink"
-	"forebay/sink/embedded"
-	"forebay/sink/postgres"
+	"forebay/sink/store/embedded"
+	"forebay/sink/store/postgres"
 	"forebay/wal/compat"
 	"forebay/wal/message"
 )

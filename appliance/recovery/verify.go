@@ -20,8 +20,8 @@ import (
 	"forebay/sink"
 	"forebay/sink/anomaly"
 	"forebay/sink/drain"
-	"forebay/sink/embedded"
 	"forebay/sink/retry"
+	"forebay/sink/store/embedded"
 	"forebay/wal"
 	"forebay/wal/message"
 )

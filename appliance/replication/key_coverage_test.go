@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"forebay/sink"
-	"forebay/sink/postgres"
+	"forebay/sink/store/postgres"
 	"forebay/wal/message"
 )
 

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"forebay/sink"
-	"forebay/sink/postgres"
+	"forebay/sink/store/postgres"
 	"forebay/wal"
 	"forebay/wal/message"
 )

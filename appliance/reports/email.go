@@ -17,7 +17,7 @@ import (
 
 	"forebay/httpapi"
 	"forebay/httpapi/problem"
-	"forebay/sink/email"
+	"forebay/sink/channel/email"
 	"forebay/sink/retry"
 	"forebay/wal/message"
 )

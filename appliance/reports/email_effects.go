@@ -10,7 +10,7 @@ import (
 
 	"forebay/httpapi"
 	"forebay/sink"
-	"forebay/sink/email"
+	"forebay/sink/channel/email"
 	"forebay/wal/message"
 )
 

@@ -12,7 +12,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/httpapi"
 	"forebay/sink"
-	"forebay/sink/email"
+	"forebay/sink/channel/email"
 	"forebay/wal/message"
 )
 

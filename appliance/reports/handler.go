@@ -44,12 +44,12 @@ import (
 	"forebay/raftstate/fairshare"
 	"forebay/raftstate/limiter"
 	"forebay/sink"
+	"forebay/sink/channel/email"
+	"forebay/sink/channel/webhook"
+	"forebay/sink/channel/whatsapp"
 	"forebay/sink/coalesce"
 	"forebay/sink/dispatch"
-	"forebay/sink/email"
 	"forebay/sink/retry"
-	"forebay/sink/webhook"
-	"forebay/sink/whatsapp"
 	"forebay/wal/message"
 )
 

@@ -15,7 +15,7 @@ import (
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
 	"forebay/sink"
-	"forebay/sink/gateway"
+	"forebay/sink/channel/gateway"
 	"forebay/wal/message"
 )
 

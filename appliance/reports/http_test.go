@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"forebay/appliance/config"
-	"forebay/sink/gateway"
+	"forebay/sink/channel/gateway"
 	"forebay/wal/message"
 )
 

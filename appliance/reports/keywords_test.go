@@ -12,8 +12,8 @@ import (
 
 	"forebay/raftstate/limiter"
 	"forebay/sink"
-	"forebay/sink/embedded"
-	"forebay/sink/sinktest"
+	"forebay/sink/store/embedded"
+	"forebay/sink/store/sinktest"
 	"forebay/wal/message"
 )
 

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"forebay/raftstate/account"
-	"forebay/sink/email"
+	"forebay/sink/channel/email"
 	"forebay/sink/retry"
 )
 

@@ -11,7 +11,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"forebay/sink"
-	"forebay/sink/email"
+	"forebay/sink/channel/email"
 )
 
 // The sources of delivery reports. These constants are also the values of the "source" label of the

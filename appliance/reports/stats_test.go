@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/sink/email"
+	"forebay/sink/channel/email"
 )
 
 // An unauthenticated client can cause any number of rejections, but only one log line per minute.

@@ -12,7 +12,7 @@ import (
 	"forebay/httpapi"
 	"forebay/raftstate"
 	"forebay/sink"
-	"forebay/sink/email"
+	"forebay/sink/channel/email"
 	"forebay/wal/message"
 )
 

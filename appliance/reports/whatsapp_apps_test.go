@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"forebay/appliance/config"
-	"forebay/sink/whatsapp"
+	"forebay/sink/channel/whatsapp"
 	"forebay/wal/message"
 )
 

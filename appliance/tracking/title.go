@@ -7,7 +7,7 @@ import (
 
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
-	"forebay/sink/simulated"
+	"forebay/sink/channel/simulated"
 	"forebay/wal/message"
 )
 

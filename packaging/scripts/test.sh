@@ -15,7 +15,7 @@ set -euo pipefail
 all_packages='./... forebay/httpapi/client'
 
 # The packages with the most concurrency, slowest first. The system tier also runs their tests with -race.
-race_packages=(./sink/dispatch ./wal ./httpapi ./sink/embedded ./raftstate ./raftstate/limiter
+race_packages=(./sink/dispatch ./wal ./httpapi ./sink/store/embedded ./raftstate ./raftstate/limiter
 	./raftstate/breaker ./httpapi/wire/... ./raftstate/peernet ./sink/drain ./appliance/replication)
 
 count=${COUNT:-1}
@@ -109,11 +109,11 @@ tier_default() {
 		return
 	fi
 	# Slow packages start first, so that none of them runs alone at the end.
-	go_test_untagged -short ./sink/postgres ./wal ./appliance/acceptance/guarantees $all_packages
+	go_test_untagged -short ./sink/store/postgres ./wal ./appliance/acceptance/guarantees $all_packages
 }
 
 tier_acceptance() {
-	local longest='./appliance/acceptance/channels ./sink/dispatch ./sink/postgres'
+	local longest='./appliance/acceptance/channels ./sink/dispatch ./sink/store/postgres'
 	go_test_untagged -run "${RUN:-$(slow_tests)}" ${PKG:-$longest $(slow_packages)}
 }
 

@@ -76,7 +76,7 @@ func followVariablesExample(t *testing.T, root string, image v1.Config) {
 	authorizations := make(chan string, 100)
 	slack := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		authorizations <- r.Header.Get("Authorization")
-		io.WriteString(w, `{"ok":true,"ts":"1.2"}`) // see sink/gateway/presets for the sources
+		io.WriteString(w, `{"ok":true,"ts":"1.2"}`) // see sink/channel/gateway/presets for the sources
 	}))
 	defer slack.Close()
 	script := chrootDocker + removeConfigFile

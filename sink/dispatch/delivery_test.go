@@ -14,9 +14,9 @@ import (
 
 	"forebay/appliance/testenv"
 	"forebay/sink"
+	"forebay/sink/channel/simulated"
 	"forebay/sink/dispatch"
 	"forebay/sink/retry"
-	"forebay/sink/simulated"
 	"forebay/wal/message"
 )
 

@@ -12,7 +12,7 @@ import (
 	"forebay/sink"
 	"forebay/sink/anomaly"
 	"forebay/sink/anomaly/anomalytest"
-	"forebay/sink/sinktest"
+	"forebay/sink/store/sinktest"
 	"forebay/wal/message"
 )
 

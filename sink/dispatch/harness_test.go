@@ -15,7 +15,7 @@ import (
 	"forebay/sink"
 	"forebay/sink/anomaly/anomalytest"
 	"forebay/sink/dispatch"
-	"forebay/sink/sinktest"
+	"forebay/sink/store/sinktest"
 	"forebay/wal/message"
 )
 

@@ -16,7 +16,7 @@ import (
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/dispatch"
-	"forebay/sink/sinktest"
+	"forebay/sink/store/sinktest"
 	"forebay/wal/message"
 )
 

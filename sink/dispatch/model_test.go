@@ -19,9 +19,9 @@ import (
 	"forebay/sink"
 	"forebay/sink/anomaly/anomalytest"
 	"forebay/sink/dispatch"
-	"forebay/sink/embedded"
-	"forebay/sink/postgres"
-	"forebay/sink/sinktest"
+	"forebay/sink/store/embedded"
+	"forebay/sink/store/postgres"
+	"forebay/sink/store/sinktest"
 	"forebay/wal/message"
 )
 

@@ -16,10 +16,10 @@ import (
 
 	"forebay/raftstate/breaker"
 	"forebay/sink"
+	"forebay/sink/channel/email"
+	"forebay/sink/channel/gateway"
+	"forebay/sink/channel/whatsapp"
 	"forebay/sink/dispatch"
-	"forebay/sink/email"
-	"forebay/sink/gateway"
-	"forebay/sink/whatsapp"
 	"forebay/wal/message"
 )
 

@@ -15,7 +15,7 @@ import (
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/sink"
-	"forebay/sink/gateway"
+	"forebay/sink/channel/gateway"
 	"forebay/sink/outbound"
 	"forebay/wal/message"
 )

@@ -27,10 +27,10 @@ import (
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/breaker"
 	"forebay/sink"
-	"forebay/sink/email"
-	"forebay/sink/gateway"
+	"forebay/sink/channel/email"
+	"forebay/sink/channel/gateway"
+	"forebay/sink/channel/whatsapp"
 	"forebay/sink/outbound"
-	"forebay/sink/whatsapp"
 	"forebay/wal/message"
 )
 

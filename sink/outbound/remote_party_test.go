@@ -37,8 +37,8 @@ import (
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/sink"
+	"forebay/sink/channel/webhook"
 	"forebay/sink/outbound"
-	"forebay/sink/webhook"
 	"forebay/wal/message"
 )
 

@@ -114,7 +114,7 @@ function setURLError(message) {
 
 /**
  * describeURLError turns the API's validation error for the URL into a sentence for customers. It
- * matches wording from the Go packages raftstate/endpoint, wal/message and sink/webhook.
+ * matches wording from the Go packages raftstate/endpoint, wal/message and sink/channel/webhook.
  */
 function describeURLError(detail) {
   if (detail.startsWith("is already used by endpoint"))

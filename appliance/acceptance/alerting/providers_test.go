@@ -36,7 +36,7 @@ func about(rng *rand.Rand, mean time.Duration) time.Duration {
 // response is what a provider does with a request. The zero value delivers the message.
 type response struct {
 	status      int
-	body        string // see the rules in sink/gateway/presets
+	body        string // see the rules in sink/channel/gateway/presets
 	reportError string // the message is accepted, and fails with this code after reportDelay
 	reportDelay time.Duration
 	hasNoReport bool

@@ -26,7 +26,7 @@ import (
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
-	"forebay/sink/email"
+	"forebay/sink/channel/email"
 )
 
 // TestAccountSuspensionCancellationAndDeletion follows an account through its lifecycle:

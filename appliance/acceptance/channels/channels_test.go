@@ -18,7 +18,7 @@ import (
 	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
-	"forebay/sink/email"
+	"forebay/sink/channel/email"
 	"forebay/wal/message"
 )
 

@@ -20,9 +20,9 @@ import (
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/tracking"
 	"forebay/sink"
-	"forebay/sink/embedded"
-	"forebay/sink/postgres"
-	"forebay/sink/sinktest"
+	"forebay/sink/store/embedded"
+	"forebay/sink/store/postgres"
+	"forebay/sink/store/sinktest"
 	"forebay/wal/message"
 )
 

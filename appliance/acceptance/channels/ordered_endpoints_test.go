@@ -19,7 +19,7 @@ import (
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi"
-	"forebay/sink/webhook"
+	"forebay/sink/channel/webhook"
 )
 
 // orderReceiver is an endpoint's receiver. The body of each event is the event's serial number.

@@ -17,7 +17,7 @@ import (
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
-	"forebay/sink/webhook"
+	"forebay/sink/channel/webhook"
 	"forebay/wal/message"
 )
 

@@ -23,7 +23,7 @@ import (
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
-	"forebay/sink/gateway"
+	"forebay/sink/channel/gateway"
 )
 
 const twilioAccount = "AC0123456789abcdef0123456789abcdef"

@@ -13,7 +13,7 @@ import (
 	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
 	"forebay/raftstate/account"
-	"forebay/sink/email"
+	"forebay/sink/channel/email"
 )
 
 // This test checks three things:

@@ -16,7 +16,7 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/testenv"
 	"forebay/appliance/testenv/fakes"
-	"forebay/sink/gateway"
+	"forebay/sink/channel/gateway"
 )
 
 // firebaseSendScript has the package's versions of the test's messages. Google's hosts are fixed in

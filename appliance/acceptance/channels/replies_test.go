@@ -28,7 +28,7 @@ import (
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
-	"forebay/sink/gateway"
+	"forebay/sink/channel/gateway"
 )
 
 // replyFixture has the accounts "acme" and "bob", which share the providers "wa", "twilio" and

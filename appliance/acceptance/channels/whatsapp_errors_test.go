@@ -80,7 +80,7 @@ func TestEveryWhatsAppErrorCodeIsHandled(t *testing.T) {
 // checkAllErrorCodesCovered checks that this file's tables list exactly the codes in the WhatsApp
 // channel's table.
 func checkAllErrorCodesCovered(t *testing.T) {
-	source, err := os.ReadFile("../../../sink/whatsapp/codes.go")
+	source, err := os.ReadFile("../../../sink/channel/whatsapp/codes.go")
 	must(t, "read the channel's table", err)
 	tested := map[string]bool{}
 	for _, errorCases := range [][]whatsAppErrorCase{

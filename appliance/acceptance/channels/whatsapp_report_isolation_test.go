@@ -20,7 +20,7 @@ import (
 	"forebay/appliance/testenv/fakes"
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
-	"forebay/sink/whatsapp"
+	"forebay/sink/channel/whatsapp"
 )
 
 // fakeGraphAPI is a fake WhatsApp Cloud API that accepts every message. It records each message's

@@ -26,8 +26,8 @@ import (
 	"forebay/appliance/testenv/pgtest"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/problem"
-	"forebay/sink/postgres"
-	"forebay/sink/sinktest"
+	"forebay/sink/store/postgres"
+	"forebay/sink/store/sinktest"
 	"forebay/wal/disk"
 )
 

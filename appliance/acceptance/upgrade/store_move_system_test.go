@@ -11,8 +11,8 @@ import (
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/testenv/pgtest"
-	"forebay/sink/postgres"
-	"forebay/sink/sinktest"
+	"forebay/sink/store/postgres"
+	"forebay/sink/store/sinktest"
 	"forebay/wal/disk"
 )
 

@@ -11,7 +11,7 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"forebay/sink/simulated"
+	"forebay/sink/channel/simulated"
 	"forebay/wal/message"
 )
 

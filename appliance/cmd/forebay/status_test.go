@@ -7,8 +7,8 @@ import (
 
 	"forebay/appliance/monitor"
 	"forebay/raftstate/breaker"
+	"forebay/sink/channel/webhook"
 	"forebay/sink/dispatch"
-	"forebay/sink/webhook"
 )
 
 // An open breaker for one webhook host must not look like an open breaker for the whole channel.

@@ -17,7 +17,7 @@ import (
 	"forebay/appliance/recovery"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/roster"
-	"forebay/sink/postgres"
+	"forebay/sink/store/postgres"
 	"forebay/wal/compat"
 	"forebay/wal/disk"
 )

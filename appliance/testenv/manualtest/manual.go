@@ -36,7 +36,7 @@ func formatRuleAsMarkdown(rule sink.ResponseRule) string {
 // date.
 func CheckRulesAreDocumented(t *testing.T, pageName, name string, rules []sink.ResponseRule) {
 	t.Helper()
-	path := "../../packaging/doc/" + pageName // relative to a channel's package
+	path := "../../../packaging/doc/" + pageName // relative to a channel's package
 	table := "| response | attempt outcome | error code | error message |\n|---|---|---|---|\n"
 	for _, rule := range rules {
 		table += formatRuleAsMarkdown(rule)

@@ -78,7 +78,7 @@ func changedFiles() (map[string]string, error) {
 		return nil, fmt.Errorf("find the module: %w", err)
 	}
 	root := filepath.Dir(string(goMod))
-	migrations, err := filepath.Glob(filepath.Join(root, "sink/postgres/migrations/*.sql"))
+	migrations, err := filepath.Glob(filepath.Join(root, "sink/store/postgres/migrations/*.sql"))
 	if err != nil {
 		return nil, err
 	}
@@ -88,7 +88,7 @@ func changedFiles() (map[string]string, error) {
 	}
 	for i, name := range []string{"expand.sql", "index.sql", "contract.sql"} {
 		number := len(migrations) + 1 + i
-		destinations[name] = fmt.Sprintf("sink/postgres/migrations/%04d_%s", number, name)
+		destinations[name] = fmt.Sprintf("sink/store/postgres/migrations/%04d_%s", number, name)
 	}
 	newest := compat.Supported().Newest
 	versions := strings.NewReplacer(
