@@ -39,13 +39,13 @@ linters:
         path: _test\.go$
       - linters: [forbidigo]
         text: call browsertest
-        path: ^appliance/testenv/browsertest/
+        path: ^appliance/test/testenv/browsertest/
       - linters: [forbidigo]
         text: checks less with -short
-        path: ^appliance/testenv/property\.go$
+        path: ^appliance/test/testenv/property\.go$
       - linters: [forbidigo]
         text: hides a skip
-        path: ^appliance/testenv/(skip|sim/sim|heaptest/meter)\.go$
+        path: ^appliance/test/testenv/(skip|sim/sim|heaptest/meter)\.go$
       # A struct tag cannot be wrapped.
       - linters: [lll]
         source: ' `\w+:".*"`$'
@@ -64,7 +64,7 @@ linters:
           sink/channel/(email|gateway|webhook|whatsapp)/|appliance/delivery/channels\\.go|\
           sink/store/postgres/|raftstate/peernet/|appliance/monitor/notifier\\.go|\
           appliance/(cmd|loadtest|outbox)/|httpapi/client/|httpapi/admin/(client|listen)\\.go|\
-          appliance/(acceptance|appliancetest|testenv)/)"
+          appliance/test/(acceptance|appliancetest|testenv)/)"
       - linters: [forbidigo]
         text: bypasses the plan
         path: ^sink/dispatch/attempt\.go$
@@ -124,7 +124,7 @@ linters:
           deny:
             - {pkg: forebay/appliance, desc: "appliance is the composition root"}
           allow:
-            - forebay/appliance/testenv # for test-support packages; see test-code
+            - forebay/appliance/test/testenv # for test-support packages; see test-code
 
         ground-floor:
           list-mode: lax
@@ -162,7 +162,8 @@ linters:
           files:
             - "!$test"
             - ${config-path}/appliance/*/**
-            - "!${config-path}/appliance/{acceptance,appliancetest,cmd,testenv}/**"
+            - "!${config-path}/appliance/cmd/**"
+            - "!${config-path}/appliance/test/{acceptance,appliancetest,testenv}/**"
           deny:
             - {pkg: forebay/appliance, desc: "packages under appliance may share only appliance/config"}
           allow:
@@ -192,13 +193,13 @@ linters:
           list-mode: lax
           files:
             - "!$test"
-            - "!${config-path}/appliance/{acceptance,appliancetest,testenv}/**"
+            - "!${config-path}/appliance/test/{acceptance,appliancetest,testenv}/**"
             - "!${config-path}/sink/store/sinktest/**"
             - "!${config-path}/sink/anomaly/anomalytest/**"
           deny:
-            - {pkg: forebay/appliance/acceptance, desc: "test code must not be linked into the binary"}
-            - {pkg: forebay/appliance/appliancetest, desc: "test code must not be linked into the binary"}
-            - {pkg: forebay/appliance/testenv, desc: "test code must not be linked into the binary"}
+            - {pkg: forebay/appliance/test/acceptance, desc: "test code must not be linked into the binary"}
+            - {pkg: forebay/appliance/test/appliancetest, desc: "test code must not be linked into the binary"}
+            - {pkg: forebay/appliance/test/testenv, desc: "test code must not be linked into the binary"}
             - {pkg: forebay/sink/store/sinktest, desc: "test code must not be linked into the binary"}
             - {pkg: forebay/sink/anomaly/anomalytest, desc: "test code must not be linked into the binary"}
             - {pkg: testing, desc: "test code must not be linked into the binary"}

@@ -129,7 +129,7 @@ postgres: test-tools ## run the store's tests on the oldest and newest supported
 BENCH_FLAGS := $(if $(findstring Endurance,$(RUN)),-timeout 300m,-timeout 120m -skip Endurance)
 bench: build ## run the benchmarks and report each result next to its baseline
 	@$(INSTALL) $(POSTGRES)
-	@$(PATCHED) $(GO) test -tags system,bench -run '^$$' -bench '$(or $(RUN),.)' -benchtime 1x $(BENCH_FLAGS) ./appliance/benchmark
+	@$(PATCHED) $(GO) test -tags system,bench -run '^$$' -bench '$(or $(RUN),.)' -benchtime 1x $(BENCH_FLAGS) ./appliance/test/benchmark
 	@$(PATCHED) $(GO) test -tags bench -run '^$$' -bench '$(or $(RUN),ManyIdempotencyKeys)' -benchtime 1x -timeout 60m ./wal
 
 # To run only one scenario: make compare RUN='Compare/connections=100$$', Compare/killed, Compare/cluster or Compare/receiver
@@ -138,7 +138,7 @@ compare: patched-badger ## benchmark against Redis Streams, NATS JetStream, Rabb
 	@mkdir -p bin
 	@$(GO) -C packaging build -o ../bin/compare ./compare
 	@$(GO) -C packaging build -o ../bin/nats-server github.com/nats-io/nats-server/v2
-	@$(PATCHED) FOREBAY_COMPARE=$(CURDIR)/bin $(GO) test -tags system,bench -run '^$$' -bench '$(or $(RUN),Compare)' -benchtime 1x -timeout 60m ./appliance/benchmark
+	@$(PATCHED) FOREBAY_COMPARE=$(CURDIR)/bin $(GO) test -tags system,bench -run '^$$' -bench '$(or $(RUN),Compare)' -benchtime 1x -timeout 60m ./appliance/test/benchmark
 
 lint: patched-badger $(LINT) ## run golangci-lint, and check that forebay also compiles for macOS
 	@$(PATCHED) $(LINT) run ./...
@@ -229,7 +229,7 @@ manual: ## build the manual with a search function in dist/manual, and check its
 # Install the Inter font first (Debian: fonts-inter), or the pages fall back to the system font.
 screenshots: patched-badger system-programs ## regenerate the README's screenshots in packaging/doc/images
 	@$(PATCHED) FOREBAY_TEST_SCREENSHOTS=$(CURDIR)/packaging/doc/images \
-		$(GO) test -vet=off -count=1 -tags system -run '^TestReadmeImages$$' ./web
+		$(GO) test -vet=off -count=1 -tags system -run '^TestReadmeImages$$' ./appliance/test/browser
 
 clean: ## remove bin and dist, but not ./data
 	@rm -rf bin dist

@@ -12,10 +12,10 @@ import (
 
 	"github.com/go-json-experiment/json"
 
-	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/httpapi"
 	"forebay/httpapi/access"
 	"forebay/httpapi/admin"

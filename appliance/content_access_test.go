@@ -10,9 +10,9 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/httpapi/admin"
 )
 

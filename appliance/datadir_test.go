@@ -17,13 +17,13 @@ import (
 	"time"
 
 	"forebay/appliance"
-	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
 	"forebay/appliance/recovery"
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/pgtest"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/pgtest"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/wal"
 )
 

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"forebay/appliance"
-	"forebay/appliance/appliancetest"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/httpapi/admin"
 )
 

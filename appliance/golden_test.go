@@ -6,10 +6,10 @@ import (
 	"testing"
 
 	"forebay/appliance"
-	"forebay/appliance/appliancetest"
-	"forebay/appliance/testenv/golden"
-	"forebay/appliance/testenv/pgtest"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv/golden"
+	"forebay/appliance/test/testenv/pgtest"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/httpapi/admin"
 	"forebay/wal/compat"
 )

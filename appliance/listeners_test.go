@@ -12,7 +12,7 @@ import (
 	"testing"
 
 	"forebay/appliance/config"
-	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/test/testenv/freeport"
 )
 
 // TestAPIPortStaysClosedUntilServing checks that connections to the API port are refused until

@@ -9,9 +9,9 @@ import (
 	"go.uber.org/goleak"
 
 	"forebay/appliance"
-	"forebay/appliance/appliancetest"
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/peernet"
 )
 

@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/appliancetest"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 )

@@ -12,7 +12,7 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // TestMutants checks that the tests of each acceptance criterion detect bugs. It applies one mutant

@@ -450,8 +450,8 @@ var mutants = []mutant{
 }
 
 const (
-	nextReleaseDir   = "appliance/acceptance/upgrade/nextrelease/testdata/"
-	nextReleaseEdits = "appliance/acceptance/upgrade/nextrelease/edits.go"
+	nextReleaseDir   = "appliance/test/acceptance/upgrade/nextrelease/testdata/"
+	nextReleaseEdits = "appliance/test/acceptance/upgrade/nextrelease/edits.go"
 )
 
 // apply returns the contents of the mutant's file with the edit applied.

@@ -12,9 +12,9 @@ import (
 
 	"github.com/getkin/kin-openapi/openapi3"
 
-	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/httpapi/admin"
 )
 

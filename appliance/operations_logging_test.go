@@ -17,9 +17,9 @@ import (
 	"github.com/go-json-experiment/json"
 	"github.com/google/go-cmp/cmp"
 
-	"forebay/appliance/appliancetest"
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/httpapi/problem"
 	"forebay/wal/message"
 )

@@ -17,10 +17,10 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"forebay/appliance"
-	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/httpapi/admin"
 	"forebay/raftstate"
 	"forebay/raftstate/account"

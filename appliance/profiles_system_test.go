@@ -11,8 +11,8 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/appliancetest"
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv"
 )
 
 // TestProfilingCommandsInManual runs the manual's commands with the real curl and `go tool pprof`.

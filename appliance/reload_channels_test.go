@@ -22,12 +22,12 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/reload"
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/fakes"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/fakes"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/sink/dispatch"
 )

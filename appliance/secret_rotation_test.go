@@ -6,8 +6,8 @@ import (
 
 	"github.com/go-json-experiment/json"
 
-	"forebay/appliance/appliancetest"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/wal/message"
 )
 

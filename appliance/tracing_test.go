@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/appliancetest"
+	"forebay/appliance/test/appliancetest"
 )
 
 // This test runs on real time, because the SDK opens its own connections.

@@ -5,9 +5,9 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/appliancetest"
-	"forebay/appliance/testenv/pgtest"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv/pgtest"
+	"forebay/appliance/test/testenv/sim"
 )
 
 // TestScheduledMessageIsSentOnTime checks that the store's OnDeliveriesDue hook reaches the

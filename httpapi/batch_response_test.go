@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // The response to a batch normally starts after the request body has ended. The response starts

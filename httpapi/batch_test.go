@@ -18,7 +18,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/wal/message"
 
 	"github.com/getkin/kin-openapi/openapi3"

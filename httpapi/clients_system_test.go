@@ -16,7 +16,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 const nginxConfig = `master_process off; daemon off; pid DIR/pid; error_log DIR/errors; events {}

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/wal/message"
 
 	"github.com/getkin/kin-openapi/openapi3"

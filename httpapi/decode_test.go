@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/httpapi/problem"
 	"forebay/wal/message"
 

@@ -10,7 +10,7 @@ import (
 
 	"github.com/go-json-experiment/json"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 )
 
 // routesLeavingEndpointUnchanged lists the write routes below /v1/endpoints that leave the endpoint

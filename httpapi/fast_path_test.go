@@ -14,8 +14,8 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/httpapi/body"
 	"forebay/httpapi/problem"
 	"forebay/wal/message"

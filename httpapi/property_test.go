@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/wal/message"
 
 	dto "github.com/prometheus/client_model/go"

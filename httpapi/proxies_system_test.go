@@ -12,8 +12,8 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"forebay/appliance/testenv/freeport"
-	"forebay/appliance/testenv/proxytest"
+	"forebay/appliance/test/testenv/freeport"
+	"forebay/appliance/test/testenv/proxytest"
 )
 
 // With every proxy configuration that Forebay ships, small submissions stay on the fast path,

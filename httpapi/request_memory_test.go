@@ -9,7 +9,7 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/httpapi/problem"
 	"forebay/wal/message"
 )

@@ -13,8 +13,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/wal/message"
 )
 

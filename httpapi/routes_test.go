@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // The Allow header, in responses to OPTIONS and in 405 responses, lists exactly the methods that do

@@ -13,7 +13,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/raftstate/rejection"
 	"forebay/raftstate/secret"

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/storage"
 )
 

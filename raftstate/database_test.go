@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/failover"
 	"forebay/raftstate/fence"
 )

@@ -12,7 +12,7 @@ import (
 	"github.com/hashicorp/raft"
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/raftstate/account"
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/limiter"

@@ -12,7 +12,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/wal/compat"
 )

@@ -12,7 +12,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"forebay/appliance/testenv/golden"
+	"forebay/appliance/test/testenv/golden"
 	"forebay/raftstate/account"
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/endpoint"

@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/limiter"

@@ -12,8 +12,8 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/storage"

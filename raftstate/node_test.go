@@ -16,7 +16,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/testutil"
 	"go.uber.org/goleak"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/rejection"

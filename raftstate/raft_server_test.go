@@ -7,7 +7,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/storage"
 )

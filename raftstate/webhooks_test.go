@@ -3,7 +3,7 @@ package raftstate
 import (
 	"testing"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/account"
 )
 

@@ -19,8 +19,8 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/manualtest"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/manualtest"
 )
 
 // meaningByErrorCode explains the codes in the manual. The source code decides which codes exist.

@@ -12,7 +12,7 @@ import (
 	"github.com/dgraph-io/badger/v4"
 	"github.com/prometheus/client_golang/prometheus"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/wal/message"
 )
 

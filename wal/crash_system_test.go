@@ -15,7 +15,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // loopDisk is a small journaled ext4 file system on a loop device.

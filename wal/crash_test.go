@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // runChildUntil starts cmd, a child process that writes to a WAL. Once the child has accepted the

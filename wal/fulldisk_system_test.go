@@ -15,7 +15,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/wal/badgerfile"
 	"forebay/wal/message"
 )

@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/wal/message"
 )
 

@@ -7,8 +7,8 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/wal/message"
 )
 

@@ -10,8 +10,8 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
+	"forebay/appliance/test/appliancetest"
 	"forebay/wal/message"
 )
 

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/raftstate/account"
 	"forebay/wal/message"
 )

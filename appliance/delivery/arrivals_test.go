@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/sink"
 	"forebay/wal/message"
 )

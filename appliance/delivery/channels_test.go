@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"forebay/appliance/config"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate"
 	"forebay/raftstate/account"
 	"forebay/sink"

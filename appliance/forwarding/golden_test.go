@@ -3,7 +3,7 @@ package forwarding
 import (
 	"testing"
 
-	"forebay/appliance/testenv/golden"
+	"forebay/appliance/test/testenv/golden"
 	"forebay/sink"
 	"forebay/wal/compat"
 	"forebay/wal/message"

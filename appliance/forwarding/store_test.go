@@ -12,7 +12,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/roster"

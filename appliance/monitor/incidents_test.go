@@ -9,7 +9,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/raftstate/roster"
 	"forebay/sink"
 	"forebay/wal/message"

@@ -20,8 +20,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus/testutil"
 
 	"forebay/appliance/config"
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/wal/message"
 )
 

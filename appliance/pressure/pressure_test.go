@@ -17,7 +17,7 @@ import (
 	"pgregory.net/rapid"
 
 	"forebay/appliance/config"
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/httpapi"
 	"forebay/wal/badgerfile"
 )

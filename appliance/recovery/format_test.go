@@ -15,7 +15,7 @@ import (
 	"testing/synctest"
 
 	"forebay/appliance/config"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate"
 	"forebay/wal/compat"
 )

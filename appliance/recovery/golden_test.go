@@ -3,7 +3,7 @@ package recovery
 import (
 	"testing"
 
-	"forebay/appliance/testenv/golden"
+	"forebay/appliance/test/testenv/golden"
 	"forebay/raftstate/account"
 	"forebay/wal/compat"
 )

@@ -3,7 +3,7 @@ package reload
 import (
 	"testing"
 
-	"forebay/appliance/testenv/golden"
+	"forebay/appliance/test/testenv/golden"
 	"forebay/wal/compat"
 )
 

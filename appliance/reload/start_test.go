@@ -13,7 +13,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"forebay/appliance/config"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 )
 
 // TestDisabledComponentsRecoverAutomatically checks that each disabled component is enabled once

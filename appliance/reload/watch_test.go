@@ -17,7 +17,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"forebay/appliance/config"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate"
 	"forebay/raftstate/account"
 	"forebay/sink/anomaly"

@@ -4,7 +4,7 @@ import (
 	"encoding/binary"
 	"testing"
 
-	"forebay/appliance/testenv/golden"
+	"forebay/appliance/test/testenv/golden"
 	"forebay/wal/compat"
 	"forebay/wal/message"
 )

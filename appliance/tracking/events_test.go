@@ -6,7 +6,7 @@ import (
 	"slices"
 	"testing"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/wal/message"
 )
 

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 )
 
 // TestNonLoopbackHostHeaderRequiresToken calls a loopback listener with various Host headers. In a

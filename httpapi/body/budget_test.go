@@ -13,7 +13,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // A hundred large bodies arrive concurrently, but the budget has memory for only two. The bodies

@@ -8,7 +8,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // NextChunk returns everything that was appended, in order, regardless of chunk sizes and of

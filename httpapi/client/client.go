@@ -5,8 +5,9 @@
 // key, so a lost response does not cause a duplicate message. Concurrent submissions for one
 // account share the wait that a 429 asks for.
 //
-// The clients in packaging/clients behave the same way, and TestClients in appliance/acceptance
-// runs one set of scenarios with all three. `make generate` writes types.gen.go.
+// The clients in packaging/clients behave the same way, and TestClients in
+// appliance/test/acceptance runs one set of scenarios with all three. `make generate` writes
+// types.gen.go.
 package client
 
 import (

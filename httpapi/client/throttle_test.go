@@ -19,7 +19,7 @@ import (
 )
 
 // surge is a client and its server. The other two clients have the same tests, in
-// appliance/acceptance/api/testdata/clients.
+// appliance/test/acceptance/api/testdata/clients.
 type surge struct {
 	*Client
 	t     *testing.T

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/hostile"
+	"forebay/appliance/test/testenv/hostile"
 	"forebay/wal/message"
 )
 

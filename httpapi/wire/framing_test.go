@@ -11,7 +11,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 func TestFramingScannerAcceptsOnlyUnambiguousRequests(t *testing.T) {

@@ -14,7 +14,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 )
 
 func headerFields(count, valueBytes int) string {

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 )
 
 // runOnEventLoopAndNetHTTP runs test twice: against the event loop with the real clock, and against net/http

@@ -9,7 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 )
 
 const handshakeTestTimeout = 10 * time.Second

@@ -18,7 +18,7 @@ import (
 
 	"github.com/julienschmidt/httprouter"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/httpapi/wire/reactor"
 )
 

@@ -1,6 +1,6 @@
 # Unit tests for forebay.rules.yml, run with `promtool test rules`. Each alert has one case in which
 # it fires and one in which it does not, because the value is just below the threshold or the
-# condition has not held long enough. A test in appliance/acceptance checks that every alert is
+# condition has not held long enough. A test in appliance/test/acceptance checks that every alert is
 # covered here.
 rule_files: [forebay.rules.yml]
 evaluation_interval: 5s

@@ -109,17 +109,17 @@ tier_default() {
 		return
 	fi
 	# Slow packages start first, so that none of them runs alone at the end.
-	go_test_untagged -short ./sink/store/postgres ./wal ./appliance/acceptance/guarantees $all_packages
+	go_test_untagged -short ./sink/store/postgres ./wal ./appliance/test/acceptance/guarantees $all_packages
 }
 
 tier_acceptance() {
-	local longest='./appliance/acceptance/channels ./sink/dispatch ./sink/store/postgres'
+	local longest='./appliance/test/acceptance/channels ./sink/dispatch ./sink/store/postgres'
 	go_test_untagged -run "${RUN:-$(slow_tests)}" ${PKG:-$longest $(slow_packages)}
 }
 
 tier_system() {
 	if [[ -z ${PKG:-} ]]; then
-		system_tests $(packages_with _system_test.go | grep -vx ./web)
+		system_tests $(packages_with _system_test.go | grep -vx ./appliance/test/browser)
 		# The browser and the package's test machine mostly wait, and the race detector only computes.
 		concurrently go_test_race browser_tests packaging_tests
 	elif [[ $PKG == ./packaging/* ]]; then # a module of its own
@@ -131,7 +131,7 @@ tier_system() {
 }
 
 system_tests() { go_test 40 -tags system -run "${RUN:-$(tests_in _system_test.go)}" "$@"; }
-browser_tests() { system_tests ./web; }
+browser_tests() { system_tests ./appliance/test/browser; }
 
 packaging_tests() {
 	local packages=${PKG:-./packaging/test ./packaging/clients}
@@ -144,7 +144,7 @@ tier_soak() {
 	RAPID_CHECKS=1000 go_test 360 -tags system,soak -run "${RUN:-}" -skip '^TestMutants$' ${PKG:-$all_packages}
 	# Repeat the acceptance tests with PostgreSQL for the nodes whose test chooses no store.
 	local packages
-	if packages=$(selected ./appliance/acceptance/{channels,guarantees,operations,api}); then
+	if packages=$(selected ./appliance/test/acceptance/{channels,guarantees,operations,api}); then
 		FOREBAYTEST_DEFAULT_POSTGRES=1 go_test 60 -run "${RUN:-}" $packages
 	fi
 	FOREBAYTEST_RACE_SLOW=1 go_test_race
@@ -169,8 +169,8 @@ tier_mutants() {
 
 # Not a tier of tests: writes the fixtures of a release, and then checks them.
 tier_fixtures() {
-	go_test 10 -tags fixtures -run '^TestWriteFixtures$' ./appliance/acceptance/operations
-	((failed)) || go_test 10 -tags fixtures -run '^TestReleaseFixtures' ./appliance/acceptance/operations
+	go_test 10 -tags fixtures -run '^TestWriteFixtures$' ./appliance/test/acceptance/operations
+	((failed)) || go_test 10 -tags fixtures -run '^TestReleaseFixtures' ./appliance/test/acceptance/operations
 }
 
 tier_containers() {

@@ -191,14 +191,14 @@ func (m *manual) findUntested(history string) (untested []string) {
 		switch {
 		case b.followed:
 		case b.page == "sending", b.page == "webhooks", b.page == "email":
-			// Covered by TestSendingExamples in appliance/acceptance.
-		case b.page == "scheduling": // covered by TestSchedulingExamples in appliance/acceptance
-		case b.page == "campaigns": // covered by TestCampaignExamples in appliance/acceptance
-		case b.page == "clients": // covered by TestClients in appliance/acceptance
+			// Covered by TestSendingExamples in appliance/test/acceptance.
+		case b.page == "scheduling": // covered by TestSchedulingExamples in appliance/test/acceptance
+		case b.page == "campaigns": // covered by TestCampaignExamples in appliance/test/acceptance
+		case b.page == "clients": // covered by TestClients in appliance/test/acceptance
 		case b.page == "tutorial": // covered by TestTutorialBuildsExampleApplication
 		case b.page == "README" && b.section == "Try it": // covered by TestReadmeExampleWorks and by CI
 		case b.page == "testing": // covered by TestTestingGuideWorks
-		case b.page == "outbox": // covered by TestOutboxSendsOnlyCommittedRows in appliance/acceptance
+		case b.page == "outbox": // covered by TestOutboxSendsOnlyCommittedRows in appliance/test/acceptance
 		case b.page == "containers": // covered by TestContainerInstructionsWork
 		case b.page == "whatsapp", b.page == "sms": // covered by TestWhatsAppAndSMSGuide
 		case b.page == "presets": // covered by TestGeneratedPresetsPage in sink/channel/gateway
@@ -210,8 +210,8 @@ func (m *manual) findUntested(history string) (untested []string) {
 		case b.page == "contributing": // needs no test: the page has only style examples and development commands
 		case b.language == "haproxy", b.language == "nginx":
 			// These blocks are configuration files for HAProxy and nginx. Tests in
-			// appliance/acceptance, such as TestRestartBehindLoadBalancerDropsNoRequests, run real
-			// proxies with these files.
+			// appliance/test/acceptance, such as TestRestartBehindLoadBalancerDropsNoRequests, run
+			// real proxies with these files.
 		case b.language != "sh":
 			untested = append(untested, b.page+", "+b.section+": file "+strings.SplitN(b.text, "\n", 2)[0])
 		default:

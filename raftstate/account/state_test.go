@@ -15,7 +15,7 @@ import (
 	"github.com/google/go-cmp/cmp/cmpopts"
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/raftstate/rejection"
 	"forebay/raftstate/secret"
 	"forebay/wal/message"

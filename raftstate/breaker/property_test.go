@@ -9,7 +9,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // requestStep either starts a request after a delay, or finishes an in-flight request with an

@@ -8,7 +8,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/raftstate/failover"
 )
 

@@ -9,7 +9,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // stubLeaseServer is a placeholder LeaseServer for tests that never call Client.Run.

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // sentMessage is a client's message and its arrival time.

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 func (sim *simulation) sendLow(n *simNode, messages int64) *request {

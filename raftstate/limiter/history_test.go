@@ -8,7 +8,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // scenarioStep is one event, such as a request or a crash, in a randomly generated test scenario.

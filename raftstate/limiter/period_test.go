@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // simStartTime is the wall-clock time at which simulations start. It is four minutes before

@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // Once a node has learned that a plan's limits were lowered, it must admit nothing beyond the new

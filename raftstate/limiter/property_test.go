@@ -10,7 +10,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 func drawLimits(t *rapid.T) Limits {

@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // This file has the short scenario tests. Each one provokes a specific situation

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // This file has the scenario tests that need a longer simulation. The short ones

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // allFaults enables every fault that the protocol must tolerate.

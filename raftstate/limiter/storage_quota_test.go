@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // Under any node and network faults, usage never exceeds the daily storage quota. A request gets

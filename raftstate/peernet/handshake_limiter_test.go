@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 )
 
 func TestOnlyAddressesOfNodesMayHaveManyUnfinishedHandshakes(t *testing.T) {

@@ -14,7 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 )
 
 // startNet starts a node with an "echo" handler, and registers its address in the shared map

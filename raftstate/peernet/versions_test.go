@@ -4,7 +4,7 @@ import (
 	"context"
 	"testing"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/wal/compat"
 )
 

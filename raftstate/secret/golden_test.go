@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/testenv/golden"
+	"forebay/appliance/test/testenv/golden"
 	"forebay/wal/compat"
 )
 

@@ -8,7 +8,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"forebay/appliance/testenv/golden"
+	"forebay/appliance/test/testenv/golden"
 	"forebay/wal/compat"
 )
 

@@ -14,7 +14,7 @@ import (
 
 	"go.uber.org/goleak"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/sink"
 	"forebay/sink/dispatch"
 	"forebay/wal/message"

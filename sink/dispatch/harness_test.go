@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/anomaly/anomalytest"

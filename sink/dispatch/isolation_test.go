@@ -12,8 +12,8 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/dispatch"
 	"forebay/sink/store/sinktest"

@@ -7,7 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/sink"
 	"forebay/sink/anomaly"
 	"forebay/sink/dispatch"

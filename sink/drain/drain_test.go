@@ -12,7 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/drain"

@@ -13,7 +13,7 @@ import (
 
 	"go.uber.org/goleak"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/sink"
 	"forebay/sink/drain"
 	"forebay/wal/message"

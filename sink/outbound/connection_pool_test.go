@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/sim"
 )
 
 func TestIdleConnectionsTimeOut(t *testing.T) {

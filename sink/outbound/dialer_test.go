@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/retry"
 )

@@ -12,7 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 )
 
 // compute stands for a small handshake that takes so long.

@@ -17,8 +17,8 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/freeport"
 )
 
 // nginx sends GOAWAY after a number of requests, while further requests are on their way.

@@ -15,7 +15,7 @@ import (
 
 	"golang.org/x/net/http2"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 )
 
 func newHTTP2Fixture(t *testing.T, configure func(*httptest.Server)) *fixture {

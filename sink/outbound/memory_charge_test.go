@@ -23,8 +23,8 @@ import (
 
 	"golang.org/x/net/http2"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/channel/email"

@@ -34,7 +34,7 @@ import (
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/sink"
 	"forebay/sink/channel/webhook"

@@ -16,8 +16,8 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/freeport"
 )
 
 // TestClientAllowsTLSRenegotiation makes an OpenSSL server ask for a TLS renegotiation, as

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 )
 
 func isResumed(response string) bool { return strings.HasSuffix(response, "resumed=true") }

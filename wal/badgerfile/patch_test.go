@@ -19,7 +19,7 @@ import (
 	"github.com/dgraph-io/badger/v4/table"
 	"golang.org/x/sys/unix"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 func must(t *testing.T, err error) {

@@ -12,7 +12,7 @@ import (
 
 	"github.com/dgraph-io/badger/v4"
 
-	"forebay/appliance/appliancetest"
+	"forebay/appliance/test/appliancetest"
 	"forebay/wal/badgerfile"
 )
 

@@ -5,7 +5,7 @@ import (
 	"path/filepath"
 	"testing"
 
-	"forebay/appliance/testenv/golden"
+	"forebay/appliance/test/testenv/golden"
 	"forebay/wal/compat"
 )
 

@@ -11,8 +11,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"forebay/appliance/appliancetest"
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv"
 	"forebay/wal/disk"
 )
 

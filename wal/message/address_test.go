@@ -8,7 +8,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // invisibleChars are invisible characters that are often copied along with an address.

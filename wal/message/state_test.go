@@ -9,7 +9,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // allowedTransitions lists the single-step status transitions. It is written independently of

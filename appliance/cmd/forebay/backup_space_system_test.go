@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/appliancetest"
+	"forebay/appliance/test/appliancetest"
 	"forebay/wal/badgerfile"
 )
 

@@ -16,7 +16,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 )
 
 const (

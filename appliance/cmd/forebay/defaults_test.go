@@ -12,7 +12,7 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/appliancetest"
+	"forebay/appliance/test/appliancetest"
 )
 
 // writtenDefaultPattern matches "(default 20)" and "viewer (default)". It does not match a default

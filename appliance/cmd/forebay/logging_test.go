@@ -12,7 +12,7 @@ import (
 	"testing/synctest"
 
 	"forebay/appliance/config"
-	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/test/testenv/freeport"
 )
 
 // A change of level or format also applies to loggers that were derived before the change.

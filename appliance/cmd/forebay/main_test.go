@@ -18,7 +18,7 @@ import (
 
 	"go.uber.org/goleak"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 )
 
 // binaryEnvVar holds the path of the forebay binary for tests that need a real process. `make test`

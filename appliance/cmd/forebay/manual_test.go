@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // envPrefixPattern matches an "env NAME=value" prefix before a shell command.

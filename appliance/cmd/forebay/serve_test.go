@@ -16,8 +16,8 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/freeport"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/freeport"
 	"forebay/httpapi/admin"
 	"forebay/wal/badgerfile"
 )

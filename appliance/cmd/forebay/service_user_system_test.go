@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 func TestChecksAsRootReportFilesThatServiceUserCannotRead(t *testing.T) {

@@ -8,9 +8,9 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv"
 )
 
 // The test exports an account from a running node, a backup and a stopped node, and imports the

@@ -13,10 +13,10 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/appliancetest"
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/pgtest"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/pgtest"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/wal/compat"
 )
 

@@ -5,9 +5,9 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/fakes"
-	"forebay/appliance/testenv/fakes/step"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/fakes"
+	"forebay/appliance/test/testenv/fakes/step"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/breaker"
 	"forebay/sink"
 )

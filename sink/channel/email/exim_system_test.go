@@ -8,7 +8,7 @@ import (
 	"sync"
 	"testing"
 
-	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/test/testenv/fakes"
 	"forebay/sink"
 	"forebay/wal/message"
 )

@@ -8,8 +8,8 @@ import (
 
 	"github.com/go-json-experiment/json"
 
-	"forebay/appliance/testenv/fakes"
-	"forebay/appliance/testenv/hostile"
+	"forebay/appliance/test/testenv/fakes"
+	"forebay/appliance/test/testenv/hostile"
 )
 
 // Parsing an untrusted email or report must take time linear in its size.

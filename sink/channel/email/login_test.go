@@ -4,8 +4,8 @@ import (
 	"slices"
 	"testing"
 
-	"forebay/appliance/testenv/fakes"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/fakes"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/wal/message"
 )
 

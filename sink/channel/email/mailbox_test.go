@@ -16,8 +16,8 @@ import (
 
 	"github.com/emersion/go-imap/v2"
 
-	"forebay/appliance/testenv/fakes"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/fakes"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/wal/message"
 )
 

@@ -5,7 +5,7 @@ import (
 
 	"go.uber.org/goleak"
 
-	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/test/testenv/fakes"
 	"forebay/sink"
 	"forebay/wal/message"
 )

@@ -13,8 +13,8 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/fakes"
 	"forebay/wal/message"
 )
 

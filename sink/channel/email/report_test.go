@@ -24,7 +24,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/test/testenv/fakes"
 	"forebay/wal/message"
 )
 

@@ -15,9 +15,9 @@ import (
 
 	"go.uber.org/goleak"
 
-	"forebay/appliance/testenv/fakes"
-	"forebay/appliance/testenv/manualtest"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/fakes"
+	"forebay/appliance/test/testenv/manualtest"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/outbound"
 	"forebay/wal/message"

@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/fakes"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/fakes"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/channel/gateway"
 	"forebay/sink/outbound"

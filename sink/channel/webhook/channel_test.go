@@ -14,8 +14,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance/testenv/fakes"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/fakes"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/secret"

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 )
 
 // Once a receiver has sent status 200, the message counts as delivered, even if the rest of the

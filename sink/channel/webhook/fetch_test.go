@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/sink"
 )
 

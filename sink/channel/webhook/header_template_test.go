@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/secret"
 	"forebay/sink"

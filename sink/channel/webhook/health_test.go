@@ -10,8 +10,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance/testenv/fakes"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/fakes"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/secret"
 	"forebay/wal/message"

@@ -7,7 +7,7 @@ import (
 
 	"go.uber.org/goleak"
 
-	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/test/testenv/fakes"
 	"forebay/raftstate/account"
 	"forebay/sink"
 	"forebay/wal/message"

@@ -13,8 +13,8 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"go.uber.org/goleak"
 
-	"forebay/appliance/testenv/fakes"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/fakes"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/outbound"

@@ -5,7 +5,7 @@ package whatsapp
 import (
 	"testing"
 
-	"forebay/appliance/testenv/hostile"
+	"forebay/appliance/test/testenv/hostile"
 )
 
 // Parsing an untrusted webhook body must take time linear in its size.

@@ -3,7 +3,7 @@ package whatsapp
 import (
 	"testing"
 
-	"forebay/appliance/testenv/manualtest"
+	"forebay/appliance/test/testenv/manualtest"
 )
 
 // The response table in the manual must match ResponseRules.

@@ -8,7 +8,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"forebay/appliance/testenv/fakes"
+	"forebay/appliance/test/testenv/fakes"
 	"forebay/sink"
 )
 

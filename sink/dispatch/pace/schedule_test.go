@@ -6,7 +6,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 )
 
 // sendBacklog returns when the requests for a backlog start, if each timer is as late as the next of

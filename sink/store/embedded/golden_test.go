@@ -10,7 +10,7 @@ import (
 	"github.com/dgraph-io/badger/v4"
 	"github.com/klauspost/compress/s2"
 
-	"forebay/appliance/testenv/golden"
+	"forebay/appliance/test/testenv/golden"
 	"forebay/sink"
 	"forebay/sink/store/sinktest"
 	"forebay/wal/compat"

@@ -3,7 +3,7 @@ package embedded
 import (
 	"testing"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/sink"
 	"forebay/sink/store/sinktest"
 	"forebay/wal/badgerfile"

@@ -9,8 +9,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/heaptest"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/heaptest"
 	"forebay/sink"
 	"forebay/sink/store/sinktest"
 	"forebay/wal/message"

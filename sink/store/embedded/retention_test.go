@@ -16,8 +16,8 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/sink"
 	"forebay/wal/message"
 )

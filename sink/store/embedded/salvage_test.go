@@ -8,7 +8,7 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"forebay/appliance/testenv"
+	"forebay/appliance/test/testenv"
 	"forebay/sink/store/sinktest"
 	"forebay/wal/message"
 )

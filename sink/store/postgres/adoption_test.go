@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/testenv/pgtest"
+	"forebay/appliance/test/testenv/pgtest"
 	"forebay/sink"
 )
 

@@ -9,7 +9,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"forebay/appliance/testenv/pgtest"
+	"forebay/appliance/test/testenv/pgtest"
 )
 
 // TestPgbouncerSurvivesCanceledStatements cancels running statements behind a real pgbouncer.

@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/sim"
 )
 
 // TestInsertsSucceedWhileStoreIsReconfigured replaces the pool many times during concurrent

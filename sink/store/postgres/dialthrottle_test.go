@@ -6,10 +6,10 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/fakes"
-	"forebay/appliance/testenv/pgtest"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/fakes"
+	"forebay/appliance/test/testenv/pgtest"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/sink/retry"
 	"forebay/sink/store/sinktest"
 )

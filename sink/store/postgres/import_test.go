@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/pgtest"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/pgtest"
 	"forebay/sink"
 	"forebay/sink/store/embedded"
 	"forebay/sink/store/sinktest"

@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/fakes"
-	"forebay/appliance/testenv/pgtest"
+	"forebay/appliance/test/testenv/fakes"
+	"forebay/appliance/test/testenv/pgtest"
 	"forebay/sink"
 	"forebay/sink/store/sinktest"
 	"forebay/wal/message"

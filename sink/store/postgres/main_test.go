@@ -15,9 +15,9 @@ import (
 	"github.com/jackc/pgx/v5"
 	"go.uber.org/goleak"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/fakes"
-	"forebay/appliance/testenv/pgtest"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/fakes"
+	"forebay/appliance/test/testenv/pgtest"
 	"forebay/sink"
 	"forebay/sink/store/sinktest"
 	"forebay/wal/message"

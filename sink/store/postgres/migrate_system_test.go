@@ -11,8 +11,8 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/pgtest"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/pgtest"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/store/sinktest"
 	"forebay/wal/message"

@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/pgtest"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/pgtest"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/failover"
 	"forebay/sink"
 )

@@ -3,10 +3,10 @@ package postgres
 import (
 	"testing"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/heaptest"
-	"forebay/appliance/testenv/pgtest"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/heaptest"
+	"forebay/appliance/test/testenv/pgtest"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/sink"
 	"forebay/sink/store/sinktest"
 )

@@ -10,7 +10,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"forebay/appliance/testenv/pgtest"
+	"forebay/appliance/test/testenv/pgtest"
 	"forebay/sink"
 	"forebay/sink/store/sinktest"
 	"forebay/wal/message"

@@ -12,8 +12,8 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/pgtest"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/pgtest"
 	"forebay/sink"
 	"forebay/sink/store/sinktest"
 	"forebay/wal/message"

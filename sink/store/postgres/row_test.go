@@ -3,7 +3,7 @@ package postgres
 import (
 	"testing"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/sink/store/sinktest"
 	"forebay/wal/message"
 )

@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/pgtest"
+	"forebay/appliance/test/testenv/pgtest"
 	"forebay/sink"
 	"forebay/wal/message"
 )

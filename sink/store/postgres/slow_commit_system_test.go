@@ -5,7 +5,7 @@ package postgres
 import (
 	"testing"
 
-	"forebay/appliance/testenv/pgtest"
+	"forebay/appliance/test/testenv/pgtest"
 )
 
 func TestStandbyReplacesPrimaryWhoseDiskHangs(t *testing.T) {

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/pgtest"
+	"forebay/appliance/test/testenv/pgtest"
 )
 
 func testBatchesAreSharedAmongAccounts(t *testing.T, pg *pgtest.Postgres) {

@@ -7,7 +7,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/wal/message"
 )
 

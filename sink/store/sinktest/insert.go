@@ -12,9 +12,9 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/golden"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/golden"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/sink"
 	"forebay/wal/message"
 )

@@ -11,7 +11,7 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"forebay/appliance/testenv/heaptest"
+	"forebay/appliance/test/testenv/heaptest"
 	"forebay/sink"
 	"forebay/wal/message"
 )

@@ -9,8 +9,8 @@ import (
 
 	"pgregory.net/rapid"
 
-	"forebay/appliance/testenv"
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/sink"
 	"forebay/wal/message"
 )

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/testenv/sim"
+	"forebay/appliance/test/testenv/sim"
 	"forebay/sink"
 	"forebay/wal/message"
 )

@@ -1,0 +1,110 @@
+//go:build system
+
+package api
+
+import (
+	"bufio"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"forebay/appliance/test/acceptance"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv"
+	"forebay/httpapi/admin"
+)
+
+// betterAuthDriver posts each line, a path and a JSON body, to better-auth's HTTP handler, and
+// prints the response.
+const betterAuthDriver = `
+import { webcrypto } from "node:crypto";
+import { createInterface } from "node:readline";
+import { auth } from "./auth.js";
+
+globalThis.crypto ??= webcrypto; // for Debian 12's Node.js 18
+for await (const line of createInterface({ input: process.stdin })) {
+  const [path, body] = line.split(" ");
+  const response = await auth.handler(new Request(process.env.BETTER_AUTH_URL + "/api/auth/phone-number/" + path,
+    { method: "POST", headers: { "Content-Type": "application/json" }, body }));
+  console.log(response.status, await response.text());
+}`
+
+// TestRecipeForBetterAuthLogsIn compiles the recipe in sending.md, and runs it with the real package.
+func TestRecipeForBetterAuthLogsIn(t *testing.T) {
+	t.Parallel()
+	modules, err := filepath.Abs("../../../../bin/clients/node_modules")
+	must(t, "find the npm packages", err)
+	tsc := testenv.RequireProgram(t, modules+"/.bin/tsc")
+	recipe := regexp.MustCompile(`(?s)` + "```typescript\n" + `(import \{ betterAuth.*?)` + "```").
+		FindStringSubmatch(acceptance.ReadManualPages(t, "sending.md"))[1]
+	p := installClient(t, "typescript")
+	must(t, "link better-auth", os.Symlink(modules+"/better-auth", p.dir+"/node_modules/better-auth"))
+	// A busy machine must not make the cancellation time out.
+	p.writeFile(t, "auth.ts", strings.Replace(recipe, "timeoutMs: 1000 ", "timeoutMs: 60000 ", 1))
+	p.writeFile(t, "login.js", betterAuthDriver)
+	p.run(t, tsc, "--strict", "--skipLibCheck", "--module", "nodenext", "auth.ts")
+
+	n := appliancetest.Start(t, acceptance.WithCapture)
+	p.env = append(p.env, "FOREBAY_URL="+n.URL, "FOREBAY_KEY="+n.APIKey,
+		"BETTER_AUTH_URL=http://localhost:3000", "BETTER_AUTH_SECRET="+acceptance.RandomLowercase(64))
+	app := p.command(t, "node", "login.js")
+	stdin, err := app.StdinPipe()
+	must(t, "open the application's input", err)
+	stdout, err := app.StdoutPipe()
+	must(t, "open the application's output", err)
+	must(t, "start the application", app.Start())
+	t.Cleanup(func() { _ = app.Wait() }) // the test's context has killed it
+	responses := bufio.NewReader(stdout)
+	post := func(path, number, code, want string) {
+		t.Helper()
+		fmt.Fprintf(stdin, `%s {"phoneNumber":%q,"code":%q}`+"\n", path, number, code)
+		if got, _ := responses.ReadString('\n'); !regexp.MustCompile(want).MatchString(got) {
+			t.Fatalf("%s for %s: got %q, want %s", path, number, got, want)
+		}
+	}
+	requestCode := func(number string) (code, reference string) {
+		t.Helper()
+		post("send-otp", number, "", "^200")
+		appliancetest.WaitUntilDrained(t, n.Admin)
+		var page struct {
+			Data []struct {
+				ID, Priority string
+				ClientRef    string    `json:"client_ref"`
+				AcceptedAt   time.Time `json:"accepted_at"`
+				ExpiresAt    time.Time `json:"expires_at"`
+			}
+		}
+		must(t, "list the messages",
+			json.Unmarshal([]byte(n.MustGet("/v1/messages?channel=sms&to="+url.QueryEscape(number))), &page))
+		m := page.Data[0]
+		if m.Priority != "critical" || m.ExpiresAt.Sub(m.AcceptedAt) != 5*time.Minute {
+			t.Errorf("got %+v, want a critical message that expires with the code", m)
+		}
+		n.WaitForStatus(m.ID, "sent")
+		content, err := admin.Call[struct {
+			Body string `json:"body"`
+		}](t.Context(), n.Admin.Client, http.MethodGet+" /messages/"+m.ID+"/content", nil)
+		must(t, "read the message", err)
+		return regexp.MustCompile(`\d{6}`).FindString(content.Body), m.ClientRef
+	}
+
+	const ann, bob = "+12025550123", "+12025550124"
+	_, reference := requestCode(ann)
+	// This message stands for a code that is still waiting.
+	waiting := n.MustSubmit(map[string]any{"channel": "sms", "to": ann, "body": "old", "client_ref": reference,
+		"send_at": time.Now().Add(time.Hour)})
+	requestCode(bob)
+	n.WaitForStatus(waiting, "scheduled")
+	code, _ := requestCode(ann)
+	n.WaitForStatus(waiting, "canceled")
+
+	post("verify", ann, code[:5]+string(code[5]^1), "^400 .*INVALID_OTP")
+	post("verify", ann, code, `^200 .*"token":".*"phoneNumberVerified":true`)
+}

@@ -1,0 +1,236 @@
+package channels
+
+import (
+	"fmt"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/go-json-experiment/json"
+
+	"forebay/appliance/config"
+	"forebay/appliance/test/acceptance"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/pgtest"
+	"forebay/httpapi"
+	"forebay/httpapi/admin"
+	"forebay/wal/message"
+)
+
+func submitCampaign(t *testing.T, n *appliancetest.Node, clientRef string, count int) {
+	t.Helper()
+	var lines strings.Builder
+	for i := range count {
+		fmt.Fprintf(&lines, `{"channel":"sms","to":"+49151%d","body":"Sale","client_ref":%q}`+"\n",
+			20_000_000+i, clientRef)
+	}
+	status, text := n.Request("POST", "/v1/messages/batch", lines.String(), "Content-Type", "application/x-ndjson")
+	if status != http.StatusOK || strings.Contains(text, `"error"`) {
+		t.Fatalf("submit the campaign: got %d %.300s", status, text)
+	}
+}
+
+func cancelCampaign(t *testing.T, n *appliancetest.Node, clientRef string) (resp httpapi.CancelResponse) {
+	t.Helper()
+	status, text := n.Request("POST", "/v1/messages/cancel?client_ref="+clientRef, "")
+	if status != http.StatusOK {
+		t.Fatalf("cancel the campaign: got %d %s", status, text)
+	}
+	must(t, "decode the response", json.Unmarshal([]byte(text), &resp))
+	return resp
+}
+
+// cancelAsClient repeats the request, and adds up the responses as the clients do.
+func cancelAsClient(t *testing.T, n *appliancetest.Node, clientRef string) (total int) {
+	t.Helper()
+	isSeen := map[message.ID]bool{}
+	for {
+		resp := cancelCampaign(t, n, clientRef)
+		total += resp.Canceled
+		for _, m := range resp.Data {
+			if m.ClientRef != clientRef {
+				t.Fatalf("the response lists %+v", m)
+			}
+			if isSeen[m.ID] {
+				total--
+			}
+			isSeen[m.ID] = true
+		}
+		if !resp.HasMore && !resp.Incomplete {
+			return total
+		}
+	}
+}
+
+func checkCampaignCounts(t *testing.T, n *appliancetest.Node, clientRef, want string) {
+	t.Helper()
+	var counts httpapi.CountsView
+	must(t, "count", json.Unmarshal([]byte(n.MustGet("/v1/messages/counts?client_ref="+clientRef)), &counts))
+	var rows []string
+	for _, row := range counts.Data {
+		rows = append(rows, fmt.Sprint(row.Count, " ", row.Channel, " ", row.Status))
+	}
+	if got := strings.Join(rows, ", "); got != want {
+		t.Errorf("got the counts %q, want %q", got, want)
+	}
+}
+
+// countRequests must be called before the first request.
+func (v *smsVendors) countRequests() *atomic.Int64 {
+	count := new(atomic.Int64)
+	v.onRequest(func(http.ResponseWriter, smsRequest) bool {
+		count.Add(1)
+		return false
+	})
+	return count
+}
+
+func useUnlimitedPlan(t *testing.T, n *appliancetest.Node) {
+	t.Helper()
+	_, err := admin.Call[any](t.Context(), n.Admin.Client, "PATCH /accounts/acme",
+		map[string]any{"plan": "development"})
+	must(t, "change the plan", err)
+	time.Sleep(time.Second)
+}
+
+// The campaign is too large for one request. Nothing is sent between the requests, on any node.
+func TestCampaignStopsWithTheFirstRequestToCancel(t *testing.T) {
+	testenv.SkipIfShort(t)
+	t.Parallel()
+	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		const perNode = 3600
+		v := newSMSVendors(t, "sms", "preset: twilio, per_second: 3")
+		requests := v.countRequests()
+		c := acceptance.StartNodes(t, 3, append(options, v.configure)...)
+		n := v.assignProviders(c.Nodes[1])
+		useUnlimitedPlan(t, n)
+		for _, n := range c.Nodes {
+			submitCampaign(t, n, "sale", perNode)
+			appliancetest.WaitUntilDrained(t, n.Admin)
+		}
+		time.Sleep(2 * time.Second)
+
+		if first := cancelCampaign(t, n, "sale"); !first.HasMore || first.Canceled < 9900 {
+			t.Fatalf("the first request canceled %d messages, has_more %t", first.Canceled, first.HasMore)
+		}
+		time.Sleep(time.Second)
+		sent := requests.Load()
+		time.Sleep(20 * time.Second)
+		if second := cancelCampaign(t, c.Nodes[2], "sale"); second.HasMore || second.Incomplete {
+			t.Errorf("the second request has has_more %t, incomplete %t", second.HasMore, second.Incomplete)
+		}
+		checkCampaignCounts(t, c.Nodes[3], "sale", fmt.Sprintf("%d sms canceled, %d sms sent", 3*perNode-sent, sent))
+
+		submitCampaign(t, n, "sale", 1) // a corrected message is not paused
+		time.Sleep(3 * time.Second)
+		if got := requests.Load(); got != sent+1 {
+			t.Errorf("the vendor got %d requests, want %d", got, sent+1)
+		}
+	})
+}
+
+// The one request cancels 10,000 SMS. The rest of them, and the events, are left to the nodes.
+func TestOneRequestStopsCampaignForGood(t *testing.T) {
+	testenv.SkipIfShort(t)
+	t.Parallel()
+	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		const smsCount, eventCount = 10_500, 150
+		v, receiver := newSMSVendors(t, "sms", "preset: twilio, per_second: 3"), appliancetest.NewWebhookReceiver(t)
+		requests := v.countRequests()
+		c := acceptance.StartNodes(t, 3, append(options, v.configure, appliancetest.WithWebhooks)...)
+		n := v.assignProviders(c.Nodes[1])
+		n.AddEndpoint(receiver.URL + "/events")
+		useUnlimitedPlan(t, n)
+		for _, n := range c.Nodes {
+			submitCampaign(t, n, "sale", smsCount/3)
+			appliancetest.WaitUntilDrained(t, n.Admin)
+		}
+		submitEvents(t, c.Nodes[3], eventCount, time.Now().Add(20*time.Second), "sale")
+
+		_, text := n.Request("POST", "/v1/messages/cancel?client_ref=sale", "")
+		if !strings.Contains(text[:min(len(text), 80)], `"has_more":true`) {
+			t.Fatalf("got %.200s, want has_more at the start", text)
+		}
+		for _, n := range c.Nodes {
+			n.MustSubmit(map[string]any{"channel": "sms", "to": acceptance.PhoneNumber(1), "body": "Corrected",
+				"client_ref": "sale", "send_at": time.Now().Add(time.Hour)})
+		}
+		time.Sleep(time.Second)
+		sent := requests.Load()
+		time.Sleep(50 * time.Second)
+		checkCampaignCounts(t, n, "sale", fmt.Sprintf(
+			"%d sms canceled, 3 sms scheduled, %d sms sent, %d webhook stored", smsCount-sent, sent, eventCount))
+		if arrived, waiting := len(receiver.AcceptedBodies("/events")), countScheduled(t, n); arrived+waiting > 0 {
+			t.Errorf("%d events have arrived, and %d are scheduled", arrived, waiting)
+		}
+		if text := n.MustGet("/v1/messages?channel=webhook&status=queued"); !strings.Contains(text, `"data":[]`) {
+			t.Errorf("events are queued: %.300s", text)
+		}
+	})
+}
+
+// An application's tests may use the same references as its production code.
+func TestTestKeyDoesNotPauseLiveCampaign(t *testing.T) {
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		const liveCount, testCount = 30, 150 // a smaller campaign is canceled without a pause
+		v := newSMSVendors(t, "sms", "preset: twilio, per_second: 3")
+		requests := v.countRequests()
+		n := v.assignProviders(appliancetest.Start(t, v.configure))
+		useUnlimitedPlan(t, n)
+		submitCampaign(t, n, "sale", liveCount)
+		useTestKey(t, n)
+		for range testCount {
+			n.MustSubmit(map[string]any{"channel": "sms", "to": acceptance.PhoneNumber(1), "body": "Sale",
+				"client_ref": "sale", "send_at": time.Now().Add(time.Hour)})
+		}
+		time.Sleep(time.Second)
+
+		if got := cancelCampaign(t, n, "sale").Canceled; got != testCount || requests.Load() == liveCount {
+			t.Fatalf("canceled %d messages after %d were sent, want %d while the live campaign runs",
+				got, requests.Load(), testCount)
+		}
+		time.Sleep(liveCount / 3 * time.Second)
+		if got := requests.Load(); got != liveCount {
+			t.Errorf("the vendor got %d requests, want %d", got, liveCount)
+		}
+	})
+}
+
+// Canceled messages stay in the WAL, and must not hide the pending ones from the next request. While
+// the requests keep coming, to whichever node, the node that has the messages must leave them to the
+// client. It must finish a campaign that got only one request.
+func TestCampaignInAnotherNodesWALIsCanceledWithoutTheStore(t *testing.T) {
+	testenv.SkipIfShort(t)
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		pg, v := pgtest.StartPostgres(t), newSMSVendors(t, "sms", "preset: twilio")
+		c := acceptance.StartNodes(t, 3, v.configure, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
+			c.Database.ConnectionTimeout = 2 * time.Second
+		})
+		useUnlimitedPlan(t, v.assignProviders(c.Nodes[1]))
+		pg.Stop(pgtest.StopFast)
+		time.Sleep(10 * time.Second)
+		submitCampaign(t, c.Nodes[1], "abandoned", 1100)
+		if got := cancelCampaign(t, c.Nodes[2], "abandoned"); !got.HasMore {
+			t.Fatalf("one request canceled %d messages, and has no more", got.Canceled)
+		}
+		submitCampaign(t, c.Nodes[1], "sale", 2200)
+		for i, want := range []int{1000, 1000, 200, 100} { // the last request is a repeat
+			got := cancelCampaign(t, c.Nodes[uint16(2+i%2)], "sale")
+			if got.Canceled != want || got.HasMore != (want == 1000) || !got.Incomplete {
+				t.Errorf("got %d canceled, has_more %t, incomplete %t; want %d",
+					got.Canceled, got.HasMore, got.Incomplete, want)
+			}
+			if got.HasMore {
+				time.Sleep(20 * time.Second)
+			}
+		}
+		pg.Start()
+		appliancetest.WaitUntilDrained(t, c.Nodes[1].Admin)
+		c.Nodes[1].WaitForStore()
+		checkCampaignCounts(t, c.Nodes[1], "sale", "2200 sms canceled")
+		checkCampaignCounts(t, c.Nodes[1], "abandoned", "1100 sms canceled")
+	})
+}

@@ -1,0 +1,99 @@
+//go:build system
+
+package channels
+
+import (
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+
+	"github.com/go-json-experiment/json"
+
+	"forebay/appliance/cluster"
+	"forebay/appliance/test/acceptance"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv/freeport"
+	"forebay/appliance/test/testenv/proxytest"
+	"forebay/wal/message"
+)
+
+// TestLoadBalancersKeepAnAccountOnOneNode runs HAProxy and nginx with the manual's configuration
+// for ordered endpoints. The accounts must still be spread over the nodes.
+func TestLoadBalancersKeepAnAccountOnOneNode(t *testing.T) {
+	t.Parallel()
+	c := appliancetest.StartCluster(t, 3)
+	ordinaryKeys := map[string]string{}
+	for i := range 24 {
+		account := fmt.Sprint("customer-", i)
+		ordinaryKeys[account] = appliancetest.EnsureAccount(t, c.Nodes[1].Admin, account, "premium")
+	}
+	platformKey, err := c.Nodes[1].Admin.CreateKey(t.Context(), "",
+		cluster.CreateKeyRequest{IsPlatformKey: true})
+	must(t, "create a platform key", err)
+	for _, n := range c.Nodes {
+		acceptance.AwaitRaftCatchUp(t, n)
+	}
+	configFor := func(proxy string, replacements ...string) string {
+		for id, n := range c.Nodes {
+			replacements = append(replacements,
+				proxytest.ReplaceHost(fmt.Sprint("10.0.0.", id), n.URL, n.OpsURL)...)
+		}
+		return proxytest.ConfigFromManual(t, "deployment.md", proxy, replacements...)
+	}
+	haproxy, nginx := freeport.Address(t), freeport.Address(t)
+	const section = "deployment.md#Keeping an account on one node"
+	haproxyConfig := configFor("haproxy", "bind :80", "bind "+haproxy,
+		"balance roundrobin", proxytest.ConfigFromManual(t, section, "haproxy"))
+	nginxConfig := configFor("nginx", "listen 80", "listen "+nginx,
+		"hash $request_id;", "hash $forebay_account consistent;",
+		"\nhttp {\n", "\nhttp {\n"+proxytest.ConfigFromManual(t, section, "nginx"))
+	for proxy, url := range map[string]string{
+		"HAProxy": proxytest.StartHAProxy(t, haproxy, haproxyConfig),
+		"nginx":   proxytest.StartNginx(t, nginx, nginxConfig),
+	} {
+		for _, keyKind := range []string{"ordinary", "platform"} {
+			accountsByNode := map[uint16]int{}
+			for account, key := range ordinaryKeys {
+				header := http.Header{"Content-Type": {"application/json"}}
+				if keyKind == "platform" {
+					key = platformKey.Secret
+					header.Set("Forebay-Account", account)
+				}
+				header.Set("Authorization", "Bearer "+key)
+				node := findAcceptingNode(t, url, header)
+				accountsByNode[node]++
+				for i := range 4 {
+					if i == 2 { // the proxy's other pool must choose the same node
+						header.Set("Prefer", "respond-async")
+					}
+					if findAcceptingNode(t, url, header) != node {
+						t.Fatalf("%s, %s key: %s changed nodes", proxy, keyKind, account)
+					}
+				}
+			}
+			if len(accountsByNode) < 2 {
+				t.Errorf("%s, %s key: all accounts are on the same node", proxy, keyKind)
+			}
+		}
+	}
+}
+
+// findAcceptingNode submits a message on a new connection, and returns the node that accepted it.
+func findAcceptingNode(t *testing.T, url string, header http.Header) uint16 {
+	t.Helper()
+	body := strings.NewReader(`{"channel":"archive","body":"x"}`)
+	req, err := http.NewRequestWithContext(t.Context(), "POST", url+"/v1/messages", body)
+	must(t, "build the request", err)
+	req.Header, req.Close = header, true
+	resp, err := http.DefaultClient.Do(req)
+	must(t, "submit", err)
+	defer resp.Body.Close()
+	var accepted struct {
+		ID message.ID `json:"id"`
+	}
+	if err := json.UnmarshalRead(resp.Body, &accepted); err != nil || accepted.ID.IsZero() {
+		t.Fatalf("submit: %s, %v", resp.Status, err)
+	}
+	return accepted.ID.Node()
+}

@@ -1,0 +1,101 @@
+package channels
+
+import (
+	"regexp"
+	"strings"
+	"testing"
+
+	"forebay/appliance/test/acceptance"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv"
+)
+
+// otherProvidersLists are files that each suppress ann@example.org.
+var otherProvidersLists = []string{
+	// documentation.mailgun.com, POST /v3/{domain_name}/bounces/import and its two siblings
+	"address,code,error,created_at\nann@example.org,550,No such user," + mailgunListTime,
+	"address,tags,created_at\nann@example.org,*," + mailgunListTime,
+	"address,created_at\nann@example.org," + mailgunListTime,
+	// The fields of twilio.com/docs/sendgrid/api-reference/bounces-api/retrieve-all-bounces
+	"status,reason,email,created\n5.1.1,\"550 No,\nask pm@example.org\",ann@example.org,1790000000",
+	// Mandrill's API reference, /exports/rejects
+	"email,reason,detail,created_at,expires_at,last_event_at,expires_at\nann@example.org,spam,,,,,",
+	// The fields of github.com/ActiveCampaign/postmark-dotnet/wiki/Managing-Suppressions
+	"EmailAddress,SuppressionReason,Origin,CreatedAt\nann@example.org,HardBounce,Recipient,",
+	// The fields of developers.sparkpost.com/api/suppression-list
+	"recipient,type,source\nann@example.org,non_transactional,List Unsubscribe",
+	// developers.telnyx.com/api-reference/email-suppressions/export-suppressions-as-csv
+	"id,to,from,reason,source,scope,status,domain_id,created_at,updated_at,expires_at,group_id\n" +
+		"7,ann@example.org,shop@example.org,,,,,,,,,",
+	// From a spreadsheet
+	"\ufeffSender email,\"E-Mail Address\"\r\nshop@example.org,Ann@example.org\r\n",
+	"email\nann@example.org",
+	"Email Address,Address,Phone Number\nann@example.org,1 Main St,(202) 555-0123",
+	"email\n12345\nbob smith@example.org\nann@example.org",
+	listWithFourTypos,
+}
+
+const listWithFourTypos = "id,email\n1,bob@example\n2,\n3\n4,ann@example.org\n5,bob2.example.org"
+
+const mailgunListTime = `"Mon, 02 Nov 2026 10:00:00 UTC"`
+
+func TestSuppressionImportReadsOtherProvidersLists(t *testing.T) {
+	testenv.SkipIfShort(t)
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		const ann = "ann@example.org"
+		n := appliancetest.Start(t)
+		// want is the list without its times, or a part of the error.
+		check := func(query, file, want string) {
+			t.Helper()
+			status, text := n.Request("PUT", "/v1/suppressions"+query, file, "Content-Type", "text/csv")
+			_, list, _ := strings.Cut(n.MustGet("/v1/suppressions?format=csv"), "\n")
+			list = regexp.MustCompile(`,[-\dT:]+Z|,\n`).ReplaceAllString(list, "")
+			if list != want && (list != "" || status/100 != 4 || !strings.Contains(text, want)) {
+				t.Errorf("%s %q: got %d %s and the list %q, want %q", query, file, status, text, list, want)
+			}
+			changeSuppressions(t, n, 204, "DELETE", ann, "")
+		}
+		for _, file := range otherProvidersLists {
+			check("", file, ann+",manual,all")
+			check("?reason=unsubscribe&scope=bulk_email", file, ann+",unsubscribe,bulk_email")
+		}
+		for file, want := range map[string]string{
+			"address,email\n" + ann + ",bounce":                    ann + ",bounce,all",
+			"sender,customer\nshop@example.org," + ann:             "exactly one column",
+			"email,recipient\nshop@example.org," + ann:             "exactly one column",
+			"address,to\nshop@example.org," + ann:                  "exactly one column",
+			"bob@example.org,email\nbob@example.org," + ann:        "Entry 1 ",
+			"id,email\n1,bob@example\n2":                           "No row has a valid address in column 2",
+			"phone\n+12025550123\n12025550124":                     "Entry 3 ",
+			"phone\n+12025550123\n(202) 555-0124":                  "Entry 3 ",
+			"phone\n+12025550123\n1.2E+10":                         "Entry 3 ",
+			ann + "\nbob@example":                                  "Entry 2 ",
+			"id;email\n1;" + ann:                                   "with commas",
+			`"id";"email"` + "\n1;" + ann:                          "with commas",
+			"\xff\xfet\x00o\x00":                                   "Save it as UTF-8",
+			"address,reason,created_at,scope\n" + ann + ",,,bulk":  "must have the scope",
+			"address,reason\n" + ann + ",unsubscribe\nb@b.org,spm": "Entry 3 ",
+		} {
+			check("", file, want)
+		}
+		check("", "email,code\r"+ann+",550\r", "with LF or CRLF")
+		// These rows must not be skipped, because somebody would go on getting messages.
+		for _, row := range []string{
+			"Bob,whatsapp:+12025550124",
+			"Bob,2025550124 x12",
+			"Bob,mailto:bob@example.org",
+			"Bob,bob@example.org; eve@example.org",
+			"Bob,bob@example.org (work)",
+			"Bob,bob@m\xfcller.example",
+			"Doe, Bob,bob@example.org",
+			`Bob "B" Doe,bob@example.org`,
+		} {
+			check("", "name,to\nAnn,"+ann+"\n"+row, "Entry 3 ")
+		}
+		check("?reason=unsubscribe&scope=bulk_email", ann+",bounce,,all", ann+",bounce,all")
+		check("?scope=bulk_email", ann, ann+",manual,bulk_email")
+		check("?scope=sms", listWithFourTypos, "requires a phone number")
+		check("?scope=", ann, `"parameter":"scope"`)
+		check("?reason=whim", ann, `"parameter":"reason"`)
+	})
+}
