@@ -61,9 +61,10 @@ linters:
         text: opens connections
         path: "^(\
           sink/outbound/(connection_pool|dialer|resolver|session_store|transport)\\.go|\
-          sink/channel/(email|gateway|webhook|whatsapp)/|appliance/delivery/channels\\.go|\
-          sink/store/postgres/|raftstate/peernet/|appliance/monitor/notifier\\.go|\
-          appliance/(cmd|loadtest|outbox)/|httpapi/client/|httpapi/admin/(client|listen)\\.go|\
+          sink/channel/(email|gateway|webhook|whatsapp)/|appliance/internal/delivery/channels\\.go|\
+          sink/store/postgres/|raftstate/peernet/|appliance/internal/monitor/notifier\\.go|\
+          appliance/cmd/|appliance/internal/(loadtest|outbox)/|\
+          httpapi/client/|httpapi/admin/(client|listen)\\.go|\
           appliance/test/(acceptance|appliancetest|testenv)/)"
       - linters: [forbidigo]
         text: bypasses the plan

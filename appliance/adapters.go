@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"forebay/appliance/config"
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/monitor"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"

@@ -27,8 +27,8 @@ var testsBySuggestedCommand = map[string]map[string]string{
 		"upgrade finalize":    "TestFinalizeNeedsEveryMember",
 		"wal salvage":         "TestCorruptWALProcedure",
 	},
-	"appliance/loadtest": {"key create ACCOUNT": "TestLostQuorumProcedure"},
-	"appliance/recovery": {
+	"appliance/internal/loadtest": {"key create ACCOUNT": "TestLostQuorumProcedure"},
+	"appliance/internal/recovery": {
 		"restore --component % %":           "TestDataDirLossIsDetectedAndRecoverable",
 		"restore --component % --as-is":     "TestDataDirLossIsDetectedAndRecoverable",
 		"restore --component raft --empty":  "TestSuggestedCommandsRecoverCluster",
@@ -37,19 +37,21 @@ var testsBySuggestedCommand = map[string]map[string]string{
 		"restore --component store %":       "TestSuggestedCommandsRepairCorruptDataDir",
 		"restore FILE --component %":        "TestDataDirLossIsDetectedAndRecoverable",
 	},
-	"appliance/outbox": {"outbox": "TestOutboxSendsOnlyCommittedRows",
+	"appliance/internal/outbox": {"outbox": "TestOutboxSendsOnlyCommittedRows",
 		"outbox --print-schema": "TestOutboxSendsOnlyCommittedRows"},
-	"appliance/reload": {"config reload": "TestConfigReloadsOnFileChangeSIGHUPAndCLICommand",
+	"appliance/internal/reload": {"config reload": "TestConfigReloadsOnFileChangeSIGHUPAndCLICommand",
 		"config rollback %": "TestRollbackCommandWritesConfigFilesThatServerCannotWrite"},
-	"appliance/erasure": {"account delete ID --waiting cancel": "TestAccountSuspensionCancellationAndDeletion"},
-	"appliance/reports": {
+	"appliance/internal/erasure": {
+		"account delete ID --waiting cancel": "TestAccountSuspensionCancellationAndDeletion",
+	},
+	"appliance/internal/reports": {
 		"account set % --callback-url URL": "TestReplyNeedsACallbackURL",
 	},
-	"appliance/transfer": {
+	"appliance/internal/transfer": {
 		"account export":   "TestAccountExportAndImportCommands",
 		"key revoke KEYID": "TestImportReportsKeyThatIsRevokedOnlyInTheFile",
 	},
-	"appliance/monitor": {
+	"appliance/internal/monitor": {
 		"restore --component store --as-is": "TestUnqueuedMessagesAreReportedAndRecovered",
 
 		"alert test":                    "TestAlertTestShowsEachResponse",

@@ -4,9 +4,9 @@ import (
 	"context"
 
 	"forebay/appliance/config"
-	"forebay/appliance/delivery"
-	"forebay/appliance/recovery"
-	"forebay/appliance/reload"
+	"forebay/appliance/internal/delivery"
+	"forebay/appliance/internal/recovery"
+	"forebay/appliance/internal/reload"
 	"forebay/raftstate/peernet"
 	"forebay/sink/store/postgres"
 )

@@ -17,9 +17,9 @@ import (
 	"time"
 
 	"forebay/appliance"
-	"forebay/appliance/cluster"
 	"forebay/appliance/config"
-	"forebay/appliance/recovery"
+	"forebay/appliance/internal/cluster"
+	"forebay/appliance/internal/recovery"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
 	"forebay/appliance/test/testenv/pgtest"

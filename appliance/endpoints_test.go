@@ -8,9 +8,9 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/cluster"
 	"forebay/appliance/config"
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/cluster"
+	"forebay/appliance/internal/monitor"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/fakes"
 	"forebay/appliance/test/testenv/sim"

@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"forebay/appliance/config"
-	"forebay/appliance/pressure"
-	"forebay/appliance/recovery"
+	"forebay/appliance/internal/pressure"
+	"forebay/appliance/internal/recovery"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/peernet"

@@ -12,7 +12,7 @@ import (
 
 	"github.com/getkin/kin-openapi/openapi3"
 
-	"forebay/appliance/cluster"
+	"forebay/appliance/internal/cluster"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/sim"
 	"forebay/httpapi/admin"

@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"errors"
 
-	"forebay/appliance/pressure"
+	"forebay/appliance/internal/pressure"
 	"forebay/httpapi/admin"
 	"forebay/wal"
 	"forebay/wal/badgerfile"

@@ -23,7 +23,7 @@ import (
 	"time"
 
 	"forebay/appliance/config"
-	"forebay/appliance/reload"
+	"forebay/appliance/internal/reload"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
 	"forebay/appliance/test/testenv/fakes"

@@ -10,7 +10,7 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/config"
-	"forebay/appliance/reload"
+	"forebay/appliance/internal/reload"
 	"forebay/wal/disk"
 )
 

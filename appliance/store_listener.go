@@ -3,10 +3,10 @@ package appliance
 import (
 	"github.com/prometheus/client_golang/prometheus"
 
-	"forebay/appliance/delivery"
-	"forebay/appliance/limits"
-	"forebay/appliance/monitor"
-	"forebay/appliance/tracking"
+	"forebay/appliance/internal/delivery"
+	"forebay/appliance/internal/limits"
+	"forebay/appliance/internal/monitor"
+	"forebay/appliance/internal/tracking"
 	"forebay/httpapi"
 	"forebay/sink"
 	"forebay/wal/message"

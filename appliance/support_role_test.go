@@ -7,9 +7,9 @@ import (
 
 	"github.com/go-json-experiment/json"
 
+	"forebay/appliance/internal/tracking"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/sim"
-	"forebay/appliance/tracking"
 	"forebay/httpapi/admin"
 )
 

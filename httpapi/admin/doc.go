@@ -4,7 +4,7 @@
 // The package does not define what operators can do. Each component of the node declares its own
 // list of Operations, and this package derives the routes, role checks, audit log entries and
 // node-to-node calls from those declarations. The components also define their request and response
-// bodies. The status document is defined in appliance/monitor.
+// bodies. The status document is defined in appliance/internal/monitor.
 //
 // New operations are declared by the component that implements them and are collected in
 // appliance/operations.go. The files of this package are:

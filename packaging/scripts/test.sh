@@ -16,7 +16,7 @@ all_packages='./... forebay/httpapi/client'
 
 # The packages with the most concurrency, slowest first. The system tier also runs their tests with -race.
 race_packages=(./sink/dispatch ./wal ./httpapi ./sink/store/embedded ./raftstate ./raftstate/limiter
-	./raftstate/breaker ./httpapi/wire/... ./raftstate/peernet ./sink/drain ./appliance/replication)
+	./raftstate/breaker ./httpapi/wire/... ./raftstate/peernet ./sink/drain ./appliance/internal/replication)
 
 count=${COUNT:-1}
 failed=0

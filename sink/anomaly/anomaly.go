@@ -22,7 +22,7 @@ const (
 	// Package recovery runs this check periodically, by looking for missing sequence numbers.
 	MessageLossCheck = "verification"
 	// LeaseExpiryCheck finds rate limit leases that a healthy node allowed to expire. Package
-	// appliance/limits runs this check.
+	// appliance/internal/limits runs this check.
 	LeaseExpiryCheck = "leases"
 	// MissedConfigChangeCheck finds configuration files that changed without causing a file system
 	// event. Package reload runs this check.

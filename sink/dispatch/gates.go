@@ -74,8 +74,8 @@ const (
 // (cacheBudget), a scan and a read of the store (subqueueScan, readPlan), a request (scheduler),
 // and a store call before that request (attemptStore).
 //
-// A message that the dispatcher cannot see gets its hold_reason from package appliance/tracking: it
-// is still in a WAL, or its node is unreachable.
+// A message that the dispatcher cannot see gets its hold_reason from package
+// appliance/internal/tracking: it is still in a WAL, or its node is unreachable.
 var gates = []gate{
 	{
 		reason: sink.HoldReasonScheduled, effect: notDue, passes: noMessages,

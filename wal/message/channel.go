@@ -12,11 +12,11 @@ import (
 // against it. The channel also needs a package that implements sink.Channel (sink/channel/gateway
 // is the smallest example), and a case wherever behavior differs by channel:
 //
-//	httpapi/payload                    whether a recipient is required, and which are valid
-//	appliance/config/providers.go      provider settings and their validation
-//	appliance/delivery/channels.go     opening and testing the channel; message destinations
-//	sink/channel/simulated/channel.go  simulated outcomes for test API keys
-//	sink/dispatch (system tests)       each provider response, next to a healthy account
+//	httpapi/payload                          whether a recipient is required, and which are valid
+//	appliance/config/providers.go            provider settings and their validation
+//	appliance/internal/delivery/channels.go  opening and testing the channel; message destinations
+//	sink/channel/simulated/channel.go        simulated outcomes for test API keys
+//	sink/dispatch (system tests)             each provider response, next to a healthy account
 //
 // In the manual, add a page with the channel's table of responses (see
 // sink/channel/email/manual_test.go), and document the meaning of "to" in sending.md and

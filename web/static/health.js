@@ -30,7 +30,7 @@ const isStoreFailing = ({ store }, alert) =>
   !store.importing &&
   (!store.up || store.down_since);
 
-// The headline for each alert name in appliance/monitor/alerts.txt.
+// The headline for each alert name in appliance/internal/monitor/alerts.txt.
 const headlines = {
   acceptance_latency: () => "Submissions are slow.",
   error_rate: () => "Submissions are failing.",

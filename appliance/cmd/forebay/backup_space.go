@@ -10,7 +10,7 @@ import (
 	"syscall"
 
 	"forebay/appliance/config"
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/monitor"
 	"forebay/httpapi/admin"
 	"forebay/wal/badgerfile"
 	"forebay/wal/disk"

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/monitor"
 )
 
 func TestReserveForWAL(t *testing.T) {

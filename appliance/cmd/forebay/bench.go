@@ -11,9 +11,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"forebay/appliance/cluster"
-	"forebay/appliance/erasure"
-	"forebay/appliance/loadtest"
+	"forebay/appliance/internal/cluster"
+	"forebay/appliance/internal/erasure"
+	"forebay/appliance/internal/loadtest"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/wal/message"

@@ -11,8 +11,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"forebay/appliance/cluster"
-	"forebay/appliance/recovery"
+	"forebay/appliance/internal/cluster"
+	"forebay/appliance/internal/recovery"
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/roster"
 	"forebay/wal/badgerfile"

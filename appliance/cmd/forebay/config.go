@@ -14,7 +14,7 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/config"
-	"forebay/appliance/reload"
+	"forebay/appliance/internal/reload"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 )

@@ -14,9 +14,9 @@ import (
 	"strings"
 	"time"
 
-	"forebay/appliance/cluster"
 	"forebay/appliance/config"
-	"forebay/appliance/recovery"
+	"forebay/appliance/internal/cluster"
+	"forebay/appliance/internal/recovery"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/client"
 	"forebay/httpapi/problem"

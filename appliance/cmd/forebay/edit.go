@@ -16,8 +16,8 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/config"
-	"forebay/appliance/recovery"
-	"forebay/appliance/reload"
+	"forebay/appliance/internal/recovery"
+	"forebay/appliance/internal/reload"
 	"forebay/httpapi/admin"
 )
 

@@ -15,7 +15,7 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 	"github.com/spf13/cobra"
 
-	"forebay/appliance/tracking"
+	"forebay/appliance/internal/tracking"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/sink"

@@ -13,8 +13,8 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 
 	"forebay/appliance/config"
-	"forebay/appliance/monitor"
-	"forebay/appliance/recovery"
+	"forebay/appliance/internal/monitor"
+	"forebay/appliance/internal/recovery"
 	"forebay/raftstate/account"
 )
 

@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"forebay/appliance/outbox"
+	"forebay/appliance/internal/outbox"
 	"forebay/wal/disk"
 )
 

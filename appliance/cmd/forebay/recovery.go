@@ -12,9 +12,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"forebay/appliance/cluster"
 	"forebay/appliance/config"
-	"forebay/appliance/recovery"
+	"forebay/appliance/internal/cluster"
+	"forebay/appliance/internal/recovery"
 	"forebay/httpapi/admin"
 	"forebay/wal"
 )

@@ -19,9 +19,9 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/config"
-	"forebay/appliance/pressure"
-	"forebay/appliance/recovery"
-	"forebay/appliance/reload"
+	"forebay/appliance/internal/pressure"
+	"forebay/appliance/internal/recovery"
+	"forebay/appliance/internal/reload"
 	"forebay/sink/outbound"
 	"forebay/sink/retry"
 	"forebay/wal/badgerfile"

@@ -17,7 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"forebay/appliance/config"
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/monitor"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/roster"

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/monitor"
 	"forebay/raftstate/breaker"
 	"forebay/sink/channel/webhook"
 	"forebay/sink/dispatch"

@@ -11,8 +11,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"forebay/appliance/recovery"
-	"forebay/appliance/transfer"
+	"forebay/appliance/internal/recovery"
+	"forebay/appliance/internal/transfer"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate"

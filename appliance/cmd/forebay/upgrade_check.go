@@ -14,7 +14,7 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/config"
-	"forebay/appliance/recovery"
+	"forebay/appliance/internal/recovery"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/roster"
 	"forebay/sink/store/postgres"

@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/internal/cluster"
 	"forebay/appliance/test/appliancetest"
 	"forebay/httpapi"
 	"forebay/raftstate/account"

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"testing"
 
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/monitor"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/sim"
 )

@@ -12,7 +12,7 @@ import (
 	"strings"
 	"testing"
 
-	"forebay/appliance/cluster"
+	"forebay/appliance/internal/cluster"
 	"forebay/appliance/test/appliancetest"
 	"forebay/httpapi/admin"
 )

@@ -17,8 +17,8 @@ import (
 
 	"github.com/jackc/pgx/v5/pgxpool"
 
-	"forebay/appliance/cluster"
-	"forebay/appliance/outbox"
+	"forebay/appliance/internal/cluster"
+	"forebay/appliance/internal/outbox"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/pgtest"
 	"forebay/appliance/test/testenv/proxytest"

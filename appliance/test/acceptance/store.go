@@ -5,7 +5,7 @@ import (
 	"slices"
 	"testing"
 
-	"forebay/appliance/recovery"
+	"forebay/appliance/internal/recovery"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/pgtest"
 	"forebay/httpapi"

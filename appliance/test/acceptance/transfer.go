@@ -11,8 +11,8 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"forebay/appliance/config"
+	"forebay/appliance/internal/transfer"
 	"forebay/appliance/test/appliancetest"
-	"forebay/appliance/transfer"
 	"forebay/httpapi/admin"
 )
 
@@ -103,7 +103,8 @@ func CheckSameExport(t *testing.T, want, got *transfer.File) {
 
 // ExampleExport returns the committed example of a version, with pairs of texts replaced.
 func ExampleExport(t *testing.T, version int, oldAndNew ...string) jsontext.Value {
-	data, err := os.ReadFile(fmt.Sprintf("../../../transfer/testdata/version%d.json", version))
+	path := fmt.Sprintf("../../../internal/transfer/testdata/version%d.json", version)
+	data, err := os.ReadFile(path)
 	must(t, "read the example", err)
 	return jsontext.Value(strings.NewReplacer(oldAndNew...).Replace(string(data)))
 }

@@ -12,9 +12,9 @@ import (
 	"time"
 
 	"forebay/appliance/config"
-	"forebay/appliance/monitor"
-	"forebay/appliance/recovery"
-	"forebay/appliance/reload"
+	"forebay/appliance/internal/monitor"
+	"forebay/appliance/internal/recovery"
+	"forebay/appliance/internal/reload"
 	"forebay/httpapi/admin"
 )
 

@@ -27,8 +27,8 @@ import (
 	"time"
 
 	"forebay/appliance"
-	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/internal/cluster"
 	"forebay/appliance/test/testenv"
 	"forebay/appliance/test/testenv/pgtest"
 	"forebay/appliance/test/testenv/sim"

@@ -23,7 +23,7 @@ import (
 	"github.com/go-json-experiment/json"
 	"golang.org/x/sync/errgroup"
 
-	"forebay/appliance/loadtest"
+	"forebay/appliance/internal/loadtest"
 	"forebay/appliance/test/appliancetest"
 	"forebay/raftstate/account"
 )

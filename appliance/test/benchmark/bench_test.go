@@ -22,8 +22,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"forebay/appliance/config"
-	"forebay/appliance/loadtest"
-	"forebay/appliance/recovery"
+	"forebay/appliance/internal/loadtest"
+	"forebay/appliance/internal/recovery"
 	"forebay/appliance/test/appliancetest"
 	"forebay/wal"
 	"forebay/wal/message"

@@ -18,7 +18,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"forebay/appliance/loadtest"
+	"forebay/appliance/internal/loadtest"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/freeport"
 	"forebay/appliance/test/testenv/pgtest"

@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/loadtest"
-	"forebay/appliance/recovery"
+	"forebay/appliance/internal/loadtest"
+	"forebay/appliance/internal/recovery"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/pgtest"
 	"forebay/wal/message"

@@ -21,7 +21,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 
-	"forebay/appliance/outbox"
+	"forebay/appliance/internal/outbox"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/pgtest"
 )

@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/loadtest"
+	"forebay/appliance/internal/loadtest"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/freeport"
 	"forebay/appliance/test/testenv/pgtest"

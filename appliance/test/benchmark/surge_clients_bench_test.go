@@ -17,7 +17,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/loadtest"
+	"forebay/appliance/internal/loadtest"
 )
 
 const (

@@ -9,7 +9,7 @@ import (
 	"github.com/chromedp/chromedp"
 
 	"forebay/appliance/config"
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/monitor"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/browsertest"
 	"forebay/httpapi/admin"

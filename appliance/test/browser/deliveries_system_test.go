@@ -12,7 +12,7 @@ import (
 
 	"github.com/chromedp/chromedp"
 
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/monitor"
 	"forebay/appliance/test/testenv/browsertest"
 	"forebay/raftstate/roster"
 )

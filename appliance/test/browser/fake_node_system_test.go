@@ -23,7 +23,7 @@ import (
 	"github.com/chromedp/chromedp/kb"
 
 	"forebay/appliance"
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/monitor"
 	"forebay/appliance/test/testenv/browsertest"
 	"forebay/httpapi/admin"
 	"forebay/web"

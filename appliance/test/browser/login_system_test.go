@@ -13,7 +13,7 @@ import (
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 
-	"forebay/appliance/cluster"
+	"forebay/appliance/internal/cluster"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/browsertest"
 	"forebay/appliance/test/testenv/freeport"

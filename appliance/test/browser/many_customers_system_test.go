@@ -10,7 +10,7 @@ import (
 
 	"github.com/chromedp/chromedp"
 
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/monitor"
 	"forebay/appliance/test/testenv/browsertest"
 	"forebay/sink/channel/webhook"
 )

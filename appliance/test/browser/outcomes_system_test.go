@@ -15,7 +15,7 @@ import (
 
 	"github.com/chromedp/chromedp"
 
-	"forebay/appliance/cluster"
+	"forebay/appliance/internal/cluster"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/browsertest"
 	"forebay/httpapi/admin"

@@ -11,8 +11,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"forebay/appliance/config"
-	"forebay/appliance/delivery"
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/delivery"
+	"forebay/appliance/internal/monitor"
 	"forebay/appliance/test/appliancetest"
 	"forebay/httpapi/admin"
 	"forebay/raftstate"

@@ -6,7 +6,7 @@ import (
 
 	"github.com/go-json-experiment/json"
 
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/monitor"
 )
 
 // pager receives the notifications of one process, whatever the state of the node's network. They

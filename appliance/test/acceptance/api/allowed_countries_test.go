@@ -11,11 +11,11 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/internal/tracking"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
 	"forebay/appliance/test/testenv/sim"
-	"forebay/appliance/tracking"
 	"forebay/raftstate/account"
 	"forebay/wal/message"
 )

@@ -13,11 +13,11 @@ import (
 	"github.com/go-json-experiment/json"
 
 	"forebay/appliance/config"
+	"forebay/appliance/internal/tracking"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
 	"forebay/appliance/test/testenv/sim"
-	"forebay/appliance/tracking"
 	"forebay/httpapi"
 	"forebay/wal/message"
 )

@@ -22,8 +22,8 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/standard-webhooks/standard-webhooks/libraries/go"
 
-	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/internal/cluster"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/freeport"
 	"forebay/appliance/test/testenv/proxytest"

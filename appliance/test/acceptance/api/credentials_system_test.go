@@ -7,7 +7,7 @@ import (
 	"net/http"
 	"testing"
 
-	"forebay/appliance/cluster"
+	"forebay/appliance/internal/cluster"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/freeport"

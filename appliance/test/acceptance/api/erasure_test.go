@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"forebay/appliance/config"
-	"forebay/appliance/erasure"
+	"forebay/appliance/internal/erasure"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

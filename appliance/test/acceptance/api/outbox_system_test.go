@@ -23,7 +23,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/cluster"
+	"forebay/appliance/internal/cluster"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

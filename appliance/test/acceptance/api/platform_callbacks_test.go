@@ -13,9 +13,9 @@ import (
 	"github.com/go-json-experiment/json"
 	"github.com/standard-webhooks/standard-webhooks/libraries/go"
 
-	"forebay/appliance/cluster"
 	"forebay/appliance/config"
-	"forebay/appliance/outbox"
+	"forebay/appliance/internal/cluster"
+	"forebay/appliance/internal/outbox"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/internal/cluster"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

@@ -17,8 +17,8 @@ import (
 
 	"github.com/standard-webhooks/standard-webhooks/libraries/go"
 
-	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/internal/cluster"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

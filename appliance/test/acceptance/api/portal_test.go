@@ -14,8 +14,8 @@ import (
 	"time"
 
 	"forebay/appliance"
-	"forebay/appliance/cluster"
-	"forebay/appliance/reload"
+	"forebay/appliance/internal/cluster"
+	"forebay/appliance/internal/reload"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

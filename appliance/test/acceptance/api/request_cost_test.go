@@ -21,8 +21,8 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 
 	"forebay/appliance"
-	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/appliance/internal/cluster"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

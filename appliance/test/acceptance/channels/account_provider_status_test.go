@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/delivery"
+	"forebay/appliance/internal/delivery"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

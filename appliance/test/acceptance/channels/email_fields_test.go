@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"forebay/appliance/config"
-	"forebay/appliance/outbox"
+	"forebay/appliance/internal/outbox"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

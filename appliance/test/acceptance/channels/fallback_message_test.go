@@ -11,8 +11,8 @@ import (
 
 	"github.com/go-json-experiment/json"
 
-	"forebay/appliance/cluster"
-	"forebay/appliance/erasure"
+	"forebay/appliance/internal/cluster"
+	"forebay/appliance/internal/erasure"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

@@ -14,11 +14,11 @@ import (
 	"time"
 
 	"forebay/appliance/config"
+	"forebay/appliance/internal/tracking"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
 	"forebay/appliance/test/testenv/fakes"
-	"forebay/appliance/tracking"
 	"forebay/sink"
 	"forebay/sink/store/embedded"
 	"forebay/sink/store/postgres"

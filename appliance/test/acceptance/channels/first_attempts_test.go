@@ -16,7 +16,7 @@ import (
 	"github.com/emersion/go-smtp"
 
 	"forebay/appliance/config"
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/monitor"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

@@ -8,12 +8,12 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/internal/tracking"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
 	"forebay/appliance/test/testenv/fakes"
 	"forebay/appliance/test/testenv/sim"
-	"forebay/appliance/tracking"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"

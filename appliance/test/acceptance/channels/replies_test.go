@@ -16,10 +16,10 @@ import (
 
 	"github.com/getkin/kin-openapi/openapi3"
 
-	"forebay/appliance/cluster"
 	"forebay/appliance/config"
-	"forebay/appliance/delivery"
-	"forebay/appliance/erasure"
+	"forebay/appliance/internal/cluster"
+	"forebay/appliance/internal/delivery"
+	"forebay/appliance/internal/erasure"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

@@ -13,8 +13,8 @@ import (
 	"github.com/go-json-experiment/json"
 
 	"forebay/appliance/config"
-	"forebay/appliance/erasure"
-	"forebay/appliance/recovery"
+	"forebay/appliance/internal/erasure"
+	"forebay/appliance/internal/recovery"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

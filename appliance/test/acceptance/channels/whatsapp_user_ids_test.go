@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"forebay/appliance/config"
-	"forebay/appliance/erasure"
+	"forebay/appliance/internal/erasure"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

@@ -15,8 +15,8 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/monitor"
-	"forebay/appliance/recovery"
+	"forebay/appliance/internal/monitor"
+	"forebay/appliance/internal/recovery"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

@@ -17,7 +17,7 @@ import (
 
 	"github.com/go-json-experiment/json"
 
-	"forebay/appliance/limits"
+	"forebay/appliance/internal/limits"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/freeport"
 	"forebay/raftstate/limiter"

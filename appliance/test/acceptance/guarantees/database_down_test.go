@@ -13,8 +13,8 @@ import (
 	"pgregory.net/rapid"
 
 	"forebay/appliance/config"
-	"forebay/appliance/monitor"
-	"forebay/appliance/recovery"
+	"forebay/appliance/internal/monitor"
+	"forebay/appliance/internal/recovery"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/outbox"
+	"forebay/appliance/internal/outbox"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/monitor"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/httpapi/admin"

@@ -12,8 +12,8 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/config"
-	"forebay/appliance/limits"
-	"forebay/appliance/reload"
+	"forebay/appliance/internal/limits"
+	"forebay/appliance/internal/reload"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

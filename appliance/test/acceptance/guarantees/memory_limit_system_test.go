@@ -20,7 +20,7 @@ import (
 	"time"
 
 	"forebay/appliance/config"
-	"forebay/appliance/loadtest"
+	"forebay/appliance/internal/loadtest"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

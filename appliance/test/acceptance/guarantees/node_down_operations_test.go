@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/erasure"
+	"forebay/appliance/internal/erasure"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/loadtest"
+	"forebay/appliance/internal/loadtest"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
 )

@@ -14,12 +14,12 @@ import (
 	"pgregory.net/rapid"
 
 	"forebay/appliance/config"
+	"forebay/appliance/internal/tracking"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
 	"forebay/appliance/test/testenv/pgtest"
 	"forebay/appliance/test/testenv/sim"
-	"forebay/appliance/tracking"
 	"forebay/wal/message"
 )
 

@@ -14,14 +14,14 @@ import (
 	"time"
 
 	"forebay/appliance/config"
-	"forebay/appliance/recovery"
+	"forebay/appliance/internal/recovery"
+	"forebay/appliance/internal/transfer"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
 	"forebay/appliance/test/testenv/fakes"
 	"forebay/appliance/test/testenv/pgtest"
 	"forebay/appliance/test/testenv/sim"
-	"forebay/appliance/transfer"
 	"forebay/raftstate/account"
 )
 

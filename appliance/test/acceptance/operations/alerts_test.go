@@ -18,8 +18,8 @@ import (
 	gocmp "github.com/google/go-cmp/cmp"
 
 	"forebay/appliance/config"
-	"forebay/appliance/monitor"
-	"forebay/appliance/recovery"
+	"forebay/appliance/internal/monitor"
+	"forebay/appliance/internal/recovery"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"forebay/appliance"
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/monitor"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

@@ -20,7 +20,7 @@ import (
 	"github.com/go-json-experiment/json"
 
 	"forebay/appliance"
-	"forebay/appliance/reload"
+	"forebay/appliance/internal/reload"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

@@ -12,7 +12,7 @@ import (
 
 	"forebay/appliance"
 	"forebay/appliance/config"
-	"forebay/appliance/recovery"
+	"forebay/appliance/internal/recovery"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

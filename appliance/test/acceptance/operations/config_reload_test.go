@@ -14,10 +14,10 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"forebay/appliance"
-	"forebay/appliance/cluster"
 	"forebay/appliance/config"
-	"forebay/appliance/monitor"
-	"forebay/appliance/reload"
+	"forebay/appliance/internal/cluster"
+	"forebay/appliance/internal/monitor"
+	"forebay/appliance/internal/reload"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

@@ -19,7 +19,7 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 
 	"forebay/appliance/config"
-	"forebay/appliance/reload"
+	"forebay/appliance/internal/reload"
 	"forebay/appliance/test/appliancetest"
 	"forebay/httpapi/admin"
 )

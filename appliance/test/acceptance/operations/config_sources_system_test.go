@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"forebay/appliance/config"
-	"forebay/appliance/reload"
+	"forebay/appliance/internal/reload"
 	"forebay/appliance/test/appliancetest"
 	"forebay/httpapi/admin"
 )

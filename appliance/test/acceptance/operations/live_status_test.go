@@ -22,8 +22,8 @@ import (
 	"time"
 
 	"forebay/appliance/config"
-	"forebay/appliance/monitor"
-	"forebay/appliance/reload"
+	"forebay/appliance/internal/monitor"
+	"forebay/appliance/internal/reload"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/delivery"
-	"forebay/appliance/erasure"
+	"forebay/appliance/internal/delivery"
+	"forebay/appliance/internal/erasure"
 	"forebay/appliance/test/appliancetest"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"

@@ -14,14 +14,14 @@ import (
 
 	"github.com/go-json-experiment/json/jsontext"
 
-	"forebay/appliance/cluster"
-	"forebay/appliance/erasure"
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/cluster"
+	"forebay/appliance/internal/erasure"
+	"forebay/appliance/internal/monitor"
+	"forebay/appliance/internal/tracking"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
 	"forebay/appliance/test/testenv/sim"
-	"forebay/appliance/tracking"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"

@@ -13,7 +13,7 @@ import (
 	"testing"
 	"time"
 
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/monitor"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/fakes"

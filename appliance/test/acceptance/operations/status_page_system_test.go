@@ -16,7 +16,7 @@ import (
 	"github.com/chromedp/chromedp/kb"
 
 	"forebay/appliance"
-	"forebay/appliance/reload"
+	"forebay/appliance/internal/reload"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/freeport"

@@ -14,10 +14,10 @@ import (
 	"time"
 
 	"forebay/appliance"
-	"forebay/appliance/cluster"
 	"forebay/appliance/config"
-	"forebay/appliance/erasure"
-	"forebay/appliance/recovery"
+	"forebay/appliance/internal/cluster"
+	"forebay/appliance/internal/erasure"
+	"forebay/appliance/internal/recovery"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"

@@ -10,8 +10,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"forebay/appliance/cluster"
-	"forebay/appliance/erasure"
+	"forebay/appliance/internal/cluster"
+	"forebay/appliance/internal/erasure"
 	"forebay/appliance/test/appliancetest"
 	"forebay/raftstate/account"
 )

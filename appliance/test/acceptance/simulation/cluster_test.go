@@ -17,7 +17,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"forebay/appliance/config"
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/monitor"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/fakes"
 	"forebay/appliance/test/testenv/pgtest"

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"forebay/appliance/erasure"
+	"forebay/appliance/internal/erasure"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/sim"
 )

@@ -9,10 +9,10 @@ import (
 	"strings"
 	"time"
 
-	"forebay/appliance/cluster"
 	"forebay/appliance/config"
-	"forebay/appliance/monitor"
-	"forebay/appliance/recovery"
+	"forebay/appliance/internal/cluster"
+	"forebay/appliance/internal/monitor"
+	"forebay/appliance/internal/recovery"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/pgtest"
 	"forebay/raftstate/peernet"

@@ -4,7 +4,7 @@ import (
 	"os"
 	"time"
 
-	"forebay/appliance/monitor"
+	"forebay/appliance/internal/monitor"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/pgtest"
 	"forebay/raftstate/failover"

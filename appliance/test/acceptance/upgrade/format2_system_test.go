@@ -13,8 +13,8 @@ import (
 	"strings"
 	"time"
 
-	clusteradmin "forebay/appliance/cluster"
-	"forebay/appliance/delivery"
+	clusteradmin "forebay/appliance/internal/cluster"
+	"forebay/appliance/internal/delivery"
 	"forebay/appliance/test/appliancetest"
 	"forebay/httpapi/admin"
 )

@@ -59,10 +59,10 @@ var edits = []edit{
 		`since:"NEXT_FORMAT" json:"next_release_field,omitzero"`),
 	insertBefore("raftstate/account/state.go", "setIfNotNil(&r.Name,",
 		"setIfNotNil(&r.NextField, c.NextField)"),
-	insertBefore("appliance/cluster/accounts.go", `"callback_url providers allowed_from":`,
+	insertBefore("appliance/internal/cluster/accounts.go", `"callback_url providers allowed_from":`,
 		`"next_release_command": access.AdminRole,`),
-	addField("appliance/transfer/file.go", "type Account", "NextField string",
+	addField("appliance/internal/transfer/file.go", "type Account", "NextField string",
 		`json:"next_field,omitzero"`),
-	{"appliance/transfer/convert.go", "settings := account.Account{",
+	{"appliance/internal/transfer/convert.go", "settings := account.Account{",
 		"settings := account.Account{NextField: a.NextField,"},
 }

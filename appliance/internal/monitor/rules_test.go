@@ -402,7 +402,7 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 
 // The manual must list every alert name, because operators use the names to route notifications.
 func TestManualListsEveryAlert(t *testing.T) {
-	page, err := os.ReadFile("../../packaging/doc/monitoring.md")
+	page, err := os.ReadFile("../../../packaging/doc/monitoring.md")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -7,7 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance/tracking"
+	"forebay/appliance/internal/tracking"
 	"forebay/sink"
 	"forebay/wal/message"
 )
