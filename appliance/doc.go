@@ -1,6 +1,13 @@
 // Package appliance assembles a Forebay node. It creates all components, connects them, and starts
 // and stops them in order: see New, Appliance.Run and shutdown.go.
 //
+// The subdirectories:
+//
+//	cmd/forebay  the command
+//	config       the configuration
+//	internal     components that need several top-level packages, such as delivery and limits
+//	test         tests and benchmarks of whole nodes, and support for all tests
+//
 // The components do not depend on each other directly. These are the connections on a message's
 // path:
 //

@@ -9,8 +9,10 @@
 // are messages of their own: see wal/message/event.go.
 //
 //	topic                                      where to find it
-//	the contract of a store                    store.go, queue.go; test suites: store/sinktest/
+//	the contract of a store                    store.go, queue.go
+//	the stores and their conformance suites    store/
 //	the contract of a channel                  channel.go, outcome.go
+//	the channels                               channel/
 //	the form of a destination                  route.go
 //	the countries that a provider may send to  countries.go
 //	when an attempt is retried                 dispatch/outcome.go; backoff: retry/
