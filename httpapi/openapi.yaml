@@ -467,8 +467,13 @@ paths:
       tags: [messages]
       operationId: streamStatusUpdates
       security: [{key: [read]}]
+      deprecated: true
       summary: Stream status updates for the account's messages
       description: |
+        **Release 0.9.0 removes this route. Use callbacks instead.** A stream shows only the updates of the node that
+        serves it, so on three nodes it misses about two thirds of them, without a `gap` event. An account can have four
+        streams open on a node, and four more with test keys. A further request gets 503 `overloaded`.
+
         The node streams the account's status updates in real time as server-sent events. The updates are the same ones
         that Forebay posts as callbacks; see `webhooks` in this document. The name of each server-sent event is the
         update's `type`.
@@ -482,7 +487,12 @@ paths:
       responses:
         "200":
           description: A stream of server-sent events that stays open indefinitely.
-          headers: *loadHeaders
+          headers:
+            Deprecation: {$ref: "#/components/headers/Deprecation"}
+            Forebay-Pressure: {$ref: "#/components/headers/Pressure"}
+            RateLimit: {$ref: "#/components/headers/RateLimit"}
+            RateLimit-Policy: {$ref: "#/components/headers/RateLimitPolicy"}
+            X-Request-Id: {$ref: "#/components/headers/RequestId"}
           content:
             text/event-stream:
               schema: {type: string}
@@ -1857,6 +1867,10 @@ components:
     ContentDisposition:
       description: The file name of a CSV response.
       schema: {type: string}
+    Deprecation:
+      description: The time at which the route was deprecated, as `@` and a Unix time in seconds (RFC 9745).
+      required: true
+      schema: {type: string, pattern: "^@[0-9]+$"}
     PreferenceApplied:
       schema: {type: string, pattern: "^wait=[0-9]+$"}
     Replicas:

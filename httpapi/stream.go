@@ -24,6 +24,9 @@ import (
 // buffers the latest updates of each account that has readers (connected clients). Each reader
 // tracks its own position in its account's buffer, so publishing never waits for a reader. A reader
 // that falls behind is disconnected and can resume with Last-Event-ID.
+//
+// The hub sees only the updates of its own node. The route is deprecated for that reason, and
+// release 0.9.0 removes it.
 type StreamHub struct {
 	// eventIDPrefix is the random prefix of event IDs, to recognize IDs from before a restart.
 	eventIDPrefix string
@@ -44,7 +47,10 @@ type StreamHub struct {
 const (
 	// maxStreams limits the number of clients that can read a stream of status updates at the same
 	// time. The accounts share this limit fairly.
-	maxStreams             = 1024
+	maxStreams = 1024
+	// maxStreamsPerAccount bounds the work that one update causes, because the update is written
+	// once for each reader. Test keys count separately; see streamName.
+	maxStreamsPerAccount   = 4
 	maxBufferedUpdates     = 4096    // how many updates a stream reader may fall behind
 	maxBufferedUpdateBytes = 8 << 20 // limit on the total size of the buffered updates
 	// streamBufferRetention is how long an account's status updates are still buffered after the
@@ -109,6 +115,9 @@ const missedUpdatesEvent = "event: gap\n" +
 
 const mediaTypeEventStream = "text/event-stream"
 
+// streamDeprecation is the Deprecation header (RFC 9745) of GET /v1/stream: 4 January 2027.
+const streamDeprecation = "@1799020800"
+
 // Publish sends the new status of each message to the streams of its account. It never waits for a
 // reader. The status "sending" is not published. Neither are messages that Forebay generated itself
 // (status callbacks and event deliveries).
@@ -137,6 +146,7 @@ func streamName(accountID string, isTest bool) string {
 //   - The API key becomes invalid.
 //   - The node comes under high load or starts to shut down.
 func (a *API) serveStream(req *apiRequest) error {
+	req.setHeader("Deprecation", streamDeprecation)
 	if a.admission.isDraining() {
 		return message.ErrClosed
 	}
@@ -145,15 +155,18 @@ func (a *API) serveStream(req *apiRequest) error {
 		req.writeResponse(http.StatusOK, nil)
 		return nil
 	}
+
 	reader, noUpdatesMissed := a.cfg.Streams.subscribe(
 		streamName(req.principal.Account, req.principal.IsTestKey),
 		req.r.Header.Get(headerLastEventID),
 	)
 	if reader == nil {
-		const detail = "Too many streams are open for this account or on this node."
+		detail := fmt.Sprintf("Too many streams are open for this account (at most %d) or on "+
+			"this node. Close one, or use callbacks instead.", maxStreamsPerAccount)
 		return problem.New(problem.Overloaded, detail).WithRetryAfter(10 * time.Second)
 	}
 	defer a.cfg.Streams.unsubscribe(reader)
+
 	req.clientRequestedWait = true
 	req.setHeader(headerContentType, mediaTypeEventStream)
 	req.setHeader("Cache-Control", "no-store")
@@ -278,11 +291,16 @@ func (h *StreamHub) nextUpdates(r *streamReader) (frames []byte, notify <-chan s
 // update. It returns a nil reader if there are too many readers. missedNoUpdates is false if
 // updates after lastEventID may have been lost.
 func (h *StreamHub) subscribe(account, lastEventID string) (r *streamReader, missedNoUpdates bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	if a := h.accounts[account]; a != nil && a.readerCount >= maxStreamsPerAccount {
+		return nil, false
+	}
 	if !h.readerSlots.TryAcquire(account, 1) {
 		return nil, false
 	}
-	h.mu.Lock()
-	defer h.mu.Unlock()
+
 	// Forget each account whose stream has had no reader for streamBufferRetention or longer.
 	// Forgetting such an account loses nothing. Its updates are no longer buffered, so its clients
 	// could not resume the stream without a gap anyway.
@@ -293,6 +311,7 @@ func (h *StreamHub) subscribe(account, lastEventID string) (r *streamReader, mis
 			return !a.isActive(now)
 		})
 	}
+
 	a := h.accounts[account]
 	// If the account has no active accountStream, its updates have not been buffered. Record this
 	// gap by marking a new sequence number as evicted. A client that resumes from an older event ID
@@ -304,6 +323,7 @@ func (h *StreamHub) subscribe(account, lastEventID string) (r *streamReader, mis
 	}
 	a.readerCount++
 	r = &streamReader{account, a, h.lastSeq}
+
 	epoch, seqText, _ := strings.Cut(lastEventID, "-")
 	n, err := strconv.ParseUint(seqText, 10, 64)
 	if epoch != h.eventIDPrefix || err != nil || n > h.lastSeq {

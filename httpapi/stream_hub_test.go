@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"slices"
 	"strings"
@@ -123,7 +124,7 @@ func TestStreamHubIsBounded(t *testing.T) {
 	hub := NewStreamHub()
 	quietReader, _ := hub.subscribe("quiet", "")
 	var slowReader *streamReader
-	for range maxStreams / 2 {
+	for range maxStreamsPerAccount {
 		if slowReader, _ = hub.subscribe("a", ""); slowReader == nil {
 			t.Fatal("a reader was rejected below the account's limit")
 		}
@@ -156,6 +157,49 @@ func TestStreamHubIsBounded(t *testing.T) {
 	if _, resumedWithoutGap := hub.subscribe("a", hub.eventIDPrefix+"-1"); resumedWithoutGap {
 		t.Error("resuming from an evicted update reported no gap")
 	}
+}
+
+func TestStreamsOfAllAccountsAreBounded(t *testing.T) {
+	t.Parallel()
+	hub := NewStreamHub()
+	admitted := 0
+	for i := range 2 * maxStreams {
+		if r, _ := hub.subscribe(fmt.Sprint("account-", i), ""); r != nil {
+			admitted++
+		}
+	}
+	if admitted != maxStreams {
+		t.Errorf("%d readers were admitted, want %d", admitted, maxStreams)
+	}
+}
+
+func TestAccountGetsFourDeprecatedStreams(t *testing.T) {
+	runOnNetHTTP(t, func(t *testing.T) {
+		f := newFixture(t)
+		open := func(key string, wantStatus int) net.Conn {
+			t.Helper()
+			conn := f.dialAndSend(t, "GET /v1/stream HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer "+key+"\r\n\r\n")
+			resp, err := http.ReadResponse(bufio.NewReader(conn), nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if resp.StatusCode != wantStatus || resp.Header.Get("Deprecation") != "@1799020800" {
+				t.Fatalf("got %d %v, want %d with a Deprecation header", resp.StatusCode, resp.Header, wantStatus)
+			}
+			return conn
+		}
+
+		first := open(validAPIKey, 200)
+		for range 3 {
+			open(validAPIKey, 200)
+		}
+		open(validAPIKey, 503)
+		open(testModeAPIKey, 200)
+
+		first.Close()
+		advanceClock(t)
+		open(validAPIKey, 200)
+	})
 }
 
 // If no client reads an account's stream for streamBufferRetention, the hub stops buffering the

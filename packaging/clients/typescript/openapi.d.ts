@@ -353,7 +353,12 @@ export interface paths {
         };
         /**
          * Stream status updates for the account's messages
-         * @description The node streams the account's status updates in real time as server-sent events. The updates are the same ones
+         * @deprecated
+         * @description **Release 0.9.0 removes this route. Use callbacks instead.** A stream shows only the updates of the node that
+         *     serves it, so on three nodes it misses about two thirds of them, without a `gap` event. An account can have four
+         *     streams open on a node, and four more with test keys. A further request gets 503 `overloaded`.
+         *
+         *     The node streams the account's status updates in real time as server-sent events. The updates are the same ones
          *     that Forebay posts as callbacks; see `webhooks` in this document. The name of each server-sent event is the
          *     update's `type`.
          *
@@ -2962,6 +2967,8 @@ export interface components {
         EndpointLocation: string;
         /** @description The file name of a CSV response. */
         ContentDisposition: string;
+        /** @description The time at which the route was deprecated, as `@` and a Unix time in seconds (RFC 9745). */
+        Deprecation: string;
         PreferenceApplied: string;
         /**
          * @description Indicates that the message is stored on only one node, because no other node can currently accept a replica.
@@ -3069,6 +3076,7 @@ export type ParameterRequestId = components['parameters']['RequestId'];
 export type HeaderLocation = components['headers']['Location'];
 export type HeaderEndpointLocation = components['headers']['EndpointLocation'];
 export type HeaderContentDisposition = components['headers']['ContentDisposition'];
+export type HeaderDeprecation = components['headers']['Deprecation'];
 export type HeaderPreferenceApplied = components['headers']['PreferenceApplied'];
 export type HeaderReplicas = components['headers']['Replicas'];
 export type HeaderIdempotentReplayed = components['headers']['IdempotentReplayed'];
@@ -3748,6 +3756,7 @@ export interface operations {
             /** @description A stream of server-sent events that stays open indefinitely. */
             200: {
                 headers: {
+                    Deprecation: components["headers"]["Deprecation"];
                     "Forebay-Pressure": components["headers"]["Pressure"];
                     RateLimit: components["headers"]["RateLimit"];
                     "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
