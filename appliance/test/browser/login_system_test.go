@@ -134,7 +134,7 @@ func TestLoginWorksThroughProxyWithoutTLS(t *testing.T) {
 	n, ctx, address := startNodeWithMessage(t), newBrowserTab(t), freeport.Address(t)
 	token := createToken(t, n, admin.RoleViewer)
 	proxyURL := proxytest.StartNginx(t, address, proxytest.ConfigFromManual(t, "monitoring.md",
-		"nginx", "listen 80", "listen "+address, "127.0.0.1:8490", n.OpsAddr().String()))
+		"nginx", "443 ssl", address, "ssl_certificate", "#", "127.0.0.1:8490", n.OpsAddr().String()))
 	proxyURL = strings.Replace(proxyURL, "127.0.0.1", "status.test", 1)
 	runActions(t, ctx, browsertest.Navigate(proxyURL+"/messages"))
 	enterToken(t, ctx, token)
