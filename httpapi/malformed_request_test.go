@@ -67,16 +67,21 @@ func rawHealthzRequest(headers string) string {
 	return "GET /healthz HTTP/1.1\r\nHost: x\r\n" + headers + "\r\n"
 }
 
-func TestMalformedAndHostileRequestsGetExpectedStatuses(t *testing.T) {
+// rawExchange is what a client writes on one connection, and the statuses with which a node responds.
+type rawExchange struct {
+	name      string
+	rawWrites []string
+	status    []int
+}
+
+// malformedAndHostileRequests returns requests that are unusual or invalid. Some hide a second
+// request, whose message has the body "smuggled".
+func malformedAndHostileRequests() []rawExchange {
 	smuggledRequest := rawPost(`{"channel":"archive","body":"smuggled"}`, connectionCloseHeader)
 	chunkedMessage := fmt.Sprintf("%x\r\n%s\r\n0\r\n\r\n", len(validMessage), validMessage)
 	headers := "POST /v1/messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer " + validAPIKey +
 		"\r\nContent-Type: application/json\r\n"
-	tests := []struct {
-		name      string
-		rawWrites []string
-		status    []int
-	}{
+	return []rawExchange{
 		{"Content-Length and Transfer-Encoding", []string{
 			headers + "Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n" + chunkedMessage + smuggledRequest,
 		}, []int{400}},
@@ -181,7 +186,10 @@ func TestMalformedAndHostileRequestsGetExpectedStatuses(t *testing.T) {
 			[]string{rawHealthzRequest(""), "\r", "\n" + rawHealthzRequest(connectionCloseHeader)}, []int{200, 200}},
 		{"an empty line before a GET", []string{"\r\n" + rawHealthzRequest(connectionCloseHeader)}, []int{200}},
 	}
-	for _, tt := range tests {
+}
+
+func TestMalformedAndHostileRequestsGetExpectedStatuses(t *testing.T) {
+	for _, tt := range malformedAndHostileRequests() {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
 			runOnEventLoopAndNetHTTP(t, func(t *testing.T) {

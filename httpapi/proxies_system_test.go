@@ -3,90 +3,308 @@
 package httpapi
 
 import (
+	"bufio"
+	"context"
+	"fmt"
 	"io"
+	"net"
 	"net/http"
-	"os"
-	"path/filepath"
-	"regexp"
+	"net/netip"
+	"slices"
 	"strings"
-	"sync/atomic"
+	"sync"
 	"testing"
+	"time"
 
-	"forebay/appliance/test/testenv/freeport"
 	"forebay/appliance/test/testenv/proxytest"
+	"forebay/wal/message"
 )
 
-// With every proxy configuration that Forebay ships, small submissions stay on the fast path,
-// although the same client connection also carries requests that only net/http can serve.
-func TestProxiesKeepSubmissionsOnFastPath(t *testing.T) {
-	cellMap := filepath.Join(t.TempDir(), "cells.map")
-	if err := os.WriteFile(cellMap, nil, 0o644); err != nil {
-		t.Fatal(err)
+// The tests in this file repeat this package's hostile requests behind each published proxy
+// configuration. TestNoisyNeighborsBehindProxiesDoNotDelayOtherTenants does the same for load.
+
+const (
+	proxyAddress    = "127.0.0.1"
+	attackerAddress = "127.0.0.2"
+	honestAddress   = "127.0.0.3"
+)
+
+func trustProxy(c *Config) {
+	c.TrustedProxies = []netip.Prefix{netip.MustParsePrefix(proxyAddress + "/32")}
+}
+
+// startProxy puts a proxy in front of the fixture, which stands for all nodes, and returns the
+// proxy's address.
+func (f *fixture) startProxy(t *testing.T, config proxytest.Config) string {
+	t.Helper()
+	url := "http://" + f.serve(t)
+	return config.Start(t, proxytest.Node{URL: url, OpsURL: url}).Address()
+}
+
+// checkHonestClientIsServed submits enough messages on one connection to use each of the proxy's
+// nodes, and its idle connections to them. Each must get its own response.
+func (f *fixture) checkHonestClientIsServed(t *testing.T, addr string) {
+	t.Helper()
+	conn := f.dialFrom(t, honestAddress, addr)
+	defer conn.Close()
+
+	for i := range 6 {
+		id := fmt.Sprint("honest-", i)
+		fmt.Fprint(conn, rawPost(validMessage, "X-Request-Id: "+id+"\r\n"))
+		resp, err := http.ReadResponse(conn.Reader, nil)
+		if err != nil {
+			t.Fatalf("the honest client got no response: %v", err)
+		}
+		body, _ := io.ReadAll(resp.Body)
+		if resp.StatusCode != http.StatusAccepted || resp.Header.Get("X-Request-Id") != id {
+			t.Fatalf("the request %s got %s %v %s", id, resp.Status, resp.Header, body)
+		}
 	}
-	for name, config := range map[string]string{
-		"nginx":   proxytest.ConfigFromManual(t, "deployment.md", "nginx"),
-		"HAProxy": proxytest.ConfigFromManual(t, "deployment.md", "haproxy"),
-		"cells": proxytest.ConfigFromManual(t, "scaling.md", "haproxy",
-			"/etc/haproxy/cells.map", cellMap),
-		"Compose": proxytest.ConfigFromCompose(t),
-	} {
+}
+
+// A proxy may reject or repair a request, so the statuses differ from the node's own. But the two
+// must agree on where a request ends, because other clients reuse the connection between them.
+func TestMalformedRequestsBehindProxiesHarmNoOtherClient(t *testing.T) {
+	t.Parallel()
+	proxytest.ForEach(t, func(t *testing.T, config proxytest.Config) {
+		f := newFixture(t, trustProxy, func(c *Config) { c.ReadTimeout, c.AccessLogSampleRate = 5*time.Second, 1 })
+		addr := f.startProxy(t, config)
+
+		var attackers sync.WaitGroup
+		defer attackers.Wait()
+		for _, exchange := range malformedAndHostileRequests() {
+			conn := f.dialFrom(t, attackerAddress, addr)
+			for _, text := range exchange.rawWrites {
+				fmt.Fprint(conn, text)
+			}
+			attackers.Go(func() {
+				if _, err := conn.Peek(1); err != nil {
+					t.Errorf("%s: got no response: %v", exchange.name, err)
+				}
+			})
+			f.checkHonestClientIsServed(t, addr)
+		}
+		attackers.Wait()
+		f.checkHonestClientIsServed(t, addr)
+
+		// A request that the proxy took for part of another lacks X-Forwarded-For, so the node
+		// attributes it to the proxy.
+		hasSmuggledRequest := func() bool {
+			return strings.Contains(f.logOutput.String(), `"client":"`+proxyAddress+`","method":"POST"`)
+		}
+		if hasSmuggledRequest() {
+			t.Errorf("a request was smuggled past the proxy:\n%s", f.logOutput)
+		}
+		f.dialFrom(t, proxyAddress, f.serve(t)).send(t, rawPost(validMessage))
+		eventually(t, "the control, which bypasses the proxy, counts as smuggled", hasSmuggledRequest)
+	})
+}
+
+// A proxy that stored the request would not ask the node before the body had ended.
+func TestProxiesStoreNoUploadOfStranger(t *testing.T) {
+	t.Parallel()
+	proxytest.ForEach(t, func(t *testing.T, config proxytest.Config) {
+		f := newFixture(t)
+		addr := f.startProxy(t, config)
+
+		for _, framing := range []string{
+			"Content-Length: 9000\r\n\r\n",
+			"Content-Length: 1000000000000\r\n\r\n",
+			"Transfer-Encoding: chunked\r\n\r\nffffff\r\n",
+		} {
+			for _, path := range []string{"/v1/messages", "/v1/messages/batch"} {
+				request := "POST " + path + " HTTP/1.1\r\nHost: x\r\n" + framing + strings.Repeat(" ", 8000)
+				if got := f.dialFrom(t, attackerAddress, addr).send(t, request); got != http.StatusUnauthorized {
+					t.Fatalf("%s with %q: got %d, want 401", path, framing, got)
+				}
+			}
+		}
+		f.checkHonestClientIsServed(t, addr)
+	})
+}
+
+// One account's requests fail in every way that a passive health check would count against a node.
+func TestProxiesDoNotJudgeNodesByTenantRequests(t *testing.T) {
+	t.Parallel()
+	const wait = 5 * time.Second
+	failingRequests := []struct {
+		request string
+		want    int
+	}{
+		// nginx before 1.23 sees only the first of the two headers.
+		{rawPost(validMessage, "Prefer:\r\nPrefer: wait=5\r\n"), http.StatusAccepted},
+		{strings.TrimSuffix(rawPost(validMessage), "}"), http.StatusRequestTimeout},
+		{rawPost(validMessage, "Prefer: wait=1\r\nX-Fail: unavailable\r\n"), http.StatusServiceUnavailable},
+		{rawPost(validMessage, "Prefer: wait=1\r\nX-Fail: close\r\n"), http.StatusBadGateway},
+	}
+
+	proxytest.ForEach(t, func(t *testing.T, config proxytest.Config) {
+		f := newFixture(t, func(c *Config) { c.ReadTimeout = wait })
+		f.messages.waitUntilStored = func(ctx context.Context, _ message.ID) (message.State, error) {
+			<-ctx.Done()
+			return message.State{}, ctx.Err()
+		}
+		f.middleware = failRequestsOnDemand
+		addr := f.startProxy(t, config)
+
+		var attackers sync.WaitGroup
+		for _, test := range slices.Repeat(failingRequests, 20) {
+			conn := f.dialFrom(t, attackerAddress, addr)
+			attackers.Go(func() {
+				fmt.Fprint(conn, test.request)
+				resp, err := http.ReadResponse(conn.Reader, nil)
+				if err != nil || resp.StatusCode != test.want {
+					t.Errorf("%q: got %v, %v; want %d", test.request, resp, err, test.want)
+				}
+			})
+		}
+		attackers.Wait()
+
+		f.checkHonestClientIsServed(t, addr)
+	})
+}
+
+// failRequestsOnDemand lets a request's X-Fail header choose what a node does under pressure: respond
+// with 503, or close the connection without a response.
+func failRequestsOnDemand(h http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		switch r.Header.Get("X-Fail") {
+		case "unavailable":
+			w.WriteHeader(http.StatusServiceUnavailable)
+		case "close":
+			panic(http.ErrAbortHandler)
+		default:
+			h.ServeHTTP(w, r)
+		}
+	})
+}
+
+// With TLS, each new connection would cost HAProxy a handshake.
+func TestHAProxyForPublicSiteLimitsConnectionsOfAnAddress(t *testing.T) {
+	t.Parallel()
+	for name, keepsConns := range map[string]bool{"open connections": true, "new connections": false} {
 		t.Run(name, func(t *testing.T) {
-			f := newFixture(t, func(c *Config) { c.MaxBodyBytes = 64 << 10 })
-			var slowSubmissions atomic.Int64
-			f.middleware = func(h http.Handler) http.Handler {
-				return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-					if r.UserAgent() == "small" {
-						slowSubmissions.Add(1)
-					}
-					h.ServeHTTP(w, r)
-				})
+			// With a longer period, the result does not depend on the machine's speed.
+			config := proxytest.PublicHAProxy(t).Replace(t, "conn_rate(10s)", "conn_rate(1h)")
+			if keepsConns { // the limit on the rate would hide the other one
+				config = config.Replace(t, "sc0_conn_rate gt ", "sc0_conn_rate gt 99")
 			}
-			address := freeport.Address(t)
-			config = regexp.MustCompile(`\S+:8080`).ReplaceAllString(config, f.serve(t))
-			config = regexp.MustCompile(` port \d+`).ReplaceAllString(config, "") // no ops listener
-			listener := regexp.MustCompile(`(bind|listen) :?\d+`)
-			config = listener.ReplaceAllString(config, "$1 "+address)
-			start := proxytest.StartHAProxy
-			if name == "nginx" {
-				start = proxytest.StartNginx
+			f := newFixture(t)
+			addr := f.startProxy(t, config)
+
+			dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(attackerAddress)}}
+			served := 0
+			for range 600 {
+				conn, err := dialer.Dial("tcp", addr)
+				if err != nil {
+					break // HAProxy's reset has overtaken the end of the handshake
+				}
+				defer conn.Close()
+
+				if (keepAliveConn{conn, bufio.NewReader(conn)}).send(t, rawHealthzRequest("")) != http.StatusOK {
+					break
+				}
+				served++
+				if !keepsConns {
+					conn.Close()
+				}
 			}
-			sendMixedRequests(t, start(t, address, config)+"/v1/messages")
-			if n := slowSubmissions.Load(); n > 0 {
-				t.Errorf("net/http served %d small submissions, want none", n)
+
+			if served != 500 {
+				t.Errorf("%d connections were served, want 500", served)
 			}
+			f.checkHonestClientIsServed(t, addr)
 		})
 	}
 }
 
-// sendMixedRequests sends requests that are ineligible for the fast path. After each, it sends one
-// eligible submission for each of three nodes, with the user agent "small".
-func sendMixedRequests(t *testing.T, url string) {
-	client := newHTTPClient(t)
-	send := func(r *http.Request) {
-		r.RequestURI = ""
-		resp, err := client.Do(r)
-		if err != nil {
-			t.Fatal(err)
+func TestClientsCannotForgeTheirAddressBehindProxies(t *testing.T) {
+	t.Parallel()
+	proxytest.ForEach(t, func(t *testing.T, config proxytest.Config) {
+		f := newFixture(t, trustProxy, func(c *Config) {
+			if config.Name == "Compose" { // its nodes trust whole networks, and so some clients
+				c.TrustedProxies = []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}
+			}
+		})
+		f.middleware = func(http.Handler) http.Handler {
+			return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				fmt.Fprint(w, f.cfg.Limits.clientIPString(r))
+			})
 		}
-		defer resp.Body.Close()
-		if body, _ := io.ReadAll(resp.Body); resp.StatusCode/100 != 2 {
-			t.Fatalf("%s %s: got %s, %s", r.Method, r.URL, resp.Status, body)
+		addr := f.startProxy(t, config)
+
+		for _, forged := range []string{
+			"",
+			"X-Forwarded-For: 192.0.2.1\r\n",
+			"X-Forwarded-For: 192.0.2.1\r\nX-Forwarded-For: 192.0.2.2, 127.0.0.1\r\n",
+			"X-Forwarded-For: unknown\r\n",
+			"Forwarded: for=192.0.2.1\r\n",
+			"Connection: X-Forwarded-For\r\nForwarded: for=192.0.2.1\r\n",
+		} {
+			conn := f.dialFrom(t, attackerAddress, addr)
+			fmt.Fprint(conn, "GET /v1/limits HTTP/1.1\r\nHost: x\r\n"+forged+"\r\n")
+			resp, err := http.ReadResponse(conn.Reader, nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if got, _ := io.ReadAll(resp.Body); string(got) != attackerAddress {
+				t.Errorf("with %q, the node sees the client %s, want %s", forged, got, attackerAddress)
+			}
 		}
-	}
-	largeMessage := `{"channel":"archive","body":"` + strings.Repeat("x", 16<<10) + `"}`
-	chunked := newRequest("POST", url, largeMessage)
-	chunked.ContentLength = -1
-	for _, other := range []*http.Request{
-		newRequest("GET", url, ""),
-		newRequest("POST", url+"/batch", validMessage, "Content-Type", mediaTypeNDJSON),
-		newRequest("POST", url, validMessage, "Prefer", "respond-async"),
-		newRequest("POST", url, validMessage, "Connection", "close"),
-		newRequest("POST", url, largeMessage),
-		chunked,
-	} {
-		send(other)
-		for range 3 {
-			send(newRequest("POST", url, validMessage, "User-Agent", "small"))
+	})
+}
+
+// The first upload sends its whole batch before it reads. The second pauses until the response has
+// begun. The node reads more slowly than the client writes, so the proxy has to wait for it.
+func TestProxiesPassLargeBatches(t *testing.T) {
+	t.Parallel()
+	const lines = 4000
+	line := `{"channel":"archive","body":"` + strings.Repeat("x", 7000) + `"}` + "\n"
+	headers := strings.NewReplacer("/v1/messages", "/v1/messages/batch", mediaTypeJSON, mediaTypeNDJSON,
+		"Content-Length: 0", fmt.Sprint("Content-Length: ", lines*len(line))).Replace(rawPost(""))
+
+	proxytest.ForEach(t, func(t *testing.T, config proxytest.Config) {
+		for _, pauses := range []bool{false, true} {
+			f := newFixture(t)
+			f.wal.beforeAppend = func([]*message.Message) { time.Sleep(2 * time.Millisecond) }
+			f.intake.batchSilenceThreshold = time.Hour
+			if pauses {
+				f.intake.batchSilenceThreshold = time.Millisecond
+			}
+			expectStall := pauses && config.Has(proxytest.StallsPausedUploads)
+			if expectStall {
+				f.intake.batchIOTimeout = 3 * time.Second
+			}
+			conn := f.dialKeepAlive(t, f.startProxy(t, config))
+
+			fmt.Fprint(conn, headers+line)
+			if pauses {
+				_, _ = conn.Peek(1)
+			}
+			var upload sync.WaitGroup
+			upload.Go(func() { fmt.Fprint(conn, strings.Repeat(line, lines-1)) })
+			if !pauses {
+				upload.Wait()
+			}
+
+			resp, err := http.ReadResponse(conn.Reader, nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			results, _ := io.ReadAll(resp.Body)
+			conn.Close()
+			upload.Wait()
+
+			accepted := strings.Count(string(results), `"accepted"`)
+			if stalled := accepted < lines; stalled != expectStall {
+				t.Errorf(
+					"pauses %v: %d of %d lines were accepted, want a stall: %v",
+					pauses,
+					accepted,
+					lines,
+					expectStall,
+				)
+			}
 		}
-	}
+	})
 }

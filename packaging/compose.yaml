@@ -27,6 +27,7 @@ x-certificate: &certificate
 x-membership: &membership
   <<: *settings
   FOREBAY_HTTP_OPS_LISTEN: ":9090" # for the proxy's health checks; see doc/deployment.md
+  FOREBAY_HTTP_TRUSTED_PROXIES: "[10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16]" # the proxy has no fixed address
   FOREBAY_CLUSTER_LISTEN: ":7070"
   FOREBAY_CLUSTER_PEERS: '{1: "forebay-1:7070", 2: "forebay-2:7070", 3: "forebay-3:7070"}'
   FOREBAY_CLUSTER_TLS_CA_FILE: /certs/ca.pem
@@ -74,7 +75,7 @@ services:
     volumes: ["node-3:/data", "certificate-3:/certs:ro"]
 
   proxy:
-    image: haproxy:3.0
+    image: haproxy:3.0 # runs as the user haproxy; doc/deployment.md explains the configuration, and adds TLS
     profiles: [cluster]
     depends_on: [forebay-1, forebay-2, forebay-3]
     ports: ["8080:8080"]
@@ -90,23 +91,19 @@ services:
           timeout connect 2s
           timeout client 75s
           timeout server 75s
-          option forwardfor
           option redispatch 1
           default-server inter 2s fastinter 100ms fall 3 rise 1 on-marked-down shutdown-sessions init-addr none resolvers docker
-        listen forebay
+        frontend forebay
           bind :8080
-          option httpchk GET /readyz
-          http-check expect error-status L7OKC status 200
-          server node1 forebay-1:8080 check port 9090
-          server node2 forebay-2:8080 check port 9090
-          server node3 forebay-3:8080 check port 9090
-          use_backend unready if { nbsrv(forebay) eq 0 }
-          acl submit url /v1/messages
-          acl small req.hdr_val(Content-Length) lt 10000
-          acl waits req.hdr(Prefer) -m found
-          use_backend submissions if METH_POST submit small !waits { nbsrv(submissions) gt 0 }
-        # Small submissions get their own connections, which stay on Forebay's event loop.
-        backend submissions
+          stick-table type ipv6 size 100k store conn_cur
+          tcp-request connection track-sc0 src,ipmask(32,64)
+          tcp-request connection reject if { sc0_conn_cur gt 12000 }
+          # Replace the header, because the nodes trust all private addresses, which clients may have too.
+          http-request set-header X-Forwarded-For %[src]
+          use_backend unready if { nbsrv(ready) eq 0 }
+          default_backend ready
+        backend ready
+          balance roundrobin
           option httpchk GET /readyz
           http-check expect error-status L7OKC status 200
           server node1 forebay-1:8080 check port 9090
@@ -114,6 +111,7 @@ services:
           server node3 forebay-3:8080 check port 9090
         # If no node is ready, use the running nodes, which may still accept critical messages.
         backend unready
+          balance roundrobin
           option httpchk GET /healthz
           server node1 forebay-1:8080 check
           server node2 forebay-2:8080 check

@@ -11,7 +11,7 @@ wanted=(
 	chromium=chromium curl=curl exim4=exim4-daemon-light gcc=gcc haproxy=haproxy ip=iproute2
 	mkfs.ext4=e2fsprogs mmdebstrap=mmdebstrap nft=nftables nginx=nginx-light node=nodejs
 	npm=npm openssl=openssl pgbouncer=pgbouncer promtool=prometheus strace=strace
-	psql=postgresql-client systemd-nspawn=systemd-container
+	ps=procps psql=postgresql-client systemd-nspawn=systemd-container
 	/usr/include/stdlib.h=libc6-dev
 	/usr/bin/pip3=python3-pip
 	/usr/share/mkdocs/themes/material=mkdocs-material

@@ -48,7 +48,7 @@ var NoisyNeighbors = []NoisyNeighbor{
 		c.holdConnections(100, headers+strings.Repeat("x", 100_000))
 	}},
 	{Name: "status-streams", start: func(c *noisyClient) {
-		c.holdConnections(200, c.rawHeaders("GET /v1/stream"))
+		c.holdConnections(floodConnections, c.rawHeaders("GET /v1/stream"))
 	}},
 	{Name: "batches-unread-responses", start: func(c *noisyClient) {
 		for range 4 {
@@ -111,6 +111,7 @@ func rejectedRecipient(n int) string { return fmt.Sprintf("nobody-%d@example.org
 // process, so that none of the three waits for another's Go scheduler or garbage collector.
 type NoisyNeighborHarness struct {
 	*Process
+	apiURL   string // where both tenants send their requests: the node, or a proxy in front of it
 	receiver *fakes.WebhookReceiver
 	relay    *fakes.SMTPServer
 }
@@ -126,6 +127,7 @@ func NewNoisyNeighborHarness(tb testing.TB) *NoisyNeighborHarness {
 		rules, fakes.NewFaultRules(tb, 1))
 	node := StartProcess(tb, filepath.Join(tb.TempDir(), "data"),
 		fmt.Sprint("FOREBAY_HTTP_MAX_CONNECTIONS=", noisyNeighborTestMaxConns),
+		"FOREBAY_HTTP_TRUSTED_PROXIES=[127.0.0.1]",
 		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]",
 		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=true",
 		"FOREBAY_CHANNELS_EMAIL_ENABLED=true",
@@ -141,7 +143,20 @@ func NewNoisyNeighborHarness(tb testing.TB) *NoisyNeighborHarness {
 		tb.Fatalf("read the webhook secret: %v", err)
 	}
 	receiver := fakes.NewWebhookReceiver(tb, false, nil, secret.Secret)
-	return &NoisyNeighborHarness{Process: node, receiver: receiver, relay: relay}
+	return &NoisyNeighborHarness{Process: node, apiURL: node.URL, receiver: receiver, relay: relay}
+}
+
+// Behind returns a harness for the same node whose tenants send their requests to a proxy.
+func (h NoisyNeighborHarness) Behind(proxyURL string) *NoisyNeighborHarness {
+	h.apiURL = proxyURL
+	return &h
+}
+
+// Victim returns the victim's view of the API. Each request opens a new connection, because one that
+// is already open would hide that the neighbor holds all others.
+func (h *NoisyNeighborHarness) Victim() APITarget {
+	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
+	return APITarget{h.apiURL, h.APIKey, client}
 }
 
 // StartNeighbor starts the neighbor's process, waits until its load is running, and returns its
@@ -158,7 +173,7 @@ func (h *NoisyNeighborHarness) StartNeighbor(tb testing.TB, neighbor NoisyNeighb
 	defer admin.Close()
 	key := EnsureAccount(tb, admin, neighbor.Name, "premium")
 	cmd := exec.Command(os.Args[0], "-test.run=^$")
-	cmd.Env = append(os.Environ(), neighborEnvVar+"="+neighbor.Name+" "+h.URL+" "+key)
+	cmd.Env = append(os.Environ(), neighborEnvVar+"="+neighbor.Name+" "+h.apiURL+" "+key)
 	cmd.Stderr = os.Stderr
 	stdin, err := cmd.StdinPipe()
 	check(err)
@@ -177,15 +192,15 @@ func (h *NoisyNeighborHarness) StartNeighbor(tb testing.TB, neighbor NoisyNeighb
 // MeasureLatency sends n critical and n normal messages from the victim's account. The results are
 // the sorted latencies from submission to delivery.
 func (h *NoisyNeighborHarness) MeasureLatency(
-	useEmail bool, n int,
+	tb testing.TB, useEmail bool, n int,
 ) (critical, normal []time.Duration) {
-	h.tb.Helper()
+	tb.Helper()
 	var awaitCritical, awaitNormal []func() time.Duration
 	ticks := time.Tick(victimInterval)
 	for range n {
 		<-ticks
-		awaitCritical = append(awaitCritical, h.submitAsVictim("critical", useEmail))
-		awaitNormal = append(awaitNormal, h.submitAsVictim("normal", useEmail))
+		awaitCritical = append(awaitCritical, h.submitAsVictim(tb, "critical", useEmail))
+		awaitNormal = append(awaitNormal, h.submitAsVictim(tb, "normal", useEmail))
 	}
 	for i := range n {
 		critical, normal = append(critical, awaitCritical[i]()), append(normal, awaitNormal[i]())
@@ -198,9 +213,9 @@ func (h *NoisyNeighborHarness) MeasureLatency(
 // submitAsVictim submits a message from the victim's account. The returned function waits until the
 // message is delivered, and returns the time from submission to delivery.
 func (h *NoisyNeighborHarness) submitAsVictim(
-	priority string, useEmail bool,
+	tb testing.TB, priority string, useEmail bool,
 ) (awaitDelivery func() time.Duration) {
-	h.tb.Helper()
+	tb.Helper()
 	m := map[string]any{"channel": "webhook", "to": h.receiver.URL() + "/x"}
 	deliveredAt := h.receiver.LastAcceptedAt
 	if useEmail {
@@ -209,10 +224,12 @@ func (h *NoisyNeighborHarness) submitAsVictim(
 	}
 	m["body"], m["priority"] = "x", priority
 	start := time.Now()
-	id := h.AsNode().MustSubmit(m)
+	victim := h.Victim()
+	node := Node{URL: victim.URL, APIKey: victim.APIKey, Client: victim.Client, tb: tb}
+	id := node.MustSubmit(m)
 	return func() time.Duration {
-		h.tb.Helper()
-		Eventually(h.tb, time.Minute, "the victim's message is delivered",
+		tb.Helper()
+		Eventually(tb, time.Minute, "the victim's message is delivered",
 			func() bool { return !deliveredAt(id).IsZero() })
 		return deliveredAt(id).Sub(start)
 	}

@@ -19,6 +19,9 @@ const (
 	neighborReadyLine = "ready\n"
 )
 
+// neighborDialer connects from an IP address that neither the victim nor a proxy uses.
+var neighborDialer = net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}}
+
 // RunNoisyNeighborIfRequested does nothing unless NoisyNeighborHarness.StartNeighbor has started
 // this process. In that case, it generates the load until standard input is closed, and then exits.
 func RunNoisyNeighborIfRequested() {
@@ -26,7 +29,9 @@ func RunNoisyNeighborIfRequested() {
 	if len(args) == 0 {
 		return
 	}
-	transport := &http.Transport{MaxIdleConnsPerHost: 1000, DisableCompression: true}
+	transport := &http.Transport{
+		DialContext: neighborDialer.DialContext, MaxIdleConnsPerHost: 1000, DisableCompression: true,
+	}
 	c := &noisyClient{APITarget: APITarget{args[1], args[2], &http.Client{Transport: transport}}}
 	scenarios := append([]NoisyNeighbor{ControlNeighbor}, NoisyNeighbors...)
 	i := slices.IndexFunc(scenarios, func(n NoisyNeighbor) bool { return n.Name == args[0] })
@@ -51,11 +56,9 @@ func (c *noisyClient) rawHeaders(requestLine string, fields ...string) string {
 		strings.Join(append(fields, "", ""), "\r\n")
 }
 
-// connect opens a connection to the node from an IP address that the victim does not use. It
-// returns nil if the connection fails.
+// connect opens a connection to the API. It returns nil if the connection fails.
 func (c *noisyClient) connect() net.Conn {
-	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}}
-	conn, err := dialer.Dial("tcp", strings.TrimPrefix(c.URL, "http://"))
+	conn, err := neighborDialer.Dial("tcp", strings.TrimPrefix(c.URL, "http://"))
 	if err != nil {
 		return nil
 	}

@@ -20,7 +20,6 @@ import (
 
 	"forebay/appliance/internal/loadtest"
 	"forebay/appliance/test/appliancetest"
-	"forebay/appliance/test/testenv/freeport"
 	"forebay/appliance/test/testenv/pgtest"
 	"forebay/appliance/test/testenv/proxytest"
 )
@@ -276,14 +275,8 @@ func (s ladderStep) deploy(b *testing.B, certDir string) (d ladderDeployment) {
 // startManualNginx runs nginx as the manual configures it, with the one node in the place of all
 // three, and returns nginx's HTTPS URL.
 func startManualNginx(b *testing.B, nodeURL, certDir string) string {
-	node := strings.TrimPrefix(nodeURL, "http://")
-	address, tlsAddress := freeport.Address(b), freeport.Address(b)
 	certFile, keyFile := serverCertFiles(certDir)
-	listen := fmt.Sprintf("ssl_certificate %s; ssl_certificate_key %s; listen %s; listen %s ssl",
-		certFile, keyFile, address, tlsAddress)
-	proxytest.StartNginx(b, address, proxytest.ConfigFromManual(b, "deployment.md", "nginx",
-		"listen 80", listen, "10.0.0.1:8080", node, "10.0.0.2:8080", node, "10.0.0.3:8080", node))
-	return "https://" + tlsAddress
+	return proxytest.Nginx(b).WithTLS(b, certFile, keyFile).Start(b, proxytest.Node{URL: nodeURL}).URL
 }
 
 func startProductionPostgres(b *testing.B) *pgtest.Postgres {

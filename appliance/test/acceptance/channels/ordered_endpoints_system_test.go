@@ -13,7 +13,6 @@ import (
 	"forebay/appliance/internal/cluster"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
-	"forebay/appliance/test/testenv/freeport"
 	"forebay/appliance/test/testenv/proxytest"
 	"forebay/wal/message"
 )
@@ -34,23 +33,13 @@ func TestLoadBalancersKeepAnAccountOnOneNode(t *testing.T) {
 	for _, n := range c.Nodes {
 		acceptance.AwaitRaftCatchUp(t, n)
 	}
-	configFor := func(proxy string, replacements ...string) string {
-		for id, n := range c.Nodes {
-			replacements = append(replacements,
-				proxytest.ReplaceHost(fmt.Sprint("10.0.0.", id), n.URL, n.OpsURL)...)
-		}
-		return proxytest.ConfigFromManual(t, "deployment.md", proxy, replacements...)
+	var nodes []proxytest.Node
+	for _, n := range c.Nodes {
+		nodes = append(nodes, proxytest.Node{URL: n.URL, OpsURL: n.OpsURL})
 	}
-	haproxy, nginx := freeport.Address(t), freeport.Address(t)
-	const section = "deployment.md#Keeping an account on one node"
-	haproxyConfig := configFor("haproxy", "bind :80", "bind "+haproxy,
-		"balance roundrobin", proxytest.ConfigFromManual(t, section, "haproxy"))
-	nginxConfig := configFor("nginx", "listen 80", "listen "+nginx,
-		"hash $request_id;", "hash $forebay_account consistent;",
-		"\nhttp {\n", "\nhttp {\n"+proxytest.ConfigFromManual(t, section, "nginx"))
 	for proxy, url := range map[string]string{
-		"HAProxy": proxytest.StartHAProxy(t, haproxy, haproxyConfig),
-		"nginx":   proxytest.StartNginx(t, nginx, nginxConfig),
+		"HAProxy": proxytest.OrderedHAProxy(t).Start(t, nodes...).URL,
+		"nginx":   proxytest.OrderedNginx(t).Start(t, nodes...).URL,
 	} {
 		for _, keyKind := range []string{"ordinary", "platform"} {
 			accountsByNode := map[uint16]int{}
@@ -63,10 +52,7 @@ func TestLoadBalancersKeepAnAccountOnOneNode(t *testing.T) {
 				header.Set("Authorization", "Bearer "+key)
 				node := findAcceptingNode(t, url, header)
 				accountsByNode[node]++
-				for i := range 4 {
-					if i == 2 { // the proxy's other pool must choose the same node
-						header.Set("Prefer", "respond-async")
-					}
+				for range 4 {
 					if findAcceptingNode(t, url, header) != node {
 						t.Fatalf("%s, %s key: %s changed nodes", proxy, keyKind, account)
 					}

@@ -190,20 +190,11 @@ func TestRestartBehindLoadBalancerDropsNoRequests(t *testing.T) {
 		c.HTTP.Listen, c.HTTP.ShutdownTimeout = freeport.Address(t), 30*time.Second
 		c.HTTP.OpsListen, c.HTTP.ShutdownDelay = freeport.Address(t), config.AutoValue
 	})
-	var addressReplacements []string
-	for n := range uint16(3) {
-		addressReplacements = append(addressReplacements,
-			proxytest.ReplaceHost(fmt.Sprint("10.0.0.", n+1), c.Nodes[n+1].URL, c.Nodes[n+1].OpsURL)...)
+	var nodes []proxytest.Node
+	for _, n := range c.Nodes {
+		nodes = append(nodes, proxytest.Node{URL: n.URL, OpsURL: n.OpsURL})
 	}
-	haproxyAddress, nginxAddress := freeport.Address(t), freeport.Address(t)
-	urls := []string{
-		proxytest.StartHAProxy(t, haproxyAddress,
-			proxytest.ConfigFromManual(t, "deployment.md", "haproxy",
-				append(addressReplacements, "bind :80", "bind "+haproxyAddress)...)),
-		proxytest.StartNginx(t, nginxAddress,
-			proxytest.ConfigFromManual(t, "deployment.md", "nginx",
-				append(addressReplacements, "listen 80", "listen "+nginxAddress)...)),
-	}
+	urls := []string{proxytest.HAProxy(t).Start(t, nodes...).URL, proxytest.Nginx(t).Start(t, nodes...).URL}
 	ledger := appliancetest.NewSubmissionLedger()
 	restartUnderLoad := func() {
 		leader := c.WaitForLeader()

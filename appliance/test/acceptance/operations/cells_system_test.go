@@ -7,7 +7,6 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -15,7 +14,6 @@ import (
 	"forebay/appliance/config"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/fakes"
-	"forebay/appliance/test/testenv/freeport"
 	"forebay/appliance/test/testenv/proxytest"
 )
 
@@ -38,13 +36,12 @@ func TestAccountMovesToAnotherCluster(t *testing.T) {
 		secrets = append(secrets, secret.Secret)
 	}
 	webhooks := fakes.NewWebhookReceiver(t, false, nil, secrets...)
-	cellMapFile, address := filepath.Join(t.TempDir(), "cells.map"), freeport.Address(t)
+	cellMapFile := filepath.Join(t.TempDir(), "cells.map")
 	must(t, "write the map",
 		os.WriteFile(cellMapFile, []byte(strings.Split(cells[1].APIKey, "_")[2]+" cell2\n"), 0o644))
-	replacements := slices.Concat([]string{"/etc/haproxy/cells.map", cellMapFile, "bind :80", "bind " + address},
-		proxytest.ReplaceHost("10.0.1.1", cells[0].URL, cells[0].OpsURL),
-		proxytest.ReplaceHost("10.0.2.1", cells[1].URL, cells[1].OpsURL))
-	url := proxytest.StartHAProxy(t, address, proxytest.ConfigFromManual(t, "scaling.md", "haproxy", replacements...))
+	url := proxytest.Cells(t, cellMapFile).Start(t,
+		proxytest.Node{URL: cells[0].URL, OpsURL: cells[0].OpsURL},
+		proxytest.Node{URL: cells[1].URL, OpsURL: cells[1].OpsURL}).URL
 	appliancetest.Eventually(t, time.Minute, "the second cell responds", func() bool {
 		var limitsResponse any
 		status, err := appliancetest.APITarget{

@@ -5,72 +5,58 @@ package operations
 import (
 	"bufio"
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"fmt"
 	"io"
+	"maps"
 	"net"
 	"net/http"
-	"regexp"
+	"net/http/httptest"
+	"os"
+	"os/exec"
+	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
-	"forebay/appliance/test/testenv/freeport"
 	"forebay/appliance/test/testenv/pgtest"
 	"forebay/appliance/test/testenv/proxytest"
 )
 
 const proxiedMessage = `{"channel":"archive","body":"x"}`
 
-// proxiedCluster is three processes behind each proxy configuration that Forebay ships.
+// proxiedCluster is three processes behind each proxy configuration that Forebay publishes.
 type proxiedCluster struct {
 	postgres *pgtest.Postgres
 	nodes    []*appliancetest.Process
-	urls     map[string]string // by the name of the configuration
+	urls     map[proxytest.Config]string
 }
 
 func startProxiedCluster(t *testing.T) proxiedCluster {
 	testenv.RequireProgram(t, "haproxy")
 	testenv.RequireProgram(t, "nginx")
-	c := proxiedCluster{postgres: pgtest.StartPostgres(t), urls: map[string]string{}}
+	c := proxiedCluster{postgres: pgtest.StartPostgres(t), urls: map[proxytest.Config]string{}}
 	url := c.postgres.URL()
 	c.nodes = acceptance.StartThreeProcessCluster(t, [3]string{url, url, url}, "FOREBAY_HTTP_SHUTDOWN_DELAY=auto")
-	replacements := proxytest.ReplaceHost("10.0.2.1", c.nodes[0].URL, c.nodes[0].OpsURL)
-	for i, p := range c.nodes {
-		for _, prefix := range []string{"10.0.0.", "forebay-"} {
-			replacements = append(replacements, proxytest.ReplaceHost(fmt.Sprint(prefix, i+1), p.URL, p.OpsURL)...)
-		}
+
+	var nodes []proxytest.Node
+	for _, p := range c.nodes {
+		nodes = append(nodes, proxytest.Node{URL: p.URL, OpsURL: p.OpsURL})
 		appliancetest.Eventually(t, time.Minute, "the node accepts the API key", func() bool {
 			status, _ := p.Target().Get("/v1/limits", new(any))
 			return status == http.StatusOK
 		})
 	}
-	cells := proxytest.ConfigFromManual(t, "scaling.md", "haproxy", "/etc/haproxy/cells.map", "/dev/null")
-	// The example for cells lists only the first node of a cell.
-	cells = regexp.MustCompile(`.* 10\.0\.1\.1:.*\n`).ReplaceAllStringFunc(cells, func(line string) (lines string) {
-		for _, n := range []string{"1", "2", "3"} {
-			lines += strings.NewReplacer("node1", "node"+n, "10.0.1.1", "10.0.0."+n).Replace(line)
-		}
-		return lines
-	})
-	for name, config := range map[string]string{
-		"HAProxy": proxytest.ConfigFromManual(t, "deployment.md", "haproxy"),
-		"nginx":   proxytest.ConfigFromManual(t, "deployment.md", "nginx"),
-		"Compose": proxytest.ConfigFromCompose(t),
-		"cells":   cells,
-	} {
-		address, start := freeport.Address(t), proxytest.StartHAProxy
-		if name == "nginx" {
-			start = proxytest.StartNginx
-		}
-		config = regexp.MustCompile(`(bind|listen) :?\d+`).ReplaceAllString(config, "$1 "+address)
-		c.urls[name] = start(t, address, strings.NewReplacer(replacements...).Replace(config))
+
+	for _, config := range proxytest.Published(t) {
+		c.urls[config] = config.Start(t, nodes...).URL
 	}
 	return c
 }
@@ -137,9 +123,24 @@ const accepted = "202 Accepted"
 func TestProxiesHoldSurge(t *testing.T) {
 	const count = 4000
 	c := startProxiedCluster(t)
-	for name, url := range c.urls {
+	for config, url := range c.urls {
 		if outcomes := sendSurge(t, url, c.nodes[0].APIKey, count, nil); outcomes[accepted] != count {
-			t.Errorf("%s: got %v", name, outcomes)
+			t.Errorf("%s: got %v", config.Name, outcomes)
+		}
+	}
+}
+
+// Few machines allow a test the open files for 10,000 connections through a proxy, so this test
+// scales the surge and the proxy's limits down alike.
+func TestProxiesAllowOneAddressTenThousandRequests(t *testing.T) {
+	t.Parallel()
+	const scale = 100
+	const count = 10_000 / scale
+	_, nodes := startStandInNodes(t)
+	for _, config := range proxytest.Published(t) {
+		url := config.ScaleDown(t, scale).Start(t, nodes...).URL
+		if outcomes := sendSurge(t, url, "", count, nil); outcomes["200 OK"] != count {
+			t.Errorf("%s: got %v", config.Name, outcomes)
 		}
 	}
 }
@@ -170,41 +171,155 @@ func TestProxiesRecoverFromFrozenNode(t *testing.T) {
 	frozenAt := time.Now()
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
-	const requestsPerKind = 20 // nginx chooses nodes at random
+
 	var clients sync.WaitGroup
-	for name, url := range c.urls {
-		for i := range 2 * requestsPerKind {
+	for config, url := range c.urls {
+		if config.Has(proxytest.KeepsFailedNodes) {
+			continue // TestProxiesPreferReadyNodes shows it
+		}
+		for i := range 40 {
 			clients.Go(func() {
 				prefer := []string{"", "wait=1"}[i%2]
-				body := fmt.Sprintf(`{"channel":"archive","body":"x","client_ref":"%s-%d"}`, name, i)
-				err := c.submit(ctx, url, prefer, strings.NewReader(body))
-				if err != nil && name != "nginx" { // nginx retries by itself
+				err := c.submit(ctx, url, prefer, strings.NewReader(proxiedMessage))
+				if err != nil {
 					time.Sleep(500 * time.Millisecond) // like the supplied clients
-					err = c.submit(ctx, url, prefer, strings.NewReader(body))
+					err = c.submit(ctx, url, prefer, strings.NewReader(proxiedMessage))
 				}
 				if err != nil {
-					t.Errorf("%s, Prefer %q: %v", name, prefer, err)
+					t.Errorf("%s, Prefer %q: %v", config.Name, prefer, err)
 				}
 			})
 		}
 	}
 	clients.Wait()
 	t.Log("the last request was accepted after", time.Since(frozenAt))
+}
 
-	// The node now reads the submissions that nginx has repeated elsewhere.
-	c.nodes[2].Signal(syscall.SIGCONT)
-	c.nodes[2].WaitUntilReady(time.Minute)
-	for _, p := range c.nodes {
-		appliancetest.WaitUntilDrained(t, p.Admin())
+// standInNode answers every request with its number, and /readyz with 503 once isUnready is set.
+type standInNode struct {
+	number    int
+	isUnready atomic.Bool
+}
+
+func (n *standInNode) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	if r.URL.Path == "/readyz" && n.isUnready.Load() {
+		w.WriteHeader(http.StatusServiceUnavailable)
 	}
-	conn, err := pgx.Connect(t.Context(), c.postgres.URL())
-	must(t, "connect", err)
-	defer conn.Close(t.Context())
-	var stored, withKey int
-	must(t, "count messages", conn.QueryRow(t.Context(), `SELECT count(*), count(nullif(idempotency_key, ''))
-		FROM messages WHERE client_ref LIKE 'nginx-%' AND status = 'stored'`).Scan(&stored, &withKey))
-	if stored != 2*requestsPerKind || withKey != requestsPerKind {
-		t.Errorf("nginx: %d messages, %d with a key; want %d, half with a key", stored, withKey, 2*requestsPerKind)
+	fmt.Fprint(w, n.number)
+}
+
+func startStandInNodes(t *testing.T) (standIns [3]*standInNode, nodes []proxytest.Node) {
+	for i := range standIns {
+		standIns[i] = &standInNode{number: i + 1}
+		server := httptest.NewServer(standIns[i])
+		t.Cleanup(server.Close)
+		nodes = append(nodes, proxytest.Node{URL: server.URL, OpsURL: server.URL})
+	}
+	return standIns, nodes
+}
+
+// nodesInUse sends requests for many accounts, and returns the distinct responses in order: "123"
+// if they reached all three stand-ins.
+func nodesInUse(t *testing.T, client *http.Client, url string) string {
+	responses := map[string]bool{}
+	for i := range 100 {
+		req, err := http.NewRequestWithContext(t.Context(), "GET", url+"/v1/limits", nil)
+		must(t, "build the request", err)
+		req.Header.Set("Forebay-Account", fmt.Sprint("user-", i))
+
+		resp, err := client.Do(req)
+		must(t, "send the request", err)
+		body, err := io.ReadAll(resp.Body)
+		must(t, "read the response", err)
+		resp.Body.Close()
+		responses[string(body)] = true
+	}
+	return strings.Join(slices.Sorted(maps.Keys(responses)), "")
+}
+
+// If no node is ready, all get requests again, because they may still accept critical messages.
+func TestProxiesPreferReadyNodes(t *testing.T) {
+	t.Parallel()
+	proxytest.ForEach(t, func(t *testing.T, config proxytest.Config) {
+		standIns, nodes := startStandInNodes(t)
+		url := config.Start(t, nodes...).URL
+		client := appliancetest.NewRealTimeClient(t)
+		awaitNodes := func(want string) {
+			t.Helper()
+			appliancetest.Eventually(t, time.Minute, "the proxy uses the nodes "+want, func() bool {
+				return nodesInUse(t, client, url) == want
+			})
+		}
+		awaitNodes("123")
+
+		standIns[2].isUnready.Store(true)
+		if config.Has(proxytest.KeepsFailedNodes) {
+			time.Sleep(3 * time.Second) // longer than HAProxy takes
+			awaitNodes("123")
+			return
+		}
+		awaitNodes("12")
+
+		standIns[0].isUnready.Store(true)
+		standIns[1].isUnready.Store(true)
+		awaitNodes("123")
+	})
+}
+
+// The client offers HTTP/2, whose streams would evade HAProxy's limit on an address's connections.
+func TestProxiesServeHTTP1OverTLS(t *testing.T) {
+	t.Parallel()
+	n := appliancetest.Start(t)
+	certFile, keyFile := writeSelfSignedCert(t, time.Hour)
+	cert, err := os.ReadFile(certFile)
+	must(t, "read the certificate", err)
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(cert)
+
+	for _, config := range []proxytest.Config{proxytest.HAProxy(t), proxytest.Cells(t, os.DevNull), proxytest.Nginx(t)} {
+		url := config.WithTLS(t, certFile, keyFile).Start(t, proxytest.Node{URL: n.URL, OpsURL: n.OpsURL}).URL
+		for _, version := range []uint16{tls.VersionTLS12, tls.VersionTLS13} {
+			client := &http.Client{Transport: &http.Transport{
+				ForceAttemptHTTP2: true,
+				TLSClientConfig: &tls.Config{
+					RootCAs: roots, ServerName: "localhost", MinVersion: version, MaxVersion: version,
+				},
+			}}
+			req, err := http.NewRequest("POST", url+"/v1/messages", strings.NewReader(proxiedMessage))
+			must(t, "build the request", err)
+			req.Header = http.Header{"Authorization": {"Bearer " + n.APIKey}, "Content-Type": {"application/json"}}
+
+			resp, err := client.Do(req)
+			must(t, "submit through "+config.Name, err)
+			resp.Body.Close()
+			client.CloseIdleConnections()
+			if resp.Status != accepted || resp.TLS == nil || resp.Proto != "HTTP/1.1" {
+				t.Errorf(
+					"%s, %s: got %s %s from %s",
+					config.Name,
+					tls.VersionName(version),
+					resp.Proto,
+					resp.Status,
+					url,
+				)
+			}
+		}
+	}
+}
+
+// Debian starts HAProxy as root. The image in compose.yaml starts it as another user.
+func TestHAProxyGivesUpRoot(t *testing.T) {
+	t.Parallel()
+	testenv.RequireRoot(t)
+	_, nodes := startStandInNodes(t)
+	for _, config := range []proxytest.Config{proxytest.HAProxy(t), proxytest.Cells(t, os.DevNull)} {
+		proxy := config.Start(t, nodes...)
+		ids, err := exec.Command(testenv.RequireProgram(t, "ps"), "-o", "user=,group=", "--ppid", fmt.Sprint(proxy.PID)).
+			Output()
+		must(t, "list the workers", err)
+		if got := strings.Fields(string(ids)); !slices.Equal(got, []string{"haproxy", "haproxy"}) {
+			t.Errorf("%s: the worker has the user and group %v", config.Name, got)
+		}
 	}
 }
 
@@ -215,7 +330,7 @@ func TestProxiesLetSlowRequestsFinishDuringShutdown(t *testing.T) {
 	c := startProxiedCluster(t)
 	c.postgres.Stop(pgtest.StopFast)
 	var clients sync.WaitGroup
-	for name, url := range c.urls {
+	for config, url := range c.urls {
 		for range 4 * len(c.nodes) {
 			upload, w := io.Pipe()
 			clients.Go(func() {
@@ -232,7 +347,7 @@ func TestProxiesLetSlowRequestsFinishDuringShutdown(t *testing.T) {
 					start := time.Now()
 					err := c.submit(t.Context(), url, prefer, body)
 					if d := time.Since(start); err != nil || d < 5*time.Second {
-						t.Errorf("%s, Prefer %q: ended after %v: %v", name, prefer, d, err)
+						t.Errorf("%s, Prefer %q: ended after %v: %v", config.Name, prefer, d, err)
 					}
 				})
 			}

@@ -3,6 +3,7 @@
 package proxytest
 
 import (
+	"crypto/tls"
 	"fmt"
 	"net/http"
 	"os"
@@ -12,8 +13,6 @@ import (
 	"syscall"
 	"testing"
 	"time"
-
-	"go.yaml.in/yaml/v4"
 
 	"forebay/appliance/test/testenv"
 )
@@ -34,20 +33,6 @@ func ConfigFromManual(tb testing.TB, page, language string, replacements ...stri
 	return strings.NewReplacer(replacements...).Replace(text)
 }
 
-// ConfigFromCompose returns the configuration of HAProxy in compose.yaml.
-func ConfigFromCompose(tb testing.TB) string {
-	tb.Helper()
-	var compose struct {
-		Services struct {
-			Proxy struct{ Environment map[string]string }
-		}
-	}
-	if err := yaml.Unmarshal(readPackagingFile(tb, "compose.yaml"), &compose); err != nil {
-		tb.Fatal(err)
-	}
-	return compose.Services.Proxy.Environment["CONFIG"]
-}
-
 func readPackagingFile(tb testing.TB, name string) []byte {
 	tb.Helper()
 	// The test's directory is up to four levels below the root of the repository.
@@ -60,55 +45,76 @@ func readPackagingFile(tb testing.TB, name string) []byte {
 	return nil
 }
 
-// ReplaceHost returns the replacements that put a node in the place of a host in an example.
-func ReplaceHost(host, apiURL, opsURL string) []string {
-	api, opsPort := strings.TrimPrefix(apiURL, "http://"), opsURL[strings.LastIndex(opsURL, ":")+1:]
-	return []string{
-		host + ":8080 check port 8490", api + " check port " + opsPort,
-		host + ":8080 check port 9090", api + " check port " + opsPort, // in compose.yaml
-		host + ":8080", api,
-	}
+// Proxy is a running HAProxy or nginx.
+type Proxy struct {
+	URL string // the base URL of its listener
+	PID int    // the master process, whose children serve the requests
+}
+
+// Address returns the host and port of the proxy's listener.
+func (p Proxy) Address() string {
+	_, address, _ := strings.Cut(p.URL, "://")
+	return address
 }
 
 // StartHAProxy runs HAProxy until the test ends. config must make it listen on address.
 // StartHAProxy waits until a ready node can be reached through the proxy, and returns its URL.
 func StartHAProxy(tb testing.TB, address, config string) string {
 	tb.Helper()
-	return start(tb, address, config, "haproxy", "-db", "-f")
+	return startHAProxy(tb, "http://"+address, config).URL
+}
+
+func startHAProxy(tb testing.TB, url, config string) Proxy {
+	tb.Helper()
+	if os.Getuid() != 0 {
+		config = strings.NewReplacer("user haproxy", "", "group haproxy", "").Replace(config)
+	}
+	// Debian's unit also starts a master process (-W). Without one, HAProxy would outlive a killed
+	// test, because a change of user clears the signal for the parent's death.
+	return start(tb, url, config, "haproxy", "-W", "-db", "-f")
 }
 
 // StartNginx is like StartHAProxy. config is either a whole nginx.conf, or the content of a file in
 // /etc/nginx/conf.d.
 func StartNginx(tb testing.TB, address, config string) string {
 	tb.Helper()
+	return startNginx(tb, "http://"+address, config).URL
+}
+
+func startNginx(tb testing.TB, url, config string) Proxy {
+	tb.Helper()
 	if !strings.Contains(config, "\nhttp {\n") {
-		config = "events {}\nhttp {\n" + config + "}\n"
+		config = "events {}\nhttp {\naccess_log off;\n" + config + "}\n"
 	}
-	dir, paths := tb.TempDir(), "access_log off;\n"
+
+	dir, paths := tb.TempDir(), ""
 	for _, name := range []string{"client_body", "proxy", "fastcgi", "uwsgi", "scgi"} {
 		paths += fmt.Sprintf("%s_temp_path %s/%[1]s;\n", name, dir)
 	}
+
 	// Only a privileged process can raise its hard limit, and even root may lack that privilege.
 	var files syscall.Rlimit
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files); err != nil {
 		tb.Fatal(err)
 	}
+
 	config = strings.NewReplacer(
-		"user www-data;", "", "error_log /var/log/nginx/error.log;", "", "include /etc/nginx/conf.d/*.conf;", "",
+		"user www-data;", "", "error_log stderr;", "", "include /etc/nginx/conf.d/*.conf;", "",
 		"worker_rlimit_nofile 65536", fmt.Sprint("worker_rlimit_nofile ", min(files.Max, 65536)),
 		"\nhttp {\n", "\nhttp {\n"+paths).Replace(config)
 	if os.Getuid() == 0 {
 		config = "user root;\n" + config // the workers need dir
 	}
-	return start(tb, address, "daemon off; pid "+dir+"/pid; error_log stderr warn;\n"+config, "nginx", "-c")
+	return start(tb, url, "daemon off; pid "+dir+"/pid; error_log stderr warn;\n"+config, "nginx", "-c")
 }
 
-func start(tb testing.TB, address, config, program string, args ...string) string {
+func start(tb testing.TB, url, config, program string, args ...string) Proxy {
 	tb.Helper()
 	file := filepath.Join(tb.TempDir(), "proxy.conf")
 	if err := os.WriteFile(file, []byte(config), 0o644); err != nil {
 		tb.Fatal(err)
 	}
+
 	cmd := exec.Command(testenv.RequireProgram(tb, program), append(args, file)...)
 	cmd.Stdout, cmd.Stderr = tb.Output(), tb.Output()
 	// SIGKILL would leave nginx's workers running.
@@ -117,17 +123,21 @@ func start(tb testing.TB, address, config, program string, args ...string) strin
 		tb.Fatal(err)
 	}
 	tb.Cleanup(func() { _ = cmd.Process.Signal(syscall.SIGTERM); <-exited })
-	url := "http://" + address
+
 	for deadline := time.Now().Add(time.Minute); !isReady(url); time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(deadline) {
 			tb.Fatalf("%s reaches no ready node", program)
 		}
 	}
-	return url
+	return Proxy{url, cmd.Process.Pid}
 }
 
 func isReady(url string) bool {
-	resp, err := http.Get(url + "/readyz")
+	client := http.Client{Transport: &http.Transport{
+		DisableKeepAlives: true,
+		TLSClientConfig:   &tls.Config{InsecureSkipVerify: true},
+	}}
+	resp, err := client.Get(url + "/readyz")
 	if err != nil {
 		return false
 	}
