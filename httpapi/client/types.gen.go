@@ -432,7 +432,7 @@ type Delivery struct {
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
 	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only while
-	// `final` is false: if an attempt without a clear response, such as a timeout or a 5xx, had in fact sent it, or if
+	// `final` is false: if an attempt without a clear response, such as a timeout, had in fact sent it, or if
 	// the provider reported the failure before Forebay had recorded the attempt.
 	Status Status `json:"status"`
 }
@@ -811,7 +811,7 @@ type LeftOutRecipient struct {
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
 	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only while
-	// `final` is false: if an attempt without a clear response, such as a timeout or a 5xx, had in fact sent it, or if
+	// `final` is false: if an attempt without a clear response, such as a timeout, had in fact sent it, or if
 	// the provider reported the failure before Forebay had recorded the attempt.
 	Status Status `json:"status"`
 }
@@ -990,8 +990,9 @@ type Message struct {
 	LeftOut []LeftOutRecipient `json:"left_out,omitempty,omitzero"`
 
 	// MaybeSent True if the message is `canceled`, `expired` or `failed`, but an attempt may have reached the receiver or
-	// provider. Either the outcome of an attempt is unknown, as after a timeout, or the message was due when a node
-	// crashed or the database restarted or failed over. An event has the field if one of its deliveries has it.
+	// provider. Either the outcome of an attempt is unknown, as after a timeout or a provider's inconclusive 5xx,
+	// or the message was due when a node crashed or the database restarted or failed over. An error response from
+	// a webhook receiver counts as not sent. An event has the field if one of its deliveries has it.
 	// So does an email that was canceled after it had been sent to some of its recipients.
 	// The field is omitted otherwise.
 	MaybeSent bool              `json:"maybe_sent,omitempty,omitzero"`
@@ -1039,7 +1040,7 @@ type Message struct {
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
 	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only while
-	// `final` is false: if an attempt without a clear response, such as a timeout or a 5xx, had in fact sent it, or if
+	// `final` is false: if an attempt without a clear response, such as a timeout, had in fact sent it, or if
 	// the provider reported the failure before Forebay had recorded the attempt.
 	Status Status `json:"status"`
 
@@ -1088,7 +1089,7 @@ type MessageCount struct {
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
 	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only while
-	// `final` is false: if an attempt without a clear response, such as a timeout or a 5xx, had in fact sent it, or if
+	// `final` is false: if an attempt without a clear response, such as a timeout, had in fact sent it, or if
 	// the provider reported the failure before Forebay had recorded the attempt.
 	Status Status `json:"status"`
 }
@@ -1393,7 +1394,7 @@ type Receipt struct {
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
 	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only while
-	// `final` is false: if an attempt without a clear response, such as a timeout or a 5xx, had in fact sent it, or if
+	// `final` is false: if an attempt without a clear response, such as a timeout, had in fact sent it, or if
 	// the provider reported the failure before Forebay had recorded the attempt.
 	Status Status `json:"status"`
 }
@@ -1497,7 +1498,7 @@ type ResendRequest struct {
 // | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 //
 // If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only while
-// `final` is false: if an attempt without a clear response, such as a timeout or a 5xx, had in fact sent it, or if
+// `final` is false: if an attempt without a clear response, such as a timeout, had in fact sent it, or if
 // the provider reported the failure before Forebay had recorded the attempt.
 type Status string
 
@@ -1731,7 +1732,7 @@ type UsageCount struct {
 	// | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 	//
 	// If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only while
-	// `final` is false: if an attempt without a clear response, such as a timeout or a 5xx, had in fact sent it, or if
+	// `final` is false: if an attempt without a clear response, such as a timeout, had in fact sent it, or if
 	// the provider reported the failure before Forebay had recorded the attempt.
 	Status Status `json:"status"`
 }

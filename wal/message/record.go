@@ -178,6 +178,25 @@ func (r *Record) IsImmutable(now time.Time) bool {
 	return now.Sub(lastProviderHandoffAt) >= reportWindow
 }
 
+// sentExactlyOnce reports whether the provider is known to have received the message exactly once.
+func (r *Record) sentExactlyOnce() bool {
+	providerHandoffCount := 0
+	for _, a := range r.Attempts {
+		if a.mayHaveReachedProvider() {
+			providerHandoffCount++
+		}
+		if a.Outcome == "unknown" {
+			return false // the attempt may or may not have reached the provider
+		}
+	}
+
+	// If the last attempt was accepted, MaybeSent stands for an attempt whose record was lost,
+	// unless a 5xx response from WhatsApp can account for it.
+	hasLostRecord := r.MaybeSent && r.lastAttemptSucceeded() &&
+		(r.Channel != ChannelWhatsApp || !r.wasRetriedAfterResponse())
+	return providerHandoffCount == 1 && !hasLostRecord
+}
+
 // MergeReport merges a delivery report into the message's state, and returns the resulting state.
 // The argument report comes from Report.ToPartialState. If the message's status can no longer
 // change at time now (see IsImmutable), a report that would change the status is ignored.

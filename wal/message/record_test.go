@@ -50,3 +50,25 @@ func TestSMSWithoutReportIsFinalAfterFourDays(t *testing.T) {
 		t.Error("the store would time out the wait for a report, and send a callback")
 	}
 }
+
+// MaybeSent delays finality if it stands for a lost record, but not if it stands for a 5xx response.
+func TestUndeliveredWhatsAppMessageIsFinalAfterServerError(t *testing.T) {
+	now := goldenTime(0)
+	accepted := Attempt{At: now, Outcome: "sent"}
+	refused := Attempt{At: now, Outcome: "temporary_failure", ChannelCode: "504"}
+	for _, c := range []struct {
+		channel  Channel
+		attempts []Attempt
+		want     bool
+	}{
+		{ChannelWhatsApp, []Attempt{refused, accepted}, true},
+		{ChannelWhatsApp, []Attempt{accepted}, false},
+		{ChannelEmail, []Attempt{refused, accepted}, false},
+	} {
+		r := Record{Message: Message{Channel: c.channel},
+			State: State{Status: Undelivered, SentAt: now, MaybeSent: true, Attempts: c.attempts}}
+		if got := r.IsImmutable(now); got != c.want {
+			t.Errorf("%v after %+v: got IsImmutable %t, want %t", c.channel, c.attempts, got, c.want)
+		}
+	}
+}

@@ -164,21 +164,6 @@ func (s *State) AwaitsDeliveryReport() bool {
 	return s.Status == Sent && s.Error == nil && !s.SentAt.IsZero()
 }
 
-// sentExactlyOnce reports whether the provider is known to have received the message exactly once.
-func (s *State) sentExactlyOnce() bool {
-	providerHandoffCount := 0
-	for _, a := range s.Attempts {
-		if a.mayHaveReachedProvider() {
-			providerHandoffCount++
-		}
-		if a.Outcome == "unknown" {
-			return false // the attempt may or may not have reached the provider
-		}
-	}
-	// If the last attempt was accepted, MaybeSent stands for an attempt whose record was lost.
-	return providerHandoffCount == 1 && (!s.MaybeSent || !s.lastAttemptSucceeded())
-}
-
 // wasRetriedAfterResponse reports whether an attempt was retried after a response such as 503,
 // which does not prove that an HTTP provider has not sent the message.
 func (s *State) wasRetriedAfterResponse() bool {

@@ -2103,7 +2103,7 @@ export interface components {
          *     | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
          *
          *     If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only while
-         *     `final` is false: if an attempt without a clear response, such as a timeout or a 5xx, had in fact sent it, or if
+         *     `final` is false: if an attempt without a clear response, such as a timeout, had in fact sent it, or if
          *     the provider reported the failure before Forebay had recorded the attempt.
          * @enum {string}
          */
@@ -2494,8 +2494,9 @@ export interface components {
             next_attempt_at?: components["schemas"]["Time"];
             /**
              * @description True if the message is `canceled`, `expired` or `failed`, but an attempt may have reached the receiver or
-             *     provider. Either the outcome of an attempt is unknown, as after a timeout, or the message was due when a node
-             *     crashed or the database restarted or failed over. An event has the field if one of its deliveries has it.
+             *     provider. Either the outcome of an attempt is unknown, as after a timeout or a provider's inconclusive 5xx,
+             *     or the message was due when a node crashed or the database restarted or failed over. An error response from
+             *     a webhook receiver counts as not sent. An event has the field if one of its deliveries has it.
              *     So does an email that was canceled after it had been sent to some of its recipients.
              *     The field is omitted otherwise.
              */
