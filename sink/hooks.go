@@ -165,5 +165,9 @@ func reconstructSentRecord(r *message.Record) *message.Record {
 	sentRecord := new(*r)
 	sentRecord.Status, sentRecord.Error = message.Sent, nil
 	sentRecord.DeliveredAt, sentRecord.ReadAt, sentRecord.FailedAt = time.Time{}, time.Time{}, time.Time{}
+	if r.SentAt.IsZero() {
+		// The report precedes the record of its attempt. Without a time, "sent" would look final.
+		sentRecord.SentAt = time.Now().UTC().Truncate(time.Millisecond)
+	}
 	return sentRecord
 }

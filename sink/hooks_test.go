@@ -3,6 +3,7 @@ package sink
 import (
 	"slices"
 	"testing"
+	"time"
 
 	"forebay/wal/message"
 )
@@ -62,6 +63,31 @@ func TestStatusChangesCreateCallbacks(t *testing.T) {
 			State: c.after, Message: message.Message{IsCallback: true},
 		}, &c.before, 3); derivedRecords != nil {
 			t.Error("a callback has its own callbacks, want none")
+		}
+	}
+}
+
+func TestSentCallbackIsNotFinalIfReportPrecedesRecordOfAttempt(t *testing.T) {
+	for _, channel := range []message.Channel{message.ChannelSMS, message.ChannelWhatsApp, message.ChannelEmail} {
+		for _, reported := range []message.Status{message.Delivered, message.Undelivered} {
+			now := time.Now()
+			var callbacks []message.Record
+			h := StoreHooks{Router: callbackRouter(func(r *message.Record) *message.Record {
+				callbacks = append(callbacks, *r)
+				return nil
+			})}
+
+			before := message.State{Status: message.Queued}
+			r := message.Record{Message: message.Message{Channel: channel}, State: before}
+			r.State = r.MergeReport((&message.Report{Status: reported, At: now}).ToPartialState(), now)
+			h.BuildCallbacksAndDeliveries(&r, &before, 1)
+
+			if len(callbacks) != 2 || callbacks[0].Status != message.Sent {
+				t.Fatalf("%v, %v: got the callbacks %+v, want two, beginning with sent", channel, reported, callbacks)
+			}
+			if callbacks[0].IsImmutable(now) {
+				t.Errorf("%v: the callback for sent is final, although %v follows", channel, reported)
+			}
 		}
 	}
 }
