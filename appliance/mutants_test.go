@@ -452,6 +452,12 @@ var mutants = []mutant{
 		"appliance/internal/pressure/runtime.go", "debug.SetGCPercent(usual)", "_ = usual"},
 	{"TestNodePostponesGCInBurstUnlessGOGCIsSet", "a burst overrides GOGC",
 		"appliance/cmd/forebay/serve.go", `a.getenv("GOGC") == "",`, "true,"},
+	{"TestCampaignStaysStoppedUntilPassFindsNoOwnMessage", "a stopped campaign resumes after one pass",
+		"appliance/internal/tracking/stopped_campaign.go", "return !hasFoundOwn && len(inWAL) == 0,", "return true,"},
+	{"TestMessageWhoseReportMayHaveComeFirstIsNotCountedAsUnreported", "early reports count as missing",
+		"appliance/internal/delivery/report_silence.go", "sentAt.Before(silence.learnedAt)", "false"},
+	{"TestCanceledCallReturnsSlotOnlyIfItWasGranted", "a canceled call keeps the slot that it was just granted",
+		"httpapi/client/slots.go", "len(granted) > 0 && <-granted", "false"},
 }
 
 const (

@@ -2,6 +2,7 @@ package delivery
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"forebay/raftstate/roster"
@@ -21,4 +22,19 @@ func TestSilenceIsNotCountedBesideNodeThatDoesNotShareItsReports(t *testing.T) {
 			t.Errorf("%+v: got %d unreported messages, and %v to share", c, got, shared)
 		}
 	}
+}
+
+func TestMessageWhoseReportMayHaveComeFirstIsNotCountedAsUnreported(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		for sinceReport, want := range map[time.Duration]int{-time.Millisecond: 0, time.Millisecond: 1} {
+			rt, reportedAt := &Router{}, time.Now()
+			rt.RecordReport("wa")
+			time.Sleep(time.Second)
+
+			rt.reportSilences.recordAcceptance("wa", reportedAt.Add(sinceReport))
+			if got := rt.reportSilences.ofLocked("wa").count; got != want {
+				t.Errorf("sent %v after the report: got %d unreported messages, want %d", sinceReport, got, want)
+			}
+		}
+	})
 }

@@ -10,6 +10,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/httpapi/admin"
+	"forebay/raftstate/roster"
+	"forebay/sink"
 	"forebay/sink/dispatch"
 	"forebay/wal/message"
 )
@@ -90,4 +93,68 @@ func TestWorkOnStoppedCampaignsIsBoundedForEachAccount(t *testing.T) {
 		stop("greedy", 1)
 		checkSearchesAfter(time.Hour, map[string]int{"greedy": maxStoppedCampaigns, "repeating": 1})
 	})
+}
+
+// lingeringWAL has one message of every campaign until goneAt.
+type lingeringWAL struct {
+	emptyWAL
+	id     message.ID
+	goneAt time.Time
+}
+
+func (w lingeringWAL) FindByClientRef(context.Context, string, string, message.Mode) (_, _ []message.ID, _ error) {
+	if time.Now().Before(w.goneAt) {
+		return []message.ID{w.id}, nil, nil
+	}
+	return nil, nil, nil
+}
+
+// lingeringStore has one pending message of every campaign until goneAt.
+type lingeringStore struct {
+	slowStore
+	id     message.ID
+	goneAt time.Time
+}
+
+func (s *lingeringStore) List(_ context.Context, q message.Query) (page message.Page, _ error) {
+	if q.Status == 0 && time.Now().Before(s.goneAt) {
+		page.Records = []message.Record{{ID: s.id, State: message.State{Status: message.Queued}}}
+	}
+	return page, nil
+}
+
+func (unownedQueue) FindOwnedDeliveries(context.Context, []message.ID) (_ []*sink.Delivery, _ []message.ID, _ error) {
+	return nil, nil, nil
+}
+
+type noPeers struct{ admin.Peers }
+
+func (noPeers) Members() []roster.Member { return nil }
+
+// A message that is on its way to a queue escapes a pass, and would be sent if the pause ended.
+func TestCampaignStaysStoppedUntilPassFindsNoOwnMessage(t *testing.T) {
+	const lastPass = finishDelay + 2*finishRetryDelay
+	for name, c := range map[string]struct{ inWAL, inStore time.Duration }{
+		"in the WAL": {inWAL: lastPass}, "in the store": {inStore: lastPass},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			now := time.Now()
+			id := message.RandomID(now, 1, message.Normal)
+			tracker := New(Config{Node: 1, WAL: lingeringWAL{id: id, goneAt: now.Add(c.inWAL)},
+				Store: &lingeringStore{id: id, goneAt: now.Add(c.inStore)}, Dispatcher: newIdleDispatcher(),
+				Nodes: &admin.NodeRPC{Peers: noPeers{}}, Logger: slog.New(slog.DiscardHandler)})
+			campaign := dispatch.Campaign{Account: "a", ClientRef: "r"}
+			tracker.stopCampaign(campaign, cutoff{now, id})
+
+			time.Sleep(lastPass - 1)
+			if !tracker.stopped.has(campaign) {
+				t.Errorf("the campaign has resumed while its message is %s", name)
+			}
+
+			tracker.stopped.goroutines.Wait()
+			if got := time.Since(now); got != lastPass || tracker.stopped.has(campaign) {
+				t.Errorf("%s: the work ended after %v, want the campaign to resume after %v", name, got, lastPass)
+			}
+		})
+	}
 }
