@@ -365,7 +365,8 @@ paths:
         message again also returns 200.
 
         Canceling an event cancels all of its deliveries that are still cancelable. If no delivery is cancelable, the
-        response is 409.
+        response is 409. Even then, a delivery whose attempt was just starting or ending may be canceled instead of
+        being retried.
       parameters:
         - {name: id, in: path, required: true, schema: {type: string}}
         - $ref: "#/components/parameters/RequestId"
@@ -2638,7 +2639,7 @@ components:
           type: array
           description: |
             For an event, the state of its delivery to each endpoint. The event itself keeps the status `stored`.
-            Message lists omit this field.
+            Message lists omit this field. Until the event is `stored`, a request with a delivery's ID gets 404.
           items: {$ref: "#/components/schemas/Delivery"}
     Pricing:
       type: object

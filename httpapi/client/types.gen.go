@@ -931,7 +931,7 @@ type Message struct {
 	DeliveredAt Time `json:"delivered_at,omitempty,omitzero"`
 
 	// Deliveries For an event, the state of its delivery to each endpoint. The event itself keeps the status `stored`.
-	// Message lists omit this field.
+	// Message lists omit this field. Until the event is `stored`, a request with a delivery's ID gets 404.
 	Deliveries []Delivery `json:"deliveries,omitempty,omitzero"`
 
 	// DuplicateOf The ID of the original, if two nodes accepted the same `Idempotency-Key`. Getting, canceling or resending this message acts on the original, and shows the original's status, unless the error is `idempotency_mismatch`. Lists and callbacks show the status `duplicate`.

@@ -271,7 +271,8 @@ export interface paths {
          *     message again also returns 200.
          *
          *     Canceling an event cancels all of its deliveries that are still cancelable. If no delivery is cancelable, the
-         *     response is 409.
+         *     response is 409. Even then, a delivery whose attempt was just starting or ending may be canceled instead of
+         *     being retried.
          */
         post: operations["cancelMessage"];
         delete?: never;
@@ -2541,7 +2542,7 @@ export interface components {
             left_out?: components["schemas"]["LeftOutRecipient"][];
             /**
              * @description For an event, the state of its delivery to each endpoint. The event itself keeps the status `stored`.
-             *     Message lists omit this field.
+             *     Message lists omit this field. Until the event is `stored`, a request with a delivery's ID gets 404.
              */
             deliveries?: components["schemas"]["Delivery"][];
         };
