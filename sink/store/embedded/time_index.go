@@ -183,16 +183,19 @@ func (w *writer) visitDue(
 ) (untilNext time.Duration, err error) {
 	entries, nextAt := x.listDue(w.snapshot.txn, now, limit, except)
 	for _, e := range entries {
-		isReadable, ids := false, []message.ID{e.id()}
+		isPending, ids := false, []message.ID{e.id()}
 		err := w.store.forEachIndexedMessage(ctx, ids, read, func(r *record) error {
-			isReadable = true
+			// Releases up to 0.7.0 could leave the expiry key of a finished message behind.
+			if isPending = r.needsDelivery(); !isPending {
+				return nil
+			}
 			return visit(r)
 		})
 		if isCut, err := wasCut(err); isCut || err != nil {
 			return 0, err
 		}
 		x.lastServed = e.group.prefix
-		if g := e.group; !isReadable { // the key of a corrupt message stays, but is not read again
+		if g := e.group; !isPending { // such a key, or a corrupt message's, is not read again
 			g.passed = slices.DeleteFunc(g.passed, func(p position) bool { return p == e.position })
 			heap.Fix(&x.byHead, g.heapIndex)
 		}

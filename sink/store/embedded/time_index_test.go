@@ -197,3 +197,54 @@ func TestSearchForExpiredDeliveriesSkipsEachTombstoneOnce(t *testing.T) {
 		}
 	})
 }
+
+func TestEarlyReportOfTemporaryFailureLeavesNoExpiryKey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, func(c *Config) { c.Hooks.Router = sinktest.Router{} })
+		r := f.newRecord(message.Message{Account: "acme", TTL: 2 * time.Hour})
+		r.Channel, r.Destination = message.ChannelWhatsApp, "destination"
+		r = f.insert(r)[0]
+
+		err := f.ApplyReports(t.Context(), []message.Report{{
+			Channel: r.Channel, ProviderID: "wamid.1", Status: message.Queued, At: time.Now(),
+			Failure: &message.Failure{Code: "busy", Retryable: true},
+		}})
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		r.Status, r.ProviderID, r.SentAt = message.Sent, "wamid.1", time.Now()
+		r.Attempts = []message.Attempt{{Number: 1, At: time.Now(), Outcome: "sent"}}
+		f.saveMessageStates(r)
+		f.wantTimeKeys(0, 1, 0, 1)
+
+		r.Status = message.Expired
+		f.saveMessageStates(r)
+		f.wantTimeKeys(0, 0, 0, 0)
+	})
+}
+
+// The dispatcher would try to finalize such a message again and again.
+func TestLeftoverExpiryKeyOfFinishedMessageIsIgnored(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, nil)
+		id := f.schedule("acme", 1, 0)[0].ID
+		err := f.update(t.Context(), "test", func(w *writer) error {
+			r, err := w.readEnvelope(id)
+			r.Status = message.Expired
+			w.setKey(messageStateKey(id), appendMutableState(nil, &r))
+			return err
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		f.wantTimeKeys(0, 0, 0, 1)
+
+		time.Sleep(scheduleTTL)
+		if expired, err := f.ListExpired(t.Context(), 100); err != nil || len(expired) > 0 {
+			t.Errorf("got %d expired deliveries and the error %v, want none", len(expired), err)
+		}
+	})
+}

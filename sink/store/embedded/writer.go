@@ -435,10 +435,16 @@ func (w *writer) requeueSentMessage(r *record, state message.State) message.Node
 	requeued, now := r.Record, w.store.cfg.Now().Node
 	requeued.State = state
 	requeued = w.store.cfg.Hooks.PrepareRedelivery(requeued)
-	r.Destination = requeued.Destination
-	if ttl, hasTTL := requeued.RemainingTTL(); hasTTL {
-		r.expiresAt = now.Add(ttl)
+
+	// If the report came before the attempt was recorded, the message has never left the queue.
+	// These fields must then stay, because setState finds the message's old keys by them.
+	if !r.needsDelivery() {
+		r.Destination = requeued.Destination
+		if ttl, hasTTL := requeued.RemainingTTL(); hasTTL {
+			r.expiresAt = now.Add(ttl)
+		}
 	}
+
 	w.sideEffects.AddDelivery(&requeued, localQueue)
 	return now.Add(requeued.RemainingDelay())
 }
