@@ -223,7 +223,7 @@ func deliveryArrayArgs(deliveries []*sink.Delivery) []any {
 		array(func(r *message.Record) any { return r.HasAttempts() }),
 		array(func(r *message.Record) any {
 			if ttl, expires := r.RemainingTTL(); expires {
-				return max(ttl.Milliseconds(), 1)
+				return max(ttl.Milliseconds(), 0)
 			}
 			return nil
 		}),
