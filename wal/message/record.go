@@ -199,7 +199,8 @@ func (r *Record) sentExactlyOnce() bool {
 
 // MergeReport merges a delivery report into the message's state, and returns the resulting state.
 // The argument report comes from Report.ToPartialState. If the message's status can no longer
-// change at time now (see IsImmutable), a report that would change the status is ignored.
+// change at time now (see IsImmutable), a report that would change the status, or let it change
+// again, is ignored.
 func (r *Record) MergeReport(report State, now time.Time) State {
 	if r.Channel.Transport() == ChannelHTTP && r.wasSentOnlyInPart() {
 		return r.State // the report is about one part, and must not cancel the retry
@@ -223,7 +224,10 @@ func (r *Record) MergeReport(report State, now time.Time) State {
 	// the first sign of an attempt. Merge lets only a delivery override that status.
 	mayHaveBeenInFlight := r.Status == Suppressed && !r.Test &&
 		now.Sub(r.FailedAt) < r.Channel.traits().reportWindow
-	if s.Status != r.Status && r.IsImmutable(now) && !mayHaveBeenInFlight {
+	// A late "sent" changes no status, but its time would start a new wait for reports.
+	merged := Record{Message: Message{Channel: r.Channel, Test: r.Test}, State: s}
+	changesOutcome := s.Status != r.Status || !merged.IsImmutable(now)
+	if changesOutcome && r.IsImmutable(now) && !mayHaveBeenInFlight {
 		return r.State
 	}
 	if i := r.reportedAttempt(report.ProviderID); i >= 0 && len(explanations) > 0 {

@@ -72,3 +72,19 @@ func TestUndeliveredWhatsAppMessageIsFinalAfterServerError(t *testing.T) {
 		}
 	}
 }
+
+func TestLateSentReportDoesNotReopenFinalMessage(t *testing.T) {
+	now := goldenTime(0)
+	r := Record{Message: Message{Channel: ChannelWhatsApp}, State: State{
+		Status: Failed, FailedAt: now, MaybeSent: true,
+		Attempts: []Attempt{{At: now, Outcome: "temporary_failure", ChannelCode: "504"}},
+	}}
+
+	for _, status := range []Status{Sent, Delivered} {
+		report := Report{Channel: ChannelWhatsApp, ProviderID: "wamid.1", Status: status, At: now}
+		r.State = r.MergeReport(report.ToPartialState(), now)
+		if r.Status != Failed || !r.IsImmutable(now) {
+			t.Fatalf("after the report %v: got %+v, want the final status failed", status, r.State)
+		}
+	}
+}
