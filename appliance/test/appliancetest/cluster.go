@@ -5,10 +5,13 @@ import (
 	"fmt"
 	"maps"
 	"net/http"
+	"os"
+	"path/filepath"
 	"slices"
 	"testing"
 	"time"
 
+	"forebay/appliance"
 	"forebay/appliance/config"
 	"forebay/appliance/test/testenv/freeport"
 	"forebay/appliance/test/testenv/pgtest"
@@ -24,6 +27,8 @@ type Cluster struct {
 	tb       testing.TB
 	configs  map[uint16]config.Config
 	postgres *pgtest.Postgres // nil if the options of every node choose its store
+	// configDir holds the nodes' configuration files. It is empty until WriteDropIn is called.
+	configDir string
 }
 
 // StartCluster starts n nodes, numbered from 1, and waits until all are ready. The options are
@@ -106,6 +111,58 @@ func (c *Cluster) Configure(node uint16, options ...Option) {
 	c.configs[node] = cfg
 }
 
+// WriteDropIn replaces a drop-in file that all nodes read on top of their configuration, when they
+// start and when they reload. Make the first call before any node starts. Later calls may be
+// concurrent with starts.
+func (c *Cluster) WriteDropIn(yaml string) error {
+	if c.configDir == "" {
+		c.configDir = c.tb.TempDir()
+	}
+
+	for node := range c.configs {
+		dir := c.configFiles(node).DropInDir()
+		if err := os.MkdirAll(dir, 0o700); err != nil {
+			return err
+		}
+		temporary := filepath.Join(c.configDir, "temporary")
+		if err := os.WriteFile(temporary, []byte(yaml), 0o600); err != nil {
+			return err
+		}
+		if err := os.Rename(temporary, filepath.Join(dir, "test.yaml")); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (c *Cluster) configFiles(node uint16) config.Files {
+	return config.Files{Path: filepath.Join(c.configDir, HostName(node), "forebay.yaml")}
+}
+
+// startOptions returns the options for the next start of a node. If there is a drop-in file, it
+// writes the node's configuration to the main file, and loads both.
+func (c *Cluster) startOptions(node uint16) appliance.Options {
+	c.tb.Helper()
+	cfg := c.configs[node]
+	if c.configDir == "" {
+		return appliance.Options{Config: cfg}
+	}
+
+	// The YAML would show the URL redacted.
+	files := c.configFiles(node)
+	files.Environ = []string{"FOREBAY_DATABASE_URL=" + cfg.Database.URL.Reveal()}
+	cfg.Database.URL = ""
+	if err := os.WriteFile(files.Path, []byte(cfg.YAML()), 0o600); err != nil {
+		c.tb.Fatalf("write the configuration: %v", err)
+	}
+
+	cfg, _, err := files.Load()
+	if err != nil {
+		c.tb.Fatalf("load the configuration: %v", err)
+	}
+	return appliance.Options{Config: cfg, Files: files, DisableFileWatch: true}
+}
+
 // Start starts the given nodes concurrently and waits until all of them are ready and are Raft
 // voters.
 func (c *Cluster) Start(nodes ...uint16) {
@@ -126,7 +183,7 @@ func (c *Cluster) Start(nodes ...uint16) {
 // StartWithoutWaiting starts a node without waiting until it is ready.
 func (c *Cluster) StartWithoutWaiting(node uint16) *Node {
 	c.tb.Helper()
-	n := startWithoutAwaitingReady(c.tb, c.configs[node])
+	n := launchWithOptions(c.tb, c.startOptions(node))
 	n.APIKey = c.APIKey
 	c.Nodes[node] = n
 	return n

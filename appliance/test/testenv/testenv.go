@@ -45,6 +45,13 @@ func Seed(tb testing.TB) uint64 {
 	return seed
 }
 
+// SetSeed makes Seed return the given seed in this test and its subtests. It is for a test that
+// runs fixed seeds.
+func SetSeed(tb testing.TB, seed uint64) {
+	seedsByTest.Store(tb.Name(), seed)
+	tb.Cleanup(func() { seedsByTest.Delete(tb.Name()) })
+}
+
 // IterationCount returns how many times a randomized test repeats. It returns soakRounds if the
 // tests were built with the soak tag, and normalRounds otherwise.
 func IterationCount(normalRounds, soakRounds int) int {
