@@ -189,9 +189,16 @@ unmarked_skips() {
 	' "$1"
 }
 
+# swarm_coverage FILE reads the output of go test -json. It prints how often each rule of the simulation
+# has applied in the soak, which gotestsum would show only after a failure.
+swarm_coverage() {
+	sed -n 's/.*"Test":"TestSwarmWithRandomSeeds","Output":" \{4\}\(.*\)\\n".*/\1/p' "$1"
+}
+
 # summarize prints the totals. gotestsum calls it after the run and sets the variables.
 summarize() {
 	local skips
+	swarm_coverage "$GOTESTSUM_JSONFILE"
 	skips=$(unmarked_skips "$GOTESTSUM_JSONFILE")
 	if [[ -n $skips ]]; then
 		echo "$skips"

@@ -14,25 +14,43 @@ import (
 // regardless of what the other accounts do.
 const maxDelayWithoutFaults = time.Second
 
-// findViolations returns the violations of Forebay's four guarantees (durability, rate limits,
-// delivery and tenant isolation) and of the rules for recovery, cancellation and erasure, at most
-// five each.
+// guarantees are the rules for the fixed workload: Forebay's four guarantees, and those for
+// recovery, cancellation and erasure. checkViolationsAreDetected has their controls.
+var guarantees = []struct {
+	name    string
+	promise promise
+	check   func(*runHistory) violations
+}{
+	{"202 means durable", promise{readmePage, "202 means durable."}, (*runHistory).checkDurability},
+	{
+		"a lost disk loses no acknowledged message",
+		promise{readmePage, "the message survives the loss of any one node and its disk"},
+		(*runHistory).checkReplication,
+	},
+	{"a limit is never exceeded", promise{readmePage, "A limit is never exceeded."}, (*runHistory).checkLimits},
+	{"nothing accepted is lost", promise{readmePage, "Nothing accepted is lost."}, (*runHistory).checkDelivery},
+	{"tenants are isolated", promise{readmePage, "One tenant's trouble stays theirs."}, (*runHistory).checkIsolation},
+	{
+		"critical messages flow again in seconds",
+		promise{operationsPage, "After a single failure, critical messages flow again within 10 s"},
+		(*runHistory).checkRecovery,
+	},
+	{
+		"a cancellation claims only what is known",
+		promise{sendingPage, "A canceled message without the field was not sent."},
+		(*runHistory).checkCancellations,
+	},
+	{
+		"erasure is complete", promise{securityPage, "nothing is sent after it has succeeded"},
+		(*runHistory).checkErasures,
+	},
+}
+
+// findViolations returns at most five violations of each guarantee.
 func (h *runHistory) findViolations() []string {
 	var allViolations []string
-	for _, guarantee := range []struct {
-		name  string
-		check func() violations
-	}{
-		{"202 means durable", h.checkDurability},
-		{"a lost disk loses no acknowledged message", h.checkReplication},
-		{"a limit is never exceeded", h.checkLimits},
-		{"nothing accepted is lost", h.checkDelivery},
-		{"tenants are isolated", h.checkIsolation},
-		{"critical messages flow again in seconds", h.checkRecovery},
-		{"a cancellation claims only what is known", h.checkCancellations},
-		{"erasure is complete", h.checkErasures},
-	} {
-		guaranteeViolations := guarantee.check()
+	for _, guarantee := range guarantees {
+		guaranteeViolations := guarantee.check(h)
 		for i, v := range guaranteeViolations[:min(len(guaranteeViolations), 5)] {
 			allViolations = append(allViolations,
 				fmt.Sprintf("%s, violation %d of %d: %s", guarantee.name, i+1, len(guaranteeViolations), v))

@@ -42,52 +42,89 @@ const (
 	clusterRecoveryTimeout = 11 * time.Minute
 )
 
-// testCluster is the cluster under test, with its network, database and receivers. Only the test's
-// own goroutine calls the methods that start, stop or inspect nodes.
+// testCluster is the cluster under test, with its network and database. Only the test's own
+// goroutine calls the methods that start, stop or inspect nodes.
 type testCluster struct {
 	*appliancetest.Cluster
 	t        *testing.T
 	seed     uint64
 	random   *rand.Rand
 	network  *sim.Network
-	postgres *pgtest.Postgres
+	nodeIDs  []uint16
+	postgres *pgtest.Postgres // nil for a single node, which uses the embedded store
 	certsDir string
 	configs  map[uint16]config.Config
+	recorder *historyRecorder
+
+	// These belong to the fixed workload.
 	apiKeys  map[string]string // API key by account
 	receiver *fakeExternalServices
 	accounts *accountModel
-	recorder *historyRecorder
 }
 
-func startCluster(t *testing.T, seed uint64, replicas int) *testCluster {
-	c := &testCluster{
-		t: t, seed: seed, random: rand.New(rand.NewPCG(seed, 0)), network: sim.NetworkOf(t),
-		postgres: pgtest.StartPostgres(t), certsDir: t.TempDir(),
+func newTestCluster(t *testing.T, seed uint64, nodeIDs []uint16) *testCluster {
+	return &testCluster{
+		t: t, seed: seed, random: rand.New(rand.NewPCG(seed, 0)), network: sim.NetworkOf(t), nodeIDs: nodeIDs,
 		configs: map[uint16]config.Config{}, apiKeys: map[string]string{},
 		recorder: newHistoryRecorder(), accounts: newAccountModel(seed),
 	}
-	c.receiver = startReceiver(t, c.recorder)
-	_, err := peernet.GenerateCertificates(c.certsDir, c.certsDir, allNodes)
-	c.must("generate certificates", err)
-	tokenFile := filepath.Join(t.TempDir(), "token")
-	c.must("write the WhatsApp token", os.WriteFile(tokenFile, []byte("token"), 0o600))
+}
 
-	c.Cluster = appliancetest.StartCluster(t, 3, func(cfg *config.Config) {
+func (c *testCluster) isSingleNode() bool { return len(c.nodeIDs) == 1 }
+
+// configureNodes prepares the nodes and their database. It starts no node.
+func (c *testCluster) configureNodes(options ...appliancetest.Option) {
+	if !c.isSingleNode() {
+		c.postgres = pgtest.StartPostgres(c.t)
+		c.certsDir = c.t.TempDir()
+		_, err := peernet.GenerateCertificates(c.certsDir, c.certsDir, c.nodeIDs)
+		c.must("generate certificates", err)
+	}
+
+	c.Cluster = appliancetest.NewCluster(c.t, len(c.nodeIDs), func(cfg *config.Config) {
 		cfg.HTTP.Listen = apiAddress(cfg.NodeID) // the address must stay the same across restarts
-		cert, key := peernet.NodeCertFileNames(cfg.NodeID)
-		cfg.Cluster.TLSFiles = peernet.TLSFiles{
-			CertFile: filepath.Join(c.certsDir, cert),
-			KeyFile:  filepath.Join(c.certsDir, key),
-			CAFile:   filepath.Join(c.certsDir, peernet.CAFile),
+		cfg.Channels.Webhook.AllowHTTP = true
+		cfg.Channels.Webhook.AllowCIDRs = []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}
+
+		if c.isSingleNode() {
+			appliancetest.WithEmbeddedStore(cfg)
+		} else {
+			appliancetest.WithPostgres(c.postgres.URL())(cfg)
+			cert, key := peernet.NodeCertFileNames(cfg.NodeID)
+			cfg.Cluster.TLSFiles = peernet.TLSFiles{
+				CertFile: filepath.Join(c.certsDir, cert),
+				KeyFile:  filepath.Join(c.certsDir, key),
+				CAFile:   filepath.Join(c.certsDir, peernet.CAFile),
+			}
 		}
-		appliancetest.WithPostgres(c.postgres.URL())(cfg)
-		cfg.Buffer.Replicas = replicas
-		webhook, whatsApp := &cfg.Channels.Webhook, &cfg.Channels.WhatsApp
-		webhook.AllowHTTP, webhook.AllowCIDRs = true, []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}
-		whatsApp.Enabled, whatsApp.BaseURL, whatsApp.AccessTokenFile = true, c.receiver.providerURL, tokenFile
-		whatsApp.PhoneNumberID, whatsApp.UnknownOutcomePolicy = fakes.WhatsAppNumberID, "fail"
+
+		for _, option := range options {
+			option(cfg)
+		}
 		c.configs[cfg.NodeID] = *cfg
 	})
+}
+
+// writeSecret returns the path of a new file that contains the secret.
+func (c *testCluster) writeSecret(secret string) string {
+	path := filepath.Join(c.t.TempDir(), "secret")
+	c.must("write a secret", os.WriteFile(path, []byte(secret), 0o600))
+	return path
+}
+
+// startCluster starts three nodes, with the accounts and receivers of the fixed workload.
+func startCluster(t *testing.T, seed uint64, replicas int) *testCluster {
+	c := newTestCluster(t, seed, allNodes)
+	c.receiver = startReceiver(t, c.recorder)
+	tokenFile := c.writeSecret("token")
+	c.configureNodes(func(cfg *config.Config) {
+		cfg.Buffer.Replicas = replicas
+		whatsApp := &cfg.Channels.WhatsApp
+		whatsApp.Enabled, whatsApp.BaseURL, whatsApp.AccessTokenFile = true, c.receiver.providerURL, tokenFile
+		whatsApp.PhoneNumberID, whatsApp.UnknownOutcomePolicy = fakes.WhatsAppNumberID, "fail"
+	})
+	c.Start(allNodes...)
+
 	for _, a := range [][2]string{
 		{withinLimitAccount, "premium"}, {failingReceiverAccount, "premium"}, {overLimitAccount, "basic"},
 	} {
@@ -97,6 +134,7 @@ func startCluster(t *testing.T, seed uint64, replicas int) *testCluster {
 	target := c.Nodes[1].Target()
 	target.APIKey = c.apiKeys[withinLimitAccount]
 	c.must("add an endpoint", target.AddEndpoint(c.receiver.healthyURL+"/events"))
+
 	c.awaitHealthy()
 	return c
 }
@@ -116,11 +154,7 @@ func (c *testCluster) run(faults []fault) *runHistory {
 	stopWorkload := c.startWorkload()
 	c.runWithoutFaults()
 	for _, i := range c.random.Perm(len(faults)) {
-		node := allNodes[c.random.IntN(len(allNodes))]
-		c.t.Logf("%s seed %d: %s, node %d", time.Now().UTC().Format(time.TimeOnly), c.seed, faults[i].name, node)
-		faults[i].inject(c, node)
-		c.awaitHealthy()
-		c.recorder.recordQuorumRestored()
+		c.injectAndRecover(faults[i])
 		c.awaitDeliveries(kindWebhook, kindEvent)
 		c.runWithoutFaults()
 	}
@@ -128,6 +162,17 @@ func (c *testCluster) run(faults []fault) *runHistory {
 	c.awaitDeliveries(kindWebhook, kindEvent, kindCritical, kindDelayedCritical, kindWhatsApp,
 		kindWebhookToFailingReceiver)
 	return c.finishHistory()
+}
+
+// injectAndRecover injects a fault at a random node, and waits until the cluster is healthy again.
+func (c *testCluster) injectAndRecover(f fault) {
+	defer c.recordPeriod(func(h *runHistory) *periods { return &h.faults })()
+	node := pick(c.random, c.nodeIDs)
+	c.t.Logf("%s seed %d: %s, node %d", time.Now().UTC().Format(time.TimeOnly), c.seed, f.name, node)
+
+	f.inject(c, node)
+	c.awaitHealthy()
+	c.recorder.recordQuorumRestored()
 }
 
 func (c *testCluster) runWithoutFaults() {
@@ -181,12 +226,12 @@ func allAreVoters(s monitor.Status) bool {
 
 func (c *testCluster) awaitHealthy() {
 	c.t.Helper()
-	c.awaitStatus("all nodes are healthy", allNodes, func(s monitor.Status) bool {
+	c.awaitStatus("all nodes are healthy", c.nodeIDs, func(s monitor.Status) bool {
 		drained := s.Store.Up && !s.Store.ForwardsViaPeers && s.WAL.OldestAgeSeconds < 1
 		// Also wait for the rate limiter to leave ModeLocalShare, which it uses while there is no
 		// quorum. The limiter can stay in that mode for up to a second after the node has a leader
 		// again.
-		rejoined := allAreVoters(s) && s.Limiter.Mode != limiter.ModeLocalShare
+		rejoined := (c.isSingleNode() || allAreVoters(s)) && s.Limiter.Mode != limiter.ModeLocalShare
 		return rejoined && s.Health != "unready" && drained && !s.WAL.LacksReplica
 	})
 }
@@ -254,18 +299,24 @@ func (c *testCluster) awaitStored() {
 // finishHistory adds the final state of the database to the history of the simulation run, and
 // returns that history. Call it after stopping the workload.
 func (c *testCluster) finishHistory() *runHistory {
-	var missingCount uint64
-	for _, n := range allNodes {
-		appliancetest.WaitUntilDrained(c.t, c.Nodes[n].Admin)
-		result, err := c.Nodes[n].Admin.Verify(c.t.Context(), time.Time{})
-		c.must("verify the sequence numbers", err)
-		missingCount += result.MissingCount + result.RecoverableFromWAL
-	}
+	missingCount := c.countMissingMessages()
 	rows := c.readRows(c.postgres)
 	h := c.recorder.finalHistory()
 	h.rows, h.reportedMissingSeqCount = rows, missingCount
 	h.rowsAboutErased = appliancetest.SearchPostgres(c.t, c.postgres.URL(), erasedNamePrefix)
 	return h
+}
+
+// countMissingMessages waits for the WALs to drain, and returns how many messages the nodes' own
+// verification then misses in the store.
+func (c *testCluster) countMissingMessages() (count uint64) {
+	for _, n := range c.nodeIDs {
+		appliancetest.WaitUntilDrained(c.t, c.Nodes[n].Admin)
+		result, err := c.Nodes[n].Admin.Verify(c.t.Context(), time.Time{})
+		c.must("verify the sequence numbers", err)
+		count += result.MissingCount + result.RecoverableFromWAL
+	}
+	return count
 }
 
 // checkNodesAgree checks that all nodes have the same replicated state, byte for byte, and that

@@ -74,6 +74,7 @@ func (c *testCluster) replaceMachine(n uint16) {
 
 func (c *testCluster) removeAndReaddMember(n uint16) {
 	defer c.expectOtherNodesAvailable(n)()
+	defer c.recordPeriod(func(h *runHistory) *periods { return &h.memberRemovals })()
 	c.recorder.recordQuorumLost(n)
 	admin := c.Nodes[nextNode(n)].Admin
 	_, err := admin.RemoveMember(c.t.Context(), strconv.Itoa(int(n)))
@@ -279,7 +280,7 @@ func (c *testCluster) isolateNodeWithBacklog(n uint16) {
 	endOutage()
 	c.awaitNoLeader(n)
 	time.Sleep(2 * time.Minute)
-	c.network.Heal()
+	c.healNetwork()
 }
 
 func (c *testCluster) awaitWALReplicas() {
@@ -319,6 +320,6 @@ func (c *testCluster) loseNodeWhileFollowerIsIsolated(n uint16) {
 		c.network.Isolate(appliancetest.HostName(nextNode(n)))
 		c.sleepRandomDuration(0, 5*time.Second)
 		c.killAndEraseDisk(n)
-		c.network.Heal()
+		c.healNetwork()
 	})
 }

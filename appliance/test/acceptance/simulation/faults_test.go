@@ -74,6 +74,13 @@ func (c *testCluster) killAndRestart(n uint16) {
 	c.StartWithoutWaiting(n)
 }
 
+// killAndRestartSoon is for a single node, whose messages would all expire in a longer fault.
+func (c *testCluster) killAndRestartSoon(n uint16) {
+	c.Kill(n)
+	c.sleepRandomDuration(0, 5*time.Second)
+	c.StartWithoutWaiting(n)
+}
+
 // killUntilRecovered keeps a node down for so long that only the other nodes can send its messages
 // in time.
 func (c *testCluster) killUntilRecovered(n uint16) {
@@ -81,6 +88,12 @@ func (c *testCluster) killUntilRecovered(n uint16) {
 	c.Kill(n)
 	time.Sleep(failover.Target + criticalSendDelay)
 	c.StartWithoutWaiting(n)
+}
+
+// healNetwork ends all partitions. What was sent into them arrives at this instant.
+func (c *testCluster) healNetwork() {
+	c.recorder.update(func(h *runHistory) { h.healedAt = append(h.healedAt, time.Now()) })
+	c.network.Heal()
 }
 
 func (c *testCluster) awaitNoLeader(n uint16) {
@@ -100,7 +113,7 @@ func (c *testCluster) isolate(n uint16) {
 		c.t.Errorf("seed %d: node %d changed the replicated state without a quorum", c.seed, n)
 	}
 	c.sleepForFaultDuration()
-	c.network.Heal()
+	c.healNetwork()
 }
 
 // partitionFromPeers cuts node n off from the other nodes. Its connections to API clients, the
@@ -112,7 +125,7 @@ func (c *testCluster) partitionFromPeers(n uint16) {
 	c.network.Partition(appliancetest.HostName(n), appliancetest.HostName(nextNode(nextNode(n))))
 	c.awaitNoLeader(n)
 	c.sleepForFaultDuration()
-	c.network.Heal()
+	c.healNetwork()
 }
 
 // partitionFollowers cuts the link between the two followers. That must not cause an election,
@@ -127,7 +140,7 @@ func (c *testCluster) partitionFollowers(uint16) {
 	if now := c.WaitForLeader(); now != leader {
 		c.t.Errorf("seed %d: the leader changed from %d to %d", c.seed, leader, now)
 	}
-	c.network.Heal()
+	c.healNetwork()
 }
 
 func (c *testCluster) partitionFromDatabase(n uint16) {
@@ -137,7 +150,7 @@ func (c *testCluster) partitionFromDatabase(n uint16) {
 		return !s.Store.Up || s.Store.ForwardsViaPeers
 	})
 	c.sleepForFaultDuration()
-	c.network.Heal()
+	c.healNetwork()
 }
 
 func (c *testCluster) awaitDatabaseDown() {

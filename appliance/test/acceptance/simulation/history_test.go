@@ -26,7 +26,11 @@ type runHistory struct {
 	requestsAboutErased []receivedRequest
 	rowsAboutErased     []string
 
-	faultFreePeriods periods // when the cluster was healthy and had no backlog
+	swarm swarmHistory // empty under the fixed workload
+
+	faults           periods     // from the injection of each fault until the cluster was healthy again
+	healedAt         []time.Time // when each network partition ended
+	faultFreePeriods periods     // when the cluster was healthy and had no backlog
 	// requiredUptimeByNode holds the periods in which each node was required to accept messages
 	// despite a fault elsewhere.
 	requiredUptimeByNode  map[uint16]periods
@@ -36,6 +40,8 @@ type runHistory struct {
 	diskLostAt map[uint16]time.Time
 	// Periods during which the database committed data that a failover then lost.
 	failovers periods
+	// memberRemovals are the periods in which a running node was not a member of the cluster.
+	memberRemovals periods
 	// See recovery_test.go for these three fields.
 	outages, gracefulStops periods
 	isolationsByNode       [4]periods
@@ -97,6 +103,13 @@ func (h *runHistory) summary() string {
 // period is a span of time. end is zero while the period is ongoing.
 type period struct{ start, end time.Time }
 
+// since returns the period from start until now.
+func since(start time.Time) period { return period{start, time.Now()} }
+
+func (p period) overlaps(other period) bool {
+	return !p.start.After(other.end) && !other.start.After(p.end)
+}
+
 type periods []period
 
 func (ps periods) anyContains(t time.Time) bool { return ps.anyOverlaps(t, t) }
@@ -119,6 +132,7 @@ func newHistoryRecorder() *historyRecorder {
 		requiredUptimeByNode:  map[uint16]periods{},
 		noQuorumPeriodsByNode: map[uint16]periods{},
 		diskLostAt:            map[uint16]time.Time{},
+		swarm:                 newSwarmHistory(),
 	}}
 }
 

@@ -1,16 +1,27 @@
-// Package simulation runs a whole cluster through random faults on virtual time, and checks the
-// results against Forebay's four guarantees: durability, rate limits, delivery, tenant isolation.
+// Package simulation runs whole nodes through random workloads and faults on virtual time, records
+// everything in a history, and checks that history against the documentation's promises.
 //
-// The cluster has three nodes, a real PostgreSQL server and the default production timings. Several
-// accounts submit messages continuously (workload_test.go). One infrastructure fault at a time is
-// injected (faults_test.go), each followed by recovery and a few fault-free seconds. Independently
-// of those faults, one account exceeds its plan, another account's receiver keeps failing, and the
-// WhatsApp provider has outages. Everything is recorded in a history, which the checker examines at
-// the end (checker_test.go).
+// A cluster has three nodes, a real PostgreSQL server and the default production timings. One
+// infrastructure fault at a time is injected (faults_test.go), each followed by recovery. There are
+// two workloads.
 //
-// The seed determines the faults, their order, their targets and their durations. The Go scheduler
-// and Raft's election timers are not seeded, so reproducing a failure that depends on a race may
-// take several runs with its seed.
+// The fixed workload (workload_test.go) checks the four guarantees: durability, rate limits,
+// delivery, tenant isolation (checker_test.go). Several accounts submit messages continuously, one
+// account exceeds its plan, another account's receiver keeps failing, and the WhatsApp provider has
+// outages.
+//
+// A swarm mixes the features, on a cluster or on one node with the embedded store:
+//
+//	swarm_plan_test.go        the limits, each account's features, and the messages
+//	swarm_operations_test.go  what applications, people and operators do
+//	swarm_vendors_test.go     the stand-ins for providers and receivers
+//	swarm_history_test.go     what all of them have observed
+//	swarm_rules_test.go       each promise with its check and its control, and the known exceptions
+//	swarm_checker_test.go     what the checks in swarm_*_checks_test.go have in common
+//
+// The seed determines the workload, and the faults with their order, targets and durations. The Go
+// scheduler and Raft's election timers are not seeded, so reproducing a failure that depends on a
+// race may take several runs with its seed.
 //
 // Faults that need a real kernel, such as packet loss, a frozen process or a stalled disk, are in
 // the system tests of the parent package.

@@ -167,3 +167,19 @@ func sleep(ctx context.Context, d time.Duration) bool {
 func randomDuration(random *rand.Rand, minDuration, maxDuration time.Duration) time.Duration {
 	return minDuration + time.Duration(random.Int64N(int64(maxDuration-minDuration)))
 }
+
+// pick returns a random item.
+func pick[T any](random *rand.Rand, items []T) T { return items[random.IntN(len(items))] }
+
+// chance returns true with the given probability.
+func chance(random *rand.Rand, probability float64) bool { return random.Float64() < probability }
+
+// subset returns each of the items with the given probability.
+func subset[T any](random *rand.Rand, items []T, probability float64) (chosen []T) {
+	for _, item := range items {
+		if chance(random, probability) {
+			chosen = append(chosen, item)
+		}
+	}
+	return chosen
+}

@@ -1,0 +1,537 @@
+package simulation
+
+import (
+	"slices"
+	"strings"
+	"time"
+)
+
+// This file checks when, where and how often messages are sent.
+
+const (
+	// maxFirstAttemptDelay is how long a message may wait without a reason.
+	maxFirstAttemptDelay = time.Second
+	// maxRecoveryTime is how long an outage or a fault may delay messages after its end. It is the
+	// longest wait of a circuit breaker in a swarm.
+	maxRecoveryTime = 20 * time.Second
+)
+
+func (c *checker) checkSendAt() {
+	for _, m := range c.messages {
+		if len(m.requests) > 0 && m.dueAt().After(m.AcceptedAt) {
+			c.expectOf(m, !m.requests[0].start.Add(clockSlack).Before(m.dueAt()), "was sent before its send_at")
+		}
+	}
+}
+
+func (c *checker) checkNotSentAfterTTL() {
+	for _, m := range c.messages {
+		if len(m.requests) == 0 {
+			continue
+		}
+
+		isSentAfter := func(t time.Time) bool { return len(c.requestsAfter(m, t.Add(clockSlack))) > 0 }
+		stall := c.latestEffect(period{m.AcceptedAt, m.AcceptedAt.Add(propagationDelay)}).Sub(m.AcceptedAt)
+		holds := !isSentAfter(m.ExpiresAt) ||
+			c.excuse(
+				ttlExtendedByStall,
+				c.isCluster && stall > propagationDelay && !isSentAfter(m.ExpiresAt.Add(stall)),
+			)
+		c.expectOf(m, holds, "was sent after its TTL")
+	}
+}
+
+// requestsTo returns the requests that a provider got during a period, from any account.
+func (c *checker) requestsTo(provider route, p period) []vendorRequest {
+	return filter(c.swarm.requests, func(r vendorRequest) bool { return r.route == provider && r.overlaps(p) })
+}
+
+func (c *checker) hadOutage(provider route, p period) bool {
+	return slices.ContainsFunc(c.swarm.outages, func(o providerOutage) bool {
+		return o.provider == provider && o.overlaps(p)
+	})
+}
+
+// mayBeDown reports whether Forebay had a reason to consider a provider down during a period.
+func (c *checker) mayBeDown(provider route, p period) bool {
+	p.start = p.start.Add(-maxRecoveryTime)
+	unanswered := filter(c.requestsTo(provider, p), func(r vendorRequest) bool {
+		return r.lacksResponse() || r.gotResponse(responseServerError, responseGatewayTimeout)
+	})
+	return c.hadOutage(provider, p) || len(unanswered) >= c.swarm.plan.breakerThreshold || !c.isCalm(p)
+}
+
+// mayBeHeld reports whether the manual gives a message to a provider a reason to wait during a
+// period.
+func (c *checker) mayBeHeld(m *storedMessage, p period) bool {
+	provider, account := m.planned.route, m.planned.account.name
+	view := period{p.start.Add(-2 * propagationDelay), p.end}
+	recent := c.requestsTo(provider, period{p.start.Add(-maxRecoveryTime), p.end})
+
+	isThrottled := slices.ContainsFunc(recent, func(r vendorRequest) bool { return r.response == responseThrottled })
+	isBusy := slices.ContainsFunc(c.requestsTo(provider, p), func(r vendorRequest) bool {
+		// The relay has few connections, and an account's own number starts with one request at a time.
+		isInTheWay := provider == routeEmail || (provider == routeOwn && r.message.account == m.planned.account)
+		return r.message.submittedAs().isCampaign || (isInTheWay && r.message != m.planned)
+	})
+	isBeingCanceled := slices.ContainsFunc(m.cancellations, func(x cancellation) bool { return !x.start.After(p.end) })
+
+	return c.swarm.plan.providerRate > 0 || c.mayBeDown(provider, p) || isThrottled || isBusy || isBeingCanceled ||
+		c.mayBe(setting{name: settingSuspended, owner: account}, on, view) ||
+		c.mayBe(setting{name: settingTokenRemoved, owner: account}, on, view) ||
+		slices.ContainsFunc(m.planned.recipients, isUnreliableAddress) || c.mayBeErased(m.planned)
+}
+
+// expectPromptAttempt checks that a message was attempted soon after it was due, unless it ended
+// first or had a reason to wait.
+func (c *checker) expectPromptAttempt(m *storedMessage, dueAt time.Time) {
+	waitedUntil := m.FailedAt
+	if len(m.requests) > 0 {
+		waitedUntil = m.requests[0].start
+	}
+
+	if waitedUntil.After(dueAt.Add(-clockSlack)) && !c.mayBeHeld(m, period{dueAt, waitedUntil}) {
+		wait := waitedUntil.Sub(dueAt)
+		c.expectOf(m, wait <= maxFirstAttemptDelay, "waited %v for its first attempt", wait)
+	}
+}
+
+func (c *checker) checkFirstAttemptIsPrompt() {
+	for _, m := range c.messages {
+		switch {
+		case !m.planned.route.isProvider():
+		case m.FallbackOf == "":
+			c.expectPromptAttempt(m, m.dueAt())
+		case m.parent != nil:
+			c.expectPromptAttempt(m, m.parent.ExpiresAt)
+		}
+	}
+}
+
+// sharesRecipient reports whether two requests of a message were for the same person.
+func sharesRecipient(a, b vendorRequest) bool {
+	return len(a.recipients) == 0 || slices.ContainsFunc(a.recipients, func(address string) bool {
+		return slices.Contains(b.recipients, address)
+	})
+}
+
+// repeatsOf returns the requests that repeat the message's request with the given index.
+func (m *storedMessage) repeatsOf(index int) []vendorRequest {
+	return filter(m.requests[index+1:], func(r vendorRequest) bool { return sharesRecipient(m.requests[index], r) })
+}
+
+func (c *checker) checkSentOnce() {
+	for _, m := range c.messages {
+		for i, r := range m.requests {
+			mayBeRetried := len(m.reportsOf(reportTemporary)) > 0
+			if r.response == responseAccepted && c.isRecorded(r) && !mayBeRetried {
+				c.expectOf(m, len(m.repeatsOf(i)) == 0, "was sent again after it was accepted at %s", clock(r.start))
+				c.expectOf(
+					m,
+					m.hasBeen("sent", "delivered", "read", "undelivered", "failed", "suppressed") || m.MaybeSent,
+					"is %s, although it was accepted",
+					m.Status,
+				)
+			}
+		}
+	}
+}
+
+func (c *checker) checkUnknownOutcomeFails() {
+	for _, m := range c.messages {
+		for i, r := range m.requests {
+			if r.route == routeOnce && (r.wentOut() || r.response == responseServerError) {
+				c.expectOf(m, len(m.repeatsOf(i)) == 0, "was repeated despite unknown_outcome: fail")
+			}
+		}
+	}
+}
+
+func (c *checker) checkPermanentFailures() {
+	for _, m := range c.messages {
+		for i, r := range m.requests {
+			if !r.response.isPermanent() || !c.isRecorded(r) {
+				continue
+			}
+
+			c.expectOf(m, len(m.repeatsOf(i)) == 0, "was sent again after a permanent failure")
+			if !slices.ContainsFunc(m.requests, vendorRequest.wentOut) && len(m.planned.recipients) <= 1 {
+				isRemoved := m.is("suppressed") || (m.is("canceled") && m.isToEndpoint())
+				c.expectOf(m, m.is("failed") || isRemoved, "is %s after a permanent failure", m.Status)
+			}
+		}
+	}
+}
+
+// checkRetries checks that a message fails only for a reason, and is otherwise retried.
+func (c *checker) checkRetries() {
+	for _, m := range c.messages {
+		if !m.is("failed") {
+			continue
+		}
+		life := c.lifetime(m, propagationDelay)
+		maxAttempts := c.swarm.plan.maxAttempts
+
+		var hasCause bool
+		switch m.Error.Code {
+		case "endpoint_disabled":
+			hasCause = c.mayBe(setting{name: settingEndpointDisabled, owner: m.To}, on, life)
+		case "provider_removed":
+			hasCause = c.mayBe(setting{name: settingTokenRemoved, owner: m.planned.account.name}, on, life)
+		default:
+			isInDoubt := m.planned.route == routeOnce && m.MaybeSent
+			isRejected := m.mayHaveGot(
+				responsePermanent,
+				responseOptedOut,
+				responseUnsubscribed,
+				responseUnclassified,
+			) ||
+				len(m.reportsOf(reportFailed, reportOptedOut)) > 0 ||
+				slices.ContainsFunc(m.planned.recipients, isUnreliableAddress)
+			counted := filter(m.Attempts, func(a attemptView) bool { return a.Outcome != "throttled" })
+			hasCause = isRejected || isInDoubt || (maxAttempts > 0 && len(counted) >= maxAttempts)
+		}
+		c.expectOf(m, hasCause, "has failed with %s for no reason", m.Error.Code)
+	}
+}
+
+func (c *checker) checkReportedFailuresAreRetried() {
+	for _, m := range c.messages {
+		sent := filter(m.requests, vendorRequest.wentOut)
+		isOnlyRequest := len(sent) == 1 && sent[0].response == responseAccepted && c.isRecorded(sent[0])
+		if isOnlyRequest && len(m.reportsOf(reportTemporary)) > 0 {
+			c.expectOf(m, !m.is("sent"), "is still sent after the report of a temporary failure")
+		}
+	}
+}
+
+func (c *checker) checkRetryAfter() {
+	for _, m := range c.messages {
+		for i, r := range m.requests {
+			hasRetryAfter := r.response == responseThrottled && (r.route.isSMS() || r.route == routeURL)
+			repeats := m.repeatsOf(i)
+			if !hasRetryAfter || !c.isRecorded(r) || len(repeats) == 0 || repeats[0].route != r.route {
+				continue
+			}
+
+			// Enabling an endpoint, or changing its URL, makes its retries due at once.
+			view := period{c.viewAt(r.start, propagationDelay).start, repeats[0].start}
+			if c.hasChanged(setting{name: settingEndpointDisabled, owner: m.To}, view) ||
+				c.hasChanged(setting{name: settingEndpointURL, owner: m.To}, view) {
+				continue
+			}
+
+			wait := repeats[0].start.Sub(r.end)
+			wasResumed := c.hasChanged(setting{name: settingSuspended, owner: m.planned.account.name}, view)
+			isOrdered := c.mayBe(setting{name: settingEndpointOrdered, owner: m.To}, on, view)
+			holds := wait+clockSlack >= throttleDelay ||
+				c.excuse(retriedOnResumption, wasResumed && m.isToEndpoint()) ||
+				c.excuse(orderedAttemptsLost, isOrdered && !c.isCalm(view))
+			c.expectOf(m, holds, "was retried %v after a 429", wait)
+		}
+	}
+}
+
+func (c *checker) checkProviders() {
+	for _, m := range c.messages {
+		if !m.planned.route.isProvider() {
+			continue
+		}
+
+		for i, r := range m.requests {
+			mayMove := m.planned.route == routePrimary && r.route == routeSpare
+			c.expectOf(m, r.route == m.planned.route || mayMove, "went to the provider %s", r.route)
+			c.expectOf(m, r.message == m.planned && containsAll(m.planned.recipients, r.recipients),
+				"went out with the text %s to %v", r.text, r.recipients)
+
+			if r.route == routePrimary && r.response == responseLost && !c.mayHaveCrashed(r) {
+				hasMoved := slices.ContainsFunc(
+					m.repeatsOf(i),
+					func(r vendorRequest) bool { return r.route == routeSpare },
+				)
+				c.expectOf(m, !hasMoved, "went to the fallback provider after an attempt without a response")
+			}
+		}
+	}
+}
+
+func containsAll(all, some []string) bool {
+	return !slices.ContainsFunc(some, func(s string) bool { return !slices.Contains(all, s) })
+}
+
+func (c *checker) checkCriticalMessagesMove() {
+	for _, m := range c.messages {
+		if !m.isCritical() || len(m.requests) < 2 || m.requests[0].route != routePrimary {
+			continue
+		}
+
+		first, second := m.requests[0], m.requests[1]
+		isRejected := first.gotResponse(responseServerError, responseGatewayTimeout)
+		if isRejected && !c.mayBeDown(routeSpare, period{first.start, second.start}) {
+			c.expectOf(m, second.route == routeSpare, "stayed with its provider after a 5xx")
+		}
+	}
+}
+
+func (c *checker) checkOwnTokens() {
+	for _, r := range c.swarm.requests {
+		if r.route != routeOwn {
+			continue
+		}
+
+		account := r.message.account.name
+		c.expect(strings.HasPrefix(r.token, account), r.message, "%s was sent with the token %s", r.id, r.token)
+
+		view := c.viewOfSender(r, propagationDelay)
+		isRemoved := c.mustBe(setting{name: settingTokenRemoved, owner: account}, on, view)
+		c.expect(!isRemoved, r.message, "%s was sent after the account had removed its token", r.id)
+	}
+}
+
+// fallbacks returns the fallback messages whose first message is known.
+func (c *checker) fallbacks() []*storedMessage {
+	return filter(c.messages, func(m *storedMessage) bool {
+		return m.FallbackOf != "" && m.parent != nil && !m.parent.is("duplicate") && !c.mayBeErased(m.planned)
+	})
+}
+
+// mayHaveFailed reports whether anything may have told Forebay that the message will not arrive.
+func (m *storedMessage) mayHaveFailed() bool {
+	return m.hasBeen("failed", "undelivered", "suppressed") || len(m.LeftOut) > 0 ||
+		len(m.reportsOf(reportFailed, reportOptedOut)) > 0
+}
+
+// mayBeHastened reports whether the fallback had a reason not to wait for the first message's TTL.
+func (c *checker) mayBeHastened(fallback *storedMessage) bool {
+	first := fallback.parent
+	isDown := c.mayBeDown(first.planned.route, period{first.AcceptedAt, first.ExpiresAt})
+	return first.mayHaveFailed() || (first.isCritical() && isDown)
+}
+
+// arrivedAt returns by when Forebay certainly knew that the message had arrived, or the zero time.
+func (c *checker) arrivedAt(m *storedMessage) time.Time {
+	for _, r := range m.requests {
+		hasReports := r.route.hasReports()
+		if !hasReports && r.response == responseAccepted && c.isRecorded(r) &&
+			len(r.recipients) == len(m.planned.recipients) {
+			return r.end
+		}
+	}
+	if reports := m.reportsOf(reportDelivered, reportRead); len(reports) > 0 && m.is("delivered", "read") {
+		return reports[0].end
+	}
+	return time.Time{}
+}
+
+func (c *checker) checkFallbackWaits() {
+	for _, m := range c.fallbacks() {
+		if len(m.requests) > 0 && !c.mayBeHastened(m) {
+			c.expectOf(
+				m,
+				!m.requests[0].start.Add(clockSlack).Before(m.parent.ExpiresAt),
+				"did not wait for the first message",
+			)
+		}
+	}
+}
+
+func (c *checker) checkFallbackFollowsFailure() {
+	for _, m := range c.fallbacks() {
+		first := m.parent
+		hasFailed := first.is("failed", "undelivered") && first.Error.Code != "opted_out"
+		if hasFailed && first.FailedAt.Before(first.ExpiresAt) {
+			failedAt := first.FailedAt
+			for _, r := range first.reportsOf(reportFailed, reportTemporary) {
+				failedAt = latest(failedAt, r.end)
+			}
+			c.expectPromptAttempt(m, latest(failedAt, m.dueAt()))
+		}
+	}
+}
+
+func (c *checker) checkFallbackIsCanceledByArrival() {
+	for _, m := range c.fallbacks() {
+		first := m.parent
+		arrivedAt := c.arrivedAt(first)
+		isInTime := !arrivedAt.IsZero() && arrivedAt.Add(propagationDelay).Before(first.ExpiresAt)
+
+		if isInTime && c.isCalm(period{first.AcceptedAt, first.ExpiresAt}) && !c.mayBeHastened(m) {
+			c.expectOf(m, m.is("canceled") && len(m.requests) == 0, "was used, although the first message had arrived")
+			c.expectOf(m, len(m.callbacks) == 0 || len(m.cancellations) > 0, "has a callback, although it is unused")
+		}
+	}
+}
+
+// mayHaveOptedOut reports whether the message may have met an opt-out or a suppression that is not
+// a bounce.
+func (c *checker) mayHaveOptedOut(m *storedMessage) bool {
+	return m.mayHaveGot(responseOptedOut, responseUnsubscribed) || len(m.reportsOf(reportOptedOut)) > 0 ||
+		slices.ContainsFunc(m.planned.recipients, func(address string) bool {
+			return c.mayBeSuppressed(m, address, settingManual, settingUnsubscribe, settingStop)
+		})
+}
+
+func (c *checker) checkFallbackRespectsOptOut() {
+	for _, m := range c.fallbacks() {
+		first := m.parent
+		isInTime := first.FailedAt.Add(propagationDelay).Before(first.ExpiresAt)
+		if m.isCritical() || !isInTime || len(first.planned.recipients) > 1 || len(first.requests) > 1 ||
+			!c.isCalm(period{first.AcceptedAt, first.ExpiresAt}) {
+			continue
+		}
+
+		isSuppressed := first.is("suppressed") && !first.hasBeen("failed", "undelivered") &&
+			!c.mayBeSuppressed(first, first.planned.recipients[0], settingBounce)
+		if isSuppressed || first.Error.Code == "opted_out" {
+			c.expectOf(m, len(m.requests) == 0, "was sent after an opt-out")
+		}
+	}
+}
+
+func (c *checker) checkFallbackIsKept() {
+	for _, m := range c.fallbacks() {
+		if !m.is("canceled") {
+			continue
+		}
+		first := m.parent
+
+		hasArrived := len(first.reportsOf(reportDelivered, reportRead)) > 0 ||
+			slices.ContainsFunc(first.requests, func(r vendorRequest) bool {
+				return r.response == responseAccepted && !r.route.hasReports()
+			})
+		hasCause := hasArrived || len(m.cancellations) > 0 || (!m.isCritical() && c.mayHaveOptedOut(first))
+		c.expectOf(m, hasCause, "was canceled, although the first message is %s", first.Status)
+	}
+}
+
+func (c *checker) checkEndpointChanges() {
+	for _, r := range c.swarm.requests {
+		id := c.swarm.endpoints[r.endpoint].id
+		if id == "" {
+			continue
+		}
+		view := c.viewOfSender(r, propagationDelay)
+
+		c.expect(c.mayBe(setting{name: settingEndpointURL, owner: id}, r.url, view), r.message,
+			"%s went to an old URL at %s", r.id, clock(r.start))
+		c.expect(!c.mustBe(setting{name: settingEndpointTypes, owner: id}, "", view), r.message,
+			"%s went to a deleted endpoint at %s", r.id, clock(r.start))
+		c.expect(!c.mustBe(setting{name: settingEndpointDisabled, owner: id}, on, view), r.message,
+			"%s went to a disabled endpoint at %s", r.id, clock(r.start))
+	}
+}
+
+func (c *checker) checkEventsReachSubscribers() {
+	for _, event := range c.messages {
+		if !event.isEvent() || !event.is("stored") || event.isResend() {
+			continue
+		}
+		view := c.viewAt(event.AcceptedAt, propagationDelay)
+		view.end = view.end.Add(clockSlack)
+		subscribes := func(types string) bool {
+			return types != "" && strings.HasPrefix(event.planned.fields.Type, strings.TrimSuffix(types, "*"))
+		}
+
+		for _, e := range c.swarm.endpoints {
+			count := len(filter(c.messages, func(m *storedMessage) bool { return m.parent == event && m.To == e.id }))
+			possibleTypes := c.values(setting{name: settingEndpointTypes, owner: e.id}, view)
+			isPossible := slices.ContainsFunc(possibleTypes, func(types string) bool {
+				if e.account == event.planned.account.name && subscribes(types) {
+					return count == 1
+				}
+				return count == 0
+			})
+			c.expectOf(event, isPossible, "has %d deliveries to %s, whose types are %q", count, e.id, possibleTypes)
+		}
+	}
+}
+
+// orderedPair is two messages that followed each other to an ordered endpoint.
+type orderedPair struct{ earlier, later *storedMessage }
+
+func (c *checker) orderedPairs() (pairs []orderedPair) {
+	type queue struct {
+		endpoint, priority string
+		node               uint16
+	}
+	previous := map[queue]*storedMessage{}
+
+	inOrderOfAcceptance := slices.SortedFunc(slices.Values(c.messages), func(a, b *storedMessage) int {
+		return strings.Compare(a.ID, b.ID)
+	})
+	for _, m := range inOrderOfAcceptance {
+		if !m.isToEndpoint() || len(m.requests) == 0 || m.isResend() || !m.planned.fields.SendAt.IsZero() {
+			continue
+		}
+		key := queue{m.To, m.Priority, nodeOf(m.ID)}
+		earlier := previous[key]
+		previous[key] = m
+		if earlier == nil {
+			continue
+		}
+
+		lastStart := latest(earlier.requests[0].start, m.requests[0].start)
+		span := period{c.viewAt(earlier.AcceptedAt, propagationDelay).start, lastStart}
+		if c.mustBe(setting{name: settingEndpointOrdered, owner: m.To}, on, span) {
+			pairs = append(pairs, orderedPair{earlier, m})
+		}
+	}
+	return pairs
+}
+
+func (c *checker) checkOrder() {
+	for _, pair := range c.orderedPairs() {
+		first := pair.earlier.requests[0]
+		notBefore := first.end
+		if c.mayHaveCrashed(first) {
+			notBefore = c.earliestDeparture(first)
+		}
+		c.expectOf(pair.later, !pair.later.requests[0].start.Before(notBefore), "did not wait for %s", pair.earlier.ID)
+	}
+}
+
+func (c *checker) checkOrderSurvivesOverload() {
+	for _, pair := range c.orderedPairs() {
+		requests := pair.earlier.requests
+		if len(requests) < 2 || !requests[0].gotResponse(responseThrottled, responseServerError) {
+			continue
+		}
+
+		retry := requests[1]
+		if c.isCalm(period{requests[0].start, retry.end}) {
+			hasWaited := !pair.later.requests[0].start.Before(retry.end)
+			c.expectOf(pair.later, hasWaited, "did not wait for the retry of %s", pair.earlier.ID)
+		}
+	}
+}
+
+func (c *checker) checkRecoveryResendsFailures() {
+	for _, recovery := range c.swarm.recoveries {
+		if !recovery.isLast {
+			continue
+		}
+
+		for _, m := range c.messages {
+			if m.To == recovery.endpointID && m.is("failed", "expired") && m.AcceptedAt.Before(recovery.start) {
+				isRecovered := slices.ContainsFunc(m.copies, func(other *storedMessage) bool {
+					return other.is("delivered") || !other.AcceptedAt.Add(clockSlack).Before(recovery.start)
+				})
+				c.expectOf(m, isRecovered, "is %s, and was not resent", m.Status)
+			}
+		}
+	}
+}
+
+func (c *checker) checkRecoverySkipsDelivered() {
+	for _, m := range c.messages {
+		isRecovered := m.isToEndpoint() && m.ResendOf != "" && m.acknowledgedAt.IsZero()
+		if !isRecovered || len(m.requests) == 0 || !c.isCalm(period{m.copies[0].AcceptedAt, m.AcceptedAt}) {
+			continue
+		}
+
+		for _, other := range m.copies {
+			isEarlier := other.AcceptedAt.Add(propagationDelay).Before(m.AcceptedAt)
+			c.expectOf(m, !isEarlier || !other.is("delivered"), "resends %s, which was delivered", other.ID)
+		}
+	}
+}

@@ -1,0 +1,327 @@
+package simulation
+
+import (
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+)
+
+// swarmHistory is what the senders, the people and the stand-ins of a swarm observed. Each record's
+// period runs from the request to the response.
+type swarmHistory struct {
+	plan      *swarmPlan
+	nodeCount int
+	messages  map[string]*plannedMessage // by text
+	endpoints map[string]endpoint        // by name, including the deleted ones
+
+	operationCount int
+	responses      []apiResponse // of the public API, without their bodies
+	submissions    []submissionAttempt
+	lookups        []lookup
+	cancellations  []cancellation
+	resends        []resend
+	recoveries     []endpointRecovery
+	erasures       []erasureAttempt
+	keywords       []keyword
+	intrusions     []intrusion
+	changes        []settingChange
+	outages        []providerOutage
+	deletion       accountDeletion
+
+	requests  []vendorRequest // in order of arrival
+	reports   []deliveryReport
+	callbacks []receivedCallback
+
+	finalStates []accountState
+}
+
+func newSwarmHistory() swarmHistory {
+	return swarmHistory{messages: map[string]*plannedMessage{}, endpoints: map[string]endpoint{}}
+}
+
+// clone returns a copy in which a control may replace and change records.
+func (h swarmHistory) clone() swarmHistory {
+	h.responses = slices.Clone(h.responses)
+	h.submissions = slices.Clone(h.submissions)
+	h.cancellations = slices.Clone(h.cancellations)
+	h.requests = slices.Clone(h.requests)
+	h.callbacks = slices.Clone(h.callbacks)
+
+	h.finalStates = slices.Clone(h.finalStates)
+	for i := range h.finalStates {
+		h.finalStates[i].messages = slices.Clone(h.finalStates[i].messages)
+	}
+	return h
+}
+
+// messageView is the schema Message or Delivery of the public API.
+type messageView struct {
+	ID        string            `json:"id"`
+	Channel   string            `json:"channel"`
+	To        string            `json:"to"`
+	Priority  string            `json:"priority"`
+	ClientRef string            `json:"client_ref"`
+	Metadata  map[string]string `json:"metadata"`
+	Test      bool              `json:"test"`
+
+	Status    string `json:"status"`
+	Final     bool   `json:"final"`
+	MaybeSent bool   `json:"maybe_sent"`
+	Error     struct {
+		Code string `json:"code"`
+	} `json:"error"`
+	Attempts []attemptView `json:"attempts"`
+	LeftOut  []struct {
+		Address string `json:"address"`
+		Status  string `json:"status"`
+	} `json:"left_out"`
+
+	AcceptedAt  time.Time `json:"accepted_at"`
+	SentAt      time.Time `json:"sent_at"`
+	DeliveredAt time.Time `json:"delivered_at"`
+	FailedAt    time.Time `json:"failed_at"`
+	ExpiresAt   time.Time `json:"expires_at"`
+
+	Event       string        `json:"event"`
+	Deliveries  []messageView `json:"deliveries"`
+	DuplicateOf string        `json:"duplicate_of"`
+	Fallback    string        `json:"fallback"`
+	FallbackOf  string        `json:"fallback_of"`
+	ResendOf    string        `json:"resend_of"`
+}
+
+type attemptView struct {
+	Outcome string `json:"outcome"`
+}
+
+func (m messageView) is(statuses ...string) bool { return slices.Contains(statuses, m.Status) }
+
+func (m messageView) isPending() bool { return m.is("accepted", "scheduled", "queued", "sending") }
+
+// statusOfLeftOut returns the status of an email's recipient who is left out, or "" for any other.
+func (m messageView) statusOfLeftOut(address string) string {
+	for _, recipient := range m.LeftOut {
+		if recipient.Address == address {
+			return recipient.Status
+		}
+	}
+	return ""
+}
+
+// isCallback reports whether this is a callback, which lists show as a webhook.
+func (m messageView) isCallback() bool {
+	return m.To == "platform" || strings.Contains(m.To, "/callbacks/")
+}
+
+func (m messageView) state() string {
+	return fmt.Sprintf("%s (final %v, maybe_sent %v, error %q, attempts %v, left out %v)",
+		m.Status, m.Final, m.MaybeSent, m.Error.Code, m.Attempts, m.LeftOut)
+}
+
+type endpoint struct{ id, name, account string }
+
+// apiResponse is a response of the public API.
+type apiResponse struct {
+	period
+	route  string // the method and the path
+	status int    // 0 if there was no response
+	header http.Header
+	body   []byte
+}
+
+func (r apiResponse) succeeded() bool { return r.status/100 == 2 }
+
+// isRefusal reports whether the request certainly had no effect.
+func (r apiResponse) isRefusal() bool { return r.status/100 == 4 && r.header.Get("Retry-After") == "" }
+
+// submissionAttempt is one request to submit a message, or one line of a batch.
+type submissionAttempt struct {
+	period
+	message      *plannedMessage
+	isChanged    bool // the key is the message's, but the content is not
+	status       int  // 0 if there was no response
+	id           string
+	unreplicated bool
+}
+
+// lookup is a state in which the API has shown a message.
+type lookup struct {
+	period
+	messageView
+}
+
+// cancellation is a request to cancel one message, those with a reference, or, without either, all
+// messages of an account.
+type cancellation struct {
+	period
+	account, id, reference string
+	status                 int
+	isComplete             bool // according to the response, nothing that matches will be sent
+}
+
+type resend struct {
+	period
+	id string // of the new message
+}
+
+// endpointRecovery is a request to resend what an endpoint has missed.
+type endpointRecovery struct {
+	period
+	endpointID string
+	isLast     bool // the endpoint was enabled, and it accepts everything from now on
+}
+
+type erasureAttempt struct {
+	period
+	address   string
+	succeeded bool
+}
+
+// keyword is a STOP or a START that a person has texted through routeSMS.
+type keyword struct {
+	period
+	phoneNumber, word string
+}
+
+// intrusion is an attempt to reach a message with a key that must not reach it.
+type intrusion struct {
+	message   *plannedMessage
+	what      string
+	succeeded bool
+}
+
+// setting identifies something that people change while messages are under way.
+type setting struct {
+	name    settingName
+	owner   string // an account, a provider or an endpoint's ID
+	address string // only for suppressions
+}
+
+type settingName string
+
+// A setting's value is initially empty. That of a switch is then on or empty.
+const (
+	on = "on"
+
+	settingSuspended    settingName = "suspended"
+	settingTokenRemoved settingName = "own token removed"
+	settingBreakerOpen  settingName = "breaker forced open"
+	settingSMSPath      settingName = "path in the SMS providers' URLs"
+
+	settingEndpointTypes    settingName = "types" // empty while the endpoint does not exist
+	settingEndpointURL      settingName = "URL"
+	settingEndpointOrdered  settingName = "ordered"
+	settingEndpointDisabled settingName = "disabled"
+
+	// An address has a switch for each reason, and one for the entry that STOP adds.
+	settingManual      settingName = "manual"
+	settingUnsubscribe settingName = "unsubscribe"
+	settingBounce      settingName = "bounce"
+	settingStop        settingName = "STOP"
+)
+
+var suppressionSettings = []settingName{settingManual, settingUnsubscribe, settingBounce, settingStop}
+
+// settingChange takes effect at some point of its period, or, unless it is certain, never.
+type settingChange struct {
+	period
+	setting   setting
+	value     string
+	isCertain bool
+}
+
+type providerOutage struct {
+	period
+	provider route
+	cause    string
+}
+
+// accountDeletion is the deletion of an account, after which a new one gets the same name.
+type accountDeletion struct {
+	period
+	account string // empty if none was deleted
+}
+
+// vendorRequest is a request that a stand-in has received.
+type vendorRequest struct {
+	period
+	route      route  // the provider, or routeURL for every webhook
+	id         string // the message's ID, or the webhook-id
+	text       string
+	message    *plannedMessage
+	recipients []string
+	endpoint   string // the name of a webhook's endpoint, or "url"
+	url        string // a webhook's URL, or the path of an SMS
+	token      string // only for an SMS
+
+	response      response
+	isInterrupted bool // the connection ended before the response
+}
+
+// gotResponse reports whether the stand-in has written one of the responses.
+func (r vendorRequest) gotResponse(responses ...response) bool {
+	return !r.isInterrupted && slices.Contains(responses, r.response)
+}
+
+func (r vendorRequest) lacksResponse() bool { return r.isInterrupted || r.response == responseLost }
+
+// deliveryReport is a report that a node has acknowledged.
+type deliveryReport struct {
+	period
+	messageID string
+	status    reportStatus
+}
+
+// receivedCallback is a status callback.
+type receivedCallback struct {
+	at       time.Time
+	receiver string // see vendors.callbackURL
+
+	Type    string      `json:"type"`
+	Account string      `json:"account"`
+	Data    messageView `json:"data"`
+}
+
+// accountState is what the API says about an account after everything has settled.
+type accountState struct {
+	account  *accountPlan
+	messages []messageView            // including the deliveries of events, but no callbacks
+	lookups  map[string]messageView   // of each message that was submitted
+	lists    map[string][]messageView // by query; the empty query gives the full list
+	counts   map[string]tally         // by reference
+	usage    tally
+
+	usedQuota    int
+	suppressions []suppressionView
+	testWebhooks []messageView // the newest that the test key sees, including callbacks
+}
+
+// suppressionView is the schema Suppression of the public API.
+type suppressionView struct {
+	Address string `json:"address"`
+	Scope   string `json:"scope"`
+}
+
+// tally counts messages by channel and status.
+type tally map[string]int
+
+func (t tally) add(channel, status string, count int) { t[channel+" "+status] += count }
+
+// covers reports whether t has at least the counts of other.
+func (t tally) covers(other tally) bool {
+	for key, count := range other {
+		if t[key] < count {
+			return false
+		}
+	}
+	return true
+}
+
+func (t tally) total() (total int) {
+	for _, count := range t {
+		total += count
+	}
+	return total
+}
