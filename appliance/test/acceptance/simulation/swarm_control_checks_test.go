@@ -81,7 +81,8 @@ func (c *checker) checkCancellationResponses() {
 			func(l lookup) bool { return l.is("canceled") && l.end.Before(x.start) },
 		)
 		if wasCanceled && m.is("canceled") {
-			c.expectOf(m, x.status != http.StatusConflict, "could not be canceled again at %s", clock(x.start))
+			holds = x.status != http.StatusConflict || c.excuse(firstCanceledDespiteConflict, c.hasUsedFallback(m))
+			c.expectOf(m, holds, "could not be canceled again at %s", clock(x.start))
 		}
 	}
 }
@@ -124,6 +125,7 @@ func (c *checker) checkCampaignStops() {
 				})
 				holds := len(c.requestsAfter(m, stoppedAt)) == 0 ||
 					c.excuse(retriedAfterReport, len(m.reportsOf(reportTemporary)) > 0) ||
+					c.excuse(suppressedInFlight, m.hasBeen("suppressed")) ||
 					c.excuse(retriedBetweenCancellations, wasInFlight && !x.isComplete)
 				c.expectOf(m, holds, "was sent after its campaign was stopped at %s", clock(x.end))
 			}
@@ -199,11 +201,20 @@ func (c *checker) checkKeywords() {
 			}
 
 			isListed := slices.Contains(state.suppressions, suppressionView{phoneNumber, "sms"})
-			holds := c.mayBe(stop, switchValue(isListed), period{afterTheRun, afterTheRun})
+			holds := c.mayBe(stop, switchValue(isListed), period{afterTheRun, afterTheRun}) ||
+				c.excuse(lateStopUndoesStart, isListed && c.isCluster && c.mayHaveDeferredStop(phoneNumber))
 			c.expect(holds, nil, "the STOP entry of %s for %s contradicts the last keyword (listed %v)",
 				state.account.name, phoneNumber, isListed)
 		}
 	}
+}
+
+// mayHaveDeferredStop reports whether a node may have kept a person's STOP for later, because a
+// fault kept it from the store.
+func (c *checker) mayHaveDeferredStop(phoneNumber string) bool {
+	return slices.ContainsFunc(c.swarm.keywords, func(k keyword) bool {
+		return k.phoneNumber == phoneNumber && k.word == "STOP" && !c.isCalm(k.period)
+	})
 }
 
 func (c *checker) checkTestCallbacks() {
@@ -245,9 +256,16 @@ func (c *checker) checkOpenBreakers() {
 
 func (c *checker) checkReloads() {
 	path := setting{name: settingSMSPath}
+
+	// An attempt that is waiting for its turn under per_second has started, and keeps its settings.
+	var delay time.Duration
+	if c.swarm.plan.providerRate > 0 {
+		delay = propagationDelay
+	}
+
 	for _, r := range c.swarm.requests {
 		if r.route.isSMS() && len(c.changesOf[path]) > 0 {
-			isCurrent := c.mayBe(path, strings.TrimPrefix(r.url, "/"), c.viewOfSender(r, 0))
+			isCurrent := c.mayBe(path, strings.TrimPrefix(r.url, "/"), c.viewOfSender(r, delay))
 			c.expect(isCurrent, r.message, "%s went to an old URL at %s", r.id, clock(r.start))
 		}
 	}

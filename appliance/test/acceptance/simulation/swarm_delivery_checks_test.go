@@ -214,9 +214,12 @@ func (c *checker) checkRetryAfter() {
 				continue
 			}
 
-			// Enabling an endpoint, or changing its URL, makes its retries due at once.
+			// Enabling an endpoint, changing its URL, or setting an account's own token makes the
+			// retries due at once.
 			view := period{c.viewAt(r.start, propagationDelay).start, repeats[0].start}
-			if c.hasChanged(setting{name: settingEndpointDisabled, owner: m.To}, view) ||
+			token := setting{name: settingTokenRemoved, owner: m.planned.account.name}
+			if (r.route == routeOwn && c.hasChanged(token, view)) ||
+				c.hasChanged(setting{name: settingEndpointDisabled, owner: m.To}, view) ||
 				c.hasChanged(setting{name: settingEndpointURL, owner: m.To}, view) {
 				continue
 			}

@@ -394,6 +394,16 @@ var (
 		promise{openAPIPage, "a message that was `suppressed` while it was being sent can still become `delivered`"},
 		"A suppression does not wait for the attempts in flight.",
 	}
+	outcomeRecordedLate = &exception{
+		"a node that was cut off records its outcome late",
+		promise{openAPIPage, "if the node that sent it was cut off from the database before it could record that"},
+		"The node that took over its queue could not know of the attempt. The later status is the true one.",
+	}
+	lateStopUndoesStart = &exception{
+		"a deferred STOP undoes a later START",
+		promise{sendingPage, "Such a late STOP can undo a START that has reached another node."},
+		"The store keeps no time of a START. In doubt, the person stays opted out.",
+	}
 	retriedAfterReport = &exception{
 		"WhatsApp's temporary failure is retried after a cancellation or a suppression",
 		promise{campaignsPage, "for it later, Forebay still retries it."},
@@ -406,6 +416,7 @@ var exceptions = []*exception{
 	firstCanceledDespiteConflict, retriedBetweenCancellations, queueOfReplacedNodeMissed, retryRejectedByOtherNode,
 	callbackForUnstoredEvent, acceptedShownAgain, notFoundOnRemovedNode,
 	retriedOnResumption, onlyOneCopyCanceled, otherCopyDelivered, suppressedInFlight, retriedAfterReport,
+	outcomeRecordedLate, lateStopUndoesStart,
 }
 
 // The rest of this file makes the controls.

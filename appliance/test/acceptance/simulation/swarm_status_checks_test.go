@@ -157,13 +157,22 @@ func (c *checker) checkFinal() {
 			hasCopies := m.planned.route == routeWhatsApp && len(filter(m.requests, vendorRequest.wentOut)) > 1
 			holds := state.Status == m.Status ||
 				c.excuse(suppressedInFlight, state.is("suppressed")) ||
-				c.excuse(otherCopyDelivered, state.is("undelivered") && hasCopies)
+				c.excuse(otherCopyDelivered, state.is("undelivered") && hasCopies) ||
+				c.excuse(outcomeRecordedLate, c.mayRecordOutcomeLate(m, state.messageView))
 			c.expectOf(m, holds, "was %s and final at %s, but ends as %s", state.Status, clock(state.end), m.Status)
 
 			holds = len(c.requestsAfter(m, state.end)) == 0 || c.excuse(suppressedInFlight, state.is("suppressed"))
 			c.expectOf(m, holds, "was sent after it was final at %s", clock(state.end))
 		}
 	}
+}
+
+// mayRecordOutcomeLate reports whether another node may have given a message the state while the node
+// that had sent it was cut off from the database.
+func (c *checker) mayRecordOutcomeLate(m *storedMessage, state messageView) bool {
+	return c.isCluster && state.MaybeSent && slices.ContainsFunc(m.possibleRequests(), func(r vendorRequest) bool {
+		return r.response == responseAccepted && c.mayHaveCrashed(r)
+	})
 }
 
 // canFollow reports whether a message can reach a status from another, in any number of steps.
