@@ -20,8 +20,8 @@ func (c FallbackChange) NextState(s message.State) (_ message.State, hasChanged 
 }
 
 // decideFallback adds one rule to message.Record.DecideFallback: the fallback of a critical message
-// does not wait for a provider that is down. The first message stays pending, so that the circuit
-// breaker gets its probes. If the provider recovers in time, both messages arrive.
+// does not wait for a provider that is down or has rejected it. The first message stays pending, so
+// that the circuit breaker gets its probes. If the provider recovers in time, both messages arrive.
 //
 // The rule applies when the first message is stored, becomes due, or has had an attempt. Messages
 // that are already queued when the breaker opens are not revisited.
@@ -29,11 +29,28 @@ func (c FallbackChange) NextState(s message.State) (_ message.State, hasChanged 
 // Other priorities wait, or a short outage would send a whole campaign by its costlier channel.
 func (e *SideEffects) decideFallback(first *message.Record) message.FallbackDecision {
 	isDue := first.Status.IsPending() && first.Status != message.Scheduled
+	if !isDue || first.Priority != message.Critical {
+		return first.DecideFallback()
+	}
+
 	router := e.Hooks.Router
-	if isDue && first.Priority == message.Critical && router != nil && router.IsProviderDown(first) {
+	if isRejectedByAllProviders(first) || (router != nil && router.IsProviderDown(first)) {
 		return message.SendFallback
 	}
 	return first.DecideFallback()
+}
+
+// isRejectedByAllProviders reports whether a critical message has been rejected, for a reason other
+// than its recipient or throttling, and has no fallback provider left to try.
+//
+// After such a rejection, the dispatcher moves a critical message to the next available provider
+// without delay. The message waits for a retry only if there is none, or if it is back at its own.
+func isRejectedByAllProviders(r *message.Record) bool {
+	hasResponse := r.Error != nil && r.Error.ChannelCode != ""
+	if r.Test || r.HoldReason != HoldReasonRetry || !hasResponse {
+		return false
+	}
+	return r.Error.Category != "recipient" && r.Error.Category != "throttle"
 }
 
 // collectFallback handles a change to a message that has a fallback message. If first is being

@@ -91,3 +91,31 @@ func TestSentCallbackIsNotFinalIfReportPrecedesRecordOfAttempt(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyRejectionThatBlamesNoRecipientHastensFallback(t *testing.T) {
+	for name, c := range map[string]struct {
+		change func(*message.Record)
+		want   message.FallbackDecision
+	}{
+		"a rejection":      {func(*message.Record) {}, message.SendFallback},
+		"a test key":       {func(r *message.Record) { r.Test = true }, message.KeepFallbackScheduled},
+		"a full mailbox":   {func(r *message.Record) { r.Error.Category = "recipient" }, message.KeepFallbackScheduled},
+		"greylisting":      {func(r *message.Record) { r.Error.Category = "throttle" }, message.KeepFallbackScheduled},
+		"no response":      {func(r *message.Record) { r.Error.ChannelCode = "" }, message.KeepFallbackScheduled},
+		"another provider": {func(r *message.Record) { r.HoldReason = "" }, message.KeepFallbackScheduled},
+	} {
+		first := message.Record{
+			Message: message.Message{Channel: message.ChannelEmail, Priority: message.Critical},
+			State: message.State{
+				Status: message.Queued, HoldReason: HoldReasonRetry,
+				Error: &message.Failure{Category: "channel", ChannelCode: "451"},
+			},
+		}
+		c.change(&first)
+
+		effects := SideEffects{Hooks: &StoreHooks{}}
+		if got := effects.decideFallback(&first); got != c.want {
+			t.Errorf("%s: got the decision %d, want %d", name, got, c.want)
+		}
+	}
+}

@@ -5,9 +5,12 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/config"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/fakes"
+	"forebay/raftstate/account"
 )
 
 // codeSubmission returns a critical pairSubmission, whose first message has 30 seconds.
@@ -87,6 +90,70 @@ func TestCriticalFallbackDoesNotWaitForProviderThatIsDown(t *testing.T) {
 				len(v.requestsFor(acceptance.PhoneNumber(0))) == 0) {
 				t.Errorf("the first message should be pending, and have probed: %+v", n.GetMessage(ids[0]))
 			}
+		}
+	})
+}
+
+// No circuit breaker opens here, because Meta responds, and accepts other messages.
+func TestCriticalFallbackFollowsRejectionByAllProviders(t *testing.T) {
+	testenv.SkipIfShort(t)
+	t.Parallel()
+	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		rules, spareRules := fakes.NewFaultRules(t, 1), fakes.NewFaultRules(t, 1)
+		meta := acceptance.NewUnlimitedWhatsAppServer(t, 1, rules)
+		spare := acceptance.NewUnlimitedWhatsAppServer(t, 1, spareRules)
+		v := newSMSVendors(t, "sms", "preset: twilio")
+		n := appliancetest.Start(t, append(options, acceptance.WithWhatsApp(t, meta), v.configure,
+			withDefaultBackoff, func(c *config.Config) {
+				for name, fallback := range map[string]string{"alone": "", "covered": "spare", "spare": ""} {
+					c.Providers[name] = &config.Provider{Channel: "whatsapp", WhatsApp: c.Channels.WhatsApp}
+					c.Providers[name].Fallback = fallback
+				}
+				c.Providers["spare"].WhatsApp.BaseURL = spare.URL()
+			})...)
+		_, err := n.Admin.PatchAccount(t.Context(), "acme",
+			account.FieldChanges{Providers: &[]string{"sms", "alone", "covered"}})
+		must(t, "give the account its providers", err)
+		meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")
+
+		reject := func(code int) fakes.Fault { return fakes.WhatsAppErrorFault(400, code, 0) }
+		for i, c := range []struct {
+			provider, priority string
+			fault, spareFault  fakes.Fault
+			wantSMS            bool
+		}{
+			{"alone", "critical", reject(2), "", true},
+			{"alone", "critical", reject(131016), "", true},
+			{"alone", "critical", reject(131000), "", true},
+			{"alone", "critical", reject(131042), "", true},
+			{"alone", "critical", reject(131031), "", true},
+			{"alone", "critical", reject(132015), "", true}, // the template is paused for an hour
+			{"alone", "critical", fakes.WhatsAppAsyncFailure(131042), "", true},
+			{"covered", "critical", reject(131042), reject(131000), true},
+
+			{"covered", "critical", reject(131042), "", false},
+			{"alone", "high", reject(131042), "", false},
+			{"alone", "critical", reject(130429), "", false}, // the number is throttled
+			{"alone", "critical", reject(131056), "", false}, // the recipient is throttled
+			{"alone", "critical", fakes.FaultDropBeforeRead, "", false},
+		} {
+			to := acceptance.PhoneNumber(2 * i)
+			rules.ForRecipient(to, c.fault)
+			if c.spareFault != "" {
+				spareRules.ForRecipient(to, c.spareFault)
+			}
+
+			code := acceptance.WhatsAppSubmission(to)
+			code["provider"], code["priority"], code["ttl_seconds"] = c.provider, c.priority, 30
+			code["fallback"] = smsSubmission("sms", acceptance.PhoneNumber(2*i+1))
+			injections := rules.InjectionCount(c.fault)
+			n.MustSubmit(code)
+
+			time.Sleep(time.Second)
+			if got := v.hasSentFallback(i); got != c.wantSMS || rules.InjectionCount(c.fault) == injections {
+				t.Errorf("%+v: after a second, the SMS was sent: %t", c, got)
+			}
+			time.Sleep(time.Minute)
 		}
 	})
 }
