@@ -21,7 +21,7 @@ import (
 
 const (
 	maxListLimit = 1000 // of message.Query.Limit
-	// maxSmallCampaign is how many messages are canceled so quickly that they need no pause.
+	// maxSmallCampaign is how many pending messages are canceled so quickly that they need no pause.
 	maxSmallCampaign = 100
 	// maxConcurrentWALCancels is how many cancellations share a sync of the WAL.
 	maxConcurrentWALCancels = 64
@@ -103,17 +103,34 @@ func (t *Tracker) stopAndFindLocally(
 	if inWAL > maxSmallCampaign {
 		stop()
 	}
+
+	// An event's own status does not say whether its deliveries have finished.
+	hasManyDeliveries := sync.OnceValue(func() bool { return t.hasManyPendingDeliveries(ctx, q) })
 	err = t.visitCampaign(ctx, q, func(page []message.Record) bool {
-		if len(ids)+len(page) > maxSmallCampaign {
+		hasEvents := slices.ContainsFunc(page, func(r message.Record) bool { return r.IsEvent() })
+		mayBeLarge := hasEvents && len(ids)+len(page) > maxSmallCampaign
+
+		ids = append(ids, pendingIDsOf(page)...)
+		if len(ids) > maxSmallCampaign || (mayBeLarge && hasManyDeliveries()) {
 			stop()
 		}
-		ids = append(ids, pendingIDsOf(page)...)
 		return len(ids)-inWAL < q.Limit
 	})
 	if err != nil && !t.cfg.Store.Health().Up {
 		err = nil // the messages in the WAL can be canceled without the store
 	}
 	return firstIDs(ids, q.Limit), err
+}
+
+// hasManyPendingDeliveries reports whether the events that q selects have more pending deliveries
+// than a small campaign. If the store fails, it assumes so.
+func (t *Tracker) hasManyPendingDeliveries(ctx context.Context, q message.Query) bool {
+	count := 0
+	err := t.visitPendingDeliveries(ctx, q, func(deliveries []message.ID) bool {
+		count += len(deliveries)
+		return count <= maxSmallCampaign
+	})
+	return err != nil || count > maxSmallCampaign
 }
 
 // visitCampaign passes pages of the stored messages that q selects to visit, until visit returns

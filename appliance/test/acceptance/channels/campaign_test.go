@@ -172,6 +172,50 @@ func TestOneRequestStopsCampaignForGood(t *testing.T) {
 	})
 }
 
+// The cancellation misses a message whose attempt is in flight, and is not repeated. A pause would
+// hold that message's retry for 30 seconds, and the account's other retries behind it.
+func TestFinishedMessagesMakeNoLargeCampaign(t *testing.T) {
+	testenv.SkipIfShort(t)
+	t.Parallel()
+	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		v, receiver := newSMSVendors(t, "sms", "preset: twilio"), appliancetest.NewWebhookReceiver(t)
+		n := v.start(append(options, appliancetest.WithWebhooks, withDefaultBackoff)...)
+		n.AddEndpoint(receiver.URL + "/events")
+		useUnlimitedPlan(t, n)
+		submitCampaign(t, n, "after-sms", 110)
+		submitEvents(t, n, 110, time.Now(), "after-events")
+		time.Sleep(time.Minute)
+
+		v.onRequest(func(w http.ResponseWriter, r smsRequest) bool {
+			if r.number == 1 {
+				time.Sleep(2 * time.Second)
+				acceptance.RespondJSON(w, http.StatusServiceUnavailable, `{}`)
+			}
+			return r.number == 1
+		})
+		for i, clientRef := range []string{"after-sms", "after-events"} {
+			missedTo, otherTo := acceptance.PhoneNumber(2*i), acceptance.PhoneNumber(2*i+1)
+			missed := smsSubmission("sms", missedTo)
+			missed["client_ref"] = clientRef
+			n.MustSubmit(missed)
+			time.Sleep(500 * time.Millisecond)
+
+			status, text := n.Request("POST", "/v1/messages/cancel?client_ref="+clientRef, "")
+			if status != http.StatusConflict {
+				t.Errorf("%s: the cancellation has not met an attempt in flight: %d %s", clientRef, status, text)
+			}
+			time.Sleep(2 * time.Second)
+			n.MustSubmit(smsSubmission("sms", otherTo))
+
+			time.Sleep(5 * time.Second)
+			if got := len(v.requestsFor(otherTo)); got != 2 {
+				t.Errorf("%s: another person's SMS has had %d attempts, want 2", clientRef, got)
+			}
+			time.Sleep(time.Minute)
+		}
+	})
+}
+
 // An application's tests may use the same references as its production code.
 func TestTestKeyDoesNotPauseLiveCampaign(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
