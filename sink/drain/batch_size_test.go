@@ -28,21 +28,57 @@ func (f *fixture) wantInsertSizes(want ...int) {
 	}
 }
 
-// The store takes 3 ms for a row, so that 500 rows are too slow, and 250 are not.
-func TestEntriesFromOutsideTheWALAreInsertedInAdaptiveBatches(t *testing.T) {
-	for _, rows := range []int{1, 50} {
+// The store takes 3 ms for a row, so that 500 rows exceed the drain's target of one second.
+func TestEntriesFromOutsideTheWALAreSplitOnlyAfterTimeout(t *testing.T) {
+	for _, c := range []struct {
+		rows      int
+		timeout   time.Duration
+		wantSizes []int
+	}{
+		{1, 30 * time.Second, []int{500, 500, 100}},
+		{50, 30 * time.Second, []int{10, 10, 2}},
+		{1, 1200 * time.Millisecond, []int{500, 250, 250, 250, 250, 100}},
+	} {
 		synctest.Test(t, func(t *testing.T) {
 			f, owner := newFixture(t), newFixture(t)
-			f.timePerRecord = 3 * time.Millisecond
-			owner.appendMessageCopies(eventWithRows(rows), 1100/rows)
+			f.timePerRecord, f.insertTimeout = 3*time.Millisecond, c.timeout
+			owner.appendMessageCopies(eventWithRows(c.rows), 1100/c.rows)
 			p := f.start(drain.Config{Settings: drain.Settings{BatchSize: 100}})
 			defer p.stop()
+
 			if err := p.StoreEntries(t.Context(), owner.queuedEntries, false); err != nil {
 				t.Error(err)
 			}
-			f.wantInsertSizes(500/rows, 250/rows, 250/rows, 100/rows)
+			f.wantInsertSizes(c.wantSizes...)
 		})
 	}
+}
+
+// The node's own inserts have become small, because the store takes 10 ms for a row.
+func TestEntriesFromOutsideTheWALAndOwnEntriesDoNotAffectEachOther(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, owner := newFixture(t), newFixture(t)
+		f.timePerRecord = 10 * time.Millisecond
+		f.appendMessageCopies(eventWithRows(1), 1000)
+		owner.appendMessageCopies(eventWithRows(1), 1000)
+		p := f.start(drain.Config{Workers: 1, Settings: drain.Settings{BatchSize: 100}})
+		defer p.stop()
+		time.Sleep(time.Minute)
+		f.takeInsertCalls()
+
+		go func() {
+			if err := p.StoreEntries(t.Context(), owner.queuedEntries, false); err != nil {
+				t.Error(err)
+			}
+		}()
+		time.Sleep(9 * time.Second)
+		if latency := p.Stats().InsertLatency; latency != 0 {
+			t.Errorf("got an insert latency of %v, which would count as pressure", latency)
+		}
+
+		time.Sleep(2 * time.Second)
+		f.wantInsertSizes(500, 500)
+	})
 }
 
 // Only 30 rows fit into the timeout, which is less than a tenth of BatchSize.

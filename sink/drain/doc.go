@@ -22,9 +22,13 @@
 // size shrinks.
 //
 // Sizes are in rows (message.Message.RowCount), and Drain.countFitting applies the maximum to every
-// insert, whether its messages come from the backlog, the express lane, another node's replicas or
-// a repair, and whether or not it is forwarded. An insert that fails slowly, as in a timeout,
-// halves the maximum, and is retried in parts.
+// insert, whether its messages come from the backlog or the express lane, and whether or not it is
+// forwarded. An insert that fails slowly, as in a timeout, halves the maximum, and is retried in
+// parts.
+//
+// Another node's replicas and a repair have their own maximum, which only such a failure lowers.
+// They are inserted one batch at a time, and no worker waits for them. If the store is slow for
+// each commit rather than for each row, smaller batches would only multiply that time.
 //
 // # Passing a backlog
 //
