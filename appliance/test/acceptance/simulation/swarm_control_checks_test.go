@@ -133,6 +133,28 @@ func (c *checker) checkCampaignStops() {
 	}
 }
 
+// checkSmallCancellationHoldsNothing looks at the messages that a cancellation has missed, because they
+// were in flight. A pause would keep them, and their account's other retries, waiting.
+func (c *checker) checkSmallCancellationHoldsNothing() {
+	for _, m := range c.messages {
+		if !m.planned.hasLongUsedReference || len(m.requests) == 0 || m.isResend() {
+			continue
+		}
+
+		r := m.requests[0]
+		wait := period{r.end, m.ExpiresAt}
+		hasCampaign := slices.ContainsFunc(c.messages, func(other *storedMessage) bool {
+			return other.planned.isCampaign && other.planned.route == r.route
+		})
+		mayBeDelayed := hasCampaign || c.swarm.plan.providerRate > 0 || c.hadOutage(r.route, wait) ||
+			c.mayBe(setting{name: settingSuspended, owner: m.planned.account.name}, on, wait) ||
+			!c.isCalm(period{m.AcceptedAt, m.ExpiresAt})
+		if r.gotResponse(responseTemporary) && !mayBeDelayed {
+			c.expectOf(m, len(m.requests) > 1 || !m.is("expired"), "was neither canceled nor retried")
+		}
+	}
+}
+
 // blocks reports whether a kind of suppression applies to the message.
 func blocks(name settingName, m *plannedMessage, isCritical bool) bool {
 	switch name {

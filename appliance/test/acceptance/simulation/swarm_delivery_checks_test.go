@@ -61,14 +61,18 @@ func (c *checker) mayBeDown(provider route, p period) bool {
 	return c.hadOutage(provider, p) || len(unanswered) >= c.swarm.plan.breakerThreshold || !c.isCalm(p)
 }
 
+// hasThrottled reports whether a provider's throttling may have delayed messages during a period.
+func (c *checker) hasThrottled(provider route, p period) bool {
+	recent := c.requestsTo(provider, period{p.start.Add(-maxRecoveryTime), p.end})
+	return slices.ContainsFunc(recent, func(r vendorRequest) bool { return r.response == responseThrottled })
+}
+
 // mayBeHeld reports whether the manual gives a message to a provider a reason to wait during a
 // period.
 func (c *checker) mayBeHeld(m *storedMessage, p period) bool {
 	provider, account := m.planned.route, m.planned.account.name
 	view := period{p.start.Add(-2 * propagationDelay), p.end}
-	recent := c.requestsTo(provider, period{p.start.Add(-maxRecoveryTime), p.end})
 
-	isThrottled := slices.ContainsFunc(recent, func(r vendorRequest) bool { return r.response == responseThrottled })
 	isBusy := slices.ContainsFunc(c.requestsTo(provider, p), func(r vendorRequest) bool {
 		// The relay has few connections, and an account's own number starts with one request at a time.
 		isInTheWay := provider == routeEmail || (provider == routeOwn && r.message.account == m.planned.account)
@@ -76,7 +80,8 @@ func (c *checker) mayBeHeld(m *storedMessage, p period) bool {
 	})
 	isBeingCanceled := slices.ContainsFunc(m.cancellations, func(x cancellation) bool { return !x.start.After(p.end) })
 
-	return c.swarm.plan.providerRate > 0 || c.mayBeDown(provider, p) || isThrottled || isBusy || isBeingCanceled ||
+	return c.swarm.plan.providerRate > 0 || c.mayBeDown(provider, p) || c.hasThrottled(provider, p) ||
+		isBusy || isBeingCanceled ||
 		c.mayBe(setting{name: settingSuspended, owner: account}, on, view) ||
 		c.mayBe(setting{name: settingTokenRemoved, owner: account}, on, view) ||
 		slices.ContainsFunc(m.planned.recipients, isUnreliableAddress) || c.mayBeErased(m.planned)
@@ -308,7 +313,27 @@ func (m *storedMessage) mayHaveFailed() bool {
 func (c *checker) mayBeHastened(fallback *storedMessage) bool {
 	first := fallback.parent
 	isDown := c.mayBeDown(first.planned.route, period{first.AcceptedAt, first.ExpiresAt})
-	return first.mayHaveFailed() || (first.isCritical() && isDown)
+	return first.mayHaveFailed() || (first.isCritical() && (isDown || c.mayBeRejectedByAll(first)))
+}
+
+// isRejection reports whether a provider has refused a request for a reason that is neither
+// permanent, nor throttling, nor the recipient's.
+func (r vendorRequest) isRejection() bool {
+	return r.gotResponse(responseServerError, responseGatewayTimeout, responseTemporary, responseUnclassified)
+}
+
+// mayBeRejectedByAll reports whether the message may have been rejected, with no fallback provider
+// left to take it.
+func (c *checker) mayBeRejectedByAll(m *storedMessage) bool {
+	life := period{m.AcceptedAt, m.ExpiresAt}
+	hasReportedRejection := len(m.reportsOf(reportTemporary)) > 0
+	mayStay := m.planned.route != routePrimary || m.mayHaveGot(responseLost) || c.mayBeDown(routeSpare, life) ||
+		c.hasThrottled(routeSpare, life)
+
+	return hasReportedRejection || slices.ContainsFunc(m.requests, func(r vendorRequest) bool {
+		mayBeRejection := r.isRejection() || r.response == responseUnauthorized
+		return mayBeRejection && (mayStay || r.route == routeSpare)
+	})
 }
 
 // arrivedAt returns by when Forebay certainly knew that the message had arrived, or the zero time.
@@ -348,6 +373,28 @@ func (c *checker) checkFallbackFollowsFailure() {
 				failedAt = latest(failedAt, r.end)
 			}
 			c.expectPromptAttempt(m, latest(failedAt, m.dueAt()))
+		}
+	}
+}
+
+func (c *checker) checkFallbackFollowsRejection() {
+	for _, m := range c.fallbacks() {
+		first := m.parent
+		if !first.isCritical() || first.planned.route == routeOnce || len(first.planned.recipients) > 1 {
+			continue
+		}
+
+		index := slices.IndexFunc(first.requests, func(r vendorRequest) bool {
+			return r.isRejection() && r.route != routePrimary // from there, it moves to routeSpare
+		})
+		if index < 0 {
+			continue
+		}
+
+		untilStored := period{first.AcceptedAt, first.requests[index].end.Add(propagationDelay)}
+		mayBeUnneeded := m.is("canceled") && (len(m.cancellations) > 0 || len(first.reports) > 0)
+		if c.isCalm(untilStored) && !mayBeUnneeded {
+			c.expectOf(m, !m.ScheduledAt.After(untilStored.end), "was not due before %s", clock(m.ScheduledAt))
 		}
 	}
 }

@@ -79,6 +79,7 @@ type messageView struct {
 	} `json:"left_out"`
 
 	AcceptedAt  time.Time `json:"accepted_at"`
+	ScheduledAt time.Time `json:"scheduled_at"`
 	SentAt      time.Time `json:"sent_at"`
 	DeliveredAt time.Time `json:"delivered_at"`
 	FailedAt    time.Time `json:"failed_at"`

@@ -55,6 +55,8 @@ var allOperations = []operation{
 	{"suspend", 0.3, 0.3, nil, withoutMessage((*actor).suspend)},
 	{"erase", 0.2, 0.5, nil, withMessage((*actor).erase)},
 	{"reload", 0.3, 0.3, nil, withoutMessage((*actor).reload)},
+	{"send a login code", 0.5, 2, planLoginCode, withMessage((*actor).send)},
+	{"cancel by a long-used reference", 0.25, 0.2, planLongUsedReference, (*actor).cancelByLongUsedReference},
 }
 
 func withMessage(perform func(*actor, *plannedMessage)) func(*actor, []*plannedMessage) {
@@ -78,6 +80,14 @@ func planOneMessage(a *swarmAccount, random *rand.Rand) []*plannedMessage {
 	return []*plannedMessage{a.planMessage(random, pick(random, a.routes))}
 }
 
+// planLoginCode returns a critical message with a fallback.
+func planLoginCode(a *swarmAccount, random *rand.Rand) []*plannedMessage {
+	m := a.planMessage(random, pick(random, providerRoutes))
+	m.fields.Priority = "critical"
+	a.planFallback(random, m)
+	return []*plannedMessage{m}
+}
+
 func planBatch(a *swarmAccount, random *rand.Rand) (messages []*plannedMessage) {
 	for range 2 + random.IntN(5) {
 		messages = append(messages, a.planMessage(random, pick(random, a.routes)))
@@ -85,14 +95,32 @@ func planBatch(a *swarmAccount, random *rand.Rand) (messages []*plannedMessage) 
 	return messages
 }
 
-// planCampaign returns enough messages with one reference for a cancellation to treat them as a
-// campaign.
+// campaignSize is enough messages with one reference for a cancellation to treat them as a campaign.
+const campaignSize = 110
+
 func planCampaign(a *swarmAccount, random *rand.Rand) (messages []*plannedMessage) {
 	r := pick(random, a.routes)
 	reference := fmt.Sprint("campaign-", a.messageCount)
-	for range 110 {
+	for range campaignSize {
 		m := a.planMessage(random, r)
 		m.fields.ClientRef, m.isCampaign = reference, true
+		messages = append(messages, m)
+	}
+	return messages
+}
+
+// planLongUsedReference returns an SMS, followed by many messages with its reference that are
+// finished as soon as they are stored.
+func planLongUsedReference(a *swarmAccount, random *rand.Rand) []*plannedMessage {
+	sms := a.planMessage(random, routeSMS)
+	sms.fields.ClientRef = fmt.Sprint("person-", a.messageCount)
+	sms.fields.SendAt, sms.fields.TTLSeconds = time.Time{}, int(defaultTTL.Seconds())
+	sms.hasLongUsedReference = true
+
+	messages := []*plannedMessage{sms}
+	for range campaignSize {
+		m := a.planMessage(random, routeArchive)
+		m.fields.ClientRef, m.fields.SendAt = sms.fields.ClientRef, time.Time{}
 		messages = append(messages, m)
 	}
 	return messages
@@ -210,6 +238,17 @@ func (a *actor) sendAndStopCampaign(messages []*plannedMessage) {
 	a.sendBatch(messages)
 	a.pause(2 * time.Second)
 	a.cancelByReference(messages[0].fields.ClientRef)
+}
+
+// cancelByLongUsedReference asks only once, as a client does that must not wait.
+func (a *actor) cancelByLongUsedReference(messages []*plannedMessage) {
+	sms, finished := messages[0], messages[1:]
+	a.sendBatch(finished)
+	time.Sleep(propagationDelay)
+
+	a.send(sms)
+	a.pause(200 * time.Millisecond)
+	a.requestCancellation(sms.fields.ClientRef)
 }
 
 func (a *actor) pause(longest time.Duration) { time.Sleep(randomDuration(a.random, 0, longest)) }
@@ -347,22 +386,26 @@ func (a *actor) cancelByRandomReference() { a.cancelByReference(pick(a.random, r
 // cancelByReference repeats its request for as long as the responses ask for that.
 func (a *actor) cancelByReference(reference string) {
 	for range 10 {
-		response := a.call("POST /v1/messages/cancel?client_ref="+reference, nil)
-		a.observe(response)
-		var result struct {
-			HasMore    bool `json:"has_more"`
-			Incomplete bool `json:"incomplete"`
-		}
-		isComplete := response.decode(&result) && !result.HasMore && !result.Incomplete
-		a.recordCancellation(cancellation{
-			period: response.period, reference: reference, status: response.status, isComplete: isComplete,
-		})
-
-		if isComplete || response.isRefusal() {
+		if mustRepeat := a.requestCancellation(reference); !mustRepeat {
 			return
 		}
 		time.Sleep(time.Second)
 	}
+}
+
+func (a *actor) requestCancellation(reference string) (mustRepeat bool) {
+	response := a.call("POST /v1/messages/cancel?client_ref="+reference, nil)
+	a.observe(response)
+
+	var result struct {
+		HasMore    bool `json:"has_more"`
+		Incomplete bool `json:"incomplete"`
+	}
+	isComplete := response.decode(&result) && !result.HasMore && !result.Incomplete
+	a.recordCancellation(cancellation{
+		period: response.period, reference: reference, status: response.status, isComplete: isComplete,
+	})
+	return !isComplete && !response.isRefusal()
 }
 
 func (a *actor) cancelEverything() {

@@ -218,6 +218,9 @@ type plannedMessage struct {
 	fields     submission
 	key        string // the idempotency key, if any
 	isCampaign bool
+	// hasLongUsedReference means that as many finished messages have its reference as a campaign has. Its
+	// first request fails slowly, so that a cancellation misses it.
+	hasLongUsedReference bool
 
 	fallback *plannedMessage // nil if the message has none
 	first    *plannedMessage // nil unless this is a fallback message

@@ -179,6 +179,12 @@ var rules = []rule{
 		both(failFirstMessages("invalid_recipient"), moveRequests(2*time.Second)),
 	},
 	{
+		"a rejection hastens a critical fallback",
+		promise{sendingPage, "| is `critical`, and is rejected by its provider and by each available"},
+		(*checker).checkFallbackFollowsRejection,
+		changeMessages(func(m *messageView) { m.ScheduledAt = afterTheRun }),
+	},
+	{
 		"an arrival cancels the fallback",
 		promise{sendingPage, "| is delivered, or you cancel it | is `canceled`, without a callback |"},
 		(*checker).checkFallbackIsCanceledByArrival, setFallbackStatuses("expired"),
@@ -240,6 +246,10 @@ var rules = []rule{
 	{
 		"a campaign stops", promise{campaignsPage, "Sending stops with the first request."},
 		(*checker).checkCampaignStops, moveRequests(time.Minute),
+	},
+	{
+		"finished messages make no campaign", promise{campaignsPage, "Finished messages do not count"},
+		(*checker).checkSmallCancellationHoldsNothing, both(forgetRetries, setStatuses("expired")),
 	},
 	{
 		"suppressed addresses get nothing", promise{deliveryPage, "A message to an address on the list is not sent"},
@@ -436,6 +446,15 @@ func changeEach[T any](items []T, change func(*T)) {
 
 func changeRequests(change func(*vendorRequest)) func(*swarmHistory) {
 	return func(h *swarmHistory) { changeEach(h.requests, change) }
+}
+
+func forgetRetries(h *swarmHistory) {
+	isSeen := map[string]bool{}
+	h.requests = filter(h.requests, func(r vendorRequest) bool {
+		isFirst := !isSeen[r.id]
+		isSeen[r.id] = true
+		return isFirst
+	})
 }
 
 func changeCallbacks(change func(*receivedCallback)) func(*swarmHistory) {

@@ -242,6 +242,9 @@ func (v *vendors) receive(ctx context.Context, r vendorRequest, postReport func(
 	if r.message.account.has(featureSlow) && chance(random, 0.25) {
 		delay = randomDuration(random, 300*time.Millisecond, 2*time.Second)
 	}
+	if r.message.hasLongUsedReference {
+		delay = 2 * time.Second
+	}
 
 	var index int
 	v.cluster.recorder.update(func(h *runHistory) {
@@ -274,6 +277,9 @@ func (v *vendors) chooseResponse(r vendorRequest) (response, *rand.Rand) {
 
 	if outage := v.outages[r.route]; outage != "" && outage != responseRefused {
 		return outage, random
+	}
+	if r.message.hasLongUsedReference && v.requestCounts[key] == 1 {
+		return responseTemporary, random
 	}
 	if len(r.message.account.failures) == 0 || v.isHealthy.Load() || v.requestCounts[key] > 3 || chance(random, 0.6) {
 		return responseAccepted, random
