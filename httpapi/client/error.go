@@ -49,11 +49,13 @@ func IsTemporary(err error) bool {
 
 func (e *Error) isTemporary() bool {
 	switch e.Status {
-	case http.StatusRequestTimeout, http.StatusTooManyRequests, http.StatusInternalServerError,
-		http.StatusBadGateway, http.StatusServiceUnavailable, http.StatusGatewayTimeout:
+	case http.StatusRequestTimeout, http.StatusTooManyRequests:
 		return true
+	case http.StatusNotImplemented, http.StatusInsufficientStorage: // these need an operator
+		return e.RetryAfter > 0
 	}
-	return e.RetryAfter > 0
+	// Proxies have their own statuses for an outage, such as Cloudflare's 520 to 530.
+	return e.Status/100 == 5 || e.RetryAfter > 0
 }
 
 // Err returns the [*Error] for which the line was rejected, or nil if the line was accepted.

@@ -40,6 +40,7 @@ func TestClients(t *testing.T) {
 		"retry-after":      (*clientScenario).checkRetryAfterIsHonored,
 		"rejection":        (*clientScenario).checkRejectionIsNotRetried,
 		"outage":           (*clientScenario).checkAttemptsAreLimited,
+		"server-errors":    (*clientScenario).checkServerErrorsAreRetried,
 		"wrong-server":     (*clientScenario).checkForeignResponseIsNoReceipt,
 		"degraded-cluster": (*clientScenario).checkDegradedClusterIsReported,
 		"batch-and-paging": (*clientScenario).checkPartlyRejectedBatchAndPaging,
@@ -298,6 +299,21 @@ func (s *clientScenario) checkAttemptsAreLimited() {
 	result := s.call("send", nil, clientTestMessage)
 	s.expectFailure(result, "request", 0, "no response")
 	s.expect("temporary", result.Error.Temporary, true)
+}
+
+// Cloudflare responds with 520 to 530 if it gets no usable response from a node.
+func (s *clientScenario) checkServerErrorsAreRetried() {
+	s.inject(fixedResponse(521, "<html>"))
+	mustCallClient[any](s, "send", nil, clientTestMessage)
+	s.inject(fixedResponse(http.StatusInsufficientStorage, `{"status":507,"code":"cluster_full"}`))
+	s.expectFailure(s.call("send", nil, clientTestMessage), "request", 507, "cluster_full")
+
+	s.settings.MaxAttempts = 1
+	for status, want := range map[int]bool{499: false, 500: true, 501: false, 520: true, 530: true, 599: true} {
+		s.inject(fixedResponse(status, "<html>"))
+		result := s.call("send", nil, clientTestMessage)
+		s.expect(fmt.Sprint(status, " is temporary"), result.Error.Temporary, want)
+	}
 }
 
 func (s *clientScenario) checkForeignResponseIsNoReceipt() {

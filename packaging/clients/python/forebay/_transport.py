@@ -24,7 +24,9 @@ JSONObject = dict[str, Any]
 MAX_RETRY_AFTER_SECONDS = 60
 MAX_JITTER_SECONDS = 0.25
 DEFAULT_MAX_ATTEMPTS = 6
-TEMPORARY_STATUSES = (408, 429, 500, 502, 503, 504)
+# Proxies have their own statuses for an outage, such as Cloudflare's 520 to 530. 501 and 507 need
+# an operator.
+TEMPORARY_STATUSES = {408, 429, *range(500, 600)} - {501, 507}
 
 
 class ForebayError(Exception):

@@ -21,15 +21,20 @@ const PRIORITIES = ["critical", "high", "normal", "low"];
 const MAX_BATCH_LINES = 500;
 /** The default of client_max_body_size in nginx. */
 const MAX_BATCH_BYTES = 1 << 20;
-const TEMPORARY_STATUSES = [408, 429, 500, 502, 503, 504];
 /** A request was rejected, or got no usable response. */
 export class ForebayError extends Error {
     name = "ForebayError";
     /** Whether the call may succeed if it is repeated later. */
     get temporary() {
         const { status, retryAfter } = this;
-        return status === undefined || retryAfter !== undefined || TEMPORARY_STATUSES.includes(status);
+        return status === undefined || retryAfter !== undefined || isTemporaryStatus(status);
     }
+}
+function isTemporaryStatus(status) {
+    if (status === 501 || status === 507)
+        return false; // these need an operator
+    // Proxies have their own statuses for an outage, such as Cloudflare's 520 to 530.
+    return status === 408 || status === 429 || (status >= 500 && status < 600);
 }
 /**
  * Returns the message that `publish` sends, for a batch or the outbox table. Its payload is
