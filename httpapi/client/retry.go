@@ -14,8 +14,9 @@ const (
 	maxBackoffDoublings = 4
 	maxJitter           = 250 * time.Millisecond
 	// maxRetryAfter is the longest Retry-After for which a call waits. A longer one, as for an
-	// exhausted daily quota, is returned to the caller.
-	maxRetryAfter = time.Minute
+	// exhausted daily quota, is returned to the caller. A rate limit can ask for somewhat more than
+	// its window of one minute.
+	maxRetryAfter = 2 * time.Minute
 )
 
 func (c *Client) attemptWithRetries(ctx context.Context, r request) error {

@@ -10,6 +10,10 @@ import (
 	"time"
 )
 
+// maxPause is the longest Retry-After that other calls share. A message with a fallback can be told
+// to wait longer, for a whole rate limit window, while messages without one would fit.
+const maxPause = time.Minute
+
 // priorities is indexed by rank.
 var priorities = [...]Priority{PriorityCritical, PriorityHigh, PriorityNormal, PriorityLow}
 
@@ -100,7 +104,7 @@ func (s *sendCall) checkPause(rank int) error {
 		return nil
 	}
 	remaining = (remaining + time.Second - 1).Truncate(time.Second)
-	return &Error{Problem: p.rejection.Problem, RetryAfter: min(remaining, maxRetryAfter)}
+	return &Error{Problem: p.rejection.Problem, RetryAfter: min(remaining, maxPause)}
 }
 
 func (s *sendCall) startPause(rank int, rejection Error) {
@@ -109,7 +113,7 @@ func (s *sendCall) startPause(rank int, rejection Error) {
 	pauses, now := &s.account.pauses, time.Now()
 	// If the requests that were in flight extended a pause, the first retries would fall into it.
 	isPaused := pauses[rank].until.After(now)
-	if isPaused || rejection.RetryAfter == 0 || rejection.RetryAfter > maxRetryAfter {
+	if isPaused || rejection.RetryAfter == 0 || rejection.RetryAfter > maxPause {
 		return
 	}
 	pauses[rank] = pause{now.Add(rejection.RetryAfter), &rejection}

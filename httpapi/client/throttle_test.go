@@ -163,6 +163,13 @@ func TestSurgeIsSentAtThePlansRate(t *testing.T) {
 	})
 }
 
+func TestCallWaitsForTwoMinutes(t *testing.T) {
+	runSurge(t, Config{}, func(_ *testing.T, s *surge) {
+		s.rejectFirst(120)
+		s.expectSuccess(2*time.Minute, s.send(s.Client, Submission{}))
+	})
+}
+
 func TestSurgeFailsInBoundedTime(t *testing.T) {
 	for name, c := range map[string]struct {
 		maxAttempts, retryAfter int
@@ -170,7 +177,7 @@ func TestSurgeFailsInBoundedTime(t *testing.T) {
 	}{
 		"no progress":                  {retryAfter: 1, within: 7 * time.Second},
 		"explicit attempts":            {maxAttempts: 2, retryAfter: 1, within: 1250 * time.Millisecond},
-		"long Retry-After":             {retryAfter: 61},
+		"long Retry-After":             {retryAfter: 121},
 		"silent server":                {latency: time.Hour, within: 6*defaultTimeout + 17*time.Second},
 		"silent server and no retries": {maxAttempts: 1, latency: time.Hour, within: defaultTimeout},
 	} {

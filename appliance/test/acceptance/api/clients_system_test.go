@@ -600,12 +600,12 @@ func (s *clientScenario) checkLongRetryAfterIsReported() {
 	// Shortly before the quota resets, Retry-After would be short.
 	now := time.Now().UTC()
 	reset := time.Date(now.Year(), now.Month()+1, 1, 0, 0, 0, 0, time.UTC)
-	if time.Until(reset) < 2*time.Minute {
+	if time.Until(reset) < 3*time.Minute {
 		time.Sleep(time.Until(reset))
 	}
 	result := s.call("send_batch", nil, clientTestBatch(4))
 	s.expectFailure(result, "request", 429, "rate_limited")
-	s.expect("Retry-After exceeds a minute", result.Error.RetryAfter > 60, true)
+	s.expect("Retry-After exceeds two minutes", result.Error.RetryAfter > 120, true)
 	s.expect("results before the error", len(convertJSON[[]any](s.t, result.Value)), 2)
 }
 

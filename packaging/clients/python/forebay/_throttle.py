@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from ._transport import MAX_JITTER_SECONDS, MAX_RETRY_AFTER_SECONDS, ForebayError, Transport
+from ._transport import MAX_JITTER_SECONDS, ForebayError, Transport
 
 T = TypeVar("T")
 
@@ -18,6 +18,9 @@ PRIORITIES = ("critical", "high", "normal", "low")  # indexed by rank
 # How long the submissions in flight may go without any response before their failures also count
 # for the queued ones. Those would otherwise take turns at timing out.
 MAX_SILENCE_SECONDS = 5
+# The longest Retry-After that other calls share. A message with a fallback can be told to wait
+# longer, for a whole rate limit window, while messages without one would fit.
+MAX_PAUSE_SECONDS = 60
 
 
 class Slots:
@@ -149,7 +152,7 @@ class SendCall:
             remaining = self.account.paused_until(rank) - time.monotonic()
             if remaining > 0:
                 error = copy.copy(self.account.pauses[rank][1])
-                error.retry_after = min(math.ceil(remaining), MAX_RETRY_AFTER_SECONDS)
+                error.retry_after = min(math.ceil(remaining), MAX_PAUSE_SECONDS)
                 raise error
 
     def _start_pause(self, rank: int, error: ForebayError) -> None:
@@ -157,7 +160,7 @@ class SendCall:
         with self.throttle.lock:
             # If the requests in flight extended a pause, the first retries would fall into it.
             is_paused = self.account.paused_until(rank) > now
-            if is_paused or not seconds or seconds > MAX_RETRY_AFTER_SECONDS:
+            if is_paused or not seconds or seconds > MAX_PAUSE_SECONDS:
                 return
             self.account.pauses[rank] = (now + seconds, error)
             # Lower priorities resume after the jitter, so that this one gets the first tokens.

@@ -20,8 +20,9 @@ from ._version import __version__
 
 JSONObject = dict[str, Any]
 
-# A longer Retry-After, as for an exhausted daily quota, is reported instead of awaited.
-MAX_RETRY_AFTER_SECONDS = 60
+# A longer Retry-After, as for an exhausted daily quota, is reported instead of awaited. A rate
+# limit can ask for somewhat more than its window of one minute.
+MAX_RETRY_AFTER_SECONDS = 120
 MAX_JITTER_SECONDS = 0.25
 DEFAULT_MAX_ATTEMPTS = 6
 # Proxies have their own statuses for an outage, such as Cloudflare's 520 to 530. 501 and 507 need

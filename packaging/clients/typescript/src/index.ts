@@ -10,8 +10,16 @@ export type * from "../openapi.js";
 export { WebhookVerificationError } from "standardwebhooks";
 
 const VERSION = "0.8.0-dev";
-/** A longer Retry-After, as for an exhausted daily quota, is reported instead of awaited. */
-const MAX_RETRY_AFTER_SECONDS = 60;
+/**
+ * A longer Retry-After, as for an exhausted daily quota, is reported instead of awaited. A rate
+ * limit can ask for somewhat more than its window of one minute.
+ */
+const MAX_RETRY_AFTER_SECONDS = 120;
+/**
+ * The longest Retry-After that other calls share. A message with a fallback can be told to wait
+ * longer, for a whole rate limit window, while messages without one would fit.
+ */
+const MAX_PAUSE_SECONDS = 60;
 const MAX_JITTER_MS = 250;
 const DEFAULT_MAX_ATTEMPTS = 6;
 /**
@@ -621,7 +629,7 @@ class SendCall {
     if (!pause) return;
     const seconds = Math.ceil((pause.until - performance.now() - TIMER_SLACK_MS) / 1000);
     if (seconds <= 0) return;
-    const retryAfter = Math.min(seconds, MAX_RETRY_AFTER_SECONDS);
+    const retryAfter = Math.min(seconds, MAX_PAUSE_SECONDS);
     throw Object.assign(new ForebayError(pause.rejection.message), pause.rejection, { retryAfter });
   }
 
@@ -631,7 +639,7 @@ class SendCall {
     const now = performance.now();
     // If the requests that were in flight extended a pause, the first retries would fall into it.
     const isPaused = (pauses[rank]?.until ?? 0) - TIMER_SLACK_MS > now;
-    if (isPaused || !seconds || seconds > MAX_RETRY_AFTER_SECONDS) return;
+    if (isPaused || !seconds || seconds > MAX_PAUSE_SECONDS) return;
     pauses[rank] = { until: now + 1000 * seconds, rejection };
     // Lower priorities resume after the jitter, so that this one gets the first tokens.
     const later = { until: now + 1000 * seconds + MAX_JITTER_MS, rejection };

@@ -113,11 +113,16 @@ class SurgeTest(unittest.TestCase):
         self.assertLessEqual(self.now, 21)
         self.assertLessEqual(self.requests, 750)
 
+    def test_call_waits_for_two_minutes(self):
+        client = self.start(retry_after=self.reject_first(120))
+        self.begin(client.send, {})
+        self.assertEqual(self.finish(), [120])
+
     def test_surge_fails_in_bounded_time(self):
         for name, within, settings in [
             ("no progress", 7, {"retry_after": lambda: 1}),
             ("explicit attempts", 1.25, {"retry_after": lambda: 1, "max_attempts": 2}),
-            ("long Retry-After", 0, {"retry_after": lambda: 61}),
+            ("long Retry-After", 0, {"retry_after": lambda: 121}),
             ("silent server", 6 * 40 + 17, {"latency": 3600}),
             ("silent server and no retries", 40, {"latency": 3600, "max_attempts": 1}),
         ]:

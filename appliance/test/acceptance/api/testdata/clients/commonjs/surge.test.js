@@ -63,10 +63,15 @@ test("a surge is sent at the plan's rate", async () => {
   expect(server.maxInFlight).toBe(64);
 }, 600_000);
 
+test("a call waits for two minutes", async () => {
+  rejectFirst(120);
+  await expectSuccess([client().send({})], [120]);
+});
+
 test.each([
   { name: "no progress", retryAfter: 1, withinMs: 7000 },
   { name: "explicit attempts", maxAttempts: 2, retryAfter: 1, withinMs: 1250 },
-  { name: "a long Retry-After", retryAfter: 61, withinMs: 0 },
+  { name: "a long Retry-After", retryAfter: 121, withinMs: 0 },
   { name: "a silent server", latencyMs: 3_600_000, withinMs: 6 * 40_000 + 17_000 },
   { name: "a silent server and no retries", maxAttempts: 1, latencyMs: 3_600_000, withinMs: 40_000 },
 ])("a surge fails in bounded time with $name", async ({ maxAttempts, retryAfter, latencyMs, withinMs }) => {
