@@ -19,6 +19,7 @@ var ecosystemScenarios = map[string]map[string]func(*clientScenario){
 		"jest":     (*clientScenario).checkClientWorksInJest,
 		"commonjs": (*clientScenario).checkTypesCompileInCommonJS,
 		"edge":     (*clientScenario).checkClientWorksInEdgeRuntime,
+		"workerd":  (*clientScenario).checkClientOutlivesWorkerRequests,
 	},
 	"python": {
 		"unittest": (*clientScenario).checkPythonApplicationOverTLS,
@@ -61,6 +62,12 @@ func (s *clientScenario) checkTypesCompileInCommonJS() {
 func (s *clientScenario) checkClientWorksInEdgeRuntime() {
 	s.nodeTool("esbuild")
 	s.runInProject("NODE_PATH="+s.nodeModule(""), "node", "edge.cjs")
+}
+
+func (s *clientScenario) checkClientOutlivesWorkerRequests() {
+	s.runInProject(s.nodeTool("esbuild"), "workerd/tests.mjs", "--bundle", "--format=esm", "--log-level=warning",
+		"--outfile=workerd/bundle.mjs")
+	s.runInProject(s.nodeTool("workerd"), "test", "workerd/config.capnp")
 }
 
 func (s *clientScenario) checkPythonApplicationOverTLS() {

@@ -15,7 +15,8 @@ export interface Config {
     maxAttempts?: number;
     /**
      * Limits the concurrent requests of send, sendBatch and publish, for all accounts together.
-     * Defaults to 64.
+     * Defaults to 64, and to no limit in a Cloudflare Worker. There, do not set it on a client that
+     * several requests share.
      */
     maxInFlight?: number;
     /** The time limit of one attempt. Defaults to 40,000. */

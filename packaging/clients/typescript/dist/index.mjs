@@ -29,6 +29,12 @@ const PRIORITIES = ["critical", "high", "normal", "low"];
 const MAX_BATCH_LINES = 500;
 /** The default of client_max_body_size in nginx. */
 const MAX_BATCH_BYTES = 1 << 20;
+/**
+ * Cloudflare's runtime drops whatever a request leaves unfinished, without running its `finally`
+ * blocks. Such a request would never release its slot. For the same reason, the other state that
+ * calls share must be plain data that no call has to reset: no promises and no timers.
+ */
+const DEFAULT_MAX_IN_FLIGHT = globalThis.navigator?.userAgent === "Cloudflare-Workers" ? Infinity : 64;
 /** A request was rejected, or got no usable response. */
 export class ForebayError extends Error {
     name = "ForebayError";
@@ -62,9 +68,9 @@ export class Forebay {
     #accountHeaders = {};
     // The clients from account() share these two.
     #slots;
-    /** Has only the accounts with a submission in progress. */
+    /** Has only the accounts with a submission in progress, or with one that a Worker has dropped. */
     #accounts = new Map();
-    constructor({ url = env("FOREBAY_URL"), key = env("FOREBAY_KEY"), secret = env("FOREBAY_SECRET"), maxAttempts, maxInFlight = 64, timeoutMs = 40_000, 
+    constructor({ url = env("FOREBAY_URL"), key = env("FOREBAY_KEY"), secret = env("FOREBAY_SECRET"), maxAttempts, maxInFlight = DEFAULT_MAX_IN_FLIGHT, timeoutMs = 40_000, 
     // The global is looked up for each request, because tests replace it.
     fetch = (url, init) => globalThis.fetch(url, init), } = {}) {
         if (!/^https?:\/\/[^@]+$/.test(url) || !URL.canParse(url)) {

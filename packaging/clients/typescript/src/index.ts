@@ -34,6 +34,13 @@ const PRIORITIES = ["critical", "high", "normal", "low"];
 const MAX_BATCH_LINES = 500;
 /** The default of client_max_body_size in nginx. */
 const MAX_BATCH_BYTES = 1 << 20;
+/**
+ * Cloudflare's runtime drops whatever a request leaves unfinished, without running its `finally`
+ * blocks. Such a request would never release its slot. For the same reason, the other state that
+ * calls share must be plain data that no call has to reset: no promises and no timers.
+ */
+const DEFAULT_MAX_IN_FLIGHT =
+  globalThis.navigator?.userAgent === "Cloudflare-Workers" ? Infinity : 64;
 
 export interface Config {
   /** The server's base URL. Defaults to FOREBAY_URL. */
@@ -49,7 +56,8 @@ export interface Config {
   maxAttempts?: number;
   /**
    * Limits the concurrent requests of send, sendBatch and publish, for all accounts together.
-   * Defaults to 64.
+   * Defaults to 64, and to no limit in a Cloudflare Worker. There, do not set it on a client that
+   * several requests share.
    */
   maxInFlight?: number;
   /** The time limit of one attempt. Defaults to 40,000. */
@@ -155,7 +163,7 @@ export class Forebay {
   #accountHeaders: Record<string, string> = {};
   // The clients from account() share these two.
   #slots: Slots;
-  /** Has only the accounts with a submission in progress. */
+  /** Has only the accounts with a submission in progress, or with one that a Worker has dropped. */
   #accounts = new Map<string | undefined, AccountState>();
 
   constructor({
@@ -163,7 +171,7 @@ export class Forebay {
     key = env("FOREBAY_KEY"),
     secret = env("FOREBAY_SECRET"),
     maxAttempts,
-    maxInFlight = 64,
+    maxInFlight = DEFAULT_MAX_IN_FLIGHT,
     timeoutMs = 40_000,
     // The global is looked up for each request, because tests replace it.
     fetch = (url, init) => globalThis.fetch(url, init),
