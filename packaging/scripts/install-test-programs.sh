@@ -14,6 +14,7 @@ wanted=(
 	ps=procps psql=postgresql-client systemd-nspawn=systemd-container
 	/usr/include/stdlib.h=libc6-dev
 	/usr/bin/pip3=python3-pip
+	/usr/bin/gunicorn=gunicorn /usr/lib/python3/dist-packages/gevent=python3-gevent
 	/usr/share/mkdocs/themes/material=mkdocs-material
 	"$@"
 )

@@ -4,12 +4,17 @@ package api
 
 import (
 	"encoding/pem"
+	"io"
+	"net/http"
 	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"regexp"
+	"time"
 
+	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/freeport"
 )
 
 // ecosystemScenarios use a client with its language's usual tools. The programs that they run are
@@ -25,6 +30,7 @@ var ecosystemScenarios = map[string]map[string]func(*clientScenario){
 		"unittest": (*clientScenario).checkPythonApplicationOverTLS,
 		"pyright":  (*clientScenario).checkPythonRepliesAreTyped,
 		"threads":  (*clientScenario).checkPythonThreadsShareWaits,
+		"gunicorn": (*clientScenario).checkPythonWorksInPreloadedGeventWorker,
 	},
 }
 
@@ -70,13 +76,46 @@ func (s *clientScenario) checkClientOutlivesWorkerRequests() {
 	s.runInProject(s.nodeTool("workerd"), "test", "workerd/config.capnp")
 }
 
-func (s *clientScenario) checkPythonApplicationOverTLS() {
+// useTLS gives the scenario an HTTPS URL, and writes its certificate to ca.pem in the project.
+func (s *clientScenario) useTLS() {
 	proxy := httptest.NewTLSServer(s)
-	defer proxy.Close()
+	s.t.Cleanup(proxy.Close)
 	s.settings.URL = proxy.URL
 	certificate := pem.Block{Type: "CERTIFICATE", Bytes: proxy.Certificate().Raw}
 	s.project.writeFile(s.t, "ca.pem", string(pem.EncodeToMemory(&certificate)))
+}
+
+func (s *clientScenario) checkPythonApplicationOverTLS() {
+	s.useTLS()
 	s.runInProject("SSL_CERT_FILE=ca.pem", "/usr/bin/python3", "-m", "unittest", "application_test")
+}
+
+func (s *clientScenario) checkPythonWorksInPreloadedGeventWorker() {
+	t := s.t
+	gunicorn := testenv.RequireProgram(t, "/usr/bin/gunicorn")
+	_, err := os.Stat("/usr/lib/python3/dist-packages/gevent")
+	testenv.Require(t, err == nil, "python3-gevent is not installed")
+	s.useTLS()
+
+	address := freeport.Address(t)
+	server := s.project.command(t, gunicorn, "--preload", "--worker-class", "gevent", "--bind", address,
+		"--log-level", "warning", "preloaded:application")
+	server.Env = append(server.Env,
+		"SSL_CERT_FILE=ca.pem", "FOREBAY_URL="+s.settings.URL, "FOREBAY_KEY="+s.settings.Key)
+	server.Cancel = func() error { return server.Process.Signal(os.Interrupt) } // also stops the worker
+	must(t, "start gunicorn", server.Start())
+	t.Cleanup(func() { server.Wait() })
+
+	var response *http.Response
+	browser := &http.Client{Timeout: time.Minute}
+	appliancetest.Eventually(t, time.Minute, "gunicorn responds", func() bool {
+		response, err = browser.Get("http://" + address)
+		return err == nil
+	})
+	defer response.Body.Close()
+	body, err := io.ReadAll(response.Body)
+	must(t, "read the response", err)
+	s.expect("response", string(body), "accepted accepted accepted")
 }
 
 func (s *clientScenario) checkPythonThreadsShareWaits() {

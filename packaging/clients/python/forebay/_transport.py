@@ -127,9 +127,15 @@ class ReturnEveryResponse(urllib.request.HTTPErrorProcessor):
     https_response = http_response
 
 
-@functools.cache
 def shared_opener() -> urllib.request.OpenerDirector:
     """By default, urllib creates a TLS context, and so reads all CA certificates, per request."""
+    # gevent replaces the class, after which older contexts no longer work. `gunicorn --preload`
+    # lets it do so after the application has created its client.
+    return opener_for(ssl.SSLContext)
+
+
+@functools.cache
+def opener_for(_context_class: type) -> urllib.request.OpenerDirector:
     https = urllib.request.HTTPSHandler(context=ssl.create_default_context())
     return urllib.request.build_opener(https, ReturnEveryResponse)
 
@@ -141,7 +147,9 @@ class Transport:
     max_attempts: int | None
     timeout: float
     account_headers: dict[str, str] = field(default_factory=dict)
-    opener: urllib.request.OpenerDirector = field(default_factory=shared_opener)
+
+    def __post_init__(self) -> None:
+        shared_opener()  # or each thread of a first surge would read the certificates
 
     def request(self, method: str, path: str, body: JSONObject | None = None) -> Any:
         headers, data = json_request(method, body)
@@ -175,7 +183,7 @@ class Transport:
         headers["User-Agent"] = f"forebay-python/{__version__}"
         request = urllib.request.Request(self.url + path, data, headers, method=method)
         try:
-            with self.opener.open(request, timeout=self.timeout) as response:
+            with shared_opener().open(request, timeout=self.timeout) as response:
                 status, text = response.status, response.read()
         except (OSError, http.client.HTTPException) as cause:
             raise ForebayError(f"no response from {self.url}: {cause}") from cause
