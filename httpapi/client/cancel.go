@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"net/http"
-	"net/url"
 )
 
 // ErrIncompleteCancel means that [Client.CancelByReference] may have missed messages, usually
@@ -20,7 +19,7 @@ func (c *Client) CancelMessage(ctx context.Context, id string) (Message, error) 
 // CancelByReference cancels all pending messages that have the client_ref. It is not an error if
 // there are none. The result can include messages that were canceled earlier.
 func (c *Client) CancelByReference(ctx context.Context, clientRef string) (Canceled, error) {
-	path := withQuery("/v1/messages/cancel", url.Values{"client_ref": {clientRef}})
+	path := withQuery("/v1/messages/cancel", referenceQuery(clientRef))
 	total, seen := Canceled{Data: []Message{}}, map[string]bool{}
 	for failures := 0; ; failures++ {
 		page, err := call[Canceled](ctx, c, http.MethodPost, path, nil)

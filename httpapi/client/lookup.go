@@ -59,6 +59,12 @@ func withQuery(path string, query url.Values) string {
 	return path + "?" + strings.ReplaceAll(query.Encode(), "+", "%20")
 }
 
+// referenceQuery selects the messages with a client_ref. Each byte of invalid UTF-8, as in text
+// that was cut inside an emoji, becomes U+FFFD, as it did in the JSON of those messages.
+func referenceQuery(clientRef string) url.Values {
+	return url.Values{"client_ref": {string([]rune(clientRef))}}
+}
+
 // encodeQuery turns the members of filter's JSON encoding into query parameters, so that a new
 // parameter in the OpenAPI description needs no code here.
 func encodeQuery(filter any) (url.Values, error) {
@@ -79,6 +85,6 @@ func encodeQuery(filter any) (url.Values, error) {
 
 // CountByReference counts the stored messages that have the client_ref, by channel and status.
 func (c *Client) CountByReference(ctx context.Context, clientRef string) (MessageCounts, error) {
-	path := withQuery("/v1/messages/counts", url.Values{"client_ref": {clientRef}})
+	path := withQuery("/v1/messages/counts", referenceQuery(clientRef))
 	return call[MessageCounts](ctx, c, http.MethodGet, path, nil)
 }

@@ -53,6 +53,7 @@ func TestClients(t *testing.T) {
 		"cancel":           (*clientScenario).checkCancel,
 		"cancel-many":      (*clientScenario).checkCancelByReferenceFinishes,
 		"cancel-in-flight": (*clientScenario).checkCancelByReferenceOutlastsAttempt,
+		"cut-emoji":        (*clientScenario).checkTextMayEndInsideEmoji,
 		"small-proxy":      (*clientScenario).checkBatchShrinksToProxyLimit,
 		"suppressions":     (*clientScenario).checkSuppressions,
 		"providers":        (*clientScenario).checkProviderSettings,
@@ -510,6 +511,33 @@ func (s *clientScenario) checkCancelByReferenceOutlastsAttempt() {
 	})
 	canceled := mustCallClient[client.Canceled](s, "messages.cancel_by_reference", nil, "a")
 	s.expect("canceled", canceled.Canceled, 1)
+}
+
+// The drivers' JSON cannot carry half an emoji, so each language has its own program.
+func (s *clientScenario) checkTextMayEndInsideEmoji() {
+	switch s.project.language {
+	case "typescript":
+		s.runInProject("node", "cut_emoji.mjs")
+	case "python":
+		s.runInProject("/usr/bin/python3", "cut_emoji.py")
+	case "go":
+		c, err := client.New(client.Config{URL: s.settings.URL, Key: s.settings.Key})
+		must(s.t, "create the client", err)
+		c = c.Account(s.settings.Account).WithPlan(s.settings.Plan)
+		ctx, text := s.t.Context(), "Hi 😀"[:5]
+		m := convertJSON[client.Submission](s.t, scheduledTestMessage(""))
+		m.Body, m.ClientRef = text, text
+
+		_, err = c.Send(ctx, m)
+		must(s.t, "send", err)
+		_, err = c.SendBatch(ctx, []client.Submission{m})
+		must(s.t, "send a batch", err)
+		_, err = c.CountByReference(ctx, text)
+		must(s.t, "count", err)
+		_, err = c.CancelByReference(ctx, text)
+		must(s.t, "cancel", err)
+	}
+	s.expect("canceled messages", len(s.storedIDs(clientOptions{"status": "canceled"})), 2)
 }
 
 func (s *clientScenario) checkBatchShrinksToProxyLimit() {

@@ -90,16 +90,23 @@ def new_uuid7() -> uuid.UUID:
 
 
 def encode(value: JSONObject) -> bytes:
-    return json.dumps(
+    text = json.dumps(
         value, separators=(",", ":"), ensure_ascii=False, allow_nan=False, default=format_value
-    ).encode()
+    )
+    # UTF-8 cannot encode a surrogate, as in text that was cut inside an emoji. Python's escape for
+    # one is also JSON's.
+    return text.encode(errors="backslashreplace")
+
+
+def format_parameter(value: object) -> str:
+    """Unpaired surrogates become U+FFFD, as in the stored fields that a parameter has to match."""
+    text = format_time(value) if isinstance(value, datetime) else str(value)
+    return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
 
 
 def with_query(path: str, parameters: JSONObject) -> str:
     query = {
-        name: format_time(value) if isinstance(value, datetime) else value
-        for name, value in parameters.items()
-        if value is not None
+        name: format_parameter(value) for name, value in parameters.items() if value is not None
     }
     # Forebay first reads + as a plus sign, so spaces are percent-encoded.
     return f"{path}?{urllib.parse.urlencode(query, quote_via=urllib.parse.quote)}"
