@@ -124,8 +124,8 @@ func findDecodableRequestBody(t *testing.T, handler http.Handler, request string
 			return body
 		}
 		name, _, _ := strings.Cut(strings.TrimPrefix(rejection.Errors[0].Pointer, "#/"), "/")
-		if candidateIndexByField[name]++; rejection.Errors[0].Detail == "is not a known field" ||
-			candidateIndexByField[name] == len(candidateValues(name)) {
+		isUnknown := strings.HasPrefix(rejection.Errors[0].Detail, "is not a known field")
+		if candidateIndexByField[name]++; isUnknown || candidateIndexByField[name] == len(candidateValues(name)) {
 			delete(body, name)
 		} else {
 			body[name] = candidateValues(name)[candidateIndexByField[name]]

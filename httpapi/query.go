@@ -122,11 +122,12 @@ func applyQueryParameter(q *message.Query, name, value string) (violation string
 	switch name {
 	case "status":
 		if q.Status, ok = message.ParseStatus(value); !ok {
-			return "is not a known status"
+			return "is not a known status; use one of " + strings.Join(message.StatusNames(), ", ")
 		}
 	case "channel":
 		if q.Channel, ok = message.ParseChannel(value); !ok {
-			return "is not a known channel"
+			names := message.ChannelNames(message.Channel.Valid)
+			return "is not a known channel; use one of " + strings.Join(names, ", ")
 		}
 	case "endpoint":
 		q.To = value

@@ -160,7 +160,7 @@ func (rule *Rule) CheckBody(caller Callers, body []byte) *problem.Problem {
 		pointer := jsontext.Pointer("").AppendToken(name)
 		switch allowed := rule.Body.CallersOf(name); {
 		case allowed == 0:
-			return problem.UnknownField(pointer)
+			return problem.UnknownField(pointer, rule.Body.Names())
 		case !allowed.Includes(caller):
 			field := problem.FieldError{Pointer: problem.JSONPointerToFragment(pointer)}
 			return forbiddenInput(caller, "field "+name, field)

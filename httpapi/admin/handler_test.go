@@ -60,7 +60,7 @@ func TestRoutes(t *testing.T) {
 			`msg="admin: change" request="POST /admin/v1/accounts" actor="uid=0(root)" request_id=req-1 ` +
 				`remote=127.0.0.1:1234 body="map[id:b name:B plan:basic]" noted=true`},
 		"unknown field": {"POST", "/accounts", `{"id":"b","plan":"basic","admin":true}`, 400,
-			`"errors":[{"pointer":"#/admin","detail":"is not a known field"}]`, "code=malformed"},
+			`"errors":[{"pointer":"#/admin","detail":"is not a known field; use one of callback_url, `, "code=malformed"},
 		"wrong type": {"POST", "/accounts", `{"id":7,"plan":"basic"}`, 400,
 			`"errors":[{"pointer":"#/id","detail":"must be a string"}]`, "code=malformed"},
 		"repeated field": {"POST", "/accounts", `{"id":"b","id":"c","plan":"basic"}`, 400,

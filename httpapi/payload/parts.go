@@ -61,7 +61,9 @@ func (v *validator) checkChannelFields(m *message.Message, parts *message.Channe
 	allowOnlyFor(message.ChannelHTTP, "#/data", len(parts.Data) > 0)
 	v.checkData(m.Parts)
 	v.checkWhatsApp(m)
-	v.checkEmail(m.Parts)
+	if m.Channel == message.ChannelEmail {
+		v.checkEmail(m.Parts)
+	}
 	if parts.AddUnsubscribeLink {
 		v.checkUnsubscribePlaceholders("#/body", m.Body)
 		v.checkUnsubscribePlaceholders("#/html", m.HTML)

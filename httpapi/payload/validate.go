@@ -136,7 +136,8 @@ func (v *validator) checkChannel(m *message.Message, submitted *submission) {
 	var ok bool
 	if m.Channel, ok = message.ParseChannel(submitted.Channel); !ok {
 		channelNames := message.ChannelNames(message.Channel.Valid)
-		v.addError("#/channel", "must be one of "+strings.Join(channelNames, ", "))
+		v.addError("#/channel", "must be one of "+strings.Join(channelNames, ", ")+
+			"; for push notifications or Slack, use http with a provider")
 	} else if !v.rules.EnabledChannels.Has(m.Channel) {
 		v.addError("#/channel", "is not enabled on this server")
 	}

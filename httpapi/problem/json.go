@@ -6,6 +6,8 @@ import (
 	"net/url"
 	"reflect"
 	"strconv"
+	"strings"
+	"time"
 
 	"github.com/go-json-experiment/json"
 	"github.com/go-json-experiment/json/jsontext"
@@ -38,7 +40,7 @@ func FromJSONError(err error) *Problem {
 	case isRuleErr:
 		return MalformedField(pointer, string(ruleErr))
 	case errors.Is(err, json.ErrUnknownName):
-		return UnknownField(pointer)
+		return UnknownField(pointer, nil)
 	case errors.Is(err, strconv.ErrRange):
 		field := FieldError{Pointer: JSONPointerToFragment(pointer), Detail: "is out of range"}
 		return New(Invalid, "A number is out of range.", field)
@@ -49,13 +51,35 @@ func FromJSONError(err error) *Problem {
 	case semanticErr.GoType == reflect.TypeFor[[]byte]():
 		return MalformedField(pointer, "must be a string in standard, padded base64 (RFC 4648 §4)")
 	default:
-		return MalformedField(pointer, "has the wrong type")
+		return MalformedField(pointer, describeWrongType(semanticErr))
 	}
 }
 
-// UnknownField returns the 400 problem for a field that the request's schema does not have.
-func UnknownField(pointer jsontext.Pointer) *Problem {
-	return MalformedField(pointer, "is not a known field")
+// describeWrongType names the JSON type that the decoder expected, if the Go type tells.
+func describeWrongType(err *json.SemanticError) string {
+	// Without an underlying error, the value was merely of another type. A time is the only struct
+	// that the decoder itself reads from a string.
+	if t := err.GoType; err.Err == nil && t != nil && t != reflect.TypeFor[time.Time]() {
+		switch t.Kind() {
+		case reflect.Bool:
+			return "must be true or false"
+		case reflect.Slice:
+			return "must be an array"
+		case reflect.Map, reflect.Struct:
+			return "must be an object"
+		}
+	}
+	return "has the wrong type"
+}
+
+// UnknownField returns the 400 problem for a field that the request's schema does not have. It
+// lists the known fields, if any are given.
+func UnknownField(pointer jsontext.Pointer, known []string) *Problem {
+	detail := "is not a known field"
+	if len(known) > 0 {
+		detail += "; use one of " + strings.Join(known, ", ")
+	}
+	return MalformedField(pointer, detail)
 }
 
 const schemaMismatchDetail = "The JSON body does not match the schema of this request."

@@ -68,7 +68,7 @@ func TestFromJSONErrorLocatesMistake(t *testing.T) {
 			"fraction or exponent (malformed)",
 		`{"n":1e999}`: "The JSON body does not match the schema of this request: n must be an integer without a " +
 			"fraction or exponent (malformed)",
-		`[]`: "The JSON body does not match the schema of this request: # has the wrong type (malformed)",
+		`[]`: "The JSON body does not match the schema of this request: # must be an object (malformed)",
 	} {
 		var dst struct {
 			S string `json:"s"`

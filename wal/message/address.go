@@ -48,15 +48,16 @@ func isInvisible(r rune) bool {
 
 // checkNoInvisibleChars returns an error message for the client if text contains an invisible
 // character, and "" otherwise. The message gives the character's position and code point, because
-// the address looks correct to a human.
-func checkNoInvisibleChars(text string) (problem string) {
+// the address looks correct to a human. A space is plain to see, and usually means that the address
+// is in the wrong notation, so for a space the message is spaceProblem.
+func checkNoInvisibleChars(text, spaceProblem string) (problem string) {
 	i := strings.IndexFunc(text, isInvisible)
 	if i < 0 {
 		return ""
 	}
 	r, _ := utf8.DecodeRuneInString(text[i:])
 	if r == ' ' {
-		return "must not contain spaces"
+		return spaceProblem
 	}
 	position := utf8.RuneCountInString(text[:i]) + 1
 	return fmt.Sprintf("must not contain invisible characters; character %d is U+%04X", position, r)
@@ -66,8 +67,9 @@ func checkNoInvisibleChars(text string) (problem string) {
 // start with +000, which is not a real country code: if delivery is simulated, such a number
 // selects the outcome.
 func CheckPhoneNumber(text string) (problem string) {
-	const rule = "must be a phone number in E.164 format: + followed by 7 to 15 digits"
-	if problem := checkNoInvisibleChars(text); problem != "" {
+	const rule = "must be a phone number in international format (E.164), such as " +
+		"+4915112345678: + and 7 to 15 digits that start with the country code, without spaces"
+	if problem := checkNoInvisibleChars(text, rule); problem != "" {
 		return problem
 	}
 	isTestNumber := strings.HasPrefix(text, "+000")
@@ -96,7 +98,8 @@ func CheckWhatsAppRecipient(text string) (problem string) {
 		return ""
 	}
 	if strings.Contains(text, ".") && text[0] != '+' {
-		return "must be a phone number in E.164 format, or a user ID such as US.1349120865530"
+		return "must be a phone number in international format (E.164), such as +4915112345678, " +
+			"or a user ID such as US.1349120865530"
 	}
 	return problem
 }
@@ -127,7 +130,8 @@ func ParseEmail(text string) (address string, utf8Local bool, problem string) {
 	if len(text) > utf8.UTFMax*maxEmailAddressLen {
 		return "", false, rule
 	}
-	if problem := checkNoInvisibleChars(text); problem != "" {
+	const spaceProblem = "must be one email address without spaces, such as ann@example.org"
+	if problem := checkNoInvisibleChars(text, spaceProblem); problem != "" {
 		return "", false, problem
 	}
 	at := max(strings.LastIndexByte(text, '@'), 0)
@@ -276,7 +280,7 @@ func ParseWebhookURL(text string, allowHTTP bool) (u *url.URL, problem string) {
 	if len(text) > MaxWebhookURLLen {
 		return nil, fmt.Sprintf("must be at most %d bytes long", MaxWebhookURLLen)
 	}
-	if problem := checkNoInvisibleChars(text); problem != "" {
+	if problem := checkNoInvisibleChars(text, "must not contain spaces"); problem != "" {
 		return nil, problem + "; inside a URL, write %20 for a space"
 	}
 	u, err := url.Parse(text)

@@ -56,6 +56,9 @@ func (s Status) String() string {
 // Valid reports whether s is one of the defined statuses.
 func (s Status) Valid() bool { return s >= Accepted && s <= Suppressed }
 
+// StatusNames returns the names of all statuses.
+func StatusNames() []string { return slices.Clone(statusNames[Accepted:]) }
+
 // ParseStatus returns the status with the given name, and false if there is none.
 func ParseStatus(name string) (Status, bool) {
 	i := max(slices.Index(statusNames[:], name), 0)
