@@ -49,10 +49,14 @@ type indexBuild struct {
 // nextIndexBuildSQL finds a partition of the table $1, or the table itself if it has no partitions,
 // that lacks a valid index for $2. A build that is in progress comes first. An empty table without
 // partitions is left to the final CREATE INDEX, which then takes no time and waits for no reader.
+//
+// PostgreSQL hides a build's table from a role without rights over the building session, as after
+// SET role. That session's lock then shows the table.
 const nextIndexBuildSQL = `/* next_index_build */ SELECT t.oid::regclass::text,
 		quote_ident(index_name), coalesce(i.indexrelid::regclass::text, ''),
 		EXISTS (SELECT FROM pg_stat_progress_create_index
-			WHERE datname = current_database() AND relid = t.oid) AS in_progress
+			WHERE datname = current_database() AND coalesce(relid = t.oid,
+				pid IN (SELECT pid FROM pg_locks WHERE relation = t.oid))) AS in_progress
 	FROM pg_class t
 	CROSS JOIN concat_ws('_', $2::text, CASE WHEN t.relispartition THEN t.relname END) index_name
 	LEFT JOIN pg_index i ON i.indrelid = t.oid

@@ -158,6 +158,28 @@ func TestIndexBuildResumesAndDoesNotBlockInserts(t *testing.T) {
 	}
 }
 
+// A node that overlooked another node's build would try to drop the unfinished index, and inserts
+// would wait behind each try.
+func TestIndexBuildOfSecondRoleIsSeen(t *testing.T) {
+	pg := pgtest.StartPostgres(t)
+	previous := startThisRelease(t, pg.URL())
+	previous.insert(t, previous.gen.records(1)...)
+	endReader := previous.holdTransaction(t, longReaderSQL)
+	url := createSecondRole(pg)
+	next := newRelease(t, url, nextRelease, addIndex)
+	sinktest.StartStore(t, next.Store)
+	(&fixture{url: pg.AdminURL()}).waitForSession(t, builderIsWaiting)
+
+	index, err := parseConcurrentIndex("CREATE INDEX CONCURRENTLY added_index ON messages (account);")
+	mustSucceed(t, err)
+	if _, err := index.nextBuild(t.Context(), connect(t, url)); !errors.Is(err, errIndexBuildInProgress) {
+		t.Errorf("got %v, want %v", err, errIndexBuildInProgress)
+	}
+
+	endReader()
+	eventually(t, "index", next.pendingMigrationsProbe(0))
+}
+
 // TestSimultaneousIndexBuildsConverge starts the same build on three nodes without any jitter.
 func TestSimultaneousIndexBuildsConverge(t *testing.T) {
 	previous := startThisRelease(t, pgtest.StartPostgres(t).URL())

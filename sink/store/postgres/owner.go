@@ -409,10 +409,12 @@ func processLockKey(processID [16]byte) int64 {
 // keys. A process that is still alive retries its transactions.
 //
 // A failure is only logged, because it merely delays the takeover. Terminating a session is
-// forbidden if the nodes use different database roles.
+// forbidden if the nodes use different database roles. PostgreSQL compares the current role with
+// the one that the other session logged in with, so the statement undoes SET role for itself.
 func (o *ownershipManager) terminateTransactions(ctx context.Context, conn *pgx.Conn, processID [16]byte) {
 	tag, err := conn.Exec(ctx, `/* terminate_transactions */ SELECT pg_terminate_backend(pid) FROM pg_locks
-		WHERE locktype = 'advisory' AND objsubid = 1 AND (classid::int8 << 32 | objid::int8) = $1`,
+		WHERE locktype = 'advisory' AND objsubid = 1 AND (classid::int8 << 32 | objid::int8) = $1
+			AND set_config('role', 'none', true) <> ''`,
 		processLockKey(processID))
 	if err != nil {
 		o.logger.Warn("Cannot terminate the transactions of an unresponsive node.", "err", describeError(err))

@@ -178,9 +178,27 @@ func (f *fixture) freezeInInsert(t *testing.T) {
 // testFrozenNodeLosesItsLocks checks that a node's open transaction delays neither the takeover of
 // its queue nor the node's next process. The transactions of other nodes must continue.
 func testFrozenNodeLosesItsLocks(t *testing.T, pg *pgtest.Postgres) {
+	checkFrozenNodeLosesItsLocks(t, pg, pg.NewDatabase())
+}
+
+func TestFrozenNodeWithSecondRoleLosesItsLocks(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		pg := pgtest.StartPostgres(t)
+		checkFrozenNodeLosesItsLocks(t, pg, createSecondRole(pg))
+	})
+}
+
+// createSecondRole returns the URL of a role that acts as the database's owner, as the manual
+// prescribes for a rotation between two roles. The owner has no rights over that role's sessions.
+func createSecondRole(pg *pgtest.Postgres) (url string) {
+	pg.ExecSQL("CREATE ROLE forebay_clone LOGIN IN ROLE forebay; ALTER ROLE forebay_clone SET role = forebay")
+	return pg.URL() + "&user=forebay_clone"
+}
+
+func checkFrozenNodeLosesItsLocks(t *testing.T, pg *pgtest.Postgres, url string) {
 	const countLocksSQL = `SELECT count(*) FROM pg_locks WHERE relation = 'claims'::regclass
 		AND database = (SELECT oid FROM pg_database WHERE datname = current_database())`
-	url := pg.NewDatabase()
 	a, b := startNode(t, pg, url, 1), startNode(t, pg, url, 2)
 	healthyTx := connect(t, url)
 	if err := b.beginTx(t.Context(), healthyTx, pgx.ReadCommitted, time.Hour); err != nil {
