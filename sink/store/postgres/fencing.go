@@ -313,7 +313,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 		}
 		if !mayBeCurrent {
 			if err := t.checkCurrentDatabaseIsGone(ctx, state, claim); err != nil {
-				return err
+				return nameEmptySchema(ctx, conn, dbInfo, err)
 			}
 		}
 		epoch, err := t.cfg.Fencer.Claim(ctx, claim)
@@ -331,7 +331,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 				!errors.Is(err, fence.ErrEpochUnconfirmed) && dbInfo.Epoch > 0 {
 				return fmt.Errorf("%w on %s", errFailoverPending, state.DatabaseAddress)
 			}
-			return err
+			return nameEmptySchema(ctx, conn, dbInfo, err)
 		case errors.Is(err, fence.ErrEpochUnconfirmed) && dbInfo.SafeToDeliver && dbInfo.Epoch > 0 &&
 			dbInfo.isClusterDatabase(state):
 			// The database lacks the latest epoch, and that epoch may never be written. Use the
@@ -360,6 +360,25 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	t.isEpochUnwritten = dbInfo.ownerClusterID == t.clusterID && dbInfo.Epoch < t.epoch
 	t.recordProgress(dbInfo, now, isConfirmed)
 	return nil
+}
+
+// nameEmptySchema adds to the rejection of an empty database where this node has looked. The
+// cluster's tables may be in the same database, because the default schema depends on the role.
+func nameEmptySchema(
+	ctx context.Context, conn *pgconn.PgConn, info databaseInfo, rejection error,
+) error {
+	if info.ownerClusterID != "" {
+		return rejection
+	}
+
+	const sql = "/* read_schema */ SELECT coalesce(current_schema(), '(none)'), current_user"
+	result := conn.ExecParams(ctx, sql, nil, nil, nil, nil).Read()
+	if result.Err != nil {
+		return rejection
+	}
+
+	row := result.Rows[0]
+	return &emptySchemaError{rejection: rejection, schema: string(row[0]), role: string(row[1])}
 }
 
 // checkCurrentDatabaseIsGone rejects a claim on another copy of the database if the current

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -14,6 +16,7 @@ import (
 	"forebay/appliance/test/testenv"
 	"forebay/appliance/test/testenv/pgtest"
 	"forebay/raftstate/failover"
+	"forebay/raftstate/fence"
 )
 
 // setDatabasePassword makes the server ask role for the given password, and ends role's sessions.
@@ -76,5 +79,62 @@ func TestOutboxUsesRotatedDatabasePassword(t *testing.T) {
 		setDatabasePassword(t, a.PG, "poller", "second")
 		a.InsertMessages("", "after the rotation-", 1)
 		a.AwaitNoRows("true")
+	})
+}
+
+// The node has the schema that the manual advises, and alternates between two roles. At first, the
+// operator forgets the manual's statement for the second role.
+func TestRotationBetweenTwoDatabaseRolesKeepsData(t *testing.T) {
+	testenv.SkipIfShort(t)
+	manual := acceptance.ReadManualPages(t, "deployment.md")
+	statement := func(prefix string) string {
+		match := regexp.MustCompile("`(" + prefix + " [^`]+)`").FindStringSubmatch(manual)
+		if match == nil {
+			t.Fatalf("the manual has no statement %s", prefix)
+		}
+		return match[1]
+	}
+	createSchema, createRole, alterRole := statement("CREATE SCHEMA"), statement("CREATE ROLE"), statement("ALTER ROLE")
+
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		pg, urlFile := pgtest.StartPostgres(t), filepath.Join(t.TempDir(), "database_url")
+		// The virtual clock's search path lacks "$user", with which PostgreSQL's default begins.
+		pg.ExecSQL(`ALTER DATABASE forebay SET search_path = "$user", public, virtual, pg_catalog`)
+		pg.ExecSQL(createSchema)
+		pg.ExecSQL(createRole)
+		must(t, "write the database URL", os.WriteFile(urlFile, []byte(pg.URL()), 0o600))
+		n := appliancetest.StartFromFile(t, appliancetest.NewConfigFile(t,
+			fmt.Sprintf("database: {url_file: %q, min_pool_size: 1, max_pool_size: 4}\n", urlFile)), nil)
+		rotate := func(from, to string) {
+			must(t, "write the database URL", os.WriteFile(urlFile, []byte(pg.URL()+"&user="+to), 0o600))
+			n.ReloadConfig() // nodes on virtual time do not watch files
+			pg.ExecSQL("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = $1", from)
+		}
+		var ids []string
+		checkOldAndNewMessages := func() {
+			ids = append(ids, n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}))
+			appliancetest.WaitUntilDrained(t, n.Admin)
+			for _, id := range ids {
+				n.WaitForStatus(id, "stored")
+			}
+		}
+		checkOldAndNewMessages()
+		time.Sleep(fence.MaxFailoverLag + failover.Target) // until then, an empty database may take over
+
+		rotate("forebay", "forebay_clone")
+		appliancetest.Eventually(t, time.Minute, "an alert names the schema and the remedy", func() bool {
+			status, err := n.Admin.Status(t.Context())
+			must(t, "read the status", err)
+			alerts := fmt.Sprint(status.Alerts)
+			return strings.Contains(alerts, "looked in schema public as role forebay_clone") &&
+				strings.Contains(alerts, "SET role")
+		})
+		pg.ExecSQL(alterRole)
+		checkOldAndNewMessages()
+
+		rotate("forebay_clone", "forebay")
+		checkOldAndNewMessages()
+		rotate("forebay", "forebay_clone")
+		checkOldAndNewMessages()
 	})
 }
