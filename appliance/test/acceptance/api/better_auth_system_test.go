@@ -7,11 +7,12 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
 	"net/url"
 	"os"
 	"path/filepath"
 	"regexp"
-	"strings"
 	"testing"
 	"time"
 
@@ -46,13 +47,22 @@ func TestRecipeForBetterAuthLogsIn(t *testing.T) {
 		FindStringSubmatch(acceptance.ReadManualPages(t, "sending.md"))[1]
 	p := installClient(t, "typescript")
 	must(t, "link better-auth", os.Symlink(modules+"/better-auth", p.dir+"/node_modules/better-auth"))
-	// A busy machine must not make the cancellation time out.
-	p.writeFile(t, "auth.ts", strings.Replace(recipe, "timeoutMs: 1000 ", "timeoutMs: 60000 ", 1))
+	p.writeFile(t, "auth.ts", recipe)
 	p.writeFile(t, "login.js", betterAuthDriver)
 	p.run(t, tsc, "--strict", "--skipLibCheck", "--module", "nodenext", "auth.ts")
 
 	n := appliancetest.Start(t, acceptance.WithCapture)
-	p.env = append(p.env, "FOREBAY_URL="+n.URL, "FOREBAY_KEY="+n.APIKey,
+	nodeURL, err := url.Parse(n.URL)
+	must(t, "parse the node's URL", err)
+	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path != "/v1/messages" { // a cancellation that runs late could stop the new code
+			t.Errorf("the recipe requested %s, want only submissions", r.URL)
+		}
+		httputil.NewSingleHostReverseProxy(nodeURL).ServeHTTP(w, r)
+	}))
+	defer proxy.Close()
+
+	p.env = append(p.env, "FOREBAY_URL="+proxy.URL, "FOREBAY_KEY="+n.APIKey,
 		"BETTER_AUTH_URL=http://localhost:3000", "BETTER_AUTH_SECRET="+acceptance.RandomLowercase(64))
 	app := p.command(t, "node", "login.js")
 	stdin, err := app.StdinPipe()
@@ -69,14 +79,13 @@ func TestRecipeForBetterAuthLogsIn(t *testing.T) {
 			t.Fatalf("%s for %s: got %q, want %s", path, number, got, want)
 		}
 	}
-	requestCode := func(number string) (code, reference string) {
+	requestCode := func(number string) (code string) {
 		t.Helper()
 		post("send-otp", number, "", "^200")
 		appliancetest.WaitUntilDrained(t, n.Admin)
 		var page struct {
 			Data []struct {
 				ID, Priority string
-				ClientRef    string    `json:"client_ref"`
 				AcceptedAt   time.Time `json:"accepted_at"`
 				ExpiresAt    time.Time `json:"expires_at"`
 			}
@@ -92,18 +101,12 @@ func TestRecipeForBetterAuthLogsIn(t *testing.T) {
 			Body string `json:"body"`
 		}](t.Context(), n.Admin.Client, http.MethodGet+" /messages/"+m.ID+"/content", nil)
 		must(t, "read the message", err)
-		return regexp.MustCompile(`\d{6}`).FindString(content.Body), m.ClientRef
+		return regexp.MustCompile(`\d{6}`).FindString(content.Body)
 	}
 
-	const ann, bob = "+12025550123", "+12025550124"
-	_, reference := requestCode(ann)
-	// This message stands for a code that is still waiting.
-	waiting := n.MustSubmit(map[string]any{"channel": "sms", "to": ann, "body": "old", "client_ref": reference,
-		"send_at": time.Now().Add(time.Hour)})
-	requestCode(bob)
-	n.WaitForStatus(waiting, "scheduled")
-	code, _ := requestCode(ann)
-	n.WaitForStatus(waiting, "canceled")
+	const ann = "+12025550123"
+	requestCode(ann)
+	code := requestCode(ann)
 
 	post("verify", ann, code[:5]+string(code[5]^1), "^400 .*INVALID_OTP")
 	post("verify", ann, code, `^200 .*"token":".*"phoneNumberVerified":true`)

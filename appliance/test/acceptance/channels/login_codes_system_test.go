@@ -14,6 +14,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
@@ -31,12 +32,12 @@ func TestRecipeForCodesCancelsOnlyTheRecipientsOldCode(t *testing.T) {
 	n := newFallbackVendors(t).start()
 	nodeURL, err := url.Parse(n.URL)
 	must(t, "parse the node's URL", err)
-	var cancelHangs atomic.Bool
-	var hungCount atomic.Int32
+
+	// The proxy passes cancellations to onCancel, if that is set.
+	var onCancel atomic.Pointer[http.HandlerFunc]
 	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if cancelHangs.Load() && strings.HasSuffix(r.URL.Path, "/cancel") {
-			hungCount.Add(1)
-			<-r.Context().Done()
+		if handle := onCancel.Load(); handle != nil && strings.HasSuffix(r.URL.Path, "/cancel") {
+			(*handle)(w, r)
 			return
 		}
 		httputil.NewSingleHostReverseProxy(nodeURL).ServeHTTP(w, r)
@@ -44,35 +45,56 @@ func TestRecipeForCodesCancelsOnlyTheRecipientsOldCode(t *testing.T) {
 	defer proxy.Close()
 
 	// sendCode returns the new message's ID once it has been sent, and its fallback is waiting.
-	sendCode := func(user, recipe string) string {
+	sendCode := func(recipe, previousID string) string {
+		t.Helper()
 		m, _ := json.Marshal(pairSubmission(0, 3600))
 		cmd := exec.CommandContext(t.Context(), "/usr/bin/python3", "-B", "-c",
-			recipe+"send_code('"+user+"', "+string(m)+")")
+			recipe+"print(send_code("+string(m)+", '"+previousID+"' or None), end='')")
 		cmd.Env = []string{"PYTHONPATH=" + clientDir, "FOREBAY_URL=" + proxy.URL, "FOREBAY_KEY=" + n.APIKey}
-		out, err := cmd.CombinedOutput()
-		must(t, "run the recipe: "+string(out), err)
+		id, err := cmd.CombinedOutput()
+		must(t, "run the recipe: "+string(id), err)
+
 		appliancetest.WaitUntilDrained(t, n.Admin)
-		var page struct {
-			Data []struct {
-				FallbackOf string `json:"fallback_of"`
-			}
-		}
-		must(t, "list the codes",
-			json.Unmarshal([]byte(n.MustGet("/v1/messages?status=scheduled&client_ref=login-"+user)), &page))
-		n.WaitForStatus(page.Data[0].FallbackOf, "sent")
-		return page.Data[0].FallbackOf
+		n.WaitForStatus(string(id), "sent")
+		return string(id)
 	}
-	// A busy machine must not make the cancellations time out that are meant to work.
+	checkFallback := func(what, id, want string) {
+		t.Helper()
+		if _, fallback := getPair(t, n, id); fallback.Status != want {
+			t.Errorf("the fallback of %s is %s, want %s", what, fallback.Status, want)
+		}
+	}
+
+	// A busy machine must not make the cancellations time out that are meant to get a response.
 	patientRecipe := strings.Replace(recipe, "timeout=1)", "timeout=60)", 1)
-	ids := []string{sendCode("ann", patientRecipe), sendCode("bob", patientRecipe), sendCode("ann", patientRecipe)}
-	cancelHangs.Store(true)
-	ids = append(ids, sendCode("bob", recipe))
-	for i, want := range []string{"canceled", "scheduled", "scheduled", "scheduled"} {
-		if _, fallback := getPair(t, n, ids[i]); fallback.Status != want {
-			t.Errorf("the fallback of code %d is %s, want %s", i, fallback.Status, want)
+	first, other := sendCode(patientRecipe, ""), sendCode(patientRecipe, "")
+	second := sendCode(patientRecipe, first)
+	checkFallback("the first code", first, "canceled")
+	checkFallback("the second code", second, "scheduled")
+
+	var failedCount atomic.Int32
+	onCancel.Store(new(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		failedCount.Add(1)
+		w.WriteHeader(http.StatusServiceUnavailable)
+	})))
+	third := sendCode(patientRecipe, second)
+	if count := failedCount.Load(); count != 1 {
+		t.Errorf("got %d cancellations that failed, want 1", count)
+	}
+
+	// A stalled node runs the cancellation after the client has given up and sent the new code.
+	stalled := make(chan string, 1)
+	onCancel.Store(new(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		select {
+		case stalled <- r.RequestURI:
+		default:
 		}
-	}
-	if ids[3] == ids[1] || hungCount.Load() > 1 {
-		t.Errorf("got the codes %v after %d cancellations that hung, want a new one after one", ids, hungCount.Load())
-	}
+		<-r.Context().Done()
+	})))
+	fourth := sendCode(recipe, third)
+	appliancetest.Eventually(t, time.Minute, "the cancellation has arrived", func() bool { return len(stalled) > 0 })
+	n.Request(http.MethodPost, <-stalled, "")
+	checkFallback("the code before the stall", third, "canceled")
+	checkFallback("the code after the stall", fourth, "scheduled")
+	checkFallback("another person's code", other, "scheduled")
 }
