@@ -23,6 +23,7 @@ const (
 	configurationPage = "packaging/doc/configuration.md"
 	deliveryPage      = "packaging/doc/delivery.md"
 	deploymentPage    = "packaging/doc/deployment.md"
+	detailsPage       = "packaging/doc/details.md"
 	emergencyPage     = "packaging/doc/emergency.md"
 	providersPage     = "packaging/doc/providers.md"
 	operationsPage    = "packaging/doc/operations.md"
@@ -331,12 +332,12 @@ type exception struct {
 var (
 	ttlExtendedByStall = &exception{
 		"a stalled insert extends a TTL",
-		promise{deliveryPage, "that message's TTL can be extended by as long as the stall lasts"},
+		promise{detailsPage, "that message's TTL can be extended by as long as the stall lasts"},
 		"The drain computes the time that is left before its insert, and the database adds it to its own clock.",
 	}
 	orderedAttemptsLost = &exception{
 		"an ordered endpoint's attempts are forgotten",
-		promise{webhooksPage, "so they are lost if it is canceled or expires first"},
+		promise{detailsPage, "so they are lost if it is canceled or expires first"},
 		"The first message keeps its place by staying in memory. That affects its list of attempts, and one wait.",
 	}
 	deliveryNotYetStored = &exception{
@@ -351,7 +352,7 @@ var (
 	}
 	firstCanceledDespiteConflict = &exception{
 		"a first message is canceled despite a 409",
-		promise{sendingPage, "if it is too late for the fallback, although a pending first message is then canceled"},
+		promise{detailsPage, "if it is too late for the fallback, although a pending first message is then canceled"},
 		"The 409 is true of the pair, and the client has asked for the cancellation.",
 	}
 	retriedBetweenCancellations = &exception{
@@ -366,7 +367,7 @@ var (
 	}
 	retryRejectedByOtherNode = &exception{
 		"another node rejects a retry with 429",
-		promise{sendingPage, "In a cluster, it can also return 429"},
+		promise{detailsPage, "In a cluster, it can also return 429"},
 		"Otherwise every rejected request would cost a query, and a limit would not protect the database.",
 	}
 	callbackForUnstoredEvent = &exception{
@@ -376,7 +377,7 @@ var (
 	}
 	acceptedShownAgain = &exception{
 		"a lookup shows accepted again",
-		promise{sendingPage, "a lookup can briefly show `accepted` again"},
+		promise{detailsPage, "a lookup can briefly show `accepted` again"},
 		"A node answers from its WAL until it learns that a replica or its own insert has been stored.",
 	}
 	notFoundOnRemovedNode = &exception{
@@ -391,7 +392,7 @@ var (
 	}
 	onlyOneCopyCanceled = &exception{
 		"a cancellation misses the other copy",
-		promise{sendingPage, "Until a copy is in the database, canceling its ID cancels only that copy."},
+		promise{detailsPage, "Until a copy is in the database, canceling its ID cancels only that copy."},
 		"Nothing links the two IDs before that.",
 	}
 	otherCopyDelivered = &exception{
@@ -411,7 +412,7 @@ var (
 	}
 	lateStopUndoesStart = &exception{
 		"a deferred STOP undoes a later START",
-		promise{sendingPage, "Such a late STOP can undo a START that has reached another node."},
+		promise{detailsPage, "Such a late STOP can undo a START that has reached another node."},
 		"The store keeps no time of a START. In doubt, the person stays opted out.",
 	}
 	retriedAfterReport = &exception{
