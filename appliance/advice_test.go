@@ -94,7 +94,6 @@ var testsBySuggestedCommand = map[string]map[string]string{
 		"restore FILE --component store":    "TestSuggestedCommandsRepairCorruptDataDir",
 	},
 	"sink/store/postgres": {"database adopt": "TestDatabaseOfAnotherClusterIsUnusedUntilAdopted",
-		"cluster remove NODE":               "TestUpgradedNodeWaitsForMoveOfAnotherMember",
 		"restore --component store --empty": "TestSecondMoveToPostgresKeepsOneOfTheStores"},
 	"wal/compat": {"upgrade finalize": "TestReplayOfOldSnapshotAndFinalizeEntry"},
 	"wal": {"restore FILE --component wal": "TestDataDirLossIsDetectedAndRecoverable",
