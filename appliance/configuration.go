@@ -91,10 +91,12 @@ func CheckConfig(c config.Config, s config.ValueSources) error {
 			problems = append(problems, problem)
 		}
 	}
+
 	for _, provider := range c.AllProviders() {
 		key, err := delivery.ValidateProvider(provider)
 		addProblem(key, true, err)
 	}
+
 	if c.Database.URL.Reveal() != "" {
 		key := "database.url"
 		if c.Database.URLFile != "" {
@@ -102,6 +104,7 @@ func CheckConfig(c config.Config, s config.ValueSources) error {
 		}
 		addProblem(key, true, postgres.CheckURL(c.Database.URL.Reveal()))
 	}
+
 	addProblem("cluster.listen", false, recovery.CheckClusterHasDatabase(c))
 	if t := c.Cluster.TLSFiles; t != (peernet.TLSFiles{}) {
 		// A bad cluster certificate prevents startup. If this node started anyway, it could not
@@ -109,8 +112,10 @@ func CheckConfig(c config.Config, s config.ValueSources) error {
 		// limits.
 		addProblem("cluster.tls_cert_file", false, t.Check())
 	}
+
 	_, err := c.Portal.ReadLogo()
 	addProblem("portal.logo_file", true, err)
+
 	if len(problems) == 0 {
 		return nil
 	}

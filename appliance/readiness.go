@@ -35,14 +35,17 @@ func (a *Appliance) readiness() admin.Readiness {
 		r.Status, r.Reason = admin.StatusDegraded, "a circuit breaker is open: a provider is "+
 			"unreachable, or its breaker was forced open"
 	}
+
 	for _, name := range []string{"api", "wal", "disk", "memory", "store", "raft", "config"} {
 		r.Checks[name] = admin.ComponentCheck{Status: componentStatusOK}
 	}
+
 	raftStatus, storeHealth, memoryPressure := a.cluster.Status(), a.store.Health(),
 		a.pressure.SignalLevel(pressure.SignalMemory)
 	drainStats := a.drain.Stats()
 	rejection := a.api.CheckAccepting()
 	rejectionCheck, rejectionDetail := a.explainRejection(rejection)
+
 	for _, condition := range []struct {
 		applies               bool
 		check, status, detail string
@@ -83,6 +86,7 @@ func (a *Appliance) readiness() admin.Readiness {
 		if !condition.applies || r.Checks[condition.check].Status != componentStatusOK {
 			continue
 		}
+
 		r.Checks[condition.check] = admin.ComponentCheck{Status: condition.status, Detail: condition.detail}
 		if condition.status == componentStatusFailed && r.Status != admin.StatusUnready {
 			r.Status, r.Reason = admin.StatusUnready, condition.detail
@@ -90,6 +94,7 @@ func (a *Appliance) readiness() admin.Readiness {
 			r.Status, r.Reason = admin.StatusDegraded, condition.detail
 		}
 	}
+
 	if topAlert := a.monitor.TopAlert.Load(); topAlert != nil && r.Status != admin.StatusUnready {
 		r.Status, r.Reason = admin.StatusDegraded, topAlert.Summary
 	}

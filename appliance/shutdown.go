@@ -131,9 +131,11 @@ func (a *Appliance) finishDrain(ctx context.Context, drainDeadline time.Time) Dr
 	for _, n := range a.wal.Stats().Backlog {
 		report.MessagesInWAL += n
 	}
+
 	if a.walFollower != nil {
 		report.UnreachableWALOwnerNode = a.walFollower.DrainReplicasBeforeStop(ctx, drainDeadline)
 	}
+
 	if report.UsesEmbeddedStore {
 		backlogs, _, err := a.store.Backlog(ctx)
 		if err != nil {
@@ -143,11 +145,13 @@ func (a *Appliance) finishDrain(ctx context.Context, drainDeadline time.Time) Dr
 			report.UnsentMessages += n.ReadyCount + n.DeferredCount
 		}
 	}
+
 	if report.MessagesInWAL > 0 {
 		a.logger.Warn("some messages could not be stored. Keep the data directory: it holds the "+
 			"only copy, and the next start will store them",
 			"messages", report.MessagesInWAL, "data_dir", a.cfg.DataDir)
 	}
+
 	if database, ok := a.store.(*postgres.Store); ok && database.Health().Up && report == (DrainReport{}) {
 		if err := database.ReleaseQueues(ctx); err != nil {
 			a.logger.Warn("cannot release this node's delivery queues in the database; other "+
@@ -160,6 +164,7 @@ func (a *Appliance) finishDrain(ctx context.Context, drainDeadline time.Time) Dr
 				"messages that are canceled or expire later will be marked as maybe sent", "err", err)
 		}
 	}
+
 	if database, ok := a.store.(*postgres.Store); ok {
 		report.MovingStore = database.HasImportSource()
 	}

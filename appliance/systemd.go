@@ -30,6 +30,7 @@ func (a *Appliance) notifyReady(ctx context.Context) error {
 		}
 		sdNotify(systemdExtendTimeoutMessage(2 * time.Minute))
 	}
+
 	// Do not report readiness until the public API is serving. If the WAL is new, the API starts
 	// only after DataDir.InitSequence has chosen the WAL's first sequence number.
 	for !a.listeners.isServingAPI.Load() && !a.lifecycle.draining.Load() {
@@ -40,6 +41,7 @@ func (a *Appliance) notifyReady(ctx context.Context) error {
 	if a.lifecycle.draining.Load() {
 		return nil
 	}
+
 	a.logger.Info("ready", "version", a.options.Version, "node", a.cfg.NodeID, "api", a.Addr().String(), "data_dir",
 		a.cfg.DataDir,
 		"waiting", a.wal.QueuedCount(), "started_in", time.Since(a.startedAt).Round(time.Millisecond).String())
@@ -49,6 +51,7 @@ func (a *Appliance) notifyReady(ctx context.Context) error {
 			return err
 		}
 	}
+
 	return a.runSystemdWatchdog(ctx)
 }
 

@@ -19,6 +19,7 @@ func (rs *responder) logAccess(req *apiRequest, duration time.Duration) {
 	if !rs.logger.Enabled(ctx, level) {
 		return
 	}
+
 	path, ok := RedactPath(req.route.path, req.r.URL.Path, loggablePathParams)
 	if !ok { // the path matches no route
 		path = redactedPlaceholder
@@ -42,6 +43,7 @@ func (rs *responder) logAccess(req *apiRequest, duration time.Duration) {
 			attrs = append(attrs, slog.String(optionalAttr.key, optionalAttr.value))
 		}
 	}
+
 	rs.logger.LogAttrs(ctx, level, "request", attrs...)
 }
 

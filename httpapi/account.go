@@ -47,10 +47,12 @@ func (a *API) getLimits(req *apiRequest) error {
 	v.Limits.MaxConcurrent = plan.MaxConcurrent
 	v.Limits.PerDay = plan.MessagesPerDay
 	v.Limits.PerMonth = plan.MessagesPerMonth
+
 	q, hasLimits := a.cfg.Limiter.Quota(&req.principal)
 	if !hasLimits {
 		return req.writeJSON(v)
 	}
+
 	v.Mode = cmp.Or(plan.Mode, account.PlanModeEnforce)
 	v.Limits.WindowSeconds = ceilSeconds(q.Window)
 	v.RemainingByPolicy = map[string]int64{
@@ -59,6 +61,7 @@ func (a *API) getLimits(req *apiRequest) error {
 		problem.PolicyConcurrent: q.ConcurrencyRemaining,
 	}
 	v.InFlight = q.InFlight
+
 	v.ResetSecondsByPolicy = map[string]int64{problem.PolicyMinute: 0, problem.PolicyBurst: 0}
 	if q.WindowRemaining < int64(plan.RequestsPerMinute) {
 		v.ResetSecondsByPolicy[problem.PolicyMinute] = ceilSeconds(q.ResetAfter)
@@ -68,6 +71,7 @@ func (a *API) getLimits(req *apiRequest) error {
 			q.BucketRefillDuration / time.Duration(plan.Burst),
 		)
 	}
+
 	for _, p := range q.PeriodQuotas {
 		if p.RejectionReason == limiter.ReasonStorageQuota {
 			v.Limits.BytesPerDay = p.Limit

@@ -187,6 +187,7 @@ func rateLimitProblem(decision limiter.Decision) *problem.Problem {
 	if decision.Reason == limiter.ReasonNone { // the common case, which must not allocate
 		return nil
 	}
+
 	p := &problem.Problem{
 		Code:       problem.RateLimited,
 		RetryAfter: max(decision.RetryAfter, time.Millisecond),
@@ -213,6 +214,7 @@ func rateLimitProblem(decision limiter.Decision) *problem.Problem {
 		p.Detail = "The account's rate limits cannot be checked at the moment."
 		p.Cause = errQuotaUnavailable
 	}
+
 	if decision.LeavesHeadroom {
 		p.Detail = strings.TrimSuffix(p.Detail, ".") + " at the priority low. The last tenth " +
 			"of the limit is reserved for higher priorities."
@@ -360,6 +362,7 @@ func (a *admissionController) admitNonSubmitRequest(req *apiRequest) error {
 	if req.route.skipRateLimit {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(req.r.Context(), limiterTimeoutForReads)
 	defer cancel()
 	permit, decision := a.limiter.Admit(ctx, &req.principal)
@@ -374,22 +377,26 @@ func (a *admissionController) admitNonSubmitRequest(req *apiRequest) error {
 		return nil
 	}
 	req.rateLimitPermit = permit
+
 	plan, q := req.principal.Plan, permit.Quota()
 	plan.RequestsPerMinute *= ReadRateLimitMultiplier
 	plan.Burst = plan.RequestsPerMinute / fairshare.LimitToBurstRatio
 	remaining, retryAfter := a.nonSubmitRequestLimiter.TakeTokens(
 		req.principal.Namespace()+req.principal.Account, 1,
 		plan.RequestsPerMinute, q.Window, false)
+
 	q.BurstRemaining = remaining
 	q.BucketRefillDuration = q.Window / (fairshare.LimitToBurstRatio - 1)
 	q.PeriodQuotas = nil
 	q.WindowRemaining = remaining + int64(plan.RequestsPerMinute-plan.Burst)
 	req.setRateLimitHeaders(&plan, q)
+
 	if retryAfter == 0 || plan.Mode == account.PlanModeShadow {
 		wire.ProtectFromEviction(req.r.Context())
 		a.paceReadBurst(&req.principal, &plan, q.Window)
 		return nil
 	}
+
 	req.releaseConcurrencySlot()
 	req.rateLimitPermit = nil
 	req.exceedsReadLimits = true

@@ -79,12 +79,14 @@ func (req *apiRequest) describeEndpointChange(c endpoint.Change, result endpoint
 		req.audit.isChange = false
 		return
 	}
+
 	id := req.params.ByName("id")
 	if result.Endpoint != nil {
 		id = result.Endpoint.ID
 	} else if !endpoint.IsID(id) {
 		id = redactedPlaceholder
 	}
+
 	var verb string
 	var details []string
 	switch {
@@ -104,6 +106,7 @@ func (req *apiRequest) describeEndpointChange(c endpoint.Change, result endpoint
 	default:
 		verb = "change"
 	}
+
 	req.audit.action = verb + " endpoint " + id
 	if len(details) > 0 {
 		req.audit.action += " (" + strings.Join(details, ", ") + ")"

@@ -96,10 +96,12 @@ func (in *submissionHandler) submitBatch(req *apiRequest) error {
 	if p != nil {
 		return p
 	}
+
 	controller := http.NewResponseController(req.w)
 	if err := controller.EnableFullDuplex(); err != nil {
 		return fmt.Errorf("enable full duplex: %w", err)
 	}
+
 	headerInfo.isBatch = true
 	req.bodyConsumed = true // the batch handler reads the body itself
 	_, async := findPreference(req.r.Header, preferRespondAsync)
@@ -118,6 +120,7 @@ func (in *submissionHandler) submitBatch(req *apiRequest) error {
 		apiKeyCheckedAt: req.startedAt,
 	}
 	defer b.responses.Close()
+
 	lines, p := body.NewLineReader(b, &in.bodyBudget, req.principal.Account)
 	if p != nil {
 		return p
@@ -268,6 +271,7 @@ func (b *batchRequest) decodeLine(entry *batchEntry, text []byte) *problem.Probl
 	if !b.reserveMemory(entry, lineOverheadBytes+body.InMemoryCopiesPerMessage*len(text)) {
 		return body.OverloadedProblem()
 	}
+
 	meta := b.headerInfo
 	if meta.idempotencyKey != "" {
 		// Append the line number to the request's idempotency key, so that each line is
@@ -275,6 +279,7 @@ func (b *batchRequest) decodeLine(entry *batchEntry, text []byte) *problem.Probl
 		// allowed in a header, so no client can send a key that collides with these per-line keys.
 		meta.idempotencyKey += "\x1f" + strconv.FormatInt(entry.index, 10)
 	}
+
 	if p := in.decodeMessage(text, &entry.message, &meta, time.Now()); p != nil {
 		// An invalid message and its errors can both be much larger than the line.
 		entry.message = message.Message{}
@@ -287,6 +292,7 @@ func (b *batchRequest) decodeLine(entry *batchEntry, text []byte) *problem.Probl
 		}
 		return p
 	}
+
 	return loadSheddingProblem(in.cfg.Health.Pressure(), entry.message.Priority)
 }
 
@@ -390,6 +396,7 @@ func (b *batchRequest) appendWithinQuota(lines []*batchEntry) {
 		b.writeToWAL(lines)
 		return
 	}
+
 	// Mixed lines share an append only if they all fit below the headrooms of every line.
 	var wantedTokens int64
 	var leave limiter.HeadroomSet
@@ -399,10 +406,12 @@ func (b *batchRequest) appendWithinQuota(lines []*batchEntry) {
 		leave |= entry.headrooms
 	}
 	admitted, tokenProblem := b.req.acquireTokens(wantedTokens, leave)
+
 	// Defer chargeOrRefundLines so that it runs even if this function panics. After a panic, a line
 	// that has no result yet may already be in the WAL, so the account is charged for that line.
 	var linesToWrite []*batchEntry
 	defer func() { b.chargeOrRefundLines(linesToWrite) }()
+
 	withTokens := len(lines)
 	if tokenProblem != nil {
 		withTokens = countLinesCoveredByTokens(lines, admitted)
@@ -413,6 +422,7 @@ func (b *batchRequest) appendWithinQuota(lines []*batchEntry) {
 		b.appendEachRun(lines)
 		return
 	}
+
 	b.rejectOrReplayLines(lines[withTokens:], tokenProblem)
 	b.rejectOrReplayLines(lines[withStorage:withTokens], storageProblem)
 	linesToWrite = lines[:withStorage]

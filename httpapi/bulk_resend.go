@@ -71,6 +71,7 @@ func (in *submissionHandler) bulkResend(req *apiRequest) (err error) {
 	if b.headerInfo, err = in.admitRequest(req); err != nil {
 		return err
 	}
+
 	var params BulkResendRequest
 	if err = req.readOptionalJSON(&params); err != nil {
 		return err
@@ -82,11 +83,13 @@ func (in *submissionHandler) bulkResend(req *apiRequest) (err error) {
 	if p := b.initFromRequest(id, params); p != nil {
 		return p
 	}
+
 	hasMore, err := b.resendPages()
 	// After any progress, err is ignored. If it persists, the client's next request gets it.
 	if err != nil && b.resentCount == 0 {
 		return err
 	}
+
 	resp := BulkResendResponse{Resent: b.resentCount, HasMore: hasMore}
 	if hasMore {
 		resp.NextCursor = fmt.Sprintf("%s.%d", b.query.Cursor, b.startedAt.UnixMilli())
@@ -103,6 +106,7 @@ func (b *bulkResend) initFromRequest(endpointID string, r BulkResendRequest) *pr
 				problem.FieldError{Pointer: pointer, Detail: violation})
 		}
 	}
+
 	b.query = message.Query{
 		Account:     b.req.principal.Account,
 		Channel:     message.ChannelWebhook,
@@ -112,9 +116,11 @@ func (b *bulkResend) initFromRequest(endpointID string, r BulkResendRequest) *pr
 		Limit:       resendPageSize,
 		OmitContent: true,
 	}
+
 	b.includeSuccessful, b.startedAt = r.Status == "all", b.req.startedAt.Truncate(time.Millisecond)
 	check(b.includeSuccessful || r.Status == "" || r.Status == "failed",
 		"#/status", "must be failed or all")
+
 	if r.Cursor != "" {
 		idText, millisText, _ := strings.Cut(r.Cursor, ".")
 		id, idErr := message.ParseID(idText)
@@ -123,6 +129,7 @@ func (b *bulkResend) initFromRequest(endpointID string, r BulkResendRequest) *pr
 			"#/cursor", "must be the next_cursor of the previous response")
 		b.query.Cursor, b.startedAt = id, time.UnixMilli(millis)
 	}
+
 	since, ok := payload.ParseTime(r.Since)
 	check(ok, "#/since", invalidTimeDetail)
 	b.query.AcceptedAfter, b.query.AcceptedBefore = since, b.startedAt.Add(time.Millisecond)
@@ -134,6 +141,7 @@ func (b *bulkResend) initFromRequest(endpointID string, r BulkResendRequest) *pr
 			b.query.AcceptedBefore = until
 		}
 	}
+
 	if fieldErrors == nil {
 		return nil
 	}

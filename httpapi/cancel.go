@@ -155,6 +155,7 @@ func (c *cancellation) addCanceled(ctx context.Context, r message.Record) {
 	if c.isHandled[r.ID] {
 		return // the message has a second ID
 	}
+
 	id := cmp.Or(r.EventID, r.ID)
 	view, isCounted := c.view(&r), c.isHandled[id]
 	c.isHandled[id], c.isHandled[r.ID] = true, true
@@ -164,10 +165,12 @@ func (c *cancellation) addCanceled(ctx context.Context, r message.Record) {
 	if isCounted {
 		return
 	}
+
 	c.resp.Canceled++
 	if c.isListFull() {
 		return
 	}
+
 	if id != r.ID {
 		event, err := c.Messages.Get(ctx, c.Account, id)
 		if err != nil {
@@ -175,6 +178,7 @@ func (c *cancellation) addCanceled(ctx context.Context, r message.Record) {
 		}
 		view = c.view(&event)
 	}
+
 	encoded, _ := json.Marshal(view) // writeJSON reports an error
 	c.listedBytes += len(encoded)
 	c.resp.Data = append(c.resp.Data, view)

@@ -62,6 +62,7 @@ func (a *API) applyEndpointChange(
 	case err != nil:
 		return result, err
 	}
+
 	apply := func() (err error) {
 		result, err = a.cfg.Endpoints.Apply(req.r.Context(), c)
 		return err
@@ -117,6 +118,7 @@ func newCreateEndpointChange(
 		}
 		body.Secret = secret.SigningSecretFromText(*body.SecretText)
 	}
+
 	c.Create = &endpoint.Endpoint{
 		Account:             req.principal.Account,
 		URL:                 *body.URL,

@@ -119,6 +119,7 @@ func (a *API) receiveHTTPHook(req *apiRequest) error {
 			a.reportBodyBudget.ReleaseBuffer(buf)
 		}
 	}()
+
 	provider := req.params.ByName("provider")
 	err := a.cfg.Hooks.ReceiveHTTPHook(req.r.Context(), HTTPHookRequest{
 		Provider: provider, Token: req.params.ByName("token"),
@@ -129,6 +130,7 @@ func (a *API) receiveHTTPHook(req *apiRequest) error {
 				clientIP, _ := a.limits.Load().clientIP(req.r)
 				client = fairshare.TenantKeyForAddr(clientIP).String()
 			}
+
 			var p *problem.Problem
 			buf, p = a.reportBodyBudget.ReadAtMost(req.r, client, req.route.maxBodyBytes)
 			if p != nil {
@@ -142,6 +144,7 @@ func (a *API) receiveHTTPHook(req *apiRequest) error {
 	if err != nil {
 		return fmt.Errorf("receive request from HTTP provider: %w", err)
 	}
+
 	req.setHeader("Cache-Control", "no-store")
 	if a.cfg.Hooks.UsesTwilioPreset(provider) || req.r.Header.Get("X-Twilio-Signature") != "" {
 		return req.writeText("text/xml", []byte("<Response/>"))

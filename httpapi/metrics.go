@@ -42,6 +42,7 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 		register(c)
 		return c
 	}
+
 	m := &metrics{
 		requestCounter: counter("http_requests_total",
 			"HTTP requests completed, by route and status code.", "route", "code"),
@@ -63,11 +64,13 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 		acceptLatency: prometheus.NewHistogram(prometheus.HistogramOpts{Buckets: durationBuckets}),
 	}
 	register(m.requestDuration)
+
 	// Create the counter for every problem code with the value zero. Prometheus does not see an
 	// increase in a series that first appears with the value 1.
 	for _, code := range problem.PublicCodes() {
 		m.rejectedSubmissionCounter.WithLabelValues(string(code))
 	}
+
 	if registerErr != nil {
 		return nil, fmt.Errorf("register metrics: %w", registerErr)
 	}

@@ -38,6 +38,7 @@ func (s *rateLimitStats) record(account string, p *problem.Problem) {
 	if account == "" || p.Code.Status() != http.StatusTooManyRequests {
 		return
 	}
+
 	now := message.Timestamp{Time: time.Now().UTC()}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -45,6 +46,7 @@ func (s *rateLimitStats) record(account string, p *problem.Problem) {
 	if stats == nil && len(s.byAccount) >= maxRateLimitStatAccounts {
 		s.evictIdleAccountsLocked()
 	}
+
 	i := slices.IndexFunc(stats, func(stat RateLimitRejectionStat) bool {
 		return stat.Detail == p.Detail
 	})
@@ -59,6 +61,7 @@ func (s *rateLimitStats) record(account string, p *problem.Problem) {
 		stats = append(stats, initialStat)
 		s.byAccount[account] = stats
 	}
+
 	stat := &stats[i]
 	if now.Sub(stat.LastRejectedAt.Time) > rateLimitStatIdleTimeout {
 		stat.FirstRejectedAt, stat.Count = now, 0

@@ -28,10 +28,12 @@ func (in *submissionHandler) resend(req *apiRequest) error {
 	if err != nil {
 		return err
 	}
+
 	var params ResendRequest
 	if err = req.readOptionalJSON(&params); err != nil {
 		return err
 	}
+
 	id, err := message.ParseID(req.params.ByName("id"))
 	if err != nil {
 		return message.ErrNotFound // a malformed ID cannot match any message
@@ -39,12 +41,14 @@ func (in *submissionHandler) resend(req *apiRequest) error {
 	if err = req.checkMessageIsVisible(in.cfg.Messages, id); err != nil {
 		return err
 	}
+
 	defer in.cfg.Messages.BeginResend()()
 	original, reservation, err := in.loadContent(req, id, in.cfg.Messages.GetRecordForResend)
 	if err != nil {
 		return err
 	}
 	req.reservation = reservation
+
 	toEndpoint := original.Channel == message.ChannelWebhook && endpoint.IsID(original.To)
 	if !req.principal.HasScope(account.ScopeSend) && !toEndpoint {
 		return forbiddenProblem("This key may only resend messages that were sent to an endpoint.")
@@ -54,6 +58,7 @@ func (in *submissionHandler) resend(req *apiRequest) error {
 			return message.ErrNotFound
 		}
 	}
+
 	if err = in.buildResentMessage(req, &original, params, &meta); err != nil {
 		return err
 	}
@@ -93,6 +98,7 @@ func (in *submissionHandler) buildResentMessage(
 	if req.withholdsContent(original) {
 		return ErrNotResendable
 	}
+
 	m := &req.message
 	*m = original.CopyForResend(time.Now())
 	if req.principal.ViaPortalLink {
@@ -101,6 +107,7 @@ func (in *submissionHandler) buildResentMessage(
 		m.ClientRef, m.Metadata, m.CallbackURL = "", nil, ""
 	}
 	m.Priority = max(m.Priority, req.principal.Plan.MaxPriority())
+
 	if params.Endpoint != "" {
 		if m.Channel != message.ChannelWebhook || m.Type == "" {
 			const detail = "Only an event can be resent to a single endpoint."
@@ -114,6 +121,7 @@ func (in *submissionHandler) buildResentMessage(
 		}
 		m.To = params.Endpoint
 	}
+
 	in.cfg.Router.PinProvider(m)
 	if violation := in.cfg.Router.ResolveRecipient(m); violation != "" {
 		// The provider's settings have changed since m was accepted.
@@ -123,15 +131,18 @@ func (in *submissionHandler) buildResentMessage(
 		}
 		return invalidFieldProblem("The message cannot be resent.", "#/endpoint", violation)
 	}
+
 	if err := in.checkMessageAllowed(req); err != nil {
 		return err
 	}
+
 	m.TraceParent, m.RequestID = meta.traceParent, meta.requestID
 	if meta.idempotencyKey != "" {
 		fingerprintSource := message.Message{Channel: m.Channel, To: m.To, ResendOf: original.ID}
 		m.IdempotencyKey = req.principal.Namespace() + meta.idempotencyKey
 		m.Fingerprint = fingerprintSource.PayloadFingerprint()
 	}
+
 	if p := in.checkUnsubscribeLink(m, m.ScopedIdempotencyKey()); p != nil {
 		return p
 	}

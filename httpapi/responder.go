@@ -45,6 +45,7 @@ func (rs *responder) writeProblem(req *apiRequest, err error) (abort bool) {
 	p := toProblem(err)
 	req.problemCode = p.Code
 	rs.recordRejection(req, p)
+
 	if req.status != 0 {
 		return true
 	}
@@ -52,6 +53,7 @@ func (rs *responder) writeProblem(req *apiRequest, err error) (abort bool) {
 	if p.Code == problem.ClientGone {
 		return true
 	}
+
 	if p.Code == problem.Unauthenticated {
 		req.setHeader("WWW-Authenticate", "Bearer")
 	}
@@ -60,12 +62,14 @@ func (rs *responder) writeProblem(req *apiRequest, err error) (abort bool) {
 		req.bodyConsumed = true // Keep discardBody from reading the rest of the request body.
 		wire.CloseAfterResponse(req.r.Context())
 	}
+
 	if writePage := req.route.writeErrorPage; writePage != nil &&
 		strings.Contains(firstHeader(req.r.Header, headerAccept), "text/html") {
 		p.SetRetryAfterHeader(req.w.Header())
 		writePage(req, req.status)
 		return false
 	}
+
 	req.discardBody()
 	p.Write(req.w, req.requestID)
 	return false

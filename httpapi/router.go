@@ -30,6 +30,7 @@ func newRouter(table []*route, newRouteHandler func(*route) httprouter.Handle) *
 		handle := newRouteHandler(&route{metricLabel: "none", access: rule, handle: h})
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { handle(w, r, nil) })
 	}
+
 	// httprouter's redirects to corrected paths are deliberately left disabled.
 	base := httprouter.Router{
 		HandleMethodNotAllowed: true,
@@ -48,6 +49,7 @@ func newRouter(table []*route, newRouteHandler func(*route) httprouter.Handle) *
 	}
 	mux := &router{primary: base, messageIDRouter: base}
 	mux.primary.NotFound = &mux.messageIDRouter
+
 	messageFields := payload.FieldNames()
 	for _, rt := range table {
 		rt.metricLabel = rt.method + " " + openAPIPath(rt.path)

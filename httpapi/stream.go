@@ -189,12 +189,14 @@ func (a *API) streamUpdates(req *apiRequest, reader *streamReader, frames []byte
 	controller := http.NewResponseController(req.w)
 	keyRecheckTicker := time.NewTicker(apiKeyRecheckInterval)
 	defer keyRecheckTicker.Stop()
+
 	notify := closedChan
 	for checkCount := 0; ; {
 		if err := writeAndFlush(req, controller, frames); err != nil {
 			return
 		}
 		frames = nil
+
 		select {
 		case <-notify:
 			if frames, notify = a.cfg.Streams.nextUpdates(reader); notify == nil {

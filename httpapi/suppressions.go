@@ -45,9 +45,11 @@ func (a *API) listSuppressions(req *apiRequest) error {
 	if violation := applyQueryParameter(&q, "limit", limit); violation != "" {
 		return InvalidParameter("limit", violation)
 	}
+
 	if asCSV {
 		return a.exportSuppressions(req, values.Get("cursor"))
 	}
+
 	list, err := a.cfg.Messages.ListSuppressions(
 		req.r.Context(), req.principal.Account, values.Get("cursor"), q.Limit+1)
 	if err != nil {
@@ -196,6 +198,7 @@ func (a *API) importSuppressions(req *apiRequest) error {
 	if p != nil {
 		return p
 	}
+
 	err := req.withRequestBody(func(text []byte) error {
 		text = bytes.TrimPrefix(text, payload.ByteOrderMark)
 		if bytes.HasPrefix(text, []byte("\xff\xfe")) || bytes.HasPrefix(text, []byte("\xfe\xff")) {
@@ -208,6 +211,7 @@ func (a *API) importSuppressions(req *apiRequest) error {
 			return problem.New(problem.Invalid,
 				"Nothing was changed. The lines end in CR alone. Save the file with LF or CRLF.")
 		}
+
 		discard := func(*apiRequest, []message.Suppression) error { return nil }
 		// A file that is valid in Forebay's own format has that meaning, whatever its header says.
 		_, err := a.parseSuppressionCSV(req, text, options, discard)
@@ -227,6 +231,7 @@ func (a *API) importSuppressions(req *apiRequest) error {
 		if err != nil {
 			return err
 		}
+
 		skipped, err := a.parseSuppressionCSV(req, text, options, a.storeSuppressions)
 		if err == nil && skipped > 0 {
 			req.setHeader("Forebay-Skipped-Rows", strconv.Itoa(skipped))
@@ -236,6 +241,7 @@ func (a *API) importSuppressions(req *apiRequest) error {
 	if err != nil {
 		return err
 	}
+
 	req.writeResponse(http.StatusNoContent, nil)
 	return nil
 }
@@ -342,6 +348,7 @@ func (a *API) parseSuppressionCSV(
 	source := &io.LimitedReader{R: bytes.NewReader(text)}
 	reader := csv.NewReader(source)
 	reader.FieldsPerRecord, reader.ReuseRecord = -1, true
+
 	var batch []message.Suppression
 	hasEntries, headerLen := false, 0
 	columnCount := suppressionColumnCount // how many columns are read
@@ -379,11 +386,13 @@ func (a *API) parseSuppressionCSV(
 			}
 			continue // the header row
 		}
+
 		record = record[:min(len(record), columnCount)]
 		entry, err := a.parseSuppression(req, number, record, options)
 		if err != nil {
 			return 0, err
 		}
+
 		batch, hasEntries = append(batch, entry), true
 		if len(batch) == suppressionBatchSize {
 			if err := handle(req, batch); err != nil {
@@ -410,6 +419,7 @@ func (a *API) parseSuppression(
 		Reason:    cmp.Or(columns[1], options.reason, message.ReasonManual),
 		CreatedAt: req.startedAt,
 	}
+
 	// A line with a time and a scope is from an export, and may outlive its provider.
 	isExported := columns[2] != "" && columns[3] != "" && entry.Address != ""
 	ok := isExported || a.isRecipient(entry.Account, recipient)
@@ -425,6 +435,7 @@ func (a *API) parseSuppression(
 		detail := fmt.Sprintf(format, number, strings.Join(message.SuppressionReasons, ", "))
 		return entry, problem.New(problem.Invalid, detail)
 	}
+
 	scope := cmp.Or(columns[3], options.scope)
 	if violation := a.setSuppressionScope(&entry, scope, columns[4]); violation != "" {
 		detail := fmt.Sprintf("Nothing was changed. Entry %d %s.", number, violation)
@@ -433,6 +444,7 @@ func (a *API) parseSuppression(
 	if entry.Provider != "" && entry.CreatedAt.After(req.startedAt) {
 		entry.CreatedAt = req.startedAt // START lifts only earlier STOPs
 	}
+
 	// The store checks this too, but only after an import has written its earlier batches.
 	return entry, a.cfg.Format.CheckFields(&entry)
 }

@@ -56,6 +56,7 @@ func (a *API) buildTestEvent(req *apiRequest, meta *submissionHeaderInfo) error 
 	if err != nil {
 		return err
 	}
+
 	var params struct {
 		Type string `json:"type"`
 	}
@@ -67,6 +68,7 @@ func (a *API) buildTestEvent(req *apiRequest, meta *submissionHeaderInfo) error 
 		return invalidFieldProblem("The event type is not valid.",
 			"#/type", endpoint.EventTypeRuleText)
 	}
+
 	// The body has the shape in which the clients publish events.
 	body, err := json.Marshal(struct {
 		Type      string            `json:"type"`
@@ -77,6 +79,7 @@ func (a *API) buildTestEvent(req *apiRequest, meta *submissionHeaderInfo) error 
 	if err != nil {
 		return fmt.Errorf("encode test event: %w", err)
 	}
+
 	req.message = message.Message{
 		Account: req.principal.Account,
 		Channel: message.ChannelWebhook,
@@ -93,6 +96,7 @@ func (a *API) buildTestEvent(req *apiRequest, meta *submissionHeaderInfo) error 
 	if retention := req.principal.Plan.MessageTextRetention; retention > 0 {
 		req.message.ContentExpiresAt = req.startedAt.Add(time.Duration(retention))
 	}
+
 	return a.intake.checkMessageAllowed(req)
 }
 

@@ -69,15 +69,18 @@ func (a *API) getUsage(req *apiRequest) error {
 	if !ok {
 		return InvalidParameter("month", "must be a month, such as 2026-11")
 	}
+
 	q := message.UsageQuery{Account: req.principal.Account, From: from, To: to}
 	usageCounts, err := a.cfg.Messages.Usage(req.r.Context(), q)
 	if err != nil {
 		return fmt.Errorf("count usage: %w", err)
 	}
+
 	u := NewUsageView(message.AccountID(req.principal.Account), from, usageCounts)
 	if !asCSV {
 		return req.writeJSON(u)
 	}
+
 	text := u.CSV()
 	if err := req.responseBudget.reserve(req, int64(len(text))); err != nil {
 		return err

@@ -203,6 +203,7 @@ func NewMessageView(r *message.Record) MessageView {
 		LeftOut:       newLeftOutRecipientViews(&r.State),
 		Deliveries:    newDeliveryViews(r),
 	}
+
 	if r.Status == message.Delivered || r.Status == message.Read {
 		// Hide the failure time of a delivered message. Such a message can have a failure time if
 		// the provider reported a failure late, or if delivery to another of the recipient's
@@ -216,6 +217,7 @@ func NewMessageView(r *message.Record) MessageView {
 		v.Fallback, v.FallbackOf = r.PairedIDs()
 	}
 	v.makeTimestampsMonotonic()
+
 	if len(r.Metadata) > 0 {
 		v.Metadata = make(map[string]string, len(r.Metadata))
 		for _, p := range r.Metadata {

@@ -107,6 +107,7 @@ func (m *fsm) authenticate(apiKey string, name message.AccountName) (account.Pri
 	key, acct, plan := m.Accounts.LookupKey(id, name)
 	platform, _ := m.Accounts.PlatformOf(cmp.Or(name, message.AccountID(acct.ID).Name()))
 	m.accountsMu.RUnlock()
+
 	now := time.Now()
 	if secretMatches := key.VerifySecret(secret, now); !secretMatches || !ok || key.IsTestKey != test {
 		return account.Principal{}, message.ErrUnknownAPIKey
@@ -115,11 +116,13 @@ func (m *fsm) authenticate(apiKey string, name message.AccountName) (account.Pri
 	if name.String() != "" && !(isPlatformKey && strings.HasPrefix(name.String(), key.AccountPrefix)) {
 		return account.Principal{}, message.ErrAccountMismatch
 	}
+
 	if now.Sub(key.LastUsedAt) >= time.Hour {
 		m.recentlyUsedAPIKeys.Lock()
 		m.recentlyUsedAPIKeys.ids[id] = true
 		m.recentlyUsedAPIKeys.Unlock()
 	}
+
 	p := account.Principal{Account: acct.ID, KeyID: id, IsPlatformKey: isPlatformKey, Scope: key.Scope, IsTestKey: test,
 		Suspended: acct.Suspended, CallbackURL: acct.CallbackRecipient(platform),
 		TimeZone: acct.TimeZone}

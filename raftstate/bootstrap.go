@@ -134,22 +134,26 @@ func (b *bootstrapper) writeInitialSnapshot(s state, term uint64, members map[ui
 				raft.Server{Suffrage: raft.Nonvoter, ID: serverID(node), Address: raft.ServerAddress(address)})
 		}
 	}
+
 	if s.LinkSigningSecret == "" {
 		var err error
 		if s.LinkSigningSecret, err = b.cfg.Keyring.Encrypt(secret.Text(rand.Text())); err != nil {
 			return fmt.Errorf("bootstrap cluster: %w", err)
 		}
 	}
+
 	incarnationID := rand.Text()
 	if err := b.raftStorage.WriteIdentity(b.cfg.NodeID, incarnationID); err != nil {
 		return err
 	}
 	s.ClusterID = cmp.Or(s.ClusterID, incarnationID)
+
 	sink, _ := b.raftStorage.Snapshots.Create(raft.SnapshotVersionMax, s.AppliedIndex, term,
 		raft.Configuration{Servers: servers}, s.AppliedIndex, nil)
 	if err := errors.Join(s.encode(sink), sink.Close()); err != nil {
 		return fmt.Errorf("bootstrap cluster: %w", err)
 	}
+
 	b.cfg.Logger.Info("raft: bootstrapped a new cluster",
 		"raft_cluster_id", incarnationID, "index", s.AppliedIndex)
 	return nil
@@ -172,6 +176,7 @@ func (b *bootstrapper) tryJoinCluster(
 	if err := b.peers.checkSelfCompatible(); err != nil {
 		return "", err.Error()
 	}
+
 	// peersWithState lists the peers that have Raft state but do not know of a leader. Later in
 	// this function, the list is sorted by Raft log index, highest first.
 	var peersWithState []uint16
@@ -189,6 +194,7 @@ func (b *bootstrapper) tryJoinCluster(
 	slices.SortFunc(peersWithState, func(x, y uint16) int {
 		return cmp.Compare(b.peers.infoFor(y).LastIndex, b.peers.infoFor(x).LastIndex)
 	})
+
 	// Normally, joining requires a leader. There is an exception if this node was restored from a
 	// backup and exactly one peer has Raft state: that peer can then admit this node. See
 	// isOnlyNodeWithRaftState.
@@ -200,6 +206,7 @@ func (b *bootstrapper) tryJoinCluster(
 			return incarnationID, ""
 		}
 	}
+
 	missingNodesText := b.peers.describeUnavailableNodes(otherNodes)
 	switch {
 	case len(peersWithState) > 0:

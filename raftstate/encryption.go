@@ -152,6 +152,7 @@ func (e *Encryption) Reencrypt(ctx context.Context, replaceLost bool) (index uin
 	if err != nil {
 		return 0, err
 	}
+
 	batch := reencryptBatch{keyring: e.Keyring, replaceLost: replaceLost}
 	proposeBatch := func(minSize int) error {
 		if len(batch.ReplacementByHash) < minSize {
@@ -167,6 +168,7 @@ func (e *Encryption) Reencrypt(ctx context.Context, replaceLost bool) (index uin
 		p.MapSecrets(batch.addSecret)
 		p.Secret.MapSecrets(batch.addSigningSecret)
 	}
+
 	signingByAccount := map[message.AccountID]secret.Signing{}
 	for id, signing := range s.Accounts.DeletedAccountSecrets.All() {
 		signingByAccount[id] = *signing
@@ -174,6 +176,7 @@ func (e *Encryption) Reencrypt(ctx context.Context, replaceLost bool) (index uin
 	for id, r := range s.Accounts.AccountsByID.All() {
 		signingByAccount[id] = r.WebhookSecret
 	}
+
 	for id, signing := range signingByAccount {
 		batch.needed = false
 		signing.MapSecrets(batch.addSigningSecret)
@@ -189,6 +192,7 @@ func (e *Encryption) Reencrypt(ctx context.Context, replaceLost bool) (index uin
 			return 0, err
 		}
 	}
+
 	for id, ep := range s.Endpoints.ByID.All() {
 		batch.needed = false
 		ep.MapSecrets(batch.addSecret)
@@ -203,6 +207,7 @@ func (e *Encryption) Reencrypt(ctx context.Context, replaceLost bool) (index uin
 	if err := proposeBatch(1); err != nil {
 		return 0, err
 	}
+
 	// PurgeHistory keeps the last entry of the Raft log, so end with a command without secrets.
 	if err := e.state.executeCommand(ctx, kind, replaceSecretsCommand{}); err != nil {
 		return 0, err

@@ -70,6 +70,7 @@ func (m *fsm) importObject(o ImportObject, at time.Time) (added bool, err *rejec
 		now := int64(m.ClusterTimeMillis)
 		return m.Limiter.ImportQuotaUsage(now, *o.QuotaUsage, m.accountLimits), nil
 	}
+
 	conflictCount := len(m.Conflicts)
 	err = withAccountsLock(m, func() (err *rejection.Error) {
 		switch {
@@ -91,6 +92,7 @@ func (m *fsm) importObject(o ImportObject, at time.Time) (added bool, err *rejec
 	if !added {
 		return false, err
 	}
+
 	if o.Endpoint != nil {
 		m.publishAccessChanges(describeEndpoint(m.Endpoints.ByID.Get(o.Endpoint.ID), false, at))
 	}
@@ -170,6 +172,7 @@ func (i *Import) Add(o ImportObject) (added bool, _ error) {
 	if err := i.state.server.cfg.Format.CheckFields(&o); err != nil {
 		return false, err
 	}
+
 	// Apply the encrypted form, because that form is larger and counts toward the limits.
 	var stored ImportObject
 	encoded, err := json.Marshal(o, i.state.encryptSecrets)
@@ -183,10 +186,12 @@ func (i *Import) Add(o ImportObject) (added bool, _ error) {
 		return false, rejection.New(rejection.Invalid,
 			fmt.Sprint("the object is larger than ", maxImportObjectSize))
 	}
+
 	added, rejected := i.trial.importObject(stored, i.at)
 	if rejected != nil {
 		return false, rejected
 	}
+
 	if added {
 		if len(i.batches) == 0 || i.lastBatchBytes >= importBatchBytes {
 			i.batches, i.lastBatchBytes = append(i.batches, nil), 0

@@ -151,12 +151,15 @@ func (m *Members) requestMembershipChange(ctx context.Context, c membershipChang
 	if err := m.state.checkHasLeader(); err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
+
 	body, err := json.Marshal(c)
 	if err != nil {
 		return fmt.Errorf("encode membership change: %w", err)
 	}
+
 	failureErr := ErrStateNotReady
 	for {
 		_, err := m.peers.callLeader(ctx, rpcMembershipChange, body)
@@ -171,6 +174,7 @@ func (m *Members) requestMembershipChange(ctx context.Context, c membershipChang
 		case !slices.Contains([]string{"", codeNotLeader, peernet.CodeUnknownRPC, peernet.CodeNoRaftState}, code):
 			return err
 		}
+
 		select {
 		case <-time.After(leaderRetryInterval):
 		case <-ctx.Done():
@@ -358,6 +362,7 @@ func (m *Members) reconcileMembership(ctx context.Context) (hasPendingChanges bo
 			p.address = m.cfg.Cluster.AdvertiseAddress
 		}
 		address := cmp.Or(p.address, string(s.Address))
+
 		promotable := s.Suffrage != raft.Voter && voterCount < maxVoters &&
 			!p.pingFailed() && !p.lastResponseAt.IsZero()
 		shouldPromote := promotable && p.Leader == m.cfg.NodeID && p.AppliedIndex > 0 &&
@@ -366,6 +371,7 @@ func (m *Members) reconcileMembership(ctx context.Context) (hasPendingChanges bo
 		if !shouldPromote && address == string(s.Address) {
 			continue
 		}
+
 		addServer := m.raft.AddNonvoter
 		if shouldPromote {
 			addServer = m.raft.AddVoter
@@ -378,6 +384,7 @@ func (m *Members) reconcileMembership(ctx context.Context) (hasPendingChanges bo
 				"node", node, "address", address, "error", err)
 			return false
 		}
+
 		m.cfg.Logger.Info("raft: updated a member",
 			"node", node, "address", address, "voter", shouldPromote)
 		return true

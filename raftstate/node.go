@@ -58,9 +58,11 @@ func Open(cfg Config) (*Node, error) {
 	if err := diskState.checkNotTooOld(cfg.Dir); err != nil {
 		return nil, errors.Join(err, disk.Close())
 	}
+
 	haltedCtx, haltNode := context.WithCancelCause(context.Background())
 	// Call cfg.OnFatal at most once, with the first error that is passed to haltNode.
 	context.AfterFunc(haltedCtx, func() { cfg.OnFatal(context.Cause(haltedCtx)) })
+
 	r := &raftServer{cfg: cfg, raftStorage: disk, watchdog: disk.NewWatchdog(haltNode)}
 	p := newPeerSet(cfg, r)
 	backupInfo := peernet.BackupInfo{
@@ -70,6 +72,7 @@ func Open(cfg Config) (*Node, error) {
 	if err := p.openPeerNet(backupInfo); err != nil {
 		return nil, errors.Join(fmt.Errorf("open raft state: %w", err), disk.Close())
 	}
+
 	n := newNode(p, haltedCtx, haltNode)
 	if disk.HasState {
 		n.readiness.useDiskState(diskState)
@@ -80,6 +83,7 @@ func Open(cfg Config) (*Node, error) {
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("open raft state: %w", err), n.Net.Close(), disk.Close())
 	}
+
 	n.Net.Serve()
 	return n, nil
 }
@@ -89,6 +93,7 @@ func newNode(p *peerSet, haltCtx context.Context, halt context.CancelCauseFunc) 
 	cfg, r := p.cfg, p.server
 	breakers := breaker.New(breaker.Config{Node: cfg.NodeID, Members: r.members,
 		Settings: cfg.Settings.CircuitBreaker, Logger: cfg.Logger, Registerer: cfg.Registerer})
+
 	s := &replicatedState{
 		fsm: newFSM(halt, newMetrics(cfg.Registerer)), firstReadySignal: make(chan struct{}),
 		server: r, peers: p, fatalErrorCtx: haltCtx,
@@ -97,6 +102,7 @@ func newNode(p *peerSet, haltCtx context.Context, halt context.CancelCauseFunc) 
 	s.fsm.logger, s.fsm.format = cfg.Logger, cfg.Format
 	s.fsmForReads.Store(s.fsm)
 	s.registerStateMetrics(cfg.Registerer)
+
 	return &Node{
 		replicatedState: s,
 		Access:          &AccessControl{state: s, rotationSlot: make(chan struct{}, 1)},
@@ -123,6 +129,7 @@ func (n *Node) startRaft() error {
 	if err := n.server.start(n.fsm, t); err != nil {
 		return err
 	}
+
 	// A standalone node is the only possible leader, so it starts the election immediately instead
 	// of waiting for the heartbeat timeout.
 	if n.cfg.Cluster.isStandalone() {
@@ -131,11 +138,13 @@ func (n *Node) startRaft() error {
 		}
 		t.incoming <- raft.RPC{Command: timeoutNowRequest, RespChan: make(chan raft.RPCResponse, 1)}
 	}
+
 	registerRaftRPC[raft.AppendEntriesRequest](t)
 	registerRaftRPC[raft.RequestVoteRequest](t)
 	registerRaftRPC[raft.RequestPreVoteRequest](t)
 	registerRaftRPC[raft.InstallSnapshotRequest](t)
 	registerRaftRPC[raft.TimeoutNowRequest](t)
+
 	n.Net.Handle(rpcPropose, n.handlePropose)
 	n.Net.Handle(rpcRequestLease, n.Limits.handleLeaseRequest)
 	n.Net.Handle(rpcCheckOwnershipClaim, n.Database.handleOwnershipClaimCheck)
@@ -144,6 +153,7 @@ func (n *Node) startRaft() error {
 	n.Net.Handle(rpcMembershipChange, n.Members.handleMembershipChange)
 	n.Net.Handle(rpcNotifyRemoval, n.readiness.handleRemoval)
 	n.Net.Handle(rpcListMissingAccounts, n.Access.handleMissingAccountsQuery)
+
 	return n.bootstrapper.discardBackup()
 }
 
@@ -154,6 +164,7 @@ func (n *Node) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer cancel()
+
 	wg.Go(func() { n.Breakers.Run(ctx, n.proposeBreakerReport) })
 	if !n.server.started.Load() {
 		joined, err := n.bootstrapper.bootstrapOrJoin(ctx)
@@ -164,6 +175,7 @@ func (n *Node) Run(ctx context.Context) error {
 			return err
 		}
 	}
+
 	if !n.cfg.Cluster.isStandalone() {
 		wg.Go(func() { n.runPingLoop(ctx) })
 	}
@@ -185,6 +197,7 @@ func (n *Node) Run(ctx context.Context) error {
 			}
 		case <-retryTimer:
 		}
+
 		err := n.prepareAsLeader(ctx)
 		select {
 		// If the node has halted after a fatal error, prepareAsLeader can never succeed. Wait for
@@ -208,6 +221,7 @@ func (n *Node) Run(ctx context.Context) error {
 func (n *Node) prepareAsLeader(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
+
 	r := n.server
 	// Read the term before issuing the barrier. If leadership changes after this read, the barrier
 	// may complete in a later term, and the cluster clock is then reset for a term that has already
@@ -222,6 +236,7 @@ func (n *Node) prepareAsLeader(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("apply raft log: %w", err)
 	}
+
 	n.fsm.mu.RLock()
 	clusterTimeMillis, err := n.fsm.ClusterTimeMillis, n.fsm.corruptErr
 	n.fsm.mu.RUnlock()
@@ -229,6 +244,7 @@ func (n *Node) prepareAsLeader(ctx context.Context) error {
 		return err
 	}
 	r.clock.Reset(clusterTimeMillis, term)
+
 	// The settings in n.cfg.Settings apply to the whole cluster. A new leader must not overwrite
 	// the replicated settings with its own configuration, which may be older. A multi-node cluster
 	// therefore takes the settings only from its first leader. A standalone node proposes its
@@ -245,6 +261,7 @@ func (n *Node) prepareAsLeader(ctx context.Context) error {
 			return err
 		}
 	}
+
 	n.fsm.metrics.isLeader.Set(1)
 	n.cfg.Logger.Info("raft: this node is the leader", "term", term)
 	n.readiness.becomeReady()
@@ -281,12 +298,14 @@ func (n *Node) handlePing(_ context.Context, from uint16, body []byte) ([]byte, 
 	if err := json.Unmarshal(body, &req); err != nil {
 		return nil, fmt.Errorf("decode ping: %w", err)
 	}
+
 	n.peers.updatePeerInfo(from, func(info *peerInfo) {
 		info.address, info.requestErr = req.Address, nil
 	})
 	if n.peers.isUnreachable(from) {
 		n.peers.pingNow()
 	}
+
 	r, members := n.server, n.server.members()
 	resp := pingResponse{
 		Node: n.cfg.NodeID, Leader: r.Leader(), Term: r.raft.CurrentTerm(),
@@ -301,6 +320,7 @@ func (n *Node) handlePing(_ context.Context, from uint16, body []byte) ([]byte, 
 		PingSentAt:              req.SentAt,
 		WallClock:               time.Now(),
 	}
+
 	if resp.PingSenderIsMember {
 		resp.StorageProblem = r.describeStorageProblem()
 	}

@@ -106,17 +106,20 @@ func FindRestoreSourcePeer(ctx context.Context, cfg Config) (source uint16, err 
 	if raftStorage == nil {
 		raftStorage = &storage.Storage{}
 	}
+
 	o, err := openOfflineNode(cfg, raftStorage, diskState)
 	if err != nil {
 		return 0, err
 	}
 	defer func() { err = errors.Join(err, o.net.Close()) }()
+
 	if diskState != nil && len(o.activeAPIKeyIDs) == 0 {
 		return 0, nil
 	}
 	if err := o.queryPeers(ctx); err != nil {
 		return 0, err
 	}
+
 	switch n := len(o.accountsMissingOnLeader); {
 	case n > 0:
 		return 0, fmt.Errorf("the cluster of node %d is missing %d of this node's accounts, or "+
@@ -125,6 +128,7 @@ func FindRestoreSourcePeer(ctx context.Context, cfg Config) (source uint16, err 
 	case o.leaderPingResponse.Node != 0 && (diskState != nil || o.leaderPingResponse.PingSenderIsMember):
 		return o.leaderPingResponse.Node, nil
 	}
+
 	for _, node := range o.otherNodes() {
 		backup, _ := o.infoFor(node).restoredBackup()
 		if diskState != nil && backup.ClusterID == diskState.ClusterID &&
@@ -175,6 +179,7 @@ func (o *offlineNode) cannotRestoreFromPeersError() error {
 	if err := o.checkSelfCompatible(); err != nil {
 		return err
 	}
+
 	reachable := slices.DeleteFunc(o.otherNodes(), func(n uint16) bool { return o.infoFor(n).pingFailed() })
 	missingNodesText := o.describeUnavailableNodes(o.otherNodes())
 	switch {
@@ -230,9 +235,11 @@ func RecoverCluster(
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, raftStorage.Close()) }()
+
 	if err := diskState.checkNotTooOld(cfg.Dir); err != nil {
 		return nil, err
 	}
+
 	members := map[uint16]string{}
 	switch {
 	case raftStorage.HasState:
@@ -246,6 +253,7 @@ func RecoverCluster(
 	}
 	delete(members, cfg.NodeID)
 	lostNodes = slices.Sorted(maps.Keys(members))
+
 	o, err := openOfflineNode(cfg, raftStorage, diskState)
 	if err == nil {
 		err = errors.Join(o.queryPeers(ctx), o.checkRecoverable(), o.net.Close())
@@ -256,6 +264,7 @@ func RecoverCluster(
 	if err != nil {
 		return lostNodes, err
 	}
+
 	if cfg.Cluster.isStandalone() {
 		members = nil
 	}

@@ -60,6 +60,7 @@ func (r *raftServer) start(machine raft.FSM, t raft.Transport) error {
 		// them.
 		conf.HeartbeatTimeout, conf.ElectionTimeout = electionTimeoutDuringCatchUp, electionTimeoutDuringCatchUp
 	}
+
 	err := storage.CatchCorruptionPanic(r.raftStorage.LogPath(), func() (err error) {
 		r.raft, err = raft.NewRaft(conf, machine, r.watchdog, r.watchdog, r.raftStorage.Snapshots, t)
 		return err
@@ -77,6 +78,7 @@ func (r *raftServer) start(machine raft.FSM, t raft.Transport) error {
 	default:
 		return err
 	}
+
 	r.started.Store(true)
 	if n := len(r.servers()); r.cfg.Cluster.isStandalone() && n > 1 {
 		return errors.Join(fmt.Errorf("%s holds the state of a %d-node cluster, but "+

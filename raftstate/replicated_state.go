@@ -123,8 +123,10 @@ func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (re
 			err = fmt.Errorf("%s: %w", kind, err)
 		}
 	}()
+
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
+
 	body, err := json.Marshal(cmd, s.encryptionOptionFor(cmd))
 	if semanticErr, ok := errors.AsType[*json.SemanticError](err); ok && semanticErr.Err != nil {
 		return nil, semanticErr.Err // a secret could not be encrypted
@@ -132,10 +134,12 @@ func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (re
 	if err != nil {
 		return nil, fmt.Errorf("encode: %w", err)
 	}
+
 	c := newCommand(kind, body)
 	if err := c.setVersion(cmd, s.minMemberVersion()); err != nil {
 		return nil, err
 	}
+
 	applyResult, stopWaiting := s.fsm.subscribeToResult(c.id)
 	defer stopWaiting()
 
@@ -147,6 +151,7 @@ func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (re
 			(rejection.Code == codeCommandRejected || rejection.Code == CodeUnavailable) {
 			return nil, rejection
 		}
+
 		retryTimer := time.After(leaderRetryInterval)
 		if err == nil { // committed: stop retrying and wait for the local apply
 			retryTimer, err = nil, errRaftTimeout
@@ -154,6 +159,7 @@ func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (re
 		if !errors.Is(err, errCommandNotApplied) {
 			errOnTimeout = ErrUnknownOutcome
 		}
+
 		select {
 		case result := <-applyResult:
 			s.fsm.metrics.applyDuration.Observe(time.Since(start).Seconds())

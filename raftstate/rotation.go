@@ -54,6 +54,7 @@ func (a *AccessControl) rotateSecret(
 	case <-ctx.Done():
 		return false, fmt.Errorf("wait for another rotation: %w", ctx.Err())
 	}
+
 	if err := a.state.catchUp(ctx); err != nil {
 		return false, err
 	}
@@ -61,6 +62,7 @@ func (a *AccessControl) rotateSecret(
 	if err != nil {
 		return false, err
 	}
+
 	if active := current.ActiveSecrets(time.Now()); len(active) > 1 {
 		hasKey := func(s string) bool { return secret.HasTag(s, r.IdempotencyKey) }
 		if r.IdempotencyKey != "" && slices.ContainsFunc(active, hasKey) {
@@ -74,5 +76,6 @@ func (a *AccessControl) rotateSecret(
 			return false, err
 		}
 	}
+
 	return false, commit(secret.GenerateTaggedSigningSecret(r.IdempotencyKey))
 }

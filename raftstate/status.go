@@ -41,6 +41,7 @@ func (n *Node) raftStatus() roster.Status {
 		}
 		return s
 	}
+
 	r := n.server.raft
 	s := roster.Status{
 		Ready:         n.ready.Load(),
@@ -54,6 +55,7 @@ func (n *Node) raftStatus() roster.Status {
 		CAExpiresAt:   caExpiry,
 		StateSize:     n.stateSize(),
 	}
+
 	_, leaderResponds := n.peers.latestLeaderPingResponse()
 	if s.Leader == 0 && !n.peers.anyHasNewerState() && (s.Ready || !leaderResponds) {
 		s.WaitingFor = n.peers.describeUnavailableNodes(n.peers.otherNodes())

@@ -119,6 +119,7 @@ func (e *SideEffects) CollectFromChange(r *message.Record, previousState *messag
 	if staysUnusedFallback(r, previousState) {
 		return nil
 	}
+
 	if StatusChanged(previousState, &r.State) {
 		e.statusChangedRecords = append(e.statusChangedRecords, r)
 		if suppression := r.SuppressionForFailure(); suppression.Reason != "" {
@@ -126,16 +127,19 @@ func (e *SideEffects) CollectFromChange(r *message.Record, previousState *messag
 		}
 	}
 	e.Suppressions = append(e.Suppressions, r.SuppressionsForRejectedRecipients(previousState)...)
+
 	oldRecord := message.Record{Message: message.Message{Channel: r.Channel, Test: r.Test}, State: *previousState}
 	if !oldRecord.IsFinal() && r.IsFinal() {
 		e.finalizedRecords = append(e.finalizedRecords, r)
 	}
 	e.collectOutcomeChange(r, previousState)
 	e.collectArrivalChange(r, previousState)
+
 	derived := e.Hooks.BuildCallbacksAndDeliveries(r, previousState, node)
 	if r.HasFallback {
 		derived = append(derived, e.collectFallback(r, previousState)...)
 	}
+
 	e.checkFields(r, r, previousState)
 	for i := range derived {
 		e.checkFields(&derived[i], r, previousState)
@@ -200,6 +204,7 @@ func (e *SideEffects) CallHooks(finishHandoff func([]*Delivery)) {
 	if h == nil {
 		return
 	}
+
 	if len(e.statusChangedRecords) > 0 {
 		h.OnStatusChange(e.statusChangedRecords)
 	}
@@ -215,6 +220,7 @@ func (e *SideEffects) CallHooks(finishHandoff func([]*Delivery)) {
 	for _, node := range e.OwnersToWake {
 		h.WakeQueueOwner(node)
 	}
+
 	ready := make([]*Delivery, 0, len(e.Deliveries))
 	nextDue := time.Duration(-1)
 	for _, d := range e.Deliveries {
@@ -227,6 +233,7 @@ func (e *SideEffects) CallHooks(finishHandoff func([]*Delivery)) {
 	if finishHandoff != nil {
 		finishHandoff(ready)
 	}
+
 	if e.HasAlreadyInsertedRecords {
 		h.RequestRescan()
 	} else if nextDue >= 0 {

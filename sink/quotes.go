@@ -64,6 +64,7 @@ func redactQuotes(cause string, texts []string) string {
 		isCode[word] = !ordinaryWordPattern.MatchString(word)
 		isQuoted[phrase{previous, word}], previous = false, word
 	}
+
 	for _, text := range texts {
 		previous = ""
 		for _, word := range words(text) {
@@ -77,6 +78,7 @@ func redactQuotes(cause string, texts []string) string {
 			previous = word
 		}
 	}
+
 	result, copied, previousStart, previous := "", 0, 0, ""
 	for start, word := range words(cause) {
 		end := start + len(word)

@@ -121,6 +121,7 @@ func inspectWAL(dir string, isSalvaging bool) (*inspectionResult, error) {
 		blockBuf:       make([]byte, 2*maxBlockBytes),
 		isSalvaging:    isSalvaging,
 	}
+
 	err := disk.ReadChecksummedJSON(filepath.Join(dir, highWaterMarkFileName),
 		&insp.savedHighWaterMark)
 	hasHighWaterMark := err == nil
@@ -136,6 +137,7 @@ func inspectWAL(dir string, isSalvaging bool) (*inspectionResult, error) {
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return nil, err
 	}
+
 	err = badgerfile.CheckDir(context.Background(), dbDir(dir), func(path string, problem error) {
 		insp.addFinding(filepath.Base(path), "%v", problem)
 	})
@@ -145,6 +147,7 @@ func inspectWAL(dir string, isSalvaging bool) (*inspectionResult, error) {
 	if err := insp.scanDatabase(dbDir(dir)); err != nil {
 		return nil, err
 	}
+
 	// Open writes the HIGHWATER file before the WAL accepts any message. A WAL that has accepted a
 	// message must therefore have that file.
 	if !hasHighWaterMark && insp.checkpoint.Seq > 0 && len(insp.findings) == 0 {
@@ -181,6 +184,7 @@ func (insp *inspectionResult) scanDatabase(dir string) error {
 	if err != nil {
 		return err
 	}
+
 	completionChunks := map[uint64]*seqBitmap{}
 	for key, e := range latestByKey {
 		if !e.Deleted {
@@ -194,6 +198,7 @@ func (insp *inspectionResult) scanDatabase(dir string) error {
 			"bitmaps count %d: some bitmaps are missing",
 			insp.checkpoint.CompletedCount, insp.completions.completedMessageCount)
 	}
+
 	from, to := []byte{keyPrefixBlock}, []byte{keyPrefixBlock + 1}
 	err = badgerfile.ScanRange(dir, from, to, insp.isSalvaging, func(e badgerfile.KeyVersion) {
 		if !e.Deleted {
@@ -204,6 +209,7 @@ func (insp *inspectionResult) scanDatabase(dir string) error {
 	slices.SortFunc(insp.readableMessagePositions, func(a, b message.SeqPosition) int {
 		return cmp.Compare(a.Seq, b.Seq)
 	})
+
 	for _, f := range insp.completions.findMissingSeqs(insp.checkpoint.Seq, insp.incompleteSeqs) {
 		insp.findings = append(insp.findings, insp.describeLostMessages(f))
 	}
@@ -252,12 +258,14 @@ func (insp *inspectionResult) loadBlock(key, value []byte, completionChunkLost b
 	if isReplicaKey(key) {
 		return
 	}
+
 	allRecordsComplete, isFirstLoad := true, false
 	for _, rec := range recs {
 		if insp.isSalvaging {
 			insp.readableMessagePositions = append(insp.readableMessagePositions,
 				message.SeqPosition{Seq: rec.seq(), ID: rec.id()})
 		}
+
 		chunk, _ := seqChunkAndBit(rec.seq())
 		switch {
 		case rec.seq() > insp.checkpoint.Seq:
@@ -271,12 +279,14 @@ func (insp *inspectionResult) loadBlock(key, value []byte, completionChunkLost b
 		case insp.completions.isDrained(rec.seq()):
 			continue
 		}
+
 		allRecordsComplete = false
 		if isNew := insp.incompleteSeqs.add(rec.seq()); isNew {
 			insp.countUndrainedMessage(rec)
 			isFirstLoad = true
 		}
 	}
+
 	blk := &block{lastID: recs[len(recs)-1].id()}
 	if allRecordsComplete {
 		insp.completedBlocks = append(insp.completedBlocks, blk.lastID)

@@ -130,6 +130,7 @@ func (l *Log) appendMessages(
 			close(done)
 		}
 	}
+
 	msgIndexes := make([]int, 0, len(msgs)) // for each op, the index of its message
 	for i, m := range msgs {
 		if ordered && i > 0 && isTemporaryAppendError(receipts[i-1].Err) {
@@ -147,6 +148,7 @@ func (l *Log) appendMessages(
 	if len(ops) == 0 {
 		return firstError(receipts)
 	}
+
 	err := l.queue.addToPendingBatch(l.stallDetector.commitTimeoutSignal(), ops...)
 	if err == nil {
 		select {
@@ -155,6 +157,7 @@ func (l *Log) appendMessages(
 			err = context.Cause(ctx)
 		}
 	}
+
 	for j, i := range msgIndexes {
 		if err != nil {
 			receipts[i].Err = err

@@ -287,6 +287,7 @@ func (l *Log) NextBatch(
 		return nil, err
 	}
 	defer func() { <-b.consumerSemaphore }()
+
 	timer := time.NewTimer(linger)
 	defer timer.Stop()
 	for {
@@ -294,6 +295,7 @@ func (l *Log) NextBatch(
 		if l.IsAbsorbingBurst() {
 			lowest, linger, recheckBurst = message.Critical, 0, time.After(burstPollInterval)
 		}
+
 		n, rows := b.countQueued(lowest)
 		if n > 0 && rows >= max {
 			return b.finishBatch(b.collectFullBatch(max, lowest))
@@ -301,6 +303,7 @@ func (l *Log) NextBatch(
 		if n > 0 && linger <= 0 {
 			return b.finishBatch(b.collectBatch(max, lowest))
 		}
+
 		var skipWait <-chan struct{}
 		if !b.hasMessagesInFlight() {
 			skipWait = b.skipBatchWait

@@ -142,6 +142,7 @@ func (q *requestQueue) addToPendingBatch(diskStalled <-chan struct{}, ops ...op)
 		critical = critical && ops[i].priority == message.Critical
 		payloadBytes += len(ops[i].payload)
 	}
+
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.closed {
@@ -150,6 +151,7 @@ func (q *requestQueue) addToPendingBatch(diskStalled <-chan struct{}, ops ...op)
 		}
 		return message.ErrClosed
 	}
+
 	i := slices.IndexFunc(q.unsealedBatches, func(req *writeRequest) bool {
 		return req.needsIdempotencyLookup == needsKeyLookup &&
 			req.hasCriticalPriority == critical && len(req.ops)+len(ops) <= maxBatchMessages
@@ -158,6 +160,7 @@ func (q *requestQueue) addToPendingBatch(diskStalled <-chan struct{}, ops ...op)
 		i = len(q.unsealedBatches)
 		q.openBatchLocked(needsKeyLookup, critical, diskStalled)
 	}
+
 	req := q.unsealedBatches[i]
 	req.ops = append(req.ops, ops...)
 	req.payloadBytes += payloadBytes
@@ -206,6 +209,7 @@ func (q *requestQueue) runCallbacks(req *writeRequest, stalled <-chan struct{}) 
 		q.sealBatch(req)
 	}
 	defer q.burst.finishCalls(req.callCount)
+
 	// Do not recycle req after an error, because the writer may still be using req.ops.
 	if err != nil {
 		for i := range req.ops {
@@ -213,6 +217,7 @@ func (q *requestQueue) runCallbacks(req *writeRequest, stalled <-chan struct{}) 
 		}
 		return
 	}
+
 	for i := range req.ops {
 		req.ops[i].callback(req.ops[i].receipt())
 	}

@@ -110,6 +110,7 @@ func (l *Log) replicaChangeToOp(clockOffset time.Duration, key, value []byte) (o
 	if len(value) > MaxRecordSize(l.cfg.MemTableSize)+1024 {
 		return o, message.ErrTooLarge
 	}
+
 	o = op{kind: opPutOrDeleteKey, badgerKey: key, payload: value}
 	if isBlockKey {
 		o.badgerKey = l.localBlockKey(message.ID(key[priorityOffsetInKey+1:]))
@@ -117,14 +118,17 @@ func (l *Log) replicaChangeToOp(clockOffset time.Duration, key, value []byte) (o
 	if len(value) == 0 {
 		return o, nil
 	}
+
 	if _, err := verifyAndStripChecksum(value, key); err != nil {
 		return o, err
 	}
+
 	// Only blocks of messages need their timestamps shifted. Skip the shift if the clock offset is
 	// under a second, which is too small to matter for message TTLs.
 	if !isBlockKey || clockOffset.Abs() < time.Second {
 		return o, nil
 	}
+
 	recs, err := decodeBlock(nil, key, value)
 	var shiftedRecords []byte
 	for _, r := range recs {

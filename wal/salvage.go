@@ -78,16 +78,19 @@ func Salvage(dir string) (s IntegritySummary, err error) {
 	if err != nil {
 		return s, err
 	}
+
 	unlock, err := lockWAL(dir)
 	if err != nil {
 		return s, err
 	}
 	defer unlock()
+
 	insp, err := inspectWAL(dir, true)
 	if err != nil {
 		return s, err
 	}
 	lostCount := insp.countLostMessages()
+
 	// Build the new WAL next to the corrupt one and then swap the two atomically. The WAL directory
 	// must never be missing, even briefly, because a node that started at that moment would create
 	// an empty WAL.
@@ -99,6 +102,7 @@ func Salvage(dir string) (s IntegritySummary, err error) {
 	if err != nil {
 		return s, errors.Join(fmt.Errorf("write salvaged WAL: %w", err), os.RemoveAll(siblingDir))
 	}
+
 	s = insp.summary()
 	s.LostMessageCount, s.CorruptDir = lostCount, siblingDir
 	return s, z.SyncDir(filepath.Dir(siblingDir))
@@ -189,11 +193,13 @@ func (insp *inspectionResult) markMissingMessagesComplete() {
 	if n := len(insp.readableMessagePositions); n > 0 {
 		advanceCheckpoint(insp.readableMessagePositions[n-1])
 	}
+
 	// The node ID is normally read from the HIGHWATER file. If that file was lost, take the node ID
 	// from the ID of the last message.
 	if insp.savedHighWaterMark.Node == 0 {
 		insp.savedHighWaterMark.Node = cp.ID.Node()
 	}
+
 	cp.CompletedCount = cp.Seq - insp.undrainedMessageCount
 	if chunk, bit := seqChunkAndBit(cp.Seq + 1); bit != 0 && insp.incompleteSeqs[chunk] == nil {
 		insp.incompleteSeqs[chunk] = new(seqBitmap)

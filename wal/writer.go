@@ -388,6 +388,7 @@ func (w *writer) finalizeAndCommit(b *batch) error {
 				b.encodedWritesForFollowers, key, blk.encodedValue)
 		}
 	}
+
 	for chunk := range b.dirtyCompletionChunks {
 		key := completionChunkKey(chunk)
 		if chunkBitmap := w.completions.getOrPruneBitmap(chunk); chunkBitmap != nil {
@@ -396,17 +397,20 @@ func (w *writer) finalizeAndCommit(b *batch) error {
 			b.delete(key)
 		}
 	}
+
 	w.writeCheckpoint(b)
 	b.recordError(w.log.db.CorruptionErr()) // the batch may have missed an idempotency key
 	if b.err != nil {
 		b.txn.Discard()
 		return b.err
 	}
+
 	if w.log.cfg.Replicate != nil && len(b.encodedWritesForFollowers) > 0 {
 		position := message.SeqPosition{Seq: b.checkpoint.Seq, ID: b.checkpoint.ID}
 		pauseBeforeNextCommit := w.log.cfg.Replicate(b.encodedWritesForFollowers, position)
 		w.nextCommitAt = time.Now().Add(pauseBeforeNextCommit)
 	}
+
 	if err := w.log.cfg.commit(b.txn); err != nil {
 		return err
 	}

@@ -64,11 +64,13 @@ func Handler() http.Handler {
 	if err != nil {
 		panic(err) // cannot happen: Glob fails only if the pattern is malformed
 	}
+
 	router := &httprouter.Router{}
 	serve := func(path string, file asset) {
 		router.Handler(http.MethodGet, path, file)
 		router.Handler(http.MethodHead, path, file)
 	}
+
 	for _, name := range names {
 		file := mustLoadAsset(staticFiles, name)
 		if name == "static/email-preview.html" {
@@ -85,6 +87,7 @@ func Handler() http.Handler {
 		}
 		serve("/assets/"+name, file)
 	}
+
 	for _, name := range portalDesign {
 		serve("/assets/"+name, mustLoadAsset(portalFiles, name))
 	}

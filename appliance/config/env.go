@@ -98,6 +98,7 @@ func (l *loader) applyEnvVar(name, value string) {
 			return
 		}
 	}
+
 	keyByEnvVar := map[string]string{
 		EnvVarName(plansConfigKey): plansConfigKey, EnvVarName(providersConfigKey): providersConfigKey,
 	}
@@ -113,6 +114,7 @@ func (l *loader) applyEnvVar(name, value string) {
 		l.reportUnknownEnvVar(name, keyByEnvVar)
 		return
 	}
+
 	location := func(*yaml.Node) string { return name }
 	node := &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!str", Value: value}
 	if isFlowYAML {
@@ -124,6 +126,7 @@ func (l *loader) applyEnvVar(name, value string) {
 		}
 		node = document.Content[0]
 	}
+
 	for _, part := range slices.Backward(strings.Split(key, ".")) {
 		node = &yaml.Node{Kind: yaml.MappingNode, Content: []*yaml.Node{{Kind: yaml.ScalarNode, Value: part}, node}}
 	}

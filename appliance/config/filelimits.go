@@ -59,6 +59,7 @@ func (c Config) divideFileLimit(fileLimit int) (b FileBudget, err error) {
 	if c.UsesEmbeddedStore() {
 		neededFiles, neededMappings = neededFiles+descriptorsForBadgerTables, neededMappings+descriptorsForBadgerTables
 	}
+
 	if badgerfile.MaxMapCount() < neededMappings {
 		return b, fmt.Errorf("the process is limited to %d memory mappings but needs %d: "+
 			"raise vm.max_map_count (sysctl), or lower buffer.max_disk_bytes",
@@ -69,18 +70,22 @@ func (c Config) divideFileLimit(fileLimit int) (b FileBudget, err error) {
 			"LimitNOFILE (ulimit -n), or lower buffer.max_disk_bytes or database.max_pool_size",
 			fileLimit, neededFiles+minConnections)
 	}
+
 	spareFiles, memory := fileLimit-neededFiles, c.MemoryBudget()
 	b.DeliveryConnections = min(reservedForDeliveries+spareFiles/5, memory.DeliveryConnections)
 	spareFiles -= max(b.DeliveryConnections-reservedForDeliveries, 0)
+
 	spareMappings := badgerfile.MaxMapCount() - neededMappings
 	b.KeyTables = min(spareFiles/keyTableFileDivisor, spareMappings/keyTableMappingDivisor,
 		max(spareFiles-connectionsBeforeKeys, 0))
 	spareFiles, spareMappings = spareFiles-b.KeyTables, spareMappings-b.KeyTables
+
 	b.ClientConnections = min(spareFiles, memory.MaxConnections)
 	leftOver := min(spareFiles-min(b.ClientConnections, c.HTTP.MaxConnections), spareMappings)
 	if !c.UsesEmbeddedStore() {
 		b.KeyTables += leftOver
 	}
+
 	maxTables := descriptorsForBadgerTables + leftOver
 	// Lower the limit by an eighth to leave room for compactions, which create new Badger tables
 	// before they delete the old ones.

@@ -237,11 +237,13 @@ func (l *loader) loadDropInsAndOverlay() error {
 			return err
 		}
 	}
+
 	environment := l.Files.environmentName(l.cfg)
 	if !isValidEnvironmentName(environment) {
 		// An invalid environment name must not be used in a path. Validate reports the name later.
 		return nil
 	}
+
 	overlayPath := l.overlayPath(environment)
 	err = l.loadFile(overlayPath)
 	if !errors.Is(err, fs.ErrNotExist) {
@@ -250,6 +252,7 @@ func (l *loader) loadDropInsAndOverlay() error {
 	if environment == l.defaults().Environment {
 		return nil
 	}
+
 	l.sources.missingEnvConfigPath = overlayPath
 	otherOverlays, err := l.listFiles(filepath.Dir(l.Path), overlayNamePattern)
 	otherOverlays = slices.DeleteFunc(otherOverlays, func(name string) bool { return name == filepath.Clean(l.Path) })

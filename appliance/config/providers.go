@@ -258,11 +258,13 @@ func (v *validator) checkProvider(provider *Provider) {
 			slices.Contains(provider.AccountSettings, strings.TrimSuffix(key, "_file")),
 			section+key, "is empty, but %s requires it", section+requiredBy)
 	}
+
 	v.checkAccountSettings(provider)
 	for _, code := range provider.AllowedCountries().Unknown() {
 		v.require(false, section+"allowed_countries", "%s is not a country code; use uppercase "+
 			"ISO 3166-1 codes such as DE, GB or US", quoteExcerpt(code))
 	}
+
 	switch provider.Transport() {
 	case message.ChannelEmail:
 		if provider.isInProvidersSection() {
@@ -303,6 +305,7 @@ func (v *validator) checkAccountSettings(p *Provider) {
 	if !p.IsPerAccount() {
 		return
 	}
+
 	key := p.Section + ".account_settings"
 	// The operator's value of each setting that accounts can supply.
 	var valueByName map[string]string
@@ -319,6 +322,7 @@ func (v *validator) checkAccountSettings(p *Provider) {
 		v.require(false, key, "is allowed only for the channels whatsapp, sms and http")
 		return
 	}
+
 	for i, name := range p.AccountSettings {
 		value, isKnown := valueByName[name]
 		v.require(isKnown, key, "%s is not a setting that accounts can supply; use %s",
@@ -326,6 +330,7 @@ func (v *validator) checkAccountSettings(p *Provider) {
 		v.require(value == "", key, "lists %s, which the provider also sets; remove one of them", name)
 		v.require(slices.Index(p.AccountSettings, name) == i, key, "lists %s twice", quoteExcerpt(name))
 	}
+
 	v.require(p.WhatsApp.ReplyAccount+p.HTTP.ReplyAccount == "", p.Section+".reply_account",
 		"cannot be combined with account_settings, because replies go to the number's owner")
 }

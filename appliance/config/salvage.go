@@ -32,12 +32,14 @@ func (l *loader) applyParsableKeys(name string, content []byte) {
 	if text := yamlCommentPattern.ReplaceAll(content, nil); indentedStartPattern.Match(text) {
 		l.sources.unreadableKeys = append(l.sources.unreadableKeys, "")
 	}
+
 	for i, start := range keyLineStarts {
 		end := len(content)
 		if i+1 < len(keyLineStarts) {
 			end = keyLineStarts[i+1][0]
 		}
 		keySection, linesAbove := content[start[0]:end], bytes.Count(content[:start[0]], []byte("\n"))
+
 		var root yaml.Node
 		err := yaml.Load(keySection, &root)
 		if err != nil || len(root.Content) == 0 || root.Content[0].Kind != yaml.MappingNode {
@@ -45,10 +47,12 @@ func (l *loader) applyParsableKeys(name string, content []byte) {
 				keysMentionedIn(keySection)...)
 			continue
 		}
+
 		l.applyConfigSource(root.Content[0], func(n *yaml.Node) string {
 			return fmt.Sprintf("%s:%d", name, linesAbove+n.Line)
 		})
 	}
+
 	for _, p := range l.problems[problemCount:] {
 		l.sources.unreadableKeys = append(l.sources.unreadableKeys, p.unreadableKeys()...)
 	}

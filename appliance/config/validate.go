@@ -33,12 +33,14 @@ func (c *Config) Validate() error {
 			v.problems = append(v.problems, Problem{Key: l.Key, Message: problem, IsRootCause: true})
 		}
 	}
+
 	v.require(isValidEnvironmentName(c.Environment), "environment",
 		"%s is not a valid name; "+invalidNameHint, quoteExcerpt(c.Environment))
 	v.require(c.DataDir != "", "data_dir", "is empty; set it to the directory in which to store "+
 		"messages")
 	v.checkHTTP(&c.HTTP, c.AdminSocket())
 	v.checkMemory(c)
+
 	for name := range c.RateLimiting.Plans {
 		v.require(namePattern.MatchString(name), plansConfigKey+"."+name, "is not a valid plan name; "+invalidNameHint)
 		// The plan's bytes_per_day quota must be large enough for any single message.
@@ -46,20 +48,24 @@ func (c *Config) Validate() error {
 		v.require(bytesPerDay <= 0 || bytesPerDay >= 4*MiB, plansConfigKey+"."+name+".bytes_per_day",
 			"%s is too small; use at least 4MiB, 0 for no limit, or auto", bytesPerDay)
 	}
+
 	v.require(c.Buffer.BackpressureThreshold <= c.Buffer.PrefetchCapacity, "buffer.backpressure_threshold",
 		"%d is out of range; use 1 to buffer.capacity, which is %d, or auto",
 		c.Buffer.BackpressureThreshold, c.Buffer.PrefetchCapacity)
+
 	d := &c.Database
 	problem := explainInvalidDatabaseURL(d.URL)
 	v.require(problem == "", "database.url", "%s", problem)
 	v.require(d.MinPoolSize <= d.MaxPoolSize, "database.min_pool_size",
 		"%d is out of range; use 0 to database.max_pool_size, which is %d",
 		d.MinPoolSize, d.MaxPoolSize)
+
 	v.checkDelivery(&c.Delivery, &c.Channels)
 	v.checkChannels(&c.Channels)
 	v.checkProviders(c)
 	v.checkCluster(&c.Cluster, c.NodeID)
 	c.Portal.Validate(v.require)
+
 	if c.Channels.ProxyURL != "" {
 		proxy := c.Channels.Proxy()
 		v.require(proxy != nil && proxy.Scheme == "http" && proxy.Hostname() != "" && proxy.Port() != "",
@@ -67,6 +73,7 @@ func (c *Config) Validate() error {
 			"must be http://HOST:PORT; HTTPS requests are still encrypted end to end through the "+
 				"proxy")
 	}
+
 	v.checkAlerts(&c.Alerts)
 	return v.problems.asError()
 }
@@ -199,6 +206,7 @@ func (v *validator) checkDelivery(d *Delivery, c *Channels) {
 func (v *validator) checkCluster(c *raftstate.ClusterConfig, node uint16) {
 	v.requireAllOrNone("cluster.", []string{"tls_cert_file", "tls_key_file", "tls_ca_file"}, c.CertFile,
 		c.KeyFile, c.CAFile)
+
 	if c.ListenAddress == "" {
 		v.require(c.AdvertiseAddress == "", "cluster.advertise", "is set without cluster.listen; set "+
 			"both or neither")
@@ -206,11 +214,13 @@ func (v *validator) checkCluster(c *raftstate.ClusterConfig, node uint16) {
 			"or neither")
 		return
 	}
+
 	host := v.checkAddress("cluster.listen", c.ListenAddress)
 	v.require(isLoopback(host) || c.CertFile != "", "cluster.listen",
 		"%s is not loopback, so it needs mutual TLS; "+
 			"set cluster.tls_cert_file, tls_key_file and tls_ca_file",
 		quoteExcerpt(c.ListenAddress))
+
 	if c.AdvertiseAddress != "" {
 		v.checkReachableAddress("cluster.advertise", c.AdvertiseAddress, c.Peers)
 	}
@@ -218,11 +228,13 @@ func (v *validator) checkCluster(c *raftstate.ClusterConfig, node uint16) {
 		c.Peers[node] != "", "cluster.listen",
 		unreachableAddrErrorFormat+"set cluster.advertise, or add this node to cluster.peers",
 		quoteExcerpt(c.ListenAddress))
+
 	for peer, addr := range c.Peers {
 		key := "cluster.peers." + strconv.Itoa(int(peer))
 		v.require(peer > 0, key, "0 is not a node number; use 1 to 65535")
 		v.checkReachableAddress(key, addr, c.Peers)
 	}
+
 	// Require one, three or five peers only when this node bootstraps a new cluster. A node that is
 	// not listed in cluster.peers does not bootstrap. It joins the cluster that the listed peers
 	// have already formed.
@@ -294,6 +306,7 @@ func (l SettingKeyValue) checkConstraints() string {
 		} else if l.value.String() != "" || l.tag.Get("default") != "" {
 			values = []string{l.value.String()}
 		}
+
 		for _, value := range values {
 			if !slices.Contains(allowed, value) {
 				if suggestion := closestMatch(value, allowed); suggestion != "" {
@@ -303,16 +316,19 @@ func (l SettingKeyValue) checkConstraints() string {
 			}
 		}
 	}
+
 	boundTexts := strings.Fields(l.tag.Get("range"))
 	if len(boundTexts) == 0 || hasAutoDefault(l.tag) && toFloat(l.value) == AutoValue {
 		return ""
 	}
+
 	bounds := make([]float64, len(boundTexts))
 	for i, text := range boundTexts {
 		boundValue := reflect.New(l.value.Type()).Elem()
 		mustSetFromText(boundValue, text)
 		bounds[i] = toFloat(boundValue)
 	}
+
 	hint := ""
 	if hasAutoDefault(l.tag) {
 		hint = ", or auto"

@@ -22,19 +22,23 @@ func Warnings(c Config, s ValueSources) []string {
 	for _, p := range s.ignoredEnvVars {
 		warnings = append(warnings, p.String())
 	}
+
 	warnIf := func(condition bool, format string, args ...any) {
 		if condition {
 			warnings = append(warnings, fmt.Sprintf(format, args...))
 		}
 	}
+
 	warnIf(s.missingEnvConfigPath != "", "environment is %q and there is no %s, so no "+
 		"environment-specific settings apply; if this is intended, create that file with only a "+
 		"comment in it", c.Environment, s.missingEnvConfigPath)
+
 	host, _, _ := net.SplitHostPort(c.HTTP.OpsListen)
 	warnIf(c.HTTP.OpsListen != "" && !isLoopback(host) && c.HTTP.AdminTokenFile == "" && c.HTTP.MetricsTokenFile == "",
 		"http.ops_listen is not loopback, and http.admin_token_file and http.metrics_token_file "+
 			"are empty: every request except health checks needs a token from `forebay token "+
 			"create NAME`")
+
 	isCleartext := func(addr, cert string) bool {
 		host, _, err := net.SplitHostPort(addr)
 		return err == nil && !isLoopback(host) && cert == ""
@@ -46,6 +50,7 @@ func Warnings(c Config, s ValueSources) []string {
 	warnIf(isCleartext(c.HTTP.OpsListen, c.HTTP.OpsTLSCertFile),
 		"http.ops_listen is open to other machines without TLS: anyone on the network can read "+
 			"the tokens; set http.ops_tls_cert_file and ops_tls_key_file")
+
 	for _, l := range leafSettingsOf(&c) {
 		if !l.isSecretFilePath() {
 			continue
@@ -54,15 +59,18 @@ func Warnings(c Config, s ValueSources) []string {
 		warnIf(strings.HasSuffix(l.Key, "_token_file") && n > 0 && n < minTokenLength,
 			"%s contains a token of only %d characters, which can be guessed: generate one with "+
 				"`openssl rand -hex 32` and put it in %s", l.Key, n, l.value)
+
 		for _, path := range l.filePaths() {
 			info, err := os.Stat(path)
 			warnIf(err == nil && info.Mode().Perm()&0o004 != 0,
 				"%s contains a secret and is world-readable: run `chmod o-r` on it", path)
 		}
 	}
+
 	warnIf(slices.ContainsFunc(c.Channels.Webhook.AllowCIDRs, func(p netip.Prefix) bool { return p.Bits() == 0 }),
 		"channels.webhook.allow_cidrs allows every address: clients can make Forebay send "+
 			"requests to any machine on your network")
+
 	e := c.Channels.Email
 	warnIf(e.Enabled && e.TLS == "none" && !isLoopback(e.Host),
 		"channels.email.tls is none, so emails and the relay's password cross the network in "+
@@ -70,8 +78,10 @@ func Warnings(c Config, s ValueSources) []string {
 	whatsApp := c.Channels.WhatsApp
 	warnIf(whatsApp.Enabled && isCleartextURL(whatsApp.BaseURL),
 		"channels.whatsapp.base_url is not https, so messages and the access token cross the network in clear text")
+
 	warnings = append(warnings, providerWarnings(&c)...)
 	warnings = append(warnings, planWarnings(&c)...)
+
 	const portConflictFormat = "%s and %s are the same port: the node will not start unless " +
 		"systemd socket activation provides other ports"
 	warnIf(AddressesConflict(c.HTTP.OpsListen, c.HTTP.Listen), "http.listen and http.ops_listen "+
@@ -81,10 +91,12 @@ func Warnings(c Config, s ValueSources) []string {
 		"cluster.listen")
 	warnIf(AddressesConflict(c.Cluster.ListenAddress, c.HTTP.OpsListen), portConflictFormat, "http.ops_listen",
 		"cluster.listen")
+
 	availableMemory := AvailableMemory()
 	warnIf(c.Memory.Limit > availableMemory,
 		"memory.limit is %v, but the machine or cgroup has only %v: the process may be killed",
 		c.Memory.Limit, availableMemory)
+
 	return warnings
 }
 

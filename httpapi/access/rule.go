@@ -78,6 +78,7 @@ func (rule *Rule) CheckRequest(caller Callers, r *http.Request) *problem.Problem
 		return problem.New(problem.Forbidden, caller.describe()+" may not make this request.",
 			problem.FieldError{Parameter: "Authorization", Detail: violation})
 	}
+
 	for _, name := range ControlledHeaders {
 		values, isPresent := r.Header[name]
 		if !isPresent {
@@ -92,6 +93,7 @@ func (rule *Rule) CheckRequest(caller Callers, r *http.Request) *problem.Problem
 			return problem.New(problem.Malformed, "The header "+name+" "+invalidTextViolation+".")
 		}
 	}
+
 	if !message.IsValidText(r.URL.Path) {
 		return problem.New(problem.NotFound, "The path "+invalidTextViolation+".")
 	}

@@ -150,6 +150,7 @@ func CallNode[T any](ctx context.Context, n *NodeRPC, node uint16, nodeReq NodeR
 	if !slices.ContainsFunc(n.Peers.Members(), isNode) {
 		return result, message.ErrNotFound
 	}
+
 	op, err := n.findNodeOperation(nodeReq.Route)
 	if err != nil {
 		return result, err
@@ -158,6 +159,7 @@ func CallNode[T any](ctx context.Context, n *NodeRPC, node uint16, nodeReq NodeR
 	if err != nil {
 		return result, fmt.Errorf("encode request: %w", err)
 	}
+
 	timeout := nodeCallTimeout
 	if op.LongRunning {
 		timeout = longRunningCallTimeout
@@ -171,6 +173,7 @@ func CallNode[T any](ctx context.Context, n *NodeRPC, node uint16, nodeReq NodeR
 			cancel()
 		})
 	}
+
 	response, err := n.Peers.Call(ctx, node, request)
 	cancel()
 	watcher.Wait()
@@ -180,6 +183,7 @@ func CallNode[T any](ctx context.Context, n *NodeRPC, node uint16, nodeReq NodeR
 	if err != nil {
 		return result, err
 	}
+
 	if err := json.Unmarshal(response, &result); err != nil {
 		return result, fmt.Errorf("decode response from node %d: %w", node, err)
 	}

@@ -276,6 +276,7 @@ func (req *Request) runOperation(authenticate authenticator) (err error) {
 	if err != nil {
 		return err
 	}
+
 	if authenticate != nil {
 		wire.ProtectFromEviction(req.Context())
 	}
@@ -285,16 +286,19 @@ func (req *Request) runOperation(authenticate authenticator) (err error) {
 			return err
 		}
 	}
+
 	ctx := account.ContextWithActor(req.Context(), account.Actor(req.Actor()))
 	req.HTTP = req.HTTP.WithContext(ctx)
 	v, err := req.op.Handle(req)
 	if err != nil || req.responseStarted && !req.reportsProgress {
 		return err
 	}
+
 	if v == nil && !req.reportsProgress {
 		req.w.WriteHeader(cmp.Or(req.ResponseStatus, http.StatusNoContent))
 		return nil
 	}
+
 	encoded, err := json.Marshal(v, json.Deterministic(true))
 	if err != nil {
 		return err
@@ -303,6 +307,7 @@ func (req *Request) runOperation(authenticate authenticator) (err error) {
 		req.writeProgressLine(progressLine{Result: encoded})
 		return nil
 	}
+
 	if withETag, ok := v.(interface{ ETag() string }); ok {
 		req.w.Header().Set("ETag", withETag.ETag())
 	}
@@ -356,6 +361,7 @@ func toProblem(err error) *problem.Problem {
 	if err == nil {
 		return nil
 	}
+
 	p := problem.New(problem.Unavailable,
 		"a component of the node is currently unavailable; see the node's log for details")
 	sourceProblem, ok := problem.FromError(err)
@@ -377,6 +383,7 @@ func toProblem(err error) *problem.Problem {
 	case errors.Is(err, message.ErrUnavailable):
 		p.Detail = "the store is currently unavailable"
 	}
+
 	if partlyDone, ok := errors.AsType[*partlyDoneError](err); ok {
 		p.Detail = partlyDone.effect + ": " + p.Detail
 	}

@@ -157,6 +157,7 @@ func (h *Handler) logRequest(req *Request, p *problem.Problem, err error) {
 	if p != nil {
 		attrs = append(attrs, slog.String("code", string(p.Code)))
 	}
+
 	level, msg := slog.LevelDebug, "admin: request"
 	needsAuditEntry := req.op.ReturnsSensitiveData || req.revealsSecret || req.isWrite()
 	switch {
@@ -174,12 +175,14 @@ func (h *Handler) logRequest(req *Request, p *problem.Problem, err error) {
 	case req.isWrite():
 		level, msg = slog.LevelInfo, "admin: change"
 	}
+
 	attrs = append(attrs, req.logAttrs...)
 	if req.op.IsCalledRepeatedly && p == nil {
 		needsAuditEntry = h.cfg.AuditLog.isFirstOccurrenceThisMinute(
 			req.Actor() + " " + req.HTTP.URL.RequestURI(),
 		)
 	}
+
 	if needsAuditEntry {
 		auditLogger := h.auditLogger.With("action", req.describeAction(), "kind", req.auditKind(p))
 		if req.Account != "" {
@@ -187,6 +190,7 @@ func (h *Handler) logRequest(req *Request, p *problem.Problem, err error) {
 		}
 		auditLogger.LogAttrs(req.Context(), slog.LevelInfo, msg, attrs...)
 	}
+
 	if level == slog.LevelError {
 		// Add the error only now, after the audit log entry has been written. The error may contain
 		// sensitive details, and the audit log is kept longer than ordinary log output.

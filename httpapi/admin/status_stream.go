@@ -40,12 +40,14 @@ func (h *Handler) streamStatus(req *Request, isTokenless bool) (any, error) {
 	if _, err := fmt.Fprintf(req.w, "retry: %d\n", streamRetryInterval.Milliseconds()); err != nil {
 		return nil, nil // the client has disconnected
 	}
+
 	_, statusUpdated := h.cfg.Monitor.LatestStatus()
 	// Compute a fresh status for the first event, because the cached one can be a second old.
 	statusJSON, err := json.Marshal(h.cfg.Monitor.Status(), json.Deterministic(true))
 	if err != nil {
 		return nil, err
 	}
+
 	controller := http.NewResponseController(req.w)
 	for statusUpdated != nil && h.mayContinueStream(req.HTTP, isTokenless) {
 		controller.SetWriteDeadline(time.Now().Add(streamWriteTimeout))
@@ -55,6 +57,7 @@ func (h *Handler) streamStatus(req *Request, isTokenless bool) (any, error) {
 		if err != nil || controller.Flush() != nil {
 			return nil, nil
 		}
+
 		select {
 		case <-statusUpdated:
 		case <-req.Context().Done():

@@ -238,18 +238,21 @@ func (b *Budget) ReserveForMessage(
 		b.memoryPool.TryAcquire(buf.chargedTo, reservation.Bytes) {
 		return reservation, true
 	}
+
 	if size <= initialBufferSize {
 		return Reservation{}, false
 	}
 	if spilled := b.spillToDisk(buf); !spilled {
 		return Reservation{}, false
 	}
+
 	waitCtx, cancel := context.WithCancel(buf.clientCtx)
 	defer cancel()
 	defer context.AfterFunc(stopCtx, cancel)()
 	if err := b.memoryPool.Acquire(waitCtx, buf.chargedTo, size+reservation.Bytes); err != nil {
 		return Reservation{}, false
 	}
+
 	buf.bytesReservedForBody, buf.Bytes = size, b.allocate(size)
 	if err := b.SpillSpace.readBody(&buf.leadingPartOnDisk, buf.Bytes); err != nil {
 		b.Release(reservation)

@@ -26,6 +26,7 @@ func (c *Client) VerifyCallback(body []byte, header http.Header) (event any, err
 	if err := verifier.Verify(body, header); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrInvalidSignature, err)
 	}
+
 	var envelope struct{ Type string }
 	if err := json.Unmarshal(body, &envelope); err != nil {
 		return nil, fmt.Errorf("decode callback: %w", err)
@@ -46,6 +47,7 @@ func (c *Client) VerifyCallback(body []byte, header http.Header) (event any, err
 	default:
 		event = new(json.RawMessage)
 	}
+
 	if err := json.Unmarshal(body, event); err != nil {
 		return nil, fmt.Errorf("decode %s callback: %w", envelope.Type, err)
 	}

@@ -28,6 +28,7 @@ func (c *Client) CancelByReference(ctx context.Context, clientRef string) (Cance
 		} else if err != nil {
 			return total, err
 		}
+
 		total.Canceled += page.Canceled
 		total.MaybeSent += page.MaybeSent
 		for _, m := range page.Data {
@@ -41,6 +42,7 @@ func (c *Client) CancelByReference(ctx context.Context, clientRef string) (Cance
 				total.MaybeSent--
 			}
 		}
+
 		if !page.HasMore && !page.Incomplete {
 			return total, nil
 		}

@@ -99,6 +99,7 @@ func New(cfg Config) (*Client, error) {
 	cfg.URL = strings.TrimRight(cmp.Or(cfg.URL, os.Getenv("FOREBAY_URL")), "/")
 	cfg.Key = strings.TrimSpace(cmp.Or(cfg.Key, os.Getenv("FOREBAY_KEY")))
 	cfg.Secret = strings.TrimSpace(cmp.Or(cfg.Secret, os.Getenv("FOREBAY_SECRET")))
+
 	base, err := url.Parse(cfg.URL)
 	if err != nil || base.Host == "" || base.Scheme != "http" && base.Scheme != "https" {
 		return nil, errors.New("invalid Forebay URL: it should look like https://HOST:8080")
@@ -109,6 +110,7 @@ func New(cfg Config) (*Client, error) {
 	if cfg.MaxInFlight < 0 {
 		return nil, errors.New("invalid MaxInFlight: it must not be negative")
 	}
+
 	if cfg.Transport == nil {
 		cfg.Transport = defaultTransport{}
 	}
@@ -202,6 +204,7 @@ func (c *Client) attempt(ctx context.Context, r request) error {
 	if len(r.body) > expectContinueThreshold {
 		req.Header.Set("Expect", "100-continue")
 	}
+
 	response, err := c.httpClient.Do(req)
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrNoResponse, err)
@@ -211,6 +214,7 @@ func (c *Client) attempt(ctx context.Context, r request) error {
 	if err != nil {
 		return fmt.Errorf("%w: read body: %w", ErrNoResponse, err)
 	}
+
 	if response.StatusCode/100 != 2 || !r.decode(response, body) {
 		return newResponseError(req, response, body)
 	}

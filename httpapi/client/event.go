@@ -28,6 +28,7 @@ func (e Event) Message() (Submission, error) {
 		}
 		e.Timestamp = time.Now()
 	}
+
 	payload := struct {
 		Type      string `json:"type"`
 		Timestamp string `json:"timestamp"`

@@ -30,6 +30,7 @@ func paginate[T any](ctx context.Context, c *Client, path string, filter any) it
 		Page
 		Data []T `json:"data"`
 	}
+
 	return func(yield func(T, error) bool) {
 		var zero T
 		query, err := encodeQuery(filter)
@@ -37,17 +38,20 @@ func paginate[T any](ctx context.Context, c *Client, path string, filter any) it
 			yield(zero, err)
 			return
 		}
+
 		for hasMore := true; hasMore; {
 			p, err := call[page](ctx, c, http.MethodGet, withQuery(path, query), nil)
 			if err != nil {
 				yield(zero, err)
 				return
 			}
+
 			for _, item := range p.Data {
 				if !yield(item, nil) {
 					return
 				}
 			}
+
 			hasMore = p.HasMore
 			query.Set("cursor", p.NextCursor)
 		}

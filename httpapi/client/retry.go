@@ -40,10 +40,12 @@ func (c *Client) waitForRetry(ctx context.Context, err error, failures int) erro
 	if errors.As(err, &rejection) {
 		delay = cmp.Or(rejection.RetryAfter, delay)
 	}
+
 	maxAttempts := cmp.Or(c.cfg.MaxAttempts, defaultMaxAttempts)
 	if !IsTemporary(err) || failures >= maxAttempts || delay > maxRetryAfter {
 		return err
 	}
+
 	select {
 	case <-time.After(delay + rand.N(maxJitter)):
 		return nil

@@ -74,6 +74,7 @@ func (c *Client) SendJSON(
 	if wait > 0 {
 		r.header.Set("Prefer", fmt.Sprintf("wait=%d", wait/time.Second))
 	}
+
 	var result SendResult
 	r.decode = func(response *http.Response, body []byte) bool {
 		result.Stored = wait > 0 && response.StatusCode == http.StatusCreated
@@ -84,12 +85,14 @@ func (c *Client) SendJSON(
 		accepted := result.Stored || response.StatusCode == http.StatusAccepted
 		return accepted && json.Unmarshal(body, &result.Receipt) == nil && isMessageID(result.ID)
 	}
+
 	var m struct {
 		Priority    Priority
 		To, Cc, Bcc Recipients
 	}
 	_ = json.Unmarshal(message, &m) // the server reports a malformed message
 	isSingle := len(m.To)+len(m.Cc)+len(m.Bcc) <= 1
+
 	call := c.beginSend()
 	defer call.end()
 	for {
@@ -120,6 +123,7 @@ func (c *Client) SendBatch(ctx context.Context, messages []Submission) ([]BatchL
 			return nil, fmt.Errorf("message %d: %w", i, err)
 		}
 	}
+
 	results := make([]BatchLine, 0, len(lines))
 	// The lines after a temporary rejection have to be uploaded again. To keep them few, a request
 	// then has only a quarter of the lines that got through between two waits.
@@ -133,6 +137,7 @@ func (c *Client) SendBatch(ctx context.Context, messages []Submission) ([]BatchL
 			newResults, err = c.SendNDJSON(ctx, body)
 			return err
 		})
+
 		// A proxy rejects the whole request where Forebay would reject only a line.
 		var tooLarge *Error
 		if errors.As(err, &tooLarge) && tooLarge.Status == http.StatusRequestEntityTooLarge {
@@ -145,6 +150,7 @@ func (c *Client) SendBatch(ctx context.Context, messages []Submission) ([]BatchL
 				Status: tooLarge.Status, Code: ProblemCodeTooLarge, Detail: tooLarge.Error(),
 			}}}, nil
 		}
+
 		for _, result := range newResults {
 			var rejection *Error
 			if errors.As(result.Err(), &rejection) && rejection.isTemporary() {
@@ -155,6 +161,7 @@ func (c *Client) SendBatch(ctx context.Context, messages []Submission) ([]BatchL
 			results, sinceWait = append(results, result), sinceWait+1
 			call.recordProgress()
 		}
+
 		window = max(window, sinceWait/4+1)
 		if err != nil {
 			window, sinceWait = sinceWait/4+1, 0

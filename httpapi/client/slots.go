@@ -34,6 +34,7 @@ func (s *slots) acquire(ctx context.Context, rank int) error {
 	granted := make(chan bool, 1)
 	place := s.queues[rank].PushBack(granted)
 	s.mu.Unlock()
+
 	select {
 	case ok := <-granted:
 		if !ok {

@@ -110,12 +110,14 @@ func (s *sendCall) checkPause(rank int) error {
 func (s *sendCall) startPause(rank int, rejection Error) {
 	s.client.throttle.mu.Lock()
 	defer s.client.throttle.mu.Unlock()
+
 	pauses, now := &s.account.pauses, time.Now()
 	// If the requests that were in flight extended a pause, the first retries would fall into it.
 	isPaused := pauses[rank].until.After(now)
 	if isPaused || rejection.RetryAfter == 0 || rejection.RetryAfter > maxPause {
 		return
 	}
+
 	pauses[rank] = pause{now.Add(rejection.RetryAfter), &rejection}
 	// Lower priorities resume after the jitter, so that this one gets the first tokens.
 	later := pause{pauses[rank].until.Add(maxJitter), &rejection}

@@ -38,11 +38,13 @@ func (v *validator) checkChannelFields(m *message.Message, parts *message.Channe
 		return
 	}
 	m.Parts = new(*parts)
+
 	if parts.Provider != "" && !m.Channel.HasProviders() {
 		providerChannels := message.ChannelNames(message.Channel.HasProviders)
 		v.addError("#/provider",
 			"is only allowed for these channels: "+strings.Join(providerChannels, ", "))
 	}
+
 	allowOnlyFor := func(c message.Channel, pointer string, isSet bool) {
 		if isSet && c != m.Channel {
 			v.addError(pointer, "is only allowed for channel "+c.String())
@@ -59,6 +61,7 @@ func (v *validator) checkChannelFields(m *message.Message, parts *message.Channe
 	allowOnlyFor(message.ChannelEmail, "#/reply_to", parts.ReplyTo != "")
 	allowOnlyFor(message.ChannelEmail, "#/unsubscribe", parts.AddUnsubscribeLink)
 	allowOnlyFor(message.ChannelHTTP, "#/data", len(parts.Data) > 0)
+
 	v.checkData(m.Parts)
 	v.checkWhatsApp(m)
 	if m.Channel == message.ChannelEmail {
@@ -131,12 +134,14 @@ func (v *validator) checkTemplate(t *message.Template) {
 	if !templateLanguagePattern.MatchString(t.Language) {
 		v.addError(pointer+"language", "must be a code such as en or en_US")
 	}
+
 	for i, text := range t.Parameters {
 		if v.isFull() {
 			return
 		}
 		v.addError(fmt.Sprintf("%sparameters/%d", pointer, i), checkTemplateParameter(text))
 	}
+
 	if t.Components == nil || t.Components.Kind() == 'n' {
 		t.Components = nil
 		return
@@ -315,6 +320,7 @@ func (v *validator) checkEmail(p *message.ChannelFields) {
 		_, violation := message.ParseFrom(p.From)
 		v.addError("#/from", violation)
 	}
+
 	hasMessageID := false
 	for _, name := range slices.Sorted(maps.Keys(p.Headers)) {
 		if v.isFull() {
@@ -323,6 +329,7 @@ func (v *validator) checkEmail(p *message.ChannelFields) {
 		if value := p.Headers[name]; len(value) <= maxFoldedHeaderValueBytes {
 			p.Headers[name] = headerFoldPattern.ReplaceAllString(value, " ")
 		}
+
 		pointer := problem.JSONPointerToFragment(jsontext.Pointer("/headers").AppendToken(name))
 		violation := v.emailHeaderViolation(name, p.Headers[name])
 		if strings.EqualFold(name, "Message-ID") {
@@ -333,6 +340,7 @@ func (v *validator) checkEmail(p *message.ChannelFields) {
 		}
 		v.addError(pointer, violation)
 	}
+
 	if len(p.Attachments) > maxAttachments {
 		v.addErrorf("#/attachments", "must have at most %d items", maxAttachments)
 		return

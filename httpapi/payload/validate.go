@@ -92,6 +92,7 @@ func validate(
 		detail := "The account's plan does not include channel " + m.Channel.String() + "."
 		return problem.New(problem.Forbidden, detail)
 	}
+
 	if m.Channel != 0 { // these checks need a valid channel
 		v.checkRecipient(m, submitted)
 		v.checkWebhookPayload(m, submitted)
@@ -100,6 +101,7 @@ func validate(
 	if rules.isFallback || submitted.hasFallback() {
 		v.checkFallbackRole(m, submitted)
 	}
+
 	v.checkPriority(m, submitted)
 	v.checkSchedule(m, submitted, now)
 	if exceedsRuneCount(m.ClientRef, maxClientRefLength) {
@@ -112,6 +114,7 @@ func validate(
 		_, violation := message.ParseWebhookURL(m.CallbackURL, v.rules.AllowHTTP)
 		v.addError("#/callback_url", violation)
 	}
+
 	if len(v.errors) > 0 {
 		detail := "The message is invalid; every invalid field is listed."
 		if v.isFull() {
@@ -119,6 +122,7 @@ func validate(
 		}
 		return problem.New(problem.Invalid, detail, v.errors...)
 	}
+
 	if highestAllowed := v.rules.Plan.MaxPriority(); m.Priority < highestAllowed {
 		violation := "must be " + highestAllowed.String() + " or lower"
 		return problem.New(problem.Forbidden, "The account's plan does not allow this priority. "+
@@ -152,6 +156,7 @@ func (v *validator) checkRecipient(m *message.Message, sub *submission) {
 		v.addError("#/to", "must be a string; an array is only allowed for channel email")
 		return
 	}
+
 	if m.To == "" {
 		if m.Channel == message.ChannelWebhook && m.Type == "" {
 			v.addError("#/to", "is required unless type is set, "+
@@ -161,6 +166,7 @@ func (v *validator) checkRecipient(m *message.Message, sub *submission) {
 		}
 		return
 	}
+
 	violation := ""
 	switch m.Channel {
 	case message.ChannelWhatsApp:
@@ -214,10 +220,12 @@ func (v *validator) checkContent(m *message.Message, sub *submission) {
 	case hasNoContent:
 		v.addError("#/body", "is required")
 	}
+
 	if isWhatsApp && exceedsRuneCount(m.Body, maxWhatsAppBodyLength) {
 		const violationFormat = "must have at most %d characters for channel whatsapp"
 		v.addErrorf("#/body", violationFormat, maxWhatsAppBodyLength)
 	}
+
 	switch {
 	case m.Subject != "" && !isEmail && m.Channel != message.ChannelHTTP:
 		v.addError("#/subject", "is only allowed for the channels email and http")
@@ -228,6 +236,7 @@ func (v *validator) checkContent(m *message.Message, sub *submission) {
 	case len(m.Subject) > maxSubjectBytes:
 		v.addErrorf("#/subject", "must have at most %d bytes", maxSubjectBytes)
 	}
+
 	v.checkChannelFields(m, &sub.ChannelFields)
 }
 

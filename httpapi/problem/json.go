@@ -30,10 +30,12 @@ func FromJSONError(err error) *Problem {
 			"or invalid at byte %d."
 		return New(Malformed, fmt.Sprintf(detail, syntaxErr.ByteOffset))
 	}
+
 	semanticErr, ok := errors.AsType[*json.SemanticError](err)
 	if !ok {
 		return New(Malformed, schemaMismatchDetail)
 	}
+
 	ruleErr, isRuleErr := errors.AsType[InvalidValueError](err)
 	pointer := semanticErr.JSONPointer
 	switch {

@@ -69,6 +69,7 @@ func (c *fastPathConn) onReady(socket *reactor.Conn) {
 		c.mayHaveFollowers = false
 		c.server.helpAcceptLoop()
 	}
+
 	if c.readBuf == nil {
 		c.readBuf = readBufferPool.Get().(*readBuffer)
 		c.readBuf.n, c.readBuf.firstByteAt = 0, time.Now()
@@ -78,6 +79,7 @@ func (c *fastPathConn) onReady(socket *reactor.Conn) {
 		c.keepWaiting()
 		return
 	}
+
 	c.handshake = nil
 	wasIdle := c.httpConn.idleTracker.markDataReceived()
 	deadlineExpired := n == 0 && socket.IdleWaitExpired()

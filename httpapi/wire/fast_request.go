@@ -108,6 +108,7 @@ func (r *fastPathRequest) parseHeaders(headers string) bool {
 		if !ok || !valid || n == maxFastPathHeaders {
 			return false
 		}
+
 		name = textproto.CanonicalMIMEHeaderKey(name)
 		if name == "Host" {
 			if r.Host != "" || value == "" || !httpguts.ValidHostHeader(value) {
@@ -116,12 +117,14 @@ func (r *fastPathRequest) parseHeaders(headers string) bool {
 			r.Host = value
 			continue
 		}
+
 		if _, duplicate := r.Header[name]; duplicate || !r.tryParseHeaderField(name, value) {
 			return false
 		}
 		r.headerValues[n] = value
 		r.Header[name] = r.headerValues[n : n+1 : n+1]
 	}
+
 	wantMethod := http.MethodGet
 	if _, hasBody := r.Header["Content-Length"]; hasBody {
 		wantMethod = http.MethodPost

@@ -97,6 +97,7 @@ func (c *httpConn) Read(p []byte) (n int, err error) {
 			n, err = 0, errReadPanicked
 		}
 	}()
+
 	if c.state.Load() != connStateOpen {
 		if len(p) == 1 && c.state.Load() == connStateRejected {
 			// net/http uses a one-byte read to check whether the client has disconnected. The
@@ -106,11 +107,13 @@ func (c *httpConn) Read(p []byte) (n int, err error) {
 		}
 		return 0, io.EOF
 	}
+
 	n, err = c.readRaw(p)
 	if n > 0 {
 		c.idleTracker.markDataReceived()
 	}
 	n, err = c.skipEmptyLines(p, n, err)
+
 	if validLen := c.framingScanner.scan(p[:n]); validLen < n {
 		switch {
 		case validLen > 0 && c.framingScanner.isBetweenRequests() && isCROrLF(p[validLen]):
@@ -127,6 +130,7 @@ func (c *httpConn) Read(p []byte) (n int, err error) {
 		n = validLen
 	}
 	c.updateCharge(0)
+
 	// Respond with 408 if reading the headers timed out, but ignore the timeout of a one-byte read.
 	// net/http uses a one-byte read to detect a disconnect while a handler runs, and later
 	// interrupts that read by setting a deadline. Such a timeout does not indicate a slow client.

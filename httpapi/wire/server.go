@@ -334,6 +334,7 @@ func (s *Server) serveConn(r *reactor.Reactor, conn net.Conn) {
 		return
 	}
 	limitUnsentBytes(conn)
+
 	encrypted, isTLS := conn.(*tlsConn)
 	if !isTLS {
 		// The idleTracker starts out as busy. The connection stays busy until it is on its path, so
@@ -344,10 +345,12 @@ func (s *Server) serveConn(r *reactor.Reactor, conn net.Conn) {
 		}
 		return
 	}
+
 	ctx, cancel := context.WithCancel(s.abortCtx)
 	encrypted.input.owner, encrypted.cancelHandshake = hc, cancel
 	hc.idleTracker.markIdle()
 	s.addConn(hc)
+
 	// Package crypto/tls cannot suspend a handshake, so the handshake needs a goroutine.
 	s.connGoroutines.Go(func() {
 		defer cancel()

@@ -123,6 +123,7 @@ func openNATS(urls string) (storeFunc, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var writers []batchWriter
 	for n := range natsStreamCount(urls) {
 		name := fmt.Sprintf("messages%d", n)
@@ -132,11 +133,13 @@ func openNATS(urls string) (storeFunc, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		writers = append(writers, func(batch []pendingWrite) error {
 			if len(batch) == 1 {
 				_, err := js.Publish(context.Background(), name, batch[0].encoded)
 				return err
 			}
+
 			msgs := make([]*nats.Msg, len(batch))
 			for i, e := range batch {
 				msgs[i] = &nats.Msg{Subject: name, Data: e.encoded}
@@ -145,6 +148,7 @@ func openNATS(urls string) (storeFunc, error) {
 			return err
 		})
 	}
+
 	return newGroupCommitter(1000, writers...), nil // 1000 is the NATS server's maximum batch size
 }
 

@@ -77,12 +77,14 @@ func deliverNATS(url string) error {
 	if err != nil {
 		return err
 	}
+
 	for n := range natsStreamCount(url) {
 		consumer, err := js.CreateOrUpdateConsumer(context.Background(), fmt.Sprintf("messages%d", n),
 			jetstream.ConsumerConfig{Durable: "senders", AckPolicy: jetstream.AckExplicitPolicy})
 		if err != nil {
 			return err
 		}
+
 		_, err = consumer.Consume(func(msg jetstream.Msg) {
 			var id string
 			var m submission
@@ -95,5 +97,6 @@ func deliverNATS(url string) error {
 			return err
 		}
 	}
+
 	select {}
 }

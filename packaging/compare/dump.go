@@ -81,6 +81,7 @@ func dumpNATS(url string, out *bufio.Writer) error {
 	if err != nil {
 		return err
 	}
+
 	for n := range natsStreamCount(url) {
 		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 		defer cancel()
@@ -92,10 +93,12 @@ func dumpNATS(url string, out *bufio.Writer) error {
 		if err != nil {
 			return err
 		}
+
 		consumer, err := stream.OrderedConsumer(ctx, jetstream.OrderedConsumerConfig{})
 		if err != nil {
 			return err
 		}
+
 		for remaining := int(info.State.Msgs); remaining > 0; {
 			batch, err := consumer.Fetch(min(remaining, 1000))
 			if err != nil {

@@ -34,12 +34,14 @@ func writeImage(binary, arch, filesDir, version, outPath string) error {
 	if err != nil {
 		return err
 	}
+
 	image, err := mutate.Append(empty.Image, mutate.Addendum{
 		Layer: layer, History: v1.History{Created: v1.Time{Time: commitTime()}, CreatedBy: "make image"},
 	})
 	if err != nil {
 		return err
 	}
+
 	config, err := image.ConfigFile()
 	if err != nil {
 		return err
@@ -63,9 +65,11 @@ func writeImage(binary, arch, filesDir, version, outPath string) error {
 		// check therefore passes even if clients have used up all TCP connections.
 		Healthcheck: &v1.HealthConfig{Test: []string{"CMD", "/forebay", "status"}, Interval: 5 * time.Second},
 	}
+
 	if image, err = mutate.ConfigFile(image, config); err != nil {
 		return err
 	}
+
 	// Give the image only one tag. Several tags would appear in the archive in varying order, so
 	// the archive would not be reproducible.
 	tag, err := name.NewTag("localhost/forebay:latest")
@@ -81,6 +85,7 @@ func writeLayer(out io.Writer, binary, filesDir string) error {
 	if err != nil {
 		return err
 	}
+
 	w := tar.NewWriter(out)
 	addDir := func(name string, mode int64, owner int) error {
 		return w.WriteHeader(&tar.Header{
@@ -100,6 +105,7 @@ func writeLayer(out io.Writer, binary, filesDir string) error {
 		content, err := os.ReadFile(path)
 		return addFile(name, mode, content, err)
 	}
+
 	for _, step := range []func() error{
 		func() error { return addDir("data/", 0o700, imageUID) },
 		func() error { return addDir("tmp/", 0o1777, 0) },

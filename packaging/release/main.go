@@ -69,6 +69,7 @@ func writeLicenses(out *os.File, info *debug.BuildInfo) error {
 	if err != nil {
 		return fmt.Errorf("find Go's license: %w", err)
 	}
+
 	dirs := map[string]string{"Go": root}
 	names := []string{"Go"}
 	for _, m := range info.Deps {
@@ -81,12 +82,14 @@ func writeLicenses(out *os.File, info *debug.BuildInfo) error {
 		}
 		dirs[m.Path], names = strings.TrimSpace(string(dir)), append(names, m.Path)
 	}
+
 	for _, name := range names {
 		found := false
 		entries, err := os.ReadDir(dirs[name])
 		if err != nil {
 			return err
 		}
+
 		for _, e := range entries {
 			if !isLicenseFile(e) {
 				continue

@@ -131,17 +131,20 @@ func (s *State) applyAccountPermissions(p Permissions) {
 	if old == nil || !old.CreatedAt.Equal(p.Account.CreatedAt) || old.Version > p.Account.Version {
 		return
 	}
+
 	r := new(*old)
 	r.Account, r.UnsuspendCount = *p.Account, p.UnsuspendCount
 	r.Name = old.Name
 	if s.Plans[r.Plan] == nil {
 		r.Plan = old.Plan
 	}
+
 	for id, k := range old.Keys {
 		expiries, wasRotated := p.RotatedKeys[id]
 		if !wasRotated {
 			continue
 		}
+
 		k.Secrets = nil
 		for _, secret := range old.Keys[id].Secrets {
 			if expiresAt, found := expiries[secret.fingerprint()]; found {
@@ -155,6 +158,7 @@ func (s *State) applyAccountPermissions(p Permissions) {
 		}
 		r = r.withKey(k)
 	}
+
 	// Values that have been replaced are dropped, and the messages wait until they are set again.
 	for provider, settings := range old.ProviderSettings {
 		if latest := p.ProviderRevisions[provider]; latest == "" {
@@ -164,6 +168,7 @@ func (s *State) applyAccountPermissions(p Permissions) {
 			r = r.withProviderSettings(provider, ProviderSettings{})
 		}
 	}
+
 	s.putUnchecked(r)
 	s.reindexNumbers(old, r)
 }

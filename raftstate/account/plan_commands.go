@@ -135,6 +135,7 @@ func (s *State) planInUseReason(plan string) string {
 				"plan with `forebay platform set NAME`, then try again"
 		}
 	}
+
 	var n int
 	var firstAccount message.AccountID
 	for id, r := range s.AccountsByID.All() {
@@ -149,6 +150,7 @@ func (s *State) planInUseReason(plan string) string {
 	if n == 0 {
 		return ""
 	}
+
 	accountsText := fmt.Sprintf("%d accounts, including %s", n, firstAccount.Name())
 	if n == 1 {
 		accountsText = "account " + firstAccount.Name().String()

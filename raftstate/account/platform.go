@@ -153,6 +153,7 @@ func (s *State) CreatePlatformKey(c CreatePlatformKey) Result {
 	if c.Plan != "" && s.Plans[c.Plan] == nil {
 		return s.unknownPlanResult(c.Plan)
 	}
+
 	prefix := c.Key.AccountPrefix
 	i, exists := s.searchPlatforms(prefix)
 	if exists {
@@ -165,12 +166,14 @@ func (s *State) CreatePlatformKey(c CreatePlatformKey) Result {
 		}
 		return s.CreateKey(c.Key)
 	}
+
 	if err := s.checkPlatformOverlap(prefix); err != nil {
 		return Result{Err: err}
 	}
 	if s.accountOwningAPIKey(c.Key.ID) != nil {
 		return keyMismatchResult(c.Key.ID)
 	}
+
 	result := s.CreateKey(c.Key)
 	if result.Err == nil {
 		s.Platforms = slices.Insert(s.Platforms, i, Platform{

@@ -82,6 +82,7 @@ func (s *State) PutProviderSettings(c PutProviderSettings) Result {
 	if old == nil {
 		return AccountNotFoundResult(c.Account)
 	}
+
 	current := old.ProviderSettings[c.Provider]
 	if current.Revision == c.Settings.Revision || c.Settings.IsRemoved && current.IsRemoved ||
 		!matchesVersion(c.IfRevision, current.Revision) {
@@ -90,12 +91,14 @@ func (s *State) PutProviderSettings(c PutProviderSettings) Result {
 	if err := s.checkNumberIsFree(c.Account, c.Settings.PhoneNumberID); err != nil {
 		return Result{Err: err}
 	}
+
 	if !c.Settings.IsRemoved {
 		c.Settings.FirstRevision = c.Settings.Revision
 		if current.IsSet() {
 			c.Settings.FirstRevision = current.FirstRevision
 		}
 	}
+
 	r := old.withProviderSettings(c.Provider, c.Settings)
 	r.Version++ // a restore compares the versions of the backup and the journal
 	if c.Settings.IsRemoved {

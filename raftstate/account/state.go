@@ -191,6 +191,7 @@ func (s *State) UpdateAccount(c UpdateAccount) Result {
 			Keys:          map[string]Key{},
 			WebhookSecret: secret.Signing{Account: string(id), Secret: c.WebhookSecret, RotatedAt: c.At}}
 	}
+
 	switch {
 	case r == nil:
 		return AccountNotFoundResult(c.ID)
@@ -202,11 +203,13 @@ func (s *State) UpdateAccount(c UpdateAccount) Result {
 	case s.Plans[*cmp.Or(c.Plan, &r.Plan)] == nil:
 		return s.unknownPlanResult(*cmp.Or(c.Plan, &r.Plan))
 	}
+
 	oldPlan, newPlan := s.Plans[r.Plan], s.Plans[*cmp.Or(c.Plan, &r.Plan)]
 	if c.KeepPlanProviders && oldPlan != nil && !slices.Equal(oldPlan.Providers, newPlan.Providers) {
 		return reject(rejection.Forbidden, "the plans %s and %s have different providers, so only "+
 			"the admin role may move an account between them", r.Plan, *c.Plan)
 	}
+
 	oldAccount := r.Account
 	r = new(*r)
 	setIfNotNil(&r.Plan, c.Plan)
@@ -217,12 +220,14 @@ func (s *State) UpdateAccount(c UpdateAccount) Result {
 	setListIfNotNil(&r.ProviderNames, c.Providers)
 	setListIfNotNil(&r.AllowedFrom, c.AllowedFrom)
 	r.Overrides = c.Overrides.applyTo(r.Overrides)
+
 	if oldAccount.Suspended && !r.Suspended {
 		r.UnsuspendCount++
 	}
 	if !reflect.DeepEqual(r.Account, oldAccount) {
 		r.Version++
 	}
+
 	if !isNew {
 		s.putUnchecked(r)
 	} else if err := s.AccountsByID.PutWithReserve(id, r); err != nil {
@@ -276,6 +281,7 @@ func (s *State) CreateKey(cmd Key) Result {
 	if r == nil {
 		return AccountNotFoundResult(id)
 	}
+
 	// If a key with this ID already exists, the command is a retry.
 	if ownerRecord := s.accountOwningAPIKey(cmd.ID); ownerRecord != nil {
 		k := ownerRecord.Keys[cmd.ID]
@@ -286,15 +292,18 @@ func (s *State) CreateKey(cmd Key) Result {
 		}
 		return Result{Key: k}
 	}
+
 	if r.accountForDisplay(cmd.CreatedAt).ActiveKeys >= MaxKeysPerAccount {
 		return reject(rejection.TooManyObjects, "account %s already has the maximum of %d active keys: "+
 			"revoke one first", cmd.Account, MaxKeysPerAccount)
 	}
+
 	k := cmd
 	k.Version = 1
 	if k.TTLSeconds > 0 {
 		k.ExpiresAt = k.CreatedAt.Add(time.Duration(k.TTLSeconds) * time.Second)
 	}
+
 	r = r.withKey(k)
 	s.accountByKeyID[k.ID] = id
 	s.pruneRevokedKeys(r, cmd.CreatedAt)
@@ -326,11 +335,13 @@ func (s *State) RotateKeySecret(c RotateKeySecret) Result {
 	if r == nil {
 		return reject(rejection.NotFound, "there is no key %s", c.ID)
 	}
+
 	k := r.Keys[c.ID]
 	// If the key already has the new secret, this command is a retry.
 	if slices.ContainsFunc(k.Secrets, func(s HashedSecret) bool { return s.Hash == c.NewHash }) {
 		return Result{Key: k}
 	}
+
 	activeSecrets := slices.DeleteFunc(slices.Clone(k.Secrets), func(s HashedSecret) bool {
 		return !s.ExpiresAt.IsZero() && !c.At.Before(s.ExpiresAt)
 	})
@@ -344,6 +355,7 @@ func (s *State) RotateKeySecret(c RotateKeySecret) Result {
 	case activeSecrets[oldIndex].ExpiresAt.IsZero():
 		activeSecrets[oldIndex].ExpiresAt = c.At.Add(RotationGracePeriod)
 	}
+
 	k.Secrets = slices.Concat(activeSecrets,
 		[]HashedSecret{{Hash: c.NewHash, PortalLinkPublicKey: c.PortalLinkPublicKey}})
 	k.Version++

@@ -143,8 +143,10 @@ func (reg *Registry) AllowForAccount(name, account string) (req *Request, ok boo
 	if reg == nil {
 		return nil, true
 	}
+
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
+
 	now := time.Now()
 	s := reg.getOrCreateBreakerLocked(name, now)
 	if s == nil && account != "" && isValidServiceName(name) && reg.usedSlotsLocked() < maxBreakers &&
@@ -153,12 +155,14 @@ func (reg *Registry) AllowForAccount(name, account string) (req *Request, ok boo
 		s.reservedFor = account
 		reg.reservedByAccount[account]++
 	}
+
 	// No breaker is created if the name is invalid or if the registry already has too many
 	// breakers. Only an operator can block a request that has no breaker.
 	if s == nil {
 		parent := reg.services[serviceKindPrefix(name)]
 		return nil, parent == nil || !parent.isForcedOpen()
 	}
+
 	s.lastUsedAt = now
 	switch {
 	case s.isForcedOpen():
@@ -166,6 +170,7 @@ func (reg *Registry) AllowForAccount(name, account string) (req *Request, ok boo
 	case s.operatorOverride.Mode == ForcedClosed:
 		return nil, true
 	}
+
 	if isHealthy := reg.healthChecks[name]; isHealthy != nil && isHealthy() {
 		s.AllowProbeNow(now)
 	}
@@ -174,6 +179,7 @@ func (reg *Registry) AllowForAccount(name, account string) (req *Request, ok boo
 		regularProbeAt = s.BlockedUntil
 		s.AllowProbeNow(now)
 	}
+
 	permit, ok := s.Breaker.Allow(now, reg.settings.Timeout)
 	if !ok {
 		return nil, false
@@ -184,6 +190,7 @@ func (reg *Registry) AllowForAccount(name, account string) (req *Request, ok boo
 		// long time.
 		reg.markServiceChangedLocked(s)
 	}
+
 	req = &Request{registry: reg, service: s, permit: permit, nextScheduledProbeAt: regularProbeAt}
 	reg.inFlight[req] = struct{}{}
 	return req, true
@@ -222,11 +229,13 @@ func (reg *Registry) finishRequestLocked(req *Request, outcome Outcome, reason s
 	if s.operatorOverride.Mode != "" {
 		return
 	}
+
 	reason = sanitizeReason(reason)
 	if outcome >= OutcomeFailure && now.Sub(s.failureLoggedAt) >= failureLogInterval {
 		s.failureLoggedAt = now
 		reg.cfg.Logger.Info("A request to a service failed.", "service", s.name, "reason", reason)
 	}
+
 	// This breaker was tripped by an asynchronous failure report from the provider (see
 	// TripOnFatalFailure). The provider has now accepted the probe's message, but may still report
 	// later that this message failed too. The breaker therefore stays open for another
@@ -239,12 +248,14 @@ func (reg *Registry) finishRequestLocked(req *Request, outcome Outcome, reason s
 	if s.Phase != PhaseOpen { // another node or an operator may have closed it
 		s.trippedByProviderReport = false
 	}
+
 	previousPhase, previousFailedProbes := s.Phase, s.FailedProbes
 	var policy Policy
 	if outcome >= OutcomeFailure { // only a failure needs the policy, which lists the members
 		policy = reg.policy()
 	}
 	transitioned := s.Breaker.Record(req.permit, outcome, reason, policy, now)
+
 	if req.IsEarlyProbe() && req.permit.generation == s.generation {
 		// An early probe is sent ahead of schedule because a critical message is waiting. Its
 		// failure must neither restart nor double the backoff, so restore the regular schedule.
@@ -260,12 +271,14 @@ func (reg *Registry) finishRequestLocked(req *Request, outcome Outcome, reason s
 			s.earlyProbe.grantExpiresAt, s.raftBlockedUntil = time.Time{}, time.Time{}
 		}
 	}
+
 	if outcome == OutcomeSuccess && previousPhase == PhasePeerTripped {
 		s.confirmedHealthy = true
 	}
 	if transitioned {
 		reg.announceTransitionLocked(s)
 	}
+
 	if previousPhase == PhaseClosed && s.Phase == PhaseClosed {
 		return
 	}

@@ -55,6 +55,7 @@ func (reg *Registry) proposeBreakerReport(ctx context.Context, propose func(cont
 func (reg *Registry) buildReport() (report StateReport, services []*serviceBreaker) {
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
+
 	now := time.Now()
 	report = StateReport{Node: reg.cfg.Node, At: now.UTC()}
 	for s := range reg.breakersToReplicate {
@@ -62,6 +63,7 @@ func (reg *Registry) buildReport() (report StateReport, services []*serviceBreak
 			break
 		}
 		delete(reg.breakersToReplicate, s)
+
 		alreadyReportedOpen := slices.Contains(s.replicatedState.OpenOnNodes, reg.cfg.Node)
 		switch {
 		case s.Phase == PhaseOpen && (!alreadyReportedOpen || !s.raftBlockedUntil.Equal(s.BlockedUntil)):
@@ -80,9 +82,11 @@ func (reg *Registry) buildReport() (report StateReport, services []*serviceBreak
 		default:
 			continue
 		}
+
 		s.confirmedHealthy = false
 		services = append(services, s)
 	}
+
 	reg.requestEarlyProbesLocked(&report, now)
 	return report, services
 }
@@ -163,12 +167,14 @@ func (reg *Registry) syncLocalBreakerLocked(
 	if s == nil {
 		return
 	}
+
 	previousState, previousBlockDuration := s.replicatedState, s.RemainingBlockTime(now)
 	s.replicatedState = replicatedBreaker
 	self := reg.cfg.Node
 	reportedOpen := slices.Contains(replicatedBreaker.OpenOnNodes, self)
 	earlyProbeGranted := replicatedBreaker.Version != previousState.Version &&
 		s.earlyProbe.noteVersionAndCheckGrant(replicatedBreaker, self, now)
+
 	switch {
 	case !isKnownService && reportedOpen:
 		reg.restoreOpenStateLocked(s, now)
@@ -189,12 +195,14 @@ func (reg *Registry) syncLocalBreakerLocked(
 		}
 	}
 	reg.metrics.recordTransition(s)
+
 	// The replicated state records whether this node's breaker is open. If that record differs from
 	// the actual state of the local breaker, report the local state again. Without room for the
 	// record, that report would be ignored and repeated forever; the next probe reports it instead.
 	if reportedOpen != (s.Phase == PhaseOpen) && state.hasRoomFor(name) {
 		reg.breakersToReplicate[s] = struct{}{}
 	}
+
 	if earlyProbeGranted || isKnownService && s.RemainingBlockTime(now) < previousBlockDuration {
 		reg.notifySubscriberLocked(s)
 	}

@@ -64,6 +64,7 @@ func (reg *Registry) statusOf(s *serviceBreaker, members []uint16) Status {
 	status := Status{Name: s.name, State: s.circuitState(), Since: s.ChangedAt.UTC(),
 		Failures:    uint64(s.ConsecutiveFailures),
 		ForcedState: override.Mode, ForcedBy: override.Operator, ForcedAt: override.At}
+
 	for _, node := range members {
 		if slices.Contains(s.replicatedState.OpenOnNodes, node) || node == reg.cfg.Node && s.Phase == PhaseOpen {
 			status.OpenOnNodes = append(status.OpenOnNodes, node)
@@ -73,6 +74,7 @@ func (reg *Registry) statusOf(s *serviceBreaker, members []uint16) Status {
 	if len(status.OpenOnNodes) == len(members) {
 		status.OpenOnNodes = nil
 	}
+
 	if status.ForcedState != "" {
 		return status
 	}

@@ -107,6 +107,7 @@ func (s *State) Apply(c Change, maxEndpoints int) Result {
 	if !found {
 		r = s.checkOperatorDisable(c)
 	}
+
 	switch {
 	case found, r.Err != nil:
 		return r
@@ -123,6 +124,7 @@ func (s *State) Apply(c Change, maxEndpoints int) Result {
 	default:
 		return reject(rejection.Invalid, "The command contains no change.")
 	}
+
 	if r.Err == nil && c.Delete == nil {
 		r.Endpoint = s.recordAuthor(r.Endpoint, c)
 	}

@@ -169,12 +169,14 @@ func (c Update) invalidFields() (fields []rejection.InvalidField) {
 	add := func(field, rule string, args ...any) {
 		fields = append(fields, rejection.InvalidField{Name: field, Detail: fmt.Sprintf(rule, args...)})
 	}
+
 	description := *cmp.Or(c.Description, new(string))
 	isUnprintable := func(r rune) bool { return !unicode.IsPrint(r) }
 	if !utf8.ValidString(description) || utf8.RuneCountInString(description) > MaxDescriptionLength ||
 		strings.ContainsFunc(description, isUnprintable) {
 		add("description", "must be one line of at most %d characters", MaxDescriptionLength)
 	}
+
 	eventTypes := *cmp.Or(c.EventTypes, new([]string))
 	if len(eventTypes) > MaxEventTypes {
 		add("types", "must have at most %d entries", MaxEventTypes)
@@ -188,6 +190,7 @@ func (c Update) invalidFields() (fields []rejection.InvalidField) {
 				"pattern such as invoice.*")
 		}
 	}
+
 	size := 0
 	for _, name := range slices.Sorted(maps.Keys(c.Headers)) {
 		if len(fields) >= rejection.MaxFields {
@@ -205,6 +208,7 @@ func (c Update) invalidFields() (fields []rejection.InvalidField) {
 	if size > maxHeaderBytes {
 		add("headers", "must be at most %d bytes in total", maxHeaderBytes)
 	}
+
 	return fields
 }
 

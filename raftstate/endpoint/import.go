@@ -20,10 +20,12 @@ func (s *State) Import(e Endpoint) (added bool, _ *rejection.Error) {
 		}
 		return false, nil
 	}
+
 	formerOwner, remainingTombstones := s.findInEarlierGenerations(owner, e.ID)
 	if formerOwner == "" && s.WasDeleted(e.ID, owner, e.CreatedAt) {
 		return false, nil
 	}
+
 	// A URL is a duplicate only if customers set both URLs in the portal (PublicAddressesOnly), or
 	// neither. Whether a mixed pair may share a URL depends on which was set first (see
 	// checkDuplicateURL). An import may add the pair in the other order, and must still accept it.
@@ -32,6 +34,7 @@ func (s *State) Import(e Endpoint) (added bool, _ *rejection.Error) {
 			return false, rejectURL("is already used by endpoint " + other.ID).Err
 		}
 	}
+
 	if r := s.put(&e); r.Err != nil {
 		return false, r.Err
 	}

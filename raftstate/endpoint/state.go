@@ -310,6 +310,7 @@ func (s *State) Update(c Update) Result {
 	if r := c.checkPortalHeaderRules(e, isNewURL); r.Err != nil {
 		return r
 	}
+
 	// Store even an unchanged URL, because the key of the old ciphertext may have been lost.
 	e.URL = *cmp.Or(c.URL, &e.URL)
 	if isNewURL {
@@ -321,9 +322,11 @@ func (s *State) Update(c Update) Result {
 			return r
 		}
 	}
+
 	e.Description = *cmp.Or(c.Description, &e.Description)
 	e.EventTypes = *cmp.Or(c.EventTypes, &e.EventTypes)
 	e.Ordered = *cmp.Or(c.Ordered, &e.Ordered)
+
 	headers := maps.Clone(e.Headers)
 	for name, value := range c.Headers {
 		if headers == nil {
@@ -334,6 +337,7 @@ func (s *State) Update(c Update) Result {
 			headers[name] = *value
 		}
 	}
+
 	// A map keeps the memory of deleted entries, so store a new map.
 	e.Headers = maps.Collect(maps.All(headers))
 	e.PortalHeaderNames = c.updatedPortalHeaderNames(e)
@@ -341,6 +345,7 @@ func (s *State) Update(c Update) Result {
 		return reject(rejection.Invalid, "The headers of endpoint %s would exceed %d bytes in "+
 			"total.", e.ID, maxHeaderBytes)
 	}
+
 	return s.put(e)
 }
 

@@ -102,6 +102,7 @@ func (a *accountState) needsLeaseRequestLocked() bool {
 func (a *accountState) buildLeaseReportLocked(now time.Duration) AccountLeaseReport {
 	a.lease.expireIfDue(now)
 	a.demandEstimator.update(now)
+
 	t, s := &a.lease.tokens, &a.lease.slots
 	report := AccountLeaseReport{
 		Account:        a.account,
@@ -115,6 +116,7 @@ func (a *accountState) buildLeaseReportLocked(now time.Duration) AccountLeaseRep
 	// A request that is waiting for a slot will also need a token.
 	report.NeededTokens = a.waiters.neededTokens + a.waiters.neededSlots
 	t.spentSinceReport = 0
+
 	if a.shouldReturnUnusedLease && a.waiters.isEmpty() {
 		t.dropFreeTokens()
 		report.WantedSlots = min(s.maxInFlight, s.inFlight)
@@ -128,6 +130,7 @@ func (a *accountState) buildLeaseReportLocked(now time.Duration) AccountLeaseRep
 	}
 	s.maxInFlight = min(s.maxInFlight, report.WantedSlots)
 	report.UnspentTokens = t.free + t.reserved
+
 	a.queuedForLeaseRequest, a.shouldReturnUnusedLease = false, false
 	a.pendingLeaseRequest = pendingLeaseRequest{
 		isInFlight:              true,

@@ -113,6 +113,7 @@ type Decision struct {
 // Permit.Quota can be called even if the request is rejected.
 func (c *Client) Admit(ctx context.Context, account string, limits Limits) (Permit, Decision) {
 	now := c.cfg.Now()
+
 	// Request tokens for the daily and monthly quotas now, so that they arrive in the same response
 	// as the concurrency slot instead of needing another round trip.
 	for _, p := range c.CurrentQuotaPeriods(account, limits) {
@@ -122,11 +123,13 @@ func (c *Client) Admit(ctx context.Context, account string, limits Limits) (Perm
 		}
 		acct.mu.Unlock()
 	}
+
 	acct := c.accounts.getOrCreateAndLock(account, limits)
 	defer acct.mu.Unlock()
 	if acct.setLimitsLocked(limits) {
 		c.queue.push(acct)
 	}
+
 	decision := c.awaitSlot(ctx, acct, now)
 	p := Permit{
 		client:                c,
@@ -137,6 +140,7 @@ func (c *Client) Admit(ctx context.Context, account string, limits Limits) (Perm
 		c.stats.countDecisions(decision.Reason, 1)
 		return p, decision
 	}
+
 	acct.takeSlotLocked(now)
 	p.inFlight = true
 	return p, Decision{}

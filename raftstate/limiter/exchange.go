@@ -49,6 +49,7 @@ func (c *Client) Run(ctx context.Context, shutdownGrace time.Duration) error {
 			c.maintainLeasesAndEvictIdle(now)
 			nextMaintenance = now + accountMaintenanceInterval
 		}
+
 		reason := c.waitForSignal(ctx, nextMaintenance-now,
 			c.queue.sendNowSignal, c.queue.nonEmptySignal)
 		if reason == wokenBySecondChannel {
@@ -58,6 +59,7 @@ func (c *Client) Run(ctx context.Context, shutdownGrace time.Duration) error {
 			c.waitForSignal(ctx, minLeaseRequestInterval, nil, nil)
 		}
 	}
+
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), shutdownGrace)
 	defer cancel()
 	c.releaseAllLeases(ctx)

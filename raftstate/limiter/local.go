@@ -174,6 +174,7 @@ func (c *Client) switchLeaseSource(ctx context.Context) {
 		!c.ensureSession(ctx, newSource) {
 		return
 	}
+
 	c.inFlightRequest = nil
 	if oldSource != LeaseSourceNone {
 		oldSession := &c.sessionsBySource[oldSource]
@@ -181,6 +182,7 @@ func (c *Client) switchLeaseSource(ctx context.Context) {
 	}
 	c.leaseSource.Store(uint32(newSource))
 	c.leaseRequestsFailingSince.Store(nil)
+
 	// Drop all leases from the old lease source. Report the tokens spent under those leases to the
 	// LocalServer, so that they still count against the limits. Report reserved tokens as spent
 	// too, because they may yet be spent.

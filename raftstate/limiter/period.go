@@ -108,12 +108,14 @@ func (c *Client) quotaPeriodsLocked(acct *accountState, l Limits) []QuotaPeriod 
 	if n := len(acct.quotaPeriods); n > 0 && now.Before(acct.quotaPeriods[n-1].EndsAt) {
 		return acct.quotaPeriods
 	}
+
 	zone, err := time.LoadLocation(l.TimeZone)
 	// Fall back to UTC if the time zone cannot be loaded. That is unlikely, because the node that
 	// saved the time zone setting was able to load the zone.
 	if err != nil {
 		zone = time.UTC
 	}
+
 	acct.quotaPeriods = nil
 	for i, kind := range quotaPeriodKinds {
 		date := now.In(zone).Format(kind.dateLayout)

@@ -77,6 +77,7 @@ func (acct *accountState) currentQuotaLocked(now, window time.Duration, callerSl
 		Window:               window,
 		BucketRefillDuration: time.Duration(float64(window) / float64(l.Rate) * float64(l.Burst)),
 	}
+
 	// The values above are estimates. If the cluster has just rejected this node's request for
 	// tokens, report the limit that caused the rejection as exhausted.
 	if localTokens == 0 && now < acct.cachedRejection.retryAt {
@@ -87,6 +88,7 @@ func (acct *accountState) currentQuotaLocked(now, window time.Duration, callerSl
 			quota.BurstRemaining = 0
 		}
 	}
+
 	resetAt := acct.remainingClusterQuota.receivedAt +
 		time.Duration(grant.WindowResetMillis)*time.Millisecond
 	switch {

@@ -146,6 +146,7 @@ func (s *State) applyRequest(
 		sess = &nodeSession{}
 		s.Sessions[req.Node] = sess
 	}
+
 	switch {
 	case req.Seq == 0:
 		s.openSession(sess, req)
@@ -155,6 +156,7 @@ func (s *State) applyRequest(
 	case req.Seq == sess.LastResponse.Seq:
 		return sess.LastResponse, accountsToReclaim
 	}
+
 	resp = Response{
 		Session: req.Session, Seq: req.Seq, Grants: make([]LeaseGrant, len(req.Reports)),
 	}
@@ -166,12 +168,14 @@ func (s *State) applyRequest(
 			// applyUsageReport counts the reported usage but grants nothing.
 			l = Limits{Rate: 1, Burst: 1, MaxConcurrent: 1}
 		}
+
 		var isContended bool
 		resp.Grants[i], isContended = s.applyUsageReport(req.Node, report, l, ok)
 		if isContended {
 			accountsToReclaim = append(accountsToReclaim, report.Account)
 		}
 	}
+
 	sess.LastResponse = resp
 	return resp, accountsToReclaim
 }
@@ -204,11 +208,13 @@ func (s *State) applyUsageReport(
 ) (g LeaseGrant, isContended bool) {
 	u, windowMillis := s.getOrCreateUsage(report.Account, l), s.windowMillisFor(l)
 	u.advanceTo(s.Now, windowMillis, l)
+
 	i, hasLease := u.findLease(node)
 	if !hasLease {
 		u.Leases = slices.Insert(u.Leases, i, Lease{Node: node})
 	}
 	lease := &u.Leases[i]
+
 	u.applyUsageReport(lease, report, s.Now, windowMillis, l)
 	if mayGrant {
 		// Renew the lease. Even a lease that had expired keeps the tokens that the node has
@@ -216,6 +222,7 @@ func (s *State) applyUsageReport(
 		lease.ExpiresAt = s.Now + LeaseDuration.Milliseconds()
 		isContended = s.extendLease(u, lease, report, l, &g)
 	}
+
 	g.SlotsOnOtherNodes = u.slotsOnOtherNodes(node)
 	// Grant only slots that no other node holds. If more requests are in flight than the plan
 	// allows, no node admits a new request until enough of the running requests have finished.
@@ -226,6 +233,7 @@ func (s *State) applyUsageReport(
 	if l.WindowMillis > 0 {
 		g.CrossedQuotaPercents = u.markCrossedThresholds(l)
 	}
+
 	if lease.Tokens == 0 && lease.ConcurrencySlots == 0 {
 		u.Leases = slices.Delete(u.Leases, i, i+1)
 	}
@@ -260,12 +268,14 @@ func (s *State) extendLease(
 		spareTokens = max(0, min(inWindow-room.rate, inBucket-room.burst)-immediateTokens)
 	}
 	lowTokens := min(report.NeededLowTokens, spareTokens)
+
 	// A quota frees nothing before its period ends. Once only its headroom is left, the other nodes
 	// therefore keep their tokens for urgent messages.
 	isLowShort := lowTokens < report.NeededLowTokens && (l.WindowMillis == 0 ||
 		u.othersHoldQuotaBelowHeadroom(lease.Node, report, s.Now, s.reachableNodes))
 	isShort := immediateTokens < report.NeededTokens || isLowShort
 	contended = contended || isShort && u.unspentLeasedTokens(s.Now) > lease.Tokens
+
 	// Grant tokens only if the node is able to serve a request for the account. Without a
 	// concurrency slot, the tokens would sit unused while another node may need them.
 	if l.ShadowMode || report.InFlight > 0 || min(lease.ConcurrencySlots, availableSlots) > 0 {
@@ -276,6 +286,7 @@ func (s *State) extendLease(
 	}
 	lease.Tokens += g.Tokens
 	u.BucketLevel -= g.Tokens * window
+
 	if g.Tokens < report.NeededTokens {
 		g.Reason, g.RetryAfterMillis = u.retryAfter(
 			lease.Node, s.Now, window, l, headroom{}, s.reachableNodes)

@@ -263,6 +263,7 @@ func (u *accountUsage) retryAfter(
 			tokens += lease.Tokens
 		}
 	}
+
 	waitMillisByReason := [...]int64{
 		ReasonRateLimit: u.millisUntilRateAllows(node, now, window, l.Rate-room.rate, reachable),
 	}
@@ -272,12 +273,14 @@ func (u *accountUsage) retryAfter(
 		waitMillisByReason[ReasonRateLimit] = u.millisUntilRateAllows(
 			node, now, window, l.Rate-room.rate-room.rate/2, reachable)
 	}
+
 	if slots >= l.MaxConcurrent {
 		retentionMillis := max(
 			spentTokenLifetimeMillis(window), concurrencySlotGracePeriod.Milliseconds(),
 		)
 		waitMillisByReason[ReasonConcurrencyLimit] = lastLeaseExpiry + retentionMillis - now
 	}
+
 	switch burst, neededLevel := l.Burst-room.burst, (room.burst+1)*window; {
 	case tokens >= burst:
 		waitMillisByReason[ReasonBurstLimit] = lastLeaseExpiry + neededLevel/l.Rate + 1 - now
@@ -287,6 +290,7 @@ func (u *accountUsage) retryAfter(
 			waitMillisByReason[ReasonBurstLimit] += unusedTokenReturnMillis
 		}
 	}
+
 	reason, longestWait := ReasonNone, int64(0)
 	for r, wait := range waitMillisByReason {
 		if wait > 0 && wait >= longestWait {
@@ -305,6 +309,7 @@ func (u *accountUsage) millisUntilRateAllows(
 	if excessTokens <= 0 {
 		return 0
 	}
+
 	expirations := slices.Clone(u.SpentBySubWindow)
 	for i := range u.Leases {
 		switch lease := &u.Leases[i]; {
@@ -324,6 +329,7 @@ func (u *accountUsage) millisUntilRateAllows(
 	if excessTokens <= 0 {
 		return unusedTokenReturnMillis
 	}
+
 	slices.SortStableFunc(expirations, func(x, y windowSegment) int {
 		return cmp.Compare(x.End, y.End)
 	})
@@ -333,6 +339,7 @@ func (u *accountUsage) millisUntilRateAllows(
 			return s.End + spentTokenLifetimeMillis(windowMillis) - now
 		}
 	}
+
 	// This line is never reached. The slice expirations covers every token that counts toward the
 	// rate limit, so the loop above always brings excessTokens down to zero or below.
 	return spentTokenLifetimeMillis(windowMillis)

@@ -53,6 +53,7 @@ func GenerateCertificates(caDir, dir string, nodes []uint16) (written []string, 
 			return nil, fmt.Errorf("create certificate directory: %w", err)
 		}
 	}
+
 	certPath, keyPath := filepath.Join(caDir, CAFile), filepath.Join(caDir, CAKeyFile)
 	_, certErr := os.Stat(certPath)
 	_, keyErr := os.Stat(keyPath)
@@ -65,6 +66,7 @@ func GenerateCertificates(caDir, dir string, nodes []uint16) (written []string, 
 		}
 		written = append(written, keyPath, certPath)
 	}
+
 	ca, err := tls.LoadX509KeyPair(certPath, keyPath)
 	if err != nil {
 		return written, fmt.Errorf("read certificate authority in %s: %w; if one of its two "+
@@ -75,6 +77,7 @@ func GenerateCertificates(caDir, dir string, nodes []uint16) (written []string, 
 			"one in another directory (--ca)",
 			caDir, expiresAt.Format(time.DateOnly))
 	}
+
 	if filepath.Clean(caDir) != filepath.Clean(dir) {
 		certPEM, err := os.ReadFile(certPath)
 		caCopyPath := filepath.Join(dir, CAFile)
@@ -86,6 +89,7 @@ func GenerateCertificates(caDir, dir string, nodes []uint16) (written []string, 
 		}
 		written = append(written, caCopyPath)
 	}
+
 	for _, node := range nodes {
 		template := newCertTemplate(NodeName(node), nodeCertValidityDays)
 		// Let the certificate expire no later than its CA. A certificate is rejected anyway once
@@ -96,6 +100,7 @@ func GenerateCertificates(caDir, dir string, nodes []uint16) (written []string, 
 		template.DNSNames = []string{NodeName(node)}
 		template.KeyUsage = x509.KeyUsageDigitalSignature
 		template.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}
+
 		cert, key := NodeCertFileNames(node)
 		certPath, keyPath := filepath.Join(dir, cert), filepath.Join(dir, key)
 		if err := issueCertificate(certPath, keyPath, template, ca); err != nil {

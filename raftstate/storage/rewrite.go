@@ -21,10 +21,12 @@ func (w *WatchdogLogStore) RewriteLog() error {
 	s := w.storage
 	s.logMu.Lock()
 	defer s.logMu.Unlock()
+
 	copyErr := errors.Join(s.syncGuard.Close(), s.Log.Close())
 	if copyErr == nil {
 		copyErr = replaceWithCompactedCopy(s.LogPath())
 	}
+
 	closedLog := s.Log
 	// The directory is synced even after an error, because the error may have followed the rename.
 	// Entries that are appended to the copy would be lost if a crash undid the rename.
@@ -45,6 +47,7 @@ func (w *WatchdogLogStore) RewriteLog() error {
 		return err
 	}
 	s.syncGuard = guard
+
 	if copyErr != nil {
 		return fmt.Errorf("rewrite raft log: %w", copyErr)
 	}

@@ -105,6 +105,7 @@ func Open(cfg Config) (*Storage, error) {
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
 		return nil, fmt.Errorf("create raft directory: %w", err)
 	}
+
 	path := filepath.Join(cfg.Dir, LogFile)
 	incarnationID, err := readIncarnationID(cfg.Dir, path, cfg.Node)
 	if err != nil {
@@ -112,11 +113,13 @@ func Open(cfg Config) (*Storage, error) {
 	}
 	s := &Storage{Dir: cfg.Dir, IncarnationID: incarnationID, checkCommand: cfg.CheckCommand,
 		Snapshots: &SnapshotStore{path: filepath.Join(cfg.Dir, SnapshotFile)}}
+
 	if incarnationID != "" {
 		if err := s.verifyAndReplay(cfg); err != nil {
 			return nil, err
 		}
 	}
+
 	if err := s.openLog(false, nil); err != nil {
 		return nil, err
 	}
@@ -298,11 +301,13 @@ func (s *Storage) verifyAndReplay(cfg Config) error {
 	if err != nil {
 		return wrapReadError(s.Snapshots.path, err)
 	}
+
 	var lock raftLogReadLock
 	defer lock.release()
 	if err := s.openLog(true, lock.openFile); err != nil {
 		return err
 	}
+
 	var firstIndex, lastIndex uint64
 	err = CatchCorruptionPanic(s.LogPath(), func() (err error) {
 		if firstIndex, err = s.Log.FirstIndex(); err == nil {
@@ -312,6 +317,7 @@ func (s *Storage) verifyAndReplay(cfg Config) error {
 			return fmt.Errorf("raft log starts at entry %d, but the newest snapshot ends at "+
 				"entry %d", firstIndex, snapshotIndex)
 		}
+
 		for i := max(firstIndex, 1); i <= lastIndex && err == nil; i++ {
 			var entry raft.Log
 			err = s.readEntry(i, &entry, cfg.CheckCommand)
@@ -326,6 +332,7 @@ func (s *Storage) verifyAndReplay(cfg Config) error {
 		}
 		return err
 	})
+
 	s.LastIndex = max(lastIndex, snapshotIndex)
 	if err = errors.Join(err, s.Log.Close()); err != nil && !errors.As(err, new(*CorruptError)) {
 		return wrapReadError(s.LogPath(), err)

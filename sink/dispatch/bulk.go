@@ -92,11 +92,13 @@ func (d *Dispatcher) DestinationChanged(ctx context.Context, account, destinatio
 		c.resetDestinationThrottling(account, destination)
 	}
 	d.mu.Unlock()
+
 	sendReadyDeliveries := func() {
 		retry.TrySignal(d.wakeReader)
 		d.startAttempts()
 	}
 	sendReadyDeliveries()
+
 	update := &bulkUpdate{
 		filter: sink.PendingFilter{
 			Account: account, Destination: destination, DeferredOnly: exists,
@@ -112,6 +114,7 @@ func (d *Dispatcher) DestinationChanged(ctx context.Context, account, destinatio
 			return newStateChange(delivery), waitsForRetry
 		}
 	}
+
 	return d.runBulkUpdate(ctx, update)
 }
 
@@ -141,6 +144,7 @@ func (d *Dispatcher) runBulkUpdate(ctx context.Context, u *bulkUpdate) error {
 	defer func() { d.bulkBatchSlots.Release(account, heldSlots) }()
 	var read *inFlightStoreOp // the read of the current batch
 	defer func() { d.endStoreOp(read) }()
+
 	// The slot is released after each batch, so that waiting updates take turns.
 	beginBatch := func() error {
 		d.endStoreOp(read)
@@ -152,6 +156,7 @@ func (d *Dispatcher) runBulkUpdate(ctx context.Context, u *bulkUpdate) error {
 		}
 		return err
 	}
+
 	if err := beginBatch(); err != nil {
 		return err
 	}
@@ -213,6 +218,7 @@ func (d *Dispatcher) reviseDeliveries(
 	var batch []sink.DeliveryChange
 	var staleIDs []message.ID
 	var otherReservations []<-chan struct{}
+
 	d.mu.Lock()
 	for _, delivery := range deliveries {
 		c, wasRevised := revise(delivery)
@@ -232,10 +238,12 @@ func (d *Dispatcher) reviseDeliveries(
 		}
 	}
 	d.mu.Unlock()
+
 	if err := d.recordReservedChanges(ctx, batch); err != nil {
 		return err
 	}
 	onRecorded(batch)
+
 	// This caller's own reservations have ended, so two callers cannot wait for each other.
 	for _, ended := range otherReservations {
 		select {
@@ -244,6 +252,7 @@ func (d *Dispatcher) reviseDeliveries(
 			return context.Cause(ctx)
 		}
 	}
+
 	return d.readAndReviseDeliveries(ctx, staleIDs, revise, onRecorded)
 }
 

@@ -158,15 +158,18 @@ func (b *cacheBudget) planEviction(
 		first, ok := order.Peek()
 		return ok && first.cacheCost(first.cachedBytes) > 2*q.cacheCost(q.cachedBytes+n)
 	}
+
 	a, c, free := q.usage(), q.cache(), b.maxBytes-b.usedBytes
 	if q.isOverBudget {
 		free = min(free, b.maxBytes/4-b.overBudgetBytes)
 		return nil, 0, fairshare.IsWithinShare(a.overBudgetBytes, n, free)
 	}
+
 	if c.exceedsProviderShare(c.cachedBytes, free, b.maxBytes) {
 		isEnough := c.cachedBytes-q.cachedBytes >= n
 		return &c.evictionOrder, n, isEnough && startsWithCostlier(&c.evictionOrder)
 	}
+
 	reserve := 0
 	if q.cachedBytes > 0 {
 		reserve = b.maxBytes / 8 // or small deliveries could keep a large one out forever
@@ -174,6 +177,7 @@ func (b *cacheBudget) planEviction(
 	if fairshare.IsWithinShare(a.cachedBytes, n, free-reserve) || b.usedBytes == 0 {
 		return nil, 0, true
 	}
+
 	bytesToEvict = min(n-free, n) // free is negative after memory.limit was lowered
 	if largest, ok := b.largestFirst.Peek(); ok && largest.cachedBytes > 2*(a.cachedBytes+n) {
 		return &largest.evictionOrder, bytesToEvict, true

@@ -34,13 +34,16 @@ func (d *Dispatcher) LiveMessageState(r *message.Record) message.State {
 	now, current := time.Now(), *r
 	current.State = r.State.AsOf(now)
 	s := current.State
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	key := (&sink.Delivery{Record: current, Queue: unknownQueue}).Subqueue()
 	c := d.lookUpCandidateLocked(key, &current, now)
 	if c.channel != nil && s.Status == message.Queued {
 		s.Attempts = slices.Concat(s.Attempts, c.channel.cache.stalledAttempts(r))
 	}
+
 	if entry := d.resources.entries[r.ID]; entry != nil && entry.phase == entryPhaseSending {
 		s.Status = message.Sending
 		s.HoldReason = ""
@@ -52,6 +55,7 @@ func (d *Dispatcher) LiveMessageState(r *message.Record) message.State {
 	if s.Status != message.Queued && s.Status != message.Scheduled {
 		return s
 	}
+
 	h := c.explain(anyEffect)
 	s.HoldReason, s.HoldCause, s.Hold = h.reason, h.cause, h.limit
 	if !s.NextAttemptAt.After(now) || h.effect&keepInStore != 0 {

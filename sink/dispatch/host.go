@@ -244,12 +244,14 @@ func (s *scheduler) refreshHost(d *destination) {
 	if h == nil {
 		return
 	}
+
 	var first *deliverySubqueue
 	for _, q := range d.subqueues {
 		if q.isReady() && (first == nil || q.Priority < first.Priority) {
 			first = q
 		}
 	}
+
 	if first == nil || first.Priority != d.waitingPriority {
 		d.waitingPosition.Remove()
 	}
@@ -264,6 +266,7 @@ func (s *scheduler) refreshHost(d *destination) {
 		d.waitingPriority = first.Priority
 		d.group.waiting[first.Priority].Push(&d.waitingPosition, d, 0)
 	}
+
 	if busiest, ok := h.busiestFirst.Peek(); ok {
 		s.enqueueDestination(busiest)
 	}

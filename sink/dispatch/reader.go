@@ -163,11 +163,13 @@ func (r *storeReader) prefetchLocked(ctx context.Context) (didWork bool, err err
 	if len(cursors) == 0 {
 		return false, nil
 	}
+
 	var deliveries []*sink.Delivery
 	var isCut bool
 	op := r.callStoreWithoutLock(func() {
 		deliveries, isCut, err = d.cfg.Queue.ReadSubqueues(ctx, cursors, maxBytesPerRead)
 	})
+
 	// The deliveries slice is sorted by delivery subqueue, with the subqueues in the same order as
 	// in cursors.
 	for _, cursor := range cursors {
@@ -178,6 +180,7 @@ func (r *storeReader) prefetchLocked(ctx context.Context) (didWork bool, err err
 		found := deliveries[:n]
 		deliveries = deliveries[n:]
 		hasMore := err != nil || n >= cursor.Limit || isCut && len(deliveries) == 0
+
 		d.recheckSuspectedAnomalyLocked(op, cursor.Subqueue, found)
 		c := d.channelForDestinationLocked(cursor.Destination)
 		q := c.cache.subqueues[cursor.Subqueue]
@@ -186,10 +189,12 @@ func (r *storeReader) prefetchLocked(ctx context.Context) (didWork bool, err err
 			// If the read was cut here, the next plan must expect large deliveries.
 			q.usage().observeEntrySize(estimateEntrySize(&found[n-1].Record))
 		}
+
 		if q != nil && q.isOrdered {
 			d.finishOrderedReadLocked(c, q, op, found, hasMore)
 			continue
 		}
+
 		if q != nil && q.readCursor.IsZero() && !cursor.After.IsZero() {
 			// q was rewound during the read, and may have lost deliveries that should go first.
 			found, hasMore = nil, true
@@ -214,6 +219,7 @@ func (r *storeReader) loadDueDeliveriesLocked(ctx context.Context) (didWork bool
 	if now.Before(d.nextDueDeliveryCheckAt) {
 		return false, nil
 	}
+
 	// Set nextDueDeliveryCheckAt before calling the store. The lock is released during that call,
 	// so scheduleDeliveryPollLocked may move nextDueDeliveryCheckAt earlier in the meantime.
 	// Setting the field after the call would overwrite that earlier time.
@@ -221,6 +227,7 @@ func (r *storeReader) loadDueDeliveriesLocked(ctx context.Context) (didWork bool
 	if len(d.refreshQueueOwnershipLocked().Queues) == 0 {
 		return false, nil
 	}
+
 	expectedNothingDue := d.reconciler.expectsNoDueDeliveries
 	// Assume that no more deliveries will become due after the MarkDueDeliveriesReady call below.
 	// If a due time becomes known, even while MarkDueDeliveriesReady is running,
@@ -232,6 +239,7 @@ func (r *storeReader) loadDueDeliveriesLocked(ctx context.Context) (didWork bool
 		readyDeliveries, nextDue, err = d.cfg.Queue.MarkDueDeliveriesReady(
 			ctx, maxDueDeliveriesPerBatch)
 	})
+
 	isUnexpectedlyDue := expectedNothingDue && d.reconciler.expectsNoDueDeliveries
 	for _, delivery := range readyDeliveries {
 		isUnknownDelivery := d.isNewDeliveryLocked(op, delivery)
@@ -241,6 +249,7 @@ func (r *storeReader) loadDueDeliveriesLocked(ctx context.Context) (didWork bool
 		}
 	}
 	retry.TrySignal(d.wakeReader) // for the deliveries that were not cached
+
 	switch {
 	case err != nil:
 		d.scheduleDeliveryPollLocked(0)
@@ -260,6 +269,7 @@ func (r *storeReader) finalizeExpiredDeliveriesLocked(
 	if len(ownership.Queues) == 0 || ownership.DeliveryPaused {
 		return false, nil
 	}
+
 	d.expiredInFlight = slices.DeleteFunc(d.expiredInFlight, func(id message.ID) bool {
 		entry := d.resources.entries[id]
 		return entry == nil || entry.phase == entryPhaseWaiting
@@ -269,6 +279,7 @@ func (r *storeReader) finalizeExpiredDeliveriesLocked(
 	op := r.callStoreWithoutLock(func() {
 		expiredDeliveries, err = d.cfg.Queue.ListExpired(ctx, expiryBatchSize, except...)
 	})
+
 	var batch []sink.DeliveryChange
 	for _, delivery := range expiredDeliveries {
 		switch id := delivery.Record.ID; {
@@ -282,6 +293,7 @@ func (r *storeReader) finalizeExpiredDeliveriesLocked(
 	if len(batch) == 0 {
 		return len(d.expiredInFlight) > len(except), err
 	}
+
 	r.callStoreWithoutLock(func() {
 		if d.outcomeWriter.writeBatch(ctx, batch) {
 			d.onChangesRecorded(batch)
@@ -299,6 +311,7 @@ func (r *storeReader) runNextScanQueryLocked(ctx context.Context) (didWork bool,
 	if !ok {
 		return false, nil
 	}
+
 	var foundSubqueues []sink.Subqueue
 	op := r.callStoreWithoutLock(func() {
 		foundSubqueues, err = d.cfg.Queue.ScanSubqueues(ctx, span.startAfterSubqueue, limit)
@@ -307,6 +320,7 @@ func (r *storeReader) runNextScanQueryLocked(ctx context.Context) (didWork bool,
 		scan.remainingRanges = append(scan.remainingRanges, span)
 		return true, err
 	}
+
 	// During a pause, each reconciliation would read all held deliveries again, and report them.
 	skip := scan.isReconciliation && d.queueOwnership.DeliveryPaused
 	for _, key := range foundSubqueues {
@@ -321,6 +335,7 @@ func (r *storeReader) runNextScanQueryLocked(ctx context.Context) (didWork bool,
 		d.watchdog.addScannedSubqueue(key)
 	}
 	retry.TrySignal(d.wakeReader)
+
 	scan.totalQueryDuration += time.Since(op.startedAt)
 	scan.updateRemainingRanges(time.Now(), span, foundSubqueues, len(foundSubqueues) >= limit)
 	return true, nil

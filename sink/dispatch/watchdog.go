@@ -149,12 +149,14 @@ func (d *Dispatcher) subqueueCursorsToCheckLocked(now time.Time) (cursors []sink
 			inFlight[entry.subqueue.cache()]++
 		}
 	}
+
 	// A busy channel may take long to reach a message. So check only the channels that have been
 	// idle, or have started no request, since the last check.
 	wasBusy := func(c *channel) bool {
 		since := d.watchdog.lastCheckAt
 		return c.lastRequestAt.After(since) && !c.lastIdleAt.After(since)
 	}
+
 	seenSubqueues := map[sink.Subqueue]bool{}
 	addSubqueueCursor := func(q sink.Subqueue) {
 		if seenSubqueues[q] || len(cursors) == subqueuesPerWatchdogCheck {
@@ -170,6 +172,7 @@ func (d *Dispatcher) subqueueCursorsToCheckLocked(now time.Time) (cursors []sink
 			cursors = append(cursors, sink.SubqueueCursor{Subqueue: q, Limit: 1})
 		}
 	}
+
 	for q := range d.watchdog.overdueCandidates {
 		addSubqueueCursor(q)
 	}
@@ -177,6 +180,7 @@ func (d *Dispatcher) subqueueCursorsToCheckLocked(now time.Time) (cursors []sink
 		addSubqueueCursor(q)
 	}
 	d.watchdog.scannedSubqueues = nil
+
 	for _, c := range d.channels {
 		sampledSubqueueCount := 0
 		// Check a random sample of the cached subqueues. Go's map iteration order provides the
@@ -189,5 +193,6 @@ func (d *Dispatcher) subqueueCursorsToCheckLocked(now time.Time) (cursors []sink
 			addSubqueueCursor(q)
 		}
 	}
+
 	return cursors
 }

@@ -85,16 +85,19 @@ func (d *Drain) CancelInStore(ctx context.Context, id message.ID) (message.Recor
 	if err != nil {
 		return r, err
 	}
+
 	r.AgeSinceAcceptance = d.cfg.Log.Now().Node.Sub(r.AcceptanceTime.Node)
 	if r.Status.IsPending() && d.mayHaveBeenStored(id) {
 		markMaybeSentIfDue(&r)
 	}
 	r.State = r.State.AsCanceled()
+
 	results, err := d.cfg.Store.Insert(ctx, []message.Record{r})
 	if err != nil {
 		return message.Record{}, fmt.Errorf("insert canceled message: %w", err)
 	}
 	d.metrics.rowsByOutcome.WithLabelValues(string(results[0].Outcome)).Inc()
+
 	switch results[0].Outcome {
 	case sink.InsertRejected:
 		return message.Record{}, errors.New("the store rejects the message")
@@ -103,6 +106,7 @@ func (d *Drain) CancelInStore(ctx context.Context, id message.ID) (message.Recor
 		// cancellation is still as durable as that of any stored message.
 		_ = d.cfg.Log.UpdateState(ctx, id, r.State.AppendEncoded(nil))
 	}
+
 	r.State = results[0].State
 	return cancelResultFromStoreLookup(r, nil)
 }

@@ -188,6 +188,7 @@ const (
 func (p *ConnectionPool) acquire(key origin, account string, mayWait bool) (*pooledConn, nextStep) {
 	p.mu.Lock()
 	defer p.evictAndUnlock()
+
 	if key.offersHTTP2 && time.Now().Before(p.http1Until[key]) {
 		key.offersHTTP2 = false
 	}
@@ -196,6 +197,7 @@ func (p *ConnectionPool) acquire(key origin, account string, mayWait bool) (*poo
 		key.offersHTTP2 = false
 		idle = p.idleByOrigin[key]
 	}
+
 	var conn *pooledConn
 	next := reuseConn
 	switch {
@@ -212,6 +214,7 @@ func (p *ConnectionPool) acquire(key origin, account string, mayWait bool) (*poo
 			opened: make(chan struct{}), closed: make(chan struct{})}, openConn
 		conn.tlsCharge.conn, conn.sessionCharge.conn, conn.protocol.charge.conn = conn, conn, conn
 	}
+
 	conn.requests++
 	conn.totalRequests.Add(1)
 	conn.isReadingBody.Store(false)

@@ -104,10 +104,12 @@ func (d *Dialer) resolveAllowedAddrs(ctx context.Context, address string) (allow
 	if err != nil {
 		return nil, err
 	}
+
 	addrs, err := d.Resolver.Lookup(ctx, host)
 	if err != nil {
 		return nil, err
 	}
+
 	for _, addr := range addrs {
 		if d.CheckAddr != nil {
 			target := addr
@@ -121,6 +123,7 @@ func (d *Dialer) resolveAllowedAddrs(ctx context.Context, address string) (allow
 		}
 		allowed = append(allowed, netip.AddrPortFrom(addr, uint16(port)))
 	}
+
 	if len(allowed) > 0 {
 		err = nil
 	}
@@ -132,9 +135,11 @@ func (d *Dialer) resolveAllowedAddrs(ctx context.Context, address string) (allow
 func (d *Dialer) dialParallel(ctx context.Context, addrs []netip.AddrPort) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, cmp.Or(d.Timeout, defaultConnectTimeout))
 	defer cancel()
+
 	if len(addrs) == 1 {
 		return d.Resolver.network().DialContext(ctx, "tcp", addrs[0].String())
 	}
+
 	type result struct {
 		conn net.Conn
 		err  error
@@ -144,6 +149,7 @@ func (d *Dialer) dialParallel(ctx context.Context, addrs []netip.AddrPort) (net.
 		conn, err := d.Resolver.network().DialContext(ctx, "tcp", address.String())
 		results <- result{conn, err}
 	}
+
 	var (
 		conn         net.Conn
 		err          error
@@ -159,6 +165,7 @@ func (d *Dialer) dialParallel(ctx context.Context, addrs []netip.AddrPort) (net.
 			if running > 0 {
 				d.Resolver.extraSockets.Add(-1)
 			}
+
 			switch {
 			case r.err != nil:
 				if err == nil || errors.Is(err, context.Canceled) {
@@ -182,6 +189,7 @@ func (d *Dialer) dialParallel(ctx context.Context, addrs []netip.AddrPort) (net.
 				}
 				continue
 			}
+
 			dialCtx, cancelDial := context.WithCancel(ctx)
 			defer cancelDial()
 			cancelLatest, latestStart = cancelDial, time.Now()
@@ -193,6 +201,7 @@ func (d *Dialer) dialParallel(ctx context.Context, addrs []netip.AddrPort) (net.
 			}
 		}
 	}
+
 	if conn != nil {
 		return conn, nil
 	}
@@ -209,6 +218,7 @@ func (d *Dialer) dialThroughProxy(ctx context.Context, address string) (net.Conn
 		return nil, fmt.Errorf("connect to the proxy: %v", err)
 	}
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
+
 	req := &http.Request{Method: http.MethodConnect, URL: &url.URL{Opaque: address}, Host: address,
 		Header: http.Header{}}
 	if user := d.Proxy.User; user != nil {
@@ -216,6 +226,7 @@ func (d *Dialer) dialThroughProxy(ctx context.Context, address string) (net.Conn
 		req.Header.Set("Proxy-Authorization",
 			"Basic "+base64.StdEncoding.EncodeToString([]byte(user.Username()+":"+password)))
 	}
+
 	_ = conn.SetDeadline(time.Now().Add(2 * defaultConnectTimeout))
 	err = req.Write(conn)
 	if err == nil {
@@ -230,6 +241,7 @@ func (d *Dialer) dialThroughProxy(ctx context.Context, address string) (net.Conn
 		_ = conn.Close()
 		return nil, fmt.Errorf("open a tunnel through the proxy: %v", err)
 	}
+
 	remote := tunnelAddr{Addr: conn.RemoteAddr(), proxyHost: d.Proxy.Hostname(), target: address}
 	return tunnelConn{conn, remote}, conn.SetDeadline(time.Time{})
 }

@@ -120,9 +120,11 @@ func (c *originSessionCache) Put(_ string, resumable *tls.ClientSessionState) {
 		pool.sessions.delete(c.origin)
 		return
 	}
+
 	if c.hasStored.Swap(true) || c.conn.resumptionBytes == nil {
 		return
 	}
+
 	ticket, state, err := resumable.ResumptionState()
 	if err != nil {
 		return
@@ -133,6 +135,7 @@ func (c *originSessionCache) Put(_ string, resumable *tls.ClientSessionState) {
 	}
 	// Both slices are parts of larger buffers.
 	next.ticket, next.state = bytes.Clone(next.ticket), bytes.Clone(next.state)
+
 	pool.mu.Lock()
 	defer pool.mu.Unlock()
 	if !c.origin.transport.isClosed {

@@ -96,6 +96,7 @@ func (t *Transport) roundTrip(req *http.Request, prefersHTTP2 bool) (*http.Respo
 	if err != nil {
 		return nil, err
 	}
+
 	trace := cmp.Or(httptrace.ContextClientTrace(ctx), &httptrace.ClientTrace{})
 	for repeats := 0; ; repeats++ {
 		// A server might refuse every stream.
@@ -110,12 +111,14 @@ func (t *Transport) roundTrip(req *http.Request, prefersHTTP2 bool) (*http.Respo
 		if trace.GotConn != nil {
 			trace.GotConn(httptrace.GotConnInfo{Conn: conn.Conn, Reused: isReused})
 		}
+
 		writesBefore := conn.writes.Load()
 		resp, err := conn.client.RoundTrip(req)
 		if err == nil {
 			t.releaseAfterResponse(ctx, conn, resp)
 			return resp, nil
 		}
+
 		err = conn.explain(err)
 		isUnwritten := conn.writes.Load() == writesBefore
 		isSafeToRepeat := isReused && (isUnwritten || req.Method == http.MethodGet)
@@ -125,8 +128,10 @@ func (t *Transport) roundTrip(req *http.Request, prefersHTTP2 bool) (*http.Respo
 				t.Pool.fallBackToHTTP1(conn.origin)
 			}
 		}
+
 		// Even after a mere timeout, an HTTP/2 connection gets no more requests: it may be dead.
 		t.Pool.retire(conn)
+
 		hasBody := req.Body != nil && req.Body != http.NoBody
 		if !isSafeToRepeat || hasBody && req.GetBody == nil {
 			return nil, err
@@ -259,6 +264,7 @@ func (t *Transport) open(ctx context.Context, conn *pooledConn) error {
 	key := conn.origin
 	conn.openedAt = time.Now()
 	conn.addressValidity = minAddressValidity + rand.N(maxAddressValidity-minAddressValidity)
+
 	host, _, _ := net.SplitHostPort(key.address)
 	var err error
 	if key.usesTLS {
@@ -270,6 +276,7 @@ func (t *Transport) open(ctx context.Context, conn *pooledConn) error {
 	if err != nil {
 		return err
 	}
+
 	conn.route = routeOf(conn.Conn, host)
 	for _, hop := range conn.route {
 		resolvedAt := conn.openedAt
@@ -279,6 +286,7 @@ func (t *Transport) open(ctx context.Context, conn *pooledConn) error {
 		hop.confirmedAt.Store(&resolvedAt)
 		t.Resolver.confirm(ctx, hop, false)
 	}
+
 	// net/http only speaks the protocol. For it the scheme is always http, because conn does TLS.
 	var protocolConn net.Conn = conn
 	protocol := &http.Transport{
@@ -297,6 +305,7 @@ func (t *Transport) open(ctx context.Context, conn *pooledConn) error {
 		conn.settingsAcked = make(chan struct{})
 		protocolConn = newDetachableConn(conn)
 	}
+
 	conn.client, err = protocol.NewClientConn(ctx, "http", key.address)
 	if err == nil && conn.isHTTP2() {
 		err = conn.awaitSettings(ctx)

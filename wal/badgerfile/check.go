@@ -69,6 +69,7 @@ func checkDir(
 		reportProblem(manifest, err)
 		return nil
 	}
+
 	orphanedTable, err := findOrphanedTable(dir, tables)
 	if err != nil {
 		return err
@@ -77,6 +78,7 @@ func checkDir(
 		reportProblem(manifest, fmt.Errorf("%w: manifest is truncated: it does not list %s, which "+
 			"Badger would delete", ErrCorrupt, orphanedTable))
 	}
+
 	entries, err := os.ReadDir(dir)
 	if err != nil {
 		return err
@@ -87,6 +89,7 @@ func checkDir(
 			continue
 		}
 		delete(tables, id)
+
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
@@ -98,6 +101,7 @@ func checkDir(
 			return err
 		}
 	}
+
 	for id := range tables {
 		reportProblem(table.NewFilename(id, dir), fmt.Errorf("%w: file is missing", ErrCorrupt))
 	}

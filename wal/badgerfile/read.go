@@ -49,12 +49,14 @@ func ScanRange(dir string, from, to []byte, salvage bool, fn func(KeyVersion)) e
 	if err != nil {
 		return err
 	}
+
 	visit := func(e KeyVersion) {
 		isInternal := len(e.Key) == 0 || e.Key[0] == '!'
 		if !isInternal && bytes.Compare(e.Key, from) >= 0 && isBefore(e.Key, to) {
 			fn(e)
 		}
 	}
+
 	for _, f := range files {
 		id, isTable := table.ParseFileID(f.Name())
 		shouldScan := filepath.Ext(f.Name()) == ".mem"
@@ -64,6 +66,7 @@ func ScanRange(dir string, from, to []byte, salvage bool, fn func(KeyVersion)) e
 		if !shouldScan {
 			continue
 		}
+
 		err := withMappedFile(filepath.Join(dir, f.Name()), func(data []byte) error {
 			if isTable {
 				return readTableRange(data, from, to, visit)
@@ -214,6 +217,7 @@ func readMemTableFile(data []byte, salvage bool, fn func(KeyVersion)) (err error
 	// Ignore the unused zeros at the end of the file, but keep four of them, because the last
 	// entry's checksum may end in zero bytes.
 	data = data[:min(len(data), len(TrimTrailingZeros(data))+crc32.Size)]
+
 	var txn []KeyVersion
 	var version uint64     // version of the current transaction; 0 between transactions
 	var firstBadOffset int // offset of the first invalid entry; 0 if there is none
@@ -227,11 +231,13 @@ func readMemTableFile(data []byte, salvage bool, fn func(KeyVersion)) (err error
 			continue
 		}
 		offset += size
+
 		if version != 0 && e.Version != version && err == nil {
 			err = fmt.Errorf("%w: the entry at byte %d does not match its checksum; Badger would "+
 				"drop it and all later entries", ErrCorrupt, max(firstBadOffset, memFileHeaderSize))
 		}
 		version = e.Version
+
 		switch {
 		case !endsTxn && salvage:
 			fn(e)
@@ -281,20 +287,24 @@ func parseMemTableEntry(b []byte) (e KeyVersion, endsTxn bool, size int) {
 		}
 		header[i], offset = v, offset+width
 	}
+
 	keySize, valueSize, expiresAt := header[0], header[1], header[2]
 	if keySize < 8 || keySize > maxKeyBytes || valueSize > maxValueBytes {
 		return e, false, 0
 	}
+
 	valueOffset := offset + int(keySize)
 	checksumOffset := valueOffset + int(valueSize)
 	size = checksumOffset + crc32.Size
 	if size > len(b) {
 		return e, false, 0
 	}
+
 	sum := crc32.Checksum(b[:checksumOffset], castagnoli)
 	if sum != binary.BigEndian.Uint32(b[checksumOffset:]) {
 		return e, false, 0
 	}
+
 	entryFlags := b[0]
 	e = newKeyVersion(b[offset:valueOffset], b[valueOffset:checksumOffset], expiresAt, entryFlags)
 	return e, entryFlags&metaBitFinTxn != 0, size

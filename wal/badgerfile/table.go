@@ -40,11 +40,13 @@ func MeasurePrefix(path string, prefix byte) (usage PrefixUsage, err error) {
 		return usage, err
 	}
 	defer f.Close()
+
 	err = catchCorruptionPanic(func() error {
 		index, err := readTableIndex(f)
 		if err != nil {
 			return err
 		}
+
 		var block, first, last fb.BlockOffset
 		var totalBytes, prefixBytes float64
 		for i := range index.OffsetsLength() {
@@ -62,6 +64,7 @@ func MeasurePrefix(path string, prefix byte) (usage PrefixUsage, err error) {
 		if prefixBytes == 0 {
 			return nil
 		}
+
 		usage.Share = prefixBytes / totalBytes
 		for _, block := range []fb.BlockOffset{first, last} {
 			// An entry has a header of 4 bytes, the key, 2 bytes of flags, and then the expiry.
@@ -75,6 +78,7 @@ func MeasurePrefix(path string, prefix byte) (usage PrefixUsage, err error) {
 		}
 		return nil
 	})
+
 	if err != nil {
 		return PrefixUsage{}, fmt.Errorf("measure %s: %w", path, err)
 	}
@@ -86,6 +90,7 @@ func readTableIndex(f *os.File) (*fb.TableIndex, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var fields [2][]byte // the checksum and the index
 	end := info.Size()
 	for i := range fields {
@@ -102,6 +107,7 @@ func readTableIndex(f *os.File) (*fb.TableIndex, error) {
 			return nil, err
 		}
 	}
+
 	var sum pb.Checksum
 	if err := proto.Unmarshal(fields[0], &sum); err != nil {
 		return nil, err

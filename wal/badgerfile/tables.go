@@ -47,10 +47,12 @@ func OpenWithLazyCheck(opts badger.Options, log *slog.Logger, onError func(error
 			return nil, err
 		}
 	}
+
 	d, err := Open(idleOpts, log, onError)
 	if err != nil {
 		return nil, err
 	}
+
 	d.firstCheckByTableID = map[uint64]*sync.Once{}
 	for _, info := range d.Tables() {
 		d.firstCheckByTableID[info.ID] = new(sync.Once)
@@ -62,6 +64,7 @@ func OpenWithLazyCheck(opts badger.Options, log *slog.Logger, onError func(error
 		d.checkTableOnFirstUse(uint64(binary.BigEndian.Uint32(key)))
 		return hash(key)
 	}
+
 	*privateField[int](d.DB, "opt.NumCompactors") = opts.NumCompactors
 	startCompactions(d.DB)
 	return d, nil

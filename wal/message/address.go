@@ -172,6 +172,7 @@ func toASCIIHostName(name string) string {
 		}
 		name = ascii
 	}
+
 	name = strings.TrimSuffix(strings.ToLower(name), ".")
 	lastLabel := ""
 	for label := range strings.SplitSeq(name, ".") {
@@ -182,6 +183,7 @@ func toASCIIHostName(name string) string {
 		}
 		lastLabel = label
 	}
+
 	// An all-digit last label is invalid, because no top-level domain is numeric.
 	numericTLD := strings.Trim(lastLabel, "0123456789") == ""
 	if len(name) > maxHostLen || numericTLD {
@@ -235,12 +237,14 @@ func SplitDisplayName(text string) (name, address, problem string) {
 	if bracket < 0 || !strings.HasSuffix(text, ">") {
 		return "", text, ""
 	}
+
 	rawName := text[:bracket]
 	address = TrimAddress(text[bracket+1 : len(text)-1])
 	const nameRule = "must have a single-line display name of at most %d bytes"
 	if len(rawName) > maxEncodedDisplayNameLen {
 		return "", address, fmt.Sprintf(nameRule, maxDisplayNameLen)
 	}
+
 	// Only the name is parsed here. The real address is replaced with a dummy, because net/mail
 	// rejects some addresses that ParseEmail accepts.
 	parsed, err := ParseMailbox(rawName + "<a@example.org>")
@@ -249,6 +253,7 @@ func SplitDisplayName(text string) (name, address, problem string) {
 	if err != nil || isList {
 		return "", address, "must be a single address, such as Ann Example <ann@example.org>"
 	}
+
 	// Validate the decoded name, because RFC 2047 encoding can hide forbidden characters. If the
 	// decoded name still contains "=?", which starts an encoded word, the name was encoded twice.
 	name = parsed.Name
@@ -283,6 +288,7 @@ func ParseWebhookURL(text string, allowHTTP bool) (u *url.URL, problem string) {
 	if problem := checkNoInvisibleChars(text, "must not contain spaces"); problem != "" {
 		return nil, problem + "; inside a URL, write %20 for a space"
 	}
+
 	u, err := url.Parse(text)
 	_, escapeErr := url.PathUnescape(text)
 	switch {
@@ -295,6 +301,7 @@ func ParseWebhookURL(text string, allowHTTP bool) (u *url.URL, problem string) {
 	case u.User != nil:
 		return nil, "must not contain a user name or password"
 	}
+
 	host := canonicalHost(u.Hostname())
 	if host == "" {
 		return nil, "must have a valid host name or IP address"
@@ -309,6 +316,7 @@ func ParseWebhookURL(text string, allowHTTP bool) (u *url.URL, problem string) {
 		}
 		host += ":" + strconv.FormatUint(port, 10)
 	}
+
 	u.Host, u.RawQuery = host, escapeQuery(u.RawQuery)
 	u.Fragment, u.RawFragment = "", ""
 	return u, ""

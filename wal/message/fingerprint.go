@@ -27,6 +27,7 @@ func (m *Message) PayloadFingerprint() Fingerprint {
 	in := fingerprintInputPool.Get().(*fingerprintInput)
 	defer fingerprintInputPool.Put(in)
 	*in = (*in)[:0]
+
 	in.addString(1, m.Account)
 	in.addNumber(2, int64(m.Channel))
 	in.addNumber(3, int64(m.Priority))
@@ -44,6 +45,7 @@ func (m *Message) PayloadFingerprint() Fingerprint {
 	in.addTime(15, m.ContentExpiresAt)
 	in.addID(16, m.ResendOf)
 	in.addID(17, m.EventID)
+
 	for _, pair := range m.Metadata {
 		in.addFlag(18, true) // separates the pairs, whose strings may be empty
 		in.addString(19, pair.Key)
@@ -54,17 +56,20 @@ func (m *Message) PayloadFingerprint() Fingerprint {
 		parts, _ := json.Marshal(m.Parts)
 		in.addString(21, string(parts))
 	}
+
 	if m.Fallback != nil { // its encoding would include its TTL
 		fallback, first := m.Fallback.PayloadFingerprint(), *m
 		in.addString(23, string(fallback[:]))
 		first.Fallback, m = nil, &first
 	}
+
 	c, size := codec{out: append(*in, 22)}, len(*in)
 	optionalMessageFields.encodeOrDecode(&c, m)
 	*in = c.out
 	if len(*in) == size+1 { // no optional field is set
 		*in = c.out[:size]
 	}
+
 	sum := sha256.Sum256(*in)
 	return Fingerprint(sum[:16])
 }

@@ -94,6 +94,7 @@ func (p *ChannelFields) sizeHint() int {
 	if p == nil {
 		return 0
 	}
+
 	n := 500 + jsonStringsSize(p.Provider, p.InReplyTo, p.ReplyTo, p.From)
 	n += jsonStringsSize(p.To...) + jsonStringsSize(p.CC...) + jsonStringsSize(p.BCC...)
 	if t := p.Template; t != nil {
@@ -103,6 +104,7 @@ func (p *ChannelFields) sizeHint() int {
 	if m := p.Media; m != nil {
 		n += jsonStringsSize(m.Type, m.Link, m.ID, m.Caption, m.Filename)
 	}
+
 	for name, value := range p.Headers {
 		n += jsonStringsSize(name, value)
 	}

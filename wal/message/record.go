@@ -160,6 +160,7 @@ func (r *Record) IsImmutable(now time.Time) bool {
 		(r.Channel.Transport() != ChannelHTTP || !r.wasRetriedAfterResponse()):
 		return true
 	}
+
 	lastProviderHandoffAt := r.SentAt
 	if r.Channel.Transport() == ChannelHTTP && r.Status == Undelivered && r.SentAt.IsZero() {
 		// The attempt is not recorded yet, so the report may be about one of several copies.
@@ -175,6 +176,7 @@ func (r *Record) IsImmutable(now time.Time) bool {
 	if r.DeliveredAt.After(lastProviderHandoffAt) {
 		lastProviderHandoffAt = r.DeliveredAt
 	}
+
 	return now.Sub(lastProviderHandoffAt) >= reportWindow
 }
 
@@ -205,6 +207,7 @@ func (r *Record) MergeReport(report State, now time.Time) State {
 	if r.Channel.Transport() == ChannelHTTP && r.wasSentOnlyInPart() {
 		return r.State // the report is about one part, and must not cancel the retry
 	}
+
 	explanations := report.Attempts
 	report.Attempts = nil
 	s := r.State
@@ -220,6 +223,7 @@ func (r *Record) MergeReport(report State, now time.Time) State {
 		s.DeliveredAt = cmp.Or(s.DeliveredAt, report.DeliveredAt)
 		s.reconcileWithRecipients(r.Status)
 	}
+
 	// The store suppresses pending messages without knowing which are in flight, so a report can be
 	// the first sign of an attempt. Merge lets only a delivery override that status.
 	mayHaveBeenInFlight := r.Status == Suppressed && !r.Test &&
@@ -230,6 +234,7 @@ func (r *Record) MergeReport(report State, now time.Time) State {
 	if changesOutcome && r.IsImmutable(now) && !mayHaveBeenInFlight {
 		return r.State
 	}
+
 	if i := r.reportedAttempt(report.ProviderID); i >= 0 && len(explanations) > 0 {
 		s.Attempts = slices.Clone(s.Attempts)
 		if r.Channel == ChannelEmail {

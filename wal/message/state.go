@@ -266,11 +266,13 @@ func (s State) Merge(update State) State {
 		// reported a later failure, and the message is waiting for a retry.
 		return s
 	}
+
 	updateAdvancesState := s.Status.CanEventuallyBecome(update.Status) || !s.Status.Valid()
 	if s.Status.IsPending() && update.Status.IsPending() {
 		updateAdvancesState = (updateAdvancesState || s.Status == update.Status) &&
 			len(update.Attempts) >= len(s.Attempts)
 	}
+
 	merged := s
 	if updateAdvancesState {
 		merged.Status, merged.Error = update.Status, update.Error
@@ -279,6 +281,7 @@ func (s State) Merge(update State) State {
 		// The status stays Sent. The update records that no delivery report arrived in time.
 		merged.Error = update.Error
 	}
+
 	if !merged.Status.IsPending() {
 		merged.NextAttemptAt, merged.HoldReason = time.Time{}, ""
 	}
@@ -286,10 +289,12 @@ func (s State) Merge(update State) State {
 		merged.Status == Sent && !merged.IsFinal() {
 		merged.Error = nil // the message has been sent, so any error is from an earlier attempt
 	}
+
 	merged.fillMissingFields(update)
 	if merged.Status == Delivered || merged.Status == Read {
 		merged.FailedAt = time.Time{}
 	}
+
 	merged.RecipientStates = mergeRecipientStates(s.RecipientStates, update.RecipientStates)
 	merged.reconcileWithRecipients(s.Status)
 	return merged

@@ -79,6 +79,7 @@ export async function request(method, path, fields) {
     body = isChange ? JSON.stringify(fields ?? {}) : undefined,
     headers = { Authorization: "Bearer " + apiKey, "Content-Type": "application/json" };
   if (isChange) headers["Idempotency-Key"] = idempotencyKeyFor(`${method} ${path} ${body}`);
+
   let response, text;
   try {
     response = await fetch(apiBaseURL + path, {
@@ -93,8 +94,10 @@ export async function request(method, path, fields) {
   } catch {
     throw new APIError(0);
   }
+
   if (isChange && response.ok) unconfirmedChange = undefined;
   if (response.ok) return text ? JSON.parse(text) : {};
+
   let problem;
   try {
     problem = JSON.parse(text);

@@ -37,6 +37,7 @@ function closeDialogs() {
 async function refresh() {
   clearTimeout(pollTimer);
   if (sessionEnded) return;
+
   const refreshID = ++latestRefreshID,
     query = location.search,
     endpointID = new URLSearchParams(query).get("endpoint");
@@ -50,6 +51,7 @@ async function refresh() {
       renderedQuery = query;
     },
   };
+
   let errorMessage = "";
   try {
     if (endpointID) await endpointView.load(view, endpointID);
@@ -64,6 +66,7 @@ async function refresh() {
         ? "This item no longer exists."
         : "This page could not be updated. Retrying automatically.";
   }
+
   if (!view.isCurrent()) return;
   setText($("refresh-error"), errorMessage);
   setVisible("refresh-error", errorMessage);

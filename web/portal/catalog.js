@@ -33,6 +33,7 @@ export async function load(view) {
 function createEntry({ name, description, example }) {
   const title = [el("code", {}, name), el("span", { class: "muted" }, description)];
   if (example === undefined) return el("div", { class: "event-type" }, ...title);
+
   const body = exampleBody(name, example);
   const copyButton = el(
     "button",

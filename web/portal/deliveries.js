@@ -42,6 +42,7 @@ export async function load(view, endpoint) {
   const catalog = await fetchEventTypes();
   const firstPage = await findDeliveries(endpointID);
   if (!view.isCurrent()) return [];
+
   const isSearchFresh =
     filter &&
     renderedPage?.cursors === cursors &&
@@ -53,9 +54,11 @@ export async function load(view, endpoint) {
     if (!view.isCurrent()) return [];
     renderedPage = { ...page, cursors, fetchedAt: Date.now() };
   }
+
   const listedTypes = renderedPage.deliveries.map((delivery) => delivery.type);
   offerEventTypes([...catalog.map((type) => type.name), ...listedTypes], catalog.length > 0);
   setVisible("filters", filter || firstPage.deliveries.length > 0 || firstPage.nextCursor);
+
   renderPage();
   if ($("delivery-dialog").open) await loadDeliveryDetails();
   return firstPage.deliveries;
@@ -75,11 +78,13 @@ function renderPage() {
   setVisible("filter-clear", filter && deliveries.length === 0);
   setVisible("no-deliveries", deliveries.length === 0);
   setVisible("deliveries-table", deliveries.length > 0);
+
   setVisible("pagination", pageIndex > 0 || nextCursor);
   setText($("page-number"), "Page " + formatCount(pageIndex + 1));
   setAttr($("newer"), "aria-disabled", String(pageIndex === 0));
   setAttr($("older"), "aria-disabled", String(!nextCursor));
   setAttr($("deliveries-table"), "aria-busy", false);
+
   const resentIDs = new Set(deliveries.map((delivery) => delivery.resend_of));
   syncList(
     $("deliveries"),
@@ -177,6 +182,7 @@ async function loadDeliveryDetails() {
     body,
   } = await request("GET", `/endpoints/${endpointID}/deliveries/${id}`);
   if (id !== dialogDeliveryID) return;
+
   renderDeliveryDetails(delivery);
   setText(
     $("request-headers"),
@@ -223,6 +229,7 @@ function timelineEntries(delivery, status) {
       detail: `Attempt ${attempt.n}, ${formatDuration(attempt.duration_ms / 1000)}`,
     });
   }
+
   if (delivery.failed_at)
     entries.push({
       at: delivery.failed_at,

@@ -26,6 +26,7 @@ export async function load(view, id) {
   const fetched = await request("GET", "/endpoints/" + encodeURIComponent(id));
   setVisible("types-catalog-link", (await fetchEventTypes()).length > 0);
   if (!view.isCurrent()) return;
+
   endpoint = fetched;
   if (view.isNew) {
     // Show the endpoint immediately, because its deliveries can take a while to load.
@@ -34,6 +35,7 @@ export async function load(view, id) {
     render(endpointHealth(fetched));
     view.show("endpoint", "endpoint-url", fetched.host);
   }
+
   const recentDeliveries = await deliveries.load(view, fetched);
   if (!view.isCurrent()) return;
   render(endpointHealth(fetched, recentDeliveries));

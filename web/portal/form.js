@@ -17,8 +17,10 @@ export async function openEndpointForm(endpoint) {
     types = endpoint?.types ?? ["*"];
   const selected = types.filter((type) => type !== "*");
   editedEndpoint = endpoint;
+
   setText($("form-title"), endpoint ? "Edit endpoint" : "Add an endpoint");
   setText($("save"), endpoint ? "Save changes" : "Add endpoint");
+
   $("url").value = endpoint?.url ?? "";
   setAttr($("url"), "readonly", endpoint?.headers_locked);
   setText(
@@ -28,10 +30,12 @@ export async function openEndpointForm(endpoint) {
       : "The URL must start with https:// and be reachable from the internet.",
   );
   resetHeaderFields(endpoint);
+
   $("description-input").value = endpoint?.description ?? "";
   $(types.includes("*") ? "all-events" : "selected-events").checked = true;
   $("types-input").value = selected.join(", ");
   $("catalog").replaceChildren(...(catalog.length ? createCheckboxGroups(catalog, selected) : []));
+
   setURLError("");
   updateEventSelection();
   $("form-dialog").showModal();
@@ -53,6 +57,7 @@ function createCheckboxGroups(catalog, selected) {
     prefix
       ? [checkbox(prefix + ".*", `All ${prefix} events, including types added later`, "wildcard")]
       : [];
+
   const groups = [...groupByPrefix(catalog)].map(([prefix, types]) =>
     el(
       "div",
@@ -61,6 +66,7 @@ function createCheckboxGroups(catalog, selected) {
       ...types.map((type) => checkbox(type.name, type.description)),
     ),
   );
+
   const listedTypes = groups.flatMap((group) =>
     [...group.querySelectorAll("input")].map((input) => input.value),
   );
@@ -132,6 +138,7 @@ onSubmit("form", "save", "form-error", async () => {
   if (types.length === 0) throw new Error("Select at least one event type.");
   const headers = readHeaderChanges();
   if (!headers) return undefined;
+
   // Omit an unchanged URL: the platform may have set a URL that customers are not allowed to set.
   const body = {
     url: url === editedEndpoint?.url ? undefined : url,
@@ -152,6 +159,7 @@ onSubmit("form", "save", "form-error", async () => {
       error.message = `${fieldError.pointer === "#/description" ? "The description" : "The event types"} ${fieldError.detail}.`;
     throw error;
   }
+
   $("form-dialog").close();
   showToast(
     editedEndpoint ? "Changes saved." : "Endpoint added. Send a test event to check that it works.",

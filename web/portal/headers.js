@@ -58,6 +58,7 @@ function createRow(savedName) {
     updateHints();
     $("header-add").focus();
   };
+
   const subject = savedName ?? "the new header";
   const row = el(
     "div",
@@ -105,6 +106,7 @@ export function readHeaderChanges() {
       value = row.value.value.trim(),
       key = name.toLowerCase();
     if (!name && !value) continue;
+
     if (!/^[a-z\d-]+$/.test(key))
       return showError("Enter a name that has only letters, digits and hyphens.", row.name);
     if (seenNames.has(key)) return showError(`${name} is listed twice.`, row.name);

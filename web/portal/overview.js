@@ -24,8 +24,10 @@ export async function load(view) {
   const endpoints = (await request("GET", "/endpoints")).data;
   setVisible("catalog-link", (await fetchEventTypes()).length > 0);
   if (!view.isCurrent()) return;
+
   render(endpoints);
   view.show("overview", "overview-title", "Endpoints");
+
   const fetchedAt = (endpoint) => deliveryCache.get(endpoint.id)?.fetchedAt ?? 0;
   for (const endpoint of endpoints
     .toSorted((a, b) => fetchedAt(a) - fetchedAt(b))
@@ -43,6 +45,7 @@ function render(endpoints) {
   setVisible("empty-state", endpoints.length === 0);
   setVisible("endpoints", endpoints.length > 0);
   setVisible("add", endpoints.length > 0);
+
   syncList(
     $("endpoints"),
     endpoints,

@@ -48,7 +48,9 @@ onSubmit("resend-form", "resend-submit", "resend-error", async () => {
   const untilText = hours ? "" : $("resend-until").value,
     until = untilText ? new Date(untilText).toISOString() : undefined;
   if (until && until <= since) throw new Error("The end of the period must be after its start.");
+
   await request("POST", path + "/enable"); // also makes all pending deliveries due
+
   let resent = 0;
   setText($("resend-progress"), "Looking for missed events…");
   try {
@@ -59,6 +61,7 @@ onSubmit("resend-form", "resend-submit", "resend-error", async () => {
         signal,
       );
       resent += batch.resent;
+
       setText(
         $("resend-progress"),
         resent
@@ -77,6 +80,7 @@ onSubmit("resend-form", "resend-submit", "resend-error", async () => {
   } finally {
     goToFirstPage();
   }
+
   const summary = pluralize(resent, "event", "events") + " resent.";
   if (signal.aborted) return showToast("Stopped. " + summary);
   $("resend-dialog").close();

@@ -56,6 +56,7 @@ export const describeNoMatches = (filter) =>
  */
 export async function findDeliveries(endpointID, cursor = "", filter = {}) {
   if (describeInvalidFilter(filter)) return { deliveries: [] };
+
   let queries;
   if (filter.id) {
     const found = await fetchByDeliveryID(endpointID, filter.id);
@@ -69,6 +70,7 @@ export async function findDeliveries(endpointID, cursor = "", filter = {}) {
     const { status = "", type = "" } = filter;
     queries = status.split(" ").map((status) => ({ status, type }));
   }
+
   const deliveries = [];
   // The unfiltered list is polled often, so it settles for a page that is not full.
   const wantedCount = Object.keys(filter).length ? pageSize : 1;
@@ -84,6 +86,7 @@ export async function findDeliveries(endpointID, cursor = "", filter = {}) {
     cursor = page.nextCursor;
     if (!cursor) break;
   }
+
   if (deliveries.length > pageSize) cursor = deliveries[pageSize - 1].id;
   return { deliveries: deliveries.slice(0, pageSize), nextCursor: cursor };
 }

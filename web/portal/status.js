@@ -110,6 +110,7 @@ export function deliveryStatus(delivery) {
   const response = lastAttempt ? describeAttempt(lastAttempt, delivery.error) : "";
   const attemptCount = lastAttempt?.n > 1 ? pluralize(lastAttempt.n, "attempt", "attempts") : "";
   const status = (kind, label, detail, summary) => ({ kind, label, response, detail, summary });
+
   if (lastAttempt?.channel_code === "test")
     return status("", "Simulated", "", "This event was simulated, and nothing was sent.");
   if (delivery.status === "delivered" || delivery.status === "sent")
@@ -137,6 +138,7 @@ export function deliveryStatus(delivery) {
       attemptCount,
       "This event could not be delivered and will not be retried automatically.",
     );
+
   const nextAttempt = delivery.next_attempt_at
     ? "next attempt " + formatTimeUntil(delivery.next_attempt_at)
     : "";
@@ -180,6 +182,7 @@ function currentFailure(endpoint, deliveries) {
       ...(isHostUnreachable(delivery) ? [{ at: delivery.accepted_at, code: "" }] : []),
     ])
     .sort((a, b) => a.at.localeCompare(b.at));
+
   const failures = attempts.slice(attempts.findLastIndex((attempt) => attempt.ok) + 1);
   const lastFailure = failures.at(-1) ?? { code: endpoint.last_response ?? "" };
   return {
@@ -220,6 +223,7 @@ export function endpointHealth(endpoint, deliveries) {
       problem: { title: "This endpoint is disabled", text, advice },
     };
   }
+
   if (endpoint.state === "failing") {
     const since = formatToMinute(failure.since),
       response = describeCode(failure.code);
@@ -237,6 +241,7 @@ export function endpointHealth(endpoint, deliveries) {
       },
     };
   }
+
   const lastDeliveredAt = (deliveries ?? [])
     .map((delivery) => delivery.delivered_at ?? "")
     .sort()

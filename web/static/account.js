@@ -75,9 +75,11 @@ async function loadPlan(client, account) {
   const { usage, rate_limited: isLimited } = activity.data[0], // an exact match comes first
     rejection = limits.rejected?.toSorted((a, b) => b.last.localeCompare(a.last))[0],
     resetAt = limits.quotas?.find(({ period }) => period === rejection?.limit)?.ends_at;
+
   setText($("account-lead"), name);
   setText($("account-plan-name"), plan + (overrides ? ", with limits of its own" : ""));
   renderUsage($("account-usage"), usage);
+
   setVisible("account-problem", suspended || (isLimited && rejection));
   const [title, text, quote] =
     suspended || !rejection
@@ -121,6 +123,7 @@ async function loadEndpoints(client, account) {
   const activity = await client.request("GET /account-activity", { query: { search: account } }),
     counts = [activity.data[0]?.failing_endpoints, activity.data[0]?.disabled_endpoints].join();
   if (counts === endpointCounts) return;
+
   const { data } = await client.request("GET /endpoints", { query: { account } });
   const items = data.map((endpoint) => ({
     ...endpointHealth(endpoint),
@@ -141,6 +144,7 @@ async function loadProviders(client, account) {
     client.request("GET /providers"),
     client.request("GET /status"),
   ]);
+
   // As in Router.allowedProviders, the first list with a provider for a channel applies.
   const providers = [...Map.groupBy(data, (provider) => provider.channel)].flatMap(
     ([channel, candidates]) =>
@@ -148,6 +152,7 @@ async function loadProviders(client, account) {
         .map((names) => candidates.filter(({ name }) => names?.includes(name)))
         .find((allowed) => allowed.length) ?? [],
   );
+
   const items = providers.map((provider) => ({
     ...providerHealth(provider, account, status),
     name: provider.name,

@@ -64,6 +64,7 @@ export class AccountsView {
       .catch((error) => ({ error, data: [] }));
     if (requestID !== this.latestRequestID) return;
     this.scheduleLoad(refreshIntervalMs);
+
     setText($("accounts-note"), describeList(list, search));
     setText($("accounts-accuracy"), describeAccuracy(list));
     setVisible("accounts-table", list.data.length);
@@ -108,12 +109,14 @@ function renderRow(row, activity, accuracy) {
   setText(name.querySelector(".tag"), activity.usage.suspended ? "suspended" : "");
   setText(name.querySelector("small"), activity.usage.plan);
   renderUsage(usage, activity.usage);
+
   const exceeded = activity.exceeded_limits
     ?.filter(Boolean)
     .map((limit) => (limit === "bytes" ? "data per day" : limit))
     .join(", ");
   setCountCell(rateLimited, formatCount(activity.rate_limited), exceeded && "limit: " + exceeded);
   rateLimited.classList.toggle("trouble", activity.rate_limited > 0);
+
   setCountCell(
     waiting,
     formatWaiting(activity.waiting.count, accuracy),
@@ -121,6 +124,7 @@ function renderRow(row, activity, accuracy) {
     activity.waiting.count && { account: activity.account, status: "queued", callbacks: true },
   );
   waiting.classList.toggle("trouble", Boolean(activity.delayed));
+
   const summary = ["failing", "disabled"]
     .filter((state) => activity[state + "_endpoints"])
     .map((state) => `${formatCount(activity[state + "_endpoints"])} ${state}`)
@@ -138,6 +142,7 @@ export function renderUsage(cell, usage) {
       return { label, format, unit, used, limit };
     }),
   ];
+
   syncList(
     cell,
     limits,

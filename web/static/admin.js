@@ -34,6 +34,7 @@ async function fetchJSON(method, path, body, { authorization, signal } = {}) {
   } catch {
     throw new Error("The node is not responding.");
   }
+
   const text = await response.text();
   let result;
   try {
@@ -42,6 +43,7 @@ async function fetchJSON(method, path, body, { authorization, signal } = {}) {
     result = {};
   }
   if (response.ok) return result;
+
   const error = new Error(
     result.detail ||
       describeConfigProblems(result.rejected) ||
@@ -134,6 +136,7 @@ export class AdminClient {
     for (const id of ["login-accounts", "login-messages"])
       $(id).addEventListener("click", () => this.openLoginDialog());
     this.otherTabs.addEventListener("message", () => this.reloadIfAccessEnded());
+
     $("login-cancel").addEventListener("click", () => $("login-dialog").close());
     $("login-form").addEventListener("submit", (event) => {
       event.preventDefault();

@@ -169,18 +169,21 @@ function renderHealth() {
   const health = summarizeHealth(latestStatus, connectionState);
   setAttr(document.documentElement, "data-state", health.state);
   setAttr(document.documentElement, "data-connection", connectionState);
+
   const [shape, symbol] = iconPathsFor(health.state);
   setAttr($("health-icon-shape"), "d", shape);
   setAttr($("health-icon-symbol"), "d", symbol);
   setText($("health-title"), health.title);
   setTextWithCode($("health-detail"), health.detail);
   setText($("health-technical"), health.technical);
+
   setTextWithCode($("remediation-text"), health.remediation);
   sections.renderAlertAccount($("health-account"), health.alert);
   admin.bindAlertButton($("remediation-action"), health.alert);
   setText($("remediation-title"), health.remediationTitle ?? "What to do");
   setAttr($("remediation"), "class", "banner " + health.state);
   setAttr($("remediation"), "hidden", !health.remediation);
+
   // Notify screen readers only when the headline changes, not every second when the numbers do.
   if (health.title !== announcedTitle) {
     announcedTitle = health.title;
@@ -190,8 +193,10 @@ function renderHealth() {
         (health.remediation ? " What to do: " + health.remediation.replaceAll("`", "") : ""),
     );
   }
+
   updateDocumentTitle(health.title);
   setAttr($("favicon"), "href", `${basePath}assets/static/icon-${health.state}.svg`);
+
   setText(
     $("connection-text"),
     {
@@ -222,18 +227,21 @@ function render() {
   renderHealth();
   if (!latestStatus) return;
   const status = latestStatus;
+
   setText(
     $("node-info"),
     `Node ${status.node}, version ${status.version}, up ${formatDuration(status.uptime_seconds)}, ${status.health}`,
   );
   // api_url has no host if the API listens on all addresses.
   admin.publicAPIURL = (status.api_url ?? "").replace("://:", `://${location.hostname}:`);
+
   renderDeliveries(status, (channel) => alertClassOf(status, channel));
   const { uncounted, estimated } = status.deliveries;
   setText(
     waitingChart.element.querySelector("h3"),
     "Waiting" + (uncounted ? " (incomplete)" : estimated ? " (estimated)" : ""),
   );
+
   sections.renderAlerts(status, admin);
   sections.renderPipeline(status);
   sections.renderBacklog(status);

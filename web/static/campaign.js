@@ -49,6 +49,7 @@ export class CampaignPanel {
         : "All stored messages with this reference. Those still in a WAL are not counted.",
     );
     setVisible("campaign-cancel", countPending(rows) && this.admin.isAllowed(cancelRoute));
+
     const urlOf = ({ channel, status }) =>
       searchURL({ ...this.campaign, ...(status && { channel, status }) });
     syncList(
@@ -77,6 +78,7 @@ export class CampaignPanel {
       "Cancel " + countText,
     );
     if (!isConfirmed) return;
+
     let result;
     do {
       showToast("Canceling…");
@@ -86,6 +88,7 @@ export class CampaignPanel {
       });
       this.onCanceled();
     } while (result.has_more);
+
     showToast(
       result.incomplete
         ? "Canceled, except for messages that are being sent or cannot be reached. Try again."

@@ -25,6 +25,7 @@ export class Chart {
       points: [],
       cursorIndex: null,
     });
+
     this.legend = series.map((s) => {
       const value = el("b", {}, "–");
       return {
@@ -38,6 +39,7 @@ export class Chart {
         ),
       };
     });
+
     this.cursorLabel = el("span", { class: "legend-item" });
     this.plot = svg("svg", { class: "plot", tabindex: "0", role: "img", "aria-label": title });
     this.element = el(
@@ -52,6 +54,7 @@ export class Chart {
       ),
       this.plot,
     );
+
     this.plot.addEventListener("pointermove", (event) =>
       this.moveCursorTo(
         (event.clientX - this.plot.getBoundingClientRect().left - padding.left) /
@@ -107,6 +110,7 @@ export class Chart {
     else if (step && lastIndex >= 0)
       this.cursorIndex = Math.min(lastIndex, Math.max(0, (this.cursorIndex ?? lastIndex) + step));
     else return;
+
     event.preventDefault();
     this.render();
   }
@@ -119,6 +123,7 @@ export class Chart {
       this.cursorIndex = points.findIndex((p) => p.time === time);
       if (this.cursorIndex < 0) this.cursorIndex = null;
     }
+
     // update runs every second. Skip rendering unless there is a new point or the time axis has
     // moved by at least one pixel.
     if (
@@ -127,6 +132,7 @@ export class Chart {
       now - this.endTime < (this.endTime - this.startTime) / this.rendered.width
     )
       return;
+
     this.points = points;
     this.endTime = now;
     const oldestAge = points.length ? now - points[0].time : 0;
@@ -140,6 +146,7 @@ export class Chart {
       points = this.points;
     if (!this.endTime || size.width < 60) return;
     this.rendered = { lastPointTime: points.at(-1)?.time, width: size.innerWidth };
+
     const plottedValue = (p, i) =>
       this.stacked
         ? this.series.slice(0, i + 1).reduce((sum, s) => sum + (p.values[s.column] ?? 0), 0)
@@ -150,10 +157,12 @@ export class Chart {
         for (let i = 0; i < this.series.length; i++)
           maxValue = Math.max(maxValue, plottedValue(p, i));
     const { axisMax, ticks } = computeYAxis(maxValue);
+
     const x = (time) =>
       padding.left + ((time - this.startTime) / (this.endTime - this.startTime)) * size.innerWidth;
     const y = (value) =>
       padding.top + size.innerHeight - (Math.min(value, axisMax) / axisMax) * size.innerHeight;
+
     const axisElements = ticks.flatMap((tick) => [
       svg("line", {
         class: "grid",
@@ -168,6 +177,7 @@ export class Chart {
         this.format(tick, true),
       ),
     ]);
+
     const labelInterval =
       (size.innerWidth < 380 ? 2 : 1) *
       (this.endTime - this.startTime > 20 * minute ? 15 * minute : 5 * minute);
@@ -185,6 +195,7 @@ export class Chart {
         ),
       );
     }
+
     const segments = splitAtGaps(points.filter((p) => p.time >= this.startTime));
     const shapes = [];
     for (let i = this.series.length - 1; i >= 0; i--) {
@@ -219,6 +230,7 @@ export class Chart {
         if (!this.stacked) shapes.push(svg("path", { class: "trace c-" + series.color, d: line }));
       }
     }
+
     if (this.limit && this.limit() <= axisMax)
       shapes.push(
         svg("line", {
@@ -229,6 +241,7 @@ export class Chart {
           y2: y(this.limit()),
         }),
       );
+
     const selected = points[this.cursorIndex ?? points.length - 1];
     if (this.cursorIndex !== null && selected)
       shapes.push(
@@ -240,6 +253,7 @@ export class Chart {
           y2: padding.top + size.innerHeight,
         }),
       );
+
     if (!points.length)
       axisElements.push(
         svg(
@@ -252,6 +266,7 @@ export class Chart {
           "Data will appear in a few seconds.",
         ),
       );
+
     this.plot.replaceChildren(...axisElements, ...shapes);
     this.series.forEach((s, i) =>
       setText(this.legend[i].value, selected ? this.format(selected.values[s.column] ?? 0) : "–"),

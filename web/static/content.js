@@ -17,6 +17,7 @@ export function renderContent(content, recipient) {
     );
   const addressBlock = (addresses) =>
     textBlock(addresses?.map((address) => formatAddress(content, address)).join(", "));
+
   return [
     ["From", textBlock(content.from)],
     // The content has a "to" list unless the To header consists of just the message's recipient.
@@ -53,6 +54,7 @@ function renderAttachment(attachment) {
         el("small", {}, "Fetched from " + attachment.url),
       ),
     );
+
   // Ignore the declared content type: the browser must download the file, never open it in this
   // page's origin.
   const link = el(
@@ -93,6 +95,7 @@ function renderEmailPreview(content) {
     title: "Email preview",
     class: "email-preview",
   });
+
   frame.addEventListener(
     "load",
     () => {
@@ -107,6 +110,7 @@ function renderEmailPreview(content) {
     },
     { once: true },
   );
+
   return el(
     "div",
     {},
@@ -125,11 +129,13 @@ function sanitizeEmail(email, attachments) {
     "script, link, meta, base, iframe, frame, object, embed, source, animate, set",
   ))
     element.remove();
+
   for (const link of email.querySelectorAll("[*|href]")) {
     link.setAttribute("title", link.getAttribute("href") ?? "");
     link.removeAttribute("xlink:href");
     link.setAttribute("href", "#"); // keeps the link styling
   }
+
   for (const image of email.querySelectorAll("img")) {
     const source = image.getAttribute("src") ?? "";
     const attachment = attachments.find((a) => a.content && source === "cid:" + a.content_id);

@@ -77,6 +77,7 @@ export function renderDeliveries(status, alertClassOf) {
         ? ` (this node started counting ${formatDuration(status.uptime_seconds)} ago)`
         : ""),
   );
+
   const setMetric = (name, text, note) => {
     const tile = $("total-" + name);
     setText(tile.querySelector(".metric"), text);
@@ -92,6 +93,7 @@ export function renderDeliveries(status, alertClassOf) {
   );
   setMetric("time", ...describeTimeToSend(deliveries));
   setText($("deliveries-accuracy"), describeAccuracy(deliveries));
+
   const rows = deliveries.channels.concat(
     deliveries.callbacks ? { ...deliveries.callbacks, name: "callbacks" } : [],
   );
@@ -121,6 +123,7 @@ function renderChannelRow(row, channel, accuracy, kind = "") {
       status,
       callbacks: isCallbacks || status === "queued",
     });
+
   renderTag(name.lastElementChild, { kind, label: kind && "Alert" });
   setCountCell(
     sent,

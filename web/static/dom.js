@@ -58,6 +58,7 @@ export function syncList(parent, items, keyOf, create, update) {
   // Remove obsolete elements first. Moving the others past them would take the focus away.
   const keys = new Set(items.map((item) => String(keyOf(item))));
   for (const child of [...parent.children]) if (!keys.has(child.dataset.key)) child.remove();
+
   const unused = new Map([...parent.children].map((child) => [child.dataset.key, child]));
   let next = parent.firstElementChild;
   for (const item of items) {
@@ -68,6 +69,7 @@ export function syncList(parent, items, keyOf, create, update) {
       element = create(item);
       element.dataset.key = key;
     }
+
     update?.(element, item);
     if (element === next) next = next.nextElementSibling;
     else parent.insertBefore(element, next);

@@ -28,11 +28,13 @@ export class EndpointsPanel {
     );
     setText($("endpoints-summary"), summarizeEndpoints(webhooks));
     setAttr($("endpoints-details"), "hidden", unhealthyCount === 0);
+
     setAttr($("failing-receivers-section"), "hidden", !webhooks.backlog);
     this.renderReceivers($("failing-receivers"), webhooks.backlog?.top_receivers ?? [], {
       total: webhooks.backlog?.receivers,
       hint: "All failing endpoints are listed below the charts.",
     });
+
     const accounts = status.failing_accounts;
     setAttr($("failing-accounts-section"), "hidden", !accounts);
     this.renderReceivers($("failing-accounts"), accounts?.top.map(accountToReceiver) ?? [], {
@@ -49,6 +51,7 @@ export class EndpointsPanel {
       setText($("endpoints-note"), "Log in with the role viewer or higher to view the endpoints.");
       return;
     }
+
     try {
       const endpoints = (await this.admin.request("GET /endpoints")).data ?? [],
         listed = endpoints.slice(0, maxListedEndpoints);
@@ -110,16 +113,19 @@ export class EndpointsPanel {
           notes = receiver.provider
             ? ["provider " + receiver.provider]
             : [account, receiver.endpoint, since].filter(Boolean);
+
         renderIfChanged(host, receiver.host, () => [receiver.provider ? account : receiver.host]);
         renderIfChanged(state, since, () => notes.flatMap((note) => [" · ", note]).slice(1));
         setText(plain, cause.plain);
         setText(technical, cause.technical);
+
         setText(
           link,
           receiver.messages
             ? pluralize(receiver.messages, "queued message", "queued messages")
             : "View messages",
         );
+
         setAttr(button, "aria-label", "Retry now: " + receiver.host);
         // A disabled endpoint has no queued messages to retry.
         setAttr(

@@ -44,6 +44,7 @@ export class Feed {
     this.openedAt = Date.now();
     this.retryAt = Infinity;
     this.source = new EventSource(basePath + "events");
+
     this.source.addEventListener("open", () => this.onOpen());
     this.source.addEventListener("error", () => {
       // Unlike silence, an error shows that the stream has ended, so there is no need to wait.
@@ -52,6 +53,7 @@ export class Feed {
       // EventSource gives up permanently after a response that is not an event stream.
       if (this.source.readyState === EventSource.CLOSED) this.retryAt = Date.now() + retryDelayMs;
     });
+
     this.source.addEventListener("message", (event) => {
       let status;
       try {

@@ -129,6 +129,7 @@ export function summarizeHealth(status, connectionState) {
         }
       : { state: "wait", title: "Loading…", detail: "", remediation: "" };
   }
+
   if (connectionState === "lost") {
     const staleNote = `The data below is from ${formatDateTime(status.at)}. This page reconnects automatically.`;
     return status.draining
@@ -146,6 +147,7 @@ export function summarizeHealth(status, connectionState) {
             "On the server, run `systemctl status forebay`, then `journalctl -u forebay -n 50`.",
         };
   }
+
   if (status.draining) {
     return {
       state: "warn",
@@ -154,6 +156,7 @@ export function summarizeHealth(status, connectionState) {
       remediation: "",
     };
   }
+
   const alert = headlineAlert(status);
   if (alert) {
     const otherAlertCount = status.alerts.length - 1,
@@ -176,6 +179,7 @@ export function summarizeHealth(status, connectionState) {
       alert,
     };
   }
+
   if (status.health !== "ready") {
     const unready = status.health === "unready";
     return {
@@ -187,6 +191,7 @@ export function summarizeHealth(status, connectionState) {
         : "If this persists, run `forebay status`, then `journalctl -u forebay -n 50`.",
     };
   }
+
   if (isUnused(status) && status.deliveries.total.waiting.count === 0) {
     return { state: "ok", title: "Ready for the first message.", detail: "", remediation: "" };
   }

@@ -92,6 +92,7 @@ export class MessagesView {
         if ($("search-section").checkVisibility()) this.search();
       }),
     });
+
     $("search").addEventListener("submit", (event) => {
       event.preventDefault();
       this.submitSearch();
@@ -100,8 +101,10 @@ export class MessagesView {
       clearTimeout(this.debounceTimer);
       this.debounceTimer = setTimeout(() => this.submitSearch(), 250);
     });
+
     $("results-more").addEventListener("click", () => this.loadMoreResults());
     $("results-resend").addEventListener("click", () => this.resendListedMessages());
+
     $("message-resend").addEventListener("click", () => this.resendMessage());
     $("message-cancel").addEventListener("click", () => this.cancelMessage());
     $("message-link").addEventListener("click", () =>
@@ -119,6 +122,7 @@ export class MessagesView {
     clearTimeout(this.pollTimer);
     clearTimeout(this.debounceTimer);
     if (this.router.view !== "messages") return;
+
     const id = new URLSearchParams(location.search).get("id"),
       loggedIn = this.admin.loggedIn;
     setAttr($("messages-login-hint"), "hidden", loggedIn);
@@ -127,11 +131,13 @@ export class MessagesView {
     setText($("messages-title"), id ? "Message" : "Messages");
     setVisible("messages-header", !loggedIn || !id);
     if (!loggedIn) return;
+
     if (id) {
       setAttr($("message"), "hidden", true);
       this.loadMessage(id);
       return;
     }
+
     this.fillSearchForm(new URLSearchParams(location.search));
     this.search();
   }
@@ -153,6 +159,7 @@ export class MessagesView {
         (member) => member.node !== status.node && [member.summary?.rate, member.summary?.unsent],
       ),
     ]);
+
     const showingNewest =
       !document.hidden && $("search-section").checkVisibility() && !this.lastSearch.hasOlderPages;
     const busy =
@@ -240,6 +247,7 @@ export class MessagesView {
     this.searchAborter = new AbortController();
     const page = await loadPage(requestID).catch((error) => ({ error }));
     if (requestID !== this.latestRequestID) return; // superseded by a newer search
+
     this.completedRequestID = requestID;
     // A search without an index can take seconds, and must not keep the database busy.
     this.lastSearch.pauseMs = 5 * (Date.now() - this.lastSearch.at);
@@ -247,11 +255,13 @@ export class MessagesView {
       setText($("results-note"), "The search failed: " + page.error.message);
       return;
     }
+
     Object.assign(this, {
       results: foldFallbacks([...previousResults, ...page.data]),
       query: page.query,
       cursor: page.cursor,
     });
+
     renderMessages("results", this.results);
     setAttr($("results-more"), "hidden", !page.cursor);
     this.updateResendButton();
@@ -308,6 +318,7 @@ export class MessagesView {
           .filter(Boolean)
           .join(" "),
     );
+
     if (!succeeded) return;
     for (const id of ids) this.resentIDs.add(id);
     this.updateResendButton();
@@ -342,6 +353,7 @@ export class MessagesView {
           $("message-note"),
           "No message has this ID. It may be older than database.retention.",
         );
+
       setText(
         $("message-note"),
         `Could not load the message: ${error.message}. This page retries automatically.`,
@@ -350,10 +362,12 @@ export class MessagesView {
       return undefined;
     }
     if (requestID !== this.latestRequestID) return undefined;
+
     if (this.message?.id !== message.id) {
       this.hideContent();
       for (const card of ["suppressions-card", "related-card"]) setAttr($(card), "hidden", true);
     }
+
     const hasChanged = this.message?.id !== message.id || this.message.status !== message.status;
     if (!hasChanged) message.resends = this.message.resends;
     // The search for copies can be slow, so it neither delays the page nor runs with every poll.
@@ -361,10 +375,12 @@ export class MessagesView {
       !message.resends ||
       message.resends.some(isPending) ||
       unsuccessfulParts(message).length !== unsuccessfulParts(this.message).length;
+
     this.message = message;
     if (hasChanged && !isErased(message)) this.loadContext();
     setText($("message-note"), "");
     this.renderMessage(message, callbacks);
+
     if (needsResends) {
       const resends = await fetchResends(this.admin, message).catch((error) => error);
       if (requestID !== this.latestRequestID) return undefined;
@@ -372,6 +388,7 @@ export class MessagesView {
         setText($("message-note"), "Could not check whether it was resent: " + resends.message);
       else this.renderMessage(Object.assign(message, { resends }), callbacks);
     }
+
     const isFinal = [...partsOf(message), ...callbacks].every((m) => m.final);
     if (!isFinal || message.resends?.some(isPending))
       this.pollTimer = setTimeout(() => this.loadMessage(id), 2000);
@@ -391,9 +408,11 @@ export class MessagesView {
       ...(message.account ? [" from ", accountLink(message.account)] : []),
       `${message.test ? " (test key)" : ""}, ${formatToMinute(message.accepted_at)}`,
     ]);
+
     setAttr($("message-status"), "class", "banner " + (outcome.bannerKind ?? outcome.kind));
     for (const part of ["answer", "reason", "quote", "next"])
       setText($("message-" + part), outcome[part]);
+
     const showButton = (id, route, applicable) =>
       setAttr($(id), "hidden", !applicable || isErased(message) || !this.admin.isAllowed(route));
     // The copy of an event would also go to the endpoints that already have it.
@@ -403,6 +422,7 @@ export class MessagesView {
     showButton("message-cancel", "POST /messages/:message/cancel", canCancel);
     for (const id of ["message-curl", "content-card"])
       showButton(id, "GET /messages/:message/content", true);
+
     renderTimeline($("timeline"), timelineEntries(message), formatToSecond);
     setVisible("event-deliveries-card", message.deliveries);
     renderMessages("event-deliveries", deliveriesOf(message));
@@ -412,6 +432,7 @@ export class MessagesView {
     renderMessages("resends", message.resends ?? []);
     setVisible("callbacks-card", callbacks.length);
     renderMessages("callbacks", callbacks);
+
     const details = isErased(message)
       ? [["ID", message.id]]
       : detailsOf(message).filter(([, value]) => value);
@@ -434,10 +455,12 @@ export class MessagesView {
     if (this.message?.id !== id) return undefined;
     if (list.error)
       return showToast("Could not load suppressions and related messages: " + list.error.message);
+
     const suppressions = list.data,
       related = foldFallbacks(page.data).filter((other) => other.id !== id);
     setAttr($("suppressions-card"), "hidden", suppressions.length === 0);
     $("suppressions").replaceChildren(...suppressions.map((s) => this.createSuppressionRow(s)));
+
     setAttr($("related-card"), "hidden", related.length === 0);
     renderMessages("related", related.slice(0, maxRelatedShown));
     setAttr($("related-all"), "hidden", related.length <= maxRelatedShown);
@@ -473,6 +496,7 @@ export class MessagesView {
     const message = this.message,
       context = await this.loadContext(); // the page may have been open for hours
     if (!context) return;
+
     const risks = describeResendRisks(message, context);
     await this.admin.confirmAndRequest(
       "Resend this message?",
@@ -546,6 +570,7 @@ export class MessagesView {
     const message = this.message,
       content = await this.fetchContent();
     if (!content) return;
+
     const withName = (address) => formatAddress(content, address);
     const addresses = {
       to: content.to?.map(withName) ?? withName(message.to),
@@ -554,6 +579,7 @@ export class MessagesView {
       bcc: content.bcc?.map(withName),
       names: undefined,
     };
+
     const body = {
       channel: message.channel,
       type: message.type,
@@ -563,6 +589,7 @@ export class MessagesView {
       client_ref: message.client_ref,
       metadata: message.metadata,
     };
+
     await copyToClipboard(curlCommand(this.admin.publicAPIURL, body), "Command");
   }
 }
@@ -635,6 +662,7 @@ function describeResendRisks(message, { suppressions, related }) {
     );
   if (hasWorkingFallback(message))
     risks.push(`Its fallback is ${message.fallback_message.status}. The copy has no fallback.`);
+
   // On the same channel, other recipients are probably other people, as with a newsletter.
   const replacement = related.find(
     (other) =>

@@ -140,6 +140,7 @@ function describeNextStep(message, label) {
   if (message.status === "sending") return "It is being sent now.";
   if (label === "Scheduled" && message.hold_reason === "scheduled")
     return `It will be sent on ${formatToSecond(message.scheduled_at)}.`;
+
   const hold = holdReasonLabels[message.hold_reason],
     until = message.expires_at ? " until " + formatToMinute(message.expires_at) : "";
   return sentences(
@@ -166,6 +167,7 @@ function explain(message, attempt, label) {
   const { code, message: error = code, channel_code: channelCode } = message.error ?? {},
     plain = explainAttempt(attempt, message, `${attempt?.cause} ${channelCode}`),
     suffix = channelCode ? ` (${channelCode})` : "";
+
   if (label === "Bounced")
     return ["The email bounced" + suffix, plain || error?.replace("The email bounced. ", "")];
   if (label === "Suppressed")
@@ -174,11 +176,13 @@ function explain(message, attempt, label) {
     return attempt
       ? [describeResponse(attempt, message), plain, "The endpoint was then disabled"]
       : ["", "It was not sent because the endpoint was disabled"];
+
   if (!attempt)
     return [error, isPending(message) && explainTrailingCause(message.hold_cause ?? "").plain];
   // If the provider accepted the message, its later report matters more than that response.
   if (attempt.outcome === "sent" && hasFailed(message))
     return [(error ?? label).replace(/\.?$/, suffix)];
+
   const isErrorOfAttempt = channelCode === attempt.channel_code;
   return [
     describeResponse(attempt, message),
@@ -227,6 +231,7 @@ function outcomeOfPair(first, outcomeOfFallback = outcomeOf) {
   const own = outcomeOfMessage(first),
     fallback = fallbackInUse(first);
   if (!fallback) return own;
+
   const outcome = outcomeOfFallback(fallback),
     [noun, label] = [channelNoun(fallback), outcome.label.toLowerCase()],
     delay = isPending(first) ? "could not be sent yet" : "was not confirmed in time",
@@ -276,6 +281,7 @@ function withResends(outcome, message) {
   if (!copies.some(Boolean)) return outcome;
   if (!copies.every(Boolean))
     return { ...outcome, next: sentences("Some deliveries were already resent", outcome.next) };
+
   const copy = copies.find(isPending) ?? copies[0],
     { counts = {}, partial } = message.delivery_summary ?? {},
     isOpen = partial || counts.retrying || counts.pending || counts.erased,
@@ -302,15 +308,18 @@ function outcomeOfMessage(message) {
   const portal = deliveryStatus({ ...message, maybe_sent: false, final: !isPending(message) }),
     label = labelOf(message, portal.label),
     [kind, answer] = answers[label] ?? ["bad", "This message did not arrive"];
+
   const attempt = message.attempts?.findLast(isBounced) ?? actualAttempts(message).at(-1),
     [response, ...explanations] = explain(message, attempt, label),
     isOfAttempt = attempt && response === describeResponse(attempt, message),
     hold = !(attempt && portal.detail) && holdReasonLabels[message.hold_reason];
+
   const mayHaveArrived =
     message.maybe_sent ||
     (label === "Retrying" && hasAttempt(message, "unknown")) ||
     // An address can be suppressed while a message to it is in flight.
     (label === "Suppressed" && attempt?.outcome === "sent");
+
   return {
     kind,
     label,
@@ -351,6 +360,7 @@ function outcomeOfEvent(event) {
     };
   if (!event.delivery_summary)
     return { kind: "", label: "See deliveries", answer: "Each delivery has its own outcome" };
+
   const { counts, partial, worst } = event.delivery_summary,
     name = Object.keys(summaryKinds).find((key) => counts[key]),
     total = sumValues(counts),
@@ -395,6 +405,7 @@ function attemptEntries(message) {
       Object.assign(run, { plain: plain || run.plain }).attempts.push(attempt);
     else runs.push({ title, plain, attempts: [attempt] });
   }
+
   return runs.map(({ title, plain, attempts }, i) => {
     const [first, last] = [attempts[0], attempts.at(-1)];
     const numbers =
@@ -427,6 +438,7 @@ export function timelineEntries(message) {
     { at: message.read_at, title: "Read", kind: "ok" },
     { at: message.failed_at, title: label, detail: message.error?.message, kind },
   ];
+
   return [
     { at: message.accepted_at, title: message.resend_of ? "Resend requested" : "Created" },
     { at: message.stored_at, title: "Stored" },

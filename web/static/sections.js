@@ -55,6 +55,7 @@ export function renderAlerts(status, admin) {
     ],
     (alert) => alert.name,
   );
+
   setVisible("alerts-section", alertsByName.size > 0);
   syncList(
     $("alerts"),
@@ -83,6 +84,7 @@ export function renderAlerts(status, admin) {
         since,
         "for " + formatElapsed(alerts.map((alert) => alert.since).sort()[0], status.at),
       );
+
       syncShortList(
         body,
         alerts,
@@ -131,6 +133,7 @@ export function renderPipeline(status) {
         : `${formatCount(status.intake.accepted_total)} since startup`,
   );
   $("stage-intake").classList.toggle("warning", rejectedRate >= 0.05);
+
   setText($("wal-backlog"), formatCompact(backlog));
   setText(
     $("wal-note"),
@@ -142,6 +145,7 @@ export function renderPipeline(status) {
   const fillRatio = status.wal.capacity ? Math.min(1, Math.sqrt(backlog / status.wal.capacity)) : 0;
   setVisible("water", backlog > 0);
   $("water-level").style.transform = `translateY(${(98 - 88 * fillRatio).toFixed(1)}px)`;
+
   setText($("store-rate"), formatRate(status.store.rate));
   setText(
     $("store-note"),
@@ -156,6 +160,7 @@ export function renderPipeline(status) {
             : ""),
   );
   $("stage-store").classList.toggle("down", !status.store.up);
+
   const providers = status.channels ?? [],
     breakerStateOf = indexBreakerStates(status),
     blocked = providers.filter((provider) => breakerStateOf(provider) !== "closed"),
@@ -165,6 +170,7 @@ export function renderPipeline(status) {
     list.length > 3
       ? formatCount(list.filter(({ name }) => name !== "webhook").length) + " providers"
       : list.map(({ name }) => name).join(", ");
+
   setText($("delivery-rate"), formatRate(sumValues(providers.map((provider) => provider.rate))));
   setText(
     $("delivery-note"),
@@ -210,6 +216,7 @@ export function renderBacklog(status) {
       setText(row.children[2], formatCount(count));
     },
   );
+
   const countedBytes = status.wal.disk_bytes - (status.wal.exempt_bytes ?? 0);
   const keyBytes = status.wal.disk_usage?.idempotency_keys;
   syncDescriptionList($("wal-details"), [
@@ -271,6 +278,7 @@ export function renderPressure(status) {
       setAttr(item, "aria-current", index === currentIndex ? "step" : false);
     },
   );
+
   const signals = status.pressure?.signals?.length
     ? status.pressure.signals
     : status.memory?.limit_bytes
@@ -377,9 +385,11 @@ export function renderProviders(status) {
       provider.mailbox_error ||
       (provider.throttled_until && "throttled until " + formatDateTime(provider.throttled_until)),
   }));
+
   const isHealthy = (provider) => provider.tag[0] === "ok" && !provider.note,
     urgency = (provider) => (isHealthy(provider) ? -1 : provider.queued + provider.deferred);
   providers.sort((a, b) => urgency(b) - urgency(a));
+
   setVisible("panel-channels", providers.length);
   syncShortList(
     $("channels"),
@@ -404,6 +414,7 @@ export function renderProviders(status) {
       tag.className = "tag " + provider.tag[0];
       setText(tag, provider.tag[1]);
       setText(note, provider.note);
+
       const topFailure = status.deliveries.channels.find(({ name }) => name === provider.name)
         ?.last_hour.top_failure;
       [
@@ -438,6 +449,7 @@ export function renderBreakers(status, admin) {
   const breakers = (status.breakers ?? [])
     .filter((breaker) => !breaker.name.includes(":") || breaker.forced)
     .sort((a, b) => isHealthy(a) - isHealthy(b) || a.name.localeCompare(b.name));
+
   setVisible("panel-breakers", status.breakers);
   setVisible("breakers-empty", breakers.length === 0);
   syncShortList(
@@ -480,6 +492,7 @@ export function renderBreakers(status, admin) {
     },
     (row, breaker) => {
       renderBreakerTag(row.children[0], breaker.state);
+
       const [detail, technical] = row.children[1].children,
         cause = explainCause(breaker.reason);
       setText(technical, cause.technical);
@@ -499,6 +512,7 @@ export function renderBreakers(status, admin) {
           .filter(Boolean)
           .join(" · "),
       );
+
       setAttr(row.children[2], "hidden", !admin.canForceBreakers());
       for (const button of row.children[2].children) {
         const action = button.dataset.action;
@@ -528,6 +542,7 @@ export function renderLimiter(status) {
     ["Raft commands", formatRate(status.limiter.commands_per_second) + "/s"],
     ["Rejected since startup", formatCount(status.limiter.limited)],
   ]);
+
   const topAccounts = status.limiter.top_accounts ?? [];
   setVisible("top-accounts-table", topAccounts.length);
   syncList(
@@ -556,6 +571,7 @@ export function renderNodes(status) {
       : "",
   );
   if (members.length <= 1) return;
+
   syncList(
     $("nodes"),
     members,
@@ -580,6 +596,7 @@ export function renderNodes(status) {
         [nameCell, stateCell, ...cells] = row.children;
       setAttr(row, "class", unreachable ? "unreachable" : false);
       setText(nameCell.lastElementChild, member.address);
+
       const [kind, label] = unreachable
         ? ["bad", member.incompatible ? "incompatible" : "no response"]
         : summary.health === "unready"
@@ -589,6 +606,7 @@ export function renderNodes(status) {
             : [member.role === "leader" ? "ok" : "", member.role];
       stateCell.firstElementChild.className = "tag " + kind;
       setText(stateCell.firstElementChild, label);
+
       const [rateCell, backlogCell, unsentCell, versionCell] = cells;
       setText(rateCell, unreachable || !member.summary ? "–" : formatRate(summary.rate));
       setText(backlogCell, member.summary ? formatCount(summary.backlog) : "–");
@@ -600,6 +618,7 @@ export function renderNodes(status) {
       );
     },
   );
+
   const reachableSummaries = members
       .filter((member) => member.summary && member.reachable !== false)
       .map((member) => member.summary),
@@ -624,6 +643,7 @@ export function renderNodes(status) {
         formatCount(total("unsent")),
       ].forEach((text, i) => setText(row.children[i + 2], text)),
   );
+
   setText(
     $("nodes-leader"),
     status.raft.leader === 0
@@ -656,6 +676,7 @@ export function renderConfig(status, admin) {
     ["Drift", formatNames(status.config.drift)],
     ["Last reload", status.config.last_error ? "failed: " + status.config.last_error : ""],
   ]);
+
   syncList(
     $("versions"),
     (status.config.history ?? []).slice(0, 6),
@@ -717,6 +738,7 @@ export function initAuditLog(admin) {
             result.unreachable_nodes.join("; ")
           : ""),
     );
+
     // Limit each kind separately, so that reads and accounts' requests cannot hide operators'
     // changes.
     const entriesByKind = Object.groupBy(result.data ?? [], (entry) => entry.kind);

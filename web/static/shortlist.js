@@ -23,6 +23,7 @@ export function syncShortList(parent, items, options, keyOf, create, update) {
     urgent = isHealthy ? items.filter((item) => !isHealthy(item)) : items,
     shown = canCollapse && !isExpanded ? urgent.slice(0, limit) : items;
   syncList(parent, shown, keyOf, create, update);
+
   setAttr(footer, "hidden", !canCollapse && total <= items.length);
   setAttr(button, "hidden", !canCollapse);
   setText(button, isExpanded ? "Show fewer" : total > items.length ? "Show more" : "Show all");
@@ -32,6 +33,7 @@ export function syncShortList(parent, items, options, keyOf, create, update) {
     const rest = total - shown.length;
     setText(note, rest > 0 ? `And ${formatCount(rest)} more. ${isExpanded ? hint : ""}` : "");
   }
+
   button.onclick = () => {
     button.ariaExpanded = String(!isExpanded);
     syncShortList(parent, items, options, keyOf, create, update);

@@ -54,6 +54,7 @@ export function renderMessages(id, messages) {
     el("tr", {}, ...columns.map((name) => el("th", { scope: "col" }, name))),
   ]);
   setAttr(table, "hidden", messages.length === 0);
+
   syncList(
     $(id),
     messages,
@@ -82,6 +83,7 @@ function createRow(message) {
       message.client_ref !== rowTitleOf(message) && message.client_ref,
     ],
     onclick = ({ target }) => !target.closest("a") && getSelection().isCollapsed && link.click();
+
   const cells = [
     [link, el("small", {}, notes.filter(Boolean).join(" · "))],
     // The ID tells endpoints on one host apart. Not every role may see the path or description.
@@ -114,6 +116,7 @@ export async function fetchMessages(admin, filters, count, signal) {
     isFolded = !deliveryFilters.some((name) => query.has(name));
   let data = [],
     cursor;
+
   for (let i = 0; i < maxRequestsPerPage; i++) {
     query.set("limit", i === 0 ? count : 3 * count);
     const page = await admin.request("GET /messages", { query, signal }),
@@ -121,6 +124,7 @@ export async function fetchMessages(admin, filters, count, signal) {
       last = page.data.at(-1);
     data = foldFallbacks([...data, ...rows]);
     cursor = page.next_cursor;
+
     // Deliveries sort next to their event, so skip the rest of them, however many there are.
     if (isFolded && last?.event < cursor && data.length < count) {
       try {
@@ -130,6 +134,7 @@ export async function fetchMessages(admin, filters, count, signal) {
         // Without the shortcut, a later page has the event.
       }
     }
+
     if (data.length > count) return { data: data.slice(0, count), cursor: data[count - 1].id };
     if (!cursor || data.length === count || (last && rows.length === page.data.length)) break;
     query.set("cursor", cursor);
@@ -151,8 +156,10 @@ export async function searchMessages(admin, query, count, signal) {
     { status, host, channel = "webhook", ...shared } = filters;
   if (!(client_ref || contains) || !(status || host) || channel !== "webhook")
     return fetchPage(query);
+
   const reference = client_ref ? { client_ref } : { contains },
     events = await fetchPage({ ...shared, channel, ...reference });
+
   const deliveryQueries = events.data.filter(isEvent).map(({ id, account, resend_of }) => ({
     ...filters,
     account,
@@ -161,6 +168,7 @@ export async function searchMessages(admin, query, count, signal) {
     accepted_before: timeOfID(id, 1),
   }));
   const pages = await Promise.all([query, ...deliveryQueries].map(fetchPage));
+
   // Below the highest cursor, the combined rows may have gaps.
   const cursor = [events, ...pages].reduce((max, p) => (p.cursor > max ? p.cursor : max), ""),
     byID = new Map(pages.flatMap((page) => page.data).map((row) => [row.id, row])),
@@ -178,6 +186,7 @@ export async function fetchResends(admin, message) {
   const parts = unsuccessfulParts(message),
     original = message.resend_of ?? message.event ?? message.id;
   if (parts.length === 0) return [];
+
   // webhook_id has no index, so the other filters limit the search.
   const query = {
     account: message.account,

@@ -11,6 +11,7 @@ export function renderTimeline(list, entries, formatTimestamp) {
   const fingerprint = JSON.stringify(sorted);
   if (list.dataset.fingerprint === fingerprint) return;
   list.dataset.fingerprint = fingerprint;
+
   list.replaceChildren(
     ...sorted.map((entry) =>
       el(

@@ -148,10 +148,12 @@ func (a *app) adminClient() (*admin.Client, error) {
 				err = nil
 			}
 		}
+
 		client := admin.NewSocketClient(c.AdminSocket())
 		client.OnBehalfOfUser, client.Dial = a.invokingUser(), a.dial
 		return client, err
 	}
+
 	token := ""
 	if a.tokenFile != "" {
 		content, err := disk.ReadSecret(a.tokenFile)
@@ -160,6 +162,7 @@ func (a *app) adminClient() (*admin.Client, error) {
 		}
 		token = strings.TrimRight(string(content), "\r\n")
 	}
+
 	client, err := admin.NewClient(a.serverURL, token)
 	if err != nil {
 		return nil, usageError{err}

@@ -56,10 +56,12 @@ func (a *app) chooseReserve(ctx context.Context, c *admin.Client, dir string) (s
 	if err != nil {
 		return spaceReserve{}, err
 	}
+
 	target, err := statVolume(dir)
 	if err != nil {
 		return spaceReserve{}, err
 	}
+
 	// If the data directory of a local node cannot be examined, assume the worst.
 	sharesSpace := a.serverURL == ""
 	if dataDir, _ := running.Values["data_dir"].(string); filepath.IsAbs(dataDir) {
@@ -67,6 +69,7 @@ func (a *app) chooseReserve(ctx context.Context, c *admin.Client, dir string) (s
 			sharesSpace = data.sharesSpaceWith(target)
 		}
 	}
+
 	const advice = "delete old backups or other files, or back up to another file system"
 	if !sharesSpace { // The operating system or PostgreSQL may need this file system.
 		return spaceReserve{target.freeBytes / 10, advice}, nil

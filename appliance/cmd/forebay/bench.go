@@ -37,10 +37,12 @@ func benchCommand(a *app) *cobra.Command {
 		}
 		return runBench(cmd.Context(), a, &b)
 	})
+
 	b.register(cmd)
 	flags := cmd.Flags()
 	flags.IntVar(&b.accountCount, "accounts", 0, "")
 	flags.StringVar(&b.plan, "plan", "", "")
+
 	b.loadTestConfig.MessagesPerSecond = 1000
 	flags.Func("rate", "", func(text string) (err error) {
 		b.loadTestConfig.MessagesPerSecond, err = strconv.ParseFloat(text, 64)
@@ -51,10 +53,12 @@ func benchCommand(a *app) *cobra.Command {
 		}
 		return err
 	})
+
 	flags.IntVarP(&b.loadTestConfig.Connections, "connections", "c", 64, "")
 	flags.DurationVarP(&b.loadTestConfig.Duration, "duration", "d", 10*time.Second, "")
 	flags.Uint64VarP(&b.loadTestConfig.MessageCount, "count", "n", 0, "")
 	flags.DurationVar(&b.loadTestConfig.Timeout, "timeout", 10*time.Second, "")
+
 	flags.StringVar(&b.loadTestConfig.Channel, "channel", "archive", "")
 	flags.StringVar(&b.loadTestConfig.To, "to", "", "")
 	flags.Func("priority", "", func(text string) error {
@@ -66,6 +70,7 @@ func benchCommand(a *app) *cobra.Command {
 		return nil
 	})
 	flags.IntSliceVar(&b.loadTestConfig.BodySizes, "size", nil, "")
+
 	return cmd
 }
 
@@ -73,6 +78,7 @@ func runBench(ctx context.Context, a *app, b *benchFlags) (err error) {
 	if b.loadTestConfig.URL, b.loadTestConfig.TLS, err = b.resolveURL(a); err != nil {
 		return err
 	}
+
 	if b.accountCount > 0 {
 		c, clientErr := a.adminClient()
 		if clientErr != nil {
@@ -89,9 +95,11 @@ func runBench(ctx context.Context, a *app, b *benchFlags) (err error) {
 	} else if b.loadTestConfig.APIKeys, err = b.apiKeys(a); err != nil {
 		return err
 	}
+
 	if err := b.loadTestConfig.Validate(); err != nil {
 		return usageError{err}
 	}
+
 	if isTerminal(a.stderr) {
 		previousAcceptedCount := uint64(0)
 		b.loadTestConfig.OnProgress = func(sentCount, ok uint64) {
@@ -99,6 +107,7 @@ func runBench(ctx context.Context, a *app, b *benchFlags) (err error) {
 			previousAcceptedCount = ok
 		}
 	}
+
 	result, err := loadtest.Run(ctx, b.loadTestConfig)
 	if b.loadTestConfig.OnProgress != nil {
 		fmt.Fprint(a.stderr, "\r\x1b[K") // clear the progress line
@@ -106,6 +115,7 @@ func runBench(ctx context.Context, a *app, b *benchFlags) (err error) {
 	if err != nil {
 		return err
 	}
+
 	if err := a.print(result, printFields); err != nil {
 		return err
 	}

@@ -125,6 +125,7 @@ func printMemberTable(w io.Writer, s roster.Status) {
 	if upgrade := formatUpgrade(s); upgrade != "" {
 		printRow(w, "upgrade", upgrade)
 	}
+
 	if s.Incompatibility != "" {
 		// The other members reject this node's pings, so their status is unknown.
 		printRow(w, "this node", s.Incompatibility)
@@ -133,12 +134,14 @@ func printMemberTable(w io.Writer, s roster.Status) {
 	if s.WaitingFor != "" {
 		printRow(w, "waiting for", s.WaitingFor)
 	}
+
 	if !s.CertExpiresAt.IsZero() {
 		printRow(w, "certificate", "expires "+formatLocalTime(s.CertExpiresAt))
 	}
 	if !s.CAExpiresAt.IsZero() {
 		printRow(w, "CA", "expires "+formatLocalTime(s.CAExpiresAt))
 	}
+
 	printRow(w)
 	printRow(w, "NODE", "ADDRESS", "ROLE", "REACHABLE", "LAG", "QUEUED", "RELEASE", "FORMATS")
 	for _, m := range s.Members {
@@ -153,9 +156,11 @@ func printMemberTable(w io.Writer, s roster.Status) {
 		if m.FormatVersions.Newest != 0 {
 			formats = m.FormatVersions.String()
 		}
+
 		printRow(w, m.Node, m.Address, m.Role, reachableText, lag, cmp.Or(m.DescribeQueues(), "-"),
 			cmp.Or(m.Release, "-"), formats)
 	}
+
 	for _, m := range s.Members {
 		if m.Incompatibility != "" {
 			fmt.Fprintf(w, "\nNode %d is rejected: %s.\n", m.Node, sanitizeText(m.Incompatibility))

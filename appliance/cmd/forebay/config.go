@@ -115,12 +115,14 @@ func configShowCommand(a *app) *cobra.Command {
 		if err != nil {
 			return err
 		}
+
 		header := fmt.Sprintf("# version %d, loaded %s\n", r.Version, formatLocalTime(r.LoadedAt))
 		if len(r.KeysDifferingFromFiles) > 0 {
 			header += "# keys that differ in the files: " + strings.Join(r.KeysDifferingFromFiles, ", ") + "\n"
 		}
 		return a.print(r, fixedTextPrinter(header+r.YAML))
 	})
+
 	var fromFile bool
 	cmd := newCommand("show", func(cmd *cobra.Command, args []string) error {
 		if !fromFile {
@@ -129,12 +131,14 @@ func configShowCommand(a *app) *cobra.Command {
 				return err
 			}
 		}
+
 		c, sources, err := a.loadConfig()
 		if err != nil {
 			return err
 		}
 		return a.print(c.ToMap(), fixedTextPrinter(c.AnnotatedYAML(sources)))
 	})
+
 	cmd.Flags().BoolVar(&fromFile, "file", false, "")
 	return cmd
 }

@@ -135,10 +135,12 @@ func printDevWelcome(ctx context.Context, terminal *devTerminal, c config.Config
 	if err != nil {
 		return fmt.Errorf("set up development account: %w", err)
 	}
+
 	statusURL, err := statusPageURL(ctx, c)
 	if err != nil {
 		return fmt.Errorf("create status page link: %w", err)
 	}
+
 	var b strings.Builder
 	portalURL, err := prepareDevExamples(ctx, terminal, c, key)
 	if ctx.Err() != nil {
@@ -151,6 +153,7 @@ func printDevWelcome(ctx context.Context, terminal *devTerminal, c config.Config
 	} else {
 		b.WriteString(describeDevExamples(c.HTTP.LocalURL(), key))
 	}
+
 	b.WriteString("Open in a browser:\n\n")
 	for _, link := range []struct{ title, url string }{
 		{"Status page", statusURL},
@@ -162,12 +165,14 @@ func printDevWelcome(ctx context.Context, terminal *devTerminal, c config.Config
 		}
 	}
 	b.WriteString("\n")
+
 	b.WriteString(describeChannels(c))
 	dir, err := filepath.Abs(c.DataDir)
 	if err != nil {
 		dir = c.DataDir
 	}
 	fmt.Fprintf(&b, "Data is stored in %s. Press Ctrl-C to stop.\n\n", dir)
+
 	fmt.Fprint(terminal.out, b.String())
 	return nil
 }

@@ -48,6 +48,7 @@ func (a *app) rollBackConfig(ctx context.Context, c *admin.Client, request reloa
 	if !result.FileWriteDenied || a.serverURL != "" {
 		return a.printReloadResult(result)
 	}
+
 	runningConfigStatus, err := admin.CallWithTimeout[config.Status](ctx, c, routeFor("config show"))
 	if err != nil {
 		return err
@@ -56,11 +57,13 @@ func (a *app) rollBackConfig(ctx context.Context, c *admin.Client, request reloa
 	if !sameDirectory(files.Path, runningConfigStatus.File) {
 		return errors.New(result.Detail)
 	}
+
 	files.Environment = fmt.Sprint(runningConfigStatus.Values["environment"])
 	files, err = withRollbackEdits(files, fmt.Sprint(runningConfigStatus.Values["data_dir"]), request.Version)
 	if err != nil {
 		return err
 	}
+
 	unlock, err := files.Lock()
 	if err != nil {
 		return err
@@ -69,6 +72,7 @@ func (a *app) rollBackConfig(ctx context.Context, c *admin.Client, request reloa
 	if err := writeConfigEdits(files); err != nil {
 		return err
 	}
+
 	result, err = admin.Call[reload.Result](ctx, c, routeFor("config rollback"), request)
 	if err != nil {
 		return err

@@ -68,15 +68,18 @@ func execute(ctx context.Context, a *app, args []string) int {
 	root.SetIn(a.stdin)
 	root.SetOut(a.stdout)
 	root.SetErr(a.stderr)
+
 	err := root.ExecuteContext(ctx)
 	// `forebay serve` replaces a.stderr with a logQueue. Close the queue to flush the remaining log
 	// output.
 	if log, ok := a.stderr.(*logQueue); ok {
 		defer log.close()
 	}
+
 	if err == nil {
 		return exitOK
 	}
+
 	var problems config.Problems
 	if errors.As(err, &problems) {
 		for _, p := range problems {
@@ -84,6 +87,7 @@ func execute(ctx context.Context, a *app, args []string) int {
 		}
 		return exitFailure
 	}
+
 	if cause := context.Cause(ctx); cause != nil && errors.Is(err, context.Canceled) {
 		err = cause
 	}
@@ -94,6 +98,7 @@ func execute(ctx context.Context, a *app, args []string) int {
 		text = "forebay: " + text
 	}
 	fmt.Fprintln(a.stderr, text)
+
 	if errors.As(err, new(usageError)) {
 		return exitUsage
 	}
@@ -115,6 +120,7 @@ func rootCommand(a *app) *cobra.Command {
 		newCommandGroup("config", configCheckCommand(a), configShowCommand(a), configRollbackCommand(a),
 			configEditCommand(a)))
 	addOperationCommands(a, root, appliance.Operations())
+
 	root.SilenceUsage, root.SilenceErrors = true, true
 	root.InitDefaultCompletionCmd()
 	completion, _, _ := root.Find([]string{"completion"})
@@ -122,6 +128,7 @@ func rootCommand(a *app) *cobra.Command {
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		return usagef("%w; see `%s --help`", err, cmd.CommandPath())
 	})
+
 	flags := root.PersistentFlags()
 	flags.StringVar(&a.configPath, "config", "", "")
 	flags.StringVarP(&a.outputFormat, "output", "o", "text", "")
@@ -139,6 +146,7 @@ func rootCommand(a *app) *cobra.Command {
 		}
 		return nil
 	}
+
 	wantsVersion := root.Flags().Bool("version", false, "")
 	root.RunE = func(cmd *cobra.Command, args []string) error {
 		switch {
@@ -149,6 +157,7 @@ func rootCommand(a *app) *cobra.Command {
 		}
 		return cmd.Help()
 	}
+
 	addHelp(root, map[string]string{})
 	groupCommandsByTask(root)
 	return root

@@ -207,6 +207,7 @@ func messageResendCommand(a *app) *cobra.Command {
 	o := newOperationCommand(newCommand("resend [ID…]", nil), nil,
 		nonEmptyStringFlags("channel", "account"), sinceFlag, untilFlag,
 		withParsedFlag("status", "status", parseResendableStatus))
+
 	o.RunE = a.withClient(func(ctx context.Context, c *admin.Client, args []string) error {
 		hasFilter := len(o.requestValues) > 0 || includeCallbacks
 		if hasFilter == (len(args) > 0) || hasFilter && o.requestValues["status"] == nil {
@@ -216,6 +217,7 @@ func messageResendCommand(a *app) *cobra.Command {
 		if rate < 1 || rate > maxResendBatch {
 			return usagef("--rate %d is out of range; use 1 to %d", rate, maxResendBatch)
 		}
+
 		for _, text := range args {
 			id, err := message.ParseID(text)
 			if err != nil {
@@ -227,6 +229,7 @@ func messageResendCommand(a *app) *cobra.Command {
 			request.Priority = cmp.Or(request.Priority, message.Low.String())
 		}
 		slices.SortFunc(request.IDs, message.ID.Compare)
+
 		progress := newProgressPrinter(a.stderr)
 		if len(args) == 0 {
 			err := collectMessageIDs(ctx, c, o.queryParams(), includeCallbacks, &request, progress)
@@ -241,6 +244,7 @@ func messageResendCommand(a *app) *cobra.Command {
 				}
 			}
 		}
+
 		// After an error, resendTotals still counts the messages that were resent before the error.
 		resendTotals, err := resendMessages(ctx, c, request, rate, progress)
 		if err = errors.Join(err, a.print(resendTotals, printFields)); err == nil && len(resendTotals.Rejected) > 0 {
@@ -249,6 +253,7 @@ func messageResendCommand(a *app) *cobra.Command {
 		}
 		return err
 	})
+
 	flags := o.Flags()
 	flags.BoolVar(&includeCallbacks, "callbacks", false, "")
 	flags.StringVar(&request.Priority, "priority", "", "")
@@ -274,6 +279,7 @@ func collectMessageIDs(
 	request *tracking.ResendRequest, progress *progressPrinter,
 ) error {
 	defer progress.clear()
+
 	filter.Set("limit", "100")
 	idsByGroup := map[message.ResendGroup]message.ID{}
 	for hasMore := true; hasMore; {
@@ -288,6 +294,7 @@ func collectMessageIDs(
 		if err != nil {
 			return err
 		}
+
 		for _, m := range page.Data {
 			original := cmp.Or(m.ResendOf, m.Event, m.ID)
 			group := message.ResendGroup{OriginalID: original, To: m.To, Test: m.Test}
@@ -298,10 +305,12 @@ func collectMessageIDs(
 				idsByGroup[group] = m.ID
 			}
 		}
+
 		progress.showIfDue("found", len(idsByGroup))
 		hasMore = page.HasMore
 		filter.Set("cursor", page.NextCursor)
 	}
+
 	byOriginal := func(a, b message.ResendGroup) int { return a.OriginalID.Compare(b.OriginalID) }
 	for _, group := range slices.SortedFunc(maps.Keys(idsByGroup), byOriginal) {
 		request.IDs = append(request.IDs, idsByGroup[group])
@@ -319,27 +328,32 @@ func resendMessages(
 	if request.DryRun {
 		rate = maxResendBatch
 	}
+
 	var nextBatchAt time.Time
 	totalCount := len(request.IDs)
 	for batch := range slices.Chunk(request.IDs, rate) {
 		if err := retry.Sleep(ctx, time.Until(nextBatchAt)); err != nil {
 			return combinedResponse, err
 		}
+
 		start := time.Now()
 		request.IDs = batch
 		result, err := admin.Call[tracking.ResendResponse](ctx, c, routeFor("message resend"), request)
 		if err != nil {
 			return combinedResponse, err
 		}
+
 		combinedResponse.MatchedCount += result.MatchedCount
 		combinedResponse.ResentCount += result.ResentCount
 		combinedResponse.AlreadyResentCount += result.AlreadyResentCount
 		combinedResponse.Rejected = append(combinedResponse.Rejected, result.Rejected...)
 		progress.showIfDue(fmt.Sprintf("of %d processed", totalCount),
 			combinedResponse.MatchedCount+len(combinedResponse.Rejected))
+
 		if result.ResentCount > 0 {
 			nextBatchAt = start.Add(time.Second)
 		}
 	}
+
 	return combinedResponse, nil
 }

@@ -231,6 +231,7 @@ func (o *operationCommand) buildRequest(args []string) (request string, body any
 			return "", nil, usagef("%s: %s", o.CommandPath(), reason)
 		}
 	}
+
 	request, pathArgs := matchRoute(o.routes, args)
 	for i, text := range args {
 		value, err := parseArgument(strings.Fields(o.Use)[i+1], text)
@@ -241,11 +242,13 @@ func (o *operationCommand) buildRequest(args []string) (request string, body any
 			o.requestValues[o.argNames[i]] = value
 		}
 	}
+
 	if o.requiredFlag != "" && o.requestValues[o.requiredFlag] == nil {
 		valueName, _ := pflag.UnquoteUsage(o.Flag(o.requiredFlag))
 		return "", nil, usagef("%s: missing %s; add --%s",
 			o.CommandPath(), valueName, o.requiredFlag)
 	}
+
 	method, _, _ := strings.Cut(request, " ")
 	switch {
 	case len(o.requestValues) == 0 && method == "PATCH":

@@ -40,6 +40,7 @@ func commandOptions() map[string][]commandOption {
 	breakerView := withResultPrinter(tablePrinter("name", "state", "open_on", "forced", "forced_by", "failures",
 		"since", "next_probe", "reason"))
 	platformView := withResultPrinter(tablePrinter("name", "plan", "callback_url"))
+
 	return map[string][]commandOption{
 		"account create": {account, requiredStringFlag("plan"), stringFlags("name", "callback-url")},
 		"account set": {account, stringFlags("plan", "name", "callback-url", "time-zone"),

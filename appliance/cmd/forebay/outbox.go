@@ -16,15 +16,18 @@ func outboxCommand(a *app) *cobra.Command {
 	var api apiFlags
 	var databaseFile string
 	var printSchema bool
+
 	cmd := newCommand("outbox", func(cmd *cobra.Command, _ []string) error {
 		if printSchema {
 			_, err := io.WriteString(a.stdout, outbox.SchemaSQL)
 			return err
 		}
+
 		if databaseFile == "" {
 			return usagef("forebay outbox: missing --database-file FILE, which must contain the " +
 				"URL of your application's PostgreSQL database")
 		}
+
 		keys, err := api.apiKeys(a)
 		if err != nil {
 			return err
@@ -33,6 +36,7 @@ func outboxCommand(a *app) *cobra.Command {
 		if err != nil {
 			return fmt.Errorf("read database URL: %w", err)
 		}
+
 		cfg := outbox.Config{
 			DatabaseURL: strings.TrimSpace(string(databaseURL)),
 			RereadDatabaseURL: func() string {
@@ -52,6 +56,7 @@ func outboxCommand(a *app) *cobra.Command {
 		if err != nil {
 			return err
 		}
+
 		poller, err := outbox.New(cfg)
 		if err != nil {
 			return err
@@ -59,6 +64,7 @@ func outboxCommand(a *app) *cobra.Command {
 		defer poller.Close()
 		return poller.Run(cmd.Context())
 	})
+
 	api.register(cmd)
 	cmd.Flags().StringVar(&databaseFile, "database-file", "", "")
 	cmd.Flags().BoolVar(&printSchema, "print-schema", false, "")

@@ -248,6 +248,7 @@ func formatCell(n *jsonNode) string {
 	if n == nil {
 		return "-"
 	}
+
 	var parts []string
 	switch n.kind {
 	case jsontext.KindNull:
@@ -274,6 +275,7 @@ func formatCell(n *jsonNode) string {
 		}
 		return cmp.Or(strings.Join(parts, " "), "-")
 	}
+
 	if t, err := time.Parse(time.RFC3339Nano, n.text); err == nil {
 		return formatLocalTime(t)
 	}
@@ -344,6 +346,7 @@ func addHelp(cmd *cobra.Command, flagUsage map[string]string) {
 	if cmd.Name() == "completion" {
 		return // cobra provides this command's help
 	}
+
 	_, text, _ := strings.Cut(helpText, "== "+cmd.CommandPath()+"\n")
 	text, _, _ = strings.Cut(text, "\n== ")
 	text, example, _ := strings.Cut(text, "\t")
@@ -352,8 +355,10 @@ func addHelp(cmd *cobra.Command, flagUsage map[string]string) {
 	if header != "" && !strings.HasPrefix(header, "--") {
 		cmd.Short, header, _ = strings.Cut(header, "\n")
 	}
+
 	requestHelpText := cmd.Long
 	cmd.Long = strings.TrimSpace(cmd.Short+".\n\n"+strings.TrimSpace(longHelp)) + requestHelpText
+
 	flagUsage = maps.Clone(flagUsage)
 	for line := range strings.Lines(header) {
 		name, usage, _ := strings.Cut(strings.TrimSpace(line), " ")
@@ -362,12 +367,14 @@ func addHelp(cmd *cobra.Command, flagUsage map[string]string) {
 	setUsage := func(f *pflag.Flag) { f.Usage = flagUsage["--"+f.Name] }
 	cmd.Flags().VisitAll(setUsage)
 	cmd.PersistentFlags().VisitAll(setUsage)
+
 	if example == "" && !cmd.HasSubCommands() && cmd.Use == cmd.Name() {
 		example = cmd.CommandPath()
 	}
 	if example != "" {
 		cmd.Example = "  " + strings.ReplaceAll(strings.TrimSpace(example), "\n\t", "\n  ")
 	}
+
 	for _, c := range cmd.Commands() {
 		addHelp(c, flagUsage)
 	}

@@ -155,6 +155,7 @@ func restoreCommand(a *app) *cobra.Command {
 		if err := validateRestoreSource(opts, args); err != nil {
 			return err
 		}
+
 		c, sources, err := a.loadConfig()
 		// Require the database URL only if the WAL is being restored. The restore then queries the
 		// database for its highest sequence number, because the WAL must continue after that
@@ -167,6 +168,7 @@ func restoreCommand(a *app) *cobra.Command {
 		if err != nil {
 			return err
 		}
+
 		opts.BackupFile = strings.Join(args, "")
 		if opts.BackupFile == "-" {
 			if opts.BackupFile, err = copyToTempFile(cmd.Context(), a.stdin); err != nil {
@@ -176,6 +178,7 @@ func restoreCommand(a *app) *cobra.Command {
 		}
 		return runRestore(cmd.Context(), a, c, opts)
 	})
+
 	cmd.Flags().StringVar(&opts.Component, "component", "", "")
 	cmd.Flags().BoolVar(&opts.Reinitialize, "empty", false, "")
 	cmd.Flags().BoolVar(&opts.AcceptExistingData, "as-is", false, "")
@@ -211,6 +214,7 @@ func runRestore(ctx context.Context, a *app, c config.Config, opts recovery.Rest
 		Undone   string `json:"changes_undone,omitzero"`
 		NextStep string `json:"next_step"`
 	}
+
 	restore := func() (err error) { report.RestoreResult, err = recovery.Restore(ctx, c, opts); return err }
 	err := recovery.WritePreservingOwner(c.DataDir, restore, c.WALDir())
 	if err != nil && report.OldDataMovedTo != "" {
@@ -219,6 +223,7 @@ func runRestore(ctx context.Context, a *app, c config.Config, opts recovery.Rest
 	if err != nil {
 		return err
 	}
+
 	switch {
 	case c.UsesEmbeddedStore() && (opts.Component == "" || opts.Component == "store" && !opts.Reinitialize):
 		report.Paused = "delivery will be paused when the node starts, " + pausedDeliveryAdvice
@@ -230,6 +235,7 @@ func runRestore(ctx context.Context, a *app, c config.Config, opts recovery.Rest
 		report.Undone = undoneChangesAdvice(c)
 	}
 	report.NextStep = nextStepAdvice(c.DataDir)
+
 	return a.print(report, printFields)
 }
 

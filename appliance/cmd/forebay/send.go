@@ -95,12 +95,14 @@ func sendCommand(a *app) *cobra.Command {
 	var idempotencyKey string
 	var waitSeconds int
 	var metadata map[string]string
+
 	parseSeconds := func(text string) (any, error) { return strconv.Atoi(text) }
 	// Each flag sets one field of the message.
 	op := newOperationCommand(newCommand("send [TEXT]", nil), nil,
 		withFixedValue("channel", "archive"), withParsedFlag("ttl", "ttl-seconds", parseSeconds),
 		stringFlags("channel", "to", "type", "subject", "html", "priority", "send-at", "provider"),
 		stringFlags("client-ref", "callback-url"))
+
 	op.RunE = func(cmd *cobra.Command, args []string) error {
 		// Treat a flag with an empty value as omitted. A script may pass --priority "$VAR" with VAR
 		// unset.
@@ -112,10 +114,12 @@ func sendCommand(a *app) *cobra.Command {
 		if cmd.Flags().Changed("wait") && (waitSeconds < 1 || waitSeconds > 30) {
 			return usagef("--wait %d is out of range; use 1 to 30", waitSeconds)
 		}
+
 		keys, err := api.apiKeys(a)
 		if err != nil {
 			return err
 		}
+
 		if len(metadata) > 0 {
 			op.requestValues["metadata"] = metadata
 		}
@@ -124,14 +128,17 @@ func sendCommand(a *app) *cobra.Command {
 				return err
 			}
 		}
+
 		url, tlsConfig, err := api.resolveURL(a)
 		if err != nil {
 			return err
 		}
+
 		body, err := json.Marshal(op.requestValues, json.Deterministic(true))
 		if err != nil {
 			return usagef("the message is not valid UTF-8: %w", err)
 		}
+
 		c, err := client.New(client.Config{
 			URL: url, Key: keys[0],
 			MaxAttempts: 1, // report a wrong URL or a rate limit immediately
@@ -143,6 +150,7 @@ func sendCommand(a *app) *cobra.Command {
 		if err != nil {
 			return usagef("%w", err)
 		}
+
 		wait := time.Duration(waitSeconds) * time.Second
 		idempotencyKey = cmp.Or(idempotencyKey, client.NewIdempotencyKey())
 		result, err := c.SendJSON(cmd.Context(), body, idempotencyKey, wait)
@@ -151,6 +159,7 @@ func sendCommand(a *app) *cobra.Command {
 		}
 		return printReceipt(a, result.Receipt)
 	}
+
 	api.register(op.Command)
 	op.Flags().StringToStringVar(&metadata, "metadata", nil, "")
 	op.Flags().StringVar(&idempotencyKey, "idempotency-key", "", "")

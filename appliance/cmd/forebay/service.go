@@ -92,14 +92,17 @@ func parseServiceProperties(output string) (s systemdService) {
 		properties[name] = append(properties[name], value)
 	}
 	property := func(name string) string { return strings.Join(properties[name], " ") }
+
 	if property("LoadState") != "loaded" {
 		return s
 	}
+
 	s.exists = true
 	s.isStopped = property("MainPID") == "0"
 	s.user = property("User")
 	s.groups = append(s.groups, strings.Fields(property("Group"))...)
 	s.groups = append(s.groups, strings.Fields(property("SupplementaryGroups"))...)
+
 	// systemctl quotes an entry like Go does, but also escapes two of the shell's characters.
 	toGoSyntax := strings.NewReplacer(`\\`, `\\`, `\$`, `$`, "\\`", "`")
 	for _, entry := range quotedWordPattern.FindAllString(property("Environment"), -1) {
@@ -110,10 +113,12 @@ func parseServiceProperties(output string) (s systemdService) {
 			s.environ = append(s.environ, entry)
 		}
 	}
+
 	for _, file := range properties["EnvironmentFiles"] {
 		path, ignoresErrors, _ := strings.Cut(file, " (ignore_errors=")
 		s.readEnvironmentFile(path, ignoresErrors == "yes)")
 	}
+
 	return s
 }
 

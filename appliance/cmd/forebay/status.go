@@ -141,24 +141,29 @@ func formatSeconds(s float64) string {
 // in which a message passes through them.
 func printStatus(w io.Writer, s monitor.Status) {
 	printRowf := func(name, format string, args ...any) { printRow(w, name, fmt.Sprintf(format, args...)) }
+
 	health := cmp.Or(s.Health, "-")
 	// Omit s.Reason if it equals the summary of the first alert, which is printed on the next line.
 	if s.Reason != "" && (len(s.Alerts) == 0 || s.Alerts[0].Summary != s.Reason) {
 		health += ": " + s.Reason
 	}
 	printRow(w, "health", health)
+
 	printAlerts(w, s.Alerts, false)
 	printAlerts(w, s.SilencedAlerts, true)
 	printDeliveries(w, s.Deliveries)
 	printFailingCustomers(w, &s)
+
 	printRowf("node", "%d, version %s, up %s", s.Node, s.Version, formatSeconds(s.UptimeSeconds))
 	if p := s.Pressure; p != nil && len(p.Signals) > 0 {
 		printRowf("pressure", "%s, highest: %s at %.0f %% of its limit",
 			p.Level, p.Signals[0].Name, 100*p.Signals[0].Value)
 	}
+
 	intake := &s.Intake
 	printRowf("intake", "%.0f/s, %d accepted since startup; latency %s",
 		intake.AcceptedRate, intake.AcceptedTotal, formatQuantiles(intake.Latency))
+
 	var rejectionTexts, backlogs []string
 	for _, code := range slices.Sorted(maps.Keys(intake.RejectedByCode)) {
 		rejectionTexts = append(rejectionTexts, fmt.Sprintf("%s %d", code, intake.RejectedByCode[code]))
@@ -166,6 +171,7 @@ func printStatus(w io.Writer, s monitor.Status) {
 	if len(rejectionTexts) > 0 {
 		printRow(w, "rejected", strings.Join(rejectionTexts, ", "))
 	}
+
 	for p := range message.Priority(message.NumPriorities) {
 		backlogs = append(backlogs, fmt.Sprintf("%s %d", p, s.WAL.Backlog[p.String()]))
 	}
@@ -176,6 +182,7 @@ func printStatus(w io.Writer, s monitor.Status) {
 	printRowf("wal", "%s; oldest %s; %s on disk; append latency %s%s",
 		strings.Join(backlogs, ", "), formatSeconds(s.WAL.OldestAgeSeconds),
 		humanize.IBytes(s.WAL.DiskBytes), formatQuantiles(s.WAL.AppendLatency), replicaWarning)
+
 	if u := s.WAL.DiskUsage; u != (wal.DiskUsage{}) {
 		size := func(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
 		printRowf("", "on disk: %s not yet stored, %s retained after storing, %s replicas of "+
@@ -183,12 +190,15 @@ func printStatus(w io.Writer, s monitor.Status) {
 			size(u.PendingBytes), size(u.RetainedBytes), size(u.ReplicaBytes),
 			size(u.IdempotencyKeyBytes), size(u.ReclaimableBytes))
 	}
+
 	printRow(w, "verified", formatLastVerification(&s.WAL))
 	printRowf("store", "%s, %s; %.0f rows/s; last batch %.0f rows, batch latency %s",
 		s.Store.Kind, formatStoreState(&s.Store), s.Store.RowsPerSecond, s.Store.LastBatchRows,
 		formatQuantiles(s.Store.Latency))
+
 	printProviders(w, &s)
 	printRow(w, "cluster", formatCluster(s.Raft))
+
 	driftNote := ""
 	if len(s.Config.KeysDifferingFromFiles) > 0 {
 		driftNote = "; this node's files differ in " + monitor.JoinFirstNames(s.Config.KeysDifferingFromFiles)
@@ -265,6 +275,7 @@ func printProviders(w io.Writer, s *monitor.Status) {
 		return ok && channel == channel.Transport() // a provider can be named sms
 	}
 	providerCount := len(slices.DeleteFunc(slices.Clone(s.Channels), isChannel))
+
 	var urgent, healthy []dispatch.ChannelStats
 	for _, c := range s.Channels {
 		switch {
@@ -276,12 +287,14 @@ func printProviders(w io.Writer, s *monitor.Status) {
 			healthy = append(healthy, c)
 		}
 	}
+
 	slices.SortStableFunc(urgent, func(a, b dispatch.ChannelStats) int {
 		return cmp.Compare(b.QueuedCount+b.DeferredCount, a.QueuedCount+a.DeferredCount)
 	})
 	for _, c := range urgent[:min(len(urgent), maxPrintedProviders)] {
 		printProvider(w, &c, s)
 	}
+
 	if len(urgent) <= maxPrintedProviders && len(healthy) == 0 {
 		return
 	}

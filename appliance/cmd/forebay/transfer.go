@@ -132,6 +132,7 @@ func accountImportCommand(a *app) *cobra.Command {
 		if f.MayBeStale {
 			fmt.Fprintln(a.stderr, staleExportWarning)
 		}
+
 		request := fmt.Sprintf("%s?dry_run=%t&recreate_deleted=%t",
 			routeFor("account import"), dryRun, recreateDeleted)
 		report, err := a.callWithConfirmation(ctx, c, request, f)
@@ -148,8 +149,10 @@ func accountImportCommand(a *app) *cobra.Command {
 		if err != nil {
 			return err
 		}
+
 		return a.print(report, printImportReport)
 	}
+
 	cmd := newCommand("import FILE", a.withClient(run))
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "")
 	cmd.Flags().BoolVar(&recreateDeleted, "recreate-deleted", false, "")
@@ -170,6 +173,7 @@ func (a *app) readAccountExport(path string, keyFiles []string) (f *transfer.Fil
 			return nil, fmt.Errorf("read --key-file: %w", err)
 		}
 	}
+
 	var data []byte
 	if path == "-" {
 		data, err = io.ReadAll(a.stdin)
@@ -182,6 +186,7 @@ func (a *app) readAccountExport(path string, keyFiles []string) (f *transfer.Fil
 	if err != nil {
 		return nil, fmt.Errorf("read export: %w", err)
 	}
+
 	var keyring secret.Keyring
 	keyring.SetKeys(keys)
 	f.Decrypt(&keyring)

@@ -301,6 +301,7 @@ func (a Admin) createAPIKey(req *admin.Request, body CreateKeyRequest) (any, err
 		return nil, problem.New(problem.Invalid,
 			"specify either an account, or --platform for a key that is valid for all accounts")
 	}
+
 	template := account.Key{
 		ID:            idempotencyKey,
 		Account:       string(req.Account),
@@ -310,6 +311,7 @@ func (a Admin) createAPIKey(req *admin.Request, body CreateKeyRequest) (any, err
 		TTLSeconds:    body.TTLSeconds,
 		AccountPrefix: body.AccountPrefix,
 	}
+
 	var response CreateKeyResponse
 	var err error
 	if body.CallbackURL != "" || body.Plan != "" {
@@ -320,6 +322,7 @@ func (a Admin) createAPIKey(req *admin.Request, body CreateKeyRequest) (any, err
 	if err != nil {
 		return nil, err
 	}
+
 	req.AddLogAttr("key", response.ID)
 	if response.Secret == "" {
 		req.SetHeader("Idempotent-Replayed", "true")
@@ -337,14 +340,17 @@ func (a Admin) revokeAPIKey(req *admin.Request) (any, error) {
 		return nil, problem.New(problem.Forbidden, "this token may revoke only account keys, not "+
 			"platform keys")
 	}
+
 	key, err := a.RaftNode.Access.RevokeKey(req.Context(), cmd)
 	if err != nil {
 		return nil, err
 	}
+
 	var owner message.AccountID // stays empty for a platform key
 	if name, isAccountName := message.ParseAccountName(key.Account); isAccountName {
 		owner = a.RaftNode.Access.CurrentAccountID(name)
 	}
+
 	response := RevokeKeyResponse{Key: key}
 	for _, e := range a.RaftNode.Endpoints.AuthoredBy(key.ID, owner) {
 		v := AuthoredEndpoint{ID: e.ID, Account: message.AccountID(e.Account).Name().String(),
@@ -355,6 +361,7 @@ func (a Admin) revokeAPIKey(req *admin.Request) (any, error) {
 		}
 		response.Endpoints = append(response.Endpoints, v)
 	}
+
 	response.ProviderSettings = a.listExposedProviderSettings(&key, owner, req.Role())
 	return response, nil
 }
@@ -369,6 +376,7 @@ func (a Admin) listExposedProviderSettings(
 	if key.IsTestKey || key.Scope != "" && key.Scope != account.ScopeProviders {
 		return nil
 	}
+
 	ids := []message.AccountID{owner}
 	if prefix, isPlatformKey := strings.CutSuffix(key.Account, "*"); isPlatformKey {
 		ids = slices.DeleteFunc(a.RaftNode.Access.AccountIDs(), func(id message.AccountID) bool {
@@ -376,6 +384,7 @@ func (a Admin) listExposedProviderSettings(
 		})
 		slices.Sort(ids)
 	}
+
 	for _, id := range ids {
 		byProvider := a.RaftNode.Access.AllProviderSettings(id)
 		for _, provider := range slices.Sorted(maps.Keys(byProvider)) {
@@ -383,6 +392,7 @@ func (a Admin) listExposedProviderSettings(
 			if !s.IsSet() {
 				continue
 			}
+
 			v := ExposedProviderSettings{Account: id.Name().String(), Provider: provider,
 				Breaker:   account.ProviderService(provider, id),
 				UpdatedAt: message.Timestamp{Time: s.UpdatedAt}}
@@ -392,6 +402,7 @@ func (a Admin) listExposedProviderSettings(
 			list = append(list, v)
 		}
 	}
+
 	return list
 }
 

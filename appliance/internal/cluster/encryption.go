@@ -147,11 +147,13 @@ func (a Admin) checkReadyToReencrypt(status EncryptionStatus, body ReencryptRequ
 	reject := func(code problem.Code, format string, args ...any) error {
 		return problem.New(code, "nothing was re-encrypted: "+fmt.Sprintf(format, args...))
 	}
+
 	if len(status.NodeErrors) > 0 {
 		return reject(problem.Unavailable, "all nodes must be reachable, so that they can remove "+
 			"the old values (%s); start or remove the missing nodes",
 			strings.Join(status.NodeErrors, "; "))
 	}
+
 	local := a.localKeys()
 	for _, node := range status.Nodes {
 		switch {
@@ -164,6 +166,7 @@ func (a Admin) checkReadyToReencrypt(status EncryptionStatus, body ReencryptRequ
 				local.Node, local.encryptingKeyID(), node.Node, node.encryptingKeyID())
 		}
 	}
+
 	for _, key := range status.KeysInUse {
 		isLost := len(key.MissingOn) == len(status.Nodes)
 		switch {
@@ -178,5 +181,6 @@ func (a Admin) checkReadyToReencrypt(status EncryptionStatus, body ReencryptRequ
 				key.Secrets, key.ID, local.Node)
 		}
 	}
+
 	return nil
 }

@@ -304,11 +304,13 @@ func (a Admin) TestProvider(
 		return resp, problem.New(problem.Invalid, "each account has its own settings for this "+
 			"provider; to test them, send a message with the account's API key")
 	}
+
 	delivery := &sink.Delivery{Record: message.Record{ID: message.RandomID(time.Now(), a.Router.cfg.Node,
 		message.Normal),
 		Message: message.Message{To: message.TrimAddress(to), Subject: "Test of provider " + name,
 			Body: "This is a test message from the provider " + name + "."}}}
 	delivery.Record.Channel, _ = message.ParseChannel(provider.Channel)
+
 	channel := a.Router.ActiveChannels.Load().enabledByName[name]
 	if channel == nil {
 		return resp, problem.New(problem.Invalid,
@@ -322,10 +324,12 @@ func (a Admin) TestProvider(
 	if f := channel.Validate(&delivery.Record.Message); f != nil {
 		return resp, problem.New(problem.Invalid, f.Message)
 	}
+
 	id, awaitsReport := delivery.Record.ID, a.Router.ActiveChannels.Load().hasDeliveryReports(name)
 	if awaitsReport {
 		a.pollTestReports(req, id) // start watching, because a report can precede the response
 	}
+
 	timeout := a.Router.cfg.Settings.RunningConfig().CircuitBreaker.Timeout
 	ctx, cancel := context.WithTimeout(req.Context(), timeout)
 	defer cancel()
@@ -333,6 +337,7 @@ func (a Admin) TestProvider(
 	if err != nil {
 		return resp, problem.New(problem.Invalid, "the message was not sent: "+err.Error())
 	}
+
 	var reports testReports
 	if awaitsReport {
 		if reports, err = a.awaitTestReports(req, id); err != nil {
@@ -343,6 +348,7 @@ func (a Admin) TestProvider(
 	if err != nil {
 		return resp, err
 	}
+
 	return ProviderTestResponse{Provider: name, ProviderID: message.UnprefixedProviderID(sendResult.ProviderID),
 		ChannelCode: sendResult.ChannelCode, Status: status.String()}, nil
 }

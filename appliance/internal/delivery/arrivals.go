@@ -114,6 +114,7 @@ func (a *arrivals) record(before, after sink.Arrival, at time.Time) {
 			a.add(sign, arrivalSlot{Start: now, Failed: 1}, now)
 		}
 	}
+
 	switch {
 	case before.HasArrived && after.HasFailed:
 		a.add(1, arrivalSlot{Start: cmp.Or(before.SentAt, at).Unix(), Revoked: 1}, now)
@@ -122,6 +123,7 @@ func (a *arrivals) record(before, after sink.Arrival, at time.Time) {
 		count(-1, before)
 		count(1, after)
 	}
+
 	if before.HasArrived || after.HasArrived {
 		a.AcceptedAt = max(a.AcceptedAt, cmp.Or(after.SentAt, before.SentAt, at).UnixMilli())
 	}
@@ -131,6 +133,7 @@ func (a *arrivals) record(before, after sink.Arrival, at time.Time) {
 			a.reportLag = now - cmp.Or(before.SentAt, at).Unix()
 		}
 	}
+
 	// A channel can repeat the provider's error without asking it again, and so without its code.
 	if err := after.Error; after.HasFailed && err != nil &&
 		(err.ChannelCode != "" || !strings.HasPrefix(a.LastError, err.Code+" ")) {

@@ -55,15 +55,18 @@ func (rt *Router) buildChannelSet(nodeCfg config.Config) (next *ChannelSet) {
 		current.publicURL == nodeCfg.HTTP.PublicURL {
 		return current
 	}
+
 	webhookChannel := webhook.New(webhook.Config{Settings: cfg.Webhook, Resolver: rt.resolver, Proxy: cfg.Proxy(),
 		Pool:     &rt.connections,
 		Accounts: rt.cfg.Cluster.Access, Endpoints: rt.cfg.Cluster.Endpoints,
 		HealthMonitor: rt.EndpointHealth, FailureTracker: &rt.webhookFailures, UserAgent: "Forebay/" + rt.cfg.Version,
 		Breakers: rt.cfg.Cluster.Breakers, Keyring: rt.cfg.Cluster.Encryption.Keyring})
+
 	next = &ChannelSet{enabledByName: map[string]sink.Channel{}, Config: cfg, providers: providers,
 		recipientParsers: newRecipientParsers(providers), Webhook: webhookChannel}
 	next.publicURL = nodeCfg.HTTP.PublicURL
 	next.simulator = simulated.Channel{Providers: rt}
+
 	if cfg.Webhook.Enabled {
 		next.enabledByName[message.ChannelWebhook.String()] = webhookChannel
 	}
@@ -74,6 +77,7 @@ func (rt *Router) buildChannelSet(nodeCfg config.Config) (next *ChannelSet) {
 			}
 		}
 	}
+
 	next.optionalContent = map[string]gateway.OptionalContent{}
 	for name, provider := range providers {
 		next.optionalContent[name] = provider.HTTP.OptionalContent()
@@ -88,6 +92,7 @@ func (rt *Router) buildChannelSet(nodeCfg config.Config) (next *ChannelSet) {
 			delete(next.enabledByName, name)
 		}
 	}
+
 	return next
 }
 

@@ -107,6 +107,7 @@ func (s *ChannelSet) checkSetting(provider, setting, value string) (violation st
 	if isToken {
 		maxLength = account.MaxProviderTokenLength
 	}
+
 	switch {
 	case value == "":
 		return "is required"
@@ -120,11 +121,13 @@ func (s *ChannelSet) checkSetting(provider, setting, value string) (violation st
 	case setting == "phone_number_id" && (strings.Trim(value, "0123456789") != "" || value[0] == '0'):
 		return "must be the numeric ID that Meta assigned to the phone number"
 	}
+
 	for _, p := range s.providers {
 		if setting == "phone_number_id" && p.WhatsApp.PhoneNumberID == value {
 			return "belongs to the operator"
 		}
 	}
+
 	if channel, isHTTP := s.enabledByName[provider].(*gateway.Channel); isHTTP {
 		return channel.CheckAccountSetting(setting, value)
 	}
@@ -197,16 +200,19 @@ func (a AccountProviders) newView(
 	if !own.IsSet() {
 		return v
 	}
+
 	if v.Channel == "" && own.PhoneNumberID != "" { // the operator has removed the provider
 		v.Channel = message.ChannelWhatsApp.String()
 	}
 	v.Channel = cmp.Or(v.Channel, message.ChannelHTTP.String())
 	v.Username, v.From, v.PhoneNumberID = own.Username, own.From, own.PhoneNumberID
 	v.State, v.UpdatedAt.Time = httpapi.ProviderStateHealthy, own.UpdatedAt
+
 	if h := own.Health; h.IsFailing() {
 		v.State, v.FailingSince.Time = httpapi.ProviderStateFailing, h.ChangedAt
 		v.Error = &httpapi.ProviderError{Code: h.ErrorCode, Message: h.ErrorMessage}
 	}
+
 	if !isOpenOnAnyNode(&status) {
 		return v
 	}
@@ -214,6 +220,7 @@ func (a AccountProviders) newView(
 	if status.State != breaker.StateClosed {
 		v.FailingSince.Time = cmp.Or(v.FailingSince.Time, status.ForcedAt, status.Since)
 	}
+
 	// Other reasons can have details of the operator's network, or account with the provider.
 	v.Error = &httpapi.ProviderError{Code: "channel_unavailable",
 		Message: "The provider is unavailable. Messages wait until it recovers."}
@@ -240,6 +247,7 @@ func (a AccountProviders) Put(
 	if !rt.MayOwnNumberAt(name, id) {
 		return problem.New(problem.Forbidden, "The account no longer has access to this provider.")
 	}
+
 	var own account.ProviderSettings
 	for _, setting := range slices.Sorted(maps.Keys(values)) {
 		if !slices.Contains(p.AccountSettings, setting) {
@@ -251,11 +259,13 @@ func (a AccountProviders) Put(
 	if err := channels.checkSettings(name, p.AccountSettings, own); err != nil {
 		return err
 	}
+
 	if p.Channel == message.ChannelWhatsApp.String() {
 		if err := a.claimNumber(ctx, id, name, own); err != nil {
 			return err
 		}
 	}
+
 	access := rt.cfg.Cluster.Access
 	wasFailing := access.ProviderSettings(id, name).Health.IsFailing()
 	err := access.PutProviderSettings(ctx,
@@ -287,11 +297,13 @@ func (a AccountProviders) claimNumber(
 		return problem.New(problem.Unavailable, "WhatsApp did not confirm the phone number, so "+
 			"nothing was changed. Try again later.").WithRetryAfter(5 * time.Second)
 	}
+
 	owner := access.OwnerOfNumber(own.PhoneNumberID)
 	for name, held := range access.AllProviderSettings(owner) {
 		if owner == id || held.PhoneNumberID != own.PhoneNumberID {
 			continue
 		}
+
 		if rt.MayOwnNumberAt(name, owner) {
 			token, err := rt.cfg.Cluster.Encryption.Keyring.Decrypt(held.Token)
 			held.Token = secret.Text(token)
@@ -300,6 +312,7 @@ func (a AccountProviders) claimNumber(
 				continue // the state machine rejects the claim
 			}
 		}
+
 		rt.cfg.Logger.Info("a WhatsApp number moves to another account", "provider", name,
 			"from", owner.Name().String(), "to", id.Name().String())
 		if err := access.PutProviderSettings(ctx, account.PutProviderSettings{Account: owner,
@@ -308,6 +321,7 @@ func (a AccountProviders) claimNumber(
 			return err
 		}
 	}
+
 	return nil
 }
 

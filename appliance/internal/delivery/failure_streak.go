@@ -35,10 +35,12 @@ func newFailedMessage(r *message.Record, hadFailed bool) (_ failedMessage, count
 		Account:   crc32.ChecksumIEEE([]byte(r.Account)),
 		Recipient: crc32.ChecksumIEEE([]byte(r.To)),
 	}
+
 	attempts := r.Attempts
 	if len(attempts) > 0 && attempts[0].Number <= 1 { // old attempts are dropped
 		m.Since = attempts[0].At.UnixMilli()
 	}
+
 	last := attempts[max(0, len(attempts)-1):]
 	isUnclassified := sink.OutcomeUnclassifiedFailure.CountIn(last) > 0
 	switch err := r.Error; {

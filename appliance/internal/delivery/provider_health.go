@@ -245,17 +245,21 @@ func (h *ProviderHealth) findSuspects(
 ) (providers, numbers []arrivalKey) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	for key := range waiting {
 		h.trackLocked(key)
 	}
+
 	now, worst := time.Now().Unix(), map[string]*arrivals{}
 	for key, t := range h.byKey {
 		count, isHeld := waiting[key]
 		t.Waiting, t.Worst = count, ""
+
 		latest := t.latest(minLatestMessages, false, now)
 		isFresh := t.hasFailedWithin(latestPeriod, now)
 		isSuspect := !t.failingSince.IsZero() || isFresh && latest.haveMostlyFailed() ||
 			len(t.Streak) > 0 && t.sinceFailure(now) <= latestPeriod
+
 		switch {
 		case key.Account == "" && isSuspect:
 			b := h.service.channelBacklog(key.Provider)
@@ -283,10 +287,12 @@ func (h *ProviderHealth) findSuspects(
 			worst[key.Provider].nominate(key.Account, excess)
 		}
 	}
+
 	for provider, nominee := range worst {
 		t := h.trackLocked(arrivalKey{Provider: provider})
 		t.Worst, t.WorstExcess = nominee.Worst, nominee.WorstExcess
 	}
+
 	return providers, numbers
 }
 
@@ -317,6 +323,7 @@ func (h *ProviderHealth) checkProviders(
 		keys = append(keys, arrivalKey{Provider: key.Provider, Account: sums[i].Worst})
 	}
 	local, sums := h.gather(ctx, nodes, keys)
+
 	failures, now := map[string]dispatch.ProviderFailure{}, time.Now().Unix()
 	for i, key := range providers {
 		worst, old := len(providers)+i, h.failureOf(key.Provider)
@@ -334,6 +341,7 @@ func (h *ProviderHealth) checkProviders(
 			return isFailing
 		})
 	}
+
 	h.failures.Store(&failures)
 }
 
@@ -342,11 +350,13 @@ func (h *ProviderHealth) checkNumber(ctx context.Context, key arrivalKey, sum ar
 	cluster, providers := h.service.cfg.Cluster, h.service.cfg.Router.AccountProviders()
 	id, own := message.AccountID(key.Account), h.settingsOf(key)
 	now := time.Now().UTC().Truncate(time.Millisecond)
+
 	status := cluster.Breakers.Status(account.ProviderService(key.Provider, id))
 	isOpen := isOpenOnAnyNode(&status) && status.ForcedState == ""
 	t := h.updateFailing(key, func(wasFailing bool) bool {
 		return isOpen || sum.isFailing(wasFailing || own.Health.IsFailing(), now.Unix())
 	})
+
 	old, next := own.Health, account.ProviderHealth{ChangedAt: now}
 	switch {
 	case !own.IsSet():
@@ -366,6 +376,7 @@ func (h *ProviderHealth) checkNumber(ctx context.Context, key arrivalKey, sum ar
 	default:
 		next.ErrorCode, next.ErrorMessage = "messages_rejected", sum.describe(now.Unix())
 	}
+
 	next.IsFlapping = now.Sub(old.ChangedAt) < flappingPeriod
 	err := cluster.Access.SetProviderHealth(ctx, account.SetProviderHealth{
 		Account: id, Provider: key.Provider, Revision: own.Revision, Health: next})
@@ -374,6 +385,7 @@ func (h *ProviderHealth) checkNumber(ctx context.Context, key arrivalKey, sum ar
 			"account", id.Name().String(), "provider", key.Provider, "err", err)
 		return
 	}
+
 	h.announce(key, t, h.settingsOf(key))
 }
 

@@ -28,6 +28,7 @@ func (rt *Router) allowedProviders(account string, c message.Channel) []string {
 	if plan != nil {
 		providerLists[1] = plan.Providers
 	}
+
 	for _, list := range providerLists {
 		var usable []string
 		hasTransport := false
@@ -38,6 +39,7 @@ func (rt *Router) allowedProviders(account string, c message.Channel) []string {
 				usable = append(usable, name)
 			}
 		}
+
 		if len(usable) > 0 {
 			return usable
 		}
@@ -45,6 +47,7 @@ func (rt *Router) allowedProviders(account string, c message.Channel) []string {
 			break // sms must not reach providers that http cannot
 		}
 	}
+
 	name := defaultProvider(c)
 	_, isConfigured := activeChannels.providers[name]
 	if !isConfigured && activeChannels.enabledByName[name] == nil {
@@ -132,6 +135,7 @@ func (rt *Router) Destination(m *message.Message) string {
 	if m.IsEvent() {
 		return ""
 	}
+
 	destination := m.Channel.String()
 	switch m.Channel {
 	case message.ChannelWebhook:
@@ -156,6 +160,7 @@ func (rt *Router) Destination(m *message.Message) string {
 			destination = whatsapp.Destination(destination, m)
 		}
 	}
+
 	switch {
 	case m.Test && m.IsCallback:
 		return destination + "/test"

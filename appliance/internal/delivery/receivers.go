@@ -34,11 +34,13 @@ func (s *Service) failingReceiverBacklog() (blocked webhook.FailingReceiverBackl
 			waitingCountByService[backlog.Service] += backlog.ReadyCount + backlog.DeferredCount
 		}
 	}
+
 	for _, f := range s.cfg.Router.webhookFailures.List() {
 		name := sink.ParseRoute(f.Destination).Service
 		if waitingCountByService[name] == 0 {
 			continue
 		}
+
 		r := webhook.FailingReceiver{Name: name, PendingMessages: waitingCountByService[name],
 			Since: f.FailingSince, Cause: f.Cause}
 		// Remove the host from waitingCountByService, so that the loop skips any further failures
@@ -48,10 +50,12 @@ func (s *Service) failingReceiverBacklog() (blocked webhook.FailingReceiverBackl
 		if !s.fillReceiverDetails(&r) {
 			continue
 		}
+
 		blocked.MessageCount += r.PendingMessages
 		blocked.ReceiverCount++
 		blocked.TopReceivers = append(blocked.TopReceivers, r)
 	}
+
 	slices.SortFunc(blocked.TopReceivers, func(a, b webhook.FailingReceiver) int {
 		return cmp.Or(b.PendingMessages-a.PendingMessages, strings.Compare(a.Name, b.Name))
 	})

@@ -34,11 +34,13 @@ func (e *Eraser) cancelAccountMessages(req *admin.Request) (any, error) {
 		return nil, err
 	}
 	defer e.startReportingCancelProgress(req)()
+
 	// IDs have a resolution of one millisecond, and the current one must be included.
 	q := message.Query{Account: string(req.Account), NoCallbacks: true,
 		AcceptedBefore: time.Now().Add(time.Millisecond)}
 	var resp CancelAccountMessagesResponse
 	unreachable, err := cancelOnAllNodes(req, &resp.CancelCounts)
+
 	ctx, cancel := context.WithTimeout(req.Context(), takeoverWait)
 	defer cancel()
 	for len(unreachable) > 0 {
@@ -53,6 +55,7 @@ func (e *Eraser) cancelAccountMessages(req *admin.Request) (any, error) {
 		}
 		unreachable, err = cancelOnAllNodes(req, &resp.CancelCounts)
 	}
+
 	if err != nil && (resp.Canceled > 0 || !errors.Is(err, errCancelNeedsStore)) {
 		err = admin.PartlyDone(fmt.Sprintf("at least %d messages were canceled (%d maybe sent), "+
 			"but others may be pending, so keep the account suspended and repeat the request",
@@ -121,6 +124,7 @@ func (e *Eraser) deleteAccount(req *admin.Request) (any, error) {
 	if !slices.Contains([]string{"", PendingActionCancel, PendingActionSend}, pendingAction) {
 		return nil, errMessagesPending
 	}
+
 	if pendingAction == PendingActionCancel {
 		suspendChanges := account.FieldChanges{Suspended: new(true)}
 		update := account.UpdateAccount{ID: req.Account, FieldChanges: suspendChanges, IfVersion: ifVersion}
@@ -132,6 +136,7 @@ func (e *Eraser) deleteAccount(req *admin.Request) (any, error) {
 		ifVersion = ""
 		defer e.startReportingCancelProgress(req)()
 	}
+
 	if pendingAction != PendingActionSend {
 		hasPending, nodeErrs := admin.CallAllNodes[bool](req)
 		if len(nodeErrs) > 0 && pendingAction == PendingActionCancel {
@@ -145,6 +150,7 @@ func (e *Eraser) deleteAccount(req *admin.Request) (any, error) {
 			return nil, errMessagesPending
 		}
 	}
+
 	return nil, access.DeleteAccount(req.Context(), account.DeleteAccount{ID: req.Account, IfVersion: ifVersion})
 }
 

@@ -45,14 +45,17 @@ func (e *Eraser) eraseWithCopies(req *admin.Request, subject DataSubject) (any, 
 	if err != nil {
 		return nil, err
 	}
+
 	total, err := e.eraseDataSubject(req, subject, 0)
 	if err != nil {
 		return nil, err
 	}
+
 	for range maxErasurePasses - 1 {
 		if _, err := callEachNode[any](req.Context(), e, routeAwaitCopies, queries); err != nil {
 			return nil, incompleteErasureError(total.Erased, err)
 		}
+
 		pass, err := e.eraseDataSubject(req, subject, total.Erased)
 		if err != nil {
 			return nil, err
@@ -60,12 +63,14 @@ func (e *Eraser) eraseWithCopies(req *admin.Request, subject DataSubject) (any, 
 		if !pass.foundAny {
 			return total, nil
 		}
+
 		total.Erased += pass.Erased
 		// Each list has the backups since some time, so the longer list includes the shorter one.
 		if len(pass.AffectedBackupTimes) > len(total.AffectedBackupTimes) {
 			total.AffectedBackupTimes = pass.AffectedBackupTimes
 		}
 	}
+
 	return nil, problem.New(problem.InUse, fmt.Sprintf("the erasure is incomplete, because new "+
 		"messages keep arriving (%d were erased): stop the client that submits or resends them, "+
 		"and erase again", total.Erased))
@@ -167,6 +172,7 @@ func (e *Eraser) eraseLocalCallbackCopies(
 	if err := e.cfg.Tracker.AwaitResends(ctx); err != nil {
 		return false, err
 	}
+
 	isResentCallback := func(m *message.Message) bool {
 		id, err := message.ParseID(m.ClientRef)
 		return m.IsCallback && err == nil && slices.Contains(messageIDs, id)
@@ -175,6 +181,7 @@ func (e *Eraser) eraseLocalCallbackCopies(
 	if err != nil {
 		return false, err
 	}
+
 	for _, id := range idsInWAL {
 		_, err := e.cfg.Drain.Cancel(ctx, id)
 		if err != nil && !errors.Is(err, message.ErrNotFound) {
@@ -184,9 +191,11 @@ func (e *Eraser) eraseLocalCallbackCopies(
 			return false, err
 		}
 	}
+
 	if err := e.awaitReplicasStored(ctx, textInEveryCallback, isResentCallback); err != nil {
 		return false, err
 	}
+
 	callbacks, err := e.cfg.Store.ListCallbacks(ctx, messageIDs)
 	if len(callbacks) == 0 {
 		return false, err

@@ -88,6 +88,7 @@ func (e *Eraser) exportMessages(req *admin.Request, subject DataSubject) (any, e
 		queries = append(queries, message.Query{Account: account, Limit: exportPageSize,
 			Type: httpapi.UpdateTypeReplyReceived})
 	}
+
 	out := jsontext.NewEncoder(req.StreamWriter("application/x-ndjson"))
 	writePage := func(page message.Page) (next message.ID, _ error) {
 		for i := range page.Records {
@@ -100,6 +101,7 @@ func (e *Eraser) exportMessages(req *admin.Request, subject DataSubject) (any, e
 		}
 		return page.Next, nil
 	}
+
 	// This node reads all pages. The others are still asked for their first page, because they
 	// respond only once the matching messages in their WALs have reached the store.
 	visitRemotePage := func(message.Page) (next message.ID, _ error) { return next, nil }
@@ -111,6 +113,7 @@ func (e *Eraser) exportMessages(req *admin.Request, subject DataSubject) (any, e
 			return nil, err
 		}
 	}
+
 	return nil, visitPagesOnNode(req, e.cfg.Nodes.LocalID, queries, writePage)
 }
 
@@ -185,6 +188,7 @@ func (e *Eraser) eraseDataSubject(
 		// list is newest first, so the deliveries of an event are erased no later than the event.
 		queries[i].Submitted, queries[i].Limit = queries[i].To != "", erasureBatchSize
 	}
+
 	resp := Response{NextSteps: erasureBackupsNotice}
 	oldestAcceptedAt := time.Now()
 	for _, m := range e.cfg.Cluster.Members.List() {
@@ -205,6 +209,7 @@ func (e *Eraser) eraseDataSubject(
 		}
 		resp.AffectedBackupTimes = append(resp.AffectedBackupTimes, backupTimes...)
 	}
+
 	resp.AffectedBackupTimes = slices.DeleteFunc(resp.AffectedBackupTimes, oldestAcceptedAt.After)
 	return resp, nil
 }
@@ -235,6 +240,7 @@ func (e *Eraser) eraseLocalMessagePage(
 			return erasedBatch{}, err
 		}
 	}
+
 	q.OmitContent = true
 	ids, err := e.findMatchesInWAL(ctx, q)
 	if err != nil {
@@ -244,11 +250,13 @@ func (e *Eraser) eraseLocalMessagePage(
 	if err := e.cancelInWAL(ctx, ids, q, func(message.CancelCounts) {}); err != nil {
 		return erasedBatch{}, err
 	}
+
 	// A message may be absent from the list because of an erasure whose commit has failed.
 	page, err := e.waitForStoreThenList(sink.WithDurableReads(ctx), ids, q)
 	if err != nil {
 		return erasedBatch{}, err
 	}
+
 	p := erasedBatch{Next: page.Next}
 	for i := range page.Records {
 		p.OldestAcceptedAt = page.Records[i].AcceptedAt() // the page is sorted newest first
@@ -256,9 +264,11 @@ func (e *Eraser) eraseLocalMessagePage(
 			p.SubmittedCount++
 		}
 	}
+
 	if err := e.eraseRecordsWithCopies(ctx, q, page.Records); err != nil {
 		return erasedBatch{}, err
 	}
+
 	if !page.Next.IsZero() {
 		return p, nil
 	}
@@ -316,6 +326,7 @@ func (e *Eraser) cancelPendingRecords(ctx context.Context, records []message.Rec
 	}
 	slices.SortFunc(ids, message.ID.Compare)
 	ids = slices.Compact(ids)
+
 	isCanceled := map[message.ID]bool{}
 	collect := func(canceledIDs []message.ID, nodeErr error) {
 		err = errors.Join(err, nodeErr)
@@ -323,6 +334,7 @@ func (e *Eraser) cancelPendingRecords(ctx context.Context, records []message.Rec
 			isCanceled[id] = true
 		}
 	}
+
 	collect(e.cancelLocalBatch(ctx, ids))
 	if len(isCanceled) < len(ids) {
 		nodeReq := admin.NodeRequest{Route: routeCancelBatch, Body: ids}
@@ -331,6 +343,7 @@ func (e *Eraser) cancelPendingRecords(ctx context.Context, records []message.Rec
 	if err != nil {
 		return err
 	}
+
 	for _, r := range records {
 		if !isCanceled[r.ID] {
 			if _, err := e.cancelOrWaitUntilFinal(ctx, r); err != nil {

@@ -148,6 +148,7 @@ func (s *Store) forwardOperation(ctx context.Context, node uint16, path string, 
 	if err != nil {
 		return fmt.Errorf("encode request for node %d: %w", node, err)
 	}
+
 	callCtx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
 	respBody, err := s.cfg.Net.Call(callCtx, node, path, body)
@@ -155,6 +156,7 @@ func (s *Store) forwardOperation(ctx context.Context, node uint16, path string, 
 	if err != nil && code != codeNotFound {
 		s.forwarderChoice.Store(uint32(s.jitter.Uint64()))
 	}
+
 	switch {
 	case err == nil:
 		if err = json.Unmarshal(respBody, resp); err != nil {

@@ -27,6 +27,7 @@ func (lim *Limiter) ReserveReplyStorage(
 	if !lim.Enabled.Load() || i < 0 {
 		return func(bool) {}, limiter.Decision{}
 	}
+
 	period, units := &periods[i], (bytes+limiter.StorageUnitBytes-1)/limiter.StorageUnitBytes
 	share := period.Limit / period.UnitsPerToken / 2 / max(1, lim.nodeCount())
 	if lim.replyUsage.add(period, units) > share && !limits.ShadowMode {
@@ -34,11 +35,13 @@ func (lim *Limiter) ReserveReplyStorage(
 		return func(bool) {}, limiter.Decision{Reason: limiter.ReasonStorageQuota,
 			RetryAfter: time.Until(period.EndsAt)}
 	}
+
 	permit, decision := lim.client.ReserveStorage(ctx, accountID, limits, units)
 	if decision.Reason != limiter.ReasonNone {
 		lim.replyUsage.add(period, -units)
 		return func(bool) {}, decision
 	}
+
 	return func(isStored bool) {
 		if !isStored {
 			lim.replyUsage.add(period, -units)

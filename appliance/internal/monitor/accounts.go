@@ -179,6 +179,7 @@ func (a Accounts) rank(
 		backlogs = append(backlogs, c.Backlog)
 	}
 	waiting, accuracy := sumBacklogs(backlogs)
+
 	failing, disabled, traffic := map[string]int{}, map[string]int{}, map[string]int64{}
 	for _, e := range a.Source.ListUnhealthyEndpoints() {
 		if e.IsDisabled() {
@@ -190,12 +191,14 @@ func (a Accounts) rank(
 	for _, busy := range a.Source.ListBusiest() {
 		traffic[busy.Account] = busy.MessagesInWindow
 	}
+
 	list.Accuracy = accuracy
 	for _, id := range ids {
 		key, name := string(id), id.Name().String()
 		if !strings.Contains(strings.ToLower(name), strings.ToLower(search)) {
 			continue
 		}
+
 		activity := AccountActivity{id: id, Account: name, isExactMatch: name == search,
 			Usage:   PlanUsage{RateUsed: traffic[key]},
 			Waiting: waiting[key], Delayed: isDelayed(waiting[key]),
@@ -208,6 +211,7 @@ func (a Accounts) rank(
 		}
 		slices.Sort(activity.ExceededLimits)
 		activity.ExceededLimits = slices.Compact(activity.ExceededLimits)
+
 		isBelowList := list.HasMore && compareActivity(activity, list.Data[len(list.Data)-1]) > 0
 		if isBelowList || !a.Source.Exists(id) {
 			continue
@@ -218,6 +222,7 @@ func (a Accounts) rank(
 			list.Data, list.HasMore = list.Data[:MaxListedAccounts], true
 		}
 	}
+
 	return list
 }
 

@@ -40,17 +40,20 @@ func (m *Monitor) sendTestAlert(ctx context.Context) (resp AlertTestResponse, _ 
 		Since:       time.Now().UTC(),
 		Summary:     "TEST: an operator has run `forebay alert test`.",
 		Remediation: "No action is needed."}
+
 	sendTo := func(receiver string, nf *alertNotifier) {
 		target := nf.currentNotificationTarget()
 		if target == "" {
 			return
 		}
+
 		for _, eventType := range []string{eventTypeFiring, eventTypeResolved} {
 			n := newNotification(eventType, time.Now(), alert)
 			n.Node, n.Version = status.Node, status.Version
 			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), notificationSendTimeout)
 			response, err := nf.send(ctx, target, n)
 			cancel()
+
 			result := AlertTestResult{Receiver: receiver, Type: eventType, Response: response}
 			if err != nil {
 				result.Error = err.Error()
@@ -58,8 +61,10 @@ func (m *Monitor) sendTestAlert(ctx context.Context) (resp AlertTestResponse, _ 
 			resp.Data = append(resp.Data, result)
 		}
 	}
+
 	sendTo("alerts.webhook_url", m.webhookNotifier)
 	sendTo("alerts.email", m.emailNotifier)
+
 	if len(resp.Data) == 0 {
 		return resp, problem.New(problem.Invalid,
 			"this node notifies nobody; set alerts.webhook_url or alerts.email")

@@ -42,6 +42,7 @@ func NewOutcomeMetrics(registerer prometheus.Registerer) *OutcomeMetrics {
 				.025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60, 120, 300, 900, 3600, 21600, 86400},
 		}, []string{"channel", "priority"}),
 	}
+
 	isSent := func(c message.Channel) bool { return c != message.ChannelArchive }
 	for _, channel := range message.ChannelNames(isSent) {
 		m.sent.WithLabelValues(channel)
@@ -53,6 +54,7 @@ func NewOutcomeMetrics(registerer prometheus.Registerer) *OutcomeMetrics {
 			m.failed.WithLabelValues(channel, status.String(), "true")
 		}
 	}
+
 	return m
 }
 

@@ -155,6 +155,7 @@ func (nf *alertNotifier) post(ctx context.Context, target string, n Notification
 	if err != nil {
 		return "", fmt.Errorf("encode notification: %w", err)
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, notificationSendTimeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, target, bytes.NewReader(body))
@@ -164,6 +165,7 @@ func (nf *alertNotifier) post(ctx context.Context, target string, n Notification
 	}
 	req.Header.Set("Content-Type", "application/json")
 	req.Header.Set("User-Agent", "forebay/"+n.Version)
+
 	resp, err := nf.client.Do(req)
 	if err != nil {
 		if urlErr, ok := errors.AsType[*url.Error](err); ok {
@@ -172,6 +174,7 @@ func (nf *alertNotifier) post(ctx context.Context, target string, n Notification
 		return "", fmt.Errorf("send notification: %w", err)
 	}
 	defer resp.Body.Close()
+
 	response := summarizeResponse(resp, req.URL)
 	switch resp.StatusCode {
 	case http.StatusBadRequest, http.StatusRequestEntityTooLarge, http.StatusUnprocessableEntity:

@@ -74,11 +74,13 @@ func (c *OutcomeCounter) addLocked(labels outcomeLabels, d sink.DeliveryOutcome,
 		if slot == nil || name == "" {
 			return
 		}
+
 		outcomes := slot[name]
 		if outcomes == nil {
 			outcomes = &roster.Outcomes{Failed: map[string]int{}, Durations: map[int]int{}}
 			slot[strings.Clone(name)] = outcomes // name can share memory with a message
 		}
+
 		if !d.Status.IsSuccessful() {
 			outcomes.Failed[d.Status.String()] += delta
 			return
@@ -89,6 +91,7 @@ func (c *OutcomeCounter) addLocked(labels outcomeLabels, d sink.DeliveryOutcome,
 			outcomes.Durations[int(math.Round(bucketsPerDoubling*math.Log2(millis)))] += delta
 		}
 	}
+
 	add(&c.minute, labels.channel, true)
 	add(&c.hour, labels.channel, true)
 	add(&c.hourByProvider, labels.provider, false)

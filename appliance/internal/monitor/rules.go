@@ -139,6 +139,7 @@ func (e *alertRuleEvaluator) checkPressureSignals() {
 	} else if e.WAL.Stalled {
 		e.raiseAlert("disk/stalled", "subject", subject)
 	}
+
 	if e.Pressure == nil {
 		return
 	}
@@ -161,8 +162,10 @@ func (e *alertRuleEvaluator) checkPressureSignals() {
 			severity = SeverityWarning
 		}
 		seenAlertNames[name] = true
+
 		resource := map[string]string{"wal": "The WAL's size", "disk": "Disk usage"}[s.Name]
 		percent := fmt.Sprintf("%.0f %%", 100*s.Value)
+
 		usage := e.WAL.DiskUsage
 		keyBytes := usage.IdempotencyKeyBytes
 		if s.Name == "wal" {
@@ -170,6 +173,7 @@ func (e *alertRuleEvaluator) checkPressureSignals() {
 		}
 		// If the keys outweigh the messages, the database is not the first thing to check.
 		mostlyKeys := keyBytes > usage.PendingBytes+usage.RetainedBytes+usage.ReplicaBytes
+
 		id := templateIDWithVariant(name, name == "disk" && mostlyKeys, "keys")
 		e.raiseAlert(id, "subject", subject, "resource", resource, "percent", percent,
 			"detail", formatDetailSuffix(s.Detail), "impact", consequence).Severity = severity
@@ -241,6 +245,7 @@ func (e *alertRuleEvaluator) checkWaitingMessages() {
 		return e.raiseAlert("messages_waiting/"+cause, "subject", "database",
 			"detail", formatDetailSuffix(detail), "time_until_full", describeTimeUntilFull(e.Status))
 	}
+
 	store, age := &e.Store, e.WAL.OldestAgeSeconds
 	// A message that the store rejects stays in the WAL, and checkStuckMessages reports it.
 	if e.stuckMessage(sink.StuckKindStoreRejected) != nil {
@@ -249,13 +254,16 @@ func (e *alertRuleEvaluator) checkWaitingMessages() {
 	isOld := age > e.thresholds.BacklogAgeThreshold.Seconds()
 	isStopped := age >= sampleWindowSeconds && store.RowsPerSecond == 0
 	ageDetail := "the oldest has been waiting for " + formatSeconds(age)
+
 	slowDetail, isSlow := e.elevatedSignal("store")
 	backlogDetail, isLarge := e.elevatedSignal("backlog")
 	unreadable := e.stuckMessage(sink.StuckKindUnreadable)
+
 	// Otherwise checkCluster reports why the node cannot use the store.
 	usesStore := !store.WaitingForCluster && !store.ForwardsViaPeers && !e.Raft.IsNonMember
 	isForced := e.isForcedOpen("database")
 	isFailing := !store.Up || store.DownSince != nil && !isForced
+
 	switch {
 	case store.WaitingForCluster && isStopped:
 		raise("cluster", ageDetail)
@@ -493,6 +501,7 @@ func (e *alertRuleEvaluator) checkCluster() {
 			"node", fmt.Sprint(m.Node), "address", m.Address, "wait_reason", waitReason,
 			"detail", formatDetailSuffix(detail))...)
 	}
+
 	self := roster.Member{Node: e.Node}
 	hasLeader := e.Raft.HasLeader()
 	peerHasLeader := slices.ContainsFunc(e.Raft.Members, func(m roster.Member) bool {
@@ -517,6 +526,7 @@ func (e *alertRuleEvaluator) checkCluster() {
 	case e.WAL.LacksReplica:
 		raise("no_replica", self, "")
 	}
+
 	for _, m := range e.Raft.Members {
 		switch {
 		case m.Node == e.Node:

@@ -173,18 +173,21 @@ func (p *Poller) runRound(ctx context.Context) (processedRows int, err error) {
 	if err != nil {
 		return 0, err
 	}
+
 	if !p.urlHasResponded {
 		if err := p.submitter.checkURL(ctx); err != nil {
 			return 0, err
 		}
 		p.urlHasResponded = true
 	}
+
 	for chunk := range slices.Chunk(p.selectReadyAccounts(names), maxConcurrentBatches) {
 		var wg sync.WaitGroup
 		for _, account := range chunk {
 			wg.Go(func() { p.processBatch(context.WithoutCancel(ctx), account) })
 		}
 		wg.Wait()
+
 		allFailed := true
 		for _, account := range chunk {
 			if isConfigError(account.err) {
@@ -199,6 +202,7 @@ func (p *Poller) runRound(ctx context.Context) (processedRows int, err error) {
 			break
 		}
 	}
+
 	return processedRows, nil
 }
 
@@ -228,6 +232,7 @@ func (p *Poller) processBatch(ctx context.Context, account *accountState) {
 		changes, submitErr = p.submitRows(ctx, account, rows)
 		return changes
 	}
+
 	lowest := message.Low
 	if time.Now().Before(account.lowPausedUntil) {
 		lowest = message.Normal
@@ -236,10 +241,12 @@ func (p *Poller) processBatch(ctx context.Context, account *accountState) {
 	if err != nil {
 		changes = rowChanges{} // the transaction failed, so treat its row changes as rolled back
 	}
+
 	for id := range changes.problemByID {
 		p.logger.Warn("outbox row is rejected or expired; its problem column has the reason",
 			"id", id, "account", account.name)
 	}
+
 	account.processedRows, account.err = changes.count(), cmp.Or(err, submitErr)
 	if account.err == nil {
 		return
@@ -260,6 +267,7 @@ func (p *Poller) submitRows(
 	if len(rows) == 0 && time.Now().Before(account.lowPausedUntil) {
 		account.pauseLowRows(time.Until(account.lowPausedUntil))
 	}
+
 	_, isValidName := message.ParseAccountName(account.name)
 	var submissions []submission
 	var priorities []message.Priority // of the submissions
@@ -278,6 +286,7 @@ func (p *Poller) submitRows(
 			priorities = append(priorities, r.Priority)
 		}
 	}
+
 	results, err := p.submitter.submit(ctx, account.name, submissions)
 	for i, rejection := range results {
 		switch id := submissions[i].idempotencyKey; {
@@ -296,5 +305,6 @@ func (p *Poller) submitRows(
 				"retry_after", retryDelay(rejection))
 		}
 	}
+
 	return changes, err
 }

@@ -39,6 +39,7 @@ func (r row) messageWithRemainingTTL() ([]byte, error) {
 	if err != nil || ttl < 1 {
 		return text, nil
 	}
+
 	dueAt := r.CreatedAt
 	var schedule struct {
 		SendAt string `json:"send_at"`
@@ -49,6 +50,7 @@ func (r row) messageWithRemainingTTL() ([]byte, error) {
 	if sendAt, ok := payload.ParseTime(schedule.SendAt); ok {
 		dueAt = max(dueAt, float64(sendAt.UnixMilli())/1000)
 	}
+
 	age := math.Floor(max(r.ReadAt-dueAt, 0))
 	if age >= float64(ttl) {
 		if r.Message, r.CreatedAt = extractFallback(text), dueAt+float64(ttl); r.Message != "" {
@@ -57,6 +59,7 @@ func (r row) messageWithRemainingTTL() ([]byte, error) {
 		return nil, fmt.Errorf("the message has waited in the outbox for %.0f seconds, "+
 			"but its ttl_seconds is %d (expired)", age, ttl)
 	}
+
 	remainingTTL := []byte(strconv.Itoa(ttl - int(age)))
 	return slices.Concat(text[:ttlStart], remainingTTL, text[ttlEnd:]), nil
 }

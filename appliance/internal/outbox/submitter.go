@@ -127,6 +127,7 @@ func (s *submitter) submit(
 			remaining = remaining[:1]
 		}
 		body, lineCount := encodeBatch(remaining, maxBodyBytes)
+
 		isBatch := lineCount > 1
 		var newResults []*client.Error
 		if isBatch {
@@ -134,6 +135,7 @@ func (s *submitter) submit(
 		} else {
 			newResults, err = s.postMessage(ctx, account, remaining[0], waitUntilStored)
 		}
+
 		rejection, requestRejected := errors.AsType[*client.Error](err)
 		batchingRejectionIndex := slices.IndexFunc(newResults, maySucceedUnbatched)
 		switch {
@@ -156,6 +158,7 @@ func (s *submitter) submit(
 		case err != nil:
 			return results, err
 		}
+
 		results = append(results, newResults...)
 		last := results[len(results)-1]
 		mustWait := last != nil && !isPermanentRejection(last)
@@ -163,6 +166,7 @@ func (s *submitter) submit(
 			break
 		}
 	}
+
 	return results, nil
 }
 

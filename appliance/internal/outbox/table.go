@@ -44,6 +44,7 @@ func openTable(cfg Config) (*table, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if cfg.Dial != nil {
 		c.ConnConfig.DialFunc = cfg.Dial
 	}
@@ -56,10 +57,12 @@ func openTable(cfg Config) (*table, error) {
 			return nil
 		}
 	}
+
 	c.MaxConns = maxConcurrentBatches
 	c.ConnConfig.ConnectTimeout = cmp.Or(c.ConnConfig.ConnectTimeout, connectTimeout)
 	// If the URL has several hosts, or its host has several addresses, skip the standbys.
 	c.ConnConfig.ValidateConnect = pgconn.ValidateConnectTargetSessionAttrsReadWrite
+
 	// Do not use prepared statements: behind pgbouncer, each transaction may run on a different
 	// server connection.
 	c.ConnConfig.DefaultQueryExecMode = pgx.QueryExecModeExec
@@ -68,6 +71,7 @@ func openTable(cfg Config) (*table, error) {
 	if c.ConnConfig.RuntimeParams["application_name"] == "" {
 		c.ConnConfig.RuntimeParams["application_name"] = "forebay outbox"
 	}
+
 	pool, err := pgxpool.NewWithConfig(context.Background(), c)
 	if err != nil {
 		return nil, fmt.Errorf("create connection pool: %w", err)

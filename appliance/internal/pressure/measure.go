@@ -31,45 +31,54 @@ func MeasureSignals(
 	for _, n := range stats.Backlog {
 		backlogCount += n
 	}
+
 	setReading := func(s Signal, value, limit float64, format string, args ...any) {
 		if limit > 0 {
 			r[s] = SignalReading{UsedFraction: value / limit, Detail: fmt.Sprintf(format, args...)}
 		}
 	}
+
 	setReading(SignalBacklog, float64(backlogCount), float64(bufferConfig.PrefetchCapacity),
 		"%d messages waiting, buffer.capacity is %d", backlogCount, bufferConfig.PrefetchCapacity)
 	r[SignalBacklog].Thresholds.Elevated = float64(bufferConfig.BackpressureThreshold) / float64(
 		bufferConfig.PrefetchCapacity)
+
 	countedKeys, allKeys := describeKeys(stats)
 	setReading(SignalWALSize, float64(stats.CountedBytes), float64(bufferConfig.MaxDiskBytes),
 		"%s of %s (buffer.max_disk_bytes)%s",
 		truncateToMiB(stats.CountedBytes), bufferConfig.MaxDiskBytes, countedKeys)
+
 	// Use the minimum free disk space that the WAL enforces, which may exceed the configured
 	// minimum.
 	minFree := int64(l.Limits().MinFreeDiskBytes)
 	setReading(SignalFreeDisk, float64(minFree), float64(max(stats.FreeBytes, minFree)),
 		"%s free, %s reserved (buffer.min_free_disk_bytes)%s",
 		truncateToMiB(stats.FreeBytes), truncateToMiB(minFree), allKeys)
+
 	usedMemory, limit := RuntimeMemory(), uint64(c.Memory.Limit)
 	setReading(SignalMemory, float64(usedMemory), float64(limit),
 		"%s of %s (memory.limit)", truncateToMiB(usedMemory), truncateToMiB(limit))
 	r[SignalMemory].Thresholds = c.Memory.PressureThresholds
 	r[SignalMemory].LimitReached = usedMemory >= limit && ResidentMemory() >= limit
+
 	setReading(SignalBacklogAge, stats.OldestBacklogAge.Seconds(),
 		backlogAgeLimitMultiplier*c.Alerts.BacklogAgeThreshold.Seconds(),
 		"the oldest message has been waiting for %v", stats.OldestBacklogAge.Round(time.Second))
+
 	drainStats, cause := d.Stats(), store.Health().Detail
 	if !drainStats.FailingSince.IsZero() {
 		drainStats.InsertLatency = 0 // ignore the insert latency while the store is down
 	}
 	setReading(SignalStoreLatency, drainStats.InsertLatency.Seconds(), slowBatchThreshold.Seconds(),
 		"a batch takes %v. %s", drainStats.InsertLatency.Round(10*time.Millisecond), cause)
+
 	// Count only connections with a request in progress. Idle connections are closed when new
 	// connections need room.
 	busyConns := api.Server().BusyConnCount()
 	maxConnections := api.Limits().MaxConnections
 	setReading(SignalConnections, float64(busyConns), float64(maxConnections),
 		"%d of %d connections have a request in progress", busyConns, maxConnections)
+
 	return r
 }
 

@@ -93,6 +93,7 @@ func (d *DataDir) listSequenceNumbers(
 	}
 	first := max(d.wal.FirstSequenceSince(since), d.embeddedStoreLastSeq+1)
 	last := d.wal.Stats().LastSeq
+
 	blockIDsByNode, err := d.wal.ListBlockIDsByNode()
 	if err != nil {
 		return nodeSequenceNumbers{}, err
@@ -110,6 +111,7 @@ func (d *DataDir) listSequenceNumbers(
 		}
 	}
 	slices.Sort(seqs)
+
 	result := nodeSequenceNumbers{Accepted: postgres.SeqRange{Node: node, First: first, Last: last}}
 	for _, r := range appendSeqsToRanges(nil, seqs) {
 		result.InWAL = append(result.InWAL, postgres.SeqRange{Node: node, First: r.First, Last: r.Last})
@@ -117,6 +119,7 @@ func (d *DataDir) listSequenceNumbers(
 	for seq, at := range d.wal.SampleAcceptanceTimes() {
 		result.Samples = append(result.Samples, postgres.MessageSample{Node: node, Seq: seq, AcceptedAt: at})
 	}
+
 	return result, nil
 }
 
@@ -134,6 +137,7 @@ func describeAdoption(req *admin.Request, database *postgres.Store) (string, err
 	if err != nil {
 		return "", err
 	}
+
 	var text strings.Builder
 	isUnrelated := candidate.OwnedByOtherCluster && !candidate.HasOwnMessages
 	if isUnrelated {
@@ -147,6 +151,7 @@ func describeAdoption(req *admin.Request, database *postgres.Store) (string, err
 			candidate.RecoverableCount, candidate.MissingCount-candidate.RecoverableCount,
 			candidate.PendingCount)
 	}
+
 	if candidate.OwnedByOtherCluster && candidate.HasOwnMessages {
 		text.WriteString(" These nodes have used it before, but it belongs to another cluster, as " +
 			"is normal after a rebuild. If that cluster still runs, it will be locked out.")
@@ -159,5 +164,6 @@ func describeAdoption(req *admin.Request, database *postgres.Store) (string, err
 		fmt.Fprintf(&text, " The messages of %d nodes could not be counted (%s).",
 			len(nodeErrs), strings.Join(admin.NodeErrorStrings(nodeErrs), "; "))
 	}
+
 	return text.String(), nil
 }

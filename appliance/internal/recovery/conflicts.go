@@ -75,6 +75,7 @@ func (rv Review) resolveConflicts(req *admin.Request) (any, error) {
 				"there is no such conflict; `forebay conflict list` lists the conflicts")
 		}
 	}
+
 	consequences, err := rv.describeResolution(req, conflicts)
 	if err == nil {
 		err = req.Confirm(consequences)
@@ -82,6 +83,7 @@ func (rv Review) resolveConflicts(req *admin.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	const maxIDsPerCommand = 1000
 	for batch := range slices.Chunk(conflicts, maxIDsPerCommand) {
 		var ids []string
@@ -92,6 +94,7 @@ func (rv Review) resolveConflicts(req *admin.Request) (any, error) {
 			return nil, err
 		}
 	}
+
 	return map[string]int{"resolved": len(conflicts)}, nil
 }
 

@@ -147,11 +147,13 @@ func openInventory(
 	if err != nil {
 		return nil, fmt.Errorf("lock data directory %s: %w", c.DataDir, err)
 	}
+
 	i := &dataDirInventory{cfg: c, watermarkByComponent: map[string]positionWatermark{}, unlock: unlock}
 	if i.formatVersion, err = checkFormat(c.DataDir); err != nil {
 		unlock()
 		return nil, err
 	}
+
 	components := dataDirComponentsInUse(c)
 	savedInventory, err := readInventory(c.DataDir)
 	i.dirID = keepOrReplaceDirID(c.DataDir, savedInventory.DirID)
@@ -171,11 +173,13 @@ func openInventory(
 			i.watermarkByComponent[component] = positionWatermark{}
 		}
 	}
+
 	for _, component := range components {
 		if _, known := i.watermarkByComponent[component]; !known {
 			i.watermarkByComponent[component] = positionWatermark{SkipChecks: true}
 		}
 	}
+
 	return i, nil
 }
 

@@ -194,6 +194,7 @@ func (j *AccessJournal) reportConflicts(ctx context.Context, store *postgres.Sto
 	if err != nil {
 		return err
 	}
+
 	setSuspects := func(changes []fence.AccessChange) {
 		suspects := map[string]bool{}
 		for _, c := range changes {
@@ -204,12 +205,14 @@ func (j *AccessJournal) reportConflicts(ctx context.Context, store *postgres.Sto
 		j.suspectEndpoints.Store(&suspects)
 		onPauseChange()
 	}
+
 	// Reporting conflicts needs a quorum. Resume the unaffected endpoints first, so that their
 	// deliveries do not wait for a quorum.
 	setSuspects(unapplied)
 	if len(unapplied) == 0 {
 		return nil
 	}
+
 	for batch := range slices.Chunk(unapplied, journalBatchSize) {
 		if err := j.cluster.Conflicts.Report(ctx, batch); err != nil {
 			return err

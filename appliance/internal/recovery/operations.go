@@ -99,6 +99,7 @@ func (v *SequenceVerifier) handleVerify(req *admin.Request, isStoreShared bool) 
 	if node == v.node {
 		return v.VerifyMessagesOfNode(req.Context(), node, since)
 	}
+
 	result, err := admin.CallNode[VerificationResult](req.Context(), req.Nodes, node, req.NewNodeRequest(nil))
 	unknownNode := errors.Is(err, message.ErrNotFound)
 	noSuchNode := problem.New(problem.NotFound, fmt.Sprintf("node %d is not a member of the "+
@@ -111,6 +112,7 @@ func (v *SequenceVerifier) handleVerify(req *admin.Request, isStoreShared bool) 
 	if !nodeUnavailable || !isStoreShared {
 		return result, err
 	}
+
 	results, nodeErrs := admin.CallAllNodes[VerificationResult](req)
 	if len(results) == 0 {
 		return nil, nodeErrs[0]

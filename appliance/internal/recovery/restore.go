@@ -90,6 +90,7 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 		}
 		defer b.Close()
 	}
+
 	result.Dir = cfg.DataDir
 	if opts.Component != "" {
 		components = []string{opts.Component}
@@ -102,6 +103,7 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 				opts.BackupFile, opts.Component)
 		}
 	}
+
 	if err := os.MkdirAll(cfg.DataDir, 0o700); err != nil {
 		return result, fmt.Errorf("create data directory: %w", err)
 	}
@@ -110,6 +112,7 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 		return result, err
 	}
 	defer inv.Close()
+
 	switch {
 	case opts.Component != "":
 	case !hasPeers(cfg):
@@ -122,6 +125,7 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 		result.AccountRecoverySource = "from another node or, if all nodes were restored, from the " +
 			"newest backup once all nodes have started"
 	}
+
 	// A restored WAL continues after the store's last sequence number. Before changing anything,
 	// check that this number can be read from the store.
 	if slices.Contains(components, componentWAL) && !opts.AcceptExistingData &&
@@ -130,12 +134,14 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 			return result, err
 		}
 	}
+
 	if opts.Component == componentRaft && opts.Reinitialize && !opts.AllowAccountLoss {
 		if result.AccountRecoverySource, err = inv.findAccountRecoverySource(ctx); err != nil {
 			return result, err
 		}
 		result.DataLossDescription = ""
 	}
+
 	var consequences string
 	if inv.isIncompatible() {
 		consequences = describeIncompatibleRestore(cfg, inv.formatVersion)
@@ -144,6 +150,7 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 	} else {
 		consequences = describeRestore(cfg, components, opts, b.manifest.LastSeq)
 	}
+
 	hasJournal := !cfg.UsesEmbeddedStore() || opts.Component != "" && inv.usesPostgres
 	if hasJournal && opts.BackupFile != "" && slices.Contains(components, componentRaft) {
 		if b.laterPermissions, err = b.readLaterPermissions(ctx, cfg); err != nil {
@@ -152,9 +159,11 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 				"suspended accounts may send again.", consequences, err))
 		}
 	}
+
 	if err := opts.Confirm.ask(ctx, consequences); err != nil {
 		return result, err
 	}
+
 	if opts.AcceptExistingData {
 		result.DataLossDescription = "changes made since this copy, and any data that is no longer readable"
 		result.OldDataMovedTo, err = inv.keepReadableData(ctx, opts.Component)
@@ -176,6 +185,7 @@ func (i *dataDirInventory) replaceComponents(
 		watermark.SkipChecks = opts.Component == "" && b.filesByName[component] == nil
 		startWatermarks[component] = watermark
 	}
+
 	// Update the inventory file before moving anything. If the restore is interrupted, the data
 	// directory then does not match the inventory, and the node refuses to start.
 	if err = i.saveWatermarks(startWatermarks); err == nil {
@@ -187,6 +197,7 @@ func (i *dataDirInventory) replaceComponents(
 	if result.OldDataMovedTo != "" && !i.isIncompatible() {
 		b.previousRaftDir = filepath.Join(result.OldDataMovedTo, componentRaft)
 	}
+
 	for _, component := range components {
 		switch {
 		case err != nil:
@@ -203,6 +214,7 @@ func (i *dataDirInventory) replaceComponents(
 			}
 		}
 	}
+
 	return err
 }
 
@@ -237,6 +249,7 @@ func (i *dataDirInventory) keepReadableData(ctx context.Context, component strin
 	if !componentHasData(i.cfg, component) {
 		return "", fmt.Errorf("no data found in %s", dir)
 	}
+
 	switch component {
 	case componentWAL:
 		var s wal.IntegritySummary
@@ -257,6 +270,7 @@ func (i *dataDirInventory) keepReadableData(ctx context.Context, component strin
 			corruptCopyPath, err = i.salvageStore(ctx)
 		}
 	}
+
 	if err != nil {
 		return corruptCopyPath, err
 	}
@@ -312,6 +326,7 @@ func (i *dataDirInventory) moveComponentsAside(
 	if len(existingComponents) == 0 {
 		return "", nil
 	}
+
 	movedTo = filepath.Join(i.cfg.DataDir, "pre-restore-"+time.Now().UTC().Format("20060102T150405.000Z"))
 	err = os.Mkdir(movedTo, 0o700)
 	if err != nil {
@@ -322,6 +337,7 @@ func (i *dataDirInventory) moveComponentsAside(
 	if err == nil && i.formatVersion != 0 {
 		err = compat.WriteVersion(movedTo, i.formatVersion)
 	}
+
 	for _, component := range existingComponents {
 		if err == nil {
 			err = os.Rename(dataComponentDir(i.cfg, component), filepath.Join(movedTo, component))
@@ -330,6 +346,7 @@ func (i *dataDirInventory) moveComponentsAside(
 	if err == nil { // The moves must be durable before the directory's format version is lowered.
 		err = errors.Join(disk.SyncDir(movedTo), disk.SyncDir(i.cfg.DataDir))
 	}
+
 	if err != nil {
 		return movedTo, fmt.Errorf("move old data aside: %w", err)
 	}

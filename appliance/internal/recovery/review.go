@@ -185,6 +185,7 @@ func (rv Review) describeRelease(req *admin.Request) (string, error) {
 	if err != nil || pause.Since.IsZero() {
 		return "", err
 	}
+
 	// Count in the WALs first and in the store second. A message that moves to the store in the
 	// meantime is then counted twice instead of being missed.
 	var countInWALs uint64
@@ -196,10 +197,12 @@ func (rv Review) describeRelease(req *admin.Request) (string, error) {
 			countInWALs += n
 		}
 	}
+
 	count, err := rv.countPending(req.Context(), message.Query{}, pause.MayHaveSent)
 	if err != nil || count == 0 && countInWALs == 0 && len(nodeErrs) == 0 {
 		return "", err
 	}
+
 	text := fmt.Sprintf("%d pending messages may already have been sent, and would then arrive "+
 		"twice. `forebay message list --may-repeat` lists them.", count)
 	if countInWALs > 0 {

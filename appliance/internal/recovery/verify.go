@@ -322,6 +322,7 @@ func (v *SequenceVerifier) scanForMissingMessages(ctx context.Context, since tim
 	}
 	lastSeq := v.wal.Stats().LastSeq
 	result := VerificationResult{Node: v.node, ToSeq: lastSeq, UnqueuedCount: unqueuedCount}
+
 	retentionCutoff, err := v.store.RetentionCutoff(ctx)
 	if err != nil {
 		return VerificationResult{}, fmt.Errorf("read retention cutoff: %w", err)
@@ -329,11 +330,13 @@ func (v *SequenceVerifier) scanForMissingMessages(ctx context.Context, since tim
 	if since.Before(retentionCutoff) {
 		since = retentionCutoff
 	}
+
 	firstSeq := v.wal.FirstSequenceSince(since)
 	firstStored, err := v.store.FirstSequenceSince(ctx, v.node, since)
 	if err != nil {
 		return VerificationResult{}, fmt.Errorf("find first stored message: %w", err)
 	}
+
 	// If the store has sequence numbers below this WAL's first sequence number, an earlier WAL of
 	// this node issued them. Verify that range separately.
 	if firstSeqInWAL := v.wal.FirstSequenceSince(time.Time{}); firstStored > 0 && firstStored < firstSeqInWAL {
@@ -341,11 +344,13 @@ func (v *SequenceVerifier) scanForMissingMessages(ctx context.Context, since tim
 	} else if firstStored > 0 {
 		firstSeq = min(firstSeq, firstStored)
 	}
+
 	firstSeq = max(min(firstSeq, lastSeq+1), v.embeddedStoreLastSeq+1)
 	result.FromSeq = cmp.Or(result.FromSeq, firstSeq)
 	for from := firstSeq; from <= lastSeq && err == nil; from += seqsPerVerifyChunk {
 		_, err = v.verifySequenceRange(ctx, from, min(lastSeq, from+seqsPerVerifyChunk-1), true, &result)
 	}
+
 	if !result.isIntact() {
 		v.dataDir.discardCheckpoint()
 	}
@@ -371,6 +376,7 @@ func (v *SequenceVerifier) recoverFromWAL(
 	if v.wal == nil { // this verifier checks another node's messages, and has no access to that WAL
 		return missingSeqs, 0, nil
 	}
+
 	repairEnabled := v.repairEnabled.Load()
 	blockIDsByNode, err := v.wal.ListBlockIDsByNode()
 	recoveredSeqs := map[uint64]bool{}
@@ -379,6 +385,7 @@ func (v *SequenceVerifier) recoverFromWAL(
 		if err = cmp.Or(err, e); err != nil {
 			return missingSeqs, 0, err
 		}
+
 		entries = slices.DeleteFunc(entries, func(e message.Entry) bool {
 			_, found := slices.BinarySearch(missingSeqs, e.Seq)
 			return !found
@@ -390,6 +397,7 @@ func (v *SequenceVerifier) recoverFromWAL(
 			recoveredSeqs[e.Seq] = err == nil
 		}
 	}
+
 	lostSeqs = slices.DeleteFunc(missingSeqs, func(seq uint64) bool { return recoveredSeqs[seq] })
 	if !repairEnabled || len(recoveredSeqs) == 0 {
 		return lostSeqs, uint64(len(recoveredSeqs)), err
@@ -464,21 +472,25 @@ func (v *SequenceVerifier) verifySequenceRange(
 		}
 		return isPending
 	})
+
 	if err == nil && len(missing) > 0 {
 		missing, err = v.excludeStored(ctx, missing)
 	}
 	for n := len(missing); !allSeqsIssued && n > 0 && missing[n-1] == to; n, to = n-1, to-1 {
 		missing = missing[:n-1]
 	}
+
 	missing, writtenOffCount := v.acknowledgedLosses.excludeAcknowledged(missing)
 	recoverableCount := uint64(0)
 	if err == nil && len(missing) > 0 {
 		missing, recoverableCount, err = v.recoverFromWAL(ctx, missing)
 	}
+
 	// Replicas come last, because only this node's WAL repairs a loss in the store.
 	if err == nil && len(missing) > 0 && v.nodes != nil {
 		missing, err = v.excludeReplicated(ctx, missing, result)
 	}
+
 	var counts sink.MessageCounts
 	if err == nil {
 		counts, err = v.store.CountInSequenceRange(ctx, v.node, from, to)
@@ -486,6 +498,7 @@ func (v *SequenceVerifier) verifySequenceRange(
 	if err != nil {
 		return false, fmt.Errorf("verify messages: %w", err)
 	}
+
 	result.AcceptedCount += to - from + 1
 	result.StoredCount += counts.Stored
 	result.FinalStatusCount += counts.Final

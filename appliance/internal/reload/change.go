@@ -48,6 +48,7 @@ func (r *Reloader) applyConfigChange(fileConfig config.Config, v Version) Result
 	oldConfig := r.effectiveConfig(s.runningConfig)
 	pendingRestart := r.changesNeedingRestart(oldConfig, fileConfig)
 	newConfig := fileConfig.WithChangesReverted(oldConfig, pendingRestart)
+
 	// The configuration files also contain cluster-wide settings. Propose those settings to the
 	// cluster only if they changed in the files or an operator requested the reload. Without this
 	// condition, a node with outdated files would overwrite newer settings from other nodes.
@@ -59,6 +60,7 @@ func (r *Reloader) applyConfigChange(fileConfig config.Config, v Version) Result
 	if proposeToCluster {
 		newConfig = configWithPlans
 	}
+
 	// Validate the merged configuration, even though the files were valid on their own. Keys that
 	// need a restart keep their old values in the merged configuration, and those old values may
 	// conflict with the new values of other keys.
@@ -67,6 +69,7 @@ func (r *Reloader) applyConfigChange(fileConfig config.Config, v Version) Result
 	}
 	result := Result{Version: s.version, AppliedChanges: config.Diff(oldConfig, newConfig),
 		NeedsRestart: pendingRestart, RejectedChanges: planInUseProblems}
+
 	// Call applySteps even if no configuration key changed, so that a reload restarts channels that
 	// were stopped by an error.
 	//
@@ -78,6 +81,7 @@ func (r *Reloader) applyConfigChange(fileConfig config.Config, v Version) Result
 		finalSteps = append(finalSteps, r.clusterSettingsStep(fileConfig, v.Actor))
 	}
 	err := r.applySteps(oldConfig, newConfig, finalSteps...)
+
 	s.lastError = ""
 	switch {
 	case err != nil:
@@ -103,6 +107,7 @@ func (r *Reloader) applyConfigChange(fileConfig config.Config, v Version) Result
 		r.recordAppliedVersion(&s, result.AppliedChanges, v)
 		result.Outcome, result.Version = OutcomeApplied, s.version
 	}
+
 	r.finishReload(s, result.Outcome)
 	return result
 }

@@ -108,9 +108,11 @@ func Open(c Config) *Reloader {
 	c.Files.Environment = c.StartupConfig.Environment
 	c.AuditLog = cmp.Or(c.AuditLog, slog.New(slog.DiscardHandler))
 	history := loadOrResetHistory(c.HistoryFile, c.Logger)
+
 	r := &Reloader{cfg: c, newWatcher: newWatcher, changeLock: make(chan struct{}, 1)}
 	r.metrics = newMetrics(c.Registerer)
 	r.missedFileEventReporter = anomaly.New(anomaly.MissedConfigChangeCheck, c.Logger, c.Registerer)
+
 	s := reloaderState{loadedAt: time.Now(), runningConfig: r.initialConfig(c.StartupConfig),
 		fileConfig: c.StartupConfig, history: history,
 		disabledComponents: c.DisabledComponentProblems}
@@ -134,6 +136,7 @@ func Open(c Config) *Reloader {
 		}
 	}
 	c.logStartupProblems()
+
 	last := lastAppliedVersion(history)
 	if last.YAML == s.runningConfig.YAML() && maps.Equal(last.Files, s.fileContents) {
 		s.version, s.loadedAt = last.Version, last.CreatedAt
@@ -145,6 +148,7 @@ func Open(c Config) *Reloader {
 			r.writeAuditEntry(v, Result{Version: s.version, AppliedChanges: changes})
 		}
 	}
+
 	r.publishConfigState(s)
 	return r
 }
@@ -209,6 +213,7 @@ func (r *Reloader) reloadLocked(v Version) Result {
 	// another node. The configuration history then records those changes separately from this
 	// reload.
 	r.syncClusterSettingsLocked()
+
 	s := r.state.Load()
 	nextConfig, sources, disabledComponents, err := r.loadFiles(r.cfg.Files)
 	// Reject a file that has just become empty, unless an operator requested the reload. A file
@@ -221,6 +226,7 @@ func (r *Reloader) reloadLocked(v Version) Result {
 			err = config.Problems{{Location: name, Message: text}}
 		}
 	}
+
 	snapshot := filesSnapshot{
 		Config: nextConfig, contents: sources.Contents, disabledComponentErrors: disabledComponents.Error(),
 	}
@@ -234,17 +240,20 @@ func (r *Reloader) reloadLocked(v Version) Result {
 		return Result{Outcome: OutcomeUnchanged, Version: s.version}
 	}
 	r.lastReadFiles = snapshot
+
 	if err != nil {
 		result := r.rejectConfig(v, err)
 		r.writeAuditEntry(v, result)
 		return result
 	}
+
 	r.emptyConfigFiles, v.Files = sources.EmptyFiles, sources.Contents
 	result := r.applyConfigChange(nextConfig, v)
 	result.Warnings = r.configWarnings(nextConfig, sources)
 	for _, text := range result.Warnings { // after a file change or a signal, nobody sees the Result
 		r.cfg.Logger.Warn("configuration", "warning", text)
 	}
+
 	if result.Outcome != OutcomeFailed {
 		r.updateDisabledComponents(disabledComponents)
 	}

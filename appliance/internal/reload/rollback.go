@@ -27,6 +27,7 @@ type RollbackRequest struct {
 func (r *Reloader) rollBack(actor string, version uint64) (Result, error) {
 	r.lock()
 	defer r.unlock()
+
 	targetVersion, err := r.findVersion(version)
 	if err != nil {
 		return Result{}, err
@@ -37,6 +38,7 @@ func (r *Reloader) rollBack(actor string, version uint64) (Result, error) {
 			"files to restore"
 		return Result{}, problem.New(problem.Invalid, detail)
 	}
+
 	v := Version{Source: SourceRollback, Actor: actor, RestoredVersion: version}
 	files, err = files.WithRestoredContents(targetVersion.Files, r.cfg.HistoryFile)
 	if err == nil {
@@ -45,10 +47,12 @@ func (r *Reloader) rollBack(actor string, version uint64) (Result, error) {
 	if err != nil {
 		return r.rejectConfig(v, err), nil
 	}
+
 	if err := files.WriteEdits(); err != nil {
 		return Result{Outcome: OutcomeRejected, Version: r.state.Load().version, FileWriteDenied: true,
 			Detail: fmt.Sprintf(rollbackWriteDeniedFormat, err, version)}, nil
 	}
+
 	result := r.reloadLocked(v)
 	if differingKeys := r.configKeysDifferingFrom(targetVersion); len(differingKeys) > 0 && result.Detail == "" {
 		result.Detail = "the files were restored, but these keys still differ: " +

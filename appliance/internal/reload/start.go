@@ -41,20 +41,24 @@ func LoadStartupConfig(loadConfig func() (config.Config, config.ValueSources, er
 	if err == nil {
 		return StartupLoadResult{Config: c, Sources: sources, DisabledComponents: disabledComponents}, nil
 	}
+
 	// Add the non-fatal problems (those that only disable a component) to the error, so that the
 	// operator can fix everything at once.
 	err = config.JoinProblems(err, disabledComponents)
+
 	// If no configuration file could be read, do not fall back to the last applied configuration,
 	// which is kept in the data directory. Without a configuration file, this node cannot be sure
 	// which data directory is its own, and might read another node's.
 	if len(sources.Files) == 0 {
 		return StartupLoadResult{}, err
 	}
+
 	lastAppliedCfg, lastAppliedSources, historyErr := lastAppliedConfig(c)
 	if historyErr != nil {
 		return StartupLoadResult{}, err
 	}
 	secretsErr := lastAppliedCfg.ReadSecrets(lastAppliedSources)
+
 	if unsafeErr := sources.CheckFallback(c, lastAppliedCfg); unsafeErr != nil {
 		problems, ok := errors.AsType[config.Problems](err)
 		if !ok {
@@ -64,11 +68,13 @@ func LoadStartupConfig(loadConfig func() (config.Config, config.ValueSources, er
 			"fix the errors above", unsafeErr)
 		return StartupLoadResult{}, append(problems, config.Problem{Message: text})
 	}
+
 	disabledComponents, fatalErr := separateNonFatalProblems(lastAppliedCfg, lastAppliedSources,
 		secretsErr, check)
 	if fatalErr != nil {
 		return StartupLoadResult{}, err
 	}
+
 	return StartupLoadResult{Config: lastAppliedCfg, Sources: lastAppliedSources, ConfigFilesErr: err,
 		DisabledComponents: disabledComponents}, nil
 }

@@ -38,6 +38,7 @@ func newWatcher(paths []string) *watcher {
 	if w.fsWatcher, w.err = fsnotify.NewWatcher(); w.err != nil {
 		return w
 	}
+
 	watchedPaths, names := pathSet{}, map[string]bool{}
 	for _, path := range paths {
 		watchedPaths.addWithAncestors(path)
@@ -45,6 +46,7 @@ func newWatcher(paths []string) *watcher {
 	for path := range watchedPaths {
 		names[filepath.Base(path)] = true
 	}
+
 	// Start reading the Events and Errors channels before calling Add. While fsnotify waits to send
 	// an error, fsnotify holds a lock that Add needs.
 	w.eventReaderGoroutines.Go(func() {
@@ -65,6 +67,7 @@ func newWatcher(paths []string) *watcher {
 			retry.TrySignal(w.eventSignal)
 		}
 	})
+
 	for path := range watchedPaths {
 		err := w.fsWatcher.Add(path)
 		// A missing path is fine: when the path is created, the watch on its parent directory
@@ -73,6 +76,7 @@ func newWatcher(paths []string) *watcher {
 			w.err = errors.Join(w.err, fmt.Errorf("watch %s: %w", path, err))
 		}
 	}
+
 	return w
 }
 

@@ -180,19 +180,23 @@ func (l *ReplicatedWAL) receiptsFromCluster(keys []message.IdempotencyKey) []mes
 	if l.isStandalone {
 		return receipts
 	}
+
 	start, resumeAt := time.Now(), l.peerLookupsResumeAt.Load()
 	if resumeAt != nil && start.Before(*resumeAt) && l.store.Health().Up {
 		return receipts
 	}
+
 	storeAnswered := len(receipts) > 0
 	fromPeers := l.peers.LookupKeysOnPeers(keys, storeAnswered)
 	isFound := func(r message.Receipt) bool { return r.IsIdempotentReplay || r.Err != nil }
 	elapsed := time.Since(start)
+
 	// There are no receipts if no node had to be asked, or if all of them timed out.
 	wereAsked := len(fromPeers) > 0 || elapsed >= idempotencyLookupTimeout
 	if wereAsked && !slices.ContainsFunc(fromPeers, isFound) {
 		l.peerLookupsResumeAt.Store(new(time.Now().Add(peerLookupPauseFactor * elapsed)))
 	}
+
 	if !storeAnswered {
 		return fromPeers
 	}
@@ -231,6 +235,7 @@ func (l *ReplicatedWAL) lookupIdempotencyKeys(keys []message.IdempotencyKey) []p
 	if l.isStandalone && l.keyCoverage.isComplete(health.ServerID, ttl) || !health.Up {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), idempotencyLookupTimeout)
 	defer cancel()
 	select {
@@ -238,6 +243,7 @@ func (l *ReplicatedWAL) lookupIdempotencyKeys(keys []message.IdempotencyKey) []p
 	case <-ctx.Done():
 		return nil
 	}
+
 	result := make(chan []postgres.IdempotencyClaim, 1)
 	// Run the query in a goroutine, so that this method can return as soon as ctx is done. Nothing
 	// here waits for the goroutine, but the store's Close method waits for the query to end.
@@ -247,6 +253,7 @@ func (l *ReplicatedWAL) lookupIdempotencyKeys(keys []message.IdempotencyKey) []p
 		for i, key := range keys {
 			accounts[i], keyTexts[i] = key.Account, key.Value
 		}
+
 		queryCtx, cancel := context.WithTimeout(context.Background(), idempotencyQueryTimeout)
 		defer cancel()
 		queryCtx = sink.WithReservedConnections(queryCtx) // a late answer is of no use
@@ -256,6 +263,7 @@ func (l *ReplicatedWAL) lookupIdempotencyKeys(keys []message.IdempotencyKey) []p
 		}
 		result <- claims
 	}()
+
 	select {
 	case claims := <-result:
 		return claims

@@ -277,6 +277,7 @@ func (r *Replicator) Run(ctx context.Context) error {
 	if !r.enabled {
 		return nil
 	}
+
 	// Make the first replication RPC cover all messages from before the restart. A client may
 	// resubmit one of those messages with the same idempotency key, and the response then waits
 	// until the original message is known to be replicated. Without this step, each such
@@ -303,16 +304,19 @@ func (r *Replicator) Run(ctx context.Context) error {
 			r.cleanUpFormerFollowers(ctx)
 		case <-ctx.Done():
 		}
+
 		r.mu.Lock()
 		batch := r.pendingBatch
 		r.lastSentBatch, r.pendingBatch = batch,
 			&walChangeBatch{endPosition: batch.endPosition, done: make(chan struct{})}
 		r.mu.Unlock()
+
 		batch.hadNoFollower = !r.replicateBatch(ctx, batch)
 		r.mu.Lock()
 		r.lastFinishedBatch = batch
 		r.mu.Unlock()
 		close(batch.done)
+
 		if len(r.follower.unsentBlockIDs) > 0 {
 			// An error needs no handling here. unsentBlockIDs then stays unchanged, so the same
 			// blocks are sent again later, unless another node becomes the follower first.
@@ -323,6 +327,7 @@ func (r *Replicator) Run(ctx context.Context) error {
 			}
 			r.wakeUp()
 		}
+
 		syncedNode := r.follower.node
 		if len(r.follower.unsentBlockIDs) > 0 {
 			syncedNode = 0
@@ -330,6 +335,7 @@ func (r *Replicator) Run(ctx context.Context) error {
 		r.syncedFollowerID.Store(int32(syncedNode))
 		r.unreplicated.Store(syncedNode == 0 && !r.isOnlyMember.Load())
 	}
+
 	r.pendingBatch.hadNoFollower = true
 	close(r.pendingBatch.done)
 	return nil
@@ -393,6 +399,7 @@ func (r *Replicator) dropFollower() {
 func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) error {
 	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
+
 	start := time.Now()
 	r.mu.Lock()
 	// Hold the lock while reading lastSentBatch. Until the first RPC, lastSentBatch and
@@ -402,6 +409,7 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 	highestID := slices.MaxFunc(
 		[]message.ID{lastSent, r.WAL.LastIssuedPosition().ID}, message.ID.Compare,
 	)
+
 	body, err := binary.Append(nil, binary.BigEndian, replicateRequestHeader{
 		highestID, r.allStoredBelowID, r.WAL.Now().Node, r.lastResponseTimeByNode[node].IsZero(),
 	})
@@ -420,9 +428,11 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 		}
 		return err
 	}
+
 	if len(data) > 0 {
 		r.rpcLatencyByNode[node] += (time.Since(start) - r.rpcLatencyByNode[node]) / 8
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	// After a long time without contact, the peer may have concluded that this node is lost. The
@@ -434,6 +444,7 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 		}
 		delete(r.formerFollowers, r.Node)
 	}
+
 	// A node drains its replicas of this node's WAL if this node is silent, or if it cannot reach
 	// this node while shutting down. In the second case, this node's RPCs to that node have failed
 	// too.
@@ -443,6 +454,7 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 	if contactWasLost && !lastResponseAt.IsZero() {
 		r.lastIDAtContactLoss.Store(&highestID)
 	}
+
 	r.lastResponseTimeByNode[node] = time.Now()
 	r.peerHasOldWALReplicas = r.peerHasOldWALReplicas || len(body) > 0
 	if node == r.follower.node {
@@ -530,8 +542,10 @@ func (r *Replicator) reevaluateFollower() {
 	}
 	delete(otherNodes, r.Node)
 	r.isOnlyMember.Store(len(members) > 0 && len(otherNodes) == 0)
+
 	oldestAge := r.WAL.Stats().OldestBacklogAge
 	r.allStoredBelowID = message.MinIDAt(time.Now().Add(-oldestAge - storedIDMargin))
+
 	r.mu.Lock()
 	if r.follower.node != 0 && !slices.Equal(r.follower.lastQueuedOrphanBlockIDs, r.orphanedReplicaBlocks) {
 		r.follower.unsentBlockIDs = append(r.follower.unsentBlockIDs, r.orphanedReplicaBlocks...)
@@ -545,6 +559,7 @@ func (r *Replicator) reevaluateFollower() {
 		maps.DeleteFunc(r.formerFollowers, func(n uint16, _ bool) bool { return !otherNodes[n] })
 	}
 	r.mu.Unlock()
+
 	latency := r.rpcLatencyByNode[r.follower.node]
 	isFaster := func(n uint16) bool { return r.rpcLatencyByNode[n] < latency/2 }
 	if latency > slowFollowerLatency && slices.ContainsFunc(r.followerCandidates(), isFaster) {

@@ -193,6 +193,7 @@ func (h *Handler) ReceiveReport(ctx context.Context, channel string, header http
 	if channel == message.ChannelEmail.String() {
 		return h.receiveEmailReport(ctx, header, body)
 	}
+
 	apps := h.providers.Load().whatsAppApps
 	app := apps.findSigner(header.Get("X-Hub-Signature-256"), body)
 	if app == nil {
@@ -200,6 +201,7 @@ func (h *Handler) ReceiveReport(ctx context.Context, channel string, header http
 			"X-Hub-Signature-256 is missing or matches no WhatsApp provider's app_secret_file"))
 		return problem.New(problem.Forbidden, "The signature does not match the request body.")
 	}
+
 	sign, err := h.cfg.Channels.MessageSigner()
 	if err != nil {
 		return err // the response is 503, so Meta sends the report again
@@ -214,6 +216,7 @@ func (h *Handler) ReceiveReport(ctx context.Context, channel string, header http
 	} else {
 		h.stats.recordSuccess(reportSourceWhatsApp, len(updates.Reports)+len(updates.Replies))
 	}
+
 	// The signature proves only which WhatsApp app sent the request. Accept only the updates for
 	// that app's phone numbers.
 	reports := slices.DeleteFunc(updates.Reports, func(r message.Report) bool {
@@ -221,6 +224,7 @@ func (h *Handler) ReceiveReport(ctx context.Context, channel string, header http
 		hasTag := len(app.perAccountProviders) > 0 && !r.ID.IsZero()
 		return !hasTag && len(app.servicesOf(r.PhoneNumberID, &h.cfg)) == 0
 	})
+
 	h.cfg.Channels.ObserveReports(reports)
 	for i := range reports {
 		for _, provider := range apps.sendersByNumber[reports[i].PhoneNumberID] {
@@ -232,6 +236,7 @@ func (h *Handler) ReceiveReport(ctx context.Context, channel string, header http
 			}
 		}
 	}
+
 	var replies []incomingReply
 	for _, r := range updates.Replies {
 		if receiver, ok := app.receiverOf(r.PhoneNumberID, &h.cfg); ok {
@@ -241,6 +246,7 @@ func (h *Handler) ReceiveReport(ctx context.Context, channel string, header http
 				"no provider with this app's secret has the phone_number_id %.32q", r.PhoneNumberID))
 		}
 	}
+
 	// A request can have the updates of several accounts, so one that fails holds up no other. Meta
 	// would repeat them all for days after a 400. It does so after any status but 200 ("Webhook
 	// delivery failure" in its guide to WhatsApp's webhooks), so a reply over a limit is not lost.
@@ -274,10 +280,12 @@ func (h *Handler) applyWhatsAppReports(
 	if len(reports) == 0 {
 		return nil
 	}
+
 	// A report names no account, so the request counts toward the share of its first number.
 	if err := h.writes.reports.Do(ctx, reports[0].PhoneNumberID, reports...); err != nil {
 		return err
 	}
+
 	for i := range reports {
 		if r := &reports[i]; !isOperators(r) && !r.ID.IsZero() {
 			owner := access.OwnerOfNumber(r.PhoneNumberID)

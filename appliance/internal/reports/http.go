@@ -77,11 +77,13 @@ func (h *Handler) receiveHTTPReply(ctx context.Context, req httpHook) error {
 	if err != nil || !hmac.Equal([]byte(req.Token), []byte(validToken)) {
 		return h.rejectHTTPToken(req)
 	}
+
 	// This limit rejects nothing. It slows down what the limit on replies lets pass, such as
 	// keywords and repeats.
 	if owner != "" && h.cfg.Limiter.AdmitHookRequest(owner) > 0 {
 		req.DelayResponse()
 	}
+
 	fields, err := h.readHTTPFields(req)
 	if err != nil {
 		return err
@@ -89,12 +91,14 @@ func (h *Handler) receiveHTTPReply(ctx context.Context, req httpHook) error {
 	if string(fields) == "{}" {
 		return nil // Vonage checks a number's webhook with an empty request before it saves the URL
 	}
+
 	replies, unreadableErr := provider.HTTP.ParseReplies(fields)
 	if unreadableErr != nil {
 		unreadableErr = h.rejectUnreadableHook(req, unreadableErr)
 	} else {
 		h.recordHookSuccess(req, len(replies))
 	}
+
 	receiver := replyReceiver{provider: req.Provider, channel: provider.ParsedChannel(),
 		owner: message.AccountID(owner), section: provider.Section,
 		account: provider.HTTP.ReplyAccount}
@@ -109,6 +113,7 @@ func (h *Handler) receiveHTTPReply(ctx context.Context, req httpHook) error {
 		return err
 	}
 	defer release()
+
 	for _, reply := range replies {
 		err = cmp.Or(err, h.applyHTTPReply(ctx, req, incomingReply{reply, receiver}))
 	}
@@ -221,6 +226,7 @@ func (h *Handler) receiveHTTPReport(ctx context.Context, req httpHook) error {
 	if !hmac.Equal([]byte(req.Token), []byte(validToken)) {
 		return h.rejectHTTPToken(req)
 	}
+
 	fields, err := h.readHTTPFields(req)
 	if err != nil {
 		return err
@@ -230,12 +236,14 @@ func (h *Handler) receiveHTTPReport(ctx context.Context, req httpHook) error {
 		return err
 	}
 	h.cfg.Channels.RecordReport(req.Provider)
+
 	if req.provider.IsPerAccount() {
 		if !h.waitingReports.tryAdd(id) {
 			return rateLimitProblem("Too many reports about this message are waiting.", time.Second)
 		}
 		defer h.waitingReports.remove(id)
 	}
+
 	for _, report := range reports {
 		if err := h.acceptHTTPReport(ctx, req, id, report); err != nil {
 			return err

@@ -236,6 +236,7 @@ func (h *Handler) applyKeyword(ctx context.Context, k keyword) error {
 		}
 		return nil
 	}
+
 	stop := func(account string, maxEntries int) error {
 		entries := []message.Suppression{k.suppression(account)}
 		if maxEntries == 0 {
@@ -243,6 +244,7 @@ func (h *Handler) applyKeyword(ctx context.Context, k keyword) error {
 		}
 		return h.cfg.Store.UpdateSuppressions(ctx, entries, maxEntries)
 	}
+
 	// The owner can invent replies, so beyond its plan's limit it must have sent to the person.
 	if sender.owner != "" {
 		_, plan := h.cfg.Cluster.Access.AccountAndPlan(sender.owner)
@@ -255,6 +257,7 @@ func (h *Handler) applyKeyword(ctx context.Context, k keyword) error {
 			return fmt.Errorf("apply STOP: %w", err)
 		}
 	}
+
 	accounts, err := h.findSenders(ctx, sender)
 	// Each account has its own transaction, which also suppresses its pending messages. A failure
 	// then does not undo the entries of other accounts.

@@ -95,6 +95,7 @@ func (h *Handler) findQuotedMessages(
 			providerIDs = append(providerIDs, id)
 		}
 	}
+
 	quoted := map[string]*message.Record{}
 	// An automatic reply can arrive before the attempt's outcome is stored, and must not go to the
 	// provider's reply_account instead.
@@ -105,6 +106,7 @@ func (h *Handler) findQuotedMessages(
 		if err := retry.Sleep(ctx, delay); err != nil {
 			return nil, err
 		}
+
 		records, err := h.cfg.Store.FindByProviderID(ctx, replies[0].channel, providerIDs...)
 		if err != nil {
 			return nil, err
@@ -127,6 +129,7 @@ func (h *Handler) newReplyCallback(
 	if accountID != "" && quoted != nil && quoted.Account != string(accountID) {
 		quoted = nil // the number's previous owner has sent it
 	}
+
 	person, quotedCallbackURL := reply.From, ""
 	name, hasReplyAccount := message.ParseAccountName(reply.account)
 	switch {
@@ -145,6 +148,7 @@ func (h *Handler) newReplyCallback(
 		return nil, "it quotes no known message; set " + reply.section +
 			".reply_account to the account that should get such replies"
 	}
+
 	acct, plan := access.AccountAndPlan(string(accountID))
 	if plan == nil {
 		return nil, "its account " + accountID.Name().String() + " does not exist"
@@ -155,12 +159,14 @@ func (h *Handler) newReplyCallback(
 		return nil, fmt.Sprintf("its account has no callback URL; run `forebay account set %s "+
 			"--callback-url URL`", accountID.Name())
 	}
+
 	now := time.Now()
 	update := httpapi.NewStatusUpdate(httpapi.UpdateTypeReplyReceived, string(accountID),
 		cmp.Or(reply.At, now), newReplyView(reply, quoted))
 	// Marshal cannot fail, because the provider's object has been parsed with the same options.
 	body, _ := json.Marshal(update, json.Deterministic(true), jsontext.AllowDuplicateNames(true),
 		jsontext.AllowInvalidUTF8(true))
+
 	m := &message.Message{Account: string(accountID), Channel: message.ChannelWebhook,
 		Priority: message.High, IsCallback: true, Type: update.Type, To: to, Body: string(body),
 		ClientRef:      message.ReplyClientRef(person),

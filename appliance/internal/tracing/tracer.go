@@ -92,6 +92,7 @@ func (t *Tracer) TraceAttempt(
 	if !span.IsRecording() {
 		return
 	}
+
 	// A record's strings share their memory with its content, which a queued span must not retain.
 	account := strings.Clone(message.AccountID(r.Account).Name().String())
 	span.SetAttributes(
@@ -106,6 +107,7 @@ func (t *Tracer) TraceAttempt(
 		span.SetAttributes(attribute.String("error.type", err.Code))
 		span.SetStatus(codes.Error, "")
 	}
+
 	span.End(trace.WithTimestamp(a.At.Add(a.Duration)))
 }
 

@@ -78,6 +78,7 @@ func (t *Tracker) visitPendingDeliveries(
 	events, pending := q, q
 	events.Status = message.Stored
 	pending.ClientRef, pending.Pending = "", true
+
 	for {
 		eventPage, err := t.listStored(ctx, events)
 		if err != nil {
@@ -88,6 +89,7 @@ func (t *Tracker) visitPendingDeliveries(
 			_, isOfEvent := slices.BinarySearchFunc(eventIDs, r.EventID, message.ID.Compare)
 			return !isOfEvent || !r.Status.IsPending()
 		}
+
 		for rest, nearby := eventIDs, pending; len(rest) > 0; {
 			nearby.AcceptedAfter = rest[0].Time()
 			nearby.AcceptedBefore = rest[len(rest)-1].Time().Add(time.Millisecond)
@@ -100,6 +102,7 @@ func (t *Tracker) visitPendingDeliveries(
 			}
 			nearby.Cursor = page.Next
 		}
+
 		if eventPage.Next.IsZero() {
 			return nil
 		}

@@ -38,6 +38,7 @@ func (t *Tracker) pairedResendHistories(
 	if err != nil {
 		return nil, err
 	}
+
 	var groups []message.ResendGroup
 	var pairedHistories []*message.ResendHistory
 	for i := range records {
@@ -52,6 +53,7 @@ func (t *Tracker) pairedResendHistories(
 		if err != nil {
 			return nil, fmt.Errorf("get the other message of %s: %w", records[i].ID, err)
 		}
+
 		// A first message without its report is why the fallback was needed.
 		isUnconfirmed := other.HasFallback && other.DecideFallback() != message.CancelFallback
 		h.Arrived = other.Status.IsSuccessful() && !isUnconfirmed
@@ -61,6 +63,7 @@ func (t *Tracker) pairedResendHistories(
 	if len(groups) == 0 {
 		return histories, nil
 	}
+
 	resends, err := t.findResendsOnAllNodes(ctx, accountID, groups)
 	for i := range resends {
 		pairedHistories[i].Arrived = pairedHistories[i].Arrived || resends[i].Arrived

@@ -63,6 +63,7 @@ func (t *Tracker) LookupKeysOnPeers(keys []message.IdempotencyKey, onlyLagging b
 		timedOutAt, ok := t.keyLookupTimeouts.Load(m.Node)
 		return ok && time.Since(timedOutAt.(time.Time)) < peerKeyLookupCooldown
 	})
+
 	statusesByNode := make([][]idempotencyKeyStatus, len(peers))
 	var lookups sync.WaitGroup
 	for i, m := range peers {
@@ -79,6 +80,7 @@ func (t *Tracker) LookupKeysOnPeers(keys []message.IdempotencyKey, onlyLagging b
 		})
 	}
 	lookups.Wait()
+
 	statusesByNode = slices.DeleteFunc(statusesByNode,
 		func(statuses []idempotencyKeyStatus) bool { return len(statuses) != len(keys) })
 	return t.mergeIdempotencyStatuses(keys, statusesByNode)

@@ -72,6 +72,7 @@ func (t *Tracker) getLocalMessage(
 	walRecord, walErr := t.getFromWAL(id)
 	inWAL := walErr == nil
 	walRecord = form.of(walRecord)
+
 	isStored := false
 	// Query the store. The query is skipped only if the message was found in the WAL and the store
 	// is down.
@@ -84,6 +85,7 @@ func (t *Tracker) getLocalMessage(
 		})
 		isStored = err == nil
 	}
+
 	if inWAL && !isStored {
 		r, err = walRecord, nil
 	}
@@ -96,6 +98,7 @@ func (t *Tracker) getLocalMessage(
 	if err != nil {
 		return message.Record{}, err
 	}
+
 	if isStored && r.Status.IsPending() {
 		r.Destination = t.cfg.Router.Destination(&r.Message)
 		r.State = t.cfg.Dispatcher.LiveMessageState(&r)

@@ -147,11 +147,13 @@ func (t *Tracker) listMessagesForOperator(req *admin.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	listPage := func(q message.Query) (message.Page, error) {
 		q.Account = string(accountID)
 		if q.Host != nil {
 			q.Host.EndpointIDs = t.cfg.Cluster.Endpoints.IDsOnHost(q.Host)
 		}
+
 		list := func(q message.Query) (message.Page, error) {
 			return t.listMessages(req.Context(), "", q)
 		}
@@ -162,10 +164,12 @@ func (t *Tracker) listMessagesForOperator(req *admin.Request) (any, error) {
 		}
 		return skipEmptyPages(q, list)
 	}
+
 	page, err := httpapi.ListByQueryString(req.HTTP.URL.RawQuery, listPage)
 	if err != nil {
 		return nil, err
 	}
+
 	summaries := summarizeEvents(req.Context(), liveLister{t}, page.Records)
 	titles := t.findTitles(req.Context(), page.Records...)
 	return httpapi.NewPage(page, func(r *message.Record) httpapi.MessageView {

@@ -40,12 +40,14 @@ func (t *Tracker) ResendHistories(
 	if err != nil {
 		return nil, err
 	}
+
 	for i := range records {
 		r, h := &records[i], &histories[i]
 		h.Add(r)
 		if r.ResendOf.IsZero() || h.Arrived || h.Pending {
 			continue
 		}
+
 		// The record is a failed resend. Look up the original message, which may have reached its
 		// recipient.
 		original, err := t.Get(ctx, accountID, r.ResendOf)
@@ -116,9 +118,11 @@ func (t *Tracker) resendBatch(
 		return nil, problem.New(problem.Invalid, fmt.Sprintf("invalid resend request: specify 1 "+
 			"to %d ids, and a priority of critical, high, normal or low", MaxResendBatch))
 	}
+
 	var resp ResendResponse
 	// The call is deferred so that the count is logged even if an error ends the batch early.
 	defer func() { req.AddLogAttr("resent", resp.ResentCount) }()
+
 	records, rejections, err := t.selectResendable(req.Context(), body.IDs)
 	if err != nil {
 		return nil, err
@@ -127,10 +131,12 @@ func (t *Tracker) resendBatch(
 	if body.Priority == "" && len(body.IDs) == 1 && len(records) == 1 {
 		priority = records[0].Priority
 	}
+
 	histories, err := findHistories(req.Context(), "", records)
 	if err != nil {
 		return nil, err
 	}
+
 	resentGroups := map[message.ResendGroup]bool{}
 	for i := range records {
 		r, isForced := &records[i], records[i].Status.IsSuccessful()
@@ -142,6 +148,7 @@ func (t *Tracker) resendBatch(
 		if body.DryRun {
 			continue
 		}
+
 		receipt, err := t.appendResend(req.Context(), r.ID, priority, &histories[i], isForced,
 			onResend)
 		switch {

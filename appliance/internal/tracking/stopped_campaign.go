@@ -91,6 +91,7 @@ func (t *Tracker) stopCampaign(c dispatch.Campaign, upTo cutoff) {
 	s := &t.stopped
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	account := s.byAccount[c.Account]
 	switch {
 	case account == nil:
@@ -101,10 +102,12 @@ func (t *Tracker) stopCampaign(c dispatch.Campaign, upTo cutoff) {
 	case len(account.endFuncs) == maxStoppedCampaigns:
 		return
 	}
+
 	t.cfg.Dispatcher.PauseCampaign(c, upTo.includes)
 	if s.isClosed {
 		return
 	}
+
 	ctx, end := context.WithCancel(context.Background())
 	account.endFuncs[c] = end
 	s.goroutines.Go(func() {
@@ -117,6 +120,7 @@ func (t *Tracker) stopCampaign(c dispatch.Campaign, upTo cutoff) {
 			}
 			isDone, err := t.cancelRemaining(ctx, c, upTo)
 			<-account.turn
+
 			if err != nil {
 				t.cfg.Logger.Debug("A stopped campaign is not canceled yet.", "err", err)
 			} else if isDone {

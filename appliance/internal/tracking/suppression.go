@@ -79,10 +79,12 @@ func (t *Tracker) deleteSuppression(req *admin.Request) (any, error) {
 	if p != nil {
 		return nil, p
 	}
+
 	entries, err := t.findSuppressions(sink.WithDurableReads(req.Context()), account, address)
 	if err != nil {
 		return nil, err
 	}
+
 	// Remove only the scopes that were checked, so that a STOP which arrives meanwhile stays.
 	var removals []message.Suppression
 	for _, entry := range entries {
@@ -97,6 +99,7 @@ func (t *Tracker) deleteSuppression(req *admin.Request) (any, error) {
 		removals = append(removals, message.Suppression{Account: account, Address: address,
 			Scope: entry.Scope, OnlyScope: true})
 	}
+
 	if len(removals) == 0 {
 		return nil, nil
 	}

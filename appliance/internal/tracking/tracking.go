@@ -133,11 +133,13 @@ func (t *Tracker) findRecord(
 	if node == t.cfg.Node {
 		return r, err
 	}
+
 	q := newNodeRequest(routeGetMessage, accountID, id)
 	remote, remoteErr := t.requestRecordFromNode(ctx, node, q)
 	if err != nil && errors.Is(remoteErr, httpapi.ErrNodeUnreachable) {
 		remote, remoteErr = t.requestRecordFromAnyReplica(ctx, q)
 	}
+
 	switch {
 	case remoteErr == nil:
 		return form.of(remote), nil
@@ -248,17 +250,20 @@ func (t *Tracker) listWithLiveState(ctx context.Context, q message.Query) (page 
 			return page, err
 		}
 	}
+
 	for pageQuery := q; ; {
 		nextPage, err := t.cfg.Store.List(ctx, pageQuery)
 		if err != nil {
 			return message.Page{}, err
 		}
+
 		for _, r := range nextPage.Records {
 			r.State = t.currentMessageState(&r, inFlightIDs)
 			if q.Status == 0 || r.Status == q.Status {
 				page.Records = append(page.Records, r)
 			}
 		}
+
 		page.Next, pageQuery.Cursor = nextPage.Next, nextPage.Next
 		pageFull := len(page.Records) >= q.Limit
 		// The store returned fewer records than requested.
@@ -267,6 +272,7 @@ func (t *Tracker) listWithLiveState(ctx context.Context, q message.Query) (page 
 			break
 		}
 	}
+
 	return trimPage(page, &q), nil
 }
 

@@ -30,6 +30,7 @@ func Export(s raftstate.StateCopy, names []string) (*File, error) {
 			return nil, account.AccountNotFoundResult(id).Err
 		}
 	}
+
 	f := &File{Format: fileFormat, ClusterID: s.ClusterID,
 		ExportedAt: time.Now().UTC().Truncate(time.Second), Accounts: exportAccounts(s, selected)}
 	for id, signing := range s.Accounts.DeletedAccountSecrets.All() {
@@ -40,6 +41,7 @@ func Export(s raftstate.StateCopy, names []string) (*File, error) {
 	}
 	f.PlatformKeys = slices.DeleteFunc(exportKeys(s.Accounts.AccountsByID.Get("")),
 		func(k Key) bool { return !selected.includesAnyWithPrefix(k.Prefix) })
+
 	isPlanNeeded := map[string]bool{}
 	for _, p := range s.Accounts.Platforms {
 		if selected.includesAnyWithPrefix(p.AccountPrefix) {
@@ -54,6 +56,7 @@ func Export(s raftstate.StateCopy, names []string) (*File, error) {
 			f.Plans = append(f.Plans, exportPlan(s.Accounts.Plans[name]))
 		}
 	}
+
 	f.Version = f.lowestVersion(s.Version)
 	return f, nil
 }

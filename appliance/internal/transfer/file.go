@@ -199,10 +199,12 @@ func Parse(data []byte) (*File, error) {
 			"release reads up to version %d: import it with the release that exported it, or a "+
 			"later one", header.Version, FileVersion))
 	}
+
 	f := &File{}
 	if err := json.Unmarshal(data, f, json.RejectUnknownMembers(true)); err != nil {
 		return nil, problem.FromJSONError(err)
 	}
+
 	for _, a := range f.Accounts {
 		for i, e := range a.Endpoints {
 			if e.Types == nil { // omitted, which means all types, as in the public API

@@ -190,6 +190,7 @@ func (im *importer) addAccount(at location, a Account, platformsInFile []Platfor
 	if !ok {
 		return
 	}
+
 	stored := a.toStored(id)
 	switch added, ok := im.add(at, raftstate.ImportObject{Account: stored}); {
 	case !ok:
@@ -207,6 +208,7 @@ func (im *importer) addAccount(at location, a Account, platformsInFile []Platfor
 		existing := im.target.Accounts.AccountsByID.Get(id)
 		im.reportIfChanged(at, "account "+a.ID, exportAccount(existing), exportAccount(stored))
 	}
+
 	for i, u := range a.QuotaUsage {
 		im.add(at.element("quota_usage", i), raftstate.ImportObject{QuotaUsage: u.toStored(id)})
 	}
@@ -230,6 +232,7 @@ func (im *importer) addEndpoint(at location, e Endpoint, owner message.AccountID
 			stored.Version, e.Outdated = change.Version, true
 		}
 	}
+
 	added, ok := im.add(at, raftstate.ImportObject{Endpoint: stored, IsOutdated: e.Outdated})
 	switch {
 	case !ok:

@@ -91,10 +91,12 @@ func (a Admin) handleImport(req *admin.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	// A node that lacks the cluster's encryption key cannot store any secret.
 	if _, err := a.RaftNode.SigningSecret(); err != nil {
 		return nil, err
 	}
+
 	if im.target, err = a.RaftNode.BeginImport(req.Context()); err != nil {
 		return nil, err
 	}
@@ -103,15 +105,18 @@ func (a Admin) handleImport(req *admin.Request) (any, error) {
 		im.report.Warnings = append(im.report.Warnings, "The database cannot be read, so keys, "+
 			"endpoints and accounts that were revoked or deleted after the export may work again.")
 	}
+
 	if err := im.addFile(f); err != nil {
 		return nil, err
 	}
 	if im.report.DryRun {
 		return im.report, nil
 	}
+
 	if err := req.Confirm(strings.Join(im.report.Warnings, " ")); err != nil {
 		return nil, err
 	}
+
 	req.AddLogAttr("added", im.report.Added)
 	err = im.target.Commit(req.Context(), func(count int) {
 		req.ReportProgress(admin.Progress{Action: "imported", Count: count, Unit: "objects"})

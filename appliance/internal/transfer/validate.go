@@ -178,6 +178,7 @@ func (v *validator) checkAccount(at location, a *Account) {
 	}
 	v.require(!a.CreatedAt.IsZero(), at.field("created_at"), "is required")
 	v.checkSigningSecret(at, a.SigningSecret)
+
 	fields := account.FieldChanges{Plan: &a.Plan, Name: &a.Name, CallbackURL: &a.CallbackURL,
 		TimeZone: &a.TimeZone, Providers: &a.Providers, AllowedFrom: &a.AllowedFrom}
 	v.addError(at, v.admin.Validator.ValidateAccountChanges(&fields))
@@ -186,6 +187,7 @@ func (v *validator) checkAccount(at location, a *Account) {
 	if a.Overrides != (Limits{}) {
 		v.checkOverrides(at.field("overrides"), a.Overrides)
 	}
+
 	for i, u := range untilFull(&v.fileErrors, a.QuotaUsage) {
 		v.checkQuotaUsage(at.element("quota_usage", i), u)
 	}

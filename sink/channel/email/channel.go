@@ -162,6 +162,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 	if err != nil {
 		return sink.SendResult{}, err
 	}
+
 	r, release, err := c.fetcher.resolveAttachments(ctx, d.Record)
 	defer release()
 	if err != nil {
@@ -170,6 +171,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 	if err := c.addUnsubscribeLink(&r); err != nil {
 		return sink.SendResult{}, err
 	}
+
 	m := renderMail(&r, from, to)
 	// Replies to an email from an account's own address belong to that account.
 	if c.config.ReplyTo != "" && c.config.isOwnAddress(from.Address) &&
@@ -180,6 +182,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 		return sink.SendResult{}, permanentFailure.WithReason("invalid_content",
 			"The email could not be composed.").ToErrorWithoutResponse(err)
 	}
+
 	e := &envelope{to, needsSMTPUTF8, r.RecipientStates, map[string]*textproto.Error{}}
 	if conn := c.takeIdleConn(); conn != nil {
 		sent, err, retryOnNewConn := c.sendOnConn(ctx, conn, m, e)
@@ -187,6 +190,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 			return sent, err
 		}
 	}
+
 	conn, err := c.dialAndAuthenticate(ctx)
 	if err != nil {
 		return sink.SendResult{}, classifyDialError(ctx, err)
@@ -265,15 +269,18 @@ func (c *Channel) sendOnConn(
 		}
 		removeNonASCIIRecipients(m)
 	}
+
 	// Request SMTPUTF8 only if the email needs it. An email sent with SMTPUTF8 bounces if any mail
 	// server along its route lacks the extension.
 	conn.smtp.SkipSMTPUTF8(!e.needsSMTPUTF8)
+
 	// The SMTP client does not take a context. To abort the client when ctx is done, close its
 	// connection.
 	stop := context.AfterFunc(ctx, func() { _ = conn.rawConn.Close() })
 	response, stage, err := conn.sendMail(m, c.from.Address, e, &c.timeouts)
 	wasAborted := !stop()
 	sendResult = e.result(err == nil)
+
 	if err == nil {
 		c.releaseConn(conn, !wasAborted)
 		sendResult.ProviderID = parseQueueID(withoutCustomMessageID(response, m))
@@ -281,6 +288,7 @@ func (c *Channel) sendOnConn(
 		sendResult.ResponseExcerpt = sink.SanitizedExcerpt("250 " + response)
 		return sendResult, nil, false
 	}
+
 	reply, ok := errors.AsType[*textproto.Error](err)
 	sendErr, reusable := classifySendError(ctx, stage, err, e.addressesToRedact()...)
 	rejected, isRcpt := errors.AsType[*recipientError](err)
@@ -290,6 +298,7 @@ func (c *Channel) sendOnConn(
 			" This concerns recipient %d of %d; the email was sent to nobody.",
 			rejected.index+1, len(e.to))
 	}
+
 	// Decide whether a new connection might succeed where this one failed. Relays limit the number
 	// of emails per connection and close idle connections. Each of these failures may have such a
 	// cause:

@@ -130,6 +130,7 @@ func (c *Channel) connect(ctx context.Context, heloName string) (_ *connection, 
 	}
 	conn := &connection{rawConn: &relayConn{Conn: tcpConn, writeTimeout: c.timeouts.dataWrite,
 		readLimit: maxReplyBytes}}
+
 	// The SMTP client does not take a context. To interrupt the client, close its TCP connection
 	// when ctx is done.
 	stop := context.AfterFunc(ctx, func() { _ = tcpConn.Close() })
@@ -142,6 +143,7 @@ func (c *Channel) connect(ctx context.Context, heloName string) (_ *connection, 
 			err = fmt.Errorf("connect to the relay: %w", err)
 		}
 	}()
+
 	conn.rawConn.setReadTimeout(c.timeouts.greeting)
 	var transport net.Conn = conn.rawConn
 	if c.config.TLS == TLSImplicit {
@@ -150,10 +152,12 @@ func (c *Channel) connect(ctx context.Context, heloName string) (_ *connection, 
 	if conn.smtp, err = smtp.NewClient(transport, c.config.Host); err != nil {
 		return nil, err
 	}
+
 	conn.rawConn.setReadTimeout(c.timeouts.command)
 	if err = conn.smtp.Hello(heloName); err != nil || c.config.TLS != TLSStartTLS {
 		return conn, err
 	}
+
 	if offered, _ := conn.smtp.Extension("STARTTLS"); !offered {
 		return nil, errors.New("STARTTLS is not offered")
 	}
@@ -183,6 +187,7 @@ func (c *connection) sendMail(
 	if err = c.smtp.Mail(message.FormatSMTPAddress(from)); err != nil {
 		return "", stageMailFrom, err
 	}
+
 	for i, address := range e.to {
 		if !e.needsRcpt(i) {
 			continue
@@ -195,6 +200,7 @@ func (c *connection) sendMail(
 	if !e.hasAcceptedRecipient() {
 		return "", stageRcptTo, e.leastFinalRejection()
 	}
+
 	c.rawConn.setReadTimeout(timeouts.dataCommandReply)
 	content, err := c.smtp.Data()
 	if err == nil {
@@ -203,6 +209,7 @@ func (c *connection) sendMail(
 	if err != nil {
 		return "", stageData, err
 	}
+
 	c.rawConn.setReadTimeout(timeouts.endOfDataReply)
 	if err = content.Close(); err != nil {
 		return "", stageEndOfData, err

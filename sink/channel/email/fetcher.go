@@ -106,6 +106,7 @@ func (f *attachmentFetcher) resolveAttachments(ctx context.Context, r message.Re
 	if r.Parts == nil || !slices.ContainsFunc(r.Parts.Attachments, isRemote) {
 		return r, release, nil
 	}
+
 	j := f.jobForMessage(r.ID)
 	if j == nil {
 		waitCtx, cancel := context.WithTimeout(ctx, attachmentWaitTimeout)
@@ -117,6 +118,7 @@ func (f *attachmentFetcher) resolveAttachments(ctx context.Context, r message.Re
 			return r, release, attachmentsNotReadyError("Waiting for other attachment downloads to finish.",
 				f.nextRetryDelay(r.Account))
 		}
+
 		if j = f.startFetchJob(&r); j == nil {
 			return r, release, attachmentsNotReadyError("The provider is being shut down.", 0)
 		}
@@ -125,6 +127,7 @@ func (f *attachmentFetcher) resolveAttachments(ctx context.Context, r message.Re
 		case <-waitCtx.Done():
 		}
 	}
+
 	select {
 	case <-j.done:
 	default:
@@ -133,10 +136,12 @@ func (f *attachmentFetcher) resolveAttachments(ctx context.Context, r message.Re
 	if !f.claimJob(r.ID, j) {
 		return r, release, attachmentsNotReadyError("The attachments must be downloaded again.", 0)
 	}
+
 	release = func() { f.releaseSlots(j) }
 	if j.err != nil {
 		return r, release, j.err
 	}
+
 	parts := *r.Parts
 	parts.Attachments = j.attachments
 	r.Parts = &parts
@@ -207,6 +212,7 @@ func (f *attachmentFetcher) startFetchJob(r *message.Record) *attachmentFetchJob
 	id, j := r.ID, &attachmentFetchJob{account: r.Account, startedAt: time.Now(), cancel: cancel,
 		attachments:   slices.Clone(r.Parts.Attachments),
 		resultClaimed: make(chan struct{}), done: make(chan struct{})}
+
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.ctx.Err() != nil || f.jobs[id] != nil {
@@ -215,10 +221,12 @@ func (f *attachmentFetcher) startFetchJob(r *message.Record) *attachmentFetchJob
 		return f.jobs[id]
 	}
 	f.jobs[id] = j
+
 	f.wg.Go(func() {
 		defer cancel()
 		j.err = f.fetchAllAttachments(jobCtx, j)
 		close(j.done)
+
 		select {
 		case <-j.resultClaimed:
 			return

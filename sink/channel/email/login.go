@@ -77,17 +77,20 @@ func (c *Channel) dialAndAuthenticate(ctx context.Context) (*connection, error) 
 	if err != nil {
 		return nil, err
 	}
+
 	password := c.config.Password.Reveal()
 	if c.config.OAuth.TokenURL != "" {
 		if password, err = c.tokenSource.token(ctx); err != nil {
 			return nil, fmt.Errorf("get OAuth token for the relay: %w", err)
 		}
 	}
+
 	for attempt := 0; ; attempt++ {
 		conn, err := c.connect(ctx, heloName)
 		if err != nil || c.config.Username == "" {
 			return conn, err
 		}
+
 		_, offeredMechanisms := conn.smtp.Extension("AUTH")
 		candidates := c.usableMechanisms(offeredMechanisms)
 		if attempt >= len(candidates) {
@@ -95,17 +98,20 @@ func (c *Channel) dialAndAuthenticate(ctx context.Context) (*connection, error) 
 			return nil, fmt.Errorf("log in to the relay: none of the offered mechanisms %q works",
 				offeredMechanisms)
 		}
+
 		mechanism := candidates[attempt]
 		if err = conn.authenticate(ctx, mechanism.newAuth(&c.config, password), c.timeouts.command); err == nil {
 			c.lastAuthMechanism.Store(&mechanism.name)
 			return conn, nil
 		}
+
 		conn.close(false)
 		reply, isReply := errors.AsType[*textproto.Error](err)
 		if isReply {
 			// Discard the cached OAuth token, which may have been revoked.
 			c.tokenSource.invalidateCachedToken()
 		}
+
 		isFinalFailure := isReply && (reply.Code/100 == 4 || reply.Code == 535 && mechanism.sendsPlaintext)
 		if isFinalFailure || attempt == len(candidates)-1 || !isReply && isTransientNetworkError(err) ||
 			ctx.Err() != nil {

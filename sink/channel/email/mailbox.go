@@ -61,8 +61,10 @@ func (c *Channel) ReadMailbox(
 	if c.config.IMAPAddress == "" {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, mailboxPollTimeout)
 	defer cancel()
+
 	tcpConn, err := c.newDialer().DialContext(ctx, "tcp", c.config.IMAPAddress)
 	if err != nil {
 		return err
@@ -72,8 +74,10 @@ func (c *Channel) ReadMailbox(
 	conn := &readLimitedConn{Conn: tls.Client(tcpConn, config)}
 	conn.remainingBytes.Store(maxIMAPResponseBytes)
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
+
 	client := imapclient.New(conn, nil)
 	defer client.Close()
+
 	if c.config.OAuth.TokenURL == "" {
 		err = client.Login(c.config.Username, c.config.Password.Reveal()).Wait()
 	} else if token, stepErr := c.tokenSource.token(ctx); stepErr != nil {
@@ -87,11 +91,13 @@ func (c *Channel) ReadMailbox(
 	if err != nil {
 		return err
 	}
+
 	found, err := client.UIDSearch(&imap.SearchCriteria{NotFlag: []imap.Flag{imap.FlagSeen, imap.FlagDeleted}}, nil).
 		Wait()
 	if err != nil {
 		return err
 	}
+
 	start := time.Now()
 	for uid := range eachUID(found) {
 		if time.Since(start) > maxMailboxReadDuration {
@@ -104,6 +110,7 @@ func (c *Channel) ReadMailbox(
 		}
 		err = errors.Join(err, stepErr)
 	}
+
 	return errors.Join(err, client.Expunge().Close())
 }
 
@@ -154,6 +161,7 @@ func processReportEmail(ctx context.Context, client *imapclient.Client, uid imap
 	if err != nil || len(mails) == 0 {
 		return err
 	}
+
 	progressFlag := imap.FlagFlagged
 	if slices.Contains(mails[0].Flags, imap.FlagFlagged) {
 		progressFlag = imap.FlagSeen
@@ -161,6 +169,7 @@ func processReportEmail(ctx context.Context, client *imapclient.Client, uid imap
 	if err := updateIMAPFlags(client, uid, imap.StoreFlagsAdd, progressFlag); err != nil {
 		return err
 	}
+
 	handleCtx, cancel := context.WithTimeout(ctx, reportHandlingTimeout)
 	defer cancel()
 	finalFlag := imap.FlagSeen
@@ -172,11 +181,13 @@ func processReportEmail(ctx context.Context, client *imapclient.Client, uid imap
 			finalFlag = imap.FlagDeleted
 		}
 	}
+
 	// If the failure is temporary, clear the flags so that the next poll retries the email.
 	if errors.Is(err, message.ErrUnavailable) || handleCtx.Err() != nil {
 		return errors.Join(err, context.Cause(handleCtx),
 			updateIMAPFlags(client, uid, imap.StoreFlagsDel, imap.FlagFlagged, imap.FlagSeen))
 	}
+
 	if err != nil {
 		// Processing this email has failed permanently. Mark the email as seen, so that later polls
 		// skip it. The email stays in the mailbox, where an operator can inspect it.

@@ -71,11 +71,13 @@ func (p *MailgunParser) Parse(body []byte, key string) ([]Report, error) {
 		return nil, unauthenticatedError("it is from Mailgun or an unsupported service, and " +
 			"channels.bounces.mailgun_key_file is not set")
 	}
+
 	var payload struct {
 		Signature struct{ Timestamp, Token, Signature string }
 		Event     jsontext.Value `json:"event-data"`
 	}
 	err := json.Unmarshal(body, &payload, lenientJSON, unverifiedJSON)
+
 	s := payload.Signature
 	seconds, _ := strconv.ParseInt(s.Timestamp, 10, 64) // an invalid timestamp counts as too old
 	switch {
@@ -89,6 +91,7 @@ func (p *MailgunParser) Parse(body []byte, key string) ([]Report, error) {
 	case !p.claimSignatureToken(s.Token, body):
 		return nil, unauthenticatedError("the signature was already used for another report")
 	}
+
 	var event mailgunEvent
 	if json.Unmarshal(payload.Event, &event, lenientJSON) != nil || event.Event == "" {
 		return nil, unreadableError("event-data is not a Mailgun event")

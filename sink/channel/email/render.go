@@ -22,6 +22,7 @@ func renderMail(r *message.Record, from *mail.Address, to []string) *gomail.Msg 
 	// NewMsg uses UTF-8 and quoted-printable by default.
 	m := gomail.NewMsg(gomail.WithNoDefaultUserAgent())
 	m.FromMailAddress(from)
+
 	parts := cmp.Or(r.Parts, &message.ChannelFields{})
 	// DisplayNames is keyed by the addresses as the client wrote them. The addresses in the
 	// parameter "to" cannot serve as keys, because their domains have been converted to punycode.
@@ -32,6 +33,7 @@ func renderMail(r *message.Record, from *mail.Address, to []string) *gomail.Msg 
 	}
 	toCount := len(r.ToAddresses())
 	setRecipientHeaders(m, visibleAddrs[:toCount], visibleAddrs[toCount:])
+
 	m.SetDateWithValue(timeForDateHeader(r))
 	m.Subject(encodeSubject(r.Subject))
 	// This header suppresses out-of-office replies (RFC 3834).
@@ -39,6 +41,7 @@ func renderMail(r *message.Record, from *mail.Address, to []string) *gomail.Msg 
 	if r.TraceParent != "" {
 		m.SetGenHeader("Traceparent", r.TraceParent)
 	}
+
 	switch {
 	case r.HTML == "":
 		m.SetBodyString(gomail.TypeTextPlain, r.Body)
@@ -49,6 +52,7 @@ func renderMail(r *message.Record, from *mail.Address, to []string) *gomail.Msg 
 		m.AddAlternativeString(gomail.TypeTextHTML, r.HTML)
 	}
 	addHeadersAndAttachments(m, parts)
+
 	_, domain, _ := strings.Cut(from.Address, "@")
 	setMessageID(m, r.ID, domain)
 	return m

@@ -44,6 +44,7 @@ func ParseSESNotification(ctx context.Context, body []byte, topic string,
 	if topic == "" {
 		return nil, unauthenticatedError("channels.bounces.ses_topic is not set")
 	}
+
 	var envelope snsEnvelope
 	err := json.Unmarshal(body, &envelope, unverifiedJSON)
 	// An invalid timestamp counts as too old.
@@ -57,6 +58,7 @@ func ParseSESNotification(ctx context.Context, body []byte, topic string,
 	case !isRecent(sentAt, maxSNSMessageAge):
 		return nil, errStaleReport
 	}
+
 	certificate, err := fetch(ctx, envelope.SigningCertURL, 1<<16)
 	switch {
 	case err != nil:
@@ -69,6 +71,7 @@ func ParseSESNotification(ctx context.Context, body []byte, topic string,
 			return nil, fmt.Errorf("confirm the SNS subscription: %w", err)
 		}
 	}
+
 	return parseSESNotification([]byte(envelope.Message))
 }
 

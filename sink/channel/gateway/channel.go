@@ -53,6 +53,7 @@ func New(s Settings, dialer outbound.Dialer, pool *outbound.ConnectionPool) (*Ch
 	if configErrs := s.Validate(); len(configErrs) > 0 {
 		return nil, errors.New(sink.SummarizeResponse(configErrs[0].Error(), s.Token.Reveal()))
 	}
+
 	t, configErr := parseTemplates(&s)
 	if configErr != nil {
 		return nil, configErr
@@ -61,6 +62,7 @@ func New(s Settings, dialer outbound.Dialer, pool *outbound.ConnectionPool) (*Ch
 	if err != nil {
 		return nil, fmt.Errorf("compile recipient_pattern: %w", err)
 	}
+
 	var login *serviceAccount
 	if key := s.ServiceAccount.Reveal(); key != "" {
 		if login, err = newServiceAccount(key, s.ServiceAccountScope); err != nil {
@@ -68,6 +70,7 @@ func New(s Settings, dialer outbound.Dialer, pool *outbound.ConnectionPool) (*Ch
 		}
 		s.Username = cmp.Or(s.Username, login.projectID)
 	}
+
 	if originalCheckAddr := dialer.CheckAddr; originalCheckAddr != nil {
 		dialer.CheckAddr = func(to netip.AddrPort, dialedAddr netip.Addr) error {
 			if err := originalCheckAddr(to, dialedAddr); err != nil {
@@ -80,6 +83,7 @@ func New(s Settings, dialer outbound.Dialer, pool *outbound.ConnectionPool) (*Ch
 	// Do not reuse connections for GET: the transport automatically retries a GET if a reused
 	// connection breaks, which would send the message twice.
 	transport.DisableKeepAlives = s.Method == http.MethodGet
+
 	return &Channel{settings: s, templates: t, recipients: recipients, login: login,
 		wordsToRedact: s.wordsToRedact(), transport: transport, content: s.OptionalContent(),
 		unescapedSettings: s.findUnescapedAccountSettings(t)}, nil
@@ -113,11 +117,13 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 		return sink.SendResult{}, renderFailure.ToErrorWithoutResponse(
 			errors.New("the message has data, but no template uses .Data"))
 	}
+
 	ctx = outbound.WithAccount(ctx, r.Account)
 	sender, err := c.credentialsOf(ctx, r.Account)
 	if err != nil {
 		return sink.SendResult{}, err
 	}
+
 	data, token := c.buildTemplateData(d, sender), sender.Token.Reveal()
 	req, configErr := c.templates.render(data)
 	if configErr == nil {
@@ -127,6 +133,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 		return sink.SendResult{},
 			renderFailure.ToErrorWithoutResponse(errors.New(sink.SummarizeResponse(configErr.Error(), token)))
 	}
+
 	secrets := req.secretsToRedact(token, data.ReportURL)
 	resp, mayHaveSent, err := c.doRequest(ctx, req, r.TraceParent)
 	if errors.Is(err, errAddressForbidden) && c.Credentials != nil {
@@ -135,6 +142,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 	} else if err != nil {
 		return sink.SendResult{}, noResponseError(ctx, err, mayHaveSent, slices.Concat(secrets, c.wordsToRedact))
 	}
+
 	if c.login != nil && c.settings.classify(resp) == authFailure {
 		c.login.discardToken(token)
 	}
@@ -175,6 +183,7 @@ func (c *Channel) doRequest(
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		WroteHeaderField: func(string, []string) { headersWritten.Store(true) },
 	})
+
 	req, err := http.NewRequestWithContext(ctx, c.settings.Method, rendered.url,
 		bytes.NewReader(rendered.body))
 	if err != nil {
@@ -184,6 +193,7 @@ func (c *Channel) doRequest(
 	if traceParent != "" {
 		req.Header.Set("Traceparent", traceParent)
 	}
+
 	// Use RoundTrip rather than http.Client, which follows redirects and could thereby leak the
 	// token to another host.
 	resp, err := c.transport.RoundTrip(req)
@@ -191,6 +201,7 @@ func (c *Channel) doRequest(
 		return response{}, headersWritten.Load(), err
 	}
 	defer resp.Body.Close()
+
 	result := response{status: resp.StatusCode,
 		retryAfter: sink.ParseRetryAfter(resp.Header, time.Now(), maxRetryAfter)}
 	if result.status == http.StatusSwitchingProtocols {
@@ -198,6 +209,7 @@ func (c *Channel) doRequest(
 		// connection, and reads from it would ignore the context's deadline.
 		return result, true, nil
 	}
+
 	result.body, err = outbound.ReadBody(resp, maxResponseBodyBytes)
 	needsBody := slices.ContainsFunc(c.settings.Rules, func(rule Rule) bool {
 		return rule.inspectsBodyForStatus(result.status)

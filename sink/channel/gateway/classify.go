@@ -183,6 +183,7 @@ func (c *Channel) classifyResponse(r response, m *message.Message, secrets []str
 		id = strings.ReplaceAll(id, " ", "_")
 		return sink.SendResult{ProviderID: id, ChannelCode: code}, nil
 	}
+
 	// From here on, also redact the literal words from the provider's configured URL and headers,
 	// because any of them may be a secret. The code above does not redact these words from the
 	// provider's message ID, because an ID may legitimately contain a word from the URL path.
@@ -190,6 +191,7 @@ func (c *Channel) classifyResponse(r response, m *message.Message, secrets []str
 	body := string(r.body)
 	textsToRedact := slices.Concat(secrets, personalDataToRedact(m))
 	cause := sink.SummarizeResponse("the provider responded with "+code+" "+body, textsToRedact...)
+
 	if classification == partlySentFailure {
 		code += message.PartlySentSuffix
 	}

@@ -75,6 +75,7 @@ func (s *Settings) validateReports() (errs []ConfigError) {
 		errs = append(errs, ConfigError{Key: "reports.rules",
 			Text: "is empty, but a template uses " + reportURLField})
 	}
+
 	for _, p := range []struct{ key, value string }{
 		{"reports.id_pointer", r.MessageIDPointer}, {"reports.code_pointer", r.CodePointer},
 	} {
@@ -83,6 +84,7 @@ func (s *Settings) validateReports() (errs []ConfigError) {
 				Text: "is not a JSON pointer; for example, write /id"})
 		}
 	}
+
 	for i, rule := range r.Rules {
 		problem := ""
 		switch {

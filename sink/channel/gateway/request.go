@@ -124,6 +124,7 @@ func (t *requestTemplates) render(f templateData) (*renderedRequest, *ConfigErro
 	if t.addBearerToken {
 		r.header.Set("Authorization", "Bearer "+f.Token)
 	}
+
 	for _, tmpl := range t.parsedTemplates {
 		var text bytes.Buffer
 		if err := tmpl.Execute(&text, f); err != nil {
@@ -138,6 +139,7 @@ func (t *requestTemplates) render(f templateData) (*renderedRequest, *ConfigErro
 			r.header.Set(strings.TrimPrefix(key, headerTemplateNamePrefix), strings.TrimSpace(text.String()))
 		}
 	}
+
 	contentType := cmp.Or(r.header.Get("Content-Type"), defaultContentType)
 	r.escapeFuncName = escapeFuncFor(strings.ToLower(contentType))
 	if r.escapeFuncName == "urlquery" {

@@ -131,11 +131,13 @@ func (s *Settings) Validate() (errs []ConfigError) {
 		return []ConfigError{{Key: "preset", Text: fmt.Sprintf("%q is not a preset; use one of %s",
 			s.Preset, strings.Join(PresetNames(), ", "))}}
 	}
+
 	require := func(ok bool, key, text string) {
 		if !ok {
 			errs = append(errs, ConfigError{Key: key, Text: text})
 		}
 	}
+
 	_, problem := message.ParseWebhookURL(s.Origin(), true)
 	switch {
 	case s.URL == "":
@@ -148,11 +150,13 @@ func (s *Settings) Validate() (errs []ConfigError) {
 	default:
 		require(problem == "", "url", problem)
 	}
+
 	if s.Method == http.MethodGet {
 		require(s.Body == "", "body", "is set, but a GET request has no body; put the fields in url")
 	} else {
 		require(s.Body != "", "body", `is empty; for example, write '{"text": {{json .Body}}}'`)
 	}
+
 	requireIfUsed := func(key, value, field string) {
 		user := "a template"
 		if s.Preset != "" {
@@ -173,6 +177,7 @@ func (s *Settings) Validate() (errs []ConfigError) {
 		require(s.TokenFile == "" && len(s.AccountSettings) == 0, "service_account_file",
 			"cannot be combined with token_file or account_settings; remove them")
 	}
+
 	require(!strings.Contains(s.mediaType(), "{{"), headerTemplateNamePrefix+"Content-Type",
 		"must not be a template, because it determines how customer text is escaped")
 	require(jsontext.Pointer(s.MessageIDPointer).IsValid(), "id_pointer",
@@ -182,6 +187,7 @@ func (s *Settings) Validate() (errs []ConfigError) {
 	}
 	require(len(s.AllowedCountries) == 0 || s.TakesPhoneNumbers(),
 		"allowed_countries", "applies only to phone numbers, but recipient_format is "+s.Kind)
+
 	for i, rule := range s.Rules {
 		if problem := rule.describeViolation(); problem != "" {
 			errs = append(errs, ConfigError{Key: "rules", Line: i + 1,
@@ -193,6 +199,7 @@ func (s *Settings) Validate() (errs []ConfigError) {
 	if len(errs) > 0 {
 		return errs
 	}
+
 	if configErr := s.validateTemplates(); configErr != nil {
 		return []ConfigError{*configErr}
 	}

@@ -56,6 +56,7 @@ func (c Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, e
 				"the first attempt of test messages to this recipient is always throttled")
 		}
 	}
+
 	c.Providers.ObserveSimulatedAttempt(&r.Message, classification.Code)
 	sent := sink.SendResult{
 		ProviderID:  "test-" + r.ID.String(),

@@ -216,6 +216,7 @@ func (c *Channel) post(
 	if err != nil {
 		return sendResult, 0, err
 	}
+
 	transport := c.channelFor(&target).transport
 	roundTrip := transport.RoundTrip
 	if d.Attempt == 1 && len(d.Record.Body) <= maxHTTP2BodyBytes {
@@ -229,6 +230,7 @@ func (c *Channel) post(
 			return sendResult, 0, classifyNoResponse(ctx, reqCtx, err, usedConn)
 		}
 	}
+
 	status, excerpt := resp.StatusCode, ""
 	if status == http.StatusSwitchingProtocols {
 		// Close the body without reading it. The body of a 101 Switching Protocols response is the
@@ -246,6 +248,7 @@ func (c *Channel) post(
 			excerpt = redactedExcerpt(bodyPrefix, append(secrets, target.signatureDigests()...))
 		}
 	}
+
 	err = sink.WithResponseExcerpt(classifyStatus(status, sink.ParseRetryAfter(resp.Header, time.Now(), maxRetryAfter),
 		d.Record.Attempts), excerpt)
 	isPrivate := excerpt != "" && c.channelFor(&target).mayBeInAllowCIDRs(usedConn.Load())
@@ -287,6 +290,7 @@ func (c *Channel) newRequest(
 	if err != nil {
 		return nil, nil, err
 	}
+
 	usedConn := new(atomic.Pointer[responseRecordingConn])
 	trace := &httptrace.ClientTrace{
 		GetConn: func(string) { usedConn.Store(nil) },
@@ -303,6 +307,7 @@ func (c *Channel) newRequest(
 		},
 	}
 	ctx = httptrace.WithClientTrace(ctx, trace)
+
 	// The request reads from the record, so that the copy in body is not held until the response.
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, target.url.String(),
 		strings.NewReader(d.Record.Body))
@@ -310,6 +315,7 @@ func (c *Channel) newRequest(
 		return nil, nil, permanentFailureError("invalid_recipient", "The URL is invalid.",
 			withoutURL(err))
 	}
+
 	h := req.Header
 	for name, value := range target.headers {
 		h.Set(name, value)
@@ -322,6 +328,7 @@ func (c *Channel) newRequest(
 			h[name] = []string{value} // spelled as the previous sender did
 		}
 	}
+
 	if d.Record.Type != "" {
 		h["forebay-event-type"] = []string{d.Record.Type}
 	}
@@ -330,6 +337,7 @@ func (c *Channel) newRequest(
 	}
 	eventTime := d.Record.WebhookID().Time()
 	h["forebay-event-time"] = []string{eventTime.Format(message.TimestampLayout)}
+
 	// Assign these headers directly to the map, so that their names stay in lowercase, as Standard
 	// Webhooks spells them. Some receivers look headers up case-sensitively.
 	h["webhook-id"] = []string{webhookID}
@@ -340,6 +348,7 @@ func (c *Channel) newRequest(
 			h["svix-"+name] = h["webhook-"+name]
 		}
 	}
+
 	if trace := d.Record.TraceParent; trace != "" {
 		h.Set("Traceparent", trace)
 	}

@@ -42,15 +42,18 @@ func (t *FailureTracker) recordResult(ctx context.Context, r *message.Record, er
 	if t == nil || ctx.Err() == context.Canceled {
 		return
 	}
+
 	destination := strings.TrimSuffix(r.Destination, ResendDestinationSuffix)
 	key := [2]string{r.Account, destination}
 	deliveryErr := sink.AsDeliveryError(err)
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if deliveryErr == nil {
 		delete(t.failuresByDestination, key)
 		return
 	}
+
 	if t.failuresByDestination == nil {
 		t.failuresByDestination = map[[2]string]FailingDestination{}
 	}
@@ -58,6 +61,7 @@ func (t *FailureTracker) recordResult(ctx context.Context, r *message.Record, er
 	if deliveryErr.Cause != nil {
 		cause = sink.SummarizeResponse(deliveryErr.Cause.Error())
 	}
+
 	now := time.Now().UTC()
 	failingSince := cmp.Or(t.failuresByDestination[key].FailingSince, now)
 	delete(t.failuresByDestination, key)

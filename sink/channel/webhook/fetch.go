@@ -21,11 +21,13 @@ import (
 func (c *Channel) Fetch(ctx context.Context, rawURL string, maxBytes int64) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.config.Timeout)
 	defer cancel()
+
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, rawURL, nil)
 	if err != nil {
 		return nil, fetchError(sink.OutcomePermanentFailure, "the URL is invalid", err)
 	}
 	req.Header.Set("User-Agent", c.config.UserAgent)
+
 	// Fetch follows redirects, because object storage services redirect to a file's actual
 	// location. The SSRF filter checks the address of every hop.
 	client := http.Client{Transport: c.transport, CheckRedirect: func(r *http.Request, via []*http.Request) error {
@@ -35,6 +37,7 @@ func (c *Channel) Fetch(ctx context.Context, rawURL string, maxBytes int64) ([]b
 		}
 		return c.checkHostNotPaused(r)
 	}}
+
 	var resp *http.Response
 	if err = c.checkHostNotPaused(req); err == nil {
 		resp, err = client.Do(req)
@@ -50,12 +53,14 @@ func (c *Channel) Fetch(ctx context.Context, rawURL string, maxBytes int64) ([]b
 			stripAddressFromError(err))
 	}
 	defer resp.Body.Close()
+
 	switch reason := fmt.Sprintf("the server responded with status %d", resp.StatusCode); {
 	case resp.StatusCode >= 500, resp.StatusCode == http.StatusTooManyRequests:
 		return nil, fetchError(sink.OutcomeTemporaryFailure, reason, nil)
 	case resp.StatusCode != http.StatusOK:
 		return nil, fetchError(sink.OutcomePermanentFailure, reason, nil)
 	}
+
 	content, err := io.ReadAll(io.LimitReader(resp.Body, maxBytes+1))
 	if err != nil {
 		return nil, fetchError(sink.OutcomeTemporaryFailure,

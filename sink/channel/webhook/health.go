@@ -286,6 +286,7 @@ func (t *domainTally) isFailing() bool {
 func (h *HealthMonitor) CountRecentReceivers(hasBacklog bool) ReceiverCounts {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	recent, current, streak := newDomainTally(), newDomainTally(), newDomainTally()
 	now, working, newlyFailing := time.Now(), 0, 0
 	isOngoing := hasBacklog || now.Sub(h.failedAt) < domainHistory
@@ -301,6 +302,7 @@ func (h *HealthMonitor) CountRecentReceivers(hasBacklog bool) ReceiverCounts {
 			delete(h.lastResultByDomain, domain)
 			continue
 		}
+
 		switch since := result.failingSince; {
 		case since.IsZero():
 			if h.succeededAt.Sub(result.at) < domainHistory {
@@ -314,6 +316,7 @@ func (h *HealthMonitor) CountRecentReceivers(hasBacklog bool) ReceiverCounts {
 			}
 		}
 	}
+
 	counts := current.ReceiverCounts
 	counts.IsOutage = current.isFailing() && (newlyFailing > working || streak.isFailing()) ||
 		recent.Attempted >= minDomains && recent.isFailing() && h.isNewTrafficFailing()
@@ -371,6 +374,7 @@ func (h *HealthMonitor) evaluateEndpoint(
 ) (nextHealth endpoint.Health, s *endpointFailureState, shouldPublish bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	s = h.failuresByEndpoint[e.ID]
 	switch {
 	// Ignore the result if the endpoint was modified after the request started.
@@ -382,11 +386,13 @@ func (h *HealthMonitor) evaluateEndpoint(
 		}
 		return nextHealth, s, false
 	}
+
 	if s == nil || s.endpointVersion != e.Version {
 		evictIfFull(h.failuresByEndpoint, maxTrackedURLs)
 		s = &endpointFailureState{endpointVersion: e.Version}
 		h.failuresByEndpoint[e.ID] = s
 	}
+
 	switch {
 	case result.ok:
 		shouldPublish = true
@@ -401,6 +407,7 @@ func (h *HealthMonitor) evaluateEndpoint(
 		nextHealth = h.healthAfterFailure(e.Health, e.FailingSince, result)
 		shouldPublish = nextHealth.DisableWarningSent != e.DisableWarningSent || nextHealth.IsDisabled()
 	}
+
 	shouldPublish = shouldPublish && !s.isPublishingHealth && !result.at.Before(s.nextHealthPublishAt)
 	s.isPublishingHealth = s.isPublishingHealth || shouldPublish
 	return nextHealth, s, shouldPublish

@@ -60,12 +60,14 @@ func (c *Channel) resolveTarget(m *message.Message) (t deliveryTarget, err error
 			return t, err
 		}
 	}
+
 	if m.Test {
 		// The only test messages that are really sent are callbacks. A test key chooses their URL
 		// and part of their body, and must neither reach internal hosts nor get live signatures.
 		t.secrets, t.publicHostsOnly = t.secrets.DeriveTestSecret(), true
 		t.platformSecrets = t.platformSecrets.DeriveTestSecret()
 	}
+
 	var failure *message.Failure
 	if t.url, failure = c.channelFor(&t).parseURL(rawURL); failure != nil {
 		return t, permanentFailureError(failure.Code, failure.Message, nil)

@@ -140,6 +140,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 	if err := c.countries.CheckDelivery(&d.Record.Message); err != nil {
 		return sink.SendResult{}, err
 	}
+
 	sender, err := c.credentials(d.Record.Account)
 	if err != nil {
 		return sink.SendResult{}, err
@@ -150,6 +151,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 			WithReason("channel_unavailable", "The signing secret is unavailable.").
 			ToErrorWithoutResponse(nil)
 	}
+
 	to := d.Record.To
 	pair := sender.PhoneNumberID + " " + to // Meta limits each pair of sender and recipient
 	if wait := c.recipientLimiter.reserve(pair, effectivePriority(&d.Record), time.Now()); wait > 0 {
@@ -157,11 +159,13 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 		throttled.RetryAfter = max(throttled.RetryAfter, wait)
 		return sink.SendResult{}, throttled.ToErrorWithoutResponse(nil)
 	}
+
 	body, err := renderRequestBody(callbackData, &d.Record.Message)
 	if err != nil {
 		return sink.SendResult{}, permanentFailure.WithReason(codeInvalidContent,
 			"The message cannot be encoded as JSON.").ToErrorWithoutResponse(err)
 	}
+
 	r, err := c.post(outbound.WithAccount(ctx, d.Record.Account), sender, d.Record.TraceParent, body)
 	if err != nil {
 		return sink.SendResult{}, err
@@ -169,6 +173,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 	if r.Error.Code == graphCodeRecipientRateLimit {
 		c.recipientLimiter.recordThrottled(pair, time.Now())
 	}
+
 	sent, err := classifyResponse(r, to)
 	sent.ProviderID = qualifiedProviderID(sender.PhoneNumberID, sent.ProviderID)
 	return sent, err

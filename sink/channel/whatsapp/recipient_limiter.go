@@ -57,6 +57,7 @@ func (state *recipientState) latestRetryTime(p message.Priority) (last time.Time
 func (l *recipientLimiter) reserve(to string, priority message.Priority, now time.Time) (wait time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	if now.Sub(l.lastSweepAt) >= time.Minute {
 		l.lastSweepAt = now
 		for to, state := range l.recipients {
@@ -65,10 +66,12 @@ func (l *recipientLimiter) reserve(to string, priority message.Priority, now tim
 			}
 		}
 	}
+
 	state := l.recipients[to]
 	if state.bucket == nil {
 		state.bucket = newRecipientBucket()
 	}
+
 	if !state.bucket.AllowN(now, 1) {
 		missingTokens := 1 - state.bucket.TokensAt(now)
 		allowedAt := now.Add(time.Duration(math.Round(missingTokens * float64(minSendIntervalPerRecipient))))
@@ -79,6 +82,7 @@ func (l *recipientLimiter) reserve(to string, priority message.Priority, now tim
 		l.setStateLocked(to, state)
 		return allowedAt.Sub(now)
 	}
+
 	l.setStateLocked(to, state)
 	return 0
 }

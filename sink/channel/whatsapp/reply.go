@@ -36,6 +36,7 @@ func parseMessage(original jsontext.Value, phoneNumberID string) (Reply, error) 
 	if json.Unmarshal(original, &m, lenientJSON) != nil || m.ID == "" {
 		return Reply{}, errors.New("the reply is not an object with an ID")
 	}
+
 	type caption struct{ Caption string }
 	type choice struct{ Title string }
 	var c struct {
@@ -47,6 +48,7 @@ func parseMessage(original jsontext.Value, phoneNumberID string) (Reply, error) 
 	}
 	// Meta adds types and changes their shapes. The application still gets the original object.
 	_ = json.Unmarshal(original, &c, lenientJSON, json.MatchCaseInsensitiveNames(true))
+
 	r := Reply{PhoneNumberID: phoneNumberID, Reply: sink.Reply{
 		ProviderID: m.ID, From: formatSender(m.From, m.UserID), Type: m.Type, Original: original,
 		Text: cmp.Or(c.Text.Body, c.Button.Text, c.Interactive.ButtonReply.Title,

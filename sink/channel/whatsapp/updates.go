@@ -98,6 +98,7 @@ func ParseUpdates(body []byte, signMessageID SignMessageIDFunc) (updates Updates
 		return Updates{}, errors.New("parse WhatsApp webhook: object is not " +
 			"whatsapp_business_account")
 	}
+
 	for _, entry := range payload.Entry {
 		for _, change := range entry.Changes {
 			var v webhookChangeValue
@@ -106,6 +107,7 @@ func ParseUpdates(body []byte, signMessageID SignMessageIDFunc) (updates Updates
 			if json.Unmarshal(change.Value, &v, lenientJSON) != nil {
 				continue
 			}
+
 			replyCount := len(updates.Replies) + len(updates.ReplyErrs)
 			if replyCount+len(v.Messages)+len(v.Preferences) > maxUpdatesPerWebhook {
 				return Updates{}, errTooManyUpdates
@@ -116,6 +118,7 @@ func ParseUpdates(body []byte, signMessageID SignMessageIDFunc) (updates Updates
 			for _, preference := range v.Preferences {
 				updates.addReply(parsePreference(preference, v.Metadata.PhoneNumberID))
 			}
+
 			for _, status := range v.Statuses {
 				if len(updates.ReportErrs) > maxUpdatesPerWebhook {
 					return Updates{}, errTooManyUpdates
@@ -162,11 +165,13 @@ func (u *statusUpdate) toReport(
 	default: // ignore other statuses, such as "deleted"
 		return r, false
 	}
+
 	text, _, _ := strings.Cut(u.CallbackData, ".")
 	if id, err := message.ParseID(text); err == nil &&
 		hmac.Equal([]byte(u.CallbackData), []byte(signMessageID.callbackData(phoneNumberID, id))) {
 		r.ID = id
 	}
+
 	at, ok := parseTimestamp(u.Timestamp)
 	r.At = at
 	return r, ok && r.Valid()

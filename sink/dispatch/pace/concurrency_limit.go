@@ -181,18 +181,21 @@ func (l *ConcurrencyLimit) evaluateWindow(inFlight int, timeout time.Duration) {
 	w := &l.window
 	mean := w.totalDuration / time.Duration(w.count)
 	l.slowGrowthWindows = max(l.slowGrowthWindows-1, 0)
+
 	if mean < scale(l.baseline, fasterBaselineShare) {
 		l.baseline = scale(mean, newBaselineMargin)
 	}
 	if mean < scale(l.raisedTolerance, recoveredShare) {
 		l.raisedTolerance = 0
 	}
+
 	haveCutsHelped := mean < scale(l.trial.meanBefore, clearSpeedup) ||
 		mean < scale(l.trial.meanBefore, slightSpeedup) && mean <= l.toleratedDuration(timeout)
 	if haveCutsHelped {
 		l.trial, l.slowGrowthWindows = limitTrial{}, slowGrowthWindowCount
 		l.raisedTolerance = min(l.raisedTolerance, scale(mean, marginAfterHelpfulCuts))
 	}
+
 	switch tolerated := l.toleratedDuration(timeout); {
 	case mean <= tolerated, l.trial.cuts == 0 && !haveCutsHelped && !w.hasReachedLimit:
 		l.endTrialAndTolerate(l.raisedTolerance)

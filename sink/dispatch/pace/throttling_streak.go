@@ -58,9 +58,11 @@ func (p *Pacer) detectTotalThrottling(
 	if v.Err.IsConcurrencyLimit && r.InFlight > 1 {
 		return // the provider is working on the other requests
 	}
+
 	streak := &p.streak
 	streak.extend(r.Recipient, now)
 	acceptsNothing := now.Sub(p.history.lastAcceptedAt()) >= minTotalThrottlingDuration
+
 	if v.Err.AffectsRecipientOnly {
 		if !acceptsNothing || !streak.recipients.hasMany() {
 			return
@@ -70,6 +72,7 @@ func (p *Pacer) detectTotalThrottling(
 		v.Err.Code = "channel_rate_limited"
 		v.Err.Text = "The provider is rate limiting requests."
 	}
+
 	isLasting := now.Sub(streak.startedAt) >= minTotalThrottlingDuration
 	isLongWait := v.Err.RetryAfter > FallbackDuration
 	switch {

@@ -34,11 +34,13 @@ func (s *Store) reclaimDiskSpace(ctx context.Context, baselineBytes int64) error
 		return err
 	}
 	defer db.Release()
+
 	memTableSize := db.Opts().MemTableSize
 	shouldStop := func() bool {
 		isBusy := s.committedBytes.Load()-baselineBytes > memTableSize
 		return isBusy || ctx.Err() != nil || s.fatalErrorCtx.Err() != nil
 	}
+
 	var deletedBytes, tableBytes int64
 	err = s.update(ctx, "reclaim_space", func(w *writer) error {
 		deletedBytes = w.store.checkpoint.DeletedBytes
@@ -50,6 +52,7 @@ func (s *Store) reclaimDiskSpace(ctx context.Context, baselineBytes int64) error
 	if err != nil || deletedBytes < max(memTableSize, tableBytes/maxTableToDeletedSizeRatio) {
 		return err
 	}
+
 	// If all tables are in level 0, Badger compacts them only once there are five. In a store that
 	// small, the loop therefore repeats until the flushes have added enough tables.
 	for isCompacted := false; !isCompacted; isCompacted = db.Levels()[0].NumTables == 0 {
@@ -65,6 +68,7 @@ func (s *Store) reclaimDiskSpace(ctx context.Context, baselineBytes int64) error
 			return err
 		}
 	}
+
 	return s.update(ctx, "reclaim_space", func(w *writer) error {
 		w.store.checkpoint.DeletedBytes -= deletedBytes
 		w.setKey(checkpointKey, w.store.checkpoint.encode())
@@ -82,6 +86,7 @@ func (s *Store) flushMemTable(
 	memTableSize := db.Opts().MemTableSize
 	padding := make([]byte, min(256<<10, badgerfile.MaxTransactionSize(memTableSize)/2))
 	var firstVersion uint64 // the version of the first padding, which follows every tombstone
+
 	// Badger replaces a full memtable at the start of the next write, hence the extra iterations.
 	for i := range uint32(memTableSize/int64(len(padding)) + 2) {
 		err := s.update(ctx, "reclaim_space", func(w *writer) error {
@@ -96,6 +101,7 @@ func (s *Store) flushMemTable(
 			return paddingBytes, err
 		}
 	}
+
 	for !hasFlushedVersion(db, firstVersion) {
 		if s.fatalErrorCtx.Err() != nil {
 			return paddingBytes, s.unavailableError()

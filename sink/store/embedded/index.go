@@ -24,6 +24,7 @@ func indexEntries(r *record) (entries []indexEntry) {
 		ids := newIDRange(r.ID, r.ID)
 		add(append(prefix, ids[:]...), summaryBlock)
 	}
+
 	if isIndexedStatus(r.Status) {
 		addSummaryEntry([]byte{keyPrefixStatusIndex, byte(r.Status)})
 		addSummaryEntry(accountStatusKeyPrefix(r.Account, r.Status))
@@ -32,6 +33,7 @@ func indexEntries(r *record) (entries []indexEntry) {
 		addSummaryEntry(clientRefIndexKeyPrefix(r.ClientRef))
 		addSummaryEntry(accountClientRefKeyPrefix(r.Account, r.ClientRef))
 	}
+
 	if r.ProviderID != "" {
 		prefix := keyPrefixWithNameHash(keyPrefixProviderID, r.Channel, r.ProviderID)
 		add(append(prefix, r.ID[:]...), nil)
@@ -46,6 +48,7 @@ func indexEntries(r *record) (entries []indexEntry) {
 		sentAt := message.NodeInstant(r.SentAt.UnixMilli())
 		add(timeIndexKey(keyPrefixAwaitingReport, sentAt, r.ID), nil)
 	}
+
 	if !r.needsDelivery() {
 		if !r.ContentExpiresAt.IsZero() {
 			expiresAt := message.NodeInstant(r.ContentExpiresAt.UnixMilli())
@@ -53,9 +56,11 @@ func indexEntries(r *record) (entries []indexEntry) {
 		}
 		return entries
 	}
+
 	for _, address := range r.NormalizedRecipients() {
 		add(append(recipientPrefix(r.Account, address), r.ID[:]...), nil)
 	}
+
 	subqueue := deliverySubqueueKeyPrefix(sink.Subqueue{
 		Priority:    r.Priority,
 		Account:     r.Account,
@@ -68,6 +73,7 @@ func indexEntries(r *record) (entries []indexEntry) {
 		add(deferredKey(r), subqueue)
 		add(slices.Concat([]byte{keyPrefixDeferredBySubqueue}, subqueue[1:], r.ID[:]), nil)
 	}
+
 	if r.expiresAt != message.MaxNodeInstant {
 		add(expiryKey(r), nil)
 	}

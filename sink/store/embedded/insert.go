@@ -17,6 +17,7 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 	if err := sink.CheckInsertable(batch); err != nil {
 		return nil, err
 	}
+
 	rows := 0
 	for i := range batch {
 		rows += batch[i].RowCount()
@@ -29,12 +30,14 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 			return nil, context.Cause(ctx)
 		}
 	}
+
 	results := make([]sink.InsertResult, len(batch))
 	partlyStored := false
 	err := s.update(ctx, "insert", func(w *writer) (err error) {
 		if !s.checkDiskCapacity() {
 			return s.unavailableError()
 		}
+
 		now := time.Now().UTC().Truncate(time.Millisecond)
 		firstTxn := w.txn
 		w.insertedRecordsByID = make(map[message.ID]*record, len(batch))
@@ -47,6 +50,7 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 		partlyStored = w.txn != firstTxn
 		return err
 	})
+
 	if err != nil && partlyStored {
 		return nil, fmt.Errorf("%w: %w", sink.ErrPartlyStored, err)
 	}
@@ -66,6 +70,7 @@ func (s *Store) insertOne(
 			Outcome: sink.InsertAlreadyStored, State: existingRecord.State,
 		}, lookupErr
 	}
+
 	outcome := sink.InsertStored
 	keyOwner, claimsKey, err := s.resolveIdempotencyKey(w, &r.Record)
 	if err != nil {
@@ -79,12 +84,14 @@ func (s *Store) insertOne(
 		samePayload := err != nil || original.Fingerprint == r.Fingerprint
 		r.MarkDuplicate(keyOwner, samePayload)
 	}
+
 	r.TrackRecipients()
 	if r.Status != message.Scheduled {
 		if err := w.markIfSuppressed(&r.Record); err != nil {
 			return sink.InsertResult{}, err
 		}
 	}
+
 	encoded := w.encodeMessage(r)
 	if len(encoded.data) > MaxRecordBytes {
 		outcome = sink.InsertQuarantined
@@ -92,6 +99,7 @@ func (s *Store) insertOne(
 		s.logger.Error("message quarantined: it is too large for the store", "id", r.ID)
 		encoded = w.encodeMessage(r)
 	}
+
 	size := len(encoded.data) + len(r.EndpointIDs)*maxDeliveryRecordBytes
 	if r.Fallback != nil {
 		size += r.Fallback.EncodedSizeHint()
@@ -99,6 +107,7 @@ func (s *Store) insertOne(
 	if err := w.ensureTxnCapacity(ctx, size); err != nil {
 		return sink.InsertResult{}, err
 	}
+
 	w.addMessage(encoded)
 	w.insertedRecordsByID[r.ID] = r
 	if isCorrupt(lookupErr) {
@@ -115,6 +124,7 @@ func (s *Store) insertOne(
 			w.writeBlock([]encodedRecord{encoded})
 		}
 	}
+
 	if claimsKey && outcome == sink.InsertStored {
 		w.setKey(idempotencyIndexKey(r.Account, r.IdempotencyKey), r.ID[:])
 	}

@@ -117,6 +117,7 @@ func scanDeliveries(
 			prefixes = append(prefixes, prefix)
 		}
 	}
+
 	var entries []blockEntry
 	for _, prefix := range prefixes {
 		for item := range scanPrefix(ctx, snap.txn, prefix, nil) {
@@ -126,6 +127,7 @@ func scanDeliveries(
 			entries = append(entries, blockEntry{id: idFromKey(item.Key())})
 		}
 	}
+
 	first, end := q.IDRange()
 	entries = slices.DeleteFunc(entries, func(e blockEntry) bool {
 		return e.id.Compare(first) < 0 || e.id.Compare(end) >= 0

@@ -126,11 +126,13 @@ func (s *Store) ReadSubqueues(
 		deliveries = append(deliveries, s.newDelivery(r, now))
 		return nil
 	}
+
 	err = s.withSnapshot(ctx, "read_queue", func(snap *snapshot) error {
 		budget := readBudget(maxBytes)
 		readRecord := func(id message.ID) (record, error) {
 			return snap.readForSending(snap.txn, id, &budget)
 		}
+
 		for _, cursor := range cursors {
 			prefix := deliverySubqueueKeyPrefix(cursor.Subqueue)
 			// The final zero byte makes the scan start after the cursor's own key.
@@ -148,6 +150,7 @@ func (s *Store) ReadSubqueues(
 		}
 		return nil
 	})
+
 	if errors.As(err, new(*sink.UnavailableError)) {
 		return nil, false, err // a corrupt table may have hidden that a delivery is finished
 	}

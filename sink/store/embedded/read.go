@@ -80,6 +80,7 @@ func (snap *snapshot) findBlockEntry(id message.ID) (blockEntry, error) {
 			return item, nil
 		}
 	}
+
 	seekKey := append([]byte{keyPrefixMessage}, id[:]...)
 	// The first four bytes of an ID stay the same for about a minute, and so for a whole time
 	// bucket. The prefix keeps a lookup from skipping the tombstones of later, expired blocks.
@@ -90,6 +91,7 @@ func (snap *snapshot) findBlockEntry(id message.ID) (blockEntry, error) {
 		snap.blockIter = snap.txn.NewIterator(badger.IteratorOptions{Prefix: prefix})
 		snap.blockPrefix = prefix
 	}
+
 	notFoundErr := error(sink.ErrNotFound)
 	for snap.blockIter.Seek(seekKey); snap.blockIter.Valid(); snap.blockIter.Next() {
 		ids := idRangeFromKey(snap.blockIter.Item().Key())
@@ -99,6 +101,7 @@ func (snap *snapshot) findBlockEntry(id message.ID) (blockEntry, error) {
 		if ids.firstID().Compare(id) > 0 {
 			continue
 		}
+
 		block, err := readBlock(snap.blockIter.Item())
 		// If the block is corrupt, keep looking: the message may have been reinserted from the WAL
 		// into another block.
@@ -453,6 +456,7 @@ func (d *database) List(ctx context.Context, q message.Query) (page message.Page
 	if q.Limit < 1 || q.Limit > 1000 {
 		return page, fmt.Errorf("list: limit %d, want 1 to 1000", q.Limit)
 	}
+
 	prefix, mayMatch := []byte{keyPrefixMessage}, indexEntryFilter(&q)
 	switch {
 	case q.Account != "" && q.ClientRef != "":
@@ -470,11 +474,13 @@ func (d *database) List(ctx context.Context, q message.Query) (page message.Page
 	default:
 		mayMatch = func([]byte) bool { return true }
 	}
+
 	firstID, endID := q.IDRange()
 	scan := d.scanNewestFirst
 	if q.OldestFirst {
 		scan = d.scanOldestFirst
 	}
+
 	err = d.withSnapshot(ctx, "list", func(snap *snapshot) error {
 		candidates := scan(ctx, snap, prefix, firstID, endID)
 		if q.Pending || q.Status == message.Queued && prefix[0] == keyPrefixMessage {
@@ -482,6 +488,7 @@ func (d *database) List(ctx context.Context, q message.Query) (page message.Page
 				candidates, mayMatch = deliveries, func([]byte) bool { return true }
 			}
 		}
+
 		budget := readBudget(sink.MaxBatchBytes)
 		add := func(r *record) (err error) {
 			switch {
@@ -502,6 +509,7 @@ func (d *database) List(ctx context.Context, q message.Query) (page message.Page
 			page.Records = append(page.Records, r.Record)
 			return err
 		}
+
 		start, scanned := time.Now(), 0
 		for item := range candidates {
 			scanned++
@@ -518,6 +526,7 @@ func (d *database) List(ctx context.Context, q message.Query) (page message.Page
 		}
 		return nil
 	})
+
 	if err != nil {
 		return message.Page{}, fmt.Errorf("list: %w", err)
 	}

@@ -32,6 +32,7 @@ func (s *Store) deleteMessagesExpiredAt(ctx context.Context, now time.Time) erro
 		return nil
 	}
 	cutoffBucket := timeBucketOf(message.MinIDAt(now.Add(-retention)))
+
 	// Each batch of deletions starts where the previous batch ended, to avoid scanning the Badger
 	// tombstones that earlier batches left.
 	var resumeFromID message.ID
@@ -45,6 +46,7 @@ func (s *Store) deleteMessagesExpiredAt(ctx context.Context, now time.Time) erro
 				if more || timeBucketOf(resumeFromID) >= cutoffBucket {
 					break
 				}
+
 				err := b.err
 				if err == nil {
 					err = s.deleteFromBlock(ctx, w, b, sink.SendAtCutoff(now, retention))
@@ -57,6 +59,7 @@ func (s *Store) deleteMessagesExpiredAt(ctx context.Context, now time.Time) erro
 				if err != nil {
 					return err
 				}
+
 				deletedCount += len(b.items)
 				cp := &w.store.checkpoint
 				cp.RetentionCutoff = max(cp.RetentionCutoff, int64(cutoffBucket)<<timeBucketBits)
@@ -90,6 +93,7 @@ func (s *Store) deleteFromBlock(
 		if err != nil {
 			return err
 		}
+
 		event := r.EventID
 		if r.IsEvent() {
 			event = r.ID
@@ -97,6 +101,7 @@ func (s *Store) deleteFromBlock(
 		if _, isKnown := isEventPending[event]; !isKnown && !event.IsZero() {
 			isEventPending[event] = s.hasPendingDeliveries(ctx, w.snapshot, event)
 		}
+
 		if r.needsDelivery() || isEventPending[event] ||
 			r.DueAt().After(sendAtCutoff) && r.Status != message.Canceled {
 			kept = append(kept, encodedRecord{&inserted, item.recordData})
@@ -106,15 +111,18 @@ func (s *Store) deleteFromBlock(
 				append(accountIndexKeyPrefix(prefixAccountIndex, r.Account), b.idRange[:]...))
 			continue
 		}
+
 		messageKeys, err := s.badgerKeysOfMessage(w, b.idRange, &r)
 		if err != nil {
 			return err
 		}
 		keys = append(keys, messageKeys...)
 	}
+
 	if len(kept) == len(b.items) {
 		return nil
 	}
+
 	if err := w.ensureTxnCapacity(ctx, keptBytes); err != nil {
 		return err
 	}
@@ -122,6 +130,7 @@ func (s *Store) deleteFromBlock(
 	if len(kept) > 0 {
 		w.writeBlock(kept)
 	}
+
 	w.store.checkpoint.DeletedBytes += b.storedBytes
 	for _, key := range keys {
 		// Both the deleted entry and its tombstone take up space.
@@ -242,6 +251,7 @@ func (s *Store) rewriteBlock(
 	if errors.Is(err, sink.ErrNotFound) {
 		return nil
 	}
+
 	messages := make([]encodedRecord, len(snap.recentBlocks[0]))
 	// Decode all of the block's messages before writing anything, so that a corrupt block is left
 	// unchanged.
@@ -256,11 +266,13 @@ func (s *Store) rewriteBlock(
 	if err != nil {
 		return err
 	}
+
 	for n, m := range messages {
 		if !uneditedIDs[m.ID] {
 			continue
 		}
 		delete(uneditedIDs, m.ID)
+
 		// The record is encoded again, so an envelope does not suffice.
 		r, readErr := snap.loadContent(w.txn, m.ID, new(readBudget(MaxRecordBytes)))
 		blockIDs := newIDRange(messages[0].ID, messages[len(messages)-1].ID)
@@ -269,6 +281,7 @@ func (s *Store) rewriteBlock(
 			err = readErr
 			continue
 		}
+
 		edit(&r)
 		// If the edited record still has an idempotency key, do not delete the Badger entry that
 		// maps the idempotency key to this message.
@@ -281,6 +294,7 @@ func (s *Store) rewriteBlock(
 		messages[n] = encodedRecord{&r, appendRecord(nil, &r)}
 		w.store.checkpoint.DeletedBytes += int64(max(len(m.data)-len(messages[n].data), 0))
 	}
+
 	w.writeBlock(messages)
 	return err
 }

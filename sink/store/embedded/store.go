@@ -127,6 +127,7 @@ func (s *Store) Run(ctx context.Context) error {
 		defer func() { committedAtLastReclaim = s.committedBytes.Load() }()
 		return s.reclaimDiskSpace(ctx, committedAtLastReclaim)
 	}
+
 	for {
 		if s.db.Load() == nil {
 			if err := s.open(ctx); err != nil && ctx.Err() == nil {
@@ -134,12 +135,14 @@ func (s *Store) Run(ctx context.Context) error {
 			}
 			s.cfg.Hooks.RequestRescan()
 		}
+
 		s.checkDiskCapacity()
 		if db := s.db.Load(); db != nil {
 			db.PauseCompactorsIfIdle()
 			s.runIfDue(ctx, &lastRetentionRunAt, time.Minute, "apply retention", s.enforceRetention)
 			s.runIfDue(ctx, &lastReclaimAt, time.Minute, "reclaim disk space", reclaimIfIdle)
 		}
+
 		select {
 		case <-ctx.Done():
 			return nil

@@ -118,6 +118,7 @@ func (w *writer) addSuppression(entry message.Suppression, maxEntries int) error
 	if entry.Scope != message.ScopeAll {
 		key = scopedSuppressionsKey(entry.Account, entry.Address)
 	}
+
 	entries, err := w.store.readSuppressions(w.txn, key)
 	i, exists := slices.BinarySearchFunc(entries, entry, compareSuppressions)
 	isLaterStop := exists && entry.Provider != "" && entry.CreatedAt.After(entries[i].CreatedAt)
@@ -136,6 +137,7 @@ func (w *writer) addSuppression(entry message.Suppression, maxEntries int) error
 		}
 		entries = slices.Insert(entries, i, entry)
 	}
+
 	if entry.Provider != "" {
 		w.setKey(stopKey(entry.Provider, entry.Address, entry.Account), nil)
 	}

@@ -104,6 +104,7 @@ func (x *timeIndex) listDue(
 	if x.groups == nil {
 		x.loadGroups(txn)
 	}
+
 	var groups []*timeGroup
 	for len(x.byHead) > 0 && x.byHead[0].head().time() <= now {
 		groups = append(groups, heap.Pop(&x.byHead).(*timeGroup))
@@ -112,6 +113,7 @@ func (x *timeIndex) listDue(
 	if len(x.byHead) > 0 {
 		nextAt = x.byHead[0].head().time()
 	}
+
 	slices.SortFunc(groups, func(a, b *timeGroup) int {
 		return sink.CompareTurns(a.prefix, b.prefix, x.lastServed)
 	})
@@ -128,6 +130,7 @@ func (x *timeIndex) listDue(
 		heap.Push(&x.byHead, g)
 		due, nextAt = append(due, found...), min(nextAt, groupNextAt)
 	}
+
 	groupOf := func(e timeEntry) string { return e.group.prefix }
 	return sink.RoundRobin(due, groupOf, x.lastServed), nextAt
 }
@@ -139,6 +142,7 @@ func (g *timeGroup) read(
 	if limit == 0 {
 		return nil, g.head().time()
 	}
+
 	g.passed = slices.DeleteFunc(g.passed, func(p position) bool {
 		_, err := txn.Get([]byte(g.prefix + string(p)))
 		return errors.Is(err, badger.ErrKeyNotFound)
@@ -151,6 +155,7 @@ func (g *timeGroup) read(
 			due = append(due, timeEntry{g, p})
 		}
 	}
+
 	// Without AllVersions, Badger would search for a live key beyond now, and skip the tombstone of
 	// every message that was sent before its expiry time.
 	it := txn.NewIterator(badger.IteratorOptions{Prefix: []byte(g.prefix), AllVersions: true})

@@ -98,6 +98,7 @@ func (s *Store) visitSequenceRange(
 	if startCursor.ID.Node() != node || startCursor.Seq > from {
 		startCursor = message.SeqPosition{}
 	}
+
 	err := s.withSnapshot(ctx, op, func(snap *snapshot) error {
 		for seq, item := range s.scanEntriesFromNode(ctx, snap, node, startCursor.ID) {
 			switch {
@@ -114,6 +115,7 @@ func (s *Store) visitSequenceRange(
 		}
 		return nil
 	})
+
 	if firstPosition.Seq != 0 {
 		s.sequenceScanCursor.Store(&firstPosition)
 	}

@@ -265,11 +265,13 @@ func (w *writer) commit(ctx context.Context) error {
 	if w.keyCount == 0 {
 		return w.err
 	}
+
 	w.store.committedBytes.Add(int64(w.byteCount))
 	w.writeBlocks()
 	w.writeUsage()
 	w.store.checkpoint.Position++
 	w.setKey(checkpointKey, w.store.checkpoint.encode())
+
 	switch {
 	case w.err != nil:
 		return w.err
@@ -279,6 +281,7 @@ func (w *writer) commit(ctx context.Context) error {
 		w.store.insertRejectionReason.Store(w.store.diskFullReason())
 		return w.store.unavailableError()
 	}
+
 	done := make(chan error, 1)
 	w.txn.CommitWith(func(err error) {
 		if err == nil {

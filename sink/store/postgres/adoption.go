@@ -110,16 +110,19 @@ func (s *Store) InspectCandidate(
 	if s.connConfig.Load() == nil {
 		return c, s.unavailableError()
 	}
+
 	defer func() {
 		if err != nil {
 			err = fmt.Errorf("inspect the database in database.url: %s", describeWithRemedy(err))
 		}
 	}()
+
 	conn, err := connectOnce(ctx, s.newConnConfig())
 	if err != nil {
 		return c, err
 	}
 	defer conn.close(ctx)
+
 	info, err := s.inspectDatabase(ctx, conn.PgConn())
 	if err != nil {
 		return c, err
@@ -129,6 +132,7 @@ func (s *Store) InspectCandidate(
 	if info.ownerClusterID != "" { // a database without an owner may have no tables
 		err = conn.QueryRow(ctx, "SELECT count(*) FROM deliveries").Scan(&c.PendingCount)
 	}
+
 	c.MissingCount, c.RecoverableCount = countSeqs(accepted), countSeqs(inWAL)
 	c.HasOwnMessages = info.ownerClusterID == s.clusterID
 	if err == nil && c.OwnedByOtherCluster {
@@ -138,6 +142,7 @@ func (s *Store) InspectCandidate(
 	if err != nil || !c.HasOwnMessages {
 		return c, err
 	}
+
 	storedCount, err := countStoredSeqs(ctx, conn.Conn, accepted)
 	if err != nil {
 		return c, err

@@ -78,10 +78,12 @@ func (c Config) poolConfig() (*pgxpool.Config, error) {
 	if err := stripLibpqParameters(poolCfg.ConnConfig.RuntimeParams); err != nil {
 		return nil, err
 	}
+
 	poolCfg.MaxConns, poolCfg.MinConns = int32(c.MaxPoolSize), int32(c.MinPoolSize)
 	poolCfg.MaxConnLifetime, poolCfg.MaxConnLifetimeJitter = 30*time.Minute, 5*time.Minute
 	poolCfg.MaxConnIdleTime, poolCfg.HealthCheckPeriod = 5*time.Minute, 15*time.Second
 	poolCfg.PingTimeout = healthCheckTimeout // for the ping that tests an idle connection before reuse
+
 	poolCfg.BeforeConnect = func(_ context.Context, connCfg *pgx.ConnConfig) error {
 		// Modifying connCfg is safe, because the pool makes a separate copy for each connection.
 		useSystemRoots(&connCfg.Config)
@@ -91,6 +93,7 @@ func (c Config) poolConfig() (*pgxpool.Config, error) {
 		scanTimesInUTC(conn)
 		return nil
 	}
+
 	connCfg := poolCfg.ConnConfig
 	// Never use named prepared statements, even if the database URL asks for them. There are two
 	// reasons:
@@ -99,6 +102,7 @@ func (c Config) poolConfig() (*pgxpool.Config, error) {
 	//     statement was never prepared.
 	connCfg.DefaultQueryExecMode, connCfg.DescriptionCacheCapacity = pgx.QueryExecModeCacheDescribe, 512
 	connCfg.ConnectTimeout = cmp.Or(connCfg.ConnectTimeout, c.ConnectionTimeout) // connect_timeout wins
+
 	if connCfg.RequireAuth == "" && !strings.Contains(c.URL, "sslmode=disable") &&
 		allowsRemotePlaintext(&connCfg.Config) {
 		// These settings allow a connection without TLS, so forbid plaintext password
@@ -106,11 +110,13 @@ func (c Config) poolConfig() (*pgxpool.Config, error) {
 		// it.
 		connCfg.RequireAuth = "!password"
 	}
+
 	keepAlive := net.KeepAliveConfig{Enable: true, Idle: 15 * time.Second, Interval: 5 * time.Second, Count: 3}
 	connCfg.DialFunc = (&net.Dialer{KeepAliveConfig: keepAlive}).DialContext
 	if c.Network != nil {
 		connCfg.DialFunc = c.Network.DialContext
 	}
+
 	if connCfg.RuntimeParams["application_name"] == "" {
 		connCfg.RuntimeParams["application_name"] = "forebay"
 	}

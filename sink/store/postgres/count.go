@@ -27,6 +27,7 @@ func (s *Store) CountByClientRef(
 	if err := s.checkClientRefIsImported(ctx, q); err != nil {
 		return page, err
 	}
+
 	type group struct {
 		channel                       message.Channel
 		status                        message.Status
@@ -39,6 +40,7 @@ func (s *Store) CountByClientRef(
 			(*statusText)(&g.status), &g.count, &g.lastID)
 		return g, err
 	}
+
 	var groups []group
 	err = s.runTx(ctx, "count", func(ctx context.Context, conn *pgx.Conn) (err error) {
 		if _, err = conn.Exec(ctx, forbidSortsSQL); err == nil {
@@ -47,6 +49,7 @@ func (s *Store) CountByClientRef(
 		}
 		return err
 	})
+
 	page.Counts = message.Counts{}
 	examined := 0
 	for _, g := range groups {

@@ -279,6 +279,7 @@ func (db *database) runTxWithTimeout(
 	if ctx.Err() != nil {
 		return fmt.Errorf("%s: %w", op, context.Cause(ctx))
 	}
+
 	if db.ready.Load() && !sink.HasReservedConnections(ctx) {
 		tenant := op
 		if sink.NeedsDurableReads(ctx) {
@@ -292,12 +293,14 @@ func (db *database) runTxWithTimeout(
 	if !db.ready.Load() { // possibly since the wait began
 		return fmt.Errorf("%s: %w", op, db.unavailableError())
 	}
+
 	fn = db.guardAgainstImports(ctx, op, fn)
 	// Make the transaction time out no later than one second after ctx's deadline. The extra second
 	// lets ctx expire first, so that the caller gets context.Cause(ctx) as the error.
 	if deadline, hasDeadline := ctx.Deadline(); hasDeadline {
 		timeout = min(timeout, time.Until(deadline)+time.Second)
 	}
+
 	var err error
 	for range maxTxAttempts {
 		err = db.withConn(ctx, timeout, func(ctx context.Context, conn *pgx.Conn) error {
@@ -308,6 +311,7 @@ func (db *database) runTxWithTimeout(
 			db.lastSuccessUnixNano.Store(time.Now().UnixNano())
 			return nil
 		}
+
 		// Also retry if another process has taken over this node's delivery queue. By now,
 		// updateMessages has created a new queue for the retry to use.
 		if !isQueueTakenOver(err) && !slices.Contains(retryableCodes, sqlState(err)) {
@@ -337,18 +341,21 @@ func (db *database) translateError(ctx context.Context, op string, err error) er
 	case errors.As(err, new(*sink.UnavailableError)): // err has already been translated
 		return fmt.Errorf("%s: %w", op, err)
 	}
+
 	switch classify(err) {
 	case errorClassRowRejected, errorClassNoPartition:
 		return &rowRejectedError{err}
 	case errorClassNeedsOperator:
 		db.logErrorThrottled(err)
 	}
+
 	if sqlState(err) == codeDiskFull {
 		db.lastDiskFullUnixNano.Store(time.Now().UnixNano())
 	}
 	if _, throttled := errors.AsType[dialThrottledError](err); !throttled {
 		retry.TrySignal(db.healthCheckTrigger)
 	}
+
 	_, outcomeUnknown := errors.AsType[unconfirmedCommitError](err)
 	return fmt.Errorf("%s: %w",
 		op, &sink.UnavailableError{Err: errors.New(describeWithRemedy(err)), OutcomeUnknown: outcomeUnknown})

@@ -27,10 +27,12 @@ func (tx *transaction) applyFallbackChanges(ctx context.Context) error {
 	if len(tx.FallbackChanges) == 0 {
 		return nil
 	}
+
 	changeOf := map[message.ID]sink.FallbackChange{}
 	for _, change := range tx.FallbackChanges {
 		changeOf[change.First.ID.FallbackID()] = change
 	}
+
 	var changes []sink.DeliveryChange
 	var advancedIDs []message.ID
 	var delays []time.Duration
@@ -52,6 +54,7 @@ func (tx *transaction) applyFallbackChanges(ctx context.Context) error {
 		}
 		ids = rest
 	}
+
 	batch := &pgx.Batch{}
 	if len(advancedIDs) > 0 {
 		batch.Queue(advanceDeliveriesSQL, advancedIDs, delays).Query(func(r pgx.Rows) (err error) {

@@ -101,6 +101,7 @@ func (db *database) inspectDatabase(ctx context.Context, conn *pgconn.PgConn) (i
 			info.Epoch, _ = strconv.ParseUint(string(result.Rows[0][1]), 10, 64)
 		}
 	}
+
 	result = conn.ExecParams(ctx, databaseIDSQL, nil, nil, nil, nil).Read()
 	switch c := sqlState(result.Err); {
 	case result.Err != nil && (c == "" || isTransientSQLState(c)):
@@ -278,6 +279,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 		return nil
 	}
 	t.isEpochUnwritten = false
+
 	// Read the state before the database. In the other order, a pause between the two reads would
 	// let other nodes confirm a later epoch, and the current database would look stale.
 	state := t.cfg.Fencer.State()
@@ -287,6 +289,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	if err != nil || dbInfo.isStandby || ownedByOtherCluster && !forceAdoption {
 		return err
 	}
+
 	now := time.Now()
 	_, wasConfirmed := t.lastConfirmation()
 	isConfirmed := true // unless this node has to ask
@@ -300,6 +303,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	case state.LastClaimMillis != t.lastSeenClaimTimeMillis:
 		t.lastSeenClaimTimeMillis, t.lastClaimSeenAt = state.LastClaimMillis, now
 	}
+
 	if isNewConn || !mayBeCurrent || !wasConfirmed || now.Sub(t.lastClaimSeenAt) >= minRenewalAge {
 		dbInfo.SafeToDeliver = dbInfo.SafeToDeliver || ownedByOtherCluster && dbInfo.ownershipReleased
 		claim := fence.OwnershipClaim{
@@ -316,6 +320,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 				return nameEmptySchema(ctx, conn, dbInfo, err)
 			}
 		}
+
 		epoch, err := t.cfg.Fencer.Claim(ctx, claim)
 		// ErrEpochUnconfirmed also means that the lease is held, and not by a later copy.
 		isConfirmed = err == nil || errors.Is(err, fence.ErrEpochUnconfirmed)
@@ -345,6 +350,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 			return fence.ErrEpochUnconfirmed
 		}
 	}
+
 	if forceAdoption && !ownedByOtherCluster {
 		t.forceDatabaseTakeover.Store(false)
 	}
@@ -355,6 +361,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 		// the previous database.
 		pool.Reset()
 	}
+
 	t.databaseID = state.DatabaseID
 	t.acceptedServer = dbInfo.fingerprint
 	t.isEpochUnwritten = dbInfo.ownerClusterID == t.clusterID && dbInfo.Epoch < t.epoch

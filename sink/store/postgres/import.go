@@ -33,12 +33,14 @@ func (s *Store) RunImport(ctx context.Context) error {
 			return err
 		}
 	}
+
 	im := importer{Store: s}
 	for delay := time.Duration(0); s.HasImportSource() && retry.Sleep(ctx, delay) == nil && ctx.Err() == nil; {
 		delay = importPollInterval
 		if !s.isImporting() || !s.database.Health().Up {
 			continue
 		}
+
 		progressed, err := im.step(ignoreImports(ctx))
 		if err != nil && ctx.Err() == nil {
 			im.reportFailure(err)
@@ -50,6 +52,7 @@ func (s *Store) RunImport(ctx context.Context) error {
 			delay = 0
 		}
 	}
+
 	<-ctx.Done()
 	return nil
 }
@@ -79,6 +82,7 @@ func (im *importer) step(ctx context.Context) (progressed bool, err error) {
 	}); err != nil {
 		return false, err
 	}
+
 	blocked := p.blocksStore()
 	if im.wasBlocked && !blocked {
 		im.logger.Info("The live data is in the database. Messages are stored and sent again.")
@@ -88,16 +92,19 @@ func (im *importer) step(ctx context.Context) (progressed bool, err error) {
 	if p.isRefused() {
 		return false, p.explain()
 	}
+
 	if p.Stage != im.loggedStage || p.Stage != stageVerified && time.Since(im.loggedAt) >= importLogInterval {
 		im.loggedStage, im.loggedAt = p.Stage, time.Now()
 		im.logger.Info("Moving the embedded store.", "stage", stageNames[p.Stage], "items", p.Copied)
 	}
+
 	switch {
 	case p.Stage != stageVerified:
 		return true, im.importNextBatch(ctx, p)
 	case !p.Settled:
 		return false, nil
 	}
+
 	if err := im.cfg.Import.Remove(); err != nil {
 		return false, err
 	}
@@ -315,6 +322,7 @@ const importDeliveriesSQL = `/* import_deliveries */ INSERT INTO deliveries
 func (tx *transaction) importMessages(ctx context.Context, messages []sink.ImportedMessage) error {
 	inserted := make(map[message.ID]bool, len(messages))
 	err := tx.collectIDs(ctx, inserted, insertSQL, columnArrays(messageColumns, sortedRows(entriesOf(messages))))
+
 	var pending []*sink.ImportedMessage
 	var records []message.Record
 	for i := range messages {
@@ -326,6 +334,7 @@ func (tx *transaction) importMessages(ctx context.Context, messages []sink.Impor
 	if err != nil || len(pending) == 0 {
 		return err
 	}
+
 	tag, err := tx.Exec(ctx, importDeliveriesSQL, int32(tx.queue), tx.owner.processID,
 		arrayOf(pending, func(m *sink.ImportedMessage) any { return [16]byte(m.ID) }),
 		arrayOf(pending, func(m *sink.ImportedMessage) any { return int32(m.Priority) }),
@@ -339,6 +348,7 @@ func (tx *transaction) importMessages(ctx context.Context, messages []sink.Impor
 	if err = cmp.Or(err, checkRowCount("deliveries", tag.RowsAffected(), len(pending))); err != nil {
 		return err
 	}
+
 	// The database may have suppressions that the source lacks.
 	return tx.suppressListedRecipients(ctx, records)
 }

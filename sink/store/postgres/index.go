@@ -99,6 +99,7 @@ func (db *database) advanceIndexMigration(ctx context.Context, conn *pgx.Conn, m
 	if err != nil {
 		return err
 	}
+
 	if build != nil && build.InvalidIndex == "" {
 		// If another node has just completed the migration, a new partition already has the index
 		// under a name that PostgreSQL chose.
@@ -110,6 +111,7 @@ func (db *database) advanceIndexMigration(ctx context.Context, conn *pgx.Conn, m
 			build.Index, build.Table, x.definition))
 		return err
 	}
+
 	return db.inMigrationTx(ctx, conn, m, func() error {
 		// Check again under the locks: a partition may have been created, or a build completed.
 		build, err := x.nextBuild(ctx, conn)

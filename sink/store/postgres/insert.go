@@ -34,6 +34,7 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 	if err := sink.CheckInsertable(batch); err != nil {
 		return nil, err
 	}
+
 	ctx = sink.WithReservedConnections(ctx)
 	now := time.Now().UTC().Truncate(time.Millisecond)
 	entries, byID := make([]*messageToInsert, 0, len(batch)), make(map[message.ID]*messageToInsert, len(batch))
@@ -44,10 +45,12 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 			entries = append(entries, byID[r.ID])
 		}
 	}
+
 	entries, err := s.filterOutPurgedMessages(ctx, entries)
 	if err != nil {
 		return nil, err
 	}
+
 	partlyStored := false
 	insertSubset := func(subset []*messageToInsert) error {
 		err := s.insertEntries(ctx, subset)
@@ -68,6 +71,7 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 		}
 		return err
 	})
+
 	if err == nil {
 		err = s.loadExistingStates(ctx, entries)
 	}
@@ -77,6 +81,7 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 	if err != nil {
 		return nil, err
 	}
+
 	results := make([]sink.InsertResult, len(batch))
 	for i := range batch {
 		e := byID[batch[i].ID]

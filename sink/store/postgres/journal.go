@@ -108,22 +108,26 @@ func (s *Store) FindAccessChanges(
 ) (changes []fence.AccessChange, err error) {
 	ctx, cancel := context.WithTimeout(ctx, journalSearchTimeout)
 	defer cancel()
+
 	// A new cluster accepts an import a moment before its store has the connection settings.
 	for s.connConfig.Load() == nil {
 		if retry.Sleep(ctx, epochPollInterval) != nil {
 			return nil, s.unavailableError()
 		}
 	}
+
 	defer func() {
 		if err != nil {
 			err = fmt.Errorf("read the access journal: %s", describeWithRemedy(err))
 		}
 	}()
+
 	conn, err := connectOnce(ctx, s.newConnConfig())
 	if err != nil {
 		return nil, err
 	}
 	defer conn.close(ctx)
+
 	kinds := []string{fence.KindAccount, fence.KindEndpoint, fence.KindKey}
 	for batch := range slices.Chunk(objects, journalPageSize) {
 		rows, _ := conn.Query(ctx, findAccessChangesSQL, clusterIDs, kinds, batch)

@@ -299,6 +299,7 @@ func (s *Store) searchIDs(
 	if q.Host != nil {
 		hostPattern, hostEndpointIDs = hostURLPattern(q.Host), q.Host.EndpointIDs
 	}
+
 	type candidate struct {
 		ID             message.ID
 		Selected, Last bool
@@ -306,6 +307,7 @@ func (s *Store) searchIDs(
 	if _, err := conn.Exec(ctx, forbidSortsSQL); err != nil {
 		return nil, nextCursor, err
 	}
+
 	scan, scanLimit := scanSQL(q)
 	sql, start := fmt.Sprintf(listMessagesSQL, scan), time.Now()
 	remaining := *q // selects the messages that have not been examined yet
@@ -319,6 +321,7 @@ func (s *Store) searchIDs(
 		if err != nil {
 			return nil, nextCursor, err
 		}
+
 		hasMore := false
 		for _, c := range candidates {
 			if c.Selected {
@@ -371,6 +374,7 @@ func (s *Store) ResendHistories(
 		recipients = append(recipients, sanitizeText(g.To))
 		isTestByGroup = append(isTestByGroup, g.Test)
 	}
+
 	histories := make([]message.ResendHistory, len(groups))
 	err := s.runTx(ctx, "find_resends", func(ctx context.Context, conn *pgx.Conn) error {
 		// The error from Query can be ignored here, because ForEachRow below returns it.
@@ -387,6 +391,7 @@ func (s *Store) ResendHistories(
 		})
 		return err
 	})
+
 	if err != nil {
 		return nil, err
 	}

@@ -74,11 +74,13 @@ func (s *Store) findByProviderIDs(ctx context.Context, lookups []*providerIDLook
 			byProviderID[id] = append(byProviderID[id], l)
 		}
 	}
+
 	records, err := s.queryEnvelopesInTx(ctx, "find_by_provider_id", findByProviderIDSQL,
 		lookups[0].channel.String(), slices.Collect(maps.Keys(byProviderID)))
 	if err != nil {
 		return err
 	}
+
 	totalBytes := 0
 	for i := range records {
 		totalBytes += len(byProviderID[records[i].ProviderID]) * sink.EnvelopeSize(&records[i])
@@ -89,6 +91,7 @@ func (s *Store) findByProviderIDs(ctx context.Context, lookups []*providerIDLook
 		}
 		return nil
 	}
+
 	for _, r := range records {
 		for _, l := range byProviderID[r.ProviderID] {
 			l.found = append(l.found, r)

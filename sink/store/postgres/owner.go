@@ -125,10 +125,12 @@ func (o *ownershipManager) maintainQueues(
 ) error {
 	o.heartbeatMu.Lock()
 	defer o.heartbeatMu.Unlock()
+
 	// The caller runs once per interval, give or take its jitter, and more often after errors.
 	if o.queuesReleased || time.Since(o.lastHeartbeatAt) < failover.HeartbeatInterval/2 {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, failover.QueueLease)
 	defer cancel()
 	if err := o.sendHeartbeatLocked(ctx, conn); err != nil {
@@ -137,6 +139,7 @@ func (o *ownershipManager) maintainQueues(
 	if err := o.takeOverStaleQueuesLocked(ctx, conn, sockets); err != nil {
 		return err
 	}
+
 	queues := o.queueOwnership.Load().Queues
 	if len(queues) < 2 {
 		return nil
@@ -181,6 +184,7 @@ func (o *ownershipManager) reclaimQueues(ctx context.Context, conn *pgx.Conn) er
 	for _, owner := range previousOwners {
 		o.terminateTransactions(ctx, conn, owner)
 	}
+
 	exec := func(sql string, args ...any) (tag pgconn.CommandTag, err error) {
 		err = limitSetupStep(ctx, func(ctx context.Context) error {
 			tag, err = conn.Exec(ctx, sql, args...)
@@ -188,10 +192,12 @@ func (o *ownershipManager) reclaimQueues(ctx context.Context, conn *pgx.Conn) er
 		})
 		return tag, err
 	}
+
 	reclaimSQL := takeOverQueuesSQL + "data_dir_id = $2 ORDER BY queue FOR UPDATE)"
 	if _, err := exec(reclaimSQL, o.queueStatementArgs()...); err != nil {
 		return fmt.Errorf("reclaim queues: %w", err)
 	}
+
 	// Other nodes have accepted this node's share of the messages during the restart. On an ordered
 	// endpoint, those go after the reclaimed deliveries only if the new ones are kept apart: see
 	// otherQueueHead.mayPrecede.
@@ -203,6 +209,7 @@ func (o *ownershipManager) reclaimQueues(ctx context.Context, conn *pgx.Conn) er
 	if err != nil {
 		return err
 	}
+
 	// Retry the quarantined deliveries, which are kept in queue 0. A delivery is quarantined if its
 	// message's row cannot be read or updated. An operator may have repaired the row in the
 	// meantime. The condition on due_at is always true, but lets the planner combine two indexes.
@@ -236,6 +243,7 @@ func (o *ownershipManager) sendHeartbeatLocked(ctx context.Context, conn *pgx.Co
 		CreatedHere bool // this node created the queue, so new deliveries may be added to the queue
 		ID          sink.QueueID
 	}
+
 	sentAt := time.Now()
 	leaseStart, commitMode := sentAt, durableCommitSQL
 	if confirmedAt, isConfirmed := o.lastConfirmation(); isConfirmed {
@@ -243,6 +251,7 @@ func (o *ownershipManager) sendHeartbeatLocked(ctx context.Context, conn *pgx.Co
 	} else if at := o.confirmedWhileSlowAt.Load(); at != nil && sentAt.Sub(*at) < failover.Target {
 		leaseStart, commitMode = *at, asyncCommitSQL // the lease may have expired
 	}
+
 	rows, err := queryRows(ctx, o.logger, conn, pgx.RowToStructByPos[queue], `/* heartbeat */ WITH owned AS (
 			UPDATE queues SET heartbeat = heartbeat + 1, timeout_ms = $4, `+recordInterruptionSQL("true")+`
 			WHERE node = $1 AND data_dir_id = $2 AND owner = $3 AND `+commitMode+`
@@ -251,6 +260,7 @@ func (o *ownershipManager) sendHeartbeatLocked(ctx context.Context, conn *pgx.Co
 	if err != nil {
 		return err
 	}
+
 	// The list starts with the newest queue that this node created itself.
 	queues := []sink.QueueID{}
 	if len(rows) == 0 || !rows[0].CreatedHere {
@@ -269,6 +279,7 @@ func (o *ownershipManager) sendHeartbeatLocked(ctx context.Context, conn *pgx.Co
 		queues = append(queues, q.ID)
 		o.finishTakeoverLocked(q.ID)
 	}
+
 	o.lastHeartbeatAt = sentAt
 	previous := o.queueOwnership.Load()
 	o.queueOwnership.Store(&sink.QueueOwnership{
@@ -277,6 +288,7 @@ func (o *ownershipManager) sendHeartbeatLocked(ctx context.Context, conn *pgx.Co
 		DeliveryPaused: previous.DeliveryPaused,
 		Pause:          previous.Pause,
 	})
+
 	if slices.Equal(previous.Queues, queues) {
 		return nil
 	}
@@ -306,6 +318,7 @@ func (o *ownershipManager) takeOverStaleQueuesLocked(
 	if err != nil {
 		return err
 	}
+
 	now, observedPeerQueues, tookOver := time.Now(), make(map[sink.QueueID]peerOwnedQueue), false
 	for _, peer := range peers {
 		peer.observedAt = now
@@ -317,6 +330,7 @@ func (o *ownershipManager) takeOverStaleQueuesLocked(
 		observedPeerQueues[peer.Queue] = peer
 	}
 	o.peerQueues = observedPeerQueues
+
 	for _, peer := range peers {
 		peer = observedPeerQueues[peer.Queue]
 		isReleased, remaining := peer.TimeoutMillis == 0, o.takeoverDelay(peer)-peer.heartbeatAge
@@ -327,6 +341,7 @@ func (o *ownershipManager) takeOverStaleQueuesLocked(
 		if !isReleased && remaining > 0 {
 			continue
 		}
+
 		// Waiting for a lock would hold up this process's own heartbeats.
 		const condition = "queue = $5 AND owner = $6 AND heartbeat = $7 AND " + durableCommitSQL +
 			" FOR UPDATE SKIP LOCKED)"
@@ -345,6 +360,7 @@ func (o *ownershipManager) takeOverStaleQueuesLocked(
 			return fmt.Errorf("take over queue %d: %w", peer.Queue, err)
 		}
 	}
+
 	if !tookOver {
 		return nil
 	}

@@ -66,6 +66,7 @@ func (s *Store) markPredecessorsElsewhere(
 	if len(subqueues) == 0 || len(deliveries) == 0 {
 		return nil
 	}
+
 	heads, err := queryRows(ctx, s.logger, conn, pgx.RowToStructByPos[otherQueueHead],
 		readOtherQueuesSQL, queues, priorities, accounts, destinations, maxPredecessorsPerQueue)
 	headsBySubqueue := map[sink.Subqueue][]otherQueueHead{}
@@ -73,6 +74,7 @@ func (s *Store) markPredecessorsElsewhere(
 		key := subqueues[head.Ordinal-1]
 		headsBySubqueue[key] = append(headsBySubqueue[key], head)
 	}
+
 	for _, d := range deliveries {
 		d.HasPredecessorElsewhere = s.mayLackEarlierMessages(d.Queue) ||
 			slices.ContainsFunc(headsBySubqueue[d.Subqueue()],

@@ -64,6 +64,7 @@ func (s *Store) ReadSubqueues(
 	if len(from) == 0 {
 		return nil, false, nil
 	}
+
 	n := len(from)
 	queues, priorities, limits, afterIDs := make([]sink.QueueID, n), make([]int32, n), make([]int32, n),
 		make([]message.ID, n)
@@ -72,12 +73,14 @@ func (s *Store) ReadSubqueues(
 		queues[i], priorities[i], limits[i], afterIDs[i] = c.Queue, int32(c.Priority), int32(c.Limit), c.After
 		accounts[i], destinations[i], attempted[i] = c.Account, c.Destination, c.IsRetry
 	}
+
 	read := func(ctx context.Context, conn *pgx.Conn) error {
 		rows, err := s.queryDeliveryRows(ctx, conn, readSubqueuesSQL,
 			queues, priorities, accounts, destinations, attempted, afterIDs, limits)
 		if err != nil {
 			return err
 		}
+
 		wanted := make([]*wantedMessage, len(rows))
 		for i, d := range rows {
 			wanted[i] = &d.wantedMessage
@@ -87,12 +90,14 @@ func (s *Store) ReadSubqueues(
 			return err
 		}
 		isCut = count < len(rows)
+
 		deliveries, err = s.completeDeliveries(ctx, conn, rows[:count])
 		if err != nil {
 			return err
 		}
 		return s.markPredecessorsElsewhere(ctx, conn, from, deliveries)
 	}
+
 	if err := s.runTxWithIsolation(ctx, "read_queue", pgx.RepeatableRead, read); err != nil {
 		return nil, false, err
 	}
@@ -297,11 +302,13 @@ func (s *Store) MarkDueDeliveriesReady(
 			return err
 		}, func(id message.ID, reason error) error { return s.quarantineRejectedMessage(ctx, id, reason) })
 	}
+
 	for _, e := range batch {
 		if promoted[e.ID] {
 			s.deferred.lastServed = e.Group
 		}
 	}
+
 	untilNextDue = -1
 	if i := slices.IndexFunc(earliest, func(e timeEntry) bool { return !promoted[e.ID] }); i >= 0 {
 		untilNextDue = max(earliest[i].DueIn, 0)
@@ -378,6 +385,7 @@ func (tx *transaction) queueScheduledMessages(
 		return err
 	}
 	cancelFallbacksInBatch(checked)
+
 	var unaffectedIDs []message.ID
 	var suppressionChanges []sink.DeliveryChange
 	for i, r := range records {
@@ -390,6 +398,7 @@ func (tx *transaction) queueScheduledMessages(
 		}
 		r.State = checked[i].State
 	}
+
 	if len(unaffectedIDs) > 0 {
 		if _, err := tx.Exec(ctx, queueMessagesSQL, unaffectedIDs); err != nil {
 			return err

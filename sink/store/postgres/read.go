@@ -139,6 +139,7 @@ func (db *database) loadContent(
 			}
 			return r, err
 		}
+
 		byEventID := map[message.ID][]*wantedMessage{}
 		setMessage := func(r message.Record) {
 			for _, w := range byID[r.ID] {
@@ -153,6 +154,7 @@ func (db *database) loadContent(
 		if err != nil || len(byEventID) == 0 {
 			return err
 		}
+
 		setContent := func(event message.Record) {
 			for _, w := range byEventID[event.ID] {
 				w.record.JoinEvent(&event.Message)
@@ -172,6 +174,7 @@ func (db *database) loadContent(
 	if err := load(wanted, fmt.Sprintf(smallMessageFilterSQL, maxBytes/len(wanted))); err != nil {
 		return 0, err
 	}
+
 	remainingBytes, measuredEnd := maxBytes, 0
 	for i, w := range wanted {
 		if !w.isLoaded && i >= measuredEnd {
@@ -187,6 +190,7 @@ func (db *database) loadContent(
 				return 0, err
 			}
 		}
+
 		if w.isLoaded {
 			remainingBytes -= w.record.EncodedSizeHint()
 		}

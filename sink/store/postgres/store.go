@@ -43,6 +43,7 @@ func New(cfg Config) (*Store, error) {
 	if err := CheckURL(cfg.URL); err != nil && cfg.WaitForURL == nil {
 		return nil, fmt.Errorf("configure PostgreSQL: %w", err)
 	}
+
 	db := &database{cfg: cfg, logger: cfg.Logger, healthCheckTrigger: make(chan struct{}, 1)}
 	db.jitter = retry.NewJitter(cfg.Seed)
 	rand.Read(db.processID[:]) // never fails
@@ -56,9 +57,11 @@ func New(cfg Config) (*Store, error) {
 	db.health.Store(&sink.Health{
 		FirstConnectPending: true, DownSince: time.Now(), Kind: "postgres", Detail: NotConnectedDetail,
 	})
+
 	o := newQueueOwner(db)
 	m := &healthMonitor{database: db, queueOwner: o}
 	m.epochTracker = &epochTracker{ownershipManager: o}
+
 	s := &Store{ownershipManager: o, monitor: m, searchTimeout: defaultSearchTimeout, createdAt: time.Now()}
 	s.deferred = newTimeIndex("list_due", "due_at", "due_at > '-infinity'")
 	s.expiry.timeIndex = newTimeIndex("list_expired", "expires_at", "expires_at <= now()")

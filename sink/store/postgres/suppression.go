@@ -43,6 +43,7 @@ func markSuppressedMessages(ctx context.Context, conn *pgx.Conn, n int, recordAt
 	if len(indexes) == 0 {
 		return nil
 	}
+
 	// Ignore the error from Query, because ForEachRow below returns the same error.
 	rows, _ := conn.Query(ctx, checkSuppressionsSQL, indexes, accounts, addresses, scopes)
 	var index int32
@@ -194,11 +195,13 @@ func (tx *transaction) applySuppressions(ctx context.Context) error {
 	if len(entries) == 0 {
 		return nil
 	}
+
 	tag, err := tx.Exec(ctx, updateSuppressionsSQL, suppressionArrays(entries)...)
 	if err != nil {
 		return err
 	}
 	tx.suppressionCountChanged = tag.RowsAffected() > 0
+
 	if len(addedAccounts) == 0 {
 		return nil
 	}

@@ -72,6 +72,7 @@ func (w *sweeper) deleteExpiredMessages(ctx context.Context, now time.Time) erro
 	if err != nil {
 		return err
 	}
+
 	retention, serverID := w.db.Settings().Retention, w.db.Health().ServerID
 	deadline := time.Now().Add(w.timeLimit)
 	previous := w.sweeps
@@ -80,12 +81,14 @@ func (w *sweeper) deleteExpiredMessages(ctx context.Context, now time.Time) erro
 		if !p.isCreatedByForebay() || p.to.start().After(now.Add(-retention)) {
 			continue
 		}
+
 		s := previous[p]
 		if s == nil || s.serverID != serverID ||
 			s.phase == swept && now.Sub(s.startedAt) >= sweepInterval {
 			s = &sweep{partition: p, startedAt: now, serverID: serverID}
 		}
 		w.sweeps[p] = s
+
 		cutoffs := retentionCutoffs{now.Add(-retention), sink.SendAtCutoff(now, retention)}
 		// The sweep may have missed the sequence number and the send_at of a later row.
 		if seenUpTo := s.startedAt.Add(-maxStoreDelay); seenUpTo.Before(cutoffs.storedAt) {
@@ -112,6 +115,7 @@ func (w *sweeper) advance(
 		}
 		return nil
 	}
+
 	err := runPhase(savingSeqs, func() error { return w.saveSeqs(ctx, s) })
 	if err == nil {
 		err = runPhase(findingLastSendAt, func() error { return w.findLastSendAt(ctx, s, cutoffs) })
@@ -119,6 +123,7 @@ func (w *sweeper) advance(
 	if err != nil || s.phase < deletingRows {
 		return err
 	}
+
 	isPinned := s.lastSendAt.After(cutoffs.sendAt)
 	if !isPinned {
 		err = w.runTx(ctx, "check_late_rows", func(ctx context.Context, conn *pgx.Conn) (err error) {
@@ -126,6 +131,7 @@ func (w *sweeper) advance(
 			return err
 		})
 	}
+
 	switch {
 	case err != nil:
 		return err

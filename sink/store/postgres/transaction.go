@@ -66,6 +66,7 @@ func (o *ownershipManager) commitUpdate(
 		if ownedQueues := o.Ownership().Queues; len(ownedQueues) > 0 {
 			tx.queue = ownedQueues[0]
 		}
+
 		err := work(ctx, tx)
 		if err == nil {
 			err = tx.applySuppressions(ctx)
@@ -82,6 +83,7 @@ func (o *ownershipManager) commitUpdate(
 		if err != nil {
 			return err
 		}
+
 		if tx.SideEffects.Err != nil {
 			return &nonOutageError{tx.SideEffects.Err}
 		}
@@ -89,6 +91,7 @@ func (o *ownershipManager) commitUpdate(
 			return &nonOutageError{errors.New("this store has no delivery queue, because it was " +
 				"opened without a node number")}
 		}
+
 		batch := &pgx.Batch{}
 		tx.addSideEffectStatements(batch)
 		batch.Queue("COMMIT")
@@ -98,6 +101,7 @@ func (o *ownershipManager) commitUpdate(
 		if err = classifyCommitError(ctx, conn.SendBatch(ctx, batch).Close()); err != nil && finishHandoff != nil {
 			finishHandoff(nil)
 		}
+
 		// If another process has taken over this node's delivery queue, run a heartbeat, which
 		// creates a new queue. runTx then retries the transaction.
 		if isQueueTakenOver(err) {
@@ -108,6 +112,7 @@ func (o *ownershipManager) commitUpdate(
 		}
 		return err
 	})
+
 	if err == nil {
 		if tx.HasAlreadyInsertedRecords { // CallHooks requests a rescan; see requestRescan
 			o.rescanCount.Add(1)
@@ -115,6 +120,7 @@ func (o *ownershipManager) commitUpdate(
 		tx.CallHooks(finishHandoff)
 		return tx.followUps, nil
 	}
+
 	unavailable, ok := errors.AsType[*sink.UnavailableError](err)
 	if ok && unavailable.OutcomeUnknown {
 		o.requestRescan()
@@ -322,12 +328,14 @@ func (tx *transaction) applyStateChangesAfter(
 	if len(changes) == 0 {
 		return nil, nil
 	}
+
 	updates := make([]*stateUpdate, len(changes))
 	for i := range changes {
 		updated := changes[i].Record
 		updated.State = changes[i].State
 		updates[i] = &stateUpdate{&changes[i], messageRow{Record: &updated}}
 	}
+
 	sorted := slices.Clone(updates)
 	slices.SortFunc(sorted, func(a, b *stateUpdate) int { return a.row.ID.Compare(b.row.ID) })
 	writtenIDs := make(map[message.ID]bool, len(changes))
@@ -338,6 +346,7 @@ func (tx *transaction) applyStateChangesAfter(
 	if err := tx.SendBatch(ctx, batch).Close(); err != nil {
 		return nil, err
 	}
+
 	for _, u := range updates {
 		if !writtenIDs[u.row.ID] {
 			conflicts = append(conflicts, *u.DeliveryChange)

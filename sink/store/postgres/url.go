@@ -37,6 +37,7 @@ func ParseURL(url string) (*pgxpool.Config, error) {
 		}
 		pemByParam[param], url = pem, overrideParam(url, param, "") // pgx reads only files
 	}
+
 	c, err := pgxpool.ParseConfig(url)
 	if err == nil && pemByParam["sslrootcert"] != nil && isSSLModeRequire(&c.ConnConfig.Config) {
 		// With a root certificate, require means verify-ca (PostgreSQL manual, "SSL Support").
@@ -45,6 +46,7 @@ func ParseURL(url string) (*pgxpool.Config, error) {
 	if err != nil {
 		return nil, errUnparsableURL
 	}
+
 	for _, target := range targetsOf(&c.ConnConfig.Config) {
 		if target.TLSConfig == nil {
 			continue

@@ -60,6 +60,7 @@ func (m *healthMonitor) checkOldestTransaction(ctx context.Context, conn *pgx.Co
 		return
 	}
 	m.lastTransactionCheckAt = now
+
 	queryCtx, cancel := context.WithTimeout(ctx, healthCheckTimeout)
 	defer cancel()
 	var oldest sink.OldestTransaction
@@ -67,6 +68,7 @@ func (m *healthMonitor) checkOldestTransaction(ctx context.Context, conn *pgx.Co
 	var reportedAge *float64
 	err := conn.QueryRow(queryCtx, oldestTransactionSQL).Scan(&nextID, &oldestID, &oldest.Kind,
 		&reportedAge, &oldest.PID, &oldest.Name, &oldest.User, &oldest.Application, &oldest.Database)
+
 	switch {
 	case err != nil:
 		if sqlState(err) != "" && ctx.Err() == nil { // the health check reports connection errors
@@ -83,6 +85,7 @@ func (m *healthMonitor) checkOldestTransaction(ctx context.Context, conn *pgx.Co
 			oldest.AgeSeconds = max(*reportedAge, 0)
 		}
 	}
+
 	h := m.Health()
 	h.OldestTransaction = oldest
 	m.health.Store(&h)

@@ -99,6 +99,7 @@ func (m *accountModel) compareWithNode(ctx context.Context, node *appliancetest.
 	for _, a := range list {
 		planByAccount[a.ID] = a.Plan
 	}
+
 	for _, a := range m.accounts {
 		if a.stateUnknown {
 			continue
@@ -106,6 +107,7 @@ func (m *accountModel) compareWithNode(ctx context.Context, node *appliancetest.
 		if plan, exists := planByAccount[a.id]; exists != a.exists || exists && plan != a.plan {
 			return fmt.Errorf("account %s has the plan %q, want %+v", a.id, plan, *a)
 		}
+
 		for id, key := range a.apiKeys {
 			target := node.Target()
 			target.APIKey = key.secret

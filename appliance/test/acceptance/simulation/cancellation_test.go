@@ -47,6 +47,7 @@ func (c *testCluster) runCancelClient(ctx context.Context) {
 			isTaken = err == nil && number%4 != 3 && !h.cancellations[number].arrived
 			h.cancellations[number].arrived = h.cancellations[number].arrived || isTaken
 		})
+
 		if isTaken {
 			sleep(req.Context(), slowResponseDelay)
 			return
@@ -55,6 +56,7 @@ func (c *testCluster) runCancelClient(ctx context.Context) {
 		w.WriteHeader(http.StatusServiceUnavailable)
 	}))
 	url := strings.Replace(receiver.URL, "127.0.0.1", "slow.test", 1)
+
 	httpClient, random := sim.Client(c.t), rand.New(rand.NewPCG(c.seed, 4))
 	var running sync.WaitGroup
 	defer running.Wait()
@@ -66,6 +68,7 @@ func (c *testCluster) runCancelClient(ctx context.Context) {
 			// Each URL has its own concurrency limit, so no message waits for another one.
 			fields := map[string]any{"channel": "webhook", "to": fmt.Sprint(url, "/", number), "body": "b"}
 			id := c.target(httpClient, failingReceiverAccount, node).Send("", fields, nil).ID
+
 			for delay := firstDelay; id != "" && sleep(ctx, delay); delay = cancelRetryDelay {
 				node = nextNode(node)
 				if c.tryCancel(c.target(httpClient, failingReceiverAccount, node), id, number) {

@@ -85,6 +85,7 @@ func (h *runHistory) checkDurability() (v violations) {
 		}
 		idsBySequence[rowSequenceNumber] = row.ID
 	}
+
 	for _, r := range h.requests {
 		row, stored := h.rows[r.id]
 		switch {
@@ -96,6 +97,7 @@ func (h *runHistory) checkDurability() (v violations) {
 			v.add("%v was rejected but stored", r)
 		}
 	}
+
 	if h.reportedMissingSeqCount > 0 {
 		v.add("the nodes' verification reports %d missing messages", h.reportedMissingSeqCount)
 	}
@@ -118,6 +120,7 @@ func (h *runHistory) checkLimits() (v violations) {
 	if rejectedCount == 0 || len(acceptedRequests) < overLimitAccountBurst {
 		v.add("the limit was not tested: %d accepted, %d rejected", len(acceptedRequests), rejectedCount)
 	}
+
 	// The limiter counts a message at an unknown moment between the request and the response. A
 	// message therefore counts toward an interval only if both its request and its response lie
 	// within that interval.
@@ -132,12 +135,14 @@ func (h *runHistory) checkLimits() (v violations) {
 			if r.sentAt.Before(windowStart.sentAt) {
 				continue
 			}
+
 			count++
 			if h.noQuorumPeriodsByNode[r.node].anyOverlaps(r.sentAt, r.respondedAt) {
 				nodesWithoutQuorum[r.node] = true
 			} else {
 				countWithQuorum++
 			}
+
 			// Add 0.2 % for the clock drift that the rate limiter tolerates. Add one millisecond
 			// because the rate limiter measures time in whole milliseconds.
 			refilledTokens := 1.002 * overLimitAccountRate * (spanDuration + time.Millisecond).Minutes()

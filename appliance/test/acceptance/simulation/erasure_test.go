@@ -43,6 +43,7 @@ func (c *testCluster) runErasureClient(ctx context.Context) {
 		c.recorder.update(func(h *runHistory) { h.requestsAboutErased = append(h.requestsAboutErased, request) })
 	}))
 	url, httpClient := strings.Replace(receiver.URL, "127.0.0.1", "erasure.test", 1), sim.Client(c.t)
+
 	var running sync.WaitGroup
 	defer running.Wait()
 	for number := 0; sleep(ctx, erasureInterval); number++ {
@@ -55,6 +56,7 @@ func (c *testCluster) runErasureClient(ctx context.Context) {
 			if id == "" || !sleep(ctx, time.Second) {
 				return
 			}
+
 			var callbacks []string
 			_ = c.callAdmin(ctx, node, func(ctx context.Context, admin appliancetest.Admin) (err error) {
 				callbacks, err = admin.MessageIDs(ctx, appliancetest.MessageQuery{ClientRef: id})
@@ -65,6 +67,7 @@ func (c *testCluster) runErasureClient(ctx context.Context) {
 			for _, callback := range callbacks {
 				target.Send("/"+callback+"/resend", map[string]any{}, nil)
 			}
+
 			erase := func(ctx context.Context, admin appliancetest.Admin) error {
 				_, err := admin.Erase(ctx, erasure.DataSubject{To: to})
 				return err
@@ -74,6 +77,7 @@ func (c *testCluster) runErasureClient(ctx context.Context) {
 					return
 				}
 			}
+
 			r.erasedAt = time.Now()
 			c.recorder.update(func(h *runHistory) { h.erasures = append(h.erasures, r) })
 		})

@@ -156,6 +156,7 @@ func (c *testCluster) replaceCA(uint16) {
 	newDir := c.t.TempDir()
 	_, err := peernet.GenerateCertificates(newDir, newDir, allNodes)
 	c.must("generate certificates", err)
+
 	installCertFile := func(name string, dirs ...string) {
 		var content []byte
 		for _, dir := range dirs {
@@ -167,6 +168,7 @@ func (c *testCluster) replaceCA(uint16) {
 		c.must("write a certificate", os.WriteFile(tempPath, content, 0o600))
 		c.must("install a certificate", os.Rename(tempPath, filepath.Join(c.certsDir, name)))
 	}
+
 	installCertFile(peernet.CAFile, c.certsDir, newDir)
 	for _, n := range allNodes {
 		cert, key := peernet.NodeCertFileNames(n)
@@ -175,6 +177,7 @@ func (c *testCluster) replaceCA(uint16) {
 		c.sleepRandomDuration(0, 5*time.Second)
 	}
 	installCertFile(peernet.CAFile, newDir)
+
 	for _, n := range allNodes {
 		c.network.ResetConnections(appliancetest.HostName(n))
 	}

@@ -59,6 +59,7 @@ func (r *fakeExternalServices) respond(w http.ResponseWriter, req *http.Request,
 	if id == "" {
 		id, _, _ = strings.Cut(body.CallbackData, ".")
 	}
+
 	r.recorder.update(func(h *runHistory) {
 		if f == faultNone {
 			h.deliveryTimesByID[id] = append(h.deliveryTimesByID[id], time.Now())
@@ -66,6 +67,7 @@ func (r *fakeExternalServices) respond(w http.ResponseWriter, req *http.Request,
 			h.injectedFailureCount++
 		}
 	})
+
 	switch f {
 	case faultNone:
 		fmt.Fprintf(w, `{"messages":[{"id":"wamid.%s"}]}`, id)

@@ -73,11 +73,13 @@ func (c *testCluster) checkDeliveryWithSlowCommits() {
 	// A message may wait for a drain worker, for a connection, and for its own commit. Each of the
 	// three takes up to two syncs.
 	const maxDelay = 3*2*syncTime + time.Second
+
 	start, endSlowness := time.Now(), c.postgres.SlowDownCommits(syncTime)
 	time.Sleep(duration)
 	if endSlowness() == 0 {
 		c.t.Error("no commit was slow")
 	}
+
 	c.recorder.update(func(h *runHistory) {
 		count := 0
 		for _, r := range h.requests {

@@ -154,6 +154,7 @@ func (s *swarm) settings(random *rand.Rand, smsPath string) string {
 			providers[provider]["reports"] = reports
 		}
 	}
+
 	providers[routeSMS]["replies"] = object{
 		"id_pointer": "/id", "from_pointer": "/from", "text_pointer": "/text",
 		"stop": []string{"STOP"}, "start": []string{"START"},

@@ -96,6 +96,7 @@ func (c *testCluster) clients() []workloadClient {
 func (c *testCluster) startWorkload() (stop func()) {
 	ctx, cancel := context.WithCancel(c.t.Context())
 	var running sync.WaitGroup
+
 	httpClient := sim.Client(c.t)
 	for i, cl := range c.clients() {
 		random := rand.New(rand.NewPCG(c.seed, uint64(10+i)))
@@ -108,6 +109,7 @@ func (c *testCluster) startWorkload() (stop func()) {
 			}
 		})
 	}
+
 	running.Go(func() {
 		for node := uint16(1); sleep(ctx, 2*time.Second); node = nextNode(node) {
 			admin := appliancetest.NewAdmin(c.configs[node].HTTP.AdminSocket)
@@ -116,10 +118,12 @@ func (c *testCluster) startWorkload() (stop func()) {
 			admin.Close()
 		}
 	})
+
 	running.Go(func() { c.receiver.failWebhooksIntermittently(ctx, rand.New(rand.NewPCG(c.seed, 1))) })
 	running.Go(func() { c.receiver.injectProviderOutages(ctx, rand.New(rand.NewPCG(c.seed, 2))) })
 	running.Go(func() { c.runCancelClient(ctx) })
 	running.Go(func() { c.runErasureClient(ctx) })
+
 	stop = func() {
 		cancel()
 		running.Wait()

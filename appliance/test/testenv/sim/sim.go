@@ -73,6 +73,7 @@ func RunAt(t *testing.T, start time.Time, test func(t *testing.T)) {
 	synctest.Test(t, func(t *testing.T) {
 		defer func() { skipped = t.Skipped() }()
 		time.Sleep(time.Until(start))
+
 		network := newNetwork(realTimeCalls)
 		networksByTest.Store(testing.TB(t), network)
 		var testEnded atomic.Bool
@@ -84,13 +85,16 @@ func RunAt(t *testing.T, start time.Time, test func(t *testing.T)) {
 			// a timeout would then never exit. Advance the clock now, so that such timeouts expire.
 			time.Sleep(10 * time.Minute)
 		})
+
 		go func() {
 			for ; !testEnded.Load(); time.Sleep(time.Second) {
 				ticks.Add(1)
 			}
 		}()
+
 		test(t)
 	})
+
 	// synctest.Test does not propagate a skip, so the test would otherwise count as passed.
 	if skipped {
 		t.SkipNow()

@@ -84,6 +84,7 @@ class Forebay:
             raise ValueError("pass key or set FOREBAY_KEY to one API key")
         if max_in_flight < 1:
             raise ValueError("max_in_flight must be at least 1")
+
         self._throttle = Throttle(max_in_flight)
         self._secret = secret or os.environ.get("FOREBAY_SECRET", "")
         self._transport = Transport(url, key, max_attempts, timeout)
@@ -112,6 +113,7 @@ class Forebay:
         key_in_message = body.pop("idempotency_key", None)
         request = json_request("POST", body, idempotency_key or key_in_message)
         post = partial(self._transport.attempt, "POST", "/v1/messages", *request, parse_result)
+
         with self._throttle.begin_send(self._transport) as call:
             while True:
                 try:
@@ -120,6 +122,7 @@ class Forebay:
                 except ForebayError as error:
                     call.wait_or_raise(error)
             call.record_progress()
+
         if "Idempotent-Replayed" in headers:
             receipt["replayed"] = True
         if headers.get("Forebay-Replicas") == "1":
@@ -141,6 +144,7 @@ class Forebay:
             key = str(m.get("idempotency_key") or new_uuid7())
             lines.append(encode({**m, "idempotency_key": key}) + b"\n")
             priorities.append(m.get("priority"))
+
         results: list[JSONObject] = []
         # The lines after a temporary rejection have to be uploaded again. To keep them few, a
         # request then has only a quarter of the lines that got through between two waits.
@@ -150,6 +154,7 @@ class Forebay:
             next_lines = lines[len(results) : len(results) + min(window, MAX_BATCH_LINES)]
             count = max(1, sum(size <= max_bytes for size in accumulate(map(len, next_lines))))
             post = partial(self._send_lines, next_lines[:count])
+
             try:
                 for result in call.attempt(priorities[len(results)], False, post):
                     if "error" in result and problem_error(result["error"]).temporary:
@@ -163,9 +168,11 @@ class Forebay:
                 if error.status == 413 and count > 1:
                     max_bytes = sum(map(len, next_lines[:count])) // 2
                     continue
+
                 error.results = results
                 window, since_wait = since_wait // 4 + 1, 0
                 call.wait_or_raise(error)
+
         return results
 
     def _send_lines(self, lines: list[bytes]) -> list[JSONObject]:
@@ -280,6 +287,7 @@ class Messages:
         path = with_query("/v1/messages/cancel", {"client_ref": client_ref})
         messages: dict[str, JSONObject] = {}
         canceled = maybe_sent = failures = 0
+
         while True:
             try:
                 page = self._transport.request("POST", path)
@@ -287,17 +295,20 @@ class Messages:
                 if error.code in ("not_found", "not_cancelable") and not error.temporary:
                     break
                 raise
+
             # An earlier response has counted these messages.
             repeated = [m for m in page["data"] if m["id"] in messages]
             canceled += page["canceled"] - len(repeated)
             maybe_sent += page.get("maybe_sent", 0) - sum("maybe_sent" in m for m in repeated)
             messages.update((m["id"], m) for m in page["data"])
+
             if not page["has_more"] and not page.get("incomplete"):
                 break
             failures = 0 if len(repeated) < len(page["data"]) else failures + 1
             if failures:
                 text = "the cancellation is incomplete; some messages may be pending"
                 self._transport.wait_or_raise(ForebayError(text), failures)
+
         result = {"canceled": canceled, "has_more": False, "data": [*messages.values()]}
         return {**result, "maybe_sent": maybe_sent} if maybe_sent else result
 

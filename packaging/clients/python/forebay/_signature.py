@@ -24,6 +24,7 @@ def verify(secret: str, body: bytes, headers: Headers) -> None:
     key = base64.b64decode(secret.strip().removeprefix("whsec_"))
     if not key:
         raise ValueError("pass secret or set FOREBAY_SECRET to verify callbacks")
+
     fields = {name.lower(): value for name, value in headers.items()}
     webhook_id, timestamp, signatures = (
         fields.get(f"webhook-{name}", "").encode(errors="replace")
@@ -33,6 +34,7 @@ def verify(secret: str, body: bytes, headers: Headers) -> None:
         raise WebhookVerificationError("webhook-id or webhook-timestamp is missing or malformed")
     if abs(time.time() - int(timestamp)) > TOLERANCE_SECONDS:
         raise WebhookVerificationError("webhook-timestamp is more than five minutes off")
+
     digest = hmac.digest(key, b".".join((webhook_id, timestamp, body)), "sha256")
     expected = b"v1," + base64.b64encode(digest)
     if not any(hmac.compare_digest(expected, given) for given in signatures.split()):

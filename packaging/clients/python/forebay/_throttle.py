@@ -41,6 +41,7 @@ class Slots:
                 return
             waiter: queue.SimpleQueue[bool] = queue.SimpleQueue()
             self._queues[rank].append(waiter)
+
         try:
             granted = waiter.get()
         except BaseException:  # such as KeyboardInterrupt, or a task's time limit

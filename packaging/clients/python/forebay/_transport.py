@@ -189,11 +189,13 @@ class Transport:
         # Some firewalls block urllib's own User-Agent.
         headers["User-Agent"] = f"forebay-python/{__version__}"
         request = urllib.request.Request(self.url + path, data, headers, method=method)
+
         try:
             with shared_opener().open(request, timeout=self.timeout) as response:
                 status, text = response.status, response.read()
         except (OSError, http.client.HTTPException) as cause:
             raise ForebayError(f"no response from {self.url}: {cause}") from cause
+
         if status == 204 and method != "POST":
             return None, response.headers
         # A body of another form comes from a proxy or another server, and is reported below.
@@ -203,6 +205,7 @@ class Transport:
             problem = json.loads(text)
             if problem["code"] and problem["status"] == status:
                 raise problem_error(problem)
+
         error = ForebayError(f"{self.url} responded with {status}, which is not from Forebay")
         retry_after = response.headers.get("Retry-After", "")
         error.status = status

@@ -183,6 +183,7 @@ export class Forebay {
       throw new TypeError("pass key or set FOREBAY_KEY to one API key");
     }
     if (!(maxInFlight >= 1)) throw new TypeError("maxInFlight must be at least 1");
+
     url = url.replace(/\/+$/, "");
     this.#config = { url, key: key.trim(), secret, maxAttempts, maxInFlight, timeoutMs, fetch };
     this.#slots = new Slots(maxInFlight);
@@ -208,6 +209,7 @@ export class Forebay {
     const request = jsonRequest("POST", body, { ...options, idempotencyKey });
     const isSingle = [body.to, body.cc, body.bcc].flatMap((field) => field ?? []).length <= 1;
     const post = () => this.#attempt("/v1/messages", request, parseResult);
+
     const { value, headers } = await this.#withSendCall(options.signal, async (call) => {
       for (;;) {
         try {
@@ -219,6 +221,7 @@ export class Forebay {
         }
       }
     });
+
     if (headers.has("Idempotent-Replayed")) value.replayed = true;
     if (headers.get("Forebay-Replicas") === "1") value.replicas = 1;
     return value;
@@ -242,6 +245,7 @@ export class Forebay {
       const idempotency_key = message.idempotency_key || newUUIDv7();
       return JSON.stringify({ ...encodeAttachments(message), idempotency_key }) + "\n";
     });
+
     const results: api.BatchLine[] = [];
     // The lines after a temporary rejection have to be uploaded again. To keep them few, a request
     // then has only a quarter of the lines that got through between two waits.
@@ -251,6 +255,7 @@ export class Forebay {
       const next = lines.slice(results.length, results.length + Math.min(window, MAX_BATCH_LINES));
       const { count, bytes } = measureLeadingLines(next, maxBytes);
       const post = () => this.#sendLines(next.slice(0, count), signal);
+
       try {
         for (const line of await call.attempt(messages[results.length].priority, false, post)) {
           const error = line.error && problemError(line.error);
@@ -266,12 +271,14 @@ export class Forebay {
           maxBytes = bytes / 2;
           continue;
         }
+
         window = Math.floor(sinceWait / 4) + 1;
         sinceWait = 0;
         if (error instanceof ForebayError) error.results = results;
         await this.#waitOrThrow(error, call.countFailure(error), signal);
       }
     }
+
     return results;
   }
 
@@ -435,6 +442,7 @@ export class Forebay {
     const messages = new Map<string, api.Message>();
     let canceled = 0;
     let maybeSent = 0;
+
     for (let failures = 0; ; failures++) {
       const page = await this.request<api.Canceled>("POST", path, undefined, options).catch(
         (error) => {
@@ -442,11 +450,13 @@ export class Forebay {
         },
       );
       if (!page) break;
+
       // An earlier response has counted these messages.
       const repeated = page.data.filter(({ id }) => messages.has(id));
       canceled += page.canceled - repeated.length;
       maybeSent += (page.maybe_sent ?? 0) - repeated.filter((m) => m.maybe_sent).length;
       for (const message of page.data) messages.set(message.id, message);
+
       if (!page.has_more && !page.incomplete) break;
       if (repeated.length < page.data.length) failures = 0;
       if (failures > 0) {
@@ -454,6 +464,7 @@ export class Forebay {
         await this.#waitOrThrow(new ForebayError(text), failures, options?.signal);
       }
     }
+
     const data = [...messages.values()];
     return { canceled, ...(maybeSent > 0 && { maybe_sent: maybeSent }), has_more: false, data };
   }
@@ -482,6 +493,7 @@ export class Forebay {
     const headers = new Headers({ ...this.#accountHeaders, ...request.headers });
     headers.set("Authorization", `Bearer ${key}`);
     headers.set("User-Agent", `forebay-typescript/${VERSION}`);
+
     const attempt = new AbortController();
     const stopTimer = startTimer(timeoutMs, request.signal, () =>
       attempt.abort(new Error("timed out")),
@@ -504,6 +516,7 @@ export class Forebay {
     } finally {
       stopTimer();
     }
+
     const { status } = response;
     let problem: api.Problem | undefined;
     try {
@@ -515,6 +528,7 @@ export class Forebay {
       // A body of another form comes from a proxy or another server, and is reported below.
     }
     if (problem?.code && problem.status === status) throw problemError(problem);
+
     const retryAfter = Number(response.headers.get("Retry-After")) || undefined;
     const message = `${url} responded with ${status}, which is not from Forebay`;
     throw Object.assign(new ForebayError(message), { status, retryAfter });
@@ -547,6 +561,7 @@ class Slots {
       this.#silentSince = performance.now(); // nothing is queued yet
       return;
     }
+
     const granted = await new Promise<boolean>((resolve) => {
       const abort = () => wake(false);
       const wake = (granted: boolean) => {
@@ -557,6 +572,7 @@ class Slots {
       this.#queues[rank].add(wake);
       signal?.addEventListener("abort", abort);
     });
+
     if (granted) return;
     signal?.throwIfAborted();
     throw new ForebayError("no response to the submissions ahead of this one");
