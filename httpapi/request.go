@@ -213,7 +213,7 @@ func (req *apiRequest) writeText(contentType string, text []byte) error {
 // negotiateCSV reports whether to respond with CSV rather than JSON. The format query parameter
 // takes precedence over the Accept header.
 func (req *apiRequest) negotiateCSV(format string) (bool, *problem.Problem) {
-	asCSV := format == "csv" || format == "" && prefersCSV(req.r.Header[headerAccept])
+	asCSV := format == "csv" || (format == "" && prefersCSV(req.r.Header[headerAccept]))
 	if format != "" && format != "json" && !asCSV {
 		return false, InvalidParameter("format", "must be json or csv")
 	}

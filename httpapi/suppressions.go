@@ -376,7 +376,7 @@ func (a *API) parseSuppressionCSV(
 			isShifted := len(record) > headerLen // an unquoted comma may have moved the address
 			record, columnCount = record[min(len(record), options.addressColumn):], 1
 			if len(record) == 0 ||
-				!isShifted && !a.mayNameSomebody(req.principal.Account, record[0]) {
+				(!isShifted && !a.mayNameSomebody(req.principal.Account, record[0])) {
 				skipped++
 				continue
 			}

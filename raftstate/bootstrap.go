@@ -93,7 +93,7 @@ func (b *bootstrapper) shouldBootstrap(otherNodes []uint16) bool {
 		backup, hasNoState := b.peers.infoFor(node).restoredBackup()
 		backupIndex := backup.LastRaftIndex
 		if !hasNoState || backupIndex > b.restoredBackup.AppliedIndex ||
-			backupIndex == b.restoredBackup.AppliedIndex && node < b.cfg.NodeID {
+			(backupIndex == b.restoredBackup.AppliedIndex && node < b.cfg.NodeID) {
 			return false
 		}
 	}

@@ -227,7 +227,7 @@ type reencryptBatch struct {
 // addSecret adds a replacement for t if t is not encrypted with the first key. It returns t.
 func (b *reencryptBatch) addSecret(t secret.Text) secret.Text {
 	keyIDs := b.keyring.KeyIDs()
-	if t == "" || len(keyIDs) == 0 || t.IsEncrypted() && t.KeyID() == keyIDs[0] {
+	if t == "" || len(keyIDs) == 0 || (t.IsEncrypted() && t.KeyID() == keyIDs[0]) {
 		return t
 	}
 	if plaintext, err := b.keyring.Decrypt(t); err == nil {

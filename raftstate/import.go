@@ -99,7 +99,7 @@ func (m *fsm) importObject(o ImportObject, at time.Time) (added bool, err *rejec
 	if o.Key != nil && !o.Key.RevokedAt.IsZero() {
 		m.publishAccessChanges(describeRevocation(*o.Key))
 	}
-	if len(m.Conflicts) != conflictCount || o.Account != nil && o.Account.Suspended {
+	if len(m.Conflicts) != conflictCount || (o.Account != nil && o.Account.Suspended) {
 		m.notifySuspensionChange()
 	}
 	return true, nil

@@ -250,7 +250,7 @@ func (n *Node) prepareAsLeader(ctx context.Context) error {
 	// therefore takes the settings only from its first leader. A standalone node proposes its
 	// settings at every startup, unless KeepStoredSettings is set.
 	isStandaloneStartup := n.cfg.Cluster.isStandalone() && !n.ready.Load()
-	if !n.fsm.lockFreeSettings.Load().IsSet() || isStandaloneStartup && !n.cfg.KeepStoredSettings {
+	if !n.fsm.lockFreeSettings.Load().IsSet() || (isStandaloneStartup && !n.cfg.KeepStoredSettings) {
 		changedBy := fmt.Sprintf("node %d", n.cfg.NodeID)
 		err := n.Plans.ReplaceClusterSettings(ctx, n.cfg.Settings, changedBy)
 		if errors.Is(err, compat.ErrNotFinalized) && n.fsm.lockFreeSettings.Load().IsSet() {
@@ -284,7 +284,7 @@ func (n *Node) runPingLoop(ctx context.Context) {
 				"applied_index", r.AppliedIndex(), "last_index", r.LastIndex())
 		}
 		interval := heartbeatTimeout
-		if !n.ready.Load() || n.server.isLeader() && n.Members.reconcileMembership(ctx) {
+		if !n.ready.Load() || (n.server.isLeader() && n.Members.reconcileMembership(ctx)) {
 			interval = min(interval, fastPingInterval)
 		}
 		if !n.peers.waitForNextPing(ctx, interval) {

@@ -31,7 +31,7 @@ type ArrivalChange struct {
 func isExpectedFailure(m *message.Message, s *message.State) bool {
 	isFinal := s.Status == message.Failed || s.Status == message.Undelivered
 	return s.Error.IsOptOut() || s.Error.IsUnregistered() ||
-		m.HasFallback && isFinal && s.Error != nil && s.Error.Category == "recipient"
+		(m.HasFallback && isFinal && s.Error != nil && s.Error.Category == "recipient")
 }
 
 // ArrivalOf returns the Arrival of m in the state s.

@@ -83,7 +83,7 @@ func (e *SideEffects) collectOutcomeChange(r *message.Record, previous *message.
 		return
 	}
 	before, after := deliveryOutcomeOf(r, previous), deliveryOutcomeOf(r, &r.State)
-	if before.Status == after.Status || before.Status.IsSuccessful() && after.Status.IsSuccessful() {
+	if before.Status == after.Status || (before.Status.IsSuccessful() && after.Status.IsSuccessful()) {
 		return
 	}
 	if !r.Status.IsSuccessful() {

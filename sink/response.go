@@ -61,7 +61,7 @@ func SanitizedExcerpt(response string, secrets ...string) string {
 	}
 	response = strings.Map(func(r rune) rune {
 		switch {
-		case r == '\n' || unicode.IsPrint(r) && r != utf8.RuneError:
+		case r == '\n' || (unicode.IsPrint(r) && r != utf8.RuneError):
 			return r
 		case unicode.IsSpace(r):
 			return ' '

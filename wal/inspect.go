@@ -141,7 +141,7 @@ func inspectWAL(dir string, isSalvaging bool) (*inspectionResult, error) {
 	err = badgerfile.CheckDir(context.Background(), dbDir(dir), func(path string, problem error) {
 		insp.addFinding(filepath.Base(path), "%v", problem)
 	})
-	if err != nil || len(insp.findings) > 0 && !isSalvaging {
+	if err != nil || (len(insp.findings) > 0 && !isSalvaging) {
 		return insp, err
 	}
 	if err := insp.scanDatabase(dbDir(dir)); err != nil {

@@ -95,7 +95,7 @@ func (m *maintenanceRunner) purgeExpiredKeys() error {
 			break
 		}
 	}
-	isWorthwhile := size >= minPurgeInMemTables*l.cfg.MemTableSize || size > 0 && l.IsFull()
+	isWorthwhile := size >= minPurgeInMemTables*l.cfg.MemTableSize || (size > 0 && l.IsFull())
 	if !isWorthwhile {
 		return nil
 	}

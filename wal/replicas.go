@@ -104,7 +104,8 @@ func (l *Log) ApplyReplicaChanges(
 func (l *Log) replicaChangeToOp(clockOffset time.Duration, key, value []byte) (o op, err error) {
 	isBlockKey := len(key) == blockKeySize && key[0] == keyPrefixBlock
 	isStateKey := len(key) == 1+messageIDSize && key[0] == keyPrefixMessageState
-	if !isBlockKey && !isStateKey || message.ID(key[len(key)-messageIDSize:]).Node() == l.cfg.Node {
+	if (!isBlockKey && !isStateKey) ||
+		message.ID(key[len(key)-messageIDSize:]).Node() == l.cfg.Node {
 		return o, fmt.Errorf("%w: invalid replica key % x", errCorrupt, key)
 	}
 	if len(value) > MaxRecordSize(l.cfg.MemTableSize)+1024 {

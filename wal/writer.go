@@ -75,7 +75,7 @@ func (w *writer) handleDiskFull(reqs []*writeRequest, walClosing bool) []*writeR
 	reqs = slices.DeleteFunc(reqs, func(r *writeRequest) bool {
 		isAppend := len(r.ops) > 0 && r.ops[0].kind == opAppend
 		partlyWritten := r.opsAddedToTxn > 0
-		shouldReject := walClosing || len(r.ops) == 0 || isAppend && !partlyWritten
+		shouldReject := walClosing || len(r.ops) == 0 || (isAppend && !partlyWritten)
 		if shouldReject {
 			w.log.queue.finishRequest(r, message.ErrWALFull)
 		}

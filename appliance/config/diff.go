@@ -98,7 +98,7 @@ func withoutCredentials(url string) string {
 	return strings.Join(slices.DeleteFunc(parts, func(part string) bool {
 		key, _, _ := strings.Cut(part, "=")
 		key = strings.TrimSpace(key)
-		return part == "" || key != part && (key == "user" || key == "password")
+		return part == "" || (key != part && (key == "user" || key == "password"))
 	}), "\x00")
 }
 

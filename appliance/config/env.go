@@ -51,7 +51,7 @@ func (l *loader) applyEnvVars(environ []string) {
 	for _, entry := range environ {
 		name, value, _ := strings.Cut(entry, "=")
 		isServiceLink := kubernetesLinkNamePattern.MatchString(name) ||
-			strings.HasSuffix(name, "_PORT") && kubernetesLinkValuePattern.MatchString(value)
+			(strings.HasSuffix(name, "_PORT") && kubernetesLinkValuePattern.MatchString(value))
 		if strings.HasPrefix(name, "FOREBAY_") && !isServiceLink && !slices.Contains(nonConfigEnvVars, name) {
 			vars[name] = value
 		}

@@ -58,8 +58,8 @@ func (s ValueSources) CheckFallback(c, fallback Config) error {
 		// risk only if the files mention the key. An unreadable section that does so yields the key
 		// in channels.whatsapp; see keysMentionedIn.
 		mayLimitCountries := strings.HasSuffix(l.Key, ".allowed_countries") &&
-			(exists && !wanted.equal(l) || slices.Contains(unreadable, l.Key))
-		if !isUnchanged && l.couldBeSafer() || mayLimitCountries {
+			((exists && !wanted.equal(l)) || slices.Contains(unreadable, l.Key))
+		if (!isUnchanged && l.couldBeSafer()) || mayLimitCountries {
 			atRisk = append(atRisk, l.Key)
 		}
 	}

@@ -76,7 +76,7 @@ func (p Problems) Error() string {
 // first of the two errors that is not nil.
 func JoinProblems(err, newErr error) error {
 	var existing, newProblems Problems
-	if err != nil && !errors.As(err, &existing) || !errors.As(newErr, &newProblems) {
+	if (err != nil && !errors.As(err, &existing)) || !errors.As(newErr, &newProblems) {
 		return cmp.Or(err, newErr)
 	}
 	joinedProblems := slices.Clone(existing)
@@ -91,8 +91,8 @@ func JoinProblems(err, newErr error) error {
 func (p Problem) mayBeCausedBy(cause Problem) bool {
 	lastDot := strings.LastIndexByte(cause.Key, '.')
 	return cause.Key == "" || cause.Key == p.Key ||
-		!p.IsRootCause && lastDot > 0 &&
-			strings.Contains(p.Key+" "+p.Message, cause.Key[:lastDot+1])
+		(!p.IsRootCause && lastDot > 0 &&
+			strings.Contains(p.Key+" "+p.Message, cause.Key[:lastDot+1]))
 }
 
 // SplitProblems splits the problems in err into two groups. matched holds the problems for which

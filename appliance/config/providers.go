@@ -226,7 +226,7 @@ func (v *validator) checkProviders(c *Config) {
 		v.require(!isHTTP || !validFallback || sameFormat, p.Section+".fallback",
 			"%s has a different recipient_format or recipient_pattern; a fallback provider must "+
 				"accept the same recipients", quoteExcerpt(p.Fallback))
-		v.require(p.Fallback == "" || !p.IsPerAccount() && !fallback.IsPerAccount(),
+		v.require(p.Fallback == "" || (!p.IsPerAccount() && !fallback.IsPerAccount()),
 			p.Section+".fallback", "cannot be combined with account_settings on either provider, "+
 				"because a message must not change its sender")
 		v.require(!validFallback || fallback.AllowedCountries().Equal(p.AllowedCountries()),

@@ -94,8 +94,8 @@ func (c *Config) readSecretFiles(s ValueSources, keyPrefix string) error {
 }
 
 func (c *Config) isOfDisabledChannel(key string) bool {
-	return strings.HasPrefix(key, "channels.email.") && !c.Channels.Email.Enabled ||
-		strings.HasPrefix(key, "channels.whatsapp.") && !c.Channels.WhatsApp.Enabled
+	return (strings.HasPrefix(key, "channels.email.") && !c.Channels.Email.Enabled) ||
+		(strings.HasPrefix(key, "channels.whatsapp.") && !c.Channels.WhatsApp.Enabled)
 }
 
 // UseCredentialSources replaces the paths of the packaged service's systemd credentials with those
@@ -143,7 +143,7 @@ func readSecret(path string, isMultiline bool) (string, error) {
 		return "", fmt.Errorf("read secret: %w", err)
 	case text == "":
 		return "", fmt.Errorf("%s is empty; it must contain the secret", path)
-	case len(text) > maxSecretBytes || !isMultiline && strings.ContainsAny(text, "\r\n\x00"):
+	case len(text) > maxSecretBytes || (!isMultiline && strings.ContainsAny(text, "\r\n\x00")):
 		return "", fmt.Errorf("%s has more than one line or is too large; it must contain only "+
 			"the secret", path)
 	}

@@ -35,7 +35,7 @@ func ParseDuration(text string) (total time.Duration, err error) {
 		n, _ := strconv.Atoi(m[1])
 		total, rest = time.Duration(n)*day, m[2]
 	}
-	if rest != "" || total == 0 && text != "0d" {
+	if rest != "" || (total == 0 && text != "0d") {
 		var d time.Duration
 		if d, err = time.ParseDuration(rest); err == nil && strings.ContainsAny(rest[:1], "+-") {
 			err = errors.New("signed")

@@ -99,13 +99,13 @@ func (v *validator) checkAddress(key, addr string) (host string) {
 
 func isLoopback(host string) bool {
 	ip, err := netip.ParseAddr(host)
-	return host == "localhost" || err == nil && ip.IsLoopback()
+	return host == "localhost" || (err == nil && ip.IsLoopback())
 }
 
 // IsWildcardHost reports whether listening on host binds all interfaces.
 func IsWildcardHost(host string) bool {
 	ip, err := netip.ParseAddr(host)
-	return host == "" || err == nil && ip.IsUnspecified()
+	return host == "" || (err == nil && ip.IsUnspecified())
 }
 
 // DialableAddress returns the address at which this machine reaches a listener.
@@ -284,7 +284,7 @@ var (
 func explainInvalidDatabaseURL(address message.Secret) string {
 	text := string(address)
 	if text == "" || databaseURLPattern.MatchString(text) ||
-		!strings.Contains(text, "://") && databaseDSNPattern.MatchString(text) {
+		(!strings.Contains(text, "://") && databaseDSNPattern.MatchString(text)) {
 		return ""
 	}
 	return "is not a PostgreSQL connection string; use " +
@@ -318,7 +318,7 @@ func (l SettingKeyValue) checkConstraints() string {
 	}
 
 	boundTexts := strings.Fields(l.tag.Get("range"))
-	if len(boundTexts) == 0 || hasAutoDefault(l.tag) && toFloat(l.value) == AutoValue {
+	if len(boundTexts) == 0 || (hasAutoDefault(l.tag) && toFloat(l.value) == AutoValue) {
 		return ""
 	}
 

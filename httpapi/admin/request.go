@@ -290,7 +290,7 @@ func (req *Request) runOperation(authenticate authenticator) (err error) {
 	ctx := account.ContextWithActor(req.Context(), account.Actor(req.Actor()))
 	req.HTTP = req.HTTP.WithContext(ctx)
 	v, err := req.op.Handle(req)
-	if err != nil || req.responseStarted && !req.reportsProgress {
+	if err != nil || (req.responseStarted && !req.reportsProgress) {
 		return err
 	}
 

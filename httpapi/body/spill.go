@@ -46,7 +46,8 @@ func (s *SpillSpace) Size() int64 { return s.diskSpace.TotalInUse() }
 // reserveAdditionalSpace reserves the disk space needed for owner's data to grow from oldSize to
 // newSize bytes. It returns false if the space is not available.
 func (s *SpillSpace) reserveAdditionalSpace(owner string, oldSize, newSize int64) bool {
-	return newSize <= oldSize || !s.resourcesLow() && s.diskSpace.TryAcquire(owner, newSize-oldSize)
+	return newSize <= oldSize ||
+		(!s.resourcesLow() && s.diskSpace.TryAcquire(owner, newSize-oldSize))
 }
 
 func (s *SpillSpace) createTempFile() (*os.File, error) {

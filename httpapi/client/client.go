@@ -101,7 +101,7 @@ func New(cfg Config) (*Client, error) {
 	cfg.Secret = strings.TrimSpace(cmp.Or(cfg.Secret, os.Getenv("FOREBAY_SECRET")))
 
 	base, err := url.Parse(cfg.URL)
-	if err != nil || base.Host == "" || base.Scheme != "http" && base.Scheme != "https" {
+	if err != nil || base.Host == "" || (base.Scheme != "http" && base.Scheme != "https") {
 		return nil, errors.New("invalid Forebay URL: it should look like https://HOST:8080")
 	}
 	if cfg.Key == "" || strings.ContainsFunc(cfg.Key, unicode.IsControl) {

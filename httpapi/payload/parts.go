@@ -236,11 +236,11 @@ func (v *validator) checkMedia(m *message.WhatsAppMedia) {
 		v.addError("#/media/link", v.normalizeURL(&m.Link))
 	}
 	mayHaveCaption := m.Type != "audio" && m.Type != "sticker"
-	if m.Caption != "" && !mayHaveCaption || exceedsRuneCount(m.Caption, maxCaptionLength) {
+	if (m.Caption != "" && !mayHaveCaption) || exceedsRuneCount(m.Caption, maxCaptionLength) {
 		const violation = "must have at most %d characters and is not allowed for audio or stickers"
 		v.addErrorf("#/media/caption", violation, maxCaptionLength)
 	}
-	if m.Filename != "" && m.Type != "document" || len(m.Filename) > maxFilenameBytes {
+	if (m.Filename != "" && m.Type != "document") || len(m.Filename) > maxFilenameBytes {
 		const violation = "is only allowed for a document and must have at most %d bytes"
 		v.addErrorf("#/media/filename", violation, maxFilenameBytes)
 	}

@@ -302,7 +302,7 @@ func ParseTime(text string) (time.Time, bool) {
 		return time.Time{}, false
 	}
 	hours, minutes, _ := strings.Cut(text[len(text)-len("00:00"):], ":")
-	return t, strings.HasSuffix(text, "Z") || hours <= "23" && minutes <= "59"
+	return t, strings.HasSuffix(text, "Z") || (hours <= "23" && minutes <= "59")
 }
 
 // checkMetadata validates the metadata pairs and stores them in m, sorted by key.

@@ -53,7 +53,7 @@ const (
 
 // hasPartialHeaders reports whether a request has started but its headers are not yet complete.
 func (f *framingScanner) hasPartialHeaders() bool {
-	return f.state == scanningHeader || f.state == scanningRequestLine && len(f.partialLine) > 0
+	return f.state == scanningHeader || (f.state == scanningRequestLine && len(f.partialLine) > 0)
 }
 
 // isBetweenRequests reports whether the next byte starts a new request.

@@ -95,7 +95,7 @@ const defaultMaxEndpoints = 100 // for plans that do not set MaxEndpoints
 func (p *Plan) AllowsChannelOf(m *message.Message) bool {
 	has := func(c message.Channel) bool { return slices.Contains(p.Channels, c.String()) }
 	return len(p.Channels) == 0 || has(m.Channel.Transport()) ||
-		has(message.ChannelSMS) && m.IsSMS()
+		(has(message.ChannelSMS) && m.IsSMS())
 }
 
 // AllowsSMS reports whether the plan includes the channel sms.

@@ -35,7 +35,7 @@ func (c PutPlan) Validate() error {
 // match the plan's current version.
 func (s *State) PutPlan(c PutPlan) Result {
 	existing := s.Plans[c.Name]
-	if existing == nil && c.IfVersion != "" || existing != nil && !matchesVersion(c.IfVersion, existing.Version) {
+	if (existing == nil && c.IfVersion != "") || (existing != nil && !matchesVersion(c.IfVersion, existing.Version)) {
 		return versionConflictResult("plan " + c.Name)
 	}
 	p := bumpVersionIfChanged(existing, c.Plan)

@@ -159,7 +159,7 @@ func (s *State) CreatePlatformKey(c CreatePlatformKey) Result {
 	if exists {
 		p := s.Platforms[i]
 		changesURL := c.CallbackURL != "" && !c.CallbackURL.Equal(p.CallbackURL)
-		if changesURL || c.Plan != "" && c.Plan != p.Plan {
+		if changesURL || (c.Plan != "" && c.Plan != p.Plan) {
 			return reject(rejection.AlreadyExists, "platform %s already exists with another "+
 				"callback URL or plan: omit both to add a key, or change them with "+
 				"`forebay platform set NAME`", p.Name())

@@ -84,7 +84,7 @@ func (s *State) PutProviderSettings(c PutProviderSettings) Result {
 	}
 
 	current := old.ProviderSettings[c.Provider]
-	if current.Revision == c.Settings.Revision || c.Settings.IsRemoved && current.IsRemoved ||
+	if current.Revision == c.Settings.Revision || (c.Settings.IsRemoved && current.IsRemoved) ||
 		!matchesVersion(c.IfRevision, current.Revision) {
 		return Result{}
 	}

@@ -368,7 +368,7 @@ func (s *State) RotateKeySecret(c RotateKeySecret) Result {
 // RevokeKey revokes a key. Revoking a key again has no effect.
 func (s *State) RevokeKey(c RevokeKey) Result {
 	r := s.accountOwningAPIKey(c.ID)
-	if r == nil || c.Account != "" && string(c.Account) != r.ID {
+	if r == nil || (c.Account != "" && string(c.Account) != r.ID) {
 		return reject(rejection.NotFound, "there is no key %s; `forebay key list ACCOUNT` lists "+
 			"an account's keys", c.ID)
 	}

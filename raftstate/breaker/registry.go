@@ -393,7 +393,7 @@ func (reg *Registry) getOrCreateBreakerLocked(name string, now time.Time) *servi
 		return s
 	}
 	isHost := serviceKindPrefix(name) == hostClass
-	if isHost && reg.usedSlotsLocked() >= sharedBreakers || !isValidServiceName(name) {
+	if (isHost && reg.usedSlotsLocked() >= sharedBreakers) || !isValidServiceName(name) {
 		return nil
 	}
 	return reg.createBreakerLocked(name, now)
@@ -419,7 +419,7 @@ func (reg *Registry) createBreakerLocked(name string, now time.Time) *serviceBre
 // isForcedOpen reports whether an operator has forced this service's breaker open, either directly
 // or through the parent service. For example, "webhook" is the parent of all webhook hosts.
 func (s *serviceBreaker) isForcedOpen() bool {
-	return s.operatorOverride.Mode == ForcedOpen || s.parent != nil && s.parent.operatorOverride.Mode == ForcedOpen
+	return s.operatorOverride.Mode == ForcedOpen || (s.parent != nil && s.parent.operatorOverride.Mode == ForcedOpen)
 }
 
 // idleBreakerResetTimeout is how long an open breaker waits for a probe after its backoff has

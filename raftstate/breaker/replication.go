@@ -77,7 +77,7 @@ func (reg *Registry) buildReport() (report StateReport, services []*serviceBreak
 				LastFailureWasFatal: s.LastFailureWasFatal,
 			})
 		case s.Phase == PhaseClosed &&
-			(alreadyReportedOpen || s.confirmedHealthy && len(s.replicatedState.OpenOnNodes) > 0):
+			(alreadyReportedOpen || (s.confirmedHealthy && len(s.replicatedState.OpenOnNodes) > 0)):
 			report.Updates = append(report.Updates, StateUpdate{Service: s.name})
 		default:
 			continue
@@ -203,7 +203,7 @@ func (reg *Registry) syncLocalBreakerLocked(
 		reg.breakersToReplicate[s] = struct{}{}
 	}
 
-	if earlyProbeGranted || isKnownService && s.RemainingBlockTime(now) < previousBlockDuration {
+	if earlyProbeGranted || (isKnownService && s.RemainingBlockTime(now) < previousBlockDuration) {
 		reg.notifySubscriberLocked(s)
 	}
 }

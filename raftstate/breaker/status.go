@@ -66,7 +66,7 @@ func (reg *Registry) statusOf(s *serviceBreaker, members []uint16) Status {
 		ForcedState: override.Mode, ForcedBy: override.Operator, ForcedAt: override.At}
 
 	for _, node := range members {
-		if slices.Contains(s.replicatedState.OpenOnNodes, node) || node == reg.cfg.Node && s.Phase == PhaseOpen {
+		if slices.Contains(s.replicatedState.OpenOnNodes, node) || (node == reg.cfg.Node && s.Phase == PhaseOpen) {
 			status.OpenOnNodes = append(status.OpenOnNodes, node)
 		}
 	}
@@ -235,7 +235,7 @@ func selectWorstByName(statuses []Status) map[string]Status {
 	for _, s := range statuses {
 		name, _, _ := strings.Cut(s.Name, ":")
 		worstSeverity := worstByName[name].State.severity()
-		if s.Name == name && worstSeverity <= s.State.severity() ||
+		if (s.Name == name && worstSeverity <= s.State.severity()) ||
 			s.State.severity() > worstSeverity {
 			worstByName[name] = s
 		}

@@ -158,7 +158,7 @@ func ValidEventType(name string) bool {
 func (e *Endpoint) SubscribesTo(eventType string) bool {
 	return slices.ContainsFunc(e.EventTypes, func(pattern string) bool {
 		prefix, isWildcard := strings.CutSuffix(pattern, Wildcard)
-		return pattern == eventType || isWildcard && strings.HasPrefix(eventType, prefix)
+		return pattern == eventType || (isWildcard && strings.HasPrefix(eventType, prefix))
 	})
 }
 

@@ -69,7 +69,7 @@ func (c Update) updatedPortalHeaderNames(e *Endpoint) (names []string) {
 	for name := range e.Headers {
 		_, isChanged := c.Headers[name]
 		_, wasSetInPortal := slices.BinarySearch(e.PortalHeaderNames, name)
-		if isChanged && c.ViaPortalLink || !isChanged && wasSetInPortal {
+		if (isChanged && c.ViaPortalLink) || (!isChanged && wasSetInPortal) {
 			names = append(names, name)
 		}
 	}

@@ -248,7 +248,7 @@ func rejectURL(urlProblem string) Result {
 // copyEndpointForUpdate returns nil and a rejection.
 func (s *State) copyEndpointForUpdate(id string, account message.AccountID, at time.Time) (*Endpoint, Result) {
 	existing := s.ByID.Get(id)
-	if existing == nil || account != "" && existing.Account != string(account) {
+	if existing == nil || (account != "" && existing.Account != string(account)) {
 		return nil, reject(rejection.NotFound, "There is no endpoint %s.", id)
 	}
 	e := *existing

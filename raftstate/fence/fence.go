@@ -146,7 +146,7 @@ func (s *State) EvaluateOwnershipClaim(now uint64, c OwnershipClaim) (pauseDeliv
 		return false, ClaimRejection(text)
 	}
 	return isDatabaseStale ||
-		!c.SafeToDeliver && (s.RestoredFromBackup || isClusterStateStale || c.OwnedByOtherCluster), ""
+		(!c.SafeToDeliver && (s.RestoredFromBackup || isClusterStateStale || c.OwnedByOtherCluster)), ""
 }
 
 // Apply applies the claim c; now is the cluster time. Unless the claim is rejected, the claimed
@@ -162,7 +162,7 @@ func (s *State) Apply(now uint64, c OwnershipClaim) (epoch uint64, rejection Cla
 	}
 	if pauseDelivery {
 		nodesRestored := s.RestoredFromBackup || c.Epoch > s.Epoch
-		s.PausedAt, s.PauseCoversWALs = c.At, nodesRestored || s.DeliveryPaused && s.PauseCoversWALs
+		s.PausedAt, s.PauseCoversWALs = c.At, nodesRestored || (s.DeliveryPaused && s.PauseCoversWALs)
 	}
 	// Advance the epoch by the number of milliseconds since the last claim. A copy of the database
 	// holds the last epoch that was written to it. The difference between a stale copy's epoch and

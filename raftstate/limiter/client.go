@@ -222,7 +222,7 @@ func (c *Client) awaitTokens(
 		if acquired == n {
 			return acquired, Decision{}
 		}
-		if rejection.isUnexpired(now) || tokensRequested && rejection.reason != ReasonNone {
+		if rejection.isUnexpired(now) || (tokensRequested && rejection.reason != ReasonNone) {
 			retryAfter := max(time.Millisecond, rejection.retryAt-now)
 			return acquired, Decision{Reason: rejection.reason, RetryAfter: retryAfter}
 		}
@@ -244,7 +244,7 @@ func (c *Client) awaitTokens(
 func (c *Client) CannotObtainLeases() bool {
 	failingSince := c.leaseRequestsFailingSince.Load()
 	return c.LeaseSource() == LeaseSourceNone ||
-		failingSince != nil && c.cfg.Now()-*failingSince >= LeaseWaitTimeout
+		(failingSince != nil && c.cfg.Now()-*failingSince >= LeaseWaitTimeout)
 }
 
 // awaitLeaseResponse waits for the next response to a lease request for acct. It returns early if

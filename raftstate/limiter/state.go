@@ -274,7 +274,7 @@ func (s *State) extendLease(
 	isLowShort := lowTokens < report.NeededLowTokens && (l.WindowMillis == 0 ||
 		u.othersHoldQuotaBelowHeadroom(lease.Node, report, s.Now, s.reachableNodes))
 	isShort := immediateTokens < report.NeededTokens || isLowShort
-	contended = contended || isShort && u.unspentLeasedTokens(s.Now) > lease.Tokens
+	contended = contended || (isShort && u.unspentLeasedTokens(s.Now) > lease.Tokens)
 
 	// Grant tokens only if the node is able to serve a request for the account. Without a
 	// concurrency slot, the tokens would sit unused while another node may need them.

@@ -99,8 +99,8 @@ type AccountTraffic struct {
 func (s *State) TopAccounts(n int) []AccountTraffic {
 	var topAccounts []AccountTraffic
 	for account, u := range s.UsageByAccount.All() {
-		if u.Limits.WindowMillis > 0 || len(topAccounts) == n &&
-			(n == 0 || u.TotalSpentTokens < topAccounts[n-1].MessagesInWindow) {
+		if u.Limits.WindowMillis > 0 || (len(topAccounts) == n &&
+			(n == 0 || u.TotalSpentTokens < topAccounts[n-1].MessagesInWindow)) {
 			// Nearly all accounts are skipped here, which avoids the more expensive search below.
 			continue
 		}

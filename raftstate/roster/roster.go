@@ -98,7 +98,7 @@ type Lister interface {
 
 // BlocksUpgradeTo reports whether the member is down, or too old for format version v.
 func (m *Member) BlocksUpgradeTo(v compat.Version) bool {
-	return !m.Reachable && m.Incompatibility == "" || m.FormatVersions.Newest < v
+	return (!m.Reachable && m.Incompatibility == "") || m.FormatVersions.Newest < v
 }
 
 // NodeSummary is the status that each node reports to its peers in ping responses.
@@ -187,7 +187,7 @@ func (m *Member) DescribeRemoval() string {
 			"exist only on its disk cannot be counted, and are lost with that disk.", m.Node)
 	}
 	// An unreachable member may have accepted more messages since its last report.
-	if s.ReplicaNode != 0 || m.Reachable && s.Backlog == 0 {
+	if s.ReplicaNode != 0 || (m.Reachable && s.Backlog == 0) {
 		return ""
 	}
 	return fmt.Sprintf("At its last report, node %d had %d pending messages that exist only on "+

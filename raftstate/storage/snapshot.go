@@ -128,7 +128,7 @@ func (s *snapshotSink) Cancel() error { return nil }
 func (s *snapshotSink) Close() error {
 	s.store.mu.Lock()
 	defer s.store.mu.Unlock()
-	if existing, err := s.store.List(); err != nil || len(existing) > 0 && existing[0].Index > s.meta.Index {
+	if existing, err := s.store.List(); err != nil || (len(existing) > 0 && existing[0].Index > s.meta.Index) {
 		return err
 	}
 	if err := disk.ReplaceFile(s.store.path, disk.OwnerOnlyPermissions, s.writeFile); err != nil {

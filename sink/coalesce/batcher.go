@@ -136,7 +136,7 @@ func (b *Batcher[T]) leave(joined *batch[T]) {
 }
 
 func (b *Batcher[T]) startNextLocked(l *lane[T]) {
-	isAtLimit := l.running == maxRunning || b.options.PerTenant && l.running > 0
+	isAtLimit := l.running == maxRunning || (b.options.PerTenant && l.running > 0)
 	if l.next == nil || l.blocker != nil || isAtLimit {
 		return
 	}

@@ -233,7 +233,7 @@ func (c *deliveryCache) accountMayAddSubqueues(account string, n int, mayExceedS
 	}
 	free := budget.freeSubqueues() - n
 	if total <= minSubqueuesPerChannel ||
-		onChannel <= minSubqueuesPerChannel && free > budget.maxSubqueues/4 {
+		(onChannel <= minSubqueuesPerChannel && free > budget.maxSubqueues/4) {
 		return true
 	}
 	if mayExceedShare {

@@ -144,7 +144,7 @@ func (c candidate) isDelayed(effects effect) bool {
 func (c candidate) mainHold(effects effect) (main hold, ok bool) {
 	for h := range c.holds(effects) {
 		isStricter := main.RequestsPerSecond == 0 || h.RequestsPerSecond < main.RequestsPerSecond
-		if !ok || h.RequestsPerSecond > 0 && isStricter {
+		if !ok || (h.RequestsPerSecond > 0 && isStricter) {
 			main, ok = h, true
 		}
 		if main.RequestsPerSecond == 0 && main.reason != sink.HoldReasonRetry {

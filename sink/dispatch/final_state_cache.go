@@ -46,6 +46,6 @@ func (c *finalStateCache) lookupLostFinalState(
 	// A reported error that uses no attempt, such as throttling, lowers attemptsUsed again.
 	isLast := func(a message.Attempt) bool { return a.At.Equal(lastAttempt(&finalState).At) }
 	return finalState, finalState.Status == message.Canceled ||
-		attemptsUsed(&finalState) > attemptsUsed(&r.State) &&
-			!slices.ContainsFunc(r.Attempts, isLast)
+		(attemptsUsed(&finalState) > attemptsUsed(&r.State) &&
+			!slices.ContainsFunc(r.Attempts, isLast))
 }

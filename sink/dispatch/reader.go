@@ -179,7 +179,7 @@ func (r *storeReader) prefetchLocked(ctx context.Context) (didWork bool, err err
 		}
 		found := deliveries[:n]
 		deliveries = deliveries[n:]
-		hasMore := err != nil || n >= cursor.Limit || isCut && len(deliveries) == 0
+		hasMore := err != nil || n >= cursor.Limit || (isCut && len(deliveries) == 0)
 
 		d.recheckSuspectedAnomalyLocked(op, cursor.Subqueue, found)
 		c := d.channelForDestinationLocked(cursor.Destination)

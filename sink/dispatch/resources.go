@@ -78,5 +78,6 @@ func (r *resources) isAccountAtShare(account string) bool {
 		}
 	}
 	q, needsRead := a.readOrder.Peek()
-	return needsRead && !r.cacheBudget.mayCache(q, q.nextEntryBytes) || r.scan.hasOverflow(account)
+	return (needsRead && !r.cacheBudget.mayCache(q, q.nextEntryBytes)) ||
+		r.scan.hasOverflow(account)
 }

@@ -26,7 +26,7 @@ func (d *Drain) Cancel(ctx context.Context, id message.ID) (message.Record, erro
 			return message.Record{}, err
 		}
 		r, err := e.Record()
-		if err != nil || !r.Status.IsPending() && r.Status != message.Canceled {
+		if err != nil || (!r.Status.IsPending() && r.Status != message.Canceled) {
 			return r, err
 		}
 		r.AgeSinceAcceptance = d.cfg.Log.Now().Node.Sub(r.AcceptanceTime.Node)

@@ -204,7 +204,7 @@ func (r *Resolver) refreshEntry(entry *cacheEntry) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	dnsErr, _ := errors.AsType[*net.DNSError](err)
-	isDefinitiveAnswer := err == nil || dnsErr != nil && dnsErr.IsNotFound
+	isDefinitiveAnswer := err == nil || (dnsErr != nil && dnsErr.IsNotFound)
 	if isDefinitiveAnswer {
 		entry.addrs = addrs
 	}

@@ -133,7 +133,7 @@ func (t *Transport) roundTrip(req *http.Request, prefersHTTP2 bool) (*http.Respo
 		t.Pool.retire(conn)
 
 		hasBody := req.Body != nil && req.Body != http.NoBody
-		if !isSafeToRepeat || hasBody && req.GetBody == nil {
+		if !isSafeToRepeat || (hasBody && req.GetBody == nil) {
 			return nil, err
 		}
 		if hasBody {
@@ -223,7 +223,7 @@ func (t *Transport) getConn(
 		case openConn:
 			err := t.open(ctx, conn)
 			isUnusable := errors.Is(err, errHTTP2Unusable)
-			if conn.origin.offersHTTP2 && (isUnusable || err == nil && !conn.isHTTP2()) {
+			if conn.origin.offersHTTP2 && (isUnusable || (err == nil && !conn.isHTTP2())) {
 				t.Pool.fallBackToHTTP1(conn.origin)
 			}
 			if ctx.Err() == nil && !isUnusable {

@@ -85,7 +85,7 @@ func checkDir(
 	}
 	for _, e := range entries {
 		id, isTable := table.ParseFileID(e.Name())
-		if !e.Type().IsRegular() || isTable && !tables[id] {
+		if !e.Type().IsRegular() || (isTable && !tables[id]) {
 			continue
 		}
 		delete(tables, id)

@@ -39,7 +39,7 @@ func TrimAddress(text string) string { return strings.TrimFunc(text, isInvisible
 // zero-width character.
 func isInvisible(r rune) bool {
 	if r < utf8.RuneSelf {
-		return r == ' ' || r >= '\t' && r <= '\r'
+		return r == ' ' || (r >= '\t' && r <= '\r')
 	}
 	const blankBraille = 0x2800
 	return r == blankBraille || unicode.In(r, unicode.White_Space, unicode.Cf,
@@ -78,7 +78,7 @@ func CheckPhoneNumber(text string) (problem string) {
 		minLen = len("+0001")
 	}
 	if len(text) < minLen || len(text) > len("+123456789012345") || text[0] != '+' ||
-		text[1] == '0' && !isTestNumber || strings.Trim(text[1:], "0123456789") != "" {
+		(text[1] == '0' && !isTestNumber) || strings.Trim(text[1:], "0123456789") != "" {
 		return rule
 	}
 	return ""

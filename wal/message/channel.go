@@ -159,7 +159,7 @@ func (c Channel) Transport() Channel {
 // IsSMS reports whether m goes to a phone number through an HTTP provider. Clients may call that
 // channel sms or, as they had to before release 0.4.0, http. The message keeps the client's choice.
 func (m *Message) IsSMS() bool {
-	return m.Channel == ChannelSMS || m.Channel == ChannelHTTP && CheckPhoneNumber(m.To) == ""
+	return m.Channel == ChannelSMS || (m.Channel == ChannelHTTP && CheckPhoneNumber(m.To) == "")
 }
 
 // HasConfigSection reports whether the configuration file has a section channels.NAME for the

@@ -60,7 +60,7 @@ func (r *Record) DueAt() time.Time {
 // WasAcceptedBefore reports whether a provider had accepted the message before the time t, even if
 // it has reported a failure since.
 func (s *State) WasAcceptedBefore(t time.Time) bool {
-	return !s.SentAt.IsZero() && s.SentAt.Before(t) ||
+	return (!s.SentAt.IsZero() && s.SentAt.Before(t)) ||
 		slices.ContainsFunc(s.Attempts, func(a Attempt) bool {
 			return a.Outcome == "sent" && a.At.Before(t)
 		})
@@ -78,7 +78,8 @@ const (
 
 // DecideFallback returns the decision for a message that has a fallback.
 func (r *Record) DecideFallback() FallbackDecision {
-	hasOptedOut := r.Error.IsOptOut() || r.Status == Suppressed && !r.Error.isSuppressedForBounce()
+	hasOptedOut := r.Error.IsOptOut() ||
+		(r.Status == Suppressed && !r.Error.isSuppressedForBounce())
 	switch {
 	case r.Status.IsPending(), r.Status == Sent && r.ExpectsReport():
 		return KeepFallbackScheduled

@@ -109,13 +109,13 @@ func (r *Record) IsFinal() bool { return r.State.IsFinal() || r.isSentAndFinal()
 // message moves on to "delivered" whatever its channel, unless it has ReportNotExpected.
 func (r *Record) isSentAndFinal() bool {
 	return r.Status == Sent &&
-		(r.Channel.SentIsFinal() && !r.Test || r.ReportExpectation == ReportNotExpected)
+		((r.Channel.SentIsFinal() && !r.Test) || r.ReportExpectation == ReportNotExpected)
 }
 
 // ExpectsReport reports whether the provider that has accepted the message reports on its delivery.
 func (r *Record) ExpectsReport() bool {
 	return r.ReportExpectation == ReportExpected ||
-		r.ReportExpectation == ReportDependsOnChannel && r.Channel.HasDeliveryReports()
+		(r.ReportExpectation == ReportDependsOnChannel && r.Channel.HasDeliveryReports())
 }
 
 // AwaitsReport reports whether the message was sent and is waiting for a delivery report. Unlike
@@ -130,7 +130,7 @@ func (r *Record) AwaitsReport() bool {
 // reportWindow returns how long after the last attempt a report may change the message's status.
 func (r *Record) reportWindow() time.Duration {
 	if r.ReportExpectation == ReportNotExpected ||
-		r.Channel.Transport() == ChannelHTTP && r.ReportExpectation != ReportExpected {
+		(r.Channel.Transport() == ChannelHTTP && r.ReportExpectation != ReportExpected) {
 		return 0
 	}
 	return r.Channel.traits().reportWindow

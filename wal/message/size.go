@@ -52,7 +52,7 @@ func ParseSize(text string) (Size, error) {
 		}
 		n, err := strconv.ParseUint(strings.TrimSuffix(digits, " "), 10, 63)
 		if errors.Is(err, strconv.ErrRange) ||
-			err == nil && n > math.MaxInt64/uint64(u.bytesPerUnit) {
+			(err == nil && n > math.MaxInt64/uint64(u.bytesPerUnit)) {
 			return 0, errors.New("size is too large")
 		}
 		if err == nil {

@@ -154,8 +154,8 @@ func (s State) AsOf(t time.Time) State {
 //   - The message was sent, and either the wait for a delivery report has timed out or the provider
 //     is known to send none.
 func (s *State) IsFinal() bool {
-	return s.Status.IsFinal() || s.Status == Sent && s.ReportExpectation == ReportNotExpected ||
-		s.Status == Sent && s.Error != nil && s.Error.Code == CodeNoDeliveryReport
+	return s.Status.IsFinal() || (s.Status == Sent && s.ReportExpectation == ReportNotExpected) ||
+		(s.Status == Sent && s.Error != nil && s.Error.Code == CodeNoDeliveryReport)
 }
 
 // AwaitsDeliveryReport reports whether the message was sent and is still waiting for a delivery
@@ -286,7 +286,7 @@ func (s State) Merge(update State) State {
 		merged.NextAttemptAt, merged.HoldReason = time.Time{}, ""
 	}
 	if merged.Status == Delivered || merged.Status == Read ||
-		merged.Status == Sent && !merged.IsFinal() {
+		(merged.Status == Sent && !merged.IsFinal()) {
 		merged.Error = nil // the message has been sent, so any error is from an earlier attempt
 	}
 
@@ -319,8 +319,8 @@ func (s *State) LastAttemptWasAccepted() bool {
 		return false
 	}
 	last := &s.Attempts[len(s.Attempts)-1]
-	return last.Outcome == "sent" || last.Outcome == "unknown" && s.Status == Sent &&
-		s.SentAt.Before(last.At.Add(last.Duration+lostResponseTolerance))
+	return last.Outcome == "sent" || (last.Outcome == "unknown" && s.Status == Sent &&
+		s.SentAt.Before(last.At.Add(last.Duration+lostResponseTolerance)))
 }
 
 // lastHandoffSucceeded is like lastAttemptSucceeded, but ignores the attempts that were rejected.

@@ -102,7 +102,7 @@ func (s Status) IsFinal() bool { return !s.IsPending() && s != Sent }
 
 // IsPending reports whether the status is Accepted, Scheduled, Queued or Sending. A message can
 // move back and forth between pending statuses.
-func (s Status) IsPending() bool { return s >= Accepted && s <= Sending || s == Scheduled }
+func (s Status) IsPending() bool { return (s >= Accepted && s <= Sending) || s == Scheduled }
 
 // IsSuccessful reports whether the status is Sent, Delivered, Read or Stored.
 func (s Status) IsSuccessful() bool {

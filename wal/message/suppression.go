@@ -217,7 +217,7 @@ func (f *Failure) IsUnregistered() bool { return f != nil && f.Message == Unregi
 // the status Failed and several recipients yields no entry, because Forebay cannot tell which
 // recipient the provider rejected. Neither does any message with RecipientStates.
 func (r *Record) SuppressionForFailure() Suppression {
-	if r.Error.IsOptOut() && r.Error.Message != SuppressRuleText || r.Error.IsUnregistered() {
+	if (r.Error.IsOptOut() && r.Error.Message != SuppressRuleText) || r.Error.IsUnregistered() {
 		return Suppression{}
 	}
 	f := r.Error
@@ -225,7 +225,7 @@ func (r *Record) SuppressionForFailure() Suppression {
 		len(r.RecipientStates) > 0 || !r.Channel.UsesSuppressionList() {
 		return Suppression{}
 	}
-	if r.Status == Undelivered || r.Status == Failed && r.RecipientCount() == 1 {
+	if r.Status == Undelivered || (r.Status == Failed && r.RecipientCount() == 1) {
 		entry := Suppression{Account: r.Account, Address: NormalizeRecipient(r.To),
 			Reason: suppressionReasonByCode[f.Code], CreatedAt: time.Now()}
 		if entry.Reason == ReasonComplaint && r.SuppressionScope() == ScopeBulkEmail {

@@ -164,7 +164,7 @@ func messageFollowCommand(a *app) *cobra.Command {
 			channel, _ := message.ParseChannel(formatCell(fields["channel"]))
 			mayGetNoReport := channel == message.ChannelEmail ||
 				channel.Transport() == message.ChannelHTTP
-			reachedRecipient := status == "delivered" || status == "sent" && mayGetNoReport
+			reachedRecipient := status == "delivered" || (status == "sent" && mayGetNoReport)
 			if reachedRecipient || formatCell(fields["final"]) == "yes" {
 				return nil
 			}
@@ -210,7 +210,7 @@ func messageResendCommand(a *app) *cobra.Command {
 
 	o.RunE = a.withClient(func(ctx context.Context, c *admin.Client, args []string) error {
 		hasFilter := len(o.requestValues) > 0 || includeCallbacks
-		if hasFilter == (len(args) > 0) || hasFilter && o.requestValues["status"] == nil {
+		if hasFilter == (len(args) > 0) || (hasFilter && o.requestValues["status"] == nil) {
 			return usagef("forebay message resend: specify either message IDs or a filter with " +
 				"--status, such as --status failed")
 		}

@@ -225,7 +225,7 @@ func runRestore(ctx context.Context, a *app, c config.Config, opts recovery.Rest
 	}
 
 	switch {
-	case c.UsesEmbeddedStore() && (opts.Component == "" || opts.Component == "store" && !opts.Reinitialize):
+	case c.UsesEmbeddedStore() && (opts.Component == "" || (opts.Component == "store" && !opts.Reinitialize)):
 		report.Paused = "delivery will be paused when the node starts, " + pausedDeliveryAdvice
 	case !c.UsesEmbeddedStore() && opts.Component == "":
 		report.Paused = "if the database was also restored, delivery will be paused when the " +

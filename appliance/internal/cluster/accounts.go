@@ -373,7 +373,7 @@ func (a Admin) revokeAPIKey(req *admin.Request) (any, error) {
 func (a Admin) listExposedProviderSettings(
 	key *account.Key, owner message.AccountID, role string,
 ) (list []ExposedProviderSettings) {
-	if key.IsTestKey || key.Scope != "" && key.Scope != account.ScopeProviders {
+	if key.IsTestKey || (key.Scope != "" && key.Scope != account.ScopeProviders) {
 		return nil
 	}
 

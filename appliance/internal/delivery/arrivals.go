@@ -216,7 +216,7 @@ func (a arrivals) hasFailedWithin(period, now int64) bool {
 // hasArrivedSince reports whether a message may have arrived since the Unix millisecond t.
 func (a arrivals) hasArrivedSince(t, now int64) bool {
 	period := now - slotStart(t/1000, now)
-	if a.DivertedAt >= t || a.AcceptedAt >= t && period >= arrivalHistory {
+	if a.DivertedAt >= t || (a.AcceptedAt >= t && period >= arrivalHistory) {
 		return true
 	}
 	return a.hasSlot(period, now, func(s arrivalSlot) bool {
@@ -318,7 +318,7 @@ func (p providerArrivals) judge(
 		!others.hasSlot(activePeriod, now, arrivalSlot.hasAcceptance)
 	hasStreak, spansAccounts := p.all.currentStreak(now).judge()
 	persists := wasFailing && p.all.withoutUnconfirmed(now).isUnresolved(now)
-	if spansAccounts || persists && wasGeneral {
+	if spansAccounts || (persists && wasGeneral) {
 		return true, true
 	}
 	if !hasStreak && !persists && !p.all.isFailing(wasFailing, now) {

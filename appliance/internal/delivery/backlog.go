@@ -49,7 +49,7 @@ func (s *Service) PollBacklog(ctx context.Context) error {
 		counts := *s.latestBacklogCounts.Load()
 		isRecent := counts.isValid && time.Since(counts.countedAt) < idleBacklogInterval
 		hasChanged := s.backlogChanged.Swap(false)
-		if isRecent && !hasChanged || !s.cfg.Store.Health().Up {
+		if (isRecent && !hasChanged) || !s.cfg.Store.Health().Up {
 			continue
 		}
 		start := time.Now()

@@ -25,8 +25,8 @@ func (rt *Router) IsProviderDown(r *message.Record) bool {
 	}
 	isDown := func(provider string) bool {
 		return channels.enabledByName[provider] == nil || isOpen(provider) ||
-			channels.isPerAccount(provider) &&
-				isOpen(account.ProviderService(provider, message.AccountID(r.Account)))
+			(channels.isPerAccount(provider) &&
+				isOpen(account.ProviderService(provider, message.AccountID(r.Account))))
 	}
 	provider := rt.providerFor(&r.Message)
 	if sink.OutcomeUnknown.CountIn(r.Attempts) > 0 { // r stays with the provider that may have it
@@ -88,7 +88,7 @@ func (s *Service) BreakerReadinessByName() (checks map[string]admin.BreakerReadi
 			status = breaker.Status{Name: name, State: breaker.StateClosed}
 		}
 		checks[name] = admin.BreakerReadiness{State: string(status.State)}
-		degraded = degraded || status.Name == name && status.State != breaker.StateClosed
+		degraded = degraded || (status.Name == name && status.State != breaker.StateClosed)
 	}
 	return checks, degraded
 }

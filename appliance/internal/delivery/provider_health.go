@@ -117,7 +117,7 @@ func (h *ProviderHealth) Record(changes []sink.ArrivalChange) {
 				return nil
 			}
 			return h.keysOf(provider, r.Account,
-				a.HasArrived || a.Error != nil && slices.Contains(outageCodes, a.Error.Code))
+				a.HasArrived || (a.Error != nil && slices.Contains(outageCodes, a.Error.Code)))
 		}
 		oldKeys, newKeys := keysOf(change.Before), keysOf(change.After)
 		h.mu.Lock()
@@ -257,8 +257,8 @@ func (h *ProviderHealth) findSuspects(
 
 		latest := t.latest(minLatestMessages, false, now)
 		isFresh := t.hasFailedWithin(latestPeriod, now)
-		isSuspect := !t.failingSince.IsZero() || isFresh && latest.haveMostlyFailed() ||
-			len(t.Streak) > 0 && t.sinceFailure(now) <= latestPeriod
+		isSuspect := !t.failingSince.IsZero() || (isFresh && latest.haveMostlyFailed()) ||
+			(len(t.Streak) > 0 && t.sinceFailure(now) <= latestPeriod)
 
 		switch {
 		case key.Account == "" && isSuspect:
@@ -274,7 +274,7 @@ func (h *ProviderHealth) findSuspects(
 			if own.Health.IsFailing() {
 				isSuspect = t.hasRecovered(now)
 			}
-			if (isSuspect || isHeld && own.Health.ErrorCode != codeChannelAuth) &&
+			if (isSuspect || (isHeld && own.Health.ErrorCode != codeChannelAuth)) &&
 				len(numbers) < maxNumbersPerCheck {
 				numbers = append(numbers, key)
 			}
@@ -363,12 +363,12 @@ func (h *ProviderHealth) checkNumber(ctx context.Context, key arrivalKey, sum ar
 		return
 	// An account that has been told to wait is told again if it must act.
 	case isOpen && (!old.IsFailing() ||
-		status.LastFailureWasFatal && old.ErrorCode != codeChannelAuth):
+		(status.LastFailureWasFatal && old.ErrorCode != codeChannelAuth)):
 		err := providers.newView(key.Provider, own, status).Error
 		next.ErrorCode, next.ErrorMessage = err.Code, err.Message
 	case old.IsFailing():
 		if isOpen || !sum.hasRecovered(now.Unix()) ||
-			old.IsFlapping && now.Sub(old.ChangedAt) < flappingPeriod {
+			(old.IsFlapping && now.Sub(old.ChangedAt) < flappingPeriod) {
 			return
 		}
 	case t.failingSince.IsZero() || now.Sub(t.failingSince) < failingCallbackDelay:

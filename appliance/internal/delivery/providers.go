@@ -101,7 +101,7 @@ func (rt *Router) IsSMSOutsidePlan(m *message.Message) bool {
 func (rt *Router) PinProvider(m *message.Message) {
 	channels := rt.ActiveChannels.Load()
 	if !channels.hasPerAccountProvider || !m.Channel.HasProviders() ||
-		m.Parts != nil && m.Parts.Provider != "" {
+		(m.Parts != nil && m.Parts.Provider != "") {
 		return
 	}
 	if usable := rt.usableProviders(m); len(usable) > 0 && channels.isPerAccount(usable[0]) {

@@ -90,7 +90,7 @@ func (rt *Router) isToTestNumber(m *message.Message) bool {
 func (rt *Router) validatingChannel(m *message.Message) sink.Channel {
 	channels := rt.ActiveChannels.Load()
 	channel := channels.enabledByName[rt.providerFor(m)]
-	if channel == nil && m.Test || rt.isToTestNumber(m) {
+	if (channel == nil && m.Test) || rt.isToTestNumber(m) {
 		return channels.simulator
 	}
 	return channel

@@ -145,7 +145,7 @@ func (e *Eraser) findMatchesInWAL(ctx context.Context, q message.Query) ([]messa
 func matchEitherMessage(q message.Query) func(*message.Message) bool {
 	return func(m *message.Message) bool {
 		return q.Matches(&message.Record{Message: *m}) ||
-			m.Fallback != nil && q.Matches(&message.Record{Message: m.FallbackMessage()})
+			(m.Fallback != nil && q.Matches(&message.Record{Message: m.FallbackMessage()}))
 	}
 }
 

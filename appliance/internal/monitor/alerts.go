@@ -49,7 +49,7 @@ func (t *alertTracker) update(now time.Time, problems []Alert) (events []Notific
 		t.byKey[p.key()], p.Since = a, a.Since
 		escalated := a.firing && severityLevel(p.Severity) > severityLevel(a.Severity)
 		a.Alert, a.lastSeenAt = p, now
-		if !slices.Contains(t.silenced, p.Name) && (escalated || !a.firing && a.isDue()) {
+		if !slices.Contains(t.silenced, p.Name) && (escalated || (!a.firing && a.isDue())) {
 			a.firing = true
 			events = append(events, newNotification(eventTypeFiring, now, p))
 		}
@@ -82,7 +82,7 @@ func (t *alertTracker) firingAlerts() []Alert {
 	}
 	slices.SortFunc(list, compareBySeverity)
 	rootCauseIndex := slices.IndexFunc(list, func(a Alert) bool {
-		return a.Name == "memory" || a.Name == "connections" || a.Name == "disk" && a.Severity == SeverityCritical
+		return a.Name == "memory" || a.Name == "connections" || (a.Name == "disk" && a.Severity == SeverityCritical)
 	})
 	if rootCauseIndex > 0 && list[0].Name == "error_rate" {
 		list[0], list[rootCauseIndex] = list[rootCauseIndex], list[0]

@@ -28,8 +28,8 @@ func (e *alertRuleEvaluator) hasAlertForCause(provider string) bool {
 	in := e.incidents[alertKey{"messages_rejected", provider}]
 	isSent := in != nil && in.queuedSeverity != ""
 	return !isSent && slices.ContainsFunc(e.alerts, func(a Alert) bool {
-		isCause := a.Name == "channel_stopped" && a.Subject == provider ||
-			a.Name == "messages_waiting" && a.Subject == "database"
+		isCause := (a.Name == "channel_stopped" && a.Subject == provider) ||
+			(a.Name == "messages_waiting" && a.Subject == "database")
 		return isCause && a.Severity == SeverityCritical && e.notifies(a.Name)
 	})
 }

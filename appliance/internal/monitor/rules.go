@@ -262,7 +262,7 @@ func (e *alertRuleEvaluator) checkWaitingMessages() {
 	// Otherwise checkCluster reports why the node cannot use the store.
 	usesStore := !store.WaitingForCluster && !store.ForwardsViaPeers && !e.Raft.IsNonMember
 	isForced := e.isForcedOpen("database")
-	isFailing := !store.Up || store.DownSince != nil && !isForced
+	isFailing := !store.Up || (store.DownSince != nil && !isForced)
 
 	switch {
 	case store.WaitingForCluster && isStopped:

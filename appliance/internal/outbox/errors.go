@@ -32,5 +32,5 @@ func isMisconfiguredURL(err error) bool {
 	dnsErr, isDNSErr := errors.AsType[*net.DNSError](err)
 	_, isAddrErr := errors.AsType[*net.AddrError](err)
 	_, isCertificateErr := errors.AsType[*tls.CertificateVerificationError](err)
-	return isDNSErr && dnsErr.IsNotFound || isAddrErr || isCertificateErr
+	return (isDNSErr && dnsErr.IsNotFound) || isAddrErr || isCertificateErr
 }

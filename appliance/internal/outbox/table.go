@@ -351,6 +351,6 @@ func isWrongDatabaseURL(err error) bool {
 		!slices.ContainsFunc(connectErr.Config.Fallbacks, isPlaintext)
 	// SQLSTATE classes 22 and 42 indicate an invalid parameter or a missing CONNECT privilege.
 	rejectedByServer := hasSQLStateClass(err, "22", "42") ||
-		sqlState(err) == "08P01" && pgbouncerLoginErrorPattern.MatchString(err.Error())
+		(sqlState(err) == "08P01" && pgbouncerLoginErrorPattern.MatchString(err.Error()))
 	return rejectedByServer || lacksRequiredTLS || isMisconfiguredURL(err)
 }

@@ -82,7 +82,7 @@ func ExplainStartupError(c config.Config, err error) error {
 	}
 	var pathErr *fs.PathError
 	if !errors.Is(err, fs.ErrPermission) || !errors.As(err, &pathErr) ||
-		!strings.HasPrefix(pathErr.Path, c.DataDir) && !strings.HasPrefix(pathErr.Path, c.WALDir()) {
+		(!strings.HasPrefix(pathErr.Path, c.DataDir) && !strings.HasPrefix(pathErr.Path, c.WALDir())) {
 		return err
 	}
 	return fmt.Errorf("%w. The data exists, but this process has no permission to read it. "+

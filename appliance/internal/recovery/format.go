@@ -68,7 +68,7 @@ func holdsData(dataDir string) bool {
 			return true
 		}
 		files, err := os.ReadDir(filepath.Join(dataDir, component))
-		return len(files) > 0 || err != nil && !errors.Is(err, fs.ErrNotExist)
+		return len(files) > 0 || (err != nil && !errors.Is(err, fs.ErrNotExist))
 	})
 }
 

@@ -151,7 +151,7 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 		consequences = describeRestore(cfg, components, opts, b.manifest.LastSeq)
 	}
 
-	hasJournal := !cfg.UsesEmbeddedStore() || opts.Component != "" && inv.usesPostgres
+	hasJournal := !cfg.UsesEmbeddedStore() || (opts.Component != "" && inv.usesPostgres)
 	if hasJournal && opts.BackupFile != "" && slices.Contains(components, componentRaft) {
 		if b.laterPermissions, err = b.readLaterPermissions(ctx, cfg); err != nil {
 			consequences = strings.TrimSpace(fmt.Sprintf("%s The database cannot be read (%v), so "+
@@ -266,7 +266,7 @@ func (i *dataDirInventory) keepReadableData(ctx context.Context, component strin
 			unqueuedCount, err = store.CountUnqueued(ctx, time.Time{})
 			err = errors.Join(err, store.PauseDelivery(ctx), store.Close())
 		}
-		if err == nil && unqueuedCount > 0 || errors.Is(err, badgerfile.ErrCorrupt) {
+		if (err == nil && unqueuedCount > 0) || errors.Is(err, badgerfile.ErrCorrupt) {
 			corruptCopyPath, err = i.salvageStore(ctx)
 		}
 	}

@@ -35,7 +35,7 @@ type retainedBlockCleaner struct {
 func (b *retainedBlockCleaner) deleteRetainedBlocksIfDue(ctx context.Context, databaseUnchanged bool) {
 	stats := b.wal.Stats()
 	lowOnDisk := stats.DiskFull || stats.CountedBytes > int64(b.wal.Limits().MaxDiskBytes)/2
-	if (lowOnDisk || databaseUnchanged && time.Since(b.blocksListedAt) > walBlockRetention) &&
+	if (lowOnDisk || (databaseUnchanged && time.Since(b.blocksListedAt) > walBlockRetention)) &&
 		b.wal.DeleteBlocks(ctx, b.blocksToDelete) == nil {
 		b.blocksToDelete, b.blocksListedAt = b.wal.TakeCompletedBlockIDs(), time.Now()
 	}

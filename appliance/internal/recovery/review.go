@@ -139,7 +139,7 @@ func (rv Review) pageOfPossibleRepeats(
 ) (page message.Page, err error) {
 	wantedStatus := q.Status
 	for _, q.Status = range pendingStatuses {
-		if pause.Since.IsZero() || wantedStatus != 0 && wantedStatus != q.Status {
+		if pause.Since.IsZero() || (wantedStatus != 0 && wantedStatus != q.Status) {
 			continue
 		}
 		// Collect one message more than a page holds, to learn whether another page follows.
@@ -199,7 +199,7 @@ func (rv Review) describeRelease(req *admin.Request) (string, error) {
 	}
 
 	count, err := rv.countPending(req.Context(), message.Query{}, pause.MayHaveSent)
-	if err != nil || count == 0 && countInWALs == 0 && len(nodeErrs) == 0 {
+	if err != nil || (count == 0 && countInWALs == 0 && len(nodeErrs) == 0) {
 		return "", err
 	}
 

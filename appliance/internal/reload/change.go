@@ -124,7 +124,7 @@ func (r *Reloader) changesNeedingRestart(oldConfig, newConfig config.Config) (ch
 		}
 		// A key that normally needs a restart is exempt while its component is disabled, because
 		// that component has not started yet.
-		if config.NeedsRestart(c.Key) && !r.belongsToDisabledComponent(c.Key) || bodyLimitTooLarge {
+		if (config.NeedsRestart(c.Key) && !r.belongsToDisabledComponent(c.Key)) || bodyLimitTooLarge {
 			c.NotAppliedReason = "cannot change without a restart"
 			changes = append(changes, c)
 		}

@@ -76,7 +76,7 @@ func (r *Reloader) waitUntilFilesStable(ctx context.Context) fileFingerprints {
 		err := retry.Sleep(ctx, debounceDelay)
 		filesLocked := r.cfg.Files.IsLocked()
 		current = r.statFiles()
-		if err != nil || !filesLocked && maps.Equal(current, previous) {
+		if err != nil || (!filesLocked && maps.Equal(current, previous)) {
 			return current
 		}
 	}

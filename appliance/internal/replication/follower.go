@@ -140,7 +140,7 @@ func (f *Follower) isLost(node uint16) bool {
 	silence := time.Since(f.sourceState(node).lastContactAt)
 	isReachable := func(m roster.Member) bool { return m.Node == node && m.Reachable }
 	return silence > sourceNodeSilenceTimeout ||
-		silence > failover.ReplicaTakeover && !slices.ContainsFunc(f.Members.List(), isReachable)
+		(silence > failover.ReplicaTakeover && !slices.ContainsFunc(f.Members.List(), isReachable))
 }
 
 // lostMembers returns the unreachable members for which isLost is true.

@@ -232,7 +232,7 @@ func (l *ReplicatedWAL) receiptsFromStore(keys []message.IdempotencyKey) []messa
 // returns nil if the lookup is unnecessary, fails or times out.
 func (l *ReplicatedWAL) lookupIdempotencyKeys(keys []message.IdempotencyKey) []postgres.IdempotencyClaim {
 	health, ttl := l.store.Health(), l.Limits().IdempotencyTTL
-	if l.isStandalone && l.keyCoverage.isComplete(health.ServerID, ttl) || !health.Up {
+	if (l.isStandalone && l.keyCoverage.isComplete(health.ServerID, ttl)) || !health.Up {
 		return nil
 	}
 

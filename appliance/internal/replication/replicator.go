@@ -232,7 +232,7 @@ func (r *Replicator) WaitUntilChangesReplicated() bool {
 // contact with a follower.
 func (r *Replicator) MayBeStoredByPeer(id message.ID) bool {
 	lastID := r.lastIDAtContactLoss.Load()
-	return id.Node() != r.Node || lastID != nil && id.Compare(*lastID) <= 0
+	return id.Node() != r.Node || (lastID != nil && id.Compare(*lastID) <= 0)
 }
 
 // CanCancelInWALOnly implements drain.Replicator.
@@ -357,7 +357,7 @@ func (r *Replicator) replicateBatch(ctx context.Context, batch *walChangeBatch) 
 		if r.follower.node == 0 {
 			return r.isOnlyMember.Load()
 		}
-		if len(batch.encodedChanges) == 0 && time.Since(r.follower.lastResponseAt) < rpcTimeout ||
+		if (len(batch.encodedChanges) == 0 && time.Since(r.follower.lastResponseAt) < rpcTimeout) ||
 			r.sendChanges(ctx, r.follower.node, batch.encodedChanges) == nil {
 			return true
 		}
@@ -501,7 +501,7 @@ func (r *Replicator) sendOrDeleteBlocks(
 // store.
 func (r *Replicator) cleanUpFormerFollowers(ctx context.Context) {
 	candidates := r.followerCandidates()
-	if r.follower.node == 0 && len(candidates) > 0 || len(r.follower.unsentBlockIDs) > 0 {
+	if (r.follower.node == 0 && len(candidates) > 0) || len(r.follower.unsentBlockIDs) > 0 {
 		return
 	}
 	for _, n := range candidates {

@@ -266,7 +266,7 @@ func (h *Handler) parseHTTPReports(req httpHook, fields []byte) ([]message.Repor
 		report, hasRule := req.provider.HTTP.Reports.Classify(part)
 		isFull := req.provider.IsPerAccount() && len(reports) >= freeRequestsPerMessage
 		hasSameStatus := func(other message.Report) bool { return other.Status == report.Status }
-		if !hasRule || isFull && slices.ContainsFunc(reports, hasSameStatus) {
+		if !hasRule || (isFull && slices.ContainsFunc(reports, hasSameStatus)) {
 			h.recordHookSuccess(req, 0)
 			continue
 		}

@@ -100,7 +100,7 @@ func (r *keywordRetries) add(k keyword) {
 	hasRoom := r.count < maxKeywordRetries &&
 		(owner == "" || r.countByOwner[owner] < maxKeywordRetriesPerOwner)
 	isSame := func(other keyword) bool { return other.key == k.key && other.isStop == k.isStop }
-	if !hasRoom && !revokesStart || slices.ContainsFunc(earlier, isSame) {
+	if (!hasRoom && !revokesStart) || slices.ContainsFunc(earlier, isSame) {
 		return
 	}
 	if r.count == 0 {

@@ -92,7 +92,7 @@ func newWhatsAppApps(providers map[string]config.Provider) whatsAppApps {
 		app.providersByNumber[number] = append(app.providersByNumber[number], name)
 		// If providers share a number, those that have a reply_account have the same one.
 		if first, ok := app.receiversByNumber[number]; !ok ||
-			first.account == "" && provider.WhatsApp.ReplyAccount != "" {
+			(first.account == "" && provider.WhatsApp.ReplyAccount != "") {
 			app.receiversByNumber[number] = replyReceiver{provider: name,
 				channel: message.ChannelWhatsApp, section: provider.Section,
 				account: provider.WhatsApp.ReplyAccount}

@@ -57,7 +57,7 @@ type idempotencyKeyStatus struct {
 // LookupKeysOnPeers implements replication.KeyPeers.
 func (t *Tracker) LookupKeysOnPeers(keys []message.IdempotencyKey, onlyLagging bool) []message.Receipt {
 	peers := slices.DeleteFunc(t.cfg.Nodes.Peers.Members(), func(m roster.Member) bool {
-		if m.Node == t.cfg.Node || !m.Reachable || onlyLagging && !isDrainLagging(m.Summary) {
+		if m.Node == t.cfg.Node || !m.Reachable || (onlyLagging && !isDrainLagging(m.Summary)) {
 			return true
 		}
 		timedOutAt, ok := t.keyLookupTimeouts.Load(m.Node)
@@ -133,7 +133,7 @@ func (t *Tracker) mergeIdempotencyStatuses(
 // value wins. If both nodes have accepted a message with the key, the status with the lower message
 // ID wins.
 func (s idempotencyKeyStatus) merge(other idempotencyKeyStatus) idempotencyKeyStatus {
-	if other.State > s.State || other.State == idempotencyKeyAccepted && other.ID.Compare(s.ID) < 0 {
+	if other.State > s.State || (other.State == idempotencyKeyAccepted && other.ID.Compare(s.ID) < 0) {
 		return other
 	}
 	return s

@@ -319,7 +319,7 @@ func (t *Tracker) confirmEarlierCancellation(
 		return r, httpapi.ErrNotCancelable
 	}
 	stored, err := t.cfg.Store.GetEnvelope(sink.WithDurableReads(ctx), "", r.ID)
-	if errors.Is(err, sink.ErrNotFound) || err == nil && stored.Status.IsPending() {
+	if errors.Is(err, sink.ErrNotFound) || (err == nil && stored.Status.IsPending()) {
 		return r, fmt.Errorf("%w: the store does not have the cancellation", message.ErrUnavailable)
 	}
 	if err != nil {

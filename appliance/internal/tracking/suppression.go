@@ -26,7 +26,7 @@ type SuppressionView struct {
 // said, but not what a person has decided.
 func mayRemove(role string, entry message.Suppression) bool {
 	return role == admin.RoleAdmin || role == admin.RoleOperator ||
-		role == admin.RoleSupport && entry.Reason == message.ReasonBounce
+		(role == admin.RoleSupport && entry.Reason == message.ReasonBounce)
 }
 
 func (t *Tracker) listRecipientSuppressions(req *admin.Request) (any, error) {

@@ -88,7 +88,7 @@ func (s selection) includes(id message.AccountID) bool {
 
 func (s selection) includesAnyWithPrefix(prefix string) bool {
 	i, _ := slices.BinarySearch(s, prefix)
-	return len(s) == 0 || i < len(s) && strings.HasPrefix(s[i], prefix)
+	return len(s) == 0 || (i < len(s) && strings.HasPrefix(s[i], prefix))
 }
 
 func exportAccounts(s raftstate.StateCopy, selected selection) (accounts []Account) {

@@ -164,7 +164,7 @@ func (im *importer) chooseAccountID(at location, a Account) (id message.AccountI
 	case isDeleted && !im.recreateDeleted:
 		im.skippedAccounts = append(im.skippedAccounts, a.ID)
 		im.reportDifference(at, "account "+a.ID, "not imported, because it was deleted")
-	case existing != nil && (!isDeleted && id != exportedID ||
+	case existing != nil && ((!isDeleted && id != exportedID) ||
 		!im.isSameAccount(exportAccount(existing), a)):
 		im.errors.add(at, "has the name of a different account in this cluster: delete that "+
 			"account, or rename or remove the one in the file")

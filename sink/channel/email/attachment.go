@@ -60,7 +60,7 @@ func mediaTypeOf(a *message.Attachment) (mediaType string, parameters map[string
 	}
 	mediaType, parameters, err := mime.ParseMediaType(contentType)
 	isMessage := strings.HasPrefix(mediaType, "message/")
-	if err != nil || isMessage && (a.ContentID != "" || !isSevenBitClean(a.Content)) {
+	if err != nil || (isMessage && (a.ContentID != "" || !isSevenBitClean(a.Content))) {
 		mediaType, parameters = defaultMediaType, nil
 	}
 	if parameters == nil {

@@ -306,8 +306,8 @@ func (c *Channel) sendOnConn(
 	//   - The reply is 421 (closing the connection).
 	//   - The reply is another 4xx reply that does not indicate throttling.
 	isConnectionSpecific := !ok || reply.Code == 421 ||
-		reply.Code/100 == 4 &&
-			sink.OutcomeOf(sink.AsDeliveryError(sendErr)) != sink.OutcomeThrottled
+		(reply.Code/100 == 4 &&
+			sink.OutcomeOf(sink.AsDeliveryError(sendErr)) != sink.OutcomeThrottled)
 	retryOnNewConn = !wasAborted && stage == stageMailFrom && isConnectionSpecific
 	c.releaseConn(conn, reusable && !wasAborted && conn.resetTransaction(&c.timeouts))
 	return sendResult, sendErr, retryOnNewConn

@@ -208,7 +208,7 @@ func ResponseRules() (rules []sink.ResponseRule) {
 func (r *replyRule) matches(stage, code, enhancedCode, text string) bool {
 	hasKeyword := r.keywords == nil ||
 		slices.ContainsFunc(r.keywords, func(w string) bool { return strings.Contains(text, w) })
-	if r.smtpStage != "" && r.smtpStage != stage || !hasKeyword {
+	if (r.smtpStage != "" && r.smtpStage != stage) || !hasKeyword {
 		return false
 	}
 	for pattern := range strings.FieldsSeq(r.codePatterns) {
@@ -217,7 +217,7 @@ func (r *replyRule) matches(stage, code, enhancedCode, text string) bool {
 			codeToMatch = enhancedCode
 		}
 		prefix := strings.TrimRight(pattern, "x")
-		if codeToMatch == pattern || prefix != pattern && strings.HasPrefix(codeToMatch, prefix) {
+		if codeToMatch == pattern || (prefix != pattern && strings.HasPrefix(codeToMatch, prefix)) {
 			return true
 		}
 	}
@@ -308,8 +308,8 @@ func classifyDialError(ctx context.Context, err error) error {
 func isTransientNetworkError(err error) bool {
 	var tlsAlert *net.OpError // crypto/tls reports a TLS alert as a *net.OpError
 	if errors.Is(err, errPlaintextToPublicHost) ||
-		errors.As(err, &tlsAlert) &&
-			(tlsAlert.Op == "remote error" || tlsAlert.Op == "local error") {
+		(errors.As(err, &tlsAlert) &&
+			(tlsAlert.Op == "remote error" || tlsAlert.Op == "local error")) {
 		return false
 	}
 	var netErr net.Error

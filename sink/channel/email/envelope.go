@@ -55,7 +55,7 @@ func isASCII(text string) bool { return utf8.RuneCountInString(text) == len(text
 func (e *envelope) recordRcpt(i int, err error) bool {
 	reply, _ := errors.AsType[*textproto.Error](err)
 	isRejection := reply != nil && reply.Code >= 400 && reply.Code <= 599 && reply.Code != 421
-	if len(e.states) == 0 || err != nil && !isRejection {
+	if len(e.states) == 0 || (err != nil && !isRejection) {
 		return err == nil
 	}
 	e.replies[e.states[i].Address] = reply

@@ -112,8 +112,8 @@ func (c *Channel) dialAndAuthenticate(ctx context.Context) (*connection, error) 
 			c.tokenSource.invalidateCachedToken()
 		}
 
-		isFinalFailure := isReply && (reply.Code/100 == 4 || reply.Code == 535 && mechanism.sendsPlaintext)
-		if isFinalFailure || attempt == len(candidates)-1 || !isReply && isTransientNetworkError(err) ||
+		isFinalFailure := isReply && (reply.Code/100 == 4 || (reply.Code == 535 && mechanism.sendsPlaintext))
+		if isFinalFailure || attempt == len(candidates)-1 || (!isReply && isTransientNetworkError(err)) ||
 			ctx.Err() != nil {
 			return nil, fmt.Errorf("log in to the relay with %s: %w", mechanism.name, err)
 		}

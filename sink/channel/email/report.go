@@ -148,7 +148,7 @@ func ParseReports(mail []byte) ([]Report, error) {
 	id := parseMessageID(p.originalMessageID)
 	providerIDs := providerIDCandidates(p.originalMessageID)
 	isNonstandardReport := !p.hasReportFields && hasReportHeaders(root.Header)
-	if isNonstandardReport && quotesForebayMessageID(mail) || len(p.reports) > 0 && providerIDs == nil {
+	if (isNonstandardReport && quotesForebayMessageID(mail)) || (len(p.reports) > 0 && providerIDs == nil) {
 		return nil, ErrUnsupportedBounce
 	}
 	for i := range p.reports {

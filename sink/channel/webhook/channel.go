@@ -361,7 +361,7 @@ func (c *Channel) newRequest(
 func contentType(body []byte, fields *message.ChannelFields) string {
 	v := jsontext.Value(body)
 	isObjectOrArray := (v.Kind() == '{' || v.Kind() == '[') && v.IsValid(message.PayloadJSONOptions)
-	if isObjectOrArray || fields != nil && fields.BodyIsJSON {
+	if isObjectOrArray || (fields != nil && fields.BodyIsJSON) {
 		return "application/json"
 	}
 	return "text/plain; charset=utf-8"

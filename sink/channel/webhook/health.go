@@ -201,7 +201,7 @@ func latest(times ...time.Time) time.Time { return slices.MaxFunc(times, time.Ti
 // that domain has succeeded, or the message was only waiting for its turn.
 func (h *HealthMonitor) ObserveExpiry(r *message.Record) {
 	if err := r.Error; err == nil || err.Category == "throttle" ||
-		err.Code == "expired" && !strings.HasSuffix(err.Message, sink.HoldReasonBreakerOpen) {
+		(err.Code == "expired" && !strings.HasSuffix(err.Message, sink.HoldReasonBreakerOpen)) {
 		return
 	}
 	address := r.To
@@ -271,7 +271,7 @@ func (t *domainTally) add(result requestResult) {
 func (t *domainTally) isFailing() bool {
 	worst := t.byAccount[t.worst]
 	others, othersFailed := t.Attempted-worst.Attempted, t.Failed-worst.Failed
-	isEnough := t.Attempted >= minDomains || others > 0 && t.Failed >= minDomainsOfSeveralAccounts
+	isEnough := t.Attempted >= minDomains || (others > 0 && t.Failed >= minDomainsOfSeveralAccounts)
 	return isEnough && 2*t.Failed > t.Attempted && (others == 0 || 2*othersFailed > others)
 }
 
@@ -318,8 +318,8 @@ func (h *HealthMonitor) CountRecentReceivers(hasBacklog bool) ReceiverCounts {
 	}
 
 	counts := current.ReceiverCounts
-	counts.IsOutage = current.isFailing() && (newlyFailing > working || streak.isFailing()) ||
-		recent.Attempted >= minDomains && recent.isFailing() && h.isNewTrafficFailing()
+	counts.IsOutage = (current.isFailing() && (newlyFailing > working || streak.isFailing())) ||
+		(recent.Attempted >= minDomains && recent.isFailing() && h.isNewTrafficFailing())
 	return counts
 }
 
@@ -361,7 +361,7 @@ func (h *HealthMonitor) recordEndpointResult(ctx context.Context, e *endpoint.En
 		h.markedFailingAt[e.ID] = result.at
 	}
 	h.mu.Unlock()
-	if err == nil && (nextHealth.DisableWarningSent && !e.DisableWarningSent || nextHealth.IsDisabled()) {
+	if err == nil && ((nextHealth.DisableWarningSent && !e.DisableWarningSent) || nextHealth.IsDisabled()) {
 		h.reportUnhealthyEndpoint(ctx, updatedEndpoint)
 	}
 }

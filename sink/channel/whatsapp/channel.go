@@ -270,7 +270,7 @@ func (c *Channel) Validate(m *message.Message) *message.Failure {
 
 // ValidateContent returns a failure if the message is a text, and that text is blank.
 func ValidateContent(m *message.Message) *message.Failure {
-	isText := m.Parts == nil || m.Parts.Template == nil && m.Parts.Media == nil
+	isText := m.Parts == nil || (m.Parts.Template == nil && m.Parts.Media == nil)
 	if isText && strings.TrimSpace(m.Body) == "" {
 		return permanentFailure.WithReason(codeInvalidContent,
 			"The text is empty or contains only whitespace.").ToClientVisibleFailure()
@@ -288,7 +288,7 @@ func ValidateRecipient(to string) *message.Failure {
 	// the message to the wrong person.
 	number, err := phonenumbers.Parse(to, "")
 	if !strings.HasPrefix(to, "+") || len(to) < len("+1234567") || err != nil ||
-		!phonenumbers.IsPossibleNumber(number) && !legacyPhoneNumberPattern.MatchString(to) {
+		(!phonenumbers.IsPossibleNumber(number) && !legacyPhoneNumberPattern.MatchString(to)) {
 		return permanentFailure.WithReason("invalid_recipient",
 			"The phone number is not possible in its country's numbering plan.").ToClientVisibleFailure()
 	}

@@ -191,7 +191,7 @@ func parsePricing(value jsontext.Value) *message.Pricing {
 		return nil
 	}
 	text := p.Category + p.Type
-	if p.Billable == nil && p.Type == "" || len(text) > maxPricingTextBytes ||
+	if (p.Billable == nil && p.Type == "") || len(text) > maxPricingTextBytes ||
 		!message.IsValidText(text) {
 		return nil
 	}

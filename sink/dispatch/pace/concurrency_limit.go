@@ -190,7 +190,7 @@ func (l *ConcurrencyLimit) evaluateWindow(inFlight int, timeout time.Duration) {
 	}
 
 	haveCutsHelped := mean < scale(l.trial.meanBefore, clearSpeedup) ||
-		mean < scale(l.trial.meanBefore, slightSpeedup) && mean <= l.toleratedDuration(timeout)
+		(mean < scale(l.trial.meanBefore, slightSpeedup) && mean <= l.toleratedDuration(timeout))
 	if haveCutsHelped {
 		l.trial, l.slowGrowthWindows = limitTrial{}, slowGrowthWindowCount
 		l.raisedTolerance = min(l.raisedTolerance, scale(mean, marginAfterHelpfulCuts))

@@ -204,8 +204,8 @@ func (l *limiter) bucketApplies(kind Scope, b *tokenBucket, r *Request, now time
 	if kind == scopeProvider {
 		accountBucket := l.buckets[limitScope{kind: scopeAccount, account: r.Account}]
 		if accountBucket == nil ||
-			accountBucket.consecutiveRejections < tokenDeficitToStartLimiting &&
-				now.Sub(accountBucket.lastLimitedAt) >= time.Minute {
+			(accountBucket.consecutiveRejections < tokenDeficitToStartLimiting &&
+				now.Sub(accountBucket.lastLimitedAt) >= time.Minute) {
 			return false
 		}
 	}

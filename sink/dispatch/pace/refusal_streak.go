@@ -36,7 +36,7 @@ func (s *refusalStreak) extend(r *Request, err error, now time.Time) {
 // a row normally raise an alert, but not if the fallback has delivered a critical one among them.
 func (s *refusalStreak) isWorthReporting() bool {
 	const failuresForAlert = 3
-	return s.recipients.hasMany() || s.hasCritical && len(s.recipients) >= failuresForAlert
+	return s.recipients.hasMany() || (s.hasCritical && len(s.recipients) >= failuresForAlert)
 }
 
 // isOfOtherAccount reports whether all of the messages belong to a single other account.

@@ -218,7 +218,8 @@ func idFromKey(key []byte) message.ID { return message.ID(key[len(key)-idLen:]) 
 // thousands of them may arrive at once, and each would need its own index key. The index also
 // covers the pending statuses, except Queued, which nearly every message has for a moment.
 func isIndexedStatus(s message.Status) bool {
-	return sink.IsFinalFailure(s) && s != message.Duplicate || s.IsPending() && s != message.Queued
+	return (sink.IsFinalFailure(s) && s != message.Duplicate) ||
+		(s.IsPending() && s != message.Queued)
 }
 
 // usageKey returns the Badger key of a usage counter. A counter holds the number of an account's

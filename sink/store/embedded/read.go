@@ -483,7 +483,7 @@ func (d *database) List(ctx context.Context, q message.Query) (page message.Page
 
 	err = d.withSnapshot(ctx, "list", func(snap *snapshot) error {
 		candidates := scan(ctx, snap, prefix, firstID, endID)
-		if q.Pending || q.Status == message.Queued && prefix[0] == keyPrefixMessage {
+		if q.Pending || (q.Status == message.Queued && prefix[0] == keyPrefixMessage) {
 			if deliveries, ok := scanDeliveries(ctx, snap, &q); ok {
 				candidates, mayMatch = deliveries, func([]byte) bool { return true }
 			}

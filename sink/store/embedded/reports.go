@@ -23,8 +23,8 @@ func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) erro
 			r, err := s.findMessageForReport(ctx, w, &reports[i])
 			mergedState := r.MergeReport(reports[i].ToPartialState(), time.Now())
 			mustWait := errors.Is(err, sink.ErrNotFound) ||
-				err == nil && reports[i].MustWaitUntilSent(r.State)
-			if mustWait || err == nil && reports[i].MustBeMergedAgain(r.State) {
+				(err == nil && reports[i].MustWaitUntilSent(r.State))
+			if mustWait || (err == nil && reports[i].MustBeMergedAgain(r.State)) {
 				err = s.saveUnmatchedReport(ctx, w, &reports[i])
 			}
 			if err == nil && !mustWait && !mergedState.Equivalent(&r.State) {

@@ -103,7 +103,7 @@ func (s *Store) deleteFromBlock(
 		}
 
 		if r.needsDelivery() || isEventPending[event] ||
-			r.DueAt().After(sendAtCutoff) && r.Status != message.Canceled {
+			(r.DueAt().After(sendAtCutoff) && r.Status != message.Canceled) {
 			kept = append(kept, encodedRecord{&inserted, item.recordData})
 			keptBytes += len(item.recordData)
 			// The key contains the block's range of IDs, which may shrink.

@@ -189,7 +189,7 @@ func ReadCheckpoint(dir string) (cp Checkpoint, err error) {
 		}
 	})
 	switch {
-	case errors.Is(err, fs.ErrNotExist) || err == nil && newestVersion == 0:
+	case errors.Is(err, fs.ErrNotExist) || (err == nil && newestVersion == 0):
 		return cp, nil
 	case err == nil:
 		value, err = verifyChecksum(checkpointKey, value)

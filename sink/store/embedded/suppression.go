@@ -123,7 +123,7 @@ func (w *writer) addSuppression(entry message.Suppression, maxEntries int) error
 	i, exists := slices.BinarySearchFunc(entries, entry, compareSuppressions)
 	isLaterStop := exists && entry.Provider != "" && entry.CreatedAt.After(entries[i].CreatedAt)
 	replacesOnlyBounce := entry.Reason == message.ReasonBounce ||
-		entry.Reason == message.ReasonUnsubscribe && !isLaterStop
+		(entry.Reason == message.ReasonUnsubscribe && !isLaterStop)
 	switch {
 	case err != nil:
 		return err

@@ -59,7 +59,7 @@ func (p position) id() message.ID { return message.ID([]byte(p[8:positionLen])) 
 
 // observeKey must be called for every index key that is written.
 func (x *timeIndex) observeKey(key []byte) {
-	if x.groups == nil || key[0] != x.groupedKind && key[0] != x.ungroupedKind {
+	if x.groups == nil || (key[0] != x.groupedKind && key[0] != x.ungroupedKind) {
 		return
 	}
 	prefix, p := key[:len(key)-positionLen], key[len(key)-positionLen:]

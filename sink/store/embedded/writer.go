@@ -188,7 +188,7 @@ func (w *writer) ensureTxnCapacity(ctx context.Context, size int) error {
 		usableTxnLimitFraction*float64(w.db.MaxBatchCount())
 	bytesFit := float64(w.byteCount+size+txnOverheadPerMessage) <
 		usableTxnLimitFraction*float64(w.db.MaxBatchSize())
-	if w.keyCount == 0 || keysFit && bytesFit && w.heldBytes < sink.MaxBatchBytes {
+	if w.keyCount == 0 || (keysFit && bytesFit && w.heldBytes < sink.MaxBatchBytes) {
 		return nil
 	}
 	if err := w.commit(ctx); err != nil {

@@ -286,7 +286,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	dbInfo, err := t.inspectDatabase(ctx, conn)
 	ownedByOtherCluster := dbInfo.ownerClusterID != "" && dbInfo.ownerClusterID != t.clusterID
 	forceAdoption := t.forceDatabaseTakeover.Load()
-	if err != nil || dbInfo.isStandby || ownedByOtherCluster && !forceAdoption {
+	if err != nil || dbInfo.isStandby || (ownedByOtherCluster && !forceAdoption) {
 		return err
 	}
 
@@ -305,7 +305,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	}
 
 	if isNewConn || !mayBeCurrent || !wasConfirmed || now.Sub(t.lastClaimSeenAt) >= minRenewalAge {
-		dbInfo.SafeToDeliver = dbInfo.SafeToDeliver || ownedByOtherCluster && dbInfo.ownershipReleased
+		dbInfo.SafeToDeliver = dbInfo.SafeToDeliver || (ownedByOtherCluster && dbInfo.ownershipReleased)
 		claim := fence.OwnershipClaim{
 			ConnectedDatabase:   dbInfo.ConnectedDatabase,
 			OwnedByOtherCluster: ownedByOtherCluster,

@@ -93,7 +93,7 @@ func (im *importer) step(ctx context.Context) (progressed bool, err error) {
 		return false, p.explain()
 	}
 
-	if p.Stage != im.loggedStage || p.Stage != stageVerified && time.Since(im.loggedAt) >= importLogInterval {
+	if p.Stage != im.loggedStage || (p.Stage != stageVerified && time.Since(im.loggedAt) >= importLogInterval) {
 		im.loggedStage, im.loggedAt = p.Stage, time.Now()
 		im.logger.Info("Moving the embedded store.", "stage", stageNames[p.Stage], "items", p.Copied)
 	}

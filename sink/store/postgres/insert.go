@@ -175,7 +175,7 @@ func (s *Store) rejectEntry(ctx context.Context, e *messageToInsert, reason stri
 		// In two cases, blame e's message and reject it:
 		//   - The table accepted the copy, so the table does not reject all rows.
 		//   - The table has no message to copy, so there is no evidence that it rejects all rows.
-		if err == nil && (insertedRows > 0 || sampledRows == 0 && n == 0) {
+		if err == nil && (insertedRows > 0 || (sampledRows == 0 && n == 0)) {
 			e.outcome = sink.InsertRejected
 			s.logger.Error("the database rejects a message even without its content",
 				"id", e.ID, "reason", reason)

@@ -148,7 +148,7 @@ func (r *reportError) ScanBytes(text []byte) (err error) {
 // refersTo reports whether r refers to m. A Forebay message ID in r takes precedence over the
 // provider ID.
 func (r *deliveryReportRow) refersTo(m *message.Record) bool {
-	return r.Channel == m.Channel && (r.ID == m.ID || r.ID.IsZero() && r.ProviderID == m.ProviderID)
+	return r.Channel == m.Channel && (r.ID == m.ID || (r.ID.IsZero() && r.ProviderID == m.ProviderID))
 }
 
 // applyReportsToMessages applies rows of the reports table to the messages that they refer to.

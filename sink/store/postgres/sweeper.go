@@ -84,7 +84,7 @@ func (w *sweeper) deleteExpiredMessages(ctx context.Context, now time.Time) erro
 
 		s := previous[p]
 		if s == nil || s.serverID != serverID ||
-			s.phase == swept && now.Sub(s.startedAt) >= sweepInterval {
+			(s.phase == swept && now.Sub(s.startedAt) >= sweepInterval) {
 			s = &sweep{partition: p, startedAt: now, serverID: serverID}
 		}
 		w.sweeps[p] = s

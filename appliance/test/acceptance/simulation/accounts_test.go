@@ -104,7 +104,7 @@ func (m *accountModel) compareWithNode(ctx context.Context, node *appliancetest.
 		if a.stateUnknown {
 			continue
 		}
-		if plan, exists := planByAccount[a.id]; exists != a.exists || exists && plan != a.plan {
+		if plan, exists := planByAccount[a.id]; exists != a.exists || (exists && plan != a.plan) {
 			return fmt.Errorf("account %s has the plan %q, want %+v", a.id, plan, *a)
 		}
 

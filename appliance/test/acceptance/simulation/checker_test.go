@@ -168,7 +168,7 @@ func (h *runHistory) checkDelivery() (v violations) {
 		arrivals, status := h.deliveryTimesByID[r.id], h.rows[r.id].Status
 		// A failover to a lagging standby loses recorded outcomes and cancellations.
 		lostInFailover := h.failovers.anyOverlaps(r.sentAt, r.respondedAt.Add(2*time.Second)) ||
-			len(arrivals) > 0 && h.failovers.anyContains(arrivals[0])
+			(len(arrivals) > 0 && h.failovers.anyContains(arrivals[0]))
 		switch {
 		case r.canceled:
 			if !lostInFailover && (status != "canceled" || len(arrivals) > 0) {
@@ -208,7 +208,7 @@ func (h *runHistory) checkIsolation() (v violations) {
 			v.add("%v was rate limited within its plan", r)
 		case !r.accepted() && (sentWithoutFaults || h.requiredUptimeByNode[r.node].anyContains(r.sentAt)):
 			v.add("%v was not accepted by a healthy node", r)
-		case !sentWithoutFaults || r.kind != kindWebhook && r.kind != kindEvent:
+		case !sentWithoutFaults || (r.kind != kindWebhook && r.kind != kindEvent):
 		case len(arrivals) > 0 && arrivals[0].Sub(r.sentAt) > maxDelayWithoutFaults:
 			v.add("%v arrived late, after %v", r, arrivals[0].Sub(r.sentAt))
 		}

@@ -279,7 +279,7 @@ func (c *testCluster) awaitStored() {
 	var pending []submissionRecord
 	c.recorder.update(func(h *runHistory) {
 		pending = slices.DeleteFunc(slices.Clone(h.requests), func(r submissionRecord) bool {
-			return !h.mustNotBeLost(r) || r.unreplicated && c.Nodes[r.node] == nil
+			return !h.mustNotBeLost(r) || (r.unreplicated && c.Nodes[r.node] == nil)
 		})
 	})
 	const interval = 5 * time.Second // Poll rarely, because reading all rows is expensive.
