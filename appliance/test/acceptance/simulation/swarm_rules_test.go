@@ -367,7 +367,7 @@ var (
 	}
 	retryRejectedByOtherNode = &exception{
 		"another node rejects a retry with 429",
-		promise{detailsPage, "In a cluster, it can also return 429"},
+		promise{sendingPage, "In a cluster, it can also return 429"},
 		"Otherwise every rejected request would cost a query, and a limit would not protect the database.",
 	}
 	callbackForUnstoredEvent = &exception{
