@@ -46,11 +46,15 @@ func (e *SideEffects) decideFallback(first *message.Record) message.FallbackDeci
 // After such a rejection, the dispatcher moves a critical message to the next available provider
 // without delay. The message waits for a retry only if there is none, or if it is back at its own.
 func isRejectedByAllProviders(r *message.Record) bool {
-	hasResponse := r.Error != nil && r.Error.ChannelCode != ""
-	if r.Test || r.HoldReason != HoldReasonRetry || !hasResponse {
+	if r.Test || r.HoldReason != HoldReasonRetry || r.Error == nil || len(r.Attempts) == 0 {
 		return false
 	}
-	return r.Error.Category != "recipient" && r.Error.Category != "throttle"
+
+	// After an accepted attempt, the error is that of a deferred recipient, or of a report that the
+	// dispatcher has yet to handle.
+	last := r.Attempts[len(r.Attempts)-1]
+	isRejection := last.Outcome != OutcomeSent.String() && last.ChannelCode != ""
+	return isRejection && r.Error.Category != "recipient" && r.Error.Category != "throttle"
 }
 
 // collectFallback handles a change to a message that has a fallback message. If first is being

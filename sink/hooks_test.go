@@ -101,14 +101,16 @@ func TestOnlyRejectionThatBlamesNoRecipientHastensFallback(t *testing.T) {
 		"a test key":       {func(r *message.Record) { r.Test = true }, message.KeepFallbackScheduled},
 		"a full mailbox":   {func(r *message.Record) { r.Error.Category = "recipient" }, message.KeepFallbackScheduled},
 		"greylisting":      {func(r *message.Record) { r.Error.Category = "throttle" }, message.KeepFallbackScheduled},
-		"no response":      {func(r *message.Record) { r.Error.ChannelCode = "" }, message.KeepFallbackScheduled},
+		"no response":      {func(r *message.Record) { r.Attempts[0].ChannelCode = "" }, message.KeepFallbackScheduled},
+		"a deferred cc":    {func(r *message.Record) { r.Attempts[0].Outcome = "sent" }, message.KeepFallbackScheduled},
 		"another provider": {func(r *message.Record) { r.HoldReason = "" }, message.KeepFallbackScheduled},
 	} {
 		first := message.Record{
 			Message: message.Message{Channel: message.ChannelEmail, Priority: message.Critical},
 			State: message.State{
 				Status: message.Queued, HoldReason: HoldReasonRetry,
-				Error: &message.Failure{Category: "channel", ChannelCode: "451"},
+				Error:    &message.Failure{Category: "channel", ChannelCode: "451"},
+				Attempts: []message.Attempt{{Outcome: "temporary_failure", ChannelCode: "451"}},
 			},
 		}
 		c.change(&first)

@@ -39,13 +39,26 @@ func (d *Dispatcher) handleReportedFailureLocked(c *channel, delivery *sink.Deli
 	if !d.reserveMessageLocked(delivery.Record.ID) {
 		return
 	}
-	change := c.changeForReportedFailure(d.retryRulesLocked(c), delivery)
+	change, err := c.changeForReportedFailure(d.retryRulesLocked(c), delivery)
+
+	// As after a response, a critical message tries the next provider at once.
+	isUrgent := delivery.Record.Priority == message.Critical && mayBeProvidersFault(err)
+	if isUrgent && change.State.Status == message.Queued && !mayHaveBeenSent(&change.State) {
+		next := d.firstAvailableFallbackLocked(c, time.Now())
+		if next != "" && next != d.ownProviderOf(&delivery.Record) {
+			change = moveRetryToFallback(change, err, next)
+		}
+	}
+
 	d.reportedFailures = append(d.reportedFailures, change)
 }
 
 // changeForReportedFailure handles a reported error as if it had been the response to the
-// message's last attempt. The list of attempts keeps that attempt, followed by the error.
-func (c *channel) changeForReportedFailure(r retryRules, d *sink.Delivery) sink.DeliveryChange {
+// message's last attempt. The list of attempts keeps that attempt, followed by the error, which is
+// also returned.
+func (c *channel) changeForReportedFailure(
+	r retryRules, d *sink.Delivery,
+) (sink.DeliveryChange, *sink.DeliveryError) {
 	accepted, failure := lastAttempt(&d.Record.State), d.Record.Error
 	err := &sink.DeliveryError{
 		Classification:  c.settings.Channel.(sink.ReportClassifier).ClassifyReport(failure),
@@ -79,7 +92,7 @@ func (c *channel) changeForReportedFailure(r retryRules, d *sink.Delivery) sink.
 	if s.Status == message.Failed {
 		s.Status = message.Undelivered
 	}
-	return change
+	return change, res.err
 }
 
 // recordReportedFailuresLocked writes the changes that handleReportedFailureLocked has collected.

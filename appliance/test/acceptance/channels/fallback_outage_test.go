@@ -94,7 +94,7 @@ func TestCriticalFallbackDoesNotWaitForProviderThatIsDown(t *testing.T) {
 	})
 }
 
-// No circuit breaker opens here, because Meta responds, and accepts other messages.
+// Meta responds, so the circuit breakers stay closed.
 func TestCriticalFallbackFollowsRejectionByAllProviders(t *testing.T) {
 	testenv.SkipIfShort(t)
 	t.Parallel()
@@ -115,6 +115,7 @@ func TestCriticalFallbackFollowsRejectionByAllProviders(t *testing.T) {
 			account.FieldChanges{Providers: &[]string{"sms", "alone", "covered"}})
 		must(t, "give the account its providers", err)
 		meta.PostUpdatesTo(n.URL + "/hooks/whatsapp")
+		spare.PostUpdatesTo(n.URL + "/hooks/whatsapp")
 
 		reject := func(code int) fakes.Fault { return fakes.WhatsAppErrorFault(400, code, 0) }
 		for i, c := range []struct {
@@ -130,8 +131,10 @@ func TestCriticalFallbackFollowsRejectionByAllProviders(t *testing.T) {
 			{"alone", "critical", reject(132015), "", true}, // the template is paused for an hour
 			{"alone", "critical", fakes.WhatsAppAsyncFailure(131042), "", true},
 			{"covered", "critical", reject(131042), reject(131000), true},
+			{"covered", "critical", fakes.WhatsAppAsyncFailure(131042), fakes.WhatsAppAsyncFailure(131042), true},
 
 			{"covered", "critical", reject(131042), "", false},
+			{"covered", "critical", fakes.WhatsAppAsyncFailure(131042), "", false},
 			{"alone", "high", reject(131042), "", false},
 			{"alone", "critical", reject(130429), "", false}, // the number is throttled
 			{"alone", "critical", reject(131056), "", false}, // the recipient is throttled
@@ -147,11 +150,14 @@ func TestCriticalFallbackFollowsRejectionByAllProviders(t *testing.T) {
 			code["provider"], code["priority"], code["ttl_seconds"] = c.provider, c.priority, 30
 			code["fallback"] = smsSubmission("sms", acceptance.PhoneNumber(2*i+1))
 			injections := rules.InjectionCount(c.fault)
-			n.MustSubmit(code)
+			id := n.MustSubmit(code)
 
 			time.Sleep(time.Second)
 			if got := v.hasSentFallback(i); got != c.wantSMS || rules.InjectionCount(c.fault) == injections {
 				t.Errorf("%+v: after a second, the SMS was sent: %t", c, got)
+			}
+			if c.provider == "covered" && !c.wantSMS && spare.TimesAccepted(id) != 1 {
+				t.Errorf("%+v: the second number has accepted the code %d times", c, spare.TimesAccepted(id))
 			}
 			time.Sleep(time.Minute)
 		}
