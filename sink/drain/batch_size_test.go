@@ -54,6 +54,30 @@ func TestEntriesFromOutsideTheWALAreSplitOnlyAfterTimeout(t *testing.T) {
 	}
 }
 
+// A follower passes a backlog in several calls. Each timeout also keeps the node from reading its WAL.
+func TestSizeOfOutsideInsertsIsRememberedAndRecovers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, owner := newFixture(t), newFixture(t)
+		f.timePerRecord, f.insertTimeout = 100*time.Millisecond, 30*time.Second
+		owner.appendMessageCopies(eventWithRows(1), 2000)
+		p := f.start(drain.Config{Settings: drain.Settings{BatchSize: 100}})
+		defer p.stop()
+		store := func(from, to int, wantSizes ...int) {
+			t.Helper()
+			if err := p.StoreEntries(t.Context(), owner.queuedEntries[from:to], false); err != nil {
+				t.Error(err)
+			}
+			f.wantInsertSizes(wantSizes...)
+		}
+
+		store(0, 500, 500, 250, 250)
+		store(500, 1000, 250, 250)
+
+		f.timePerRecord = 0
+		store(1000, 2000, 250, 500, 250)
+	})
+}
+
 // The node's own inserts have become small, because the store takes 10 ms for a row.
 func TestEntriesFromOutsideTheWALAndOwnEntriesDoNotAffectEachOther(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

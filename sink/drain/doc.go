@@ -27,8 +27,8 @@
 // parts.
 //
 // Another node's replicas and a repair have their own maximum, which only such a failure lowers.
-// They are inserted one batch at a time, and no worker waits for them. If the store is slow for
-// each commit rather than for each row, smaller batches would only multiply that time.
+// They are inserted one batch at a time, so if the store is slow for each commit rather than for
+// each row, smaller batches would only multiply that time.
 //
 // # Passing a backlog
 //
