@@ -104,18 +104,26 @@ func (t *Tracker) stopAndFindLocally(
 		stop()
 	}
 
-	// An event's own status does not say whether its deliveries have finished.
+	// An event's own status does not say whether its deliveries have finished. They are counted as
+	// soon as events turn up, or else after the search, which may have skipped them.
+	seenCount := inWAL
 	hasManyDeliveries := sync.OnceValue(func() bool { return t.hasManyPendingDeliveries(ctx, q) })
-	err = t.visitCampaign(ctx, q, func(page []message.Record) bool {
-		hasEvents := slices.ContainsFunc(page, func(r message.Record) bool { return r.IsEvent() })
-		mayBeLarge := hasEvents && len(ids)+len(page) > maxSmallCampaign
-
-		ids = append(ids, pendingIDsOf(page)...)
-		if len(ids) > maxSmallCampaign || (mayBeLarge && hasManyDeliveries()) {
+	stopIfLarge := func(mayHaveEvents bool) {
+		mayHaveManyEvents := mayHaveEvents && seenCount > maxSmallCampaign
+		if len(ids) > maxSmallCampaign || (mayHaveManyEvents && hasManyDeliveries()) {
 			stop()
 		}
+	}
+
+	err = t.visitCampaign(ctx, q, func(page []message.Record) bool {
+		hasEvents := slices.ContainsFunc(page, func(r message.Record) bool { return r.IsEvent() })
+		seenCount += len(page)
+		ids = append(ids, pendingIDsOf(page)...)
+		stopIfLarge(hasEvents)
 		return len(ids)-inWAL < q.Limit
 	})
+	stopIfLarge(err == nil)
+
 	if err != nil && !t.cfg.Store.Health().Up {
 		err = nil // the messages in the WAL can be canceled without the store
 	}

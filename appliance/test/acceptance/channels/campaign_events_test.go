@@ -69,3 +69,29 @@ func TestCancelingReachesEveryEventAndCountsItOnce(t *testing.T) {
 		}
 	})
 }
+
+// The search for pending messages ends before it reaches the events. One request cannot cancel all
+// of their deliveries, so the node must finish the campaign.
+func TestEventsBehindFinishedMessagesAreALargeCampaign(t *testing.T) {
+	testenv.SkipIfShort(t)
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t, appliancetest.WithWebhooks)
+		useUnlimitedPlan(t, n)
+		for i := range 7 {
+			n.AddEndpoint(fmt.Sprint("http://127.0.0.1:1/", i))
+		}
+
+		finished := strings.Repeat(`{"channel":"archive","body":"x","client_ref":"import"}`+"\n", 1001)
+		n.Request("POST", "/v1/messages/batch", finished, "Content-Type", "application/x-ndjson")
+		submitEvents(t, n, 1550, time.Now().Add(time.Hour), "import")
+		checkCampaignCounts(t, n, "import", "1001 archive stored, 1550 webhook stored")
+
+		if !cancelCampaign(t, n, "import").HasMore {
+			t.Fatal("one request has canceled everything")
+		}
+		time.Sleep(time.Minute)
+		if got := countScheduled(t, n); got != 0 {
+			t.Errorf("%d deliveries are still scheduled", got)
+		}
+	})
+}
