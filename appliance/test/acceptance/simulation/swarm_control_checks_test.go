@@ -177,10 +177,13 @@ func (c *checker) suppressionDelay() time.Duration {
 // mayBeSuppressed reports whether one of the kinds of suppression may have applied to a recipient
 // while the message was pending.
 func (c *checker) mayBeSuppressed(m *storedMessage, address string, names ...settingName) bool {
+	life := c.lifetime(m, c.suppressionDelay())
+	life.end = life.end.Add(propagationDelay) // it is pending in the store until its outcome is recorded
+
 	return slices.ContainsFunc(names, func(name settingName) bool {
 		hasBounced := name == settingBounce && strings.HasPrefix(address, "gone")
 		entry := setting{name, m.planned.account.name, address}
-		mayExist := hasBounced || c.mayBe(entry, on, c.lifetime(m, c.suppressionDelay()))
+		mayExist := hasBounced || c.mayBe(entry, on, life)
 		return mayExist && blocks(name, m.planned, m.isCritical())
 	})
 }

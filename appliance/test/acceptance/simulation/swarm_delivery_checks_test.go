@@ -313,7 +313,23 @@ func (m *storedMessage) mayHaveFailed() bool {
 func (c *checker) mayBeHastened(fallback *storedMessage) bool {
 	first := fallback.parent
 	isDown := c.mayBeDown(first.planned.route, period{first.AcceptedAt, first.ExpiresAt})
-	return first.mayHaveFailed() || (first.isCritical() && (isDown || c.mayBeRejectedByAll(first)))
+	return first.mayHaveFailed() || c.mayHaveFailedUnseen(first) ||
+		(first.isCritical() && (isDown || c.mayBeRejectedByAll(first)))
+}
+
+// mayHaveFailedUnseen reports whether a message that has arrived may first have been suppressed or
+// have failed. Without callbacks, only a lookup at the right moment shows that.
+func (c *checker) mayHaveFailedUnseen(m *storedMessage) bool {
+	life := c.lifetime(m, propagationDelay)
+	token := setting{name: settingTokenRemoved, owner: m.planned.account.name}
+	mayLackToken := m.planned.route == routeOwn && c.mayBe(token, on, life)
+	mayBeSuppressed := slices.ContainsFunc(m.planned.recipients, func(address string) bool {
+		return c.mayBeSuppressed(m, address, suppressionSettings...)
+	})
+
+	maxAttempts := c.swarm.plan.maxAttempts
+	mayBeExhausted := maxAttempts > 0 && len(m.requests) >= maxAttempts && m.mayHaveGot(responseGatewayTimeout)
+	return mayLackToken || mayBeSuppressed || mayBeExhausted
 }
 
 // isRejection reports whether a provider has refused a request for a reason that is neither
@@ -392,8 +408,12 @@ func (c *checker) checkFallbackFollowsRejection() {
 		}
 
 		untilStored := period{first.AcceptedAt, first.requests[index].end.Add(propagationDelay)}
-		mayBeUnneeded := m.is("canceled") && (len(m.cancellations) > 0 || len(first.reports) > 0)
-		if c.isCalm(untilStored) && !mayBeUnneeded {
+		// A report can show that the provider has taken the message despite its response.
+		isReported := slices.ContainsFunc(first.reports, func(r deliveryReport) bool {
+			return r.overlaps(untilStored) && r.status != reportTemporary
+		})
+		mayBeCanceled := m.is("canceled") && len(m.cancellations) > 0
+		if c.isCalm(untilStored) && !isReported && !mayBeCanceled {
 			c.expectOf(m, !m.ScheduledAt.After(untilStored.end), "was not due before %s", clock(m.ScheduledAt))
 		}
 	}

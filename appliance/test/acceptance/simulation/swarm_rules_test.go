@@ -410,6 +410,14 @@ var (
 		promise{openAPIPage, "if the node that sent it was cut off from the database before it could record that"},
 		"The node that took over its queue could not know of the attempt. The later status is the true one.",
 	}
+	reportMissedInOutage = &exception{
+		"a node without the database misses a report",
+		promise{
+			detailsPage,
+			"Without the database, a node may retry a message whose report another node has received.",
+		},
+		"The node cannot tell whether the attempt has arrived, and a login code cannot wait for the database.",
+	}
 	lateStopUndoesStart = &exception{
 		"a deferred STOP undoes a later START",
 		promise{detailsPage, "Such a late STOP can undo a START that has reached another node."},
@@ -427,7 +435,7 @@ var exceptions = []*exception{
 	firstCanceledDespiteConflict, retriedBetweenCancellations, queueOfReplacedNodeMissed, retryRejectedByOtherNode,
 	callbackForUnstoredEvent, acceptedShownAgain, notFoundOnRemovedNode,
 	retriedOnResumption, onlyOneCopyCanceled, otherCopyDelivered, suppressedInFlight, retriedAfterReport,
-	outcomeRecordedLate, lateStopUndoesStart,
+	outcomeRecordedLate, reportMissedInOutage, lateStopUndoesStart,
 }
 
 // The rest of this file makes the controls.

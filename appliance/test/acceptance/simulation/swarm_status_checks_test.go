@@ -161,7 +161,10 @@ func (c *checker) checkFinal() {
 				c.excuse(outcomeRecordedLate, c.mayRecordOutcomeLate(m, state.messageView))
 			c.expectOf(m, holds, "was %s and final at %s, but ends as %s", state.Status, clock(state.end), m.Status)
 
-			holds = len(c.requestsAfter(m, state.end)) == 0 || c.excuse(suppressedInFlight, state.is("suppressed"))
+			later := c.requestsAfter(m, state.end)
+			holds = len(later) == 0 ||
+				c.excuse(suppressedInFlight, state.is("suppressed")) ||
+				c.excuse(reportMissedInOutage, c.isCluster && len(m.reports) > 0 && !c.isCalm(later[0].period))
 			c.expectOf(m, holds, "was sent after it was final at %s", clock(state.end))
 		}
 	}
