@@ -19,10 +19,31 @@ import (
 	"forebay/raftstate/rejection"
 	"forebay/raftstate/roster"
 	"forebay/raftstate/secret"
+	"forebay/wal"
 	"forebay/wal/message"
 )
 
 // This file adapts components to the interfaces that other components declare.
+
+// earlyWAL is the WAL for the components that can append before the public API serves. In a new WAL,
+// their message would otherwise get the sequence number 1, which the node's previous WAL has used.
+// Verification would then also look for every number up to the one that is chosen afterward.
+type earlyWAL struct {
+	*wal.Log
+	node *Appliance
+}
+
+// Append is like wal.Log.Append, but first chooses the sequence number of a new WAL.
+func (w earlyWAL) Append(ctx context.Context, m *message.Message) (message.Receipt, error) {
+	if err := w.node.initSequence(ctx); err != nil {
+		return message.Receipt{}, err
+	}
+	return w.Log.Append(ctx, m)
+}
+
+func (a *Appliance) initSequence(ctx context.Context) error {
+	return a.dataDir.InitSequence(ctx, a.store, a.replicator.HasReplicasOfPreviousWAL)
+}
 
 // publicHealth implements httpapi.Health. It needs the whole node, because the API's own load is
 // part of the node's health.

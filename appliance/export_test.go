@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"forebay/appliance/config"
+	"forebay/appliance/internal/delivery"
 	"forebay/appliance/internal/pressure"
 	"forebay/appliance/internal/recovery"
 	"forebay/httpapi/admin"
@@ -262,3 +263,9 @@ func (a *Appliance) RPCPaths() (paths []string) {
 	slices.Sort(paths)
 	return paths
 }
+
+// NotifierWAL returns the WAL to which the node appends its notifications for accounts.
+func (a *Appliance) NotifierWAL() delivery.Appender { return a.notifier.WAL }
+
+// LastSeq returns the highest sequence number that the node's WAL has issued.
+func (a *Appliance) LastSeq() uint64 { return a.wal.LastIssuedPosition().Seq }

@@ -18,8 +18,8 @@ import (
 // initSequenceTimeout is how long InitSequence waits for the database.
 const initSequenceTimeout = 5 * time.Second
 
-// InitSequence chooses the first sequence number of a new WAL. It must be called before messages
-// are accepted.
+// InitSequence chooses the first sequence number of a new WAL. It must be called before anything is
+// appended. It is safe for concurrent use, and does nothing once it has succeeded.
 //
 // The database may hold messages that this node accepted with a previous WAL. The new WAL then
 // continues after the highest sequence number of those messages.
@@ -30,9 +30,21 @@ const initSequenceTimeout = 5 * time.Second
 func (d *DataDir) InitSequence(
 	ctx context.Context, store sink.Store, peersHaveReplicas func(context.Context) bool,
 ) error {
-	if d.cfg.UsesEmbeddedStore() || d.wal.LastIssuedPosition().Seq > 0 {
-		return nil
-	}
+	_, err, _ := d.sequenceInit.Do("", func() (any, error) {
+		if d.hasSequence.Load() || d.cfg.UsesEmbeddedStore() || d.wal.LastIssuedPosition().Seq > 0 {
+			return nil, nil
+		}
+
+		err := d.chooseFirstSequence(ctx, store, peersHaveReplicas)
+		d.hasSequence.Store(err == nil)
+		return nil, err
+	})
+	return err
+}
+
+func (d *DataDir) chooseFirstSequence(
+	ctx context.Context, store sink.Store, peersHaveReplicas func(context.Context) bool,
+) error {
 	queryCtx, cancel := context.WithTimeout(ctx, initSequenceTimeout)
 	defer cancel()
 	err := sink.WaitUntilUp(queryCtx, store)
