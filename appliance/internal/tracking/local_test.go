@@ -152,9 +152,10 @@ func newIdleDispatcher() *dispatch.Dispatcher {
 		Logger: slog.New(slog.DiscardHandler)})
 }
 
+// A reference with many messages takes a second search, for the deliveries of its events.
 func TestSearchForPendingMessagesCostsAsMuchAsSmallerIndex(t *testing.T) {
 	for _, test := range []struct{ finishedWithRef, otherPending, wantPages int }{
-		{20_000, 10, 2}, {10, 20_000, 1}, {1500, 20_000, 3},
+		{20_000, 10, 2 + 2}, {10, 20_000, 1}, {1500, 20_000, 3 + 3},
 	} {
 		store, now := &indexedStore{}, time.Now()
 		add := func(count int, ref string, status message.Status) {
