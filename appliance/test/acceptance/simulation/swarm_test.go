@@ -122,6 +122,7 @@ type coverage struct {
 	checkCounts    map[string]int // by rule
 	exceptionUses  map[*exception]int
 	failedControls map[string]bool // by rule
+	violations     []string        // one line for each run and violated rule
 }
 
 // newCoverage returns a coverage that is logged when the test ends.
@@ -170,6 +171,7 @@ func (c *coverage) checkRules(t *testing.T, h *runHistory) {
 		}
 
 		first := verdict.violations[0]
+		c.violations = append(c.violations, fmt.Sprintf("%s violates %q: %s", t.Name(), r.name, first.text))
 		t.Errorf("rule %q, violation 1 of %d: %s\n%s says: %q",
 			r.name, len(verdict.violations), first.text, r.promise.page, r.promise.sentence)
 		if first.message != nil {
@@ -205,6 +207,11 @@ func (c *coverage) String() string {
 		fmt.Fprintf(table, "%d\t exceptions: %s\n", c.exceptionUses[e], e.name)
 	}
 	_ = table.Flush() // a strings.Builder does not fail
+
+	// These come last, because a CI system may keep only the end of the output.
+	for _, violation := range c.violations {
+		fmt.Fprintln(&text, violation)
+	}
 	return text.String()
 }
 
