@@ -32,10 +32,21 @@ func (c *checker) checkCancellationStopsAttempts() {
 				c.excuse(retriedAfterReport, len(m.reportsOf(reportTemporary)) > 0 && !wasCanceled) ||
 				c.excuse(onlyOneCopyCanceled, c.mayMissOtherCopy(x)) ||
 				c.excuse(suppressedInFlight, m.hasBeen("suppressed")) ||
-				c.excuse(queueOfReplacedNodeMissed, isForAccount && c.mayAwaitTakeover(x.period))
+				c.excuse(queueOfReplacedNodeMissed, isForAccount && c.mayAwaitTakeover(x.period)) ||
+				c.excuse(pacedAttemptFinished, isForAccount && !wasCanceled && c.mayHaveAwaitedPacer(m, x.end))
 			c.expectOf(m, holds, "was sent after its cancellation at %s", clock(x.end))
 		}
 	}
+}
+
+// mayHaveAwaitedPacer reports whether the message's only request after t may belong to an attempt that
+// was waiting for per_second at that time.
+func (c *checker) mayHaveAwaitedPacer(m *storedMessage, t time.Time) bool {
+	const maxPacerDelay = time.Second
+
+	requests := c.requestsAfter(m, t)
+	return c.swarm.plan.providerRate > 0 && !m.planned.route.isWebhook() &&
+		len(requests) == 1 && requests[0].start.Sub(t) <= maxPacerDelay
 }
 
 // mayMissOtherCopy reports whether x has named a second ID while a fault may have kept that

@@ -365,6 +365,11 @@ var (
 		promise{emergencyPage, "If a node has just been replaced during a database outage"},
 		"The old queue has no owner for the first five seconds after the database is back.",
 	}
+	pacedAttemptFinished = &exception{
+		"canceling an account does not stop an attempt that waits for per_second",
+		promise{emergencyPage, "Attempts in flight still finish, even those that are waiting for `per_second`."},
+		"The attempt began before the command, which does not count it as canceled. It waits for a second at most.",
+	}
 	retryRejectedByOtherNode = &exception{
 		"another node rejects a retry with 429",
 		promise{sendingPage, "In a cluster, it can also return 429"},
@@ -433,7 +438,7 @@ var (
 var exceptions = []*exception{
 	ttlExtendedByStall, orderedAttemptsLost, deliveryNotYetStored, deliveryCanceledDespiteConflict,
 	firstCanceledDespiteConflict, retriedBetweenCancellations, queueOfReplacedNodeMissed, retryRejectedByOtherNode,
-	callbackForUnstoredEvent, acceptedShownAgain, notFoundOnRemovedNode,
+	pacedAttemptFinished, callbackForUnstoredEvent, acceptedShownAgain, notFoundOnRemovedNode,
 	retriedOnResumption, onlyOneCopyCanceled, otherCopyDelivered, suppressedInFlight, retriedAfterReport,
 	outcomeRecordedLate, reportMissedInOutage, lateStopUndoesStart,
 }
