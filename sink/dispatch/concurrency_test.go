@@ -240,6 +240,7 @@ func TestCriticalMessagesDoNotWaitForProvidersLimitOrStarveOthers(t *testing.T) 
 			dispatch.Config{Settings: settingsForTargets(receiver)})
 		defer h.stop()
 		h.queue.insert(true, newMessagesTo("sms", 100)...)
+		synctest.Wait() // or the critical message could be one of the first 32
 		codes := newMessagesTo("sms", 5000)
 		for i := range codes {
 			codes[i].Account, codes[i].Priority, codes[i].Body = "b", message.Critical, "code"
