@@ -220,7 +220,7 @@ linters:
           msg: this returns before the page is ready; call browsertest.Navigate
         - pattern: ^(http\.(Client|Transport|DefaultClient|DefaultTransport|Get|Head|Post|PostForm)|(net|tls)\.Dial\w*|outbound\.(Dialer|Transport))$
           msg: this opens connections; submit a message instead, and let a channel send it
-        - pattern: ^\w+\.Channel\.(Send|Fetch)$
+        - pattern: ^\w+\.Channel\.(Send|Fetch|FetchAttachment|Download)$
           msg: this bypasses the plan and the circuit breakers; submit a message instead
 
     godoclint:

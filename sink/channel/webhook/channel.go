@@ -74,8 +74,8 @@ type Config struct {
 	HealthMonitor  *HealthMonitor  // if nil, failing endpoints are never disabled
 	FailureTracker *FailureTracker // records failing destinations; may be nil
 	UserAgent      string
-	// Only Fetch uses Breakers, because the dispatcher checks the breaker before it calls Send. The
-	// field may be nil.
+	// Only downloads use Breakers, because the dispatcher checks the breaker before it calls Send.
+	// The field may be nil.
 	Breakers *breaker.Registry
 }
 

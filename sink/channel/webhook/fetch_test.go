@@ -1,6 +1,7 @@
 package webhook
 
 import (
+	"compress/gzip"
 	"io"
 	"net/http"
 	"strings"
@@ -8,6 +9,7 @@ import (
 
 	"forebay/appliance/test/testenv/sim"
 	"forebay/sink"
+	"forebay/wal/message"
 )
 
 // Fetch follows redirects, applies the same URL and SSRF rules as Send, and classifies each failure
@@ -77,4 +79,58 @@ func TestFailedFetchDoesNotQuoteTheURL(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestFetchAttachmentRemovesContentEncoding(t *testing.T) {
+	const maxBytes = 1000
+	compress := func(text string) string {
+		var b strings.Builder
+		w := gzip.NewWriter(&b)
+		_, _ = io.WriteString(w, text)
+		_ = w.Close()
+		return b.String()
+	}
+	file := strings.Repeat("x", maxBytes)
+	compressed := compress(file)
+
+	for name, test := range map[string]struct {
+		filename, encoding, body string
+		outcome, want            string // want is the file, or a part of the error's text
+	}{
+		"gzip":              {"a.csv", "gzip", compressed, "sent", file},
+		"x-gzip":            {"a.csv", "X-Gzip", compressed, "sent", file},
+		"list":              {"a.csv", "aws-chunked, gzip", compressed, "sent", file},
+		"no encoding":       {"a.csv", "", compressed, "sent", compressed},
+		"not a coding":      {"a.csv", "UTF-8", file, "sent", file},
+		"gzip file":         {"a.tar.GZ", "gzip", compressed, "sent", compressed},
+		"too large":         {"a.csv", "gzip", compress(file + "x"), "permanent_failure", "larger"},
+		"endless nothing":   {"a.csv", "gzip", strings.Repeat(compress(""), 100), "permanent_failure", "larger"},
+		"not gzip":          {"a.csv", "gzip", file, "permanent_failure", "its content is not"},
+		"other compression": {"a.csv", "br", file, "permanent_failure", "not supported"},
+		"cut off":           {"a.csv", "gzip", compressed[:len(compressed)/2], "temporary_failure", "lost"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			sim.Run(t, func(t *testing.T) {
+				server := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+					w.Header().Set("Content-Encoding", test.encoding)
+					_, _ = io.WriteString(w, test.body)
+				}))
+				defer server.Close()
+				c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}})
+
+				var got strings.Builder
+				a := &message.Attachment{Filename: test.filename, URL: server.URL}
+				err := c.FetchAttachment(t.Context(), &got, a, maxBytes)
+
+				switch {
+				case outcomeName(err) != test.outcome, got.Len() > maxBytes:
+					t.Errorf("got %s (%v) and %d bytes, want %s", outcomeName(err), err, got.Len(), test.outcome)
+				case err == nil && got.String() != test.want:
+					t.Errorf("got %q, want %q", got.String(), test.want)
+				case err != nil && !strings.Contains(sink.AsDeliveryError(err).Text, test.want):
+					t.Errorf("got the error %q, want %q", sink.AsDeliveryError(err).Text, test.want)
+				}
+			})
+		})
+	}
 }
