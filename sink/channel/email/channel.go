@@ -189,6 +189,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 		if !retryOnNewConn {
 			return sent, err
 		}
+		clear(e.replies)
 	}
 
 	conn, err := c.dialAndAuthenticate(ctx)
@@ -252,7 +253,7 @@ func parseRecipients(m *message.Message) (to []string, needsSMTPUTF8 bool, probl
 	return to, needsSMTPUTF8, ""
 }
 
-// sendOnConn sends m on conn and then releases conn. retryOnNewConn is true if MAIL FROM failed in
+// sendOnConn sends m on conn and then releases conn. retryOnNewConn is true if the email failed in
 // a way that may be specific to this connection. In that case nothing was sent, and a new
 // connection may succeed.
 func (c *Channel) sendOnConn(
@@ -282,6 +283,7 @@ func (c *Channel) sendOnConn(
 	sendResult = e.result(err == nil)
 
 	if err == nil {
+		conn.hasSent, conn.rejections = true, 0
 		c.releaseConn(conn, !wasAborted)
 		sendResult.ProviderID = parseQueueID(withoutCustomMessageID(response, m))
 		sendResult.ChannelCode = "250"
@@ -300,8 +302,8 @@ func (c *Channel) sendOnConn(
 	}
 
 	// Decide whether a new connection might succeed where this one failed. Relays limit the number
-	// of emails per connection and close idle connections. Each of these failures may have such a
-	// cause:
+	// of emails per connection and close idle connections. Each of these failures of MAIL FROM may
+	// have such a cause:
 	//   - The error is not an SMTP reply.
 	//   - The reply is 421 (closing the connection).
 	//   - The reply is another 4xx reply that does not indicate throttling.
@@ -309,7 +311,21 @@ func (c *Channel) sendOnConn(
 		(reply.Code/100 == 4 &&
 			sink.OutcomeOf(sink.AsDeliveryError(sendErr)) != sink.OutcomeThrottled)
 	retryOnNewConn = !wasAborted && stage == stageMailFrom && isConnectionSpecific
-	c.releaseConn(conn, reusable && !wasAborted && conn.resetTransaction(&c.timeouts))
+
+	// Otherwise the reply must say so, because a second try would hide throttling from the pacer.
+	// m cannot be written twice: go-mail would then encode an attached email in base64.
+	isExhausted := ok && concernsConnection(reply, e.addressesToRedact())
+	if isExhausted && !wasAborted && stage != stageEndOfData {
+		retryOnNewConn = true
+	}
+
+	conn.rejections++
+	reusable = reusable && !wasAborted
+	if reusable && (isExhausted || conn.mayBeExhausted()) {
+		conn.close(true)
+	} else {
+		c.releaseConn(conn, reusable && conn.resetTransaction(&c.timeouts))
+	}
 	return sendResult, sendErr, retryOnNewConn
 }
 

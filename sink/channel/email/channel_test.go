@@ -10,9 +10,11 @@ import (
 	"time"
 
 	"forebay/appliance/test/testenv/fakes"
+	"forebay/appliance/test/testenv/fakes/step"
 	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/breaker"
 	"forebay/sink"
+	"forebay/wal/message"
 )
 
 // outcomeOf classifies an error from Send. It returns the name of the attempt's outcome, and the
@@ -260,6 +262,52 @@ func TestClosedIdleConnectionDoesNotFailAttempt(t *testing.T) {
 		}
 		if s.TotalAccepted() != 5 || s.ConnectionCount() != 5 {
 			t.Errorf("got %d emails over %d connections", s.TotalAccepted(), s.ConnectionCount())
+		}
+	})
+}
+
+// What the relay has said about the recipients on an exhausted connection no longer applies.
+func TestEmailGoesToAllRecipientsOnNewConnection(t *testing.T) {
+	for command, count := range map[string]int{"RCPT": 2, "DATA": 1} {
+		sim.Run(t, func(t *testing.T) {
+			limit := fakes.ConnLimit{Command: command, Count: count, Reply: "452 4.4.5 Too many per session"}
+			s := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, ConnLimit: limit}, nil, nil)
+			config := configFor(s)
+			config.TLS = TLSNone
+			c := newTestChannel(t, config)
+
+			for n := range 2 {
+				d := newDelivery(n, "a@example.org")
+				d.Record.Parts = &message.ChannelFields{CC: []string{"b@example.org"}}
+				d.Record.RecipientStates = []message.RecipientState{
+					{Address: "a@example.org", Status: message.Queued},
+					{Address: "b@example.org", Status: message.Queued},
+				}
+				if _, err := c.Send(t.Context(), d); err != nil {
+					t.Fatalf("%s: email %d: %v", command, n, err)
+				}
+				if to := s.RecentEmails()[n].To; to != "a@example.org b@example.org" {
+					t.Errorf("%s: email %d went to %q", command, n, to)
+				}
+			}
+		})
+	}
+}
+
+func TestEmailIsNotWrittenTwiceInOneAttempt(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		fault := step.Fault{At: step.ContentStep, Reply: "452 4.4.5 Too many per session"}
+		s := fakes.NewSMTPServer(t, fakes.SMTPOptions{NoTLS: true, StepFault: fault},
+			fakes.NewFaultRules(t, 1).ForFirstRequests(1, "rcpt 550 5.1.1"), nil)
+		config := configFor(s)
+		config.TLS = TLSNone
+		c := newTestChannel(t, config)
+
+		for n := range 2 { // the first leaves an idle connection
+			_, _ = c.Send(t.Context(), newDelivery(n, "a@example.org"))
+		}
+		if s.ConnectionCount() != 1 || c.takeIdleConn() != nil {
+			t.Errorf("got %d connections, want one that is closed", s.ConnectionCount())
 		}
 	})
 }

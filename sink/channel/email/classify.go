@@ -256,6 +256,17 @@ func matchReplyRule(stage, code, enhancedCode, text string) *replyRule {
 	return &ruleNoReply
 }
 
+// connectionScopePattern matches the words with which a reply limits itself to one connection. For
+// example, Stalwart replies "452 4.4.5 Maximum number of messages per session exceeded." to DATA.
+var connectionScopePattern = regexp.MustCompile(
+	`\b(per|this|one|single)( smtp)? (connection|session)\b`)
+
+// concernsConnection reports whether a rejection says that it applies only to its connection.
+func concernsConnection(reply *textproto.Error, to []string) bool {
+	isRejection := reply.Code >= 400 && reply.Code <= 599
+	return isRejection && connectionScopePattern.MatchString(normalizeReply(reply.Msg, to))
+}
+
 // enhancedCodePattern matches the enhanced status code at the start of a reply's text (RFC 3463).
 // Some relays send such a code without advertising the ENHANCEDSTATUSCODES extension.
 var enhancedCodePattern = regexp.MustCompile(`^[45]\.\d{1,3}\.\d{1,3}\b`)

@@ -64,6 +64,28 @@ const MaxAttemptDuration = 30 * time.Minute
 type connection struct {
 	smtp    *smtp.Client
 	rawConn *relayConn // the connection beneath TLS; closing it aborts any I/O in progress
+
+	openedAt   time.Time
+	hasSent    bool // the relay has accepted an email
+	rejections int  // since the last accepted email
+}
+
+// A relay may limit the emails or recipients per connection, and keep an exhausted connection open.
+// Retries would keep it from ever idling, so a connection that only gets rejections is replaced.
+// Replacing it after every rejection would cost a login for each, in greylisting or an outage.
+const (
+	// maxRejectionsAfterSend applies to a connection that has worked.
+	maxRejectionsAfterSend = 2
+	// maxAgeWithoutSend applies to one that has not. Some relays count rejected emails too.
+	maxAgeWithoutSend = 30 * time.Second
+)
+
+// mayBeExhausted reports whether the rejections on c suggest a limit that the relay has not named.
+func (c *connection) mayBeExhausted() bool {
+	if c.hasSent {
+		return c.rejections >= maxRejectionsAfterSend
+	}
+	return time.Since(c.openedAt) >= maxAgeWithoutSend
 }
 
 // relayConn sets a new deadline for every write. The timeout thus applies to each write rather
@@ -129,7 +151,7 @@ func (c *Channel) connect(ctx context.Context, heloName string) (_ *connection, 
 		return nil, fmt.Errorf("connect to the relay%s: %w", c.blockedPortHint(err), err)
 	}
 	conn := &connection{rawConn: &relayConn{Conn: tcpConn, writeTimeout: c.timeouts.dataWrite,
-		readLimit: maxReplyBytes}}
+		readLimit: maxReplyBytes}, openedAt: time.Now()}
 
 	// The SMTP client does not take a context. To interrupt the client, close its TCP connection
 	// when ctx is done.

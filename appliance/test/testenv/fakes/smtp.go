@@ -1,6 +1,7 @@
 package fakes
 
 import (
+	"bytes"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -85,10 +86,20 @@ type SMTPOptions struct {
 	// StepFault injects a fault at one SMTP command or reply. It has no effect once TLS has
 	// started.
 	StepFault step.Fault
+	ConnLimit ConnLimit // needs NoTLS
 	// ValidateToken reports whether an XOAUTH2 token is valid. If this field is set, XOAUTH2 is the
 	// only authentication mechanism that the server offers. Otherwise clients authenticate with a
 	// password.
 	ValidateToken func(token string) bool
+}
+
+// ConnLimit makes an SMTPServer reject a command on every connection that has had a number of
+// them, and stay connected. RSET does not lift the limit. Stalwart does so with DATA; see
+// https://stalw.art/docs/mta/inbound/data. The zero value is no limit.
+type ConnLimit struct {
+	Command string // MAIL, RCPT or DATA
+	Count   int
+	Reply   string // such as "452 4.4.5 Maximum number of messages per session exceeded."
 }
 
 // NewSMTPServer starts an SMTPServer on a loopback port and stops it when the test ends.
@@ -112,7 +123,7 @@ func NewSMTPServer(t testing.TB, opts SMTPOptions, rules, connRules *FaultRules)
 	s.server.ErrorLog = discardLogger()
 	l := sim.Listen(t)
 	s.addr = l.Addr().(*net.TCPAddr)
-	l = &smtpListener{Listener: l, server: s, stepFault: opts.StepFault}
+	l = &smtpListener{Listener: l, server: s, stepFault: opts.StepFault, limit: opts.ConnLimit}
 	switch {
 	case opts.ImplicitTLS:
 		l = tls.NewListener(l, s.tlsConfig)
@@ -172,6 +183,7 @@ type smtpListener struct {
 	net.Listener
 	server    *SMTPServer
 	stepFault step.Fault
+	limit     ConnLimit
 }
 
 func (l *smtpListener) Accept() (net.Conn, error) {
@@ -189,7 +201,8 @@ func (l *smtpListener) Accept() (net.Conn, error) {
 			_ = conn.Close()
 			continue
 		}
-		return &smtpConn{Conn: step.WrapWithFault(conn, l.stepFault, l.server.done), fault: fault}, nil
+		conn = step.WrapWithFault(conn, l.stepFault, l.server.done)
+		return &smtpConn{Conn: conn, fault: fault, limit: l.limit}, nil
 	}
 }
 
@@ -198,6 +211,24 @@ func (l *smtpListener) Accept() (net.Conn, error) {
 type smtpConn struct {
 	net.Conn
 	fault Fault
+	limit ConnLimit // its Count is what remains
+}
+
+// Read answers the commands beyond c.limit itself, because package smtp has no hook for DATA.
+func (c *smtpConn) Read(p []byte) (int, error) {
+	for {
+		n, err := c.Conn.Read(p)
+		if c.limit.Command == "" || !bytes.HasPrefix(p[:n], []byte(c.limit.Command)) {
+			return n, err
+		}
+		if c.limit.Count > 0 {
+			c.limit.Count--
+			return n, err
+		}
+		if _, err := io.WriteString(c.Conn, c.limit.Reply+"\r\n"); err != nil {
+			return 0, err
+		}
+	}
 }
 
 // smtpErrorForFault returns the reply for a fault of the form "STAGE CODE [ENHANCED]", or nil if
