@@ -108,9 +108,10 @@ type pooledConn struct {
 	isReadingBody            atomic.Bool // of a response with HTTP/1.1
 
 	totalRequests atomic.Int64
-	bytesRead     atomic.Int64 // counted only for HTTP/2
-	writes        atomic.Int64 // counts the writes that sent something
-	hasSucceeded  atomic.Bool  // a request with HTTP/2 got a response that was not an error
+	bytesRead     atomic.Int64              // counted only for HTTP/2
+	writes        atomic.Int64              // counts the writes that sent something
+	failingSince  atomic.Pointer[time.Time] // see maxFailingDuration; nil after any other response
+	hasSucceeded  atomic.Bool               // a request with HTTP/2 got a response that was not an error
 
 	// These fields are guarded by ConnectionPool.mu.
 	requests    int           // in flight

@@ -31,6 +31,10 @@ const (
 // addresses that were added to a host's name get traffic too.
 const addressValiditiesPerLifetime = 12
 
+// maxFailingDuration is for how long a connection is used while it gets only server errors. A load
+// balancer may have tied it to a broken server, and retries would keep it from ever idling.
+const maxFailingDuration = 10 * time.Second
+
 // maxResponseHeaderBytes is also the default limit of Node.js, so servers stay below it.
 const maxResponseHeaderBytes = 16 << 10
 
@@ -115,6 +119,7 @@ func (t *Transport) roundTrip(req *http.Request, prefersHTTP2 bool) (*http.Respo
 		writesBefore := conn.writes.Load()
 		resp, err := conn.client.RoundTrip(req)
 		if err == nil {
+			conn.recordStatus(resp.StatusCode)
 			t.releaseAfterResponse(ctx, conn, resp)
 			return resp, nil
 		}
@@ -142,6 +147,15 @@ func (t *Transport) roundTrip(req *http.Request, prefersHTTP2 bool) (*http.Respo
 				return nil, err
 			}
 		}
+	}
+}
+
+// recordStatus updates c.failingSince. A 421 asks for another connection (RFC 9110 §15.5.20).
+func (c *pooledConn) recordStatus(status int) {
+	if status >= http.StatusInternalServerError || status == http.StatusMisdirectedRequest {
+		c.failingSince.CompareAndSwap(nil, new(time.Now()))
+	} else {
+		c.failingSince.Store(nil)
 	}
 }
 
@@ -244,6 +258,9 @@ func (t *Transport) getConn(
 func (t *Transport) isStillValid(ctx context.Context, conn *pooledConn) bool {
 	now := time.Now()
 	if now.Sub(conn.openedAt) >= addressValiditiesPerLifetime*conn.addressValidity {
+		return false
+	}
+	if since := conn.failingSince.Load(); since != nil && now.Sub(*since) >= maxFailingDuration {
 		return false
 	}
 	if conn.origin.usesTLS && conn.rootCAs != systemRootCAs.currentPool(now) {

@@ -433,3 +433,45 @@ func TestOnlyLargeHandshakesWaitForOtherLargeOnes(t *testing.T) {
 		}
 	})
 }
+
+// A load balancer has tied the first connection to a server that fails. The retries come too often
+// for that connection to idle.
+func TestConnectionThatGetsOnlyServerErrorsIsReplaced(t *testing.T) {
+	for name, test := range map[string]struct {
+		statuses  []int // the first connection's, in turn
+		wantDials int
+	}{
+		"unavailable":       {[]int{503}, 2},
+		"misdirected":       {[]int{421}, 2},
+		"rejected messages": {[]int{400, 429}, 1},
+		"some failures":     {[]int{503, 503, 200}, 1},
+	} {
+		for _, usesHTTP2 := range []bool{false, true} {
+			t.Run(fmt.Sprint(name, ", HTTP/2: ", usesHTTP2), func(t *testing.T) {
+				sim.Run(t, func(t *testing.T) {
+					f := newFixture(t, nil)
+					f.usesHTTP2 = usesHTTP2
+					f.post("a", testURL)
+
+					requests := 0
+					f.handle = func(w http.ResponseWriter, _ *http.Request) {
+						f.mu.Lock()
+						defer f.mu.Unlock()
+						if f.sockets.dialed == 1 {
+							w.WriteHeader(test.statuses[requests%len(test.statuses)])
+							requests++
+						}
+					}
+					for range maxFailingDuration / time.Second {
+						f.post("a", testURL)
+						time.Sleep(time.Second)
+					}
+					f.wantSockets(1, 1)
+
+					f.post("a", testURL)
+					f.wantSockets(test.wantDials, 1)
+				})
+			})
+		}
+	}
+}
